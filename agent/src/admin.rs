@@ -14,18 +14,18 @@ use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use mesh_net::metrics::{self, Format, Page, PageError};
+use mesh_net::metrics::{self, Format, MetricsResponse, MetricsEncodeError};
 use mesh_proxy::Exemplars;
-use mesh_proxy::state::config_store::Live;
+use mesh_proxy::state::config_store::ConfigStore;
 use prometheus_client::registry::Registry;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use crate::app_metrics::Apps;
+use crate::app_metrics::AppMetrics;
 use crate::metrics::ControlMetrics;
-use crate::status::Board;
+use crate::status::StatusRegistry;
 
 const CONNECTIONS_MAX: usize = 64;
 const CONNECTION: Duration = Duration::from_secs(300);
@@ -35,14 +35,14 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// The state from which admin requests and remote queries are served.
 pub(crate) struct Admin {
-    pub(crate) live: Arc<Live>,
-    pub(crate) board: Arc<Board>,
+    pub(crate) live: Arc<ConfigStore>,
+    pub(crate) board: Arc<StatusRegistry>,
     pub(crate) metrics: ControlMetrics,
     pub(crate) registry: Mutex<Registry>,
     /// Trace exemplars for the registry's request metrics.
     pub(crate) exemplars: Arc<Exemplars>,
     /// Application and process metrics, which are appended to those of the registry.
-    pub(crate) apps: Arc<Apps>,
+    pub(crate) apps: Arc<AppMetrics>,
 }
 
 /// Serves requests until `shutdown`. Owns the connection tasks.
@@ -55,7 +55,7 @@ pub(crate) async fn serve(listener: TcpListener, admin: Arc<Admin>, shutdown: Ca
             Some(_) = connections.join_next() => {}
             accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => match accepted {
                 Ok((stream, _)) => {
-                    connections.spawn(converse(stream, admin.clone()));
+                    connections.spawn(serve_connection(stream, admin.clone()));
                 }
                 Err(why) => {
                     tracing::warn!("cannot accept on the admin listener: {why}");
@@ -67,12 +67,12 @@ pub(crate) async fn serve(listener: TcpListener, admin: Arc<Admin>, shutdown: Ca
     connections.shutdown().await;
 }
 
-async fn converse(stream: TcpStream, admin: Arc<Admin>) {
+async fn serve_connection(stream: TcpStream, admin: Arc<Admin>) {
     let answer = service_fn(|request: Request<Incoming>| {
         let (admin, request) = (admin.clone(), request.map(drop));
         // Use the blocking pool: merging many applications' metrics takes a while, and this runtime
         // also serves DNS.
-        let made = tokio::task::spawn_blocking(move || admin.answer(&request));
+        let made = tokio::task::spawn_blocking(move || admin.respond(&request));
         async move {
             let failed = |why| text(StatusCode::INTERNAL_SERVER_ERROR, format!("{why}\n"));
             Ok::<_, Infallible>(made.await.unwrap_or_else(failed))
@@ -89,7 +89,7 @@ async fn converse(stream: TcpStream, admin: Arc<Admin>) {
 }
 
 impl Admin {
-    fn answer<B>(&self, request: &Request<B>) -> Response<Full<Bytes>> {
+    fn respond<B>(&self, request: &Request<B>) -> Response<Full<Bytes>> {
         if !is_local(request.headers()) {
             // This prevents DNS rebinding, in which a web page gets its own name resolved to
             // loopback.
@@ -116,7 +116,7 @@ impl Admin {
 
     fn metrics(&self, headers: &HeaderMap) -> Response<Full<Bytes>> {
         let accept = headers.get(header::ACCEPT).and_then(|value| value.to_str().ok());
-        match self.page(accept.unwrap_or_default()) {
+        match self.render_metrics(accept.unwrap_or_default()) {
             Ok(page) => with_type(StatusCode::OK, page.kind, page.body),
             Err(why) => text(StatusCode::INTERNAL_SERVER_ERROR, format!("{why}\n")),
         }
@@ -126,7 +126,7 @@ impl Admin {
     ///
     /// # Errors
     /// Fails if the metrics cannot be encoded.
-    pub(crate) fn page(&self, accept: &str) -> Result<Page, PageError> {
+    pub(crate) fn render_metrics(&self, accept: &str) -> Result<MetricsResponse, MetricsEncodeError> {
         let format = Format::negotiate(accept, Format::Text);
         // Serialize scrapes, because each one rewrites the status gauges before encoding.
         let registry = self.registry.lock().unwrap_or_else(PoisonError::into_inner);
@@ -136,7 +136,7 @@ impl Admin {
         page.body = match format {
             Format::Text => page.body,
             Format::OpenMetrics => self.exemplars.add_to(page.text().unwrap_or_default()).into(),
-            Format::Protobuf => self.exemplars.add_to_messages(&page.body),
+            Format::Protobuf => self.exemplars.add_to_protobuf(&page.body),
         };
         self.apps.append_to(&mut page.body, format)?;
         Ok(page)
@@ -196,18 +196,18 @@ mod tests {
     fn admin() -> Admin {
         let mut registry = Registry::default();
         Admin {
-            live: Live::new(empty()),
-            board: Arc::new(Board::new("web-7".parse().unwrap(), 1, UnixMillis(1))),
+            live: ConfigStore::new(empty()),
+            board: Arc::new(StatusRegistry::new("web-7".parse().unwrap(), 1, UnixMillis(1))),
             metrics: ControlMetrics::register(&mut registry),
             registry: registry.into(),
             exemplars: Arc::default(),
-            apps: Apps::new("web-7".to_owned()),
+            apps: AppMetrics::new("web-7".to_owned()),
         }
     }
 
     async fn get(admin: &Admin, path: &str) -> (StatusCode, String) {
         let request = Request::get(path).header("host", "localhost:7302").body(()).unwrap();
-        let response = admin.answer(&request);
+        let response = admin.respond(&request);
         let status = response.status();
         let body = response.into_body().collect().await.unwrap().to_bytes();
         (status, String::from_utf8(body.to_vec()).unwrap())
@@ -247,7 +247,7 @@ mod tests {
             ("*/*", "text/plain", "_total"),
             ("application/openmetrics-text", "application/openm", ""),
         ] {
-            let page = admin().page(accept).unwrap();
+            let page = admin().render_metrics(accept).unwrap();
             let text = page.text().unwrap();
             assert!(page.kind.starts_with(kind), "{}", page.kind);
             for name in ["mesh_agent_streams_opened", "process_cpu_seconds"] {
@@ -278,13 +278,13 @@ mod tests {
             if let Some(host) = host {
                 request.headers_mut().insert(header::HOST, host.parse().unwrap());
             }
-            let refused = admin.answer(&request).status() == StatusCode::MISDIRECTED_REQUEST;
+            let refused = admin.respond(&request).status() == StatusCode::MISDIRECTED_REQUEST;
             assert_eq!(!refused, want, "{host:?}");
         }
         let two = Request::get("/ready").header("host", "localhost").header("host", "localhost");
-        let refused = admin.answer(&two.body(()).unwrap()).status();
+        let refused = admin.respond(&two.body(()).unwrap()).status();
         assert_eq!(refused, StatusCode::MISDIRECTED_REQUEST);
         let post = Request::post("/ready").header("host", "localhost").body(()).unwrap();
-        assert_eq!(admin.answer(&post).status(), StatusCode::METHOD_NOT_ALLOWED);
+        assert_eq!(admin.respond(&post).status(), StatusCode::METHOD_NOT_ALLOWED);
     }
 }

@@ -10,7 +10,7 @@ use tokio::sync::watch;
 /// The current API client. A connection stays bound to the certificate that it was opened with,
 /// even after that expires, so a renewed certificate needs new connections.
 #[derive(Debug)]
-pub(crate) struct Clients {
+pub(crate) struct ApiClients {
     current: ArcSwap<Client>,
     identity: Arc<SvidSource>,
     trust: Arc<TrustStore>,
@@ -21,7 +21,7 @@ pub(crate) struct Clients {
     renewed: watch::Sender<u64>,
 }
 
-impl Clients {
+impl ApiClients {
     /// Creates a client for the `configured` servers plus the previously discovered ones in `told`.
     pub(crate) fn new(
         identity: Arc<SvidSource>, trust: Arc<TrustStore>, configured: Vec<String>, told: &[String],
@@ -70,7 +70,7 @@ impl Clients {
     }
 
     /// Adopts the server list that a server advertised.
-    pub(crate) fn told(&self, servers: &[String]) {
+    pub(crate) fn set_discovered(&self, servers: &[String]) {
         let next = merged(&self.configured, servers);
         if next == self.addresses() {
             return;

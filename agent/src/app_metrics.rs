@@ -19,7 +19,7 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use mesh_core::name::InstanceId;
 use mesh_net::metrics::{EOF, Format, register_process};
-use parse::Page;
+use parse::Exposition;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, text};
 use prometheus_client::metrics::MetricType;
@@ -35,19 +35,19 @@ use crate::registry::HostState;
 const APPS_MAX: usize = 32;
 
 /// The timeout for scraping an application.
-const FETCH: Duration = Duration::from_secs(10);
+const SCRAPE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The minimum interval between scrapes of an application, however often the agent is scraped.
-const PAUSE: Duration = Duration::from_millis(900);
+const SCRAPE_INTERVAL_MIN: Duration = Duration::from_millis(900);
 
 /// Scrape results older than this are not exposed.
-const FRESH: Duration = Duration::from_secs(120);
+const SCRAPE_AGE_MAX: Duration = Duration::from_secs(120);
 
 /// The latest scrape result of each application on this host.
 #[derive(Debug)]
-pub(crate) struct Apps {
+pub(crate) struct AppMetrics {
     node: String,
-    told: ArcSwap<BTreeMap<InstanceId, Arc<Told>>>,
+    told: ArcSwap<BTreeMap<InstanceId, Arc<ScrapeResult>>>,
     /// Counts scrapes of the agent. A change triggers the next fetch.
     read: watch::Sender<u64>,
     /// The agent's own `process_*` metrics. Applications use the same names, so these are merged
@@ -57,23 +57,23 @@ pub(crate) struct Apps {
 
 /// The result of scraping one application.
 #[derive(Debug)]
-struct Told {
+struct ScrapeResult {
     service: String,
     at: Instant,
     /// The parsed metrics, or the reason why they are omitted.
-    page: Result<Page, String>,
+    page: Result<Exposition, String>,
 }
 
 /// An application to scrape.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Source {
+struct ScrapeTarget {
     instance: InstanceId,
     service: String,
     address: SocketAddr,
     path: String,
 }
 
-impl Apps {
+impl AppMetrics {
     pub(crate) fn new(node: String) -> Arc<Self> {
         let mut process = Registry::default();
         register_process(&mut process);
@@ -87,9 +87,9 @@ impl Apps {
         text::encode(&mut process, &self.process)?;
         let process = parse::page(&process).map_err(|_| fmt::Error)?;
         let fresh = self.fresh();
-        let owner = |(instance, told): &(InstanceId, Arc<Told>)| {
+        let owner = |(instance, told): &(InstanceId, Arc<ScrapeResult>)| {
             // Names of services, instances and nodes need no escaping.
-            let labels = self.whose(instance.as_str(), told);
+            let labels = self.owner_labels(instance.as_str(), told);
             labels.map(|(key, value)| format!("{key}=\"{value}\"")).join(",")
         };
         let owners: Vec<String> = fresh.iter().map(owner).collect();
@@ -107,15 +107,15 @@ impl Apps {
     }
 
     /// Returns the results that are recent enough to expose.
-    fn fresh(&self) -> Vec<(InstanceId, Arc<Told>)> {
+    fn fresh(&self) -> Vec<(InstanceId, Arc<ScrapeResult>)> {
         let told = self.told.load();
-        let fresh = told.iter().filter(|(_, told)| told.at.elapsed() < FRESH);
+        let fresh = told.iter().filter(|(_, told)| told.at.elapsed() < SCRAPE_AGE_MAX);
         fresh.map(|(instance, told)| (instance.clone(), Arc::clone(told))).collect()
     }
 
-    fn keep(&self, source: &Source, page: Result<Page, String>) {
+    fn store_result(&self, source: &ScrapeTarget, page: Result<Exposition, String>) {
         let before = self.told.load().get(&source.instance).cloned();
-        let duplicates = |page: &Result<Page, _>| page.as_ref().map_or(0, |page| page.duplicates);
+        let duplicates = |page: &Result<Exposition, _>| page.as_ref().map_or(0, |page| page.duplicates);
         if duplicates(&page) > 0 && before.as_ref().is_none_or(|told| duplicates(&told.page) == 0) {
             tracing::warn!(
                 instance = %source.instance,
@@ -130,7 +130,7 @@ impl Apps {
             tracing::warn!(instance = %source.instance, "its metrics are left out: {why}");
         }
         let service = source.service.clone();
-        let told = Arc::new(Told { service, at: Instant::now(), page });
+        let told = Arc::new(ScrapeResult { service, at: Instant::now(), page });
         self.told.rcu(|all| {
             let mut all = BTreeMap::clone(all);
             all.insert(source.instance.clone(), Arc::clone(&told));
@@ -138,11 +138,11 @@ impl Apps {
         });
     }
 
-    fn whose<'a>(&'a self, instance: &'a str, told: &'a Told) -> [(&'a str, &'a str); 3] {
+    fn owner_labels<'a>(&'a self, instance: &'a str, told: &'a ScrapeResult) -> [(&'a str, &'a str); 3] {
         [("service", &told.service), ("instance", instance), ("node", &self.node)]
     }
 
-    fn forget_all_but(&self, sources: &[Source]) {
+    fn retain_targets(&self, sources: &[ScrapeTarget]) {
         let is_there = |id: &InstanceId| sources.iter().any(|source| source.instance == *id);
         if !self.told.load().keys().all(is_there) {
             self.told.rcu(|all| {
@@ -157,10 +157,10 @@ impl Apps {
 /// Scrapes the applications in `host` until `stop`. Each scrape of the agent triggers a fetch from
 /// every application that has none in flight.
 pub(crate) async fn run(
-    apps: Arc<Apps>, host: watch::Receiver<Arc<HostState>>, stop: CancellationToken,
+    apps: Arc<AppMetrics>, host: watch::Receiver<Arc<HostState>>, stop: CancellationToken,
 ) {
     let mut read = apps.read.subscribe();
-    let mut asking: JoinSet<(Source, Result<Page, String>)> = JoinSet::new();
+    let mut asking: JoinSet<(ScrapeTarget, Result<Exposition, String>)> = JoinSet::new();
     // When each application was last scraped, and which scrapes are in flight.
     let mut asked: BTreeMap<InstanceId, Instant> = BTreeMap::new();
     let mut busy: BTreeSet<InstanceId> = BTreeSet::new();
@@ -173,23 +173,23 @@ pub(crate) async fn run(
                 // is not scraped again.
                 let Ok((source, page)) = done else { continue };
                 busy.remove(&source.instance);
-                apps.keep(&source, page);
+                apps.store_result(&source, page);
             }
             changed = read.changed() => {
                 if changed.is_err() {
                     break;
                 }
-                let sources = sources(&host.borrow());
-                apps.forget_all_but(&sources);
+                let sources = scrape_targets(&host.borrow());
+                apps.retain_targets(&sources);
                 asked.retain(|id, _| sources.iter().any(|source| source.instance == *id));
                 for source in sources {
                     let last = asked.get(&source.instance);
-                    let is_early = last.is_some_and(|last| last.elapsed() < PAUSE);
+                    let is_early = last.is_some_and(|last| last.elapsed() < SCRAPE_INTERVAL_MIN);
                     if is_early || !busy.insert(source.instance.clone()) {
                         continue;
                     }
                     asked.insert(source.instance.clone(), Instant::now());
-                    asking.spawn(ask(source));
+                    asking.spawn(scrape(source));
                 }
             }
         }
@@ -197,22 +197,22 @@ pub(crate) async fn run(
     asking.shutdown().await;
 }
 
-async fn ask(source: Source) -> (Source, Result<Page, String>) {
+async fn scrape(source: ScrapeTarget) -> (ScrapeTarget, Result<Exposition, String>) {
     let asking = async {
         let text = fetch::get(source.address, &source.path).await?;
         parse::page(&text)
     };
-    let page = timeout(FETCH, asking).await;
+    let page = timeout(SCRAPE_TIMEOUT, asking).await;
     let page = page.unwrap_or_else(|_| Err(format!("no answer within {FETCH:?}")));
     (source, page)
 }
 
 /// Returns the instances that expose metrics. If there are too many, the first ones by name are
 /// used.
-fn sources(host: &HostState) -> Vec<Source> {
-    let source = |(id, declared): (&InstanceId, &Arc<crate::registry::Declared>)| {
+fn scrape_targets(host: &HostState) -> Vec<ScrapeTarget> {
+    let source = |(id, declared): (&InstanceId, &Arc<crate::registry::DeclaredInstance>)| {
         let metrics = declared.file.metrics.as_ref()?;
-        Some(Source {
+        Some(ScrapeTarget {
             instance: id.clone(),
             service: declared.file.service.to_string(),
             address: SocketAddr::new(declared.file.address, metrics.port),
@@ -223,7 +223,7 @@ fn sources(host: &HostState) -> Vec<Source> {
 }
 
 /// Reports `mesh_app_up`, and triggers the next fetch.
-impl Collector for Apps {
+impl Collector for AppMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
         self.read.send_modify(|count| *count += 1);
         let fresh = self.fresh();
@@ -233,7 +233,7 @@ impl Collector for Apps {
         let help = "Whether an application's metrics could be had";
         let mut of = encoder.encode_descriptor("mesh_app_up", help, None, MetricType::Gauge)?;
         for (instance, told) in &fresh {
-            let labels = self.whose(instance.as_str(), told);
+            let labels = self.owner_labels(instance.as_str(), told);
             of.encode_family(&labels)?.encode_gauge(&i64::from(told.page.is_ok()))?;
         }
         Ok(())

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use mesh_core::limits::RECONNECT_MS_MAX;
 
-const BACKOFF_LEAST_MS: u64 = 500;
+const BACKOFF_MIN_MS: u64 = 500;
 
 /// Returns the delay before reconnect attempt `attempt`, counted from 1.
 ///
@@ -16,16 +16,16 @@ const BACKOFF_LEAST_MS: u64 = 500;
 /// Panics if `jitter_permille` exceeds 1000.
 pub fn wait_before(attempt: u32, jitter_permille: u32) -> Duration {
     assert!(jitter_permille <= 1000, "jitter is a fraction of one");
-    let doubled = BACKOFF_LEAST_MS.saturating_mul(1 << attempt.min(16));
-    let bound = doubled.clamp(BACKOFF_LEAST_MS, RECONNECT_MS_MAX);
+    let doubled = BACKOFF_MIN_MS.saturating_mul(1 << attempt.min(16));
+    let bound = doubled.clamp(BACKOFF_MIN_MS, RECONNECT_MS_MAX);
     Duration::from_millis(
-        BACKOFF_LEAST_MS + (bound - BACKOFF_LEAST_MS) * u64::from(jitter_permille) / 1000,
+        BACKOFF_MIN_MS + (bound - BACKOFF_MIN_MS) * u64::from(jitter_permille) / 1000,
     )
 }
 
 /// Returns the delay after a server asked the agent to wait `pause_ms`: that value plus up to 100%
 /// jitter, capped at `RECONNECT_MS_MAX`.
-pub fn wait_as_told(pause_ms: u64, jitter_permille: u32) -> Duration {
+pub fn server_requested_delay(pause_ms: u64, jitter_permille: u32) -> Duration {
     let pause = pause_ms.min(RECONNECT_MS_MAX);
     let chance = pause * u64::from(jitter_permille) / 1000;
     Duration::from_millis((pause + chance).min(RECONNECT_MS_MAX))
@@ -80,7 +80,7 @@ mod tests {
             (u64::MAX, 0, 5_000),
         ];
         for (pause, jitter, want) in cases {
-            assert_eq!(wait_as_told(pause, jitter), Duration::from_millis(want), "{pause}");
+            assert_eq!(server_requested_delay(pause, jitter), Duration::from_millis(want), "{pause}");
         }
     }
 

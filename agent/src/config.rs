@@ -3,6 +3,8 @@
 //!
 //! Every setting has one entry in `SETTINGS`.
 
+#[doc(hidden)]
+pub use crate::compat::config_aliases::*;
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -13,12 +15,12 @@ use mesh_core::intercept;
 use mesh_core::name::{NodeName, ZoneName};
 pub use mesh_net::otlp::Collector;
 use mesh_net::settings::{self, Key, Kind, Table};
-pub use mesh_net::settings::{Settings, SettingsError as ConfigError, Wrong};
+pub use mesh_net::settings::{Settings, SettingsError as ConfigError, SettingProblem};
 pub use mesh_net::telemetry::LogFormat;
 use mesh_net::token::JOIN_TOKEN_FILE;
 pub use mesh_proxy::config::LocalCallers;
 use mesh_telemetry::access_log;
-pub use mesh_telemetry::access_log::Sink;
+pub use mesh_telemetry::access_log::SinkConfig;
 
 /// The default timeout for exporting one batch.
 const COLLECTOR_WITHIN: Duration = Duration::from_secs(10);
@@ -81,7 +83,7 @@ pub struct Config {
     /// Connection and drain limits.
     pub limits: Limits,
     /// The access log sinks.
-    pub access_log: Vec<Sink>,
+    pub access_log: Vec<SinkConfig>,
     /// The OTLP collector for traces and for access logs sent to `otlp`. Without one, no traces are
     /// recorded.
     pub otlp: Option<Collector>,
@@ -141,11 +143,11 @@ impl Config {
             dns_consul: None,
             dns_left_ports: BTreeSet::new(),
             zone: None,
-            ca_bundle: system_authorities(),
+            ca_bundle: system_ca_bundle(),
             cgroup_root: None,
             workers: available_parallelism().map_or(1, usize::from).min(WORKERS_MAX),
             limits: Limits::default(),
-            access_log: vec![Sink::usual()],
+            access_log: vec![SinkConfig::usual()],
             otlp: None,
             log: "info".to_owned(),
             log_format: LogFormat::default(),
@@ -158,7 +160,7 @@ impl Config {
     /// # Errors
     /// Reports every setting that is invalid, or required and missing.
     pub fn resolve(settings: &Settings, host: &str) -> Result<Self, ConfigError> {
-        let mut reader = Reader(settings::Reader::new(settings));
+        let mut reader = ConfigReader(settings::Reader::new(settings));
         let config = reader.config(host);
         reader.0.finish(config)
     }
@@ -258,9 +260,9 @@ const KEYS: [Key; 30] = [
     Key::new("limits.handover", Kind::Text, "\"10m\"", "Longest drain when it is reloaded"),
 ];
 
-struct Reader<'a>(settings::Reader<'a>);
+struct ConfigReader<'a>(settings::Reader<'a>);
 
-impl Reader<'_> {
+impl ConfigReader<'_> {
     /// Returns `None` if a required setting is missing or invalid.
     fn config(&mut self, host: &str) -> Option<Config> {
         let node = self.0.name_or_host("node", host, "node name");
@@ -346,7 +348,7 @@ impl Reader<'_> {
 
     fn interception(&mut self, config: &mut Config) {
         let bind = "127.0.0.1 and a port, or \"\" for none, such as";
-        config.intercept = self.0.value("intercept", bind, redirected).unwrap_or(config.intercept);
+        config.intercept = self.0.value("intercept", bind, parse_intercept_address).unwrap_or(config.intercept);
         let others = |text: &str| match text {
             "pass" => Some(InterceptOthers::Pass),
             "refuse" => Some(InterceptOthers::Refuse),
@@ -376,7 +378,7 @@ impl Reader<'_> {
 }
 
 /// Returns the system CA bundle: Debian's path, or RHEL's if only that one exists.
-fn system_authorities() -> PathBuf {
+fn system_ca_bundle() -> PathBuf {
     let debian = Path::new("/etc/ssl/certs/ca-certificates.crt");
     let rhel = Path::new("/etc/pki/tls/certs/ca-bundle.crt");
     if !debian.exists() && rhel.exists() { rhel.into() } else { debian.into() }
@@ -396,7 +398,7 @@ fn loopback(text: &str) -> Option<Option<SocketAddr>> {
 
 /// Parses the `intercept` address. Redirected IPv4 connections only arrive on 127.0.0.1, and the
 /// port must leave room for the following ones.
-fn redirected(text: &str) -> Option<Option<SocketAddr>> {
+fn parse_intercept_address(text: &str) -> Option<Option<SocketAddr>> {
     let fits = |address: SocketAddr| {
         address.ip() == Ipv4Addr::LOCALHOST && intercept::ports_from(address.port()).is_some()
     };

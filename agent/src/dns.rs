@@ -29,28 +29,28 @@ use std::sync::atomic::AtomicU64;
 
 use forward::Forwarder;
 use futures_util::future::OptionFuture;
-use handler::{Desk, Zone};
-use limits::{FIRST_USE, FIRST_USES_MAX, RESOLV_CONF_INTERVAL};
+use handler::{QueryHandler, Zone};
+use limits::{FIRST_USE_TIMEOUT, FIRST_USES_MAX, RESOLV_CONF_INTERVAL};
 use mesh_net::listeners::Listeners;
-use mesh_proxy::listener::virtual_ip::NameStates;
-use mesh_proxy::state::config_store::Live;
-pub(crate) use names::Names;
+use mesh_proxy::listener::virtual_ip::VirtualIpStates;
+use mesh_proxy::state::config_store::ConfigStore;
+pub(crate) use names::NameTracker;
 use resolv_conf::UpstreamWatcher;
 use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::metrics::ControlMetrics;
 use crate::registry::HostState;
-use crate::status::Board;
+use crate::status::StatusRegistry;
 
 /// The dependencies and settings of the DNS server.
 pub(crate) struct Dns {
-    pub(crate) live: Arc<Live>,
-    pub(crate) names: Arc<Names>,
+    pub(crate) live: Arc<ConfigStore>,
+    pub(crate) names: Arc<NameTracker>,
     /// The proxy's listeners for each name.
-    pub(crate) states: watch::Receiver<NameStates>,
+    pub(crate) states: watch::Receiver<VirtualIpStates>,
     pub(crate) host: watch::Receiver<Arc<HostState>>,
-    pub(crate) board: Arc<Board>,
+    pub(crate) board: Arc<StatusRegistry>,
     pub(crate) metrics: ControlMetrics,
     /// The mesh's zone, such as `mesh`.
     pub(crate) zone: String,
@@ -65,11 +65,11 @@ pub(crate) struct Dns {
 /// Serves DNS until `shutdown`.
 pub(crate) async fn run(dns: Dns, shutdown: CancellationToken) {
     let Dns { live, names, states, host, board, metrics, zone, mesh, consul, sockets } = dns;
-    let (turn, first_use) = (AtomicU64::new(0), FIRST_USE);
+    let (turn, first_use) = (AtomicU64::new(0), FIRST_USE_TIMEOUT);
     let patience = Semaphore::new(FIRST_USES_MAX);
     let known = names.clone();
     let forwarder = Forwarder::default();
-    let desk = Desk { live, names: known, states, metrics, turn, first_use, patience, forwarder };
+    let desk = QueryHandler { live, names: known, states, metrics, turn, first_use, patience, forwarder };
     let desk = Arc::new(desk);
     let mut watcher = mesh.and_then(UpstreamWatcher::new);
     // Load the upstream servers first, because early queries would otherwise be refused.
@@ -112,7 +112,7 @@ pub(crate) async fn run(dns: Dns, shutdown: CancellationToken) {
     };
     // The name tracker outlives the last response, so that the next process inherits every name
     // that was looked up.
-    tokio::join!(serving, names::keep(names, host, answered.clone()));
+    tokio::join!(serving, names::run_name_tracker(names, host, answered.clone()));
 }
 
 #[cfg(test)]

@@ -9,26 +9,26 @@ mod schedule;
 mod state;
 mod store;
 
+#[doc(hidden)]
+pub use crate::compat::health_aliases::*;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use checker::{Checker, named};
+use checker::{Checker, with_names};
 use mesh_core::catalog::CheckStatus;
 use mesh_core::command::HealthChange;
 use mesh_core::hostfile::CheckFile;
 use mesh_core::name::InstanceId;
-pub use state::{CheckState, Try, fold};
+pub use state::{CheckState, ProbeResult, combine_checks};
 pub use store::HealthStore;
-use store::Said;
+use store::TtlUpdateTimes;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-#[doc(hidden)]
-pub use crate::compat::health::*;
-use crate::registry::{Declared, HostState};
+use crate::registry::{DeclaredInstance, HostState};
 
 /// Maximum number of queued probe outcomes.
 const OUTCOMES_MAX: usize = 256;
@@ -43,18 +43,18 @@ pub struct Sources {
     /// The host's declared instances.
     pub host: watch::Receiver<Arc<HostState>>,
     /// Updates for instances with a `ttl` check. The running checker holds the lock.
-    pub words: Arc<tokio::sync::Mutex<mpsc::Receiver<Word>>>,
+    pub words: Arc<tokio::sync::Mutex<mpsc::Receiver<HealthUpdate>>>,
     /// The cgroup v2 mount point, if there is one.
     pub cgroups: Option<PathBuf>,
 }
 
 /// An externally reported health status for instances.
 #[derive(Debug)]
-pub struct Word {
+pub struct HealthUpdate {
     /// The instances to update.
     pub instances: Vec<InstanceId>,
     /// The reported status.
-    pub tried: Try,
+    pub tried: ProbeResult,
     /// Receives the result, or the reason why the update was rejected.
     pub reply: oneshot::Sender<Result<(), String>>,
 }
@@ -63,22 +63,22 @@ pub struct Word {
 /// restart.
 pub fn initial(host: &HostState, store: &HealthStore) -> Report {
     let kept = store.load();
-    let change = |(id, declared): (&InstanceId, &Arc<Declared>)| {
+    let change = |(id, declared): (&InstanceId, &Arc<DeclaredInstance>)| {
         let known = kept.get(id);
         let status = |(name, _): (String, &CheckFile)| {
             let held = known.and_then(|known| known.get(&name)).cloned();
             let state = held.map_or(CheckState::Unknown, CheckState::Restored);
             (name, state.status())
         };
-        let checks = named(&declared.file.checks).into_iter().map(status).collect();
-        (id.clone(), folded(declared, checks))
+        let checks = with_names(&declared.file.checks).into_iter().map(status).collect();
+        (id.clone(), combined_health(declared, checks))
     };
     host.instances.iter().map(change).collect()
 }
 
 /// Combines `checks` into an instance's health, taking maintenance and drain into account.
-fn folded(declared: &Declared, mut checks: BTreeMap<String, CheckStatus>) -> HealthChange {
-    let health = fold(checks.values());
+fn combined_health(declared: &DeclaredInstance, mut checks: BTreeMap<String, CheckStatus>) -> HealthChange {
+    let health = combine_checks(checks.values());
     HealthChange { health: declared.out.cover(health, &mut checks), checks }
 }
 
@@ -92,10 +92,10 @@ pub async fn run(
     let mut words = Arc::clone(&sources.words).lock_owned().await;
     let (results, mut outcomes) = mpsc::channel(OUTCOMES_MAX);
     let mut checker = Checker::new(store.load(), results, sources.cgroups.map(Arc::new));
-    checker.restored_said = store.load_said();
+    checker.restored_said = store.load_ttl_times();
     checker.reconcile(&sources.host.borrow_and_update().clone());
     checker.publish(&report);
-    let mut saved = (report.borrow().clone(), checker.said());
+    let mut saved = (report.borrow().clone(), checker.ttl_update_times());
     // Saves run one at a time in the background, so that a stalled disk does not delay check
     // results.
     let mut saving = JoinSet::new();
@@ -109,12 +109,12 @@ pub async fn run(
                 Ok(()) => checker.reconcile(&sources.host.borrow_and_update().clone()),
                 Err(_) => break,
             },
-            Some(outcome) = outcomes.recv() => checker.take(outcome),
-            Some(word) = words.recv() => checker.hear(word),
+            Some(outcome) = outcomes.recv() => checker.record_outcome(outcome),
+            Some(word) = words.recv() => checker.handle_update(word),
             Some(_) = checker.tasks.join_next() => {}
             Some(_) = saving.join_next() => {}
             _ = save.tick(), if saving.is_empty() => {
-                let now = (report.borrow().clone(), checker.said());
+                let now = (report.borrow().clone(), checker.ttl_update_times());
                 if now != saved {
                     let news = (now.0 != saved.0).then(|| now.0.clone());
                     save_on_disk(&mut saving, &store, news, now.1.clone());
@@ -128,21 +128,21 @@ pub async fn run(
     // Wait for the previous save, which could otherwise overwrite the final one.
     while saving.join_next().await.is_some() {}
     let last = report.borrow().clone();
-    save_on_disk(&mut saving, &store, Some(last), checker.said());
+    save_on_disk(&mut saving, &store, Some(last), checker.ttl_update_times());
     // An error can only be a panic, which is already logged.
     let _ = saving.join_next().await;
 }
 
 /// Saves the report, if there is a new one, and then the TTL update times, on the blocking pool.
 fn save_on_disk(
-    saving: &mut JoinSet<()>, store: &HealthStore, report: Option<Arc<Report>>, said: Said,
+    saving: &mut JoinSet<()>, store: &HealthStore, report: Option<Arc<Report>>, said: TtlUpdateTimes,
 ) {
     let store = store.clone();
     saving.spawn_blocking(move || {
         if let Some(report) = report {
             store.save(&report);
         }
-        store.save_said(&said);
+        store.save_ttl_times(&said);
     });
 }
 

@@ -21,11 +21,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-pub use launch::{Role, launch, pass_on, role};
+pub use launch::{Role, launch, spawn_successor, role};
 use mesh_core::name::ServiceName;
 use mesh_net::listeners::Listeners;
 pub use predecessor::Predecessor;
-pub(crate) use successor::{Over, Successor};
+pub(crate) use successor::{DrainCutoff, Successor};
 use tokio::sync::Notify;
 
 /// Starts another agent process and passes it this end of the hot restart socket.
@@ -56,16 +56,16 @@ impl Handover {
 }
 
 /// Counts the in-flight requests to a service's instance on a local port.
-type Count = Arc<dyn Fn(&ServiceName, u16) -> u64 + Send + Sync>;
+type InFlightCounter = Arc<dyn Fn(&ServiceName, u16) -> u64 + Send + Sync>;
 
 /// Counts in-flight requests to this host's services, in this process and the previous one.
 #[derive(Clone)]
-pub(crate) struct Carried {
-    pub(crate) here: Count,
+pub(crate) struct InFlightCounts {
+    pub(crate) here: InFlightCounter,
     pub(crate) before: Option<Arc<Predecessor>>,
 }
 
-impl Carried {
+impl InFlightCounts {
     /// Returns the number of in-flight requests to the instance of `service` on `port`. Waits at
     /// most one second. A process that does not respond counts as having one.
     pub(crate) async fn calls(&self, service: &ServiceName, port: u16) -> u64 {

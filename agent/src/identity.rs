@@ -10,8 +10,10 @@ mod renew;
 mod revalidate;
 mod store;
 
+#[doc(hidden)]
+pub use crate::compat::identity_aliases::*;
 pub use enrol::{EnrolError, Join, credential, load_or_enrol};
-pub(crate) use manager::{Keeper, restore, run};
+pub(crate) use manager::{CertManager, restore, run};
 use mesh_core::identity::SpiffeId;
 use mesh_core::name::ServiceName;
 use mesh_core::time::UnixMillis;
@@ -19,7 +21,7 @@ use mesh_net::pem;
 use mesh_net::telemetry::Chain;
 use mesh_net::tls::{Svid, TlsError};
 pub use mesh_proxy::state::identities::Identities;
-pub use renew::{Inverted, renew_at};
+pub use renew::{InvertedValidity, renew_at};
 use serde::Serialize;
 pub(crate) use store::private_dir;
 pub use store::{Enrolled, IdentityStore, StoreError};
@@ -27,7 +29,7 @@ pub use store::{Enrolled, IdentityStore, StoreError};
 /// A service's identity in PEM, for a program that does its own TLS. It does not implement `Debug`,
 /// because it holds a key.
 #[derive(Serialize)]
-pub(crate) struct Shown {
+pub(crate) struct ExportedIdentity {
     /// The certificate, its intermediate and its key.
     identity_pem: String,
     /// The mesh's root CA certificates.
@@ -39,15 +41,15 @@ pub(crate) struct Shown {
 ///
 /// # Errors
 /// Returns a human-readable reason if there is none.
-pub(crate) fn show(
+pub(crate) fn export_identity(
     store: &IdentityStore, identities: &Identities, service: &ServiceName,
-) -> Result<Shown, String> {
+) -> Result<ExportedIdentity, String> {
     let none = || {
         format!("{service} has no certificate here, expected a service that a host file declares")
     };
     let held = identities.service(service).ok_or_else(none)?.current();
     let kept = store.svid(service).map_err(|why| Chain(&why).to_string())?.ok_or_else(none)?;
-    Ok(Shown {
+    Ok(ExportedIdentity {
         identity_pem: kept.chain_pem + &pem::encode("PRIVATE KEY", &kept.key_der),
         roots_pem: pem::certificates(&identities.trust().bundle().roots),
         expires_at: held.not_after,
@@ -75,14 +77,14 @@ pub enum LeafError {
 ///
 /// # Errors
 /// Returns `LeafError` otherwise.
-pub(crate) fn leaf(
+pub(crate) fn parse_leaf(
     chain_pem: &str, key_der: &[u8], expected: &SpiffeId,
 ) -> Result<Svid, LeafError> {
-    naming(Svid::from_pem(chain_pem, key_der)?, expected)
+    check_identity(Svid::from_pem(chain_pem, key_der)?, expected)
 }
 
 /// Returns `svid` if it names `expected`.
-fn naming(svid: Svid, expected: &SpiffeId) -> Result<Svid, LeafError> {
+fn check_identity(svid: Svid, expected: &SpiffeId) -> Result<Svid, LeafError> {
     if svid.id != *expected {
         return Err(LeafError::Identity { found: svid.id.into(), expected: expected.clone() });
     }
@@ -104,14 +106,14 @@ mod tests {
         let (web, id): (ServiceName, _) = ("web".parse().unwrap(), ca.service_id("web"));
         identities.put(&web, ca.svid(&id));
         let source = identities.service(&web).unwrap();
-        assert!(identities.holds(&id, &source));
+        assert!(identities.is_current(&id, &source));
         identities.remove(&web);
-        assert!(!identities.holds(&id, &source), "taken back");
+        assert!(!identities.is_current(&id, &source), "taken back");
         let next = ca.svid(&id);
         let serial = next.serial.clone();
         identities.put(&web, next);
-        assert!(identities.holds(&id, &source), "there is one again");
+        assert!(identities.is_current(&id, &source), "there is one again");
         assert_eq!(source.current().serial, serial);
-        assert!(identities.holds(&ca.node_id("n1"), &identities.node()));
+        assert!(identities.is_current(&ca.node_id("n1"), &identities.node()));
     }
 }

@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 
 fn main() -> ExitCode {
     let (listeners, predecessor) = match hot_restart::role() {
-        Role::Launcher => return hot_restart::pass_on(),
+        Role::Launcher => return hot_restart::spawn_successor(),
         Role::Agent => (Listeners::of_service(), None),
         Role::Successor => match Predecessor::on_stdin() {
             Ok(predecessor) => (Listeners::of_successor(), Some(predecessor)),
@@ -81,38 +81,38 @@ async fn serve(
     };
     let agent = mesh_agent::run(config, deps);
     tokio::pin!(agent);
-    let reloads = pass_on_reloads(&asked);
+    let reloads = forward_reload_signals(&asked);
     tokio::pin!(reloads);
     // Both selects are cancel safe: the first two futures are pinned and resume where they were.
     tokio::select! {
         ended = &mut agent => return ended,
         never = &mut reloads => match never {},
-        () = asked_to_stop() => tracing::info!("stopping"),
+        () = wait_for_stop_signal() => tracing::info!("stopping"),
     }
     shutdown.cancel();
     tokio::select! {
         ended = &mut agent => return ended,
         never = &mut reloads => match never {},
-        () = told(SignalKind::interrupt()) => tracing::info!("stopping at once"),
+        () = wait_for_signal(SignalKind::interrupt()) => tracing::info!("stopping at once"),
     }
     Ok(())
 }
 
-async fn asked_to_stop() {
+async fn wait_for_stop_signal() {
     tokio::select! {
-        () = told(SignalKind::terminate()) => {}
-        () = told(SignalKind::interrupt()) => {}
+        () = wait_for_signal(SignalKind::terminate()) => {}
+        () = wait_for_signal(SignalKind::interrupt()) => {}
     }
 }
 
-async fn pass_on_reloads(asked: &Notify) -> std::convert::Infallible {
+async fn forward_reload_signals(asked: &Notify) -> std::convert::Infallible {
     loop {
-        told(SignalKind::hangup()).await;
+        wait_for_signal(SignalKind::hangup()).await;
         asked.notify_one();
     }
 }
 
-async fn told(kind: SignalKind) {
+async fn wait_for_signal(kind: SignalKind) {
     match signal(kind) {
         Ok(mut signal) => drop(signal.recv().await),
         Err(why) => {

@@ -4,7 +4,7 @@
 use std::sync::atomic::{AtomicI64, AtomicU64};
 
 use mesh_core::limits::LEAF_LATE_PART;
-use mesh_proxy::state::identities::Life;
+use mesh_proxy::state::identities::Validity;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -107,7 +107,7 @@ impl ControlMetrics {
         self.index.set(i64::try_from(status.revision.index).unwrap_or(i64::MAX));
         let first = status.leaves.values().map(|life| life.ends.0).min().unwrap_or_default();
         self.leaf_expiry.set(seconds(first));
-        let late = |life: &Life| life.ends.0 - life.ends.since(life.begins) / LEAF_LATE_PART;
+        let late = |life: &Validity| life.ends.0 - life.ends.since(life.begins) / LEAF_LATE_PART;
         self.leaf_late.set(seconds(status.leaves.values().map(late).min().unwrap_or_default()));
         self.refused.set(count(status.refused.len()));
         self.problems.set(count(status.problems.len()));
@@ -139,7 +139,7 @@ mod tests {
     fn status_becomes_metrics() {
         let mut registry = Registry::default();
         let metrics = ControlMetrics::register(&mut registry);
-        let board = crate::status::Board::new("web-7".parse().unwrap(), 1, UnixMillis(2_500));
+        let board = crate::status::StatusRegistry::new("web-7".parse().unwrap(), 1, UnixMillis(2_500));
         metrics.show(&board.status());
         let mut text = String::new();
         prometheus_client::encoding::text::encode(&mut text, &registry).unwrap();

@@ -13,21 +13,21 @@ use mesh_core::stream::ExposedPort;
 use mesh_core::unit::UnitPath;
 use mesh_net::telemetry::Chain;
 use mesh_proxy::attest::{CallerRule, Callers, Uid, UserError, uid_of};
-use mesh_proxy::state::config_store::{Hosted, Live};
+use mesh_proxy::state::config_store::{Hosted, ConfigStore};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use crate::accounts::primary_group;
 use crate::health::Report;
-use crate::registry::{Declared, HostState, Problem};
-use crate::status::{Board, InstanceLine};
+use crate::registry::{DeclaredInstance, HostState, HostProblem};
+use crate::status::{StatusRegistry, InstanceLine};
 
 /// How often user names are resolved again.
-const LOOK_AGAIN: Duration = Duration::from_secs(60);
+const USER_LOOKUP_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The same interval while a user is not found.
-const LOOK_SOON: Duration = Duration::from_secs(5);
+const USER_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// How long a user that the name service no longer knows keeps its uid. A deleted user is
 /// indistinguishable from a directory server outage.
@@ -37,10 +37,10 @@ const MISSING_MAX: Duration = Duration::from_secs(3600);
 const USERS_AT_ONCE: usize = 16;
 
 /// The dependencies of the task that publishes the host's local state.
-pub(crate) struct Local {
-    pub(crate) live: Arc<Live>,
+pub(crate) struct LocalPublisher {
+    pub(crate) live: Arc<ConfigStore>,
     pub(crate) callers: Arc<Callers>,
-    pub(crate) board: Arc<Board>,
+    pub(crate) board: Arc<StatusRegistry>,
     pub(crate) host: watch::Receiver<Arc<HostState>>,
     pub(crate) health: watch::Receiver<Arc<Report>>,
     pub(crate) exposed: watch::Receiver<Vec<ExposedPort>>,
@@ -48,18 +48,18 @@ pub(crate) struct Local {
 
 /// The state from which callers are identified.
 #[derive(Debug, Default)]
-pub(crate) struct Recognised {
+pub(crate) struct AttestationState {
     /// The active rules.
     rules: Vec<CallerRule>,
     users: Users,
 }
 
 /// The users that the host's files name.
-type Users = BTreeMap<String, User>;
+type Users = BTreeMap<String, ResolvedUser>;
 
 /// The result of resolving a user name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct User {
+struct ResolvedUser {
     /// The uid, or `None` if there is no such user.
     uid: Option<Uid>,
     /// Why the latest lookup failed.
@@ -68,30 +68,30 @@ struct User {
     missing: Option<Instant>,
 }
 
-impl Recognised {
+impl AttestationState {
     /// Returns the delay until users are resolved again. A user that has been missing for a long
     /// time no longer causes fast retries.
-    fn look_again(&self) -> Duration {
+    fn next_lookup_delay(&self) -> Duration {
         let is_missed =
-            |user: &User| user.missing.is_some_and(|since| since.elapsed() < MISSING_MAX);
-        if self.users.values().any(is_missed) { LOOK_SOON } else { LOOK_AGAIN }
+            |user: &ResolvedUser| user.missing.is_some_and(|since| since.elapsed() < MISSING_MAX);
+        if self.users.values().any(is_missed) { USER_RETRY_INTERVAL } else { USER_LOOKUP_INTERVAL }
     }
 }
 
 /// Keeps the local part of the snapshot, the caller rules and the status in sync with the host's
 /// declarations, until `shutdown`.
-pub(crate) async fn run(mut local: Local, mut known: Recognised, shutdown: CancellationToken) {
+pub(crate) async fn run(mut local: LocalPublisher, mut known: AttestationState, shutdown: CancellationToken) {
     let work = async {
         loop {
             local.publish();
             // A uid can change, and a directory server can recover.
-            local.recognise(&mut known).await;
+            local.update_caller_rules(&mut known).await;
             // Cancel safe: no branch consumes anything.
             let gone = tokio::select! {
                 changed = local.host.changed() => changed.is_err(),
                 changed = local.health.changed() => changed.is_err(),
                 changed = local.exposed.changed() => changed.is_err(),
-                () = sleep(known.look_again()) => false,
+                () = sleep(known.next_lookup_delay()) => false,
             };
             if gone {
                 return;
@@ -101,7 +101,7 @@ pub(crate) async fn run(mut local: Local, mut known: Recognised, shutdown: Cance
     let _: Option<()> = shutdown.run_until_cancelled(work).await;
 }
 
-impl Local {
+impl LocalPublisher {
     /// Publishes the host's instances.
     pub(crate) fn publish(&mut self) {
         let host = self.host.borrow_and_update().clone();
@@ -115,9 +115,9 @@ impl Local {
     }
 
     /// Resolves users and applies the rules that identify callers.
-    pub(crate) async fn recognise(&mut self, known: &mut Recognised) {
+    pub(crate) async fn update_caller_rules(&mut self, known: &mut AttestationState) {
         let host = self.host.borrow().clone();
-        known.users = look_up(&host, &known.users).await;
+        known.users = resolve_users(&host, &known.users).await;
         let (rules, mut problems) = rules(&host, &known.users);
         if rules != known.rules {
             self.callers.set_rules(rules.clone());
@@ -136,7 +136,7 @@ pub(crate) fn hosted(host: &HostState, health: &Report) -> Hosted {
         .filter(|declared| declared.file.unit.is_some() || declared.file.user.is_some())
         .map(|declared| &declared.file.service)
         .collect();
-    let instance = |(id, declared): (&InstanceId, &Arc<Declared>)| {
+    let instance = |(id, declared): (&InstanceId, &Arc<DeclaredInstance>)| {
         let file = &declared.file;
         let listeners = file.upstreams.iter().filter_map(|upstream| {
             let listen = upstream.listen?;
@@ -160,7 +160,7 @@ pub(crate) fn hosted(host: &HostState, health: &Report) -> Hosted {
 }
 
 fn lines(host: &HostState, health: &Report) -> BTreeMap<InstanceId, InstanceLine> {
-    let line = |(id, declared): (&InstanceId, &Arc<Declared>)| {
+    let line = |(id, declared): (&InstanceId, &Arc<DeclaredInstance>)| {
         let checks = health.get(id).map(|change| &change.checks).into_iter().flatten();
         let of_people = |name: &str| [MAINTENANCE, DRAINED].contains(&name);
         let failing = checks.filter(|(name, status)| !status.passing && !of_people(name));
@@ -183,29 +183,29 @@ fn health_of(health: &Report, id: &InstanceId) -> Health {
 /// Resolves the users that `host` names. `before` holds the previous results.
 ///
 /// Lookups run concurrently, because an unresponsive directory server costs seconds for each.
-async fn look_up(host: &HostState, before: &Users) -> Users {
+async fn resolve_users(host: &HostState, before: &Users) -> Users {
     let named = host.instances.values().filter_map(|declared| declared.file.user.clone());
     let named: BTreeSet<String> = named.collect();
-    let asked: Vec<_> = named.into_iter().map(ask).collect();
+    let asked: Vec<_> = named.into_iter().map(resolve_user).collect();
     let found: Vec<_> = stream::iter(asked).buffer_unordered(USERS_AT_ONCE).collect().await;
     let (mut users, now) = (Users::new(), Instant::now());
     for (name, found) in found {
         let mut known = before.get(&name).cloned().unwrap_or_default();
         if found.is_err() {
             // A deleted user's uid may have been reassigned.
-            known.uid = known.uid.filter(|uid| !is_of_this_host(*uid));
+            known.uid = known.uid.filter(|uid| !is_local_uid(*uid));
         }
-        users.insert(name, settled(found, &known, now));
+        users.insert(name, merge_lookup(found, &known, now));
     }
     users
 }
 
 /// Returns whether `/etc/passwd` has an entry for the uid.
-fn is_of_this_host(uid: Uid) -> bool {
+fn is_local_uid(uid: Uid) -> bool {
     matches!(uid, Uid::Known(uid) if primary_group(uid).is_some())
 }
 
-async fn ask(name: String) -> (String, Result<u32, UserError>) {
+async fn resolve_user(name: String) -> (String, Result<u32, UserError>) {
     let found = uid_of(&name).await;
     (name, found)
 }
@@ -215,9 +215,9 @@ async fn ask(name: String) -> (String, Result<u32, UserError>) {
 /// A failed lookup keeps the previous uid, so the service keeps working. A user that was never
 /// resolved could be any uid. Name services also report "not found" during a directory outage, so a
 /// previously known user is retained for a while.
-fn settled(found: Result<u32, UserError>, before: &User, now: Instant) -> User {
+fn merge_lookup(found: Result<u32, UserError>, before: &ResolvedUser, now: Instant) -> ResolvedUser {
     let why = match found {
-        Ok(uid) => return User { uid: Some(Uid::Known(uid)), ..User::default() },
+        Ok(uid) => return ResolvedUser { uid: Some(Uid::Known(uid)), ..ResolvedUser::default() },
         Err(why) => why,
     };
     let since = before.missing.unwrap_or(now);
@@ -235,20 +235,20 @@ fn settled(found: Result<u32, UserError>, before: &User, now: Instant) -> User {
         Some(Uid::Unknown) => "; until it is known, callers who may be it are refused".to_owned(),
         None => String::new(),
     };
-    User { uid, wrong: Some(format!("{}{meanwhile}", Chain(&why))), missing }
+    ResolvedUser { uid, wrong: Some(format!("{}{meanwhile}", Chain(&why))), missing }
 }
 
 /// Returns the rules that identify the processes of the host's services, and any problems. Pure.
 ///
 /// An instance with an invalid user or unit gets no rule. It never gets a weaker one than it
 /// declared.
-fn rules(host: &HostState, users: &Users) -> (Vec<CallerRule>, Vec<Problem>) {
+fn rules(host: &HostState, users: &Users) -> (Vec<CallerRule>, Vec<HostProblem>) {
     let (mut rules, mut problems) = (Vec::new(), Vec::new());
     for declared in host.instances.values() {
         let (rule, wrong) = rule(declared, users);
         if let Some(why) = wrong {
             let message = format!("instance.{}: {why}", declared.file.id);
-            problems.push(Problem { file: declared.source.display().to_string(), message });
+            problems.push(HostProblem { file: declared.source.display().to_string(), message });
         }
         match rule {
             Some(rule) if !rules.contains(&rule) => rules.push(rule),
@@ -259,7 +259,7 @@ fn rules(host: &HostState, users: &Users) -> (Vec<CallerRule>, Vec<Problem>) {
 }
 
 /// Returns an instance's rule, if it declares a usable one, and any problem with it.
-fn rule(declared: &Declared, users: &Users) -> (Option<CallerRule>, Option<String>) {
+fn rule(declared: &DeclaredInstance, users: &Users) -> (Option<CallerRule>, Option<String>) {
     let (file, service) = (&declared.file, declared.file.service.clone());
     let unit = match file.unit.as_deref().map(str::parse::<UnitPath>).transpose() {
         Ok(unit) => unit,
@@ -269,7 +269,7 @@ fn rule(declared: &Declared, users: &Users) -> (Option<CallerRule>, Option<Strin
         let by_unit = |unit| CallerRule { service, unit: Some(unit), uid: None };
         return (unit.map(by_unit), None);
     };
-    let User { uid, wrong, .. } = users.get(name).cloned().unwrap_or_default();
+    let ResolvedUser { uid, wrong, .. } = users.get(name).cloned().unwrap_or_default();
     (uid.map(|uid| CallerRule { service, unit, uid: Some(uid) }), wrong)
 }
 
@@ -303,7 +303,7 @@ mod tests {
              [instance.c]\nservice = \"c\"\nport = 3\n\
              [instance.d]\nservice = \"d\"\nport = 4\nunit = \"d.service\"\n",
         );
-        let users = look_up(&host, &Users::new()).await;
+        let users = resolve_users(&host, &Users::new()).await;
         let (rules, problems) = rules(&host, &users);
         let services: Vec<&str> = rules.iter().map(|rule| rule.service.as_str()).collect();
         assert_eq!(services, ["a", "d"]);
@@ -334,8 +334,8 @@ mod tests {
         let since = Instant::now();
         for (case, found, after, uid, want) in cases {
             let is_found = found.is_ok();
-            let before = User { uid, missing: Some(since), ..User::default() };
-            let user = settled(found, &before, since + after);
+            let before = ResolvedUser { uid, missing: Some(since), ..ResolvedUser::default() };
+            let user = merge_lookup(found, &before, since + after);
             assert_eq!(user.missing, (!is_found).then_some(since), "{case}");
             let users = Users::from([(name(), user)]);
             let (rules, problems) = rules(&host, &users);
@@ -351,8 +351,8 @@ mod tests {
         let host = host(&format!("[instance.a]\nservice = \"a\"\nport = 1\nuser = \"{name}\"\n"));
         let free = Uid::Known(4_000_000_000);
         for (uid, want) in [(Uid::Known(0), None), (free, Some(free))] {
-            let known = User { uid: Some(uid), ..User::default() };
-            let users = look_up(&host, &Users::from([(name.to_owned(), known)])).await;
+            let known = ResolvedUser { uid: Some(uid), ..ResolvedUser::default() };
+            let users = resolve_users(&host, &Users::from([(name.to_owned(), known)])).await;
             assert_eq!(users[name].uid, want, "{uid:?}");
         }
     }

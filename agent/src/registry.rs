@@ -18,8 +18,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub use files::Loader;
-pub use maintenance::Change;
-use mesh_core::catalog::Out;
+pub use maintenance::OutOfServiceChange;
+use mesh_core::catalog::OutOfServiceReason;
 use mesh_core::hostfile::InstanceFile;
 use mesh_core::name::{InstanceId, ServiceName};
 use mesh_core::resource::ResourceKey;
@@ -27,7 +27,7 @@ use mesh_core::snapshot::ProxySnapshot;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
-use watcher::Watcher;
+use watcher::DirWatcher;
 
 const RESCAN: Duration = Duration::from_secs(30);
 const DEBOUNCE: Duration = Duration::from_millis(100);
@@ -36,14 +36,14 @@ const DEBOUNCE: Duration = Duration::from_millis(100);
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HostState {
     /// The instances, by name.
-    pub instances: BTreeMap<InstanceId, Arc<Declared>>,
+    pub instances: BTreeMap<InstanceId, Arc<DeclaredInstance>>,
     /// Errors in the files. The last valid contents of a broken file stay active.
-    pub problems: Vec<Problem>,
+    pub problems: Vec<HostProblem>,
 }
 
 /// A declared instance, with the privileges of its file.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Declared {
+pub struct DeclaredInstance {
     /// The declaration.
     pub file: InstanceFile,
     /// The file that declares the instance.
@@ -51,10 +51,10 @@ pub struct Declared {
     /// Whether its checks may run commands.
     pub exec: Exec,
     /// Why the instance is out of service, if it is.
-    pub out: Out,
+    pub out: OutOfServiceReason,
 }
 
-impl Declared {
+impl DeclaredInstance {
     /// Returns the address that the application listens on.
     pub fn address(&self) -> SocketAddr {
         SocketAddr::new(self.file.address, self.file.port)
@@ -63,7 +63,7 @@ impl Declared {
 
 /// A human-readable error in the host's declarations.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Problem {
+pub struct HostProblem {
     /// The file's path.
     pub file: String,
     /// The error, with line, column and excerpt where available.
@@ -116,7 +116,7 @@ pub enum HostCommand {
         /// An instance, or a service, meaning all of its local instances.
         name: InstanceId,
         /// The change to apply.
-        change: Change,
+        change: OutOfServiceChange,
         /// Receives the result.
         reply: oneshot::Sender<Result<Vec<InstanceId>, String>>,
     },
@@ -133,7 +133,7 @@ pub async fn run(
     commands: Arc<tokio::sync::Mutex<mpsc::Receiver<HostCommand>>>, shutdown: CancellationToken,
 ) -> Option<Loader> {
     let mut commands = commands.lock_owned().await;
-    let mut watcher = Watcher::new(loader.dirs());
+    let mut watcher = DirWatcher::new(loader.dirs());
     let mut rescan = tokio::time::interval(RESCAN);
     rescan.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
@@ -147,7 +147,7 @@ pub async fn run(
             () = watcher.changed() => {
                 // A file is often written in several steps, so wait for them to finish.
                 tokio::time::sleep(DEBOUNCE).await;
-                watcher.seen();
+                watcher.clear_pending();
                 None
             }
             _ = rescan.tick() => {
@@ -156,7 +156,7 @@ pub async fn run(
             }
         };
         let task = tokio::task::spawn_blocking(move || {
-            let replied = command.map(|command| loader.carry_out(command));
+            let replied = command.map(|command| loader.execute(command));
             let found = loader.scan();
             (loader, found, replied)
         });

@@ -13,32 +13,32 @@ use mesh_net::listeners::Listeners;
 use mesh_net::open_files;
 use mesh_net::tls::{Svid, SvidSource, TrustStore};
 use mesh_proxy::attest::Callers;
-use mesh_proxy::config::{ProxyLimits, Redirected};
-use mesh_proxy::state::config_store::Live;
+use mesh_proxy::config::{ProxyLimits, TransparentSettings};
+use mesh_proxy::state::config_store::ConfigStore;
 use mesh_proxy::state::identities::Identities;
 use mesh_proxy::state::rate_limiter::Limiter;
-use mesh_proxy::{MakePage, Named, ProxyDeps, ProxyMetrics};
+use mesh_proxy::{MetricsRenderer, VirtualIpSettings, ProxyDeps, ProxyMetrics};
 use mesh_telemetry::access_log::AccessLog;
 use mesh_telemetry::trace::Tracer;
 use prometheus_client::registry::Registry;
-use running::{Process, Running};
+use running::{ProcessContext, RunningAgent};
 use start::{first_address, first_snapshot, lock, take_over};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::config::{Config, InterceptOthers};
 use crate::control::cache::Cache;
-use crate::control::stream::Leaving;
-use crate::control::{Clients, Drains};
-use crate::dns::Names;
+use crate::control::stream::LeaveSignal;
+use crate::control::{ApiClients, DrainTracker};
+use crate::dns::NameTracker;
 use crate::error::RunError;
-use crate::flows::{Outbox, PlainCalls};
+use crate::flows::{Outbox, PlaintextFlows};
 use crate::health::Report;
 use crate::hot_restart::{Handover, Predecessor};
 use crate::identity::{Enrolled, IdentityStore, Join, load_or_enrol};
-use crate::reconcile::Local;
+use crate::reconcile::LocalPublisher;
 use crate::registry::HostState;
-use crate::status::Board;
+use crate::status::StatusRegistry;
 use crate::{Clock, generation, identity};
 
 /// The dependencies that the caller of `run` provides.
@@ -96,46 +96,46 @@ async fn start(
     };
     let (enrolled, svid) = joined?;
     let generation = generation::next(&config.data_dir);
-    let board = Board::new(config.node.clone(), generation, clock());
-    let parts = Parts::new(config, enrolled, svid, store, Arc::new(board), clock)?;
-    let running = Running::start(parts, address, registry, &handover.listeners).await?;
-    running.serve(&Process { handover, before, lock, shutdown }).await
+    let board = StatusRegistry::new(config.node.clone(), generation, clock());
+    let parts = AgentParts::new(config, enrolled, svid, store, Arc::new(board), clock)?;
+    let running = RunningAgent::start(parts, address, registry, &handover.listeners).await?;
+    running.serve(&ProcessContext { handover, before, lock, shutdown }).await
 }
 
 /// The state shared by an agent's tasks.
-struct Parts {
+struct AgentParts {
     config: Config,
     enrolled: Enrolled,
     store: IdentityStore,
     identities: Arc<Identities>,
-    clients: Arc<Clients>,
-    live: Arc<Live>,
+    clients: Arc<ApiClients>,
+    live: Arc<ConfigStore>,
     limiter: Arc<Limiter>,
     outbox: Arc<Outbox>,
     /// Connections that bypass this agent, on their way to the outbox.
-    plain: Arc<PlainCalls>,
+    plain: Arc<PlaintextFlows>,
     /// The cache and its snapshot, until the task that writes the cache takes them.
     cache: Mutex<Option<(Cache, Arc<ProxySnapshot>)>>,
     callers: Arc<Callers>,
-    names: Arc<Names>,
-    board: Arc<Board>,
+    names: Arc<NameTracker>,
+    board: Arc<StatusRegistry>,
     clock: Clock,
 }
 
 /// The channels through which tasks notify each other of changes.
-struct Cells {
+struct TaskChannels {
     host: watch::Sender<Arc<HostState>>,
     health: watch::Sender<Arc<Report>>,
     exposed: watch::Sender<Vec<mesh_core::stream::ExposedPort>>,
     connected: watch::Sender<u64>,
     registered: watch::Sender<u64>,
-    leaving: Leaving,
-    drains: Drains,
+    leaving: LeaveSignal,
+    drains: DrainTracker,
 }
 
-impl Parts {
+impl AgentParts {
     fn new(
-        config: Config, enrolled: Enrolled, svid: Svid, store: IdentityStore, board: Arc<Board>,
+        config: Config, enrolled: Enrolled, svid: Svid, store: IdentityStore, board: Arc<StatusRegistry>,
         clock: Clock,
     ) -> Result<Self, RunError> {
         let (cache, found) = Cache::open(&config.data_dir, &enrolled.host);
@@ -151,10 +151,10 @@ impl Parts {
         });
         let node = SvidSource::new(svid);
         let servers = config.servers.clone();
-        let clients = Clients::new(node.clone(), trust.clone(), servers, &enrolled.servers)
+        let clients = ApiClients::new(node.clone(), trust.clone(), servers, &enrolled.servers)
             .map_err(RunError::Client)?;
         let callers = Callers::new(config.cgroup_root.clone(), Vec::new())?;
-        let live = Live::kept(snapshot);
+        let live = ConfigStore::kept(snapshot);
         live.set_options(cache.options());
         Ok(Self {
             identities: Arc::new(Identities::new(node, trust)),
@@ -169,7 +169,7 @@ impl Parts {
             cache: Mutex::new(Some((cache, live.load()))),
             live,
             callers: Arc::new(callers),
-            names: Arc::new(Names::open(&config.data_dir)),
+            names: Arc::new(NameTracker::open(&config.data_dir)),
             config,
             enrolled,
             store,
@@ -179,13 +179,13 @@ impl Parts {
     }
 
     /// Restores the certificates that the previous process had.
-    fn restore(&self, cells: &Cells) {
+    fn restore(&self, cells: &TaskChannels) {
         let (services, now) = (cells.host.borrow().services(), (self.clock)());
         identity::restore(&self.store, &self.enrolled.host, &self.identities, &services, now);
     }
 
-    fn local(&self, cells: &Cells) -> Local {
-        Local {
+    fn local(&self, cells: &TaskChannels) -> LocalPublisher {
+        LocalPublisher {
             live: self.live.clone(),
             callers: self.callers.clone(),
             board: self.board.clone(),
@@ -197,14 +197,14 @@ impl Parts {
 
     fn proxy(
         &self, (metrics, access_log, tracer): (ProxyMetrics, Arc<AccessLog>, Arc<Tracer>),
-        page: MakePage, shutdown: CancellationToken, listeners: Listeners,
+        page: MetricsRenderer, shutdown: CancellationToken, listeners: Listeners,
     ) -> ProxyDeps {
         let limits = &self.config.limits;
         let left = &self.config.dns_left_ports;
-        let named = || Named {
+        let named = || VirtualIpSettings {
             services: self.names.all(),
             left: left.clone(),
-            others: self.names.others(),
+            others: self.names.foreign_ports(),
             redirected: self.config.intercept.map(|address| address.port()),
         };
         ProxyDeps {
@@ -219,7 +219,7 @@ impl Parts {
             local_callers: self.config.local_callers,
             inbound: self.config.inbound,
             http: self.config.http,
-            redirected: self.config.intercept.map(|address| Redirected {
+            redirected: self.config.intercept.map(|address| TransparentSettings {
                 address,
                 passes: self.config.intercept_others == InterceptOthers::Pass,
             }),
@@ -239,7 +239,7 @@ impl Parts {
     }
 }
 
-impl Cells {
+impl TaskChannels {
     fn new(health: Report, host: HostState) -> Self {
         Self {
             host: watch::Sender::new(Arc::new(host)),
@@ -247,8 +247,8 @@ impl Cells {
             exposed: watch::Sender::default(),
             connected: watch::Sender::new(0),
             registered: watch::Sender::new(0),
-            leaving: Leaving::default(),
-            drains: Drains::default(),
+            leaving: LeaveSignal::default(),
+            drains: DrainTracker::default(),
         }
     }
 }

@@ -3,6 +3,8 @@
 //! The state is ephemeral. Each component updates its own fields, and the admin listener and the
 //! agent socket read them.
 
+#[doc(hidden)]
+pub use crate::compat::status_aliases::*;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
@@ -12,12 +14,12 @@ use mesh_core::name::{InstanceId, NodeName, ServiceName};
 use mesh_core::revision::Revision;
 use mesh_core::stream::ExposedPort;
 use mesh_core::time::UnixMillis;
-pub use mesh_proxy::state::identities::Life;
+pub use mesh_proxy::state::identities::Validity;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use crate::registry::Problem;
+use crate::registry::HostProblem;
 
 /// The agent's state, as shown to operators.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -45,7 +47,7 @@ pub struct Status {
     /// What happened to the on-disk cache at startup.
     pub cache: String,
     /// The certificates that the agent holds, by identity.
-    pub leaves: BTreeMap<String, Life>,
+    pub leaves: BTreeMap<String, Validity>,
     /// The services whose certificate could not be issued or renewed, with the reason.
     pub identity_errors: BTreeMap<String, String>,
     /// The instances of this host.
@@ -58,7 +60,7 @@ pub struct Status {
     /// The reason registration failed as a whole.
     pub register_error: Option<String>,
     /// Problems found in the host's files.
-    pub problems: Vec<Problem>,
+    pub problems: Vec<HostProblem>,
     /// Ports that can be reached without going through the agent.
     pub exposed: Vec<ExposedPort>,
     /// The reason the last requested hot restart failed.
@@ -181,9 +183,9 @@ impl Status {
 
 /// The agent's shared `Status`, which its components update.
 #[derive(Debug)]
-pub struct Board(watch::Sender<Status>);
+pub struct StatusRegistry(watch::Sender<Status>);
 
-impl Board {
+impl StatusRegistry {
     /// Creates the status of an agent that has just started.
     pub fn new(node: NodeName, generation: u64, now: UnixMillis) -> Self {
         Self(watch::Sender::new(Status::new(node, generation, now)))
@@ -204,7 +206,7 @@ impl Board {
     }
 
     /// Waits until `Status::is_settled` holds, for at most `within`.
-    pub(crate) async fn settled(&self, within: Duration) {
+    pub(crate) async fn wait_until_settled(&self, within: Duration) {
         let mut changed = self.changed();
         drop(timeout(within, changed.wait_for(Status::is_settled)).await);
     }
@@ -223,8 +225,8 @@ mod tests {
 
     #[test]
     fn ready_needs_a_config_and_listeners() {
-        let board = Board::new("web-7".parse().unwrap(), 1, UnixMillis(5));
-        let why = |board: &Board| board.status().ready().unwrap_err();
+        let board = StatusRegistry::new("web-7".parse().unwrap(), 1, UnixMillis(5));
+        let why = |board: &StatusRegistry| board.status().ready().unwrap_err();
         assert_eq!(why(&board), "no config in force: no server has answered yet");
         board.update(|status| status.revision = Revision::new(1, 1));
         assert_eq!(why(&board), "listeners are not open");
@@ -234,7 +236,7 @@ mod tests {
 
     #[test]
     fn status_is_settled_once_no_certificate_is_pending() {
-        let board = Board::new("web-7".parse().unwrap(), 1, UnixMillis(5));
+        let board = StatusRegistry::new("web-7".parse().unwrap(), 1, UnixMillis(5));
         assert!(!board.status().is_settled(), "not ready");
         board.update(|status| {
             (status.revision, status.listening) = (Revision::new(1, 1), true);
@@ -252,7 +254,7 @@ mod tests {
             board.update(|status| drop(status.instances.insert(id, line)));
         }
         let id = "spiffe://a.mesh/ns/default/dc/dc1/svc/web".to_owned();
-        let life = Life { begins: UnixMillis(1), ends: UnixMillis(9) };
+        let life = Validity { begins: UnixMillis(1), ends: UnixMillis(9) };
         board.update(|status| status.leaves = BTreeMap::from([(id, life)]));
         let (mail, why) = ("service mail".to_owned(), "no server".to_owned());
         board.update(|status| drop(status.identity_errors.insert(mail, why.clone())));

@@ -18,7 +18,7 @@ use crate::error::CliError;
 
 /// Timeout for one request to the agent.
 const DEADLINE: Duration = Duration::from_secs(15);
-const ANSWER_BYTES_MAX: u64 = 16 << 20;
+const RESPONSE_BYTES_MAX: u64 = 16 << 20;
 
 /// The location of the local agent's socket.
 #[derive(Clone, Debug, Args)]
@@ -31,7 +31,7 @@ pub struct SocketArgs {
 /// A request to the agent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(tag = "op", rename_all = "snake_case")]
-pub(crate) enum Request {
+pub(crate) enum AgentRequest {
     /// Registers the instances of a host file.
     ServiceAdd {
         /// The contents of the host file.
@@ -64,12 +64,12 @@ pub(crate) enum Request {
     /// Exports the certificate and key of a service.
     Certificate { service: String },
     /// Reports connections that bypass the agent, and the ports on which they are counted.
-    PlainCalls { watched: Vec<u16>, calls: Vec<PlainCall> },
+    PlainCalls { watched: Vec<u16>, calls: Vec<PlaintextConnections> },
 }
 
 /// The response to `AgentRequest::Certificate`. It contains a private key and must not be printed.
 #[derive(Deserialize)]
-pub(crate) struct Identity {
+pub(crate) struct ExportedIdentity {
     /// The certificate, its intermediate and its private key.
     pub(crate) identity_pem: String,
     /// The mesh's root CA certificates.
@@ -79,7 +79,7 @@ pub(crate) struct Identity {
 
 /// The number of plaintext connections from one address to one local port.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub(crate) struct PlainCall {
+pub(crate) struct PlaintextConnections {
     pub(crate) from: IpAddr,
     pub(crate) port: u16,
     pub(crate) connections: u64,
@@ -99,7 +99,7 @@ pub(crate) struct AgentProcess {
 
 /// The response to `AgentRequest::ServiceDrained`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Drained {
+pub(crate) struct DrainStatus {
     /// Whether the agent is connected to a server that can notify callers.
     pub(crate) connected: bool,
     /// Whether all callers have been notified to use other endpoints.
@@ -138,7 +138,7 @@ pub(crate) struct HostProblem {
 }
 
 #[derive(Deserialize)]
-struct Answer {
+struct AgentResponse {
     ok: bool,
     #[serde(default)]
     result: serde_json::Value,
@@ -150,12 +150,12 @@ struct Answer {
 ///
 /// # Errors
 /// `CliError::Unavailable` if no agent responds, or `CliError::Refused` if it rejects the request.
-pub(crate) async fn ask<T: DeserializeOwned>(
-    socket: &Path, request: &Request,
+pub(crate) async fn query_agent<T: DeserializeOwned>(
+    socket: &Path, request: &AgentRequest,
 ) -> Result<T, CliError> {
     let line = match timeout(DEADLINE, exchange(socket, request)).await {
         Ok(Ok(line)) => line,
-        Ok(Err(why)) => return Err(unreachable(socket, &why)),
+        Ok(Err(why)) => return Err(connect_error(socket, &why)),
         Err(_) => {
             let socket = socket.display();
             let text = format!("the agent at {socket} gave no answer within {DEADLINE:?}");
@@ -166,7 +166,7 @@ pub(crate) async fn ask<T: DeserializeOwned>(
         let socket = socket.display();
         CliError::Unavailable(format!("the answer of {socket} is not understood: {why}"))
     };
-    let answer: Answer = serde_json::from_slice(&line).map_err(broken)?;
+    let answer: AgentResponse = serde_json::from_slice(&line).map_err(broken)?;
     if !answer.ok {
         return Err(CliError::Refused(answer.error));
     }
@@ -183,7 +183,7 @@ pub(crate) async fn pid(socket: &Path) -> Result<i32, String> {
     peer.pid().ok_or_else(|| "the kernel does not say which process it is".to_owned())
 }
 
-async fn exchange(socket: &Path, request: &Request) -> io::Result<Vec<u8>> {
+async fn exchange(socket: &Path, request: &AgentRequest) -> io::Result<Vec<u8>> {
     let mut bytes = serde_json::to_vec(request)?;
     bytes.push(b'\n');
     let mut stream = UnixStream::connect(socket).await?;
@@ -193,12 +193,12 @@ async fn exchange(socket: &Path, request: &Request) -> io::Result<Vec<u8>> {
         Ok(()) | Err(_) => {}
     }
     let mut line = Vec::new();
-    let mut answer = BufReader::new(stream.take(ANSWER_BYTES_MAX));
+    let mut answer = BufReader::new(stream.take(RESPONSE_BYTES_MAX));
     answer.read_until(b'\n', &mut line).await?;
     if line.last() == Some(&b'\n') { Ok(line) } else { Err(io::ErrorKind::UnexpectedEof.into()) }
 }
 
-fn unreachable(socket: &Path, why: &io::Error) -> CliError {
+fn connect_error(socket: &Path, why: &io::Error) -> CliError {
     let at = socket.display();
     match why.kind() {
         io::ErrorKind::PermissionDenied => CliError::Refused(format!(
@@ -219,7 +219,7 @@ mod tests {
 
     use super::*;
 
-    async fn answered(answer: &'static str) -> (Result<HostServices, CliError>, String) {
+    async fn query_mock_agent(answer: &'static str) -> (Result<HostServices, CliError>, String) {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("agent.sock");
         let listener = UnixListener::bind(&path).unwrap();
@@ -231,32 +231,32 @@ mod tests {
             stream.get_mut().write_all(answer.as_bytes()).await.unwrap();
             asked
         };
-        let request = Request::ServiceAdd { file: "x".into(), name: None };
-        let (got, asked) = tokio::join!(ask(&path, &request), agent);
+        let request = AgentRequest::ServiceAdd { file: "x".into(), name: None };
+        let (got, asked) = tokio::join!(query_agent(&path, &request), agent);
         (got, asked)
     }
 
     #[tokio::test]
     async fn requests_and_responses_are_json_lines() {
         let (got, asked) =
-            answered("{\"ok\":true,\"result\":{\"services\":[],\"problems\":[]}}\n").await;
+            query_mock_agent("{\"ok\":true,\"result\":{\"services\":[],\"problems\":[]}}\n").await;
         assert_eq!(got.unwrap(), HostServices::default());
         assert_eq!(asked, "{\"op\":\"service_add\",\"file\":\"x\"}\n");
     }
 
     #[tokio::test]
     async fn rejections_and_malformed_responses_are_errors() {
-        let (got, _) = answered("{\"ok\":false,\"error\":\"port is taken\"}\n").await;
-        assert_eq!(got.unwrap_err().text().as_deref(), Some("error: port is taken"));
+        let (got, _) = query_mock_agent("{\"ok\":false,\"error\":\"port is taken\"}\n").await;
+        assert_eq!(got.unwrap_err().read_output().as_deref(), Some("error: port is taken"));
         for answer in ["", "{\"ok\":true", "[]\n", "{\"ok\":true,\"result\":7}\n"] {
-            let (got, _) = answered(answer).await;
+            let (got, _) = query_mock_agent(answer).await;
             assert_eq!(got.unwrap_err().exit() as u8, 3, "{answer:?}");
         }
     }
 
     #[tokio::test]
     async fn missing_agent_error_has_a_hint() {
-        let error = ask::<HostServices>("/nowhere/agent.sock".as_ref(), &Request::Services).await;
+        let error = query_agent::<HostServices>("/nowhere/agent.sock".as_ref(), &AgentRequest::Services).await;
         let error = error.unwrap_err();
         assert_eq!(error.exit() as u8, 3);
         assert!(error.to_string().contains("systemctl status mesh-agent"), "{error}");

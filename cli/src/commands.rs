@@ -55,8 +55,8 @@ use crate::context::Context;
 use crate::error::CliError;
 
 /// Prints that a write was committed, with its revision.
-fn written(
-    context: &Context, written: mesh_core::api::Written, what: &str,
+fn print_committed(
+    context: &Context, written: mesh_core::api::WriteResponse, what: &str,
 ) -> Result<(), CliError> {
     context.output.show(&written, || format!("{what} (revision {})", written.revision))
 }

@@ -51,14 +51,14 @@ struct Settings {
 /// How the client authenticates to servers, and how it verifies them.
 #[derive(Clone, Debug)]
 pub struct Credentials {
-    proof: Proof,
+    proof: ClientAuth,
     trust: Trust,
     timeout: Duration,
 }
 
 /// The client's credential.
 #[derive(Clone, Debug)]
-enum Proof {
+enum ClientAuth {
     Token(Secret),
     Login(Arc<SvidSource>),
 }
@@ -71,15 +71,15 @@ impl Credentials {
     pub fn client(&self, addresses: Vec<String>) -> Result<Client, CliError> {
         let builder = ClientBuilder::new(addresses).trust(self.trust.clone());
         let builder = match &self.proof {
-            Proof::Token(token) => builder.token(token.clone()),
-            Proof::Login(identity) => builder.identity(Arc::clone(identity)),
+            ClientAuth::Token(token) => builder.token(token.clone()),
+            ClientAuth::Login(identity) => builder.identity(Arc::clone(identity)),
         };
         Ok(builder.call_timeout(self.timeout).build()?)
     }
 
     /// Returns these credentials with a different token.
     pub fn with_token(&self, token: Secret) -> Self {
-        Self { proof: Proof::Token(token), ..self.clone() }
+        Self { proof: ClientAuth::Token(token), ..self.clone() }
     }
 }
 
@@ -123,7 +123,7 @@ impl Context {
         let path = self.login_path().ok().filter(|_| !self.has_token());
         let login = path.map(|path| Login::read(&path, clock::now())).transpose()?.flatten();
         let Some(login) = login else { return self.by_token() };
-        let proof = Proof::Login(login.identity()?);
+        let proof = ClientAuth::Login(login.identity()?);
         let trust = self.cacert()?.unwrap_or(Trust::Pem(login.roots_pem));
         Ok(Credentials { proof, trust, timeout: self.args.timeout })
     }
@@ -135,7 +135,7 @@ impl Context {
     pub fn by_token(&self) -> Result<Credentials, CliError> {
         let (token, pin) = self.api_token()?;
         let trust = self.cacert()?.unwrap_or(Trust::Pin(pin));
-        Ok(Credentials { proof: Proof::Token(token), trust, timeout: self.args.timeout })
+        Ok(Credentials { proof: ClientAuth::Token(token), trust, timeout: self.args.timeout })
     }
 
     /// Returns the path of the certificate saved by `mesh login`.

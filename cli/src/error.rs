@@ -32,7 +32,7 @@ pub enum CliError {
     #[error("{0}")]
     Unavailable(String),
     /// The user's files contain errors, each with its location.
-    #[error("{}", shown(.0))]
+    #[error("{}", format_diagnostics(.0))]
     Files(Vec<Diagnostic>),
     /// A file operation failed.
     #[error("cannot {action} {}: {why}", path.display())]
@@ -75,7 +75,7 @@ impl CliError {
     }
 
     /// Returns the text for standard error, or `None` if there is nothing to print.
-    pub fn text(&self) -> Option<String> {
+    pub fn read_output(&self) -> Option<String> {
         match self {
             Self::No => None,
             // A closed pipe, as with `| head`, is not worth reporting.
@@ -131,7 +131,7 @@ pub(crate) const TOKEN_HINT: &str = "\
 give a token by --token-file, MESH_TOKEN_FILE or MESH_TOKEN; the first one is in the file that \
 `mesh init` wrote on the first server (/etc/mesh/admin.token), more come from `mesh token create`";
 
-fn shown(found: &[Diagnostic]) -> String {
+fn format_diagnostics(found: &[Diagnostic]) -> String {
     let texts: Vec<String> = found.iter().map(ToString::to_string).collect();
     texts.join("\n")
 }
@@ -169,7 +169,7 @@ mod tests {
         let want = "\
 error: cannot reach any server: ctl-1:7300: connection refused
   hint: check that meshd runs there, or name other servers by --addr or MESH_ADDR";
-        assert_eq!(error.text().as_deref(), Some(want));
+        assert_eq!(error.read_output().as_deref(), Some(want));
     }
 
     #[test]
@@ -184,15 +184,15 @@ error: cannot reach any server: ctl-1:7300: connection refused
 
     #[test]
     fn rejected_token_error_has_a_hint() {
-        let text = api(401).text().unwrap_or_default();
+        let text = api(401).read_output().unwrap_or_default();
         assert!(text.starts_with("error: the token is unknown (denied)\n  hint: give a token by"));
         assert!(text.contains("/etc/mesh/admin.token"), "{text}");
     }
 
     #[test]
     fn reported_errors_and_broken_pipes_print_nothing() {
-        assert_eq!(CliError::No.text(), None);
+        assert_eq!(CliError::No.read_output(), None);
         let gone = std::io::Error::from(std::io::ErrorKind::BrokenPipe);
-        assert_eq!(CliError::Output(gone).text(), None);
+        assert_eq!(CliError::Output(gone).read_output(), None);
     }
 }

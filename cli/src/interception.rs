@@ -18,10 +18,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::path::Path;
 
-use agent::AgentFacts;
+use agent::AgentSettings;
 use args::Places;
 use mesh_core::hostfile::{self, InstanceFile};
-use mesh_core::intercept::{self, AGENT_USER, Door, Ports, Settings, Table};
+use mesh_core::intercept::{self, AGENT_USER, ServicePort, Ports, Settings, Table};
 use mesh_core::limits::POLICY_FILE_BYTES_MAX;
 use mesh_core::name::ServiceName;
 
@@ -30,11 +30,11 @@ use crate::util::subprocess;
 
 /// The rules that this host's configuration files specify.
 #[derive(Clone, Debug)]
-pub(crate) struct Wanted {
+pub(crate) struct DesiredRules {
     /// The rules.
     pub(crate) table: Table,
     /// The relevant settings from `agent.toml`.
-    pub(crate) agent: AgentFacts,
+    pub(crate) agent: AgentSettings,
     /// Addresses that map to a service although no instance listens there.
     pub(crate) dials: BTreeMap<SocketAddr, ServiceName>,
 }
@@ -44,11 +44,11 @@ pub(crate) struct Wanted {
 struct HostFiles {
     /// The plaintext mode of each port whose instances set one. If instances share a port, the
     /// stricter mode applies.
-    doors: BTreeMap<u16, Door>,
+    doors: BTreeMap<u16, ServicePort>,
     dials: BTreeMap<SocketAddr, ServiceName>,
 }
 
-impl Wanted {
+impl DesiredRules {
     /// Reads `intercept.toml`, `agent.toml` and the host files. The first two are optional.
     ///
     /// # Errors
@@ -59,7 +59,7 @@ impl Wanted {
         let text = read_text(&path)?.unwrap_or_default();
         let settings =
             intercept::parse(&path.display().to_string(), &text).map_err(CliError::Files)?;
-        let agent = AgentFacts::read(&places.etc)?;
+        let agent = AgentSettings::read(&places.etc)?;
         let HostFiles { doors, dials } = HostFiles::read(&agent.services_dir)?;
         let table = table(settings, &agent, doors).await?;
         Ok(Self { table, agent, dials })
@@ -72,7 +72,7 @@ impl Wanted {
 }
 
 async fn table(
-    settings: Settings, agent: &AgentFacts, doors: BTreeMap<u16, Door>,
+    settings: Settings, agent: &AgentSettings, doors: BTreeMap<u16, ServicePort>,
 ) -> Result<Table, CliError> {
     let mut users = BTreeSet::new();
     for name in &settings.users {
@@ -144,7 +144,7 @@ impl HostFiles {
             }
         }
         let Some(mode) = instance.plaintext else { return };
-        let door = Door { service: instance.service, mode };
+        let door = ServicePort { service: instance.service, mode };
         let held = self.doors.entry(instance.port).or_insert_with(|| door.clone());
         if held.mode < door.mode {
             *held = door;
@@ -179,7 +179,7 @@ pub(crate) async fn uid_of(name: &str) -> Result<u32, CliError> {
 pub(crate) mod tests {
     #![allow(clippy::unwrap_used, clippy::expect_used, reason = "tests fail by panicking")]
 
-    use mesh_core::intercept::{Plaintext, Reach, ports_from};
+    use mesh_core::intercept::{Plaintext, Destinations, ports_from};
 
     use super::*;
 
@@ -192,21 +192,21 @@ pub(crate) mod tests {
             open: BTreeSet::new(),
             users: BTreeSet::new(),
             units: BTreeSet::new(),
-            reach: Reach::default(),
+            reach: Destinations::default(),
             names: false,
             doors: BTreeMap::new(),
             except_from: Vec::new(),
         }
     }
 
-    async fn read(files: &[(&str, &str)]) -> Result<Wanted, CliError> {
+    async fn read(files: &[(&str, &str)]) -> Result<DesiredRules, CliError> {
         let dir = tempfile::tempdir().unwrap();
         std::fs::create_dir(dir.path().join("services.d")).unwrap();
         for (name, text) in files {
             std::fs::write(dir.path().join(name), text).unwrap();
         }
         let places = Places { etc: dir.path().to_owned(), state: dir.path().join("state") };
-        Wanted::read(&places).await
+        DesiredRules::read(&places).await
     }
 
     #[tokio::test]
@@ -220,10 +220,10 @@ pub(crate) mod tests {
             ("services.d/host.toml", host),
             ("services.d/.hidden.toml", "no TOML"),
         ];
-        let Wanted { table, .. } = read(&files).await.unwrap();
+        let DesiredRules { table, .. } = read(&files).await.unwrap();
         assert_eq!((table.agent, Some(table.agent_ports)), (0, ports_from(16001)));
         assert_eq!(table.users, BTreeSet::from([1000]));
-        let door = Door { service: "b".parse().unwrap(), mode: Plaintext::Strict };
+        let door = ServicePort { service: "b".parse().unwrap(), mode: Plaintext::Strict };
         assert_eq!(table.doors, BTreeMap::from([(80, door)]), "the stricter one counts");
         assert!(read(&[]).await.unwrap().table.is_empty(), "no files ask for nothing");
     }
@@ -235,7 +235,7 @@ pub(crate) mod tests {
         let strict = "[instance.a]\nservice = \"a\"\nport = 9300\nplaintext = \"strict\"\n";
         let agent = "servers = [\"ctl-1:9300\"]\n";
         let mut files = vec![("services.d/a.toml", strict), ("agent.toml", agent)];
-        let closes = |wanted: Wanted| wanted.table.script().contains("tcp dport { 9300 } reject");
+        let closes = |wanted: DesiredRules| wanted.table.script().contains("tcp dport { 9300 } reject");
         assert!(closes(read(&files).await.unwrap()), "a strict service is open to all");
         files.push(("meshd.toml", "api = \"0.0.0.0:9300\"\n"));
         assert!(!closes(read(&files).await.unwrap()), "the control server here is cut off");

@@ -35,7 +35,7 @@ mod tests {
     use super::*;
     use crate::error::Exit;
 
-    async fn outcome(words: &[&str]) -> Result<(), CliError> {
+    async fn run_args(words: &[&str]) -> Result<(), CliError> {
         let words = ["mesh"].iter().chain(words).map(std::ffi::OsString::from);
         run(args::parse(words).unwrap()).await
     }
@@ -51,14 +51,14 @@ mod tests {
         let at = |path: &std::path::Path| path.to_str().unwrap().to_owned();
         let (bad, good, settings) = (at(&bad), at(&good), at(&settings));
 
-        let error = outcome(&["apply", &bad, "--settings", &settings]).await.unwrap_err();
+        let error = run_args(&["apply", &bad, "--settings", &settings]).await.unwrap_err();
         assert_eq!(error.exit(), Exit::No);
         assert!(error.to_string().contains("bad.toml:2:1: unknown key"), "{error}");
-        let error = outcome(&["apply", &good, "--settings", &settings]).await.unwrap_err();
+        let error = run_args(&["apply", &good, "--settings", &settings]).await.unwrap_err();
         assert!(error.to_string().contains("no API token"), "{error}");
 
-        let error = outcome(&["lint", &bad, "--settings", &settings]).await.unwrap_err();
-        assert_eq!((error.exit(), error.text()), (Exit::No, None), "lint said it already");
-        assert!(outcome(&["lint", &good, "--settings", &settings]).await.is_ok());
+        let error = run_args(&["lint", &bad, "--settings", &settings]).await.unwrap_err();
+        assert_eq!((error.exit(), error.read_output()), (Exit::No, None), "lint said it already");
+        assert!(run_args(&["lint", &good, "--settings", &settings]).await.is_ok());
     }
 }

@@ -91,7 +91,7 @@ pub(crate) fn table(headers: &[&str], rows: impl IntoIterator<Item = Vec<String>
     table.load_style(presets::NOTHING).set_content_arrangement(ContentArrangement::Disabled);
     table.set_header(headers.iter().map(Cell::new));
     for row in rows {
-        table.add_row(row.iter().map(|cell| Cell::new(plain(cell))));
+        table.add_row(row.iter().map(|cell| Cell::new(sanitize(cell))));
     }
     for column in table.column_iter_mut() {
         column.set_padding((0, 2));
@@ -101,17 +101,17 @@ pub(crate) fn table(headers: &[&str], rows: impl IntoIterator<Item = Vec<String>
 }
 
 /// Replaces the control characters in `text`, so that untrusted text cannot control the terminal.
-pub(crate) fn plain(text: &str) -> String {
+pub(crate) fn sanitize(text: &str) -> String {
     text.chars().map(|c| if c.is_control() { char::REPLACEMENT_CHARACTER } else { c }).collect()
 }
 
 /// Colors `text` green.
-pub(crate) fn good(text: &str) -> String {
+pub(crate) fn green(text: &str) -> String {
     format!("\u{1b}[32m{text}\u{1b}[0m")
 }
 
 /// Colors `text` red.
-pub(crate) fn bad(text: &str) -> String {
+pub(crate) fn red(text: &str) -> String {
     format!("\u{1b}[31m{text}\u{1b}[0m")
 }
 

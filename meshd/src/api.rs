@@ -42,7 +42,7 @@ use axum::Router;
 use axum::body::Body;
 use axum::http::{HeaderValue, Method, Request, Response, StatusCode, header};
 use axum::routing::{MethodFilter, MethodRouter};
-use error::{Failure, Kind};
+use error::{Failure, FailureKind};
 pub(crate) use listen::{Listener, serve};
 use mesh_core::api::{
     ApiError, LEADER_HEADER, REQUEST_ID_HEADER, REVISION_HEADER, ROUTES, RouteId, RouteSpec,
@@ -51,8 +51,8 @@ use mesh_core::name::RequestId;
 use mesh_core::revision::Revision;
 use mesh_core::trust::{Permission, Principal, permits};
 use mesh_net::tls::PeerIdentity;
-pub(crate) use rate_limit::Rates;
-use request::Call;
+pub(crate) use rate_limit::CallerRateLimits;
+use request::ApiRequest;
 use serde::Serialize;
 pub(crate) use state::Server;
 
@@ -66,14 +66,14 @@ pub(crate) struct Peer {
 }
 
 /// A handler's successful result.
-struct Answer {
+struct HandlerResponse {
     body: Body,
     content: &'static str,
     /// The revision of the state that was read or written.
     revision: Option<Revision>,
 }
 
-impl Answer {
+impl HandlerResponse {
     /// Creates a JSON response.
     fn json<T: Serialize>(value: &T, revision: Revision) -> Result<Self, Failure> {
         let body = serde_json::to_vec(value).map_err(|error| Failure::internal(&error))?;
@@ -94,51 +94,51 @@ pub(crate) fn router(server: &Arc<Server>) -> Router {
     paths.dedup();
     for path in paths {
         let of_path = ROUTES.iter().filter(|route| route.path == path);
-        let methods = of_path.fold(MethodRouter::new(), |methods, spec| add(methods, spec, server));
+        let methods = of_path.fold(MethodRouter::new(), |methods, spec| add_route(methods, spec, server));
         router = router.route(path, methods);
     }
     let (missing, wrong) = (Arc::clone(server), Arc::clone(server));
     router
         .fallback(move |request: Request<Body>| {
             let what = format!("no route {}", request.uri().path());
-            let failure = Failure::new(Kind::NotFound, "no_route", what);
-            std::future::ready(finish(&missing, &request_id(), Err(failure)))
+            let failure = Failure::new(FailureKind::NotFound, "no_route", what);
+            std::future::ready(build_response(&missing, &request_id(), Err(failure)))
         })
         .method_not_allowed_fallback(move |request: Request<Body>| {
             let what = format!("no {} on {}", request.method(), request.uri().path());
-            let failure = Failure::new(Kind::Method, "wrong_method", what);
-            std::future::ready(finish(&wrong, &request_id(), Err(failure)))
+            let failure = Failure::new(FailureKind::Method, "wrong_method", what);
+            std::future::ready(build_response(&wrong, &request_id(), Err(failure)))
         })
 }
 
-fn add(methods: MethodRouter, spec: &'static RouteSpec, server: &Arc<Server>) -> MethodRouter {
+fn add_route(methods: MethodRouter, spec: &'static RouteSpec, server: &Arc<Server>) -> MethodRouter {
     let method = Method::from_bytes(spec.method.as_bytes()).unwrap_or_default();
     let Ok(filter) = MethodFilter::try_from(method) else { return methods };
     let server = Arc::clone(server);
-    methods.on(filter, move |request: Request<Body>| answer(Arc::clone(&server), spec, request))
+    methods.on(filter, move |request: Request<Body>| handle_request(Arc::clone(&server), spec, request))
 }
 
 /// Handles one request, from authentication to the response.
-async fn answer(
+async fn handle_request(
     server: Arc<Server>, spec: &'static RouteSpec, request: Request<Body>,
 ) -> Response<Body> {
     let (id, began) = (request_id(), Instant::now());
     let answered = serve_route(&server, spec, request, &id).await;
     let waits = spec.watch || spec.id == RouteId::Stream;
     if !waits {
-        server.metrics.took(began.elapsed().as_secs_f64());
+        server.metrics.observe_duration(began.elapsed().as_secs_f64());
     }
     if let Err(failure) = &answered {
         failure.log(spec, &id);
     }
-    let response = finish(&server, &id, answered);
-    server.metrics.answered(spec.id, response.status().as_u16());
+    let response = build_response(&server, &id, answered);
+    server.metrics.count_response(spec.id, response.status().as_u16());
     response
 }
 
 async fn serve_route(
     server: &Arc<Server>, spec: &'static RouteSpec, request: Request<Body>, id: &RequestId,
-) -> Result<Answer, Failure> {
+) -> Result<HandlerResponse, Failure> {
     let (head, body) = request.into_parts();
     let peer = head.extensions.get::<Peer>();
     let address = request::address_of(peer);
@@ -154,22 +154,22 @@ async fn serve_route(
     };
     server.rate_limits.take_request(&by, address)?;
     if !permits(&by, spec.permission) {
-        let refused = auth::refused(&by, spec.permission);
+        let refused = auth::access_denied(&by, spec.permission);
         let why = format!("{} {}: {}", spec.method, spec.path, refused.message);
-        server.events.denied(&by, &why);
+        server.events.record_denial(&by, &why);
         if spec.permission == Permission::Tap {
-            diagnostics::denied(server, by, id, refused.message.clone()).await;
+            diagnostics::audit_tap_denial(server, by, id, refused.message.clone()).await;
         }
         return Err(refused);
     }
-    let (mut call, stream) = Call::read(server, spec, by, id.clone(), &head, body).await?;
+    let (mut call, stream) = ApiRequest::read(server, spec, by, id.clone(), &head, body).await?;
     // Reading the body may take minutes. A caller that was revoked meanwhile must not be able to
     // create a new token with this request.
-    call.by = auth::again(&call)?;
+    call.by = auth::reauthenticate(&call)?;
     dispatch::dispatch(call, stream).await
 }
 
-fn finish(server: &Server, id: &RequestId, answered: Result<Answer, Failure>) -> Response<Body> {
+fn build_response(server: &Server, id: &RequestId, answered: Result<HandlerResponse, Failure>) -> Response<Body> {
     let retry_after = answered.as_ref().err().and_then(|failure| failure.retry_after);
     let (status, answer) = match answered {
         Ok(answer) => (StatusCode::OK, answer),
@@ -181,7 +181,7 @@ fn finish(server: &Server, id: &RequestId, answered: Result<Answer, Failure>) ->
                 request_id: Some(id.to_string()),
             };
             let body = serde_json::to_vec(&error).unwrap_or_default();
-            (failure.kind.status(), Answer::of(body, JSON, None))
+            (failure.kind.status(), HandlerResponse::of(body, JSON, None))
         }
     };
     let mut response = Response::new(answer.body);

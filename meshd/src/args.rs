@@ -71,30 +71,30 @@ pub fn command() -> Command {
 fn init_command() -> Command {
     with_settings(Command::new("init"))
         .about("Make a new mesh, of which this is the first server")
-        .arg(text("trust-domain").help("Namespace of all identities [default: random]"))
-        .arg(text("datacenter").default_value("dc1").help("Name of this datacenter"))
+        .arg(string_arg("trust-domain").help("Namespace of all identities [default: random]"))
+        .arg(string_arg("datacenter").default_value("dc1").help("Name of this datacenter"))
         .arg(
-            text("access")
+            string_arg("access")
                 .value_parser(["enforce", "audit"])
                 .default_value("enforce")
                 .help("What happens to calls that no rule allows"),
         )
         .arg(
-            text("token-out")
+            string_arg("token-out")
                 .default_value("/etc/mesh/admin.token")
                 .help("Where to write the first admin token (0600); ca.pem goes beside it"),
         )
-        .arg(text("token-days").default_value("90").help("How many days that token lasts"))
+        .arg(string_arg("token-days").default_value("90").help("How many days that token lasts"))
 }
 
 fn join_command() -> Command {
     with_settings(Command::new("join"))
         .about("Become a further server of a mesh")
-        .arg(text("token-file").required(true).help("File with the join token"))
-        .arg(text("server").required(true).help("API of a server of the mesh, as host:port"))
+        .arg(string_arg("token-file").required(true).help("File with the join token"))
+        .arg(string_arg("server").required(true).help("API of a server of the mesh, as host:port"))
 }
 
-fn text(name: &'static str) -> Arg {
+fn string_arg(name: &'static str) -> Arg {
     let env = format!("MESHD_{}", name.replace('-', "_").to_uppercase());
     Arg::new(name).long(name).env(env).value_name(name.to_uppercase())
 }
@@ -125,8 +125,8 @@ pub fn read(args: impl IntoIterator<Item = OsString>, host: &str) -> Result<Acti
         Some(("init", matches)) => Ok(Action::Init(init_options(matches, host)?)),
         Some(("join", matches)) => {
             let config = settings(matches, host)?;
-            let token_file = PathBuf::from(given(matches, "token-file"));
-            let (server, level) = (given(matches, "server"), FEATURE_LEVEL);
+            let token_file = PathBuf::from(string_value(matches, "token-file"));
+            let (server, level) = (string_value(matches, "server"), FEATURE_LEVEL);
             Ok(Action::Join(JoinOptions { config, token_file, server, level }))
         }
         Some(_) | None => Ok(Action::Run(settings(&matches, host)?)),
@@ -138,12 +138,12 @@ fn init_options(matches: &ArgMatches, host: &str) -> Result<InitOptions, ArgsErr
     let flag = |flag, why: String| ArgsError::Flag { flag, why };
     let trust_domain = matches.get_one::<String>("trust-domain");
     let trust_domain = trust_domain.map(|text| text.parse()).transpose();
-    let access = match given(matches, "access").as_str() {
+    let access = match string_value(matches, "access").as_str() {
         "audit" => AccessMode::Audit,
         _ => AccessMode::Enforce,
     };
-    let datacenter = given(matches, "datacenter").parse();
-    let days = given(matches, "token-days");
+    let datacenter = string_value(matches, "datacenter").parse();
+    let days = string_value(matches, "token-days");
     let life = days.parse().ok().filter(|days| (1..=TOKEN_DAYS_MAX).contains(days));
     let life = life.ok_or_else(|| {
         flag("token-days", format!("it is {days:?}, expected 1 to {TOKEN_DAYS_MAX}"))
@@ -153,13 +153,13 @@ fn init_options(matches: &ArgMatches, host: &str) -> Result<InitOptions, ArgsErr
         trust_domain: trust_domain.map_err(|e| flag("trust-domain", format!("{e}")))?,
         datacenter: datacenter.map_err(|e| flag("datacenter", format!("{e}")))?,
         access,
-        token_out: PathBuf::from(given(matches, "token-out")),
+        token_out: PathBuf::from(string_value(matches, "token-out")),
         token_life: Duration::from_secs(life * 86_400),
         level: FEATURE_LEVEL,
     })
 }
 
-fn given(matches: &ArgMatches, name: &str) -> String {
+fn string_value(matches: &ArgMatches, name: &str) -> String {
     matches.get_one::<String>(name).cloned().unwrap_or_default()
 }
 

@@ -11,22 +11,22 @@ use mesh_core::time::UnixMillis;
 
 /// This server's clock skew, as last reported by the leader. Ephemeral.
 #[derive(Debug, Default)]
-pub(crate) struct Off {
+pub(crate) struct ClockSkew {
     ms: AtomicI64,
     /// Whether the clock has been compared with those of the other servers, or there are no others.
     compared: AtomicBool,
 }
 
-impl Off {
+impl ClockSkew {
     /// Records the skew that the leader reported.
-    pub(crate) fn learn(&self, off_ms: i64) {
+    pub(crate) fn record(&self, off_ms: i64) {
         self.ms.store(off_ms, Ordering::Relaxed);
         self.compared.store(true, Ordering::Relaxed);
     }
 
     /// Returns whether the clock is known to be correct. Irreversible actions require this.
-    pub(crate) fn is_right(&self) -> bool {
-        self.compared.load(Ordering::Relaxed) && self.too_far().is_none()
+    pub(crate) fn is_verified(&self) -> bool {
+        self.compared.load(Ordering::Relaxed) && self.excessive_ms().is_none()
     }
 
     /// Returns the skew in milliseconds: positive if the clock is ahead, and 0 before the first
@@ -36,19 +36,19 @@ impl Off {
     }
 
     /// Returns the skew if it exceeds what the mesh tolerates.
-    pub(crate) fn too_far(&self) -> Option<i64> {
+    pub(crate) fn excessive_ms(&self) -> Option<i64> {
         Some(self.ms()).filter(|off| off.unsigned_abs() > CLOCK_OFF_MS_MAX)
     }
 
     /// Returns the time on the other servers' clocks when this server's clock reads `now`.
-    pub(crate) fn mend(&self, now: UnixMillis) -> UnixMillis {
+    pub(crate) fn correct(&self, now: UnixMillis) -> UnixMillis {
         UnixMillis(now.0.saturating_add_signed(self.ms().saturating_neg()))
     }
 }
 
 /// Returns how far ahead a clock is that read `at` at some point between `asked` and `answered`.
 /// Only the part that is certain counts, however long the response took.
-pub(crate) fn ahead(at: UnixMillis, asked: UnixMillis, answered: UnixMillis) -> i64 {
+pub(crate) fn certain_offset_ms(at: UnixMillis, asked: UnixMillis, answered: UnixMillis) -> i64 {
     let signed = |ms: u64| i64::try_from(ms).unwrap_or(i64::MAX);
     signed(at.since(answered)) - signed(asked.since(at))
 }
@@ -57,7 +57,7 @@ pub(crate) fn ahead(at: UnixMillis, asked: UnixMillis, answered: UnixMillis) -> 
 ///
 /// The leader's clock is the reference unless a majority disagrees with it. Otherwise a leader with
 /// a wrong clock would be the only server left that signs.
-pub(crate) fn off(ahead: &BTreeMap<u64, i64>) -> BTreeMap<u64, i64> {
+pub(crate) fn skews_from_offsets(ahead: &BTreeMap<u64, i64>) -> BTreeMap<u64, i64> {
     let mut sorted: Vec<i64> = ahead.values().copied().collect();
     sorted.sort_unstable();
     let middle = [sorted.len().saturating_sub(1) / 2, sorted.len() / 2];
@@ -87,7 +87,7 @@ mod tests {
         ];
         for (name, ahead, want) in cases {
             let ahead = (1..).zip(ahead.iter().copied()).collect();
-            let found: Vec<i64> = off(&ahead).into_values().collect();
+            let found: Vec<i64> = skews_from_offsets(&ahead).into_values().collect();
             assert_eq!(found, *want, "{name}");
         }
     }
@@ -96,18 +96,18 @@ mod tests {
     fn slow_response_is_not_clock_skew() {
         let (asked, answered) = (UnixMillis(10_000), UnixMillis(50_000));
         for (at, want) in [(10_000, 0), (50_000, 0), (9_000, -1_000), (50_001, 1), (0, -10_000)] {
-            assert_eq!(ahead(UnixMillis(at), asked, answered), want, "{at}");
+            assert_eq!(certain_offset_ms(UnixMillis(at), asked, answered), want, "{at}");
         }
     }
 
     #[test]
     fn skew_of_thirty_seconds_is_tolerated() {
-        let clock = Off::default();
-        assert_eq!((clock.too_far(), clock.is_right()), (None, false), "nobody said");
+        let clock = ClockSkew::default();
+        assert_eq!((clock.excessive_ms(), clock.is_verified()), (None, false), "nobody said");
         for (ms, want) in [(30_000, None), (30_001, Some(30_001)), (-30_001, Some(-30_001))] {
-            clock.learn(ms);
-            assert_eq!((clock.too_far(), clock.is_right()), (want, want.is_none()));
+            clock.record(ms);
+            assert_eq!((clock.excessive_ms(), clock.is_verified()), (want, want.is_none()));
         }
-        assert_eq!(clock.mend(UnixMillis(100_000)), UnixMillis(130_001), "it is behind");
+        assert_eq!(clock.correct(UnixMillis(100_000)), UnixMillis(130_001), "it is behind");
     }
 }

@@ -13,7 +13,7 @@ pub(crate) use kek::{load_kek, load_passphrase};
 use mesh_core::command::FEATURE_LEVEL;
 use mesh_core::name::ServerName;
 use mesh_net::settings::{Key, Kind, Table};
-pub use mesh_net::settings::{Settings, SettingsError as ConfigError, Wrong};
+pub use mesh_net::settings::{Settings, SettingsError as ConfigError, SettingProblem};
 use mesh_net::telemetry::LogFormat;
 use mesh_raft::Timing;
 

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use mesh_core::identity::SpiffeId;
-use mesh_core::rotation::{CaLife, Scope};
+use mesh_core::rotation::{CaHistory, Scope};
 use mesh_core::state::{Mesh, MeshState};
 use mesh_core::trust::CertDer;
 use mesh_net::tasks::Stop;
@@ -16,12 +16,12 @@ use mesh_raft::Node;
 use tokio::sync::watch::error::RecvError;
 
 use crate::ca::{CaError, CsrKey, Issuer, Kek, LEAF_LIFETIME, pem};
-use crate::clock_skew::Off;
-use crate::disk::Disk;
+use crate::clock_skew::ClockSkew;
+use crate::disk::DataDir;
 use crate::state_changes::next_change;
 
 /// How often this server checks the age of its certificate.
-const LOOK_EVERY: Duration = Duration::from_secs(30);
+const EXPIRY_CHECK_EVERY: Duration = Duration::from_secs(30);
 
 /// The certificate that this server presents, and the keys with which it signs others.
 pub(crate) struct Credentials {
@@ -29,32 +29,32 @@ pub(crate) struct Credentials {
     pub(crate) kek: Kek,
     /// The server's own certificate.
     pub(crate) svid: Arc<SvidSource>,
-    pub(crate) disk: Disk,
-    pub(crate) clock_skew: Arc<Off>,
+    pub(crate) disk: DataDir,
+    pub(crate) clock_skew: Arc<ClockSkew>,
     pub(crate) issuer: IssuerCell,
 }
 
 /// Caches the certificate issuer, which is reloaded when the CA changes.
 #[derive(Default)]
-pub(crate) struct IssuerCell(Mutex<Option<Opened>>);
+pub(crate) struct IssuerCell(Mutex<Option<CachedIssuer>>);
 
-struct Opened {
-    of: CaMark,
+struct CachedIssuer {
+    of: CaVersion,
     issuer: Arc<Issuer>,
 }
 
 /// Identifies the CA of a state, in order to detect changes.
-struct CaMark {
+struct CaVersion {
     mesh: Option<Arc<Mesh>>,
-    life: Option<Arc<CaLife>>,
+    life: Option<Arc<CaHistory>>,
 }
 
-impl CaMark {
+impl CaVersion {
     fn of(state: &MeshState) -> Self {
         Self { mesh: state.mesh.clone(), life: state.ca.clone() }
     }
 
-    fn is_of(&self, state: &MeshState) -> bool {
+    fn is_current_in(&self, state: &MeshState) -> bool {
         fn same<T>(one: Option<&Arc<T>>, other: Option<&Arc<T>>) -> bool {
             one.map(Arc::as_ptr) == other.map(Arc::as_ptr)
         }
@@ -64,7 +64,7 @@ impl CaMark {
 
 /// The reason why this server cannot sign certificates.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum NoIssuer {
+pub(crate) enum IssuerError {
     /// There is no mesh yet.
     #[error("the mesh is not initialised")]
     NotInitialised,
@@ -78,14 +78,14 @@ impl Credentials {
     ///
     /// # Errors
     /// `IssuerError`.
-    pub(crate) fn issuer(&self, state: &MeshState) -> Result<Arc<Issuer>, NoIssuer> {
-        let mesh = state.mesh.as_ref().ok_or(NoIssuer::NotInitialised)?;
+    pub(crate) fn issuer(&self, state: &MeshState) -> Result<Arc<Issuer>, IssuerError> {
+        let mesh = state.mesh.as_ref().ok_or(IssuerError::NotInitialised)?;
         let mut cell = self.issuer.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(opened) = cell.as_ref().filter(|opened| opened.of.is_of(state)) {
+        if let Some(opened) = cell.as_ref().filter(|opened| opened.of.is_current_in(state)) {
             return Ok(Arc::clone(&opened.issuer));
         }
         let issuer = Arc::new(Issuer::of_mesh(mesh, state, &self.kek)?);
-        *cell = Some(Opened { of: CaMark::of(state), issuer: Arc::clone(&issuer) });
+        *cell = Some(CachedIssuer { of: CaVersion::of(state), issuer: Arc::clone(&issuer) });
         Ok(issuer)
     }
 }
@@ -107,7 +107,7 @@ pub(crate) fn former_roots(state: &MeshState) -> Vec<CertDer> {
 }
 
 /// Applies each new trust bundle and deny list and saves the roots to disk, until `stop`.
-pub(crate) async fn follow_trust(node: Node, disk: Disk, mut stop: Stop) -> Result<(), Infallible> {
+pub(crate) async fn follow_trust(node: Node, disk: DataDir, mut stop: Stop) -> Result<(), Infallible> {
     let (mut changed, mut urgent) = (node.changed(), node.trust_changed());
     let mut known = None;
     loop {
@@ -126,7 +126,7 @@ pub(crate) async fn follow_trust(node: Node, disk: Disk, mut stop: Stop) -> Resu
                 tracing::error!(%error, "the bundle cannot be put in force");
             }
             let (disk, roots) = (disk.clone(), pem::certificates(&bundle.roots));
-            write(move || disk.write_roots(&roots)).await;
+            write_in_background(move || disk.write_roots(&roots)).await;
         }
         // All branches are cancel safe.
         tokio::select! {
@@ -142,23 +142,23 @@ pub(crate) async fn follow_trust(node: Node, disk: Disk, mut stop: Stop) -> Resu
 
 /// Renews this server's certificate at half its lifetime, and as soon as a rotation or restore
 /// changes the signing CA. Runs until `stop`.
-pub(crate) async fn renew_own(
+pub(crate) async fn renew_own_certificate(
     credentials: Arc<Credentials>, mut stop: Stop,
 ) -> Result<(), Infallible> {
     let mut changed = credentials.node.changed();
     loop {
         let state = credentials.node.state();
         let current = credentials.svid.current();
-        if credentials.clock_skew.mend(clock::now()) >= current.half_life()
-            || !is_of_now(&current, &state)
+        if credentials.clock_skew.correct(clock::now()) >= current.half_life()
+            || !has_current_chain(&current, &state)
         {
             renew(&credentials).await;
         }
         // Wait for a different CA: if the renewal failed, retrying at once with the same CA would
         // fail too.
-        let known = CaMark::of(&state);
+        let known = CaVersion::of(&state);
         let ca_changed = async {
-            while known.is_of(&credentials.node.state()) {
+            while known.is_current_in(&credentials.node.state()) {
                 next_change(&mut changed).await?;
             }
             Ok::<_, RecvError>(())
@@ -166,7 +166,7 @@ pub(crate) async fn renew_own(
         // All branches are cancel safe.
         tokio::select! {
             () = stop.requested() => return Ok(()),
-            () = tokio::time::sleep(LOOK_EVERY) => {}
+            () = tokio::time::sleep(EXPIRY_CHECK_EVERY) => {}
             changed = ca_changed => if changed.is_err() {
                 return Ok(());
             },
@@ -176,7 +176,7 @@ pub(crate) async fn renew_own(
 
 /// Returns whether the chain of `svid` contains the current root of `state` and all the
 /// cross-certificates that hosts which were offline need to verify it.
-fn is_of_now(svid: &Svid, state: &MeshState) -> bool {
+fn has_current_chain(svid: &Svid, state: &MeshState) -> bool {
     let Some(mesh) = &state.mesh else { return true };
     let shows = |want: &CertDer| svid.chain.iter().any(|cert| cert.as_ref() == want.0.as_slice());
     shows(&mesh.ca.root) && state.crosses_of_servers().iter().all(shows)
@@ -194,7 +194,7 @@ pub(crate) async fn renew(credentials: &Credentials) {
             tracing::info!(until = %renewed.not_after, "renewed this server's certificate");
             svid.swap(renewed);
             let disk = disk.clone();
-            write(move || disk.write_chain(&chain)).await;
+            write_in_background(move || disk.write_chain(&chain)).await;
         }
         Err(why) => tracing::error!(why, "cannot renew this server's certificate"),
     }
@@ -208,7 +208,7 @@ fn issue_own(
     let request = csr::csr_for(key).map_err(|e| e.to_string())?;
     let request = CsrKey::from_pem(&request).map_err(|e| e.to_string())?;
     // Correct for clock skew, because the other hosts must accept the certificate.
-    let now = credentials.clock_skew.mend(clock::now());
+    let now = credentials.clock_skew.correct(clock::now());
     let leaf = issuer.issue(id, &request, LEAF_LIFETIME, now);
     let leaf = leaf.map_err(|e| mesh_net::tls::describe(&e))?;
     let chain = issuer.pem_with_root(&leaf);
@@ -217,7 +217,7 @@ fn issue_own(
 }
 
 /// Runs a disk write on a blocking thread and logs any error.
-async fn write<E>(write: impl FnOnce() -> Result<(), E> + Send + 'static)
+async fn write_in_background<E>(write: impl FnOnce() -> Result<(), E> + Send + 'static)
 where
     E: std::error::Error + Send + Sync + 'static,
 {

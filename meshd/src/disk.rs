@@ -73,9 +73,9 @@ pub enum DiskError {
 
 /// The data directory.
 #[derive(Clone, Debug)]
-pub(crate) struct Disk(PathBuf);
+pub(crate) struct DataDir(PathBuf);
 
-impl Disk {
+impl DataDir {
     pub(crate) fn new(root: &Path) -> Self {
         Self(root.to_owned())
     }
@@ -135,7 +135,7 @@ impl Disk {
 
     /// Changes the owner of files written by root to the owner of the data directory, because meshd
     /// runs as its own user. Blocks the thread.
-    pub(crate) fn give_back(&self) -> Result<(), DiskError> {
+    pub(crate) fn chown_to_owner(&self) -> Result<(), DiskError> {
         use std::os::unix::fs::MetadataExt;
         let failed = |path: &Path| {
             let path = path.to_owned();
@@ -200,7 +200,7 @@ impl Disk {
         let text = serde_json::to_vec_pretty(me)
             .map_err(|e| DiskError::Damaged { path: path.clone(), why: e.to_string() })?;
         files::write_atomic(&path, &text)?;
-        self.give_back()
+        self.chown_to_owner()
     }
 
     /// Reads this server's identity.
@@ -266,7 +266,7 @@ mod tests {
     #[test]
     fn data_directory_can_be_set_up_only_once() {
         let root = tempfile::tempdir().unwrap();
-        let disk = Disk::new(&root.path().join("meshd"));
+        let disk = DataDir::new(&root.path().join("meshd"));
         assert!(matches!(disk.membership(), Err(DiskError::NotSetUp(_))));
         disk.create().unwrap();
         disk.create().unwrap();

@@ -23,9 +23,9 @@ mod wire;
 
 use std::sync::Arc;
 
-pub(crate) use admission::Gate;
-pub(crate) use cache::Cache;
-pub(crate) use history::History;
+pub(crate) use admission::AdmissionLimiter;
+pub(crate) use cache::ResourceCache;
+pub(crate) use history::StateHistory;
 use mesh_raft::Node;
 pub(crate) use stream::{Caller, open};
 pub(crate) use subscribers::Subscribers;
@@ -33,29 +33,29 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::controllers::autopilot::Autopilot;
-use crate::controllers::quota::Shares;
+use crate::controllers::quota::QuotaAllocator;
 use crate::flows::Flows;
 use crate::liveness::LivenessTracker;
 use crate::metrics::Metrics;
-use crate::query::Desk;
+use crate::query::QueryDispatcher;
 
 /// The state that all agent streams share, and the subsystems that they pass agents' messages to.
 pub(crate) struct Distributor {
     pub(crate) node: Node,
     /// Serialized resources, shared by all streams. Derived.
-    pub(crate) cache: Cache,
+    pub(crate) cache: ResourceCache,
     /// Recent states that streams were served from. Ephemeral.
-    pub(crate) history: History,
+    pub(crate) history: StateHistory,
     /// The index of which streams each change affects. Ephemeral.
     pub(crate) subscribers: Subscribers,
     /// The rate limit on new agent streams.
-    pub(crate) admission: Gate,
+    pub(crate) admission: AdmissionLimiter,
     pub(crate) autopilot: Arc<Autopilot>,
     pub(crate) flows: Arc<Flows>,
     pub(crate) liveness: Arc<LivenessTracker>,
-    pub(crate) queries: Arc<Desk>,
+    pub(crate) queries: Arc<QueryDispatcher>,
     /// Each agent's quota of the global rate limits, while this server is the leader. Ephemeral.
-    pub(crate) quota: Arc<Shares>,
+    pub(crate) quota: Arc<QuotaAllocator>,
     pub(crate) metrics: Metrics,
     /// The agent stream tasks, awaited on shutdown.
     pub(crate) streams: TaskTracker,

@@ -10,9 +10,9 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use mesh_core::api::{Event, EventsAnswer};
+use mesh_core::api::{Event, EventsResponse};
 use mesh_core::name::ServerName;
-use mesh_core::state::{Happened, MeshState};
+use mesh_core::state::{StateEvent, MeshState};
 use mesh_core::time::UnixMillis;
 use mesh_core::trust::Principal;
 use mesh_net::clock;
@@ -33,21 +33,21 @@ const REFUSED_EVERY_MS: u64 = 600_000;
 const TAP_DENIALS_MAX: usize = 32;
 const TAP_DENIAL_EVERY_MS: u64 = 3_600_000;
 /// How often the current leader is checked.
-const LEADER_LOOK: Duration = Duration::from_millis(500);
+const LEADER_POLL_EVERY: Duration = Duration::from_millis(500);
 
 /// The most recent events.
 #[derive(Debug)]
 pub(crate) struct Events {
     me: ServerName,
     since: UnixMillis,
-    kept: Mutex<Kept>,
+    kept: Mutex<EventBuffer>,
 }
 
 #[derive(Debug, Default)]
-struct Kept {
+struct EventBuffer {
     /// The number of the newest event, counted from 1.
     last: u64,
-    events: VecDeque<Happened>,
+    events: VecDeque<StateEvent>,
     /// The times of recently recorded certificate rejections.
     refused: VecDeque<UnixMillis>,
     /// The times of recently recorded permission denials.
@@ -65,7 +65,7 @@ impl Events {
 
     /// Returns at most `max` events after the one numbered `after`. If `after` is 0, returns the
     /// newest ones.
-    pub(crate) fn after(&self, after: u64, max: usize) -> EventsAnswer {
+    pub(crate) fn after(&self, after: u64, max: usize) -> EventsResponse {
         let kept = self.lock();
         let oldest = kept.last - kept.events.len() as u64;
         let skipped = usize::try_from(after.saturating_sub(oldest)).unwrap_or(usize::MAX);
@@ -74,33 +74,33 @@ impl Events {
             _ => skipped,
         };
         let events = kept.events.iter().skip(skipped).take(max);
-        let events: Vec<Event> = events.map(|happened| bounded(happened.event())).collect();
+        let events: Vec<Event> = events.map(|happened| truncate_event(happened.event())).collect();
         let read = skipped.min(kept.events.len()) + events.len();
         let last = oldest + read as u64;
-        EventsAnswer { server: self.me.clone(), since: self.since, last, events }
+        EventsResponse { server: self.me.clone(), since: self.since, last, events }
     }
 
     /// Records that the API rejected a certificate. This is rate-limited, so that unauthenticated
     /// peers cannot push out other events.
-    pub(crate) fn refused(&self, address: SocketAddr, why: &str) {
+    pub(crate) fn record_certificate_rejection(&self, address: SocketAddr, why: &str) {
         let (now, mut kept) = (clock::now(), self.lock());
-        if is_told(&mut kept.refused, now) {
+        if allow_event(&mut kept.refused, now) {
             let subject = address.ip().to_string();
-            kept.push(self.seen(now, "certificate_refused", subject, why.to_owned()));
+            kept.push(self.local_event(now, "certificate_refused", subject, why.to_owned()));
         }
     }
 
     /// Records that an authenticated caller was denied. This is rate-limited too.
-    pub(crate) fn denied(&self, by: &Principal, why: &str) {
+    pub(crate) fn record_denial(&self, by: &Principal, why: &str) {
         let (now, mut kept) = (clock::now(), self.lock());
-        if *by != Principal::Anonymous && is_told(&mut kept.denied, now) {
-            kept.push(self.seen(now, "access_denied", by.to_string(), why.to_owned()));
+        if *by != Principal::Anonymous && allow_event(&mut kept.denied, now) {
+            kept.push(self.local_event(now, "access_denied", by.to_string(), why.to_owned()));
         }
     }
 
     /// Returns whether a denied tap by `by` should be written to the audit log. This is
     /// rate-limited per principal, so that no caller can push out the entries of others.
-    pub(crate) fn is_tap_denial_told(&self, by: &Principal) -> bool {
+    pub(crate) fn should_audit_tap_denial(&self, by: &Principal) -> bool {
         let (now, mut kept) = (clock::now(), self.lock());
         let (tap_denials, by) = (&mut kept.tap_denials, by.to_string());
         while tap_denials.front().is_some_and(|(at, _)| now.since(*at) > TAP_DENIAL_EVERY_MS) {
@@ -113,7 +113,7 @@ impl Events {
     }
 
     /// Records that the leader has changed, or that there is none.
-    fn led(&self, leader: Option<&ServerName>, term: u64) {
+    fn record_leader(&self, leader: Option<&ServerName>, term: u64) {
         let now = clock::now();
         let mut kept = self.lock();
         let event = match leader {
@@ -121,32 +121,32 @@ impl Events {
                 let next = Some((leader.clone(), term));
                 let what = if kept.led == next { "leader_back" } else { "leader" };
                 kept.led = next;
-                self.seen(now, what, leader.to_string(), format!("term {term}"))
+                self.local_event(now, what, leader.to_string(), format!("term {term}"))
             }
             // A starting server has to learn of a leader before it can lose one.
             None if kept.led.is_none() => return,
             None => {
                 let text = "nothing can be written here; calls go on".to_owned();
-                self.seen(now, "no_leader", "mesh".to_owned(), text)
+                self.local_event(now, "no_leader", "mesh".to_owned(), text)
             }
         };
         kept.push(event);
     }
 
     /// Creates an event that only this server observed.
-    fn seen(&self, at: UnixMillis, what: &str, subject: String, text: String) -> Event {
+    fn local_event(&self, at: UnixMillis, what: &str, subject: String, text: String) -> Event {
         let by = format!("server:{}", self.me);
         Event { at, revision: None, what: what.to_owned(), subject, by, text }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Kept> {
+    fn lock(&self) -> MutexGuard<'_, EventBuffer> {
         self.kept.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// Returns whether another event may be recorded at `now`, given the recent ones in `told`, and
 /// counts it if so.
-fn is_told(told: &mut VecDeque<UnixMillis>, now: UnixMillis) -> bool {
+fn allow_event(told: &mut VecDeque<UnixMillis>, now: UnixMillis) -> bool {
     while told.front().is_some_and(|at| now.since(*at) > REFUSED_EVERY_MS) {
         told.pop_front();
     }
@@ -156,7 +156,7 @@ fn is_told(told: &mut VecDeque<UnixMillis>, now: UnixMillis) -> bool {
 }
 
 /// Truncates the strings of `event` to `TEXT_BYTES_MAX`.
-fn bounded(mut event: Event) -> Event {
+fn truncate_event(mut event: Event) -> Event {
     for text in [&mut event.subject, &mut event.text] {
         let mut end = TEXT_BYTES_MAX.min(text.len());
         while !text.is_char_boundary(end) {
@@ -167,11 +167,11 @@ fn bounded(mut event: Event) -> Event {
     event
 }
 
-impl Kept {
-    fn push(&mut self, happened: impl Into<Happened>) {
+impl EventBuffer {
+    fn push(&mut self, happened: impl Into<StateEvent>) {
         let event = match happened.into() {
-            Happened::Seen(event) => bounded(*event).into(),
-            audited @ Happened::Audited(_) => audited,
+            StateEvent::Seen(event) => truncate_event(*event).into(),
+            audited @ StateEvent::Audited(_) => audited,
         };
         if self.events.len() >= EVENTS_MAX {
             self.events.pop_front();
@@ -196,7 +196,7 @@ pub(crate) async fn run(log: Arc<Events>, node: Node, mut stop: Stop) -> Result<
             events.into_iter().for_each(|event| kept.push(event));
         }
         if led.as_ref() != Some(&leader) {
-            log.led(leader.as_ref(), node.metrics().term);
+            log.record_leader(leader.as_ref(), node.metrics().term);
             led = Some(leader);
         }
         // All branches are cancel safe.
@@ -205,7 +205,7 @@ pub(crate) async fn run(log: Arc<Events>, node: Node, mut stop: Stop) -> Result<
             changed = next_change(&mut changed) => if changed.is_err() {
                 return Ok(());
             },
-            () = tokio::time::sleep(LEADER_LOOK) => {}
+            () = tokio::time::sleep(LEADER_POLL_EVERY) => {}
         }
     }
 }
@@ -221,8 +221,8 @@ mod tests {
         let events = Events::new("ctl-1".parse().unwrap());
         assert_eq!((events.after(0, 9).last, events.after(7, 9).events.len()), (0, 0));
         for term in 1..=5 {
-            events.led(Some(&"ctl-2".parse().unwrap()), term);
-            events.led(None, term);
+            events.record_leader(Some(&"ctl-2".parse().unwrap()), term);
+            events.record_leader(None, term);
         }
         let first = events.after(0, 4);
         let texts: Vec<_> = first.events.iter().map(|event| event.text.as_str()).collect();
@@ -232,7 +232,7 @@ mod tests {
         assert_eq!((page.last, page.events.len()), (7, 4));
         assert_eq!(events.after(page.last, 4).last, 10);
         for _ in 0..EVENTS_MAX {
-            events.led(None, 6);
+            events.record_leader(None, 6);
         }
         let page = events.after(3, 2);
         assert_eq!(page.last, 12, "what is gone is passed over");
@@ -244,7 +244,7 @@ mod tests {
         for (leader, term) in
             [(None, 0), (Some(&ctl), 1), (None, 1), (Some(&ctl), 1), (Some(&ctl), 2)]
         {
-            events.led(leader, term);
+            events.record_leader(leader, term);
         }
         let told = events.after(0, 9).events;
         let told: Vec<_> = told.iter().map(|event| event.what.as_str()).collect();
@@ -254,12 +254,12 @@ mod tests {
     #[test]
     fn rejected_certificates_do_not_evict_other_events() {
         let events = Events::new("ctl-1".parse().unwrap());
-        events.led(None, 1);
-        events.led(Some(&"ctl-2".parse().unwrap()), 1);
+        events.record_leader(None, 1);
+        events.record_leader(Some(&"ctl-2".parse().unwrap()), 1);
         for port in 0..9_999 {
-            events.refused(([10, 0, 0, 9], port).into(), &"x".repeat(TEXT_BYTES_MAX + 9));
+            events.record_certificate_rejection(([10, 0, 0, 9], port).into(), &"x".repeat(TEXT_BYTES_MAX + 9));
         }
-        events.denied(&Principal::Anonymous, "x");
+        events.record_denial(&Principal::Anonymous, "x");
         let all = events.after(0, EVENTS_MAX).events;
         assert_eq!((all.len(), all[0].what.as_str()), (REFUSED_MAX + 1, "leader"));
         assert_eq!((all[1].subject.as_str(), all[1].text.len()), ("10.0.0.9", TEXT_BYTES_MAX));

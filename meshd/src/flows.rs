@@ -24,7 +24,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use aggregate::Kept;
+use aggregate::FlowTable;
 pub(crate) use bootstrap::{CALL as ALL, SOON};
 use bytes::Bytes;
 use mesh_core::flow::{FlowKey, FlowReport1, FlowsTaken1};
@@ -36,8 +36,8 @@ use mesh_net::tasks::Stop;
 use mesh_net::telemetry::Chain;
 use mesh_net::{clock, msgpack};
 use mesh_raft::Node;
-pub(crate) use query::Asked;
-use records::Write;
+pub(crate) use query::FlowQuery;
+use records::StoreWrite;
 use store::{Store, StoreError};
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
@@ -47,9 +47,9 @@ use crate::metrics::Metrics;
 
 const SAVE_EVERY: Duration = Duration::from_secs(1);
 /// The size limit of one replication message, which always holds at least one report.
-const TELL_BYTES: usize = 3 << 20;
-const TELL_MAX: Duration = Duration::from_secs(5);
-const TELL_AGAIN: Duration = Duration::from_secs(1);
+const REPLICATE_BYTES_MAX: usize = 3 << 20;
+const REPLICATE_TIMEOUT: Duration = Duration::from_secs(5);
+const REPLICATE_RETRY_AFTER: Duration = Duration::from_secs(1);
 /// How long the receiving server waits for its disk, which is less than the replication timeout.
 const SAVED_MAX: Duration = Duration::from_secs(4);
 /// How long a new server waits to learn of the other servers.
@@ -61,8 +61,8 @@ pub(crate) const CALL: &str = "flows";
 /// The flows that a server knows. State kind: *ephemeral*, although they are persisted.
 #[derive(Debug)]
 pub(crate) struct Flows {
-    kept: Mutex<Kept>,
-    given: bootstrap::Given,
+    kept: Mutex<FlowTable>,
+    given: bootstrap::BootstrapSnapshot,
     /// The start time of this process.
     began: UnixMillis,
     /// Whether the data on disk has been loaded, so that no report can be counted twice.
@@ -80,7 +80,7 @@ impl Flows {
     pub(crate) fn new() -> Self {
         Self {
             kept: Mutex::default(),
-            given: bootstrap::Given::default(),
+            given: bootstrap::BootstrapSnapshot::default(),
             began: clock::now(),
             ready: watch::Sender::new(false),
             taken: watch::Sender::new(0),
@@ -95,32 +95,32 @@ impl Flows {
     ///
     /// # Errors
     /// A log message that says what is wrong with a report.
-    pub(crate) async fn take(
+    pub(crate) async fn ingest_from_agent(
         &self, state: &MeshState, node: &NodeName, reports: Vec<FlowReport1>,
     ) -> Result<Vec<FlowsTaken1>, String> {
-        reach(&self.ready, |ready| *ready).await;
+        wait_for_value(&self.ready, |ready| *ready).await;
         let now = clock::now();
         let mut taken = Vec::with_capacity(reports.len());
         for mut report in reports {
             if !report.is_sound() {
                 return Err("a report of flows is beyond its bounds".to_owned());
             }
-            report.flows.retain(|(key, _)| is_own(state, node, key));
+            report.flows.retain(|(key, _)| may_report(state, node, key));
             let packed = msgpack::to_vec(&(node, &report)).map_err(|error| error.to_string())?;
-            if packed.len() > TELL_BYTES {
+            if packed.len() > REPLICATE_BYTES_MAX {
                 return Err("a report of flows is too large to be passed on".to_owned());
             }
             let mut kept = self.lock();
-            kept.take(node, &report, now);
+            kept.count_report(node, &report, now);
             // Replicate duplicates too, because the server that first replicated the report may
             // have lost it since.
-            kept.tell(packed);
+            kept.enqueue_for_peers(packed);
             taken.push(FlowsTaken1 { process: report.process, number: report.number });
         }
         let ticket = self.lock().ticket;
         self.taken.send_replace(ticket);
-        self.settle();
-        reach(&self.settled, |settled| *settled >= ticket).await;
+        self.update_settled();
+        wait_for_value(&self.settled, |settled| *settled >= ticket).await;
         Ok(taken)
     }
 
@@ -128,33 +128,33 @@ impl Flows {
     ///
     /// # Errors
     /// A message for the other server's log.
-    pub(crate) async fn told(&self, body: &[u8]) -> Result<Bytes, String> {
+    pub(crate) async fn ingest_from_peer(&self, body: &[u8]) -> Result<Bytes, String> {
         let told = async {
-            reach(&self.ready, |ready| *ready).await;
+            wait_for_value(&self.ready, |ready| *ready).await;
             let now = clock::now();
-            for report in aggregate::parts(body).ok_or("the message is cut")? {
+            for report in aggregate::split_parts(body).ok_or("the message is cut")? {
                 let report =
                     msgpack::from_slice(report).map_err(|error| Chain(&error).to_string())?;
                 let (node, report): (NodeName, FlowReport1) = report;
                 if report.is_sound() {
-                    self.lock().take(&node, &report, now);
+                    self.lock().count_report(&node, &report, now);
                 }
             }
             let ticket = self.lock().ticket;
-            reach(&self.saved, |saved| *saved >= ticket).await;
+            wait_for_value(&self.saved, |saved| *saved >= ticket).await;
             Ok(Bytes::new())
         };
         timeout(SAVED_MAX, told).await.map_err(|_| format!("not on disk within {SAVED_MAX:?}"))?
     }
 
     /// Notes that `other` is about to bootstrap its flows from a peer.
-    pub(crate) fn expect(&self, other: &ServerName) {
-        self.lock().expect(other);
+    pub(crate) fn expect_bootstrap(&self, other: &ServerName) {
+        self.lock().expect_bootstrap(other);
     }
 
     /// Publishes the highest ticket that is both on disk and replicated.
-    fn settle(&self) {
-        let settled = self.lock().told_to_all().min(*self.saved.borrow());
+    fn update_settled(&self) {
+        let settled = self.lock().replicated_ticket().min(*self.saved.borrow());
         self.settled.send_if_modified(|before| {
             let more = settled > *before;
             *before = settled.max(*before);
@@ -162,20 +162,20 @@ impl Flows {
         });
     }
 
-    fn lock(&self) -> MutexGuard<'_, Kept> {
+    fn lock(&self) -> MutexGuard<'_, FlowTable> {
         self.kept.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// Waits for a value that satisfies `is_it`. Cancel safe.
-async fn reach<T>(cell: &watch::Sender<T>, is_it: impl FnMut(&T) -> bool) {
+async fn wait_for_value<T>(cell: &watch::Sender<T>, is_it: impl FnMut(&T) -> bool) {
     // The channel cannot close, because its sender is borrowed.
     let _ = cell.subscribe().wait_for(is_it).await;
 }
 
 /// Returns whether the agent of `node` may report this flow. An agent only sees traffic to and from
 /// what it hosts.
-fn is_own(state: &MeshState, node: &NodeName, key: &FlowKey) -> bool {
+fn may_report(state: &MeshState, node: &NodeName, key: &FlowKey) -> bool {
     let hosts = |name: &str| match name.strip_prefix("node:") {
         Some(name) => name == node.as_str(),
         None => {
@@ -196,12 +196,12 @@ pub(crate) async fn run(
 ) -> Result<(), Infallible> {
     // On shutdown, abandon the startup work.
     let mut store = tokio::select! {
-        store = begin(&flows, &node, &dir) => store,
+        store = load_or_bootstrap(&flows, &node, &dir) => store,
         () = stop.requested() => return Ok(()),
     };
-    let mut telling = Telling::default();
+    let mut telling = ReplicationTasks::default();
     // Do this first, or reports that arrive now would not be queued for the other servers.
-    telling.meet(&flows, &node);
+    telling.sync_peers(&flows, &node);
     flows.ready.send_replace(true);
     let mut ticks = interval(SAVE_EVERY);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -217,7 +217,7 @@ pub(crate) async fn run(
         if stops {
             break;
         }
-        telling.meet(&flows, &node);
+        telling.sync_peers(&flows, &node);
     }
     drop(telling);
     if let Some(store) = store {
@@ -228,14 +228,14 @@ pub(crate) async fn run(
 
 /// Loads the flows from disk, or else bootstraps them from another server. Returns `None` if there
 /// is no writable store.
-async fn begin(flows: &Flows, node: &Node, dir: &Path) -> Option<Store> {
+async fn load_or_bootstrap(flows: &Flows, node: &Node, dir: &Path) -> Option<Store> {
     let (mut store, mut kept) = load(dir).await;
     if kept.is_new() {
         // A server that has just joined does not know the other servers yet.
         let mut changed = node.changed();
         let joined = changed.wait_for(|_| node.state().mesh.is_some());
         let _: Result<_, _> = timeout(JOINED_MAX, joined).await;
-        if let Some(known) = bootstrap::adopt(node, &others(node)).await {
+        if let Some(known) = bootstrap::bootstrap_from_peers(node, &other_servers(node)).await {
             kept = known;
             write_all(kept.all(), &mut store).await;
         }
@@ -246,9 +246,9 @@ async fn begin(flows: &Flows, node: &Node, dir: &Path) -> Option<Store> {
 }
 
 /// Loads the flows from disk. The store is `None` if the disk is not writable.
-async fn load(dir: &Path) -> (Option<Store>, Kept) {
+async fn load(dir: &Path) -> (Option<Store>, FlowTable) {
     let why = match Store::open(dir).await {
-        Ok((store, pairs)) => match Kept::load(&pairs) {
+        Ok((store, pairs)) => match FlowTable::load(&pairs) {
             Some(kept) => return (Some(store), kept),
             None => {
                 store.close().await;
@@ -257,11 +257,11 @@ async fn load(dir: &Path) -> (Option<Store>, Kept) {
         },
         Err(why) => why,
     };
-    (renew(dir, &why).await, Kept::default())
+    (recreate_store(dir, &why).await, FlowTable::default())
 }
 
 /// Replaces an unusable store with an empty one.
-async fn renew(dir: &Path, why: &StoreError) -> Option<Store> {
+async fn recreate_store(dir: &Path, why: &StoreError) -> Option<Store> {
     let found = Chain(why).to_string();
     tracing::warn!(why = found, dir = %dir.display(), "flows on disk are of no use: they begin anew");
     let aside = dir.to_owned();
@@ -296,18 +296,18 @@ async fn save(flows: &Flows, store: &mut Option<Store>, dir: &Path) {
             Ok(()) => *store = Some(open),
             Err(why) => {
                 open.close().await;
-                *store = renew(dir, &why).await;
+                *store = recreate_store(dir, &why).await;
                 let all = flows.lock().all();
                 write_all(all, store).await;
             }
         }
     }
     flows.saved.send_replace(ticket);
-    flows.settle();
+    flows.update_settled();
 }
 
 /// Writes `all` to a new store. If that fails too, the store is abandoned.
-async fn write_all(all: Result<Vec<Write>, PackError>, store: &mut Option<Store>) {
+async fn write_all(all: Result<Vec<StoreWrite>, PackError>, store: &mut Option<Store>) {
     let (Ok(all), Some(open)) = (all, store.take()) else { return };
     match open.save(all).await {
         Ok(()) => *store = Some(open),
@@ -319,26 +319,26 @@ async fn write_all(all: Result<Vec<Write>, PackError>, store: &mut Option<Store>
 }
 
 /// Returns the names of the other servers.
-fn others(node: &Node) -> BTreeSet<ServerName> {
+fn other_servers(node: &Node) -> BTreeSet<ServerName> {
     let state = node.state();
     state.servers.keys().filter(|name| **name != *node.name()).cloned().collect()
 }
 
 /// One task per peer server, which replicates the reports that agents sent to this one.
 #[derive(Default)]
-struct Telling {
+struct ReplicationTasks {
     tasks: JoinSet<()>,
     others: Vec<(ServerName, AbortHandle)>,
 }
 
-impl Telling {
+impl ReplicationTasks {
     /// Starts and stops tasks to match the current set of peers.
-    fn meet(&mut self, flows: &Arc<Flows>, node: &Node) {
-        let names = others(node);
+    fn sync_peers(&mut self, flows: &Arc<Flows>, node: &Node) {
+        let names = other_servers(node);
         if self.others.len() == names.len() && self.others.iter().all(|(n, _)| names.contains(n)) {
             return;
         }
-        flows.lock().meet(&names);
+        flows.lock().set_peers(&names);
         self.others.retain(|(name, task)| {
             let stays = names.contains(name);
             if !stays {
@@ -348,7 +348,7 @@ impl Telling {
         });
         for name in names {
             if !self.others.iter().any(|(known, _)| *known == name) {
-                let task = self.tasks.spawn(tell(Arc::clone(flows), node.clone(), name.clone()));
+                let task = self.tasks.spawn(replicate_to(Arc::clone(flows), node.clone(), name.clone()));
                 self.others.push((name, task));
             }
         }
@@ -357,23 +357,23 @@ impl Telling {
 }
 
 /// Sends `other` the reports that it does not have yet. Runs until aborted.
-async fn tell(flows: Arc<Flows>, node: Node, other: ServerName) {
+async fn replicate_to(flows: Arc<Flows>, node: Node, other: ServerName) {
     let mut taken = flows.taken.subscribe();
     loop {
         taken.borrow_and_update();
-        let untold = flows.lock().untold_to(&other);
+        let untold = flows.lock().next_batch_for(&other);
         let Some((ticket, body)) = untold else {
             if taken.changed().await.is_err() {
                 return;
             }
             continue;
         };
-        let told = node.call(&other, CALL, body, TELL_MAX).await;
-        flows.lock().told(&other, told.is_ok().then_some(ticket));
-        flows.settle();
+        let told = node.call(&other, CALL, body, REPLICATE_TIMEOUT).await;
+        flows.lock().record_replication(&other, told.is_ok().then_some(ticket));
+        flows.update_settled();
         if let Err(why) = told {
             tracing::debug!(%other, %why, "a server does not take flows");
-            sleep(TELL_AGAIN).await;
+            sleep(REPLICATE_RETRY_AFTER).await;
         }
     }
 }

@@ -17,15 +17,15 @@ mod tests;
 
 use std::sync::Arc;
 
-pub(crate) use agents::{Agents, Opened};
+pub(crate) use agents::{Agents, AgentStreamId};
 pub(crate) use leases::Rules;
 use mesh_raft::Node;
 pub(crate) use reaper::FORGET_BATCH;
-pub(crate) use rebalance::Balance;
+pub(crate) use rebalance::Rebalancer;
 pub(crate) use rpc::{AGENTS, HEARTBEATS, all_agents, serve_agents, serve_heartbeats};
 pub(crate) use task::run;
 
-use crate::clock_skew::Off;
+use crate::clock_skew::ClockSkew;
 
 /// Tracks which agents are alive and which server each one is connected to.
 pub(crate) struct LivenessTracker {
@@ -33,13 +33,13 @@ pub(crate) struct LivenessTracker {
     /// Status reported by agents. Ephemeral.
     pub(crate) agents: Arc<Agents>,
     /// The distribution of agents over the servers. Ephemeral.
-    pub(crate) balance: Balance,
+    pub(crate) balance: Rebalancer,
     /// The lease settings.
     pub(crate) rules: Rules,
     /// How long a node may miss heartbeats before the leader deregisters its instances, in
     /// milliseconds. `None` means never.
     pub(crate) forget_after: Option<u64>,
-    pub(crate) clock_skew: Arc<Off>,
+    pub(crate) clock_skew: Arc<ClockSkew>,
 }
 
 /// A time in milliseconds on this process's monotonic clock.

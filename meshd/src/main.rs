@@ -37,12 +37,12 @@ fn main() -> ExitCode {
         return fail(&error, EXIT_CONFIG);
     }
     match tokio::runtime::Runtime::new() {
-        Ok(runtime) => runtime.block_on(act(action)),
+        Ok(runtime) => runtime.block_on(run_action(action)),
         Err(error) => fail(&error, 1),
     }
 }
 
-async fn act(action: Action) -> ExitCode {
+async fn run_action(action: Action) -> ExitCode {
     match action {
         Action::Run(config) => match serve(config).await {
             Ok(()) => ExitCode::SUCCESS,
@@ -103,12 +103,12 @@ async fn serve(config: meshd::Config) -> Result<(), RunError> {
     tokio::select! {
         ended = meshd::run(config, deps) => ended,
         () = watched => Ok(()),
-        () = feed() => Ok(()),
+        () = ping_watchdog() => Ok(()),
     }
 }
 
 /// Pings the systemd watchdog for as long as this runtime makes progress.
-async fn feed() {
+async fn ping_watchdog() {
     mesh_net::notify::watchdog(async || true).await;
     std::future::pending().await
 }

@@ -247,13 +247,13 @@ impl Metrics {
     }
 
     /// Counts one completed request.
-    pub(crate) fn answered(&self, route: RouteId, code: u16) {
+    pub(crate) fn count_response(&self, route: RouteId, code: u16) {
         let labels = RequestLabels { route: format!("{route:?}"), code: u32::from(code) };
         self.requests.get_or_create(&labels).inc();
     }
 
     /// Records the duration of one request.
-    pub(crate) fn took(&self, seconds: f64) {
+    pub(crate) fn observe_duration(&self, seconds: f64) {
         self.request_seconds.observe(seconds);
     }
 
@@ -263,18 +263,18 @@ impl Metrics {
     }
 
     /// Sets the expiry time of the certificate `what`.
-    pub(crate) fn ca_ends(&self, what: &'static str, end: UnixMillis) {
+    pub(crate) fn set_certificate_expiry(&self, what: &'static str, end: UnixMillis) {
         let seconds = i64::try_from(end.0 / 1000).unwrap_or(i64::MAX);
         self.ca_ends.get_or_create(&CertificateLabels { certificate: what }).set(seconds);
     }
 
     /// Sets this host's clock skew. Positive means ahead.
-    pub(crate) fn clock_off(&self, off_ms: i64) {
+    pub(crate) fn set_clock_skew(&self, off_ms: i64) {
         self.clock_off.set(off_ms as f64 / 1000.0);
     }
 
     /// Sets the expiry time of the last admin token.
-    pub(crate) fn admin_token_ends(&self, end: Option<UnixMillis>) {
+    pub(crate) fn set_admin_token_expiry(&self, end: Option<UnixMillis>) {
         let seconds = end.map_or(0, |end| i64::try_from(end.0 / 1000).unwrap_or(i64::MAX));
         self.admin_token_end.set(seconds);
     }

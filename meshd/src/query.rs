@@ -13,14 +13,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-pub(crate) use dispatcher::{Answer, Desk, Line, Turn};
-pub(crate) use forward::{Held, answer};
+pub(crate) use dispatcher::{AgentResponse, QueryDispatcher, QueryChannel, QueryPermit};
+pub(crate) use forward::{ForwardedResponses, handle_query_rpc};
 use mesh_core::limits::ANSWER_BYTES_MAX;
 use mesh_core::name::{NodeName, ServerName};
-use mesh_core::query::{Part, Question};
+use mesh_core::query::{ResponsePart, AgentQuery};
 use mesh_raft::Node;
 pub(crate) use slow::slow;
-pub(crate) use tap::{Tap, look};
+pub(crate) use tap::{Tap, start_tap};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -32,9 +32,9 @@ const DOCUMENT_MAX: Duration = Duration::from_secs(8);
 pub(crate) struct QueryRouter {
     pub(crate) node: Node,
     /// Pending queries to agents and their waiters. Ephemeral.
-    pub(crate) dispatcher: Arc<Desk>,
+    pub(crate) dispatcher: Arc<QueryDispatcher>,
     /// Query responses held for other servers to fetch. Ephemeral.
-    pub(crate) forwarded: Held,
+    pub(crate) forwarded: ForwardedResponses,
     /// The tasks of running queries, awaited on shutdown.
     pub(crate) tasks: TaskTracker,
     /// Cancelled on shutdown.
@@ -43,9 +43,9 @@ pub(crate) struct QueryRouter {
 
 /// The reason why a query got no response.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum NoAnswer {
+pub(crate) enum QueryError {
     /// No reachable server has a stream from that agent.
-    #[error("its agent is away: no server has a stream of it{}", unheard(.0))]
+    #[error("its agent is away: no server has a stream of it{}", format_unreachable(.0))]
     Away(Vec<ServerName>),
     /// Too many queries are already pending.
     #[error("{0}")]
@@ -59,7 +59,7 @@ pub(crate) enum NoAnswer {
 }
 
 /// Formats the servers that could not say whether they hold the stream.
-fn unheard(servers: &[ServerName]) -> String {
+fn format_unreachable(servers: &[ServerName]) -> String {
     if servers.is_empty() {
         return String::new();
     }
@@ -73,12 +73,12 @@ fn unheard(servers: &[ServerName]) -> String {
 /// # Errors
 /// `QueryError::Away` and `QueryError::Crowded`. Errors from the agent itself arrive as response
 /// parts.
-pub(crate) async fn ask(
-    router: &Arc<QueryRouter>, node: &NodeName, question: Question, time: Duration,
-) -> Result<Answer, NoAnswer> {
-    match router.dispatcher.ask(node, &question, time)? {
+pub(crate) async fn query_agent(
+    router: &Arc<QueryRouter>, node: &NodeName, question: AgentQuery, time: Duration,
+) -> Result<AgentResponse, QueryError> {
+    match router.dispatcher.send_query(node, &question, time)? {
         Some(answer) => Ok(answer),
-        None => forward::ask(router, node, question, time).await,
+        None => forward::forward_query(router, node, question, time).await,
     }
 }
 
@@ -86,24 +86,24 @@ pub(crate) async fn ask(
 ///
 /// # Errors
 /// Any `QueryError`.
-pub(crate) async fn document(
-    router: &Arc<QueryRouter>, node: &NodeName, question: Question,
-) -> Result<Bytes, NoAnswer> {
+pub(crate) async fn fetch_document(
+    router: &Arc<QueryRouter>, node: &NodeName, question: AgentQuery,
+) -> Result<Bytes, QueryError> {
     let whole = async {
-        let mut answer = ask(router, node, question, DOCUMENT_MAX).await?;
+        let mut answer = query_agent(router, node, question, DOCUMENT_MAX).await?;
         let mut bytes = BytesMut::new();
         loop {
             match answer.next().await {
-                Part::Piece(piece) if bytes.len() + piece.len() <= ANSWER_BYTES_MAX => {
+                ResponsePart::Piece(piece) if bytes.len() + piece.len() <= ANSWER_BYTES_MAX => {
                     bytes.extend_from_slice(&piece);
                 }
-                Part::Piece(_) | Part::Calls(_) => {
-                    return Err(NoAnswer::Failed("it said what it was not asked".to_owned()));
+                ResponsePart::Piece(_) | ResponsePart::Calls(_) => {
+                    return Err(QueryError::Failed("it said what it was not asked".to_owned()));
                 }
-                Part::End => return Ok(bytes.freeze()),
-                Part::Failed(why) => return Err(NoAnswer::Failed(why)),
+                ResponsePart::End => return Ok(bytes.freeze()),
+                ResponsePart::Failed(why) => return Err(QueryError::Failed(why)),
             }
         }
     };
-    timeout(DOCUMENT_MAX, whole).await.unwrap_or(Err(NoAnswer::Late(DOCUMENT_MAX)))
+    timeout(DOCUMENT_MAX, whole).await.unwrap_or(Err(QueryError::Late(DOCUMENT_MAX)))
 }

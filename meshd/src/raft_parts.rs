@@ -9,11 +9,11 @@ use mesh_raft::{Options, Parts, ServerIdentity};
 use tokio::net::TcpListener;
 
 use crate::config::Config;
-use crate::disk::Disk;
+use crate::disk::DataDir;
 
 /// Builds the inputs of the Raft node.
 pub(crate) fn parts(
-    config: &Config, disk: &Disk, identity: ServerIdentity, listener: TcpListener,
+    config: &Config, disk: &DataDir, identity: ServerIdentity, listener: TcpListener,
     svid: &Arc<SvidSource>, trust: &Arc<TrustStore>,
 ) -> Parts {
     let options = Options {

@@ -8,12 +8,12 @@ use mesh_core::name::ServerName;
 use mesh_raft::{AppHandler, Node};
 
 use crate::controllers::autopilot::{self, Autopilot};
-use crate::controllers::quota::{self, Shares};
+use crate::controllers::quota::{self, QuotaAllocator};
 use crate::distribution::{Distributor, acks};
 use crate::flows::{self, Flows};
 use crate::liveness::{self, LivenessTracker};
 use crate::query::{self, QueryRouter};
-use crate::rpc_codec::{read, write};
+use crate::rpc_codec::{decode_rpc, write};
 
 /// The subsystems that serve RPCs.
 pub(crate) struct RpcTargets {
@@ -23,14 +23,14 @@ pub(crate) struct RpcTargets {
     pub(crate) flows: Arc<Flows>,
     pub(crate) liveness: Arc<LivenessTracker>,
     pub(crate) queries: Arc<QueryRouter>,
-    pub(crate) quota: Arc<Shares>,
+    pub(crate) quota: Arc<QuotaAllocator>,
 }
 
 /// Handles RPCs from the other servers. The reference is weak because the server owns the Raft node
 /// that holds this handler.
-pub(crate) struct App(pub(crate) Weak<RpcTargets>);
+pub(crate) struct PeerRpcHandler(pub(crate) Weak<RpcTargets>);
 
-impl AppHandler for App {
+impl AppHandler for PeerRpcHandler {
     fn call<'a>(
         &'a self, from: ServerName, name: &'a str, body: Bytes,
     ) -> BoxFuture<'a, Result<Bytes, String>> {
@@ -39,21 +39,21 @@ impl AppHandler for App {
             if name == autopilot::MARK {
                 return autopilot::mark(&targets.node);
             }
-            if let Some(answer) = query::answer(&targets.queries, name, &body).await {
+            if let Some(answer) = query::handle_query_rpc(&targets.queries, name, &body).await {
                 return answer;
             }
             if name == acks::KNOW {
-                return write(&acks::know(&targets.distributor, read(&body)?).await);
+                return write(&acks::wait_for_local_acks(&targets.distributor, decode_rpc(&body)?).await);
             }
             if name == flows::SOON {
-                targets.flows.expect(&from);
+                targets.flows.expect_bootstrap(&from);
                 return Ok(Bytes::new());
             }
             if name == flows::ALL {
-                return targets.flows.give(&body);
+                return targets.flows.serve_bootstrap_page(&body);
             }
             if name == flows::CALL {
-                return targets.flows.told(&body).await;
+                return targets.flows.ingest_from_peer(&body).await;
             }
             if !targets.node.is_leader() {
                 return Err("this server does not lead".to_owned());
@@ -61,8 +61,8 @@ impl AppHandler for App {
             match name {
                 liveness::HEARTBEATS => liveness::serve_heartbeats(&targets.liveness, from, &body),
                 liveness::AGENTS => liveness::serve_agents(&targets.liveness, &body),
-                autopilot::HEALTH => targets.autopilot.view.answer(),
-                quota::CALL => quota::told(&targets.quota, &body),
+                autopilot::HEALTH => targets.autopilot.view.encode_response(),
+                quota::CALL => quota::handle_forwarded_demands(&targets.quota, &body),
                 _ => Err(format!("no call {name:?}")),
             }
         }

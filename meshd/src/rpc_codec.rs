@@ -9,6 +9,6 @@ pub(crate) fn write<T: Serialize>(value: &T) -> Result<Bytes, String> {
     msgpack::to_vec(value).map(Bytes::from).map_err(|error| error.to_string())
 }
 
-pub(crate) fn read<T: DeserializeOwned>(body: &[u8]) -> Result<T, String> {
+pub(crate) fn decode_rpc<T: DeserializeOwned>(body: &[u8]) -> Result<T, String> {
     msgpack::from_slice(body).map_err(|error| mesh_net::tls::describe(&error))
 }

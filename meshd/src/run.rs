@@ -16,7 +16,7 @@ use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::api::{self, Budgets, Listener, Rates, Server};
+use crate::api::{self, Budgets, Listener, CallerRateLimits, Server};
 use crate::bind::bind;
 use crate::ca::Kek;
 use crate::config::{Config, load_kek};
@@ -24,18 +24,18 @@ use crate::controllers::auto_rollback;
 use crate::controllers::autopilot::{self, Autopilot};
 use crate::controllers::backups::{self, Backups};
 use crate::controllers::ca_rotation::{self, CaController};
-use crate::controllers::quota::{self, Shares};
+use crate::controllers::quota::{self, QuotaAllocator};
 use crate::credentials::{self, Credentials, IssuerCell};
-use crate::disk::Disk;
-use crate::distribution::{Cache, Distributor, Gate, History, Subscribers, notifier};
+use crate::disk::DataDir;
+use crate::distribution::{ResourceCache, Distributor, AdmissionLimiter, StateHistory, Subscribers, notifier};
 use crate::error::RunError;
 use crate::events::{self, Events};
 use crate::flows::{self, Flows};
-use crate::liveness::{self, Agents, Balance, LivenessTracker, Rules};
+use crate::liveness::{self, Agents, Rebalancer, LivenessTracker, Rules};
 use crate::metrics::Metrics;
-use crate::query::{Held, QueryRouter};
+use crate::query::{ForwardedResponses, QueryRouter};
 use crate::raft_parts::parts;
-use crate::rpc::{App, RpcTargets};
+use crate::rpc::{PeerRpcHandler, RpcTargets};
 
 const HAND_OVER_MAX: Duration = Duration::from_secs(5);
 /// The API's drain timeout is shorter than this.
@@ -97,7 +97,7 @@ pub struct Running {
 /// # Errors
 /// `RunError`, in which case nothing is left running.
 pub async fn start(config: Config, deps: Deps) -> Result<Running, RunError> {
-    let disk = Disk::new(&config.data_dir);
+    let disk = DataDir::new(&config.data_dir);
     let (me, svid, trust, kek) = {
         let (disk, config) = (disk.clone(), config.clone());
         tokio::task::spawn_blocking(move || read_disk(&disk, &config)).await??
@@ -129,12 +129,12 @@ pub async fn start(config: Config, deps: Deps) -> Result<Running, RunError> {
     };
     let server = assemble(&config, &deps, credentials);
     let rpc = rpc_targets(&server);
-    server.node.set_app(Arc::new(App(Arc::downgrade(&rpc))));
+    server.node.set_app(Arc::new(PeerRpcHandler(Arc::downgrade(&rpc))));
     if clock::now() >= svid.current().half_life() && server.node.state().mesh.is_some() {
         // The server was down for a long time, so its peers may reject the old certificate.
         credentials::renew(&server.credentials).await;
     }
-    let tasks = spawn(&server, listener);
+    let tasks = spawn_tasks(&server, listener);
     tracing::info!(server = %server.node.name(), %api, raft = %config.raft, "serving");
     let Deps { shutdown, notify, listeners, .. } = deps;
     listeners.close_unclaimed();
@@ -213,14 +213,14 @@ impl Running {
 fn check_addresses(node: &Node, config: &Config) {
     let state = node.state();
     let record = state.servers.get(node.name()).filter(|record| record.id == node.id());
-    if let Some(why) = record.and_then(|record| moved(record, config)) {
+    if let Some(why) = record.and_then(|record| address_mismatch(record, config)) {
         tracing::error!("{why}");
     }
 }
 
 /// Returns advice for the operator if the configured addresses differ from the record, which only a
 /// join or a recovery updates.
-fn moved(record: &ServerRecord, config: &Config) -> Option<String> {
+fn address_mismatch(record: &ServerRecord, config: &Config) -> Option<String> {
     let pairs = [
         ("raft_address", &config.raft_address, &record.raft_address),
         ("api_address", &config.api_address, &record.api_address),
@@ -239,9 +239,9 @@ fn moved(record: &ServerRecord, config: &Config) -> Option<String> {
     })
 }
 
-type Read = (ServerIdentity, Arc<SvidSource>, Arc<TrustStore>, Kek);
+type StoredIdentity = (ServerIdentity, Arc<SvidSource>, Arc<TrustStore>, Kek);
 
-fn read_disk(disk: &Disk, config: &Config) -> Result<Read, RunError> {
+fn read_disk(disk: &DataDir, config: &Config) -> Result<StoredIdentity, RunError> {
     let me = disk.membership()?;
     // Change permissions only after that check: a directory without a server in it may belong to
     // something else.
@@ -264,7 +264,7 @@ fn assemble(config: &Config, deps: &Deps, credentials: Credentials) -> Arc<Serve
     let liveness = Arc::new(LivenessTracker {
         node: node.clone(),
         agents: Arc::new(Agents::new(node.name().clone())),
-        balance: Balance::default(),
+        balance: Rebalancer::default(),
         rules: Rules { heartbeat: millis(config.heartbeat), ttl: millis(config.lease) },
         forget_after: config.forget_after.map(millis),
         clock_skew: Arc::clone(&clock_skew),
@@ -273,28 +273,28 @@ fn assemble(config: &Config, deps: &Deps, credentials: Credentials) -> Arc<Serve
         node: node.clone(),
         rules: autopilot_rules(config),
         level: deps.level.min(config.feature_level),
-        view: autopilot::View::default(),
+        view: autopilot::HealthView::default(),
         clock_skew: Arc::clone(&clock_skew),
         metrics: metrics.clone(),
     });
     let queries = Arc::new(QueryRouter {
         node: node.clone(),
         dispatcher: Arc::default(),
-        forwarded: Held::default(),
+        forwarded: ForwardedResponses::default(),
         tasks: streams.clone(),
         stop: stop.clone(),
     });
     let distributor = Arc::new(Distributor {
         node: node.clone(),
-        cache: Cache::default(),
-        history: History::default(),
+        cache: ResourceCache::default(),
+        history: StateHistory::default(),
         subscribers: Subscribers::default(),
-        admission: Gate::new(),
+        admission: AdmissionLimiter::new(),
         autopilot: Arc::clone(&autopilot),
         flows: Arc::clone(&flows),
         liveness: Arc::clone(&liveness),
         queries: Arc::clone(&queries.dispatcher),
-        quota: Arc::new(Shares::new(node.clone(), Arc::clone(&liveness.agents))),
+        quota: Arc::new(QuotaAllocator::new(node.clone(), Arc::clone(&liveness.agents))),
         metrics: metrics.clone(),
         streams,
         stop: stop.clone(),
@@ -311,7 +311,7 @@ fn assemble(config: &Config, deps: &Deps, credentials: Credentials) -> Arc<Serve
         liveness,
         queries,
         attempt_limits: Budgets::new(),
-        rate_limits: Rates::new(),
+        rate_limits: CallerRateLimits::new(),
         blocking_queries: Semaphore::new(config.limits.watches),
         leaf_ttl: config.leaf_ttl,
         config_dump: format!("{config:#?}\n"),
@@ -345,7 +345,7 @@ fn rpc_targets(server: &Server) -> Arc<RpcTargets> {
     })
 }
 
-fn spawn(server: &Arc<Server>, listener: Listener) -> Tasks<Infallible> {
+fn spawn_tasks(server: &Arc<Server>, listener: Listener) -> Tasks<Infallible> {
     let (node, metrics) = (|| server.node.clone(), || server.metrics.clone());
     let disk = &server.credentials.disk;
     let ca = Arc::new(CaController {
@@ -356,13 +356,13 @@ fn spawn(server: &Arc<Server>, listener: Listener) -> Tasks<Infallible> {
         metrics: metrics(),
     });
     let quota = Arc::clone(&server.distributor.quota);
-    let on_lead = move || quota::lead(&quota);
+    let on_lead = move || quota::record_leadership(&quota);
     let (flows, credentials) = (Arc::clone(&server.flows), Arc::clone(&server.credentials));
     let mut tasks = Tasks::new();
     tasks.spawn("flows", flows::run(flows, node(), metrics(), disk.flows(), tasks.stop_signal()));
     tasks.spawn("api", api::serve(Arc::clone(server), listener, tasks.stop_signal()));
     tasks.spawn("trust", credentials::follow_trust(node(), disk.clone(), tasks.stop_signal()));
-    tasks.spawn("certificate", credentials::renew_own(credentials, tasks.stop_signal()));
+    tasks.spawn("certificate", credentials::renew_own_certificate(credentials, tasks.stop_signal()));
     tasks.spawn("ca", ca_rotation::run(ca, tasks.stop_signal()));
     tasks
         .spawn("leases", liveness::run(Arc::clone(&server.liveness), on_lead, tasks.stop_signal()));
@@ -402,7 +402,7 @@ mod tests {
             ("10.0.0.2:7301", "10.9.0.2:7300", Some("api_address is 10.0.0.2:7300, but")),
         ];
         for (raft, api, want) in cases {
-            let said = moved(&record(raft, api), &config);
+            let said = address_mismatch(&record(raft, api), &config);
             assert_eq!(said.is_some(), want.is_some(), "{raft}, {api}: {said:?}");
             let said = said.unwrap_or_default();
             assert!(said.starts_with(want.unwrap_or_default()), "{raft}, {api}: {said}");

@@ -20,7 +20,7 @@ pub fn local(port: u16) -> SocketAddr {
 /// # Panics
 /// If it does not listen within 10 s.
 pub fn nginx(host: &Host, dir: &Path, name: &str, port: u16) -> Process {
-    nginx_that(host, dir, port, "off", name)
+    start_nginx(host, dir, port, "off", name)
 }
 
 /// Starts nginx on `host`. It responds to every GET with `name`, the request URI and the caller
@@ -28,12 +28,12 @@ pub fn nginx(host: &Host, dir: &Path, name: &str, port: u16) -> Process {
 ///
 /// # Panics
 /// See `nginx`.
-pub fn nginx_that_tells(host: &Host, dir: &Path, name: &str, port: u16) -> Process {
+pub fn echoing_nginx(host: &Host, dir: &Path, name: &str, port: u16) -> Process {
     let answer = format!("{name} $request_uri $http_x_mesh_caller $http_x_marker");
-    nginx_that(host, dir, port, path(&dir.join("access.log")), &answer)
+    start_nginx(host, dir, port, path(&dir.join("access.log")), &answer)
 }
 
-fn nginx_that(host: &Host, dir: &Path, port: u16, log: &str, answer: &str) -> Process {
+fn start_nginx(host: &Host, dir: &Path, port: u16, log: &str, answer: &str) -> Process {
     let at = dir.display();
     let temporary = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"];
     let temporary: String =
@@ -47,7 +47,7 @@ fn nginx_that(host: &Host, dir: &Path, port: u16, log: &str, answer: &str) -> Pr
     let mut command = host.command("nginx");
     command.args(["-p", path(dir), "-c", path(&dir.join("nginx.conf"))]);
     let process = Process::start(command, &dir.join("log"));
-    listening(host, port);
+    wait_until_listening(host, port);
     process
 }
 
@@ -60,11 +60,11 @@ pub fn redis(host: &Host, dir: &Path, port: u16) -> Process {
     command.args(["--bind", "127.0.0.1", "--port", &port.to_string(), "--save", ""]);
     command.args(["--dir", path(dir)]);
     let process = Process::start(command, &dir.join("log"));
-    listening(host, port);
+    wait_until_listening(host, port);
     process
 }
 
-fn listening(host: &Host, port: u16) {
+fn wait_until_listening(host: &Host, port: u16) {
     eventually("the backend listens", Duration::from_secs(10), || {
         host.run(|| std::net::TcpStream::connect(local(port)).ok()).map(drop)
     });

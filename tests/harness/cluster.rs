@@ -13,7 +13,7 @@ use tempfile::TempDir;
 use crate::net::{Host, Net};
 use crate::notify::Notify;
 use crate::operator::Operator;
-use crate::process::{Process, Ran, binary, output};
+use crate::process::{Process, CommandOutput, binary, output};
 use crate::systemd_unit::Unit;
 use crate::{eventually, http, within};
 
@@ -254,12 +254,12 @@ impl Mesh {
     }
 
     /// Runs `mesh` on the first server's host with the admin token.
-    pub fn cli(&self, args: &[&str]) -> Ran {
+    pub fn cli(&self, args: &[&str]) -> CommandOutput {
         self.cli_at(&self.servers[0].host, args)
     }
 
     /// Runs `mesh` on `host` with the admin token.
-    pub fn cli_at(&self, host: &Host, args: &[&str]) -> Ran {
+    pub fn cli_at(&self, host: &Host, args: &[&str]) -> CommandOutput {
         Operator { host: host.clone(), ..self.operator() }.cli(args)
     }
 
@@ -282,7 +282,7 @@ impl Mesh {
     ///
     /// # Panics
     /// If it is rejected.
-    pub fn apply(&self, name: &str, text: &str) -> Ran {
+    pub fn apply(&self, name: &str, text: &str) -> CommandOutput {
         let file = self.home.path().join(name);
         fs::write(&file, text).expect("policy file");
         self.cli(&["apply", path(&file)]).good()
@@ -394,7 +394,7 @@ impl Server {
         self.dir.join("meshd.toml")
     }
 
-    fn init(&self, admin_token: &Path) -> Ran {
+    fn init(&self, admin_token: &Path) -> CommandOutput {
         let mut command = self.host.mesh("mesh");
         command.args(["init", "--token-out", path(admin_token), "--config", path(&self.config())]);
         if let Ok(own) = fs::read_to_string(self.config()) {
@@ -415,7 +415,7 @@ impl Server {
         self.settings().into_iter().map(line).collect()
     }
 
-    fn join(&self, token: &Path, first: &str) -> Ran {
+    fn join(&self, token: &Path, first: &str) -> CommandOutput {
         fs::write(self.config(), self.settings_text()).expect("meshd.toml");
         let mut command = self.host.mesh("mesh");
         command.args(["server", "join", first, "--token-file", path(token)]);
@@ -463,7 +463,7 @@ impl Agent {
     ///
     /// # Panics
     /// If it cannot be run.
-    pub fn local_cli(&self, uid: Option<u32>, args: &[&str]) -> Ran {
+    pub fn local_cli(&self, uid: Option<u32>, args: &[&str]) -> CommandOutput {
         let mut command = match uid {
             Some(uid) => {
                 // Other users may not have access to Cargo's target directory.

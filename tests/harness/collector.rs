@@ -19,7 +19,7 @@ use crate::net::Host;
 
 /// A received span and its service.
 #[derive(Clone, Debug)]
-pub struct Told {
+pub struct ReceivedSpan {
     /// The resource's `service.name`.
     pub service: String,
     /// The span.
@@ -39,7 +39,7 @@ pub struct Collector {
 struct Shared {
     stops: AtomicBool,
     stalls: AtomicBool,
-    told: Mutex<Vec<Told>>,
+    told: Mutex<Vec<ReceivedSpan>>,
     logged: Mutex<Vec<LogRecord>>,
 }
 
@@ -66,7 +66,7 @@ impl Collector {
     ///
     /// # Panics
     /// If a collector thread panicked.
-    pub fn told(&self) -> Vec<Told> {
+    pub fn told(&self) -> Vec<ReceivedSpan> {
         self.shared.told.lock().expect("no panic").clone()
     }
 
@@ -84,7 +84,7 @@ impl Collector {
     }
 }
 
-impl Told {
+impl ReceivedSpan {
     /// Returns a string or integer attribute as a string.
     pub fn attribute(&self, key: &str) -> Option<String> {
         text(self.span.attributes.iter().find(|pair| pair.key == key)?)
@@ -111,7 +111,7 @@ fn text(pair: &KeyValue) -> Option<String> {
 }
 
 impl Shared {
-    fn keep_spans(&self, body: &[u8]) {
+    fn store_spans(&self, body: &[u8]) {
         let request = ExportTraceServiceRequest::decode(body).expect("an export request");
         let mut told = self.told.lock().expect("no panic");
         for of in request.resource_spans {
@@ -119,11 +119,11 @@ impl Shared {
             let name = attributes.iter().find(|pair| pair.key == "service.name");
             let service = name.and_then(text).expect("a service's name");
             let spans = of.scope_spans.into_iter().flat_map(|scope| scope.spans);
-            told.extend(spans.map(|span| Told { service: service.clone(), span }));
+            told.extend(spans.map(|span| ReceivedSpan { service: service.clone(), span }));
         }
     }
 
-    fn keep_records(&self, body: &[u8]) {
+    fn store_log_records(&self, body: &[u8]) {
         let request = ExportLogsServiceRequest::decode(body).expect("an export request");
         let scopes = request.resource_logs.into_iter().flat_map(|of| of.scope_logs);
         let records = scopes.flat_map(|scope| scope.log_records);
@@ -139,12 +139,12 @@ fn serve(listener: &TcpListener, shared: &Shared) {
             }
             // Use a read timeout, so that an idle connection does not block shutdown.
             let _set = stream.set_read_timeout(Some(Duration::from_millis(200)));
-            scope.spawn(move || answer_each(BufReader::new(stream), shared));
+            scope.spawn(move || handle_connection(BufReader::new(stream), shared));
         }
     });
 }
 
-fn answer_each(mut stream: BufReader<TcpStream>, shared: &Shared) {
+fn handle_connection(mut stream: BufReader<TcpStream>, shared: &Shared) {
     while !shared.stops.load(Ordering::Relaxed) {
         match stream.fill_buf() {
             Ok([]) => return,
@@ -152,13 +152,13 @@ fn answer_each(mut stream: BufReader<TcpStream>, shared: &Shared) {
             // No data has arrived yet.
             Err(_) => continue,
         }
-        let Some((path, body)) = request(&mut stream) else { return };
+        let Some((path, body)) = read_request(&mut stream) else { return };
         if shared.stalls.load(Ordering::Relaxed) {
             continue;
         }
         match path.as_str() {
-            "/v1/traces" => shared.keep_spans(&body),
-            "/v1/logs" => shared.keep_records(&body),
+            "/v1/traces" => shared.store_spans(&body),
+            "/v1/logs" => shared.store_log_records(&body),
             _ => panic!("a request for {path}"),
         }
         let answer = b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n";
@@ -169,7 +169,7 @@ fn answer_each(mut stream: BufReader<TcpStream>, shared: &Shared) {
 }
 
 /// Reads the next request and returns its path and body.
-fn request(stream: &mut BufReader<TcpStream>) -> Option<(String, Vec<u8>)> {
+fn read_request(stream: &mut BufReader<TcpStream>) -> Option<(String, Vec<u8>)> {
     let (mut line, mut length) = (String::new(), 0);
     stream.read_line(&mut line).ok()?;
     let path = line.strip_prefix("POST ").and_then(|rest| rest.strip_suffix(" HTTP/1.1\r\n"));

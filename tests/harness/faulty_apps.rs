@@ -13,7 +13,7 @@ use crate::within;
 
 /// How the application handles each request.
 #[derive(Clone, Copy, Debug)]
-pub enum Does {
+pub enum AppBehavior {
     /// Responds immediately with this status.
     Answer(u16),
     /// Never responds.
@@ -52,7 +52,7 @@ impl App {
     ///
     /// # Panics
     /// If the port stays in use.
-    pub fn start(host: &Host, port: u16, does: Does) -> Self {
+    pub fn start(host: &Host, port: u16, does: AppBehavior) -> Self {
         // A worker of a server that was just killed may hold the port briefly.
         let bind = || host.run(|| TcpListener::bind(local(port))).ok();
         let listener = within(Duration::from_secs(5), bind).expect("a free port");
@@ -80,7 +80,7 @@ impl Drop for App {
 }
 
 /// Serves connections until told to stop, and waits for their threads.
-fn serve(listener: &TcpListener, shared: &Shared, does: Does) {
+fn serve(listener: &TcpListener, shared: &Shared, does: AppBehavior) {
     std::thread::scope(|scope| {
         let mut open = Vec::new();
         for stream in listener.incoming().flatten() {
@@ -89,10 +89,10 @@ fn serve(listener: &TcpListener, shared: &Shared, does: Does) {
             }
             // Do not clone a socket that will be reset, because only closing its last descriptor
             // has an effect.
-            if !matches!(does, Does::Cut) {
+            if !matches!(does, AppBehavior::Cut) {
                 open.extend(stream.try_clone());
             }
-            scope.spawn(move || answer_each(stream, shared, does));
+            scope.spawn(move || handle_connection(stream, shared, does));
         }
         for stream in open {
             // Most of them are already closed.
@@ -101,18 +101,18 @@ fn serve(listener: &TcpListener, shared: &Shared, does: Does) {
     });
 }
 
-fn answer_each(mut stream: TcpStream, shared: &Shared, does: Does) {
+fn handle_connection(mut stream: TcpStream, shared: &Shared, does: AppBehavior) {
     let Ok(reading) = stream.try_clone() else { return };
     let mut reading = BufReader::new(reading);
-    while asks(&mut reading) {
+    while read_request(&mut reading) {
         shared.asked.fetch_add(1, Ordering::Relaxed);
         let (status, body) = match does {
-            Does::Answer(status) => (status, ""),
-            Does::Hang => {
+            AppBehavior::Answer(status) => (status, ""),
+            AppBehavior::Hang => {
                 let _left = reading.read(&mut [0; 64]);
                 return;
             }
-            Does::Cut => {
+            AppBehavior::Cut => {
                 let half = stream.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 8\r\n\r\nhalf");
                 // Let the data arrive before the reset, which would discard it.
                 std::thread::sleep(Duration::from_millis(20));
@@ -121,7 +121,7 @@ fn answer_each(mut stream: TcpStream, shared: &Shared, does: Does) {
                     half.map(|()| rustix::net::sockopt::set_socket_linger(&stream, linger));
                 return;
             }
-            Does::Work { takes, at_once } => {
+            AppBehavior::Work { takes, at_once } => {
                 shared.work(takes, at_once);
                 (200, "done")
             }
@@ -134,7 +134,7 @@ fn answer_each(mut stream: TcpStream, shared: &Shared, does: Does) {
 }
 
 /// Reads the headers of a request without a body. Returns whether there was one.
-fn asks(reading: &mut impl BufRead) -> bool {
+fn read_request(reading: &mut impl BufRead) -> bool {
     let mut line = String::new();
     loop {
         line.clear();

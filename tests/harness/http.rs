@@ -15,7 +15,7 @@ pub struct Connection {
 
 /// A complete response.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Answer {
+pub struct HttpResponse {
     /// The status code.
     pub status: u16,
     /// The headers by lowercase name, with the last value of each.
@@ -40,7 +40,7 @@ impl Connection {
     ///
     /// # Errors
     /// Socket errors, or a response that is not valid HTTP/1.1.
-    pub fn get(&mut self, path: &str) -> io::Result<Answer> {
+    pub fn get(&mut self, path: &str) -> io::Result<HttpResponse> {
         self.send("GET", path, &[], "")
     }
 
@@ -50,7 +50,7 @@ impl Connection {
     /// See `Self::get`.
     pub fn send(
         &mut self, method: &str, path: &str, headers: &[(&str, &str)], body: &str,
-    ) -> io::Result<Answer> {
+    ) -> io::Result<HttpResponse> {
         let mut request = format!("{method} {path} HTTP/1.1\r\nhost: {}\r\n", self.host);
         for (name, value) in headers {
             request.push_str(&format!("{name}: {value}\r\n"));
@@ -64,7 +64,7 @@ impl Connection {
         self.read()
     }
 
-    fn read(&mut self) -> io::Result<Answer> {
+    fn read(&mut self) -> io::Result<HttpResponse> {
         let first = self.line()?;
         let status = first.split(' ').nth(1).and_then(|code| code.parse().ok());
         let status = status.ok_or_else(|| io::Error::other(format!("no status: {first:?}")))?;
@@ -79,7 +79,7 @@ impl Connection {
             }
         }
         let body = self.body(&headers)?;
-        Ok(Answer { status, headers, body })
+        Ok(HttpResponse { status, headers, body })
     }
 
     fn body(&mut self, headers: &BTreeMap<String, String>) -> io::Result<String> {
@@ -115,6 +115,6 @@ impl Connection {
 ///
 /// # Errors
 /// See `Connection::get`.
-pub fn get(address: SocketAddr, host: &str, path: &str) -> io::Result<Answer> {
+pub fn get(address: SocketAddr, host: &str, path: &str) -> io::Result<HttpResponse> {
     Connection::open(address, host)?.get(path)
 }

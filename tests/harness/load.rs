@@ -12,7 +12,7 @@ use crate::net::Host;
 
 /// The results of a load run.
 #[derive(Clone, Debug, Default)]
-pub struct Seen {
+pub struct LoadResults {
     /// The number of responses with status 200.
     pub ok: u64,
     /// The time and description of every other outcome.
@@ -25,7 +25,7 @@ pub struct Seen {
 #[derive(Debug)]
 pub struct Load {
     stop: Arc<AtomicBool>,
-    seen: Arc<Mutex<Seen>>,
+    seen: Arc<Mutex<LoadResults>>,
     threads: Vec<JoinHandle<()>>,
 }
 
@@ -36,7 +36,7 @@ impl Load {
         host: &Host, address: SocketAddr, path: &str, rate: u32, connections: u32,
     ) -> Self {
         let (stop, seen) =
-            (Arc::new(AtomicBool::new(false)), Arc::new(Mutex::new(Seen::default())));
+            (Arc::new(AtomicBool::new(false)), Arc::new(Mutex::new(LoadResults::default())));
         let began = Instant::now();
         let interval = Duration::from_secs(1) * connections / rate;
         let threads = (0..connections)
@@ -45,7 +45,7 @@ impl Load {
                 let (stop, seen) = (Arc::clone(&stop), Arc::clone(&seen));
                 let first = began + interval * number / connections;
                 std::thread::spawn(move || {
-                    host.run(|| one(address, &path, began, first, interval, &stop, &seen));
+                    host.run(|| drive_connection(address, &path, began, first, interval, &stop, &seen));
                 })
             })
             .collect();
@@ -56,7 +56,7 @@ impl Load {
     ///
     /// # Panics
     /// If a load thread panicked.
-    pub fn seen(&self) -> Seen {
+    pub fn seen(&self) -> LoadResults {
         self.seen.lock().expect("load thread").clone()
     }
 
@@ -64,7 +64,7 @@ impl Load {
     ///
     /// # Panics
     /// If a load thread panicked.
-    pub fn stop(self) -> Seen {
+    pub fn stop(self) -> LoadResults {
         self.stop.store(true, Ordering::Relaxed);
         for thread in self.threads {
             thread.join().expect("load thread");
@@ -74,9 +74,9 @@ impl Load {
     }
 }
 
-fn one(
+fn drive_connection(
     address: SocketAddr, path: &str, began: Instant, first: Instant, interval: Duration,
-    stop: &AtomicBool, seen: &Mutex<Seen>,
+    stop: &AtomicBool, seen: &Mutex<LoadResults>,
 ) {
     let mut connection = None;
     let mut next = first;

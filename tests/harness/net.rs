@@ -147,7 +147,7 @@ impl Net {
         let (loss, rest) = (loss_permille / 10, loss_permille % 10);
         let (delay, jitter) = (format!("{delay_ms}ms"), format!("{}ms", delay_ms / 4));
         let netem = ["netem", "delay", &delay, &jitter, "loss", &format!("{loss}.{rest}%")];
-        let slow = self.cable(name).into_iter().all(|(mut tc, device)| {
+        let slow = self.link_ends(name).into_iter().all(|(mut tc, device)| {
             tc.args(["qdisc", "replace", "dev", &device, "root"]).args(netem);
             run(tc, Duration::from_secs(10)).0 == Some(0)
         });
@@ -172,7 +172,7 @@ impl Net {
     /// If the kernel does not support it.
     pub fn narrow(&self, name: &str, kbit: u32) {
         let rate = format!("{kbit}kbit");
-        for (mut tc, device) in self.cable(name) {
+        for (mut tc, device) in self.link_ends(name) {
             tc.args(["qdisc", "replace", "dev", &device, "root"]);
             tc.args(["tbf", "rate", &rate, "burst", "32kb", "latency", "200ms"]);
             let (code, output) = run(tc, Duration::from_secs(10));
@@ -182,7 +182,7 @@ impl Net {
 
     /// Removes any delay, loss or bandwidth limit from the link of the host `name`.
     pub fn repair(&self, name: &str) {
-        for (mut tc, device) in self.cable(name) {
+        for (mut tc, device) in self.link_ends(name) {
             tc.args(["qdisc", "del", "dev", &device, "root"]);
             // Only one of the qdisc and the nftables table exists, so ignore errors.
             let _result = run(tc, Duration::from_secs(10));
@@ -193,7 +193,7 @@ impl Net {
     }
 
     /// Returns a `tc` command and the device name for each end of a host's link.
-    fn cable(&self, name: &str) -> [(Command, String); 2] {
+    fn link_ends(&self, name: &str) -> [(Command, String); 2] {
         [
             (self.on_switch("tc"), self.port(name)),
             (self.host(name).command("tc"), "eth0".to_owned()),

@@ -28,7 +28,7 @@ impl Notify {
         // Remove the socket of an earlier process.
         let _gone = std::fs::remove_file(&path);
         let socket = UnixDatagram::bind(&path).expect("notify socket");
-        socket.set_read_timeout(Some(LOOK_EVERY)).expect("notify socket");
+        socket.set_read_timeout(Some(POLL_INTERVAL)).expect("notify socket");
         command.env("NOTIFY_SOCKET", &path);
         let (said, stop) = (Arc::new(Mutex::default()), Arc::new(AtomicBool::new(false)));
         let reader = {
@@ -79,4 +79,4 @@ fn read(socket: &UnixDatagram, said: &Mutex<Vec<String>>, stop: &AtomicBool) {
     }
 }
 
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);

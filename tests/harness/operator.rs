@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde_json::Value;
 
 use crate::net::Host;
-use crate::process::{Ran, output};
+use crate::process::{CommandOutput, output};
 
 /// The server addresses and the token with which to run `mesh`.
 #[derive(Clone, Debug)]
@@ -24,7 +24,7 @@ impl Operator {
     ///
     /// # Panics
     /// If it takes over 60 s.
-    pub fn cli(&self, args: &[&str]) -> Ran {
+    pub fn cli(&self, args: &[&str]) -> CommandOutput {
         let mut command = self.host.mesh("mesh");
         command.env("MESH_ADDR", self.servers.join(",")).env("MESH_TOKEN_FILE", &self.token);
         command.args(args);

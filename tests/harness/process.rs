@@ -108,7 +108,7 @@ impl Drop for Process {
 
 /// The result of a finished command.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Ran {
+pub struct CommandOutput {
     /// The exit code, or `None` if a signal killed it.
     pub code: Option<i32>,
     /// The standard output.
@@ -117,7 +117,7 @@ pub struct Ran {
     pub stderr: String,
 }
 
-impl Ran {
+impl CommandOutput {
     /// Asserts that the command succeeded, and returns `self`.
     ///
     /// # Panics
@@ -145,7 +145,7 @@ impl Ran {
 ///
 /// # Panics
 /// If it cannot be started or times out.
-pub fn output(mut command: Command, within: Duration) -> Ran {
+pub fn output(mut command: Command, within: Duration) -> CommandOutput {
     let (out, err) = (temporary(), temporary());
     command.stdin(Stdio::null());
     command.stdout(out.reopen().expect("file")).stderr(err.reopen().expect("file"));
@@ -153,7 +153,7 @@ pub fn output(mut command: Command, within: Duration) -> Ran {
     let mut process = Process { child, log: err.path().to_owned() };
     let code = process.wait(within);
     let stdout = fs::read_to_string(out.path()).unwrap_or_default();
-    Ran { code, stdout, stderr: process.output() }
+    CommandOutput { code, stdout, stderr: process.output() }
 }
 
 fn temporary() -> tempfile::NamedTempFile {

@@ -21,7 +21,7 @@ use crate::process::Process;
 
 /// `RestartSec` of the agent's unit.
 const RESTART: Duration = Duration::from_millis(300);
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Returns the allocator's environment variables from the server's unit file.
 pub(crate) fn allocator() -> impl Iterator<Item = (&'static str, &'static str)> {
@@ -37,14 +37,14 @@ pub struct Unit {
     dir: PathBuf,
     /// The processes started by the harness. They start any others.
     started: Vec<Process>,
-    told: Arc<Mutex<Told>>,
+    told: Arc<Mutex<NotifyState>>,
     stop: Arc<AtomicBool>,
     reader: Option<JoinHandle<()>>,
 }
 
 /// The state received through sd_notify.
 #[derive(Debug, Default)]
-struct Told {
+struct NotifyState {
     /// The service's pids, with the main one last.
     pids: Vec<u32>,
     lines: Vec<String>,
@@ -62,13 +62,13 @@ impl Unit {
         let command = words.map(|word| word.to_str().expect("UTF-8").to_owned()).collect();
         let path = dir.join("unit");
         let socket = UnixDatagram::bind(&path).expect("notify socket");
-        socket.set_read_timeout(Some(LOOK_EVERY)).expect("notify socket");
+        socket.set_read_timeout(Some(POLL_INTERVAL)).expect("notify socket");
         let (told, stop) = (Arc::new(Mutex::default()), Arc::new(AtomicBool::new(false)));
         let reader = {
             let (told, stop) = (Arc::clone(&told), Arc::clone(&stop));
             std::thread::spawn(move || {
                 while !stop.load(Ordering::Relaxed) {
-                    hear(&socket, &told);
+                    receive_notification(&socket, &told);
                 }
             })
         };
@@ -200,7 +200,7 @@ fn signal(pid: u32, what: Signal) {
     let _gone = pid.map(|pid| kill_process(pid, what));
 }
 
-fn hear(socket: &UnixDatagram, told: &Mutex<Told>) {
+fn receive_notification(socket: &UnixDatagram, told: &Mutex<NotifyState>) {
     let mut buffer = [0; 4096];
     let Ok(heard) = recv_fds(socket, &mut buffer) else { return };
     let text = String::from_utf8_lossy(&buffer[..heard.len]);

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use mesh_core::identity::{CaRole, TrustDomain};
 use mesh_core::name::Datacenter;
-use mesh_net::testing::{set_life, uri_name};
+use mesh_net::testing::{set_validity, uri_name};
 use mesh_net::tls::provider;
 use mesh_raft::decode_backup;
 use meshd::ca::{Kek, seal};
@@ -38,14 +38,14 @@ pub struct RealCa {
 
 /// A client certificate chain and its key.
 #[derive(Debug)]
-pub struct Shown {
+pub struct ClientCert {
     /// The chain, leaf first.
     pub chain: Vec<CertificateDer<'static>>,
     /// PKCS#8 in DER.
     pub key: Vec<u8>,
 }
 
-impl Shown {
+impl ClientCert {
     /// From a chain in PEM and a key in PKCS#8 DER.
     ///
     /// # Panics
@@ -86,7 +86,7 @@ impl RealCa {
     ///
     /// # Panics
     /// If it cannot be signed.
-    pub fn leaf(&self, role: CaRole, uris: &[String], life: (i64, i64)) -> Shown {
+    pub fn leaf(&self, role: CaRole, uris: &[String], life: (i64, i64)) -> ClientCert {
         self.leaf_of(role, uris, life, KeyPair::generate().expect("a key"))
     }
 
@@ -94,7 +94,7 @@ impl RealCa {
     ///
     /// # Panics
     /// If it cannot be signed.
-    pub fn leaf_of(&self, role: CaRole, uris: &[String], life: (i64, i64), key: KeyPair) -> Shown {
+    pub fn leaf_of(&self, role: CaRole, uris: &[String], life: (i64, i64), key: KeyPair) -> ClientCert {
         self.leaf_that((role, uris, life), key, |_| {})
     }
 
@@ -105,10 +105,10 @@ impl RealCa {
     pub fn leaf_that(
         &self, (role, uris, life): (CaRole, &[String], (i64, i64)), key: KeyPair,
         change: impl FnOnce(&mut CertificateParams),
-    ) -> Shown {
+    ) -> ClientCert {
         let mut params = CertificateParams::default();
         params.distinguished_name = DistinguishedName::new();
-        set_life(&mut params, life.0, life.1);
+        set_validity(&mut params, life.0, life.1);
         params.is_ca = IsCa::ExplicitNoCa;
         params.subject_alt_names = uris.iter().map(|uri| uri_name(uri)).collect();
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
@@ -119,7 +119,7 @@ impl RealCa {
         let (cert, issuer) = &self.issuers[&role];
         let leaf = params.signed_by(&key, issuer).expect("a leaf");
         let chain = vec![leaf.der().clone(), cert.clone(), self.root.clone()];
-        Shown { chain, key: key.serialize_der() }
+        ClientCert { chain, key: key.serialize_der() }
     }
 }
 
@@ -146,7 +146,7 @@ pub struct Dial<'a> {
 type Session = rustls::StreamOwned<ClientConnection, TcpStream>;
 
 impl Dial<'_> {
-    fn session(&self, shown: Option<&Shown>) -> Session {
+    fn session(&self, shown: Option<&ClientCert>) -> Session {
         let builder = ClientConfig::builder_with_provider(provider())
             .with_protocol_versions(&[&rustls::version::TLS13])
             .expect("TLS 1.3")
@@ -170,7 +170,7 @@ impl Dial<'_> {
 
     /// Performs the handshake and then waits for the peer, because in TLS 1.3 a client certificate
     /// is rejected only afterwards.
-    pub fn handshake(&self, shown: Option<&Shown>) -> Outcome {
+    pub fn handshake(&self, shown: Option<&ClientCert>) -> Outcome {
         let mut session = self.session(shown);
         let read = session.read(&mut [0; 64]);
         match read {
@@ -191,7 +191,7 @@ impl Dial<'_> {
     /// # Panics
     /// If there is no response.
     pub fn ask(
-        &self, shown: Option<&Shown>, method: &str, path: &str, body: &str,
+        &self, shown: Option<&ClientCert>, method: &str, path: &str, body: &str,
     ) -> (u16, String) {
         let mut session = self.session(shown);
         session.sock.set_read_timeout(Some(Duration::from_secs(5))).expect("timeout");

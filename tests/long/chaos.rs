@@ -84,7 +84,7 @@ pub fn run(options: &Options) -> Outcome {
             if chaos.world.elapsed() >= options.length {
                 break;
             }
-            chaos.go_through(step);
+            chaos.run_step(step);
         }
     })
 }
@@ -110,14 +110,14 @@ fn under_load(options: &Options, faults: impl FnOnce(&mut Chaos)) -> Outcome {
         Ok(answers) => chaos.world.say(&format!("{answers} answers about registers fit one order")),
         Err(wrong) => chaos.failures.push(format!("not linearizable: {wrong}")),
     }
-    chaos.finds_all(&policy, &services, "after the last fault");
-    chaos.everybody_dies();
-    chaos.finds_all(&policy, &services, "after all servers were killed");
-    chaos.judge(options, &[policy, services].concat())
+    chaos.verify_writes(&policy, &services, "after the last fault");
+    chaos.restart_all_servers();
+    chaos.verify_writes(&policy, &services, "after all servers were killed");
+    chaos.evaluate(options, &[policy, services].concat())
 }
 
 impl Chaos {
-    fn go_through(&mut self, step: Step) {
+    fn run_step(&mut self, step: Step) {
         let names: Vec<String> = step.faults.iter().map(ToString::to_string).collect();
         let names = names.join("; ");
         let lasts = step.lasts.as_secs_f64();
@@ -128,11 +128,11 @@ impl Chaos {
         sleep(step.lasts);
         let mending = self.world.elapsed();
         for one in &broken {
-            self.failures.extend(one.mend(&mut self.world));
+            self.failures.extend(one.repair(&mut self.world));
         }
         let mended = self.world.elapsed();
         for one in &broken {
-            one.explain(&mut self.windows, mending, mended, alone);
+            one.add_failure_windows(&mut self.windows, mending, mended, alone);
         }
         let converged = self.converges(&names);
         self.steps.push(json!({
@@ -146,7 +146,7 @@ impl Chaos {
         self.world.say(&format!("{good} requests, {failed} failed"));
     }
 
-    fn everybody_dies(&mut self) {
+    fn restart_all_servers(&mut self) {
         self.world.say("kill every server at once");
         for name in self.world.mesh.server_names() {
             self.world.mesh.server_mut(&name).kill();
@@ -159,9 +159,9 @@ impl Chaos {
 
     /// Waits until the mesh is healthy, and checks that no process has exited unexpectedly.
     fn converges(&mut self, after: &str) -> Option<Duration> {
-        let converged = self.world.converges(WHOLE_AGAIN);
+        let converged = self.world.converges(RECOVERY_TIMEOUT);
         let at = self.world.elapsed().as_secs_f64();
-        for name in faults::dead(&mut self.world) {
+        for name in faults::restart_exited(&mut self.world) {
             self.failures.push(format!("{name} ended by itself before {at:.1} s, {after}"));
         }
         match converged {
@@ -178,11 +178,11 @@ impl Chaos {
     }
 
     /// Checks the writes acknowledged to clients against the servers' state.
-    fn finds_all(&mut self, policy: &[Ledger], services: &[Ledger], when: &str) {
+    fn verify_writes(&mut self, policy: &[Ledger], services: &[Ledger], when: &str) {
         let operator = self.world.mesh.operator();
         let mut differs = |ledgers: &[Ledger], found: &dyn Fn() -> Option<BTreeSet<String>>| {
             let mut last = vec!["nobody answers".to_owned()];
-            within(WHOLE_AGAIN, || {
+            within(RECOVERY_TIMEOUT, || {
                 let found = found()?;
                 last = ledgers.iter().flat_map(|ledger| ledger.differs(&found)).collect();
                 last.is_empty().then_some(())
@@ -198,7 +198,7 @@ impl Chaos {
         self.world.say(&format!("what was acknowledged was looked for {when}"));
     }
 
-    fn judge(mut self, options: &Options, ledgers: &[Ledger]) -> Outcome {
+    fn evaluate(mut self, options: &Options, ledgers: &[Ledger]) -> Outcome {
         let seen = self.traffic.stop();
         self.failures.extend(self.windows.unexplained(&seen.failed));
         let panics = self.world.wrong_lines();
@@ -219,11 +219,11 @@ impl Chaos {
                 "rate": options.rate,
                 "faults": if options.shapes { "all" } else { "plain" },
                 "longest_fault_s": options.longest.as_secs(),
-                "whole_again_within_s": WHOLE_AGAIN.as_secs(),
+                "whole_again_within_s": RECOVERY_TIMEOUT.as_secs(),
                 "grace_s": {
-                    "application_gone": grace(faults::BY_CHECK),
-                    "host_gone": grace(faults::BY_LEASE),
-                    "after_mending": grace(faults::AFTER),
+                    "application_gone": grace(faults::CHECK_GRACE),
+                    "host_gone": grace(faults::LEASE_GRACE),
+                    "after_mending": grace(faults::REPAIR_GRACE),
                 },
             }),
             figures: json!({
@@ -245,7 +245,7 @@ impl Chaos {
 }
 
 /// How long the mesh may take to recover after the last fault is repaired.
-const WHOLE_AGAIN: Duration = Duration::from_secs(60);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[cfg(test)]
 mod tests {

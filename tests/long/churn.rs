@@ -55,7 +55,7 @@ pub fn run(options: &Options) -> Outcome {
     let names = world.agent_names();
     let new = |name: &String| Series::new(name, world.mesh.folder(name).join("data"), AGENT);
     let mut series: Vec<Series> = names.iter().map(new).collect();
-    look(&world, &mut series);
+    take_samples(&world, &mut series);
     let before = files(&series);
     let load = Load { rate: options.rate, connections: CONNECTIONS, reused: options.reused };
     let traffic = Traffic::start_over(&world.front(), load, world.began());
@@ -64,7 +64,7 @@ pub fn run(options: &Options) -> Outcome {
         if world.elapsed() >= options.length {
             break;
         }
-        look(&world, &mut series);
+        take_samples(&world, &mut series);
         if turn % 15 == 0 {
             let (good, failed) = traffic.counts();
             world.say(&format!("{good} requests, {failed} failed"));
@@ -80,12 +80,12 @@ pub fn run(options: &Options) -> Outcome {
     };
     let figures = series.iter().map(|one| (one.name.clone(), one.figures())).collect();
     let back = within(BACK_WITHIN, || {
-        look(&world, &mut series);
+        take_samples(&world, &mut series);
         let fewer = files(&series).iter().zip(&before).all(|(now, then)| *now <= then + KEPT_FILES);
-        (fewer && names.iter().all(|name| open(&world, name) == 0)).then_some(())
+        (fewer && names.iter().all(|name| open_connections(&world, name) == 0)).then_some(())
     });
     if back.is_none() {
-        let counted: Vec<u64> = names.iter().map(|name| open(&world, name)).collect();
+        let counted: Vec<u64> = names.iter().map(|name| open_connections(&world, name)).collect();
         let after = files(&series);
         let why = format!("files: {before:?} before, {after:?} after; {counted:?} calls of TCP");
         failures.push(format!("what came and went is not all gone: {why}"));
@@ -117,7 +117,7 @@ pub fn run(options: &Options) -> Outcome {
     }
 }
 
-fn look(world: &World, series: &mut [Series]) {
+fn take_samples(world: &World, series: &mut [Series]) {
     for series in series {
         if let Some(process) = &world.mesh.agent(&series.name).process {
             series.look(world.elapsed(), process.pid());
@@ -127,7 +127,7 @@ fn look(world: &World, series: &mut [Series]) {
 
 /// Returns the number of TCP connections that an agent counts as open. Each one keeps its tasks
 /// alive.
-fn open(world: &World, name: &str) -> u64 {
+fn open_connections(world: &World, name: &str) -> u64 {
     let text = world.mesh.agent(name).admin("/metrics");
     let lines = text.lines().filter(|line| line.starts_with("mesh_connections_open{"));
     lines.filter_map(|line| line.rsplit(' ').next()?.parse::<u64>().ok()).sum()

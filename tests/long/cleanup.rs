@@ -13,13 +13,13 @@ pub(crate) fn on_panic(tell: impl Fn(&str) + Send + Sync + 'static) {
         before(panic);
         tell(&panic.to_string());
         if cfg!(panic = "abort") {
-            end_children();
+            kill_children();
             remove_namespaces();
         }
     }));
 }
 
-fn end_children() {
+fn kill_children() {
     let own = getpid();
     let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
     let pids = processes.filter_map(|entry| entry.file_name().to_str()?.parse().ok());

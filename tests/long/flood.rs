@@ -78,7 +78,7 @@ pub fn run(options: &Options) -> Outcome {
     failures.extend(large.map(|one| format!("{} has {} KiB", one.name, highest(one))));
     let large = servers.iter().find(|one| highest(one) > SERVER_KIB_MAX);
     failures.extend(large.map(|one| format!("{} has {} KiB", one.name, highest(one))));
-    let flows = told(&world, all);
+    let flows = reported_flows(&world, all);
     if flows["calls"].as_u64().is_none_or(|calls| calls < all / 2) {
         failures.push(format!("of {all} calls servers know {flows}"));
     }
@@ -120,7 +120,7 @@ fn flood(world: &World, from: u64, until: u64) {
                         if number >= until {
                             break;
                         }
-                        open = call(open.take(), number);
+                        open = send_request(open.take(), number);
                     }
                 });
             });
@@ -129,7 +129,7 @@ fn flood(world: &World, from: u64, until: u64) {
 }
 
 /// Sends request `number`. Returns the connection if it can be reused.
-fn call(open: Option<(u16, TcpStream)>, number: u64) -> Option<(u16, TcpStream)> {
+fn send_request(open: Option<(u16, TcpStream)>, number: u64) -> Option<(u16, TcpStream)> {
     // Scramble the number, so that consecutive requests do not look alike.
     let id = number.wrapping_mul(0x9e37_79b9_7f4a_7c15);
     let method = if number % 4 == 1 { format!("M{id:X}") } else { "GET".to_owned() };
@@ -172,7 +172,7 @@ fn metrics(world: &World, name: &str) -> usize {
 }
 
 /// Waits until the servers have counted most requests, and returns their totals.
-fn told(world: &World, all: u64) -> Value {
+fn reported_flows(world: &World, all: u64) -> Value {
     let mut last = Value::Null;
     let operator = world.mesh.operator();
     let _all = within(Duration::from_secs(60), || {

@@ -107,23 +107,23 @@ impl Idle {
     /// Opens `count` connections, uses each once, leaves them idle, uses each again and closes
     /// them.
     fn round(&mut self, round: u32, kind: Kind, count: usize, rest: Duration) -> Value {
-        let before = self.look();
+        let before = self.sample_agents();
         let (front, began) = (self.world.front(), Instant::now());
         let mut open = open(&front, kind, count);
         let opened_in = began.elapsed();
         let failed = count - open.len();
         self.world.say(&format!("round {round}: {} of {count} {} open", open.len(), kind.name));
         sleep(rest);
-        let resting = self.look();
+        let resting = self.sample_agents();
         let lost = use_each(&front, kind, &mut open);
-        let used = self.look();
+        let used = self.sample_agents();
         drop(open);
         if failed + lost > 0 {
             let why = format!("round {round}, {}: {failed} not opened, {lost} lost", kind.name);
             self.failures.push(why);
         }
-        let gone = self.come_back(round, kind, &before);
-        let after = self.give_back(round, kind, [&before, &resting]);
+        let gone = self.wait_for_files_closed(round, kind, &before);
+        let after = self.wait_for_memory_released(round, kind, [&before, &resting]);
         let agents = [FRONT, BACK].iter().enumerate().map(|(at, name)| {
             let each = |of: &[Sample; 2]| (of[at].rss - before[at].rss) / count as f64;
             let figures = json!({
@@ -151,11 +151,11 @@ impl Idle {
 
     /// Waits until the agents' file descriptor counts are back to their earlier level, and returns
     /// how long that took.
-    fn come_back(&mut self, round: u32, kind: Kind, before: &[Sample; 2]) -> Option<Duration> {
+    fn wait_for_files_closed(&mut self, round: u32, kind: Kind, before: &[Sample; 2]) -> Option<Duration> {
         let began = Instant::now();
         let mut last = [Sample::default(); 2];
         let back = within(BACK_WITHIN, || {
-            last = self.look();
+            last = self.sample_agents();
             let fewer = (0..2).all(|at| last[at].fds <= before[at].fds + KEPT_FILES);
             fewer.then(|| began.elapsed())
         });
@@ -169,15 +169,15 @@ impl Idle {
 
     /// Waits until the agents have returned most of any large memory growth to the kernel, and
     /// returns their usage.
-    fn give_back(
+    fn wait_for_memory_released(
         &mut self, round: u32, kind: Kind, [before, resting]: [&[Sample; 2]; 2],
     ) -> [Sample; 2] {
         let is_back = |now: &[Sample; 2], at: usize| {
             now[at].rss - before[at].rss <= ((resting[at].rss - before[at].rss) / 3.0).max(KEPT_KIB)
         };
-        let back = || Some(self.look()).filter(|now| (0..2).all(|at| is_back(now, at)));
+        let back = || Some(self.sample_agents()).filter(|now| (0..2).all(|at| is_back(now, at)));
         within(BACK_WITHIN, back).unwrap_or_else(|| {
-            let now = self.look();
+            let now = self.sample_agents();
             let kib = [0, 1].map(|at| (before[at].rss, now[at].rss));
             self.failures.push(format!("round {round}, {}: memory is kept: {kib:?}", kind.name));
             now
@@ -185,7 +185,7 @@ impl Idle {
     }
 
     /// Samples the client-side and server-side agents.
-    fn look(&self) -> [Sample; 2] {
+    fn sample_agents(&self) -> [Sample; 2] {
         [FRONT, BACK].map(|name| {
             let data = self.world.mesh.folder(name).join("data");
             let mut series = Series::new(name, data, AGENT);

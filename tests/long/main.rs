@@ -28,7 +28,7 @@ const USAGE: &str = "usage: mesh-long soak  [--minutes N] [--rate N] [--clock N]
 fn main() -> ExitCode {
     let mut words = std::env::args().skip(1);
     let name = words.next().unwrap_or_default();
-    let form = Args::parse(words).and_then(|args| Form::new(&name, args));
+    let form = Args::parse(words).and_then(|args| LongTest::new(&name, args));
     match form {
         Ok(form) => form.run(),
         Err(why) => {
@@ -39,14 +39,14 @@ fn main() -> ExitCode {
 }
 
 /// A long-running test and the path of its result file.
-struct Form {
+struct LongTest {
     name: String,
     out: PathBuf,
     needs: Vec<Needs>,
     run: Box<dyn Fn() -> Outcome>,
 }
 
-impl Form {
+impl LongTest {
     fn new(name: &str, mut args: Args) -> Result<Self, String> {
         let out = args.text("out", &format!("tests/results/{name}.json")).into();
         let (needs, run): (Vec<&[Needs]>, Box<dyn Fn() -> Outcome>) = match name {

@@ -165,7 +165,7 @@ pub fn run(options: &Options) -> Outcome {
         let failures = vec!["not measured: it needs root, ip, nsenter and curl".to_owned()];
         return Outcome { parameters, failures, ..Outcome::default() };
     }
-    if let Err(why) = room(options.agents) {
+    if let Err(why) = check_open_file_limit(options.agents) {
         return Outcome { parameters, failures: vec![why], ..Outcome::default() };
     }
     let began = Instant::now();
@@ -182,7 +182,7 @@ pub fn run(options: &Options) -> Outcome {
 
 /// Checks the open file limit. Each agent holds one connection, and briefly a second one while it
 /// joins.
-fn room(agents: usize) -> Result<(), String> {
+fn check_open_file_limit(agents: usize) -> Result<(), String> {
     let (files, needed) = (open_files::raise(), agents as u64 + FILES_SPARE);
     let fits = files >= needed;
     fits.then_some(()).ok_or(format!(

@@ -11,7 +11,7 @@ use super::Outcome;
 use super::args::Args;
 use super::outage_windows::Windows;
 use super::sample::{AGENT, SERVER, Series};
-use super::traffic::{Seen, Traffic};
+use super::traffic::{TrafficResults, Traffic};
 use super::world::{self, FRONT, POLICY, World};
 use crate::clock::Clock;
 use crate::cluster::path;
@@ -82,9 +82,9 @@ pub fn run(options: &Options) -> Outcome {
         soak.failures.push("libfaketime is not installed, no certificate was renewed".to_owned());
     }
     let traffic = Traffic::start(&soak.world.front(), options.rate, soak.world.began());
-    soak.go_on(options, &traffic);
+    soak.run_until_end(options, &traffic);
     let seen = traffic.stop();
-    soak.judge(options, &seen)
+    soak.evaluate(options, &seen)
 }
 
 impl Soak {
@@ -109,7 +109,7 @@ impl Soak {
 
     /// Runs one iteration per second until the end. Agents restart only in the first half, because
     /// growth is measured in the second.
-    fn go_on(&mut self, options: &Options, traffic: &Traffic) {
+    fn run_until_end(&mut self, options: &Options, traffic: &Traffic) {
         let mut restarts = RESTARTS.into_iter().take(options.restarts);
         let mut restart = restarts.next();
         for turn in 0_u32.. {
@@ -203,7 +203,7 @@ impl Soak {
         self.windows.add(from, to, format!("restart of the agent on {host}"));
     }
 
-    fn judge(mut self, options: &Options, seen: &Seen) -> Outcome {
+    fn evaluate(mut self, options: &Options, seen: &TrafficResults) -> Outcome {
         self.world.say("the load ends");
         if let Err(why) = self.world.converges(Duration::from_secs(60)) {
             self.failures.push(why);

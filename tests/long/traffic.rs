@@ -38,7 +38,7 @@ pub struct Load {
 
 /// The results of a load run.
 #[derive(Clone, Debug, Default)]
-pub struct Seen {
+pub struct TrafficResults {
     /// The latency of each successful request, in microseconds.
     pub took: Vec<u32>,
     /// The failed requests.
@@ -49,7 +49,7 @@ pub struct Seen {
 #[derive(Debug)]
 pub struct Traffic {
     stop: Arc<AtomicBool>,
-    seen: Arc<Mutex<Seen>>,
+    seen: Arc<Mutex<TrafficResults>>,
     threads: Vec<JoinHandle<()>>,
 }
 
@@ -68,8 +68,8 @@ impl Traffic {
         let threads = (0..2 * connections).map(|number| {
             let (host, stop, seen) = (host.clone(), Arc::clone(&stop), Arc::clone(&seen));
             let first = Instant::now() + interval * number / (2 * connections);
-            let open = if number % 2 == 0 { Open::http } else { Open::tcp };
-            let one = One { open, reused, began, interval, stop, seen };
+            let open = if number % 2 == 0 { LoadConnection::http } else { LoadConnection::tcp };
+            let one = LoadThread { open, reused, began, interval, stop, seen };
             std::thread::spawn(move || host.run(|| one.send(first)))
         });
         let threads = threads.collect();
@@ -89,7 +89,7 @@ impl Traffic {
     ///
     /// # Panics
     /// If a load thread panicked.
-    pub fn stop(self) -> Seen {
+    pub fn stop(self) -> TrafficResults {
         self.stop.store(true, Ordering::Relaxed);
         for thread in self.threads {
             thread.join().expect("load thread");
@@ -99,7 +99,7 @@ impl Traffic {
     }
 }
 
-impl Seen {
+impl TrafficResults {
     /// Returns the counts and latency percentiles.
     pub fn figures(&self) -> Value {
         let mut took = self.took.clone();
@@ -117,12 +117,12 @@ impl Seen {
 }
 
 /// An open connection of either protocol.
-enum Open {
+enum LoadConnection {
     Http(Connection),
     Tcp(TcpStream),
 }
 
-impl Open {
+impl LoadConnection {
     fn http() -> io::Result<Self> {
         Connection::open(local(ORDERS), "orders").map(Self::Http)
     }
@@ -131,7 +131,7 @@ impl Open {
         tcp(local(CACHE)).map(Self::Tcp)
     }
 
-    fn ask(&mut self) -> io::Result<()> {
+    fn round_trip(&mut self) -> io::Result<()> {
         match self {
             Self::Http(connection) => {
                 let answer = connection.get("/load")?;
@@ -154,16 +154,16 @@ impl Open {
 }
 
 /// One load generator thread.
-struct One {
-    open: fn() -> io::Result<Open>,
+struct LoadThread {
+    open: fn() -> io::Result<LoadConnection>,
     reused: u32,
     began: Instant,
     interval: Duration,
     stop: Arc<AtomicBool>,
-    seen: Arc<Mutex<Seen>>,
+    seen: Arc<Mutex<TrafficResults>>,
 }
 
-impl One {
+impl LoadThread {
     fn send(&self, first: Instant) {
         let (mut kept, mut next) = (None, first);
         while !self.stop.load(Ordering::Relaxed) {
@@ -171,7 +171,7 @@ impl One {
             let asked = Instant::now();
             // Do not catch up after a slow request, which would exceed the rate.
             next = (next + self.interval).max(asked);
-            let answer = self.ask(&mut kept);
+            let answer = self.send_one(&mut kept);
             let mut seen = self.seen.lock().expect("load thread");
             match answer {
                 Ok(()) => {
@@ -185,12 +185,12 @@ impl One {
         }
     }
 
-    fn ask(&self, kept: &mut Option<(Open, u32)>) -> Result<(), String> {
+    fn send_one(&self, kept: &mut Option<(LoadConnection, u32)>) -> Result<(), String> {
         let (mut open, used) = match kept.take() {
             Some(kept) => kept,
             None => ((self.open)().map_err(|why| format!("connect: {why}"))?, 0),
         };
-        open.ask().map_err(|why| format!("{}, request {used}: {why}", open.name()))?;
+        open.round_trip().map_err(|why| format!("{}, request {used}: {why}", open.name()))?;
         if used + 1 < self.reused {
             *kept = Some((open, used + 1));
         }

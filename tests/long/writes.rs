@@ -14,8 +14,8 @@ mod registration;
 use std::time::Duration;
 
 use etcd::Etcd;
-use load::{Figures, Taken};
-use registration::Ours;
+use load::{Figures, Measurement};
+use registration::MeshWriter;
 use serde_json::{Value, json};
 
 use super::Outcome;
@@ -102,7 +102,7 @@ pub fn run(options: &Options) -> Outcome {
     let rounds = writers.run(|| {
         let mut runtime = tokio::runtime::Builder::new_multi_thread();
         let runtime = runtime.worker_threads(2).enable_all().build().expect("a runtime");
-        runtime.block_on(all(options, &leaders, &tokens))
+        runtime.block_on(run_rounds(options, &leaders, &tokens))
     });
     mesh.wait_same_state();
     let parameters = json!({
@@ -135,13 +135,13 @@ impl Round {
     }
 }
 
-async fn all(options: &Options, leaders: &Leaders, tokens: &[String]) -> Vec<Round> {
-    let ours = Ours::connect(&leaders.ours, tokens).await;
+async fn run_rounds(options: &Options, leaders: &Leaders, tokens: &[String]) -> Vec<Round> {
+    let ours = MeshWriter::connect(&leaders.ours, tokens).await;
     let etcd = etcd::Client::connect(&leaders.etcd, CONNECTIONS).await;
     let mut rounds = Vec::new();
     for number in 1..=options.rounds {
         for &clients in &options.clients {
-            let [mut first, mut own, mut second] = <[Taken; 3]>::default();
+            let [mut first, mut own, mut second] = <[Measurement; 3]>::default();
             let turns = |time: Duration| time.as_millis() / options.turn.as_millis();
             for turn in 0..turns(TIME_MAX) {
                 if turn >= turns(options.time) && own.len() >= options.writes {
@@ -151,7 +151,7 @@ async fn all(options: &Options, leaders: &Leaders, tokens: &[String]) -> Vec<Rou
                 own.measure(&ours, clients, options.turn).await;
                 second.measure(&etcd, clients, options.turn).await;
             }
-            let [first, own, second] = [first, own, second].map(Taken::figures);
+            let [first, own, second] = [first, own, second].map(Measurement::figures);
             println!("round {number}, {clients} clients: etcd {first}, ours {own}, etcd {second}");
             rounds.push(Round { clients, ours: own, etcd: [first, second] });
         }

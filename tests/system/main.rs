@@ -13,32 +13,32 @@ mod world;
 use std::sync::{Condvar, Mutex, PoisonError};
 
 /// How many tests may run at once. They mostly wait, so three fit on two cores.
-const PLACES: usize = 3;
-static FREE: Mutex<usize> = Mutex::new(PLACES);
+const TEST_SLOTS: usize = 3;
+static FREE: Mutex<usize> = Mutex::new(TEST_SLOTS);
 static FREED: Condvar = Condvar::new();
 
 /// The slots held by a test, released on drop.
 #[must_use]
-struct Turn(usize);
+struct SlotGuard(usize);
 
 /// Acquires one slot, for a test that starts processes.
-fn turn() -> Turn {
-    take(1)
+fn acquire_slot() -> SlotGuard {
+    acquire_slots(1)
 }
 
 /// Acquires all slots, for a test that measures timing or loads the machine.
-fn alone() -> Turn {
-    take(PLACES)
+fn acquire_all_slots() -> SlotGuard {
+    acquire_slots(TEST_SLOTS)
 }
 
-fn take(places: usize) -> Turn {
+fn acquire_slots(places: usize) -> SlotGuard {
     let free = FREE.lock().unwrap_or_else(PoisonError::into_inner);
     let free = FREED.wait_while(free, |free| *free < places);
     *free.unwrap_or_else(PoisonError::into_inner) -= places;
-    Turn(places)
+    SlotGuard(places)
 }
 
-impl Drop for Turn {
+impl Drop for SlotGuard {
     fn drop(&mut self) {
         *FREE.lock().unwrap_or_else(PoisonError::into_inner) += self.0;
         FREED.notify_all();

@@ -28,21 +28,21 @@ use mesh_tests::process::output;
 use mesh_tests::{Needs, has};
 use meshd::ca::{Kek, seal};
 
-use crate::turn;
+use crate::acquire_slot;
 use crate::world::World;
 
 #[test]
 fn identities_cannot_be_borrowed_and_traffic_cannot_be_read() {
-    let _turn = turn();
+    let _turn = acquire_slot();
     if !has(&[Needs::Program("setpriv"), Needs::Program("tcpdump")]) {
         return;
     }
     let Some(world) = World::start() else { return };
     packet_capture::nothing_is_readable_between_hosts(&world);
     attestation::ports_belong_to_their_service(&world);
-    handshakes::only_the_right_certificates_are_let_in(&world);
+    handshakes::only_valid_certificates_are_accepted(&world);
     private_keys::no_key_leaves_its_host(&world);
-    no_secret_lies_about(&world.mesh);
+    assert_no_secret_leaks(&world.mesh);
 }
 
 /// Returns the key-encryption key, the CA's private keys and the secrets of two tokens (one newly
@@ -51,12 +51,12 @@ pub(crate) fn secrets(mesh: &Mesh) -> Vec<Vec<u8>> {
     let admin: JoinToken = fs::read_to_string(mesh.admin_token()).unwrap().trim().parse().unwrap();
     let viewer: JoinToken = mesh.token(&["--role", "viewer"]).parse().unwrap();
     let kek = mesh.server("ctl-1").dir.join("kek");
-    let mut secrets = forms(&unhex(fs::read_to_string(&kek).unwrap().trim()));
+    let mut secrets = encodings(&unhex(fs::read_to_string(&kek).unwrap().trim()));
     for token in [&admin, &viewer] {
-        secrets.extend(forms(&token.secret));
+        secrets.extend(encodings(&token.secret));
     }
     for pkcs8 in ca_keys(&backup(mesh), &kek) {
-        secrets.extend(forms(number_of(&pkcs8)));
+        secrets.extend(encodings(private_scalar(&pkcs8)));
         // This line of the PEM encoding holds most of the private scalar.
         let pem = pem::encode("PRIVATE KEY", &pkcs8);
         secrets.push(pem.lines().nth(2).unwrap().into());
@@ -66,7 +66,7 @@ pub(crate) fn secrets(mesh: &Mesh) -> Vec<Vec<u8>> {
 
 /// Returns `secret` raw, in hex and in base64. The base64 omits the last group, which depends on
 /// the following bytes.
-fn forms(secret: &[u8]) -> Vec<Vec<u8>> {
+fn encodings(secret: &[u8]) -> Vec<Vec<u8>> {
     let hex: String = secret.iter().map(|byte| format!("{byte:02x}")).collect();
     let base64 = pem::encode("", secret).lines().nth(1).unwrap()[..secret.len() / 3 * 4].to_owned();
     vec![secret.to_vec(), hex.into_bytes(), base64.into_bytes()]
@@ -78,7 +78,7 @@ fn unhex(text: &str) -> Vec<u8> {
 }
 
 /// Extracts the private scalar of a PKCS#8 key (RFC 5915: version 1, then an octet string).
-fn number_of(pkcs8: &[u8]) -> &[u8] {
+fn private_scalar(pkcs8: &[u8]) -> &[u8] {
     let before = [0x02, 0x01, 0x01, 0x04];
     let at = pkcs8.windows(4).position(|four| four == before).expect("a key of a curve") + 4;
     &pkcs8[at + 1..][..usize::from(pkcs8[at])]
@@ -127,7 +127,7 @@ const PAGES: [&str; 14] = [
 
 /// Checks that no token or CA key appears in logs, state, caches, backups, API responses or process
 /// environments.
-fn no_secret_lies_about(mesh: &Mesh) {
+fn assert_no_secret_leaks(mesh: &Mesh) {
     let secrets: Vec<String> = secrets(mesh).iter().map(|secret| latin(secret)).collect();
     let holds_one = |bytes: &[u8]| {
         let text = latin(bytes);
@@ -153,12 +153,12 @@ fn no_secret_lies_about(mesh: &Mesh) {
         assert!(!holds_one(&bytes), "a secret is in {}", file.display());
     }
     for page in PAGES {
-        assert!(!holds_one(answer(mesh, page).as_bytes()), "a secret is in the answer to {page}");
+        assert!(!holds_one(fetch_as_admin(mesh, page).as_bytes()), "a secret is in the answer to {page}");
     }
 }
 
 /// Fetches `page` from the first server as an admin.
-fn answer(mesh: &Mesh, page: &str) -> String {
+fn fetch_as_admin(mesh: &Mesh, page: &str) -> String {
     let (server, token) = (mesh.server("ctl-1"), fs::read_to_string(mesh.admin_token()).unwrap());
     let header = format!("authorization: Bearer {}", token.trim());
     let url = format!("https://{}{page}", server.api());

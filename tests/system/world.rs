@@ -6,7 +6,7 @@ use std::fs;
 use std::time::Duration;
 
 pub(crate) use mesh_tests::backends::local;
-use mesh_tests::backends::{nginx_that_tells, redis};
+use mesh_tests::backends::{echoing_nginx, redis};
 use mesh_tests::cluster::Mesh;
 use mesh_tests::net::{Host, Net};
 use mesh_tests::process::Process;
@@ -131,14 +131,14 @@ impl World {
     }
 
     /// Counts the lines that contain `path` in the access log of the nginx instance `name`.
-    pub(crate) fn asked_of(&self, name: &str, path: &str) -> usize {
+    pub(crate) fn instance_request_count(&self, name: &str, path: &str) -> usize {
         let log = fs::read_to_string(self.mesh.folder(name).join("access.log")).unwrap();
         log.lines().filter(|line| line.contains(path)).count()
     }
 
     /// Like `instance_request_count`, but summed over both instances.
-    pub(crate) fn asked(&self, path: &str) -> usize {
-        self.asked_of("orders-1", path) + self.asked_of("orders-2", path)
+    pub(crate) fn request_count(&self, path: &str) -> usize {
+        self.instance_request_count("orders-1", path) + self.instance_request_count("orders-2", path)
     }
 
     /// The backends' host.
@@ -149,5 +149,5 @@ impl World {
 
 /// Starts the application `name` on `host`. It echoes the request URI and the caller's identity.
 pub(crate) fn nginx(mesh: &Mesh, host: &Host, name: &str, port: u16) -> Process {
-    nginx_that_tells(host, &mesh.folder(name), name, port)
+    echoing_nginx(host, &mesh.folder(name), name, port)
 }

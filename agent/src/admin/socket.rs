@@ -13,7 +13,7 @@ use std::time::Duration;
 use mesh_core::api::ProxyView;
 use mesh_core::name::{InstanceId, ServiceName};
 use mesh_net::listeners::{Listeners, Listening};
-use peer::{Owner, Peer};
+use peer::{SocketOwner, PeerCredentials};
 use serde::{Deserialize, Serialize};
 use tokio::io::{
     AsyncBufRead, AsyncBufReadExt, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader,
@@ -25,19 +25,19 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use crate::accounts;
-use crate::control::Drains;
-use crate::flows::PlainCalls;
+use crate::control::DrainTracker;
+use crate::flows::PlaintextFlows;
 use crate::flows::plaintext::PlainReport;
-use crate::health::Word;
-use crate::hot_restart::{Carried, Handover, HandoverError};
-use crate::identity::Shown;
-use crate::registry::{Change, HostCommand, HostState, Problem};
-use crate::status::Board;
+use crate::health::HealthUpdate;
+use crate::hot_restart::{InFlightCounts, Handover, HandoverError};
+use crate::identity::ExportedIdentity;
+use crate::registry::{OutOfServiceChange, HostCommand, HostState, HostProblem};
+use crate::status::StatusRegistry;
 
 const SOCKET_CONNECTIONS_MAX: usize = 32;
 const LINE_BYTES_MAX: u64 = 4 << 20;
 const SOCKET_IDLE: Duration = Duration::from_secs(60);
-const SOCKET_ANSWER: Duration = Duration::from_secs(10);
+const SOCKET_RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 const SOCKET_ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// A request from the CLI.
@@ -108,7 +108,7 @@ pub enum Request {
 /// The response to a request. `ok` distinguishes the variants.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(untagged)]
-pub enum Answer {
+pub enum SocketResponse {
     /// Success.
     Good {
         /// Always true.
@@ -125,7 +125,7 @@ pub enum Answer {
     },
 }
 
-impl Answer {
+impl SocketResponse {
     fn of(result: Result<serde_json::Value, String>) -> Self {
         match result {
             Ok(result) => Self::Good { ok: true, result },
@@ -163,10 +163,10 @@ pub struct SocketError {
 /// Returns `SocketError` if the path is in use or cannot be created.
 pub fn bind(path: &Path, listeners: &Listeners) -> Result<Listening<StdListener>, SocketError> {
     let wrong = |source| SocketError { path: path.to_owned(), source };
-    listeners.unix(path, || make(path)).map_err(wrong)
+    listeners.unix(path, || create_listener(path)).map_err(wrong)
 }
 
-fn make(path: &Path) -> io::Result<StdListener> {
+fn create_listener(path: &Path) -> io::Result<StdListener> {
     if let Some(dir) = path.parent() {
         std::fs::create_dir_all(dir)?;
     }
@@ -188,28 +188,28 @@ fn make(path: &Path) -> io::Result<StdListener> {
 }
 
 /// Exports the identity of a service.
-type Showing = dyn Fn(&ServiceName) -> Result<Shown, String> + Send + Sync;
+type ExportIdentityFn = dyn Fn(&ServiceName) -> Result<ExportedIdentity, String> + Send + Sync;
 
 /// The state from which socket requests are served.
-pub(crate) struct Service {
+pub(crate) struct SocketService {
     pub(crate) commands: mpsc::Sender<HostCommand>,
     pub(crate) host: watch::Receiver<Arc<HostState>>,
-    pub(crate) board: Arc<Board>,
-    pub(crate) words: mpsc::Sender<Word>,
-    pub(crate) drains: Drains,
+    pub(crate) board: Arc<StatusRegistry>,
+    pub(crate) words: mpsc::Sender<HealthUpdate>,
+    pub(crate) drains: DrainTracker,
     pub(crate) proxy: Box<dyn Fn() -> ProxyView + Send + Sync>,
     pub(crate) handover: Handover,
     /// Counts in-flight requests to this host's services.
-    pub(crate) carried: Carried,
+    pub(crate) carried: InFlightCounts,
     /// Counts connections that bypassed the agent.
-    pub(crate) plain: Arc<PlainCalls>,
-    pub(crate) identity: Box<Showing>,
+    pub(crate) plain: Arc<PlaintextFlows>,
+    pub(crate) identity: Box<ExportIdentityFn>,
 }
 
 /// Serves requests until `shutdown`. Owns the connection tasks.
-pub(crate) async fn serve(listener: UnixListener, service: Service, shutdown: CancellationToken) {
+pub(crate) async fn serve(listener: UnixListener, service: SocketService, shutdown: CancellationToken) {
     let service = Arc::new(service);
-    let owner = Owner { uid: rustix::process::geteuid().as_raw(), gid: accounts::group_id(GROUP) };
+    let owner = SocketOwner { uid: rustix::process::geteuid().as_raw(), gid: accounts::group_id(GROUP) };
     let mut connections = JoinSet::new();
     loop {
         // Cancel safe: accept and join_next take one item or none.
@@ -218,7 +218,7 @@ pub(crate) async fn serve(listener: UnixListener, service: Service, shutdown: Ca
             Some(_) = connections.join_next() => {}
             accepted = listener.accept(), if connections.len() < SOCKET_CONNECTIONS_MAX => match accepted {
                 Ok((stream, _)) => {
-                    connections.spawn(converse(stream, service.clone(), owner));
+                    connections.spawn(serve_connection(stream, service.clone(), owner));
                 }
                 Err(why) => {
                     tracing::warn!("cannot accept on the agent's socket: {why}");
@@ -230,17 +230,17 @@ pub(crate) async fn serve(listener: UnixListener, service: Service, shutdown: Ca
     connections.shutdown().await;
 }
 
-async fn converse(mut stream: UnixStream, service: Arc<Service>, owner: Owner) {
+async fn serve_connection(mut stream: UnixStream, service: Arc<SocketService>, owner: SocketOwner) {
     let allowed = stream
         .peer_cred()
         .map_err(|why| format!("cannot tell who asks: {why}"))
-        .map(|cred| Peer { uid: cred.uid(), gid: cred.gid() })
-        .and_then(|peer| peer::may_ask(peer, owner, accounts::is_member).map(|()| peer));
+        .map(|cred| PeerCredentials { uid: cred.uid(), gid: cred.gid() })
+        .and_then(|peer| peer::authorize(peer, owner, accounts::is_member).map(|()| peer));
     let peer = match allowed {
         Ok(peer) => peer,
         Err(error) => {
             // Ignore errors, because the connection is closed either way.
-            let _ = send(&mut stream, &Answer::of(Err(error))).await;
+            let _ = send(&mut stream, &SocketResponse::of(Err(error))).await;
             return;
         }
     };
@@ -251,7 +251,7 @@ async fn converse(mut stream: UnixStream, service: Arc<Service>, owner: Owner) {
             Ok(Ok(Some(line))) => serde_json::from_slice::<Request>(&line),
             Ok(Ok(None)) | Err(_) => return,
             Ok(Err(error)) => {
-                let _ = send(&mut write, &Answer::of(Err(error))).await;
+                let _ = send(&mut write, &SocketResponse::of(Err(error))).await;
                 return;
             }
         };
@@ -259,12 +259,12 @@ async fn converse(mut stream: UnixStream, service: Arc<Service>, owner: Owner) {
             Ok(Request::Certificate { .. }) if peer.uid != 0 && peer.uid != owner.uid => {
                 Err("a key is shown to root alone".to_owned())
             }
-            Ok(request) => timeout(SOCKET_ANSWER, service.answer(request))
+            Ok(request) => timeout(SOCKET_RESPONSE_TIMEOUT, service.handle_request(request))
                 .await
                 .unwrap_or_else(|_| Err(format!("no answer within {SOCKET_ANSWER:?}"))),
             Err(why) => Err(format!("request is not understood: {why}")),
         };
-        if send(&mut write, &Answer::of(answer)).await.is_err() {
+        if send(&mut write, &SocketResponse::of(answer)).await.is_err() {
             return;
         }
     }
@@ -284,19 +284,19 @@ async fn read_line(lines: &mut (impl AsyncBufRead + Unpin)) -> Result<Option<Vec
     }
 }
 
-async fn send(stream: &mut (impl AsyncWrite + Unpin), answer: &Answer) -> io::Result<()> {
+async fn send(stream: &mut (impl AsyncWrite + Unpin), answer: &SocketResponse) -> io::Result<()> {
     let mut line = serde_json::to_vec(answer)?;
     line.push(b'\n');
-    timeout(SOCKET_ANSWER, stream.write_all(&line)).await.map_err(|_| io::ErrorKind::TimedOut)?
+    timeout(SOCKET_RESPONSE_TIMEOUT, stream.write_all(&line)).await.map_err(|_| io::ErrorKind::TimedOut)?
 }
 
-impl Service {
-    async fn answer(&self, request: Request) -> Result<serde_json::Value, String> {
+impl SocketService {
+    async fn handle_request(&self, request: Request) -> Result<serde_json::Value, String> {
         match request {
             Request::ServiceAdd { file, name } => self.add(file, name).await,
             Request::ServiceRemove { name } => {
                 let (reply, answer) = oneshot::channel();
-                self.ask(HostCommand::Remove { instance: name, reply }, answer).await?;
+                self.run_command(HostCommand::Remove { instance: name, reply }, answer).await?;
                 Ok(serde_json::Value::Null)
             }
             Request::Services => self.services(),
@@ -310,12 +310,12 @@ impl Service {
                 self.handover.asked.notify_one();
                 Ok(serde_json::Value::Null)
             }
-            Request::ServiceWord { name, good, note } => self.word(&name, good, note).await,
+            Request::ServiceWord { name, good, note } => self.update_ttl(&name, good, note).await,
             Request::ServiceMaintenance { name, reason } => {
-                self.change(name, Change::Maintenance(reason)).await
+                self.change(name, OutOfServiceChange::Maintenance(reason)).await
             }
             Request::ServiceDrain { name, reason } => {
-                self.change(name, Change::Drain(reason)).await
+                self.change(name, OutOfServiceChange::Drain(reason)).await
             }
             Request::ServiceDrained { name } => self.drained(&name).await,
             Request::Certificate { service } => {
@@ -341,11 +341,11 @@ impl Service {
             }
         }
         let (reply, answer) = oneshot::channel();
-        let added = self.ask(HostCommand::Add { text, reply }, answer).await?;
+        let added = self.run_command(HostCommand::Add { text, reply }, answer).await?;
         serde_json::to_value(added).map_err(|why| why.to_string())
     }
 
-    async fn ask<T>(
+    async fn run_command<T>(
         &self, command: HostCommand, answer: oneshot::Receiver<Result<T, String>>,
     ) -> Result<T, String> {
         let stopping = || "the agent is stopping".to_owned();
@@ -357,7 +357,7 @@ impl Service {
         #[derive(Serialize)]
         struct Services {
             services: Vec<ServiceLine>,
-            problems: Vec<Problem>,
+            problems: Vec<HostProblem>,
         }
         let host = self.host.borrow().clone();
         let health = self.board.status().instances;

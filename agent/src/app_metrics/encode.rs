@@ -7,11 +7,11 @@ use mesh_net::metrics::Format;
 use prometheus_client::encoding::prometheus_protobuf::prometheus_data_model as proto;
 use prost::Message as _;
 
-use super::merge::{Family, Sample};
-use super::parse::{self, Kind};
+use super::merge::{MergedFamily, Sample};
+use super::parse::{self, ExpositionType};
 
 /// Appends `family` to `page`.
-pub(super) fn append(family: &Family<'_>, format: Format, page: &mut Vec<u8>) -> fmt::Result {
+pub(super) fn append(family: &MergedFamily<'_>, format: Format, page: &mut Vec<u8>) -> fmt::Result {
     let help = if family.help.is_empty() { "Of an application" } else { family.help };
     page.extend(match format {
         Format::Text => text(family, help, false)?.into_bytes(),
@@ -21,19 +21,19 @@ pub(super) fn append(family: &Family<'_>, format: Format, page: &mut Vec<u8>) ->
     Ok(())
 }
 
-fn text(family: &Family<'_>, help: &str, is_openmetrics: bool) -> Result<String, fmt::Error> {
+fn text(family: &MergedFamily<'_>, help: &str, is_openmetrics: bool) -> Result<String, fmt::Error> {
     let kind = match family.kind {
-        Kind::Counter => "counter",
-        Kind::Gauge => "gauge",
-        Kind::Histogram => "histogram",
-        Kind::Summary => "summary",
-        Kind::Untyped if is_openmetrics => "unknown",
-        Kind::Untyped => "untyped",
+        ExpositionType::Counter => "counter",
+        ExpositionType::Gauge => "gauge",
+        ExpositionType::Histogram => "histogram",
+        ExpositionType::Summary => "summary",
+        ExpositionType::Untyped if is_openmetrics => "unknown",
+        ExpositionType::Untyped => "untyped",
     };
     let (mut name, mut help) = (family.name, help.replace('\\', "\\\\").replace('\n', "\\n"));
     if is_openmetrics {
         help = help.replace('"', "\\\"");
-        name = name.strip_suffix("_total").filter(|_| family.kind == Kind::Counter).unwrap_or(name);
+        name = name.strip_suffix("_total").filter(|_| family.kind == ExpositionType::Counter).unwrap_or(name);
     }
     let mut text = format!("# HELP {name} {help}\n# TYPE {name} {kind}\n");
     for Sample { name, owner, labels, value, .. } in &family.samples {
@@ -55,19 +55,19 @@ fn text(family: &Family<'_>, help: &str, is_openmetrics: bool) -> Result<String,
     Ok(text)
 }
 
-fn message(family: &Family<'_>, help: &str) -> proto::MetricFamily {
+fn message(family: &MergedFamily<'_>, help: &str) -> proto::MetricFamily {
     let kind = match family.kind {
-        Kind::Counter => proto::MetricType::Counter,
-        Kind::Gauge => proto::MetricType::Gauge,
-        Kind::Histogram => proto::MetricType::Histogram,
-        Kind::Summary => proto::MetricType::Summary,
-        Kind::Untyped => proto::MetricType::Untyped,
+        ExpositionType::Counter => proto::MetricType::Counter,
+        ExpositionType::Gauge => proto::MetricType::Gauge,
+        ExpositionType::Histogram => proto::MetricType::Histogram,
+        ExpositionType::Summary => proto::MetricType::Summary,
+        ExpositionType::Untyped => proto::MetricType::Untyped,
     };
     let metric = match family.kind {
-        Kind::Histogram | Kind::Summary => {
+        ExpositionType::Histogram | ExpositionType::Summary => {
             family.metrics().map(|samples| distribution(family.kind, samples)).collect()
         }
-        Kind::Counter | Kind::Gauge | Kind::Untyped => {
+        ExpositionType::Counter | ExpositionType::Gauge | ExpositionType::Untyped => {
             family.samples.iter().map(|sample| scalar(family.kind, sample)).collect()
         }
     };
@@ -75,19 +75,19 @@ fn message(family: &Family<'_>, help: &str) -> proto::MetricFamily {
     proto::MetricFamily { name, help, r#type: kind.into(), metric, unit: String::new() }
 }
 
-fn scalar(kind: Kind, sample: &Sample<'_>) -> proto::Metric {
+fn scalar(kind: ExpositionType, sample: &Sample<'_>) -> proto::Metric {
     let Sample { owner, labels, value, .. } = *sample;
     proto::Metric {
         label: label_pairs(&[owner, &labels.common, &labels.bound]),
-        counter: (kind == Kind::Counter).then(|| proto::Counter { value, ..Default::default() }),
-        gauge: (kind == Kind::Gauge).then_some(proto::Gauge { value }),
-        untyped: (kind == Kind::Untyped).then_some(proto::Untyped { value }),
+        counter: (kind == ExpositionType::Counter).then(|| proto::Counter { value, ..Default::default() }),
+        gauge: (kind == ExpositionType::Gauge).then_some(proto::Gauge { value }),
+        untyped: (kind == ExpositionType::Untyped).then_some(proto::Untyped { value }),
         ..Default::default()
     }
 }
 
 /// One metric of a histogram or a summary.
-fn distribution(kind: Kind, samples: &[Sample<'_>]) -> proto::Metric {
+fn distribution(kind: ExpositionType, samples: &[Sample<'_>]) -> proto::Metric {
     let with = |suffix| samples.iter().filter(move |sample| sample.suffix == suffix);
     let value = |suffix| with(suffix).next().map_or(0.0, |sample| sample.value);
     let (sample_count, sample_sum) = (value("_count") as u64, value("_sum"));
@@ -117,8 +117,8 @@ fn distribution(kind: Kind, samples: &[Sample<'_>]) -> proto::Metric {
     let label = samples.first().map(|first| label_pairs(&[first.owner, &first.labels.common]));
     proto::Metric {
         label: label.unwrap_or_default(),
-        histogram: (kind == Kind::Histogram).then(histogram),
-        summary: (kind == Kind::Summary).then(summary),
+        histogram: (kind == ExpositionType::Histogram).then(histogram),
+        summary: (kind == ExpositionType::Summary).then(summary),
         ..Default::default()
     }
 }

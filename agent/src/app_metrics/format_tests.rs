@@ -146,15 +146,15 @@ fn protobuf_keeps_types_and_values() {
 
 #[test]
 fn process_metrics_of_agent_and_application_share_a_family() {
-    let apps = Apps::new("web-7".to_owned());
-    let source = Source {
+    let apps = AppMetrics::new("web-7".to_owned());
+    let source = ScrapeTarget {
         instance: "shop-1".parse().unwrap(),
         service: "shop".to_owned(),
         address: ([127, 0, 0, 1], 1).into(),
         path: "/metrics".to_owned(),
     };
     let page = "# TYPE process_cpu_seconds_total counter\nprocess_cpu_seconds_total 9";
-    apps.keep(&source, parse::page(page));
+    apps.store_result(&source, parse::page(page));
     let mut body = EOF.into();
     apps.append_to(&mut body, Format::OpenMetrics).unwrap();
     let text = String::from_utf8(body).unwrap();

@@ -8,14 +8,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mesh_net::metrics::Format;
 
-use super::parse::{self, Kind, Labels, Page, Role};
+use super::parse::{self, ExpositionType, SeriesLabels, Exposition, SampleRole};
 
 /// The series that share one `# TYPE` line.
 #[derive(Debug)]
-pub(super) struct Family<'a> {
+pub(super) struct MergedFamily<'a> {
     /// As in the Prometheus text format: a counter's name includes `_total`.
     pub(super) name: &'a str,
-    pub(super) kind: Kind,
+    pub(super) kind: ExpositionType,
     pub(super) help: &'a str,
     /// The samples of one metric are adjacent, with buckets and quantiles in increasing order.
     pub(super) samples: Vec<Sample<'a>>,
@@ -29,13 +29,13 @@ pub(super) struct Sample<'a> {
     pub(super) suffix: &'static str,
     /// The labels that identify the application.
     pub(super) owner: &'a str,
-    pub(super) labels: &'a Labels,
+    pub(super) labels: &'a SeriesLabels,
     pub(super) value: f64,
 }
 
 /// The samples with one name, from all pages.
 struct Column<'a> {
-    role: Role,
+    role: SampleRole,
     help: &'a str,
     samples: Vec<Sample<'a>>,
 }
@@ -43,11 +43,11 @@ struct Column<'a> {
 type Columns<'a> = BTreeMap<&'a str, Column<'a>>;
 
 /// Merges `pages`, each with the labels that identify its application. The result is sorted by name.
-pub(super) fn merge<'a>(pages: &[(&'a str, &'a Page)], format: Format) -> Vec<Family<'a>> {
+pub(super) fn merge<'a>(pages: &[(&'a str, &'a Exposition)], format: Format) -> Vec<MergedFamily<'a>> {
     let mut columns = columns(pages);
-    let declared: BTreeSet<(&str, Kind)> = columns
+    let declared: BTreeSet<(&str, ExpositionType)> = columns
         .iter()
-        .filter(|(_, column)| !matches!(column.role.kind, Kind::Gauge | Kind::Untyped))
+        .filter(|(_, column)| !matches!(column.role.kind, ExpositionType::Gauge | ExpositionType::Untyped))
         .filter_map(|(name, column)| {
             Some((name.strip_suffix(column.role.suffix)?, column.role.kind))
         })
@@ -67,22 +67,22 @@ pub(super) fn merge<'a>(pages: &[(&'a str, &'a Page)], format: Format) -> Vec<Fa
         families.push(family);
     }
     families.extend(columns.into_iter().map(|(name, Column { role, help, samples })| {
-        let kind = if role.kind == Kind::Gauge { Kind::Gauge } else { Kind::Untyped };
-        Family { name, kind, help, samples }
+        let kind = if role.kind == ExpositionType::Gauge { ExpositionType::Gauge } else { ExpositionType::Untyped };
+        MergedFamily { name, kind, help, samples }
     }));
     families.sort_by_key(|family| family.name);
     families
 }
 
 /// Groups all samples by name. A name on whose role the pages disagree is untyped.
-fn columns<'a>(pages: &[(&'a str, &'a Page)]) -> Columns<'a> {
+fn columns<'a>(pages: &[(&'a str, &'a Exposition)]) -> Columns<'a> {
     let mut columns = Columns::new();
     for &(owner, page) in pages {
-        for (name, parse::Samples { role, help, series }) in &page.samples {
+        for (name, parse::NamedSamples { role, help, series }) in &page.samples {
             let new = Column { role: *role, help, samples: Vec::new() };
             let column = columns.entry(name).or_insert(new);
             if column.role != *role {
-                column.role = Role::UNTYPED;
+                column.role = SampleRole::UNTYPED;
             }
             if column.help.is_empty() {
                 column.help = help;
@@ -96,16 +96,16 @@ fn columns<'a>(pages: &[(&'a str, &'a Page)]) -> Columns<'a> {
 
 /// Returns the names that no other family may use, each with the suffix that its samples have in
 /// this one. Returns `None` if the format does not allow `name` for the type.
-fn reserved_names(name: &str, kind: Kind, format: Format) -> Option<Vec<(String, &'static str)>> {
+fn reserved_names(name: &str, kind: ExpositionType, format: Format) -> Option<Vec<(String, &'static str)>> {
     let suffixes: &[&str] = match kind {
-        Kind::Histogram => &["", "_bucket", "_count", "_sum"],
-        Kind::Summary => &["", "_count", "_sum"],
-        Kind::Counter | Kind::Gauge | Kind::Untyped => &[""],
+        ExpositionType::Histogram => &["", "_bucket", "_count", "_sum"],
+        ExpositionType::Summary => &["", "_count", "_sum"],
+        ExpositionType::Counter | ExpositionType::Gauge | ExpositionType::Untyped => &[""],
     };
     let mut names: Vec<_> = suffixes.iter().map(|end| (format!("{name}{end}"), *end)).collect();
     if format == Format::OpenMetrics {
         let mut base = name;
-        if kind == Kind::Counter {
+        if kind == ExpositionType::Counter {
             base = name.strip_suffix("_total").filter(|base| !base.is_empty())?;
             names.push((base.to_owned(), NO_SAMPLES));
         }
@@ -116,14 +116,14 @@ fn reserved_names(name: &str, kind: Kind, format: Format) -> Option<Vec<(String,
 
 /// Collects the samples under `names`. `None` if one of them belongs to another family.
 fn assemble<'a>(
-    name: &'a str, kind: Kind, names: &[(String, &'static str)], columns: &Columns<'a>,
-) -> Option<Family<'a>> {
-    let mut family = Family { name, kind, help: "", samples: Vec::new() };
+    name: &'a str, kind: ExpositionType, names: &[(String, &'static str)], columns: &Columns<'a>,
+) -> Option<MergedFamily<'a>> {
+    let mut family = MergedFamily { name, kind, help: "", samples: Vec::new() };
     for &(ref name, suffix) in names {
         let Some(column) = columns.get(name.as_str()) else { continue };
         // In the Prometheus text format, creation times are separate gauges.
-        let created = Role { kind: Kind::Gauge, suffix: "" };
-        if column.role != if suffix == CREATED { created } else { Role { kind, suffix } } {
+        let created = SampleRole { kind: ExpositionType::Gauge, suffix: "" };
+        if column.role != if suffix == CREATED { created } else { SampleRole { kind, suffix } } {
             return None;
         }
         if family.help.is_empty() {
@@ -138,7 +138,7 @@ fn assemble<'a>(
     Some(family)
 }
 
-impl<'a> Family<'a> {
+impl<'a> MergedFamily<'a> {
     /// The samples of each metric: one label set of a counter, histogram or summary.
     pub(super) fn metrics(&self) -> impl Iterator<Item = &[Sample<'a>]> {
         self.samples.chunk_by(|a, b| a.metric() == b.metric())
@@ -146,7 +146,7 @@ impl<'a> Family<'a> {
 
     fn is_valid(&self, format: Format) -> bool {
         let is_allowed = |sample: &Sample<'_>| {
-            let is_quantile = self.kind == Kind::Summary && sample.suffix.is_empty();
+            let is_quantile = self.kind == ExpositionType::Summary && sample.suffix.is_empty();
             let has_bound = is_quantile || sample.suffix == "_bucket";
             let is_count = matches!(sample.suffix, "_bucket" | "_count");
             // OpenMetrics allows no negative number here, and NaN only for a quantile.
@@ -163,11 +163,11 @@ impl<'a> Family<'a> {
 
 /// Returns whether the samples of one metric are consistent and include everything that its type
 /// requires.
-fn is_complete(kind: Kind, metric: &[Sample<'_>], format: Format) -> bool {
+fn is_complete(kind: ExpositionType, metric: &[Sample<'_>], format: Format) -> bool {
     let with = |suffix| metric.iter().filter(move |sample| sample.suffix == suffix);
     let (count, has_sum) = (with("_count").next(), with("_sum").next().is_some());
     match kind {
-        Kind::Histogram => {
+        ExpositionType::Histogram => {
             let is_last = |(last, count): (&Sample<'_>, &Sample<'_>)| {
                 &*last.labels.bound == "le=\"+Inf\"" && last.value == count.value
             };
@@ -175,13 +175,13 @@ fn is_complete(kind: Kind, metric: &[Sample<'_>], format: Format) -> bool {
                 && with("_bucket").is_sorted_by(|a, b| a.bound() < b.bound() && a.value <= b.value)
                 && with("_bucket").next_back().zip(count).is_some_and(is_last)
         }
-        Kind::Summary => {
+        ExpositionType::Summary => {
             // The protobuf format cannot omit the count or the sum.
             (format != Format::Protobuf || (has_sum && count.is_some()))
                 && with("").all(|quantile| (0.0..=1.0).contains(&quantile.bound()))
                 && with("").is_sorted_by(|a, b| a.bound() < b.bound())
         }
-        Kind::Counter | Kind::Gauge | Kind::Untyped => with("").next().is_some(),
+        ExpositionType::Counter | ExpositionType::Gauge | ExpositionType::Untyped => with("").next().is_some(),
     }
 }
 

@@ -18,25 +18,25 @@ const NAME_BYTES_MAX: usize = 256;
 
 /// The metrics of one application.
 #[derive(Debug, Default)]
-pub(super) struct Page {
+pub(super) struct Exposition {
     /// By sample name, such as `x_bucket`.
-    pub(super) samples: BTreeMap<Box<str>, Samples>,
+    pub(super) samples: BTreeMap<Box<str>, NamedSamples>,
     /// Lines that repeat an earlier series. The first value counts, as in Prometheus.
     pub(super) duplicates: usize,
 }
 
 /// All series with one sample name.
 #[derive(Debug)]
-pub(super) struct Samples {
-    pub(super) role: Role,
+pub(super) struct NamedSamples {
+    pub(super) role: SampleRole,
     /// Unescaped; empty if the application gave none.
     pub(super) help: Box<str>,
-    pub(super) series: BTreeMap<Labels, f64>,
+    pub(super) series: BTreeMap<SeriesLabels, f64>,
 }
 
 /// The labels of a series, as they appear between the braces.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Labels {
+pub(super) struct SeriesLabels {
     /// Sorted by name, and without `bound`.
     pub(super) common: Box<str>,
     /// The `le` label of a histogram or the `quantile` label of a summary, or empty.
@@ -45,8 +45,8 @@ pub(super) struct Labels {
 
 /// The declared role of a sample name, in terms of the Prometheus text format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Role {
-    pub(super) kind: Kind,
+pub(super) struct SampleRole {
+    pub(super) kind: ExpositionType,
     /// The part of the sample name that follows the family name. A counter's family name includes
     /// `_total`.
     pub(super) suffix: &'static str,
@@ -54,7 +54,7 @@ pub(super) struct Role {
 
 /// A metric type of the Prometheus text format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Kind {
+pub(super) enum ExpositionType {
     Counter,
     Gauge,
     Histogram,
@@ -62,21 +62,21 @@ pub(super) enum Kind {
     Untyped,
 }
 
-impl Role {
-    pub(super) const UNTYPED: Self = Self { kind: Kind::Untyped, suffix: "" };
+impl SampleRole {
+    pub(super) const UNTYPED: Self = Self { kind: ExpositionType::Untyped, suffix: "" };
 }
 
 /// Labels that the agent or Prometheus sets. If an application uses one, it gets the prefix
 /// `exported_`.
-const OURS: [&str; 8] = ["service", "instance", "node", "zone", "server", "job", "side", "rule"];
+const RESERVED_LABELS: [&str; 8] = ["service", "instance", "node", "zone", "server", "job", "side", "rule"];
 
 /// Parses an exposition.
 ///
 /// # Errors
 /// Describes the invalid line or the limit that was exceeded.
-pub(super) fn page(text: &str) -> Result<Page, String> {
+pub(super) fn page(text: &str) -> Result<Exposition, String> {
     let (types, helps) = (metadata(text, "TYPE"), metadata(text, "HELP"));
-    let (mut page, mut count) = (Page::default(), 0);
+    let (mut page, mut count) = (Exposition::default(), 0);
     for (at, line) in text.lines().enumerate() {
         let line = line.trim();
         if line.is_empty() || line.starts_with('#') {
@@ -95,9 +95,9 @@ pub(super) fn page(text: &str) -> Result<Page, String> {
             let (declared_as, role) = role(name, &types);
             let help = unescaped(helps.get(declared_as).unwrap_or(&""));
             let help = help.replace(|c: char| c.is_control() && c != '\n', " ").trim().into();
-            Samples { role, help, series: BTreeMap::new() }
+            NamedSamples { role, help, series: BTreeMap::new() }
         });
-        match samples.series.entry(Labels::new(labels, samples.role.kind)) {
+        match samples.series.entry(SeriesLabels::new(labels, samples.role.kind)) {
             Entry::Vacant(entry) => drop(entry.insert(value)),
             Entry::Occupied(_) => page.duplicates += 1,
         }
@@ -117,30 +117,30 @@ fn metadata<'a>(text: &'a str, keyword: &str) -> BTreeMap<&'a str, &'a str> {
 
 /// Returns the name under which a sample is declared, and its role. OpenMetrics-only types map to
 /// what its client libraries write in the Prometheus text format.
-fn role<'a>(name: &'a str, types: &BTreeMap<&str, &str>) -> (&'a str, Role) {
+fn role<'a>(name: &'a str, types: &BTreeMap<&str, &str>) -> (&'a str, SampleRole) {
     let with_suffix = |suffix: &'static str| {
         let family = name.strip_suffix(suffix)?;
         let (kind, suffix) = match (*types.get(family)?, suffix) {
-            ("counter", "" | "_total") => (Kind::Counter, ""),
+            ("counter", "" | "_total") => (ExpositionType::Counter, ""),
             ("gauge" | "stateset", "")
             | ("info", "" | "_info")
-            | ("counter" | "histogram" | "summary", "_created") => (Kind::Gauge, ""),
-            ("histogram", "_bucket" | "_count" | "_sum") => (Kind::Histogram, suffix),
-            ("summary", "" | "_count" | "_sum") => (Kind::Summary, suffix),
+            | ("counter" | "histogram" | "summary", "_created") => (ExpositionType::Gauge, ""),
+            ("histogram", "_bucket" | "_count" | "_sum") => (ExpositionType::Histogram, suffix),
+            ("summary", "" | "_count" | "_sum") => (ExpositionType::Summary, suffix),
             _ => return None,
         };
-        Some((family, Role { kind, suffix }))
+        Some((family, SampleRole { kind, suffix }))
     };
     let suffixes = ["", "_total", "_bucket", "_count", "_sum", "_created", "_info"];
-    suffixes.into_iter().find_map(with_suffix).unwrap_or((name, Role::UNTYPED))
+    suffixes.into_iter().find_map(with_suffix).unwrap_or((name, SampleRole::UNTYPED))
 }
 
-impl Labels {
-    fn new(mut labels: LabelMap<'_>, kind: Kind) -> Self {
+impl SeriesLabels {
+    fn new(mut labels: LabelMap<'_>, kind: ExpositionType) -> Self {
         let bound = match kind {
-            Kind::Histogram => labels.remove_entry("le"),
-            Kind::Summary => labels.remove_entry("quantile"),
-            Kind::Counter | Kind::Gauge | Kind::Untyped => None,
+            ExpositionType::Histogram => labels.remove_entry("le"),
+            ExpositionType::Summary => labels.remove_entry("quantile"),
+            ExpositionType::Counter | ExpositionType::Gauge | ExpositionType::Untyped => None,
         };
         let text = |(key, value)| format!("{key}=\"{value}\"");
         let common = labels.into_iter().map(text).collect::<Vec<_>>().join(",");
@@ -160,7 +160,7 @@ fn is_reserved(name: &str) -> bool {
 
 /// Parses a line into name, labels and value. A trailing timestamp or exemplar is ignored.
 fn sample(line: &str) -> Result<(&str, LabelMap<'_>, f64), &'static str> {
-    let end = line.find(|c: char| !is_name(c) && c != ':').unwrap_or(line.len());
+    let end = line.find(|c: char| !is_name_char(c) && c != ':').unwrap_or(line.len());
     let (name, rest) = line.split_at(end);
     if name.is_empty()
         || name.len() > NAME_BYTES_MAX
@@ -179,7 +179,7 @@ fn sample(line: &str) -> Result<(&str, LabelMap<'_>, f64), &'static str> {
     Ok((name, labels, value))
 }
 
-fn is_name(c: char) -> bool {
+fn is_name_char(c: char) -> bool {
     c.is_ascii_alphanumeric() || c == '_'
 }
 
@@ -191,7 +191,7 @@ fn read_labels(mut rest: &str) -> Result<(LabelMap<'_>, &str), &'static str> {
         if let Some(rest) = rest.strip_prefix('}') {
             return Ok((labels, rest));
         }
-        let end = rest.find(|c: char| !is_name(c)).ok_or("has labels without an end")?;
+        let end = rest.find(|c: char| !is_name_char(c)).ok_or("has labels without an end")?;
         let (key, behind) = rest.split_at(end);
         if key.is_empty()
             || key.len() > NAME_BYTES_MAX
@@ -203,7 +203,7 @@ fn read_labels(mut rest: &str) -> Result<(LabelMap<'_>, &str), &'static str> {
         let value = value.and_then(|value| value.strip_prefix('"'));
         let value = value.ok_or("has a label without a value")?;
         let (value, behind) = value.split_at(value_end(value)?);
-        let is_ours = OURS.contains(&key) || key.starts_with("__");
+        let is_ours = RESERVED_LABELS.contains(&key) || key.starts_with("__");
         let key = if is_ours { format!("exported_{key}") } else { key.to_owned() };
         if labels.len() >= LABELS_MAX || labels.insert(key, value).is_some() {
             return Err("has a label twice, or too many");
@@ -351,7 +351,7 @@ mod tests {
         #[test]
         fn arbitrary_input_parses_consistently(text in "[a-z{}=\", \\\\#\n0-9]{0,60}") {
             if let Ok(page) = page(&text) {
-                for Labels { common, .. } in page.samples.values().flat_map(|all| all.series.keys()) {
+                for SeriesLabels { common, .. } in page.samples.values().flat_map(|all| all.series.keys()) {
                     let pairs: Vec<_> = labels(common).map(|(k, v)| format!("{k}=\"{v}\"")).collect();
                     proptest::prop_assert_eq!(pairs.join(","), &**common);
                 }

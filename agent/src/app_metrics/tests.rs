@@ -3,13 +3,13 @@
 
 use std::time::Duration;
 
-use mesh_core::catalog::Out;
+use mesh_core::catalog::OutOfServiceReason;
 use mesh_core::hostfile;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 
 use super::*;
-use crate::registry::{Declared, Exec};
+use crate::registry::{DeclaredInstance, Exec};
 
 /// Starts an application that responds to every request with `answer`, or never responds if it is
 /// empty.
@@ -40,7 +40,7 @@ fn host(ports: &[(&str, u16)]) -> HostState {
         );
         let file = hostfile::parse("test", &text).unwrap().remove(0);
         let declared =
-            Declared { file, source: "test".into(), exec: Exec::Refused, out: Out::default() };
+            DeclaredInstance { file, source: "test".into(), exec: Exec::Refused, out: OutOfServiceReason::default() };
         state.instances.insert(declared.file.id.clone(), Arc::new(declared));
     }
     state
@@ -56,7 +56,7 @@ async fn broken_application_does_not_affect_others() {
         ("broken", app("<html>", &mut tasks).await),
         ("hostile", app("up{node=\"web-7\"} 0\nmesh_agent_connected 0\n", &mut tasks).await),
     ];
-    let apps = Apps::new("web-7".to_owned());
+    let apps = AppMetrics::new("web-7".to_owned());
     let mut registry = Registry::default();
     registry.register_collector(Box::new(Arc::clone(&apps)));
     let (host, stop) = (watch::Sender::new(Arc::new(host(&ports))), CancellationToken::new());

@@ -22,20 +22,20 @@ const ADDRESS_BYTES_MAX: u64 = 64;
 
 /// The address, port and zone that this agent advertises to the servers.
 #[derive(Clone, Debug)]
-pub(crate) struct Place {
-    finder: Finder,
+pub(crate) struct AdvertiseAddress {
+    finder: AddressDetector,
     /// The most recently detected address, or `None` while it is unknown.
     address: watch::Sender<Option<IpAddr>>,
     port: u16,
     zone: Option<ZoneName>,
 }
 
-impl Place {
+impl AdvertiseAddress {
     /// Creates the state for an agent that listens on `port`. `address` is used until another one
     /// is detected.
     pub(crate) fn new(config: &Config, address: Option<IpAddr>, port: u16) -> Self {
         let address = watch::Sender::new(address);
-        Self { finder: Finder::new(config), address, port, zone: config.zone.clone() }
+        Self { finder: AddressDetector::new(config), address, port, zone: config.zone.clone() }
     }
 
     /// Returns a receiver that is notified when the address changes.
@@ -47,12 +47,12 @@ impl Place {
     ///
     /// Detection runs until it succeeds once, which `is_found` records, and again whenever the host
     /// loses the address. A working address is retained even if DNS changes later.
-    pub(crate) async fn look(&self, is_found: &mut bool) -> Option<AddressRequest> {
+    pub(crate) async fn refresh(&self, is_found: &mut bool) -> Option<AddressRequest> {
         let before = *self.address.borrow();
         let mut address = before;
-        if !*is_found || !before.is_some_and(is_here) {
+        if !*is_found || !before.is_some_and(is_local_address) {
             let finder = self.finder.clone();
-            let finding = tokio::task::spawn_blocking(move || finder.find_and_keep());
+            let finding = tokio::task::spawn_blocking(move || finder.detect_and_cache());
             // An error is a timeout, or a panic that is already logged.
             let found = timeout(FIND_WITHIN, finding).await.ok().and_then(Result::ok).flatten();
             *is_found = found.is_some();
@@ -68,7 +68,7 @@ impl Place {
 
 /// Detects this host's address and caches it on disk, for starts during which DNS does not work.
 #[derive(Clone, Debug)]
-pub(crate) struct Finder {
+pub(crate) struct AddressDetector {
     /// The configured address, which disables detection.
     fixed: Option<IpAddr>,
     inbound: SocketAddr,
@@ -76,7 +76,7 @@ pub(crate) struct Finder {
     path: PathBuf,
 }
 
-impl Finder {
+impl AddressDetector {
     pub(crate) fn new(config: &Config) -> Self {
         let listens = Some(config.inbound.ip()).filter(|address| !address.is_unspecified());
         Self {
@@ -111,7 +111,7 @@ impl Finder {
         }
         // The server names resolve to this host, so fall back to the default route's source
         // address.
-        self.outside().filter(|_| resolved).ok_or(tried)
+        self.default_route_address().filter(|_| resolved).ok_or(tried)
     }
 
     /// Returns the best address that is available without DNS: the configured one, else `known` if
@@ -120,21 +120,21 @@ impl Finder {
     /// Returns `None` if no address is known, because a guess could overwrite a correct address
     /// that the servers already have.
     pub(crate) fn guess(&self, known: Option<IpAddr>) -> Option<IpAddr> {
-        let near = |known| if is_here(known) { known } else { self.outside().unwrap_or(known) };
+        let near = |known| if is_local_address(known) { known } else { self.default_route_address().unwrap_or(known) };
         self.fixed.or_else(|| known.map(near))
     }
 
     /// Returns the address cached on disk, possibly by an earlier process.
-    pub(crate) fn kept(&self) -> Option<IpAddr> {
+    pub(crate) fn load_cached(&self) -> Option<IpAddr> {
         let bytes = files::read_checked(&self.path, ADDRESS_BYTES_MAX).ok()?;
         let address: IpAddr = String::from_utf8(bytes).ok()?.parse().ok()?;
         Some(address).filter(|address| address.is_ipv4() || self.inbound.is_ipv6())
     }
 
-    fn find_and_keep(&self) -> Option<IpAddr> {
+    fn detect_and_cache(&self) -> Option<IpAddr> {
         let found = self.find();
         match &found {
-            Ok(address) => self.keep(*address),
+            Ok(address) => self.store_cached(*address),
             Err(tried) => {
                 let tried = tried.join("; ");
                 tracing::warn!("cannot tell this host's address towards the servers ({tried})");
@@ -143,8 +143,8 @@ impl Finder {
         found.ok()
     }
 
-    fn keep(&self, address: IpAddr) {
-        if self.fixed.is_some() || self.kept() == Some(address) {
+    fn store_cached(&self, address: IpAddr) {
+        if self.fixed.is_some() || self.load_cached() == Some(address) {
             return;
         }
         if let Err(why) = files::write_checked(&self.path, address.to_string().as_bytes()) {
@@ -152,8 +152,8 @@ impl Finder {
         }
     }
 
-    fn outside(&self) -> Option<IpAddr> {
-        OUTSIDE.iter().find_map(|nobody| address_towards(nobody, self.inbound).ok().flatten())
+    fn default_route_address(&self) -> Option<IpAddr> {
+        DEFAULT_ROUTE_PROBES.iter().find_map(|nobody| address_towards(nobody, self.inbound).ok().flatten())
     }
 }
 
@@ -179,7 +179,7 @@ fn address_towards(server: &str, inbound: SocketAddr) -> io::Result<Option<IpAdd
 }
 
 /// Returns whether `address` belongs to this host, in which case it is its own source address.
-fn is_here(address: IpAddr) -> bool {
+fn is_local_address(address: IpAddr) -> bool {
     source_towards(SocketAddr::new(address, 1)).is_ok_and(|source| source == address)
 }
 
@@ -194,7 +194,7 @@ fn source_towards(target: SocketAddr) -> io::Result<IpAddr> {
 }
 
 /// Documentation addresses (RFC 5737, RFC 3849), which only the default route covers.
-const OUTSIDE: [&str; 2] = ["192.0.2.1:7300", "[2001:db8::1]:7300"];
+const DEFAULT_ROUTE_PROBES: [&str; 2] = ["192.0.2.1:7300", "[2001:db8::1]:7300"];
 
 #[cfg(test)]
 mod tests {
@@ -212,7 +212,7 @@ mod tests {
 
     #[test]
     fn unresolvable_server_is_reported_with_reason() {
-        let find = |servers: &[&str]| Finder::new(&config(servers, "/nowhere".into())).find();
+        let find = |servers: &[&str]| AddressDetector::new(&config(servers, "/nowhere".into())).find();
         assert_eq!(find(&["ctl-1:port", "127.0.0.1:7300"]), Ok(LOOPBACK));
         assert_eq!(find(&["ctl-1:port"]), Err(vec!["ctl-1:port: invalid port value".to_owned()]));
     }
@@ -221,7 +221,7 @@ mod tests {
     fn loopback_and_unserved_families_are_not_advertised() {
         for server in ["localhost:7300", "[::1]:7300"] {
             // Whether there is a default route depends on the machine.
-            match Finder::new(&config(&[server], "/nowhere".into())).find() {
+            match AddressDetector::new(&config(&[server], "/nowhere".into())).find() {
                 Ok(address) => {
                     assert!(address.is_ipv4() && !address.is_loopback(), "{server}: {address}");
                 }
@@ -234,26 +234,26 @@ mod tests {
     fn address_is_cached_for_start_without_dns() {
         let dir = tempfile::tempdir().unwrap();
         let mut config = config(&["ctl-1:port"], dir.path().to_owned());
-        let finder = Finder::new(&config);
-        assert_eq!((finder.kept(), finder.guess(None)), (None, None));
-        finder.keep(LOOPBACK);
-        assert_eq!(finder.guess(finder.kept()), Some(LOOPBACK));
-        finder.keep("::1".parse().unwrap());
-        assert_eq!(finder.kept(), None, "inbound is IPv4");
+        let finder = AddressDetector::new(&config);
+        assert_eq!((finder.load_cached(), finder.guess(None)), (None, None));
+        finder.store_cached(LOOPBACK);
+        assert_eq!(finder.guess(finder.load_cached()), Some(LOOPBACK));
+        finder.store_cached("::1".parse().unwrap());
+        assert_eq!(finder.load_cached(), None, "inbound is IPv4");
         config.address = Some(GONE);
-        let finder = Finder::new(&config);
+        let finder = AddressDetector::new(&config);
         assert_eq!((finder.find(), finder.guess(Some(LOOPBACK))), (Ok(GONE), Some(GONE)));
-        finder.keep(GONE);
+        finder.store_cached(GONE);
         config.address = None;
-        assert_eq!(Finder::new(&config).kept(), None, "as configured is not as found");
+        assert_eq!(AddressDetector::new(&config).load_cached(), None, "as configured is not as found");
     }
 
     #[tokio::test]
     async fn undetected_address_is_not_advertised() {
         let dir = tempfile::tempdir().unwrap();
-        let place = Place::new(&config(&["ctl-1:port"], dir.path().to_owned()), None, 7443);
+        let place = AdvertiseAddress::new(&config(&["ctl-1:port"], dir.path().to_owned()), None, 7443);
         let mut is_found = false;
-        assert_eq!(place.look(&mut is_found).await, None);
+        assert_eq!(place.refresh(&mut is_found).await, None);
         assert!(!is_found, "it is looked for again");
     }
 
@@ -261,14 +261,14 @@ mod tests {
     async fn changed_address_is_advertised() {
         let dir = tempfile::tempdir().unwrap();
         let config = config(&["127.0.0.1:7300"], dir.path().to_owned());
-        let mut place = Place::new(&config, Some(GONE), 7443);
+        let mut place = AdvertiseAddress::new(&config, Some(GONE), 7443);
         let (seen, mut is_found) = (place.address(), true);
-        let told = place.look(&mut is_found).await.unwrap();
+        let told = place.refresh(&mut is_found).await.unwrap();
         assert_eq!((told.address, told.port, *seen.borrow()), (LOOPBACK, 7443, Some(LOOPBACK)));
-        assert_eq!(Finder::new(&config).kept(), Some(LOOPBACK));
+        assert_eq!(AddressDetector::new(&config).load_cached(), Some(LOOPBACK));
         // The address is detected and still local, so no name is resolved.
         place.finder.servers.clear();
-        assert_eq!(place.look(&mut is_found).await, Some(told));
+        assert_eq!(place.refresh(&mut is_found).await, Some(told));
         assert!(is_found);
     }
 }

@@ -3,6 +3,8 @@
 //!
 //! Writes alternate between two files. If the newer one is corrupt, the older one is used.
 
+#[doc(hidden)]
+pub use crate::compat::control_cache_aliases::*;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,7 +12,7 @@ use std::time::Duration;
 use mesh_core::snapshot::{HostIdentity, ProxySnapshot};
 use mesh_net::telemetry::Chain;
 use mesh_net::{files, msgpack};
-use mesh_proxy::state::config_store::{Live, Options};
+use mesh_proxy::state::config_store::{ConfigStore, Options};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
@@ -35,7 +37,7 @@ pub struct Cache {
 
 /// The result of loading the cache.
 #[derive(Debug)]
-pub struct Found {
+pub struct CacheLoad {
     /// The newest valid config.
     pub snapshot: Option<ProxySnapshot>,
     /// A human-readable summary of the result.
@@ -44,7 +46,7 @@ pub struct Found {
 
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Kept {
+struct CacheRecord {
     sequence: u64,
     snapshot: ProxySnapshot,
     #[serde(default)]
@@ -52,7 +54,7 @@ struct Kept {
 }
 
 #[derive(Serialize)]
-struct KeptRef<'a> {
+struct CacheRecordRef<'a> {
     sequence: u64,
     snapshot: &'a ProxySnapshot,
     /// An agent that predates options rejects a file with this field, so it never serves without them.
@@ -63,11 +65,11 @@ struct KeptRef<'a> {
 impl Cache {
     /// Opens the `cache` subdirectory of the data directory and reads the newest valid config for
     /// `host`. Blocks on disk I/O.
-    pub fn open(data_dir: &Path, host: &HostIdentity) -> (Self, Found) {
+    pub fn open(data_dir: &Path, host: &HostIdentity) -> (Self, CacheLoad) {
         let dir = data_dir.join("cache");
         let (mut written, mut bad) = (Vec::new(), Vec::new());
         for slot in 0..2 {
-            match Written::read(slot_path(&dir, slot)) {
+            match CacheFile::read(slot_path(&dir, slot)) {
                 Ok(found) => written.extend(found),
                 Err(why) => bad.push(why),
             }
@@ -75,17 +77,17 @@ impl Cache {
         // Decode the older file only if needed, because the memory used for decoding would stay
         // with the process.
         written.sort_by_key(|one| one.sequence);
-        let decoded = |one: Written| one.decode(host).map_err(|why| bad.push(why)).ok();
+        let decoded = |one: CacheFile| one.decode(host).map_err(|why| bad.push(why)).ok();
         let newest = written.into_iter().rev().find_map(decoded);
         let next = newest.as_ref().map_or(0, |kept| kept.sequence + 1);
         let (snapshot, options) = newest.map(|kept| (kept.snapshot, kept.options)).unzip();
         let options = Arc::new(options.unwrap_or_default());
-        let note = note(snapshot.as_ref(), &bad);
+        let note = describe_load(snapshot.as_ref(), &bad);
         if !bad.is_empty() {
             tracing::error!("{note}");
         }
         // The next write must not overwrite the only valid file.
-        (Self { dir, next, options }, Found { snapshot, note })
+        (Self { dir, next, options }, CacheLoad { snapshot, note })
     }
 
     /// Returns the options that belong to the loaded snapshot.
@@ -101,7 +103,7 @@ impl Cache {
         std::fs::create_dir_all(&self.dir)
             .map_err(|why| format!("cannot make {}: {why}", self.dir.display()))?;
         let mut buffer = Vec::with_capacity(MAPPED_BYTES);
-        let kept = KeptRef { sequence: self.next, snapshot, options: &self.options };
+        let kept = CacheRecordRef { sequence: self.next, snapshot, options: &self.options };
         let bytes =
             msgpack::to_buffer(&mut buffer, &kept).map_err(|why| Chain(&why).to_string())?;
         files::write_checked(&slot_path(&self.dir, self.next % 2), bytes)
@@ -114,16 +116,16 @@ impl Cache {
 /// Persists the config that servers send to `live`, at most once per second, until `shutdown`.
 /// `kept` is the snapshot that is already on disk or not worth saving.
 pub async fn run(
-    mut cache: Cache, live: Arc<Live>, mut kept: Arc<ProxySnapshot>, shutdown: CancellationToken,
+    mut cache: Cache, live: Arc<ConfigStore>, mut kept: Arc<ProxySnapshot>, shutdown: CancellationToken,
 ) {
     let mut changed = live.changed();
     loop {
         // Check before reading the config, so that the last update is not missed.
         let stopping = shutdown.is_cancelled();
-        let in_force = live.in_force();
+        let in_force = live.load_active();
         let (now, options) = (Arc::clone(&in_force.snapshot), Arc::clone(&in_force.options));
         drop(in_force);
-        if !live.hopes() && (!same_mesh(&kept, &now) || cache.options != options) {
+        if !live.hopes() && (!same_resources(&kept, &now) || cache.options != options) {
             if std::mem::replace(&mut cache.options, options) != cache.options {
                 // Both files: an older agent that rejects one must not fall back to the other.
                 cache = write(cache, now.clone()).await;
@@ -164,7 +166,7 @@ async fn write(cache: Cache, snapshot: Arc<ProxySnapshot>) -> Cache {
 ///
 /// The revision advances every few seconds even if nothing changed for this host. An agent that
 /// starts from the older revision reports it and receives only the resources that changed since.
-fn same_mesh(a: &ProxySnapshot, b: &ProxySnapshot) -> bool {
+fn same_resources(a: &ProxySnapshot, b: &ProxySnapshot) -> bool {
     a.revision.epoch == b.revision.epoch
         && a.bundle == b.bundle
         && a.routes == b.routes
@@ -177,13 +179,13 @@ fn slot_path(dir: &Path, slot: u64) -> PathBuf {
 }
 
 /// A cache file with a valid checksum.
-struct Written {
+struct CacheFile {
     path: PathBuf,
     bytes: Vec<u8>,
     sequence: u64,
 }
 
-impl Written {
+impl CacheFile {
     /// Reads the file. Returns `None` if it does not exist.
     fn read(path: PathBuf) -> Result<Option<Self>, String> {
         #[derive(Deserialize)]
@@ -199,8 +201,8 @@ impl Written {
         Ok(Some(Self { path, bytes, sequence }))
     }
 
-    fn decode(self, host: &HostIdentity) -> Result<Kept, String> {
-        let kept: Kept = decode(&self.path, &self.bytes)?;
+    fn decode(self, host: &HostIdentity) -> Result<CacheRecord, String> {
+        let kept: CacheRecord = decode(&self.path, &self.bytes)?;
         let found = &kept.snapshot.host;
         if found != host {
             let (found, expected) = (found.node_id(), host.node_id());
@@ -214,7 +216,7 @@ fn decode<T: DeserializeOwned>(path: &Path, bytes: &[u8]) -> Result<T, String> {
     msgpack::from_slice(bytes).map_err(|why| format!("{}: {}", path.display(), Chain(&why)))
 }
 
-fn note(snapshot: Option<&ProxySnapshot>, bad: &[String]) -> String {
+fn describe_load(snapshot: Option<&ProxySnapshot>, bad: &[String]) -> String {
     match (snapshot.map(|snapshot| snapshot.revision), bad) {
         (Some(revision), []) => format!("serving revision {revision} from disk"),
         (Some(revision), bad) => {
@@ -291,16 +293,16 @@ mod tests {
         let held = at(7);
         let now =
             |epoch, index| ProxySnapshot { revision: Revision::new(epoch, index), ..held.clone() };
-        assert!(same_mesh(&held, &now(1, 8)));
-        assert!(!same_mesh(&held, &now(2, 7)), "the next batch would be refused");
-        assert!(!same_mesh(&held, &at(8)), "its endpoints changed");
+        assert!(same_resources(&held, &now(1, 8)));
+        assert!(!same_resources(&held, &now(2, 7)), "the next batch would be refused");
+        assert!(!same_resources(&held, &at(8)), "its endpoints changed");
     }
 
     #[tokio::test]
     async fn received_config_is_persisted() {
         let dir = tempfile::tempdir().unwrap();
         let (cache, _) = Cache::open(dir.path(), &empty().host);
-        let live = Live::new(empty());
+        let live = ConfigStore::new(empty());
         let shutdown = CancellationToken::new();
         let task = tokio::spawn(run(cache, live.clone(), live.load(), shutdown.clone()));
         let revision = Revision::new(1, 7);

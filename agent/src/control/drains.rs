@@ -10,24 +10,24 @@ use crate::registry::HostState;
 
 /// Tracks drain confirmation requests and the servers' responses. Clones share the state.
 #[derive(Clone, Debug)]
-pub(crate) struct Drains {
+pub(crate) struct DrainTracker {
     /// The sequence number of the latest request.
     asked: watch::Sender<u64>,
     /// The latest response, which also covers all earlier requests.
     answered: watch::Sender<Drained1>,
 }
 
-impl Default for Drains {
+impl Default for DrainTracker {
     fn default() -> Self {
         let none = Drained1 { number: 0, known: false };
         Self { asked: watch::Sender::new(0), answered: watch::Sender::new(none) }
     }
 }
 
-impl Drains {
+impl DrainTracker {
     /// Returns whether all callers know that the instances currently out of service accept no new
     /// requests. Waits for a server's response, so the caller must apply a timeout. Cancel safe.
-    pub(crate) async fn known(&self) -> bool {
+    pub(crate) async fn wait_for_confirmation(&self) -> bool {
         let mut answered = self.answered.subscribe();
         let mut number = 0;
         self.asked.send_modify(|asked| {
@@ -40,12 +40,12 @@ impl Drains {
     }
 
     /// Returns a receiver that is notified of new requests.
-    pub(super) fn questions(&self) -> watch::Receiver<u64> {
+    pub(super) fn watch_requests(&self) -> watch::Receiver<u64> {
         self.asked.subscribe()
     }
 
     /// Returns the request to send to a server, or `None` if all requests have a response.
-    pub(super) fn question(&self, host: &HostState) -> Option<Drain1> {
+    pub(super) fn pending_request(&self, host: &HostState) -> Option<Drain1> {
         let number = *self.asked.borrow();
         if number <= self.answered.borrow().number {
             return None;
@@ -56,7 +56,7 @@ impl Drains {
     }
 
     /// Records a server's response. A stale response is ignored.
-    pub(super) fn answer(&self, answer: Drained1) {
+    pub(super) fn record_response(&self, answer: Drained1) {
         self.answered.send_if_modified(|held| {
             let newer = answer.number > held.number;
             if newer {
@@ -76,22 +76,22 @@ mod tests {
 
     #[tokio::test]
     async fn response_covers_earlier_requests() {
-        let drains = Drains::default();
+        let drains = DrainTracker::default();
         let mut state = host(
             "[instance.a]\nservice = \"a\"\nport = 1\n[instance.b]\nservice = \"b\"\nport = 2\n",
         );
-        assert_eq!(drains.question(&state), None, "nobody asks");
+        assert_eq!(drains.pending_request(&state), None, "nobody asks");
         let out = Arc::make_mut(state.instances.get_mut("a").unwrap());
         out.out.drained = Some(String::new());
         let answering = async {
-            drains.questions().wait_for(|asked| *asked == 2).await.unwrap();
-            let question = drains.question(&state).unwrap();
+            drains.watch_requests().wait_for(|asked| *asked == 2).await.unwrap();
+            let question = drains.pending_request(&state).unwrap();
             assert_eq!(question, Drain1 { number: 2, instances: vec!["a".parse().unwrap()] });
-            drains.answer(Drained1 { number: 2, known: true });
-            drains.answer(Drained1 { number: 1, known: false });
-            assert_eq!(drains.question(&state), None, "all is answered");
+            drains.record_response(Drained1 { number: 2, known: true });
+            drains.record_response(Drained1 { number: 1, known: false });
+            assert_eq!(drains.pending_request(&state), None, "all is answered");
         };
-        let (first, second, ()) = tokio::join!(drains.known(), drains.known(), answering);
+        let (first, second, ()) = tokio::join!(drains.wait_for_confirmation(), drains.wait_for_confirmation(), answering);
         assert!(first && second);
     }
 }

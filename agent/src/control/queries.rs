@@ -8,11 +8,11 @@ use mesh_core::api::HostSockets;
 use mesh_core::limits::{
     ANSWER_BYTES_MAX, ANSWER_PIECE_BYTES_MAX, QUESTIONS_PER_NODE_MAX, TAP_SECONDS_MAX,
 };
-use mesh_core::query::{Ask1, Part, Question, TapFilter, Told1};
+use mesh_core::query::{QueryV1, ResponsePart, AgentQuery, TapFilter, QueryResponseV1};
 use mesh_net::report::Files;
 use mesh_net::telemetry::Chain;
 use mesh_proxy::Viewer;
-use mesh_proxy::attest::Sockets;
+use mesh_proxy::attest::SocketLister;
 use serde::Serialize;
 use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinSet};
@@ -30,7 +30,7 @@ const TAP_EVERY: Duration = Duration::from_millis(100);
 const GRACE: Duration = Duration::from_secs(1);
 
 /// The state from which queries are served.
-pub(crate) struct Answers {
+pub(crate) struct QueryContext {
     pub(crate) admin: Arc<Admin>,
     pub(crate) viewer: Viewer,
     /// The agent's settings, formatted for display.
@@ -39,54 +39,54 @@ pub(crate) struct Answers {
 
 /// The in-flight queries of one stream. They are cancelled when the stream ends. State kind:
 /// *ephemeral*.
-pub(super) struct Answering {
-    answers: Arc<Answers>,
+pub(super) struct ActiveQueries {
+    answers: Arc<QueryContext>,
     tasks: JoinSet<()>,
     under_way: BTreeMap<u64, AbortHandle>,
-    parts: mpsc::Receiver<Told1>,
-    to: mpsc::Sender<Told1>,
+    parts: mpsc::Receiver<QueryResponseV1>,
+    to: mpsc::Sender<QueryResponseV1>,
 }
 
 /// Sends the response to one query.
-struct Teller {
+struct QueryResponder {
     id: u64,
-    to: mpsc::Sender<Told1>,
+    to: mpsc::Sender<QueryResponseV1>,
 }
 
-impl Answering {
-    pub(super) fn new(answers: Arc<Answers>) -> Self {
+impl ActiveQueries {
+    pub(super) fn new(answers: Arc<QueryContext>) -> Self {
         let (to, parts) = mpsc::channel(PARTS_WAIT);
         Self { answers, tasks: JoinSet::new(), under_way: BTreeMap::new(), parts, to }
     }
 
     /// Starts handling a query in a background task.
-    pub(super) fn ask(&mut self, ask: Ask1) {
-        let Ask1 { id, question, time_ms } = ask;
+    pub(super) fn start_query(&mut self, ask: QueryV1) {
+        let QueryV1 { id, question, time_ms } = ask;
         if self.under_way.len() >= QUESTIONS_PER_NODE_MAX {
             let why = format!("{QUESTIONS_PER_NODE_MAX} questions are being answered: wait");
             // If the channel is full too, the requester gets no response.
-            let _ = self.to.try_send(Told1 { id, part: Part::Failed(why) });
+            let _ = self.to.try_send(QueryResponseV1 { id, part: ResponsePart::Failed(why) });
             return;
         }
-        let teller = Teller { id, to: self.to.clone() };
+        let teller = QueryResponder { id, to: self.to.clone() };
         let limit = Duration::from_millis(time_ms).min(Duration::from_secs(TAP_SECONDS_MAX));
         let answers = Arc::clone(&self.answers);
         let handle = self.tasks.spawn(async move {
             // The requester has given up by the time this expires.
-            let _ = timeout(limit + GRACE, answers.answer(question, limit, &teller)).await;
+            let _ = timeout(limit + GRACE, answers.handle_query(question, limit, &teller)).await;
         });
         self.under_way.insert(id, handle);
     }
 
     /// Cancels a query whose requester is no longer waiting.
-    pub(super) fn unask(&mut self, id: u64) {
+    pub(super) fn cancel_query(&mut self, id: u64) {
         if let Some(handle) = self.under_way.remove(&id) {
             handle.abort();
         }
     }
 
     /// Returns the next part of any response. Cancel safe.
-    pub(super) async fn next(&mut self) -> Told1 {
+    pub(super) async fn next(&mut self) -> QueryResponseV1 {
         loop {
             // Both branches are cancel safe.
             tokio::select! {
@@ -99,19 +99,19 @@ impl Answering {
     }
 }
 
-impl Answers {
-    async fn answer(&self, question: Question, limit: Duration, teller: &Teller) {
+impl QueryContext {
+    async fn handle_query(&self, question: AgentQuery, limit: Duration, teller: &QueryResponder) {
         match question {
-            Question::Proxy => teller.document(&self.viewer.view()).await,
-            Question::Sockets => match tokio::task::spawn_blocking(sockets).await {
-                Ok(Ok(sockets)) => teller.document(&sockets).await,
-                Ok(Err(why)) => teller.tell(Part::Failed(why)).await,
+            AgentQuery::Proxy => teller.send_json(&self.viewer.view()).await,
+            AgentQuery::Sockets => match tokio::task::spawn_blocking(sockets).await {
+                Ok(Ok(sockets)) => teller.send_json(&sockets).await,
+                Ok(Err(why)) => teller.send_part(ResponsePart::Failed(why)).await,
                 // The task panicked, which is already logged.
                 Err(_) => {}
             },
-            Question::Report => teller.document(&self.report().report()).await,
-            Question::Slow(filter) => teller.document(&self.viewer.slow(&filter)).await,
-            Question::Tap(filter) => self.tap(filter, limit, teller).await,
+            AgentQuery::Report => teller.send_json(&self.report().report()).await,
+            AgentQuery::Slow(filter) => teller.send_json(&self.viewer.slow(&filter)).await,
+            AgentQuery::Tap(filter) => self.tap(filter, limit, teller).await,
         }
     }
 
@@ -124,7 +124,7 @@ impl Answers {
         files.json("proxy.json", &self.viewer.view());
         let metrics = self
             .admin
-            .page("application/openmetrics-text")
+            .render_metrics("application/openmetrics-text")
             .map(|page| page.body)
             .unwrap_or_default();
         files.text("metrics.txt", &String::from_utf8_lossy(&metrics));
@@ -132,48 +132,48 @@ impl Answers {
     }
 
     /// Streams tapped requests until `limit` has elapsed.
-    async fn tap(&self, filter: TapFilter, limit: Duration, teller: &Teller) {
+    async fn tap(&self, filter: TapFilter, limit: Duration, teller: &QueryResponder) {
         let (looking, end) = (self.viewer.taps().open(filter), Instant::now() + limit);
         // The first, empty message confirms that the tap is active.
-        teller.tell(Part::Calls(looking.take())).await;
+        teller.send_part(ResponsePart::Calls(looking.take())).await;
         while Instant::now() < end {
             tokio::time::sleep(TAP_EVERY).await;
             let caught = looking.take();
             if !caught.calls.is_empty() {
-                teller.tell(Part::Calls(caught)).await;
+                teller.send_part(ResponsePart::Calls(caught)).await;
             }
         }
-        teller.tell(Part::End).await;
+        teller.send_part(ResponsePart::End).await;
     }
 }
 
 /// Lists the host's sockets. Blocks the thread.
 fn sockets() -> Result<HostSockets, String> {
-    let looked = Sockets::open().and_then(|mut sockets| sockets.all());
+    let looked = SocketLister::open().and_then(|mut sockets| sockets.all());
     looked.map_err(|why| Chain(&why).to_string())
 }
 
-impl Teller {
-    async fn tell(&self, part: Part) {
+impl QueryResponder {
+    async fn send_part(&self, part: ResponsePart) {
         // A failure means that the stream has ended, which also aborts this task.
-        let _ = self.to.send(Told1 { id: self.id, part }).await;
+        let _ = self.to.send(QueryResponseV1 { id: self.id, part }).await;
     }
 
     /// Sends `value` as JSON, in chunks.
-    async fn document(&self, value: &impl Serialize) {
+    async fn send_json(&self, value: &impl Serialize) {
         let bytes = match serde_json::to_vec(value) {
             Ok(bytes) if bytes.len() <= ANSWER_BYTES_MAX => bytes,
             Ok(bytes) => {
                 let found = bytes.len();
                 let why =
                     format!("the answer has {found} bytes, expected at most {ANSWER_BYTES_MAX}");
-                return self.tell(Part::Failed(why)).await;
+                return self.send_part(ResponsePart::Failed(why)).await;
             }
-            Err(why) => return self.tell(Part::Failed(why.to_string())).await,
+            Err(why) => return self.send_part(ResponsePart::Failed(why.to_string())).await,
         };
         for piece in bytes.chunks(ANSWER_PIECE_BYTES_MAX) {
-            self.tell(Part::Piece(piece.to_vec())).await;
+            self.send_part(ResponsePart::Piece(piece.to_vec())).await;
         }
-        self.tell(Part::End).await;
+        self.send_part(ResponsePart::End).await;
     }
 }

@@ -15,12 +15,12 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::Clients;
-use super::advertise::Place;
+use super::ApiClients;
+use super::advertise::AdvertiseAddress;
 use crate::backoff;
 use crate::health::Report;
-use crate::registry::{Declared, HostState};
-use crate::status::Board;
+use crate::registry::{DeclaredInstance, HostState};
+use crate::status::StatusRegistry;
 
 /// The interval between full comparisons when nothing changes.
 const REGISTER_RECHECK: Duration = Duration::from_secs(300);
@@ -54,7 +54,7 @@ fn same_registration(a: &InstanceSpec, b: &InstanceSpec) -> bool {
 }
 
 /// Returns whether the servers have stale health for any instance.
-fn is_health_old(desired: &Specs, acked: &Specs) -> bool {
+fn is_health_stale(desired: &Specs, acked: &Specs) -> bool {
     let differs = |known: &InstanceSpec| {
         desired.get(&known.id).is_some_and(|spec| spec.health != known.health)
     };
@@ -63,8 +63,8 @@ fn is_health_old(desired: &Specs, acked: &Specs) -> bool {
 
 /// Returns the instances of `host` to register, with their health.
 pub(crate) fn desired(host: &HostState, health: &Report) -> Specs {
-    let spec = |(id, declared): (&InstanceId, &Arc<Declared>)| {
-        let HealthChange { health, checks } = health.get(id).cloned().unwrap_or_else(unknown);
+    let spec = |(id, declared): (&InstanceId, &Arc<DeclaredInstance>)| {
+        let HealthChange { health, checks } = health.get(id).cloned().unwrap_or_else(unknown_health);
         let file = &declared.file;
         let spec = InstanceSpec {
             id: id.clone(),
@@ -82,28 +82,28 @@ pub(crate) fn desired(host: &HostState, health: &Report) -> Specs {
 }
 
 /// Returns the health of an instance whose checks have not run yet.
-fn unknown() -> HealthChange {
+fn unknown_health() -> HealthChange {
     HealthChange { health: Health::Critical, checks: BTreeMap::new() }
 }
 
 /// The dependencies of the registration task.
 pub(crate) struct Registrar {
-    pub(crate) clients: Arc<Clients>,
+    pub(crate) clients: Arc<ApiClients>,
     pub(crate) host: watch::Receiver<Arc<HostState>>,
     pub(crate) health: watch::Receiver<Arc<Report>>,
     /// Counts opened streams. Each new stream triggers a full comparison.
     pub(crate) connected: watch::Receiver<u64>,
     /// Counts registrations that changed something.
     pub(crate) registered: watch::Sender<u64>,
-    pub(crate) board: Arc<Board>,
+    pub(crate) board: Arc<StatusRegistry>,
     /// The advertise address. It is sent once per process, after a restore, and whenever it
     /// changes.
-    pub(crate) place: Place,
+    pub(crate) place: AdvertiseAddress,
 }
 
 /// The state that the registrar carries between rounds.
 #[derive(Default)]
-struct Progress {
+struct SyncProgress {
     /// The instances that the servers have, or `None` until they are fetched.
     acked: Option<Specs>,
     /// When the instances were last fetched.
@@ -115,13 +115,13 @@ struct Progress {
     address_found: bool,
     /// Whether a request with an unknown outcome may have registered something.
     unsure: bool,
-    refused: BTreeMap<InstanceId, Refusal>,
+    refused: BTreeMap<InstanceId, RejectedInstance>,
     attempt: u32,
 }
 
 /// An instance whose registration the servers rejected.
 #[derive(Clone, Debug)]
-struct Refusal {
+struct RejectedInstance {
     spec: InstanceSpec,
     retry_at: Instant,
     why: String,
@@ -131,12 +131,12 @@ struct Refusal {
 
 /// Keeps the registered instances in sync with the host's declarations until `shutdown`.
 pub(crate) async fn run(mut registrar: Registrar, shutdown: CancellationToken) {
-    let mut progress = Progress::default();
+    let mut progress = SyncProgress::default();
     let work = async {
         loop {
             // Registration is neither possible nor needed before the first stream opens.
             if *registrar.connected.borrow_and_update() > 0 {
-                registrar.round(&mut progress).await;
+                registrar.sync_once(&mut progress).await;
             }
             let wait = match progress.attempt {
                 0 if progress.refused.is_empty() => REGISTER_RECHECK,
@@ -163,13 +163,13 @@ pub(crate) async fn run(mut registrar: Registrar, shutdown: CancellationToken) {
 }
 
 impl Registrar {
-    async fn round(&mut self, progress: &mut Progress) {
+    async fn sync_once(&mut self, progress: &mut SyncProgress) {
         let host = self.host.borrow_and_update().clone();
         let desired = desired(&host, &self.health.borrow().clone());
         progress.refused.retain(|id, refusal| {
             desired.get(id).is_some_and(|spec| same_registration(spec, &refusal.spec))
         });
-        let result = self.settle(progress, desired).await;
+        let result = self.reconcile(progress, desired).await;
         if let Err(why) = &result {
             progress.attempt = progress.attempt.saturating_add(1);
             if progress.attempt == 1 {
@@ -183,17 +183,17 @@ impl Registrar {
             let refused = progress.refused.iter();
             status.refused =
                 refused.map(|(id, refusal)| (id.clone(), refusal.why.clone())).collect();
-            status.barred = barred(&progress.refused, &host);
+            status.barred = forbidden_services(&progress.refused, &host);
         });
     }
 
-    async fn settle(&self, progress: &mut Progress, mut desired: Specs) -> Result<(), ClientError> {
+    async fn reconcile(&self, progress: &mut SyncProgress, mut desired: Specs) -> Result<(), ClientError> {
         let mut acked = match progress.acked.take() {
             Some(acked) => acked,
-            None => self.ask(progress, &desired).await?,
+            None => self.fetch_registered(progress, &desired).await?,
         };
         let now = Instant::now();
-        let waits = |refusal: &Refusal| refusal.retry_at > now;
+        let waits = |refusal: &RejectedInstance| refusal.retry_at > now;
         // A rejected instance stays as the servers have it, which may be an older version.
         for (id, _) in progress.refused.iter().filter(|(_, refusal)| waits(refusal)) {
             match acked.get(id) {
@@ -211,12 +211,12 @@ impl Registrar {
 
     /// Fetches the registered instances. Also resends the advertise address if it may have been
     /// lost, and triggers a health report if the servers' health is stale.
-    async fn ask(&self, progress: &mut Progress, desired: &Specs) -> Result<Specs, ClientError> {
+    async fn fetch_registered(&self, progress: &mut SyncProgress, desired: &Specs) -> Result<Specs, ClientError> {
         let client = self.clients.current();
         let own = client.own_instances(ReadOptions::consistent()).await?;
         let epoch = own.revision.epoch;
         // While the address is unknown, the servers keep using the previous one.
-        if let Some(address) = self.place.look(&mut progress.address_found).await {
+        if let Some(address) = self.place.refresh(&mut progress.address_found).await {
             let next = Some((epoch, address.clone()));
             if progress.address_told != next {
                 client.set_address(&address).await?;
@@ -227,7 +227,7 @@ impl Registrar {
         let known = own.value.into_iter().map(|known| (known.spec.id.clone(), known.spec));
         let acked: Specs = known.collect();
         // Servers ignore health that was reported before the instance was registered.
-        if std::mem::take(&mut progress.unsure) || is_health_old(desired, &acked) {
+        if std::mem::take(&mut progress.unsure) || is_health_stale(desired, &acked) {
             self.registered.send_modify(|count| *count += 1);
         }
         Ok(acked)
@@ -236,7 +236,7 @@ impl Registrar {
     /// Sends the whole difference. If that is rejected, sends one instance at a time, so that a bad
     /// instance does not block the others.
     async fn send(
-        &self, progress: &mut Progress, acked: &mut Specs, request: SyncRequest,
+        &self, progress: &mut SyncProgress, acked: &mut Specs, request: SyncRequest,
     ) -> Result<(), ClientError> {
         if request.upsert.is_empty() && request.remove.is_empty() {
             return Ok(());
@@ -246,7 +246,7 @@ impl Registrar {
                 request.upsert.iter().for_each(|spec| drop(progress.refused.remove(&spec.id)));
                 return Ok(());
             }
-            Err(why) if is_refusal(&why) => {}
+            Err(why) if is_rejection(&why) => {}
             Err(why) => return Err(why),
         }
         for part in split(request) {
@@ -254,7 +254,7 @@ impl Registrar {
                 Ok(()) => {
                     part.upsert.iter().for_each(|spec| drop(progress.refused.remove(&spec.id)))
                 }
-                Err(why) if is_refusal(&why) => note_refusal(progress, &part, &why),
+                Err(why) if is_rejection(&why) => record_rejection(progress, &part, &why),
                 Err(why) => return Err(why),
             }
         }
@@ -270,7 +270,7 @@ impl Registrar {
     }
 }
 
-fn note_refusal(progress: &mut Progress, part: &SyncRequest, why: &ClientError) {
+fn record_rejection(progress: &mut SyncProgress, part: &SyncRequest, why: &ClientError) {
     let Some(spec) = part.upsert.first() else {
         tracing::warn!("instances cannot be taken back: {}", Chain(why));
         return;
@@ -281,7 +281,7 @@ fn note_refusal(progress: &mut Progress, part: &SyncRequest, why: &ClientError) 
         tracing::error!(instance = %spec.id, service = %spec.service, "registration refused: {why}");
     }
     let retry_at = Instant::now() + RETRY_REFUSED;
-    let refusal = Refusal { spec: spec.clone(), retry_at, why, by_policy };
+    let refusal = RejectedInstance { spec: spec.clone(), retry_at, why, by_policy };
     progress.refused.insert(spec.id.clone(), refusal);
 }
 
@@ -289,7 +289,7 @@ fn note_refusal(progress: &mut Progress, part: &SyncRequest, why: &ClientError) 
 ///
 /// A service is excluded if any of its instances was not rejected by the policy, because the policy
 /// may have changed since the other rejections.
-fn barred(refused: &BTreeMap<InstanceId, Refusal>, host: &HostState) -> BTreeSet<ServiceName> {
+fn forbidden_services(refused: &BTreeMap<InstanceId, RejectedInstance>, host: &HostState) -> BTreeSet<ServiceName> {
     let is_barred = |id: &InstanceId| refused.get(id).is_some_and(|refusal| refusal.by_policy);
     // Use the service name that was rejected, because the host file may have changed since.
     let by_policy = refused.values().filter(|refusal| refusal.by_policy);
@@ -313,7 +313,7 @@ fn split(request: SyncRequest) -> Vec<SyncRequest> {
 
 /// Returns whether the error is a definite rejection, which a retry of the same request would get
 /// again.
-fn is_refusal(why: &ClientError) -> bool {
+fn is_rejection(why: &ClientError) -> bool {
     match why.kind() {
         ErrorKind::Invalid | ErrorKind::Forbidden | ErrorKind::Conflict | ErrorKind::NotFound => {
             why.api().is_some()

@@ -1,8 +1,10 @@
 //! Validates the order of a server's messages on one stream and assembles them into events. Pure.
 
+#[doc(hidden)]
+pub use crate::compat::control_session_aliases::*;
 use mesh_core::flow::FlowsTaken1;
 use mesh_core::limits::SUBSCRIPTIONS_MAX;
-use mesh_core::query::Ask1;
+use mesh_core::query::QueryV1;
 use mesh_core::stream::{Batch1, Drained1, Left1, Redirect1, ServerHello1, Shares1, ToAgent};
 use mesh_proxy::state::config_store::MeshBatch;
 
@@ -19,7 +21,7 @@ pub struct Session {
 
 /// An event assembled from one or more messages.
 #[derive(Clone, Debug)]
-pub enum Event {
+pub enum SessionEvent {
     /// The server's hello.
     Hello(ServerHello1),
     /// A complete batch.
@@ -33,7 +35,7 @@ pub enum Event {
     /// The node's instances no longer receive new requests.
     Left(Left1),
     /// A remote query.
-    Ask(Ask1),
+    Ask(QueryV1),
     /// The remote query with this id is cancelled.
     Unask(u64),
     /// Whether callers know which instances are out of service.
@@ -75,37 +77,37 @@ impl Session {
     ///
     /// # Errors
     /// Returns `ProtocolError`, after which the caller must close the stream.
-    pub fn take(&mut self, message: ToAgent) -> Result<Option<Event>, ProtocolError> {
+    pub fn take(&mut self, message: ToAgent) -> Result<Option<SessionEvent>, ProtocolError> {
         match message {
             ToAgent::Hello(_) if self.greeted => Err(ProtocolError::SecondHello),
             ToAgent::Hello(hello) => {
                 self.greeted = true;
-                Ok(Some(Event::Hello(hello)))
+                Ok(Some(SessionEvent::Hello(hello)))
             }
             // A server that is shutting down may send this at any time.
-            ToAgent::Goodbye(goodbye) => Ok(Some(Event::Goodbye(goodbye.reason))),
+            ToAgent::Goodbye(goodbye) => Ok(Some(SessionEvent::Goodbye(goodbye.reason))),
             ToAgent::Batch(_) if !self.greeted => Err(ProtocolError::BeforeHello("a batch")),
             ToAgent::Servers(_) if !self.greeted => Err(ProtocolError::BeforeHello("its servers")),
-            ToAgent::Servers(told) => Ok(Some(Event::Servers(told.servers))),
+            ToAgent::Servers(told) => Ok(Some(SessionEvent::Servers(told.servers))),
             ToAgent::Shares(_) if !self.greeted => Err(ProtocolError::BeforeHello("shares")),
-            ToAgent::Shares(shares) => Ok(Some(Event::Shares(shares))),
+            ToAgent::Shares(shares) => Ok(Some(SessionEvent::Shares(shares))),
             ToAgent::FlowsTaken(_) if !self.greeted => Err(ProtocolError::BeforeHello("flows")),
-            ToAgent::FlowsTaken(taken) => Ok(Some(Event::FlowsTaken(taken))),
-            ToAgent::Redirect(redirect) => Ok(Some(Event::Redirect(redirect))),
+            ToAgent::FlowsTaken(taken) => Ok(Some(SessionEvent::FlowsTaken(taken))),
+            ToAgent::Redirect(redirect) => Ok(Some(SessionEvent::Redirect(redirect))),
             ToAgent::Left(_) if !self.greeted => Err(ProtocolError::BeforeHello("a farewell")),
-            ToAgent::Left(left) => Ok(Some(Event::Left(left))),
+            ToAgent::Left(left) => Ok(Some(SessionEvent::Left(left))),
             ToAgent::Ask(_) if !self.greeted => Err(ProtocolError::BeforeHello("a question")),
-            ToAgent::Ask(ask) => Ok(Some(Event::Ask(ask))),
-            ToAgent::Unask(unask) => Ok(Some(Event::Unask(unask.id))),
+            ToAgent::Ask(ask) => Ok(Some(SessionEvent::Ask(ask))),
+            ToAgent::Unask(unask) => Ok(Some(SessionEvent::Unask(unask.id))),
             ToAgent::Drained(_) if !self.greeted => Err(ProtocolError::BeforeHello("an answer")),
-            ToAgent::Drained(drained) => Ok(Some(Event::Drained(drained))),
+            ToAgent::Drained(drained) => Ok(Some(SessionEvent::Drained(drained))),
             ToAgent::Batch(batch) => self.begin(batch),
             ToAgent::Resource(resource) => self.add(|batch| batch.resources.push(resource)),
             ToAgent::Delta(delta) => self.add(|batch| batch.deltas.push(delta)),
         }
     }
 
-    fn begin(&mut self, batch: Batch1) -> Result<Option<Event>, ProtocolError> {
+    fn begin(&mut self, batch: Batch1) -> Result<Option<SessionEvent>, ProtocolError> {
         if let Some((_, missing)) = self.pending {
             return Err(ProtocolError::BatchInBatch { missing });
         }
@@ -118,7 +120,7 @@ impl Session {
         Ok(self.completed())
     }
 
-    fn add(&mut self, add: impl FnOnce(&mut MeshBatch)) -> Result<Option<Event>, ProtocolError> {
+    fn add(&mut self, add: impl FnOnce(&mut MeshBatch)) -> Result<Option<SessionEvent>, ProtocolError> {
         let (batch, missing) = self.pending.as_mut().ok_or(ProtocolError::NoBatch)?;
         add(batch);
         // A complete batch is no longer pending, so at least one resource is missing here.
@@ -126,9 +128,9 @@ impl Session {
         Ok(self.completed())
     }
 
-    fn completed(&mut self) -> Option<Event> {
+    fn completed(&mut self) -> Option<SessionEvent> {
         let (batch, _) = self.pending.take_if(|(_, missing)| *missing == 0)?;
-        Some(Event::Batch(batch))
+        Some(SessionEvent::Batch(batch))
     }
 }
 
@@ -176,7 +178,7 @@ mod tests {
         ToAgent::Servers(Servers1 { servers: vec!["ctl-2:7300".to_owned()] })
     }
 
-    fn run(messages: Vec<ToAgent>) -> Result<Option<Event>, ProtocolError> {
+    fn run(messages: Vec<ToAgent>) -> Result<Option<SessionEvent>, ProtocolError> {
         let mut session = Session::default();
         let mut last = Ok(None);
         for message in messages {
@@ -188,23 +190,23 @@ mod tests {
     #[test]
     fn batches_are_assembled() {
         let whole = run(vec![hello(), batch(2), resource(), resource()]);
-        assert!(matches!(whole, Ok(Some(Event::Batch(b))) if b.resources.len() == 2));
+        assert!(matches!(whole, Ok(Some(SessionEvent::Batch(b))) if b.resources.len() == 2));
         let both = run(vec![hello(), batch(2), delta(), resource()]);
         let parts = |b: &MeshBatch| (b.resources.len(), b.deltas.len());
-        assert!(matches!(both, Ok(Some(Event::Batch(b))) if parts(&b) == (1, 1)));
+        assert!(matches!(both, Ok(Some(SessionEvent::Batch(b))) if parts(&b) == (1, 1)));
         let empty = run(vec![hello(), batch(0)]);
-        assert!(matches!(empty, Ok(Some(Event::Batch(b))) if b.resources.is_empty()));
+        assert!(matches!(empty, Ok(Some(SessionEvent::Batch(b))) if b.resources.is_empty()));
         assert!(matches!(run(vec![hello(), batch(2), resource()]), Ok(None)));
         let told = run(vec![hello(), batch(0), servers()]);
-        assert!(matches!(told, Ok(Some(Event::Servers(all))) if all == ["ctl-2:7300"]));
+        assert!(matches!(told, Ok(Some(SessionEvent::Servers(all))) if all == ["ctl-2:7300"]));
         let again = run(vec![hello(), batch(0), batch(1), resource()]);
-        assert!(matches!(again, Ok(Some(Event::Batch(_)))));
+        assert!(matches!(again, Ok(Some(SessionEvent::Batch(_)))));
     }
 
     #[test]
     fn messages_out_of_order_are_errors() {
         let goodbye = ToAgent::Goodbye(Goodbye1 { reason: "restart".to_owned() });
-        assert!(matches!(run(vec![goodbye]), Ok(Some(Event::Goodbye(_)))));
+        assert!(matches!(run(vec![goodbye]), Ok(Some(SessionEvent::Goodbye(_)))));
         let cases = [
             (vec![batch(0)], ProtocolError::BeforeHello("a batch")),
             (vec![servers()], ProtocolError::BeforeHello("its servers")),

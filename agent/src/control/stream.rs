@@ -13,21 +13,21 @@ use mesh_core::revision::Revision;
 use mesh_core::stream::{Ack1, AgentHello1, Leave1, Nack1, Redirect1, ServerHello1, ToServer};
 use mesh_net::client::{ClientError, StreamReceiver, StreamSender};
 use mesh_net::telemetry::Chain;
-use mesh_proxy::state::config_store::{Live, MeshBatch, Refused};
+use mesh_proxy::state::config_store::{ConfigStore, MeshBatch, BatchRejected};
 use mesh_proxy::state::identities::Identities;
 use mesh_proxy::state::rate_limiter::Limiter;
-pub(crate) use report::Reports;
+pub(crate) use report::StatusReports;
 use tokio::sync::watch;
 use tokio::time::{Instant, Interval, MissedTickBehavior, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::queries::{Answering, Answers};
-use super::session::{Event, ProtocolError, Session};
-use super::{Clients, Drains, subscriptions};
+use super::queries::{ActiveQueries, QueryContext};
+use super::session::{SessionEvent, ProtocolError, Session};
+use super::{ApiClients, DrainTracker, subscriptions};
 use crate::flows::Outbox;
 use crate::metrics::{ControlMetrics, OutcomeLabels};
 use crate::registry::HostState;
-use crate::status::Board;
+use crate::status::StatusRegistry;
 use crate::{Clock, backoff};
 
 /// How often the demand on global rate limits is reported to the servers.
@@ -38,39 +38,39 @@ const STREAM_SEND: Duration = Duration::from_secs(10);
 
 /// How long a stopping agent waits for its callers to be notified.
 const LEAVE_MAX: Duration = Duration::from_secs(2);
-const HEARTBEAT_LEAST: Duration = Duration::from_millis(100);
-const HEARTBEAT_MOST: Duration = Duration::from_secs(60);
+const HEARTBEAT_INTERVAL_MIN: Duration = Duration::from_millis(100);
+const HEARTBEAT_INTERVAL_MAX: Duration = Duration::from_secs(60);
 
 /// The dependencies and state of the stream task.
-pub(crate) struct Streamer {
-    pub(crate) live: Arc<Live>,
+pub(crate) struct ControlStream {
+    pub(crate) live: Arc<ConfigStore>,
     pub(crate) limiter: Arc<Limiter>,
     pub(crate) outbox: Arc<Outbox>,
     pub(crate) identities: Arc<Identities>,
-    pub(crate) clients: Arc<Clients>,
+    pub(crate) clients: Arc<ApiClients>,
     pub(crate) host: watch::Receiver<Arc<HostState>>,
-    pub(crate) reports: Reports,
+    pub(crate) reports: StatusReports,
     /// Counts streams on which a server sent its hello.
     pub(crate) connected: watch::Sender<u64>,
-    pub(crate) board: Arc<Board>,
+    pub(crate) board: Arc<StatusRegistry>,
     pub(crate) metrics: ControlMetrics,
     pub(crate) clock: Clock,
     /// Increases with each agent process.
     pub(crate) generation: u64,
     /// Whether this agent is shutting down.
-    pub(crate) leaving: Leaving,
+    pub(crate) leaving: LeaveSignal,
     /// Tracks whether callers know which instances are out of service.
-    pub(crate) drains: Drains,
+    pub(crate) drains: DrainTracker,
     /// Set when a delta did not match the version held here, so that the next stream requests all
     /// resources again.
     pub(crate) distrusts: bool,
     /// The state from which remote queries are served.
-    pub(crate) answers: Arc<Answers>,
+    pub(crate) answers: Arc<QueryContext>,
 }
 
 /// Lets a stopping agent withdraw its instances from load balancing. Clones share the state.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Leaving {
+pub(crate) struct LeaveSignal {
     /// Cancelled when the shutdown should be announced.
     asked: CancellationToken,
     /// Whether another agent process is expected to start.
@@ -81,7 +81,7 @@ pub(crate) struct Leaving {
     replaced: CancellationToken,
 }
 
-impl Leaving {
+impl LeaveSignal {
     /// Stops reporting this host's health, because another process has taken over.
     pub(crate) fn hand_over(&self) {
         self.replaced.cancel();
@@ -90,7 +90,7 @@ impl Leaving {
     /// Asks the servers to steer callers away, and returns once the callers know or after
     /// `LEAVE_MAX`. If the agent `returns` immediately, this only applies to services that have
     /// other endpoints.
-    pub(crate) async fn tell(&self, returns: bool) {
+    pub(crate) async fn announce_shutdown(&self, returns: bool) {
         self.returns.store(returns, Ordering::Relaxed);
         self.asked.cancel();
         if timeout(LEAVE_MAX, self.done.cancelled()).await.is_err() {
@@ -101,7 +101,7 @@ impl Leaving {
 
 /// Why a stream ended.
 #[derive(Debug, thiserror::Error)]
-enum Ended {
+enum DisconnectReason {
     #[error(transparent)]
     Client(#[from] ClientError),
     #[error(transparent)]
@@ -113,7 +113,7 @@ enum Ended {
     #[error("{0} not done within {1:?}")]
     Late(&'static str, Duration),
     #[error("batch refused, connecting again: {0}")]
-    Refused(NotApplied),
+    Refused(ApplyError),
     /// Not an error: the agent should connect to another server, or later.
     #[error("server asks to connect again: {}", .0.reason)]
     Redirect(Redirect1),
@@ -123,17 +123,17 @@ enum Ended {
 }
 
 /// Maintains a stream to one of the servers until `shutdown`.
-pub(crate) async fn run(mut streamer: Streamer, shutdown: CancellationToken) {
+pub(crate) async fn run(mut streamer: ControlStream, shutdown: CancellationToken) {
     let mut attempt: u32 = 0;
     let mut renewed = streamer.clients.renewed();
     let work = async {
         loop {
             let streams = *streamer.connected.borrow();
-            let ended = match streamer.converse(&mut renewed).await {
+            let ended = match streamer.run_stream(&mut renewed).await {
                 Err(ended) => ended,
                 Ok(never) => match never {},
             };
-            streamer.lost(&ended);
+            streamer.on_disconnected(&ended);
             let greeted = *streamer.connected.borrow() > streams;
             let Some(wait) = streamer.wait_after(&ended, greeted, &mut attempt) else { continue };
             // Cancel safe: neither branch consumes anything.
@@ -147,7 +147,7 @@ pub(crate) async fn run(mut streamer: Streamer, shutdown: CancellationToken) {
 }
 
 /// One open stream.
-struct Open {
+struct OpenStream {
     sender: StreamSender,
     receiver: StreamReceiver,
     session: Session,
@@ -156,46 +156,46 @@ struct Open {
     /// Whether the shutdown was announced, after which no health is reported.
     leaving: bool,
     heartbeat: Interval,
-    answering: Answering,
+    answering: ActiveQueries,
 }
 
-impl Streamer {
+impl ControlStream {
     /// Returns the delay before reconnecting after `ended`, or `None` to reconnect immediately.
-    fn wait_after(&self, ended: &Ended, greeted: bool, attempt: &mut u32) -> Option<Duration> {
+    fn wait_after(&self, ended: &DisconnectReason, greeted: bool, attempt: &mut u32) -> Option<Duration> {
         let client = self.clients.current();
         match ended {
-            Ended::Renewed => return None,
-            Ended::Redirect(Redirect1 { server: Some(server), pause_ms: 0, .. }) if greeted => {
+            DisconnectReason::Renewed => return None,
+            DisconnectReason::Redirect(Redirect1 { server: Some(server), pause_ms: 0, .. }) if greeted => {
                 client.prefer(server);
                 return None;
             }
-            Ended::Redirect(Redirect1 { pause_ms, .. }) if !greeted => {
-                return Some(backoff::wait_as_told(*pause_ms, backoff::random_permille()));
+            DisconnectReason::Redirect(Redirect1 { pause_ms, .. }) if !greeted => {
+                return Some(backoff::server_requested_delay(*pause_ms, backoff::random_permille()));
             }
             // Try another server after a goodbye or an error.
-            Ended::Client(_)
-            | Ended::Protocol(_)
-            | Ended::Closed
-            | Ended::Goodbye(_)
-            | Ended::Late(..)
-            | Ended::Refused(_)
-            | Ended::Redirect(_) => client.prefer_next(),
+            DisconnectReason::Client(_)
+            | DisconnectReason::Protocol(_)
+            | DisconnectReason::Closed
+            | DisconnectReason::Goodbye(_)
+            | DisconnectReason::Late(..)
+            | DisconnectReason::Refused(_)
+            | DisconnectReason::Redirect(_) => client.prefer_next(),
         }
         *attempt = next_attempt(ended, greeted, *attempt);
         Some(backoff::wait_before(*attempt, backoff::random_permille()))
     }
 
     /// Opens a stream and serves it until it ends.
-    async fn converse(
+    async fn run_stream(
         &mut self, renewed: &mut watch::Receiver<u64>,
-    ) -> Result<std::convert::Infallible, Ended> {
+    ) -> Result<std::convert::Infallible, DisconnectReason> {
         renewed.mark_unchanged();
         let mut open = self.open().await?;
         let mut wanted_changed = self.live.wanted_changed();
         self.reports.start();
         self.limiter.start();
         self.outbox.start();
-        let mut questions = self.drains.questions();
+        let mut questions = self.drains.watch_requests();
         // The previous stream may have ended before a response arrived.
         questions.mark_changed();
         let mut demands = every(REPORT_EVERY);
@@ -205,7 +205,7 @@ impl Streamer {
             tokio::select! {
                 () = self.leaving.replaced.cancelled(), if speaks => {}
                 message = open.receiver.recv() => {
-                    let message = message?.ok_or(Ended::Closed)?;
+                    let message = message?.ok_or(DisconnectReason::Closed)?;
                     if let Some(event) = open.session.take(message)? {
                         self.handle(&mut open, event).await?;
                     }
@@ -226,26 +226,26 @@ impl Streamer {
                     let returns = self.leaving.returns.load(Ordering::Relaxed);
                     open.send(ToServer::Leave(Leave1 { returns })).await?;
                 }
-                () = self.reports.changed(), if speaks && !open.leaving => open.tell(&mut self.reports).await?,
+                () = self.reports.changed(), if speaks && !open.leaving => open.send_health(&mut self.reports).await?,
                 Ok(()) = questions.changed(), if !open.leaving => {
-                    let question = self.drains.question(&self.host.borrow());
+                    let question = self.drains.pending_request(&self.host.borrow());
                     if let Some(question) = question {
-                        open.tell(&mut self.reports).await?;
+                        open.send_health(&mut self.reports).await?;
                         open.send(ToServer::Drain(question)).await?;
                     }
                 }
                 changed = self.host.changed() => match changed {
                     Ok(()) => self.subscribe(&mut open).await?,
-                    Err(_) => return Err(Ended::Closed),
+                    Err(_) => return Err(DisconnectReason::Closed),
                 },
                 _ = wanted_changed.changed() => self.subscribe(&mut open).await?,
-                _ = renewed.changed() => return Err(Ended::Renewed),
+                _ = renewed.changed() => return Err(DisconnectReason::Renewed),
             }
         }
     }
 
     /// Opens a stream and waits for the server's hello.
-    async fn open(&mut self) -> Result<Open, Ended> {
+    async fn open(&mut self) -> Result<OpenStream, DisconnectReason> {
         let wanted = self.wanted();
         let hello = self.hello(&wanted);
         let client = self.clients.current();
@@ -253,36 +253,36 @@ impl Streamer {
             timeout(STREAM_OPEN, client.stream_at(Some(mesh_core::command::FEATURE_LEVEL), hello))
                 .await;
         let (sender, mut receiver) =
-            opened.map_err(|_| Ended::Late("opening the stream", STREAM_OPEN))??;
+            opened.map_err(|_| DisconnectReason::Late("opening the stream", STREAM_OPEN))??;
         let mut session = Session::default();
         let greeting = async {
-            let message = receiver.recv().await?.ok_or(Ended::Closed)?;
-            Ok::<_, Ended>(session.take(message)?)
+            let message = receiver.recv().await?.ok_or(DisconnectReason::Closed)?;
+            Ok::<_, DisconnectReason>(session.take(message)?)
         };
         let event = timeout(STREAM_GREETING, greeting).await;
-        let event = event.map_err(|_| Ended::Late("the server's hello", STREAM_GREETING))??;
+        let event = event.map_err(|_| DisconnectReason::Late("the server's hello", STREAM_GREETING))??;
         let hello = match event {
-            Some(Event::Hello(hello)) => hello,
-            Some(Event::Goodbye(reason)) => return Err(Ended::Goodbye(reason)),
-            Some(Event::Redirect(redirect)) => return Err(Ended::Redirect(redirect)),
+            Some(SessionEvent::Hello(hello)) => hello,
+            Some(SessionEvent::Goodbye(reason)) => return Err(DisconnectReason::Goodbye(reason)),
+            Some(SessionEvent::Redirect(redirect)) => return Err(DisconnectReason::Redirect(redirect)),
             // The session allows no other event before the hello.
             Some(
-                Event::Batch(_)
-                | Event::Servers(_)
-                | Event::Shares(_)
-                | Event::FlowsTaken(_)
-                | Event::Left(_)
-                | Event::Drained(_)
-                | Event::Ask(_)
-                | Event::Unask(_),
+                SessionEvent::Batch(_)
+                | SessionEvent::Servers(_)
+                | SessionEvent::Shares(_)
+                | SessionEvent::FlowsTaken(_)
+                | SessionEvent::Left(_)
+                | SessionEvent::Drained(_)
+                | SessionEvent::Ask(_)
+                | SessionEvent::Unask(_),
             )
-            | None => return Err(Ended::Closed),
+            | None => return Err(DisconnectReason::Closed),
         };
         let heartbeat = heartbeat(&hello);
-        self.greeted(receiver.server().to_owned(), &hello);
+        self.on_connected(receiver.server().to_owned(), &hello);
         self.distrusts = false;
-        let (told, answering) = (wanted, Answering::new(Arc::clone(&self.answers)));
-        Ok(Open { sender, receiver, session, told, leaving: false, heartbeat, answering })
+        let (told, answering) = (wanted, ActiveQueries::new(Arc::clone(&self.answers)));
+        Ok(OpenStream { sender, receiver, session, told, leaving: false, heartbeat, answering })
     }
 
     fn hello(&self, wanted: &BTreeSet<ResourceKey>) -> AgentHello1 {
@@ -307,7 +307,7 @@ impl Streamer {
     }
 
     /// Sends any subscription changes to the server.
-    async fn subscribe(&mut self, open: &mut Open) -> Result<(), Ended> {
+    async fn subscribe(&mut self, open: &mut OpenStream) -> Result<(), DisconnectReason> {
         self.host.mark_unchanged();
         let wanted = self.wanted();
         if let Some(change) = subscriptions::change(&open.told, &wanted) {
@@ -317,49 +317,49 @@ impl Streamer {
         Ok(())
     }
 
-    async fn handle(&mut self, open: &mut Open, event: Event) -> Result<(), Ended> {
+    async fn handle(&mut self, open: &mut OpenStream, event: SessionEvent) -> Result<(), DisconnectReason> {
         match event {
             // The session rejects a second hello.
-            Event::Hello(_) => Ok(()),
-            Event::Goodbye(reason) => Err(Ended::Goodbye(reason)),
-            Event::Redirect(redirect) => Err(Ended::Redirect(redirect)),
-            Event::Left(left) => {
+            SessionEvent::Hello(_) => Ok(()),
+            SessionEvent::Goodbye(reason) => Err(DisconnectReason::Goodbye(reason)),
+            SessionEvent::Redirect(redirect) => Err(DisconnectReason::Redirect(redirect)),
+            SessionEvent::Left(left) => {
                 tracing::info!(known = left.known, "this host takes no new calls");
                 self.leaving.done.cancel();
                 Ok(())
             }
-            Event::Drained(drained) => {
-                self.drains.answer(drained);
+            SessionEvent::Drained(drained) => {
+                self.drains.record_response(drained);
                 Ok(())
             }
-            Event::Servers(servers) => {
-                self.clients.told(&servers);
+            SessionEvent::Servers(servers) => {
+                self.clients.set_discovered(&servers);
                 Ok(())
             }
-            Event::Shares(shares) => {
-                self.limiter.answered(&shares);
+            SessionEvent::Shares(shares) => {
+                self.limiter.apply_quotas(&shares);
                 Ok(())
             }
-            Event::Ask(ask) => {
-                open.answering.ask(ask);
+            SessionEvent::Ask(ask) => {
+                open.answering.start_query(ask);
                 Ok(())
             }
-            Event::Unask(id) => {
-                open.answering.unask(id);
+            SessionEvent::Unask(id) => {
+                open.answering.cancel_query(id);
                 Ok(())
             }
-            Event::FlowsTaken(taken) => {
-                self.outbox.taken(taken);
+            SessionEvent::FlowsTaken(taken) => {
+                self.outbox.acknowledge(taken);
                 Ok(())
             }
-            Event::Batch(batch) => self.apply(open, batch).await,
+            SessionEvent::Batch(batch) => self.apply(open, batch).await,
         }
     }
 
     /// Applies `batch` and acknowledges it. On failure, sends a NACK and keeps the active config.
-    async fn apply(&mut self, open: &mut Open, batch: MeshBatch) -> Result<(), Ended> {
+    async fn apply(&mut self, open: &mut OpenStream, batch: MeshBatch) -> Result<(), DisconnectReason> {
         let (before, revision) = (self.live.load().revision, batch.revision);
-        let applied = self.put_in_force(&batch);
+        let applied = self.try_apply(&batch);
         let outcome = if applied.is_ok() { "applied" } else { "refused" };
         self.metrics.batches.get_or_create(&OutcomeLabels { outcome }).inc();
         let error = match applied {
@@ -378,11 +378,11 @@ impl Streamer {
         };
         tracing::error!(%revision, "batch is not put in force: {error}");
         open.send(ToServer::Nack(Nack1 { revision, error: error.to_string() })).await?;
-        self.distrusts |= matches!(error, NotApplied::Refused(Refused::OtherBase { .. }));
-        if error.is_missed() { Err(Ended::Refused(error)) } else { Ok(()) }
+        self.distrusts |= matches!(error, ApplyError::Refused(BatchRejected::OtherBase { .. }));
+        if error.needs_reconnect() { Err(DisconnectReason::Refused(error)) } else { Ok(()) }
     }
 
-    fn put_in_force(&self, batch: &MeshBatch) -> Result<(), NotApplied> {
+    fn try_apply(&self, batch: &MeshBatch) -> Result<(), ApplyError> {
         let wanted = self.wanted();
         self.live.accepts(batch, &wanted)?;
         let bundle = batch.resources.iter().find_map(|resource| match resource {
@@ -395,15 +395,15 @@ impl Streamer {
             self.identities
                 .trust()
                 .update(bundle)
-                .map_err(|why| NotApplied::Trust(Chain(&why).to_string()))?;
+                .map_err(|why| ApplyError::Trust(Chain(&why).to_string()))?;
         }
         Ok(self.live.publish_mesh(batch, &wanted)?)
     }
 
-    fn greeted(&mut self, address: String, hello: &ServerHello1) {
+    fn on_connected(&mut self, address: String, hello: &ServerHello1) {
         tracing::info!(server = %hello.server, %address, revision = %hello.revision, "stream is open");
         self.live.confirm();
-        self.clients.told(&hello.servers);
+        self.clients.set_discovered(&hello.servers);
         self.metrics.streams.inc();
         self.board.update(|status| {
             status.server = Some(address);
@@ -413,7 +413,7 @@ impl Streamer {
         self.connected.send_modify(|count| *count += 1);
     }
 
-    fn lost(&self, ended: &Ended) {
+    fn on_disconnected(&self, ended: &DisconnectReason) {
         if self.leaving.asked.is_cancelled() {
             // No server can be notified in time.
             self.leaving.done.cancel();
@@ -422,7 +422,7 @@ impl Streamer {
         let why = Chain(ended).to_string();
         let first = self.board.status().stream_error.as_ref() != Some(&why);
         match ended {
-            Ended::Renewed | Ended::Redirect(_) => tracing::debug!("{why}"),
+            DisconnectReason::Renewed | DisconnectReason::Redirect(_) => tracing::debug!("{why}"),
             _ if first => tracing::warn!("stream is not open: {why}"),
             _ => tracing::debug!("stream is not open: {why}"),
         }
@@ -436,44 +436,44 @@ impl Streamer {
 
 /// Why a batch was not applied.
 #[derive(Debug, thiserror::Error)]
-enum NotApplied {
+enum ApplyError {
     #[error(transparent)]
-    Refused(#[from] Refused),
+    Refused(#[from] BatchRejected),
     #[error("bundle cannot be used: {0}")]
     Trust(String),
 }
 
-impl NotApplied {
+impl ApplyError {
     /// Returns whether the agent is missing the batch's contents. The server assumes that they were
     /// delivered, and only resends them after the hello on a new stream.
-    fn is_missed(&self) -> bool {
+    fn needs_reconnect(&self) -> bool {
         match self {
-            Self::Refused(Refused::Older { .. }) => false,
-            Self::Refused(Refused::EpochNotFull { .. } | Refused::OtherBase { .. })
+            Self::Refused(BatchRejected::Older { .. }) => false,
+            Self::Refused(BatchRejected::EpochNotFull { .. } | BatchRejected::OtherBase { .. })
             | Self::Trust(_) => true,
         }
     }
 }
 
-impl Open {
+impl OpenStream {
     /// Sends the health changes that the server has not received yet.
-    async fn tell(&mut self, reports: &mut Reports) -> Result<(), Ended> {
+    async fn send_health(&mut self, reports: &mut StatusReports) -> Result<(), DisconnectReason> {
         for report in reports.health() {
             self.send(ToServer::Health(report)).await?;
         }
         Ok(())
     }
 
-    async fn send(&mut self, message: ToServer) -> Result<(), Ended> {
+    async fn send(&mut self, message: ToServer) -> Result<(), DisconnectReason> {
         let sent = timeout(STREAM_SEND, self.sender.send(&message)).await;
-        Ok(sent.map_err(|_| Ended::Late("sending", STREAM_SEND))??)
+        Ok(sent.map_err(|_| DisconnectReason::Late("sending", STREAM_SEND))??)
     }
 }
 
 /// Returns the number of the next connection attempt. The count resets if the server sent its
 /// hello, unless a batch was rejected, because that may happen again.
-fn next_attempt(ended: &Ended, greeted: bool, attempt: u32) -> u32 {
-    let was_well = greeted && !matches!(ended, Ended::Refused(_));
+fn next_attempt(ended: &DisconnectReason, greeted: bool, attempt: u32) -> u32 {
+    let was_well = greeted && !matches!(ended, DisconnectReason::Refused(_));
     if was_well { 1 } else { attempt.saturating_add(1) }
 }
 
@@ -483,7 +483,7 @@ fn is_restored(before: Revision, now: Revision) -> bool {
 }
 
 fn heartbeat(hello: &ServerHello1) -> Interval {
-    every(Duration::from_millis(hello.heartbeat_ms).clamp(HEARTBEAT_LEAST, HEARTBEAT_MOST))
+    every(Duration::from_millis(hello.heartbeat_ms).clamp(HEARTBEAT_INTERVAL_MIN, HEARTBEAT_INTERVAL_MAX))
 }
 
 fn every(time: Duration) -> Interval {

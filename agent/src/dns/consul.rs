@@ -11,11 +11,11 @@ use mesh_traffic::balance::split_mix;
 
 use super::limits::INSTANCES_MAX;
 use super::mesh::soa;
-use super::message::{Code, Data, Query, Record, Reply, kind};
+use super::message::{ResponseCode, RecordData, Query, Record, Reply, kind};
 
 /// The kind of name in a query for the Consul zone.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Asked {
+pub(super) enum ConsulName {
     /// `web.service.consul`, `v2.web.service.consul`, `_web._v2.service.consul` or `_web._v2.consul`.
     Service(ServiceName, Option<SubsetName>),
     /// `web-7.node.consul`.
@@ -33,13 +33,13 @@ pub(super) enum Asked {
 }
 
 /// Classifies `labels`. `here` is the local datacenter.
-pub(super) fn asked(labels: &[String], here: &str) -> Asked {
+pub(super) fn parse_name(labels: &[String], here: &str) -> ConsulName {
     let mut words: Vec<&str> = labels.iter().map(String::as_str).collect();
     if words.pop() != Some(ZONE) {
-        return Asked::Elsewhere;
+        return ConsulName::Elsewhere;
     }
     if words == [here] {
-        return Asked::EmptyNonTerminal;
+        return ConsulName::EmptyNonTerminal;
     }
     if let [.., kind, dc] = words[..]
         && dc == here
@@ -52,9 +52,9 @@ pub(super) fn asked(labels: &[String], here: &str) -> Asked {
         words.push("service");
     }
     let found = match words[..] {
-        [] => Some(Asked::Zone),
-        ["service" | "node" | "addr"] => Some(Asked::EmptyNonTerminal),
-        [tag, "service"] if tag.starts_with('_') => Some(Asked::EmptyNonTerminal),
+        [] => Some(ConsulName::Zone),
+        ["service" | "node" | "addr"] => Some(ConsulName::EmptyNonTerminal),
+        [tag, "service"] if tag.starts_with('_') => Some(ConsulName::EmptyNonTerminal),
         [name, "service"] => service(name, None),
         [first, second, "service"] => match (first.strip_prefix('_'), second.strip_prefix('_')) {
             (Some(name), Some("tcp")) => service(name, None),
@@ -62,15 +62,15 @@ pub(super) fn asked(labels: &[String], here: &str) -> Asked {
             (None, None) => service(second, Some(first)),
             (Some(_), None) | (None, Some(_)) => None,
         },
-        [name, "node"] => name.parse().ok().map(Asked::Node),
-        [hex, "addr"] => address(hex).map(Asked::Address),
+        [name, "node"] => name.parse().ok().map(ConsulName::Node),
+        [hex, "addr"] => address(hex).map(ConsulName::Address),
         _ => None,
     };
-    found.unwrap_or(Asked::Nothing)
+    found.unwrap_or(ConsulName::Nothing)
 }
 
-fn service(name: &str, tag: Option<&str>) -> Option<Asked> {
-    Some(Asked::Service(name.parse().ok()?, tag.map(str::parse).transpose().ok()?))
+fn service(name: &str, tag: Option<&str>) -> Option<ConsulName> {
+    Some(ConsulName::Service(name.parse().ok()?, tag.map(str::parse).transpose().ok()?))
 }
 
 /// Parses an address as Consul encodes it in names: 8 or 32 hex digits.
@@ -87,37 +87,37 @@ fn address(hex: &str) -> Option<IpAddr> {
 
 /// Builds the reply to a query for this zone from `snapshot`. `draw` seeds the shuffle.
 pub(super) fn reply(
-    query: &Query<'_>, asked: &Asked, snapshot: &ProxySnapshot, draw: u64,
+    query: &Query<'_>, asked: &ConsulName, snapshot: &ProxySnapshot, draw: u64,
 ) -> Reply {
     let serial = snapshot.revision.index as u32;
     let none = |code| Reply { code, authority: Some(soa(ZONE, serial)), ..Reply::default() };
     let addresses = |all: Vec<IpAddr>| {
         let mut answers: Vec<_> = all.iter().map(|ip| record(query.name(), *ip)).collect();
-        answers.retain(|record| is_asked(query.kind, record));
+        answers.retain(|record| matches_query_type(query.kind, record));
         if answers.is_empty() {
-            return none(Code::Good);
+            return none(ResponseCode::Good);
         }
         Reply { answers, is_some_enough: true, ..Reply::default() }
     };
     match asked {
-        Asked::Elsewhere => Reply::without(Code::Refused, "only names of consul are answered here"),
-        Asked::Zone if matches!(query.kind, kind::SOA | kind::ANY) => {
+        ConsulName::Elsewhere => Reply::without(ResponseCode::Refused, "only names of consul are answered here"),
+        ConsulName::Zone if matches!(query.kind, kind::SOA | kind::ANY) => {
             Reply { answers: vec![soa(ZONE, serial)], ..Reply::default() }
         }
-        Asked::Zone | Asked::EmptyNonTerminal => none(Code::Good),
-        Asked::Nothing => none(Code::NoName),
-        Asked::Address(ip) => addresses(vec![*ip]),
-        Asked::Node(node) => match address_of(snapshot, node) {
+        ConsulName::Zone | ConsulName::EmptyNonTerminal => none(ResponseCode::Good),
+        ConsulName::Nothing => none(ResponseCode::NoName),
+        ConsulName::Address(ip) => addresses(vec![*ip]),
+        ConsulName::Node(node) => match address_of(snapshot, node) {
             Some(ip) => addresses(vec![ip]),
-            None => none(Code::NoName),
+            None => none(ResponseCode::NoName),
         },
-        Asked::Service(service, subset) => {
+        ConsulName::Service(service, subset) => {
             let healthy = healthy(snapshot, service, subset.as_ref(), draw);
             if healthy.is_empty() {
-                return none(Code::NoName);
+                return none(ResponseCode::NoName);
             }
             if query.kind == kind::SRV {
-                return places(query, &healthy, snapshot.host.datacenter.as_str());
+                return srv_reply(query, &healthy, snapshot.host.datacenter.as_str());
             }
             let mut seen = BTreeSet::new();
             let each = healthy.iter().map(|endpoint| endpoint.address.ip());
@@ -151,7 +151,7 @@ fn healthy<'a>(
 }
 
 /// Builds SRV records, with their targets' addresses in the additional section.
-fn places(query: &Query<'_>, healthy: &[&Endpoint], dc: &str) -> Reply {
+fn srv_reply(query: &Query<'_>, healthy: &[&Endpoint], dc: &str) -> Reply {
     let mut beside: BTreeMap<String, IpAddr> = BTreeMap::new();
     let mut answers = Vec::with_capacity(healthy.len());
     for endpoint in healthy {
@@ -163,7 +163,7 @@ fn places(query: &Query<'_>, healthy: &[&Endpoint], dc: &str) -> Reply {
         let target = format!("{hex}.addr.{dc}.{ZONE}");
         beside.insert(target.clone(), ip);
         let weight = u16::try_from(endpoint.weight).unwrap_or(u16::MAX);
-        let data = Data::Place { weight, port: endpoint.port, target };
+        let data = RecordData::Place { weight, port: endpoint.port, target };
         answers.push(Record { name: query.name(), ttl: 0, data });
     }
     let beside = beside.into_iter().map(|(name, ip)| record(name, ip)).collect();
@@ -172,14 +172,14 @@ fn places(query: &Query<'_>, healthy: &[&Endpoint], dc: &str) -> Reply {
 
 /// Builds an address record. The TTL is 0, as in Consul, because instances change often.
 fn record(name: String, ip: IpAddr) -> Record {
-    Record { name, ttl: 0, data: Data::Address(ip) }
+    Record { name, ttl: 0, data: RecordData::Address(ip) }
 }
 
-fn is_asked(asked: u16, record: &Record) -> bool {
+fn matches_query_type(asked: u16, record: &Record) -> bool {
     match record.data {
-        Data::Address(IpAddr::V4(_)) => matches!(asked, kind::A | kind::ANY),
-        Data::Address(IpAddr::V6(_)) => matches!(asked, kind::AAAA | kind::ANY),
-        Data::Place { .. } | Data::Authority { .. } => false,
+        RecordData::Address(IpAddr::V4(_)) => matches!(asked, kind::A | kind::ANY),
+        RecordData::Address(IpAddr::V6(_)) => matches!(asked, kind::AAAA | kind::ANY),
+        RecordData::Place { .. } | RecordData::Authority { .. } => false,
     }
 }
 

@@ -16,7 +16,7 @@ use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 
 use super::limits::{FORWARD_NEXT_AFTER, FORWARD_TIMEOUT, FORWARDS_MAX, UDP_BYTES_MAX};
-use super::message::{Code, IS_ANSWER, TRUNCATED, Transport};
+use super::message::{ResponseCode, IS_RESPONSE, TRUNCATED, Transport};
 
 /// The upstream name servers and the limit on queries in flight to them. Ephemeral.
 #[derive(Debug)]
@@ -163,11 +163,11 @@ fn responds_to(message: &[u8], id: [u8; 2], question: &[u8]) -> bool {
         [0, 1] => body.get(..question.len()).is_some_and(|q| q.eq_ignore_ascii_case(question)),
         _ => false,
     };
-    [id0, id1] == id && flags & IS_ANSWER != 0 && has_question
+    [id0, id1] == id && flags & IS_RESPONSE != 0 && has_question
 }
 
 /// Whether `response` is NOERROR or NXDOMAIN. After any other code the next server may do better.
 fn is_usable(response: &[u8]) -> bool {
     let code = response.get(3).map(|flags| u16::from(flags & 0x0f));
-    code == Some(Code::Good.number()) || code == Some(Code::NoName.number())
+    code == Some(ResponseCode::Good.number()) || code == Some(ResponseCode::NoName.number())
 }

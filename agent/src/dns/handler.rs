@@ -7,16 +7,16 @@ use std::time::Duration;
 
 use mesh_core::name::ServiceName;
 use mesh_core::snapshot::ProxySnapshot;
-use mesh_proxy::NameState;
-use mesh_proxy::listener::virtual_ip::NameStates;
-use mesh_proxy::state::config_store::Live;
+use mesh_proxy::VirtualIpState;
+use mesh_proxy::listener::virtual_ip::VirtualIpStates;
+use mesh_proxy::state::config_store::ConfigStore;
 use tokio::sync::{Semaphore, watch};
 
 use super::consul;
 use super::forward::Forwarder;
-use super::mesh::{self, Found};
-use super::message::{Code, Query, RECURSION_AVAILABLE, Reply, Transport, read};
-use super::names::Names;
+use super::mesh::{self, ServiceLookup};
+use super::message::{ResponseCode, Query, RECURSION_AVAILABLE, Reply, Transport, read};
+use super::names::NameTracker;
 use crate::metrics::{ControlMetrics, OutcomeLabels};
 
 /// The zone that a listener serves.
@@ -30,11 +30,11 @@ pub(super) enum Zone {
 
 /// Handles DNS queries.
 #[derive(Debug)]
-pub(super) struct Desk {
-    pub(super) live: Arc<Live>,
-    pub(super) names: Arc<Names>,
+pub(super) struct QueryHandler {
+    pub(super) live: Arc<ConfigStore>,
+    pub(super) names: Arc<NameTracker>,
     /// The proxy's listeners for each name.
-    pub(super) states: watch::Receiver<NameStates>,
+    pub(super) states: watch::Receiver<VirtualIpStates>,
     pub(super) metrics: ControlMetrics,
     /// A response counter that seeds the shuffle.
     pub(super) turn: AtomicU64,
@@ -46,7 +46,7 @@ pub(super) struct Desk {
     pub(super) forwarder: Forwarder,
 }
 
-impl Desk {
+impl QueryHandler {
     /// Like [`Self::answer`], but forwards queries for other zones if the agent resolves for `client`.
     pub(super) async fn resolve(
         &self, zone: &Zone, bytes: &[u8], transport: Transport, client: IpAddr,
@@ -63,7 +63,7 @@ impl Desk {
                     return Some(response);
                 }
                 Err(error) => {
-                    self.encode(&query, &Reply::without(Code::Failed, error.to_string()), transport)
+                    self.encode(&query, &Reply::without(ResponseCode::Failed, error.to_string()), transport)
                 }
             },
             None => self.answer(zone, bytes, transport).await?,
@@ -105,30 +105,30 @@ impl Desk {
     async fn reply(&self, zone: &Zone, query: &Query<'_>) -> Reply {
         if mesh::is_refused(query) {
             return Reply::without(
-                Code::Refused,
+                ResponseCode::Refused,
                 "only single records of the internet are answered",
             );
         }
         match zone {
             Zone::Mesh(zone) => {
-                let asked = mesh::asked(&query.labels, zone);
+                let asked = mesh::parse_name(&query.labels, zone);
                 let found = match &asked {
-                    mesh::Asked::Service(service)
-                    | mesh::Asked::Ports(service)
-                    | mesh::Asked::EmptyNonTerminal(service) => self.find(service).await,
-                    mesh::Asked::Zone | mesh::Asked::Nothing | mesh::Asked::Elsewhere => {
-                        Found::Nobody
+                    mesh::MeshName::Service(service)
+                    | mesh::MeshName::Ports(service)
+                    | mesh::MeshName::EmptyNonTerminal(service) => self.find(service).await,
+                    mesh::MeshName::Zone | mesh::MeshName::Nothing | mesh::MeshName::Elsewhere => {
+                        ServiceLookup::Nobody
                     }
                 };
                 let serial = self.live.load().revision.index as u32;
                 mesh::reply(query, &asked, found, (zone, serial))
             }
             Zone::Consul => {
-                let asked = consul::asked(&query.labels, self.live.load().host.datacenter.as_str());
-                if let consul::Asked::Service(service, _) = &asked
-                    && let Err(why) = self.known(service).await
+                let asked = consul::parse_name(&query.labels, self.live.load().host.datacenter.as_str());
+                if let consul::ConsulName::Service(service, _) = &asked
+                    && let Err(why) = self.wait_for_service(service).await
                 {
-                    return Reply::without(Code::Failed, why);
+                    return Reply::without(ResponseCode::Failed, why);
                 }
                 let draw = self.turn.fetch_add(1, Ordering::Relaxed);
                 consul::reply(query, &asked, &self.live.load(), draw)
@@ -139,30 +139,30 @@ impl Desk {
     /// Returns where `service` is reachable on this host. The first lookup subscribes to the
     /// service and opens its listeners, and waits for both, because a client connects as soon as it
     /// has the address.
-    async fn find(&self, service: &ServiceName) -> Found {
+    async fn find(&self, service: &ServiceName) -> ServiceLookup {
         let mut states = self.states.clone();
-        let snapshot = match self.known(service).await {
+        let snapshot = match self.wait_for_service(service).await {
             Ok(snapshot) => snapshot,
-            Err(why) => return Found::Unsure(why),
+            Err(why) => return ServiceLookup::Unsure(why),
         };
         let is_there = |name: &ServiceName| address(&snapshot, name).is_some();
         if !is_there(service) {
-            return Found::Nobody;
+            return ServiceLookup::Nobody;
         }
-        if !self.names.look_up(service, is_there) {
-            return Found::Unsure("too many names of services were looked up here".to_owned());
+        if !self.names.record_lookup(service, is_there) {
+            return ServiceLookup::Unsure("too many names of services were looked up here".to_owned());
         }
         // Subscribe even if the host already has the service for another reason, which may go away.
         self.live.want(service);
         if let Some(state) = states.borrow().get(service) {
-            return reached(state);
+            return lookup_result(state);
         }
         let listens = async {
             let states = states.wait_for(|states| states.contains_key(service)).await;
-            states.ok()?.get(service).map(reached)
+            states.ok()?.get(service).map(lookup_result)
         };
         let late = || format!("nothing listens for {service} yet");
-        self.wait(listens, late).await.unwrap_or_else(Found::Unsure)
+        self.wait(listens, late).await.unwrap_or_else(ServiceLookup::Unsure)
     }
 
     /// Waits for `arrives` during a first lookup, subject to the concurrency limit and timeout.
@@ -178,7 +178,7 @@ impl Desk {
 
     /// Returns the current snapshot once it contains the servers' result for `service`, even if
     /// that is that no such service exists.
-    async fn known(&self, service: &ServiceName) -> Result<Arc<ProxySnapshot>, String> {
+    async fn wait_for_service(&self, service: &ServiceName) -> Result<Arc<ProxySnapshot>, String> {
         let mut changed = self.live.changed();
         let snapshot = self.live.load();
         if snapshot.endpoints.contains_key(service) {
@@ -206,13 +206,13 @@ fn address(snapshot: &ProxySnapshot, service: &ServiceName) -> Option<std::net::
 
 /// Returns the address only while the service has a listener on it. Otherwise a local process that
 /// listens on all addresses could be mistaken for the service.
-fn reached(state: &NameState) -> Found {
+fn lookup_result(state: &VirtualIpState) -> ServiceLookup {
     if state.ports.is_empty() {
         let why =
             state.problem.clone().unwrap_or_else(|| "no instance of it has a port".to_owned());
-        return Found::Unsure(why);
+        return ServiceLookup::Unsure(why);
     }
-    Found::At(state.address, state.ports.clone())
+    ServiceLookup::At(state.address, state.ports.clone())
 }
 
 #[cfg(feature = "fuzzing")]
@@ -220,7 +220,7 @@ impl crate::fuzzing::Fuzzing {
     /// Returns the response to `bytes` from a handler that knows three services, in the mesh zone
     /// or the Consul zone.
     pub async fn dns(bytes: &[u8], is_tcp: bool, is_consul: bool) -> Option<Vec<u8>> {
-        static DESK: std::sync::LazyLock<Desk> = std::sync::LazyLock::new(super::sample::desk);
+        static DESK: std::sync::LazyLock<QueryHandler> = std::sync::LazyLock::new(super::sample::handler);
         let zone = if is_consul { Zone::Consul } else { super::sample::zone() };
         let transport = if is_tcp { Transport::Tcp } else { Transport::Udp };
         DESK.answer(&zone, bytes, transport).await

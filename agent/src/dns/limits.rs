@@ -14,9 +14,9 @@ pub(crate) const QUERY_BYTES_MAX: usize = 4_096;
 pub(crate) const WHY_CHARS_MAX: usize = 160;
 /// The TTL of a service's records, in seconds. The address never changes, but the service may be
 /// removed.
-pub(crate) const NAME_SECONDS: u32 = 30;
+pub(crate) const RECORD_TTL_SECONDS: u32 = 30;
 /// The TTL of negative responses, in seconds.
-pub(crate) const GONE_SECONDS: u32 = 5;
+pub(crate) const NEGATIVE_TTL_SECONDS: u32 = 5;
 /// Maximum number of instances in one response for the Consul zone.
 pub(crate) const INSTANCES_MAX: usize = 512;
 /// Maximum number of UDP queries in flight. Further ones are dropped, and clients retry them.
@@ -26,10 +26,10 @@ pub(crate) const CONNECTIONS_MAX: usize = 256;
 /// Maximum number of queries waiting for a first lookup. It is below both of the limits above.
 pub(crate) const FIRST_USES_MAX: usize = 128;
 /// The idle timeout of a TCP connection, and the timeout for one message.
-pub(crate) const REST: Duration = Duration::from_secs(5);
+pub(crate) const TCP_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a first lookup waits for the servers and for its listeners. Clients time out after five
 /// seconds.
-pub(crate) const FIRST_USE: Duration = Duration::from_secs(2);
+pub(crate) const FIRST_USE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Delay before retrying a failed bind.
 pub(crate) const REBIND_PAUSE: Duration = Duration::from_secs(5);
 /// Delay after a socket error.

@@ -5,12 +5,12 @@ use std::net::Ipv4Addr;
 
 use mesh_core::name::{NodeName, ServiceName};
 
-use super::limits::{GONE_SECONDS, NAME_SECONDS};
-use super::message::{Code, Data, IN, Query, Record, Reply, kind};
+use super::limits::{NEGATIVE_TTL_SECONDS, RECORD_TTL_SECONDS};
+use super::message::{ResponseCode, RecordData, IN, Query, Record, Reply, kind};
 
 /// The kind of name in a query for the mesh zone.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Asked {
+pub(super) enum MeshName {
     /// `orders.mesh`.
     Service(ServiceName),
     /// `_http._tcp.orders.mesh`, which has only SRV records.
@@ -27,7 +27,7 @@ pub(super) enum Asked {
 
 /// The result of looking up a service on this host.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Found {
+pub(super) enum ServiceLookup {
     /// The service's virtual IP and the ports open on it.
     At(Ipv4Addr, Vec<u16>),
     /// There is no such service.
@@ -37,18 +37,18 @@ pub(super) enum Found {
 }
 
 /// Classifies `labels` relative to `zone`.
-pub(super) fn asked(labels: &[String], zone: &[String]) -> Asked {
-    let Some(inside) = labels.strip_suffix(zone) else { return Asked::Elsewhere };
+pub(super) fn parse_name(labels: &[String], zone: &[String]) -> MeshName {
+    let Some(inside) = labels.strip_suffix(zone) else { return MeshName::Elsewhere };
     match inside {
-        [] => Asked::Zone,
-        [name] => name.parse().map_or(Asked::Nothing, Asked::Service),
+        [] => MeshName::Zone,
+        [name] => name.parse().map_or(MeshName::Nothing, MeshName::Service),
         [transport, name] if transport == "_tcp" => {
-            name.parse().map_or(Asked::Nothing, Asked::EmptyNonTerminal)
+            name.parse().map_or(MeshName::Nothing, MeshName::EmptyNonTerminal)
         }
         [protocol, transport, name] if is_protocol(protocol) && transport == "_tcp" => {
-            name.parse().map_or(Asked::Nothing, Asked::Ports)
+            name.parse().map_or(MeshName::Nothing, MeshName::Ports)
         }
-        _ => Asked::Nothing,
+        _ => MeshName::Nothing,
     }
 }
 
@@ -67,44 +67,44 @@ pub(super) fn is_refused(query: &Query<'_>) -> bool {
 
 /// Builds the reply to a query for `zone`. `serial` is the SOA serial number.
 pub(super) fn reply(
-    query: &Query<'_>, asked: &Asked, found: Found, (zone, serial): (&[String], u32),
+    query: &Query<'_>, asked: &MeshName, found: ServiceLookup, (zone, serial): (&[String], u32),
 ) -> Reply {
     let soa = || soa(&zone.join("."), serial);
     let nothing = || Reply { authority: Some(soa()), ..Reply::default() };
     let no_name = |why: &str| Reply {
         authority: Some(soa()),
-        ..Reply::without(Code::NoName, format!("{}: {why}", query.name()))
+        ..Reply::without(ResponseCode::NoName, format!("{}: {why}", query.name()))
     };
     let service = match asked {
-        Asked::Elsewhere => {
+        MeshName::Elsewhere => {
             let why = format!("only names of {} are answered here", zone.join("."));
-            return Reply::without(Code::Refused, why);
+            return Reply::without(ResponseCode::Refused, why);
         }
-        Asked::Zone if matches!(query.kind, kind::SOA | kind::ANY) => {
+        MeshName::Zone if matches!(query.kind, kind::SOA | kind::ANY) => {
             return Reply { answers: vec![soa()], ..Reply::default() };
         }
-        Asked::Zone => return nothing(),
-        Asked::Nothing => return no_name("no service can have this name"),
-        Asked::Service(service) | Asked::Ports(service) | Asked::EmptyNonTerminal(service) => {
+        MeshName::Zone => return nothing(),
+        MeshName::Nothing => return no_name("no service can have this name"),
+        MeshName::Service(service) | MeshName::Ports(service) | MeshName::EmptyNonTerminal(service) => {
             service
         }
     };
     let (address, ports) = match found {
-        Found::At(address, ports) => (address, ports),
-        Found::Nobody => return no_name("the mesh has no such service"),
-        Found::Unsure(why) => return Reply::without(Code::Failed, why),
+        ServiceLookup::At(address, ports) => (address, ports),
+        ServiceLookup::Nobody => return no_name("the mesh has no such service"),
+        ServiceLookup::Unsure(why) => return Reply::without(ResponseCode::Failed, why),
     };
     let target = format!("{service}.{}", zone.join("."));
-    let of = |name: String, data| Record { name, ttl: NAME_SECONDS, data };
-    let address = || of(target.clone(), Data::Address(address.into()));
+    let of = |name: String, data| Record { name, ttl: RECORD_TTL_SECONDS, data };
+    let address = || of(target.clone(), RecordData::Address(address.into()));
     // ANY gets one set of records (RFC 8482 §4.1).
     match (query.kind, asked) {
-        (kind::A | kind::ANY, Asked::Service(_)) => {
+        (kind::A | kind::ANY, MeshName::Service(_)) => {
             Reply { answers: vec![address()], ..Reply::default() }
         }
-        (kind::SRV | kind::ANY, Asked::Service(_) | Asked::Ports(_)) => {
+        (kind::SRV | kind::ANY, MeshName::Service(_) | MeshName::Ports(_)) => {
             let place =
-                |port| of(query.name(), Data::Place { weight: 1, port, target: target.clone() });
+                |port| of(query.name(), RecordData::Place { weight: 1, port, target: target.clone() });
             let answers = ports.into_iter().map(place).collect();
             Reply { answers, beside: vec![address()], ..Reply::default() }
         }
@@ -115,5 +115,5 @@ pub(super) fn reply(
 
 /// The SOA record of `zone`.
 pub(super) fn soa(zone: &str, serial: u32) -> Record {
-    Record { name: zone.to_owned(), ttl: GONE_SECONDS, data: Data::Authority { serial } }
+    Record { name: zone.to_owned(), ttl: NEGATIVE_TTL_SECONDS, data: RecordData::Authority { serial } }
 }

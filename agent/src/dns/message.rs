@@ -7,7 +7,7 @@
 use std::net::IpAddr;
 
 use super::limits::{PLAIN_BYTES_MAX, TCP_BYTES_MAX, UDP_BYTES_MAX};
-use super::write::Writer;
+use super::write::ResponseWriter;
 
 /// Record and query types.
 pub(crate) mod kind {
@@ -26,7 +26,7 @@ pub(super) const IN: u16 = 1;
 
 /// A DNS response code.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub(crate) enum Code {
+pub(crate) enum ResponseCode {
     /// NOERROR, possibly without any records.
     #[default]
     Good,
@@ -44,7 +44,7 @@ pub(crate) enum Code {
     Version,
 }
 
-impl Code {
+impl ResponseCode {
     /// Returns the wire value. Above 15, the upper bits go in the OPT record.
     pub(super) fn number(self) -> u16 {
         match self {
@@ -79,7 +79,7 @@ pub(crate) enum Transport {
 
 /// The header fields that a response copies from its query.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Head {
+pub(super) struct QueryHeader {
     pub(super) id: [u8; 2],
     /// The opcode and the RD (recursion desired) bit.
     pub(super) flags: u8,
@@ -88,7 +88,7 @@ pub(super) struct Head {
 /// A well-formed query.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Query<'a> {
-    pub(super) head: Head,
+    pub(super) head: QueryHeader,
     /// The name, type and class exactly as sent. Clients may use the name's letter case to detect
     /// forged responses.
     pub(super) question: &'a [u8],
@@ -103,22 +103,22 @@ pub(crate) struct Query<'a> {
 
 /// Why a message could not be parsed as a query.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Unread {
+pub(crate) enum QueryParseError {
     /// The message is not a query and gets no response, because responding to a response could loop
     /// forever.
     Silence,
     /// The query is invalid and gets an error response.
-    Wrong(Head, Code),
+    Wrong(QueryHeader, ResponseCode),
 }
 
-impl Unread {
+impl QueryParseError {
     /// Returns the error response, if any. It is never larger than the query.
-    pub(super) fn answer(self) -> Option<(Vec<u8>, Code)> {
+    pub(super) fn answer(self) -> Option<(Vec<u8>, ResponseCode)> {
         match self {
             Self::Silence => None,
             Self::Wrong(head, code) => {
-                let mut writer = Writer::new(head, &[], code);
-                if code == Code::Version {
+                let mut writer = ResponseWriter::new(head, &[], code);
+                if code == ResponseCode::Version {
                     writer.edns(code, None);
                 }
                 Some((writer.finish(), code))
@@ -133,12 +133,12 @@ pub(crate) struct Record {
     pub(super) name: String,
     /// The TTL in seconds.
     pub(super) ttl: u32,
-    pub(super) data: Data,
+    pub(super) data: RecordData,
 }
 
 /// A record's data (RDATA).
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Data {
+pub(crate) enum RecordData {
     Address(IpAddr),
     /// An SRV record (RFC 2782).
     Place {
@@ -155,7 +155,7 @@ pub(crate) enum Data {
 /// The contents of a response.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Reply {
-    pub(super) code: Code,
+    pub(super) code: ResponseCode,
     pub(super) answers: Vec<Record>,
     /// The zone's SOA record, in negative responses.
     pub(super) authority: Option<Record>,
@@ -170,7 +170,7 @@ pub(crate) struct Reply {
 
 impl Reply {
     /// Creates a reply with an error code and no records.
-    pub(super) fn without(code: Code, why: impl Into<String>) -> Self {
+    pub(super) fn without(code: ResponseCode, why: impl Into<String>) -> Self {
         Self { code, why: Some(why.into()), ..Self::default() }
     }
 }
@@ -179,33 +179,33 @@ impl Reply {
 ///
 /// # Errors
 /// Fails if the message is not a query, or is malformed or ambiguous.
-pub(crate) fn read(bytes: &[u8]) -> Result<Query<'_>, Unread> {
-    let Some((head, rest)) = bytes.split_first_chunk::<12>() else { return Err(Unread::Silence) };
+pub(crate) fn read(bytes: &[u8]) -> Result<Query<'_>, QueryParseError> {
+    let Some((head, rest)) = bytes.split_first_chunk::<12>() else { return Err(QueryParseError::Silence) };
     let [id0, id1, flags, _, questions @ .., more0, more1] = *head;
-    if flags & IS_ANSWER != 0 {
-        return Err(Unread::Silence);
+    if flags & IS_RESPONSE != 0 {
+        return Err(QueryParseError::Silence);
     }
-    let head = Head { id: [id0, id1], flags: flags & (OPCODE | RECURSION) };
+    let head = QueryHeader { id: [id0, id1], flags: flags & (OPCODE | RECURSION) };
     if flags & OPCODE != 0 {
-        return Err(Unread::Wrong(head, Code::Unsupported));
+        return Err(QueryParseError::Wrong(head, ResponseCode::Unsupported));
     }
     // A query has one question and no answer or authority records.
     let is_question = questions == [0, 1, 0, 0, 0, 0] && flags & TRUNCATED == 0;
     let more = u16::from_be_bytes([more0, more1]);
-    let query = is_question.then(|| Rest(rest).query(head, more)).flatten();
-    match query.ok_or(Unread::Wrong(head, Code::Malformed))? {
+    let query = is_question.then(|| QueryCursor(rest).query(head, more)).flatten();
+    match query.ok_or(QueryParseError::Wrong(head, ResponseCode::Malformed))? {
         (query, 0) => Ok(query),
-        (_, _later) => Err(Unread::Wrong(head, Code::Version)),
+        (_, _later) => Err(QueryParseError::Wrong(head, ResponseCode::Version)),
     }
 }
 
 /// A cursor over the unparsed bytes.
 #[derive(Clone, Copy)]
-struct Rest<'a>(&'a [u8]);
+struct QueryCursor<'a>(&'a [u8]);
 
-impl<'a> Rest<'a> {
+impl<'a> QueryCursor<'a> {
     /// Parses the question and `more` additional records. Returns the query and its EDNS version.
-    fn query(mut self, head: Head, more: u16) -> Option<(Query<'a>, u8)> {
+    fn query(mut self, head: QueryHeader, more: u16) -> Option<(Query<'a>, u8)> {
         let from = self.0;
         let labels = self.name()?;
         let (kind, class) = (self.u16()?, self.u16()?);
@@ -243,7 +243,7 @@ impl<'a> Rest<'a> {
         let is_opt = self.u8()? == 0 && self.u16()? == kind::OPT;
         let (size, _code, version, _flags) = (self.u16()?, self.u8()?, self.u8()?, self.u16()?);
         let len = self.u16()?;
-        let mut options = Rest(self.take(usize::from(len))?);
+        let mut options = QueryCursor(self.take(usize::from(len))?);
         while !options.0.is_empty() {
             let (_option, len) = (options.u16()?, options.u16()?);
             options.take(usize::from(len))?;
@@ -283,8 +283,8 @@ impl Query<'_> {
                 takes.clamp(PLAIN_BYTES_MAX, UDP_BYTES_MAX)
             }
         };
-        let mut writer = Writer::new(self.head, self.question, reply.code);
-        writer.know(&self.labels);
+        let mut writer = ResponseWriter::new(self.head, self.question, reply.code);
+        writer.register_question(&self.labels);
         if self.edns.is_some() {
             writer.edns(reply.code, reply.why.as_deref());
         }
@@ -293,7 +293,7 @@ impl Query<'_> {
     }
 }
 
-pub(super) const IS_ANSWER: u8 = 0x80;
+pub(super) const IS_RESPONSE: u8 = 0x80;
 const OPCODE: u8 = 0x78;
 pub(super) const TRUNCATED: u8 = 0x02;
 const RECURSION: u8 = 0x01;

@@ -21,45 +21,45 @@ use crate::registry::HostState;
 
 /// The services that are addressed by name. Ephemeral, except for the part stored on disk.
 #[derive(Debug)]
-pub(crate) struct Names {
-    known: Mutex<Known>,
+pub(crate) struct NameTracker {
+    known: Mutex<NameSets>,
     all: watch::Sender<BTreeSet<ServiceName>>,
     others: watch::Sender<BTreeSet<u16>>,
     path: PathBuf,
     /// The state that was on disk at startup.
-    was_kept: Kept,
+    was_kept: StoredNames,
 }
 
 /// The state stored on disk.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Kept {
+struct StoredNames {
     looked_up: BTreeSet<ServiceName>,
     others: BTreeSet<u16>,
 }
 
 #[derive(Debug, Default)]
-struct Known {
+struct NameSets {
     declared: BTreeSet<ServiceName>,
     looked_up: BTreeSet<ServiceName>,
 }
 
-impl Names {
+impl NameTracker {
     /// Loads the previous process's state from the file `names` in the data directory. A corrupt
     /// file is treated as empty. Blocks on disk I/O.
     pub(crate) fn open(data_dir: &Path) -> Self {
         let path = data_dir.join("names");
         let was_kept = read(&path);
-        let Kept { looked_up, others } = was_kept.clone();
+        let StoredNames { looked_up, others } = was_kept.clone();
         let all = watch::Sender::new(looked_up.clone());
-        let known = Mutex::new(Known { declared: BTreeSet::new(), looked_up });
+        let known = Mutex::new(NameSets { declared: BTreeSet::new(), looked_up });
         Self { known, all, others: watch::Sender::new(others), path, was_kept }
     }
 
     /// Merges in the names that another process resolved since this one started, and returns all
     /// looked-up names. Blocks on disk I/O.
     pub(crate) fn take_over(&self) -> BTreeSet<ServiceName> {
-        let Kept { looked_up, .. } = read(&self.path);
+        let StoredNames { looked_up, .. } = read(&self.path);
         self.change(|known| {
             known.looked_up.extend(looked_up);
             known.looked_up.clone()
@@ -67,7 +67,7 @@ impl Names {
     }
 
     /// Returns the virtual IP ports that other programs use.
-    pub(crate) fn others(&self) -> watch::Sender<BTreeSet<u16>> {
+    pub(crate) fn foreign_ports(&self) -> watch::Sender<BTreeSet<u16>> {
         self.others.clone()
     }
 
@@ -91,7 +91,7 @@ impl Names {
 
     /// Records that `service` was looked up. At the limit, names for which `is_there` is false are
     /// evicted first. Returns `false` if there is still no capacity.
-    pub(super) fn look_up(
+    pub(super) fn record_lookup(
         &self, service: &ServiceName, is_there: impl Fn(&ServiceName) -> bool,
     ) -> bool {
         if self.known.lock().unwrap_or_else(PoisonError::into_inner).looked_up.contains(service) {
@@ -109,7 +109,7 @@ impl Names {
         })
     }
 
-    fn change<T>(&self, change: impl FnOnce(&mut Known) -> T) -> T {
+    fn change<T>(&self, change: impl FnOnce(&mut NameSets) -> T) -> T {
         let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
         let changed = change(&mut known);
         let next = &known.declared | &known.looked_up;
@@ -121,12 +121,12 @@ impl Names {
         changed
     }
 
-    fn kept(&self) -> Kept {
-        Kept { looked_up: self.looked_up(), others: self.others.borrow().clone() }
+    fn to_stored(&self) -> StoredNames {
+        StoredNames { looked_up: self.looked_up(), others: self.others.borrow().clone() }
     }
 
     /// Writes the state to one small file. Blocks on disk I/O.
-    fn save(&self, kept: &Kept) {
+    fn save(&self, kept: &StoredNames) {
         let bytes = msgpack::to_vec(kept).map_err(|why| Chain(&why).to_string());
         let saved = bytes.and_then(|bytes| {
             files::write_checked(&self.path, &bytes).map_err(|why| Chain(&why).to_string())
@@ -138,22 +138,22 @@ impl Names {
 }
 
 /// Reads the stored state. A corrupt file is treated as empty.
-fn read(path: &Path) -> Kept {
+fn read(path: &Path) -> StoredNames {
     let kept = match files::read_checked(path, FILE_BYTES_MAX) {
         Ok(bytes) => msgpack::from_slice(&bytes).map_err(|why| Chain(&why).to_string()),
-        Err(why) if why.is_not_found() => Ok(Kept::default()),
+        Err(why) if why.is_not_found() => Ok(StoredNames::default()),
         Err(why) => Err(Chain(&why).to_string()),
     };
     kept.unwrap_or_else(|why| {
         tracing::warn!("names that were looked up are forgotten: {why}");
-        Kept::default()
+        StoredNames::default()
     })
 }
 
 /// Keeps `names` in sync with the declarations in `host` and persists looked-up names until `stop`,
 /// so that the next process finds all of them.
-pub(super) async fn keep(
-    names: Arc<Names>, mut host: watch::Receiver<Arc<HostState>>, stop: CancellationToken,
+pub(super) async fn run_name_tracker(
+    names: Arc<NameTracker>, mut host: watch::Receiver<Arc<HostState>>, stop: CancellationToken,
 ) {
     let (mut all, mut others) = (names.all(), names.others.subscribe());
     let mut saved = names.was_kept.clone();
@@ -163,7 +163,7 @@ pub(super) async fn keep(
         names.declare(&declared);
         all.mark_unchanged();
         others.mark_unchanged();
-        let now = names.kept();
+        let now = names.to_stored();
         if now != saved {
             let (names, kept) = (names.clone(), now.clone());
             // A panic is already logged, and only loses this write.
@@ -198,27 +198,27 @@ mod tests {
     #[test]
     fn names_survive_restart_and_corrupt_file_is_ignored() {
         let dir = tempfile::tempdir().unwrap();
-        let names = Names::open(dir.path());
-        assert!(names.look_up(&name("orders"), |_| true));
-        names.others().send_replace([80].into());
-        names.save(&names.kept());
-        let again = Names::open(dir.path());
+        let names = NameTracker::open(dir.path());
+        assert!(names.record_lookup(&name("orders"), |_| true));
+        names.foreign_ports().send_replace([80].into());
+        names.save(&names.to_stored());
+        let again = NameTracker::open(dir.path());
         assert_eq!(*again.all().borrow(), BTreeSet::from([name("orders")]));
-        assert_eq!(*again.others().borrow(), [80].into());
+        assert_eq!(*again.foreign_ports().borrow(), [80].into());
         std::fs::write(dir.path().join("names"), "damaged").unwrap();
-        assert!(Names::open(dir.path()).looked_up().is_empty());
+        assert!(NameTracker::open(dir.path()).looked_up().is_empty());
     }
 
     #[tokio::test]
     async fn lookup_during_hot_restart_reaches_new_process() {
         let dir = tempfile::tempdir().unwrap();
-        let old = Arc::new(Names::open(dir.path()));
+        let old = Arc::new(NameTracker::open(dir.path()));
         let (_host, host) = watch::channel(Arc::default());
         let stop = CancellationToken::new();
-        let keeping = tokio::spawn(keep(old.clone(), host, stop.clone()));
+        let keeping = tokio::spawn(run_name_tracker(old.clone(), host, stop.clone()));
         // The new process has read the file but is not serving yet.
-        let new = Names::open(dir.path());
-        assert!(old.look_up(&name("late"), |_| true));
+        let new = NameTracker::open(dir.path());
+        assert!(old.record_lookup(&name("late"), |_| true));
         stop.cancel();
         keeping.await.unwrap();
         assert_eq!(new.take_over(), BTreeSet::from([name("late")]));
@@ -228,13 +228,13 @@ mod tests {
     #[test]
     fn names_of_removed_services_are_evicted() {
         let dir = tempfile::tempdir().unwrap();
-        let names = Names::open(dir.path());
+        let names = NameTracker::open(dir.path());
         for number in 0..LOOKED_UP_MAX {
-            assert!(names.look_up(&name(&format!("s-{number}")), |_| true));
+            assert!(names.record_lookup(&name(&format!("s-{number}")), |_| true));
         }
-        assert!(!names.look_up(&name("late"), |_| true), "all are there");
-        assert!(names.look_up(&name("s-7"), |_| true), "known before");
-        assert!(names.look_up(&name("late"), |there| there.as_str() == "s-7"));
+        assert!(!names.record_lookup(&name("late"), |_| true), "all are there");
+        assert!(names.record_lookup(&name("s-7"), |_| true), "known before");
+        assert!(names.record_lookup(&name("late"), |there| there.as_str() == "s-7"));
         assert_eq!(names.looked_up(), BTreeSet::from([name("late"), name("s-7")]));
     }
 }

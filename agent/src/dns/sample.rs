@@ -12,25 +12,25 @@ use mesh_core::resource::{Endpoint, EndpointState, ServiceEndpoints};
 use mesh_core::revision::Revision;
 use mesh_core::snapshot::{HostIdentity, ProxySnapshot};
 use mesh_core::trust::Bundle;
-use mesh_proxy::NameState;
-use mesh_proxy::listener::virtual_ip::NameStates;
-use mesh_proxy::state::config_store::Live;
+use mesh_proxy::VirtualIpState;
+use mesh_proxy::listener::virtual_ip::VirtualIpStates;
+use mesh_proxy::state::config_store::ConfigStore;
 use tokio::sync::{Semaphore, watch};
 
-use super::handler::{Desk, Zone};
+use super::handler::{QueryHandler, Zone};
 use super::limits::FIRST_USES_MAX;
-use super::names::Names;
+use super::names::NameTracker;
 
 /// Returns a handler that never waits. `orders` has listeners, `db` has none, and `ghost` does not
 /// exist.
-pub(super) fn desk() -> Desk {
-    let states = NameStates::new(BTreeMap::from([
+pub(super) fn handler() -> QueryHandler {
+    let states = VirtualIpStates::new(BTreeMap::from([
         state("orders", 1, &[80, 8080], None),
         state("db", 2, &[], Some("port 5432 is left to pg-1")),
     ]));
-    Desk {
-        live: Live::new(snapshot()),
-        names: Arc::new(Names::open(Path::new("/nowhere"))),
+    QueryHandler {
+        live: ConfigStore::new(snapshot()),
+        names: Arc::new(NameTracker::open(Path::new("/nowhere"))),
         states: watch::Sender::new(states).subscribe(),
         metrics: Default::default(),
         turn: AtomicU64::new(0),
@@ -47,9 +47,9 @@ pub(super) fn zone() -> Zone {
 
 fn state(
     service: &str, last: u8, ports: &[u16], problem: Option<&str>,
-) -> (ServiceName, NameState) {
+) -> (ServiceName, VirtualIpState) {
     let (address, ports) = ([127, 64, 0, last].into(), ports.to_vec());
-    (service.parse().unwrap(), NameState { address, ports, problem: problem.map(str::to_owned) })
+    (service.parse().unwrap(), VirtualIpState { address, ports, problem: problem.map(str::to_owned) })
 }
 
 fn snapshot() -> ProxySnapshot {

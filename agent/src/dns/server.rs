@@ -11,16 +11,16 @@ use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use super::handler::{Desk, Zone};
+use super::handler::{QueryHandler, Zone};
 use super::limits::{
-    CONNECTIONS_MAX, FAILED_PAUSE, QUERY_BYTES_MAX, REBIND_PAUSE, REST, WAITING_MAX,
+    CONNECTIONS_MAX, FAILED_PAUSE, QUERY_BYTES_MAX, REBIND_PAUSE, TCP_IDLE_TIMEOUT, WAITING_MAX,
 };
 use super::message::Transport;
 
 /// Serves `zone` on `address`. A failed bind is retried indefinitely. `tell` is called with each
 /// new bind error, and with `None` on success.
 pub(super) async fn serve(
-    desk: Arc<Desk>, zone: Zone, (address, sockets): (SocketAddr, &Listeners),
+    desk: Arc<QueryHandler>, zone: Zone, (address, sockets): (SocketAddr, &Listeners),
     tell: impl Fn(Option<String>),
 ) -> Infallible {
     let mut told = None;
@@ -38,22 +38,22 @@ pub(super) async fn serve(
     tell(None);
     tracing::info!(%address, ?zone, "answering DNS");
     let zone = Arc::new(zone);
-    let streams = streams(desk.clone(), zone.clone(), tcp);
-    tokio::join!(datagrams(desk, zone, udp), streams).0
+    let streams = serve_tcp(desk.clone(), zone.clone(), tcp);
+    tokio::join!(serve_udp(desk, zone, udp), streams).0
 }
 
-type Held = (Listening<StdUdp>, Listening<StdTcp>);
+type HeldSockets = (Listening<StdUdp>, Listening<StdTcp>);
 
 /// Binds both sockets. The first element keeps them open for the next process; the other two do
 /// not.
-fn bind(address: SocketAddr, sockets: &Listeners) -> io::Result<(Held, UdpSocket, TcpListener)> {
+fn bind(address: SocketAddr, sockets: &Listeners) -> io::Result<(HeldSockets, UdpSocket, TcpListener)> {
     let (udp, tcp) = (sockets.udp(address)?, sockets.tcp(address)?);
     let datagrams = UdpSocket::from_std(udp.try_clone()?)?;
     let streams = TcpListener::from_std(tcp.try_clone()?)?;
     Ok(((udp, tcp), datagrams, streams))
 }
 
-async fn datagrams(desk: Arc<Desk>, zone: Arc<Zone>, socket: UdpSocket) -> Infallible {
+async fn serve_udp(desk: Arc<QueryHandler>, zone: Arc<Zone>, socket: UdpSocket) -> Infallible {
     let socket = Arc::new(socket);
     let mut waiting = JoinSet::new();
     let mut buffer = vec![0; QUERY_BYTES_MAX];
@@ -87,7 +87,7 @@ async fn datagrams(desk: Arc<Desk>, zone: Arc<Zone>, socket: UdpSocket) -> Infal
     }
 }
 
-async fn streams(desk: Arc<Desk>, zone: Arc<Zone>, listener: TcpListener) -> Infallible {
+async fn serve_tcp(desk: Arc<QueryHandler>, zone: Arc<Zone>, listener: TcpListener) -> Infallible {
     let mut open = JoinSet::new();
     loop {
         // Cancel safe: each branch takes one connection, one task, or nothing.
@@ -99,7 +99,7 @@ async fn streams(desk: Arc<Desk>, zone: Arc<Zone>, listener: TcpListener) -> Inf
             Ok((stream, from)) => {
                 let (desk, zone) = (desk.clone(), zone.clone());
                 open.spawn(async move {
-                    if let Err(error) = converse(&desk, &zone, stream, from.ip()).await {
+                    if let Err(error) = serve_connection(&desk, &zone, stream, from.ip()).await {
                         tracing::debug!(%error, "a DNS connection broke off");
                     }
                 });
@@ -114,8 +114,8 @@ async fn streams(desk: Arc<Desk>, zone: Arc<Zone>, listener: TcpListener) -> Inf
 
 /// Serves length-prefixed queries one at a time (RFC 7766), until the client closes, goes idle or
 /// sends something other than a query.
-async fn converse(
-    desk: &Desk, zone: &Zone, mut stream: TcpStream, client: IpAddr,
+async fn serve_connection(
+    desk: &QueryHandler, zone: &Zone, mut stream: TcpStream, client: IpAddr,
 ) -> io::Result<()> {
     let mut query = Vec::new();
     loop {
@@ -125,11 +125,11 @@ async fn converse(
             stream.read_exact(&mut query).await?;
             Ok::<_, io::Error>(len)
         };
-        let len = timeout(REST, reading).await??;
+        let len = timeout(TCP_IDLE_TIMEOUT, reading).await??;
         let answer = desk.resolve(zone, &query, Transport::Tcp, client).await;
         let Some(answer) = answer.filter(|_| len <= QUERY_BYTES_MAX) else { return Ok(()) };
         let mut message = (answer.len() as u16).to_be_bytes().to_vec();
         message.extend(answer);
-        timeout(REST, stream.write_all(&message)).await??;
+        timeout(TCP_IDLE_TIMEOUT, stream.write_all(&message)).await??;
     }
 }

@@ -9,12 +9,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mesh_core::name::ServiceName;
-use mesh_proxy::NameState;
-use mesh_proxy::listener::virtual_ip::NameStates;
+use mesh_proxy::VirtualIpState;
+use mesh_proxy::listener::virtual_ip::VirtualIpStates;
 use reader::Message;
 use tokio::sync::watch;
 
-use super::handler::{Desk, Zone};
+use super::handler::{QueryHandler, Zone};
 use super::message::{Transport, kind};
 use super::sample;
 
@@ -34,12 +34,12 @@ fn question(name: &str, kind: u16, size: Option<u16>) -> Vec<u8> {
     bytes
 }
 
-async fn ask(desk: &Desk, zone: &Zone, bytes: &[u8], transport: Transport) -> Option<Message> {
+async fn ask(desk: &QueryHandler, zone: &Zone, bytes: &[u8], transport: Transport) -> Option<Message> {
     Some(reader::read(&desk.answer(zone, bytes, transport).await?))
 }
 
 /// Returns the response code and records for a UDP query without EDNS.
-async fn said(desk: &Desk, zone: &Zone, name: &str, kind: u16) -> (u16, [Vec<String>; 3]) {
+async fn udp_lookup(desk: &QueryHandler, zone: &Zone, name: &str, kind: u16) -> (u16, [Vec<String>; 3]) {
     let message = ask(desk, zone, &question(name, kind, None), Transport::Udp).await.unwrap();
     assert_eq!(message.id, 0x1234);
     assert_eq!(message.question, Some(format!("{name} {kind}")), "as it was sent");
@@ -52,7 +52,7 @@ const SOA: &str = "mesh 5 SOA mesh 42";
 
 #[tokio::test]
 async fn service_names_resolve_to_virtual_ips() {
-    let (desk, zone) = (sample::desk(), sample::zone());
+    let (desk, zone) = (sample::handler(), sample::zone());
     type Case<'a> = (&'a str, u16, u16, &'a [&'a str], &'a [&'a str]);
     let cases: &[Case<'_>] = &[
         ("orders.mesh", kind::A, 0, &["orders.mesh 30 A 127.64.0.1"], &[]),
@@ -90,19 +90,19 @@ async fn service_names_resolve_to_virtual_ips() {
         ("", kind::A, 5, &[], &[]),
     ];
     for (name, kind, code, answers, authority) in cases {
-        let (found, records) = said(&desk, &zone, name, *kind).await;
+        let (found, records) = udp_lookup(&desk, &zone, name, *kind).await;
         assert_eq!(found, *code, "{name} {kind}");
         assert_eq!(records[0], *answers, "{name} {kind}");
         assert_eq!(records[1], *authority, "{name} {kind}");
     }
-    let (_, records) = said(&desk, &zone, "_http._tcp.orders.mesh", kind::SRV).await;
+    let (_, records) = udp_lookup(&desk, &zone, "_http._tcp.orders.mesh", kind::SRV).await;
     assert_eq!(records[0][0], "_http._tcp.orders.mesh 30 SRV 1 80 orders.mesh");
     assert_eq!(records[2], ["orders.mesh 30 A 127.64.0.1"], "what is asked for next");
 }
 
 #[tokio::test]
 async fn edns_clients_get_extended_error() {
-    let (desk, zone) = (sample::desk(), sample::zone());
+    let (desk, zone) = (sample::handler(), sample::zone());
     for (name, code, why) in [
         ("ghost.mesh", 3, "ghost.mesh: the mesh has no such service"),
         ("db.mesh", 2, "port 5432 is left to pg-1"),
@@ -118,7 +118,7 @@ async fn edns_clients_get_extended_error() {
 
 #[tokio::test]
 async fn consul_names_resolve_to_instances() {
-    let desk = sample::desk();
+    let desk = sample::handler();
     let of = |last: u8, name: &str| format!("{name} 0 A 10.88.0.{last}");
     let cases: &[(&str, u16, &[u8])] = &[
         ("orders.service.consul", 0, &[1, 2]),
@@ -158,13 +158,13 @@ async fn consul_names_resolve_to_instances() {
         ("late.service.consul", 2, &[]),
     ];
     for (name, code, hosts) in cases {
-        let (found, [mut answers, ..]) = said(&desk, &Zone::Consul, name, kind::A).await;
+        let (found, [mut answers, ..]) = udp_lookup(&desk, &Zone::Consul, name, kind::A).await;
         answers.sort();
         let expected: Vec<_> = hosts.iter().map(|last| of(*last, name)).collect();
         assert_eq!((found, answers), (*code, expected), "{name}");
     }
     let (code, [mut places, none, mut beside]) =
-        said(&desk, &Zone::Consul, "orders.service.consul", kind::SRV).await;
+        udp_lookup(&desk, &Zone::Consul, "orders.service.consul", kind::SRV).await;
     places.sort();
     beside.sort();
     let target = |last: u8| format!("0a58000{last}.addr.dc1.consul");
@@ -177,17 +177,17 @@ async fn consul_names_resolve_to_instances() {
 #[tokio::test]
 async fn consul_any_query_returns_the_addresses() {
     let name = "v1.orders.service.consul";
-    let (code, [answers, ..]) = said(&sample::desk(), &Zone::Consul, name, kind::ANY).await;
+    let (code, [answers, ..]) = udp_lookup(&sample::handler(), &Zone::Consul, name, kind::ANY).await;
     assert_eq!((code, answers), (0, vec![format!("{name} 0 A 10.88.0.1")]));
 }
 
 /// Clients often connect to the first address, so it must vary.
 #[tokio::test]
 async fn consul_records_are_shuffled() {
-    let desk = sample::desk();
+    let desk = sample::handler();
     let mut first = [0; 2];
     for _ in 0..200 {
-        let (_, [answers, ..]) = said(&desk, &Zone::Consul, "orders.service.consul", kind::A).await;
+        let (_, [answers, ..]) = udp_lookup(&desk, &Zone::Consul, "orders.service.consul", kind::A).await;
         first[usize::from(answers[0].ends_with(".2"))] += 1;
     }
     assert!(first.iter().all(|times| *times > 60), "{first:?}");
@@ -196,21 +196,21 @@ async fn consul_records_are_shuffled() {
 /// A client connects as soon as it has the address, so the listener must exist by then.
 #[tokio::test]
 async fn first_lookup_waits_for_listener() {
-    let (states, watched) = watch::channel(NameStates::default());
+    let (states, watched) = watch::channel(VirtualIpStates::default());
     let first_use = Duration::from_secs(5);
-    let desk = Arc::new(Desk { states: watched, first_use, ..sample::desk() });
+    let desk = Arc::new(QueryHandler { states: watched, first_use, ..sample::handler() });
     let orders: ServiceName = "orders".parse().unwrap();
     let mut names = desk.names.all();
     let asking = {
         let desk = desk.clone();
-        tokio::spawn(async move { said(&desk, &sample::zone(), "orders.mesh", kind::A).await })
+        tokio::spawn(async move { udp_lookup(&desk, &sample::zone(), "orders.mesh", kind::A).await })
     };
     // Act as the proxy, which learns of the name and starts listening.
     names.wait_for(|names| names.contains(&orders)).await.unwrap();
     assert!(desk.live.wanted().contains(&orders), "it stays known while its name is in use");
     assert!(!asking.is_finished());
-    let state = NameState { address: [127, 64, 0, 1].into(), ports: vec![80], problem: None };
-    states.send_replace(NameStates::new([(orders, state)].into()));
+    let state = VirtualIpState { address: [127, 64, 0, 1].into(), ports: vec![80], problem: None };
+    states.send_replace(VirtualIpStates::new([(orders, state)].into()));
     let (code, [answers, ..]) = asking.await.unwrap();
     assert_eq!((code, answers), (0, vec!["orders.mesh 30 A 127.64.0.1".to_owned()]));
 }

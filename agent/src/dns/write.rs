@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use super::limits::{UDP_BYTES_MAX, WHY_CHARS_MAX};
-use super::message::{Code, Data, Head, IN, IS_ANSWER, Record, Reply, TRUNCATED, kind};
+use super::message::{ResponseCode, RecordData, QueryHeader, IN, IS_RESPONSE, Record, Reply, TRUNCATED, kind};
 
 /// Writes one message.
 #[derive(Debug)]
-pub(super) struct Writer {
+pub(super) struct ResponseWriter {
     bytes: Vec<u8>,
     /// The offsets of names that compression pointers may refer to.
     known: BTreeMap<String, u16>,
@@ -19,24 +19,24 @@ pub(super) struct Writer {
     is_cut: bool,
 }
 
-impl Writer {
+impl ResponseWriter {
     /// Starts a response to `question`, which may be empty.
-    pub(super) fn new(head: Head, question: &[u8], code: Code) -> Self {
+    pub(super) fn new(head: QueryHeader, question: &[u8], code: ResponseCode) -> Self {
         let ours = match code {
-            Code::Good | Code::NoName => AUTHORITATIVE,
-            Code::Malformed | Code::Failed | Code::Unsupported | Code::Refused | Code::Version => 0,
+            ResponseCode::Good | ResponseCode::NoName => AUTHORITATIVE,
+            ResponseCode::Malformed | ResponseCode::Failed | ResponseCode::Unsupported | ResponseCode::Refused | ResponseCode::Version => 0,
         };
         let [_, low] = code.number().to_be_bytes();
         let [id0, id1] = head.id;
         let questions = u8::from(!question.is_empty());
-        let flags = IS_ANSWER | head.flags | ours;
+        let flags = IS_RESPONSE | head.flags | ours;
         let mut bytes = vec![id0, id1, flags, low & 0x0f, 0, questions, 0, 0, 0, 0, 0, 0];
         bytes.extend_from_slice(question);
         Self { bytes, known: BTreeMap::new(), counts: [0; 3], opt: Vec::new(), is_cut: false }
     }
 
     /// Registers the suffixes of the question's name as compression targets.
-    pub(super) fn know(&mut self, labels: &[String]) {
+    pub(super) fn register_question(&mut self, labels: &[String]) {
         if labels.iter().any(|label| label.contains('.')) {
             return; // In dotted notation this would be a different name.
         }
@@ -50,7 +50,7 @@ impl Writer {
     }
 
     /// Adds an EDNS(0) OPT record, with `why` as an Extended DNS Error.
-    pub(super) fn edns(&mut self, code: Code, why: Option<&str>) {
+    pub(super) fn edns(&mut self, code: ResponseCode, why: Option<&str>) {
         let option = why.map_or(Vec::new(), |why| {
             let why: String = why.chars().take(WHY_CHARS_MAX).collect();
             let len = 2 + why.len() as u16;
@@ -102,10 +102,10 @@ impl Writer {
         let before = self.bytes.len();
         self.name(&record.name);
         let kind = match &record.data {
-            Data::Address(IpAddr::V4(_)) => kind::A,
-            Data::Address(IpAddr::V6(_)) => kind::AAAA,
-            Data::Place { .. } => kind::SRV,
-            Data::Authority { .. } => kind::SOA,
+            RecordData::Address(IpAddr::V4(_)) => kind::A,
+            RecordData::Address(IpAddr::V6(_)) => kind::AAAA,
+            RecordData::Place { .. } => kind::SRV,
+            RecordData::Authority { .. } => kind::SOA,
         };
         self.words(&[kind, IN]);
         self.bytes.extend(record.ttl.to_be_bytes());
@@ -129,15 +129,15 @@ impl Writer {
 
     fn data(&mut self, record: &Record) {
         match &record.data {
-            Data::Address(IpAddr::V4(ip)) => self.bytes.extend(ip.octets()),
-            Data::Address(IpAddr::V6(ip)) => self.bytes.extend(ip.octets()),
-            Data::Place { weight, port, target } => {
+            RecordData::Address(IpAddr::V4(ip)) => self.bytes.extend(ip.octets()),
+            RecordData::Address(IpAddr::V6(ip)) => self.bytes.extend(ip.octets()),
+            RecordData::Place { weight, port, target } => {
                 // All targets have the same priority.
                 self.words(&[1, *weight, *port]);
                 // The target must not be compressed (RFC 2782), but other names may point to it.
                 self.labels(target, false);
             }
-            Data::Authority { serial } => {
+            RecordData::Authority { serial } => {
                 // The primary server (MNAME) and the responsible mailbox (RNAME).
                 self.name(&record.name);
                 self.name(&record.name);

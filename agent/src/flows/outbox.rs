@@ -20,14 +20,14 @@ use mesh_core::limits::{FLOW_GAPS_MAX, FLOWS_PER_REPORT_MAX};
 use mesh_core::time::UnixMillis;
 use mesh_net::{files, msgpack};
 use tokio::sync::Notify;
-use watermark::{Fate, Mark};
+use watermark::{ProcessState, Watermark};
 
 /// Maximum number of undelivered reports. With one per minute during an outage, this covers six
 /// hours.
-const KEPT_MAX: usize = 360;
+const PENDING_REPORTS_MAX: usize = 360;
 
 /// Maximum number of flows in all undelivered reports. Each takes a few hundred bytes.
-const KEPT_FLOWS_MAX: usize = 50_000;
+const PENDING_FLOWS_MAX: usize = 50_000;
 
 /// Maximum number of unacknowledged reports in flight. It is below a server's queue limit.
 const SENT_MAX: usize = 16;
@@ -40,18 +40,18 @@ const REPORT_BYTES_MAX: u64 = 4 << 20;
 pub(crate) struct Outbox {
     dir: PathBuf,
     /// `None` if the watermark file cannot be written.
-    mark: Option<Mark>,
-    kept: Mutex<Kept>,
+    mark: Option<Watermark>,
+    kept: Mutex<OutboxState>,
     /// Notified when there may be a report to send.
     news: Notify,
 }
 
 #[derive(Debug, Default)]
-struct Kept {
+struct OutboxState {
     process: u64,
     /// The number of the last report.
     number: u64,
-    reports: VecDeque<Entry>,
+    reports: VecDeque<PendingReport>,
     /// Gaps to include in the next report.
     gaps: Vec<Gap>,
     /// Reports whose files can be deleted.
@@ -61,7 +61,7 @@ struct Kept {
 }
 
 #[derive(Debug)]
-struct Entry {
+struct PendingReport {
     report: Arc<FlowReport1>,
     /// Whether the report was sent on the current stream.
     is_sent: bool,
@@ -76,10 +76,10 @@ impl Outbox {
         let made = fs::create_dir_all(dir);
         let mut others = processes_in(dir);
         others.remove(&process);
-        let mark = made.and_then(|()| Mark::set(dir, process, now)).inspect_err(|error| {
+        let mark = made.and_then(|()| Watermark::set(dir, process, now)).inspect_err(|error| {
             tracing::warn!(%error, dir = %dir.display(), "flows are kept in memory only");
         });
-        let kept = Mutex::new(Kept { process, others, ..Kept::default() });
+        let kept = Mutex::new(OutboxState { process, others, ..OutboxState::default() });
         let outbox = Self { dir: dir.to_owned(), mark: mark.ok(), kept, news: Notify::new() };
         outbox.take_over(now);
         Arc::new(outbox)
@@ -91,12 +91,12 @@ impl Outbox {
         let (added, done) = {
             let mut kept = self.lock();
             let added = kept.add(flows, now);
-            kept.bound();
+            kept.enforce_limits();
             (added, std::mem::take(&mut kept.done))
         };
         let written = added.map_or(Ok(()), |report| self.write(&report));
         let marked =
-            written.and_then(|()| self.mark.as_ref().map_or(Ok(()), |mark| mark.told(now)));
+            written.and_then(|()| self.mark.as_ref().map_or(Ok(()), |mark| mark.advance_to(now)));
         if let Err(error) = marked {
             tracing::debug!(%error, "what was called lately is in memory only");
         }
@@ -119,23 +119,23 @@ impl Outbox {
         let others = std::mem::take(&mut self.lock().others);
         let (mut counting, mut gaps, mut left) = (BTreeSet::new(), Vec::new(), Vec::new());
         for process in others {
-            match watermark::fate(&self.dir, process) {
-                Fate::Counts => {
+            match watermark::process_state(&self.dir, process) {
+                ProcessState::Counts => {
                     counting.insert(process);
                     continue;
                 }
-                Fate::Ended => {}
-                Fate::Killed(from) => gaps.push(Gap { from, to: now.max(from) }),
+                ProcessState::Ended => {}
+                ProcessState::Killed(from) => gaps.push(Gap { from, to: now.max(from) }),
             }
-            left.extend(left_by(process, &self.dir));
+            left.extend(read_reports(process, &self.dir));
             watermark::forget(&self.dir, process);
-            let _ = fs::remove_file(beside(&self.dir, process));
+            let _ = fs::remove_file(temp_path(&self.dir, process));
         }
         let mut kept = self.lock();
         kept.others = counting;
-        kept.miss(gaps.into_iter());
+        kept.record_gaps(gaps.into_iter());
         for report in left.into_iter().rev() {
-            let entry = Entry { report: report.into(), is_sent: false, is_fixed: true };
+            let entry = PendingReport { report: report.into(), is_sent: false, is_fixed: true };
             kept.reports.push_front(entry);
         }
     }
@@ -158,9 +158,9 @@ impl Outbox {
     }
 
     /// Removes a report that the servers have stored durably.
-    pub(crate) fn taken(&self, taken: FlowsTaken1) {
+    pub(crate) fn acknowledge(&self, taken: FlowsTaken1) {
         let mut kept = self.lock();
-        let is_it = |entry: &Entry| {
+        let is_it = |entry: &PendingReport| {
             (entry.report.process, entry.report.number) == (taken.process, taken.number)
         };
         if let Some(at) = kept.reports.iter().position(is_it) {
@@ -175,7 +175,7 @@ impl Outbox {
     /// power loss.
     fn write(&self, report: &FlowReport1) -> io::Result<()> {
         let bytes = msgpack::to_vec(report).map_err(io::Error::other)?;
-        let beside = beside(&self.dir, report.process);
+        let beside = temp_path(&self.dir, report.process);
         fs::write(&beside, bytes)?;
         fs::rename(beside, self.file(report.process, report.number))
     }
@@ -184,12 +184,12 @@ impl Outbox {
         self.dir.join(format!("{process}-{number}{ENDING}"))
     }
 
-    fn lock(&self) -> MutexGuard<'_, Kept> {
+    fn lock(&self) -> MutexGuard<'_, OutboxState> {
         self.kept.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Kept {
+impl OutboxState {
     /// Adds `flows` and returns the report that holds them. They are merged into the last report if
     /// that is from the same minute and was never sent, as happens while no server is reachable.
     fn add(&mut self, flows: Vec<(FlowKey, Sums)>, now: UnixMillis) -> Option<Arc<FlowReport1>> {
@@ -213,25 +213,25 @@ impl Kept {
         self.number += 1;
         let (process, number, gaps) = (self.process, self.number, std::mem::take(&mut self.gaps));
         let report = Arc::new(FlowReport1 { process, number, at: now, flows, gaps });
-        let entry = Entry { report: Arc::clone(&report), is_sent: false, is_fixed: false };
+        let entry = PendingReport { report: Arc::clone(&report), is_sent: false, is_fixed: false };
         self.reports.push_back(entry);
         Some(report)
     }
 
     /// Drops the oldest reports that exceed the limits, and records them as gaps.
-    fn bound(&mut self) {
+    fn enforce_limits(&mut self) {
         let mut flows: usize = self.reports.iter().map(|entry| entry.report.flows.len()).sum();
-        while self.reports.len() > KEPT_MAX || flows > KEPT_FLOWS_MAX {
-            let Some(Entry { report, .. }) = self.reports.pop_front() else { return };
+        while self.reports.len() > PENDING_REPORTS_MAX || flows > PENDING_FLOWS_MAX {
+            let Some(PendingReport { report, .. }) = self.reports.pop_front() else { return };
             flows -= report.flows.len();
             self.done.push(FlowsTaken1 { process: report.process, number: report.number });
             let lost = Gap { from: report.at, to: report.at.plus(60_000) };
-            self.miss(report.gaps.iter().copied().chain([lost]));
+            self.record_gaps(report.gaps.iter().copied().chain([lost]));
         }
     }
 
     /// Records gaps. At the limit, the last gap is extended instead.
-    fn miss(&mut self, gaps: impl Iterator<Item = Gap>) {
+    fn record_gaps(&mut self, gaps: impl Iterator<Item = Gap>) {
         for gap in gaps {
             let is_full = self.gaps.len() >= FLOW_GAPS_MAX;
             match self.gaps.last_mut() {
@@ -262,9 +262,9 @@ fn processes_in(dir: &Path) -> BTreeSet<u64> {
 }
 
 /// Returns the readable reports of `process` in `dir`, in order.
-fn left_by(process: u64, dir: &Path) -> Vec<FlowReport1> {
+fn read_reports(process: u64, dir: &Path) -> Vec<FlowReport1> {
     let start = format!("{process}-");
-    let is_its = |name: &str| name.starts_with(&start) && name.ends_with(ENDING);
+    let is_its = |name: &str| name.starts_with(&start) && name.ends_with(REPORT_SUFFIX);
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     let files = entries.filter(|entry| is_its(&entry.file_name().to_string_lossy()));
     let read = |path: PathBuf| {
@@ -277,18 +277,18 @@ fn left_by(process: u64, dir: &Path) -> Vec<FlowReport1> {
         }
         report
     };
-    let files = files.map(|entry| entry.path()).take(2 * KEPT_MAX);
+    let files = files.map(|entry| entry.path()).take(2 * PENDING_REPORTS_MAX);
     let mut reports: Vec<_> = files.filter_map(read).collect();
     reports.sort_by_key(|report| report.number);
     reports
 }
 
 /// Returns the temporary file that `process` writes a report to before renaming it.
-fn beside(dir: &Path, process: u64) -> PathBuf {
+fn temp_path(dir: &Path, process: u64) -> PathBuf {
     dir.join(format!("{process}-new"))
 }
 
-const ENDING: &str = ".report";
+const REPORT_SUFFIX: &str = ".report";
 
 #[cfg(test)]
 mod tests;

@@ -17,9 +17,9 @@ const PLAIN_SOURCES_MAX: usize = 16;
 
 /// Reported plaintext connections that are not in a flow report yet. State kind: *ephemeral*.
 #[derive(Debug, Default)]
-pub(crate) struct PlainCalls(Mutex<Flows>);
+pub(crate) struct PlaintextFlows(Mutex<Flows>);
 
-impl PlainCalls {
+impl PlaintextFlows {
     /// Adds the counts in `report`. Ports that no longer belong to a service in `host` are ignored.
     pub(crate) fn add(&self, host: &HostState, report: &PlainReport) {
         let service_at = |port: u16| {
@@ -101,7 +101,7 @@ mod tests {
              [instance.b]\nservice = \"b\"\nport = 81\n",
         );
         let call = |port, connections| PlainCall { from: [10, 0, 0, 9].into(), port, connections };
-        let plain = PlainCalls::default();
+        let plain = PlaintextFlows::default();
         let report = PlainReport { watched: vec![80, 81], calls: vec![call(80, 3), call(81, 7)] };
         plain.add(&host, &report);
         plain.add(&host, &PlainReport { watched: vec![80], calls: vec![call(80, 2)] });
@@ -122,7 +122,7 @@ mod tests {
             |last, connections| PlainCall { from: [10, 0, 0, last].into(), port: 80, connections };
         let mut calls: Vec<_> = (1..=200).map(|last| call(last, 1)).collect();
         calls.push(call(201, 9));
-        let plain = PlainCalls::default();
+        let plain = PlaintextFlows::default();
         plain.add(&host, &PlainReport { watched: vec![], calls });
         let taken = plain.take();
         let of =

@@ -14,40 +14,40 @@ use mesh_net::clock;
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::{AbortHandle, JoinSet};
 
-use super::probe::Target;
-use super::schedule::{Begin, Outcome, Schedule};
-use super::state::{CheckState, Try, clip};
-use super::store::Said;
-use super::{Report, Word, folded};
-use crate::registry::{Declared, HostState};
+use super::probe::ProbeTarget;
+use super::schedule::{ScheduleStart, ProbeOutcome, CheckSchedule};
+use super::state::{CheckState, ProbeResult, clip};
+use super::store::TtlUpdateTimes;
+use super::{Report, HealthUpdate, combined_health};
+use crate::registry::{DeclaredInstance, HostState};
 
 /// How far in the future a TTL update's time may be, in case the clock was set back since.
 const AHEAD_MS_MAX: u64 = 60_000;
 
 /// Maximum number of concurrent probes.
-const TRIES_MAX: usize = 64;
+const PROBES_MAX: usize = 64;
 
 /// The check state and tasks of all instances.
 pub(super) struct Checker {
-    pub(super) instances: BTreeMap<InstanceId, Watched>,
+    pub(super) instances: BTreeMap<InstanceId, InstanceChecks>,
     pub(super) tasks: JoinSet<()>,
-    results: mpsc::Sender<Outcome>,
+    results: mpsc::Sender<ProbeOutcome>,
     restored: BTreeMap<InstanceId, BTreeMap<String, CheckStatus>>,
     /// The TTL update times that belong to `restored`.
-    pub(super) restored_said: Said,
+    pub(super) restored_said: TtlUpdateTimes,
     permits: Arc<Semaphore>,
     cgroups: Option<Arc<PathBuf>>,
     next_run: u64,
 }
 
-pub(super) struct Watched {
-    declared: Arc<Declared>,
-    pub(super) checks: Vec<Watch>,
+pub(super) struct InstanceChecks {
+    declared: Arc<DeclaredInstance>,
+    pub(super) checks: Vec<TrackedCheck>,
     /// The invocation of the instance's unit that the check results apply to.
     unit_run: Option<u64>,
 }
 
-pub(super) struct Watch {
+pub(super) struct TrackedCheck {
     name: String,
     check: CheckFile,
     state: CheckState,
@@ -59,16 +59,16 @@ pub(super) struct Watch {
 }
 
 /// A check's last status and, for a TTL check, its update time.
-type Known = (CheckStatus, Option<UnixMillis>);
+type LastResult = (CheckStatus, Option<UnixMillis>);
 
 impl Checker {
     pub(super) fn new(
         restored: BTreeMap<InstanceId, BTreeMap<String, CheckStatus>>,
-        results: mpsc::Sender<Outcome>, cgroups: Option<Arc<PathBuf>>,
+        results: mpsc::Sender<ProbeOutcome>, cgroups: Option<Arc<PathBuf>>,
     ) -> Self {
-        let permits = Arc::new(Semaphore::new(TRIES_MAX));
+        let permits = Arc::new(Semaphore::new(PROBES_MAX));
         let (instances, tasks) = (BTreeMap::new(), JoinSet::new());
-        let restored_said = Said::new();
+        let restored_said = TtlUpdateTimes::new();
         Self { instances, tasks, results, restored, restored_said, permits, cgroups, next_run: 0 }
     }
 
@@ -80,12 +80,12 @@ impl Checker {
             self.stop(&id);
         }
         for (id, declared) in &host.instances {
-            let same = |held: &Watched| same_checks(&held.declared, declared);
+            let same = |held: &InstanceChecks| same_checks(&held.declared, declared);
             if let Some(held) = self.instances.get_mut(id).filter(|held| same(held)) {
                 let is_back = !held.declared.out.is_none() && declared.out.is_none();
                 held.declared = declared.clone();
-                if is_back && !self.runs_on(id) {
-                    self.begin(id);
+                if is_back && !self.is_same_invocation(id) {
+                    self.restart_probes(id);
                 }
                 continue;
             }
@@ -97,7 +97,7 @@ impl Checker {
     }
 
     /// Stops the checks of `id` and returns their last results, by name.
-    fn stop(&mut self, id: &InstanceId) -> BTreeMap<String, Known> {
+    fn stop(&mut self, id: &InstanceId) -> BTreeMap<String, LastResult> {
         let Some(held) = self.instances.remove(id) else {
             let known = self.restored.remove(id).unwrap_or_default();
             let mut said = self.restored_said.remove(id).unwrap_or_default();
@@ -113,33 +113,33 @@ impl Checker {
     }
 
     fn start(
-        &mut self, id: &InstanceId, declared: &Arc<Declared>, known: &BTreeMap<String, Known>,
+        &mut self, id: &InstanceId, declared: &Arc<DeclaredInstance>, known: &BTreeMap<String, LastResult>,
     ) {
         let mut checks = Vec::with_capacity(declared.file.checks.len());
-        for (name, check) in named(&declared.file.checks) {
+        for (name, check) in with_names(&declared.file.checks) {
             let (state, said) = match known.get(&name) {
                 Some((status, said)) => (CheckState::Restored(status.clone()), *said),
                 None => (CheckState::Unknown, None),
             };
-            let begin = said.map_or(Begin::Now, |said| Begin::Said(age(said, clock::now())));
+            let begin = said.map_or(ScheduleStart::Now, |said| ScheduleStart::Said(age(said, clock::now())));
             let (run, task) = self.schedule(id, declared, check, begin);
-            checks.push(Watch { name, check: check.clone(), state, said, run, task });
+            checks.push(TrackedCheck { name, check: check.clone(), state, said, run, task });
         }
-        let unit_run = self.target(declared).run_inline();
+        let unit_run = self.target(declared).invocation_id();
         let declared = declared.clone();
-        self.instances.insert(id.clone(), Watched { declared, checks, unit_run });
+        self.instances.insert(id.clone(), InstanceChecks { declared, checks, unit_run });
     }
 
-    fn target(&self, declared: &Arc<Declared>) -> Target {
-        Target { declared: declared.clone(), cgroups: self.cgroups.clone() }
+    fn target(&self, declared: &Arc<DeclaredInstance>) -> ProbeTarget {
+        ProbeTarget { declared: declared.clone(), cgroups: self.cgroups.clone() }
     }
 
     /// Spawns the task for a check. Returns its run number and abort handle.
     fn schedule(
-        &mut self, id: &InstanceId, declared: &Arc<Declared>, check: &CheckFile, begin: Begin,
+        &mut self, id: &InstanceId, declared: &Arc<DeclaredInstance>, check: &CheckFile, begin: ScheduleStart,
     ) -> (u64, AbortHandle) {
         self.next_run += 1;
-        let schedule = Schedule {
+        let schedule = CheckSchedule {
             instance: id.clone(),
             run: self.next_run,
             check: check.clone(),
@@ -152,18 +152,18 @@ impl Checker {
     }
 
     /// Applies a TTL update and sends the reply. The requester may be gone.
-    pub(super) fn hear(&mut self, word: Word) {
-        let taken = word.instances.iter().try_for_each(|id| self.told(id, &word.tried));
+    pub(super) fn handle_update(&mut self, word: HealthUpdate) {
+        let taken = word.instances.iter().try_for_each(|id| self.apply_ttl_update(id, &word.tried));
         drop(word.reply.send(taken));
     }
 
     /// Applies a TTL update to `id` and restarts its expiry timer.
-    fn told(&mut self, id: &InstanceId, tried: &Try) -> Result<(), String> {
+    fn apply_ttl_update(&mut self, id: &InstanceId, tried: &ProbeResult) -> Result<(), String> {
         let Some(held) = self.instances.get(id) else {
             return Err(format!("{id} is not declared any more"));
         };
         let declared = held.declared.clone();
-        let by_word = |(_, watch): &(usize, &Watch)| matches!(watch.check.kind, CheckKind::Ttl(_));
+        let by_word = |(_, watch): &(usize, &TrackedCheck)| matches!(watch.check.kind, CheckKind::Ttl(_));
         let checks = held.checks.iter().enumerate().filter(by_word);
         let checks: Vec<_> = checks.map(|(at, watch)| (at, watch.check.clone())).collect();
         if checks.is_empty() {
@@ -172,7 +172,7 @@ impl Checker {
             ));
         }
         for (at, check) in checks {
-            let (run, task) = self.schedule(id, &declared, &check, Begin::Now);
+            let (run, task) = self.schedule(id, &declared, &check, ScheduleStart::Now);
             let held = self.instances.get_mut(id).and_then(|held| held.checks.get_mut(at));
             let Some(watch) = held else { continue };
             watch.task.abort();
@@ -184,7 +184,7 @@ impl Checker {
         Ok(())
     }
 
-    pub(super) fn take(&mut self, outcome: Outcome) {
+    pub(super) fn record_outcome(&mut self, outcome: ProbeOutcome) {
         let Some(held) = self.instances.get_mut(&outcome.instance) else { return };
         let Some(watch) = held.checks.iter_mut().find(|watch| watch.run == outcome.run) else {
             return;
@@ -202,18 +202,18 @@ impl Checker {
         if !outcome.tried.good && matches!(watch.check.kind, CheckKind::Unit) {
             held.unit_run = None;
         }
-        if outcome.began && !self.runs_on(&outcome.instance) {
-            self.begin(&outcome.instance);
+        if outcome.began && !self.is_same_invocation(&outcome.instance) {
+            self.restart_probes(&outcome.instance);
         }
     }
 
     /// Returns whether the unit of `id` is still in the invocation that its checks were run
     /// against, and records the current one.
-    fn runs_on(&mut self, id: &InstanceId) -> bool {
+    fn is_same_invocation(&mut self, id: &InstanceId) -> bool {
         let Some(declared) = self.instances.get(id).map(|held| held.declared.clone()) else {
             return false;
         };
-        let run = self.target(&declared).run_inline();
+        let run = self.target(&declared).invocation_id();
         let Some(held) = self.instances.get_mut(id) else { return false };
         let before = std::mem::replace(&mut held.unit_run, run);
         run.is_some() && before == run
@@ -221,17 +221,17 @@ impl Checker {
 
     /// Marks `id` as possibly just started. It stays out of service until its checks pass again,
     /// regardless of earlier results.
-    fn begin(&mut self, id: &InstanceId) {
+    fn restart_probes(&mut self, id: &InstanceId) {
         let Some(held) = self.instances.get(id) else { return };
         let declared = held.declared.clone();
-        let tried = |watch: &Watch| match watch.check.kind {
+        let tried = |watch: &TrackedCheck| match watch.check.kind {
             CheckKind::Http(_) | CheckKind::Tcp | CheckKind::Exec(_) | CheckKind::Grpc(_) => true,
             CheckKind::Ttl(_) | CheckKind::Unit | CheckKind::Alias(_) => false,
         };
         let checks = held.checks.iter().enumerate().filter(|(_, watch)| tried(watch));
         let checks: Vec<_> = checks.map(|(at, watch)| (at, watch.check.clone())).collect();
         for (at, check) in checks {
-            let (run, task) = self.schedule(id, &declared, &check, Begin::Started);
+            let (run, task) = self.schedule(id, &declared, &check, ScheduleStart::Started);
             let held = self.instances.get_mut(id).and_then(|held| held.checks.get_mut(at));
             let Some(watch) = held else { continue };
             watch.task.abort();
@@ -254,8 +254,8 @@ impl Checker {
     }
 
     /// Returns the time of each TTL check's last update.
-    pub(super) fn said(&self) -> Said {
-        let times = |held: &Watched| -> BTreeMap<String, UnixMillis> {
+    pub(super) fn ttl_update_times(&self) -> TtlUpdateTimes {
+        let times = |held: &InstanceChecks| -> BTreeMap<String, UnixMillis> {
             let told =
                 held.checks.iter().filter_map(|watch| Some((watch.name.clone(), watch.said?)));
             told.collect()
@@ -264,9 +264,9 @@ impl Checker {
         all.filter(|(_, times)| !times.is_empty()).collect()
     }
 
-    pub(super) fn report(&self, held: &Watched) -> HealthChange {
-        let status = |watch: &Watch| match &watch.check.kind {
-            CheckKind::Alias(other) => self.follow(other),
+    pub(super) fn report(&self, held: &InstanceChecks) -> HealthChange {
+        let status = |watch: &TrackedCheck| match &watch.check.kind {
+            CheckKind::Alias(other) => self.alias_status(other),
             CheckKind::Http(_)
             | CheckKind::Tcp
             | CheckKind::Exec(_)
@@ -275,11 +275,11 @@ impl Checker {
             | CheckKind::Unit => watch.state.status(),
         };
         let checks = held.checks.iter().map(|watch| (watch.name.clone(), status(watch)));
-        folded(&held.declared, checks.collect())
+        combined_health(&held.declared, checks.collect())
     }
 
     /// Returns the status of `other` by its own checks, ignoring maintenance and drain.
-    fn follow(&self, other: &InstanceId) -> CheckStatus {
+    fn alias_status(&self, other: &InstanceId) -> CheckStatus {
         let fails = |why: &str| {
             let output = clip(&format!("{other} {why}"));
             CheckStatus { passing: false, output }
@@ -308,7 +308,7 @@ pub(super) fn age(said: UnixMillis, now: UnixMillis) -> Duration {
 }
 
 /// Returns whether both declarations result in the same probes.
-fn same_checks(a: &Declared, b: &Declared) -> bool {
+fn same_checks(a: &DeclaredInstance, b: &DeclaredInstance) -> bool {
     let (this, that) = (&a.file, &b.file);
     a.address() == b.address()
         && a.exec == b.exec
@@ -317,7 +317,7 @@ fn same_checks(a: &Declared, b: &Declared) -> bool {
 }
 
 /// Gives each check a name that is unique within its instance, such as `http:/health` or `tcp#2`.
-pub(super) fn named(checks: &[CheckFile]) -> Vec<(String, &CheckFile)> {
+pub(super) fn with_names(checks: &[CheckFile]) -> Vec<(String, &CheckFile)> {
     let mut seen: BTreeMap<String, u32> = BTreeMap::new();
     let mut out = Vec::with_capacity(checks.len());
     for check in checks {

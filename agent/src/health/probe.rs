@@ -14,58 +14,58 @@ use mesh_core::hostfile::{CheckFile, CheckKind};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use super::state::Try;
-use crate::registry::{Declared, EXEC_REFUSED, Exec};
+use super::state::ProbeResult;
+use crate::registry::{DeclaredInstance, EXEC_REFUSED, Exec};
 
 const BODY_BYTES_MAX: usize = 64 << 10;
 
 /// The instance that a probe runs against.
 #[derive(Clone, Debug)]
-pub(super) struct Target {
+pub(super) struct ProbeTarget {
     /// The instance.
-    pub(super) declared: Arc<Declared>,
+    pub(super) declared: Arc<DeclaredInstance>,
     /// The cgroup v2 mount point, if there is one.
     pub(super) cgroups: Option<Arc<PathBuf>>,
 }
 
-impl Target {
+impl ProbeTarget {
     /// Returns the id of the current invocation of the instance's unit, if it is running.
     ///
     /// This is deliberately synchronous, because reading cgroupfs takes microseconds.
-    pub(super) fn run_inline(&self) -> Option<u64> {
+    pub(super) fn invocation_id(&self) -> Option<u64> {
         let root = self.cgroups.as_ref().map(|root| root.as_path());
-        unit::run_inline(root, self.declared.file.unit.as_deref())
+        unit::invocation_id(root, self.declared.file.unit.as_deref())
     }
 }
 
 /// Probes `check` once.
 ///
 /// Finishes within the check's timeout. Cancel safe: a running command is killed.
-pub(super) async fn probe(check: &CheckFile, target: &Target) -> Try {
+pub(super) async fn probe(check: &CheckFile, target: &ProbeTarget) -> ProbeResult {
     let limit = Duration::from_millis(check.timeout_ms);
     let (address, file) = (target.declared.address(), &target.declared.file);
     let result = match &check.kind {
-        CheckKind::Http(path) => bounded(limit, http::get(address, path)).await,
-        CheckKind::Tcp => bounded(limit, connect(address)).await,
-        CheckKind::Grpc(service) => bounded(limit, grpc::check(address, service)).await,
+        CheckKind::Http(path) => with_timeout(limit, http::get(address, path)).await,
+        CheckKind::Tcp => with_timeout(limit, connect(address)).await,
+        CheckKind::Grpc(service) => with_timeout(limit, grpc::check(address, service)).await,
         CheckKind::Exec(words) => match target.declared.exec {
             Exec::Allowed => exec::run(words, limit, file.user.as_deref()).await,
             Exec::Refused => Err(EXEC_REFUSED.to_owned()),
         },
         CheckKind::Unit => {
             let root = target.cgroups.as_ref().map(|root| root.as_path());
-            unit::runs_inline(root, file.unit.as_deref())
+            unit::check_running(root, file.unit.as_deref())
         }
         // These checks are not probed. Their status comes from elsewhere.
         CheckKind::Ttl(_) | CheckKind::Alias(_) => Err("nobody has said yet".to_owned()),
     };
     match result {
-        Ok(output) => Try { good: true, output },
-        Err(output) => Try { good: false, output },
+        Ok(output) => ProbeResult { good: true, output },
+        Err(output) => ProbeResult { good: false, output },
     }
 }
 
-async fn bounded(
+async fn with_timeout(
     limit: Duration, attempt: impl Future<Output = Result<String, String>>,
 ) -> Result<String, String> {
     timeout(limit, attempt).await.unwrap_or_else(|_| Err(format!("no answer within {limit:?}")))

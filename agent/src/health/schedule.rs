@@ -8,15 +8,15 @@ use mesh_core::name::InstanceId;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::sleep;
 
-use super::probe::{Target, probe};
-use super::state::{Try, wait_before};
+use super::probe::{ProbeTarget, probe};
+use super::state::{ProbeResult, wait_before};
 use crate::backoff::random_permille;
 
 /// How often a unit is checked, so that a stopped one is out of service within a second.
 const UNIT_EVERY: Duration = Duration::from_millis(250);
 
 /// Maximum number of rapid probes of a unit that has just started, which take about half a minute.
-const START_TRIES_MAX: u32 = 64;
+const START_PROBES_MAX: u32 = 64;
 
 /// The first rapid probe is immediate, and each later delay grows by this much.
 const START_PAUSE: Duration = Duration::from_millis(50);
@@ -25,11 +25,11 @@ const START_PAUSE: Duration = Duration::from_millis(50);
 const START_PAUSE_MAX: Duration = Duration::from_millis(500);
 
 /// The result of one probe, addressed to its check.
-pub(super) struct Outcome {
+pub(super) struct ProbeOutcome {
     pub(super) instance: InstanceId,
     /// Distinguishes this schedule's outcomes from those of an earlier one.
     pub(super) run: u64,
-    pub(super) tried: Try,
+    pub(super) tried: ProbeResult,
     /// Whether the instance's unit has started since the last outcome, which makes the other
     /// checks' results stale.
     pub(super) began: bool,
@@ -37,7 +37,7 @@ pub(super) struct Outcome {
 
 /// The situation in which a schedule starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Begin {
+pub(super) enum ScheduleStart {
     /// The instance may have been running for a long time.
     Now,
     /// The unit has just started and may take a while to respond.
@@ -47,102 +47,102 @@ pub(super) enum Begin {
 }
 
 /// The task of one check. It is stopped by aborting it.
-pub(super) struct Schedule {
+pub(super) struct CheckSchedule {
     pub(super) instance: InstanceId,
     pub(super) run: u64,
     pub(super) check: CheckFile,
-    pub(super) target: Target,
-    pub(super) begin: Begin,
+    pub(super) target: ProbeTarget,
+    pub(super) begin: ScheduleStart,
     /// Limits the number of concurrent probes.
     pub(super) permits: Arc<Semaphore>,
-    pub(super) results: mpsc::Sender<Outcome>,
+    pub(super) results: mpsc::Sender<ProbeOutcome>,
 }
 
 /// The checker has stopped.
-struct Over;
+struct CheckerGone;
 
-impl Schedule {
+impl CheckSchedule {
     pub(super) async fn run(self) {
         // The task ends with the checker, or when it has nothing more to report.
-        let _: Result<(), Over> = match self.check.kind {
+        let _: Result<(), CheckerGone> = match self.check.kind {
             CheckKind::Http(_) | CheckKind::Tcp | CheckKind::Exec(_) | CheckKind::Grpc(_) => {
-                self.tries().await
+                self.probe_periodically().await
             }
-            CheckKind::Ttl(ms) => self.expires(ms).await,
-            CheckKind::Unit => self.watches().await,
+            CheckKind::Ttl(ms) => self.expire_ttl(ms).await,
+            CheckKind::Unit => self.watch_unit().await,
             // An alias mirrors another instance, which has its own tasks.
             CheckKind::Alias(_) => Ok(()),
         };
     }
 
-    async fn tries(&self) -> Result<(), Over> {
-        let starts = self.begin == Begin::Started;
+    async fn probe_periodically(&self) -> Result<(), CheckerGone> {
+        let starts = self.begin == ScheduleStart::Started;
         if starts {
-            self.answers().await?;
+            self.probe_until_started().await?;
         }
         for number in u64::from(starts).. {
-            let tried = self.tried(number).await?;
-            self.say(tried, false).await?;
+            let tried = self.run_probe(number).await?;
+            self.send_outcome(tried, false).await?;
         }
         Ok(())
     }
 
     /// Probes rapidly and reports nothing until a probe passes or the attempts run out, because the
     /// first result takes effect immediately.
-    async fn answers(&self) -> Result<(), Over> {
-        for number in 0..START_TRIES_MAX {
-            let tried = self.tried_after((START_PAUSE * number).min(START_PAUSE_MAX)).await?;
-            if tried.good || number + 1 == START_TRIES_MAX {
-                return self.say(tried, false).await;
+    async fn probe_until_started(&self) -> Result<(), CheckerGone> {
+        for number in 0..START_PROBES_MAX {
+            let tried = self.probe_after((START_PAUSE * number).min(START_PAUSE_MAX)).await?;
+            if tried.good || number + 1 == START_PROBES_MAX {
+                return self.send_outcome(tried, false).await;
             }
         }
         Ok(())
     }
 
     /// Waits until probe `number` is due and runs it.
-    async fn tried(&self, number: u64) -> Result<Try, Over> {
-        self.tried_after(wait_before(&self.check, number, random_permille())).await
+    async fn run_probe(&self, number: u64) -> Result<ProbeResult, CheckerGone> {
+        self.probe_after(wait_before(&self.check, number, random_permille())).await
     }
 
-    async fn tried_after(&self, pause: Duration) -> Result<Try, Over> {
+    async fn probe_after(&self, pause: Duration) -> Result<ProbeResult, CheckerGone> {
         sleep(pause).await;
-        let _permit = self.permits.acquire().await.map_err(|_| Over)?;
+        let _permit = self.permits.acquire().await.map_err(|_| CheckerGone)?;
         Ok(probe(&self.check, &self.target).await)
     }
 
     /// Fails the check once the TTL expires. An update replaces this schedule with a new one.
-    async fn expires(&self, ms: u64) -> Result<(), Over> {
+    async fn expire_ttl(&self, ms: u64) -> Result<(), CheckerGone> {
         let ttl = Duration::from_millis(ms);
         let age = match self.begin {
-            Begin::Said(age) => age,
-            Begin::Now | Begin::Started => Duration::ZERO,
+            ScheduleStart::Said(age) => age,
+            ScheduleStart::Now | ScheduleStart::Started => Duration::ZERO,
         };
         sleep(ttl.saturating_sub(age)).await;
         let output = format!("nobody has said how it is for {ttl:?}");
-        self.say(Try { good: false, output }, false).await
+        self.send_outcome(ProbeResult { good: false, output }, false).await
     }
 
     /// Polls the unit frequently and reports only changes.
-    async fn watches(&self) -> Result<(), Over> {
+    async fn watch_unit(&self) -> Result<(), CheckerGone> {
         let (mut last, mut last_run) = (None, None);
         loop {
             let tried = probe(&self.check, &self.target).await;
             // Read this after the probe. Otherwise a unit that starts between the two would pass
             // with stale results.
-            let run = self.target.run_inline();
+            let run = self.target.invocation_id();
             // A unit seen for the first time may have been running for a long time.
             let began = run.is_some() && last_run.is_some_and(|last| last != run);
             last_run = Some(run);
             if began || last.as_ref() != Some(&tried) {
                 last = Some(tried.clone());
-                self.say(tried, began).await?;
+                self.send_outcome(tried, began).await?;
             }
             sleep(UNIT_EVERY).await;
         }
     }
 
-    async fn say(&self, tried: Try, began: bool) -> Result<(), Over> {
-        let outcome = Outcome { instance: self.instance.clone(), run: self.run, tried, began };
-        self.results.send(outcome).await.map_err(|_| Over)
+    async fn send_outcome(&self, tried: ProbeResult, began: bool) -> Result<(), CheckerGone> {
+        let outcome = ProbeOutcome { instance: self.instance.clone(), run: self.run, tried, began };
+        self.results.send(outcome).await.map_err(|_| CheckerGone)
     }
 }

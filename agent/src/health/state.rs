@@ -27,7 +27,7 @@ pub enum CheckState {
 
 /// The result of one probe.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Try {
+pub struct ProbeResult {
     /// Whether it passed.
     pub good: bool,
     /// Human-readable output.
@@ -40,7 +40,7 @@ impl CheckState {
     /// The first probe takes effect immediately. After that, the status changes after `rise`
     /// consecutive passes or `fall` consecutive failures.
     #[must_use]
-    pub fn after(self, tried: &Try, rise: u32, fall: u32) -> Self {
+    pub fn after(self, tried: &ProbeResult, rise: u32, fall: u32) -> Self {
         let decided = || Self::Known { status: status(tried), against: 0 };
         let (held, against) = match self {
             Self::Unknown | Self::Restored(_) => return decided(),
@@ -68,7 +68,7 @@ impl CheckState {
 }
 
 /// Returns the health of an instance: passing if all of its checks pass, or it has none.
-pub fn fold<'a>(checks: impl IntoIterator<Item = &'a CheckStatus>) -> Health {
+pub fn combine_checks<'a>(checks: impl IntoIterator<Item = &'a CheckStatus>) -> Health {
     if checks.into_iter().all(|check| check.passing) { Health::Passing } else { Health::Critical }
 }
 
@@ -90,7 +90,7 @@ pub(super) fn wait_before(check: &CheckFile, number: u64, jitter_permille: u32) 
     Duration::from_millis(ms)
 }
 
-fn status(tried: &Try) -> CheckStatus {
+fn status(tried: &ProbeResult) -> CheckStatus {
     CheckStatus { passing: tried.good, output: clip(&tried.output) }
 }
 
@@ -115,8 +115,8 @@ mod tests {
 
     use super::*;
 
-    fn tried(good: bool) -> Try {
-        Try { good, output: if good { "up" } else { "down" }.to_owned() }
+    fn tried(good: bool) -> ProbeResult {
+        ProbeResult { good, output: if good { "up" } else { "down" }.to_owned() }
     }
 
     /// Returns the status after each probe in `tries`, with `+` for passing and `-` for failing.
@@ -155,9 +155,9 @@ mod tests {
     #[test]
     fn instance_passes_only_if_all_checks_pass() {
         let check = |passing| CheckStatus { passing, output: String::new() };
-        assert_eq!(fold(&[]), Health::Passing);
-        assert_eq!(fold(&[check(true), check(true)]), Health::Passing);
-        assert_eq!(fold(&[check(true), check(false)]), Health::Critical);
+        assert_eq!(combine_checks(&[]), Health::Passing);
+        assert_eq!(combine_checks(&[check(true), check(true)]), Health::Passing);
+        assert_eq!(combine_checks(&[check(true), check(false)]), Health::Critical);
     }
 
     #[test]

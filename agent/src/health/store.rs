@@ -16,7 +16,7 @@ use super::Report;
 const FILE_BYTES_MAX: u64 = 32 << 20;
 
 /// The time of the last update of each `ttl` check, by instance and check name.
-pub(super) type Said = BTreeMap<InstanceId, BTreeMap<String, UnixMillis>>;
+pub(super) type TtlUpdateTimes = BTreeMap<InstanceId, BTreeMap<String, UnixMillis>>;
 
 /// Stores check results in the data directory's `health` file, and TTL update times in
 /// `health-said`.
@@ -39,10 +39,10 @@ impl HealthStore {
 
     /// Returns the stored TTL update times, or none if the results file is newer. An older agent
     /// release does not write the times, so they would be stale after it has run.
-    pub(super) fn load_said(&self) -> Said {
+    pub(super) fn load_ttl_times(&self) -> TtlUpdateTimes {
         let modified = |path: &Path| path.metadata().and_then(|found| found.modified()).ok();
         if modified(&self.said) < modified(&self.path) {
-            return Said::new();
+            return TtlUpdateTimes::new();
         }
         read(&self.said)
     }
@@ -56,8 +56,8 @@ impl HealthStore {
 
     /// Saves `said` if it has changed. Most hosts have no TTL checks. Call this after `save`, which
     /// makes the stored times look stale.
-    pub(super) fn save_said(&self, said: &Said) {
-        if self.load_said() != *said {
+    pub(super) fn save_ttl_times(&self, said: &TtlUpdateTimes) {
+        if self.load_ttl_times() != *said {
             write(&self.said, said);
         }
     }
@@ -114,17 +114,17 @@ mod tests {
     fn ttl_update_times_round_trip() {
         let dir = tempfile::tempdir().unwrap();
         let store = HealthStore::new(dir.path());
-        store.save_said(&Said::new());
+        store.save_ttl_times(&TtlUpdateTimes::new());
         assert!(!dir.path().join("health-said").exists(), "nobody said anything");
         let times = BTreeMap::from([("ttl".to_owned(), UnixMillis(7))]);
-        let said = Said::from([("web-1".parse().unwrap(), times)]);
+        let said = TtlUpdateTimes::from([("web-1".parse().unwrap(), times)]);
         store.save(&Report::new());
-        store.save_said(&said);
-        assert_eq!(store.load_said(), said);
+        store.save_ttl_times(&said);
+        assert_eq!(store.load_ttl_times(), said);
         let file = std::fs::File::open(dir.path().join("health-said")).unwrap();
         file.set_modified(std::time::UNIX_EPOCH).unwrap();
-        assert_eq!(store.load_said(), Said::new(), "somebody else kept outcomes since");
-        store.save_said(&said);
-        assert_eq!(store.load_said(), said);
+        assert_eq!(store.load_ttl_times(), TtlUpdateTimes::new(), "somebody else kept outcomes since");
+        store.save_ttl_times(&said);
+        assert_eq!(store.load_ttl_times(), said);
     }
 }

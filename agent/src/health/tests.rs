@@ -8,7 +8,7 @@ use tokio::net::TcpListener;
 use tokio::time::timeout;
 
 use super::checker::age;
-use super::schedule::Outcome;
+use super::schedule::ProbeOutcome;
 use super::*;
 
 fn host(text: &str) -> Arc<HostState> {
@@ -17,7 +17,7 @@ fn host(text: &str) -> Arc<HostState> {
         let source = "web.toml".into();
         (
             file.id.clone(),
-            Arc::new(Declared { file, source, exec: Exec::Refused, out: Default::default() }),
+            Arc::new(DeclaredInstance { file, source, exec: Exec::Refused, out: Default::default() }),
         )
     });
     Arc::new(HostState { instances: declared.collect(), problems: vec![] })
@@ -42,7 +42,7 @@ fn check_names_are_unique_and_short() {
     );
     let host = host(&text);
     let names: Vec<_> =
-        named(&host.instances[&id("a")].file.checks).into_iter().map(|(name, _)| name).collect();
+        with_names(&host.instances[&id("a")].file.checks).into_iter().map(|(name, _)| name).collect();
     assert_eq!(names[..3], ["tcp", "tcp#2", "http:/h"]);
     assert_eq!(names[3].len(), 60);
 }
@@ -112,24 +112,24 @@ async fn restored_results_last_until_first_probe() {
     let health = |checker: &Checker| checker.report(&checker.instances[&id("a")]).health;
     assert_eq!(health(&checker), Health::Passing);
     let run = checker.instances[&id("a")].checks[0].run;
-    let tried = Try { good: false, output: "down".to_owned() };
-    checker.take(Outcome { instance: id("a"), run: run + 1, tried: tried.clone(), began: false });
+    let tried = ProbeResult { good: false, output: "down".to_owned() };
+    checker.record_outcome(ProbeOutcome { instance: id("a"), run: run + 1, tried: tried.clone(), began: false });
     assert_eq!(health(&checker), Health::Passing, "another run's");
-    checker.take(Outcome { instance: id("a"), run, tried, began: false });
+    checker.record_outcome(ProbeOutcome { instance: id("a"), run, tried, began: false });
     assert_eq!(health(&checker), Health::Critical);
 }
 
 /// A running health checker and its channels.
-struct Checked {
+struct RunningChecker {
     hosts: watch::Sender<Arc<HostState>>,
-    words: mpsc::Sender<Word>,
+    words: mpsc::Sender<HealthUpdate>,
     seen: watch::Receiver<Arc<Report>>,
     shutdown: CancellationToken,
     task: tokio::task::JoinHandle<()>,
     dir: tempfile::TempDir,
 }
 
-impl Checked {
+impl RunningChecker {
     fn start(text: &str, cgroups: Option<PathBuf>) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let (hosts, host) = watch::channel(host(text));
@@ -143,10 +143,10 @@ impl Checked {
         Self { hosts, words, seen, shutdown, task, dir }
     }
 
-    async fn says(&self, instance: &str, good: bool, output: &str) -> Result<(), String> {
+    async fn send_update(&self, instance: &str, good: bool, output: &str) -> Result<(), String> {
         let (reply, answer) = oneshot::channel();
-        let tried = Try { good, output: output.to_owned() };
-        self.words.send(Word { instances: vec![id(instance)], tried, reply }).await.unwrap();
+        let tried = ProbeResult { good, output: output.to_owned() };
+        self.words.send(HealthUpdate { instances: vec![id(instance)], tried, reply }).await.unwrap();
         answer.await.unwrap()
     }
 
@@ -160,17 +160,17 @@ impl Checked {
 async fn ttl_update_expires() {
     let text = "[instance.a]\nservice = \"a\"\nport = 1\ncheck = [{ ttl = \"3s\" }]\n\
                 [instance.b]\nservice = \"b\"\nport = 2\n";
-    let mut checked = Checked::start(text, None);
+    let mut checked = RunningChecker::start(text, None);
     until(&mut checked.seen, "a", Some(Health::Critical)).await;
-    checked.says("a", true, "fine").await.unwrap();
+    checked.send_update("a", true, "fine").await.unwrap();
     until(&mut checked.seen, "a", Some(Health::Passing)).await;
-    checked.says("a", true, "slow").await.unwrap();
+    checked.send_update("a", true, "slow").await.unwrap();
     let newest = |report: &Arc<Report>| report[&id("a")].checks["ttl"].output == "slow";
     timeout(Duration::from_secs(5), checked.seen.wait_for(newest)).await.unwrap().unwrap();
     until(&mut checked.seen, "a", Some(Health::Critical)).await;
     let said = checked.seen.borrow()[&id("a")].checks["ttl"].output.clone();
     assert_eq!(said, "nobody has said how it is for 3s");
-    let wrong = checked.says("b", true, "").await.unwrap_err();
+    let wrong = checked.send_update("b", true, "").await.unwrap_err();
     assert!(wrong.contains("[[instance.b.check]] with ttl = "), "{wrong}");
     checked.stop().await;
 }
@@ -212,19 +212,19 @@ async fn restart_or_edit_does_not_extend_ttl() {
 #[tokio::test]
 async fn repeated_ttl_update_writes_only_the_times_file() {
     let text = "[instance.a]\nservice = \"a\"\nport = 1\ncheck = [{ ttl = \"1h\" }]\n";
-    let checked = Checked::start(text, None);
+    let checked = RunningChecker::start(text, None);
     let store = HealthStore::new(checked.dir.path());
     let outcomes = checked.dir.path().join("health");
-    let mut before = Said::new();
+    let mut before = TtlUpdateTimes::new();
     for is_again in [false, true] {
-        checked.says("a", true, "fine").await.unwrap();
+        checked.send_update("a", true, "fine").await.unwrap();
         let kept = async {
-            while store.load_said() == before {
+            while store.load_ttl_times() == before {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         };
         timeout(Duration::from_secs(10), kept).await.unwrap();
-        before = store.load_said();
+        before = store.load_ttl_times();
         assert_eq!(outcomes.exists(), !is_again, "again: {is_again}");
         if !is_again {
             std::fs::remove_file(&outcomes).unwrap();
@@ -240,14 +240,14 @@ fn stalled_disk_does_not_delay_health() {
     let runtime = runtime.enable_all().max_blocking_threads(1).build().unwrap();
     runtime.block_on(async {
         let text = "[instance.a]\nservice = \"a\"\nport = 1\ncheck = [{ ttl = \"1h\" }]\n";
-        let mut checked = Checked::start(text, None);
+        let mut checked = RunningChecker::start(text, None);
         until(&mut checked.seen, "a", Some(Health::Critical)).await;
         let (stalls, stalled) = std::sync::mpsc::channel::<()>();
         let disk = tokio::task::spawn_blocking(move || stalled.recv().is_err());
-        checked.says("a", true, "fine").await.unwrap();
+        checked.send_update("a", true, "fine").await.unwrap();
         until(&mut checked.seen, "a", Some(Health::Passing)).await;
         tokio::time::sleep(SAVE_EVERY + Duration::from_millis(200)).await;
-        let heard = timeout(Duration::from_secs(5), checked.says("a", false, "down")).await;
+        let heard = timeout(Duration::from_secs(5), checked.send_update("a", false, "down")).await;
         heard.unwrap().unwrap();
         until(&mut checked.seen, "a", Some(Health::Critical)).await;
         drop(stalls);
@@ -274,7 +274,7 @@ async fn stopped_unit_fails_within_a_second() {
                 [instance.b]\nservice = \"b\"\nport = 2\ncheck = [{ alias = \"a\" }]\n\
                 [instance.c]\nservice = \"c\"\nport = 3\ncheck = [{ alias = \"b\" }]\n\
                 [instance.d]\nservice = \"d\"\nport = 4\ncheck = [{ alias = \"gone\" }]\n";
-    let mut checked = Checked::start(text, Some(root.path().to_owned()));
+    let mut checked = RunningChecker::start(text, Some(root.path().to_owned()));
     until(&mut checked.seen, "a", Some(Health::Passing)).await;
     until(&mut checked.seen, "b", Some(Health::Passing)).await;
     populated(0);
@@ -312,7 +312,7 @@ async fn restarted_unit_is_critical_until_its_port_responds() {
         "[instance.a]\nservice = \"a\"\nport = {port}\nunit = \"web.service\"\n\
          check = [{{ unit = true }}, {{ tcp = true, interval = \"1h\" }}]\n"
     );
-    let mut checked = Checked::start(&text, Some(root.path().to_owned()));
+    let mut checked = RunningChecker::start(&text, Some(root.path().to_owned()));
     until(&mut checked.seen, "a", Some(Health::Passing)).await;
     drop(up);
     populated(0);
@@ -334,10 +334,10 @@ async fn restarted_unit_is_critical_until_its_port_responds() {
 async fn instance_in_maintenance_drains_while_checks_continue() {
     let text = "[instance.a]\nservice = \"a\"\nport = 1\n\
                 [instance.b]\nservice = \"b\"\nport = 2\ncheck = [{ alias = \"a\" }]\n";
-    let mut checked = Checked::start(text, None);
+    let mut checked = RunningChecker::start(text, None);
     until(&mut checked.seen, "a", Some(Health::Passing)).await;
     let mut state = HostState::clone(&checked.hosts.borrow());
-    let mut declared = Declared::clone(&state.instances[&id("a")]);
+    let mut declared = DeclaredInstance::clone(&state.instances[&id("a")]);
     declared.out.maintenance = Some("a disk".to_owned());
     state.instances.insert(id("a"), Arc::new(declared));
     checked.hosts.send(Arc::new(state)).unwrap();
@@ -386,8 +386,8 @@ async fn undrained_instance_is_probed_first_if_its_unit_restarted() {
     assert_eq!(health(&checker), Health::Critical, "nobody knows yet whether it answers");
     // The first result takes effect, and the restart is already known by then.
     let outcome = outcomes.recv().await.unwrap();
-    let good = Try { good: true, output: "up".to_owned() };
-    checker.take(Outcome { tried: good, began: true, ..outcome });
+    let good = ProbeResult { good: true, output: "up".to_owned() };
+    checker.record_outcome(ProbeOutcome { tried: good, began: true, ..outcome });
     assert_eq!(health(&checker), Health::Passing);
 }
 

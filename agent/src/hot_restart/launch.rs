@@ -39,7 +39,7 @@ pub fn role() -> Role {
 pub fn launch() -> Option<Launch> {
     let mut words = env::args_os();
     let named = words.next().map(PathBuf::from).filter(|program| program.is_absolute());
-    let program = named.or_else(|| env::current_exe().ok()).filter(|_| notify::is_heard())?;
+    let program = named.or_else(|| env::current_exe().ok()).filter(|_| notify::is_enabled())?;
     let words: Vec<OsString> = words.collect();
     Some(Arc::new(move |wire: OwnedFd| {
         let mut command = tokio::process::Command::new(&program);
@@ -58,7 +58,7 @@ pub fn launch() -> Option<Launch> {
 
 /// Starts the successor and lets systemd adopt it. The launcher exits right away, because systemd
 /// only monitors its own children.
-pub fn pass_on() -> ExitCode {
+pub fn spawn_successor() -> ExitCode {
     let mut words = env::args_os();
     // The program path as `launch` passed it.
     let mut command = Command::new(words.next().unwrap_or_default());

@@ -12,7 +12,7 @@ use tokio::sync::Mutex;
 use tokio::time::timeout;
 
 use super::HandoverError;
-use super::wire::{Message, Wire, refused};
+use super::wire::{RestartMessage, RestartSocket, refused};
 
 /// Maximum number of listening sockets passed to the new process.
 const SOCKETS_MAX: usize = 16_384;
@@ -29,7 +29,7 @@ const CALLS_WITHIN: Duration = Duration::from_secs(1);
 /// A handle to the process that this one takes over from.
 #[derive(Debug)]
 pub struct Predecessor {
-    wire: Wire,
+    wire: RestartSocket,
     /// The number of the last query. The lock is held during a query, because all queries share one
     /// socket.
     asked: Mutex<u64>,
@@ -38,7 +38,7 @@ pub struct Predecessor {
 impl Predecessor {
     /// Creates a handle from the socket that the old process passed to this one.
     pub fn new(wire: OwnedFd) -> Self {
-        Self { wire: Wire::new(wire), asked: Mutex::default() }
+        Self { wire: RestartSocket::new(wire), asked: Mutex::default() }
     }
 
     /// Creates a handle from the socket passed as standard input. That stays open, so that the old
@@ -52,16 +52,16 @@ impl Predecessor {
 
     /// Reports why this process cannot take over. The old process keeps running.
     pub fn refuse(&self, why: &(dyn Error + 'static)) {
-        if let Err(error) = self.wire.say(&refused(&Chain(why).to_string()), &[]) {
+        if let Err(error) = self.wire.send(&refused(&Chain(why).to_string()), &[]) {
             tracing::debug!("the old process does not hear: {error}");
         }
     }
 
     /// Asks the old process to finish draining soon, because this process is about to hand over in
     /// turn and only two may run at a time.
-    pub(crate) fn press(&self) {
+    pub(crate) fn hurry_drain(&self) {
         // An error means that the process has already exited.
-        let _gone = self.wire.say(&Message::Over, &[]);
+        let _gone = self.wire.send(&RestartMessage::Over, &[]);
     }
 
     /// Returns the number of requests to the instance of `service` on `port` that the old process
@@ -72,18 +72,18 @@ impl Predecessor {
             let mut asked = self.asked.lock().await;
             *asked += 1;
             let number = *asked;
-            let question = Message::Calls { number, service: service.clone(), port };
-            if let Err(why) = self.wire.say(&question, &[]) {
-                return u64::from(!is_end(&why));
+            let question = RestartMessage::Calls { number, service: service.clone(), port };
+            if let Err(why) = self.wire.send(&question, &[]) {
+                return u64::from(!is_peer_gone(&why));
             }
             loop {
-                match self.wire.hear().await {
-                    Ok((Message::Carries { number: of, calls }, _)) if of == number => {
+                match self.wire.recv().await {
+                    Ok((RestartMessage::Carries { number: of, calls }, _)) if of == number => {
                         return calls;
                     }
                     // A late response, or a message from a later release.
                     Ok(_) => {}
-                    Err(why) if is_end(&why) => return 0,
+                    Err(why) if is_peer_gone(&why) => return 0,
                     Err(why) if why.kind() == io::ErrorKind::InvalidData => {}
                     Err(_) => return 1,
                 }
@@ -94,19 +94,19 @@ impl Predecessor {
 
     /// Resolves once the old process has exited. Cancel safe.
     pub(crate) async fn ended(&self) {
-        self.wire.gone().await;
+        self.wire.wait_for_peer_exit().await;
     }
 
     /// Receives the old process's listening sockets.
     pub(crate) async fn sockets(&self) -> Result<Vec<OwnedFd>, HandoverError> {
         let mut all = Vec::new();
         loop {
-            match self.hear(TAKE_WITHIN).await? {
-                (Message::Sockets { more: true }, part) if all.len() < SOCKETS_MAX => {
+            match self.recv(TAKE_WITHIN).await? {
+                (RestartMessage::Sockets { more: true }, part) if all.len() < SOCKETS_MAX => {
                     all.extend(part);
                 }
-                (Message::Sockets { more: false }, _) => return Ok(all),
-                (other, _) => return Err(out_of_turn(&other)),
+                (RestartMessage::Sockets { more: false }, _) => return Ok(all),
+                (other, _) => return Err(unexpected_message(&other)),
             }
         }
     }
@@ -114,43 +114,43 @@ impl Predecessor {
     /// Reports that this process is ready to take over, and waits for the data directory lock.
     /// After that, this process is the writer.
     pub(crate) async fn prepared(&self) -> Result<File, HandoverError> {
-        let message = Message::Prepared { pid: std::process::id() };
-        match self.ask(&message, TAKE_WITHIN).await? {
-            (Message::Take, fds) => match fds.into_iter().next() {
+        let message = RestartMessage::Prepared { pid: std::process::id() };
+        match self.round_trip(&message, TAKE_WITHIN).await? {
+            (RestartMessage::Take, fds) => match fds.into_iter().next() {
                 Some(lock) => Ok(lock.into()),
                 None => Err(HandoverError::Wire(io::Error::other("found no lock"))),
             },
-            (other, _) => Err(out_of_turn(&other)),
+            (other, _) => Err(unexpected_message(&other)),
         }
     }
 
     /// Reports that this process is serving, and waits until it is the service's main process.
     pub(crate) async fn serving(&self) -> Result<(), HandoverError> {
-        match self.ask(&Message::Serving, LEAD_WITHIN).await? {
-            (Message::Lead, _) => Ok(()),
-            (other, _) => Err(out_of_turn(&other)),
+        match self.round_trip(&RestartMessage::Serving, LEAD_WITHIN).await? {
+            (RestartMessage::Lead, _) => Ok(()),
+            (other, _) => Err(unexpected_message(&other)),
         }
     }
 
-    async fn ask(&self, message: &Message, within: Duration) -> Result<Heard, HandoverError> {
-        self.wire.say(message, &[]).map_err(HandoverError::Wire)?;
-        self.hear(within).await
+    async fn round_trip(&self, message: &RestartMessage, within: Duration) -> Result<ReceivedMessage, HandoverError> {
+        self.wire.send(message, &[]).map_err(HandoverError::Wire)?;
+        self.recv(within).await
     }
 
-    async fn hear(&self, within: Duration) -> Result<Heard, HandoverError> {
-        let heard = timeout(within, self.wire.hear()).await;
+    async fn recv(&self, within: Duration) -> Result<ReceivedMessage, HandoverError> {
+        let heard = timeout(within, self.wire.recv()).await;
         heard.map_err(|_| HandoverError::Late(within))?.map_err(HandoverError::Wire)
     }
 }
 
 /// Returns whether the error means that the other process has exited.
-fn is_end(why: &io::Error) -> bool {
+fn is_peer_gone(why: &io::Error) -> bool {
     use io::ErrorKind::{BrokenPipe, ConnectionReset, NotConnected, UnexpectedEof};
     matches!(why.kind(), BrokenPipe | ConnectionReset | NotConnected | UnexpectedEof)
 }
 
-type Heard = (Message, Vec<OwnedFd>);
+type ReceivedMessage = (RestartMessage, Vec<OwnedFd>);
 
-fn out_of_turn(message: &Message) -> HandoverError {
+fn unexpected_message(message: &RestartMessage) -> HandoverError {
     HandoverError::Wire(io::Error::other(format!("found {message:?} out of turn")))
 }

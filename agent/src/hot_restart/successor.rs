@@ -10,8 +10,8 @@ use mesh_sys::fd_pass::FDS_MAX;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::time::timeout;
 
-use super::wire::{Message, Wire};
-use super::{Carried, Handover, HandoverError};
+use super::wire::{RestartMessage, RestartSocket};
+use super::{InFlightCounts, Handover, HandoverError};
 
 /// The timeout for the launcher to start the new process and exit.
 const LAUNCHED_WITHIN: Duration = Duration::from_secs(10);
@@ -23,21 +23,21 @@ const PREPARED_WITHIN: Duration = Duration::from_secs(30);
 const SERVING_WITHIN: Duration = Duration::from_secs(15);
 
 /// How long a new process that failed to take over gets to exit on its own.
-const ENDS_WITHIN: Duration = Duration::from_secs(1);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long to wait for a killed process to exit.
-const ENDED_WITHIN: Duration = Duration::from_secs(5);
+const KILL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A handle to the process that takes over from this one.
 #[derive(Debug)]
 pub(crate) struct Successor {
-    wire: Wire,
+    wire: RestartSocket,
     pid: u32,
 }
 
 /// Why an old process must exit before it has finished draining.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Over {
+pub(crate) enum DrainCutoff {
     /// The new process is about to hand over in turn.
     Pressed,
     /// The new process has exited.
@@ -53,7 +53,7 @@ impl Successor {
     /// anything.
     pub(crate) async fn start(handover: &Handover) -> Result<Self, HandoverError> {
         let launch = handover.launch.as_ref().ok_or(HandoverError::Alone)?;
-        let (wire, other) = Wire::pair().map_err(HandoverError::Wire)?;
+        let (wire, other) = RestartSocket::pair().map_err(HandoverError::Wire)?;
         let launched = timeout(LAUNCHED_WITHIN, launch(other)).await;
         let launched = launched.map_err(|_| HandoverError::Late(LAUNCHED_WITHIN))?;
         launched.map_err(HandoverError::Launch)?;
@@ -61,7 +61,7 @@ impl Successor {
         // opened or closed while it was starting.
         handover.settle().await;
         let sockets = handover.listeners.copies();
-        match sockets.and_then(|all| give(&wire, &all)) {
+        match sockets.and_then(|all| send_sockets(&wire, &all)) {
             // The new process has exited, and its last message has the reason.
             Err(why)
                 if matches!(
@@ -70,8 +70,8 @@ impl Successor {
                 ) => {}
             given => given.map_err(HandoverError::Wire)?,
         }
-        match expect(&wire, PREPARED_WITHIN).await? {
-            Message::Prepared { pid } => Ok(Self { wire, pid }),
+        match recv_within(&wire, PREPARED_WITHIN).await? {
+            RestartMessage::Prepared { pid } => Ok(Self { wire, pid }),
             other => Err(unexpected(&other)),
         }
     }
@@ -81,26 +81,26 @@ impl Successor {
     ///
     /// # Errors
     /// Returns `HandoverError`. The new process has then exited, and this one may write again.
-    pub(crate) async fn take(&self, lock: &File) -> Result<(), HandoverError> {
-        let said = self.wire.say(&Message::Take, &[lock.as_fd()]);
+    pub(crate) async fn transfer_lock(&self, lock: &File) -> Result<(), HandoverError> {
+        let said = self.wire.send(&RestartMessage::Take, &[lock.as_fd()]);
         let served = match said {
-            Ok(()) => expect(&self.wire, SERVING_WITHIN).await,
+            Ok(()) => recv_within(&self.wire, SERVING_WITHIN).await,
             Err(why) => Err(HandoverError::Wire(why)),
         };
         let failed = match served {
-            Ok(Message::Serving) => return Ok(()),
+            Ok(RestartMessage::Serving) => return Ok(()),
             Ok(other) => unexpected(&other),
             Err(why) => why,
         };
-        self.end().await;
+        self.terminate().await;
         Err(failed)
     }
 
     /// Makes the new process the service's main process. This one must have sent all of its systemd
     /// notifications.
-    pub(crate) fn lead(&self) {
+    pub(crate) fn promote(&self) {
         notify::main_pid(self.pid);
-        if let Err(why) = self.wire.say(&Message::Lead, &[]) {
+        if let Err(why) = self.wire.send(&RestartMessage::Lead, &[]) {
             tracing::warn!("the new process is gone already: {why}");
         }
     }
@@ -112,27 +112,27 @@ impl Successor {
 
     /// Resolves once this process must exit. Until then, responds to the new process's queries
     /// about in-flight requests.
-    pub(crate) async fn over(&self, carried: &Carried) -> Over {
+    pub(crate) async fn wait_for_cutoff(&self, carried: &InFlightCounts) -> DrainCutoff {
         loop {
-            match self.wire.hear().await {
-                Ok((Message::Over, _)) => return Over::Pressed,
-                Ok((Message::Calls { number, service, port }, _)) => {
+            match self.wire.recv().await {
+                Ok((RestartMessage::Over, _)) => return DrainCutoff::Pressed,
+                Ok((RestartMessage::Calls { number, service, port }, _)) => {
                     let calls = carried.calls(&service, port).await;
                     // Without a response, the new process assumes that requests are in flight.
-                    let _ = self.wire.say(&Message::Carries { number, calls }, &[]);
+                    let _ = self.wire.send(&RestartMessage::Carries { number, calls }, &[]);
                 }
                 Ok(_) => {}
                 // A later release may send unknown messages.
                 Err(why) if why.kind() == io::ErrorKind::InvalidData => {}
-                Err(_) => return Over::Ended,
+                Err(_) => return DrainCutoff::Ended,
             }
         }
     }
 
     /// Kills the new process unless it exits on its own, because two processes must never write at
     /// once.
-    async fn end(&self) {
-        if timeout(ENDS_WITHIN, self.wire.gone()).await.is_ok() {
+    async fn terminate(&self) {
+        if timeout(EXIT_TIMEOUT, self.wire.wait_for_peer_exit()).await.is_ok() {
             return;
         }
         // The process still holds its end of the socket, so the pid has not been reused.
@@ -142,24 +142,24 @@ impl Successor {
         {
             tracing::warn!("cannot end the new process: {why}");
         }
-        if timeout(ENDED_WITHIN, self.wire.gone()).await.is_err() {
+        if timeout(KILL_TIMEOUT, self.wire.wait_for_peer_exit()).await.is_err() {
             tracing::error!(pid = self.pid, "the new process does not end");
         }
     }
 }
 
-fn give(wire: &Wire, sockets: &[OwnedFd]) -> io::Result<()> {
+fn send_sockets(wire: &RestartSocket, sockets: &[OwnedFd]) -> io::Result<()> {
     let borrowed: Vec<_> = sockets.iter().map(AsFd::as_fd).collect();
     for part in borrowed.chunks(FDS_MAX) {
-        wire.say(&Message::Sockets { more: true }, part)?;
+        wire.send(&RestartMessage::Sockets { more: true }, part)?;
     }
-    wire.say(&Message::Sockets { more: false }, &[])
+    wire.send(&RestartMessage::Sockets { more: false }, &[])
 }
 
-async fn expect(wire: &Wire, within: Duration) -> Result<Message, HandoverError> {
-    match timeout(within, wire.hear()).await {
+async fn recv_within(wire: &RestartSocket, within: Duration) -> Result<RestartMessage, HandoverError> {
+    match timeout(within, wire.recv()).await {
         Err(_) => Err(HandoverError::Late(within)),
-        Ok(Ok((Message::Refused { why }, _))) => Err(HandoverError::Refused(why)),
+        Ok(Ok((RestartMessage::Refused { why }, _))) => Err(HandoverError::Refused(why)),
         Ok(Ok((message, _))) => Ok(message),
         Ok(Err(why)) => Err(match why.kind() {
             io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset => HandoverError::Ended,
@@ -168,7 +168,7 @@ async fn expect(wire: &Wire, within: Duration) -> Result<Message, HandoverError>
     }
 }
 
-fn unexpected(message: &Message) -> HandoverError {
+fn unexpected(message: &RestartMessage) -> HandoverError {
     HandoverError::Wire(io::Error::other(format!("found {message:?} out of turn")))
 }
 
@@ -209,13 +209,13 @@ mod tests {
     async fn in_flight_counts_include_old_processes_until_they_exit() {
         let carried = |calls: u64, before| {
             let here = Arc::new(move |_: &_, port| if port == 8080 { calls } else { 0 });
-            Carried { here, before }
+            InFlightCounts { here, before }
         };
         let process = |calls, before| {
-            let (wire, other) = Wire::pair().unwrap();
+            let (wire, other) = RestartSocket::pair().unwrap();
             let old = Successor { wire, pid: 0 };
             let carried = carried(calls, before);
-            let task = tokio::spawn(async move { old.over(&carried).await });
+            let task = tokio::spawn(async move { old.wait_for_cutoff(&carried).await });
             (Arc::new(Predecessor::new(other)), task)
         };
         let (oldest, first) = process(4, None);
@@ -234,7 +234,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn unresponsive_process_counts_as_one_request() {
-        let (_silent, other) = Wire::pair().unwrap();
+        let (_silent, other) = RestartSocket::pair().unwrap();
         let before = Predecessor::new(other);
         assert_eq!(before.calls(&"orders".parse().unwrap(), 8080).await, 1);
     }

@@ -24,7 +24,7 @@ const WHY_CHARS_MAX: usize = 1_000;
 /// The protocol's messages, in the order of a successful hot restart.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum Message {
+pub(super) enum RestartMessage {
     /// Old to new: a batch of listening sockets, and whether more follow.
     Sockets { more: bool },
     /// New to old: the new process is ready to take over.
@@ -48,9 +48,9 @@ pub(super) enum Message {
 
 /// One end of the socket pair.
 #[derive(Debug)]
-pub(super) struct Wire(OwnedFd);
+pub(super) struct RestartSocket(OwnedFd);
 
-impl Wire {
+impl RestartSocket {
     /// Creates a socket pair. The second end is for the other process.
     pub(super) fn pair() -> io::Result<(Self, OwnedFd)> {
         let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
@@ -64,14 +64,14 @@ impl Wire {
 
     /// Sends `message`. This never blocks, because the kernel buffer exceeds what can be
     /// outstanding.
-    pub(super) fn say(&self, message: &Message, fds: &[BorrowedFd<'_>]) -> io::Result<()> {
+    pub(super) fn send(&self, message: &RestartMessage, fds: &[BorrowedFd<'_>]) -> io::Result<()> {
         let bytes = serde_json::to_vec(message)?;
         send_fds(&self.0, &bytes, fds).map(drop)
     }
 
     /// Receives the next message, or `UnexpectedEof` once the other process has exited. Cancel
     /// safe.
-    pub(super) async fn hear(&self) -> io::Result<(Message, Vec<OwnedFd>)> {
+    pub(super) async fn recv(&self) -> io::Result<(RestartMessage, Vec<OwnedFd>)> {
         // This is not a datagram socket, but `UnixDatagram` offers readiness with message
         // boundaries.
         let end = UnixDatagram::from_std(self.0.try_clone()?.into())?;
@@ -89,18 +89,18 @@ impl Wire {
     }
 
     /// Resolves once the other process has exited. Cancel safe.
-    pub(super) async fn gone(&self) {
+    pub(super) async fn wait_for_peer_exit(&self) {
         let goes_on = |heard: &io::Result<_>| {
             // A later release may send unknown messages.
             !matches!(heard, Err(why) if why.kind() != io::ErrorKind::InvalidData)
         };
-        while goes_on(&self.hear().await) {}
+        while goes_on(&self.recv().await) {}
     }
 }
 
 /// Builds a `Refused` message, truncating `why` to fit.
-pub(super) fn refused(why: &str) -> Message {
-    Message::Refused { why: why.chars().take(WHY_CHARS_MAX).collect() }
+pub(super) fn refused(why: &str) -> RestartMessage {
+    RestartMessage::Refused { why: why.chars().take(WHY_CHARS_MAX).collect() }
 }
 
 #[cfg(test)]
@@ -113,37 +113,37 @@ mod tests {
 
     #[tokio::test]
     async fn message_boundaries_are_kept_and_exit_is_detected() {
-        let (one, other) = Wire::pair().unwrap();
-        let other = Wire::new(other);
+        let (one, other) = RestartSocket::pair().unwrap();
+        let other = RestartSocket::new(other);
         let long = refused(&"\"é".repeat(5_000));
         let file = tempfile::tempfile().unwrap();
-        let said = [Message::Prepared { pid: 7 }, Message::Take, long.clone()];
-        one.say(&said[0], &[]).unwrap();
-        one.say(&said[1], &[file.as_fd()]).unwrap();
-        one.say(&said[2], &[]).unwrap();
+        let said = [RestartMessage::Prepared { pid: 7 }, RestartMessage::Take, long.clone()];
+        one.send(&said[0], &[]).unwrap();
+        one.send(&said[1], &[file.as_fd()]).unwrap();
+        one.send(&said[2], &[]).unwrap();
         for (message, fds) in said.iter().zip([0, 1, 0]) {
-            let heard = other.hear().await.unwrap();
+            let heard = other.recv().await.unwrap();
             assert_eq!((&heard.0, heard.1.len()), (message, fds));
         }
         drop(one);
-        assert_eq!(other.hear().await.unwrap_err().kind(), io::ErrorKind::UnexpectedEof);
-        other.gone().await;
+        assert_eq!(other.recv().await.unwrap_err().kind(), io::ErrorKind::UnexpectedEof);
+        other.wait_for_peer_exit().await;
     }
 
     #[tokio::test]
     async fn last_message_is_received_after_connection_reset() {
-        let (one, other) = Wire::pair().unwrap();
-        let other = Wire::new(other);
-        other.say(&refused("no room"), &[]).unwrap();
-        one.say(&Message::Take, &[]).unwrap();
+        let (one, other) = RestartSocket::pair().unwrap();
+        let other = RestartSocket::new(other);
+        other.send(&refused("no room"), &[]).unwrap();
+        one.send(&RestartMessage::Take, &[]).unwrap();
         drop(other);
-        assert_eq!(one.hear().await.unwrap().0, refused("no room"));
-        assert_eq!(one.hear().await.unwrap_err().kind(), io::ErrorKind::UnexpectedEof);
+        assert_eq!(one.recv().await.unwrap().0, refused("no room"));
+        assert_eq!(one.recv().await.unwrap_err().kind(), io::ErrorKind::UnexpectedEof);
     }
 
     #[test]
     fn unknown_fields_are_ignored() {
-        let heard = serde_json::from_str::<Message>(r#"{"prepared":{"pid":7,"version":"9"}}"#);
-        assert_eq!(heard.unwrap(), Message::Prepared { pid: 7 });
+        let heard = serde_json::from_str::<RestartMessage>(r#"{"prepared":{"pid":7,"version":"9"}}"#);
+        assert_eq!(heard.unwrap(), RestartMessage::Prepared { pid: 7 });
     }
 }

@@ -15,7 +15,7 @@ use mesh_net::telemetry::Chain;
 use mesh_net::tls::Svid;
 use mesh_net::token::{InvalidToken, JoinToken, Secret, TOKEN_BYTES_MAX, TokenKind};
 
-use super::{Enrolled, IdentityStore, LeafError, StoreError, leaf};
+use super::{Enrolled, IdentityStore, LeafError, StoreError, parse_leaf};
 use crate::backoff;
 
 /// The parameters of an enrollment.
@@ -115,7 +115,7 @@ pub async fn load_or_enrol(
             let (enrolled, configured) = (enrolled.host.node, join.node.clone());
             return Err(EnrolError::OtherNode { enrolled, configured });
         }
-        let svid = leaf(&enrolled.chain_pem, &key, &enrolled.host.node_id())?;
+        let svid = parse_leaf(&enrolled.chain_pem, &key, &enrolled.host.node_id())?;
         return Ok((enrolled, svid));
     }
     let token = read_token(join.token_file.ok_or(EnrolError::NoToken)?)?;
@@ -133,15 +133,15 @@ pub async fn load_or_enrol(
         port: join.port,
         csr_pem: csr::csr_for(&key)?,
     };
-    let enrolled = ask(&client, &request, join.servers).await?;
-    let svid = leaf(&enrolled.chain_pem, &key, &enrolled.host.node_id())?;
+    let enrolled = enrol_with_retries(&client, &request, join.servers).await?;
+    let svid = parse_leaf(&enrolled.chain_pem, &key, &enrolled.host.node_id())?;
     store.put_enrolled(&enrolled)?;
     tracing::info!(node = %join.node, mesh = %enrolled.host.trust_domain, "joined the mesh");
-    forget_token(join.token_file);
+    delete_token(join.token_file);
     Ok((enrolled, svid))
 }
 
-fn refused(node: &NodeName, why: ClientError) -> EnrolError {
+fn rejection_error(node: &NodeName, why: ClientError) -> EnrolError {
     match &why {
         ClientError::Api { error, .. } if error.code == "exists" => {
             EnrolError::Known { node: node.clone(), source: why.into() }
@@ -150,7 +150,7 @@ fn refused(node: &NodeName, why: ClientError) -> EnrolError {
     }
 }
 
-async fn ask(
+async fn enrol_with_retries(
     client: &Client, request: &EnrolRequest, servers: &[String],
 ) -> Result<Enrolled, EnrolError> {
     let mut attempt = 0;
@@ -168,7 +168,7 @@ async fn ask(
                 ErrorKind::Invalid
                 | ErrorKind::Forbidden
                 | ErrorKind::NotFound
-                | ErrorKind::Conflict => return Err(refused(&request.node, why)),
+                | ErrorKind::Conflict => return Err(rejection_error(&request.node, why)),
             },
         }
     };
@@ -215,7 +215,7 @@ fn node_key(store: &IdentityStore) -> Result<Vec<u8>, EnrolError> {
 }
 
 /// Deletes the used token. Failure is harmless, because the token cannot be used again.
-fn forget_token(path: Option<&Path>) {
+fn delete_token(path: Option<&Path>) {
     let Some(path) = path else { return };
     if let Err(why) = std::fs::remove_file(path) {
         tracing::debug!(path = %path.display(), "the used join token stays: {why}");

@@ -19,12 +19,12 @@ use mesh_proxy::state::identities::Identities;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::revalidate::{Standing, Standings};
-use super::store::KeptSvid;
-use super::{Enrolled, IdentityStore, StoreError, leaf, naming, renew_at};
-use crate::api_clients::Clients;
+use super::revalidate::{CertAction, CertChecker};
+use super::store::StoredSvid;
+use super::{Enrolled, IdentityStore, StoreError, parse_leaf, check_identity, renew_at};
+use crate::api_clients::ApiClients;
 use crate::registry::HostState;
-use crate::status::Board;
+use crate::status::StatusRegistry;
 use crate::{Clock, backoff};
 
 const UNUSED_GRACE_MS: u64 = 10 * 60 * 1000;
@@ -32,34 +32,34 @@ const UNUSED_GRACE_MS: u64 = 10 * 60 * 1000;
 /// The period over which hosts spread the renewal of certificates that no longer chain to a trusted
 /// root CA.
 const FOREIGN_MS_MAX: u64 = 5_000;
-const WAIT_LEAST: Duration = Duration::from_millis(50);
-const WAIT_MOST: Duration = Duration::from_secs(30);
+const WAKE_INTERVAL_MIN: Duration = Duration::from_millis(50);
+const WAKE_INTERVAL_MAX: Duration = Duration::from_secs(30);
 
 /// The dependencies of the certificate manager.
-pub(crate) struct Keeper {
+pub(crate) struct CertManager {
     pub(crate) identities: Arc<Identities>,
     pub(crate) store: IdentityStore,
     pub(crate) enrolled: Enrolled,
-    pub(crate) clients: Arc<Clients>,
+    pub(crate) clients: Arc<ApiClients>,
     pub(crate) host: watch::Receiver<Arc<HostState>>,
     /// Changes when instances were registered, after which their services can get certificates.
     pub(crate) registered: watch::Receiver<u64>,
     /// Changes with the active config, and therefore with the trust bundle.
     pub(crate) live: watch::Receiver<u64>,
-    pub(crate) board: Arc<Board>,
+    pub(crate) board: Arc<StatusRegistry>,
     pub(crate) clock: Clock,
 }
 
 /// The subject of a certificate.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Owner {
+enum CertOwner {
     Node,
     Service(ServiceName),
 }
 
 /// The renewal schedule of one certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Slot {
+struct RenewalSlot {
     due: UnixMillis,
     /// Whether `due` comes from a backoff delay rather than from the certificate's validity.
     paused: bool,
@@ -71,15 +71,15 @@ struct Slot {
 
 /// Keeps all certificates renewed until `shutdown`. A request in flight at that point is dropped,
 /// which at worst wastes one certificate.
-pub(crate) async fn run(mut keeper: Keeper, shutdown: CancellationToken) {
+pub(crate) async fn run(mut keeper: CertManager, shutdown: CancellationToken) {
     let (mut slots, mut checked) = (BTreeMap::new(), None);
     let node = keeper.identities.node().current();
-    slots.insert(Owner::Node, Slot::after(&node));
+    slots.insert(CertOwner::Node, RenewalSlot::after(&node));
     for service in keeper.identities.services() {
         let held = keeper.identities.service(&service);
-        slots.extend(held.map(|held| (Owner::Service(service), Slot::after(&held.current()))));
+        slots.extend(held.map(|held| (CertOwner::Service(service), RenewalSlot::after(&held.current()))));
     }
-    keeper.show();
+    keeper.publish_status();
     let stopped = shutdown.clone();
     let work = async {
         loop {
@@ -87,14 +87,14 @@ pub(crate) async fn run(mut keeper: Keeper, shutdown: CancellationToken) {
             let forbidden = keeper.board.status().barred;
             let mut services = keeper.host.borrow_and_update().services();
             services.retain(|service| !forbidden.contains(service));
-            follow(&mut slots, &services, now);
-            bound_pauses(&mut slots, now);
-            keeper.forget(&mut slots, &forbidden, now);
-            keeper.recheck(&mut slots, &mut checked, now);
-            let due: Vec<Owner> =
+            sync_slots(&mut slots, &services, now);
+            cap_delays(&mut slots, now);
+            keeper.remove_unused(&mut slots, &forbidden, now);
+            keeper.revalidate(&mut slots, &mut checked, now);
+            let due: Vec<CertOwner> =
                 slots.iter().filter(|(_, slot)| slot.due <= now).map(|(o, _)| o.clone()).collect();
-            keeper.round(&mut slots, due).await;
-            keeper.show();
+            keeper.renew_due(&mut slots, due).await;
+            keeper.publish_status();
             keeper.wait(&mut slots, &forbidden).await;
         }
     };
@@ -110,9 +110,9 @@ pub(crate) fn restore(
     let read = |service: &ServiceName| -> Result<Option<Svid>, Box<dyn std::error::Error>> {
         let Some(kept) = store.svid(service)? else { return Ok(None) };
         let svid = Svid::from_kept(&kept.chain_pem, &kept.key_der)?;
-        Ok(Some(naming(svid, &host.service_id(service))?))
+        Ok(Some(check_identity(svid, &host.service_id(service))?))
     };
-    identities.begin_with(services.iter().filter_map(|service| {
+    identities.set_initial(services.iter().filter_map(|service| {
         match read(service) {
             Ok(Some(svid)) if svid.not_after > now => return Some((service.clone(), svid)),
             Ok(Some(_)) => tracing::info!(%service, "kept certificate has expired"),
@@ -125,7 +125,7 @@ pub(crate) fn restore(
     }));
 }
 
-impl Slot {
+impl RenewalSlot {
     fn new(due: UnixMillis) -> Self {
         Self { due, paused: false, attempt: 0, unused: None }
     }
@@ -154,41 +154,41 @@ impl Slot {
 
 /// Ensures that each of the sorted `services` has a slot, and marks all other services' slots as
 /// unused.
-fn follow(slots: &mut BTreeMap<Owner, Slot>, services: &[ServiceName], now: UnixMillis) {
+fn sync_slots(slots: &mut BTreeMap<CertOwner, RenewalSlot>, services: &[ServiceName], now: UnixMillis) {
     for service in services {
-        let slot = slots.entry(Owner::Service(service.clone())).or_insert(Slot::new(now));
+        let slot = slots.entry(CertOwner::Service(service.clone())).or_insert(RenewalSlot::new(now));
         slot.unused = None;
     }
     for (owner, slot) in slots.iter_mut() {
         match owner {
-            Owner::Service(service) if services.binary_search(service).is_err() => {
+            CertOwner::Service(service) if services.binary_search(service).is_err() => {
                 slot.unused.get_or_insert(now);
                 slot.due = UnixMillis(u64::MAX);
             }
-            Owner::Service(_) if slot.due == UnixMillis(u64::MAX) => slot.due = now,
-            Owner::Service(_) | Owner::Node => {}
+            CertOwner::Service(_) if slot.due == UnixMillis(u64::MAX) => slot.due = now,
+            CertOwner::Service(_) | CertOwner::Node => {}
         }
     }
 }
 
 /// Caps every backoff delay at the maximum, because the clock may have been ahead when it began and
 /// set back since.
-fn bound_pauses(slots: &mut BTreeMap<Owner, Slot>, now: UnixMillis) {
+fn cap_delays(slots: &mut BTreeMap<CertOwner, RenewalSlot>, now: UnixMillis) {
     for slot in slots.values_mut().filter(|slot| slot.paused && slot.unused.is_none()) {
         slot.due = slot.due.min(now.plus(RECONNECT_MS_MAX));
     }
 }
 
-impl Keeper {
+impl CertManager {
     /// Removes certificates that have been unused for the grace period, which keeps a rewritten
     /// host file from costing a service its certificate. Those of `forbidden` services are removed
     /// immediately, so that nothing on this host can act as them.
-    fn forget(
-        &self, slots: &mut BTreeMap<Owner, Slot>, forbidden: &BTreeSet<ServiceName>,
+    fn remove_unused(
+        &self, slots: &mut BTreeMap<CertOwner, RenewalSlot>, forbidden: &BTreeSet<ServiceName>,
         now: UnixMillis,
     ) {
         slots.retain(|owner, slot| {
-            let Owner::Service(service) = owner else { return true };
+            let CertOwner::Service(service) = owner else { return true };
             let is_recent = slot.unused.is_none_or(|since| now.since(since) < UNUSED_GRACE_MS);
             let keep = is_recent && !forbidden.contains(service);
             if !keep {
@@ -201,8 +201,8 @@ impl Keeper {
 
     /// Schedules the replacement of certificates that are no longer valid, whenever the trust
     /// bundle has changed.
-    fn recheck(
-        &mut self, slots: &mut BTreeMap<Owner, Slot>, checked: &mut Option<Arc<Bundle>>,
+    fn revalidate(
+        &mut self, slots: &mut BTreeMap<CertOwner, RenewalSlot>, checked: &mut Option<Arc<Bundle>>,
         now: UnixMillis,
     ) {
         self.live.mark_unchanged();
@@ -211,23 +211,23 @@ impl Keeper {
             return;
         }
         *checked = Some(bundle);
-        let mut standings = Standings::new(&trust, now);
+        let mut standings = CertChecker::new(&trust, now);
         for (owner, slot) in slots.iter_mut().filter(|(_, slot)| slot.unused.is_none()) {
             let source = match owner {
-                Owner::Node => Some(self.identities.node()),
-                Owner::Service(service) => self.identities.service(service),
+                CertOwner::Node => Some(self.identities.node()),
+                CertOwner::Service(service) => self.identities.service(service),
             };
             let Some(svid) = source.map(|source| source.current()) else { continue };
-            let wait = match standings.of(&svid) {
-                Standing::Keep => continue,
-                Standing::Lost => {
-                    let (name, why) = (owner.name(), LOST.to_owned());
+            let wait = match standings.action_for(&svid) {
+                CertAction::Keep => continue,
+                CertAction::Lost => {
+                    let (name, why) = (owner.name(), NODE_CERT_REVOKED.to_owned());
                     self.board.update(|status| drop(status.identity_errors.insert(name, why)));
                     continue;
                 }
-                Standing::Denied => 0,
+                CertAction::Denied => 0,
                 // Add jitter, because every host does this at the same time.
-                Standing::Foreign => u64::from(backoff::random_permille()) * FOREIGN_MS_MAX / 1000,
+                CertAction::Foreign => u64::from(backoff::random_permille()) * FOREIGN_MS_MAX / 1000,
             };
             tracing::warn!(id = %svid.id, serial = svid.serial, "a certificate does no longer");
             slot.pause_until(slot.due.min(now.plus(wait)));
@@ -236,10 +236,10 @@ impl Keeper {
 
     /// Renews the certificates that are due. If no server is reachable for one, the rest back off
     /// with it.
-    async fn round(&mut self, slots: &mut BTreeMap<Owner, Slot>, due: Vec<Owner>) {
+    async fn renew_due(&mut self, slots: &mut BTreeMap<CertOwner, RenewalSlot>, due: Vec<CertOwner>) {
         let mut due = due.into_iter();
         while let Some(owner) = due.next() {
-            let Err(Failure { reached: false, .. }) = self.attempt(slots, &owner).await else {
+            let Err(IssueFailure { reached: false, .. }) = self.attempt(slots, &owner).await else {
                 continue;
             };
             let again = slots.get(&owner).map(|slot| slot.due).unwrap_or_default();
@@ -250,17 +250,17 @@ impl Keeper {
     }
 
     async fn attempt(
-        &mut self, slots: &mut BTreeMap<Owner, Slot>, owner: &Owner,
-    ) -> Result<(), Failure> {
+        &mut self, slots: &mut BTreeMap<CertOwner, RenewalSlot>, owner: &CertOwner,
+    ) -> Result<(), IssueFailure> {
         let renewed = match owner {
-            Owner::Node => self.renew_node().await,
-            Owner::Service(service) => self.issue(service).await,
+            CertOwner::Node => self.renew_node().await,
+            CertOwner::Service(service) => self.issue(service).await,
         };
         let Some(slot) = slots.get_mut(owner) else { return Ok(()) };
         let name = owner.name();
         match renewed {
             Ok(svid) => {
-                *slot = Slot::renewed(&svid, (self.clock)());
+                *slot = RenewalSlot::renewed(&svid, (self.clock)());
                 tracing::info!(id = %svid.id, until = %svid.not_after, "certificate is in force");
                 self.board.update(|status| drop(status.identity_errors.remove(&name)));
                 Ok(())
@@ -280,42 +280,42 @@ impl Keeper {
         }
     }
 
-    async fn renew_node(&mut self) -> Result<Arc<Svid>, Failure> {
-        let key = self.store.node_key()?.ok_or_else(|| Failure::here("the node's key is gone"))?;
+    async fn renew_node(&mut self) -> Result<Arc<Svid>, IssueFailure> {
+        let key = self.store.node_key()?.ok_or_else(|| IssueFailure::local("the node's key is gone"))?;
         let csr_pem = csr::csr_for(&key)?;
         // Renewal uses its own client, because a connection opened with an expired certificate
         // stays bound to it.
         let answer = self.clients.fresh()?.renew(&RenewRequest { csr_pem }).await?;
-        let svid = leaf(&answer.chain_pem, &key, &self.enrolled.host.node_id())?;
+        let svid = parse_leaf(&answer.chain_pem, &key, &self.enrolled.host.node_id())?;
         self.enrolled.chain_pem = answer.chain_pem;
         self.enrolled.roots_pem = answer.roots_pem;
         self.enrolled.servers = self.clients.addresses();
         let (store, enrolled) = (self.store.clone(), self.enrolled.clone());
         self.identities.node().swap(svid);
-        on_disk(move || store.put_enrolled(&enrolled)).await;
+        save_to_disk(move || store.put_enrolled(&enrolled)).await;
         self.clients.renew();
         Ok(self.identities.node().current())
     }
 
-    async fn issue(&self, service: &ServiceName) -> Result<Arc<Svid>, Failure> {
+    async fn issue(&self, service: &ServiceName) -> Result<Arc<Svid>, IssueFailure> {
         let (key, csr_pem) = csr::generate()?;
         let request = IssueRequest { service: service.clone(), csr_pem };
         let answer = self.clients.current().issue(&request).await?;
-        let svid = leaf(&answer.chain_pem, &key, &self.enrolled.host.service_id(service))?;
-        let kept = KeptSvid { chain_pem: answer.chain_pem, key_der: key.to_vec() };
+        let svid = parse_leaf(&answer.chain_pem, &key, &self.enrolled.host.service_id(service))?;
+        let kept = StoredSvid { chain_pem: answer.chain_pem, key_der: key.to_vec() };
         let (store, name) = (self.store.clone(), service.clone());
         self.identities.put(service, svid);
-        on_disk(move || store.put_svid(&name, &kept)).await;
+        save_to_disk(move || store.put_svid(&name, &kept)).await;
         let source = self.identities.service(service);
-        source.map(|s| s.current()).ok_or_else(|| Failure::here("identity was taken back"))
+        source.map(|s| s.current()).ok_or_else(|| IssueFailure::local("identity was taken back"))
     }
 
     /// Waits until a renewal is due or an input changes, including the set of `forbidden` services.
-    async fn wait(&mut self, slots: &mut BTreeMap<Owner, Slot>, forbidden: &BTreeSet<ServiceName>) {
+    async fn wait(&mut self, slots: &mut BTreeMap<CertOwner, RenewalSlot>, forbidden: &BTreeSet<ServiceName>) {
         let now = (self.clock)();
         let next = slots.values().map(|slot| slot.due.since(now)).min().unwrap_or(u64::MAX);
         // Wake up periodically, because the wall clock may jump.
-        let next = Duration::from_millis(next).clamp(WAIT_LEAST, WAIT_MOST);
+        let next = Duration::from_millis(next).clamp(WAKE_INTERVAL_MIN, WAKE_INTERVAL_MAX);
         let mut board = self.board.changed();
         let policy = async { drop(board.wait_for(|status| status.barred != *forbidden).await) };
         // Cancel safe: no branch consumes anything. A closed channel means that the agent is
@@ -333,9 +333,9 @@ impl Keeper {
                 if changed.is_err() {
                     std::future::pending::<()>().await;
                 }
-                let missing = |owner: &Owner| match owner {
-                    Owner::Service(service) => self.identities.service(service).is_none(),
-                    Owner::Node => false,
+                let missing = |owner: &CertOwner| match owner {
+                    CertOwner::Service(service) => self.identities.service(service).is_none(),
+                    CertOwner::Node => false,
                 };
                 for (_, slot) in slots.iter_mut().filter(|(o, s)| missing(o) && s.unused.is_none()) {
                     slot.due = now;
@@ -344,7 +344,7 @@ impl Keeper {
         }
     }
 
-    fn show(&self) {
+    fn publish_status(&self) {
         let leaves = self.identities.leaves();
         let names = self.identities_wanted();
         self.board.update(|status| {
@@ -355,31 +355,31 @@ impl Keeper {
 
     fn identities_wanted(&self) -> BTreeSet<String> {
         let services = self.host.borrow().services();
-        std::iter::once(Owner::Node)
-            .chain(services.into_iter().map(Owner::Service))
+        std::iter::once(CertOwner::Node)
+            .chain(services.into_iter().map(CertOwner::Service))
             .map(|owner| owner.name())
             .collect()
     }
 }
 
 /// The status message for a revoked node certificate.
-const LOST: &str =
+const NODE_CERT_REVOKED: &str =
     "its certificate is on the deny list, so that no server renews it: this host has to join anew";
 
 /// Why a certificate could not be obtained.
-struct Failure {
+struct IssueFailure {
     why: String,
     /// `false` only if the failure was that no server could be reached.
     reached: bool,
 }
 
-impl Failure {
-    fn here(why: &str) -> Self {
+impl IssueFailure {
+    fn local(why: &str) -> Self {
         Self { why: why.to_owned(), reached: true }
     }
 }
 
-impl<E: std::error::Error + 'static> From<E> for Failure {
+impl<E: std::error::Error + 'static> From<E> for IssueFailure {
     fn from(error: E) -> Self {
         let error: &(dyn std::error::Error + 'static) = &error;
         let client = error.downcast_ref::<ClientError>();
@@ -391,7 +391,7 @@ impl<E: std::error::Error + 'static> From<E> for Failure {
 /// Saves an active certificate for the next start, on the blocking pool. Failure is not fatal, so
 /// that a full disk does not cut the host off: the next start uses the last saved certificate and
 /// renews it.
-async fn on_disk(write: impl FnOnce() -> Result<(), StoreError> + Send + 'static) {
+async fn save_to_disk(write: impl FnOnce() -> Result<(), StoreError> + Send + 'static) {
     let why = match tokio::task::spawn_blocking(write).await {
         Ok(Ok(())) => return,
         Ok(Err(why)) => Chain(&why).to_string(),
@@ -400,7 +400,7 @@ async fn on_disk(write: impl FnOnce() -> Result<(), StoreError> + Send + 'static
     tracing::warn!("certificate is in force, and not on disk: {why}");
 }
 
-impl Owner {
+impl CertOwner {
     fn name(&self) -> String {
         match self {
             Self::Node => "node".to_owned(),
@@ -418,35 +418,35 @@ mod tests {
     #[test]
     fn slots_track_local_services() {
         let service = |name: &str| name.parse::<ServiceName>().unwrap();
-        let owner = |name: &str| Owner::Service(service(name));
-        let mut slots = BTreeMap::from([(Owner::Node, Slot::new(UnixMillis(9_000)))]);
-        follow(&mut slots, &[service("web")], UnixMillis(10));
+        let owner = |name: &str| CertOwner::Service(service(name));
+        let mut slots = BTreeMap::from([(CertOwner::Node, RenewalSlot::new(UnixMillis(9_000)))]);
+        sync_slots(&mut slots, &[service("web")], UnixMillis(10));
         assert_eq!(slots[&owner("web")].due, UnixMillis(10), "at once");
         slots.get_mut(&owner("web")).unwrap().due = UnixMillis(5_000);
-        follow(&mut slots, &[service("web")], UnixMillis(20));
+        sync_slots(&mut slots, &[service("web")], UnixMillis(20));
         assert_eq!(slots[&owner("web")].due, UnixMillis(5_000), "stays");
 
-        follow(&mut slots, &[], UnixMillis(30));
-        follow(&mut slots, &[], UnixMillis(40));
+        sync_slots(&mut slots, &[], UnixMillis(30));
+        sync_slots(&mut slots, &[], UnixMillis(40));
         let gone = slots[&owner("web")];
         assert_eq!((gone.unused, gone.due), (Some(UnixMillis(30)), UnixMillis(u64::MAX)));
-        follow(&mut slots, &[service("web")], UnixMillis(50));
+        sync_slots(&mut slots, &[service("web")], UnixMillis(50));
         let back = slots[&owner("web")];
         assert_eq!((back.unused, back.due), (None, UnixMillis(50)), "looked at again");
-        assert_eq!(slots[&Owner::Node].due, UnixMillis(9_000));
+        assert_eq!(slots[&CertOwner::Node].due, UnixMillis(9_000));
     }
 
     #[test]
     fn clock_set_back_does_not_delay_retry() {
-        let owner = |name: &str| Owner::Service(name.parse().unwrap());
+        let owner = |name: &str| CertOwner::Service(name.parse().unwrap());
         let (ahead, now) = (UnixMillis(90_000_000), UnixMillis(50_000_000));
-        let dated = Slot::new(UnixMillis(60_000_000));
+        let dated = RenewalSlot::new(UnixMillis(60_000_000));
         let mut failed = dated;
         failed.pause_until(ahead.plus(4_000));
         let mut slots = BTreeMap::from([(owner("dated"), dated), (owner("failed"), failed)]);
-        bound_pauses(&mut slots, ahead);
+        cap_delays(&mut slots, ahead);
         assert_eq!(slots[&owner("failed")].due, ahead.plus(4_000), "in time");
-        bound_pauses(&mut slots, now);
+        cap_delays(&mut slots, now);
         assert_eq!(slots[&owner("failed")].due, now.plus(RECONNECT_MS_MAX));
         assert_eq!(slots[&owner("dated")], dated, "its certificate says when");
     }
@@ -455,10 +455,10 @@ mod tests {
     fn clock_ahead_does_not_cause_renewal_loop() {
         let ca = mesh_net::testing::TestCa::new("td.example");
         let (svid, now) = (ca.svid(&ca.service_id("web")), mesh_net::clock::now());
-        let slot = Slot::renewed(&svid, now);
+        let slot = RenewalSlot::renewed(&svid, now);
         assert!(slot.due > now.plus(3_600_000) && !slot.paused, "{slot:?}");
         let ahead = svid.not_after;
-        let slot = Slot::renewed(&svid, ahead);
+        let slot = RenewalSlot::renewed(&svid, ahead);
         assert!(slot.due == ahead.plus(RECONNECT_MS_MAX) && slot.paused, "{slot:?}");
     }
 }

@@ -5,7 +5,7 @@ use mesh_core::time::UnixMillis;
 /// A validity period that ends before it begins (RFC 5280 §4.1.2.5).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("certificate ends at {not_after}, before it begins at {not_before}")]
-pub struct Inverted {
+pub struct InvertedValidity {
     /// The start of the validity period.
     pub not_before: UnixMillis,
     /// The end of the validity period.
@@ -24,10 +24,10 @@ pub struct Inverted {
 /// Panics if `jitter_permille` exceeds 1000. A peer cannot cause that.
 pub fn renew_at(
     not_before: UnixMillis, not_after: UnixMillis, jitter_permille: u32,
-) -> Result<UnixMillis, Inverted> {
+) -> Result<UnixMillis, InvertedValidity> {
     assert!(jitter_permille <= 1000, "jitter is a fraction of one");
     if not_after < not_before {
-        return Err(Inverted { not_before, not_after });
+        return Err(InvertedValidity { not_before, not_after });
     }
     let tenth = not_after.since(not_before) / 10;
     let jitter = (u128::from(tenth) * u128::from(jitter_permille) / 1000) as u64;
@@ -56,7 +56,7 @@ mod tests {
     #[test]
     fn inverted_validity_is_rejected() {
         let error = renew_at(UnixMillis(2), UnixMillis(1), 0);
-        assert_eq!(error, Err(Inverted { not_before: UnixMillis(2), not_after: UnixMillis(1) }));
+        assert_eq!(error, Err(InvertedValidity { not_before: UnixMillis(2), not_after: UnixMillis(1) }));
         assert_eq!(renew_at(UnixMillis(2), UnixMillis(2), 1000), Ok(UnixMillis(2)));
     }
 

@@ -8,7 +8,7 @@ use rustls_pki_types::CertificateDer;
 
 /// What to do with a certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Standing {
+pub(super) enum CertAction {
     /// Keep it until it is due, because it is valid or a replacement would be no better.
     Keep,
     /// Replace it immediately, because only its serial number is revoked.
@@ -21,7 +21,7 @@ pub(super) enum Standing {
 }
 
 /// Checks a host's certificates against `trust` at one point in time.
-pub(super) struct Standings<'a> {
+pub(super) struct CertChecker<'a> {
     trust: &'a TrustStore,
     now: UnixMillis,
     /// The issuer chains that are already verified. A thousand services may share one, and
@@ -29,32 +29,32 @@ pub(super) struct Standings<'a> {
     vouched: Vec<Vec<CertificateDer<'static>>>,
 }
 
-impl<'a> Standings<'a> {
+impl<'a> CertChecker<'a> {
     pub(super) fn new(trust: &'a TrustStore, now: UnixMillis) -> Self {
         Self { trust, now, vouched: Vec::new() }
     }
 
     /// Decides what to do with `svid`. An expired certificate is renewed anyway, and one whose
     /// identity or key is revoked would be revoked again, so both are kept.
-    pub(super) fn of(&mut self, svid: &Svid) -> Standing {
+    pub(super) fn action_for(&mut self, svid: &Svid) -> CertAction {
         let issuers = svid.chain.get(1..).unwrap_or_default();
         let is_named = self.trust.is_named(&svid.id, &svid.key_hash, &svid.serial);
         if !is_named && self.vouched.iter().any(|known| known == issuers) {
-            return Standing::Keep;
+            return CertAction::Keep;
         }
         match self.trust.verify(&svid.chain, self.now) {
             Ok(_) => {
                 self.vouched.push(issuers.to_vec());
-                Standing::Keep
+                CertAction::Keep
             }
-            Err(why) => refused(svid, &why, self.trust),
+            Err(why) => action_after_error(svid, &why, self.trust),
         }
     }
 }
 
-fn refused(svid: &Svid, why: &TlsError, trust: &TrustStore) -> Standing {
+fn action_after_error(svid: &Svid, why: &TlsError, trust: &TrustStore) -> CertAction {
     match why {
-        TlsError::Chain { .. } => Standing::Foreign,
+        TlsError::Chain { .. } => CertAction::Foreign,
         TlsError::Revoked { .. } => {
             let bundle = trust.bundle();
             let denies = |what: &Revoked| match what {
@@ -75,13 +75,13 @@ fn refused(svid: &Svid, why: &TlsError, trust: &TrustStore) -> Standing {
             let is_node = matches!(svid.id.subject, Subject::Node { .. });
             match by.is_empty() {
                 // The issuer is revoked. A registered node still renews with its key.
-                true => Standing::Keep,
-                false if is_node => Standing::Lost,
-                false if by.iter().all(|serial| *serial) => Standing::Denied,
-                false => Standing::Keep,
+                true => CertAction::Keep,
+                false if is_node => CertAction::Lost,
+                false if by.iter().all(|serial| *serial) => CertAction::Denied,
+                false => CertAction::Keep,
             }
         }
-        _ => Standing::Keep,
+        _ => CertAction::Keep,
     }
 }
 
@@ -100,8 +100,8 @@ mod tests {
 
     use super::*;
 
-    fn standing(svid: &Svid, trust: &TrustStore, now: UnixMillis) -> Standing {
-        Standings::new(trust, now).of(svid)
+    fn action(svid: &Svid, trust: &TrustStore, now: UnixMillis) -> CertAction {
+        CertChecker::new(trust, now).action_for(svid)
     }
 
     #[test]
@@ -111,9 +111,9 @@ mod tests {
         let foreign = other.svid(&other.service_id("old"));
         let bundle = ca.bundle_without(Revoked::Serial(denied.serial.clone()));
         let trust = TrustStore::new(&bundle).unwrap();
-        let mut standings = Standings::new(&trust, now());
-        let found = [good, denied, foreign, alike].map(|svid| standings.of(&svid));
-        assert_eq!(found, [Standing::Keep, Standing::Denied, Standing::Foreign, Standing::Keep]);
+        let mut standings = CertChecker::new(&trust, now());
+        let found = [good, denied, foreign, alike].map(|svid| standings.action_for(&svid));
+        assert_eq!(found, [CertAction::Keep, CertAction::Denied, CertAction::Foreign, CertAction::Keep]);
         assert_eq!(standings.vouched.len(), 1);
     }
 
@@ -124,27 +124,27 @@ mod tests {
         let (id, key) = (Revoked::Identity(svid.id.clone()), Revoked::Key(svid.key_hash));
         let serial = || Revoked::Serial(svid.serial.clone());
         let node = Revoked::Serial(serials_of_node(&svid));
-        let cases: [(&str, &TestCa, Vec<Revoked>, Standing); 7] = [
-            ("node", &ca, vec![node], Standing::Keep),
-            ("well", &ca, vec![], Standing::Keep),
-            ("serial", &ca, vec![serial()], Standing::Denied),
-            ("identity", &ca, vec![id], Standing::Keep),
-            ("key", &ca, vec![key, serial()], Standing::Keep),
-            ("another", &ca, vec![Revoked::Serial("0a".to_owned())], Standing::Keep),
-            ("another CA", &other, vec![], Standing::Foreign),
+        let cases: [(&str, &TestCa, Vec<Revoked>, CertAction); 7] = [
+            ("node", &ca, vec![node], CertAction::Keep),
+            ("well", &ca, vec![], CertAction::Keep),
+            ("serial", &ca, vec![serial()], CertAction::Denied),
+            ("identity", &ca, vec![id], CertAction::Keep),
+            ("key", &ca, vec![key, serial()], CertAction::Keep),
+            ("another", &ca, vec![Revoked::Serial("0a".to_owned())], CertAction::Keep),
+            ("another CA", &other, vec![], CertAction::Foreign),
         ];
         for (name, ca, denied, want) in cases {
             let entry = |what| Revocation { what, at: UnixMillis(0), reason: String::new() };
             let revoked = denied.into_iter().map(entry).collect();
             let trust = TrustStore::new(&Bundle { revoked, ..ca.bundle() }).unwrap();
-            assert_eq!(standing(&svid, &trust, now()), want, "{name}");
+            assert_eq!(action(&svid, &trust, now()), want, "{name}");
         }
         let node = ca.svid(&ca.node_id("web-7"));
         for what in [Revoked::Serial(node.serial.clone()), Revoked::Key(node.key_hash)] {
             let trust = TrustStore::new(&ca.bundle_without(what)).unwrap();
-            assert_eq!(standing(&node, &trust, now()), Standing::Lost);
+            assert_eq!(action(&node, &trust, now()), CertAction::Lost);
         }
         let late = now().plus(48 * 3_600_000);
-        assert_eq!(standing(&svid, &ca.trust(), late), Standing::Keep, "ended: due anyway");
+        assert_eq!(action(&svid, &ca.trust(), late), CertAction::Keep, "ended: due anyway");
     }
 }

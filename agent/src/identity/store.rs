@@ -35,7 +35,7 @@ pub struct Enrolled {
 /// A service's key and certificate. It does not implement `Debug`, because it holds a key.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct KeptSvid {
+pub(super) struct StoredSvid {
     pub(super) chain_pem: String,
     #[serde(with = "mesh_core::trust::bytes")]
     pub(super) key_der: Vec<u8>,
@@ -83,7 +83,7 @@ impl IdentityStore {
 
     /// Returns the node's key (PKCS#8, DER), if it has been generated.
     pub(crate) fn node_key(&self) -> Result<Option<Vec<u8>>, StoreError> {
-        found(files::read_checked_key(&self.node_key_path(), FILE_BYTES_MAX))
+        if_exists(files::read_checked_key(&self.node_key_path(), FILE_BYTES_MAX))
     }
 
     /// Stores the node's key durably.
@@ -101,12 +101,12 @@ impl IdentityStore {
     }
 
     /// Returns the key and certificate of `service`, if it has one.
-    pub(super) fn svid(&self, service: &ServiceName) -> Result<Option<KeptSvid>, StoreError> {
+    pub(super) fn svid(&self, service: &ServiceName) -> Result<Option<StoredSvid>, StoreError> {
         self.get(&self.svid_path(service))
     }
 
     pub(super) fn put_svid(
-        &self, service: &ServiceName, kept: &KeptSvid,
+        &self, service: &ServiceName, kept: &StoredSvid,
     ) -> Result<(), StoreError> {
         self.put(&self.svid_path(service), kept)
     }
@@ -123,7 +123,7 @@ impl IdentityStore {
     }
 
     fn get<T: serde::de::DeserializeOwned>(&self, path: &Path) -> Result<Option<T>, StoreError> {
-        let Some(bytes) = found(files::read_checked(path, FILE_BYTES_MAX))? else {
+        let Some(bytes) = if_exists(files::read_checked(path, FILE_BYTES_MAX))? else {
             return Ok(None);
         };
         let content = |source| StoreError::Content { path: path.to_owned(), source };
@@ -152,7 +152,7 @@ pub(crate) fn private_dir(dir: &Path) -> io::Result<()> {
     fs::set_permissions(dir, fs::Permissions::from_mode(0o700))
 }
 
-fn found(read: Result<Vec<u8>, FileError>) -> Result<Option<Vec<u8>>, StoreError> {
+fn if_exists(read: Result<Vec<u8>, FileError>) -> Result<Option<Vec<u8>>, StoreError> {
     match read {
         Ok(bytes) => Ok(Some(bytes)),
         Err(why) if why.is_not_found() => Ok(None),
@@ -181,7 +181,7 @@ mod tests {
         assert_eq!((mode("keys"), mode("keys/node.key")), (0o700, 0o600));
 
         let web: ServiceName = "web".parse().unwrap();
-        let kept = KeptSvid { chain_pem: "pem".to_owned(), key_der: vec![1, 2] };
+        let kept = StoredSvid { chain_pem: "pem".to_owned(), key_der: vec![1, 2] };
         store.put_svid(&web, &kept).unwrap();
         assert!(store.svid(&web).unwrap() == Some(kept));
         store.remove_svid(&web);

@@ -15,15 +15,15 @@ use super::HostState;
 
 /// How often ports are probed for exposure, and below how often while one is exposed. Probes are
 /// rare because applications see each as an empty connection.
-const EXPOSED_EVERY: Duration = Duration::from_secs(60);
-const EVERY_EXPOSED: Duration = Duration::from_secs(5);
+const EXPOSURE_PROBE_INTERVAL: Duration = Duration::from_secs(60);
+const EXPOSED_RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The timeout for one probe. The address is local, so it accepts or refuses immediately.
-const EXPOSED_TRY: Duration = Duration::from_millis(250);
+const EXPOSURE_PROBE_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// The ports that are known to be exposed, and those that must be probed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Plan {
+pub struct ExposurePlan {
     /// Ports that are exposed according to their own declaration.
     pub exposed: Vec<ExposedPort>,
     /// Ports that are exposed if they accept a connection.
@@ -35,8 +35,8 @@ pub struct Plan {
 /// An application on a non-loopback address can be reached directly, unless nftables blocks that
 /// because of `plaintext = "strict"`. One that declares loopback may still be listening on all
 /// addresses.
-pub fn plan(host: &HostState, advertised: IpAddr) -> Plan {
-    let mut plan = Plan::default();
+pub fn plan(host: &HostState, advertised: IpAddr) -> ExposurePlan {
+    let mut plan = ExposurePlan::default();
     for (id, declared) in &host.instances {
         let address = declared.address();
         let port = |address| ExposedPort { instance: id.clone(), address };
@@ -68,7 +68,7 @@ pub async fn run(
         // Without a known address, there is nowhere to probe for a bypass.
         let address = *advertised.borrow_and_update();
         let plan = plan(&state, address.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST)));
-        let Some(found) = shutdown.run_until_cancelled(look(plan)).await else { return };
+        let Some(found) = shutdown.run_until_cancelled(probe_ports(plan)).await else { return };
         exposed.send_if_modified(|held| {
             let changed = *held != found;
             for port in found.iter().filter(|port| !held.contains(port)) {
@@ -80,7 +80,7 @@ pub async fn run(
             }
             changed
         });
-        let pause = if exposed.borrow().is_empty() { EXPOSED_EVERY } else { EVERY_EXPOSED };
+        let pause = if exposed.borrow().is_empty() { EXPOSURE_PROBE_INTERVAL } else { EXPOSED_RECHECK_INTERVAL };
         // Cancel safe: no branch consumes anything.
         tokio::select! {
             () = shutdown.cancelled() => return,
@@ -91,10 +91,10 @@ pub async fn run(
     }
 }
 
-async fn look(plan: Plan) -> Vec<ExposedPort> {
+async fn probe_ports(plan: ExposurePlan) -> Vec<ExposedPort> {
     let mut found = plan.exposed;
     for port in plan.to_try {
-        if matches!(timeout(EXPOSED_TRY, knock(port.address)).await, Ok(Ok(_))) {
+        if matches!(timeout(EXPOSURE_PROBE_TIMEOUT, connect_as_remote(port.address)).await, Ok(Ok(_))) {
             found.push(port);
         }
     }
@@ -104,7 +104,7 @@ async fn look(plan: Plan) -> Vec<ExposedPort> {
 
 /// Connects to `address` on this host as a remote host would. The mesh's nftables rules treat a
 /// connection from loopback to a non-loopback address as remote.
-async fn knock(address: SocketAddr) -> std::io::Result<TcpStream> {
+async fn connect_as_remote(address: SocketAddr) -> std::io::Result<TcpStream> {
     let (socket, from) = match address {
         SocketAddr::V4(_) => (TcpSocket::new_v4()?, IpAddr::V4(Ipv4Addr::LOCALHOST)),
         SocketAddr::V6(_) => (TcpSocket::new_v6()?, IpAddr::V6(Ipv6Addr::LOCALHOST)),

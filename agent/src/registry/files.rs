@@ -14,9 +14,9 @@ use mesh_core::name::InstanceId;
 use mesh_net::telemetry::Chain;
 use tokio::sync::oneshot;
 
-use super::last_good::Kept;
-use super::maintenance::OutStore;
-use super::{Declared, HostCommand, HostState, Problem};
+use super::last_good::LastGoodFiles;
+use super::maintenance::OutOfServiceStore;
+use super::{DeclaredInstance, HostCommand, HostState, HostProblem};
 use crate::registry::Exec;
 
 const FILES_MAX: usize = 1024;
@@ -29,30 +29,30 @@ pub struct Loader {
     services_dir: PathBuf,
     /// The directory for declarations added over the socket.
     socket_dir: PathBuf,
-    kept: Kept,
-    out: OutStore,
-    held: BTreeMap<PathBuf, Held>,
+    kept: LastGoodFiles,
+    out: OutOfServiceStore,
+    held: BTreeMap<PathBuf, LoadedFile>,
 }
 
 #[derive(Clone, Debug)]
-struct Held {
-    stamp: Option<Stamp>,
+struct LoadedFile {
+    stamp: Option<FileStamp>,
     good: Vec<InstanceFile>,
     exec: Exec,
-    problems: Vec<Problem>,
+    problems: Vec<HostProblem>,
 }
 
 /// File metadata that changes whenever the file does.
-type Stamp = (u64, u64, i64, i64, i64, i64, u32, u32);
+type FileStamp = (u64, u64, i64, i64, i64, i64, u32, u32);
 
 /// The reply to a command, deferred until its effect is visible.
-pub(super) enum Reply {
+pub(super) enum DeferredReply {
     /// The result of adding or changing instances.
     Added(oneshot::Sender<Result<Vec<InstanceId>, String>>, Result<Vec<InstanceId>, String>),
     Removed(oneshot::Sender<Result<(), String>>, Result<(), String>),
 }
 
-impl Reply {
+impl DeferredReply {
     pub(super) fn send(self) {
         // The requester may be gone.
         match self {
@@ -67,8 +67,8 @@ impl Loader {
     /// added over the socket.
     pub fn new(services_dir: &Path, data_dir: &Path) -> Self {
         let socket_dir = data_dir.join("services");
-        let (services_dir, kept) = (services_dir.to_owned(), Kept::new(data_dir));
-        let out = OutStore::open(data_dir);
+        let (services_dir, kept) = (services_dir.to_owned(), LastGoodFiles::new(data_dir));
+        let out = OutOfServiceStore::open(data_dir);
         Self { services_dir, socket_dir, kept, out, held: BTreeMap::new() }
     }
 
@@ -101,7 +101,7 @@ impl Loader {
                 Err(why) => {
                     problems.push(problem(&dir, format!("cannot list: {why}")));
                     if why.kind() != io::ErrorKind::NotFound {
-                        paths.extend(self.known(&dir));
+                        paths.extend(self.last_known_files(&dir));
                     }
                 }
             }
@@ -114,12 +114,12 @@ impl Loader {
             let message = format!("{} files, expected at most {FILES_MAX}", paths.len());
             problems.push(problem(&self.services_dir, message));
         }
-        self.fold(&paths, problems)
+        self.merge_files(&paths, problems)
     }
 
     /// Returns the files that were in `dir` when it was last listed successfully. Right after
     /// startup, this uses the previous process's copies.
-    fn known(&self, dir: &Path) -> Vec<PathBuf> {
+    fn last_known_files(&self, dir: &Path) -> Vec<PathBuf> {
         let held: Vec<PathBuf> =
             self.held.keys().filter(|path| path.starts_with(dir)).cloned().collect();
         if held.is_empty() && dir == self.services_dir { self.kept.paths(dir) } else { held }
@@ -142,31 +142,31 @@ impl Loader {
                     if ours {
                         self.kept.put(path, &bytes);
                     }
-                    Held { stamp: Some(stamp), good, exec, problems: Vec::new() }
+                    LoadedFile { stamp: Some(stamp), good, exec, problems: Vec::new() }
                 }
                 Err(problems) => {
                     // The retained contents keep the privileges that they were read with.
                     let exec = old.map_or(exec, |held| held.exec);
-                    Held { stamp: Some(stamp), good: kept(), exec, problems }
+                    LoadedFile { stamp: Some(stamp), good: kept(), exec, problems }
                 }
             },
             Err(why) => {
                 let problems = vec![problem(path, format!("cannot read: {why}"))];
                 let exec = old.map_or(Exec::Refused, |held| held.exec);
-                Held { stamp: None, good: kept(), exec, problems }
+                LoadedFile { stamp: None, good: kept(), exec, problems }
             }
         };
         self.held.insert(path.to_owned(), held);
     }
 
     /// Merges all files. On a conflict, the first file wins.
-    fn fold(&self, paths: &[PathBuf], problems: Vec<Problem>) -> HostState {
+    fn merge_files(&self, paths: &[PathBuf], problems: Vec<HostProblem>) -> HostState {
         let mut state = HostState { problems, ..HostState::default() };
         let mut listens: BTreeMap<SocketAddr, InstanceId> = BTreeMap::new();
         for (path, held) in paths.iter().filter_map(|path| Some((path, self.held.get(path)?))) {
             state.problems.extend(held.problems.iter().cloned());
             for file in &held.good {
-                if let Some(wrong) = refusal(&state, path, file) {
+                if let Some(wrong) = find_conflict(&state, path, file) {
                     state.problems.push(wrong);
                     continue;
                 }
@@ -178,7 +178,7 @@ impl Loader {
                     state.problems.push(problem(path, message));
                 }
                 let (source, out) = (path.clone(), self.out.of(&file));
-                let declared = Declared { source, exec: held.exec, out, file };
+                let declared = DeclaredInstance { source, exec: held.exec, out, file };
                 state.instances.insert(declared.file.id.clone(), Arc::new(declared));
             }
         }
@@ -187,15 +187,15 @@ impl Loader {
     }
 
     /// Applies `command` by writing or removing files in the data directory. Blocks on disk I/O.
-    pub(super) fn carry_out(&mut self, command: HostCommand) -> Reply {
+    pub(super) fn execute(&mut self, command: HostCommand) -> DeferredReply {
         match command {
-            HostCommand::Add { text, reply } => Reply::Added(reply, self.add(&text)),
+            HostCommand::Add { text, reply } => DeferredReply::Added(reply, self.add(&text)),
             HostCommand::Remove { instance, reply } => {
-                Reply::Removed(reply, self.remove(&instance))
+                DeferredReply::Removed(reply, self.remove(&instance))
             }
             HostCommand::Change { name, change, reply } => {
                 let state = self.scan();
-                Reply::Added(reply, self.out.change(&state, &name, &change))
+                DeferredReply::Added(reply, self.out.change(&state, &name, &change))
             }
         }
     }
@@ -266,7 +266,7 @@ impl Loader {
 }
 
 /// Returns the reason why `file` cannot be added to `state`, if any.
-fn refusal(state: &HostState, path: &Path, file: &InstanceFile) -> Option<Problem> {
+fn find_conflict(state: &HostState, path: &Path, file: &InstanceFile) -> Option<HostProblem> {
     if let Some(first) = state.instances.get(&file.id) {
         let (id, line, other) = (&file.id, file.origin.line, &first.file.origin);
         let message =
@@ -283,7 +283,7 @@ fn refusal(state: &HostState, path: &Path, file: &InstanceFile) -> Option<Proble
 /// that listener.
 fn take_listens(
     listens: &mut BTreeMap<SocketAddr, InstanceId>, path: &Path, file: &mut InstanceFile,
-) -> Vec<Problem> {
+) -> Vec<HostProblem> {
     let mut problems = Vec::new();
     for upstream in &mut file.upstreams {
         let Some(listen) = upstream.listen else { continue };
@@ -312,7 +312,7 @@ fn runs_commands(file: &InstanceFile) -> bool {
 /// power loss, so that is an error.
 fn parse(
     path: &Path, bytes: &[u8], before: impl Fn() -> Vec<InstanceFile>,
-) -> Result<Vec<InstanceFile>, Vec<Problem>> {
+) -> Result<Vec<InstanceFile>, Vec<HostProblem>> {
     if bytes.trim_ascii().is_empty() && !before().is_empty() {
         let message = "is empty: to remove its instances, delete the file".to_owned();
         return Err(vec![problem(path, message)]);
@@ -336,7 +336,7 @@ fn list(dir: &Path) -> io::Result<Vec<PathBuf>> {
 }
 
 /// Returns a file's stamp, privileges and contents, or `None` if its stamp equals `old`.
-fn read(path: &Path, old: Option<Stamp>) -> io::Result<Option<(Stamp, Exec, Vec<u8>)>> {
+fn read(path: &Path, old: Option<FileStamp>) -> io::Result<Option<(FileStamp, Exec, Vec<u8>)>> {
     let file = File::open(path)?;
     let meta = file.metadata()?;
     if !meta.is_file() {
@@ -358,7 +358,7 @@ fn read(path: &Path, old: Option<Stamp>) -> io::Result<Option<(Stamp, Exec, Vec<
     let mut bytes = Vec::new();
     // Read one byte over the limit, so that the parser detects an oversized file.
     file.take(POLICY_FILE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes)?;
-    let exec = if is_roots(&meta) && path.parent().is_some_and(is_roots_dir) {
+    let exec = if is_root_only(&meta) && path.parent().is_some_and(is_root_only_dir) {
         Exec::Allowed
     } else {
         Exec::Refused
@@ -366,14 +366,14 @@ fn read(path: &Path, old: Option<Stamp>) -> io::Result<Option<(Stamp, Exec, Vec<
     Ok(Some((stamp, exec, bytes)))
 }
 
-fn is_roots(meta: &fs::Metadata) -> bool {
+fn is_root_only(meta: &fs::Metadata) -> bool {
     meta.uid() == 0 && meta.mode() & 0o022 == 0
 }
 
-fn is_roots_dir(dir: &Path) -> bool {
-    fs::metadata(dir).is_ok_and(|meta| is_roots(&meta))
+fn is_root_only_dir(dir: &Path) -> bool {
+    fs::metadata(dir).is_ok_and(|meta| is_root_only(&meta))
 }
 
-fn problem(path: &Path, message: String) -> Problem {
-    Problem { file: path.display().to_string(), message }
+fn problem(path: &Path, message: String) -> HostProblem {
+    HostProblem { file: path.display().to_string(), message }
 }

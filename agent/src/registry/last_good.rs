@@ -12,9 +12,9 @@ use mesh_net::telemetry::Chain;
 
 /// A directory with the last valid copy of each host file.
 #[derive(Debug)]
-pub(super) struct Kept(PathBuf);
+pub(super) struct LastGoodFiles(PathBuf);
 
-impl Kept {
+impl LastGoodFiles {
     pub(super) fn new(data_dir: &Path) -> Self {
         Self(data_dir.join("good-services"))
     }

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use mesh_core::catalog::Out;
+use mesh_core::catalog::OutOfServiceReason;
 use mesh_core::hostfile::InstanceFile;
 use mesh_core::limits::OUT_REASON_BYTES_MAX;
 use mesh_core::name::InstanceId;
@@ -24,7 +24,7 @@ const OUT_BYTES_MAX: u64 = 4 << 20;
 
 /// A change to an instance's maintenance or drain state.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Change {
+pub enum OutOfServiceChange {
     /// An operator starts maintenance for this reason, or ends it with `None`.
     Maintenance(Option<String>),
     /// The instance is about to stop for this reason, or is back with `None`.
@@ -33,9 +33,9 @@ pub enum Change {
 
 /// The on-disk record of instances that are out of service.
 #[derive(Debug)]
-pub(super) struct OutStore {
+pub(super) struct OutOfServiceStore {
     path: PathBuf,
-    held: BTreeMap<InstanceId, Held>,
+    held: BTreeMap<InstanceId, OutOfServiceRecord>,
     /// The cgroup v2 mount point, if there is one.
     pub(super) cgroups: Option<PathBuf>,
     /// The kernel's boot id, if available.
@@ -43,8 +43,8 @@ pub(super) struct OutStore {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct Held {
-    out: Out,
+struct OutOfServiceRecord {
+    out: OutOfServiceReason,
     /// The invocation of the unit that was drained, if known.
     run: Option<u64>,
     /// The boot id at that time. Invocation ids are only unique within a boot.
@@ -52,7 +52,7 @@ struct Held {
     boot: Option<String>,
 }
 
-impl OutStore {
+impl OutOfServiceStore {
     /// Loads the store from `data_dir`. A corrupt file is logged and treated as empty.
     pub(super) fn open(data_dir: &Path) -> Self {
         let path = data_dir.join("out-of-service");
@@ -74,10 +74,10 @@ impl OutStore {
     }
 
     /// Returns why the instance that `file` declares is out of service.
-    pub(super) fn of(&self, file: &InstanceFile) -> Out {
-        let Some(Held { out, run, boot }) = self.held.get(&file.id) else { return Out::default() };
+    pub(super) fn of(&self, file: &InstanceFile) -> OutOfServiceReason {
+        let Some(OutOfServiceRecord { out, run, boot }) = self.held.get(&file.id) else { return OutOfServiceReason::default() };
         let mut out = out.clone();
-        let now = self.run(file);
+        let now = self.invocation_id(file);
         let is_other_boot = boot.is_some() && self.boot.is_some() && *boot != self.boot;
         if run.is_some() && now.is_some() && (now != *run || is_other_boot) {
             out.drained = None;
@@ -86,7 +86,7 @@ impl OutStore {
     }
 
     /// Returns the cgroup id of the instance's unit, which changes on every start within a boot.
-    fn run(&self, file: &InstanceFile) -> Option<u64> {
+    fn invocation_id(&self, file: &InstanceFile) -> Option<u64> {
         let unit: UnitPath = file.unit.as_deref()?.parse().ok()?;
         let cgroup = self.cgroups.as_ref()?.join(unit.as_str().trim_start_matches('/'));
         std::fs::metadata(cgroup).ok().map(|found| found.ino())
@@ -95,9 +95,9 @@ impl OutStore {
     /// Applies `change` to the instance `name`, or to all instances of the service `name`, and
     /// returns them. Blocks until the change is durable on disk.
     pub(super) fn change(
-        &mut self, state: &HostState, name: &InstanceId, change: &Change,
+        &mut self, state: &HostState, name: &InstanceId, change: &OutOfServiceChange,
     ) -> Result<Vec<InstanceId>, String> {
-        let (Change::Maintenance(reason) | Change::Drain(reason)) = change;
+        let (OutOfServiceChange::Maintenance(reason) | OutOfServiceChange::Drain(reason)) = change;
         if let Some(len) =
             reason.as_ref().map(String::len).filter(|len| *len > OUT_REASON_BYTES_MAX)
         {
@@ -110,10 +110,10 @@ impl OutStore {
         for id in &meant {
             let held = next.entry(id.clone()).or_default();
             match change {
-                Change::Maintenance(reason) => held.out.maintenance.clone_from(reason),
-                Change::Drain(reason) => {
+                OutOfServiceChange::Maintenance(reason) => held.out.maintenance.clone_from(reason),
+                OutOfServiceChange::Drain(reason) => {
                     held.out.drained.clone_from(reason);
-                    held.run = state.instances.get(id).and_then(|one| self.run(&one.file));
+                    held.run = state.instances.get(id).and_then(|one| self.invocation_id(&one.file));
                     held.boot.clone_from(&self.boot);
                 }
             }
@@ -170,20 +170,20 @@ mod tests {
     fn out_of_service_state_survives_restart() {
         let dir = tempfile::tempdir().unwrap();
         let state = host(FILES);
-        let mut store = OutStore::open(dir.path());
+        let mut store = OutOfServiceStore::open(dir.path());
         let why = |text: &str| Some(text.to_owned());
-        let both = store.change(&state, &id("web"), &Change::Maintenance(why("a disk"))).unwrap();
+        let both = store.change(&state, &id("web"), &OutOfServiceChange::Maintenance(why("a disk"))).unwrap();
         assert_eq!(both, [id("web-1"), id("web-2")], "all of the service");
-        store.change(&state, &id("web-1"), &Change::Drain(why(""))).unwrap();
+        store.change(&state, &id("web-1"), &OutOfServiceChange::Drain(why(""))).unwrap();
 
-        let mut store = OutStore::open(dir.path());
-        let out = Out { maintenance: why("a disk"), drained: why("") };
-        let of = |store: &OutStore, name: &str| store.of(&state.instances[&id(name)].file);
-        assert_eq!((of(&store, "web-1"), of(&store, "db")), (out, Out::default()));
-        store.change(&state, &id("web-1"), &Change::Drain(None)).unwrap();
+        let mut store = OutOfServiceStore::open(dir.path());
+        let out = OutOfServiceReason { maintenance: why("a disk"), drained: why("") };
+        let of = |store: &OutOfServiceStore, name: &str| store.of(&state.instances[&id(name)].file);
+        assert_eq!((of(&store, "web-1"), of(&store, "db")), (out, OutOfServiceReason::default()));
+        store.change(&state, &id("web-1"), &OutOfServiceChange::Drain(None)).unwrap();
         assert_eq!(of(&store, "web-1").maintenance, why("a disk"), "that is another thing");
-        store.change(&state, &id("web"), &Change::Maintenance(None)).unwrap();
-        assert!(store.held.is_empty() && OutStore::open(dir.path()).held.is_empty());
+        store.change(&state, &id("web"), &OutOfServiceChange::Maintenance(None)).unwrap();
+        assert!(store.held.is_empty() && OutOfServiceStore::open(dir.path()).held.is_empty());
     }
 
     #[test]
@@ -193,18 +193,18 @@ mod tests {
         let state = host(text);
         let cgroup = dir.path().join("system.slice/web.service");
         std::fs::create_dir_all(&cgroup).unwrap();
-        let mut store = OutStore::open(dir.path());
+        let mut store = OutOfServiceStore::open(dir.path());
         store.cgroups = Some(dir.path().to_owned());
-        let out = |store: &OutStore| store.of(&state.instances[&id("web")].file);
+        let out = |store: &OutOfServiceStore| store.of(&state.instances[&id("web")].file);
         let why = Some("it stops".to_owned());
-        store.change(&state, &id("web"), &Change::Drain(why.clone())).unwrap();
-        store.change(&state, &id("web"), &Change::Maintenance(why.clone())).unwrap();
+        store.change(&state, &id("web"), &OutOfServiceChange::Drain(why.clone())).unwrap();
+        store.change(&state, &id("web"), &OutOfServiceChange::Maintenance(why.clone())).unwrap();
         assert_eq!(out(&store).drained, why, "the run that is about to end");
         // Rename instead of removing, so that the next cgroup cannot reuse the inode number.
         std::fs::rename(&cgroup, dir.path().join("other")).unwrap();
         assert_eq!(out(&store).drained, why, "it does not run");
         std::fs::create_dir(&cgroup).unwrap();
-        assert_eq!(out(&store), Out { maintenance: why, drained: None }, "a new run");
+        assert_eq!(out(&store), OutOfServiceReason { maintenance: why, drained: None }, "a new run");
     }
 
     #[test]
@@ -219,13 +219,13 @@ mod tests {
             [(Some("a"), Some("a"), true), (Some("a"), Some("b"), false), (None, Some("b"), true)];
         for (before, after, stays) in cases {
             let open = |boot: Option<&str>| {
-                let mut store = OutStore::open(dir.path());
+                let mut store = OutOfServiceStore::open(dir.path());
                 store.cgroups = Some(dir.path().to_owned());
                 store.boot = boot.map(str::to_owned);
                 store
             };
             std::fs::create_dir_all(&cgroup).unwrap();
-            open(before).change(&state, &id("web"), &Change::Drain(why.clone())).unwrap();
+            open(before).change(&state, &id("web"), &OutOfServiceChange::Drain(why.clone())).unwrap();
             // The cgroup has the same id as before.
             let out = open(after).of(&state.instances[&id("web")].file);
             assert_eq!(out.drained.is_some(), stays, "{before:?} {after:?}");
@@ -235,14 +235,14 @@ mod tests {
     #[test]
     fn invalid_changes_are_rejected_and_corrupt_file_is_ignored() {
         let dir = tempfile::tempdir().unwrap();
-        let mut store = OutStore::open(dir.path());
-        let unknown = store.change(&host(FILES), &id("mail"), &Change::Drain(None)).unwrap_err();
+        let mut store = OutOfServiceStore::open(dir.path());
+        let unknown = store.change(&host(FILES), &id("mail"), &OutOfServiceChange::Drain(None)).unwrap_err();
         assert!(unknown.ends_with("which declares db, web-1, web-2"), "{unknown}");
-        let long = Change::Drain(Some("x".repeat(OUT_REASON_BYTES_MAX + 1)));
+        let long = OutOfServiceChange::Drain(Some("x".repeat(OUT_REASON_BYTES_MAX + 1)));
         assert!(
             store.change(&host(FILES), &id("db"), &long).unwrap_err().contains("expected at most")
         );
         std::fs::write(dir.path().join("out-of-service"), "damaged").unwrap();
-        assert!(OutStore::open(dir.path()).held.is_empty());
+        assert!(OutOfServiceStore::open(dir.path()).held.is_empty());
     }
 }

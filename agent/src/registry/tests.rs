@@ -13,9 +13,9 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::time::timeout;
 
 use super::*;
-use crate::admin::socket::{Service, bind, serve};
+use crate::admin::socket::{SocketService, bind, serve};
 use crate::hot_restart::Handover;
-use crate::status::Board;
+use crate::status::StatusRegistry;
 
 const WEB: &str = "[instance.web-1]\nservice = \"web\"\nport = 8080\n";
 const DB: &str = "[instance.db-1]\nservice = \"db\"\nport = 5432\n";
@@ -26,7 +26,7 @@ pub(crate) fn host(text: &str) -> HostState {
         let source = "test.toml".into();
         (
             file.id.clone(),
-            Arc::new(Declared { file, source, exec: Exec::Refused, out: Default::default() }),
+            Arc::new(DeclaredInstance { file, source, exec: Exec::Refused, out: Default::default() }),
         )
     });
     HostState { instances: declared.collect(), problems: vec![] }
@@ -73,7 +73,7 @@ fn broken_file_keeps_last_good_content() {
     host.write("a.toml", "[instance.web-1]\nservice = \"web\"\nprot = 1\n");
     let state = loader.scan();
     assert_eq!(names(&state), ["db-1", "web-1"], "web-1 stays as it was");
-    let unknown = |p: &Problem| p.message.contains("a.toml:3:1: unknown key \"prot\"");
+    let unknown = |p: &HostProblem| p.message.contains("a.toml:3:1: unknown key \"prot\"");
     assert!(state.problems.iter().any(unknown), "{state:?}");
 
     host.write("a.toml", &WEB.replace("8080", "8081"));
@@ -199,16 +199,16 @@ fn start(host: &Host) -> Running {
     let (commands, taken) = mpsc::channel(8);
     let shutdown = CancellationToken::new();
     let socket = host.data.path().join("agent.sock");
-    let board = Arc::new(Board::new("web-7".parse().unwrap(), 1, UnixMillis(1)));
+    let board = Arc::new(StatusRegistry::new("web-7".parse().unwrap(), 1, UnixMillis(1)));
     let proxy = Box::new(|| unreachable!("nobody asks for it"));
     let (words, _) = mpsc::channel(1);
     let here = Arc::new(|_: &_, port| u64::from(port == 8080));
-    let carried = crate::hot_restart::Carried { here, before: None };
-    let (host, drains) = (state.subscribe(), crate::control::Drains::default());
+    let carried = crate::hot_restart::InFlightCounts { here, before: None };
+    let (host, drains) = (state.subscribe(), crate::control::DrainTracker::default());
     let (handover, plain) = (Handover::default(), Arc::default());
     let identity = Box::new(|service: &_| Err(format!("{service} has none")));
     let service =
-        Service { commands, host, board, words, drains, proxy, carried, handover, plain, identity };
+        SocketService { commands, host, board, words, drains, proxy, carried, handover, plain, identity };
     let seen = state.subscribe();
     let mut tasks = tokio::task::JoinSet::new();
     let listener = bind(&socket, &Listeners::default()).unwrap().try_clone().unwrap();
@@ -220,7 +220,7 @@ fn start(host: &Host) -> Running {
     Running { state: seen, socket, shutdown, tasks }
 }
 
-async fn ask(stream: &mut BufReader<UnixStream>, line: &str) -> serde_json::Value {
+async fn send_request(stream: &mut BufReader<UnixStream>, line: &str) -> serde_json::Value {
     stream.get_mut().write_all(format!("{line}\n").as_bytes()).await.unwrap();
     let mut answer = String::new();
     timeout(Duration::from_secs(5), stream.read_line(&mut answer)).await.unwrap().unwrap();
@@ -247,7 +247,7 @@ async fn the_socket_adds_and_removes() {
     let mut stream = BufReader::new(UnixStream::connect(&running.socket).await.unwrap());
 
     let add = serde_json::json!({ "op": "service_add", "file": DB, "name": "db-1" }).to_string();
-    let answer = ask(&mut stream, &add).await;
+    let answer = send_request(&mut stream, &add).await;
     assert_eq!(answer, serde_json::json!({ "ok": true, "result": ["db-1"] }));
     assert_eq!(names(&running.state.borrow()), ["db-1", "web-1"], "visible once answered");
     assert_eq!(names(&host.loader().scan()), ["db-1", "web-1"], "kept on disk");
@@ -272,16 +272,16 @@ async fn the_socket_adds_and_removes() {
         ("[", "not understood"),
     ];
     for (line, want) in cases {
-        let answer = ask(&mut stream, line).await;
+        let answer = send_request(&mut stream, line).await;
         assert_eq!(answer["ok"], false, "{line}");
         assert!(answer["error"].to_string().contains(want), "{line} gave {answer}");
     }
-    let services = ask(&mut stream, r#"{"op":"services"}"#).await;
+    let services = send_request(&mut stream, r#"{"op":"services"}"#).await;
     assert_eq!(services["result"]["services"][0]["instance"], "db-1");
-    let status = ask(&mut stream, r#"{"op":"status"}"#).await;
+    let status = send_request(&mut stream, r#"{"op":"status"}"#).await;
     assert_eq!(status["result"]["node"], "web-7");
 
-    let answer = ask(&mut stream, r#"{"op":"service_remove","name":"db-1"}"#).await;
+    let answer = send_request(&mut stream, r#"{"op":"service_remove","name":"db-1"}"#).await;
     assert_eq!(answer["ok"], true);
     assert_eq!(names(&running.state.borrow()), ["web-1"]);
     running.shutdown.cancel();
@@ -294,19 +294,19 @@ async fn socket_sets_and_clears_maintenance_and_drain() {
     let running = start(&host);
     let mut stream = BufReader::new(UnixStream::connect(&running.socket).await.unwrap());
     let line = r#"{"op":"service_drained","name":"web-1"}"#;
-    let answer = ask(&mut stream, line).await;
+    let answer = send_request(&mut stream, line).await;
     assert!(answer["error"].to_string().contains("web-1 is in service"), "{answer}");
     let answer =
-        ask(&mut stream, r#"{"op":"service_drain","name":"web-1","reason":"it stops"}"#).await;
+        send_request(&mut stream, r#"{"op":"service_drain","name":"web-1","reason":"it stops"}"#).await;
     assert_eq!(answer["result"], serde_json::json!(["web-1"]));
     let out = |id: &str| running.state.borrow().instances[id].out.reason();
     assert_eq!((out("web-1").as_deref(), out("web-2")), (Some("drained: it stops"), None));
-    let answer = ask(&mut stream, line).await;
+    let answer = send_request(&mut stream, line).await;
     let want = serde_json::json!({ "connected": false, "known": false, "open": 1 });
     assert_eq!(answer["result"], want);
-    let answer = ask(&mut stream, r#"{"op":"service_maintenance","name":"web","reason":""}"#).await;
+    let answer = send_request(&mut stream, r#"{"op":"service_maintenance","name":"web","reason":""}"#).await;
     assert_eq!(answer["result"], serde_json::json!(["web-1", "web-2"]));
-    let services = ask(&mut stream, r#"{"op":"services"}"#).await;
+    let services = send_request(&mut stream, r#"{"op":"services"}"#).await;
     assert_eq!(services["result"]["services"][1]["out"], "maintenance");
     assert_eq!(
         host.loader().scan().instances["web-1"].out.reason().as_deref(),
@@ -316,7 +316,7 @@ async fn socket_sets_and_clears_maintenance_and_drain() {
         r#"{"op":"service_maintenance","name":"web","reason":null}"#,
         r#"{"op":"service_drain","name":"web-1","reason":null}"#,
     ] {
-        assert_eq!(ask(&mut stream, line).await["ok"], true);
+        assert_eq!(send_request(&mut stream, line).await["ok"], true);
     }
     assert_eq!((out("web-1"), out("web-2")), (None, None));
     running.shutdown.cancel();

@@ -7,7 +7,7 @@ use notify::{EventKind, RecommendedWatcher, RecursiveMode, Watcher as _};
 use tokio::sync::mpsc;
 
 /// Watches directories, as far as the kernel allows.
-pub(super) struct Watcher {
+pub(super) struct DirWatcher {
     dirs: Vec<PathBuf>,
     /// `None` if file watching is unavailable.
     inner: Option<RecommendedWatcher>,
@@ -15,7 +15,7 @@ pub(super) struct Watcher {
     dirty: mpsc::Receiver<()>,
 }
 
-impl Watcher {
+impl DirWatcher {
     pub(super) fn new(dirs: Vec<PathBuf>) -> Self {
         let (tell, dirty) = mpsc::channel(1);
         let inner = notify::recommended_watcher(move |event: notify::Result<notify::Event>| {
@@ -58,7 +58,7 @@ impl Watcher {
     }
 
     /// Clears pending changes, because the caller is about to scan.
-    pub(super) fn seen(&mut self) {
+    pub(super) fn clear_pending(&mut self) {
         while self.dirty.try_recv().is_ok() {}
     }
 }

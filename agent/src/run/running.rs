@@ -14,26 +14,26 @@ use mesh_net::tasks::TaskError;
 use mesh_net::telemetry::Chain;
 use mesh_proxy::runtime::ProxyHandle;
 use mesh_proxy::runtime::drain::CLOSING;
-use mesh_proxy::{ListenerState, MakePage, NameState, ProxyMetrics};
+use mesh_proxy::{ListenerState, MetricsRenderer, VirtualIpState, ProxyMetrics};
 use mesh_telemetry::access_log::{AccessLog, AccessMetrics};
 use mesh_telemetry::trace::Tracer;
 use prometheus_client::registry::Registry;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::tasks::{self, Doors, Face, Files, Group};
-use super::{Cells, Parts};
+use super::tasks::{self, AuxListeners, AdminState, HostFileHandles, TaskGroup};
+use super::{TaskChannels, AgentParts};
 use crate::admin::Admin;
-use crate::app_metrics::Apps;
-use crate::control::Answers;
-use crate::control::advertise::Place;
+use crate::app_metrics::AppMetrics;
+use crate::control::QueryContext;
+use crate::control::advertise::AdvertiseAddress;
 use crate::error::RunError;
 use crate::health::{self, HealthStore};
-use crate::hot_restart::{Carried, Handover, HandoverError, Over, Predecessor, Successor};
+use crate::hot_restart::{InFlightCounts, Handover, HandoverError, DrainCutoff, Predecessor, Successor};
 use crate::metrics::ControlMetrics;
-use crate::reconcile::Recognised;
+use crate::reconcile::AttestationState;
 use crate::run::sd_notify::SETTLED_WITHIN;
-use crate::status::{Board, ListenerLine, NameLine};
+use crate::status::{StatusRegistry, ListenerLine, NameLine};
 
 const STATUS_EVERY: Duration = Duration::from_secs(1);
 
@@ -41,7 +41,7 @@ const STATUS_EVERY: Duration = Duration::from_secs(1);
 const UNCLAIMED: Duration = Duration::from_secs(10);
 
 /// What an agent knows about its process.
-pub(super) struct Process<'a> {
+pub(super) struct ProcessContext<'a> {
     pub(super) handover: Handover,
     /// The process that this one takes over from.
     pub(super) before: Option<&'a Arc<Predecessor>>,
@@ -51,27 +51,27 @@ pub(super) struct Process<'a> {
 }
 
 /// A running agent.
-pub(super) struct Running {
-    parts: Parts,
-    cells: Cells,
-    files: Files,
+pub(super) struct RunningAgent {
+    parts: AgentParts,
+    cells: TaskChannels,
+    files: HostFileHandles,
     /// The address that other agents dial.
-    place: Place,
+    place: AdvertiseAddress,
     proxy: ProxyHandle,
     stop_proxy: CancellationToken,
     /// Tasks that run until the last request has finished.
-    lasting: Group,
+    lasting: TaskGroup,
     /// Tasks that write to the data directory and represent the host to the servers. Only one
     /// process runs them at a time.
-    writing: Group,
+    writing: TaskGroup,
     /// Tasks that respond to operators and systemd. Only the main process runs them.
-    facing: Group,
+    facing: TaskGroup,
     /// The state for the admin tasks, held until this becomes the main process.
-    face: Option<Face>,
+    face: Option<AdminState>,
 }
 
 /// The reason an agent stops serving.
-enum End {
+enum StopReason {
     /// It was asked to stop.
     Asked,
     /// One of its components failed.
@@ -80,16 +80,16 @@ enum End {
     Replaced(Successor),
 }
 
-impl From<TaskError<Infallible>> for End {
+impl From<TaskError<Infallible>> for StopReason {
     fn from(failed: TaskError<Infallible>) -> Self {
         Self::Failed(failed.into())
     }
 }
 
-impl Running {
+impl RunningAgent {
     /// Starts serving from the state on disk, and begins to sync with the servers.
     pub(super) async fn start(
-        parts: Parts, address: Option<IpAddr>, mut registry: Registry, listeners: &Listeners,
+        parts: AgentParts, address: Option<IpAddr>, mut registry: Registry, listeners: &Listeners,
     ) -> Result<Self, RunError> {
         mesh_net::metrics::register_build(&mut registry, env!("CARGO_PKG_VERSION"));
         let metrics = ControlMetrics::register(&mut registry);
@@ -98,13 +98,13 @@ impl Running {
         let mut loader = parts.loader();
         let found = loader.scan();
         let store = HealthStore::new(&parts.config.data_dir);
-        let cells = Cells::new(health::initial(&found, &store), found);
-        let doors = Doors::open(&parts.config, listeners)?;
+        let cells = TaskChannels::new(health::initial(&found, &store), found);
+        let doors = AuxListeners::open(&parts.config, listeners)?;
         // Apply the host's own config before the first connection is accepted.
         let mut local = parts.local(&cells);
         local.publish();
-        let mut recognised = Recognised::default();
-        local.recognise(&mut recognised).await;
+        let mut recognised = AttestationState::default();
+        local.update_caller_rules(&mut recognised).await;
         parts.restore(&cells);
         let stop_proxy = CancellationToken::new();
         let (sinks, node) = (&parts.config.access_log, &parts.enrolled.host.node);
@@ -112,7 +112,7 @@ impl Running {
             AccessLog::open(sinks, node, &AccessMetrics::register(&mut registry));
         let exemplars = proxy_metrics.exemplars();
         let seen = (proxy_metrics, access_log, tracer);
-        let apps = Apps::new(parts.config.node.to_string());
+        let apps = AppMetrics::new(parts.config.node.to_string());
         registry.register_collector(Box::new(apps.clone()));
         let admin = Arc::new(Admin {
             live: parts.live.clone(),
@@ -123,21 +123,21 @@ impl Running {
             apps: apps.clone(),
         });
         let shown = admin.clone();
-        let page = MakePage::new(move |accept| shown.page(accept));
+        let page = MetricsRenderer::new(move |accept| shown.render_metrics(accept));
         let deps = parts.proxy(seen, page, stop_proxy.clone(), listeners.clone());
         let proxy = mesh_proxy::start(deps).await?;
         parts.board.update(|status| status.listening = true);
 
-        let place = Place::new(&parts.config, address, proxy.inbound().port());
-        let files = Files::new(loader);
+        let place = AdvertiseAddress::new(&parts.config, address, proxy.inbound().port());
+        let files = HostFileHandles::new(loader);
         let names = parts.dns(&proxy, &cells, &metrics, listeners.clone());
         let settings = format!("{:#?}\n", parts.config);
-        let answers = Answers { admin: admin.clone(), viewer: proxy.viewer(), settings };
+        let answers = QueryContext { admin: admin.clone(), viewer: proxy.viewer(), settings };
         Ok(Self {
-            lasting: parts.lasting((local, recognised), &cells, answers, (writers, spans)),
-            face: Some(Face { doors, viewer: proxy.viewer(), names, admin, apps }),
-            facing: Group::default(),
-            writing: parts.writing(&cells, &files, &place),
+            lasting: parts.spawn_proxy_support((local, recognised), &cells, answers, (writers, spans)),
+            face: Some(AdminState { doors, viewer: proxy.viewer(), names, admin, apps }),
+            facing: TaskGroup::default(),
+            writing: parts.spawn_writers(&cells, &files, &place),
             parts,
             cells,
             files,
@@ -148,24 +148,24 @@ impl Running {
     }
 
     /// Serves until the agent has to stop, and then shuts down gracefully.
-    pub(super) async fn serve(mut self, process: &Process<'_>) -> Result<(), RunError> {
-        let end = match self.lead(process).await {
+    pub(super) async fn serve(mut self, process: &ProcessContext<'_>) -> Result<(), RunError> {
+        let end = match self.become_main(process).await {
             Ok(()) => self.wait(process).await,
-            Err(why) => End::Failed(why),
+            Err(why) => StopReason::Failed(why),
         };
         match end {
-            End::Asked => self.stop(process).await,
-            End::Failed(why) => self.stop(process).await.and(Err(why)),
-            End::Replaced(successor) => self.retire(&successor, process).await,
+            StopReason::Asked => self.stop(process).await,
+            StopReason::Failed(why) => self.stop(process).await.and(Err(why)),
+            StopReason::Replaced(successor) => self.retire(&successor, process).await,
         }
     }
 
     /// Becomes the main process, either immediately or by replacing the previous one, which serves
     /// until then.
-    async fn lead(&mut self, process: &Process<'_>) -> Result<(), RunError> {
-        let Process { handover, before, .. } = process;
+    async fn become_main(&mut self, process: &ProcessContext<'_>) -> Result<(), RunError> {
+        let ProcessContext { handover, before, .. } = process;
         if let Some(before) = before {
-            self.parts.board.settled(SETTLED_WITHIN).await;
+            self.parts.board.wait_until_settled(SETTLED_WITHIN).await;
             self.parts.board.status().ready().map_err(RunError::NotReady)?;
             before.serving().await?;
             handover.listeners.lead();
@@ -175,31 +175,31 @@ impl Running {
             self.parts.take_names().await;
         }
         if let Some(face) = self.face.take() {
-            let carried = carried(&self.proxy, *before);
-            self.facing = self.parts.facing(&self.cells, &self.files, face, (handover, carried))?;
+            let carried = in_flight_counts(&self.proxy, *before);
+            self.facing = self.parts.spawn_admin(&self.cells, &self.files, face, (handover, carried))?;
         }
         Ok(())
     }
 
-    async fn wait(&mut self, process: &Process<'_>) -> End {
-        let Process { handover, shutdown, .. } = process;
+    async fn wait(&mut self, process: &ProcessContext<'_>) -> StopReason {
+        let ProcessContext { handover, shutdown, .. } = process;
         let began = Instant::now();
         loop {
             // Cancel safe: `failure` loses no failure, and the other branches consume nothing.
             tokio::select! {
-                () = shutdown.cancelled() => return End::Asked,
+                () = shutdown.cancelled() => return StopReason::Asked,
                 failure = self.lasting.tasks.failure() => return failure.into(),
                 failure = self.writing.tasks.failure() => return failure.into(),
                 failure = self.facing.tasks.failure() => return failure.into(),
                 () = sleep(STATUS_EVERY) => {
-                    show_listeners(&self.parts.board, &self.proxy);
+                    publish_listeners(&self.parts.board, &self.proxy);
                     if began.elapsed() >= UNCLAIMED {
                         handover.listeners.close_unclaimed();
                     }
                     handover.settle().await;
                 }
                 () = handover.asked.notified() => match self.hand_over(process).await {
-                    Ok(successor) => return End::Replaced(successor),
+                    Ok(successor) => return StopReason::Replaced(successor),
                     Err(why) => {
                         let why = Chain(&why).to_string();
                         tracing::error!("no other process takes over, this one goes on: {why}");
@@ -211,19 +211,19 @@ impl Running {
     }
 
     /// Starts another process that serves alongside this one, and gives it the data directory.
-    async fn hand_over(&mut self, process: &Process<'_>) -> Result<Successor, HandoverError> {
-        let Process { handover, lock, shutdown, .. } = process;
+    async fn hand_over(&mut self, process: &ProcessContext<'_>) -> Result<Successor, HandoverError> {
+        let ProcessContext { handover, lock, shutdown, .. } = process;
         tracing::info!("another process is to take over");
         self.parts.board.status().ready().map_err(HandoverError::NotReady)?;
         // If this is dropped, the new process has not written anything yet, and exits.
         let starting = shutdown.run_until_cancelled(Successor::start(handover));
         let successor = starting.await.ok_or(HandoverError::Stopping)??;
-        if let Err(why) = mem::take(&mut self.writing).end().await {
+        if let Err(why) = mem::take(&mut self.writing).shut_down().await {
             tracing::warn!("{}", Chain(&why));
         }
-        let taken = successor.take(lock).await;
+        let taken = successor.transfer_lock(lock).await;
         if taken.is_err() {
-            self.writing = self.parts.writing(&self.cells, &self.files, &self.place);
+            self.writing = self.parts.spawn_writers(&self.cells, &self.files, &self.place);
             // The new process may have reported something else to the servers.
             self.cells.registered.send_modify(|count| *count += 1);
         }
@@ -233,35 +233,35 @@ impl Running {
     /// Lets open connections continue for as long as allowed, while the new process serves new
     /// ones.
     async fn retire(
-        mut self, successor: &Successor, process: &Process<'_>,
+        mut self, successor: &Successor, process: &ProcessContext<'_>,
     ) -> Result<(), RunError> {
-        let Process { handover, before, shutdown, .. } = process;
+        let ProcessContext { handover, before, shutdown, .. } = process;
         if let Some(before) = before {
-            before.press();
+            before.hurry_drain();
         }
         handover.listeners.hand_over();
         self.cells.leaving.hand_over();
         // systemd only listens to one process, so this one sends no more notifications.
-        if let Err(why) = mem::take(&mut self.facing).end().await {
+        if let Err(why) = mem::take(&mut self.facing).shut_down().await {
             tracing::warn!("{}", Chain(&why));
         }
-        successor.lead();
+        successor.promote();
         let limits = self.parts.config.limits;
         let (pid, longest) = (successor.pid(), limits.handover);
         tracing::info!(pid, ?longest, "another process serves; this one ends what is open");
-        self.files.refuse_asked();
-        self.writing = self.parts.reading(&self.cells, &self.files);
-        let carried = carried(&self.proxy, *before);
+        self.files.discard_pending();
+        self.writing = self.parts.spawn_file_watcher(&self.cells, &self.files);
+        let carried = in_flight_counts(&self.proxy, *before);
         let pressed = async {
             tokio::select! {
-                over = successor.over(&carried) => if over == Over::Ended {
+                over = successor.wait_for_cutoff(&carried) => if over == DrainCutoff::Ended {
                     // No process serves new connections until this one has exited too.
                     return;
                 },
                 () = shutdown.cancelled() => {}
             }
             // Keep reporting the requests in flight to the new process.
-            let asked = async { while successor.over(&carried).await == Over::Pressed {} };
+            let asked = async { while successor.wait_for_cutoff(&carried).await == DrainCutoff::Pressed {} };
             let _late = timeout(limits.drain, asked).await;
         };
         let over = async {
@@ -272,12 +272,12 @@ impl Running {
         };
         self.stop_proxy.cancel();
         self.proxy.drained(over).await;
-        tasks::end([self.lasting, self.writing]).await
+        tasks::shut_down_all([self.lasting, self.writing]).await
     }
 
     /// Drains the proxy while the control-plane tasks still support it, and then stops those.
-    async fn stop(self, process: &Process<'_>) -> Result<(), RunError> {
-        let Process { handover, before, .. } = process;
+    async fn stop(self, process: &ProcessContext<'_>) -> Result<(), RunError> {
+        let ProcessContext { handover, before, .. } = process;
         let leads = self.face.is_none();
         if leads {
             notify::stopping();
@@ -286,7 +286,7 @@ impl Running {
         // Keep the listeners open for the next process.
         handover.listeners.leave();
         if leads && self.parts.board.status().server.is_some() {
-            self.cells.leaving.tell(handover.listeners.outlive()).await;
+            self.cells.leaving.announce_shutdown(handover.listeners.outlive()).await;
         }
         if handover.listeners.outlive() {
             // Keep serving until the last moment, so that clients only wait briefly for the next
@@ -312,29 +312,29 @@ impl Running {
             self.stop_proxy.cancel();
             self.proxy.stopped().await;
         }
-        tasks::end([self.lasting, self.writing, self.facing]).await
+        tasks::shut_down_all([self.lasting, self.writing, self.facing]).await
     }
 }
 
 /// Returns the counters of requests in flight to this host's services, including those in the
 /// previous process.
-fn carried(proxy: &ProxyHandle, before: Option<&Arc<Predecessor>>) -> Carried {
+fn in_flight_counts(proxy: &ProxyHandle, before: Option<&Arc<Predecessor>>) -> InFlightCounts {
     let viewer = proxy.viewer();
     let here = Arc::new(move |service: &ServiceName, port| viewer.serving(service, port));
-    Carried { here, before: before.cloned() }
+    InFlightCounts { here, before: before.cloned() }
 }
 
 /// Publishes the state of the explicit ports and virtual IP listeners, including those that could
 /// not be bound.
-fn show_listeners(board: &Board, proxy: &ProxyHandle) {
+fn publish_listeners(board: &StatusRegistry, proxy: &ProxyHandle) {
     let line = |state: ListenerState| {
         let ListenerState { address, instance, service, error } = state;
         ListenerLine { address, instance, service, error }
     };
     let listeners = proxy.listeners().into_iter().map(line).collect();
     let names = proxy.names().borrow().clone();
-    let name = |(service, state): (&ServiceName, &NameState)| {
-        let NameState { address, ports, problem } = state.clone();
+    let name = |(service, state): (&ServiceName, &VirtualIpState)| {
+        let VirtualIpState { address, ports, problem } = state.clone();
         (service.clone(), NameLine { address, ports, problem })
     };
     board.update(|status| {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 
-use crate::status::Board;
+use crate::status::StatusRegistry;
 
 const READY_WITHIN: Duration = Duration::from_secs(60);
 const ANNOUNCE_EVERY: Duration = Duration::from_secs(1);
@@ -17,7 +17,7 @@ pub(crate) const SETTLED_WITHIN: Duration = Duration::from_secs(5);
 /// Notifies systemd once the agent is ready, and then keeps its status line up to date. It also
 /// reports readiness after a timeout, because the agent is then running without servers, which a
 /// restart would not fix.
-pub(super) async fn announce(board: Arc<Board>, stop: CancellationToken) {
+pub(super) async fn notify_systemd(board: Arc<StatusRegistry>, stop: CancellationToken) {
     let until = Instant::now() + READY_WITHIN;
     let mut changed = board.changed();
     let ready = changed.wait_for(|status| status.ready().is_ok());
@@ -27,7 +27,7 @@ pub(super) async fn announce(board: Arc<Board>, stop: CancellationToken) {
         Some(Err(_)) => tracing::warn!("{}", board.status().ready().err().unwrap_or_default()),
     }
     // Services that start after the agent must be able to send and receive requests.
-    if stop.run_until_cancelled(certified(&board, until)).await.is_none() {
+    if stop.run_until_cancelled(wait_for_certificates(&board, until)).await.is_none() {
         return;
     }
     mesh_net::notify::ready();
@@ -55,10 +55,10 @@ pub(super) async fn announce(board: Arc<Board>, stop: CancellationToken) {
 
 /// Waits for the certificates of this host's services. If a server is connected to issue them,
 /// waits up to `until`, and otherwise only briefly.
-async fn certified(board: &Board, until: Instant) {
-    board.settled(SETTLED_WITHIN).await;
+async fn wait_for_certificates(board: &StatusRegistry, until: Instant) {
+    board.wait_until_settled(SETTLED_WITHIN).await;
     if board.status().server.is_some() {
-        board.settled(until.saturating_duration_since(Instant::now())).await;
+        board.wait_until_settled(until.saturating_duration_since(Instant::now())).await;
     }
 }
 
@@ -69,7 +69,7 @@ mod tests {
 
     use mesh_core::revision::Revision;
     use mesh_core::time::UnixMillis;
-    use mesh_proxy::state::identities::Life;
+    use mesh_proxy::state::identities::Validity;
 
     use super::*;
     use crate::status::InstanceLine;
@@ -86,7 +86,7 @@ mod tests {
             out: None,
         };
         for (server, comes_after, waits) in [(true, 20, 20), (true, 300, 60), (false, 300, 5)] {
-            let board = Board::new("web-7".parse().unwrap(), 1, UnixMillis(5));
+            let board = StatusRegistry::new("web-7".parse().unwrap(), 1, UnixMillis(5));
             board.update(|status| {
                 (status.revision, status.listening) = (Revision::new(1, 1), true);
                 status.server = server.then(|| "ctl-1:7300".to_owned());
@@ -96,14 +96,14 @@ mod tests {
             let issued = async {
                 tokio::time::sleep(Duration::from_secs(comes_after)).await;
                 let id = "spiffe://a.mesh/ns/default/dc/dc1/svc/web".to_owned();
-                let life = Life { begins: UnixMillis(1), ends: UnixMillis(9) };
+                let life = Validity { begins: UnixMillis(1), ends: UnixMillis(9) };
                 board.update(|status| {
                     status.leaves.insert(id, life);
                 });
             };
             let began = Instant::now();
             let ready = async {
-                certified(&board, began + READY_WITHIN).await;
+                wait_for_certificates(&board, began + READY_WITHIN).await;
                 began.elapsed().as_secs()
             };
             assert_eq!(tokio::join!(ready, issued).0, waits, "server there: {server}");

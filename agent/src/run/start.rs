@@ -11,7 +11,7 @@ use mesh_net::listeners::Listeners;
 use mesh_net::tls::roots_from_pem;
 
 use crate::config::Config;
-use crate::control::advertise::Finder;
+use crate::control::advertise::AddressDetector;
 use crate::error::RunError;
 use crate::hot_restart::Predecessor;
 use crate::identity::{self, EnrolError, Enrolled, IdentityStore};
@@ -64,9 +64,9 @@ pub(super) async fn take_over(
 pub(super) fn first_address(
     config: &Config, store: &IdentityStore,
 ) -> Result<Option<IpAddr>, RunError> {
-    let finder = Finder::new(config);
+    let finder = AddressDetector::new(config);
     if matches!(store.enrolled(), Ok(None)) || matches!(store.node_key(), Ok(None)) {
         return finder.find().map(Some).map_err(|tried| RunError::Address { tried });
     }
-    Ok(finder.guess(finder.kept()))
+    Ok(finder.guess(finder.load_cached()))
 }

@@ -14,29 +14,29 @@ use mesh_net::tasks::{TaskError, Tasks};
 use mesh_proxy::Viewer;
 use mesh_proxy::runtime::ProxyHandle;
 use mesh_telemetry::access_log;
-use mesh_telemetry::access_log::Writer;
-use mesh_telemetry::trace::Outgoing;
+use mesh_telemetry::access_log::SinkWriter;
+use mesh_telemetry::trace::SpanExporter;
 use tokio::net::{TcpListener, UnixListener};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-use super::sd_notify::announce;
-use super::{Cells, Parts};
+use super::sd_notify::notify_systemd;
+use super::{TaskChannels, AgentParts};
 use crate::admin::{self, Admin};
-use crate::app_metrics::Apps;
+use crate::app_metrics::AppMetrics;
 use crate::config::Config;
-use crate::control::Answers;
-use crate::control::advertise::Place;
+use crate::control::QueryContext;
+use crate::control::advertise::AdvertiseAddress;
 use crate::control::cache::{self, Cache};
 use crate::control::register::{self, Registrar};
-use crate::control::stream::{self, Reports, Streamer};
+use crate::control::stream::{self, StatusReports, ControlStream};
 use crate::dns::{self, Dns};
 use crate::error::RunError;
-use crate::health::{self, HealthStore, Sources, Word};
-use crate::hot_restart::{Carried, Handover};
-use crate::identity::{self, Keeper};
+use crate::health::{self, HealthStore, Sources, HealthUpdate};
+use crate::hot_restart::{InFlightCounts, Handover};
+use crate::identity::{self, CertManager};
 use crate::metrics::ControlMetrics;
-use crate::reconcile::{Local, Recognised};
+use crate::reconcile::{LocalPublisher, AttestationState};
 use crate::registry::{HostCommand, Loader, exposed};
 use crate::{app_metrics, flows, reconcile, registry};
 
@@ -44,19 +44,19 @@ const COMMANDS_MAX: usize = 16;
 const STOP_WITHIN: Duration = Duration::from_secs(5);
 
 /// A worker that runs no task for this long counts as stalled.
-const TURN_WITHIN: Duration = Duration::from_secs(10);
+const WORKER_STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Maximum number of queued TTL updates.
-const WORDS_MAX: usize = 64;
+const TTL_UPDATES_MAX: usize = 64;
 
 /// Tasks that stop together.
 #[derive(Default)]
-pub(super) struct Group {
+pub(super) struct TaskGroup {
     pub(super) tasks: Tasks<Infallible>,
     stop: CancellationToken,
 }
 
-impl Group {
+impl TaskGroup {
     fn spawn<F>(&mut self, name: &'static str, work: impl FnOnce(CancellationToken) -> F)
     where
         F: Future<Output = ()> + Send + 'static,
@@ -69,25 +69,25 @@ impl Group {
     }
 
     /// Stops the tasks and waits for them.
-    pub(super) async fn end(self) -> Result<(), TaskError<Infallible>> {
+    pub(super) async fn shut_down(self) -> Result<(), TaskError<Infallible>> {
         self.stop.cancel();
         self.tasks.stop(STOP_WITHIN).await
     }
 }
 
 /// Stops all `groups` concurrently.
-pub(super) async fn end<const N: usize>(groups: [Group; N]) -> Result<(), RunError> {
-    let ended = join_all(groups.map(Group::end)).await;
+pub(super) async fn shut_down_all<const N: usize>(groups: [TaskGroup; N]) -> Result<(), RunError> {
+    let ended = join_all(groups.map(TaskGroup::shut_down)).await;
     Ok(ended.into_iter().collect::<Result<(), _>>()?)
 }
 
 /// The listeners that do not belong to the proxy.
-pub(super) struct Doors {
+pub(super) struct AuxListeners {
     socket: Option<Listening<StdUnix>>,
     admin: Option<Listening<StdTcp>>,
 }
 
-impl Doors {
+impl AuxListeners {
     pub(super) fn open(config: &Config, listeners: &Listeners) -> Result<Self, RunError> {
         let socket = config
             .socket
@@ -101,61 +101,61 @@ impl Doors {
 }
 
 /// The state that admin requests are served from.
-pub(super) struct Face {
-    pub(super) doors: Doors,
+pub(super) struct AdminState {
+    pub(super) doors: AuxListeners,
     pub(super) viewer: Viewer,
     pub(super) names: Dns,
     pub(super) admin: Arc<Admin>,
-    pub(super) apps: Arc<Apps>,
+    pub(super) apps: Arc<AppMetrics>,
 }
 
 /// The loader of the host's files, and the channels for commands that change them.
 #[derive(Clone)]
-pub(super) struct Files {
+pub(super) struct HostFileHandles {
     commands: mpsc::Sender<HostCommand>,
     /// The task that reads the files holds both this receiver and the loader.
     asked: Arc<tokio::sync::Mutex<mpsc::Receiver<HostCommand>>>,
     loader: Arc<Mutex<Option<Loader>>>,
     /// Health updates for instances with a `ttl` check.
-    words: mpsc::Sender<Word>,
-    told: Arc<tokio::sync::Mutex<mpsc::Receiver<Word>>>,
+    words: mpsc::Sender<HealthUpdate>,
+    told: Arc<tokio::sync::Mutex<mpsc::Receiver<HealthUpdate>>>,
 }
 
-impl Files {
+impl HostFileHandles {
     pub(super) fn new(loader: Loader) -> Self {
         let (commands, asked) = mpsc::channel(COMMANDS_MAX);
-        let (words, told) = mpsc::channel(WORDS_MAX);
+        let (words, told) = mpsc::channel(TTL_UPDATES_MAX);
         let (asked, told) = (tokio::sync::Mutex::new(asked), tokio::sync::Mutex::new(told));
         let loader = Arc::new(Mutex::new(Some(loader)));
         Self { commands, asked: Arc::new(asked), loader, words, told: Arc::new(told) }
     }
 
     /// Discards pending commands, because another process now writes to the data directory.
-    pub(super) fn refuse_asked(&self) {
+    pub(super) fn discard_pending(&self) {
         if let Ok(mut asked) = self.asked.try_lock() {
             while asked.try_recv().is_ok() {}
         }
     }
 }
 
-impl Parts {
+impl AgentParts {
     /// Spawns the tasks that the proxy needs for as long as any request is open. They supply the
     /// host's declarations and the servers' config.
-    pub(super) fn lasting(
-        &self, (local, recognised): (Local, Recognised), cells: &Cells, answers: Answers,
-        (writers, spans): (Vec<Writer>, Option<Outgoing>),
-    ) -> Group {
+    pub(super) fn spawn_proxy_support(
+        &self, (local, recognised): (LocalPublisher, AttestationState), cells: &TaskChannels, answers: QueryContext,
+        (writers, spans): (Vec<SinkWriter>, Option<SpanExporter>),
+    ) -> TaskGroup {
         let registered = cells.registered.subscribe();
         let viewer = answers.viewer.clone();
         let (health, exposed) = (cells.health.subscribe(), cells.exposed.subscribe());
-        let streamer = Streamer {
+        let streamer = ControlStream {
             live: self.live.clone(),
             limiter: self.limiter.clone(),
             outbox: self.outbox.clone(),
             identities: self.identities.clone(),
             clients: self.clients.clone(),
             host: cells.host.subscribe(),
-            reports: Reports::new(health, registered, exposed, cells.host.subscribe()),
+            reports: StatusReports::new(health, registered, exposed, cells.host.subscribe()),
             connected: cells.connected.clone(),
             board: self.board.clone(),
             metrics: answers.admin.metrics.clone(),
@@ -166,7 +166,7 @@ impl Parts {
             distrusts: false,
             answers: Arc::new(answers),
         };
-        let mut group = Group::default();
+        let mut group = TaskGroup::default();
         let (counts, outbox, clock) = (viewer, self.outbox.clone(), self.clock.clone());
         let plain = self.plain.clone();
         let collect = move || {
@@ -186,7 +186,7 @@ impl Parts {
     }
 
     /// Spawns the tasks that write to the data directory and represent the host to the servers.
-    pub(super) fn writing(&self, cells: &Cells, files: &Files, place: &Place) -> Group {
+    pub(super) fn spawn_writers(&self, cells: &TaskChannels, files: &HostFileHandles, place: &AdvertiseAddress) -> TaskGroup {
         let (host, health) = (cells.host.subscribe(), cells.health.subscribe());
         let registrar = Registrar {
             clients: self.clients.clone(),
@@ -199,7 +199,7 @@ impl Parts {
         };
         // Reload it, because the certificate may have been renewed since startup.
         let enrolled = self.store.enrolled().ok().flatten();
-        let keeper = Keeper {
+        let keeper = CertManager {
             identities: self.identities.clone(),
             store: self.store.clone(),
             enrolled: enrolled.unwrap_or_else(|| self.enrolled.clone()),
@@ -211,10 +211,10 @@ impl Parts {
             clock: self.clock.clone(),
         };
         let (address, found) = (place.address(), cells.exposed.clone());
-        let (cache, kept) = self.kept();
+        let (cache, kept) = self.open_cache();
         let store = HealthStore::new(&self.config.data_dir);
         let report = cells.health.clone();
-        let mut group = self.reading(cells, files);
+        let mut group = self.spawn_file_watcher(cells, files);
         let cgroups = self.callers.cgroup_root().map(Path::to_owned);
         let sources = Sources { host: host.clone(), words: files.told.clone(), cgroups };
         group.spawn("health", |stop| health::run(sources, report, store, stop));
@@ -227,7 +227,7 @@ impl Parts {
 
     /// Builds the DNS server for service names.
     pub(super) fn dns(
-        &self, proxy: &ProxyHandle, cells: &Cells, metrics: &ControlMetrics, sockets: Listeners,
+        &self, proxy: &ProxyHandle, cells: &TaskChannels, metrics: &ControlMetrics, sockets: Listeners,
     ) -> Dns {
         // Subscribe before the first request to the servers, because applications may have cached
         // these names' addresses.
@@ -265,12 +265,12 @@ impl Parts {
     }
 
     /// Spawns the task that watches the host's files.
-    pub(super) fn reading(&self, cells: &Cells, files: &Files) -> Group {
+    pub(super) fn spawn_file_watcher(&self, cells: &TaskChannels, files: &HostFileHandles) -> TaskGroup {
         let left = lock(&files.loader).take();
         // There is no loader left if the disk was so slow that the previous task was aborted.
         let loader = left.unwrap_or_else(|| self.loader());
         let (files, state) = (files.clone(), cells.host.clone());
-        let mut group = Group::default();
+        let mut group = TaskGroup::default();
         group.spawn("host", |stop| async move {
             let left = registry::run(loader, state, files.asked.clone(), stop).await;
             *lock(&files.loader) = left;
@@ -282,16 +282,16 @@ impl Parts {
     ///
     /// # Errors
     /// Fails if a listener cannot be registered with the runtime.
-    pub(super) fn facing(
-        &self, cells: &Cells, files: &Files, face: Face, (handover, carried): (&Handover, Carried),
-    ) -> Result<Group, RunError> {
-        let Face { doors: Doors { socket, admin: door }, viewer, names, admin, apps } = face;
-        let (mut group, workers) = (Group::default(), viewer.clone());
+    pub(super) fn spawn_admin(
+        &self, cells: &TaskChannels, files: &HostFileHandles, face: AdminState, (handover, carried): (&Handover, InFlightCounts),
+    ) -> Result<TaskGroup, RunError> {
+        let AdminState { doors: AuxListeners { socket, admin: door }, viewer, names, admin, apps } = face;
+        let (mut group, workers) = (TaskGroup::default(), viewer.clone());
         if let Some(held) = socket {
             let listener = held.try_clone().and_then(UnixListener::from_std);
             let listener = listener.map_err(RunError::Accept)?;
             let (store, identities) = (self.store.clone(), self.identities.clone());
-            let service = admin::socket::Service {
+            let service = admin::socket::SocketService {
                 commands: files.commands.clone(),
                 host: cells.host.subscribe(),
                 board: self.board.clone(),
@@ -301,7 +301,7 @@ impl Parts {
                 carried,
                 plain: self.plain.clone(),
                 handover: handover.clone(),
-                identity: Box::new(move |service| identity::show(&store, &identities, service)),
+                identity: Box::new(move |service| identity::export_identity(&store, &identities, service)),
             };
             group.spawn("socket", |stop| async move {
                 admin::socket::serve(listener, service, stop).await;
@@ -319,18 +319,18 @@ impl Parts {
         group.spawn("dns", |stop| dns::run(names, stop));
         group.spawn("apps", |stop| app_metrics::run(apps, cells.host.subscribe(), stop));
         let board = self.board.clone();
-        group.spawn("ready", |stop| announce(board, stop));
+        group.spawn("ready", |stop| notify_systemd(board, stop));
         group.spawn("watchdog", |stop| async move {
             // Feeding the watchdog shows that this runtime and those of the workers are making
             // progress.
-            let fed = mesh_net::notify::watchdog(|| workers.clone().turn(TURN_WITHIN));
+            let fed = mesh_net::notify::watchdog(|| workers.clone().workers_respond(WORKER_STALL_TIMEOUT));
             let _ = stop.run_until_cancelled(fed).await;
         });
         Ok(group)
     }
 
     /// Returns the cache and the snapshot that it holds.
-    fn kept(&self) -> (Cache, Arc<ProxySnapshot>) {
+    fn open_cache(&self) -> (Cache, Arc<ProxySnapshot>) {
         let first = lock(&self.cache).take();
         first.unwrap_or_else(|| {
             // Another process may have written to it in the meantime.

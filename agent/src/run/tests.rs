@@ -12,7 +12,7 @@ use std::time::Duration;
 use mesh_core::catalog::Health;
 use mesh_net::testing::TestCa;
 use mesh_net::token::{JoinToken, TokenKind};
-use server::{FORBIDDEN, REVISION, Seen, Server};
+use server::{FORBIDDEN, REVISION, ServerLog, Server};
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -22,11 +22,11 @@ use crate::registry;
 use crate::status::Status;
 
 /// A host's disk, which outlives the agent's processes.
-struct Host {
+struct TestHost {
     dir: TempDir,
 }
 
-impl Host {
+impl TestHost {
     fn new(ca: &TestCa) -> Self {
         let host = Self { dir: tempfile::tempdir().unwrap() };
         fs::create_dir(host.path("services.d")).unwrap();
@@ -62,10 +62,10 @@ impl Host {
     }
 
     fn boot(&self, server: &str) -> Agent {
-        self.boot_by(self.config(server))
+        self.boot_with(self.config(server))
     }
 
-    fn boot_by(&self, config: Config) -> Agent {
+    fn boot_with(&self, config: Config) -> Agent {
         let shutdown = CancellationToken::new();
         let deps = Deps {
             clock: Arc::new(mesh_net::clock::now),
@@ -119,7 +119,7 @@ impl Agent {
     }
 }
 
-async fn until(server: &Server, what: &str, good: impl Fn(&Seen) -> bool) {
+async fn until(server: &Server, what: &str, good: impl Fn(&ServerLog) -> bool) {
     let deadline = Instant::now() + Duration::from_secs(20);
     while !good(&seen(server)) {
         assert!(Instant::now() < deadline, "no {what}");
@@ -127,7 +127,7 @@ async fn until(server: &Server, what: &str, good: impl Fn(&Seen) -> bool) {
     }
 }
 
-fn seen(server: &Server) -> MutexGuard<'_, Seen> {
+fn seen(server: &Server) -> MutexGuard<'_, ServerLog> {
     server.seen.lock().unwrap()
 }
 
@@ -138,7 +138,7 @@ fn ca() -> Arc<TestCa> {
 #[tokio::test]
 async fn new_host_joins_registers_and_serves() {
     let server = Server::start(ca()).await;
-    let host = Host::new(&server.ca);
+    let host = TestHost::new(&server.ca);
     host.declare("web-1", "web");
     host.declare("secret-1", FORBIDDEN);
     let agent = host.boot(&server.address.to_string());
@@ -185,7 +185,7 @@ async fn new_host_joins_registers_and_serves() {
 #[tokio::test]
 async fn host_boots_without_servers_and_reconnects() {
     let server = Server::start(ca()).await;
-    let host = Host::new(&server.ca);
+    let host = TestHost::new(&server.ca);
     host.declare("web-1", "web");
     let address = server.address.to_string();
     let agent = host.boot(&address);
@@ -217,7 +217,7 @@ async fn host_boots_without_servers_and_reconnects() {
 #[tokio::test]
 async fn enrolled_host_starts_without_dns() {
     let server = Server::start(ca()).await;
-    let host = Host::new(&server.ca);
+    let host = TestHost::new(&server.ca);
     let agent = host.boot(&server.address.to_string());
     let served = |status: &Status| status.stale_since.is_none() && status.revision == REVISION;
     agent.until("its config", served).await;
@@ -225,7 +225,7 @@ async fn enrolled_host_starts_without_dns() {
     // The name is invalid, so no DNS server is queried.
     let mut config = host.config("ctl-1..invalid:7300");
     config.inbound = "0.0.0.0:0".parse().unwrap();
-    let agent = host.boot_by(config);
+    let agent = host.boot_with(config);
     let status = agent.until("status", |_| true).await;
     assert_eq!(status.ready(), Ok(()), "serves from disk");
     agent.until("stream to the server told of", |status| status.stale_since.is_none()).await;
@@ -235,7 +235,7 @@ async fn enrolled_host_starts_without_dns() {
 #[test]
 fn host_without_key_needs_its_address_to_reenroll() {
     let ca = ca();
-    let host = Host::new(&ca);
+    let host = TestHost::new(&ca);
     let mut config = host.config("ctl-1:port");
     config.inbound = "0.0.0.0:0".parse().unwrap();
     let store = IdentityStore::open(&config.data_dir).unwrap();
@@ -259,7 +259,7 @@ fn host_without_key_needs_its_address_to_reenroll() {
 async fn reconnect_resyncs_all_registrations() {
     let server = Server::start(ca()).await;
     let (ca, address) = (server.ca.clone(), server.address);
-    let host = Host::new(&ca);
+    let host = TestHost::new(&ca);
     host.declare("web-1", "web");
     let agent = host.boot(&address.to_string());
     until(&server, "registration", |seen| seen.registered.contains_key("web-1")).await;
@@ -288,7 +288,7 @@ async fn reconnect_resyncs_all_registrations() {
 async fn health_is_resent_after_lost_registration_response() {
     let server = Server::start(ca()).await;
     seen(&server).unanswered = 1;
-    let host = Host::new(&server.ca);
+    let host = TestHost::new(&server.ca);
     host.declare("web-1", "web");
     let agent = host.boot(&server.address.to_string());
     until(&server, "health that counts", |seen| seen.heeded.contains("web-1")).await;
@@ -299,10 +299,10 @@ async fn health_is_resent_after_lost_registration_response() {
 #[tokio::test]
 async fn host_renews_certificate_that_expired_while_off() {
     let server = Server::start(ca()).await;
-    let host = Host::new(&server.ca);
+    let host = TestHost::new(&server.ca);
     host.declare("web-1", "web");
     let id = server.ca.node_id("web-7");
-    let leaf = server.ca.leaf(&id, |params| mesh_net::testing::set_life(params, -7_200, -3_600));
+    let leaf = server.ca.leaf(&id, |params| mesh_net::testing::set_validity(params, -7_200, -3_600));
     let store = IdentityStore::open(&host.path("data")).unwrap();
     store.put_node_key(&leaf.key_der).unwrap();
     let enrolled = Enrolled {
@@ -335,7 +335,7 @@ async fn host_renews_certificate_that_expired_while_off() {
 async fn rejected_token_reports_the_servers_message() {
     let server = Server::start(ca()).await;
     seen(&server).token_error = Some("token t-1 was used on 2026-11-22".to_owned());
-    let host = Host::new(&server.ca);
+    let host = TestHost::new(&server.ca);
     let agent = host.boot(&server.address.to_string());
     let error = timeout(Duration::from_secs(10), agent.task).await.unwrap().unwrap().unwrap_err();
     let text = mesh_net::telemetry::Chain(&error).to_string();
@@ -347,7 +347,7 @@ async fn rejected_token_reports_the_servers_message() {
 #[tokio::test]
 async fn data_directory_is_locked_to_one_process() {
     let server = Server::start(ca()).await;
-    let host = Host::new(&server.ca);
+    let host = TestHost::new(&server.ca);
     let agent = host.boot(&server.address.to_string());
     agent.until("status", |_| true).await;
     let second = host.boot(&server.address.to_string());

@@ -2,11 +2,11 @@
 
 use clap::builder::FalseyValueParser;
 use clap::{Args, ValueEnum};
-use mesh_core::api::{SetAccessRequest, Written};
+use mesh_core::api::{SetAccessRequest, WriteResponse};
 use mesh_core::name::ServiceName;
 use mesh_core::policy::AccessMode;
 
-use super::written;
+use super::print_committed;
 use crate::context::Context;
 use crate::error::CliError;
 use crate::output::note;
@@ -60,7 +60,7 @@ pub(crate) async fn run(context: &Context, args: AccessArgs) -> Result<(), CliEr
         }
     }
     let revision = client.set_access(&SetAccessRequest { mode, dry_run: false }).await?.revision;
-    written(context, Written { revision }, &access(mode))
+    print_committed(context, WriteResponse { revision }, &access(mode))
 }
 
 /// Describes the mesh's access mode in one line.

@@ -10,13 +10,13 @@ use mesh_net::files;
 use mesh_net::telemetry::Chain;
 use tokio::time::{Instant, sleep};
 
-use crate::agent_socket::{AgentProcess, Identity, Request, SocketArgs, ask};
+use crate::agent_socket::{AgentProcess, ExportedIdentity, AgentRequest, SocketArgs, query_agent};
 use crate::context::Context;
 use crate::error::CliError;
 use crate::util::time::{parse_duration, relative};
 
 /// How often to check whether a new agent process has taken over.
-const RELOAD_LOOK: Duration = Duration::from_millis(50);
+const RELOAD_POLL: Duration = Duration::from_millis(50);
 
 /// The subcommands of `mesh agent`.
 #[derive(Debug, Subcommand)]
@@ -76,8 +76,8 @@ pub(crate) async fn run(context: &Context, command: AgentCommand) -> Result<(), 
 /// never gets a mismatched pair during replacement.
 async fn certificate(context: &Context, args: AgentCertificateArgs) -> Result<(), CliError> {
     let AgentCertificateArgs { service, out, socket } = args;
-    let request = Request::Certificate { service: service.to_string() };
-    let identity: Identity = ask(&socket.socket, &request).await?;
+    let request = AgentRequest::Certificate { service: service.to_string() };
+    let identity: ExportedIdentity = query_agent(&socket.socket, &request).await?;
     for (name, text) in [("ca.pem", &identity.roots_pem), ("identity.pem", &identity.identity_pem)]
     {
         let path = out.join(name);
@@ -94,12 +94,12 @@ async fn certificate(context: &Context, args: AgentCertificateArgs) -> Result<()
 /// Requests a hot restart and waits for the new process, which takes over the same socket.
 async fn reload(context: &Context, args: AgentReloadArgs) -> Result<(), CliError> {
     let socket = &args.socket.socket;
-    let before: AgentProcess = ask(socket, &Request::Status).await?;
-    let () = ask(socket, &Request::Reload).await?;
+    let before: AgentProcess = query_agent(socket, &AgentRequest::Status).await?;
+    let () = query_agent(socket, &AgentRequest::Reload).await?;
     let deadline = Instant::now() + args.limit;
     loop {
-        sleep(RELOAD_LOOK).await;
-        let seen = ask::<AgentProcess>(socket, &Request::Status).await;
+        sleep(RELOAD_POLL).await;
+        let seen = query_agent::<AgentProcess>(socket, &AgentRequest::Status).await;
         match seen {
             Ok(now) if now.generation > before.generation => {
                 return context

@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use clap::Args;
 use clap::builder::FalseyValueParser;
-use mesh_core::api::{ApplyAnswer, ApplyRequest};
+use mesh_core::api::{ApplyResponse, ApplyRequest};
 use mesh_net::client::ClientError;
 
 use crate::context::Context;
 use crate::error::CliError;
-use crate::output::plain;
-use crate::util::files::{Found, by_paths, check_policy, collect};
+use crate::output::sanitize;
+use crate::util::files::{InputFile, with_local_paths, check_policy, collect};
 use crate::util::parse::parse_version;
 use crate::util::time::parse_duration;
 
@@ -67,31 +67,31 @@ pub(crate) async fn run(context: &Context, args: ApplyArgs) -> Result<(), CliErr
         message: args.message,
         confirm_seconds: args.confirm.map(|time| time.as_secs()),
     };
-    let answer = client.apply_policy(&request).await.map_err(|why| refused(why, &files))?;
+    let answer = client.apply_policy(&request).await.map_err(|why| apply_error(why, &files))?;
     show(context, &answer, args.dry_run)
 }
 
 /// Converts a failed apply into an error whose diagnostics use the local paths of `files`.
-fn refused(why: ClientError, files: &[Found]) -> CliError {
+fn apply_error(why: ClientError, files: &[InputFile]) -> CliError {
     match why.api().filter(|error| error.code == "policy_invalid") {
         Some(error) => {
-            let found = by_paths(&error.message, files);
+            let found = with_local_paths(&error.message, files);
             CliError::Refused(format!("the policy has errors; nothing was changed\n{found}"))
         }
         None => why.into(),
     }
 }
 
-pub(super) fn show(context: &Context, answer: &ApplyAnswer, dry_run: bool) -> Result<(), CliError> {
+pub(super) fn show(context: &Context, answer: &ApplyResponse, dry_run: bool) -> Result<(), CliError> {
     context.output.show(answer, || applied(answer, dry_run))
 }
 
 /// Formats the changes that an apply or delete made, or would make.
-pub(super) fn applied(answer: &ApplyAnswer, dry_run: bool) -> String {
+pub(super) fn applied(answer: &ApplyResponse, dry_run: bool) -> String {
     let mut lines: Vec<String> = Vec::new();
     let marks = [("+", &answer.added), ("~", &answer.changed), ("-", &answer.removed)];
     for (mark, ids) in marks {
-        lines.extend(ids.iter().map(|id| format!("  {mark} {}", plain(id))));
+        lines.extend(ids.iter().map(|id| format!("  {mark} {}", sanitize(id))));
     }
     let version = answer.version;
     lines.insert(
@@ -107,7 +107,7 @@ pub(super) fn applied(answer: &ApplyAnswer, dry_run: bool) -> String {
     lines.extend(answer.confirm_until.map(|until| {
         format!("it is taken back at {until} unless it is confirmed: mesh confirm v{version}")
     }));
-    lines.extend(answer.warnings.iter().map(|text| format!("warning: {}", plain(text))));
+    lines.extend(answer.warnings.iter().map(|text| format!("warning: {}", sanitize(text))));
     lines.join("\n")
 }
 
@@ -126,7 +126,7 @@ policy v4 is in force (revision 1.42):
 warning: service db has no instance";
         assert_eq!(applied(&samples::applied(), false), want);
         let until = Some(mesh_core::time::UnixMillis(0));
-        let trial = applied(&ApplyAnswer { confirm_until: until, ..samples::applied() }, false);
+        let trial = applied(&ApplyResponse { confirm_until: until, ..samples::applied() }, false);
         let want =
             "it is taken back at 1970-01-01T00:00:00Z unless it is confirmed: mesh confirm v4";
         assert!(trial.contains(want), "{trial}");

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::Args;
-use mesh_core::api::FlowsAnswer;
+use mesh_core::api::FlowsResponse;
 use mesh_core::flow::FlowKey;
 use mesh_core::name::ServiceName;
 
@@ -35,7 +35,7 @@ pub(crate) async fn run(context: &Context, args: DeniedArgs) -> Result<(), CliEr
 }
 
 /// Formats the denied traffic and what denied it.
-fn render(answer: &FlowsAnswer) -> String {
+fn render(answer: &FlowsResponse) -> String {
     let window = &answer.window;
     if answer.flows.is_empty() {
         return format!("nothing was refused in {}{}", span(window), notes(window));
@@ -43,13 +43,13 @@ fn render(answer: &FlowsAnswer) -> String {
     let rows = answer.flows.iter().map(|one| {
         let flow = &one.flow;
         let (calls, request) = (one.sums.calls.to_string(), request(flow));
-        vec![calls, flow.src.clone(), flow.dst.clone(), request, decided(flow)]
+        vec![calls, flow.src.clone(), flow.dst.clone(), request, denial_reason(flow)]
     });
     let table = table(&["CALLS", "FROM", "TO", "REQUEST", "REFUSED BY"], rows);
     format!("{table}{}", notes(window))
 }
 
-fn decided(flow: &FlowKey) -> String {
+fn denial_reason(flow: &FlowKey) -> String {
     match (flow.rule.as_str(), flow.flags.as_str()) {
         ("default", _) => "no rule allows it".to_owned(),
         ("revoked", _) => "the deny list".to_owned(),
@@ -110,8 +110,8 @@ CALLS  FROM   TO      REQUEST       REFUSED BY
 the server that answered knows of calls since 2026-11-22T17:01:01Z only
 
 web-7 lost what it counted from 17:00:52 to 17:01:01 UTC";
-        assert_eq!(render(&FlowsAnswer { window, flows }), want);
-        let none = FlowsAnswer { window: edges_answer().window, flows: vec![] };
+        assert_eq!(render(&FlowsResponse { window, flows }), want);
+        let none = FlowsResponse { window: edges_answer().window, flows: vec![] };
         assert_eq!(render(&none), "nothing was refused in the last 5m");
     }
 }

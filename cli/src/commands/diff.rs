@@ -6,11 +6,11 @@ use clap::Args;
 use mesh_core::api::VersionTexts;
 use serde::Serialize;
 
-use super::show::texts;
+use super::show::fetch_version;
 use crate::context::Context;
 use crate::error::CliError;
-use crate::output::plain;
-use crate::util::diff::{Line, diff as lines_diff};
+use crate::output::sanitize;
+use crate::util::diff::{DiffLine, diff as lines_diff};
 use crate::util::parse::parse_version;
 
 /// The arguments of `mesh diff`.
@@ -35,26 +35,26 @@ pub(crate) async fn run(context: &Context, from: u64, to: Option<u64>) -> Result
         Some(to) => to,
         None => client.policy(context.read()).await?.value.version,
     };
-    let (old, new) = (texts(context, &client, from).await?, texts(context, &client, to).await?);
+    let (old, new) = (fetch_version(context, &client, from).await?, fetch_version(context, &client, to).await?);
     let changes = changes(&old, &new);
     context.output.show(&changes, || render(&changes, from, to))
 }
 
 /// A file that differs between two versions.
 #[derive(Debug, PartialEq, Eq, Serialize)]
-pub(crate) struct Change {
+pub(crate) struct ChangedFile {
     file: String,
     before: Option<String>,
     after: Option<String>,
 }
 
 /// Returns the files that differ between two versions.
-fn changes(old: &VersionTexts, new: &VersionTexts) -> Vec<Change> {
+fn changes(old: &VersionTexts, new: &VersionTexts) -> Vec<ChangedFile> {
     let mut both: BTreeMap<&String, [Option<&String>; 2]> = BTreeMap::new();
     old.files.iter().for_each(|(name, text)| both.entry(name).or_default()[0] = Some(text));
     new.files.iter().for_each(|(name, text)| both.entry(name).or_default()[1] = Some(text));
     let differ = both.into_iter().filter(|(_, [before, after])| before != after);
-    let change = |(file, [before, after]): (&String, [Option<&String>; 2])| Change {
+    let change = |(file, [before, after]): (&String, [Option<&String>; 2])| ChangedFile {
         file: file.clone(),
         before: before.cloned(),
         after: after.cloned(),
@@ -63,15 +63,15 @@ fn changes(old: &VersionTexts, new: &VersionTexts) -> Vec<Change> {
 }
 
 /// Formats the changed lines with context.
-fn render(changes: &[Change], from: u64, to: u64) -> String {
+fn render(changes: &[ChangedFile], from: u64, to: u64) -> String {
     if changes.is_empty() {
         return format!("v{from} and v{to} are the same");
     }
     changes.iter().map(|change| file_diff(change, from, to)).collect::<Vec<_>>().join("\n")
 }
 
-fn file_diff(change: &Change, from: u64, to: u64) -> String {
-    let name = plain(&change.file);
+fn file_diff(change: &ChangedFile, from: u64, to: u64) -> String {
+    let name = sanitize(&change.file);
     let head = |version: u64, text: &Option<String>| match text {
         Some(_) => format!("{name} (v{version})"),
         None => format!("nothing (v{version})"),
@@ -80,10 +80,10 @@ fn file_diff(change: &Change, from: u64, to: u64) -> String {
     out.push(format!("+++ {}", head(to, &change.after)));
     let [before, after] = [&change.before, &change.after].map(Option::as_deref);
     let all = lines_diff(before.unwrap_or_default(), after.unwrap_or_default());
-    let changed = |at: usize| !matches!(all[at], Line::Same(_));
+    let changed = |at: usize| !matches!(all[at], DiffLine::Same(_));
     let mut left_out = false;
     for (at, line) in all.iter().enumerate() {
-        let around = at.saturating_sub(AROUND)..(at + AROUND + 1).min(all.len());
+        let around = at.saturating_sub(CONTEXT_LINES)..(at + CONTEXT_LINES + 1).min(all.len());
         if !around.into_iter().any(changed) {
             left_out = true;
             continue;
@@ -92,16 +92,16 @@ fn file_diff(change: &Change, from: u64, to: u64) -> String {
             out.push("@@".to_owned());
         }
         out.push(match line {
-            Line::Same(text) => format!(" {}", plain(text)),
-            Line::Gone(text) => format!("-{}", plain(text)),
-            Line::New(text) => format!("+{}", plain(text)),
+            DiffLine::Same(text) => format!(" {}", sanitize(text)),
+            DiffLine::Gone(text) => format!("-{}", sanitize(text)),
+            DiffLine::New(text) => format!("+{}", sanitize(text)),
         });
     }
     out.join("\n")
 }
 
 /// Lines of context before and after a change.
-const AROUND: usize = 3;
+const CONTEXT_LINES: usize = 3;
 
 #[cfg(test)]
 mod tests {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::Args;
-use mesh_core::api::{Edge, EdgesAnswer, Window};
+use mesh_core::api::{Edge, EdgesResponse, Window};
 use mesh_core::flow::Traffic;
 use mesh_core::name::ServiceName;
 
@@ -34,7 +34,7 @@ pub(crate) async fn run(context: &Context, args: EdgesArgs) -> Result<(), CliErr
 }
 
 /// Formats the service graph's edges, busiest first.
-fn render(answer: &EdgesAnswer) -> String {
+fn render(answer: &EdgesResponse) -> String {
     let window = &answer.window;
     if answer.edges.iter().all(|edge| edge.traffic.is_none()) {
         return format!("nothing was called in {}{}", span(window), notes(window));
@@ -74,7 +74,7 @@ web     orders    50.0/s  0.1 %   -        1.3 ms  1.5 ms  yes
 batch   orders    1.0/s   -       100 %    -       -       -
 orders  payments  0.10/s  10 %    -        1.3 ms  1.5 ms  yes";
         assert_eq!(render(&edges_answer()), want);
-        let none = EdgesAnswer { edges: vec![], ..edges_answer() };
+        let none = EdgesResponse { edges: vec![], ..edges_answer() };
         assert_eq!(render(&none), "nothing was called in the last 5m");
     }
 }

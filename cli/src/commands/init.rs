@@ -12,7 +12,7 @@ use meshd::bootstrap::init::InitOptions;
 
 use super::access::Access;
 use super::server::args::ServerSettings;
-use super::server::setup::{Planned, make_parents, refused, settings_flag, write_cli_settings};
+use super::server::setup::{ServerSetup, make_parents, refused_error, settings_flag, write_cli_settings};
 use super::token;
 use crate::context::Context;
 use crate::error::CliError;
@@ -49,7 +49,7 @@ pub struct InitArgs {
 
 /// Creates a new mesh with this host as its first server.
 pub(crate) async fn run(context: &Context, args: InitArgs) -> Result<(), CliError> {
-    let planned = Planned::new(&args.server)?;
+    let planned = ServerSetup::new(&args.server)?;
     let api_address = planned.config.api_address.clone();
     let options = InitOptions {
         config: planned.config.clone(),
@@ -60,11 +60,11 @@ pub(crate) async fn run(context: &Context, args: InitArgs) -> Result<(), CliErro
             Access::Audit => AccessMode::Audit,
         },
         token_out: args.token_out.clone(),
-        token_life: Duration::from_secs(token::run::seconds("token-ttl", args.token_ttl)?),
+        token_life: Duration::from_secs(token::run::checked_ttl_seconds("token-ttl", args.token_ttl)?),
         level: FEATURE_LEVEL,
     };
     make_parents(&planned.config, &[&args.token_out, &args.server.config])?;
-    let made = meshd::bootstrap::init::init(options).await.map_err(|why| refused(&why))?;
+    let made = meshd::bootstrap::init::init(options).await.map_err(|why| refused_error(&why))?;
     planned.write()?;
     let settings = write_cli_settings(&args.token_out, &api_address)?;
     let value = serde_json::json!({

@@ -6,12 +6,12 @@ use serde::Serialize;
 
 use crate::context::Context;
 use crate::error::{CliError, count};
-use crate::output::plain;
-use crate::util::files::{Checked, check_any, collect};
+use crate::output::sanitize;
+use crate::util::files::{CheckedFiles, check_any, collect};
 
 /// The output of `mesh lint -o json`.
 #[derive(Serialize)]
-struct Linted<'a> {
+struct LintReport<'a> {
     ok: bool,
     policy_files: usize,
     objects: usize,
@@ -24,7 +24,7 @@ struct Linted<'a> {
 /// Checks files without a server.
 pub(crate) fn run(context: &Context, paths: &[PathBuf]) -> Result<(), CliError> {
     let checked = check_any(&collect(paths)?);
-    let linted = Linted {
+    let linted = LintReport {
         ok: checked.wrong.is_empty(),
         policy_files: checked.policy.len(),
         objects: checked.policy.iter().map(|file| file.objects.len()).sum(),
@@ -34,17 +34,17 @@ pub(crate) fn run(context: &Context, paths: &[PathBuf]) -> Result<(), CliError> 
         warnings: &checked.warnings,
     };
     let ok = linted.ok;
-    context.output.show(&linted, || linted_text(&checked, linted.objects))?;
+    context.output.show(&linted, || format_lint_result(&checked, linted.objects))?;
     if ok { Ok(()) } else { Err(CliError::No) }
 }
 
-fn linted_text(checked: &Checked, objects: usize) -> String {
+fn format_lint_result(checked: &CheckedFiles, objects: usize) -> String {
     if checked.wrong.is_empty() {
         let policy = count(checked.policy.len(), "policy file");
         let host = count(checked.host_files, "host file");
         let (objects, instances) = (count(objects, "object"), count(checked.instances, "instance"));
         let mut lines = vec![format!("ok: {policy} ({objects}), {host} ({instances})")];
-        lines.extend(checked.warnings.iter().map(|text| format!("warning: {}", plain(text))));
+        lines.extend(checked.warnings.iter().map(|text| format!("warning: {}", sanitize(text))));
         return lines.join("\n");
     }
     let mut lines: Vec<String> = checked.wrong.iter().map(ToString::to_string).collect();

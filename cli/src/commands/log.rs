@@ -7,7 +7,7 @@ use mesh_net::clock::now;
 
 use crate::context::Context;
 use crate::error::CliError;
-use crate::output::{plain, table};
+use crate::output::{sanitize, table};
 use crate::util::time::relative;
 
 /// The arguments of `mesh log`.
@@ -50,7 +50,7 @@ fn render(log: &PolicyHistory, now: UnixMillis) -> String {
             first if first < one.version => format!("v{first}..v{}", one.version),
             _ => format!("v{}", one.version),
         };
-        vec![version, relative(one.at, now), one.by.clone(), files(one), plain(&one.message)]
+        vec![version, relative(one.at, now), one.by.clone(), files(one), sanitize(&one.message)]
     });
     let rows = table(&["VERSION", "WHEN", "BY", "FILES", "MESSAGE"], rows);
     let trial = log.confirm_until.map(|until| {
@@ -65,7 +65,7 @@ fn files(one: &VersionInfo) -> String {
     let marks = [("+", &one.added), ("~", &one.changed), ("-", &one.removed)];
     let all = marks
         .iter()
-        .flat_map(|(mark, names)| names.iter().map(move |name| format!("{mark}{}", plain(name))));
+        .flat_map(|(mark, names)| names.iter().map(move |name| format!("{mark}{}", sanitize(name))));
     let all: Vec<String> = all.collect();
     let more = all.len().saturating_sub(FILES_SHOWN);
     let text = all.iter().take(FILES_SHOWN).cloned().collect::<Vec<_>>().join(" ");

@@ -39,7 +39,7 @@ pub struct LoginArgs {
 /// this host.
 pub(crate) async fn run(context: &Context, args: LoginArgs) -> Result<(), CliError> {
     let path = context.login_path()?;
-    let operator = args.name.map_or_else(user, Ok)?;
+    let operator = args.name.map_or_else(default_operator_name, Ok)?;
     let ttl_seconds = args.ttl.as_secs();
     if !LOGIN_SECONDS.contains(&ttl_seconds) {
         return Err(CliError::Usage(format!("--ttl is {ttl_seconds} s, expected 1m to 24h")));
@@ -61,14 +61,14 @@ pub(crate) async fn run(context: &Context, args: LoginArgs) -> Result<(), CliErr
 }
 
 /// Returns `$USER` as an operator name, if it is a valid one.
-fn user() -> Result<OperatorName, CliError> {
+fn default_operator_name() -> Result<OperatorName, CliError> {
     let user = std::env::var("USER").unwrap_or_default().to_lowercase();
     user.parse().map_err(|why| CliError::Usage(format!("{why}\n  hint: give a name by --name")))
 }
 
 /// Returns the path of the saved login if it was obtained with `token`, because revoking the token
 /// also invalidates that login.
-pub(super) async fn file_of(
+pub(super) async fn login_file_for_token(
     context: &Context, client: &Client, token: &TokenId,
 ) -> Result<Option<PathBuf>, CliError> {
     // An unreadable login is treated as unrelated to the token.

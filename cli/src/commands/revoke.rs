@@ -7,7 +7,7 @@ use mesh_core::identity::SpiffeId;
 use mesh_core::name::{NodeName, OperatorName};
 use mesh_core::trust::{Revoked, serials_of};
 
-use super::written;
+use super::print_committed;
 use crate::context::Context;
 use crate::error::CliError;
 
@@ -76,7 +76,7 @@ pub(crate) async fn run(context: &Context, args: RevokeArgs) -> Result<(), CliEr
         Revoked::Identity(_) | Revoked::Key(_) => "",
     };
     let answer = client.revoke(&RevokeRequest { what, reason }).await?;
-    written(context, answer, &format!("{name} is refused from now on{more}"))
+    print_committed(context, answer, &format!("{name} is refused from now on{more}"))
 }
 
 /// Normalizes a serial number to lower-case hex without separators or leading zero bytes.

@@ -2,27 +2,27 @@
 
 use mesh_core::access::{Decision, Reason, RuleRef};
 use mesh_core::api::{
-    AgentStatus, ApplyAnswer, AuditAnswer, CaStatus, CertInfo, Edge, EdgesAnswer, Point,
-    PolicyEntry, PolicyList, RotationInfo, ServerHealth, ServerInfo, ServerStatus, ServiceAnswer,
+    AgentStatus, ApplyResponse, AuditResponse, CaStatus, CertInfo, Edge, EdgesResponse, Point,
+    PolicyEntry, PolicyList, RotationInfo, ServerHealth, ServerInfo, ServerStatus, ServiceResponse,
     ServiceSummary, TokenInfo, TokenPurpose, WaitingNode, Window,
 };
-use mesh_core::audit::{Asker, AuditEntry, AuditLog, Mark, Said};
+use mesh_core::audit::{Actor, AuditEntry, AuditLog, ChainPosition, EntryBody};
 use mesh_core::catalog::{Health, Instance, InstanceSpec, KeyHash, Liveness, Node, NodePolicy};
 use mesh_core::flow::{Latency, Traffic, Wire};
 use mesh_core::policy::{AccessMode, Hedge, LimitKey, LimitScope, Origin, Protocol, Resilience};
 use mesh_core::resource::{Endpoint, EndpointState};
 use mesh_core::revision::Revision;
-use mesh_core::rotation::{Missing, Scope};
+use mesh_core::rotation::{MissingNodes, Scope};
 use mesh_core::route::RouteRef;
 use mesh_core::stream::{ExposedPort, Heartbeat1};
 use mesh_core::time::UnixMillis;
 use mesh_core::trust::Role;
 use mesh_core::why::{
-    Loser, WhyAnswer, WhyBackend, WhyCaller, WhyEndpoint, WhyHttp, WhyLimit, WhyQuery,
+    NonDecidingRule, WhyResponse, WhyBackend, WhyCaller, WhyEndpoint, WhyHttp, WhyLimit, WhyQuery,
     WhyResilience,
 };
 
-use super::status::render::{self, Asked};
+use super::status::render::{self, QueriedServer};
 
 pub(super) const NOW: UnixMillis = UnixMillis(1_795_366_861_000);
 const HOUR: u64 = 3_600_000;
@@ -64,7 +64,7 @@ pub(super) fn ca() -> CaStatus {
         not_before: ago(24 * HOUR),
         not_after: NOW.plus(ends * 24 * HOUR),
     };
-    let away = Missing { nodes: vec!["db-1".parse().unwrap()], count: 2 };
+    let away = MissingNodes { nodes: vec!["db-1".parse().unwrap()], count: 2 };
     let why = "it has 1.38 in force, and 1.42 tells of the anchor".to_owned();
     let rotation = RotationInfo {
         number: 3,
@@ -95,7 +95,7 @@ pub(super) fn ca() -> CaStatus {
     }
 }
 
-pub(super) fn why(path: &str) -> (WhyQuery, WhyAnswer) {
+pub(super) fn why(path: &str) -> (WhyQuery, WhyResponse) {
     let orders: mesh_core::name::ServiceName = "orders".parse().unwrap();
     let web = "web".parse().unwrap();
     let http = WhyHttp { method: "GET".into(), path: path.to_owned(), headers: vec![] };
@@ -117,7 +117,7 @@ pub(super) fn why(path: &str) -> (WhyQuery, WhyAnswer) {
                 reason: Reason::Rule(rule("allow.orders/readers", 11)),
                 audited: vec![],
             },
-            losers: vec![Loser {
+            losers: vec![NonDecidingRule {
                 rule: rule("deny.orders/no-batch", 16),
                 why: "the caller is not in from = [batch]".into(),
             }],
@@ -142,7 +142,7 @@ pub(super) fn why(path: &str) -> (WhyQuery, WhyAnswer) {
             tls: None,
         }
     };
-    let answer = WhyAnswer {
+    let answer = WhyResponse {
         revision: Revision::new(1, 42),
         version: 4,
         caller: id("svc/web"),
@@ -205,8 +205,8 @@ fn instance(id: &str, service: &str) -> Instance {
     Instance { node: "db-1".parse().unwrap(), spec, modified: Revision::new(1, 40) }
 }
 
-pub(super) fn service() -> ServiceAnswer {
-    ServiceAnswer {
+pub(super) fn service() -> ServiceResponse {
+    ServiceResponse {
         summary: services().remove(0),
         id: id("svc/orders"),
         endpoints: vec![
@@ -239,14 +239,14 @@ pub(super) fn servers() -> Vec<ServerInfo> {
     vec![one(1), one(2)]
 }
 
-pub(super) fn asked() -> Vec<Asked> {
-    servers().into_iter().map(|info| Asked::new(info, Ok(status()))).collect()
+pub(super) fn queried_servers() -> Vec<QueriedServer> {
+    servers().into_iter().map(|info| QueriedServer::new(info, Ok(status()))).collect()
 }
 
-pub(super) fn said() -> render::Said {
+pub(super) fn status_inputs() -> render::StatusInputs {
     let instances = vec![instance("db-1", "db")];
-    let (servers, agents, nodes) = (asked(), agents(), nodes());
-    render::Said { status: status(), servers, agents, nodes, instances, services: vec![], ca: None }
+    let (servers, agents, nodes) = (queried_servers(), agents(), nodes());
+    render::StatusInputs { status: status(), servers, agents, nodes, instances, services: vec![], ca: None }
 }
 
 pub(super) fn nodes() -> Vec<Node> {
@@ -351,8 +351,8 @@ pub(super) fn tokens() -> Vec<TokenInfo> {
     ]
 }
 
-pub(super) fn applied() -> ApplyAnswer {
-    ApplyAnswer {
+pub(super) fn applied() -> ApplyResponse {
+    ApplyResponse {
         version: 4,
         revision: Revision::new(1, 42),
         added: vec!["allow.orders/readers".into()],
@@ -374,15 +374,15 @@ pub(super) fn policy() -> PolicyList {
 }
 
 /// An audit log whose first seven entries were dropped.
-pub(super) fn audit() -> AuditAnswer {
+pub(super) fn audit() -> AuditResponse {
     let hash = KeyHash([7; 32]);
-    let dropped = Mark { number: 7, hash };
+    let dropped = ChainPosition { number: 7, hash };
     let mut log = AuditLog { dropped, head: dropped, ..AuditLog::default() };
     let said = |what, target: &str, before: &str, after: &str| {
         let (target, before, after) = (target.to_owned(), before.to_owned(), after.to_owned());
-        Said { what, target, before, after }
+        EntryBody { what, target, before, after }
     };
-    let asker = |ago, by: &str, request: Option<&str>| Asker {
+    let asker = |ago, by: &str, request: Option<&str>| Actor {
         at: UnixMillis(NOW.0 - ago),
         revision: Revision::new(1, 9),
         by: by.to_owned(),
@@ -392,7 +392,7 @@ pub(super) fn audit() -> AuditAnswer {
     log.push(first, said("set_node_policy", "web-7", "may host web", "may host *"));
     log.push(asker(0, "server:ctl-1", None), said("remove_server", "ctl-3", "id 3", ""));
     let entries = log.entries.values().map(|entry| AuditEntry::clone(entry)).collect();
-    AuditAnswer { dropped, head: log.head, entries, revision: Revision::new(1, 9) }
+    AuditResponse { dropped, head: log.head, entries, revision: Revision::new(1, 9) }
 }
 
 pub(super) fn server_with_health(health: Option<ServerHealth>) -> ServerInfo {
@@ -413,7 +413,7 @@ fn traffic(calls: u64, failed: u64, denied: u64) -> Traffic {
     }
 }
 
-pub(super) fn edges_answer() -> EdgesAnswer {
+pub(super) fn edges_answer() -> EdgesResponse {
     let to = UnixMillis(NOW.0 - NOW.0 % 60_000);
     let from = UnixMillis(to.0 - 300_000);
     let edge = |src: &str, dst: &str, traffic: Traffic| {
@@ -428,5 +428,5 @@ pub(super) fn edges_answer() -> EdgesAnswer {
         edge("web", "orders", traffic(15_000, 15, 0)),
     ];
     let window = Window { from, to, known_since: UnixMillis(0), gaps: vec![] };
-    EdgesAnswer { window, step_ms: 60_000, edges }
+    EdgesResponse { window, step_ms: 60_000, edges }
 }

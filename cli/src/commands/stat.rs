@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::Args;
-use mesh_core::api::{Edge, EdgesAnswer};
+use mesh_core::api::{Edge, EdgesResponse};
 use mesh_core::flow::Traffic;
 use mesh_core::name::ServiceName;
 
@@ -36,7 +36,7 @@ pub(crate) async fn run(context: &Context, args: StatArgs) -> Result<(), CliErro
 }
 
 /// Formats one service's traffic over time, with its callers and upstreams.
-fn render(service: &ServiceName, answer: &EdgesAnswer) -> String {
+fn render(service: &ServiceName, answer: &EdgesResponse) -> String {
     let window = &answer.window;
     let calls_it = |edge: &&Edge| edge.dst == service.as_str();
     let edges = answer.edges.iter().filter(|edge| !edge.traffic.is_none());
@@ -45,7 +45,7 @@ fn render(service: &ServiceName, answer: &EdgesAnswer) -> String {
     if callers.is_empty() {
         out.push_str("\nnobody called it");
     } else {
-        out.push_str(&course(&callers, answer));
+        out.push_str(&stats_with_sparklines(&callers, answer));
         out.push_str(&format!(
             "\n\ncalled by\n{}",
             indented(&table_of(callers.into_iter(), window))
@@ -59,7 +59,7 @@ fn render(service: &ServiceName, answer: &EdgesAnswer) -> String {
 }
 
 /// Formats the statistics of the inbound traffic, each with a sparkline.
-fn course(callers: &[&Edge], answer: &EdgesAnswer) -> String {
+fn stats_with_sparklines(callers: &[&Edge], answer: &EdgesResponse) -> String {
     let (from, to, step) = (answer.window.from.0, answer.window.to.0, answer.step_ms.max(1));
     // The first step also includes a few seconds that precede it.
     let from = from.checked_next_multiple_of(step).unwrap_or(from);
@@ -126,7 +126,7 @@ and calls
   orders  payments  0.10/s  10 %    -        1.3 ms  1.5 ms  yes";
         assert_eq!(render(&"orders".parse().unwrap(), &edges_answer()), want);
         let alone =
-            render(&"web".parse().unwrap(), &EdgesAnswer { edges: vec![], ..edges_answer() });
+            render(&"web".parse().unwrap(), &EdgesResponse { edges: vec![], ..edges_answer() });
         assert_eq!(alone, "web, the last 5m\n\nnobody called it");
     }
 }

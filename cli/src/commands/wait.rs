@@ -42,9 +42,9 @@ pub(crate) async fn run(context: &Context, args: WaitArgs) -> Result<(), CliErro
     let until = Instant::now() + args.limit;
     let mut said = String::new();
     loop {
-        let waiting = laggards(&client, wanted).await?;
+        let waiting = poll_wait_state(&client, wanted).await?;
         let text = waiting.text(wanted);
-        if let Waiting::Agents { connected, names } = &waiting
+        if let WaitState::Agents { connected, names } = &waiting
             && names.is_empty()
         {
             let value = serde_json::json!({ "revision": wanted, "agents": connected });
@@ -62,14 +62,14 @@ pub(crate) async fn run(context: &Context, args: WaitArgs) -> Result<(), CliErro
 }
 
 /// What `mesh wait` is still waiting for.
-enum Waiting {
+enum WaitState {
     /// The queried server is itself still at this older revision.
     Server { name: ServerName, at: Revision },
     /// The connected agents that are behind. `names` is empty when the wait is over.
     Agents { connected: usize, names: Vec<String> },
 }
 
-impl Waiting {
+impl WaitState {
     fn text(&self, wanted: Revision) -> String {
         let (connected, names) = match self {
             Self::Server { name, at } => {
@@ -90,22 +90,22 @@ impl Waiting {
     }
 }
 
-async fn laggards(client: &Client, wanted: Revision) -> Result<Waiting, CliError> {
+async fn poll_wait_state(client: &Client, wanted: Revision) -> Result<WaitState, CliError> {
     let status = client.status().await?.value;
     if status.revision < wanted {
-        return Ok(Waiting::Server { name: status.server, at: status.revision });
+        return Ok(WaitState::Server { name: status.server, at: status.revision });
     }
     let agents = client.agents(ReadOptions::default()).await?.value;
     let connected = agents.iter().filter(|agent| agent.connected);
-    let names = connected.clone().filter(|agent| lags(agent, wanted));
+    let names = connected.clone().filter(|agent| is_behind(agent, wanted));
     let names = names.map(|agent| agent.node.to_string()).collect();
-    Ok(Waiting::Agents { connected: connected.count(), names })
+    Ok(WaitState::Agents { connected: connected.count(), names })
 }
 
 /// Compares against the revision that the agent acknowledged, which it does even for revisions that
 /// do not affect it. The agent's reported `wanted` revision may be a second old and predate the
 /// change.
-fn lags(agent: &AgentStatus, wanted: Revision) -> bool {
+fn is_behind(agent: &AgentStatus, wanted: Revision) -> bool {
     agent.report.applied < wanted
 }
 
@@ -117,11 +117,11 @@ mod tests {
 
     #[test]
     fn wait_message_names_who_is_behind() {
-        let agents = |connected, names: &[&str]| Waiting::Agents {
+        let agents = |connected, names: &[&str]| WaitState::Agents {
             connected,
             names: names.iter().map(|name| (*name).to_owned()).collect(),
         };
-        let behind = Waiting::Server { name: "ctl-1".parse().unwrap(), at: revision(7) };
+        let behind = WaitState::Server { name: "ctl-1".parse().unwrap(), at: revision(7) };
         let cases = [
             (behind, "server ctl-1 is at revision 1.7, not yet at 1.9"),
             (agents(0, &[]), "the servers have revision 1.9; no agent is connected"),
@@ -147,8 +147,8 @@ mod tests {
             error: None,
             wanted: revision(5),
         };
-        assert!(lags(&agent(revision(8)), revision(9)));
-        assert!(!lags(&agent(revision(9)), revision(9)));
+        assert!(is_behind(&agent(revision(8)), revision(9)));
+        assert!(!is_behind(&agent(revision(9)), revision(9)));
     }
 
     fn revision(index: u64) -> Revision {

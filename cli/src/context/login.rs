@@ -4,7 +4,7 @@ use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use mesh_core::api::LeafAnswer;
+use mesh_core::api::LeafResponse;
 use mesh_core::identity::SpiffeId;
 use mesh_core::time::UnixMillis;
 use mesh_net::files;
@@ -36,8 +36,8 @@ pub(crate) struct Login {
 
 impl Login {
     /// Creates a login from an issued certificate and its key.
-    pub(crate) fn new(answer: LeafAnswer, key: &[u8]) -> Self {
-        let LeafAnswer { id, chain_pem, roots_pem, expires_at } = answer;
+    pub(crate) fn new(answer: LeafResponse, key: &[u8]) -> Self {
+        let LeafResponse { id, chain_pem, roots_pem, expires_at } = answer;
         Self { id, expires_at, chain_pem, roots_pem, key: hex::encode(key) }
     }
 
@@ -113,7 +113,7 @@ mod tests {
     use super::*;
 
     fn login() -> Login {
-        let answer = LeafAnswer {
+        let answer = LeafResponse {
             id: "spiffe://td/operator/alice".parse().unwrap(),
             chain_pem: "chain".to_owned(),
             roots_pem: "roots".to_owned(),

@@ -15,7 +15,7 @@ const PORTS: [u16; 6] = [5354, 7300, 7301, 7302, 7380, 7443];
 
 /// The local agent's settings that affect interception.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct AgentFacts {
+pub(crate) struct AgentSettings {
     /// The mesh's ports: the defaults and every port named in the configuration.
     pub(crate) ports: BTreeSet<u16>,
     /// The subset of `ports` that belongs to this host, excluding ports used only by remote
@@ -34,7 +34,7 @@ pub(crate) struct AgentFacts {
     pub(crate) dns_zone: String,
 }
 
-impl AgentFacts {
+impl AgentSettings {
     /// Reads `agent.toml` in the directory `etc`, and `meshd.toml` if this host also runs a server.
     /// Without `agent.toml`, the agent's defaults apply.
     ///
@@ -46,10 +46,10 @@ impl AgentFacts {
             let text = read_text(&path)?.unwrap_or_default();
             text.parse().map_err(|why| CliError::file("understand", &path, why))
         };
-        Ok(Self::of(&table("agent.toml")?, &table("meshd.toml")?, etc))
+        Ok(Self::from_tables(&table("agent.toml")?, &table("meshd.toml")?, etc))
     }
 
-    fn of(table: &toml::Table, server: &toml::Table, etc: &Path) -> Self {
+    fn from_tables(table: &toml::Table, server: &toml::Table, etc: &Path) -> Self {
         let text = |key: &str| table.get(key).and_then(toml::Value::as_str);
         let address = |key: &str, usual: u16| match text(key) {
             Some(text) => text.parse().ok(),
@@ -87,16 +87,16 @@ mod tests {
         let text = "servers = [\"ctl-1:9300\"]\ninbound = \"0.0.0.0:9443\"\ndns = \"\"\n\
                     intercept = \"127.0.0.1:16001\"\nservices_dir = \"/srv/mesh\"\n";
         let (text, none) = (text.parse().unwrap(), toml::Table::new());
-        let facts = AgentFacts::of(&text, &none, Path::new("/etc/mesh"));
+        let facts = AgentSettings::from_tables(&text, &none, Path::new("/etc/mesh"));
         let ports = [5354, 7300, 7301, 7302, 7380, 7443, 9300, 9443, 16001];
         assert_eq!(facts.ports.iter().copied().collect::<Vec<_>>(), ports);
         assert_eq!((facts.taking, facts.dns), (intercept::ports_from(16001), None));
         let server = "api = \"0.0.0.0:9300\"\nraft_address = \"ctl-1:9301\"\n".parse().unwrap();
-        let both = AgentFacts::of(&text, &server, Path::new("/etc/mesh"));
+        let both = AgentSettings::from_tables(&text, &server, Path::new("/etc/mesh"));
         assert!(!facts.own.contains(&9300), "it is another host's");
         assert!(both.own.contains(&9300) && both.own.contains(&9301), "{:?}", both.own);
         assert_eq!(facts.services_dir, Path::new("/srv/mesh"));
-        let usual = AgentFacts::of(&none, &none, Path::new("/etc/mesh"));
+        let usual = AgentSettings::from_tables(&none, &none, Path::new("/etc/mesh"));
         assert_eq!(usual.taking, intercept::ports_from(PORT));
         assert_eq!(usual.dns, "127.0.0.1:5354".parse().ok());
         assert_eq!(usual.services_dir, Path::new("/etc/mesh/services.d"));

@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use super::nft;
-use crate::agent_socket::{PlainCall, Request, ask};
+use crate::agent_socket::{PlaintextConnections, AgentRequest, query_agent};
 use crate::error::CliError;
 use crate::output::note;
 
@@ -24,7 +24,7 @@ type Counts = BTreeMap<(IpAddr, u16), u64>;
 pub(crate) async fn count(socket: &Path) {
     let (mut told, mut said) = (None, String::new());
     while !is_replaced() {
-        match tell(socket, told.as_ref()).await {
+        match report_connections(socket, told.as_ref()).await {
             Ok(now) => (told, said) = (Some(now), String::new()),
             // Unreported connections are included in the next report.
             Err(why) => {
@@ -41,8 +41,8 @@ pub(crate) async fn count(socket: &Path) {
 
 /// Reports the connections since `before`. The first poll reports none, because a previous process
 /// may have reported them.
-async fn tell(socket: &Path, before: Option<&Counts>) -> Result<Counts, CliError> {
-    let watched = watched(&nft::listing().await?);
+async fn report_connections(socket: &Path, before: Option<&Counts>) -> Result<Counts, CliError> {
+    let watched = watched_ports(&nft::listing().await?);
     let mut now = Counts::new();
     if !watched.is_empty() {
         for called in nft::callers(None).await? {
@@ -51,26 +51,26 @@ async fn tell(socket: &Path, before: Option<&Counts>) -> Result<Counts, CliError
             }
         }
     }
-    let calls = before.map(|before| since(before, &now)).unwrap_or_default();
+    let calls = before.map(|before| connections_since(before, &now)).unwrap_or_default();
     if !watched.is_empty() {
-        let _: serde_json::Value = ask(socket, &Request::PlainCalls { watched, calls }).await?;
+        let _: serde_json::Value = query_agent(socket, &AgentRequest::PlainCalls { watched, calls }).await?;
     }
     Ok(now)
 }
 
 /// Returns the connections between two polls. A count that decreased has been reset, by a rule
 /// change or after a day.
-fn since(before: &Counts, now: &Counts) -> Vec<PlainCall> {
+fn connections_since(before: &Counts, now: &Counts) -> Vec<PlaintextConnections> {
     let more = now.iter().filter_map(|((from, port), count)| {
         let told = before.get(&(*from, *port)).copied().unwrap_or(0);
         let connections = if *count < told { *count } else { count - told };
-        (connections > 0).then_some(PlainCall { from: *from, port: *port, connections })
+        (connections > 0).then_some(PlaintextConnections { from: *from, port: *port, connections })
     });
     more.collect()
 }
 
 /// Extracts the ports whose connections are counted from the nftables listing of the mesh's table.
-fn watched(listing: &str) -> Vec<u16> {
+fn watched_ports(listing: &str) -> Vec<u16> {
     let rule = listing.lines().find_map(|line| line.split_once(" update @callers4"));
     let words = rule.map_or("", |(ports, _)| ports).split(|c: char| !c.is_ascii_digit());
     words.filter_map(|word| word.parse().ok()).collect()
@@ -95,7 +95,7 @@ mod tests {
         let before = counts(&[(1, 80, 5), (2, 80, 9), (3, 80, 4)]);
         let now = counts(&[(1, 80, 7), (2, 80, 9), (3, 80, 1), (1, 81, 2)]);
         let told =
-            since(&before, &now).into_iter().map(|call| (call.from, call.port, call.connections));
+            connections_since(&before, &now).into_iter().map(|call| (call.from, call.port, call.connections));
         let want = [([10, 0, 0, 1], 80, 2), ([10, 0, 0, 1], 81, 2), ([10, 0, 0, 3], 80, 1)];
         assert_eq!(told.collect::<Vec<_>>(), want.map(|(ip, port, n)| (IpAddr::from(ip), port, n)));
     }
@@ -108,8 +108,8 @@ mod tests {
                  \t\ttcp dport {ports} update @callers4 {{ ip saddr . tcp dport counter }}\n\t}}\n}}\n"
             )
         };
-        assert_eq!(watched(&listing("{ 8080, 8085 }")), [8080, 8085]);
-        assert_eq!(watched(&listing("8080")), [8080]);
-        assert_eq!(watched(""), Vec::<u16>::new());
+        assert_eq!(watched_ports(&listing("{ 8080, 8085 }")), [8080, 8085]);
+        assert_eq!(watched_ports(&listing("8080")), [8080]);
+        assert_eq!(watched_ports(""), Vec::<u16>::new());
     }
 }

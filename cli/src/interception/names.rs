@@ -4,7 +4,7 @@
 
 use std::path::Path;
 
-use super::agent::AgentFacts;
+use super::agent::AgentSettings;
 use super::trial::has_systemd;
 use crate::error::CliError;
 use crate::util::subprocess;
@@ -15,7 +15,7 @@ const ADDRESS: &str = "192.0.0.8/32";
 
 /// The result of setting up name resolution.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Names {
+pub(crate) enum DnsSetup {
     /// systemd-resolved forwards mesh names to the agent.
     Asked,
     /// The host has no systemd-resolved, so the operator must configure its resolver.
@@ -28,13 +28,13 @@ pub(crate) enum Names {
 ///
 /// # Errors
 /// `CliError::Refused` if the interface cannot be created or systemd-resolved rejects the settings.
-pub(crate) async fn up(agent: &AgentFacts) -> Result<Names, CliError> {
+pub(crate) async fn up(agent: &AgentSettings) -> Result<DnsSetup, CliError> {
     let Some(dns) = agent.dns else {
         down().await?;
-        return Ok(Names::Off);
+        return Ok(DnsSetup::Off);
     };
     if !has_systemd() || !Path::new("/run/systemd/resolve").is_dir() {
-        return Ok(Names::NoResolved);
+        return Ok(DnsSetup::NoResolved);
     }
     if !exists() {
         // Some kernels lack dummy interfaces. A bridge without ports works as well.
@@ -51,14 +51,14 @@ pub(crate) async fn up(agent: &AgentFacts) -> Result<Names, CliError> {
         ["domain", INTERFACE, &domain],
         ["default-route", INTERFACE, "false"],
     ] {
-        checked("resolvectl", &words).await?;
+        run_checked("resolvectl", &words).await?;
     }
     // The agent supports neither, so override the host-wide settings. Errors are ignored because
     // some builds lack these options.
     for word in ["dnsovertls", "dnssec"] {
-        let _: Result<_, _> = checked("resolvectl", &[word, INTERFACE, "no"]).await;
+        let _: Result<_, _> = run_checked("resolvectl", &[word, INTERFACE, "no"]).await;
     }
-    Ok(Names::Asked)
+    Ok(DnsSetup::Asked)
 }
 
 /// Deletes the interface, which also removes its systemd-resolved settings.
@@ -74,10 +74,10 @@ fn exists() -> bool {
 }
 
 async fn ip(words: &[&str]) -> Result<(), CliError> {
-    checked("ip", words).await
+    run_checked("ip", words).await
 }
 
-async fn checked(program: &str, words: &[&str]) -> Result<(), CliError> {
+async fn run_checked(program: &str, words: &[&str]) -> Result<(), CliError> {
     let ran = subprocess::run(program, words, None).await?;
     if ran.good {
         return Ok(());

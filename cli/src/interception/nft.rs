@@ -29,7 +29,7 @@ pub(crate) async fn listing() -> Result<String, CliError> {
 ///
 /// # Errors
 /// `CliError::Refused` if nftables rejects the script.
-pub(crate) async fn rehearse(script: &str) -> Result<String, CliError> {
+pub(crate) async fn dry_run(script: &str) -> Result<String, CliError> {
     if !script.contains('{') {
         return Ok(String::new());
     }
@@ -44,12 +44,12 @@ pub(crate) async fn rehearse(script: &str) -> Result<String, CliError> {
 /// `CliError::Refused`, in which case nothing has changed.
 pub(crate) async fn load(script: &str) -> Result<(), CliError> {
     let put = async |text: String| subprocess::run("nft", &["-f", "-"], Some(&text)).await;
-    load_by(put, script, units::running).await
+    load_with(put, script, units::running).await
 }
 
 /// Implements `load`. `put` runs an nftables script, and `running` returns the running units of a
 /// script.
-async fn load_by(
+async fn load_with(
     put: impl AsyncFn(String) -> Result<CommandOutput, CliError>, script: &str,
     running: impl Fn(&str) -> Vec<(UnitPath, String)>,
 ) -> Result<(), CliError> {
@@ -109,7 +109,7 @@ fn refused(ran: &CommandOutput) -> CliError {
 
 /// A client that connected to a local port without going through the mesh.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub(crate) struct Called {
+pub(crate) struct PlaintextCaller {
     /// The source address.
     pub(crate) from: String,
     /// The destination port.
@@ -129,7 +129,7 @@ pub(crate) struct Called {
 ///
 /// # Errors
 /// `CliError::Refused` if nftables cannot be queried.
-pub(crate) async fn callers(table: Option<&Table>) -> Result<Vec<Called>, CliError> {
+pub(crate) async fn callers(table: Option<&Table>) -> Result<Vec<PlaintextCaller>, CliError> {
     let mut all = Vec::new();
     for set in ["callers4", "callers6"] {
         let words = ["-j", "list", "set", "inet", "mesh", set];
@@ -145,30 +145,30 @@ pub(crate) async fn callers(table: Option<&Table>) -> Result<Vec<Called>, CliErr
 }
 
 #[derive(Deserialize)]
-struct Listed {
-    nftables: Vec<Item>,
+struct NftListing {
+    nftables: Vec<NftItem>,
 }
 
 #[derive(Deserialize)]
-struct Item {
-    set: Option<Set>,
+struct NftItem {
+    set: Option<NftSet>,
 }
 
 #[derive(Deserialize)]
-struct Set {
+struct NftSet {
     #[serde(default)]
     timeout: u64,
     #[serde(default)]
-    elem: Vec<Wrapped>,
+    elem: Vec<NftElementWrapper>,
 }
 
 #[derive(Deserialize)]
-struct Wrapped {
-    elem: Element,
+struct NftElementWrapper {
+    elem: NftElement,
 }
 
 #[derive(Deserialize)]
-struct Element {
+struct NftElement {
     val: Concat,
     #[serde(default)]
     expires: u64,
@@ -186,15 +186,15 @@ struct Counter {
 }
 
 /// Parses the callers from the output of `nft -j`.
-fn read_callers(text: &str, table: Option<&Table>) -> Vec<Called> {
-    let Ok(Listed { nftables }) = serde_json::from_str(text) else { return Vec::new() };
+fn read_callers(text: &str, table: Option<&Table>) -> Vec<PlaintextCaller> {
+    let Ok(NftListing { nftables }) = serde_json::from_str(text) else { return Vec::new() };
     let sets = nftables.into_iter().filter_map(|item| item.set);
     let called =
-        sets.flat_map(|set| set.elem.into_iter().map(move |Wrapped { elem }| (set.timeout, elem)));
+        sets.flat_map(|set| set.elem.into_iter().map(move |NftElementWrapper { elem }| (set.timeout, elem)));
     let called = called.map(|(timeout, element)| {
         let (from, port) = element.val.concat;
         let door = table.and_then(|table| table.door(port));
-        Called {
+        PlaintextCaller {
             service: door.map(|door| door.service.to_string()),
             mode: door.map(|door| door.mode.as_str().to_owned()),
             connections: element.counter.map_or(0, |counter| counter.packets),
@@ -216,7 +216,7 @@ mod tests {
 
     use std::cell::RefCell;
 
-    use mesh_core::intercept::{Door, Plaintext};
+    use mesh_core::intercept::{ServicePort, Plaintext};
 
     use super::*;
     use crate::interception::tests::table;
@@ -235,9 +235,9 @@ mod tests {
             }
             Ok::<_, CliError>(CommandOutput { good, out: String::new(), err: String::new() })
         };
-        load_by(&put, "rules\n", running).await.unwrap();
+        load_with(&put, "rules\n", running).await.unwrap();
         assert_eq!(in_force.take(), ["rules\n", "join web\n"]);
-        assert!(load_by(&put, "wrong\n", running).await.is_err());
+        assert!(load_with(&put, "wrong\n", running).await.is_err());
         assert!(in_force.take().is_empty(), "units are told of rules that are not there");
     }
 
@@ -252,7 +252,7 @@ mod tests {
             let put = async |_| {
                 Ok(CommandOutput { good: false, out: String::new(), err: err.to_owned() })
             };
-            let error = load_by(put, script, |_| Vec::new()).await.unwrap_err().to_string();
+            let error = load_with(put, script, |_| Vec::new()).await.unwrap_err().to_string();
             assert!(error.contains(err), "{error}");
             assert_eq!(error.contains("Linux 5.13"), has_hint, "{error}");
         }
@@ -266,9 +266,9 @@ mod tests {
                 "counter": {"packets": 3, "bytes": 180}}},
             {"elem": {"val": {"concat": ["127.0.0.1", 8080]}, "expires": 86399,
                 "counter": {"packets": 9, "bytes": 540}}}]}}]}"#;
-        let door = Door { service: "orders".parse().unwrap(), mode: Plaintext::Audit };
+        let door = ServicePort { service: "orders".parse().unwrap(), mode: Plaintext::Audit };
         let table = Table { doors: [(8080, door)].into(), ..table() };
-        let want = Called {
+        let want = PlaintextCaller {
             from: "10.0.0.9".to_owned(),
             port: 8080,
             service: Some("orders".to_owned()),

@@ -11,19 +11,19 @@ use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use super::Wanted;
+use super::DesiredRules;
 use crate::util::subprocess;
 
 /// Timeout for a probed target to respond.
 const PROBE: Duration = Duration::from_secs(5);
 /// How long a probe connection must stay open.
-const PROBE_LASTS: Duration = Duration::from_millis(500);
+const PROBE_HOLD: Duration = Duration::from_millis(500);
 /// Maximum number of users as which addresses are probed.
 const PROBED_USERS_MAX: usize = 8;
 
 /// The result of probing one target.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Seen {
+pub(crate) struct ProbeResult {
     /// A description of the target.
     pub(crate) who: String,
     /// Whether it responded.
@@ -35,34 +35,34 @@ pub(crate) struct Seen {
 
 /// Returns the unreachable targets in `after` that were reachable `before` or were requested by the
 /// user.
-pub(crate) fn lost(before: &[Seen], after: &[Seen]) -> Vec<String> {
-    let answered = |one: &Seen| before.iter().any(|then| then.who == one.who && then.good);
+pub(crate) fn lost_targets(before: &[ProbeResult], after: &[ProbeResult]) -> Vec<String> {
+    let answered = |one: &ProbeResult| before.iter().any(|then| then.who == one.who && then.good);
     let lost = after.iter().filter(|one| !one.good && (one.asked || answered(one)));
     lost.map(|one| one.who.clone()).collect()
 }
 
 /// Concurrently probes the servers, the default gateway and this host's SSH server. The requested
 /// addresses in `more` are probed as the users whose connections are redirected.
-pub(crate) async fn look(wanted: &Wanted, more: &[SocketAddr]) -> Vec<Seen> {
-    let Wanted { table, agent, dials: _ } = wanted;
+pub(crate) async fn probe_all(wanted: &DesiredRules, more: &[SocketAddr]) -> Vec<ProbeResult> {
+    let DesiredRules { table, agent, dials: _ } = wanted;
     let servers = agent.servers.iter().map(|server| async move {
-        Seen { who: format!("control server {server}"), good: lasts(server).await, asked: false }
+        ProbeResult { who: format!("control server {server}"), good: stays_connected(server).await, asked: false }
     });
     let routes = std::fs::read_to_string("/proc/net/route").unwrap_or_default();
     let gateway = async {
         let gateway = gateway(&routes)?.to_string();
         let ran = subprocess::run("ping", &["-n", "-c", "1", "-W", "2", &gateway], None).await;
         let good = ran.is_ok_and(|ran| ran.good);
-        Some(Seen { who: format!("gateway {gateway}"), good, asked: false })
+        Some(ProbeResult { who: format!("gateway {gateway}"), good, asked: false })
     };
     let session = std::env::var("SSH_CONNECTION").unwrap_or_default();
     let ssh = async {
         let address = ssh_server(&session);
-        let good = greets(address).await;
-        Seen { who: format!("SSH server on {address}"), good, asked: false }
+        let good = sends_ssh_banner(address).await;
+        ProbeResult { who: format!("SSH server on {address}"), good, asked: false }
     };
     let users = table.users.iter().take(PROBED_USERS_MAX);
-    let asked = users.flat_map(|uid| more.iter().map(|address| reached_by(*uid, *address)));
+    let asked = users.flat_map(|uid| more.iter().map(|address| probe_as_user(*uid, *address)));
     let (mut seen, gateway, ssh, asked) =
         tokio::join!(join_all(servers), gateway, ssh, join_all(asked));
     seen.extend(gateway);
@@ -73,7 +73,7 @@ pub(crate) async fn look(wanted: &Wanted, more: &[SocketAddr]) -> Vec<Seen> {
 
 /// Returns whether the agent is listening for redirected connections on `port`. It closes
 /// connections that were not redirected, which also proves that it is there.
-pub(crate) async fn takes(port: u16) -> bool {
+pub(crate) async fn agent_is_listening(port: u16) -> bool {
     let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
     match timeout(PROBE, TcpStream::connect(address)).await {
         Ok(Ok(_)) => true,
@@ -85,14 +85,14 @@ pub(crate) async fn takes(port: u16) -> bool {
 
 /// Returns whether a connection to `server` can be opened and stays open. A connection that is
 /// redirected and then denied is closed immediately.
-pub(crate) async fn lasts(server: &str) -> bool {
+pub(crate) async fn stays_connected(server: &str) -> bool {
     let Ok(Ok(mut stream)) = timeout(PROBE, TcpStream::connect(server)).await else { return false };
     // It does not matter whether the server speaks first or waits for the client.
-    !matches!(timeout(PROBE_LASTS, stream.read_u8()).await, Ok(Err(_)))
+    !matches!(timeout(PROBE_HOLD, stream.read_u8()).await, Ok(Err(_)))
 }
 
 /// Probes `address` as the user `uid`.
-async fn reached_by(uid: u32, address: SocketAddr) -> Seen {
+async fn probe_as_user(uid: u32, address: SocketAddr) -> ProbeResult {
     let address = address.to_string();
     let reached = async {
         let program = std::env::current_exe().ok()?;
@@ -100,10 +100,10 @@ async fn reached_by(uid: u32, address: SocketAddr) -> Seen {
         subprocess::run_as(Some(uid), program.to_str()?, &words, None).await.ok()
     };
     let good = reached.await.is_some_and(|ran| ran.good);
-    Seen { who: format!("{address}, as user {uid}"), good, asked: true }
+    ProbeResult { who: format!("{address}, as user {uid}"), good, asked: true }
 }
 
-async fn greets(address: SocketAddr) -> bool {
+async fn sends_ssh_banner(address: SocketAddr) -> bool {
     let greeting = async {
         let mut start = [0; 4];
         TcpStream::connect(address).await?.read_exact(&mut start).await?;
@@ -139,11 +139,11 @@ mod tests {
 
     #[test]
     fn previously_unreachable_target_is_lost_only_if_requested() {
-        let seen = |who: &str, good, asked| Seen { who: who.to_owned(), good, asked };
+        let seen = |who: &str, good, asked| ProbeResult { who: who.to_owned(), good, asked };
         let before = [seen("a", true, false), seen("b", false, false), seen("c", false, true)];
-        assert_eq!(lost(&before, &before), ["c"]);
+        assert_eq!(lost_targets(&before, &before), ["c"]);
         let after = [seen("a", false, false), seen("b", false, false), seen("c", true, true)];
-        assert_eq!(lost(&before, &after), ["a"]);
+        assert_eq!(lost_targets(&before, &after), ["a"]);
     }
 
     #[test]

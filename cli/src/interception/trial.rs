@@ -19,25 +19,25 @@ use crate::error::CliError;
 use crate::util::subprocess;
 
 /// Timeout for the rollback watchdog to start.
-const GUARD_START: Duration = Duration::from_secs(10);
+const WATCHDOG_START: Duration = Duration::from_secs(10);
 /// How often the watchdog checks whether it is still needed.
-const GUARD_LOOK: Duration = Duration::from_millis(500);
+const WATCHDOG_POLL: Duration = Duration::from_millis(500);
 /// How many times the watchdog retries a failed rollback.
-const REVERTS: usize = 20;
+const ROLLBACK_RETRIES: usize = 20;
 /// Timeout for acquiring the lock on the rules.
-const TURN: Duration = Duration::from_secs(30);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL: Duration = Duration::from_millis(20);
 
 /// The state directory, locked by one process at a time. The lock is held for a single step and
 /// never while waiting for a user.
 #[derive(Debug)]
-pub(crate) struct State {
+pub(crate) struct RulesStore {
     dir: PathBuf,
     /// Released on drop. The watchdog rolls back without the lock if necessary.
     _lock: Option<File>,
 }
 
-impl State {
+impl RulesStore {
     /// Locks the directory, creating it if necessary.
     ///
     /// # Errors
@@ -51,7 +51,7 @@ impl State {
                 tokio::time::sleep(POLL).await;
             }
         };
-        if tokio::time::timeout(TURN, turn).await.is_err() {
+        if tokio::time::timeout(LOCK_TIMEOUT, turn).await.is_err() {
             return Err(wrong(std::io::Error::other("another mesh intercept is at work")));
         }
         Ok(Self { dir: dir.to_owned(), _lock: Some(lock) })
@@ -63,16 +63,16 @@ impl State {
     /// Returns a `CliError`, in which case the change has been undone.
     pub(crate) async fn begin(&self, script: &str, limit: Duration) -> Result<(), CliError> {
         let trial = format!("{}-{}", mesh_net::clock::now().0, std::process::id());
-        write(&self.trial(), &format!("{MARK}{trial}\n{script}"))?;
+        write(&self.trial_path(), &format!("{MARK}{trial}\n{script}"))?;
         let begun = async {
             // Start the watchdog before applying the rules.
-            self.post(&trial, limit).await?;
+            self.start_watchdog(&trial, limit).await?;
             nft::load(script).await
         };
         let begun = begun.await;
         // An earlier trial may still be active, and its watchdog no longer guards it.
         if begun.is_err() && self.revert(None).await.is_err() {
-            self.forget()?;
+            self.remove_trial_file()?;
         }
         begun
     }
@@ -81,15 +81,15 @@ impl State {
     ///
     /// # Errors
     /// Returns a `CliError` if they cannot be saved.
-    pub(crate) async fn keep(&self) -> Result<bool, CliError> {
-        let Some(text) = read(&self.trial())? else { return Ok(false) };
+    pub(crate) async fn confirm_pending(&self) -> Result<bool, CliError> {
+        let Some(text) = read(&self.trial_path())? else { return Ok(false) };
         let script = text.split_once('\n').map_or("", |(_, script)| script);
         // Reload, because units may have started or other programs may have loaded rules meanwhile.
         nft::load(script).await?;
         write(&self.dir.join(RULES), script)?;
-        self.forget()?;
+        self.remove_trial_file()?;
         if has_systemd() {
-            units::hook(script).await?;
+            units::sync_drop_ins(script).await?;
         }
         Ok(true)
     }
@@ -100,7 +100,7 @@ impl State {
     /// # Errors
     /// Returns a `CliError` if the rules cannot be restored.
     pub(crate) async fn revert(&self, trial: Option<&str>) -> Result<bool, CliError> {
-        let held = on_trial(&self.dir)?;
+        let held = pending_trial(&self.dir)?;
         if held.is_none() || (trial.is_some() && trial != held.as_deref()) {
             return Ok(false);
         }
@@ -109,7 +109,7 @@ impl State {
             // Having no rules is safer than keeping unconfirmed ones.
             nft::remove().await?;
         }
-        self.forget()?;
+        self.remove_trial_file()?;
         Ok(true)
     }
 
@@ -119,24 +119,24 @@ impl State {
     /// Returns a `CliError` if they cannot be removed.
     pub(crate) async fn undo(&self) -> Result<(), CliError> {
         nft::remove().await?;
-        self.forget()?;
+        self.remove_trial_file()?;
         remove(&self.dir.join(RULES))?;
         if has_systemd() {
-            units::hook("").await?;
+            units::sync_drop_ins("").await?;
         }
         Ok(())
     }
 
-    fn trial(&self) -> PathBuf {
+    fn trial_path(&self) -> PathBuf {
         self.dir.join(TRIAL)
     }
 
-    fn forget(&self) -> Result<(), CliError> {
-        remove(&self.trial())
+    fn remove_trial_file(&self) -> Result<(), CliError> {
+        remove(&self.trial_path())
     }
 
     /// Starts the watchdog that rolls back `trial` after `limit`, and waits until it is running.
-    async fn post(&self, trial: &str, limit: Duration) -> Result<(), CliError> {
+    async fn start_watchdog(&self, trial: &str, limit: Duration) -> Result<(), CliError> {
         let program = std::env::current_exe();
         let program = program.map_err(|why| CliError::file("find", Path::new("mesh"), why))?;
         let (program, dir) = (program.display().to_string(), self.dir.display().to_string());
@@ -156,7 +156,7 @@ impl State {
                 tokio::time::sleep(POLL).await;
             }
         };
-        if ran.good && tokio::time::timeout(GUARD_START, stands).await.is_ok() {
+        if ran.good && tokio::time::timeout(WATCHDOG_START, stands).await.is_ok() {
             return Ok(());
         }
         let why = ran.err.trim();
@@ -171,33 +171,33 @@ impl State {
 ///
 /// # Errors
 /// Returns a `CliError` if the rollback fails.
-pub(crate) async fn guard(dir: &Path, trial: &str, after: Duration) -> Result<(), CliError> {
+pub(crate) async fn run_watchdog(dir: &Path, trial: &str, after: Duration) -> Result<(), CliError> {
     write(&dir.join(GUARD), trial)?;
     // If the file is unreadable, this trial may still be pending.
-    let is_over = || on_trial(dir).is_ok_and(|held| held.as_deref() != Some(trial));
+    let is_over = || pending_trial(dir).is_ok_and(|held| held.as_deref() != Some(trial));
     let over = async {
         while !is_over() {
-            tokio::time::sleep(GUARD_LOOK).await;
+            tokio::time::sleep(WATCHDOG_POLL).await;
         }
     };
     if tokio::time::timeout(after, over).await.is_ok() {
         return Ok(());
     }
-    let state = State::open(dir).await;
-    let state = state.unwrap_or_else(|_| State { dir: dir.to_owned(), _lock: None });
+    let state = RulesStore::open(dir).await;
+    let state = state.unwrap_or_else(|_| RulesStore { dir: dir.to_owned(), _lock: None });
     let mut reverted = state.revert(Some(trial)).await;
-    for _ in 0..REVERTS {
+    for _ in 0..ROLLBACK_RETRIES {
         if reverted.is_ok() {
             break;
         }
-        tokio::time::sleep(GUARD_LOOK).await;
+        tokio::time::sleep(WATCHDOG_POLL).await;
         reverted = state.revert(Some(trial)).await;
     }
     reverted.map(drop)
 }
 
 /// Returns the ID of the trial that is pending in `dir`.
-fn on_trial(dir: &Path) -> Result<Option<String>, CliError> {
+fn pending_trial(dir: &Path) -> Result<Option<String>, CliError> {
     let text = read(&dir.join(TRIAL))?;
     let name = |text: &str| text.lines().next()?.strip_prefix(MARK).map(ToOwned::to_owned);
     Ok(text.as_deref().and_then(name))
@@ -266,7 +266,7 @@ mod tests {
             tokio::time::sleep(POLL).await;
             std::fs::remove_dir(&trial).unwrap();
         };
-        let guarding = guard(dir.path(), "1-2", Duration::from_secs(60));
+        let guarding = run_watchdog(dir.path(), "1-2", Duration::from_secs(60));
         let (guarded, ()) = tokio::join!(guarding, confirming);
         guarded.unwrap();
     }

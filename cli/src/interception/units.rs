@@ -3,7 +3,7 @@
 
 use std::path::{Path, PathBuf};
 
-use mesh_core::intercept::{join, units_of};
+use mesh_core::intercept::{register_unit_script, units_of};
 use mesh_core::unit::UnitPath;
 
 use crate::error::CliError;
@@ -22,7 +22,7 @@ pub(super) fn running(script: &str) -> Vec<(UnitPath, String)> {
     let joins = units_of(script).into_iter().filter_map(|unit| {
         let path = format!("{root}{unit}");
         let runs = Path::new(CGROUPS).join(path.trim_start_matches('/')).is_dir();
-        let told = join(&unit, path.trim_start_matches('/'));
+        let told = register_unit_script(&unit, path.trim_start_matches('/'));
         runs.then_some((unit, told))
     });
     joins.collect()
@@ -32,7 +32,7 @@ pub(super) fn running(script: &str) -> Vec<(UnitPath, String)> {
 ///
 /// # Errors
 /// `CliError::Refused` if it has no cgroup or no rule refers to it.
-pub(crate) async fn starts(unit: &UnitPath) -> Result<(), CliError> {
+pub(crate) async fn register_unit(unit: &UnitPath) -> Result<(), CliError> {
     let joins = running(&format!("\t\tcomment \"{unit}\"\n"));
     let Some((_, join)) = joins.first() else {
         return Err(CliError::Refused(format!("{unit} has no cgroup below {CGROUPS}")));
@@ -59,15 +59,15 @@ fn cgroup_root(mounts: &str) -> Option<&str> {
 ///
 /// # Errors
 /// Returns a `CliError` if systemd's directory cannot be written.
-pub(crate) async fn hook(script: &str) -> Result<bool, CliError> {
+pub(crate) async fn sync_drop_ins(script: &str) -> Result<bool, CliError> {
     let program = std::env::current_exe();
     let program = program.map_err(|why| CliError::file("find", Path::new("mesh"), why))?;
     let wanted: Vec<(PathBuf, String)> = units_of(script)
         .iter()
-        .filter_map(|unit| Some((drop_in(unit)?, text(&program, unit))))
+        .filter_map(|unit| Some((drop_in(unit)?, drop_in_text(&program, unit))))
         .collect();
     let mut changed = false;
-    for path in present()? {
+    for path in installed_drop_ins()? {
         if !wanted.iter().any(|(wanted, _)| *wanted == path) {
             std::fs::remove_file(&path).map_err(|why| CliError::file("remove", &path, why))?;
             // The directory may contain other drop-ins.
@@ -91,7 +91,7 @@ pub(crate) async fn hook(script: &str) -> Result<bool, CliError> {
 }
 
 /// Returns the paths of the installed drop-ins.
-fn present() -> Result<Vec<PathBuf>, CliError> {
+fn installed_drop_ins() -> Result<Vec<PathBuf>, CliError> {
     let dir = Path::new(SYSTEMD);
     let entries = std::fs::read_dir(dir).map_err(|why| CliError::file("read", dir, why))?;
     let paths = entries.filter_map(|entry| Some(entry.ok()?.path().join(DROP_IN)));
@@ -107,7 +107,7 @@ fn drop_in(unit: &UnitPath) -> Option<PathBuf> {
     Some(Path::new(SYSTEMD).join(format!("{name}.d")).join(DROP_IN))
 }
 
-fn text(program: &Path, unit: &UnitPath) -> String {
+fn drop_in_text(program: &Path, unit: &UnitPath) -> String {
     let unit = unit.as_str().replace('\\', "\\\\");
     format!(
         "# Made by `mesh intercept apply`: each start gives the unit another cgroup.\n\
@@ -144,7 +144,7 @@ mod tests {
         let path = drop_in(&unit).unwrap();
         let want = "/etc/systemd/system/my-web@1.service.d/50-mesh-intercept.conf";
         assert_eq!(path, Path::new(want));
-        let text = text(Path::new("/usr/bin/mesh"), &unit);
+        let text = drop_in_text(Path::new("/usr/bin/mesh"), &unit);
         let line = r"ExecStartPre=-+/usr/bin/mesh net join /system.slice/system-my\\x2dweb.slice/my-web@1.service";
         assert_eq!(text.lines().last(), Some(line));
         assert_eq!(drop_in(&"/batch.slice".parse().unwrap()), None);

@@ -9,7 +9,7 @@ const SEARCH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// One line of a diff.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Line<'a> {
+pub(crate) enum DiffLine<'a> {
     /// A line in both texts.
     Same(&'a str),
     /// A line only in the old text.
@@ -20,16 +20,16 @@ pub(crate) enum Line<'a> {
 
 /// Returns every line of both texts, in order. After [`SEARCH_TIMEOUT`] the result is still
 /// correct, but may mark more lines as changed than necessary.
-pub(crate) fn diff<'a>(old: &'a str, new: &'a str) -> Vec<Line<'a>> {
+pub(crate) fn diff<'a>(old: &'a str, new: &'a str) -> Vec<DiffLine<'a>> {
     let (old, new): (Vec<&str>, Vec<&str>) = (old.lines().collect(), new.lines().collect());
     let deadline = Instant::now() + SEARCH_TIMEOUT;
     let ops = capture_diff_slices_deadline(Algorithm::Myers, &old, &new, Some(deadline));
     let changes = ops.iter().flat_map(|op| op.iter_changes(&old, &new));
     changes
         .map(|change| match change.tag() {
-            ChangeTag::Equal => Line::Same(change.value()),
-            ChangeTag::Delete => Line::Gone(change.value()),
-            ChangeTag::Insert => Line::New(change.value()),
+            ChangeTag::Equal => DiffLine::Same(change.value()),
+            ChangeTag::Delete => DiffLine::Gone(change.value()),
+            ChangeTag::Insert => DiffLine::New(change.value()),
         })
         .collect()
 }
@@ -39,10 +39,10 @@ mod tests {
     use super::*;
 
     fn marks(old: &str, new: &str) -> String {
-        let mark = |line: &Line<'_>| match line {
-            Line::Same(text) => format!(" {text}"),
-            Line::Gone(text) => format!("-{text}"),
-            Line::New(text) => format!("+{text}"),
+        let mark = |line: &DiffLine<'_>| match line {
+            DiffLine::Same(text) => format!(" {text}"),
+            DiffLine::Gone(text) => format!("-{text}"),
+            DiffLine::New(text) => format!("+{text}"),
         };
         diff(old, new).iter().map(mark).collect::<Vec<_>>().join("")
     }
@@ -68,14 +68,14 @@ mod tests {
         let text = |step: usize| (0..3000).map(|n| format!("{}\n", n * step)).collect::<String>();
         let (old, new) = (text(2), text(3));
         let all = diff(&old, &new);
-        let of = |other: fn(&str) -> Line<'_>| {
+        let of = |other: fn(&str) -> DiffLine<'_>| {
             let lines = all.iter().filter_map(|line| match line {
-                Line::Same(text) => Some(*text),
-                Line::Gone(text) | Line::New(text) => (*line == other(text)).then_some(*text),
+                DiffLine::Same(text) => Some(*text),
+                DiffLine::Gone(text) | DiffLine::New(text) => (*line == other(text)).then_some(*text),
             });
             lines.map(|line| format!("{line}\n")).collect::<String>()
         };
-        assert_eq!(of(|text| Line::Gone(text)), old);
-        assert_eq!(of(|text| Line::New(text)), new);
+        assert_eq!(of(|text| DiffLine::Gone(text)), old);
+        assert_eq!(of(|text| DiffLine::New(text)), new);
     }
 }

@@ -19,7 +19,7 @@ const DEPTH_MAX: usize = 16;
 
 /// A file that has been read.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Found {
+pub(crate) struct InputFile {
     /// Its name in the mesh, relative to the argument it was found under.
     pub(crate) name: String,
     /// Its local path, for messages.
@@ -36,7 +36,7 @@ pub(crate) struct Found {
 /// # Errors
 /// Returns a `CliError` if a file cannot be read, a limit is exceeded, or two files have the same
 /// name.
-pub(crate) fn collect(paths: &[PathBuf]) -> Result<Vec<Found>, CliError> {
+pub(crate) fn collect(paths: &[PathBuf]) -> Result<Vec<InputFile>, CliError> {
     let mut found = BTreeMap::new();
     for path in paths {
         if is_stdin(path) {
@@ -69,7 +69,7 @@ pub(crate) fn collect(paths: &[PathBuf]) -> Result<Vec<Found>, CliError> {
 ///
 /// # Errors
 /// Returns a `CliError` if it cannot be read.
-pub(crate) fn settings_there(path: &Path) -> Result<String, CliError> {
+pub(crate) fn read_config_or_empty(path: &Path) -> Result<String, CliError> {
     match std::fs::read_to_string(path) {
         Err(why) if why.kind() == ErrorKind::NotFound => Ok(String::new()),
         read => read.map_err(|why| CliError::file("read", path, why)),
@@ -83,19 +83,19 @@ pub(crate) fn sets_nothing(text: &str) -> bool {
 
 /// Returns the separator line that starts the file `name` in a multi-file text, as printed by `mesh
 /// adopt`.
-pub(crate) fn begins(name: &str) -> String {
+pub(crate) fn file_separator(name: &str) -> String {
     format!("{MARK}{name} <==")
 }
 
 /// Splits standard input into files if it starts with a `file_separator` line. Otherwise it is a
 /// single file.
-fn split(bytes: Vec<u8>) -> Vec<Found> {
+fn split(bytes: Vec<u8>) -> Vec<InputFile> {
     let path = |name: &str| PathBuf::from(format!("({name})"));
     let text = match String::from_utf8(bytes) {
         Ok(text) if text.starts_with(MARK) => text,
         // Invalid contents, including invalid UTF-8, are reported by the parser.
         Ok(text) => {
-            return vec![Found {
+            return vec![InputFile {
                 name: STDIN_NAME.into(),
                 path: path("standard input"),
                 bytes: text.into(),
@@ -103,15 +103,15 @@ fn split(bytes: Vec<u8>) -> Vec<Found> {
         }
         Err(other) => {
             let bytes = other.into_bytes();
-            return vec![Found { name: STDIN_NAME.into(), path: path("standard input"), bytes }];
+            return vec![InputFile { name: STDIN_NAME.into(), path: path("standard input"), bytes }];
         }
     };
-    let mut files: Vec<Found> = Vec::new();
+    let mut files: Vec<InputFile> = Vec::new();
     for line in text.split_inclusive('\n') {
         let begun = line.trim_end().strip_prefix(MARK).and_then(|line| line.strip_suffix(" <=="));
         if let Some(name) = begun {
             let (name, path) = (name.to_owned(), path(name));
-            files.push(Found { name, path, bytes: Vec::new() });
+            files.push(InputFile { name, path, bytes: Vec::new() });
         } else if let Some(file) = files.last_mut() {
             file.bytes.extend_from_slice(line.as_bytes());
         }
@@ -120,7 +120,7 @@ fn split(bytes: Vec<u8>) -> Vec<Found> {
 }
 
 fn walk(
-    found: &mut BTreeMap<String, Found>, dir: &Path, prefix: &str, depth: usize,
+    found: &mut BTreeMap<String, InputFile>, dir: &Path, prefix: &str, depth: usize,
 ) -> Result<(), CliError> {
     if depth > DEPTH_MAX {
         return Err(CliError::file("read", dir, format!("more than {DEPTH_MAX} levels deep")));
@@ -145,15 +145,15 @@ fn walk(
 }
 
 /// Reads up to one byte more than the size limit, so that the parser can report an oversized file.
-fn read(path: &Path, name: String) -> Result<Found, CliError> {
+fn read(path: &Path, name: String) -> Result<InputFile, CliError> {
     let mut bytes = Vec::new();
     let file = File::open(path).map_err(|why| CliError::file("read", path, why))?;
     let mut file = file.take(POLICY_FILE_BYTES_MAX as u64 + 1);
     file.read_to_end(&mut bytes).map_err(|why| CliError::file("read", path, why))?;
-    Ok(Found { name, path: path.to_owned(), bytes })
+    Ok(InputFile { name, path: path.to_owned(), bytes })
 }
 
-fn add(found: &mut BTreeMap<String, Found>, file: Found) -> Result<(), CliError> {
+fn add(found: &mut BTreeMap<String, InputFile>, file: InputFile) -> Result<(), CliError> {
     if found.len() >= POLICY_FILES_MAX {
         return Err(CliError::Refused(format!("more than {POLICY_FILES_MAX} files")));
     }
@@ -170,7 +170,7 @@ fn add(found: &mut BTreeMap<String, Found>, file: Found) -> Result<(), CliError>
 
 /// The result of checking files.
 #[derive(Debug, Default)]
-pub(crate) struct Checked {
+pub(crate) struct CheckedFiles {
     /// The parsed policy files.
     pub(crate) policy: Vec<PolicyFile>,
     /// The number of host files.
@@ -185,16 +185,16 @@ pub(crate) struct Checked {
 
 /// Checks each policy file by itself, without contacting a server. Cross-file checks are left to
 /// the servers, which also know the active files.
-pub(crate) fn check_policy(files: &[Found]) -> Checked {
-    let mut checked = Checked::default();
+pub(crate) fn check_policy(files: &[InputFile]) -> CheckedFiles {
+    let mut checked = CheckedFiles::default();
     files.iter().for_each(|file| parse_policy(file, &mut checked));
     checked
 }
 
 /// Replaces the mesh file name in each line's leading `name:line` location with the file's local
 /// path.
-pub(crate) fn by_paths(text: &str, files: &[Found]) -> String {
-    let placed = |line: &str, file: &Found| {
+pub(crate) fn with_local_paths(text: &str, files: &[InputFile]) -> String {
+    let placed = |line: &str, file: &InputFile| {
         let place = line.strip_prefix(file.name.as_str())?.strip_prefix(':')?;
         let is_place = place.starts_with(|c: char| c.is_ascii_digit());
         is_place.then(|| format!("{}:{place}", file.path.display()))
@@ -208,8 +208,8 @@ pub(crate) fn by_paths(text: &str, files: &[Found]) -> String {
 
 /// Checks policy and host files individually, then the policy files together. A file's first table
 /// determines its kind.
-pub(crate) fn check_any(files: &[Found]) -> Checked {
-    let mut checked = Checked::default();
+pub(crate) fn check_any(files: &[InputFile]) -> CheckedFiles {
+    let mut checked = CheckedFiles::default();
     for file in files {
         if !is_host_file(&file.bytes) {
             parse_policy(file, &mut checked);
@@ -221,14 +221,14 @@ pub(crate) fn check_any(files: &[Found]) -> Checked {
             Err(wrong) => checked.wrong.extend(wrong),
         }
     }
-    together(files, &mut checked);
+    check_across_files(files, &mut checked);
     let objects = || checked.policy.iter().flat_map(|file| &file.objects);
     let warnings = lint(objects(), objects()).take(DIAGNOSTICS_MAX);
-    checked.warnings = warnings.map(|warning| by_paths(&warning, files)).collect();
+    checked.warnings = warnings.map(|warning| with_local_paths(&warning, files)).collect();
     checked
 }
 
-fn parse_policy(file: &Found, checked: &mut Checked) {
+fn parse_policy(file: &InputFile, checked: &mut CheckedFiles) {
     match text::parse_bytes(&file.name, &file.bytes) {
         Ok(parsed) => checked.policy.push(parsed),
         Err(wrong) => checked.wrong.extend(wrong.into_iter().map(|one| at_path(one, file))),
@@ -237,7 +237,7 @@ fn parse_policy(file: &Found, checked: &mut Checked) {
 
 /// Runs the cross-file checks. They are skipped if any file has errors, because references into
 /// that file would all appear broken.
-fn together(files: &[Found], checked: &mut Checked) {
+fn check_across_files(files: &[InputFile], checked: &mut CheckedFiles) {
     if !checked.wrong.is_empty() {
         return;
     }
@@ -251,7 +251,7 @@ fn together(files: &[Found], checked: &mut Checked) {
 }
 
 /// Replaces the diagnostic's file name with the local path, so that users and editors can open it.
-fn at_path(mut one: Diagnostic, file: &Found) -> Diagnostic {
+fn at_path(mut one: Diagnostic, file: &InputFile) -> Diagnostic {
     one.file = file.path.display().to_string();
     one
 }
@@ -323,7 +323,7 @@ mod tests {
         assert!(text.starts_with(&start), "{text}");
         let error = CliError::Files(checked.wrong);
         assert_eq!(error.exit() as u8, 1);
-        let text = error.text().unwrap();
+        let text = error.read_output().unwrap();
         assert!(text.ends_with("error: 1 error in 1 file; nothing was changed"), "{text}");
     }
 
@@ -348,7 +348,7 @@ mod tests {
     fn locations_use_local_paths() {
         let file = |name: &str, path: &str| {
             let (name, path) = (name.to_owned(), PathBuf::from(path));
-            Found { name, path, bytes: Vec::new() }
+            InputFile { name, path, bytes: Vec::new() }
         };
         let files = [file("a.toml", "p/a.toml"), file("sub/a.toml", "p/sub/a.toml")];
         for (text, want) in [
@@ -358,13 +358,13 @@ mod tests {
             ("a.toml: no", "a.toml: no"),
             ("", ""),
         ] {
-            assert_eq!(by_paths(text, &files), want);
+            assert_eq!(with_local_paths(text, &files), want);
         }
     }
 
     #[test]
     fn multi_file_text_is_split() {
-        let two = format!("{}\na = 1\n{}\n\nb = 2", begins("host.toml"), begins("policy.toml"));
+        let two = format!("{}\na = 1\n{}\n\nb = 2", file_separator("host.toml"), file_separator("policy.toml"));
         let names = |text: &str| -> Vec<(String, String)> {
             let text = text.as_bytes().to_vec();
             let files = split(text).into_iter();

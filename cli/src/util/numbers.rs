@@ -34,11 +34,11 @@ pub(crate) fn percent(part: u64, whole: u64) -> String {
 
 /// Formats a latency percentile: `0.3 ms`, `12 ms`, `1.5 s`.
 pub(crate) fn percentile(latency: &Latency, percent: u8) -> String {
-    latency.percentile(percent).map_or_else(|| "-".to_owned(), took)
+    latency.percentile(percent).map_or_else(|| "-".to_owned(), format_micros)
 }
 
 /// Formats a duration given in microseconds.
-pub(crate) fn took(us: u64) -> String {
+pub(crate) fn format_micros(us: u64) -> String {
     let ms = us as f64 / 1000.0;
     match ms {
         ..9.95 => format!("{ms:.1} ms"),

@@ -7,12 +7,13 @@
 
 mod path_variants;
 
+#[doc(hidden)]
+pub use crate::compat::access_aliases::*;
 use path_variants::PathCover;
 use serde::{Deserialize, Serialize};
 
 use crate::identity::{SpiffeId, TrustDomain};
-#[doc(hidden)]
-pub use crate::policy::HttpRequest;
+use crate::policy::HttpRequest;
 use crate::policy::{
     AccessMode, HeaderMatch, HttpMatch, Mode, Origin, RuleId, RuleKind, Source, ValueMatch,
 };
@@ -140,18 +141,18 @@ fn rule_matches(
     access: &ServiceAccess, rule: &CompiledRule, request: &AccessRequest<'_>, cover: &PathCover,
 ) -> bool {
     let deny = rule.id.kind == RuleKind::Deny;
-    let is = |source| is_source(&access.id.trust_domain, source, request.caller, deny);
+    let is = |source| source_matches(&access.id.trust_domain, source, request.caller, deny);
     let by_caller = rule.from.iter().any(is);
-    by_caller && (rule.http.is_empty() || by_http(rule, request, cover))
+    by_caller && (rule.http.is_empty() || http_matches(rule, request, cover))
 }
 
-fn by_http(rule: &CompiledRule, request: &AccessRequest<'_>, cover: &PathCover) -> bool {
+fn http_matches(rule: &CompiledRule, request: &AccessRequest<'_>, cover: &PathCover) -> bool {
     let deny = rule.id.kind == RuleKind::Deny;
     match &request.http {
         // Requests on an opaque connection cannot be inspected, so a deny rule matches all of them.
         None => deny,
         Some(http) => {
-            rule.http.iter().any(|wanted| is_request(wanted, http, deny.then_some(cover)))
+            rule.http.iter().any(|wanted| request_matches(wanted, http, deny.then_some(cover)))
         }
     }
 }
@@ -161,17 +162,17 @@ fn by_http(rule: &CompiledRule, request: &AccessRequest<'_>, cover: &PathCover) 
 /// connections.
 pub fn counts(limit: &CompiledLimit, request: Option<&HttpRequest<'_>>) -> bool {
     let cover = PathCover::default();
-    let is = |http| limit.http.iter().any(|wanted| is_request(wanted, http, Some(&cover)));
+    let is = |http| limit.http.iter().any(|wanted| request_matches(wanted, http, Some(&cover)));
     limit.http.is_empty() || request.is_none_or(is)
 }
 
 /// Returns whether `caller` matches one of `from` in the mesh with `trust_domain`. An empty list
 /// matches every caller.
 pub fn is_caller(from: &[Source], trust_domain: &TrustDomain, caller: &SpiffeId) -> bool {
-    from.is_empty() || from.iter().any(|source| is_source(trust_domain, source, caller, false))
+    from.is_empty() || from.iter().any(|source| source_matches(trust_domain, source, caller, false))
 }
 
-fn is_source(trust_domain: &TrustDomain, source: &Source, caller: &SpiffeId, deny: bool) -> bool {
+fn source_matches(trust_domain: &TrustDomain, source: &Source, caller: &SpiffeId, deny: bool) -> bool {
     match source {
         Source::Spiffe(id) => return id == caller,
         // Denying `*` denies every identity, even one that another rule allows by its SPIFFE ID.
@@ -194,7 +195,7 @@ fn is_source(trust_domain: &TrustDomain, source: &Source, caller: &SpiffeId, den
 
 /// Returns whether `request` matches `wanted`. Deny rules and rate limits pass a `cover`, so that
 /// they also match requests that an application could interpret as a match.
-fn is_request(wanted: &HttpMatch, request: &HttpRequest<'_>, cover: Option<&PathCover>) -> bool {
+fn request_matches(wanted: &HttpMatch, request: &HttpRequest<'_>, cover: Option<&PathCover>) -> bool {
     let method = wanted.methods.is_empty()
         || wanted.methods.iter().any(|method| method.as_str() == request.method);
     let path = || match cover {
@@ -203,14 +204,14 @@ fn is_request(wanted: &HttpMatch, request: &HttpRequest<'_>, cover: Option<&Path
     };
     method
         && path()
-        && wanted.headers.iter().all(|header| has_header(header, request, cover.is_some()))
+        && wanted.headers.iter().all(|header| header_matches(header, request, cover.is_some()))
 }
 
 /// Returns whether a header matches. For an allow rule, every header line must match. For a deny
 /// rule, any interpretation is enough: a single line, one item of a comma-separated list, all lines
 /// joined into one list (RFC 9110 §5.3 lets any hop join or split them), or a `Host` without its
 /// port.
-fn has_header(wanted: &HeaderMatch, request: &HttpRequest<'_>, deny: bool) -> bool {
+fn header_matches(wanted: &HeaderMatch, request: &HttpRequest<'_>, deny: bool) -> bool {
     let lines: Vec<&[u8]> = request
         .headers
         .iter()
@@ -225,12 +226,12 @@ fn has_header(wanted: &HeaderMatch, request: &HttpRequest<'_>, deny: bool) -> bo
     let fits = |value: &[u8]| fits(value) || without_port(&wanted.name, value).is_some_and(fits);
     let joined = lines.join(&b","[..]);
     lines.iter().any(|line| fits(line))
-        || !lines.is_empty() && (items(&joined).any(fits) || is_list(&wanted.value, &joined))
+        || !lines.is_empty() && (items(&joined).any(fits) || list_matches(&wanted.value, &joined))
 }
 
 /// Returns whether the joined header lines match `wanted` as a list, ignoring whitespace around the
 /// items.
-fn is_list(wanted: &ValueMatch, joined: &[u8]) -> bool {
+fn list_matches(wanted: &ValueMatch, joined: &[u8]) -> bool {
     let tidy = |list: &[u8], by: &[u8]| items(list).collect::<Vec<_>>().join(by);
     match wanted {
         ValueMatch::Present => true,
@@ -265,7 +266,7 @@ fn without_port<'a>(name: &str, value: &'a [u8]) -> Option<&'a [u8]> {
 
 /// Returns whether a route's header condition matches. Any one value is enough, and `Host` matches
 /// with or without its port, because routing is not a security boundary.
-pub(crate) fn any_value_is(wanted: &HeaderMatch, request: &HttpRequest<'_>) -> bool {
+pub(crate) fn any_header_value_matches(wanted: &HeaderMatch, request: &HttpRequest<'_>) -> bool {
     let fits = |value: &[u8]| wanted.value.decides(value).unwrap_or(false);
     let fits = |value: &[u8]| fits(value) || without_port(&wanted.name, value).is_some_and(fits);
     request.headers.iter().any(|(name, value)| *name == wanted.name && fits(value))

@@ -13,6 +13,8 @@ mod routes;
 mod server;
 mod services;
 
+#[doc(hidden)]
+pub use crate::compat::api_aliases::*;
 pub use auth::*;
 pub use ca::*;
 pub use certificates::*;
@@ -55,7 +57,7 @@ pub struct ApiError {
 /// The response to a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "Written"))]
-pub struct Written {
+pub struct WriteResponse {
     /// The revision at which the write is visible.
     pub revision: Revision,
 }

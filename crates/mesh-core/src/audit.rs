@@ -5,6 +5,8 @@
 //! retained so that the rest can still be verified. An entry's hash that was saved elsewhere proves
 //! that nothing up to that entry has been rewritten.
 
+#[doc(hidden)]
+pub use crate::compat::audit_aliases::*;
 use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
@@ -24,9 +26,9 @@ use crate::time::UnixMillis;
 #[serde(deny_unknown_fields)]
 pub struct AuditLog {
     /// The last entry that was dropped. Its number is 0 if none was dropped.
-    pub dropped: Mark,
+    pub dropped: ChainPosition,
     /// The newest entry.
-    pub head: Mark,
+    pub head: ChainPosition,
     /// The entries by number.
     pub entries: OrdMap<u64, Arc<AuditEntry>>,
 }
@@ -35,7 +37,7 @@ pub struct AuditLog {
 /// actor cannot evict the entries of others by making many changes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum AuditOf {
+pub enum AuditScope {
     /// Changes made by admins, and automatic changes made by servers.
     #[default]
     Admins,
@@ -45,7 +47,7 @@ pub enum AuditOf {
     Nodes,
 }
 
-impl AuditOf {
+impl AuditScope {
     /// All audit logs.
     pub const ALL: [Self; 3] = [Self::Admins, Self::Operators, Self::Nodes];
 
@@ -62,14 +64,14 @@ impl AuditOf {
 /// The error for an unknown audit log name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("audit log is {0:?}, expected admins, operators or nodes")]
-pub struct InvalidAuditOf(String);
+pub struct InvalidAuditScope(String);
 
-impl FromStr for AuditOf {
-    type Err = InvalidAuditOf;
+impl FromStr for AuditScope {
+    type Err = InvalidAuditScope;
 
-    fn from_str(text: &str) -> Result<Self, InvalidAuditOf> {
+    fn from_str(text: &str) -> Result<Self, InvalidAuditScope> {
         let known = Self::ALL.into_iter().find(|of| of.as_str() == text);
-        known.ok_or_else(|| InvalidAuditOf(text.to_owned()))
+        known.ok_or_else(|| InvalidAuditScope(text.to_owned()))
     }
 }
 
@@ -77,7 +79,7 @@ impl FromStr for AuditOf {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "Mark"))]
-pub struct Mark {
+pub struct ChainPosition {
     /// The entry number, starting at 1.
     pub number: u64,
     /// The hash of the entry.
@@ -115,7 +117,7 @@ pub struct AuditEntry {
 
 /// The content of an audit entry before it is added to the chain.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Said {
+pub struct EntryBody {
     /// See [`AuditEntry::what`].
     pub what: &'static str,
     /// See [`AuditEntry::target`].
@@ -128,7 +130,7 @@ pub struct Said {
 
 /// Who made a change, when, and at which revision.
 #[derive(Clone, Debug)]
-pub struct Asker {
+pub struct Actor {
     /// See [`AuditEntry::at`].
     pub at: UnixMillis,
     /// See [`AuditEntry::revision`].
@@ -141,7 +143,7 @@ pub struct Asker {
 
 /// The reason why an audit chain failed verification.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Broken {
+pub enum ChainError {
     /// An entry is missing, out of order or duplicated.
     #[error("entry {expected} is missing: entry {found} stands in its place")]
     Order {
@@ -171,28 +173,28 @@ pub enum Broken {
 
 impl Default for AuditLog {
     fn default() -> Self {
-        Self { dropped: Mark::BEGIN, head: Mark::BEGIN, entries: OrdMap::new() }
+        Self { dropped: ChainPosition::BEGIN, head: ChainPosition::BEGIN, entries: OrdMap::new() }
     }
 }
 
 impl AuditLog {
     /// Appends an entry, and drops the oldest one if the log is full.
-    pub fn push(&mut self, asker: Asker, said: Said) {
-        let Asker { at, revision, by, request } = asker;
+    pub fn push(&mut self, asker: Actor, said: EntryBody) {
+        let Actor { at, revision, by, request } = asker;
         let mut entry = AuditEntry {
             number: self.head.number + 1,
             at,
             revision,
-            by: cut(by),
+            by: truncate_text(by),
             request,
             what: said.what.to_owned(),
-            target: cut(said.target),
-            before: cut(said.before),
-            after: cut(said.after),
+            target: truncate_text(said.target),
+            before: truncate_text(said.before),
+            after: truncate_text(said.after),
             previous: self.head.hash,
-            hash: Mark::BEGIN.hash,
+            hash: ChainPosition::BEGIN.hash,
         };
-        entry.hash = entry.computed();
+        entry.hash = entry.compute_hash();
         self.head = entry.mark();
         self.entries.insert(entry.number, Arc::new(entry));
         while self.entries.len() > AUDIT_ENTRIES_MAX {
@@ -206,10 +208,10 @@ impl AuditLog {
     ///
     /// # Errors
     /// Returns the `ChainError` for the first invalid entry.
-    pub fn verify(&self) -> Result<(), Broken> {
+    pub fn verify(&self) -> Result<(), ChainError> {
         let keys = self.entries.iter().find(|(number, entry)| **number != entry.number);
         if let Some((expected, entry)) = keys {
-            return Err(Broken::Order { expected: *expected, found: entry.number });
+            return Err(ChainError::Order { expected: *expected, found: entry.number });
         }
         verify(self.dropped, self.entries.values().map(Arc::as_ref), self.head)
     }
@@ -220,37 +222,37 @@ impl AuditLog {
 /// # Errors
 /// Returns the `ChainError` for the first invalid entry.
 pub fn verify<'a>(
-    dropped: Mark, entries: impl IntoIterator<Item = &'a AuditEntry>, head: Mark,
-) -> Result<(), Broken> {
+    dropped: ChainPosition, entries: impl IntoIterator<Item = &'a AuditEntry>, head: ChainPosition,
+) -> Result<(), ChainError> {
     let mut last = dropped;
     for entry in entries {
         let expected = last.number.saturating_add(1);
         if entry.number != expected {
-            return Err(Broken::Order { expected, found: entry.number });
+            return Err(ChainError::Order { expected, found: entry.number });
         }
-        if entry.hash != entry.computed() {
-            return Err(Broken::Changed(entry.number));
+        if entry.hash != entry.compute_hash() {
+            return Err(ChainError::Changed(entry.number));
         }
         if entry.previous != last.hash {
-            return Err(Broken::Link(entry.number));
+            return Err(ChainError::Link(entry.number));
         }
         last = entry.mark();
     }
     if last.number < head.number {
-        return Err(Broken::End { from: last.number + 1, to: head.number });
+        return Err(ChainError::End { from: last.number + 1, to: head.number });
     }
-    if last == head { Ok(()) } else { Err(Broken::Other(last.number)) }
+    if last == head { Ok(()) } else { Err(ChainError::Other(last.number)) }
 }
 
 impl AuditEntry {
     /// Returns the entry's position in the chain.
-    pub fn mark(&self) -> Mark {
-        Mark { number: self.number, hash: self.hash }
+    pub fn mark(&self) -> ChainPosition {
+        ChainPosition { number: self.number, hash: self.hash }
     }
 
     /// Hashes the entry's contents and the previous hash. Each string is length-prefixed, so bytes
     /// cannot be moved between fields.
-    fn computed(&self) -> KeyHash {
+    fn compute_hash(&self) -> KeyHash {
         let Self { number, at, revision, by, request, what, target, before, after, .. } = self;
         let mut bytes = Vec::with_capacity(256 + before.len() + after.len());
         bytes.extend_from_slice(b"mesh audit 1");
@@ -268,13 +270,13 @@ impl AuditEntry {
     }
 }
 
-impl Mark {
+impl ChainPosition {
     /// The position before the first entry.
     pub const BEGIN: Self = Self { number: 0, hash: KeyHash([0; 32]) };
 }
 
 /// Formats as `57:9f86…`, with the full hash.
-impl fmt::Display for Mark {
+impl fmt::Display for ChainPosition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}:{}", self.number, self.hash)
     }
@@ -283,32 +285,32 @@ impl fmt::Display for Mark {
 /// The error for a string that is not a chain position.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("mark is {0:?}, expected NUMBER:HASH, as `mesh audit verify` prints it")]
-pub struct InvalidMark(String);
+pub struct InvalidChainPosition(String);
 
-impl FromStr for Mark {
-    type Err = InvalidMark;
+impl FromStr for ChainPosition {
+    type Err = InvalidChainPosition;
 
-    fn from_str(text: &str) -> Result<Self, InvalidMark> {
+    fn from_str(text: &str) -> Result<Self, InvalidChainPosition> {
         let parse = || {
             let (number, hash) = text.split_once(':')?;
             Some(Self { number: number.parse().ok()?, hash: hash.parse().ok()? })
         };
-        parse().ok_or_else(|| InvalidMark(text.to_owned()))
+        parse().ok_or_else(|| InvalidChainPosition(text.to_owned()))
     }
 }
 
 /// Truncates `text` to `AUDIT_TEXT_BYTES_MAX` bytes, ending it with `...` if it was too long.
-fn cut(mut text: String) -> String {
-    const MORE: &str = "...";
+fn truncate_text(mut text: String) -> String {
+    const ELLIPSIS: &str = "...";
     if text.len() <= AUDIT_TEXT_BYTES_MAX {
         return text;
     }
-    let mut end = AUDIT_TEXT_BYTES_MAX - MORE.len();
+    let mut end = AUDIT_TEXT_BYTES_MAX - ELLIPSIS.len();
     while !text.is_char_boundary(end) {
         end -= 1;
     }
     text.truncate(end);
-    text + MORE
+    text + ELLIPSIS
 }
 
 #[cfg(test)]

@@ -11,11 +11,11 @@ use crate::state::MeshState;
 
 /// An agent's subscriptions, each with the revision that the agent has, or `Revision::ZERO` if it
 /// has none.
-pub type Held = BTreeMap<ResourceKey, Revision>;
+pub type HeldRevisions = BTreeMap<ResourceKey, Revision>;
 
 /// The contents of one batch.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Plan {
+pub struct BatchPlan {
     /// The revision that the batch brings the agent to.
     pub revision: Revision,
     /// Whether the batch replaces all of the agent's resources.
@@ -40,7 +40,7 @@ pub struct Piece {
 /// Returns `None` if the agent is up to date or ahead, so a lagging server sends nothing. A higher
 /// epoch than the agent's replaces everything. Otherwise the batch has only the resources that
 /// changed since the agent received them, and may be empty.
-pub fn plan(state: &MeshState, node: &NodeName, held: &Held, cursor: Revision) -> Option<Plan> {
+pub fn plan(state: &MeshState, node: &NodeName, held: &HeldRevisions, cursor: Revision) -> Option<BatchPlan> {
     let revision = state.revision;
     if revision < cursor {
         return None;
@@ -48,17 +48,17 @@ pub fn plan(state: &MeshState, node: &NodeName, held: &Held, cursor: Revision) -
     let full = revision.epoch > cursor.epoch;
     let resources: Vec<_> = held
         .iter()
-        .filter(|(key, _)| may_know(state, node, key))
+        .filter(|(key, _)| is_visible_to(state, node, key))
         .map(|(key, has)| (key, compile::modified(state, key), has))
         .filter(|(_, modified, has)| full || modified > has)
         .map(|(key, modified, _)| (key.clone(), modified))
         .collect();
     let nothing = resources.is_empty() && revision == cursor;
-    (!nothing).then_some(Plan { revision, full, resources })
+    (!nothing).then_some(BatchPlan { revision, full, resources })
 }
 
 /// Returns the resources of `batch`, each with the agent's base revision from `held`.
-pub fn pieces(held: &Held, batch: &Plan) -> Vec<Piece> {
+pub fn resource_updates(held: &HeldRevisions, batch: &BatchPlan) -> Vec<Piece> {
     let piece = |(key, modified): &(ResourceKey, Revision)| {
         // A full batch replaces everything, so it has no base.
         let has = held.get(key).filter(|_| !batch.full);
@@ -70,7 +70,7 @@ pub fn pieces(held: &Held, batch: &Plan) -> Vec<Piece> {
 
 /// Records in `held` that the agent is being sent `pieces`. If the batch is `full`, all other
 /// revisions are reset.
-pub fn take_up(held: &mut Held, full: bool, pieces: &[Piece]) {
+pub fn mark_sent(held: &mut HeldRevisions, full: bool, pieces: &[Piece]) {
     if full {
         held.values_mut().for_each(|has| *has = Revision::ZERO);
     }
@@ -82,16 +82,16 @@ pub fn take_up(held: &mut Held, full: bool, pieces: &[Piece]) {
 }
 
 /// Returns the latest revision that changed any of the agent's subscriptions.
-pub fn wanted(state: &MeshState, node: &NodeName, held: &Held) -> Revision {
+pub fn latest_relevant_revision(state: &MeshState, node: &NodeName, held: &HeldRevisions) -> Revision {
     held.keys()
-        .filter(|key| may_know(state, node, key))
+        .filter(|key| is_visible_to(state, node, key))
         .map(|key| compile::modified(state, key))
         .max()
         .unwrap_or(Revision::ZERO)
 }
 
 /// Returns the services for which the agent has any subscription.
-pub fn services(held: &Held) -> BTreeSet<ServiceName> {
+pub fn subscribed_services(held: &HeldRevisions) -> BTreeSet<ServiceName> {
     let service = |key: &ResourceKey| match key {
         ResourceKey::Bundle => None,
         ResourceKey::Routes(name) | ResourceKey::Endpoints(name) | ResourceKey::Access(name) => {
@@ -103,7 +103,7 @@ pub fn services(held: &Held) -> BTreeSet<ServiceName> {
 
 /// Returns whether the agent of `node` may receive `key`. A service's access rules are sent only to
 /// nodes that host it.
-fn may_know(state: &MeshState, node: &NodeName, key: &ResourceKey) -> bool {
+fn is_visible_to(state: &MeshState, node: &NodeName, key: &ResourceKey) -> bool {
     match key {
         ResourceKey::Bundle | ResourceKey::Routes(_) | ResourceKey::Endpoints(_) => true,
         ResourceKey::Access(service) => state

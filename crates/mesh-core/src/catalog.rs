@@ -5,12 +5,14 @@
 
 mod maintenance;
 
+#[doc(hidden)]
+pub use crate::compat::catalog_aliases::*;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::net::IpAddr;
 use std::str::FromStr;
 
-pub use maintenance::{DRAINED, MAINTENANCE, Out};
+pub use maintenance::{DRAINED, MAINTENANCE, OutOfServiceReason};
 use serde::{Deserialize, Serialize};
 
 use crate::limits;
@@ -95,7 +97,7 @@ impl TryFrom<String> for KeyHash {
 impl KeyHash {
     /// Calls `to` with the hex form. This avoids allocating, because hashes are serialized on every
     /// change.
-    fn with_text<T>(&self, to: impl FnOnce(&str) -> T) -> T {
+    fn with_hex<T>(&self, to: impl FnOnce(&str) -> T) -> T {
         const DIGITS: &[u8; 16] = b"0123456789abcdef";
         let mut text = [0; 64];
         for (pair, byte) in text.as_chunks_mut::<2>().0.iter_mut().zip(self.0) {
@@ -107,13 +109,13 @@ impl KeyHash {
 
 impl Serialize for KeyHash {
     fn serialize<S: serde::Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        self.with_text(|text| to.serialize_str(text))
+        self.with_hex(|text| to.serialize_str(text))
     }
 }
 
 impl fmt::Display for KeyHash {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.with_text(|text| f.write_str(text))
+        self.with_hex(|text| f.write_str(text))
     }
 }
 
@@ -177,7 +179,7 @@ impl ServiceGlob {
     }
 
     /// Returns the service name, unless the pattern ends with `*`.
-    pub(crate) fn only(&self) -> Option<&str> {
+    pub(crate) fn exact_name(&self) -> Option<&str> {
         (!self.0.ends_with('*')).then_some(&self.0)
     }
 }

@@ -7,20 +7,21 @@
 
 mod outcome;
 
+#[doc(hidden)]
+pub use crate::compat::command_aliases::*;
 use std::collections::BTreeMap;
 
 pub use outcome::{Outcome, Rejected};
 use serde::{Deserialize, Serialize};
 
-#[doc(hidden)]
-pub use crate::catalog::HealthChange;
+use crate::catalog::HealthChange;
 use crate::catalog::{InstanceSpec, KeyHash, Liveness, NodePolicy};
 use crate::identity::TrustDomain;
 use crate::name::{Datacenter, InstanceId, NodeName, RequestId, ServerName, TokenId, ZoneName};
 use crate::policy::{AccessMode, PolicyFile, ProxyOptions};
 use crate::query::TapFilter;
 pub use crate::replicated::ServerRecord;
-use crate::rotation::{Cross, Missing, Scope};
+use crate::rotation::{CrossCert, MissingNodes, Scope};
 use crate::time::UnixMillis;
 use crate::trust::{self, CertAuthority, Login, Principal, Revocation, SealedKey, Token};
 
@@ -425,7 +426,7 @@ pub struct StageCa1 {
     /// The new CA.
     pub next: CertAuthority,
     /// The cross-signed certificates. See `Rotation::crosses`.
-    pub crosses: Vec<Cross>,
+    pub crosses: Vec<CrossCert>,
     /// The keys of the active issuers, if the CA may be compromised. They are revoked, and the new
     /// CA becomes active immediately. Empty for a normal rotation.
     pub compromised: Vec<KeyHash>,
@@ -448,7 +449,7 @@ pub enum CaStep {
     /// From staged to acknowledged.
     Acknowledge {
         /// The nodes that had not acknowledged.
-        missing: Missing,
+        missing: MissingNodes,
     },
     /// From acknowledged to active.
     Activate,

@@ -13,7 +13,7 @@ use crate::catalog::{Health, Instance, Liveness};
 use crate::name::{ServiceName, SubsetName};
 use crate::policy::{External, Limit, Protocol, Route, RuleKind, ServicePolicy, Target};
 use crate::resource::{
-    Backend, CompiledLimit, CompiledRoute, CompiledRule, Endpoint, EndpointState, Outside,
+    Backend, CompiledLimit, CompiledRoute, CompiledRule, Endpoint, EndpointState, ExternalService,
     Resource, ResourceKey, ServiceAccess, ServiceEndpoints, ServiceRoutes,
 };
 use crate::revision::Revision;
@@ -82,7 +82,7 @@ pub fn routes(state: &MeshState, service: &ServiceName) -> Option<ServiceRoutes>
         policy.and_then(|p| p.connect_timeout_ms).unwrap_or(CONNECT_TIMEOUT_MS_DEFAULT);
     let external = entry.and_then(|entry| entry.external.as_ref());
     let outside = |(external, _): &(External, u64)| {
-        Some(Box::new(Outside {
+        Some(Box::new(ExternalService {
             hosts: external.hosts.clone(),
             tls: external.tls.clone(),
             connect_timeout_ms,
@@ -191,7 +191,7 @@ pub fn access(state: &MeshState, service: &ServiceName) -> Option<ServiceAccess>
         revision: modified(state, &ResourceKey::Access(service.clone())),
         protocol: policy.and_then(|p| p.protocol),
         mode: policy.and_then(|p| p.access).unwrap_or(mesh.access),
-        version: entry.map_or(0, |entry| newest(entry)),
+        version: entry.map_or(0, |entry| latest_version(entry)),
         rules: entry.map_or_else(Vec::new, |entry| compile_rules(entry)),
         limits: entry.map_or_else(Vec::new, |entry| compile_limits(entry)),
         path_allows: policy.map(|p| p.path_allows).unwrap_or_default(),
@@ -199,7 +199,7 @@ pub fn access(state: &MeshState, service: &ServiceName) -> Option<ServiceAccess>
 }
 
 /// Returns the latest version among the files that configure the service.
-fn newest(entry: &PolicyOfService) -> u64 {
+fn latest_version(entry: &PolicyOfService) -> u64 {
     let rules = entry.rules.iter().map(|(_, version)| *version);
     let limits = entry.limits.iter().map(|(_, version)| *version);
     let external = entry.external.iter().map(|(_, version)| *version);

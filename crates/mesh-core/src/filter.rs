@@ -17,11 +17,11 @@ use crate::attribute::{Attribute, Call, Kind, Value};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(inline, with = "String"))]
-pub struct Filter(Test);
+pub struct Filter(Expr);
 
 /// A node of the expression tree.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Test {
+enum Expr {
     /// The attribute is present and not empty.
     Has(Attribute),
     /// The string attribute matches the pattern, or does not if `is` is false.
@@ -33,14 +33,14 @@ enum Test {
     /// A numeric comparison.
     Number {
         of: Attribute,
-        order: Order,
+        order: Comparison,
         number: u64,
     },
-    Not(Box<Test>),
+    Not(Box<Expr>),
     /// A conjunction of at least two expressions.
-    And(Vec<Test>),
+    And(Vec<Expr>),
     /// A disjunction of at least two expressions.
-    Or(Vec<Test>),
+    Or(Vec<Expr>),
 }
 
 /// An exact string or a prefix.
@@ -51,7 +51,7 @@ struct Pattern {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Order {
+enum Comparison {
     Is,
     IsNot,
     Less,
@@ -63,13 +63,13 @@ enum Order {
 impl Filter {
     /// Returns whether `call` matches the filter.
     pub fn matches(&self, call: &impl Call) -> bool {
-        self.0.holds(call)
+        self.0.evaluate(call)
     }
 
     /// Returns the first attribute that the filter uses and for which `told` is false, or `None` if
     /// all are available.
     pub fn unanswerable(&self, told: fn(Attribute) -> bool) -> Option<Attribute> {
-        self.0.asked().into_iter().find(|attribute| !told(*attribute))
+        self.0.attributes().into_iter().find(|attribute| !told(*attribute))
     }
 
     /// Creates a filter for requests that the mesh rejected or could not deliver, and for gRPC
@@ -77,26 +77,26 @@ impl Filter {
     pub fn failed() -> Self {
         let is = |name: &str| {
             let text = Pattern { text: name.to_owned(), is_prefix: false };
-            Test::Text { of: Attribute::Grpc, is: true, text }
+            Expr::Text { of: Attribute::Grpc, is: true, text }
         };
-        let faults = Test::Or(GRPC_FAULTS.map(is).into());
+        let faults = Expr::Or(GRPC_FAULTS.map(is).into());
         // Check for gRPC first, so that other requests need one lookup instead of one per status.
-        let grpc = Test::And(vec![Test::Has(Attribute::Grpc), faults]);
-        Self(Test::Or(vec![Test::Has(Attribute::Flags), grpc]))
+        let grpc = Expr::And(vec![Expr::Has(Attribute::Grpc), faults]);
+        Self(Expr::Or(vec![Expr::Has(Attribute::Flags), grpc]))
     }
 }
 
-impl Test {
+impl Expr {
     /// Returns the attributes that the expression uses.
-    fn asked(&self) -> Vec<Attribute> {
+    fn attributes(&self) -> Vec<Attribute> {
         match self {
             Self::Has(of) | Self::Text { of, .. } | Self::Number { of, .. } => vec![*of],
-            Self::Not(test) => test.asked(),
-            Self::And(tests) | Self::Or(tests) => tests.iter().flat_map(Self::asked).collect(),
+            Self::Not(test) => test.attributes(),
+            Self::And(tests) | Self::Or(tests) => tests.iter().flat_map(Self::attributes).collect(),
         }
     }
 
-    fn holds(&self, call: &impl Call) -> bool {
+    fn evaluate(&self, call: &impl Call) -> bool {
         match self {
             Self::Has(of) => match call.get(*of) {
                 Some(Value::Text(text)) => !text.is_empty(),
@@ -105,23 +105,23 @@ impl Test {
             },
             Self::Text { of, is, text } => {
                 let found = match call.get(*of) {
-                    Some(Value::Text(found)) => text.has(&found),
+                    Some(Value::Text(found)) => text.matches_text(&found),
                     Some(Value::Number(_)) | None => false,
                 };
                 found == *is
             }
             Self::Number { of, order, number } => match call.get(*of) {
-                Some(Value::Number(found)) => order.holds(found, *number),
-                Some(Value::Text(_)) | None => *order == Order::IsNot,
+                Some(Value::Number(found)) => order.compare(found, *number),
+                Some(Value::Text(_)) | None => *order == Comparison::IsNot,
             },
-            Self::Not(test) => !test.holds(call),
-            Self::And(tests) => tests.iter().all(|test| test.holds(call)),
-            Self::Or(tests) => tests.iter().any(|test| test.holds(call)),
+            Self::Not(test) => !test.evaluate(call),
+            Self::And(tests) => tests.iter().all(|test| test.evaluate(call)),
+            Self::Or(tests) => tests.iter().any(|test| test.evaluate(call)),
         }
     }
 
     /// Returns the operator precedence, for printing.
-    fn rank(&self) -> u8 {
+    fn precedence(&self) -> u8 {
         match self {
             Self::Or(_) => 0,
             Self::And(_) => 1,
@@ -131,12 +131,12 @@ impl Test {
 }
 
 impl Pattern {
-    fn has(&self, found: &str) -> bool {
+    fn matches_text(&self, found: &str) -> bool {
         if self.is_prefix { found.starts_with(&self.text) } else { found == self.text }
     }
 }
 
-impl Order {
+impl Comparison {
     const ALL: [Self; 6] =
         [Self::Is, Self::IsNot, Self::Less, Self::AtMost, Self::More, Self::AtLeast];
 
@@ -151,7 +151,7 @@ impl Order {
         }
     }
 
-    fn holds(self, found: u64, asked: u64) -> bool {
+    fn compare(self, found: u64, asked: u64) -> bool {
         match self {
             Self::Is => found == asked,
             Self::IsNot => found != asked,
@@ -192,24 +192,24 @@ impl fmt::Display for Filter {
     }
 }
 
-impl fmt::Display for Test {
+impl fmt::Display for Expr {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Has(of) => f.write_str(of.as_str()),
             Self::Text { of, is, text } => {
-                let order = if *is { Order::Is } else { Order::IsNot };
+                let order = if *is { Comparison::Is } else { Comparison::IsNot };
                 write!(f, "{} {} {text}", of.as_str(), order.as_str())
             }
             Self::Number { of, order, number } => {
                 write!(f, "{} {} ", of.as_str(), order.as_str())?;
                 match of.kind() {
-                    Kind::Span => write_span(f, *number),
+                    Kind::Span => write_duration(f, *number),
                     Kind::Number | Kind::Text | Kind::Moment => write!(f, "{number}"),
                 }
             }
             Self::Not(test) => {
                 f.write_str("not ")?;
-                write_within(f, test, 2)
+                write_operand(f, test, 2)
             }
             Self::And(tests) => write_joined(f, tests, " and ", 2),
             Self::Or(tests) => write_joined(f, tests, " or ", 1),
@@ -224,17 +224,17 @@ impl fmt::Display for Pattern {
     }
 }
 
-fn write_joined(f: &mut fmt::Formatter<'_>, tests: &[Test], word: &str, rank: u8) -> fmt::Result {
+fn write_joined(f: &mut fmt::Formatter<'_>, tests: &[Expr], word: &str, rank: u8) -> fmt::Result {
     for (at, test) in tests.iter().enumerate() {
         f.write_str(if at > 0 { word } else { "" })?;
-        write_within(f, test, rank)?;
+        write_operand(f, test, rank)?;
     }
     Ok(())
 }
 
 /// Writes `test`, in parentheses if its precedence is lower than `rank`.
-fn write_within(f: &mut fmt::Formatter<'_>, test: &Test, rank: u8) -> fmt::Result {
-    if test.rank() < rank { write!(f, "({test})") } else { write!(f, "{test}") }
+fn write_operand(f: &mut fmt::Formatter<'_>, test: &Expr, rank: u8) -> fmt::Result {
+    if test.precedence() < rank { write!(f, "({test})") } else { write!(f, "{test}") }
 }
 
 /// The gRPC statuses that indicate an error in the service rather than in the caller.
@@ -244,7 +244,7 @@ const GRPC_FAULTS: [&str; 6] =
 /// Duration units and their lengths in microseconds, longest first.
 const UNITS: [(&str, u64); 4] = [("m", 60_000_000), ("s", 1_000_000), ("ms", 1_000), ("us", 1)];
 
-fn write_span(f: &mut fmt::Formatter<'_>, micros: u64) -> fmt::Result {
+fn write_duration(f: &mut fmt::Formatter<'_>, micros: u64) -> fmt::Result {
     let whole = |(_, each): &&(&str, u64)| micros.is_multiple_of(*each);
     let (unit, each) = UNITS.iter().find(whole).unwrap_or(&("us", 1));
     write!(f, "{}{unit}", micros / each)

@@ -16,7 +16,7 @@ use crate::intercept::Plaintext;
 use crate::name::{InstanceId, ServiceName};
 use crate::policy::{Meta, Origin};
 pub use crate::tomltext::Diagnostic;
-use crate::tomltext::{Keys, Table, Walk, from_bytes};
+use crate::tomltext::{Keys, Table, TomlReader, from_bytes};
 
 /// `[instance.NAME]`: one instance of a service on this host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -132,7 +132,7 @@ const TOP: Keys = Keys { known: &["instance"], later: &[] };
 /// # Errors
 /// Returns up to `DIAGNOSTICS_MAX` diagnostics, in source order.
 pub fn parse(name: &str, text: &str) -> Result<Vec<InstanceFile>, Vec<Diagnostic>> {
-    Walk::read(name, text, read)
+    TomlReader::read(name, text, read)
 }
 
 /// Like `parse`, for bytes that may not be UTF-8.
@@ -143,7 +143,7 @@ pub fn parse_bytes(name: &str, bytes: &[u8]) -> Result<Vec<InstanceFile>, Vec<Di
     from_bytes(name, bytes, parse)
 }
 
-fn read(walk: &mut Walk<'_>, root: &Table<'_, '_>) -> Vec<InstanceFile> {
+fn read(walk: &mut TomlReader<'_>, root: &Table<'_, '_>) -> Vec<InstanceFile> {
     let mut instances = Vec::new();
     for (key, span, value) in root.iter() {
         match key {

@@ -9,10 +9,12 @@ mod nftables;
 mod rules;
 mod text;
 
+#[doc(hidden)]
+pub use crate::compat::intercept_aliases::*;
 use std::collections::{BTreeMap, BTreeSet};
 
 pub use cidr::{InvalidNet, InvalidPorts, Net, Ports};
-pub use nftables::{TABLE, join, unit_set, units_of};
+pub use nftables::{TABLE, register_unit_script, unit_set, units_of};
 pub use rules::{Caller, Verdict};
 pub use text::parse;
 
@@ -49,7 +51,7 @@ pub struct Settings {
     /// The systemd units whose connections are intercepted.
     pub units: Vec<UnitPath>,
     /// The destinations to include and exclude.
-    pub reach: Reach,
+    pub reach: Destinations,
     /// Whether to intercept all connections to service virtual IPs, from any process.
     pub names: bool,
     /// The source networks that may still reach a strict service in plaintext.
@@ -60,7 +62,7 @@ pub struct Settings {
 
 /// Selects the connections to intercept by destination.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Reach {
+pub struct Destinations {
     /// The networks to include. Empty means all.
     pub to: Vec<Net>,
     /// The ports to include. Empty means all.
@@ -102,7 +104,7 @@ impl Plaintext {
 
 /// A service's own port on this host, with its plaintext mode.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Door {
+pub struct ServicePort {
     /// The service that listens on the port.
     pub service: ServiceName,
     /// How to handle connections that bypass the agent.
@@ -125,11 +127,11 @@ pub struct Table {
     /// The units whose connections are intercepted.
     pub units: BTreeSet<UnitPath>,
     /// The destinations to include and exclude.
-    pub reach: Reach,
+    pub reach: Destinations,
     /// Whether connections to service virtual IPs are intercepted.
     pub names: bool,
     /// The ports of services that set a plaintext mode.
-    pub doors: BTreeMap<u16, Door>,
+    pub doors: BTreeMap<u16, ServicePort>,
     /// The source networks that may still reach a strict service in plaintext.
     pub except_from: Vec<Net>,
 }
@@ -152,12 +154,12 @@ impl Table {
 
     /// Returns the plaintext handling for this host's `port`, or `None` if the port is not
     /// monitored.
-    pub fn door(&self, port: u16) -> Option<&Door> {
+    pub fn door(&self, port: u16) -> Option<&ServicePort> {
         self.doors.get(&port).filter(|_| !self.spares(port))
     }
 
     /// Returns the monitored service ports, which exclude SSH and the mesh's own ports.
-    fn doors(&self) -> impl Iterator<Item = (u16, &Door)> {
+    fn doors(&self) -> impl Iterator<Item = (u16, &ServicePort)> {
         self.doors.keys().filter_map(|port| Some((*port, self.door(*port)?)))
     }
 }

@@ -31,7 +31,7 @@ pub enum InvalidName {
     /// A character is not allowed, or the name starts or ends with a hyphen.
     #[error(
         "{what} {text:?} has {} at byte {at}, expected a-z and 0-9, with '-' only inside",
-        shown(*found)
+        describe_char(*found)
     )]
     Char {
         /// The kind of name.
@@ -54,7 +54,7 @@ pub enum InvalidName {
 }
 
 /// Formats `c`, adding the code point of a non-ASCII character to expose lookalikes.
-fn shown(c: char) -> String {
+fn describe_char(c: char) -> String {
     if c.is_ascii() { format!("{c:?}") } else { format!("{c:?} (U+{:04X})", u32::from(c)) }
 }
 
@@ -75,9 +75,9 @@ fn check(what: &'static str, text: &str) -> Result<(), InvalidName> {
 }
 
 /// A serde visitor that parses a name without copying it to a `String` first.
-struct Parsed<N>(PhantomData<N>);
+struct NameVisitor<N>(PhantomData<N>);
 
-impl<N: FromStr<Err = InvalidName>> Visitor<'_> for Parsed<N> {
+impl<N: FromStr<Err = InvalidName>> Visitor<'_> for NameVisitor<N> {
     type Value = N;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

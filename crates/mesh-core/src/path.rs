@@ -171,7 +171,7 @@ pub fn canonical_with<'a>(path: &'a str, allowed: &Escapes) -> Result<Cow<'a, st
         return Ok(Cow::Borrowed(path));
     }
     let decoded = decode(path.as_bytes(), allowed)?;
-    let is_encoded_twice = match refuse_double_encoding(&decoded) {
+    let is_encoded_twice = match reject_double_encoding(&decoded) {
         Err(why) if !allowed.contains(b'%') => return Err(why),
         outcome => outcome.is_err(),
     };
@@ -278,7 +278,7 @@ const BARE: [bool; 256] = {
 };
 
 /// Checks the normalized text, so that `%25%32%65` is detected as well as `%252e`.
-fn refuse_double_encoding(decoded: &str) -> Result<(), PathError> {
+fn reject_double_encoding(decoded: &str) -> Result<(), PathError> {
     for (at, found) in decoded.match_indices("%25") {
         let inner = decoded.as_bytes().get(at + 3..at + 5).and_then(hex_pair);
         let dangerous = inner.is_some_and(|byte| {

@@ -23,29 +23,31 @@ mod unused_settings;
 
 pub mod text;
 
+#[doc(hidden)]
+pub use crate::compat::policy_aliases::*;
 pub use balance::{Balance, Balancer, HashKey, Locality};
 pub(crate) use cors::origin;
 pub use cors::{Cors, InvalidOrigin, preflight};
-pub use external::{External, InvalidOutsideHost, OutsideHost, OutsideTls};
+pub use external::{External, InvalidExternalHost, ExternalHost, ExternalTls};
 pub use fault::{Abort, Bandwidth, Delay, Fault, InvalidShare, Percent, Throttle};
 pub use headers::{Field, FieldChanges, FieldName, InvalidField};
 pub use lint::lint;
 pub use matcher::{
     HeaderMatch, HttpMatch, HttpRequest, InvalidMatch, Method, PathMatch, QueryMatch, ValueMatch,
 };
-pub(crate) use matcher::{below, header_name};
+pub(crate) use matcher::{strip_segment_prefix, header_name};
 pub use options::{ProxyOptions, ServiceOptions, is_http_upgrade, is_upgrade_protocol};
 pub use pattern::Pattern;
 pub use rate_limit::{InvalidLimit, Limit, LimitId, LimitKey, LimitScope, OnLoss, Rate};
 pub use resilience::{Circuit, Fallback, Hedge, Outlier, Resilience, Retry, RetryOn};
 pub use route_action::{
-    HeaderChanges, Mirror, OwnAnswer, Redirect, Respond, Rewrite, Scheme, Steering,
+    HeaderChanges, Mirror, DirectResponse, Redirect, Respond, Rewrite, Scheme, RouteActions,
 };
 pub use rule::{Mode, Rule, RuleId, RuleKind, Source};
 use serde::{Deserialize, Serialize};
 pub use service::{AccessMode, Protocol, Route, RouteMatch, ServicePolicy, Subset, Target};
-pub(crate) use stripped_headers::dropped;
-pub use stripped_headers::{is_forwarding_header, unseen};
+pub(crate) use stripped_headers::strip_reason;
+pub use stripped_headers::{is_forwarding_header, stripped_header_warnings};
 pub use unused_settings::unused;
 
 use crate::name::ServiceName;

@@ -6,14 +6,14 @@ mod tap;
 
 use serde::{Deserialize, Serialize};
 pub use slow::{SlowCall, SlowFilter, Stages, slowest};
-pub use tap::{InvalidCodes, SeenCall, TapCodes, TapFilter, TappedCall, TappedCalls};
+pub use tap::{InvalidCodes, TapCandidate, TapCodes, TapFilter, TappedCall, TappedCalls};
 
 use crate::limits::ANSWER_PIECE_BYTES_MAX;
 
 /// A query to an agent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub enum Question {
+pub enum AgentQuery {
     /// The live state of the proxy. The response is a `ProxyView` in JSON.
     Proxy,
     /// The host's listening sockets and connections. The response is a `HostSockets` in JSON.
@@ -30,11 +30,11 @@ pub enum Question {
 /// The payload of `ToAgent::Ask`, which starts a query.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Ask1 {
+pub struct QueryV1 {
     /// Identifies the query on this stream.
     pub id: u64,
     /// The query.
-    pub question: Question,
+    pub question: AgentQuery,
     /// How long the client waits for the response, in milliseconds.
     pub time_ms: u64,
 }
@@ -42,7 +42,7 @@ pub struct Ask1 {
 /// The payload of `ToAgent::Unask`, which cancels a query.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Unask1 {
+pub struct CancelQueryV1 {
     /// The ID of the query.
     pub id: u64,
 }
@@ -50,17 +50,17 @@ pub struct Unask1 {
 /// The payload of `ToServer::Told`, which carries one part of a query's response.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Told1 {
+pub struct QueryResponseV1 {
     /// The ID of the query.
     pub id: u64,
     /// The next part of the response.
-    pub part: Part,
+    pub part: ResponsePart,
 }
 
 /// A part of a query response. `End` and `Failed` are final.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub enum Part {
+pub enum ResponsePart {
     /// The next chunk, of at most `ANSWER_PIECE_BYTES_MAX` bytes.
     Piece(#[serde(with = "crate::trust::bytes")] Vec<u8>),
     /// Tapped requests that completed since the previous part.
@@ -71,7 +71,7 @@ pub enum Part {
     Failed(String),
 }
 
-impl Part {
+impl ResponsePart {
     /// Returns whether this is the final part.
     pub fn is_last(&self) -> bool {
         match self {

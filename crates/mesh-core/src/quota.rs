@@ -19,7 +19,7 @@ use crate::name::NodeName;
 pub const WHOLE: u32 = 1_000_000;
 /// The part of a limit that is divided equally, so that a host with new traffic can admit some of
 /// it immediately.
-const EQUALLY: u32 = WHOLE / 50;
+const EQUAL_PART: u32 = WHOLE / 50;
 
 /// An agent's report on one limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,7 +33,7 @@ pub struct Demand {
 
 /// The allocation of one limit among hosts.
 #[derive(Clone, Debug, Default)]
-pub struct Division {
+pub struct QuotaAllocator {
     holders: BTreeMap<NodeName, Holder>,
     /// The total demand of all holders.
     calls: u64,
@@ -59,7 +59,7 @@ struct Holder {
     until: u64,
 }
 
-impl Division {
+impl QuotaAllocator {
     /// Handles report `number` from `node` and returns the node's share, or `None` if a later
     /// report was already handled. `now` is in milliseconds on any monotonic clock.
     ///
@@ -68,7 +68,7 @@ impl Division {
     pub fn answer(
         &mut self, now: u64, node: &NodeName, (number, demand): (u64, Demand), grow: bool,
     ) -> Option<u32> {
-        self.forget(now);
+        self.remove_expired(now);
         let before = self.holders.get(node).copied();
         if before.is_some_and(|before| !is_after(number, before.number)) {
             return None;
@@ -79,8 +79,8 @@ impl Division {
         // An established leader knows all valid shares, so an unknown one expired in transit.
         let most = before.map_or(if grow { 0 } else { WHOLE }, |before| before.share);
         let (held, until) = (demand.share.min(most), now + SHARE_LEASE_MS);
-        self.put(node, Holder { number, share: held, short: false, calls, until });
-        let due = self.due(calls);
+        self.insert_holder(node, Holder { number, share: held, short: false, calls, until });
+        let due = self.fair_share(calls);
         // Keep a slight excess if no other host is short, because shares that keep moving are never
         // fully used.
         let rests = self.short == 0 && due >= held - held / 8;
@@ -91,11 +91,11 @@ impl Division {
         let free = u64::from(WHOLE).saturating_sub(self.given - u64::from(held));
         let share = kept.max(due.min(u32::try_from(free).unwrap_or(WHOLE)));
         let short = share < due - due / 8;
-        self.put(node, Holder { number, share: share.max(held), short, calls, until });
+        self.insert_holder(node, Holder { number, share: share.max(held), short, calls, until });
         Some(share)
     }
 
-    fn put(&mut self, node: &NodeName, holder: Holder) {
+    fn insert_holder(&mut self, node: &NodeName, holder: Holder) {
         self.next_end = self.next_end.min(holder.until);
         self.calls += holder.calls;
         self.given += u64::from(holder.share);
@@ -107,7 +107,7 @@ impl Division {
     }
 
     /// Removes holders whose leases have expired.
-    fn forget(&mut self, now: u64) {
+    fn remove_expired(&mut self, now: u64) {
         if now < self.next_end {
             return;
         }
@@ -120,10 +120,10 @@ impl Division {
     }
 
     /// Returns the fair share of a host whose demand is `calls`.
-    fn due(&self, calls: u64) -> u32 {
+    fn fair_share(&self, calls: u64) -> u32 {
         let hosts = self.holders.len().max(1) as u64;
         let (by_calls, equally) =
-            if self.calls == 0 { (0, WHOLE) } else { (WHOLE - EQUALLY, EQUALLY) };
+            if self.calls == 0 { (0, WHOLE) } else { (WHOLE - EQUAL_PART, EQUAL_PART) };
         let part = u64::from(equally) / hosts + u64::from(by_calls) * calls / self.calls.max(1);
         u32::try_from(part).unwrap_or(WHOLE).min(WHOLE)
     }

@@ -12,18 +12,18 @@ pub const REDACTED: &str = "(redacted)";
 
 /// Redacts mesh tokens and private keys, which are recognized by their format.
 pub fn redact_keys(text: &str) -> Cow<'_, str> {
-    static PATTERNS: LazyLock<Vec<Pattern>> = LazyLock::new(|| compiled(&keys()));
-    replaced(text, &PATTERNS)
+    static PATTERNS: LazyLock<Vec<Redaction>> = LazyLock::new(|| compile_patterns(&key_patterns()));
+    apply_redactions(text, &PATTERNS)
 }
 
 /// Redacts everything that `redact_keys` does, header values in policy, and values with names such
 /// as password, secret or cookie in TOML and log lines. For structured data, use `is_secret`
 /// instead.
 pub fn redact(text: &str) -> Cow<'_, str> {
-    static PATTERNS: LazyLock<Vec<Pattern>> = LazyLock::new(|| compiled(&named()));
+    static PATTERNS: LazyLock<Vec<Redaction>> = LazyLock::new(|| compile_patterns(&named_secret_patterns()));
     // Redact policy headers first, while the TOML is still intact.
     let steps: [fn(&str) -> Cow<'_, str>; 3] =
-        [redact_headers, redact_keys, |text| replaced(text, &PATTERNS)];
+        [redact_headers, redact_keys, |text| apply_redactions(text, &PATTERNS)];
     steps.iter().fold(Cow::Borrowed(text), |text, step| match text {
         Cow::Borrowed(text) => step(text),
         Cow::Owned(text) => Cow::Owned(step(&text).into_owned()),
@@ -49,9 +49,9 @@ pub fn is_secret(name: &str) -> bool {
 }
 
 /// A regex and its replacement.
-type Pattern = (Regex, &'static str);
+type Redaction = (Regex, &'static str);
 
-fn replaced<'a>(text: &'a str, patterns: &[Pattern]) -> Cow<'a, str> {
+fn apply_redactions<'a>(text: &'a str, patterns: &[Redaction]) -> Cow<'a, str> {
     patterns.iter().fold(Cow::Borrowed(text), |text, (pattern, instead)| {
         if !pattern.is_match(&text) {
             return text;
@@ -62,19 +62,19 @@ fn replaced<'a>(text: &'a str, patterns: &[Pattern]) -> Cow<'a, str> {
 
 /// Compiles the patterns. One that failed to compile would leak secrets, so the tests check all of
 /// them.
-fn compiled(patterns: &[(String, &'static str)]) -> Vec<Pattern> {
+fn compile_patterns(patterns: &[(String, &'static str)]) -> Vec<Redaction> {
     let compile = |(pattern, instead): &(String, _)| Some((Regex::new(pattern).ok()?, *instead));
     patterns.iter().filter_map(compile).collect()
 }
 
-fn keys() -> [(String, &'static str); 2] {
+fn key_patterns() -> [(String, &'static str); 2] {
     // Keep the token's ID, which tells an operator which token to delete.
     let token = r"(mesh1\.[ajs]\.[a-z0-9-]+)\.[0-9a-zA-Z.]+";
     let key = r"(?s:(-----BEGIN [A-Z ]*PRIVATE KEY-----).*?(-----END [A-Z ]*PRIVATE KEY-----|$))";
     [(token.to_owned(), "$1.(redacted)"), (key.to_owned(), "$1(redacted)$2")]
 }
 
-fn named() -> [(String, &'static str); 2] {
+fn named_secret_patterns() -> [(String, &'static str); 2] {
     let names =
         "(?i-u:authorization|cookie|api[-_]?key|password|passwd|passphrase|secret|[-_]token)";
     // A quoted value, possibly inside an inline table as in policy matches.
@@ -89,11 +89,11 @@ fn named() -> [(String, &'static str); 2] {
 /// Redacts the values of all headers that policy sets, returns or matches, because any of them
 /// could be a credential. Header names are kept.
 fn redact_headers(text: &str) -> Cow<'_, str> {
-    static TOKEN: LazyLock<Option<Regex>> = LazyLock::new(|| Regex::new(&token()).ok());
-    let (mut scan, mut out, mut from) = (Scan::default(), String::new(), 0);
+    static TOKEN: LazyLock<Option<Regex>> = LazyLock::new(|| Regex::new(&token_pattern()).ok());
+    let (mut scan, mut out, mut from) = (TomlScanner::default(), String::new(), 0);
     let pattern = TOKEN.iter().filter(|_| text.contains("header"));
     for token in pattern.flat_map(|pattern| pattern.find_iter(text)) {
-        if let Some(instead) = scan.instead_of(token.as_str()) {
+        if let Some(instead) = scan.replacement_for(token.as_str()) {
             out.push_str(&text[from..token.start()]);
             out.push_str(instead);
             from = token.end();
@@ -107,7 +107,7 @@ fn redact_headers(text: &str) -> Cow<'_, str> {
 }
 
 /// Returns a regex for TOML tokens: comments, strings, words and single other characters.
-fn token() -> String {
+fn token_pattern() -> String {
     let long = r#""""(?s:[^\\]|\\.)*?"{3,5}|'''(?s:.)*?'{3,5}"#;
     let short = r#""(?:[^"\\\n]|\\.)*"|'[^'\n]*'"#;
     format!(r"#[^\n]*|{long}|{short}|[A-Za-z0-9_-]+|[^ \t\r]")
@@ -115,16 +115,16 @@ fn token() -> String {
 
 /// Tracks the position in a policy file while it is tokenized.
 #[derive(Default)]
-struct Scan {
+struct TomlScanner {
     /// The innermost table or array. `around` holds the enclosing ones.
-    at: Level,
-    around: Vec<Level>,
-    key: Key,
+    at: NestingLevel,
+    around: Vec<NestingLevel>,
+    key: DottedKey,
 }
 
 /// The scanner's state for one table or array.
 #[derive(Clone, Copy, Default)]
-struct Level {
+struct NestingLevel {
     is_list: bool,
     /// Whether a value comes next rather than a key.
     in_value: bool,
@@ -138,7 +138,7 @@ struct Level {
 
 /// The part of a dotted key, such as `headers.request.set`, that has been read so far.
 #[derive(Clone, Copy, Default)]
-struct Key {
+struct DottedKey {
     /// Whether the last part is `header` or `headers`.
     last: bool,
     /// Whether an earlier part is.
@@ -147,10 +147,10 @@ struct Key {
     goes_on: bool,
 }
 
-impl Scan {
+impl TomlScanner {
     /// Consumes `token` and returns its replacement if it could reveal a header value.
-    fn instead_of(&mut self, token: &str) -> Option<&'static str> {
-        let Level { is_list, in_value, hides, .. } = self.at;
+    fn replacement_for(&mut self, token: &str) -> Option<&'static str> {
+        let NestingLevel { is_list, in_value, hides, .. } = self.at;
         let is_text = token.len() > 1 && token.starts_with(['"', '\'']);
         let is_word = token.starts_with(|c: char| c.is_ascii_alphanumeric() || "_-".contains(c));
         match token {
@@ -163,7 +163,7 @@ impl Scan {
             "[" => self.at.is_of_headers = false,
             "]" => {
                 self.at.is_of_headers |= self.key.above || self.key.last;
-                self.key = Key::default();
+                self.key = DottedKey::default();
             }
             "." => self.key.goes_on = true,
             // A comment may contain a disabled setting or an old value.
@@ -178,14 +178,14 @@ impl Scan {
     }
 
     fn expect_key(&mut self) {
-        (self.at.in_value, self.at.hides, self.key) = (false, false, Key::default());
+        (self.at.in_value, self.at.hides, self.key) = (false, false, DottedKey::default());
     }
 
     fn expect_value(&mut self) {
         self.at.in_value = true;
         self.at.hides = self.at.is_of_headers || self.key.above;
         self.at.leads_there = self.at.hides || self.key.last;
-        self.key = Key::default();
+        self.key = DottedKey::default();
     }
 
     /// Enters a table or array. Strings in arrays are names, such as those of removed headers, and
@@ -193,13 +193,13 @@ impl Scan {
     fn enter(&mut self, is_list: bool) {
         let leads_there = self.at.leads_there;
         let is_of_headers = leads_there;
-        let inner = Level { is_list, in_value: is_list, is_of_headers, hides: false, leads_there };
+        let inner = NestingLevel { is_list, in_value: is_list, is_of_headers, hides: false, leads_there };
         self.around.push(std::mem::replace(&mut self.at, inner));
-        self.key = Key::default();
+        self.key = DottedKey::default();
     }
 }
 
-impl Key {
+impl DottedKey {
     fn add(&mut self, part: &str) {
         self.above = self.goes_on && (self.above || self.last);
         self.last = matches!(part.trim_matches(['"', '\'']), "header" | "headers");
@@ -213,8 +213,8 @@ mod tests {
 
     #[test]
     fn all_patterns_compile() {
-        assert_eq!((compiled(&keys()).len(), compiled(&named()).len()), (2, 2));
-        assert!(Regex::new(&token()).is_ok());
+        assert_eq!((compile_patterns(&key_patterns()).len(), compile_patterns(&named_secret_patterns()).len()), (2, 2));
+        assert!(Regex::new(&token_pattern()).is_ok());
     }
 
     #[test]

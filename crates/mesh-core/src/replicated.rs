@@ -10,7 +10,7 @@ use std::sync::Arc;
 use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
 
-use crate::audit::{AuditLog, AuditOf};
+use crate::audit::{AuditLog, AuditScope};
 use crate::catalog::{Instance, KeyHash, Node};
 use crate::identity::TrustDomain;
 #[cfg(doc)]
@@ -18,7 +18,7 @@ use crate::limits::ADDRESSES_MAX;
 use crate::name::{Datacenter, InstanceId, NodeName, ServerName, ServiceName, TokenId};
 use crate::policy::{AccessMode, External, Limit, PolicyFile, Rule, ServicePolicy};
 use crate::revision::Revision;
-use crate::rotation::CaLife;
+use crate::rotation::CaHistory;
 use crate::time::UnixMillis;
 use crate::trust::{CertAuthority, Login, Revocation, Token};
 
@@ -54,7 +54,7 @@ pub struct MeshState {
     /// The CA's rotation state. Requires feature level 2, and is omitted when unset so that a level
     /// 1 release can read the state.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub ca: Option<Arc<CaLife>>,
+    pub ca: Option<Arc<CaHistory>>,
     /// The audit log of changes by admins and servers. Requires feature level 2 and is omitted when
     /// unset.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -101,17 +101,17 @@ impl MeshState {
     }
 
     /// Returns the audit log for one kind of principal, or `None` if it has never been written.
-    pub fn audit_log(&self, of: AuditOf) -> Option<&Arc<AuditLog>> {
+    pub fn audit_log(&self, of: AuditScope) -> Option<&Arc<AuditLog>> {
         match of {
-            AuditOf::Admins => self.audit.as_ref(),
-            AuditOf::Operators => self.audit_operators.as_ref(),
-            AuditOf::Nodes => self.audit_nodes.as_ref(),
+            AuditScope::Admins => self.audit.as_ref(),
+            AuditScope::Operators => self.audit_operators.as_ref(),
+            AuditScope::Nodes => self.audit_nodes.as_ref(),
         }
     }
 
     /// Returns all audit logs that exist.
     pub(crate) fn audit_logs(&self) -> impl Iterator<Item = &Arc<AuditLog>> {
-        AuditOf::ALL.into_iter().filter_map(|of| self.audit_log(of))
+        AuditScope::ALL.into_iter().filter_map(|of| self.audit_log(of))
     }
 }
 
@@ -174,7 +174,7 @@ pub struct Policy {
     /// The version number, which increases with each apply and is shown as `v12`.
     pub version: u64,
     /// The active files, by name.
-    pub files: OrdMap<String, Arc<FileInForce>>,
+    pub files: OrdMap<String, Arc<ActiveFile>>,
     /// The policy of each service, which `apply` derives from the files.
     pub services: OrdMap<ServiceName, Arc<PolicyOfService>>,
     /// The history, by version. Requires feature level 2 and is omitted when empty.
@@ -183,13 +183,13 @@ pub struct Policy {
     /// The version that is pending confirmation. Requires feature level 2 and is omitted when
     /// unset.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub trial: Option<Arc<Trial>>,
+    pub trial: Option<Arc<PendingVersion>>,
 }
 
 /// An active policy file and its version.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct FileInForce {
+pub struct ActiveFile {
     /// The file.
     pub file: PolicyFile,
     /// The version that last changed it.
@@ -237,17 +237,17 @@ pub struct PolicyVersion {
 /// An active version that is pending confirmation. State kind: *replicated*.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Trial {
+pub struct PendingVersion {
     /// The version.
     pub version: u64,
     /// The deadline for confirmation, by the mesh's clock.
     pub until: UnixMillis,
     /// The files that a rollback restores.
-    pub replaced: Replaced,
+    pub replaced: ReplacedFiles,
 }
 
 /// The previous contents of files, by name. `None` means that the file did not exist.
-pub type Replaced = OrdMap<String, Option<Arc<FileInForce>>>;
+pub type ReplacedFiles = OrdMap<String, Option<Arc<ActiveFile>>>;
 
 /// The allocation of virtual IPs in 127.64.0.0/10.
 ///

@@ -5,6 +5,8 @@
 
 mod delta;
 
+#[doc(hidden)]
+pub use crate::compat::resource_aliases::*;
 use std::net::{Ipv4Addr, SocketAddr};
 
 pub use delta::EndpointsDelta;
@@ -16,9 +18,9 @@ use crate::path::Spellings;
 use crate::policy::{AccessMode, HttpMatch, Mode, Origin, Rate, RouteMatch, RuleId, Source};
 pub use crate::policy::{
     Balance, Balancer, Bandwidth, Circuit, Cors, Fallback, Fault, FieldChanges, HashKey, Hedge,
-    LimitId, LimitKey, LimitScope, Locality, Mirror, OnLoss, Outlier, OutsideHost, OutsideTls,
-    OwnAnswer, Percent, Protocol, ProxyOptions, Redirect, Resilience, Respond, Retry, RetryOn,
-    Rewrite, RuleKind, ServiceOptions, Steering, is_forwarding_header, is_http_upgrade,
+    LimitId, LimitKey, LimitScope, Locality, Mirror, OnLoss, Outlier, ExternalHost, ExternalTls,
+    DirectResponse, Percent, Protocol, ProxyOptions, Redirect, Resilience, Respond, Retry, RetryOn,
+    Rewrite, RuleKind, ServiceOptions, RouteActions, is_forwarding_header, is_http_upgrade,
     is_upgrade_protocol, preflight,
 };
 use crate::revision::Revision;
@@ -103,18 +105,18 @@ pub struct ServiceRoutes {
     /// service.
     pub routes: Vec<CompiledRoute>,
     /// The hosts and access rules, if this is an external service.
-    pub outside: Option<Box<Outside>>,
+    pub outside: Option<Box<ExternalService>>,
 }
 
 /// An external service. It has no agent, so the caller's agent enforces its access rules and rate
 /// limits.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Outside {
+pub struct ExternalService {
     /// The hosts, any of which may be used. Never empty.
-    pub hosts: Vec<OutsideHost>,
+    pub hosts: Vec<ExternalHost>,
     /// The TLS settings. `None` means plaintext.
-    pub tls: Option<OutsideTls>,
+    pub tls: Option<ExternalTls>,
     /// The timeout for connecting to one address, in milliseconds.
     pub connect_timeout_ms: u64,
     /// The access rules and rate limits.
@@ -137,7 +139,7 @@ pub struct CompiledRoute {
     /// The service's settings, overridden by the route's own.
     pub resilience: Resilience,
     /// The route's actions.
-    pub steering: Steering,
+    pub steering: RouteActions,
     /// Where it is defined.
     pub origin: Origin,
 }

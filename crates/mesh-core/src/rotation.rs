@@ -17,10 +17,10 @@
 //! Each transition is one command, so a new leader continues where the previous one stopped. A
 //! rotation of only the intermediates has the same phases, without the steps that concern roots.
 
+#[doc(hidden)]
+pub use crate::compat::rotation_aliases::*;
 use serde::{Deserialize, Serialize};
 
-#[doc(hidden)]
-pub use crate::compat::rotation::*;
 use crate::name::NodeName;
 use crate::revision::Revision;
 use crate::time::UnixMillis;
@@ -29,13 +29,13 @@ use crate::trust::{CertAuthority, CertDer, SealedKey};
 /// The CA's rotation state since `mesh init`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct CaLife {
+pub struct CaHistory {
     /// The number of rotations started, which is also the number of the latest one.
     pub rotations: u64,
     /// The rotation in progress.
     pub rotation: Option<Rotation>,
     /// The retired roots, oldest first.
-    pub former: Vec<Former>,
+    pub former: Vec<RetiredRoot>,
     /// A root CSR that is waiting to be signed by an external CA.
     pub request: Option<AnchorRequest>,
 }
@@ -56,7 +56,7 @@ pub struct Rotation {
     pub staged_in: Revision,
     /// The new root, cross-signed by each root that a host might still have as its only one. Empty
     /// for `Scope::Intermediates`.
-    pub crosses: Vec<Cross>,
+    pub crosses: Vec<CrossCert>,
     /// The current phase.
     pub phase: Phase,
 }
@@ -88,7 +88,7 @@ pub enum Phase {
         /// When this phase started.
         at: UnixMillis,
         /// The nodes that had not acknowledged.
-        missing: Missing,
+        missing: MissingNodes,
     },
     /// The new CA is signing. The rotation waits until no leaf of the old CA remains.
     Active {
@@ -97,7 +97,7 @@ pub enum Phase {
         /// When this phase started.
         at: UnixMillis,
         /// The nodes that had not acknowledged.
-        missing: Missing,
+        missing: MissingNodes,
     },
 }
 
@@ -105,7 +105,7 @@ pub enum Phase {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "Missing"))]
-pub struct Missing {
+pub struct MissingNodes {
     /// The first nodes, up to `CA_MISSING_MAX`.
     pub nodes: Vec<NodeName>,
     /// The total number of nodes.
@@ -115,7 +115,7 @@ pub struct Missing {
 /// A cross-signed certificate: one root's key, signed by another root.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Cross {
+pub struct CrossCert {
     /// The root that signed it.
     pub issuer: CertDer,
     /// The certificate.
@@ -125,7 +125,7 @@ pub struct Cross {
 /// A root that is no longer trusted, but that hosts that were offline may still rely on.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Former {
+pub struct RetiredRoot {
     /// The root certificate.
     pub root: CertDer,
     /// Its sealed key, kept to cross-sign another new root during the grace period.
@@ -185,7 +185,7 @@ impl Phase {
     }
 }
 
-impl Missing {
+impl MissingNodes {
     /// Records `nodes`, keeping up to `CA_MISSING_MAX` names.
     pub fn of(nodes: &[NodeName]) -> Self {
         let named = nodes.iter().take(crate::limits::CA_MISSING_MAX).cloned().collect();

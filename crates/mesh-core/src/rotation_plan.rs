@@ -8,13 +8,13 @@ use crate::catalog::Liveness;
 use crate::command::{CaStep, CommandKind, StepCa1};
 use crate::name::NodeName;
 use crate::revision::Revision;
-use crate::rotation::{CaLife, Missing, Phase, Rotation, Scope};
+use crate::rotation::{CaHistory, MissingNodes, Phase, Rotation, Scope};
 use crate::state::MeshState;
 use crate::time::UnixMillis;
 
 /// The durations that govern a rotation, in milliseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Rules {
+pub struct RotationTimings {
     /// The maximum lifetime of a leaf certificate.
     pub leaf: u64,
     /// The maximum clock skew between servers.
@@ -25,7 +25,7 @@ pub struct Rules {
 
 /// The validity period of a CA certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Lives {
+pub struct CaValidity {
     /// The start of the period.
     pub not_before: UnixMillis,
     /// The end of the period.
@@ -34,7 +34,7 @@ pub struct Lives {
 
 /// The leader's next action.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Next {
+pub enum RotationAction {
     /// Propose this command.
     Propose(CommandKind),
     /// Create and stage new intermediates.
@@ -45,7 +45,7 @@ pub enum Next {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Waiting {
     /// The live nodes that it is waiting for, sorted by name, each with the reason.
-    pub on: Vec<(NodeName, Why)>,
+    pub on: Vec<(NodeName, WaitReason)>,
     /// Unreachable nodes. They are reported but not waited for.
     pub away: Vec<NodeName>,
     /// The earliest time at which it can proceed.
@@ -54,7 +54,7 @@ pub struct Waiting {
 
 /// Why a rotation is waiting for a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Why {
+pub enum WaitReason {
     /// The node is alive, but the leader has no report from its agent.
     NotHeard,
     /// The agent has applied only this revision, which predates the new root.
@@ -69,12 +69,12 @@ pub enum Why {
 /// intermediates. The result depends only on the replicated state and these inputs, so a new or
 /// restarted leader continues correctly.
 pub fn next(
-    state: &MeshState, agents: &[AgentStatus], intermediates: &[Lives], now: UnixMillis,
-    rules: Rules,
-) -> Option<Next> {
-    let none = CaLife::default();
+    state: &MeshState, agents: &[AgentStatus], intermediates: &[CaValidity], now: UnixMillis,
+    rules: RotationTimings,
+) -> Option<RotationAction> {
+    let none = CaHistory::default();
     let life = state.ca.as_deref().unwrap_or(&none);
-    let step = |number, step| Some(Next::Propose(CommandKind::StepCa1(StepCa1 { number, step })));
+    let step = |number, step| Some(RotationAction::Propose(CommandKind::StepCa1(StepCa1 { number, step })));
     if let Some(former) = life.former.iter().find(|f| now >= f.retired_at.plus(rules.grace)) {
         return step(former.number, CaStep::Forget);
     }
@@ -82,14 +82,14 @@ pub fn next(
         return intermediates
             .iter()
             .any(|life| due(*life, now))
-            .then_some(Next::RenewIntermediates);
+            .then_some(RotationAction::RenewIntermediates);
     };
     let waiting = waiting(state, rotation, agents, rules);
     if !waiting.on.is_empty() || waiting.until.is_some_and(|until| now < until) {
         return None;
     }
     let what = match rotation.phase {
-        Phase::Staged { .. } => CaStep::Acknowledge { missing: Missing::of(&waiting.away) },
+        Phase::Staged { .. } => CaStep::Acknowledge { missing: MissingNodes::of(&waiting.away) },
         Phase::Acknowledged { .. } => CaStep::Activate,
         Phase::Active { .. } => CaStep::Retire,
     };
@@ -98,7 +98,7 @@ pub fn next(
 
 /// Returns which nodes `rotation` is waiting for before its next step, and until when.
 pub fn waiting(
-    state: &MeshState, rotation: &Rotation, agents: &[AgentStatus], rules: Rules,
+    state: &MeshState, rotation: &Rotation, agents: &[AgentStatus], rules: RotationTimings,
 ) -> Waiting {
     let mut waiting = Waiting::default();
     let agents: BTreeMap<_, _> = agents.iter().map(|agent| (&agent.node, agent)).collect();
@@ -111,7 +111,7 @@ pub fn waiting(
             Liveness::Gone => waiting.away.push(name.clone()),
             // A suspect node may still be serving traffic, so it must not be left behind.
             Liveness::Alive | Liveness::Suspect => {
-                let why = why(rotation, agents.get(name).copied(), anchors, rules);
+                let why = wait_reason(rotation, agents.get(name).copied(), anchors, rules);
                 waiting.on.extend(why.map(|why| (name.clone(), why)));
             }
         }
@@ -122,19 +122,19 @@ pub fn waiting(
     waiting
 }
 
-fn why(
-    rotation: &Rotation, agent: Option<&AgentStatus>, anchors: bool, rules: Rules,
-) -> Option<Why> {
+fn wait_reason(
+    rotation: &Rotation, agent: Option<&AgentStatus>, anchors: bool, rules: RotationTimings,
+) -> Option<WaitReason> {
     match rotation.phase {
         Phase::Staged { .. } if anchors => {
-            let Some(agent) = agent else { return Some(Why::NotHeard) };
+            let Some(agent) = agent else { return Some(WaitReason::NotHeard) };
             let has = agent.report.applied;
-            (has < rotation.staged_in).then_some(Why::Behind(has))
+            (has < rotation.staged_in).then_some(WaitReason::Behind(has))
         }
         Phase::Staged { .. } | Phase::Acknowledged { .. } => None,
         Phase::Active { at, .. } => {
             let leaves = agent.map(|agent| &agent.report.leaves).filter(|all| !all.is_empty());
-            let Some(leaves) = leaves else { return Some(Why::NotHeard) };
+            let Some(leaves) = leaves else { return Some(WaitReason::NotHeard) };
             // A leaf is valid for at most `leaf`, so one that expires later came from the new CA.
             // Agent reports are checked in addition to the time, because the leader's clock may be
             // ahead.
@@ -144,13 +144,13 @@ fn why(
             // before its own expiry.
             let newest = leaves.values().max().copied().unwrap_or_default();
             let lasts = |end: &&UnixMillis| newest < end.plus(rules.leaf).plus(rules.skew);
-            old.filter(lasts).min().map(|end| Why::OldLeaf(*end))
+            old.filter(lasts).min().map(|end| WaitReason::OldLeaf(*end))
         }
     }
 }
 
 /// Returns whether a CA certificate is due for renewal, which happens halfway through its lifetime.
-pub fn due(life: Lives, now: UnixMillis) -> bool {
+pub fn due(life: CaValidity, now: UnixMillis) -> bool {
     now >= life.not_before.plus(life.not_after.since(life.not_before) / 2)
 }
 

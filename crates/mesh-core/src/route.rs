@@ -1,10 +1,12 @@
 //! Route selection. Routes are tried in order, and the first match wins.
 
+#[doc(hidden)]
+pub use crate::compat::route_aliases::*;
 use serde::{Deserialize, Serialize};
 
-use crate::access::{any_value_is, is_caller};
+use crate::access::{any_header_value_matches, is_caller};
 use crate::identity::SpiffeId;
-use crate::policy::{Fault, HttpRequest, Origin, Resilience, RouteMatch, Steering, preflight};
+use crate::policy::{Fault, HttpRequest, Origin, Resilience, RouteMatch, RouteActions, preflight};
 use crate::resource::{Backend, CompiledRoute, ServiceRoutes};
 
 /// The parts of a request that routes match on.
@@ -20,7 +22,7 @@ pub struct RouteRequest<'a> {
 
 /// The result of route selection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Found<'a> {
+pub enum RouteSelection<'a> {
     /// This route matched first.
     Route(&'a CompiledRoute),
     /// No route matched, so the request goes to all endpoints of the service.
@@ -42,31 +44,31 @@ pub struct RouteRef {
 
 /// Returns the first route that matches `request`. An opaque connection (`None`) matches only
 /// routes without conditions.
-pub fn find<'a>(routes: &'a ServiceRoutes, request: Option<&RouteRequest<'_>>) -> Found<'a> {
+pub fn find<'a>(routes: &'a ServiceRoutes, request: Option<&RouteRequest<'_>>) -> RouteSelection<'a> {
     let taken = |route: &&CompiledRoute| match request {
-        Some(request) => takes(routes, route, request),
+        Some(request) => route_matches(routes, route, request),
         None => route.matches == RouteMatch::default(),
     };
     let first = routes.routes.iter().find(taken);
-    first.map_or(Found::Default, Found::Route)
+    first.map_or(RouteSelection::Default, RouteSelection::Route)
 }
 
 /// Returns whether `route`, which belongs to `routes`, matches `request`.
-fn takes(routes: &ServiceRoutes, route: &CompiledRoute, request: &RouteRequest<'_>) -> bool {
+fn route_matches(routes: &ServiceRoutes, route: &CompiledRoute, request: &RouteRequest<'_>) -> bool {
     let (wanted, http) = (&route.matches, &request.http);
     // A CORS preflight is routed like the request that it asks about.
     let asked = route.steering.cors.as_ref().and_then(|_| preflight(http));
     let method = asked.unwrap_or(http.method);
     (wanted.methods.is_empty() || wanted.methods.iter().any(|wanted| wanted.as_str() == method))
         && wanted.path.matches(http.path)
-        && wanted.headers.iter().all(|header| any_value_is(header, http))
+        && wanted.headers.iter().all(|header| any_header_value_matches(header, http))
         && wanted.query.iter().all(|wanted| wanted.matches(request.query.unwrap_or_default()))
         && is_caller(&wanted.from, &routes.id.trust_domain, request.caller)
 }
 
-impl<'a> Found<'a> {
+impl<'a> RouteSelection<'a> {
     /// Returns the route's actions.
-    pub fn steering(&self) -> Option<&'a Steering> {
+    pub fn steering(&self) -> Option<&'a RouteActions> {
         match self {
             Self::Route(route) => Some(&route.steering),
             Self::Default => None,

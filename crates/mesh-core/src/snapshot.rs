@@ -13,7 +13,7 @@ pub use crate::catalog::Health;
 use crate::identity::{SpiffeId, TrustDomain};
 use crate::name::{Datacenter, InstanceId, NodeName, ServiceName};
 use crate::resource::{
-    Outside, Resource, ResourceKey, ServiceAccess, ServiceEndpoints, ServiceRoutes,
+    ExternalService, Resource, ResourceKey, ServiceAccess, ServiceEndpoints, ServiceRoutes,
 };
 use crate::revision::Revision;
 use crate::trust::Bundle;
@@ -173,7 +173,7 @@ impl ProxySnapshot {
     }
 
     /// Returns the definition of `service` if it is an external service.
-    pub fn outside(&self, service: &ServiceName) -> Option<&Outside> {
+    pub fn outside(&self, service: &ServiceName) -> Option<&ExternalService> {
         self.routes.get(service)?.outside.as_deref()
     }
 

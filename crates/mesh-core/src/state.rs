@@ -19,29 +19,31 @@ mod recover;
 mod register;
 mod trust;
 
+#[doc(hidden)]
+pub use crate::compat::state_aliases::*;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-pub use diff::Changes;
-pub use events::Happened;
-pub use history::{Texts, undo};
+pub use diff::ChangeVisitor;
+pub use events::StateEvent;
+pub use history::{PolicyTexts, undo};
 use imbl::OrdMap;
 
 use crate::catalog::{Instance, ServiceGlob};
 use crate::identity::SpiffeId;
 use crate::name::{InstanceId, NodeName, ServiceName};
 pub use crate::replicated::{
-    Addresses, FileInForce, Mesh, MeshState, Policy, PolicyOfService, PolicyVersion, Replaced,
-    ServiceInstances, Trial,
+    Addresses, ActiveFile, Mesh, MeshState, Policy, PolicyOfService, PolicyVersion, ReplacedFiles,
+    ServiceInstances, PendingVersion,
 };
 use crate::trust::Bundle;
 
 /// The instances of one service on one node.
-type Hosted = OrdMap<InstanceId, Arc<Instance>>;
+type NodeInstances = OrdMap<InstanceId, Arc<Instance>>;
 
 impl PolicyOfService {
     /// Returns whether any active policy refers to the service.
-    fn speaks(&self) -> bool {
+    fn has_policy(&self) -> bool {
         let declared = self.service.is_some() || self.external.is_some();
         declared || !self.rules.is_empty() || !self.limits.is_empty()
     }
@@ -68,10 +70,10 @@ impl MeshState {
     ///
     /// A node hosts only what its node policy allows. If that policy has no wildcards, only the
     /// listed services are looked up instead of scanning all of them.
-    fn hosted_on(&self, node: &NodeName) -> Vec<(&ServiceName, &Hosted)> {
+    fn hosted_on(&self, node: &NodeName) -> Vec<(&ServiceName, &NodeInstances)> {
         let globs = self.nodes.get(node).map(|known| &known.policy.services);
         let named: Option<BTreeSet<&str>> =
-            globs.and_then(|globs| globs.iter().map(ServiceGlob::only).collect());
+            globs.and_then(|globs| globs.iter().map(ServiceGlob::exact_name).collect());
         let services: &mut dyn Iterator<Item = _> = match &named {
             Some(names) => &mut names.iter().filter_map(|name| self.services.get_key_value(*name)),
             None => &mut self.services.iter(),
@@ -121,14 +123,14 @@ impl MeshState {
     pub fn has_service(&self, service: &ServiceName) -> bool {
         // An empty entry only records its last change and does not count as a service.
         let registered = self.services.get(service).is_some_and(|of| !of.instances.is_empty());
-        registered || self.policy.services.get(service).is_some_and(|entry| entry.speaks())
+        registered || self.policy.services.get(service).is_some_and(|entry| entry.has_policy())
     }
 
     /// Returns all services that have instances or policy, sorted and without duplicates.
     pub fn service_names(&self) -> Vec<ServiceName> {
         // An empty entry only records its last change and does not count as a service.
         let registered = self.services.iter().filter(|(_, entry)| !entry.instances.is_empty());
-        let spoken_of = self.policy.services.iter().filter(|(_, entry)| entry.speaks());
+        let spoken_of = self.policy.services.iter().filter(|(_, entry)| entry.has_policy());
         let mut names: Vec<_> = registered.map(|(name, _)| name.clone()).collect();
         names.extend(spoken_of.map(|(name, _)| name.clone()));
         names.sort();

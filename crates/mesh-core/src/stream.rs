@@ -15,7 +15,7 @@ use crate::flow::{FlowReport1, FlowsTaken1};
 use crate::limits::STREAM_MESSAGE_BYTES_MAX;
 use crate::name::{InstanceId, NodeName, ServerName};
 use crate::policy::LimitId;
-use crate::query::{Ask1, Told1, Unask1};
+use crate::query::{QueryV1, QueryResponseV1, CancelQueryV1};
 use crate::quota::Demand;
 use crate::resource::{EndpointsDelta, Resource, ResourceKey};
 use crate::revision::Revision;
@@ -174,9 +174,9 @@ messages! {
         /// The agent's shares of mesh-wide rate limits.
         Shares(Shares1) = (6, 1);
         /// A query from a waiting client.
-        Ask(Ask1) = (32, 1);
+        Ask(QueryV1) = (32, 1);
         /// Cancels a query.
-        Unask(Unask1) = (33, 1);
+        Unask(CancelQueryV1) = (33, 1);
         /// Acknowledges that a flow report is stored.
         FlowsTaken(FlowsTaken1) = (40, 1);
         /// The response to `ToServer::Drain`: whether callers know that the instances are out of
@@ -206,7 +206,7 @@ messages! {
         /// Reports demand for mesh-wide rate limits. The server responds with shares.
         Demands(Demands1) = (71, 1);
         /// A part of the response to a query.
-        Told(Told1) = (96, 1);
+        Told(QueryResponseV1) = (96, 1);
         /// Recent aggregated traffic. The server acknowledges it once it is stored.
         Flows(FlowReport1) = (90, 1);
         /// Asks to be notified when all callers know that these instances are out of service.

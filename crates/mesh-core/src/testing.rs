@@ -152,7 +152,7 @@ pub fn files(files: Vec<PolicyFile>, remove: &[&str]) -> CommandKind {
 }
 
 /// Makes an apply require confirmation within `confirm_ms`.
-pub fn on_trial(apply: CommandKind, confirm_ms: u64) -> CommandKind {
+pub fn with_confirmation(apply: CommandKind, confirm_ms: u64) -> CommandKind {
     let CommandKind::ApplyPolicy1(apply) = apply else { panic!("{apply:?}") };
     CommandKind::ApplyPolicy1(ApplyPolicy1 { confirm_ms: Some(confirm_ms), ..apply })
 }
@@ -240,7 +240,7 @@ impl World {
 
     pub fn with_access(access: AccessMode) -> Self {
         let mut world = Self::blank();
-        world.done(&server(), init(access));
+        world.apply_ok(&server(), init(access));
         world
     }
 
@@ -256,7 +256,7 @@ impl World {
     }
 
     /// Applies a command that must not be rejected.
-    pub fn done(&mut self, by: &Principal, kind: CommandKind) -> Outcome {
+    pub fn apply_ok(&mut self, by: &Principal, kind: CommandKind) -> Outcome {
         let outcome = self.apply(by, kind);
         assert!(!matches!(outcome, Outcome::Rejected(_)), "{outcome:?}");
         outcome
@@ -264,35 +264,35 @@ impl World {
 
     /// Raises the feature level to `level`.
     pub fn level(&mut self, level: u32) {
-        self.done(&server(), set_server_level("ctl-1", level));
-        self.done(&server(), CommandKind::SetFeatureLevel1(level));
+        self.apply_ok(&server(), set_server_level("ctl-1", level));
+        self.apply_ok(&server(), CommandKind::SetFeatureLevel1(level));
     }
 
     /// Enrolls `node` with its own token.
     pub fn node(&mut self, node: &str, globs: &[&str], with: u8) {
         let id = format!("t-{node}");
-        self.done(&admin(), CommandKind::CreateToken1(token(&id, join_node(Some(node), globs))));
-        self.done(&Principal::Anonymous, CommandKind::EnrolNode1(enrol(&id, node, with)));
+        self.apply_ok(&admin(), CommandKind::CreateToken1(token(&id, join_node(Some(node), globs))));
+        self.apply_ok(&Principal::Anonymous, CommandKind::EnrolNode1(enrol(&id, node, with)));
     }
 
     /// Registers an instance.
     pub fn host(&mut self, node: &str, id: &str, service: &str, meta: &[(&str, &str)]) {
-        self.done(&agent(node), sync(node, vec![spec(id, service, meta)], &[]));
+        self.apply_ok(&agent(node), sync(node, vec![spec(id, service, meta)], &[]));
     }
 
     /// Applies a policy file.
     pub fn policy(&mut self, file_name: &str, toml: &str) {
-        self.done(&admin(), files(vec![file(file_name, toml)], &[]));
+        self.apply_ok(&admin(), files(vec![file(file_name, toml)], &[]));
     }
 
     /// Describes the first violated invariant of the state, if any.
-    pub fn flaw(&self) -> Option<String> {
-        flaw(&self.state)
+    pub fn invariant_violation(&self) -> Option<String> {
+        invariant_violation(&self.state)
     }
 }
 
 /// Describes the first violated invariant of `state`, if any.
-pub fn flaw(state: &MeshState) -> Option<String> {
+pub fn invariant_violation(state: &MeshState) -> Option<String> {
     let mut ids = std::collections::BTreeSet::new();
     for (service, entry) in &state.services {
         for (node, of_node) in &entry.instances {
@@ -317,10 +317,10 @@ pub fn flaw(state: &MeshState) -> Option<String> {
             return Some(format!("{service} was modified in the future"));
         }
     }
-    policy_flaw(state)
+    policy_invariant_violation(state)
 }
 
-fn policy_flaw(state: &MeshState) -> Option<String> {
+fn policy_invariant_violation(state: &MeshState) -> Option<String> {
     let mut said: BTreeMap<&ServiceName, Vec<(String, u64)>> = BTreeMap::new();
     for (file_name, in_force) in &state.policy.files {
         if in_force.file.name != *file_name || in_force.version > state.policy.version {
@@ -365,7 +365,7 @@ pub fn replace_server(enrol: EnrolServer1, replaces: u64) -> CommandKind {
 }
 
 /// Wraps `kind` with an API request ID.
-pub fn asked(kind: CommandKind) -> CommandKind {
+pub fn with_request_id(kind: CommandKind) -> CommandKind {
     CommandKind::Asked1(Box::new(Asked1 { request: name("00aa11bb22cc33dd"), kind }))
 }
 

@@ -1,5 +1,7 @@
 //! Timestamps as plain data. This crate never reads a clock.
 
+#[doc(hidden)]
+pub use crate::compat::time_aliases::*;
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
@@ -39,31 +41,31 @@ impl UnixMillis {
     /// Appends the time as RFC 3339 with milliseconds, such as `2026-11-22T17:01:01.042Z`. Years
     /// are capped at 9999. This is several times faster than `format!`, for high-volume logs.
     pub fn write_with_millis(self, text: &mut String) {
-        Clock::default().write(self, text);
+        TimestampFormatter::default().write(self, text);
     }
 }
 
 /// Formats a sequence of timestamps, reusing the previous text where possible.
 #[derive(Clone, Debug, Default)]
-pub struct Clock {
+pub struct TimestampFormatter {
     at: u64,
     /// The formatted form of `at`.
     text: String,
 }
 
-impl Clock {
+impl TimestampFormatter {
     /// Appends `at` in the format of `UnixMillis::write_with_millis`.
     #[inline]
     pub fn write(&mut self, at: UnixMillis, text: &mut String) {
         if at.0 != self.at || self.text.is_empty() {
-            self.turn(at.0);
+            self.update(at.0);
         }
         // The length is always the same, and a constant length lets the copy be inlined.
         text.push_str(self.text.get(..SECOND_LEN + "000Z".len()).unwrap_or_default());
     }
 
     #[cold]
-    fn turn(&mut self, at: u64) {
+    fn update(&mut self, at: u64) {
         if at / 1000 != self.at / 1000 || self.text.is_empty() {
             self.text = up_to_fraction(at / 1000);
         }

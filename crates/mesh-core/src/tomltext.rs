@@ -13,7 +13,7 @@ pub use diagnostic::Diagnostic;
 pub use meta::Meta;
 pub use origin::Origin;
 pub(crate) use value::{Table, Value, format_duration};
-pub(crate) use walk::{Keys, Walk};
+pub(crate) use walk::{Keys, TomlReader};
 pub(crate) use write::{inline, key, list, string};
 
 /// Decodes `bytes` as UTF-8 and calls `read` on the text.
@@ -25,7 +25,7 @@ pub(crate) fn from_bytes<T>(
     file: &str, bytes: &[u8], read: impl FnOnce(&str, &str) -> Result<T, Vec<Diagnostic>>,
 ) -> Result<T, Vec<Diagnostic>> {
     let start = String::from_utf8_lossy(bytes.get(..200).unwrap_or(bytes));
-    walk::refuse_at_sight(file, &start, bytes.len())?;
+    walk::precheck_file(file, &start, bytes.len())?;
     let wrong = match std::str::from_utf8(bytes) {
         Ok(text) => return read(file, text),
         Err(wrong) => wrong,
@@ -36,7 +36,7 @@ pub(crate) fn from_bytes<T>(
     let end = bytes.len().min(at.saturating_add(256));
     let text = String::from_utf8_lossy(bytes.get(..end).unwrap_or(bytes));
     let message = format!("byte 0x{byte:02x} is not UTF-8, expected a text file in UTF-8");
-    let lines = diagnostic::Lines::new(file, &text);
+    let lines = diagnostic::LineIndex::new(file, &text);
     Err(vec![lines.diagnostic(at..at + 1, message, None)])
 }
 

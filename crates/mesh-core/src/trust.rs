@@ -55,12 +55,12 @@ pub mod bytes {
     /// # Errors
     /// Returns the deserializer's error.
     pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<u8>, D::Error> {
-        deserializer.deserialize_byte_buf(Bytes)
+        deserializer.deserialize_byte_buf(BytesVisitor)
     }
 
-    struct Bytes;
+    struct BytesVisitor;
 
-    impl<'de> Visitor<'de> for Bytes {
+    impl<'de> Visitor<'de> for BytesVisitor {
         type Value = Vec<u8>;
 
         fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

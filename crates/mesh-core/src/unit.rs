@@ -128,7 +128,7 @@ fn parse_name(text: &str) -> Result<String, InvalidUnit> {
     }
     let none = || InvalidUnit::Kind { text: text.to_owned() };
     if let Some(stem) = text.strip_suffix(".slice") {
-        return slice(stem).ok_or_else(none);
+        return slice_path(stem).ok_or_else(none);
     }
     let stem = text.strip_suffix(".service").or_else(|| text.strip_suffix(".scope"));
     let stem = stem.filter(|stem| !stem.is_empty()).ok_or_else(none)?;
@@ -144,7 +144,7 @@ fn parse_name(text: &str) -> Result<String, InvalidUnit> {
 }
 
 /// Returns the path of the slice `stem`. Each `-` adds a level of nesting (systemd.slice(5)).
-fn slice(stem: &str) -> Option<String> {
+fn slice_path(stem: &str) -> Option<String> {
     let ends = stem.match_indices('-').map(|(at, _)| at).chain([stem.len()]);
     let outer: Vec<String> = ends.map(|end| format!("{}.slice", &stem[..end])).collect();
     let is_whole = stem.split('-').all(|part| !part.is_empty());

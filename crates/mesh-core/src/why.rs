@@ -3,7 +3,9 @@
 mod normalize;
 mod route_actions;
 
-use normalize::Canonical;
+#[doc(hidden)]
+pub use crate::compat::why_aliases::*;
+use normalize::NormalizedRequest;
 use serde::{Deserialize, Serialize};
 
 use crate::access::{self, AccessRequest, Decision, RuleRef, counts, decide};
@@ -13,12 +15,12 @@ use crate::inspect::{Forward, Inspector, path_of};
 use crate::name::{NodeName, ServiceName, SubsetName};
 use crate::path::PathError;
 use crate::policy::{
-    HttpRequest, LimitId, LimitKey, LimitScope, Mode, Origin, OutsideHost, OutsideTls, Protocol,
+    HttpRequest, LimitId, LimitKey, LimitScope, Mode, Origin, ExternalHost, ExternalTls, Protocol,
     ProxyOptions, Rate, Resilience, RuleKind,
 };
 use crate::resource::{CompiledLimit, CompiledRule, Endpoint, ServiceAccess, ServiceRoutes};
 use crate::revision::Revision;
-use crate::route::{Found, RouteRef, RouteRequest, find};
+use crate::route::{RouteSelection, RouteRef, RouteRequest, find};
 use crate::state::MeshState;
 use crate::trust::Revoked;
 
@@ -67,7 +69,7 @@ pub struct WhyHttp {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "WhyAnswer"))]
-pub struct WhyAnswer {
+pub struct WhyResponse {
     /// The revision that was evaluated.
     pub revision: Revision,
     /// The active policy version.
@@ -127,17 +129,17 @@ pub struct WhyBackend {
     /// The verdict of the service's hosts.
     pub decision: Decision,
     /// The service's other rules, each with the reason why it did not decide.
-    pub losers: Vec<Loser>,
+    pub losers: Vec<NonDecidingRule>,
     /// The rate limits that apply. Exceeding any one of them results in a 429 response.
     pub limits: Vec<WhyLimit>,
     /// The endpoints, including unusable ones with their reason.
     pub endpoints: Vec<WhyEndpoint>,
     /// The hosts of an external service. In that case the caller's own agent authorizes the
     /// request.
-    pub outside: Vec<OutsideHost>,
+    pub outside: Vec<ExternalHost>,
     /// The TLS settings for those hosts. `None` means plaintext.
     #[serde(default)]
-    pub tls: Option<OutsideTls>,
+    pub tls: Option<ExternalTls>,
 }
 
 impl WhyBackend {
@@ -151,7 +153,7 @@ impl WhyBackend {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "Loser"))]
-pub struct Loser {
+pub struct NonDecidingRule {
     /// The rule.
     pub rule: RuleRef,
     /// Why it did not decide.
@@ -214,7 +216,7 @@ pub enum WhyError {
 ///
 /// # Errors
 /// Returns `WhyError` if the mesh is not initialized or the path would be rejected.
-pub fn why(state: &MeshState, query: &WhyQuery) -> Result<WhyAnswer, WhyError> {
+pub fn why(state: &MeshState, query: &WhyQuery) -> Result<WhyResponse, WhyError> {
     let mesh = state.mesh.as_ref().ok_or(WhyError::NotInitialised)?;
     let caller = match &query.from {
         WhyCaller::Service(name) => SpiffeId::service(&mesh.trust_domain, &mesh.datacenter, name),
@@ -226,7 +228,7 @@ pub fn why(state: &MeshState, query: &WhyQuery) -> Result<WhyAnswer, WhyError> {
     let asked = query.http.as_ref().filter(|_| is_http);
     let at_caller = Inspector::new(None, Some(&routes), options(state, &query.to));
     let is_trusted_proxy = at_caller.trusts_proxy(&caller);
-    let asked = asked.map(|http| Canonical::of(http, &query.to, is_trusted_proxy));
+    let asked = asked.map(|http| NormalizedRequest::of(http, &query.to, is_trusted_proxy));
     let headers = asked.as_ref().map(|asked| pairs(&asked.headers)).unwrap_or_default();
     let request = asked.as_ref().map(|asked| RouteRequest {
         caller: &caller,
@@ -235,7 +237,7 @@ pub fn why(state: &MeshState, query: &WhyQuery) -> Result<WhyAnswer, WhyError> {
     });
     let found = find(&routes, request.as_ref());
     let steered =
-        request.map(|request| route_actions::steered(&found, &routes, &request)).transpose()?;
+        request.map(|request| route_actions::apply_route_actions(&found, &routes, &request)).transpose()?;
     let headers = steered.as_ref().map(|steered| pairs(&steered.headers)).unwrap_or_default();
     let http = asked.as_ref().zip(steered.as_ref()).map(|(asked, steered)| HttpRequest {
         method: asked.method,
@@ -245,12 +247,12 @@ pub fn why(state: &MeshState, query: &WhyQuery) -> Result<WhyAnswer, WhyError> {
     let asking = AccessRequest { caller: &caller, http };
     let targets = match found {
         _ if steered.as_ref().is_some_and(|steered| steered.answered) => Vec::new(),
-        Found::Route(route) => route
+        RouteSelection::Route(route) => route
             .backends
             .iter()
             .map(|to| (to.service.clone(), to.subset.clone(), to.weight))
             .collect(),
-        Found::Default => vec![(query.to.clone(), None, 1)],
+        RouteSelection::Default => vec![(query.to.clone(), None, 1)],
     };
     let backends: Vec<WhyBackend> = targets
         .into_iter()
@@ -282,9 +284,9 @@ pub fn why(state: &MeshState, query: &WhyQuery) -> Result<WhyAnswer, WhyError> {
     };
     let goes_on = found.steering().filter(|_| !backends.is_empty());
     let mirror = goes_on.and_then(|steering| steering.mirror.as_ref());
-    let copied = mirror.and_then(|mirror| route_actions::copied(state, &query.to, mirror, &asking));
+    let copied = mirror.and_then(|mirror| route_actions::describe_mirror(state, &query.to, mirror, &asking));
     let fault = || {
-        found.fault(&routes, &caller).map(|fault| route_actions::failing(fault, routes.protocol))
+        found.fault(&routes, &caller).map(|fault| route_actions::describe_fault(fault, routes.protocol))
     };
     let (path_after, mut steps) = match steered {
         Some(steered) => (Some(steered.path), steered.steps),
@@ -295,7 +297,7 @@ pub fn why(state: &MeshState, query: &WhyQuery) -> Result<WhyAnswer, WhyError> {
     notes.extend(asked.as_ref().and_then(|asked| asked.note(state, &routes, &found, &backends)));
     notes.extend(forwarding.map(str::to_owned));
     let reached = |b: &WhyBackend| b.decision.allowed && b.is_there();
-    Ok(WhyAnswer {
+    Ok(WhyResponse {
         revision: state.revision,
         version: state.policy.version,
         allowed: !is_denied(state, &caller)
@@ -353,9 +355,9 @@ fn backend(
     let endpoints = compile::endpoints(state, &service)
         .endpoints
         .into_iter()
-        .map(|endpoint| judge(endpoint, subset.as_ref()))
+        .map(|endpoint| explain_endpoint(endpoint, subset.as_ref()))
         .collect();
-    let losers = losers(&rules, asking, &decision);
+    let losers = non_deciding_rules(&rules, asking, &decision);
     let counting = rules.limits.iter().filter(|limit| counts(limit, asking.http.as_ref()));
     let limits = counting.map(WhyLimit::from).collect();
     let Resilience { outlier, circuit, adaptive, .. } = routes.resilience;
@@ -374,7 +376,7 @@ fn backend(
     })
 }
 
-fn judge(endpoint: Endpoint, subset: Option<&SubsetName>) -> WhyEndpoint {
+fn explain_endpoint(endpoint: Endpoint, subset: Option<&SubsetName>) -> WhyEndpoint {
     match subset.filter(|subset| !endpoint.subsets.contains(subset)) {
         Some(subset) => {
             let why = format!("not in subset {subset}: its meta does not match");
@@ -387,7 +389,7 @@ fn judge(endpoint: Endpoint, subset: Option<&SubsetName>) -> WhyEndpoint {
     }
 }
 
-fn losers(rules: &ServiceAccess, asking: &AccessRequest<'_>, decision: &Decision) -> Vec<Loser> {
+fn non_deciding_rules(rules: &ServiceAccess, asking: &AccessRequest<'_>, decision: &Decision) -> Vec<NonDecidingRule> {
     let decided = |rule: &CompiledRule| match &decision.reason {
         access::Reason::Rule(winner) => winner.id == rule.id,
         access::Reason::NoRule | access::Reason::AuditOnly => false,
@@ -396,11 +398,11 @@ fn losers(rules: &ServiceAccess, asking: &AccessRequest<'_>, decision: &Decision
         .rules
         .iter()
         .filter(|rule| !decided(rule))
-        .map(|rule| Loser { rule: rule.into(), why: lost(rules, rule, asking) })
+        .map(|rule| NonDecidingRule { rule: rule.into(), why: non_deciding_reason(rules, rule, asking) })
         .collect()
 }
 
-fn lost(rules: &ServiceAccess, rule: &CompiledRule, asking: &AccessRequest<'_>) -> String {
+fn non_deciding_reason(rules: &ServiceAccess, rule: &CompiledRule, asking: &AccessRequest<'_>) -> String {
     let caller_only = CompiledRule { http: Vec::new(), ..rule.clone() };
     if !access::matches(rules, &caller_only, asking) {
         let from: Vec<_> = rule.from.iter().map(ToString::to_string).collect();

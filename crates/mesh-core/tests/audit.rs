@@ -7,51 +7,51 @@
 
 use std::path::PathBuf;
 
-use mesh_core::audit::AuditOf;
+use mesh_core::audit::AuditScope;
 use mesh_core::catalog::{Health, Liveness};
 use mesh_core::command::{
     AcceptLoss1, CaStep, CommandKind, EndTrial1, SetNodeAddress1, TapDenied1,
 };
 use mesh_core::policy::AccessMode;
-use mesh_core::rotation::{Missing, Scope};
+use mesh_core::rotation::{MissingNodes, Scope};
 use mesh_core::testing::*;
 use mesh_core::trust::{Principal, Revoked, Role, TokenGrant};
 
 /// Returns a mesh that started at level 2 and has applied the commands under test.
-fn everything() -> World {
+fn world_with_all_commands() -> World {
     let mut world = World::blank();
     let CommandKind::InitMesh1(mut begin) = init(AccessMode::Enforce) else { unreachable!() };
     begin.server.feature_level = 2;
-    world.done(&server(), CommandKind::InitMesh1(begin));
+    world.apply_ok(&server(), CommandKind::InitMesh1(begin));
     tokens_and_servers(&mut world);
     nodes(&mut world);
-    world.done(&operator(&["*"]), asked(policy(&[("orders.toml", POLICY), ("web.toml", "")], &[])));
-    world.done(
+    world.apply_ok(&operator(&["*"]), with_request_id(policy(&[("orders.toml", POLICY), ("web.toml", "")], &[])));
+    world.apply_ok(
         &admin(),
         policy(&[("orders.toml", "[[deny.orders]]\nfrom = [\"*\"]\n")], &["web.toml"]),
     );
     for keep in [true, false] {
         let version = world.state.policy.version + 1;
         let by = operator(&["*"]);
-        world.done(&by, on_trial(policy(&[("web.toml", &format!("# {version}\n"))], &[]), 60_000));
-        world.done(&by, asked(CommandKind::EndTrial1(EndTrial1 { version, keep })));
+        world.apply_ok(&by, with_confirmation(policy(&[("web.toml", &format!("# {version}\n"))], &[]), 60_000));
+        world.apply_ok(&by, with_request_id(CommandKind::EndTrial1(EndTrial1 { version, keep })));
     }
-    world.done(&admin(), asked(CommandKind::LogIn1(login("root", "alice", 8))));
-    world.done(&admin(), asked(tap("orders")));
-    world.done(&operator(&["*"]), asked(tap("web")));
+    world.apply_ok(&admin(), with_request_id(CommandKind::LogIn1(login("root", "alice", 8))));
+    world.apply_ok(&admin(), with_request_id(tap("orders")));
+    world.apply_ok(&operator(&["*"]), with_request_id(tap("web")));
     let why = "the role viewer lacks the permission Tap".to_owned();
-    world.done(&operator(&["web"]), asked(CommandKind::TapDenied1(TapDenied1 { why })));
+    world.apply_ok(&operator(&["web"]), with_request_id(CommandKind::TapDenied1(TapDenied1 { why })));
     let identity = name("spiffe://td.mesh.internal/dc/dc1/node/n-9");
     for what in
         [Revoked::Identity(identity), Revoked::Key(key(8)), Revoked::Serial("0a".to_owned())]
     {
-        world.done(&admin(), asked(revoke(what)));
+        world.apply_ok(&admin(), with_request_id(revoke(what)));
     }
-    the_ca(&mut world);
-    given_up(&mut world);
-    world.done(&admin(), CommandKind::RemoveNode1(name("n-1")));
+    rotate_ca(&mut world);
+    lose_and_prune_node(&mut world);
+    world.apply_ok(&admin(), CommandKind::RemoveNode1(name("n-1")));
     let backup = world.state.clone();
-    world.done(&admin(), asked(restore(2, &backup)));
+    world.apply_ok(&admin(), with_request_id(restore(2, &backup)));
     world
 }
 
@@ -76,18 +76,18 @@ fn tokens_and_servers(world: &mut World) {
     for (id, grant) in grants {
         let mut token = token(id, grant);
         token.note = if id == "t-op" { "for \"pay\"".to_owned() } else { String::new() };
-        world.done(&admin(), asked(CommandKind::CreateToken1(token)));
+        world.apply_ok(&admin(), with_request_id(CommandKind::CreateToken1(token)));
     }
-    world.done(&admin(), asked(CommandKind::DeleteToken1(name("t-op"))));
+    world.apply_ok(&admin(), with_request_id(CommandKind::DeleteToken1(name("t-op"))));
     let mut enrol = enrol_server("s-any", "ctl-2", 2);
     enrol.feature_level = 2;
-    world.done(&Principal::Anonymous, asked(CommandKind::EnrolServer1(enrol)));
+    world.apply_ok(&Principal::Anonymous, with_request_id(CommandKind::EnrolServer1(enrol)));
     let mut again = enrol_server("s-2", "ctl-2", 3);
     again.feature_level = 2;
-    world.done(&Principal::Anonymous, asked(replace_server(again, 2)));
-    world.done(&server(), CommandKind::RemoveServer1(name("ctl-2")));
-    world.done(&server(), set_server_level("ctl-1", 3));
-    world.done(&server(), CommandKind::SetFeatureLevel1(3));
+    world.apply_ok(&Principal::Anonymous, with_request_id(replace_server(again, 2)));
+    world.apply_ok(&server(), CommandKind::RemoveServer1(name("ctl-2")));
+    world.apply_ok(&server(), set_server_level("ctl-1", 3));
+    world.apply_ok(&server(), CommandKind::SetFeatureLevel1(3));
 }
 
 fn nodes(world: &mut World) {
@@ -95,44 +95,44 @@ fn nodes(world: &mut World) {
     world.host("n-1", "web-1", "web", &[("version", "1")]);
     let mut both = spec("web-1", "web", &[("version", "2")]);
     both.upstreams = vec![name("orders")];
-    world.done(&agent("n-1"), sync("n-1", vec![both, spec("o-1", "orders", &[])], &[]));
-    world.done(&agent("n-1"), sync("n-1", Vec::new(), &["o-1"]));
-    world.done(&agent("n-1"), set_health("n-1", &[("web-1", Health::Critical)]));
+    world.apply_ok(&agent("n-1"), sync("n-1", vec![both, spec("o-1", "orders", &[])], &[]));
+    world.apply_ok(&agent("n-1"), sync("n-1", Vec::new(), &["o-1"]));
+    world.apply_ok(&agent("n-1"), set_health("n-1", &[("web-1", Health::Critical)]));
     let address =
         SetNodeAddress1 { node: name("n-1"), address: name("fd00::1"), port: 7444, zone: None };
-    world.done(&agent("n-1"), CommandKind::SetNodeAddress1(address));
+    world.apply_ok(&agent("n-1"), CommandKind::SetNodeAddress1(address));
     let policy = node_policy(&["web"]);
-    world.done(&admin(), asked(CommandKind::SetNodePolicy1 { node: name("n-1"), policy }));
+    world.apply_ok(&admin(), with_request_id(CommandKind::SetNodePolicy1 { node: name("n-1"), policy }));
 }
 
 /// A node becomes suspect, is marked as gone, and is pruned a month later.
-fn given_up(world: &mut World) {
-    world.done(&admin(), asked(drain("n-1", Some("a disk"))));
-    world.done(&admin(), asked(drain("n-1", None)));
+fn lose_and_prune_node(world: &mut World) {
+    world.apply_ok(&admin(), with_request_id(drain("n-1", Some("a disk"))));
+    world.apply_ok(&admin(), with_request_id(drain("n-1", None)));
     world.node("n-2", &["web"], 6);
     world.host("n-2", "web-2", "web", &[]);
-    world.done(&server(), set_liveness("n-2", Liveness::Suspect));
+    world.apply_ok(&server(), set_liveness("n-2", Liveness::Suspect));
     let nodes = vec![name("n-1"), name("n-2")];
-    world.done(&admin(), asked(CommandKind::AcceptLoss1(AcceptLoss1 { nodes })));
+    world.apply_ok(&admin(), with_request_id(CommandKind::AcceptLoss1(AcceptLoss1 { nodes })));
     let began = world.at;
     world.at = began.plus(30 * 86_400_000);
-    world.done(&server(), forget(&["n-1", "n-2"], began, false));
-    world.done(&admin(), asked(forget(&["n-1", "n-2"], began, true)));
+    world.apply_ok(&server(), forget(&["n-1", "n-2"], began, false));
+    world.apply_ok(&admin(), with_request_id(forget(&["n-1", "n-2"], began, true)));
 }
 
-fn the_ca(world: &mut World) {
-    world.done(&admin(), asked(request_anchor()));
-    world.done(&admin(), asked(stage(&world.state, Scope::Root, 1)));
-    let missing = Missing::of(&[name("n-1")]);
-    world.done(&server(), step(1, CaStep::Acknowledge { missing }));
-    world.done(&server(), step(1, CaStep::Activate));
-    world.done(&server(), step(1, CaStep::Retire));
-    world.done(&admin(), asked(replace(&world.state, 2, &[key(71), key(72)])));
+fn rotate_ca(world: &mut World) {
+    world.apply_ok(&admin(), with_request_id(request_anchor()));
+    world.apply_ok(&admin(), with_request_id(stage(&world.state, Scope::Root, 1)));
+    let missing = MissingNodes::of(&[name("n-1")]);
+    world.apply_ok(&server(), step(1, CaStep::Acknowledge { missing }));
+    world.apply_ok(&server(), step(1, CaStep::Activate));
+    world.apply_ok(&server(), step(1, CaStep::Retire));
+    world.apply_ok(&admin(), with_request_id(stage_compromised(&world.state, 2, &[key(71), key(72)])));
 }
 
 #[test]
 fn audit_log_matches_golden_file() {
-    let world = everything();
+    let world = world_with_all_commands();
     assert_eq!(world.state.verify_audit(), Ok(()));
     let line = |entry: &std::sync::Arc<mesh_core::audit::AuditEntry>| {
         let entry = entry.as_ref();
@@ -149,7 +149,7 @@ fn audit_log_matches_golden_file() {
             entry.hash,
         )
     };
-    let logs = AuditOf::ALL.into_iter().filter_map(|of| world.state.audit_log(of));
+    let logs = AuditScope::ALL.into_iter().filter_map(|of| world.state.audit_log(of));
     let text: String = logs.flat_map(|log| log.entries.values()).map(line).collect();
     let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/golden/audit.txt");
     if std::env::var("MESH_GOLDEN").is_ok_and(|how| how == "write") {
@@ -162,8 +162,8 @@ fn audit_log_matches_golden_file() {
 /// The log contains neither the hash of a token's secret nor a sealed key.
 #[test]
 fn no_secret_is_in_the_audit_log() {
-    let world = everything();
-    let log = format!("{:?}", AuditOf::ALL.map(|of| world.state.audit_log(of)));
+    let world = world_with_all_commands();
+    let log = format!("{:?}", AuditScope::ALL.map(|of| world.state.audit_log(of)));
     assert!(world.state.tokens.values().all(|token| token.secret == key(9)));
     assert!(!log.contains(&key(9).to_string()), "the hash of a secret");
     assert!(

@@ -15,7 +15,7 @@ use mesh_core::command::{
     SetNodeAddress1, TapDenied1,
 };
 use mesh_core::policy::AccessMode;
-use mesh_core::rotation::{Missing, Scope};
+use mesh_core::rotation::{MissingNodes, Scope};
 use mesh_core::testing::*;
 use mesh_core::trust::{Principal, Revoked, Role, TokenGrant};
 use serde_json::{Value, json};
@@ -72,18 +72,18 @@ hosts = ["api.example.com:443"]
 tls = { name = "example.com", ca = "/etc/ssl/own.pem" }
 "#;
 
-fn a_state() -> mesh_core::state::MeshState {
+fn sample_state() -> mesh_core::state::MeshState {
     let mut world = World::new();
     world.node("n-1", &["web", "orders"], 1);
     world.host("n-1", "orders-1", "orders", &[("version", "2")]);
-    world.done(&agent("n-1"), set_health("n-1", &[("orders-1", Health::Draining)]));
+    world.apply_ok(&agent("n-1"), set_health("n-1", &[("orders-1", Health::Draining)]));
     world.policy("orders.toml", POLICY);
     for what in [
         Revoked::Key(key(7)),
         Revoked::Serial("0a1b".to_owned()),
         Revoked::Identity(name("spiffe://td.mesh.internal/dc/dc1/server/ctl-9")),
     ] {
-        world.done(&admin(), revoke(what));
+        world.apply_ok(&admin(), revoke(what));
     }
     world.state
 }
@@ -160,7 +160,7 @@ fn samples() -> Vec<(&'static str, Principal, CommandKind)> {
         ("set_liveness_1", server(), CommandKind::SetLiveness1(seen)),
         ("apply_policy_1", admin(), CommandKind::ApplyPolicy1(apply)),
         ("revoke_1", admin(), revoke(Revoked::Serial("0a".to_owned()))),
-        ("restore_1", admin(), restore(2, &a_state())),
+        ("restore_1", admin(), restore(2, &sample_state())),
         ("set_feature_level_1", server(), CommandKind::SetFeatureLevel1(2)),
         ("set_server_level_1", server(), set_server_level("ctl-1", 2)),
         ("log_in_1", admin(), CommandKind::LogIn1(login("root", "alice", 8))),
@@ -169,7 +169,7 @@ fn samples() -> Vec<(&'static str, Principal, CommandKind)> {
             operator(&["*"]),
             CommandKind::EndTrial1(EndTrial1 { version: 3, keep: true }),
         ),
-        ("asked_1", admin(), asked(CommandKind::DeleteToken1(name("t")))),
+        ("asked_1", admin(), with_request_id(CommandKind::DeleteToken1(name("t")))),
         ("tap_1", operator(&["*"]), tap("orders")),
         (
             "tap_denied_1",
@@ -178,33 +178,33 @@ fn samples() -> Vec<(&'static str, Principal, CommandKind)> {
         ),
         ("set_access_1", admin(), CommandKind::SetAccess1 { mode: AccessMode::Enforce }),
     ];
-    samples.extend(of_the_ca());
+    samples.extend(ca_samples());
     samples
 }
 
 /// Returns a mesh with a rotation in progress, an earlier rotation and a pending CSR.
-fn a_rotating_state() -> mesh_core::state::MeshState {
+fn rotating_state() -> mesh_core::state::MeshState {
     let mut world = World::new();
     world.level(2);
     for number in [1, 2] {
-        world.done(&admin(), stage(&world.state, Scope::Root, number as u8));
-        let missing = Missing::of(&[name("n-1")]);
-        world.done(&server(), step(number, CaStep::Acknowledge { missing }));
-        world.done(&server(), step(number, CaStep::Activate));
+        world.apply_ok(&admin(), stage(&world.state, Scope::Root, number as u8));
+        let missing = MissingNodes::of(&[name("n-1")]);
+        world.apply_ok(&server(), step(number, CaStep::Acknowledge { missing }));
+        world.apply_ok(&server(), step(number, CaStep::Activate));
         if number == 1 {
-            world.done(&server(), step(number, CaStep::Retire));
+            world.apply_ok(&server(), step(number, CaStep::Retire));
         }
     }
-    world.done(&admin(), request_anchor());
-    world.done(&admin(), CommandKind::LogIn1(login("root", "alice", 8)));
+    world.apply_ok(&admin(), request_anchor());
+    world.apply_ok(&admin(), CommandKind::LogIn1(login("root", "alice", 8)));
     world.policy("orders.toml", POLICY);
-    world.done(&admin(), on_trial(files(vec![file("orders.toml", "")], &[]), 1000));
+    world.apply_ok(&admin(), with_confirmation(files(vec![file("orders.toml", "")], &[]), 1000));
     world.state
 }
 
-fn of_the_ca() -> Vec<(&'static str, Principal, CommandKind)> {
+fn ca_samples() -> Vec<(&'static str, Principal, CommandKind)> {
     let state = World::new().state;
-    let missing = Missing { nodes: vec![name("n-1")], count: 2 };
+    let missing = MissingNodes { nodes: vec![name("n-1")], count: 2 };
     let steps = [
         ("step_ca_1-acknowledge", CaStep::Acknowledge { missing }),
         ("step_ca_1-activate", CaStep::Activate),
@@ -217,7 +217,7 @@ fn of_the_ca() -> Vec<(&'static str, Principal, CommandKind)> {
         ("stage_ca_1", admin(), stage(&state, Scope::Root, 1)),
         ("stage_ca_1-intermediates", server(), stage(&state, Scope::Intermediates, 1)),
         ("request_anchor_1", admin(), request_anchor()),
-        ("restore_1-rotating", admin(), restore(2, &a_rotating_state())),
+        ("restore_1-rotating", admin(), restore(2, &rotating_state())),
     ];
     steps.chain(others).collect()
 }

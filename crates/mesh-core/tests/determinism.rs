@@ -6,7 +6,7 @@ use std::process::Command;
 
 use mesh_core::compile;
 use mesh_core::resource::ResourceKey;
-use mesh_core::testing::{Draw, World, command, name};
+use mesh_core::testing::{TestRng, World, command, name};
 
 const CHILD: &str = "MESH_CORE_DETERMINISM_CHILD";
 const LOGS: u64 = 40;
@@ -14,7 +14,7 @@ const COMMANDS: u64 = 150;
 
 /// Returns the encoded state after a random log, followed by every resource compiled from it.
 fn run(seed: u64) -> Vec<u8> {
-    let mut draw = Draw(seed);
+    let mut draw = TestRng(seed);
     let mut state = World::new().state;
     for index in 2..COMMANDS {
         let command = command(&mut draw, &state);

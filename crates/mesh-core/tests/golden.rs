@@ -32,10 +32,10 @@ fn world() -> World {
     ] {
         world.host(node, id, service, &[("version", version), ("zone", "a")]);
     }
-    world.done(&agent("app-1"), set_health("app-1", &[("orders-2", Health::Critical)]));
-    world.done(&agent("app-2"), set_health("app-2", &[("orders-9", Health::Draining)]));
-    world.done(&server(), set_liveness("app-2", Liveness::Suspect));
-    world.done(&server(), set_liveness("db-1", Liveness::Gone));
+    world.apply_ok(&agent("app-1"), set_health("app-1", &[("orders-2", Health::Critical)]));
+    world.apply_ok(&agent("app-2"), set_health("app-2", &[("orders-9", Health::Draining)]));
+    world.apply_ok(&server(), set_liveness("app-2", Liveness::Suspect));
+    world.apply_ok(&server(), set_liveness("db-1", Liveness::Gone));
     world
 }
 

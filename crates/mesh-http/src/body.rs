@@ -12,7 +12,7 @@ use crate::message::{Body, Part};
 /// An incoming body, which is read from its connection only when polled.
 pub struct RecvBody {
     /// `None` once the body has ended.
-    source: Option<Arc<dyn Source>>,
+    source: Option<Arc<dyn RecvSource>>,
     /// The entire body, if it arrived with the headers.
     whole: Bytes,
     /// The exchange on the connection that this body belongs to.
@@ -22,7 +22,7 @@ pub struct RecvBody {
 }
 
 /// A connection that bodies are read from.
-pub trait Source: Send + Sync {
+pub trait RecvSource: Send + Sync {
     /// Polls for the next part of the body of exchange `turn`.
     fn poll_part(&self, turn: u64, cx: &mut Context<'_>) -> Poll<Option<Result<Part, BodyError>>>;
 
@@ -49,12 +49,12 @@ pub trait Source: Send + Sync {
 pub type Uploading = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// A handle for checking a body's outcome after the body itself has been handed off.
-pub struct Fate {
-    source: Option<Arc<dyn Source>>,
+pub struct BodyOutcome {
+    source: Option<Arc<dyn RecvSource>>,
     turn: u64,
 }
 
-impl Fate {
+impl BodyOutcome {
     /// Returns the framing error in the part read so far, if any.
     pub fn malformed(&self) -> Option<&'static str> {
         self.source.as_ref()?.malformed(self.turn)
@@ -81,8 +81,8 @@ impl RecvBody {
 
     /// Returns a handle to this body's outcome. Drop it before responding to the request: while it
     /// exists, the body counts as readable and the connection cannot move on.
-    pub fn fate(&self) -> Fate {
-        Fate { source: self.source.clone(), turn: self.turn }
+    pub fn fate(&self) -> BodyOutcome {
+        BodyOutcome { source: self.source.clone(), turn: self.turn }
     }
 
     /// Returns a future that sends the rest of the request, if this response arrived before the
@@ -101,7 +101,7 @@ impl RecvBody {
         self.source.as_ref().is_none_or(|source| source.has_arrived(self.turn))
     }
 
-    pub fn new(source: Arc<dyn Source>, turn: u64, left: Option<u64>) -> Self {
+    pub fn new(source: Arc<dyn RecvSource>, turn: u64, left: Option<u64>) -> Self {
         Self { source: Some(source), whole: Bytes::new(), turn, left }
     }
 
@@ -151,7 +151,7 @@ impl Drop for RecvBody {
     }
 }
 
-impl fmt::Debug for Fate {
+impl fmt::Debug for BodyOutcome {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Fate").field("turn", &self.turn).finish_non_exhaustive()
     }

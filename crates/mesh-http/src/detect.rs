@@ -17,7 +17,7 @@ use crate::limits::HEAD_READ_SIZE;
 
 /// The HTTP version that a client uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Spoken {
+pub enum DetectedProtocol {
     /// HTTP/1.1 or an unknown protocol. The HTTP/1.1 server reports any error.
     Http1,
     /// HTTP/2.
@@ -26,9 +26,9 @@ pub enum Spoken {
 
 /// Detects the protocol from the first bytes of `io`, which the returned transport replays. Returns
 /// `None` if the client disconnects or times out, or `closing` is cancelled first.
-pub async fn sniff<IO: Transport>(
+pub async fn detect_protocol<IO: Transport>(
     mut io: IO, config: &Config<'_>, closing: &CancellationToken,
-) -> Option<(Spoken, Raw<IO>)> {
+) -> Option<(DetectedProtocol, Raw<IO>)> {
     let mut early = BytesMut::new();
     loop {
         let limit = if early.is_empty() { config.rest } else { config.head };
@@ -41,8 +41,8 @@ pub async fn sniff<IO: Transport>(
         if !matches!(more, Ok(Ok(1..))) {
             return None;
         }
-        if let Some(spoken) = told(&early) {
-            return Some((spoken, Raw::after(io, early)));
+        if let Some(spoken) = classify(&early) {
+            return Some((spoken, Raw::with_buffered(io, early)));
         }
     }
 }
@@ -60,11 +60,11 @@ fn poll_more<IO: Transport>(
 }
 
 /// Returns `None` while `first` could still be the start of the preface.
-fn told(first: &[u8]) -> Option<Spoken> {
+fn classify(first: &[u8]) -> Option<DetectedProtocol> {
     let len = first.len().min(PREFACE.len());
     match (first.get(..len) == PREFACE.get(..len), len == PREFACE.len()) {
-        (false, _) => Some(Spoken::Http1),
-        (true, true) => Some(Spoken::Http2),
+        (false, _) => Some(DetectedProtocol::Http1),
+        (true, true) => Some(DetectedProtocol::Http2),
         (true, false) => None,
     }
 }
@@ -80,22 +80,22 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     use super::*;
-    use crate::testing::PLACES;
+    use crate::testing::FUTURE_CACHE;
 
     const CONFIG: Config<'_> =
-        Config { rest: Duration::from_secs(5), head: Duration::from_secs(1), places: &PLACES };
+        Config { rest: Duration::from_secs(5), head: Duration::from_secs(1), places: &FUTURE_CACHE };
 
     #[tokio::test]
     async fn detection_replays_bytes_for_any_split() {
-        let cases: &[(&str, Spoken)] = &[
-            ("GET / HTTP/1.1\r\n\r\n", Spoken::Http1),
-            ("\r\nGET / HTTP/1.1\r\n\r\n", Spoken::Http1),
-            ("P", Spoken::Http1),
-            ("PUT / HTTP/1.1\r\n\r\n", Spoken::Http1),
-            ("PRI * HTTP/1.1\r\n\r\n", Spoken::Http1),
-            ("PRI * HTTP/2.0\n\nSM\r\n\r\n", Spoken::Http1),
-            ("PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0", Spoken::Http2),
-            ("\x16\x03\x01\x02\0", Spoken::Http1),
+        let cases: &[(&str, DetectedProtocol)] = &[
+            ("GET / HTTP/1.1\r\n\r\n", DetectedProtocol::Http1),
+            ("\r\nGET / HTTP/1.1\r\n\r\n", DetectedProtocol::Http1),
+            ("P", DetectedProtocol::Http1),
+            ("PUT / HTTP/1.1\r\n\r\n", DetectedProtocol::Http1),
+            ("PRI * HTTP/1.1\r\n\r\n", DetectedProtocol::Http1),
+            ("PRI * HTTP/2.0\n\nSM\r\n\r\n", DetectedProtocol::Http1),
+            ("PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0", DetectedProtocol::Http2),
+            ("\x16\x03\x01\x02\0", DetectedProtocol::Http1),
         ];
         for (sent, expected) in cases {
             for size in [1, 2, 7, 64] {
@@ -111,7 +111,7 @@ mod tests {
                 };
                 let closing = CancellationToken::new();
                 let looking = async {
-                    let (spoken, mut raw) = sniff(server, &CONFIG, &closing).await.unwrap();
+                    let (spoken, mut raw) = detect_protocol(server, &CONFIG, &closing).await.unwrap();
                     let mut all = Vec::new();
                     raw.read_to_end(&mut all).await.unwrap();
                     (spoken, all)
@@ -129,13 +129,13 @@ mod tests {
         for sent in ["", "P", "PRI * HTTP/2.0\r"] {
             let (mut client, server) = tokio::io::duplex(64);
             client.write_all(sent.as_bytes()).await.unwrap();
-            assert!(sniff(server, &CONFIG, &closing).await.is_none(), "{sent:?}");
+            assert!(detect_protocol(server, &CONFIG, &closing).await.is_none(), "{sent:?}");
         }
         let (client, server) = tokio::io::duplex(64);
         drop(client);
-        assert!(sniff(server, &CONFIG, &closing).await.is_none(), "it left");
+        assert!(detect_protocol(server, &CONFIG, &closing).await.is_none(), "it left");
         let (_client, server) = tokio::io::duplex(64);
         closing.cancel();
-        assert!(sniff(server, &CONFIG, &closing).await.is_none(), "the proxy closes");
+        assert!(detect_protocol(server, &CONFIG, &closing).await.is_none(), "the proxy closes");
     }
 }

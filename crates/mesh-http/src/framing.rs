@@ -27,7 +27,7 @@ pub fn of_request(version: Version, fields: &Fields) -> Result<Framing, Reject> 
     let mut codings = fields.get_all(name::TRANSFER_ENCODING);
     match (lengths.next(), lengths.next(), codings.next(), codings.next()) {
         (None, _, None, _) => Ok(Framing::None),
-        (Some(length), None, None, _) => match length_of(length) {
+        (Some(length), None, None, _) => match parse_length(length) {
             Some(0) => Ok(Framing::None),
             Some(length) => Ok(Framing::Length(length)),
             None => Err(Reject::bad("Content-Length is no number")),
@@ -54,11 +54,11 @@ pub fn of_request(version: Version, fields: &Fields) -> Result<Framing, Reject> 
 
 /// Returns the body length that `fields` declare, if it is a valid number.
 pub fn declared_length(fields: &Fields) -> Option<u64> {
-    length_of(fields.get(name::CONTENT_LENGTH)?)
+    parse_length(fields.get(name::CONTENT_LENGTH)?)
 }
 
 /// Parses a length. Only digits are allowed: no sign, space or list (RFC 9110 §8.6).
-pub(crate) fn length_of(text: &[u8]) -> Option<u64> {
+pub(crate) fn parse_length(text: &[u8]) -> Option<u64> {
     if text.is_empty() {
         return None;
     }
@@ -69,18 +69,18 @@ pub(crate) fn length_of(text: &[u8]) -> Option<u64> {
 }
 
 /// Returns whether `digits` is in canonical form, without leading zeros.
-pub(crate) fn is_plain_number(digits: &[u8]) -> bool {
+pub(crate) fn is_canonical_number(digits: &[u8]) -> bool {
     digits.len() == 1 || digits.first() != Some(&b'0')
 }
 
 /// Rewrites Content-Length so that it appears once and in canonical form, or removes it if it is
 /// not a number. Returns the length.
-pub(crate) fn settle_length(fields: &mut Fields) -> Option<u64> {
+pub(crate) fn normalize_length(fields: &mut Fields) -> Option<u64> {
     let mut declared = fields.get_all(name::CONTENT_LENGTH);
     let (first, again) = (declared.next(), declared.next().is_some());
     drop(declared);
-    let plain = first.is_some_and(is_plain_number) && !again;
-    let length = first.and_then(length_of);
+    let plain = first.is_some_and(is_canonical_number) && !again;
+    let length = first.and_then(parse_length);
     match length {
         Some(_) if plain => {}
         Some(length) => fields.set_number(name::CONTENT_LENGTH, length),
@@ -170,7 +170,7 @@ mod tests {
         ];
         for (said, want) in cases {
             let mut fields: Fields = said.iter().map(|length| (LENGTH, *length)).collect();
-            let length = settle_length(&mut fields).map(|length| length.to_string());
+            let length = normalize_length(&mut fields).map(|length| length.to_string());
             assert_eq!(length.as_deref(), *want, "{said:?}");
             assert_eq!(fields, want.iter().map(|length| (LENGTH, *length)).collect(), "{said:?}");
         }

@@ -17,8 +17,8 @@ mod writer;
 
 pub use client::{Client, SendError, Sent, connect};
 pub use raw::Raw;
-pub(crate) use server::Kept;
-pub use server::{Config, Outcome, Places, Served, serve};
+pub(crate) use server::FutureCacheSlot;
+pub use server::{Config, Outcome, FutureCache, Served, serve};
 
 pub use crate::message::upgrade::{Upgrade, offered_protocols, protocols};
 

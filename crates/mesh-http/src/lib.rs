@@ -23,8 +23,8 @@ use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
-pub use body::{BodyError, Fate, RecvBody, Uploading};
-pub use detect::{Spoken, sniff};
+pub use body::{BodyError, BodyOutcome, RecvBody, Uploading};
+pub use detect::{DetectedProtocol, detect_protocol};
 pub use framing::declared_length;
 use http::StatusCode;
 pub use limits::{HEAD_BYTES_MAX, HEAD_BYTES_MIN, UPGRADE_BODY_MAX};

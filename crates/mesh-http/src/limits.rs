@@ -39,14 +39,14 @@ pub(crate) const PIPELINED_MAX: usize = 16 << 10;
 pub(crate) const READ_SIZE: usize = 32 << 10;
 
 /// The minimum free buffer space for one read of a body.
-pub(crate) const READ_LEAST: usize = 8 << 10;
+pub(crate) const READ_SPACE_MIN: usize = 8 << 10;
 
 /// The buffer size for reading a head. It is on the stack, so that an idle connection holds no
 /// buffer.
 pub(crate) const HEAD_READ_SIZE: usize = 4 << 10;
 
 /// Maximum bytes of a message that are coalesced before writing.
-pub(crate) const GATHERED_MAX: usize = 16 << 10;
+pub(crate) const COALESCED_BYTES_MAX: usize = 16 << 10;
 
 /// Chunks of at least this size are written without copying.
 pub(crate) const COPIED_MAX: usize = 8 << 10;
@@ -56,7 +56,7 @@ pub(crate) const COPIED_MAX: usize = 8 << 10;
 pub(crate) const INTERIM_WAITING_MAX: usize = 64;
 
 /// The connect timeout for an application, which is short because it is on this host.
-pub(crate) const APP_CONNECT: Duration = Duration::from_secs(1);
+pub(crate) const APP_CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long an idle connection is reused, unless the application announces less in `Keep-Alive`.
 pub(crate) const APP_IDLE: Duration = Duration::from_secs(4);
@@ -95,10 +95,10 @@ pub(crate) const APP_IDLE_MAX: usize = 512;
 
 /// After being idle this long, a connection releases the memory that it retained for the next
 /// request.
-pub(crate) const PAUSE: Duration = Duration::from_secs(1);
+pub(crate) const RELEASE_MEMORY_AFTER: Duration = Duration::from_secs(1);
 
 /// Maximum number of request allocations that a worker retains for reuse.
-pub(crate) const PLACES_MAX: usize = 128;
+pub(crate) const CACHED_FUTURES_MAX: usize = 128;
 
 /// How long a connection that closes with unread input lingers, so that the response is not lost.
 /// For HTTP/2 this is measured from the client's last input.
@@ -109,7 +109,7 @@ pub(crate) const LINGER_BYTES_MAX: usize = 1 << 20;
 
 /// Each read while lingering counts as at least this many bytes, or a slow client could continue
 /// for days.
-pub(crate) const LINGER_READ_LEAST: usize = 1 << 10;
+pub(crate) const LINGER_READ_COST_MIN: usize = 1 << 10;
 
 /// Maximum HTTP/2 frame payload in bytes, which is the protocol default (RFC 9113 §6.5.2).
 pub(crate) const FRAME_MAX: usize = 16 << 10;
@@ -118,7 +118,7 @@ pub(crate) const FRAME_MAX: usize = 16 << 10;
 pub(crate) const STRING_BYTES_MAX: usize = 2 * ((ProxyOptions::HEADER_KIB_MAX as usize) << 10);
 
 /// The average size below which the frames of one header block are a flood (CVE-2024-30255).
-pub(crate) const BLOCK_FRAME_LEAST: usize = 4 << 10;
+pub(crate) const HEADER_FRAME_AVERAGE_MIN: usize = 4 << 10;
 
 /// The size of the HPACK decoder's dynamic table, which is the protocol default.
 pub(crate) const TABLE_BYTES_MAX: usize = 4 << 10;
@@ -135,22 +135,22 @@ pub(crate) const STREAM_WINDOW: u32 = 65_535;
 pub(crate) const CONNECTION_WINDOW: u32 = 1 << 20;
 
 /// The number of closed streams that are remembered, because their frames may still be in transit.
-pub(crate) const ENDED_MAX: usize = 128;
+pub(crate) const CLOSED_STREAMS_MAX: usize = 128;
 
 /// Maximum bytes of frames that are coalesced before writing. Control frames and headers may exceed
 /// it.
-pub(crate) const WINDOW_GATHERED_MAX: usize = 64 << 10;
+pub(crate) const COALESCED_FRAME_BYTES_MAX: usize = 64 << 10;
 
 /// Maximum output pending for a client that does not read. Beyond it, nothing more is read from
 /// that client.
-pub(crate) const OWED_MAX: usize = 256 << 10;
+pub(crate) const CONTROL_PENDING_MAX: usize = 256 << 10;
 
 /// Bytes that one stream may queue at a time while others are waiting.
-pub(crate) const SHARE: usize = 32 << 10;
+pub(crate) const STREAM_SHARE_BYTES: usize = 32 << 10;
 
 /// Data of at least this size is not copied, either out of the read buffer or into the write
 /// buffer.
-pub(crate) const SLICED_LEAST: usize = 4 << 10;
+pub(crate) const ZERO_COPY_MIN: usize = 4 << 10;
 
 /// Maximum number of slices in one write.
 pub(crate) const SLICES_MAX: usize = 32;
@@ -164,15 +164,15 @@ pub(crate) const ROUNDS_MAX: usize = 8;
 
 /// The burst limit for frames that carry no message: PING, SETTINGS, PRIORITY, WINDOW_UPDATE, empty
 /// DATA and unknown types.
-pub(crate) const IDLE_FRAMES_MAX: u32 = 1_000;
+pub(crate) const CONTROL_FRAMES_BURST: u32 = 1_000;
 
 /// The refill of that limit per second, and below per frame that carries a message.
-pub(crate) const IDLE_FRAMES_A_SECOND: u32 = 100;
-pub(crate) const IDLE_FRAMES_A_FRAME: u32 = 8;
+pub(crate) const CONTROL_FRAMES_PER_SECOND: u32 = 100;
+pub(crate) const CONTROL_FRAMES_PER_MESSAGE_FRAME: u32 = 8;
 
 /// On a stream that this side closed, late DATA of at least this size is tolerated. Smaller frames
 /// count against the control frame limit.
-pub(crate) const LATE_DATA_LEAST: u32 = 256;
+pub(crate) const LATE_DATA_MIN: u32 = 256;
 
 /// A stream that its client resets within this time of opening, before the response, counts as a
 /// rapid reset. A later reset is an ordinary cancellation, which the concurrent stream limit
@@ -185,17 +185,17 @@ pub(crate) const RAPID_RESET: Duration = Duration::from_millis(100);
 /// A hundred callers that each wait 50 ms for a hung application cancel 2,000 requests per second.
 /// The limit is half that of a link, which all callers of a host share.
 pub(crate) const RESETS_MAX: u32 = 2_500;
-pub(crate) const RESETS_A_SECOND: u32 = 2_500;
+pub(crate) const RESETS_PER_SECOND: u32 = 2_500;
 
 /// The number of resets charged for a stream that ended through its client's error, which allows a
 /// burst of 208.
-pub(crate) const FAULT_RESETS: u32 = 12;
+pub(crate) const STREAM_ERROR_COST: u32 = 12;
 
 /// How long a stream that was granted almost no window may stay blocked by flow control.
 pub(crate) const WINDOW_STALL: Duration = Duration::from_secs(30);
 
 /// A stream that has sent fewer bytes than this counts as having been granted almost no window.
-pub(crate) const WINDOW_GIVEN_LEAST: usize = 16 << 10;
+pub(crate) const WINDOW_PROGRESS_MIN: usize = 16 << 10;
 
 /// How long any other stream may stay blocked. A busy consumer is not an attack.
 pub(crate) const PAUSED_MAX: Duration = Duration::from_secs(3600);
@@ -219,7 +219,7 @@ pub(crate) const APP_CONNECTIONS_ALL_MAX: usize = 384;
 ///
 /// It is shorter than a request's wait, so that the connecting request sees the error. Requests
 /// with shorter deadlines share the pending connection.
-pub(crate) const APP_GREETING: Duration = Duration::from_secs(4);
+pub(crate) const APP_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Maximum streams per connection to an application, even if the application allows more.
 pub(crate) const APP_STREAMS_MAX: usize = 256;
@@ -228,10 +228,10 @@ pub(crate) const APP_STREAMS_MAX: usize = 256;
 pub(crate) const APP_STREAM_WAIT: Duration = Duration::from_secs(5);
 
 /// The idle timeout of an HTTP/2 connection to an application.
-pub(crate) const APP_REST: Duration = Duration::from_secs(60);
+pub(crate) const APP_H2_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The timeout for an application to complete a header block.
-pub(crate) const APP_HEAD: Duration = Duration::from_secs(10);
+pub(crate) const APP_HEADERS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Maximum attempts for a request that the application definitely did not process.
-pub(crate) const APP_TRIES_MAX: usize = 3;
+pub(crate) const APP_ATTEMPTS_MAX: usize = 3;

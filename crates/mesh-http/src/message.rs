@@ -66,7 +66,7 @@ impl Target {
     }
 
     /// Decodes the bytes of a target into the representation used by `path_and_query`.
-    pub(crate) fn text_of(bytes: &[u8]) -> String {
+    pub(crate) fn decode_latin1(bytes: &[u8]) -> String {
         match str::from_utf8(bytes) {
             Ok(text) if text.is_ascii() => text.to_owned(),
             Ok(_) | Err(_) => bytes.iter().copied().map(char::from).collect(),
@@ -74,7 +74,7 @@ impl Target {
     }
 
     /// The inverse of `decode_latin1`.
-    pub fn bytes_of(text: &str) -> Cow<'_, [u8]> {
+    pub fn encode_latin1(text: &str) -> Cow<'_, [u8]> {
         if text.is_ascii() {
             return Cow::Borrowed(text.as_bytes());
         }

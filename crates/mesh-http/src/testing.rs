@@ -13,14 +13,14 @@ use crate::message::{Body, Fields, Part};
 
 /// A body that yields the given parts immediately, and optionally never ends.
 #[derive(Debug, Default)]
-pub struct Parts {
+pub struct TestBody {
     parts: VecDeque<Result<Part, &'static str>>,
     /// Whether the length is known in advance.
     sized: bool,
     open: bool,
 }
 
-impl Parts {
+impl TestBody {
     pub fn empty() -> Self {
         Self { sized: true, ..Self::default() }
     }
@@ -54,7 +54,7 @@ impl Parts {
     }
 }
 
-impl Body for Parts {
+impl Body for TestBody {
     type Error = &'static str;
 
     fn poll_part(&mut self, _: &mut Context<'_>) -> Poll<Option<Result<Part, &'static str>>> {
@@ -79,15 +79,15 @@ impl Body for Parts {
 }
 
 /// A body with one part, which becomes available when it is sent on a channel.
-pub struct Late(Option<oneshot::Receiver<Bytes>>);
+pub struct DelayedBody(Option<oneshot::Receiver<Bytes>>);
 
-impl Late {
+impl DelayedBody {
     pub fn new(given: oneshot::Receiver<Bytes>) -> Self {
         Self(Some(given))
     }
 }
 
-impl Body for Late {
+impl Body for DelayedBody {
     type Error = &'static str;
 
     fn poll_part(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Part, &'static str>>> {
@@ -109,7 +109,7 @@ impl Body for Late {
 /// A test application's response body: either the echoed request body or its own.
 pub enum AppBody {
     Came(RecvBody),
-    Made(Parts),
+    Made(TestBody),
 }
 
 impl From<RecvBody> for AppBody {
@@ -118,8 +118,8 @@ impl From<RecvBody> for AppBody {
     }
 }
 
-impl From<Parts> for AppBody {
-    fn from(body: Parts) -> Self {
+impl From<TestBody> for AppBody {
+    fn from(body: TestBody) -> Self {
         Self::Made(body)
     }
 }
@@ -151,14 +151,14 @@ impl Body for AppBody {
 
 /// A fully collected body.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Whole {
+pub struct CollectedBody {
     pub data: Vec<u8>,
     pub trailers: Option<Fields>,
 }
 
 /// Reads `body` to its end.
-pub async fn collect<B: Body>(mut body: B) -> Result<Whole, B::Error> {
-    let mut whole = Whole::default();
+pub async fn collect<B: Body>(mut body: B) -> Result<CollectedBody, B::Error> {
+    let mut whole = CollectedBody::default();
     while let Some(part) = poll_fn(|cx| body.poll_part(cx)).await {
         assert!(whole.trailers.is_none(), "a part follows trailers");
         match part? {
@@ -170,7 +170,7 @@ pub async fn collect<B: Body>(mut body: B) -> Result<Whole, B::Error> {
 }
 
 /// The allocation budget for connections in tests.
-pub static PLACES: crate::http1::Places = crate::http1::Places::new();
+pub static FUTURE_CACHE: crate::http1::FutureCache = crate::http1::FutureCache::new();
 
 impl<'a> FromIterator<(&'a str, &'a str)> for Fields {
     fn from_iter<I: IntoIterator<Item = (&'a str, &'a str)>>(fields: I) -> Self {

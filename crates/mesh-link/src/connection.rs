@@ -15,16 +15,16 @@ use std::task::{Context, Poll, Waker};
 use std::time::Instant;
 
 use bytes::{Bytes, BytesMut};
-use flood_guard::Quiet;
+use flood_guard::LinkFloodGuard;
 use hashbrown::HashMap;
 use mesh_http::message::{Fields, Fifo};
 
 use crate::error::{Code, LinkError};
 use crate::frame::{Decoder, Frame};
 use crate::head::Open;
-use crate::limits::{BUSY_STREAMS_MAX, HEADS_MAX, Limits, OWED_MAX, PINGS_MAX};
+use crate::limits::{BUSY_STREAMS_MAX, HEADS_MAX, Limits, PENDING_OUTPUT_MAX, PINGS_MAX};
 use crate::settings::Settings;
-use crate::stream::{Stream, Tail};
+use crate::stream::{Stream, SendTail};
 
 /// The local side of a link. Only clients open streams.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -100,12 +100,12 @@ pub struct Connection {
     calmed: Option<Instant>,
     /// The total size of the open streams' request heads.
     heads: usize,
-    quiet: Quiet,
+    quiet: LinkFloodGuard,
     /// Counts streams that the peer cancelled right after opening them.
-    rapid: Quiet,
+    rapid: LinkFloodGuard,
     pings: VecDeque<u64>,
     next_ping: u64,
-    drain: Drain,
+    drain: LinkDrain,
     /// The id in the peer's GOAWAY. The peer does not process streams above it.
     peer_last: Option<u32>,
     over: Option<LinkError>,
@@ -113,7 +113,7 @@ pub struct Connection {
 
 /// The progress of this side's graceful shutdown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Drain {
+enum LinkDrain {
     No,
     /// The client was asked to open no more streams. The reply to this PING proves that it knows.
     Noticed(u64),
@@ -150,11 +150,11 @@ impl Connection {
             bulk: 0,
             calmed: None,
             heads: 0,
-            quiet: Quiet::default(),
-            rapid: Quiet::default(),
+            quiet: LinkFloodGuard::default(),
+            rapid: LinkFloodGuard::default(),
             pings: VecDeque::new(),
             next_ping: 1,
-            drain: Drain::No,
+            drain: LinkDrain::No,
             peer_last: None,
             over: None,
         };
@@ -171,11 +171,11 @@ impl Connection {
         if let Some(error) = &self.over {
             return Err(error.clone());
         }
-        self.calm(now);
+        self.recheck_bulk(now);
         loop {
             let step = match self.decoder.next(&mut bytes, &self.ours) {
                 Ok(None) => return Ok(()),
-                Ok(Some(frame)) => self.take(now, frame),
+                Ok(Some(frame)) => self.handle_frame(now, frame),
                 Err(error) => Err(error),
             };
             if let Err(error) = step {
@@ -196,7 +196,7 @@ impl Connection {
         }
         // These streams may be retried elsewhere, so the peer must never see them.
         while let Some((_, place)) = self.opens.pop() {
-            self.take_back(place);
+            self.remove_control_bytes(place);
         }
         if !matches!(error, LinkError::GoneAway(_)) {
             let last = if self.role == Role::Server { self.opened } else { 0 };
@@ -211,27 +211,27 @@ impl Connection {
         }
         self.ready.clear();
         self.stalled.clear();
-        self.wake_greeting();
+        self.wake_settings_waiters();
         self.wake_acceptor();
-        self.wake_retiring();
+        self.wake_drain_waiter();
     }
 
     /// Starts a graceful shutdown: no new streams are accepted, and open ones finish.
     pub fn shutdown(&mut self) {
-        if self.drain != Drain::No || self.over.is_some() {
+        if self.drain != LinkDrain::No || self.over.is_some() {
             return;
         }
         match self.role {
             Role::Client => {
-                self.drain = Drain::Final(0);
+                self.drain = LinkDrain::Final(0);
                 self.control(&Frame::GoAway { last: 0, code: Code::DONE });
             }
             Role::Server => {
                 self.control(&Frame::GoAway { last: u32::MAX, code: Code::DONE });
-                self.drain = Drain::Noticed(self.push_ping());
+                self.drain = LinkDrain::Noticed(self.push_ping());
             }
         }
-        self.wake_retiring();
+        self.wake_drain_waiter();
     }
 
     /// Sends a PING, unless too many are already unacknowledged.
@@ -262,7 +262,7 @@ impl Connection {
     }
 
     /// Ready once the peer's SETTINGS have arrived or the link has ended.
-    pub(crate) fn poll_greeted(&mut self, cx: &Context<'_>) -> Poll<()> {
+    pub(crate) fn poll_peer_settings(&mut self, cx: &Context<'_>) -> Poll<()> {
         if self.greeted || self.over.is_some() {
             return Poll::Ready(());
         }
@@ -272,13 +272,13 @@ impl Connection {
         Poll::Pending
     }
 
-    fn wake_greeting(&mut self) {
+    fn wake_settings_waiters(&mut self) {
         std::mem::take(&mut self.greeting).into_iter().for_each(Waker::wake);
     }
 
     /// Returns whether the link accepts no new streams.
     pub fn draining(&self) -> bool {
-        self.drain != Drain::No || self.peer_last.is_some() || self.over.is_some()
+        self.drain != LinkDrain::No || self.peer_last.is_some() || self.over.is_some()
     }
 
     /// Ready once the link accepts no new streams, whichever side decided that. Only one task may
@@ -306,8 +306,8 @@ impl Connection {
     /// Returns whether only closing is left to do, because the link has drained or failed.
     pub fn finished(&self) -> bool {
         let retired = match self.drain {
-            Drain::Final(_) => true,
-            Drain::No | Drain::Noticed(_) => self.peer_last.is_some(),
+            LinkDrain::Final(_) => true,
+            LinkDrain::No | LinkDrain::Noticed(_) => self.peer_last.is_some(),
         };
         self.over.is_some() || (retired && self.active == 0)
     }
@@ -346,7 +346,7 @@ impl Connection {
     /// already ended.
     pub fn reset(&mut self, id: u32, code: Code) {
         let Some(stream) = self.streams.get(&id) else { return };
-        if stream.over() {
+        if stream.is_finished() {
             return;
         }
         if let Ok(at) = self.opens.binary_search_by_key(&id, |(open, _)| *open) {
@@ -354,7 +354,7 @@ impl Connection {
             for (_, later) in self.opens.iter_mut().skip(at) {
                 *later = later.start - place.len()..later.end - place.len();
             }
-            self.take_back(place);
+            self.remove_control_bytes(place);
         } else if id <= self.opened && self.over.is_none() {
             self.control(&Frame::Reset { stream: id, code });
             self.quiet.earn(4); // Allow for frames in transit to the closed stream.
@@ -366,7 +366,7 @@ impl Connection {
     pub fn release_send(&mut self, id: u32) {
         let Some(stream) = self.streams.get_mut(&id) else { return };
         stream.send.released = true;
-        if stream.send.tail == Tail::Open {
+        if stream.send.tail == SendTail::Open {
             let code = match self.role {
                 Role::Client => Code::CANCELLED,
                 Role::Server if stream.send.headed => Code::BROKEN,
@@ -374,7 +374,7 @@ impl Connection {
             };
             self.break_off(id, code);
         }
-        self.settle(id);
+        self.update_stream(id);
     }
 
     /// Releases the receiving half of a stream. On a client, this cancels a stream that has not
@@ -386,23 +386,23 @@ impl Connection {
         stream.recv.heads = Fifo::default();
         stream.recv.trailers = None;
         let cancel = self.role == Role::Client && !stream.recv.ended;
-        self.read(dropped);
+        self.release_unread(dropped);
         if cancel {
             self.reset(id, Code::CANCELLED);
         }
-        self.settle(id);
+        self.update_stream(id);
     }
 
     /// Updates the link after a stream's state changed: sends DONE to a peer whose data is no
     /// longer wanted, adjusts the counts, and removes a stream that has no handles.
-    fn settle(&mut self, id: u32) {
+    fn update_stream(&mut self, id: u32) {
         let Some(stream) = self.streams.get(&id) else { return };
-        let answered = stream.send.tail == Tail::Sent && stream.failed.is_none();
+        let answered = stream.send.tail == SendTail::Sent && stream.failed.is_none();
         if self.role == Role::Server && answered && stream.recv.released && !stream.recv.ended {
             self.reset(id, Code::DONE);
         }
         let Some(stream) = self.streams.get_mut(&id) else { return };
-        if stream.active && stream.over() {
+        if stream.active && stream.is_finished() {
             stream.active = false;
             self.active -= 1;
             self.heads -= stream.head_size;
@@ -413,9 +413,9 @@ impl Connection {
                 self.wake_acceptor();
             }
         }
-        if self.streams.get(&id).is_some_and(|stream| stream.forgettable()) {
+        if self.streams.get(&id).is_some_and(|stream| stream.is_removable()) {
             self.streams.remove(&id);
-            self.give_back(BUSY_STREAMS_MAX);
+            self.shrink_tables(BUSY_STREAMS_MAX);
         }
     }
 
@@ -423,14 +423,14 @@ impl Connection {
     fn forget(&mut self, id: u32) {
         if let Some(mut stream) = self.streams.remove(&id) {
             debug_assert!(!stream.active, "only a stream that is over is forgotten");
-            self.read(stream.recv.data.clear());
-            self.give_back(BUSY_STREAMS_MAX);
+            self.release_unread(stream.recv.data.clear());
+            self.shrink_tables(BUSY_STREAMS_MAX);
         }
     }
 
     /// Releases the memory of empty tables, for a link that is idle.
     pub fn rest(&mut self) {
-        self.give_back(0);
+        self.shrink_tables(0);
         if self.control.is_empty() {
             (self.control, self.opens) = (BytesMut::new(), Vec::new());
         }
@@ -438,7 +438,7 @@ impl Connection {
 
     /// Frees empty tables whose capacity exceeds `keep`. Smaller ones are retained, because a busy
     /// link will soon have new streams.
-    fn give_back(&mut self, keep: usize) {
+    fn shrink_tables(&mut self, keep: usize) {
         if !self.streams.is_empty() {
             return;
         }
@@ -461,7 +461,7 @@ impl Connection {
     /// or the link failed, as with a kernel socket.
     fn close_stream(&mut self, id: u32, error: &LinkError) {
         let Some(stream) = self.streams.get_mut(&id) else { return };
-        if stream.over() {
+        if stream.is_finished() {
             return;
         }
         stream.failed = Some(error.clone());
@@ -477,8 +477,8 @@ impl Connection {
             stream.recv.heads = Fifo::default();
         }
         stream.wake();
-        self.read(dropped);
-        self.settle(id);
+        self.release_unread(dropped);
+        self.update_stream(id);
     }
 
     /// Queues a control frame, which is sent before any stream data. Control frames always fit the
@@ -489,21 +489,21 @@ impl Connection {
     }
 
     /// Removes a byte range from `control`.
-    fn take_back(&mut self, place: Range<usize>) {
+    fn remove_control_bytes(&mut self, place: Range<usize>) {
         let rest = self.control.len() - place.len();
         self.control.copy_within(place.end.., place.start);
         self.control.truncate(rest);
     }
 
     /// Returns whether so much control output is pending that no more may be generated.
-    fn owes(&self) -> bool {
-        self.control.len() >= OWED_MAX
+    fn is_control_backlogged(&self) -> bool {
+        self.control.len() >= PENDING_OUTPUT_MAX
     }
 
     /// Returns whether reading must pause until the peer reads the pending output. Only servers do
     /// this, because two sides that both did could deadlock.
     pub fn is_choked(&self) -> bool {
-        self.role == Role::Server && self.owes()
+        self.role == Role::Server && self.is_control_backlogged()
     }
 
     fn push_ping(&mut self) -> u64 {
@@ -514,7 +514,7 @@ impl Connection {
         value
     }
 
-    fn wake_retiring(&mut self) {
+    fn wake_drain_waiter(&mut self) {
         if let Some(waker) = self.retiring.take() {
             waker.wake();
         }

@@ -17,7 +17,7 @@ use crate::connection::{Connection, Role};
 use crate::error::LinkError;
 use crate::handle::{LinkClient, LinkServer};
 use crate::limits::{
-    CLOSE_TIMEOUT, IDLE_LOOK, LINGER_BYTES_MAX, LINGER_READ_LEAST, Limits, READ_PER_TURN,
+    CLOSE_TIMEOUT, IDLE_WAKE_INTERVAL, LINGER_BYTES_MAX, LINGER_READ_COST_MIN, Limits, READ_PER_TURN,
     WRITES_PER_TURN,
 };
 use crate::output::Slices;
@@ -62,10 +62,10 @@ pub fn server<IO>(io: IO, config: Config) -> (LinkServer, Driver<IO>) {
     (LinkServer::new(shared), driver)
 }
 
-fn start<IO>(io: IO, role: Role, config: Config) -> (Arc<Shared>, Driver<IO>) {
+fn start<IO>(io: IO, role: Role, config: Config) -> (Arc<SharedLink>, Driver<IO>) {
     let connection = Connection::new(role, config.limits);
-    let state = Mutex::new(State { connection, driver: None });
-    let shared = Arc::new(Shared { state });
+    let state = Mutex::new(LockedState { connection, driver: None });
+    let shared = Arc::new(SharedLink { state });
     let driver = Driver {
         io,
         shared: Arc::clone(&shared),
@@ -85,17 +85,17 @@ fn start<IO>(io: IO, role: Role, config: Config) -> (Arc<Shared>, Driver<IO>) {
 
 /// The state shared by the handles and the driver.
 #[derive(Debug)]
-pub struct Shared {
-    state: Mutex<State>,
+pub struct SharedLink {
+    state: Mutex<LockedState>,
 }
 
 #[derive(Debug)]
-struct State {
+struct LockedState {
     connection: Connection,
     driver: Option<Waker>,
 }
 
-impl Shared {
+impl SharedLink {
     /// Runs `work` on the connection and wakes the driver if there is output.
     pub(crate) fn with<T>(&self, work: impl FnOnce(&mut Connection) -> T) -> T {
         let mut state = self.lock();
@@ -109,7 +109,7 @@ impl Shared {
 
     /// Ignores poisoning, because the state is plain data and each step of the connection is
     /// self-contained.
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, LockedState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -122,7 +122,7 @@ impl Shared {
 #[must_use = "a link does nothing until its driver is spawned"]
 pub struct Driver<IO> {
     io: IO,
-    shared: Arc<Shared>,
+    shared: Arc<SharedLink>,
     config: Config,
     out: Slices,
     yielded: bool,
@@ -135,12 +135,12 @@ pub struct Driver<IO> {
     /// Set once the sending side is shut down: the number of input bytes discarded since.
     thrown: Option<usize>,
     outcome: Result<(), LinkError>,
-    clock: Option<Clock>,
+    clock: Option<LinkTimers>,
 }
 
 /// The deadlines of a link, driven by a single timer.
 #[derive(Debug)]
-struct Clock {
+struct LinkTimers {
     started: Instant,
     /// When the last byte was received.
     heard: Instant,
@@ -268,13 +268,13 @@ impl<IO: AsyncBufRead + AsyncWrite + Unpin> Driver<IO> {
             let (slices, count) = self.out.first();
             let slices = slices.get(..count).unwrap_or_default();
             match Pin::new(&mut self.io).poll_write_vectored(cx, slices) {
-                Poll::Pending => return self.stuck(),
+                Poll::Pending => return self.mark_write_blocked(),
                 Poll::Ready(Ok(0)) => return self.write_failed(std::io::ErrorKind::WriteZero),
                 Poll::Ready(Ok(len)) => self.out.advance(len),
                 Poll::Ready(Err(error)) => return self.write_failed(error.kind()),
             }
             self.unflushed = true;
-            self.took();
+            self.mark_write_progress();
         }
         cx.waker().wake_by_ref();
         Poll::Pending
@@ -283,12 +283,12 @@ impl<IO: AsyncBufRead + AsyncWrite + Unpin> Driver<IO> {
     fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if self.unflushed {
             match Pin::new(&mut self.io).poll_flush(cx) {
-                Poll::Pending => return self.stuck(),
+                Poll::Pending => return self.mark_write_blocked(),
                 Poll::Ready(Ok(())) => self.unflushed = false,
                 Poll::Ready(Err(error)) => return self.write_failed(error.kind()),
             }
         }
-        self.took();
+        self.mark_write_progress();
         Poll::Ready(())
     }
 
@@ -303,7 +303,7 @@ impl<IO: AsyncBufRead + AsyncWrite + Unpin> Driver<IO> {
         Poll::Ready(())
     }
 
-    fn stuck(&mut self) -> Poll<()> {
+    fn mark_write_blocked(&mut self) -> Poll<()> {
         if let Some(clock) = &mut self.clock {
             clock.stuck.get_or_insert_with(Instant::now);
         }
@@ -311,7 +311,7 @@ impl<IO: AsyncBufRead + AsyncWrite + Unpin> Driver<IO> {
     }
 
     /// Records that the transport accepted output.
-    fn took(&mut self) {
+    fn mark_write_progress(&mut self) {
         if let Some(clock) = &mut self.clock
             && clock.stuck.take().is_some()
         {
@@ -335,7 +335,7 @@ impl<IO: AsyncBufRead + AsyncWrite + Unpin> Driver<IO> {
                 Poll::Ready(Ok(bytes)) => bytes.len(),
             };
             Pin::new(&mut self.io).consume(len);
-            *thrown += len.max(LINGER_READ_LEAST);
+            *thrown += len.max(LINGER_READ_COST_MIN);
             if let Some(clock) = &mut self.clock {
                 clock.closing = None;
             }
@@ -346,7 +346,7 @@ impl<IO: AsyncBufRead + AsyncWrite + Unpin> Driver<IO> {
     /// Checks the deadlines and waits for the next.
     fn poll_clock(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), LinkError>> {
         let (shared, config, closing) = (&self.shared, &self.config, self.closing);
-        let clock = self.clock.get_or_insert_with(Clock::new);
+        let clock = self.clock.get_or_insert_with(LinkTimers::new);
         loop {
             let now = Instant::now();
             let next = {
@@ -377,7 +377,7 @@ impl<IO: AsyncBufRead + AsyncWrite + Unpin> Driver<IO> {
     }
 }
 
-impl Clock {
+impl LinkTimers {
     fn new() -> Self {
         let now = Instant::now();
         let timer = Box::pin(tokio::time::sleep_until(now));
@@ -399,14 +399,14 @@ impl Clock {
     ) -> Result<Instant, LinkError> {
         if closing {
             let since = *self.closing.get_or_insert(now);
-            return due(now, since + config.write_timeout.min(CLOSE_TIMEOUT), "close");
+            return check_deadline(now, since + config.write_timeout.min(CLOSE_TIMEOUT), "close");
         }
-        let mut next = now + IDLE_LOOK;
+        let mut next = now + IDLE_WAKE_INTERVAL;
         if !connection.greeted() {
-            next = next.min(due(now, self.started + config.hello_timeout, "hello")?);
+            next = next.min(check_deadline(now, self.started + config.hello_timeout, "hello")?);
         }
         if let Some(stuck) = self.stuck {
-            next = next.min(due(now, stuck + config.write_timeout, "write")?);
+            next = next.min(check_deadline(now, stuck + config.write_timeout, "write")?);
         }
         if let Some(keepalive) = config.keepalive.filter(|_| connection.greeted()) {
             if now >= self.heard + keepalive && !connection.awaits_pong() {
@@ -423,7 +423,7 @@ impl Clock {
                 // On a slow path the PING takes long, because it is queued behind all earlier data.
                 pong = pong.max(freed + config.write_timeout);
             }
-            next = next.min(due(now, pong, "pong")?);
+            next = next.min(check_deadline(now, pong, "pong")?);
         } else {
             self.asked = None;
         }
@@ -431,7 +431,7 @@ impl Clock {
     }
 }
 
-fn due(now: Instant, at: Instant, what: &'static str) -> Result<Instant, LinkError> {
+fn check_deadline(now: Instant, at: Instant, what: &'static str) -> Result<Instant, LinkError> {
     if now >= at { Err(LinkError::TooSlow(what)) } else { Ok(at) }
 }
 

@@ -154,13 +154,13 @@ impl Frame {
             HEAD => Self::Head { stream, end, head: ResponseHead::decode(payload, ours)? },
             DATA => Self::Data { stream, end, data: Bytes::copy_from_slice(payload) },
             TRAILERS => Self::Trailers { stream, trailers: decode_trailers(payload, ours)? },
-            RESET => Self::Reset { stream, code: Code(number(payload)) },
-            WINDOW => Self::Window { stream, credit: number(payload) },
-            PING => Self::Ping(wide(payload)),
-            PONG => Self::Pong(wide(payload)),
+            RESET => Self::Reset { stream, code: Code(read_u32(payload)) },
+            WINDOW => Self::Window { stream, credit: read_u32(payload) },
+            PING => Self::Ping(read_u64(payload)),
+            PONG => Self::Pong(read_u64(payload)),
             GOAWAY => {
-                let both = wide(payload).to_be_bytes();
-                Self::GoAway { last: number(&both[..4]), code: Code(number(&both[4..])) }
+                let both = read_u64(payload).to_be_bytes();
+                Self::GoAway { last: read_u32(&both[..4]), code: Code(read_u32(&both[4..])) }
             }
             _ => Self::Ignored,
         })
@@ -173,11 +173,11 @@ fn put(out: &mut BytesMut, kind: u8, end: bool, stream: u32, payload: &[u8]) {
 }
 
 /// Reads the payload as a `u32`. Its length was checked with the header.
-fn number(mut payload: &[u8]) -> u32 {
+fn read_u32(mut payload: &[u8]) -> u32 {
     payload.try_get_u32().unwrap_or_default()
 }
 
-fn wide(mut payload: &[u8]) -> u64 {
+fn read_u64(mut payload: &[u8]) -> u64 {
     payload.try_get_u64().unwrap_or_default()
 }
 

@@ -10,10 +10,10 @@ use mesh_http::message::{Body, Part};
 
 use crate::body::{BodySink, LinkBody, SendBodyError};
 use crate::connection::Load;
-use crate::driver::Shared;
+use crate::driver::SharedLink;
 use crate::error::{Code, LinkError};
 use crate::head::{Open, Opening, RequestHead, ResponseHead, TcpOpen};
-use crate::limits::WHOLE_MAX;
+use crate::limits::INLINE_BODY_MAX;
 use crate::tcp::LinkStream;
 
 /// The client side of a link. Clones share it. When the last one is dropped, the link accepts no
@@ -22,7 +22,7 @@ use crate::tcp::LinkStream;
 pub struct LinkClient(Arc<ClientOwner>);
 
 #[derive(Debug)]
-struct ClientOwner(Arc<Shared>);
+struct ClientOwner(Arc<SharedLink>);
 
 impl Drop for ClientOwner {
     fn drop(&mut self) {
@@ -31,7 +31,7 @@ impl Drop for ClientOwner {
 }
 
 impl LinkClient {
-    pub fn new(shared: Arc<Shared>) -> Self {
+    pub fn new(shared: Arc<SharedLink>) -> Self {
         Self(Arc::new(ClientOwner(shared)))
     }
 
@@ -75,8 +75,8 @@ impl LinkClient {
     }
 
     /// Waits until the peer's SETTINGS have arrived or the link has ended. Cancel safe.
-    pub async fn greeted(&self) {
-        poll_fn(|cx| self.shared().with(|connection| connection.poll_greeted(cx))).await;
+    pub async fn wait_for_peer_settings(&self) {
+        poll_fn(|cx| self.shared().with(|connection| connection.poll_peer_settings(cx))).await;
     }
 
     /// Returns the link's load.
@@ -101,7 +101,7 @@ impl LinkClient {
         Ok(halves(self.shared(), id))
     }
 
-    fn shared(&self) -> &Arc<Shared> {
+    fn shared(&self) -> &Arc<SharedLink> {
         &self.0.0
     }
 }
@@ -112,7 +112,7 @@ impl LinkClient {
 pub struct LinkServer(Arc<ServerOwner>);
 
 #[derive(Debug)]
-struct ServerOwner(Arc<Shared>);
+struct ServerOwner(Arc<SharedLink>);
 
 impl Drop for ServerOwner {
     fn drop(&mut self) {
@@ -124,7 +124,7 @@ impl Drop for ServerOwner {
 }
 
 impl LinkServer {
-    pub fn new(shared: Arc<Shared>) -> Self {
+    pub fn new(shared: Arc<SharedLink>) -> Self {
         Self(Arc::new(ServerOwner(shared)))
     }
 
@@ -189,7 +189,7 @@ impl Responder {
         if !head.informational() {
             return Err(LinkError::Misuse("not an informational head"));
         }
-        let half = self.half.as_ref().ok_or(ANSWERED)?;
+        let half = self.half.as_ref().ok_or(ALREADY_RESPONDED)?;
         half.shared.with(|connection| connection.send_head(half.id, head, false))
     }
 
@@ -208,9 +208,9 @@ impl Responder {
         if head.informational() {
             return Err(LinkError::Misuse("not a final head"));
         }
-        let half = self.half.as_ref().ok_or(ANSWERED)?;
+        let half = self.half.as_ref().ok_or(ALREADY_RESPONDED)?;
         half.shared.with(|connection| connection.send_head(half.id, head, end))?;
-        self.half.take().map(BodySink::new).ok_or(ANSWERED)
+        self.half.take().map(BodySink::new).ok_or(ALREADY_RESPONDED)
     }
 
     /// Responds with `head` and all of `body`. A single-part body that is ready is sent together
@@ -233,7 +233,7 @@ impl Responder {
         }
         let first = poll_fn(|cx| Poll::Ready(body.poll_part(cx))).await;
         match first {
-            Poll::Ready(Some(Ok(Part::Data(data)))) if data.len() <= WHOLE_MAX && body.is_end() => {
+            Poll::Ready(Some(Ok(Part::Data(data)))) if data.len() <= INLINE_BODY_MAX && body.is_end() => {
                 self.send_whole(head, data).map_err(SendBodyError::Link)
             }
             first => {
@@ -244,7 +244,7 @@ impl Responder {
     }
 
     fn send_whole(&mut self, head: &ResponseHead, data: Bytes) -> Result<(), LinkError> {
-        let half = self.half.as_ref().ok_or(ANSWERED)?;
+        let half = self.half.as_ref().ok_or(ALREADY_RESPONDED)?;
         half.shared.with(|connection| {
             connection.send_head(half.id, head, false)?;
             connection.send_data(half.id, data, true)
@@ -265,7 +265,7 @@ impl Responder {
 
     /// Like `cancelled`, for a shared responder.
     pub fn poll_cancelled(&self, cx: &Context<'_>) -> Poll<LinkError> {
-        self.half.as_ref().map_or(Poll::Ready(ANSWERED), |half| half.poll_failed(cx))
+        self.half.as_ref().map_or(Poll::Ready(ALREADY_RESPONDED), |half| half.poll_failed(cx))
     }
 }
 
@@ -289,7 +289,7 @@ impl ResponseFuture {
     }
 
     fn poll_head(&mut self, cx: &Context<'_>) -> Poll<Result<ResponseHead, LinkError>> {
-        let Some(half) = &self.0 else { return Poll::Ready(Err(ANSWERED)) };
+        let Some(half) = &self.0 else { return Poll::Ready(Err(ALREADY_RESPONDED)) };
         half.shared.with(|connection| connection.poll_head(half.id, cx))
     }
 }
@@ -305,7 +305,7 @@ impl ResponseFuture {
                 inform(head);
                 continue;
             }
-            let half = self.0.take().ok_or(ANSWERED)?;
+            let half = self.0.take().ok_or(ALREADY_RESPONDED)?;
             return Poll::Ready(Ok((head, LinkBody::new(half))));
         }
     }
@@ -322,18 +322,18 @@ impl Future for ResponseFuture {
 /// The sending half of a stream. Dropping it before it is finished resets the stream.
 #[derive(Debug)]
 pub struct SendHalf {
-    pub(crate) shared: Arc<Shared>,
+    pub(crate) shared: Arc<SharedLink>,
     pub(crate) id: u32,
 }
 
 /// The receiving half of a stream.
 #[derive(Debug)]
 pub struct RecvHalf {
-    pub(crate) shared: Arc<Shared>,
+    pub(crate) shared: Arc<SharedLink>,
     pub(crate) id: u32,
 }
 
-fn halves(shared: &Arc<Shared>, id: u32) -> (SendHalf, RecvHalf) {
+fn halves(shared: &Arc<SharedLink>, id: u32) -> (SendHalf, RecvHalf) {
     (SendHalf { shared: Arc::clone(shared), id }, RecvHalf { shared: Arc::clone(shared), id })
 }
 
@@ -363,4 +363,4 @@ impl Drop for RecvHalf {
     }
 }
 
-const ANSWERED: LinkError = LinkError::Misuse("stream was answered");
+const ALREADY_RESPONDED: LinkError = LinkError::Misuse("stream was answered");

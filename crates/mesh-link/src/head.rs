@@ -114,7 +114,7 @@ impl Open {
 
     /// Reads the payload of an OPEN frame of at most `ours.head_max` bytes.
     pub fn decode(payload: &[u8], ours: &Settings) -> Result<Self, LinkError> {
-        let mut reader = Reader(payload);
+        let mut reader = PayloadReader(payload);
         let kind = reader.u8()?;
         let target = Target::decode(&mut reader)?;
         let open = match kind {
@@ -155,7 +155,7 @@ impl Opening<'_> {
             }
         };
         put_fields(out, fields, Section::Request, to)?;
-        bounded(out, begin, to)
+        check_block_size(out, begin, to)
     }
 }
 
@@ -183,11 +183,11 @@ impl ResponseHead {
         let begin = out.len();
         out.put_u16(self.status.as_u16());
         put_fields(out, &self.fields, Section::Response, to)?;
-        bounded(out, begin, to)
+        check_block_size(out, begin, to)
     }
 
     pub fn decode(payload: &[u8], ours: &Settings) -> Result<Self, LinkError> {
-        let mut reader = Reader(payload);
+        let mut reader = PayloadReader(payload);
         let status = StatusCode::from_u16(reader.u16()?)
             .map_err(|_| LinkError::Malformed("status is not 100 to 999"))?;
         let fields = get_fields(&mut reader, Section::Response, ours)?;
@@ -199,13 +199,13 @@ impl ResponseHead {
 pub(crate) fn encode_trailers(trailers: &Fields, to: &Settings) -> Result<Bytes, LinkError> {
     let mut out = BytesMut::with_capacity(128);
     put_fields(&mut out, trailers, Section::Trailers, to)?;
-    bounded(&out, 0, to)?;
+    check_block_size(&out, 0, to)?;
     Ok(out.freeze())
 }
 
 /// Reads the payload of a TRAILERS frame.
 pub(crate) fn decode_trailers(payload: &[u8], ours: &Settings) -> Result<Fields, LinkError> {
-    let mut reader = Reader(payload);
+    let mut reader = PayloadReader(payload);
     let trailers = get_fields(&mut reader, Section::Trailers, ours)?;
     reader.end().map(|()| trailers)
 }
@@ -237,7 +237,7 @@ impl RequestHead {
 }
 
 fn decode_request(
-    reader: &mut Reader<'_>, target: Target, ours: &Settings,
+    reader: &mut PayloadReader<'_>, target: Target, ours: &Settings,
 ) -> Result<RequestHead, LinkError> {
     let method = Method::from_bytes(reader.short()?)
         .map_err(|_| LinkError::Malformed("method is not a token"))?;
@@ -253,17 +253,17 @@ fn decode_request(
 impl Target {
     fn encode(&self, out: &mut BytesMut) -> Result<(), LinkError> {
         if !self.instance.bytes().all(|b| b.is_ascii_graphic()) {
-            return Err(LinkError::BadHead(INSTANCE));
+            return Err(LinkError::BadHead(INVALID_INSTANCE));
         }
         put_short(out, self.instance.as_bytes())?;
         out.put_u16(self.port);
         Ok(())
     }
 
-    fn decode(reader: &mut Reader<'_>) -> Result<Self, LinkError> {
+    fn decode(reader: &mut PayloadReader<'_>) -> Result<Self, LinkError> {
         let instance = reader.short_text()?;
         if !instance.bytes().all(|b| b.is_ascii_graphic()) {
-            return Err(LinkError::Malformed(INSTANCE));
+            return Err(LinkError::Malformed(INVALID_INSTANCE));
         }
         Ok(Self { instance, port: reader.u16()? })
     }
@@ -301,7 +301,7 @@ fn put_fields(
 }
 
 /// Reads the extensions that follow `fields`, to the end of the block.
-fn get_extensions(reader: &mut Reader<'_>, fields: &mut Fields) -> Result<(), LinkError> {
+fn get_extensions(reader: &mut PayloadReader<'_>, fields: &mut Fields) -> Result<(), LinkError> {
     let max_names = Settings::CEILING.headers_max as usize + 1;
     while !reader.0.is_empty() {
         let (tag, high, low) = (reader.u8()?, reader.u16()?, reader.u16()?);
@@ -322,7 +322,7 @@ fn get_extensions(reader: &mut Reader<'_>, fields: &mut Fields) -> Result<(), Li
 }
 
 fn get_fields(
-    reader: &mut Reader<'_>, section: Section, ours: &Settings,
+    reader: &mut PayloadReader<'_>, section: Section, ours: &Settings,
 ) -> Result<Fields, LinkError> {
     let (count, max) = (reader.u16()?, ours.headers_max as usize);
     let found = usize::from(count);
@@ -331,7 +331,7 @@ fn get_fields(
     }
     let block = reader.0;
     for _ in 0..count {
-        let (name, value, rest) = split(reader.0).ok_or(CUT)?;
+        let (name, value, rest) = split(reader.0).ok_or(TRUNCATED_BLOCK)?;
         if !is_name(name) {
             let is_upper = name.iter().any(u8::is_ascii_uppercase);
             return Err(LinkError::Malformed(match is_upper {
@@ -397,7 +397,7 @@ fn check_length(fields: &Fields) -> Result<(), &'static str> {
     Ok(())
 }
 
-fn bounded(out: &BytesMut, begin: usize, to: &Settings) -> Result<(), LinkError> {
+fn check_block_size(out: &BytesMut, begin: usize, to: &Settings) -> Result<(), LinkError> {
     let (found, max) = (out.len() - begin, to.block_max());
     if found > max {
         return Err(LinkError::HeadTooLarge { found, max });
@@ -420,21 +420,21 @@ fn put_long(out: &mut BytesMut, text: &[u8]) -> Result<(), LinkError> {
 }
 
 /// A cursor over a payload.
-struct Reader<'a>(&'a [u8]);
+struct PayloadReader<'a>(&'a [u8]);
 
-impl<'a> Reader<'a> {
+impl<'a> PayloadReader<'a> {
     fn u8(&mut self) -> Result<u8, LinkError> {
         self.take(1).map(|bytes| bytes.first().copied().unwrap_or_default())
     }
 
     fn u16(&mut self) -> Result<u16, LinkError> {
-        let (bytes, rest) = self.0.split_first_chunk().ok_or(CUT)?;
+        let (bytes, rest) = self.0.split_first_chunk().ok_or(TRUNCATED_BLOCK)?;
         self.0 = rest;
         Ok(u16::from_be_bytes(*bytes))
     }
 
     fn take(&mut self, len: usize) -> Result<&'a [u8], LinkError> {
-        let (bytes, rest) = self.0.split_at_checked(len).ok_or(CUT)?;
+        let (bytes, rest) = self.0.split_at_checked(len).ok_or(TRUNCATED_BLOCK)?;
         self.0 = rest;
         Ok(bytes)
     }
@@ -463,8 +463,8 @@ fn text(bytes: &[u8]) -> Result<String, LinkError> {
     Ok(text.to_owned())
 }
 
-const CUT: LinkError = LinkError::Malformed("block is cut short");
-const INSTANCE: &str = "instance is not visible ASCII";
+const TRUNCATED_BLOCK: LinkError = LinkError::Malformed("block is cut short");
+const INVALID_INSTANCE: &str = "instance is not visible ASCII";
 const HTTP: u8 = 1;
 const TCP: u8 = 2;
 /// Tags of extensions: the reason phrase, and the spelling of field names.

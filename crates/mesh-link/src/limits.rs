@@ -88,19 +88,19 @@ impl Limits {
 
 /// Maximum size of a body that is sent together with its head, which is what fits in one TLS
 /// record.
-pub(crate) const WHOLE_MAX: usize = 16 << 10;
+pub(crate) const INLINE_BODY_MAX: usize = 16 << 10;
 /// Maximum number of interim (1xx) heads per stream at minor version 0. More are a protocol
 /// violation.
-pub(crate) const INFORMED_MAX: u8 = 8;
+pub(crate) const INTERIM_HEADS_MAX: u8 = 8;
 
 /// Maximum number of unread interim heads per stream. Further ones are dropped.
-pub(crate) const INFORMED_WAITING_MAX: usize = 64;
+pub(crate) const INTERIM_QUEUED_MAX: usize = 64;
 
 /// The same limit in bytes.
-pub(crate) const INFORMED_WAITING_BYTES_MAX: usize = 64 << 10;
+pub(crate) const INTERIM_QUEUED_BYTES_MAX: usize = 64 << 10;
 
 /// Once a link has this many unread bytes, windows stop growing.
-pub(crate) const UNREAD_PRESSING: u32 = 8 << 20;
+pub(crate) const UNREAD_PRESSURE_BYTES: u32 = 8 << 20;
 
 /// Maximum size of a block from minor version 1 on. It covers the largest `max_header_size`, the
 /// spelling of the names, and what agents add. This is part of the wire format.
@@ -131,7 +131,7 @@ pub(crate) const EARNED_MAX: u32 = 4096;
 pub(crate) const AHEAD_SIZE: usize = 64 << 10;
 
 /// A read of at least this size suggests that more large reads will follow.
-pub(crate) const AHEAD_MUCH: usize = 16 << 10;
+pub(crate) const LARGE_READ_MIN: usize = 16 << 10;
 
 /// The bytes taken from a stream for one write, give or take one frame.
 pub(crate) const TAKEN_SIZE: usize = 64 << 10;
@@ -153,17 +153,17 @@ pub(crate) const BUSY_STREAMS_MAX: usize = 1024;
 
 /// Maximum bytes of heads and control frames waiting to be sent. At this limit a server stops
 /// reading, so its client must read responses to get more, and a client opens no more streams.
-pub(crate) const OWED_MAX: usize = 4 << 20;
+pub(crate) const PENDING_OUTPUT_MAX: usize = 4 << 20;
 
 /// Queued data of at least this size is written without copying. Smaller data is coalesced.
-pub(crate) const GIVEN_LEAST: usize = 4 << 10;
+pub(crate) const ZERO_COPY_MIN: usize = 4 << 10;
 
 /// Maximum number of slices in one write.
 pub(crate) const SLICES_MAX: usize = 40;
 
 /// A write buffer of at least this size is retained while the link is busy, because regrowing it
 /// for each write would touch cold memory. Smaller ones have only held PINGs.
-pub(crate) const KEPT_LEAST: usize = 128;
+pub(crate) const RETAINED_BUFFER_MIN: usize = 128;
 
 /// The bytes read from the transport in one poll, give or take one record.
 pub(crate) const READ_PER_TURN: usize = 1 << 20;
@@ -172,7 +172,7 @@ pub(crate) const READ_PER_TURN: usize = 1 << 20;
 pub(crate) const WRITES_PER_TURN: usize = 16;
 
 /// How long a driver sleeps if it has no earlier deadline.
-pub(crate) const IDLE_LOOK: Duration = Duration::from_secs(3600);
+pub(crate) const IDLE_WAKE_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// The timeout for closing a link gracefully. For a drained link, it is measured from the peer's
 /// last input.
@@ -183,7 +183,7 @@ pub(crate) const LINGER_BYTES_MAX: usize = 8 << 20;
 
 /// Each read while closing counts as at least this many bytes, or a slow peer could continue for
 /// days.
-pub(crate) const LINGER_READ_LEAST: usize = 4 << 10;
+pub(crate) const LINGER_READ_COST_MIN: usize = 4 << 10;
 
 /// The plaintext bytes encrypted for one socket write.
 pub(crate) const BATCH_SIZE: usize = 272 << 10;
@@ -202,7 +202,7 @@ pub(crate) const RECORD_PLAIN_MAX: usize = 1 << 14;
 pub(crate) const RECORDS_PER_KEY: u64 = 1 << 23;
 
 /// Maximum number of consecutive records without application data.
-pub(crate) const FRUITLESS_RECORDS_MAX: u32 = 32;
+pub(crate) const EMPTY_RECORDS_MAX: u32 = 32;
 
 /// Maximum bytes that the peer may send in a handshake.
 pub(crate) const HANDSHAKE_BYTES_MAX: usize = 64 << 10;

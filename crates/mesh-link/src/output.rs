@@ -5,7 +5,7 @@ use std::io::IoSlice;
 
 use bytes::{Buf, Bytes, BytesMut};
 
-use crate::limits::{KEPT_LEAST, SLICES_MAX};
+use crate::limits::{RETAINED_BUFFER_MIN, SLICES_MAX};
 
 /// A sink for encoded frames.
 pub trait Output {
@@ -107,7 +107,7 @@ impl Slices {
     /// Frees a small buffer, which is cheap to reallocate. A larger one is retained until the link
     /// is idle.
     pub fn settle(&mut self) {
-        if self.tail.capacity() < KEPT_LEAST {
+        if self.tail.capacity() < RETAINED_BUFFER_MIN {
             *self = Self::default();
         }
     }

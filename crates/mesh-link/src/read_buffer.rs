@@ -10,7 +10,7 @@ use mesh_http::Transport;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_util::io::poll_read_buf;
 
-use crate::limits::{AHEAD_MUCH, AHEAD_SIZE};
+use crate::limits::{LARGE_READ_MIN, AHEAD_SIZE};
 
 /// A buffered transport for use below TLS, which otherwise reads 4 KiB per system call regardless
 /// of how much is available. It holds no buffer while idle.
@@ -47,13 +47,13 @@ impl<IO: AsyncRead + Unpin> AsyncRead for ReadAhead<IO> {
                 this.rest = BytesMut::new();
                 return read.map_ok(drop);
             }
-            this.much = this.rest.len() >= AHEAD_MUCH;
+            this.much = this.rest.len() >= LARGE_READ_MIN;
         }
         if this.rest.is_empty() {
             let mut space = [const { MaybeUninit::uninit() }; AHEAD_SIZE];
             let mut read = ReadBuf::uninit(&mut space);
             ready!(Pin::new(&mut this.io).poll_read(cx, &mut read))?;
-            this.much = read.filled().len() >= AHEAD_MUCH;
+            this.much = read.filled().len() >= LARGE_READ_MIN;
             let (now, rest) = read.filled().split_at(read.filled().len().min(buf.remaining()));
             buf.put_slice(now);
             this.rest.extend_from_slice(rest);

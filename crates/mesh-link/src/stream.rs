@@ -8,7 +8,7 @@ use mesh_http::message::{Fields, Fifo};
 
 use crate::error::{Code, LinkError};
 use crate::head::ResponseHead;
-use crate::limits::{BULK_BYTES, BULK_SPAN, CHUNK_COST, GIVEN_LEAST};
+use crate::limits::{BULK_BYTES, BULK_SPAN, CHUNK_COST, ZERO_COPY_MIN};
 use crate::output::Output;
 
 #[derive(Debug)]
@@ -21,18 +21,18 @@ pub(crate) struct Stream {
     pub(crate) head_size: usize,
     /// The number of interim heads so far.
     pub(crate) informed: u8,
-    pub(crate) send: Send,
-    pub(crate) recv: Recv,
+    pub(crate) send: StreamSendState,
+    pub(crate) recv: StreamRecvState,
     /// Set if the stream ended in any way other than an END from both sides.
     pub(crate) failed: Option<LinkError>,
     /// Whether the stream counts as open between the two sides.
     pub(crate) active: bool,
-    pub(crate) burst: Burst,
+    pub(crate) burst: BulkDetector,
 }
 
 /// Measures a stream's throughput in both directions, to detect bulk streams.
 #[derive(Debug, Default)]
-pub(crate) struct Burst {
+pub(crate) struct BulkDetector {
     since: Option<Instant>,
     /// Bytes transferred in the current interval.
     bytes: u32,
@@ -42,11 +42,11 @@ pub(crate) struct Burst {
 
 /// The sending half of a stream.
 #[derive(Debug)]
-pub(crate) struct Send {
+pub(crate) struct StreamSendState {
     pub(crate) data: Fifo<Bytes>,
     /// Bytes in `data`, plus [`CHUNK_COST`] for each chunk.
     pub(crate) queued: usize,
-    pub(crate) tail: Tail,
+    pub(crate) tail: SendTail,
     /// The send credit granted by the peer.
     pub(crate) window: u32,
     /// A final head was queued, so the body may follow. A client's OPEN counts as one.
@@ -59,7 +59,7 @@ pub(crate) struct Send {
 
 /// The frame that follows the queued data.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Tail {
+pub(crate) enum SendTail {
     /// More data may be queued.
     Open,
     /// END is pending.
@@ -74,11 +74,11 @@ pub(crate) enum Tail {
 
 /// The receiving half of a stream.
 #[derive(Debug)]
-pub(crate) struct Recv {
+pub(crate) struct StreamRecvState {
     pub(crate) heads: Fifo<ResponseHead>,
     /// A final head arrived, so the body may follow. On a server, OPEN counts as one.
     pub(crate) headed: bool,
-    pub(crate) data: Unread,
+    pub(crate) data: RecvBuffer,
     pub(crate) trailers: Option<Fields>,
     pub(crate) ended: bool,
     /// The peer's remaining credit.
@@ -99,20 +99,20 @@ impl Stream {
             opened_at: None,
             head_size: 0,
             informed: 0,
-            send: Send {
+            send: StreamSendState {
                 data: Fifo::default(),
                 queued: 0,
-                tail: Tail::Open,
+                tail: SendTail::Open,
                 window: send_window,
                 headed: false,
                 listed: false,
                 released: false,
                 waker: None,
             },
-            recv: Recv {
+            recv: StreamRecvState {
                 heads: Fifo::default(),
                 headed: false,
-                data: Unread::default(),
+                data: RecvBuffer::default(),
                 trailers: None,
                 ended: false,
                 window: recv_window,
@@ -123,18 +123,18 @@ impl Stream {
             },
             failed: None,
             active: true,
-            burst: Burst::default(),
+            burst: BulkDetector::default(),
         }
     }
 
     /// Returns whether the stream has failed or both sides have sent END.
-    pub(crate) fn over(&self) -> bool {
-        self.failed.is_some() || (self.recv.ended && self.send.tail == Tail::Sent)
+    pub(crate) fn is_finished(&self) -> bool {
+        self.failed.is_some() || (self.recv.ended && self.send.tail == SendTail::Sent)
     }
 
     /// Returns whether the stream is finished and both local handles are released.
-    pub(crate) fn forgettable(&self) -> bool {
-        self.over() && self.send.released && self.recv.released
+    pub(crate) fn is_removable(&self) -> bool {
+        self.is_finished() && self.send.released && self.recv.released
     }
 
     pub(crate) fn wake(&mut self) {
@@ -143,7 +143,7 @@ impl Stream {
     }
 }
 
-impl Burst {
+impl BulkDetector {
     /// Records transferred bytes and returns the change in the number of bulk streams.
     pub(crate) fn count(&mut self, now: Instant, bytes: u32) -> i32 {
         let was = self.bulk;
@@ -159,7 +159,7 @@ impl Burst {
     }
 }
 
-impl Send {
+impl StreamSendState {
     pub(crate) fn push(&mut self, chunk: Bytes) {
         if !chunk.is_empty() {
             self.queued += chunk.len() + CHUNK_COST;
@@ -170,7 +170,7 @@ impl Send {
     /// Returns whether a frame could be sent, ignoring the connection window.
     pub(crate) fn sendable(&self) -> bool {
         if self.data.is_empty() {
-            matches!(self.tail, Tail::End | Tail::Trailers(_) | Tail::Reset(_))
+            matches!(self.tail, SendTail::End | SendTail::Trailers(_) | SendTail::Reset(_))
         } else {
             self.window > 0
         }
@@ -189,7 +189,7 @@ impl Send {
                 return;
             };
             let part = len.min(chunk.len());
-            if part < GIVEN_LEAST {
+            if part < ZERO_COPY_MIN {
                 out.buffer().extend_from_slice(&chunk[..part]);
                 chunk.advance(part);
             } else {
@@ -205,7 +205,7 @@ impl Send {
     }
 
     /// Returns the number of queued payload bytes.
-    pub(crate) fn waiting(&self) -> usize {
+    pub(crate) fn queued_payload_len(&self) -> usize {
         self.queued - self.data.len() * CHUNK_COST
     }
 
@@ -225,7 +225,7 @@ impl Send {
     }
 }
 
-impl Recv {
+impl StreamRecvState {
     pub(crate) fn park(&mut self, cx: &Context<'_>) {
         park(&mut self.waker, cx);
     }
@@ -238,7 +238,7 @@ impl Recv {
 
     /// Returns the credit to grant for a window of `target` bytes, once it is large enough to
     /// justify a frame.
-    pub(crate) fn due(&self, target: u32) -> Option<u32> {
+    pub(crate) fn credit_due(&self, target: u32) -> Option<u32> {
         if self.ended {
             return None;
         }
@@ -258,19 +258,19 @@ fn park(slot: &mut Option<Waker>, cx: &Context<'_>) {
 /// Received bytes, in order. Small chunks are coalesced, so that the memory held for a stalled
 /// reader is proportional to the number of bytes and not to the number of frames.
 #[derive(Debug, Default)]
-pub(crate) struct Unread {
+pub(crate) struct RecvBuffer {
     chunks: Fifo<Bytes>,
     tail: BytesMut,
     len: usize,
 }
 
-impl Unread {
+impl RecvBuffer {
     pub(crate) fn push(&mut self, chunk: Bytes) {
         self.len += chunk.len();
-        let gather = chunk.len() < SMALL && !(self.is_only(&chunk));
+        let gather = chunk.len() < COALESCE_BELOW && !(self.is_only_chunk(&chunk));
         if gather {
             self.tail.extend_from_slice(&chunk);
-            if self.tail.len() < GATHERED {
+            if self.tail.len() < COALESCED_SIZE {
                 return;
             }
         }
@@ -285,7 +285,7 @@ impl Unread {
 
     /// Returns whether `chunk` is the only buffered data. This avoids a copy in the common case of
     /// a reader that keeps up.
-    fn is_only(&self, chunk: &Bytes) -> bool {
+    fn is_only_chunk(&self, chunk: &Bytes) -> bool {
         self.len == chunk.len()
     }
 
@@ -310,9 +310,9 @@ impl Unread {
 }
 
 /// Chunks smaller than this are coalesced.
-const SMALL: usize = 4 << 10;
+const COALESCE_BELOW: usize = 4 << 10;
 /// The approximate size of a coalesced chunk.
-const GATHERED: usize = 16 << 10;
+const COALESCED_SIZE: usize = 16 << 10;
 
 #[cfg(test)]
 mod tests {
@@ -323,8 +323,8 @@ mod tests {
     #[test]
     fn stream_is_bulk_only_while_throughput_is_high() {
         // Each step is (time in milliseconds, bytes transferred, expected bulk state).
-        type Moves = &'static [(u64, u32, bool)];
-        let cases: [(&str, Moves); 5] = [
+        type Transfers = &'static [(u64, u32, bool)];
+        let cases: [(&str, Transfers); 5] = [
             ("one large body", &[(0, BULK_BYTES - 1, false), (5, 1, true)]),
             ("a trickle for long", &[(0, BULK_BYTES / 2, false), (1_000, BULK_BYTES / 2, false)]),
             ("it goes on", &[(0, BULK_BYTES, true), (1_100, 10, true), (1_900, BULK_BYTES, true)]),
@@ -336,7 +336,7 @@ mod tests {
         ];
         let began = Instant::now();
         for (name, moves) in cases {
-            let (mut burst, mut count) = (Burst::default(), 0);
+            let (mut burst, mut count) = (BulkDetector::default(), 0);
             for (after, bytes, want) in moves {
                 count += burst.count(began + Duration::from_millis(*after), *bytes);
                 assert_eq!(burst.bulk, *want, "{name}, after {after} ms");

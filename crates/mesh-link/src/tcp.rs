@@ -92,7 +92,7 @@ impl LinkStream {
         self.sink.queue_max()
     }
 
-    fn put_rest(&mut self, buf: &mut ReadBuf<'_>) {
+    fn copy_buffered(&mut self, buf: &mut ReadBuf<'_>) {
         let len = self.rest.len().min(buf.remaining());
         buf.put_slice(&self.rest[..len]);
         self.rest.advance(len);
@@ -115,13 +115,13 @@ impl AsyncRead for LinkStream {
                 Some(Err(error)) => return Poll::Ready(Err(to_io(error))),
             }
         }
-        this.put_rest(buf);
+        this.copy_buffered(buf);
         // Add any other available data, so that the application gets one write instead of several.
         while buf.remaining() > 0
             && let Poll::Ready(Some(Ok(Chunk::Data(data)))) = this.body.poll_chunk(cx)
         {
             this.rest = data;
-            this.put_rest(buf);
+            this.copy_buffered(buf);
         }
         Poll::Ready(Ok(()))
     }

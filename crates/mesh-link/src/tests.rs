@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use http::{Method, StatusCode};
 use mesh_http::message::{Fields, Part};
-use mesh_http::testing::{Parts, collect};
+use mesh_http::testing::{TestBody, collect};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader, DuplexStream, duplex};
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, timeout};
@@ -23,7 +23,7 @@ fn server(io: DuplexStream, config: Config) -> (LinkServer, Driver<BufReader<Dup
     server_on(BufReader::new(io), config)
 }
 
-type Outcome = JoinHandle<Result<(), LinkError>>;
+type DriverHandle = JoinHandle<Result<(), LinkError>>;
 
 fn request(path: &'static str) -> RequestHead {
     RequestHead {
@@ -40,7 +40,7 @@ fn ok() -> ResponseHead {
     ResponseHead::new(StatusCode::OK)
 }
 
-fn link(config: Config, pipe: usize) -> (LinkClient, LinkServer, Outcome, Outcome) {
+fn link(config: Config, pipe: usize) -> (LinkClient, LinkServer, DriverHandle, DriverHandle) {
     let (near, far) = duplex(pipe);
     let (caller, driver) = client(near, config);
     let one = tokio::spawn(driver);
@@ -48,11 +48,11 @@ fn link(config: Config, pipe: usize) -> (LinkClient, LinkServer, Outcome, Outcom
     (caller, callee, one, tokio::spawn(driver))
 }
 
-fn plain() -> (LinkClient, LinkServer, Outcome, Outcome) {
+fn default_link() -> (LinkClient, LinkServer, DriverHandle, DriverHandle) {
     link(Config::default(), 64 << 10)
 }
 
-async fn soon<F: Future>(future: F) -> F::Output {
+async fn within_timeout<F: Future>(future: F) -> F::Output {
     timeout(Duration::from_secs(20), future).await.expect("took more than 20 s")
 }
 
@@ -79,26 +79,26 @@ async fn echo(server: LinkServer) {
 
 #[tokio::test]
 async fn exchange_carries_interim_head_body_and_trailers() {
-    let (client, server, ..) = plain();
+    let (client, server, ..) = default_link();
     let (sink, mut response) = client.open_http(&request("/a?b=c"), false).unwrap();
     let trailers: Fields = [("grpc-status", "0")].into_iter().collect();
     let parts = [Part::Data(Bytes::from_static(b"ask")), Part::Trailers(trailers.clone())];
-    sink.send_body(Parts::stream(parts)).await.unwrap();
+    sink.send_body(TestBody::stream(parts)).await.unwrap();
 
-    let mut incoming = soon(server.accept()).await.unwrap();
+    let mut incoming = within_timeout(server.accept()).await.unwrap();
     assert_eq!(incoming.open, Open::Http(request("/a?b=c")));
-    let body = soon(collect(incoming.body)).await.unwrap();
+    let body = within_timeout(collect(incoming.body)).await.unwrap();
     assert_eq!(body.trailers, Some(trailers));
     assert_eq!(body.data, b"ask");
 
     let hints = ResponseHead::new(StatusCode::EARLY_HINTS);
     incoming.responder.inform(&hints).unwrap();
     let sink = incoming.responder.respond(&ok(), false).unwrap();
-    sink.send_body(Parts::full("answer")).await.unwrap();
-    assert_eq!(soon(response.head()).await, Ok(hints));
-    let (head, body) = soon(response).await.unwrap();
+    sink.send_body(TestBody::full("answer")).await.unwrap();
+    assert_eq!(within_timeout(response.head()).await, Ok(hints));
+    let (head, body) = within_timeout(response).await.unwrap();
     assert_eq!(head, ok());
-    assert_eq!(soon(collect(body)).await.unwrap().data, b"answer");
+    assert_eq!(within_timeout(collect(body)).await.unwrap().data, b"answer");
     assert_eq!(client.in_flight(), 0);
 }
 
@@ -112,27 +112,27 @@ async fn concurrent_bodies_are_echoed_on_their_own_streams() {
         tasks.spawn(async move {
             let body = Bytes::from(vec![at; usize::from(at) * 9_001]);
             let (sink, response) = client.open_http(&request("/"), false).unwrap();
-            let send = sink.send_body(Parts::full(body.clone()));
+            let send = sink.send_body(TestBody::full(body.clone()));
             let answer = async { collect(response.await.unwrap().1).await.unwrap().data };
             let (sent, got) = tokio::join!(send, answer);
             sent.unwrap();
             assert!(got == body, "stream {at}");
         });
     }
-    while let Some(done) = soon(tasks.join_next()).await {
+    while let Some(done) = within_timeout(tasks.join_next()).await {
         done.unwrap();
     }
     drop(client);
-    soon(server).await.unwrap();
+    within_timeout(server).await.unwrap();
 }
 
 #[tokio::test]
 async fn tcp_stream_reports_connection_and_half_closes() {
-    let (client, server, ..) = plain();
+    let (client, server, ..) = default_link();
     let server = tokio::spawn(echo(server));
     let mut stream = client.open_tcp(TcpOpen::default()).unwrap();
     stream.write_all(b"early").await.unwrap();
-    soon(stream.connected()).await.unwrap();
+    within_timeout(stream.connected()).await.unwrap();
     let sent: Vec<u8> = (0..3_000_000u32).map(|at| at as u8).collect();
     let (mut read, mut write) = tokio::io::split(stream);
     let write = async {
@@ -140,87 +140,87 @@ async fn tcp_stream_reports_connection_and_half_closes() {
         write.shutdown().await.unwrap();
     };
     let mut got = Vec::new();
-    soon(async { tokio::join!(write, read.read_to_end(&mut got)).1.unwrap() }).await;
+    within_timeout(async { tokio::join!(write, read.read_to_end(&mut got)).1.unwrap() }).await;
     assert!(got[..5] == *b"early" && got[5..] == sent);
     drop((read, client));
-    soon(server).await.unwrap();
+    within_timeout(server).await.unwrap();
 }
 
 #[tokio::test]
 async fn tcp_server_can_send_first() {
-    let (client, server, ..) = plain();
+    let (client, server, ..) = default_link();
     let mut near = client.open_tcp(TcpOpen::default()).unwrap();
-    let mut far = soon(server.accept()).await.unwrap().accept_tcp().unwrap();
+    let mut far = within_timeout(server.accept()).await.unwrap().accept_tcp().unwrap();
     far.write_all(b"220 ready").await.unwrap();
     let mut hello = [0; 9];
-    soon(near.read_exact(&mut hello)).await.unwrap();
+    within_timeout(near.read_exact(&mut hello)).await.unwrap();
     assert_eq!(&hello, b"220 ready");
     far.reset(Code::BROKEN);
-    let error = soon(near.read(&mut hello)).await.unwrap_err();
+    let error = within_timeout(near.read(&mut hello)).await.unwrap_err();
     assert_eq!(error.kind(), std::io::ErrorKind::ConnectionReset);
 }
 
 #[tokio::test]
 async fn dropping_a_handle_resets_the_peer_stream() {
-    let (client, server, ..) = plain();
+    let (client, server, ..) = default_link();
     let (sink, response) = client.open_http(&request("/"), true).unwrap();
-    let mut incoming = soon(server.accept()).await.unwrap();
+    let mut incoming = within_timeout(server.accept()).await.unwrap();
     drop(response);
     let cancelled = LinkError::Reset(Code::CANCELLED);
-    assert_eq!(soon(incoming.responder.cancelled()).await, cancelled);
+    assert_eq!(within_timeout(incoming.responder.cancelled()).await, cancelled);
     drop(sink);
 
     let (_sink, response) = client.open_http(&request("/"), true).unwrap();
-    drop(soon(server.accept()).await.unwrap());
-    assert_eq!(soon(response).await.unwrap_err(), LinkError::Reset(Code::INTERNAL));
+    drop(within_timeout(server.accept()).await.unwrap());
+    assert_eq!(within_timeout(response).await.unwrap_err(), LinkError::Reset(Code::INTERNAL));
 
     let (_sink, response) = client.open_http(&request("/"), true).unwrap();
-    let mut incoming = soon(server.accept()).await.unwrap();
+    let mut incoming = within_timeout(server.accept()).await.unwrap();
     let mut sink = incoming.responder.respond(&ok(), false).unwrap();
     sink.send(Bytes::from_static(b"x")).await.unwrap();
-    let mut body = soon(response).await.unwrap().1;
-    assert!(soon(body.chunk()).await.unwrap().is_ok());
+    let mut body = within_timeout(response).await.unwrap().1;
+    assert!(within_timeout(body.chunk()).await.unwrap().is_ok());
     drop(sink);
-    assert_eq!(soon(body.chunk()).await, Some(Err(LinkError::Reset(Code::BROKEN))));
+    assert_eq!(within_timeout(body.chunk()).await, Some(Err(LinkError::Reset(Code::BROKEN))));
     assert_eq!((client.in_flight(), server.in_flight()), (0, 0));
 }
 
 #[tokio::test]
 async fn blocked_sender_times_out_without_blocking_other_streams() {
-    let (client, server, ..) = plain();
+    let (client, server, ..) = default_link();
     let (mut slow, _response) = client.open_http(&request("/slow"), false).unwrap();
-    let unread = soon(server.accept()).await.unwrap();
+    let unread = within_timeout(server.accept()).await.unwrap();
     let server = tokio::spawn(echo(server));
     let deadline = Instant::now() + Duration::from_millis(50);
     let sent = slow.send_by(vec![0; 1 << 20].into(), deadline).await;
     assert_eq!(sent, Err(LinkError::Deadline));
     let (sink, response) = client.open_http(&request("/fast"), false).unwrap();
     let body = Bytes::from(vec![7; 2 << 20]);
-    let send = tokio::spawn(sink.send_body(Parts::full(body.clone())));
-    let got = soon(collect(soon(response).await.unwrap().1)).await.unwrap().data;
+    let send = tokio::spawn(sink.send_body(TestBody::full(body.clone())));
+    let got = within_timeout(collect(within_timeout(response).await.unwrap().1)).await.unwrap().data;
     assert!(got == body);
     send.await.unwrap().unwrap();
     drop((unread, slow, _response, client));
-    soon(server).await.unwrap();
+    within_timeout(server).await.unwrap();
 }
 
 #[tokio::test]
 async fn graceful_close_finishes_streams_and_ends_both_drivers() {
-    let (client, server, near, far) = plain();
+    let (client, server, near, far) = default_link();
     let (sink, response) = client.open_http(&request("/"), false).unwrap();
-    let mut incoming = soon(server.accept()).await.unwrap();
+    let mut incoming = within_timeout(server.accept()).await.unwrap();
     server.close_gracefully();
     while client.is_open() {
         tokio::task::yield_now().await;
     }
     let refused = client.open_http(&request("/"), true).unwrap_err();
     assert!(refused.unprocessed(), "{refused}");
-    sink.send_body(Parts::empty()).await.unwrap();
+    sink.send_body(TestBody::empty()).await.unwrap();
     drop(incoming.responder.respond(&ok(), true).unwrap());
-    assert_eq!(soon(response).await.unwrap().0, ok());
-    assert!(soon(server.accept()).await.is_none());
-    soon(near).await.unwrap().unwrap();
-    soon(far).await.unwrap().unwrap();
+    assert_eq!(within_timeout(response).await.unwrap().0, ok());
+    assert!(within_timeout(server.accept()).await.is_none());
+    within_timeout(near).await.unwrap().unwrap();
+    within_timeout(far).await.unwrap().unwrap();
 }
 
 /// Data that arrives at a closed socket triggers a TCP reset, which can discard the last responses.
@@ -234,7 +234,7 @@ async fn drained_link_is_read_until_peer_finishes() {
         Frame::Settings(floor).encode(&mut wire, &floor).unwrap();
         Frame::GoAway { last: 0, code: Code::DONE }.encode(&mut wire, &floor).unwrap();
         far.write_all(&wire).await.unwrap();
-        soon(far.read_to_end(&mut Vec::new())).await.unwrap();
+        within_timeout(far.read_to_end(&mut Vec::new())).await.unwrap();
         wire.clear();
         Frame::Window { stream: 0, credit: 1 }.encode(&mut wire, &floor).unwrap();
         for _ in 0..3 {
@@ -242,46 +242,46 @@ async fn drained_link_is_read_until_peer_finishes() {
             far.write_all(&wire).await.expect("it is read still");
         }
         let far = Some(far).filter(|_| !leaves);
-        assert_eq!(soon(outcome).await.unwrap(), Ok(()), "leaves: {leaves}");
+        assert_eq!(within_timeout(outcome).await.unwrap(), Ok(()), "leaves: {leaves}");
         drop(far);
     }
 }
 
 #[tokio::test]
 async fn dropping_the_last_client_closes_the_link() {
-    let (client, server, near, far) = plain();
+    let (client, server, near, far) = default_link();
     drop(client);
-    assert!(soon(server.accept()).await.is_none());
-    soon(near).await.unwrap().unwrap();
-    soon(far).await.unwrap().unwrap();
+    assert!(within_timeout(server.accept()).await.is_none());
+    within_timeout(near).await.unwrap().unwrap();
+    within_timeout(far).await.unwrap().unwrap();
 }
 
 #[tokio::test]
 async fn dropping_the_server_refuses_pending_streams() {
-    let (client, server, near, far) = plain();
+    let (client, server, near, far) = default_link();
     let (_sink, response) = client.open_http(&request("/"), true).unwrap();
     while server.in_flight() == 0 {
         tokio::task::yield_now().await;
     }
     drop(server);
-    assert!(soon(response).await.unwrap_err().unprocessed());
-    soon(near).await.unwrap().unwrap();
-    soon(far).await.unwrap().unwrap();
+    assert!(within_timeout(response).await.unwrap_err().unprocessed());
+    within_timeout(near).await.unwrap().unwrap();
+    within_timeout(far).await.unwrap().unwrap();
 }
 
 #[tokio::test]
 async fn aborted_driver_fails_all_handles() {
-    let (client, server, near, far) = plain();
+    let (client, server, near, far) = default_link();
     let (_sink, response) = client.open_http(&request("/"), true).unwrap();
-    let _incoming = soon(server.accept()).await.unwrap();
+    let _incoming = within_timeout(server.accept()).await.unwrap();
     far.abort();
-    assert_eq!(soon(response).await.unwrap_err(), LinkError::PeerGone);
-    assert_eq!(soon(near).await.unwrap(), Err(LinkError::PeerGone));
+    assert_eq!(within_timeout(response).await.unwrap_err(), LinkError::PeerGone);
+    assert_eq!(within_timeout(near).await.unwrap(), Err(LinkError::PeerGone));
     assert_eq!(client.open_http(&request("/"), true).unwrap_err(), LinkError::Draining);
-    assert!(soon(server.accept()).await.is_none());
+    assert!(within_timeout(server.accept()).await.is_none());
 }
 
-fn impatient() -> Config {
+fn short_timeouts() -> Config {
     Config {
         keepalive: Some(Duration::from_millis(20)),
         pong_timeout: Duration::from_millis(50),
@@ -292,7 +292,7 @@ fn impatient() -> Config {
 }
 
 /// Creates a client and returns the raw peer end of its transport.
-fn alone(config: Config, pipe: usize) -> (LinkClient, Outcome, DuplexStream) {
+fn client_with_raw_peer(config: Config, pipe: usize) -> (LinkClient, DriverHandle, DuplexStream) {
     let (near, far) = duplex(pipe);
     let (caller, driver) = client(near, config);
     (caller, tokio::spawn(driver), far)
@@ -300,26 +300,26 @@ fn alone(config: Config, pipe: usize) -> (LinkClient, Outcome, DuplexStream) {
 
 #[tokio::test]
 async fn unresponsive_peers_time_out() {
-    let (_client, outcome, far) = alone(impatient(), 1 << 20);
-    assert_eq!(soon(outcome).await.unwrap(), Err(LinkError::TooSlow("hello")));
+    let (_client, outcome, far) = client_with_raw_peer(short_timeouts(), 1 << 20);
+    assert_eq!(within_timeout(outcome).await.unwrap(), Err(LinkError::TooSlow("hello")));
     drop(far);
 
-    let (_client, outcome, mut far) = alone(impatient(), 1 << 20);
+    let (_client, outcome, mut far) = client_with_raw_peer(short_timeouts(), 1 << 20);
     far.write_all(&[0, 0, 1, 0, 0, 0, 0, 0]).await.unwrap();
-    assert_eq!(soon(outcome).await.unwrap(), Err(LinkError::TooSlow("pong")));
+    assert_eq!(within_timeout(outcome).await.unwrap(), Err(LinkError::TooSlow("pong")));
 
-    let config = Config { keepalive: None, ..impatient() };
-    let (client, outcome, mut far) = alone(config, 64);
+    let config = Config { keepalive: None, ..short_timeouts() };
+    let (client, outcome, mut far) = client_with_raw_peer(config, 64);
     far.write_all(&[0, 0, 1, 0, 0, 0, 0, 0]).await.unwrap();
     let (mut sink, _response) = client.open_http(&request("/"), false).unwrap();
     sink.send(Bytes::from_static(&[0; 1000])).await.unwrap();
-    assert_eq!(soon(outcome).await.unwrap(), Err(LinkError::TooSlow("write")));
+    assert_eq!(within_timeout(outcome).await.unwrap(), Err(LinkError::TooSlow("write")));
 }
 
 /// On a slow path, the PING is queued behind the data that was sent before it.
 #[tokio::test(start_paused = true)]
 async fn silent_peer_stays_alive_while_it_reads() {
-    let (client, mut outcome, mut far) = alone(Config::default(), 4 << 10);
+    let (client, mut outcome, mut far) = client_with_raw_peer(Config::default(), 4 << 10);
     let (mut wire, floor) = (BytesMut::new(), Settings::FLOOR);
     let wide = Settings { stream_window: 1 << 20, connection_window: 1 << 20, ..floor };
     Frame::Settings(wide).encode(&mut wire, &floor).unwrap();
@@ -340,7 +340,7 @@ async fn silent_peer_stays_alive_while_it_reads() {
 
 #[tokio::test]
 async fn idle_links_stay_open() {
-    let (client, server, near, far) = link(impatient(), 64 << 10);
+    let (client, server, near, far) = link(short_timeouts(), 64 << 10);
     tokio::time::sleep(Duration::from_millis(300)).await;
     assert!(client.is_open() && !near.is_finished() && !far.is_finished());
     drop((client, server));
@@ -348,24 +348,24 @@ async fn idle_links_stay_open() {
 
 #[tokio::test]
 async fn protocol_violation_sends_goaway_and_closes() {
-    let (client, outcome, mut far) = alone(Config::default(), 1 << 20);
+    let (client, outcome, mut far) = client_with_raw_peer(Config::default(), 1 << 20);
     let (_sink, response) = client.open_http(&request("/"), true).unwrap();
     let mut space = vec![0; 1 << 10];
-    soon(far.read(&mut space)).await.unwrap();
+    within_timeout(far.read(&mut space)).await.unwrap();
     far.write_all(&[0, 0, 0x42, 0, 0, 0, 0, 0]).await.unwrap();
     let unknown = LinkError::UnknownKind { found: 0x42 };
-    assert_eq!(soon(response).await.unwrap_err(), unknown);
-    assert_eq!(soon(outcome).await.unwrap(), Err(unknown));
+    assert_eq!(within_timeout(response).await.unwrap_err(), unknown);
+    assert_eq!(within_timeout(outcome).await.unwrap(), Err(unknown));
     let mut sent = Vec::new();
-    soon(far.read_to_end(&mut sent)).await.unwrap();
+    within_timeout(far.read_to_end(&mut sent)).await.unwrap();
     assert!(sent.ends_with(&[0, 8, 0x0a, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1]), "{sent:?}");
 }
 
 #[tokio::test]
 async fn frames_queued_together_share_one_write() {
-    let (client, _outcome, mut far) = alone(Config::default(), 1 << 20);
+    let (client, _outcome, mut far) = client_with_raw_peer(Config::default(), 1 << 20);
     let mut space = vec![0; 1 << 16];
-    let hello = soon(far.read(&mut space)).await.unwrap();
+    let hello = within_timeout(far.read(&mut space)).await.unwrap();
     assert_eq!(hello, HEADER + 42);
     let tasks: Vec<_> = (0..10)
         .map(|_| {
@@ -373,7 +373,7 @@ async fn frames_queued_together_share_one_write() {
             tokio::spawn(async move { client.open_http(&request("/"), true).unwrap() })
         })
         .collect();
-    let read = soon(far.read(&mut space)).await.unwrap();
+    let read = within_timeout(far.read(&mut space)).await.unwrap();
     let (mut decoder, mut bytes, mut frames) = (Decoder::default(), &space[..read], 0);
     while decoder.next(&mut bytes, &Settings::FLOOR).unwrap().is_some() {
         frames += 1;
@@ -400,14 +400,14 @@ async fn idle_link_releases_buffers_after_burst() {
                 }
             };
             let body = Bytes::from(vec![at as u8; 50_000]);
-            let sending = sink.send_body(Parts::full(body.clone()));
+            let sending = sink.send_body(TestBody::full(body.clone()));
             let (sent, answer) = tokio::join!(sending, response);
             sent.unwrap();
             assert!(collect(answer.unwrap().1).await.unwrap().data == body);
         });
     }
     let (mut most, mut done) = (0, false);
-    soon(std::future::poll_fn(|cx| {
+    within_timeout(std::future::poll_fn(|cx| {
         for driver in [&mut near, &mut far] {
             let ended = std::pin::Pin::new(driver).poll(cx);
             assert!(ended.is_pending(), "the link stays: {ended:?}");
@@ -429,7 +429,7 @@ async fn idle_link_releases_buffers_after_burst() {
     .await;
     assert!(most > 64 << 10, "{most} at most");
     drop((near, far));
-    soon(echoing).await.unwrap();
+    within_timeout(echoing).await.unwrap();
 }
 
 #[tokio::test]
@@ -478,7 +478,7 @@ async fn reading_pauses_when_client_stops_reading_responses() {
     };
     tokio::select! {
         ended = &mut driving => panic!("the link ended: {ended:?}"),
-        () = soon(taking) => {}
+        () = within_timeout(taking) => {}
     }
     // All requests read in one turn get a response, so the stream limit bounds the buffered output.
     assert!(most.get() < 48 << 20, "{} bytes were held", most.get());

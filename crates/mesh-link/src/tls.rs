@@ -15,8 +15,8 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::{fmt, io, mem};
 
-pub use handshake::{Shaken, accept, connect};
-use record::{Opened, Records};
+pub use handshake::{HandshakeOutput, accept, connect};
+use record::{DecryptOutcome, RecordLayer};
 use tokio::io::{AsyncBufRead, AsyncRead, AsyncWrite, ReadBuf};
 use tokio_rustls::rustls;
 use tokio_util::io::poll_read_buf;
@@ -27,7 +27,7 @@ use crate::limits::{BATCH_SIZE, SLOW_BATCH_SIZE, TLS_BUFFER_SIZE};
 /// same error.
 pub struct Session<IO> {
     io: IO,
-    records: Box<Records>,
+    records: Box<RecordLayer>,
     /// Received records: decrypted before offset `next`, and still encrypted from there on.
     input: Vec<u8>,
     next: usize,
@@ -46,13 +46,13 @@ pub struct Session<IO> {
 
 thread_local! {
     /// A buffer shared by all sessions on a worker thread, so that it stays in the CPU cache.
-    static SPARE: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
+    static SPARE_BUFFER: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
 }
 
 impl<IO> Session<IO> {
     /// Creates a session from a completed handshake on `io`.
-    pub fn new(io: IO, shaken: Shaken) -> Self {
-        let Shaken { records, rest: input, .. } = shaken;
+    pub fn new(io: IO, shaken: HandshakeOutput) -> Self {
+        let HandshakeOutput { records, rest: input, .. } = shaken;
         let (plain, output, batch, ended) = (0..0, Vec::new(), BATCH_SIZE, None);
         Self { io, records, input, next: 0, plain, output, written: 0, batch, ended, shut: false }
     }
@@ -61,16 +61,16 @@ impl<IO> Session<IO> {
 impl<IO: AsyncRead + Unpin> Session<IO> {
     /// Reads more input after any buffered partial record. While the read is pending, the session
     /// retains only that partial record.
-    fn poll_more(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+    fn poll_read_more(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.input.drain(..mem::take(&mut self.next));
         if self.input.capacity() < TLS_BUFFER_SIZE {
-            let part = mem::replace(&mut self.input, lend());
+            let part = mem::replace(&mut self.input, take_spare_buffer());
             self.input.extend_from_slice(&part);
         }
         let read = poll_read_buf(Pin::new(&mut self.io), cx, &mut self.input);
         if read.is_pending() {
             let part = self.input.clone();
-            SPARE.set(mem::replace(&mut self.input, part));
+            SPARE_BUFFER.set(mem::replace(&mut self.input, part));
         }
         Poll::Ready(match ready!(read)? {
             // RFC 8446 §6.1: without close_notify, the data may have been truncated.
@@ -89,11 +89,11 @@ impl<IO: AsyncRead + Unpin> AsyncBufRead for Session<IO> {
             }
             let at = this.next;
             match this.records.open(&mut this.input[at..]) {
-                Ok(Opened::Incomplete) => ready!(this.poll_more(cx))?,
-                Ok(Opened::Record { plain, len }) => {
+                Ok(DecryptOutcome::Incomplete) => ready!(this.poll_read_more(cx))?,
+                Ok(DecryptOutcome::Record { plain, len }) => {
                     (this.plain, this.next) = (at + plain.start..at + plain.end, at + len);
                 }
-                Ok(Opened::Closed) => this.ended = Some(Ok(())),
+                Ok(DecryptOutcome::Closed) => this.ended = Some(Ok(())),
                 Err(error) => this.ended = Some(Err(error)),
             }
         }
@@ -131,16 +131,16 @@ impl<IO: AsyncWrite + Unpin> Session<IO> {
             }
         }
         self.written = 0;
-        SPARE.set(mem::take(&mut self.output));
+        SPARE_BUFFER.set(mem::take(&mut self.output));
         Poll::Ready(Ok(()))
     }
 
     /// Calls `seal` to fill the output buffer, which must be empty. Partial output is discarded on
     /// failure.
-    fn fill<T>(
-        &mut self, seal: impl FnOnce(&mut Records, &mut Vec<u8>) -> Result<T, rustls::Error>,
+    fn fill_output<T>(
+        &mut self, seal: impl FnOnce(&mut RecordLayer, &mut Vec<u8>) -> Result<T, rustls::Error>,
     ) -> io::Result<T> {
-        let mut output = lend();
+        let mut output = take_spare_buffer();
         let sealed = seal(&mut self.records, &mut output).inspect_err(|_| self.shut = true);
         let sealed = sealed.map_err(to_io)?;
         self.output = output;
@@ -165,7 +165,7 @@ impl<IO: AsyncWrite + Unpin> AsyncWrite for Session<IO> {
         }
         ready!(this.poll_output(cx))?;
         let batch = this.batch;
-        let taken = this.fill(|records, output| records.seal(bufs, batch, output))?;
+        let taken = this.fill_output(|records, output| records.seal(bufs, batch, output))?;
         // Output that the transport cannot accept yet stays buffered until the next write or flush.
         this.batch = if this.poll_output(cx)?.is_ready() { BATCH_SIZE } else { SLOW_BATCH_SIZE };
         Poll::Ready(Ok(taken))
@@ -186,7 +186,7 @@ impl<IO: AsyncWrite + Unpin> AsyncWrite for Session<IO> {
         ready!(this.poll_output(cx))?;
         if !mem::replace(&mut this.shut, true) {
             let why = this.ended.clone().and_then(Result::err);
-            this.fill(|records, output| records.close(why.as_ref(), output))?;
+            this.fill_output(|records, output| records.close(why.as_ref(), output))?;
             ready!(this.poll_output(cx))?;
         }
         Pin::new(&mut this.io).poll_shutdown(cx)
@@ -200,8 +200,8 @@ impl<IO> fmt::Debug for Session<IO> {
 }
 
 /// Returns an empty buffer with capacity for one batch.
-fn lend() -> Vec<u8> {
-    let mut buffer = SPARE.take();
+fn take_spare_buffer() -> Vec<u8> {
+    let mut buffer = SPARE_BUFFER.take();
     buffer.clear();
     buffer.reserve_exact(TLS_BUFFER_SIZE);
     buffer

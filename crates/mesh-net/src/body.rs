@@ -1,5 +1,7 @@
 //! Reads complete HTTP bodies and detects truncation.
 
+#[doc(hidden)]
+pub use crate::compat::body_aliases::*;
 use std::error::Error;
 
 use bytes::Bytes;
@@ -9,7 +11,7 @@ use hyper::body::Body;
 /// The error for a body that does not have its declared length.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("only {found} of {announced} bytes came")]
-pub struct BrokeOff {
+pub struct TruncatedBody {
     /// The number of bytes received.
     pub found: u64,
     /// The value of `content-length`.
@@ -24,7 +26,7 @@ pub struct BrokeOff {
 ///
 /// # Errors
 /// Returns `TruncatedBody`, `http_body_util::LengthLimitError` or the connection's error.
-pub async fn whole<B>(body: B, max: usize) -> Result<Bytes, Box<dyn Error + Send + Sync>>
+pub async fn read_whole<B>(body: B, max: usize) -> Result<Bytes, Box<dyn Error + Send + Sync>>
 where
     B: Body<Error: Into<Box<dyn Error + Send + Sync>>>,
 {
@@ -32,7 +34,7 @@ where
     let bytes = Limited::new(body, max).collect().await?.to_bytes();
     let found = bytes.len() as u64;
     match announced.filter(|announced| *announced != found) {
-        Some(announced) => Err(BrokeOff { found, announced }.into()),
+        Some(announced) => Err(TruncatedBody { found, announced }.into()),
         None => Ok(bytes),
     }
 }
@@ -51,9 +53,9 @@ mod tests {
     use super::*;
 
     /// A body that ends before its declared length without an error.
-    struct Short(Full<Bytes>);
+    struct ShortBody(Full<Bytes>);
 
-    impl Body for Short {
+    impl Body for ShortBody {
         type Data = Bytes;
         type Error = Infallible;
 
@@ -70,10 +72,10 @@ mod tests {
 
     #[tokio::test]
     async fn truncated_body_is_an_error() {
-        let short = whole(Short(Full::from("four")), 100).await.unwrap_err();
-        assert_eq!(short.downcast_ref(), Some(&BrokeOff { found: 4, announced: 10 }));
-        assert_eq!(whole(Full::<Bytes>::from("four"), 4).await.unwrap(), "four");
-        let long = whole(Full::<Bytes>::from("five!"), 4).await.unwrap_err();
+        let short = read_whole(ShortBody(Full::from("four")), 100).await.unwrap_err();
+        assert_eq!(short.downcast_ref(), Some(&TruncatedBody { found: 4, announced: 10 }));
+        assert_eq!(read_whole(Full::<Bytes>::from("four"), 4).await.unwrap(), "four");
+        let long = read_whole(Full::<Bytes>::from("five!"), 4).await.unwrap_err();
         assert!(long.is::<LengthLimitError>());
     }
 }

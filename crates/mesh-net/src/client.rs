@@ -32,11 +32,13 @@ mod shared;
 mod tap;
 mod watch;
 
+#[doc(hidden)]
+pub use crate::compat::client_aliases::*;
 pub use builder::{ClientBuilder, Trust};
 pub use duplex::{StreamReceiver, StreamSender};
 pub use error::{ClientError, ErrorKind};
-pub use request::{Answer, Client, Consistency, ReadOptions, Wait};
-pub use tap::Tapped;
+pub use request::{Response, Client, Consistency, ReadOptions, Wait};
+pub use tap::TapStream;
 pub use watch::Watch;
 
 pub use crate::limits::client::{

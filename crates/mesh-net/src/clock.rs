@@ -5,7 +5,7 @@ use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use mesh_core::time::UnixMillis;
 
-use crate::limits::clock::{KNOWN_FOR, READ_WITHIN};
+use crate::limits::clock::{READING_CACHED_FOR, READ_WITHIN};
 
 /// Returns the current time. A clock set before 1970 reads as 0.
 pub fn now() -> UnixMillis {
@@ -24,16 +24,16 @@ pub fn now_ns() -> u64 {
 pub fn of(instant: Instant) -> UnixMillis {
     thread_local! {
         /// The last reading: an instant and its time in nanoseconds since 1970.
-        static KNOWN: Cell<Option<(Instant, u64)>> = const { Cell::new(None) };
+        static LAST_READING: Cell<Option<(Instant, u64)>> = const { Cell::new(None) };
     }
     let since = |(then, ns): (Instant, u64)| {
-        let passed = instant.checked_duration_since(then).filter(|passed| *passed < KNOWN_FOR)?;
+        let passed = instant.checked_duration_since(then).filter(|passed| *passed < READING_CACHED_FOR)?;
         Some(ns.saturating_add(passed.subsec_nanos().into()))
     };
-    let ns = KNOWN.get().and_then(since).unwrap_or_else(|| {
+    let ns = LAST_READING.get().and_then(since).unwrap_or_else(|| {
         let (before, ns) = (Instant::now(), now_ns());
         // If the thread was preempted between the two reads, caching them would preserve the error.
-        KNOWN.set((before.elapsed() < READ_WITHIN).then_some((before, ns)));
+        LAST_READING.set((before.elapsed() < READ_WITHIN).then_some((before, ns)));
         ns
     });
     UnixMillis(ns / 1_000_000)
@@ -47,7 +47,7 @@ mod tests {
 
     #[test]
     fn recent_instant_is_converted_from_the_cached_reading() {
-        let (first, soon) = (now(), || Instant::now() + KNOWN_FOR / 2);
+        let (first, soon) = (now(), || Instant::now() + READING_CACHED_FOR / 2);
         // A preempted reading is not cached, so try several times.
         let is_ahead = |_| of(Instant::now()) >= first && of(soon()) > now();
         assert!((0..100).any(is_ahead));

@@ -154,7 +154,7 @@ fn write_parts(path: &Path, mode: u32, parts: &[&[u8]]) -> Result<(), FileError>
     let failed = |source| FileError::Io { action: "write", path: path.to_owned(), source };
     let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
     let parent = parent.unwrap_or(Path::new("."));
-    let beside = beside(path, parent);
+    let beside = temp_path(path, parent);
     let written = write_new(&beside, mode, parts).and_then(|()| fs::rename(&beside, path));
     if let Err(source) = written {
         // Ignore a cleanup failure, so that the original error is reported.
@@ -174,7 +174,7 @@ fn write_new(path: &Path, mode: u32, parts: &[&[u8]]) -> io::Result<()> {
 }
 
 /// Returns a temporary path in the same directory that no concurrent write in any process uses.
-fn beside(path: &Path, parent: &Path) -> PathBuf {
+fn temp_path(path: &Path, parent: &Path) -> PathBuf {
     static NEXT: AtomicU64 = AtomicU64::new(0);
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let (pid, next) = (std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));

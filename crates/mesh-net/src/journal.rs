@@ -53,9 +53,9 @@ impl Journal {
 
     /// Sends a line. If the journal does not accept it, falls back to standard error, which also
     /// goes to the journal.
-    fn send(&self, line: &Line, event: &Event<'_>) {
+    fn send(&self, line: &JournalLine, event: &Event<'_>) {
         let (level, target) = (*event.metadata().level(), event.metadata().target());
-        let Line { text, fields } = line;
+        let JournalLine { text, fields } = line;
         let program = &self.program;
         let frame = format!(
             "PRIORITY={}\nSYSLOG_IDENTIFIER={program}\nMESH_TARGET={target}\nMESSAGE={level:>5} {target}: {text}\n{fields}",
@@ -82,7 +82,7 @@ pub(crate) struct Stderr;
 
 impl io::Write for Stderr {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        match at_once(io::stderr(), line) {
+        match send_or_drop(io::stderr(), line) {
             Err(Errno::NOTSOCK) => io::stderr().write(line),
             sent => Ok(sent?),
         }
@@ -94,7 +94,7 @@ impl io::Write for Stderr {
 }
 
 /// Sends `line` without blocking. If the buffer is full, drops the line and reports success.
-fn at_once(to: impl AsFd, line: &[u8]) -> Result<usize, Errno> {
+fn send_or_drop(to: impl AsFd, line: &[u8]) -> Result<usize, Errno> {
     match send(to, line, SendFlags::NOSIGNAL | SendFlags::DONTWAIT) {
         Err(Errno::AGAIN) => Ok(line.len()),
         sent => sent,
@@ -103,7 +103,7 @@ fn at_once(to: impl AsFd, line: &[u8]) -> Result<usize, Errno> {
 
 impl<S: Subscriber> Layer<S> for Journal {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
-        let mut line = Line::default();
+        let mut line = JournalLine::default();
         event.record(&mut line);
         self.send(&line, event);
     }
@@ -122,12 +122,12 @@ pub(crate) fn priority(level: Level) -> u8 {
 /// An event's readable text and its journal fields. Values never contain a newline, which would
 /// allow injecting another field.
 #[derive(Debug, Default)]
-struct Line {
+struct JournalLine {
     text: String,
     fields: String,
 }
 
-impl Line {
+impl JournalLine {
     fn add(&mut self, field: &Field, plain: fmt::Arguments<'_>, quoted: fmt::Arguments<'_>) {
         if self.text.len() + self.fields.len() > LINE_BYTES_MAX {
             return;
@@ -150,7 +150,7 @@ impl Line {
     }
 }
 
-impl Visit for Line {
+impl Visit for JournalLine {
     fn record_str(&mut self, field: &Field, value: &str) {
         self.add(field, format_args!("{value}"), format_args!("{value:?}"));
     }
@@ -200,7 +200,7 @@ mod tests {
 
         let (near, _silent) = UnixStream::pair().unwrap();
         let line = [b'x'; 1000];
-        assert!((0..10_000).all(|_| at_once(&near, &line) == Ok(line.len())));
+        assert!((0..10_000).all(|_| send_or_drop(&near, &line) == Ok(line.len())));
     }
 
     #[test]

@@ -6,9 +6,9 @@ pub(crate) mod notify {
     use std::time::Duration;
 
     /// Send timeout for notifications that are sent only once.
-    pub(crate) const ONCE: Duration = Duration::from_secs(1);
+    pub(crate) const ONE_SHOT_TIMEOUT: Duration = Duration::from_secs(1);
     /// Send timeout for notifications that are repeated soon anyway.
-    pub(crate) const AGAIN_SOON: Duration = Duration::ZERO;
+    pub(crate) const REPEATED_TIMEOUT: Duration = Duration::ZERO;
 }
 
 pub(crate) mod listeners {
@@ -21,7 +21,7 @@ pub(crate) mod listeners {
     pub(crate) const NAME_BYTES_MAX: usize = 255;
     /// How long to wait for systemd to close a socket that was removed from its store.
     pub(crate) const FREE_WITHIN: Duration = Duration::from_secs(2);
-    pub(crate) const FREE_LOOK: Duration = Duration::from_millis(20);
+    pub(crate) const FREE_POLL: Duration = Duration::from_millis(20);
 }
 
 pub(crate) mod journal {
@@ -74,7 +74,7 @@ pub(crate) mod client {
     /// Maximum backoff after repeated errors.
     pub(crate) const ERROR_PAUSE_MAX: Duration = Duration::from_secs(10);
     /// Idle timeout of a tap stream. The server sends a keepalive every second.
-    pub(crate) const SILENCE_MAX: Duration = Duration::from_secs(10);
+    pub(crate) const TAP_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 }
 
 pub(crate) mod tls {
@@ -103,7 +103,7 @@ pub(crate) mod clock {
     use std::time::Duration;
 
     /// How long a wall-clock reading is cached. Must be less than a second.
-    pub(crate) const KNOWN_FOR: Duration = Duration::from_millis(100);
+    pub(crate) const READING_CACHED_FOR: Duration = Duration::from_millis(100);
     /// A reading that took longer than this is not cached.
     pub(crate) const READ_WITHIN: Duration = Duration::from_micros(100);
 }
@@ -115,7 +115,7 @@ pub(crate) mod otlp {
     pub(crate) const BATCH_MAX: usize = 512;
     pub(crate) const BATCH_WAIT: Duration = Duration::from_secs(2);
     /// How often the queue is polled. It must be able to hold the items that arrive in between.
-    pub(crate) const LOOK_EVERY: Duration = Duration::from_millis(500);
+    pub(crate) const POLL_EVERY: Duration = Duration::from_millis(500);
     /// Maximum attempts to send a batch. The backoff starts at `PAUSE` and doubles.
     pub(crate) const TRIES: u32 = 4;
     pub(crate) const PAUSE: Duration = Duration::from_millis(500);
@@ -126,7 +126,7 @@ pub(crate) mod otlp {
     /// Maximum bytes logged of a collector's message.
     pub(crate) const REASON_BYTES_MAX: usize = 1 << 10;
     /// Timeout for sending the last batch at shutdown.
-    pub(crate) const LAST_WITHIN: Duration = Duration::from_secs(1);
+    pub(crate) const FINAL_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
     /// Maximum size of the headers file. `AUTHORITIES_BYTES_MAX` limits the CA certificates file.
     pub(crate) const HEADERS_BYTES_MAX: u64 = 64 << 10;
     pub(crate) const AUTHORITIES_BYTES_MAX: u64 = 4 << 20;

@@ -24,29 +24,29 @@ use rustix::net::{
     sockopt,
 };
 
-use crate::limits::listeners::{BACKLOG, FREE_LOOK, FREE_WITHIN, NAME_BYTES_MAX};
+use crate::limits::listeners::{BACKLOG, FREE_POLL, FREE_WITHIN, NAME_BYTES_MAX};
 use crate::notify;
 
 /// The listening sockets of one process, shared by all clones.
 ///
 /// By default they belong only to this process and are closed when their listener is dropped.
 #[derive(Clone, Debug, Default)]
-pub struct Listeners(Arc<Mutex<State>>);
+pub struct Listeners(Arc<Mutex<ListenersState>>);
 
 #[derive(Debug, Default)]
-struct State {
-    keeper: Keeper,
+struct ListenersState {
+    keeper: FdStore,
     /// Sockets inherited from the previous process and not yet claimed.
-    given: BTreeMap<Place, OwnedFd>,
+    given: BTreeMap<ListenAddress, OwnedFd>,
     /// Duplicates of the sockets in use, so that they can be handed over.
-    open: BTreeMap<Place, OwnedFd>,
+    open: BTreeMap<ListenAddress, OwnedFd>,
     /// The sockets that systemd stores.
-    kept: BTreeSet<Place>,
+    kept: BTreeSet<ListenAddress>,
 }
 
 /// Where copies of the sockets are stored for the next process.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Keeper {
+enum FdStore {
     /// They are not stored.
     #[default]
     Nobody,
@@ -60,7 +60,7 @@ enum Keeper {
 
 /// A socket's listen address, which identifies it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Place {
+enum ListenAddress {
     Tcp(SocketAddr),
     Udp(SocketAddr),
     Unix(PathBuf),
@@ -76,7 +76,7 @@ pub struct Listening<S> {
 
 #[derive(Debug)]
 struct Claim {
-    place: Place,
+    place: ListenAddress,
     of: Listeners,
 }
 
@@ -91,7 +91,7 @@ impl<S> Deref for Listening<S> {
 impl Drop for Claim {
     fn drop(&mut self) {
         let mut state = self.of.lock();
-        if state.keeper != Keeper::Left {
+        if state.keeper != FdStore::Left {
             state.open.remove(&self.place);
         }
     }
@@ -102,9 +102,9 @@ impl Listeners {
     /// Call this only once.
     pub fn of_service() -> Self {
         let listeners = Self::default();
-        if notify::is_heard() {
-            listeners.lock().keeper = Keeper::Manager;
-            listeners.adopt(mesh_sys::inherited::take(passed()));
+        if notify::is_enabled() {
+            listeners.lock().keeper = FdStore::Manager;
+            listeners.adopt(mesh_sys::inherited::take(passed_fd_count()));
         }
         listeners
     }
@@ -113,7 +113,7 @@ impl Listeners {
     /// through `adopt`.
     pub fn of_successor() -> Self {
         let listeners = Self::default();
-        listeners.lock().keeper = Keeper::Later;
+        listeners.lock().keeper = FdStore::Later;
         listeners
     }
 
@@ -121,7 +121,7 @@ impl Listeners {
     pub fn adopt(&self, sockets: Vec<OwnedFd>) {
         let mut state = self.lock();
         for socket in sockets {
-            match Place::of(&socket) {
+            match ListenAddress::of(&socket) {
                 Some(place) => {
                     state.kept.insert(place.clone());
                     state.given.insert(place, socket);
@@ -136,7 +136,7 @@ impl Listeners {
     /// # Errors
     /// Returns the kernel's error.
     pub fn tcp(&self, address: SocketAddr) -> io::Result<Listening<TcpListener>> {
-        self.listen(Place::Tcp(address), || {
+        self.listen(ListenAddress::Tcp(address), || {
             let socket = new_socket(address, SocketType::STREAM)?;
             // Allow binding while an earlier process's connections are in TIME_WAIT. A live
             // listener on the port still prevents it.
@@ -152,7 +152,7 @@ impl Listeners {
     /// # Errors
     /// Returns the kernel's error.
     pub fn udp(&self, address: SocketAddr) -> io::Result<Listening<UdpSocket>> {
-        self.listen(Place::Udp(address), || {
+        self.listen(ListenAddress::Udp(address), || {
             let socket = new_socket(address, SocketType::DGRAM)?;
             bind(&socket, &address)?;
             Ok(socket)
@@ -167,10 +167,10 @@ impl Listeners {
     pub fn unix(
         &self, path: &Path, make: impl Fn() -> io::Result<UnixListener>,
     ) -> io::Result<Listening<UnixListener>> {
-        let place = Place::Unix(path.to_owned());
+        let place = ListenAddress::Unix(path.to_owned());
         if !path.exists() {
             // The file was removed, so no client could connect to the inherited socket.
-            self.lock().give_up(&place);
+            self.lock().close_inherited(&place);
         }
         self.listen(place, || {
             let socket = make()?;
@@ -180,20 +180,20 @@ impl Listeners {
     }
 
     fn listen<S: From<OwnedFd>>(
-        &self, place: Place, make: impl Fn() -> io::Result<OwnedFd>,
+        &self, place: ListenAddress, make: impl Fn() -> io::Result<OwnedFd>,
     ) -> io::Result<Listening<S>> {
         let mut state = self.lock();
         let socket = match state.given.remove(&place) {
             Some(socket) => socket,
             None => match make() {
-                Err(why) if why.kind() == io::ErrorKind::AddrInUse && state.give_way(&place) => {
-                    once_free(make)?
+                Err(why) if why.kind() == io::ErrorKind::AddrInUse && state.close_conflicting(&place) => {
+                    retry_until_free(make)?
                 }
                 made => made?,
             },
         };
         // A port chosen by the kernel differs on the next start, so it is not stored.
-        if state.keeper != Keeper::Nobody && !place.is_any_port() {
+        if state.keeper != FdStore::Nobody && !place.is_any_port() {
             state.open.insert(place.clone(), socket.try_clone()?);
         }
         let of = self.clone();
@@ -202,7 +202,7 @@ impl Listeners {
 
     /// Returns whether the sockets stay open after this process exits.
     pub fn outlive(&self) -> bool {
-        self.lock().keeper != Keeper::Nobody
+        self.lock().keeper != FdStore::Nobody
     }
 
     /// Duplicates all sockets for a successor.
@@ -217,7 +217,7 @@ impl Listeners {
     /// Returns whether systemd's store matches the open sockets.
     pub fn is_settled(&self) -> bool {
         let state = self.lock();
-        state.keeper != Keeper::Manager
+        state.keeper != FdStore::Manager
             || (state.open.keys().all(|place| state.kept.contains(place))
                 && state.gone().next().is_none())
     }
@@ -226,9 +226,9 @@ impl Listeners {
     /// periodically, because failed updates are retried. Blocks for up to a second if systemd is
     /// not reading.
     pub fn settle(&self) {
-        let (new, old) = self.lock().owed();
+        let (new, old) = self.lock().pending_store_changes();
         for (place, socket) in new {
-            match notify::keep(&place.name(), socket.as_fd()) {
+            match notify::store_fd(&place.name(), socket.as_fd()) {
                 Ok(()) => drop(self.lock().kept.insert(place)),
                 Err(error) => {
                     tracing::warn!(%error, "the service manager was not told of a socket");
@@ -237,7 +237,7 @@ impl Listeners {
             }
         }
         for place in old {
-            if notify::forget(&place.name()).is_err() {
+            if notify::remove_fd(&place.name()).is_err() {
                 return;
             }
             self.lock().kept.remove(&place);
@@ -255,8 +255,8 @@ impl Listeners {
     /// accepts.
     pub fn lead(&self) {
         let mut state = self.lock();
-        if state.keeper == Keeper::Later {
-            state.keeper = Keeper::Manager;
+        if state.keeper == FdStore::Later {
+            state.keeper = FdStore::Manager;
         }
     }
 
@@ -264,8 +264,8 @@ impl Listeners {
     /// one.
     pub fn leave(&self) {
         let mut state = self.lock();
-        if state.keeper != Keeper::Nobody {
-            state.keeper = Keeper::Left;
+        if state.keeper != FdStore::Nobody {
+            state.keeper = FdStore::Left;
         }
     }
 
@@ -279,49 +279,49 @@ impl Listeners {
         drop(handed);
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, ListenersState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl State {
+impl ListenersState {
     /// Returns the sockets to add to systemd's store, and those to remove from it.
-    fn owed(&self) -> (Vec<(Place, OwnedFd)>, Vec<Place>) {
-        if self.keeper != Keeper::Manager {
+    fn pending_store_changes(&self) -> (Vec<(ListenAddress, OwnedFd)>, Vec<ListenAddress>) {
+        if self.keeper != FdStore::Manager {
             return (Vec::new(), Vec::new());
         }
         let new = self.open.iter().filter(|(place, _)| !self.kept.contains(place));
-        let copy = |(place, fd): (&Place, &OwnedFd)| Some((place.clone(), fd.try_clone().ok()?));
+        let copy = |(place, fd): (&ListenAddress, &OwnedFd)| Some((place.clone(), fd.try_clone().ok()?));
         (new.filter_map(copy).collect(), self.gone().cloned().collect())
     }
 
     /// Returns the stored sockets that are no longer open.
-    fn gone(&self) -> impl Iterator<Item = &Place> {
+    fn gone(&self) -> impl Iterator<Item = &ListenAddress> {
         let is_open =
-            |place: &Place| self.open.contains_key(place) || self.given.contains_key(place);
+            |place: &ListenAddress| self.open.contains_key(place) || self.given.contains_key(place);
         self.kept.iter().filter(move |place| !is_open(place))
     }
 
     /// Closes the inherited sockets that conflict with `place` on the same port. Returns whether
     /// there were any.
-    fn give_way(&mut self, place: &Place) -> bool {
-        let others = self.given.keys().filter(|other| other.is_in_the_way_of(place));
-        let others: Vec<Place> = others.cloned().collect();
-        others.iter().for_each(|other| self.give_up(other));
+    fn close_conflicting(&mut self, place: &ListenAddress) -> bool {
+        let others = self.given.keys().filter(|other| other.conflicts_with(place));
+        let others: Vec<ListenAddress> = others.cloned().collect();
+        others.iter().for_each(|other| self.close_inherited(other));
         !others.is_empty()
     }
 
     /// Closes the inherited socket at `place`, and removes systemd's copy, which would otherwise
     /// keep listening.
-    fn give_up(&mut self, place: &Place) {
+    fn close_inherited(&mut self, place: &ListenAddress) {
         let had = self.given.remove(place).is_some();
-        if had && self.keeper == Keeper::Manager && notify::forget(&place.name()).is_ok() {
+        if had && self.keeper == FdStore::Manager && notify::remove_fd(&place.name()).is_ok() {
             self.kept.remove(place);
         }
     }
 }
 
-impl Place {
+impl ListenAddress {
     /// Returns the address that the kernel reports for `socket`, or `None` if it is not listening.
     fn of(socket: &OwnedFd) -> Option<Self> {
         let name = getsockname(socket).ok()?;
@@ -355,7 +355,7 @@ impl Place {
         matches!(self, Self::Tcp(address) | Self::Udp(address) if address.port() == 0)
     }
 
-    fn is_in_the_way_of(&self, other: &Self) -> bool {
+    fn conflicts_with(&self, other: &Self) -> bool {
         match (self, other) {
             (Self::Tcp(one), Self::Tcp(other)) | (Self::Udp(one), Self::Udp(other)) => {
                 let is_any = one.ip().is_unspecified() || other.ip().is_unspecified();
@@ -368,12 +368,12 @@ impl Place {
 
 /// Retries `make` until the address is free, because systemd closes its copies shortly after being
 /// notified.
-fn once_free(make: impl Fn() -> io::Result<OwnedFd>) -> io::Result<OwnedFd> {
+fn retry_until_free(make: impl Fn() -> io::Result<OwnedFd>) -> io::Result<OwnedFd> {
     let until = Instant::now() + FREE_WITHIN;
     loop {
         match make() {
             Err(why) if why.kind() == io::ErrorKind::AddrInUse && Instant::now() < until => {
-                std::thread::sleep(FREE_LOOK);
+                std::thread::sleep(FREE_POLL);
             }
             made => return made,
         }
@@ -386,7 +386,7 @@ fn new_socket(address: SocketAddr, kind: SocketType) -> io::Result<OwnedFd> {
 }
 
 /// Returns the number of file descriptors that systemd passed to this process.
-fn passed() -> u32 {
+fn passed_fd_count() -> u32 {
     let number = |name: &str| std::env::var(name).ok()?.parse::<u32>().ok();
     let ours = number("LISTEN_PID") == Some(std::process::id());
     number("LISTEN_FDS").filter(|_| ours).unwrap_or(0)

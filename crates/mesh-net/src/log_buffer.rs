@@ -15,9 +15,9 @@ use crate::clock;
 use crate::limits::recent::{LINE_BYTES_MAX, LINES_BYTES_MAX};
 
 /// The daemon's own log.
-static LOG: Lines = Lines::new();
+static LOG: LogBuffer = LogBuffer::new();
 /// The access log, kept separately so that its volume does not displace other lines.
-static ACCESS: Lines = Lines::new();
+static ACCESS: LogBuffer = LogBuffer::new();
 
 /// The log target of access log lines.
 const ACCESS_TARGET: &str = "mesh::access";
@@ -32,16 +32,16 @@ pub fn access_log() -> String {
     ACCESS.text()
 }
 
-struct Lines(Mutex<Kept>);
+struct LogBuffer(Mutex<BufferedLines>);
 
-struct Kept {
+struct BufferedLines {
     lines: VecDeque<(UnixMillis, String)>,
     bytes: usize,
 }
 
-impl Lines {
+impl LogBuffer {
     const fn new() -> Self {
-        Self(Mutex::new(Kept { lines: VecDeque::new(), bytes: 0 }))
+        Self(Mutex::new(BufferedLines { lines: VecDeque::new(), bytes: 0 }))
     }
 
     fn push(&self, at: UnixMillis, line: &[u8]) {
@@ -65,24 +65,24 @@ impl Lines {
 
 /// A `MakeWriter` that stores each log line in the ring.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Keep;
+pub(crate) struct MakeBufferWriter;
 
 /// Writes one line to a ring.
-pub(crate) struct Keeper(&'static Lines);
+pub(crate) struct BufferWriter(&'static LogBuffer);
 
-impl MakeWriter<'_> for Keep {
-    type Writer = Keeper;
+impl MakeWriter<'_> for MakeBufferWriter {
+    type Writer = BufferWriter;
 
-    fn make_writer(&self) -> Keeper {
-        Keeper(&LOG)
+    fn make_writer(&self) -> BufferWriter {
+        BufferWriter(&LOG)
     }
 
-    fn make_writer_for(&self, of: &Metadata<'_>) -> Keeper {
-        Keeper(if of.target() == ACCESS_TARGET { &ACCESS } else { &LOG })
+    fn make_writer_for(&self, of: &Metadata<'_>) -> BufferWriter {
+        BufferWriter(if of.target() == ACCESS_TARGET { &ACCESS } else { &LOG })
     }
 }
 
-impl io::Write for Keeper {
+impl io::Write for BufferWriter {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         self.0.push(clock::now(), line);
         Ok(line.len())
@@ -103,7 +103,7 @@ mod tests {
 
     #[test]
     fn newest_lines_are_kept_within_the_limit() {
-        let lines = Lines::new();
+        let lines = LogBuffer::new();
         let long = "x".repeat(2 * LINE_BYTES_MAX);
         for number in 0..2 * LINES_BYTES_MAX / LINE_BYTES_MAX {
             lines.push(UnixMillis(0), format!("{number} {long}\n").as_bytes());
@@ -117,13 +117,13 @@ mod tests {
 
     #[test]
     fn access_log_is_buffered_separately() {
-        let subscriber = tracing_subscriber::fmt().with_writer(Keep).finish();
+        let subscriber = tracing_subscriber::fmt().with_writer(MakeBufferWriter).finish();
         tracing::subscriber::with_default(subscriber, || {
             tracing::info!("an event of this test");
             tracing::info!(target: "mesh::access", "a call of this test");
         });
         assert!(log().contains("an event of this test") && !log().contains("a call of this"));
         assert!(access_log().contains("a call of this test"));
-        Keeper(&ACCESS).flush().unwrap();
+        BufferWriter(&ACCESS).flush().unwrap();
     }
 }

@@ -1,5 +1,7 @@
 //! Prometheus exposition for a daemon: format negotiation, encoding and process metrics.
 
+#[doc(hidden)]
+pub use crate::compat::metrics_aliases::*;
 use std::fmt::{self, Write as _};
 use std::fs;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -20,14 +22,14 @@ use crate::limits::metrics::NATIVE_BUCKETS_MAX;
 
 /// An encoded metrics response.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Page {
+pub struct MetricsResponse {
     /// Its media type.
     pub kind: &'static str,
     /// Its body.
     pub body: Vec<u8>,
 }
 
-impl Page {
+impl MetricsResponse {
     /// Returns the body as text, if it is in a text format.
     pub fn text(&self) -> Option<&str> {
         str::from_utf8(&self.body).ok().filter(|_| [OPENMETRICS, TEXT].contains(&self.kind))
@@ -36,7 +38,7 @@ impl Page {
 
 /// An error encoding metrics.
 #[derive(Debug, thiserror::Error)]
-pub enum PageError {
+pub enum MetricsEncodeError {
     /// Encoding as text failed.
     #[error("cannot write metrics as text")]
     Text(#[from] fmt::Error),
@@ -71,7 +73,7 @@ impl Format {
 ///
 /// # Errors
 /// The same as `encode`.
-pub fn page(registry: &Registry, accept: &str) -> Result<Page, PageError> {
+pub fn page(registry: &Registry, accept: &str) -> Result<MetricsResponse, MetricsEncodeError> {
     encode(registry, Format::negotiate(accept, Format::OpenMetrics))
 }
 
@@ -79,17 +81,17 @@ pub fn page(registry: &Registry, accept: &str) -> Result<Page, PageError> {
 ///
 /// # Errors
 /// `MetricsEncodeError` if an encoder fails.
-pub fn encode(registry: &Registry, format: Format) -> Result<Page, PageError> {
+pub fn encode(registry: &Registry, format: Format) -> Result<MetricsResponse, MetricsEncodeError> {
     let openmetrics = || {
         let mut text = String::new();
         text::encode(&mut text, registry).map(|()| text)
     };
     Ok(match format {
-        Format::Text => Page { kind: TEXT, body: to_prometheus_text(&openmetrics()?)?.into() },
-        Format::OpenMetrics => Page { kind: OPENMETRICS, body: openmetrics()?.into() },
+        Format::Text => MetricsResponse { kind: TEXT, body: to_prometheus_text(&openmetrics()?)?.into() },
+        Format::OpenMetrics => MetricsResponse { kind: OPENMETRICS, body: openmetrics()?.into() },
         Format::Protobuf => {
-            let body = prometheus_protobuf::encode_to_vec(registry).map_err(PageError::Protobuf)?;
-            Page { kind: PROTOBUF, body }
+            let body = prometheus_protobuf::encode_to_vec(registry).map_err(MetricsEncodeError::Protobuf)?;
+            MetricsResponse { kind: PROTOBUF, body }
         }
     })
 }
@@ -171,17 +173,17 @@ pub fn register_build(registry: &mut Registry, version: &'static str) {
 /// Registers the `process_*` metrics.
 pub fn register_process(registry: &mut Registry) {
     let started = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    registry.register_collector(Box::new(Process { started }));
+    registry.register_collector(Box::new(ProcessCollector { started }));
 }
 
 /// Collects this process's resource usage at scrape time, under the standard `process_*` names.
 #[derive(Debug)]
-struct Process {
+struct ProcessCollector {
     /// The start time, since the Unix epoch.
     started: Duration,
 }
 
-impl Collector for Process {
+impl Collector for ProcessCollector {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
         let help = "Processor time used";
         let counter = ConstCounter::new(processor_seconds());

@@ -45,15 +45,15 @@ pub fn to_buffer<'a, T: Serialize + ?Sized>(
 /// # Errors
 /// The same as `to_vec`.
 pub fn len<T: Serialize + ?Sized>(value: &T) -> Result<usize, PackError> {
-    let mut counted = Counted(0);
+    let mut counted = CountingWriter(0);
     rmp_serde::encode::write_named(&mut counted, value).map_err(PackError::Write)?;
     Ok(counted.0)
 }
 
 /// A writer that counts bytes and discards them.
-struct Counted(usize);
+struct CountingWriter(usize);
 
-impl std::io::Write for Counted {
+impl std::io::Write for CountingWriter {
     #[inline]
     fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
         self.0 += bytes.len();

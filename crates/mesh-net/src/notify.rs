@@ -1,5 +1,7 @@
 //! Sends notifications to systemd (`sd_notify`). Does nothing without `NOTIFY_SOCKET`.
 
+#[doc(hidden)]
+pub use crate::compat::notify_aliases::*;
 use std::ffi::OsStr;
 use std::io;
 use std::os::fd::BorrowedFd;
@@ -10,33 +12,33 @@ use std::time::Duration;
 
 use sd_notify::NotifyState;
 
-use crate::limits::notify::{AGAIN_SOON, ONCE};
+use crate::limits::notify::{REPEATED_TIMEOUT, ONE_SHOT_TIMEOUT};
 
 /// Notifies systemd that the daemon is ready.
 pub fn ready() {
-    send(&[NotifyState::Ready], ONCE);
+    send(&[NotifyState::Ready], ONE_SHOT_TIMEOUT);
 }
 
 /// Notifies systemd that the daemon is stopping.
 pub fn stopping() {
-    send(&[NotifyState::Stopping], ONCE);
+    send(&[NotifyState::Stopping], ONE_SHOT_TIMEOUT);
 }
 
 /// Notifies systemd that the daemon is reloading. Call `ready` when it has finished.
 pub fn reloading() {
     match NotifyState::monotonic_usec_now() {
-        Ok(now) => send(&[NotifyState::Reloading, now], ONCE),
+        Ok(now) => send(&[NotifyState::Reloading, now], ONE_SHOT_TIMEOUT),
         Err(error) => tracing::warn!(%error, "cannot read the monotonic clock"),
     }
 }
 
 /// Notifies systemd that the successor `pid` has become the main process.
 pub fn main_pid(pid: u32) {
-    send(&[NotifyState::MainPid(pid)], ONCE);
+    send(&[NotifyState::MainPid(pid)], ONE_SHOT_TIMEOUT);
 }
 
 /// Returns whether systemd accepts notifications from this process.
-pub fn is_heard() -> bool {
+pub fn is_enabled() -> bool {
     std::env::var_os("NOTIFY_SOCKET").is_some()
 }
 
@@ -45,28 +47,28 @@ pub fn is_heard() -> bool {
 ///
 /// # Errors
 /// Fails if the notification cannot be sent.
-pub fn keep(name: &str, socket: BorrowedFd<'_>) -> io::Result<()> {
+pub fn store_fd(name: &str, socket: BorrowedFd<'_>) -> io::Result<()> {
     // Without FDPOLL=0, systemd would poll the socket and discard it on an error.
-    tell_now(&format!("FDSTORE=1\nFDNAME={name}\nFDPOLL=0\n"), &[socket])
+    send_checked(&format!("FDSTORE=1\nFDNAME={name}\nFDPOLL=0\n"), &[socket])
 }
 
 /// Removes the socket `name` from systemd's store, which closes systemd's copy.
 ///
 /// # Errors
 /// Fails if the notification cannot be sent.
-pub fn forget(name: &str) -> io::Result<()> {
-    tell_now(&format!("FDSTOREREMOVE=1\nFDNAME={name}\n"), &[])
+pub fn remove_fd(name: &str) -> io::Result<()> {
+    send_checked(&format!("FDSTOREREMOVE=1\nFDNAME={name}\n"), &[])
 }
 
-fn tell_now(lines: &str, sockets: &[BorrowedFd<'_>]) -> io::Result<()> {
+fn send_checked(lines: &str, sockets: &[BorrowedFd<'_>]) -> io::Result<()> {
     let place = std::env::var_os("NOTIFY_SOCKET");
-    place.map_or(Ok(()), |place| tell(&place, lines, sockets, ONCE))
+    place.map_or(Ok(()), |place| send_datagram(&place, lines, sockets, ONE_SHOT_TIMEOUT))
 }
 
 /// Shows `text` in `systemctl status`, as one line.
 pub fn status(text: &str) {
     let line = text.replace(['\n', '\r'], " ");
-    send(&[NotifyState::Status(&line)], AGAIN_SOON);
+    send(&[NotifyState::Status(&line)], REPEATED_TIMEOUT);
 }
 
 /// Pings the systemd watchdog at a third of its timeout, whenever `healthy` returns true.
@@ -78,7 +80,7 @@ pub async fn watchdog<F: Future<Output = bool>>(healthy: impl Fn() -> F) {
     loop {
         ticks.tick().await;
         if healthy().await {
-            send(&[NotifyState::Watchdog], AGAIN_SOON);
+            send(&[NotifyState::Watchdog], REPEATED_TIMEOUT);
         } else {
             tracing::warn!("unhealthy, the watchdog is not fed");
         }
@@ -89,9 +91,9 @@ pub async fn watchdog<F: Future<Output = bool>>(healthy: impl Fn() -> F) {
 fn send(state: &[NotifyState<'_>], patience: Duration) {
     let Some(place) = std::env::var_os("NOTIFY_SOCKET") else { return };
     let lines: String = state.iter().map(|one| format!("{one}\n")).collect();
-    match tell(&place, &lines, &[], patience) {
+    match send_datagram(&place, &lines, &[], patience) {
         Ok(()) => {}
-        Err(error) if error.kind() == io::ErrorKind::WouldBlock && patience == AGAIN_SOON => {
+        Err(error) if error.kind() == io::ErrorKind::WouldBlock && patience == REPEATED_TIMEOUT => {
             tracing::debug!("the service manager does not read");
         }
         Err(error) => tracing::warn!(%error, "cannot notify the service manager"),
@@ -103,7 +105,7 @@ fn send(state: &[NotifyState<'_>], patience: Duration) {
 ///
 /// If systemd stops reading, its socket fills up and a plain send would block a shared thread
 /// forever. This waits for at most `patience`.
-fn tell(
+fn send_datagram(
     place: &OsStr, lines: &str, sockets: &[BorrowedFd<'_>], patience: Duration,
 ) -> io::Result<()> {
     let address = match place.as_bytes().strip_prefix(b"@") {
@@ -136,10 +138,10 @@ mod tests {
         // Use a separate thread, so that blocking forever fails the test.
         std::thread::spawn(move || {
             let status =
-                |number| tell(place.as_os_str(), &format!("STATUS={number}\n"), &[], AGAIN_SOON);
+                |number| send_datagram(place.as_os_str(), &format!("STATUS={number}\n"), &[], REPEATED_TIMEOUT);
             let told =
                 (0..).find_map(|number| status(number).err().map(|why| (number, why.kind())));
-            let once = tell(place.as_os_str(), "STOPPING=1\n", &[], Duration::from_millis(50));
+            let once = send_datagram(place.as_os_str(), "STOPPING=1\n", &[], Duration::from_millis(50));
             say.send((told, once.map_err(|why| why.kind())))
         });
         let (told, once) = heard.recv_timeout(Duration::from_secs(20)).expect("it waits");

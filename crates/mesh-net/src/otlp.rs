@@ -24,8 +24,8 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::files::{FileError, read_bounded};
 use crate::limits::otlp::{
-    ANSWER_BYTES_MAX, AUTHORITIES_BYTES_MAX, BATCH_MAX, BATCH_WAIT, HEADERS_BYTES_MAX, LAST_WITHIN,
-    LOOK_EVERY, PAUSE, PAUSE_MAX, TRIES, WARN_EVERY,
+    ANSWER_BYTES_MAX, AUTHORITIES_BYTES_MAX, BATCH_MAX, BATCH_WAIT, HEADERS_BYTES_MAX, FINAL_FLUSH_TIMEOUT,
+    POLL_EVERY, PAUSE, PAUSE_MAX, TRIES, WARN_EVERY,
 };
 use crate::telemetry::Chain;
 
@@ -107,7 +107,7 @@ impl OtlpError {
 
 /// Fills a batch from `items`. It polls periodically, because a wakeup per item would cost more
 /// than the item itself and take that time from request handling on the same core.
-async fn gather<T>(items: &mut mpsc::Receiver<T>, batch: &mut Vec<T>) {
+async fn fill_batch<T>(items: &mut mpsc::Receiver<T>, batch: &mut Vec<T>) {
     let until = Instant::now() + BATCH_WAIT;
     loop {
         while batch.len() < BATCH_MAX {
@@ -120,7 +120,7 @@ async fn gather<T>(items: &mut mpsc::Receiver<T>, batch: &mut Vec<T>) {
         if batch.len() >= BATCH_MAX || Instant::now() >= until {
             return;
         }
-        sleep(LOOK_EVERY).await;
+        sleep(POLL_EVERY).await;
     }
 }
 
@@ -149,7 +149,7 @@ impl Exporter {
     ) {
         let (mut batch, mut leaving) = (Vec::new(), None);
         tokio::select! {
-            () = self.follow(path, (&mut items, &mut batch, &mut leaving), &encode, &lost) => return,
+            () = self.export_loop(path, (&mut items, &mut batch, &mut leaving), &encode, &lost) => return,
             () = stop => {}
         }
         // Flush the remaining items with a single attempt and a short deadline.
@@ -157,7 +157,7 @@ impl Exporter {
             batch.push(item);
         }
         let rest = (!batch.is_empty()).then(|| (batch.len(), Bytes::from(encode(batch))));
-        let by = Instant::now() + LAST_WITHIN;
+        let by = Instant::now() + FINAL_FLUSH_TIMEOUT;
         for (count, body) in leaving.into_iter().chain(rest) {
             match timeout_at(by, self.send(path, body)).await {
                 Ok(Ok(0)) => {}
@@ -167,7 +167,7 @@ impl Exporter {
         }
     }
 
-    async fn follow<T>(
+    async fn export_loop<T>(
         &self, path: &str,
         (items, batch, leaving): (&mut mpsc::Receiver<T>, &mut Vec<T>, &mut Option<(usize, Bytes)>),
         encode: &impl Fn(Vec<T>) -> Vec<u8>, lost: &impl Fn(usize),
@@ -175,7 +175,7 @@ impl Exporter {
         let mut is_well = true;
         while let Some(first) = items.recv().await {
             batch.push(first);
-            gather(items, batch).await;
+            fill_batch(items, batch).await;
             let count = batch.len();
             let body = Bytes::from(encode(mem::take(batch)));
             *leaving = Some((count, body.clone()));

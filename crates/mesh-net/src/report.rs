@@ -61,12 +61,12 @@ impl Files {
 /// Returns the serializer's error.
 pub fn json(value: &impl Serialize) -> Result<String, serde_json::Error> {
     let mut value = serde_json::to_value(value)?;
-    hide(&mut value, false);
+    redact_strings(&mut value, false);
     Ok(redact_keys(&serde_json::to_string_pretty(&value)?).into_owned())
 }
 
 /// Redacts the strings in `value` whose names suggest a secret, or all of them if `all` is set.
-fn hide(value: &mut Value, all: bool) {
+fn redact_strings(value: &mut Value, all: bool) {
     let is_named = |name: Option<&Value>| name.and_then(Value::as_str).is_some_and(is_secret);
     match value {
         Value::String(text) if all => REDACTED.clone_into(text),
@@ -74,17 +74,17 @@ fn hide(value: &mut Value, all: bool) {
             // A header as a `[name, value]` pair.
             let of_secret = items.len() == 2 && is_named(items.first());
             let items = items.iter_mut().enumerate();
-            items.for_each(|(at, item)| hide(item, all || (of_secret && at == 1)));
+            items.for_each(|(at, item)| redact_strings(item, all || (of_secret && at == 1)));
         }
         Value::Object(fields) => {
             // A header as an object with `name` and `value`.
             let of_secret = is_named(fields.get("name"));
             for (name, field) in fields {
                 if name == "headers" {
-                    hide_values(field);
+                    redact_header_values(field);
                 }
                 let own = field.is_string() && is_secret(name);
-                hide(field, all || own || (of_secret && name == "value"));
+                redact_strings(field, all || own || (of_secret && name == "value"));
             }
         }
         Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => {}
@@ -93,10 +93,10 @@ fn hide(value: &mut Value, all: bool) {
 
 /// Redacts all header values in policy, because any of them may be a credential regardless of its
 /// name. The names are kept.
-fn hide_values(headers: &mut Value) {
+fn redact_header_values(headers: &mut Value) {
     match headers {
         // Descend into the request and response sections and their set and add lists.
-        Value::Object(changes) => changes.values_mut().for_each(hide_values),
+        Value::Object(changes) => changes.values_mut().for_each(redact_header_values),
         Value::Array(items) => {
             for item in items {
                 let value = match item {
@@ -104,7 +104,7 @@ fn hide_values(headers: &mut Value) {
                     item => item.get_mut("value"),
                 };
                 if let Some(value) = value {
-                    hide(value, true);
+                    redact_strings(value, true);
                 }
             }
         }

@@ -5,6 +5,8 @@
 
 mod read;
 
+#[doc(hidden)]
+pub use crate::compat::settings_aliases::*;
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::fmt;
@@ -102,7 +104,7 @@ impl Table {
     }
 }
 
-fn unknown(keys: &[Key], name: &str) -> String {
+fn unknown_key_message(keys: &[Key], name: &str) -> String {
     let distance = |key: &Key| (strsim::damerau_levenshtein(name, key.name), key.name);
     let near = keys.iter().map(distance).min();
     match near.filter(|(distance, near)| *distance <= (near.len() / 3).max(1)) {
@@ -120,19 +122,19 @@ pub struct Settings {
     table: &'static Table,
     name: String,
     text: String,
-    given: BTreeMap<&'static str, Given>,
-    tables: BTreeMap<&'static str, Vec<Named>>,
+    given: BTreeMap<&'static str, RawValue>,
+    tables: BTreeMap<&'static str, Vec<NamedTable>>,
 }
 
 /// One named table of a setting that may have several.
 #[derive(Clone, Debug)]
-pub struct Named {
+pub struct NamedTable {
     name: String,
     span: Range<usize>,
-    given: BTreeMap<&'static str, Given>,
+    given: BTreeMap<&'static str, RawValue>,
 }
 
-impl Named {
+impl NamedTable {
     /// Returns the table's name.
     pub fn name(&self) -> &str {
         &self.name
@@ -145,7 +147,7 @@ impl Named {
 }
 
 #[derive(Clone, Debug)]
-struct Given {
+struct RawValue {
     text: String,
     /// The location in the file, or `None` for a flag or an environment variable.
     span: Option<Range<usize>>,
@@ -168,7 +170,7 @@ impl Settings {
             SettingsError(vec![settings.at(span, error.message().to_owned())])
         })?;
         let mut wrong = Vec::new();
-        settings.take("", root.get_ref(), &mut wrong);
+        settings.read_table("", root.get_ref(), &mut wrong);
         if wrong.is_empty() { Ok(settings) } else { Err(SettingsError(wrong)) }
     }
 
@@ -177,7 +179,7 @@ impl Settings {
     pub fn set(&mut self, key: &str, text: String) {
         if let Some(key) = self.table.find(key) {
             self.tables.remove(key.name);
-            self.given.insert(key.name, Given { text, span: None });
+            self.given.insert(key.name, RawValue { text, span: None });
         }
     }
 
@@ -187,67 +189,67 @@ impl Settings {
     }
 
     /// Creates an error for a setting, pointing to where it was set.
-    fn wrong(&self, key: &Key, message: String) -> Wrong {
+    fn problem_for(&self, key: &Key, message: String) -> SettingProblem {
         match self.given.get(key.name).and_then(|given| given.span.clone()) {
             Some(span) => self.at(span, message),
-            None => Wrong::InFlag { flag: key.flag(), env: self.table.env(key), message },
+            None => SettingProblem::InFlag { flag: key.flag(), env: self.table.env(key), message },
         }
     }
 
-    fn take(&mut self, prefix: &str, table: &DeTable<'_>, wrong: &mut Vec<Wrong>) {
+    fn read_table(&mut self, prefix: &str, table: &DeTable<'_>, wrong: &mut Vec<SettingProblem>) {
         for (key, value) in table {
             let name = format!("{prefix}{}", key.get_ref());
             if let (DeValue::Table(inner), true) = (value.get_ref(), self.table.is_section(&name)) {
-                self.take(&format!("{name}."), inner, wrong);
+                self.read_table(&format!("{name}."), inner, wrong);
                 continue;
             }
             let Some(known) = self.table.find(&name) else {
-                wrong.push(self.at(key.span(), unknown(self.table.keys, &name)));
+                wrong.push(self.at(key.span(), unknown_key_message(self.table.keys, &name)));
                 continue;
             };
             if let (Kind::TextOrTables(keys), DeValue::Table(all)) = (known.kind, value.get_ref()) {
-                let tables = all.iter().map(|(key, value)| self.named(keys, key, value, wrong));
+                let tables = all.iter().map(|(key, value)| self.read_named_table(keys, key, value, wrong));
                 let tables = tables.collect();
                 self.tables.insert(known.name, tables);
-            } else if let Some(given) = self.given(known, value, wrong) {
+            } else if let Some(given) = self.raw_value(known, value, wrong) {
                 self.given.insert(known.name, given);
             }
         }
     }
 
     /// Converts `value` to the raw value of the key `known`, or records a type mismatch.
-    fn given(&self, known: &Key, value: &Value<'_>, wrong: &mut Vec<Wrong>) -> Option<Given> {
+    fn raw_value(&self, known: &Key, value: &Value<'_>, wrong: &mut Vec<SettingProblem>) -> Option<RawValue> {
         let text = as_text(known.kind, value);
         if text.is_none() {
             wrong.push(self.at(value.span(), mismatch(known)));
         }
-        text.map(|text| Given { text, span: Some(value.span()) })
+        text.map(|text| RawValue { text, span: Some(value.span()) })
     }
 
     /// Parses one named table that may contain `keys`.
-    fn named(
+    fn read_named_table(
         &self, keys: &'static [Key], name: &Spanned<Cow<'_, str>>, value: &Value<'_>,
-        wrong: &mut Vec<Wrong>,
-    ) -> Named {
+        wrong: &mut Vec<SettingProblem>,
+    ) -> NamedTable {
         let (span, name) = (name.span(), name.get_ref().to_string());
         let mut given = BTreeMap::new();
         if let DeValue::Table(table) = value.get_ref() {
             for (key, value) in table {
                 match keys.iter().find(|known| *known.name == **key.get_ref()) {
-                    None => wrong.push(self.at(key.span(), unknown(keys, key.get_ref()))),
+                    None => wrong.push(self.at(key.span(), unknown_key_message(keys, key.get_ref()))),
                     Some(known) => {
-                        given.extend(self.given(known, value, wrong).map(|own| (known.name, own)));
+                        given.extend(self.raw_value(known, value, wrong).map(|own| (known.name, own)));
                     }
                 }
             }
         } else {
             wrong.push(self.at(value.span(), format!("{name} has another type, expected a table")));
         }
-        Named { name, span, given }
+        NamedTable { name, span, given }
     }
 
-    fn at(&self, span: Range<usize>, message: String) -> Wrong {
-        Wrong::InFile(Diagnostic::at(&self.name, &self.text, span, message))
+    fn at(&self, span: Range<usize>, message: String) -> SettingProblem {
+        SettingProblem::InFile(Diagnostic::at(&self.name, &self.text, span, message))
     }
 }
 
@@ -276,11 +278,11 @@ fn mismatch(key: &Key) -> String {
 /// All problems found in the settings.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{}", lines(.0))]
-pub struct SettingsError(pub Vec<Wrong>);
+pub struct SettingsError(pub Vec<SettingProblem>);
 
 /// One problem in the settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Wrong {
+pub enum SettingProblem {
     /// A problem at a location in the file.
     InFile(Diagnostic),
     /// A problem in a flag or an environment variable.
@@ -296,7 +298,7 @@ pub enum Wrong {
     Missing(String),
 }
 
-impl fmt::Display for Wrong {
+impl fmt::Display for SettingProblem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::InFile(diagnostic) => write!(f, "{diagnostic}"),
@@ -306,6 +308,6 @@ impl fmt::Display for Wrong {
     }
 }
 
-fn lines(wrong: &[Wrong]) -> String {
+fn lines(wrong: &[SettingProblem]) -> String {
     wrong.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n")
 }

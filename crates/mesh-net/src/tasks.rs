@@ -105,7 +105,7 @@ impl<E: std::error::Error + Send + 'static> Tasks<E> {
         loop {
             match self.set.join_next_with_id().await {
                 Some(ended) => {
-                    if let Some(error) = self.judge(ended) {
+                    if let Some(error) = self.record_exit(ended) {
                         return error;
                     }
                 }
@@ -125,7 +125,7 @@ impl<E: std::error::Error + Send + 'static> Tasks<E> {
         while let Ok(Some(ended)) =
             tokio::time::timeout_at(deadline, self.set.join_next_with_id()).await
         {
-            let error = self.judge(ended);
+            let error = self.record_exit(ended);
             first = first.or(error);
         }
         let mut names: Vec<_> = self.names.values().copied().collect();
@@ -135,7 +135,7 @@ impl<E: std::error::Error + Send + 'static> Tasks<E> {
         first.or(slow).map_or(Ok(()), Err)
     }
 
-    fn judge(&mut self, ended: Result<(Id, Result<(), E>), JoinError>) -> Option<TaskError<E>> {
+    fn record_exit(&mut self, ended: Result<(Id, Result<(), E>), JoinError>) -> Option<TaskError<E>> {
         let id = ended.as_ref().map_or_else(JoinError::id, |(id, _)| *id);
         let name = self.names.remove(&id).unwrap_or("unknown");
         match ended {

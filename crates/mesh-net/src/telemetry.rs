@@ -17,7 +17,7 @@ use tracing_subscriber::registry::LookupSpan;
 use tracing_subscriber::util::SubscriberInitExt;
 
 use crate::journal::{Journal, Stderr, priority};
-use crate::log_buffer::Keep;
+use crate::log_buffer::MakeBufferWriter;
 
 /// The environment variable that overrides the level, such as `debug` or `mesh_net=trace,info`.
 pub const LEVEL_VARIABLE: &str = "MESH_LOG";
@@ -90,23 +90,23 @@ pub fn init_at(format: LogFormat, level: &str) -> Result<(), TelemetryError> {
         // If the journal's socket is unavailable, lines still reach it through standard error.
         if let Ok(journal) = Journal::open() {
             let kept =
-                tracing_subscriber::fmt::layer().with_writer(Keep).with_ansi(false).without_time();
+                tracing_subscriber::fmt::layer().with_writer(MakeBufferWriter).with_ansi(false).without_time();
             let all = tracing_subscriber::registry().with(filter).with(journal).with(kept);
             return all.try_init().map_err(TelemetryError::Init);
         }
     }
     let lines = tracing_subscriber::fmt()
         .with_env_filter(filter)
-        .with_writer((|| Stderr).and(Keep))
+        .with_writer((|| Stderr).and(MakeBufferWriter))
         .with_ansi(std::io::stderr().is_terminal());
     match (format, to_journal) {
         (LogFormat::Json, true) => {
-            lines.json().flatten_event(true).map_event_format(Graded).finish().try_init()
+            lines.json().flatten_event(true).map_event_format(WithPriority).finish().try_init()
         }
         (LogFormat::Json, false) => lines.json().flatten_event(true).finish().try_init(),
         // The journal adds its own timestamps.
         (LogFormat::Text, true) => {
-            lines.without_time().map_event_format(Graded).finish().try_init()
+            lines.without_time().map_event_format(WithPriority).finish().try_init()
         }
         (LogFormat::Text, false) => lines.finish().try_init(),
     }
@@ -122,9 +122,9 @@ fn is_journal(output: impl AsFd) -> bool {
 
 /// Prefixes each line with its priority (sd-daemon(3)), so that `journalctl -p warning` can filter
 /// by it.
-struct Graded<F>(F);
+struct WithPriority<F>(F);
 
-impl<F, S, N> FormatEvent<S, N> for Graded<F>
+impl<F, S, N> FormatEvent<S, N> for WithPriority<F>
 where
     F: FormatEvent<S, N>,
     S: Subscriber + for<'a> LookupSpan<'a>,
@@ -239,7 +239,7 @@ mod tests {
             .with_writer(move || writer.clone())
             .without_time()
             .with_ansi(false)
-            .map_event_format(Graded)
+            .map_event_format(WithPriority)
             .finish();
         tracing::subscriber::with_default(subscriber, || {
             tracing::warn!("careful");

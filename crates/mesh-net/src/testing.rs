@@ -179,7 +179,7 @@ impl TestCa {
 }
 
 /// Sets the validity period of `params` in seconds from now. Negative values are in the past.
-pub fn set_life(params: &mut CertificateParams, from_seconds: i64, to_seconds: i64) {
+pub fn set_validity(params: &mut CertificateParams, from_seconds: i64, to_seconds: i64) {
     let now = OffsetDateTime::now_utc();
     params.not_before = now + time::Duration::seconds(from_seconds);
     params.not_after = now + time::Duration::seconds(to_seconds);
@@ -215,7 +215,7 @@ fn authority(name: &str, id: Option<&SpiffeId>) -> CertificateParams {
 fn leaf_params(id: &SpiffeId) -> CertificateParams {
     let mut params = CertificateParams::default();
     params.distinguished_name = rcgen::DistinguishedName::new();
-    set_life(&mut params, -300, 24 * 3600);
+    set_validity(&mut params, -300, 24 * 3600);
     params.serial_number = Some(serial());
     params.is_ca = IsCa::ExplicitNoCa;
     params.subject_alt_names = vec![uri_name(&id.to_string())];

@@ -18,7 +18,7 @@ use std::sync::{Arc, LazyLock};
 pub use config::{
     ClientAuth, Expected, Resolver, SvidBySni, client_config, pinned_client_config, server_config,
 };
-pub(crate) use error::rustls_in;
+pub(crate) use error::find_rustls_error;
 pub use error::{TlsError, describe};
 pub use profile::{PeerIdentity, peer_identity};
 use rustls::crypto::CryptoProvider;

@@ -13,37 +13,37 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 /// A stream that yields once before the first write after a flush. It buffers nothing itself: its
 /// writer does, and has more data by the time it is woken.
 #[derive(Debug)]
-pub struct Gathered<T> {
+pub struct CoalescingStream<T> {
     stream: T,
-    turn: Turn,
+    turn: WritePhase,
 }
 
 /// What has happened since the last write was flushed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Turn {
+enum WritePhase {
     Nothing,
     Waited,
     Wrote,
 }
 
-impl<T> Gathered<T> {
+impl<T> CoalescingStream<T> {
     /// Wraps `stream`.
     pub fn new(stream: T) -> Self {
-        Self { stream, turn: Turn::Nothing }
+        Self { stream, turn: WritePhase::Nothing }
     }
 
     /// Yields once, so that ready tasks run first. No timer is involved.
     fn poll_turn(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        if self.turn != Turn::Nothing {
-            self.turn = Turn::Wrote;
+        if self.turn != WritePhase::Nothing {
+            self.turn = WritePhase::Wrote;
             return Poll::Ready(());
         }
-        self.turn = Turn::Waited;
+        self.turn = WritePhase::Waited;
         pin!(tokio::task::yield_now()).poll(cx)
     }
 }
 
-impl<T: AsyncRead + Unpin> AsyncRead for Gathered<T> {
+impl<T: AsyncRead + Unpin> AsyncRead for CoalescingStream<T> {
     fn poll_read(
         mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
@@ -51,7 +51,7 @@ impl<T: AsyncRead + Unpin> AsyncRead for Gathered<T> {
     }
 }
 
-impl<T: AsyncWrite + Unpin> AsyncWrite for Gathered<T> {
+impl<T: AsyncWrite + Unpin> AsyncWrite for CoalescingStream<T> {
     fn poll_write(
         self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8],
     ) -> Poll<io::Result<usize>> {
@@ -73,8 +73,8 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for Gathered<T> {
         ready!(Pin::new(&mut self.stream).poll_flush(cx))?;
         // Only reset after a write, or a writer that flushes before each write would never make
         // progress.
-        if self.turn == Turn::Wrote {
-            self.turn = Turn::Nothing;
+        if self.turn == WritePhase::Wrote {
+            self.turn = WritePhase::Nothing;
         }
         Poll::Ready(Ok(()))
     }
@@ -94,7 +94,7 @@ mod tests {
 
     #[tokio::test]
     async fn first_write_after_flush_yields_to_other_tasks() {
-        let mut gathered = Gathered::new(Vec::new());
+        let mut gathered = CoalescingStream::new(Vec::new());
         for waits in [true, false, true] {
             let other = tokio::spawn(async {});
             gathered.write_all(b"x").await.unwrap();

@@ -14,7 +14,7 @@ use mesh_core::flow::{
     Class, FlowKey, FlowReport1, FlowsTaken1, Gap, Latency, Sums, Verdict, Wire,
 };
 use mesh_core::policy::LimitId;
-use mesh_core::query::{Ask1, Part, Question, TapFilter, TappedCall, TappedCalls, Told1, Unask1};
+use mesh_core::query::{QueryV1, ResponsePart, AgentQuery, TapFilter, TappedCall, TappedCalls, QueryResponseV1, CancelQueryV1};
 use mesh_core::quota::Demand;
 use mesh_core::resource::{EndpointsDelta, ResourceKey};
 use mesh_core::revision::Revision;
@@ -47,7 +47,7 @@ fn sample() -> World {
     world.node("app-2", &["*"], 2);
     world.host("app-1", "orders-1", "orders", &[("version", "1")]);
     world.host("app-2", "orders-2", "orders", &[]);
-    world.done(&server(), set_liveness("app-2", Liveness::Suspect));
+    world.apply_ok(&server(), set_liveness("app-2", Liveness::Suspect));
     world.policy("orders.toml", POLICY);
     world
 }
@@ -83,10 +83,10 @@ fn to_agent() -> Vec<ToAgent> {
             lease_ms: 6_000,
             shares: [(limit(), 250_000)].into(),
         }),
-        ToAgent::Ask(Ask1 { id: 7, question: Question::Proxy, time_ms: 8_000 }),
-        ToAgent::Ask(Ask1 { id: 8, question: Question::Report, time_ms: 8_000 }),
-        ToAgent::Ask(Ask1 { id: 9, question: Question::Tap(tap()), time_ms: 30_000 }),
-        ToAgent::Unask(Unask1 { id: 9 }),
+        ToAgent::Ask(QueryV1 { id: 7, question: AgentQuery::Proxy, time_ms: 8_000 }),
+        ToAgent::Ask(QueryV1 { id: 8, question: AgentQuery::Report, time_ms: 8_000 }),
+        ToAgent::Ask(QueryV1 { id: 9, question: AgentQuery::Tap(tap()), time_ms: 30_000 }),
+        ToAgent::Unask(CancelQueryV1 { id: 9 }),
         ToAgent::FlowsTaken(FlowsTaken1 { process: 3, number: 9 }),
         ToAgent::Drained(Drained1 { number: 3, known: true }),
     ];
@@ -105,7 +105,7 @@ fn tap() -> TapFilter {
     }
 }
 
-fn told() -> Vec<ToServer> {
+fn query_responses() -> Vec<ToServer> {
     let call = TappedCall {
         at: START,
         side: "inbound".to_owned(),
@@ -122,9 +122,9 @@ fn told() -> Vec<ToServer> {
         ..TappedCall::default()
     };
     let calls = TappedCalls { calls: vec![call], left_out: 3 };
-    let failed = Part::Failed("it stops".to_owned());
-    let parts = [Part::Piece(vec![1, 2]), Part::Calls(calls), Part::End, failed];
-    parts.map(|part| ToServer::Told(Told1 { id: 9, part })).into()
+    let failed = ResponsePart::Failed("it stops".to_owned());
+    let parts = [ResponsePart::Piece(vec![1, 2]), ResponsePart::Calls(calls), ResponsePart::End, failed];
+    parts.map(|part| ToServer::Told(QueryResponseV1 { id: 9, part })).into()
 }
 
 /// Returns a delta in which one instance fails and another is removed.
@@ -133,8 +133,8 @@ fn delta(mut world: World) -> EndpointsDelta {
     world.host("app-1", "orders-3", "orders", &[]);
     world.host("app-1", "orders-4", "orders", &[]);
     let before = compile::endpoints(&world.state, &orders);
-    world.done(&agent("app-1"), set_health("app-1", &[("orders-1", Health::Critical)]));
-    world.done(&agent("app-1"), sync("app-1", Vec::new(), &["orders-3"]));
+    world.apply_ok(&agent("app-1"), set_health("app-1", &[("orders-1", Health::Critical)]));
+    world.apply_ok(&agent("app-1"), sync("app-1", Vec::new(), &["orders-3"]));
     EndpointsDelta::between(&before, &compile::endpoints(&world.state, &orders)).unwrap()
 }
 
@@ -178,7 +178,7 @@ fn to_server() -> Vec<ToServer> {
         ToServer::Health(HealthReport1 { changes }),
         ToServer::Demands(Demands1 { number: 9, limits: [(limit(), demand)].into() }),
     ];
-    all.extend(told());
+    all.extend(query_responses());
     all.push(ToServer::Flows(flows()));
     all.push(ToServer::Drain(Drain1 { number: 3, instances: vec![name("orders-1")] }));
     all
@@ -207,7 +207,7 @@ fn limit() -> LimitId {
     name("limit.orders/all")
 }
 
-fn held<M: Message + PartialEq + std::fmt::Debug>(file: &str, all: &[Kind], messages: &[M]) {
+fn assert_golden<M: Message + PartialEq + std::fmt::Debug>(file: &str, all: &[Kind], messages: &[M]) {
     let mut kinds: Vec<Kind> = messages.iter().map(Message::kind_of).collect();
     kinds.dedup();
     assert_eq!(kinds, all, "one of each");
@@ -229,10 +229,10 @@ fn held<M: Message + PartialEq + std::fmt::Debug>(file: &str, all: &[Kind], mess
 
 #[test]
 fn messages_to_agents_match_golden_bytes() {
-    held("to_agent.hex", ToAgent::KINDS, &to_agent());
+    assert_golden("to_agent.hex", ToAgent::KINDS, &to_agent());
 }
 
 #[test]
 fn messages_to_servers_match_golden_bytes() {
-    held("to_server.hex", ToServer::KINDS, &to_server());
+    assert_golden("to_server.hex", ToServer::KINDS, &to_server());
 }

@@ -18,10 +18,10 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Instant;
 
 use arc_swap::ArcSwap;
-use cgroups::{Found, Index};
-use kernel::Kernel;
-pub use matching::{Caller, CallerRule, KernelAnswer, Place, Uid, UnknownReason, resolve};
-pub use sockets::{Sockets, SocketsError};
+use cgroups::{CgroupLookup, CgroupIndex};
+use kernel::SockDiagPool;
+pub use matching::{Caller, CallerRule, AttestedCaller, CallerCgroup, Uid, UnknownReason, resolve};
+pub use sockets::{SocketLister, SocketsError};
 pub use users::{GETENT_TIMEOUT, UserError, uid_of};
 
 /// Identifies the local service behind a connection. All workers share one instance.
@@ -29,18 +29,18 @@ pub use users::{GETENT_TIMEOUT, UserError, uid_of};
 /// The state is ephemeral, except for the rules, which come from the registrations.
 #[derive(Debug)]
 pub struct Callers {
-    kernel: Kernel,
+    kernel: SockDiagPool,
     cgroup_root: Option<PathBuf>,
     /// The rules and the index of their units. They are swapped together, because an index only
     /// covers the units in its rules.
-    known: ArcSwap<Known>,
+    known: ArcSwap<RuleIndex>,
 }
 
 #[derive(Debug)]
-struct Known {
+struct RuleIndex {
     rules: Vec<CallerRule>,
     /// `None` if no cgroup v2 tree is mounted. Never locked across an await.
-    units: Option<Mutex<Index>>,
+    units: Option<Mutex<CgroupIndex>>,
 }
 
 /// An error while setting up workload attestation.
@@ -76,14 +76,14 @@ impl Callers {
             Some(root) if cgroups::is_cgroup2(&root).map_err(CallersError::Mounts)? => Some(root),
             Some(root) => return Err(CallersError::NotCgroup2 { root }),
         };
-        let kernel = Kernel::open().map_err(CallersError::Kernel)?;
-        let known = ArcSwap::from_pointee(Known::new(cgroup_root.as_ref(), rules));
+        let kernel = SockDiagPool::open().map_err(CallersError::Kernel)?;
+        let known = ArcSwap::from_pointee(RuleIndex::new(cgroup_root.as_ref(), rules));
         Ok(Self { kernel, cgroup_root, known })
     }
 
     /// Applies `rules` to all connections that are identified after this call.
     pub fn set_rules(&self, rules: Vec<CallerRule>) {
-        self.known.store(Arc::new(Known::new(self.cgroup_root.as_ref(), rules)));
+        self.known.store(Arc::new(RuleIndex::new(self.cgroup_root.as_ref(), rules)));
     }
 
     /// Returns the cgroup v2 mount point, if there is one.
@@ -120,24 +120,24 @@ impl Callers {
         let known = self.known.load();
         let found = known.find(owner.cgroup_id);
         let place = match &found {
-            Some(Found::At(path)) => Place::At(path),
-            Some(Found::Elsewhere) => Place::Elsewhere,
-            Some(Found::Unresolved) => Place::Unresolved,
-            None => Place::Unavailable,
+            Some(CgroupLookup::At(path)) => CallerCgroup::At(path),
+            Some(CgroupLookup::Elsewhere) => CallerCgroup::Elsewhere,
+            Some(CgroupLookup::Unresolved) => CallerCgroup::Unresolved,
+            None => CallerCgroup::Unavailable,
         };
-        resolve(KernelAnswer { uid: owner.uid, place }, &known.rules)
+        resolve(AttestedCaller { uid: owner.uid, place }, &known.rules)
     }
 }
 
-impl Known {
+impl RuleIndex {
     fn new(cgroup_root: Option<&PathBuf>, rules: Vec<CallerRule>) -> Self {
         let named = rules.iter().filter_map(|rule| rule.unit.clone()).collect();
-        let index = cgroup_root.map(|root| Index::new(root.clone(), named, Instant::now()));
+        let index = cgroup_root.map(|root| CgroupIndex::new(root.clone(), named, Instant::now()));
         Self { rules, units: index.map(Mutex::new) }
     }
 
     /// Looks up a cgroup. Returns `None` if units cannot be identified.
-    fn find(&self, cgroup: Option<u64>) -> Option<Found> {
+    fn find(&self, cgroup: Option<u64>) -> Option<CgroupLookup> {
         let index = self.units.as_ref()?;
         let id = cgroup?;
         // A panic in the index leaves at worst a half-filled map, which the next walk replaces.

@@ -54,7 +54,7 @@ impl Default for ProxyLimits {
 
 /// Settings of the transparent listener, which receives the connections that nftables redirects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Redirected {
+pub struct TransparentSettings {
     /// The listen address on 127.0.0.1. If the host has IPv6, the proxy also listens on the same
     /// port of ::1.
     pub address: SocketAddr,

@@ -19,7 +19,7 @@ pub(crate) const RULE_HEADER: &str = "mesh-rule";
 
 /// The reason the proxy failed a request or connection.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Refusal {
+pub(crate) enum RequestError {
     /// The request cannot be forwarded unambiguously.
     #[error("request refused: {0}")]
     BadRequest(String),
@@ -49,7 +49,7 @@ pub(crate) enum Refusal {
     },
     /// The request exceeds one of the service's rate limits.
     #[error("over {} ({}), try again in {} s", .0.limit, .0.rate, .0.seconds)]
-    Over(Box<Over>),
+    Over(Box<RateLimitExceeded>),
     /// The callee's agent rejected a connection because of a rate limit, without further detail.
     #[error("over a limit of {0}")]
     Limited(String),
@@ -120,7 +120,7 @@ pub(crate) enum Refusal {
 
 /// Details of the rate limit that a request exceeded.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Over {
+pub(crate) struct RateLimitExceeded {
     /// The id of the limit.
     pub(crate) limit: String,
     /// The allowed rate.
@@ -128,7 +128,7 @@ pub(crate) struct Over {
     /// The number of seconds to wait before retrying.
     pub(crate) seconds: u64,
     /// The same information as response headers.
-    pub(crate) standing: Standing,
+    pub(crate) standing: RateLimitStatus,
 }
 
 /// Logs that a response from `who` was rejected. This is a warning, because only the operator can
@@ -140,9 +140,9 @@ pub(crate) fn log_rejected_response(who: &str, why: &str) {
     }
 }
 
-impl Refusal {
+impl RequestError {
     /// Returns the error for `who` closing the connection instead of responding.
-    pub(crate) fn broke_off(who: &str) -> Self {
+    pub(crate) fn closed_before_response(who: &str) -> Self {
         Self::Broken(format!("{who} broke off before it answered"))
     }
 
@@ -153,13 +153,13 @@ impl Refusal {
     }
 
     /// Converts the `error` of an exchange with `who`, an application or an external service.
-    pub(crate) fn of_exchange(who: &str, error: &SendError) -> Self {
+    pub(crate) fn from_send_error(who: &str, error: &SendError) -> Self {
         tracing::debug!(%error, "exchange with {who} failed");
         match error {
             SendError::Connect { address, source } => {
                 Self::Connect(format!("{who} on {address}: {source}"))
             }
-            SendError::Closed => Self::broke_off(who),
+            SendError::Closed => Self::closed_before_response(who),
             SendError::Request(why) => {
                 Self::Broken(format!("the request to {who} was cut short: {why}"))
             }
@@ -197,12 +197,12 @@ impl Refusal {
 
     /// Returns whether the application definitely never saw the request. The caller's agent may
     /// then try another endpoint, and counts the result.
-    pub(crate) fn is_unseen(&self) -> bool {
+    pub(crate) fn is_not_sent(&self) -> bool {
         matches!(self, Self::NotHosted(_) | Self::NoEndpoint(_) | Self::Connect(_))
     }
 
     /// Returns whether the callee's agent rejected the connection, and has therefore counted it.
-    pub(crate) fn is_told(&self) -> bool {
+    pub(crate) fn is_counted_by_callee(&self) -> bool {
         matches!(self.link_code(), Code::DENIED | Code::LIMITED)
     }
 
@@ -263,17 +263,17 @@ impl Refusal {
 
 /// The rate-limit headers for the limit that a caller is closest to exceeding.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Standing {
+pub(crate) struct RateLimitStatus {
     /// `ratelimit-policy`: the quota and its window.
     pub(crate) policy: String,
     /// `ratelimit`: the remaining quota, and the seconds until more quota is available.
     pub(crate) state: String,
 }
 
-impl Standing {
+impl RateLimitStatus {
     /// Appends the rate-limit headers. Any that the application set are kept, because the fields
     /// are lists (draft-ietf-httpapi-ratelimit-headers).
-    pub(crate) fn tell(&self, fields: &mut Fields) {
+    pub(crate) fn add_rate_limit_headers(&self, fields: &mut Fields) {
         for (name, value) in [("ratelimit-policy", &self.policy), ("ratelimit", &self.state)] {
             if let Err(error) = fields.append(name.as_bytes(), value.as_bytes()) {
                 tracing::debug!(%error, name, "an answer has no room for it");
@@ -311,7 +311,7 @@ pub(crate) enum BodyError {
 }
 
 impl BodyError {
-    pub(crate) fn of_app(error: mesh_http::BodyError) -> Self {
+    pub(crate) fn from_app(error: mesh_http::BodyError) -> Self {
         if let mesh_http::BodyError::Malformed(why) = error {
             log_rejected_response("an application", why);
         }

@@ -29,7 +29,7 @@ use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-pub(crate) use exchange::admit;
+pub(crate) use exchange::validate_link_request;
 use mesh_core::access::{AccessRequest, Decision, decide};
 use mesh_core::inspect::Forward;
 use mesh_core::name::ServiceName;
@@ -41,26 +41,26 @@ use mesh_http::{
     http1, http2,
 };
 use mesh_link::{Open, Responder, Target};
-use mesh_telemetry::flow_table::Weight;
-use recorder::{Rest, Told, Traced};
-use stream::TAKEN_IDLE;
-pub(crate) use target::{Place, place};
+use mesh_telemetry::flow_table::FlowCounters;
+use recorder::{ResponseTelemetry, InboundRecorder, InboundTrace};
+use stream::INBOUND_IDLE_TIMEOUT;
+pub(crate) use target::{LocalTarget, resolve_target};
 use tokio::time::{Instant, timeout};
-pub(crate) use upgrade::show_to_policy;
+pub(crate) use upgrade::normalize_upgrade_for_policy;
 
 use crate::body::ProxyBody;
-use crate::connection::peer::{Peer, Way};
-use crate::connection::tracker::{Asked, Check, Registered};
-use crate::error::Refusal;
-use crate::http::normalize::{Canonical, mismatch, speaks};
+use crate::connection::peer::{Peer, PeerTransport};
+use crate::connection::tracker::{InboundRequest, AuthzCheck, Registration};
+use crate::error::RequestError;
+use crate::http::normalize::{Canonical, protocol_mismatch, check_protocol};
 use crate::http::{grpc, headers};
-use crate::state::config_store::InForce;
-use crate::tcp::tunnel::Taken;
-use crate::telemetry::flow::Weighed;
+use crate::state::config_store::ActiveConfig;
+use crate::tcp::tunnel::AppStream;
+use crate::telemetry::flow::ByteCounter;
 use crate::upstream::binding::authenticates_connection;
-use crate::upstream::external::Wire;
+use crate::upstream::external::AppConnection;
 use crate::worker::Worker;
-use crate::worker::task_pool::Job;
+use crate::worker::task_pool::StreamJob;
 
 /// How error messages refer to the local application.
 const APPLICATION: &str = "the application";
@@ -69,7 +69,7 @@ const APPLICATION: &str = "the application";
 const ADDED_HEADER_BYTES: usize = 4 << 10;
 
 /// Describes how a request arrived at the callee's agent.
-pub(crate) struct Arrival<'a> {
+pub(crate) struct InboundContext<'a> {
     pub(crate) peer: &'a Peer,
     pub(crate) service: &'a ServiceName,
     /// The instance that the request is for.
@@ -82,16 +82,16 @@ pub(crate) struct Arrival<'a> {
 }
 
 /// Determines which application connections an authorized request may use, and how.
-pub(crate) struct Sending<'a> {
-    arrival: &'a Arrival<'a>,
+pub(crate) struct AppSendParams<'a> {
+    arrival: &'a InboundContext<'a>,
     options: &'a ProxyOptions,
     /// The id of the client connection that the request is bound to.
     owner: Option<u128>,
     single_use: bool,
 }
 
-impl Sending<'_> {
-    pub(crate) fn to(&self, address: SocketAddr) -> Upstream<'_> {
+impl AppSendParams<'_> {
+    pub(crate) fn upstream_for(&self, address: SocketAddr) -> Upstream<'_> {
         Upstream {
             key: PoolKey {
                 address,
@@ -107,16 +107,16 @@ impl Sending<'_> {
 }
 
 /// The result of an inbound request.
-pub(crate) enum Answer {
+pub(crate) enum InboundResponse {
     /// A regular HTTP response.
     Http(Response<ProxyBody>),
     /// The application upgraded the connection with a 101 response.
-    Switched(Response<Taken>),
+    Switched(Response<AppStream>),
 }
 
 impl Worker {
-    async fn serve_stream(self: &Arc<Self>, job: Job) {
-        let Job { incoming, peer, service } = job;
+    async fn serve_stream(self: &Arc<Self>, job: StreamJob) {
+        let StreamJob { incoming, peer, service } = job;
         match &incoming.open {
             Open::Http(_) => self.serve_exchange(incoming, &peer, &service).await,
             // Boxed, so that HTTP requests do not carry this future's state.
@@ -127,42 +127,42 @@ impl Worker {
     /// Authorizes a request, whose headers must include Host, and forwards it to the application.
     /// `Err` means that the application definitely never saw the request, so it may be retried
     /// elsewhere.
-    pub(crate) async fn answer(
-        self: &Arc<Self>, arrival: &Arrival<'_>, mut request: Request<ProxyBody>,
+    pub(crate) async fn handle_inbound(
+        self: &Arc<Self>, arrival: &InboundContext<'_>, mut request: Request<ProxyBody>,
         canonical: Canonical,
-    ) -> Result<Answer, Refusal> {
+    ) -> Result<InboundResponse, RequestError> {
         let began = Instant::now();
-        let Arrival { peer, service, target, .. } = *arrival;
+        let InboundContext { peer, service, target, .. } = *arrival;
         let trusts_proxy =
-            || self.shared.config.in_force().inspector(service).trusts_proxy(peer.id());
+            || self.shared.config.load_active().inspector(service).trusts_proxy(peer.id());
         let said = headers::to_app(&mut request.fields, &peer.uri, trusts_proxy);
         if !arrival.upgrade.is_empty() {
             upgrade::offer(
                 &mut request.fields,
                 arrival.upgrade,
                 service,
-                &self.shared.config.in_force(),
+                &self.shared.config.load_active(),
             );
         }
-        let traced = Traced::enter(self, service, &mut request.fields, said.trace);
-        let asked = Arc::new(self.as_policy_sees(arrival, &request, canonical));
+        let traced = InboundTrace::start(self, service, &mut request.fields, said.trace);
+        let asked = Arc::new(self.build_policy_view(arrival, &request, canonical));
         let declared = || declared_length(&asked.fields);
         let size = if request.body.is_end() { Some(0) } else { declared() };
         if size != Some(0) {
-            request.body = request.body.weighed(Weighed::Request(Arc::clone(&asked)));
+            request.body = request.body.with_byte_counter(ByteCounter::Request(Arc::clone(&asked)));
         }
         let (of, wanted) = (service.clone(), Arc::clone(&asked));
-        let check = Check::Http { peer: Arc::clone(peer), service: of, asked: wanted };
-        let (registered, in_force) = self.enter(check);
+        let check = AuthzCheck::Http { peer: Arc::clone(peer), service: of, asked: wanted };
+        let (registered, in_force) = self.register_and_load(check);
         let snapshot = &*in_force.snapshot;
         let access = snapshot.rules(service);
-        let decided = prepare(arrival, &in_force, &asked, &mut request)
-            .and_then(|()| self.decide(access, peer, service, Some(&asked)));
+        let decided = align_with_policy_view(arrival, &in_force, &asked, &mut request)
+            .and_then(|()| self.authorize(access, peer, service, Some(&asked)));
         let counted = decided.as_ref().map_err(Clone::clone).and_then(|_| {
-            let place = place(snapshot, service, target)?;
-            Ok((place, self.limit((snapshot, access), peer, Some(&asked))?))
+            let place = resolve_target(snapshot, service, target)?;
+            Ok((place, self.charge_rate_limits((snapshot, access), peer, Some(&asked))?))
         });
-        let mut told = Told {
+        let mut told = InboundRecorder {
             proxy: self,
             peer,
             service,
@@ -172,7 +172,7 @@ impl Worker {
             decided: &decided,
             size,
             is_copy: said.is_copy,
-            is_outside: matches!(counted, Ok((Place::Outside(..), _))),
+            is_outside: matches!(counted, Ok((LocalTarget::Outside(..), _))),
             began,
             sent: Instant::now(),
             traced,
@@ -188,53 +188,53 @@ impl Worker {
                     said.connection.is_none() && authenticates_connection(&request.fields);
                 let owner = said.connection.or_else(|| single_use.then(|| self.ids.unique()));
                 let sending =
-                    Sending { arrival, options: in_force.options.of(service), owner, single_use };
-                (self.ask(place, &sending, declared, request, &registered).await, standing)
+                    AppSendParams { arrival, options: in_force.options.of(service), owner, single_use };
+                (self.forward_to_app(place, &sending, declared, request, &registered).await, standing)
             }
         };
-        let Rest { weight, followed, ending, app } = told.tell(&outcome);
+        let ResponseTelemetry { weight, followed, ending, app } = told.record(&outcome);
         drop(told);
         match outcome {
             Ok(Sent::Answered(response)) => {
                 if let Some(rest) = response.body.uploading() {
                     self.finish_upload(rest, registered.duplicate());
                 }
-                let mut response = answer_of(response, registered, weight.zip(Some(asked)));
-                if peer.way != Way::Plain {
-                    headers::tell_app_took(&mut response.fields, app);
+                let mut response = wrap_app_response(response, registered, weight.zip(Some(asked)));
+                if peer.way != PeerTransport::Plain {
+                    headers::set_app_time(&mut response.fields, app);
                 }
-                response = response.map(|body| body.followed(followed).ending(ending));
-                standing.iter().for_each(|standing| standing.tell(&mut response.fields));
-                Ok(Answer::Http(response))
+                response = response.map(|body| body.with_tracker(followed).with_grpc_status(ending));
+                standing.iter().for_each(|standing| standing.add_rate_limit_headers(&mut response.fields));
+                Ok(InboundResponse::Http(response))
             }
             Ok(Sent::Switched(response)) => {
                 let rule = decided.map(|decision| decision.reason.id()).unwrap_or_default();
                 let by = (rule, weight);
                 let taken =
-                    |app| self.taken((app, Instant::now()), registered, (peer, service), by);
+                    |app| self.new_app_stream((app, Instant::now()), registered, (peer, service), by);
                 let mut response = response.map(taken);
                 headers::switching_from_app(&mut response.fields);
-                Ok(Answer::Switched(response))
+                Ok(InboundResponse::Switched(response))
             }
             Err(
-                refusal @ (Refusal::NotHosted(_) | Refusal::NoEndpoint(_) | Refusal::Connect(_)),
+                refusal @ (RequestError::NotHosted(_) | RequestError::NoEndpoint(_) | RequestError::Connect(_)),
             ) => {
                 if standing.is_some() {
-                    self.uncount((snapshot, access), peer, Some(&asked));
+                    self.refund_rate_limits((snapshot, access), peer, Some(&asked));
                 }
                 Err(refusal)
             }
             Err(refusal) => {
-                let is_grpc = grpc::is_call(&asked.fields);
-                Ok(Answer::Http(refusal.response_to(is_grpc)))
+                let is_grpc = grpc::is_grpc_content_type(&asked.fields);
+                Ok(InboundResponse::Http(refusal.response_to(is_grpc)))
             }
         }
     }
 
     /// Builds the view of `request` that access rules and rate limits match on.
-    fn as_policy_sees(
-        &self, arrival: &Arrival<'_>, request: &Request<ProxyBody>, canonical: Canonical,
-    ) -> Asked {
+    fn build_policy_view(
+        &self, arrival: &InboundContext<'_>, request: &Request<ProxyBody>, canonical: Canonical,
+    ) -> InboundRequest {
         let mut fields = request.fields.clone();
         if let Some(authority) = canonical.authority() {
             fields.set(name::HOST, authority.as_bytes());
@@ -244,9 +244,9 @@ impl Worker {
         {
             self.shared
                 .config
-                .read_options(|all| show_to_policy(&mut fields, offered, all.of(arrival.service)));
+                .read_options(|all| normalize_upgrade_for_policy(&mut fields, offered, all.of(arrival.service)));
         }
-        Asked {
+        InboundRequest {
             method: request.method.clone(),
             target: request.target.clone(),
             canonical,
@@ -258,7 +258,7 @@ impl Worker {
 
     /// Sends the `rest` of a request body after the response has started, for as long as the
     /// request stays authorized.
-    fn finish_upload(&self, rest: Uploading, registered: Registered) {
+    fn finish_upload(&self, rest: Uploading, registered: Registration) {
         self.spawn(async move {
             tokio::select! {
                 () = rest => {}
@@ -269,117 +269,117 @@ impl Worker {
     }
 
     /// Forwards an authorized request to `place`, and aborts it if it loses its authorization.
-    async fn ask(
-        self: &Arc<Self>, place: Place<'_>, sending: &Sending<'_>, declared: Protocol,
-        mut request: Request<ProxyBody>, registered: &Registered,
-    ) -> Result<Sent<Wire>, Refusal> {
+    async fn forward_to_app(
+        self: &Arc<Self>, place: LocalTarget<'_>, sending: &AppSendParams<'_>, declared: Protocol,
+        mut request: Request<ProxyBody>, registered: &Registration,
+    ) -> Result<Sent<AppConnection>, RequestError> {
         let service = sending.arrival.service;
         let is_http2 = matches!(declared, Protocol::Http2 | Protocol::Grpc);
         if is_http2 {
-            grpc::take_trailers(&mut request.fields);
+            grpc::set_te_trailers(&mut request.fields);
         } else {
             headers::declare_hop_by_hop(&mut request.fields);
         }
         let address = match place {
-            Place::Here(instance) => instance.address,
-            Place::Outside(outside, at) => {
+            LocalTarget::Here(instance) => instance.address,
+            LocalTarget::Outside(outside, at) => {
                 // Boxed, so that other requests do not carry this future's state.
                 let mut asking =
-                    Box::pin(self.ask_outside(service, (outside, at), sending, request));
+                    Box::pin(self.forward_to_external(service, (outside, at), sending, request));
                 return while_allowed(registered, service, asking.as_mut()).await;
             }
         };
-        registered.close.reaches(address.port());
+        registered.close.set_port(address.port());
         let asking = pin!(async {
             let sent = if is_http2 {
                 let connect = move || Box::pin(http1::connect(address)) as http2::Connecting<'_, _>;
                 self.h2_apps
-                    .send_to(sending.to(address), request, &connect)
+                    .send_to(sending.upstream_for(address), request, &connect)
                     .await
                     .map(Sent::Answered)
             } else {
                 let apps =
                     if sending.owner.is_some() { &self.shared.bound_apps } else { &self.apps };
-                apps.send_to(sending.to(address), request, async move || {
+                apps.send_to(sending.upstream_for(address), request, async move || {
                     http1::connect(address).await
                 })
                 .await
             };
-            sent.map_err(|why| Refusal::of_exchange(APPLICATION, &why))
+            sent.map_err(|why| RequestError::from_send_error(APPLICATION, &why))
         });
-        while_allowed(registered, service, asking).await.map(|sent| sent.over(Wire::Plain))
+        while_allowed(registered, service, asking).await.map(|sent| sent.over(AppConnection::Plain))
     }
 
     /// Allows or denies a request or connection according to `access`, the rules of `service`. This
     /// is the only place that does so. A service that is not hosted here has no rules, so
     /// everything is rejected.
-    fn decide(
+    fn authorize(
         &self, access: Option<&ServiceAccess>, peer: &Peer, service: &ServiceName,
-        asked: Option<&Asked>,
-    ) -> Result<Decision, Refusal> {
-        let access = access.ok_or_else(|| Refusal::NotHosted(service.to_string()))?;
+        asked: Option<&InboundRequest>,
+    ) -> Result<Decision, RequestError> {
+        let access = access.ok_or_else(|| RequestError::NotHosted(service.to_string()))?;
         let declared = access.protocol.unwrap_or_default();
         match asked {
-            Some(asked) => speaks(service, declared, grpc::is_call(&asked.fields))?,
-            None if declared.is_http() => return Err(mismatch(service, declared, "tcp")),
+            Some(asked) => check_protocol(service, declared, grpc::is_grpc_content_type(&asked.fields))?,
+            None if declared.is_http() => return Err(protocol_mismatch(service, declared, "tcp")),
             None => {}
         }
         if self.shared.identities.trust().is_revoked(&peer.identity) {
             let (rule, caller) = ("revoked".to_owned(), peer.uri.to_string());
-            return Err(Refusal::Denied { rule, caller, service: service.to_string() });
+            return Err(RequestError::Denied { rule, caller, service: service.to_string() });
         }
-        let headers = asked.filter(|_| access.looks_at_headers()).map(Asked::headers);
+        let headers = asked.filter(|_| access.looks_at_headers()).map(InboundRequest::headers);
         let http = asked.map(|asked| asked.request(headers.as_deref().unwrap_or_default()));
         let decision = decide(access, &AccessRequest { caller: peer.id(), http });
-        self.recorder.metrics.decided(&peer.name, service.as_str(), &decision);
+        self.recorder.metrics.record_decision(&peer.name, service.as_str(), &decision);
         if decision.allowed {
             return Ok(decision);
         }
         let (rule, caller) = (decision.reason.id(), peer.uri.to_string());
-        Err(Refusal::Denied { rule, caller, service: service.to_string() })
+        Err(RequestError::Denied { rule, caller, service: service.to_string() })
     }
 }
 
 /// Awaits `asking` for as long as the request stays authorized. The future is passed pinned,
 /// because passing it by value would store it twice and copy all of the request's state.
 async fn while_allowed<T>(
-    registered: &Registered, service: &ServiceName,
-    asking: Pin<&mut impl Future<Output = Result<T, Refusal>>>,
-) -> Result<T, Refusal> {
+    registered: &Registration, service: &ServiceName,
+    asking: Pin<&mut impl Future<Output = Result<T, RequestError>>>,
+) -> Result<T, RequestError> {
     let answer = tokio::select! {
         biased;
-        () = registered.close.closed() => return Err(Refusal::Withdrawn(service.to_string())),
-        answer = timeout(TAKEN_IDLE, asking) => answer,
+        () = registered.close.closed() => return Err(RequestError::Withdrawn(service.to_string())),
+        answer = timeout(INBOUND_IDLE_TIMEOUT, asking) => answer,
     };
-    let ms = u64::try_from(TAKEN_IDLE.as_millis()).unwrap_or(u64::MAX);
-    answer.map_err(|_| Refusal::Timeout { what: APPLICATION.to_owned(), ms })?
+    let ms = u64::try_from(INBOUND_IDLE_TIMEOUT.as_millis()).unwrap_or(u64::MAX);
+    answer.map_err(|_| RequestError::Timeout { what: APPLICATION.to_owned(), ms })?
 }
 
 /// Rewrites or rejects anything in `request` that could make the application see something other
 /// than `asked`, which is what policy saw.
-fn prepare(
-    arrival: &Arrival<'_>, in_force: &InForce, asked: &Asked, request: &mut Request<ProxyBody>,
-) -> Result<(), Refusal> {
-    let Arrival { peer, service, .. } = *arrival;
+fn align_with_policy_view(
+    arrival: &InboundContext<'_>, in_force: &ActiveConfig, asked: &InboundRequest, request: &mut Request<ProxyBody>,
+) -> Result<(), RequestError> {
+    let InboundContext { peer, service, .. } = *arrival;
     let Request { target, fields, body, .. } = request;
     let options = || in_force.options.of(service);
     let size = fields.block().len() + target.path_and_query.len();
     if size > HEAD_BYTES_MIN && size > options().max_header_bytes() + ADDED_HEADER_BYTES {
-        return Err(Refusal::Rejected(Reject::HEAD_TOO_LARGE));
+        return Err(RequestError::Rejected(Reject::HEAD_TOO_LARGE));
     }
     if fields.style().is_some() && !options().preserve_header_case {
         fields.clear_style();
     }
     let Some(access) = in_force.snapshot.rules(service) else { return Ok(()) };
     let names_headers = access.looks_at_headers() || !access.limits.is_empty();
-    if !names_headers && arrival.upgrade.is_empty() && !asked.is_unusual() {
+    if !names_headers && arrival.upgrade.is_empty() && !asked.needs_spelling_check() {
         return Ok(());
     }
     let inspector = in_force.inspector(service);
     if !asked.may_upgrade(&inspector) {
-        return Err(Refusal::Withdrawn(service.to_string()));
+        return Err(RequestError::Withdrawn(service.to_string()));
     }
-    if asked.spelling(&inspector, peer.id())? == Forward::Canonical {
+    if asked.check_spelling(&inspector, peer.id())? == Forward::Canonical {
         asked.is_normalized.store(true, Ordering::Relaxed);
         target.path_and_query = asked.canonical.target(&target.path_and_query);
     }
@@ -390,7 +390,7 @@ fn prepare(
         {
             let rule = "trusted_proxies (the caller's agent drops forwarding headers; upgrade it)"
                 .to_owned();
-            return Err(Refusal::Denied {
+            return Err(RequestError::Denied {
                 rule,
                 caller: peer.uri.to_string(),
                 service: service.to_string(),
@@ -401,22 +401,22 @@ fn prepare(
         {
             fields.set(name::HOST, host.as_bytes());
         }
-        screen(fields, body, &inspector, access.protocol == Some(Protocol::Grpc));
+        drop_policy_aliases(fields, body, &inspector, access.protocol == Some(Protocol::Grpc));
     }
     Ok(())
 }
 
 /// Prepares the application's response for the next hop. `weight` counts the remaining bytes of the
 /// exchange.
-fn answer_of(
-    response: Response<RecvBody>, registered: Registered, weight: Option<(Arc<Weight>, Arc<Asked>)>,
+fn wrap_app_response(
+    response: Response<RecvBody>, registered: Registration, weight: Option<(Arc<FlowCounters>, Arc<InboundRequest>)>,
 ) -> Response<ProxyBody> {
-    let mut response = response.map(|body| ProxyBody::app(body).while_allowed(registered));
+    let mut response = response.map(|body| ProxyBody::from_app(body).while_allowed(registered));
     if let Some((weight, asked)) = weight {
         if response.body.is_end() && grpc::has_failed(&response.fields) {
             weight.fail();
         }
-        response = response.map(|body| body.weighed(Weighed::Answer(weight, asked)));
+        response = response.map(|body| body.with_byte_counter(ByteCounter::Answer(weight, asked)));
     }
     headers::from_app(&mut response.fields);
     response
@@ -426,7 +426,7 @@ fn answer_of(
 /// matches on, but that policy did not see: other spellings of the name, and trailers.
 ///
 /// gRPC servers distinguish `a_b` from `a-b`, so no headers are dropped if `is_grpc` is set.
-pub(crate) fn screen(
+pub(crate) fn drop_policy_aliases(
     fields: &mut Fields, body: &mut ProxyBody, inspector: &Inspector<'_>, is_grpc: bool,
 ) {
     let named: Vec<&[u8]> = inspector.header_names().map(str::as_bytes).collect();
@@ -445,7 +445,7 @@ pub(crate) fn screen(
 
 /// Returns how long a connection from `peer` to `service` may last, which is until either
 /// certificate expires.
-pub(crate) fn life(proxy: &Worker, peer: &PeerIdentity, service: &ServiceName) -> Duration {
+pub(crate) fn max_connection_age(proxy: &Worker, peer: &PeerIdentity, service: &ServiceName) -> Duration {
     let own_end = proxy.shared.identities.service(service).map(|source| source.current().not_after);
     pool::remaining(own_end.map_or(peer.not_after, |end| end.min(peer.not_after)))
 }

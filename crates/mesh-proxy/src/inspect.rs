@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use mesh_core::api::{ProxyView, RetriesLeft, SeenEndpoint, SeenName};
+use mesh_core::api::{ProxyView, RetryBudgetStatus, EndpointStatus, NameStatus};
 use mesh_core::flow::Flows;
 use mesh_core::limits::SLOW_CALLS_MAX;
 use mesh_core::name::ServiceName;
@@ -14,7 +14,7 @@ use mesh_traffic::retry_budget::SAVED_RETRIES_MAX;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use crate::listener::virtual_ip::NameStates;
+use crate::listener::virtual_ip::VirtualIpStates;
 use crate::runtime::ProxyHandle;
 use crate::telemetry::tap::Taps;
 use crate::upstream::endpoints::balance_of;
@@ -22,7 +22,7 @@ use crate::worker::Worker;
 
 /// A handle for inspecting a running proxy.
 #[derive(Clone, Debug)]
-pub struct Viewer(Arc<[Arc<Worker>]>, watch::Receiver<NameStates>);
+pub struct Viewer(Arc<[Arc<Worker>]>, watch::Receiver<VirtualIpStates>);
 
 impl ProxyHandle {
     /// Returns a handle for inspecting the proxy from other tasks.
@@ -34,7 +34,7 @@ impl ProxyHandle {
 impl Viewer {
     /// Returns whether every worker runs a task `within` that time. A stuck worker serves no
     /// requests, and only a restart helps.
-    pub async fn turn(self, within: Duration) -> bool {
+    pub async fn workers_respond(self, within: Duration) -> bool {
         let tasks = self.0.iter().map(|worker| worker.runtime.spawn(async {}));
         timeout(within, join_all(tasks)).await.is_ok()
     }
@@ -52,13 +52,13 @@ impl Viewer {
         let endpoints = endpoints
             .flat_map(|of| {
                 let balance = balance_of(snapshot.routes.get(&of.service).map(|routes| &**routes));
-                of.endpoints.iter().map(move |one| self.seen(&of.service, one, balance))
+                of.endpoints.iter().map(move |one| self.endpoint_status(&of.service, one, balance))
             })
             .collect();
         let limits = snapshot.all_rules().flat_map(|access| &access.limits);
         let limiter = &self.0[0].shared.limiter;
         let names = self.1.borrow().clone();
-        let names = names.iter().map(|(service, state)| SeenName {
+        let names = names.iter().map(|(service, state)| NameStatus {
             service: service.clone(),
             address: state.address,
             ports: state.ports.clone(),
@@ -71,7 +71,7 @@ impl Viewer {
             open: self.0.iter().map(|worker| worker.connections.open() as u64).sum(),
             routes: snapshot.routes.values().map(|routes| ServiceRoutes::clone(routes)).collect(),
             endpoints,
-            limits: limits.map(|limit| limiter.held(limit)).collect(),
+            limits: limits.map(|limit| limiter.limit_status(limit)).collect(),
             names: names.collect(),
             retries: snapshot.routes.values().filter_map(|routes| self.retries(routes)).collect(),
             circuits: snapshot
@@ -83,7 +83,7 @@ impl Viewer {
     }
 
     /// Returns the remaining retry budget, if the service has a retry or hedging policy.
-    fn retries(&self, routes: &ServiceRoutes) -> Option<RetriesLeft> {
+    fn retries(&self, routes: &ServiceRoutes) -> Option<RetryBudgetStatus> {
         let of_routes = routes.routes.iter().map(|route| &route.resilience);
         let mut all = of_routes.chain([&routes.resilience]);
         if !all.any(|policy| policy.retry.is_some() || policy.hedge.is_some()) {
@@ -91,7 +91,7 @@ impl Viewer {
         }
         let service = routes.service.clone();
         let left = self.0[0].shared.resilience.retries_left(&service).unwrap_or(SAVED_RETRIES_MAX);
-        Some(RetriesLeft { service, left, most: SAVED_RETRIES_MAX })
+        Some(RetryBudgetStatus { service, left, most: SAVED_RETRIES_MAX })
     }
 
     /// Returns the flows that each worker has counted since the last call.
@@ -104,35 +104,35 @@ impl Viewer {
         let wanted = |call: &SlowCall| filter.matches(call);
         // Read the current window first. In the other order, a request that moves to the past
         // window in between would be missed; this way it is at worst found twice.
-        let now = self.0.iter().flat_map(|worker| worker.recorder.slow.seen(wanted));
+        let now = self.0.iter().flat_map(|worker| worker.recorder.slow.matching(wanted));
         let mut calls: Vec<SlowCall> = now.collect();
-        calls.extend(self.0[0].recorder.slow.past().seen(wanted));
+        calls.extend(self.0[0].recorder.slow.past().matching(wanted));
         slowest(calls, SLOW_CALLS_MAX)
     }
 
     /// Returns the number of requests in flight to the local instance of `service` on `port`.
     pub fn serving(&self, service: &ServiceName, port: u16) -> u64 {
-        self.0.iter().map(|worker| worker.connections.serving(service, port) as u64).sum()
+        self.0.iter().map(|worker| worker.connections.in_flight_to(service, port) as u64).sum()
     }
 
-    fn seen(&self, service: &ServiceName, endpoint: &Endpoint, balance: &Balance) -> SeenEndpoint {
-        let seen = self.0.iter().filter_map(|worker| worker.endpoints.seen(service, endpoint));
+    fn endpoint_status(&self, service: &ServiceName, endpoint: &Endpoint, balance: &Balance) -> EndpointStatus {
+        let seen = self.0.iter().filter_map(|worker| worker.endpoints.load_stats(service, endpoint));
         let (mut in_flight, mut latency_us) = (0, None);
         for (outstanding, latency_ns) in seen {
             in_flight += u64::from(outstanding);
             latency_us = latency_us.max(Some((latency_ns / 1000.0) as u64));
         }
-        let (mut ejected_ms, fault) = self.0[0].shared.resilience.out(service, endpoint).unzip();
+        let (mut ejected_ms, fault) = self.0[0].shared.resilience.ejection(service, endpoint).unzip();
         let mut ejected_for = fault.flatten().map(|fault| fault.to_string());
         if ejected_ms.is_none() {
-            let later = |worker: &Arc<Worker>| worker.endpoints.later_ms(service, endpoint);
+            let later = |worker: &Arc<Worker>| worker.endpoints.backoff_remaining_ms(service, endpoint);
             ejected_ms = self.0.iter().filter_map(later).max();
             ejected_for = ejected_ms.map(|_| "Retry-After, or out of reach".to_owned());
         }
-        let parts = self.0.iter().map(|worker| worker.endpoints.part(service, endpoint, balance));
+        let parts = self.0.iter().map(|worker| worker.endpoints.slow_start_factor(service, endpoint, balance));
         // Round up, because an endpoint that gets requests has a non-zero weight.
         let weight_now = (f64::from(endpoint.weight) * parts.fold(1.0, f64::min)).ceil() as u32;
-        SeenEndpoint {
+        EndpointStatus {
             service: service.clone(),
             endpoint: endpoint.clone(),
             weight_now: Some(weight_now),

@@ -30,13 +30,13 @@ mod tests;
 mod upstream;
 mod worker;
 
-pub use config::{LocalCallers, ProxyLimits, Redirected};
+pub use config::{LocalCallers, ProxyLimits, TransparentSettings};
 pub use error::ProxyError;
 pub use inspect::Viewer;
 pub use listener::explicit::ListenerState;
-pub use listener::virtual_ip::{NameState, NameStates, Named};
+pub use listener::virtual_ip::{VirtualIpState, VirtualIpStates, VirtualIpSettings};
 pub use runtime::{ProxyDeps, ProxyHandle, start};
 pub use telemetry::exemplars::Exemplars;
-pub use telemetry::exposition::MakePage;
+pub use telemetry::exposition::MetricsRenderer;
 pub use telemetry::metrics::ProxyMetrics;
 pub use upstream::pool::LinkLimits;

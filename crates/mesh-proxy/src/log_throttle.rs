@@ -4,7 +4,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 /// The minimum interval between log messages about rejected handshakes.
-pub(crate) const REFUSAL_SAID_EVERY: Duration = Duration::from_secs(60);
+pub(crate) const REFUSAL_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 const WINDOW: Duration = Duration::from_secs(10);
 const LINES_PER_WINDOW: u32 = 20;

@@ -29,23 +29,23 @@ use mesh_core::name::{InstanceId, ServiceName};
 use mesh_core::resource::{ProxyOptions, Resilience, ServiceRoutes};
 use mesh_core::snapshot::ProxySnapshot;
 use mesh_http::message::{Request, Response};
-use mesh_http::{Interim, NoInterim, RecvBody, Reject, Service, Spoken, http1, http2, sniff};
+use mesh_http::{Interim, NoInterim, RecvBody, Reject, Service, DetectedProtocol, http1, http2, detect_protocol};
 use mesh_net::tls::SvidSource;
 use tokio::net::TcpStream;
 
 use crate::attest::Caller;
 use crate::body::ProxyBody;
 use crate::config::LocalCallers;
-use crate::connection::peer::short;
-use crate::connection::tracker::{Check, Registered};
-use crate::error::Refusal;
+use crate::connection::peer::short_name;
+use crate::connection::tracker::{AuthzCheck, Registration};
+use crate::error::RequestError;
 use crate::tcp;
 use crate::upstream::binding::Binding;
 use crate::worker::Worker;
 
 /// The identity of a local caller and the certificate to present for it.
 #[derive(Clone, Debug)]
-pub(crate) struct Source {
+pub(crate) struct CallerIdentity {
     /// The SPIFFE ID.
     id: SpiffeId,
     /// The short name, for metrics and logs.
@@ -54,15 +54,15 @@ pub(crate) struct Source {
     svid: Arc<SvidSource>,
 }
 
-impl Source {
+impl CallerIdentity {
     fn new(id: SpiffeId, svid: Arc<SvidSource>) -> Self {
-        Self { name: short(&id).into(), id, svid }
+        Self { name: short_name(&id).into(), id, svid }
     }
 }
 
 /// How the destination of requests on a local HTTP connection is chosen.
 #[derive(Clone, Debug)]
-pub(crate) enum Targets {
+pub(crate) enum TargetMode {
     /// Always this service, regardless of the Host header.
     One(ServiceName),
     /// The service that the Host header names.
@@ -70,38 +70,38 @@ pub(crate) enum Targets {
 }
 
 /// The future that serves a connection once it has been set up.
-pub(crate) struct Serving(pub(crate) Pin<Box<dyn Future<Output = ()> + Send>>);
+pub(crate) struct ServeFuture(pub(crate) Pin<Box<dyn Future<Output = ()> + Send>>);
 
 /// Runs the setup future and then the future that it returns, so that a long-lived connection does
 /// not keep the setup state in memory.
-pub(crate) async fn opened(opening: Pin<Box<impl Future<Output = Serving>>>) {
+pub(crate) async fn set_up_and_serve(opening: Pin<Box<impl Future<Output = ServeFuture>>>) {
     opening.await.0.await;
 }
 
 pub(crate) fn serve_by_host(
-    proxy: Arc<Worker>, stream: TcpStream, registered: Registered,
+    proxy: Arc<Worker>, stream: TcpStream, registered: Registration,
 ) -> impl Future<Output = ()> + Send {
-    opened(Box::pin(async move {
+    set_up_and_serve(Box::pin(async move {
         let source = proxy.identify(&stream, None);
-        Serving(Box::pin(serve_http(proxy, stream, source, Targets::ByHost, registered)))
+        ServeFuture(Box::pin(serve_http(proxy, stream, source, TargetMode::ByHost, registered)))
     }))
 }
 
 /// Serves one connection on an explicit port.
 pub(crate) fn serve_explicit(
-    proxy: Arc<Worker>, stream: TcpStream, upstream: Arc<Upstream>, registered: Registered,
+    proxy: Arc<Worker>, stream: TcpStream, upstream: Arc<ExplicitUpstream>, registered: Registration,
 ) -> impl Future<Output = ()> + Send {
-    opened(Box::pin(async move {
+    set_up_and_serve(Box::pin(async move {
         let source = proxy.identify(&stream, Some(&upstream));
         serve_target(proxy, stream, source, upstream.target.clone(), registered).await
     }))
 }
 
 /// Serves one connection to the virtual IP of `target`.
-pub(crate) fn serve_named(
-    proxy: Arc<Worker>, stream: TcpStream, target: ServiceName, registered: Registered,
+pub(crate) fn serve_virtual_ip(
+    proxy: Arc<Worker>, stream: TcpStream, target: ServiceName, registered: Registration,
 ) -> impl Future<Output = ()> + Send {
-    opened(Box::pin(async move {
+    set_up_and_serve(Box::pin(async move {
         let source = proxy.identify(&stream, None);
         serve_target(proxy, stream, source, target, registered).await
     }))
@@ -109,18 +109,18 @@ pub(crate) fn serve_named(
 
 /// Serves one connection for `target`, using that service's protocol.
 pub(crate) async fn serve_target(
-    proxy: Arc<Worker>, stream: TcpStream, source: Result<Source, Refusal>, target: ServiceName,
-    registered: Registered,
-) -> Serving {
-    let routes = proxy.routes(&target).await;
+    proxy: Arc<Worker>, stream: TcpStream, source: Result<CallerIdentity, RequestError>, target: ServiceName,
+    registered: Registration,
+) -> ServeFuture {
+    let routes = proxy.wait_for_routes(&target).await;
     let is_http =
         routes.as_ref().is_ok_and(|(_, routes)| routes.protocol.is_some_and(|p| p.is_http()));
     if is_http {
-        let targets = Targets::One(target);
-        return Serving(Box::pin(serve_http(proxy, stream, source, targets, registered)));
+        let targets = TargetMode::One(target);
+        return ServeFuture(Box::pin(serve_http(proxy, stream, source, targets, registered)));
     }
-    registered.becomes(check(&source));
-    Serving(Box::pin(async move {
+    registered.set_check(local_caller_check(&source));
+    ServeFuture(Box::pin(async move {
         let close = &registered.close;
         // Boxed, because an `async fn` stores its arguments twice.
         Box::pin(stream::serve(&proxy, stream, source, target, routes, close)).await;
@@ -128,38 +128,38 @@ pub(crate) async fn serve_target(
 }
 
 /// Returns the check that closes a connection once the service that it acts as leaves this host.
-fn check(source: &Result<Source, Refusal>) -> Check {
+fn local_caller_check(source: &Result<CallerIdentity, RequestError>) -> AuthzCheck {
     let service = source.as_ref().ok().and_then(|source| source.id.as_service());
-    Check::Local(service.map(|(_, service)| service.clone()))
+    AuthzCheck::Local(service.map(|(_, service)| service.clone()))
 }
 
 /// Serves a local HTTP connection. This is not an `async fn`, because that would store its
 /// arguments twice.
 pub(crate) fn serve_http(
-    proxy: Arc<Worker>, stream: TcpStream, source: Result<Source, Refusal>, targets: Targets,
-    registered: Registered,
+    proxy: Arc<Worker>, stream: TcpStream, source: Result<CallerIdentity, RequestError>, targets: TargetMode,
+    registered: Registration,
 ) -> impl Future<Output = ()> + Send {
-    registered.becomes(check(&source));
+    registered.set_check(local_caller_check(&source));
     if let Err(error) = stream.set_nodelay(true) {
         // The peer has already disconnected, which the first read reports too.
         tracing::debug!(%error, "local connection ended at once");
     }
     let (stream, moved) = tcp::counted(stream);
-    let service = Local { proxy, source, targets, binding: Binding::default() };
+    let service = LocalConnection { proxy, source, targets, binding: Binding::default() };
     async move {
         let serving = async {
             let Worker { shared, future_cache: places, .. } = &*service.proxy;
             let (parting, limits) = (&shared.close_idle, &shared.limits);
             let config = http1::Config { rest: limits.rest, head: limits.head, places };
             // Boxed, so that an idle connection does not keep this state.
-            let (spoken, stream) = Box::pin(sniff(stream, &config, parting)).await?;
+            let (spoken, stream) = Box::pin(detect_protocol(stream, &config, parting)).await?;
             // During shutdown, requests in flight finish and the client reconnects elsewhere.
             // HTTP/1.1 can only signal this in a response, so the proxy waits for a client that has
             // not had one yet.
             Some(match spoken {
-                Spoken::Http1 => http1::serve(stream, &service, &config, parting).await,
+                DetectedProtocol::Http1 => http1::serve(stream, &service, &config, parting).await,
                 // Boxed, so that HTTP/1.1 connections do not carry this future's state.
-                Spoken::Http2 => {
+                DetectedProtocol::Http2 => {
                     let served = Box::pin(http2::serve(
                         stream,
                         &service,
@@ -178,8 +178,8 @@ pub(crate) fn serve_http(
         match outcome {
             Some(http1::Outcome::Switched(caller, body)) => match body.into_switched() {
                 Some(far) => {
-                    let (src, close) = (name_of(&service.source).to_owned(), &registered.close);
-                    Box::pin(stream::switched(&service.proxy, caller, far, src, close)).await;
+                    let (src, close) = (caller_name(&service.source).to_owned(), &registered.close);
+                    Box::pin(stream::relay_upgraded(&service.proxy, caller, far, src, close)).await;
                 }
                 None => debug_assert!(false, "only what switched leaves HTTP"),
             },
@@ -192,19 +192,19 @@ pub(crate) fn serve_http(
 }
 
 /// Returns the caller's short name, or `unknown`.
-fn name_of(source: &Result<Source, Refusal>) -> &str {
+fn caller_name(source: &Result<CallerIdentity, RequestError>) -> &str {
     source.as_ref().map_or("unknown", |source| &source.name)
 }
 
 /// Returns the resilience policy of `route`, an index into `routes`, or else that of the service.
-fn of_route(routes: &ServiceRoutes, route: Option<usize>) -> &Resilience {
+fn route_resilience(routes: &ServiceRoutes, route: Option<usize>) -> &Resilience {
     let route = route.and_then(|at| routes.routes.get(at));
     route.map_or(&routes.resilience, |route| &route.resilience)
 }
 
 /// Returns the routes of the backend `service`, which is usually the service of `routes` itself.
 /// They hold the settings for all traffic to that backend.
-fn called<'a>(
+fn backend_routes<'a>(
     snapshot: &'a ProxySnapshot, routes: &'a ServiceRoutes, service: &ServiceName,
 ) -> Option<&'a ServiceRoutes> {
     if *service == routes.service {
@@ -214,34 +214,34 @@ fn called<'a>(
 }
 
 /// Handles the requests of one local connection.
-struct Local {
+struct LocalConnection {
     proxy: Arc<Worker>,
-    source: Result<Source, Refusal>,
-    targets: Targets,
+    source: Result<CallerIdentity, RequestError>,
+    targets: TargetMode,
     binding: Binding,
 }
 
-impl Local {
+impl LocalConnection {
     /// Returns the highest value of `limit` among the services that this connection may call.
     fn highest(&self, limit: fn(&ProxyOptions) -> usize) -> usize {
         self.proxy.shared.config.read_options(|options| match &self.targets {
-            Targets::One(service) => limit(options.of(service)),
-            Targets::ByHost => {
+            TargetMode::One(service) => limit(options.of(service)),
+            TargetMode::ByHost => {
                 options.all().map(limit).fold(limit(&ProxyOptions::DEFAULT), usize::max)
             }
         })
     }
 }
 
-impl Drop for Local {
+impl Drop for LocalConnection {
     fn drop(&mut self) {
         if let (Some(bound), Ok(source)) = (self.binding.take(), &self.source) {
-            self.proxy.spawn(release::tell(Arc::clone(&self.proxy), source.clone(), *bound));
+            self.proxy.spawn(release::notify_endpoints(Arc::clone(&self.proxy), source.clone(), *bound));
         }
     }
 }
 
-impl Service for Local {
+impl Service for LocalConnection {
     type Body = ProxyBody;
 
     fn call(&self, request: Request<RecvBody>) -> impl Future<Output = Response<ProxyBody>> + Send {
@@ -271,33 +271,33 @@ impl Service for Local {
     }
 
     fn refuse(&self, reject: &Reject) -> Response<ProxyBody> {
-        exchange::refuse(&self.proxy, &self.source, reject)
+        exchange::reject_request(&self.proxy, &self.source, reject)
     }
 
     fn refuse_called(&self, reject: &Reject) -> Response<ProxyBody> {
         // The request was already recorded when it ended.
-        Refusal::Rejected(reject.clone()).response()
+        RequestError::Rejected(reject.clone()).response()
     }
 }
 
 impl Worker {
     /// Identifies the caller on `stream` by asking the kernel, before any data is read.
-    fn identify(&self, stream: &TcpStream, upstream: Option<&Upstream>) -> Result<Source, Refusal> {
+    fn identify(&self, stream: &TcpStream, upstream: Option<&ExplicitUpstream>) -> Result<CallerIdentity, RequestError> {
         let identified = match upstream {
             // The port alone identifies the caller, because the service specifies neither a unit
             // nor a user.
-            Some(upstream) if !upstream.exclusive => self.source(&upstream.source),
+            Some(upstream) if !upstream.exclusive => self.identity_of_service(&upstream.source),
             _ => {
                 let caller = self.shared.callers.identify_inline(stream);
-                self.source_of(caller, upstream.map(|upstream| &upstream.source))
+                self.identity_of_caller(caller, upstream.map(|upstream| &upstream.source))
             }
         };
-        self.told(identified)
+        self.count_if_rejected(identified)
     }
 
     /// Counts `identified` if it is an error, and returns it. The caller's requests are logged
     /// individually as they are rejected.
-    pub(crate) fn told(&self, identified: Result<Source, Refusal>) -> Result<Source, Refusal> {
+    pub(crate) fn count_if_rejected(&self, identified: Result<CallerIdentity, RequestError>) -> Result<CallerIdentity, RequestError> {
         if let Err(refusal) = &identified {
             self.recorder.metrics.caller_refused(refusal.code());
         }
@@ -306,42 +306,42 @@ impl Worker {
 
     /// Returns the identity that `caller` acts as. `owner` is the service that owns the port, if
     /// any.
-    pub(crate) fn source_of(
+    pub(crate) fn identity_of_caller(
         &self, caller: Caller, owner: Option<&ServiceName>,
-    ) -> Result<Source, Refusal> {
+    ) -> Result<CallerIdentity, RequestError> {
         let service = match caller {
             Caller::Service(service) => Some(service),
             Caller::Other { uid } => match (owner, self.shared.local_callers) {
                 (None, LocalCallers::Node) => None,
-                (None, LocalCallers::Deny) => return Err(Refusal::CallerNoService(uid)),
-                (Some(owner), _) => return Err(Refusal::PortOfOther(owner.to_string())),
+                (None, LocalCallers::Deny) => return Err(RequestError::CallerNoService(uid)),
+                (Some(owner), _) => return Err(RequestError::PortOfOther(owner.to_string())),
             },
-            Caller::Unknown { reason } => return Err(Refusal::CallerUnknown(reason.as_str())),
+            Caller::Unknown { reason } => return Err(RequestError::CallerUnknown(reason.as_str())),
         };
         match (service, owner) {
             (Some(service), Some(owner)) if service != *owner => {
-                Err(Refusal::PortOfOther(owner.to_string()))
+                Err(RequestError::PortOfOther(owner.to_string()))
             }
-            (Some(service), _) => self.source(&service),
+            (Some(service), _) => self.identity_of_service(&service),
             (None, _) => {
                 let host = &self.load().host;
-                Ok(Source::new(host.node_id(), self.shared.identities.node()))
+                Ok(CallerIdentity::new(host.node_id(), self.shared.identities.node()))
             }
         }
     }
 
-    fn source(&self, service: &ServiceName) -> Result<Source, Refusal> {
+    fn identity_of_service(&self, service: &ServiceName) -> Result<CallerIdentity, RequestError> {
         let svid = self.shared.identities.service(service);
-        let svid = svid.ok_or_else(|| Refusal::NoIdentity(service.to_string()))?;
-        Ok(Source::new(self.load().host.service_id(service), svid))
+        let svid = svid.ok_or_else(|| RequestError::NoIdentity(service.to_string()))?;
+        Ok(CallerIdentity::new(self.load().host.service_id(service), svid))
     }
 
     /// Returns the current snapshot and its routes for `service`. On first use, subscribes to the
     /// service and waits for them.
-    async fn routes(
+    async fn wait_for_routes(
         &self, service: &ServiceName,
-    ) -> Result<(Arc<ProxySnapshot>, Arc<ServiceRoutes>), Refusal> {
-        let unknown = || Refusal::NoRoutes(service.to_string());
+    ) -> Result<(Arc<ProxySnapshot>, Arc<ServiceRoutes>), RequestError> {
+        let unknown = || RequestError::NoRoutes(service.to_string());
         let found = |snapshot: Arc<ProxySnapshot>| {
             let routes = snapshot.routes.get(service).cloned();
             // A request needs both routes and endpoints.
@@ -371,7 +371,7 @@ impl Worker {
 
 /// An explicit port: the instance that it belongs to and the service that it connects to.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Upstream {
+pub(crate) struct ExplicitUpstream {
     /// The instance whose file declares the port.
     pub(crate) instance: InstanceId,
     /// The service that connecting clients act as.

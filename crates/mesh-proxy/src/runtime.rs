@@ -12,38 +12,38 @@ use mesh_core::name::ZoneName;
 use mesh_http::{http1, http2};
 use mesh_net::listeners::{Listeners, Listening};
 use mesh_telemetry::access_log::AccessLog;
-use mesh_telemetry::trace::{Ids, Past, Slow, Tracer};
+use mesh_telemetry::trace::{IdGenerator, SlowHistory, SlowRequests, Tracer};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::attest::Callers;
-use crate::config::{LocalCallers, ProxyLimits, Redirected};
-use crate::connection::tracker::Connections;
+use crate::config::{LocalCallers, ProxyLimits, TransparentSettings};
+use crate::connection::tracker::ConnectionTracker;
 use crate::error::ProxyError;
 use crate::listener::explicit::{self, ListenerState};
-use crate::listener::virtual_ip::{self, NameStates, Named};
+use crate::listener::virtual_ip::{self, VirtualIpStates, VirtualIpSettings};
 use crate::listener::{by_host, mtls, transparent};
-use crate::state::config_store::Live;
+use crate::state::config_store::ConfigStore;
 use crate::state::identities::Identities;
-use crate::state::overload::Gate;
+use crate::state::overload::OverloadState;
 use crate::state::rate_limiter::Limiter;
 use crate::telemetry::Recorder;
-use crate::telemetry::exposition::MakePage;
-use crate::telemetry::metrics::{Known, ProxyMetrics};
-use crate::upstream::endpoints::Endpoints;
-use crate::upstream::external::{Authorities, Names, Outsides};
-use crate::upstream::pool::{Host, Links, prewarm};
-use crate::upstream::resilience::{self, Guards};
-use crate::worker::route_state::Tally;
-use crate::worker::task_pool::Hands;
-use crate::worker::thread::{self, Thread};
+use crate::telemetry::exposition::MetricsRenderer;
+use crate::telemetry::metrics::{MetricCache, ProxyMetrics};
+use crate::upstream::endpoints::LoadBalancer;
+use crate::upstream::external::{ExternalTrust, ExternalResolver, ExternalClients};
+use crate::upstream::pool::{LinkPool, WorkerLinks, prewarm};
+use crate::upstream::resilience::{self, ResilienceRegistry};
+use crate::worker::route_state::RouteState;
+use crate::worker::task_pool::StreamTaskPool;
+use crate::worker::thread::{self, WorkerThread};
 use crate::worker::{Shared, Worker};
 
 /// The dependencies and settings of the proxy.
 #[derive(Debug)]
 pub struct ProxyDeps {
     /// The active config.
-    pub live: Arc<Live>,
+    pub live: Arc<ConfigStore>,
     /// Certificates and the trust bundle.
     pub identities: Arc<Identities>,
     /// Identifies local callers.
@@ -57,7 +57,7 @@ pub struct ProxyDeps {
     /// Records trace spans.
     pub tracer: Arc<Tracer>,
     /// Renders the metrics response.
-    pub page: MakePage,
+    pub page: MetricsRenderer,
     /// How to treat local callers that match no service.
     pub local_callers: LocalCallers,
     /// The listen address for connections from other agents.
@@ -66,9 +66,9 @@ pub struct ProxyDeps {
     /// listener.
     pub http: Option<SocketAddr>,
     /// The transparent listener. `None` disables it.
-    pub redirected: Option<Redirected>,
+    pub redirected: Option<TransparentSettings>,
     /// The services that get a listener on their virtual IP. `None` disables these listeners.
-    pub named: Option<Named>,
+    pub named: Option<VirtualIpSettings>,
     /// The DNS zone whose names the Host header may carry, such as `mesh`.
     pub dns_zone: String,
     /// This host's zone, used by services that prefer nearby endpoints.
@@ -89,11 +89,11 @@ pub struct ProxyDeps {
 #[derive(Debug)]
 pub struct ProxyHandle {
     pub workers: Arc<[Arc<Worker>]>,
-    threads: Vec<Thread>,
+    threads: Vec<WorkerThread>,
     pub states: tokio::sync::watch::Receiver<Vec<ListenerState>>,
     /// The listeners whose addresses come from the settings.
     pub fixed: Vec<Listening<TcpListener>>,
-    pub names: tokio::sync::watch::Receiver<NameStates>,
+    pub names: tokio::sync::watch::Receiver<VirtualIpStates>,
     inbound: SocketAddr,
     http: Option<SocketAddr>,
 }
@@ -111,7 +111,7 @@ pub async fn start(deps: ProxyDeps) -> Result<ProxyHandle, ProxyError> {
     };
     let inbound = open(deps.inbound, "connections from other agents", "inbound")?;
     let http = deps.http.map(|address| open(address, "local HTTP calls", "http")).transpose()?;
-    let door = |redirected| transparent::Door::open(redirected, &deps.listeners);
+    let door = |redirected| transparent::TransparentListener::open(redirected, &deps.listeners);
     let redirected = deps.redirected.map(door).transpose()?;
     let acceptor = mtls::acceptor(&deps.identities).map_err(ProxyError::Tls)?;
     let inbound_address = inbound.local_addr().unwrap_or(deps.inbound);
@@ -127,22 +127,22 @@ pub async fn start(deps: ProxyDeps) -> Result<ProxyHandle, ProxyError> {
     }
     let (sender, states) = tokio::sync::watch::channel(Vec::new());
     let first = &workers[0];
-    let ports = explicit::follow(Arc::clone(&workers), deps.listeners.clone(), sender);
+    let ports = explicit::reconcile_listeners(Arc::clone(&workers), deps.listeners.clone(), sender);
     first.spawn_accepting(ports);
-    let (sender, names) = tokio::sync::watch::channel(NameStates::default());
+    let (sender, names) = tokio::sync::watch::channel(VirtualIpStates::default());
     if let Some(named) = deps.named {
-        first.spawn_accepting(virtual_ip::follow(
+        first.spawn_accepting(virtual_ip::reconcile_virtual_ips(
             Arc::clone(&workers),
             deps.listeners,
             named,
             sender,
         ));
     }
-    first.spawn(reconcile::recheck(Arc::clone(&workers), first.shared.config.changed()));
+    first.spawn(reconcile::run_rechecks(Arc::clone(&workers), first.shared.config.changed()));
     let pools = workers.iter().map(|worker| Arc::clone(&worker.links)).collect();
-    first.spawn(prewarm::follow(pools, Arc::clone(&deps.live)));
-    first.spawn(resilience::keep(Arc::clone(&first.shared.resilience), deps.live));
-    first.spawn(overload::watch(Arc::clone(&workers)));
+    first.spawn(prewarm::run_prewarmer(pools, Arc::clone(&deps.live)));
+    first.spawn(resilience::run_evaluator(Arc::clone(&first.shared.resilience), deps.live));
+    first.spawn(overload::monitor_overload(Arc::clone(&workers)));
     let (inbound, http) = (inbound_address, http_address);
     Ok(ProxyHandle { workers, threads, states, names, fixed, inbound, http })
 }
@@ -164,22 +164,22 @@ impl ProxyHandle {
     }
 
     /// Returns a receiver for the state of the virtual IP listeners.
-    pub fn names(&self) -> tokio::sync::watch::Receiver<NameStates> {
+    pub fn names(&self) -> tokio::sync::watch::Receiver<VirtualIpStates> {
         self.names.clone()
     }
 }
 
 fn shared_state(deps: &ProxyDeps) -> Shared {
-    let resolver = Arc::<Names>::default();
+    let resolver = Arc::<ExternalResolver>::default();
     Shared {
         config: Arc::clone(&deps.live),
         identities: Arc::clone(&deps.identities),
         callers: Arc::clone(&deps.callers),
         limiter: Arc::clone(&deps.limiter),
-        external_roots: Authorities::new(deps.ca_bundle.clone()),
-        resilience: Guards::new(deps.metrics.guards(), Arc::clone(&resolver)),
+        external_roots: ExternalTrust::new(deps.ca_bundle.clone()),
+        resilience: ResilienceRegistry::new(deps.metrics.resilience(), Arc::clone(&resolver)),
         resolver,
-        overload: Gate::default(),
+        overload: OverloadState::default(),
         metrics_renderer: deps.page.clone(),
         local_callers: deps.local_callers,
         dns_zone: deps.dns_zone.clone(),
@@ -194,26 +194,26 @@ fn shared_state(deps: &ProxyDeps) -> Shared {
 type Workers = Arc<[Arc<Worker>]>;
 
 /// Starts the configured number of workers, and at least one.
-fn start_workers(deps: &ProxyDeps) -> std::io::Result<(Workers, Vec<Thread>)> {
+fn start_workers(deps: &ProxyDeps) -> std::io::Result<(Workers, Vec<WorkerThread>)> {
     let count = deps.workers.max(1);
     let shared = Arc::new(shared_state(deps));
-    let host_links = Host::new(count, deps.limits.links.max, deps.metrics.links());
-    let (taps, tables, slow_history) = (Arc::default(), Arc::default(), Arc::<Past>::default());
+    let host_links = LinkPool::new(count, deps.limits.links.max, deps.metrics.links());
+    let (taps, tables, slow_history) = (Arc::default(), Arc::default(), Arc::<SlowHistory>::default());
     let (mut workers, mut threads) = (Vec::new(), Vec::new());
     for index in 0..count {
         let (thread, runtime) = thread::start(index)?;
         threads.push(thread);
-        let connections = Connections::new();
+        let connections = ConnectionTracker::new();
         let recorder = Recorder {
             live: Arc::clone(&deps.live),
             metrics: deps.metrics.clone(),
             access_log: Arc::clone(&deps.access_log),
             tracer: Arc::clone(&deps.tracer),
             taps: Arc::clone(&taps),
-            known: Known::default(),
-            slow: Slow::new(&slow_history),
+            known: MetricCache::default(),
+            slow: SlowRequests::new(&slow_history),
         };
-        let links = Links {
+        let links = WorkerLinks {
             host: Arc::clone(&host_links),
             here: index,
             identities: Arc::clone(&deps.identities),
@@ -229,18 +229,18 @@ fn start_workers(deps: &ProxyDeps) -> std::io::Result<(Workers, Vec<Thread>)> {
             recorder: Arc::new(recorder),
             links: Arc::new(links),
             connections,
-            endpoints: Endpoints::new(
+            endpoints: LoadBalancer::new(
                 deps.zone.clone(),
                 Arc::clone(&tables),
-                deps.metrics.guards(),
+                deps.metrics.resilience(),
             ),
-            route_state: Tally::new(u64::from(std::process::id()) << index),
-            ids: Ids::default(),
+            route_state: RouteState::new(u64::from(std::process::id()) << index),
+            ids: IdGenerator::default(),
             apps: Arc::default(),
             h2_apps: http2::Client::new(move |work| drop(spawner.spawn(work))),
-            external_clients: Outsides::default(),
-            task_pool: Hands::default(),
-            future_cache: http1::Places::new(),
+            external_clients: ExternalClients::default(),
+            task_pool: StreamTaskPool::default(),
+            future_cache: http1::FutureCache::new(),
             runtime,
         }));
     }

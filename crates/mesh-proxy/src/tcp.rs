@@ -13,56 +13,56 @@ use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-pub(crate) use half::End;
-use half::Way;
+pub(crate) use half::RelayEnd;
+use half::RelayHalf;
 use mesh_core::resource::Resilience;
 use mesh_http::Transport;
-use mesh_telemetry::access_log::Sizes;
-use mesh_telemetry::flow_table::Weight;
+use mesh_telemetry::access_log::ByteCounts;
+use mesh_telemetry::flow_table::FlowCounters;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::task::yield_now;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::connection::close_signal::Close;
+use crate::connection::close_signal::CloseSignal;
 
 /// How long data that arrived on a connection before its peer aborted may take to be delivered.
-const LAST_WORDS: Duration = Duration::from_secs(5);
+const ABORT_FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The bytes relayed in each direction.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Copied {
+pub(crate) struct RelayedBytes {
     /// From the caller.
     pub(crate) sent: u64,
     /// To the caller.
     pub(crate) received: u64,
 }
 
-impl Copied {
+impl RelayedBytes {
     /// Returns the byte counts for the access log. They are unknown if `copied` is `None`.
-    pub(crate) fn sizes(copied: Option<Self>) -> Sizes {
-        let (sent, received) = copied.map(|Copied { sent, received }| (sent, received)).unzip();
-        Sizes { sent, received }
+    pub(crate) fn sizes(copied: Option<Self>) -> ByteCounts {
+        let (sent, received) = copied.map(|RelayedBytes { sent, received }| (sent, received)).unzip();
+        ByteCounts { sent, received }
     }
 }
 
 /// The timeouts of a connection, or of an exchange whose response has started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Lasting {
+pub(crate) struct StreamTimeouts {
     /// The maximum time without traffic in either direction.
     pub(crate) idle: Duration,
     /// The maximum total duration, or `None` for no limit.
     whole: Option<Duration>,
 }
 
-impl Lasting {
+impl StreamTimeouts {
     /// Reads the timeouts from `policy`. `usual` is the idle timeout if policy sets none.
-    pub(crate) fn of(policy: &Resilience, usual: Duration) -> Self {
+    pub(crate) fn from_policy(policy: &Resilience, usual: Duration) -> Self {
         let idle = policy.idle_timeout_ms.map_or(usual, Duration::from_millis);
         Self { idle, whole: policy.stream_timeout_ms.map(Duration::from_millis) }
     }
 }
 
-impl From<Duration> for Lasting {
+impl From<Duration> for StreamTimeouts {
     fn from(idle: Duration) -> Self {
         Self { idle, whole: None }
     }
@@ -70,7 +70,7 @@ impl From<Duration> for Lasting {
 
 /// How a connection ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Ended {
+pub(crate) enum StreamEnd {
     /// Both sides finished normally.
     Done,
     /// One side reset the connection or failed.
@@ -83,7 +83,7 @@ pub(crate) enum Ended {
     Closed,
 }
 
-impl Ended {
+impl StreamEnd {
     /// Returns the stable name used in logs and metrics.
     pub(crate) fn as_str(&self) -> &'static str {
         match self {
@@ -99,16 +99,16 @@ impl Ended {
 /// Relays between `caller` and `callee`, with half-close, until both finish or a timeout expires.
 /// Bytes are added to `weight` as they pass.
 pub(crate) fn copy<A, B>(
-    mut caller: A, mut callee: B, (lasting, weight): (Lasting, Option<Arc<Weight>>), close: &Close,
-) -> impl Future<Output = (Copied, Ended)>
+    mut caller: A, mut callee: B, (lasting, weight): (StreamTimeouts, Option<Arc<FlowCounters>>), close: &CloseSignal,
+) -> impl Future<Output = (RelayedBytes, StreamEnd)>
 where
-    A: End,
-    B: End,
+    A: RelayEnd,
+    B: RelayEnd,
 {
     // This and the functions below are not `async fn`, because that would store their arguments
     // twice.
-    let (sent, received) = (Counter::default(), Counter::default());
-    let (mut there, mut back) = (Way::new(), Way::new());
+    let (sent, received) = (ByteCount::default(), ByteCount::default());
+    let (mut there, mut back) = (RelayHalf::new(), RelayHalf::new());
     let (mut turn, mut weighed) = (false, (0, 0));
     async move {
         let mut weigh = || {
@@ -143,51 +143,51 @@ where
             // predate that data.
             yield_now().await;
             let left = poll_fn(|cx| match is_there {
-                true => back.poll_left(cx, &mut callee, &mut caller, &received),
-                false => there.poll_left(cx, &mut caller, &mut callee, &sent),
+                true => back.poll_drain(cx, &mut callee, &mut caller, &received),
+                false => there.poll_drain(cx, &mut caller, &mut callee, &sent),
             });
             // Boxed, because most connections never need this timer. It is needed because a peer
             // that does not read may itself be waiting to be read.
-            let _late = Box::pin(timeout(LAST_WORDS, left)).await;
+            let _late = Box::pin(timeout(ABORT_FLUSH_TIMEOUT, left)).await;
             Err(error)
         };
         let ended = tokio::select! {
-            done = both => done.map_or_else(broken, |()| Ended::Done),
-            ended = outlasted(&sent, &received, lasting) => ended,
-            () = close.closed() => Ended::Closed,
+            done = both => done.map_or_else(broken, |()| StreamEnd::Done),
+            ended = wait_for_timeout(&sent, &received, lasting) => ended,
+            () = close.closed() => StreamEnd::Closed,
         };
         weigh();
-        (Copied { sent: sent.get(), received: received.get() }, ended)
+        (RelayedBytes { sent: sent.get(), received: received.get() }, ended)
     }
 }
 
 /// Wraps a transport to count its bytes, and returns it with the counter.
-pub(crate) fn counted<T>(io: T) -> (Counted<T>, Moved) {
-    let moved = Moved::default();
-    (Counted { io, moved: moved.clone() }, moved)
+pub(crate) fn counted<T>(io: T) -> (CountedIo<T>, ActivityCounter) {
+    let moved = ActivityCounter::default();
+    (CountedIo { io, moved: moved.clone() }, moved)
 }
 
 /// A transport that counts the bytes passing through it.
 #[derive(Debug)]
-pub(crate) struct Counted<T> {
+pub(crate) struct CountedIo<T> {
     io: T,
-    moved: Moved,
+    moved: ActivityCounter,
 }
 
 /// Counts activity in either direction, as bytes or message parts.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Moved(Arc<Passed>);
+pub(crate) struct ActivityCounter(Arc<ActivityState>);
 
 #[derive(Debug, Default)]
-struct Passed {
-    count: Counter,
+struct ActivityState {
+    count: ByteCount,
     /// When the request body finished.
     sent: OnceLock<Instant>,
     /// Whether the proxy is waiting for the client to send more of the request body.
     awaits_client: AtomicBool,
 }
 
-impl Moved {
+impl ActivityCounter {
     /// Adds to the count.
     pub(crate) fn add(&self, more: usize) {
         self.0.count.add(more);
@@ -199,7 +199,7 @@ impl Moved {
     }
 
     /// Records that the request body has finished.
-    pub(crate) fn sent(&self) {
+    pub(crate) fn mark_sent(&self) {
         self.0.sent.get_or_init(Instant::now);
     }
 
@@ -224,12 +224,12 @@ impl Moved {
 
     /// Completes when a timeout expires. The idle timeout may take up to twice its duration to be
     /// detected.
-    pub(crate) fn outlasted(&self, lasting: Lasting) -> impl Future<Output = Ended> {
-        outlasted(&self.0.count, &self.0.count, lasting)
+    pub(crate) fn timed_out(&self, lasting: StreamTimeouts) -> impl Future<Output = StreamEnd> {
+        wait_for_timeout(&self.0.count, &self.0.count, lasting)
     }
 }
 
-impl<T: Transport> Transport for Counted<T> {
+impl<T: Transport> Transport for CountedIo<T> {
     fn abort(&self) {
         self.io.abort();
     }
@@ -239,7 +239,7 @@ impl<T: Transport> Transport for Counted<T> {
     }
 }
 
-impl<T: AsyncRead + Unpin> AsyncRead for Counted<T> {
+impl<T: AsyncRead + Unpin> AsyncRead for CountedIo<T> {
     fn poll_read(
         self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
@@ -251,7 +251,7 @@ impl<T: AsyncRead + Unpin> AsyncRead for Counted<T> {
     }
 }
 
-impl<T: AsyncWrite + Unpin> AsyncWrite for Counted<T> {
+impl<T: AsyncWrite + Unpin> AsyncWrite for CountedIo<T> {
     fn poll_write(
         self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8],
     ) -> Poll<io::Result<usize>> {
@@ -287,16 +287,16 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for Counted<T> {
     }
 }
 
-fn broken(error: io::Error) -> Ended {
+fn broken(error: io::Error) -> StreamEnd {
     tracing::debug!(%error, "one side broke off");
-    Ended::Broken
+    StreamEnd::Broken
 }
 
 /// A byte count. Only one task uses it, so a `Cell` would do if it did not have to be `Send`.
 #[derive(Debug, Default)]
-struct Counter(AtomicU64);
+struct ByteCount(AtomicU64);
 
-impl Counter {
+impl ByteCount {
     fn add(&self, bytes: usize) {
         self.0.fetch_add(bytes as u64, Ordering::Relaxed);
     }
@@ -307,17 +307,17 @@ impl Counter {
 }
 
 /// Completes when the idle timeout or the maximum duration expires.
-async fn outlasted(sent: &Counter, received: &Counter, Lasting { idle, whole }: Lasting) -> Ended {
+async fn wait_for_timeout(sent: &ByteCount, received: &ByteCount, StreamTimeouts { idle, whole }: StreamTimeouts) -> StreamEnd {
     let stalled = stalled(sent, received, idle);
     match whole {
         None => stalled.await,
-        Some(whole) => return timeout(whole, stalled).await.map_or(Ended::Over, |()| Ended::Idle),
+        Some(whole) => return timeout(whole, stalled).await.map_or(StreamEnd::Over, |()| StreamEnd::Idle),
     }
-    Ended::Idle
+    StreamEnd::Idle
 }
 
 /// Completes once there has been no traffic in either direction for `idle`.
-fn stalled(sent: &Counter, received: &Counter, idle: Duration) -> impl Future<Output = ()> {
+fn stalled(sent: &ByteCount, received: &ByteCount, idle: Duration) -> impl Future<Output = ()> {
     let mut before = 0;
     async move {
         loop {
@@ -342,7 +342,7 @@ mod tests {
     async fn half_close_is_carried_and_bytes_are_counted() {
         let (mut app, caller) = tokio::io::duplex(64);
         let (callee, mut server) = tokio::io::duplex(64);
-        let close = Close::default();
+        let close = CloseSignal::default();
         let copying =
             async { copy(caller, callee, (Duration::from_secs(5).into(), None), &close).await };
         let talking = async {
@@ -358,8 +358,8 @@ mod tests {
             assert_eq!(answer, b"pong!");
         };
         let ((copied, ended), ()) = tokio::join!(copying, talking);
-        assert_eq!(copied, Copied { sent: 4, received: 5 });
-        assert_eq!(ended, Ended::Done);
+        assert_eq!(copied, RelayedBytes { sent: 4, received: 5 });
+        assert_eq!(ended, StreamEnd::Done);
     }
 
     #[tokio::test]
@@ -372,10 +372,10 @@ mod tests {
             for _ in 0..=turns {
                 app.write_all(&[b'x'; 100]).await.unwrap();
             }
-            let close = Close::default();
+            let close = CloseSignal::default();
             let lasting = (Duration::from_secs(5).into(), None);
             let (copied, ended) = copy(caller, callee, lasting, &close).await;
-            assert_eq!((copied.received, ended), (9, Ended::Broken));
+            assert_eq!((copied.received, ended), (9, StreamEnd::Broken));
             let mut said = Vec::new();
             app.read_to_end(&mut said).await.unwrap();
             assert_eq!(said, b"too large");
@@ -386,10 +386,10 @@ mod tests {
     async fn closing_ends_an_open_connection() {
         let (_app, caller) = tokio::io::duplex(64);
         let (callee, _server) = tokio::io::duplex(64);
-        let close = Close::default();
+        let close = CloseSignal::default();
         close.close();
         let (_, ended) = copy(caller, callee, (Duration::from_secs(5).into(), None), &close).await;
-        assert_eq!(ended, Ended::Closed);
+        assert_eq!(ended, StreamEnd::Closed);
     }
 
     #[tokio::test(start_paused = true)]
@@ -406,14 +406,14 @@ mod tests {
         };
         tokio::select! {
             () = dripping => {}
-            _ = moved.outlasted(idle.into()) => panic!("it was not silent"),
+            _ = moved.timed_out(idle.into()) => panic!("it was not silent"),
         }
         // A peer that does not read counts as idle, because a blocked write makes no progress.
         let writing = async { drop(io.write_all(&[0; 100]).await) };
         let began = Instant::now();
         tokio::select! {
             () = writing => panic!("there is no room for it"),
-            _ = moved.outlasted(idle.into()) => {}
+            _ = moved.timed_out(idle.into()) => {}
         }
         assert!(began.elapsed() <= idle * 2);
     }
@@ -422,16 +422,16 @@ mod tests {
     async fn idle_connection_times_out() {
         let (_app, caller) = tokio::io::duplex(64);
         let (callee, _server) = tokio::io::duplex(64);
-        let close = Close::default();
+        let close = CloseSignal::default();
         let (_, ended) = copy(caller, callee, (Duration::from_secs(5).into(), None), &close).await;
-        assert_eq!(ended, Ended::Idle);
+        assert_eq!(ended, StreamEnd::Idle);
     }
 
     #[tokio::test(start_paused = true)]
     async fn active_connection_ends_at_maximum_duration() {
         let (mut app, caller) = tokio::io::duplex(64);
         let (callee, mut server) = tokio::io::duplex(64);
-        let (close, began) = (Close::default(), Instant::now());
+        let (close, began) = (CloseSignal::default(), Instant::now());
         let (idle, whole) = (Duration::from_secs(5), Some(Duration::from_secs(12)));
         let talking = async {
             loop {
@@ -441,10 +441,10 @@ mod tests {
             }
         };
         let (copied, ended) = tokio::select! {
-            ended = copy(caller, callee, (Lasting { idle, whole }, None), &close) => ended,
+            ended = copy(caller, callee, (StreamTimeouts { idle, whole }, None), &close) => ended,
             () = talking => panic!("it has no end"),
         };
-        assert_eq!((ended, began.elapsed().as_secs()), (Ended::Over, 12));
+        assert_eq!((ended, began.elapsed().as_secs()), (StreamEnd::Over, 12));
         assert!((11..=12).contains(&copied.sent), "{copied:?}");
     }
 }

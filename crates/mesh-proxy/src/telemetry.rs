@@ -14,11 +14,11 @@ pub(crate) mod exposition;
 use std::sync::Arc;
 
 use mesh_telemetry::access_log::AccessLog;
-use mesh_telemetry::trace::{Slow, Tracer};
+use mesh_telemetry::trace::{SlowRequests, Tracer};
 
-use self::metrics::{Known, ProxyMetrics};
+use self::metrics::{MetricCache, ProxyMetrics};
 use self::tap::Taps;
-use crate::state::config_store::Live;
+use crate::state::config_store::ConfigStore;
 
 /// Records the requests and connections of one worker.
 ///
@@ -26,11 +26,11 @@ use crate::state::config_store::Live;
 #[derive(Debug)]
 pub(crate) struct Recorder {
     /// Supplies the routes from which path templates are made.
-    pub(crate) live: Arc<Live>,
+    pub(crate) live: Arc<ConfigStore>,
     pub(crate) metrics: ProxyMetrics,
     pub(crate) access_log: Arc<AccessLog>,
     pub(crate) tracer: Arc<Tracer>,
     pub(crate) taps: Arc<Taps>,
-    pub(crate) known: Known,
-    pub(crate) slow: Slow,
+    pub(crate) known: MetricCache,
+    pub(crate) slow: SlowRequests,
 }

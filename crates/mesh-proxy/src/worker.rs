@@ -12,41 +12,41 @@ use std::sync::Arc;
 use mesh_core::resource::Endpoint;
 use mesh_core::snapshot::ProxySnapshot;
 use mesh_http::{http1, http2};
-use mesh_telemetry::trace::Ids;
+use mesh_telemetry::trace::IdGenerator;
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use self::route_state::Tally;
-use self::task_pool::Hands;
+use self::route_state::RouteState;
+use self::task_pool::StreamTaskPool;
 use crate::attest::Callers;
 use crate::config::{LocalCallers, ProxyLimits};
-use crate::connection::tracker::{Check, Connections, Registered};
-use crate::state::config_store::{InForce, Live};
+use crate::connection::tracker::{AuthzCheck, ConnectionTracker, Registration};
+use crate::state::config_store::{ActiveConfig, ConfigStore};
 use crate::state::identities::Identities;
-use crate::state::overload::Gate;
+use crate::state::overload::OverloadState;
 use crate::state::rate_limiter::Limiter;
 use crate::telemetry::Recorder;
-use crate::telemetry::exposition::MakePage;
-use crate::upstream::endpoints::{Choice, Ejected, Endpoints};
-use crate::upstream::external::{Authorities, Names, Outsides};
-use crate::upstream::pool::Links;
-use crate::upstream::resilience::Guards;
+use crate::telemetry::exposition::MetricsRenderer;
+use crate::upstream::endpoints::{PickParams, IsEjected, LoadBalancer};
+use crate::upstream::external::{ExternalTrust, ExternalResolver, ExternalClients};
+use crate::upstream::pool::WorkerLinks;
+use crate::upstream::resilience::ResilienceRegistry;
 
 /// The state that all workers of a host share.
 #[derive(Debug)]
 pub(crate) struct Shared {
-    pub(crate) config: Arc<Live>,
+    pub(crate) config: Arc<ConfigStore>,
     pub(crate) identities: Arc<Identities>,
     pub(crate) callers: Arc<Callers>,
     pub(crate) limiter: Arc<Limiter>,
     /// The root CAs that verify external services.
-    pub(crate) external_roots: Arc<Authorities>,
+    pub(crate) external_roots: Arc<ExternalTrust>,
     /// Resolves the host names of external services.
-    pub(crate) resolver: Arc<Names>,
-    pub(crate) resilience: Arc<Guards>,
-    pub(crate) overload: Gate,
-    pub(crate) metrics_renderer: MakePage,
+    pub(crate) resolver: Arc<ExternalResolver>,
+    pub(crate) resilience: Arc<ResilienceRegistry>,
+    pub(crate) overload: OverloadState,
+    pub(crate) metrics_renderer: MetricsRenderer,
     pub(crate) local_callers: LocalCallers,
     pub(crate) dns_zone: String,
     pub(crate) limits: ProxyLimits,
@@ -66,18 +66,18 @@ pub(crate) struct Shared {
 pub struct Worker {
     pub(crate) shared: Arc<Shared>,
     pub(crate) recorder: Arc<Recorder>,
-    pub(crate) links: Arc<Links>,
-    pub(crate) connections: Arc<Connections>,
-    pub(crate) endpoints: Endpoints,
-    pub(crate) route_state: Tally,
-    pub(crate) ids: Ids,
+    pub(crate) links: Arc<WorkerLinks>,
+    pub(crate) connections: Arc<ConnectionTracker>,
+    pub(crate) endpoints: LoadBalancer,
+    pub(crate) route_state: RouteState,
+    pub(crate) ids: IdGenerator,
     /// HTTP/1.1 connections to local applications.
     pub(crate) apps: Arc<http1::Client>,
     /// HTTP/2 connections to local applications.
     pub(crate) h2_apps: http2::Client,
-    pub(crate) external_clients: Outsides,
-    pub(crate) task_pool: Hands,
-    pub(crate) future_cache: http1::Places,
+    pub(crate) external_clients: ExternalClients,
+    pub(crate) task_pool: StreamTaskPool,
+    pub(crate) future_cache: http1::FutureCache,
     pub(crate) runtime: Handle,
 }
 
@@ -98,27 +98,27 @@ impl Worker {
 
     /// Registers a request and only then loads the config that it is authorized against. Any change
     /// is therefore either in that config or caught by the next check.
-    pub(crate) fn enter(&self, check: Check) -> (Registered, Arc<InForce>) {
+    pub(crate) fn register_and_load(&self, check: AuthzCheck) -> (Registration, Arc<ActiveConfig>) {
         let registered = self.connections.register(check);
-        (registered, self.shared.config.in_force())
+        (registered, self.shared.config.load_active())
     }
 
     /// Picks an endpoint that is not in `tried`, avoiding ejected ones if possible.
     pub(crate) fn pick<'a>(
-        &self, choice: &Choice<'a>, tried: &[&Endpoint],
+        &self, choice: &PickParams<'a>, tried: &[&Endpoint],
     ) -> Option<&'a Endpoint> {
         let ejected = |endpoint: &Endpoint| {
-            self.shared.resilience.ejected(&choice.endpoints.service, endpoint)
+            self.shared.resilience.is_ejected(&choice.endpoints.service, endpoint)
         };
-        let ejected: Ejected<'_> = &ejected;
+        let ejected: IsEjected<'_> = &ejected;
         // Skip the ejection lookups while no endpoint is ejected.
-        self.endpoints.pick(choice, tried, self.shared.resilience.ejects().then_some(ejected))
+        self.endpoints.pick(choice, tried, self.shared.resilience.has_ejections().then_some(ejected))
     }
 
     /// Returns whether no endpoint in `choice` can be expected to accept a request.
-    pub(crate) fn all_refuse(&self, choice: &Choice<'_>) -> bool {
+    pub(crate) fn all_refusing(&self, choice: &PickParams<'_>) -> bool {
         let service = &choice.endpoints.service;
         self.endpoints
-            .all_refuse(choice, &|endpoint| self.shared.resilience.ejected(service, endpoint))
+            .all_refusing(choice, &|endpoint| self.shared.resilience.is_ejected(service, endpoint))
     }
 }

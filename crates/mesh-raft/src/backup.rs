@@ -16,7 +16,7 @@ use mesh_core::time::UnixMillis;
 use serde::{Deserialize, Serialize};
 
 use crate::codec::{self, CodecError};
-use crate::state_hash::Fold;
+use crate::state_hash::StateHash;
 
 /// The reason why data is not a usable backup.
 #[derive(Debug, thiserror::Error)]
@@ -117,7 +117,7 @@ pub fn encode_backup(state: &MeshState, made_at: UnixMillis) -> Result<Vec<u8>, 
     };
     let header = codec::encode(&header).map_err(|source| content("header", source))?;
     let header_len = u32::try_from(header.len()).map_err(|_| too_large(header.len()))?;
-    let mut bytes = Vec::with_capacity(FRAME + header.len() + body.len());
+    let mut bytes = Vec::with_capacity(FRAMING_BYTES + header.len() + body.len());
     bytes.extend_from_slice(MAGIC);
     bytes.extend_from_slice(&VERSION.to_be_bytes());
     bytes.extend_from_slice(&header_len.to_be_bytes());
@@ -158,7 +158,7 @@ pub fn inspect(bytes: &[u8]) -> Result<Inspection, BackupError> {
     let (header, state) = open(bytes)?;
     Ok(Inspection {
         header,
-        state_hash: Fold::of(&state).hash(&state),
+        state_hash: StateHash::of(&state).hash(&state),
         bytes: bytes.len() as u64,
         servers: state.servers.len(),
         nodes: state.nodes.len(),
@@ -188,7 +188,7 @@ fn split(bytes: &[u8]) -> Result<(&[u8], &[u8]), BackupError> {
     }
     let cut = |expected: u64| BackupError::Length { found, expected };
     let (header, rest) = split_header(bytes)?;
-    let so_far = (FRAME + header.len()) as u64;
+    let so_far = (FRAMING_BYTES + header.len()) as u64;
     let (len, rest) = rest.split_first_chunk::<8>().ok_or_else(|| cut(so_far))?;
     let body_len = u64::from_be_bytes(*len);
     let expected = so_far.saturating_add(body_len);
@@ -207,16 +207,16 @@ fn split(bytes: &[u8]) -> Result<(&[u8], &[u8]), BackupError> {
 fn split_header(bytes: &[u8]) -> Result<(&[u8], &[u8]), BackupError> {
     let cut = |expected: u64| BackupError::Length { found: bytes.len() as u64, expected };
     let rest = bytes.strip_prefix(MAGIC).ok_or_else(|| {
-        if MAGIC.starts_with(bytes) { cut(FRAME as u64) } else { BackupError::Magic }
+        if MAGIC.starts_with(bytes) { cut(FRAMING_BYTES as u64) } else { BackupError::Magic }
     })?;
-    let (version, rest) = rest.split_first_chunk::<2>().ok_or_else(|| cut(FRAME as u64))?;
+    let (version, rest) = rest.split_first_chunk::<2>().ok_or_else(|| cut(FRAMING_BYTES as u64))?;
     let version = u16::from_be_bytes(*version);
     if version != VERSION {
         return Err(BackupError::Version { found: version, expected: VERSION });
     }
-    let (len, rest) = rest.split_first_chunk::<4>().ok_or_else(|| cut(FRAME as u64))?;
+    let (len, rest) = rest.split_first_chunk::<4>().ok_or_else(|| cut(FRAMING_BYTES as u64))?;
     let header_len = u64::from(u32::from_be_bytes(*len));
-    split_at(rest, header_len).ok_or_else(|| cut(FRAME as u64 + header_len))
+    split_at(rest, header_len).ok_or_else(|| cut(FRAMING_BYTES as u64 + header_len))
 }
 
 fn split_at(bytes: &[u8], at: u64) -> Option<(&[u8], &[u8])> {
@@ -234,7 +234,7 @@ fn too_large(found: usize) -> BackupError {
 const MAGIC: &[u8; 8] = b"MESHSNAP";
 const VERSION: u16 = 1;
 /// The size of everything except the header and the state.
-const FRAME: usize = MAGIC.len() + 2 + 4 + 8 + 32;
+const FRAMING_BYTES: usize = MAGIC.len() + 2 + 4 + 8 + 32;
 
 #[cfg(test)]
 mod tests {

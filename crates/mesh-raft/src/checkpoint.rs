@@ -173,8 +173,8 @@ fn write_new(root: &Path, dir: &Path, checkpoint: &Checkpoint) -> Result<(), Che
 ///
 /// # Errors
 /// `CheckpointError::Io` if they cannot be removed.
-pub(crate) fn sweep(dir: &Path, disk: &dyn Vfs) -> Result<(), CheckpointError> {
-    let (root, held) = (dir.join(DIR), Wal::hold(disk, &dir.join(LOG)));
+pub(crate) fn remove_leftovers(dir: &Path, disk: &dyn Vfs) -> Result<(), CheckpointError> {
+    let (root, held) = (dir.join(DIR), Wal::lock_dir(disk, &dir.join(LOG)));
     if held.is_ok() && root.exists() { list(&root).map(drop) } else { Ok(()) }
 }
 
@@ -276,7 +276,7 @@ fn write_files(
         let sha256 = hex::encode(codec::sha256(&[&bytes]));
         let entry = FileEntry { bytes: bytes.len() as u64, sha256, name };
         let there = older.as_ref().filter(|_| known.contains(&entry));
-        if !there.is_some_and(|older| take_over(older, dir, &entry)) {
+        if !there.is_some_and(|older| reuse_segment(older, dir, &entry)) {
             write_synced(&dir.join(&entry.name), &bytes)?;
         }
         files.push(entry);
@@ -286,7 +286,7 @@ fn write_files(
 
 /// Hard-links the file of `entry` from `older` into `dir` if it is intact, and returns whether that
 /// worked.
-fn take_over(older: &Path, dir: &Path, entry: &FileEntry) -> bool {
+fn reuse_segment(older: &Path, dir: &Path, entry: &FileEntry) -> bool {
     let from = older.join(&entry.name);
     read_checked(&from, entry).is_ok() && fs::hard_link(&from, dir.join(&entry.name)).is_ok()
 }
@@ -301,7 +301,7 @@ fn write_state(dir: &Path, state: &MeshState) -> Result<FileEntry, CheckpointErr
     let path = dir.join(STATE);
     let file = File::create_new(&path).map_err(|e| failed("create", &path, e))?;
     let context = aws_lc_rs::digest::Context::new(&aws_lc_rs::digest::SHA256);
-    let mut out = Hashing { out: BufWriter::with_capacity(CHUNK, file), context, bytes: 0 };
+    let mut out = HashingWriter { out: BufWriter::with_capacity(CHUNK, file), context, bytes: 0 };
     rmp_serde::encode::write_named(&mut out, state).map_err(|error| match error {
         rmp_serde::encode::Error::InvalidValueWrite(error) => {
             failed("write", &path, io::Error::other(error))
@@ -311,7 +311,7 @@ fn write_state(dir: &Path, state: &MeshState) -> Result<FileEntry, CheckpointErr
             CheckpointError::Content { path: path.clone(), source }
         }
     })?;
-    let Hashing { out, context, bytes } = out;
+    let HashingWriter { out, context, bytes } = out;
     let file = out.into_inner().map_err(|e| failed("write", &path, e.into_error()))?;
     file.sync_all().map_err(|e| failed("sync", &path, e))?;
     let sha256 = hex::encode(codec::finish(context));
@@ -391,23 +391,23 @@ pub(crate) fn indices(root: &Path) -> Result<Vec<u64>, CheckpointError> {
 ///
 /// # Errors
 /// `CheckpointError` if the manifest cannot be read.
-pub(crate) fn bytes(root: &Path) -> Result<u64, CheckpointError> {
+pub(crate) fn newest_size(root: &Path) -> Result<u64, CheckpointError> {
     let Some((_, _, newest)) = scan(root)?.0.into_iter().next() else { return Ok(0) };
     Ok(read_manifest(&newest)?.files.iter().map(|entry| entry.bytes).sum())
 }
 
 /// Lists the checkpoints below `root`, newest first, and removes the leftovers of a crash.
-fn list(root: &Path) -> Result<Vec<Found>, CheckpointError> {
+fn list(root: &Path) -> Result<Vec<CheckpointEntry>, CheckpointError> {
     let (found, leftovers) = scan(root)?;
     leftovers.iter().try_for_each(|path| remove(path))?;
     Ok(found)
 }
 
 /// The index, term and path of a checkpoint.
-type Found = (u64, u64, PathBuf);
+type CheckpointEntry = (u64, u64, PathBuf);
 
 /// Returns the checkpoints below `root`, newest first, and those that a crash left half-written.
-fn scan(root: &Path) -> Result<(Vec<Found>, Vec<PathBuf>), CheckpointError> {
+fn scan(root: &Path) -> Result<(Vec<CheckpointEntry>, Vec<PathBuf>), CheckpointError> {
     let (mut found, mut leftovers) = (Vec::new(), Vec::new());
     for entry in fs::read_dir(root).map_err(|e| failed("read", root, e))? {
         let path = entry.map_err(|e| failed("read", root, e))?.path();
@@ -470,13 +470,13 @@ fn corrupt(path: &Path, what: impl Into<String>) -> CheckpointError {
 }
 
 /// A writer that counts and hashes the bytes on their way to the file.
-struct Hashing {
+struct HashingWriter {
     out: BufWriter<File>,
     context: aws_lc_rs::digest::Context,
     bytes: u64,
 }
 
-impl Write for Hashing {
+impl Write for HashingWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let written = self.out.write(bytes)?;
         self.context.update(&bytes[..written]);

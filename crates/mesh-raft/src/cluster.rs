@@ -22,9 +22,9 @@ use crate::codec;
 use crate::commit_times::Commits;
 use crate::leader_lease::Quorum;
 use crate::peers::{CallError, Peer, Peers, describe};
-use crate::state_machine::{Machine, Published};
+use crate::state_machine::{Machine, PublishedState};
 use crate::types::{Request, ServerNode, TypeConfig};
-use crate::wire::{self, Change, ChangeReply, Propose, ProposeReply, ReadIndex, ReadReply, millis};
+use crate::wire::{self, MembershipChange, ChangeReply, Propose, ProposeReply, ReadIndex, ReadReply, millis};
 
 pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
@@ -69,12 +69,12 @@ pub enum ReadError {
 /// The Raft handle and everything needed to propose, read and forward to the leader.
 pub(crate) struct Cluster {
     pub(crate) raft: openraft::Raft<TypeConfig, Machine>,
-    pub(crate) published: Arc<Published>,
+    pub(crate) published: Arc<PublishedState>,
     pub(crate) peers: Arc<Peers>,
     pub(crate) quorum: Arc<Quorum>,
     pub(crate) commits: Arc<Commits>,
     pub(crate) clock: Clock,
-    pub(crate) changes: mpsc::Sender<(Change, oneshot::Sender<ChangeReply>)>,
+    pub(crate) changes: mpsc::Sender<(MembershipChange, oneshot::Sender<ChangeReply>)>,
     /// The highest feature level that this server supports.
     pub(crate) level: u32,
 }
@@ -105,7 +105,7 @@ impl Cluster {
                     let timeout_ms = millis(left);
                     let Command { by, kind, .. } = Command::clone(&command);
                     let body = Propose { by, kind, timeout_ms };
-                    match ask(&peer, wire::PROPOSE, &body, left).await {
+                    match call_peer(&peer, wire::PROPOSE, &body, left).await {
                         Ok(reply) => reply,
                         Err(error) if error.was_not_done() => {
                             ProposeReply::Unavailable(error.to_string())
@@ -175,7 +175,7 @@ impl Cluster {
                 Leader::Me => self.read_index_here(left).await,
                 Leader::Other(peer) => {
                     let body = ReadIndex { timeout_ms: millis(left) };
-                    let reply = ask(&peer, wire::READ_INDEX, &body, left).await;
+                    let reply = call_peer(&peer, wire::READ_INDEX, &body, left).await;
                     reply.unwrap_or_else(|error| ReadReply::Failed(error.to_string()))
                 }
                 Leader::Nobody => ReadReply::NotLeader,
@@ -206,7 +206,7 @@ impl Cluster {
     }
 
     /// Asks the leader to change the membership, retrying while there is no leader.
-    pub(crate) async fn change(&self, change: Change, limit: Duration) -> Result<(), String> {
+    pub(crate) async fn change(&self, change: MembershipChange, limit: Duration) -> Result<(), String> {
         let end = Instant::now() + limit;
         let mut last = format!("no leader within {limit:?}");
         while Instant::now() < end {
@@ -215,7 +215,7 @@ impl Cluster {
                 Leader::Me => timeout(left, self.change_here(change.clone()))
                     .await
                     .unwrap_or_else(|_| ChangeReply::Failed(format!("not done in {limit:?}"))),
-                Leader::Other(peer) => match ask(&peer, wire::MEMBERS, &change, left).await {
+                Leader::Other(peer) => match call_peer(&peer, wire::MEMBERS, &change, left).await {
                     Ok(reply) => reply,
                     Err(error) if error.was_not_done() => {
                         last = error.to_string();
@@ -235,7 +235,7 @@ impl Cluster {
     }
 
     /// Queues a change for the single task that makes membership changes.
-    pub(crate) async fn change_here(&self, change: Change) -> ChangeReply {
+    pub(crate) async fn change_here(&self, change: MembershipChange) -> ChangeReply {
         let (tx, rx) = oneshot::channel();
         if self.changes.try_send((change, tx)).is_err() {
             return ChangeReply::Failed("too many changes of membership are waiting".to_owned());
@@ -313,11 +313,11 @@ impl fmt::Debug for Cluster {
 pub(crate) fn check_size(kind: &CommandKind) -> Result<(), ProposeError> {
     let found =
         mesh_net::msgpack::len(kind).map_err(|e| ProposeError::Unavailable(e.to_string()))?;
-    let max = wire::COMMAND_BYTES_MAX - SLACK;
+    let max = wire::COMMAND_BYTES_MAX - ENVELOPE_BYTES;
     if found <= max { Ok(()) } else { Err(ProposeError::TooLarge { found, max }) }
 }
 
-async fn ask<A: Serialize, B: DeserializeOwned>(
+async fn call_peer<A: Serialize, B: DeserializeOwned>(
     peer: &Peer, route: &str, message: &A, limit: Duration,
 ) -> Result<B, CallError> {
     let peer_name = || peer.name().clone();
@@ -328,4 +328,4 @@ async fn ask<A: Serialize, B: DeserializeOwned>(
 }
 
 /// Headroom for the envelope around a command in a log entry and in a request.
-const SLACK: usize = 4096;
+const ENVELOPE_BYTES: usize = 4096;

@@ -26,7 +26,7 @@ pub(crate) trait Message {
     /// notification will follow.
     fn awaits_commit(&self) -> bool;
     /// Removes the commit index from the message.
-    fn forget_commit(&mut self);
+    fn clear_commit(&mut self);
 }
 
 /// Filters `messages` so that a busy follower gets the commit index along with entries every
@@ -54,7 +54,7 @@ pub(crate) fn coalesce<T: Message>(
                 }
             }
             if message.awaits_commit() && Instant::now() < due {
-                message.forget_commit();
+                message.clear_commit();
                 return Some((message, (messages, close, due)));
             }
         }
@@ -72,12 +72,12 @@ mod tests {
     const WRITES: u32 = 100;
 
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-    struct Said {
+    struct FakeMessage {
         entry: Option<u32>,
         commit: Option<u32>,
     }
 
-    impl Message for Said {
+    impl Message for FakeMessage {
         fn is_bare(&self) -> bool {
             self.entry.is_none()
         }
@@ -92,17 +92,17 @@ mod tests {
     }
 
     /// Returns each entry followed by its commit.
-    fn writes() -> Vec<Said> {
+    fn writes() -> Vec<FakeMessage> {
         let write = |index| {
-            let entry = Said { entry: Some(index), commit: Some(index - 1) };
-            [entry, Said { entry: None, commit: Some(index) }]
+            let entry = FakeMessage { entry: Some(index), commit: Some(index - 1) };
+            [entry, FakeMessage { entry: None, commit: Some(index) }]
         };
         (1..=WRITES).flat_map(write).collect()
     }
 
     /// Returns the messages of `said` that are sent, with their times, if entries arrive at
     /// intervals of `apart`. The input stream stays open.
-    async fn sent(said: &[Said], apart: Duration) -> Vec<(Duration, Said)> {
+    async fn sent(said: &[FakeMessage], apart: Duration) -> Vec<(Duration, FakeMessage)> {
         let began = Instant::now();
         let messages = stream::iter(said).then(async |said| {
             if !said.is_bare() {
@@ -163,7 +163,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn lagging_follower_gets_every_commit() {
         let said =
-            Vec::from_iter((1..=WRITES).map(|at| Said { entry: Some(at), commit: Some(at) }));
+            Vec::from_iter((1..=WRITES).map(|at| FakeMessage { entry: Some(at), commit: Some(at) }));
         let found = sent(&said, MS).await;
         assert!(found.iter().map(|(_, said)| said).eq(&said), "{found:?}");
     }

@@ -42,7 +42,7 @@ impl Commits {
 
 /// The commit index that one follower was last sent.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Told {
+pub(crate) enum CommitProgress {
     Nothing,
     /// The follower was sent all commits so far, up to this entry.
     All(u64),
@@ -50,7 +50,7 @@ pub(crate) enum Told {
     Only(u64),
 }
 
-impl Told {
+impl CommitProgress {
     /// Records that the next message carries `commit`, and returns the entry whose commit time to
     /// send with it. If several commits were held back, that is the first one, so that their delay
     /// is measured too.
@@ -74,7 +74,7 @@ mod tests {
 
     #[test]
     fn delayed_commits_are_timed_by_the_first() {
-        let mut told = Told::Nothing;
+        let mut told = CommitProgress::Nothing;
         // A new leader knows of no commits at first.
         let said = [None, Some(90), Some(95), None, None, Some(99), None, Some(99)];
         let timed = [None, Some(90), Some(95), None, None, Some(96), None, Some(99)];

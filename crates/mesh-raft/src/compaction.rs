@@ -20,7 +20,7 @@ const COMPACT_EVERY: Duration = Duration::from_secs(1);
 
 /// The size of the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Sizes {
+struct LogSizes {
     /// The total size of all entries in bytes.
     live: usize,
     /// The size of the entries after the newest checkpoint.
@@ -33,7 +33,7 @@ struct Sizes {
 
 /// The actions that shorten the log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Steps {
+struct CompactionPlan {
     /// Write a checkpoint.
     checkpoint: bool,
     /// Purge the entries up to and including this one.
@@ -45,11 +45,11 @@ struct Steps {
 /// corrupt. The log holds at most about three times `bytes`. Within that limit it keeps twice
 /// `every` entries before the newer checkpoint, so that a member that was briefly down can catch up
 /// from the log.
-fn steps(sizes: &Sizes, (every, bytes): (u64, usize)) -> Steps {
+fn plan_compaction(sizes: &LogSizes, (every, bytes): (u64, usize)) -> CompactionPlan {
     let older = sizes.checkpoints.get(CHECKPOINTS_KEPT - 1).copied();
     let spare = sizes.checkpoints.first().and_then(|at| at.checked_sub(every.saturating_mul(2)));
     let upto = if sizes.live >= bytes.saturating_mul(2) { older } else { older.min(spare) };
-    Steps {
+    CompactionPlan {
         checkpoint: sizes.since_checkpoint >= bytes,
         purge: upto.filter(|upto| Some(*upto) > sizes.purged),
     }
@@ -71,7 +71,7 @@ pub(crate) async fn run(
                 Ok(()) = checkpointed.changed() => true,
                 _ = look.tick() => false,
             };
-            if let Err(error) = turn(&cluster, &wal, &root, bounds, is_new).await {
+            if let Err(error) = compact_once(&cluster, &wal, &root, bounds, is_new).await {
                 // A failure of the log or of Raft is reported where it makes the server exit.
                 tracing::warn!(%error, "the log's size could not be looked at");
             }
@@ -81,7 +81,7 @@ pub(crate) async fn run(
 }
 
 /// Runs one check. `is_new` is set if a checkpoint was just written.
-async fn turn(
+async fn compact_once(
     cluster: &Cluster, wal: &Wal, root: &Path, (every, bytes): (u64, usize), is_new: bool,
 ) -> io::Result<()> {
     let WalState { live_bytes: live, purged, .. } = wal.state()?;
@@ -91,14 +91,14 @@ async fn turn(
     }
     let newest = cluster.raft.metrics().borrow_watched().snapshot.map(|id| id.index);
     let (wal, root) = (wal.clone(), root.to_owned());
-    let measure = move || -> io::Result<Sizes> {
+    let measure = move || -> io::Result<LogSizes> {
         let since_checkpoint = wal.bytes_after(newest)?;
         let checkpoints = checkpoint::indices(&root).map_err(io::Error::other)?;
         let purged = purged.map(|mark| mark.index);
-        Ok(Sizes { live, since_checkpoint, purged, checkpoints })
+        Ok(LogSizes { live, since_checkpoint, purged, checkpoints })
     };
     let sizes = tokio::task::spawn_blocking(measure).await.map_err(io::Error::other)??;
-    let Steps { checkpoint, purge } = steps(&sizes, (every, bytes));
+    let CompactionPlan { checkpoint, purge } = plan_compaction(&sizes, (every, bytes));
     // openraft may not know about a new checkpoint yet.
     if checkpoint && !is_new {
         // This does not restart a checkpoint that is already being written.
@@ -117,10 +117,10 @@ mod tests {
 
     #[test]
     fn long_log_is_checkpointed_and_purged_to_older_checkpoint() {
-        let none = Steps::default();
-        let write = Steps { checkpoint: true, purge: None };
-        let cut = |upto| Steps { checkpoint: false, purge: Some(upto) };
-        type Case<'a> = (&'a str, usize, usize, Option<u64>, &'a [u64], Steps);
+        let none = CompactionPlan::default();
+        let write = CompactionPlan { checkpoint: true, purge: None };
+        let cut = |upto| CompactionPlan { checkpoint: false, purge: Some(upto) };
+        type Case<'a> = (&'a str, usize, usize, Option<u64>, &'a [u64], CompactionPlan);
         let cases: &[Case<'_>] = &[
             ("short", 99, 99, None, &[], none),
             ("long, no checkpoint yet", 100, 100, None, &[], write),
@@ -134,16 +134,16 @@ mod tests {
             ("many, and cut there before", 50, 0, Some(25), &[45, 35], none),
             ("the newer came late", 50, 0, None, &[92, 59], cut(59)),
             ("many, and one checkpoint", 50, 0, None, &[92], none),
-            ("both", 250, 100, Some(3), &[9, 7], Steps { checkpoint: true, purge: Some(7) }),
+            ("both", 250, 100, Some(3), &[9, 7], CompactionPlan { checkpoint: true, purge: Some(7) }),
         ];
         for (name, live, since_checkpoint, purged, checkpoints, expected) in cases {
-            let sizes = Sizes {
+            let sizes = LogSizes {
                 live: *live,
                 since_checkpoint: *since_checkpoint,
                 purged: *purged,
                 checkpoints: checkpoints.to_vec(),
             };
-            assert_eq!(steps(&sizes, (10, 100)), *expected, "{name}");
+            assert_eq!(plan_compaction(&sizes, (10, 100)), *expected, "{name}");
         }
     }
 }

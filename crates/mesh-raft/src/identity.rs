@@ -124,7 +124,7 @@ impl ServerIdentity {
 
     /// Stores the identity if it is new. Called after the log is opened. A log that is not empty
     /// must already have one.
-    pub(crate) fn keep(&self, dir: &Path, log_is_empty: bool) -> Result<(), IdentityError> {
+    pub(crate) fn store_if_new(&self, dir: &Path, log_is_empty: bool) -> Result<(), IdentityError> {
         let path = dir.join(FILE);
         if path.exists() {
             return Ok(());

@@ -20,12 +20,12 @@ pub(crate) struct Quorum {
     /// How long one acknowledgement by a majority stays valid.
     lease: Duration,
     metrics: OnceLock<WatchReceiverOf<TypeConfig, RaftMetrics<TypeConfig>>>,
-    told: Mutex<Option<Told>>,
+    told: Mutex<Option<QuorumReport>>,
 }
 
 /// The quorum status that a leader last reported to this server.
 #[derive(Clone, Copy)]
-struct Told {
+struct QuorumReport {
     leader: u64,
     /// When a majority last acknowledged that leader.
     backed: Instant,
@@ -56,12 +56,12 @@ impl Quorum {
 
     /// Records that `leader` reported, in a message received at `at`, an acknowledgement by a
     /// majority `age` ago.
-    pub(crate) fn hear(&self, leader: u64, at: Instant, age: Duration) {
+    pub(crate) fn record_report(&self, leader: u64, at: Instant, age: Duration) {
         let Some(backed) = at.checked_sub(age) else { return };
         let mut told = self.told.lock().unwrap_or_else(PoisonError::into_inner);
         let newer = told.is_none_or(|told| told.leader != leader || told.backed < backed);
         if newer {
-            *told = Some(Told { leader, backed });
+            *told = Some(QuorumReport { leader, backed });
         }
     }
 

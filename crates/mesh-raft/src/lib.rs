@@ -60,10 +60,10 @@ pub use identity::{IdentityError, ServerIdentity};
 pub use node::Node;
 pub use options::{Options, Timing};
 pub use parts::{Member, Metrics, NodeFailed, OpenError, Parts, Role, Start};
-pub use peers::{CallError, listens};
+pub use peers::{CallError, is_listening};
 pub use recover::{RecoverError, Recovery};
 pub use service::AppHandler;
-pub use state_machine::{InForce, LevelUnknown};
+pub use state_machine::{AppliedState, LevelUnknown};
 #[cfg(feature = "testing")]
 pub use tamper::tamper;
 pub use types::{Request, ServerNode, TypeConfig};

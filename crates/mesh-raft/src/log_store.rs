@@ -11,9 +11,9 @@ use std::io;
 use std::ops::RangeBounds;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use arena::Chunks;
+use arena::EntryArena;
 use bytes::Bytes;
-use entry_cache::Recent;
+use entry_cache::EntryCache;
 use openraft::OptionalSend;
 use openraft::alias::{EntryOf, LogIdOf, VoteOf};
 use openraft::entry::RaftEntry;
@@ -25,7 +25,7 @@ use tokio::time::Instant;
 
 use crate::TypeConfig;
 use crate::commit_times::Commits;
-use crate::wal::{Mark, Wal, WalError};
+use crate::wal::{LogPosition, Wal, WalError};
 
 /// The size limit for the entries of one replication message. At least one entry is always sent.
 const REPLICATE_BYTES: usize = 1 << 20;
@@ -34,15 +34,15 @@ const REPLICATE_BYTES: usize = 1 << 20;
 #[derive(Clone, Debug)]
 pub struct LogStore {
     wal: Wal,
-    recent: Arc<Mutex<Recent<EntryOf<TypeConfig>>>>,
-    chunks: Chunks,
+    recent: Arc<Mutex<EntryCache<EntryOf<TypeConfig>>>>,
+    chunks: EntryArena,
     pub(crate) commits: Arc<Commits>,
 }
 
 impl LogStore {
     /// Creates a store over an open log.
     pub fn new(wal: Wal) -> Self {
-        Self { wal, recent: Arc::default(), chunks: Chunks::default(), commits: Arc::default() }
+        Self { wal, recent: Arc::default(), chunks: EntryArena::default(), commits: Arc::default() }
     }
 
     /// Returns a channel that becomes `Some` when the log fails, after which the server must exit.
@@ -66,7 +66,7 @@ impl LogStore {
         found.iter().map(entry).collect()
     }
 
-    fn recent(&self) -> MutexGuard<'_, Recent<EntryOf<TypeConfig>>> {
+    fn recent(&self) -> MutexGuard<'_, EntryCache<EntryOf<TypeConfig>>> {
         self.recent.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -154,7 +154,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let entries = entries.into_iter().map(|entry| {
             let body =
                 mesh_net::msgpack::to_buffer(&mut buffer, &entry).map_err(io::Error::other)?;
-            let (index, body) = (entry.index(), self.chunks.keep(body));
+            let (index, body) = (entry.index(), self.chunks.alloc_copy(body));
             // The leader applies the original entry and its followers the decoded one, so they must
             // be equal.
             debug_assert!(decode_entry(index, &body).is_ok_and(|decoded| decoded == entry));
@@ -195,11 +195,11 @@ fn encode(value: &impl Serialize) -> io::Result<Bytes> {
     mesh_net::msgpack::to_vec(value).map(Bytes::from).map_err(io::Error::other)
 }
 
-fn encode_mark(log_id: &LogIdOf<TypeConfig>) -> io::Result<Mark> {
-    Ok(Mark { index: log_id.index(), body: encode(log_id)? })
+fn encode_mark(log_id: &LogIdOf<TypeConfig>) -> io::Result<LogPosition> {
+    Ok(LogPosition { index: log_id.index(), body: encode(log_id)? })
 }
 
-fn decode_mark(what: &str, mark: &Mark) -> io::Result<LogIdOf<TypeConfig>> {
+fn decode_mark(what: &str, mark: &LogPosition) -> io::Result<LogIdOf<TypeConfig>> {
     let log_id: LogIdOf<TypeConfig> = decode(what, &mark.body)?;
     same_index(mark.index, log_id.index()).map(|()| log_id)
 }

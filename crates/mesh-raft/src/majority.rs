@@ -2,7 +2,7 @@
 
 /// A voter and whether it responds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Vote {
+pub struct VoterStatus {
     pub id: u64,
     pub answers: bool,
 }
@@ -14,15 +14,15 @@ pub fn majority(voters: usize) -> usize {
 
 /// The number of voters, how many of them respond, and how many a quorum needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Count {
+pub struct QuorumCount {
     pub voters: usize,
     pub answer: usize,
     pub needed: usize,
 }
 
-impl Count {
+impl QuorumCount {
     /// Counts `votes`, excluding the voter `without`.
-    pub fn of(votes: &[Vote], without: Option<u64>) -> Self {
+    pub fn of(votes: &[VoterStatus], without: Option<u64>) -> Self {
         let left = || votes.iter().filter(|vote| Some(vote.id) != without);
         let voters = left().count();
         let answer = left().filter(|vote| vote.answers).count();
@@ -30,7 +30,7 @@ impl Count {
     }
 
     /// Returns whether the responding voters form a quorum.
-    pub fn is_enough(self) -> bool {
+    pub fn has_quorum(self) -> bool {
         self.voters > 0 && self.answer >= self.needed
     }
 }
@@ -58,9 +58,9 @@ mod tests {
             (&[true, true, true, true, false], Some(1), true),
         ];
         for (answers, without, enough) in cases {
-            let votes = (1..).zip(*answers).map(|(id, answers)| Vote { id, answers: *answers });
-            let count = Count::of(&votes.collect::<Vec<_>>(), *without);
-            assert_eq!(count.is_enough(), *enough, "{answers:?} without {without:?}: {count:?}");
+            let votes = (1..).zip(*answers).map(|(id, answers)| VoterStatus { id, answers: *answers });
+            let count = QuorumCount::of(&votes.collect::<Vec<_>>(), *without);
+            assert_eq!(count.has_quorum(), *enough, "{answers:?} without {without:?}: {count:?}");
         }
     }
 }

@@ -17,35 +17,35 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use crate::cluster::Cluster;
-use crate::majority::{Count, Vote};
+use crate::majority::{QuorumCount, VoterStatus};
 use crate::peers::describe;
 use crate::types::{ServerNode, TypeConfig};
-use crate::wire::{Change, ChangeReply, ProposeReply, Removal};
+use crate::wire::{MembershipChange, ChangeReply, ProposeReply, Removal};
 
 /// How long a new member has to catch up.
 const MEMBERS_CHANGE_MAX: Duration = Duration::from_secs(90);
 const MEMBERS_WRITE_MAX: Duration = Duration::from_secs(10);
 
 /// A requested change and the channel for its result.
-pub(crate) type Asked = (Change, oneshot::Sender<ChangeReply>);
+pub(crate) type ChangeRequest = (MembershipChange, oneshot::Sender<ChangeReply>);
 
 /// Makes the requested changes until `stop`.
 pub(crate) async fn run(
-    cluster: Arc<Cluster>, mut changes: mpsc::Receiver<Asked>, transfer_max: Duration,
+    cluster: Arc<Cluster>, mut changes: mpsc::Receiver<ChangeRequest>, transfer_max: Duration,
     stop: CancellationToken,
 ) {
     // `recv` is cancel safe. A change in progress at shutdown is aborted, and its caller gets an
     // error.
     let work = async {
         while let Some((change, reply)) = changes.recv().await {
-            let done = timeout(MEMBERS_CHANGE_MAX, make(&cluster, change, transfer_max)).await;
-            let done = done.unwrap_or_else(|_| Err(Failure::Failed(format!(
+            let done = timeout(MEMBERS_CHANGE_MAX, apply_change(&cluster, change, transfer_max)).await;
+            let done = done.unwrap_or_else(|_| Err(ChangeError::Failed(format!(
                 "not done within {MEMBERS_CHANGE_MAX:?}: is the server up, and its Raft port in reach?"
             ))));
             let answer = match done {
                 Ok(()) => ChangeReply::Done,
-                Err(Failure::NotLeader) => ChangeReply::NotLeader,
-                Err(Failure::Failed(why)) => ChangeReply::Failed(why),
+                Err(ChangeError::NotLeader) => ChangeReply::NotLeader,
+                Err(ChangeError::Failed(why)) => ChangeReply::Failed(why),
             };
             // The caller may have given up.
             let _ = reply.send(answer);
@@ -54,37 +54,37 @@ pub(crate) async fn run(
     stop.run_until_cancelled(work).await;
 }
 
-enum Failure {
+enum ChangeError {
     NotLeader,
     Failed(String),
 }
 
-async fn make(cluster: &Cluster, change: Change, transfer_max: Duration) -> Result<(), Failure> {
+async fn apply_change(cluster: &Cluster, change: MembershipChange, transfer_max: Duration) -> Result<(), ChangeError> {
     if !cluster.is_leader() {
-        return Err(Failure::NotLeader);
+        return Err(ChangeError::NotLeader);
     }
     match change {
-        Change::Admit(record) => admit(cluster, record).await,
-        Change::Promote(id) => {
+        MembershipChange::Admit(record) => admit(cluster, record).await,
+        MembershipChange::Promote(id) => {
             commit(cluster, ChangeMembers::AddVoterIds(BTreeSet::from([id])), true).await?;
             settle(cluster).await
         }
-        Change::Expel(id) => expel(cluster, id, transfer_max).await,
-        Change::Remove(removal) => remove(cluster, removal, transfer_max).await,
-        Change::Transfer(to) => transfer(cluster, to.as_ref(), transfer_max).await,
-        Change::Settle => settle(cluster).await,
+        MembershipChange::Expel(id) => expel(cluster, id, transfer_max).await,
+        MembershipChange::Remove(removal) => remove(cluster, removal, transfer_max).await,
+        MembershipChange::Transfer(to) => transfer(cluster, to.as_ref(), transfer_max).await,
+        MembershipChange::Settle => settle(cluster).await,
     }
 }
 
 /// Adds the server as a learner.
-async fn admit(cluster: &Cluster, record: ServerRecord) -> Result<(), Failure> {
+async fn admit(cluster: &Cluster, record: ServerRecord) -> Result<(), ChangeError> {
     let ServerRecord { name, id, api_address, raft_address, .. } = record;
     let node = ServerNode { name, raft_address, api_address };
     let membership = metrics(cluster).membership_config;
     let namesake = membership.nodes().find(|(other, n)| n.name == node.name && **other != id);
     if let Some((other, _)) = namesake {
         let text = format!("server {} is a member with id {other}: remove it first", node.name);
-        return Err(Failure::Failed(text));
+        return Err(ChangeError::Failed(text));
     }
     match membership.get_node(&id) {
         Some(known) if *known == node => return Ok(()),
@@ -94,11 +94,11 @@ async fn admit(cluster: &Cluster, record: ServerRecord) -> Result<(), Failure> {
         }
         None => {}
     }
-    cluster.raft.add_learner(id, node, false).await.map(drop).map_err(refused)
+    cluster.raft.add_learner(id, node, false).await.map(drop).map_err(change_error)
 }
 
 /// Removes a member from the membership if the remaining voters can form a quorum.
-async fn expel(cluster: &Cluster, id: u64, transfer_max: Duration) -> Result<(), Failure> {
+async fn expel(cluster: &Cluster, id: u64, transfer_max: Duration) -> Result<(), ChangeError> {
     let now = metrics(cluster);
     let Some(node) = now.membership_config.get_node(&id) else { return Ok(()) };
     let voters: BTreeSet<u64> = now.membership_config.voter_ids().collect();
@@ -108,10 +108,10 @@ async fn expel(cluster: &Cluster, id: u64, transfer_max: Duration) -> Result<(),
         return settle(cluster).await;
     }
     let votes = votes(&now, cluster.quorum.lease() * 2);
-    check_removal(&votes, id, &node.name, |id| name_of(&now, id)).map_err(Failure::Failed)?;
+    check_removal(&votes, id, &node.name, |id| name_of(&now, id)).map_err(ChangeError::Failed)?;
     if id == now.id {
         transfer(cluster, None, transfer_max).await?;
-        return Err(Failure::NotLeader);
+        return Err(ChangeError::NotLeader);
     }
     commit(cluster, ChangeMembers::RemoveVoters(change), false).await?;
     settle(cluster).await
@@ -120,7 +120,7 @@ async fn expel(cluster: &Cluster, id: u64, transfer_max: Duration) -> Result<(),
 /// Removes the server from the membership, and then from the state.
 async fn remove(
     cluster: &Cluster, removal: Removal, transfer_max: Duration,
-) -> Result<(), Failure> {
+) -> Result<(), ChangeError> {
     let Removal { server, by, request } = removal;
     let now = metrics(cluster);
     let found = now.membership_config.nodes().find(|(_, node)| node.name == server);
@@ -136,19 +136,19 @@ async fn remove(
         ProposeReply::Done(Outcome::Rejected(
             Rejected::NotFound { .. } | Rejected::NotInitialised,
         )) if found.is_some() => Ok(()),
-        ProposeReply::Done(Outcome::Rejected(why)) => Err(Failure::Failed(why.to_string())),
+        ProposeReply::Done(Outcome::Rejected(why)) => Err(ChangeError::Failed(why.to_string())),
         ProposeReply::Done(_) => Ok(()),
-        ProposeReply::NotLeader => Err(Failure::NotLeader),
-        ProposeReply::Unavailable(why) | ProposeReply::Unknown(why) => Err(Failure::Failed(why)),
+        ProposeReply::NotLeader => Err(ChangeError::NotLeader),
+        ProposeReply::Unavailable(why) | ProposeReply::Unknown(why) => Err(ChangeError::Failed(why)),
     }
 }
 
 /// Returns the voters, each with whether it responded within `within`.
-fn votes(now: &RaftMetrics<TypeConfig>, within: Duration) -> Vec<Vote> {
+fn votes(now: &RaftMetrics<TypeConfig>, within: Duration) -> Vec<VoterStatus> {
     let vote = |id| {
         let heard = now.heartbeat.as_ref().and_then(|all| all.get(&id).copied().flatten());
         let answers = id == now.id || heard.is_some_and(|heard| heard.elapsed() < within);
-        Vote { id, answers }
+        VoterStatus { id, answers }
     };
     now.membership_config.voter_ids().map(vote).collect()
 }
@@ -156,9 +156,9 @@ fn votes(now: &RaftMetrics<TypeConfig>, within: Duration) -> Vec<Vote> {
 /// Rejects the removal of a voter if the remaining ones could not commit writes. The error says
 /// what to do.
 fn check_removal(
-    votes: &[Vote], id: u64, name: &ServerName, name_of: impl Fn(u64) -> String,
+    votes: &[VoterStatus], id: u64, name: &ServerName, name_of: impl Fn(u64) -> String,
 ) -> Result<(), String> {
-    let Count { voters, answer, needed } = Count::of(votes, Some(id));
+    let QuorumCount { voters, answer, needed } = QuorumCount::of(votes, Some(id));
     if voters == 0 {
         return Err(format!("server {name} is the only voter, and cannot be removed"));
     }
@@ -206,8 +206,8 @@ pub(crate) async fn hand_over(
 
 async fn transfer(
     cluster: &Cluster, to: Option<&ServerName>, limit: Duration,
-) -> Result<(), Failure> {
-    hand_over(cluster, to, limit).await.map_err(Failure::Failed)
+) -> Result<(), ChangeError> {
+    hand_over(cluster, to, limit).await.map_err(ChangeError::Failed)
 }
 
 fn successor_named(
@@ -217,7 +217,7 @@ fn successor_named(
     let found = membership.nodes().find(|(_, node)| node.name == *name).map(|(id, _)| *id);
     let id = found.ok_or_else(|| format!("server {name} is no member of the cluster"))?;
     match votes(now, within).iter().find(|vote| vote.id == id) {
-        Some(Vote { answers: true, .. }) => Ok(id),
+        Some(VoterStatus { answers: true, .. }) => Ok(id),
         Some(_) => {
             Err(format!("server {name} does not answer: start it, or hand over to another one"))
         }
@@ -228,7 +228,7 @@ fn successor_named(
 }
 
 /// Returns the responsive voter other than `me` that is most up to date according to `matched`.
-fn successor<T: Ord>(votes: &[Vote], me: u64, matched: impl Fn(u64) -> T) -> Option<u64> {
+fn successor<T: Ord>(votes: &[VoterStatus], me: u64, matched: impl Fn(u64) -> T) -> Option<u64> {
     let able = votes.iter().filter(|vote| vote.answers && vote.id != me);
     able.map(|vote| vote.id).max_by_key(|id| matched(*id))
 }
@@ -236,12 +236,12 @@ fn successor<T: Ord>(votes: &[Vote], me: u64, matched: impl Fn(u64) -> T) -> Opt
 /// Makes one membership change and waits until it is committed.
 async fn commit(
     cluster: &Cluster, change: ChangeMembers<u64, ServerNode>, retain: bool,
-) -> Result<(), Failure> {
-    cluster.raft.change_membership(change, retain).await.map(drop).map_err(refused)
+) -> Result<(), ChangeError> {
+    cluster.raft.change_membership(change, retain).await.map(drop).map_err(change_error)
 }
 
 /// Leaves a joint configuration, if one was left behind.
-async fn settle(cluster: &Cluster) -> Result<(), Failure> {
+async fn settle(cluster: &Cluster) -> Result<(), ChangeError> {
     if metrics(cluster).membership_config.get_joint_config().len() > 1 {
         commit(cluster, ChangeMembers::AddVoterIds(BTreeSet::new()), true).await?;
     }
@@ -255,10 +255,10 @@ pub(crate) fn is_joint(now: &RaftMetrics<TypeConfig>) -> bool {
     *committed == now.membership_config && committed.get_joint_config().len() > 1
 }
 
-fn refused(error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> Failure {
+fn change_error(error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> ChangeError {
     match error {
-        RaftError::APIError(ClientWriteError::ForwardToLeader(_)) => Failure::NotLeader,
-        error => Failure::Failed(describe(&error)),
+        RaftError::APIError(ClientWriteError::ForwardToLeader(_)) => ChangeError::NotLeader,
+        error => ChangeError::Failed(describe(&error)),
     }
 }
 
@@ -273,7 +273,7 @@ mod tests {
     #[test]
     fn successor_is_the_most_up_to_date_responsive_voter() {
         let votes = |answers: [bool; 3]| {
-            (1..).zip(answers).map(|(id, answers)| Vote { id, answers }).collect::<Vec<_>>()
+            (1..).zip(answers).map(|(id, answers)| VoterStatus { id, answers }).collect::<Vec<_>>()
         };
         let to =
             |answers, logs: [u64; 3]| successor(&votes(answers), 1, |id| logs[id as usize - 1]);
@@ -285,8 +285,8 @@ mod tests {
     #[test]
     fn removal_that_loses_quorum_is_rejected_with_advice() {
         let name: ServerName = "ctl-1".parse().unwrap();
-        let votes = |answers: &[bool]| -> Vec<Vote> {
-            (1..).zip(answers).map(|(id, answers)| Vote { id, answers: *answers }).collect()
+        let votes = |answers: &[bool]| -> Vec<VoterStatus> {
+            (1..).zip(answers).map(|(id, answers)| VoterStatus { id, answers: *answers }).collect()
         };
         let check =
             |answers: &[bool]| check_removal(&votes(answers), 1, &name, |id| format!("ctl-{id}"));

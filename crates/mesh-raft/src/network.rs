@@ -23,10 +23,10 @@ use tokio::time::{Instant, sleep_until};
 use crate::backup::encode_backup;
 use crate::coalesce::{Message, coalesce};
 use crate::codec;
-use crate::commit_times::{Commits, Told};
+use crate::commit_times::{Commits, CommitProgress};
 use crate::leader_lease::Quorum;
 use crate::peers::{Peer, Peers};
-use crate::replication_stream::Lane;
+use crate::replication_stream::ReplicationStream;
 use crate::types::{ServerNode, TypeConfig};
 use crate::wire::{self, Append, SnapshotHead, millis};
 
@@ -34,7 +34,7 @@ use crate::wire::{self, Append, SnapshotHead, millis};
 const SNAPSHOTS_APART: Duration = Duration::from_secs(2);
 
 /// Creates a `Network` for each peer.
-pub(crate) struct Factory {
+pub(crate) struct NetworkFactory {
     peers: Arc<Peers>,
     quorum: Arc<Quorum>,
     commits: Arc<Commits>,
@@ -43,12 +43,12 @@ pub(crate) struct Factory {
     append_max: Duration,
 }
 
-impl RaftNetworkFactory<TypeConfig> for Factory {
+impl RaftNetworkFactory<TypeConfig> for NetworkFactory {
     type Network = Network;
 
     async fn new_client(&mut self, target: u64, node: &ServerNode) -> Network {
         let peer = self.peers.get(target, node);
-        let lane = Some(Lane::new(Arc::clone(&peer)));
+        let lane = Some(ReplicationStream::new(Arc::clone(&peer)));
         // The simulation carries requests itself and has no sockets.
         #[cfg(test)]
         let lane = lane.filter(|_| peer.me().port.is_none());
@@ -61,11 +61,11 @@ impl RaftNetworkFactory<TypeConfig> for Factory {
 
     /// Uses a separate connection, so that bulk data never delays heartbeats.
     async fn new_snapshot_client(&mut self, target: u64, node: &ServerNode) -> Network {
-        self.network(self.peers.another(target, node), None)
+        self.network(self.peers.dedicated(target, node), None)
     }
 }
 
-impl Factory {
+impl NetworkFactory {
     pub(crate) fn new(
         peers: &Arc<Peers>, quorum: &Arc<Quorum>, commits: &Arc<Commits>, append_max: Duration,
     ) -> Self {
@@ -81,7 +81,7 @@ impl Factory {
             commits,
             append_max,
             lane: None,
-            told: Told::Nothing,
+            told: CommitProgress::Nothing,
             snapshot_at: None,
         }
     }
@@ -94,8 +94,8 @@ pub(crate) struct Network {
     commits: Arc<Commits>,
     append_max: Option<Duration>,
     /// Only set on the client that sends entries.
-    lane: Option<Lane>,
-    told: Told,
+    lane: Option<ReplicationStream>,
+    told: CommitProgress,
     /// When the last snapshot transfer started.
     snapshot_at: Option<Instant>,
 }
@@ -134,7 +134,7 @@ impl Network {
         let body = encode.await.map_err(|e| Unreachable::new(&e))?;
         let body = body.map_err(Unreachable::<TypeConfig>::from_string)?;
         tracing::info!(peer = self.peer.id(), bytes = body.len(), "sending a snapshot");
-        let limit = limit + wire::bulk(body.len());
+        let limit = limit + wire::transfer_allowance(body.len());
         self.send(wire::SNAPSHOT, body, limit).await
     }
 }
@@ -255,15 +255,15 @@ mod tests {
 
     use super::*;
     use crate::Options;
-    use crate::peers::Me;
-    use crate::tests::World;
-    use crate::tests::replication_streams::stale;
+    use crate::peers::LocalPeer;
+    use crate::tests::TestCluster;
+    use crate::tests::replication_streams::stale_append;
     use crate::types::{SnapshotMeta, Vote};
 
     /// Returns the network factory of server `s1`.
-    fn factory() -> Factory {
+    fn factory() -> NetworkFactory {
         let ca = TestCa::new("abc.mesh.internal");
-        let me = Me {
+        let me = LocalPeer {
             id: 1,
             name: "s1".parse().unwrap(),
             trust_domain: ca.trust_domain.clone(),
@@ -274,7 +274,7 @@ mod tests {
             port: None,
         };
         let second = Duration::from_secs(1);
-        Factory {
+        NetworkFactory {
             peers: Peers::new(me),
             quorum: Arc::new(Quorum::new(second)),
             commits: Arc::default(),
@@ -290,23 +290,23 @@ mod tests {
 
     /// Returns whether a message to the only server of `world`, at `address`, uses a replication
     /// stream.
-    async fn takes_the_lane(world: &World, address: SocketAddr) -> bool {
+    async fn uses_replication_stream(world: &TestCluster, address: SocketAddr) -> bool {
         let mut factory = factory();
         let identity = world.ca.source(&world.ca.server_id("s1"));
-        let me = Me { identity, trust: world.ca.trust(), ..factory.peers.me().clone() };
+        let me = LocalPeer { identity, trust: world.ca.trust(), ..factory.peers.me().clone() };
         (factory.peers, factory.append_max) = (Peers::new(me), Duration::from_secs(20));
         let (name, raft_address) = ("s1".parse().unwrap(), address.to_string());
         let mut network = factory.new_client(1, &ServerNode { name, raft_address, ..down() }).await;
-        let answer = network.append_entries(stale(), RPCOption::new(Duration::ZERO)).await;
+        let answer = network.append_entries(stale_append(), RPCOption::new(Duration::ZERO)).await;
         assert!(matches!(answer, Ok(AppendEntriesResponse::HigherVote(_))), "{answer:?}");
         network.lane.is_some_and(|lane| lane.is_open())
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn entries_fall_back_to_http2_when_connect_fails() {
-        let world = World::new(Options::default()).await;
+        let world = TestCluster::new(Options::default()).await;
         let address = world.machines[&1].address;
-        assert!(takes_the_lane(&world, address).await);
+        assert!(uses_replication_stream(&world, address).await);
         let once = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let front = once.local_addr().unwrap();
         let _relay = AbortOnDropHandle::new(tokio::spawn(async move {
@@ -314,7 +314,7 @@ mod tests {
             drop(once);
             copy_bidirectional(&mut near, &mut TcpStream::connect(address).await?).await
         }));
-        assert!(!takes_the_lane(&world, front).await);
+        assert!(!uses_replication_stream(&world, front).await);
         world.end().await;
     }
 

@@ -26,15 +26,15 @@ use crate::cluster::{Cluster, ProposeError, ReadError, check_size};
 use crate::identity::{IdentityError, LOG, ServerIdentity};
 use crate::leader_lease::Quorum;
 use crate::log_store::LogStore;
-use crate::network::Factory;
+use crate::network::NetworkFactory;
 use crate::options::Options;
 use crate::parts::{Member, Metrics, NodeFailed, OpenError, Parts, Role, Start};
-use crate::peers::{CallError, Me, Peers, describe};
+use crate::peers::{CallError, LocalPeer, Peers, describe};
 use crate::service::{AppHandler, Service};
-use crate::state_machine::{InForce, LevelUnknown, Machine};
+use crate::state_machine::{AppliedState, LevelUnknown, Machine};
 use crate::types::ServerNode;
 use crate::wal::{Vfs, Wal, WalError, WalState};
-use crate::wire::{Change, ChangeReply, ProposeReply, Removal};
+use crate::wire::{MembershipChange, ChangeReply, ProposeReply, Removal};
 use crate::{checkpoint, compaction, membership, server};
 
 const PROPOSE_MAX: Duration = Duration::from_secs(10);
@@ -70,7 +70,7 @@ impl Node {
             opened.map_err(|e| OpenError::Raft(e.to_string()))??
         };
         let ServerIdentity { id, name, trust_domain, datacenter } = parts.identity;
-        let me = Me {
+        let me = LocalPeer {
             id,
             name: name.clone(),
             trust_domain,
@@ -90,7 +90,7 @@ impl Node {
         let quorum = Arc::new(Quorum::new(parts.options.timing.lease()));
         let (published, store) = (machine.published(), LogStore::new(wal.clone()));
         let commits = Arc::clone(&store.commits);
-        let factory = Factory::new(&peers, &quorum, &commits, append_max);
+        let factory = NetworkFactory::new(&peers, &quorum, &commits, append_max);
         let raft = openraft::Raft::new(id, config, factory, store, machine).await;
         let raft = raft.map_err(|e| raft_error(&e))?;
         quorum.follow(&raft);
@@ -105,7 +105,7 @@ impl Node {
             stop: CancellationToken::new(),
             options: parts.options,
         };
-        node.run(parts.listener, acceptor, asked, parts.dir.join(checkpoint::DIR));
+        node.spawn_tasks(parts.listener, acceptor, asked, parts.dir.join(checkpoint::DIR));
         if start == Start::Init {
             let (raft_address, api_address) = (parts.raft_address, parts.api_address);
             let first = ServerNode { name, raft_address, api_address };
@@ -119,9 +119,9 @@ impl Node {
         Ok(node)
     }
 
-    fn run(
+    fn spawn_tasks(
         &self, listener: TcpListener, acceptor: tokio_rustls::TlsAcceptor,
-        asked: mpsc::Receiver<membership::Asked>, checkpoints: PathBuf,
+        asked: mpsc::Receiver<membership::ChangeRequest>, checkpoints: PathBuf,
     ) {
         let service = Service { cluster: Arc::clone(&self.cluster), app: Arc::clone(&self.app) };
         let service = Arc::new(service);
@@ -185,8 +185,8 @@ impl Node {
     }
 
     /// Returns the local state with its position in the log and its hash.
-    pub fn in_force(&self) -> Arc<InForce> {
-        self.cluster.published.in_force()
+    pub fn in_force(&self) -> Arc<AppliedState> {
+        self.cluster.published.applied()
     }
 
     /// Returns the state hash after entry `index`, if that state was published recently.
@@ -303,7 +303,7 @@ impl Node {
     /// # Errors
     /// A human-readable reason.
     pub async fn transfer(&self, to: Option<ServerName>) -> Result<(), String> {
-        self.cluster.change(Change::Transfer(to), TRANSFER_MAX).await
+        self.cluster.change(MembershipChange::Transfer(to), TRANSFER_MAX).await
     }
 
     /// Adds an enrolled server as a learner. Its node must be running, opened with `Start::Join`.
@@ -312,7 +312,7 @@ impl Node {
     /// # Errors
     /// A human-readable reason.
     pub async fn admit(&self, record: ServerRecord) -> Result<(), String> {
-        self.cluster.change(Change::Admit(record), MEMBERS_MAX).await
+        self.cluster.change(MembershipChange::Admit(record), MEMBERS_MAX).await
     }
 
     /// Promotes the learner with this Raft ID to voter.
@@ -320,7 +320,7 @@ impl Node {
     /// # Errors
     /// A human-readable reason.
     pub async fn promote(&self, id: u64) -> Result<(), String> {
-        self.cluster.change(Change::Promote(id), MEMBERS_MAX).await
+        self.cluster.change(MembershipChange::Promote(id), MEMBERS_MAX).await
     }
 
     /// Removes the member with this Raft ID from the cluster, without changing the state.
@@ -328,7 +328,7 @@ impl Node {
     /// # Errors
     /// A human-readable reason.
     pub async fn expel(&self, id: u64) -> Result<(), String> {
-        self.cluster.change(Change::Expel(id), MEMBERS_MAX).await
+        self.cluster.change(MembershipChange::Expel(id), MEMBERS_MAX).await
     }
 
     /// Removes a server from the cluster and from the state, on behalf of `by` and the API request
@@ -340,7 +340,7 @@ impl Node {
         &self, server: ServerName, by: Principal, request: Option<RequestId>,
     ) -> Result<(), String> {
         let removal = Removal { server, by, request };
-        self.cluster.change(Change::Remove(removal), MEMBERS_MAX).await
+        self.cluster.change(MembershipChange::Remove(removal), MEMBERS_MAX).await
     }
 
     /// Completes a membership change that was interrupted halfway, if this server is the leader.
@@ -350,7 +350,7 @@ impl Node {
     pub async fn settle(&self) -> Result<(), String> {
         // Never forward this. A new leader checks for itself, and its release may not know this
         // change.
-        match self.cluster.change_here(Change::Settle).await {
+        match self.cluster.change_here(MembershipChange::Settle).await {
             ChangeReply::Done => Ok(()),
             ChangeReply::NotLeader => Err("this server leads no more".to_owned()),
             ChangeReply::Failed(why) => Err(why),
@@ -511,10 +511,10 @@ fn open_disk(
         return Err(OpenError::Empty(dir));
     }
     identity.check(&dir, &*disk)?;
-    checkpoint::sweep(&dir, &*disk)?;
+    checkpoint::remove_leftovers(&dir, &*disk)?;
     let wal = Wal::open_on(disk, &dir.join(LOG), options.wal.clone())?;
     let WalState { vote, purged, last, .. } = wal.state()?;
-    identity.keep(&dir, vote.is_none() && purged.is_none() && last.is_none())?;
+    identity.store_if_new(&dir, vote.is_none() && purged.is_none() && last.is_none())?;
     let purged = purged.map(|mark| mark.index);
     let machine = Machine::open(dir.join(checkpoint::DIR), purged, options.level)?;
     let found = machine.published().load().feature_level;

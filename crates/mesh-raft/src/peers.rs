@@ -15,9 +15,9 @@ use hyper::client::conn::http2::{Builder, SendRequest};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use mesh_core::identity::{SpiffeId, TrustDomain};
 use mesh_core::name::{Datacenter, ServerName};
-use mesh_net::body::whole;
+use mesh_net::body::read_whole;
 use mesh_net::tls::{Expected, Svid, SvidSource, TrustStore, client_config};
-use mesh_net::write_batch::Gathered;
+use mesh_net::write_batch::CoalescingStream;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
@@ -38,7 +38,7 @@ const PEERS_TEXT_MAX: usize = 1024;
 
 /// This server's identity towards its peers.
 #[derive(Clone, Debug)]
-pub(crate) struct Me {
+pub(crate) struct LocalPeer {
     pub(crate) id: u64,
     pub(crate) name: ServerName,
     pub(crate) trust_domain: TrustDomain,
@@ -53,7 +53,7 @@ pub(crate) struct Me {
     pub(crate) port: Option<crate::tests::simulation::Port>,
 }
 
-impl Me {
+impl LocalPeer {
     /// Returns whether a test has partitioned this server.
     pub(crate) fn is_cut(&self) -> bool {
         #[cfg(test)]
@@ -106,16 +106,16 @@ impl CallError {
 /// All peers, by Raft ID.
 #[derive(Debug)]
 pub(crate) struct Peers {
-    me: Me,
+    me: LocalPeer,
     peers: Mutex<BTreeMap<u64, Arc<Peer>>>,
 }
 
 impl Peers {
-    pub(crate) fn new(me: Me) -> Arc<Self> {
+    pub(crate) fn new(me: LocalPeer) -> Arc<Self> {
         Arc::new(Self { me, peers: Mutex::default() })
     }
 
-    pub(crate) fn me(&self) -> &Me {
+    pub(crate) fn me(&self) -> &LocalPeer {
         &self.me
     }
 
@@ -125,7 +125,7 @@ impl Peers {
         match peers.get(&id) {
             Some(peer) if peer.node == *node => Arc::clone(peer),
             _ => {
-                let peer = self.another(id, node);
+                let peer = self.dedicated(id, node);
                 peers.insert(id, Arc::clone(&peer));
                 peer
             }
@@ -133,8 +133,8 @@ impl Peers {
     }
 
     /// Returns a peer with its own connection, for bulk transfers.
-    pub(crate) fn another(&self, id: u64, node: &ServerNode) -> Arc<Peer> {
-        let (state, _) = watch::channel(State::Down(None));
+    pub(crate) fn dedicated(&self, id: u64, node: &ServerNode) -> Arc<Peer> {
+        let (state, _) = watch::channel(ConnectionState::Down(None));
         let connecting = Mutex::default();
         let node = node.clone();
         Arc::new(Peer { me: self.me.clone(), id, node, state: Arc::new(state), connecting })
@@ -148,15 +148,15 @@ impl Peers {
 
 /// One peer and the connection to it.
 pub(crate) struct Peer {
-    me: Me,
+    me: LocalPeer,
     id: u64,
     node: ServerNode,
-    state: Arc<watch::Sender<State>>,
+    state: Arc<watch::Sender<ConnectionState>>,
     connecting: Mutex<Option<AbortOnDropHandle<()>>>,
 }
 
 #[derive(Clone)]
-enum State {
+enum ConnectionState {
     /// Not connected, with the error of the last attempt if it failed.
     Down(Option<String>),
     Connecting,
@@ -180,7 +180,7 @@ impl Peer {
         self.id
     }
 
-    pub(crate) fn me(&self) -> &Me {
+    pub(crate) fn me(&self) -> &LocalPeer {
         &self.me
     }
 
@@ -216,7 +216,7 @@ impl Peer {
         if let Some(port) = &self.me.port {
             let carried = port.carry(self.id, request).map_err(|why| self.unreachable(why))?;
             let answer = timeout_at(end, carried).await;
-            return answer.map_or_else(|_| Err(self.late(limit)), |answer| self.told(answer));
+            return answer.map_or_else(|_| Err(self.timed_out(limit)), |answer| self.interpret_response(answer));
         }
         let connection = timeout_at(end, self.connection())
             .await
@@ -225,7 +225,7 @@ impl Peer {
         // A timeout keeps the connection, because the peer may only be slow. Keep-alives detect a
         // dead one.
         let answer = timeout_at(end, exchange(&connection, request, max)).await;
-        let told = self.told(answer.map_err(|_| self.late(limit))?);
+        let told = self.interpret_response(answer.map_err(|_| self.timed_out(limit))?);
         if told.is_err() {
             self.drop_connection(&connection);
         }
@@ -233,16 +233,16 @@ impl Peer {
     }
 
     /// Converts an HTTP response to the result of the RPC.
-    fn told(&self, answer: Result<(StatusCode, Bytes), String>) -> Result<Bytes, CallError> {
+    fn interpret_response(&self, answer: Result<(StatusCode, Bytes), String>) -> Result<Bytes, CallError> {
         match answer {
             Ok((StatusCode::OK, body)) => Ok(body),
-            Ok((StatusCode::INTERNAL_SERVER_ERROR, body)) => Err(self.lost(text(&body))),
+            Ok((StatusCode::INTERNAL_SERVER_ERROR, body)) => Err(self.lost(error_text(&body))),
             Ok((_, body)) => Err(self.refused(&body)),
             Err(why) => Err(self.lost(why)),
         }
     }
 
-    pub(crate) fn late(&self, limit: Duration) -> CallError {
+    pub(crate) fn timed_out(&self, limit: Duration) -> CallError {
         self.lost(format!("none within {limit:?}"))
     }
 
@@ -253,10 +253,10 @@ impl Peer {
         loop {
             let now = state.borrow_and_update().clone();
             match now {
-                State::Up(connection) if self.is_usable(&connection) => return Ok(connection),
-                State::Down(Some(why)) if waited => return Err(why),
-                State::Connecting => {}
-                State::Up(_) | State::Down(_) => self.connect(),
+                ConnectionState::Up(connection) if self.is_usable(&connection) => return Ok(connection),
+                ConnectionState::Down(Some(why)) if waited => return Err(why),
+                ConnectionState::Connecting => {}
+                ConnectionState::Up(_) | ConnectionState::Down(_) => self.connect(),
             }
             waited = true;
             state.changed().await.map_err(|_| "closed".to_owned())?;
@@ -271,10 +271,10 @@ impl Peer {
     fn connect(&self) {
         let mut connecting = self.connecting.lock().unwrap_or_else(PoisonError::into_inner);
         let started = self.state.send_if_modified(|state| match state {
-            State::Connecting => false,
-            State::Up(connection) if self.is_usable(connection) => false,
-            State::Up(_) | State::Down(_) => {
-                *state = State::Connecting;
+            ConnectionState::Connecting => false,
+            ConnectionState::Up(connection) if self.is_usable(connection) => false,
+            ConnectionState::Up(_) | ConnectionState::Down(_) => {
+                *state = ConnectionState::Connecting;
                 true
             }
         });
@@ -284,9 +284,9 @@ impl Peer {
         let (me, node, state) = (self.me.clone(), self.node.clone(), Arc::clone(&self.state));
         let attempt = async move {
             let next = match timeout(PEERS_CONNECT_MAX, dial(&me, &node)).await {
-                Ok(Ok(connection)) => State::Up(Arc::new(connection)),
-                Ok(Err(why)) => State::Down(Some(why)),
-                Err(_) => State::Down(Some(format!("no connection within {PEERS_CONNECT_MAX:?}"))),
+                Ok(Ok(connection)) => ConnectionState::Up(Arc::new(connection)),
+                Ok(Err(why)) => ConnectionState::Down(Some(why)),
+                Err(_) => ConnectionState::Down(Some(format!("no connection within {PEERS_CONNECT_MAX:?}"))),
             };
             state.send_replace(next);
         };
@@ -295,11 +295,11 @@ impl Peer {
 
     fn drop_connection(&self, bad: &Arc<Connection>) {
         self.state.send_if_modified(|state| match state {
-            State::Up(connection) if Arc::ptr_eq(connection, bad) => {
-                *state = State::Down(None);
+            ConnectionState::Up(connection) if Arc::ptr_eq(connection, bad) => {
+                *state = ConnectionState::Down(None);
                 true
             }
-            State::Up(_) | State::Down(_) | State::Connecting => false,
+            ConnectionState::Up(_) | ConnectionState::Down(_) | ConnectionState::Connecting => false,
         });
     }
 
@@ -316,7 +316,7 @@ impl Peer {
     }
 
     pub(crate) fn refused(&self, why: &[u8]) -> CallError {
-        CallError::Refused { peer: self.node.name.clone(), why: text(why) }
+        CallError::Refused { peer: self.node.name.clone(), why: error_text(why) }
     }
 
     pub(crate) fn lost(&self, why: impl ToString) -> CallError {
@@ -336,13 +336,13 @@ async fn exchange(
     let mut sender = connection.sender.clone();
     let response = sender.send_request(request).await.map_err(|e| describe(&e))?;
     let (head, body) = response.into_parts();
-    let body = whole(body, max).await.map_err(|e| describe(&*e))?;
+    let body = read_whole(body, max).await.map_err(|e| describe(&*e))?;
     Ok((head.status, body))
 }
 
 /// Connects with mutual TLS, and rejects any peer other than the intended server.
-pub(crate) async fn secure(
-    me: &Me, node: &ServerNode, protocols: &[&[u8]],
+pub(crate) async fn connect_tls(
+    me: &LocalPeer, node: &ServerNode, protocols: &[&[u8]],
 ) -> Result<TlsStream<TcpStream>, String> {
     let id = SpiffeId::server(&me.trust_domain, &me.datacenter, &node.name);
     let (identity, trust) = (Arc::clone(&me.identity), Arc::clone(&me.trust));
@@ -354,9 +354,9 @@ pub(crate) async fn secure(
     TlsConnector::from(config).connect(name, stream).await.map_err(|e| describe(&e))
 }
 
-async fn dial(me: &Me, node: &ServerNode) -> Result<Connection, String> {
+async fn dial(me: &LocalPeer, node: &ServerNode) -> Result<Connection, String> {
     let svid = me.identity.current();
-    let stream = secure(me, node, &[ALPN]).await?;
+    let stream = connect_tls(me, node, &[ALPN]).await?;
     if stream.get_ref().1.alpn_protocol() != Some(ALPN) {
         return Err("it does not speak HTTP/2".to_owned());
     }
@@ -367,7 +367,7 @@ async fn dial(me: &Me, node: &ServerNode) -> Result<Connection, String> {
         .keep_alive_while_idle(true)
         .initial_stream_window_size(WINDOW)
         .initial_connection_window_size(WINDOW)
-        .handshake(TokioIo::new(Gathered::new(stream)))
+        .handshake(TokioIo::new(CoalescingStream::new(stream)))
         .await
         .map_err(|e| describe(&e))?;
     let driver = tokio::spawn(async move {
@@ -378,7 +378,7 @@ async fn dial(me: &Me, node: &ServerNode) -> Result<Connection, String> {
 }
 
 /// Returns whether anything accepts connections on a Raft port, without checking its identity.
-pub async fn listens(raft_address: &str, limit: Duration) -> bool {
+pub async fn is_listening(raft_address: &str, limit: Duration) -> bool {
     matches!(timeout(limit, TcpStream::connect(raft_address)).await, Ok(Ok(_)))
 }
 
@@ -388,7 +388,7 @@ pub(crate) fn describe(error: &(dyn std::error::Error + 'static)) -> String {
 }
 
 /// Decodes a peer's error message, truncated to the size limit.
-pub(crate) fn text(body: &[u8]) -> String {
+pub(crate) fn error_text(body: &[u8]) -> String {
     String::from_utf8_lossy(&body[..body.len().min(PEERS_TEXT_MAX)]).into_owned()
 }
 

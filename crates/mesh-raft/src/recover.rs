@@ -24,7 +24,7 @@ use crate::codec::{self, CodecError};
 use crate::identity::{IdentityError, LOG, ServerIdentity};
 use crate::state_machine::LevelUnknown;
 use crate::types::{LogId, Membership, Request, ServerNode, SnapshotMeta, TypeConfig, Vote};
-use crate::wal::{Mark, Options, RealVfs, Wal, WalError, WalState};
+use crate::wal::{LogPosition, Options, RealVfs, Wal, WalError, WalState};
 
 /// The reason why a server cannot be recovered.
 #[derive(Debug, thiserror::Error)]
@@ -96,7 +96,7 @@ impl Recovery {
     /// `RecoverError`, in which case nothing has been changed.
     pub fn open(dir: &Path, me: ServerIdentity, level: u32) -> Result<Self, RecoverError> {
         me.check(dir, &RealVfs)?;
-        checkpoint::sweep(dir, &RealVfs)?;
+        checkpoint::remove_leftovers(dir, &RealVfs)?;
         let wal = Wal::open(&dir.join(LOG), Options::default())?;
         let WalState { vote, purged, committed, .. } = wal.state()?;
         let checkpoint = checkpoint::newest(&dir.join(checkpoint::DIR), purged.map(|m| m.index))?;
@@ -105,7 +105,7 @@ impl Recovery {
             None => (SnapshotMeta::default(), MeshState::default()),
         };
         LevelUnknown::check(level, state.feature_level, &"the newest checkpoint")?;
-        let mut folded = Folded {
+        let mut folded = ReplayedLog {
             state,
             membership: meta.last_membership,
             last: meta.last_log_id.map_or(0, |id| id.index),
@@ -114,9 +114,9 @@ impl Recovery {
         for (index, body) in wal.read(folded.last + 1.., usize::MAX)? {
             let entry = codec::decode(&body);
             folded
-                .take_in(entry.map_err(|source| RecoverError::Entry { index, source })?, level)?;
+                .apply_entry(entry.map_err(|source| RecoverError::Entry { index, source })?, level)?;
         }
-        let Folded { state, membership, last, term } = folded;
+        let ReplayedLog { state, membership, last, term } = folded;
         if state.mesh.is_none() {
             return Err(RecoverError::Empty);
         }
@@ -140,7 +140,7 @@ impl Recovery {
             .map_err(|source| RecoverError::Io { path: checkpoints, source })?;
         me.check(dir, &RealVfs)?;
         let wal = Wal::open(&dir.join(LOG), Options::default())?;
-        me.keep(dir, true)?;
+        me.store_if_new(dir, true)?;
         let (term, last, committed) = (0, 0, None);
         let (dir, voters) = (dir.to_owned(), Vec::new());
         Ok(Self { dir, me, wal, term, last, committed, voters, state })
@@ -208,7 +208,7 @@ impl Recovery {
         checkpoint::write(&self.dir.join(checkpoint::DIR), &checkpoint)?;
         // Recovery is complete from here on. A crash now leaves a log that ends before the
         // checkpoint, which the next start repairs.
-        let mark = Mark { index, body: encode(&log_id)? };
+        let mark = LogPosition { index, body: encode(&log_id)? };
         self.wal.purge(mark.clone())?;
         self.wal.save_committed(Some(mark))?;
         self.wal.close()?;
@@ -217,15 +217,15 @@ impl Recovery {
 }
 
 /// The result of replaying the log so far.
-struct Folded {
+struct ReplayedLog {
     state: MeshState,
     membership: Membership,
     last: u64,
     term: u64,
 }
 
-impl Folded {
-    fn take_in(&mut self, entry: EntryOf<TypeConfig>, level: u32) -> Result<(), RecoverError> {
+impl ReplayedLog {
+    fn apply_entry(&mut self, entry: EntryOf<TypeConfig>, level: u32) -> Result<(), RecoverError> {
         let index = entry.log_id.index;
         match entry.payload {
             EntryPayload::Blank => {}

@@ -23,14 +23,14 @@ use tokio_rustls::client::TlsStream;
 
 use crate::codec;
 use crate::peers::{self, CallError, KEEP_ALIVE, Peer, describe};
-use crate::service::{Refusal, SERVICE_BODY_MAX, Service};
+use crate::service::{RpcFailure, SERVICE_BODY_MAX, Service};
 use crate::types::TypeConfig;
 use crate::wire::{self, Caller, SERVER_HANDSHAKE_MAX};
 
 /// A replication stream is closed once the other host has acknowledged nothing for this long.
-const LANE_SILENT_MS_MAX: u32 = 4_000;
+const REPLICATION_SILENT_MS_MAX: u32 = 4_000;
 /// The delay before a replication stream that could not be opened is tried again.
-const LANE_AGAIN: Duration = Duration::from_secs(60);
+const REPLICATION_RETRY_AFTER: Duration = Duration::from_secs(60);
 pub(crate) const CALLER_BYTES_MAX: usize = 1 << 10;
 
 /// The ALPN identifier of the protocol and its version.
@@ -50,22 +50,22 @@ enum Reply {
 }
 
 /// The leader's end of a replication stream.
-pub(crate) struct Lane {
+pub(crate) struct ReplicationStream {
     peer: Arc<Peer>,
     /// `None` during a call, so that a cancelled call leaves no partial frame behind.
-    open: Option<Box<Open>>,
+    open: Option<Box<OpenStream>>,
     /// After a failed connect, the time before which no new attempt is made.
     absent_until: Option<Instant>,
 }
 
-struct Open {
+struct OpenStream {
     stream: TlsStream<TcpStream>,
     /// The certificate that the connection was authenticated with. A renewed certificate needs a
     /// new connection.
     svid: Arc<Svid>,
 }
 
-impl Lane {
+impl ReplicationStream {
     /// Creates a stream that connects on first use.
     pub(crate) fn new(peer: Arc<Peer>) -> Self {
         Self { peer, open: None, absent_until: None }
@@ -84,7 +84,7 @@ impl Lane {
         }
         let limit = end.saturating_duration_since(Instant::now());
         let answer = timeout_at(end, self.send(message, limit / 2)).await;
-        answer.map_err(|_| self.peer.late(limit))?
+        answer.map_err(|_| self.peer.timed_out(limit))?
     }
 
     async fn send(
@@ -96,25 +96,25 @@ impl Lane {
         if let Some(mut open) = self.open.take().filter(|open| Arc::ptr_eq(&open.svid, &svid))
             && let Ok(reply) = open.exchange(message).await
         {
-            return self.told(open, reply).map(Some);
+            return self.handle_reply(open, reply).map(Some);
         }
         let Some(mut open) = self.connect(dial_max).await? else { return Ok(None) };
         let reply = open.exchange(message).await.map_err(|e| self.peer.lost(describe(&e)))?;
-        self.told(open, reply).map(Some)
+        self.handle_reply(open, reply).map(Some)
     }
 
-    fn told(&mut self, open: Box<Open>, reply: Reply) -> Result<Appended, CallError> {
+    fn handle_reply(&mut self, open: Box<OpenStream>, reply: Reply) -> Result<Appended, CallError> {
         match reply {
             Reply::Done(appended) => {
                 self.open = Some(open);
                 Ok(appended)
             }
             Reply::Refused(why) => Err(self.peer.refused(why.as_bytes())),
-            Reply::Failed(why) => Err(self.peer.lost(peers::text(why.as_bytes()))),
+            Reply::Failed(why) => Err(self.peer.lost(peers::error_text(why.as_bytes()))),
         }
     }
 
-    async fn connect(&mut self, limit: Duration) -> Result<Option<Box<Open>>, CallError> {
+    async fn connect(&mut self, limit: Duration) -> Result<Option<Box<OpenStream>>, CallError> {
         if self.absent_until.is_some_and(|until| Instant::now() < until) {
             return Ok(None);
         }
@@ -127,7 +127,7 @@ impl Lane {
         let open = open.unwrap_or_else(|_| Err(format!("no connection within {limit:?}")));
         let open = open.inspect_err(|why| {
             tracing::info!(peer = %self.peer.name(), why, "no lane: entries go by HTTP/2");
-            self.absent_until = Some(Instant::now() + LANE_AGAIN);
+            self.absent_until = Some(Instant::now() + REPLICATION_RETRY_AFTER);
         });
         Ok(open.ok())
     }
@@ -138,7 +138,7 @@ impl Lane {
     }
 }
 
-impl Open {
+impl OpenStream {
     async fn exchange(&mut self, message: &[u8]) -> io::Result<Reply> {
         send(&mut self.stream, message).await?;
         let reply = receive(&mut self.stream, wire::META_BYTES_MAX).await?;
@@ -148,10 +148,10 @@ impl Open {
 
 /// Also offers HTTP/2, so that the handshake does not fail with a release that has no replication
 /// streams.
-async fn dial(peer: &Peer) -> Result<Box<Open>, String> {
+async fn dial(peer: &Peer) -> Result<Box<OpenStream>, String> {
     let me = peer.me();
     let svid = me.identity.current();
-    let mut stream = peers::secure(me, peer.node(), &[ALPN, peers::ALPN]).await?;
+    let mut stream = peers::connect_tls(me, peer.node(), &[ALPN, peers::ALPN]).await?;
     let (tcp, tls) = stream.get_ref();
     if tls.alpn_protocol() != Some(ALPN) {
         return Err("its release knows none".to_owned());
@@ -160,7 +160,7 @@ async fn dial(peer: &Peer) -> Result<Box<Open>, String> {
     let caller = Caller { cluster: me.trust_domain.to_string(), to: peer.id(), from: me.id };
     let caller = codec::encode(&caller).map_err(|e| describe(&e))?;
     send(&mut stream, &caller).await.map_err(|e| describe(&e))?;
-    Ok(Box::new(Open { stream, svid }))
+    Ok(Box::new(OpenStream { stream, svid }))
 }
 
 /// The follower's end: serves the stream until the leader disconnects or is rejected.
@@ -175,15 +175,15 @@ pub(crate) async fn serve(
     loop {
         // There is no deadline, because a cluster may be idle for a long time and `keep_alive`
         // detects a dead leader.
-        let len = length(&mut stream, wire::APPEND_BYTES_MAX).await?;
-        let appended = match service.admit(peer, &caller, true) {
+        let len = read_length(&mut stream, wire::APPEND_BYTES_MAX).await?;
+        let appended = match service.authorize(peer, &caller, true) {
             Ok(_) => append(&mut stream, len, service).await?,
             Err(refusal) => Err(refusal),
         };
         let reply = match appended {
             Ok(appended) => Reply::Done(appended),
-            Err(Refusal::Not(_, why)) => Reply::Refused(why),
-            Err(Refusal::Failed(why)) => Reply::Failed(why),
+            Err(RpcFailure::Not(_, why)) => Reply::Refused(why),
+            Err(RpcFailure::Failed(why)) => Reply::Failed(why),
         };
         let encoded = codec::encode(&reply).map_err(io::Error::other)?;
         timeout(SERVICE_BODY_MAX, send(&mut stream, &encoded)).await??;
@@ -195,8 +195,8 @@ pub(crate) async fn serve(
 
 async fn append(
     stream: &mut (impl AsyncRead + Unpin), len: usize, service: &Service,
-) -> io::Result<Result<Appended, Refusal>> {
-    let message = timeout(SERVICE_BODY_MAX + wire::bulk(len), body(stream, len)).await??;
+) -> io::Result<Result<Appended, RpcFailure>> {
+    let message = timeout(SERVICE_BODY_MAX + wire::transfer_allowance(len), read_body(stream, len)).await??;
     // A waiting leader sends nothing, so any read result means that it gave up. Without this, each
     // retry during a disk stall would leave a stream behind. Both branches are cancel safe.
     tokio::select! {
@@ -210,7 +210,7 @@ async fn append(
 pub(crate) fn keep_alive(tcp: &TcpStream) -> io::Result<()> {
     sockopt::set_tcp_keepidle(tcp, KEEP_ALIVE)?;
     sockopt::set_tcp_keepintvl(tcp, KEEP_ALIVE)?;
-    sockopt::set_tcp_user_timeout(tcp, LANE_SILENT_MS_MAX)?;
+    sockopt::set_tcp_user_timeout(tcp, REPLICATION_SILENT_MS_MAX)?;
     Ok(sockopt::set_socket_keepalive(tcp, true)?)
 }
 
@@ -222,17 +222,17 @@ async fn send(stream: &mut (impl AsyncWrite + Unpin), frame: &[u8]) -> io::Resul
 }
 
 async fn receive(stream: &mut (impl AsyncRead + Unpin), max: usize) -> io::Result<Vec<u8>> {
-    let len = length(stream, max).await?;
-    body(stream, len).await
+    let len = read_length(stream, max).await?;
+    read_body(stream, len).await
 }
 
-async fn length(stream: &mut (impl AsyncRead + Unpin), max: usize) -> io::Result<usize> {
+async fn read_length(stream: &mut (impl AsyncRead + Unpin), max: usize) -> io::Result<usize> {
     let found = stream.read_u32().await?;
     let len = usize::try_from(found).ok().filter(|len| *len <= max);
     len.ok_or_else(|| io::Error::other(format!("frame has {found} bytes, expected at most {max}")))
 }
 
-async fn body(stream: &mut (impl AsyncRead + Unpin), len: usize) -> io::Result<Vec<u8>> {
+async fn read_body(stream: &mut (impl AsyncRead + Unpin), len: usize) -> io::Result<Vec<u8>> {
     let mut body = vec![0; len];
     stream.read_exact(&mut body).await?;
     Ok(body)

@@ -20,7 +20,7 @@ use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 
-use crate::peers::{KEEP_ALIVE, KEEP_ALIVE_MAX, Me, WINDOW, describe};
+use crate::peers::{KEEP_ALIVE, KEEP_ALIVE_MAX, LocalPeer, WINDOW, describe};
 use crate::replication_stream;
 use crate::service::Service;
 use crate::wire::SERVER_HANDSHAKE_MAX;
@@ -36,7 +36,7 @@ const SERVER_HANDSHAKES_EACH_MAX: usize = 8;
 const SERVER_ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// Returns a TLS acceptor that only completes handshakes with servers.
-pub(crate) fn acceptor(me: &Me, protocols: &[&[u8]]) -> Result<TlsAcceptor, TlsError> {
+pub(crate) fn acceptor(me: &LocalPeer, protocols: &[&[u8]]) -> Result<TlsAcceptor, TlsError> {
     let identity = Resolver::One(Arc::clone(&me.identity));
     let roles = ClientAuth::Required(&[CaRole::Server]);
     let config = server_config(identity, Arc::clone(&me.trust), roles, protocols)?;
@@ -47,7 +47,7 @@ pub(crate) fn acceptor(me: &Me, protocols: &[&[u8]]) -> Result<TlsAcceptor, TlsE
 pub(crate) async fn serve(
     listener: TcpListener, acceptor: TlsAcceptor, service: Arc<Service>, stop: CancellationToken,
 ) {
-    let (room, mut turns) = (Arc::new(Semaphore::new(SERVER_CONNECTIONS_MAX)), Turns::new());
+    let (room, mut turns) = (Arc::new(Semaphore::new(SERVER_CONNECTIONS_MAX)), HandshakeLimiter::new());
     let mut connections = JoinSet::new();
     loop {
         // All branches are cancel safe.
@@ -65,14 +65,14 @@ pub(crate) async fn serve(
                 continue;
             }
         };
-        let Some(turn) = turns.take(address.ip()) else {
+        let Some(turn) = turns.try_acquire(address.ip()) else {
             tracing::warn!(%address, "the Raft port has too many unfinished handshakes");
             continue;
         };
         let (acceptor, service) = (acceptor.clone(), Arc::clone(&service));
         let room = Arc::clone(&room);
         connections.spawn(async move {
-            if let Err(why) = connection(stream, &acceptor, turn, &room, service).await {
+            if let Err(why) = serve_raft_connection(stream, &acceptor, turn, &room, service).await {
                 tracing::debug!(%address, why, "a connection on the Raft port ended");
             }
         });
@@ -82,21 +82,21 @@ pub(crate) async fn serve(
 
 /// Limits the handshakes in progress. Unauthenticated peers can start them too, so they do not
 /// count against the members' connection limit, and one address only gets a few of the slots.
-struct Turns {
+struct HandshakeLimiter {
     all: Arc<Semaphore>,
     each: BTreeMap<IpAddr, Arc<Semaphore>>,
 }
 
 /// Held until a handshake is done.
-type Turn = (OwnedSemaphorePermit, OwnedSemaphorePermit);
+type HandshakePermit = (OwnedSemaphorePermit, OwnedSemaphorePermit);
 
-impl Turns {
+impl HandshakeLimiter {
     fn new() -> Self {
         Self { all: Arc::new(Semaphore::new(SERVER_HANDSHAKES_MAX)), each: BTreeMap::new() }
     }
 
     /// Returns a permit for `from`, unless the per-address or the total limit is reached.
-    fn take(&mut self, from: IpAddr) -> Option<Turn> {
+    fn try_acquire(&mut self, from: IpAddr) -> Option<HandshakePermit> {
         // Only track addresses that have handshakes in progress.
         self.each.retain(|_, own| own.available_permits() < SERVER_HANDSHAKES_EACH_MAX);
         let few = || Arc::new(Semaphore::new(SERVER_HANDSHAKES_EACH_MAX));
@@ -106,8 +106,8 @@ impl Turns {
     }
 }
 
-async fn connection(
-    stream: TcpStream, acceptor: &TlsAcceptor, turn: Turn, room: &Semaphore, service: Arc<Service>,
+async fn serve_raft_connection(
+    stream: TcpStream, acceptor: &TlsAcceptor, turn: HandshakePermit, room: &Semaphore, service: Arc<Service>,
 ) -> Result<(), String> {
     stream.set_nodelay(true).map_err(|e| describe(&e))?;
     let stream = timeout(SERVER_HANDSHAKE_MAX, acceptor.accept(stream))
@@ -128,7 +128,7 @@ async fn connection(
     let answer = service_fn(move |request: Request<Incoming>| {
         let (service, peer) = (Arc::clone(&service), Arc::clone(&peer));
         let request = request.map(BodyExt::boxed_unsync);
-        async move { Ok::<_, std::convert::Infallible>(service.answer(&peer, request).await) }
+        async move { Ok::<_, std::convert::Infallible>(service.handle(&peer, request).await) }
     });
     Builder::new(TokioExecutor::new())
         .timer(TokioTimer::new())
@@ -155,12 +155,12 @@ mod tests {
     #[test]
     fn one_address_gets_few_handshake_slots() {
         let (idle, member) = (IpAddr::from([10, 0, 0, 9]), IpAddr::from([10, 0, 0, 2]));
-        let mut turns = Turns::new();
-        let held: Vec<Turn> = std::iter::from_fn(|| turns.take(idle)).collect();
+        let mut turns = HandshakeLimiter::new();
+        let held: Vec<HandshakePermit> = std::iter::from_fn(|| turns.try_acquire(idle)).collect();
         assert_eq!(held.len(), SERVER_HANDSHAKES_EACH_MAX);
-        assert!(turns.take(member).is_some());
+        assert!(turns.try_acquire(member).is_some());
         drop(held);
-        assert!(turns.take(idle).is_some(), "they are given back");
+        assert!(turns.try_acquire(idle).is_some(), "they are given back");
         assert_eq!(turns.each.len(), 1, "who has none under way is forgotten");
     }
 }

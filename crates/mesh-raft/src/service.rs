@@ -10,7 +10,7 @@ use http_body_util::Full;
 use http_body_util::combinators::UnsyncBoxBody;
 use mesh_core::identity::SpiffeId;
 use mesh_core::name::ServerName;
-use mesh_net::body::whole;
+use mesh_net::body::read_whole;
 use mesh_net::tls::PeerIdentity;
 use openraft::EntryPayload;
 use openraft::alias::SnapshotOf;
@@ -61,36 +61,36 @@ type Append = wire::Append<AppendEntriesRequest<TypeConfig>>;
 struct AppendUnreadable(#[source] CodecError);
 
 /// The reason why a request failed: `Not` before it had any effect, or `Failed` possibly after.
-pub(crate) enum Refusal {
+pub(crate) enum RpcFailure {
     Not(StatusCode, String),
     Failed(String),
 }
 
 impl Service {
-    pub(crate) async fn answer(
+    pub(crate) async fn handle(
         &self, peer: &PeerIdentity, request: Request<Body>,
     ) -> Response<Full<Bytes>> {
         let (status, body) = match self.route(peer, request).await {
             Ok(body) => (StatusCode::OK, body),
-            Err(Refusal::Not(status, why)) => (status, why.into()),
-            Err(Refusal::Failed(why)) => (StatusCode::INTERNAL_SERVER_ERROR, why.into()),
+            Err(RpcFailure::Not(status, why)) => (status, why.into()),
+            Err(RpcFailure::Failed(why)) => (StatusCode::INTERNAL_SERVER_ERROR, why.into()),
         };
         let mut response = Response::new(Full::new(body));
         *response.status_mut() = status;
         response
     }
 
-    async fn route(&self, peer: &PeerIdentity, request: Request<Body>) -> Result<Bytes, Refusal> {
+    async fn route(&self, peer: &PeerIdentity, request: Request<Body>) -> Result<Bytes, RpcFailure> {
         let (head, body) = request.into_parts();
         if head.method != Method::POST {
-            return Err(Refusal::Not(StatusCode::METHOD_NOT_ALLOWED, "expected POST".to_owned()));
+            return Err(RpcFailure::Not(StatusCode::METHOD_NOT_ALLOWED, "expected POST".to_owned()));
         }
         let is_raft = head.uri.path().starts_with(wire::RAFT);
-        let from = self.admit(peer, &caller(&head.headers)?, is_raft)?;
+        let from = self.authorize(peer, &caller(&head.headers)?, is_raft)?;
         let raft = &self.cluster.raft;
         match head.uri.path() {
             wire::APPEND => {
-                write(&self.append(&collect(body, wire::APPEND_BYTES_MAX).await?).await?)
+                write(&self.append(&read_body(body, wire::APPEND_BYTES_MAX).await?).await?)
             }
             wire::VOTE => {
                 let rpc = read(body, wire::META_BYTES_MAX).await?;
@@ -104,7 +104,7 @@ impl Service {
                 let rpc = read(body, wire::META_BYTES_MAX).await?;
                 write(&raft.handle_transfer_leader(rpc).await.map_err(failed)?)
             }
-            wire::SNAPSHOT => self.snapshot(collect(body, wire::SNAPSHOT_BYTES_MAX).await?).await,
+            wire::SNAPSHOT => self.snapshot(read_body(body, wire::SNAPSHOT_BYTES_MAX).await?).await,
             wire::PROPOSE => {
                 let wire::Propose { by, kind, timeout_ms } =
                     read(body, wire::COMMAND_BYTES_MAX).await?;
@@ -120,18 +120,18 @@ impl Service {
             }
             path => match path.strip_prefix(wire::CALL) {
                 Some(name) => self.call(from, name, body).await,
-                None => Err(Refusal::Not(StatusCode::NOT_FOUND, format!("no route {path:?}"))),
+                None => Err(RpcFailure::Not(StatusCode::NOT_FOUND, format!("no route {path:?}"))),
             },
         }
     }
 
     /// Decodes the leader's append. An entry that this release cannot read halts the server, which
     /// would otherwise silently fall behind.
-    fn read_append(&self, message: &[u8]) -> Result<Append, Refusal> {
+    fn read_append(&self, message: &[u8]) -> Result<Append, RpcFailure> {
         let append: Append = codec::decode(message).map_err(|source| {
             let error = AppendUnreadable(source);
             self.cluster.published.halt(&error);
-            bad(describe(&error))
+            bad_request(describe(&error))
         })?;
         for entry in &append.rpc.entries {
             if let EntryPayload::Normal(Entry(command)) = &entry.payload {
@@ -139,7 +139,7 @@ impl Service {
                 let known = LevelUnknown::check(self.cluster.level, command.kind.level(), &what);
                 known.map_err(|error| {
                     self.cluster.published.halt(&error);
-                    bad(describe(&error))
+                    bad_request(describe(&error))
                 })?;
             }
         }
@@ -150,7 +150,7 @@ impl Service {
     /// may still be appended.
     pub(crate) async fn append(
         &self, message: &[u8],
-    ) -> Result<AppendEntriesResponse<TypeConfig>, Refusal> {
+    ) -> Result<AppendEntriesResponse<TypeConfig>, RpcFailure> {
         let wire::Append { quorum_ms, commit_us, rpc } = self.read_append(message)?;
         let (at, leader) = (Instant::now(), *rpc.vote.leader_id().node_id());
         let committed = commit_us.and_then(|age| at.checked_sub(Duration::from_micros(age)));
@@ -160,32 +160,32 @@ impl Service {
         let answer = self.cluster.raft.append_entries(rpc).await.map_err(failed)?;
         let followed = !matches!(answer, AppendEntriesResponse::HigherVote(_));
         if let Some(age) = quorum_ms.filter(|_| followed) {
-            self.cluster.quorum.hear(leader, at, Duration::from_millis(age));
+            self.cluster.quorum.record_report(leader, at, Duration::from_millis(age));
         }
         Ok(answer)
     }
 
-    async fn call(&self, from: ServerName, name: &str, body: Body) -> Result<Bytes, Refusal> {
+    async fn call(&self, from: ServerName, name: &str, body: Body) -> Result<Bytes, RpcFailure> {
         let app = self.app.get().ok_or_else(|| {
-            Refusal::Not(StatusCode::SERVICE_UNAVAILABLE, "the server is starting".to_owned())
+            RpcFailure::Not(StatusCode::SERVICE_UNAVAILABLE, "the server is starting".to_owned())
         })?;
-        let body = collect(body, wire::CALL_BYTES_MAX).await?;
+        let body = read_body(body, wire::CALL_BYTES_MAX).await?;
         let answer = timeout(wire::FORWARD_MAX, app.call(from, name, body)).await;
-        let answer = answer.map_err(|_| Refusal::Failed("it took too long".to_owned()))?;
-        answer.map_err(Refusal::Failed)
+        let answer = answer.map_err(|_| RpcFailure::Failed("it took too long".to_owned()))?;
+        answer.map_err(RpcFailure::Failed)
     }
 
-    async fn snapshot(&self, mut body: Bytes) -> Result<Bytes, Refusal> {
-        let cut = || bad("snapshot was cut");
+    async fn snapshot(&self, mut body: Bytes) -> Result<Bytes, RpcFailure> {
+        let cut = || bad_request("snapshot was cut");
         let len = usize::try_from(body.try_get_u32().map_err(|_| cut())?).map_err(|_| cut())?;
         if len > body.len() {
             return Err(cut());
         }
         let head = body.split_to(len);
-        let SnapshotHead { vote, meta } = codec::decode(&head).map_err(|e| bad(describe(&e)))?;
+        let SnapshotHead { vote, meta } = codec::decode(&head).map_err(|e| bad_request(describe(&e)))?;
         tracing::info!(bytes = body.len(), "received a snapshot");
         let decode = tokio::task::spawn_blocking(move || decode_backup(&body));
-        let state = decode.await.map_err(failed)?.map_err(|e| bad(describe(&e)))?;
+        let state = decode.await.map_err(failed)?.map_err(|e| bad_request(describe(&e)))?;
         let snapshot = SnapshotOf::<TypeConfig, _> { meta, snapshot: Arc::new(state) };
         write(&self.cluster.raft.install_full_snapshot(vote, snapshot).await.map_err(failed)?)
     }
@@ -195,11 +195,11 @@ impl Service {
     ///
     /// This is checked on every request, because connections outlive membership. `is_raft` is set
     /// for Raft's own RPCs.
-    pub(crate) fn admit(
+    pub(crate) fn authorize(
         &self, peer: &PeerIdentity, caller: &Caller, is_raft: bool,
-    ) -> Result<ServerName, Refusal> {
+    ) -> Result<ServerName, RpcFailure> {
         let (me, &Caller { ref cluster, to, from }) = (self.cluster.peers.me(), caller);
-        let refuse = |why: String| Refusal::Not(StatusCode::FORBIDDEN, why);
+        let refuse = |why: String| RpcFailure::Not(StatusCode::FORBIDDEN, why);
         if me.is_cut() {
             return Err(refuse("cut off by a test".to_owned()));
         }
@@ -255,45 +255,45 @@ impl Service {
     }
 }
 
-async fn collect(body: Body, max: usize) -> Result<Bytes, Refusal> {
-    let limit = SERVICE_BODY_MAX + wire::bulk(max);
-    let collected = timeout(limit, whole(body, max)).await;
-    let collected = collected.map_err(|_| bad(format!("no body within {limit:?}")))?;
-    collected.map_err(|e| bad(e.to_string()))
+async fn read_body(body: Body, max: usize) -> Result<Bytes, RpcFailure> {
+    let limit = SERVICE_BODY_MAX + wire::transfer_allowance(max);
+    let collected = timeout(limit, read_whole(body, max)).await;
+    let collected = collected.map_err(|_| bad_request(format!("no body within {limit:?}")))?;
+    collected.map_err(|e| bad_request(e.to_string()))
 }
 
-async fn read<T: DeserializeOwned>(body: Body, max: usize) -> Result<T, Refusal> {
-    let body = collect(body, max).await?;
+async fn read<T: DeserializeOwned>(body: Body, max: usize) -> Result<T, RpcFailure> {
+    let body = read_body(body, max).await?;
     codec::decode(&body).map_err(|error| {
         let why = describe(&error);
         tracing::error!(why, "a member sent what this release cannot read");
-        bad(why)
+        bad_request(why)
     })
 }
 
-fn write<T: Serialize>(answer: &T) -> Result<Bytes, Refusal> {
+fn write<T: Serialize>(answer: &T) -> Result<Bytes, RpcFailure> {
     codec::encode(answer).map(Bytes::from).map_err(failed)
 }
 
-fn caller(headers: &HeaderMap) -> Result<Caller, Refusal> {
-    let id = |name| header(headers, name)?.parse().map_err(|_| bad(format!("{name} is no id")));
+fn caller(headers: &HeaderMap) -> Result<Caller, RpcFailure> {
+    let id = |name| header(headers, name)?.parse().map_err(|_| bad_request(format!("{name} is no id")));
     let cluster = header(headers, wire::CLUSTER)?.to_owned();
     Ok(Caller { cluster, to: id(wire::TO)?, from: id(wire::FROM)? })
 }
 
-fn header<'a>(headers: &'a HeaderMap, name: &str) -> Result<&'a str, Refusal> {
+fn header<'a>(headers: &'a HeaderMap, name: &str) -> Result<&'a str, RpcFailure> {
     let value = headers.get(name).and_then(|value| value.to_str().ok());
-    value.ok_or_else(|| bad(format!("no {name}")))
+    value.ok_or_else(|| bad_request(format!("no {name}")))
 }
 
 fn limit(timeout_ms: u64) -> Duration {
     Duration::from_millis(timeout_ms).min(wire::FORWARD_MAX)
 }
 
-fn bad(why: impl Into<String>) -> Refusal {
-    Refusal::Not(StatusCode::BAD_REQUEST, why.into())
+fn bad_request(why: impl Into<String>) -> RpcFailure {
+    RpcFailure::Not(StatusCode::BAD_REQUEST, why.into())
 }
 
-fn failed(error: impl std::error::Error + 'static) -> Refusal {
-    Refusal::Failed(describe(&error))
+fn failed(error: impl std::error::Error + 'static) -> RpcFailure {
+    RpcFailure::Failed(describe(&error))
 }

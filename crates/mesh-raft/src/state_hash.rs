@@ -7,7 +7,7 @@
 use std::collections::VecDeque;
 
 use mesh_core::audit::AuditEntry;
-use mesh_core::state::{Changes, MeshState};
+use mesh_core::state::{ChangeVisitor, MeshState};
 use serde::Serialize;
 
 use crate::codec;
@@ -18,9 +18,9 @@ const HASHES_KEPT: usize = 4096;
 
 /// The sum of the hashes of a state's objects, each hashed together with its map and key.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Fold([u64; 4]);
+pub(crate) struct StateHash([u64; 4]);
 
-impl Fold {
+impl StateHash {
     /// Computes the sum from scratch, with a pass over all of `state`.
     pub(crate) fn of(state: &MeshState) -> Self {
         let mut fold = Self::default();
@@ -30,7 +30,7 @@ impl Fold {
 
     /// Updates the sum from `before`, which it must describe, to `after`.
     pub(crate) fn advance(&mut self, before: &MeshState, after: &MeshState) {
-        after.changes(before, &mut Folding { fold: self, buffer: Vec::with_capacity(BUFFER_SIZE) });
+        after.changes(before, &mut StateHashUpdater { fold: self, buffer: Vec::with_capacity(BUFFER_SIZE) });
     }
 
     /// Returns the final hash of `state`, which this sum must describe.
@@ -48,15 +48,15 @@ impl Fold {
 }
 
 /// Applies changes to a `StateHash`, with a buffer for encoding each object.
-struct Folding<'a> {
-    fold: &'a mut Fold,
+struct StateHashUpdater<'a> {
+    fold: &'a mut StateHash,
     buffer: Vec<u8>,
 }
 
 /// Large enough for most objects.
 const BUFFER_SIZE: usize = 1 << 10;
 
-impl Changes for Folding<'_> {
+impl ChangeVisitor for StateHashUpdater<'_> {
     fn object<K: Serialize, V: Serialize>(
         &mut self, map: &'static str, key: K, before: Option<V>, after: Option<V>,
     ) {
@@ -91,9 +91,9 @@ fn encoded<'a>(buffer: &'a mut Vec<u8>, value: &impl Serialize) -> &'a [u8] {
 /// The hashes of the most recent states, for comparison with servers that are slightly ahead or
 /// behind.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Hashes(VecDeque<(u64, [u8; 32])>);
+pub(crate) struct HashHistory(VecDeque<(u64, [u8; 32])>);
 
-impl Hashes {
+impl HashHistory {
     /// Records the state hash after entry `index`. An index that does not increase clears the
     /// history.
     pub(crate) fn push(&mut self, index: u64, hash: [u8; 32]) {

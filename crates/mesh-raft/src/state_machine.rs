@@ -22,16 +22,16 @@ use tokio::sync::watch;
 use crate::background;
 use crate::checkpoint::{self, Checkpoint, CheckpointError};
 use crate::peers::describe;
-use crate::state_hash::{Fold, Hashes};
+use crate::state_hash::{StateHash, HashHistory};
 use crate::types::{LogId, Membership, Request, SnapshotMeta, TypeConfig};
 
 /// The current state. Readers never wait and only see complete batches.
 #[derive(Debug)]
-pub(crate) struct Published {
-    in_force: ArcSwap<InForce>,
+pub(crate) struct PublishedState {
+    in_force: ArcSwap<AppliedState>,
     revision: watch::Sender<Revision>,
     trust_modified: watch::Sender<Revision>,
-    hashes: Mutex<Hashes>,
+    hashes: Mutex<HashHistory>,
     halt: watch::Sender<Option<String>>,
     checkpoint_bytes: watch::Sender<u64>,
     /// Held while a checkpoint is written, so that a build and an install do not overlap. The value
@@ -43,7 +43,7 @@ pub(crate) struct Published {
 
 /// A state with its position in the log and its hash.
 #[derive(Clone, Debug)]
-pub struct InForce {
+pub struct AppliedState {
     /// The state.
     pub state: Arc<MeshState>,
     /// The index of the last applied entry.
@@ -52,13 +52,13 @@ pub struct InForce {
     pub hash: [u8; 32],
 }
 
-impl Published {
+impl PublishedState {
     pub(crate) fn load(&self) -> Arc<MeshState> {
         Arc::clone(&self.in_force.load().state)
     }
 
     /// Returns the state with its position in the log and its hash.
-    pub(crate) fn in_force(&self) -> Arc<InForce> {
+    pub(crate) fn applied(&self) -> Arc<AppliedState> {
         self.in_force.load_full()
     }
 
@@ -104,11 +104,11 @@ impl Published {
     }
 
     /// Returns the hashes of the most recent states, by the index of their last entry.
-    pub(crate) fn hashes(&self) -> MutexGuard<'_, Hashes> {
+    pub(crate) fn hashes(&self) -> MutexGuard<'_, HashHistory> {
         self.hashes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn publish(&self, in_force: InForce) {
+    fn publish(&self, in_force: AppliedState) {
         let (now, trust) = (in_force.state.revision, in_force.state.trust_modified);
         self.hashes().push(in_force.index, in_force.hash);
         self.in_force.store(Arc::new(in_force));
@@ -120,12 +120,12 @@ impl Published {
 /// The openraft state machine.
 #[derive(Debug)]
 pub(crate) struct Machine {
-    published: Arc<Published>,
+    published: Arc<PublishedState>,
     state: Arc<MeshState>,
-    fold: Fold,
+    fold: StateHash,
     last_applied: Option<LogId>,
     membership: Membership,
-    store: Store,
+    store: CheckpointStore,
     level: u32,
 }
 
@@ -169,12 +169,12 @@ impl Machine {
             Some(found) => (found.meta.clone(), Arc::clone(&found.state)),
             None => (SnapshotMeta::default(), Arc::default()),
         };
-        let fold = Fold::of(&state);
+        let fold = StateHash::of(&state);
         let (index, hash) = (meta.last_log_id.map_or(0, |last| last.index), fold.hash(&state));
-        let mut hashes = Hashes::default();
+        let mut hashes = HashHistory::default();
         hashes.push(index, hash);
-        let in_force = InForce { state: Arc::clone(&state), index, hash };
-        let published = Arc::new(Published {
+        let in_force = AppliedState { state: Arc::clone(&state), index, hash };
+        let published = Arc::new(PublishedState {
             in_force: ArcSwap::from_pointee(in_force),
             revision: watch::Sender::new(state.revision),
             trust_modified: watch::Sender::new(state.trust_modified),
@@ -184,24 +184,24 @@ impl Machine {
             writing: Mutex::new(false),
             is_log_long: AtomicBool::new(false),
         });
-        let store = Store {
+        let store = CheckpointStore {
             root,
             current: Arc::new(Mutex::new(current)),
             published: Arc::clone(&published),
         };
-        store.measure();
+        store.update_size();
         let SnapshotMeta { last_log_id: last_applied, last_membership: membership } = meta;
         Ok(Self { published, state, fold, last_applied, membership, store, level })
     }
 
-    pub(crate) fn published(&self) -> Arc<Published> {
+    pub(crate) fn published(&self) -> Arc<PublishedState> {
         Arc::clone(&self.published)
     }
 
     fn publish(&self) {
         let index = self.last_applied.map_or(0, |last| last.index);
         let (state, hash) = (Arc::clone(&self.state), self.fold.hash(&self.state));
-        self.published.publish(InForce { state, index, hash });
+        self.published.publish(AppliedState { state, index, hash });
     }
 
     /// Halts the server if this release does not support the level `found`.
@@ -215,7 +215,7 @@ impl Machine {
 
 impl RaftStateMachine<TypeConfig> for Machine {
     type SnapshotData = Arc<MeshState>;
-    type SnapshotBuilder = Builder;
+    type SnapshotBuilder = CheckpointBuilder;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, Membership), io::Error> {
         Ok((self.last_applied, self.membership.clone()))
@@ -266,7 +266,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
             last_membership: self.membership.clone(),
         };
         let checkpoint = Checkpoint { meta, state: Arc::clone(&self.state) };
-        Builder { store: self.store.clone(), checkpoint, fold: self.fold }
+        CheckpointBuilder { store: self.store.clone(), checkpoint, fold: self.fold }
     }
 
     async fn install_snapshot(
@@ -291,13 +291,13 @@ impl RaftStateMachine<TypeConfig> for Machine {
 
 /// Writes one checkpoint of the state as it was when the checkpoint was requested.
 #[derive(Debug)]
-pub(crate) struct Builder {
-    store: Store,
+pub(crate) struct CheckpointBuilder {
+    store: CheckpointStore,
     checkpoint: Checkpoint,
-    fold: Fold,
+    fold: StateHash,
 }
 
-impl RaftSnapshotBuilder<TypeConfig> for Builder {
+impl RaftSnapshotBuilder<TypeConfig> for CheckpointBuilder {
     type SnapshotData = Arc<MeshState>;
 
     async fn build_snapshot(
@@ -311,23 +311,23 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
 /// The checkpoints on disk, and the newest one in memory, where it shares most of its data with the
 /// state.
 #[derive(Clone, Debug)]
-struct Store {
+struct CheckpointStore {
     root: PathBuf,
     /// Never held for long, because the task that reads it also applies entries.
     current: Arc<Mutex<Option<Checkpoint>>>,
-    published: Arc<Published>,
+    published: Arc<PublishedState>,
 }
 
-impl Store {
+impl CheckpointStore {
     /// Writes `checkpoint` unless a newer one exists, and returns the hash of its whole state. If
     /// that differs from the incremental hash `kept`, nothing is written, because the log that the
     /// checkpoint replaces would then be purged.
-    async fn save(self, checkpoint: Checkpoint, kept: Option<Fold>) -> io::Result<Fold> {
+    async fn save(self, checkpoint: Checkpoint, kept: Option<StateHash>) -> io::Result<StateHash> {
         // Entries wait for a checkpoint that is being installed, and the log grows while one is
         // being built.
         let is_urgent = kept.is_none() || self.published.is_log_long.load(Ordering::Relaxed);
         let write = move || {
-            let whole = Fold::of(&checkpoint.state);
+            let whole = StateHash::of(&checkpoint.state);
             if kept.is_some_and(|kept| kept != whole) {
                 self.published.halt(&CheckpointError::Parted);
                 return Err(CheckpointError::Parted);
@@ -341,7 +341,7 @@ impl Store {
                 checkpoint::write(&self.root, &checkpoint)?;
                 // Drop the previous checkpoint after releasing the lock, because it may be large.
                 let _former = self.current().replace(checkpoint.clone());
-                self.measure();
+                self.update_size();
             }
             Ok(whole)
         };
@@ -356,8 +356,8 @@ impl Store {
 
     /// Records the size of the newest checkpoint. An unreadable checkpoint is reported where it is
     /// needed.
-    fn measure(&self) {
-        if let Ok(bytes) = checkpoint::bytes(&self.root) {
+    fn update_size(&self) {
+        if let Ok(bytes) = checkpoint::newest_size(&self.root) {
             self.published.checkpoint_bytes.send_replace(bytes);
         }
     }
@@ -437,8 +437,8 @@ mod tests {
         assert_eq!(checkpoint::indices(root.path()).unwrap(), [0]);
     }
 
-    fn file() -> mesh_core::state::FileInForce {
+    fn file() -> mesh_core::state::ActiveFile {
         let file = mesh_core::policy::text::parse("x.toml", "").unwrap();
-        mesh_core::state::FileInForce { file, version: 1 }
+        mesh_core::state::ActiveFile { file, version: 1 }
     }
 }

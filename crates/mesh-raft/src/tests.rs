@@ -44,7 +44,7 @@ use tokio::time::Instant;
 use super::*;
 
 /// The parts of a server that persist while it is down.
-pub(crate) struct Machine {
+pub(crate) struct TestHost {
     pub(crate) dir: TempDir,
     pub(crate) address: SocketAddr,
     pub(crate) cut: Arc<AtomicBool>,
@@ -53,10 +53,10 @@ pub(crate) struct Machine {
 }
 
 /// The servers of a test cluster, by Raft ID.
-pub(crate) struct World {
+pub(crate) struct TestCluster {
     pub(crate) ca: TestCa,
     pub(crate) options: Options,
-    pub(crate) machines: BTreeMap<u64, Machine>,
+    pub(crate) machines: BTreeMap<u64, TestHost>,
     pub(crate) nodes: BTreeMap<u64, Node>,
     /// The environment of simulated servers.
     pub(crate) lab: Option<Arc<simulation::Lab>>,
@@ -113,7 +113,7 @@ fn in_memory() -> TempDir {
     TempDir::new_in("/dev/shm").or_else(|_| TempDir::new()).unwrap()
 }
 
-impl World {
+impl TestCluster {
     /// Creates an initialized mesh with one server.
     pub(crate) async fn new(options: Options) -> Self {
         Self::within(None, options).await
@@ -144,7 +144,7 @@ impl World {
     }
 
     /// Creates a mesh with `count` voters.
-    pub(crate) async fn of(count: u64, options: Options) -> Self {
+    pub(crate) async fn with_voters(count: u64, options: Options) -> Self {
         Self::new(options).await.grown(count).await
     }
 
@@ -169,7 +169,7 @@ impl World {
             _ => TcpListener::bind("127.0.0.1:0").await.unwrap(),
         };
         let address = listener.local_addr().unwrap();
-        let machine = self.machines.entry(id).or_insert_with(|| Machine {
+        let machine = self.machines.entry(id).or_insert_with(|| TestHost {
             dir: if self.lab.is_some() { in_memory() } else { TempDir::new().unwrap() },
             address,
             cut: Arc::default(),

@@ -44,12 +44,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use disk::Disk;
 pub use error::WalError;
-pub use record::Mark;
+pub use record::LogPosition;
 use record::Record;
 use tokio::sync::watch;
 pub use vfs::{RealVfs, Vfs, VfsFile};
 pub use writer::Done;
-use writer::{Op, Shared, State};
+use writer::{PendingWrite, Shared, State};
 
 /// Size limits and timeouts of a log.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -90,13 +90,13 @@ pub struct WalState {
     /// The last vote saved.
     pub vote: Option<Bytes>,
     /// The last commit index saved.
-    pub committed: Option<Mark>,
+    pub committed: Option<LogPosition>,
     /// The last purged entry. All earlier entries are purged too.
-    pub purged: Option<Mark>,
+    pub purged: Option<LogPosition>,
     /// Index of the first entry, if there is one.
     pub first: Option<u64>,
     /// Index and body of the last entry, if there is one.
-    pub last: Option<Mark>,
+    pub last: Option<LogPosition>,
     /// The total size of the entry bodies, all of which are held in memory.
     pub live_bytes: usize,
 }
@@ -107,11 +107,11 @@ pub struct WalState {
 /// need their writes ordered must serialize them.
 #[derive(Clone)]
 pub struct Wal {
-    inner: Arc<Owner>,
+    inner: Arc<WriterHandle>,
 }
 
 /// Owns the writer thread.
-struct Owner {
+struct WriterHandle {
     shared: Arc<Shared>,
     thread: Mutex<Option<JoinHandle<()>>>,
 }
@@ -133,7 +133,7 @@ impl Wal {
     ///
     /// # Errors
     /// `WalError::Locked` if another handle or process has the log open; `Io` if it does not exist.
-    pub(crate) fn hold(vfs: &dyn Vfs, dir: &Path) -> Result<Box<dyn Send + Sync>, WalError> {
+    pub(crate) fn lock_dir(vfs: &dyn Vfs, dir: &Path) -> Result<Box<dyn Send + Sync>, WalError> {
         disk::lock(vfs, dir)
     }
 
@@ -159,13 +159,13 @@ impl Wal {
         #[cfg(test)]
         if let Some(pace) = pace {
             pace.start(theirs, disk);
-            return Ok(Self { inner: Arc::new(Owner { shared, thread: Mutex::new(None) }) });
+            return Ok(Self { inner: Arc::new(WriterHandle { shared, thread: Mutex::new(None) }) });
         }
         let thread = std::thread::Builder::new()
             .name("wal-writer".to_owned())
             .spawn(move || writer::run(&theirs, disk))
             .map_err(|error| WalError::io("start a writer for", dir, error))?;
-        Ok(Self { inner: Arc::new(Owner { shared, thread: Mutex::new(Some(thread)) }) })
+        Ok(Self { inner: Arc::new(WriterHandle { shared, thread: Mutex::new(Some(thread)) }) })
     }
 
     /// Saves the vote, replacing the previous one.
@@ -201,14 +201,14 @@ impl Wal {
             expected = Some(index.saturating_add(1));
             let record = Record::Entry { index, body };
             record.check_len()?;
-            ops.push(Op { record, done: None });
+            ops.push(PendingWrite { record, done: None });
         }
         match ops.last_mut() {
             Some(last) => last.done = Some(done),
             // Attach the callback to a no-op record, so that it keeps its place in the order.
             None => {
                 let record = Record::TruncateAfter(Some(u64::MAX));
-                ops.push(Op { record, done: Some(done) });
+                ops.push(PendingWrite { record, done: Some(done) });
             }
         }
         self.shared().submit(state, ops);
@@ -234,7 +234,7 @@ impl Wal {
     ///
     /// # Errors
     /// `WalError::TooLarge`, or the error that stopped the log.
-    pub fn purge(&self, mark: Mark) -> Result<(), WalError> {
+    pub fn purge(&self, mark: LogPosition) -> Result<(), WalError> {
         let state = self.shared().lock()?;
         if state.image.kept.purged_index() >= Some(mark.index) {
             return Ok(());
@@ -249,7 +249,7 @@ impl Wal {
     ///
     /// # Errors
     /// `WalError::TooLarge`, or the error that stopped the log.
-    pub fn save_committed(&self, mark: Option<Mark>) -> Result<(), WalError> {
+    pub fn save_committed(&self, mark: Option<LogPosition>) -> Result<(), WalError> {
         let record = Record::Committed(mark);
         record.check_len()?;
         self.submit(self.shared().lock()?, record, None);
@@ -304,7 +304,7 @@ impl Wal {
             committed: image.kept.committed.clone(),
             purged: image.kept.purged.clone(),
             first: image.entries.keys().next().copied(),
-            last: last.map(|(index, body)| Mark { index: *index, body: body.clone() }),
+            last: last.map(|(index, body)| LogPosition { index: *index, body: body.clone() }),
             live_bytes: image.live_bytes,
         })
     }
@@ -336,7 +336,7 @@ impl Wal {
     /// # Errors
     /// Those of `Wal::save_vote`, and `WalError::Stalled`, after which the vote may still be saved.
     pub fn save_vote_blocking(&self, vote: Bytes) -> Result<(), WalError> {
-        self.blocking(|done| self.save_vote(vote, done))
+        self.submit_and_wait(|done| self.save_vote(vote, done))
     }
 
     /// Like `Wal::append`, but blocks until the entries and all earlier writes are durable.
@@ -345,7 +345,7 @@ impl Wal {
     /// Those of `Wal::append`, and `WalError::Stalled`, after which the entries may still be
     /// written.
     pub fn append_blocking(&self, entries: Vec<(u64, Bytes)>) -> Result<(), WalError> {
-        self.blocking(|done| self.append(entries, done))
+        self.submit_and_wait(|done| self.append(entries, done))
     }
 
     /// Flushes the queue, stops the writer and blocks until it has exited. Later operations return
@@ -366,7 +366,7 @@ impl Wal {
         self.shared().options.stall_max
     }
 
-    fn blocking(&self, start: impl FnOnce(Done) -> Result<(), WalError>) -> Result<(), WalError> {
+    fn submit_and_wait(&self, start: impl FnOnce(Done) -> Result<(), WalError>) -> Result<(), WalError> {
         let (tx, rx) = mpsc::sync_channel(1);
         start(Box::new(move |outcome| {
             // The caller may have timed out.
@@ -380,7 +380,7 @@ impl Wal {
     }
 
     fn submit(&self, state: MutexGuard<'_, State>, record: Record, done: Option<Done>) {
-        self.shared().submit(state, vec![Op { record, done }]);
+        self.shared().submit(state, vec![PendingWrite { record, done }]);
     }
 
     fn shared(&self) -> &Shared {
@@ -388,7 +388,7 @@ impl Wal {
     }
 }
 
-impl Owner {
+impl WriterHandle {
     fn join(&self) {
         self.shared.close();
         let thread = self.thread.lock().unwrap_or_else(PoisonError::into_inner).take();
@@ -400,7 +400,7 @@ impl Owner {
     }
 }
 
-impl Drop for Owner {
+impl Drop for WriterHandle {
     fn drop(&mut self) {
         self.join();
     }

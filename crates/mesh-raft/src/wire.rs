@@ -107,7 +107,7 @@ pub(crate) enum ReadReply {
 /// A membership change, sent to the leader.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) enum Change {
+pub(crate) enum MembershipChange {
     /// Adds an enrolled server as a non-voter.
     Admit(ServerRecord),
     /// Promotes the non-voter with this Raft id to a voter.
@@ -151,7 +151,7 @@ pub(crate) struct SnapshotHead {
 
 /// Returns the extra timeout for a message of `bytes`: 2 s per MiB to send it, decode it and, for a
 /// snapshot, write it to disk.
-pub(crate) fn bulk(bytes: usize) -> Duration {
+pub(crate) fn transfer_allowance(bytes: usize) -> Duration {
     Duration::from_secs(2 * (bytes >> 20) as u64)
 }
 
@@ -168,7 +168,7 @@ mod tests {
     fn larger_messages_get_longer_timeouts() {
         let cases = [(0, 0), (1 << 20, 2), (100 << 20, 200), (SNAPSHOT_BYTES_MAX, 514)];
         for (bytes, seconds) in cases {
-            assert_eq!(bulk(bytes), Duration::from_secs(seconds), "{bytes} bytes");
+            assert_eq!(transfer_allowance(bytes), Duration::from_secs(seconds), "{bytes} bytes");
         }
     }
 }

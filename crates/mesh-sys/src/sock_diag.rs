@@ -19,7 +19,7 @@ use rustix::net::sockopt::{Timeout, set_socket_timeout};
 use rustix::net::{
     AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, recvfrom, sendto, socket_with,
 };
-use wire::{ANSWER_LEN_MAX, Reply, parse, request};
+use wire::{RESPONSE_LEN_MAX, Reply, parse, request};
 
 /// The response timeout. The kernel responds during the send call, so this is never approached.
 pub const ANSWER_TIMEOUT: Duration = Duration::from_millis(100);
@@ -121,15 +121,15 @@ impl Diag {
         &mut self, local: SocketAddr, remote: SocketAddr,
     ) -> Result<Option<SocketInfo>, DiagError> {
         let question =
-            wire::Question::new(local, remote).ok_or(DiagError::Families { local, remote })?;
+            wire::SocketQuery::new(local, remote).ok_or(DiagError::Families { local, remote })?;
         self.sequence = self.sequence.wrapping_add(1);
-        self.ask(&request(&question, self.sequence))?;
-        self.answer(&question)
+        self.send_request(&request(&question, self.sequence))?;
+        self.read_response(&question)
     }
 
-    fn answer(&self, question: &wire::Question) -> Result<Option<SocketInfo>, DiagError> {
+    fn read_response(&self, question: &wire::SocketQuery) -> Result<Option<SocketInfo>, DiagError> {
         let deadline = Instant::now() + ANSWER_TIMEOUT;
-        let mut buffer = [0; ANSWER_LEN_MAX];
+        let mut buffer = [0; RESPONSE_LEN_MAX];
         for _ in 0..DATAGRAMS_MAX {
             let datagram = self.receive(&mut buffer)?;
             match datagram.map(|bytes| parse(bytes, self.sequence, question)).transpose()? {
@@ -142,7 +142,7 @@ impl Diag {
         Err(DiagError::NoAnswer)
     }
 
-    fn ask(&self, bytes: &[u8]) -> Result<(), DiagError> {
+    fn send_request(&self, bytes: &[u8]) -> Result<(), DiagError> {
         let kernel = SocketAddrNetlink::new(0, 0);
         let sent = retry_on_intr(|| sendto(&self.socket, bytes, SendFlags::empty(), &kernel));
         sent.map(drop).map_err(|error| DiagError::Send(error.into()))

@@ -17,47 +17,47 @@ mod writer;
 
 use std::sync::Arc;
 
-use entry::Keeps;
-pub use entry::{Ended, Sizes, Tell};
-pub use format::{Format, Part, put_short};
+use entry::QueueMode;
+pub use entry::{AccessRecord, ByteCounts, LogValue};
+pub use format::{LineFormat, TemplatePart, put_short};
 use mesh_core::filter::Filter;
 use mesh_core::name::NodeName;
 use mesh_net::clock;
 pub use metrics::AccessMetrics;
-use metrics::Counts;
-use queue::Queue;
-pub use settings::{KEYS, Sink, Target, read};
-pub use writer::{Writer, run};
+use metrics::SinkCounters;
+use queue::SinkQueue;
+pub use settings::{KEYS, SinkConfig, SinkTarget, read};
+pub use writer::{SinkWriter, run};
 
-use crate::per_second_limit::Rate;
+use crate::per_second_limit::PerSecondLimit;
 
 /// Distributes completed requests to the configured sinks without blocking.
 #[derive(Debug)]
 pub struct AccessLog {
     node: NodeName,
-    doors: Vec<Door>,
+    doors: Vec<SinkHandle>,
 }
 
 /// The sending side of one sink.
 #[derive(Debug)]
-struct Door {
+struct SinkHandle {
     /// The sink's filter. `None` matches every request.
     when: Option<Filter>,
-    rate: Option<Rate>,
-    queue: Arc<Queue>,
-    counts: Counts,
+    rate: Option<PerSecondLimit>,
+    queue: Arc<SinkQueue>,
+    counts: SinkCounters,
 }
 
 impl AccessLog {
     /// Creates the access log for the host `node`, along with one writer per sink.
     pub fn open(
-        sinks: &[Sink], node: &NodeName, metrics: &AccessMetrics,
-    ) -> (Arc<Self>, Vec<Writer>) {
-        let open = |sink: &Sink| {
-            let counts = metrics.of(&sink.name);
-            let writer = Writer::new(sink, node, counts.clone());
-            let (when, rate) = (sink.when.clone(), sink.rate.map(Rate::new));
-            (Door { when, rate, queue: writer.queue(), counts }, writer)
+        sinks: &[SinkConfig], node: &NodeName, metrics: &AccessMetrics,
+    ) -> (Arc<Self>, Vec<SinkWriter>) {
+        let open = |sink: &SinkConfig| {
+            let counts = metrics.for_sink(&sink.name);
+            let writer = SinkWriter::new(sink, node, counts.clone());
+            let (when, rate) = (sink.when.clone(), sink.rate.map(PerSecondLimit::new));
+            (SinkHandle { when, rate, queue: writer.queue(), counts }, writer)
         };
         let (doors, writers) = sinks.iter().map(open).unzip();
         (Arc::new(Self { node: node.clone(), doors }), writers)
@@ -69,33 +69,33 @@ impl AccessLog {
     }
 
     /// Returns whether any sink is configured.
-    pub fn is_on(&self) -> bool {
+    pub fn is_enabled(&self) -> bool {
         !self.doors.is_empty()
     }
 
     /// Returns the JSON prefix shared by all requests like `seen`, if any sink queues JSON lines.
     /// The caller caches the prefix and passes it in with each request.
-    pub fn common(&self, seen: &Ended<'_>) -> Option<Arc<str>> {
-        let is_wanted = self.doors.iter().any(|door| door.queue.keeps() == Keeps::Line);
-        is_wanted.then(|| seen.written().into())
+    pub fn common_prefix(&self, seen: &AccessRecord<'_>) -> Option<Arc<str>> {
+        let is_wanted = self.doors.iter().any(|door| door.queue.mode() == QueueMode::Line);
+        is_wanted.then(|| seen.format_common().into())
     }
 
     /// Logs a completed request.
-    pub fn see(&self, seen: &Ended<'_>) {
+    pub fn record(&self, seen: &AccessRecord<'_>) {
         for door in &self.doors {
             if door.when.as_ref().is_none_or(|when| when.matches(seen)) {
-                door.tell(seen);
+                door.enqueue(seen);
             }
         }
     }
 }
 
-impl Door {
+impl SinkHandle {
     /// Enqueues the record, or counts it as dropped if the sink is over its rate or its queue is
     /// full.
-    fn tell(&self, seen: &Ended<'_>) {
+    fn enqueue(&self, seen: &AccessRecord<'_>) {
         let at = seen.at.map_or_else(clock::now, |at| clock::of(at.into_std()));
-        if self.rate.as_ref().is_some_and(|rate| !rate.takes(at.0 / 1000)) {
+        if self.rate.as_ref().is_some_and(|rate| !rate.try_acquire(at.0 / 1000)) {
             self.counts.over_rate.inc();
         } else if !self.queue.put(at, seen) {
             self.counts.queue_full.inc();

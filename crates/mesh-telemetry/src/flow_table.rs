@@ -20,7 +20,7 @@ const KNOWN_MAX: usize = 2_048;
 const METHOD_BYTES_MAX: usize = 32;
 
 /// The attributes of a request or connection that determine its flow.
-pub struct Call<'a> {
+pub struct FlowSample<'a> {
     /// The caller's short name.
     pub src: &'a str,
     /// The destination.
@@ -41,13 +41,13 @@ pub struct Call<'a> {
 
 /// A flow's counters that are updated after its requests were counted.
 #[derive(Debug, Default)]
-pub struct Weight {
+pub struct FlowCounters {
     failed: AtomicU64,
     sent: AtomicU64,
     received: AtomicU64,
 }
 
-impl Weight {
+impl FlowCounters {
     /// Adds bytes sent by callers and received by them.
     pub fn add(&self, sent: u64, received: u64) {
         for (sum, more) in [(&self.sent, sent), (&self.received, received)] {
@@ -65,8 +65,8 @@ impl Weight {
 
 /// One worker's flow counts.
 #[derive(Debug, Default)]
-pub struct Table {
-    entries: HashTable<Entry>,
+pub struct FlowTable {
+    entries: HashTable<FlowEntry>,
     hasher: DefaultHashBuilder,
     /// A reusable buffer for the key of the current flow.
     name: String,
@@ -77,23 +77,23 @@ pub struct Table {
 }
 
 #[derive(Debug)]
-struct Entry {
+struct FlowEntry {
     /// The key, as written by `write_key_prefix` and followed by the path.
     name: Box<str>,
     calls: u64,
     took: [u32; Latency::BUCKETS],
     /// Shared with bodies and connections that are still open.
-    weight: Arc<Weight>,
+    weight: Arc<FlowCounters>,
 }
 
-impl Table {
+impl FlowTable {
     /// Counts a request with the duration `took`, and returns the counters for the rest of it. If
     /// the raw path is not a known flow, `template` is called to append the path's template.
     pub fn count(
-        &mut self, call: &Call<'_>, took: Duration, template: impl FnOnce(&str, &mut String),
-    ) -> Arc<Weight> {
+        &mut self, call: &FlowSample<'_>, took: Duration, template: impl FnOnce(&str, &mut String),
+    ) -> Arc<FlowCounters> {
         let bucket = Latency::bucket(u64::try_from(took.as_micros()).unwrap_or(u64::MAX));
-        let path_at = self.begin(call);
+        let path_at = self.write_key_prefix(call);
         let path = call.request.map_or("", |(_, path)| path);
         if path.len() <= FLOW_PATH_BYTES_MAX {
             self.name.push_str(path);
@@ -112,7 +112,7 @@ impl Table {
     }
 
     /// Writes the flow key up to the path, and returns its length.
-    fn begin(&mut self, call: &Call<'_>) -> usize {
+    fn write_key_prefix(&mut self, call: &FlowSample<'_>) -> usize {
         let name = &mut self.name;
         name.clear();
         for kind in [call.verdict as u8, call.class as u8, call.wire as u8] {
@@ -122,18 +122,18 @@ impl Table {
         let method = if method.len() > METHOD_BYTES_MAX { OTHER } else { method };
         for text in [call.src, call.dst, method, call.flags] {
             name.push_str(text);
-            name.push(END);
+            name.push(SEPARATOR);
         }
         if let Some(rule) = call.rule {
             // Writing to a `String` cannot fail.
             let _ = write!(name, "{rule}");
         }
-        name.push(END);
+        name.push(SEPARATOR);
         name.len()
     }
 
     /// Counts a request for the current key, if that flow exists.
-    fn add(&mut self, bucket: usize) -> Option<Arc<Weight>> {
+    fn add(&mut self, bucket: usize) -> Option<Arc<FlowCounters>> {
         let hash = self.hasher.hash_one(self.name.as_str());
         let entry = self.entries.find_mut(hash, |entry| *entry.name == *self.name)?;
         entry.count(bucket);
@@ -141,18 +141,18 @@ impl Table {
     }
 
     /// Inserts the flow for the current key and counts its first request.
-    fn insert(&mut self, bucket: usize) -> Arc<Weight> {
+    fn insert(&mut self, bucket: usize) -> Arc<FlowCounters> {
         if self.entries.len() >= self.full.max(KNOWN_MAX) {
             self.drain(false);
             // Referenced entries stay, so raise the threshold to avoid draining for every new flow.
             self.full = 2 * self.entries.len();
         }
-        let weight = Arc::<Weight>::default();
+        let weight = Arc::<FlowCounters>::default();
         let (name, took) = (self.name.as_str().into(), [0; Latency::BUCKETS]);
-        let mut entry = Entry { name, calls: 0, took, weight: Arc::clone(&weight) };
+        let mut entry = FlowEntry { name, calls: 0, took, weight: Arc::clone(&weight) };
         entry.count(bucket);
         let hash = self.hasher.hash_one(self.name.as_str());
-        let again = |entry: &Entry| self.hasher.hash_one(&*entry.name);
+        let again = |entry: &FlowEntry| self.hasher.hash_one(&*entry.name);
         self.entries.insert_unique(hash, entry, again);
         weight
     }
@@ -191,7 +191,7 @@ impl Table {
     }
 }
 
-impl Entry {
+impl FlowEntry {
     fn count(&mut self, bucket: usize) {
         self.calls += 1;
         if let Some(count) = self.took.get_mut(bucket) {
@@ -220,7 +220,7 @@ fn flow_of(name: &str) -> FlowKey {
     }
     let (kinds, rest) = name.split_at_checked(3).unwrap_or_default();
     let mut kinds = kinds.bytes();
-    let mut texts = rest.splitn(6, END).map(str::to_owned);
+    let mut texts = rest.splitn(6, SEPARATOR).map(str::to_owned);
     let mut text = || texts.next().unwrap_or_default();
     let verdict = kind(Verdict::ALL, kinds.next(), Verdict::Undecided);
     let class = kind(Class::ALL, kinds.next(), Class::Connection);
@@ -231,15 +231,15 @@ fn flow_of(name: &str) -> FlowKey {
 }
 
 /// The key's field separator, which no field contains.
-const END: char = '\n';
+const SEPARATOR: char = '\n';
 
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
     use super::*;
 
-    fn call(path: &str) -> Call<'_> {
-        Call {
+    fn call(path: &str) -> FlowSample<'_> {
+        FlowSample {
             src: "web",
             dst: "orders",
             request: Some(("GET", path)),
@@ -251,7 +251,7 @@ mod tests {
         }
     }
 
-    fn count(table: &mut Table, path: &str) -> Arc<Weight> {
+    fn count(table: &mut FlowTable, path: &str) -> Arc<FlowCounters> {
         let template = |path: &str, out: &mut String| mesh_core::flow::template(path, None, out);
         table.count(&call(path), Duration::from_micros(700), template)
     }
@@ -262,11 +262,11 @@ mod tests {
 
     #[test]
     fn requests_are_grouped_by_flow() {
-        let mut table = Table::default();
+        let mut table = FlowTable::default();
         for path in ["/a/1", "/a/2", "/a/3", "/b", "/b"] {
             count(&mut table, path).add(1, 10);
         }
-        let connection = Call { request: None, ..call("") };
+        let connection = FlowSample { request: None, ..call("") };
         for _ in 0..2 {
             table.count(&connection, Duration::ZERO, |_, _| panic!("it has no path"));
         }
@@ -294,7 +294,7 @@ mod tests {
 
     #[test]
     fn long_lived_bytes_are_counted_as_they_pass() {
-        let mut table = Table::default();
+        let mut table = FlowTable::default();
         let lasting = count(&mut table, "/stream");
         assert_eq!(calls(&table.take()), 1);
         assert!(table.take().is_empty());
@@ -311,7 +311,7 @@ mod tests {
 
     #[test]
     fn many_paths_are_limited_without_losing_counts() {
-        let mut table = Table::default();
+        let mut table = FlowTable::default();
         let mut held = Vec::new();
         let many = 200_000;
         for number in 0..many {

@@ -4,20 +4,20 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Allows a fixed number of events per second.
 #[derive(Debug)]
-pub(crate) struct Rate {
+pub(crate) struct PerSecondLimit {
     most: u32,
     /// The current second in the upper 32 bits, and its count in the lower 32.
     seen: AtomicU64,
 }
 
-impl Rate {
+impl PerSecondLimit {
     pub(crate) fn new(most: u32) -> Self {
         Self { most, seen: AtomicU64::new(0) }
     }
 
     /// Returns whether another event is allowed in `second`, and counts it if so. Any clock may be
     /// used.
-    pub(crate) fn takes(&self, second: u64) -> bool {
+    pub(crate) fn try_acquire(&self, second: u64) -> bool {
         let second = second & u64::from(u32::MAX);
         let next = |seen: u64| {
             let (known, count) = (seen >> 32, seen & u64::from(u32::MAX));
@@ -36,8 +36,8 @@ mod tests {
 
     #[test]
     fn limit_resets_each_second() {
-        let rate = Rate::new(2);
-        let taken = [0, 0, 0, 1, 1, 1, 7].map(|second| rate.takes(second));
+        let rate = PerSecondLimit::new(2);
+        let taken = [0, 0, 0, 1, 1, 1, 7].map(|second| rate.try_acquire(second));
         assert_eq!(taken, [true, true, false, true, true, false, true]);
     }
 }

@@ -12,10 +12,10 @@ mod span;
 pub mod text;
 mod tracer;
 
-pub use context::{Context, SpanId, TraceId};
-pub use ids::Ids;
-pub use slow::{Past, Slow};
+pub use context::{TraceContext, SpanId, TraceId};
+pub use ids::IdGenerator;
+pub use slow::{SlowHistory, SlowRequests};
 #[cfg(any(test, feature = "testing"))]
-pub use span::testing::Read;
-pub use span::{Extent, Retried, Span};
-pub use tracer::{Outgoing, Tracer};
+pub use span::testing::DecodedSpan;
+pub use span::{SpanParams, RetryEvent, Span};
+pub use tracer::{SpanExporter, Tracer};

@@ -75,7 +75,7 @@ impl Breaker {
         }
         match self.state {
             State::Closed => {
-                let next = self.counted(now_ms, calls);
+                let next = self.with_counts(now_ms, calls);
                 let Calls { failed, .. } = next.calls;
                 let all = next.calls.all();
                 let bad =
@@ -113,7 +113,7 @@ impl Breaker {
     }
 
     /// Adds `more` to the current window, or starts a new window with them.
-    fn counted(self, now_ms: u64, more: Calls) -> Self {
+    fn with_counts(self, now_ms: u64, more: Calls) -> Self {
         let over = now_ms.saturating_sub(self.since_ms) >= BREAKER_WINDOW_MS;
         let (before, since_ms) =
             if over { (Calls::default(), now_ms) } else { (self.calls, self.since_ms) };

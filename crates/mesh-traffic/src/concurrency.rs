@@ -8,12 +8,12 @@
 //! sustained load the queueing delay would become part of the baseline.
 
 /// The lower bound, and below the upper bound, of an adaptive concurrency limit.
-const ADAPTIVE_LEAST: u32 = 4;
-const ADAPTIVE_MOST: u32 = 10_000;
+const ADAPTIVE_CONCURRENCY_MIN: u32 = 4;
+const ADAPTIVE_CONCURRENCY_MAX: u32 = 10_000;
 
 /// The current limit and the measurements it is based on. Not persisted.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Limit {
+pub struct AdaptiveLimit {
     limit: f64,
     /// The baseline latency in microseconds, or 0 until it is known.
     usual_us: f64,
@@ -24,9 +24,9 @@ pub struct Limit {
     seen_in: u32,
 }
 
-impl Default for Limit {
+impl Default for AdaptiveLimit {
     fn default() -> Self {
-        Self { limit: BEGIN, usual_us: 0.0, steps: 0, seen: Sample::default(), seen_in: 0 }
+        Self { limit: INITIAL_LIMIT, usual_us: 0.0, steps: 0, seen: Sample::default(), seen_in: 0 }
     }
 }
 
@@ -61,26 +61,26 @@ impl Sample {
     }
 }
 
-impl Limit {
+impl AdaptiveLimit {
     /// Returns the maximum number of concurrent requests.
     pub fn get(&self) -> u32 {
-        let now = if self.steps >= MEASURED_AFTER { self.limit / 2.0 } else { self.limit };
+        let now = if self.steps >= REMEASURE_AFTER_STEPS { self.limit / 2.0 } else { self.limit };
         // The value is clamped, so the cast cannot overflow.
-        bounded(now) as u32
+        clamp_limit(now) as u32
     }
 
     /// Returns the limit updated with the sample since the last step.
     #[must_use]
     pub fn step(self, sample: Sample) -> Self {
         // Occasional timeouts can have any cause, so back off only when they are frequent.
-        if u64::from(sample.late) * LATE_MANY > u64::from(sample.answers) {
-            return Self { limit: bounded(self.limit * BACK), ..self };
+        if u64::from(sample.late) * RESPONSES_PER_TIMEOUT > u64::from(sample.answers) {
+            return Self { limit: clamp_limit(self.limit * BACKOFF_RATIO), ..self };
         }
         if sample.answers == 0 {
             return self;
         }
-        let next = self.learn(sample);
-        if next.steps == 0 || next.steps > MEASURED_AFTER {
+        let next = self.update_baseline(sample);
+        if next.steps == 0 || next.steps > REMEASURE_AFTER_STEPS {
             return next;
         }
         let now_us = sample.mean_us();
@@ -89,25 +89,25 @@ impl Limit {
         // An underused limit is no evidence that the service can sustain more.
         let unused = f64::from(sample.in_flight) * 2.0 < self.limit && gradient == 1.0;
         let change = self.limit * (gradient - 1.0) + self.limit.sqrt();
-        let change = if unused { 0.0 } else { change * QUICKLY };
-        Self { limit: bounded(self.limit + change), ..next }
+        let change = if unused { 0.0 } else { change * SMOOTHING };
+        Self { limit: clamp_limit(self.limit + change), ..next }
     }
 
     /// Updates the baseline latency. Waits for many responses, because a few might all happen to be
     /// fast.
-    fn learn(self, sample: Sample) -> Self {
+    fn update_baseline(self, sample: Sample) -> Self {
         let steps = self.steps + 1;
         let next = Self { steps, seen: Sample::default(), seen_in: 0, ..self };
-        if steps > MEASURED_AFTER && steps < MEASURED_AFTER + MEASURED_FOR {
+        if steps > REMEASURE_AFTER_STEPS && steps < REMEASURE_AFTER_STEPS + REMEASURE_STEPS_MIN {
             // Let the existing queue drain first.
             return next;
         }
         let (seen, seen_in) = (self.seen.and(sample), self.seen_in + 1);
-        if seen.answers < SEEN_MANY && seen_in < SEEN_LONG {
+        if seen.answers < BASELINE_RESPONSES && seen_in < BASELINE_STEPS {
             return Self { seen, seen_in, ..next };
         }
         let now_us = seen.mean_us();
-        if steps > MEASURED_AFTER {
+        if steps > REMEASURE_AFTER_STEPS {
             return Self { usual_us: now_us, steps: 0, ..next };
         }
         // A lower latency becomes the baseline immediately.
@@ -116,28 +116,28 @@ impl Limit {
     }
 }
 
-fn bounded(limit: f64) -> f64 {
-    limit.clamp(f64::from(ADAPTIVE_LEAST), f64::from(ADAPTIVE_MOST))
+fn clamp_limit(limit: f64) -> f64 {
+    limit.clamp(f64::from(ADAPTIVE_CONCURRENCY_MIN), f64::from(ADAPTIVE_CONCURRENCY_MAX))
 }
 
 /// The limit before any measurement.
-const BEGIN: f64 = 20.0;
+const INITIAL_LIMIT: f64 = 20.0;
 /// The factor by which latency may exceed the baseline before the limit shrinks.
 const TOLERANCE: f64 = 1.5;
 /// The fraction of the computed change that one step applies.
-const QUICKLY: f64 = 0.2;
+const SMOOTHING: f64 = 0.2;
 /// The baseline is updated after this many responses, or after `BASELINE_STEPS` steps if that comes
 /// first.
-const SEEN_MANY: u32 = 50;
-const SEEN_LONG: u32 = 50;
+const BASELINE_RESPONSES: u32 = 50;
+const BASELINE_STEPS: u32 = 50;
 /// The number of steps between baseline remeasurements. Each takes at least `REMEASURE_STEPS_MIN`
 /// steps.
-const MEASURED_AFTER: u32 = 300;
-const MEASURED_FOR: u32 = 10;
+const REMEASURE_AFTER_STEPS: u32 = 300;
+const REMEASURE_STEPS_MIN: u32 = 10;
 /// More than one timeout per this many responses indicates overload.
-const LATE_MANY: u64 = 20;
+const RESPONSES_PER_TIMEOUT: u64 = 20;
 /// The factor applied to the limit after a step with too many timeouts.
-const BACK: f64 = 0.9;
+const BACKOFF_RATIO: f64 = 0.9;
 
 #[cfg(test)]
 mod tests {
@@ -149,7 +149,7 @@ mod tests {
     /// Simulates a saturated service that handles `capacity` requests at once, 10 ms each, and
     /// queues the rest. Returns the limit after each of 2,000 steps.
     fn simulate(capacity: u32) -> Vec<u32> {
-        let mut limit = Limit::default();
+        let mut limit = AdaptiveLimit::default();
         let each = |_| {
             let in_flight = limit.get();
             let waits = f64::from(in_flight) / f64::from(capacity);
@@ -177,8 +177,8 @@ mod tests {
     #[test]
     fn underused_limit_does_not_grow() {
         let sample = Sample { answers: 1, took_us: 1_000, late: 0, in_flight: 1 };
-        let calm = (0..1_000).fold(Limit::default(), |limit, _| limit.step(sample));
-        assert_eq!(calm.get(), Limit::default().get());
+        let calm = (0..1_000).fold(AdaptiveLimit::default(), |limit, _| limit.step(sample));
+        assert_eq!(calm.get(), AdaptiveLimit::default().get());
         let late = calm.step(Sample { late: 1, ..sample });
         assert!(late.get() < calm.get());
         let seldom = calm.step(Sample { answers: 100, took_us: 100_000, late: 1, in_flight: 1 });
@@ -188,7 +188,7 @@ mod tests {
     #[test]
     fn mixed_latencies_do_not_throttle_a_healthy_service() {
         for seed in 0..32 {
-            let (mut limit, mut draw) = (Limit::default(), split_mix(seed));
+            let (mut limit, mut draw) = (AdaptiveLimit::default(), split_mix(seed));
             // 50 requests per second, a fifth of them served from a cache.
             for step in 0..3_000 {
                 let mut sample = Sample { answers: 5, in_flight: 5, ..Sample::default() };
@@ -207,10 +207,10 @@ mod tests {
         fn limit_stays_within_bounds(
             samples in prop::collection::vec((0..9_u32, 0..u64::MAX / 2, 0..3_u32, 0..99_999_u32), 0..300)
         ) {
-            let mut limit = Limit::default();
+            let mut limit = AdaptiveLimit::default();
             for (answers, took_us, late, in_flight) in samples {
                 limit = limit.step(Sample { answers, took_us, late, in_flight });
-                prop_assert!((ADAPTIVE_LEAST..=ADAPTIVE_MOST).contains(&limit.get()));
+                prop_assert!((ADAPTIVE_CONCURRENCY_MIN..=ADAPTIVE_CONCURRENCY_MAX).contains(&limit.get()));
             }
         }
     }

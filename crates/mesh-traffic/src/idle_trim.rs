@@ -5,12 +5,12 @@ use std::time::Duration;
 
 /// The process counts as idle once its CPU share stays below one over this value for the period
 /// below.
-const REST_BUSY_PART: u32 = 40;
-const REST_AFTER: Duration = Duration::from_millis(300);
+const IDLE_CPU_DIVISOR: u32 = 40;
+const IDLE_AFTER: Duration = Duration::from_millis(300);
 
 /// The minimum interval between memory trims while idle. Trimming may take at most one over
 /// `TRIM_PART` of the time.
-const TRIM_APART: Duration = Duration::from_secs(2);
+const TRIM_INTERVAL_MIN: Duration = Duration::from_secs(2);
 const TRIM_PART: u32 = 1_000;
 
 /// A reading of the process's clocks.
@@ -24,25 +24,25 @@ pub struct Clocks {
 
 /// Tracks whether the process has been busy since memory was last trimmed. Not persisted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Rest {
+pub struct IdleTrim {
     last: Clocks,
     /// When the process was last busy.
     busy: Option<Duration>,
     not_before: Duration,
 }
 
-impl Rest {
+impl IdleTrim {
     /// Returns the state updated with a new clock reading.
     #[must_use]
     pub fn step(self, now: Clocks) -> Self {
         let ran = now.cpu.saturating_sub(self.last.cpu);
-        let is_busy = ran > now.wall.saturating_sub(self.last.wall) / REST_BUSY_PART;
+        let is_busy = ran > now.wall.saturating_sub(self.last.wall) / IDLE_CPU_DIVISOR;
         Self { last: now, busy: if is_busy { Some(now.wall) } else { self.busy }, ..self }
     }
 
     /// Returns whether memory should be trimmed now.
     pub fn is_due(&self) -> bool {
-        self.busy.is_some_and(|busy| self.last.wall >= self.not_before.max(busy + REST_AFTER))
+        self.busy.is_some_and(|busy| self.last.wall >= self.not_before.max(busy + IDLE_AFTER))
     }
 
     /// Records a trim that ran from the last reading until `now`. Trimming stalls requests, so the
@@ -50,7 +50,7 @@ impl Rest {
     #[must_use]
     pub fn trimmed(self, now: Clocks) -> Self {
         let took = now.cpu.saturating_sub(self.last.cpu);
-        Self { last: now, busy: None, not_before: now.wall + TRIM_APART.max(took * TRIM_PART) }
+        Self { last: now, busy: None, not_before: now.wall + TRIM_INTERVAL_MIN.max(took * TRIM_PART) }
     }
 }
 
@@ -61,7 +61,7 @@ mod tests {
     /// Returns the 100 ms steps at which memory is trimmed, if the process uses `ran_ms` of CPU per
     /// step and a trim takes `trim_ms`.
     fn trims(ran_ms: impl Fn(u64) -> u64, trim_ms: u64) -> Vec<u64> {
-        let (mut rest, mut now, mut found) = (Rest::default(), Clocks::default(), Vec::new());
+        let (mut rest, mut now, mut found) = (IdleTrim::default(), Clocks::default(), Vec::new());
         for step in 1..=100 {
             now.wall += Duration::from_millis(100);
             now.cpu += Duration::from_millis(ran_ms(step));

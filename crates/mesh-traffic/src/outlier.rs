@@ -6,8 +6,8 @@ use mesh_core::resource::Outlier;
 
 /// The outlier detection state of one endpoint. Not persisted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Record {
-    standing: Standing,
+pub struct OutlierRecord {
+    standing: EjectionState,
     /// The number of recent ejections.
     ejections: u32,
     /// When the endpoint last changed state or the current interval began.
@@ -16,12 +16,12 @@ pub struct Record {
     calls: u32,
     good: u32,
     /// Why the endpoint is ejected.
-    fault: Option<Fault>,
+    fault: Option<EjectionReason>,
 }
 
 /// The reason an endpoint was ejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fault {
+pub enum EjectionReason {
     /// This many consecutive 5xx responses.
     ServerErrors(u32),
     /// This many consecutive responses with status 502 to 504.
@@ -38,7 +38,7 @@ pub enum Fault {
 }
 
 /// Formats the reason for operators, such as `3 consecutive requests got no response`.
-impl fmt::Display for Fault {
+impl fmt::Display for EjectionReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::ServerErrors(count) => write!(f, "{count} answers in a row were 5xx"),
@@ -51,7 +51,7 @@ impl fmt::Display for Fault {
 
 /// Whether an endpoint receives requests.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Standing {
+pub enum EjectionState {
     /// The endpoint is active.
     #[default]
     In,
@@ -70,7 +70,7 @@ pub enum Standing {
 
 /// An endpoint's request statistics for one step.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Seen {
+pub struct IntervalStats {
     /// The current run of consecutive 5xx responses.
     pub server_errors: u32,
     /// The current run of consecutive responses with status 502 to 504.
@@ -87,45 +87,45 @@ pub struct Seen {
     pub trial: Option<bool>,
 }
 
-impl Record {
+impl OutlierRecord {
     /// Returns the endpoint's ejection state.
-    pub fn standing(&self) -> Standing {
+    pub fn standing(&self) -> EjectionState {
         self.standing
     }
 
     /// Returns why the endpoint is ejected, if it is.
-    pub fn fault(&self) -> Option<Fault> {
+    pub fn fault(&self) -> Option<EjectionReason> {
         self.fault
     }
 }
 
 /// Advances the state of every endpoint of a service that has received requests. `usable` is the
 /// service's total number of usable endpoints.
-pub fn step(policy: &Outlier, now_ms: u64, usable: usize, endpoints: &mut [(Record, Seen)]) {
-    let is_out = |(record, _): &(Record, Seen)| record.standing != Standing::In;
+pub fn step(policy: &Outlier, now_ms: u64, usable: usize, endpoints: &mut [(OutlierRecord, IntervalStats)]) {
+    let is_out = |(record, _): &(OutlierRecord, IntervalStats)| record.standing != EjectionState::In;
     let mut out = endpoints.iter().filter(|endpoint| is_out(endpoint)).count();
     // In a small service the percentage can round down to zero, which would prevent any ejection.
     let least = usize::from(policy.max_ejected_percent > 0 && usable > 1);
     let most = (usable * policy.max_ejected_percent as usize / 100).max(least);
     for (record, seen) in endpoints {
         *record = match record.standing {
-            Standing::In => {
-                let next = record.counted(policy, now_ms, seen);
-                match next.fails(policy, seen).filter(|_| out < most) {
+            EjectionState::In => {
+                let next = record.with_stats(policy, now_ms, seen);
+                match next.ejection_reason(policy, seen).filter(|_| out < most) {
                     Some(fault) => {
                         out += 1;
-                        Record { fault: Some(fault), ..next.ejected(policy, now_ms) }
+                        OutlierRecord { fault: Some(fault), ..next.ejected(policy, now_ms) }
                     }
-                    None => next.rested(policy, now_ms),
+                    None => next.decay_ejections(policy, now_ms),
                 }
             }
-            Standing::Out { until_ms } if now_ms < until_ms => *record,
-            Standing::Out { .. } => record.tried(policy, now_ms),
-            Standing::Trial { until_ms } => match seen.trial {
+            EjectionState::Out { until_ms } if now_ms < until_ms => *record,
+            EjectionState::Out { .. } => record.start_probe(policy, now_ms),
+            EjectionState::Trial { until_ms } => match seen.trial {
                 Some(true) => {
                     out -= 1;
-                    Record {
-                        standing: Standing::In,
+                    OutlierRecord {
+                        standing: EjectionState::In,
                         since_ms: now_ms,
                         calls: 0,
                         good: 0,
@@ -134,15 +134,15 @@ pub fn step(policy: &Outlier, now_ms: u64, usable: usize, endpoints: &mut [(Reco
                     }
                 }
                 Some(false) => record.ejected(policy, now_ms),
-                None if now_ms >= until_ms => record.tried(policy, now_ms),
+                None if now_ms >= until_ms => record.start_probe(policy, now_ms),
                 None => *record,
             },
         };
     }
 }
 
-impl Record {
-    fn counted(self, policy: &Outlier, now_ms: u64, seen: &Seen) -> Self {
+impl OutlierRecord {
+    fn with_stats(self, policy: &Outlier, now_ms: u64, seen: &IntervalStats) -> Self {
         let over = now_ms.saturating_sub(self.since_ms) >= policy.interval_ms;
         // The last requests of an interval count toward that interval.
         let fresh = over && self.calls >= policy.success_calls;
@@ -155,18 +155,18 @@ impl Record {
         Self { calls, good, ..self }
     }
 
-    fn fails(&self, policy: &Outlier, seen: &Seen) -> Option<Fault> {
+    fn ejection_reason(&self, policy: &Outlier, seen: &IntervalStats) -> Option<EjectionReason> {
         let reached = |found: u32, limit: u32| limit > 0 && found >= limit;
         let Self { good, calls, .. } = *self;
         let few = u64::from(good) * 100 < u64::from(policy.success_percent) * u64::from(calls);
         if reached(seen.server_errors, policy.consecutive_5xx) {
-            Some(Fault::ServerErrors(seen.server_errors))
+            Some(EjectionReason::ServerErrors(seen.server_errors))
         } else if reached(seen.gateway_errors, policy.consecutive_gateway) {
-            Some(Fault::GatewayErrors(seen.gateway_errors))
+            Some(EjectionReason::GatewayErrors(seen.gateway_errors))
         } else if reached(seen.unanswered, policy.consecutive_local) {
-            Some(Fault::Unanswered(seen.unanswered))
+            Some(EjectionReason::Unanswered(seen.unanswered))
         } else {
-            (calls >= policy.success_calls && few).then_some(Fault::FewGood { good, calls })
+            (calls >= policy.success_calls && few).then_some(EjectionReason::FewGood { good, calls })
         }
     }
 
@@ -174,17 +174,17 @@ impl Record {
     fn ejected(self, policy: &Outlier, now_ms: u64) -> Self {
         let ejections = self.ejections.saturating_add(1);
         let out_ms = policy.eject_ms.saturating_mul(u64::from(ejections)).min(policy.max_eject_ms);
-        let standing = Standing::Out { until_ms: now_ms.saturating_add(out_ms) };
+        let standing = EjectionState::Out { until_ms: now_ms.saturating_add(out_ms) };
         Self { standing, ejections, since_ms: now_ms, calls: 0, good: 0, ..self }
     }
 
-    fn tried(self, policy: &Outlier, now_ms: u64) -> Self {
+    fn start_probe(self, policy: &Outlier, now_ms: u64) -> Self {
         let until_ms = now_ms.saturating_add(policy.interval_ms);
-        Self { standing: Standing::Trial { until_ms }, ..self }
+        Self { standing: EjectionState::Trial { until_ms }, ..self }
     }
 
     /// Decrements the ejection count for each interval that the endpoint stays active.
-    fn rested(self, policy: &Outlier, now_ms: u64) -> Self {
+    fn decay_ejections(self, policy: &Outlier, now_ms: u64) -> Self {
         if now_ms.saturating_sub(self.since_ms) < policy.interval_ms {
             return self;
         }

@@ -18,7 +18,7 @@ const SHED_CONNECTIONS_LEAST: usize = 16;
 
 /// The process's usage of a limited resource.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Use {
+pub struct ResourceUsage {
     /// The current usage.
     pub now: u64,
     /// The limit; `u64::MAX` means unlimited.
@@ -27,7 +27,7 @@ pub struct Use {
 
 /// What new work the process accepts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Takes {
+pub enum AdmissionLevel {
     /// New connections and new requests.
     #[default]
     All,
@@ -39,7 +39,7 @@ pub enum Takes {
 
 /// An estimate of how many connections the process can sustain. Not persisted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Shed {
+pub struct LoadShedder {
     most: usize,
     /// Peak usage of the scarcest resource since the cap was set, in thousandths.
     used: u64,
@@ -49,23 +49,23 @@ pub struct Shed {
     steps: u32,
 }
 
-impl Default for Shed {
+impl Default for LoadShedder {
     fn default() -> Self {
         Self { most: usize::MAX, used: 0, borne: 0, steps: 0 }
     }
 }
 
-impl Shed {
+impl LoadShedder {
     /// Returns the state updated with the current resource usage. `open` counts only client
     /// connections, because only those close when their requests are rejected.
     #[must_use]
-    pub fn step(self, uses: impl IntoIterator<Item = Use>, open: usize) -> Self {
+    pub fn step(self, uses: impl IntoIterator<Item = ResourceUsage>, open: usize) -> Self {
         let used = uses.into_iter().map(permille).max().unwrap_or(0);
         if used < SHED_ACCEPT_PERMILLE {
             return Self { most: usize::MAX, used, borne: self.borne.max(open), steps: 0 };
         }
         if self.most != usize::MAX && used <= self.used {
-            return self.eased(used, open);
+            return self.relax_cap(used, open);
         }
         // At the limit, the existing connections keep using more, so the cap must drop below their
         // number.
@@ -79,17 +79,17 @@ impl Shed {
 
     /// Handles a step in which usage did not grow. Raises the cap once per second if it has been
     /// reached.
-    fn eased(self, used: u64, open: usize) -> Self {
+    fn relax_cap(self, used: u64, open: usize) -> Self {
         let steps = self.steps.saturating_add(1);
-        if steps < EASED_AFTER || open < self.most {
+        if steps < RELAX_AFTER_STEPS || open < self.most {
             return Self { steps, ..self };
         }
         // Close to the limit, the earlier capacity may no longer be fully available.
-        let left = 1_000_u64.saturating_sub(used).min(LEFT);
-        let borne = self.borne * left as usize / LEFT as usize;
+        let left = 1_000_u64.saturating_sub(used).min(HEADROOM_PERMILLE);
+        let borne = self.borne * left as usize / HEADROOM_PERMILLE as usize;
         let more = if self.most < borne {
             (borne - self.most).min(self.most / 8)
-        } else if used < TRIED_PERMILLE {
+        } else if used < PROBE_BELOW_PERMILLE {
             // This exceeds the known capacity, so grow slowly enough to detect overload in time.
             (self.most / 64).max(1)
         } else {
@@ -109,27 +109,27 @@ impl Shed {
     }
 
     /// Returns what is accepted while `open` connections are open.
-    pub fn takes(&self, open: usize) -> Takes {
+    pub fn takes(&self, open: usize) -> AdmissionLevel {
         if open < self.most {
-            Takes::All
+            AdmissionLevel::All
         } else if open == self.most || self.used < SHED_CALLS_PERMILLE {
-            Takes::Calls
+            AdmissionLevel::Calls
         } else {
-            Takes::Nothing
+            AdmissionLevel::Nothing
         }
     }
 }
 
 /// Steps without growth in usage before the cap is raised. At ten steps per second, this is one
 /// second.
-const EASED_AFTER: u32 = 10;
+const RELAX_AFTER_STEPS: u32 = 10;
 /// The headroom left at the threshold where requests are rejected, in thousandths.
-const LEFT: u64 = 1_000 - SHED_CALLS_PERMILLE;
+const HEADROOM_PERMILLE: u64 = 1_000 - SHED_CALLS_PERMILLE;
 /// Below this usage, the cap may grow beyond the known capacity. It is halfway between the
 /// thresholds for rejecting connections and for rejecting requests.
-const TRIED_PERMILLE: u64 = u64::midpoint(SHED_ACCEPT_PERMILLE, SHED_CALLS_PERMILLE);
+const PROBE_BELOW_PERMILLE: u64 = u64::midpoint(SHED_ACCEPT_PERMILLE, SHED_CALLS_PERMILLE);
 
-fn permille(Use { now, max }: Use) -> u64 {
+fn permille(ResourceUsage { now, max }: ResourceUsage) -> u64 {
     let share = u128::from(now) * 1_000 / u128::from(max.max(1));
     u64::try_from(share).unwrap_or(u64::MAX)
 }
@@ -138,8 +138,8 @@ fn permille(Use { now, max }: Use) -> u64 {
 mod tests {
     use super::*;
 
-    fn of(now: u64) -> [Use; 2] {
-        [Use { now, max: 1_000 }, Use { now: 1 << 40, max: u64::MAX }]
+    fn usage(now: u64) -> [ResourceUsage; 2] {
+        [ResourceUsage { now, max: 1_000 }, ResourceUsage { now: 1 << 40, max: u64::MAX }]
     }
 
     #[test]
@@ -154,7 +154,7 @@ mod tests {
             ("many came", 0, 16, 1),
         ];
         for (name, used, more, want) in cases {
-            let shed = Shed::default().step(of(used), 100);
+            let shed = LoadShedder::default().step(usage(used), 100);
             assert_eq!((1..100).find(|steps| shed.is_due(*steps, more)), Some(want), "{name}");
         }
     }
@@ -162,29 +162,29 @@ mod tests {
     #[test]
     fn admission_follows_the_scarcest_resource() {
         let cases = [
-            ("room", 849, 100, Takes::All),
-            ("near the limit", 850, 100, Takes::Calls),
-            ("nearer", 919, 100, Takes::Calls),
-            ("at it", 920, 100, Takes::Nothing),
-            ("but some are always served", 999, 16, Takes::Calls),
+            ("room", 849, 100, AdmissionLevel::All),
+            ("near the limit", 850, 100, AdmissionLevel::Calls),
+            ("nearer", 919, 100, AdmissionLevel::Calls),
+            ("at it", 920, 100, AdmissionLevel::Nothing),
+            ("but some are always served", 999, 16, AdmissionLevel::Calls),
         ];
         for (name, used, open, want) in cases {
-            assert_eq!(Shed::default().step(of(used), open).takes(open), want, "{name}");
+            assert_eq!(LoadShedder::default().step(usage(used), open).takes(open), want, "{name}");
         }
-        assert_eq!(Shed::default().step([], 100).takes(100), Takes::All);
+        assert_eq!(LoadShedder::default().step([], 100).takes(100), AdmissionLevel::All);
     }
 
     #[test]
     fn retained_memory_does_not_block_new_clients() {
-        let mut shed = Shed::default();
+        let mut shed = LoadShedder::default();
         for used in [930, 950, 960] {
-            shed = shed.step(of(used), 1_000);
+            shed = shed.step(usage(used), 1_000);
         }
-        assert_eq!(shed.takes(1_000), Takes::Nothing);
+        assert_eq!(shed.takes(1_000), AdmissionLevel::Nothing);
         // The clients have disconnected, but the memory is still allocated.
-        let bears = shed.step(of(959), 100).step(of(960), 200);
-        assert_eq!((bears.takes(600), bears.takes(700)), (Takes::All, Takes::Nothing));
-        assert_eq!(bears.step(of(100), 100).takes(5_000), Takes::All);
+        let bears = shed.step(usage(959), 100).step(usage(960), 200);
+        assert_eq!((bears.takes(600), bears.takes(700)), (AdmissionLevel::All, AdmissionLevel::Nothing));
+        assert_eq!(bears.step(usage(100), 100).takes(5_000), AdmissionLevel::All);
     }
 
     /// A simulated process that never releases memory: 300 units, plus one per ten connections.
@@ -192,22 +192,22 @@ mod tests {
     struct Process {
         kept: u64,
         open: usize,
-        shed: Shed,
+        shed: LoadShedder,
     }
 
     impl Process {
         /// Runs for `seconds` while `callers` clients try to connect.
-        fn live(&mut self, seconds: usize, callers: usize) {
+        fn simulate(&mut self, seconds: usize, callers: usize) {
             for _ in 0..seconds * 10 {
                 let open = match self.shed.takes(self.open) {
-                    Takes::All => self.open + 50,
-                    Takes::Calls => self.open,
+                    AdmissionLevel::All => self.open + 50,
+                    AdmissionLevel::Calls => self.open,
                     // Rejected clients disconnect.
-                    Takes::Nothing => self.open - self.open / 50,
+                    AdmissionLevel::Nothing => self.open - self.open / 50,
                 };
                 self.open = open.min(callers);
                 self.kept = self.kept.max(300 + self.open as u64 / 10);
-                self.shed = self.shed.step(of(self.kept), self.open);
+                self.shed = self.shed.step(usage(self.kept), self.open);
             }
         }
     }
@@ -216,15 +216,15 @@ mod tests {
     fn quiet_period_does_not_limit_the_next_peak() {
         for kept in [851, 886, 919, 925, 940] {
             let mut process = Process::default();
-            process.live(60, 5_000);
+            process.simulate(60, 5_000);
             process.kept = kept;
-            process.live(60, 5_000);
+            process.simulate(60, 5_000);
             let by_day = process.open;
             for _ in 0..5 {
-                process.live(60, 100);
+                process.simulate(60, 100);
                 process.kept += 1;
             }
-            process.live(60, 5_000);
+            process.simulate(60, 5_000);
             assert!(process.open > by_day / 2, "{} of {by_day} at {kept}", process.open);
         }
     }
@@ -232,9 +232,9 @@ mod tests {
     #[test]
     fn cap_grows_only_while_requests_are_safe() {
         let mut process = Process { kept: 860, ..Process::default() };
-        process.live(600, 9_000);
+        process.simulate(600, 9_000);
         assert!(process.open > 5_000, "it began near its limit, and bears {}", process.open);
-        process.live(3_600, 9_000);
+        process.simulate(3_600, 9_000);
         assert!(process.kept < SHED_CALLS_PERMILLE, "{} are used", process.kept);
     }
 }

@@ -6,7 +6,7 @@ use crate::balance::split_mix;
 
 /// The number of endpoints tried for one request or connection that earlier endpoints definitely
 /// did not see.
-pub const TRIES: u32 = 3;
+pub const NOT_SENT_ATTEMPTS_MAX: u32 = 3;
 
 /// The outcome of one attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,7 +50,7 @@ impl Outcome {
 
 /// A failed attempt.
 #[derive(Clone, Copy, Debug)]
-pub struct Failed {
+pub struct RetryCandidate {
     /// The number of earlier attempts.
     pub number: u32,
     /// How the attempt failed.
@@ -65,7 +65,7 @@ pub struct Failed {
 
 /// What a retry costs from the retry budget.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Price {
+pub enum BudgetCost {
     /// The retry is free. A restarting instance refuses all requests, and one retry each causes no
     /// storm as long as another endpoint can take it.
     Nothing,
@@ -75,18 +75,18 @@ pub enum Price {
 
 /// Returns the cost of retrying after `tried`, or `None` if it must not be retried. Without a
 /// `policy`, only requests that never reached the application are retried.
-pub fn again(policy: Option<&Retry>, tried: Failed) -> Option<Price> {
-    let Failed { number, outcome, is_whole, may_repeat, all_refuse } = tried;
+pub fn retry_cost(policy: Option<&Retry>, tried: RetryCandidate) -> Option<BudgetCost> {
+    let RetryCandidate { number, outcome, is_whole, may_repeat, all_refuse } = tried;
     let is_unseen = matches!(outcome, Outcome::Unseen | Outcome::Crowded);
-    let most = policy.map_or(TRIES - 1, |policy| policy.attempts);
-    let is_wanted = policy.map_or(is_unseen, |policy| wants(policy, outcome));
+    let most = policy.map_or(NOT_SENT_ATTEMPTS_MAX - 1, |policy| policy.attempts);
+    let is_wanted = policy.map_or(is_unseen, |policy| is_retryable(policy, outcome));
     let may = number < most && is_whole && is_wanted && (is_unseen || may_repeat);
     let is_free = outcome == Outcome::Unseen && number == 0 && !all_refuse;
-    may.then_some(if is_free { Price::Nothing } else { Price::One })
+    may.then_some(if is_free { BudgetCost::Nothing } else { BudgetCost::One })
 }
 
 /// Returns whether `outcome` matches the retry conditions of `policy`.
-pub fn wants(policy: &Retry, outcome: Outcome) -> bool {
+pub fn is_retryable(policy: &Retry, outcome: Outcome) -> bool {
     let on = |condition: RetryOn| policy.on.contains(&condition);
     match outcome {
         Outcome::Unseen | Outcome::Crowded => true,
@@ -108,14 +108,14 @@ pub fn is_idempotent(method: &str) -> bool {
 /// Returns the backoff in milliseconds before retry number `retry`, counted from 0. It is random up
 /// to a limit that doubles each time, so that clients that failed together do not retry together
 /// ("full jitter", Brooker, "Exponential Backoff And Jitter", 2015).
-pub fn pause_ms(policy: &Retry, retry: u32, draw: u64) -> u64 {
+pub fn backoff_ms(policy: &Retry, retry: u32, draw: u64) -> u64 {
     let doubled = policy.backoff_ms.saturating_mul(1 << retry.min(32));
     split_mix(draw) % (doubled.min(policy.max_backoff_ms) + 1)
 }
 
 /// Returns whether a response's `Retry-After` allows a retry on the same endpoint within the
 /// maximum backoff. An HTTP date is treated as too late.
-pub fn may_come_back(policy: &Retry, retry_after: Option<&[u8]>) -> bool {
+pub fn retry_after_fits(policy: &Retry, retry_after: Option<&[u8]>) -> bool {
     let Some(value) = retry_after else { return true };
     let seconds = str::from_utf8(value).ok().and_then(|text| text.trim().parse::<u64>().ok());
     seconds.is_some_and(|seconds| seconds.saturating_mul(1_000) <= policy.max_backoff_ms)
@@ -152,10 +152,10 @@ mod tests {
         ];
         for (name, condition, wanted) in cases {
             let policy = Retry { on: BTreeSet::from([condition]), ..Retry::default() };
-            assert!(wants(&policy, Unseen), "{name}: what nobody saw is always tried again");
+            assert!(is_retryable(&policy, Unseen), "{name}: what nobody saw is always tried again");
             for outcome in all {
                 assert_eq!(
-                    wants(&policy, outcome),
+                    is_retryable(&policy, outcome),
                     wanted.contains(&outcome),
                     "{name} {outcome:?}"
                 );
@@ -183,7 +183,7 @@ mod tests {
             (Some("99999999999999999999"), false),
         ];
         for (value, want) in cases {
-            assert_eq!(may_come_back(&policy, value.map(str::as_bytes)), want, "{value:?}");
+            assert_eq!(retry_after_fits(&policy, value.map(str::as_bytes)), want, "{value:?}");
         }
     }
 
@@ -203,20 +203,20 @@ mod tests {
         use Outcome::{Answered, Broken, Crowded, Unseen};
         let policy = Retry { on: BTreeSet::from([RetryOn::ServerError]), ..Retry::default() };
         let cases = [
-            ("started anew", None, 0, Unseen, Some(Price::Nothing)),
-            ("again", None, 1, Unseen, Some(Price::One)),
+            ("started anew", None, 0, Unseen, Some(BudgetCost::Nothing)),
+            ("again", None, 1, Unseen, Some(BudgetCost::One)),
             ("thrice", None, 2, Unseen, None),
-            ("no room", None, 0, Crowded, Some(Price::One)),
+            ("no room", None, 0, Crowded, Some(BudgetCost::One)),
             ("no policy", None, 0, Broken, None),
-            ("policy, started anew", Some(&policy), 0, Unseen, Some(Price::Nothing)),
-            ("policy, no room", Some(&policy), 0, Crowded, Some(Price::One)),
-            ("policy wants it", Some(&policy), 0, Answered(500, None), Some(Price::One)),
+            ("policy, started anew", Some(&policy), 0, Unseen, Some(BudgetCost::Nothing)),
+            ("policy, no room", Some(&policy), 0, Crowded, Some(BudgetCost::One)),
+            ("policy wants it", Some(&policy), 0, Answered(500, None), Some(BudgetCost::One)),
             ("policy does not", Some(&policy), 0, Broken, None),
         ];
         for (name, policy, number, outcome, want) in cases {
             let tried =
-                Failed { number, outcome, is_whole: true, may_repeat: true, all_refuse: false };
-            assert_eq!(again(policy, tried), want, "case: {name}");
+                RetryCandidate { number, outcome, is_whole: true, may_repeat: true, all_refuse: false };
+            assert_eq!(retry_cost(policy, tried), want, "case: {name}");
         }
     }
 
@@ -228,16 +228,16 @@ mod tests {
         ) {
             let on = BTreeSet::from([RetryOn::Reset, RetryOn::Timeout, RetryOn::ServerError]);
             let policy = Retry { on, attempts, ..Retry::default() };
-            let tried = Failed { number, outcome, is_whole, may_repeat, all_refuse: false };
-            let price = again(has_policy.then_some(&policy), tried);
+            let tried = RetryCandidate { number, outcome, is_whole, may_repeat, all_refuse: false };
+            let price = retry_cost(has_policy.then_some(&policy), tried);
             if price.is_some() {
-                let most = if has_policy { attempts } else { TRIES - 1 };
+                let most = if has_policy { attempts } else { NOT_SENT_ATTEMPTS_MAX - 1 };
                 prop_assert!(is_whole, "a byte of the body is gone");
                 prop_assert!(number < most);
                 let is_unseen = matches!(outcome, Outcome::Unseen | Outcome::Crowded);
                 prop_assert!(is_unseen || may_repeat, "somebody may have acted on it");
             }
-            if price == Some(Price::Nothing) {
+            if price == Some(BudgetCost::Nothing) {
                 prop_assert!(number == 0 && outcome == Outcome::Unseen);
             }
         }
@@ -245,7 +245,7 @@ mod tests {
         #[test]
         fn backoff_stays_within_bounds(retry: u32, draw: u64, least in 1..1_000_u64) {
             let policy = Retry { backoff_ms: least, max_backoff_ms: 250, ..Retry::default() };
-            let pause = pause_ms(&policy, retry, draw);
+            let pause = backoff_ms(&policy, retry, draw);
             prop_assert!(pause <= 250 && (retry > 0 || pause <= least));
         }
     }

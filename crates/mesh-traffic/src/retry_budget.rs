@@ -6,47 +6,47 @@
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use crate::retry::Price;
+use crate::retry::BudgetCost;
 
 /// Maximum number of retries that a service's budget can accumulate for a burst.
 pub const SAVED_RETRIES_MAX: u32 = 10;
 
 /// The remaining retry budget, in hundredths of a retry. Shared by all workers.
 #[derive(Debug)]
-pub struct Budget(AtomicU32);
+pub struct RetryBudget(AtomicU32);
 
-impl Default for Budget {
+impl Default for RetryBudget {
     fn default() -> Self {
-        Self(AtomicU32::new(SAVED_RETRIES_MAX * ONE))
+        Self(AtomicU32::new(SAVED_RETRIES_MAX * RETRY_COST))
     }
 }
 
-impl Budget {
+impl RetryBudget {
     /// Deposits `percent` hundredths of a retry. Called once per original request, not for retries.
     pub fn earn(&self, percent: u32) {
-        let more = |left: u32| Some(left.saturating_add(percent).min(SAVED_RETRIES_MAX * ONE));
+        let more = |left: u32| Some(left.saturating_add(percent).min(SAVED_RETRIES_MAX * RETRY_COST));
         let _ = self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, more);
     }
 
     /// Withdraws one retry. Returns `false` if the balance is too low.
     pub fn spend(&self) -> bool {
-        let less = |left: u32| left.checked_sub(ONE);
+        let less = |left: u32| left.checked_sub(RETRY_COST);
         self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, less).is_ok()
     }
 
     /// Withdraws the cost of a retry. Returns `false` if the balance is too low, so that a service
     /// whose endpoints all refuse connections does not get three times the load.
-    pub fn pay(&self, price: Price) -> bool {
-        price == Price::Nothing || self.spend()
+    pub fn pay(&self, price: BudgetCost) -> bool {
+        price == BudgetCost::Nothing || self.spend()
     }
 
     /// Returns the number of whole retries left.
     pub fn left(&self) -> u32 {
-        self.0.load(Ordering::Relaxed) / ONE
+        self.0.load(Ordering::Relaxed) / RETRY_COST
     }
 }
 
-const ONE: u32 = 100;
+const RETRY_COST: u32 = 100;
 
 #[cfg(test)]
 mod tests {
@@ -56,11 +56,11 @@ mod tests {
 
     use super::*;
     use crate::balance::split_mix;
-    use crate::retry::{Failed, Outcome, again};
+    use crate::retry::{RetryCandidate, Outcome, retry_cost};
 
     #[test]
     fn retry_storm_is_limited_by_the_budget() {
-        let budget = Budget::default();
+        let budget = RetryBudget::default();
         let mut sent = 0;
         for _ in 0..10_000 {
             budget.earn(20);
@@ -73,11 +73,11 @@ mod tests {
     #[test]
     fn refusing_endpoints_get_twenty_percent_more_load() {
         for (outcome, all_refuse) in [(Outcome::Unseen, true), (Outcome::Crowded, false)] {
-            let budget = Budget::default();
+            let budget = RetryBudget::default();
             let more = |number: u32| {
                 let tried =
-                    Failed { number, outcome, is_whole: true, may_repeat: false, all_refuse };
-                again(None, tried).is_some_and(|price| budget.pay(price))
+                    RetryCandidate { number, outcome, is_whole: true, may_repeat: false, all_refuse };
+                retry_cost(None, tried).is_some_and(|price| budget.pay(price))
             };
             let call = |_| {
                 budget.earn(Retry::BUDGET_PERCENT);
@@ -94,7 +94,7 @@ mod tests {
     #[test]
     fn flapping_endpoints_stay_within_the_budget() {
         for seed in 0..200_u64 {
-            let budget = Budget::default();
+            let budget = RetryBudget::default();
             let (mut calls, mut retries, mut draws) = (0, 0, seed);
             let mut draw = || {
                 draws = draws.wrapping_add(GOLDEN);
@@ -122,13 +122,13 @@ mod tests {
     proptest! {
         #[test]
         fn budget_is_never_overdrawn(steps in prop::collection::vec(0..=100_u32, 0..300)) {
-            let budget = Budget::default();
-            let (mut earned, mut spent) = (SAVED_RETRIES_MAX * ONE, 0);
+            let budget = RetryBudget::default();
+            let (mut earned, mut spent) = (SAVED_RETRIES_MAX * RETRY_COST, 0);
             for percent in steps {
                 budget.earn(percent);
                 earned += percent;
                 while percent % 2 == 0 && budget.spend() {
-                    spent += ONE;
+                    spent += RETRY_COST;
                 }
                 prop_assert!(spent <= earned && budget.left() <= SAVED_RETRIES_MAX);
             }

@@ -17,14 +17,14 @@ pub const WAIT_MAX_S: f64 = 3600.0;
 
 /// The refill rate and capacity of a bucket.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Pace {
+pub struct BucketConfig {
     /// Tokens added per second.
     pub per_second: f64,
     /// The bucket's capacity in tokens; at least one.
     pub burst: f64,
 }
 
-impl Pace {
+impl BucketConfig {
     /// Scales the rate and burst by `part`, from 0 to 1. The burst stays at least one token.
     #[must_use]
     pub fn part(self, part: f64) -> Self {
@@ -47,29 +47,29 @@ pub struct Bucket {
 
 /// The error returned when a bucket has no token.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Empty {
+pub struct BucketEmpty {
     /// Seconds until a token is available.
     pub wait: f64,
 }
 
 impl Bucket {
-    fn full(pace: Pace, now_ns: u64) -> Self {
+    fn full(pace: BucketConfig, now_ns: u64) -> Self {
         Self { tokens: pace.burst, at_ns: now_ns }
     }
 
-    fn filled(self, pace: Pace, now_ns: u64) -> Self {
+    fn refilled(self, pace: BucketConfig, now_ns: u64) -> Self {
         let seconds = now_ns.saturating_sub(self.at_ns) as f64 / 1e9;
         let tokens = (self.tokens + seconds * pace.per_second).min(pace.burst);
         Self { tokens, at_ns: now_ns.max(self.at_ns) }
     }
 
     /// Takes a token and returns the number left.
-    fn take(&mut self, pace: Pace, now_ns: u64) -> Result<f64, Empty> {
-        *self = self.filled(pace, now_ns);
+    fn take(&mut self, pace: BucketConfig, now_ns: u64) -> Result<f64, BucketEmpty> {
+        *self = self.refilled(pace, now_ns);
         // Allow for rounding errors in the sum of fractional tokens.
         if self.tokens + 1e-9 < 1.0 {
             let wait = (1.0 - self.tokens) / pace.per_second;
-            return Err(Empty { wait: wait.min(WAIT_MAX_S) });
+            return Err(BucketEmpty { wait: wait.min(WAIT_MAX_S) });
         }
         self.tokens = (self.tokens - 1.0).max(0.0);
         Ok(self.tokens)
@@ -89,7 +89,7 @@ impl Buckets {
     ///
     /// # Errors
     /// Returns `BucketEmpty`, with the time to wait, if no token is available.
-    pub fn take(&mut self, key: u64, pace: Pace, now_ns: u64) -> Result<f64, Empty> {
+    pub fn take(&mut self, key: u64, pace: BucketConfig, now_ns: u64) -> Result<f64, BucketEmpty> {
         self.bucket(key, pace, now_ns).take(pace, now_ns)
     }
 
@@ -111,7 +111,7 @@ impl Buckets {
         self.by_key.is_empty()
     }
 
-    fn bucket(&mut self, key: u64, pace: Pace, now_ns: u64) -> &mut Bucket {
+    fn bucket(&mut self, key: u64, pace: BucketConfig, now_ns: u64) -> &mut Bucket {
         let full = Bucket::full(pace, now_ns);
         if !self.by_key.contains_key(&key) && !self.has_room(pace, now_ns) {
             return self.shared.get_or_insert(full);
@@ -121,10 +121,10 @@ impl Buckets {
 
     /// Returns whether another key can be tracked. When the table is full, periodically evicts
     /// buckets that have refilled.
-    fn has_room(&mut self, pace: Pace, now_ns: u64) -> bool {
+    fn has_room(&mut self, pace: BucketConfig, now_ns: u64) -> bool {
         let is_due = |swept: u64| now_ns.saturating_sub(swept) >= SWEEP_EVERY_NS;
         if self.by_key.len() >= KEYS_PER_LIMIT_MAX && self.swept_ns.is_none_or(is_due) {
-            self.by_key.retain(|_, bucket| bucket.filled(pace, now_ns).tokens < pace.burst);
+            self.by_key.retain(|_, bucket| bucket.refilled(pace, now_ns).tokens < pace.burst);
             self.swept_ns = Some(now_ns);
         }
         self.by_key.len() < KEYS_PER_LIMIT_MAX
@@ -139,37 +139,37 @@ mod tests {
 
     const MS: u64 = 1_000_000;
 
-    fn pace(per_second: f64, burst: f64) -> Pace {
-        Pace { per_second, burst }
+    fn bucket_config(per_second: f64, burst: f64) -> BucketConfig {
+        BucketConfig { per_second, burst }
     }
 
     #[test]
     fn bursts_pass_and_refill_at_the_rate() {
         /// A name, a config, and for each request its time in milliseconds and whether it is
         /// allowed.
-        type Case<'a> = (&'a str, Pace, &'a [(u64, bool)]);
+        type Case<'a> = (&'a str, BucketConfig, &'a [(u64, bool)]);
         let cases: &[Case<'_>] = &[
-            ("one at once", pace(10.0, 1.0), &[(0, true), (0, false), (99, false), (100, true)]),
+            ("one at once", bucket_config(10.0, 1.0), &[(0, true), (0, false), (99, false), (100, true)]),
             (
                 "three at once",
-                pace(10.0, 3.0),
+                bucket_config(10.0, 3.0),
                 &[(0, true), (0, true), (0, true), (0, false), (100, true), (100, false)],
             ),
             (
                 "rest fills up to the burst and no further",
-                pace(10.0, 2.0),
+                bucket_config(10.0, 2.0),
                 &[(0, true), (9_000, true), (9_000, true), (9_000, false), (9_099, false)],
             ),
-            ("a third of a second", pace(3.0, 1.0), &[(0, true), (333, false), (334, true)]),
+            ("a third of a second", bucket_config(3.0, 1.0), &[(0, true), (333, false), (334, true)]),
             (
                 "two an hour",
-                pace(2.0 / 3600.0, 1.0),
+                bucket_config(2.0 / 3600.0, 1.0),
                 &[(0, true), (1_799_999, false), (1_800_000, true)],
             ),
-            ("nothing comes", pace(0.0, 1.0), &[(0, true), (100_000_000, false)]),
+            ("nothing comes", bucket_config(0.0, 1.0), &[(0, true), (100_000_000, false)]),
             (
                 "a clock that steps back",
-                pace(10.0, 1.0),
+                bucket_config(10.0, 1.0),
                 &[(500, true), (0, false), (599, false), (600, true)],
             ),
         ];
@@ -185,33 +185,33 @@ mod tests {
     #[test]
     fn next_token_does_not_wait_for_a_full_bucket() {
         for (tokens, seconds) in [(9.0, 4.0), (0.0, 4.0), (2.75, 1.0), (10.0, 0.0)] {
-            assert_eq!(pace(0.25, 10.0).until_next_token(tokens), seconds, "{tokens}");
+            assert_eq!(bucket_config(0.25, 10.0).until_next_token(tokens), seconds, "{tokens}");
         }
     }
 
     #[test]
     fn empty_bucket_reports_time_to_wait() {
         let mut buckets = Buckets::default();
-        let pace = pace(4.0, 1.0);
+        let pace = bucket_config(4.0, 1.0);
         assert_eq!(buckets.take(0, pace, 0), Ok(0.0));
-        assert_eq!(buckets.take(0, pace, 50 * MS), Err(Empty { wait: 0.2 }));
+        assert_eq!(buckets.take(0, pace, 50 * MS), Err(BucketEmpty { wait: 0.2 }));
         assert!(buckets.take(0, pace, 250 * MS).is_ok());
-        let never = buckets.take(0, Pace { per_second: 0.0, ..pace }, 250 * MS);
-        assert_eq!(never, Err(Empty { wait: WAIT_MAX_S }));
+        let never = buckets.take(0, BucketConfig { per_second: 0.0, ..pace }, 250 * MS);
+        assert_eq!(never, Err(BucketEmpty { wait: WAIT_MAX_S }));
         buckets.give_back(0);
         assert!(buckets.take(0, pace, 250 * MS).is_ok(), "what was given back is there");
     }
 
     #[test]
     fn scaled_limit_keeps_a_burst_of_one() {
-        assert_eq!(pace(100.0, 50.0).part(0.1), pace(10.0, 5.0));
-        assert_eq!(pace(100.0, 50.0).part(0.0), pace(0.0, 1.0));
+        assert_eq!(bucket_config(100.0, 50.0).part(0.1), bucket_config(10.0, 5.0));
+        assert_eq!(bucket_config(100.0, 50.0).part(0.0), bucket_config(0.0, 1.0));
     }
 
     #[test]
     fn key_flood_is_bounded_and_resets_no_bucket() {
         let mut buckets = Buckets::default();
-        let pace = pace(0.01, 2.0);
+        let pace = bucket_config(0.01, 2.0);
         let busy = |buckets: &mut Buckets, now| buckets.take(7, pace, now).is_ok();
         assert!(busy(&mut buckets, 0) && busy(&mut buckets, 0) && !busy(&mut buckets, 0));
         let made_up = 3 * KEYS_PER_LIMIT_MAX as u64;
@@ -234,7 +234,7 @@ mod tests {
             let (mut buckets, mut now, mut passed) = (Buckets::default(), 0, 0u32);
             for gap in gaps {
                 now += gap * MS;
-                passed += u32::from(buckets.take(0, pace(per_second, burst), now).is_ok());
+                passed += u32::from(buckets.take(0, bucket_config(per_second, burst), now).is_ok());
                 let most = burst + per_second * now as f64 / 1e9 + 1e-3;
                 prop_assert!(f64::from(passed) <= most, "{passed} of {most}");
             }

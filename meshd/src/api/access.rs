@@ -1,15 +1,15 @@
 //! Sets the mesh-wide access mode, which decides what happens to traffic that no rule allows.
 
-use mesh_core::api::{SetAccessAnswer, SetAccessRequest};
+use mesh_core::api::{SetAccessResponse, SetAccessRequest};
 use mesh_core::command::CommandKind;
 
-use super::Answer;
-use super::error::{Failure, Kind};
+use super::HandlerResponse;
+use super::error::{Failure, FailureKind};
 use super::node_lifecycle::NODES_FRESH_MAX;
 use super::read::mesh;
-use super::request::Call;
+use super::request::ApiRequest;
 
-pub(super) async fn set(call: &Call) -> Result<Answer, Failure> {
+pub(super) async fn set(call: &ApiRequest) -> Result<HandlerResponse, Failure> {
     let SetAccessRequest { mode, dry_run } = call.json()?;
     call.server.node.linearizable(NODES_FRESH_MAX).await?;
     let state = call.server.node.state();
@@ -21,7 +21,7 @@ pub(super) async fn set(call: &Call) -> Result<Answer, Failure> {
             "the mesh speaks feature level {now}, expected {level}: upgrade all servers first \
              (`mesh server list`)"
         );
-        return Err(Failure::new(Kind::Conflict, "feature_level", text));
+        return Err(Failure::new(FailureKind::Conflict, "feature_level", text));
     }
     let without_allow = state.services_without_allow();
     let (mode, revision) = if dry_run {
@@ -29,5 +29,5 @@ pub(super) async fn set(call: &Call) -> Result<Answer, Failure> {
     } else {
         (mode, call.propose(kind).await?.revision()?)
     };
-    Answer::json(&SetAccessAnswer { mode, without_allow, revision }, revision)
+    HandlerResponse::json(&SetAccessResponse { mode, without_allow, revision }, revision)
 }

@@ -9,19 +9,19 @@ use std::time::Instant;
 
 use tokio::sync::Semaphore;
 
-use super::error::{Failure, Kind};
+use super::error::{Failure, FailureKind};
 
 const GUESSES_MAX: usize = 10;
 const GUESSES_TOTAL_MAX: usize = 100;
 pub(super) const ISSUES_MAX: usize = 60;
-const STRANGERS_MAX: usize = 256;
+const ANONYMOUS_WATCHES_MAX: usize = 256;
 
 /// The API rate limits of one server. State kind: *ephemeral*.
 #[derive(Debug)]
 pub(crate) struct Budgets {
     begin: Instant,
-    guesses: Mutex<Windows<IpAddr>>,
-    issues: Mutex<Windows<String>>,
+    guesses: Mutex<MinuteCounters<IpAddr>>,
+    issues: Mutex<MinuteCounters<String>>,
     /// Limits blocking queries from unauthenticated clients, so that they cannot use up the slots
     /// of all clients.
     pub(super) strangers: Semaphore,
@@ -31,9 +31,9 @@ impl Budgets {
     pub(crate) fn new() -> Self {
         Self {
             begin: Instant::now(),
-            guesses: Mutex::new(Windows::new(GUESSES_MAX, GUESSES_TOTAL_MAX)),
-            issues: Mutex::new(Windows::new(ISSUES_MAX, usize::MAX)),
-            strangers: Semaphore::new(STRANGERS_MAX),
+            guesses: Mutex::new(MinuteCounters::new(GUESSES_MAX, GUESSES_TOTAL_MAX)),
+            issues: Mutex::new(MinuteCounters::new(ISSUES_MAX, usize::MAX)),
+            strangers: Semaphore::new(ANONYMOUS_WATCHES_MAX),
         }
     }
 
@@ -47,15 +47,15 @@ impl Budgets {
         let (now, mut guesses) = (self.minute(), lock(&self.guesses));
         guesses.roll(now);
         let address = canonical(address);
-        if !guesses.has_room(&address, 0) || guesses.total >= guesses.total_max {
-            return Err(self.next_minute(too_many_attempts()));
+        if !guesses.is_below_limit(&address, 0) || guesses.total >= guesses.total_max {
+            return Err(self.retry_next_minute(too_many_attempts()));
         }
         guesses.count(address);
         Ok(())
     }
 
     /// Refunds an attempt from `address` that turned out not to be a guess.
-    pub(super) fn give_back(&self, address: IpAddr) {
+    pub(super) fn refund_guess(&self, address: IpAddr) {
         let (now, mut guesses) = (self.minute(), lock(&self.guesses));
         guesses.roll(now);
         guesses.uncount(&canonical(address));
@@ -66,12 +66,12 @@ impl Budgets {
     ///
     /// # Errors
     /// 429 after ten failed attempts from this address within a minute.
-    pub(super) fn may_try(&self, address: IpAddr) -> Result<(), Failure> {
+    pub(super) fn check_not_locked_out(&self, address: IpAddr) -> Result<(), Failure> {
         let (now, mut guesses) = (self.minute(), lock(&self.guesses));
         guesses.roll(now);
-        match guesses.has_room(&canonical(address), 0) {
+        match guesses.is_below_limit(&canonical(address), 0) {
             true => Ok(()),
-            false => Err(self.next_minute(too_many_attempts())),
+            false => Err(self.retry_next_minute(too_many_attempts())),
         }
     }
 
@@ -83,11 +83,11 @@ impl Budgets {
     pub(super) fn take_issue(&self, who: &str, hosted: usize) -> Result<(), Failure> {
         let (now, mut issues) = (self.minute(), lock(&self.issues));
         issues.roll(now);
-        if !issues.has_room(who, hosted) {
+        if !issues.is_below_limit(who, hosted) {
             let max = ISSUES_MAX + hosted;
             let text = format!("{who} asked for over {max} certificates in a minute");
-            return Err(self.next_minute(Failure::new(
-                Kind::TooMany,
+            return Err(self.retry_next_minute(Failure::new(
+                FailureKind::TooMany,
                 "too_many_certificates",
                 text,
             )));
@@ -97,7 +97,7 @@ impl Budgets {
     }
 
     /// Sets the retry delay of `failure` to the start of the next minute.
-    fn next_minute(&self, failure: Failure) -> Failure {
+    fn retry_next_minute(&self, failure: Failure) -> Failure {
         failure.retry_after(60 - self.begin.elapsed().as_secs() % 60)
     }
 
@@ -109,7 +109,7 @@ impl Budgets {
 /// Per-key counters for a one-minute window. The number of keys is at most the number of counted
 /// attempts.
 #[derive(Debug)]
-struct Windows<K> {
+struct MinuteCounters<K> {
     minute: u64,
     counts: HashMap<K, usize>,
     total: usize,
@@ -117,7 +117,7 @@ struct Windows<K> {
     total_max: usize,
 }
 
-impl<K: Eq + Hash> Windows<K> {
+impl<K: Eq + Hash> MinuteCounters<K> {
     fn new(each_max: usize, total_max: usize) -> Self {
         Self { minute: 0, counts: HashMap::new(), total: 0, each_max, total_max }
     }
@@ -130,7 +130,7 @@ impl<K: Eq + Hash> Windows<K> {
     }
 
     /// Returns whether `key` is below the per-key limit plus `extra`.
-    fn has_room<Q: Eq + Hash + ?Sized>(&self, key: &Q, extra: usize) -> bool
+    fn is_below_limit<Q: Eq + Hash + ?Sized>(&self, key: &Q, extra: usize) -> bool
     where
         K: Borrow<Q>,
     {
@@ -152,7 +152,7 @@ impl<K: Eq + Hash> Windows<K> {
 
 fn too_many_attempts() -> Failure {
     let text = "too many failed attempts with join tokens: wait a minute";
-    Failure::new(Kind::TooMany, "too_many_attempts", text)
+    Failure::new(FailureKind::TooMany, "too_many_attempts", text)
 }
 
 /// Returns the rate-limit key of an address. IPv6 addresses are reduced to their /64, because one
@@ -186,17 +186,17 @@ mod tests {
         for attempt in 0..12 {
             assert_eq!(budgets.take_guess(address(0)).is_ok(), attempt < 10, "{attempt}");
         }
-        budgets.give_back(address(0));
+        budgets.refund_guess(address(0));
         assert!(budgets.take_guess(address(0)).is_ok());
         for other in 1..10 {
             (0..10).for_each(|_| budgets.take_guess(address(other)).unwrap());
         }
         assert!(budgets.take_guess(address(99)).is_err(), "over the hundred of all");
         // Guesses from other addresses do not lock out a client with a valid token.
-        assert!(budgets.may_try(address(99)).is_ok());
-        assert!(budgets.may_try(address(1)).is_err());
+        assert!(budgets.check_not_locked_out(address(99)).is_ok());
+        assert!(budgets.check_not_locked_out(address(1)).is_err());
         lock(&budgets.guesses).roll(7);
-        assert!(lock(&budgets.guesses).has_room(&address(0), 0));
+        assert!(lock(&budgets.guesses).is_below_limit(&address(0), 0));
     }
 
     #[test]

@@ -11,8 +11,8 @@ use mesh_net::clock;
 use mesh_net::tls::{OFFLINE_GRACE_MS, PeerIdentity};
 use mesh_net::token::{JoinToken, TokenKind};
 
-use super::error::{Failure, Kind};
-use super::request::Call;
+use super::error::{Failure, FailureKind};
+use super::request::ApiRequest;
 use super::{Peer, Server};
 use crate::auth::tokens;
 
@@ -31,8 +31,8 @@ pub(super) fn authenticate(
             // A server that has just joined knows no tokens yet, but another server may.
             return Err(Failure::not_initialised());
         }
-        let token = value.to_str().ok().and_then(bearer);
-        return token.and_then(|token| by_token(&state, token, now)).ok_or_else(invalid_token);
+        let token = value.to_str().ok().and_then(parse_bearer);
+        return token.and_then(|token| principal_from_token(&state, token, now)).ok_or_else(invalid_token);
     }
     let identity = peer.and_then(|peer| peer.identity.as_ref());
     // Identities that are recorded in the state are recognized by their key, so they can renew even
@@ -45,7 +45,7 @@ pub(super) fn authenticate(
         }
     };
     let valid = identity.filter(|identity| !denied(identity));
-    Ok(valid.map_or(Principal::Anonymous, |identity| by_certificate(&state, identity, now)))
+    Ok(valid.map_or(Principal::Anonymous, |identity| principal_from_certificate(&state, identity, now)))
 }
 
 /// Authenticates and authorizes the caller again. Its token may have been deleted, or its
@@ -53,21 +53,21 @@ pub(super) fn authenticate(
 ///
 /// # Errors
 /// The errors of `authenticate` and `access_denied`.
-pub(super) fn again(call: &Call) -> Result<Principal, Failure> {
+pub(super) fn reauthenticate(call: &ApiRequest) -> Result<Principal, Failure> {
     let by = authenticate(&call.server, call.authorization.as_ref(), call.peer.as_ref())?;
     match permits(&by, call.spec.permission) {
         true => Ok(by),
-        false => Err(refused(&by, call.spec.permission)),
+        false => Err(access_denied(&by, call.spec.permission)),
     }
 }
 
 /// The token of a `Bearer` value; the scheme is case-insensitive (RFC 9110 §11.1).
-fn bearer(value: &str) -> Option<&str> {
+fn parse_bearer(value: &str) -> Option<&str> {
     let (scheme, token) = value.split_once(' ')?;
     scheme.eq_ignore_ascii_case("bearer").then_some(token.trim())
 }
 
-fn by_token(state: &MeshState, text: &str, now: UnixMillis) -> Option<Principal> {
+fn principal_from_token(state: &MeshState, text: &str, now: UnixMillis) -> Option<Principal> {
     let shown: JoinToken = text.parse().ok()?;
     if shown.kind != TokenKind::Api {
         return None;
@@ -86,7 +86,7 @@ fn by_token(state: &MeshState, text: &str, now: UnixMillis) -> Option<Principal>
 
 /// Returns the principal of a verified certificate. The certificate must belong to this mesh and
 /// datacenter, and nodes and servers must be recorded with the same key.
-pub(super) fn by_certificate(
+pub(super) fn principal_from_certificate(
     state: &MeshState, identity: &PeerIdentity, now: UnixMillis,
 ) -> Principal {
     let Some(mesh) = state.mesh.as_ref() else { return Principal::Anonymous };
@@ -112,7 +112,7 @@ pub(super) fn by_certificate(
         Subject::Service { dc, service } if *dc == mesh.datacenter && !expired => {
             Principal::Service(service.clone())
         }
-        Subject::Operator(name) if !expired => by_login(state, name, identity, now),
+        Subject::Operator(name) if !expired => principal_from_login(state, name, identity, now),
         Subject::Node { .. }
         | Subject::Operator(_)
         | Subject::Server { .. }
@@ -123,7 +123,7 @@ pub(super) fn by_certificate(
 
 /// Returns the principal of an operator certificate. The certificate must have a login record,
 /// which holds the operator's role.
-fn by_login(
+fn principal_from_login(
     state: &MeshState, name: &OperatorName, identity: &PeerIdentity, now: UnixMillis,
 ) -> Principal {
     let login = state.logins.get(&identity.serial).filter(|login| {
@@ -136,16 +136,16 @@ fn by_login(
 }
 
 /// Returns the error for a principal that lacks `permission`.
-pub(super) fn refused(by: &Principal, permission: Permission) -> Failure {
+pub(super) fn access_denied(by: &Principal, permission: Permission) -> Failure {
     match by {
         Principal::Anonymous => {
             let text = "no valid certificate and no token: show a token of `mesh token create`, or \
                 log in by one (`mesh login`)";
-            Failure::new(Kind::Unauthenticated, "unauthenticated", text)
+            Failure::new(FailureKind::Unauthenticated, "unauthenticated", text)
         }
         Principal::ExpiredNode(node) => {
             let text = format!("the certificate of node {node} ended: renew it first");
-            Failure::new(Kind::Forbidden, "certificate_expired", text)
+            Failure::new(FailureKind::Forbidden, "certificate_expired", text)
         }
         Principal::Server(_)
         | Principal::Node(_)
@@ -153,12 +153,12 @@ pub(super) fn refused(by: &Principal, permission: Permission) -> Failure {
         | Principal::Token { .. }
         | Principal::Operator { .. } => {
             let text = format!("{by} lacks the permission {permission:?}");
-            Failure::new(Kind::Forbidden, "forbidden", text)
+            Failure::new(FailureKind::Forbidden, "forbidden", text)
         }
     }
 }
 
 fn invalid_token() -> Failure {
     let text = "the token is unknown, expired or not for the API: ask for a new one";
-    Failure::new(Kind::Unauthenticated, "token_invalid", text)
+    Failure::new(FailureKind::Unauthenticated, "token_invalid", text)
 }

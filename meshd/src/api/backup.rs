@@ -3,14 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use mesh_core::api::Written;
+use mesh_core::api::WriteResponse;
 use mesh_core::command::{CommandKind, Rejected, Restore1};
 use mesh_core::state::MeshState;
 use mesh_raft::{ProposeError, decode_backup};
 
-use super::error::{Failure, Kind};
-use super::request::Call;
-use super::{Answer, BINARY, Server};
+use super::error::{Failure, FailureKind};
+use super::request::ApiRequest;
+use super::{HandlerResponse, BINARY, Server};
 use crate::bootstrap::restore;
 use crate::liveness;
 
@@ -19,27 +19,27 @@ const BACKUP_FRESH_MAX: Duration = Duration::from_secs(5);
 /// that recovers alone uses the seconds since the mesh was created as its epoch.
 const EPOCHS_AHEAD_MAX: u64 = 10_000_000_000;
 
-pub(super) async fn save(call: &Call) -> Result<Answer, Failure> {
+pub(super) async fn save(call: &ApiRequest) -> Result<HandlerResponse, Failure> {
     // A backup must contain every write that was acknowledged before it was requested.
     call.server.node.linearizable(BACKUP_FRESH_MAX).await?;
     let revision = call.server.node.state().revision;
     let bytes = call.server.node.checkpoint_bytes().await?;
-    Ok(Answer::of(bytes, BINARY, Some(revision)))
+    Ok(HandlerResponse::of(bytes, BINARY, Some(revision)))
 }
 
 /// Restores a backup. The new epoch is higher than any that this mesh, the backup or an agent has
 /// seen, so that agents treat the restored state as newer than their own.
-pub(super) async fn restore(call: &Call) -> Result<Answer, Failure> {
+pub(super) async fn restore(call: &ApiRequest) -> Result<HandlerResponse, Failure> {
     let bytes = call.bytes();
     let server = Arc::clone(&call.server);
     let read = move || {
         let backup = decode_backup(&bytes)?;
-        check(&server, &backup).map_err(unfit)?;
+        check_restorable(&server, &backup).map_err(unusable_backup)?;
         Ok::<_, Failure>(backup)
     };
     let mut backup = tokio::task::spawn_blocking(read).await??;
     let agents = liveness::all_agents(&call.server.liveness).await;
-    let agents = agents.map_err(|why| Failure::new(Kind::Unavailable, "no_leader", why))?;
+    let agents = agents.map_err(|why| Failure::new(FailureKind::Unavailable, "no_leader", why))?;
     let known = call.server.node.state().revision.epoch.max(backup.revision.epoch);
     // Ignore implausibly high epochs, so that a report from one agent cannot exhaust the epoch
     // range.
@@ -55,33 +55,33 @@ pub(super) async fn restore(call: &Call) -> Result<Answer, Failure> {
     }
     let restore = Restore1 { epoch, state: Box::new(backup) };
     let kind = CommandKind::Restore1(restore);
-    let revision = call.propose(kind).await.map_err(not_done)?.revision()?;
-    Answer::json(&Written { revision }, revision)
+    let revision = call.propose(kind).await.map_err(restore_error)?.revision()?;
+    HandlerResponse::json(&WriteResponse { revision }, revision)
 }
 
 /// Checks that this mesh can run on `backup`, which may come from another mesh.
-fn check(server: &Server, backup: &MeshState) -> Result<(), String> {
+fn check_restorable(server: &Server, backup: &MeshState) -> Result<(), String> {
     let (now, found) = (server.node.state().revision.epoch, backup.revision.epoch);
     if found.saturating_sub(now) > EPOCHS_AHEAD_MAX {
         return Err(format!("it is of epoch {found}, this mesh of {now}"));
     }
-    restore::check(backup, &server.credentials.kek)
+    restore::validate_backup(backup, &server.credentials.kek)
 }
 
-fn unfit(why: String) -> Failure {
+fn unusable_backup(why: String) -> Failure {
     Rejected::Restore(why).into()
 }
 
 /// Converts a failed restore proposal to an API error. A backup that is too large for the log can
 /// still be restored offline.
-fn not_done(error: ProposeError) -> Failure {
+fn restore_error(error: ProposeError) -> Failure {
     let ProposeError::TooLarge { found, max } = error else { return error.into() };
     let text = format!(
         "the backup has {found} bytes as an entry of the log, expected at most {max}: stop all \
          servers, move the data directory of one away, and begin anew there (`mesh server recover \
          --backup`)"
     );
-    Failure::new(Kind::TooLarge, "too_large", text)
+    Failure::new(FailureKind::TooLarge, "too_large", text)
 }
 
 #[cfg(test)]
@@ -90,7 +90,7 @@ mod tests {
 
     #[test]
     fn oversized_backup_error_suggests_offline_recovery() {
-        let failure = not_done(ProposeError::TooLarge { found: 20, max: 15 });
+        let failure = restore_error(ProposeError::TooLarge { found: 20, max: 15 });
         assert_eq!(failure.code, "too_large");
         assert!(failure.message.contains("has 20 bytes"), "{failure:?}");
         assert!(failure.message.contains("(`mesh server recover --backup`)"), "{failure:?}");

@@ -10,7 +10,7 @@ use mesh_core::catalog::Liveness;
 use mesh_core::command::{Asked1, CommandKind, Tap1, TapDenied1};
 use mesh_core::limits::{SLOW_NODES_MAX, TAP_NODES_MAX, TAP_SECONDS_MAX, TAP_TEXT_BYTES_MAX};
 use mesh_core::name::{NodeName, RequestId};
-use mesh_core::query::{Question, SlowCall, SlowFilter, TapFilter, TappedCall};
+use mesh_core::query::{AgentQuery, SlowCall, SlowFilter, TapFilter, TappedCall};
 use mesh_core::state::MeshState;
 use mesh_core::time::UnixMillis;
 use mesh_core::trust::{Principal, may_write};
@@ -18,11 +18,11 @@ use mesh_net::clock;
 use mesh_net::report::Files;
 
 use super::dispatch::metrics_page;
-use super::error::{Failure, Kind};
+use super::error::{Failure, FailureKind};
 use super::nodes::check_text;
-use super::request::{ASKED_LEVEL, Call};
-use super::{Answer, JSON, LINES, Server, flows, read};
-use crate::query::{self, NoAnswer, Tap};
+use super::request::{REQUEST_ID_LEVEL, ApiRequest};
+use super::{HandlerResponse, JSON, LINES, Server, flows, read};
+use crate::query::{self, QueryError, Tap};
 
 /// The default look-back period of a slow-request query.
 const SLOW_SINCE: Duration = Duration::from_secs(900);
@@ -30,38 +30,38 @@ const SLOW_SINCE: Duration = Duration::from_secs(900);
 const TAP_DENIAL_WITHIN: Duration = Duration::from_secs(1);
 
 /// Forwards `question` to the agent of the node named in the path.
-pub(super) async fn node(call: &Call, question: Question) -> Result<Answer, Failure> {
+pub(super) async fn node(call: &ApiRequest, question: AgentQuery) -> Result<HandlerResponse, Failure> {
     let (node, state): (NodeName, _) = (call.name()?, call.server.node.state());
     check_node(&state, &node)?;
     let _turn = call
         .server
         .queries
         .dispatcher
-        .turn(&call.by)
-        .map_err(|why| refused(&state, &node, &why))?;
-    let answer = query::document(&call.server.queries, &node, question).await;
-    let bytes = answer.map_err(|why| refused(&state, &node, &why))?;
-    Ok(Answer::of(bytes, JSON, None))
+        .acquire_permit(&call.by)
+        .map_err(|why| query_failure(&state, &node, &why))?;
+    let answer = query::fetch_document(&call.server.queries, &node, question).await;
+    let bytes = answer.map_err(|why| query_failure(&state, &node, &why))?;
+    Ok(HandlerResponse::of(bytes, JSON, None))
 }
 
 /// Returns this server's diagnostic report.
-pub(super) async fn report(call: &Call) -> Result<Answer, Failure> {
+pub(super) async fn report(call: &ApiRequest) -> Result<HandlerResponse, Failure> {
     let mut files = Files::new(env!("CARGO_PKG_VERSION"));
     files.text("settings.txt", &call.server.config_dump);
     files.json("status.json", &read::server_status(call)?);
     files.text("metrics.txt", &String::from_utf8_lossy(&metrics_page(call, "")?.body));
-    Answer::json(&files.report(), call.server.node.state().revision)
+    HandlerResponse::json(&files.report(), call.server.node.state().revision)
 }
 
 /// Streams a service's requests as they complete. The tap is recorded in the audit log before any
 /// request is shown.
-pub(super) async fn tap(call: &Call) -> Result<Answer, Failure> {
+pub(super) async fn tap(call: &ApiRequest) -> Result<HandlerResponse, Failure> {
     let TapRequest { filter, nodes, seconds } = call.json()?;
     if !may_write(&call.by, &filter.service) {
         let text = format!("{} may not look at calls of service {}", call.by, filter.service);
-        call.server.events.denied(&call.by, &text);
-        denied(&call.server, call.by.clone(), &call.id, text.clone()).await;
-        return Err(Failure::new(Kind::Forbidden, "forbidden", text));
+        call.server.events.record_denial(&call.by, &text);
+        audit_tap_denial(&call.server, call.by.clone(), &call.id, text.clone()).await;
+        return Err(Failure::new(FailureKind::Forbidden, "forbidden", text));
     }
     check_filter(&filter)?;
     if !(1..=TAP_SECONDS_MAX).contains(&seconds) {
@@ -69,24 +69,24 @@ pub(super) async fn tap(call: &Call) -> Result<Answer, Failure> {
         return Err(Failure::field("seconds", text));
     }
     let state = call.server.node.state();
-    let nodes = hosts(&state, &filter, nodes)?;
-    let turn = call.server.queries.dispatcher.turn(&call.by);
-    let turn = turn.map_err(|why| Failure::new(Kind::TooMany, CROWDED, why.to_string()))?;
+    let nodes = nodes_to_tap(&state, &filter, nodes)?;
+    let turn = call.server.queries.dispatcher.acquire_permit(&call.by);
+    let turn = turn.map_err(|why| Failure::new(FailureKind::TooMany, TOO_MANY_QUERIES, why.to_string()))?;
     // The audit entry has no field for the `when` condition. Omitting it can only overstate what
     // was tapped.
     let noted = TapFilter { when: None, ..filter.clone() };
     let noted = Tap1 { filter: noted, nodes: nodes.clone(), seconds };
     let revision = call.propose(CommandKind::Tap1(Box::new(noted))).await?.revision()?;
     let time = Duration::from_secs(seconds);
-    let lines = query::look(&call.server.queries, Tap { filter, nodes, time, turn });
-    Ok(Answer::of(Body::new(lines), LINES, Some(revision)))
+    let lines = query::start_tap(&call.server.queries, Tap { filter, nodes, time, turn });
+    Ok(HandlerResponse::of(Body::new(lines), LINES, Some(revision)))
 }
 
 /// Returns the slowest recent requests, as reported by the agents that sent them.
-pub(super) async fn slow(call: &Call) -> Result<Answer, Failure> {
+pub(super) async fn slow(call: &ApiRequest) -> Result<HandlerResponse, Failure> {
     let state = call.server.node.state();
-    let turn = call.server.queries.dispatcher.turn(&call.by);
-    let _turn = turn.map_err(|why| Failure::new(Kind::TooMany, CROWDED, why.to_string()))?;
+    let turn = call.server.queries.dispatcher.acquire_permit(&call.by);
+    let _turn = turn.map_err(|why| Failure::new(FailureKind::TooMany, TOO_MANY_QUERIES, why.to_string()))?;
     let since = call.query.since.unwrap_or(SLOW_SINCE);
     let since = u64::try_from(since.as_millis()).unwrap_or(u64::MAX);
     let since = UnixMillis(clock::now().0.saturating_sub(since));
@@ -95,13 +95,13 @@ pub(super) async fn slow(call: &Call) -> Result<Answer, Failure> {
     let nodes = there.map(|(name, _)| name.clone()).take(SLOW_NODES_MAX).collect();
     let shows = |seen: &SlowCall| flows::may_see(&call.by, [&seen.src, &seen.dst]);
     let answer = query::slow(&call.server.queries, nodes, filter, shows).await;
-    Answer::json(&answer, state.revision)
+    HandlerResponse::json(&answer, state.revision)
 }
 
 /// Records in the audit log that a tap by `by` was denied, and `why`.
-pub(super) async fn denied(server: &Arc<Server>, by: Principal, id: &RequestId, why: String) {
-    let is_told = by.role().is_some() && server.node.state().feature_level >= ASKED_LEVEL;
-    if !is_told || !server.events.is_tap_denial_told(&by) {
+pub(super) async fn audit_tap_denial(server: &Arc<Server>, by: Principal, id: &RequestId, why: String) {
+    let is_told = by.role().is_some() && server.node.state().feature_level >= REQUEST_ID_LEVEL;
+    if !is_told || !server.events.should_audit_tap_denial(&by) {
         return;
     }
     let kind = CommandKind::TapDenied1(TapDenied1 { why });
@@ -137,7 +137,7 @@ fn check_filter(filter: &TapFilter) -> Result<(), Failure> {
 }
 
 /// Returns the nodes to tap: those requested, or else those that run the service.
-fn hosts(
+fn nodes_to_tap(
     state: &MeshState, filter: &TapFilter, asked: Vec<NodeName>,
 ) -> Result<Vec<NodeName>, Failure> {
     if asked.len() > TAP_NODES_MAX {
@@ -152,7 +152,7 @@ fn hosts(
     let known = state.services.get(service).filter(|of| !of.instances.is_empty());
     let known = known.ok_or_else(|| {
         let text = format!("no host runs service {service}: `mesh services` lists what there is");
-        Failure::new(Kind::NotFound, "not_found", text)
+        Failure::new(FailureKind::NotFound, "not_found", text)
     })?;
     Ok(known.instances.keys().take(TAP_NODES_MAX).cloned().collect())
 }
@@ -166,19 +166,19 @@ fn check_node(state: &MeshState, node: &NodeName) -> Result<(), Failure> {
 
 /// Converts a failed query of `node` into an API error. For a disconnected agent, adds when it was
 /// last seen.
-fn refused(state: &MeshState, node: &NodeName, why: &NoAnswer) -> Failure {
+fn query_failure(state: &MeshState, node: &NodeName, why: &QueryError) -> Failure {
     let (kind, code) = match why {
-        NoAnswer::Away(_) => (Kind::Unavailable, "agent_away"),
-        NoAnswer::Crowded(_) => (Kind::TooMany, CROWDED),
-        NoAnswer::Failed(_) | NoAnswer::Late(_) => (Kind::Unavailable, "no_answer"),
+        QueryError::Away(_) => (FailureKind::Unavailable, "agent_away"),
+        QueryError::Crowded(_) => (FailureKind::TooMany, TOO_MANY_QUERIES),
+        QueryError::Failed(_) | QueryError::Late(_) => (FailureKind::Unavailable, "no_answer"),
     };
     let heard = state.nodes.get(node).map(|known| {
         let (at, ago) = (known.last_seen, clock::now().since(known.last_seen) / 1000);
         format!("; it was heard last at {at}, {ago} s ago")
     });
-    let heard = heard.filter(|_| matches!(why, NoAnswer::Away(_))).unwrap_or_default();
+    let heard = heard.filter(|_| matches!(why, QueryError::Away(_))).unwrap_or_default();
     Failure::new(kind, code, format!("node {node}: {why}{heard}"))
 }
 
 /// The error code for a caller with too many concurrent queries.
-const CROWDED: &str = "too_many_questions";
+const TOO_MANY_QUERIES: &str = "too_many_questions";

@@ -4,21 +4,21 @@
 use axum::body::Body;
 use axum::http::Version;
 use mesh_core::api::RouteId;
-use mesh_core::query::Question;
-use mesh_net::metrics::Page;
+use mesh_core::query::AgentQuery;
+use mesh_net::metrics::MetricsResponse;
 
-use super::error::{Failure, Kind};
-use super::request::Call;
+use super::error::{Failure, FailureKind};
+use super::request::ApiRequest;
 use super::{
-    Answer, BINARY, JSON, access, backup, ca, diagnostics, enrol, flows, logins, node_lifecycle,
+    HandlerResponse, BINARY, JSON, access, backup, ca, diagnostics, enrol, flows, logins, node_lifecycle,
     nodes, openapi, policy, read, scrape, servers, tokens,
 };
 use crate::distribution::{self, Caller};
 
-pub(super) async fn dispatch(call: Call, stream: Option<Body>) -> Result<Answer, Failure> {
+pub(super) async fn dispatch(call: ApiRequest, stream: Option<Body>) -> Result<HandlerResponse, Failure> {
     match call.spec.id {
         RouteId::Ready => read::ready(&call),
-        RouteId::OpenApi => Ok(Answer::of(openapi::text(), JSON, None)),
+        RouteId::OpenApi => Ok(HandlerResponse::of(openapi::text(), JSON, None)),
         RouteId::Metrics => metrics(&call),
         RouteId::Scrape => scrape::targets(&call),
         RouteId::Status => read::status(&call),
@@ -38,7 +38,7 @@ pub(super) async fn dispatch(call: Call, stream: Option<Body>) -> Result<Answer,
         | RouteId::Policy
         | RouteId::PolicyObject
         | RouteId::PolicyVersions
-        | RouteId::PolicyVersion => read::watched(&call).await,
+        | RouteId::PolicyVersion => read::blocking_read(&call).await,
         RouteId::JoinServer => servers::join(&call).await,
         RouteId::TransferLeader => servers::transfer(&call).await,
         RouteId::RemoveServer => servers::remove(&call).await,
@@ -71,9 +71,9 @@ pub(super) async fn dispatch(call: Call, stream: Option<Body>) -> Result<Answer,
         RouteId::Edges => flows::edges(&call),
         RouteId::SaveSnapshot => backup::save(&call).await,
         RouteId::RestoreSnapshot => backup::restore(&call).await,
-        RouteId::NodeProxy => diagnostics::node(&call, Question::Proxy).await,
-        RouteId::NodeSockets => diagnostics::node(&call, Question::Sockets).await,
-        RouteId::NodeReport => diagnostics::node(&call, Question::Report).await,
+        RouteId::NodeProxy => diagnostics::node(&call, AgentQuery::Proxy).await,
+        RouteId::NodeSockets => diagnostics::node(&call, AgentQuery::Sockets).await,
+        RouteId::NodeReport => diagnostics::node(&call, AgentQuery::Report).await,
         RouteId::Report => diagnostics::report(&call).await,
         RouteId::Slow => diagnostics::slow(&call).await,
         RouteId::Tap => diagnostics::tap(&call).await,
@@ -81,13 +81,13 @@ pub(super) async fn dispatch(call: Call, stream: Option<Body>) -> Result<Answer,
     }
 }
 
-fn metrics(call: &Call) -> Result<Answer, Failure> {
-    let Page { kind, body } = metrics_page(call, &call.accept)?;
-    Ok(Answer::of(body, kind, None))
+fn metrics(call: &ApiRequest) -> Result<HandlerResponse, Failure> {
+    let MetricsResponse { kind, body } = metrics_page(call, &call.accept)?;
+    Ok(HandlerResponse::of(body, kind, None))
 }
 
 /// Renders this server's metrics in the format that `accept` prefers.
-pub(super) fn metrics_page(call: &Call, accept: &str) -> Result<Page, Failure> {
+pub(super) fn metrics_page(call: &ApiRequest, accept: &str) -> Result<MetricsResponse, Failure> {
     let (server, node) = (&call.server, &call.server.node);
     server.metrics.raft(&node.metrics(), node.leader().is_some());
     server.metrics.nodes(node.state().nodes.values().map(|node| node.liveness));
@@ -95,16 +95,16 @@ pub(super) fn metrics_page(call: &Call, accept: &str) -> Result<Page, Failure> {
     mesh_net::metrics::page(&registry, accept).map_err(|error| Failure::internal(&error))
 }
 
-fn open_stream(call: Call, stream: Option<Body>) -> Result<Answer, Failure> {
+fn open_stream(call: ApiRequest, stream: Option<Body>) -> Result<HandlerResponse, Failure> {
     use futures_util::TryStreamExt;
     if call.version != Version::HTTP_2 {
         let text = format!("the stream came by {:?}, expected HTTP/2", call.version);
-        return Err(Failure::new(Kind::Invalid, "http2_required", text));
+        return Err(Failure::new(FailureKind::Invalid, "http2_required", text));
     }
-    let node = nodes::own(&call)?;
+    let node = nodes::calling_node(&call)?;
     let peer = call.peer.and_then(|peer| peer.identity);
     let (Some(peer), Some(body)) = (peer, stream) else {
-        return Err(Failure::new(Kind::Unauthenticated, "unauthenticated", "no certificate"));
+        return Err(Failure::new(FailureKind::Unauthenticated, "unauthenticated", "no certificate"));
     };
     let incoming = body.into_data_stream().map_err(|error| error.to_string());
     let outgoing = distribution::open(
@@ -112,5 +112,5 @@ fn open_stream(call: Call, stream: Option<Body>) -> Result<Answer, Failure> {
         Caller { node, peer, level: call.agent_level },
         incoming,
     );
-    Ok(Answer::of(Body::new(outgoing), BINARY, None))
+    Ok(HandlerResponse::of(Body::new(outgoing), BINARY, None))
 }

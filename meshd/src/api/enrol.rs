@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use mesh_core::api::{EnrolAnswer, EnrolRequest, IssueRequest, LeafAnswer, RenewRequest};
+use mesh_core::api::{EnrolResponse, EnrolRequest, IssueRequest, LeafResponse, RenewRequest};
 use mesh_core::catalog::KeyHash;
 use mesh_core::command::{CommandKind, EnrolNode1, Outcome, Rejected};
 use mesh_core::identity::{CaRole, SpiffeId};
@@ -17,18 +17,18 @@ use mesh_net::clock;
 use mesh_raft::ProposeError;
 use tokio::time::timeout;
 
-use super::Answer;
-use super::error::{Failure, Kind};
-use super::nodes::{check_address, own};
+use super::HandlerResponse;
+use super::error::{Failure, FailureKind};
+use super::nodes::{check_address, calling_node};
 use super::read::mesh;
-use super::request::Call;
+use super::request::ApiRequest;
 use crate::auth::tokens;
 use crate::ca::{CsrKey, LEAF_LIFETIME, Leaf};
 use crate::credentials::roots_pem;
 
 const ENROL_FRESH_MAX: Duration = Duration::from_secs(5);
 
-pub(super) async fn enrol(call: &Call) -> Result<Answer, Failure> {
+pub(super) async fn enrol(call: &ApiRequest) -> Result<HandlerResponse, Failure> {
     let EnrolRequest { token, secret, node, address, port, csr_pem } = call.json()?;
     check_address(address, port)?;
     let key = CsrKey::from_pem(&csr_pem)?;
@@ -47,7 +47,7 @@ pub(super) async fn enrol(call: &Call) -> Result<Answer, Failure> {
     let leaf = sign(call, &state, &id, &key)?;
     let mesh = mesh(&state)?;
     tracing::info!(%node, serial = leaf.serial, "a node enrolled");
-    let answer = EnrolAnswer {
+    let answer = EnrolResponse {
         chain_pem: leaf.pem(),
         roots_pem: roots_pem(&state),
         trust_domain: mesh.trust_domain.clone(),
@@ -55,10 +55,10 @@ pub(super) async fn enrol(call: &Call) -> Result<Answer, Failure> {
         servers: state.servers.values().map(|record| record.api_address.clone()).collect(),
         revision,
     };
-    Answer::json(&answer, revision)
+    HandlerResponse::json(&answer, revision)
 }
 
-pub(super) fn renew(call: &Call) -> Result<Answer, Failure> {
+pub(super) fn renew(call: &ApiRequest) -> Result<HandlerResponse, Failure> {
     let RenewRequest { csr_pem } = call.json()?;
     let node = match &call.by {
         Principal::Node(node) | Principal::ExpiredNode(node) => node,
@@ -68,7 +68,7 @@ pub(super) fn renew(call: &Call) -> Result<Answer, Failure> {
         | Principal::Token { .. }
         | Principal::Operator { .. } => {
             let text = format!("{} has no node certificate to renew", call.by);
-            return Err(Failure::new(Kind::Forbidden, "forbidden", text));
+            return Err(Failure::new(FailureKind::Forbidden, "forbidden", text));
         }
     };
     let key = CsrKey::from_pem(&csr_pem)?;
@@ -78,59 +78,59 @@ pub(super) fn renew(call: &Call) -> Result<Answer, Failure> {
         let text = format!("the key is another one than node {node} enrolled with");
         return Err(Failure::field("csr_pem", text));
     }
-    call.server.attempt_limits.take_issue(&format!("node {node}"), renewals(call, &state, node))?;
+    call.server.attempt_limits.take_issue(&format!("node {node}"), renewal_allowance(call, &state, node))?;
     let id = state.node_id(node).ok_or_else(Failure::not_initialised)?;
     let leaf = sign(call, &state, &id, &key)?;
     tracing::info!(%node, serial = leaf.serial, "a node renewed its certificate");
-    leaf_answer(&state, &leaf)
+    leaf_response(&state, &leaf)
 }
 
-pub(super) async fn issue(call: &Call) -> Result<Answer, Failure> {
+pub(super) async fn issue(call: &ApiRequest) -> Result<HandlerResponse, Failure> {
     let IssueRequest { service, csr_pem } = call.json()?;
-    let node = own(call)?;
+    let node = calling_node(call)?;
     // Use the latest state. A partitioned server must not certify something that has since been
     // removed, and a lagging server must not reject something that was just registered.
     call.server.node.linearizable(ENROL_FRESH_MAX).await?;
     let state = call.server.node.state();
     let known = state.nodes.get(&node).ok_or_else(|| Failure::not_found("node", &node))?;
-    if known.key != key_of(call)? {
+    if known.key != caller_key(call)? {
         let text = format!("node {node} is not enrolled with the key of this certificate");
-        return Err(Failure::new(Kind::Forbidden, "forbidden", text));
+        return Err(Failure::new(FailureKind::Forbidden, "forbidden", text));
     }
     let hosts = state.services.get(&service).is_some_and(|of| of.instances.contains_key(&node));
     if !hosts {
         let text = format!("node {node} has registered no instance of service {service}");
-        return Err(Failure::new(Kind::Forbidden, "not_registered", text));
+        return Err(Failure::new(FailureKind::Forbidden, "not_registered", text));
     }
     if !known.policy.allows(&service) {
         let text = format!("the node policy of {node} does not allow service {service}");
-        return Err(Failure::new(Kind::Forbidden, "node_policy", text));
+        return Err(Failure::new(FailureKind::Forbidden, "node_policy", text));
     }
     let key = CsrKey::from_pem(&csr_pem)?;
     call.server
         .attempt_limits
-        .take_issue(&format!("node {node}"), renewals(call, &state, &node))?;
+        .take_issue(&format!("node {node}"), renewal_allowance(call, &state, &node))?;
     let id = state.service_id(&service).ok_or_else(Failure::not_initialised)?;
-    let leaf = sign_on(call, &state, Some(&known.key), (&id, &key))?;
+    let leaf = sign_for_holder(call, &state, Some(&known.key), (&id, &key))?;
     tracing::info!(%node, %service, serial = leaf.serial, "issued a certificate");
-    leaf_answer(&state, &leaf)
+    leaf_response(&state, &leaf)
 }
 
 /// Rejects a client that does not present the secret of token `id`. Expiry, use count and scope are
 /// checked when the token is used.
-pub(super) async fn check_token(call: &Call, id: &TokenId, secret: &str) -> Result<(), Failure> {
+pub(super) async fn check_token(call: &ApiRequest, id: &TokenId, secret: &str) -> Result<(), Failure> {
     let (node, budgets, address) = (&call.server.node, &call.server.attempt_limits, call.address());
     let secret = tokens::secret_hash(secret);
     let is_right = || secret.is_some_and(|s| tokens::is_secret_of(&node.state(), id, &s));
     if is_right() {
-        return budgets.may_try(address);
+        return budgets.check_not_locked_out(address);
     }
     budgets.take_guess(address)?;
     // A token that was just created may not have reached this server yet.
     node.linearizable(ENROL_FRESH_MAX).await?;
     match is_right() {
         true => {
-            budgets.give_back(address);
+            budgets.refund_guess(address);
             Ok(())
         }
         false => Err(Rejected::TokenInvalid.into()),
@@ -140,7 +140,7 @@ pub(super) async fn check_token(call: &Call, id: &TokenId, secret: &str) -> Resu
 /// Consumes the join token `id` with the command that `kind` builds from the hash of the presented
 /// secret. A rejected token or a malformed secret counts as a failed attempt.
 pub(super) async fn use_token(
-    call: &Call, id: &TokenId, secret: &str, kind: impl FnOnce(KeyHash) -> CommandKind,
+    call: &ApiRequest, id: &TokenId, secret: &str, kind: impl FnOnce(KeyHash) -> CommandKind,
 ) -> Result<Outcome, Failure> {
     let (budgets, address) = (&call.server.attempt_limits, call.address());
     let Some(secret) = tokens::secret_hash(secret) else {
@@ -149,7 +149,7 @@ pub(super) async fn use_token(
     };
     let is_right = tokens::is_secret_of(&call.server.node.state(), id, &secret);
     match is_right {
-        true => budgets.may_try(address)?,
+        true => budgets.check_not_locked_out(address)?,
         false => budgets.take_guess(address)?,
     }
     let outcome = call.propose_by(Principal::Anonymous, kind(secret)).await;
@@ -166,7 +166,7 @@ pub(super) async fn use_token(
         // Count the failure afterwards. If the limit is already reached, the client is locked out
         // anyway.
         (true, true) => drop(budgets.take_guess(address)),
-        (false, false) => budgets.give_back(address),
+        (false, false) => budgets.refund_guess(address),
         (true, false) | (false, true) => {}
     }
     Ok(outcome?)
@@ -175,7 +175,7 @@ pub(super) async fn use_token(
 /// Waits until this server, which may be a follower, has applied `revision`, because the client
 /// that it just admitted will be back shortly. A timeout is not reported here; later requests
 /// reveal it.
-pub(super) async fn catch_up(call: &Call, revision: Revision) {
+pub(super) async fn catch_up(call: &ApiRequest, revision: Revision) {
     let mut changed = call.server.node.changed();
     // Cancel safe. A timeout or a shutdown shows up in later requests.
     let _ = timeout(ENROL_FRESH_MAX, changed.wait_for(|now| *now >= revision)).await;
@@ -184,24 +184,24 @@ pub(super) async fn catch_up(call: &Call, revision: Revision) {
 /// Returns how many extra certificates `node` may request per minute for its instances: one per
 /// instance at startup, plus renewals, which start after a quarter of the lifetime if the lifetime
 /// is short.
-fn renewals(call: &Call, state: &MeshState, node: &NodeName) -> usize {
+fn renewal_allowance(call: &ApiRequest, state: &MeshState, node: &NodeName) -> usize {
     let life = call.server.leaf_ttl.as_secs().max(1);
     let each = 1 + usize::try_from(240_u64.div_ceil(life)).unwrap_or(usize::MAX);
     state.instances_on(node).count().saturating_mul(each)
 }
 
 /// Returns the key of the caller's certificate.
-fn key_of(call: &Call) -> Result<KeyHash, Failure> {
+fn caller_key(call: &ApiRequest) -> Result<KeyHash, Failure> {
     let identity = call.peer.as_ref().and_then(|peer| peer.identity.as_ref());
     identity
         .map(|identity| identity.key)
-        .ok_or_else(|| Failure::new(Kind::Unauthenticated, "unauthenticated", "no certificate"))
+        .ok_or_else(|| Failure::new(FailureKind::Unauthenticated, "unauthenticated", "no certificate"))
 }
 
 /// Refuses to sign while this host's clock is skewed, because peers would see the certificate as
 /// not yet valid or as expired.
-pub(super) fn check_clock(call: &Call) -> Result<(), Failure> {
-    let Some(off_ms) = call.server.clock_skew.too_far() else { return Ok(()) };
+pub(super) fn check_clock(call: &ApiRequest) -> Result<(), Failure> {
+    let Some(off_ms) = call.server.clock_skew.excessive_ms() else { return Ok(()) };
     let (seconds, how) =
         (off_ms.unsigned_abs() / 1000, if off_ms > 0 { "ahead" } else { "behind" });
     let text = format!(
@@ -209,20 +209,20 @@ pub(super) fn check_clock(call: &Call) -> Result<(), Failure> {
          right, and ask another server meanwhile",
         call.server.node.name()
     );
-    Err(Failure::new(Kind::Unavailable, "clock_off", text))
+    Err(Failure::new(FailureKind::Unavailable, "clock_off", text))
 }
 
 /// Signs a leaf certificate for `id` and `key`.
 pub(super) fn sign(
-    call: &Call, state: &MeshState, id: &SpiffeId, key: &CsrKey,
+    call: &ApiRequest, state: &MeshState, id: &SpiffeId, key: &CsrKey,
 ) -> Result<Leaf, Failure> {
     let holder = (id.issuer_role() == Some(CaRole::Node)).then(|| key.hash());
-    sign_on(call, state, holder.as_ref(), (id, key))
+    sign_for_holder(call, state, holder.as_ref(), (id, key))
 }
 
 /// Signs a leaf certificate for an identity on the node that enrolled with the key `holder`.
-fn sign_on(
-    call: &Call, state: &MeshState, holder: Option<&KeyHash>, (id, key): (&SpiffeId, &CsrKey),
+fn sign_for_holder(
+    call: &ApiRequest, state: &MeshState, holder: Option<&KeyHash>, (id, key): (&SpiffeId, &CsrKey),
 ) -> Result<Leaf, Failure> {
     check_clock(call)?;
     let issuer = call.server.credentials.issuer(state)?;
@@ -236,12 +236,12 @@ fn sign_on(
     Ok(leaf)
 }
 
-pub(super) fn leaf_answer(state: &MeshState, leaf: &Leaf) -> Result<Answer, Failure> {
-    let answer = LeafAnswer {
+pub(super) fn leaf_response(state: &MeshState, leaf: &Leaf) -> Result<HandlerResponse, Failure> {
+    let answer = LeafResponse {
         id: leaf.id.clone(),
         chain_pem: leaf.pem(),
         roots_pem: roots_pem(state),
         expires_at: leaf.not_after,
     };
-    Answer::json(&answer, state.revision)
+    HandlerResponse::json(&answer, state.revision)
 }

@@ -7,11 +7,11 @@ use mesh_core::name::RequestId;
 use mesh_raft::{BackupError, ProposeError, ReadError};
 
 use crate::ca::{CsrError, IssueError, StageError};
-use crate::credentials::NoIssuer;
+use crate::credentials::IssuerError;
 
 /// The class of an API error, which determines its HTTP status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum FailureKind {
     /// The request is invalid.
     Invalid,
     /// The caller is not authenticated.
@@ -38,7 +38,7 @@ pub(super) enum Kind {
     Internal,
 }
 
-impl Kind {
+impl FailureKind {
     pub(super) fn status(self) -> StatusCode {
         match self {
             Self::Invalid => StatusCode::BAD_REQUEST,
@@ -60,7 +60,7 @@ impl Kind {
 /// The error that an API request failed with.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Failure {
-    pub(super) kind: Kind,
+    pub(super) kind: FailureKind,
     /// A stable, machine-readable error code.
     pub(super) code: &'static str,
     /// A human-readable message.
@@ -72,7 +72,7 @@ pub(super) struct Failure {
 }
 
 impl Failure {
-    pub(super) fn new(kind: Kind, code: &'static str, message: impl Into<String>) -> Self {
+    pub(super) fn new(kind: FailureKind, code: &'static str, message: impl Into<String>) -> Self {
         Self { kind, code, message: message.into(), field: None, retry_after: None }
     }
 
@@ -84,7 +84,7 @@ impl Failure {
     /// Creates an error for an invalid request field.
     pub(super) fn field(field: &str, message: impl Into<String>) -> Self {
         let field = Some(field.to_owned());
-        Self { field, ..Self::new(Kind::Invalid, "invalid", message) }
+        Self { field, ..Self::new(FailureKind::Invalid, "invalid", message) }
     }
 
     pub(super) fn not_found(what: &str, name: impl std::fmt::Display) -> Self {
@@ -92,7 +92,7 @@ impl Failure {
         if matches!(what, "node" | "server" | "service") {
             text.push_str(&format!(": `mesh {what}s` lists all"));
         }
-        Self::new(Kind::NotFound, "not_found", text)
+        Self::new(FailureKind::NotFound, "not_found", text)
     }
 
     /// Logs an internal error and returns a response that reveals no details.
@@ -100,7 +100,7 @@ impl Failure {
         let error = mesh_net::telemetry::Chain(error);
         tracing::error!(%error, "a request failed");
         let message = "the server failed; its log says why, by the request id";
-        Self::new(Kind::Internal, "internal", message)
+        Self::new(FailureKind::Internal, "internal", message)
     }
 
     pub(super) fn not_initialised() -> Self {
@@ -111,18 +111,18 @@ impl Failure {
         let Self { kind, code, message: why, field: _, retry_after: _ } = self;
         let (route, request_id) = (spec.path, request_id.as_str());
         match kind {
-            Kind::Unknown | Kind::Internal => {
+            FailureKind::Unknown | FailureKind::Internal => {
                 tracing::error!(route, request_id, code, why, "a request failed");
             }
-            Kind::Unauthenticated | Kind::Forbidden | Kind::TooMany | Kind::Unavailable => {
+            FailureKind::Unauthenticated | FailureKind::Forbidden | FailureKind::TooMany | FailureKind::Unavailable => {
                 tracing::info!(route, request_id, code, why, "a request was refused");
             }
-            Kind::Invalid
-            | Kind::NotFound
-            | Kind::Method
-            | Kind::Slow
-            | Kind::Conflict
-            | Kind::TooLarge => {
+            FailureKind::Invalid
+            | FailureKind::NotFound
+            | FailureKind::Method
+            | FailureKind::Slow
+            | FailureKind::Conflict
+            | FailureKind::TooLarge => {
                 tracing::debug!(route, request_id, code, why, "a request was refused");
             }
         }
@@ -133,12 +133,12 @@ impl From<ProposeError> for Failure {
     fn from(error: ProposeError) -> Self {
         let (kind, code) = match error {
             ProposeError::NoLeader(_) | ProposeError::Unavailable(_) => {
-                (Kind::Unavailable, "no_leader")
+                (FailureKind::Unavailable, "no_leader")
             }
-            ProposeError::TooLarge { .. } => (Kind::TooLarge, "too_large"),
+            ProposeError::TooLarge { .. } => (FailureKind::TooLarge, "too_large"),
             ProposeError::Rejected(why) => return why.into(),
             // `Unknown`, and the safe assumption for any variant added later.
-            _ => (Kind::Unknown, "outcome_unknown"),
+            _ => (FailureKind::Unknown, "outcome_unknown"),
         };
         Self::new(kind, code, error.to_string())
     }
@@ -147,25 +147,25 @@ impl From<ProposeError> for Failure {
 impl From<Rejected> for Failure {
     fn from(why: Rejected) -> Self {
         let (kind, code) = match &why {
-            Rejected::Initialised(_) => (Kind::Conflict, "initialised"),
-            Rejected::NotInitialised => (Kind::Unavailable, "not_initialised"),
-            Rejected::NotFound { .. } => (Kind::NotFound, "not_found"),
-            Rejected::Exists { .. } => (Kind::Conflict, "exists"),
-            Rejected::TokenInvalid => (Kind::Unauthenticated, "token_invalid"),
-            Rejected::TokenExpired(_) => (Kind::Forbidden, "token_expired"),
-            Rejected::TokenUsed(_) => (Kind::Forbidden, "token_used"),
-            Rejected::TokenScope { .. } => (Kind::Forbidden, "token_scope"),
-            Rejected::NodePolicy { .. } => (Kind::Forbidden, "node_policy"),
-            Rejected::Instance(_) => (Kind::Invalid, "invalid"),
-            Rejected::Conflict { .. } => (Kind::Conflict, "conflict"),
-            Rejected::OnTrial { .. } => (Kind::Conflict, "on_trial"),
-            Rejected::Policy(_) => (Kind::Invalid, "policy_invalid"),
-            Rejected::TooMany { .. } => (Kind::Conflict, "too_many"),
-            Rejected::Restore(_) => (Kind::Invalid, "restore"),
-            Rejected::Rotation(_) => (Kind::Conflict, "ca_rotation"),
-            Rejected::Forbidden { .. } => (Kind::Forbidden, "forbidden"),
+            Rejected::Initialised(_) => (FailureKind::Conflict, "initialised"),
+            Rejected::NotInitialised => (FailureKind::Unavailable, "not_initialised"),
+            Rejected::NotFound { .. } => (FailureKind::NotFound, "not_found"),
+            Rejected::Exists { .. } => (FailureKind::Conflict, "exists"),
+            Rejected::TokenInvalid => (FailureKind::Unauthenticated, "token_invalid"),
+            Rejected::TokenExpired(_) => (FailureKind::Forbidden, "token_expired"),
+            Rejected::TokenUsed(_) => (FailureKind::Forbidden, "token_used"),
+            Rejected::TokenScope { .. } => (FailureKind::Forbidden, "token_scope"),
+            Rejected::NodePolicy { .. } => (FailureKind::Forbidden, "node_policy"),
+            Rejected::Instance(_) => (FailureKind::Invalid, "invalid"),
+            Rejected::Conflict { .. } => (FailureKind::Conflict, "conflict"),
+            Rejected::OnTrial { .. } => (FailureKind::Conflict, "on_trial"),
+            Rejected::Policy(_) => (FailureKind::Invalid, "policy_invalid"),
+            Rejected::TooMany { .. } => (FailureKind::Conflict, "too_many"),
+            Rejected::Restore(_) => (FailureKind::Invalid, "restore"),
+            Rejected::Rotation(_) => (FailureKind::Conflict, "ca_rotation"),
+            Rejected::Forbidden { .. } => (FailureKind::Forbidden, "forbidden"),
             Rejected::FeatureLevel { .. } | Rejected::ServerBehind { .. } => {
-                (Kind::Conflict, "feature_level")
+                (FailureKind::Conflict, "feature_level")
             }
         };
         Self::new(kind, code, why.to_string())
@@ -178,7 +178,7 @@ impl From<ReadError> for Failure {
             ReadError::Behind(_) => "behind",
             _ => "no_leader",
         };
-        Self::new(Kind::Unavailable, code, error.to_string())
+        Self::new(FailureKind::Unavailable, code, error.to_string())
     }
 }
 
@@ -199,22 +199,22 @@ impl From<StageError> for Failure {
         match error {
             StageError::NotInitialised => Self::not_initialised(),
             StageError::Import(_) => Self::field("cert_pem", error.to_string()),
-            StageError::NoRequest => Self::new(Kind::Conflict, "ca_rotation", error.to_string()),
+            StageError::NoRequest => Self::new(FailureKind::Conflict, "ca_rotation", error.to_string()),
             // The fault lies with the imported certificate, or with what the mesh could issue from
             // it.
             StageError::Trial { .. } => {
-                Self::new(Kind::Conflict, "ca_rotation", mesh_net::tls::describe(&error))
+                Self::new(FailureKind::Conflict, "ca_rotation", mesh_net::tls::describe(&error))
             }
             StageError::Ca(_) | StageError::Issue(_) => Self::internal(&error),
         }
     }
 }
 
-impl From<NoIssuer> for Failure {
-    fn from(error: NoIssuer) -> Self {
+impl From<IssuerError> for Failure {
+    fn from(error: IssuerError) -> Self {
         match error {
-            NoIssuer::NotInitialised => Self::not_initialised(),
-            NoIssuer::Ca(error) => Self::internal(&error),
+            IssuerError::NotInitialised => Self::not_initialised(),
+            IssuerError::Ca(error) => Self::internal(&error),
         }
     }
 }
@@ -223,8 +223,8 @@ impl From<BackupError> for Failure {
     fn from(error: BackupError) -> Self {
         let text = mesh_net::tls::describe(&error);
         match error {
-            BackupError::TooLarge { .. } => Self::new(Kind::TooLarge, "too_large", text),
-            _ => Self::new(Kind::Invalid, "restore", text),
+            BackupError::TooLarge { .. } => Self::new(FailureKind::TooLarge, "too_large", text),
+            _ => Self::new(FailureKind::Invalid, "restore", text),
         }
     }
 }

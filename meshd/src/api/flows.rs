@@ -9,48 +9,48 @@ use mesh_core::trust::{Principal, Role};
 use mesh_net::clock;
 use tokio::runtime::{Handle, RuntimeFlavor};
 
-use super::Answer;
+use super::HandlerResponse;
 use super::error::Failure;
-use super::request::Call;
-use crate::flows::Asked;
+use super::request::ApiRequest;
+use crate::flows::FlowQuery;
 
 /// The default look-back period of a flow query.
 const FLOWS_SINCE: Duration = Duration::from_secs(300);
 
-pub(super) fn flows(call: &Call) -> Result<Answer, Failure> {
+pub(super) fn flows(call: &ApiRequest) -> Result<HandlerResponse, Failure> {
     let refused = |key: &FlowKey| matches!(key.verdict, Verdict::Denied | Verdict::Limited);
     let wanted = |key: &FlowKey| !call.query.denied || refused(key);
-    let asked = asked(call, |key| wanted(key) && shows(call, key));
-    let flows = aside(|| call.server.flows.flows(&asked, clock::now()));
-    Answer::json(&flows, call.server.node.state().revision)
+    let asked = build_flow_query(call, |key| wanted(key) && is_visible(call, key));
+    let flows = run_blocking(|| call.server.flows.flows(&asked, clock::now()));
+    HandlerResponse::json(&flows, call.server.node.state().revision)
 }
 
-pub(super) fn edges(call: &Call) -> Result<Answer, Failure> {
+pub(super) fn edges(call: &ApiRequest) -> Result<HandlerResponse, Failure> {
     if call.query.series && call.query.service.is_none() {
         let text = "a series is of one service, expected ?service=NAME too";
         return Err(Failure::field("service", text));
     }
-    let asked = asked(call, |key| shows(call, key));
-    let edges = aside(|| call.server.flows.edges(&asked, clock::now()));
-    Answer::json(&edges, call.server.node.state().revision)
+    let asked = build_flow_query(call, |key| is_visible(call, key));
+    let edges = run_blocking(|| call.server.flows.edges(&asked, clock::now()));
+    HandlerResponse::json(&edges, call.server.node.state().revision)
 }
 
 /// Runs slow work without blocking other tasks, because this server may be the Raft leader.
-fn aside<T>(work: impl FnOnce() -> T) -> T {
+fn run_blocking<T>(work: impl FnOnce() -> T) -> T {
     match Handle::current().runtime_flavor() {
         RuntimeFlavor::MultiThread => tokio::task::block_in_place(work),
         _ => work(),
     }
 }
 
-fn asked<F: Fn(&FlowKey) -> bool>(call: &Call, shows: F) -> Asked<F> {
+fn build_flow_query<F: Fn(&FlowKey) -> bool>(call: &ApiRequest, shows: F) -> FlowQuery<F> {
     let since: Duration = call.query.since.unwrap_or(FLOWS_SINCE);
     let since_ms = u64::try_from(since.as_millis()).unwrap_or(u64::MAX);
-    Asked { since_ms, shows, series: call.query.series }
+    FlowQuery { since_ms, shows, series: call.query.series }
 }
 
 /// Returns whether a flow involves the requested service and the caller may see it.
-fn shows(call: &Call, key: &FlowKey) -> bool {
+fn is_visible(call: &ApiRequest, key: &FlowKey) -> bool {
     let ends = [&key.src, &key.dst];
     let asked = call.query.service.as_ref();
     asked.is_none_or(|service| ends.contains(&&service.to_string())) && may_see(&call.by, ends)

@@ -18,7 +18,7 @@ use mesh_core::identity::CaRole;
 use mesh_net::listeners::{Listeners, Listening};
 use mesh_net::tasks::Stop;
 use mesh_net::tls::{ClientAuth, Resolver, SvidSource, TrustStore, describe, server_config};
-use mesh_net::write_batch::Gathered;
+use mesh_net::write_batch::CoalescingStream;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
@@ -41,9 +41,9 @@ const HANDSHAKE_WAIT_MAX: Duration = Duration::from_millis(1_500);
 const HEADER_MAX: Duration = Duration::from_secs(10);
 /// Clients without a certificate may hold at most one in this many connections, so that agents
 /// always find a slot.
-const STRANGERS_SHARE: usize = 4;
+const ANONYMOUS_SHARE: usize = 4;
 /// A connection without a certificate is closed after this long without a request.
-const STRANGER_REST: Duration = Duration::from_secs(60);
+const ANONYMOUS_IDLE_MAX: Duration = Duration::from_secs(60);
 const PING_EVERY: Duration = Duration::from_secs(20);
 const PONG_MAX: Duration = Duration::from_secs(5);
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
@@ -69,7 +69,7 @@ impl Listener {
         address: SocketAddr, listeners: &Listeners, identity: &Arc<SvidSource>,
         trust: &Arc<TrustStore>, connections_max: usize,
     ) -> Result<Self, ListenError> {
-        let auth = ClientAuth::Optional { roles: &CALLERS, allow_expired: true };
+        let auth = ClientAuth::Optional { roles: &ACCEPTED_ROLES, allow_expired: true };
         let identity = Resolver::One(Arc::clone(identity));
         let config = server_config(identity, Arc::clone(trust), auth, &[H2, HTTP1])?;
         let failed = |source| ListenError::Bind { what: "api", address, source };
@@ -95,7 +95,7 @@ pub(crate) async fn serve(
         server: Arc::clone(&server),
         acceptor,
         handshakes: Semaphore::new(HANDSHAKES_AT_ONCE),
-        unauthenticated: Semaphore::new((connections_max / STRANGERS_SHARE).max(1)),
+        unauthenticated: Semaphore::new((connections_max / ANONYMOUS_SHARE).max(1)),
         routes: router(&server),
         draining: draining.clone(),
     });
@@ -124,7 +124,7 @@ pub(crate) async fn serve(
         gauge.inc();
         connections.spawn(async move {
             let _permit = permit;
-            if let Err(why) = connection(stream, address, &shared).await {
+            if let Err(why) = serve_api_connection(stream, address, &shared).await {
                 tracing::debug!(%address, why, "a connection to the API ended");
             }
             gauge.dec();
@@ -152,13 +152,13 @@ struct ListenerShared {
     draining: CancellationToken,
 }
 
-async fn connection(
+async fn serve_api_connection(
     stream: TcpStream, address: SocketAddr, shared: &ListenerShared,
 ) -> Result<(), String> {
     let ListenerShared { server, acceptor, handshakes, unauthenticated, routes, draining } = shared;
     stream.set_nodelay(true).map_err(|e| describe(&e))?;
-    let refused = |why: &str| server.events.refused(address, why);
-    let stream = shake_hands(stream, acceptor, handshakes, refused).await?;
+    let refused = |why: &str| server.events.record_certificate_rejection(address, why);
+    let stream = tls_handshake(stream, acceptor, handshakes, refused).await?;
     let identity = server.node.trust().peer(stream.get_ref().1.peer_certificates());
     let identity = identity.map_err(|e| describe(&e))?;
     let denied = identity
@@ -178,20 +178,20 @@ async fn connection(
     };
     let peer = Peer { address, identity };
     let asked = AtomicUsize::new(0);
-    let builder = builder(&stream);
+    let builder = connection_builder(&stream);
     let answer = service_fn(|request: Request<Incoming>| {
         asked.fetch_add(1, Ordering::Relaxed);
         let mut request = request.map(Body::new);
         request.extensions_mut().insert(peer.clone());
         routes.clone().oneshot(request)
     });
-    let connection = builder.serve_connection(TokioIo::new(Gathered::new(stream)), answer);
+    let connection = builder.serve_connection(TokioIo::new(CoalescingStream::new(stream)), answer);
     tokio::pin!(connection);
     // After the signal the connection is polled further, not dropped.
     tokio::select! {
         ended = connection.as_mut() => return ended.map_err(|e| describe(&*e)),
         () = draining.cancelled() => {}
-        () = rested(&asked), if !is_known => {}
+        () = wait_until_idle(&asked), if !is_known => {}
     }
     // In-flight requests run to completion.
     connection.as_mut().graceful_shutdown();
@@ -200,10 +200,10 @@ async fn connection(
 
 /// Waits until the request counter `asked` has not changed for `ANONYMOUS_IDLE_MAX`. This is needed
 /// because pings alone also keep a connection open.
-async fn rested(asked: &AtomicUsize) {
+async fn wait_until_idle(asked: &AtomicUsize) {
     let mut before = 0;
     loop {
-        sleep(STRANGER_REST).await;
+        sleep(ANONYMOUS_IDLE_MAX).await;
         let now = asked.load(Ordering::Relaxed);
         if now == before {
             return;
@@ -215,7 +215,7 @@ async fn rested(asked: &AtomicUsize) {
 /// Performs the TLS handshake once a permit is available. Concurrency is limited so that each
 /// handshake finishes quickly; if all started at once, all might time out and be retried. `refused`
 /// is called for an invalid certificate.
-async fn shake_hands(
+async fn tls_handshake(
     stream: TcpStream, acceptor: &TlsAcceptor, handshakes: &Semaphore, refused: impl Fn(&str),
 ) -> Result<TlsStream<TcpStream>, String> {
     let turn = timeout(HANDSHAKE_WAIT_MAX, handshakes.acquire()).await;
@@ -242,7 +242,7 @@ async fn shake_hands(
 
 /// Returns a builder for the protocol that ALPN negotiated, with limits for unauthenticated
 /// clients. The defaults of hyper assume trusted clients.
-fn builder(stream: &TlsStream<TcpStream>) -> Builder<TokioExecutor> {
+fn connection_builder(stream: &TlsStream<TcpStream>) -> Builder<TokioExecutor> {
     let is_h2 = stream.get_ref().1.alpn_protocol() == Some(H2);
     let mut builder = Builder::new(TokioExecutor::new());
     builder
@@ -270,6 +270,6 @@ fn builder(stream: &TlsStream<TcpStream>) -> Builder<TokioExecutor> {
 
 /// The certificate roles that the API accepts. A service certificate is authenticated but has no
 /// permissions yet.
-const CALLERS: [CaRole; 4] = CaRole::ALL;
+const ACCEPTED_ROLES: [CaRole; 4] = CaRole::ALL;
 const H2: &[u8] = b"h2";
 const HTTP1: &[u8] = b"http/1.1";

@@ -13,12 +13,12 @@ use mesh_core::time::UnixMillis;
 use mesh_core::trust::{Login, Principal};
 use mesh_net::clock;
 
-use super::Answer;
-use super::auth::refused;
-use super::enrol::{catch_up, check_clock, leaf_answer};
+use super::HandlerResponse;
+use super::auth::access_denied;
+use super::enrol::{catch_up, check_clock, leaf_response};
 use super::error::Failure;
 use super::read::mesh;
-use super::request::Call;
+use super::request::ApiRequest;
 use crate::ca::{CsrKey, Leaf};
 
 /// The minimum lifetime of an operator's certificate.
@@ -26,7 +26,7 @@ const LOGIN_SECONDS_MIN: u64 = 60;
 
 /// Issues an operator certificate. It is signed first and becomes usable once the login is
 /// recorded.
-pub(super) async fn login(call: &Call) -> Result<Answer, Failure> {
+pub(super) async fn login(call: &ApiRequest) -> Result<HandlerResponse, Failure> {
     check_clock(call)?;
     let LoginRequest { operator, ttl_seconds, csr_pem } = call.json()?;
     let most = LOGIN_MS_MAX / 1000;
@@ -35,13 +35,13 @@ pub(super) async fn login(call: &Call) -> Result<Answer, Failure> {
         return Err(Failure::field("ttl_seconds", text));
     }
     let Principal::Token { id: token, role } = &call.by else {
-        return Err(refused(&call.by, call.spec.permission));
+        return Err(access_denied(&call.by, call.spec.permission));
     };
     let key = CsrKey::from_pem(&csr_pem)?;
     call.server.attempt_limits.take_issue(&format!("token {token}"), 0)?;
     let (state, now) = (call.server.node.state(), clock::now());
     let id = SpiffeId::operator(&mesh(&state)?.trust_domain, &operator);
-    let life = life(&state, token, ttl_seconds * 1000, now);
+    let life = login_lifetime(&state, token, ttl_seconds * 1000, now);
     let leaf = call.server.credentials.issuer(&state)?.issue(&id, &key, life, now)?;
     call.server.metrics.issued(CaRole::Operator);
     let Leaf { serial, key, not_after: expires_at, .. } = leaf.clone();
@@ -50,11 +50,11 @@ pub(super) async fn login(call: &Call) -> Result<Answer, Failure> {
     let revision = call.propose(CommandKind::LogIn1(login)).await?.revision()?;
     catch_up(call, revision).await;
     tracing::info!(%id, by = %call.by, serial = leaf.serial, "an operator logged in");
-    leaf_answer(&state, &leaf)
+    leaf_response(&state, &leaf)
 }
 
 /// Returns the requested lifetime, capped at the remaining lifetime of the token.
-fn life(state: &MeshState, token: &TokenId, asked_ms: u64, now: UnixMillis) -> Duration {
+fn login_lifetime(state: &MeshState, token: &TokenId, asked_ms: u64, now: UnixMillis) -> Duration {
     let end = state.tokens.get(token).map(|token| token.expires_at);
     let left = end.map_or(asked_ms, |end| end.since(now).min(asked_ms));
     // A token that is about to expire yields a certificate and a login record with the same short

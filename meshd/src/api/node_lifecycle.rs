@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mesh_core::api::{DrainRequest, NodesWritten, PruneRequest};
+use mesh_core::api::{DrainRequest, NodesWriteResponse, PruneRequest};
 use mesh_core::catalog::{Liveness, Node};
 use mesh_core::command::{AcceptLoss1, CommandKind, DrainNode1, ForgetNodes1};
 use mesh_core::limits::FORGET_LEAST_MS;
@@ -11,29 +11,29 @@ use mesh_core::state::MeshState;
 use mesh_core::time::UnixMillis;
 use mesh_net::clock;
 
-use super::Answer;
+use super::HandlerResponse;
 use super::error::Failure;
 use super::nodes::{REASON_BYTES_MAX, check_text, write};
-use super::request::Call;
+use super::request::ApiRequest;
 use crate::liveness::FORGET_BATCH;
 
 pub(super) const NODES_FRESH_MAX: Duration = Duration::from_secs(5);
 
-pub(super) async fn drain(call: &Call) -> Result<Answer, Failure> {
+pub(super) async fn drain(call: &ApiRequest) -> Result<HandlerResponse, Failure> {
     let DrainRequest { drained, reason } = call.json()?;
     check_text("reason", &reason, REASON_BYTES_MAX)?;
     let drain = DrainNode1 { node: call.name()?, reason: drained.then_some(reason) };
     write(call, CommandKind::DrainNode1(drain)).await
 }
 
-pub(super) async fn accept_loss(call: &Call) -> Result<Answer, Failure> {
+pub(super) async fn accept_loss(call: &ApiRequest) -> Result<HandlerResponse, Failure> {
     call.server.node.linearizable(NODES_FRESH_MAX).await?;
     let state = call.server.node.state();
-    let nodes = those(&state, |node| node.liveness == Liveness::Suspect);
-    propose(call, &state, nodes, |nodes| CommandKind::AcceptLoss1(AcceptLoss1 { nodes })).await
+    let nodes = nodes_matching(&state, |node| node.liveness == Liveness::Suspect);
+    propose_in_batches(call, &state, nodes, |nodes| CommandKind::AcceptLoss1(AcceptLoss1 { nodes })).await
 }
 
-pub(super) async fn prune(call: &Call) -> Result<Answer, Failure> {
+pub(super) async fn prune(call: &ApiRequest) -> Result<HandlerResponse, Failure> {
     let PruneRequest { silent_seconds, dry_run } = call.json()?;
     let least = FORGET_LEAST_MS / 1000;
     if silent_seconds < least {
@@ -48,27 +48,27 @@ pub(super) async fn prune(call: &Call) -> Result<Answer, Failure> {
     let silent = silent_seconds.saturating_mul(1000);
     let seen_until = UnixMillis(clock::now().0.saturating_sub(silent));
     let is_old = |node: &Node| node.liveness == Liveness::Gone && node.last_seen <= seen_until;
-    let nodes = those(&state, is_old);
+    let nodes = nodes_matching(&state, is_old);
     if dry_run {
-        return Answer::json(&NodesWritten { nodes, revision: state.revision }, state.revision);
+        return HandlerResponse::json(&NodesWriteResponse { nodes, revision: state.revision }, state.revision);
     }
     let kind = |nodes| ForgetNodes1 { nodes, seen_until, enrolment: true };
-    propose(call, &state, nodes, |nodes| CommandKind::ForgetNodes1(kind(nodes))).await
+    propose_in_batches(call, &state, nodes, |nodes| CommandKind::ForgetNodes1(kind(nodes))).await
 }
 
-fn those(state: &MeshState, are: impl Fn(&Node) -> bool) -> Vec<NodeName> {
+fn nodes_matching(state: &MeshState, are: impl Fn(&Node) -> bool) -> Vec<NodeName> {
     state.nodes.values().filter(|node| are(node)).map(|node| node.name.clone()).collect()
 }
 
 /// Proposes the command in batches of nodes, and writes nothing if there are none. A request that
 /// is interrupted between batches must be repeated.
-async fn propose(
-    call: &Call, state: &MeshState, nodes: Vec<NodeName>,
+async fn propose_in_batches(
+    call: &ApiRequest, state: &MeshState, nodes: Vec<NodeName>,
     kind: impl Fn(Vec<NodeName>) -> CommandKind,
-) -> Result<Answer, Failure> {
+) -> Result<HandlerResponse, Failure> {
     let mut revision = state.revision;
     for batch in nodes.chunks(FORGET_BATCH) {
         revision = call.propose(kind(batch.to_vec())).await?.revision()?;
     }
-    Answer::json(&NodesWritten { nodes, revision }, revision)
+    HandlerResponse::json(&NodesWriteResponse { nodes, revision }, revision)
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use mesh_core::api::{AddressRequest, RevokeRequest, SyncRequest, Written};
+use mesh_core::api::{AddressRequest, RevokeRequest, SyncRequest, WriteResponse};
 use mesh_core::catalog::{InstanceSpec, NodePolicy};
 use mesh_core::command::{CommandKind, SetNodeAddress1, SyncInstances1};
 use mesh_core::limits::INSTANCES_PER_NODE_MAX;
@@ -12,9 +12,9 @@ use mesh_core::state::MeshState;
 use mesh_core::trust::{Principal, Revocation, Revoked, serial_prefix};
 use mesh_net::{clock, msgpack};
 
-use super::Answer;
-use super::error::{Failure, Kind};
-use super::request::Call;
+use super::HandlerResponse;
+use super::error::{Failure, FailureKind};
+use super::request::ApiRequest;
 
 pub(super) const REASON_BYTES_MAX: usize = 256;
 /// The total size of one node's instances: 4 KiB each at the maximum instance count.
@@ -24,14 +24,14 @@ const NODE_BYTES_MAX: usize = 4 << 20;
 const SERIAL_CHARS_MAX: usize = 62;
 
 /// Proposes `kind` on behalf of the caller.
-pub(super) async fn write(call: &Call, kind: CommandKind) -> Result<Answer, Failure> {
+pub(super) async fn write(call: &ApiRequest, kind: CommandKind) -> Result<HandlerResponse, Failure> {
     let outcome = call.propose(kind).await?;
     let revision = outcome.revision()?;
-    Answer::json(&Written { revision }, revision)
+    HandlerResponse::json(&WriteResponse { revision }, revision)
 }
 
 /// Returns the name of the calling node.
-pub(super) fn own(call: &Call) -> Result<NodeName, Failure> {
+pub(super) fn calling_node(call: &ApiRequest) -> Result<NodeName, Failure> {
     match &call.by {
         Principal::Node(node) => Ok(node.clone()),
         Principal::Anonymous
@@ -40,13 +40,13 @@ pub(super) fn own(call: &Call) -> Result<NodeName, Failure> {
         | Principal::Service(_)
         | Principal::Token { .. }
         | Principal::Operator { .. } => {
-            Err(Failure::new(Kind::Forbidden, "forbidden", format!("{} is no node", call.by)))
+            Err(Failure::new(FailureKind::Forbidden, "forbidden", format!("{} is no node", call.by)))
         }
     }
 }
 
-pub(super) async fn sync(call: &Call) -> Result<Answer, Failure> {
-    let node = own(call)?;
+pub(super) async fn sync(call: &ApiRequest) -> Result<HandlerResponse, Failure> {
+    let node = calling_node(call)?;
     let SyncRequest { upsert, remove } = call.json()?;
     for (field, found) in [("upsert", upsert.len()), ("remove", remove.len())] {
         if found > INSTANCES_PER_NODE_MAX {
@@ -57,21 +57,21 @@ pub(super) async fn sync(call: &Call) -> Result<Answer, Failure> {
     let sync = SyncInstances1 { node: node.clone(), upsert, remove };
     let names = {
         let state = call.server.node.state();
-        check_room(&state, &sync)?;
-        new_names(&state, &sync.upsert)
+        check_node_size(&state, &sync)?;
+        count_new_services(&state, &sync.upsert)
     };
     let rates = &call.server.rate_limits;
     rates.take_names(&node, names)?;
     let written = write(call, CommandKind::SyncInstances1(sync)).await;
     if written.is_err() {
-        rates.return_names(&node, names);
+        rates.refund_names(&node, names);
     }
     written
 }
 
 /// Counts the services in `upsert` that the state has never seen. The state keeps an address for
 /// each of them permanently.
-fn new_names(state: &MeshState, upsert: &[InstanceSpec]) -> u32 {
+fn count_new_services(state: &MeshState, upsert: &[InstanceSpec]) -> u32 {
     let names: BTreeSet<&ServiceName> = upsert.iter().map(|spec| &spec.service).collect();
     let is_known = |name: &ServiceName| {
         state.addresses.by_service.contains_key(name) || state.services.contains_key(name)
@@ -82,14 +82,14 @@ fn new_names(state: &MeshState, upsert: &[InstanceSpec]) -> u32 {
 
 /// Rejects a sync that would take the node over its share of the state, which every server and
 /// every backup has to store.
-fn check_room(state: &MeshState, sync: &SyncInstances1) -> Result<(), Failure> {
+fn check_node_size(state: &MeshState, sync: &SyncInstances1) -> Result<(), Failure> {
     let SyncInstances1 { node, upsert, remove } = sync;
     if upsert.is_empty() {
         return Ok(());
     }
     let changed: BTreeSet<&InstanceId> = upsert.iter().map(|spec| &spec.id).chain(remove).collect();
     let replaced = state.instances_named(node, &changed);
-    let (gone, new) = (bytes(replaced.iter().map(|instance| &instance.spec))?, bytes(upsert)?);
+    let (gone, new) = (encoded_size(replaced.iter().map(|instance| &instance.spec))?, encoded_size(upsert)?);
     // Removals do not count here, because several in-flight requests may each remove the same
     // instance.
     if let ([was], [is]) = (&replaced[..], &upsert[..])
@@ -98,7 +98,7 @@ fn check_room(state: &MeshState, sync: &SyncInstances1) -> Result<(), Failure> {
     {
         return Ok(());
     }
-    let found = bytes(state.instances_on(node).map(|instance| &instance.spec))? - gone + new;
+    let found = encoded_size(state.instances_on(node).map(|instance| &instance.spec))? - gone + new;
     if found <= NODE_BYTES_MAX {
         return Ok(());
     }
@@ -106,42 +106,42 @@ fn check_room(state: &MeshState, sync: &SyncInstances1) -> Result<(), Failure> {
         "the instances of node {node} have {found} bytes, expected at most {NODE_BYTES_MAX}: give \
          them less `meta`, or host fewer there"
     );
-    Err(Failure::new(Kind::TooLarge, "too_large", text))
+    Err(Failure::new(FailureKind::TooLarge, "too_large", text))
 }
 
 /// Returns the encoded size of `specs` in the state.
-fn bytes<'a>(specs: impl IntoIterator<Item = &'a InstanceSpec>) -> Result<usize, Failure> {
+fn encoded_size<'a>(specs: impl IntoIterator<Item = &'a InstanceSpec>) -> Result<usize, Failure> {
     let each = specs.into_iter().map(msgpack::len);
     each.sum::<Result<_, _>>().map_err(|error| Failure::internal(&error))
 }
 
-pub(super) async fn set_address(call: &Call) -> Result<Answer, Failure> {
-    let node = own(call)?;
+pub(super) async fn set_address(call: &ApiRequest) -> Result<HandlerResponse, Failure> {
+    let node = calling_node(call)?;
     let AddressRequest { address, port, zone } = call.json()?;
     check_address(address, port)?;
     write(call, CommandKind::SetNodeAddress1(SetNodeAddress1 { node, address, port, zone })).await
 }
 
-pub(super) async fn set_policy(call: &Call) -> Result<Answer, Failure> {
+pub(super) async fn set_policy(call: &ApiRequest) -> Result<HandlerResponse, Failure> {
     let (node, policy): (NodeName, NodePolicy) = (call.name()?, call.json()?);
     write(call, CommandKind::SetNodePolicy1 { node, policy }).await
 }
 
-pub(super) async fn remove(call: &Call) -> Result<Answer, Failure> {
+pub(super) async fn remove(call: &ApiRequest) -> Result<HandlerResponse, Failure> {
     write(call, CommandKind::RemoveNode1(call.name()?)).await
 }
 
-pub(super) async fn revoke(call: &Call) -> Result<Answer, Failure> {
+pub(super) async fn revoke(call: &ApiRequest) -> Result<HandlerResponse, Failure> {
     let RevokeRequest { what, reason } = call.json()?;
     check_text("reason", &reason, REASON_BYTES_MAX)?;
-    let what = normal(what)?;
+    let what = normalize_serial(what)?;
     let revocation = Revocation { what, at: clock::now(), reason };
     write(call, CommandKind::Revoke1(revocation)).await
 }
 
 /// Normalizes a serial number to the form that verifiers use. They compare strings, so any other
 /// spelling would revoke nothing.
-fn normal(what: Revoked) -> Result<Revoked, Failure> {
+fn normalize_serial(what: Revoked) -> Result<Revoked, Failure> {
     let Revoked::Serial(text) = what else { return Ok(what) };
     let text = text.to_ascii_lowercase();
     if serial_prefix(&text).is_some_and(|digits| hex::decode(digits).is_ok()) {
@@ -209,12 +209,12 @@ mod tests {
         let put = |id: &str, remove: &[&str]| {
             let upsert = vec![spec(id, "web", &[("k", rest.as_str())])];
             let remove = remove.iter().map(|id| name(id)).collect();
-            check_room(&world.state, &SyncInstances1 { node: name("n-1"), upsert, remove })
+            check_node_size(&world.state, &SyncInstances1 { node: name("n-1"), upsert, remove })
         };
         assert_eq!(put("old", &[]), Ok(()), "in its place");
         assert_eq!(put("new", &["old"]), Ok(()));
         let refused = put("new", &[]).unwrap_err();
-        assert_eq!(refused.kind, Kind::TooLarge);
+        assert_eq!(refused.kind, FailureKind::TooLarge);
         assert!(refused.message.contains("bytes, expected at most 4194304"), "{refused:?}");
     }
 
@@ -231,7 +231,7 @@ mod tests {
             let new = |services: &[&str]| {
                 let specs: Vec<_> =
                     services.iter().map(|service| spec("i", service, &[])).collect();
-                new_names(&world.state, &specs)
+                count_new_services(&world.state, &specs)
             };
             assert_eq!(new(&["web", "orders"]), 0, "level {level}: one of them is gone");
             assert_eq!(new(&["web", "mail", "mail", "cache"]), 2, "level {level}");
@@ -240,7 +240,7 @@ mod tests {
 
     #[test]
     fn serials_are_normalized_for_verifiers() {
-        let serial = |text: &str| match normal(Revoked::Serial(text.to_owned())) {
+        let serial = |text: &str| match normalize_serial(Revoked::Serial(text.to_owned())) {
             Ok(Revoked::Serial(text)) => Some(text),
             _ => None,
         };

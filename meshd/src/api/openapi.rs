@@ -6,7 +6,7 @@ use mesh_core::api::{Body, ROUTES, RouteSpec};
 use mesh_core::trust::Permission;
 use serde_json::{Map, Value, json};
 
-use super::request::known;
+use super::request::allowed_parameters;
 use super::schema;
 
 /// The document as text, made once.
@@ -108,7 +108,7 @@ fn parameters(route: &RouteSpec) -> Vec<Value> {
         let schema = schema::body("Name");
         Some(json!({ "name": name, "in": "path", "required": true, "schema": schema }))
     });
-    let queries = known(route).into_iter().map(|name| {
+    let queries = allowed_parameters(route).into_iter().map(|name| {
         let schema = match name {
             "index" => schema::body("Revision"),
             "wait" | "id" | "since" => json!({ "type": "string" }),

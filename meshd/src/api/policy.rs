@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use diff::{DIFF_WARNINGS_MAX, Diff, diff};
 pub(super) use history::{confirm, page, rollback, texts};
-use mesh_core::api::{ApplyAnswer, ApplyRequest, DeleteRequest};
+use mesh_core::api::{ApplyResponse, ApplyRequest, DeleteRequest};
 use mesh_core::command::{ApplyPolicy1, CommandKind, Outcome};
 use mesh_core::limits::{
     CONFIRM_MS_MAX, DIAGNOSTICS_MAX, POLICY_APPLY_BYTES_MAX, POLICY_FILES_MAX,
@@ -23,17 +23,17 @@ use mesh_core::state::MeshState;
 use mesh_core::time::UnixMillis;
 use mesh_core::trust::{Principal, may_write};
 
-use super::Answer;
+use super::HandlerResponse;
 use super::enrol::catch_up;
-use super::error::{Failure, Kind};
+use super::error::{Failure, FailureKind};
 use super::nodes::check_text;
-use super::request::Call;
+use super::request::ApiRequest;
 
 const MESSAGE_BYTES_MAX: usize = 1024;
 const POLICY_FRESH_MAX: Duration = Duration::from_secs(5);
 
 /// The policy files to apply and to remove.
-struct Change {
+struct PolicyChange {
     expected: Option<u64>,
     files: Vec<PolicyFile>,
     remove: Vec<String>,
@@ -41,31 +41,31 @@ struct Change {
     warnings: Vec<String>,
 }
 
-pub(super) async fn apply(call: &Call) -> Result<Answer, Failure> {
+pub(super) async fn apply(call: &ApiRequest) -> Result<HandlerResponse, Failure> {
     let request: ApplyRequest = call.json()?;
     check_text("message", &request.message, MESSAGE_BYTES_MAX)?;
     check_sizes(&request.files)?;
     let how = (request.dry_run, request.confirm_seconds);
     let known = OnceLock::new();
-    put_anew(call, request.expected, how, move |state| read(&request, state, &known)).await
+    apply_with_retries(call, request.expected, how, move |state| change_from_request(&request, state, &known)).await
 }
 
-pub(super) async fn delete(call: &Call) -> Result<Answer, Failure> {
+pub(super) async fn delete(call: &ApiRequest) -> Result<HandlerResponse, Failure> {
     let DeleteRequest { expected, ids } = call.json()?;
-    let change = move |state: &MeshState| without(state, expected, &ids);
-    put_anew(call, expected, (false, None), change).await
+    let change = move |state: &MeshState| removal_change(state, expected, &ids);
+    apply_with_retries(call, expected, (false, None), change).await
 }
 
 /// Runs `apply_change` against the latest state. If another write got in first, the change is
 /// recomputed from the new state, unless the caller expects a specific version.
-async fn put_anew(
-    call: &Call, expected: Option<u64>, how: (bool, Option<u64>),
-    change: impl Fn(&MeshState) -> Result<Change, Failure> + Send + Sync + 'static,
-) -> Result<Answer, Failure> {
+async fn apply_with_retries(
+    call: &ApiRequest, expected: Option<u64>, how: (bool, Option<u64>),
+    change: impl Fn(&MeshState) -> Result<PolicyChange, Failure> + Send + Sync + 'static,
+) -> Result<HandlerResponse, Failure> {
     let (change, end) = (Arc::new(change), Instant::now() + POLICY_FRESH_MAX);
     loop {
-        let (state, change) = (newest(call).await?, Arc::clone(&change));
-        let done = put(call, state, how, move |state| change(state)).await;
+        let (state, change) = (latest_state(call).await?, Arc::clone(&change));
+        let done = apply_change(call, state, how, move |state| change(state)).await;
         let is_late = matches!(&done, Err(failure) if failure.code == "conflict");
         if !is_late || expected.is_some() || Instant::now() > end {
             return done;
@@ -75,10 +75,10 @@ async fn put_anew(
 
 /// Computes the change from `state`, validates it, and applies it unless this is a dry run. If
 /// `confirm_seconds` is set, the change must be confirmed within that time.
-async fn put(
-    call: &Call, state: Arc<MeshState>, (dry_run, confirm_seconds): (bool, Option<u64>),
-    change: impl FnOnce(&MeshState) -> Result<Change, Failure> + Send + 'static,
-) -> Result<Answer, Failure> {
+async fn apply_change(
+    call: &ApiRequest, state: Arc<MeshState>, (dry_run, confirm_seconds): (bool, Option<u64>),
+    change: impl FnOnce(&MeshState) -> Result<PolicyChange, Failure> + Send + 'static,
+) -> Result<HandlerResponse, Failure> {
     let most = CONFIRM_MS_MAX / 1000;
     if let Some(found) = confirm_seconds.filter(|seconds| !(1..=most).contains(seconds)) {
         let text = format!("confirm_seconds is {found}, expected 1 to {most}");
@@ -87,62 +87,62 @@ async fn put(
     let (by, of_task) = (call.by.clone(), Arc::clone(&state));
     let make = move || {
         let change = change(&of_task)?;
-        let diff = check(&of_task, &change, &by)?;
+        let diff = validate_change(&of_task, &change, &by)?;
         size_check::check(&of_task, &change, &by)?;
         Ok::<_, Failure>((change, diff))
     };
     let (change, diff) = tokio::task::spawn_blocking(make).await??;
     if dry_run {
-        return answer((state.policy.version, state.revision), diff, change.warnings, None);
+        return apply_response((state.policy.version, state.revision), diff, change.warnings, None);
     }
-    write(call, change, diff, confirm_seconds).await
+    write_change(call, change, diff, confirm_seconds).await
 }
 
 /// Returns the state including all writes so far, so that the diff in the response is accurate.
-async fn newest(call: &Call) -> Result<Arc<MeshState>, Failure> {
+async fn latest_state(call: &ApiRequest) -> Result<Arc<MeshState>, Failure> {
     call.server.node.linearizable(POLICY_FRESH_MAX).await?;
     Ok(call.server.node.state())
 }
 
-async fn write(
-    call: &Call, change: Change, diff: Diff, confirm_seconds: Option<u64>,
-) -> Result<Answer, Failure> {
-    let Change { expected, files, remove, message, warnings } = change;
+async fn write_change(
+    call: &ApiRequest, change: PolicyChange, diff: Diff, confirm_seconds: Option<u64>,
+) -> Result<HandlerResponse, Failure> {
+    let PolicyChange { expected, files, remove, message, warnings } = change;
     let confirm_ms = confirm_seconds.map(|seconds| seconds * 1000);
     let apply = ApplyPolicy1 { expected, files, remove, message, confirm_ms };
-    let now = propose(call, CommandKind::ApplyPolicy1(apply)).await?;
+    let now = propose_version(call, CommandKind::ApplyPolicy1(apply)).await?;
     catch_up(call, now.1).await;
     let state = call.server.node.state();
     let trial = state.policy.trial.as_ref().filter(|trial| trial.version == now.0);
-    answer(now, diff, warnings, trial.map(|trial| trial.until))
+    apply_response(now, diff, warnings, trial.map(|trial| trial.until))
 }
 
 /// Proposes `kind`, which creates a policy version. Returns the version and its state revision.
-async fn propose(call: &Call, kind: CommandKind) -> Result<(u64, Revision), Failure> {
+async fn propose_version(call: &ApiRequest, kind: CommandKind) -> Result<(u64, Revision), Failure> {
     match call.propose(kind).await? {
         Outcome::Policy { revision, version } => {
             tracing::info!(version, by = %call.by, "policy was applied");
             Ok((version, revision))
         }
         Outcome::Done(_) | Outcome::Server { .. } | Outcome::Rejected(_) => {
-            Err(Failure::new(Kind::Internal, "internal", "an apply gave no policy version"))
+            Err(Failure::new(FailureKind::Internal, "internal", "an apply gave no policy version"))
         }
     }
 }
 
-fn answer(
+fn apply_response(
     (version, revision): (u64, Revision), diff: Diff, warnings: Vec<String>,
     confirm_until: Option<UnixMillis>,
-) -> Result<Answer, Failure> {
+) -> Result<HandlerResponse, Failure> {
     let Diff { added, changed, removed } = diff;
     let answer =
-        ApplyAnswer { version, revision, added, changed, removed, warnings, confirm_until };
-    Answer::json(&answer, revision)
+        ApplyResponse { version, revision, added, changed, removed, warnings, confirm_until };
+    HandlerResponse::json(&answer, revision)
 }
 
 fn check_sizes(files: &[(String, String)]) -> Result<(), Failure> {
     let bytes: usize = files.iter().map(|(_, text)| text.len()).sum();
-    let too_large = |text| Err(Failure::new(Kind::TooLarge, "too_large", text));
+    let too_large = |text| Err(Failure::new(FailureKind::TooLarge, "too_large", text));
     if files.len() > POLICY_FILES_MAX {
         let found = files.len();
         return too_large(format!("{found} files, expected at most {POLICY_FILES_MAX}"));
@@ -172,33 +172,33 @@ fn is_file_name(name: &str) -> bool {
 
 /// Returns the change that applies the files of `request`. Only files that existed on the first
 /// attempt (`known`) are pruned, so files that others add in the meantime stay.
-fn read(
+fn change_from_request(
     request: &ApplyRequest, state: &MeshState, known: &OnceLock<BTreeSet<String>>,
-) -> Result<Change, Failure> {
+) -> Result<PolicyChange, Failure> {
     let ApplyRequest { expected, files, prune, message, dry_run: _, confirm_seconds: _ } = request;
     let parsed = parse(files)?;
     let given = |name: &String| files.iter().any(|(given, _)| given == name);
     let known = known.get_or_init(|| state.policy.files.keys().cloned().collect());
     let in_force = state.policy.files.keys().filter(|name| known.contains(*name));
     let remove: Vec<String> = in_force.filter(|name| *prune && !given(name)).cloned().collect();
-    let mut warnings = beside(state, &parsed, |name| !given(name) && !remove.contains(name));
+    let mut warnings = moved_file_warnings(state, &parsed, |name| !given(name) && !remove.contains(name));
     warnings.extend(diff::warnings(state, &parsed));
     warnings.truncate(DIFF_WARNINGS_MAX);
     // The set of files to prune is only valid for this version.
     let expected = expected.or(prune.then_some(state.policy.version));
-    Ok(Change { expected, files: parsed, remove, message: message.clone(), warnings })
+    Ok(PolicyChange { expected, files: parsed, remove, message: message.clone(), warnings })
 }
 
 /// Warns about new files that look like active files (those for which `stays` is true) applied from
 /// another directory, because the old files would stay active next to them. This is not an error,
 /// because two directories may have files with the same name for the same service.
-fn beside(state: &MeshState, files: &[PolicyFile], stays: impl Fn(&String) -> bool) -> Vec<String> {
+fn moved_file_warnings(state: &MeshState, files: &[PolicyFile], stays: impl Fn(&String) -> bool) -> Vec<String> {
     let is_new = |file: &&PolicyFile| !state.policy.files.contains_key(&file.name);
     let of_one = |file: &PolicyFile| {
         let new = &file.name;
         let same = state.policy.files.iter().filter(|&(name, old)| {
-            let is_same = is_end(new, name) || is_end(name, new);
-            is_same && is_about_same(file, &old.file) && stays(name)
+            let is_same = is_path_suffix(new, name) || is_path_suffix(name, new);
+            is_same && shares_service(file, &old.file) && stays(name)
         });
         let told = same.map(|(name, _)| {
             format!(
@@ -212,13 +212,13 @@ fn beside(state: &MeshState, files: &[PolicyFile], stays: impl Fn(&String) -> bo
 }
 
 /// Returns whether the path `whole` ends with the path `end` and has directories before it.
-fn is_end(end: &str, whole: &str) -> bool {
+fn is_path_suffix(end: &str, whole: &str) -> bool {
     whole.strip_suffix(end).is_some_and(|folders| folders.ends_with('/'))
 }
 
 /// Returns whether both files concern a common service. A file that is empty may previously have
 /// concerned any service.
-fn is_about_same(new: &PolicyFile, old: &PolicyFile) -> bool {
+fn shares_service(new: &PolicyFile, old: &PolicyFile) -> bool {
     let services: BTreeSet<_> = old.objects.iter().map(PolicyObject::service).collect();
     new.objects.is_empty() || new.objects.iter().any(|one| services.contains(one.service()))
 }
@@ -232,21 +232,21 @@ fn parse(files: &[(String, String)]) -> Result<Vec<PolicyFile>, Failure> {
             Err(diagnostics) => wrong.extend(diagnostics),
         }
     }
-    refuse(&wrong)?;
+    reject_diagnostics(&wrong)?;
     Ok(parsed)
 }
 
-fn refuse(wrong: &[Diagnostic]) -> Result<(), Failure> {
+fn reject_diagnostics(wrong: &[Diagnostic]) -> Result<(), Failure> {
     if wrong.is_empty() {
         return Ok(());
     }
     let texts: Vec<String> = wrong.iter().take(DIAGNOSTICS_MAX).map(ToString::to_string).collect();
-    Err(Failure::new(Kind::Invalid, "policy_invalid", texts.join("\n")))
+    Err(Failure::new(FailureKind::Invalid, "policy_invalid", texts.join("\n")))
 }
 
 /// Validates the resulting policy set, and checks that the caller may write everything that
 /// changes.
-fn check(state: &MeshState, change: &Change, by: &Principal) -> Result<Diff, Failure> {
+fn validate_change(state: &MeshState, change: &PolicyChange, by: &Principal) -> Result<Diff, Failure> {
     let now = state.policy.version;
     if let Some(expected) = change.expected.filter(|expected| *expected != now) {
         return Err(mesh_core::command::Rejected::Conflict { now, expected }.into());
@@ -266,14 +266,14 @@ fn check(state: &MeshState, change: &Change, by: &Principal) -> Result<Diff, Fai
         after.insert(&file.name, file);
     }
     let whole: Vec<PolicyFile> = after.values().map(|file| PolicyFile::clone(file)).collect();
-    refuse(&text::check_proposed(&whole))?;
+    reject_diagnostics(&text::check_proposed(&whole))?;
     let touched = change.files.iter().chain(
         change.remove.iter().chain(names).filter_map(|name| before.get(name.as_str()).copied()),
     );
     let foreign = touched.flat_map(|file| &file.objects).find(|o| !may_write(by, o.service()));
     if let Some(object) = foreign {
         let text = format!("{by} may not write policy about service {}", object.service());
-        return Err(Failure::new(Kind::Forbidden, "forbidden", text));
+        return Err(Failure::new(FailureKind::Forbidden, "forbidden", text));
     }
     Ok(diff(before.values().copied(), after.values().copied()))
 }
@@ -288,14 +288,14 @@ fn check_level(state: &MeshState, files: &[PolicyFile]) -> Result<(), Failure> {
                 "{origin}: {keys} needs feature level {needed}, but the mesh is at level {now}: \
                  upgrade all servers first (`mesh server list`)"
             );
-            return Err(Failure::new(Kind::Conflict, "feature_level", text));
+            return Err(Failure::new(FailureKind::Conflict, "feature_level", text));
         }
     }
     Ok(())
 }
 
 /// Returns the change that removes `ids`, which name objects or whole files.
-fn without(state: &MeshState, expected: Option<u64>, ids: &[String]) -> Result<Change, Failure> {
+fn removal_change(state: &MeshState, expected: Option<u64>, ids: &[String]) -> Result<PolicyChange, Failure> {
     let (mut files, mut remove, mut warnings) = (Vec::new(), Vec::new(), Vec::new());
     let mut missing: Vec<&String> = ids.iter().collect();
     for (name, in_force) in &state.policy.files {
@@ -323,7 +323,7 @@ fn without(state: &MeshState, expected: Option<u64>, ids: &[String]) -> Result<C
         // Object positions change with the text, so parse it again.
         let file = text::parse(name, &text::print(&kept)).map_err(|wrong| {
             let why = wrong.first().map_or_else(String::new, ToString::to_string);
-            Failure::new(Kind::Internal, "internal", format!("{name} cannot be rewritten: {why}"))
+            Failure::new(FailureKind::Internal, "internal", format!("{name} cannot be rewritten: {why}"))
         })?;
         warnings.push(format!("{name} was written anew without comments: apply your own copy"));
         files.push(file);
@@ -335,24 +335,24 @@ fn without(state: &MeshState, expected: Option<u64>, ids: &[String]) -> Result<C
         format!("removed {}", ids.join(", ")).chars().take(MESSAGE_BYTES_MAX / 4).collect();
     // The rest of each file is written back as it is in this version.
     let expected = expected.or(Some(state.policy.version));
-    Ok(Change { expected, files, remove, message, warnings })
+    Ok(PolicyChange { expected, files, remove, message, warnings })
 }
 
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
-    use mesh_core::state::FileInForce;
+    use mesh_core::state::ActiveFile;
 
     use super::*;
 
-    fn add(state: &mut MeshState, name: &str, text: &str) {
+    fn add_file(state: &mut MeshState, name: &str, text: &str) {
         let file = text::parse(name, text).unwrap();
-        let file = Arc::new(FileInForce { file, version: 1 });
+        let file = Arc::new(ActiveFile { file, version: 1 });
         state.policy.files.insert(name.to_owned(), file);
     }
 
-    fn apply_of(name: &str, text: &str, prune: bool) -> ApplyRequest {
+    fn apply_request(name: &str, text: &str, prune: bool) -> ApplyRequest {
         ApplyRequest {
             expected: None,
             files: vec![(name.to_owned(), text.to_owned())],
@@ -380,16 +380,16 @@ mod tests {
         ];
         for (old, new, text, want) in cases {
             let mut state = MeshState::default();
-            add(&mut state, old, rule);
+            add_file(&mut state, old, rule);
             let is_warned = |state: &MeshState, prune| {
-                let change = read(&apply_of(new, text, prune), state, &OnceLock::new());
+                let change = change_from_request(&apply_request(new, text, prune), state, &OnceLock::new());
                 let stays = format!("{new} is new, and {old}, which is about");
                 change.ok().unwrap().warnings.iter().any(|text| text.starts_with(&stays))
             };
             assert_eq!(is_warned(&state, false), want, "{new} beside {old}: {text}");
             assert!(!is_warned(&state, true), "{new} in place of {old}");
             // The warning is only given once.
-            add(&mut state, new, text);
+            add_file(&mut state, new, text);
             assert!(!is_warned(&state, false), "{new} again, beside {old}");
         }
     }
@@ -398,16 +398,16 @@ mod tests {
     fn concurrently_added_files_are_not_pruned() {
         let declared = |name: &str| format!("[service.{name}]\n");
         let mut state = MeshState::default();
-        let request = apply_of("a", &declared("a"), true);
+        let request = apply_request("a", &declared("a"), true);
         let known = OnceLock::new();
-        let removed = |state: &MeshState| read(&request, state, &known).ok().unwrap().remove;
+        let removed = |state: &MeshState| change_from_request(&request, state, &known).ok().unwrap().remove;
         for name in ["a", "b", "d"] {
-            add(&mut state, name, &declared(name));
+            add_file(&mut state, name, &declared(name));
         }
         assert_eq!(removed(&state), ["b", "d"]);
         // Another write got in first: it removed b and added c.
         state.policy.files.remove("b");
-        add(&mut state, "c", &declared("c"));
+        add_file(&mut state, "c", &declared("c"));
         assert_eq!(removed(&state), ["d"]);
     }
 

@@ -11,7 +11,7 @@ use mesh_core::name::NodeName;
 use mesh_core::trust::Principal;
 
 use super::attempt_limit::canonical;
-use super::error::{Failure, Kind};
+use super::error::{Failure, FailureKind};
 
 /// The request burst allowed per caller, and the interval between requests beyond that.
 const REQUESTS_AT_ONCE: u32 = 2_000;
@@ -29,12 +29,12 @@ pub(super) const WATCH_RETRY_SECONDS: u64 = 5;
 
 /// The key that identifies a caller: a principal, or the network of an unauthenticated client.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-enum Who {
+enum CallerKey {
     Known(String),
     Network(IpAddr),
 }
 
-impl Who {
+impl CallerKey {
     fn of(by: &Principal, address: IpAddr) -> Self {
         match by {
             Principal::Anonymous => Self::Network(canonical(address)),
@@ -52,18 +52,18 @@ impl Who {
 
 /// The recent API usage of every caller on this server. State kind: *ephemeral*.
 #[derive(Debug)]
-pub(crate) struct Rates {
+pub(crate) struct CallerRateLimits {
     begin: Instant,
-    requests: Mutex<Requests>,
-    names: Mutex<Names>,
-    watches: Mutex<HashMap<Who, usize>>,
+    requests: Mutex<RequestRateLimiter>,
+    names: Mutex<NewNameRateLimiter>,
+    watches: Mutex<HashMap<CallerKey, usize>>,
 }
 
 /// The theoretical arrival time per caller, as in the generic cell rate algorithm (ITU-T I.371). A
 /// caller without an entry has made no recent requests.
 #[derive(Debug, Default)]
-struct Requests {
-    over: HashMap<Who, Duration>,
+struct RequestRateLimiter {
+    over: HashMap<CallerKey, Duration>,
     /// The number of entries at which idle callers are swept.
     sweep_at: usize,
 }
@@ -71,9 +71,9 @@ struct Requests {
 /// The theoretical arrival time per node for registering new service names. Works like
 /// `RequestRateLimiter`.
 #[derive(Debug, Default)]
-struct Names(HashMap<NodeName, Duration>);
+struct NewNameRateLimiter(HashMap<NodeName, Duration>);
 
-impl Rates {
+impl CallerRateLimits {
     pub(crate) fn new() -> Self {
         let (requests, names, watches) = Default::default();
         Self { begin: Instant::now(), requests, names, watches }
@@ -86,9 +86,9 @@ impl Rates {
     /// `REQUEST_EVERY`.
     pub(super) fn take_request(&self, by: &Principal, address: IpAddr) -> Result<(), Failure> {
         let now = self.begin.elapsed();
-        lock(&self.requests).take(Who::of(by, address), now).map_err(|wait| {
+        lock(&self.requests).take(CallerKey::of(by, address), now).map_err(|wait| {
             let text = format!("{by} asks too often: wait {} s", seconds(wait));
-            Failure::new(Kind::TooMany, "too_many_requests", text).retry_after(seconds(wait))
+            Failure::new(FailureKind::TooMany, "too_many_requests", text).retry_after(seconds(wait))
         })
     }
 
@@ -96,7 +96,7 @@ impl Rates {
     #[cfg(test)]
     pub(super) fn exhaust(&self, by: &Principal, address: IpAddr, time: Duration) {
         let over = self.begin.elapsed() + REQUEST_EVERY * REQUESTS_AT_ONCE + time;
-        lock(&self.requests).over.insert(Who::of(by, address), over);
+        lock(&self.requests).over.insert(CallerKey::of(by, address), over);
     }
 
     /// Counts `count` new service names that `node` registers.
@@ -111,36 +111,36 @@ impl Rates {
                  or take names that were used before",
                 seconds(wait)
             );
-            Failure::new(Kind::Conflict, "too_many_names", text).retry_after(seconds(wait))
+            Failure::new(FailureKind::Conflict, "too_many_names", text).retry_after(seconds(wait))
         })
     }
 
     /// Refunds the names that were counted for a registration that failed.
-    pub(super) fn return_names(&self, node: &NodeName, count: u32) {
-        lock(&self.names).put_back(node, count);
+    pub(super) fn refund_names(&self, node: &NodeName, count: u32) {
+        lock(&self.names).refund(node, count);
     }
 
     /// Reserves a blocking query slot for `by` until the returned permit is dropped.
     ///
     /// # Errors
     /// 429 while `WATCHES_EACH_MAX` of its queries are waiting.
-    pub(super) fn watch(&self, by: &Principal, address: IpAddr) -> Result<Watching<'_>, Failure> {
-        let who = Who::of(by, address);
+    pub(super) fn acquire_watch(&self, by: &Principal, address: IpAddr) -> Result<WatchPermit<'_>, Failure> {
+        let who = CallerKey::of(by, address);
         let mut watches = lock(&self.watches);
         let count = watches.entry(who.clone()).or_default();
         if *count >= WATCHES_EACH_MAX {
             let text = format!("{by} has {WATCHES_EACH_MAX} blocking queries waiting already");
-            let failure = Failure::new(Kind::TooMany, "too_many_watches", text);
+            let failure = Failure::new(FailureKind::TooMany, "too_many_watches", text);
             return Err(failure.retry_after(WATCH_RETRY_SECONDS));
         }
         *count += 1;
-        Ok(Watching { rates: self, who })
+        Ok(WatchPermit { rates: self, who })
     }
 }
 
-impl Requests {
+impl RequestRateLimiter {
     /// Counts a request from `who` at `now`, or returns how long it has to wait.
-    fn take(&mut self, who: Who, now: Duration) -> Result<(), Duration> {
+    fn take(&mut self, who: CallerKey, now: Duration) -> Result<(), Duration> {
         if self.over.len() >= self.sweep_at {
             self.over.retain(|_, over| *over > now);
             self.sweep_at = (2 * self.over.len()).clamp(1024, CALLERS_MAX);
@@ -159,7 +159,7 @@ impl Requests {
     }
 }
 
-impl Names {
+impl NewNameRateLimiter {
     /// Counts `count` new names from `node` at `now`, or returns how long it has to wait.
     fn take(&mut self, node: &NodeName, count: u32, now: Duration) -> Result<(), Duration> {
         if count == 0 {
@@ -177,7 +177,7 @@ impl Names {
         Ok(())
     }
 
-    fn put_back(&mut self, node: &NodeName, count: u32) {
+    fn refund(&mut self, node: &NodeName, count: u32) {
         if let Some(over) = self.0.get_mut(node) {
             *over = over.saturating_sub(NAME_EVERY * count);
         }
@@ -186,12 +186,12 @@ impl Names {
 
 /// A permit for one waiting blocking query.
 #[derive(Debug)]
-pub(super) struct Watching<'a> {
-    rates: &'a Rates,
-    who: Who,
+pub(super) struct WatchPermit<'a> {
+    rates: &'a CallerRateLimits,
+    who: CallerKey,
 }
 
-impl Drop for Watching<'_> {
+impl Drop for WatchPermit<'_> {
     fn drop(&mut self) {
         let mut watches = lock(&self.rates.watches);
         if let Some(count) = watches.get_mut(&self.who) {
@@ -220,13 +220,13 @@ mod tests {
 
     use super::*;
 
-    fn node(name: &str) -> Who {
-        Who::Known(format!("node:{name}"))
+    fn node(name: &str) -> CallerKey {
+        CallerKey::Known(format!("node:{name}"))
     }
 
     #[test]
     fn requests_allow_a_burst_then_a_steady_rate() {
-        let (mut requests, mut now) = (Requests::default(), Duration::from_secs(7));
+        let (mut requests, mut now) = (RequestRateLimiter::default(), Duration::from_secs(7));
         for count in 0..REQUESTS_AT_ONCE {
             assert_eq!(requests.take(node("a"), now), Ok(()), "{count}");
         }
@@ -243,7 +243,7 @@ mod tests {
 
     #[test]
     fn idle_callers_are_swept_and_entries_are_bounded() {
-        let (mut requests, now) = (Requests::default(), Duration::from_secs(1));
+        let (mut requests, now) = (RequestRateLimiter::default(), Duration::from_secs(1));
         for count in 0..CALLERS_MAX {
             assert_eq!(requests.take(node(&count.to_string()), now), Ok(()), "{count}");
         }
@@ -256,7 +256,7 @@ mod tests {
 
     #[test]
     fn new_names_allow_a_burst_then_a_steady_rate() {
-        let (mut names, mut now) = (Names::default(), Duration::from_secs(7));
+        let (mut names, mut now) = (NewNameRateLimiter::default(), Duration::from_secs(7));
         let (a, b) = ("a".parse().unwrap(), "b".parse().unwrap());
         assert_eq!(names.take(&a, NAMES_AT_ONCE, now), Ok(()));
         assert_eq!(names.take(&a, 0, now), Ok(()), "names that are known cost nothing");
@@ -265,22 +265,22 @@ mod tests {
         now += NAME_EVERY;
         assert_eq!(names.take(&a, 2, now), Err(NAME_EVERY));
         assert_eq!(names.take(&a, 1, now), Ok(()));
-        names.put_back(&a, 1);
+        names.refund(&a, 1);
         assert_eq!(names.take(&a, 1, now), Ok(()), "the other one came to nothing");
     }
 
     #[test]
     fn blocking_queries_are_counted_by_caller() {
-        let rates = Rates::new();
+        let rates = CallerRateLimits::new();
         let (by, home) = (Principal::Node("web-7".parse().unwrap()), [10, 0, 0, 1].into());
         let mut all: Vec<_> =
-            (0..WATCHES_EACH_MAX).map(|_| rates.watch(&by, home).unwrap()).collect();
-        let refused = rates.watch(&by, home).unwrap_err();
-        assert_eq!((refused.kind, refused.code), (Kind::TooMany, "too_many_watches"));
+            (0..WATCHES_EACH_MAX).map(|_| rates.acquire_watch(&by, home).unwrap()).collect();
+        let refused = rates.acquire_watch(&by, home).unwrap_err();
+        assert_eq!((refused.kind, refused.code), (FailureKind::TooMany, "too_many_watches"));
         assert!(refused.retry_after.is_some());
-        assert!(rates.watch(&Principal::Anonymous, home).is_ok());
+        assert!(rates.acquire_watch(&Principal::Anonymous, home).is_ok());
         all.pop();
-        assert!(rates.watch(&by, home).is_ok());
+        assert!(rates.acquire_watch(&by, home).is_ok());
         all.clear();
         assert!(lock(&rates.watches).is_empty());
     }
@@ -291,12 +291,12 @@ mod tests {
         let by_token = Principal::Token { id: "t".parse().unwrap(), role: Role::Admin };
         let name = "alice".parse().unwrap();
         let alice = Principal::Operator { name, token, role: Role::Admin };
-        assert_eq!(Who::of(&alice, home), Who::of(&by_token, home));
+        assert_eq!(CallerKey::of(&alice, home), CallerKey::of(&by_token, home));
     }
 
     #[test]
     fn anonymous_callers_are_keyed_by_network() {
-        let of = |by: &Principal, text: &str| Who::of(by, text.parse().unwrap());
+        let of = |by: &Principal, text: &str| CallerKey::of(by, text.parse().unwrap());
         let stranger = Principal::Anonymous;
         assert_eq!(of(&stranger, "2001:db8::1"), of(&stranger, "2001:db8::2"));
         assert_ne!(of(&stranger, "10.0.0.1"), of(&stranger, "10.0.0.2"));

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mesh_core::api::{
-    AutopilotInfo, BundleAnswer, InstanceHealth, NodeAnswer, OutOfService, PolicyEntry, PolicyList,
-    PolicyText, Ready, RouteId, ServerHealth, ServerInfo, ServerStatus, ServiceAnswer,
+    AutopilotInfo, BundleResponse, InstanceHealth, NodeResponse, OutOfService, PolicyEntry, PolicyList,
+    PolicyText, Ready, RouteId, ServerHealth, ServerInfo, ServerStatus, ServiceResponse,
     ServiceSummary,
 };
 use mesh_core::catalog::{Instance, Node};
@@ -22,10 +22,10 @@ use mesh_net::{clock, hash};
 use mesh_raft::Role;
 use tokio::time::{Instant, timeout_at};
 
-use super::error::{Failure, Kind};
+use super::error::{Failure, FailureKind};
 use super::rate_limit::WATCH_RETRY_SECONDS;
-use super::request::Call;
-use super::{Answer, audit, auth, logins, nodes, policy as policies, tokens};
+use super::request::ApiRequest;
+use super::{HandlerResponse, audit, auth, logins, nodes, policy as policies, tokens};
 use crate::controllers::autopilot;
 use crate::controllers::backups::{self, Backups};
 use crate::liveness;
@@ -37,23 +37,23 @@ const WAIT_DEFAULT: Duration = Duration::from_secs(60);
 const PAGE_MAX: usize = 1_000;
 
 /// Handles a route that supports blocking queries.
-pub(super) async fn watched(call: &Call) -> Result<Answer, Failure> {
+pub(super) async fn blocking_read(call: &ApiRequest) -> Result<HandlerResponse, Failure> {
     check_freshness(call).await?;
     if let Some(index) = call.query.index {
-        wait(call, index).await?;
-        auth::again(call)?;
+        wait_for_change(call, index).await?;
+        auth::reauthenticate(call)?;
         check_leader(call)?;
     }
     let state = call.server.node.state();
     if call.spec.id == RouteId::Servers {
         let healths = autopilot::view(&call.server.autopilot).await;
-        return Answer::json(&servers(call, &state, &healths), state.revision);
+        return HandlerResponse::json(&servers(call, &state, &healths), state.revision);
     }
-    show(call, &state)
+    render(call, &state)
 }
 
 /// Ensures that this server's state is as fresh as the request demands.
-async fn check_freshness(call: &Call) -> Result<(), Failure> {
+async fn check_freshness(call: &ApiRequest) -> Result<(), Failure> {
     if call.query.consistent {
         return Ok(call.server.node.linearizable(CONSISTENT_MAX).await?);
     }
@@ -61,21 +61,21 @@ async fn check_freshness(call: &Call) -> Result<(), Failure> {
 }
 
 /// Fails while this server knows no leader, unless the request allows `stale` reads.
-fn check_leader(call: &Call) -> Result<(), Failure> {
+fn check_leader(call: &ApiRequest) -> Result<(), Failure> {
     if call.query.stale || call.server.node.leader().is_some() {
         return Ok(());
     }
     let text = "this server knows no leader: try another, or read with ?stale";
-    Err(Failure::new(Kind::Unavailable, "no_leader", text))
+    Err(Failure::new(FailureKind::Unavailable, "no_leader", text))
 }
 
 /// Waits until the requested data has changed since `index`, or the wait time has passed.
 ///
 /// Returns immediately if `index` is from another epoch, because a restore invalidates earlier
 /// revisions.
-async fn wait(call: &Call, index: Revision) -> Result<(), Failure> {
+async fn wait_for_change(call: &ApiRequest, index: Revision) -> Result<(), Failure> {
     let node = &call.server.node;
-    let _own = call.server.rate_limits.watch(&call.by, call.address())?;
+    let _own = call.server.rate_limits.acquire_watch(&call.by, call.address())?;
     let text = "too many blocking queries wait on this server";
     let room = match &call.by {
         Principal::Anonymous | Principal::Service(_) | Principal::ExpiredNode(_) => {
@@ -87,7 +87,7 @@ async fn wait(call: &Call, index: Revision) -> Result<(), Failure> {
         | Principal::Operator { .. } => &call.server.blocking_queries,
     };
     let _permit = room.try_acquire().map_err(|_| {
-        Failure::new(Kind::TooMany, "too_many_watches", text).retry_after(WATCH_RETRY_SECONDS)
+        Failure::new(FailureKind::TooMany, "too_many_watches", text).retry_after(WATCH_RETRY_SECONDS)
     })?;
     let wait = call.query.wait.unwrap_or(WAIT_DEFAULT);
     let end = Instant::now() + wait + jitter(wait);
@@ -119,7 +119,7 @@ fn jitter(wait: Duration) -> Duration {
 
 /// Returns the revision of the last change to the requested data, or the state's revision if that
 /// is not tracked.
-fn modified(call: &Call, state: &MeshState) -> Revision {
+fn modified(call: &ApiRequest, state: &MeshState) -> Revision {
     let of_policy = || {
         let services = state.policy.services.values().map(|entry| entry.modified).max();
         // Include versions that changed no service or removed one.
@@ -141,47 +141,47 @@ fn modified(call: &Call, state: &MeshState) -> Revision {
     }
 }
 
-fn show(call: &Call, state: &MeshState) -> Result<Answer, Failure> {
+fn render(call: &ApiRequest, state: &MeshState) -> Result<HandlerResponse, Failure> {
     let at = state.revision;
     match call.spec.id {
-        RouteId::Bundle => Answer::json(&bundle(state)?, at),
-        RouteId::Tokens => Answer::json(&tokens::list(state), at),
-        RouteId::Logins => Answer::json(&logins::list(state), at),
-        RouteId::PolicyVersions => Answer::json(&policies::page(state, &call.query), at),
-        RouteId::PolicyVersion => Answer::json(&policies::texts(state, call.name()?)?, at),
-        RouteId::Audit => Answer::json(&audit::page(state, &call.query), at),
-        RouteId::OwnInstances => Answer::json(&instances_on(state, &nodes::own(call)?), at),
+        RouteId::Bundle => HandlerResponse::json(&bundle(state)?, at),
+        RouteId::Tokens => HandlerResponse::json(&tokens::list(state), at),
+        RouteId::Logins => HandlerResponse::json(&logins::list(state), at),
+        RouteId::PolicyVersions => HandlerResponse::json(&policies::page(state, &call.query), at),
+        RouteId::PolicyVersion => HandlerResponse::json(&policies::texts(state, call.name()?)?, at),
+        RouteId::Audit => HandlerResponse::json(&audit::page(state, &call.query), at),
+        RouteId::OwnInstances => HandlerResponse::json(&instances_on(state, &nodes::calling_node(call)?), at),
         RouteId::Nodes => {
             let all: Vec<&Node> = state.nodes.values().map(Arc::as_ref).collect();
-            Answer::json(&all, at)
+            HandlerResponse::json(&all, at)
         }
         RouteId::Node => {
             let name: NodeName = call.name()?;
             let node = state.nodes.get(&name).ok_or_else(|| Failure::not_found("node", &name))?;
             let (node, instances) = (Node::clone(node), instances_on(state, &name));
-            Answer::json(&NodeAnswer { node, instances }, at)
+            HandlerResponse::json(&NodeResponse { node, instances }, at)
         }
         RouteId::Services => {
             let names = state.service_names();
             let all: Vec<_> = names.iter().map(|name| summary(state, name)).collect();
-            Answer::json(&all, at)
+            HandlerResponse::json(&all, at)
         }
-        RouteId::Service => Answer::json(&service(state, &call.name()?)?, at),
-        RouteId::Health => Answer::json(&health(state, &call.name()?, call.query.passing), at),
-        RouteId::Policy => Answer::json(&policy(state), at),
+        RouteId::Service => HandlerResponse::json(&service(state, &call.name()?)?, at),
+        RouteId::Health => HandlerResponse::json(&health(state, &call.name()?, call.query.passing), at),
+        RouteId::Policy => HandlerResponse::json(&policy(state), at),
         RouteId::PolicyObject => {
             let id = call.query.id.as_deref();
             let id = id.ok_or_else(|| Failure::field("id", "id is missing, expected ?id=..."))?;
-            Answer::json(&policy_object(state, id)?, at)
+            HandlerResponse::json(&policy_object(state, id)?, at)
         }
         other => {
             let text = format!("route {other:?} is no watched read");
-            Err(Failure::new(Kind::Internal, "internal", text))
+            Err(Failure::new(FailureKind::Internal, "internal", text))
         }
     }
 }
 
-pub(super) fn ready(call: &Call) -> Result<Answer, Failure> {
+pub(super) fn ready(call: &ApiRequest) -> Result<HandlerResponse, Failure> {
     let (node, state) = (&call.server.node, call.server.node.state());
     let reason = match (state.mesh.is_some(), node.leader().is_some()) {
         (false, _) => Some("the state has not arrived yet"),
@@ -190,18 +190,18 @@ pub(super) fn ready(call: &Call) -> Result<Answer, Failure> {
     };
     let answer = Ready { ready: reason.is_none(), reason: reason.map(str::to_owned) };
     if answer.ready {
-        return Answer::json(&answer, state.revision);
+        return HandlerResponse::json(&answer, state.revision);
     }
-    Err(Failure::new(Kind::Unavailable, "not_ready", answer.reason.unwrap_or_default()))
+    Err(Failure::new(FailureKind::Unavailable, "not_ready", answer.reason.unwrap_or_default()))
 }
 
-pub(super) fn status(call: &Call) -> Result<Answer, Failure> {
+pub(super) fn status(call: &ApiRequest) -> Result<HandlerResponse, Failure> {
     let status = server_status(call)?;
-    Answer::json(&status, status.revision)
+    HandlerResponse::json(&status, status.revision)
 }
 
 /// Returns the status of this server.
-pub(super) fn server_status(call: &Call) -> Result<ServerStatus, Failure> {
+pub(super) fn server_status(call: &ApiRequest) -> Result<ServerStatus, Failure> {
     let (node, in_force) = (&call.server.node, call.server.node.in_force());
     let state = &in_force.state;
     let mesh = mesh(state)?;
@@ -249,40 +249,40 @@ fn autopilot_info(rules: &autopilot::Rules) -> AutopilotInfo {
     }
 }
 
-pub(super) fn events(call: &Call) -> Result<Answer, Failure> {
+pub(super) fn events(call: &ApiRequest) -> Result<HandlerResponse, Failure> {
     let max = call.query.limit.and_then(|limit| usize::try_from(limit).ok());
     let max = max.map_or(PAGE_MAX, |max| max.min(PAGE_MAX));
     let events = call.server.events.after(call.query.after.unwrap_or(0), max);
-    Answer::json(&events, call.server.node.state().revision)
+    HandlerResponse::json(&events, call.server.node.state().revision)
 }
 
-pub(super) async fn agents(call: &Call) -> Result<Answer, Failure> {
+pub(super) async fn agents(call: &ApiRequest) -> Result<HandlerResponse, Failure> {
     let agents = if call.query.stale {
         Ok(call.server.liveness.agents.all())
     } else {
         liveness::all_agents(&call.server.liveness).await
     };
-    let agents = agents.map_err(|why| Failure::new(Kind::Unavailable, "no_leader", why))?;
-    Answer::json(&agents, call.server.node.state().revision)
+    let agents = agents.map_err(|why| Failure::new(FailureKind::Unavailable, "no_leader", why))?;
+    HandlerResponse::json(&agents, call.server.node.state().revision)
 }
 
-pub(super) fn why(call: &Call) -> Result<Answer, Failure> {
+pub(super) fn why(call: &ApiRequest) -> Result<HandlerResponse, Failure> {
     let (query, state) = (call.json::<WhyQuery>()?, call.server.node.state());
     let answer = why::why(&state, &query).map_err(|error| match error {
         WhyError::NotInitialised => Failure::not_initialised(),
         WhyError::Path(_) => Failure::field("http.path", error.to_string()),
     })?;
-    Answer::json(&answer, state.revision)
+    HandlerResponse::json(&answer, state.revision)
 }
 
 pub(super) fn mesh(state: &MeshState) -> Result<&Mesh, Failure> {
     state.mesh.as_deref().ok_or_else(Failure::not_initialised)
 }
 
-fn bundle(state: &MeshState) -> Result<BundleAnswer, Failure> {
+fn bundle(state: &MeshState) -> Result<BundleResponse, Failure> {
     let mesh = mesh(state)?;
     let bundle = state.bundle().ok_or_else(Failure::not_initialised)?;
-    Ok(BundleAnswer {
+    Ok(BundleResponse {
         trust_domain: mesh.trust_domain.clone(),
         datacenter: mesh.datacenter.clone(),
         roots_pem: crate::credentials::roots_pem(state),
@@ -294,7 +294,7 @@ fn bundle(state: &MeshState) -> Result<BundleAnswer, Failure> {
 /// Returns the recorded servers, with this server's view of the membership and the leader's view of
 /// their health.
 pub(super) fn servers(
-    call: &Call, state: &MeshState, healths: &BTreeMap<u64, ServerHealth>,
+    call: &ApiRequest, state: &MeshState, healths: &BTreeMap<u64, ServerHealth>,
 ) -> Vec<ServerInfo> {
     let members = call.server.node.members();
     let info = |record: &Arc<mesh_core::command::ServerRecord>| {
@@ -344,7 +344,7 @@ fn out_of_service(state: &MeshState, name: &ServiceName) -> Vec<OutOfService> {
     state.instances(name).filter_map(out).collect()
 }
 
-fn service(state: &MeshState, name: &ServiceName) -> Result<ServiceAnswer, Failure> {
+fn service(state: &MeshState, name: &ServiceName) -> Result<ServiceResponse, Failure> {
     if !state.service_names().contains(name) {
         return Err(Failure::not_found("service", name));
     }
@@ -356,7 +356,7 @@ fn service(state: &MeshState, name: &ServiceName) -> Result<ServiceAnswer, Failu
         let options = state.options(name).cloned().map(PolicyObject::Options);
         own.chain(options).chain(external).chain(rules).chain(limits).collect()
     });
-    Ok(ServiceAnswer {
+    Ok(ServiceResponse {
         summary: summary(state, name),
         id: state.service_id(name).ok_or_else(Failure::not_initialised)?,
         endpoints: compile::endpoints(state, name).endpoints,
@@ -388,7 +388,7 @@ fn policy(state: &MeshState) -> PolicyList {
                 id: object.id(),
                 origin: object.origin().clone(),
                 version: in_force.version,
-                summary: one_line(object),
+                summary: summarize_object(object),
             })
         })
         .collect();
@@ -396,7 +396,7 @@ fn policy(state: &MeshState) -> PolicyList {
     PolicyList { version: state.policy.version, objects }
 }
 
-fn one_line(object: &PolicyObject) -> String {
+fn summarize_object(object: &PolicyObject) -> String {
     match object {
         PolicyObject::Service(policy) => {
             let protocol = policy.protocol.map_or("undeclared", |protocol| protocol.as_str());

@@ -11,7 +11,7 @@ use axum::http::request::Parts;
 use axum::http::{HeaderValue, Uri, Version, header};
 use bytes::Bytes;
 use mesh_core::api::{Body as Kinds, RouteId, RouteSpec};
-use mesh_core::audit::AuditOf;
+use mesh_core::audit::AuditScope;
 use mesh_core::command::{Asked1, CommandKind, Outcome};
 use mesh_core::limits::{
     API_BODY_BYTES_MAX, AUDIT_PAGE_MAX, EDGES_MS_MAX, POLICY_APPLY_BYTES_MAX, RESTORE_BYTES_MAX,
@@ -20,12 +20,12 @@ use mesh_core::limits::{
 use mesh_core::name::{RequestId, ServiceName};
 use mesh_core::revision::Revision;
 use mesh_core::trust::Principal;
-use mesh_net::body::whole;
+use mesh_net::body::read_whole;
 use mesh_raft::ProposeError;
 use serde::de::DeserializeOwned;
 use tokio::time::timeout;
 
-use super::error::{Failure, Kind};
+use super::error::{Failure, FailureKind};
 use super::{Peer, Server};
 
 const JOIN_BYTES_MAX: usize = 64 << 10;
@@ -33,7 +33,7 @@ const BODY_WAIT: Duration = Duration::from_secs(30);
 const RESTORE_WAIT: Duration = Duration::from_secs(120);
 
 /// An authorized API request.
-pub(super) struct Call {
+pub(super) struct ApiRequest {
     pub(super) server: Arc<Server>,
     pub(super) spec: &'static RouteSpec,
     pub(super) by: Principal,
@@ -73,7 +73,7 @@ pub(super) struct Query {
     /// Return audit log entries after this one.
     pub(super) after: Option<u64>,
     /// The audit log to read.
-    pub(super) of: AuditOf,
+    pub(super) of: AuditScope,
     /// The maximum number of results.
     pub(super) limit: Option<u64>,
     /// How far back to look.
@@ -86,7 +86,7 @@ pub(super) struct Query {
     pub(super) denied: bool,
 }
 
-impl Call {
+impl ApiRequest {
     /// Reads the whole request. The body of a streaming route is returned unread.
     pub(super) async fn read(
         server: &Arc<Server>, spec: &'static RouteSpec, by: Principal, id: RequestId, head: &Parts,
@@ -97,11 +97,11 @@ impl Call {
             Kinds::None => (Bytes::new(), None),
             Kinds::Stream => (Bytes::new(), Some(body)),
             Kinds::Json(_) | Kinds::Lines(_) | Kinds::Binary => {
-                (collect(spec.id, body).await?, None)
+                (read_body(spec.id, body).await?, None)
             }
         };
         let (server, version) = (Arc::clone(server), head.version);
-        let segment = segment(spec.path, head.uri.path());
+        let segment = path_parameter(spec.path, head.uri.path());
         let peer = head.extensions.get::<Peer>().cloned();
         let authorization = head.headers.get(header::AUTHORIZATION).cloned();
         let accept = head.headers.get(header::ACCEPT).and_then(|value| value.to_str().ok());
@@ -149,7 +149,7 @@ impl Call {
 
     /// Returns this request's ID if all servers can read it from the log.
     pub(super) fn id(&self) -> Option<RequestId> {
-        (self.server.node.state().feature_level >= ASKED_LEVEL).then(|| self.id.clone())
+        (self.server.node.state().feature_level >= REQUEST_ID_LEVEL).then(|| self.id.clone())
     }
 
     /// Returns the caller's IP address.
@@ -161,7 +161,7 @@ impl Call {
     pub(super) fn json<T: DeserializeOwned>(&self) -> Result<T, Failure> {
         serde_json::from_slice(&self.body).map_err(|error| {
             let text = format!("the body is not as expected: {error}");
-            Failure { field: quoted(&error.to_string()), ..Failure::field("", text) }
+            Failure { field: quoted_field(&error.to_string()), ..Failure::field("", text) }
         })
     }
 
@@ -187,8 +187,8 @@ impl Query {
         let Pairs(pairs) = pairs.map_err(|error| Failure::field("query", error.to_string()))?;
         let mut query = Self::default();
         for (name, value) in pairs {
-            if !known(spec).contains(&name.as_str()) {
-                let known = known(spec).join(", ");
+            if !allowed_parameters(spec).contains(&name.as_str()) {
+                let known = allowed_parameters(spec).join(", ");
                 let text = format!("unknown parameter {name:?}, expected one of: {known}");
                 return Err(Failure::field(&name, text));
             }
@@ -201,12 +201,12 @@ impl Query {
                     query.index = Some(index);
                 }
                 "wait" => {
-                    let wait = wait(&value).ok_or_else(|| wrong("at most 600s, such as 30s"))?;
+                    let wait = parse_wait(&value).ok_or_else(|| wrong("at most 600s, such as 30s"))?;
                     query.wait = Some(wait);
                 }
                 "id" => query.id = Some(value),
                 "since" => {
-                    let since = since(&value).ok_or_else(|| wrong("at most 6h, such as 5m"))?;
+                    let since = parse_since(&value).ok_or_else(|| wrong("at most 6h, such as 5m"))?;
                     query.since = Some(since);
                 }
                 "service" => {
@@ -229,7 +229,7 @@ impl Query {
                     query.limit = Some(limit.ok_or_else(|| wrong("1 to 1000"))?);
                 }
                 flag => {
-                    let on = on(&value).ok_or_else(|| wrong("true or false"))?;
+                    let on = parse_flag(&value).ok_or_else(|| wrong("true or false"))?;
                     match flag {
                         "stale" => query.stale = on,
                         "consistent" => query.consistent = on,
@@ -249,7 +249,7 @@ impl Query {
 }
 
 /// Returns the query parameters that a route accepts.
-pub(super) fn known(spec: &RouteSpec) -> Vec<&'static str> {
+pub(super) fn allowed_parameters(spec: &RouteSpec) -> Vec<&'static str> {
     let mut known = match spec.watch {
         true => vec!["index", "wait", "stale", "consistent"],
         false => Vec::new(),
@@ -278,10 +278,10 @@ pub(super) fn address_of(peer: Option<&Peer>) -> IpAddr {
 }
 
 /// The feature level that introduced request IDs in commands.
-pub(super) const ASKED_LEVEL: u32 = 2;
+pub(super) const REQUEST_ID_LEVEL: u32 = 2;
 
 /// Parses a boolean flag. `?stale` and `?stale=true` are equivalent.
-fn on(value: &str) -> Option<bool> {
+fn parse_flag(value: &str) -> Option<bool> {
     match value {
         "" | "true" | "1" => Some(true),
         "false" | "0" => Some(false),
@@ -290,23 +290,23 @@ fn on(value: &str) -> Option<bool> {
 }
 
 /// Parses the wait time of a blocking query.
-fn wait(value: &str) -> Option<Duration> {
-    time(value).filter(|wait| *wait <= Duration::from_secs(WAIT_SECONDS_MAX))
+fn parse_wait(value: &str) -> Option<Duration> {
+    parse_duration(value).filter(|wait| *wait <= Duration::from_secs(WAIT_SECONDS_MAX))
 }
 
 /// Parses the look-back period of a flow query.
-fn since(value: &str) -> Option<Duration> {
-    time(value).filter(|since| *since <= Duration::from_millis(EDGES_MS_MAX))
+fn parse_since(value: &str) -> Option<Duration> {
+    parse_duration(value).filter(|since| *since <= Duration::from_millis(EDGES_MS_MAX))
 }
 
 /// Parses `1500ms`, `30s`, `5m`, `1h`, or a bare number of seconds.
-fn time(value: &str) -> Option<Duration> {
+fn parse_duration(value: &str) -> Option<Duration> {
     let unit = if value.bytes().all(|b| b.is_ascii_digit()) { "s" } else { "" };
     mesh_core::time::parse_millis(&format!("{value}{unit}")).map(Duration::from_millis)
 }
 
 /// Returns the segment of `path` that matches `{name}` in `pattern`.
-fn segment(pattern: &str, path: &str) -> Option<String> {
+fn path_parameter(pattern: &str, path: &str) -> Option<String> {
     let mut pairs = pattern.split('/').zip(path.split('/'));
     pairs.find(|(pattern, _)| pattern.starts_with('{')).map(|(_, found)| found.to_owned())
 }
@@ -330,23 +330,23 @@ fn body_max(id: RouteId) -> usize {
     }
 }
 
-async fn collect(id: RouteId, body: Body) -> Result<Bytes, Failure> {
+async fn read_body(id: RouteId, body: Body) -> Result<Bytes, Failure> {
     let max = body_max(id);
     let limit = if id == RouteId::RestoreSnapshot { RESTORE_WAIT } else { BODY_WAIT };
-    let collected = timeout(limit, whole(body, max)).await.map_err(|_| {
-        Failure::new(Kind::Slow, "slow_body", format!("no whole body within {limit:?}"))
+    let collected = timeout(limit, read_whole(body, max)).await.map_err(|_| {
+        Failure::new(FailureKind::Slow, "slow_body", format!("no whole body within {limit:?}"))
     })?;
     collected.map_err(|error| {
         if error.is::<http_body_util::LengthLimitError>() {
             let text = format!("the body has over {max} bytes, expected at most {max}");
-            return Failure::new(Kind::TooLarge, "too_large", text);
+            return Failure::new(FailureKind::TooLarge, "too_large", text);
         }
-        Failure::new(Kind::Invalid, "broken_body", format!("the body broke off: {error}"))
+        Failure::new(FailureKind::Invalid, "broken_body", format!("the body broke off: {error}"))
     })
 }
 
 /// Returns the first backquoted word of an error message, which is the field name.
-fn quoted(text: &str) -> Option<String> {
+fn quoted_field(text: &str) -> Option<String> {
     let (_, rest) = text.split_once('`')?;
     let (field, _) = rest.split_once('`')?;
     Some(field.to_owned())
@@ -389,7 +389,7 @@ mod tests {
         ];
         for text in bad {
             let failure = query(RouteId::Health, text).unwrap_err();
-            assert_eq!(failure.kind, Kind::Invalid, "{text}");
+            assert_eq!(failure.kind, FailureKind::Invalid, "{text}");
         }
         assert!(query(RouteId::Status, "stale").is_err());
     }
@@ -397,7 +397,7 @@ mod tests {
     #[test]
     fn waits_have_units() {
         for (text, ms) in [("30", 30_000), ("30s", 30_000), ("5m", 300_000), ("7ms", 7)] {
-            assert_eq!(wait(text), Some(Duration::from_millis(ms)), "{text}");
+            assert_eq!(parse_wait(text), Some(Duration::from_millis(ms)), "{text}");
         }
     }
 
@@ -411,8 +411,8 @@ mod tests {
 
     #[test]
     fn path_parameter_is_extracted() {
-        let name = segment("/v1/nodes/{node}/policy", "/v1/nodes/web-7/policy");
+        let name = path_parameter("/v1/nodes/{node}/policy", "/v1/nodes/web-7/policy");
         assert_eq!(name.as_deref(), Some("web-7"));
-        assert_eq!(segment("/v1/nodes", "/v1/nodes"), None);
+        assert_eq!(path_parameter("/v1/nodes", "/v1/nodes"), None);
     }
 }

@@ -6,13 +6,13 @@ use std::net::SocketAddr;
 use mesh_core::api::ScrapeGroup;
 use mesh_core::state::MeshState;
 
-use super::Answer;
+use super::HandlerResponse;
 use super::error::Failure;
-use super::request::Call;
+use super::request::ApiRequest;
 
-pub(super) fn targets(call: &Call) -> Result<Answer, Failure> {
+pub(super) fn targets(call: &ApiRequest) -> Result<HandlerResponse, Failure> {
     let state = call.server.node.state();
-    Answer::json(&groups(&state), state.revision)
+    HandlerResponse::json(&groups(&state), state.revision)
 }
 
 /// Returns a target for every agent, at its inbound port, and for every server. Gone nodes are

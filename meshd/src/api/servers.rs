@@ -2,24 +2,24 @@
 
 use std::collections::BTreeMap;
 
-use mesh_core::api::{JoinServerAnswer, JoinServerRequest, TransferRequest, Written};
+use mesh_core::api::{JoinServerResponse, JoinServerRequest, TransferRequest, WriteResponse};
 use mesh_core::catalog::KeyHash;
 use mesh_core::command::{CommandKind, EnrolServer1, Outcome, ReplaceServer1};
 use mesh_core::identity::SpiffeId;
 use mesh_core::name::ServerName;
 use mesh_net::settings::is_host_port;
 
-use super::Answer;
+use super::HandlerResponse;
 use super::enrol::{catch_up, check_clock, check_token, sign, use_token};
-use super::error::{Failure, Kind};
+use super::error::{Failure, FailureKind};
 use super::read::{mesh, servers};
-use super::request::Call;
+use super::request::ApiRequest;
 use crate::ca::CsrKey;
 use crate::controllers::autopilot;
 use crate::controllers::autopilot::rule::SILENT_MS_MAX;
 use crate::credentials::roots_pem;
 
-pub(super) async fn join(call: &Call) -> Result<Answer, Failure> {
+pub(super) async fn join(call: &ApiRequest) -> Result<HandlerResponse, Failure> {
     let request: JoinServerRequest = call.json()?;
     // This route is unauthenticated, so do no work and reveal nothing until the token is verified.
     check_token(call, &request.token, &request.secret).await?;
@@ -41,7 +41,7 @@ pub(super) async fn join(call: &Call) -> Result<Answer, Failure> {
     // Do this before consuming the token, so that a bad key does not waste it.
     let wrapped_kek = call.server.credentials.kek.wrap(&request.wrap_key);
     let wrapped_kek = wrapped_kek.map_err(|e| Failure::field("wrap_key", e.to_string()))?;
-    let replaces = replaced(call, name, &key.hash()).await?;
+    let replaces = replaced_server_id(call, name, &key.hash()).await?;
     let by_secret = |secret| {
         let enrol = EnrolServer1 {
             token: token.clone(),
@@ -60,7 +60,7 @@ pub(super) async fn join(call: &Call) -> Result<Answer, Failure> {
     let (revision, id) = match use_token(call, token, secret, by_secret).await? {
         Outcome::Server { revision, id } => (revision, id),
         Outcome::Done(_) | Outcome::Policy { .. } | Outcome::Rejected(_) => {
-            return Err(Failure::new(Kind::Internal, "internal", "enrolment gave no server id"));
+            return Err(Failure::new(FailureKind::Internal, "internal", "enrolment gave no server id"));
         }
     };
     catch_up(call, revision).await;
@@ -70,7 +70,7 @@ pub(super) async fn join(call: &Call) -> Result<Answer, Failure> {
     call.server.attempt_limits.take_issue(&format!("server {name}"), 0)?;
     let leaf = sign(call, &state, &identity, &key)?;
     tracing::info!(server = %name, id, serial = leaf.serial, "a server enrolled");
-    let answer = JoinServerAnswer {
+    let answer = JoinServerResponse {
         id,
         chain_pem: call.server.credentials.issuer(&state)?.pem_with_root(&leaf),
         roots_pem: roots_pem(&state),
@@ -80,16 +80,16 @@ pub(super) async fn join(call: &Call) -> Result<Answer, Failure> {
         servers: servers(call, &state, &BTreeMap::new()),
         revision,
     };
-    Answer::json(&answer, revision)
+    HandlerResponse::json(&answer, revision)
 }
 
 /// Returns the Raft ID of the server whose name the joining server takes over. A server that lost
 /// its disk comes back with a new key. A server that still responds has lost nothing, even if it is
 /// behind or runs an older release.
-async fn replaced(call: &Call, name: &ServerName, key: &KeyHash) -> Result<Option<u64>, Failure> {
+async fn replaced_server_id(call: &ApiRequest, name: &ServerName, key: &KeyHash) -> Result<Option<u64>, Failure> {
     let state = call.server.node.state();
     let known = state.servers.get(name).filter(|known| known.key != *key);
-    let Some(known) = known.filter(|_| state.feature_level >= REPLACES_FROM) else {
+    let Some(known) = known.filter(|_| state.feature_level >= REPLACE_SERVER_LEVEL) else {
         return Ok(None);
     };
     let silent_ms = match *name == *call.server.node.name() {
@@ -99,13 +99,13 @@ async fn replaced(call: &Call, name: &ServerName, key: &KeyHash) -> Result<Optio
             .get(&known.id)
             .map(|health| health.silent_ms),
     };
-    check_place(name, silent_ms)?;
+    check_replaceable(name, silent_ms)?;
     tracing::warn!(server = %name, id = known.id, "its place is taken by a new server");
     Ok(Some(known.id))
 }
 
 /// Refuses to replace a server that still responds or whose status is unknown.
-fn check_place(name: &ServerName, silent_ms: Option<u64>) -> Result<(), Failure> {
+fn check_replaceable(name: &ServerName, silent_ms: Option<u64>) -> Result<(), Failure> {
     match silent_ms {
         Some(silent_ms) if silent_ms > SILENT_MS_MAX => Ok(()),
         Some(_) => {
@@ -113,45 +113,45 @@ fn check_place(name: &ServerName, silent_ms: Option<u64>) -> Result<(), Failure>
                 "server {name} is there and answers: stop it first if its place is to be taken, or \
                  choose another name"
             );
-            Err(Failure::new(Kind::Conflict, "exists", text))
+            Err(Failure::new(FailureKind::Conflict, "exists", text))
         }
         None => {
             let text = format!(
                 "it is not known whether server {name} answers: ask again once there is a leader \
                  that has looked for it"
             );
-            Err(Failure::new(Kind::Unavailable, "no_leader", text))
+            Err(Failure::new(FailureKind::Unavailable, "no_leader", text))
         }
     }
 }
 
 /// The feature level that introduced `ReplaceServer1`.
-const REPLACES_FROM: u32 = 2;
+const REPLACE_SERVER_LEVEL: u32 = 2;
 
-pub(super) async fn transfer(call: &Call) -> Result<Answer, Failure> {
+pub(super) async fn transfer(call: &ApiRequest) -> Result<HandlerResponse, Failure> {
     let TransferRequest { to } = call.json()?;
-    call.server.node.transfer(to).await.map_err(not_done)?;
-    written(call)
+    call.server.node.transfer(to).await.map_err(not_done_error)?;
+    write_response(call)
 }
 
-pub(super) async fn remove(call: &Call) -> Result<Answer, Failure> {
+pub(super) async fn remove(call: &ApiRequest) -> Result<HandlerResponse, Failure> {
     let name: ServerName = call.name()?;
     if !call.server.node.state().servers.contains_key(&name) {
         return Err(Failure::not_found("server", &name));
     }
     let (by, request) = (call.by.clone(), call.id());
-    call.server.node.remove_server(name.clone(), by, request).await.map_err(not_done)?;
+    call.server.node.remove_server(name.clone(), by, request).await.map_err(not_done_error)?;
     tracing::info!(server = %name, by = %call.by, "a server was removed");
-    written(call)
+    write_response(call)
 }
 
-fn written(call: &Call) -> Result<Answer, Failure> {
+fn write_response(call: &ApiRequest) -> Result<HandlerResponse, Failure> {
     let revision = call.server.node.state().revision;
-    Answer::json(&Written { revision }, revision)
+    HandlerResponse::json(&WriteResponse { revision }, revision)
 }
 
-fn not_done(why: String) -> Failure {
-    Failure::new(Kind::Conflict, "not_done", why)
+fn not_done_error(why: String) -> Failure {
+    Failure::new(FailureKind::Conflict, "not_done", why)
 }
 
 #[cfg(test)]
@@ -161,10 +161,10 @@ mod tests {
     #[test]
     fn only_a_known_unreachable_server_can_be_replaced() {
         let name = "ctl-2".parse().unwrap();
-        let kind = |silent_ms| check_place(&name, silent_ms).map_err(|failure| failure.kind);
+        let kind = |silent_ms| check_replaceable(&name, silent_ms).map_err(|failure| failure.kind);
         assert_eq!(kind(Some(SILENT_MS_MAX + 1)), Ok(()));
-        assert_eq!(kind(Some(SILENT_MS_MAX)), Err(Kind::Conflict));
-        assert_eq!(kind(Some(0)), Err(Kind::Conflict), "a leader has only begun to look for it");
-        assert_eq!(kind(None), Err(Kind::Unavailable), "no leader has looked for it yet");
+        assert_eq!(kind(Some(SILENT_MS_MAX)), Err(FailureKind::Conflict));
+        assert_eq!(kind(Some(0)), Err(FailureKind::Conflict), "a leader has only begun to look for it");
+        assert_eq!(kind(None), Err(FailureKind::Unavailable), "no leader has looked for it yet");
     }
 }

@@ -8,8 +8,8 @@ use prometheus_client::registry::Registry;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
-use super::{Budgets, Rates};
-use crate::clock_skew::Off;
+use super::{Budgets, CallerRateLimits};
+use crate::clock_skew::ClockSkew;
 use crate::controllers::autopilot::Autopilot;
 use crate::controllers::backups::Backups;
 use crate::credentials::Credentials;
@@ -28,7 +28,7 @@ pub(crate) struct Server {
     /// The status of scheduled backups, if they are configured.
     pub(crate) backups: Option<Arc<Backups>>,
     /// This server's clock skew. Ephemeral.
-    pub(crate) clock_skew: Arc<Off>,
+    pub(crate) clock_skew: Arc<ClockSkew>,
     pub(crate) credentials: Arc<Credentials>,
     pub(crate) distributor: Arc<Distributor>,
     /// Recent events. Ephemeral.
@@ -40,7 +40,7 @@ pub(crate) struct Server {
     /// The remaining budgets for attempts.
     pub(crate) attempt_limits: Budgets,
     /// The recent request rate of each client.
-    pub(crate) rate_limits: Rates,
+    pub(crate) rate_limits: CallerRateLimits,
     /// Permits for blocking queries.
     pub(crate) blocking_queries: Semaphore,
     /// The lifetime of agent and service certificates.

@@ -2,23 +2,23 @@
 
 use std::time::Duration;
 
-use mesh_core::api::{CreateTokenAnswer, CreateTokenRequest, TokenInfo, TokenPurpose};
+use mesh_core::api::{CreateTokenResponse, CreateTokenRequest, TokenInfo, TokenPurpose};
 use mesh_core::command::CommandKind;
 use mesh_core::limits::TOKEN_SECONDS_MAX;
 use mesh_core::state::MeshState;
 use mesh_core::trust::TokenGrant;
 use mesh_net::clock;
 
-use super::Answer;
+use super::HandlerResponse;
 use super::error::Failure;
 use super::nodes::{check_text, write};
 use super::read::mesh;
-use super::request::Call;
+use super::request::ApiRequest;
 use crate::auth::tokens::{self, NewToken};
 
 const NOTE_BYTES_MAX: usize = 256;
 
-pub(super) async fn create(call: &Call) -> Result<Answer, Failure> {
+pub(super) async fn create(call: &ApiRequest) -> Result<HandlerResponse, Failure> {
     let CreateTokenRequest { purpose, ttl_seconds, note } = call.json()?;
     check_text("note", &note, NOTE_BYTES_MAX)?;
     if !(1..=TOKEN_SECONDS_MAX).contains(&ttl_seconds) {
@@ -34,10 +34,10 @@ pub(super) async fn create(call: &Call) -> Result<Answer, Failure> {
     let kind = CommandKind::CreateToken1(record);
     let revision = call.propose(kind).await?.revision()?;
     let token = bearer.to_text().to_string();
-    Answer::json(&CreateTokenAnswer { id, token, expires_at, revision }, revision)
+    HandlerResponse::json(&CreateTokenResponse { id, token, expires_at, revision }, revision)
 }
 
-pub(super) async fn delete(call: &Call) -> Result<Answer, Failure> {
+pub(super) async fn delete(call: &ApiRequest) -> Result<HandlerResponse, Failure> {
     write(call, CommandKind::DeleteToken1(call.name()?)).await
 }
 

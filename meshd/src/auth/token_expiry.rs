@@ -8,14 +8,14 @@ use mesh_core::trust::{Role, Token, TokenGrant};
 use mesh_net::tls::OFFLINE_GRACE_MS;
 
 /// Tokens with a lifetime below this (a week) are meant to expire, and get no expiry warning.
-const LASTING_MS: u64 = 7 * 86_400_000;
+const LONG_LIVED_MS: u64 = 7 * 86_400_000;
 /// The remaining share of a token's lifetime, in permille, at which the expiry warning starts.
 const WARN_PERMILLE: u64 = 100;
 /// The maximum number of tokens named in the warnings of one response.
 const WARNINGS_MAX: usize = 8;
 
 /// Returns when the last admin token expires, or `None` if none is valid at `now`.
-pub(crate) fn last_admin(state: &MeshState, now: UnixMillis) -> Option<UnixMillis> {
+pub(crate) fn last_admin_expiry(state: &MeshState, now: UnixMillis) -> Option<UnixMillis> {
     let admins = state.tokens.values().filter(|token| role(token) == Some(&Role::Admin));
     admins.map(|token| token.expires_at).filter(|end| *end > now).max()
 }
@@ -28,7 +28,7 @@ pub(crate) fn warnings(state: &MeshState, now: UnixMillis) -> Vec<String> {
     if more > 0 {
         said.push(format!("{more} more tokens end soon: `mesh token list`"));
     }
-    if state.mesh.is_some() && last_admin(state, now).is_none() {
+    if state.mesh.is_some() && last_admin_expiry(state, now).is_none() {
         said.push(
             "no admin token is left: root on a server's host makes one by `mesh token rescue`"
                 .to_owned(),
@@ -37,9 +37,9 @@ pub(crate) fn warnings(state: &MeshState, now: UnixMillis) -> Vec<String> {
     said
 }
 
-fn ends_soon(token: &Token, now: UnixMillis) -> bool {
+fn expires_soon(token: &Token, now: UnixMillis) -> bool {
     let (life, left) = (token.expires_at.since(token.made_at), token.expires_at.since(now));
-    role(token).is_some() && life >= LASTING_MS && left > 0 && left <= life / 1000 * WARN_PERMILLE
+    role(token).is_some() && life >= LONG_LIVED_MS && left > 0 && left <= life / 1000 * WARN_PERMILLE
 }
 
 /// Returns when servers stop presenting the retired root CA that `token` may be pinned to, if the
@@ -47,7 +47,7 @@ fn ends_soon(token: &Token, now: UnixMillis) -> bool {
 ///
 /// This is an estimate from the root's retirement time. A token created after the next root began
 /// signing is already pinned to that one, but the pin is not stored, so the warning says "may".
-fn loses_anchor(state: &MeshState, token: &Token, now: UnixMillis) -> Option<UnixMillis> {
+fn pinned_root_deadline(state: &MeshState, token: &Token, now: UnixMillis) -> Option<UnixMillis> {
     let former = state.former_anchors().iter().find(|former| token.made_at < former.retired_at)?;
     let until = former.retired_at.plus(OFFLINE_GRACE_MS);
     (role(token).is_some() && token.expires_at > until.max(now)).then_some(until)
@@ -55,9 +55,9 @@ fn loses_anchor(state: &MeshState, token: &Token, now: UnixMillis) -> Option<Uni
 
 fn warning(state: &MeshState, token: &Token, now: UnixMillis) -> Option<String> {
     let Token { id, note, expires_at, .. } = token;
-    let what = match loses_anchor(state, token, now) {
+    let what = match pinned_root_deadline(state, token, now) {
         Some(until) => format!("may name a former anchor, and then is good until {until}"),
-        None if ends_soon(token, now) => format!("ends on {expires_at}"),
+        None if expires_soon(token, now) => format!("ends on {expires_at}"),
         None => return None,
     };
     let note = if note.is_empty() { String::new() } else { format!(" ({note})") };
@@ -82,7 +82,7 @@ mod tests {
     use std::sync::Arc;
 
     use mesh_core::catalog::KeyHash;
-    use mesh_core::rotation::{CaLife, Former};
+    use mesh_core::rotation::{CaHistory, RetiredRoot};
     use mesh_core::trust::{CertDer, SealedKey};
 
     use super::*;
@@ -123,8 +123,8 @@ mod tests {
         assert_eq!(said(81), soon);
         assert_eq!(said(90), "", "it has ended, and is known by its error");
         assert!(said(330).starts_with("the token view (for pay) ends on"), "{}", said(330));
-        assert_eq!(last_admin(&state, MADE), Some(MADE.plus(90 * DAY)));
-        assert_eq!(last_admin(&state, MADE.plus(90 * DAY)), None);
+        assert_eq!(last_admin_expiry(&state, MADE), Some(MADE.plus(90 * DAY)));
+        assert_eq!(last_admin_expiry(&state, MADE.plus(90 * DAY)), None);
     }
 
     #[test]
@@ -144,8 +144,8 @@ mod tests {
         let cert = || CertDer(Vec::new());
         let (number, retired_at) = (1, MADE.plus(2 * DAY));
         let root_key = SealedKey(Vec::new());
-        let former = vec![Former { root: cert(), root_key, cross: cert(), number, retired_at }];
-        state.ca = Some(Arc::new(CaLife { former, ..CaLife::default() }));
+        let former = vec![RetiredRoot { root: cert(), root_key, cross: cert(), number, retired_at }];
+        state.ca = Some(Arc::new(CaHistory { former, ..CaHistory::default() }));
         let want = "the token long (for pay) may name a former anchor, and then is good until \
                     2027-04-17T08:00:00Z: make another by `mesh token create`";
         assert_eq!(warnings(&state, now), [want]);

@@ -18,7 +18,7 @@ use crate::auth::tokens::{self, NewToken, NoRandomness};
 use crate::bind::{ListenError, bind};
 use crate::ca::{self, CaError, CsrKey, Issuer, Kek, KekError, LEAF_LIFETIME, pem};
 use crate::config::{Config, KekSource, load_kek, load_passphrase};
-use crate::disk::{Disk, DiskError};
+use crate::disk::{DataDir, DiskError};
 use crate::raft_parts::parts;
 
 /// A single-node cluster elects itself within one election timeout.
@@ -114,9 +114,9 @@ pub enum InitError {
 pub async fn init(options: InitOptions) -> Result<InitAnswer, InitError> {
     let made = {
         let options = options.clone();
-        tokio::task::spawn_blocking(move || make(&options)).await??
+        tokio::task::spawn_blocking(move || prepare_mesh(&options)).await??
     };
-    let Made { disk, identity, server_key, ca } = &made;
+    let PreparedMesh { disk, identity, server_key, ca } = &made;
     let NewToken { record, bearer } = tokens::create(
         TokenGrant::Api { role: Role::Admin },
         (clock::now(), options.token_life),
@@ -153,7 +153,7 @@ pub async fn init(options: InitOptions) -> Result<InitAnswer, InitError> {
     let write = move || {
         files::write_atomic(&ca_file, root.as_bytes())?;
         // The file is public, because operators and tools use it to verify servers.
-        Disk::world_readable(&ca_file)?;
+        DataDir::world_readable(&ca_file)?;
         files::write_atomic(&token_file, format!("{}\n", text.as_str()).as_bytes())?;
         // Write this last, because it allows the server to start.
         made.disk.write_membership(&made.identity)?;
@@ -164,21 +164,21 @@ pub async fn init(options: InitOptions) -> Result<InitAnswer, InitError> {
 }
 
 /// Everything that is prepared before the first command is proposed.
-struct Made {
-    disk: Disk,
+struct PreparedMesh {
+    disk: DataDir,
     identity: ServerIdentity,
     server_key: KeyHash,
     ca: CertAuthority,
 }
 
-fn make(options: &InitOptions) -> Result<Made, InitError> {
+fn prepare_mesh(options: &InitOptions) -> Result<PreparedMesh, InitError> {
     let config = &options.config;
     for path in [&options.token_out, &ca_file(&options.token_out)] {
         if path.exists() {
             return Err(InitError::Exists(path.clone()));
         }
     }
-    let disk = Disk::new(&config.data_dir);
+    let disk = DataDir::new(&config.data_dir);
     disk.create()?;
     let kek = make_kek(config).map_err(Box::new)?;
     let trust_domain = match &options.trust_domain {
@@ -198,7 +198,7 @@ fn make(options: &InitOptions) -> Result<Made, InitError> {
     let leaf = leaf.map_err(|e| InitError::Leaf(mesh_net::tls::describe(&e)))?;
     let roots = pem::certificates([&ca.root]);
     disk.write_identity(&key, &issuer.pem_with_root(&leaf), &roots)?;
-    Ok(Made { disk, identity, server_key: request.hash(), ca })
+    Ok(PreparedMesh { disk, identity, server_key: request.hash(), ca })
 }
 
 /// Loads the key-encryption key, or creates it if there is none.
@@ -221,7 +221,7 @@ fn random_trust_domain() -> Result<TrustDomain, InitError> {
 
 /// Runs a single-node cluster just long enough to commit the first command.
 async fn commit(
-    options: &InitOptions, disk: &Disk, identity: &ServerIdentity, command: CommandKind,
+    options: &InitOptions, disk: &DataDir, identity: &ServerIdentity, command: CommandKind,
 ) -> Result<(), InitError> {
     let config = &options.config;
     let (svid, trust) = {

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use mesh_core::api::{JoinServerAnswer, JoinServerRequest};
+use mesh_core::api::{JoinServerResponse, JoinServerRequest};
 use mesh_core::identity::TrustDomain;
 use mesh_net::client::{ClientBuilder, ClientError, Trust};
 use mesh_net::csr::{self, CsrError};
@@ -15,7 +15,7 @@ use mesh_raft::ServerIdentity;
 use crate::ca::kek::WrapError;
 use crate::ca::{Kek, KekError, WrapKey};
 use crate::config::{Config, KekSource, load_kek, load_passphrase};
-use crate::disk::{Disk, DiskError};
+use crate::disk::{DataDir, DiskError};
 
 /// The mesh to join and this server's settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -98,7 +98,7 @@ pub enum JoinError {
 /// `JoinError`. Once sent, the token is used up, except for a repeat of this same request.
 pub async fn join(options: JoinOptions) -> Result<JoinAnswer, JoinError> {
     let JoinOptions { config, token_file, server, level } = options;
-    let disk = Disk::new(&config.data_dir);
+    let disk = DataDir::new(&config.data_dir);
     let token = {
         let (disk, config) = (disk.clone(), config.clone());
         tokio::task::spawn_blocking(move || prepare(&disk, &config, token_file)).await??
@@ -120,11 +120,11 @@ pub async fn join(options: JoinOptions) -> Result<JoinAnswer, JoinError> {
     let answer = client.join_server(&request).await.map_err(Box::new)?;
     check_roots(&answer, &token)?;
     let kek = wrap_key.unwrap(&answer.wrapped_kek)?;
-    tokio::task::spawn_blocking(move || keep(&disk, &config, &key, &kek, answer)).await?
+    tokio::task::spawn_blocking(move || store_identity(&disk, &config, &key, &kek, answer)).await?
 }
 
 /// Creates the data directory and reads the token.
-fn prepare(disk: &Disk, config: &Config, path: PathBuf) -> Result<JoinToken, JoinError> {
+fn prepare(disk: &DataDir, config: &Config, path: PathBuf) -> Result<JoinToken, JoinError> {
     let text = Secret::from_file(&path)?;
     let token: JoinToken =
         text.reveal().parse().map_err(|source| JoinError::Token { path, source })?;
@@ -142,7 +142,7 @@ fn prepare(disk: &Disk, config: &Config, path: PathBuf) -> Result<JoinToken, Joi
 /// Checks that the pinned root, against which the TLS chain was verified, is among the roots to
 /// trust from now on. It may instead appear in the chain as a retired root, because the token may
 /// predate the last rotation.
-fn check_roots(answer: &JoinServerAnswer, token: &JoinToken) -> Result<(), JoinError> {
+fn check_roots(answer: &JoinServerResponse, token: &JoinToken) -> Result<(), JoinError> {
     let roots = roots_from_pem(&answer.roots_pem).map_err(Box::new)?;
     let shown = roots_from_pem(&answer.chain_pem).map_err(Box::new)?;
     let mut known = roots.iter().chain(&shown);
@@ -150,12 +150,12 @@ fn check_roots(answer: &JoinServerAnswer, token: &JoinToken) -> Result<(), JoinE
     if pinned { Ok(()) } else { Err(JoinError::OtherCa) }
 }
 
-fn keep(
-    disk: &Disk, config: &Config, key: &[u8], kek: &Kek, answer: JoinServerAnswer,
+fn store_identity(
+    disk: &DataDir, config: &Config, key: &[u8], kek: &Kek, answer: JoinServerResponse,
 ) -> Result<JoinAnswer, JoinError> {
-    keep_kek(config, kek).map_err(Box::new)?;
+    store_kek(config, kek).map_err(Box::new)?;
     disk.write_identity(key, &answer.chain_pem, &answer.roots_pem)?;
-    let JoinServerAnswer { id, trust_domain, datacenter, servers, .. } = answer;
+    let JoinServerResponse { id, trust_domain, datacenter, servers, .. } = answer;
     let name = config.name.clone();
     let identity = ServerIdentity { id, name, trust_domain: trust_domain.clone(), datacenter };
     disk.write_membership(&identity)?;
@@ -166,10 +166,10 @@ fn keep(
 /// Stores the mesh's key where the settings specify. A different key at that path is set aside
 /// rather than reported as an error, because the token is already used up and each failure would
 /// cost a new one.
-fn keep_kek(config: &Config, kek: &Kek) -> Result<(), KekError> {
+fn store_kek(config: &Config, kek: &Kek) -> Result<(), KekError> {
     match &config.kek {
         // A server that rejoins already has the key.
-        KekSource::File(_) if has_same(config, kek) => Ok(()),
+        KekSource::File(_) if has_same_kek(config, kek) => Ok(()),
         KekSource::File(path) => {
             let passphrase = load_passphrase(config)?;
             if let Some(aside) = Kek::set_aside(path)? {
@@ -189,7 +189,7 @@ fn keep_kek(config: &Config, kek: &Kek) -> Result<(), KekError> {
     }
 }
 
-fn has_same(config: &Config, kek: &Kek) -> bool {
+fn has_same_kek(config: &Config, kek: &Kek) -> bool {
     load_kek(config).is_ok_and(|found| hash::equal(found.bytes(), kek.bytes()))
 }
 
@@ -211,8 +211,8 @@ mod tests {
         former.store(&path, &data, None).unwrap();
         // On the second pass the key is already in place.
         for _ in 0..2 {
-            keep_kek(&config, &kek).unwrap();
-            assert!(has_same(&config, &kek));
+            store_kek(&config, &kek).unwrap();
+            assert!(has_same_kek(&config, &kek));
             let aside = Kek::load(&home.path().join("kek.old"), &data).unwrap();
             assert_eq!(aside.bytes(), former.bytes());
             assert_eq!(std::fs::read_dir(home.path()).unwrap().count(), 2);

@@ -9,18 +9,18 @@ use mesh_core::state::MeshState;
 use mesh_core::time::UnixMillis;
 use mesh_net::clock;
 use mesh_raft::majority::majority;
-use mesh_raft::{RecoverError, Recovery, ServerNode, listens};
+use mesh_raft::{RecoverError, Recovery, ServerNode, is_listening};
 
 use crate::config::Config;
-use crate::disk::{Disk, DiskError};
+use crate::disk::{DataDir, DiskError};
 
 pub(crate) const DIAL_MAX: Duration = Duration::from_secs(1);
 
 /// A recovery plan: what this server would keep and what it would lose.
 #[derive(Debug)]
-pub struct Plan {
+pub struct RecoveryPlan {
     recovery: Recovery,
-    disk: Disk,
+    disk: DataDir,
     /// This server's addresses after recovery. They come from its configuration, because it may
     /// have moved.
     node: ServerNode,
@@ -62,8 +62,8 @@ pub enum PlanError {
 ///
 /// # Errors
 /// `PlanError`, including when a majority is reachable. Nothing is changed.
-pub async fn plan(config: &Config) -> Result<Plan, PlanError> {
-    let disk = Disk::new(&config.data_dir);
+pub async fn plan(config: &Config) -> Result<RecoveryPlan, PlanError> {
+    let disk = DataDir::new(&config.data_dir);
     let of_task = disk.clone();
     let open = move || {
         let disk = of_task;
@@ -71,13 +71,13 @@ pub async fn plan(config: &Config) -> Result<Plan, PlanError> {
         let server = me.name.clone();
         let recovery = Recovery::open(&disk.raft(), me, FEATURE_LEVEL).map_err(Box::new);
         // Opening the log also writes files.
-        disk.give_back()?;
+        disk.chown_to_owner()?;
         Ok::<_, PlanError>((server, recovery?))
     };
     let (server, recovery) = tokio::task::spawn_blocking(open).await??;
     let dials = recovery
         .others()
-        .map(async |node| (node.name.clone(), listens(&node.raft_address, DIAL_MAX).await));
+        .map(async |node| (node.name.clone(), is_listening(&node.raft_address, DIAL_MAX).await));
     let others = futures_util::future::join_all(dials).await;
     let answer = others.iter().filter(|(_, answers)| *answers).map(|(name, _)| name);
     let answer: Vec<String> =
@@ -91,10 +91,10 @@ pub async fn plan(config: &Config) -> Result<Plan, PlanError> {
         raft_address: config.raft_address.clone(),
         api_address: config.api_address.clone(),
     };
-    Ok(Plan { recovery, disk, node, server, others })
+    Ok(RecoveryPlan { recovery, disk, node, server, others })
 }
 
-impl Plan {
+impl RecoveryPlan {
     /// Returns a human-readable description of the recovery and of what may be lost.
     pub fn text(&self) -> String {
         let state = self.recovery.state();
@@ -128,7 +128,7 @@ impl Plan {
     }
 
     fn epoch(&self, asked: Option<u64>) -> u64 {
-        let least = least_epoch(self.recovery.state(), clock::now());
+        let least = first_unused_epoch(self.recovery.state(), clock::now());
         asked.unwrap_or(least).max(least)
     }
 
@@ -142,7 +142,7 @@ impl Plan {
         let Self { recovery, disk, node, .. } = self;
         let work = move || {
             let done = recovery.carry_out(epoch, node).map_err(Box::new);
-            disk.give_back()?;
+            disk.chown_to_owner()?;
             Ok::<_, PlanError>(done?)
         };
         tokio::task::spawn_blocking(work).await?
@@ -152,7 +152,7 @@ impl Plan {
 /// Returns the lowest epoch that no server can have used by `now`. Incrementing the local epoch is
 /// not enough, because another server may have been recovered without this one's knowledge. The age
 /// of the mesh in seconds is used instead, since it has grown since any earlier recovery.
-pub(crate) fn least_epoch(state: &MeshState, now: UnixMillis) -> u64 {
+pub(crate) fn first_unused_epoch(state: &MeshState, now: UnixMillis) -> u64 {
     let made = state.mesh.as_ref().map_or(now, |mesh| mesh.created_at);
     (now.since(made) / 1000).max(state.revision.epoch + 1)
 }
@@ -190,10 +190,10 @@ mod tests {
             ..MeshState::default()
         };
         // ctl-2 is recovered and then lost. ctl-3 is recovered later without knowing about that.
-        let first = least_epoch(&state(1), made.plus(86_400_000));
-        let second = least_epoch(&state(1), made.plus(86_460_000));
+        let first = first_unused_epoch(&state(1), made.plus(86_400_000));
+        let second = first_unused_epoch(&state(1), made.plus(86_460_000));
         assert!(first > 1 && second > first, "{first}, {second}");
-        assert_eq!(least_epoch(&state(9), made.plus(3_000)), 10, "always above its own");
-        assert_eq!(least_epoch(&state(9), UnixMillis(0)), 10, "a clock that is wrong");
+        assert_eq!(first_unused_epoch(&state(9), made.plus(3_000)), 10, "always above its own");
+        assert_eq!(first_unused_epoch(&state(9), UnixMillis(0)), 10, "a clock that is wrong");
     }
 }

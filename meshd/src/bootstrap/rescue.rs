@@ -7,16 +7,16 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::{Duration, Instant};
 
-use mesh_core::api::{CreateTokenAnswer, CreateTokenRequest, TokenPurpose};
+use mesh_core::api::{CreateTokenResponse, CreateTokenRequest, TokenPurpose};
 use mesh_core::trust::Role;
 use mesh_net::client::{ClientBuilder, ClientError, ErrorKind, Trust};
 
 use crate::config::Config;
-use crate::disk::{Disk, DiskError};
+use crate::disk::{DataDir, DiskError};
 
 /// A cluster that has just started elects a leader within this time, even with the `wan` profile.
 const LEADER_WITHIN: Duration = Duration::from_secs(20);
-const AGAIN_AFTER: Duration = Duration::from_millis(300);
+const LEADER_RETRY_AFTER: Duration = Duration::from_millis(300);
 
 /// An error creating a rescue token.
 #[derive(Debug, thiserror::Error)]
@@ -39,14 +39,14 @@ pub enum RescueError {
 /// `RescueError`.
 pub async fn admin_token(
     config: &Config, life: Duration,
-) -> Result<CreateTokenAnswer, RescueError> {
-    let disk = Disk::new(&config.data_dir);
+) -> Result<CreateTokenResponse, RescueError> {
+    let disk = DataDir::new(&config.data_dir);
     let read = move || {
         let me = disk.membership()?;
         Ok::<_, DiskError>((disk.svid(&disk.key()?)?, disk.trust(&me)?))
     };
     let (svid, trust) = tokio::task::spawn_blocking(read).await??;
-    let client = ClientBuilder::new([local(config.api).to_string()]);
+    let client = ClientBuilder::new([connect_address(config.api).to_string()]);
     let client = client.trust(Trust::Store(trust)).identity(svid).build().map_err(Box::new)?;
     let request = CreateTokenRequest {
         purpose: TokenPurpose::Api { role: Role::Admin },
@@ -61,7 +61,7 @@ pub async fn admin_token(
             Err(why @ ClientError::Api { .. })
                 if why.kind() == ErrorKind::Unavailable && Instant::now() < until =>
             {
-                tokio::time::sleep(AGAIN_AFTER).await;
+                tokio::time::sleep(LEADER_RETRY_AFTER).await;
             }
             made => return Ok(made.map_err(Box::new)?),
         }
@@ -69,7 +69,7 @@ pub async fn admin_token(
 }
 
 /// Returns the address at which this host can connect to `listener`.
-fn local(listener: SocketAddr) -> SocketAddr {
+fn connect_address(listener: SocketAddr) -> SocketAddr {
     let ip = match listener.ip() {
         IpAddr::V4(ip) if ip.is_unspecified() => Ipv4Addr::LOCALHOST.into(),
         IpAddr::V6(ip) if ip.is_unspecified() => Ipv6Addr::LOCALHOST.into(),
@@ -92,7 +92,7 @@ mod tests {
             ("10.0.0.1:7300", "10.0.0.1:7300"),
         ];
         for (listener, want) in cases {
-            assert_eq!(local(listener.parse().unwrap()).to_string(), want);
+            assert_eq!(connect_address(listener.parse().unwrap()).to_string(), want);
         }
     }
 }

@@ -12,13 +12,13 @@ use mesh_net::tls::{TrustStore, describe};
 use mesh_net::{clock, csr};
 use mesh_raft::{
     BackupError, LevelUnknown, RecoverError, Recovery, ServerIdentity, ServerNode, decode_backup,
-    listens,
+    is_listening,
 };
 
-use crate::bootstrap::recover::{DIAL_MAX, least_epoch};
+use crate::bootstrap::recover::{DIAL_MAX, first_unused_epoch};
 use crate::ca::{CsrKey, Issuer, Kek, KekError, LEAF_LIFETIME, pem};
 use crate::config::{Config, load_kek};
-use crate::disk::{Disk, DiskError};
+use crate::disk::{DataDir, DiskError};
 
 /// How far a backup's clock may be ahead of this server's, since no two clocks agree exactly.
 const CLOCK_AHEAD_MS_MAX: u64 = 24 * 3_600_000;
@@ -65,7 +65,7 @@ pub enum RestoreError {
 
 /// Checks that a mesh can run on `backup`. Even an intact file may be malicious, and a restore
 /// cannot be undone once it is in the log.
-pub(crate) fn check(backup: &MeshState, kek: &Kek) -> Result<(), String> {
+pub(crate) fn validate_backup(backup: &MeshState, kek: &Kek) -> Result<(), String> {
     let (clock, wall) = (backup.clock, clock::now());
     if clock.since(wall) > CLOCK_AHEAD_MS_MAX {
         return Err(format!("it is of {clock}, expected the past: every token would have ended"));
@@ -86,7 +86,7 @@ pub(crate) fn check(backup: &MeshState, kek: &Kek) -> Result<(), String> {
 }
 
 /// A validated restore plan. It does not implement `Debug`, because it holds a key.
-pub struct Plan {
+pub struct RestorePlan {
     config: Config,
     backup: MeshState,
     kek: Kek,
@@ -96,18 +96,18 @@ pub struct Plan {
 ///
 /// # Errors
 /// `RestoreError`.
-pub async fn plan(config: &Config, bytes: Vec<u8>) -> Result<Plan, RestoreError> {
+pub async fn plan(config: &Config, bytes: Vec<u8>) -> Result<RestorePlan, RestoreError> {
     let config = config.clone();
     let read = move || {
         let backup = decode_backup(&bytes).map_err(Box::new)?;
         LevelUnknown::check(FEATURE_LEVEL, backup.feature_level, &"the backup")?;
         let kek = load_kek(&config).map_err(Box::new)?;
-        check(&backup, &kek).map_err(RestoreError::Unfit)?;
-        Ok::<_, RestoreError>(Plan { config, backup, kek })
+        validate_backup(&backup, &kek).map_err(RestoreError::Unfit)?;
+        Ok::<_, RestoreError>(RestorePlan { config, backup, kek })
     };
     let plan = tokio::task::spawn_blocking(read).await??;
     let dials = plan.backup.servers.values().map(async |server| {
-        let answers = listens(&server.raft_address, DIAL_MAX).await;
+        let answers = is_listening(&server.raft_address, DIAL_MAX).await;
         answers.then(|| server.name.to_string())
     });
     let alive: Vec<String> =
@@ -115,7 +115,7 @@ pub async fn plan(config: &Config, bytes: Vec<u8>) -> Result<Plan, RestoreError>
     if alive.is_empty() { Ok(plan) } else { Err(RestoreError::Alive(alive)) }
 }
 
-impl Plan {
+impl RestorePlan {
     /// Returns a human-readable description of the restore and of what is lost.
     pub fn text(&self) -> String {
         let Self { config, backup, .. } = self;
@@ -148,11 +148,11 @@ impl Plan {
 
     fn write(self, epoch: Option<u64>) -> Result<Revision, RestoreError> {
         let Self { config, backup, kek } = self;
-        let disk = Disk::new(&config.data_dir);
+        let disk = DataDir::new(&config.data_dir);
         disk.create()?;
         let unfit = || RestoreError::Unfit("it holds no initialised mesh".to_owned());
         let mesh = Arc::clone(backup.mesh.as_ref().ok_or_else(unfit)?);
-        let key = certify(&config, &backup, &disk, &kek)?;
+        let key = create_identity(&config, &backup, &disk, &kek)?;
         let state = backup.with_newcomer(ServerRecord {
             name: config.name.clone(),
             id: 0,
@@ -172,7 +172,7 @@ impl Plan {
             raft_address: config.raft_address,
             api_address: config.api_address,
         };
-        let epoch = epoch.unwrap_or(0).max(least_epoch(&state, clock::now()));
+        let epoch = epoch.unwrap_or(0).max(first_unused_epoch(&state, clock::now()));
         let recovery = Recovery::anew(&disk.raft(), me.clone(), state).map_err(Box::new)?;
         let revision = recovery.carry_out(epoch, node).map_err(Box::new)?;
         // Write this last, because it allows the server to start.
@@ -182,8 +182,8 @@ impl Plan {
 }
 
 /// Creates this server's key and certificate, and returns the key's hash.
-fn certify(
-    config: &Config, backup: &MeshState, disk: &Disk, kek: &Kek,
+fn create_identity(
+    config: &Config, backup: &MeshState, disk: &DataDir, kek: &Kek,
 ) -> Result<KeyHash, RestoreError> {
     let leaf = |why: &dyn std::fmt::Display| RestoreError::Leaf(why.to_string());
     let (Some(mesh), Some(bundle)) = (&backup.mesh, backup.bundle()) else {

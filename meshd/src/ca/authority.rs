@@ -6,7 +6,7 @@ use aws_lc_rs::rand;
 use mesh_core::catalog::KeyHash;
 use mesh_core::identity::{CaRole, SpiffeId, TrustDomain};
 use mesh_core::name::Datacenter;
-use mesh_core::rotation::Lives;
+use mesh_core::rotation::CaValidity;
 use mesh_core::time::UnixMillis;
 use mesh_core::trust::{CertAuthority, CertDer, Intermediate, SERIAL_TAG_LEN, serial_tag};
 use mesh_net::hash;
@@ -90,7 +90,7 @@ pub enum CaError {
 pub fn create(
     trust_domain: &TrustDomain, datacenter: &Datacenter, kek: &Kek, now: UnixMillis,
 ) -> Result<CertAuthority, CaError> {
-    let of = Of { trust_domain, datacenter, kek, now };
+    let of = CaParams { trust_domain, datacenter, kek, now };
     let key = CaKey::generate(Curve::P384)?;
     let sealed = key.seal(kek, &of.name(None))?;
     let mut params = of.root_params()?;
@@ -102,14 +102,14 @@ pub fn create(
 
 /// The parameters shared by all certificates of one mesh's CA.
 #[derive(Clone, Copy)]
-pub(super) struct Of<'a> {
+pub(super) struct CaParams<'a> {
     pub(super) trust_domain: &'a TrustDomain,
     pub(super) datacenter: &'a Datacenter,
     pub(super) kek: &'a Kek,
     pub(super) now: UnixMillis,
 }
 
-impl Of<'_> {
+impl CaParams<'_> {
     pub(super) fn name(&self, role: Option<CaRole>) -> KeyName {
         KeyName { trust_domain: self.trust_domain.clone(), role }
     }
@@ -124,7 +124,7 @@ impl Of<'_> {
     pub(super) fn intermediates(
         &self, root: &CertDer, key: CaKey,
     ) -> Result<BTreeMap<CaRole, Intermediate>, CaError> {
-        let end = self.now.plus(INTERMEDIATE_LIFE_MS).min(lives(root, &self.name(None))?.not_after);
+        let end = self.now.plus(INTERMEDIATE_LIFE_MS).min(cert_validity(root, &self.name(None))?.not_after);
         let der = CertificateDer::from(root.0.as_slice());
         let issuer = rcgen::Issuer::from_ca_cert_der(&der, key)?;
         let one = |role: CaRole| {
@@ -142,7 +142,7 @@ impl Of<'_> {
     }
 
     /// Creates a cross-certificate for `root`, whose key is `key`, signed by the root `by`.
-    pub(super) fn cross(
+    pub(super) fn cross_sign(
         &self, root: &CertDer, key: &CaKey, by: &CertDer, by_key: CaKey,
     ) -> Result<CertDer, CaError> {
         let name = self.name(None);
@@ -164,7 +164,7 @@ impl Of<'_> {
         let uri = Ia5String::try_from(format!("spiffe://{}", self.trust_domain))?;
         params.subject_alt_names = vec![SanType::URI(uri)];
         params.use_authority_key_identifier_extension = true;
-        let end = lives(root, &name)?.not_after;
+        let end = cert_validity(root, &name)?.not_after;
         set_validity(&mut params, self.now, end.min(self.now.plus(CROSS_LIFE_MS)))?;
         let der = CertificateDer::from(by.0.as_slice());
         let issuer = rcgen::Issuer::from_ca_cert_der(&der, by_key)?;
@@ -173,12 +173,12 @@ impl Of<'_> {
 }
 
 /// Returns the validity period of the certificate for `name`.
-pub(super) fn lives(cert: &CertDer, name: &KeyName) -> Result<Lives, CaError> {
+pub(super) fn cert_validity(cert: &CertDer, name: &KeyName) -> Result<CaValidity, CaError> {
     let (_, cert) = X509Certificate::from_der(&cert.0)
         .map_err(|why| CaError::Certificate { name: name.clone(), why: why.to_string() })?;
     let millis = |seconds: i64| UnixMillis(u64::try_from(seconds).unwrap_or(0) * 1000);
     let validity = cert.validity();
-    Ok(Lives {
+    Ok(CaValidity {
         not_before: millis(validity.not_before.timestamp()),
         not_after: millis(validity.not_after.timestamp()),
     })
@@ -232,7 +232,7 @@ pub(super) fn date_time(at: UnixMillis) -> Result<OffsetDateTime, CaError> {
 
 /// Returns a serial that starts with the tag of the node whose key is `holder`, followed by 95
 /// random bits.
-pub(super) fn serial_of(holder: &KeyHash) -> Result<[u8; SERIAL_LEN], CaError> {
+pub(super) fn node_tagged_serial(holder: &KeyHash) -> Result<[u8; SERIAL_LEN], CaError> {
     let mut serial = random_serial()?;
     serial[..SERIAL_TAG_LEN].copy_from_slice(&serial_tag(holder));
     Ok(serial)

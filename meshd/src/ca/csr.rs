@@ -114,7 +114,7 @@ impl CsrKey {
 
 /// The key types that the mesh certifies.
 #[derive(Clone, Copy, Debug)]
-enum Kind {
+enum KeyType {
     P256,
     P384,
     Ed25519,
@@ -124,23 +124,23 @@ enum Kind {
 /// and §2.2, including the 04 of an uncompressed point; RFC 8410 §4).
 ///
 /// The whole prefix is compared, so that each key has exactly one encoding and one `KeyHash`.
-const KINDS: [(Kind, &[u8], usize); 3] = [
+const SPKI_PREFIXES: [(KeyType, &[u8], usize); 3] = [
     (
-        Kind::P256,
+        KeyType::P256,
         b"\x30\x59\x30\x13\x06\x07\x2a\x86\x48\xce\x3d\x02\x01\x06\x08\x2a\x86\x48\xce\x3d\x03\x01\x07\x03\x42\x00\x04",
         64,
     ),
     (
-        Kind::P384,
+        KeyType::P384,
         b"\x30\x76\x30\x10\x06\x07\x2a\x86\x48\xce\x3d\x02\x01\x06\x05\x2b\x81\x04\x00\x22\x03\x62\x00\x04",
         96,
     ),
-    (Kind::Ed25519, b"\x30\x2a\x30\x05\x06\x03\x2b\x65\x70\x03\x21\x00", 32),
+    (KeyType::Ed25519, b"\x30\x2a\x30\x05\x06\x03\x2b\x65\x70\x03\x21\x00", 32),
 ];
 
 /// Returns the key type of `spki` and the raw key.
-fn key_kind<'a>(spki: &'a SubjectPublicKeyInfo<'_>) -> Result<(Kind, &'a [u8]), CsrError> {
-    let known = KINDS.into_iter().find(|(_, prefix, len)| {
+fn key_kind<'a>(spki: &'a SubjectPublicKeyInfo<'_>) -> Result<(KeyType, &'a [u8]), CsrError> {
+    let known = SPKI_PREFIXES.into_iter().find(|(_, prefix, len)| {
         spki.raw.starts_with(prefix) && spki.raw.len() == prefix.len() + len
     });
     let unknown = || CsrError::Key { found: spki.algorithm.algorithm.to_id_string() };
@@ -148,17 +148,17 @@ fn key_kind<'a>(spki: &'a SubjectPublicKeyInfo<'_>) -> Result<(Kind, &'a [u8]), 
 }
 
 /// Returns the algorithm that verifies a signature of type `oid` by a key of type `kind`.
-fn verification(kind: Kind, oid: &Oid<'_>) -> Result<&'static dyn VerificationAlgorithm, CsrError> {
+fn verification(kind: KeyType, oid: &Oid<'_>) -> Result<&'static dyn VerificationAlgorithm, CsrError> {
     let known: &[(Oid<'_>, &'static dyn VerificationAlgorithm)] = match kind {
-        Kind::P256 => &[
+        KeyType::P256 => &[
             (OID_SIG_ECDSA_WITH_SHA256, &ECDSA_P256_SHA256_ASN1),
             (OID_SIG_ECDSA_WITH_SHA384, &ECDSA_P256_SHA384_ASN1),
         ],
-        Kind::P384 => &[
+        KeyType::P384 => &[
             (OID_SIG_ECDSA_WITH_SHA256, &ECDSA_P384_SHA256_ASN1),
             (OID_SIG_ECDSA_WITH_SHA384, &ECDSA_P384_SHA384_ASN1),
         ],
-        Kind::Ed25519 => &[(OID_SIG_ED25519, &ED25519)],
+        KeyType::Ed25519 => &[(OID_SIG_ED25519, &ED25519)],
     };
     let found = known.iter().find(|(name, _)| name == oid);
     found

@@ -80,7 +80,7 @@ pub(super) fn anchor(pem: &str, key: &CaKey, now: UnixMillis) -> Result<CertDer,
     let (_, cert) =
         X509Certificate::from_der(der).map_err(|why| ImportError::Pem(why.to_string()))?;
     check_profile(&cert, der.len())?;
-    check_life(&cert, now)?;
+    check_validity(&cert, now)?;
     Ok(CertDer(der.to_vec()))
 }
 
@@ -133,7 +133,7 @@ fn check_profile(cert: &X509Certificate<'_>, bytes: usize) -> Result<(), ImportE
     Ok(())
 }
 
-fn check_life(cert: &X509Certificate<'_>, now: UnixMillis) -> Result<(), ImportError> {
+fn check_validity(cert: &X509Certificate<'_>, now: UnixMillis) -> Result<(), ImportError> {
     let millis = |seconds: i64| UnixMillis(u64::try_from(seconds).unwrap_or(0) * 1000);
     let not_before = millis(cert.validity().not_before.timestamp());
     let not_after = millis(cert.validity().not_after.timestamp());

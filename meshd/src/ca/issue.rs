@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use mesh_core::catalog::KeyHash;
 use mesh_core::identity::{CaRole, MESH_NAME, SERVER_NAMES, SpiffeId, Subject, TrustDomain};
-use mesh_core::rotation::Lives;
+use mesh_core::rotation::CaValidity;
 use mesh_core::state::{Mesh, MeshState};
 use mesh_core::time::UnixMillis;
 use mesh_core::trust::{CertAuthority, CertDer, Intermediate};
@@ -17,7 +17,7 @@ use rcgen::{
 };
 use rustls_pki_types::CertificateDer;
 
-use super::authority::{BACKDATE_MS, CaError, date_time, lives, random_serial, serial_of};
+use super::authority::{BACKDATE_MS, CaError, date_time, cert_validity, random_serial, node_tagged_serial};
 use super::key::CaKey;
 use super::seal::KeyName;
 use super::{CsrKey, Kek, pem};
@@ -161,7 +161,7 @@ impl Issuer {
     ) -> Result<Leaf, IssueError> {
         let issuer = self.role_for(id)?;
         let (not_before, not_after) = issuer.validity(id, lifetime, now)?;
-        let serial = holder.map_or_else(random_serial, serial_of)?;
+        let serial = holder.map_or_else(random_serial, node_tagged_serial)?;
         let mut params = leaf_params(id, &serial).map_err(CaError::Sign)?;
         params.not_before = date_time(not_before)?;
         params.not_after = date_time(not_after)?;
@@ -216,7 +216,7 @@ impl fmt::Debug for Issuer {
 
 impl RoleIssuer {
     fn open(found: &Intermediate, name: KeyName, kek: &Kek) -> Result<Self, CaError> {
-        let Lives { not_before, not_after } = lives(&found.cert, &name)?;
+        let CaValidity { not_before, not_after } = cert_validity(&found.cert, &name)?;
         let key = CaKey::open_for(kek, &name, &found.key, &found.cert)?;
         let der = CertificateDer::from(found.cert.0.as_slice());
         let issuer = rcgen::Issuer::from_ca_cert_der(&der, key)

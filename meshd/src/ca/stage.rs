@@ -8,21 +8,21 @@ use std::time::Duration;
 use mesh_core::catalog::KeyHash;
 use mesh_core::command::{AnchorRequest1, StageCa1};
 use mesh_core::identity::{CaRole, SpiffeId};
-use mesh_core::rotation::{AnchorRequest, Cross, Rotation, Scope};
+use mesh_core::rotation::{AnchorRequest, CrossCert, Rotation, Scope};
 use mesh_core::state::{Mesh, MeshState};
 use mesh_core::time::UnixMillis;
 use mesh_core::trust::{Bundle, CertAuthority, CertDer, Intermediate, Revoked};
 use mesh_net::tls::{TlsError, TrustStore};
 use rustls_pki_types::CertificateDer;
 
-use super::authority::{self, CaError, Of};
+use super::authority::{self, CaError, CaParams};
 use super::import::{self, ImportError};
 use super::issue::{IssueError, Issuer};
 use super::key::{CaKey, Curve};
 use super::{CsrKey, Kek};
 
 /// The lifetime of the test certificates that a CA issues before it is staged.
-const TRIAL_LIFE: Duration = Duration::from_secs(60);
+const TEST_LEAF_LIFETIME: Duration = Duration::from_secs(60);
 
 /// The reason why a new CA could not be staged.
 #[derive(Debug, thiserror::Error)]
@@ -71,7 +71,7 @@ impl From<IssueError> for StageError {
 pub struct Stage<'a> {
     mesh: &'a Mesh,
     state: &'a MeshState,
-    of: Of<'a>,
+    of: CaParams<'a>,
 }
 
 impl<'a> Stage<'a> {
@@ -82,7 +82,7 @@ impl<'a> Stage<'a> {
     pub fn new(state: &'a MeshState, kek: &'a Kek, now: UnixMillis) -> Result<Self, StageError> {
         let mesh = state.mesh.as_deref().ok_or(StageError::NotInitialised)?;
         let (trust_domain, datacenter) = (&mesh.trust_domain, &mesh.datacenter);
-        Ok(Self { mesh, state, of: Of { trust_domain, datacenter, kek, now } })
+        Ok(Self { mesh, state, of: CaParams { trust_domain, datacenter, kek, now } })
     }
 
     /// Prepares a rotation to a new self-signed root.
@@ -90,8 +90,8 @@ impl<'a> Stage<'a> {
     /// # Errors
     /// `StageError` if the new CA cannot be created or does not verify.
     pub fn root(self) -> Result<StageCa1, StageError> {
-        let Of { trust_domain, datacenter, kek, now } = self.of;
-        self.to(authority::create(trust_domain, datacenter, kek, now)?)
+        let CaParams { trust_domain, datacenter, kek, now } = self.of;
+        self.rotation_to(authority::create(trust_domain, datacenter, kek, now)?)
     }
 
     /// Like `root`, for a CA whose keys may be compromised. The command lists the current issuers
@@ -140,7 +140,7 @@ impl<'a> Stage<'a> {
         let intermediates = self.of.intermediates(&root, key)?;
         let next = CertAuthority { root, root_key, intermediates };
         self.check(&next, &[])?;
-        let (number, scope) = (self.number(), Scope::Intermediates);
+        let (number, scope) = (self.next_rotation_number(), Scope::Intermediates);
         Ok(StageCa1 { number, scope, next, crosses: Vec::new(), compromised: Vec::new() })
     }
 
@@ -172,7 +172,7 @@ impl<'a> Stage<'a> {
         let key = CaKey::open(self.of.kek, &self.of.name(None), &root_key)?;
         let root = import::anchor(pem, &key, self.of.now)?;
         let intermediates = self.of.intermediates(&root, key)?;
-        self.to(CertAuthority { root, root_key, intermediates })
+        self.rotation_to(CertAuthority { root, root_key, intermediates })
     }
 
     /// Returns the keys of all issuers of `cas`.
@@ -186,37 +186,37 @@ impl<'a> Stage<'a> {
         Ok(issuers.map(key).collect::<Result<_, _>>()?)
     }
 
-    fn number(self) -> u64 {
+    fn next_rotation_number(self) -> u64 {
         self.state.ca.as_ref().map_or(0, |life| life.rotations) + 1
     }
 
     /// Prepares the rotation to `next`, which every older root cross-signs.
-    fn to(self, next: CertAuthority) -> Result<StageCa1, StageError> {
+    fn rotation_to(self, next: CertAuthority) -> Result<StageCa1, StageError> {
         let name = self.of.name(None);
         let ours = (&self.mesh.ca.root, &self.mesh.ca.root_key);
         let former = self.state.former_anchors().iter().map(|f| (&f.root, &f.root_key));
         let cross = |(root, sealed): (&CertDer, _)| {
             let key = CaKey::open_for(self.of.kek, &name, &next.root_key, &next.root)?;
             let by_key = CaKey::open_for(self.of.kek, &name, sealed, root)?;
-            let cert = self.of.cross(&next.root, &key, root, by_key)?;
-            Ok(Cross { issuer: root.clone(), cert })
+            let cert = self.of.cross_sign(&next.root, &key, root, by_key)?;
+            Ok(CrossCert { issuer: root.clone(), cert })
         };
         let crosses: Vec<_> =
             [ours].into_iter().chain(former).map(cross).collect::<Result<_, CaError>>()?;
         self.check(&next, &crosses)?;
-        let (number, scope, compromised) = (self.number(), Scope::Root, Vec::new());
+        let (number, scope, compromised) = (self.next_rotation_number(), Scope::Root, Vec::new());
         Ok(StageCa1 { number, scope, next, crosses, compromised })
     }
 
     /// Checks that leaf certificates of `next` verify on hosts that know its root, and on hosts
     /// that only know an earlier root.
-    fn check(self, next: &CertAuthority, crosses: &[Cross]) -> Result<(), StageError> {
+    fn check(self, next: &CertAuthority, crosses: &[CrossCert]) -> Result<(), StageError> {
         let issuer = Issuer::open(self.of.trust_domain, next, self.of.kek)?;
         for role in CaRole::ALL {
-            let chain = self.trial(&issuer, role)?;
+            let chain = self.issue_test_chain(&issuer, role)?;
             let at = "hosts that know its anchor";
             self.verify(&chain, &[], &next.root, at)?;
-            for Cross { issuer, cert } in crosses {
+            for CrossCert { issuer, cert } in crosses {
                 self.verify(&chain, std::slice::from_ref(cert), issuer, "hosts that were off")?;
             }
         }
@@ -224,8 +224,8 @@ impl<'a> Stage<'a> {
     }
 
     /// Issues a test certificate for `role` with a throwaway key, and returns its chain.
-    fn trial(self, issuer: &Issuer, role: CaRole) -> Result<Vec<CertDer>, StageError> {
-        let Of { trust_domain, datacenter, now, .. } = self.of;
+    fn issue_test_chain(self, issuer: &Issuer, role: CaRole) -> Result<Vec<CertDer>, StageError> {
+        let CaParams { trust_domain, datacenter, now, .. } = self.of;
         let subject = match role {
             CaRole::Server => format!("dc/{datacenter}/server/trial"),
             CaRole::Node => format!("dc/{datacenter}/node/trial"),
@@ -236,7 +236,7 @@ impl<'a> Stage<'a> {
             format!("spiffe://{trust_domain}/{subject}").parse().map_err(|_| CaError::Crypto)?;
         let (_, csr) = mesh_net::csr::generate().map_err(|_| CaError::Crypto)?;
         let key = CsrKey::from_pem(&csr).map_err(|_| CaError::Crypto)?;
-        Ok(issuer.issue(&id, &key, TRIAL_LIFE, now)?.chain)
+        Ok(issuer.issue(&id, &key, TEST_LEAF_LIFETIME, now)?.chain)
     }
 
     fn verify(

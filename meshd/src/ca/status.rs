@@ -4,12 +4,12 @@
 use std::time::Duration;
 
 use mesh_core::api::{
-    AgentStatus, CaStatus, CertInfo, FormerInfo, RequestInfo, RotationInfo, WaitingNode,
+    AgentStatus, CaStatus, CertInfo, RetiredRootInfo, RequestInfo, RotationInfo, WaitingNode,
 };
 use mesh_core::catalog::Liveness;
 use mesh_core::limits::{CA_MISSING_MAX, LEAF_LATE_PART};
 use mesh_core::name::NodeName;
-use mesh_core::rotation::{Lives, Missing, Phase, Rotation, Rules, Why, waiting};
+use mesh_core::rotation::{CaValidity, MissingNodes, Phase, Rotation, RotationTimings, WaitReason, waiting};
 use mesh_core::state::{Mesh, MeshState};
 use mesh_core::time::UnixMillis;
 use mesh_core::trust::CertDer;
@@ -19,7 +19,7 @@ use x509_parser::certificate::X509Certificate;
 use x509_parser::prelude::FromDer;
 
 use super::LEAF_LIFETIME;
-use super::authority::{CaError, lives};
+use super::authority::{CaError, cert_validity};
 use super::seal::KeyName;
 
 /// The maximum assumed clock difference between servers: ten minutes.
@@ -30,36 +30,36 @@ const ROOT_WARN_PERMILLE: u64 = 100;
 const INTERMEDIATE_WARN_PERMILLE: u64 = 400;
 
 /// Returns the timing rules for rotations.
-pub(crate) fn rules() -> Rules {
+pub(crate) fn rules() -> RotationTimings {
     let leaf = u64::try_from(LEAF_LIFETIME.as_millis()).unwrap_or(u64::MAX);
-    Rules { leaf, skew: SKEW_MS, grace: OFFLINE_GRACE_MS }
+    RotationTimings { leaf, skew: SKEW_MS, grace: OFFLINE_GRACE_MS }
 }
 
 /// Returns the validity periods of the active intermediates.
-pub(crate) fn intermediates(mesh: &Mesh) -> Result<Vec<Lives>, CaError> {
+pub(crate) fn intermediates(mesh: &Mesh) -> Result<Vec<CaValidity>, CaError> {
     let of = |(role, one): (&_, &mesh_core::trust::Intermediate)| {
         let name = KeyName { trust_domain: mesh.trust_domain.clone(), role: Some(*role) };
-        lives(&one.cert, &name)
+        cert_validity(&one.cert, &name)
     };
     mesh.ca.intermediates.iter().map(of).collect()
 }
 
 /// Returns the validity periods of the active certificates by name: the root, and the intermediate
 /// of each role.
-pub(crate) fn ends(mesh: &Mesh) -> Result<Vec<(&'static str, Lives)>, CaError> {
+pub(crate) fn validity_periods(mesh: &Mesh) -> Result<Vec<(&'static str, CaValidity)>, CaError> {
     let root = KeyName { trust_domain: mesh.trust_domain.clone(), role: None };
     let roles = mesh.ca.intermediates.keys().map(|role| role.as_str());
     let all = roles.zip(intermediates(mesh)?);
-    Ok([("root", lives(&mesh.ca.root, &root)?)].into_iter().chain(all).collect())
+    Ok([("root", cert_validity(&mesh.ca.root, &root)?)].into_iter().chain(all).collect())
 }
 
 /// Returns warnings about certificates that expire soon, with the action to take.
 pub(crate) fn warnings(mesh: &Mesh, now: UnixMillis) -> Vec<String> {
-    let ends = match ends(mesh) {
+    let ends = match validity_periods(mesh) {
         Ok(ends) => ends,
         Err(error) => return vec![mesh_net::tls::describe(&error)],
     };
-    let warning = |(what, life): (&str, Lives)| {
+    let warning = |(what, life): (&str, CaValidity)| {
         let permille = match what {
             "root" => ROOT_WARN_PERMILLE,
             _ => INTERMEDIATE_WARN_PERMILLE,
@@ -88,7 +88,7 @@ pub(crate) fn warnings(mesh: &Mesh, now: UnixMillis) -> Vec<String> {
 
 /// The agent certificates whose renewal is long overdue.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Late {
+pub(crate) struct OverdueCertificates {
     /// The number of overdue certificates.
     pub(crate) count: usize,
     /// One example: a node and the identity of its overdue certificate.
@@ -98,17 +98,17 @@ pub(crate) struct Late {
 /// Finds overdue certificates in the reports of `agents`, given the certificate lifetime `life`. An
 /// agent that is switched off sends no new reports, so it is counted until its certificates have
 /// expired.
-pub(crate) fn late(agents: &[AgentStatus], life: Duration, now: UnixMillis) -> Late {
+pub(crate) fn overdue_certificates(agents: &[AgentStatus], life: Duration, now: UnixMillis) -> OverdueCertificates {
     let late_ms = u64::try_from(life.as_millis()).unwrap_or(u64::MAX) / LEAF_LATE_PART;
     let leaves = agents
         .iter()
         .flat_map(|agent| agent.report.leaves.iter().map(|(id, end)| (&agent.node, id, *end)));
     let mut late = leaves.filter(|(_, _, end)| *end > now && end.since(now) < late_ms);
     let first = late.next().map(|(node, id, _)| (node.clone(), id.clone()));
-    Late { count: late.count() + usize::from(first.is_some()), first }
+    OverdueCertificates { count: late.count() + usize::from(first.is_some()), first }
 }
 
-impl Late {
+impl OverdueCertificates {
     /// Returns a warning if any certificates are overdue.
     pub(crate) fn text(&self) -> Option<String> {
         let (node, id) = self.first.as_ref()?;
@@ -131,7 +131,7 @@ pub(crate) fn status(
         roles.map(|(role, one)| info(role.as_str(), &one.cert)).collect::<Result<_, _>>()?;
     let former = state.former_anchors().iter().map(|former| {
         let (anchor, until) = (info("root", &former.root)?, former.retired_at.plus(rules.grace));
-        Ok(FormerInfo { anchor, number: former.number, retired_at: former.retired_at, until })
+        Ok(RetiredRootInfo { anchor, number: former.number, retired_at: former.retired_at, until })
     });
     let kept = state.ca.as_deref();
     let request = kept.and_then(|kept| kept.request.as_ref());
@@ -151,7 +151,7 @@ pub(crate) fn status(
         request: request
             .map(|request| RequestInfo { csr_pem: request.csr_pem.clone(), at: request.at }),
         live: (state.nodes.len() - away.len()) as u64,
-        away: Missing::of(&away),
+        away: MissingNodes::of(&away),
         warnings: warnings(mesh, now),
         leaf_seconds: rules.leaf / 1000,
         agent_leaf_seconds: Some(life.as_secs()),
@@ -160,11 +160,11 @@ pub(crate) fn status(
 }
 
 fn rotation(
-    state: &MeshState, of: &Rotation, agents: &[AgentStatus], rules: Rules,
+    state: &MeshState, of: &Rotation, agents: &[AgentStatus], rules: RotationTimings,
 ) -> Result<RotationInfo, String> {
     let found = waiting(state, of, agents, rules);
     let (since, missing) = match &of.phase {
-        Phase::Staged { .. } => (of.staged_at, Missing::of(&found.away)),
+        Phase::Staged { .. } => (of.staged_at, MissingNodes::of(&found.away)),
         Phase::Acknowledged { at, missing, .. } | Phase::Active { at, missing, .. } => {
             (*at, missing.clone())
         }
@@ -185,13 +185,13 @@ fn rotation(
     })
 }
 
-fn waiting_for(of: &Rotation, node: &NodeName, why: Why) -> WaitingNode {
+fn waiting_for(of: &Rotation, node: &NodeName, why: WaitReason) -> WaitingNode {
     let why = match why {
-        Why::NotHeard => "it lives, but the leader has heard nothing of it yet".to_owned(),
-        Why::Behind(has) => {
+        WaitReason::NotHeard => "it lives, but the leader has heard nothing of it yet".to_owned(),
+        WaitReason::Behind(has) => {
             format!("it has {has} in force, and {} tells of the anchor", of.staged_in)
         }
-        Why::OldLeaf(end) => format!("it holds a certificate of the CA before, until {end}"),
+        WaitReason::OldLeaf(end) => format!("it holds a certificate of the CA before, until {end}"),
     };
     WaitingNode { node: node.clone(), why }
 }
@@ -259,12 +259,12 @@ mod tests {
             wanted: Default::default(),
         };
         let well = [agent("a", &[12, 6]), agent("ended", &[0])];
-        assert_eq!(late(&well, LEAF_LIFETIME, now), Late::default());
-        assert_eq!(late(&well, LEAF_LIFETIME, now).text(), None);
+        assert_eq!(overdue_certificates(&well, LEAF_LIFETIME, now), OverdueCertificates::default());
+        assert_eq!(overdue_certificates(&well, LEAF_LIFETIME, now).text(), None);
         let some = [agent("a", &[12, 6]), agent("b", &[5, 4]), agent("c", &[1])];
-        let found = late(&some, LEAF_LIFETIME, now);
+        let found = overdue_certificates(&some, LEAF_LIFETIME, now);
         assert_eq!((found.count, found.first.clone().unwrap().0.as_str()), (3, "b"));
-        assert_eq!(late(&some, LEAF_LIFETIME / 6, now), Late::default(), "of four hours");
+        assert_eq!(overdue_certificates(&some, LEAF_LIFETIME / 6, now), OverdueCertificates::default(), "of four hours");
         assert!(found.text().unwrap().starts_with("3 certificates of agents end within hours"));
     }
 

@@ -12,7 +12,7 @@ use super::{Autopilot, Backups, Config, ConfigError, KekSource, Limits};
 use crate::ca::LEAF_LIFETIME;
 
 /// The shortest lifetime that works for agents, which renew halfway through it.
-const LEAF_LEAST: Duration = Duration::from_secs(20);
+const LEAF_LIFETIME_MIN: Duration = Duration::from_secs(20);
 
 pub(super) fn config(given: &Settings, host: &str) -> Result<Config, ConfigError> {
     let mut reader = Reader(settings::Reader::new(given));
@@ -105,7 +105,7 @@ impl Reader<'_> {
 
     fn leaf_ttl(&mut self) -> Option<Duration> {
         let life = "a time from \"20s\" to \"24h\" such as";
-        self.0.value("leaf_ttl", life, |text| settings::duration(text, LEAF_LEAST..=LEAF_LIFETIME))
+        self.0.value("leaf_ttl", life, |text| settings::duration(text, LEAF_LIFETIME_MIN..=LEAF_LIFETIME))
     }
 
     fn forget_after(&mut self) -> Option<Option<Duration>> {

@@ -13,12 +13,12 @@ use mesh_raft::Node;
 use tokio::time::MissedTickBehavior;
 
 /// How often the leader checks whether an unconfirmed policy version must be rolled back.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const POLL_EVERY: Duration = Duration::from_millis(500);
 const PROPOSE_MAX: Duration = Duration::from_secs(5);
 
 /// Runs until `stop`.
 pub(crate) async fn run(node: Node, mut stop: Stop) -> Result<(), Infallible> {
-    let mut ticks = tokio::time::interval(LOOK_EVERY);
+    let mut ticks = tokio::time::interval(POLL_EVERY);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         // Both branches are cancel safe.
@@ -29,12 +29,12 @@ pub(crate) async fn run(node: Node, mut stop: Stop) -> Result<(), Infallible> {
         // If this is interrupted, the next leader does the rollback.
         tokio::select! {
             () = stop.requested() => return Ok(()),
-            () = look(&node) => {}
+            () = roll_back_overdue(&node) => {}
         }
     }
 }
 
-async fn look(node: &Node) {
+async fn roll_back_overdue(node: &Node) {
     if !node.is_leader() {
         return;
     }

@@ -29,13 +29,13 @@ use crate::metrics::Metrics;
 
 const FRESH_MAX: Duration = Duration::from_secs(10);
 /// The longest sleep. The wall clock may be adjusted, which can make a backup due sooner.
-const LOOK_EVERY: Duration = Duration::from_secs(60);
+const ROLLBACK_CHECK_EVERY: Duration = Duration::from_secs(60);
 /// The delay before a failed backup is retried.
 const RETRY_AFTER: Duration = Duration::from_secs(30);
 
 /// The reason why a scheduled backup failed.
 #[derive(Debug, thiserror::Error)]
-enum Failed {
+enum ScheduledBackupError {
     #[error("this server has not caught up with the others")]
     Behind(#[from] ReadError),
     #[error(transparent)]
@@ -58,11 +58,11 @@ enum Failed {
 /// The settings and status of this server's scheduled backups.
 pub(crate) struct Backups {
     settings: Settings,
-    said: Mutex<Said>,
+    said: Mutex<BackupStatus>,
 }
 
 #[derive(Default)]
-struct Said {
+struct BackupStatus {
     last: Option<BackupDone>,
     error: Option<String>,
 }
@@ -75,7 +75,7 @@ impl Backups {
     /// Returns the backup status that `mesh status` shows.
     pub(crate) fn info(&self) -> BackupInfo {
         let Settings { folder, every, keep } = &self.settings;
-        let said = self.said();
+        let said = self.lock_status();
         BackupInfo {
             folder: folder.display().to_string(),
             every_seconds: every.as_secs(),
@@ -85,7 +85,7 @@ impl Backups {
         }
     }
 
-    fn said(&self) -> MutexGuard<'_, Said> {
+    fn lock_status(&self) -> MutexGuard<'_, BackupStatus> {
         self.said.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -115,35 +115,35 @@ pub(crate) async fn run(
     loop {
         let settings = backups.settings.clone();
         let mesh = node.state().mesh.clone();
-        let wait = wait(backups, node.name(), mesh).await.max(retry);
+        let wait = time_until_due(backups, node.name(), mesh).await.max(retry);
         // Both branches are cancel safe. Long waits are split up, so that a clock adjustment takes
         // effect soon.
         tokio::select! {
             () = stop.requested() => return Ok(()),
-            () = tokio::time::sleep(wait.min(LOOK_EVERY)) => {}
+            () = tokio::time::sleep(wait.min(ROLLBACK_CHECK_EVERY)) => {}
         }
-        if wait > LOOK_EVERY {
-            retry = retry.saturating_sub(LOOK_EVERY);
+        if wait > ROLLBACK_CHECK_EVERY {
+            retry = retry.saturating_sub(ROLLBACK_CHECK_EVERY);
             continue;
         }
         let made = tokio::select! {
             // An interrupted backup only leaves a temporary file, whose name marks it as not a
             // backup.
             () = stop.requested() => return Ok(()),
-            made = make(&node, &settings) => made,
+            made = make_backup(&node, &settings) => made,
         };
         retry = match made {
             Ok(done) => {
                 tracing::info!(file = done.file, bytes = done.bytes, "made a backup");
                 metrics.backed_up(done.at, done.bytes);
-                *backups.said() = Said { last: Some(done), error: None };
+                *backups.lock_status() = BackupStatus { last: Some(done), error: None };
                 Duration::ZERO
             }
             Err(error) => {
                 let error = Chain(&error).to_string();
                 tracing::error!(error, "no backup was made");
                 metrics.backups_failed.inc();
-                backups.said().error = Some(error);
+                backups.lock_status().error = Some(error);
                 RETRY_AFTER
             }
         };
@@ -152,11 +152,11 @@ pub(crate) async fn run(
 
 /// Returns the time until the next backup is due, based on the newest backup of `mesh` in the
 /// directory.
-async fn wait(backups: &Backups, server: &ServerName, mesh: Option<Arc<Mesh>>) -> Duration {
+async fn time_until_due(backups: &Backups, server: &ServerName, mesh: Option<Arc<Mesh>>) -> Duration {
     let (folder, server, now) = (backups.settings.folder.clone(), server.clone(), clock::now());
     let newest = move || newest(&folder, &server, mesh.as_deref(), now);
     let newest = tokio::task::spawn_blocking(newest).await.ok().flatten();
-    let mut said = backups.said();
+    let mut said = backups.lock_status();
     // A backup written by this process counts by this host's clock. The directory's timestamps may
     // come from another host's clock, which would make the next backup due immediately and push out
     // all retained ones.
@@ -187,34 +187,34 @@ fn newest(
     lying.filter(|done| done.at <= now).max_by_key(|done| done.at)
 }
 
-async fn make(node: &Node, settings: &Settings) -> Result<BackupDone, Failed> {
+async fn make_backup(node: &Node, settings: &Settings) -> Result<BackupDone, ScheduledBackupError> {
     // The backup must contain every write that was acknowledged before it was due.
     node.linearizable(FRESH_MAX).await?;
     let (at, bytes) = (clock::now(), node.checkpoint_bytes().await?);
     let (settings, name) = (settings.clone(), node.name().clone());
-    tokio::task::spawn_blocking(move || keep(&settings, &name, at, &bytes)).await?
+    tokio::task::spawn_blocking(move || store_backup(&settings, &name, at, &bytes)).await?
 }
 
 /// Writes a backup, verifies it by reading it back, and deletes backups beyond the retention count.
 /// Blocks the thread.
-fn keep(
+fn store_backup(
     settings: &Settings, server: &ServerName, at: UnixMillis, bytes: &[u8],
-) -> Result<BackupDone, Failed> {
+) -> Result<BackupDone, ScheduledBackupError> {
     let folder = &settings.folder;
     let failed = |op, path: &Path| {
         let path = path.to_owned();
-        move |source| Failed::Folder { op, path, source }
+        move |source| ScheduledBackupError::Folder { op, path, source }
     };
     let mut made = fs::DirBuilder::new();
     made.recursive(true).mode(0o700).create(folder).map_err(failed("make", folder))?;
-    sweep(folder, server).map_err(failed("clear", folder))?;
+    remove_temp_files(folder, server).map_err(failed("clear", folder))?;
     let state = decode_backup(bytes)?;
     let path = folder.join(file_name(server, at, state.revision));
     files::write_atomic(&path, bytes)?;
     if files::read_bounded(&path, RESTORE_BYTES_MAX as u64)? != bytes {
         // A corrupt backup must not push out good ones.
         fs::remove_file(&path).map_err(failed("remove", &path))?;
-        return Err(Failed::Differs(path));
+        return Err(ScheduledBackupError::Differs(path));
     }
     let mut others = list(folder, server, state.mesh.as_deref()).map_err(failed("read", folder))?;
     others.retain(|other| *other != path);
@@ -240,18 +240,18 @@ fn prefix(server: &ServerName) -> String {
 /// increase and clocks may not. Other files are ignored, as are backups of a mesh other than
 /// `mesh`, whose revisions are unrelated.
 fn list(folder: &Path, server: &ServerName, mesh: Option<&Mesh>) -> io::Result<Vec<PathBuf>> {
-    let found = named(folder, |name| revision_of(name, server))?;
+    let found = files_by_revision(folder, |name| revision_of(name, server))?;
     let all = found.into_iter().map(|(_, path)| path);
-    Ok(all.filter(|path| mesh.is_none_or(|mesh| is_of(path, mesh))).collect())
+    Ok(all.filter(|path| mesh.is_none_or(|mesh| belongs_to_mesh(path, mesh))).collect())
 }
 
 /// Returns whether the backup at `path` belongs to `mesh`. One written before the mesh was created
 /// does not, even if the names match. One with an unreadable header does, so that retention
 /// eventually deletes it.
-fn is_of(path: &Path, mesh: &Mesh) -> bool {
+fn belongs_to_mesh(path: &Path, mesh: &Mesh) -> bool {
     let mut start = Vec::new();
     let file = fs::File::open(path);
-    let read = file.and_then(|file| file.take(START_BYTES).read_to_end(&mut start));
+    let read = file.and_then(|file| file.take(HEADER_READ_BYTES).read_to_end(&mut start));
     let header = read.ok().and_then(|_| peek(&start).ok());
     header.is_none_or(|header| {
         header.trust_domain.as_ref() == Some(&mesh.trust_domain)
@@ -260,12 +260,12 @@ fn is_of(path: &Path, mesh: &Mesh) -> bool {
 }
 
 /// Removes temporary files left by a crash.
-fn sweep(folder: &Path, server: &ServerName) -> io::Result<()> {
+fn remove_temp_files(folder: &Path, server: &ServerName) -> io::Result<()> {
     let half = |name: &str| {
         let (name, rest) = name.strip_prefix('.')?.split_once(SUFFIX)?;
         rest.ends_with(".tmp").then(|| revision_of(&format!("{name}{SUFFIX}"), server))?
     };
-    named(folder, half)?.iter().try_for_each(|(_, path)| fs::remove_file(path))
+    files_by_revision(folder, half)?.iter().try_for_each(|(_, path)| fs::remove_file(path))
 }
 
 /// Parses the revision from the file name of a backup of `server`. Backups of `ctl-1-b` do not
@@ -276,7 +276,7 @@ fn revision_of(name: &str, server: &ServerName) -> Option<Revision> {
     (at.len() == TIME_LEN && at.ends_with('Z')).then(|| revision.parse().ok())?
 }
 
-fn named(
+fn files_by_revision(
     folder: &Path, wanted: impl Fn(&str) -> Option<Revision>,
 ) -> io::Result<Vec<(Revision, PathBuf)>> {
     let mut found = Vec::new();
@@ -291,7 +291,7 @@ fn named(
 
 const SUFFIX: &str = ".snap";
 /// The number of bytes to read, which is more than the header needs.
-const START_BYTES: u64 = 4 << 10;
+const HEADER_READ_BYTES: u64 = 4 << 10;
 /// The length of a timestamp such as `20261122T170100Z`.
 const TIME_LEN: usize = 16;
 
@@ -348,7 +348,7 @@ mod tests {
         let (own, other) = ("ctl-1".parse().unwrap(), "ctl-1-b".parse().unwrap());
         for index in 1..=5 {
             let at = UnixMillis(1_795_366_861_000 + index * 60_000);
-            keep(&settings, &other, at, &bytes(index)).unwrap();
+            store_backup(&settings, &other, at, &bytes(index)).unwrap();
         }
         fs::write(folder.join("mesh-ctl-1-notes.snap"), "by hand").unwrap();
         fs::write(folder.join(".mesh-ctl-1-20260101T000000Z-1.1.snap.7-0.tmp"), "half").unwrap();
@@ -356,7 +356,7 @@ mod tests {
         fs::write(&others, "half, and under way").unwrap();
         for index in 1..=5 {
             let at = UnixMillis(1_795_366_861_000 + index * 60_000);
-            let done = keep(&settings, &own, at, &bytes(index)).unwrap();
+            let done = store_backup(&settings, &own, at, &bytes(index)).unwrap();
             assert_eq!(done.revision, Some(Revision::new(1, index)));
             let mode = fs::metadata(&done.file).unwrap().permissions().mode();
             assert_eq!(mode & 0o777, 0o600, "others can read it");
@@ -394,7 +394,7 @@ mod tests {
             mesh.created_at = UnixMillis(began);
             state.revision = Revision::new(1, index);
             let bytes = encode_backup(&state, UnixMillis(at)).unwrap();
-            (keep(&settings, &server, UnixMillis(at), &bytes).unwrap().file, state.mesh)
+            (store_backup(&settings, &server, UnixMillis(at), &bytes).unwrap().file, state.mesh)
         };
         let (renamed, _) = made("old.example", 1_000, 900, 10_000);
         let (former, _) = made("corp.example", 1_000, 800, 20_000);
@@ -420,12 +420,12 @@ mod tests {
         let now = clock::now();
         let years = Duration::from_secs(3 * 365 * 86_400);
         let ahead =
-            keep(&settings, &server, now.plus(years.as_millis() as u64), &bytes(1)).unwrap();
+            store_backup(&settings, &server, now.plus(years.as_millis() as u64), &bytes(1)).unwrap();
         let written = std::time::SystemTime::now() + years;
         fs::File::open(&ahead.file).unwrap().set_modified(written).unwrap();
         let wait = |now| due(now, newest(&folder, &server, None, now).map(|done| done.at), every);
         assert_eq!(wait(now), Duration::ZERO, "the next is due");
-        let made = keep(&settings, &server, now, &bytes(2)).unwrap();
+        let made = store_backup(&settings, &server, now, &bytes(2)).unwrap();
         assert_eq!(list(&folder, &server, None).unwrap(), [PathBuf::from(made.file)]);
         assert!(wait(clock::now().plus(1000)) > Duration::from_secs(3500), "and then not at once");
     }
@@ -440,11 +440,11 @@ mod tests {
             let every = Duration::from_secs(3600);
             let settings = Settings { folder: home.path().to_owned(), every, keep: 7 };
             let server = "ctl-1".parse().unwrap();
-            let made = keep(&settings, &server, clock::now(), &bytes(1)).unwrap();
+            let made = store_backup(&settings, &server, clock::now(), &bytes(1)).unwrap();
             fs::File::open(&made.file).unwrap().set_modified(by_folder).unwrap();
             let backups = Backups::new(settings);
-            backups.said().last = Some(made);
-            let wait = wait(&backups, &server, None).await;
+            backups.lock_status().last = Some(made);
+            let wait = time_until_due(&backups, &server, None).await;
             assert!(wait > Duration::from_secs(3500), "{by_folder:?}");
         }
     }
@@ -457,9 +457,9 @@ mod tests {
         let every = Duration::from_secs(60);
         let settings = Settings { folder: file.join("backups"), every, keep: 3 };
         let server = "ctl-1".parse().unwrap();
-        let error = keep(&settings, &server, UnixMillis(0), &bytes(1)).unwrap_err();
+        let error = store_backup(&settings, &server, UnixMillis(0), &bytes(1)).unwrap_err();
         assert!(error.to_string().contains("file/backups"), "{error}");
-        let bad = keep(&settings, &server, UnixMillis(0), b"no backup").unwrap_err();
+        let bad = store_backup(&settings, &server, UnixMillis(0), b"no backup").unwrap_err();
         assert!(!home.path().join("file/backups").exists(), "{bad}");
     }
 }

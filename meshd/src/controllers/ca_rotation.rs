@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use mesh_core::command::CommandKind;
-use mesh_core::rotation::{Next, next, waiting};
+use mesh_core::rotation::{RotationAction, next, waiting};
 use mesh_core::state::MeshState;
 use mesh_core::trust::Principal;
 use mesh_net::tasks::Stop;
@@ -28,9 +28,9 @@ use crate::metrics::Metrics;
 pub(crate) const ROTATE_EVERY: Duration = Duration::from_secs(1);
 const PROPOSE_MAX: Duration = Duration::from_secs(5);
 /// The delay before a failed renewal of the intermediates is retried.
-const RENEW_AGAIN: Duration = Duration::from_secs(60);
+const RENEW_RETRY_AFTER: Duration = Duration::from_secs(60);
 /// How often the leader checks for tokens and agent certificates that expire soon.
-const LOOK_EVERY: Duration = Duration::from_secs(30);
+const CERT_CHECK_EVERY: Duration = Duration::from_secs(30);
 /// How often a persistent warning is logged again: six hours.
 const WARN_EVERY: Duration = Duration::from_secs(6 * 3600);
 
@@ -48,7 +48,7 @@ pub(crate) struct CaController {
 pub(crate) async fn run(controller: Arc<CaController>, mut stop: Stop) -> Result<(), Infallible> {
     let mut ticks = tokio::time::interval(ROTATE_EVERY);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut spoke = Spoke::default();
+    let mut spoke = RotationThrottle::default();
     loop {
         // Both branches are cancel safe.
         tokio::select! {
@@ -58,32 +58,32 @@ pub(crate) async fn run(controller: Arc<CaController>, mut stop: Stop) -> Result
         // If a step is interrupted, the next leader derives it again.
         tokio::select! {
             () = stop.requested() => return Ok(()),
-            () = turn(&controller, &mut spoke) => {}
+            () = run_once(&controller, &mut spoke) => {}
         }
     }
 }
 
 /// When things were last checked, logged or attempted, so that they are not repeated immediately.
 #[derive(Debug, Default)]
-struct Spoke {
+struct RotationThrottle {
     looked: Option<Instant>,
     warned: Option<(Instant, Vec<String>)>,
     failed: Option<Instant>,
 }
 
-async fn turn(controller: &Arc<CaController>, spoke: &mut Spoke) {
+async fn run_once(controller: &Arc<CaController>, spoke: &mut RotationThrottle) {
     let state = controller.node.state();
     let Some(mesh) = state.mesh.as_deref() else { return };
-    measure(controller, &state);
+    update_metrics(controller, &state);
     let now = controller.node.now();
-    controller.metrics.admin_token_ends(token_expiry::last_admin(&state, now));
+    controller.metrics.set_admin_token_expiry(token_expiry::last_admin_expiry(&state, now));
     if !controller.node.is_leader() {
         controller.metrics.leaves_late.set(0);
         return;
     }
-    if spoke.looked.is_none_or(|at| at.elapsed() >= LOOK_EVERY) {
+    if spoke.looked.is_none_or(|at| at.elapsed() >= CERT_CHECK_EVERY) {
         spoke.looked = Some(Instant::now());
-        let late = status::late(&controller.agents.all(), controller.leaf_ttl, now);
+        let late = status::overdue_certificates(&controller.agents.all(), controller.leaf_ttl, now);
         controller.metrics.leaves_late.set(i64::try_from(late.count).unwrap_or(i64::MAX));
         let all =
             status::warnings(mesh, now).into_iter().chain(token_expiry::warnings(&state, now));
@@ -97,8 +97,8 @@ async fn turn(controller: &Arc<CaController>, spoke: &mut Spoke) {
     let intermediates = status::intermediates(mesh).unwrap_or_default();
     match next(&state, &agents, &intermediates, now, rules()) {
         None => {}
-        Some(Next::Propose(kind)) => propose(controller, kind).await,
-        Some(Next::RenewIntermediates) => renew(controller, &state, spoke).await,
+        Some(RotationAction::Propose(kind)) => propose(controller, kind).await,
+        Some(RotationAction::RenewIntermediates) => renew(controller, &state, spoke).await,
     }
 }
 
@@ -117,8 +117,8 @@ async fn propose(controller: &CaController, kind: CommandKind) {
 }
 
 /// Stages new intermediates. After a failure, waits a while before trying again.
-async fn renew(controller: &Arc<CaController>, state: &Arc<MeshState>, spoke: &mut Spoke) {
-    if spoke.failed.is_some_and(|at| at.elapsed() < RENEW_AGAIN) {
+async fn renew(controller: &Arc<CaController>, state: &Arc<MeshState>, spoke: &mut RotationThrottle) {
+    if spoke.failed.is_some_and(|at| at.elapsed() < RENEW_RETRY_AFTER) {
         return;
     }
     let (of_task, state) = (Arc::clone(controller), Arc::clone(state));
@@ -139,11 +139,11 @@ async fn renew(controller: &Arc<CaController>, state: &Arc<MeshState>, spoke: &m
 }
 
 /// Updates the metrics for certificate expiry and rotation progress.
-fn measure(controller: &CaController, state: &MeshState) {
+fn update_metrics(controller: &CaController, state: &MeshState) {
     let Some(mesh) = state.mesh.as_deref() else { return };
-    controller.metrics.ca_ends("own", controller.credentials.svid.current().not_after);
-    if let Ok(ends) = status::ends(mesh) {
-        ends.iter().for_each(|(what, life)| controller.metrics.ca_ends(what, life.not_after));
+    controller.metrics.set_certificate_expiry("own", controller.credentials.svid.current().not_after);
+    if let Ok(ends) = status::validity_periods(mesh) {
+        ends.iter().for_each(|(what, life)| controller.metrics.set_certificate_expiry(what, life.not_after));
     }
     let rotation = state.rotation();
     let phase = rotation.map(|rotation| rotation.phase.as_str());
@@ -153,7 +153,7 @@ fn measure(controller: &CaController, state: &MeshState) {
     controller.metrics.ca_rotation(phase, waits);
 }
 
-impl Spoke {
+impl RotationThrottle {
     /// Logs `warnings` when they change, and periodically while they persist.
     fn warn(&mut self, warnings: Vec<String>) {
         let known = self.warned.as_ref();

@@ -9,7 +9,7 @@ use mesh_core::trust::Principal;
 use mesh_raft::Node;
 
 /// Returns the command that server `me`, which announces `level`, should propose now. Pure.
-fn next(state: &MeshState, me: &ServerName, level: u32, leader: bool) -> Option<CommandKind> {
+fn next_command(state: &MeshState, me: &ServerName, level: u32, leader: bool) -> Option<CommandKind> {
     let record = state.servers.get(me)?;
     // The setting can hold the level but never lower it. A release that supports less than the
     // active level has already halted.
@@ -25,9 +25,9 @@ fn next(state: &MeshState, me: &ServerName, level: u32, leader: bool) -> Option<
 
 /// Proposes the next feature-level command, if there is one. A failure is retried in the next
 /// round.
-pub(crate) async fn tell(node: &Node, level: u32) {
+pub(crate) async fn announce_level(node: &Node, level: u32) {
     let leader = node.is_leader();
-    let Some(kind) = next(&node.state(), node.name(), level, leader) else {
+    let Some(kind) = next_command(&node.state(), node.name(), level, leader) else {
         return;
     };
     let by = Principal::Server(node.name().clone());
@@ -89,7 +89,7 @@ mod tests {
             ("not in the records yet", state(1, &[("b", 1)]), 1, true, None),
         ];
         for (name, state, level, leader, want) in cases {
-            assert_eq!(next(&state, &me, level, leader), want, "case: {name}");
+            assert_eq!(next_command(&state, &me, level, leader), want, "case: {name}");
         }
     }
 }

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use mesh_core::limits::{LIMITS_PER_REPORT_MAX, SHARE_LEASE_MS};
 use mesh_core::name::NodeName;
 use mesh_core::policy::{LimitId, LimitScope};
-use mesh_core::quota::Division;
+use mesh_core::quota::QuotaAllocator;
 use mesh_core::state::MeshState;
 use mesh_core::stream::{Demands1, Shares1};
 use mesh_net::msgpack;
@@ -30,41 +30,41 @@ pub(crate) const CALL: &str = "shares";
 /// The body of the `CALL` RPC.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Told {
+struct ForwardedDemands {
     node: NodeName,
     demands: Demands1,
 }
 
 /// The quota allocations, valid while this server is the leader.
-pub(crate) struct Shares {
+pub(crate) struct QuotaAllocator {
     node: Node,
     /// Provides the monotonic clock.
     agents: Arc<Agents>,
-    table: Mutex<Table>,
+    table: Mutex<QuotaTable>,
 }
 
 #[derive(Debug, Default)]
-struct Table {
+struct QuotaTable {
     /// The term in which this server is the leader. `since` is when that began.
     term: u64,
     since: Tick,
     /// The policy version that `limits` was last checked against.
     policy: u64,
-    limits: BTreeMap<LimitId, Division>,
+    limits: BTreeMap<LimitId, QuotaAllocator>,
 }
 
 /// Obtains quotas from the leader for a report from `node`, which is connected to this server.
 ///
 /// # Errors
 /// Returns a message for the log if the leader did not respond.
-pub(crate) async fn ask(
-    quota: &Shares, node: &NodeName, demands: Demands1,
+pub(crate) async fn request_quotas(
+    quota: &QuotaAllocator, node: &NodeName, demands: Demands1,
 ) -> Result<Shares1, String> {
     if quota.node.is_leader() {
-        return Ok(answer(quota, node, &demands));
+        return Ok(allocate_quotas(quota, node, &demands));
     }
     let leader = quota.node.leader().ok_or("no leader is known")?;
-    let told = Told { node: node.clone(), demands };
+    let told = ForwardedDemands { node: node.clone(), demands };
     let body = msgpack::to_vec(&told).map_err(|error| error.to_string())?;
     let answer = quota.node.call(&leader, CALL, body.into(), CALL_MAX).await;
     let answer = answer.map_err(|error| error.to_string())?;
@@ -75,57 +75,57 @@ pub(crate) async fn ask(
 ///
 /// # Errors
 /// Fails if `body` is malformed.
-pub(crate) fn told(quota: &Shares, body: &[u8]) -> Result<Bytes, String> {
-    let Told { node, demands } = msgpack::from_slice(body).map_err(|error| error.to_string())?;
-    let shares = answer(quota, &node, &demands);
+pub(crate) fn handle_forwarded_demands(quota: &QuotaAllocator, body: &[u8]) -> Result<Bytes, String> {
+    let ForwardedDemands { node, demands } = msgpack::from_slice(body).map_err(|error| error.to_string())?;
+    let shares = allocate_quotas(quota, &node, &demands);
     msgpack::to_vec(&shares).map(Bytes::from).map_err(|error| error.to_string())
 }
 
 /// Records that this server is the leader. Call this periodically even when no agent reports, so
 /// that a limit added long after the election does not wait for an earlier leader's quotas to
 /// expire.
-pub(crate) fn lead(quota: &Shares) {
-    quota.lock().lead(quota.node.metrics().term, quota.agents.now());
+pub(crate) fn record_leadership(quota: &QuotaAllocator) {
+    quota.lock().enter_term(quota.node.metrics().term, quota.agents.now());
 }
 
-fn answer(quota: &Shares, node: &NodeName, demands: &Demands1) -> Shares1 {
-    lead(quota);
+fn allocate_quotas(quota: &QuotaAllocator, node: &NodeName, demands: &Demands1) -> Shares1 {
+    record_leadership(quota);
     let now = quota.agents.now();
-    quota.lock().answer(&quota.node.state(), node, now, demands)
+    quota.lock().allocate(&quota.node.state(), node, now, demands)
 }
 
-impl Shares {
+impl QuotaAllocator {
     pub(crate) fn new(node: Node, agents: Arc<Agents>) -> Self {
         Self { node, agents, table: Mutex::default() }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Table> {
+    fn lock(&self) -> MutexGuard<'_, QuotaTable> {
         self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Table {
+impl QuotaTable {
     /// Resets the table in a new term, because other servers may have been the leader in between.
-    fn lead(&mut self, term: u64, now: Tick) {
+    fn enter_term(&mut self, term: u64, now: Tick) {
         if self.term != term {
             *self = Self { term, since: now, ..Self::default() };
         }
     }
 
     /// Allocates quotas for a report that `node` makes at `now`.
-    fn answer(
+    fn allocate(
         &mut self, state: &MeshState, node: &NodeName, now: Tick, demands: &Demands1,
     ) -> Shares1 {
         if self.policy != state.policy.version {
             self.policy = state.policy.version;
-            self.limits.retain(|id, _| exists(state, id));
+            self.limits.retain(|id, _| is_global_limit(state, id));
         }
         let grow = now.since(self.since) >= SHARE_LEASE_MS;
         // Requests to external services are counted on the calling host.
         let counts = |id: &LimitId| {
             let service = state.services.get(&id.service);
             let policy = state.policy.services.get(&id.service);
-            exists(state, id)
+            is_global_limit(state, id)
                 && (service.is_some_and(|of| of.instances.contains_key(node))
                     || policy.is_some_and(|of| of.external.is_some()))
         };
@@ -141,7 +141,7 @@ impl Table {
 }
 
 /// Returns whether the policy defines `id` as a mesh-wide limit.
-fn exists(state: &MeshState, id: &LimitId) -> bool {
+fn is_global_limit(state: &MeshState, id: &LimitId) -> bool {
     let policy = state.policy.services.get(&id.service);
     let mut limits = policy.into_iter().flat_map(|policy| &policy.limits);
     limits.any(|(limit, _)| limit.id == *id && matches!(limit.scope, LimitScope::Mesh(_)))
@@ -167,15 +167,15 @@ mod tests {
         world.policy("a.toml", &(limit("all", "mesh") + &limit("own", "host")));
         let id = |text: &str| text.parse::<LimitId>().unwrap();
         let (all, own) = (id("limit.orders/all"), id("limit.orders/own"));
-        let mut table = Table::default();
+        let mut table = QuotaTable::default();
         let mut ask = |world: &World, node: &str, term, at, number, share| {
             let demand = Demand { share, calls: 5 };
             let limits = [all.clone(), own.clone(), id("limit.orders/none")];
             let limits = limits.into_iter().map(|id| (id, demand)).collect();
             let node: NodeName = name(node);
-            table.lead(term, Tick(at));
+            table.enter_term(term, Tick(at));
             let demands = Demands1 { number, limits };
-            let answer = table.answer(&world.state, &node, Tick(at), &demands);
+            let answer = table.allocate(&world.state, &node, Tick(at), &demands);
             assert!(answer.shares.keys().all(|id| *id == all), "{answer:?}");
             assert!(table.limits.len() <= 1);
             answer.shares.get(&all).copied()
@@ -205,11 +205,11 @@ mod tests {
         let (node, all): (NodeName, LimitId) = (name("n-1"), "limit.orders/all".parse().unwrap());
         let limits = BTreeMap::from([(all.clone(), Demand::default())]);
         let demands = Demands1 { number: 1, limits };
-        let mut table = Table::default();
+        let mut table = QuotaTable::default();
         for at in [0, SHARE_LEASE_MS] {
-            table.lead(1, Tick(at));
+            table.enter_term(1, Tick(at));
         }
-        let answer = table.answer(&world.state, &node, Tick(SHARE_LEASE_MS), &demands);
+        let answer = table.allocate(&world.state, &node, Tick(SHARE_LEASE_MS), &demands);
         assert_eq!(answer.shares, BTreeMap::from([(all, WHOLE)]));
     }
 }

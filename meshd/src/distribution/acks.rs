@@ -10,43 +10,43 @@ use mesh_net::msgpack;
 use tokio::time::timeout;
 
 use super::Distributor;
-use super::subscribers::KNOW_LOOK;
+use super::subscribers::ACK_POLL_EVERY;
 use crate::controllers::autopilot;
 use crate::liveness::Rules;
-use crate::rpc_codec::read;
+use crate::rpc_codec::decode_rpc;
 
 /// How long agents have to acknowledge that instances take no new traffic.
-const KNOW_MAX: Duration = Duration::from_secs(1);
+const ACK_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// The RPC that asks whether all agents of a server have applied their part of a revision.
 pub(crate) const KNOW: &str = "know";
 
 /// Waits up to `ACK_WAIT_MAX` and returns whether every connected agent, on any server, has applied
 /// everything relevant to it up to `revision`.
-pub(super) async fn all_know(distributor: &Distributor, revision: Revision) -> bool {
+pub(super) async fn wait_for_all_acks(distributor: &Distributor, revision: Revision) -> bool {
     let state = distributor.node.state();
     let others = state.servers.values().filter(|record| record.name != *distributor.node.name());
     let others = others
-        .map(async |record| (record.id, answer_of(distributor, &record.name, revision).await));
+        .map(async |record| (record.id, remote_acks(distributor, &record.name, revision).await));
     let (here, others, healths) = tokio::join!(
-        know(distributor, revision),
+        wait_for_local_acks(distributor, revision),
         join_all(others),
         autopilot::view(&distributor.autopilot)
     );
     here && others.into_iter().all(|(id, answer)| {
         let silent_ms = healths.get(&id).map(|health| health.silent_ms);
-        is_known(answer, silent_ms, distributor.liveness.rules)
+        counts_as_acked(answer, silent_ms, distributor.liveness.rules)
     })
 }
 
 /// Asks another server whether its agents have applied `revision`. Returns `None` if it does not
 /// respond.
-async fn answer_of(
+async fn remote_acks(
     distributor: &Distributor, name: &ServerName, revision: Revision,
 ) -> Option<bool> {
     let body = msgpack::to_vec(&revision).ok()?;
-    let answer = distributor.node.call(name, KNOW, body.into(), KNOW_MAX * 2).await;
-    read(&answer.ok()?).ok()
+    let answer = distributor.node.call(name, KNOW, body.into(), ACK_WAIT_MAX * 2).await;
+    decode_rpc(&answer.ok()?).ok()
 }
 
 /// Returns whether all agents of a server are up to date, either according to its `answer` or
@@ -55,18 +55,18 @@ async fn answer_of(
 /// A server that the leader has not heard from for a lease plus the longest reconnect delay has
 /// lost or redirected its agents, and they are checked on their new servers. An agent that reaches
 /// no other server stays there and cannot be updated, so there is no point in waiting for it.
-fn is_known(answer: Option<bool>, silent_ms: Option<u64>, rules: Rules) -> bool {
+fn counts_as_acked(answer: Option<bool>, silent_ms: Option<u64>, rules: Rules) -> bool {
     let is_left = || silent_ms.is_some_and(|silent| silent >= rules.ttl + RECONNECT_MS_MAX);
     answer.unwrap_or_else(is_left)
 }
 
-pub(crate) async fn know(distributor: &Distributor, revision: Revision) -> bool {
+pub(crate) async fn wait_for_local_acks(distributor: &Distributor, revision: Revision) -> bool {
     let look = async {
-        while !distributor.subscribers.know(revision) {
-            tokio::time::sleep(KNOW_LOOK).await;
+        while !distributor.subscribers.all_have_applied(revision) {
+            tokio::time::sleep(ACK_POLL_EVERY).await;
         }
     };
-    timeout(KNOW_MAX, look).await.is_ok()
+    timeout(ACK_WAIT_MAX, look).await.is_ok()
 }
 
 #[cfg(test)]
@@ -87,7 +87,7 @@ mod tests {
             ("nobody knows how it fares", None, None, false),
         ];
         for (case, answer, silent_ms, want) in cases {
-            assert_eq!(is_known(answer, silent_ms, RULES), want, "case: {case}");
+            assert_eq!(counts_as_acked(answer, silent_ms, RULES), want, "case: {case}");
         }
     }
 }

@@ -13,19 +13,19 @@ const PAUSE_MAX: Duration = Duration::from_millis(2_500);
 
 /// A rate limiter for new agent streams. Ephemeral state.
 #[derive(Debug)]
-pub(crate) struct Gate {
+pub(crate) struct AdmissionLimiter {
     begin: Instant,
-    times: Mutex<Times>,
+    times: Mutex<AdmissionSchedule>,
 }
 
 #[derive(Debug, Default)]
-struct Times {
+struct AdmissionSchedule {
     over: Duration,
     /// The retry time most recently assigned to a rejected agent.
     given: Duration,
 }
 
-impl Gate {
+impl AdmissionLimiter {
     pub(crate) fn new() -> Self {
         Self { begin: Instant::now(), times: Mutex::default() }
     }
@@ -41,14 +41,14 @@ impl Gate {
     ///
     /// # Errors
     /// Returns how long the agent should wait before it retries.
-    pub(super) fn enter(&self) -> Result<(), Duration> {
+    pub(super) fn try_admit(&self) -> Result<(), Duration> {
         let now = self.begin.elapsed();
-        self.times.lock().unwrap_or_else(PoisonError::into_inner).enter(now)
+        self.times.lock().unwrap_or_else(PoisonError::into_inner).try_admit(now)
     }
 }
 
-impl Times {
-    fn enter(&mut self, now: Duration) -> Result<(), Duration> {
+impl AdmissionSchedule {
+    fn try_admit(&mut self, now: Duration) -> Result<(), Duration> {
         let over = self.over.max(now) + OPEN_EVERY;
         if over <= now + OPEN_EVERY * OPEN_AT_ONCE {
             self.over = over;
@@ -67,7 +67,7 @@ mod tests {
     /// All agents connect at once and obey the retry delay, each with its own jitter.
     #[test]
     fn herd_is_admitted_at_configured_rate_without_starvation() {
-        let mut times = Times::default();
+        let mut times = AdmissionSchedule::default();
         let herd = 4_000_u32;
         let mut coming: Vec<(Duration, u32)> = (0..herd).map(|one| (Duration::ZERO, one)).collect();
         let (mut entered, mut tries) = (Vec::new(), 0);
@@ -75,7 +75,7 @@ mod tests {
             coming.sort();
             let (now, one) = coming.remove(0);
             tries += 1;
-            match times.enter(now) {
+            match times.try_admit(now) {
                 Ok(()) => entered.push(now),
                 Err(pause) => {
                     assert!((PAUSE_LEAST..=PAUSE_MAX).contains(&pause), "{pause:?}");

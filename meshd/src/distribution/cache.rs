@@ -12,18 +12,18 @@ use mesh_core::state::MeshState;
 use mesh_core::stream::ToAgent;
 use mesh_net::{msgpack, stream};
 
-use super::history::History;
+use super::history::StateHistory;
 
 const CACHE_FRAMES_MAX: usize = 16_384;
 const CACHE_BYTES_MAX: usize = 64 << 20;
 
 /// Encoded frames by resource key, for the latest requested revision of each. Derived state.
 #[derive(Debug, Default)]
-pub(crate) struct Cache(Mutex<Frames>);
+pub(crate) struct ResourceCache(Mutex<CachedFrames>);
 
 #[derive(Debug, Default)]
-struct Frames {
-    made: HashMap<ResourceKey, Made>,
+struct CachedFrames {
+    made: HashMap<ResourceKey, RevisionFrames>,
     bytes: usize,
 }
 
@@ -31,18 +31,18 @@ struct Frames {
 /// full resource from `Revision::ZERO`. `None` means that the frame cannot be built or is not
 /// worthwhile.
 #[derive(Debug, Default)]
-struct Made {
+struct RevisionFrames {
     modified: Revision,
     from: Vec<(Revision, Option<Bytes>)>,
 }
 
-impl Made {
+impl RevisionFrames {
     fn bytes(&self) -> usize {
         self.from.iter().filter_map(|(_, frame)| Some(frame.as_ref()?.len())).sum()
     }
 }
 
-impl Cache {
+impl ResourceCache {
     /// Returns the full frame for `key`, which last changed at `modified`. Logs an error and
     /// returns `None` if it cannot be built.
     ///
@@ -50,24 +50,24 @@ impl Cache {
     pub(crate) fn frame(
         &self, state: &MeshState, key: &ResourceKey, modified: Revision,
     ) -> Option<Bytes> {
-        self.get(key, (modified, Revision::ZERO), || make(state, key))
+        self.get_or_build(key, (modified, Revision::ZERO), || build_frame(state, key))
     }
 
     /// Like `frame`, but returns a delta if the agent has an earlier revision and a delta is
     /// available.
-    pub(super) fn piece(
-        &self, state: &MeshState, history: &History, piece: &Piece,
+    pub(super) fn delta_or_full_frame(
+        &self, state: &MeshState, history: &StateHistory, piece: &Piece,
     ) -> Option<Bytes> {
         let Piece { key, modified, base } = piece;
         let before = Some(*base).filter(|base| *base != Revision::ZERO && base < modified);
-        let before = before.and_then(|base| history.at(key, base));
+        let before = before.and_then(|base| history.state_at(key, base));
         let delta = before.and_then(|before| {
-            self.get(key, (*modified, *base), || make_delta(&before, state, key))
+            self.get_or_build(key, (*modified, *base), || build_delta_frame(&before, state, key))
         });
         delta.or_else(|| self.frame(state, key, *modified))
     }
 
-    fn get(
+    fn get_or_build(
         &self, key: &ResourceKey, (modified, base): (Revision, Revision),
         make: impl FnOnce() -> Option<Bytes>,
     ) -> Option<Bytes> {
@@ -88,13 +88,13 @@ impl Cache {
         let size = frame.as_ref().map_or(0, Bytes::len);
         if cached.made.len() >= CACHE_FRAMES_MAX || cached.bytes + size > CACHE_BYTES_MAX {
             // This is rare, and entries in use are rebuilt on the next change.
-            *cached = Frames::default();
+            *cached = CachedFrames::default();
         }
-        let Frames { made, bytes } = &mut *cached;
+        let CachedFrames { made, bytes } = &mut *cached;
         let entry = made.entry(key.clone()).or_default();
         if !is_known {
             *bytes -= entry.bytes();
-            *entry = Made { modified, from: Vec::new() };
+            *entry = RevisionFrames { modified, from: Vec::new() };
         }
         entry.modified = modified;
         entry.from.push((base, frame.clone()));
@@ -103,7 +103,7 @@ impl Cache {
     }
 }
 
-fn make(state: &MeshState, key: &ResourceKey) -> Option<Bytes> {
+fn build_frame(state: &MeshState, key: &ResourceKey) -> Option<Bytes> {
     let resource = compile::resource(state, key)?;
     let frame = msgpack::to_vec(&resource)
         .map_err(|error| error.to_string())
@@ -113,7 +113,7 @@ fn make(state: &MeshState, key: &ResourceKey) -> Option<Bytes> {
 
 /// Builds a delta frame. Only endpoints have deltas, because only they are numerous and change
 /// individually.
-fn make_delta(before: &MeshState, state: &MeshState, key: &ResourceKey) -> Option<Bytes> {
+fn build_delta_frame(before: &MeshState, state: &MeshState, key: &ResourceKey) -> Option<Bytes> {
     let ResourceKey::Endpoints(service) = key else { return None };
     let (old, new) = (compile::endpoints(before, service), compile::endpoints(state, service));
     let delta = EndpointsDelta::between(&old, &new)?;

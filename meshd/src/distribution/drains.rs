@@ -12,15 +12,15 @@ use mesh_core::stream::{Drain1, Drained1};
 use tokio::time::timeout;
 
 use super::acks;
-use super::stream::Link;
+use super::stream::AgentStream;
 
 /// How long an agent's out-of-service change may take to reach the log before its drain query gets
 /// a negative response.
 const OUT_MAX: Duration = Duration::from_secs(2);
 
-impl Link<'_> {
+impl AgentStream<'_> {
     /// Accepts a drain request, replacing any that is still waiting.
-    pub(super) fn take_drain(&self, drain: Drain1) -> Result<(), String> {
+    pub(super) fn accept_drain(&self, drain: Drain1) -> Result<(), String> {
         let found = drain.instances.len();
         if found > INSTANCES_PER_NODE_MAX {
             return Err(format!("{found} instances, expected at most {INSTANCES_PER_NODE_MAX}"));
@@ -30,11 +30,11 @@ impl Link<'_> {
     }
 
     /// Handles drain requests one at a time.
-    pub(super) async fn answer_drains(&self) -> Result<(), String> {
+    pub(super) async fn serve_drains(&self) -> Result<(), String> {
         loop {
             let Drain1 { number, instances } = self.drains.take().await;
-            let known = match timeout(OUT_MAX, self.out(&instances)).await {
-                Ok(revision) => acks::all_know(self.distributor, revision?).await,
+            let known = match timeout(OUT_MAX, self.wait_until_out_of_service(&instances)).await {
+                Ok(revision) => acks::wait_for_all_acks(self.distributor, revision?).await,
                 Err(_) => false,
             };
             self.drained.put(Drained1 { number, known });
@@ -43,13 +43,13 @@ impl Link<'_> {
 
     /// Waits for a revision in which none of `instances` receives traffic. Their health updates may
     /// not be committed yet.
-    async fn out(&self, instances: &[InstanceId]) -> Result<Revision, String> {
+    async fn wait_until_out_of_service(&self, instances: &[InstanceId]) -> Result<Revision, String> {
         let node = &self.distributor.node;
         let mut changed = node.changed();
         loop {
             changed.borrow_and_update();
             let state: Arc<MeshState> = node.state();
-            if are_out(&state, &self.caller.node, instances) {
+            if are_out_of_service(&state, &self.caller.node, instances) {
                 return Ok(state.revision);
             }
             changed.changed().await.map_err(|_| "this server is stopping".to_owned())?;
@@ -59,7 +59,7 @@ impl Link<'_> {
 
 /// Returns whether none of the node's `instances` accepts new traffic. An unregistered instance
 /// accepts none.
-fn are_out(state: &MeshState, node: &NodeName, instances: &[InstanceId]) -> bool {
+fn are_out_of_service(state: &MeshState, node: &NodeName, instances: &[InstanceId]) -> bool {
     state.instances_on(node).filter(|instance| instances.contains(&instance.spec.id)).all(
         |instance| match instance.spec.health {
             Health::Passing => false,

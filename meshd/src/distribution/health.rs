@@ -19,18 +19,18 @@ use mesh_core::trust::Principal;
 use mesh_raft::ProposeError;
 
 use super::acks;
-use super::stream::{Link, lock};
+use super::stream::{AgentStream, lock};
 
 const HEALTH_EVERY: Duration = Duration::from_millis(250);
 
-impl Link<'_> {
+impl AgentStream<'_> {
     /// Accepts a health report. Reports are ignored once the agent is shutting down.
-    pub(super) fn take_health(&self, report: HealthReport1) -> Result<(), String> {
+    pub(super) fn accept_health(&self, report: HealthReport1) -> Result<(), String> {
         if self.leaving.is_cancelled() {
             return Ok(());
         }
         let (all, mut health) = (report.changes.len(), lock(&self.health));
-        let sound = report.changes.into_iter().filter(|(_, change)| is_sound(change));
+        let sound = report.changes.into_iter().filter(|(_, change)| is_within_limits(change));
         let taken: BTreeMap<_, _> = sound.collect();
         if taken.len() < all {
             let (node, dropped) = (&self.caller.node, all - taken.len());
@@ -62,7 +62,7 @@ impl Link<'_> {
             let _ = self.leaving.run_until_cancelled(pause).await;
         }
         let known = match self.withdraw().await {
-            Ok(revision) => acks::all_know(self.distributor, revision).await,
+            Ok(revision) => acks::wait_for_all_acks(self.distributor, revision).await,
             Err(why) => {
                 tracing::warn!(node = %self.caller.node, %why, "a node was not taken out");
                 false
@@ -101,7 +101,7 @@ impl Link<'_> {
         let mut stand_ins = BTreeMap::new();
         let leaves = |instance: &&Arc<Instance>| {
             let service = &instance.spec.service;
-            let look = || has_stand_in(&state, node, service);
+            let look = || has_healthy_endpoint_elsewhere(&state, node, service);
             !returns || *stand_ins.entry(service.clone()).or_insert_with(look)
         };
         let draining = state.instances_on(node).filter(leaves).map(|instance| {
@@ -126,13 +126,13 @@ impl Link<'_> {
 }
 
 /// Returns whether `service` has a healthy endpoint on a node other than `node`.
-fn has_stand_in(state: &MeshState, node: &NodeName, service: &ServiceName) -> bool {
+fn has_healthy_endpoint_elsewhere(state: &MeshState, node: &NodeName, service: &ServiceName) -> bool {
     let endpoints = compile::endpoints(state, service).endpoints;
     endpoints.iter().any(|one| one.node != *node && one.state == EndpointState::Healthy)
 }
 
 /// Returns whether `change` is within the limits on an instance's checks.
-pub(super) fn is_sound(change: &HealthChange) -> bool {
+pub(super) fn is_within_limits(change: &HealthChange) -> bool {
     let fits = |(name, status): (&String, &CheckStatus)| {
         name.len().max(status.output.len()) <= CHECK_OUTPUT_BYTES_MAX
     };

@@ -14,11 +14,11 @@ const HISTORY_MAX: usize = 32;
 
 /// Recent states, oldest first. Ephemeral state.
 #[derive(Debug, Default)]
-pub(crate) struct History(Mutex<VecDeque<Arc<MeshState>>>);
+pub(crate) struct StateHistory(Mutex<VecDeque<Arc<MeshState>>>);
 
-impl History {
+impl StateHistory {
     /// Records a state that a stream is about to be served from.
-    pub(super) fn note(&self, state: &Arc<MeshState>) {
+    pub(super) fn record(&self, state: &Arc<MeshState>) {
         let mut kept = self.lock();
         if let Some(newest) = kept.back() {
             if newest.revision >= state.revision {
@@ -38,7 +38,7 @@ impl History {
     }
 
     /// Returns a retained state in which `key` was last changed at `revision`.
-    pub(super) fn at(&self, key: &ResourceKey, revision: Revision) -> Option<Arc<MeshState>> {
+    pub(super) fn state_at(&self, key: &ResourceKey, revision: Revision) -> Option<Arc<MeshState>> {
         let kept = self.lock();
         kept.iter().rev().find(|state| compile::modified(state, key) == revision).cloned()
     }

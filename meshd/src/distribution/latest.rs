@@ -6,18 +6,18 @@ use tokio::sync::Notify;
 
 /// A slot for one value. A new value replaces the previous one.
 #[derive(Debug)]
-pub(super) struct Newest<T> {
+pub(super) struct LatestValue<T> {
     value: Mutex<Option<T>>,
     put: Notify,
 }
 
-impl<T> Default for Newest<T> {
+impl<T> Default for LatestValue<T> {
     fn default() -> Self {
         Self { value: Mutex::new(None), put: Notify::new() }
     }
 }
 
-impl<T> Newest<T> {
+impl<T> LatestValue<T> {
     pub(super) fn put(&self, value: T) {
         *self.value.lock().unwrap_or_else(PoisonError::into_inner) = Some(value);
         self.put.notify_one();

@@ -29,7 +29,7 @@ pub(crate) async fn run(distributor: Arc<Distributor>, mut stop: Stop) -> Result
             () = stop.requested() => return Ok(()),
             _ = ticks.tick() => distributor.subscribers.remind(REMINDED_MAX, Instant::now()),
             changed = changed.changed() => match changed {
-                Ok(()) => known = announce(&distributor, &known),
+                Ok(()) => known = notify_subscribers(&distributor, &known),
                 Err(_) => return Ok(()),
             },
         }
@@ -38,21 +38,21 @@ pub(crate) async fn run(distributor: Arc<Distributor>, mut stop: Stop) -> Result
 
 /// Notifies subscribers of the changes since `known`, and returns the state that they were notified
 /// of.
-fn announce(distributor: &Distributor, known: &MeshState) -> Arc<MeshState> {
+fn notify_subscribers(distributor: &Distributor, known: &MeshState) -> Arc<MeshState> {
     let state = distributor.node.state();
     // Skip the comparison if there are no streams. `Touched::All` wakes any stream that has just
     // connected.
     let touched = if distributor.subscribers.is_empty() {
         Touched::All
     } else {
-        distributor.history.note(&state);
-        concerned(known, &state)
+        distributor.history.record(&state);
+        affected_resources(known, &state)
     };
     distributor.subscribers.announce(state.revision, &touched);
     state
 }
 
 /// Returns the resources that changed. A change to the server list affects every agent.
-fn concerned(before: &MeshState, after: &MeshState) -> Touched {
+fn affected_resources(before: &MeshState, after: &MeshState) -> Touched {
     if before.servers == after.servers { compile::touched(before, after) } else { Touched::All }
 }

@@ -4,7 +4,7 @@
 //! exceptions. Without `proxy_protocol` a caller could write the header that the application trusts, and
 //! without `trusted_proxies` a deny on a forwarding header would match nothing.
 
-use mesh_core::batch_plan::Held;
+use mesh_core::batch_plan::HeldRevisions;
 use mesh_core::compile;
 use mesh_core::inspect::Inspector;
 use mesh_core::policy::{AccessMode, ProxyOptions, ServiceOptions};
@@ -40,7 +40,7 @@ pub(super) fn denial(state: &MeshState, key: &ResourceKey, level: u32) -> Option
 
 /// Makes a new stream resend the services that have options. The agent may have been upgraded or
 /// downgraded since it received them, which their revision does not show.
-pub(super) fn resend(state: &MeshState, held: &mut Held) {
+pub(super) fn resend(state: &MeshState, held: &mut HeldRevisions) {
     for (key, revision) in held {
         if let ResourceKey::Routes(service) | ResourceKey::Access(service) = key
             && state.options(service).is_some()

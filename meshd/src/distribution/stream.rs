@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http_body_util::channel::Channel;
-use mesh_core::batch_plan::{Held, Piece, Plan, pieces, plan, services, take_up, wanted};
+use mesh_core::batch_plan::{HeldRevisions, Piece, BatchPlan, resource_updates, plan, subscribed_services, mark_sent, latest_relevant_revision};
 use mesh_core::command::HealthChange;
 use mesh_core::flow::{FlowReport1, FlowsTaken1};
 use mesh_core::limits::SUBSCRIPTIONS_MAX;
@@ -29,14 +29,14 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::latest::Newest;
+use super::latest::LatestValue;
 use super::queue::Queue;
 use super::subscribers::{EMPTY_EVERY, Subscription};
-use super::wire::{CHUNKS_MAX, Incoming, Out, Reader};
+use super::wire::{CHUNKS_MAX, Incoming, MessageWriter, MessageReader};
 use super::{Distributor, options};
 use crate::controllers::quota;
-use crate::liveness::Opened;
-use crate::query::Line;
+use crate::liveness::AgentStreamId;
+use crate::query::QueryChannel;
 
 /// The maximum number of one agent's reports that wait to be counted.
 const WAITING_MAX: usize = 64;
@@ -57,14 +57,14 @@ pub(crate) struct Caller {
 }
 
 /// The reason why this server closes a stream.
-enum Ended {
+enum CloseReason {
     /// A human-readable reason. The agent tries another server.
     Goodbye(String),
     /// The agent should connect to another server or retry later.
     Redirect(Redirect1),
 }
 
-impl From<String> for Ended {
+impl From<String> for CloseReason {
     fn from(reason: String) -> Self {
         Self::Goodbye(reason)
     }
@@ -79,16 +79,16 @@ pub(crate) fn open(
     distributor.streams.spawn(async move {
         let distributor = of_task;
         distributor.metrics.streams.inc();
-        let mut out = Out::new(sender);
+        let mut out = MessageWriter::new(sender);
         let ended = run(&distributor, &caller, incoming, &mut out).await;
         distributor.metrics.streams.dec();
         let last = match ended {
             Ok(()) => return,
-            Err(Ended::Goodbye(reason)) => {
+            Err(CloseReason::Goodbye(reason)) => {
                 tracing::info!(node = %caller.node, reason, "an agent's stream ended");
                 ToAgent::Goodbye(Goodbye1 { reason })
             }
-            Err(Ended::Redirect(redirect)) => {
+            Err(CloseReason::Redirect(redirect)) => {
                 tracing::debug!(node = %caller.node, ?redirect, "an agent was sent away");
                 distributor.metrics.redirected(redirect.server.is_some());
                 ToAgent::Redirect(redirect)
@@ -102,35 +102,35 @@ pub(crate) fn open(
 
 /// Runs the stream. Returns `Ok` if the agent closed it, or the reason why this server does.
 async fn run(
-    distributor: &Arc<Distributor>, caller: &Caller, incoming: impl Incoming, out: &mut Out,
-) -> Result<(), Ended> {
-    let mut reader = Reader::new(incoming);
+    distributor: &Arc<Distributor>, caller: &Caller, incoming: impl Incoming, out: &mut MessageWriter,
+) -> Result<(), CloseReason> {
+    let mut reader = MessageReader::new(incoming);
     let first = timeout(HELLO_MAX, reader.next()).await;
     let first = first.map_err(|_| format!("no hello within {HELLO_MAX:?}"))??;
     let Some(ToServer::Hello(hello)) = first else {
         return Err("the first message must be a hello".to_owned().into());
     };
     check_node(caller, &hello)?;
-    if let Err(pause) = distributor.admission.enter() {
-        distributor.liveness.agents.turned_away(&hello);
+    if let Err(pause) = distributor.admission.try_admit() {
+        distributor.liveness.agents.record_redirect(&hello);
         let reason = "too many agents come at once".to_owned();
         let pause_ms = u64::try_from(pause.as_millis()).unwrap_or(u64::MAX);
-        return Err(Ended::Redirect(Redirect1 { reason, server: None, pause_ms }));
+        return Err(CloseReason::Redirect(Redirect1 { reason, server: None, pause_ms }));
     }
-    let link = Link::new(distributor, caller, &hello)?;
+    let link = AgentStream::new(distributor, caller, &hello)?;
     tracing::info!(node = %caller.node, generation = hello.generation, "an agent opened its stream");
     // Cancelling a branch drops its pending work, as closing the stream would anyway.
     let ended = tokio::select! {
-        ended = link.read(&mut reader) => ended.map_err(Ended::from),
+        ended = link.read(&mut reader) => ended.map_err(CloseReason::from),
         ended = link.write(out) => ended,
-        ended = link.report_health() => ended.map_err(Ended::from),
-        ended = link.share() => ended.map_err(Ended::from),
-        ended = link.keep_flows() => ended.map_err(Ended::from),
-        ended = link.answer_drains() => ended.map_err(Ended::from),
-        ended = link.guard() => ended,
+        ended = link.report_health() => ended.map_err(CloseReason::from),
+        ended = link.serve_quotas() => ended.map_err(CloseReason::from),
+        ended = link.store_flows() => ended.map_err(CloseReason::from),
+        ended = link.serve_drains() => ended.map_err(CloseReason::from),
+        ended = link.supervise() => ended,
         () = distributor.stop.cancelled() => Err("this server is stopping".to_owned().into()),
     };
-    distributor.liveness.agents.closed(&caller.node, link.opened);
+    distributor.liveness.agents.unregister_stream(&caller.node, link.opened);
     ended
 }
 
@@ -143,14 +143,14 @@ fn check_node(caller: &Caller, hello: &AgentHello1) -> Result<(), String> {
 }
 
 /// The state shared by the concurrent parts of one agent's stream.
-pub(super) struct Link<'a> {
+pub(super) struct AgentStream<'a> {
     pub(super) distributor: &'a Arc<Distributor>,
     pub(super) caller: &'a Caller,
     /// Identifies the agent's process.
     generation: u64,
-    opened: Opened,
+    opened: AgentStreamId,
     cursor: Revision,
-    held: Mutex<Held>,
+    held: Mutex<HeldRevisions>,
     /// Unacknowledged batches, each with the time at which its change was committed.
     sent: Mutex<VecDeque<(Revision, Instant)>>,
     pub(super) subscription: Subscription,
@@ -162,50 +162,50 @@ pub(super) struct Link<'a> {
     pub(super) returns: AtomicBool,
     /// The response to the shutdown announcement, until it is sent.
     pub(super) left: Mutex<Option<Left1>>,
-    demands: Newest<Demands1>,
-    shares: Newest<Shares1>,
+    demands: LatestValue<Demands1>,
+    shares: LatestValue<Shares1>,
     /// Flow reports waiting to be stored.
     flows: Queue<FlowReport1>,
     /// Acknowledgements of stored flow reports, waiting to be sent.
     kept: Queue<FlowsTaken1>,
     /// The latest drain request. `drained` holds the response.
-    pub(super) drains: Newest<Drain1>,
-    pub(super) drained: Newest<Drained1>,
+    pub(super) drains: LatestValue<Drain1>,
+    pub(super) drained: LatestValue<Drained1>,
 }
 
-impl<'a> Link<'a> {
+impl<'a> AgentStream<'a> {
     fn new(
         distributor: &'a Arc<Distributor>, caller: &'a Caller, hello: &AgentHello1,
     ) -> Result<Self, String> {
-        let mut held: Held = hello.subscriptions.iter().cloned().collect();
+        let mut held: HeldRevisions = hello.subscriptions.iter().cloned().collect();
         held.entry(ResourceKey::Bundle).or_insert(Revision::ZERO);
         check_count(&held)?;
-        let subscription = distributor.subscribers.enter(hello.applied);
-        subscription.follow(services(&held));
+        let subscription = distributor.subscribers.register(hello.applied);
+        subscription.follow(subscribed_services(&held));
         Ok(Self {
             distributor,
             caller,
             generation: hello.generation,
-            opened: distributor.liveness.agents.opened(hello)?,
+            opened: distributor.liveness.agents.register_stream(hello)?,
             cursor: hello.applied,
             held: Mutex::new(held),
             sent: Mutex::default(),
             subscription,
             health: Mutex::default(),
             unwell: Notify::new(),
-            demands: Newest::default(),
-            shares: Newest::default(),
+            demands: LatestValue::default(),
+            shares: LatestValue::default(),
             flows: Queue::default(),
             kept: Queue::default(),
-            drains: Newest::default(),
-            drained: Newest::default(),
+            drains: LatestValue::default(),
+            drained: LatestValue::default(),
             leaving: CancellationToken::new(),
             returns: AtomicBool::new(false),
             left: Mutex::default(),
         })
     }
 
-    async fn read<I: Incoming>(&self, reader: &mut Reader<I>) -> Result<(), String> {
+    async fn read<I: Incoming>(&self, reader: &mut MessageReader<I>) -> Result<(), String> {
         let (agents, node) = (&self.distributor.liveness.agents, &self.caller.node);
         while let Some(message) = reader.next().await? {
             match message {
@@ -217,39 +217,39 @@ impl<'a> Link<'a> {
                     });
                     held.extend(subscribe.add.into_iter().map(|key| (key, Revision::ZERO)));
                     check_count(&held)?;
-                    self.subscription.follow(services(&held));
+                    self.subscription.follow(subscribed_services(&held));
                     self.subscription.wake();
                 }
                 ToServer::Ack(ack) => {
-                    agents.acked(node, self.opened, ack.revision);
+                    agents.record_ack(node, self.opened, ack.revision);
                     self.subscription.acked(ack.revision);
-                    self.time(ack.revision);
+                    self.observe_propagation(ack.revision);
                 }
                 ToServer::Nack(nack) => {
                     tracing::warn!(%node, revision = %nack.revision, "an agent refused a batch");
                     self.distributor.metrics.nacks.inc();
-                    agents.refused(node, self.opened, nack.revision, &nack.error);
+                    agents.record_nack(node, self.opened, nack.revision, &nack.error);
                 }
                 ToServer::Leave(leave) => {
                     self.returns.store(leave.returns, Ordering::Relaxed);
                     self.leaving.cancel();
                 }
-                ToServer::Heartbeat(report) => agents.heard(node, self.opened, report),
+                ToServer::Heartbeat(report) => agents.record_heartbeat(node, self.opened, report),
                 ToServer::Demands(demands) => self.demands.put(demands),
                 ToServer::Flows(report) => {
                     if self.flows.put([report]) > WAITING_MAX {
                         return Err(format!("over {WAITING_MAX} reports of flows wait"));
                     }
                 }
-                ToServer::Health(report) => self.take_health(report)?,
-                ToServer::Told(told) => self.distributor.queries.told(node, told),
-                ToServer::Drain(drain) => self.take_drain(drain)?,
+                ToServer::Health(report) => self.accept_health(report)?,
+                ToServer::Told(told) => self.distributor.queries.deliver_part(node, told),
+                ToServer::Drain(drain) => self.accept_drain(drain)?,
             }
         }
         Ok(())
     }
 
-    async fn write(&self, out: &mut Out) -> Result<(), Ended> {
+    async fn write(&self, out: &mut MessageWriter) -> Result<(), CloseReason> {
         let node = &self.distributor.node;
         let mut cursor = self.cursor;
         let mut last_batch: Option<Instant> = None;
@@ -262,7 +262,7 @@ impl<'a> Link<'a> {
                 .distributor
                 .liveness
                 .balance
-                .asked_to_go(self.distributor.liveness.rules)
+                .wait_for_redirect(self.distributor.liveness.rules)
                 .await;
             if self.leaving.is_cancelled() {
                 // Do not redirect an agent that is shutting down. It finishes its last requests on
@@ -281,7 +281,7 @@ impl<'a> Link<'a> {
                 has_caught_up = state.revision >= self.cursor;
             }
             self.check_caller(&state)?;
-            self.distributor.history.note(&state);
+            self.distributor.history.record(&state);
             let servers = addresses(&state);
             if servers != told {
                 told.clone_from(&servers);
@@ -291,8 +291,8 @@ impl<'a> Link<'a> {
             if let Some(left) = left {
                 out.message(&ToAgent::Left(left)).await?;
             }
-            if let Some(batch) = self.look(&state, cursor) {
-                let pieces = self.pieces(&state, &batch);
+            if let Some(batch) = self.plan_batch(&state, cursor) {
+                let pieces = self.sendable_updates(&state, &batch);
                 let idle = last_batch.is_none_or(|at| at.elapsed() >= EMPTY_EVERY);
                 let is_news = batch.revision > cursor && idle;
                 if batch.full || !pieces.is_empty() || is_news {
@@ -307,28 +307,28 @@ impl<'a> Link<'a> {
             let rest = async {
                 // All branches are cancel safe, or pinned.
                 tokio::select! {
-                    () = self.subscription.news() => Ok(()),
-                    redirect = &mut elsewhere => Err(Ended::Redirect(redirect)),
+                    () = self.subscription.wait_for_change() => Ok(()),
+                    redirect = &mut elsewhere => Err(CloseReason::Redirect(redirect)),
                 }
             };
-            self.hand_out(out, &mut line, rest).await?;
+            self.send_side_messages(out, &mut line, rest).await?;
         }
     }
 
     /// Plans the batch from `cursor` to `state`, and records the stream's progress.
-    fn look(&self, state: &MeshState, cursor: Revision) -> Option<Plan> {
+    fn plan_batch(&self, state: &MeshState, cursor: Revision) -> Option<BatchPlan> {
         let (node, held) = (&self.caller.node, lock(&self.held));
-        let newest = wanted(state, node, &held);
-        self.distributor.liveness.agents.wants(node, self.opened, newest);
-        self.subscription.looked(state.revision, newest);
+        let newest = latest_relevant_revision(state, node, &held);
+        self.distributor.liveness.agents.set_wanted(node, self.opened, newest);
+        self.subscription.record_examined(state.revision, newest);
         plan(state, node, &held, cursor)
     }
 
     /// Sends quotas, queries, flow acknowledgements and drain responses as they arrive, until
     /// `rest` completes.
-    async fn hand_out(
-        &self, out: &mut Out, line: &mut Line, rest: impl Future<Output = Result<(), Ended>>,
-    ) -> Result<(), Ended> {
+    async fn send_side_messages(
+        &self, out: &mut MessageWriter, line: &mut QueryChannel, rest: impl Future<Output = Result<(), CloseReason>>,
+    ) -> Result<(), CloseReason> {
         tokio::pin!(rest);
         loop {
             // All branches are cancel safe, or pinned.
@@ -349,10 +349,10 @@ impl<'a> Link<'a> {
     }
 
     /// Obtains quotas for the agent's global rate limit reports, one at a time.
-    async fn share(&self) -> Result<(), String> {
+    async fn serve_quotas(&self) -> Result<(), String> {
         loop {
             let demands = self.demands.take().await;
-            match quota::ask(&self.distributor.quota, &self.caller.node, demands).await {
+            match quota::request_quotas(&self.distributor.quota, &self.caller.node, demands).await {
                 Ok(shares) => self.shares.put(shares),
                 // The agent keeps its current quotas and reports again.
                 Err(why) => tracing::debug!(node = %self.caller.node, why, "no shares"),
@@ -361,20 +361,20 @@ impl<'a> Link<'a> {
     }
 
     /// Stores the agent's flow reports on all servers.
-    async fn keep_flows(&self) -> Result<(), String> {
+    async fn store_flows(&self) -> Result<(), String> {
         let (flows, node) = (&self.distributor.flows, &self.caller.node);
         loop {
             let reports = self.flows.take().await;
             let state = self.distributor.node.state();
-            self.kept.put(flows.take(&state, node, reports).await?);
+            self.kept.put(flows.ingest_from_agent(&state, node, reports).await?);
         }
     }
 
     async fn send(
-        &self, out: &mut Out, state: &MeshState, batch: &Plan, pieces: &[Piece],
+        &self, out: &mut MessageWriter, state: &MeshState, batch: &BatchPlan, pieces: &[Piece],
     ) -> Result<(), String> {
-        take_up(&mut lock(&self.held), batch.full, pieces);
-        self.begin_to_time(batch, pieces);
+        mark_sent(&mut lock(&self.held), batch.full, pieces);
+        self.start_propagation_timer(batch, pieces);
         let level = self.caller.level;
         let extra: Vec<_> =
             pieces.iter().filter_map(|piece| options::to_send(state, &piece.key, level)).collect();
@@ -397,8 +397,8 @@ impl<'a> Link<'a> {
 
     /// Returns the resources to send, each with the agent's base revision. A resource too large for
     /// a message is skipped and stays pending, because its next version may be smaller.
-    fn pieces(&self, state: &MeshState, batch: &Plan) -> Vec<Piece> {
-        let mut pieces = pieces(&lock(&self.held), batch);
+    fn sendable_updates(&self, state: &MeshState, batch: &BatchPlan) -> Vec<Piece> {
+        let mut pieces = resource_updates(&lock(&self.held), batch);
         pieces.retain(|piece| self.frame(state, piece).is_some());
         pieces
     }
@@ -406,13 +406,13 @@ impl<'a> Link<'a> {
     fn frame(&self, state: &MeshState, piece: &Piece) -> Option<Bytes> {
         match options::denial(state, &piece.key, self.caller.level) {
             Some(denial) => mesh_net::stream::encode(&ToAgent::Resource(denial)).ok(),
-            None => self.distributor.cache.piece(state, &self.distributor.history, piece),
+            None => self.distributor.cache.delta_or_full_frame(state, &self.distributor.history, piece),
         }
     }
 
     /// Starts measuring propagation latency from the commit of the change. Resources that are
     /// merely new to this agent do not count.
-    fn begin_to_time(&self, batch: &Plan, pieces: &[Piece]) {
+    fn start_propagation_timer(&self, batch: &BatchPlan, pieces: &[Piece]) {
         let changes = pieces.iter().filter(|piece| piece.base != Revision::ZERO);
         let first = changes.map(|piece| piece.modified).min();
         let committed = first.and_then(|first| self.distributor.node.committed_at(first.index));
@@ -426,7 +426,7 @@ impl<'a> Link<'a> {
 
     /// Records the propagation latency of the batches up to `revision`, which the agent has
     /// applied.
-    fn time(&self, revision: Revision) {
+    fn observe_propagation(&self, revision: Revision) {
         let mut sent = lock(&self.sent);
         while let Some((_, since)) = sent.front().copied().filter(|(sent, _)| *sent <= revision) {
             self.distributor.metrics.propagation.observe(since.elapsed().as_secs_f64());
@@ -436,15 +436,15 @@ impl<'a> Link<'a> {
 
     /// Returns when the agent is no longer authorized or should be redirected, even if it is not
     /// reading.
-    async fn guard(&self) -> Result<(), Ended> {
+    async fn supervise(&self) -> Result<(), CloseReason> {
         let (distributor, node, began) = (self.distributor, &self.distributor.node, Instant::now());
         loop {
             self.check_caller(&node.state())?;
             let redirect =
-                distributor.liveness.balance.sent_away(distributor.liveness.rules, began.elapsed());
+                distributor.liveness.balance.leader_unreachable_redirect(distributor.liveness.rules, began.elapsed());
             // Do not redirect an agent that is shutting down.
             if let Some(redirect) = redirect.filter(|_| !self.leaving.is_cancelled()) {
-                return Err(Ended::Redirect(redirect));
+                return Err(CloseReason::Redirect(redirect));
             }
             tokio::time::sleep(GUARD_EVERY).await;
         }
@@ -477,7 +477,7 @@ impl<'a> Link<'a> {
     }
 }
 
-fn check_count(held: &Held) -> Result<(), String> {
+fn check_count(held: &HeldRevisions) -> Result<(), String> {
     let found = held.len();
     // The trust bundle does not count against the limit.
     if found <= SUBSCRIPTIONS_MAX + 1 {

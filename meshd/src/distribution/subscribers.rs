@@ -13,13 +13,13 @@ use mesh_core::revision::Revision;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-pub(super) const KNOW_LOOK: Duration = Duration::from_millis(10);
+pub(super) const ACK_POLL_EVERY: Duration = Duration::from_millis(10);
 /// The minimum interval at which an agent is notified of revisions that change nothing for it.
 pub(super) const EMPTY_EVERY: Duration = Duration::from_secs(1);
 
 /// The streams of this server. Clones share the same table.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Subscribers(Arc<Mutex<Table>>);
+pub(crate) struct Subscribers(Arc<Mutex<SubscriberTable>>);
 
 /// A stream's registration in `Subscribers`, removed on drop.
 #[derive(Debug)]
@@ -30,7 +30,7 @@ pub(super) struct Subscription {
 }
 
 #[derive(Debug, Default)]
-struct Table {
+struct SubscriberTable {
     streams: BTreeMap<u64, Subscriber>,
     by_service: HashMap<ServiceName, BTreeSet<u64>>,
     /// Streams whose agents are ahead of this server. Any change may be the one that they are
@@ -64,7 +64,7 @@ struct Subscriber {
 
 impl Subscribers {
     /// Registers a stream whose agent has applied revision `applied`.
-    pub(super) fn enter(&self, applied: Revision) -> Subscription {
+    pub(super) fn register(&self, applied: Revision) -> Subscription {
         let mut table = self.lock();
         table.last += 1;
         let (number, news) = (table.last, Arc::new(Notify::new()));
@@ -90,7 +90,7 @@ impl Subscribers {
     /// Wakes the streams affected by the changes from the last announced revision to `revision`.
     pub(super) fn announce(&self, revision: Revision, touched: &Touched) {
         let mut table = self.lock();
-        let Table { streams, by_service, ahead, announced, .. } = &mut *table;
+        let SubscriberTable { streams, by_service, ahead, announced, .. } = &mut *table;
         *announced = revision;
         let wake = |subscriber: &mut Subscriber| {
             subscriber.woken = revision;
@@ -113,7 +113,7 @@ impl Subscribers {
     /// have had no batch for `EMPTY_EVERY`.
     pub(super) fn remind(&self, max: usize, now: Instant) {
         let mut table = self.lock();
-        let Table { streams, announced, turn, .. } = &mut *table;
+        let SubscriberTable { streams, announced, turn, .. } = &mut *table;
         let is_due = |(revision, at): (Revision, Instant)| {
             revision < *announced && now.saturating_duration_since(at) >= EMPTY_EVERY
         };
@@ -126,24 +126,24 @@ impl Subscribers {
 
     /// Returns whether every agent connected here has applied all relevant changes up to
     /// `revision`. The result is computed at most once per `KNOW_LOOK`.
-    pub(crate) fn know(&self, revision: Revision) -> bool {
+    pub(crate) fn all_have_applied(&self, revision: Revision) -> bool {
         let mut table = self.lock();
-        if let Some((_, known)) = table.known.filter(|(at, _)| at.elapsed() < KNOW_LOOK) {
+        if let Some((_, known)) = table.known.filter(|(at, _)| at.elapsed() < ACK_POLL_EVERY) {
             return known >= revision;
         }
-        let known = table.streams.values().map(|one| one.knows(table.announced)).min();
+        let known = table.streams.values().map(|one| one.applied_through(table.announced)).min();
         table.known = known.map(|known| (Instant::now(), known));
         known.is_none_or(|known| known >= revision)
     }
 
-    fn lock(&self) -> MutexGuard<'_, Table> {
+    fn lock(&self) -> MutexGuard<'_, SubscriberTable> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Subscription {
     /// Waits until there may be something to send. Supports a single waiter. Cancel safe.
-    pub(super) async fn news(&self) {
+    pub(super) async fn wait_for_change(&self) {
         self.news.notified().await;
     }
 
@@ -160,9 +160,9 @@ impl Subscription {
 
     /// Records that the stream examined the state at `revision`, where its subscriptions last
     /// changed at `wanted`.
-    pub(super) fn looked(&self, revision: Revision, wanted: Revision) {
+    pub(super) fn record_examined(&self, revision: Revision, wanted: Revision) {
         let mut table = self.all.lock();
-        let Table { streams, ahead, announced, .. } = &mut *table;
+        let SubscriberTable { streams, ahead, announced, .. } = &mut *table;
         let Some(own) = streams.get_mut(&self.number) else { return };
         (own.looked, own.wanted) = (revision, wanted);
         if revision < own.sent.0 {
@@ -198,7 +198,7 @@ impl Drop for Subscription {
     }
 }
 
-impl Table {
+impl SubscriberTable {
     fn follow(&mut self, number: u64, services: BTreeSet<ServiceName>) {
         let Some(subscriber) = self.streams.get_mut(&number) else { return };
         for gone in subscriber.services.difference(&services) {
@@ -217,7 +217,7 @@ impl Table {
 
 impl Subscriber {
     /// Returns the revision up to which the agent has all relevant changes.
-    fn knows(&self, announced: Revision) -> Revision {
+    fn applied_through(&self, announced: Revision) -> Revision {
         if self.acked < self.wanted {
             return self.acked;
         }

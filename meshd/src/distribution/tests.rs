@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use imbl::OrdMap;
-use mesh_core::batch_plan::{Held, Piece, Plan, pieces, plan, take_up, wanted};
+use mesh_core::batch_plan::{HeldRevisions, Piece, BatchPlan, resource_updates, plan, mark_sent, latest_relevant_revision};
 use mesh_core::catalog::{CheckStatus, Health, Instance, InstanceSpec};
 use mesh_core::command::HealthChange;
 use mesh_core::name::{NodeName, ServiceName};
@@ -13,9 +13,9 @@ use mesh_core::resource::ResourceKey;
 use mesh_core::revision::Revision;
 use mesh_core::state::{MeshState, ServiceInstances};
 
-use super::cache::Cache;
-use super::health::is_sound;
-use super::history::History;
+use super::cache::ResourceCache;
+use super::health::is_within_limits;
+use super::history::StateHistory;
 
 fn node() -> NodeName {
     "web-7".parse().unwrap()
@@ -47,7 +47,7 @@ fn state(epoch: u64, index: u64) -> MeshState {
     state
 }
 
-fn held(keys: &[(&ResourceKey, Revision)]) -> Held {
+fn held(keys: &[(&ResourceKey, Revision)]) -> HeldRevisions {
     keys.iter().map(|(key, revision)| ((*key).clone(), *revision)).collect()
 }
 
@@ -60,9 +60,9 @@ fn batch_contains_only_changed_resources() {
     let none = Revision::ZERO;
     let all = |full, resources: &[(&ResourceKey, Revision)]| {
         let resources = resources.iter().map(|(key, at)| ((*key).clone(), *at)).collect();
-        Some(Plan { revision: at(2, 9), full, resources })
+        Some(BatchPlan { revision: at(2, 9), full, resources })
     };
-    let cases: &[(&str, Held, Revision, Option<Plan>)] = &[
+    let cases: &[(&str, HeldRevisions, Revision, Option<BatchPlan>)] = &[
         ("first", held(&[(&endpoints, none)]), none, all(true, &[(&endpoints, at(2, 5))])),
         ("nothing new", held(&[(&endpoints, at(2, 5))]), at(2, 9), None),
         ("only the revision", held(&[(&endpoints, at(2, 5))]), at(2, 8), all(false, &[])),
@@ -101,11 +101,11 @@ fn skipped_resource_stays_pending() {
     for (full, cursor, base) in [(false, at(2, 4), at(2, 1)), (true, at(1, 4), Revision::ZERO)] {
         let mut held = held(&[(&endpoints, at(2, 1)), (&access, Revision::ZERO)]);
         let batch = plan(&state, &node(), &held, cursor).unwrap();
-        let mut some = pieces(&held, &batch);
+        let mut some = resource_updates(&held, &batch);
         assert_eq!((batch.full, some.len()), (full, 2));
         some.retain(|piece| piece.key == endpoints);
         assert_eq!(some[0].base, base, "full: {full}");
-        take_up(&mut held, batch.full, &some);
+        mark_sent(&mut held, batch.full, &some);
         assert_eq!((held[&endpoints], held[&access]), (at(2, 5), Revision::ZERO));
         let next = plan(&state, &node(), &held, batch.revision).unwrap();
         assert_eq!(next.resources, [(access.clone(), at(2, 0))], "it is still to be sent");
@@ -121,12 +121,12 @@ fn access_rules_go_only_to_hosting_nodes() {
     let other: NodeName = "web-8".parse().unwrap();
     let there = plan(&state(1, 9), &other, &held, Revision::new(1, 8)).unwrap();
     assert!(there.resources.is_empty());
-    assert_eq!(wanted(&state(1, 9), &other, &held), Revision::ZERO);
+    assert_eq!(latest_relevant_revision(&state(1, 9), &other, &held), Revision::ZERO);
 }
 
 #[test]
 fn frames_are_cached_until_resource_changes() {
-    let (cache, key) = (Cache::default(), ResourceKey::Endpoints(service("orders")));
+    let (cache, key) = (ResourceCache::default(), ResourceKey::Endpoints(service("orders")));
     let first = cache.frame(&state(1, 9), &key, Revision::new(1, 5)).unwrap();
     let again = cache.frame(&state(1, 20), &key, Revision::new(1, 5)).unwrap();
     assert_eq!(first.as_ptr(), again.as_ptr(), "the same bytes");
@@ -145,7 +145,7 @@ fn oversized_health_is_rejected() {
         HealthChange { health: Health::Passing, checks: checks.collect() }
     };
     for (checks, bytes, want) in [(0, 0, true), (64, 256, true), (65, 1, false), (1, 257, false)] {
-        assert_eq!(is_sound(&change(checks, bytes)), want, "{checks} checks of {bytes} bytes");
+        assert_eq!(is_within_limits(&change(checks, bytes)), want, "{checks} checks of {bytes} bytes");
     }
 }
 
@@ -178,19 +178,19 @@ fn agent_with_recent_endpoints_gets_delta() {
         state.nodes.insert(node(), Arc::new(host));
         Arc::new(state)
     };
-    let (cache, history) = (Cache::default(), History::default());
+    let (cache, history) = (ResourceCache::default(), StateHistory::default());
     let key = ResourceKey::Endpoints(service("orders"));
     let (old, new) = (many(7, 100), many(8, 101));
     let piece = |base| Piece { key: key.clone(), modified: new.revision, base };
-    let size = |base| cache.piece(&new, &history, &piece(base)).unwrap().len();
+    let size = |base| cache.delta_or_full_frame(&new, &history, &piece(base)).unwrap().len();
     let whole = size(Revision::ZERO);
     assert_eq!(size(old.revision), whole, "that state is not known");
-    history.note(&old);
-    history.note(&new);
+    history.record(&old);
+    history.record(&new);
     assert!(size(old.revision) * 20 < whole, "{} of {whole}", size(old.revision));
     assert_eq!(size(Revision::new(1, 6)), whole, "nor is that one");
-    let again = cache.piece(&new, &history, &piece(old.revision)).unwrap();
-    let shared = cache.piece(&new, &history, &piece(old.revision)).unwrap();
+    let again = cache.delta_or_full_frame(&new, &history, &piece(old.revision)).unwrap();
+    let shared = cache.delta_or_full_frame(&new, &history, &piece(old.revision)).unwrap();
     assert_eq!(again.as_ptr(), shared.as_ptr(), "made once");
     // Serving an old revision to a slow agent does not evict the current one.
     let before = cache.frame(&new, &key, new.revision).unwrap();

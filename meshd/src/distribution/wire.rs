@@ -25,12 +25,12 @@ pub(crate) trait Incoming:
 impl<T: Stream<Item = Result<Bytes, String>> + Send + Unpin + 'static> Incoming for T {}
 
 /// Decodes the agent's messages.
-pub(super) struct Reader<I> {
+pub(super) struct MessageReader<I> {
     incoming: I,
     frames: FrameReader<ToServer>,
 }
 
-impl<I: Incoming> Reader<I> {
+impl<I: Incoming> MessageReader<I> {
     pub(super) fn new(incoming: I) -> Self {
         Self { incoming, frames: FrameReader::new() }
     }
@@ -51,13 +51,13 @@ impl<I: Incoming> Reader<I> {
 
 /// Writes to the agent. It buffers a few chunks and then waits for the agent to read. An agent that
 /// reads too slowly is disconnected, and catches up when it reconnects.
-pub(super) struct Out {
+pub(super) struct MessageWriter {
     sender: Sender<Bytes, Infallible>,
     /// How long the agent may go without reading.
     stuck_max: Duration,
 }
 
-impl Out {
+impl MessageWriter {
     pub(super) fn new(sender: Sender<Bytes, Infallible>) -> Self {
         Self { sender, stuck_max: STUCK_MAX }
     }
@@ -100,7 +100,7 @@ mod tests {
             }
         });
         let stuck_max = Duration::from_millis(300);
-        let mut out = Out { sender, stuck_max };
+        let mut out = MessageWriter { sender, stuck_max };
         let mut taken = 0;
         let ended = loop {
             match out.bytes(Bytes::from_static(&[7; 10_000])).await {

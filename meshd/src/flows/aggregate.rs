@@ -10,22 +10,22 @@ use mesh_core::name::{NodeName, ServerName};
 use mesh_core::time::UnixMillis;
 use mesh_net::msgpack::PackError;
 
-use super::TELL_BYTES;
-use super::dedup::Seen;
-use super::records::{self, Record, Write};
-use super::ring::Ring;
+use super::REPLICATE_BYTES_MAX;
+use super::dedup::ReportDedup;
+use super::records::{self, Record, StoreWrite};
+use super::ring::FlowRing;
 
 /// The maximum number of recorded gaps.
 const GAPS_MAX: usize = 1_000;
 /// The maximum size of the replication queue for servers that do not respond.
-const UNTOLD_BYTES_MAX: usize = 32 << 20;
+const REPLICATION_QUEUE_BYTES_MAX: usize = 32 << 20;
 
 /// Everything that a server knows about flows: the totals, the counted reports, the gaps, and the
 /// replication queue.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Kept {
-    pub(super) ring: Ring,
-    seen: Seen,
+pub(super) struct FlowTable {
+    pub(super) ring: FlowRing,
+    seen: ReportDedup,
     pub(super) gaps: BTreeSet<NodeGap>,
     gaps_changed: BTreeSet<NodeGap>,
     /// The time from which flows are known. 0 until `begin` is called.
@@ -39,19 +39,19 @@ pub(super) struct Kept {
     /// The encoded reports from agents that are queued for the other servers, each with its ticket.
     untold: VecDeque<(u64, Bytes)>,
     untold_bytes: usize,
-    others: BTreeMap<ServerName, Other>,
+    others: BTreeMap<ServerName, PeerProgress>,
 }
 
 /// The replication progress of one peer server.
 #[derive(Clone, Copy, Debug)]
-struct Other {
+struct PeerProgress {
     /// The last ticket that the peer has received.
     told: u64,
     /// Whether the last replication RPC succeeded.
     well: bool,
 }
 
-impl Kept {
+impl FlowTable {
     /// Creates a table from stored records. Returns `None` if one of `pairs` cannot be decoded.
     pub(super) fn load(pairs: &[(Vec<u8>, Vec<u8>)]) -> Option<Self> {
         let mut kept = Self::default();
@@ -76,7 +76,7 @@ impl Kept {
     }
 
     /// Counts a report from `node`, unless it was counted before.
-    pub(super) fn take(&mut self, node: &NodeName, report: &FlowReport1, now: UnixMillis) {
+    pub(super) fn count_report(&mut self, node: &NodeName, report: &FlowReport1, now: UnixMillis) {
         self.ticket += 1;
         if !self.seen.enter(&(node.clone(), report.process), report.number, now) {
             return;
@@ -94,9 +94,9 @@ impl Kept {
     }
 
     /// Returns the store writes for everything that changed since the last call.
-    pub(super) fn changes(&mut self, now: UnixMillis) -> Result<Vec<Write>, PackError> {
-        self.ring.roll(now);
-        self.seen.roll(now);
+    pub(super) fn changes(&mut self, now: UnixMillis) -> Result<Vec<StoreWrite>, PackError> {
+        self.ring.expire(now);
+        self.seen.expire(now);
         let old = |gap: &NodeGap| now.since(gap.gap.to) >= EDGES_MS_MAX;
         self.gaps_changed.extend(self.gaps.iter().filter(|gap| old(gap)).cloned());
         self.gaps.retain(|gap| !old(gap));
@@ -112,7 +112,7 @@ impl Kept {
     }
 
     /// Returns the store writes for the entire table.
-    pub(super) fn all(&self) -> Result<Vec<Write>, PackError> {
+    pub(super) fn all(&self) -> Result<Vec<StoreWrite>, PackError> {
         let flows = self.ring.all().map(|(slot, key, sums)| records::flow(slot, key, sums));
         let seen = self.seen.all().map(|(process, numbers)| records::seen(process, Some(numbers)));
         let gaps = self.gaps.iter().map(|gap| records::gap(gap, true));
@@ -125,45 +125,45 @@ impl Kept {
     }
 
     /// Queues `report`, the most recent one, for the other servers.
-    pub(super) fn tell(&mut self, report: Vec<u8>) {
+    pub(super) fn enqueue_for_peers(&mut self, report: Vec<u8>) {
         if self.others.is_empty() {
             return;
         }
         self.untold_bytes += report.len();
         self.untold.push_back((self.ticket, report.into()));
-        while self.untold_bytes > UNTOLD_BYTES_MAX {
+        while self.untold_bytes > REPLICATION_QUEUE_BYTES_MAX {
             let Some((_, first)) = self.untold.pop_front() else { break };
             self.untold_bytes -= first.len();
         }
     }
 
     /// Sets the current peer servers.
-    pub(super) fn meet(&mut self, others: &BTreeSet<ServerName>) {
+    pub(super) fn set_peers(&mut self, others: &BTreeSet<ServerName>) {
         self.others.retain(|name, _| others.contains(name));
         for name in others {
             // A new peer also receives what is already queued, which does no harm.
-            self.others.entry(name.clone()).or_insert(Other { told: 0, well: true });
+            self.others.entry(name.clone()).or_insert(PeerProgress { told: 0, well: true });
         }
-        self.forget_told();
+        self.drop_replicated();
     }
 
     /// Starts queueing reports for `name`, which is about to bootstrap from a peer and may not be
     /// listed as a server yet.
-    pub(super) fn expect(&mut self, name: &ServerName) {
+    pub(super) fn expect_bootstrap(&mut self, name: &ServerName) {
         // Agents do not have to wait for this peer.
-        self.others.entry(name.clone()).or_insert(Other { told: 0, well: false });
+        self.others.entry(name.clone()).or_insert(PeerProgress { told: 0, well: false });
     }
 
     /// Returns the next message for `other`, up to the message size limit, and the last ticket in
     /// it.
-    pub(super) fn untold_to(&self, other: &ServerName) -> Option<(u64, Bytes)> {
+    pub(super) fn next_batch_for(&self, other: &ServerName) -> Option<(u64, Bytes)> {
         let told = self.others.get(other)?.told;
         let (mut last, mut body) = (None, BytesMut::new());
         for (ticket, report) in self.untold.iter().filter(|(ticket, _)| *ticket > told) {
-            if !body.is_empty() && body.len() + report.len() > TELL_BYTES {
+            if !body.is_empty() && body.len() + report.len() > REPLICATE_BYTES_MAX {
                 break;
             }
-            push(&mut body, report);
+            push_part(&mut body, report);
             last = Some(*ticket);
         }
         last.map(|last| (last, body.freeze()))
@@ -171,15 +171,15 @@ impl Kept {
 
     /// Records that `other` has received everything up to a ticket, or did not respond if `told` is
     /// `None`.
-    pub(super) fn told(&mut self, other: &ServerName, told: Option<u64>) {
+    pub(super) fn record_replication(&mut self, other: &ServerName, told: Option<u64>) {
         if let Some(other) = self.others.get_mut(other) {
             other.well = told.is_some();
             other.told = other.told.max(told.unwrap_or(0));
         }
-        self.forget_told();
+        self.drop_replicated();
     }
 
-    fn forget_told(&mut self) {
+    fn drop_replicated(&mut self) {
         let by_all = self.others.values().map(|other| other.told).min().unwrap_or(u64::MAX);
         while self.untold.front().is_some_and(|(ticket, _)| *ticket <= by_all) {
             let first = self.untold.pop_front();
@@ -188,9 +188,9 @@ impl Kept {
     }
 
     /// Returns the ticket up to which all reachable peers have received the reports.
-    pub(super) fn told_to_all(&self) -> u64 {
+    pub(super) fn replicated_ticket(&self) -> u64 {
         let well = self.others.values().filter(|other| other.well);
-        let next = |other: &Other| {
+        let next = |other: &PeerProgress| {
             let next = self.untold.iter().find(|(ticket, _)| *ticket > other.told);
             next.map_or(u64::MAX, |(ticket, _)| ticket - 1)
         };
@@ -199,14 +199,14 @@ impl Kept {
 }
 
 /// Appends `part` to `message` with a length prefix.
-pub(super) fn push(message: &mut BytesMut, part: &[u8]) {
+pub(super) fn push_part(message: &mut BytesMut, part: &[u8]) {
     // A part is smaller than the message limit, which is below 4 GiB.
     message.put_u32(u32::try_from(part.len()).unwrap_or(u32::MAX));
     message.extend_from_slice(part);
 }
 
 /// Splits a message built with `push_part`. Returns `None` if it is truncated.
-pub(super) fn parts(mut message: &[u8]) -> Option<Vec<&[u8]>> {
+pub(super) fn split_parts(mut message: &[u8]) -> Option<Vec<&[u8]>> {
     let mut parts = Vec::new();
     while !message.is_empty() {
         let (len, rest) = message.split_first_chunk()?;

@@ -15,15 +15,15 @@ use mesh_core::name::ServerName;
 use mesh_raft::Node;
 use tokio::time::{Instant, sleep};
 
-use super::aggregate::{Kept, parts, push};
-use super::records::Write;
+use super::aggregate::{FlowTable, split_parts, push_part};
+use super::records::StoreWrite;
 use super::store::Pairs;
-use super::{Flows, TELL_AGAIN, TELL_BYTES, TELL_MAX};
+use super::{Flows, REPLICATE_RETRY_AFTER, REPLICATE_BYTES_MAX, REPLICATE_TIMEOUT};
 
 /// The maximum number of records copied from another server, which exceeds what one can hold.
 const COPY_MAX: usize = 1_000_000;
 /// How long a new server keeps trying to copy flows from the others.
-const ADOPT_MAX: Duration = Duration::from_secs(10);
+const BOOTSTRAP_MAX: Duration = Duration::from_secs(10);
 
 /// The RPC that fetches one page of all flows of a server.
 pub(crate) const CALL: &str = "flows-all";
@@ -33,17 +33,17 @@ pub(crate) const SOON: &str = "flows-soon";
 
 /// The point-in-time copy that is served page by page. Only the most recent requester is served.
 #[derive(Debug, Default)]
-pub(super) struct Given(Mutex<Option<(u64, Arc<Pairs>)>>);
+pub(super) struct BootstrapSnapshot(Mutex<Option<(u64, Arc<Pairs>)>>);
 
 /// A request for the page that starts at record `from` of copy `copy`. A `copy` of 0 requests a new
 /// copy.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Ask {
+struct PageRequest {
     copy: u64,
     from: u64,
 }
 
-impl Ask {
+impl PageRequest {
     fn write(self) -> Bytes {
         let mut body = BytesMut::with_capacity(16);
         body.put_u64(self.copy);
@@ -62,8 +62,8 @@ impl Flows {
     ///
     /// # Errors
     /// A message for the other server's log.
-    pub(crate) fn give(&self, body: &[u8]) -> Result<Bytes, String> {
-        let ask = Ask::read(body).ok_or("it is no request for flows")?;
+    pub(crate) fn serve_bootstrap_page(&self, body: &[u8]) -> Result<Bytes, String> {
+        let ask = PageRequest::read(body).ok_or("it is no request for flows")?;
         if !*self.ready.borrow() {
             return Err("this server knows nothing yet".to_owned());
         }
@@ -73,8 +73,8 @@ impl Flows {
             let kept = self.lock().clone();
             let all = kept.all().map_err(|error| error.to_string())?;
             let pair = |write| match write {
-                Write::Put(name, value) => Some((name, value)),
-                Write::Drop(_) => None,
+                StoreWrite::Put(name, value) => Some((name, value)),
+                StoreWrite::Drop(_) => None,
             };
             let number = given.as_ref().map_or(0, |(number, _)| *number) + 1;
             *given = Some((number, Arc::new(all.into_iter().filter_map(pair).collect())));
@@ -85,11 +85,11 @@ impl Flows {
         page.put_u64(*number);
         let from = usize::try_from(ask.from).unwrap_or(usize::MAX);
         for (name, value) in pairs.iter().skip(from) {
-            if page.len() > TELL_BYTES {
+            if page.len() > REPLICATE_BYTES_MAX {
                 break;
             }
-            push(&mut page, name);
-            push(&mut page, value);
+            push_part(&mut page, name);
+            push_part(&mut page, value);
         }
         Ok(page.freeze())
     }
@@ -97,20 +97,20 @@ impl Flows {
 
 /// Copies all flows from one of `others`. They are tried in order, and repeatedly for up to
 /// `BOOTSTRAP_MAX`, because a server that has just started may not reach them yet.
-pub(super) async fn adopt(node: &Node, others: &BTreeSet<ServerName>) -> Option<Kept> {
-    let end = Instant::now() + ADOPT_MAX;
+pub(super) async fn bootstrap_from_peers(node: &Node, others: &BTreeSet<ServerName>) -> Option<FlowTable> {
+    let end = Instant::now() + BOOTSTRAP_MAX;
     let mut unaware = others.clone();
     while !others.is_empty() && Instant::now() < end {
         // Announce first, or reports that arrive between the copy and the peers' discovery of this
         // server would be lost here.
         let soon = unaware.iter().map(async |other| {
-            let told = node.call(other, SOON, Bytes::new(), TELL_MAX).await;
+            let told = node.call(other, SOON, Bytes::new(), REPLICATE_TIMEOUT).await;
             told.is_ok().then(|| other.clone())
         });
         let aware: Vec<ServerName> = join_all(soon).await.into_iter().flatten().collect();
         unaware.retain(|other| !aware.contains(other));
         for other in others {
-            match copy_of(node, other).await {
+            match copy_from(node, other).await {
                 Ok(kept) => {
                     let flows = kept.ring.len();
                     tracing::info!(%other, flows, "took the flows of another server");
@@ -119,20 +119,20 @@ pub(super) async fn adopt(node: &Node, others: &BTreeSet<ServerName>) -> Option<
                 Err(why) => tracing::debug!(%other, why, "no flows of another server"),
             }
         }
-        sleep(TELL_AGAIN).await;
+        sleep(REPLICATE_RETRY_AFTER).await;
     }
     None
 }
 
-async fn copy_of(node: &Node, other: &ServerName) -> Result<Kept, String> {
-    let (mut ask, mut pairs) = (Ask::default(), Pairs::new());
+async fn copy_from(node: &Node, other: &ServerName) -> Result<FlowTable, String> {
+    let (mut ask, mut pairs) = (PageRequest::default(), Pairs::new());
     loop {
-        let page = node.call(other, CALL, ask.write(), TELL_MAX).await;
+        let page = node.call(other, CALL, ask.write(), REPLICATE_TIMEOUT).await;
         let mut page = page.map_err(|error| error.to_string())?;
         ask.copy = page.try_get_u64().map_err(|_| "the page is cut")?;
-        let records = parts(&page).ok_or("the page is cut")?;
+        let records = split_parts(&page).ok_or("the page is cut")?;
         if records.is_empty() {
-            return Kept::load(&pairs).ok_or_else(|| "a record cannot be read".to_owned());
+            return FlowTable::load(&pairs).ok_or_else(|| "a record cannot be read".to_owned());
         }
         for pair in records.chunks_exact(2) {
             if let [name, value] = pair {

@@ -22,25 +22,25 @@ pub(super) type Process = (NodeName, u64);
 
 /// The numbers of the reports that were counted, per agent process.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Seen {
-    processes: BTreeMap<Process, Numbers>,
+pub(super) struct ReportDedup {
+    processes: BTreeMap<Process, ReportRanges>,
     changed: BTreeSet<Process>,
 }
 
 /// The numbers of one process's reports that were counted.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Numbers {
+pub(super) struct ReportRanges {
     /// Inclusive ranges, sorted and not adjacent.
     runs: Vec<(u64, u64)>,
     /// When the last report arrived.
     at: UnixMillis,
 }
 
-impl Seen {
+impl ReportDedup {
     /// Records report `number` of `process` and returns whether it is new.
     pub(super) fn enter(&mut self, process: &Process, number: u64, now: UnixMillis) -> bool {
-        if !self.processes.contains_key(process) && !self.make_room(process) {
+        if !self.processes.contains_key(process) && !self.reserve_process(process) {
             // An untracked report would be counted on every resend. Undercounting is the lesser
             // evil.
             return false;
@@ -57,7 +57,7 @@ impl Seen {
     /// Returns whether another process can be tracked, evicting an old one if needed. For a node
     /// with many processes, such as a crash-looping agent, only the newest are tracked, and reports
     /// from older ones are treated as already counted.
-    fn make_room(&mut self, process: &Process) -> bool {
+    fn reserve_process(&mut self, process: &Process) -> bool {
         let (node, _) = process;
         let of_node = self.processes.range((node.clone(), 0)..=(node.clone(), u64::MAX));
         if of_node.clone().count() < PROCESSES_EACH_MAX {
@@ -71,12 +71,12 @@ impl Seen {
     }
 
     /// Restores an entry that was read from disk.
-    pub(super) fn restore(&mut self, process: Process, numbers: Numbers) {
+    pub(super) fn restore(&mut self, process: Process, numbers: ReportRanges) {
         self.processes.insert(process, numbers);
     }
 
     /// Returns what changed since the last call, with `None` for a process that was removed.
-    pub(super) fn changes(&mut self) -> Vec<(Process, Option<Numbers>)> {
+    pub(super) fn changes(&mut self) -> Vec<(Process, Option<ReportRanges>)> {
         let changed = std::mem::take(&mut self.changed).into_iter();
         changed
             .map(|process| {
@@ -87,12 +87,12 @@ impl Seen {
     }
 
     /// Returns all entries.
-    pub(super) fn all(&self) -> impl Iterator<Item = (&Process, &Numbers)> {
+    pub(super) fn all(&self) -> impl Iterator<Item = (&Process, &ReportRanges)> {
         self.processes.iter()
     }
 
     /// Removes processes that have been inactive for so long that their flows have expired.
-    pub(super) fn roll(&mut self, now: UnixMillis) {
+    pub(super) fn expire(&mut self, now: UnixMillis) {
         let changed = &mut self.changed;
         self.processes.retain(|process, numbers| {
             let keep = now.since(numbers.at) < SEEN_MS;
@@ -104,7 +104,7 @@ impl Seen {
     }
 }
 
-impl Numbers {
+impl ReportRanges {
     fn enter(&mut self, number: u64) -> bool {
         // Find the first range that does not end before the number.
         let at = self.runs.partition_point(|(_, last)| *last < number);
@@ -112,9 +112,9 @@ impl Numbers {
             return false;
         }
         self.runs.insert(at, (number, number));
-        self.join(at);
+        self.merge_adjacent(at);
         if let Some(before) = at.checked_sub(1) {
-            self.join(before);
+            self.merge_adjacent(before);
         }
         if self.runs.len() > RANGES_MAX {
             // Close the gap between the two oldest ranges. Those reports never arrived in time, and
@@ -128,7 +128,7 @@ impl Numbers {
     }
 
     /// Merges the range at `at` with the next one if they are adjacent.
-    fn join(&mut self, at: usize) {
+    fn merge_adjacent(&mut self, at: usize) {
         let (Some((_, last)), Some((first, end))) =
             (self.runs.get(at).copied(), self.runs.get(at + 1).copied())
         else {
@@ -159,12 +159,12 @@ mod tests {
         fn no_report_is_new_twice_in_any_order(
             numbers in prop::collection::vec((0..3u64, 1..60u64), 0..300)
         ) {
-            let (mut seen, mut want) = (Seen::default(), BTreeSet::new());
+            let (mut seen, mut want) = (ReportDedup::default(), BTreeSet::new());
             for (of, number) in numbers {
                 let is_new = seen.enter(&process(of), number, UnixMillis(1));
                 prop_assert_eq!(is_new, want.insert((of, number)));
                 // Simulate a server restart.
-                let mut again = Seen::default();
+                let mut again = ReportDedup::default();
                 for (process, numbers) in seen.all() {
                     again.restore(process.clone(), numbers.clone());
                 }
@@ -176,7 +176,7 @@ mod tests {
 
     #[test]
     fn gaps_are_bounded_and_oldest_count_as_seen() {
-        let mut seen = Seen::default();
+        let mut seen = ReportDedup::default();
         let last = 4 * RANGES_MAX as u64;
         for number in (1..last).step_by(2) {
             assert!(seen.enter(&process(1), number, UnixMillis(1)));
@@ -189,7 +189,7 @@ mod tests {
 
     #[test]
     fn crash_looping_node_keeps_its_newest_processes() {
-        let (mut seen, many) = (Seen::default(), PROCESSES_EACH_MAX as u64);
+        let (mut seen, many) = (ReportDedup::default(), PROCESSES_EACH_MAX as u64);
         for generation in 1..=2 * many {
             assert!(seen.enter(&process(generation), 1, UnixMillis(1)), "{generation}");
         }
@@ -201,11 +201,11 @@ mod tests {
 
     #[test]
     fn inactive_process_is_removed_from_disk_too() {
-        let mut seen = Seen::default();
+        let mut seen = ReportDedup::default();
         seen.enter(&process(1), 1, UnixMillis(0));
         seen.enter(&process(2), 1, UnixMillis(SEEN_MS));
         seen.changes();
-        seen.roll(UnixMillis(SEEN_MS));
+        seen.expire(UnixMillis(SEEN_MS));
         assert_eq!(seen.changes(), [(process(1), None)]);
     }
 }

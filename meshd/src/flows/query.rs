@@ -3,20 +3,20 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use mesh_core::api::{Edge, EdgesAnswer, FlowSums, FlowsAnswer, Point, Window};
+use mesh_core::api::{Edge, EdgesResponse, FlowSums, FlowsResponse, Point, Window};
 use mesh_core::flow::{self, FlowKey, Sums, Traffic, fold};
 use mesh_core::limits::{EDGES_MS_MAX, FLOWS_MS_MAX, FLOWS_PER_ANSWER_MAX};
 use mesh_core::time::UnixMillis;
 
 use super::Flows;
-use super::aggregate::Kept;
-use super::ring::Grain;
+use super::aggregate::FlowTable;
+use super::ring::Resolution;
 
 /// The longest interval between an agent's reports, in milliseconds.
 const REPORTED_MS: u64 = 10_000;
 
 /// The parameters of a flow or edge query.
-pub(crate) struct Asked<F> {
+pub(crate) struct FlowQuery<F> {
     /// How far back to look, in milliseconds.
     pub(crate) since_ms: u64,
     /// A filter that selects the flows to include.
@@ -28,8 +28,8 @@ pub(crate) struct Asked<F> {
 impl Flows {
     /// Returns the totals per flow, for at most the last hour.
     pub(crate) fn flows(
-        &self, asked: &Asked<impl Fn(&FlowKey) -> bool>, now: UnixMillis,
-    ) -> FlowsAnswer {
+        &self, asked: &FlowQuery<impl Fn(&FlowKey) -> bool>, now: UnixMillis,
+    ) -> FlowsResponse {
         let kept = self.lock();
         let from = UnixMillis(now.0.saturating_sub(asked.since_ms.min(FLOWS_MS_MAX)));
         let (grain, slots) = kept.ring.since(from, now, self.began, true);
@@ -48,13 +48,13 @@ impl Flows {
         let sums = |(flow, sums): (Arc<FlowKey>, Sums)| FlowSums { flow: (*flow).clone(), sums };
         let mut flows: Vec<FlowSums> = all.into_iter().map(sums).collect();
         flows.sort_by_key(|flow| std::cmp::Reverse(flow.sums.calls));
-        FlowsAnswer { window, flows }
+        FlowsResponse { window, flows }
     }
 
     /// Returns the service-graph edges, for at most the last six hours.
     pub(crate) fn edges(
-        &self, asked: &Asked<impl Fn(&FlowKey) -> bool>, now: UnixMillis,
-    ) -> EdgesAnswer {
+        &self, asked: &FlowQuery<impl Fn(&FlowKey) -> bool>, now: UnixMillis,
+    ) -> EdgesResponse {
         let kept = self.lock();
         let from = UnixMillis(now.0.saturating_sub(asked.since_ms.min(EDGES_MS_MAX)));
         let (grain, slots) = kept.ring.since(from, now, self.began, false);
@@ -82,11 +82,11 @@ impl Flows {
             }
         }
         let edges = all.into_values().collect();
-        EdgesAnswer { window, step_ms: grain.step_ms(), edges }
+        EdgesResponse { window, step_ms: grain.step_ms(), edges }
     }
 }
 
-fn window(kept: &Kept, grain: Grain, from: UnixMillis, now: UnixMillis) -> Window {
+fn window(kept: &FlowTable, grain: Resolution, from: UnixMillis, now: UnixMillis) -> Window {
     // The slot in which the window starts is counted in full.
     let from = UnixMillis(from.0 - from.0 % grain.step_ms());
     // The slot's first reports cover the time since the previous reports. Include that time, or
@@ -110,12 +110,12 @@ mod tests {
     #[test]
     fn steady_rate_is_exact_for_any_report_phase() {
         for phase_ms in [0, 1, 1_000, 2_500, 4_999] {
-            let (mut kept, mut at) = (Kept::default(), UnixMillis(1_800_000_000_000 + phase_ms));
+            let (mut kept, mut at) = (FlowTable::default(), UnixMillis(1_800_000_000_000 + phase_ms));
             for number in 1..=12 {
                 at.0 += 5_000;
                 let flows = vec![(flow("web", "/"), sums(500))];
                 let report = FlowReport1 { number, at, flows, ..FlowReport1::default() };
-                kept.take(&"n1".parse().unwrap(), &report, at);
+                kept.count_report(&"n1".parse().unwrap(), &report, at);
             }
             let from = UnixMillis(at.0 - 20_000);
             let (grain, slots) = kept.ring.since(from, at, UnixMillis(0), true);

@@ -29,7 +29,7 @@ const REPORT_PART: usize = 8;
 
 /// The resolution of a tier.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Grain {
+pub(super) enum Resolution {
     /// Ten seconds. This tier is not persisted.
     Now = 0,
     /// One minute.
@@ -38,7 +38,7 @@ pub(super) enum Grain {
     Day = 2,
 }
 
-impl Grain {
+impl Resolution {
     pub(super) const ALL: [Self; 3] = [Self::Now, Self::Hour, Self::Day];
 
     /// Returns the length of one slot.
@@ -61,11 +61,11 @@ impl Grain {
 }
 
 /// One slot of a tier, numbered in steps since the Unix epoch.
-pub(super) type Slot = (Grain, u64);
+pub(super) type Slot = (Resolution, u64);
 
 /// The traffic in one slot.
 #[derive(Clone, Debug, Default)]
-struct Called {
+struct SlotData {
     /// Shared with queries, which take a long time to sum them up.
     flows: Arc<Flows>,
     /// The number of flows that have a path.
@@ -76,8 +76,8 @@ struct Called {
 
 /// The traffic totals of all tiers, by slot.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Ring {
-    slots: BTreeMap<Slot, Called>,
+pub(super) struct FlowRing {
+    slots: BTreeMap<Slot, SlotData>,
     /// The interned flow keys, shared by all slots.
     keys: BTreeSet<Arc<FlowKey>>,
     /// The totals that changed since the last call to `changes`.
@@ -92,7 +92,7 @@ pub(super) struct Changes {
     pub(super) put: Vec<(Slot, Arc<FlowKey>, Sums)>,
 }
 
-impl Called {
+impl SlotData {
     /// Returns how many flows with a path the slot may hold after one more report. Half of the
     /// capacity is first come, first served. After that, a report may take only a fraction of what
     /// remains, so that some is always left for the next.
@@ -103,7 +103,7 @@ impl Called {
 
     /// Returns the coarser flow that `key` is counted under if the slot has no capacity for it,
     /// given a limit of `paths_max` flows with a path.
-    fn wider(&self, key: &FlowKey, paths_max: usize) -> Option<FlowKey> {
+    fn overflow_key(&self, key: &FlowKey, paths_max: usize) -> Option<FlowKey> {
         if self.flows.contains_key(key) || (key.has_path() && self.paths < paths_max) {
             return None;
         }
@@ -124,7 +124,7 @@ impl Called {
     }
 }
 
-impl Ring {
+impl FlowRing {
     /// Counts the flows that an agent reported at `at`. Tiers for which the report is too old
     /// ignore it.
     pub(super) fn add(&mut self, at: UnixMillis, now: UnixMillis, reported: &[(FlowKey, Sums)]) {
@@ -133,26 +133,26 @@ impl Ring {
         let keys = &mut self.keys;
         let mut flows: Vec<(Arc<FlowKey>, Arc<FlowKey>, &Sums)> = reported
             .iter()
-            .map(|(key, sums)| (known(keys, key), known(keys, &key.edge()), sums))
+            .map(|(key, sums)| (intern(keys, key), intern(keys, &key.edge()), sums))
             .collect();
         // If not all paths fit, the rarest ones are merged.
         flows.sort_by_key(|(.., sums)| Reverse(sums.calls));
-        for grain in Grain::ALL {
+        for grain in Resolution::ALL {
             let slot = (grain, at.0 / grain.step_ms());
-            if is_over(slot, now) {
+            if is_expired(slot, now) {
                 continue;
             }
             let called = self.slots.entry(slot).or_default();
             called.newest = called.newest.max(at);
             let paths_max = called.paths_max();
             for (whole, edge, sums) in &flows {
-                let key = if grain == Grain::Day { edge } else { whole };
-                let place = match called.wider(key, paths_max) {
-                    Some(wider) => known(&mut self.keys, &wider),
+                let key = if grain == Resolution::Day { edge } else { whole };
+                let place = match called.overflow_key(key, paths_max) {
+                    Some(wider) => intern(&mut self.keys, &wider),
                     None => Arc::clone(key),
                 };
                 called.add(Arc::clone(&place), sums);
-                if grain != Grain::Now {
+                if grain != Resolution::Now {
                     self.changed.insert((slot, place));
                 }
             }
@@ -161,20 +161,20 @@ impl Ring {
 
     /// Restores a total that was read from disk.
     pub(super) fn restore(&mut self, slot: Slot, key: &FlowKey, sums: &Sums) {
-        let key = known(&mut self.keys, key);
+        let key = intern(&mut self.keys, key);
         self.slots.entry(slot).or_default().add(key, sums);
     }
 
     /// Drops expired slots.
-    pub(super) fn roll(&mut self, now: UnixMillis) {
+    pub(super) fn expire(&mut self, now: UnixMillis) {
         let over: Vec<Slot> =
-            self.slots.keys().filter(|slot| is_over(**slot, now)).copied().collect();
+            self.slots.keys().filter(|slot| is_expired(**slot, now)).copied().collect();
         if over.is_empty() {
             return;
         }
         for slot in over {
             self.slots.remove(&slot);
-            if slot.0 != Grain::Now {
+            if slot.0 != Resolution::Now {
                 self.dropped.push(slot);
             }
         }
@@ -196,7 +196,7 @@ impl Ring {
 
     /// Returns all totals that belong on disk.
     pub(super) fn all(&self) -> impl Iterator<Item = (Slot, &Arc<FlowKey>, &Sums)> {
-        let kept = self.slots.iter().filter(|((grain, _), _)| *grain != Grain::Now);
+        let kept = self.slots.iter().filter(|((grain, _), _)| *grain != Resolution::Now);
         kept.flat_map(|(slot, called)| called.flows.iter().map(|(key, sums)| (*slot, key, sums)))
     }
 
@@ -206,22 +206,22 @@ impl Ring {
     /// persisted.
     pub(super) fn since(
         &self, from: UnixMillis, now: UnixMillis, whole_since: UnixMillis, flows: bool,
-    ) -> (Grain, Vec<(UnixMillis, Arc<Flows>)>) {
-        let reaches = |grain: &Grain| {
-            now.since(from) <= grain.span_ms() && (*grain != Grain::Now || whole_since <= from)
+    ) -> (Resolution, Vec<(UnixMillis, Arc<Flows>)>) {
+        let reaches = |grain: &Resolution| {
+            now.since(from) <= grain.span_ms() && (*grain != Resolution::Now || whole_since <= from)
         };
-        let coarsest = if flows { Grain::Hour } else { Grain::Day };
-        let grain = Grain::ALL.into_iter().find(reaches).unwrap_or(coarsest).min(coarsest);
+        let coarsest = if flows { Resolution::Hour } else { Resolution::Day };
+        let grain = Resolution::ALL.into_iter().find(reaches).unwrap_or(coarsest).min(coarsest);
         let (step, first) = (grain.step_ms(), from.0 / grain.step_ms());
         let slots = self.slots.range((grain, first)..=(grain, u64::MAX));
-        let at = |((_, slot), called): (&Slot, &Called)| {
+        let at = |((_, slot), called): (&Slot, &SlotData)| {
             (UnixMillis(slot * step), Arc::clone(&called.flows))
         };
         (grain, slots.map(at).collect())
     }
 
     /// Returns the time of the last report in the slot before the one that contains `at`.
-    pub(super) fn newest_before(&self, grain: Grain, at: UnixMillis) -> Option<UnixMillis> {
+    pub(super) fn newest_before(&self, grain: Resolution, at: UnixMillis) -> Option<UnixMillis> {
         let before = (at.0 / grain.step_ms()).checked_sub(1)?;
         Some(self.slots.get(&(grain, before))?.newest)
     }
@@ -233,7 +233,7 @@ impl Ring {
 }
 
 /// Returns the interned copy of `key`.
-fn known(keys: &mut BTreeSet<Arc<FlowKey>>, key: &FlowKey) -> Arc<FlowKey> {
+fn intern(keys: &mut BTreeSet<Arc<FlowKey>>, key: &FlowKey) -> Arc<FlowKey> {
     if let Some(known) = keys.get(key) {
         return Arc::clone(known);
     }
@@ -243,7 +243,7 @@ fn known(keys: &mut BTreeSet<Arc<FlowKey>>, key: &FlowKey) -> Arc<FlowKey> {
 }
 
 /// Returns whether a slot is older than its tier's retention.
-fn is_over((grain, slot): Slot, now: UnixMillis) -> bool {
+fn is_expired((grain, slot): Slot, now: UnixMillis) -> bool {
     let end = (slot + 1).saturating_mul(grain.step_ms());
     now.0.saturating_sub(end) >= grain.span_ms()
 }
@@ -267,55 +267,55 @@ mod tests {
         UnixMillis(NOW.0 - ms)
     }
 
-    fn calls(ring: &Ring, back_ms: u64, flows: bool) -> (Grain, u64) {
+    fn calls(ring: &FlowRing, back_ms: u64, flows: bool) -> (Resolution, u64) {
         let (grain, slots) = ring.since(ago(back_ms), NOW, UnixMillis(0), flows);
         (grain, slots.iter().flat_map(|(_, flows)| flows.values()).map(|sums| sums.calls).sum())
     }
 
     #[test]
     fn calls_are_counted_in_every_tier_until_expired() {
-        let mut ring = Ring::default();
+        let mut ring = FlowRing::default();
         for minutes in [0, 1, 30, 59, 120, 350, 400] {
             ring.add(ago(minutes * 60_000), NOW, &[calls_of("web", "/a", 1)]);
         }
-        assert_eq!(calls(&ring, 60_000, true), (Grain::Now, 2));
-        assert_eq!(calls(&ring, 3_600_000, true), (Grain::Hour, 4));
-        assert_eq!(calls(&ring, 6 * 3_600_000, false), (Grain::Day, 6));
-        assert_eq!(calls(&ring, 6 * 3_600_000, true), (Grain::Hour, 4), "no further than an hour");
+        assert_eq!(calls(&ring, 60_000, true), (Resolution::Now, 2));
+        assert_eq!(calls(&ring, 3_600_000, true), (Resolution::Hour, 4));
+        assert_eq!(calls(&ring, 6 * 3_600_000, false), (Resolution::Day, 6));
+        assert_eq!(calls(&ring, 6 * 3_600_000, true), (Resolution::Hour, 4), "no further than an hour");
         let before = ring.len();
-        ring.roll(NOW);
+        ring.expire(NOW);
         assert_eq!(ring.len(), before, "what is too old was never counted");
-        ring.roll(NOW.plus(7 * 3_600_000));
+        ring.expire(NOW.plus(7 * 3_600_000));
         assert_eq!((ring.len(), ring.keys.len()), (0, 0));
         assert!(ring.changes().put.is_empty(), "what is gone is not written");
     }
 
     #[test]
     fn finest_tier_is_used_only_when_complete() {
-        let mut ring = Ring::default();
+        let mut ring = FlowRing::default();
         ring.add(ago(30_000), NOW, &[calls_of("web", "/a", 1)]);
         let grain = |whole_since| ring.since(ago(60_000), NOW, whole_since, true).0;
-        assert_eq!(grain(ago(60_000)), Grain::Now);
-        assert_eq!(grain(ago(59_000)), Grain::Hour, "the server was started since");
+        assert_eq!(grain(ago(60_000)), Resolution::Now);
+        assert_eq!(grain(ago(59_000)), Resolution::Hour, "the server was started since");
     }
 
     #[test]
     fn only_changes_are_written() {
-        let mut ring = Ring::default();
+        let mut ring = FlowRing::default();
         ring.add(NOW, NOW, &[calls_of("web", "/a", 1)]);
         ring.add(NOW.plus(60_000), NOW, &[calls_of("web", "/a", 2)]);
         let changes = ring.changes();
         assert_eq!(changes.put.len(), 2, "one of a minute, one of five: {changes:?}");
         assert!(changes.put.iter().all(|(.., sums)| sums.calls == 3), "a clock that is ahead");
         assert!(ring.changes().put.is_empty());
-        let mut again = Ring::default();
+        let mut again = FlowRing::default();
         changes.put.into_iter().for_each(|(slot, key, sums)| again.restore(slot, &key, &sums));
         assert_eq!(calls(&again, 3_600_000, true).1, 3);
         assert_eq!(again.all().count(), 2);
     }
 
     /// Returns whether every slot is within its limits and has a correct path count.
-    fn is_sound(ring: &Ring) -> bool {
+    fn holds_invariants(ring: &FlowRing) -> bool {
         ring.slots.values().all(|called| {
             let paths = called.flows.keys().filter(|key| key.has_path()).count();
             let edges = called.flows.len() - paths;
@@ -325,7 +325,7 @@ mod tests {
 
     #[test]
     fn full_slot_loses_no_calls() {
-        let mut ring = Ring::default();
+        let mut ring = FlowRing::default();
         let (paths, callers) = (2 * PATHS_PER_SLOT_MAX as u64, 2 * EDGES_PER_SLOT_MAX as u64);
         for number in 0..paths {
             ring.add(NOW, NOW, &[calls_of("web", &format!("/{number}"), 1)]);
@@ -333,18 +333,18 @@ mod tests {
         for number in 0..callers {
             ring.add(NOW, NOW, &[calls_of(&format!("s{number}"), "", 1)]);
         }
-        assert!(is_sound(&ring));
-        let full = |called: &Called| called.flows.len() == PATHS_PER_SLOT_MAX + EDGES_PER_SLOT_MAX;
+        assert!(holds_invariants(&ring));
+        let full = |called: &SlotData| called.flows.len() == PATHS_PER_SLOT_MAX + EDGES_PER_SLOT_MAX;
         assert_eq!(ring.slots.values().filter(|called| full(called)).count(), 2);
-        assert_eq!(calls(&ring, 1_800_000, true), (Grain::Hour, paths + callers));
-        assert_eq!(calls(&ring, 6 * 3_600_000, false), (Grain::Day, paths + callers));
+        assert_eq!(calls(&ring, 1_800_000, true), (Resolution::Hour, paths + callers));
+        assert_eq!(calls(&ring, 6 * 3_600_000, false), (Resolution::Day, paths + callers));
     }
 
     #[test]
     fn paths_are_kept_until_slot_is_half_full() {
         let half = PATHS_PER_SLOT_MAX / 2;
         for (reported, kept) in [(half, half), (half + 1, half), (2 * half, half)] {
-            let mut ring = Ring::default();
+            let mut ring = FlowRing::default();
             let all: Vec<_> = (0..reported).map(|n| calls_of("web", &format!("/{n}"), 1)).collect();
             ring.add(NOW, NOW, &all);
             let paths: Vec<usize> = ring.slots.values().map(|called| called.paths).collect();
@@ -354,7 +354,7 @@ mod tests {
 
     #[test]
     fn path_flood_hides_no_callers() {
-        let mut ring = Ring::default();
+        let mut ring = FlowRing::default();
         for report in 0..12 {
             let path = |number| calls_of("scanner", &format!("/{report}/{number}"), 1);
             let all: Vec<_> = (0..2_000).map(path).chain([calls_of("web", "/cart", 9)]).collect();
@@ -379,7 +379,7 @@ mod tests {
                 prop::collection::vec((0..9u8, 0..600u16, 0..50u64), 0..300), 0..12
             )
         ) {
-            let (mut ring, mut want) = (Ring::default(), 0);
+            let (mut ring, mut want) = (FlowRing::default(), 0);
             for report in reports {
                 let one = |(src, path, calls): (u8, u16, u64)| {
                     calls_of(&format!("s{src}"), &format!("/{path}"), calls)
@@ -387,7 +387,7 @@ mod tests {
                 want += report.iter().map(|(.., calls)| calls).sum::<u64>();
                 ring.add(NOW, NOW, &report.into_iter().map(one).collect::<Vec<_>>());
             }
-            prop_assert!(is_sound(&ring));
+            prop_assert!(holds_invariants(&ring));
             prop_assert_eq!(calls(&ring, 60_000, true).1, want);
             prop_assert_eq!(calls(&ring, 1_800_000, true).1, want);
             prop_assert_eq!(calls(&ring, 6 * 3_600_000, false).1, want);

@@ -15,7 +15,7 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use super::records::Write;
+use super::records::StoreWrite;
 
 /// The timeout for opening the store, because sled may hang on damaged files.
 const OPEN_MAX: Duration = Duration::from_secs(30);
@@ -34,7 +34,7 @@ const CACHE_BYTES: u64 = 8 << 20;
 /// An open flow store.
 #[derive(Debug)]
 pub(super) struct Store {
-    work: mpsc::SyncSender<Work>,
+    work: mpsc::SyncSender<WriteJob>,
     /// Resolves when the files have been closed.
     closed: oneshot::Receiver<()>,
 }
@@ -43,8 +43,8 @@ pub(super) struct Store {
 pub(super) type Pairs = Vec<(Vec<u8>, Vec<u8>)>;
 
 /// A batch to write atomically, and the channel for its result.
-struct Work {
-    writes: Vec<Write>,
+struct WriteJob {
+    writes: Vec<StoreWrite>,
     done: oneshot::Sender<Result<(), StoreError>>,
 }
 
@@ -101,9 +101,9 @@ impl Store {
     ///
     /// # Errors
     /// `StoreError`, after which the store accepts no more writes.
-    pub(super) async fn save(&self, writes: Vec<Write>) -> Result<(), StoreError> {
+    pub(super) async fn save(&self, writes: Vec<StoreWrite>) -> Result<(), StoreError> {
         let (done, saved) = oneshot::channel();
-        self.work.try_send(Work { writes, done }).map_err(|_| StoreError::Ended)?;
+        self.work.try_send(WriteJob { writes, done }).map_err(|_| StoreError::Ended)?;
         let saved = timeout(SAVE_MAX, saved).await.map_err(|_| StoreError::Slow(SAVE_MAX))?;
         saved.map_err(|_| StoreError::Ended)?
     }
@@ -131,7 +131,7 @@ pub(super) fn set_aside(dir: &Path) -> Result<(), StoreError> {
 
 /// The store thread: opens the database, then writes until the `Store` is dropped.
 fn serve(
-    dir: &Path, opened: oneshot::Sender<Result<Pairs, StoreError>>, work: &mpsc::Receiver<Work>,
+    dir: &Path, opened: oneshot::Sender<Result<Pairs, StoreError>>, work: &mpsc::Receiver<WriteJob>,
 ) {
     let db = match open(dir) {
         Ok((db, pairs)) => {
@@ -143,7 +143,7 @@ fn serve(
         // The caller may have timed out, in which case the error is dropped.
         Err(error) => return drop(opened.send(Err(error))),
     };
-    while let Ok(Work { writes, done }) = work.recv() {
+    while let Ok(WriteJob { writes, done }) = work.recv() {
         let saved = save(&db, dir, writes);
         let failed = saved.is_err();
         let _ = done.send(saved);
@@ -172,7 +172,7 @@ fn open(dir: &Path) -> Result<(sled::Db, Pairs), StoreError> {
     };
     let pairs = db.iter().map(|pair| {
         let (name, value) = pair.map_err(|source| StoreError::Sled { action: "read", source })?;
-        let value = checked(&name, &value).ok_or(StoreError::Damaged)?.to_vec();
+        let value = verify_checksum(&name, &value).ok_or(StoreError::Damaged)?.to_vec();
         Ok((name.to_vec(), value))
     });
     let pairs = pairs.collect::<Result<Pairs, StoreError>>()?;
@@ -182,7 +182,7 @@ fn open(dir: &Path) -> Result<(sled::Db, Pairs), StoreError> {
 }
 
 fn open_db(dir: &Path) -> Result<sled::Db, StoreError> {
-    let config = sled::Config::new().path(dir.join(FILES)).mode(sled::Mode::LowSpace);
+    let config = sled::Config::new().path(dir.join(SLED_DIR)).mode(sled::Mode::LowSpace);
     let config = config.cache_capacity(CACHE_BYTES).flush_every_ms(None);
     let mut tried = 0;
     loop {
@@ -197,7 +197,7 @@ fn open_db(dir: &Path) -> Result<sled::Db, StoreError> {
 }
 
 fn remove_snapshots(dir: &Path) -> io::Result<()> {
-    for entry in fs::read_dir(dir.join(FILES))? {
+    for entry in fs::read_dir(dir.join(SLED_DIR))? {
         let entry = entry?;
         if entry.file_name().to_string_lossy().starts_with("snap.") {
             fs::remove_file(entry.path())?;
@@ -206,17 +206,17 @@ fn remove_snapshots(dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-fn save(db: &sled::Db, dir: &Path, writes: Vec<Write>) -> Result<(), StoreError> {
+fn save(db: &sled::Db, dir: &Path, writes: Vec<StoreWrite>) -> Result<(), StoreError> {
     let failed = |source| StoreError::Sled { action: "write", source };
     let mut batch = sled::Batch::default();
     for write in writes {
         match write {
-            Write::Drop(begin) => {
+            StoreWrite::Drop(begin) => {
                 for name in db.scan_prefix(begin).keys() {
                     batch.remove(name.map_err(failed)?);
                 }
             }
-            Write::Put(name, value) => {
+            StoreWrite::Put(name, value) => {
                 let value = with_checksum(&name, &value);
                 batch.insert(name, value);
             }
@@ -224,7 +224,7 @@ fn save(db: &sled::Db, dir: &Path, writes: Vec<Write>) -> Result<(), StoreError>
     }
     db.apply_batch(batch).map_err(failed)?;
     db.flush().map_err(failed)?;
-    let file = dir.join(FILES).join("db");
+    let file = dir.join(SLED_DIR).join("db");
     let synced = File::open(&file).and_then(|file| file.sync_all());
     synced.map_err(|source| StoreError::Io { action: "sync", path: file, source })?;
     let size = db.size_on_disk().map_err(failed)?;
@@ -233,34 +233,34 @@ fn save(db: &sled::Db, dir: &Path, writes: Vec<Write>) -> Result<(), StoreError>
 
 /// Encodes a value for storage: a checksum of key and value, the format version, and the value.
 fn with_checksum(name: &[u8], value: &[u8]) -> Vec<u8> {
-    let mut stored = sum(name, value).to_be_bytes().to_vec();
+    let mut stored = checksum(name, value).to_be_bytes().to_vec();
     stored.push(VERSION);
     stored.extend(value);
     stored
 }
 
 /// Returns the value in `stored` if its version and checksum are correct.
-fn checked<'a>(name: &[u8], stored: &'a [u8]) -> Option<&'a [u8]> {
+fn verify_checksum<'a>(name: &[u8], stored: &'a [u8]) -> Option<&'a [u8]> {
     let (found, rest) = stored.split_first_chunk()?;
     let (version, value) = rest.split_first()?;
-    (*version == VERSION && u32::from_be_bytes(*found) == sum(name, value)).then_some(value)
+    (*version == VERSION && u32::from_be_bytes(*found) == checksum(name, value)).then_some(value)
 }
 
-fn sum(name: &[u8], value: &[u8]) -> u32 {
+fn checksum(name: &[u8], value: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(name), value)
 }
 
 const VERSION: u8 = 1;
 /// The subdirectory of the store that holds sled's files.
-const FILES: &str = "sled";
+const SLED_DIR: &str = "sled";
 
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
     use super::*;
 
-    fn put(name: &str, value: &str) -> Write {
-        Write::Put(name.into(), value.into())
+    fn put(name: &str, value: &str) -> StoreWrite {
+        StoreWrite::Put(name.into(), value.into())
     }
 
     fn texts(pairs: Pairs) -> Vec<(String, String)> {
@@ -275,7 +275,7 @@ mod tests {
         let (store, pairs) = Store::open(&dir).await.unwrap();
         assert_eq!(pairs, []);
         store.save(vec![put("a1", "x"), put("a2", "y"), put("b1", "z")]).await.unwrap();
-        store.save(vec![Write::Drop("a".into()), put("a3", "new")]).await.unwrap();
+        store.save(vec![StoreWrite::Drop("a".into()), put("a3", "new")]).await.unwrap();
         store.close().await;
         let (store, pairs) = Store::open(&dir).await.unwrap();
         let want = [("a3", "new"), ("b1", "z")].map(|(a, b)| (a.to_owned(), b.to_owned()));
@@ -315,13 +315,13 @@ mod tests {
     #[test]
     fn flipped_bit_is_detected() {
         let stored = with_checksum(b"name", b"value");
-        assert_eq!(checked(b"name", &stored), Some(&b"value"[..]));
-        assert_eq!(checked(b"mane", &stored), None);
+        assert_eq!(verify_checksum(b"name", &stored), Some(&b"value"[..]));
+        assert_eq!(verify_checksum(b"mane", &stored), None);
         for at in 0..stored.len() {
             let mut other = stored.clone();
             other[at] ^= 4;
-            assert_eq!(checked(b"name", &other), None, "byte {at}");
+            assert_eq!(verify_checksum(b"name", &other), None, "byte {at}");
         }
-        assert_eq!(checked(b"name", b"abc"), None);
+        assert_eq!(verify_checksum(b"name", b"abc"), None);
     }
 }

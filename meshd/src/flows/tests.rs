@@ -9,9 +9,9 @@ use mesh_core::name::{NodeName, ServerName};
 use mesh_core::time::UnixMillis;
 use mesh_net::msgpack;
 
-use super::TELL_BYTES;
-use super::aggregate::{self, Kept};
-use super::records::Write;
+use super::REPLICATE_BYTES_MAX;
+use super::aggregate::{self, FlowTable};
+use super::records::StoreWrite;
 
 /// Returns the flow key of a successful request to `orders`.
 pub(crate) fn flow(src: &str, path: &str) -> FlowKey {
@@ -39,7 +39,7 @@ const NOW: UnixMillis = UnixMillis(1_795_366_861_000);
 /// A simulated server with its memory and its disk.
 struct Server {
     name: ServerName,
-    kept: Kept,
+    kept: FlowTable,
     disk: BTreeMap<Vec<u8>, Vec<u8>>,
     saved: u64,
     is_up: bool,
@@ -52,8 +52,8 @@ impl Server {
     fn save(&mut self) {
         for write in self.kept.changes(NOW).unwrap() {
             match write {
-                Write::Put(name, value) => drop(self.disk.insert(name, value)),
-                Write::Drop(begin) => self.disk.retain(|name, _| !name.starts_with(&begin)),
+                StoreWrite::Put(name, value) => drop(self.disk.insert(name, value)),
+                StoreWrite::Drop(begin) => self.disk.retain(|name, _| !name.starts_with(&begin)),
             }
         }
         self.saved = self.kept.ticket;
@@ -72,7 +72,7 @@ struct Unsettled {
     sent: Option<(usize, u64, u64)>,
 }
 
-struct World {
+struct Simulation {
     seed: u64,
     servers: Vec<Server>,
     agent: Vec<Unsettled>,
@@ -81,23 +81,23 @@ struct World {
     number: u64,
 }
 
-impl World {
+impl Simulation {
     fn new(seed: u64) -> Self {
         let names: Vec<ServerName> = ["a", "b", "c"].map(|name| name.parse().unwrap()).to_vec();
         let server = |name: &ServerName| {
-            let (name, kept, disk) = (name.clone(), Kept::default(), BTreeMap::new());
+            let (name, kept, disk) = (name.clone(), FlowTable::default(), BTreeMap::new());
             Server { name, kept, disk, saved: 0, is_up: true, life: 0 }
         };
         let servers = names.iter().map(server).collect();
         let mut world = Self { seed, servers, agent: vec![], at: 0, counted: 0, number: 0 };
-        (0..3).for_each(|at| world.meet(at));
+        (0..3).for_each(|at| world.set_peers(at));
         world
     }
 
-    fn meet(&mut self, at: usize) {
+    fn set_peers(&mut self, at: usize) {
         let others = self.servers.iter().enumerate().filter(|(other, _)| *other != at);
         let others = others.map(|(_, server)| server.name.clone()).collect();
-        self.servers[at].kept.meet(&others);
+        self.servers[at].kept.set_peers(&others);
     }
 
     fn draw(&mut self, below: u64) -> usize {
@@ -126,25 +126,25 @@ impl World {
         }
         let which = self.draw(self.agent.len() as u64);
         let (server, unsettled) = (&mut self.servers[at], &mut self.agent[which]);
-        server.kept.take(&node, &unsettled.report, NOW);
-        server.kept.tell(msgpack::to_vec(&(&node, &unsettled.report)).unwrap());
+        server.kept.count_report(&node, &unsettled.report, NOW);
+        server.kept.enqueue_for_peers(msgpack::to_vec(&(&node, &unsettled.report)).unwrap());
         unsettled.sent = Some((at, server.life, server.kept.ticket));
     }
 
     /// One server replicates to another. The request or its response may be lost.
-    fn tell(&mut self, from: usize, to: usize, loses: bool) {
+    fn replicate(&mut self, from: usize, to: usize, loses: bool) {
         let name = self.servers[to].name.clone();
-        let Some((ticket, body)) = self.servers[from].kept.untold_to(&name) else { return };
+        let Some((ticket, body)) = self.servers[from].kept.next_batch_for(&name) else { return };
         let arrives = self.servers[to].is_up && !(loses && self.draw(4) == 0);
         if arrives {
-            for report in aggregate::parts(&body).unwrap() {
+            for report in aggregate::split_parts(&body).unwrap() {
                 let (node, report): (NodeName, FlowReport1) = msgpack::from_slice(report).unwrap();
-                self.servers[to].kept.take(&node, &report, NOW);
+                self.servers[to].kept.count_report(&node, &report, NOW);
             }
             self.servers[to].save();
         }
         let answered = arrives && !(loses && self.draw(4) == 0);
-        self.servers[from].kept.told(&name, answered.then_some(ticket));
+        self.servers[from].kept.record_replication(&name, answered.then_some(ticket));
     }
 
     /// The agent discards the reports that have settled on their server.
@@ -153,7 +153,7 @@ impl World {
         self.agent.retain(|unsettled| {
             let Some((at, life, ticket)) = unsettled.sent else { return true };
             let server = &servers[at];
-            let settled = server.saved.min(server.kept.told_to_all());
+            let settled = server.saved.min(server.kept.replicated_ticket());
             !(server.is_up && server.life == life && settled >= ticket)
         });
     }
@@ -169,9 +169,9 @@ impl World {
     fn start(&mut self, at: usize) {
         let server = &mut self.servers[at];
         let pairs: Vec<_> = server.disk.iter().map(|(n, v)| (n.clone(), v.clone())).collect();
-        server.kept = Kept::load(&pairs).unwrap();
+        server.kept = FlowTable::load(&pairs).unwrap();
         (server.saved, server.is_up, server.life) = (0, true, server.life + 1);
-        self.meet(at);
+        self.set_peers(at);
     }
 
     fn step(&mut self, loses: bool) {
@@ -188,7 +188,7 @@ impl World {
             _ => {
                 let (from, to) = (self.draw(3), self.draw(3));
                 if from != to && self.servers[from].is_up {
-                    self.tell(from, to, loses);
+                    self.replicate(from, to, loses);
                 }
             }
         }
@@ -205,7 +205,7 @@ impl World {
             }
             (0..3).for_each(|at| self.servers[at].save());
             for (from, to) in [(0, 1), (0, 2), (1, 0), (1, 2), (2, 0), (2, 1)] {
-                self.tell(from, to, false);
+                self.replicate(from, to, false);
             }
             self.acknowledge();
         }
@@ -215,7 +215,7 @@ impl World {
 #[test]
 fn every_server_counts_every_call_once_if_one_fails_at_a_time() {
     for seed in 0..60 {
-        let mut world = World::new(seed);
+        let mut world = Simulation::new(seed);
         for _ in 0..6 {
             (0..40).for_each(|_| world.step(false));
             let victim = world.draw(3);
@@ -236,7 +236,7 @@ fn every_server_counts_every_call_once_if_one_fails_at_a_time() {
 #[test]
 fn nothing_is_counted_twice_under_any_failures() {
     for seed in 0..60 {
-        let mut world = World::new(seed);
+        let mut world = Simulation::new(seed);
         for _ in 0..500 {
             match world.draw(40) {
                 0 => {
@@ -256,23 +256,23 @@ fn nothing_is_counted_twice_under_any_failures() {
 
 #[test]
 fn replication_queue_is_bounded() {
-    let mut kept = Kept::default();
+    let mut kept = FlowTable::default();
     let other: ServerName = "b".parse().unwrap();
-    kept.tell(vec![0; 100]);
-    assert_eq!(kept.untold_to(&other), None, "there are no others");
-    kept.meet(&[other.clone()].into());
+    kept.enqueue_for_peers(vec![0; 100]);
+    assert_eq!(kept.next_batch_for(&other), None, "there are no others");
+    kept.set_peers(&[other.clone()].into());
     for number in 1..100 {
         kept.ticket = number;
-        kept.tell(vec![0; 1 << 20]);
+        kept.enqueue_for_peers(vec![0; 1 << 20]);
     }
-    let (last, body) = kept.untold_to(&other).unwrap();
-    assert!(last > 60 && body.len() <= TELL_BYTES + 16, "{last}, {} bytes", body.len());
-    let told = aggregate::parts(&body).unwrap().len() as u64;
-    assert_eq!(kept.told_to_all(), last - told);
-    kept.told(&other, None);
-    assert_eq!(kept.told_to_all(), u64::MAX, "nobody waits for who does not answer");
-    kept.told(&other, Some(99));
-    assert_eq!(kept.untold_to(&other), None);
+    let (last, body) = kept.next_batch_for(&other).unwrap();
+    assert!(last > 60 && body.len() <= REPLICATE_BYTES_MAX + 16, "{last}, {} bytes", body.len());
+    let told = aggregate::split_parts(&body).unwrap().len() as u64;
+    assert_eq!(kept.replicated_ticket(), last - told);
+    kept.record_replication(&other, None);
+    assert_eq!(kept.replicated_ticket(), u64::MAX, "nobody waits for who does not answer");
+    kept.record_replication(&other, Some(99));
+    assert_eq!(kept.next_batch_for(&other), None);
 }
 
 /// Covers the time between the new server's copy and the moment when all other servers know of it.
@@ -280,31 +280,31 @@ fn replication_queue_is_bounded() {
 fn newly_joined_server_misses_no_reports() {
     let names = ["a", "b", "c"].map(|name| name.parse::<ServerName>().unwrap());
     let [a, b, c] = &names;
-    let (mut first, mut second) = (Kept::default(), Kept::default());
-    first.meet(&[b.clone()].into());
-    second.meet(&[a.clone()].into());
-    [&mut first, &mut second].into_iter().for_each(|kept| kept.expect(c));
+    let (mut first, mut second) = (FlowTable::default(), FlowTable::default());
+    first.set_peers(&[b.clone()].into());
+    second.set_peers(&[a.clone()].into());
+    [&mut first, &mut second].into_iter().for_each(|kept| kept.expect_bootstrap(c));
     let copy: Vec<_> = first.all().unwrap();
     let pairs = copy.into_iter().filter_map(|write| match write {
-        Write::Put(name, value) => Some((name, value)),
-        Write::Drop(_) => None,
+        StoreWrite::Put(name, value) => Some((name, value)),
+        StoreWrite::Drop(_) => None,
     });
-    let mut third = Kept::load(&pairs.collect::<Vec<_>>()).unwrap();
+    let mut third = FlowTable::load(&pairs.collect::<Vec<_>>()).unwrap();
 
     let node: NodeName = "web-7".parse().unwrap();
     let flows = vec![(flow("web", "/a"), sums(3))];
     let report = FlowReport1 { process: 1, number: 1, at: NOW, flows, gaps: Vec::new() };
-    second.take(&node, &report, NOW);
-    second.tell(msgpack::to_vec(&(&node, &report)).unwrap());
-    let (ticket, _) = second.untold_to(a).unwrap();
-    second.told(a, Some(ticket));
-    assert_eq!(second.told_to_all(), u64::MAX, "the agent waits for one that may not answer yet");
+    second.count_report(&node, &report, NOW);
+    second.enqueue_for_peers(msgpack::to_vec(&(&node, &report)).unwrap());
+    let (ticket, _) = second.next_batch_for(a).unwrap();
+    second.record_replication(a, Some(ticket));
+    assert_eq!(second.replicated_ticket(), u64::MAX, "the agent waits for one that may not answer yet");
 
-    second.meet(&[a.clone(), c.clone()].into());
-    let (_, body) = second.untold_to(c).expect("what was reported meanwhile is kept for it");
-    for report in aggregate::parts(&body).unwrap() {
+    second.set_peers(&[a.clone(), c.clone()].into());
+    let (_, body) = second.next_batch_for(c).expect("what was reported meanwhile is kept for it");
+    for report in aggregate::split_parts(&body).unwrap() {
         let (node, report): (NodeName, FlowReport1) = msgpack::from_slice(report).unwrap();
-        third.take(&node, &report, NOW);
+        third.count_report(&node, &report, NOW);
     }
     let (_, slots) = third.ring.since(UnixMillis(NOW.0 - 60_000), NOW, NOW, true);
     let calls: u64 =

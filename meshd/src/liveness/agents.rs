@@ -34,17 +34,17 @@ const BEGIN_MS: u64 = 3_600_000;
 pub(crate) struct Agents {
     begin: Instant,
     me: ServerName,
-    table: Mutex<Table>,
+    table: Mutex<AgentTable>,
 }
 
 #[derive(Debug, Default)]
-struct Table {
-    entries: BTreeMap<NodeName, Entry>,
+struct AgentTable {
+    entries: BTreeMap<NodeName, AgentEntry>,
     streams: u64,
 }
 
 #[derive(Debug)]
-struct Entry {
+struct AgentEntry {
     status: AgentStatus,
     heard: Tick,
     /// The node's open streams on this server, by stream number.
@@ -60,11 +60,11 @@ struct Process {
     version: String,
 }
 
-impl Entry {
+impl AgentEntry {
     /// Returns the status for updating if stream `number` is authoritative for the node, meaning
     /// that it is open and belongs to the newest known process. The status then names this server,
     /// `me`.
-    fn speaker(&mut self, number: u64, me: &ServerName) -> Option<&mut AgentStatus> {
+    fn authoritative_status(&mut self, number: u64, me: &ServerName) -> Option<&mut AgentStatus> {
         let rank = |(number, process): (&u64, &Process)| (process.generation, *number);
         let newest = self.streams.iter().map(rank).max();
         let process = self.streams.get(&number)?;
@@ -92,7 +92,7 @@ pub(crate) struct AgentReport {
 
 /// A handle to a stream that is registered on this server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Opened(u64);
+pub(crate) struct AgentStreamId(u64);
 
 impl Agents {
     pub(crate) fn new(me: ServerName) -> Self {
@@ -110,12 +110,12 @@ impl Agents {
     /// # Errors
     /// A human-readable message if the node already has `STREAMS_PER_NODE_MAX` streams on this
     /// server.
-    pub(crate) fn opened(&self, hello: &AgentHello1) -> Result<Opened, String> {
+    pub(crate) fn register_stream(&self, hello: &AgentHello1) -> Result<AgentStreamId, String> {
         let now = self.now();
         let mut table = self.lock();
         table.streams += 1;
         let number = table.streams;
-        let new = || Entry {
+        let new = || AgentEntry {
             status: self.first_status(hello),
             heard: now,
             streams: BTreeMap::new(),
@@ -129,10 +129,10 @@ impl Agents {
         let process = Process { generation: hello.generation, version: clip(&hello.version) };
         entry.streams.insert(number, process);
         (entry.heard, entry.changed) = (now, true);
-        if let Some(status) = entry.speaker(number, &self.me) {
+        if let Some(status) = entry.authoritative_status(number, &self.me) {
             *status = self.first_status(hello);
         }
-        Ok(Opened(number))
+        Ok(AgentStreamId(number))
     }
 
     fn first_status(&self, hello: &AgentHello1) -> AgentStatus {
@@ -150,10 +150,10 @@ impl Agents {
     }
 
     /// Records that an agent was asked to reconnect later, which shows that it is alive.
-    pub(crate) fn turned_away(&self, hello: &AgentHello1) {
+    pub(crate) fn record_redirect(&self, hello: &AgentHello1) {
         let now = self.now();
         let mut table = self.lock();
-        let new = || Entry {
+        let new = || AgentEntry {
             status: AgentStatus { connected: false, ..self.first_status(hello) },
             heard: now,
             streams: BTreeMap::new(),
@@ -167,7 +167,7 @@ impl Agents {
     }
 
     /// Unregisters a stream. The node stays connected if it has another one.
-    pub(crate) fn closed(&self, node: &NodeName, stream: Opened) {
+    pub(crate) fn unregister_stream(&self, node: &NodeName, stream: AgentStreamId) {
         let mut table = self.lock();
         let Some(entry) = table.entries.get_mut(node) else { return };
         let was_open = entry.streams.remove(&stream.0).is_some();
@@ -178,21 +178,21 @@ impl Agents {
     }
 
     /// Records a heartbeat.
-    pub(crate) fn heard(&self, node: &NodeName, stream: Opened, report: Heartbeat1) {
+    pub(crate) fn record_heartbeat(&self, node: &NodeName, stream: AgentStreamId, report: Heartbeat1) {
         let now = self.now();
         let mut table = self.lock();
         let entry = table.entries.get_mut(node);
         let Some(entry) = entry.filter(|entry| entry.streams.contains_key(&stream.0)) else {
             return;
         };
-        if let Some(status) = entry.speaker(stream.0, &self.me) {
-            status.report = bounded(report);
+        if let Some(status) = entry.authoritative_status(stream.0, &self.me) {
+            status.report = truncate_report(report);
         }
         (entry.heard, entry.changed) = (now, true);
     }
 
     /// Records that the agent has applied `revision`.
-    pub(crate) fn acked(&self, node: &NodeName, stream: Opened, revision: Revision) {
+    pub(crate) fn record_ack(&self, node: &NodeName, stream: AgentStreamId, revision: Revision) {
         self.change(node, stream, |status| {
             status.report.applied = revision;
             status.error = None;
@@ -200,17 +200,17 @@ impl Agents {
     }
 
     /// Records that the agent rejected `revision`.
-    pub(crate) fn refused(&self, node: &NodeName, stream: Opened, revision: Revision, why: &str) {
+    pub(crate) fn record_nack(&self, node: &NodeName, stream: AgentStreamId, revision: Revision, why: &str) {
         self.change(node, stream, |status| {
             status.error = Some(format!("{revision}: {}", clip(why)));
         });
     }
 
     /// Records the newest revision that affects the agent's resources.
-    pub(crate) fn wants(&self, node: &NodeName, stream: Opened, revision: Revision) {
+    pub(crate) fn set_wanted(&self, node: &NodeName, stream: AgentStreamId, revision: Revision) {
         let mut table = self.lock();
         let Some(entry) = table.entries.get_mut(node) else { return };
-        if let Some(status) = entry.speaker(stream.0, &self.me)
+        if let Some(status) = entry.authoritative_status(stream.0, &self.me)
             && status.wanted != revision
         {
             (status.wanted, entry.changed) = (revision, true);
@@ -232,7 +232,7 @@ impl Agents {
     pub(crate) fn take_changes(&self, max: usize) -> Vec<AgentReport> {
         let (now, wall) = (self.now(), clock::now());
         let mut table = self.lock();
-        let ours = |entry: &Entry| entry.status.server.as_ref() == Some(&self.me);
+        let ours = |entry: &AgentEntry| entry.status.server.as_ref() == Some(&self.me);
         let changed = table.entries.values_mut().filter(|e| e.changed && ours(e));
         changed
             .take(max)
@@ -246,7 +246,7 @@ impl Agents {
 
     /// Marks all agents as changed so that they are reported again, because the leader is new or
     /// missed a report.
-    pub(crate) fn tell_again(&self) {
+    pub(crate) fn mark_all_changed(&self) {
         self.lock().entries.values_mut().for_each(|entry| entry.changed = true);
     }
 
@@ -256,10 +256,10 @@ impl Agents {
         let now = self.now();
         let mut table = self.lock();
         for AgentReport { mut status, age_ms } in reports {
-            status.report = bounded(status.report);
+            status.report = truncate_report(status.report);
             let heard = Tick(now.0.saturating_sub(age_ms));
             let Some(known) = table.entries.get_mut(&status.node) else {
-                let entry = Entry { heard, streams: BTreeMap::new(), changed: false, status };
+                let entry = AgentEntry { heard, streams: BTreeMap::new(), changed: false, status };
                 table.entries.insert(entry.status.node.clone(), entry);
                 continue;
             };
@@ -277,7 +277,7 @@ impl Agents {
 
     /// Marks agents of other servers as disconnected if they have had no heartbeat for `ttl`
     /// milliseconds. A server that has died cannot report that itself.
-    pub(crate) fn lapse(&self, now: Tick, ttl: u64) {
+    pub(crate) fn expire_remote(&self, now: Tick, ttl: u64) {
         for entry in self.lock().entries.values_mut() {
             if entry.streams.is_empty() && now.since(entry.heard) >= ttl {
                 entry.status.connected = false;
@@ -286,7 +286,7 @@ impl Agents {
     }
 
     /// Returns the time of each node's last heartbeat.
-    pub(crate) fn heard_at(&self) -> BTreeMap<NodeName, Tick> {
+    pub(crate) fn last_heartbeats(&self) -> BTreeMap<NodeName, Tick> {
         self.lock().entries.iter().map(|(name, entry)| (name.clone(), entry.heard)).collect()
     }
 
@@ -313,16 +313,16 @@ impl Agents {
         self.lock().entries.retain(|name, _| keep.contains(name));
     }
 
-    fn change(&self, node: &NodeName, stream: Opened, change: impl FnOnce(&mut AgentStatus)) {
+    fn change(&self, node: &NodeName, stream: AgentStreamId, change: impl FnOnce(&mut AgentStatus)) {
         let mut table = self.lock();
         let Some(entry) = table.entries.get_mut(node) else { return };
-        if let Some(status) = entry.speaker(stream.0, &self.me) {
+        if let Some(status) = entry.authoritative_status(stream.0, &self.me) {
             change(status);
             entry.changed = true;
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Table> {
+    fn lock(&self) -> MutexGuard<'_, AgentTable> {
         self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -332,7 +332,7 @@ fn seen_at(status: &AgentStatus, age_ms: u64, wall: UnixMillis) -> AgentStatus {
 }
 
 /// Truncates an agent's report to the stored size limits.
-fn bounded(mut report: Heartbeat1) -> Heartbeat1 {
+fn truncate_report(mut report: Heartbeat1) -> Heartbeat1 {
     // One long string would make the message to the leader too large, which would affect every
     // agent in it.
     report.leaves.retain(|id, _| id.len() <= LEAF_BYTES_MAX);

@@ -23,10 +23,10 @@ const READY_MAX: Duration = Duration::from_secs(2);
 
 /// Whether the leader is reachable, and where to send agents if it is not. State kind: *ephemeral*.
 #[derive(Debug, Default)]
-pub(super) struct Reach(Mutex<Looks>);
+pub(super) struct LeaderReachability(Mutex<ProbeHistory>);
 
 #[derive(Debug, Default)]
-struct Looks {
+struct ProbeHistory {
     /// When this server last reached a leader, or was the leader.
     heard: Tick,
     /// A server that knew a leader in the last probe.
@@ -35,47 +35,47 @@ struct Looks {
     again: bool,
 }
 
-impl Reach {
+impl LeaderReachability {
     /// Records that this server reached the leader, or is the leader.
-    pub(super) fn heard(&self, now: Tick) {
-        *self.lock() = Looks { heard: now, ..Looks::default() };
+    pub(super) fn record_contact(&self, now: Tick) {
+        *self.lock() = ProbeHistory { heard: now, ..ProbeHistory::default() };
     }
 
     /// Returns the API address of the server to redirect agents to, if they should leave.
-    pub(super) fn refuge(&self) -> Option<String> {
-        self.lock().refuge().cloned()
+    pub(super) fn redirect_target(&self) -> Option<String> {
+        self.lock().redirect_target().cloned()
     }
 
-    fn lock(&self) -> MutexGuard<'_, Looks> {
+    fn lock(&self) -> MutexGuard<'_, ProbeHistory> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Looks {
-    fn found(&mut self, place: Option<String>) {
+impl ProbeHistory {
+    fn record_probe(&mut self, place: Option<String>) {
         self.again = self.place.is_some() && place.is_some();
         self.place = place;
     }
 
     /// Requires two consecutive probes, because after an election another server may simply learn
     /// of the leader a moment earlier.
-    fn refuge(&self) -> Option<&String> {
+    fn redirect_target(&self) -> Option<&String> {
         self.place.as_ref().filter(|_| self.again)
     }
 }
 
 /// Returns how long, in milliseconds, a server may fail to reach the leader before it redirects its
 /// agents. This is short enough for them to heartbeat elsewhere within their lease.
-pub(super) fn patience(rules: Rules) -> u64 {
+pub(super) fn redirect_after_ms(rules: Rules) -> u64 {
     rules.ttl * UNHEARD_PERCENT / 100
 }
 
 /// Probes for a server to redirect agents to, if the leader has been unreachable for long enough. A
 /// known `leader` may be dead, or unreachable only on its Raft port.
-pub(super) async fn look(tracker: &LivenessTracker, leader: Option<&ServerName>) {
+pub(super) async fn probe_for_leader(tracker: &LivenessTracker, leader: Option<&ServerName>) {
     let reach = &tracker.balance.reach;
     let heard = reach.lock().heard;
-    if tracker.agents.now().since(heard) < patience(tracker.rules) {
+    if tracker.agents.now().since(heard) < redirect_after_ms(tracker.rules) {
         return;
     }
     let state = tracker.node.state();
@@ -84,12 +84,12 @@ pub(super) async fn look(tracker: &LivenessTracker, leader: Option<&ServerName>)
         None => record.name != *tracker.node.name(),
     });
     let asked: Vec<String> = asked.map(|record| record.api_address.clone()).collect();
-    let place = who_knows_a_leader(tracker, asked).await;
-    reach.lock().found(place);
+    let place = first_ready_server(tracker, asked).await;
+    reach.lock().record_probe(place);
 }
 
 /// Returns the first API address in `asked` whose server knows a leader.
-async fn who_knows_a_leader(tracker: &LivenessTracker, asked: Vec<String>) -> Option<String> {
+async fn first_ready_server(tracker: &LivenessTracker, asked: Vec<String>) -> Option<String> {
     let client = ClientBuilder::new(asked).trust(Trust::Store(Arc::clone(tracker.node.trust())));
     let client = client.connect_timeout(READY_MAX / 2).call_timeout(READY_MAX).build().ok()?;
     client.ready().await.ok()?;
@@ -101,11 +101,11 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::liveness::Balance;
+    use crate::liveness::Rebalancer;
 
     #[test]
     fn redirect_requires_two_successful_probes() {
-        let reach = Reach::default();
+        let reach = LeaderReachability::default();
         let place = || Some("ctl-2:7300".to_owned());
         for (found, want) in [
             (place(), None),
@@ -115,20 +115,20 @@ mod tests {
             (place(), place()),
             (None, None),
         ] {
-            reach.lock().found(found);
-            assert_eq!(reach.refuge(), want);
+            reach.lock().record_probe(found);
+            assert_eq!(reach.redirect_target(), want);
         }
-        (0..2).for_each(|_| reach.lock().found(place()));
-        reach.heard(Tick(5));
-        assert_eq!((reach.refuge(), reach.lock().heard), (None, Tick(5)), "it is heard again");
+        (0..2).for_each(|_| reach.lock().record_probe(place()));
+        reach.record_contact(Tick(5));
+        assert_eq!((reach.redirect_target(), reach.lock().heard), (None, Tick(5)), "it is heard again");
     }
 
     #[test]
     fn new_stream_is_not_redirected_immediately() {
-        let (balance, place) = (Balance::default(), Some("ctl-2:7300".to_owned()));
-        (0..2).for_each(|_| balance.reach.lock().found(place.clone()));
+        let (balance, place) = (Rebalancer::default(), Some("ctl-2:7300".to_owned()));
+        (0..2).for_each(|_| balance.reach.lock().record_probe(place.clone()));
         let rules = Rules { heartbeat: 3_000, ttl: 10_000 };
-        let sent = |ms| balance.sent_away(rules, Duration::from_millis(ms));
+        let sent = |ms| balance.leader_unreachable_redirect(rules, Duration::from_millis(ms));
         assert_eq!(sent(1_999), None);
         assert_eq!(sent(2_000).and_then(|redirect| redirect.server), place);
     }

@@ -35,7 +35,7 @@ pub(crate) struct Rules {
 /// One moment on both clocks. The monotonic clock measures intervals, and the wall clock provides
 /// timestamps.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Time {
+pub(crate) struct Moment {
     pub(crate) tick: Tick,
     pub(crate) wall: UnixMillis,
 }
@@ -66,7 +66,7 @@ impl Leases {
     }
 
     /// Like `new`, but takes into account what earlier leaders wrote to `state`.
-    pub(crate) fn after(now: Time, state: &MeshState) -> Self {
+    pub(crate) fn from_state(now: Moment, state: &MeshState) -> Self {
         // A node's enrollment does not show that the leader was receiving heartbeats at that time.
         let heard = state.nodes.values().filter(|node| node.last_seen > node.enrolled_at);
         // Any later time was written by a wrong clock.
@@ -116,13 +116,13 @@ impl Leases {
 
     /// Returns the time by which all agents that were reconnecting from a dead server have reached
     /// this leader.
-    fn all_heard(&self, rules: Rules) -> Tick {
-        Tick(self.since.0 + way_back(rules))
+    fn reconnect_deadline(&self, rules: Rules) -> Tick {
+        Tick(self.since.0 + reconnect_window_ms(rules))
     }
 }
 
 /// Returns how long an agent whose server has died takes to heartbeat again.
-fn way_back(rules: Rules) -> u64 {
+fn reconnect_window_ms(rules: Rules) -> u64 {
     RECONNECT_MS_MAX + rules.heartbeat
 }
 
@@ -137,14 +137,14 @@ fn way_back(rules: Rules) -> u64 {
 /// earlier leaders missed for a minute plus a lease only gets `reconnect_window_ms` to heartbeat.
 /// Two limitations remain. Leaders that each last less than that window, normally eight seconds,
 /// detect no dead node. The time limit for suspect nodes restarts with each leader.
-pub(crate) fn step(
-    rules: Rules, now: Time, leases: &Leases, state: &MeshState,
+pub(crate) fn liveness_changes(
+    rules: Rules, now: Moment, leases: &Leases, state: &MeshState,
 ) -> Option<SetLiveness1> {
     let guarded = is_mass_failure(rules, now, leases, state);
     let nodes: BTreeMap<NodeName, Liveness> = state
         .nodes
         .values()
-        .filter_map(|node| Some((node.name.clone(), change(rules, now, leases, node, guarded)?)))
+        .filter_map(|node| Some((node.name.clone(), next_liveness(rules, now, leases, node, guarded)?)))
         .collect();
     // Write the other nodes' times with any change, so that the newest recorded time does not run
     // ahead of them.
@@ -153,7 +153,7 @@ pub(crate) fn step(
         .nodes
         .values()
         .filter_map(|node| {
-            let seen = dated(rules, now, leases, leases.last(node)?);
+            let seen = last_seen_time(rules, now, leases, leases.last(node)?);
             let stale = seen_due && seen.since(node.last_seen) >= SEEN_MS;
             (stale || nodes.contains_key(&node.name)).then(|| (node.name.clone(), seen))
         })
@@ -162,8 +162,8 @@ pub(crate) fn step(
 }
 
 /// Last-seen times are written periodically, and once as soon as the reconnect window has passed.
-fn is_seen_due(rules: Rules, now: Time, leases: &Leases) -> bool {
-    let all_heard = leases.all_heard(rules);
+fn is_seen_due(rules: Rules, now: Moment, leases: &Leases) -> bool {
+    let all_heard = leases.reconnect_deadline(rules);
     leases.seen_at.is_none_or(|at| at < all_heard || now.tick.since(at) >= SEEN_MS)
 }
 
@@ -171,19 +171,19 @@ fn is_seen_due(rules: Rules, now: Time, leases: &Leases) -> bool {
 ///
 /// During the reconnect window it is capped at the newest recorded time. Otherwise nodes that are
 /// still reconnecting would appear to have been missing since then.
-fn dated(rules: Rules, now: Time, leases: &Leases, heard: Tick) -> UnixMillis {
+fn last_seen_time(rules: Rules, now: Moment, leases: &Leases, heard: Tick) -> UnixMillis {
     let seen = UnixMillis(now.wall.0.saturating_sub(now.tick.since(heard)));
-    if now.tick < leases.all_heard(rules) { seen.min(leases.newest) } else { seen }
+    if now.tick < leases.reconnect_deadline(rules) { seen.min(leases.newest) } else { seen }
 }
 
 /// Returns the new liveness of `node`, if it changes.
-fn change(
-    rules: Rules, now: Time, leases: &Leases, node: &Node, guarded: bool,
+fn next_liveness(
+    rules: Rules, now: Moment, leases: &Leases, node: &Node, guarded: bool,
 ) -> Option<Liveness> {
     if is_fresh(rules, now, leases, node) {
         return (node.liveness != Liveness::Alive).then_some(Liveness::Alive);
     }
-    if silence(rules, now, leases, node) < granted(rules, leases, node) {
+    if silence(rules, now, leases, node) < allowed_silence_ms(rules, leases, node) {
         return None;
     }
     match node.liveness {
@@ -195,7 +195,7 @@ fn change(
     }
 }
 
-fn is_mass_failure(rules: Rules, now: Time, leases: &Leases, state: &MeshState) -> bool {
+fn is_mass_failure(rules: Rules, now: Moment, leases: &Leases, state: &MeshState) -> bool {
     let lately = leases.gone.iter().filter(|at| now.tick.since(**at) < rules.ttl).count();
     let (mut known, mut silent) = (lately, lately);
     for node in state.nodes.values() {
@@ -212,7 +212,7 @@ fn is_mass_failure(rules: Rules, now: Time, leases: &Leases, state: &MeshState) 
     known >= GUARD_NODES_MIN && silent * 100 >= known * GUARD_PERCENT
 }
 
-fn is_fresh(rules: Rules, now: Time, leases: &Leases, node: &Node) -> bool {
+fn is_fresh(rules: Rules, now: Moment, leases: &Leases, node: &Node) -> bool {
     leases.last(node).is_some_and(|heard| now.tick.since(heard) < rules.ttl)
 }
 
@@ -221,19 +221,19 @@ fn is_fresh(rules: Rules, now: Time, leases: &Leases, node: &Node) -> bool {
 ///
 /// That is ruled out if an earlier leader, after its own reconnect window, had missed the node for
 /// longer than a lease plus the largest possible difference between two tolerated clocks.
-fn granted(rules: Rules, leases: &Leases, node: &Node) -> u64 {
+fn allowed_silence_ms(rules: Rules, leases: &Leases, node: &Node) -> u64 {
     let is_heard = leases.last(node).is_some_and(|heard| heard >= leases.since);
     let was_missed = leases.missed(node) >= rules.ttl + 2 * CLOCK_OFF_MS_MAX;
     match (is_heard, was_missed) {
         (true, _) => rules.ttl,
-        (false, true) => way_back(rules),
+        (false, true) => reconnect_window_ms(rules),
         (false, false) => rules.ttl + RECONNECT_MS_MAX,
     }
 }
 
 /// Returns the milliseconds since the latest of the node's last heartbeat, this server becoming
 /// leader, and the node's enrollment.
-fn silence(rules: Rules, now: Time, leases: &Leases, node: &Node) -> u64 {
+fn silence(rules: Rules, now: Moment, leases: &Leases, node: &Node) -> u64 {
     match leases.last(node) {
         Some(heard) => now.tick.since(heard.max(leases.since)),
         None => {

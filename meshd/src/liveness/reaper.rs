@@ -11,7 +11,7 @@ use mesh_core::trust::Principal;
 use mesh_net::tls::OFFLINE_GRACE_MS;
 
 use super::LivenessTracker;
-use super::leases::{Leases, Time};
+use super::leases::{Leases, Moment};
 use super::task::PROPOSE_MAX;
 
 /// How often the leader checks for nodes to remove, and how many it removes per command.
@@ -19,8 +19,8 @@ const FORGET_EVERY_MS: u64 = 60_000;
 pub(crate) const FORGET_BATCH: usize = 1_000;
 
 /// Periodically proposes the removals that are due.
-pub(super) async fn forget(tracker: &LivenessTracker, leases: &mut Leases, now: Time) {
-    if !tracker.clock_skew.is_right() {
+pub(super) async fn reap_nodes(tracker: &LivenessTracker, leases: &mut Leases, now: Moment) {
+    if !tracker.clock_skew.is_verified() {
         return; // With a clock that is ahead, every node would look long gone.
     }
     let waits = |at| now.tick.since(at) < FORGET_EVERY_MS;
@@ -28,7 +28,7 @@ pub(super) async fn forget(tracker: &LivenessTracker, leases: &mut Leases, now: 
         return;
     }
     leases.looked_at = Some(now.tick);
-    for forget in step(&tracker.node.state(), now.wall, tracker.forget_after) {
+    for forget in due_removals(&tracker.node.state(), now.wall, tracker.forget_after) {
         let (count, enrolment) = (forget.nodes.len(), forget.enrolment);
         tracing::info!(count, enrolment, "forgetting nodes that were silent for long");
         let by = Principal::Server(tracker.node.name().clone());
@@ -41,7 +41,7 @@ pub(super) async fn forget(tracker: &LivenessTracker, leases: &mut Leases, now: 
 
 /// Returns the removals that are due at `now`. A node's instances are removed after `after` and
 /// return with the node. The node itself is removed once its certificate can no longer be renewed.
-fn step(state: &MeshState, now: UnixMillis, after: Option<u64>) -> Vec<ForgetNodes1> {
+fn due_removals(state: &MeshState, now: UnixMillis, after: Option<u64>) -> Vec<ForgetNodes1> {
     let (Some(after), true) = (after, state.feature_level >= LEVEL) else { return Vec::new() };
     let hosting: BTreeSet<_> =
         state.services.values().flat_map(|entry| entry.instances.keys()).collect();
@@ -78,7 +78,7 @@ mod tests {
         };
         state.services.insert("web".parse().unwrap(), std::sync::Arc::new(hosts));
         let at = |state: &MeshState, days: u64, after: Option<u64>| {
-            let found = step(state, UnixMillis(WALL + days * DAY), after);
+            let found = due_removals(state, UnixMillis(WALL + days * DAY), after);
             let shown = found.into_iter().map(|forget| (forget.nodes, forget.enrolment));
             shown.collect::<Vec<_>>()
         };

@@ -11,12 +11,12 @@ use mesh_core::name::ServerName;
 use mesh_core::stream::Redirect1;
 use tokio::sync::Notify;
 
-use super::leader_reachability::{Reach, patience};
+use super::leader_reachability::{LeaderReachability, redirect_after_ms};
 use super::task::PAUSE_MAX_MS;
 use super::{LivenessTracker, Rules, Tick};
 
 /// One in this many of a server's streams may be redirected per round.
-const GO_SHARE: usize = 100;
+const REDIRECT_SHARE: usize = 100;
 /// How far above the mean a server may stay: a percentage, with a minimum number of streams.
 const SLACK_PERCENT: usize = 10;
 const SLACK_LEAST: usize = 2;
@@ -24,20 +24,20 @@ const SLACK_LEAST: usize = 2;
 const SETTLED_LEASES: u64 = 6;
 /// If no redirected agent appears on a server within the first time, it is assumed to be
 /// unreachable for them and is avoided for the second.
-const SHOWS_MS: u64 = 10_000;
+const ARRIVAL_WAIT_MS: u64 = 10_000;
 const AVOIDED_MS: u64 = 600_000;
 
 /// The number of agents on each server that has been up for a while.
-pub(super) type Spread = BTreeMap<ServerName, usize>;
+pub(super) type AgentCounts = BTreeMap<ServerName, usize>;
 
 #[derive(Debug, Default)]
-pub(crate) struct Balance {
+pub(crate) struct Rebalancer {
     /// On the leader: when each server started reporting its agents, and when it last reported.
     telling: Mutex<BTreeMap<ServerName, (Tick, Tick)>>,
     moves: Mutex<Moves>,
     asked: Notify,
     /// Whether the leader is reachable from this server, and so whether agents can stay here.
-    pub(super) reach: Reach,
+    pub(super) reach: LeaderReachability,
 }
 
 /// The state of agent redirects in progress.
@@ -52,9 +52,9 @@ struct Moves {
     unseen: BTreeMap<ServerName, (Tick, usize)>,
 }
 
-impl Balance {
+impl Rebalancer {
     /// Records that a server has reported its agents.
-    pub(super) fn told(&self, server: ServerName, now: Tick) {
+    pub(super) fn record_report(&self, server: ServerName, now: Tick) {
         let mut telling = lock(&self.telling);
         let (since, last) = telling.entry(server).or_insert((now, now));
         if now.since(*last) > PAUSE_MAX_MS {
@@ -64,7 +64,7 @@ impl Balance {
     }
 
     /// Returns the agent counts per server. Called on the leader.
-    pub(super) fn spread(&self, tracker: &LivenessTracker, now: Tick) -> Spread {
+    pub(super) fn agent_counts(&self, tracker: &LivenessTracker, now: Tick) -> AgentCounts {
         let settled = tracker.rules.ttl * SETTLED_LEASES;
         let mut telling = lock(&self.telling);
         telling.retain(|_, (_, last)| now.since(*last) <= PAUSE_MAX_MS);
@@ -75,11 +75,11 @@ impl Balance {
     }
 
     /// Redirects a few of this server's agents to a server that has fewer.
-    pub(super) fn spread_out(&self, tracker: &LivenessTracker, spread: &Spread) {
+    pub(super) fn rebalance(&self, tracker: &LivenessTracker, spread: &AgentCounts) {
         let state = tracker.node.state();
         let mut moves = lock(&self.moves);
-        let spread = moves.within_reach(spread, tracker.agents.now());
-        let go = too_many(&spread, tracker.node.name());
+        let spread = moves.reachable_counts(spread, tracker.agents.now());
+        let go = plan_moves(&spread, tracker.node.name());
         let Some((to, count)) = go else { return };
         let Some(record) = state.servers.get(&to) else { return };
         moves.places.resize(count, record.api_address.clone());
@@ -89,7 +89,7 @@ impl Balance {
 
     /// Waits until the calling stream is chosen for rebalancing. Only long-lived streams are
     /// eligible, and the one that has waited longest goes first.
-    pub(crate) async fn asked_to_go(&self, rules: Rules) -> Redirect1 {
+    pub(crate) async fn wait_for_redirect(&self, rules: Rules) -> Redirect1 {
         tokio::time::sleep(Duration::from_millis(rules.ttl * SETTLED_LEASES)).await;
         loop {
             self.asked.notified().await;
@@ -104,19 +104,19 @@ impl Balance {
     ///
     /// An agent that has just connected is left alone for a moment, because it may not reach any
     /// other server and would keep coming back.
-    pub(crate) fn sent_away(&self, rules: Rules, time: Duration) -> Option<Redirect1> {
-        if time < Duration::from_millis(patience(rules)) {
+    pub(crate) fn leader_unreachable_redirect(&self, rules: Rules, time: Duration) -> Option<Redirect1> {
+        if time < Duration::from_millis(redirect_after_ms(rules)) {
             return None;
         }
         let reason = "no leader hears this server".to_owned();
-        Some(Redirect1 { reason, server: Some(self.reach.refuge()?), pause_ms: 0 })
+        Some(Redirect1 { reason, server: Some(self.reach.redirect_target()?), pause_ms: 0 })
     }
 }
 
 impl Moves {
     /// Finishes the previous round, and returns `spread` without the servers that redirected agents
     /// failed to reach.
-    fn within_reach(&mut self, spread: &Spread, now: Tick) -> Spread {
+    fn reachable_counts(&mut self, spread: &AgentCounts, now: Tick) -> AgentCounts {
         // Redirects that no agent picked up are stale.
         let left = std::mem::take(&mut self.places).len();
         if let Some((to, had, count)) = self.asked.take()
@@ -129,7 +129,7 @@ impl Moves {
             !shown && now.since(*since) < AVOIDED_MS
         });
         let avoided = |name: &ServerName| {
-            self.unseen.get(name).is_some_and(|(since, _)| now.since(*since) >= SHOWS_MS)
+            self.unseen.get(name).is_some_and(|(since, _)| now.since(*since) >= ARRIVAL_WAIT_MS)
         };
         let near = spread.iter().filter(|(name, _)| !avoided(name));
         near.map(|(name, count)| (name.clone(), *count)).collect()
@@ -138,7 +138,7 @@ impl Moves {
 
 /// Returns where and how many agents of `me` should move now, or `None` if it does not have too
 /// many. Pure.
-fn too_many(spread: &Spread, me: &ServerName) -> Option<(ServerName, usize)> {
+fn plan_moves(spread: &AgentCounts, me: &ServerName) -> Option<(ServerName, usize)> {
     let own = *spread.get(me)?;
     let mean = spread.values().sum::<usize>().div_ceil(spread.len());
     let slack = SLACK_LEAST.max(mean * SLACK_PERCENT / 100);
@@ -146,7 +146,7 @@ fn too_many(spread: &Spread, me: &ServerName) -> Option<(ServerName, usize)> {
     if own <= mean + slack || *fewest >= mean {
         return None;
     }
-    let few = own.div_ceil(GO_SHARE);
+    let few = own.div_ceil(REDIRECT_SHARE);
     Some((least.clone(), few.min(own - mean).min(mean - fewest)))
 }
 
@@ -160,7 +160,7 @@ mod tests {
 
     use super::*;
 
-    fn spread(counts: &[usize]) -> Spread {
+    fn spread(counts: &[usize]) -> AgentCounts {
         let name = |at: usize| format!("ctl-{at}").parse().unwrap();
         counts.iter().enumerate().map(|(at, count)| (name(at), *count)).collect()
     }
@@ -173,8 +173,8 @@ mod tests {
             let names: Vec<ServerName> = now.keys().cloned().collect();
             let mut next = now.clone();
             for name in &names {
-                let Some((to, count)) = too_many(&told, name) else { continue };
-                assert!(count * GO_SHARE <= told[name] + GO_SHARE, "gently");
+                let Some((to, count)) = plan_moves(&told, name) else { continue };
+                assert!(count * REDIRECT_SHARE <= told[name] + REDIRECT_SHARE, "gently");
                 *next.get_mut(name).unwrap() -= count;
                 *next.get_mut(&to).unwrap() += count;
                 moved += count;
@@ -213,44 +213,44 @@ mod tests {
     fn small_imbalance_moves_no_agents() {
         for counts in [&[0][..], &[3, 0, 0], &[100, 110, 90], &[5, 5, 2], &[]] {
             let spread = spread(counts);
-            let moves = spread.keys().filter_map(|name| too_many(&spread, name)).count();
+            let moves = spread.keys().filter_map(|name| plan_moves(&spread, name)).count();
             assert_eq!(moves, 0, "{counts:?}");
         }
-        assert_eq!(too_many(&spread(&[9, 0]), &"ctl-7".parse().unwrap()), None, "who is not there");
+        assert_eq!(plan_moves(&spread(&[9, 0]), &"ctl-7".parse().unwrap()), None, "who is not there");
     }
 
     #[test]
     fn unreachable_target_is_avoided() {
         let (mut moves, all) = (Moves::default(), spread(&[100, 100, 0]));
         let far: ServerName = "ctl-2".parse().unwrap();
-        let mut turn = |at: u64, spread: &Spread, went: bool| {
-            let near = moves.within_reach(spread, Tick(at)).contains_key(&far);
+        let mut turn = |at: u64, spread: &AgentCounts, went: bool| {
+            let near = moves.reachable_counts(spread, Tick(at)).contains_key(&far);
             if near {
                 moves.places = if went { vec![] } else { vec!["ctl-2:7300".to_owned()] };
                 moves.asked = Some((far.clone(), spread[&far], 1));
             }
             near
         };
-        assert!(turn(0, &all, false) && turn(SHOWS_MS, &all, true), "nobody went yet");
-        let since = SHOWS_MS + 1;
-        assert!(turn(since, &all, true) && turn(since + SHOWS_MS - 1, &all, true));
-        assert!(!turn(since + SHOWS_MS, &all, true), "none has shown");
+        assert!(turn(0, &all, false) && turn(ARRIVAL_WAIT_MS, &all, true), "nobody went yet");
+        let since = ARRIVAL_WAIT_MS + 1;
+        assert!(turn(since, &all, true) && turn(since + ARRIVAL_WAIT_MS - 1, &all, true));
+        assert!(!turn(since + ARRIVAL_WAIT_MS, &all, true), "none has shown");
         assert!(!turn(since + AVOIDED_MS - 1, &all, true));
         assert!(turn(since + AVOIDED_MS, &all, true), "it is tried again");
         let some = spread(&[100, 99, 1]);
         assert!(turn(since + AVOIDED_MS + 1, &some, false));
-        assert!(turn(since + AVOIDED_MS + 1 + SHOWS_MS, &some, false), "one has shown");
+        assert!(turn(since + AVOIDED_MS + 1 + ARRIVAL_WAIT_MS, &some, false), "one has shown");
     }
 
     #[tokio::test]
     async fn longest_waiting_stream_is_redirected_first() {
-        let balance = Balance::default();
+        let balance = Rebalancer::default();
         let rules = Rules { heartbeat: 1, ttl: 1 };
-        let first = balance.asked_to_go(rules);
+        let first = balance.wait_for_redirect(rules);
         tokio::pin!(first);
         let moment = Duration::from_millis(50);
         assert!(tokio::time::timeout(moment, &mut first).await.is_err(), "nobody was asked");
-        let second = balance.asked_to_go(rules);
+        let second = balance.wait_for_redirect(rules);
         tokio::pin!(second);
         assert!(tokio::time::timeout(moment, &mut second).await.is_err());
         lock(&balance.moves).places = vec!["ctl-2:7300".to_owned()];

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::LivenessTracker;
 use super::agents::AgentReport;
-use crate::rpc_codec::{read, write};
+use crate::rpc_codec::{decode_rpc, write};
 
 /// The maximum number of agents per response. Large reports reduce it.
 const CALL_AGENTS: usize = 500;
@@ -46,11 +46,11 @@ struct AgentsAfter {
 pub(crate) fn serve_heartbeats(
     tracker: &LivenessTracker, from: ServerName, body: &[u8],
 ) -> Result<Bytes, String> {
-    let Heartbeats { agents } = read(body)?;
+    let Heartbeats { agents } = decode_rpc(body)?;
     tracker.agents.merge(agents);
     let now = tracker.agents.now();
-    tracker.balance.told(from, now);
-    write(&tracker.balance.spread(tracker, now))
+    tracker.balance.record_report(from, now);
+    write(&tracker.balance.agent_counts(tracker, now))
 }
 
 /// Handles [`AGENTS`] on the leader.
@@ -58,7 +58,7 @@ pub(crate) fn serve_heartbeats(
 /// # Errors
 /// The body cannot be decoded.
 pub(crate) fn serve_agents(tracker: &LivenessTracker, body: &[u8]) -> Result<Bytes, String> {
-    let AgentsAfter { after } = read(body)?;
+    let AgentsAfter { after } = decode_rpc(body)?;
     page(tracker, after.as_ref())
 }
 
@@ -78,7 +78,7 @@ pub(crate) async fn all_agents(tracker: &LivenessTracker) -> Result<Vec<AgentSta
         let body = msgpack::to_vec(&after).map_err(|error| error.to_string())?;
         let answer = tracker.node.call(&leader, AGENTS, body.into(), CALL_MAX).await;
         let answer = answer.map_err(|error: CallError| error.to_string())?;
-        let page: Vec<AgentStatus> = read(&answer)?;
+        let page: Vec<AgentStatus> = decode_rpc(&answer)?;
         if page.is_empty() || all.len() > mesh_core::limits::NODES_MAX {
             return Ok(all);
         }
@@ -100,7 +100,7 @@ fn page(tracker: &LivenessTracker, after: Option<&NodeName>) -> Result<Bytes, St
 }
 
 /// Splits `agents`, in order, into RPC bodies that each fit the size limit. Returns at least one.
-pub(super) fn bodies(mut agents: Vec<AgentReport>) -> Result<Vec<Bytes>, String> {
+pub(super) fn heartbeat_bodies(mut agents: Vec<AgentReport>) -> Result<Vec<Bytes>, String> {
     let mut bodies = Vec::new();
     loop {
         let heartbeats = Heartbeats { agents };
@@ -111,7 +111,7 @@ pub(super) fn bodies(mut agents: Vec<AgentReport>) -> Result<Vec<Bytes>, String>
             return Ok(bodies);
         }
         let rest = first.split_off(first.len() / 2);
-        bodies.extend(self::bodies(first)?);
+        bodies.extend(self::heartbeat_bodies(first)?);
         agents = rest;
     }
 }

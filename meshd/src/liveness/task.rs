@@ -14,11 +14,11 @@ use mesh_net::tasks::Stop;
 use tokio::time::MissedTickBehavior;
 
 use super::agents::AgentReport;
-use super::leases::{Leases, Time, step};
-use super::rebalance::Spread;
-use super::rpc::{HEARTBEATS, bodies};
+use super::leases::{Leases, Moment, liveness_changes};
+use super::rebalance::AgentCounts;
+use super::rpc::{HEARTBEATS, heartbeat_bodies};
 use super::{LivenessTracker, leader_reachability, reaper};
-use crate::rpc_codec::read;
+use crate::rpc_codec::decode_rpc;
 
 const TURN_EVERY: Duration = Duration::from_secs(1);
 /// The number of agents per heartbeat RPC, which is well below the size limit.
@@ -54,19 +54,19 @@ pub(crate) async fn run(
         prune(&tracker);
         let leader = tracker.node.leader();
         if leader != known_leader {
-            tracker.agents.tell_again();
+            tracker.agents.mark_all_changed();
             (known_leader, leases) = (leader.clone(), None);
         }
         let turn = async {
             match leader {
                 Some(leader) if leader == *tracker.node.name() => {
-                    tracker.balance.reach.heard(now);
+                    tracker.balance.reach.record_contact(now);
                     on_lead();
-                    let leases = leases.get_or_insert_with(|| begin(&tracker));
-                    lead(&tracker, leases).await;
+                    let leases = leases.get_or_insert_with(|| initial_leases(&tracker));
+                    leader_round(&tracker, leases).await;
                 }
-                Some(leader) => tell(&tracker, &leader).await,
-                None => leader_reachability::look(&tracker, None).await,
+                Some(leader) => report_to_leader(&tracker, &leader).await,
+                None => leader_reachability::probe_for_leader(&tracker, None).await,
             }
         };
         // An interrupted round writes either nothing or what the next round would write anyway.
@@ -78,27 +78,27 @@ pub(crate) async fn run(
 }
 
 /// Creates the lease state for a server that has just become leader.
-fn begin(tracker: &LivenessTracker) -> Leases {
-    let now = Time { tick: tracker.agents.now(), wall: clock::now() };
+fn initial_leases(tracker: &LivenessTracker) -> Leases {
+    let now = Moment { tick: tracker.agents.now(), wall: clock::now() };
     // With a wrong clock, the recorded times could make nodes look long gone.
-    if tracker.clock_skew.is_right() {
-        Leases::after(now, &tracker.node.state())
+    if tracker.clock_skew.is_verified() {
+        Leases::from_state(now, &tracker.node.state())
     } else {
         Leases::new(now.tick)
     }
 }
 
-async fn lead(tracker: &LivenessTracker, leases: &mut Leases) {
+async fn leader_round(tracker: &LivenessTracker, leases: &mut Leases) {
     let (state, rules) = (tracker.node.state(), tracker.rules);
     if state.mesh.is_none() {
         return;
     }
-    leases.heard = tracker.agents.heard_at();
-    let now = Time { tick: tracker.agents.now(), wall: clock::now() };
-    tracker.agents.lapse(now.tick, rules.ttl);
-    tracker.balance.spread_out(tracker, &tracker.balance.spread(tracker, now.tick));
-    reaper::forget(tracker, leases, now).await;
-    let Some(set) = step(rules, now, leases, &state) else { return };
+    leases.heard = tracker.agents.last_heartbeats();
+    let now = Moment { tick: tracker.agents.now(), wall: clock::now() };
+    tracker.agents.expire_remote(now.tick, rules.ttl);
+    tracker.balance.rebalance(tracker, &tracker.balance.agent_counts(tracker, now.tick));
+    reaper::reap_nodes(tracker, leases, now).await;
+    let Some(set) = liveness_changes(rules, now, leases, &state) else { return };
     for (node, liveness) in &set.nodes {
         tracing::info!(%node, ?liveness, "the lease of a node changed");
     }
@@ -123,17 +123,17 @@ fn prune(tracker: &LivenessTracker) {
 
 /// Reports changed agents to the leader. An empty report is sent too, because it shows that this
 /// server can take over agents.
-async fn tell(tracker: &LivenessTracker, leader: &ServerName) {
+async fn report_to_leader(tracker: &LivenessTracker, leader: &ServerName) {
     loop {
         let agents = tracker.agents.take_changes(SEEN_BATCH);
         let last = agents.len() < SEEN_BATCH;
         if let Err(why) = send(tracker, leader, agents).await {
             tracing::debug!(why, %leader, "the leader did not take the heartbeats");
-            tracker.agents.tell_again();
-            return leader_reachability::look(tracker, Some(leader)).await;
+            tracker.agents.mark_all_changed();
+            return leader_reachability::probe_for_leader(tracker, Some(leader)).await;
         }
         if last {
-            return tracker.balance.reach.heard(tracker.agents.now());
+            return tracker.balance.reach.record_contact(tracker.agents.now());
         }
     }
 }
@@ -141,10 +141,10 @@ async fn tell(tracker: &LivenessTracker, leader: &ServerName) {
 async fn send(
     tracker: &LivenessTracker, leader: &ServerName, agents: Vec<AgentReport>,
 ) -> Result<(), String> {
-    for body in bodies(agents)? {
+    for body in heartbeat_bodies(agents)? {
         let sent = tracker.node.call(leader, HEARTBEATS, body, SEEN_CALL_MAX).await;
-        let spread: Spread = read(&sent.map_err(|error| error.to_string())?)?;
-        tracker.balance.spread_out(tracker, &spread);
+        let spread: AgentCounts = decode_rpc(&sent.map_err(|error| error.to_string())?)?;
+        tracker.balance.rebalance(tracker, &spread);
     }
     Ok(())
 }

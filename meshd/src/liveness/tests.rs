@@ -14,8 +14,8 @@ use mesh_core::stream::{AgentHello1, Heartbeat1};
 use mesh_core::time::UnixMillis;
 
 use super::agents::STREAMS_PER_NODE_MAX;
-use super::leases::{GUARD_NODES_MIN, GUARD_PERCENT, Leases, SUSPECT_MS, Time, step};
-use super::rpc::{CALL_BYTES_MAX, Heartbeats, bodies};
+use super::leases::{GUARD_NODES_MIN, GUARD_PERCENT, Leases, SUSPECT_MS, Moment, liveness_changes};
+use super::rpc::{CALL_BYTES_MAX, Heartbeats, heartbeat_bodies};
 use super::{Agents, Rules, Tick};
 
 const RULES: Rules = Rules { heartbeat: 3_000, ttl: 10_000 };
@@ -59,7 +59,7 @@ fn apply(state: &mut MeshState, set: &SetLiveness1) {
 
 fn at(now: u64, leases: &Leases, state: &MeshState) -> SetLiveness1 {
     let none = SetLiveness1 { nodes: BTreeMap::new(), seen: BTreeMap::new() };
-    step(RULES, Time { tick: Tick(now), wall: UnixMillis(WALL + now) }, leases, state)
+    liveness_changes(RULES, Moment { tick: Tick(now), wall: UnixMillis(WALL + now) }, leases, state)
         .unwrap_or(none)
 }
 
@@ -166,19 +166,19 @@ fn newest_stream_is_authoritative() {
         applied: Revision::ZERO,
         subscriptions: Vec::new(),
     };
-    let old = agents.opened(&hello(1)).unwrap();
-    let new = agents.opened(&hello(2)).unwrap();
-    agents.closed(&name(0), old);
+    let old = agents.register_stream(&hello(1)).unwrap();
+    let new = agents.register_stream(&hello(2)).unwrap();
+    agents.unregister_stream(&name(0), old);
     let report = Heartbeat1 { applied: Revision::new(1, 9), ..Heartbeat1::default() };
-    agents.heard(&name(0), old, report.clone());
+    agents.record_heartbeat(&name(0), old, report.clone());
     let status = agents.page(None, 9).pop().unwrap();
     assert!(status.connected && status.generation == 2, "the old stream speaks no more");
     assert_eq!(status.report.applied, Revision::ZERO);
-    agents.heard(&name(0), new, report);
+    agents.record_heartbeat(&name(0), new, report);
     let told = agents.take_changes(9);
     assert_eq!(told.len(), 1);
     assert!(agents.take_changes(9).is_empty());
-    agents.tell_again();
+    agents.mark_all_changed();
     assert_eq!(agents.take_changes(9).len(), 1);
     // The leader merges the report. An older report from another server changes nothing.
     let leader = Agents::new("ctl-2".parse().unwrap());
@@ -207,44 +207,44 @@ fn hello(generation: u64) -> AgentHello1 {
 fn local_stream_counts_despite_remote_reports() {
     // The agent's old process keeps heartbeating to ctl-2, and its new process is connected here.
     let other = Agents::new("ctl-2".parse().unwrap());
-    let old = other.opened(&hello(1)).unwrap();
+    let old = other.register_stream(&hello(1)).unwrap();
     let agents = Agents::new("ctl-1".parse().unwrap());
-    let new = agents.opened(&hello(2)).unwrap();
-    other.heard(&name(0), old, Heartbeat1::default());
+    let new = agents.register_stream(&hello(2)).unwrap();
+    other.record_heartbeat(&name(0), old, Heartbeat1::default());
     let told = other.take_changes(9);
     agents.merge(told);
     let report = Heartbeat1 { applied: Revision::new(1, 7), ..Heartbeat1::default() };
-    agents.heard(&name(0), new, report);
+    agents.record_heartbeat(&name(0), new, report);
     let status = agents.page(None, 9).pop().unwrap();
     assert_eq!((status.generation, status.version.as_str()), (2, "2"));
     assert_eq!(status.report.applied, Revision::new(1, 7), "its stream has lost its voice");
     // The reverse case: the new process is on ctl-2, and the old one here renews the lease.
-    let newer = other.opened(&hello(3)).unwrap();
-    other.heard(&name(0), newer, Heartbeat1::default());
+    let newer = other.register_stream(&hello(3)).unwrap();
+    other.record_heartbeat(&name(0), newer, Heartbeat1::default());
     agents.merge(other.take_changes(9));
-    agents.heard(&name(0), new, Heartbeat1::default());
+    agents.record_heartbeat(&name(0), new, Heartbeat1::default());
     assert_eq!(agents.page(None, 9)[0].generation, 3);
     // When the remote process is gone, the local one is authoritative again, and closing it
     // disconnects the node.
-    other.closed(&name(0), newer);
-    other.closed(&name(0), old);
+    other.unregister_stream(&name(0), newer);
+    other.unregister_stream(&name(0), old);
     agents.merge(other.take_changes(9));
     assert!(!agents.page(None, 9)[0].connected);
-    agents.heard(&name(0), new, Heartbeat1::default());
+    agents.record_heartbeat(&name(0), new, Heartbeat1::default());
     let status = agents.page(None, 9).pop().unwrap();
     assert!(status.connected && status.generation == 2, "{status:?}");
-    agents.closed(&name(0), new);
+    agents.unregister_stream(&name(0), new);
     assert!(!agents.page(None, 9)[0].connected);
 }
 
 #[test]
 fn closing_old_process_stream_keeps_new_one() {
     let agents = Agents::new("ctl-1".parse().unwrap());
-    let new = agents.opened(&hello(2)).unwrap();
-    let old = agents.opened(&hello(1)).unwrap();
-    agents.closed(&name(0), old);
+    let new = agents.register_stream(&hello(2)).unwrap();
+    let old = agents.register_stream(&hello(1)).unwrap();
+    agents.unregister_stream(&name(0), old);
     let report = Heartbeat1 { applied: Revision::new(1, 7), ..Heartbeat1::default() };
-    agents.heard(&name(0), new, report);
+    agents.record_heartbeat(&name(0), new, report);
     let status = agents.page(None, 9).pop().unwrap();
     assert!(status.connected && status.generation == 2);
     assert_eq!(status.report.applied, Revision::new(1, 7));
@@ -254,25 +254,25 @@ fn closing_old_process_stream_keeps_new_one() {
 fn agent_of_dead_server_becomes_disconnected() {
     let (leader, other) =
         (Agents::new("ctl-1".parse().unwrap()), Agents::new("ctl-2".parse().unwrap()));
-    other.opened(&hello(1)).unwrap();
+    other.register_stream(&hello(1)).unwrap();
     leader.merge(other.take_changes(9));
     let is_connected_after = |ms: u64| {
-        leader.lapse(Tick(leader.now().0 + ms), 60_000);
+        leader.expire_remote(Tick(leader.now().0 + ms), 60_000);
         leader.page(None, 9)[0].connected
     };
     assert!(is_connected_after(0));
     assert!(!is_connected_after(60_000));
-    leader.opened(&hello(1)).unwrap();
+    leader.register_stream(&hello(1)).unwrap();
     assert!(is_connected_after(60_000), "a stream that is open here ends by itself");
 }
 
 #[test]
 fn streams_of_one_node_are_bounded() {
     let agents = Agents::new("ctl-1".parse().unwrap());
-    let open: Vec<_> = (0..9).map(|n| agents.opened(&hello(n))).collect();
+    let open: Vec<_> = (0..9).map(|n| agents.register_stream(&hello(n))).collect();
     assert_eq!(open.iter().filter(|stream| stream.is_ok()).count(), STREAMS_PER_NODE_MAX);
-    agents.closed(&name(0), *open[0].as_ref().unwrap());
-    assert!(agents.opened(&hello(9)).is_ok());
+    agents.unregister_stream(&name(0), *open[0].as_ref().unwrap());
+    assert!(agents.register_stream(&hello(9)).is_ok());
 }
 
 #[test]
@@ -281,18 +281,18 @@ fn large_report_does_not_block_other_agents() {
     let leaf = |index: usize, bytes: usize| (format!("{index:0>bytes$}"), UnixMillis(1));
     for index in 0..40 {
         let hello = AgentHello1 { node: name(index), ..hello(1) };
-        let stream = agents.opened(&hello).unwrap();
+        let stream = agents.register_stream(&hello).unwrap();
         let mut report = Heartbeat1 {
             leaves: (0..1_000).map(|leaf_| leaf(leaf_, 500)).collect(),
             ..Heartbeat1::default()
         };
         report.leaves.insert("x".repeat(4 << 20), UnixMillis(1));
-        agents.heard(&name(index), stream, report);
+        agents.record_heartbeat(&name(index), stream, report);
     }
     let told = agents.take_changes(500);
     assert_eq!(told.len(), 40);
     assert!(told.iter().all(|report| report.status.report.leaves.len() == 1_000));
-    let bodies = bodies(told).unwrap();
+    let bodies = heartbeat_bodies(told).unwrap();
     assert!(bodies.len() > 1 && bodies.iter().all(|body| body.len() <= CALL_BYTES_MAX));
     let leader = Agents::new("ctl-2".parse().unwrap());
     for body in bodies {
@@ -314,7 +314,7 @@ fn future_enrollment_time_does_not_keep_node_alive() {
 
 /// The longest term of a leader during churn, which is shorter than a lease plus the reconnect
 /// time.
-const REIGN: u64 = 12_000;
+const LEADER_TERM_MAX_MS: u64 = 12_000;
 /// How far each server's clock is ahead of the previous one. In total this is the most that a mesh
 /// tolerates.
 const AHEAD: u64 = 15_000;
@@ -323,7 +323,7 @@ const MISSED: u64 = 120_000;
 
 /// Simulates the invariant that a node that heartbeats is never marked dead, and one that does not
 /// is detected, however often the leader changes.
-struct World {
+struct Simulation {
     rng: u64,
     now: u64,
     state: MeshState,
@@ -341,7 +341,7 @@ struct World {
     names: Vec<NodeName>,
 }
 
-impl World {
+impl Simulation {
     fn new(seed: u64, count: usize) -> Self {
         Self {
             rng: seed,
@@ -366,9 +366,9 @@ impl World {
         (z ^ (z >> 31)) % below
     }
 
-    fn time(&self) -> Time {
+    fn time(&self) -> Moment {
         let wall = UnixMillis(WALL + self.now + self.leader as u64 * AHEAD);
-        Time { tick: Tick(self.now), wall }
+        Moment { tick: Tick(self.now), wall }
     }
 
     /// The leader dies. Its agents reconnect elsewhere, and another server becomes leader.
@@ -378,7 +378,7 @@ impl World {
             self.next[index] = self.now + away;
         }
         self.leader = (self.leader + 1 + self.draw(2) as usize) % 3;
-        self.leases = Leases::after(self.time(), &self.state);
+        self.leases = Leases::from_state(self.time(), &self.state);
     }
 
     fn second(&mut self, churn: bool) {
@@ -390,7 +390,7 @@ impl World {
             }
         }
         let led = self.now - self.leases.since.0;
-        if churn && (self.draw(8) == 0 || led >= REIGN) {
+        if churn && (self.draw(8) == 0 || led >= LEADER_TERM_MAX_MS) {
             self.elect();
             return;
         }
@@ -403,7 +403,7 @@ impl World {
         let heard = (0..self.next.len()).filter(|index| knows(*index));
         let of_each = heard.filter_map(|at| Some((self.names[at].clone(), self.heard[at]?)));
         self.leases.heard = of_each.collect();
-        let Some(set) = step(RULES, self.time(), &self.leases, &self.state) else { return };
+        let Some(set) = liveness_changes(RULES, self.time(), &self.leases, &self.state) else { return };
         self.leases.committed(&set, Tick(self.now));
         apply(&mut self.state, &set);
     }
@@ -436,7 +436,7 @@ impl World {
 fn leader_churn_causes_no_flapping_or_lingering() {
     for seed in 0..300 {
         let count = 4 + (seed as usize % 30);
-        let mut world = World::new(seed, count);
+        let mut world = Simulation::new(seed, count);
         for step in 0..600 {
             // Keep at least one node alive, because a node only counts as missed relative to
             // others.

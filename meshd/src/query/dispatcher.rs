@@ -7,83 +7,83 @@ use std::time::Duration;
 
 use mesh_core::limits::{ANSWER_BYTES_MAX, ANSWER_PIECE_BYTES_MAX, QUESTIONS_PER_NODE_MAX};
 use mesh_core::name::NodeName;
-use mesh_core::query::{Ask1, Part, Question, Told1, Unask1};
+use mesh_core::query::{QueryV1, ResponsePart, AgentQuery, QueryResponseV1, CancelQueryV1};
 use mesh_core::stream::ToAgent;
 use mesh_core::trust::Principal;
 use tokio::sync::mpsc;
 
-use super::NoAnswer;
+use super::QueryError;
 
 /// The maximum number of queries queued for one agent.
-const LINE_MAX: usize = 32;
+const QUERY_QUEUE_MAX: usize = 32;
 /// The number of response parts buffered for the caller, which is enough for the largest response.
 const PARTS_MAX: usize = ANSWER_BYTES_MAX / ANSWER_PIECE_BYTES_MAX + 2;
 /// The maximum number of pending queries per principal, and in total.
-const TURNS_EACH_MAX: usize = 8;
-const TURNS_MAX: usize = 32;
+const QUERIES_EACH_MAX: usize = 8;
+const QUERIES_MAX: usize = 32;
 
 /// The agent streams and pending queries of this server. State kind: *ephemeral*.
 #[derive(Debug, Default)]
-pub(crate) struct Desk(Mutex<Table>);
+pub(crate) struct QueryDispatcher(Mutex<DispatcherState>);
 
 #[derive(Debug, Default)]
-struct Table {
+struct DispatcherState {
     /// The last ID assigned to a stream or a query.
     last: u64,
-    lines: BTreeMap<Key, mpsc::Sender<ToAgent>>,
-    asked: BTreeMap<u64, Asked>,
+    lines: BTreeMap<StreamKey, mpsc::Sender<ToAgent>>,
+    asked: BTreeMap<u64, PendingQuery>,
     /// The number of pending queries per principal.
     turns: BTreeMap<String, usize>,
 }
 
 /// Identifies a stream by its node, the generation of the agent process, and its ID.
-type Key = (NodeName, u64, u64);
+type StreamKey = (NodeName, u64, u64);
 
 #[derive(Debug)]
-struct Asked {
-    line: Key,
-    to: mpsc::Sender<Part>,
+struct PendingQuery {
+    line: StreamKey,
+    to: mpsc::Sender<ResponsePart>,
     /// The number of tapped calls dropped because the caller was not reading.
     left_out: u64,
 }
 
 /// The query channel of one agent stream. When it is dropped, its pending queries fail.
 #[derive(Debug)]
-pub(crate) struct Line {
-    desk: Arc<Desk>,
-    key: Key,
+pub(crate) struct QueryChannel {
+    desk: Arc<QueryDispatcher>,
+    key: StreamKey,
     questions: mpsc::Receiver<ToAgent>,
 }
 
 /// The response parts from an agent. Dropping it cancels the query at the agent.
 #[derive(Debug)]
-pub(crate) struct Answer {
-    parts: mpsc::Receiver<Part>,
+pub(crate) struct AgentResponse {
+    parts: mpsc::Receiver<ResponsePart>,
     /// Set if the query was sent from this server.
-    _wait: Option<Wait>,
+    _wait: Option<CancelOnDrop>,
 }
 
 #[derive(Debug)]
-struct Wait {
-    desk: Arc<Desk>,
+struct CancelOnDrop {
+    desk: Arc<QueryDispatcher>,
     id: u64,
 }
 
 /// A permit for one pending query, released on drop.
 #[derive(Debug)]
-pub(crate) struct Turn {
-    desk: Arc<Desk>,
+pub(crate) struct QueryPermit {
+    desk: Arc<QueryDispatcher>,
     by: String,
 }
 
-impl Desk {
+impl QueryDispatcher {
     /// Registers a stream that an agent has opened.
-    pub(crate) fn open(self: &Arc<Self>, node: &NodeName, generation: u64) -> Line {
-        let (to, questions) = mpsc::channel(LINE_MAX);
+    pub(crate) fn open(self: &Arc<Self>, node: &NodeName, generation: u64) -> QueryChannel {
+        let (to, questions) = mpsc::channel(QUERY_QUEUE_MAX);
         let mut table = self.lock();
-        let key = (node.clone(), generation, table.next());
+        let key = (node.clone(), generation, table.next_id());
         table.lines.insert(key.clone(), to);
-        Line { desk: Arc::clone(self), key, questions }
+        QueryChannel { desk: Arc::clone(self), key, questions }
     }
 
     /// Sends a query to the newest process of a node's agent. Returns `None` if the agent has no
@@ -91,9 +91,9 @@ impl Desk {
     ///
     /// # Errors
     /// `QueryError::Crowded` if the agent has too many pending queries or reads too slowly.
-    pub(super) fn ask(
-        self: &Arc<Self>, node: &NodeName, question: &Question, time: Duration,
-    ) -> Result<Option<Answer>, NoAnswer> {
+    pub(super) fn send_query(
+        self: &Arc<Self>, node: &NodeName, question: &AgentQuery, time: Duration,
+    ) -> Result<Option<AgentResponse>, QueryError> {
         let mut table = self.lock();
         let all = (node.clone(), 0, 0)..=(node.clone(), u64::MAX, u64::MAX);
         let newest = table.lines.range(all).next_back();
@@ -103,39 +103,39 @@ impl Desk {
         let asked = table.asked.values().filter(|asked| asked.line.0 == *node).count();
         if asked >= QUESTIONS_PER_NODE_MAX {
             let text = format!("{asked} questions to the agent of {node} wait: try again later");
-            return Err(NoAnswer::Crowded(text));
+            return Err(QueryError::Crowded(text));
         }
-        let id = table.next();
+        let id = table.next_id();
         let time_ms = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-        let ask = ToAgent::Ask(Ask1 { id, question: question.clone(), time_ms });
+        let ask = ToAgent::Ask(QueryV1 { id, question: question.clone(), time_ms });
         agent.try_send(ask).map_err(|_| {
-            NoAnswer::Crowded(format!("the agent of {node} reads too slowly: try again later"))
+            QueryError::Crowded(format!("the agent of {node} reads too slowly: try again later"))
         })?;
         let (to, parts) = mpsc::channel(PARTS_MAX);
-        table.asked.insert(id, Asked { line, to, left_out: 0 });
-        Ok(Some(Answer { parts, _wait: Some(Wait { desk: Arc::clone(self), id }) }))
+        table.asked.insert(id, PendingQuery { line, to, left_out: 0 });
+        Ok(Some(AgentResponse { parts, _wait: Some(CancelOnDrop { desk: Arc::clone(self), id }) }))
     }
 
     /// Delivers a response part from the agent of `node`. This never waits for the caller, because
     /// the agent's stream also carries other messages.
-    pub(crate) fn told(&self, node: &NodeName, told: Told1) {
+    pub(crate) fn deliver_part(&self, node: &NodeName, told: QueryResponseV1) {
         let mut table = self.lock();
         // Ignore queries that were cancelled or that were sent to another agent.
         let asked = table.asked.get_mut(&told.id).filter(|asked| asked.line.0 == *node);
         let Some(asked) = asked else { return };
         let mut part = match told.part {
-            part if !part.is_sound() => Part::Failed("it said too much at once".to_owned()),
+            part if !part.is_sound() => ResponsePart::Failed("it said too much at once".to_owned()),
             // Strip control characters, because the text is printed on an operator's terminal.
-            Part::Failed(why) => Part::Failed(why.replace(char::is_control, " ")),
+            ResponsePart::Failed(why) => ResponsePart::Failed(why.replace(char::is_control, " ")),
             part => part,
         };
-        if let Part::Calls(calls) = &mut part {
+        if let ResponsePart::Calls(calls) = &mut part {
             calls.left_out += asked.left_out;
         }
         let is_last = part.is_last();
         match asked.to.try_send(part) {
             Ok(()) => asked.left_out = 0,
-            Err(mpsc::error::TrySendError::Full(Part::Calls(calls))) => {
+            Err(mpsc::error::TrySendError::Full(ResponsePart::Calls(calls))) => {
                 asked.left_out = calls.left_out + calls.calls.len() as u64;
                 return;
             }
@@ -152,32 +152,32 @@ impl Desk {
     /// # Errors
     /// `QueryError::Crowded` if that principal, or all principals together, have too many pending
     /// queries.
-    pub(crate) fn turn(self: &Arc<Self>, by: &Principal) -> Result<Turn, NoAnswer> {
+    pub(crate) fn acquire_permit(self: &Arc<Self>, by: &Principal) -> Result<QueryPermit, QueryError> {
         let by = by.to_string();
         let mut table = self.lock();
         let all: usize = table.turns.values().sum();
         let own = table.turns.get(&by).copied().unwrap_or(0);
-        if own >= TURNS_EACH_MAX || all >= TURNS_MAX {
+        if own >= QUERIES_EACH_MAX || all >= QUERIES_MAX {
             let text = format!("{own} questions of {by} wait, and {all} in all: try again later");
-            return Err(NoAnswer::Crowded(text));
+            return Err(QueryError::Crowded(text));
         }
         table.turns.insert(by.clone(), own + 1);
-        Ok(Turn { desk: Arc::clone(self), by })
+        Ok(QueryPermit { desk: Arc::clone(self), by })
     }
 
-    fn lock(&self) -> MutexGuard<'_, Table> {
+    fn lock(&self) -> MutexGuard<'_, DispatcherState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Table {
-    fn next(&mut self) -> u64 {
+impl DispatcherState {
+    fn next_id(&mut self) -> u64 {
         self.last += 1;
         self.last
     }
 }
 
-impl Line {
+impl QueryChannel {
     /// Returns the next query to send to the agent. Cancel safe.
     pub(crate) async fn next(&mut self) -> ToAgent {
         match self.questions.recv().await {
@@ -189,7 +189,7 @@ impl Line {
     }
 }
 
-impl Drop for Line {
+impl Drop for QueryChannel {
     fn drop(&mut self) {
         let mut table = self.desk.lock();
         table.lines.remove(&self.key);
@@ -197,36 +197,36 @@ impl Drop for Line {
     }
 }
 
-impl Answer {
+impl AgentResponse {
     /// Creates a response whose parts come from another server.
-    pub(super) fn of(parts: mpsc::Receiver<Part>) -> Self {
+    pub(super) fn from_parts(parts: mpsc::Receiver<ResponsePart>) -> Self {
         Self { parts, _wait: None }
     }
 
     /// Returns the next part. Cancel safe.
-    pub(crate) async fn next(&mut self) -> Part {
-        let broken = || Part::Failed("its stream ended".to_owned());
+    pub(crate) async fn next(&mut self) -> ResponsePart {
+        let broken = || ResponsePart::Failed("its stream ended".to_owned());
         self.parts.recv().await.unwrap_or_else(broken)
     }
 
     /// Returns the next part if it has already arrived.
-    pub(super) fn at_hand(&mut self) -> Option<Part> {
+    pub(super) fn try_next(&mut self) -> Option<ResponsePart> {
         self.parts.try_recv().ok()
     }
 }
 
-impl Drop for Wait {
+impl Drop for CancelOnDrop {
     fn drop(&mut self) {
         let mut table = self.desk.lock();
         let Some(asked) = table.asked.remove(&self.id) else { return };
         if let Some(agent) = table.lines.get(&asked.line) {
             // If the queue is full, the query ends by its own timeout.
-            let _ = agent.try_send(ToAgent::Unask(Unask1 { id: self.id }));
+            let _ = agent.try_send(ToAgent::Unask(CancelQueryV1 { id: self.id }));
         }
     }
 }
 
-impl Drop for Turn {
+impl Drop for QueryPermit {
     fn drop(&mut self) {
         let mut table = self.desk.lock();
         match table.turns.get_mut(&self.by) {

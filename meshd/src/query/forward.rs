@@ -11,14 +11,14 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use mesh_core::name::{NodeName, ServerName};
-use mesh_core::query::{Part, Question};
+use mesh_core::query::{ResponsePart, AgentQuery};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
-use super::{Answer, NoAnswer, QueryRouter};
-use crate::rpc_codec::{read, write};
+use super::{AgentResponse, QueryError, QueryRouter};
+use crate::rpc_codec::{decode_rpc, write};
 
 /// The timeout of one RPC to the server that holds a stream. It is longer than that server's wait
 /// for a part.
@@ -29,7 +29,7 @@ const MORE_PARTS: usize = 8;
 /// The number of fetched parts buffered for the caller.
 const PARTS_AHEAD: usize = 8;
 /// A response that another server has stopped fetching is dropped after this long.
-const REST_MAX: Duration = Duration::from_secs(10);
+const FETCH_IDLE_MAX: Duration = Duration::from_secs(10);
 
 /// The RPC that queries a node's agent, if its stream is on the called server.
 const ASK: &str = "ask";
@@ -42,36 +42,36 @@ const DONE: &str = "ask_done";
 /// stream is elsewhere, or the reason why the agent was not queried.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Asked {
+struct ForwardedQuery {
     node: NodeName,
-    question: Question,
+    question: AgentQuery,
     time_ms: u64,
 }
 
 /// The responses that are kept for other servers to fetch. State kind: *ephemeral*.
 #[derive(Debug, Default)]
-pub(crate) struct Held(Mutex<Table>);
+pub(crate) struct ForwardedResponses(Mutex<ForwardedTable>);
 
 #[derive(Debug, Default)]
-struct Table {
+struct ForwardedTable {
     last: u64,
-    answers: BTreeMap<u64, mpsc::Sender<oneshot::Sender<Vec<Part>>>>,
+    answers: BTreeMap<u64, mpsc::Sender<oneshot::Sender<Vec<ResponsePart>>>>,
 }
 
 /// Handles the RPC `name` from another server. Returns `None` if it is not a query RPC.
 ///
 /// # Errors
 /// Only if `body` is malformed, because an error closes the connection between the servers.
-pub(crate) async fn answer(
+pub(crate) async fn handle_query_rpc(
     router: &Arc<QueryRouter>, name: &str, body: &[u8],
 ) -> Option<Result<Bytes, String>> {
     match name {
-        ASK => Some(read(body).and_then(|asked| write(&begin(router, asked)))),
-        MORE => match read(body) {
-            Ok(id) => Some(write(&more(router, id).await)),
+        ASK => Some(decode_rpc(body).and_then(|asked| write(&start_forwarded(router, asked)))),
+        MORE => match decode_rpc(body) {
+            Ok(id) => Some(write(&fetch_more(router, id).await)),
             Err(why) => Some(Err(why)),
         },
-        DONE => Some(read(body).and_then(|id: u64| {
+        DONE => Some(decode_rpc(body).and_then(|id: u64| {
             router.forwarded.lock().answers.remove(&id);
             write(&())
         })),
@@ -79,16 +79,16 @@ pub(crate) async fn answer(
     }
 }
 
-fn begin(router: &Arc<QueryRouter>, asked: Asked) -> Result<Option<u64>, String> {
-    let Asked { node, question, time_ms } = asked;
-    let answer = router.dispatcher.ask(&node, &question, Duration::from_millis(time_ms));
+fn start_forwarded(router: &Arc<QueryRouter>, asked: ForwardedQuery) -> Result<Option<u64>, String> {
+    let ForwardedQuery { node, question, time_ms } = asked;
+    let answer = router.dispatcher.send_query(&node, &question, Duration::from_millis(time_ms));
     let answer = answer.map_err(|why| why.to_string())?;
-    Ok(answer.map(|answer| keep(router, answer)))
+    Ok(answer.map(|answer| hold_response(router, answer)))
 }
 
 /// Keeps `answer` until it has been fetched completely or is not polled for a while.
-fn keep(router: &Arc<QueryRouter>, mut answer: Answer) -> u64 {
-    let (to, mut asks) = mpsc::channel::<oneshot::Sender<Vec<Part>>>(1);
+fn hold_response(router: &Arc<QueryRouter>, mut answer: AgentResponse) -> u64 {
+    let (to, mut asks) = mpsc::channel::<oneshot::Sender<Vec<ResponsePart>>>(1);
     let id = {
         let mut held = router.forwarded.lock();
         held.last += 1;
@@ -99,9 +99,9 @@ fn keep(router: &Arc<QueryRouter>, mut answer: Answer) -> u64 {
     let of_task = Arc::clone(router);
     router.tasks.spawn(async move {
         let hand_out = async {
-            while let Ok(Some(to)) = timeout(REST_MAX, asks.recv()).await {
-                let parts = some(&mut answer).await;
-                let is_over = parts.last().is_some_and(Part::is_last);
+            while let Ok(Some(to)) = timeout(FETCH_IDLE_MAX, asks.recv()).await {
+                let parts = next_parts(&mut answer).await;
+                let is_over = parts.last().is_some_and(ResponsePart::is_last);
                 if to.send(parts).is_err() || is_over {
                     return;
                 }
@@ -116,20 +116,20 @@ fn keep(router: &Arc<QueryRouter>, mut answer: Answer) -> u64 {
 
 /// Returns the parts that have arrived, or waits for the next one. Returns none if nothing arrives
 /// in time.
-async fn some(answer: &mut Answer) -> Vec<Part> {
+async fn next_parts(answer: &mut AgentResponse) -> Vec<ResponsePart> {
     let Ok(first) = timeout(MORE_WAIT, answer.next()).await else { return Vec::new() };
     let mut parts = vec![first];
     while parts.len() < MORE_PARTS
-        && !parts.last().is_some_and(Part::is_last)
-        && let Some(part) = answer.at_hand()
+        && !parts.last().is_some_and(ResponsePart::is_last)
+        && let Some(part) = answer.try_next()
     {
         parts.push(part);
     }
     parts
 }
 
-async fn more(router: &QueryRouter, id: u64) -> Vec<Part> {
-    let gone = || vec![Part::Failed("its stream ended".to_owned())];
+async fn fetch_more(router: &QueryRouter, id: u64) -> Vec<ResponsePart> {
+    let gone = || vec![ResponsePart::Failed("its stream ended".to_owned())];
     let Some(answer) = router.forwarded.lock().answers.get(&id).cloned() else { return gone() };
     let (to, parts) = oneshot::channel();
     match answer.send(to).await {
@@ -143,12 +143,12 @@ async fn more(router: &QueryRouter, id: u64) -> Vec<Part> {
 ///
 /// # Errors
 /// `QueryError::Away` if none does, or `QueryError::Crowded`.
-pub(super) async fn ask(
-    router: &Arc<QueryRouter>, node: &NodeName, question: Question, time: Duration,
-) -> Result<Answer, NoAnswer> {
+pub(super) async fn forward_query(
+    router: &Arc<QueryRouter>, node: &NodeName, question: AgentQuery, time: Duration,
+) -> Result<AgentResponse, QueryError> {
     let time_ms = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-    let asked = Asked { node: node.clone(), question, time_ms };
-    let body = write(&asked).map_err(NoAnswer::Failed)?;
+    let asked = ForwardedQuery { node: node.clone(), question, time_ms };
+    let body = write(&asked).map_err(QueryError::Failed)?;
     let state = router.node.state();
     let others = state.servers.keys().filter(|name| **name != *router.node.name());
     let calls = others.map(async |name| (name, call(router, name, ASK, body.clone()).await));
@@ -158,18 +158,18 @@ pub(super) async fn ask(
         match found {
             Ok(Ok(Some(id))) => return Ok(fetch(router, name.clone(), id)),
             Ok(Ok(None)) => {}
-            Ok(Err(why)) => return Err(NoAnswer::Crowded(why)),
+            Ok(Err(why)) => return Err(QueryError::Crowded(why)),
             Err(why) => {
                 tracing::debug!(server = %name, why, "it does not say whose streams it has");
                 unheard.push(name.clone());
             }
         }
     }
-    Err(NoAnswer::Away(unheard))
+    Err(QueryError::Away(unheard))
 }
 
 /// Polls the response parts from the server that holds them, for as long as the caller is waiting.
-fn fetch(router: &Arc<QueryRouter>, holder: ServerName, id: u64) -> Answer {
+fn fetch(router: &Arc<QueryRouter>, holder: ServerName, id: u64) -> AgentResponse {
     let (to, parts) = mpsc::channel(PARTS_AHEAD);
     let of_task = Arc::clone(router);
     router.tasks.spawn(async move {
@@ -177,7 +177,7 @@ fn fetch(router: &Arc<QueryRouter>, holder: ServerName, id: u64) -> Answer {
         let Ok(body) = write(&id) else { return };
         // Cancellation may lose parts, but only when no caller is waiting for them.
         let is_over = tokio::select! {
-            is_over = pump(&router, &holder, &body, &to) => is_over,
+            is_over = relay_parts(&router, &holder, &body, &to) => is_over,
             () = to.closed() => false,
             () = router.stop.cancelled() => true,
         };
@@ -186,17 +186,17 @@ fn fetch(router: &Arc<QueryRouter>, holder: ServerName, id: u64) -> Answer {
             let _: Result<(), String> = call(&router, &holder, DONE, body).await;
         }
     });
-    Answer::of(parts)
+    AgentResponse::from_parts(parts)
 }
 
 /// Relays parts to `to`. Returns true if the response is complete, and false if the caller went
 /// away.
-async fn pump(
-    router: &QueryRouter, holder: &ServerName, body: &Bytes, to: &mpsc::Sender<Part>,
+async fn relay_parts(
+    router: &QueryRouter, holder: &ServerName, body: &Bytes, to: &mpsc::Sender<ResponsePart>,
 ) -> bool {
     loop {
         let parts = call(router, holder, MORE, body.clone()).await;
-        let failed = |why| vec![Part::Failed(format!("server {holder} is lost: {why}"))];
+        let failed = |why| vec![ResponsePart::Failed(format!("server {holder} is lost: {why}"))];
         for part in parts.unwrap_or_else(failed) {
             let is_last = part.is_last();
             if to.send(part).await.is_err() || is_last {
@@ -210,11 +210,11 @@ async fn call<T: DeserializeOwned>(
     router: &QueryRouter, to: &ServerName, name: &str, body: Bytes,
 ) -> Result<T, String> {
     let answer = router.node.call(to, name, body, CALL_MAX).await;
-    read(&answer.map_err(|error| error.to_string())?)
+    decode_rpc(&answer.map_err(|error| error.to_string())?)
 }
 
-impl Held {
-    fn lock(&self) -> MutexGuard<'_, Table> {
+impl ForwardedResponses {
+    fn lock(&self) -> MutexGuard<'_, ForwardedTable> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -5,13 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
-use mesh_core::api::SlowAnswer;
+use mesh_core::api::SlowResponse;
 use mesh_core::limits::SLOW_CALLS_MAX;
 use mesh_core::name::NodeName;
-use mesh_core::query::{Question, SlowCall, SlowFilter, slowest};
+use mesh_core::query::{AgentQuery, SlowCall, SlowFilter, slowest};
 use tokio::time::timeout;
 
-use super::{QueryRouter, document};
+use super::{QueryRouter, fetch_document};
 
 /// The maximum size of one host's slow requests. 50 of them with all their strings are smaller.
 const SLOW_BYTES_MAX: usize = 256 << 10;
@@ -24,14 +24,14 @@ const ALL_MAX: Duration = Duration::from_secs(7);
 pub(crate) async fn slow(
     router: &Arc<QueryRouter>, nodes: Vec<NodeName>, filter: SlowFilter,
     shows: impl Fn(&SlowCall) -> bool,
-) -> SlowAnswer {
+) -> SlowResponse {
     let asked = nodes.len() as u64;
     let mut missing: BTreeSet<NodeName> = nodes.iter().cloned().collect();
     let mut calls = Vec::new();
     let each = |node: NodeName| {
-        let question = Question::Slow(filter.clone());
+        let question = AgentQuery::Slow(filter.clone());
         async move {
-            let answer = document(router, &node, question).await.ok();
+            let answer = fetch_document(router, &node, question).await.ok();
             let answer = answer.filter(|bytes| bytes.len() <= SLOW_BYTES_MAX);
             (node, answer.and_then(|bytes| serde_json::from_slice::<Vec<SlowCall>>(&bytes).ok()))
         }
@@ -47,5 +47,5 @@ pub(crate) async fn slow(
     };
     // On timeout, return what has arrived so far.
     let _ = timeout(ALL_MAX, gathering).await;
-    SlowAnswer { calls, asked, missing: missing.into_iter().collect() }
+    SlowResponse { calls, asked, missing: missing.into_iter().collect() }
 }

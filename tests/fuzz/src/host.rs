@@ -13,7 +13,7 @@ pub fn canonical(host: &str) -> Option<(String, Option<u16>)> {
         None => host.find(':').unwrap_or(host.len()),
     };
     let (name, port) = (&host[..end], &host[end..]);
-    let port = if port.is_empty() { None } else { Some(number(port.strip_prefix(':')?)?) };
+    let port = if port.is_empty() { None } else { Some(parse_port(port.strip_prefix(':')?)?) };
     if let Some(address) = name.strip_prefix('[') {
         let address: Ipv6Addr = address.strip_suffix(']')?.parse().ok()?;
         return Some((format!("[{address}]"), port));
@@ -30,7 +30,7 @@ pub fn canonical(host: &str) -> Option<(String, Option<u16>)> {
 }
 
 /// Parses a port from 1 to 65535, allowing leading zeros.
-fn number(digits: &str) -> Option<u16> {
+fn parse_port(digits: &str) -> Option<u16> {
     if digits.is_empty() || !digits.bytes().all(|b| b.is_ascii_digit()) {
         return None;
     }

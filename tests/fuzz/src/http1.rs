@@ -27,7 +27,7 @@ impl Request {
     }
 
     /// Returns whether the connection stays open after this request.
-    fn keeps(&self) -> bool {
+    fn keeps_alive(&self) -> bool {
         let values: Vec<&[u8]> = self.values("connection").collect();
         let says = |option: &str| {
             let mut tokens = values.iter().flat_map(|value| value.split(|b| *b == b','));
@@ -62,7 +62,7 @@ pub fn requests(mut bytes: &[u8]) -> (Vec<Request>, bool) {
         request.blank = blank;
         request.body = body;
         request.whole = end.is_some();
-        let goes_on = request.keeps();
+        let goes_on = request.keeps_alive();
         found.push(request);
         match end {
             Some(rest) if goes_on => bytes = rest,

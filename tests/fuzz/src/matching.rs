@@ -4,10 +4,10 @@ use mesh_core::policy::{PathMatch, Pattern, ValueMatch};
 use mesh_core::resource::CompiledRoute;
 
 use crate::pattern;
-use crate::request::Asked;
+use crate::request::FuzzRequest;
 
 /// Returns whether `route` matches a request from the service `web` in `dc1`.
-pub fn takes(route: &CompiledRoute, asked: &Asked<'_>) -> bool {
+pub fn route_matches(route: &CompiledRoute, asked: &FuzzRequest<'_>) -> bool {
     let wanted = &route.matches;
     let values = |wanted: &str| {
         let named = asked.headers.iter().filter(move |(name, _)| *name == wanted);
@@ -61,7 +61,7 @@ fn value(wanted: &ValueMatch, value: &[u8]) -> bool {
 }
 
 fn matches(wanted: &Pattern, text: &[u8]) -> bool {
-    let slow = || pattern::all(wanted.as_str(), text);
+    let slow = || pattern::is_full_match(wanted.as_str(), text);
     // The reference matcher is too slow for long strings.
     let read = if text.len() <= pattern::TEXT_MAX { slow() } else { None };
     read.unwrap_or_else(|| wanted.decides(text).expect("it was compiled"))

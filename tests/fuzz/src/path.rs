@@ -7,7 +7,7 @@ pub fn canonical(path: &str) -> Option<String> {
         return None;
     }
     let decoded = decode(path.as_bytes())?;
-    if std::str::from_utf8(&decoded).ok()?.chars().any(char::is_control) || is_twice(&decoded) {
+    if std::str::from_utf8(&decoded).ok()?.chars().any(char::is_control) || is_double_encoded(&decoded) {
         return None;
     }
     let mut kept: Vec<&[u8]> = Vec::new();
@@ -34,7 +34,7 @@ fn decode(mut path: &[u8]) -> Option<Vec<u8>> {
         match path {
             [] => return Some(out),
             [b'%', high, low, rest @ ..] => {
-                let byte = pair(*high, *low)?;
+                let byte = hex_pair(*high, *low)?;
                 if control(byte) || b"/\\;".contains(&byte) {
                     return None;
                 }
@@ -54,9 +54,9 @@ fn decode(mut path: &[u8]) -> Option<Vec<u8>> {
 }
 
 /// Returns whether `decoded` contains an escape that would be significant if it were decoded again.
-fn is_twice(decoded: &[u8]) -> bool {
+fn is_double_encoded(decoded: &[u8]) -> bool {
     decoded.windows(3).any(|three| {
-        let inner = if three[0] == b'%' { pair(three[1], three[2]) } else { None };
+        let inner = if three[0] == b'%' { hex_pair(three[1], three[2]) } else { None };
         inner.is_some_and(|byte| control(byte) || b"./\\;%".contains(&byte))
     })
 }
@@ -70,7 +70,7 @@ fn encode(segment: &[u8]) -> String {
     segment.iter().map(one).collect()
 }
 
-fn pair(high: u8, low: u8) -> Option<u8> {
+fn hex_pair(high: u8, low: u8) -> Option<u8> {
     let digit = |byte: u8| match byte {
         b'0'..=b'9' => Some(byte - b'0'),
         b'a'..=b'f' => Some(byte - b'a' + 10),

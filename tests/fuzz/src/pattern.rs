@@ -5,17 +5,17 @@ use regex_syntax::ParserBuilder;
 use regex_syntax::hir::{Class, Hir, HirKind, Look};
 
 /// A set of string positions, one bit each.
-type Places = u128;
+type PositionSet = u128;
 
 /// For each start position, the positions at which a subpattern can end.
-type Ends = Vec<Places>;
+type Ends = Vec<PositionSet>;
 
 /// The longest string that this matcher handles quickly.
 pub const TEXT_MAX: usize = 64;
 
 /// Returns whether the valid `pattern` matches all of `text`, or `None` if that needs Unicode
 /// tables.
-pub fn all(pattern: &str, text: &[u8]) -> Option<bool> {
+pub fn is_full_match(pattern: &str, text: &[u8]) -> Option<bool> {
     let mut parser = ParserBuilder::new().unicode(false).utf8(false).build();
     let tree = parser.parse(pattern).expect("it was compiled");
     if tree.properties().look_set().contains_word_unicode() {
@@ -35,21 +35,21 @@ fn ends(tree: &Hir, text: &[u8]) -> Ends {
         HirKind::Literal(literal) => {
             each(&|at| text[at..].starts_with(&literal.0).then_some(at + literal.0.len()))
         }
-        HirKind::Class(class) => each(&|at| Some(at + one(class, &text[at..])?)),
-        HirKind::Look(look) => each(&|at| holds(*look, text, at).then_some(at)),
+        HirKind::Class(class) => each(&|at| Some(at + match_class(class, &text[at..])?)),
+        HirKind::Look(look) => each(&|at| assertion_holds(*look, text, at).then_some(at)),
         HirKind::Capture(capture) => ends(&capture.sub, text),
         HirKind::Concat(parts) => {
-            parts.iter().fold(each(&Some), |first, part| then(&first, &ends(part, text)))
+            parts.iter().fold(each(&Some), |first, part| concatenate(&first, &ends(part, text)))
         }
         HirKind::Alternation(parts) => parts.iter().fold(each(&|_| None), |all, part| {
             all.iter().zip(ends(part, text)).map(|(all, more)| all | more).collect()
         }),
         HirKind::Repetition(repeated) => {
             let sub = ends(&repeated.sub, text);
-            let mut all = (0..repeated.min).fold(each(&Some), |now, _| then(&now, &sub));
+            let mut all = (0..repeated.min).fold(each(&Some), |now, _| concatenate(&now, &sub));
             let mut times = repeated.min;
             while repeated.max.is_none_or(|max| times < max) {
-                let more = then(&all, &sub);
+                let more = concatenate(&all, &sub);
                 let grown: Ends = all.iter().zip(more).map(|(all, more)| all | more).collect();
                 if grown == all {
                     break;
@@ -62,8 +62,8 @@ fn ends(tree: &Hir, text: &[u8]) -> Ends {
 }
 
 /// Returns the end positions of two subpatterns in sequence.
-fn then(first: &Ends, second: &Ends) -> Ends {
-    let after = |places: &Places| {
+fn concatenate(first: &Ends, second: &Ends) -> Ends {
+    let after = |places: &PositionSet| {
         let at = (0..second.len()).filter(|at| places >> at & 1 == 1);
         at.fold(0, |all, at| all | second[at])
     };
@@ -71,7 +71,7 @@ fn then(first: &Ends, second: &Ends) -> Ends {
 }
 
 /// Returns the length of the first character of `text`, if it is in `class`.
-fn one(class: &Class, text: &[u8]) -> Option<usize> {
+fn match_class(class: &Class, text: &[u8]) -> Option<usize> {
     match class {
         Class::Bytes(class) => {
             let first = *text.first()?;
@@ -87,7 +87,7 @@ fn one(class: &Class, text: &[u8]) -> Option<usize> {
     }
 }
 
-fn holds(look: Look, text: &[u8], at: usize) -> bool {
+fn assertion_holds(look: Look, text: &[u8], at: usize) -> bool {
     let before = at.checked_sub(1).and_then(|at| text.get(at)).copied();
     let after = text.get(at).copied();
     let word = |byte: Option<u8>| byte.is_some_and(|b| b.is_ascii_alphanumeric() || b == b'_');

@@ -7,7 +7,7 @@ use mesh_core::route::RouteRequest;
 
 /// The request part of a fuzz input.
 #[derive(Debug)]
-pub struct Asked<'a> {
+pub struct FuzzRequest<'a> {
     pub method: &'a str,
     /// The path in canonical form.
     pub path: String,
@@ -15,7 +15,7 @@ pub struct Asked<'a> {
     pub headers: Vec<(&'a str, &'a [u8])>,
 }
 
-impl Asked<'_> {
+impl FuzzRequest<'_> {
     /// Returns the request as route matching sees it, sent by `caller`.
     pub fn request<'a>(&'a self, caller: &'a mesh_core::identity::SpiffeId) -> RouteRequest<'a> {
         let http = HttpRequest { method: self.method, path: &self.path, headers: &self.headers };
@@ -25,7 +25,7 @@ impl Asked<'_> {
 
 /// Splits `data` into a request and a policy. Returns `None` if it is malformed or the proxy would
 /// reject the path.
-pub fn read(data: &[u8]) -> Option<(Asked<'_>, &[u8])> {
+pub fn read(data: &[u8]) -> Option<(FuzzRequest<'_>, &[u8])> {
     let end = data.windows(2).position(|two| two == b"\n\n")?;
     let mut lines = data[..end].split(|b| *b == b'\n');
     let (method, target) = std::str::from_utf8(lines.next()?).ok()?.split_once(' ')?;
@@ -39,6 +39,6 @@ pub fn read(data: &[u8]) -> Option<(Asked<'_>, &[u8])> {
         Some((std::str::from_utf8(&line[..colon]).ok()?, line[colon + 1..].trim_ascii()))
     });
     let path = canonical(path).ok()?.into_owned();
-    let asked = Asked { method, path, query, headers: headers.collect::<Option<_>>()? };
+    let asked = FuzzRequest { method, path, query, headers: headers.collect::<Option<_>>()? };
     Some((asked, &data[end + 2..]))
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::StatusCode;
-use mesh_agent::edge::http1::{Config, Places};
+use mesh_agent::edge::http1::{Config, FutureCache};
 use mesh_agent::edge::{RecvBody, Reject, Service, Transport};
 use mesh_agent::fuzzing::{Admitted, Fuzzing};
 use mesh_agent::message::{Body, Part, Request, Response};
@@ -21,7 +21,7 @@ use tokio::runtime::Runtime;
 pub const WAITS: Config<'_> =
     Config { rest: Duration::from_secs(60), head: Duration::from_secs(60), places: &PLACES };
 
-static PLACES: Places = Places::new();
+static PLACES: FutureCache = FutureCache::new();
 
 /// Runs a server future to completion.
 pub fn run<T>(serving: impl Future<Output = T>) {
@@ -33,7 +33,7 @@ pub fn run<T>(serving: impl Future<Output = T>) {
 
 /// A request as the service received it.
 #[derive(Debug)]
-pub struct Seen {
+pub struct RecordedRequest {
     pub head: Request<()>,
     pub body: Vec<u8>,
     pub whole: bool,
@@ -43,12 +43,12 @@ pub struct Seen {
 /// A service that reads each request completely and records it.
 #[derive(Default)]
 pub struct App {
-    seen: Mutex<Vec<Seen>>,
+    seen: Mutex<Vec<RecordedRequest>>,
 }
 
 impl App {
     /// Returns the recorded requests.
-    pub fn seen(self) -> Vec<Seen> {
+    pub fn seen(self) -> Vec<RecordedRequest> {
         self.seen.into_inner().expect("no panic")
     }
 }
@@ -60,7 +60,7 @@ impl Service for App {
         let admitted = Fuzzing::admit(&request);
         let mut came = None;
         let head = request.map(|body| came = Some(body));
-        let mut seen = Seen { head, body: Vec::new(), whole: true, admitted };
+        let mut seen = RecordedRequest { head, body: Vec::new(), whole: true, admitted };
         let mut body = came.expect("a body");
         while let Some(part) = poll_fn(|cx| body.poll_part(cx)).await {
             match part {

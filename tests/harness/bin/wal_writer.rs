@@ -11,7 +11,7 @@
 use std::io::Write;
 use std::path::Path;
 
-use mesh_raft::wal::{Mark, Wal};
+use mesh_raft::wal::{LogPosition, Wal};
 use mesh_tests::wal::{body, options, term_of};
 
 fn main() {
@@ -26,18 +26,18 @@ fn main() {
             3 => {
                 term += 1;
                 wal.save_vote_blocking(body(0, term, 0)).expect("vote");
-                say(&format!("vote {term}"));
+                print_line(&format!("vote {term}"));
             }
             5 if step % 3 == 0 && next > 4 => {
                 let keep = next - 3;
-                say(&format!("truncate {keep}"));
+                print_line(&format!("truncate {keep}"));
                 wal.truncate_after(Some(keep)).expect("truncate");
                 next = keep + 1;
             }
             8 if step % 2 == 0 && next > 60 => {
                 let index = next - 50;
-                say(&format!("purge {index}"));
-                wal.purge(Mark { index, body: body(index, term, 0) }).expect("purge");
+                print_line(&format!("purge {index}"));
+                wal.purge(LogPosition { index, body: body(index, term, 0) }).expect("purge");
             }
             _ => {
                 let many = 1 + step % 5;
@@ -45,7 +45,7 @@ fn main() {
                 let entries = (next..next + many).map(|i| (i, body(i, term, size))).collect();
                 wal.append_blocking(entries).expect("append");
                 for index in next..next + many {
-                    say(&format!("entry {index} {term}"));
+                    print_line(&format!("entry {index} {term}"));
                 }
                 next += many;
             }
@@ -53,7 +53,7 @@ fn main() {
     }
 }
 
-fn say(line: &str) {
+fn print_line(line: &str) {
     let mut out = std::io::stdout().lock();
     writeln!(out, "{line}").and_then(|()| out.flush()).expect("standard output");
 }

@@ -20,7 +20,7 @@ const FULL: &str = "No space left";
 
 /// A fault in progress.
 #[derive(Debug)]
-pub(super) struct Broken {
+pub(super) struct ActiveFault {
     fault: Fault,
     servers: BTreeSet<String>,
     from: Duration,
@@ -29,7 +29,7 @@ pub(super) struct Broken {
 }
 
 /// Injects `fault`.
-pub(super) fn begin(world: &mut World, fault: Fault) -> Broken {
+pub(super) fn begin(world: &mut World, fault: Fault) -> ActiveFault {
     let (from, said_full) = (world.elapsed(), world.logged(SMALL_DISK, FULL));
     let wanted = fault.servers().iter();
     let mut servers: BTreeSet<String> = wanted.map(|one| name_of(world, *one)).collect();
@@ -70,12 +70,12 @@ pub(super) fn begin(world: &mut World, fault: Fault) -> Broken {
             world.backends[at].process = None;
         }
     }
-    Broken { fault, servers, from, said_full }
+    ActiveFault { fault, servers, from, said_full }
 }
 
-impl Broken {
+impl ActiveFault {
     /// Repairs the fault and returns any failures observed.
-    pub(super) fn mend(&self, world: &mut World) -> Vec<String> {
+    pub(super) fn repair(&self, world: &mut World) -> Vec<String> {
         let servers = self.servers.iter();
         match &self.fault {
             Fault::KillServers(_) => servers.for_each(|name| world.mesh.server_mut(name).start()),
@@ -87,8 +87,8 @@ impl Broken {
                 world.mesh.net.heal();
                 self.servers.iter().for_each(|name| world.mesh.net.link(name, true));
             }
-            Fault::WipeServer => return back_by_token(world),
-            Fault::FillDisk => return self.room_again(world),
+            Fault::WipeServer => return rejoin_wiped_server(world),
+            Fault::FillDisk => return self.free_disk(world),
             Fault::BadLink { host, .. } => world.mesh.net.repair(host),
             Fault::KillAgent(host) => {
                 world.mesh.agent_mut(host).start();
@@ -107,7 +107,7 @@ impl Broken {
 
     /// Frees the disk space. A server that hit the full disk must exit, and is restarted. One that
     /// had nothing to write keeps running.
-    fn room_again(&self, world: &mut World) -> Vec<String> {
+    fn free_disk(&self, world: &mut World) -> Vec<String> {
         if let Some(disk) = &world.disk {
             disk.empty();
         }
@@ -131,7 +131,7 @@ impl Broken {
     /// Adds the windows in which this fault may cause failed requests. The repair lasted from
     /// `mending` to `now`. If the fault is the only one (`alone`), it must be detected within a
     /// grace period, after which traffic goes elsewhere.
-    pub(super) fn explain(
+    pub(super) fn add_failure_windows(
         &self, windows: &mut Windows, mending: Duration, now: Duration, alone: bool,
     ) {
         let grace = match &self.fault {
@@ -144,8 +144,8 @@ impl Broken {
             | Fault::BadLink { .. } => return,
             // All client traffic goes through this agent.
             Fault::KillAgent(FRONT) => mending,
-            Fault::KillAgent(_) | Fault::PauseAgent(_) | Fault::CutAgent(_) if alone => BY_LEASE,
-            Fault::KillBackend { .. } if alone => BY_CHECK,
+            Fault::KillAgent(_) | Fault::PauseAgent(_) | Fault::CutAgent(_) if alone => LEASE_GRACE,
+            Fault::KillBackend { .. } if alone => CHECK_GRACE,
             Fault::KillAgent(_)
             | Fault::PauseAgent(_)
             | Fault::CutAgent(_)
@@ -153,12 +153,12 @@ impl Broken {
         };
         let noticed = (self.from + grace).min(mending);
         windows.add(self.from, noticed, self.fault.to_string());
-        windows.add(mending, now + AFTER, format!("{}, mended", self.fault));
+        windows.add(mending, now + REPAIR_GRACE, format!("{}, mended", self.fault));
     }
 }
 
 /// Rejoins the wiped server with a new token, and returns any failures.
-fn back_by_token(world: &mut World) -> Vec<String> {
+fn rejoin_wiped_server(world: &mut World) -> Vec<String> {
     let token = world.mesh.server(WIPED).dir.join("again.token");
     let (operator, file) = (world.mesh.operator(), path(&token));
     let mut last = None;
@@ -196,7 +196,7 @@ fn signal(process: &Option<Process>, signal: Signal) {
 }
 
 /// Restarts the processes that exited unexpectedly, and returns their names.
-pub(super) fn dead(world: &mut World) -> Vec<String> {
+pub(super) fn restart_exited(world: &mut World) -> Vec<String> {
     let mut dead = Vec::new();
     let deadline = Instant::now() + READY;
     for name in world.mesh.server_names() {
@@ -224,9 +224,9 @@ const ENDS_WITHIN: Duration = Duration::from_secs(20);
 const READY: Duration = Duration::from_secs(20);
 /// The grace period for a dead application, which its health check detects after three intervals of
 /// 500 ms, plus propagation.
-pub(super) const BY_CHECK: Duration = Duration::from_secs(8);
+pub(super) const CHECK_GRACE: Duration = Duration::from_secs(8);
 /// The grace period for a dead host, which is detected when its 10 s lease expires. Its last
 /// heartbeat may be 3 s old.
-pub(super) const BY_LEASE: Duration = Duration::from_secs(20);
+pub(super) const LEASE_GRACE: Duration = Duration::from_secs(20);
 /// The grace period after a repair.
-pub(super) const AFTER: Duration = Duration::from_secs(5);
+pub(super) const REPAIR_GRACE: Duration = Duration::from_secs(5);

@@ -11,9 +11,9 @@ use mesh_net::token::Secret;
 use serde_json::json;
 
 use super::plan::Plan;
-use super::{Chaos, Options, WHOLE_AGAIN, under_load};
+use super::{Chaos, Options, RECOVERY_TIMEOUT, under_load};
 use crate::long::Outcome;
-use crate::long::scale::stats::spread;
+use crate::long::scale::stats::latency_summary;
 use crate::within;
 
 /// The interval between write attempts.
@@ -25,8 +25,8 @@ pub(super) fn run(options: &Options) -> Outcome {
     let mut outcome = under_load(options, |chaos| {
         let mut plan = Plan::new(options.seed, options.longest, false);
         while chaos.world.elapsed() < options.length {
-            let next = Instant::now() + plan.apart();
-            match chaos.leader_dies(times.len()) {
+            let next = Instant::now() + plan.leader_kill_interval();
+            match chaos.kill_leader(times.len()) {
                 Ok(time) => times.push(time),
                 Err(why) => chaos.failures.push(why),
             }
@@ -35,14 +35,14 @@ pub(super) fn run(options: &Options) -> Outcome {
         chaos.converges("the death of the last leader");
     });
     outcome.parameters["faults"] = json!("leader");
-    outcome.figures["written_again"] = spread(times);
+    outcome.figures["written_again"] = latency_summary(times);
     outcome
 }
 
 impl Chaos {
     /// Kills the leader and returns the time until the next successful write.
-    fn leader_dies(&mut self, number: usize) -> Result<Duration, String> {
-        let leader = within(WHOLE_AGAIN, || self.world.leader()).ok_or("there is no leader")?;
+    fn kill_leader(&mut self, number: usize) -> Result<Duration, String> {
+        let leader = within(RECOVERY_TIMEOUT, || self.world.leader()).ok_or("there is no leader")?;
         let mesh = &self.world.mesh;
         let writer = Writer {
             servers: mesh.server_names().iter().map(|name| mesh.server(name).api()).collect(),
@@ -89,7 +89,7 @@ impl Writer {
             loop {
                 match client.apply_policy(&request).await {
                     Ok(_) => return Ok(killed.elapsed()),
-                    Err(why) if killed.elapsed() > WHOLE_AGAIN => {
+                    Err(why) if killed.elapsed() > RECOVERY_TIMEOUT => {
                         return Err(Chain(&why).to_string());
                     }
                     Err(_) => tokio::time::sleep(TRY_EVERY).await,

@@ -76,7 +76,7 @@ impl Plan {
     }
 
     /// Returns the time between two kills in the leader-only test.
-    pub(super) fn apart(&mut self) -> Duration {
+    pub(super) fn leader_kill_interval(&mut self) -> Duration {
         self.between(5_000, 15_000)
     }
 
@@ -101,7 +101,7 @@ impl Plan {
     }
 
     /// Picks a control plane fault, which must not affect traffic.
-    fn control(&mut self) -> Fault {
+    fn control_plane_fault(&mut self) -> Fault {
         if self.shapes && self.draw(2) == 0 {
             return match self.draw(5) {
                 0 => Fault::WipeServer,
@@ -123,7 +123,7 @@ impl Plan {
     }
 
     /// Picks a data plane fault.
-    fn data(&mut self) -> Fault {
+    fn data_plane_fault(&mut self) -> Fault {
         match self.draw(7) {
             0 => Fault::KillAgent(FRONT),
             1 => Fault::KillAgent(self.one_of(&BACKS)),
@@ -152,9 +152,9 @@ impl Iterator for Plan {
 
     fn next(&mut self) -> Option<Step> {
         let (faults, lasts) = match self.draw(20) {
-            0..10 => (vec![self.control()], self.between(3_000, 15_000)),
-            10..17 => (vec![self.data()], self.between(5_000, 35_000)),
-            _ => (vec![self.control(), self.data()], self.between(5_000, 20_000)),
+            0..10 => (vec![self.control_plane_fault()], self.between(3_000, 15_000)),
+            10..17 => (vec![self.data_plane_fault()], self.between(5_000, 35_000)),
+            _ => (vec![self.control_plane_fault(), self.data_plane_fault()], self.between(5_000, 20_000)),
         };
         let rest = self.between(2_000, 5_000);
         Some(Step { faults, lasts: lasts.min(self.longest), rest: rest.min(self.longest) })

@@ -15,14 +15,14 @@ use crate::cluster::path;
 use crate::long::world::World;
 use crate::net::Host;
 use crate::operator::Operator;
-use crate::process::{Ran, output};
+use crate::process::{CommandOutput, output};
 use crate::registers::Registers;
 
 /// One client's record of its writes.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Ledger {
     /// The expected state of each object that it wrote, by id.
-    pub(super) known: BTreeMap<String, Known>,
+    pub(super) known: BTreeMap<String, ExpectedState>,
     /// The number of acknowledged writes.
     pub(super) acknowledged: u64,
     /// The number of writes with an unknown outcome.
@@ -39,7 +39,7 @@ pub(super) struct Ledger {
 
 /// The state that a client expects an object to be in.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Known {
+pub(super) enum ExpectedState {
     /// Its creation was acknowledged.
     There,
     /// Its deletion was acknowledged.
@@ -82,7 +82,7 @@ impl Writers {
             std::thread::spawn(move || {
                 while !stop.load(Ordering::Relaxed) {
                     registers.turn(&operator, "3s");
-                    sleep(BETWEEN);
+                    sleep(WRITE_INTERVAL);
                 }
             })
         });
@@ -129,7 +129,7 @@ impl Client {
                     break;
                 }
                 self.turn(turn);
-                sleep(BETWEEN);
+                sleep(WRITE_INTERVAL);
             }
             self.ledger
         })
@@ -137,16 +137,16 @@ impl Client {
 
     /// Performs one operation: creates an object, deletes the oldest one, or reads.
     fn turn(&mut self, turn: u64) {
-        let live = self.ledger.known.iter().filter(|(_, known)| **known == Known::There);
+        let live = self.ledger.known.iter().filter(|(_, known)| **known == ExpectedState::There);
         let (count, oldest) = (live.clone().count(), live.map(|(id, _)| id.clone()).next());
         match oldest {
-            Some(oldest) if turn % 5 == 3 || count > LIVE_MOST => self.take(&oldest),
+            Some(oldest) if turn % 5 == 3 || count > LIVE_OBJECTS_MAX => self.delete(&oldest),
             _ if turn % 5 == 4 => self.read(),
-            _ => self.make(turn),
+            _ => self.create(turn),
         }
     }
 
-    fn make(&mut self, turn: u64) {
+    fn create(&mut self, turn: u64) {
         let began = Instant::now();
         let (id, ran) = match &self.work {
             Work::Policy { number, operator, dir } => {
@@ -161,22 +161,22 @@ impl Client {
             Work::Services { host, dir } => {
                 let id = format!("spare-{}-{turn:06}", host.name);
                 let args = ["service", "add", "spare", "--name", &id, "--port", "8081"];
-                let ran = local(host, dir, &args);
+                let ran = run_local_cli(host, dir, &args);
                 (id, ran)
             }
         };
-        self.ledger.written(id, &ran, Known::There, began.elapsed());
+        self.ledger.record_write(id, &ran, ExpectedState::There, began.elapsed());
     }
 
-    fn take(&mut self, id: &str) {
+    fn delete(&mut self, id: &str) {
         let began = Instant::now();
         let ran = match &self.work {
             Work::Policy { operator, .. } => {
                 operator.cli(&["delete", id, "-o", "json", "--timeout", "3s"])
             }
-            Work::Services { host, dir } => local(host, dir, &["service", "remove", id]),
+            Work::Services { host, dir } => run_local_cli(host, dir, &["service", "remove", id]),
         };
-        self.ledger.written(id.to_owned(), &ran, Known::Gone, began.elapsed());
+        self.ledger.record_write(id.to_owned(), &ran, ExpectedState::Gone, began.elapsed());
     }
 
     /// Checks that a consistent read shows every write acknowledged before it began.
@@ -204,17 +204,17 @@ pub(super) fn policy_ids(list: &Value) -> Option<BTreeSet<String>> {
     all.iter().map(|one| Some(one["id"].as_str()?.to_owned())).collect()
 }
 
-fn local(host: &Host, dir: &Path, args: &[&str]) -> Ran {
+fn run_local_cli(host: &Host, dir: &Path, args: &[&str]) -> CommandOutput {
     let mut command = host.mesh("mesh");
     command.args(args).arg("--socket").arg(dir.join("agent.sock")).args(["--timeout", "3s"]);
     output(command, Duration::from_secs(60))
 }
 
 impl Ledger {
-    fn written(&mut self, id: String, ran: &Ran, told: Known, took: Duration) {
+    fn record_write(&mut self, id: String, ran: &CommandOutput, told: ExpectedState, took: Duration) {
         if ran.code != Some(0) {
             self.unknown += 1;
-            self.known.insert(id, Known::Unknown);
+            self.known.insert(id, ExpectedState::Unknown);
             return;
         }
         self.acknowledged += 1;
@@ -233,35 +233,35 @@ impl Ledger {
     /// Returns the differences between `found` and this client's acknowledged writes.
     pub(super) fn differs(&self, found: &BTreeSet<String>) -> Vec<String> {
         let wrong = self.known.iter().filter_map(|(id, known)| match (known, found.contains(id)) {
-            (Known::There, false) => Some(format!("{id} was acknowledged and is lost")),
-            (Known::Gone, true) => Some(format!("{id} was taken away and is there again")),
-            (Known::There, true) | (Known::Gone, false) | (Known::Unknown, _) => None,
+            (ExpectedState::There, false) => Some(format!("{id} was acknowledged and is lost")),
+            (ExpectedState::Gone, true) => Some(format!("{id} was taken away and is there again")),
+            (ExpectedState::There, true) | (ExpectedState::Gone, false) | (ExpectedState::Unknown, _) => None,
         });
         wrong.collect()
     }
 }
 
 /// The maximum number of live objects per client.
-const LIVE_MOST: usize = 40;
-const BETWEEN: Duration = Duration::from_millis(300);
+const LIVE_OBJECTS_MAX: usize = 40;
+const WRITE_INTERVAL: Duration = Duration::from_millis(300);
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn ran(code: i32, version: u64) -> Ran {
+    fn ran(code: i32, version: u64) -> CommandOutput {
         let stdout = format!("{{\"version\": {version}}}");
-        Ran { code: Some(code), stdout, stderr: String::new() }
+        CommandOutput { code: Some(code), stdout, stderr: String::new() }
     }
 
     #[test]
     fn ledger_detects_lost_and_resurrected_writes() {
         let mut ledger = Ledger::default();
         let took = Duration::from_millis(1);
-        ledger.written("a".to_owned(), &ran(0, 1), Known::There, took);
-        ledger.written("b".to_owned(), &ran(0, 2), Known::There, took);
-        ledger.written("b".to_owned(), &ran(0, 3), Known::Gone, took);
-        ledger.written("c".to_owned(), &ran(3, 4), Known::There, took);
+        ledger.record_write("a".to_owned(), &ran(0, 1), ExpectedState::There, took);
+        ledger.record_write("b".to_owned(), &ran(0, 2), ExpectedState::There, took);
+        ledger.record_write("b".to_owned(), &ran(0, 3), ExpectedState::Gone, took);
+        ledger.record_write("c".to_owned(), &ran(3, 4), ExpectedState::There, took);
         let differs = |found: &[&str]| {
             ledger.differs(&found.iter().map(|id| (*id).to_owned()).collect()).len()
         };
@@ -271,7 +271,7 @@ mod tests {
         assert_eq!(differs(&["a", "b"]), 1, "b came back");
         assert_eq!((ledger.acknowledged, ledger.unknown), (3, 1));
         assert!(ledger.wrong.is_empty());
-        ledger.written("d".to_owned(), &ran(0, 3), Known::There, took);
+        ledger.record_write("d".to_owned(), &ran(0, 3), ExpectedState::There, took);
         assert_eq!(ledger.wrong.len(), 1, "a version came twice");
     }
 }

@@ -12,8 +12,8 @@ use std::time::{Duration, Instant};
 
 use mesh_agent::control::backoff;
 use mesh_agent::control::register::{Specs, diff};
-use mesh_agent::control::session::{Event, Session};
-use mesh_agent::live::{Live, MeshBatch};
+use mesh_agent::control::session::{SessionEvent, Session};
+use mesh_agent::live::{ConfigStore, MeshBatch};
 use mesh_core::api::{AddressRequest, EnrolRequest, IssueRequest};
 use mesh_core::catalog::{Health, InstanceSpec};
 use mesh_core::command::HealthChange;
@@ -29,7 +29,7 @@ use mesh_net::csr;
 use mesh_net::telemetry::Chain;
 use mesh_net::tls::{Svid, SvidSource, TrustStore, roots_from_pem};
 use mesh_net::token::JoinToken;
-pub(super) use phase_hooks::Awaited;
+pub(super) use phase_hooks::PendingChange;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
@@ -50,7 +50,7 @@ pub(super) struct Plan {
 /// An enrolled agent.
 pub(super) struct Agent {
     pub(super) plan: Plan,
-    pub(super) live: Arc<Live>,
+    pub(super) live: Arc<ConfigStore>,
     client: Client,
     trust: Arc<TrustStore>,
     wanted: BTreeSet<ResourceKey>,
@@ -61,7 +61,7 @@ pub(super) struct Agent {
     stalled: watch::Sender<Option<ResourceKey>>,
     /// The number of local instances of its first service.
     instances: AtomicUsize,
-    seen: Mutex<Seen>,
+    seen: Mutex<Observations>,
 }
 
 impl Plan {
@@ -73,7 +73,7 @@ impl Plan {
 
 /// An agent's observations.
 #[derive(Debug, Default)]
-pub(super) struct Seen {
+pub(super) struct Observations {
     /// The server of the open stream.
     pub(super) server: Option<String>,
     /// When the last server hello arrived.
@@ -95,7 +95,7 @@ pub(super) struct Seen {
     /// heartbeats at once.
     pub(super) suspect: usize,
     /// Timed changes that have not been applied yet.
-    pub(super) awaited: Vec<Awaited>,
+    pub(super) awaited: Vec<PendingChange>,
     /// The propagation delays of the timed changes that were applied.
     pub(super) delays: Vec<Duration>,
     /// The bytes that were waiting in a stream that it had stopped reading.
@@ -104,20 +104,20 @@ pub(super) struct Seen {
 }
 
 /// The reason why a registration or stream failed.
-type Why = String;
+type FailureReason = String;
 
-enum Ended {
-    Why(Why),
+enum StreamEnd {
+    Why(FailureReason),
     Redirect(Redirect1),
 }
 
-impl From<Why> for Ended {
-    fn from(why: Why) -> Self {
+impl From<FailureReason> for StreamEnd {
+    fn from(why: FailureReason) -> Self {
         Self::Why(why)
     }
 }
 
-fn chained(why: &(impl std::error::Error + 'static)) -> Why {
+fn chained(why: &(impl std::error::Error + 'static)) -> FailureReason {
     Chain(why).to_string()
 }
 
@@ -126,7 +126,7 @@ impl Agent {
     ///
     /// # Errors
     /// Returns the cause. Unavailable servers are not retried.
-    pub(super) async fn enrol(plan: Plan, token: &str) -> Result<Arc<Self>, Why> {
+    pub(super) async fn enrol(plan: Plan, token: &str) -> Result<Arc<Self>, FailureReason> {
         let token = JoinToken::from_str(token).map_err(|why| chained(&why))?;
         let (key, csr_pem) = csr::generate().map_err(|why| chained(&why))?;
         let pinned = ClientBuilder::new(plan.servers.clone()).trust(Trust::Pin(token.ca));
@@ -150,7 +150,7 @@ impl Agent {
         Ok(agent)
     }
 
-    fn new(plan: Plan, host: HostIdentity, bundle: Bundle, svid: Svid) -> Result<Arc<Self>, Why> {
+    fn new(plan: Plan, host: HostIdentity, bundle: Bundle, svid: Svid) -> Result<Arc<Self>, FailureReason> {
         let trust = TrustStore::new(&bundle).map_err(|why| chained(&why))?;
         let leaves = BTreeMap::from([(svid.id.to_string(), svid.not_after)]);
         let client = ClientBuilder::new(plan.servers.clone())
@@ -163,20 +163,20 @@ impl Agent {
         let hosted = [first].into_iter().chain(others);
         Ok(Arc::new(Self {
             wanted: ProxySnapshot::wanted(hosted).into_iter().collect(),
-            live: Live::new(ProxySnapshot::empty(host, bundle)),
+            live: ConfigStore::new(ProxySnapshot::empty(host, bundle)),
             client,
             trust,
             health: watch::Sender::new(Health::Passing),
             losses: watch::Sender::new(0),
             stalled: watch::Sender::new(None),
             instances: AtomicUsize::new(1),
-            seen: Mutex::new(Seen { leaves, ..Seen::default() }),
+            seen: Mutex::new(Observations { leaves, ..Observations::default() }),
             plan,
         }))
     }
 
     /// Returns the observations so far.
-    pub(super) fn seen(&self) -> MutexGuard<'_, Seen> {
+    pub(super) fn seen(&self) -> MutexGuard<'_, Observations> {
         self.seen.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -195,7 +195,7 @@ impl Agent {
     }
 
     /// Returns whether the agent is registered and has all subscribed resources.
-    pub(super) fn is_whole(&self) -> bool {
+    pub(super) fn is_synced(&self) -> bool {
         let held = self.live.load().held();
         self.seen().registered && self.wanted.iter().all(|key| held.contains_key(key))
     }
@@ -224,20 +224,20 @@ impl Agent {
         let mut attempt: u32 = 0;
         loop {
             let before = self.seen().greeted;
-            let Err(ended) = self.converse().await;
+            let Err(ended) = self.run_stream().await;
             let (greeted, jitter) = (self.seen().greeted != before, backoff::random_permille());
             self.seen().server = None;
             let wait = match ended {
-                Ended::Redirect(Redirect1 { server: Some(server), .. }) => {
+                StreamEnd::Redirect(Redirect1 { server: Some(server), .. }) => {
                     self.seen().redirects[1] += 1;
                     self.client.prefer(&server);
                     continue;
                 }
-                Ended::Redirect(Redirect1 { pause_ms, .. }) => {
+                StreamEnd::Redirect(Redirect1 { pause_ms, .. }) => {
                     self.seen().redirects[0] += 1;
-                    backoff::wait_as_told(pause_ms, jitter)
+                    backoff::server_requested_delay(pause_ms, jitter)
                 }
-                Ended::Why(why) => {
+                StreamEnd::Why(why) => {
                     self.seen().ends.push(why);
                     self.client.prefer_next();
                     attempt = if greeted { 1 } else { attempt.saturating_add(1) };
@@ -249,15 +249,15 @@ impl Agent {
     }
 
     /// Opens a stream and serves it until it ends.
-    async fn converse(&self) -> Result<std::convert::Infallible, Ended> {
+    async fn run_stream(&self) -> Result<std::convert::Infallible, StreamEnd> {
         let opened = timeout(OPEN, self.client.stream(self.hello())).await;
         let opened = opened.map_err(|_| "not opened in time".to_owned())?;
         let (sender, mut receiver) = opened.map_err(|why| chained(&why))?;
         let mut session = Session::default();
         let first = timeout(OPEN, self.next(&mut session, &mut receiver)).await;
         let hello = match first.map_err(|_| "not greeted in time".to_owned())?? {
-            Event::Hello(hello) => hello,
-            Event::Redirect(redirect) => return Err(Ended::Redirect(redirect)),
+            SessionEvent::Hello(hello) => hello,
+            SessionEvent::Redirect(redirect) => return Err(StreamEnd::Redirect(redirect)),
             _ => return Err("server did not greet".to_owned().into()),
         };
         {
@@ -275,17 +275,17 @@ impl Agent {
             // Cancel safe: `next` keeps what it has, the others take nothing or are pinned.
             tokio::select! {
                 event = self.next(&mut session, &mut receiver) => match event? {
-                    Event::Batch(batch) => self.apply(&sender, &batch).await?,
-                    Event::Servers(_)
-                    | Event::Shares(_)
-                    | Event::Left(_)
-                    | Event::FlowsTaken(_)
-                    | Event::Drained(_) => {}
+                    SessionEvent::Batch(batch) => self.apply(&sender, &batch).await?,
+                    SessionEvent::Servers(_)
+                    | SessionEvent::Shares(_)
+                    | SessionEvent::Left(_)
+                    | SessionEvent::FlowsTaken(_)
+                    | SessionEvent::Drained(_) => {}
                     // Ignore queries. They time out for the requester.
-                    Event::Ask(_) | Event::Unask(_) => {}
-                    Event::Redirect(redirect) => return Err(Ended::Redirect(redirect)),
-                    Event::Goodbye(reason) => return Err(format!("goodbye: {reason}").into()),
-                    Event::Hello(_) => return Err("a second hello".to_owned().into()),
+                    SessionEvent::Ask(_) | SessionEvent::Unask(_) => {}
+                    SessionEvent::Redirect(redirect) => return Err(StreamEnd::Redirect(redirect)),
+                    SessionEvent::Goodbye(reason) => return Err(format!("goodbye: {reason}").into()),
+                    SessionEvent::Hello(_) => return Err("a second hello".to_owned().into()),
                 },
                 _ = heartbeat.tick() => {
                     let (applied, leaves) = (self.live.load().revision, self.seen().leaves.clone());
@@ -323,7 +323,7 @@ impl Agent {
 
     async fn next(
         &self, session: &mut Session, receiver: &mut StreamReceiver,
-    ) -> Result<Event, Why> {
+    ) -> Result<SessionEvent, FailureReason> {
         loop {
             let message = receiver.recv().await.map_err(|why| chained(&why))?;
             let message = message.ok_or_else(|| "server ended the stream".to_owned())?;
@@ -336,7 +336,7 @@ impl Agent {
 
     /// Applies and acknowledges a batch. A rejected batch is a violation, because servers must
     /// never send one.
-    async fn apply(&self, sender: &StreamSender, batch: &MeshBatch) -> Result<(), Why> {
+    async fn apply(&self, sender: &StreamSender, batch: &MeshBatch) -> Result<(), FailureReason> {
         self.inspect(batch);
         let revision = batch.revision;
         if let Err(why) = self.live.publish_mesh(batch, &self.wanted) {
@@ -406,7 +406,7 @@ impl Agent {
         self.seen().registered = true;
     }
 
-    async fn try_register(&self) -> Result<(), Why> {
+    async fn try_register(&self) -> Result<(), FailureReason> {
         // The node's own certificate comes from enrollment.
         let first = self.seen().leaves.len() < 2;
         if first {
@@ -458,7 +458,7 @@ pub(super) fn address(ip: IpAddr) -> AddressRequest {
     AddressRequest { address: ip, port: 7443, zone: None }
 }
 
-async fn send(sender: &StreamSender, message: ToServer) -> Result<(), Why> {
+async fn send(sender: &StreamSender, message: ToServer) -> Result<(), FailureReason> {
     let sent = timeout(SEND, sender.send(&message)).await;
     sent.map_err(|_| "not sent in time".to_owned())?.map_err(|why| chained(&why))
 }

@@ -26,7 +26,7 @@ const TOKEN_PAUSE: Duration = Duration::from_millis(100);
 /// The interval between new streams to one server, slightly longer than its admission rate
 /// requires.
 const OPEN_EVERY: Duration = Duration::from_millis(6);
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The agents, each with its task.
 #[derive(Default)]
@@ -123,7 +123,7 @@ impl Fleet {
     }
 
     /// Returns the agents that subscribe to `key`.
-    pub(super) fn wanting(&self, key: &ResourceKey) -> Vec<Arc<Agent>> {
+    pub(super) fn subscribers_of(&self, key: &ResourceKey) -> Vec<Arc<Agent>> {
         self.agents.iter().filter(|agent| agent.wants(key)).cloned().collect()
     }
 
@@ -153,14 +153,14 @@ pub(super) async fn acknowledged(
         let seen = agent.seen();
         seen.acks.iter().find(|(acked, _)| *acked >= revision).map(|(_, at)| *at)
     };
-    all(agents, end, &format!("acknowledged {revision}"), first).await
+    wait_for_all(agents, end, &format!("acknowledged {revision}"), first).await
 }
 
 /// Waits until `look` returns a value for each of `agents`, and returns those values.
 ///
 /// # Errors
 /// At `end`, describes the agents for which it has not.
-pub(super) async fn all<T>(
+pub(super) async fn wait_for_all<T>(
     agents: &[Arc<Agent>], end: Instant, what: &str, look: impl Fn(&Agent) -> Option<T>,
 ) -> Result<Vec<T>, String> {
     // Poll one agent at a time. Polling thousands repeatedly would take a CPU core away from them.
@@ -169,7 +169,7 @@ pub(super) async fn all<T>(
         if let Some(seen) = look(agent) {
             found.push(seen);
         } else if Instant::now() < end {
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         } else {
             let others = agents[found.len() + 1..].iter().filter(|agent| look(agent).is_none());
             let (count, all) = (1 + others.count(), agents.len());

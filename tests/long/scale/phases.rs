@@ -18,8 +18,8 @@ use mesh_net::token::Secret;
 use serde_json::{Map, Value, json};
 
 use super::agent::Agent;
-use super::fleet::{Fleet, all, plans, tokens};
-use super::stats::{Usage, millis, round, spread, wire_bytes};
+use super::fleet::{Fleet, wait_for_all, plans, tokens};
+use super::stats::{Usage, millis, round, latency_summary, wire_bytes};
 use super::{FLEET, Options, Phase};
 use crate::cluster::Mesh;
 
@@ -69,16 +69,16 @@ impl<'a> Phases<'a> {
         self.join().await?;
         let options = self.options;
         for &phase in options.phases.range(..Phase::Streams) {
-            self.go_through(phase).await?;
+            self.run_phase(phase).await?;
         }
         self.no_stream_ended();
         for &phase in options.phases.range(Phase::Streams..) {
-            self.go_through(phase).await?;
+            self.run_phase(phase).await?;
         }
         Ok(())
     }
 
-    async fn go_through(&mut self, phase: Phase) -> Result<(), String> {
+    async fn run_phase(&mut self, phase: Phase) -> Result<(), String> {
         match phase {
             Phase::Idle => self.idle().await,
             Phase::Policy => self.policy_changes().await?,
@@ -106,23 +106,23 @@ impl<'a> Phases<'a> {
         let times = self.fleet.join(plans, tokens).await?;
         let joined = began.elapsed();
         self.fleet.connect(self.options.servers).await;
-        let whole = |agent: &Agent| agent.is_whole().then_some(());
-        all(&self.fleet.agents, self.by(CHANGE_MAX * 2), "got all they want", whole).await?;
+        let whole = |agent: &Agent| agent.is_synced().then_some(());
+        wait_for_all(&self.fleet.agents, self.deadline_within(CHANGE_MAX * 2), "got all they want", whole).await?;
         let synced = began.elapsed();
         let per_second = |took: Duration| round(self.options.agents as f64 / took.as_secs_f64());
         let servers = self.usage();
         let figure = json!({
             "tokens_per_s": per_second(tokens_took),
             "enrolled_per_s": per_second(joined),
-            "enrol_call": spread(times),
+            "enrol_call": latency_summary(times),
             "all_enrolled_ms": millis(joined),
             "all_synced_ms": millis(synced),
-            "servers_cpu_ms_per_agent": self.each(cpu_between(&before, &servers)),
-            "bytes_per_agent": self.bytes_each(bytes),
+            "servers_cpu_ms_per_agent": self.per_agent(cpu_between(&before, &servers)),
+            "bytes_per_agent": self.bytes_per_agent(bytes),
             "streams": self.fleet.streams(),
             "servers_rss_kib_before": before.iter().map(|usage| usage.rss_kib).collect::<Vec<_>>(),
             "servers_rss_kib": servers.iter().map(|usage| usage.rss_kib).collect::<Vec<_>>(),
-            "servers_rss_kib_per_agent": self.each(grown(&before, &servers)),
+            "servers_rss_kib_per_agent": self.per_agent(grown(&before, &servers)),
         });
         self.figures.insert("join".to_owned(), figure);
         self.settle().await
@@ -131,7 +131,7 @@ impl<'a> Phases<'a> {
     /// Waits until all agents are alive and resets the counters. An agent that waited longer than a
     /// lease for its stream was correctly considered dead.
     async fn settle(&mut self) -> Result<(), String> {
-        self.servers_know_all().await?;
+        self.wait_for_all_synced().await?;
         self.until_all_healthy().await?;
         for agent in &self.fleet.agents {
             let mut seen = agent.seen();
@@ -142,7 +142,7 @@ impl<'a> Phases<'a> {
 
     async fn until_all_healthy(&self) -> Result<(), String> {
         let healthy = |agent: &Agent| agent.finds_all_healthy().then_some(());
-        all(&self.fleet.agents, self.by(CHANGE_MAX), "found all healthy", healthy).await.map(drop)
+        wait_for_all(&self.fleet.agents, self.deadline_within(CHANGE_MAX), "found all healthy", healthy).await.map(drop)
     }
 
     /// Measures the cost of heartbeats alone.
@@ -153,9 +153,9 @@ impl<'a> Phases<'a> {
         let cpu = cpu_between(&before, &after);
         let figure = json!({
             "seconds": round(seconds),
-            "servers_cpu_us_per_agent_s": self.each(cpu * 1e3 / seconds),
+            "servers_cpu_us_per_agent_s": self.per_agent(cpu * 1e3 / seconds),
             "servers_cores": (cpu / seconds).round() / 1e3,
-            "bytes_per_agent_s": self.bytes_each(bytes).map(|bytes| round(bytes / seconds)),
+            "bytes_per_agent_s": self.bytes_per_agent(bytes).map(|bytes| round(bytes / seconds)),
             "servers_rss_kib": after.iter().map(|usage| usage.rss_kib).collect::<Vec<_>>(),
         });
         self.figures.insert("idle".to_owned(), figure);
@@ -197,7 +197,7 @@ impl<'a> Phases<'a> {
     }
 
     /// Returns the deadline for a wait of at most `longest`.
-    fn by(&self, longest: Duration) -> Instant {
+    fn deadline_within(&self, longest: Duration) -> Instant {
         (Instant::now() + longest).min(self.end)
     }
 
@@ -208,14 +208,14 @@ impl<'a> Phases<'a> {
         servers.iter().map(|name| pid(name).and_then(Usage::of).unwrap_or_default()).collect()
     }
 
-    fn each(&self, total: f64) -> f64 {
+    fn per_agent(&self, total: f64) -> f64 {
         round(total / self.options.agents as f64)
     }
 
     /// Returns the bytes per agent sent and received since `before`.
-    fn bytes_each(&self, before: Option<(u64, u64)>) -> Option<f64> {
+    fn bytes_per_agent(&self, before: Option<(u64, u64)>) -> Option<f64> {
         let ((in_before, out_before), (bytes_in, bytes_out)) = (before?, wire_bytes()?);
-        Some(self.each((bytes_in - in_before + bytes_out - out_before) as f64))
+        Some(self.per_agent((bytes_in - in_before + bytes_out - out_before) as f64))
     }
 
     /// Checks that no stream has closed. None should before the disruptive phases.

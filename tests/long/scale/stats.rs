@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 /// Returns the median, 99th percentile and maximum of `times`, in milliseconds.
-pub(in crate::long) fn spread(mut times: Vec<Duration>) -> Value {
+pub(in crate::long) fn latency_summary(mut times: Vec<Duration>) -> Value {
     times.sort_unstable();
     let at = |permille: usize| {
         let rank = (times.len() * permille).div_ceil(1000).max(1) - 1;
@@ -69,10 +69,10 @@ mod tests {
     fn percentiles_use_nearest_rank() {
         let times = (1..=200).rev().map(Duration::from_millis).collect();
         let want = json!({ "p50_ms": 100.0, "p99_ms": 198.0, "max_ms": 200.0, "count": 200 });
-        assert_eq!(spread(times), want);
-        let one = spread(vec![Duration::from_micros(1_250)]);
+        assert_eq!(latency_summary(times), want);
+        let one = latency_summary(vec![Duration::from_micros(1_250)]);
         assert_eq!(one, json!({ "p50_ms": 1.3, "p99_ms": 1.3, "max_ms": 1.3, "count": 1 }));
-        assert_eq!(spread(Vec::new())["max_ms"], Value::Null);
+        assert_eq!(latency_summary(Vec::new())["max_ms"], Value::Null);
     }
 
     #[test]

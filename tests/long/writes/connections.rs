@@ -12,17 +12,17 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 
-use super::load::turn;
+use super::load::pick_round_robin;
 
 /// Connections to one server.
 #[derive(Clone)]
-pub(super) struct Lines {
+pub(super) struct Http2Connections {
     senders: Arc<[SendRequest<Full<Bytes>>]>,
     /// The connection driver tasks, which run until the last client is dropped.
     _drivers: Arc<JoinSet<()>>,
 }
 
-impl Lines {
+impl Http2Connections {
     pub(super) async fn over<T>(streams: Vec<T>) -> Self
     where
         T: AsyncRead + AsyncWrite + Send + Unpin + 'static,
@@ -42,7 +42,7 @@ impl Lines {
         &self, (client, count): (usize, usize), head: Builder, body: Vec<u8>,
     ) -> Result<Collected<Bytes>, String> {
         let request = head.body(Full::from(body)).map_err(|why| why.to_string())?;
-        let mut sender = turn(&self.senders, client, count).clone();
+        let mut sender = pick_round_robin(&self.senders, client, count).clone();
         let answer = sender.send_request(request).await.map_err(|why| why.to_string())?;
         let status = answer.status();
         let body = answer.into_body().collect().await.map_err(|why| why.to_string())?;

@@ -7,7 +7,7 @@ use hyper::{Request, Uri};
 use serde_json::Value;
 
 use super::VALUE_BYTES;
-use super::connections::{Lines, dial};
+use super::connections::{Http2Connections, dial};
 use super::load::{Writer, value};
 use crate::eventually;
 use crate::net::Host;
@@ -72,7 +72,7 @@ fn leader_of(status: &str) -> Option<String> {
 
 /// Connections to one member.
 #[derive(Clone)]
-pub(super) struct Client(Uri, Lines);
+pub(super) struct Client(Uri, Http2Connections);
 
 impl Client {
     pub(super) async fn connect(address: &str, connections: usize) -> Self {
@@ -81,7 +81,7 @@ impl Client {
             streams.push(dial(address).await);
         }
         let uri = format!("http://{address}/etcdserverpb.KV/Put").parse().expect("a URI");
-        Self(uri, Lines::over(streams).await)
+        Self(uri, Http2Connections::over(streams).await)
     }
 }
 

@@ -33,19 +33,19 @@ impl fmt::Display for Figures {
 
 /// The writes of one measurement, which is collected in time slices.
 #[derive(Debug, Default)]
-pub(super) struct Taken {
+pub(super) struct Measurement {
     took: Vec<Duration>,
     errors: usize,
     time: Duration,
 }
 
-impl Taken {
+impl Measurement {
     /// Runs `clients` writers for `time`, after a warm-up of a fifth of that.
     pub(super) async fn measure(&mut self, writer: &impl Writer, clients: usize, time: Duration) {
         let from = Instant::now() + time / 5;
         let mut running = JoinSet::new();
         for client in 0..clients {
-            running.spawn(one(writer.clone(), client, from, from + time));
+            running.spawn(run_client(writer.clone(), client, from, from + time));
         }
         while let Some(done) = running.join_next().await {
             let (times, failed) = done.expect("a client that does not panic");
@@ -73,7 +73,7 @@ impl Taken {
 
 /// Runs one client. Returns the latency of each write that finished after `from`, and the number of
 /// failures.
-async fn one(
+async fn run_client(
     writer: impl Writer, client: usize, from: Instant, until: Instant,
 ) -> (Vec<Duration>, usize) {
     let (mut took, mut errors) = (Vec::new(), 0);
@@ -112,7 +112,7 @@ pub(super) fn value(client: usize, count: usize, bytes: usize) -> String {
 }
 
 /// Picks the connection for a client's next write, round robin.
-pub(super) fn turn<T>(all: &Arc<[T]>, client: usize, count: usize) -> &T {
+pub(super) fn pick_round_robin<T>(all: &Arc<[T]>, client: usize, count: usize) -> &T {
     &all[(client + count) % all.len()]
 }
 
@@ -134,7 +134,7 @@ mod tests {
     #[tokio::test]
     async fn failed_writes_are_not_counted() {
         let slow = Slow::default();
-        let mut taken = Taken::default();
+        let mut taken = Measurement::default();
         taken.measure(&slow, 2, Duration::from_millis(150)).await;
         taken.measure(&slow, 2, Duration::from_millis(150)).await;
         let found = taken.figures();

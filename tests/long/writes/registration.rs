@@ -18,7 +18,7 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
 use super::VALUE_BYTES;
-use super::connections::{Lines, dial};
+use super::connections::{Http2Connections, dial};
 use super::load::{Writer, value};
 
 /// The service that the nodes may host.
@@ -26,9 +26,9 @@ pub(super) const SERVICE: &str = "written";
 
 /// The nodes that write.
 #[derive(Clone)]
-pub(super) struct Ours(Uri, Lines);
+pub(super) struct MeshWriter(Uri, Http2Connections);
 
-impl Ours {
+impl MeshWriter {
     /// Enrols one node per token and connects it.
     pub(super) async fn connect(server: &str, tokens: &[String]) -> Self {
         let mut nodes = Vec::new();
@@ -36,11 +36,11 @@ impl Ours {
             nodes.push(enrol(server, &format!("w-{at}"), token).await);
         }
         let uri = format!("https://{server}/v1/node/instances").parse().expect("a URI");
-        Self(uri, Lines::over(nodes).await)
+        Self(uri, Http2Connections::over(nodes).await)
     }
 }
 
-impl Writer for Ours {
+impl Writer for MeshWriter {
     async fn write(&self, client: usize, count: usize) -> Result<(), String> {
         let value = value(client, count, VALUE_BYTES);
         let spec = InstanceSpec {

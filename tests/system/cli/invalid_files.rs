@@ -13,11 +13,11 @@ use serde_json::Value;
 use crate::cli::invalid_file_cases;
 use crate::cli::invalid_file_cases::Row;
 use crate::cli::invalid_input::{apply_body, apply_by_api, version};
-use crate::turn;
+use crate::acquire_slot;
 
 const POLICY: &str = "[service.orders]\nprotocol = \"http\"\n";
 
-fn mesh(hosts: &[&str]) -> Option<Mesh> {
+fn start_mesh(hosts: &[&str]) -> Option<Mesh> {
     if !has(&[Needs::Root]) || !has(&["ip", "nsenter", "curl"].map(Needs::Program)) {
         return None;
     }
@@ -28,7 +28,7 @@ fn mesh(hosts: &[&str]) -> Option<Mesh> {
 
 /// Returns the expected parts of `row` that are missing from `said`, an error about the file
 /// `name`.
-fn unsaid<'r>(row: &'r Row, name: &str, said: &str) -> Vec<&'r str> {
+fn missing_from_error<'r>(row: &'r Row, name: &str, said: &str) -> Vec<&'r str> {
     let placed = said.contains(&format!("{name}:{}", row.place));
     let words = row.words.iter().copied().filter(|word| !said.contains(word));
     words.chain((!placed).then_some(row.place)).collect()
@@ -36,8 +36,8 @@ fn unsaid<'r>(row: &'r Row, name: &str, said: &str) -> Vec<&'r str> {
 
 #[test]
 fn invalid_policy_is_rejected_by_lint_apply_and_api() {
-    let _turn = turn();
-    let Some(mesh) = mesh(&["ctl-1"]) else { return };
+    let _turn = acquire_slot();
+    let Some(mesh) = start_mesh(&["ctl-1"]) else { return };
     let before = version(&mesh);
     let file = mesh.folder("texts").join("row.toml");
     let mut rows = invalid_file_cases::toml("[service.orders]", "protocol", "http");
@@ -49,16 +49,16 @@ fn invalid_policy_is_rejected_by_lint_apply_and_api() {
             let ran = mesh.cli(&[command, path(&file)]);
             // For `lint`, the problems are the normal output.
             let said = if command == "lint" { &ran.stdout } else { &ran.stderr };
-            let unsaid = unsaid(row, path(&file), said);
+            let unsaid = missing_from_error(row, path(&file), said);
             if ran.code != Some(1) || !unsaid.is_empty() {
                 wrong.push(format!("{}, {command}: {unsaid:?} is not in {ran:?}", row.what));
             }
         }
-        wrong.extend(wrong_by_api(&mesh, row));
+        wrong.extend(api_mismatch(&mesh, row));
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
-    several_faults_at_once(&mesh, &file);
-    one_file_speaks_of_another(&mesh, &file);
+    several_errors_are_reported_together(&mesh, &file);
+    references_resolve_across_files(&mesh, &file);
     windows_line_ends_are_fine(&mesh, &file);
     assert_eq!(version(&mesh), before + 2, "two applies were good");
     println!("measured: {} wrong policies, each by lint, apply and the API", rows.len());
@@ -66,7 +66,7 @@ fn invalid_policy_is_rejected_by_lint_apply_and_api() {
 
 /// Describes how the API's response to `row` differs from the expected one. Skips files that are
 /// not UTF-8, which JSON cannot carry.
-fn wrong_by_api(mesh: &Mesh, row: &Row) -> Option<String> {
+fn api_mismatch(mesh: &Mesh, row: &Row) -> Option<String> {
     let text = std::str::from_utf8(&row.text).ok()?;
     let (status, answer) = apply_by_api(mesh, &apply_body("row.toml", text));
     if row.text.len() > 1 << 20 {
@@ -74,12 +74,12 @@ fn wrong_by_api(mesh: &Mesh, row: &Row) -> Option<String> {
         return (status != "413").then(|| format!("{}, API: {status} {answer}", row.what));
     }
     let answer: Value = serde_json::from_str(&answer).unwrap_or_default();
-    let unsaid = unsaid(row, "row.toml", answer["message"].as_str().unwrap_or_default());
+    let unsaid = missing_from_error(row, "row.toml", answer["message"].as_str().unwrap_or_default());
     let good = status == "400" && unsaid.is_empty();
     (!good).then(|| format!("{}, API: {unsaid:?} is not in {status} {answer}", row.what))
 }
 
-fn several_faults_at_once(mesh: &Mesh, file: &Path) {
+fn several_errors_are_reported_together(mesh: &Mesh, file: &Path) {
     fs::write(file, "[service.Orders]\nprotocol = \"http\"\n[[alow.cache]]\n").unwrap();
     let both = mesh.cli(&["apply", path(file)]);
     both.bad(1, "row.toml:1:10").bad(1, "row.toml:3:3").bad(1, "nothing was changed");
@@ -87,7 +87,7 @@ fn several_faults_at_once(mesh: &Mesh, file: &Path) {
 
 /// A file may refer to policy that is already applied. An unresolved reference is reported with the
 /// path as given.
-fn one_file_speaks_of_another(mesh: &Mesh, file: &Path) {
+fn references_resolve_across_files(mesh: &Mesh, file: &Path) {
     let rule = "[[allow.orders]]\nname = \"r\"\nfrom = [\"web\"]\nhttp = [{ path = \"/\" }]\n";
     fs::write(file, rule.replace("orders", "nowhere")).unwrap();
     let place = format!("\n{}:1:1: allow.nowhere/r has HTTP matches, but ", path(file));
@@ -105,7 +105,7 @@ fn windows_line_ends_are_fine(mesh: &Mesh, file: &Path) {
 }
 
 /// Invalid names and the expected error for each.
-const NO_NAMES: &[(&str, &str)] = &[
+const INVALID_NAMES: &[(&str, &str)] = &[
     ("Orders", "'O' at byte 0"),
     ("or_ders", "'_' at byte 2"),
     ("orders.db", "'.' at byte 6"),
@@ -131,7 +131,7 @@ const RESERVED: &[&str] = &["meshd", "mesh-agent", "mesh", "admin", "localhost"]
 
 /// Where names appear in files: the surrounding text, the position, and whether it is a service
 /// name.
-const PLACES: &[(&str, &str, bool)] = &[
+const NAME_POSITIONS: &[(&str, &str, bool)] = &[
     ("[service.NAME]\nprotocol = \"http\"\n", "1:10", true),
     ("[[allow.NAME]]\nfrom = [\"web\"]\n", "1:9", true),
     ("[[deny.orders]]\nfrom = [NAME]\n", "2:9", true),
@@ -149,38 +149,38 @@ const PLACES: &[(&str, &str, bool)] = &[
 
 #[test]
 fn invalid_name_is_rejected_everywhere() {
-    let _turn = turn();
-    let Some(mut mesh) = mesh(&["ctl-1", "n1"]) else { return };
+    let _turn = acquire_slot();
+    let Some(mut mesh) = start_mesh(&["ctl-1", "n1"]) else { return };
     mesh.add_agent("n1", "*", "");
     let before = (version(&mesh), mesh.json(&["get", "tokens"]));
     let folder = mesh.folder("names");
     let mut wrong = Vec::new();
     let reserved = RESERVED.iter().map(|name| (*name, "is reserved, expected another", true));
-    let names: Vec<_> = NO_NAMES.iter().map(|(name, say)| (*name, *say, false)).collect();
+    let names: Vec<_> = INVALID_NAMES.iter().map(|(name, say)| (*name, *say, false)).collect();
     let names: Vec<_> = names.into_iter().chain(reserved).collect();
     for (name, say, reserved) in &names {
         let quoted = serde_json::to_string(name).unwrap();
-        for (at, (text, _, _)) in PLACES.iter().enumerate() {
+        for (at, (text, _, _)) in NAME_POSITIONS.iter().enumerate() {
             fs::write(folder.join(format!("{at}.toml")), text.replace("NAME", &quoted)).unwrap();
         }
         let ran = mesh.cli(&["lint", path(&folder)]);
         assert_eq!(ran.code, Some(1), "{name:?}: {ran:?}");
-        for (at, (text, place, service)) in PLACES.iter().enumerate() {
+        for (at, (text, place, service)) in NAME_POSITIONS.iter().enumerate() {
             let place = format!("{}/{at}.toml:{place}: ", folder.display());
             let said = ran.stdout.lines().any(|l| l.starts_with(&place) && l.contains(say));
             if said != (*service || !reserved) {
                 wrong.push(format!("{name:?} in {text:?}: {place} {say}: {}", ran.stdout));
             }
         }
-        wrong.extend(wrong_by_commands(&mesh, name, say, *reserved));
+        wrong.extend(command_mismatches(&mesh, name, say, *reserved));
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
     assert_eq!((version(&mesh), mesh.json(&["get", "tokens"])), before, "something changed");
-    println!("measured: {} names in {} places each", names.len(), PLACES.len() + 7);
+    println!("measured: {} names in {} places each", names.len(), NAME_POSITIONS.len() + 7);
 }
 
 /// Runs the commands that take a name, and describes each that does not reject `name` as expected.
-fn wrong_by_commands(mesh: &Mesh, name: &str, say: &str, reserved: bool) -> Vec<String> {
+fn command_mismatches(mesh: &Mesh, name: &str, say: &str, reserved: bool) -> Vec<String> {
     let agent = mesh.agent("n1");
     // A command line cannot contain NUL, and a leading hyphen starts an option.
     if name.contains('\0') || name.starts_with('-') {
@@ -210,8 +210,8 @@ const WEB_2: &str = "[instance.web-2]\nservice = \"web\"\nport = 8082\n";
 
 #[test]
 fn invalid_host_file_keeps_last_good_version() {
-    let _turn = turn();
-    let Some(mut mesh) = mesh(&["ctl-1", "n1"]) else { return };
+    let _turn = acquire_slot();
+    let Some(mut mesh) = start_mesh(&["ctl-1", "n1"]) else { return };
     mesh.add_agent("n1", "web", "[instance.web-1]\nservice = \"web\"\nport = 8081\n");
     let folder = mesh.agent("n1").dir.join("services.d");
     let (web, other) = (folder.join("web.toml"), folder.join("zz.toml"));
@@ -223,7 +223,7 @@ fn invalid_host_file_keeps_last_good_version() {
     for row in &rows {
         fs::write(&web, &row.text).unwrap();
         let lint = mesh.cli(&["lint", path(&web)]);
-        let good = lint.code == Some(1) && unsaid(row, path(&web), &lint.stdout).is_empty();
+        let good = lint.code == Some(1) && missing_from_error(row, path(&web), &lint.stdout).is_empty();
         assert!(good, "{}: {lint:?}", row.what);
         // Also write a valid file, to know when the invalid one has been read.
         port += 1;
@@ -232,21 +232,21 @@ fn invalid_host_file_keeps_last_good_version() {
             let ran = mesh.agent("n1").local_cli(None, &["service", "list"]).good();
             ran.stdout.contains(&format!(":{port}")).then_some(ran.stdout)
         });
-        assert_eq!(unsaid(row, path(&web), &listed), [""; 0], "{}: {listed}", row.what);
+        assert_eq!(missing_from_error(row, path(&web), &listed), [""; 0], "{}: {listed}", row.what);
         assert!(listed.contains("127.0.0.1:8082"), "{}: web-2 is gone: {listed}", row.what);
         let log = mesh.agent("n1").process.as_ref().unwrap().output();
         let place = format!("{}:{}", web.display(), row.place);
         assert!(log.contains(&place), "{}: {place} is not in the log", row.what);
     }
     registered(&mesh, &[("web-1", 8081), ("web-2", 8082), ("web-3", port)]);
-    status_tells_of(&mesh, &format!("{}:4:", web.display()));
+    wait_for_status_problem(&mesh, &format!("{}:4:", web.display()));
     // Fix the file, using Windows line endings.
     fs::write(&web, WEB_2.replace("8082", "8083").replace('\n', "\r\n")).unwrap();
     registered(&mesh, &[("web-1", 8081), ("web-2", 8083), ("web-3", port)]);
     mesh.wait_synced();
     // Removing an invalid file removes the instances of its last good version.
     fs::write(&web, "[instance").unwrap();
-    status_tells_of(&mesh, &format!("{}:1:", web.display()));
+    wait_for_status_problem(&mesh, &format!("{}:1:", web.display()));
     fs::remove_file(&web).unwrap();
     registered(&mesh, &[("web-1", 8081), ("web-3", port)]);
     mesh.wait_synced();
@@ -265,7 +265,7 @@ fn registered(mesh: &Mesh, want: &[(&str, u64)]) {
 }
 
 /// Waits until `mesh status` exits with 1 and mentions n1 and `place`.
-fn status_tells_of(mesh: &Mesh, place: &str) {
+fn wait_for_status_problem(mesh: &Mesh, place: &str) {
     eventually(&format!("the status tells of {place}"), Duration::from_secs(15), || {
         let ran = mesh.cli(&["status"]);
         let told = ran.stdout.lines().any(|line| line.contains("n1: ") && line.contains(place));

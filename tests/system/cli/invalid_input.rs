@@ -10,25 +10,25 @@ use mesh_tests::net::{Host, Net};
 use mesh_tests::process::output;
 use mesh_tests::{Needs, has, within};
 
-use crate::turn;
+use crate::acquire_slot;
 
 const NOBODY: u32 = 65_534;
 const WEB: &str = "[instance.web-1]\nservice = \"web\"\nport = 8080\n";
 
 #[test]
 fn invalid_input_is_rejected_without_changes() {
-    let _turn = turn();
+    let _turn = acquire_slot();
     if !has(&[Needs::Root]) || !has(&["ip", "nsenter", "setpriv", "curl"].map(Needs::Program)) {
         return;
     }
     let mut mesh = Mesh::start(Net::new(&["ctl-1", "n1", "n2", "n3", "n4"]), &["ctl-1"]);
-    policy_past_the_command(&mesh);
-    a_token_used_twice(&mut mesh);
-    a_token_too_late(&mut mesh);
-    a_token_used_by_two_at_once(&mut mesh);
-    another_user_on_the_agents_socket(&mesh);
-    a_port_taken_from_the_server(&mut mesh);
-    a_port_taken_from_the_agent(&mut mesh);
+    api_validates_policy(&mesh);
+    reused_token_is_rejected(&mut mesh);
+    expired_or_wrong_token_is_rejected(&mut mesh);
+    concurrent_token_use_admits_one_node(&mut mesh);
+    agent_socket_rejects_other_users(&mesh);
+    server_reports_port_in_use(&mut mesh);
+    agent_reports_port_in_use(&mut mesh);
 }
 
 /// Returns the active policy version.
@@ -37,7 +37,7 @@ pub(crate) fn version(mesh: &Mesh) -> u64 {
 }
 
 /// Checks that the server validates policy itself, without relying on the CLI.
-fn policy_past_the_command(mesh: &Mesh) {
+fn api_validates_policy(mesh: &Mesh) {
     let before = version(mesh);
     let bad = "[service.orders]\ntimeot = \"2s\"\n";
     let rows = [
@@ -85,7 +85,7 @@ pub(crate) fn apply_body(name: &str, text: &str) -> String {
 }
 
 /// Starts the agent on `host` and asserts that it fails with all of `said` in its log.
-fn ends(mesh: &mut Mesh, host: &str, said: &[&str]) {
+fn assert_agent_fails(mesh: &mut Mesh, host: &str, said: &[&str]) {
     let agent = mesh.agent_mut(host);
     let before = fs::read_to_string(agent.dir.join("log")).unwrap_or_default().len();
     agent.start();
@@ -105,30 +105,30 @@ fn nodes(mesh: &Mesh) -> Vec<String> {
     names.map(str::to_owned).collect()
 }
 
-fn a_token_used_twice(mesh: &mut Mesh) {
+fn reused_token_is_rejected(mesh: &mut Mesh) {
     let token = mesh.token(&["--any-node", "--service", "web"]);
     mesh.prepare_agent("n1", &token, WEB);
     mesh.prepare_agent("n2", &token, WEB);
     mesh.agent_mut("n1").start();
     mesh.wait_ready("n1");
-    ends(mesh, "n2", &["the token was used at", "mesh token create"]);
+    assert_agent_fails(mesh, "n2", &["the token was used at", "mesh token create"]);
     assert_eq!(nodes(mesh), ["n1"]);
 }
 
-fn a_token_too_late(mesh: &mut Mesh) {
+fn expired_or_wrong_token_is_rejected(mesh: &mut Mesh) {
     let token = mesh.token(&["--node", "n2", "--service", "web", "--ttl", "1s"]);
     mesh.agent("n2").give_token(&token);
     std::thread::sleep(Duration::from_millis(1500));
-    ends(mesh, "n2", &["the token expired at", "mesh token create"]);
+    assert_agent_fails(mesh, "n2", &["the token expired at", "mesh token create"]);
     let other = mesh.token(&["--node", "other", "--service", "web"]);
     mesh.agent("n2").give_token(&other);
-    ends(mesh, "n2", &["the token is for"]);
+    assert_agent_fails(mesh, "n2", &["the token is for"]);
     mesh.agent("n2").give_token("mesh1.j.not-a-token");
-    ends(mesh, "n2", &["token"]);
+    assert_agent_fails(mesh, "n2", &["token"]);
     assert_eq!(nodes(mesh), ["n1"]);
 }
 
-fn a_token_used_by_two_at_once(mesh: &mut Mesh) {
+fn concurrent_token_use_admits_one_node(mesh: &mut Mesh) {
     let token = mesh.token(&["--any-node", "--service", "web"]);
     for host in ["n3", "n4"] {
         mesh.prepare_agent(host, &token, WEB);
@@ -153,7 +153,7 @@ fn a_token_used_by_two_at_once(mesh: &mut Mesh) {
     }
 }
 
-fn another_user_on_the_agents_socket(mesh: &Mesh) {
+fn agent_socket_rejects_other_users(mesh: &Mesh) {
     let agent = mesh.agent("n1");
     agent.local_cli(None, &["service", "list"]).good();
     agent.local_cli(Some(NOBODY), &["service", "list"]).bad(1, "run this as root or as a member");
@@ -167,16 +167,16 @@ fn another_user_on_the_agents_socket(mesh: &Mesh) {
     assert!(!listed.contains("evil"), "{listed}");
 }
 
-fn taken(host: &Host, address: SocketAddr) -> TcpListener {
+fn occupy_port(host: &Host, address: SocketAddr) -> TcpListener {
     host.run(|| TcpListener::bind(address)).unwrap()
 }
 
-fn a_port_taken_from_the_server(mesh: &mut Mesh) {
+fn server_reports_port_in_use(mesh: &mut Mesh) {
     let host = mesh.net.host("ctl-1").clone();
     for (port, key) in [(7300, "api"), (7301, "raft")] {
         mesh.server_mut("ctl-1").kill();
         let address = SocketAddr::from((host.ip, port));
-        let listener = taken(&host, address);
+        let listener = occupy_port(&host, address);
         let server = mesh.server_mut("ctl-1");
         server.start();
         let process = server.process.as_mut().unwrap();
@@ -190,7 +190,7 @@ fn a_port_taken_from_the_server(mesh: &mut Mesh) {
     mesh.start_server("ctl-1");
 }
 
-fn a_port_taken_from_the_agent(mesh: &mut Mesh) {
+fn agent_reports_port_in_use(mesh: &mut Mesh) {
     let host = mesh.net.host("n1").clone();
     let ports = [
         ("0.0.0.0:7443", "change inbound in agent.toml"),
@@ -200,8 +200,8 @@ fn a_port_taken_from_the_agent(mesh: &mut Mesh) {
     ];
     for (address, advice) in ports {
         mesh.agent_mut("n1").kill();
-        let listener = taken(&host, address.parse().unwrap());
-        ends(mesh, "n1", &[address, advice]);
+        let listener = occupy_port(&host, address.parse().unwrap());
+        assert_agent_fails(mesh, "n1", &[address, advice]);
         drop(listener);
     }
     mesh.agent_mut("n1").start();

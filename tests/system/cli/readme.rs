@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use mesh_tests::backends::nginx;
 use mesh_tests::net::{Host, Net};
 use mesh_tests::notify::Notify;
-use mesh_tests::process::{Process, Ran, binary, output};
+use mesh_tests::process::{Process, CommandOutput, binary, output};
 use mesh_tests::{Needs, eventually, has};
 
 const NEEDS: &[Needs] = &[
@@ -22,7 +22,7 @@ const NEEDS: &[Needs] = &[
 ];
 const NAMES: [&str; 4] = ["ctl-1", "ctl-2", "ctl-3", "web-1"];
 /// A timeout longer than any step in the README should take.
-const PATIENCE: Duration = Duration::from_secs(20);
+const STEP_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// How to execute a code block of the README, in document order.
 enum Step {
@@ -39,7 +39,7 @@ fn readme_quick_start_works_as_written() {
     if !has(NEEDS) {
         return;
     }
-    let _turn = crate::turn();
+    let _turn = crate::acquire_slot();
     let two = tutorial("two-hosts") + &tutorial("first-policy");
     let three = tutorial("three-servers");
     let Some(units) = Units::make() else { return };
@@ -103,10 +103,10 @@ impl Lab {
         assert_eq!(blocks.len(), steps.len(), "the page has other blocks: {page:#?}");
         for (step, (before, block)) in steps.iter().zip(&blocks) {
             match step {
-                Step::Type(host) => self.typed(host, block),
+                Step::Type(host) => self.run_block(host, block),
                 Step::Each(hosts) => {
                     for host in *hosts {
-                        self.typed_as(hosts[0], host, block);
+                        self.run_block_as(hosts[0], host, block);
                     }
                 }
                 Step::File(host, file) => {
@@ -121,9 +121,9 @@ impl Lab {
 
     /// Runs the block written for `first` on `host`, substituting its name. Tokens are created on
     /// the host with the admin token.
-    fn typed_as(&mut self, first: &str, host: &str, block: &str) {
+    fn run_block_as(&mut self, first: &str, host: &str, block: &str) {
         if block.starts_with("mesh server add") {
-            return self.typed("ctl-1", &block.replace(first, host));
+            return self.run_block("ctl-1", &block.replace(first, host));
         }
         let file = format!("/root/{host}.token");
         if host != "ctl-1" {
@@ -133,13 +133,13 @@ impl Lab {
         // The name of the server being joined is not substituted.
         let own = block.replace(&format!("/root/{first}.token"), &file);
         let own = if first == "ctl-1" { own } else { own.replace(first, host) };
-        self.typed(host, &own);
+        self.run_block(host, &own);
     }
 
-    fn typed(&mut self, host: &str, block: &str) {
+    fn run_block(&mut self, host: &str, block: &str) {
         for line in block.lines() {
             let (command, comment) = line.split_once('#').unwrap_or((line, ""));
-            self.at_mut(host).typed(command.trim(), comment);
+            self.at_mut(host).run_line(command.trim(), comment);
         }
     }
 
@@ -159,7 +159,7 @@ impl Lab {
     }
 
     /// Runs curl on web-1 inside a unit. The last line of output is the status.
-    fn call(&self, unit: &str, args: &[&str]) -> Ran {
+    fn call(&self, unit: &str, args: &[&str]) -> CommandOutput {
         let mut command = Command::new("sh");
         command.args(["-c", "echo $$ > \"$0\"/cgroup.procs && exec \"$@\""]);
         command.arg(self.units.unit(unit));
@@ -175,20 +175,20 @@ impl Lab {
         let all = "MESH_ADDR=ctl-1:7300,ctl-2:7300,ctl-3:7300";
         let well = format!("{all} mesh status");
         let write = format!("{all} mesh token create --role metrics");
-        self.at("ctl-1").until(&well, 0, PATIENCE);
+        self.at("ctl-1").until(&well, 0, STEP_TIMEOUT);
         let votes = format!("test 3 = \"$({all} mesh server list | grep -cE ' (leader|voter) ')\"");
-        self.at("ctl-1").until(&votes, 0, PATIENCE);
+        self.at("ctl-1").until(&votes, 0, STEP_TIMEOUT);
         for lost in ["ctl-1", "ctl-2", "ctl-3"] {
             self.at_mut(lost).systemctl("stop meshd");
-            self.at("ctl-1").until(&write, 0, PATIENCE);
+            self.at("ctl-1").until(&write, 0, STEP_TIMEOUT);
             let other = format!("grep '\"server\": \"ctl-' | grep -v {lost}:7300");
             for host in ["ctl-1", "web-1"] {
                 let asked = format!("curl -s 127.0.0.1:7302/status | {other}");
-                self.at(host).until(&asked, 0, PATIENCE);
+                self.at(host).until(&asked, 0, STEP_TIMEOUT);
             }
             self.only_web_gets_through();
             self.at_mut(lost).systemctl("start meshd");
-            self.at("ctl-1").until(&well, 0, PATIENCE);
+            self.at("ctl-1").until(&well, 0, STEP_TIMEOUT);
         }
     }
 }
@@ -242,7 +242,7 @@ impl Machine {
         command.args(["--mount", "--uts", "sh", "-ec", BOOT, &host.name]).arg(&dir).arg(hosts);
         command.arg(binary("mesh").parent().unwrap());
         let init = Process::start(command, &dir.join("init.log"));
-        eventually("a host is up", PATIENCE, || {
+        eventually("a host is up", STEP_TIMEOUT, || {
             fs::read_to_string(dir.join("init.log")).unwrap().contains("up\n").then_some(())
         });
         let cgroup_root = cgroup_root.to_owned();
@@ -271,14 +271,14 @@ impl Machine {
         command
     }
 
-    fn shell(&self, line: &str) -> Ran {
+    fn shell(&self, line: &str) -> CommandOutput {
         let mut command = self.command("sh");
         command.args(["-c", &format!("cd /root && {line}")]);
         output(command, Duration::from_secs(70))
     }
 
     /// Runs a line. Its comment in the README may specify the exit code and output.
-    fn typed(&mut self, line: &str, comment: &str) {
+    fn run_line(&mut self, line: &str, comment: &str) {
         if let Some(args) = line.strip_prefix("systemctl ") {
             return self.systemctl(args);
         }
@@ -289,7 +289,7 @@ impl Machine {
         let code = code.parse().unwrap();
         // Retry status commands, because agents and health checks need a moment.
         let asks = line.starts_with("mesh why ") || line == "mesh status";
-        let ran = self.until(line, code, if asks { PATIENCE } else { Duration::ZERO });
+        let ran = self.until(line, code, if asks { STEP_TIMEOUT } else { Duration::ZERO });
         // Check only rule ids and file positions, such as `allow.orders/readers, orders.toml:4`.
         let names = said.split(", ").filter(|name| name.contains(['/', ':']));
         for name in names {
@@ -298,7 +298,7 @@ impl Machine {
     }
 
     /// Retries a line for up to `patience` until it exits with `code`.
-    fn until(&self, line: &str, code: i32, patience: Duration) -> Ran {
+    fn until(&self, line: &str, code: i32, patience: Duration) -> CommandOutput {
         let deadline = Instant::now() + patience;
         loop {
             let ran = self.shell(line);
@@ -333,7 +333,7 @@ impl Machine {
         let mut command = self.command(&format!("{BINARIES}/{unit}"));
         let notify = Notify::bind(&dir, &mut command);
         let mut process = Process::start(command, &dir.join("log"));
-        eventually(&format!("{unit} of {} is ready", self.host.name), PATIENCE, || {
+        eventually(&format!("{unit} of {} is ready", self.host.name), STEP_TIMEOUT, || {
             assert!(process.is_alive(), "{unit} of {}: {}", self.host.name, process.output());
             notify.said().iter().any(|line| line == "READY=1").then_some(())
         });
@@ -343,7 +343,7 @@ impl Machine {
     fn stop(&mut self, unit: &str) {
         let at = self.running.iter().position(|(name, ..)| name == unit).unwrap();
         let (_, mut process, _notify) = self.running.remove(at);
-        assert_eq!(process.stop(PATIENCE), Some(0), "{unit}: {}", process.output());
+        assert_eq!(process.stop(STEP_TIMEOUT), Some(0), "{unit}: {}", process.output());
     }
 }
 

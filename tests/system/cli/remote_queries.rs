@@ -5,13 +5,13 @@ use std::path::Path;
 use std::time::Duration;
 
 use mesh_tests::cluster::{Mesh, path};
-use mesh_tests::process::{Ran, run};
+use mesh_tests::process::{CommandOutput, run};
 use mesh_tests::{eventually, http};
 use serde_json::Value;
 
 use crate::security::private_keys;
 use crate::world::{BATCH_ORDERS, POLICY, WEB_ORDERS, World, local};
-use crate::{security, turn};
+use crate::{security, acquire_slot};
 
 /// Routes that set, match and respond with credentials. The archive must not contain any of them,
 /// whatever the header's name.
@@ -29,18 +29,18 @@ const SECRETS: [&[u8]; 2] = [b"cGFydG5lcjpwYXNz", b"b3BlbiBzZXNhbWU"];
 
 #[test]
 fn any_host_can_be_inspected_remotely() {
-    let _turn = turn();
+    let _turn = acquire_slot();
     let Some(mut world) = World::start() else { return };
     let policy = POLICY.replace("\n[[allow.orders]]", &format!("{ROUTES}\n[[allow.orders]]"));
     world.mesh.apply("mesh.toml", &policy);
     world.mesh.wait_synced();
-    the_proxy_of_any_host_is_seen(&world.mesh);
-    calls_are_seen_as_they_pass(&world);
-    the_archive_holds_no_secret(&world);
-    what_happened_is_told(&mut world);
+    check_remote_proxy_status(&world.mesh);
+    check_tap(&world);
+    check_debug_archive_has_no_secrets(&world);
+    check_events(&mut world);
 }
 
-fn the_proxy_of_any_host_is_seen(mesh: &Mesh) {
+fn check_remote_proxy_status(mesh: &Mesh) {
     for server in mesh.server_names() {
         let at = mesh.server(&server).api();
         for host in ["front", "back"] {
@@ -56,7 +56,7 @@ fn the_proxy_of_any_host_is_seen(mesh: &Mesh) {
 }
 
 /// Runs `mesh tap` and repeats `calls` until it exits.
-fn tapped(world: &World, args: &[&str], calls: impl Fn()) -> Ran {
+fn run_tap(world: &World, args: &[&str], calls: impl Fn()) -> CommandOutput {
     std::thread::scope(|threads| {
         let tap = threads.spawn(|| world.mesh.cli(&[&["tap"], args].concat()));
         while !tap.is_finished() {
@@ -67,7 +67,7 @@ fn tapped(world: &World, args: &[&str], calls: impl Fn()) -> Ran {
     })
 }
 
-fn calls_are_seen_as_they_pass(world: &World) {
+fn check_tap(world: &World) {
     let front = world.front();
     let ask = |port, path: &str| {
         front.run(|| http::get(local(port), "orders", path)).map(|answer| answer.status)
@@ -78,7 +78,7 @@ fn calls_are_seen_as_they_pass(world: &World) {
         assert_eq!(ask(BATCH_ORDERS, "/v2/denied").unwrap(), 403);
     };
     let args = ["orders", "--from", "web", "--path", "/v2", "-n", "3", "-o", "json"];
-    let seen = tapped(world, &args, calls).good().stdout;
+    let seen = run_tap(world, &args, calls).good().stdout;
     let lines: Vec<Value> = seen.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
     let found: Vec<&Value> = lines.iter().filter(|line| line["told"]["call"].is_object()).collect();
     assert_eq!(found.len(), 3, "{seen}");
@@ -89,9 +89,9 @@ fn calls_are_seen_as_they_pass(world: &World) {
         assert_eq!(call["rule"], "allow.orders/callers", "{line}");
     }
     assert!(!seen.contains("c2VjcmV0"), "a query is shown: {seen}");
-    let seen = tapped(world, &["orders", "--status", "403", "-n", "1"], calls).good().stdout;
+    let seen = run_tap(world, &["orders", "--status", "403", "-n", "1"], calls).good().stdout;
     assert!(seen.contains("batch -> orders") && seen.contains("GET /v2/denied"), "{seen}");
-    let seen = tapped(world, &["web", "--to", "orders", "-n", "1"], calls).good().stdout;
+    let seen = run_tap(world, &["web", "--to", "orders", "-n", "1"], calls).good().stdout;
     assert!(seen.contains("front") && seen.contains("outbound"), "{seen}");
 
     let mesh = &world.mesh;
@@ -104,7 +104,7 @@ fn calls_are_seen_as_they_pass(world: &World) {
     mesh.cli(&["tap", "nothing"]).bad(1, "no host runs service nothing");
 }
 
-fn the_archive_holds_no_secret(world: &World) {
+fn check_debug_archive_has_no_secrets(world: &World) {
     let mesh = &world.mesh;
     let secrets = security::secrets(mesh);
     let folder = mesh.folder("debug");
@@ -113,7 +113,7 @@ fn the_archive_holds_no_secret(world: &World) {
     let told = mesh.cli(&args).good().stdout;
     assert!(!told.contains("missing"), "{told}");
     mesh.cli(&args).bad(1, "File exists");
-    private_keys::none_is_in(world, &archive);
+    private_keys::assert_no_key_in(world, &archive);
     let bytes = fs::read(&archive).unwrap();
     for secret in secrets.iter().map(Vec::as_slice).chain(SECRETS) {
         let found = bytes.windows(secret.len()).any(|part| part == secret);
@@ -148,7 +148,7 @@ fn the_archive_holds_no_secret(world: &World) {
 
 /// Kills a host's agent, and checks that an event is recorded and that queries to it report when it
 /// was last seen.
-fn what_happened_is_told(world: &mut World) {
+fn check_events(world: &mut World) {
     let mesh = &mut world.mesh;
     mesh.agent_mut("back").kill();
     eventually("it is told that the host is gone", Duration::from_secs(90), || {

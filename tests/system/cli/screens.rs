@@ -12,7 +12,7 @@ use mesh_tests::load::Load;
 use mesh_tests::process::{binary, output};
 use mesh_tests::{Needs, eventually, has, http, within};
 
-use crate::turn;
+use crate::acquire_slot;
 use crate::world::{BATCH_ORDERS, WEB_CACHE, WEB_ORDERS, World, local};
 
 /// The requests per second from `web` to `orders`.
@@ -48,7 +48,7 @@ impl<'a> Terminal<'a> {
     }
 
     /// Waits until the screen contains all of `texts`, and returns it.
-    fn shows(&self, texts: &[&str]) -> Vec<String> {
+    fn wait_for_screen(&self, texts: &[&str]) -> Vec<String> {
         let mut last = String::new();
         let shown = within(Duration::from_secs(90), || {
             last = self.tmux(&["capture-pane", "-p"]);
@@ -59,12 +59,12 @@ impl<'a> Terminal<'a> {
     }
 
     /// Like `wait_for_screen`, and also compares the screen with the golden file `name`.
-    fn is(&self, name: &str, texts: &[&str]) {
-        is_screen(name, &self.shows(texts));
+    fn assert_screen(&self, name: &str, texts: &[&str]) {
+        assert_matches_golden(name, &self.wait_for_screen(texts));
     }
 }
 
-fn is_screen(name: &str, screen: &[String]) {
+fn assert_matches_golden(name: &str, screen: &[String]) {
     let screen = masked(screen);
     let file = format!("{}/system/cli/screens/{name}.txt", env!("CARGO_MANIFEST_DIR"));
     if std::env::var("MESH_GOLDEN").is_ok_and(|how| how == "write") {
@@ -103,22 +103,22 @@ fn masked(screen: &[String]) -> String {
 
 #[test]
 fn top_and_tap_match_golden_screens_and_restore_terminal() {
-    let _turn = turn();
+    let _turn = acquire_slot();
     if !has(&[Needs::Program("tmux")]) {
         return;
     }
     let Some(world) = World::start() else { return };
     let running = Load::start(&world.front(), local(WEB_ORDERS), "/v2/list", RATE, 10);
-    denied_now_and_then(&world, || {
+    with_denied_traffic(&world, || {
         top(&world);
-        numbers_are_those_of_the_load(&world);
+        check_numbers_match_load(&world);
         tap(&world);
     });
     running.stop();
 }
 
 /// Sends requests from `batch`, which are denied, while `work` runs.
-fn denied_now_and_then(world: &World, work: impl FnOnce()) {
+fn with_denied_traffic(world: &World, work: impl FnOnce()) {
     let done = std::sync::atomic::AtomicBool::new(false);
     let front = world.front();
     std::thread::scope(|threads| {
@@ -146,18 +146,18 @@ fn top(world: &World) {
         mesh.display()
     );
     let terminal = Terminal::open(world, "top", (80, &script));
-    terminal.is("top-services", &["> orders", "cache"]);
+    terminal.assert_screen("top-services", &["> orders", "cache"]);
     terminal.press(&["Enter"]);
-    terminal.is("top-edges-of-orders", &["edges of orders", "> web", "batch"]);
+    terminal.assert_screen("top-edges-of-orders", &["edges of orders", "> web", "batch"]);
     terminal.press(&["Enter"]);
-    terminal.is("top-routes-of-orders-by-web", &["> GET /v2/list"]);
+    terminal.assert_screen("top-routes-of-orders-by-web", &["> GET /v2/list"]);
     terminal.press(&["Escape"]);
-    terminal.shows(&["edges of orders"]);
+    terminal.wait_for_screen(&["edges of orders"]);
     terminal.press(&["Escape"]);
     terminal.press(&["2", "s", "s"]);
-    terminal.is("top-edges-by-refused", &["by refused", "> orders"]);
+    terminal.assert_screen("top-edges-by-refused", &["by refused", "> orders"]);
     terminal.press(&["/", "c", "a", "c", "Enter"]);
-    terminal.is("top-edges-filtered", &["/cac"]);
+    terminal.assert_screen("top-edges-filtered", &["/cac"]);
     terminal.tmux(&["resize-window", "-x", "60", "-y", "10"]);
     let fits = eventually("the screen is drawn anew", Duration::from_secs(20), || {
         let screen = terminal.tmux(&["capture-pane", "-p"]);
@@ -167,7 +167,7 @@ fn top(world: &World) {
     let colours = terminal.tmux(&["capture-pane", "-p", "-e"]);
     assert!(!colours.contains("[31m"), "there are colours in spite of NO_COLOR: {fits}");
     terminal.press(&["q"]);
-    let screen = terminal.shows(&["code 0"]);
+    let screen = terminal.wait_for_screen(&["code 0"]);
     assert!(screen[0].starts_with("first"), "{screen:#?}");
     assert!(!screen.iter().any(|line| line.contains("mesh top")), "{screen:#?}");
     let settings = |name| {
@@ -180,7 +180,7 @@ fn top(world: &World) {
 }
 
 /// Checks the numbers that are masked in the other screens.
-fn numbers_are_those_of_the_load(world: &World) {
+fn check_numbers_match_load(world: &World) {
     // Use a short window, so that it is soon entirely under load.
     let script = format!("{} top --every 1s --since 20s", binary("mesh").display());
     let terminal = Terminal::open(world, "numbers", (80, &script));
@@ -200,7 +200,7 @@ fn numbers_are_those_of_the_load(world: &World) {
 }
 
 /// Returns `line` with the text between `from` and `to` elided.
-fn without(line: &str, from: &str, to: &str) -> String {
+fn elide_between(line: &str, from: &str, to: &str) -> String {
     let parts = line.split_once(from).and_then(|(start, rest)| Some((start, rest.split_once(to)?)));
     match parts {
         Some((start, (_, end))) => format!("{start}{from}..{to}{end}"),
@@ -222,18 +222,18 @@ fn tap(world: &World) {
         viewer.display()
     );
     let terminal = Terminal::open(world, "tap", (180, &script));
-    let screen = terminal.shows(&["done"]);
+    let screen = terminal.wait_for_screen(&["done"]);
     let text = screen.join("\n");
     // Mask the instance, which varies between requests.
     let calm =
         ["orders-1", "orders-2"].iter().fold(text, |text, one| text.replace(one, "orders-N"));
     // Mask the names that each mesh generates randomly.
     let named = |line: &str| {
-        let line = without(line, "spiffe://", ".mesh.internal");
-        without(&line, "token:", " ")
+        let line = elide_between(line, "spiffe://", ".mesh.internal");
+        elide_between(&line, "token:", " ")
     };
     let screen: Vec<String> = calm.lines().map(named).collect();
-    is_screen("tap", &screen);
+    assert_matches_golden("tap", &screen);
     assert_eq!(calm.matches("batch -> orders").count(), 2, "{calm}");
     assert!(calm.contains("web -> orders") && calm.contains("lacks the permission Tap"), "{calm}");
     // One tap exited with an error, and the audit log has two taps and one denied tap.

@@ -7,13 +7,13 @@ use std::time::Duration;
 use mesh_tests::backends::{local, nginx};
 use mesh_tests::clock::Clock;
 use mesh_tests::cluster::Mesh;
-use mesh_tests::faulty_apps::{App, Does};
+use mesh_tests::faulty_apps::{App, AppBehavior};
 use mesh_tests::load::Load;
 use mesh_tests::net::{Host, Net};
 use mesh_tests::process::Process;
 use mesh_tests::{Needs, eventually, has, http, within};
 
-use crate::turn;
+use crate::acquire_slot;
 
 const NEEDS: &[Needs] = &[
     Needs::Root,
@@ -57,7 +57,7 @@ from = ["web"]
 
 /// The scenario's state. The applications are declared first so that they are dropped before their
 /// hosts.
-struct Hunt {
+struct Troubleshooting {
     slow: Option<App>,
     _fast: [Process; 2],
     clock: Clock,
@@ -66,14 +66,14 @@ struct Hunt {
 
 #[test]
 fn three_faults_are_diagnosed_with_the_cli() {
-    let _turn = turn();
-    let Some(mut hunt) = Hunt::start() else { return };
-    hunt.a_slow_instance();
-    hunt.a_wrong_rule();
-    hunt.an_expired_certificate();
+    let _turn = acquire_slot();
+    let Some(mut hunt) = Troubleshooting::start() else { return };
+    hunt.diagnose_slow_instance();
+    hunt.diagnose_wrong_rule();
+    hunt.diagnose_expired_certificate();
 }
 
-impl Hunt {
+impl Troubleshooting {
     fn start() -> Option<Self> {
         if !has(NEEDS) {
             return None;
@@ -91,7 +91,7 @@ impl Hunt {
             nginx(&one, &mesh.folder("orders-1"), "orders-1", 8081),
             nginx(&two, &mesh.folder("reports-1"), "reports-1", 8082),
         ];
-        let does = Does::Work { takes: Duration::from_millis(700), at_once: 8 };
+        let does = AppBehavior::Work { takes: Duration::from_millis(700), at_once: 8 };
         let slow = Some(App::start(&two, 8081, does));
         let hosted = |service: &str, name: &str, port: u16| {
             format!("[instance.{name}]\nservice = \"{service}\"\nport = {port}\n")
@@ -120,7 +120,7 @@ impl Hunt {
 
     /// Runs a command from the documentation until its output contains all of `texts`, and prints
     /// the output.
-    fn tells(&self, command: &str, texts: &[&str]) -> String {
+    fn wait_for_output(&self, command: &str, texts: &[&str]) -> String {
         let words: Vec<String> = words(command);
         let args: Vec<&str> = words.iter().map(String::as_str).skip(1).collect();
         let mut last = None;
@@ -140,14 +140,14 @@ impl Hunt {
     }
 
     /// Some requests to orders are slow, because one of its two instances is.
-    fn a_slow_instance(&mut self) {
+    fn diagnose_slow_instance(&mut self) {
         let load = Load::start(&self.web(), local(ORDERS), "/v2/items", 50, 20);
         sleep(Duration::from_secs(12));
-        self.tells("mesh stat orders --since 5m", &["web", "ms"]);
+        self.wait_for_output("mesh stat orders --since 5m", &["web", "ms"]);
         let slow = "mesh tap orders --when \"took > 250ms\" --count 3";
-        let told = self.tells(slow, &["orders-2"]);
+        let told = self.wait_for_output(slow, &["orders-2"]);
         assert!(!told.contains("at orders-1"), "{told}");
-        let told = self.tells("mesh proxy endpoints web-7 --to orders", &["orders-1", "orders-2"]);
+        let told = self.wait_for_output("mesh proxy endpoints web-7 --to orders", &["orders-1", "orders-2"]);
         let latency = |instance: &str| {
             let line = told.lines().find(|line| line.contains(instance)).unwrap();
             let words: Vec<&str> = line.split_whitespace().collect();
@@ -159,27 +159,27 @@ impl Hunt {
         // Fix the slow instance.
         self.slow = None;
         let two = self.mesh.net.host("db-2").clone();
-        self.slow = Some(App::start(&two, 8081, Does::Answer(200)));
+        self.slow = Some(App::start(&two, 8081, AppBehavior::Answer(200)));
     }
 
     /// A mistyped path in a rule causes web to be denied.
-    fn a_wrong_rule(&mut self) {
+    fn diagnose_wrong_rule(&mut self) {
         self.mesh.apply("mesh.toml", &POLICY.replace("\"/v2\"", "\"/V2\""));
         self.mesh.wait_synced();
         eventually("web is refused", SOON, || (self.status(ORDERS) == Some(403)).then_some(()));
-        self.tells("mesh denied orders", &["web", "GET /v2/items", "no rule allows it"]);
-        self.tells(
+        self.wait_for_output("mesh denied orders", &["web", "GET /v2/items", "no rule allows it"]);
+        self.wait_for_output(
             "mesh why web orders GET /v2/items",
             &["allow.orders/readers", "the request is not in http"],
         );
-        self.tells("mesh log -n 2", &["v2", "v1"]);
-        self.tells("mesh diff v1 v2", &["/V2"]);
-        self.tells("mesh rollback v1", &["v3"]);
+        self.wait_for_output("mesh log -n 2", &["v2", "v1"]);
+        self.wait_for_output("mesh diff v1 v2", &["/V2"]);
+        self.wait_for_output("mesh rollback v1", &["v3"]);
         eventually("web is let through", SOON, || (self.status(ORDERS) == Some(200)).then_some(()));
     }
 
     /// A firewall cuts db-2 off from the servers, and a day later its certificates expire.
-    fn an_expired_certificate(&mut self) {
+    fn diagnose_expired_certificate(&mut self) {
         self.mesh.net.part(&["db-2"], &["ctl-1"]);
         for _ in 0..2 {
             self.clock.advance(Duration::from_secs(13 * 3600));
@@ -198,18 +198,18 @@ impl Hunt {
         let load = Load::start(&self.web(), local(REPORTS), "/v2/items", 5, 1);
         let cause = "× db-2: the certificate of";
         let told =
-            self.tells("mesh status", &[cause, "svc/reports expired", "db-2: no connection"]);
+            self.wait_for_output("mesh status", &[cause, "svc/reports expired", "db-2: no connection"]);
         assert!(!told.contains("× db-1") && !told.contains("× web-7"), "{told}");
-        self.tells("mesh tap web --to reports --count 1", &["503", "no_endpoint"]);
+        self.wait_for_output("mesh tap web --to reports --count 1", &["503", "no_endpoint"]);
         let gone = "gone: its node's lease expired";
-        self.tells("mesh proxy endpoints web-7 --to reports", &["reports-1", gone]);
-        self.tells("mesh events --since 27h", &["node_gone"]);
+        self.wait_for_output("mesh proxy endpoints web-7 --to reports", &["reports-1", gone]);
+        self.wait_for_output("mesh events --since 27h", &["node_gone"]);
         load.stop();
         self.mesh.net.heal();
         eventually("it renews by itself", SOON, || {
             (self.status(REPORTS) == Some(200)).then_some(())
         });
-        self.tells("mesh status", &["db-2"]);
+        self.wait_for_output("mesh status", &["db-2"]);
     }
 }
 

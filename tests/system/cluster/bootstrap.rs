@@ -7,22 +7,22 @@ use mesh_tests::process::output;
 use mesh_tests::{eventually, http};
 use serde_json::Value;
 
-use crate::turn;
+use crate::acquire_slot;
 use crate::world::{BATCH_CACHE, BATCH_ORDERS, WEB_CACHE, WEB_ORDERS, World, local, nginx};
 
 const SOON: Duration = Duration::from_secs(15);
 
 #[test]
 fn three_servers_and_two_agents_carry_http_and_tcp() {
-    let _turn = turn();
+    let _turn = acquire_slot();
     let Some(mut world) = World::start() else { return };
     http_reaches_both_instances(&world);
     tcp_reaches_redis(&world);
-    what_is_not_allowed_is_refused_by_rule(&world);
-    commands_say_what_is(&world);
-    the_api_describes_itself(&world);
-    the_host_declares_and_takes_back(&world);
-    a_failing_check_takes_an_instance_out(&mut world);
+    unauthorized_callers_are_denied(&world);
+    commands_report_current_state(&world);
+    api_serves_openapi_document(&world);
+    instances_are_added_and_removed_locally(&world);
+    failing_check_removes_instance(&mut world);
     agents_stop_cleanly(&mut world);
 }
 
@@ -37,7 +37,7 @@ fn http_reaches_both_instances(world: &World) {
     std::thread::sleep(Duration::from_secs(3));
     let seen = load.stop();
     assert!(seen.failed.is_empty(), "{:?}", seen.failed);
-    let of = |name| world.asked_of(name, "/spread");
+    let of = |name| world.instance_request_count(name, "/spread");
     println!("measured: {} calls spread as {} and {}", seen.ok, of("orders-1"), of("orders-2"));
     let least = usize::try_from(seen.ok).unwrap() / 4;
     assert!(of("orders-1") > least && of("orders-2") > least);
@@ -54,7 +54,7 @@ fn tcp_reaches_redis(world: &World) {
     }
 }
 
-fn what_is_not_allowed_is_refused_by_rule(world: &World) {
+fn unauthorized_callers_are_denied(world: &World) {
     let front = world.front();
     let answer = front.run(|| http::get(local(BATCH_ORDERS), "orders", "/"));
     assert_eq!(answer.unwrap().status, 403);
@@ -85,7 +85,7 @@ fn names(list: &Value, field: &str) -> Vec<String> {
     all.iter().map(|one| one[field].as_str().unwrap_or_default().to_owned()).collect()
 }
 
-fn commands_say_what_is(world: &World) {
+fn commands_report_current_state(world: &World) {
     let mesh = &world.mesh;
     let services = mesh.json(&["services"]);
     assert_eq!(names(&services, "service"), ["batch", "cache", "orders", "web"]);
@@ -112,7 +112,7 @@ fn commands_say_what_is(world: &World) {
     assert_ne!(listed.code, Some(0), "there is no agent's socket at the usual place: {listed:?}");
 }
 
-fn the_api_describes_itself(world: &World) {
+fn api_serves_openapi_document(world: &World) {
     let ctl = world.mesh.net.host("ctl-1");
     let mut curl = ctl.command("curl");
     curl.args(["-sk", "--max-time", "5", &format!("https://{}:7300/v1/openapi.json", ctl.ip)]);
@@ -125,7 +125,7 @@ fn the_api_describes_itself(world: &World) {
 }
 
 /// Adds and removes an instance with the CLI on the agent's host instead of a host file.
-fn the_host_declares_and_takes_back(world: &World) {
+fn instances_are_added_and_removed_locally(world: &World) {
     let agent = world.mesh.agent("back");
     let known = || {
         let answer = world.mesh.json(&["get", "service", "orders"]);
@@ -155,7 +155,7 @@ fn usable(world: &World, instance: &str) -> Option<bool> {
     found["usable"].as_bool()
 }
 
-fn a_failing_check_takes_an_instance_out(world: &mut World) {
+fn failing_check_removes_instance(world: &mut World) {
     assert_eq!(usable(world, "orders-1"), Some(true));
     world.backends[0].kill();
     eventually("its check fails", SOON, || (!usable(world, "orders-1")?).then_some(()));

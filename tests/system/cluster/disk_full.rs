@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use mesh_tests::backends::local;
 use mesh_tests::cluster::{Mesh, path};
-use mesh_tests::faulty_apps::{App, Does};
+use mesh_tests::faulty_apps::{App, AppBehavior};
 use mesh_tests::net::Net;
 use mesh_tests::tmpfs::Tmpfs;
 use mesh_tests::{Needs, eventually, has, http};
 
-use crate::turn;
+use crate::acquire_slot;
 
 /// `EX_IOERR` of sysexits(3).
 const EXIT_DISK: i32 = 74;
@@ -22,7 +22,7 @@ fn write(mesh: &Mesh, note: &str) -> bool {
 
 #[test]
 fn agent_serves_with_full_disk() {
-    let _turn = turn();
+    let _turn = acquire_slot();
     let needs = ["ip", "nsenter", "mount"].map(Needs::Program);
     if !has(&[Needs::Root]) || !has(&needs) {
         return;
@@ -30,7 +30,7 @@ fn agent_serves_with_full_disk() {
     let mut mesh = Mesh::new(Net::new(&["ctl-1", "front", "back"]));
     let disk = Tmpfs::mount(&mesh.folder("front").join("data"), "4m");
     mesh.add_server("ctl-1");
-    let _orders = App::start(mesh.net.host("back"), 8081, Does::Answer(200));
+    let _orders = App::start(mesh.net.host("back"), 8081, AppBehavior::Answer(200));
     mesh.add_agent("back", "orders", "[instance.orders]\nservice = \"orders\"\nport = 8081\n");
     let web = "[instance.web]\nservice = \"web\"\nport = 8080\n\
                upstreams = [{ service = \"orders\", listen = \"127.0.0.1:9001\" }]\n";
@@ -57,7 +57,7 @@ fn agent_serves_with_full_disk() {
 
 #[test]
 fn full_disk_stops_server_without_data_loss() {
-    let _turn = turn();
+    let _turn = acquire_slot();
     let needs = ["ip", "nsenter", "mount", "curl"].map(Needs::Program);
     if !has(&[Needs::Root]) || !has(&needs) {
         return;

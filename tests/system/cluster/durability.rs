@@ -9,7 +9,7 @@ use mesh_tests::process::{Process, run};
 use mesh_tests::wal::Acknowledged;
 use mesh_tests::{Needs, has};
 
-use crate::turn;
+use crate::acquire_slot;
 
 const KILLS: u32 = 200;
 const CUTS: u32 = 10;
@@ -28,7 +28,7 @@ fn write_until_killed(dir: &Path, log: &Path, life: Duration) -> String {
 
 #[test]
 fn acknowledged_writes_survive_repeated_kills() {
-    let _turn = turn();
+    let _turn = acquire_slot();
     let began = Instant::now();
     let home = tempfile::tempdir().unwrap();
     let (dir, log) = (home.path().join("wal"), home.path().join("printed"));
@@ -100,7 +100,7 @@ fn can_mount(home: &Path) -> bool {
 
 #[test]
 fn acknowledged_writes_survive_power_losses() {
-    let _turn = turn();
+    let _turn = acquire_slot();
     if !has(&[Needs::Root, Needs::Program("mkfs.ext4"), Needs::Program("mount")]) {
         return;
     }

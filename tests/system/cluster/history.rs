@@ -49,7 +49,7 @@ impl History {
         let asked = Instant::now();
         let args = ["token", "create", "--role", "viewer", "--note", &note, "--timeout", LIMIT];
         let ran = by.cli(&args);
-        self.in_time("a write", by, asked);
+        self.check_latency("a write", by, asked);
         match ran.code {
             Some(0) => {
                 let (by, ended) = (by.host.name.clone(), Instant::now());
@@ -62,7 +62,7 @@ impl History {
                 false
             }
             _ => {
-                self.say(format!("a write: {ran:?}"));
+                self.record_violation(format!("a write: {ran:?}"));
                 false
             }
         }
@@ -74,7 +74,7 @@ impl History {
             lock(&self.acknowledged).iter().map(|write| write.note.clone()).collect();
         let asked = Instant::now();
         let ran = by.cli(&["tokens", "--consistent", "-o", "json", "--timeout", LIMIT]);
-        self.in_time("a read", by, asked);
+        self.check_latency("a read", by, asked);
         if ran.code != Some(0) {
             self.refused.fetch_add(1, Ordering::SeqCst);
             return false;
@@ -83,13 +83,13 @@ impl History {
         let shown = notes(&serde_json::from_str(&ran.stdout).unwrap_or_default());
         let missing: Vec<&String> = told.iter().filter(|note| !shown.contains(*note)).collect();
         if !missing.is_empty() {
-            self.say(format!("a read of {} lacks {missing:?}", by.host.name));
+            self.record_violation(format!("a read of {} lacks {missing:?}", by.host.name));
         }
         true
     }
 
     /// Writes and reads through `by` until `stop`.
-    pub(crate) fn go_on(&self, by: &Operator, stop: &AtomicBool) {
+    pub(crate) fn run_until_stopped(&self, by: &Operator, stop: &AtomicBool) {
         while !stop.load(Ordering::SeqCst) {
             self.write(by);
             self.read(by);
@@ -108,7 +108,7 @@ impl History {
 
     /// Asserts that every server shows every acknowledged write, and that no client saw an
     /// incorrect result.
-    pub(crate) fn holds(&self, mesh: &Mesh, what: &str) {
+    pub(crate) fn assert_consistent(&self, mesh: &Mesh, what: &str) {
         for server in mesh.server_names() {
             assert!(self.read(&client(mesh, &server)), "{what}: {server} answers no read");
         }
@@ -124,14 +124,14 @@ impl History {
         );
     }
 
-    fn in_time(&self, what: &str, by: &Operator, asked: Instant) {
+    fn check_latency(&self, what: &str, by: &Operator, asked: Instant) {
         let took = asked.elapsed();
         if took > ANSWER_MAX {
-            self.say(format!("{what} of {} hung for {took:?}", by.host.name));
+            self.record_violation(format!("{what} of {} hung for {took:?}", by.host.name));
         }
     }
 
-    fn say(&self, what: String) {
+    fn record_violation(&self, what: String) {
         lock(&self.wrong).push(what);
     }
 }

@@ -7,25 +7,25 @@ use std::time::{Duration, Instant};
 use mesh_tests::http;
 use mesh_tests::load::Load;
 
-use crate::turn;
+use crate::acquire_slot;
 use crate::world::{WEB_ORDERS, World, local};
 
 /// The length of the outage. After it, the kernel's next retransmission is 12 s away, even if the
 /// link is back.
-const OUT: Duration = Duration::from_secs(14);
+const OUTAGE: Duration = Duration::from_secs(14);
 /// The time for the host's agent to reconnect and regain its lease. Waiting for TCP's
 /// retransmission would take eleven seconds.
-const BACK: Duration = Duration::from_secs(8);
+const RECOVERY_MAX: Duration = Duration::from_secs(8);
 
 #[test]
 fn host_gets_traffic_soon_after_link_returns() {
-    let _turn = turn();
+    let _turn = acquire_slot();
     let Some(world) = World::start() else { return };
     let calls = || Load::start(&world.front(), local(WEB_ORDERS), "/load", 100, 10);
     let before = calls();
     sleep(Duration::from_secs(2));
     world.mesh.net.link("back", false);
-    sleep(OUT);
+    sleep(OUTAGE);
     world.mesh.net.link("back", true);
     let mended = Instant::now();
     drop(before.stop());
@@ -33,7 +33,7 @@ fn host_gets_traffic_soon_after_link_returns() {
         let answer = world.front().run(|| http::get(local(WEB_ORDERS), "orders", "/"));
         answer.is_ok_and(|answer| answer.status == 200).then_some(())
     };
-    let back = mesh_tests::within(BACK, answers);
+    let back = mesh_tests::within(RECOVERY_MAX, answers);
     assert!(back.is_some(), "no call within {BACK:?} after the cable was back");
     let took = mended.elapsed();
     let after = calls();

@@ -8,14 +8,14 @@ use std::time::{Duration, Instant};
 
 use mesh_tests::cluster::{Mesh, path};
 use mesh_tests::net::Net;
-use mesh_tests::process::{Ran, output, run};
+use mesh_tests::process::{CommandOutput, output, run};
 use mesh_tests::tmpfs::Tmpfs;
 use mesh_tests::{Needs, eventually, has};
 use serde_json::Value;
 
 use crate::cluster::history::{History, client};
 use crate::cluster::partitions::wait_voters;
-use crate::turn;
+use crate::acquire_slot;
 
 const NEEDS: [Needs; 4] =
     [Needs::Root, Needs::Program("ip"), Needs::Program("nsenter"), Needs::Program("curl")];
@@ -25,16 +25,16 @@ const WRITES_WITHIN: Duration = Duration::from_secs(3);
 /// `EX_IOERR` of sysexits(3).
 const EXIT_DISK: i32 = 74;
 
-fn list(mesh: &Mesh) -> Vec<Value> {
+fn list_servers(mesh: &Mesh) -> Vec<Value> {
     mesh.json(&["server", "list"]).as_array().cloned().unwrap_or_default()
 }
 
-fn one(mesh: &Mesh, name: &str) -> Value {
-    list(mesh).into_iter().find(|one| one["name"] == name).unwrap_or_default()
+fn server_entry(mesh: &Mesh, name: &str) -> Value {
+    list_servers(mesh).into_iter().find(|one| one["name"] == name).unwrap_or_default()
 }
 
 /// Runs `mesh` on a server's host with that server's configuration file.
-fn on_host(mesh: &Mesh, name: &str, args: &[&str]) -> Ran {
+fn on_host(mesh: &Mesh, name: &str, args: &[&str]) -> CommandOutput {
     let server = mesh.server(name);
     let mut command = server.host.mesh("mesh");
     command.args(args).arg("--config").arg(server.config());
@@ -43,7 +43,7 @@ fn on_host(mesh: &Mesh, name: &str, args: &[&str]) -> Ran {
 
 #[test]
 fn servers_can_be_added_listed_transferred_to_and_removed() {
-    let _turn = turn();
+    let _turn = acquire_slot();
     if !has(&NEEDS) {
         return;
     }
@@ -69,7 +69,7 @@ fn servers_can_be_added_listed_transferred_to_and_removed() {
     assert!(text.contains("autopilot of ctl-1: a newcomer votes once it kept up for 0s"), "{text}");
     let same = |one: &Value| one["health"]["same_state"] == true;
     eventually("all have the leader's state", Duration::from_secs(10), || {
-        list(&mesh).iter().all(same).then_some(())
+        list_servers(&mesh).iter().all(same).then_some(())
     });
 
     mesh.cli(&["server", "transfer", "--to", "ctl-2"]).good();
@@ -79,7 +79,7 @@ fn servers_can_be_added_listed_transferred_to_and_removed() {
     // While one server is unreachable, only that one may be removed.
     mesh.server_mut("ctl-3").kill();
     eventually("its silence shows", Duration::from_secs(20), || {
-        let silent = one(&mesh, "ctl-3")["health"]["silent_ms"].as_u64();
+        let silent = server_entry(&mesh, "ctl-3")["health"]["silent_ms"].as_u64();
         silent.is_some_and(|ms| ms > 5_000).then_some(())
     });
     let refused = mesh.cli(&["server", "remove", "ctl-1"]);
@@ -88,7 +88,7 @@ fn servers_can_be_added_listed_transferred_to_and_removed() {
     let text = mesh.cli(&["server", "list"]).good().stdout;
     assert!(text.contains("silent for"), "{text}");
     mesh.cli(&["server", "remove", "ctl-3"]).good();
-    assert_eq!(list(&mesh).len(), 2);
+    assert_eq!(list_servers(&mesh).len(), 2);
     mesh.cli(&["server", "remove", "ctl-3"]).bad(1, "does not exist");
     // Only an admin may change the membership.
     let viewer = mesh.folder("viewer.token").with_extension("txt");
@@ -100,12 +100,12 @@ fn servers_can_be_added_listed_transferred_to_and_removed() {
     {
         by.cli(args).bad(1, "forbidden");
     }
-    backups_lie_there(&mesh, &backups.path().join("kept"), began);
+    check_scheduled_backups(&mesh, &backups.path().join("kept"), began);
 }
 
 /// Checks that each server keeps exactly one scheduled backup, which is private and intact, after
 /// the first has been replaced.
-fn backups_lie_there(mesh: &Mesh, folder: &Path, began: Instant) {
+fn check_scheduled_backups(mesh: &Mesh, folder: &Path, began: Instant) {
     std::thread::sleep(Duration::from_secs(12).saturating_sub(began.elapsed()));
     let found = || {
         let all = std::fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path());
@@ -135,7 +135,7 @@ fn backups_lie_there(mesh: &Mesh, folder: &Path, began: Instant) {
 /// token under a new id, without the old one having to be removed.
 #[test]
 fn wiped_server_rejoins_under_new_id() {
-    let _turn = turn();
+    let _turn = acquire_slot();
     if !has(&NEEDS) {
         return;
     }
@@ -144,7 +144,7 @@ fn wiped_server_rejoins_under_new_id() {
     wait_voters(&mesh, 3);
     let history = History::default();
     assert!(history.write(&client(&mesh, "ctl-1")));
-    let old = one(&mesh, "ctl-3")["id"].as_u64().unwrap();
+    let old = server_entry(&mesh, "ctl-3")["id"].as_u64().unwrap();
     mesh.server_mut("ctl-3").kill();
 
     // Remove only the log first, and then the whole data directory.
@@ -166,7 +166,7 @@ fn wiped_server_rejoins_under_new_id() {
         std::fs::create_dir(&data).unwrap();
     }
     eventually("its silence shows", Duration::from_secs(20), || {
-        (one(&mesh, "ctl-3")["health"]["well"] == false).then_some(())
+        (server_entry(&mesh, "ctl-3")["health"]["well"] == false).then_some(())
     });
     let token = mesh.server("ctl-3").dir.join("again.token");
     let made = mesh.cli(&["server", "add", "ctl-3", "--out", path(&token)]).good();
@@ -176,22 +176,22 @@ fn wiped_server_rejoins_under_new_id() {
     let began = Instant::now();
     mesh.start_server("ctl-3");
     let new = eventually("it votes under a new id", Duration::from_secs(30), || {
-        let now = one(&mesh, "ctl-3");
+        let now = server_entry(&mesh, "ctl-3");
         (now["voter"] == true && now["id"] != old).then(|| now["id"].clone())
     });
     println!("measured: a wiped server votes again {:?} after it started", began.elapsed());
-    assert_eq!((new, list(&mesh).len()), (Value::from(4), 3));
+    assert_eq!((new, list_servers(&mesh).len()), (Value::from(4), 3));
     wait_voters(&mesh, 3);
     for name in names {
         assert!(history.write(&client(&mesh, name)));
     }
     mesh.wait_same_state();
-    history.holds(&mesh, "a wiped disk");
+    history.assert_consistent(&mesh, "a wiped disk");
 }
 
 #[test]
 fn cluster_recovers_after_all_servers_are_killed() {
-    let _turn = turn();
+    let _turn = acquire_slot();
     if !has(&NEEDS) {
         return;
     }
@@ -213,14 +213,14 @@ fn cluster_recovers_after_all_servers_are_killed() {
         println!("measured: all killed, round {round}, a leader after {:?}", began.elapsed());
         mesh.wait_same_state();
     }
-    history.holds(&mesh, "all killed");
+    history.assert_consistent(&mesh, "all killed");
 }
 
 /// Two of three servers are lost permanently. On an operator's command, the third continues alone
 /// in a new epoch with all its data. Recovery is rejected while a majority is reachable.
 #[test]
 fn last_server_is_recovered_manually() {
-    let _turn = turn();
+    let _turn = acquire_slot();
     if !has(&NEEDS) {
         return;
     }
@@ -255,7 +255,7 @@ fn last_server_is_recovered_manually() {
     let (_, revision) = done.stdout.split_once("the only server now, at revision ").unwrap();
     let epoch = revision.split_once('.').unwrap().0.to_owned() + ".";
     mesh.start_server("ctl-1");
-    let mesh_list = list(&mesh);
+    let mesh_list = list_servers(&mesh);
     assert!(mesh_list.len() == 1 && mesh_list[0]["leader"] == true, "{mesh_list:?}");
     let by = client(&mesh, "ctl-1");
     assert!(history.write(&by));
@@ -273,7 +273,7 @@ fn last_server_is_recovered_manually() {
     mesh.server_mut("ctl-2").start();
     std::thread::sleep(Duration::from_secs(2));
     assert!(history.write(&by), "it is disturbed by one that was given up");
-    assert_eq!(list(&mesh).len(), 1);
+    assert_eq!(list_servers(&mesh).len(), 1);
     mesh.server_mut("ctl-2").kill();
     // A new server takes the lost server's name.
     let dir = mesh.server("ctl-2").dir.clone();
@@ -291,7 +291,7 @@ fn last_server_is_recovered_manually() {
 /// its CA, and the agents reconnect.
 #[test]
 fn mesh_is_restored_from_backup_after_losing_all_servers() {
-    let _turn = turn();
+    let _turn = acquire_slot();
     if !has(&NEEDS) {
         return;
     }
@@ -384,7 +384,7 @@ impl Drop for BadDisk {
 /// servers continue.
 #[test]
 fn failed_sync_stops_leader_and_others_continue() {
-    let _turn = turn();
+    let _turn = acquire_slot();
     let programs = ["mount", "mkfs.ext4"].map(Needs::Program);
     if !has(&[&NEEDS[..], &programs].concat()) {
         return;

@@ -14,7 +14,7 @@ use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::cluster::history::{History, client};
-use crate::turn;
+use crate::acquire_slot;
 
 const NEEDS: [Needs; 5] = [
     Needs::Root,
@@ -27,10 +27,10 @@ const NEEDS: [Needs; 5] = [
 const WRITES_WITHIN: Duration = Duration::from_secs(3);
 const LAG_WITHIN: Duration = Duration::from_secs(5);
 /// How long each fault lasts.
-const BROKEN: Duration = Duration::from_secs(5);
+const FAULT_DURATION: Duration = Duration::from_secs(5);
 
 /// Starts a mesh of `count` voting servers.
-fn mesh(count: usize) -> Option<Mesh> {
+fn start_cluster(count: usize) -> Option<Mesh> {
     if !has(&NEEDS) {
         return None;
     }
@@ -69,12 +69,12 @@ fn under_clients(mesh: &Mesh, history: &History, broken: impl FnOnce()) -> Insta
     std::thread::scope(|scope| {
         for server in mesh.server_names() {
             let (by, stop) = (client(mesh, &server), &stop);
-            scope.spawn(move || history.go_on(&by, stop));
+            scope.spawn(move || history.run_until_stopped(&by, stop));
         }
         sleep(Duration::from_secs(1));
         let since = Instant::now();
         broken();
-        sleep(BROKEN);
+        sleep(FAULT_DURATION);
         mesh.net.heal();
         sleep(Duration::from_secs(1));
         stop.store(true, Ordering::SeqCst);
@@ -84,7 +84,7 @@ fn under_clients(mesh: &Mesh, history: &History, broken: impl FnOnce()) -> Insta
 
 /// Partitions `minority` from the others. The majority must continue, the minority must reject
 /// requests, and all must converge afterwards.
-fn parted(mesh: &Mesh, minority: &[&str], what: &str) {
+fn check_partition(mesh: &Mesh, minority: &[&str], what: &str) {
     let all = mesh.server_names();
     let majority: Vec<&str> =
         all.iter().map(String::as_str).filter(|name| !minority.contains(name)).collect();
@@ -96,33 +96,33 @@ fn parted(mesh: &Mesh, minority: &[&str], what: &str) {
     println!("measured: {what}, a write after {} ms", resumed.as_millis());
     assert!(resumed < 3 * WRITES_WITHIN, "{what}: a write after {resumed:?}");
     mesh.wait_same_state();
-    history.holds(mesh, what);
+    history.assert_consistent(mesh, what);
 }
 
 #[test]
 fn majority_continues_when_leader_is_partitioned() {
-    let _turn = turn();
-    let Some(mesh) = mesh(3) else { return };
+    let _turn = acquire_slot();
+    let Some(mesh) = start_cluster(3) else { return };
     let leader = mesh.leader();
-    parted(&mesh, &[&leader], "the leader cut off");
+    check_partition(&mesh, &[&leader], "the leader cut off");
     assert_ne!(mesh.leader(), leader, "nobody else led");
 }
 
 #[test]
 fn partitioned_follower_does_not_disrupt_leader() {
-    let _turn = turn();
-    let Some(mesh) = mesh(3) else { return };
+    let _turn = acquire_slot();
+    let Some(mesh) = start_cluster(3) else { return };
     let (leader, before) = (mesh.leader(), term(&mesh, &mesh.leader()));
     let follower = mesh.server_names().into_iter().find(|name| *name != leader).unwrap();
-    parted(&mesh, &[&follower], "a follower cut off");
+    check_partition(&mesh, &[&follower], "a follower cut off");
     assert_eq!((mesh.leader(), term(&mesh, &leader)), (leader, before), "it disturbed the others");
 }
 
 /// Two sides are connected only through one server in the middle.
 #[test]
 fn cluster_survives_bridge_partition() {
-    let _turn = turn();
-    let Some(mesh) = mesh(5) else { return };
+    let _turn = acquire_slot();
+    let Some(mesh) = start_cluster(5) else { return };
     let history = History::default();
     let (left, right) = (["ctl-1", "ctl-2"], ["ctl-4", "ctl-5"]);
     let since = under_clients(&mesh, &history, || mesh.net.part(&left, &right));
@@ -132,14 +132,14 @@ fn cluster_survives_bridge_partition() {
     println!("measured: a bridge, a write after {} ms", resumed.as_millis());
     assert!(resumed < 3 * WRITES_WITHIN, "a write after {resumed:?}");
     mesh.wait_same_state();
-    history.holds(&mesh, "a bridge");
+    history.assert_consistent(&mesh, "a bridge");
 }
 
 /// Each server reaches only its two neighbours, so each sees a different majority of five.
 #[test]
 fn cluster_survives_ring_partition() {
-    let _turn = turn();
-    let Some(mesh) = mesh(5) else { return };
+    let _turn = acquire_slot();
+    let Some(mesh) = start_cluster(5) else { return };
     let history = History::default();
     let before = term(&mesh, &mesh.leader());
     let since = under_clients(&mesh, &history, || {
@@ -161,15 +161,15 @@ fn cluster_survives_ring_partition() {
     let after = term(&mesh, &mesh.leader());
     println!("measured: a ring, {} terms", after - before);
     assert!(after - before <= 3, "terms ran away from {before} to {after}");
-    history.holds(&mesh, "a ring");
+    history.assert_consistent(&mesh, "a ring");
 }
 
 /// A follower stops receiving from the leader, but not the reverse. Its election attempts are
 /// rejected, because the others still hear from the leader.
 #[test]
 fn one_way_partition_causes_few_elections() {
-    let _turn = turn();
-    let Some(mesh) = mesh(3) else { return };
+    let _turn = acquire_slot();
+    let Some(mesh) = start_cluster(3) else { return };
     let leader = mesh.leader();
     let follower = mesh.server_names().into_iter().find(|name| *name != leader).unwrap();
     let (before, history) = (term(&mesh, &leader), History::default());
@@ -187,7 +187,7 @@ fn one_way_partition_causes_few_elections() {
         now == leader
     );
     assert!(after - before <= 2, "terms ran away from {before} to {after}");
-    history.holds(&mesh, "one way cut");
+    history.assert_consistent(&mesh, "one way cut");
 
     // Block the leader's outgoing packets for a minute, and count the terms.
     let (leader, before) = (now, after);
@@ -208,15 +208,15 @@ fn one_way_partition_causes_few_elections() {
 /// continue, and the follower catches up soon afterwards.
 #[test]
 fn follower_catches_up_after_half_open_connections() {
-    let _turn = turn();
-    let Some(mesh) = mesh(3) else { return };
+    let _turn = acquire_slot();
+    let Some(mesh) = start_cluster(3) else { return };
     let leader = mesh.leader();
     let follower = mesh.server_names().into_iter().find(|name| *name != leader).unwrap();
     let (history, by) = (History::default(), client(&mesh, &leader));
     mesh.net.part(&[&leader], &[&follower]);
     let began = Instant::now();
     let mut slowest = Duration::ZERO;
-    while began.elapsed() < BROKEN {
+    while began.elapsed() < FAULT_DURATION {
         let asked = Instant::now();
         assert!(history.write(&by), "a write while one of three is in a black hole");
         slowest = slowest.max(asked.elapsed());
@@ -231,15 +231,15 @@ fn follower_catches_up_after_half_open_connections() {
     });
     println!("measured: half open, caught up after {:?}", healed.elapsed());
     mesh.wait_same_state();
-    history.holds(&mesh, "half open");
+    history.assert_consistent(&mesh, "half open");
 }
 
 /// The leader is paused for much longer than its lease and then resumes. Its reads must include the
 /// others' writes, or fail.
 #[test]
 fn paused_leader_serves_no_stale_reads() {
-    let _turn = turn();
-    let Some(mesh) = mesh(3) else { return };
+    let _turn = acquire_slot();
+    let Some(mesh) = start_cluster(3) else { return };
     let history = History::default();
     for round in 0..2 {
         let leader = mesh.leader();
@@ -265,11 +265,11 @@ fn paused_leader_serves_no_stale_reads() {
         });
         mesh.wait_same_state();
     }
-    history.holds(&mesh, "pauses");
+    history.assert_consistent(&mesh, "pauses");
 }
 
 /// Returns a client of `server` that runs on another host, with that host's clock.
-fn from_afar(mesh: &Mesh, server: &str) -> Operator {
+fn remote_client(mesh: &Mesh, server: &str) -> Operator {
     Operator { host: mesh.server("ctl-1").host.clone(), ..client(mesh, server) }
 }
 
@@ -278,7 +278,7 @@ fn from_afar(mesh: &Mesh, server: &str) -> Operator {
 /// behind earlier ones.
 #[test]
 fn wall_clock_faults_cause_no_election() {
-    let _turn = turn();
+    let _turn = acquire_slot();
     if !has(&NEEDS) {
         return;
     }
@@ -295,7 +295,7 @@ fn wall_clock_faults_cause_no_election() {
     let (leader, before) = (mesh.leader(), term(&mesh, &mesh.leader()));
     for seconds in [3_600, -3_600, 0] {
         clock.jump(seconds);
-        let by = from_afar(&mesh, "ctl-3");
+        let by = remote_client(&mesh, "ctl-3");
         for _ in 0..3 {
             assert!(history.write(&by) && history.read(&by), "with a clock {seconds} s off");
         }
@@ -304,7 +304,7 @@ fn wall_clock_faults_cause_no_election() {
     }
     for (rate, sign) in [(1.1, 1), (0.9, -1)] {
         clock.drift(rate);
-        let (by, began) = (from_afar(&mesh, "ctl-3"), Instant::now());
+        let (by, began) = (remote_client(&mesh, "ctl-3"), Instant::now());
         eventually("the leader sees the drift", Duration::from_secs(20), || {
             assert!(history.write(&by) && history.read(&by), "with a clock at {rate} times");
             let all = mesh.json(&["server", "list"]);
@@ -321,11 +321,11 @@ fn wall_clock_faults_cause_no_election() {
         problems.contains("ctl-3: its clock is").then_some(())
     });
     mesh.cli(&["server", "transfer", "--to", "ctl-3"]).good();
-    let by = from_afar(&mesh, "ctl-3");
+    let by = remote_client(&mesh, "ctl-3");
     assert!(history.write(&by), "it leads an hour behind");
     let token = mesh.token(&["--node", "web-1", "--service", "web", "--ttl", "30m"]);
     assert!(!token.is_empty());
     clock.jump(0);
     mesh.wait_same_state();
-    history.holds(&mesh, "clocks that jump");
+    history.assert_consistent(&mesh, "clocks that jump");
 }

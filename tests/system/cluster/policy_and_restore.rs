@@ -9,7 +9,7 @@ use mesh_tests::http::{self, Connection};
 use mesh_tests::{eventually, within};
 use serde_json::Value;
 
-use crate::turn;
+use crate::acquire_slot;
 use crate::world::{BATCH_CACHE, BATCH_ORDERS, POLICY, WEB_CACHE, WEB_ORDERS, World, local};
 
 /// The documented limit. The test fails at three times this value.
@@ -17,10 +17,10 @@ const REFUSED_WITHIN: Duration = Duration::from_secs(1);
 
 #[test]
 fn policy_change_affects_open_connections_and_restore_reverts_it() {
-    let _turn = turn();
+    let _turn = acquire_slot();
     let Some(world) = World::start() else { return };
     allow_becomes_deny(&world);
-    a_restore_reaches_every_agent(&world);
+    restore_reaches_every_agent(&world);
 }
 
 fn policy_for(callers: &str) -> String {
@@ -93,7 +93,7 @@ fn allow_becomes_deny(world: &World) {
     });
 }
 
-fn a_restore_reaches_every_agent(world: &World) {
+fn restore_reaches_every_agent(world: &World) {
     let (mesh, front) = (&world.mesh, world.front());
     mesh.apply("mesh.toml", POLICY);
     mesh.wait_synced();

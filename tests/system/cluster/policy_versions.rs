@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use mesh_tests::cluster::{Mesh, path};
 use mesh_tests::net::Net;
-use mesh_tests::process::{Ran, output};
+use mesh_tests::process::{CommandOutput, output};
 use mesh_tests::{Needs, eventually, has};
 use serde_json::Value;
 
 use crate::cluster::history::client;
 use crate::cluster::partitions::wait_voters;
-use crate::turn;
+use crate::acquire_slot;
 
 const NEEDS: [Needs; 3] = [Needs::Root, Needs::Program("ip"), Needs::Program("nsenter")];
 
@@ -25,7 +25,7 @@ fn versions(mesh: &Mesh, server: &str) -> Vec<Value> {
 
 #[test]
 fn rollback_survives_leader_loss_and_new_server_gets_all_versions() {
-    let _turn = turn();
+    let _turn = acquire_slot();
     if !has(&NEEDS) {
         return;
     }
@@ -63,17 +63,17 @@ fn rollback_survives_leader_loss_and_new_server_gets_all_versions() {
     eventually("ctl-4 has the rollback", Duration::from_secs(20), || {
         (versions(&mesh, "ctl-4").first()?["removed"][0] == "more.toml").then_some(())
     });
-    an_operator_logs_in(&mesh);
+    check_operator_login(&mesh);
 }
 
 /// Logs in with a token once, and works without it afterwards.
-fn an_operator_logs_in(mesh: &Mesh) {
+fn check_operator_login(mesh: &Mesh) {
     let host = &mesh.server("ctl-1").host;
     let servers: Vec<String> =
         mesh.server_names().iter().map(|name| mesh.server(name).api()).collect();
     let dir = mesh.folder("alice");
     let file = dir.join("login.json");
-    let run = |args: &[&str]| -> Ran {
+    let run = |args: &[&str]| -> CommandOutput {
         let mut command = host.mesh("mesh");
         command.env("MESH_ADDR", servers.join(",")).env("MESH_LOGIN_FILE", &file).args(args);
         output(command, Duration::from_secs(60))

@@ -7,12 +7,12 @@ use mesh_tests::backends::{local, nginx};
 use mesh_tests::cluster::{Mesh, path};
 use mesh_tests::load::Load;
 use mesh_tests::net::Net;
-use mesh_tests::process::{Ran, output};
+use mesh_tests::process::{CommandOutput, output};
 use mesh_tests::tmpfs::Tmpfs;
 use mesh_tests::{Needs, eventually, has};
 use serde_json::Value;
 
-use crate::turn;
+use crate::acquire_slot;
 
 const NEEDS: [Needs; 4] =
     [Needs::Root, Needs::Program("ip"), Needs::Program("nsenter"), Needs::Program("curl")];
@@ -29,14 +29,14 @@ const EXIT_DISK: i32 = 74;
 const SEEN_EVERY: Duration = Duration::from_secs(10);
 
 /// A response from one server's API.
-struct Got {
+struct ApiResponse {
     status: String,
     body: Value,
     took: Duration,
 }
 
 /// Queries only `server`.
-fn get(mesh: &Mesh, server: &str, page: &str) -> Got {
+fn get(mesh: &Mesh, server: &str, page: &str) -> ApiResponse {
     let server = mesh.server(server);
     let token = std::fs::read_to_string(mesh.admin_token()).unwrap();
     let (header, url) = (
@@ -49,19 +49,19 @@ fn get(mesh: &Mesh, server: &str, page: &str) -> Got {
     let answer = output(curl, Duration::from_secs(15)).stdout;
     let (body, status) = answer.rsplit_once('\n').unwrap_or_default();
     let body = serde_json::from_str(body).unwrap_or_default();
-    Got { status: status.to_owned(), body, took: asked.elapsed() }
+    ApiResponse { status: status.to_owned(), body, took: asked.elapsed() }
 }
 
 /// The notes of writes that were acknowledged.
 #[derive(Default)]
-struct Written {
+struct AcknowledgedWrites {
     notes: Vec<String>,
     tried: usize,
 }
 
-impl Written {
+impl AcknowledgedWrites {
     /// Makes one write through the CLI.
-    fn write(&mut self, mesh: &Mesh, limit: &str) -> Ran {
+    fn write(&mut self, mesh: &Mesh, limit: &str) -> CommandOutput {
         self.tried += 1;
         let note = format!("note-{}", self.tried);
         let args = ["token", "create", "--role", "viewer", "--note", &note, "--timeout", limit];
@@ -103,7 +103,7 @@ fn wait_voters(mesh: &Mesh, count: usize) {
 
 #[test]
 fn five_servers_tolerate_two_failures_and_stop_at_three() {
-    let _turn = turn();
+    let _turn = acquire_slot();
     if !has(&NEEDS) {
         return;
     }
@@ -120,7 +120,7 @@ fn five_servers_tolerate_two_failures_and_stop_at_three() {
     mesh.wait_synced();
     heartbeats_stay_out_of_the_log(&mut mesh);
 
-    let mut written = Written::default();
+    let mut written = AcknowledgedWrites::default();
     written.write(&mesh, "5s").good();
     let lost = others(&mesh, &[mesh.leader()])[0].clone();
     let (killed, lost) = (Instant::now(), [mesh.leader(), lost]);
@@ -134,10 +134,10 @@ fn five_servers_tolerate_two_failures_and_stop_at_three() {
     mesh.server_mut(third).kill();
     std::thread::scope(|scope| {
         for name in [&leader, follower] {
-            scope.spawn(|| without_a_majority(&mesh, name, &written));
+            scope.spawn(|| check_server_without_majority(&mesh, name, &written));
         }
     });
-    the_command_without_a_majority(&mesh, &mut written);
+    check_cli_without_majority(&mesh, &mut written);
 
     let back = Instant::now();
     mesh.server_mut(third).start();
@@ -202,7 +202,7 @@ fn heartbeats_stay_out_of_the_log(mesh: &mut Mesh) {
 }
 
 /// Checks how one server responds without a majority.
-fn without_a_majority(mesh: &Mesh, name: &str, written: &Written) {
+fn check_server_without_majority(mesh: &Mesh, name: &str, written: &AcknowledgedWrites) {
     let asked = Instant::now();
     eventually("it knows no leader", 3 * LEASE, || {
         let status = get(mesh, name, "/v1/status").body;
@@ -210,7 +210,7 @@ fn without_a_majority(mesh: &Mesh, name: &str, written: &Written) {
     });
     println!("measured: {name} names no leader after {} ms", asked.elapsed().as_millis());
     for read in ["/v1/tokens", "/v1/tokens?consistent"] {
-        let Got { status, body, took } = get(mesh, name, read);
+        let ApiResponse { status, body, took } = get(mesh, name, read);
         println!("measured: {name} refuses {read} within {} ms", took.as_millis());
         assert_eq!((status.as_str(), body["code"].as_str()), ("503", Some("no_leader")), "{read}");
         assert!(took < ANSWER_MAX, "{read}: {took:?}");
@@ -222,7 +222,7 @@ fn without_a_majority(mesh: &Mesh, name: &str, written: &Written) {
 
 /// Checks the CLI's exit codes: 0 for success, 1 for unhealthy, 2 for a usage error and 3 for
 /// unavailable.
-fn the_command_without_a_majority(mesh: &Mesh, written: &mut Written) {
+fn check_cli_without_majority(mesh: &Mesh, written: &mut AcknowledgedWrites) {
     let read = |flags: &[&str]| mesh.cli(&[&["tokens"], flags].concat());
     // On a busy machine the command may time out before any server reports this.
     eventually("a read says that there is no leader", 3 * ANSWER_MAX, || {
@@ -246,7 +246,7 @@ fn the_command_without_a_majority(mesh: &Mesh, written: &mut Written) {
 
 #[test]
 fn full_disk_stops_only_one_of_three_servers() {
-    let _turn = turn();
+    let _turn = acquire_slot();
     let programs = ["mount", "nginx"].map(Needs::Program);
     if !has(&[&NEEDS[..], &programs].concat()) {
         return;
@@ -271,7 +271,7 @@ fn full_disk_stops_only_one_of_three_servers() {
     let (load, began) = (Load::start(&front, local(9001), "/", 100, 4), Instant::now());
     assert_eq!(mesh.leader(), "ctl-1");
 
-    let mut written = Written::default();
+    let mut written = AcknowledgedWrites::default();
     disk.fill();
     let full = Instant::now();
     eventually("the full disk ends its server", Duration::from_secs(30), || {
@@ -280,7 +280,7 @@ fn full_disk_stops_only_one_of_three_servers() {
         (!process.is_alive()).then_some(())
     });
     written.resume(&mesh, full, "the leader's disk full");
-    says_what_to_do(&mut mesh);
+    assert_exited_with_remedy(&mut mesh);
     for name in ["ctl-2", "ctl-3"] {
         assert_eq!(get(&mesh, name, "/v1/tokens?consistent").status, "200", "{name}");
     }
@@ -289,7 +289,7 @@ fn full_disk_stops_only_one_of_three_servers() {
     // The disk is still full, so the server exits again.
     mesh.server_mut("ctl-1").start();
     written.write(&mesh, "5s").good();
-    says_what_to_do(&mut mesh);
+    assert_exited_with_remedy(&mut mesh);
     written.write(&mesh, "5s").good();
 
     disk.empty();
@@ -307,7 +307,7 @@ fn full_disk_stops_only_one_of_three_servers() {
 }
 
 /// Asserts that the server with the full disk has exited with an actionable error.
-fn says_what_to_do(mesh: &mut Mesh) {
+fn assert_exited_with_remedy(mesh: &mut Mesh) {
     let data = mesh.server("ctl-1").dir.join("data");
     let process = mesh.server_mut("ctl-1").process.as_mut().unwrap();
     let code = process.wait(Duration::from_secs(20));

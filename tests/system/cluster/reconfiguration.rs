@@ -16,7 +16,7 @@ use serde_json::Value;
 
 use crate::cluster::history::{History, client};
 use crate::cluster::partitions::wait_voters;
-use crate::turn;
+use crate::acquire_slot;
 
 const NEEDS: [Needs; 6] = [
     Needs::Root,
@@ -33,7 +33,7 @@ const LIMIT: Duration = Duration::from_secs(30);
 /// next leader must send another one.
 #[test]
 fn leader_dies_while_sending_snapshot() {
-    let _turn = turn();
+    let _turn = acquire_slot();
     if !has(&NEEDS) {
         return;
     }
@@ -43,42 +43,42 @@ fn leader_dies_while_sending_snapshot() {
     wait_voters(&mesh, 3);
     let history = History::default();
     mesh.server_mut("ctl-3").kill();
-    writes(&mesh, &history, "ctl-1");
+    wait_for_write(&mesh, &history, "ctl-1");
     // Make the state large, so that a snapshot takes many seconds on a slow link.
     mesh.apply("ballast.toml", &format!("# {}\n", "x".repeat(77)).repeat(4_000));
     // The log keeps 200 entries before a checkpoint and is purged in steps of 100.
     fill_log(&mesh, 450);
     let leads = get(&mesh, "ctl-1", "/v1/status")["role"] == "leader";
     let (leader, other) = if leads { ("ctl-1", "ctl-2") } else { ("ctl-2", "ctl-1") };
-    let sent = said(&mesh, leader, "sending a snapshot");
+    let sent = count_logged(&mesh, leader, "sending a snapshot");
     under_client(&history, &client(&mesh, other), || {
         mesh.net.narrow("ctl-3", 256);
         mesh.server_mut("ctl-3").start();
         eventually("a snapshot is on its way", LIMIT, || {
-            (said(&mesh, leader, "sending a snapshot") > sent).then_some(())
+            (count_logged(&mesh, leader, "sending a snapshot") > sent).then_some(())
         });
         // Partition first, or the leader's kernel would send the rest.
         mesh.net.part(&[leader], &["ctl-3"]);
         mesh.server_mut(leader).kill();
-        assert_eq!(said(&mesh, "ctl-3", "received a snapshot"), 0, "it was not cut short");
+        assert_eq!(count_logged(&mesh, "ctl-3", "received a snapshot"), 0, "it was not cut short");
         mesh.net.repair("ctl-3");
         let killed = Instant::now();
         // A majority needs the lagging follower.
-        writes(&mesh, &history, other);
+        wait_for_write(&mesh, &history, other);
         println!("measured: a snapshot cut short, a write after {:?}", killed.elapsed());
-        assert!(said(&mesh, "ctl-3", "received a snapshot") > 0, "{}", mesh.last_words());
+        assert!(count_logged(&mesh, "ctl-3", "received a snapshot") > 0, "{}", mesh.last_words());
     });
     mesh.net.heal();
     mesh.start_server(leader);
     mesh.wait_same_state();
-    history.holds(&mesh, "a snapshot cut short");
+    history.assert_consistent(&mesh, "a snapshot cut short");
 }
 
 /// The leader is partitioned and replaced. Then another server dies: the new membership has a
 /// majority, and the old one must not.
 #[test]
 fn partitioned_leader_is_replaced() {
-    let _turn = turn();
+    let _turn = acquire_slot();
     if !has(&NEEDS) {
         return;
     }
@@ -93,7 +93,7 @@ fn partitioned_leader_is_replaced() {
         mesh.net.part(&["ctl-3"], &stay);
         let alone = old.cli(&["server", "remove", "ctl-2", "--timeout", "1s"]);
         assert!(matches!(alone.code, Some(1 | 3)), "without a majority: {alone:?}");
-        writes(&mesh, &history, "ctl-1");
+        wait_for_write(&mesh, &history, "ctl-1");
         mesh.add_server("ctl-4");
         eventually("ctl-4 votes", LIMIT, || (voters(&mesh, "ctl-1").len() == 4).then_some(()));
         eventually("ctl-3 is removed", LIMIT, || {
@@ -102,7 +102,7 @@ fn partitioned_leader_is_replaced() {
         });
         mesh.server_mut("ctl-1").kill();
         mesh.net.heal();
-        writes(&mesh, &history, "ctl-4");
+        wait_for_write(&mesh, &history, "ctl-4");
         assert!(!history.write(&old), "a write through one that was removed");
     });
     mesh.forget_server("ctl-3");
@@ -111,14 +111,14 @@ fn partitioned_leader_is_replaced() {
     for name in stay {
         eventually("all know who votes", LIMIT, || (voters(&mesh, name) == stay).then_some(()));
     }
-    history.holds(&mesh, "members that come and go");
+    history.assert_consistent(&mesh, "members that come and go");
 }
 
 /// Upgrades each server and downgrades one. The feature level rises only once all servers announce
 /// it at the same time.
 #[test]
 fn feature_level_rises_only_when_all_servers_support_it() {
-    let _turn = turn();
+    let _turn = acquire_slot();
     if !has(&NEEDS) {
         return;
     }
@@ -130,20 +130,20 @@ fn feature_level_rises_only_when_all_servers_support_it() {
     std::fs::write(file, format!("feature_level = {old}\n")).unwrap();
     SERVERS.iter().for_each(|name| mesh.add_server(name));
     wait_voters(&mesh, 3);
-    SERVERS.iter().for_each(|name| announces(&mesh, name, old));
+    SERVERS.iter().for_each(|name| wait_for_level(&mesh, name, old));
     let history = History::default();
     let in_force = |mesh: &Mesh| get(mesh, "ctl-3", "/v1/status")["feature_level"].take();
     under_client(&history, &client(&mesh, "ctl-3"), || {
         for (name, level) in [("ctl-3", new), ("ctl-2", new), ("ctl-2", old), ("ctl-1", new)] {
             restart_at(&mut mesh, name, level);
-            writes(&mesh, &history, name);
+            wait_for_write(&mesh, &history, name);
             assert_eq!(in_force(&mesh), old, "with {name} at {level}");
         }
         restart_at(&mut mesh, "ctl-2", new);
         eventually("the level rises", LIMIT, || (in_force(&mesh) == new).then_some(()));
     });
     mesh.wait_same_state();
-    history.holds(&mesh, "levels up and back");
+    history.assert_consistent(&mesh, "levels up and back");
 }
 
 fn restart_at(mesh: &mut Mesh, name: &str, level: u32) {
@@ -153,10 +153,10 @@ fn restart_at(mesh: &mut Mesh, name: &str, level: u32) {
     assert_eq!(server.process.as_mut().unwrap().stop(LIMIT), Some(0), "{name}");
     server.host = host;
     mesh.start_server(name);
-    announces(mesh, name, level);
+    wait_for_level(mesh, name, level);
 }
 
-fn announces(mesh: &Mesh, name: &str, level: u32) {
+fn wait_for_level(mesh: &Mesh, name: &str, level: u32) {
     eventually(&format!("{name} announces level {level}"), LIMIT, || {
         let all = get(mesh, name, "/v1/servers?consistent");
         let own = all.as_array()?.iter().find(|one| one["name"] == name)?;
@@ -168,22 +168,22 @@ fn announces(mesh: &Mesh, name: &str, level: u32) {
 fn under_client(history: &History, by: &Operator, work: impl FnOnce()) {
     let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
-        scope.spawn(|| history.go_on(by, &stop));
-        let _stop = Stop(&stop);
+        scope.spawn(|| history.run_until_stopped(by, &stop));
+        let _stop = StopOnDrop(&stop);
         work();
     });
 }
 
 /// Stops a client on drop, even if the test panics.
-struct Stop<'a>(&'a AtomicBool);
+struct StopOnDrop<'a>(&'a AtomicBool);
 
-impl Drop for Stop<'_> {
+impl Drop for StopOnDrop<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::SeqCst);
     }
 }
 
-fn writes(mesh: &Mesh, history: &History, server: &str) {
+fn wait_for_write(mesh: &Mesh, history: &History, server: &str) {
     let by = client(mesh, server);
     eventually(&format!("a write through {server}"), LIMIT, || history.write(&by).then_some(()));
 }
@@ -229,6 +229,6 @@ fn curl(mesh: &Mesh, server: &str, args: &[&str]) -> String {
 }
 
 /// Returns how often a running server has logged `text`.
-fn said(mesh: &Mesh, server: &str, text: &str) -> usize {
+fn count_logged(mesh: &Mesh, server: &str, text: &str) -> usize {
     mesh.server(server).process.as_ref().unwrap().output().matches(text).count()
 }

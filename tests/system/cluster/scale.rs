@@ -5,11 +5,11 @@ use std::time::Duration;
 use mesh_tests::has;
 use mesh_tests::long::scale::{NEEDS, Options, Phase, run};
 
-use crate::alone;
+use crate::acquire_all_slots;
 
 #[test]
 fn thirty_agents_get_every_change_and_reconnect() {
-    let _turn = alone();
+    let _turn = acquire_all_slots();
     if !has(NEEDS) {
         return;
     }

@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 
 use mesh_tests::cluster::Mesh;
 use mesh_tests::http;
-use mesh_tests::load::{Load, Seen};
+use mesh_tests::load::{Load, LoadResults};
 
-use crate::turn;
+use crate::acquire_slot;
 use crate::world::{WEB_ORDERS, World, local};
 
 const RATE: u32 = 500;
@@ -21,17 +21,17 @@ const SERVES_WITHIN: Duration = Duration::from_secs(1);
 
 #[test]
 fn traffic_survives_loss_of_leader_and_all_servers() {
-    let _turn = turn();
+    let _turn = acquire_slot();
     let Some(mut world) = World::start() else { return };
-    the_leader_dies(&mut world);
-    every_server_dies(&mut world);
+    kill_leader_under_load(&mut world);
+    kill_all_servers_under_load(&mut world);
 }
 
 fn load(world: &World) -> Load {
     Load::start(&world.front(), local(WEB_ORDERS), "/load", RATE, CONNECTIONS)
 }
 
-fn nothing_failed(what: &str, seen: &Seen, at_least: u64) {
+fn nothing_failed(what: &str, seen: &LoadResults, at_least: u64) {
     let shown: Vec<_> = seen.failed.iter().take(5).collect();
     assert!(seen.failed.is_empty(), "{what}: {} failed: {shown:?}", seen.failed.len());
     assert!(seen.ok >= at_least, "{what}: only {} requests, expected {at_least}", seen.ok);
@@ -61,7 +61,7 @@ fn write(mesh: &Mesh, writer: usize, stop: &AtomicBool, answered: &Mutex<Vec<Wri
     }
 }
 
-fn the_leader_dies(world: &mut World) {
+fn kill_leader_under_load(world: &mut World) {
     let leader = world.mesh.leader();
     let (stop, answered) = (AtomicBool::new(false), Mutex::new(Vec::new()));
     let load = load(world);
@@ -92,14 +92,14 @@ fn the_leader_dies(world: &mut World) {
     assert!(resumed < 3 * WRITES_WITHIN, "writes resumed after {resumed:?}");
     world.mesh.server_mut(&leader).kill();
     assert_ne!(world.mesh.leader(), leader);
-    all_are_there(world, &answered, "after the leader was killed");
+    assert_writes_kept(world, &answered, "after the leader was killed");
     world.mesh.start_server(&leader);
     world.mesh.wait_synced();
-    all_are_there(world, &answered, "after it came back");
+    assert_writes_kept(world, &answered, "after it came back");
     world.mesh.wait_same_state();
 }
 
-fn all_are_there(world: &World, answered: &[Write], when: &str) {
+fn assert_writes_kept(world: &World, answered: &[Write], when: &str) {
     let tokens = world.mesh.json(&["tokens", "--consistent"]).to_string();
     let lost: Vec<&str> = answered
         .iter()
@@ -110,7 +110,7 @@ fn all_are_there(world: &World, answered: &[Write], when: &str) {
     println!("measured: {when}, all {} acknowledged writes are there", answered.len());
 }
 
-fn every_server_dies(world: &mut World) {
+fn kill_all_servers_under_load(world: &mut World) {
     let running = load(world);
     sleep(Duration::from_secs(1));
     for name in world.mesh.server_names() {
@@ -118,7 +118,7 @@ fn every_server_dies(world: &mut World) {
     }
     sleep(Duration::from_secs(3));
     nothing_failed("every server killed under load", &running.stop(), 3 * u64::from(RATE));
-    restart_alone(world);
+    restart_agent_without_servers(world);
     for name in world.mesh.server_names() {
         world.mesh.server_mut(&name).start();
     }
@@ -130,7 +130,7 @@ fn every_server_dies(world: &mut World) {
 }
 
 /// Kills the client-side agent and restarts it while no server is reachable.
-fn restart_alone(world: &mut World) {
+fn restart_agent_without_servers(world: &mut World) {
     let front = world.front();
     let agent = world.mesh.agent_mut("front");
     agent.kill();

@@ -5,24 +5,24 @@ use std::time::Duration;
 use mesh_tests::has;
 use mesh_tests::long::{Outcome, chaos, churn, flood, idle, soak, world};
 
-use crate::alone;
+use crate::acquire_all_slots;
 
 #[test]
 fn short_soak_passes() {
-    let _turn = alone();
+    let _turn = acquire_all_slots();
     if !has(world::NEEDS) {
         return;
     }
     let length = Duration::from_secs(10);
     let outcome = soak::run(&soak::Options { length, rate: 100, clock: 1, restarts: 1 });
-    good("soak", &outcome);
+    assert_passed("soak", &outcome);
     assert!(outcome.figures["policy_changes"].as_u64().unwrap() > 0);
 }
 
 /// This seed's first faults kill the leader and an application.
 #[test]
 fn short_chaos_passes() {
-    let _turn = alone();
+    let _turn = acquire_all_slots();
     if !has(&[world::NEEDS, chaos::NEEDS].concat()) {
         return;
     }
@@ -30,13 +30,13 @@ fn short_chaos_passes() {
     let (length, longest) = (Duration::from_secs(10), Duration::from_secs(2));
     let options = chaos::Options { length, seed: 23, longest, rate: 100, shapes: false };
     let outcome = chaos::run(&options);
-    good("chaos", &outcome);
+    assert_passed("chaos", &outcome);
     assert!(outcome.figures["steps"].as_array().unwrap().len() > 1, "{outcome:#?}");
 }
 
 #[test]
 fn idle_connections_stay_usable() {
-    let _turn = alone();
+    let _turn = acquire_all_slots();
     if !has(world::NEEDS) {
         return;
     }
@@ -54,27 +54,27 @@ fn idle_connections_stay_usable() {
 
 #[test]
 fn connection_churn_leaks_nothing() {
-    let _turn = alone();
+    let _turn = acquire_all_slots();
     if !has(world::NEEDS) {
         return;
     }
     let length = Duration::from_secs(8);
     let outcome = churn::run(&churn::Options { length, rate: 500, reused: 5 });
-    good("churn", &outcome);
+    assert_passed("churn", &outcome);
     assert!(outcome.figures["connections"].as_u64().unwrap() > 100, "{outcome:#?}");
 }
 
 #[test]
 fn flood_of_unique_requests_stays_bounded() {
-    let _turn = alone();
+    let _turn = acquire_all_slots();
     if !has(world::NEEDS) {
         return;
     }
     let outcome = flood::run(&flood::Options { calls: 30_000 });
-    good("flood", &outcome);
+    assert_passed("flood", &outcome);
 }
 
-fn good(name: &str, outcome: &Outcome) {
+fn assert_passed(name: &str, outcome: &Outcome) {
     assert!(outcome.failures.is_empty(), "{name}: {outcome:#?}");
     println!("measured: {name}, {}", outcome.figures["requests"]);
 }

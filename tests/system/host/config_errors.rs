@@ -5,7 +5,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use mesh_tests::cluster::path;
-use mesh_tests::process::{Ran, binary, output};
+use mesh_tests::process::{CommandOutput, binary, output};
 
 /// `EX_CONFIG` of sysexits.h.
 const CONFIG: Option<i32> = Some(78);
@@ -13,7 +13,7 @@ const CONFIG: Option<i32> = Some(78);
 #[test]
 fn invalid_setting_fails_both_daemons_the_same_way() {
     let dir = tempfile::tempdir().unwrap();
-    let run = |daemon: &str, text: &str, args: &[&str]| -> Ran {
+    let run = |daemon: &str, text: &str, args: &[&str]| -> CommandOutput {
         let servers = "servers = [\"ctl-1:7300\"]\n";
         let text = if daemon == "meshd" { text } else { &format!("{servers}{text}") };
         let file = dir.path().join(format!("{daemon}.toml"));

@@ -8,15 +8,15 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use mesh_tests::backends::{nginx_that_tells, redis};
+use mesh_tests::backends::{echoing_nginx, redis};
 use mesh_tests::cluster::{Mesh, path};
 use mesh_tests::net::{Host, Net};
-use mesh_tests::process::{Ran, binary, output};
+use mesh_tests::process::{CommandOutput, binary, output};
 use mesh_tests::{Needs, eventually, has, within};
 
 use crate::traffic::clients::APP;
 use crate::traffic::clients::tcp::Postgres;
-use crate::turn;
+use crate::acquire_slot;
 
 const NEEDS: &[Needs] = &[
     Needs::Root,
@@ -45,7 +45,7 @@ const POLICY: &str = "[service.orders]\nprotocol = \"http\"\n[[allow.orders]]\nf
                       [[allow.cache]]\nfrom = [\"web\"]\n[[allow.db]]\nfrom = [\"web\"]\n";
 const SETTINGS: &str = "dns = \"127.0.0.1:53\"\ndns_consul = \"127.0.0.1:8600\"\n";
 
-struct Names {
+struct DnsFixture {
     /// A listener that stands for another program on the client host.
     _other: Option<TcpListener>,
     mesh: Mesh,
@@ -53,14 +53,14 @@ struct Names {
     resolv: PathBuf,
 }
 
-impl Names {
+impl DnsFixture {
     fn start() -> Self {
-        Self::beside(None)
+        Self::start_with_port_taken(None)
     }
 
     /// Starts the mesh, with another program on the client host listening on `port` on all
     /// addresses.
-    fn beside(port: Option<u16>) -> Self {
+    fn start_with_port_taken(port: Option<u16>) -> Self {
         let mut mesh = Mesh::new(Net::new(&["ctl-1", "front", "back"]));
         let bind = |port| mesh.net.host("front").run(|| TcpListener::bind(("0.0.0.0", port)));
         let other = port.map(|port| bind(port).unwrap());
@@ -82,7 +82,7 @@ impl Names {
     }
 
     /// Runs a program as `user` on the client host, with that host's resolver configuration.
-    fn run(&self, user: u32, program: &str, args: &[&str]) -> Ran {
+    fn run(&self, user: u32, program: &str, args: &[&str]) -> CommandOutput {
         let inside = self.front.command_as(user, program);
         let mut command = Command::new("unshare");
         let bind = "mount --bind \"$0\" /etc/resolv.conf && exec \"$@\"";
@@ -101,13 +101,13 @@ impl Names {
         output(dig, Duration::from_secs(10)).good().stdout
     }
 
-    fn curl(&self, user: u32, url: &str) -> Ran {
+    fn curl(&self, user: u32, url: &str) -> CommandOutput {
         self.run(user, "curl", &["-s", "-w", " %{http_code}", "--max-time", "5", url])
     }
 }
 
 /// Waits until the output of `ask` contains `wanted`.
-fn prints(what: &str, wanted: &str, ask: impl Fn() -> Ran) {
+fn wait_for_stdout(what: &str, wanted: &str, ask: impl Fn() -> CommandOutput) {
     let mut last = None;
     let good = within(Duration::from_secs(20), || {
         last.insert(ask()).stdout.contains(wanted).then_some(())
@@ -124,27 +124,27 @@ fn unmodified_applications_call_by_name() {
         assert!(!has(&[Needs::Program("postgresql's initdb and pgbench")]));
         return;
     };
-    let _turn = turn();
-    let mut names = Names::start();
+    let _turn = acquire_slot();
+    let mut names = DnsFixture::start();
     let back = names.mesh.net.host("back").clone();
     let folder = |name: &str| names.mesh.folder(name);
-    let _orders = nginx_that_tells(&back, &folder("orders"), "orders", 8082);
+    let _orders = echoing_nginx(&back, &folder("orders"), "orders", 8082);
     let _cache = redis(&back, &folder("redis"), 6379);
     let mut db = Postgres::new(programs, folder("postgres")).start(&back);
 
-    prints("curl", "/svc/web  200", || names.curl(WEB, "http://orders.mesh/by-name"));
-    prints("curl", "/svc/web  200", || names.curl(WEB, "http://orders.mesh:8082/by-port"));
-    prints("redis-cli", "PONG", || names.run(WEB, "redis-cli", &["-h", "cache.mesh", "ping"]));
+    wait_for_stdout("curl", "/svc/web  200", || names.curl(WEB, "http://orders.mesh/by-name"));
+    wait_for_stdout("curl", "/svc/web  200", || names.curl(WEB, "http://orders.mesh:8082/by-port"));
+    wait_for_stdout("redis-cli", "PONG", || names.run(WEB, "redis-cli", &["-h", "cache.mesh", "ping"]));
     let port = APP.to_string();
     let sql = ["-h", "db.mesh", "-p", &port, "-U", "tests", "-d", "postgres", "-Atc", "select 6*7"];
-    prints("psql", "42\n", || names.run(WEB, "psql", &sql));
+    wait_for_stdout("psql", "42\n", || names.run(WEB, "psql", &sql));
     let ran = names.curl(NOBODY, "http://orders.mesh/stolen");
     assert!(ran.stdout.ends_with(" 403"), "a name gives nobody an identity: {ran:?}");
 
-    the_doctor_tells_who_resolves(&names);
-    answers_are_those_of_a_zone(&names);
-    consuls_names_lead_around(&names, &back);
-    who_holds_on_to_an_address_outlives_the_agent(&mut names);
+    doctor_checks_resolver(&names);
+    dns_responses_match_zone(&names);
+    consul_names_resolve_to_instances(&names, &back);
+    virtual_ip_survives_agent_restart(&mut names);
     // Stop it cleanly, because killing it would leak shared memory.
     assert_eq!(db.stop(Duration::from_secs(30)), Some(0), "{}", db.output());
 }
@@ -154,13 +154,13 @@ fn interception_serves_names_whose_port_is_taken() {
     if !has(NEEDS) || !has(&[Needs::Program("nft")]) {
         return;
     }
-    let _turn = turn();
-    let names = Names::beside(Some(80));
+    let _turn = acquire_slot();
+    let names = DnsFixture::start_with_port_taken(Some(80));
     let orders = names.mesh.folder("orders");
-    let _orders = nginx_that_tells(names.mesh.net.host("back"), &orders, "orders", 8082);
+    let _orders = echoing_nginx(names.mesh.net.host("back"), &orders, "orders", 8082);
     let agent = names.mesh.agent("front");
     let told = || agent.local_cli(None, &["proxy", "names", "--to", "orders"]);
-    prints("the agent", "port 80 is taken by a process of this host", told);
+    wait_for_stdout("the agent", "port 80 is taken by a process of this host", told);
     let intercept = |what: &str| {
         let mut command = names.front.command(path(&binary("mesh")));
         command.args(["intercept", what, "--etc", path(&agent.dir)]);
@@ -169,12 +169,12 @@ fn interception_serves_names_whose_port_is_taken() {
     };
     fs::write(agent.dir.join("intercept.toml"), "names = true\nagent = \"root\"\n").unwrap();
     intercept("apply");
-    prints("the agent", "80, 8082", told);
+    wait_for_stdout("the agent", "80, 8082", told);
     eventually("the agent keeps no port from others", Duration::from_secs(10), || {
         names.front.run(|| TcpListener::bind(("0.0.0.0", 8082))).ok()
     });
-    prints("curl", "/svc/web  200", || names.curl(WEB, "http://orders.mesh/by-rule"));
-    prints("curl", "/svc/web  200", || names.curl(WEB, "http://orders.mesh:8082/by-port"));
+    wait_for_stdout("curl", "/svc/web  200", || names.curl(WEB, "http://orders.mesh/by-rule"));
+    wait_for_stdout("curl", "/svc/web  200", || names.curl(WEB, "http://orders.mesh:8082/by-port"));
     let ran = names.curl(NOBODY, "http://orders.mesh/stolen");
     assert!(ran.stdout.ends_with(" 403"), "a rule gives nobody an identity: {ran:?}");
     let ran = names.curl(WEB, "http://orders.mesh:9999/nothing");
@@ -182,12 +182,12 @@ fn interception_serves_names_whose_port_is_taken() {
     let metrics = agent.admin("/metrics");
     assert!(metrics.contains("reason=\"unknown_name\""), "{metrics}");
     intercept("undo");
-    prints("the agent", "port 80 is taken by a process of this host", told);
+    wait_for_stdout("the agent", "port 80 is taken by a process of this host", told);
 }
 
 /// Runs the doctor with a correct `/etc/resolv.conf`, and with one that names a server unaware of
 /// the mesh.
-fn the_doctor_tells_who_resolves(names: &Names) {
+fn doctor_checks_resolver(names: &DnsFixture) {
     let etc = names.mesh.agent("front").dir.join("agent.toml");
     let etc = path(&etc);
     let mesh = binary("mesh");
@@ -206,7 +206,7 @@ fn the_doctor_tells_who_resolves(names: &Names) {
     fs::write(&names.resolv, right).unwrap();
 }
 
-fn answers_are_those_of_a_zone(names: &Names) {
+fn dns_responses_match_zone(names: &DnsFixture) {
     let address = names.dig(&["+short", "orders.mesh"]);
     assert!(address.starts_with("127.64."), "{address:?}");
     for how in ["+tcp", "+noedns", "+bufsize=512", "+norecurse", "+cookie"] {
@@ -230,7 +230,7 @@ fn answers_are_those_of_a_zone(names: &Names) {
 }
 
 /// Consul-compatible names resolve to the instances themselves, bypassing the mesh.
-fn consuls_names_lead_around(names: &Names, back: &Host) {
+fn consul_names_resolve_to_instances(names: &DnsFixture, back: &Host) {
     let consul = |args: &[&str]| names.dig(&[&["-p", "8600", "+short"][..], args].concat());
     let ip = format!("{}\n", back.ip);
     for name in ["orders.service.consul", "orders.service.dc1.consul", "back.node.consul"] {
@@ -242,13 +242,13 @@ fn consuls_names_lead_around(names: &Names, back: &Host) {
 }
 
 /// Many applications resolve a name only once, at startup.
-fn who_holds_on_to_an_address_outlives_the_agent(names: &mut Names) {
+fn virtual_ip_survives_agent_restart(names: &mut DnsFixture) {
     let cache = names.dig(&["+short", "cache.mesh"]).trim().to_owned();
     names.mesh.agent_mut("front").kill();
     crate::host::resolver::start_agent(&mut names.mesh, "front");
     names.mesh.wait_ready("front");
     // No name is resolved from here on.
-    prints("redis-cli", "PONG", || names.run(WEB, "redis-cli", &["-h", &cache, "ping"]));
+    wait_for_stdout("redis-cli", "PONG", || names.run(WEB, "redis-cli", &["-h", &cache, "ping"]));
     let kept = names.mesh.agent("front").dir.join("data/names");
     assert!(Path::new(&kept).is_file(), "{} is not there", path(&kept));
     eventually("the agent tells of it", Duration::from_secs(10), || {

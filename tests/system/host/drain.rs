@@ -10,14 +10,14 @@ use std::thread::{scope, sleep};
 use std::time::{Duration, Instant};
 
 use app::App;
-use clients::{Seen, http1, http2, tcp, websocket};
+use clients::{ClientLog, http1, http2, tcp, websocket};
 use mesh_tests::cluster::Mesh;
 use mesh_tests::net::{Host, Net};
 use mesh_tests::process::{Process, output};
 use mesh_tests::{Needs, eventually, has, python};
 
 use crate::traffic::clients::grpc;
-use crate::turn;
+use crate::acquire_slot;
 
 const ORDERS: u16 = 9001;
 const CACHE: u16 = 9002;
@@ -97,7 +97,7 @@ impl World {
             Rpc { venv, folder, _server: server }
         });
         let world = Self { mesh, rpc, _apps: apps };
-        world.answers();
+        world.wait_until_serving();
         world
     }
 
@@ -106,7 +106,7 @@ impl World {
     }
 
     /// Waits until every service responds.
-    fn answers(&self) {
+    fn wait_until_serving(&self) {
         let front = self.front();
         eventually("HTTP, TCP and gRPC answer", Duration::from_secs(30), || {
             let get = || mesh_tests::http::get(([127, 0, 0, 1], ORDERS).into(), "orders", "/");
@@ -132,7 +132,7 @@ impl World {
     }
 
     /// Stops the agent on `host` under load, checks what the clients saw, and starts it again.
-    fn stops(&mut self, host: &str) {
+    fn stop_agent_under_load(&mut self, host: &str) {
         let front = self.front();
         let stop = AtomicBool::new(false);
         let lasting = self.rpc.as_ref().map(|rpc| {
@@ -168,7 +168,7 @@ impl World {
             sleep(Duration::from_secs(1));
             stop.store(true, Ordering::Relaxed);
             assert_eq!(code, Some(0), "the agent on {host}: {}", agent.output());
-            let join = |(kind, thread): (_, std::thread::ScopedJoinHandle<'_, Seen>)| {
+            let join = |(kind, thread): (_, std::thread::ScopedJoinHandle<'_, ClientLog>)| {
                 (kind, thread.join().unwrap())
             };
             (threads.into_iter().map(join).collect::<Vec<_>>(), stopped, took)
@@ -177,7 +177,7 @@ impl World {
             let code = lasting.wait(GRACE);
             assert_eq!(code, Some(0), "gRPC, {host} stops: {}", lasting.output());
         }
-        judge(host, &seen, stopped);
+        check_drain(host, &seen, stopped);
         assert!(took >= DRAIN - Duration::from_millis(500), "{host} stopped after {took:?}");
         println!(
             "measured: the agent on {host} stopped {:.1} s after it was told",
@@ -185,15 +185,15 @@ impl World {
         );
         self.mesh.agent_mut(host).start();
         self.mesh.wait_ready(host);
-        self.answers();
+        self.wait_until_serving();
     }
 }
 
-type Client = fn(u16, &AtomicBool) -> Seen;
+type Client = fn(u16, &AtomicBool) -> ClientLog;
 
-fn judge(host: &str, all: &[(&str, Seen)], stopped: Instant) {
+fn check_drain(host: &str, all: &[(&str, ClientLog)], stopped: Instant) {
     for kind in ["HTTP/1.1", "HTTP/2", "WebSocket", "TCP"] {
-        let seen: Vec<&Seen> = all.iter().filter(|one| one.0 == kind).map(|one| &one.1).collect();
+        let seen: Vec<&ClientLog> = all.iter().filter(|one| one.0 == kind).map(|one| &one.1).collect();
         let lasts = matches!(kind, "WebSocket" | "TCP");
         let (mut before, mut under_way) = (0, 0);
         for seen in &seen {
@@ -210,7 +210,7 @@ fn judge(host: &str, all: &[(&str, Seen)], stopped: Instant) {
                 assert!(good + Duration::from_secs(1) >= DRAIN, "{kind}: of use for {good:?} only");
             } else {
                 let last = begun.iter().map(|one| one.began).max().expect("exchanges");
-                under_way += usize::from(stopped.duration_since(last) < app::TAKES);
+                under_way += usize::from(stopped.duration_since(last) < app::RESPONSE_DELAY);
             }
             // Only the client-side agent talks to the clients directly.
             if host == "front" && !lasts {
@@ -226,12 +226,12 @@ fn judge(host: &str, all: &[(&str, Seen)], stopped: Instant) {
 
 #[test]
 fn in_flight_requests_complete_when_agent_stops() {
-    let _turn = turn();
+    let _turn = acquire_slot();
     let needs = ["ip", "nsenter", "curl", "python3"].map(Needs::Program);
     if !has(&[&[Needs::Root][..], &needs].concat()) {
         return;
     }
     let mut world = World::start();
-    world.stops("back");
-    world.stops("front");
+    world.stop_agent_under_load("back");
+    world.stop_agent_under_load("front");
 }

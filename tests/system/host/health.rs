@@ -9,41 +9,41 @@ use std::time::{Duration, Instant};
 use mesh_tests::cluster::{Mesh, path};
 use mesh_tests::load::Load;
 use mesh_tests::net::Net;
-use mesh_tests::process::{Process, Ran};
+use mesh_tests::process::{Process, CommandOutput};
 use mesh_tests::{Needs, eventually, has, python};
 use serde_json::Value;
 
 use crate::security::attestation::Units;
 use crate::traffic::clients::grpc;
-use crate::turn;
+use crate::acquire_slot;
 use crate::world::{WEB_ORDERS, World, local, nginx};
 
 /// Runs `mesh service` against the agent on `host`.
-fn service(mesh: &Mesh, host: &str, words: &[&str]) -> Ran {
+fn service(mesh: &Mesh, host: &str, words: &[&str]) -> CommandOutput {
     let socket = mesh.agent(host).dir.join("agent.sock");
     let all = [&["service"], words, &["--socket", path(&socket)]].concat();
     mesh.cli_at(mesh.net.host(host), &all)
 }
 
 /// Returns the entry for `instance` that the agent on `host` reports.
-fn line(mesh: &Mesh, host: &str, instance: &str) -> Value {
+fn instance_status(mesh: &Mesh, host: &str, instance: &str) -> Value {
     let listed = service(mesh, host, &["list", "-o", "json"]).good();
     let listed: Value = serde_json::from_str(&listed.stdout).unwrap();
     let mut all = listed["services"].as_array().unwrap().iter();
     all.find(|one| one["instance"] == instance).cloned().unwrap_or_default()
 }
 
-fn becomes(mesh: &Mesh, host: &str, instance: &str, want: &str) -> Duration {
+fn wait_for_health(mesh: &Mesh, host: &str, instance: &str, want: &str) -> Duration {
     let began = Instant::now();
     eventually(&format!("{instance} is {want}"), Duration::from_secs(60), || {
-        (line(mesh, host, instance)["health"] == want).then_some(())
+        (instance_status(mesh, host, instance)["health"] == want).then_some(())
     });
     began.elapsed()
 }
 
 #[test]
 fn drained_instance_restarts_under_load_without_failures() {
-    let _turn = turn();
+    let _turn = acquire_slot();
     let Some(mut world) = World::start() else { return };
     let (front, back) = (world.front(), world.back());
     let load = Load::start(&front, local(WEB_ORDERS), "/load", 200, 10);
@@ -53,26 +53,26 @@ fn drained_instance_restarts_under_load_without_failures() {
         let drained = service(&world.mesh, "back", &words).good();
         assert!(drained.stdout.contains("safe to stop"), "{drained:?}");
         println!("measured: drained in {:?}", began.elapsed());
-        let before = world.asked_of("orders-1", "/load");
+        let before = world.instance_request_count("orders-1", "/load");
         if turn == 0 {
             sleep(Duration::from_secs(1));
-            assert_eq!(world.asked_of("orders-1", "/load"), before, "somebody still calls it");
+            assert_eq!(world.instance_request_count("orders-1", "/load"), before, "somebody still calls it");
         }
         world.backends[0].kill();
         world.backends[0] = nginx(&world.mesh, &back, "orders-1", 8081);
         service(&world.mesh, "back", &["undrain", "orders-1"]).good();
         eventually("it gets calls again", Duration::from_secs(30), || {
-            (world.asked_of("orders-1", "/load") > before).then_some(())
+            (world.instance_request_count("orders-1", "/load") > before).then_some(())
         });
     }
-    maintenance_outlasts_the_agent(&mut world);
+    maintenance_reason_is_reported(&mut world);
     let seen = load.stop();
     let shown: Vec<_> = seen.failed.iter().take(5).collect();
     assert!(seen.failed.is_empty(), "{} of {} failed: {shown:?}", seen.failed.len(), seen.ok);
 }
 
 /// Checks that the maintenance reason appears in every status output.
-fn maintenance_outlasts_the_agent(world: &mut World) {
+fn maintenance_reason_is_reported(world: &mut World) {
     let mesh = &mut world.mesh;
     service(mesh, "back", &["maintenance", "orders-2", "on", "--reason", "a disk"]).good();
     let told = "back: orders-2 of orders takes no new calls (maintenance: a disk)";
@@ -83,32 +83,32 @@ fn maintenance_outlasts_the_agent(world: &mut World) {
     }
     // Maintenance is reported, but does not count as a problem.
     mesh.wait_synced();
-    assert_eq!(line(mesh, "back", "orders-2")["out"], "maintenance: a disk");
+    assert_eq!(instance_status(mesh, "back", "orders-2")["out"], "maintenance: a disk");
     let unknown = service(mesh, "back", &["maintenance", "mail", "on"]);
     unknown.bad(1, "which declares cache-1, orders-1, orders-2");
 }
 
 #[test]
 fn maintenance_and_drain_survive_agent_restart() {
-    let _turn = turn();
+    let _turn = acquire_slot();
     if !has(&[Needs::Root]) || !has(&["ip", "nsenter", "curl"].map(Needs::Program)) {
         return;
     }
     let mut mesh = Mesh::start(Net::new(&["ctl-1", "back"]), &["ctl-1"]);
     mesh.add_agent("back", "orders", "[instance.orders-1]\nservice = \"orders\"\nport = 8081\n");
-    becomes(&mesh, "back", "orders-1", "passing");
+    wait_for_health(&mesh, "back", "orders-1", "passing");
     service(&mesh, "back", &["maintenance", "orders", "on", "--reason", "a disk"]).good();
     service(&mesh, "back", &["drain", "orders-1"]).good();
-    becomes(&mesh, "back", "orders-1", "draining");
+    wait_for_health(&mesh, "back", "orders-1", "draining");
     let agent = mesh.agent_mut("back");
     agent.process.as_mut().unwrap().kill();
     agent.start();
     mesh.wait_ready("back");
-    assert_eq!(line(&mesh, "back", "orders-1")["health"], "draining", "from its start");
+    assert_eq!(instance_status(&mesh, "back", "orders-1")["health"], "draining", "from its start");
     service(&mesh, "back", &["undrain", "orders-1"]).good();
-    assert_eq!(line(&mesh, "back", "orders-1")["out"], "maintenance: a disk", "another thing");
+    assert_eq!(instance_status(&mesh, "back", "orders-1")["out"], "maintenance: a disk", "another thing");
     service(&mesh, "back", &["maintenance", "orders", "off"]).good();
-    becomes(&mesh, "back", "orders-1", "passing");
+    wait_for_health(&mesh, "back", "orders-1", "passing");
 }
 
 const KINDS: &str = r#"
@@ -140,7 +140,7 @@ check = [{ exec = ["/bin/sh", "-c", "test -e /proc/self"], interval = "200ms" }]
 
 #[test]
 fn every_check_kind_tracks_application_health() {
-    let _turn = turn();
+    let _turn = acquire_slot();
     let needs = ["ip", "nsenter", "curl", "python3"].map(Needs::Program);
     if !has(&[&[Needs::Root][..], &needs].concat()) {
         return;
@@ -157,47 +157,47 @@ fn every_check_kind_tracks_application_health() {
     let mut application = Process::start(command, &folder.join("log"));
     mesh.add_agent("back", "orders", KINDS);
     for instance in ["rpc", "part", "twin", "script"] {
-        becomes(&mesh, "back", instance, "passing");
+        wait_for_health(&mesh, "back", instance, "passing");
     }
-    becomes(&mesh, "back", "other", "critical");
+    wait_for_health(&mesh, "back", "other", "critical");
 
     fs::write(&ill, "").unwrap();
-    becomes(&mesh, "back", "rpc", "critical");
-    becomes(&mesh, "back", "twin", "critical");
+    wait_for_health(&mesh, "back", "rpc", "critical");
+    wait_for_health(&mesh, "back", "twin", "critical");
     fs::remove_file(&ill).unwrap();
-    becomes(&mesh, "back", "twin", "passing");
+    wait_for_health(&mesh, "back", "twin", "passing");
     application.kill();
-    becomes(&mesh, "back", "rpc", "critical");
+    wait_for_health(&mesh, "back", "rpc", "critical");
 
-    assert_eq!(line(&mesh, "back", "told")["health"], "critical", "nobody has said anything");
+    assert_eq!(instance_status(&mesh, "back", "told")["health"], "critical", "nobody has said anything");
     service(&mesh, "back", &["pass", "told"]).good();
-    becomes(&mesh, "back", "told", "passing");
+    wait_for_health(&mesh, "back", "told", "passing");
     service(&mesh, "back", &["fail", "told", "out of paper"]).good();
-    becomes(&mesh, "back", "told", "critical");
+    wait_for_health(&mesh, "back", "told", "critical");
     service(&mesh, "back", &["warn", "told", "paper is low"]).good();
-    becomes(&mesh, "back", "told", "passing");
-    let lasted = becomes(&mesh, "back", "told", "critical");
+    wait_for_health(&mesh, "back", "told", "passing");
+    let lasted = wait_for_health(&mesh, "back", "told", "critical");
     println!("measured: a word that is good for 10 s held for {lasted:?} more");
     service(&mesh, "back", &["pass", "rpc"]).bad(1, "rpc has no check that is told");
-    a_unit_that_stops_is_out_within_a_second(&mesh);
+    stopped_unit_is_critical_within_a_second(&mesh);
 }
 
 /// Uses a real cgroup, like the one that systemd creates for a unit.
-fn a_unit_that_stops_is_out_within_a_second(mesh: &Mesh) {
+fn stopped_unit_is_critical_within_a_second(mesh: &Mesh) {
     let Some(units) = Units::make() else { return };
     let text = format!(
         "[instance.cron]\nservice = \"orders\"\nport = 8087\nunit = \"{}\"\ncheck = [{{ unit = true }}]\n",
         units.unit
     );
     fs::write(mesh.agent("back").dir.join("services.d/unit.toml"), text).unwrap();
-    becomes(mesh, "back", "cron", "critical");
+    wait_for_health(mesh, "back", "cron", "critical");
     let mut wait = Command::new("sleep");
     wait.arg("60");
     let log = mesh.folder("unit").join("log");
     let mut process = Process::start(units.command_in(&units.inside, &wait), &log);
-    becomes(mesh, "back", "cron", "passing");
+    wait_for_health(mesh, "back", "cron", "passing");
     process.kill();
-    let took = becomes(mesh, "back", "cron", "critical");
+    let took = wait_for_health(mesh, "back", "cron", "critical");
     println!("measured: a unit that stopped is out of service after {took:?}");
     assert!(took < Duration::from_secs(1), "out after {took:?}, expected less than a second");
 }

@@ -8,15 +8,15 @@ use std::time::{Duration, Instant};
 
 use mesh_tests::backends::{local, nginx};
 use mesh_tests::cluster::Mesh;
-use mesh_tests::load::{Load, Seen as Loaded};
+use mesh_tests::load::{Load, LoadResults as Loaded};
 use mesh_tests::net::{Host, Net};
-use mesh_tests::process::{Process, Ran, binary, output};
+use mesh_tests::process::{Process, CommandOutput, binary, output};
 use mesh_tests::systemd_unit::Unit;
 use mesh_tests::{Needs, eventually, has, http};
 
 use crate::host::drain::app::App;
-use crate::host::drain::clients::{Seen, tcp, websocket};
-use crate::turn;
+use crate::host::drain::clients::{ClientLog, tcp, websocket};
+use crate::acquire_slot;
 
 const ORDERS: u16 = 9001;
 const CACHE: u16 = 9002;
@@ -110,7 +110,7 @@ impl World {
         self.mesh.agent_mut(host).unit.as_mut().unwrap()
     }
 
-    fn reload(&self, host: &str) -> Ran {
+    fn reload(&self, host: &str) -> CommandOutput {
         self.mesh.agent(host).local_cli(None, &["agent", "reload"])
     }
 
@@ -141,19 +141,19 @@ impl World {
     }
 }
 
-type Client = fn(u16, &AtomicBool) -> Seen;
+type Client = fn(u16, &AtomicBool) -> ClientLog;
 
 /// The clients' observations.
 struct Outcome {
     load: Loaded,
-    lasting: Vec<Seen>,
+    lasting: Vec<ClientLog>,
     began: Instant,
     took: Duration,
 }
 
 impl Outcome {
     #[track_caller]
-    fn nothing_failed(&self, what: &str) {
+    fn assert_no_failures(&self, what: &str) {
         let Loaded { ok, failed, slowest } = &self.load;
         println!(
             "measured: {what} in {:.1} s: {ok} requests, {} failed, the slowest took {} ms",
@@ -167,7 +167,7 @@ impl Outcome {
     }
 
     #[track_caller]
-    fn nothing_was_cut_off(&self, what: &str) {
+    fn assert_no_disconnects(&self, what: &str) {
         for seen in &self.lasting {
             let failed = seen.exchanges.iter().find(|one| one.failed.is_some());
             assert!(failed.is_none() && seen.ended.is_none(), "{what}: {failed:?}");
@@ -178,7 +178,7 @@ impl Outcome {
 
 /// Asserts that a new process serves `host`, and that the old one exits once its connections are
 /// closed.
-fn replaced(world: &mut World, host: &str, before: u32) {
+fn assert_process_replaced(world: &mut World, host: &str, before: u32) {
     let unit = world.unit(host);
     assert_ne!(unit.main(), before, "{host} has another main process");
     eventually("the old process ends", Duration::from_secs(20), || {
@@ -186,20 +186,20 @@ fn replaced(world: &mut World, host: &str, before: u32) {
     });
 }
 
-fn a_reload_is_not_noticed(world: &mut World) {
+fn reload_is_hitless(world: &mut World) {
     for host in ["front", "back"] {
         let before = world.unit(host).main();
         let seen = world.under_load(|world| {
             world.reload(host).good();
             assert_eq!(world.unit(host).processes(), 2, "the old one has what is open");
         });
-        seen.nothing_failed(&format!("{host} reloaded"));
-        seen.nothing_was_cut_off(&format!("{host} reloaded"));
-        replaced(world, host, before);
+        seen.assert_no_failures(&format!("{host} reloaded"));
+        seen.assert_no_disconnects(&format!("{host} reloaded"));
+        assert_process_replaced(world, host, before);
     }
 }
 
-fn an_upgrade_is_not_noticed(world: &mut World) {
+fn upgrade_is_hitless(world: &mut World) {
     let before = world.unit("front").main();
     let exe = |pid: u32| fs::read_link(format!("/proc/{pid}/exe")).unwrap();
     let seen = world.under_load(|world| {
@@ -210,14 +210,14 @@ fn an_upgrade_is_not_noticed(world: &mut World) {
         assert!(exe(before).to_string_lossy().ends_with("(deleted)"));
         world.reload("front").good();
     });
-    seen.nothing_failed("front upgraded");
-    seen.nothing_was_cut_off("front upgraded");
-    replaced(world, "front", before);
+    seen.assert_no_failures("front upgraded");
+    seen.assert_no_disconnects("front upgraded");
+    assert_process_replaced(world, "front", before);
     let now = world.unit("front").main();
     assert_eq!(exe(now), world.program, "it runs what is on disk");
 }
 
-fn a_reload_that_cannot_be_changes_nothing(world: &mut World) {
+fn failed_reload_changes_nothing(world: &mut World) {
     let settings = world.mesh.agent("front").dir.join("agent.toml");
     let good = fs::read_to_string(&settings).unwrap();
     let before = world.unit("front").main();
@@ -230,8 +230,8 @@ fn a_reload_that_cannot_be_changes_nothing(world: &mut World) {
         drop(taken);
         fs::write(&settings, &good).unwrap();
     });
-    seen.nothing_failed("two reloads refused");
-    seen.nothing_was_cut_off("two reloads refused");
+    seen.assert_no_failures("two reloads refused");
+    seen.assert_no_disconnects("two reloads refused");
     let unit = world.unit("front");
     assert_eq!((unit.main(), unit.processes()), (before, 1));
     // The agent still accepts new instances.
@@ -242,7 +242,7 @@ fn a_reload_that_cannot_be_changes_nothing(world: &mut World) {
 
 /// A service is not safe to stop while the process from before a reload still has a connection to
 /// it.
-fn calls_of_the_old_process_are_waited_for(world: &mut World) {
+fn drain_waits_for_old_process(world: &mut World) {
     let (front, stop) = (world.front(), AtomicBool::new(false));
     let drain = |world: &World, within: &str| {
         let words = ["service", "drain", "cache-1", "--wait", "--for", within];
@@ -265,10 +265,10 @@ fn calls_of_the_old_process_are_waited_for(world: &mut World) {
     world.mesh.wait_synced();
 }
 
-fn a_restart_refuses_nobody(world: &mut World) {
+fn restart_refuses_no_connections(world: &mut World) {
     for host in ["front", "back"] {
         let seen = world.under_load(|world| world.unit(host).restart());
-        seen.nothing_failed(&format!("{host} restarted"));
+        seen.assert_no_failures(&format!("{host} restarted"));
         for one in &seen.lasting {
             let ended = one.ended.expect("it ended").duration_since(seen.began);
             assert!(ended >= DRAIN - Duration::from_millis(500), "it lasted {ended:?} only");
@@ -276,7 +276,7 @@ fn a_restart_refuses_nobody(world: &mut World) {
     }
 }
 
-fn a_kill_costs_what_is_in_flight(world: &mut World) {
+fn kill_fails_only_in_flight_requests(world: &mut World) {
     let seen = world.under_load(|world| world.unit("front").kill());
     let Loaded { ok, failed, slowest } = &seen.load;
     println!(
@@ -291,7 +291,7 @@ fn a_kill_costs_what_is_in_flight(world: &mut World) {
 }
 
 /// Checks that a removed listener is closed and dropped from the file descriptor store.
-fn what_nobody_wants_is_closed(world: &mut World) {
+fn removed_listener_is_closed(world: &mut World) {
     let files = world.mesh.agent("front").dir.join("services.d/host.toml");
     let name = format!("tcp-127.0.0.1_{CACHE}");
     assert!(world.unit("front").kept().contains(&name));
@@ -307,25 +307,25 @@ fn what_nobody_wants_is_closed(world: &mut World) {
 
 #[test]
 fn agent_reload_upgrade_and_restart_are_hitless() {
-    let _turn = turn();
+    let _turn = acquire_slot();
     let needs = ["ip", "nsenter", "curl", "nginx", "bash"].map(Needs::Program);
     if !has(&[&[Needs::Root][..], &needs].concat()) {
         return;
     }
     let mut world = World::start();
-    a_reload_is_not_noticed(&mut world);
-    an_upgrade_is_not_noticed(&mut world);
-    a_reload_that_cannot_be_changes_nothing(&mut world);
-    calls_of_the_old_process_are_waited_for(&mut world);
-    a_restart_refuses_nobody(&mut world);
-    a_kill_costs_what_is_in_flight(&mut world);
-    what_nobody_wants_is_closed(&mut world);
+    reload_is_hitless(&mut world);
+    upgrade_is_hitless(&mut world);
+    failed_reload_changes_nothing(&mut world);
+    drain_waits_for_old_process(&mut world);
+    restart_refuses_no_connections(&mut world);
+    kill_fails_only_in_flight_requests(&mut world);
+    removed_listener_is_closed(&mut world);
 }
 
 /// Connections from agents and operators wait while a server restarts.
 #[test]
 fn server_restart_refuses_no_connections() {
-    let _turn = turn();
+    let _turn = acquire_slot();
     if !has(&[Needs::Root, Needs::Program("ip"), Needs::Program("curl"), Needs::Program("bash")]) {
         return;
     }

@@ -8,13 +8,13 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
-use mesh_tests::backends::nginx_that_tells;
+use mesh_tests::backends::echoing_nginx;
 use mesh_tests::cluster::{Mesh, path};
 use mesh_tests::net::{Host, Net};
-use mesh_tests::process::{Process, Ran, binary, output};
+use mesh_tests::process::{Process, CommandOutput, binary, output};
 use mesh_tests::{Needs, eventually, has};
 
-use crate::turn;
+use crate::acquire_slot;
 
 /// The uid of the application that dials a fixed address. `OTHER_UID` is an unrelated user.
 const SHOP_UID: u32 = 4242;
@@ -36,7 +36,7 @@ const INTERCEPT: &str =
     "users = [\"4242\"]\nto = [\"10.88.0.0/24\", \"fd88::/64\"]\nagent = \"root\"\n";
 
 /// Rules like those that a container runtime and a host firewall would install.
-const OF_OTHERS: &str = "\
+const THIRD_PARTY_RULES: &str = "\
 table ip nat {
 	chain DOCKER {
 		iifname \"docker0\" return
@@ -82,8 +82,8 @@ impl World {
             ip.args(["-6", "address", "add", address, "dev", "eth0", "nodad"]);
             output(ip, Duration::from_secs(10)).good();
         }
-        let orders = nginx_that_tells(&back, &mesh.folder("orders"), "orders", ORDERS);
-        legacy(&back);
+        let orders = echoing_nginx(&back, &mesh.folder("orders"), "orders", ORDERS);
+        start_legacy_app(&back);
         mesh.add_agent("back", "orders,legacy", BACK);
         mesh.add_agent("front", "shop", SHOP);
         mesh.apply("orders.toml", POLICY);
@@ -112,7 +112,7 @@ impl World {
 
     /// Runs `mesh` on `host`. `file`, if given, is resolved in the agent's directory and appended
     /// as the last argument.
-    fn run(&self, host: &str, args: &[&str], file: Option<&str>) -> Ran {
+    fn run(&self, host: &str, args: &[&str], file: Option<&str>) -> CommandOutput {
         let dir = &self.mesh.agent(host).dir;
         let copy = dir.join("mesh");
         let program: PathBuf = if copy.is_file() { copy } else { binary("mesh") };
@@ -122,7 +122,7 @@ impl World {
     }
 
     /// Runs `mesh intercept` or `mesh net` on `host`, with the files of its agent.
-    fn intercept(&self, host: &str, args: &[&str]) -> Ran {
+    fn intercept(&self, host: &str, args: &[&str]) -> CommandOutput {
         let dir = &self.mesh.agent(host).dir;
         let state = dir.join("net");
         self.run(host, &[args, &["--etc", path(dir), "--state", path(&state)]].concat(), None)
@@ -136,11 +136,11 @@ impl World {
     }
 
     /// Sends a request from the user `uid` on front directly to the address of orders.
-    fn orders(&self, uid: u32, method: &str) -> Ran {
-        self.asked_at(self.at(ORDERS), uid, method)
+    fn orders(&self, uid: u32, method: &str) -> CommandOutput {
+        self.curl_as(self.at(ORDERS), uid, method)
     }
 
-    fn asked_at(&self, address: SocketAddr, uid: u32, method: &str) -> Ran {
+    fn curl_as(&self, address: SocketAddr, uid: u32, method: &str) -> CommandOutput {
         let mut curl = self.host("front").command_as(uid, "curl");
         let url = format!("http://{address}/fixed");
         curl.args(["-s", "-w", " %{http_code}", "--max-time", "20", "-X", method, &url]);
@@ -149,7 +149,7 @@ impl World {
 }
 
 /// Starts a TCP application on all addresses of `host`, which sends `hello` and then echoes.
-fn legacy(host: &Host) {
+fn start_legacy_app(host: &Host) {
     let listener = host.run(|| TcpListener::bind(("::", LEGACY))).unwrap();
     std::thread::spawn(move || {
         for stream in listener.incoming() {
@@ -179,35 +179,35 @@ fn call_legacy(host: &Host, uid: u32, address: SocketAddr) -> std::io::Result<Tc
 }
 
 /// Returns whether `stream` still echoes.
-fn lives(stream: &mut TcpStream) -> bool {
+fn is_echoing(stream: &mut TcpStream) -> bool {
     let mut back = [0; 4];
     stream.write_all(b"ping").and_then(|()| stream.read_exact(&mut back)).is_ok()
 }
 
 #[test]
 fn applications_with_fixed_addresses_are_intercepted() {
-    let _turn = turn();
+    let _turn = acquire_slot();
     let programs = ["ip", "nsenter", "curl", "nginx", "nft", "unshare", "setpriv"];
     if !has(&[Needs::Root]) || !has(&programs.map(Needs::Program)) {
         return;
     }
     let mut world = World::start();
     let mut nft = world.host("front").command("nft");
-    nft.arg(OF_OTHERS);
+    nft.arg(THIRD_PARTY_RULES);
     output(nft, Duration::from_secs(10)).good();
     let before = world.ruleset("front");
 
-    an_address_is_carried_by_the_mesh(&world);
-    callers_are_told_apart_or_refused(&world);
-    the_rules_of_others_are_never_touched(&world, &before);
-    exceptions_go_past_the_mesh(&world);
-    units_are_taken_however_often_they_start(&world);
-    what_nobody_confirms_is_taken_back(&world, &before);
-    what_cuts_the_host_off_is_taken_back_at_once(&mut world, &before);
+    fixed_address_is_intercepted(&world);
+    ambiguous_callers_are_refused(&world);
+    third_party_rules_are_untouched(&world, &before);
+    exceptions_bypass_the_mesh(&world);
+    units_are_intercepted_across_restarts(&world);
+    unconfirmed_rules_are_rolled_back(&world, &before);
+    failed_probe_rolls_back_immediately(&mut world, &before);
     strict_services_are_closed_to_other_hosts(&world);
 }
 
-fn an_address_is_carried_by_the_mesh(world: &World) {
+fn fixed_address_is_intercepted(world: &World) {
     let plan = world.intercept("front", &["intercept", "plan"]).good().stdout;
     assert!(plan.contains("meta skuid 4242") && plan.contains("redirect to :15001"), "{plan}");
     let direct = world.orders(SHOP_UID, "GET");
@@ -220,17 +220,17 @@ fn an_address_is_carried_by_the_mesh(world: &World) {
     let carried = world.orders(SHOP_UID, "GET");
     assert!(carried.stdout.ends_with(" 200"), "{carried:?}");
     assert!(carried.stdout.contains("/svc/shop"), "it came as somebody else: {carried:?}");
-    let nobodys = world.asked_at(([10, 88, 0, 100], 80).into(), SHOP_UID, "GET");
+    let nobodys = world.curl_as(([10, 88, 0, 100], 80).into(), SHOP_UID, "GET");
     assert!(nobodys.stdout.ends_with(" 200"), "the host file gives it this address: {nobodys:?}");
     let denied = world.orders(SHOP_UID, "POST");
     assert!(denied.stdout.ends_with(" 403"), "the rules of orders do not hold: {denied:?}");
     let other = world.orders(OTHER_UID, "GET");
     assert!(other.stdout.ends_with(" 000"), "nobody asked for this user: {other:?}");
 
-    assert!(lives(&mut open), "a connection that was open already is cut");
+    assert!(is_echoing(&mut open), "a connection that was open already is cut");
     for at in [world.at(LEGACY), "[fd88::3]:8085".parse().unwrap()] {
         let mut passed = call_legacy(&world.host("front"), SHOP_UID, at).unwrap();
-        assert!(lives(&mut passed), "what is no known service does not go on: {at}");
+        assert!(is_echoing(&mut passed), "what is no known service does not go on: {at}");
     }
     let front = world.host("front");
     assert!(call_legacy(&front, SHOP_UID, ([127, 0, 0, 1], 15_001).into()).is_err());
@@ -253,7 +253,7 @@ fn an_address_is_carried_by_the_mesh(world: &World) {
 
 /// An application connects from one source port to more addresses than the agent has ports. The
 /// kernel would then rewrite the source port, possibly to one that belongs to another user.
-fn callers_are_told_apart_or_refused(world: &World) {
+fn ambiguous_callers_are_refused(world: &World) {
     const ADDRESSES: u8 = 40;
     let (front, back) = (world.host("front"), world.host("back"));
     let addresses: Vec<IpAddr> = (0..ADDRESSES).map(|n| [10, 88, 0, 150 + n].into()).collect();
@@ -267,7 +267,7 @@ fn callers_are_told_apart_or_refused(world: &World) {
         // This changes the uid of this short-lived thread only.
         rustix::thread::set_thread_res_uid(user, user, user).unwrap();
         let from = SocketAddr::new(front.ip, 39_999);
-        addresses.iter().map(|ip: &IpAddr| from_port(from, (*ip, LEGACY).into())).collect()
+        addresses.iter().map(|ip: &IpAddr| connect_from(from, (*ip, LEGACY).into())).collect()
     });
     let good = opened.iter().filter(|one| one.is_ok()).count();
     assert_eq!(good, usize::from(mesh_core::intercept::PORTS), "{opened:?}");
@@ -281,7 +281,7 @@ fn callers_are_told_apart_or_refused(world: &World) {
 }
 
 /// Connects from the shared source address `from`, and reads the `hello`.
-fn from_port(from: SocketAddr, to: SocketAddr) -> std::io::Result<TcpStream> {
+fn connect_from(from: SocketAddr, to: SocketAddr) -> std::io::Result<TcpStream> {
     use rustix::net::{AddressFamily, SocketType, bind, connect, socket, sockopt};
     let socket = socket(AddressFamily::INET, SocketType::STREAM, None)?;
     sockopt::set_socket_reuseaddr(&socket, true)?;
@@ -293,7 +293,7 @@ fn from_port(from: SocketAddr, to: SocketAddr) -> std::io::Result<TcpStream> {
     Ok(stream)
 }
 
-fn the_rules_of_others_are_never_touched(world: &World, before: &str) {
+fn third_party_rules_are_untouched(world: &World, before: &str) {
     let with = world.ruleset("front");
     assert!(with.starts_with(before), "the rules of others are no longer as they were: {with}");
     world.intercept("front", &["intercept", "undo"]).good();
@@ -301,7 +301,7 @@ fn the_rules_of_others_are_never_touched(world: &World, before: &str) {
     world.intercept("front", &["intercept", "verify"]).good();
 }
 
-fn exceptions_go_past_the_mesh(world: &World) {
+fn exceptions_bypass_the_mesh(world: &World) {
     let settings = world.mesh.agent("front").dir.join("intercept.toml");
     let back = world.host("back").ip;
     let cases =
@@ -322,7 +322,7 @@ fn exceptions_go_past_the_mesh(world: &World) {
 }
 
 /// Interception matches the cgroup, and each start of a unit creates a new one.
-fn units_are_taken_however_often_they_start(world: &World) {
+fn units_are_intercepted_across_restarts(world: &World) {
     let mounts = fs::read_to_string("/proc/self/mounts").unwrap();
     let mut mounts = mounts.lines().map(|line| line.split(' ').collect::<Vec<_>>());
     let Some(mount) = mounts.find(|fields| fields[2] == "cgroup2") else {
@@ -360,25 +360,25 @@ fn units_are_taken_however_often_they_start(world: &World) {
 }
 
 /// The rollback is done by a process that outlives the command and exits once nothing is pending.
-fn what_nobody_confirms_is_taken_back(world: &World, before: &str) {
+fn unconfirmed_rules_are_rolled_back(world: &World, before: &str) {
     world.intercept("front", &["intercept", "apply", "--confirm", "15s"]).good();
     assert_ne!(world.ruleset("front"), before);
     eventually("the rules are taken back", SLOW * 3, || {
         (world.ruleset("front") == before).then_some(())
     });
-    eventually("the trial is over", SLOW, || (!is_guarded(world)).then_some(()));
+    eventually("the trial is over", SLOW, || (!has_rollback_process(world)).then_some(()));
     world.intercept("front", &["intercept", "confirm"]).bad(1, "no rules are on trial");
 
     world.intercept("front", &["intercept", "apply", "--confirm", "60s"]).good();
-    assert!(is_guarded(world), "nobody would take the rules back");
+    assert!(has_rollback_process(world), "nobody would take the rules back");
     world.intercept("front", &["intercept", "confirm"]).good();
-    eventually("nobody waits to take them back", SLOW, || (!is_guarded(world)).then_some(()));
+    eventually("nobody waits to take them back", SLOW, || (!has_rollback_process(world)).then_some(()));
     assert_ne!(world.ruleset("front"), before, "what was confirmed is taken back");
     world.intercept("front", &["intercept", "undo"]).good();
 }
 
 /// Returns whether a process is waiting to roll back the rules of front.
-fn is_guarded(world: &World) -> bool {
+fn has_rollback_process(world: &World) -> bool {
     let state = world.mesh.agent("front").dir.join("net");
     let mut lines = fs::read_dir("/proc").unwrap().filter_map(|entry| {
         let line = fs::read(entry.ok()?.path().join("cmdline")).ok()?;
@@ -390,7 +390,7 @@ fn is_guarded(world: &World) -> bool {
 
 /// Makes the agent refuse connections to anything but services, so that shop can no longer reach
 /// legacy.
-fn what_cuts_the_host_off_is_taken_back_at_once(world: &mut World, before: &str) {
+fn failed_probe_rolls_back_immediately(world: &mut World, before: &str) {
     let agent = world.mesh.agent_mut("front");
     agent.kill();
     let file = agent.dir.join("agent.toml");
@@ -416,7 +416,7 @@ fn what_cuts_the_host_off_is_taken_back_at_once(world: &mut World, before: &str)
 }
 
 /// Returns the table row that starts with `word`, with single spaces between its columns.
-fn row(ran: &Ran, word: &str) -> Option<String> {
+fn row(ran: &CommandOutput, word: &str) -> Option<String> {
     let mut rows = ran.stdout.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
     rows.find(|row| row.first() == Some(&word)).map(|row| row.join(" "))
 }

@@ -10,10 +10,10 @@ use std::time::Duration;
 
 use mesh_tests::cluster::{Mesh, path};
 use mesh_tests::net::{Host, Net};
-use mesh_tests::process::{Process, Ran, output};
+use mesh_tests::process::{Process, CommandOutput, output};
 use mesh_tests::{Needs, eventually, has};
 
-use crate::turn;
+use crate::acquire_slot;
 
 const NEEDS: &[Needs] = &[
     Needs::Root,
@@ -35,7 +35,7 @@ fn names_outside_the_mesh_resolve_through_the_agent() {
     if !has(NEEDS) {
         return;
     }
-    let _turn = turn();
+    let _turn = acquire_slot();
     let mut mesh = Mesh::start(Net::new(&["ctl-1", "front", "back"]), &["ctl-1"]);
     mesh.add_agent("back", "orders,cache", SERVICES);
     let token = mesh.token(&["--node", "front", "--service", "web"]);
@@ -110,7 +110,7 @@ fn with_etc(etc: &Path, inner: &Command) -> Command {
     command
 }
 
-fn run(mesh: &Mesh, program: &str, args: &[&str]) -> Ran {
+fn run(mesh: &Mesh, program: &str, args: &[&str]) -> CommandOutput {
     let inner = mesh.net.host("front").command(program);
     let mut command = with_etc(&etc(mesh, "front"), &inner);
     command.args(args);

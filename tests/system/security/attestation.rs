@@ -8,7 +8,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use mesh_tests::eventually;
-use mesh_tests::process::{Ran, output};
+use mesh_tests::process::{CommandOutput, output};
 use rustix::net::sockopt::set_socket_linger;
 
 use crate::world::{WEB_ORDERS, World, local};
@@ -23,7 +23,7 @@ const BY_HOST: u16 = 7380;
 /// A user that no service runs as.
 const NOBODY: u32 = 65_534;
 
-fn curl(mut command: Command, port: u16, path: &str) -> Ran {
+fn curl(mut command: Command, port: u16, path: &str) -> CommandOutput {
     let url = format!("http://127.0.0.1:{port}{path}");
     command.args(["-s", "-w", " %{http_code}", "--max-time", "5", "-H", "host: orders", &url]);
     output(command, Duration::from_secs(10))
@@ -31,8 +31,8 @@ fn curl(mut command: Command, port: u16, path: &str) -> Ran {
 
 /// Checks that ports tied to a user or unit reject every other process.
 pub(crate) fn ports_belong_to_their_service(world: &World) {
-    may_host_and_call(world);
-    by_host_and_gone_at_once(world);
+    allow_test_services(world);
+    check_closed_socket_is_not_root(world);
     let units = Units::make();
     declare(world, units.as_ref());
     let front = world.front();
@@ -46,42 +46,42 @@ pub(crate) fn ports_belong_to_their_service(world: &World) {
         let ran = curl(front.command_as(uid, "curl"), JOB_ORDERS, "/stolen-by-user");
         assert!(!ran.stdout.ends_with(" 200"), "user {uid} uses the job's port: {ran:?}");
     }
-    by_host(world);
+    check_host_listener_by_user(world);
     sent_and_closed_at_once(world, JOB_ORDERS);
     if let Some(units) = &units {
-        only_its_unit_is_let_in(world, units);
-        by_host_and_unit(world, units);
+        check_port_accepts_only_its_unit(world, units);
+        check_host_listener_by_unit(world, units);
     }
-    let passed = world.asked("/stolen");
+    let passed = world.request_count("/stolen");
     assert_eq!(passed, 0, "requests of others reached the backend");
 }
 
 /// Checks that the Host-routed listener derives the identity from the calling process.
-fn by_host(world: &World) {
+fn check_host_listener_by_user(world: &World) {
     let front = world.front();
     let ran = curl(front.command_as(JOB_UID, "curl"), BY_HOST, "/job-by-host");
     assert!(ran.stdout.ends_with(" 200") && ran.stdout.contains("/svc/job"), "{ran:?}");
     for uid in [0, NOBODY, JOB_UID + 1] {
         let ran = curl(front.command_as(uid, "curl"), BY_HOST, "/stolen-by-host");
-        assert!(is_nobody_here(&ran, uid), "user {uid} uses the listener: {ran:?}");
+        assert!(is_unknown_caller(&ran, uid), "user {uid} uses the listener: {ran:?}");
     }
 }
 
 /// Returns whether the listener itself rejected `uid`, independently of the destination's rules.
-fn is_nobody_here(ran: &Ran, uid: u32) -> bool {
+fn is_unknown_caller(ran: &CommandOutput, uid: u32) -> bool {
     let told = ran.stdout.contains(&format!("caller is uid {uid}, which is no service"));
     told && ran.stdout.ends_with(" 403")
 }
 
 /// Checks that only a process in the unit's cgroup gets the service's identity.
-fn by_host_and_unit(world: &World, units: &Units) {
+fn check_host_listener_by_unit(world: &World, units: &Units) {
     let front = world.front();
     let inside = units.command_in(&units.inside, &front.command("curl"));
     let ran = curl(inside, BY_HOST, "/cron-by-host");
     assert!(ran.stdout.ends_with(" 200") && ran.stdout.contains("/svc/cron"), "{ran:?}");
     for (who, command) in units.others(&front.command("curl")) {
         let ran = curl(command, BY_HOST, "/stolen-by-host");
-        assert!(is_nobody_here(&ran, 0), "{who} uses the listener: {ran:?}");
+        assert!(is_unknown_caller(&ran, 0), "{who} uses the listener: {ran:?}");
     }
 }
 
@@ -89,7 +89,7 @@ fn by_host_and_unit(world: &World, units: &Units) {
 /// service that runs as root and checks that a client that sends and closes does not get its
 /// identity. No service names a unit during the check, because that alone would reject callers
 /// without a cgroup.
-fn by_host_and_gone_at_once(world: &World) {
+fn check_closed_socket_is_not_root(world: &World) {
     let front = world.front();
     let text = "[instance.chief-1]\nservice = \"chief\"\nport = 8103\nuser = \"root\"\n";
     let file = world.mesh.agent("front").dir.join("services.d/chief.toml");
@@ -107,16 +107,16 @@ fn by_host_and_gone_at_once(world: &World) {
         assert_eq!(waited.status, 403, "who waits is known: {waited:?}");
         send_and_close(BY_HOST);
     });
-    nothing_came_of_it(world);
+    assert_none_reached_backend(world);
     fs::remove_file(&file).unwrap();
     eventually("root is nobody again", Duration::from_secs(10), || {
         let ran = curl(front.command("curl"), BY_HOST, "/chief-no-more");
-        is_nobody_here(&ran, 0).then_some(())
+        is_unknown_caller(&ran, 0).then_some(())
     });
 }
 
 /// Allows the client host to host the test services, and allows them to call orders.
-fn may_host_and_call(world: &World) {
+fn allow_test_services(world: &World) {
     let mesh = &world.mesh;
     let node = ["node", "policy", "front", "--service", "web,batch,job,cron,chief"];
     mesh.cli(&node).good();
@@ -144,7 +144,7 @@ fn declare(world: &World, units: Option<&Units>) {
 /// credentials once it is closed.
 fn sent_and_closed_at_once(world: &World, port: u16) {
     world.front().run(|| send_and_close(port));
-    nothing_came_of_it(world);
+    assert_none_reached_backend(world);
 }
 
 /// Sends complete requests to `port` and closes immediately, in three different ways.
@@ -169,20 +169,20 @@ fn send_and_close(port: u16) {
 
 /// Checks that no request from `send_and_close` reached the backend, by waiting until a later,
 /// allowed request is in its log.
-fn nothing_came_of_it(world: &World) {
+fn assert_none_reached_backend(world: &World) {
     std::thread::sleep(Duration::from_millis(300));
-    let before = world.asked("/after-them");
+    let before = world.request_count("/after-them");
     let after =
         world.front().run(|| mesh_tests::http::get(local(WEB_ORDERS), "orders", "/after-them"));
     assert_eq!(after.unwrap().status, 200);
     // nginx writes its log line after the response.
     eventually("the request is in the log", Duration::from_secs(5), || {
-        (world.asked("/after-them") == before + 1).then_some(())
+        (world.request_count("/after-them") == before + 1).then_some(())
     });
-    assert_eq!(world.asked("/stolen-at-once"), 0, "a client that sent and closed got through");
+    assert_eq!(world.request_count("/stolen-at-once"), 0, "a client that sent and closed got through");
 }
 
-fn only_its_unit_is_let_in(world: &World, units: &Units) {
+fn check_port_accepts_only_its_unit(world: &World, units: &Units) {
     let front = world.front();
     eventually("the unit is let in", Duration::from_secs(10), || {
         let ran =

@@ -12,7 +12,7 @@ use mesh_tests::{Needs, eventually, has};
 use serde_json::{Value, json};
 
 use crate::cluster::partitions::wait_voters;
-use crate::turn;
+use crate::acquire_slot;
 
 const NEEDS: [Needs; 3] = [Needs::Root, Needs::Program("ip"), Needs::Program("nsenter")];
 
@@ -28,7 +28,7 @@ fn head(mesh: &Mesh, args: &[&str]) -> String {
 
 #[test]
 fn audit_log_chains_every_change_and_detects_tampering() {
-    let _turn = turn();
+    let _turn = acquire_slot();
     if !has(&NEEDS) {
         return;
     }
@@ -36,24 +36,24 @@ fn audit_log_chains_every_change_and_detects_tampering() {
     let mut mesh =
         Mesh::start(Net::new(&["ctl-1", "ctl-2", "ctl-3"]), &["ctl-1", "ctl-2", "ctl-3"]);
     wait_voters(&mesh, 3);
-    let secret = changes(&mesh);
+    let secret = make_changes(&mesh);
     let log = mesh.json(&["audit", "list"]);
-    who_and_what(&mesh, &log, &secret);
-    tampering(&mesh, &log, dir.path());
+    check_actors_and_targets(&mesh, &log, &secret);
+    check_tampering_is_detected(&mesh, &log, dir.path());
     let before = head(&mesh, &[]);
-    the_leader_dies(&mut mesh, &before);
-    a_restore_undoes_nothing(&mesh, dir.path());
+    check_chain_survives_leader_loss(&mut mesh, &before);
+    check_restore_keeps_audit_log(&mesh, dir.path());
 }
 
 /// Makes some changes as the admin, and returns a viewer token.
-fn changes(mesh: &Mesh) -> String {
+fn make_changes(mesh: &Mesh) -> String {
     let viewer = mesh.token(&["--role", "viewer"]);
     mesh.apply("orders.toml", "[[allow.orders]]\nname = \"all\"\nfrom = [\"*\"]\n").good();
     mesh.cli(&["revoke", "--serial", "0f0b", "--reason", "seen in a log"]).good();
     viewer
 }
 
-fn who_and_what(mesh: &Mesh, log: &Value, viewer: &str) {
+fn check_actors_and_targets(mesh: &Mesh, log: &Value, viewer: &str) {
     let of = |what: &str| {
         let found = entries(log).iter().filter(|entry| entry["what"] == what);
         found.cloned().collect::<Vec<_>>()
@@ -92,7 +92,7 @@ fn who_and_what(mesh: &Mesh, log: &Value, viewer: &str) {
 
 /// Checks that a saved copy is verified without a server, and that the error names the changed
 /// entry.
-fn tampering(mesh: &Mesh, log: &Value, dir: &Path) {
+fn check_tampering_is_detected(mesh: &Mesh, log: &Value, dir: &Path) {
     let file = dir.join("audit.json");
     let verify = |log: &Value| {
         fs::write(&file, log.to_string()).unwrap();
@@ -119,7 +119,7 @@ fn tampering(mesh: &Mesh, log: &Value, dir: &Path) {
 }
 
 /// Checks that the chain continues under a new leader and is the same on every server.
-fn the_leader_dies(mesh: &mut Mesh, before: &str) {
+fn check_chain_survives_leader_loss(mesh: &mut Mesh, before: &str) {
     let leader = mesh.leader();
     mesh.server_mut(&leader).kill();
     eventually("another leads and writes", Duration::from_secs(30), || {
@@ -137,7 +137,7 @@ fn the_leader_dies(mesh: &mut Mesh, before: &str) {
     }
 }
 
-fn a_restore_undoes_nothing(mesh: &Mesh, dir: &Path) {
+fn check_restore_keeps_audit_log(mesh: &Mesh, dir: &Path) {
     let backup = dir.join("mesh.snap");
     mesh.cli(&["snapshot", "save", path(&backup)]).good();
     mesh.cli(&["revoke", "--serial", "0e0f", "--reason", "after the backup"]).good();

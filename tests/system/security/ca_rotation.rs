@@ -8,13 +8,13 @@ use std::time::{Duration, Instant};
 use mesh_tests::backends::{local, nginx};
 use mesh_tests::clock::Clock;
 use mesh_tests::cluster::Mesh;
-use mesh_tests::load::{Load, Seen};
+use mesh_tests::load::{Load, LoadResults};
 use mesh_tests::net::Net;
 use mesh_tests::process::Process;
 use mesh_tests::{Needs, eventually, has, http};
 use serde_json::Value;
 
-use crate::turn;
+use crate::acquire_slot;
 
 const NEEDS: &[Needs] = &[
     Needs::Root,
@@ -108,12 +108,12 @@ impl World {
     }
 
     /// Waits until the current rotation reaches `phase`.
-    fn reaches(&self, phase: &str) -> Value {
+    fn wait_for_phase(&self, phase: &str) -> Value {
         self.until(phase, |ca| ca["rotation"]["phase"] == *phase)
     }
 
     /// Advances the clock by half a day, so that every connected agent renews.
-    fn half_a_day(&mut self) {
+    fn advance_half_day(&mut self) {
         self.clock.advance(Duration::from_secs(13 * 3600));
         sleep(Duration::from_secs(1));
     }
@@ -152,7 +152,7 @@ fn names(missing: &Value) -> Vec<&str> {
     nodes.into_iter().flatten().filter_map(Value::as_str).collect()
 }
 
-fn nothing_failed(what: &str, seen: &Seen) {
+fn nothing_failed(what: &str, seen: &LoadResults) {
     let shown: Vec<_> = seen.failed.iter().take(5).collect();
     assert!(seen.failed.is_empty(), "{what}: {} failed: {shown:?}", seen.failed.len());
     assert!(seen.ok > 1_000, "{what}: only {} requests", seen.ok);
@@ -161,7 +161,7 @@ fn nothing_failed(what: &str, seen: &Seen) {
 
 #[test]
 fn root_ca_is_rotated_under_load() {
-    let _turn = turn();
+    let _turn = acquire_slot();
     let Some(mut world) = World::start() else { return };
     let first = world.ca()["anchor"]["fingerprint"].clone();
     let loads = ["front", "far"].map(|host| world.load(host));
@@ -177,7 +177,7 @@ fn root_ca_is_rotated_under_load() {
     let staged = world.ca();
     let shown = staged["rotation"].to_string();
     assert!(shown.contains("\"far\""), "the one that is cut off is named: {shown}");
-    let active = world.reaches("active");
+    let active = world.wait_for_phase("active");
     assert_ne!(active["anchor"]["fingerprint"], first);
     let mut missing = names(&active["rotation"]["missing"]);
     missing.sort_unstable();
@@ -185,14 +185,14 @@ fn root_ca_is_rotated_under_load() {
     println!("measured: active without {missing:?}");
     let says = world.mesh.cli(&["ca", "status"]).good().stdout;
     assert!(says.contains("went on without: far, off"), "{says}");
-    world.half_a_day();
+    world.advance_half_day();
     world.all_renewed();
     // Use a new link, so that an agent that knows only the old CA sees a leaf from the new one.
     eventually("cache is reached", Duration::from_secs(20), || world.call("far", CACHE));
     world.mesh.net.heal();
     let nobody = |ca: &Value| ca["away"]["count"] == 1 && ca["rotation"]["waiting_count"] == 0;
     world.until("far is back and has renewed", nobody);
-    world.half_a_day();
+    world.advance_half_day();
     let retired = world.retired();
     assert_eq!(retired["former"][0]["anchor"]["fingerprint"], first);
     // The host that was down throughout recovers automatically.
@@ -207,7 +207,7 @@ fn root_ca_is_rotated_under_load() {
 
 #[test]
 fn rotation_survives_leader_loss_at_each_step() {
-    let _turn = turn();
+    let _turn = acquire_slot();
     let Some(mut world) = World::start() else { return };
     let load = world.load("front");
     // An agent that is alive but unresponsive blocks the rotation.
@@ -218,12 +218,12 @@ fn rotation_survives_leader_loss_at_each_step() {
     world.kill_leader("staged");
     let side = world.mesh.agent("side").process.as_ref().unwrap();
     side.signal(rustix::process::Signal::CONT);
-    world.reaches("active");
+    world.wait_for_phase("active");
     world.kill_leader("active");
-    world.half_a_day();
+    world.advance_half_day();
     world.all_renewed();
     world.kill_leader("all renewed");
-    world.half_a_day();
+    world.advance_half_day();
     world.retired();
     world.kill_leader("retiring");
     nothing_failed("leaders killed in a rotation", &load.stop());
@@ -231,7 +231,7 @@ fn rotation_survives_leader_loss_at_each_step() {
     // Rotate again, and kill the leader just as the rotation begins.
     world.mesh.cli(&["ca", "rotate"]).good();
     world.kill_leader("beginning");
-    let active = world.reaches("active");
+    let active = world.wait_for_phase("active");
     // With `--force` the rotation does not wait for the old leaves to expire, and agents get new
     // ones immediately.
     let number = active["rotation"]["number"].to_string();
@@ -244,7 +244,7 @@ fn rotation_survives_leader_loss_at_each_step() {
 
 #[test]
 fn traffic_continues_without_servers_until_certificates_expire() {
-    let _turn = turn();
+    let _turn = acquire_slot();
     let Some(mut world) = World::start() else { return };
     let limit = Duration::from_secs(20);
     eventually("cache is reached", limit, || world.call("front", CACHE));

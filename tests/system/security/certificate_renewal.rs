@@ -12,7 +12,7 @@ use mesh_tests::net::Net;
 use mesh_tests::{Needs, eventually, has, http, within};
 use serde_json::Value;
 
-use crate::turn;
+use crate::acquire_slot;
 use crate::world::{WEB_ORDERS, local, nginx};
 
 const LIFE: Duration = Duration::from_secs(20);
@@ -23,7 +23,7 @@ const ORDERS: &str = "[instance.orders-1]\nservice = \"orders\"\nport = 8081\n";
 
 #[test]
 fn host_recovers_after_three_certificate_lifetimes() {
-    let _turn = turn();
+    let _turn = acquire_slot();
     let programs = ["ip", "nsenter", "curl", "nginx"].map(Needs::Program);
     if !has(&[Needs::Root]) || !has(&programs) {
         return;

@@ -9,13 +9,13 @@ use mesh_tests::cluster::Mesh;
 use mesh_tests::net::{Host, Net};
 use mesh_tests::{Needs, eventually, has};
 
-use crate::turn;
+use crate::acquire_slot;
 
 const ORDERS: &str = "[instance.orders-1]\nservice = \"orders\"\nport = 8081\n";
 
 #[test]
 fn exposed_port_is_reported_until_closed() {
-    let _turn = turn();
+    let _turn = acquire_slot();
     if !has(&[Needs::Root]) || !has(&["ip", "nsenter", "curl"].map(Needs::Program)) {
         return;
     }
@@ -25,7 +25,7 @@ fn exposed_port_is_reported_until_closed() {
     let open = listen(&back, "0.0.0.0:8081");
     mesh.add_agent("back", "orders,cache", ORDERS);
     assert!(reaches(&other, around), "the test's own port is not exposed");
-    exposed(&mesh, &format!("back: orders-1 of service orders answers at {around} "));
+    wait_for_status_problem(&mesh, &format!("back: orders-1 of service orders answers at {around} "));
 
     drop(open);
     let closed = listen(&back, "127.0.0.1:8081");
@@ -48,13 +48,13 @@ fn declared_on_the_hosts_address(mesh: &Mesh, back: &Host) {
         back.ip
     );
     fs::write(&file, &text).unwrap();
-    exposed(mesh, &format!("back: cache-1 of service cache answers at {address} "));
+    wait_for_status_problem(mesh, &format!("back: cache-1 of service cache answers at {address} "));
     fs::write(&file, text.replace(&back.ip.to_string(), "127.0.0.1")).unwrap();
     mesh.wait_synced();
 }
 
 /// Waits until `mesh status` exits with 1 and prints `text`.
-fn exposed(mesh: &Mesh, text: &str) {
+fn wait_for_status_problem(mesh: &Mesh, text: &str) {
     eventually(&format!("the status says {text:?}"), Duration::from_secs(15), || {
         let ran = mesh.cli(&["status"]);
         (ran.code == Some(1) && ran.stdout.contains(text)).then_some(())

@@ -15,7 +15,7 @@ use mesh_tests::{Needs, eventually, has};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
-use crate::turn;
+use crate::acquire_slot;
 
 const NEEDS: &[Needs] = &[
     Needs::Root,
@@ -28,12 +28,12 @@ const AGENT: &str = "[instance.spare-1]\nservice = \"spare\"\nport = 8080\n";
 const PASSPHRASE: &str = "correct horse battery staple";
 
 /// An external CA in a directory, which signs a request as a CA with path length 1.
-struct Corporate {
+struct CorporateCa {
     dir: PathBuf,
     host: Host,
 }
 
-impl Corporate {
+impl CorporateCa {
     fn run(&self, program: &str, args: &[&str]) -> String {
         let mut command: Command = self.host.command(program);
         command.args(args).current_dir(&self.dir);
@@ -100,21 +100,21 @@ impl Corporate {
 
 #[test]
 fn root_signed_by_openssl_is_imported() {
-    let _turn = turn();
+    let _turn = acquire_slot();
     if has(NEEDS) {
-        imported("OpenSSL", "Issuing CA", Corporate::openssl);
+        check_import("OpenSSL", "Issuing CA", CorporateCa::openssl);
     }
 }
 
 #[test]
 fn root_signed_by_gnutls_is_imported() {
-    let _turn = turn();
+    let _turn = acquire_slot();
     if has(NEEDS) && has(&[Needs::Program("certtool")]) {
-        imported("GnuTLS", "GnuTLS Root", Corporate::gnutls);
+        check_import("GnuTLS", "GnuTLS Root", CorporateCa::gnutls);
     }
 }
 
-fn imported(what: &str, issuer: &str, sign: impl Fn(&Corporate)) {
+fn check_import(what: &str, issuer: &str, sign: impl Fn(&CorporateCa)) {
     let secrets = tempfile::tempdir().unwrap();
     let words = secrets.path().join("words");
     fs::write(&words, PASSPHRASE).unwrap();
@@ -131,7 +131,7 @@ fn imported(what: &str, issuer: &str, sign: impl Fn(&Corporate)) {
     mesh.add_agent("app", "spare", AGENT);
     mesh.wait_synced();
     let host = mesh.net.host("ctl-1").clone();
-    let corporate = Corporate { dir: mesh.folder("corporate"), host };
+    let corporate = CorporateCa { dir: mesh.folder("corporate"), host };
     let csr = corporate.dir.join("mesh.csr");
     mesh.cli(&["ca", "csr", "--out", path(&csr)]).good();
     sign(&corporate);
@@ -143,7 +143,7 @@ fn imported(what: &str, issuer: &str, sign: impl Fn(&Corporate)) {
     });
     assert!(active["anchor"]["issuer"].as_str().unwrap().contains(issuer), "{active:#}");
     assert_eq!(active["rotation"]["missing"]["count"], 0);
-    corporate_is_no_anchor(&mesh, &corporate);
+    check_corporate_root_is_not_trusted(&mesh, &corporate);
     let shown = openssl_verifies(&mesh, &corporate);
     println!("measured: {what}: an anchor signed by {issuer}; OpenSSL verifies {shown}");
     // A server with the wrong passphrase does not start.
@@ -158,7 +158,7 @@ fn imported(what: &str, issuer: &str, sign: impl Fn(&Corporate)) {
 
 #[test]
 fn server_leaves_no_core_dump() {
-    let _turn = turn();
+    let _turn = acquire_slot();
     if !has(&[NEEDS, &[Needs::Program("prlimit")]].concat()) {
         return;
     }
@@ -185,7 +185,7 @@ fn server_leaves_no_core_dump() {
 }
 
 /// Checks that the bundle contains the mesh's two roots, and not the corporate CAs above them.
-fn corporate_is_no_anchor(mesh: &Mesh, corporate: &Corporate) {
+fn check_corporate_root_is_not_trusted(mesh: &Mesh, corporate: &CorporateCa) {
     let url = format!("https://{}/v1/bundle", mesh.server("ctl-1").api());
     let mut curl = mesh.net.host("app").command("curl");
     curl.args(["-sk", &url]);
@@ -201,7 +201,7 @@ fn corporate_is_no_anchor(mesh: &Mesh, corporate: &Corporate) {
 
 /// Checks that OpenSSL verifies a server's chain against the mesh's roots, and not against an
 /// unrelated root.
-fn openssl_verifies(mesh: &Mesh, corporate: &Corporate) -> String {
+fn openssl_verifies(mesh: &Mesh, corporate: &CorporateCa) -> String {
     let api = mesh.server("ctl-1").api();
     let look = |anchors: &str| {
         let mut client = mesh.net.host("app").command("openssl");
@@ -213,7 +213,7 @@ fn openssl_verifies(mesh: &Mesh, corporate: &Corporate) -> String {
     let good = look("bundle.pem");
     let text = good.stdout + &good.stderr;
     assert!(text.contains("Verification: OK"), "{text}");
-    stranger(&corporate.dir);
+    write_unrelated_root(&corporate.dir);
     let bad = look("stranger.pem");
     let all = bad.stdout + &bad.stderr;
     assert!(!all.contains("Verification: OK"), "{all}");
@@ -221,7 +221,7 @@ fn openssl_verifies(mesh: &Mesh, corporate: &Corporate) -> String {
 }
 
 /// Writes the root certificate of an unrelated CA.
-fn stranger(dir: &Path) {
+fn write_unrelated_root(dir: &Path) {
     let key = rcgen::KeyPair::generate().unwrap();
     let mut params = rcgen::CertificateParams::default();
     params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);

@@ -11,7 +11,7 @@ use mesh_net::files::read_checked;
 use mesh_net::testing::TestCa;
 use mesh_net::{csr, msgpack};
 use mesh_tests::cluster::path;
-use mesh_tests::tls::{Dial, Outcome, RealCa, Shown};
+use mesh_tests::tls::{Dial, Outcome, RealCa, ClientCert};
 use rcgen::{
     BasicConstraints, CertificateParams, ExtendedKeyUsagePurpose, IsCa, KeyPair, KeyUsagePurpose,
 };
@@ -30,7 +30,7 @@ struct Names {
     server: SpiffeId,
 }
 
-pub(crate) fn only_the_right_certificates_are_let_in(world: &World) {
+pub(crate) fn only_valid_certificates_are_accepted(world: &World) {
     let backup = world.mesh.folder("handshakes").join("mesh.backup");
     world.mesh.cli(&["snapshot", "save", path(&backup)]).good();
     let ca = RealCa::open(&backup, &world.mesh.server("ctl-1").dir.join("kek"));
@@ -42,32 +42,32 @@ pub(crate) fn only_the_right_certificates_are_let_in(world: &World) {
     };
     let front = world.front();
     front.run(|| {
-        at_an_agent(world, &ca, &names);
-        at_the_api(world, &ca, &names);
-        at_the_raft_port(world, &ca, &names);
+        check_agent_port(world, &ca, &names);
+        check_api_port(world, &ca, &names);
+        check_raft_port(world, &ca, &names);
     });
 }
 
-fn refused(dial: Dial<'_>, what: &str, shown: Option<&Shown>) {
+fn assert_rejected(dial: Dial<'_>, what: &str, shown: Option<&ClientCert>) {
     match dial.handshake(shown) {
         Outcome::Refused(_) => {}
         Outcome::Open => panic!("{what} is let in at {dial:?}"),
     }
 }
 
-fn open(dial: Dial<'_>, what: &str, shown: Option<&Shown>) {
+fn assert_accepted(dial: Dial<'_>, what: &str, shown: Option<&ClientCert>) {
     assert_eq!(dial.handshake(shown), Outcome::Open, "{what} at {dial:?}");
 }
 
 /// Returns leaves that would be accepted as `id` but for one defect, which every port must detect.
-fn faults(ca: &RealCa, id: &SpiffeId) -> Vec<(String, Shown)> {
+fn defective_certificates(ca: &RealCa, id: &SpiffeId) -> Vec<(String, ClientCert)> {
     let role = id.issuer_role().unwrap();
     let (uri, own) = (id.to_string(), vec![id.to_string()]);
     let foreign = TestCa::new("other.mesh");
     let alike = TestCa::new(ca.trust_domain.as_str());
     let from = |ca: &TestCa, id: &SpiffeId| {
         let leaf = ca.leaf(id, |_| {});
-        Shown::new(&leaf.chain_pem, leaf.key_der)
+        ClientCert::new(&leaf.chain_pem, leaf.key_der)
     };
     let foreign_id = uri.replace(ca.trust_domain.as_str(), "other.mesh").parse().unwrap();
     let two = vec![uri.clone(), format!("{uri}-2")];
@@ -86,7 +86,7 @@ fn faults(ca: &RealCa, id: &SpiffeId) -> Vec<(String, Shown)> {
         let key = KeyPair::generate().unwrap();
         (what.to_owned(), ca.leaf_that((role, &own, DAY), key, change))
     };
-    faults.extend(PROFILE.into_iter().map(profile));
+    faults.extend(PROFILE_VIOLATIONS.into_iter().map(profile));
     for other in CaRole::ALL.into_iter().filter(|other| *other != role) {
         faults.push((format!("the {} intermediate", other.as_str()), ca.leaf(other, &own, DAY)));
     }
@@ -96,7 +96,7 @@ fn faults(ca: &RealCa, id: &SpiffeId) -> Vec<(String, Shown)> {
 type Change = fn(&mut CertificateParams);
 
 /// Violations of the leaf certificate profile, other than in the name.
-const PROFILE: [(&str, Change); 6] = [
+const PROFILE_VIOLATIONS: [(&str, Change); 6] = [
     ("a CA", |leaf| leaf.is_ca = IsCa::Ca(BasicConstraints::Unconstrained)),
     ("no key usage", |leaf| leaf.key_usages.clear()),
     ("the key usage keyCertSign", |leaf| leaf.key_usages.push(KeyUsagePurpose::KeyCertSign)),
@@ -107,33 +107,33 @@ const PROFILE: [(&str, Change); 6] = [
     ("another use", |leaf| leaf.extended_key_usages = vec![ExtendedKeyUsagePurpose::CodeSigning]),
 ];
 
-fn at_an_agent(world: &World, ca: &RealCa, names: &Names) {
+fn check_agent_port(world: &World, ca: &RealCa, names: &Names) {
     let sni = server_name(&ca.trust_domain, &ca.datacenter, &"orders".parse().unwrap());
     let dial = Dial { address: (world.back().ip, 7443).into(), name: &sni, alpn: "mesh/1" };
     let web = [names.web.to_string()];
-    open(dial, "a good service", Some(&ca.leaf(CaRole::Service, &web, DAY)));
-    refused(dial, "no certificate", None);
-    refused(dial, "an expired certificate", Some(&ca.leaf(CaRole::Service, &web, EXPIRED)));
+    assert_accepted(dial, "a good service", Some(&ca.leaf(CaRole::Service, &web, DAY)));
+    assert_rejected(dial, "no certificate", None);
+    assert_rejected(dial, "an expired certificate", Some(&ca.leaf(CaRole::Service, &web, EXPIRED)));
     let server = ca.leaf(CaRole::Server, &[names.server.to_string()], DAY);
-    refused(dial, "a server's certificate", Some(&server));
-    for (what, shown) in faults(ca, &names.web) {
-        refused(dial, &what, Some(&shown));
+    assert_rejected(dial, "a server's certificate", Some(&server));
+    for (what, shown) in defective_certificates(ca, &names.web) {
+        assert_rejected(dial, &what, Some(&shown));
     }
     let other = Dial { name: "nobody.default.dc1.other.mesh", ..dial };
-    refused(other, "another server name", Some(&ca.leaf(CaRole::Service, &web, DAY)));
+    assert_rejected(other, "another server name", Some(&ca.leaf(CaRole::Service, &web, DAY)));
 }
 
-fn at_the_api(world: &World, ca: &RealCa, names: &Names) {
+fn check_api_port(world: &World, ca: &RealCa, names: &Names) {
     let address = (world.mesh.net.host("ctl-1").ip, 7300).into();
     let dial = Dial { address, name: "ctl-1", alpn: "http/1.1" };
-    let (key, enrolled) = of_the_agent(&world.mesh.agent("front").dir);
-    open(dial, "the node", Some(&enrolled));
+    let (key, enrolled) = read_node_identity(&world.mesh.agent("front").dir);
+    assert_accepted(dial, "the node", Some(&enrolled));
     let (status, answer) = dial.ask(Some(&enrolled), "GET", "/v1/node/instances", "");
     assert_eq!(status, 200, "{answer}");
     let (status, answer) = dial.ask(None, "GET", "/v1/node/instances", "");
     assert_eq!(status, 401, "without a certificate: {answer}");
-    for (what, shown) in faults(ca, &names.front) {
-        refused(dial, &what, Some(&shown));
+    for (what, shown) in defective_certificates(ca, &names.front) {
+        assert_rejected(dial, &what, Some(&shown));
     }
     let stranger = ca.leaf(CaRole::Node, &[names.front.to_string()], DAY);
     let (status, answer) = dial.ask(Some(&stranger), "GET", "/v1/node/instances", "");
@@ -153,33 +153,33 @@ fn at_the_api(world: &World, ca: &RealCa, names: &Names) {
     let (status, answer) = dial.ask(Some(&expired), "POST", "/v1/renew", &body);
     assert_eq!(status, 200, "an expired certificate may renew: {answer}");
     let service = ca.leaf(CaRole::Service, &[names.web.to_string()], EXPIRED);
-    refused(dial, "an expired certificate of a service", Some(&service));
+    assert_rejected(dial, "an expired certificate of a service", Some(&service));
 }
 
-fn at_the_raft_port(world: &World, ca: &RealCa, names: &Names) {
+fn check_raft_port(world: &World, ca: &RealCa, names: &Names) {
     let address = (world.mesh.net.host("ctl-1").ip, 7301).into();
     let dial = Dial { address, name: "ctl-1", alpn: "h2" };
     let data = world.mesh.server("ctl-2").dir.join("data");
     let chain = fs::read_to_string(data.join("server.pem")).unwrap();
-    let member = Shown::new(&chain, fs::read(data.join("server.key")).unwrap());
-    open(dial, "a member", Some(&member));
-    refused(dial, "no certificate", None);
-    let (_, agent) = of_the_agent(&world.mesh.agent("front").dir);
-    refused(dial, "an agent's certificate", Some(&agent));
+    let member = ClientCert::new(&chain, fs::read(data.join("server.key")).unwrap());
+    assert_accepted(dial, "a member", Some(&member));
+    assert_rejected(dial, "no certificate", None);
+    let (_, agent) = read_node_identity(&world.mesh.agent("front").dir);
+    assert_rejected(dial, "an agent's certificate", Some(&agent));
     let server = [names.server.to_string()];
-    refused(dial, "an expired certificate", Some(&ca.leaf(CaRole::Server, &server, EXPIRED)));
+    assert_rejected(dial, "an expired certificate", Some(&ca.leaf(CaRole::Server, &server, EXPIRED)));
     let service = ca.leaf(CaRole::Service, &[names.web.to_string()], DAY);
-    refused(dial, "a service's certificate", Some(&service));
-    for (what, shown) in faults(ca, &names.server) {
-        refused(dial, &what, Some(&shown));
+    assert_rejected(dial, "a service's certificate", Some(&service));
+    for (what, shown) in defective_certificates(ca, &names.server) {
+        assert_rejected(dial, &what, Some(&shown));
     }
 }
 
 /// Reads an agent's node key and certificate from its data directory.
-fn of_the_agent(dir: &Path) -> (Vec<u8>, Shown) {
+fn read_node_identity(dir: &Path) -> (Vec<u8>, ClientCert) {
     let key = read_checked(&dir.join("data/keys/node.key"), 1 << 20).unwrap();
     let kept = read_checked(&dir.join("data/identity/node"), 1 << 20).unwrap();
     let kept: serde_json::Value = msgpack::from_slice(&kept).unwrap();
     let chain = kept["chain_pem"].as_str().expect("a chain");
-    (key.clone(), Shown::new(chain, key))
+    (key.clone(), ClientCert::new(chain, key))
 }

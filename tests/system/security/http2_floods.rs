@@ -9,12 +9,12 @@ use std::time::Duration;
 use mesh_tests::eventually;
 use mesh_tests::load::Load;
 
-use crate::alone;
+use crate::acquire_all_slots;
 use crate::traffic::websocket::resident_kib;
 use crate::world::{WEB_ORDERS, World, local};
 
 /// The number of frames or streams in one flood.
-const MANY: u32 = 10_000;
+const FLOOD_SIZE: u32 = 10_000;
 const GROWTH_KIB_MAX: i64 = 32 << 10;
 const SOON: Duration = Duration::from_secs(30);
 
@@ -25,14 +25,14 @@ const SETTINGS: u8 = 4;
 const PING: u8 = 6;
 const CONTINUATION: u8 = 9;
 /// The END_STREAM and END_HEADERS flags.
-const WHOLE: u8 = 5;
+const END_STREAM_AND_HEADERS: u8 = 5;
 const CANCEL: [u8; 4] = [0, 0, 0, 8];
 /// `GET http://orders/` (RFC 7541 appendix A).
 const GET: &[u8] = b"\x82\x86\x84\x01\x06orders";
 
 #[test]
 fn http2_floods_use_little_memory_and_fail_no_other_requests() {
-    let _turn = alone();
+    let _turn = acquire_all_slots();
     let Some(world) = World::start() else { return };
     let front = world.front();
     let agents =
@@ -57,7 +57,7 @@ fn http2_floods_use_little_memory_and_fail_no_other_requests() {
     for (name, frames) in floods() {
         let mut grown = 0;
         beside_load(name, &mut || {
-            grown = most_growth((agents, before), || front.run(|| send(name, &frames)));
+            grown = peak_growth((agents, before), || front.run(|| send(name, &frames)));
         });
         println!("measured: with {name} an agent has grown by {grown} KiB at most");
         assert!(grown < GROWTH_KIB_MAX, "{name}: {grown} KiB more");
@@ -65,10 +65,10 @@ fn http2_floods_use_little_memory_and_fail_no_other_requests() {
 }
 
 fn floods() -> [(&'static str, Vec<u8>); 3] {
-    let pings = frame(PING, 0, 0, &[0; 8]).repeat(MANY as usize);
-    let more = frame(CONTINUATION, 0, 1, &[0x90; 4096]).repeat(MANY as usize);
-    let reset = |id| [frame(HEADERS, WHOLE, id, GET), frame(RST_STREAM, 0, id, &CANCEL)].concat();
-    let mut resets: Vec<u8> = (0..MANY).flat_map(|at| reset(2 * at + 1)).collect();
+    let pings = frame(PING, 0, 0, &[0; 8]).repeat(FLOOD_SIZE as usize);
+    let more = frame(CONTINUATION, 0, 1, &[0x90; 4096]).repeat(FLOOD_SIZE as usize);
+    let reset = |id| [frame(HEADERS, END_STREAM_AND_HEADERS, id, GET), frame(RST_STREAM, 0, id, &CANCEL)].concat();
+    let mut resets: Vec<u8> = (0..FLOOD_SIZE).flat_map(|at| reset(2 * at + 1)).collect();
     // A slow agent may process resets below the rate limit. This invalid frame then closes the
     // connection.
     resets.extend(frame(CONTINUATION, 0, 0, &[]));
@@ -80,7 +80,7 @@ fn floods() -> [(&'static str, Vec<u8>); 3] {
 }
 
 /// Returns the peak memory growth in KiB of either agent over `before` while `work` runs.
-fn most_growth((agents, before): ([i32; 2], [i64; 2]), work: impl FnOnce() + Send) -> i64 {
+fn peak_growth((agents, before): ([i32; 2], [i64; 2]), work: impl FnOnce() + Send) -> i64 {
     let now = || (resident_kib(agents[0]) - before[0]).max(resident_kib(agents[1]) - before[1]);
     thread::scope(|scope| {
         let (working, mut most) = (scope.spawn(work), now());

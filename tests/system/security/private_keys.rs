@@ -16,7 +16,7 @@ use crate::world::World;
 
 /// A service's key in the agent's file format.
 #[derive(Deserialize)]
-struct Kept {
+struct StoredSvid {
     #[expect(dead_code, reason = "the file has it")]
     chain_pem: String,
     #[serde(with = "trust::bytes")]
@@ -42,8 +42,8 @@ pub(crate) fn no_key_leaves_its_host(world: &World) {
     let contents: BTreeMap<&PathBuf, Content> =
         written.iter().map(|file| (file, Content::read(file))).collect();
     for key in &keys {
-        let forms = forms(&scalar(&key.der));
-        let found: Vec<_> = contents.iter().filter(|(_, c)| c.hold_any(&forms)).collect();
+        let forms = encodings(&scalar(&key.der));
+        let found: Vec<_> = contents.iter().filter(|(_, c)| c.contains_any(&forms)).collect();
         let found: Vec<&PathBuf> = found.into_iter().map(|(file, _)| *file).collect();
         assert_eq!(found, [&key.file], "the key in {} is elsewhere", key.file.display());
     }
@@ -54,20 +54,20 @@ pub(crate) fn no_key_leaves_its_host(world: &World) {
     let public = vec![hex(&hash::sha256(&public)), latin(&hash::sha256(&public))];
     for place in servers.iter().map(|dir| dir.join("data")).chain([backup]) {
         let in_it = contents.iter().filter(|(file, _)| file.starts_with(&place));
-        let seen = in_it.filter(|(_, content)| content.hold_any(&public)).count();
+        let seen = in_it.filter(|(_, content)| content.contains_any(&public)).count();
         assert!(seen > 0, "the public key of a node is not found in {}", place.display());
     }
     println!("measured: {} keys, each in one of {} files", keys.len(), contents.len());
 }
 
 /// Asserts that `file` contains no host's key in any encoding.
-pub(crate) fn none_is_in(world: &World, file: &Path) {
+pub(crate) fn assert_no_key_in(world: &World, file: &Path) {
     let content = Content::read(file);
     let keys: Vec<Key> =
         ["front", "back"].iter().flat_map(|host| keys_of(&world.mesh.agent(host).dir)).collect();
     for key in &keys {
-        let forms = forms(&scalar(&key.der));
-        assert!(!content.hold_any(&forms), "{} is in {}", key.file.display(), file.display());
+        let forms = encodings(&scalar(&key.der));
+        assert!(!content.contains_any(&forms), "{} is in {}", key.file.display(), file.display());
     }
 }
 
@@ -79,7 +79,7 @@ fn keys_of(dir: &Path) -> Vec<Key> {
         let bytes = read_checked(&file, 1 << 20).unwrap();
         let der = match file.extension().and_then(|name| name.to_str()) {
             Some("key") => bytes,
-            Some("svid") => msgpack::from_slice::<Kept>(&bytes).unwrap().key_der,
+            Some("svid") => msgpack::from_slice::<StoredSvid>(&bytes).unwrap().key_der,
             other => panic!("{}: a key of kind {other:?}", file.display()),
         };
         Key { file, der }
@@ -100,11 +100,11 @@ fn every_form_is_found(key: &Key, dir: &Path) {
         ("MessagePack", msgpack::to_vec(&scalar).unwrap()),
         ("hex", hex(&key.der).into_bytes()),
     ];
-    let forms = forms(&scalar);
+    let forms = encodings(&scalar);
     for (what, text) in texts {
         let file = dir.join("form");
         fs::write(&file, [b"before ", &*text, b" after"].concat()).unwrap();
-        assert!(Content::read(&file).hold_any(&forms), "a key as {what} is not found");
+        assert!(Content::read(&file).contains_any(&forms), "a key as {what} is not found");
     }
 }
 
@@ -116,7 +116,7 @@ fn scalar(der: &[u8]) -> Vec<u8> {
 }
 
 /// Returns `secret` in every common encoding.
-fn forms(secret: &[u8]) -> Vec<String> {
+fn encodings(secret: &[u8]) -> Vec<String> {
     let numbers: Vec<String> = secret.iter().map(u8::to_string).collect();
     let packed = msgpack::to_vec(secret).unwrap();
     let mut forms = vec![latin(secret), hex(secret), hex(secret).to_uppercase(), numbers.join(",")];
@@ -161,7 +161,7 @@ impl Content {
         Self { whole, joined }
     }
 
-    fn hold_any(&self, forms: &[String]) -> bool {
+    fn contains_any(&self, forms: &[String]) -> bool {
         forms.iter().any(|form| self.whole.contains(form) || self.joined.contains(form))
     }
 }

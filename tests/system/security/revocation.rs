@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use mesh_tests::eventually;
 use serde_json::Value;
 
-use crate::turn;
+use crate::acquire_slot;
 use crate::world::{BATCH_CACHE, WEB_CACHE, World, local};
 
 /// The documented limit. The test fails at three times this value.
@@ -18,14 +18,14 @@ const POLICY: &str = "[[allow.cache]]\nfrom = [\"web\", \"batch\"]\n";
 
 #[test]
 fn revocation_by_serial_identity_and_node_ends_open_connections() {
-    let _turn = turn();
+    let _turn = acquire_slot();
     let Some(world) = World::start() else { return };
     world.mesh.apply("mesh.toml", POLICY);
     let (web, batch) = (open(&world, WEB_CACHE), open(&world, BATCH_CACHE));
     // Revoke one certificate. Its holder automatically gets a new one, because the key may be
     // compromised.
     let before = serial_of(&world, "web");
-    revoked(&world, "serial", &["--serial", &before], web);
+    revoke_and_wait_for_close(&world, "serial", &["--serial", &before], web);
     let batch = still_open("another service's connection", batch);
     let web = open(&world, WEB_CACHE);
     let now = serial_of(&world, "web");
@@ -33,11 +33,11 @@ fn revocation_by_serial_identity_and_node_ends_open_connections() {
     assert_eq!(now[..16], before[..16], "both are of one node");
     // Revoke an identity, which covers all of its certificates, however new.
     let id = identity(&world, "web");
-    revoked(&world, "identity", &[&id], web);
+    revoke_and_wait_for_close(&world, "identity", &[&id], web);
     let batch = still_open("another identity's connection", batch);
     assert!(ping(&connect(&world, WEB_CACHE)).is_err(), "web is refused from now on");
     // Revoke a node, which covers the certificates of all its services.
-    revoked(&world, "node", &["--node", "front"], batch);
+    revoke_and_wait_for_close(&world, "node", &["--node", "front"], batch);
     assert!(ping(&connect(&world, BATCH_CACHE)).is_err(), "all of the node is refused");
     eventually("the servers end its stream", Duration::from_secs(10), || {
         let ran = world.mesh.cli(&["status", "-o", "json", "--timeout", "3s"]);
@@ -49,7 +49,7 @@ fn revocation_by_serial_identity_and_node_ends_open_connections() {
 }
 
 /// Revokes, and waits for the connection to close.
-fn revoked(world: &World, what: &str, args: &[&str], open: TcpStream) {
+fn revoke_and_wait_for_close(world: &World, what: &str, args: &[&str], open: TcpStream) {
     let began = Instant::now();
     world.mesh.cli(&[&["revoke"], args, &["--reason", "test"]].concat()).good();
     let answered = began.elapsed();

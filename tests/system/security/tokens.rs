@@ -8,13 +8,13 @@ use mesh_tests::net::Net;
 use mesh_tests::process::output;
 use mesh_tests::{Needs, has};
 
-use crate::turn;
+use crate::acquire_slot;
 
 const NEEDS: [Needs; 3] = [Needs::Root, Needs::Program("ip"), Needs::Program("nsenter")];
 
 #[test]
 fn admin_token_can_be_renewed_and_rescued() {
-    let _turn = turn();
+    let _turn = acquire_slot();
     if !has(&NEEDS) {
         return;
     }

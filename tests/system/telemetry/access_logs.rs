@@ -14,7 +14,7 @@ use mesh_tests::tmpfs::Tmpfs;
 use mesh_tests::{Needs, eventually, has, http};
 use serde_json::Value;
 
-use crate::turn;
+use crate::acquire_slot;
 use crate::world::{BATCH_ORDERS, WEB_ORDERS, World, local};
 
 const RATE: u32 = 1_500;
@@ -23,7 +23,7 @@ const JOURNALD: &str = "/usr/lib/systemd/systemd-journald";
 
 #[test]
 fn stuck_access_log_sinks_do_not_affect_requests() {
-    let _turn = turn();
+    let _turn = acquire_slot();
     if !has(&[Needs::Program("journalctl"), Needs::Program("setpriv")]) {
         return;
     }
@@ -55,7 +55,7 @@ fn stuck_access_log_sinks_do_not_affect_requests() {
     let load = Load::start(&world.front(), local(WEB_ORDERS), "/lines", RATE, 30);
     eventually("each that is stuck drops lines", Duration::from_secs(90), || {
         let stuck = ["disk", "pipe", "socket", "stalled"];
-        stuck.iter().all(|sink| lines_of(&world, sink, "queue_full") > 0).then_some(())
+        stuck.iter().all(|sink| sink_line_count(&world, sink, "queue_full") > 0).then_some(())
     });
     let seen = load.stop();
     println!(
@@ -65,10 +65,10 @@ fn stuck_access_log_sinks_do_not_affect_requests() {
     assert!(seen.failed.is_empty(), "of {} calls {:?} failed", seen.ok, seen.failed);
     let mut found = 0;
     let all = eventually("the good one has every line", SOON, || {
-        found = of_path(&good, "/lines").len() as u64;
+        found = lines_with_path(&good, "/lines").len() as u64;
         (found >= seen.ok).then_some(found)
     });
-    assert_eq!((all, lines_of(&world, "good", "queue_full")), (seen.ok, 0));
+    assert_eq!((all, sink_line_count(&world, "good", "queue_full")), (seen.ok, 0));
     eventually("the agent's log names each that is stuck, and not all the time", SOON, || {
         let log = fs::read_to_string(world.mesh.agent("back").dir.join("log")).unwrap();
         let said = log.lines().filter(|line| line.contains("does not take every line"));
@@ -80,10 +80,10 @@ fn stuck_access_log_sinks_do_not_affect_requests() {
 
     disk.empty();
     eventually("the disk has room again, and each line is whole", SOON, || {
-        (of_path(&full, "/lines").len() > 100).then_some(())
+        (lines_with_path(&full, "/lines").len() > 100).then_some(())
     });
-    a_file_is_rotated(&world, &good);
-    the_journal_finds_calls_by_their_fields(&world);
+    check_file_rotation(&world, &good);
+    check_journal_fields(&world);
     drop(stalled);
 }
 
@@ -115,7 +115,7 @@ fn restart_with(world: &mut World, sinks: &[(&str, &str, &str)]) {
 }
 
 /// Returns the agent's count of lines with this outcome for a sink.
-fn lines_of(world: &World, sink: &str, outcome: &str) -> u64 {
+fn sink_line_count(world: &World, sink: &str, outcome: &str) -> u64 {
     let metrics = world.mesh.agent("back").admin("/metrics");
     let name = format!("mesh_access_log_lines_total{{sink=\"{sink}\",outcome=\"{outcome}\"}} ");
     let line = metrics.lines().find_map(|line| line.strip_prefix(&name));
@@ -123,7 +123,7 @@ fn lines_of(world: &World, sink: &str, outcome: &str) -> u64 {
 }
 
 /// Returns the lines of `file` whose path is `wanted`. Only the last line may be incomplete.
-fn of_path(file: &Path, wanted: &str) -> Vec<Value> {
+fn lines_with_path(file: &Path, wanted: &str) -> Vec<Value> {
     let text = fs::read_to_string(file).unwrap_or_default();
     let whole = text.rfind('\n').map_or("", |end| &text[..end]);
     let lines = whole.lines().map(|line| {
@@ -132,18 +132,18 @@ fn of_path(file: &Path, wanted: &str) -> Vec<Value> {
     lines.filter(|line| line["path"] == wanted).collect()
 }
 
-fn a_file_is_rotated(world: &World, good: &Path) {
+fn check_file_rotation(world: &World, good: &Path) {
     let moved = PathBuf::from(format!("{}.1", path(good)));
     fs::rename(good, &moved).unwrap();
     let front = world.front();
     assert_eq!(front.run(|| http::get(local(WEB_ORDERS), "orders", "/after")).unwrap().status, 200);
     eventually("the next line is in another file", SOON, || {
-        (of_path(good, "/after").len() == 1).then_some(())
+        (lines_with_path(good, "/after").len() == 1).then_some(())
     });
-    assert!(of_path(&moved, "/after").is_empty());
+    assert!(lines_with_path(&moved, "/after").is_empty());
 }
 
-fn the_journal_finds_calls_by_their_fields(world: &World) {
+fn check_journal_fields(world: &World) {
     let front = world.front();
     let ask =
         |port, path: &str| front.run(|| http::get(local(port), "orders", path)).unwrap().status;

@@ -6,17 +6,17 @@ use std::ops::RangeInclusive;
 use std::thread::sleep;
 use std::time::Duration;
 
-use mesh_tests::load::{Load, Seen};
+use mesh_tests::load::{Load, LoadResults};
 use mesh_tests::{eventually, http, within};
 use serde_json::Value;
 
-use crate::turn;
+use crate::acquire_slot;
 use crate::world::{BATCH_ORDERS, WEB_ORDERS, World, local};
 
 const RATE: u32 = 100;
 /// How long reports may take to appear. An agent reports every five seconds, and the servers need a
 /// few more to replicate them.
-const TOLD_WITHIN: Duration = Duration::from_secs(120);
+const REPORTED_WITHIN: Duration = Duration::from_secs(120);
 /// The maximum gap: five seconds between reports, plus five for a killed agent to come back.
 const LOST_MS: u64 = 10_000;
 /// The seconds of traffic that may be lost: one report interval, plus one second for a busy
@@ -31,7 +31,7 @@ fn load(world: &World, path: &str) -> Load {
 
 /// Returns the possible number of requests: all that got a response, and perhaps those that did
 /// not.
-fn calls(seen: &Seen) -> RangeInclusive<u64> {
+fn request_count_range(seen: &LoadResults) -> RangeInclusive<u64> {
     let is_answer = |what: &str| what.starts_with(|first: char| first.is_ascii_digit());
     let other = seen.failed.iter().filter(|(_, what)| !is_answer(what)).count() as u64;
     let all = seen.ok + seen.failed.len() as u64;
@@ -39,27 +39,27 @@ fn calls(seen: &Seen) -> RangeInclusive<u64> {
 }
 
 /// Returns the JSON output of `mesh`, if a server responds in time.
-fn asked(world: &World, args: &[&str]) -> Option<Value> {
+fn try_json(world: &World, args: &[&str]) -> Option<Value> {
     let ran = world.mesh.cli(&[args, &["-o", "json"]].concat());
     serde_json::from_str(&ran.stdout).ok()
 }
 
 /// Returns the number of requests for `path` that the server on `name` reports.
-fn told(world: &World, name: &str, path: &str) -> Option<u64> {
+fn reported_requests(world: &World, name: &str, path: &str) -> Option<u64> {
     let api = world.mesh.server(name).api();
-    let answer = asked(world, &["top", "--since", "1h", "--addr", &api])?;
+    let answer = try_json(world, &["top", "--since", "1h", "--addr", &api])?;
     let flows = answer["flows"].as_array()?;
     let of_path = flows.iter().filter(|one| one["flow"]["template"] == path);
     Some(of_path.filter_map(|one| one["sums"]["calls"].as_u64()).sum())
 }
 
-fn every_server_tells(
+fn assert_servers_report(
     world: &World, servers: &[&str], path: &str, want: &RangeInclusive<u64>, when: &str,
 ) {
     for name in servers {
         let mut last = None;
-        let told = within(TOLD_WITHIN, || {
-            last = told(world, name, path);
+        let told = within(REPORTED_WITHIN, || {
+            last = reported_requests(world, name, path);
             last.filter(|calls| want.contains(calls))
         });
         assert!(told.is_some(), "{when}, {name} knows of {last:?}, expected {want:?}");
@@ -68,7 +68,7 @@ fn every_server_tells(
 
 #[test]
 fn every_server_counts_each_request_once_despite_failures() {
-    let _turn = turn();
+    let _turn = acquire_slot();
     let Some(mut world) = World::start() else { return };
     let servers = ["ctl-1", "ctl-2", "ctl-3"];
     let running = load(&world, "/sums");
@@ -78,12 +78,12 @@ fn every_server_counts_each_request_once_despite_failures() {
     world.mesh.server_mut(&leader).kill();
     sleep(Duration::from_secs(7));
     let seen = running.stop();
-    let sent = calls(&seen);
+    let sent = request_count_range(&seen);
     println!("measured: {sent:?} calls, {} of them failed", seen.failed.len());
     let left: Vec<&str> = servers.into_iter().filter(|name| *name != leader).collect();
-    every_server_tells(&world, &left, "/sums", &sent, "without the leader");
+    assert_servers_report(&world, &left, "/sums", &sent, "without the leader");
     world.mesh.start_server(&leader);
-    every_server_tells(&world, &servers, "/sums", &sent, "once it is back");
+    assert_servers_report(&world, &servers, "/sums", &sent, "once it is back");
 
     let running = load(&world, "/parted");
     sleep(Duration::from_secs(3));
@@ -92,17 +92,17 @@ fn every_server_counts_each_request_once_despite_failures() {
     world.mesh.net.heal();
     sleep(Duration::from_secs(3));
     let parted = running.stop();
-    every_server_tells(&world, &servers, "/parted", &calls(&parted), "after a partition");
-    the_series_add_up(&world);
-    six_hours_are_what_callers_saw(&world, &[("/sums", &seen), ("/parted", &parted)]);
+    assert_servers_report(&world, &servers, "/parted", &request_count_range(&parted), "after a partition");
+    check_series_totals(&world);
+    check_six_hour_totals(&world, &[("/sums", &seen), ("/parted", &parted)]);
 
     let running = load(&world, "/killed");
     sleep(Duration::from_secs(17));
     restart_agent(&mut world, false);
     sleep(Duration::from_secs(3));
-    let sent = calls(&running.stop());
-    let gap = eventually("the gap is told", TOLD_WITHIN, || {
-        let answer = asked(&world, &["edges", "--since", "10m"])?;
+    let sent = request_count_range(&running.stop());
+    let gap = eventually("the gap is told", REPORTED_WITHIN, || {
+        let answer = try_json(&world, &["edges", "--since", "10m"])?;
         answer["window"]["gaps"].as_array()?.iter().find(|gap| gap["node"] == "back").cloned()
     });
     let lasted = gap["gap"]["to"].as_u64().unwrap() - gap["gap"]["from"].as_u64().unwrap();
@@ -111,32 +111,32 @@ fn every_server_counts_each_request_once_despite_failures() {
     // counts them.
     let lost = u64::from(RATE) * LOST_SECS;
     let want = sent.start().saturating_sub(lost)..=*sent.end();
-    every_server_tells(&world, &servers, "/killed", &want, "after a kill");
+    assert_servers_report(&world, &servers, "/killed", &want, "after a kill");
     println!("measured: of {sent:?} calls {want:?} are known after a kill, with the gap {gap}");
     // Wait long enough for any duplicate report to arrive.
     sleep(Duration::from_secs(10));
     for name in servers {
-        let calls = eventually("an answer", TOLD_WITHIN, || told(&world, name, "/killed"));
+        let calls = eventually("an answer", REPORTED_WITHIN, || reported_requests(&world, name, "/killed"));
         assert!(
             want.contains(&calls),
             "{name} knows of {calls} calls in the end, expected {want:?}"
         );
     }
 
-    denied_calls_name_their_rule(&world);
-    a_store_that_is_lost_is_made_anew(&mut world);
+    denied_requests_are_reported_with_reason(&world);
+    lost_flow_store_is_rebuilt(&mut world);
 }
 
 /// Checks that the total over all time steps equals the total over all paths.
-fn the_series_add_up(world: &World) {
+fn check_series_totals(world: &World) {
     let (mut steps, mut paths) = (0, 0);
-    let equal = within(TOLD_WITHIN, || {
-        let answer = asked(world, &["stat", "orders", "--since", "1h"])?;
+    let equal = within(REPORTED_WITHIN, || {
+        let answer = try_json(world, &["stat", "orders", "--since", "1h"])?;
         let edges = answer["edges"].as_array()?.clone();
         let web = edges.into_iter().find(|edge| edge["src"] == "web")?;
         let series = web["series"].as_array()?;
         steps = series.iter().filter_map(|point| point["traffic"]["calls"].as_u64()).sum();
-        let answer = asked(world, &["top", "orders", "--since", "1h"])?;
+        let answer = try_json(world, &["top", "orders", "--since", "1h"])?;
         let flows = answer["flows"].as_array()?;
         let of_web = flows.iter().filter(|one| one["flow"]["src"] == "web");
         paths = of_web.filter_map(|one| one["sums"]["calls"].as_u64()).sum::<u64>();
@@ -147,7 +147,7 @@ fn the_series_add_up(world: &World) {
 
 /// Checks the six-hour history, which is stored separately from the last hour and only per pair of
 /// services. Its totals for `web` must equal what `loads` saw plus the setup requests before them.
-fn six_hours_are_what_callers_saw(world: &World, loads: &[(&str, &Seen)]) {
+fn check_six_hour_totals(world: &World, loads: &[(&str, &LoadResults)]) {
     let (mut good, mut bytes, mut refused, mut failed) = (0, 0, 0, 0);
     for (path, seen) in loads {
         // Send one more request to learn the response size.
@@ -162,9 +162,9 @@ fn six_hours_are_what_callers_saw(world: &World, loads: &[(&str, &Seen)]) {
     let want =
         [good + refused..=good + failed, refused..=failed, bytes..=bytes + failed * REFUSAL_MAX];
     let mut last = None;
-    let equal = within(TOLD_WITHIN, || {
-        let before = tried_before(world)?;
-        let answer = asked(world, &["stat", "orders", "--since", "6h"])?;
+    let equal = within(REPORTED_WITHIN, || {
+        let before = setup_totals(world)?;
+        let answer = try_json(world, &["stat", "orders", "--since", "6h"])?;
         assert_eq!(answer["step_ms"], 300_000, "of the last hour: {answer}");
         let web = answer["edges"].as_array()?.iter().find(|edge| edge["src"] == "web")?;
         let of_web = |what: &str| web["traffic"][what].as_u64();
@@ -180,8 +180,8 @@ fn six_hours_are_what_callers_saw(world: &World, loads: &[(&str, &Seen)]) {
 
 /// Returns the requests, failures and response bytes of the setup requests from `web`, which use
 /// the path `/`.
-fn tried_before(world: &World) -> Option<[u64; 3]> {
-    let answer = asked(world, &["top", "orders", "--since", "1h"])?;
+fn setup_totals(world: &World) -> Option<[u64; 3]> {
+    let answer = try_json(world, &["top", "orders", "--since", "1h"])?;
     let mut sums = [0; 3];
     for one in answer["flows"].as_array()? {
         let (flow, of) = (&one["flow"], |what: &str| one["sums"][what].as_u64());
@@ -213,25 +213,25 @@ fn restart_agent(world: &mut World, gently: bool) {
     world.mesh.wait_ready("back");
 }
 
-fn denied_calls_name_their_rule(world: &World) {
+fn denied_requests_are_reported_with_reason(world: &World) {
     let get = || http::get(local(BATCH_ORDERS), "orders", "/secret/17");
     assert_eq!(world.front().run(get).unwrap().status, 403);
-    eventually("the refused call is told", TOLD_WITHIN, || {
+    eventually("the refused call is told", REPORTED_WITHIN, || {
         let said = world.mesh.cli(&["denied", "orders", "--since", "15m"]).stdout;
         let row = said.lines().find(|line| line.contains("batch"))?.to_owned();
         (row.contains("GET /secret/*") && row.contains("no rule allows it")).then_some(())
     });
 }
 
-fn a_store_that_is_lost_is_made_anew(world: &mut World) {
+fn lost_flow_store_is_rebuilt(world: &mut World) {
     let server = world.mesh.server_mut("ctl-2");
     assert_eq!(server.process.as_mut().unwrap().stop(Duration::from_secs(20)), Some(0));
     fs::remove_dir_all(server.dir.join("data/flows")).unwrap();
     world.mesh.start_server("ctl-2");
     let running = load(world, "/again");
     sleep(Duration::from_secs(3));
-    let sent = calls(&running.stop());
-    every_server_tells(world, &["ctl-2"], "/again", &sent, "with a new store");
-    let before = eventually("an answer", TOLD_WITHIN, || told(world, "ctl-1", "/sums"));
-    every_server_tells(world, &["ctl-2"], "/sums", &(before..=before), "by the word of another");
+    let sent = request_count_range(&running.stop());
+    assert_servers_report(world, &["ctl-2"], "/again", &sent, "with a new store");
+    let before = eventually("an answer", REPORTED_WITHIN, || reported_requests(world, "ctl-1", "/sums"));
+    assert_servers_report(world, &["ctl-2"], "/sums", &(before..=before), "by the word of another");
 }

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use mesh_tests::backends::local;
 use mesh_tests::cluster::{Mesh, path};
-use mesh_tests::faulty_apps::{App, Does};
+use mesh_tests::faulty_apps::{App, AppBehavior};
 use mesh_tests::load::Load;
 use mesh_tests::net::{Host, Net};
 use mesh_tests::process::{Process, output};
@@ -22,7 +22,7 @@ use mesh_tests::{Needs, eventually, has, http, within};
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::alone;
+use crate::acquire_all_slots;
 
 const SERVERS: [&str; 3] = ["ctl-1", "ctl-2", "ctl-3"];
 const WEB: &str = r#"
@@ -102,17 +102,17 @@ const CALLS: [(&str, u16, &str, u16); 5] = [
 
 #[test]
 fn prometheus_discovers_mesh_fills_dashboards_and_alerts() {
-    let _turn = alone();
-    let Some(mut world) = Watched::start() else { return };
-    world.finds_everything();
-    documented::pages_are(&world.mesh);
-    world.every_panel_shows_something();
-    world.traces_and_fine_histograms_are_there();
-    world.applications_are_there();
-    world.tells_of_faults();
+    let _turn = acquire_all_slots();
+    let Some(mut world) = MonitoredMesh::start() else { return };
+    world.check_discovery();
+    documented::assert_metrics_documented(&world.mesh);
+    world.check_panels_have_data();
+    world.check_exemplars_and_native_histograms();
+    world.check_application_metrics();
+    world.check_alerts();
 }
 
-struct Watched {
+struct MonitoredMesh {
     load: Option<Load>,
     orders: Option<App>,
     prometheus: Process,
@@ -120,7 +120,7 @@ struct Watched {
     mesh: Mesh,
 }
 
-impl Watched {
+impl MonitoredMesh {
     fn start() -> Option<Self> {
         let programs =
             ["ip", "nsenter", "nft", "curl", "prometheus", "promtool"].map(Needs::Program);
@@ -131,7 +131,7 @@ impl Watched {
         // Traces are recorded only if a collector URL is set. Nothing needs to listen there.
         net.set_env("MESH_AGENT_OTLP_URL", "http://127.0.0.1:4318");
         let mut mesh = Mesh::start(net, &SERVERS);
-        let orders = App::start(mesh.net.host("back"), 8081, Does::Answer(200));
+        let orders = App::start(mesh.net.host("back"), 8081, AppBehavior::Answer(200));
         mesh.add_agent("back", "orders", ORDERS);
         mesh.add_agent("front", "web,prometheus", WEB);
         mesh.apply("mesh.toml", POLICY);
@@ -139,10 +139,10 @@ impl Watched {
         let front = mesh.net.host("front").clone();
         let load = Load::start(&front, local(9001), "/", 40, 2);
         let dir = mesh.folder("prometheus");
-        certificate(&mesh, &dir);
+        export_certificate(&mesh, &dir);
         let rules = dir.join("rules.yml");
-        let text = shipped("rules.yml");
-        fs::write(&rules, if in_full() { text } else { hasty(&text) }).unwrap();
+        let text = read_packaged_file("rules.yml");
+        fs::write(&rules, if uses_real_alert_delays() { text } else { with_short_delays(&text) }).unwrap();
         let settings = settings(&mesh, &dir);
         fs::write(dir.join("prometheus.yml"), settings).unwrap();
         let prometheus = prometheus(&front, &dir, 9090, "exemplar-storage");
@@ -150,8 +150,8 @@ impl Watched {
     }
 
     /// Runs `query` and returns the labels and value of each series.
-    fn ask(&self, query: &str) -> Vec<Value> {
-        let path = format!("/api/v1/query?query={}", escaped(query));
+    fn run_query(&self, query: &str) -> Vec<Value> {
+        let path = format!("/api/v1/query?query={}", percent_encode(query));
         self.get(9090, &path)["result"].as_array().unwrap().clone()
     }
 
@@ -166,7 +166,7 @@ impl Watched {
 
     /// Checks exemplars and native histograms as documented in docs/reference/metrics.md. The latter use a
     /// second Prometheus.
-    fn traces_and_fine_histograms_are_there(&self) {
+    fn check_exemplars_and_native_histograms(&self) {
         let end = mesh_net::clock::now().0 / 1000 + 3600;
         let leads_to_a_trace = |port, metric: &str| {
             let path = format!("/api/v1/query_exemplars?query={metric}&start=0&end={end}");
@@ -181,7 +181,7 @@ impl Watched {
         let _fine = prometheus(front, &dir, 9091, "native-histograms,exemplar-storage");
         // This query works only on native histograms.
         let query = "histogram_count(sum(mesh_request_duration_seconds{dst=\"orders\"}))";
-        let path = format!("/api/v1/query?query={}", escaped(query));
+        let path = format!("/api/v1/query?query={}", percent_encode(query));
         eventually("native histograms are scraped", SOON, || {
             let count = self.get(9091, &path)["result"].get(0)?["value"].get(1)?.clone();
             (count.as_str()?.parse::<f64>().ok()? > 0.0).then_some(())
@@ -190,12 +190,12 @@ impl Watched {
     }
 
     /// Checks application metrics, using Prometheus itself as the application.
-    fn applications_are_there(&self) {
+    fn check_application_metrics(&self) {
         let file = self.mesh.agent("front").dir.join("services.d/host.toml");
         fs::write(&file, format!("{WEB}metrics = {{}}\n")).unwrap();
         let query = "prometheus_build_info{service=\"prometheus\",node=\"front\"}";
         eventually("an agent shows an application's metrics", SOON, || {
-            (!self.ask(query).is_empty()).then_some(())
+            (!self.run_query(query).is_empty()).then_some(())
         });
         let metadata = self.get(9090, "/api/v1/metadata");
         for (name, kind) in
@@ -212,10 +212,10 @@ impl Watched {
         fs::write(&file, WEB).unwrap();
     }
 
-    fn finds_everything(&self) {
+    fn check_discovery(&self) {
         let all: BTreeSet<_> = SERVERS.iter().chain(&["front", "back"]).copied().collect();
         eventually("every agent and server is scraped", SOON, || {
-            let up = self.ask("up == 1");
+            let up = self.run_query("up == 1");
             let name = |one: &Value| {
                 let labels = &one["metric"];
                 labels["node"].as_str().or(labels["server"].as_str()).map(str::to_owned)
@@ -226,7 +226,7 @@ impl Watched {
     }
 
     /// Generates the traffic that some panels need: every kind of rejection, retries and TCP.
-    fn calls_of_every_kind(&self) {
+    fn generate_varied_traffic(&self) {
         self.mesh.apply("mesh.toml", &format!("{POLICY}{MORE_POLICY}"));
         for (host, file) in MORE_FILES {
             fs::write(self.mesh.agent(host).dir.join("services.d/more.toml"), file).unwrap();
@@ -244,21 +244,21 @@ impl Watched {
     }
 
     /// Undoes `generate_varied_traffic`.
-    fn usual_calls(&self) {
+    fn restore_normal_traffic(&self) {
         for (host, _) in MORE_FILES {
             fs::remove_file(self.mesh.agent(host).dir.join("services.d/more.toml")).unwrap();
         }
         self.mesh.apply("mesh.toml", POLICY);
     }
 
-    fn every_panel_shows_something(&self) {
-        self.calls_of_every_kind();
+    fn check_panels_have_data(&self) {
+        self.generate_varied_traffic();
         self.panels_have_series(|query| !failure_panels::is_needed_by(query));
         // Error ratios have series only once there are errors. The alert checks cover those.
         for name in ["mesh:requests:rate5m", "mesh:request_duration_seconds:p99"] {
-            eventually(name, SOON, || (!self.ask(name).is_empty()).then_some(()));
+            eventually(name, SOON, || (!self.run_query(name).is_empty()).then_some(()));
         }
-        self.usual_calls();
+        self.restore_normal_traffic();
     }
 
     /// Checks that each dashboard query selected by `is_due` returns a series.
@@ -276,14 +276,14 @@ impl Watched {
                     let query = query.replace("$service", "orders").replace("$node", "front");
                     let query = query.replace("$__rate_interval", "15s");
                     assert!(!query.contains('$'), "a variable is left in {query}");
-                    documented::is_known(&query);
+                    documented::assert_query_documented(&query);
                     // A constant zero would hide that the query has no data.
                     let query = query.strip_suffix(" or vector(0)").unwrap_or(&query);
                     if !is_due(query) {
                         continue;
                     }
                     let what = format!("{name}, {}: {query}", panel["title"]);
-                    eventually(&what, SOON, || (!self.ask(query).is_empty()).then_some(()));
+                    eventually(&what, SOON, || (!self.run_query(query).is_empty()).then_some(()));
                     panels += 1;
                 }
             }
@@ -297,7 +297,7 @@ impl Watched {
             let Some(query) = variable["query"]["query"].as_str() else { continue };
             let inner = query.strip_prefix("label_values(").and_then(|rest| rest.strip_suffix(')'));
             let (metric, label) = inner.and_then(|inner| inner.split_once(", ")).unwrap();
-            let path = format!("/api/v1/label/{label}/values?match[]={}", escaped(metric));
+            let path = format!("/api/v1/label/{label}/values?match[]={}", percent_encode(metric));
             let want = if variable["name"] == "node" { "front" } else { "orders" };
             let found = self.get(9090, &path);
             assert!(found.as_array().unwrap().contains(&want.into()), "{query}: {found}");
@@ -306,14 +306,14 @@ impl Watched {
 
     /// Returns the alerts that are firing.
     fn firing(&self) -> BTreeSet<String> {
-        let all = self.ask("ALERTS{alertstate=\"firing\"}");
+        let all = self.run_query("ALERTS{alertstate=\"firing\"}");
         all.iter().map(|one| one["metric"]["alertname"].as_str().unwrap().to_owned()).collect()
     }
 
     /// Waits until all of `alerts` fire as a result of the fault `what`.
-    fn fires(&self, what: &str, alerts: &[&str]) {
+    fn wait_for_alerts(&self, what: &str, alerts: &[&str]) {
         let (began, mut took) = (Instant::now(), BTreeMap::new());
-        let patience = if in_full() { 10 * SOON } else { SOON };
+        let patience = if uses_real_alert_delays() { 10 * SOON } else { SOON };
         let fired = within(patience, || {
             let firing = self.firing();
             for alert in alerts.iter().filter(|alert| firing.contains(**alert)) {
@@ -322,11 +322,11 @@ impl Watched {
             alerts.iter().all(|alert| firing.contains(*alert)).then_some(())
         });
         if fired.is_none() {
-            panic!("{what}: {alerts:?}, but {:?} of {:?}", self.ask("ALERTS"), self.ask("up"));
+            panic!("{what}: {alerts:?}, but {:?} of {:?}", self.run_query("ALERTS"), self.run_query("up"));
         }
         println!("measured: {what}: {took:?}");
-        for (alert, took) in took.into_iter().filter(|_| in_full()) {
-            let stated = stated(alert);
+        for (alert, took) in took.into_iter().filter(|_| uses_real_alert_delays()) {
+            let stated = alert_delay(alert);
             // Scrapes and evaluations run every second here, and a hung agent times out after ten.
             let most = stated + Duration::from_secs(30);
             assert!(took < most, "{alert} took {took:?}, and is said to take {stated:?}");
@@ -334,7 +334,7 @@ impl Watched {
     }
 
     /// Restarts all servers so that they issue certificates with the lifetime `life`.
-    fn issues_for(&mut self, life: Duration) {
+    fn set_leaf_ttl(&mut self, life: Duration) {
         for name in SERVERS {
             let config = self.mesh.server(name).config();
             let mut config = fs::OpenOptions::new().append(true).open(config).unwrap();
@@ -344,49 +344,49 @@ impl Watched {
         }
     }
 
-    fn tells_of_faults(&mut self) {
+    fn check_alerts(&mut self) {
         eventually("no alert while nothing is wrong", SOON, || {
             self.firing().is_empty().then_some(())
         });
         self.orders = None;
         let down = ["MeshInstanceCritical", "MeshServiceDown", "MeshErrorBudgetBurnsFast"];
-        self.fires("an instance was killed", &down);
-        failure_panels::panels_show_it(self);
+        self.wait_for_alerts("an instance was killed", &down);
+        failure_panels::check_failure_panels(self);
         let back = self.mesh.agent("back").process.as_ref().unwrap();
         back.signal(Signal::STOP);
-        self.fires("an agent hangs", &["MeshAgentDown"]);
+        self.wait_for_alerts("an agent hangs", &["MeshAgentDown"]);
         back.signal(Signal::CONT);
         // The last quarter of the lifetime must exceed the alert's `for` duration, because the
         // agent cannot be scraped once its certificate has expired.
-        let life = Duration::from_secs(if in_full() { 22 * 60 } else { 30 });
-        self.issues_for(life);
+        let life = Duration::from_secs(if uses_real_alert_delays() { 22 * 60 } else { 30 });
+        self.set_leaf_ttl(life);
         self.mesh.add_agent("late", "late", "[instance.late]\nservice = \"late\"\nport = 8080\n");
         self.mesh.net.part(&["late"], &SERVERS);
-        self.fires("an agent is cut off", &["MeshAgentStale"]);
+        self.wait_for_alerts("an agent is cut off", &["MeshAgentStale"]);
         eventually("its certificate is late", life + SOON, || {
             let late = "0 < mesh_agent_certificate_late_timestamp_seconds{node=\"late\"} < time()";
-            self.ask(late).pop()
+            self.run_query(late).pop()
         });
         // Wait for both, because other agents may have been stale at first while the servers
         // restarted.
         let late = ["MeshAgentCertificateEnds", "MeshAgentStale"];
-        self.fires("it cannot renew its certificate", &late);
+        self.wait_for_alerts("it cannot renew its certificate", &late);
         self.mesh.net.heal();
         // Server certificates last a day regardless of `leaf_ttl`, so raise the alert's threshold.
         let text = fs::read_to_string(&self.rules).unwrap();
         fs::write(&self.rules, text.replace("6 * 3600", "48 * 3600")).unwrap();
         self.prometheus.signal(Signal::HUP);
-        self.fires("servers' certificates near their end", &["MeshServerCertificateEnds"]);
+        self.wait_for_alerts("servers' certificates near their end", &["MeshServerCertificateEnds"]);
         self.load.take().map(Load::stop);
         for name in ["ctl-2", "ctl-3"] {
             self.mesh.server_mut(name).kill();
         }
-        self.fires("two of three servers were killed", &["MeshNoQuorum", "MeshServerDown"]);
+        self.wait_for_alerts("two of three servers were killed", &["MeshNoQuorum", "MeshServerDown"]);
     }
 }
 
 /// Exports the certificate for Prometheus, as its systemd timer would.
-fn certificate(mesh: &Mesh, dir: &Path) {
+fn export_certificate(mesh: &Mesh, dir: &Path) {
     eventually("the agent has the certificate of prometheus", SOON, || {
         let ran = mesh
             .agent("front")
@@ -415,15 +415,15 @@ fn settings(mesh: &Mesh, dir: &Path) -> String {
 }
 
 /// Returns the `for` duration of the rule `alert`.
-fn stated(alert: &str) -> Duration {
-    let text = shipped("rules.yml");
+fn alert_delay(alert: &str) -> Duration {
+    let text = read_packaged_file("rules.yml");
     let rule = text.split(&format!("- alert: {alert}\n")).nth(1).unwrap();
     let wait = rule.lines().find_map(|line| line.trim().strip_prefix("for: ")).unwrap();
     mesh_net::settings::duration(wait, Duration::ZERO..=Duration::MAX).unwrap()
 }
 
 /// Returns whether alerts should use their shipped `for` durations.
-fn in_full() -> bool {
+fn uses_real_alert_delays() -> bool {
     std::env::var("MESH_TESTS_ALERTS").is_ok_and(|how| how == "full")
 }
 
@@ -442,13 +442,13 @@ fn prometheus(host: &Host, dir: &Path, port: u16, feature: &str) -> Process {
 }
 
 /// Reads a file from packaging/prometheus.
-fn shipped(name: &str) -> String {
+fn read_packaged_file(name: &str) -> String {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../packaging/prometheus");
     fs::read_to_string(folder.join(name)).unwrap()
 }
 
 /// Returns the rules with every `for` duration set to one second.
-fn hasty(rules: &str) -> String {
+fn with_short_delays(rules: &str) -> String {
     let lines = rules.lines().map(|line| match line.trim_start().strip_prefix("for: ") {
         Some(_) => "        for: 1s",
         None => line,
@@ -456,7 +456,7 @@ fn hasty(rules: &str) -> String {
     lines.fold(String::new(), |text, line| text + line + "\n")
 }
 
-fn escaped(text: &str) -> String {
+fn percent_encode(text: &str) -> String {
     text.bytes().fold(String::new(), |mut text, byte| {
         if byte.is_ascii_alphanumeric() {
             text.push(char::from(byte));

@@ -8,15 +8,15 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use mesh_tests::cluster::Mesh;
-use mesh_tests::collector::{Collector, Told};
-use mesh_tests::faulty_apps::{App, Does};
+use mesh_tests::collector::{Collector, ReceivedSpan};
+use mesh_tests::faulty_apps::{App, AppBehavior};
 use mesh_tests::http::Connection;
 use mesh_tests::load::Load;
 use mesh_tests::net::{Host, Net};
 use mesh_tests::{Needs, eventually, has};
 use opentelemetry_proto::tonic::logs::v1::LogRecord;
 
-use crate::turn;
+use crate::acquire_slot;
 use crate::world::local;
 
 const NEEDS: &[Needs] = &[Needs::Root, Needs::Program("ip"), Needs::Program("nsenter")];
@@ -60,7 +60,7 @@ name = "callers"
 from = ["shop"]
 "#;
 
-struct Scene {
+struct TraceFixture {
     /// Declared first, so that it is dropped before its host.
     collector: Collector,
     mesh: Mesh,
@@ -68,7 +68,7 @@ struct Scene {
     back: Host,
 }
 
-fn start() -> Option<Scene> {
+fn start() -> Option<TraceFixture> {
     if !has(NEEDS) {
         return None;
     }
@@ -83,7 +83,7 @@ fn start() -> Option<Scene> {
     mesh.apply("mesh.toml", POLICY);
     mesh.wait_synced();
     let (front, back) = (mesh.net.host("front").clone(), mesh.net.host("back").clone());
-    Some(Scene { collector, mesh, front, back })
+    Some(TraceFixture { collector, mesh, front, back })
 }
 
 /// Implements `shop`: calls `stock` for each request and propagates the trace context, as an
@@ -112,15 +112,15 @@ fn trace_of(stream: &TcpStream) -> String {
 
 #[test]
 fn one_trace_spans_two_services() {
-    let _turn = turn();
+    let _turn = acquire_slot();
     let Some(scene) = start() else { return };
     let mut scene = scene;
-    logs_go_to_the_collector(&mut scene.mesh);
-    let Scene { mesh, front, back, collector } = &scene;
+    enable_otlp_access_log(&mut scene.mesh);
+    let TraceFixture { mesh, front, back, collector } = &scene;
     // With round robin, at least one of two requests is retried.
-    let _fails = App::start(front, 8082, Does::Answer(503));
+    let _fails = App::start(front, 8082, AppBehavior::Answer(503));
     let takes = Duration::from_millis(300);
-    let _slow = App::start(front, 8083, Does::Work { takes, at_once: 8 });
+    let _slow = App::start(front, 8083, AppBehavior::Work { takes, at_once: 8 });
     std::thread::scope(|threads| {
         let shop = threads.spawn(|| serve_shop(back, 2));
         for _ in 0..2 {
@@ -131,15 +131,15 @@ fn one_trace_spans_two_services() {
     });
     let told = eventually("all hops are told", Duration::from_secs(30), || {
         let told = collector.told();
-        let retried = |one: &Told| one.service == "shop" && !one.span.events.is_empty();
+        let retried = |one: &ReceivedSpan| one.service == "shop" && !one.span.events.is_empty();
         (told.len() >= 9 && told.iter().any(retried)).then_some(told)
     });
     let again = told.iter().find(|one| !one.span.events.is_empty()).unwrap();
-    let of_trace: Vec<&Told> =
+    let of_trace: Vec<&ReceivedSpan> =
         told.iter().filter(|one| one.span.trace_id == again.span.trace_id).collect();
-    the_parents_are_right(&of_trace, again);
+    assert_span_tree(&of_trace, again);
     assert!(!format!("{told:?}").contains("secret"), "a query is told: {told:?}");
-    slow_calls_say_where_their_time_went(mesh, &again.span.trace_id);
+    check_slow_request_breakdown(mesh, &again.span.trace_id);
     eventually("the callee's line is told of the same trace", Duration::from_secs(30), || {
         let logged = collector.logged();
         let of_trace = logged.iter().filter(|line| line.trace_id == again.span.trace_id);
@@ -151,7 +151,7 @@ fn one_trace_spans_two_services() {
 }
 
 /// Makes the host of `shop` also send its access log to the collector.
-fn logs_go_to_the_collector(mesh: &mut Mesh) {
+fn enable_otlp_access_log(mesh: &mut Mesh) {
     let file = mesh.agent("back").dir.join("agent.toml");
     let settings = fs::read_to_string(&file).unwrap();
     fs::write(file, settings + "[access_log.collector]\nto = \"otlp\"\n").unwrap();
@@ -164,11 +164,11 @@ fn logs_go_to_the_collector(mesh: &mut Mesh) {
 
 /// Checks the span tree: web's agent, shop's, shop's again as a client, and stock's for each of two
 /// attempts.
-fn the_parents_are_right(all: &[&Told], again: &Told) {
-    let below = |parent: &[u8]| -> Vec<&&Told> {
+fn assert_span_tree(all: &[&ReceivedSpan], again: &ReceivedSpan) {
+    let below = |parent: &[u8]| -> Vec<&&ReceivedSpan> {
         all.iter().filter(|one| one.span.parent_span_id == parent).collect()
     };
-    let is_server = |one: &Told| one.span.kind == 2;
+    let is_server = |one: &ReceivedSpan| one.span.kind == 2;
     let [first] = below(&[])[..] else { panic!("not one beginning: {all:?}") };
     assert_eq!((first.service.as_str(), is_server(first)), ("web", false));
     let [second] = below(&first.span.span_id)[..] else { panic!("not one callee: {all:?}") };
@@ -191,7 +191,7 @@ fn the_parents_are_right(all: &[&Told], again: &Told) {
     assert_eq!(tries[1].attribute("mesh.rule").as_deref(), Some("allow.stock/callers"));
 }
 
-fn slow_calls_say_where_their_time_went(mesh: &Mesh, trace: &[u8]) {
+fn check_slow_request_breakdown(mesh: &Mesh, trace: &[u8]) {
     let trace: String = trace.iter().map(|byte| format!("{byte:02x}")).collect();
     let answer = mesh.json(&["slow", "stock"]);
     let calls = answer["calls"].as_array().unwrap();
@@ -210,11 +210,11 @@ fn slow_calls_say_where_their_time_went(mesh: &Mesh, trace: &[u8]) {
 
 #[test]
 fn stalled_collector_delays_no_request() {
-    let _turn = turn();
+    let _turn = acquire_slot();
     let Some(scene) = start() else { return };
-    let Scene { mesh, front, back, collector } = &scene;
+    let TraceFixture { mesh, front, back, collector } = &scene;
     collector.stall();
-    let _shop = App::start(back, 8081, Does::Answer(200));
+    let _shop = App::start(back, 8081, AppBehavior::Answer(200));
     let load = Load::start(front, local(TO_SHOP), "/buy", 200, 10);
     let lost = "mesh_spans_total{outcome=\"undelivered\"} ";
     eventually("spans are lost, and counted", Duration::from_secs(60), || {

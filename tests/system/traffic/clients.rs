@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use mesh_tests::cluster::Mesh;
 use mesh_tests::net::{Host, Net};
-use mesh_tests::process::Ran;
+use mesh_tests::process::CommandOutput;
 use mesh_tests::within;
 
 /// The client host's port to the service under test. `BATCH` is the port of `batch`, which is
@@ -56,7 +56,7 @@ impl Pair {
 }
 
 /// Retries `ask` until its command succeeds.
-fn gets_there(what: &str, ask: impl Fn() -> Ran) -> Ran {
+fn retry_until_success(what: &str, ask: impl Fn() -> CommandOutput) -> CommandOutput {
     let mut last = None;
     let good = within(Duration::from_secs(30), || {
         let ran = last.insert(ask());

@@ -10,7 +10,7 @@ use mesh_tests::load::Load;
 use mesh_tests::net::{Host, Net};
 use mesh_tests::{Needs, eventually, has, http};
 
-use crate::alone;
+use crate::acquire_all_slots;
 use crate::world::{WEB_ORDERS, nginx};
 
 const HOSTS: [&str; 3] = ["back-1", "back-2", "back-3"];
@@ -49,7 +49,7 @@ const LEASE: Duration = Duration::from_secs(10);
 
 #[test]
 fn global_rate_limit_works_with_and_without_servers() {
-    let _turn = alone();
+    let _turn = acquire_all_slots();
     let programs = ["ip", "nsenter", "curl", "nginx"].map(Needs::Program);
     if !has(&[Needs::Root]) || !has(&programs) {
         return;
@@ -67,27 +67,27 @@ fn global_rate_limit_works_with_and_without_servers() {
     mesh.wait_synced();
     let front = mesh.net.host("front").clone();
     eventually("calls that no limit counts pass", LEASE, || {
-        (passing(&front, "/") == 20).then_some(())
+        (count_allowed(&front, "/") == 20).then_some(())
     });
     // The limits are new, so quotas are granted without waiting for old ones to expire.
     eventually("with a server \"closed\" refuses none of these", LEASE / 2, || {
-        (passing(&front, "/closed") == 20).then_some(())
+        (count_allowed(&front, "/closed") == 20).then_some(())
     });
-    let open = passing(&front, "/open");
+    let open = count_allowed(&front, "/open");
     assert!(open <= HOSTS.len() + 1, "{open} pass, expected one an hour and one for each host");
-    hundred_a_second(&front, "with a server");
-    shares_are_shown(&mesh);
+    assert_rate_is_limited(&front, "with a server");
+    assert_quotas_add_up(&mesh);
 
     mesh.server_mut("ctl-1").kill();
     eventually("without servers \"closed\" refuses all", LEASE * 3, || {
-        (passing(&front, "/closed") == 0).then_some(())
+        (count_allowed(&front, "/closed") == 0).then_some(())
     });
-    assert_eq!(passing(&front, "/open"), 20, "without servers there is no limit");
-    hundred_a_second(&front, "without servers");
+    assert_eq!(count_allowed(&front, "/open"), 20, "without servers there is no limit");
+    assert_rate_is_limited(&front, "without servers");
 }
 
 /// Sends 20 sequential requests and returns how many are not rate limited.
-fn passing(front: &Host, path: &str) -> usize {
+fn count_allowed(front: &Host, path: &str) -> usize {
     let get = || http::get(local(WEB_ORDERS), "orders", path);
     front.run(|| (0..20).filter(|_| get().is_ok_and(|answer| answer.status != 429)).count())
 }
@@ -97,7 +97,7 @@ fn load(front: &Host) -> Load {
 }
 
 /// Sends three times the limit, and checks the allowed rate once the quotas have settled.
-fn hundred_a_second(front: &Host, when: &str) {
+fn assert_rate_is_limited(front: &Host, when: &str) {
     let load = load(front);
     sleep(Duration::from_secs(6));
     let (began, before) = (Instant::now(), load.seen().ok);
@@ -112,7 +112,7 @@ fn hundred_a_second(front: &Host, when: &str) {
 }
 
 /// Checks that the hosts' quotas add up to the whole limit.
-fn shares_are_shown(mesh: &Mesh) {
+fn assert_quotas_add_up(mesh: &Mesh) {
     let share = |name: &&str| {
         let ran = mesh.agent(name).local_cli(None, &["proxy", "status", "-o", "json"]).good();
         let view: serde_json::Value = serde_json::from_str(&ran.stdout).unwrap();

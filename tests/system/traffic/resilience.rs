@@ -19,13 +19,13 @@ const WEB: &str = "[instance.web-1]\nservice = \"web\"\nport = 8080\n\
     upstreams = [{ service = \"orders\", listen = \"127.0.0.1:9001\" }]\n";
 
 /// A mesh in which `web` on one host calls `orders` on another.
-struct Scene {
+struct Scenario {
     mesh: Mesh,
     front: Host,
     back: Host,
 }
 
-impl Scene {
+impl Scenario {
     /// Starts a mesh with `instances` instances of `orders`, whose applications are not started
     /// yet. If the test is skipped, prints why and returns `None`.
     fn start(instances: u16) -> Option<Self> {

@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use mesh_tests::cluster::{Mesh, path};
 use mesh_tests::net::{Host, Net};
-use mesh_tests::process::{Process, Ran, output};
+use mesh_tests::process::{Process, CommandOutput, output};
 use mesh_tests::{Needs, eventually, has, python, within};
 
-use crate::turn;
+use crate::acquire_slot;
 
 /// The port to orders on each client host. `BATCH_ORDERS` is the port of `batch`, which is denied.
 const ORDERS: u16 = 9001;
@@ -83,7 +83,7 @@ impl Python {
     }
 
     /// Runs the client scenario `what` through `port` of `host`.
-    fn client(&self, host: &Host, what: &str, port: u16) -> Ran {
+    fn client(&self, host: &Host, what: &str, port: u16) -> CommandOutput {
         let idle = if what == "all" { idle_seconds() } else { 0 };
         output(self.command(host, "client.py", what, port), Duration::from_secs(120 + idle))
     }
@@ -91,7 +91,7 @@ impl Python {
 
 #[test]
 fn third_party_websockets_work_on_every_path() {
-    let _turn = turn();
+    let _turn = acquire_slot();
     let needs = ["ip", "nsenter", "curl", "python3"].map(Needs::Program);
     if !has(&[&[Needs::Root][..], &needs].concat()) {
         return;
@@ -108,19 +108,19 @@ fn third_party_websockets_work_on_every_path() {
     let _server = Process::start(server, &mesh.folder("python").join("server.log"));
     let callers = [(&front, ORDERS, "web"), (&front, BY_HOST, "job"), (&back, ORDERS, "shop")];
     for (host, port, name) in callers {
-        is_had(name, || python.client(host, "caller", port));
+        wait_for_identity(name, || python.client(host, "caller", port));
     }
-    many_rest(&mesh, &python, &front);
+    check_many_idle_connections(&mesh, &python, &front);
     for (host, port, name) in callers {
         let ran = python.client(host, "all", port).good();
         println!("measured: from {name}: {}", ran.stdout.trim().replace('\n', ", "));
     }
     python.client(&front, "denied", BATCH_ORDERS).good();
-    what_is_denied_ends(&mesh, &python, &front);
+    check_denied_connection_is_closed(&mesh, &python, &front);
 }
 
 /// Retries `ask` until the WebSocket server identifies the caller as `name`.
-fn is_had(name: &str, ask: impl Fn() -> Ran) {
+fn wait_for_identity(name: &str, ask: impl Fn() -> CommandOutput) {
     let mut last = None;
     let had = within(Duration::from_secs(30), || {
         let ran = last.insert(ask());
@@ -131,7 +131,7 @@ fn is_had(name: &str, ask: impl Fn() -> Ran) {
 
 /// Measures the memory of many idle WebSockets, and checks that none stays open after the client is
 /// killed.
-fn many_rest(mesh: &Mesh, python: &Python, front: &Host) {
+fn check_many_idle_connections(mesh: &Mesh, python: &Python, front: &Host) {
     let agents = ["front", "back"].map(|host| mesh.agent(host).process.as_ref().unwrap().pid());
     let before = agents.map(resident_kib);
     let client = python.command(front, "client.py", "many", ORDERS);
@@ -139,7 +139,7 @@ fn many_rest(mesh: &Mesh, python: &Python, front: &Host) {
     eventually("they are open", Duration::from_secs(60), || {
         client.output().contains("connected").then_some(())
     });
-    let [callers, callees] = open(mesh);
+    let [callers, callees] = open_connections(mesh);
     assert!(callers == callees && callers > 100, "{callers} and {callees} are open");
     let after = agents.map(resident_kib);
     let each = |at: usize| (after[at] - before[at]) as f64 / callers as f64;
@@ -149,11 +149,11 @@ fn many_rest(mesh: &Mesh, python: &Python, front: &Host) {
         each(1)
     );
     client.kill();
-    eventually("none is open", Duration::from_secs(20), || (open(mesh) == [0, 0]).then_some(()));
+    eventually("none is open", Duration::from_secs(20), || (open_connections(mesh) == [0, 0]).then_some(()));
 }
 
 /// Returns the number of open WebSockets of `web` at the client-side and the server-side agent.
-fn open(mesh: &Mesh) -> [i64; 2] {
+fn open_connections(mesh: &Mesh) -> [i64; 2] {
     [("front", "outbound"), ("back", "inbound")].map(|(host, side)| {
         let text = mesh.agent(host).admin("/metrics");
         let parts = ["mesh_connections_open{", &format!("side=\"{side}\""), "src=\"web\""];
@@ -174,13 +174,13 @@ pub(crate) fn resident_kib(pid: i32) -> i64 {
 }
 
 /// Checks that an open WebSocket is counted, and is closed when its rule is removed.
-fn what_is_denied_ends(mesh: &Mesh, python: &Python, front: &Host) {
+fn check_denied_connection_is_closed(mesh: &Mesh, python: &Python, front: &Host) {
     let client = python.command(front, "client.py", "kept", ORDERS);
     let mut client = Process::start(client, &mesh.folder("python").join("kept.log"));
     eventually("it is open", Duration::from_secs(20), || {
         client.output().contains("connected").then_some(())
     });
-    assert_eq!(open(mesh), [1, 1]);
+    assert_eq!(open_connections(mesh), [1, 1]);
     mesh.apply("mesh.toml", &POLICY.replace("\"web\", ", ""));
     eventually("it was ended", Duration::from_secs(10), || {
         client.output().contains("ended None").then_some(())

@@ -11,7 +11,7 @@ use mesh_tests::cluster::Mesh;
 use mesh_tests::net::Net;
 use mesh_tests::{Needs, eventually, has, http};
 
-use crate::turn;
+use crate::acquire_slot;
 use crate::world::{WEB_ORDERS, nginx};
 
 const ORDERS: &str = "[instance.orders-1]\nservice = \"orders\"\nport = 8081\n\
@@ -24,7 +24,7 @@ const POLICY: &str = "[service.orders]\nprotocol = \"http\"\n\
 
 #[test]
 fn requests_leave_their_zone_only_when_necessary() {
-    let _turn = turn();
+    let _turn = acquire_slot();
     let programs = ["ip", "nsenter", "nginx"].map(Needs::Program);
     if !has(&[Needs::Root]) || !has(&programs) {
         return;

@@ -7,16 +7,16 @@ use serde::Serialize;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use super::Service;
-use crate::health::{Try, Word};
-use crate::registry::{Change, HostCommand};
+use super::SocketService;
+use crate::health::{ProbeResult, HealthUpdate};
+use crate::registry::{OutOfServiceChange, HostCommand};
 
 /// The timeout for one drain confirmation request.
 const DRAINED_WAIT: Duration = Duration::from_secs(4);
 
 /// The response to `ServiceDrained`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-struct Drained {
+struct DrainStatus {
     /// Whether the agent is connected to a server that can notify the callers.
     connected: bool,
     /// Whether all callers know about the drain.
@@ -25,14 +25,14 @@ struct Drained {
     open: u64,
 }
 
-impl Service {
+impl SocketService {
     /// Passes a TTL update for `name` to the health checker.
-    pub(super) async fn word(
+    pub(super) async fn update_ttl(
         &self, name: &InstanceId, good: bool, output: String,
     ) -> Result<serde_json::Value, String> {
         let instances = self.host.borrow().meant(name)?;
         let (reply, answer) = oneshot::channel();
-        let word = Word { instances: instances.clone(), tried: Try { good, output }, reply };
+        let word = HealthUpdate { instances: instances.clone(), tried: ProbeResult { good, output }, reply };
         let stopping = || "the agent is stopping".to_owned();
         self.words.send(word).await.map_err(|_| stopping())?;
         answer.await.map_err(|_| stopping())??;
@@ -41,10 +41,10 @@ impl Service {
 
     /// Takes `name` out of service, or returns it to service.
     pub(super) async fn change(
-        &self, name: InstanceId, change: Change,
+        &self, name: InstanceId, change: OutOfServiceChange,
     ) -> Result<serde_json::Value, String> {
         let (reply, answer) = oneshot::channel();
-        json(&self.ask(HostCommand::Change { name, change, reply }, answer).await?)
+        json(&self.run_command(HostCommand::Change { name, change, reply }, answer).await?)
     }
 
     /// Reports the progress of draining `name`.
@@ -57,14 +57,14 @@ impl Service {
             return Err(format!("{id} is in service, expected it to be drained first"));
         }
         let connected = self.board.status().server.is_some();
-        let known = connected && timeout(DRAINED_WAIT, self.drains.known()).await.unwrap_or(false);
+        let known = connected && timeout(DRAINED_WAIT, self.drains.wait_for_confirmation()).await.unwrap_or(false);
         let meant = meant.iter().filter_map(|id| host.instances.get(id));
         let mut open: u64 = 0;
         for one in meant {
             let calls = self.carried.calls(&one.file.service, one.file.port).await;
             open = open.saturating_add(calls);
         }
-        json(&Drained { connected, known, open })
+        json(&DrainStatus { connected, known, open })
     }
 }
 

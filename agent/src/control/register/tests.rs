@@ -69,8 +69,8 @@ fn health_change_alone_gives_empty_diff() {
     let good = Specs::from([("a".parse().unwrap(), spec("a", "x", 1, Health::Passing))]);
     let bad = Specs::from([("a".parse().unwrap(), spec("a", "x", 1, Health::Critical))]);
     assert!(diff(&good, &bad).upsert.is_empty());
-    assert!(is_health_old(&good, &bad), "but the stream tells it again");
-    assert!(!is_health_old(&good, &good) && !is_health_old(&good, &Specs::new()));
+    assert!(is_health_stale(&good, &bad), "but the stream tells it again");
+    assert!(!is_health_stale(&good, &good) && !is_health_stale(&good, &Specs::new()));
 }
 
 #[test]
@@ -113,9 +113,9 @@ fn service_is_forbidden_only_if_policy_rejects_all_instances() {
         let refusal = |(id, service, by_policy): &(&str, &str, bool)| {
             let spec = spec(id, service, 80, Health::Passing);
             let (retry_at, why) = (Instant::now(), String::new());
-            (spec.id.clone(), Refusal { spec, retry_at, why, by_policy: *by_policy })
+            (spec.id.clone(), RejectedInstance { spec, retry_at, why, by_policy: *by_policy })
         };
-        let found = barred(&refused.iter().map(refusal).collect(), &host);
+        let found = forbidden_services(&refused.iter().map(refusal).collect(), &host);
         let found: Vec<&str> = found.iter().map(ServiceName::as_str).collect();
         assert_eq!(found, want, "{name}");
     }

@@ -18,7 +18,7 @@ const REPORT_WARNINGS_MAX: usize = 20;
 const WARNING_CHARS_MAX: usize = 300;
 
 /// The sources of reports, and the health already sent on the current stream.
-pub(crate) struct Reports {
+pub(crate) struct StatusReports {
     health: watch::Receiver<Arc<Report>>,
     /// Counts registrations. A server ignores the health of instances that are not registered yet.
     registered: watch::Receiver<u64>,
@@ -27,7 +27,7 @@ pub(crate) struct Reports {
     told: Report,
 }
 
-impl Reports {
+impl StatusReports {
     pub(crate) fn new(
         health: watch::Receiver<Arc<Report>>, registered: watch::Receiver<u64>,
         exposed: watch::Receiver<Vec<ExposedPort>>, host: watch::Receiver<Arc<HostState>>,
@@ -133,7 +133,7 @@ mod tests {
         let (registrations, registered) = watch::channel(0);
         let (_exposed, exposed) = watch::channel(vec![]);
         let (_host, host) = watch::channel(Arc::default());
-        let mut reports = Reports::new(health, registered, exposed, host);
+        let mut reports = StatusReports::new(health, registered, exposed, host);
         reports.start();
         reports.changed().await;
         assert_eq!(reports.health().len(), 1);

@@ -5,22 +5,22 @@ use super::*;
 #[test]
 fn rejected_batch_forces_reconnect_unless_stale() {
     let (older, newer) = (Revision::new(1, 7), Revision::new(1, 8));
-    let other = Refused::OtherBase { service: "db".parse().unwrap(), found: newer, held: older };
+    let other = BatchRejected::OtherBase { service: "db".parse().unwrap(), found: newer, held: older };
     let cases = [
-        (NotApplied::Refused(Refused::Older { found: older, held: newer }), false),
-        (NotApplied::Refused(Refused::EpochNotFull { found: newer, held: 0 }), true),
-        (NotApplied::Refused(other), true),
-        (NotApplied::Trust("it is of another mesh".to_owned()), true),
+        (ApplyError::Refused(BatchRejected::Older { found: older, held: newer }), false),
+        (ApplyError::Refused(BatchRejected::EpochNotFull { found: newer, held: 0 }), true),
+        (ApplyError::Refused(other), true),
+        (ApplyError::Trust("it is of another mesh".to_owned()), true),
     ];
     for (why, want) in cases {
-        assert_eq!(why.is_missed(), want, "{why}");
+        assert_eq!(why.needs_reconnect(), want, "{why}");
     }
 }
 
 #[test]
 fn backoff_grows_until_stream_is_healthy() {
-    let refused = Ended::Refused(NotApplied::Trust(String::new()));
-    let cases = [(&Ended::Closed, true, 1), (&Ended::Closed, false, 6), (&refused, true, 6)];
+    let refused = DisconnectReason::Refused(ApplyError::Trust(String::new()));
+    let cases = [(&DisconnectReason::Closed, true, 1), (&DisconnectReason::Closed, false, 6), (&refused, true, 6)];
     for (ended, greeted, want) in cases {
         assert_eq!(next_attempt(ended, greeted, 5), want, "{ended}, greeted: {greeted}");
     }

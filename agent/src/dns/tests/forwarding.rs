@@ -40,13 +40,13 @@ async fn upstream(respond: fn(&[u8]) -> Vec<Vec<u8>>) -> SocketAddr {
     address
 }
 
-fn forwarding_to(upstreams: &[SocketAddr]) -> Desk {
-    let desk = sample::desk();
+fn forwarding_to(upstreams: &[SocketAddr]) -> QueryHandler {
+    let desk = sample::handler();
     desk.forwarder.set_upstreams(upstreams.to_vec());
     desk
 }
 
-async fn resolve(desk: &Desk, query: &[u8], transport: Transport) -> Message {
+async fn resolve(desk: &QueryHandler, query: &[u8], transport: Transport) -> Message {
     let answer = desk.resolve(&sample::zone(), query, transport, LOCAL).await.unwrap();
     let message = reader::read(&answer);
     assert_eq!(message.id, 0x1234);
@@ -82,7 +82,7 @@ async fn only_local_queries_for_other_zones_are_forwarded() {
 #[tokio::test]
 async fn recursion_is_offered_only_with_upstreams() {
     let orders = question("orders.mesh", kind::A, None);
-    let desk = sample::desk();
+    let desk = sample::handler();
     assert_eq!(resolve(&desk, &example(), Transport::Udp).await.code(), 5);
     assert_eq!(resolve(&desk, &orders, Transport::Udp).await.flags & 0x80, 0);
     desk.forwarder.set_upstreams(vec![upstream(|_| Vec::new()).await]);

@@ -7,11 +7,11 @@ use proptest::prelude::*;
 use super::*;
 use crate::config::Config;
 use crate::dns::limits::{PLAIN_BYTES_MAX, QUERY_BYTES_MAX, TCP_BYTES_MAX, UDP_BYTES_MAX};
-use crate::dns::message::{Unread, read};
+use crate::dns::message::{QueryParseError, read};
 
 /// Returns the response code for `bytes`, or `None` if there is no response.
 async fn code(bytes: &[u8]) -> Option<u16> {
-    let answer = sample::desk().answer(&sample::zone(), bytes, Transport::Udp).await?;
+    let answer = sample::handler().answer(&sample::zone(), bytes, Transport::Udp).await?;
     let message = reader::read(&answer);
     assert_eq!(message.id.to_be_bytes()[..], bytes[..2]);
     assert!(answer.len() <= bytes.len(), "{} bytes are told {}", bytes.len(), answer.len());
@@ -104,7 +104,7 @@ async fn dns_edns_is_parsed_strictly() {
         ("a later version", with(good.clone(), opt + 6, 1), Some(16)),
     ];
     for (what, bytes, expected) in cases {
-        let desk = sample::desk();
+        let desk = sample::handler();
         let message = ask(&desk, &sample::zone(), &bytes, Transport::Udp).await.unwrap();
         assert_eq!(Some(message.code()), expected, "{what}");
     }
@@ -112,10 +112,10 @@ async fn dns_edns_is_parsed_strictly() {
 
 #[tokio::test]
 async fn dns_zone_transfers_and_other_classes_are_refused() {
-    let (desk, zone) = (sample::desk(), sample::zone());
+    let (desk, zone) = (sample::handler(), sample::zone());
     for kind in [41, 249, 250, 251, 252, 253, 254] {
         assert_eq!(
-            said(&desk, &zone, "orders.mesh", kind).await,
+            udp_lookup(&desk, &zone, "orders.mesh", kind).await,
             (5, Default::default()),
             "{kind}"
         );
@@ -131,8 +131,8 @@ async fn dns_zone_transfers_and_other_classes_are_refused() {
 #[tokio::test]
 async fn dns_responses_get_no_response() {
     assert_eq!(code(&with(orders(), 2, 0x81)).await, None);
-    let answer = sample::desk().answer(&sample::zone(), &orders(), Transport::Udp).await.unwrap();
-    assert_eq!(read(&answer), Err(Unread::Silence));
+    let answer = sample::handler().answer(&sample::zone(), &orders(), Transport::Udp).await.unwrap();
+    assert_eq!(read(&answer), Err(QueryParseError::Silence));
 }
 
 /// Responses are larger than queries, so spoofed source addresses would allow amplification
@@ -157,7 +157,7 @@ async fn dns_largest_query_is_fast() {
     let options = vec![0; (QUERY_BYTES_MAX - good.len()) / 4 * 4];
     let len = (options.len() as u16).to_be_bytes();
     let longest = [&good[..good.len() - 2], &len, &options].concat();
-    let (desk, zone) = (sample::desk(), sample::zone());
+    let (desk, zone) = (sample::handler(), sample::zone());
     let mut least = Duration::MAX;
     for _ in 0..100 {
         let began = Instant::now();
@@ -171,8 +171,8 @@ async fn dns_largest_query_is_fast() {
 }
 
 /// Returns a handler with a service whose instances do not fit in a datagram.
-fn crowded() -> Desk {
-    let desk = sample::desk();
+fn handler_with_many_instances() -> QueryHandler {
+    let desk = sample::handler();
     let mut next = (*desk.live.load()).clone();
     let orders = next.endpoints.get_mut("orders").unwrap();
     let mut of = (**orders).clone();
@@ -190,7 +190,7 @@ fn crowded() -> Desk {
 
 #[tokio::test]
 async fn dns_long_responses_are_trimmed_to_fit() {
-    let desk = crowded();
+    let desk = handler_with_many_instances();
     for (size, transport, room) in [
         (None, Transport::Udp, PLAIN_BYTES_MAX),
         (Some(100), Transport::Udp, PLAIN_BYTES_MAX),
@@ -215,14 +215,14 @@ async fn dns_truncated_mesh_response_is_complete_over_tcp() {
     let ports: Vec<u16> = (1..=16).collect();
     let name = "a".repeat(63);
     let service: ServiceName = name.parse().unwrap();
-    let desk = sample::desk();
+    let desk = sample::handler();
     let mut next = (*desk.live.load()).clone();
     let of = next.endpoints["orders"].clone();
     next.endpoints.insert(service.clone(), of);
     assert!(desk.live.publish(next));
-    let state = NameState { address: [127, 64, 0, 9].into(), ports, problem: None };
-    let states = watch::Sender::new(NameStates::new([(service, state)].into()));
-    let desk = Desk { states: states.subscribe(), ..desk };
+    let state = VirtualIpState { address: [127, 64, 0, 9].into(), ports, problem: None };
+    let states = watch::Sender::new(VirtualIpStates::new([(service, state)].into()));
+    let desk = QueryHandler { states: states.subscribe(), ..desk };
     let query = question(&format!("{name}.mesh"), kind::SRV, None);
     let cut = ask(&desk, &sample::zone(), &query, Transport::Udp).await.unwrap();
     assert!(cut.is_cut() && cut.records[0].len() < 16);
@@ -247,7 +247,7 @@ proptest! {
         }
         let zone = if is_consul { Zone::Consul } else { sample::zone() };
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
-        let answer = runtime.block_on(sample::desk().answer(&zone, &bytes, Transport::Udp));
+        let answer = runtime.block_on(sample::handler().answer(&zone, &bytes, Transport::Udp));
         prop_assert_eq!(answer.is_none(), bytes[2] & 0x80 != 0);
         if let Some(answer) = answer {
             prop_assert!(answer.len() <= UDP_BYTES_MAX);

@@ -16,10 +16,10 @@ const SOON: Duration = Duration::from_secs(10);
 
 /// Starts a server on its own address. It stops when the test ends.
 async fn server(ip: [u8; 4]) -> (SocketAddr, tokio::task::JoinHandle<()>) {
-    server_of(sample::desk(), ip).await
+    server_of(sample::handler(), ip).await
 }
 
-async fn server_of(desk: Desk, ip: [u8; 4]) -> (SocketAddr, tokio::task::JoinHandle<()>) {
+async fn server_of(desk: QueryHandler, ip: [u8; 4]) -> (SocketAddr, tokio::task::JoinHandle<()>) {
     let address = SocketAddr::from((ip, 5354));
     let (told, mut tells) = mpsc::unbounded_channel();
     let desk = Arc::new(desk);
@@ -63,7 +63,7 @@ async fn udp_and_tcp_queries_are_served() {
 /// A query for an unknown name waits for the servers, which may be unreachable.
 #[tokio::test]
 async fn unknown_names_do_not_starve_known_ones() {
-    let desk = Desk { first_use: Duration::from_secs(60), ..sample::desk() };
+    let desk = QueryHandler { first_use: Duration::from_secs(60), ..sample::handler() };
     let (address, _serving) = server_of(desk, [127, 78, 0, 4]).await;
     let unknown = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     unknown.connect(address).await.unwrap();
@@ -110,7 +110,7 @@ async fn bind_failure_is_reported_and_not_fatal() {
     let address = taken.local_addr().unwrap();
     let sockets = Listeners::default();
     let place = (address, &sockets);
-    let serving = serve(Arc::new(sample::desk()), sample::zone(), place, move |why| {
+    let serving = serve(Arc::new(sample::handler()), sample::zone(), place, move |why| {
         drop(told.send(why));
     });
     tokio::select! {

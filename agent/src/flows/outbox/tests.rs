@@ -40,7 +40,7 @@ fn of(reports: &[FlowReport1]) -> Vec<(u64, u64, u64)> {
 }
 
 fn taken(outbox: &Outbox, process: u64, number: u64) {
-    outbox.taken(FlowsTaken1 { process, number });
+    outbox.acknowledge(FlowsTaken1 { process, number });
 }
 
 #[test]
@@ -68,17 +68,17 @@ fn offline_reports_merge_per_minute_and_oldest_are_dropped() {
         outbox.add(calls(1), UnixMillis(START + tick * 5_000));
     }
     assert_eq!(of(&sent(&outbox)), [(3, 1, 12), (3, 2, 12)]);
-    let many = KEPT_MAX as u64 + 10;
+    let many = PENDING_REPORTS_MAX as u64 + 10;
     for minute in 2..many {
         outbox.add(calls(1), UnixMillis(START + minute * 60_000));
     }
     outbox.add(calls(1), UnixMillis(START + many * 60_000));
     let kept = outbox.lock();
-    assert_eq!(kept.reports.len(), KEPT_MAX);
+    assert_eq!(kept.reports.len(), PENDING_REPORTS_MAX);
     let gaps: Vec<Gap> = kept.reports.iter().flat_map(|entry| entry.report.gaps.clone()).collect();
     assert!(gaps.iter().any(|gap| gap.from == UnixMillis(START)), "{gaps:?}");
     let files = fs::read_dir(dir.path()).unwrap().count();
-    assert!(files <= KEPT_MAX + 3, "{files} files");
+    assert!(files <= PENDING_REPORTS_MAX + 3, "{files} files");
 }
 
 #[test]

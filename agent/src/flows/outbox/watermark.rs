@@ -11,32 +11,32 @@ use mesh_core::time::UnixMillis;
 
 /// This process's locked watermark file.
 #[derive(Debug)]
-pub(super) struct Mark {
+pub(super) struct Watermark {
     file: File,
     path: PathBuf,
 }
 
 /// The state of another agent process.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Fate {
+pub(super) enum ProcessState {
     Counts,
     Ended,
     /// The process was killed, and its counts after this time are lost.
     Killed(UnixMillis),
 }
 
-impl Mark {
+impl Watermark {
     /// Creates and locks the watermark of `process`, starting at `now`.
     pub(super) fn set(dir: &Path, process: u64, now: UnixMillis) -> io::Result<Self> {
         let path = path(dir, process);
         let mark = Self { file: File::create(&path)?, path };
         mark.file.try_lock()?;
-        mark.told(now)?;
+        mark.advance_to(now)?;
         Ok(mark)
     }
 
     /// Records that everything counted up to `now` is in reports.
-    pub(super) fn told(&self, now: UnixMillis) -> io::Result<()> {
+    pub(super) fn advance_to(&self, now: UnixMillis) -> io::Result<()> {
         // The fixed width ensures that the previous value is fully overwritten.
         self.file.write_all_at(format!("{:020}", now.0).as_bytes(), 0)
     }
@@ -48,15 +48,15 @@ impl Mark {
 }
 
 /// Returns the state of `process`.
-pub(super) fn fate(dir: &Path, process: u64) -> Fate {
+pub(super) fn process_state(dir: &Path, process: u64) -> ProcessState {
     let path = path(dir, process);
-    let Ok(file) = File::open(&path) else { return Fate::Ended };
+    let Ok(file) = File::open(&path) else { return ProcessState::Ended };
     if matches!(file.try_lock(), Err(TryLockError::WouldBlock)) {
-        return Fate::Counts;
+        return ProcessState::Counts;
     }
     // Read by path, because the file may have been removed since it was opened.
     let told = fs::read_to_string(&path).ok().and_then(|text| text.parse().ok());
-    told.map_or(Fate::Ended, |told| Fate::Killed(UnixMillis(told)))
+    told.map_or(ProcessState::Ended, |told| ProcessState::Killed(UnixMillis(told)))
 }
 
 /// Removes the watermark of a process that was killed.

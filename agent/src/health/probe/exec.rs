@@ -18,7 +18,7 @@ const OUTPUT_BYTES_MAX: usize = 4096;
 const EXEC_REAP: Duration = Duration::from_secs(1);
 
 /// How long a command's remaining output is read after it has exited.
-const EXEC_REST: Duration = Duration::from_millis(250);
+const EXEC_OUTPUT_GRACE: Duration = Duration::from_millis(250);
 
 /// Runs `words` (the command and its arguments) for at most `limit`, as `user` if given. Exit code
 /// 0 passes.
@@ -28,7 +28,7 @@ pub(super) async fn run(
     let Some((command, arguments)) = words.split_first() else {
         return Err("no command".to_owned());
     };
-    let real = roots_alone(Path::new(command));
+    let real = resolve_root_owned(Path::new(command));
     // Run the resolved path that was checked, even if a symlink changes meanwhile.
     let mut prepared = Command::new(real.map_err(|why| format!("cannot run {command}: {why}"))?);
     prepared
@@ -43,7 +43,7 @@ pub(super) async fn run(
         .process_group(0)
         .kill_on_drop(true);
     if let Some(user) = user
-        && let Some((uid, gid)) = timeout(limit, change_to(user))
+        && let Some((uid, gid)) = timeout(limit, credentials_for(user))
             .await
             .map_err(|_| format!("nobody said within {limit:?} who {user} is"))??
     {
@@ -51,15 +51,15 @@ pub(super) async fn run(
         prepared.uid(uid).gid(gid);
     }
     let child = prepared.spawn().map_err(|why| format!("cannot run {command}: {why}"))?;
-    let mut group = Group::of(child);
+    let mut group = ProcessGroup::of(child);
     let ended = timeout(limit, group.finish()).await;
     // Processes that the command left in its group must not outlive the probe.
     group.kill();
     match ended {
         Ok(Ok(status)) => {
             // A process that left the group can keep the output open indefinitely.
-            let _late = timeout(EXEC_REST, group.output.read()).await;
-            judge(status, &group.output.start)
+            let _late = timeout(EXEC_OUTPUT_GRACE, group.output.read()).await;
+            interpret_exit(status, &group.output.start)
         }
         Ok(Err(why)) => Err(format!("cannot wait for {command}: {why}")),
         Err(_) => {
@@ -71,7 +71,7 @@ pub(super) async fn run(
 }
 
 /// Resolves `command` and checks that only root can modify the file and every directory above it.
-fn roots_alone(command: &Path) -> Result<PathBuf, String> {
+fn resolve_root_owned(command: &Path) -> Result<PathBuf, String> {
     let real = std::fs::canonicalize(command).map_err(|why| why.to_string())?;
     for part in real.ancestors() {
         let meta = std::fs::metadata(part).map_err(|why| why.to_string())?;
@@ -84,7 +84,7 @@ fn roots_alone(command: &Path) -> Result<PathBuf, String> {
 }
 
 /// Returns the uid and gid to run as, or `None` if the agent already is that user.
-async fn change_to(user: &str) -> Result<Option<(u32, u32)>, String> {
+async fn credentials_for(user: &str) -> Result<Option<(u32, u32)>, String> {
     let uid = uid_of(user).await.map_err(|why| Chain(&why).to_string())?;
     let own = geteuid();
     if own.as_raw() == uid {
@@ -100,7 +100,7 @@ async fn change_to(user: &str) -> Result<Option<(u32, u32)>, String> {
     gid.map(|gid| Some((uid, gid))).ok_or_else(|| format!("{user} has no group in /etc/passwd"))
 }
 
-fn judge(status: ExitStatus, said: &[u8]) -> Result<String, String> {
+fn interpret_exit(status: ExitStatus, said: &[u8]) -> Result<String, String> {
     let said = String::from_utf8_lossy(said);
     let said = said.trim();
     if status.success() {
@@ -110,16 +110,16 @@ fn judge(status: ExitStatus, said: &[u8]) -> Result<String, String> {
 }
 
 /// A command and all processes that it started.
-struct Group {
+struct ProcessGroup {
     child: Child,
     id: Option<Pid>,
-    output: Output,
+    output: CapturedOutput,
 }
 
-impl Group {
+impl ProcessGroup {
     fn of(mut child: Child) -> Self {
         let id = child.id().and_then(|id| i32::try_from(id).ok()).and_then(Pid::from_raw);
-        let output = Output { stdout: child.stdout.take(), start: Vec::new() };
+        let output = CapturedOutput { stdout: child.stdout.take(), start: Vec::new() };
         Self { child, id, output }
     }
 
@@ -141,21 +141,21 @@ impl Group {
     }
 }
 
-impl Drop for Group {
+impl Drop for ProcessGroup {
     fn drop(&mut self) {
         self.kill();
     }
 }
 
 /// A command's captured standard output.
-struct Output {
+struct CapturedOutput {
     /// `None` after EOF.
     stdout: Option<ChildStdout>,
     /// The first bytes. The rest is read and discarded, so that the command does not block.
     start: Vec<u8>,
 }
 
-impl Output {
+impl CapturedOutput {
     /// Reads to the end. Cancel safe.
     async fn read(&mut self) {
         let mut chunk = [0; 4096];

@@ -27,7 +27,7 @@ pub(super) async fn check(address: SocketAddr, service: &str) -> Result<String, 
         owner.lock().unwrap_or_else(PoisonError::into_inner).spawn(driver);
     });
     let path = Target::path("/grpc.health.v1.Health/Check");
-    let mut request = Request::new(Method::POST, path, Message(Some(question(service))));
+    let mut request = Request::new(Method::POST, path, SingleMessageBody(Some(encode_request(service))));
     request.fields.set(name::HOST, address.to_string().as_bytes());
     request.fields.set(name::CONTENT_TYPE, b"application/grpc");
     request.fields.set(name::TE, b"trailers");
@@ -38,11 +38,11 @@ pub(super) async fn check(address: SocketAddr, service: &str) -> Result<String, 
     }
     let (answer, trailers) = collect(response.body).await?;
     // A trailers-only response has its status in the headers.
-    judge(&answer, trailers.as_ref().unwrap_or(&response.fields), service)
+    interpret_response(&answer, trailers.as_ref().unwrap_or(&response.fields), service)
 }
 
 /// Encodes a length-prefixed `HealthCheckRequest`. `service` must be shorter than 16,384 bytes.
-fn question(service: &str) -> Bytes {
+fn encode_request(service: &str) -> Bytes {
     let mut message = BytesMut::new();
     if !service.is_empty() {
         // Field 1, a string.
@@ -76,7 +76,7 @@ async fn collect(mut body: RecvBody) -> Result<(Vec<u8>, Option<Fields>), String
 }
 
 /// Interprets a response. Pure.
-fn judge(answer: &[u8], status: &Fields, service: &str) -> Result<String, String> {
+fn interpret_response(answer: &[u8], status: &Fields, service: &str) -> Result<String, String> {
     let what = if service.is_empty() { "the application" } else { service };
     match status.get("grpc-status") {
         Some(b"0") => {}
@@ -101,9 +101,9 @@ fn judge(answer: &[u8], status: &Fields, service: &str) -> Result<String, String
 }
 
 /// A body with a single part.
-struct Message(Option<Bytes>);
+struct SingleMessageBody(Option<Bytes>);
 
-impl Body for Message {
+impl Body for SingleMessageBody {
     type Error = Infallible;
 
     fn poll_part(&mut self, _: &mut Context<'_>) -> Poll<Option<Result<Part, Infallible>>> {
@@ -125,9 +125,9 @@ mod tests {
 
     #[test]
     fn request_is_encoded_as_protobuf() {
-        assert_eq!(question("")[..], [0, 0, 0, 0, 0]);
-        assert_eq!(question("a.B")[..], [0, 0, 0, 0, 5, 0x0a, 3, b'a', b'.', b'B']);
-        let long = question(&"x".repeat(200));
+        assert_eq!(encode_request("")[..], [0, 0, 0, 0, 0]);
+        assert_eq!(encode_request("a.B")[..], [0, 0, 0, 0, 5, 0x0a, 3, b'a', b'.', b'B']);
+        let long = encode_request(&"x".repeat(200));
         assert_eq!((long.len(), &long[5..8]), (208, &[0x0a, 0xc8, 1][..]));
     }
 
@@ -152,7 +152,7 @@ mod tests {
         ];
         for (name, answer, status, want) in cases {
             let status = status.iter().map(|status| ("grpc-status", *status)).collect();
-            let got = judge(answer, &status, "db");
+            let got = interpret_response(answer, &status, "db");
             assert_eq!(got.as_deref().map_err(|why| why.as_str()), *want, "case: {name}");
         }
     }

@@ -35,7 +35,7 @@ pub(super) async fn get(address: SocketAddr, path: &str) -> Result<String, Strin
     let exchange = async {
         let response = sender.send_request(request).await;
         let response = response.map_err(|why| format!("no answer from {address}: {why}"))?;
-        judge(response).await
+        interpret_response(response).await
     };
     tokio::pin!(exchange);
     // The connection closes once the response is read. Both futures are polled here, so that
@@ -49,7 +49,7 @@ pub(super) async fn get(address: SocketAddr, path: &str) -> Result<String, Strin
     }
 }
 
-async fn judge(response: http::Response<Incoming>) -> Result<String, String> {
+async fn interpret_response(response: http::Response<Incoming>) -> Result<String, String> {
     let status = response.status();
     // The body is only used as output. An oversized or truncated one does not change the result.
     let body = Limited::new(response.into_body(), BODY_BYTES_MAX).collect().await;

@@ -8,12 +8,12 @@ use tokio::net::TcpListener;
 use super::*;
 
 /// Builds an instance at `address`, with `more` appended to its file.
-fn target(address: SocketAddr, exec: Exec, more: &str) -> Target {
+fn target(address: SocketAddr, exec: Exec, more: &str) -> ProbeTarget {
     let (ip, port) = (address.ip(), address.port());
     let text = format!("[instance.a]\nservice = \"a\"\naddress = \"{ip}\"\nport = {port}\n{more}");
     let file = mesh_core::hostfile::parse("a.toml", &text).unwrap().remove(0);
-    let declared = Declared { file, source: "a.toml".into(), exec, out: Default::default() };
-    Target { declared: Arc::new(declared), cgroups: None }
+    let declared = DeclaredInstance { file, source: "a.toml".into(), exec, out: Default::default() };
+    ProbeTarget { declared: Arc::new(declared), cgroups: None }
 }
 
 fn check(kind: CheckKind, timeout_ms: u64) -> CheckFile {
@@ -38,7 +38,7 @@ async fn server(answer: &'static str) -> SocketAddr {
     address
 }
 
-async fn get(answer: &'static str) -> Try {
+async fn get(answer: &'static str) -> ProbeResult {
     let address = server(answer).await;
     let path = CheckKind::Http("/health?deep=1".to_owned());
     probe(&check(path, 500), &target(address, Exec::Refused, "")).await
@@ -47,15 +47,15 @@ async fn get(answer: &'static str) -> Try {
 #[tokio::test]
 async fn http_passes_on_2xx_only() {
     let good = get("HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nok").await;
-    assert_eq!(good, Try { good: true, output: "HTTP 200 OK: ok".to_owned() });
+    assert_eq!(good, ProbeResult { good: true, output: "HTTP 200 OK: ok".to_owned() });
     let bad = get("HTTP/1.1 503 Service Unavailable\r\ncontent-length: 0\r\n\r\n").await;
-    assert_eq!(bad, Try { good: false, output: "HTTP 503 Service Unavailable".to_owned() });
+    assert_eq!(bad, ProbeResult { good: false, output: "HTTP 503 Service Unavailable".to_owned() });
     let away = get("HTTP/1.1 302 Found\r\nlocation: http://10.0.0.1/\r\n\r\n").await;
     assert!(!away.good, "redirects are not followed: {away:?}");
     let other = get("SSH-2.0-x\r\n").await;
     assert!(!other.good, "{other:?}");
     let silent = get("").await;
-    assert_eq!(silent, Try { good: false, output: "no answer within 500ms".to_owned() });
+    assert_eq!(silent, ProbeResult { good: false, output: "no answer within 500ms".to_owned() });
 }
 
 #[tokio::test]
@@ -67,11 +67,11 @@ async fn tcp_passes_on_connect() {
     assert!(!tried.good && tried.output.contains("cannot connect"), "{tried:?}");
 }
 
-async fn run(words: &[&str], timeout_ms: u64, exec: Exec) -> Try {
+async fn run(words: &[&str], timeout_ms: u64, exec: Exec) -> ProbeResult {
     run_as("", words, timeout_ms, exec).await
 }
 
-async fn run_as(user: &str, words: &[&str], timeout_ms: u64, exec: Exec) -> Try {
+async fn run_as(user: &str, words: &[&str], timeout_ms: u64, exec: Exec) -> ProbeResult {
     let words = words.iter().map(|word| (*word).to_owned()).collect();
     let nowhere = SocketAddr::from(([127, 0, 0, 1], 1));
     let more = if user.is_empty() { String::new() } else { format!("user = \"{user}\"\n") };
@@ -81,9 +81,9 @@ async fn run_as(user: &str, words: &[&str], timeout_ms: u64, exec: Exec) -> Try 
 #[tokio::test]
 async fn exec_passes_on_zero() {
     let good = run(&["/bin/sh", "-c", "echo fine"], 5_000, Exec::Allowed).await;
-    assert_eq!(good, Try { good: true, output: "fine".to_owned() });
+    assert_eq!(good, ProbeResult { good: true, output: "fine".to_owned() });
     let bad = run(&["/bin/sh", "-c", "echo poor; exit 3"], 5_000, Exec::Allowed).await;
-    assert_eq!(bad, Try { good: false, output: "exit status: 3: poor".to_owned() });
+    assert_eq!(bad, ProbeResult { good: false, output: "exit status: 3: poor".to_owned() });
     let refused = run(&["/bin/sh", "-c", "exit 0"], 5_000, Exec::Refused).await;
     assert_eq!(refused.output, EXEC_REFUSED);
     let missing = run(&["/nowhere/check"], 5_000, Exec::Allowed).await;
@@ -110,7 +110,7 @@ async fn exec_result_ignores_leftover_processes() {
         let script = format!("{left} echo fine");
         let started = Instant::now();
         let tried = run(&["/bin/sh", "-c", &script], 5_000, Exec::Allowed).await;
-        assert_eq!(tried, Try { good: true, output: "fine".to_owned() }, "{left}");
+        assert_eq!(tried, ProbeResult { good: true, output: "fine".to_owned() }, "{left}");
         assert!(started.elapsed() < Duration::from_secs(4), "{left}");
     }
 }
@@ -140,7 +140,7 @@ async fn exec_runs_as_the_services_user() {
     if rustix::process::geteuid().is_root() {
         let uid = mesh_proxy::attest::uid_of("nobody").await.unwrap();
         let gid = crate::accounts::primary_group(uid).unwrap();
-        assert_eq!(tried, Try { good: true, output: format!("{uid} {gid}") });
+        assert_eq!(tried, ProbeResult { good: true, output: format!("{uid} {gid}") });
     } else {
         assert!(!tried.good && tried.output.contains("may not become"), "{tried:?}");
     }

@@ -10,7 +10,7 @@ use mesh_net::telemetry::Chain;
 /// Checks whether `unit` is running, using the cgroup v2 tree at `root`.
 ///
 /// This is deliberately synchronous, because reading one line from cgroupfs takes microseconds.
-pub(super) fn runs_inline(root: Option<&Path>, unit: Option<&str>) -> Result<String, String> {
+pub(super) fn check_running(root: Option<&Path>, unit: Option<&str>) -> Result<String, String> {
     let root = root.ok_or("no cgroup v2 tree is mounted, so nobody can tell whether it runs")?;
     let unit = unit.ok_or("the instance names no unit")?;
     let path: UnitPath = unit.parse().map_err(|why| Chain(&why).to_string())?;
@@ -28,8 +28,8 @@ pub(super) fn runs_inline(root: Option<&Path>, unit: Option<&str>) -> Result<Str
 
 /// Returns the id of the current invocation of `unit`, if it is running. This is its cgroup id,
 /// which changes on every start.
-pub(super) fn run_inline(root: Option<&Path>, unit: Option<&str>) -> Option<u64> {
-    runs_inline(root, unit).ok()?;
+pub(super) fn invocation_id(root: Option<&Path>, unit: Option<&str>) -> Option<u64> {
+    check_running(root, unit).ok()?;
     let path: UnitPath = unit?.parse().ok()?;
     let cgroup = root?.join(path.as_str().trim_start_matches('/'));
     std::fs::metadata(cgroup).ok().map(|found| found.ino())
@@ -47,7 +47,7 @@ mod tests {
     #[test]
     fn a_unit_runs_while_its_cgroup_has_processes() {
         let root = tempfile::tempdir().unwrap();
-        let runs = |unit: &str| runs_inline(Some(root.path()), Some(unit));
+        let runs = |unit: &str| check_running(Some(root.path()), Some(unit));
         assert_eq!(runs("web.service"), Err("web.service does not run".to_owned()));
         let cgroup = root.path().join("system.slice/web.service");
         std::fs::create_dir_all(&cgroup).unwrap();
@@ -58,6 +58,6 @@ mod tests {
         std::fs::write(&events, "populated 0\nfrozen 0\n").unwrap();
         assert!(runs("web.service").is_err());
         assert!(runs("web").unwrap_err().contains("expected a name such as web.service"));
-        assert!(runs_inline(None, Some("web.service")).unwrap_err().contains("cgroup v2"));
+        assert!(check_running(None, Some("web.service")).unwrap_err().contains("cgroup v2"));
     }
 }

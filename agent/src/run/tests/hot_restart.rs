@@ -10,12 +10,12 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use super::*;
 use crate::hot_restart::{Handover, Predecessor};
 
-type Ended = tokio::task::JoinHandle<Result<(), RunError>>;
+type AgentTask = tokio::task::JoinHandle<Result<(), RunError>>;
 
 /// The successor processes that a test has started.
 #[derive(Clone, Default)]
 struct Successors {
-    ended: Arc<Mutex<Vec<Ended>>>,
+    ended: Arc<Mutex<Vec<AgentTask>>>,
     shutdown: CancellationToken,
 }
 
@@ -57,7 +57,7 @@ async fn reload(agent: &Agent) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn successor_continues_where_the_first_process_stops() {
     let server = Server::start(ca()).await;
-    let host = Host::new(&server.ca);
+    let host = TestHost::new(&server.ca);
     host.declare("web-1", "web");
     let config = host.config(&server.address.to_string());
     let (agent, successors) = replaceable(config.clone(), config);
@@ -81,7 +81,7 @@ async fn successor_continues_where_the_first_process_stops() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn failed_takeover_leaves_first_process_serving() {
     let server = Server::start(ca()).await;
-    let host = Host::new(&server.ca);
+    let host = TestHost::new(&server.ca);
     host.declare("web-1", "web");
     let config = host.config(&server.address.to_string());
     let mut elsewhere = config.clone();
@@ -112,7 +112,7 @@ async fn failed_takeover_leaves_first_process_serving() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn host_files_are_still_read_after_failed_handover_on_slow_disk() {
     let server = Server::start(ca()).await;
-    let host = Host::new(&server.ca);
+    let host = TestHost::new(&server.ca);
     host.declare("web-1", "web");
     let config = host.config(&server.address.to_string());
     let mut renamed = config.clone();
@@ -137,7 +137,7 @@ async fn host_files_are_still_read_after_failed_handover_on_slow_disk() {
 #[tokio::test]
 async fn reload_without_systemd_is_rejected() {
     let server = Server::start(ca()).await;
-    let host = Host::new(&server.ca);
+    let host = TestHost::new(&server.ca);
     let agent = host.boot(&server.address.to_string());
     agent.until("live stream", |status| status.server.is_some()).await;
     let mut stream = tokio::net::UnixStream::connect(&agent.socket).await.unwrap();

@@ -1,24 +1,24 @@
 //! Remote queries from operators to an agent, through a server.
 
 use mesh_core::api::{ProxyView, Report};
-use mesh_core::query::{Ask1, Part, Question, TapFilter, Told1, Unask1};
+use mesh_core::query::{QueryV1, ResponsePart, AgentQuery, TapFilter, QueryResponseV1, CancelQueryV1};
 use mesh_core::stream::ToAgent;
 
 use super::*;
 
-fn ask(id: u64, question: Question) -> ToAgent {
-    ToAgent::Ask(Ask1 { id, question, time_ms: 60_000 })
+fn query(id: u64, question: AgentQuery) -> ToAgent {
+    ToAgent::Ask(QueryV1 { id, question, time_ms: 60_000 })
 }
 
 /// Returns the whole response to query `id`, once it is complete.
-fn answer(seen: &Seen, id: u64) -> Option<Vec<u8>> {
+fn query_response(seen: &ServerLog, id: u64) -> Option<Vec<u8>> {
     let parts = seen.told.iter().filter(|told| told.id == id).map(|told| &told.part);
     let mut bytes = Vec::new();
     for part in parts {
         match part {
-            Part::Piece(piece) => bytes.extend_from_slice(piece),
-            Part::End => return Some(bytes),
-            Part::Calls(_) | Part::Failed(_) => panic!("{part:?}"),
+            ResponsePart::Piece(piece) => bytes.extend_from_slice(piece),
+            ResponsePart::End => return Some(bytes),
+            ResponsePart::Calls(_) | ResponsePart::Failed(_) => panic!("{part:?}"),
         }
     }
     None
@@ -27,7 +27,7 @@ fn answer(seen: &Seen, id: u64) -> Option<Vec<u8>> {
 #[tokio::test]
 async fn agent_responds_to_queries_without_leaking_secrets() {
     let server = Server::start(ca()).await;
-    let host = Host::new(&server.ca);
+    let host = TestHost::new(&server.ca);
     host.declare("web-1", "web");
     let token = fs::read_to_string(host.path("token")).unwrap();
     let agent = host.boot(&server.address.to_string());
@@ -36,16 +36,16 @@ async fn agent_responds_to_queries_without_leaking_secrets() {
     let service = "web".parse().unwrap();
     let filter = TapFilter::of(service);
     seen(&server).questions =
-        vec![ask(1, Question::Proxy), ask(2, Question::Report), ask(3, Question::Tap(filter))];
-    until(&server, "answers", |seen| [1, 2].iter().all(|id| answer(seen, *id).is_some())).await;
+        vec![query(1, AgentQuery::Proxy), query(2, AgentQuery::Report), query(3, AgentQuery::Tap(filter))];
+    until(&server, "answers", |seen| [1, 2].iter().all(|id| query_response(seen, *id).is_some())).await;
     until(&server, "a sign that calls are seen", |seen| {
-        let begun = |told: &Told1| told.id == 3 && matches!(told.part, Part::Calls(_));
+        let begun = |told: &QueryResponseV1| told.id == 3 && matches!(told.part, ResponsePart::Calls(_));
         seen.told.iter().any(begun)
     })
     .await;
-    let view: ProxyView = serde_json::from_slice(&answer(&seen(&server), 1).unwrap()).unwrap();
+    let view: ProxyView = serde_json::from_slice(&query_response(&seen(&server), 1).unwrap()).unwrap();
     assert_eq!((view.node.as_str(), view.revision), ("web-7", REVISION));
-    let report = answer(&seen(&server), 2).unwrap();
+    let report = query_response(&seen(&server), 2).unwrap();
     let Report { files } = serde_json::from_slice(&report).unwrap();
     for (file, text) in [
         ("status.json", "\"node\": \"web-7\""),
@@ -59,7 +59,7 @@ async fn agent_responds_to_queries_without_leaking_secrets() {
     let told = String::from_utf8(report).unwrap();
     assert!(!told.contains(&token) && !told.contains(&"07".repeat(32)), "the token is in it");
     assert!(!told.contains("PRIVATE KEY"));
-    seen(&server).questions = vec![ToAgent::Unask(Unask1 { id: 3 })];
+    seen(&server).questions = vec![ToAgent::Unask(CancelQueryV1 { id: 3 })];
     until(&server, "all questions sent", |seen| seen.questions.is_empty()).await;
     agent.stop().await;
 }

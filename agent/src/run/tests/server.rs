@@ -14,14 +14,14 @@ use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use mesh_core::api::{
-    AddressRequest, ApiError, EnrolAnswer, EnrolRequest, IssueRequest, LeafAnswer, Ready,
-    RenewRequest, SyncRequest, Written,
+    AddressRequest, ApiError, EnrolResponse, EnrolRequest, IssueRequest, LeafResponse, Ready,
+    RenewRequest, SyncRequest, WriteResponse,
 };
 use mesh_core::catalog::{Health, Instance, InstanceSpec};
 use mesh_core::flow::FlowsTaken1;
 use mesh_core::identity::{CaRole, SpiffeId};
 use mesh_core::name::InstanceId;
-use mesh_core::query::Told1;
+use mesh_core::query::QueryResponseV1;
 use mesh_core::resource::{Resource, ResourceKey, ServiceEndpoints};
 use mesh_core::revision::Revision;
 use mesh_core::stream::{Batch1, Drained1, Heartbeat1, Left1, ServerHello1, ToAgent, ToServer};
@@ -37,7 +37,7 @@ pub(super) const FORBIDDEN: &str = "secret";
 
 /// What the server has received, and settings for how it responds.
 #[derive(Default)]
-pub(super) struct Seen {
+pub(super) struct ServerLog {
     /// The address advertised to agents, if it differs from the listen address.
     pub(super) advertised: Option<String>,
     pub(super) token_error: Option<String>,
@@ -58,13 +58,13 @@ pub(super) struct Seen {
     pub(super) left: bool,
     /// The queries to send to the agent next.
     pub(super) questions: Vec<ToAgent>,
-    pub(super) told: Vec<Told1>,
+    pub(super) told: Vec<QueryResponseV1>,
 }
 
 pub(super) struct Server {
     pub(super) address: SocketAddr,
     pub(super) ca: Arc<TestCa>,
-    pub(super) seen: Arc<Mutex<Seen>>,
+    pub(super) seen: Arc<Mutex<ServerLog>>,
     task: tokio::task::JoinHandle<()>,
 }
 
@@ -88,8 +88,8 @@ impl Server {
         let auth = ClientAuth::Optional { roles: &[CaRole::Node], allow_expired: true };
         let config = server_config(identity, ca.trust(), auth, &[b"h2"]).unwrap();
         let acceptor = TlsAcceptor::from(config);
-        let seen: Arc<Mutex<Seen>> = Arc::default();
-        let world = World { ca: ca.clone(), seen: seen.clone(), address: address.to_string() };
+        let seen: Arc<Mutex<ServerLog>> = Arc::default();
+        let world = FakeServerState { ca: ca.clone(), seen: seen.clone(), address: address.to_string() };
         let task = tokio::spawn(async move {
             // This is dropped with the server, which closes its connections.
             let mut connections = tokio::task::JoinSet::new();
@@ -101,7 +101,7 @@ impl Server {
                     let expired = peer.is_some_and(|peer| peer.expired);
                     let service = service_fn(move |request| {
                         let world = world.clone();
-                        async move { Ok::<_, Infallible>(world.answer(request, expired).await) }
+                        async move { Ok::<_, Infallible>(world.respond(request, expired).await) }
                     });
                     let _ = hyper::server::conn::http2::Builder::new(TokioExecutor::new())
                         .serve_connection(TokioIo::new(tls), service)
@@ -114,16 +114,16 @@ impl Server {
 }
 
 #[derive(Clone)]
-struct World {
+struct FakeServerState {
     ca: Arc<TestCa>,
-    seen: Arc<Mutex<Seen>>,
+    seen: Arc<Mutex<ServerLog>>,
     address: String,
 }
 
 type Body = BoxBody<Bytes, Infallible>;
 
-impl World {
-    async fn answer(&self, request: Request<Incoming>, expired: bool) -> Response<Body> {
+impl FakeServerState {
+    async fn respond(&self, request: Request<Incoming>, expired: bool) -> Response<Body> {
         let path = request.uri().path().to_owned();
         if expired && path != "/v1/renew" && path != "/v1/ready" {
             return error(StatusCode::FORBIDDEN, "expired", "certificate has expired: renew it");
@@ -157,8 +157,8 @@ impl World {
             }
             ("/v1/node/instances", false) => {
                 let asked = serde_json::from_slice(&body).unwrap();
-                if self.loses_answer() {
-                    return self.sync_unanswered(asked).await;
+                if self.should_lose_response() {
+                    return self.sync_and_lose_response(asked).await;
                 }
                 self.sync(asked)
             }
@@ -172,7 +172,7 @@ impl World {
             return error(StatusCode::FORBIDDEN, "token_used", why);
         }
         seen.keys.insert(asked.csr_pem.clone());
-        json(&EnrolAnswer {
+        json(&EnrolResponse {
             chain_pem: self.ca.sign_csr(&asked.csr_pem, &self.ca.node_id(asked.node.as_str())),
             roots_pem: self.ca.root_pem(),
             trust_domain: self.ca.trust_domain.clone(),
@@ -182,10 +182,10 @@ impl World {
         })
     }
 
-    fn leaf(&self, csr_pem: &str, id: SpiffeId) -> LeafAnswer {
+    fn leaf(&self, csr_pem: &str, id: SpiffeId) -> LeafResponse {
         let chain_pem = self.ca.sign_csr(csr_pem, &id);
         let expires_at = UnixMillis(0);
-        LeafAnswer { id, chain_pem, roots_pem: self.ca.root_pem(), expires_at }
+        LeafResponse { id, chain_pem, roots_pem: self.ca.root_pem(), expires_at }
     }
 
     fn issue(&self, asked: &IssueRequest) -> Response<Body> {
@@ -209,7 +209,7 @@ impl World {
         written()
     }
 
-    fn loses_answer(&self) -> bool {
+    fn should_lose_response(&self) -> bool {
         let mut seen = self.seen.lock().unwrap();
         let loses = seen.unanswered > 0;
         seen.unanswered -= u32::from(loses);
@@ -218,7 +218,7 @@ impl World {
 
     /// Applies a registration only after the instances' health has been reported, and then returns
     /// an error.
-    async fn sync_unanswered(&self, asked: SyncRequest) -> Response<Body> {
+    async fn sync_and_lose_response(&self, asked: SyncRequest) -> Response<Body> {
         let told = || {
             let seen = self.seen.lock().unwrap();
             asked.upsert.iter().all(|spec| seen.health.contains_key(&spec.id))
@@ -239,7 +239,7 @@ impl World {
             while let Some(Ok(frame)) = incoming.frame().await {
                 reader.push(frame.into_data().unwrap_or_default());
                 while let Ok(Some(message)) = reader.next() {
-                    for answer in world.told(message) {
+                    for answer in world.handle_message(message) {
                         if sender.send_data(encode(&answer).unwrap()).await.is_err() {
                             return;
                         }
@@ -250,7 +250,7 @@ impl World {
         Response::new(body.boxed())
     }
 
-    fn told(&self, message: ToServer) -> Vec<ToAgent> {
+    fn handle_message(&self, message: ToServer) -> Vec<ToAgent> {
         let mut seen = self.seen.lock().unwrap();
         match message {
             ToServer::Hello(hello) => {
@@ -327,7 +327,7 @@ impl World {
 }
 
 fn written() -> Response<Body> {
-    json(&Written { revision: REVISION })
+    json(&WriteResponse { revision: REVISION })
 }
 
 fn json(value: &impl serde::Serialize) -> Response<Body> {

@@ -39,7 +39,7 @@ async fn linkerd_edge_23_10_3_stalled_stream_is_replaced() {
     let mut tasks = JoinSet::new();
     let (address, stall) = relay(server.address, &mut tasks).await;
     seen(&server).advertised = Some(address.to_string());
-    let host = Host::new(&server.ca);
+    let host = TestHost::new(&server.ca);
     host.declare("web-1", "web");
     let agent = host.boot(&address.to_string());
     until(&server, "acknowledgement", |seen| seen.acked == Some(REVISION)).await;

@@ -9,11 +9,11 @@ use mesh_core::intercept::Net;
 use crate::commands::service::adopt::templates::name_of;
 
 /// Maximum number of listeners, outbound connections and callers recorded, each.
-const SEEN_MAX: usize = 10_000;
+const OBSERVATIONS_MAX: usize = 10_000;
 
 /// The deduplicated observations of a host's sockets.
 #[derive(Debug, Default)]
-pub(super) struct Seen {
+pub(super) struct Observations {
     /// Ports that have a listener.
     taken: BTreeSet<u16>,
     /// Units and the ports they listen on.
@@ -24,7 +24,7 @@ pub(super) struct Seen {
     callers: BTreeSet<(u16, IpAddr)>,
 }
 
-impl Seen {
+impl Observations {
     /// Adds the listeners and connections from one poll.
     pub(super) fn add(&mut self, listening: &[OwnedSocket], connected: &[OwnedSocket]) {
         let ports: BTreeSet<u16> = listening.iter().map(|one| one.local.port()).collect();
@@ -33,14 +33,14 @@ impl Seen {
             let Some(unit) = one.unit.as_deref().filter(|unit| is_application(unit)) else {
                 continue;
             };
-            if self.listeners.len() < SEEN_MAX && !NOT_OURS.contains(&one.local.port()) {
+            if self.listeners.len() < OBSERVATIONS_MAX && !EXCLUDED_PORTS.contains(&one.local.port()) {
                 self.listeners.insert((unit.to_owned(), one.local.port()));
             }
         }
         for one in connected {
             // A connection between two local processes appears once for each end.
             if ports.contains(&one.local.port()) {
-                if one.local.ip() != one.remote.ip() && self.callers.len() < SEEN_MAX {
+                if one.local.ip() != one.remote.ip() && self.callers.len() < OBSERVATIONS_MAX {
                     self.callers.insert((one.local.port(), one.remote.ip()));
                 }
                 continue;
@@ -48,7 +48,7 @@ impl Seen {
             let Some(unit) = one.unit.as_deref().filter(|unit| is_application(unit)) else {
                 continue;
             };
-            if self.calls.len() < SEEN_MAX && !NOT_OURS.contains(&one.remote.port()) {
+            if self.calls.len() < OBSERVATIONS_MAX && !EXCLUDED_PORTS.contains(&one.remote.port()) {
                 self.calls.insert((unit.to_owned(), one.remote));
             }
         }
@@ -74,7 +74,7 @@ pub(super) struct Proposal {
 }
 
 /// A service on this host.
-struct Service<'a> {
+struct LocalService<'a> {
     unit: &'a str,
     /// Whether the service is already in the mesh, so that only its additional upstreams are
     /// proposed.
@@ -87,9 +87,9 @@ struct Service<'a> {
 /// Proposes files for the observed services that are not in the mesh yet. `own` holds this host's
 /// addresses, and `known` maps addresses to the mesh services that the servers know.
 pub(super) fn propose(
-    seen: &Seen, own: &BTreeSet<IpAddr>, known: &BTreeMap<SocketAddr, String>,
+    seen: &Observations, own: &BTreeSet<IpAddr>, known: &BTreeMap<SocketAddr, String>,
 ) -> Proposal {
-    let mut services: BTreeMap<String, Service<'_>> = BTreeMap::new();
+    let mut services: BTreeMap<String, LocalService<'_>> = BTreeMap::new();
     let mut by_port: BTreeMap<u16, String> = BTreeMap::new();
     // The service names of units that are already in the mesh.
     let mut members: BTreeMap<&str, String> = BTreeMap::new();
@@ -100,11 +100,11 @@ pub(super) fn propose(
             members.entry(unit).or_insert_with(|| member.clone());
             continue;
         }
-        let first = name(unit);
+        let first = service_name(unit);
         // A unit that listens on several ports becomes several services.
         let name = if services.contains_key(&first) { format!("{first}-{port}") } else { first };
         by_port.insert(*port, name.clone());
-        let service = Service { unit, is_known: false, port: Some(*port), calls: BTreeSet::new() };
+        let service = LocalService { unit, is_known: false, port: Some(*port), calls: BTreeSet::new() };
         services.insert(name, service);
     }
     // A unit without a listener can only be recognized by its name.
@@ -126,28 +126,28 @@ pub(super) fn propose(
             }
         };
         let member = members.get(unit.as_str()).cloned();
-        let caller = member.clone().unwrap_or_else(|| name(unit));
+        let caller = member.clone().unwrap_or_else(|| service_name(unit));
         let is_known = member.is_some() || others.contains(&caller);
         let caller = services.entry(caller);
-        let new = Service { unit, is_known, port: None, calls: BTreeSet::new() };
+        let new = LocalService { unit, is_known, port: None, calls: BTreeSet::new() };
         caller.or_insert(new).calls.insert(callee);
     }
     Proposal {
-        host: host(&services, &seen.taken),
-        policy: policy(&services, &outside, seen, &by_port),
+        host: render_host_file(&services, &seen.taken),
+        policy: render_policy_file(&services, &outside, seen, &by_port),
     }
 }
 
-fn name(unit: &str) -> String {
+fn service_name(unit: &str) -> String {
     let name = name_of(unit.rsplit('/').next().unwrap_or_default());
     if name.is_empty() { "unnamed".to_owned() } else { name }
 }
 
-fn host(services: &BTreeMap<String, Service<'_>>, taken: &BTreeSet<u16>) -> String {
+fn render_host_file(services: &BTreeMap<String, LocalService<'_>>, taken: &BTreeSet<u16>) -> String {
     let mut free = (FIRST_PORT..=u16::MAX).filter(|port| !taken.contains(port));
     let mut out =
         "# /etc/mesh/services.d/host.toml: what this host runs, as it was seen.\n".to_owned();
-    for (name, Service { unit, is_known, port, calls }) in services {
+    for (name, LocalService { unit, is_known, port, calls }) in services {
         let upstream = |callee: &String| {
             let port = free.next()?;
             Some(format!("    {{ service = \"{callee}\", listen = \"127.0.0.1:{port}\" }},\n"))
@@ -172,8 +172,8 @@ fn host(services: &BTreeMap<String, Service<'_>>, taken: &BTreeSet<u16>) -> Stri
     out
 }
 
-fn policy(
-    services: &BTreeMap<String, Service<'_>>, outside: &BTreeMap<String, SocketAddr>, seen: &Seen,
+fn render_policy_file(
+    services: &BTreeMap<String, LocalService<'_>>, outside: &BTreeMap<String, SocketAddr>, seen: &Observations,
     by_port: &BTreeMap<u16, String>,
 ) -> String {
     let mut out = "# For `mesh apply`: who was seen to call whom, and nobody else.\n".to_owned();
@@ -207,7 +207,7 @@ fn policy(
 }
 
 /// SSH and DNS, which must keep working without the mesh.
-const NOT_OURS: [u16; 2] = [22, 53];
+const EXCLUDED_PORTS: [u16; 2] = [22, 53];
 /// The first local port proposed for upstream listeners.
 const FIRST_PORT: u16 = 9001;
 
@@ -219,17 +219,17 @@ mod tests {
 
     use super::*;
 
-    fn owned(unit: &str, local: &str, remote: &str) -> OwnedSocket {
+    fn socket_of(unit: &str, local: &str, remote: &str) -> OwnedSocket {
         let unit = (!unit.is_empty()).then(|| format!("/system.slice/{unit}"));
         OwnedSocket { unit, local: local.parse().unwrap(), remote: remote.parse().unwrap() }
     }
 
-    fn listens(unit: &str, local: &str) -> OwnedSocket {
-        owned(unit, local, "0.0.0.0:0")
+    fn listener_of(unit: &str, local: &str) -> OwnedSocket {
+        socket_of(unit, local, "0.0.0.0:0")
     }
 
-    fn proposed(listening: &[OwnedSocket], connected: &[OwnedSocket]) -> Proposal {
-        let mut seen = Seen::default();
+    fn checked_proposal(listening: &[OwnedSocket], connected: &[OwnedSocket]) -> Proposal {
+        let mut seen = Observations::default();
         seen.add(listening, connected);
         seen.add(listening, connected);
         let known = BTreeMap::from([("10.0.0.3:5432".parse().unwrap(), "sql".to_owned())]);
@@ -244,23 +244,23 @@ mod tests {
     #[test]
     fn observations_produce_valid_files() {
         let listening = [
-            listens("nginx.service", "0.0.0.0:80"),
-            listens("nginx.service", "0.0.0.0:443"),
-            listens("orders.service", "127.0.0.1:8081"),
-            listens("ssh.service", "0.0.0.0:22"),
-            listens("mesh-agent.service", "0.0.0.0:7443"),
-            listens("", "127.0.0.1:9001"),
+            listener_of("nginx.service", "0.0.0.0:80"),
+            listener_of("nginx.service", "0.0.0.0:443"),
+            listener_of("orders.service", "127.0.0.1:8081"),
+            listener_of("ssh.service", "0.0.0.0:22"),
+            listener_of("mesh-agent.service", "0.0.0.0:7443"),
+            listener_of("", "127.0.0.1:9001"),
         ];
         let connected = [
-            owned("nginx.service", "127.0.0.1:40000", "127.0.0.1:8081"),
-            owned("orders.service", "127.0.0.1:8081", "127.0.0.1:40000"),
-            owned("orders.service", "10.0.0.7:40001", "10.0.0.3:5432"),
-            owned("batch.service", "10.0.0.7:40002", "10.0.0.9:6379"),
-            owned("batch.service", "127.0.0.1:40003", "127.0.0.1:7443"),
-            owned("nginx.service", "10.0.0.7:80", "10.0.0.8:50000"),
-            owned("ssh.service", "10.0.0.7:22", "10.0.0.8:50001"),
+            socket_of("nginx.service", "127.0.0.1:40000", "127.0.0.1:8081"),
+            socket_of("orders.service", "127.0.0.1:8081", "127.0.0.1:40000"),
+            socket_of("orders.service", "10.0.0.7:40001", "10.0.0.3:5432"),
+            socket_of("batch.service", "10.0.0.7:40002", "10.0.0.9:6379"),
+            socket_of("batch.service", "127.0.0.1:40003", "127.0.0.1:7443"),
+            socket_of("nginx.service", "10.0.0.7:80", "10.0.0.8:50000"),
+            socket_of("ssh.service", "10.0.0.7:22", "10.0.0.8:50001"),
         ];
-        let proposal = proposed(&listening, &connected);
+        let proposal = checked_proposal(&listening, &connected);
         let host = "\
 [instance.batch]
 service = \"batch\"
@@ -314,14 +314,14 @@ from = [\"orders\"]
 
     #[test]
     fn known_services_are_not_declared_again() {
-        let mut seen = Seen::default();
+        let mut seen = Observations::default();
         let listening =
-            [listens("nginx.service", "0.0.0.0:80"), listens("new.service", "0.0.0.0:90")];
+            [listener_of("nginx.service", "0.0.0.0:80"), listener_of("new.service", "0.0.0.0:90")];
         let connected = [
-            owned("nginx.service", "127.0.0.1:0", "127.0.0.1:90"),
-            owned("nginx.service", "127.0.0.1:0", "127.64.0.1:90"),
-            owned("new.service", "127.0.0.1:0", "127.0.0.1:80"),
-            owned("shop.service", "127.0.0.1:0", "127.0.0.1:90"),
+            socket_of("nginx.service", "127.0.0.1:0", "127.0.0.1:90"),
+            socket_of("nginx.service", "127.0.0.1:0", "127.64.0.1:90"),
+            socket_of("new.service", "127.0.0.1:0", "127.0.0.1:80"),
+            socket_of("shop.service", "127.0.0.1:0", "127.0.0.1:90"),
         ];
         seen.add(&listening, &connected);
         let at = |port| SocketAddr::from(([10, 0, 0, 7], port));
@@ -351,17 +351,17 @@ upstreams = [
 
     #[test]
     fn no_observations_still_produce_both_files() {
-        let proposal = proposed(&[], &[]);
+        let proposal = checked_proposal(&[], &[]);
         assert_eq!((proposal.host.lines().count(), proposal.policy.lines().count()), (1, 1));
     }
 
     #[test]
     fn ipv6_addresses_and_odd_units_get_valid_names() {
         let connected = [
-            owned("-.service", "[::1]:40000", "[2001:db8::1]:443"),
-            owned("a@b.service", "[::1]:40001", "[2001:db8::1]:443"),
+            socket_of("-.service", "[::1]:40000", "[2001:db8::1]:443"),
+            socket_of("a@b.service", "[::1]:40001", "[2001:db8::1]:443"),
         ];
-        let proposal = proposed(&[], &connected);
+        let proposal = checked_proposal(&[], &connected);
         assert!(proposal.policy.contains("hosts = [\"[2001:db8::1]:443\"]"), "{}", proposal.policy);
     }
 }

@@ -7,36 +7,36 @@ use std::time::Duration;
 
 use mesh_core::api::HostSockets;
 use mesh_core::name::NodeName;
-use mesh_proxy::attest::Sockets;
+use mesh_proxy::attest::SocketLister;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use super::args::AdoptArgs;
-use super::propose::{Proposal, Seen, propose};
+use super::propose::{Proposal, Observations, propose};
 use crate::context::Context;
 use crate::error::CliError;
 use crate::output::note;
-use crate::util::files::begins;
+use crate::util::files::file_separator;
 
 /// How often the sockets are polled.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of nodes whose services are fetched.
 const NODES_MAX: usize = 1_000;
 
 /// Observes the host's sockets, then writes or prints the proposal.
 pub(crate) async fn run(context: &Context, args: AdoptArgs) -> Result<(), CliError> {
-    let known = known(context).await;
+    let known = known_services(context).await;
     let mut looking = match &args.host {
-        Some(host) => Looking::Afar(host),
-        None => Looking::Here(Sockets::open()?),
+        Some(host) => SocketSource::Afar(host),
+        None => SocketSource::Here(SocketLister::open()?),
     };
     let until = Instant::now() + Duration::from_secs(60 * u64::from(args.minutes));
     if args.minutes > 0 {
         note(&format!("looking for {} min; nothing is changed", args.minutes));
     }
-    let (mut seen, mut own, mut missed) = (Seen::default(), BTreeSet::<IpAddr>::new(), false);
+    let (mut seen, mut own, mut missed) = (Observations::default(), BTreeSet::<IpAddr>::new(), false);
     loop {
-        match looking.look(context).await {
+        match looking.list_sockets(context).await {
             Ok(HostSockets { listening, connected }) => {
                 own.extend(connected.iter().map(|one| one.local.ip()));
                 seen.add(&listening, &connected);
@@ -53,7 +53,7 @@ pub(crate) async fn run(context: &Context, args: AdoptArgs) -> Result<(), CliErr
         if Instant::now() >= until {
             break;
         }
-        sleep(LOOK_EVERY).await;
+        sleep(POLL_INTERVAL).await;
     }
     let Proposal { host, policy } = propose(&seen, &own, &known);
     if !host.contains("[instance.") {
@@ -62,9 +62,9 @@ pub(crate) async fn run(context: &Context, args: AdoptArgs) -> Result<(), CliErr
     }
     if let Some(dir) = &args.out {
         std::fs::create_dir_all(dir).map_err(|why| CliError::file("make", dir, why))?;
-        write(&dir.join(HOST), &host)?;
-        write(&dir.join(POLICY), &policy)?;
-        let value = json!({ "host": dir.join(HOST), "policy": dir.join(POLICY) });
+        write(&dir.join(HOST_FILE), &host)?;
+        write(&dir.join(POLICY_FILE), &policy)?;
+        let value = json!({ "host": dir.join(HOST_FILE), "policy": dir.join(POLICY_FILE) });
         return context.output.show(&value, || {
             format!(
                 "{HOST} and {POLICY} are in {0}: look at them, then mesh lint {0}",
@@ -75,18 +75,18 @@ pub(crate) async fn run(context: &Context, args: AdoptArgs) -> Result<(), CliErr
     let value = json!({ "host": host, "policy": policy });
     context
         .output
-        .show(&value, || format!("{}\n{host}\n{}\n{policy}", begins(HOST), begins(POLICY)))
+        .show(&value, || format!("{}\n{host}\n{}\n{policy}", file_separator(HOST_FILE), file_separator(POLICY_FILE)))
 }
 
 /// Where the socket list comes from.
-enum Looking<'a> {
-    Here(Sockets),
+enum SocketSource<'a> {
+    Here(SocketLister),
     /// A remote host, whose agent is queried through the servers.
     Afar(&'a NodeName),
 }
 
-impl Looking<'_> {
-    async fn look(&mut self, context: &Context) -> Result<HostSockets, CliError> {
+impl SocketSource<'_> {
+    async fn list_sockets(&mut self, context: &Context) -> Result<HostSockets, CliError> {
         match self {
             Self::Here(sockets) => Ok(sockets.all()?),
             Self::Afar(host) => context.client()?.node_sockets(host).await.map_err(|why| {
@@ -106,7 +106,7 @@ fn write(path: &Path, text: &str) -> Result<(), CliError> {
 }
 
 /// Returns the mesh's services by address. The map is empty if no server or token is available.
-async fn known(context: &Context) -> BTreeMap<SocketAddr, String> {
+async fn known_services(context: &Context) -> BTreeMap<SocketAddr, String> {
     let mut known = BTreeMap::new();
     let Ok(client) = context.client() else { return known };
     let nodes = client.nodes(context.read()).await.map(|answer| answer.value).unwrap_or_default();
@@ -120,5 +120,5 @@ async fn known(context: &Context) -> BTreeMap<SocketAddr, String> {
     known
 }
 
-const HOST: &str = "host.toml";
-const POLICY: &str = "policy.toml";
+const HOST_FILE: &str = "host.toml";
+const POLICY_FILE: &str = "policy.toml";

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use mesh_core::audit::{AuditOf, Mark};
+use mesh_core::audit::{AuditScope, ChainPosition};
 
 use crate::util::time::parse_duration;
 
@@ -50,7 +50,7 @@ pub struct AuditListArgs {
     pub what: Option<String>,
     /// Log to read: admins (includes servers), operators or nodes
     #[arg(long, env = "MESH_AUDIT_LIST_OF", value_name = "WHO", default_value = "admins")]
-    pub of: AuditOf,
+    pub of: AuditScope,
 }
 
 /// The arguments of `mesh audit verify`.
@@ -58,11 +58,11 @@ pub struct AuditListArgs {
 pub struct AuditVerifyArgs {
     /// Last entry printed by an earlier run; fail if that entry has changed
     #[arg(long, env = "MESH_AUDIT_VERIFY_EXPECT", value_name = "NUMBER:HASH")]
-    pub expect: Option<Mark>,
+    pub expect: Option<ChainPosition>,
     /// Verify the unfiltered output of `mesh audit list -o json`, or - for standard input
     #[arg(long, env = "MESH_AUDIT_VERIFY_FILE", value_name = "FILE")]
     pub file: Option<PathBuf>,
     /// Log to verify: admins (includes servers), operators or nodes
     #[arg(long, env = "MESH_AUDIT_VERIFY_OF", value_name = "WHO", default_value = "admins")]
-    pub of: AuditOf,
+    pub of: AuditScope,
 }

@@ -1,12 +1,12 @@
 //! Formats the audit log.
 
-use mesh_core::api::AuditAnswer;
+use mesh_core::api::AuditResponse;
 use mesh_core::audit::AuditEntry;
 
 use crate::output::table;
 
 /// Formats the entries, one per row.
-pub(super) fn audit(log: &AuditAnswer) -> String {
+pub(super) fn audit(log: &AuditResponse) -> String {
     if log.head.number == 0 {
         return "nothing is in this log yet; it begins with feature level 2, when every server speaks it".to_owned();
     }
@@ -34,8 +34,8 @@ fn change(entry: &AuditEntry) -> String {
 }
 
 /// Reports that a log is intact, with the range of entries verified.
-pub(super) fn audit_verified(log: &AuditAnswer) -> String {
-    let AuditAnswer { dropped, head, .. } = log;
+pub(super) fn audit_verified(log: &AuditResponse) -> String {
+    let AuditResponse { dropped, head, .. } = log;
     let older = match dropped.number {
         0 => String::new(),
         number => format!("; entries 1 to {number} were dropped, as the oldest are"),
@@ -64,7 +64,7 @@ NO  WHEN                  BY            REQUEST           WHAT             TARGE
         let want = "entries 8 to 9 are as they were written; entries 1 to 7 were dropped, as the oldest are\n9:";
         let text = audit_verified(&log);
         assert!(text.starts_with(want) && text.ends_with(&log.head.hash.to_string()), "{text}");
-        let whole = AuditAnswer { dropped: mesh_core::audit::Mark::BEGIN, ..log };
+        let whole = AuditResponse { dropped: mesh_core::audit::ChainPosition::BEGIN, ..log };
         assert!(audit_verified(&whole).starts_with("entries 1 to 9 are as they were written\n9:"));
     }
 }

@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-use mesh_core::api::AuditAnswer;
-use mesh_core::audit::{AuditEntry, AuditOf, Broken, Mark, verify};
+use mesh_core::api::AuditResponse;
+use mesh_core::audit::{AuditEntry, AuditScope, ChainError, ChainPosition, verify};
 use mesh_core::time::UnixMillis;
 use mesh_net::clock::now;
 
@@ -22,12 +22,12 @@ pub(crate) async fn run(context: &Context, command: AuditCommand) -> Result<(), 
 }
 
 async fn list(context: &Context, args: &AuditListArgs) -> Result<(), CliError> {
-    let mut log = read(context, args.of).await?;
-    log.entries.retain(|entry| is_asked(entry, args, now()));
+    let mut log = fetch_log(context, args.of).await?;
+    log.entries.retain(|entry| matches_filters(entry, args, now()));
     context.output.show(&log, || render::audit(&log))
 }
 
-fn is_asked(entry: &AuditEntry, args: &AuditListArgs, now: UnixMillis) -> bool {
+fn matches_filters(entry: &AuditEntry, args: &AuditListArgs, now: UnixMillis) -> bool {
     let has = |text: &String, part: &Option<String>| {
         part.as_ref().is_none_or(|part| text.contains(part.as_str()))
     };
@@ -39,11 +39,11 @@ fn is_asked(entry: &AuditEntry, args: &AuditListArgs, now: UnixMillis) -> bool {
 
 async fn check(context: &Context, args: &AuditVerifyArgs) -> Result<(), CliError> {
     let log = match &args.file {
-        Some(path) => exported(path)?,
-        None => read(context, args.of).await?,
+        Some(path) => read_exported_log(path)?,
+        None => fetch_log(context, args.of).await?,
     };
-    judge(&log, args.expect).map_err(|why| CliError::Refused(format!("the audit log: {why}")))?;
-    let AuditAnswer { dropped, head, .. } = &log;
+    verify_log(&log, args.expect).map_err(|why| CliError::Refused(format!("the audit log: {why}")))?;
+    let AuditResponse { dropped, head, .. } = &log;
     let value = serde_json::json!({
         "ok": true, "dropped": dropped, "head": head, "entries": log.entries.len(),
     });
@@ -51,13 +51,13 @@ async fn check(context: &Context, args: &AuditVerifyArgs) -> Result<(), CliError
 }
 
 /// Verifies the hash chain of `log`, and that it still contains `expect` at the same position.
-fn judge(log: &AuditAnswer, expect: Option<Mark>) -> Result<(), String> {
-    verify(log.dropped, &log.entries, log.head).map_err(|why: Broken| why.to_string())?;
+fn verify_log(log: &AuditResponse, expect: Option<ChainPosition>) -> Result<(), String> {
+    verify(log.dropped, &log.entries, log.head).map_err(|why: ChainError| why.to_string())?;
     let Some(expect) = expect else { return Ok(()) };
     let entries = log.entries.iter().map(AuditEntry::mark);
     match entries.chain([log.dropped]).find(|mark| mark.number == expect.number) {
         Some(found) if found == expect => Ok(()),
-        Some(_) => Err(Broken::Other(expect.number).to_string()),
+        Some(_) => Err(ChainError::Other(expect.number).to_string()),
         None if expect.number < log.dropped.number => Err(format!(
             "entry {} was dropped since, as the oldest are: nothing tells whether it was the same",
             expect.number
@@ -69,13 +69,13 @@ fn judge(log: &AuditAnswer, expect: Option<Mark>) -> Result<(), String> {
     }
 }
 
-fn exported(path: &Path) -> Result<AuditAnswer, CliError> {
+fn read_exported_log(path: &Path) -> Result<AuditResponse, CliError> {
     let text = read_text(path)?;
     serde_json::from_str(&text).map_err(|why| CliError::file("read", path, why))
 }
 
 /// Fetches the whole log page by page. Entries appended after the first page was read are ignored.
-async fn read(context: &Context, of: AuditOf) -> Result<AuditAnswer, CliError> {
+async fn fetch_log(context: &Context, of: AuditScope) -> Result<AuditResponse, CliError> {
     let client = context.client()?;
     let mut log = client.audit(0, of, context.read()).await?.value;
     while let Some(last) = log.entries.last().map(|entry| entry.number) {
@@ -109,9 +109,9 @@ mod tests {
                 since: since.map(Duration::from_secs),
                 by: by.map(str::to_owned),
                 what: what.map(str::to_owned),
-                of: AuditOf::Admins,
+                of: AuditScope::Admins,
             };
-            let asked = log.entries.iter().filter(|entry| is_asked(entry, &args, NOW));
+            let asked = log.entries.iter().filter(|entry| matches_filters(entry, &args, NOW));
             asked.map(|entry| entry.number).collect::<Vec<_>>()
         };
         assert_eq!(found(None, None, None), [8, 9]);
@@ -125,10 +125,10 @@ mod tests {
     #[test]
     fn expected_entry_must_still_be_in_the_log() {
         let log = audit();
-        let mark = |number, of: Mark| Mark { number, ..of };
+        let mark = |number, of: ChainPosition| ChainPosition { number, ..of };
         let eight = log.entries[0].mark();
         for good in [None, Some(log.head), Some(eight), Some(log.dropped)] {
-            assert_eq!(judge(&log, good), Ok(()), "{good:?}");
+            assert_eq!(verify_log(&log, good), Ok(()), "{good:?}");
         }
         let cases = [
             (mark(8, log.head), "entry 8 is not the one that was"),
@@ -136,11 +136,11 @@ mod tests {
             (mark(10, log.head), "it ends with entry 9, and had entry 10"),
         ];
         for (expect, want) in cases {
-            let why = judge(&log, Some(expect)).unwrap_err();
+            let why = verify_log(&log, Some(expect)).unwrap_err();
             assert!(why.contains(want), "{why}");
         }
         let mut bad = audit();
         bad.entries[1].by = "token:other".to_owned();
-        assert!(judge(&bad, None).unwrap_err().starts_with("entry 9 was changed"));
+        assert!(verify_log(&bad, None).unwrap_err().starts_with("entry 9 was changed"));
     }
 }

@@ -1,17 +1,17 @@
 //! Formats the CA's certificates, the progress of a rotation, and rotation plans.
 
 use mesh_core::api::{CaStatus, CertInfo, RotationInfo};
-use mesh_core::rotation::{Missing, Scope};
+use mesh_core::rotation::{MissingNodes, Scope};
 use mesh_core::time::UnixMillis;
 
 use crate::error::count;
-use crate::output::{bad, plain, table};
+use crate::output::{red, sanitize, table};
 use crate::util::time::{coarse, relative};
 
 /// Formats the CA's status.
 pub(super) fn ca(status: &CaStatus, now: UnixMillis) -> String {
     let mut parts = vec![certificates(status, now)];
-    parts.extend(status.rotation.as_ref().map(|rotation| of_rotation(status, rotation, now)));
+    parts.extend(status.rotation.as_ref().map(|rotation| rotation_progress(status, rotation, now)));
     parts.extend(status.former.iter().map(|former| {
         format!(
             "rotation {} is retiring: hosts that were off may come back until {} ({})",
@@ -31,7 +31,7 @@ pub(super) fn ca(status: &CaStatus, now: UnixMillis) -> String {
         parts.push("no rotation is under way".to_owned());
     }
     let warnings: Vec<String> =
-        status.warnings.iter().map(|text| format!("{} {}", bad("×"), plain(text))).collect();
+        status.warnings.iter().map(|text| format!("{} {}", red("×"), sanitize(text))).collect();
     if !warnings.is_empty() {
         parts.push(warnings.join("\n"));
     }
@@ -69,18 +69,18 @@ fn certificates(status: &CaStatus, now: UnixMillis) -> String {
     }
 }
 
-fn of_rotation(status: &CaStatus, rotation: &RotationInfo, now: UnixMillis) -> String {
-    let what = what(rotation.scope);
+fn rotation_progress(status: &CaStatus, rotation: &RotationInfo, now: UnixMillis) -> String {
+    let what = scope_name(rotation.scope);
     let mut lines = vec![format!(
         "rotation {} of {what}, begun {} by {}: {} since {}",
         rotation.number,
         relative(rotation.staged_at, now),
-        plain(&rotation.by),
+        sanitize(&rotation.by),
         rotation.phase,
         rotation.since,
     )];
     let waits =
-        rotation.waiting.iter().map(|node| format!("  {}: {}", node.node, plain(&node.why)));
+        rotation.waiting.iter().map(|node| format!("  {}: {}", node.node, sanitize(&node.why)));
     if rotation.waiting_count > 0 {
         let many = usize::try_from(rotation.waiting_count).unwrap_or(usize::MAX);
         lines.push(format!("waits for {}:", count(many, "node")));
@@ -113,7 +113,7 @@ fn of_rotation(status: &CaStatus, rotation: &RotationInfo, now: UnixMillis) -> S
 /// Describes what a rotation of `scope` would do if it started now.
 pub(super) fn plan(status: &CaStatus, scope: Scope, now: UnixMillis) -> String {
     if let Some(rotation) = &status.rotation {
-        return of_rotation(status, rotation, now);
+        return rotation_progress(status, rotation, now);
     }
     let live = count(usize::try_from(status.live).unwrap_or(usize::MAX), "live node");
     let leaf = coarse(status.leaf_seconds.saturating_mul(1000));
@@ -163,14 +163,14 @@ pub(super) fn replacement(status: &CaStatus) -> String {
     )
 }
 
-fn what(scope: Scope) -> &'static str {
+fn scope_name(scope: Scope) -> &'static str {
     match scope {
         Scope::Root => "the anchor",
         Scope::Intermediates => "the intermediates",
     }
 }
 
-fn names(missing: &Missing) -> String {
+fn names(missing: &MissingNodes) -> String {
     let names: Vec<String> = missing.nodes.iter().map(ToString::to_string).collect();
     let more = missing.count.saturating_sub(names.len() as u64);
     match more {
@@ -226,7 +226,7 @@ to undo it: `mesh ca rotate --abort 3`
         {
             assert!(text.contains(part), "{part}: {text}");
         }
-        status.away = Missing::default();
+        status.away = MissingNodes::default();
         assert!(replacement(&status).contains("away     nobody:"));
     }
 

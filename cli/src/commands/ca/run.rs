@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use mesh_core::api::{
-    CaStatus, CaStepAsked, CaStepRequest, CaWritten, ImportRequest, RotateRequest,
+    CaStatus, CaStepAction, CaStepRequest, CaWriteResponse, ImportRequest, RotateRequest,
 };
 use mesh_core::rotation::Scope;
 use mesh_net::clock::now;
@@ -27,11 +27,11 @@ pub(crate) async fn run(context: &Context, command: CaCommand) -> Result<(), Cli
 }
 
 async fn status(context: &Context) -> Result<(), CliError> {
-    let status = read(context).await?;
+    let status = fetch_status(context).await?;
     context.output.show(&status, || render::ca(&status, now()))
 }
 
-async fn read(context: &Context) -> Result<CaStatus, CliError> {
+async fn fetch_status(context: &Context) -> Result<CaStatus, CliError> {
     Ok(context.client()?.ca(context.read()).await?.value)
 }
 
@@ -41,24 +41,24 @@ async fn rotate(context: &Context, args: CaRotateArgs) -> Result<(), CliError> {
     let step = |number, step| CaStepRequest { number, step };
     match (args.plan, args.force, args.abort) {
         (true, _, _) => {
-            let status = read(context).await?;
+            let status = fetch_status(context).await?;
             context.output.show(&status, || match args.compromised {
                 true => render::replacement(&status),
                 false => render::plan(&status, scope, now()),
             })
         }
         (_, Some(number), _) => {
-            let answer = client.step_ca(&step(number, CaStepAsked::Force)).await?;
-            said(context, answer, "waits no longer")
+            let answer = client.step_ca(&step(number, CaStepAction::Force)).await?;
+            print_rotation(context, answer, "waits no longer")
         }
         (_, _, Some(number)) => {
-            let answer = client.step_ca(&step(number, CaStepAsked::Abort)).await?;
-            said(context, answer, "is undone")
+            let answer = client.step_ca(&step(number, CaStepAction::Abort)).await?;
+            print_rotation(context, answer, "is undone")
         }
         (false, None, None) => {
             let compromised = args.compromised;
             if compromised {
-                let blast = render::replacement(&read(context).await?);
+                let blast = render::replacement(&fetch_status(context).await?);
                 match args.yes {
                     true => note(&blast),
                     false => confirm(&blast, "not replaced")?,
@@ -69,7 +69,7 @@ async fn rotate(context: &Context, args: CaRotateArgs) -> Result<(), CliError> {
                 true => "has replaced the anchor; `mesh status` says who is not back yet",
                 false => "has begun; `mesh ca status` says how far it is",
             };
-            said(context, answer, what)
+            print_rotation(context, answer, what)
         }
     }
 }
@@ -91,10 +91,10 @@ async fn csr(context: &Context, out: Option<PathBuf>) -> Result<(), CliError> {
 async fn import(context: &Context, path: &Path) -> Result<(), CliError> {
     let request = ImportRequest { cert_pem: read_text(path)? };
     let answer = context.client()?.import_ca(&request).await?;
-    said(context, answer, "to the imported anchor has begun; `mesh ca status` says how far it is")
+    print_rotation(context, answer, "to the imported anchor has begun; `mesh ca status` says how far it is")
 }
 
-fn said(context: &Context, answer: CaWritten, what: &str) -> Result<(), CliError> {
-    let CaWritten { number, revision } = answer;
+fn print_rotation(context: &Context, answer: CaWriteResponse, what: &str) -> Result<(), CliError> {
+    let CaWriteResponse { number, revision } = answer;
     context.output.show(&answer, || format!("rotation {number} {what} (revision {revision})"))
 }

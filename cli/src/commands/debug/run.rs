@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use futures_util::future::join_all;
 use mesh_core::api::{Report, ServerInfo};
-use mesh_core::audit::AuditOf;
+use mesh_core::audit::AuditScope;
 use mesh_core::limits::AUDIT_PAGE_MAX;
 use mesh_core::redact::{redact, redact_keys};
 use mesh_net::client::{Client, ClientError, ReadOptions};
@@ -17,17 +17,17 @@ use serde::Serialize;
 
 use super::args::DebugArgs;
 use super::tar::Archive;
-use crate::commands::events::run::Tellers;
+use crate::commands::events::run::EventSources;
 use crate::context::{Context, Credentials};
 use crate::error::{CliError, count};
 use crate::output::note;
 use crate::util::input::is_stdin;
 
 /// Hosts queried for a report concurrently. This is below the servers' limit on concurrent queries.
-const DEBUG_AT_ONCE: usize = 4;
+const DEBUG_CONCURRENCY: usize = 4;
 
 /// The archive being written, and a list of the items that could not be collected.
-struct Case<W> {
+struct DebugBundle<W> {
     archive: Archive<W>,
     files: usize,
     missing: Vec<String>,
@@ -69,17 +69,17 @@ async fn collect(
 ) -> Result<(usize, Vec<String>), CliError> {
     let with = context.credentials()?;
     let client = with.client(context.addresses())?;
-    let mut case = Case { archive, files: 0, missing: Vec::new() };
+    let mut case = DebugBundle { archive, files: 0, missing: Vec::new() };
     // Use stale reads, because they work without a leader, which is when this command matters most.
     let servers = client.servers(ReadOptions::stale()).await?.value;
     case.json("mesh/servers.json", Ok(&servers))?;
-    of_the_mesh(&mut case, &client).await?;
-    match Tellers::find(context).await?.next().await {
+    add_cluster_state(&mut case, &client).await?;
+    match EventSources::discover(context).await?.next().await {
         Ok(events) => case.json("mesh/events.json", Ok(&events))?,
         Err(why) => case.missing.push(format!("mesh/events.json: {why}")),
     }
-    of_servers(&mut case, &with, &servers).await?;
-    for nodes in args.node.chunks(DEBUG_AT_ONCE) {
+    add_server_reports(&mut case, &with, &servers).await?;
+    for nodes in args.node.chunks(DEBUG_CONCURRENCY) {
         let reports = join_all(nodes.iter().map(|node| client.node_report(node))).await;
         for (node, report) in nodes.iter().zip(reports) {
             case.report(&format!("nodes/{node}"), report)?;
@@ -87,13 +87,13 @@ async fn collect(
     }
     let missing: String = case.missing.iter().map(|line| format!("{line}\n")).collect();
     case.text("missing.txt", &missing)?;
-    let Case { archive, files, missing } = case;
+    let DebugBundle { archive, files, missing } = case;
     archive.finish().map_err(CliError::Output)?;
     Ok((files, missing))
 }
 
 /// Adds the cluster-wide state, which any server can provide.
-async fn of_the_mesh(case: &mut Case<impl Write>, client: &Client) -> Result<(), CliError> {
+async fn add_cluster_state(case: &mut DebugBundle<impl Write>, client: &Client) -> Result<(), CliError> {
     let stale = ReadOptions::stale;
     let status = client.status().await.map(|answer| answer.value);
     let version = status.as_ref().map_or(0, |status| status.policy_version);
@@ -103,9 +103,9 @@ async fn of_the_mesh(case: &mut Case<impl Write>, client: &Client) -> Result<(),
     case.json("mesh/services.json", client.services(stale()).await.map(|answer| answer.value))?;
     case.json("mesh/ca.json", client.ca(ReadOptions::default()).await.map(|answer| answer.value))?;
     let head =
-        client.audit(u64::MAX - 1, AuditOf::Admins, stale()).await.map(|answer| answer.value.head);
+        client.audit(u64::MAX - 1, AuditScope::Admins, stale()).await.map(|answer| answer.value.head);
     let from = head.map_or(0, |head| head.number.saturating_sub(AUDIT_PAGE_MAX));
-    let audit = client.audit(from, AuditOf::Admins, stale()).await;
+    let audit = client.audit(from, AuditScope::Admins, stale()).await;
     case.json("mesh/audit.json", audit.map(|answer| answer.value))?;
     if version == 0 {
         return Ok(());
@@ -120,8 +120,8 @@ async fn of_the_mesh(case: &mut Case<impl Write>, client: &Client) -> Result<(),
 }
 
 /// Adds each server's own report.
-async fn of_servers(
-    case: &mut Case<impl Write>, with: &Credentials, servers: &[ServerInfo],
+async fn add_server_reports(
+    case: &mut DebugBundle<impl Write>, with: &Credentials, servers: &[ServerInfo],
 ) -> Result<(), CliError> {
     let clients = servers.iter().map(|info| with.client(vec![info.api_address.clone()]));
     let clients = clients.collect::<Result<Vec<_>, _>>()?;
@@ -132,7 +132,7 @@ async fn of_servers(
     Ok(())
 }
 
-impl<W: Write> Case<W> {
+impl<W: Write> DebugBundle<W> {
     /// Adds a response as JSON, or records it as missing.
     fn json<T: Serialize>(
         &mut self, name: &str, answer: Result<T, ClientError>,
@@ -162,7 +162,7 @@ impl<W: Write> Case<W> {
         report
             .files
             .iter()
-            .filter(|(name, _)| is_plain(name))
+            .filter(|(name, _)| is_safe_file_name(name))
             .try_for_each(|(name, text)| self.text(&format!("{folder}/{name}"), text))
     }
 
@@ -175,7 +175,7 @@ impl<W: Write> Case<W> {
 
 /// Returns whether a file name supplied by a host is safe, so that it cannot escape its directory
 /// on extraction.
-fn is_plain(name: &str) -> bool {
+fn is_safe_file_name(name: &str) -> bool {
     let known = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b"._-".contains(&b);
     !name.is_empty() && !name.starts_with('.') && name.len() <= 32 && name.bytes().all(known)
 }
@@ -187,10 +187,10 @@ mod tests {
     #[test]
     fn unsafe_file_names_are_rejected() {
         for good in ["log.txt", "status.json", "a-b_1"] {
-            assert!(is_plain(good), "{good}");
+            assert!(is_safe_file_name(good), "{good}");
         }
         for bad in ["../x", "/etc/passwd", "a/b", ".bashrc", "", "a\nb", "A", &"x".repeat(33)] {
-            assert!(!is_plain(bad), "{bad}");
+            assert!(!is_safe_file_name(bad), "{bad}");
         }
     }
 }

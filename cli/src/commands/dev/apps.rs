@@ -64,7 +64,7 @@ async fn serve(app: App, listener: TcpListener, stop: CancellationToken) {
 async fn serve_connection(app: App, stream: TcpStream) {
     let answering = service_fn(|request| {
         let app = &app;
-        async move { Ok::<_, Infallible>(answer(app, request).await) }
+        async move { Ok::<_, Infallible>(handle_request(app, request).await) }
     });
     let served = server::Builder::new()
         .timer(TokioTimer::new())
@@ -76,7 +76,7 @@ async fn serve_connection(app: App, stream: TcpStream) {
     }
 }
 
-async fn answer(app: &App, request: Request<Incoming>) -> Response<Full<Bytes>> {
+async fn handle_request(app: &App, request: Request<Incoming>) -> Response<Full<Bytes>> {
     if request.uri().path() == "/health" {
         return Response::new(Full::from("ok\n"));
     }

@@ -8,7 +8,7 @@ use mesh_core::trust::Role;
 use mesh_net::client::{Client, ReadOptions};
 
 use super::servers::Servers;
-use super::traffic::Counts;
+use super::traffic::TrafficStats;
 use crate::error::CliError;
 
 /// Timeout for one step of `--check`.
@@ -18,13 +18,13 @@ const CHECK_WATCH: Duration = Duration::from_secs(3);
 
 /// Runs the steps in order and stops at the first failure.
 pub(super) async fn run(
-    client: &Client, servers: &mut Servers, counts: &Counts,
+    client: &Client, servers: &mut Servers, counts: &TrafficStats,
 ) -> Result<(), CliError> {
-    step("services are registered and healthy", registered(client).await)?;
-    step("web calls orders through mTLS, both versions answer", called(counts).await)?;
-    step("batch is denied", denied(counts).await)?;
-    step("the servers tell who calls whom", told(client).await)?;
-    step("calls go on without their leader", leaderless(client, servers, counts).await)?;
+    step("services are registered and healthy", wait_until_registered(client).await)?;
+    step("web calls orders through mTLS, both versions answer", check_requests_succeed(counts).await)?;
+    step("batch is denied", check_batch_is_denied(counts).await)?;
+    step("the servers tell who calls whom", check_edges_are_reported(client).await)?;
+    step("calls go on without their leader", check_leader_loss(client, servers, counts).await)?;
     println!("ok: the mesh works");
     Ok(())
 }
@@ -43,7 +43,7 @@ fn step(what: &str, outcome: Result<String, String>) -> Result<(), CliError> {
 }
 
 /// Polls `look` every 50 ms until it succeeds. Returns its last error on timeout.
-async fn until<T>(
+async fn poll_until_ok<T>(
     within: Duration, mut look: impl AsyncFnMut() -> Result<T, String>,
 ) -> Result<T, String> {
     let deadline = Instant::now() + within;
@@ -57,8 +57,8 @@ async fn until<T>(
 }
 
 /// Waits until every sample instance is registered and healthy, and returns a summary.
-pub(super) async fn registered(client: &Client) -> Result<String, String> {
-    until(CHECK_STEP, async || {
+pub(super) async fn wait_until_registered(client: &Client) -> Result<String, String> {
+    poll_until_ok(CHECK_STEP, async || {
         let answer =
             client.services(ReadOptions::default()).await.map_err(|why| why.to_string())?;
         let healthy = |name: &str| {
@@ -74,8 +74,8 @@ pub(super) async fn registered(client: &Client) -> Result<String, String> {
     .await
 }
 
-async fn called(counts: &Counts) -> Result<String, String> {
-    until(CHECK_STEP, async || {
+async fn check_requests_succeed(counts: &TrafficStats) -> Result<String, String> {
+    poll_until_ok(CHECK_STEP, async || {
         let seen = counts.read();
         let count = seen.get(&("web", "orders")).ok_or("no answer yet")?;
         let of = |name: &str| count.by_instance.get(name).copied().unwrap_or(0);
@@ -89,8 +89,8 @@ async fn called(counts: &Counts) -> Result<String, String> {
     .await
 }
 
-async fn denied(counts: &Counts) -> Result<String, String> {
-    until(CHECK_STEP, async || {
+async fn check_batch_is_denied(counts: &TrafficStats) -> Result<String, String> {
+    poll_until_ok(CHECK_STEP, async || {
         let seen = counts.read();
         let count = seen.get(&("batch", "orders")).ok_or("no answer yet")?;
         if count.ok > 0 {
@@ -105,8 +105,8 @@ async fn denied(counts: &Counts) -> Result<String, String> {
     .await
 }
 
-async fn told(client: &Client) -> Result<String, String> {
-    until(CHECK_STEP, async || {
+async fn check_edges_are_reported(client: &Client) -> Result<String, String> {
+    poll_until_ok(CHECK_STEP, async || {
         let asked = client.edges(Duration::from_secs(60), None, false).await;
         let edges = asked.map_err(|why| why.to_string())?.value.edges;
         let of = |src: &str| edges.iter().find(|edge| edge.src == src && edge.dst == "orders");
@@ -124,14 +124,14 @@ async fn told(client: &Client) -> Result<String, String> {
     .await
 }
 
-async fn leaderless(
-    client: &Client, servers: &mut Servers, counts: &Counts,
+async fn check_leader_loss(
+    client: &Client, servers: &mut Servers, counts: &TrafficStats,
 ) -> Result<String, String> {
     let before = counts.read().get(&("web", "orders")).cloned().unwrap_or_default();
     let leader = servers.stop_leader(client).await?;
     let lost = Instant::now();
     let wrote = if servers.running() > 1 {
-        until(CHECK_STEP, async || write(client).await).await?;
+        poll_until_ok(CHECK_STEP, async || write(client).await).await?;
         format!("writes resumed after {} ms", lost.elapsed().as_millis())
     } else {
         "no server is left to write to".to_owned()

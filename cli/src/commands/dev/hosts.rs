@@ -14,7 +14,7 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use super::apps::{self, App};
-use super::place::{ADMIN, Block, DNS, HTTP, INBOUND, Place};
+use super::place::{ADMIN, AddressBlock, DNS, HTTP, INBOUND, DevDir};
 use super::sample::{self, HOSTS, SampleHost};
 use crate::error::CliError;
 
@@ -23,21 +23,21 @@ const TOKEN_SECONDS: u64 = 600;
 
 /// Returns the last octet of the address on which a host's applications listen. The agent does not
 /// advertise that address, so it plays the role of 127.0.0.1 on a real host.
-pub(super) fn inside(host: &SampleHost) -> u8 {
+pub(super) fn app_octet(host: &SampleHost) -> u8 {
     host.number + 100
 }
 
 /// Starts the applications of `host` as tasks of `tasks`.
 pub(super) async fn start_apps(
-    host: &SampleHost, block: &Block, stop: &CancellationToken,
+    host: &SampleHost, block: &AddressBlock, stop: &CancellationToken,
     tasks: &mut JoinSet<Result<(), CliError>>,
 ) -> Result<(), CliError> {
     for app in host.apps {
         let calls = app.upstreams.first().filter(|_| app.service == "orders");
         let app = App {
             name: format!("{}-v{}", app.service, app.version),
-            listen: block.port(inside(host), app.port),
-            calls: calls.map(|(_, port)| block.port(inside(host), *port)),
+            listen: block.port(app_octet(host), app.port),
+            calls: calls.map(|(_, port)| block.port(app_octet(host), *port)),
         };
         let serving = apps::bind(app, stop.clone()).await?;
         tasks.spawn(async move {
@@ -50,7 +50,7 @@ pub(super) async fn start_apps(
 
 /// Creates a join token for `host` and starts its agent as a task in `tasks`.
 pub(super) async fn start_agent(
-    host: &SampleHost, block: &Block, place: &Place, client: &Client, servers: &[String],
+    host: &SampleHost, block: &AddressBlock, place: &DevDir, client: &Client, servers: &[String],
     stop: &CancellationToken, tasks: &mut JoinSet<Result<(), CliError>>,
 ) -> Result<(), CliError> {
     let config = config(host, block, place, client, servers).await?;
@@ -72,7 +72,7 @@ pub(super) async fn start_agent(
 }
 
 async fn config(
-    host: &SampleHost, block: &Block, place: &Place, client: &Client, servers: &[String],
+    host: &SampleHost, block: &AddressBlock, place: &DevDir, client: &Client, servers: &[String],
 ) -> Result<Config, CliError> {
     let invalid = |why: String| CliError::Refused(format!("sample host {}: {why}", host.node));
     let node = host.node.parse().map_err(|why| invalid(format!("{why}")))?;
@@ -85,7 +85,7 @@ async fn config(
     let folder = format!("hosts/{}", host.node);
     let token_file = place.write(&format!("{folder}/join.token"), &token.token)?;
     let user = std::fs::metadata(&token_file).map_err(|why| invalid(format!("{why}")))?.uid();
-    let file = sample::host_file(host, block.ip(inside(host)), user);
+    let file = sample::host_file(host, block.ip(app_octet(host)), user);
     let services_file = place.write(&format!("{folder}/services.d/sample.toml"), &file)?;
     let data_dir = place.dir.join(&folder).join("data");
     let node = host.node.parse().map_err(|why| invalid(format!("{why}")))?;

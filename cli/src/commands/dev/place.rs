@@ -23,12 +23,12 @@ pub(super) const DNS: u16 = 5354;
 
 /// A `127.33.N.0/24` block, reserved against other dev meshes until this value is dropped.
 #[derive(Debug)]
-pub(super) struct Block {
+pub(super) struct AddressBlock {
     third: u8,
     _held: TcpListener,
 }
 
-impl Block {
+impl AddressBlock {
     /// Reserves the first free block.
     pub(super) fn take() -> Result<Self, CliError> {
         for third in 0..=u8::MAX {
@@ -57,13 +57,13 @@ impl Block {
 /// The directory for keys, state and policy files. It is removed on drop unless the user specified
 /// it.
 #[derive(Debug)]
-pub(super) struct Place {
+pub(super) struct DevDir {
     /// The directory.
     pub(super) dir: PathBuf,
     kept: bool,
 }
 
-impl Place {
+impl DevDir {
     /// Uses `wanted`, which must be empty or not exist yet, or else creates a temporary directory.
     pub(super) fn take(wanted: Option<&PathBuf>) -> Result<Self, CliError> {
         let (dir, kept) = match wanted {
@@ -90,7 +90,7 @@ impl Place {
     }
 }
 
-impl Drop for Place {
+impl Drop for DevDir {
     fn drop(&mut self) {
         if !self.kept && std::fs::remove_dir_all(&self.dir).is_err() {
             tracing::warn!(dir = %self.dir.display(), "the directory could not be removed");

@@ -11,10 +11,10 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use super::args::DevArgs;
-use super::place::{ADMIN, Block, DNS, Place};
+use super::place::{ADMIN, AddressBlock, DNS, DevDir};
 use super::sample::{BATCH_TO_ORDERS, HOSTS, POLICY, WEB_TO_ORDERS};
 use super::servers::{Servers, failed};
-use super::traffic::{self, Calls, Counts};
+use super::traffic::{self, TrafficSource, TrafficStats};
 use super::{apps, check, hosts, table};
 use crate::error::CliError;
 
@@ -24,15 +24,15 @@ const REFRESH: Duration = Duration::from_secs(1);
 const STOP: Duration = Duration::from_secs(15);
 
 /// A running sample mesh.
-struct Dev {
-    block: Block,
+struct DevMesh {
+    block: AddressBlock,
     servers: Servers,
     client: Client,
-    counts: Counts,
+    counts: TrafficStats,
     /// Agents, applications and traffic.
     tasks: JoinSet<Result<(), CliError>>,
     stop: CancellationToken,
-    place: Place,
+    place: DevDir,
 }
 
 /// Runs the sample mesh until Ctrl-C, or checks that it works with `--check`.
@@ -41,7 +41,7 @@ struct Dev {
 /// Returns a `CliError` if a component fails or does not start, or if a check fails.
 pub(crate) async fn run(args: DevArgs) -> Result<(), CliError> {
     let began = Instant::now();
-    let mut dev = Dev::start(&args, began).await?;
+    let mut dev = DevMesh::start(&args, began).await?;
     let wanted = if args.check { 3 } else { args.servers };
     let grown = dev.servers.grow(wanted, &dev.block, &dev.place).await;
     let outcome = match grown {
@@ -51,33 +51,33 @@ pub(crate) async fn run(args: DevArgs) -> Result<(), CliError> {
         }
         Err(why) => Err(why),
     };
-    dev.end().await;
+    dev.shut_down().await;
     outcome
 }
 
-impl Dev {
+impl DevMesh {
     async fn start(args: &DevArgs, began: Instant) -> Result<Self, CliError> {
-        let place = Place::take(args.dir.as_ref())?;
-        let block = Block::take()?;
-        say(began, "starting a control server");
+        let place = DevDir::take(args.dir.as_ref())?;
+        let block = AddressBlock::take()?;
+        print_progress(began, "starting a control server");
         let servers = Servers::first(&block, &place).await?;
         let client = servers.client()?;
         let mut dev = Self {
             block,
             servers,
             client,
-            counts: Counts::default(),
+            counts: TrafficStats::default(),
             tasks: JoinSet::new(),
             stop: CancellationToken::new(),
             place,
         };
-        say(began, "starting applications, and an agent on each of 4 hosts");
+        print_progress(began, "starting applications, and an agent on each of 4 hosts");
         dev.start_hosts().await?;
         dev.apply_policy().await?;
         // Requests sent before registration would find no endpoints and show up as failures in the
         // statistics.
-        check::registered(&dev.client).await.map_err(CliError::Unavailable)?;
-        dev.first_answers(began).await?;
+        check::wait_until_registered(&dev.client).await.map_err(CliError::Unavailable)?;
+        dev.wait_for_first_responses(began).await?;
         dev.start_traffic();
         Ok(dev)
     }
@@ -116,11 +116,11 @@ impl Dev {
     }
 
     fn start_traffic(&mut self) {
-        let inside = hosts::inside(&HOSTS[0]);
+        let inside = hosts::app_octet(&HOSTS[0]);
         let port = |port| self.block.port(inside, port);
         let calls = [
-            Calls { from: "web", to: "orders", port: port(WEB_TO_ORDERS), rate: 50 },
-            Calls { from: "batch", to: "orders", port: port(BATCH_TO_ORDERS), rate: 5 },
+            TrafficSource { from: "web", to: "orders", port: port(WEB_TO_ORDERS), rate: 50 },
+            TrafficSource { from: "batch", to: "orders", port: port(BATCH_TO_ORDERS), rate: 5 },
         ];
         for calls in calls {
             let (counts, stop) = (self.counts.clone(), self.stop.clone());
@@ -132,8 +132,8 @@ impl Dev {
     }
 
     /// Sends requests from web to orders until both versions have responded.
-    async fn first_answers(&mut self, began: Instant) -> Result<(), CliError> {
-        let port = self.block.port(hosts::inside(&HOSTS[0]), WEB_TO_ORDERS);
+    async fn wait_for_first_responses(&mut self, began: Instant) -> Result<(), CliError> {
+        let port = self.block.port(hosts::app_octet(&HOSTS[0]), WEB_TO_ORDERS);
         let deadline = began + Duration::from_secs(30);
         let canary = [("x-canary", "1")];
         for (headers, version, what) in [
@@ -147,7 +147,7 @@ impl Dev {
                     Err(why) => why,
                 };
                 if let Some(ended) = self.tasks.try_join_next() {
-                    return Err(unexpected(ended));
+                    return Err(unexpected_exit(ended));
                 }
                 if Instant::now() > deadline {
                     let why = format!("no request passed in 30 s: {last}");
@@ -155,7 +155,7 @@ impl Dev {
                 }
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
-            say(began, &format!("{what} answered"));
+            print_progress(began, &format!("{what} answered"));
         }
         Ok(())
     }
@@ -180,7 +180,7 @@ impl Dev {
                 _ = ticks.tick() => {}
                 _ = tokio::signal::ctrl_c() => return stopping(),
                 _ = terminated.recv() => return stopping(),
-                Some(ended) = self.tasks.join_next() => return Err(unexpected(ended)),
+                Some(ended) = self.tasks.join_next() => return Err(unexpected_exit(ended)),
                 why = self.servers.failure() => return Err(why),
             }
             let now = self.counts.read();
@@ -198,7 +198,7 @@ impl Dev {
 
     fn hints(&self, kept: bool) -> String {
         let admin = self.block.port(HOSTS[0].number, ADMIN);
-        let web = self.block.port(hosts::inside(&HOSTS[0]), WEB_TO_ORDERS);
+        let web = self.block.port(hosts::app_octet(&HOSTS[0]), WEB_TO_ORDERS);
         let policy = self.place.dir.join("policy");
         let gone = if kept { "" } else { " (removed at the end; --keep DIR keeps it)" };
         format!(
@@ -229,7 +229,7 @@ impl Dev {
         )
     }
 
-    async fn end(self) {
+    async fn shut_down(self) {
         let Self { mut tasks, servers, stop, place, .. } = self;
         stop.cancel();
         let ending = async { while tasks.join_next().await.is_some() {} };
@@ -259,11 +259,11 @@ fn stopping() -> Result<(), CliError> {
     Ok(())
 }
 
-fn say(began: Instant, what: &str) {
+fn print_progress(began: Instant, what: &str) {
     println!("[{:>5.2} s] {what}", began.elapsed().as_secs_f64());
 }
 
-fn unexpected(ended: Result<Result<(), CliError>, tokio::task::JoinError>) -> CliError {
+fn unexpected_exit(ended: Result<Result<(), CliError>, tokio::task::JoinError>) -> CliError {
     match ended {
         Ok(Err(why)) => why,
         Ok(Ok(())) => CliError::Refused("a part of the mesh ended by itself".to_owned()),

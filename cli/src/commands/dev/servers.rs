@@ -19,7 +19,7 @@ use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use super::place::{API, Block, Place, RAFT};
+use super::place::{API, AddressBlock, DevDir, RAFT};
 use crate::error::CliError;
 
 /// Timeout for a server to become a voter.
@@ -28,7 +28,7 @@ const SERVERS_JOIN: Duration = Duration::from_secs(30);
 const SERVERS_STOP: Duration = Duration::from_secs(10);
 
 /// One running server.
-struct One {
+struct RunningServer {
     name: ServerName,
     runtime: Runtime,
     serving: JoinHandle<Result<(), meshd::RunError>>,
@@ -37,7 +37,7 @@ struct One {
 
 /// The sample's servers, with the addresses and credentials to reach them.
 pub(super) struct Servers {
-    running: Vec<One>,
+    running: Vec<RunningServer>,
     /// Their API addresses.
     pub(super) addresses: Vec<String>,
     /// The file with the admin token.
@@ -48,7 +48,7 @@ pub(super) struct Servers {
 
 impl Servers {
     /// Initializes a mesh with one server.
-    pub(super) async fn first(block: &Block, place: &Place) -> Result<Self, CliError> {
+    pub(super) async fn first(block: &AddressBlock, place: &DevDir) -> Result<Self, CliError> {
         let config = config(1, block, place)?;
         let token_file = place.dir.join("admin.token");
         let options = InitOptions {
@@ -70,7 +70,7 @@ impl Servers {
     /// Adds servers until there are `wanted`, waiting for each to become a voter before adding the
     /// next.
     pub(super) async fn grow(
-        &mut self, wanted: u8, block: &Block, place: &Place,
+        &mut self, wanted: u8, block: &AddressBlock, place: &DevDir,
     ) -> Result<(), CliError> {
         for number in 2..=wanted {
             let config = config(number, block, place)?;
@@ -88,7 +88,7 @@ impl Servers {
             let name = config.name.clone();
             self.addresses.push(config.api_address.clone());
             self.running.push(start(config).await?);
-            voter(&client, &name).await?;
+            wait_for_voter(&client, &name).await?;
         }
         Ok(())
     }
@@ -150,7 +150,7 @@ impl Servers {
     }
 }
 
-fn config(number: u8, block: &Block, place: &Place) -> Result<Config, CliError> {
+fn config(number: u8, block: &AddressBlock, place: &DevDir) -> Result<Config, CliError> {
     let name: ServerName =
         format!("server-{number}").parse().map_err(|why| failed("server name", &why))?;
     let (api, raft) = (block.port(number, API), block.port(number, RAFT));
@@ -166,7 +166,7 @@ fn config(number: u8, block: &Block, place: &Place) -> Result<Config, CliError> 
     Ok(config)
 }
 
-async fn start(config: Config) -> Result<One, CliError> {
+async fn start(config: Config) -> Result<RunningServer, CliError> {
     let name = config.name.clone();
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
@@ -181,10 +181,10 @@ async fn start(config: Config) -> Result<One, CliError> {
         .map_err(|why| failed("server", &why))?
         .map_err(|why| failed(&format!("server {name}"), &why))?;
     let serving = runtime.spawn(running.wait());
-    Ok(One { name, runtime, serving, shutdown })
+    Ok(RunningServer { name, runtime, serving, shutdown })
 }
 
-async fn voter(client: &Client, name: &ServerName) -> Result<(), CliError> {
+async fn wait_for_voter(client: &Client, name: &ServerName) -> Result<(), CliError> {
     let joining = async {
         loop {
             let answer = client.servers(ReadOptions::default()).await;

@@ -20,7 +20,7 @@ const LATENCIES_MAX: usize = 512;
 
 /// A steady stream of requests.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Calls {
+pub(super) struct TrafficSource {
     /// The calling service.
     pub(super) from: &'static str,
     /// The called service.
@@ -33,11 +33,11 @@ pub(super) struct Calls {
 
 /// Request statistics by caller and callee.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Counts(Arc<Mutex<BTreeMap<(&'static str, &'static str), Count>>>);
+pub(super) struct TrafficStats(Arc<Mutex<BTreeMap<(&'static str, &'static str), PairStats>>>);
 
 /// Request statistics for one caller and callee.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Count {
+pub(super) struct PairStats {
     /// Responses with status 200.
     pub(super) ok: u64,
     /// Responses with status 403.
@@ -52,13 +52,13 @@ pub(super) struct Count {
     pub(super) by_instance: BTreeMap<String, u64>,
 }
 
-impl Counts {
+impl TrafficStats {
     /// Returns a copy of the current statistics.
-    pub(super) fn read(&self) -> BTreeMap<(&'static str, &'static str), Count> {
+    pub(super) fn read(&self) -> BTreeMap<(&'static str, &'static str), PairStats> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    fn add(&self, calls: &Calls, answer: Result<(StatusCode, String), String>, took: Duration) {
+    fn add(&self, calls: &TrafficSource, answer: Result<(StatusCode, String), String>, took: Duration) {
         let mut counts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let count = counts.entry((calls.from, calls.to)).or_default();
         match answer {
@@ -84,7 +84,7 @@ impl Counts {
     }
 }
 
-impl Count {
+impl PairStats {
     /// Returns a percentile of the recent latencies.
     pub(super) fn percentile(&self, percent: usize) -> Option<Duration> {
         let mut sorted = self.latencies.clone();
@@ -94,7 +94,7 @@ impl Count {
 }
 
 /// Sends the requests described by `calls` until `stop` is cancelled.
-pub(super) async fn run(calls: Calls, counts: Counts, stop: CancellationToken) {
+pub(super) async fn run(calls: TrafficSource, counts: TrafficStats, stop: CancellationToken) {
     let mut pending = JoinSet::new();
     let mut ticks = tokio::time::interval(Duration::from_secs(1) / calls.rate.max(1));
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -125,9 +125,9 @@ mod tests {
     #[test]
     fn percentiles_come_from_recorded_latencies() {
         let latencies = (1..=100).map(Duration::from_millis).collect();
-        let count = Count { latencies, ..Count::default() };
+        let count = PairStats { latencies, ..PairStats::default() };
         assert_eq!(count.percentile(50), Some(Duration::from_millis(51)));
         assert_eq!(count.percentile(99), Some(Duration::from_millis(100)));
-        assert_eq!(Count::default().percentile(50), None);
+        assert_eq!(PairStats::default().percentile(50), None);
     }
 }

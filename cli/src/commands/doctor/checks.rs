@@ -8,20 +8,20 @@ use mesh_core::limits::CLOCK_OFF_MS_MAX;
 use serde::Serialize;
 
 use super::args::Topic;
-use super::facts::{Cluster, Disk, Host, Interception, Look, Names, Port, Server};
+use super::facts::{ClusterFacts, DiskFacts, HostFacts, InterceptionFacts, Observed, DnsFacts, PortFacts, ServerFacts};
 use crate::util::time::coarse;
 
 /// The listen backlog that the agent requests.
-const BACKLOG_LEAST: u64 = 1024;
+const BACKLOG_MIN: u64 = 1024;
 /// The tolerated clock skew, plus a margin for the imprecise measurement.
-const CLOCK_OFF_MS: u64 = CLOCK_OFF_MS_MAX + 10_000;
+const CLOCK_SKEW_MS_MAX: u64 = CLOCK_OFF_MS_MAX + 10_000;
 /// Free disk space below which the check warns. It fails below `FREE_BYTES_FAIL`.
-const FREE_FEW: u64 = 1 << 30;
-const FREE_LEAST: u64 = 100 << 20;
+const FREE_BYTES_WARN: u64 = 1 << 30;
+const FREE_BYTES_FAIL: u64 = 100 << 20;
 /// A disk sync that takes this long is slow for a server.
-const SYNC_SLOW: Duration = Duration::from_millis(10);
+const SYNC_WARN: Duration = Duration::from_millis(10);
 /// A disk sync that takes this long exceeds the server's heartbeat interval.
-const SYNC_LONG: Duration = Duration::from_millis(100);
+const SYNC_FAIL: Duration = Duration::from_millis(100);
 
 /// The result of one check.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -64,35 +64,35 @@ impl Findings {
         Self { topic, all: Vec::new() }
     }
 
-    fn put(&mut self, check: &'static str, verdict: Verdict, found: String, fix: Option<String>) {
+    fn add_finding(&mut self, check: &'static str, verdict: Verdict, found: String, fix: Option<String>) {
         self.all.push(Finding { topic: self.topic, check, verdict, found, fix });
     }
 
     fn ok(&mut self, check: &'static str, found: impl Into<String>) {
-        self.put(check, Verdict::Ok, found.into(), None);
+        self.add_finding(check, Verdict::Ok, found.into(), None);
     }
 
     fn warn(&mut self, check: &'static str, found: impl Into<String>, fix: impl Into<String>) {
-        self.put(check, Verdict::Warn, found.into(), Some(fix.into()));
+        self.add_finding(check, Verdict::Warn, found.into(), Some(fix.into()));
     }
 
     fn fail(&mut self, check: &'static str, found: impl Into<String>, fix: impl Into<String>) {
-        self.put(check, Verdict::Fail, found.into(), Some(fix.into()));
+        self.add_finding(check, Verdict::Fail, found.into(), Some(fix.into()));
     }
 
     fn skip(&mut self, check: &'static str, why: &str) {
-        self.put(check, Verdict::Skip, why.to_owned(), None);
+        self.add_finding(check, Verdict::Skip, why.to_owned(), None);
     }
 
     /// Returns the fact if it was collected. Otherwise records the check as skipped, with the
     /// reason.
-    fn seen<'a, T>(&mut self, check: &'static str, look: &'a Look<T>) -> Option<&'a T> {
+    fn value_or_skip<'a, T>(&mut self, check: &'static str, look: &'a Observed<T>) -> Option<&'a T> {
         look.as_ref().inspect_err(|why| self.skip(check, why)).ok()
     }
 }
 
 /// Returns the finding for a topic that does not apply to this host.
-pub(super) fn absent(topic: Topic) -> Vec<Finding> {
+pub(super) fn not_configured(topic: Topic) -> Vec<Finding> {
     let mut findings = Findings::new(topic);
     findings.skip("settings", "this host has none of it: no settings in /etc/mesh, and no rules");
     findings.all
@@ -100,16 +100,16 @@ pub(super) fn absent(topic: Topic) -> Vec<Finding> {
 
 /// Returns the finding for a configuration file that does not parse, which prevents all further
 /// checks.
-pub(super) fn settings(topic: Topic, why: &str) -> Vec<Finding> {
+pub(super) fn invalid_config(topic: Topic, why: &str) -> Vec<Finding> {
     let mut findings = Findings::new(topic);
     findings.fail("settings", why, "fix the file; docs/reference lists every key");
     findings.all
 }
 
 /// Checks the host's clock and kernel.
-pub(super) fn host(host: &Host) -> Vec<Finding> {
+pub(super) fn check_host(host: &HostFacts) -> Vec<Finding> {
     let mut findings = Findings::new(Topic::Host);
-    match findings.seen("clock", &host.clock_kept) {
+    match findings.value_or_skip("clock", &host.clock_kept) {
         Some(true) => findings.ok("clock", "a time service keeps it"),
         Some(false) => findings.warn(
             "clock",
@@ -131,8 +131,8 @@ pub(super) fn host(host: &Host) -> Vec<Finding> {
             "modprobe tcp_diag, or run a kernel with CONFIG_INET_TCP_DIAG",
         ),
     }
-    match findings.seen("backlog", &host.backlog) {
-        Some(held) if *held < BACKLOG_LEAST => findings.warn(
+    match findings.value_or_skip("backlog", &host.backlog) {
+        Some(held) if *held < BACKLOG_MIN => findings.warn(
             "backlog",
             format!("net.core.somaxconn is {held}: connections that come in bursts are dropped"),
             format!(
@@ -146,22 +146,22 @@ pub(super) fn host(host: &Host) -> Vec<Finding> {
 }
 
 /// Checks the local server.
-pub(super) fn server(server: &Server) -> Vec<Finding> {
+pub(super) fn check_server(server: &ServerFacts) -> Vec<Finding> {
     let mut findings = Findings::new(Topic::Server);
     let runs = server.ports.iter().any(|port| port.answers);
     if runs {
-        ports(&mut findings, &server.ports, runs);
+        check_ports(&mut findings, &server.ports, runs);
     } else {
         let how = "systemctl enable --now meshd; journalctl -u meshd says why it ended";
         findings.fail("process", "meshd does not run here, though it is set up", how);
     }
-    disk(&mut findings, &server.disk);
-    if let Some(took) = findings.seen("disk speed", &server.disk.sync).copied() {
+    check_disk(&mut findings, &server.disk);
+    if let Some(took) = findings.value_or_skip("disk speed", &server.disk.sync).copied() {
         let found = format!("a write is on the disk after {}", millis(took));
         let how = "every change waits for it: mount a faster disk, or one of its own, at data_dir";
         match took {
-            long if long >= SYNC_LONG => findings.fail("disk speed", found, how),
-            slow if slow >= SYNC_SLOW => findings.warn("disk speed", found, how),
+            long if long >= SYNC_FAIL => findings.fail("disk speed", found, how),
+            slow if slow >= SYNC_WARN => findings.warn("disk speed", found, how),
             _ => findings.ok("disk speed", found),
         }
     }
@@ -169,9 +169,9 @@ pub(super) fn server(server: &Server) -> Vec<Finding> {
 }
 
 /// Checks a daemon's listeners. `runs` is whether the daemon is running.
-fn ports(findings: &mut Findings, ports: &[Port], runs: bool) {
+fn check_ports(findings: &mut Findings, ports: &[PortFacts], runs: bool) {
     let mut good = Vec::new();
-    for Port { key, address, answers } in ports {
+    for PortFacts { key, address, answers } in ports {
         match (runs, answers) {
             (true, true) => good.push(format!("{key} {address}")),
             (true, false) => findings.fail(
@@ -192,20 +192,20 @@ fn ports(findings: &mut Findings, ports: &[Port], runs: bool) {
     }
 }
 
-fn disk(findings: &mut Findings, disk: &Disk) {
-    let Some(free) = findings.seen("disk", &disk.free).copied() else { return };
+fn check_disk(findings: &mut Findings, disk: &DiskFacts) {
+    let Some(free) = findings.value_or_skip("disk", &disk.free).copied() else { return };
     let found = format!("{} MiB are free below {}", free >> 20, disk.dir.display());
     let how = "make room, or mount a larger disk there";
     match free {
-        none if none < FREE_LEAST => findings.fail("disk", found, how),
-        few if few < FREE_FEW => findings.warn("disk", found, how),
+        none if none < FREE_BYTES_FAIL => findings.fail("disk", found, how),
+        few if few < FREE_BYTES_WARN => findings.warn("disk", found, how),
         _ => findings.ok("disk", found),
     }
 }
 
 /// Checks name resolution. If `asked`, the user selected this topic, so a resolver problem is a
 /// failure rather than a warning.
-pub(super) fn names(names: &Names, asked: bool) -> Vec<Finding> {
+pub(super) fn check_dns(names: &DnsFacts, asked: bool) -> Vec<Finding> {
     let mut findings = Findings::new(Topic::Dns);
     let Some(listener) = names.listener else {
         findings.skip("agent", "the agent's DNS is off (`dns` in agent.toml)");
@@ -244,7 +244,7 @@ pub(super) fn names(names: &Names, asked: bool) -> Vec<Finding> {
     findings.all
 }
 
-fn resolver_fix(names: &Names, listener: std::net::SocketAddr) -> String {
+fn resolver_fix(names: &DnsFacts, listener: std::net::SocketAddr) -> String {
     let zone = &names.zone;
     if names.nameservers.iter().any(|server| server == RESOLVED) {
         return format!(
@@ -261,9 +261,9 @@ fn resolver_fix(names: &Names, listener: std::net::SocketAddr) -> String {
 }
 
 /// Checks the nftables rules that redirect connections.
-pub(super) fn interception(rules: &Look<Interception>) -> Vec<Finding> {
+pub(super) fn check_interception(rules: &Observed<InterceptionFacts>) -> Vec<Finding> {
     let mut findings = Findings::new(Topic::Interception);
-    let Some(rules) = findings.seen("rules", rules) else { return findings.all };
+    let Some(rules) = findings.value_or_skip("rules", rules) else { return findings.all };
     if rules.lost {
         let found = "rules were confirmed, and the packet filter has none of them";
         findings.fail("rules", found, "put them back: systemctl restart mesh-net");
@@ -288,9 +288,9 @@ pub(super) fn interception(rules: &Look<Interception>) -> Vec<Finding> {
 }
 
 /// Checks the cluster's state as reported by its servers.
-pub(super) fn cluster(cluster: &Look<Cluster>) -> Vec<Finding> {
+pub(super) fn check_cluster(cluster: &Observed<ClusterFacts>) -> Vec<Finding> {
     let mut findings = Findings::new(Topic::Cluster);
-    let Some(cluster) = findings.seen("servers", cluster) else { return findings.all };
+    let Some(cluster) = findings.value_or_skip("servers", cluster) else { return findings.all };
     for problem in &cluster.quorum {
         findings.fail("quorum", problem.found.as_str(), problem.fix.as_str());
     }
@@ -322,7 +322,7 @@ pub(super) fn cluster(cluster: &Look<Cluster>) -> Vec<Finding> {
     if let Some(ahead) = cluster.ahead_ms {
         let how = if ahead < 0 { "behind" } else { "ahead of" };
         let off = format!("this host's is {} {how} the servers'", coarse(ahead.unsigned_abs()));
-        match ahead.unsigned_abs() > CLOCK_OFF_MS {
+        match ahead.unsigned_abs() > CLOCK_SKEW_MS_MAX {
             true => findings.fail("clock", off, "mend the time service of whichever is wrong"),
             false => findings.ok("clock", "this host's agrees with the servers'"),
         }

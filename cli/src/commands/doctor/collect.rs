@@ -26,18 +26,18 @@ use rustix::fs::{CWD, Mode, OFlags, openat, statvfs};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use super::facts::{Agent, Answer, Cluster, Disk, Look, Port, Server};
-use crate::agent_socket::{self, Request};
+use super::facts::{AgentFacts, AgentProbe, ClusterFacts, DiskFacts, Observed, PortFacts, ServerFacts};
+use crate::agent_socket::{self, AgentRequest};
 use crate::commands::status;
 use crate::commands::status::problems::{Problem, quorum_problems};
-use crate::commands::status::render::Health;
+use crate::commands::status::render::MeshHealth;
 use crate::context::Context;
 use crate::error::{CliError, Exit};
-use crate::util::files::{sets_nothing, settings_there};
+use crate::util::files::{sets_nothing, read_config_or_empty};
 use crate::util::host_name::raw_host_name;
 
 /// The number of writes that are timed.
-const SYNCS: usize = 15;
+const SYNC_SAMPLES: usize = 15;
 /// Timeout for a connection or a direct DNS query. `RESOLVE` applies to the system resolver.
 const CONNECT: Duration = Duration::from_secs(2);
 /// Maximum number of remote agents probed.
@@ -45,16 +45,16 @@ const AGENTS_TRIED: usize = 32;
 
 /// Reads the agent's configuration the way the agent does. Returns `None` if there is none, or only
 /// the packaged default.
-pub(super) fn agent_config(path: &Path) -> Option<Look<AgentConfig>> {
-    let words = given("mesh-agent", path).filter(|_| !is_as_packaged(path))?;
+pub(super) fn agent_config(path: &Path) -> Option<Observed<AgentConfig>> {
+    let words = config_args("mesh-agent", path).filter(|_| !is_as_packaged(path))?;
     let read = mesh_agent::args::read(words, &raw_host_name());
     Some(read.map_err(|why| Chain(&why).to_string()))
 }
 
 /// Reads the server's configuration the way the server does. Returns `None` if this host has no
 /// configuration or no server.
-pub(super) fn server_config(path: &Path) -> Option<Look<ServerConfig>> {
-    let words = given("meshd", path)?;
+pub(super) fn server_config(path: &Path) -> Option<Observed<ServerConfig>> {
+    let words = config_args("meshd", path)?;
     let is_empty = |dir: &Path| match std::fs::read_dir(dir) {
         Ok(mut entries) => entries.next().is_none(),
         Err(why) => why.kind() == io::ErrorKind::NotFound,
@@ -71,35 +71,35 @@ pub(super) fn server_config(path: &Path) -> Option<Look<ServerConfig>> {
 }
 
 fn is_as_packaged(settings: &Path) -> bool {
-    settings_there(settings).is_ok_and(|text| sets_nothing(&text))
+    read_config_or_empty(settings).is_ok_and(|text| sets_nothing(&text))
 }
 
 /// Returns the command line that makes `daemon` read `path`, or `None` if the file does not exist.
-fn given(daemon: &str, path: &Path) -> Option<[OsString; 3]> {
+fn config_args(daemon: &str, path: &Path) -> Option<[OsString; 3]> {
     let is_absent = |why: io::Error| why.kind() == io::ErrorKind::NotFound;
     let absent = std::fs::metadata(path).is_err_and(is_absent);
     (!absent).then(|| [daemon.into(), "--config".into(), path.into()])
 }
 
 /// Collects facts about the local agent.
-pub(super) async fn agent(config: &AgentConfig) -> Agent {
-    let (answer, open_files) = ask(config).await;
+pub(super) async fn agent(config: &AgentConfig) -> AgentFacts {
+    let (answer, open_files) = probe_agent(config).await;
     let host_files = match &answer {
-        Answer::Silent => host_files(&config.services_dir),
+        AgentProbe::Silent => host_files(&config.services_dir),
         // A running agent reports these problems itself, if its status is accessible.
-        Answer::Status(_) | Answer::Hidden(_) => Vec::new(),
+        AgentProbe::Status(_) | AgentProbe::Hidden(_) => Vec::new(),
     };
     let listeners =
         [("inbound", Some(config.inbound)), ("http", config.http), ("admin", config.admin)];
     let listeners = listeners.into_iter().filter_map(|(key, at)| Some((key, at?)));
-    Agent {
+    AgentFacts {
         socket: config.socket.as_deref().unwrap_or(Path::new("(off)")).display().to_string(),
         answer,
         open_files,
         connections: config.limits.connections,
         ports: ports(listeners).await,
-        servers: join_all(config.servers.iter().map(|server| reach(server))).await,
-        others: others(config).await,
+        servers: join_all(config.servers.iter().map(|server| probe_server(server))).await,
+        others: probe_other_agents(config).await,
         host_files,
         idle_units: idle_units(config),
         disk: disk(&config.data_dir, false).await,
@@ -108,9 +108,9 @@ pub(super) async fn agent(config: &AgentConfig) -> Agent {
 
 /// Tries to connect to the agents of this host's upstream services. No other check detects a
 /// firewall between hosts.
-async fn others(config: &AgentConfig) -> Vec<(String, Look<()>)> {
+async fn probe_other_agents(config: &AgentConfig) -> Vec<(String, Observed<()>)> {
     let Some(socket) = config.socket.as_deref() else { return Vec::new() };
-    let view: Result<ProxyView, _> = agent_socket::ask(socket, &Request::Proxy).await;
+    let view: Result<ProxyView, _> = agent_socket::query_agent(socket, &AgentRequest::Proxy).await;
     let endpoints = view.map(|view| view.endpoints).unwrap_or_default().into_iter();
     let elsewhere = endpoints
         .map(|seen| seen.endpoint)
@@ -120,23 +120,23 @@ async fn others(config: &AgentConfig) -> Vec<(String, Look<()>)> {
     join_all(tried.map(async |(node, at)| (format!("{node} at {at}"), connect(at).await))).await
 }
 
-async fn ask(config: &AgentConfig) -> (Answer, Look<u64>) {
+async fn probe_agent(config: &AgentConfig) -> (AgentProbe, Observed<u64>) {
     let Some(socket) = config.socket.as_deref() else {
         let why = "the agent's socket is off (`socket` in agent.toml)".to_owned();
-        return (Answer::Hidden(why.clone()), Err(why));
+        return (AgentProbe::Hidden(why.clone()), Err(why));
     };
-    match agent_socket::ask(socket, &Request::Status).await {
+    match agent_socket::query_agent(socket, &AgentRequest::Status).await {
         Ok(status) => {
             let pid = agent_socket::pid(socket).await;
-            (Answer::Status(Box::new(status)), pid.and_then(open_files))
+            (AgentProbe::Status(Box::new(status)), pid.and_then(open_files))
         }
-        Err(why) if why.exit() == Exit::Unavailable => (Answer::Silent, Err(why.to_string())),
-        Err(why) => (Answer::Hidden(why.to_string()), Err(why.to_string())),
+        Err(why) if why.exit() == Exit::Unavailable => (AgentProbe::Silent, Err(why.to_string())),
+        Err(why) => (AgentProbe::Hidden(why.to_string()), Err(why.to_string())),
     }
 }
 
 /// Returns the open file limit of process `pid` (proc_pid_limits(5)).
-fn open_files(pid: i32) -> Look<u64> {
+fn open_files(pid: i32) -> Observed<u64> {
     let path = format!("/proc/{pid}/limits");
     let table =
         std::fs::read_to_string(&path).map_err(|why| format!("cannot read {path}: {why}"))?;
@@ -183,11 +183,11 @@ fn idle_units(config: &AgentConfig) -> Vec<(String, String)> {
     let instances =
         texts.flat_map(|bytes| mesh_core::hostfile::parse_bytes("", &bytes).unwrap_or_default());
     let units = instances.filter_map(|one| Some((one.id.to_string(), one.unit?)));
-    units.filter(|(_, unit)| !runs(root, unit)).collect()
+    units.filter(|(_, unit)| !unit_has_processes(root, unit)).collect()
 }
 
 /// Returns whether `unit` has any processes (cgroups(7)).
-fn runs(root: &Path, unit: &str) -> bool {
+fn unit_has_processes(root: &Path, unit: &str) -> bool {
     let Ok(path) = unit.parse::<UnitPath>() else { return false };
     let events = root.join(path.as_str().trim_start_matches('/')).join("cgroup.events");
     let said = std::fs::read_to_string(events).unwrap_or_default();
@@ -195,21 +195,21 @@ fn runs(root: &Path, unit: &str) -> bool {
 }
 
 /// Collects facts about the local server.
-pub(super) async fn server(config: &ServerConfig) -> Server {
+pub(super) async fn server(config: &ServerConfig) -> ServerFacts {
     let listeners = [("api", config.api), ("raft", config.raft)];
-    Server { ports: ports(listeners).await, disk: disk(&config.data_dir, true).await }
+    ServerFacts { ports: ports(listeners).await, disk: disk(&config.data_dir, true).await }
 }
 
-async fn ports(listeners: impl IntoIterator<Item = (&'static str, SocketAddr)>) -> Vec<Port> {
+async fn ports(listeners: impl IntoIterator<Item = (&'static str, SocketAddr)>) -> Vec<PortFacts> {
     let ports = listeners.into_iter().map(async |(key, at)| {
-        let address = from_here(at);
-        Port { key, address, answers: connect(address).await.is_ok() }
+        let address = local_address(at);
+        PortFacts { key, address, answers: connect(address).await.is_ok() }
     });
     join_all(ports).await
 }
 
 /// Returns the address at which a listener is reached from its own host.
-fn from_here(listener: SocketAddr) -> SocketAddr {
+fn local_address(listener: SocketAddr) -> SocketAddr {
     let ip = match listener.ip() {
         IpAddr::V4(ip) if ip.is_unspecified() => Ipv4Addr::LOCALHOST.into(),
         IpAddr::V6(ip) if ip.is_unspecified() => Ipv6Addr::LOCALHOST.into(),
@@ -219,12 +219,12 @@ fn from_here(listener: SocketAddr) -> SocketAddr {
 }
 
 /// Checks whether a server's API accepts connections from this host.
-async fn reach(server: &str) -> (String, Look<()>) {
+async fn probe_server(server: &str) -> (String, Observed<()>) {
     (server.to_owned(), connect(server).await)
 }
 
 /// Opens a connection and closes it again.
-async fn connect(to: impl tokio::net::ToSocketAddrs) -> Look<()> {
+async fn connect(to: impl tokio::net::ToSocketAddrs) -> Observed<()> {
     match timeout(CONNECT, TcpStream::connect(to)).await {
         Ok(Ok(_)) => Ok(()),
         Ok(Err(why)) => Err(why.to_string()),
@@ -233,7 +233,7 @@ async fn connect(to: impl tokio::net::ToSocketAddrs) -> Look<()> {
 }
 
 /// Collects facts about the disk that holds `dir`. Measures write latency if `time` is set.
-async fn disk(dir: &Path, time: bool) -> Disk {
+async fn disk(dir: &Path, time: bool) -> DiskFacts {
     let dir = dir.to_owned();
     let shown = |why: io::Error| match why.kind() {
         io::ErrorKind::PermissionDenied => "run as root to look at the data directory".to_owned(),
@@ -243,9 +243,9 @@ async fn disk(dir: &Path, time: bool) -> Disk {
         let free = statvfs(&dir).map(|found| found.f_bavail.saturating_mul(found.f_frsize));
         let sync = if time { sync_time(&dir) } else { Ok(Duration::ZERO) };
         let free = free.map_err(|why| shown(why.into()));
-        Disk { free, sync: sync.map_err(shown), dir }
+        DiskFacts { free, sync: sync.map_err(shown), dir }
     });
-    look.await.unwrap_or_else(|why| Disk {
+    look.await.unwrap_or_else(|why| DiskFacts {
         dir: Path::new("").to_owned(),
         free: Err(why.to_string()),
         sync: Err(why.to_string()),
@@ -257,28 +257,28 @@ async fn disk(dir: &Path, time: bool) -> Disk {
 fn sync_time(dir: &Path) -> io::Result<Duration> {
     let flags = OFlags::TMPFILE | OFlags::WRONLY | OFlags::CLOEXEC;
     let mut file = File::from(openat(CWD, dir, flags, Mode::RUSR | Mode::WUSR)?);
-    let mut took = Vec::with_capacity(SYNCS);
-    for _ in 0..SYNCS {
+    let mut took = Vec::with_capacity(SYNC_SAMPLES);
+    for _ in 0..SYNC_SAMPLES {
         let begun = Instant::now();
         file.write_all(&[0; 4096])?;
         file.sync_data()?;
         took.push(begun.elapsed());
     }
     took.sort();
-    Ok(took.get(SYNCS / 2).copied().unwrap_or_default())
+    Ok(took.get(SYNC_SAMPLES / 2).copied().unwrap_or_default())
 }
 
 /// Collects the cluster's state from the servers, which requires credentials.
-pub(super) async fn cluster(context: &Context) -> Look<Cluster> {
+pub(super) async fn cluster(context: &Context) -> Observed<ClusterFacts> {
     match status::run::health(context).await {
         Ok(health) => Ok(summary(health)),
         Err(CliError::Usage(why)) => {
             let first = why.lines().next().unwrap_or_default();
             Err(format!("{first}: run this where `mesh status` works, or give --token-file"))
         }
-        Err(why) => Ok(Cluster {
+        Err(why) => Ok(ClusterFacts {
             quorum: Vec::new(),
-            problems: vec![Problem::new(why.to_string(), NO_STATUS)],
+            problems: vec![Problem::new(why.to_string(), NO_STATUS_FIX)],
             servers: 0,
             versions: Vec::new(),
             ahead_ms: None,
@@ -286,7 +286,7 @@ pub(super) async fn cluster(context: &Context) -> Look<Cluster> {
     }
 }
 
-fn summary(health: Health) -> Cluster {
+fn summary(health: MeshHealth) -> ClusterFacts {
     let mut versions: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for (name, status) in
         health.servers.iter().filter_map(|one| Some((&one.info.name, one.status.as_ref()?)))
@@ -303,7 +303,7 @@ fn summary(health: Health) -> Cluster {
     let quorum = quorum_problems(&health.status, &health.servers);
     let mut problems = health.problems;
     problems.retain(|problem| !quorum.contains(problem));
-    Cluster {
+    ClusterFacts {
         quorum,
         problems,
         servers: health.servers.len(),
@@ -313,7 +313,7 @@ fn summary(health: Health) -> Cluster {
 }
 
 /// The suggested fix when the cluster's status cannot be fetched.
-const NO_STATUS: &str =
+const NO_STATUS_FIX: &str =
     "do the servers run (`systemctl status meshd` there), and is the token here a good one?";
 
 #[cfg(test)]
@@ -370,8 +370,8 @@ mod tests {
         let cgroup = root.path().join("system.slice/web.service");
         std::fs::create_dir_all(&cgroup).unwrap();
         std::fs::write(cgroup.join("cgroup.events"), "populated 1\nfrozen 0\n").unwrap();
-        assert!(runs(root.path(), "web.service"));
-        assert!(!runs(root.path(), "wbe.service") && !runs(root.path(), "no unit"));
+        assert!(unit_has_processes(root.path(), "web.service"));
+        assert!(!unit_has_processes(root.path(), "wbe.service") && !unit_has_processes(root.path(), "no unit"));
     }
 
     #[test]

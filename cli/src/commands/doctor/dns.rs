@@ -4,7 +4,7 @@ use std::net::Ipv4Addr;
 
 /// A DNS response.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Reply {
+pub(super) struct DnsResponse {
     /// The RCODE: 0 is NOERROR, 3 is NXDOMAIN and 5 is REFUSED.
     pub(super) code: u8,
     /// The IPv4 addresses of the name.
@@ -12,7 +12,7 @@ pub(super) struct Reply {
 }
 
 /// Encodes an A query for `name`. Returns `None` if the name is invalid.
-pub(super) fn question(id: u16, name: &str) -> Option<Vec<u8>> {
+pub(super) fn encode_query(id: u16, name: &str) -> Option<Vec<u8>> {
     let mut bytes = id.to_be_bytes().to_vec();
     // Recursion desired, one question.
     bytes.extend([1, 0, 0, 1, 0, 0, 0, 0, 0, 0]);
@@ -28,37 +28,37 @@ pub(super) fn question(id: u16, name: &str) -> Option<Vec<u8>> {
 
 /// Parses the response to query `id`. Returns `None` if it is malformed or not a response to that
 /// query.
-pub(super) fn reply(id: u16, bytes: &[u8]) -> Option<Reply> {
+pub(super) fn parse_response(id: u16, bytes: &[u8]) -> Option<DnsResponse> {
     let head: &[u8; 12] = bytes.first_chunk()?;
     let is_answer = head[2] & 0x80 != 0;
     if head[..2] != id.to_be_bytes() || !is_answer {
         return None;
     }
-    let (questions, answers) = (word(bytes, 4)?, word(bytes, 6)?);
+    let (questions, answers) = (read_u16(bytes, 4)?, read_u16(bytes, 6)?);
     let mut at = head.len();
     for _ in 0..questions {
-        at = behind_name(bytes, at)? + 4;
+        at = skip_name(bytes, at)? + 4;
     }
     let mut addresses = Vec::new();
     for _ in 0..answers {
-        at = behind_name(bytes, at)?;
-        let (kind, len) = (word(bytes, at)?, usize::from(word(bytes, at + 8)?));
+        at = skip_name(bytes, at)?;
+        let (kind, len) = (read_u16(bytes, at)?, usize::from(read_u16(bytes, at + 8)?));
         let data = bytes.get(at + 10..at + 10 + len)?;
         if kind == u16::from(A) {
             addresses.extend(data.first_chunk::<4>().map(|four| Ipv4Addr::from(*four)));
         }
         at += 10 + len;
     }
-    Some(Reply { code: head[3] & 0xf, addresses })
+    Some(DnsResponse { code: head[3] & 0xf, addresses })
 }
 
-fn word(bytes: &[u8], at: usize) -> Option<u16> {
+fn read_u16(bytes: &[u8], at: usize) -> Option<u16> {
     bytes.get(at..)?.first_chunk().map(|two| u16::from_be_bytes(*two))
 }
 
 /// Returns the offset after the name that starts at `at`. A compression pointer ends the name
 /// (§4.1.4) and is not followed.
-fn behind_name(bytes: &[u8], mut at: usize) -> Option<usize> {
+fn skip_name(bytes: &[u8], mut at: usize) -> Option<usize> {
     loop {
         match *bytes.get(at)? {
             0 => return Some(at + 1),
@@ -79,8 +79,8 @@ mod tests {
     use super::*;
 
     /// Builds a response with a CNAME and an A record, both using compression pointers.
-    fn answered() -> Vec<u8> {
-        let mut bytes = question(7, "orders.mesh").unwrap();
+    fn sample_response() -> Vec<u8> {
+        let mut bytes = encode_query(7, "orders.mesh").unwrap();
         (bytes[2], bytes[3], bytes[7]) = (0x84, 0, 2);
         bytes.extend([0xc0, 12, 0, 5, 0, 1, 0, 0, 0, 9, 0, 2, 0xc0, 12]);
         bytes.extend([0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 9, 0, 4, 127, 64, 0, 9]);
@@ -90,34 +90,34 @@ mod tests {
     #[test]
     fn queries_are_encoded_exactly() {
         let want = b"\0\x07\x01\0\0\x01\0\0\0\0\0\0\x06orders\x04mesh\0\0\x01\0\x01";
-        assert_eq!(question(7, "orders.mesh").unwrap(), want);
+        assert_eq!(encode_query(7, "orders.mesh").unwrap(), want);
         for bad in ["", "a..b", ".", &"a".repeat(64), &["abc"; 80].join(".")] {
-            assert_eq!(question(7, bad), None, "{bad:?}");
+            assert_eq!(encode_query(7, bad), None, "{bad:?}");
         }
     }
 
     #[test]
     fn only_matching_responses_are_parsed() {
-        let want = Reply { code: 0, addresses: vec![[127, 64, 0, 9].into()] };
-        assert_eq!(reply(7, &answered()), Some(want));
-        assert_eq!(reply(8, &answered()), None, "to another question");
-        assert_eq!(reply(7, &question(7, "orders.mesh").unwrap()), None, "a question");
-        let mut refused = question(7, "orders.mesh").unwrap();
+        let want = DnsResponse { code: 0, addresses: vec![[127, 64, 0, 9].into()] };
+        assert_eq!(parse_response(7, &sample_response()), Some(want));
+        assert_eq!(parse_response(8, &sample_response()), None, "to another question");
+        assert_eq!(parse_response(7, &encode_query(7, "orders.mesh").unwrap()), None, "a question");
+        let mut refused = encode_query(7, "orders.mesh").unwrap();
         (refused[2], refused[3]) = (0x80, 5);
-        assert_eq!(reply(7, &refused), Some(Reply { code: 5, addresses: vec![] }));
+        assert_eq!(parse_response(7, &refused), Some(DnsResponse { code: 5, addresses: vec![] }));
     }
 
     #[test]
     fn malformed_responses_do_not_panic() {
-        let good = answered();
+        let good = sample_response();
         for len in 0..good.len() {
-            assert_eq!(reply(7, &good[..len]), None, "{len} bytes");
+            assert_eq!(parse_response(7, &good[..len]), None, "{len} bytes");
         }
         for at in 0..good.len() {
             for value in [0, 1, 63, 64, 0xc0, 0xff] {
                 let mut bytes = good.clone();
                 bytes[at] = value;
-                let _ = reply(7, &bytes);
+                let _ = parse_response(7, &bytes);
             }
         }
     }

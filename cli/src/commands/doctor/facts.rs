@@ -9,48 +9,48 @@ use mesh_agent::status::Status;
 use crate::commands::status::problems::Problem;
 
 /// A collected fact, or the reason it could not be collected.
-pub(super) type Look<T> = Result<T, String>;
+pub(super) type Observed<T> = Result<T, String>;
 
 /// Facts about the host.
 #[derive(Clone, Debug)]
-pub(super) struct Host {
+pub(super) struct HostFacts {
     /// Whether a time service synchronizes the clock.
-    pub(super) clock_kept: Look<bool>,
+    pub(super) clock_kept: Observed<bool>,
     /// Whether the kernel can identify a caller's systemd unit. An error means that it cannot even
     /// identify the user.
-    pub(super) tells_units: Look<bool>,
+    pub(super) tells_units: Observed<bool>,
     /// The kernel's maximum listen backlog.
-    pub(super) backlog: Look<u64>,
+    pub(super) backlog: Observed<u64>,
 }
 
 /// Facts about the local agent.
 #[derive(Clone, Debug)]
-pub(super) struct Agent {
+pub(super) struct AgentFacts {
     /// The path of its admin socket, for messages.
     pub(super) socket: String,
     /// The result of querying its status.
-    pub(super) answer: Answer,
+    pub(super) answer: AgentProbe,
     /// Instances whose systemd unit has no processes, each with the unit's name.
     pub(super) idle_units: Vec<(String, String)>,
     /// Its open file limit.
-    pub(super) open_files: Look<u64>,
+    pub(super) open_files: Observed<u64>,
     /// Its configured connection limit.
     pub(super) connections: usize,
     /// Its listeners.
-    pub(super) ports: Vec<Port>,
+    pub(super) ports: Vec<PortFacts>,
     /// Its configured servers, each with the result of a connection attempt.
-    pub(super) servers: Vec<(String, Look<()>)>,
+    pub(super) servers: Vec<(String, Observed<()>)>,
     /// The agents of this host's upstream services, each with the result of a connection attempt.
-    pub(super) others: Vec<(String, Look<()>)>,
+    pub(super) others: Vec<(String, Observed<()>)>,
     /// Problems in the host files. Only collected if the agent is not running to report them.
     pub(super) host_files: Vec<String>,
     /// The disk that stores its keys.
-    pub(super) disk: Disk,
+    pub(super) disk: DiskFacts,
 }
 
 /// The result of querying the agent's status.
 #[derive(Clone, Debug)]
-pub(super) enum Answer {
+pub(super) enum AgentProbe {
     /// The agent reported its status.
     Status(Box<Status>),
     /// No agent responded.
@@ -61,7 +61,7 @@ pub(super) enum Answer {
 
 /// A listener.
 #[derive(Clone, Debug)]
-pub(super) struct Port {
+pub(super) struct PortFacts {
     /// Its key in the configuration file.
     pub(super) key: &'static str,
     /// Its address, as reached from this host.
@@ -72,44 +72,44 @@ pub(super) struct Port {
 
 /// The disk that holds a data directory.
 #[derive(Clone, Debug)]
-pub(super) struct Disk {
+pub(super) struct DiskFacts {
     /// The directory.
     pub(super) dir: PathBuf,
     /// Free space in bytes.
-    pub(super) free: Look<u64>,
+    pub(super) free: Observed<u64>,
     /// The median time to write and sync a small block.
-    pub(super) sync: Look<Duration>,
+    pub(super) sync: Observed<Duration>,
 }
 
 /// Facts about the local server.
 #[derive(Clone, Debug)]
-pub(super) struct Server {
+pub(super) struct ServerFacts {
     /// Its listeners.
-    pub(super) ports: Vec<Port>,
+    pub(super) ports: Vec<PortFacts>,
     /// The disk that stores its Raft log.
-    pub(super) disk: Disk,
+    pub(super) disk: DiskFacts,
 }
 
 /// Facts about how mesh names resolve on this host.
 #[derive(Clone, Debug)]
-pub(super) struct Names {
+pub(super) struct DnsFacts {
     /// The address of the agent's DNS server, or `None` if it is disabled.
     pub(super) listener: Option<SocketAddr>,
     /// Its zone, such as `mesh`.
     pub(super) zone: String,
     /// Whether it responds to queries.
-    pub(super) answers: Look<()>,
+    pub(super) answers: Observed<()>,
     /// A name that it resolves, and the resulting address.
     pub(super) known: Option<(String, IpAddr)>,
     /// The addresses that the system resolver returns for that name.
-    pub(super) resolved: Look<Vec<IpAddr>>,
+    pub(super) resolved: Observed<Vec<IpAddr>>,
     /// The nameservers of /etc/resolv.conf.
     pub(super) nameservers: Vec<String>,
 }
 
 /// Facts about the nftables rules that redirect connections.
 #[derive(Clone, Debug)]
-pub(super) struct Interception {
+pub(super) struct InterceptionFacts {
     /// The redirect target ports, and whether each accepts connections.
     pub(super) ports: Vec<(u16, bool)>,
     /// Whether rules were confirmed but are no longer installed.
@@ -118,7 +118,7 @@ pub(super) struct Interception {
 
 /// Facts about the cluster, as reported by its servers.
 #[derive(Clone, Debug)]
-pub(super) struct Cluster {
+pub(super) struct ClusterFacts {
     /// Problems that prevent the servers from committing writes.
     pub(super) quorum: Vec<Problem>,
     /// The other problems that `mesh status` reports.

@@ -3,7 +3,7 @@
 use super::checks::Verdict;
 use super::run::Report;
 use crate::error::count;
-use crate::output::{bad, good, plain};
+use crate::output::{red, green, sanitize};
 
 /// Formats the report.
 pub(super) fn doctor(report: &Report) -> String {
@@ -19,8 +19,8 @@ pub(super) fn doctor(report: &Report) -> String {
     let many = |verdict| report.findings.iter().filter(|one| one.verdict == verdict).count();
     let (fails, warns, skips) = (many(Verdict::Fail), many(Verdict::Warn), many(Verdict::Skip));
     let mut last = match fails {
-        0 => format!("\n{} nothing fails", good("✓")),
-        _ => format!("\n{} {}", bad("×"), count(fails, "failure")),
+        0 => format!("\n{} nothing fails", green("✓")),
+        _ => format!("\n{} {}", red("×"), count(fails, "failure")),
     };
     if warns > 0 {
         last.push_str(&format!(", {}", count(warns, "warning")));
@@ -33,16 +33,16 @@ pub(super) fn doctor(report: &Report) -> String {
 
 fn mark(verdict: Verdict) -> String {
     match verdict {
-        Verdict::Ok => good("ok  "),
+        Verdict::Ok => green("ok  "),
         Verdict::Warn => "warn".to_owned(),
-        Verdict::Fail => bad("fail"),
+        Verdict::Fail => red("fail"),
         Verdict::Skip => "skip".to_owned(),
     }
 }
 
 /// Indents the continuation lines of `text` and replaces other control characters.
 fn lines(text: &str) -> String {
-    let lines: Vec<String> = text.trim_end().lines().map(plain).collect();
+    let lines: Vec<String> = text.trim_end().lines().map(sanitize).collect();
     lines.join(&format!("\n{:<34}", ""))
 }
 

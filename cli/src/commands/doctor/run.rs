@@ -21,59 +21,59 @@ pub(crate) struct Report {
 
 /// Runs the checks and prints the findings. Any failed check results in exit code 1.
 pub(crate) async fn run(context: &Context, args: DoctorArgs) -> Result<(), CliError> {
-    let findings = examine(context, &args).await;
+    let findings = run_checks(context, &args).await;
     let ok = findings.iter().all(|finding| finding.verdict != Verdict::Fail);
     let report = Report { ok, findings };
     context.output.show(&report, || render::doctor(&report))?;
     if ok { Ok(()) } else { Err(CliError::No) }
 }
 
-async fn examine(context: &Context, args: &DoctorArgs) -> Vec<Finding> {
+async fn run_checks(context: &Context, args: &DoctorArgs) -> Vec<Finding> {
     let wants = |topic| args.topic.is_none_or(|only| only == topic);
     let mut findings = Vec::new();
     if wants(Topic::Host) {
-        findings.extend(checks::host(&collect::host::host().await));
+        findings.extend(checks::check_host(&collect::host::host().await));
     }
     match collect::agent_config(&args.agent_config) {
         // This host does not have an agent configured.
         None => {}
         Some(Err(why)) if wants(Topic::Agent) || wants(Topic::Dns) => {
-            findings.extend(checks::settings(Topic::Agent, &why));
+            findings.extend(checks::invalid_config(Topic::Agent, &why));
         }
         Some(Err(_)) => {}
-        Some(Ok(config)) => findings.extend(node(args, &config).await),
+        Some(Ok(config)) => findings.extend(check_node(args, &config).await),
     }
     if wants(Topic::Interception)
         && let Some(rules) = collect::host::interception().await
     {
-        findings.extend(checks::interception(&rules));
+        findings.extend(checks::check_interception(&rules));
     }
     if wants(Topic::Server) {
         findings.extend(match collect::server_config(&args.server_config) {
             None => Vec::new(),
-            Some(Err(why)) => checks::settings(Topic::Server, &why),
-            Some(Ok(config)) => checks::server(&collect::server(&config).await),
+            Some(Err(why)) => checks::invalid_config(Topic::Server, &why),
+            Some(Ok(config)) => checks::check_server(&collect::server(&config).await),
         });
     }
     if wants(Topic::Cluster) {
-        findings.extend(checks::cluster(&collect::cluster(context).await));
+        findings.extend(checks::check_cluster(&collect::cluster(context).await));
     }
     if let Some(topic) = args.topic.filter(|_| findings.is_empty()) {
-        findings.extend(checks::absent(topic));
+        findings.extend(checks::not_configured(topic));
     }
     findings
 }
 
-async fn node(args: &DoctorArgs, config: &AgentConfig) -> Vec<Finding> {
+async fn check_node(args: &DoctorArgs, config: &AgentConfig) -> Vec<Finding> {
     let wants = |topic| args.topic.is_none_or(|only| only == topic);
     let mut findings = Vec::new();
     if wants(Topic::Agent) {
         let agent = collect::agent(config).await;
-        findings.extend(agent::agent(&agent, env!("CARGO_PKG_VERSION"), now()));
+        findings.extend(agent::check_agent(&agent, env!("CARGO_PKG_VERSION"), now()));
     }
     if wants(Topic::Dns) {
         let names = collect::names::names(config).await;
-        findings.extend(checks::names(&names, args.topic == Some(Topic::Dns)));
+        findings.extend(checks::check_dns(&names, args.topic == Some(Topic::Dns)));
     }
     findings
 }

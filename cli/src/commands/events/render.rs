@@ -2,12 +2,12 @@
 
 use mesh_core::api::Event;
 
-use crate::output::plain;
+use crate::output::sanitize;
 
 /// Formats one event.
 pub(super) fn event(event: &Event) -> String {
     let Event { at, revision: _, what, subject, by, text } = event;
-    plain(&format!("{at}  {what:<20}  {subject:<24}  {by}  {text}")).trim_end().to_owned()
+    sanitize(&format!("{at}  {what:<20}  {subject:<24}  {by}  {text}")).trim_end().to_owned()
 }
 
 #[cfg(test)]

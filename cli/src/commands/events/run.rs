@@ -13,7 +13,7 @@ use tokio::time::sleep;
 
 use super::args::EventsArgs;
 use super::render;
-use crate::commands::status::run::STATUS_ANSWER;
+use crate::commands::status::run::STATUS_TIMEOUT;
 use crate::context::Context;
 use crate::error::CliError;
 use crate::output::note;
@@ -21,14 +21,14 @@ use crate::output::note;
 /// How often servers are polled for events. `EVENTS_SEEN_MAX` events are remembered for
 /// deduplication.
 const EVENTS_POLL: Duration = Duration::from_secs(1);
-const EVENTS_TOLD_MAX: usize = 50_000;
+const EVENTS_SEEN_MAX: usize = 50_000;
 
 /// Prints the events of all reachable servers. Every server is polled, because some events are
 /// recorded by only one of them.
 pub(crate) async fn run(context: &Context, args: EventsArgs) -> Result<(), CliError> {
     let since = u64::try_from(args.since.as_millis()).unwrap_or(u64::MAX);
     let since = UnixMillis(now().0.saturating_sub(since));
-    let mut mesh = Tellers::find(context).await?;
+    let mut mesh = EventSources::discover(context).await?;
     loop {
         for event in mesh.next().await?.iter().filter(|event| event.at >= since) {
             context.output.line(event, || Some(render::event(event)))?;
@@ -41,12 +41,12 @@ pub(crate) async fn run(context: &Context, args: EventsArgs) -> Result<(), CliEr
 }
 
 /// The servers polled for events, and the keys of the events already returned.
-pub(crate) struct Tellers {
-    servers: Vec<Teller>,
-    told: BTreeSet<Key>,
+pub(crate) struct EventSources {
+    servers: Vec<EventSource>,
+    told: BTreeSet<EventKey>,
 }
 
-struct Teller {
+struct EventSource {
     name: ServerName,
     client: Client,
     /// The cursor: when the server's event log began, and the number of the last event read.
@@ -56,20 +56,20 @@ struct Teller {
 }
 
 /// Identifies an event regardless of which server reports it.
-type Key = (Option<Revision>, String, String, String);
+type EventKey = (Option<Revision>, String, String, String);
 
-impl Tellers {
+impl EventSources {
     /// Fetches the list of servers from any one of them.
     ///
     /// # Errors
     /// Returns a `CliError` if no server responds.
-    pub(crate) async fn find(context: &Context) -> Result<Self, CliError> {
+    pub(crate) async fn discover(context: &Context) -> Result<Self, CliError> {
         let with = context.credentials()?;
         let servers = with.client(context.addresses())?.servers(ReadOptions::stale()).await?.value;
         let teller = |info: mesh_core::api::ServerInfo| {
-            let client = with.client(vec![info.api_address])?.with_timeout(STATUS_ANSWER);
+            let client = with.client(vec![info.api_address])?.with_timeout(STATUS_TIMEOUT);
             let (read, silent) = ((UnixMillis(0), 0), false);
-            Ok::<_, CliError>(Teller { name: info.name, client, read, silent })
+            Ok::<_, CliError>(EventSource { name: info.name, client, read, silent })
         };
         let servers = servers.into_iter().map(teller).collect::<Result<_, _>>()?;
         Ok(Self { servers, told: BTreeSet::new() })
@@ -80,21 +80,21 @@ impl Tellers {
     /// # Errors
     /// `CliError::Unavailable` if no server responds.
     pub(crate) async fn next(&mut self) -> Result<Vec<Event>, CliError> {
-        let asked = futures_util::future::join_all(self.servers.iter_mut().map(Teller::next)).await;
+        let asked = futures_util::future::join_all(self.servers.iter_mut().map(EventSource::next)).await;
         if asked.iter().all(Option::is_none) {
             return Err(CliError::Unavailable("no server answers".to_owned()));
         }
         let mut events: Vec<Event> = asked.into_iter().flatten().flatten().collect();
         events.sort();
-        events.retain(|event| self.told.insert(key(event)));
-        while self.told.len() > EVENTS_TOLD_MAX {
+        events.retain(|event| self.told.insert(event_key(event)));
+        while self.told.len() > EVENTS_SEEN_MAX {
             self.told.pop_first();
         }
         Ok(events)
     }
 }
 
-impl Teller {
+impl EventSource {
     /// Returns this server's new events, or `None` if it does not respond.
     async fn next(&mut self) -> Option<Vec<Event>> {
         let (since, last) = self.read;
@@ -121,7 +121,7 @@ impl Teller {
     }
 }
 
-fn key(event: &Event) -> Key {
+fn event_key(event: &Event) -> EventKey {
     let Event { at, revision, what, subject, by, text } = event;
     let alone = match (revision, what.as_str()) {
         // A replicated event is identical on all servers except for its timestamp.
@@ -156,7 +156,7 @@ mod tests {
         ];
         for ((revision, what), same) in cases {
             let pair = [event(1, revision, what, one), event(2, revision, what, other)];
-            assert_eq!(key(&pair[0]) == key(&pair[1]), same, "{what}");
+            assert_eq!(event_key(&pair[0]) == event_key(&pair[1]), same, "{what}");
         }
     }
 }

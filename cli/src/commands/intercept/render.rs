@@ -3,20 +3,20 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
-use mesh_core::intercept::{Door, Verdict};
+use mesh_core::intercept::{ServicePort, Verdict};
 use serde_json::{Value, json};
 
-use crate::interception::nft::Called;
-use crate::output::{bad, good, table};
-use crate::util::diff::{Line, diff};
+use crate::interception::nft::PlaintextCaller;
+use crate::output::{red, green, table};
+use crate::util::diff::{DiffLine, diff};
 use crate::util::time::coarse;
 
 /// Formats the lines that are added to or removed from the mesh's nftables table.
 pub(super) fn rules(what: &str, now: &str, then: &str) -> String {
     let changed = diff(now, then).into_iter().filter_map(|line| match line {
-        Line::Same(_) => None,
-        Line::Gone(text) => Some(bad(&format!("- {}", text.replace('\t', "  ")))),
-        Line::New(text) => Some(good(&format!("+ {}", text.replace('\t', "  ")))),
+        DiffLine::Same(_) => None,
+        DiffLine::Gone(text) => Some(red(&format!("- {}", text.replace('\t', "  ")))),
+        DiffLine::New(text) => Some(green(&format!("+ {}", text.replace('\t', "  ")))),
     });
     let changed: Vec<String> = changed.collect();
     match (changed.is_empty(), then.is_empty()) {
@@ -31,7 +31,7 @@ pub(super) fn rules(what: &str, now: &str, then: &str) -> String {
 }
 
 /// Formats the output of `mesh intercept callers`.
-pub(super) fn plain_callers(called: &[Called]) -> String {
+pub(super) fn plain_callers(called: &[PlaintextCaller]) -> String {
     if called.is_empty() {
         return "nobody called around the mesh since the rules are in force, or for a day\n\
                 only services with `plaintext` in their host file are watched"
@@ -53,7 +53,7 @@ pub(super) fn plain_callers(called: &[Called]) -> String {
 
 /// How connections to one address are handled.
 #[derive(Clone, Debug)]
-pub(crate) struct Explained {
+pub(crate) struct AddressExplanation {
     /// The destination address.
     pub(crate) address: SocketAddr,
     /// Each group of callers, with the verdict for its connections.
@@ -61,10 +61,10 @@ pub(crate) struct Explained {
     /// The services at the address according to the agent, or the error from querying it.
     pub(crate) services: Result<BTreeSet<String>, String>,
     /// How this host handles inbound plaintext connections to the same port.
-    pub(crate) door: Option<Door>,
+    pub(crate) door: Option<ServicePort>,
 }
 
-impl Explained {
+impl AddressExplanation {
     /// Returns the JSON form.
     pub(crate) fn json(&self) -> Value {
         let whose = self.whose.iter().map(
@@ -80,8 +80,8 @@ impl Explained {
 }
 
 /// Formats the output of `mesh intercept explain`.
-pub(super) fn explained(explained: &Explained) -> String {
-    let Explained { address, whose, services, door } = explained;
+pub(super) fn explained(explained: &AddressExplanation) -> String {
+    let AddressExplanation { address, whose, services, door } = explained;
     let rows = whose.iter().map(|(who, verdict)| {
         let what = if verdict.taken { "the agent takes it" } else { "it goes there directly" };
         vec![who.clone(), what.to_owned(), verdict.why.clone()]
@@ -102,7 +102,7 @@ pub(super) fn explained(explained: &Explained) -> String {
         Err(why) => format!("which service is at {address} is not known: {why}"),
     };
     out.push_str(&format!("\n\n{there}"));
-    if let Some(Door { service, mode }) = door {
+    if let Some(ServicePort { service, mode }) = door {
         let mode = mode.as_str();
         out.push_str(&format!(
             "\nfrom other hosts, port {} of this one is {service}'s, whose plaintext is {mode}",
@@ -130,7 +130,7 @@ mod tests {
     #[test]
     fn address_is_explained_by_rule_and_service() {
         let verdict = |taken, why: &str| Verdict { taken, why: why.to_owned() };
-        let mut one = Explained {
+        let mut one = AddressExplanation {
             address: "10.0.0.5:5432".parse().unwrap(),
             whose: vec![
                 ("user 1000".to_owned(), verdict(true, "users")),

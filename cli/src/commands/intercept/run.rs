@@ -4,22 +4,22 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use mesh_core::api::{ProxyView, SeenEndpoint, SeenName};
+use mesh_core::api::{ProxyView, EndpointStatus, NameStatus};
 use mesh_core::intercept::{Caller, Table, Verdict};
 
 use super::args::{ExplainArgs, InterceptArgs, InterceptCommand};
-use super::render::{self, Explained};
-use crate::agent_socket::{Request, ask};
+use super::render::{self, AddressExplanation};
+use crate::agent_socket::{AgentRequest, query_agent};
 use crate::context::Context;
 use crate::error::CliError;
 use crate::interception::args::Places;
-use crate::interception::trial::{self, State};
-use crate::interception::{Wanted, nft, probe, uid_of};
+use crate::interception::trial::{self, RulesStore};
+use crate::interception::{DesiredRules, nft, probe, uid_of};
 use crate::output::note;
 
 /// Without `--confirm`, rules are rolled back after this long if the command never finishes
 /// applying them.
-const TRIAL: Duration = Duration::from_secs(30);
+const ROLLBACK_AFTER: Duration = Duration::from_secs(30);
 
 /// `mesh intercept`.
 pub(crate) async fn run(context: &Context, args: InterceptArgs) -> Result<(), CliError> {
@@ -29,8 +29,8 @@ pub(crate) async fn run(context: &Context, args: InterceptArgs) -> Result<(), Cl
         InterceptCommand::Apply { confirm, probe } => {
             apply(context, &places, confirm, &probe).await
         }
-        InterceptCommand::Confirm => match State::open(&places.state).await?.keep().await? {
-            true => said(context, "kept", "the rules are kept, also over a restart of the host"),
+        InterceptCommand::Confirm => match RulesStore::open(&places.state).await?.confirm_pending().await? {
+            true => print_state(context, "kept", "the rules are kept, also over a restart of the host"),
             false => {
                 let hint = "rules are on trial after `mesh intercept apply --confirm 60s`";
                 Err(CliError::Refused(format!("no rules are on trial\n  hint: {hint}")))
@@ -39,26 +39,26 @@ pub(crate) async fn run(context: &Context, args: InterceptArgs) -> Result<(), Cl
         InterceptCommand::Verify => verify(context, &places).await,
         InterceptCommand::Explain(args) => explain(context, &places, args).await,
         InterceptCommand::Callers => {
-            let wanted = Wanted::read(&places).await?;
+            let wanted = DesiredRules::read(&places).await?;
             let called = nft::callers(Some(&wanted.table)).await?;
             context.output.show(&called, || render::plain_callers(&called))
         }
         InterceptCommand::Undo => {
-            State::open(&places.state).await?.undo().await?;
-            said(context, "gone", "the rules are gone, and those of others are as they were")
+            RulesStore::open(&places.state).await?.undo().await?;
+            print_state(context, "gone", "the rules are gone, and those of others are as they were")
         }
     }
 }
 
 /// The current nftables listing (`now`) and the listing after a change (`then`).
-struct Change {
+struct RulesChange {
     now: String,
     then: String,
 }
 
-impl Change {
-    async fn to(script: &str) -> Result<Self, CliError> {
-        let then = nft::rehearse(script).await?;
+impl RulesChange {
+    async fn preview(script: &str) -> Result<Self, CliError> {
+        let then = nft::dry_run(script).await?;
         Ok(Self { now: nft::listing().await?, then })
     }
 
@@ -73,39 +73,39 @@ impl Change {
 }
 
 async fn plan(context: &Context, places: &Places) -> Result<(), CliError> {
-    let script = Wanted::read(places).await?.table.script();
-    Change::to(&script).await?.show(context, "would change")
+    let script = DesiredRules::read(places).await?.table.script();
+    RulesChange::preview(&script).await?.show(context, "would change")
 }
 
 async fn apply(
     context: &Context, places: &Places, confirm: Option<Duration>, more: &[SocketAddr],
 ) -> Result<(), CliError> {
-    let wanted = Wanted::read(places).await?;
+    let wanted = DesiredRules::read(places).await?;
     if !more.is_empty() && wanted.table.users.is_empty() {
         let text = "--probe tries addresses as the users of intercept.toml, which names none";
         return Err(CliError::Usage(text.to_owned()));
     }
     let port = wanted.table.agent_ports.first();
-    if wanted.takes() && !probe::takes(port).await {
+    if wanted.takes() && !probe::agent_is_listening(port).await {
         let hint = "start mesh-agent, or look at `intercept` in agent.toml";
         let text = format!("nothing was changed: no agent listens on 127.0.0.1:{port}");
         return Err(CliError::Refused(format!("{text}\n  hint: {hint}")));
     }
     let script = wanted.table.script();
-    let change = Change::to(&script).await?;
-    let before = probe::look(&wanted, more).await;
-    let limit = confirm.unwrap_or(TRIAL);
-    State::open(&places.state).await?.begin(&script, limit).await?;
-    let lost = probe::lost(&before, &probe::look(&wanted, more).await);
+    let change = RulesChange::preview(&script).await?;
+    let before = probe::probe_all(&wanted, more).await;
+    let limit = confirm.unwrap_or(ROLLBACK_AFTER);
+    RulesStore::open(&places.state).await?.begin(&script, limit).await?;
+    let lost = probe::lost_targets(&before, &probe::probe_all(&wanted, more).await);
     if !lost.is_empty() {
-        State::open(&places.state).await?.revert(None).await?;
+        RulesStore::open(&places.state).await?.revert(None).await?;
         let lost = lost.join("; ");
         return Err(CliError::Refused(format!(
             "the rules were taken back, for with them this host does not reach: {lost}\n  \
              hint: leave these out by `except` or `except_ports` in intercept.toml"
         )));
     }
-    if confirm.is_none() && !State::open(&places.state).await?.keep().await? {
+    if confirm.is_none() && !RulesStore::open(&places.state).await?.confirm_pending().await? {
         let text = "the rules were taken back, for it took too long to put them in force";
         return Err(CliError::Refused(text.to_owned()));
     }
@@ -118,12 +118,12 @@ async fn apply(
 
 async fn verify(context: &Context, places: &Places) -> Result<(), CliError> {
     let confirmed = trial::confirmed(&places.state)?;
-    let change = Change::to(&confirmed.clone().unwrap_or_default()).await?;
+    let change = RulesChange::preview(&confirmed.clone().unwrap_or_default()).await?;
     if !change.is_none() {
         change.show(context, "is not as it was confirmed; `mesh net up` would change")?;
         return Err(CliError::No);
     }
-    let wanted = Wanted::read(places).await?;
+    let wanted = DesiredRules::read(places).await?;
     let (state, text) = match confirmed {
         Some(_) => ("confirmed", "the packet filter does what was confirmed"),
         None => ("none", "no rules were confirmed, and none are in force"),
@@ -131,12 +131,12 @@ async fn verify(context: &Context, places: &Places) -> Result<(), CliError> {
     if confirmed.unwrap_or_else(Table::removal) != wanted.table.script() {
         note("the files say something else by now: mesh intercept plan");
     }
-    said(context, state, text)
+    print_state(context, state, text)
 }
 
 async fn explain(context: &Context, places: &Places, args: ExplainArgs) -> Result<(), CliError> {
     let ExplainArgs { address, user, unit, socket } = args;
-    let Wanted { table, dials, .. } = Wanted::read(places).await?;
+    let DesiredRules { table, dials, .. } = DesiredRules::read(places).await?;
     let cgroup = unit.as_ref().map_or("/", |unit| unit.as_str());
     let mut whose: Vec<(String, Verdict)> = Vec::new();
     let mut add = |who: String, uid: u32, cgroup: &str| {
@@ -155,27 +155,27 @@ async fn explain(context: &Context, places: &Places, args: ExplainArgs) -> Resul
     let services = match dials.get(&address) {
         Some(service) => Ok(BTreeSet::from([service.to_string()])),
         None => {
-            let view: Result<ProxyView, CliError> = ask(&socket.socket, &Request::Proxy).await;
+            let view: Result<ProxyView, CliError> = query_agent(&socket.socket, &AgentRequest::Proxy).await;
             view.map(|view| services_at(&view, address)).map_err(|why| why.to_string())
         }
     };
     let explained =
-        Explained { address, whose, services, door: table.door(address.port()).cloned() };
+        AddressExplanation { address, whose, services, door: table.door(address.port()).cloned() };
     context.output.show(&explained.json(), || render::explained(&explained))
 }
 
 /// Returns the services that have an instance or a virtual IP at `address`.
 fn services_at(view: &ProxyView, address: SocketAddr) -> BTreeSet<String> {
-    let at = |one: &&SeenEndpoint| {
+    let at = |one: &&EndpointStatus| {
         (one.endpoint.address.ip(), one.endpoint.port) == (address.ip(), address.port())
     };
     let named =
-        |one: &&SeenName| address.ip() == one.address && one.ports.contains(&address.port());
+        |one: &&NameStatus| address.ip() == one.address && one.ports.contains(&address.port());
     let instances = view.endpoints.iter().filter(at).map(|one| &one.service);
     let names = view.names.iter().filter(named).map(|one| &one.service);
     instances.chain(names).map(ToString::to_string).collect()
 }
 
-fn said(context: &Context, state: &str, text: &str) -> Result<(), CliError> {
+fn print_state(context: &Context, state: &str, text: &str) -> Result<(), CliError> {
     context.output.show(&serde_json::json!({ "state": state }), || text.to_owned())
 }

@@ -14,7 +14,7 @@ use super::args::JoinArgs;
 use crate::context::Context;
 use crate::error::CliError;
 use crate::output::note;
-use crate::util::files::{sets_nothing, settings_there};
+use crate::util::files::{sets_nothing, read_config_or_empty};
 use crate::util::host_name::host_name;
 
 /// Writes the agent's configuration and join token. The agent enrolls when it starts.
@@ -28,9 +28,9 @@ pub(crate) fn run(context: &Context, args: JoinArgs) -> Result<(), CliError> {
         check_server(server)?;
     }
     if args.config == Path::new(SETTINGS) {
-        expect_new(Path::new(DATA_DIR), &node)?;
+        ensure_not_enrolled(Path::new(DATA_DIR), &node)?;
     }
-    let former = settings_there(&args.config)?;
+    let former = read_config_or_empty(&args.config)?;
     if !sets_nothing(&former) && !args.force {
         return Err(CliError::Refused(format!(
             "{} exists already\n  hint: --force puts what is given here in place of what it says, and \
@@ -44,8 +44,8 @@ pub(crate) fn run(context: &Context, args: JoinArgs) -> Result<(), CliError> {
     }
     let failed = |why| CliError::Refused(root_hint(&Chain(&why).to_string()));
     write_atomic(&args.token_out, format!("{}\n", text.as_str()).as_bytes()).map_err(failed)?;
-    let others = others(&args, &former)?;
-    write_settings(&args.config, &(settings(&args, &node) + &others))?;
+    let others = retained_settings(&args, &former)?;
+    write_settings(&args.config, &(render_config(&args, &node) + &others))?;
     let value = serde_json::json!({ "node": node, "config": args.config });
     context.output.show(&value, || {
         format!(
@@ -57,7 +57,7 @@ pub(crate) fn run(context: &Context, args: JoinArgs) -> Result<(), CliError> {
 
 /// Fails if this host's agent has already enrolled, because it would use the identity in `data_dir`
 /// and ignore the token.
-fn expect_new(data_dir: &Path, node: &NodeName) -> Result<(), CliError> {
+fn ensure_not_enrolled(data_dir: &Path, node: &NodeName) -> Result<(), CliError> {
     let identity = data_dir.join("identity/node");
     if !identity.exists() {
         return Ok(());
@@ -83,11 +83,11 @@ fn check_server(server: &str) -> Result<(), CliError> {
 }
 
 /// Returns the contents of the agent's configuration file.
-fn settings(args: &JoinArgs, node: &NodeName) -> String {
+fn render_config(args: &JoinArgs, node: &NodeName) -> String {
     let quoted = |text: &str| toml::Value::from(text).to_string();
     let servers: Vec<String> = args.servers.iter().map(|server| quoted(server)).collect();
     let mut lines = vec![
-        WRITTEN.to_owned(),
+        CONFIG_HEADER.to_owned(),
         format!("node = {}", quoted(node.as_str())),
         format!("servers = [{}]", servers.join(", ")),
     ];
@@ -101,10 +101,10 @@ fn settings(args: &JoinArgs, node: &NodeName) -> String {
 
 /// Returns the part of the `former` configuration that the command line does not override. If it is
 /// not valid TOML, saves it as a `.old` file and keeps nothing.
-fn others(args: &JoinArgs, former: &str) -> Result<String, CliError> {
+fn retained_settings(args: &JoinArgs, former: &str) -> Result<String, CliError> {
     let mut given = vec!["node", "servers", "token_file"];
     given.extend(args.address.map(|_| "address"));
-    if let Some(others) = without(former, &given) {
+    if let Some(others) = without_keys(former, &given) {
         return Ok(others);
     }
     let mut aside = args.config.clone().into_os_string();
@@ -121,7 +121,7 @@ fn others(args: &JoinArgs, former: &str) -> Result<String, CliError> {
 
 /// Removes the lines of the top-level keys `given` from `text`, preserving everything else
 /// including comments. Returns `None` if `text` is not valid TOML.
-fn without(text: &str, given: &[&str]) -> Option<String> {
+fn without_keys(text: &str, given: &[&str]) -> Option<String> {
     let parsed = DeTable::parse(text).ok()?;
     let found = given.iter().filter_map(|name| parsed.get_ref().get_key_value(*name));
     let gone: Vec<Range<usize>> =
@@ -130,7 +130,7 @@ fn without(text: &str, given: &[&str]) -> Option<String> {
     let stays = |line: &&str| {
         let start = end;
         end += line.len();
-        line.trim_end() != WRITTEN && gone.iter().all(|at| at.end <= start || end <= at.start)
+        line.trim_end() != CONFIG_HEADER && gone.iter().all(|at| at.end <= start || end <= at.start)
     };
     Some(text.split_inclusive('\n').filter(stays).collect())
 }
@@ -154,7 +154,7 @@ fn root_hint(text: &str) -> String {
 }
 
 /// The first line of a configuration file written by `mesh join`.
-const WRITTEN: &str = "# Written by `mesh join`.";
+const CONFIG_HEADER: &str = "# Written by `mesh join`.";
 /// The packaged agent's configuration file. It stores its identity in `DATA_DIR`.
 const SETTINGS: &str = "/etc/mesh/agent.toml";
 const DATA_DIR: &str = "/var/lib/mesh-agent";
@@ -244,20 +244,20 @@ mod tests {
             ("of a table", "[otlp]\nnode = 1\n", "[otlp]\nnode = 1\n"),
         ];
         for (name, text, want) in cases {
-            let got = without(text, &["node", "servers"]);
+            let got = without_keys(text, &["node", "servers"]);
             assert_eq!(got.as_deref(), Some(want), "case: {name}");
         }
-        assert_eq!(without("node = ", &["node"]), None);
+        assert_eq!(without_keys("node = ", &["node"]), None);
     }
 
     #[test]
     fn enrolled_host_gets_reenrollment_instructions() {
         let dir = tempfile::tempdir().unwrap();
         let node = "web-7".parse().unwrap();
-        expect_new(dir.path(), &node).unwrap();
+        ensure_not_enrolled(dir.path(), &node).unwrap();
         std::fs::create_dir(dir.path().join("identity")).unwrap();
         std::fs::write(dir.path().join("identity/node"), "").unwrap();
-        let why = expect_new(dir.path(), &node).unwrap_err().to_string();
+        let why = ensure_not_enrolled(dir.path(), &node).unwrap_err().to_string();
         let empty = format!("rm -r {}/*", dir.path().display());
         assert!(why.contains(&empty) && why.contains("mesh node remove web-7"), "{why}");
     }

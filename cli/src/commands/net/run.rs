@@ -4,9 +4,9 @@ use std::path::Path;
 
 use super::args::{NetArgs, NetCommand, NetPart};
 use crate::error::CliError;
-use crate::interception::agent::AgentFacts;
-use crate::interception::names::{self, Names};
-use crate::interception::trial::{self, State};
+use crate::interception::agent::AgentSettings;
+use crate::interception::names::{self, DnsSetup};
+use crate::interception::trial::{self, RulesStore};
 use crate::interception::{count, nft, probe, units};
 use crate::output::{line, note};
 
@@ -32,8 +32,8 @@ pub(crate) async fn run(args: NetArgs) -> Result<(), CliError> {
             }
             Ok(())
         }
-        NetCommand::Join { unit } => units::starts(&unit).await,
-        NetCommand::Knock { address } => match probe::lasts(&address.to_string()).await {
+        NetCommand::Join { unit } => units::register_unit(&unit).await,
+        NetCommand::Knock { address } => match probe::stays_connected(&address.to_string()).await {
             true => Ok(()),
             false => Err(CliError::No),
         },
@@ -41,13 +41,13 @@ pub(crate) async fn run(args: NetArgs) -> Result<(), CliError> {
             count::count(&socket.socket).await;
             Ok(())
         }
-        NetCommand::Guard { trial, after } => trial::guard(state, &trial, after).await,
+        NetCommand::Guard { trial, after } => trial::run_watchdog(state, &trial, after).await,
     }
 }
 
 async fn rules_up(state: &Path) -> Result<(), CliError> {
     // Roll back rules that are pending confirmation, including any left over from before a reboot.
-    let reverted = match State::open(state).await {
+    let reverted = match RulesStore::open(state).await {
         Ok(state) => state.revert(None).await,
         Err(why) => Err(why),
     };
@@ -64,14 +64,14 @@ async fn rules_up(state: &Path) -> Result<(), CliError> {
 }
 
 async fn names_up(etc: &Path) -> Result<(), CliError> {
-    let names = match AgentFacts::read(etc) {
+    let names = match AgentSettings::read(etc) {
         Ok(agent) => names::up(&agent).await,
         Err(why) => Err(why),
     };
     match names {
-        Ok(Names::Asked) => line("systemd-resolved asks the agent for the mesh's names"),
-        Ok(Names::NoResolved) => line("no systemd-resolved here: names are left as they are"),
-        Ok(Names::Off) => line("the agent answers no names: `dns` is off in agent.toml"),
+        Ok(DnsSetup::Asked) => line("systemd-resolved asks the agent for the mesh's names"),
+        Ok(DnsSetup::NoResolved) => line("no systemd-resolved here: names are left as they are"),
+        Ok(DnsSetup::Off) => line("the agent answers no names: `dns` is off in agent.toml"),
         // Do not fail the unit: the rules are already active, and stay so only while the unit does.
         Err(why) => {
             note(&format!("names are left as they are: {why}"));

@@ -1,11 +1,11 @@
 //! The text output of `mesh node`.
 
-use mesh_core::api::NodeAnswer;
+use mesh_core::api::NodeResponse;
 use mesh_core::catalog::{Liveness, Node};
 use mesh_core::time::UnixMillis;
 
 use crate::commands::service::render::instances;
-use crate::output::{plain, table};
+use crate::output::{sanitize, table};
 use crate::util::time::relative;
 
 /// Formats the list of nodes.
@@ -26,7 +26,7 @@ pub(crate) fn nodes(all: &[Node], now: UnixMillis) -> String {
 }
 
 /// Formats one node with its instances.
-pub(super) fn node(answer: &NodeAnswer, now: UnixMillis) -> String {
+pub(super) fn node(answer: &NodeResponse, now: UnixMillis) -> String {
     let one = &answer.node;
     let mut out = format!(
         "node      {}\nstate     {}, seen {}\nagent     {}\nmay host  {}\nenrolled  {} ({})\nkey       {}\n",
@@ -40,7 +40,7 @@ pub(super) fn node(answer: &NodeAnswer, now: UnixMillis) -> String {
         one.key,
     );
     if let Some(why) = &one.drained {
-        out = format!("{out}drained   takes no new calls: {}\n", plain(why));
+        out = format!("{out}drained   takes no new calls: {}\n", sanitize(why));
     }
     if !answer.instances.is_empty() {
         out = format!("{out}\n{}", instances(&answer.instances));

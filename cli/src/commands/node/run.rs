@@ -7,7 +7,7 @@ use mesh_net::clock::now;
 
 use super::args::{NodeCommand, NodeDrainArgs, NodePruneArgs};
 use super::render;
-use crate::commands::written;
+use crate::commands::print_committed;
 use crate::context::Context;
 use crate::error::{CliError, count};
 
@@ -25,27 +25,27 @@ pub(crate) async fn run(context: &Context, command: NodeCommand) -> Result<(), C
                 "{node} may host {globs}; certificates that it has for others last up to 24 h, unless \
                  `mesh revoke` ends them"
             );
-            written(context, answer, &what)
+            print_committed(context, answer, &what)
         }
         NodeCommand::Drain(NodeDrainArgs { node, reason }) => {
             let request = DrainRequest { drained: true, reason };
             let answer = context.client()?.drain_node(&node, &request).await?;
-            written(context, answer, &format!("{node} takes no new calls"))
+            print_committed(context, answer, &format!("{node} takes no new calls"))
         }
         NodeCommand::Undrain { node } => {
             let request = DrainRequest { drained: false, reason: String::new() };
             let answer = context.client()?.drain_node(&node, &request).await?;
-            written(context, answer, &format!("{node} takes calls"))
+            print_committed(context, answer, &format!("{node} takes calls"))
         }
         NodeCommand::AcceptLoss => {
             let answer = context.client()?.accept_loss().await?;
-            let text = || named(&answer.nodes, "no node is suspect", "taken for gone");
+            let text = || format_node_list(&answer.nodes, "no node is suspect", "taken for gone");
             context.output.show(&answer, text)
         }
         NodeCommand::Prune(args) => prune(context, &args).await,
         NodeCommand::Remove { node } => {
             let answer = context.client()?.remove_node(&node).await?;
-            written(context, answer, &format!("{node} is removed and its key refused"))
+            print_committed(context, answer, &format!("{node} is removed and its key refused"))
         }
     }
 }
@@ -55,12 +55,12 @@ async fn prune(context: &Context, args: &NodePruneArgs) -> Result<(), CliError> 
     let request = PruneRequest { silent_seconds, dry_run };
     let answer = context.client()?.prune_nodes(&request).await?;
     let done = if dry_run { "to be forgotten" } else { "forgotten" };
-    let text = || named(&answer.nodes, "no node has been silent for so long", done);
+    let text = || format_node_list(&answer.nodes, "no node has been silent for so long", done);
     context.output.show(&answer, text)
 }
 
 /// Formats one line per node, followed by a count and the action `done`.
-fn named(nodes: &[NodeName], none: &str, done: &str) -> String {
+fn format_node_list(nodes: &[NodeName], none: &str, done: &str) -> String {
     if nodes.is_empty() {
         return none.to_owned();
     }

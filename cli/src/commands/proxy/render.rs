@@ -1,7 +1,7 @@
 //! Formats the state of one host's proxy.
 
 use mesh_core::api::{
-    CircuitState, HeldLimit, ProxyView, RetriesLeft, SeenCircuit, SeenEndpoint, SeenName,
+    CircuitState, RateLimitState, ProxyView, RetryBudgetStatus, CircuitStatus, EndpointStatus, NameStatus,
 };
 use mesh_core::name::{ServiceName, SubsetName};
 use mesh_core::policy::text::print_route_match;
@@ -32,7 +32,7 @@ pub(super) fn proxy(view: &ProxyView) -> String {
         out.push_str(&table(&["LIMIT", "RATE", "HERE", "KEYS"], rows));
     }
     if !retries.is_empty() {
-        let rows = retries.iter().map(|RetriesLeft { service, left, most }| {
+        let rows = retries.iter().map(|RetryBudgetStatus { service, left, most }| {
             vec![service.to_string(), format!("{left} of {most}")]
         });
         out.push_str("\n\n");
@@ -40,7 +40,7 @@ pub(super) fn proxy(view: &ProxyView) -> String {
     }
     if !circuits.is_empty() {
         let rows = circuits.iter().map(|circuit| {
-            let SeenCircuit { service, state, open_ms, under_way, most } = circuit;
+            let CircuitStatus { service, state, open_ms, under_way, most } = circuit;
             let state = match state {
                 CircuitState::Closed => "closed".to_owned(),
                 CircuitState::HalfOpen => "half open: a few calls are let through".to_owned(),
@@ -57,7 +57,7 @@ pub(super) fn proxy(view: &ProxyView) -> String {
 }
 
 /// Formats this host's share of a rate limit.
-fn share(limit: &HeldLimit) -> String {
+fn share(limit: &RateLimitState) -> String {
     let percent = |share: u32| format!("{:.1} %", f64::from(share) * 100.0 / f64::from(WHOLE));
     match (limit.share, limit.leased) {
         (None, true) => "all".to_owned(),
@@ -74,7 +74,7 @@ pub(super) fn proxy_routes(view: &ProxyView) -> String {
         let rest = [
             format!("service.{}/default", routes.service),
             "every other".to_owned(),
-            format!("{} ({})", routes.service, up(view, &routes.service, None)),
+            format!("{} ({})", routes.service, usable_summary(view, &routes.service, None)),
             ms(routes.timeout_ms),
         ];
         first.chain([rest.to_vec()])
@@ -95,15 +95,15 @@ fn row(view: &ProxyView, routes: &ServiceRoutes, route: &CompiledRoute) -> Vec<S
 fn backend(view: &ProxyView, backend: &Backend) -> String {
     let Backend { service, subset, weight, .. } = backend;
     let name = subset.as_ref().map(|subset| format!(" subset {subset}")).unwrap_or_default();
-    format!("{service}{name} (weight {weight}, {})", up(view, service, subset.as_ref()))
+    format!("{service}{name} (weight {weight}, {})", usable_summary(view, service, subset.as_ref()))
 }
 
 /// Formats how many endpoints of a service or subset are currently usable.
-fn up(view: &ProxyView, service: &ServiceName, subset: Option<&SubsetName>) -> String {
-    let within = |one: &&SeenEndpoint| {
+fn usable_summary(view: &ProxyView, service: &ServiceName, subset: Option<&SubsetName>) -> String {
+    let within = |one: &&EndpointStatus| {
         one.service == *service && subset.is_none_or(|name| one.endpoint.subsets.contains(name))
     };
-    let usable = |one: &&SeenEndpoint| one.endpoint.state.usable() && one.ejected_ms.is_none();
+    let usable = |one: &&EndpointStatus| one.endpoint.state.usable() && one.ejected_ms.is_none();
     let all = view.endpoints.iter().filter(within);
     format!("{} of {} up", all.clone().filter(usable).count(), all.count())
 }
@@ -115,8 +115,8 @@ fn ms(ms: u64) -> String {
 /// Formats the output of `mesh proxy endpoints`.
 pub(super) fn proxy_endpoints(view: &ProxyView) -> String {
     let rows = view.endpoints.iter().map(|one| {
-        let SeenEndpoint { service, endpoint, in_flight, latency_us, .. } = one;
-        let SeenEndpoint { weight_now, ejected_ms, ejected_for, .. } = one;
+        let EndpointStatus { service, endpoint, in_flight, latency_us, .. } = one;
+        let EndpointStatus { weight_now, ejected_ms, ejected_for, .. } = one;
         let why = ejected_for.as_deref().unwrap_or("it failed");
         let left_out = |ms: &u64| format!("left out for {} s: {why}", ms.div_ceil(1000));
         vec![
@@ -147,7 +147,7 @@ fn weight(whole: u32, now: Option<u32>) -> String {
 /// Formats the output of `mesh proxy names`.
 pub(super) fn proxy_names(view: &ProxyView) -> String {
     let rows = view.names.iter().map(|one| {
-        let SeenName { service, address, ports, problem } = one;
+        let NameStatus { service, address, ports, problem } = one;
         let ports: Vec<String> = ports.iter().map(ToString::to_string).collect();
         let ports = if ports.is_empty() { "none".to_owned() } else { ports.join(", ") };
         let problem = problem.clone().unwrap_or_else(|| "-".to_owned());
@@ -167,14 +167,14 @@ mod tests {
     use crate::commands::samples;
 
     fn view() -> ProxyView {
-        let limit = |id: &str, share, leased| HeldLimit {
+        let limit = |id: &str, share, leased| RateLimitState {
             id: id.parse().unwrap(),
             rate: "100/s".parse().unwrap(),
             share,
             leased,
             keys: 1,
         };
-        let endpoint = |instance: &str, state, latency_us| SeenEndpoint {
+        let endpoint = |instance: &str, state, latency_us| EndpointStatus {
             service: "orders".parse().unwrap(),
             endpoint: Endpoint {
                 instance: instance.parse().unwrap(),
@@ -192,20 +192,20 @@ mod tests {
             ejected_ms: None,
             ejected_for: None,
         };
-        let name = |service: &str, last, ports: &[u16], problem: Option<&str>| SeenName {
+        let name = |service: &str, last, ports: &[u16], problem: Option<&str>| NameStatus {
             service: service.parse().unwrap(),
             address: [127, 64, 0, last].into(),
             ports: ports.to_vec(),
             problem: problem.map(str::to_owned),
         };
-        let circuit = |service: &str, state, open_ms| SeenCircuit {
+        let circuit = |service: &str, state, open_ms| CircuitStatus {
             service: service.parse().unwrap(),
             state,
             open_ms,
             under_way: 3,
             most: 64,
         };
-        let failing = SeenEndpoint {
+        let failing = EndpointStatus {
             ejected_ms: Some(12_300),
             ejected_for: Some("3 calls in a row had no answer".to_owned()),
             weight_now: None,
@@ -219,7 +219,7 @@ mod tests {
             routes: Vec::new(),
             endpoints: vec![
                 endpoint("orders-1", EndpointState::Healthy, Some(1_300)),
-                SeenEndpoint {
+                EndpointStatus {
                     weight_now: Some(10),
                     ..endpoint("orders-2", EndpointState::Draining, None)
                 },
@@ -231,7 +231,7 @@ mod tests {
                 limit("limit.web/c", Some(WHOLE), false),
                 limit("limit.web/d", None, false),
             ],
-            retries: vec![RetriesLeft { service: "orders".parse().unwrap(), left: 4, most: 10 }],
+            retries: vec![RetryBudgetStatus { service: "orders".parse().unwrap(), left: 4, most: 10 }],
             circuits: vec![
                 circuit("orders", CircuitState::Open, Some(2_100)),
                 circuit("search", CircuitState::Closed, None),

@@ -5,7 +5,7 @@ use mesh_core::name::ServiceName;
 
 use super::args::{ProxyArgs, ProxyCommand, ProxyHost};
 use super::render;
-use crate::agent_socket::{Request, ask};
+use crate::agent_socket::{AgentRequest, query_agent};
 use crate::context::Context;
 use crate::error::CliError;
 
@@ -13,22 +13,22 @@ use crate::error::CliError;
 pub(crate) async fn run(context: &Context, command: ProxyCommand) -> Result<(), CliError> {
     match command {
         ProxyCommand::Status(host) => {
-            let view = view_of(context, &host).await?;
+            let view = fetch_view(context, &host).await?;
             context.output.show(&view, || render::proxy(&view))
         }
         ProxyCommand::Routes(args) => {
-            let mut view = of_service(context, &args).await?;
-            view.routes.retain(|routes| asked(&args, &routes.service));
+            let mut view = fetch_view_for_service(context, &args).await?;
+            view.routes.retain(|routes| is_selected(&args, &routes.service));
             context.output.show(&view.routes, || render::proxy_routes(&view))
         }
         ProxyCommand::Endpoints(args) => {
-            let mut view = of_service(context, &args).await?;
-            view.endpoints.retain(|endpoint| asked(&args, &endpoint.service));
+            let mut view = fetch_view_for_service(context, &args).await?;
+            view.endpoints.retain(|endpoint| is_selected(&args, &endpoint.service));
             context.output.show(&view.endpoints, || render::proxy_endpoints(&view))
         }
         ProxyCommand::Names(args) => {
-            let mut view = view_of(context, &args.host).await?;
-            view.names.retain(|one| asked(&args, &one.service));
+            let mut view = fetch_view(context, &args.host).await?;
+            view.names.retain(|one| is_selected(&args, &one.service));
             if let (Some(service), true) = (&args.to, view.names.is_empty()) {
                 let text = format!(
                     "nobody calls {service} by name on this host: no upstreams declare it without a port of its own, and it was not looked up, or is no service"
@@ -40,7 +40,7 @@ pub(crate) async fn run(context: &Context, command: ProxyCommand) -> Result<(), 
     }
 }
 
-async fn view_of(context: &Context, host: &ProxyHost) -> Result<ProxyView, CliError> {
+async fn fetch_view(context: &Context, host: &ProxyHost) -> Result<ProxyView, CliError> {
     match &host.node {
         Some(node) => context.client()?.node_proxy(node).await.map_err(|why| match why.into() {
             CliError::Refused(text) => CliError::Refused(format!(
@@ -48,7 +48,7 @@ async fn view_of(context: &Context, host: &ProxyHost) -> Result<ProxyView, CliEr
             )),
             other => other,
         }),
-        None => ask(&host.socket.socket, &Request::Proxy).await.map_err(|error| match error {
+        None => query_agent(&host.socket.socket, &AgentRequest::Proxy).await.map_err(|error| match error {
             CliError::Unavailable(text) => CliError::Unavailable(format!(
                 "{text}\n  hint: mesh proxy status HOST asks another host"
             )),
@@ -57,13 +57,13 @@ async fn view_of(context: &Context, host: &ProxyHost) -> Result<ProxyView, CliEr
     }
 }
 
-fn asked(args: &ProxyArgs, service: &ServiceName) -> bool {
+fn is_selected(args: &ProxyArgs, service: &ServiceName) -> bool {
     args.to.as_ref().is_none_or(|one| one == service)
 }
 
 /// Fetches the proxy's state. Fails if the proxy does not know the selected service.
-async fn of_service(context: &Context, args: &ProxyArgs) -> Result<ProxyView, CliError> {
-    let view = view_of(context, &args.host).await?;
+async fn fetch_view_for_service(context: &Context, args: &ProxyArgs) -> Result<ProxyView, CliError> {
+    let view = fetch_view(context, &args.host).await?;
     let mut known = view.routes.iter().map(|routes| &routes.service);
     let mut at = view.endpoints.iter().map(|endpoint| &endpoint.service);
     match &args.to {

@@ -6,22 +6,22 @@ use mesh_net::token::TokenKind;
 use meshd::bootstrap::join::JoinOptions;
 
 use super::args::ServerJoinArgs;
-use super::setup::{Planned, make_parents, refused};
+use super::setup::{ServerSetup, make_parents, refused_error};
 use crate::context::Context;
 use crate::error::CliError;
 
 /// Joins this host to a running cluster as a server.
 pub(super) async fn run(context: &Context, args: ServerJoinArgs) -> Result<(), CliError> {
     let token = context.join_token(TokenKind::JoinServer)?;
-    let planned = Planned::new(&args.server)?;
+    let planned = ServerSetup::new(&args.server)?;
     let token_file = args.server.config.with_file_name("server-join.token");
     make_parents(&planned.config, &[&token_file])?;
     let text = token.to_text();
-    write_atomic(&token_file, text.as_bytes()).map_err(|why| refused(&why))?;
+    write_atomic(&token_file, text.as_bytes()).map_err(|why| refused_error(&why))?;
     let config = planned.config.clone();
     let (server, level) = (args.member, FEATURE_LEVEL);
     let options = JoinOptions { config, token_file: token_file.clone(), server, level };
-    let joined = meshd::bootstrap::join::join(options).await.map_err(|why| refused(&why));
+    let joined = meshd::bootstrap::join::join(options).await.map_err(|why| refused_error(&why));
     // This copy is not needed whether or not the join succeeded. The operator can retry with the
     // original token.
     let _ = std::fs::remove_file(&token_file);

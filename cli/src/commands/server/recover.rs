@@ -1,7 +1,7 @@
 //! `mesh server recover`.
 
 use super::args::ServerRecoverArgs;
-use super::setup::{Planned, make_parents, refused, write_cli_settings};
+use super::setup::{ServerSetup, make_parents, refused_error, write_cli_settings};
 use crate::commands::snapshot;
 use crate::context::Context;
 use crate::error::CliError;
@@ -11,12 +11,12 @@ use crate::util::prompt::confirm;
 /// Recovers the cluster with this host as its only server, from its own data or, if all servers are
 /// lost, from a backup.
 pub(super) async fn run(context: &Context, args: ServerRecoverArgs) -> Result<(), CliError> {
-    let planned = Planned::new(&args.server)?;
+    let planned = ServerSetup::new(&args.server)?;
     if let Some(backup) = &args.backup {
-        return begin_anew(context, &planned, snapshot::run::read(backup)?, &args).await;
+        return recover_from_backup(context, &planned, snapshot::run::read(backup)?, &args).await;
     }
     let plan =
-        meshd::bootstrap::recover::plan(&planned.config).await.map_err(|why| refused(&why))?;
+        meshd::bootstrap::recover::plan(&planned.config).await.map_err(|why| refused_error(&why))?;
     let text = plan.text();
     if args.yes {
         note(&text);
@@ -24,7 +24,7 @@ pub(super) async fn run(context: &Context, args: ServerRecoverArgs) -> Result<()
         confirm(&text, "not recovered")?;
     }
     let (server, lost) = (plan.server.clone(), plan.others.clone());
-    let revision = plan.carry_out(args.epoch).await.map_err(|why| refused(&why))?;
+    let revision = plan.carry_out(args.epoch).await.map_err(|why| refused_error(&why))?;
     let lost: Vec<String> = lost.into_iter().map(|(name, _)| name.to_string()).collect();
     let value = serde_json::json!({ "server": server, "revision": revision, "given_up": lost });
     context.output.show(&value, || {
@@ -36,19 +36,19 @@ pub(super) async fn run(context: &Context, args: ServerRecoverArgs) -> Result<()
 }
 
 /// Restores a backup on this host, making it the first server of a mesh whose servers are all lost.
-async fn begin_anew(
-    context: &Context, planned: &Planned, backup: Vec<u8>, args: &ServerRecoverArgs,
+async fn recover_from_backup(
+    context: &Context, planned: &ServerSetup, backup: Vec<u8>, args: &ServerRecoverArgs,
 ) -> Result<(), CliError> {
     let plan = meshd::bootstrap::restore::plan(&planned.config, backup)
         .await
-        .map_err(|why| refused(&why))?;
+        .map_err(|why| refused_error(&why))?;
     if args.yes {
         note(&plan.text());
     } else {
         confirm(&plan.text(), "not recovered")?;
     }
     make_parents(&planned.config, &[&args.server.config])?;
-    let revision = plan.carry_out(args.epoch).await.map_err(|why| refused(&why))?;
+    let revision = plan.carry_out(args.epoch).await.map_err(|why| refused_error(&why))?;
     planned.write()?;
     let token = args.server.config.with_file_name("admin.token");
     let settings = write_cli_settings(&token, &planned.config.api_address)?;

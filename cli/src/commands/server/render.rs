@@ -24,11 +24,11 @@ pub(crate) fn servers(all: &[ServerInfo]) -> String {
 /// Formats the table of servers, followed by the autopilot settings.
 pub(super) fn list(all: &[ServerInfo], leader: Option<&ServerStatus>) -> String {
     let autopilot = leader.and_then(|status| Some((status, status.autopilot.as_ref()?)));
-    let autopilot = autopilot.map(|(status, rules)| format!("\n\n{}", rule(status, rules)));
+    let autopilot = autopilot.map(|(status, rules)| format!("\n\n{}", autopilot_summary(status, rules)));
     format!("{}{}", servers(all), autopilot.unwrap_or_default())
 }
 
-fn rule(status: &ServerStatus, rules: &AutopilotInfo) -> String {
+fn autopilot_summary(status: &ServerStatus, rules: &AutopilotInfo) -> String {
     let AutopilotInfo { dead_after_seconds, stable_after_seconds, voters_min } = rules;
     let dead = match dead_after_seconds {
         Some(seconds) => format!(
@@ -59,14 +59,14 @@ fn health(health: Option<&ServerHealth>) -> String {
     match (well, same_state) {
         (_, Some(false)) => "another state".to_owned(),
         (true, _) => format!("well for {}", coarse(*for_ms)),
-        (false, _) if *silent_ms >= SILENT_MS => format!("silent for {}", coarse(*silent_ms)),
+        (false, _) if *silent_ms >= UNREACHABLE_AFTER_MS => format!("silent for {}", coarse(*silent_ms)),
         (false, _) if *behind > 0 => format!("behind by {behind}"),
         (false, _) => "not heard yet".to_owned(),
     }
 }
 
 /// A server that responded within this time is not shown as unreachable.
-const SILENT_MS: u64 = 5_000;
+const UNREACHABLE_AFTER_MS: u64 = 5_000;
 
 #[cfg(test)]
 mod tests {

@@ -9,7 +9,7 @@ use super::args::{ServerAddArgs, ServerCommand};
 use super::{join, recover, render};
 use crate::commands::token::args::TokenCreateArgs;
 use crate::commands::wait::STATUS_POLL;
-use crate::commands::{token, written};
+use crate::commands::{token, print_committed};
 use crate::context::Context;
 use crate::error::CliError;
 use crate::output::note;
@@ -23,13 +23,13 @@ pub(crate) async fn run(context: &Context, command: ServerCommand) -> Result<(),
         ServerCommand::Recover(args) => recover::run(context, *args).await,
         ServerCommand::Remove { server } => {
             let answer = context.client()?.remove_server(&server).await?;
-            written(context, answer, &format!("{server} is no longer a member"))
+            print_committed(context, answer, &format!("{server} is no longer a member"))
         }
         ServerCommand::Transfer(args) => {
             let request = TransferRequest { to: args.to };
             let answer = context.client()?.transfer(&request).await?;
             let to = request.to.map_or_else(|| "another server".to_owned(), |to| to.to_string());
-            written(context, answer, &format!("leadership goes to {to}"))
+            print_committed(context, answer, &format!("leadership goes to {to}"))
         }
     }
 }
@@ -54,7 +54,7 @@ async fn add(context: &Context, args: ServerAddArgs) -> Result<(), CliError> {
     let client = context.client()?;
     let known = find(&client, &server).await?;
     let answers = |known: &ServerInfo| {
-        known.health.as_ref().is_some_and(|health| health.silent_ms <= SILENT_MS)
+        known.health.as_ref().is_some_and(|health| health.silent_ms <= REPLACEABLE_AFTER_MS)
     };
     match &known {
         Some(known) if answers(known) => {
@@ -105,4 +105,4 @@ async fn find(client: &Client, server: &ServerName) -> Result<Option<ServerInfo>
 
 /// A server that has been unreachable for longer than this can be replaced. The servers use the
 /// same threshold.
-const SILENT_MS: u64 = 5_000;
+const REPLACEABLE_AFTER_MS: u64 = 5_000;

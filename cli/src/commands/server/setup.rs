@@ -9,28 +9,28 @@ use meshd::config::{Config, KekSource};
 use super::args::ServerSettings;
 use crate::context::SETTINGS_FILE;
 use crate::error::CliError;
-use crate::util::files::{sets_nothing, settings_there};
+use crate::util::files::{sets_nothing, read_config_or_empty};
 use crate::util::host_name::host_name;
 
 /// The server's configuration, and the file to write if the existing one is missing or sets
 /// nothing.
 #[derive(Debug)]
-pub(crate) struct Planned {
+pub(crate) struct ServerSetup {
     pub(crate) config: Config,
     missing: Option<(PathBuf, String)>,
 }
 
-impl Planned {
+impl ServerSetup {
     pub(crate) fn new(server: &ServerSettings) -> Result<Self, CliError> {
         let path = &server.config;
-        let text = settings_there(path)?;
+        let text = read_config_or_empty(path)?;
         let there = !sets_nothing(&text);
         let wrong = |why: &dyn std::fmt::Display| CliError::Usage(why.to_string());
         let mut settings =
             Config::settings(&path.display().to_string(), &text).map_err(|why| wrong(&why))?;
         let mut lines =
             vec!["# Written by `mesh`; see `meshd --help` for every setting.".to_owned()];
-        for (key, value) in given(server) {
+        for (key, value) in flag_settings(server) {
             if there && value.is_some() {
                 return Err(CliError::Usage(format!(
                     "{} exists, so --{} must stand in it, not among the flags",
@@ -64,7 +64,7 @@ impl Planned {
     }
 }
 
-fn given(server: &ServerSettings) -> [(&'static str, Option<String>); 8] {
+fn flag_settings(server: &ServerSettings) -> [(&'static str, Option<String>); 8] {
     let path = |path: &Option<PathBuf>| path.as_ref().map(|path| path.display().to_string());
     [
         ("name", server.name.as_ref().map(ToString::to_string)),
@@ -126,7 +126,7 @@ pub(crate) fn make_parent(path: &Path) -> Result<(), CliError> {
     std::fs::create_dir_all(parent).map_err(|why| CliError::file("make", parent, why))
 }
 
-pub(crate) fn refused(why: &(dyn std::error::Error + 'static)) -> CliError {
+pub(crate) fn refused_error(why: &(dyn std::error::Error + 'static)) -> CliError {
     CliError::Refused(Chain(why).to_string())
 }
 
@@ -139,10 +139,10 @@ mod tests {
     use super::*;
     use crate::args::{Cli, Command};
 
-    fn planned(words: &[&str]) -> Result<Planned, CliError> {
+    fn setup_from_args(words: &[&str]) -> Result<ServerSetup, CliError> {
         let cli = Cli::try_parse_from(["mesh", "init"].iter().chain(words)).unwrap();
         let Command::Init(args) = cli.command else { panic!() };
-        Planned::new(&args.server)
+        ServerSetup::new(&args.server)
     }
 
     #[test]
@@ -160,21 +160,21 @@ mod tests {
             "--raft",
             "127.0.0.1:9",
         ];
-        let first = planned(&words).unwrap();
+        let first = setup_from_args(&words).unwrap();
         assert_eq!(first.config.api_address, "ctl-1:7300");
         first.write().unwrap();
-        let again = planned(&["--config", at]).unwrap();
+        let again = setup_from_args(&["--config", at]).unwrap();
         assert_eq!(again.config.name, first.config.name);
         assert_eq!(again.config.raft, first.config.raft);
-        let both = planned(&words).unwrap_err().to_string();
+        let both = setup_from_args(&words).unwrap_err().to_string();
         assert!(both.contains("exists, so --name must stand in it"), "{both}");
         // The packaged default file does not conflict with flags, and is kept below the new
         // settings.
         let sample = Config::sample();
         std::fs::write(&path, &sample).unwrap();
-        planned(&words).unwrap().write().unwrap();
+        setup_from_args(&words).unwrap().write().unwrap();
         let text = std::fs::read_to_string(&path).unwrap();
         assert!(text.contains("name = \"ctl-1\"") && text.ends_with(&sample), "{text}");
-        assert_eq!(planned(&["--config", at]).unwrap().config.name, first.config.name);
+        assert_eq!(setup_from_args(&["--config", at]).unwrap().config.name, first.config.name);
     }
 }

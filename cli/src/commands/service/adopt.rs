@@ -11,11 +11,11 @@ use mesh_core::name::{InstanceId, ServiceName};
 use mesh_core::unit::UnitPath;
 use mesh_net::files::read_bounded;
 use mesh_net::telemetry::Chain;
-use mesh_proxy::attest::Sockets;
+use mesh_proxy::attest::SocketLister;
 use mesh_sys::sock_diag::TcpState;
 use serde::Serialize;
 use templates::{
-    Adopted, Whose, drop_in, header, host_file, is_hasty, name_of, stops, whose, without,
+    AdoptedUnit, FileOrigin, drop_in, header, host_file, has_short_stop_timeout, name_of, stop_commands, file_origin, without_file,
 };
 
 use super::args::ServiceAdoptArgs;
@@ -26,7 +26,7 @@ use crate::util::subprocess;
 
 /// A file to write or remove.
 #[derive(Debug, PartialEq, Eq, Serialize)]
-struct Change {
+struct FileChange {
     path: PathBuf,
     text: String,
 }
@@ -38,31 +38,31 @@ pub(super) async fn adopt(context: &Context, args: ServiceAdoptArgs) -> Result<(
         false => format!("{}.service", args.unit),
     };
     let (changes, former) = match args.undo {
-        true => (written(&unit, &args)?, None),
-        false => (plan(&unit, &args).await?, former(&unit, &args)?),
+        true => (generated_files(&unit, &args)?, None),
+        false => (plan(&unit, &args).await?, legacy_drop_in(&unit, &args)?),
     };
     if !args.dry_run && (!changes.is_empty() || former.is_some()) {
         changes.iter().try_for_each(|change| match args.undo {
-            true => take_away(&change.path),
+            true => remove_generated_file(&change.path),
             false => write(change),
         })?;
         if let Some(former) = &former {
-            take_away(former)?;
+            remove_generated_file(former)?;
         }
         let reloaded = subprocess::query("systemctl", &["daemon-reload"]).await;
         if !reloaded.is_ok_and(|said| said.good) {
             note("systemd has not read it yet: systemctl daemon-reload");
         }
     }
-    context.output.show(&changes, || shown(&unit, &args, &changes))
+    context.output.show(&changes, || format_changes(&unit, &args, &changes))
 }
 
-fn shown(unit: &str, args: &ServiceAdoptArgs, changes: &[Change]) -> String {
+fn format_changes(unit: &str, args: &ServiceAdoptArgs, changes: &[FileChange]) -> String {
     if changes.is_empty() {
         return format!("{unit} is of the mesh already: nothing to write");
     }
     if args.dry_run {
-        let file = |change: &Change| format!("==> {} <==\n{}", change.path.display(), change.text);
+        let file = |change: &FileChange| format!("==> {} <==\n{}", change.path.display(), change.text);
         let files: Vec<String> = changes.iter().map(file).collect();
         let what = if args.undo { "taken away" } else { "written" };
         return format!("{}\nnothing was changed: this would be {what}", files.join("\n"));
@@ -78,51 +78,51 @@ fn shown(unit: &str, args: &ServiceAdoptArgs, changes: &[Change]) -> String {
 }
 
 /// Returns the files that need to be written to adopt `unit`.
-async fn plan(unit: &str, args: &ServiceAdoptArgs) -> Result<Vec<Change>, CliError> {
+async fn plan(unit: &str, args: &ServiceAdoptArgs) -> Result<Vec<FileChange>, CliError> {
     let cgroup = cgroup(unit).await?;
     let cat = systemctl(&["cat", "--", unit]).await?;
-    let drop_in_path = beside(unit, args, DROP_IN);
-    let files = without(&without(&cat, &drop_in_path), &beside(unit, args, FORMER_DROP_IN));
+    let drop_in_path = drop_in_path_for(unit, args, DROP_IN);
+    let files = without_file(&without_file(&cat, &drop_in_path), &drop_in_path_for(unit, args, FORMER_DROP_IN));
     let usual = systemctl(&["show", "--property=DefaultTimeoutStopUSec", "--value"]).await?;
     let is_known = cgroup.parse::<UnitPath>().ok() == unit.parse::<UnitPath>().ok();
-    let adopted = Adopted {
+    let adopted = AdoptedUnit {
         unit: unit.to_owned(),
         key: if is_known { unit.to_owned() } else { cgroup.clone() },
         mesh: own_path(),
-        stops: stops(&files),
-        is_hasty: is_hasty(&files, &usual),
+        stops: stop_commands(&files),
+        is_hasty: has_short_stop_timeout(&files, &usual),
     };
     let mut changes = Vec::new();
-    let declared = declared(&args.services_dir, &[unit, &cgroup])?;
-    is_as_asked(unit, args, &declared)?;
+    let declared = declared_instances(&args.services_dir, &[unit, &cgroup])?;
+    check_matches_declaration(unit, args, &declared)?;
     let mut instances: Vec<InstanceId> = declared.into_iter().map(|file| file.id).collect();
     if instances.is_empty() {
         let (id, service) = names(unit, args)?;
         let port = port(unit, &cgroup, args)?;
         let path = args.services_dir.join(format!("{id}.toml"));
-        changes.push(Change { path, text: host_file(&adopted, &id, &service, port) });
+        changes.push(FileChange { path, text: host_file(&adopted, &id, &service, port) });
         instances.push(id);
     }
-    changes.push(Change { path: drop_in_path, text: drop_in(&adopted, &instances) });
-    missing(changes, unit)
+    changes.push(FileChange { path: drop_in_path, text: drop_in(&adopted, &instances) });
+    pending_changes(changes, unit)
 }
 
 /// Returns the path of the drop-in `name` for `unit`.
-fn beside(unit: &str, args: &ServiceAdoptArgs, name: &str) -> PathBuf {
+fn drop_in_path_for(unit: &str, args: &ServiceAdoptArgs, name: &str) -> PathBuf {
     args.units_dir.join(format!("{unit}.d")).join(name)
 }
 
 /// Returns the path of the drop-in that an earlier release wrote for `unit`, if it exists.
-fn former(unit: &str, args: &ServiceAdoptArgs) -> Result<Option<PathBuf>, CliError> {
-    let path = beside(unit, args, FORMER_DROP_IN);
-    match std::fs::read_to_string(&path).map(|text| whose(&text, unit)) {
-        Ok(Whose::Ours) => Ok(Some(path)),
-        Ok(Whose::Changed) => Err(in_the_way(&path, unit)),
-        Ok(Whose::Others) | Err(_) => Ok(None),
+fn legacy_drop_in(unit: &str, args: &ServiceAdoptArgs) -> Result<Option<PathBuf>, CliError> {
+    let path = drop_in_path_for(unit, args, FORMER_DROP_IN);
+    match std::fs::read_to_string(&path).map(|text| file_origin(&text, unit)) {
+        Ok(FileOrigin::Ours) => Ok(Some(path)),
+        Ok(FileOrigin::Changed) => Err(conflict_error(&path, unit)),
+        Ok(FileOrigin::Others) | Err(_) => Ok(None),
     }
 }
 
-fn in_the_way(path: &Path, unit: &str) -> CliError {
+fn conflict_error(path: &Path, unit: &str) -> CliError {
     CliError::Refused(format!(
         "{} exists already, and is not as it was written for {unit}\n  hint: keep what you need of it, \
          then rm it and run this again",
@@ -132,14 +132,14 @@ fn in_the_way(path: &Path, unit: &str) -> CliError {
 
 /// Returns the `changes` that have not been made yet, so that adoption is idempotent. Files that
 /// were written or edited by hand are never overwritten.
-fn missing(changes: Vec<Change>, unit: &str) -> Result<Vec<Change>, CliError> {
+fn pending_changes(changes: Vec<FileChange>, unit: &str) -> Result<Vec<FileChange>, CliError> {
     let mut left = Vec::new();
     for change in changes {
         match std::fs::read_to_string(&change.path) {
             Ok(text) if text == change.text => {}
-            Ok(text) if matches!(whose(&text, unit), Whose::Ours) => left.push(change),
+            Ok(text) if matches!(file_origin(&text, unit), FileOrigin::Ours) => left.push(change),
             Err(why) if why.kind() == io::ErrorKind::NotFound => left.push(change),
-            Ok(_) | Err(_) => return Err(in_the_way(&change.path, unit)),
+            Ok(_) | Err(_) => return Err(conflict_error(&change.path, unit)),
         }
     }
     Ok(left)
@@ -179,7 +179,7 @@ fn own_path() -> String {
 }
 
 /// Returns the instances in the host files of `dir` whose `unit` is one of `units`.
-fn declared(dir: &Path, units: &[&str]) -> Result<Vec<InstanceFile>, CliError> {
+fn declared_instances(dir: &Path, units: &[&str]) -> Result<Vec<InstanceFile>, CliError> {
     let is_of =
         |file: &InstanceFile| file.unit.as_deref().is_some_and(|unit| units.contains(&unit));
     let mut found = Vec::new();
@@ -191,7 +191,7 @@ fn declared(dir: &Path, units: &[&str]) -> Result<Vec<InstanceFile>, CliError> {
 }
 
 /// Fails if the requested service or port conflicts with the existing declaration of `unit`.
-fn is_as_asked(
+fn check_matches_declaration(
     unit: &str, args: &ServiceAdoptArgs, declared: &[InstanceFile],
 ) -> Result<(), CliError> {
     let fits = |file: &InstanceFile| {
@@ -245,7 +245,7 @@ fn port(unit: &str, cgroup: &str, args: &ServiceAdoptArgs) -> Result<u16, CliErr
     if let Some(port) = args.port {
         return Ok(port);
     }
-    let listening = Sockets::open()?.look(TcpState::LISTEN)?;
+    let listening = SocketLister::open()?.look(TcpState::LISTEN)?;
     let of_unit = listening.iter().filter(|one| one.unit.as_deref() == Some(cgroup));
     let mut ports: Vec<u16> = of_unit.map(|one| one.local.port()).collect();
     ports.sort_unstable();
@@ -266,19 +266,19 @@ fn port(unit: &str, cgroup: &str, args: &ServiceAdoptArgs) -> Result<u16, CliErr
 }
 
 /// Returns the files that were generated for `unit`, with their current contents.
-fn written(unit: &str, args: &ServiceAdoptArgs) -> Result<Vec<Change>, CliError> {
+fn generated_files(unit: &str, args: &ServiceAdoptArgs) -> Result<Vec<FileChange>, CliError> {
     let mut found = host_files(&args.services_dir)?;
-    for drop_in in [DROP_IN, FORMER_DROP_IN].map(|name| beside(unit, args, name)) {
+    for drop_in in [DROP_IN, FORMER_DROP_IN].map(|name| drop_in_path_for(unit, args, name)) {
         if let Ok(text) = std::fs::read_to_string(&drop_in) {
             found.push((drop_in, text));
         }
     }
     let mut changes = Vec::new();
     for (path, text) in found {
-        match whose(&text, unit) {
-            Whose::Others => {}
-            Whose::Ours => changes.push(Change { path, text }),
-            Whose::Changed => {
+        match file_origin(&text, unit) {
+            FileOrigin::Others => {}
+            FileOrigin::Ours => changes.push(FileChange { path, text }),
+            FileOrigin::Changed => {
                 let path = path.display();
                 return Err(CliError::Refused(format!(
                     "{path} was changed since it was written for {unit}; nothing was taken away\n  hint: keep \
@@ -296,7 +296,7 @@ fn written(unit: &str, args: &ServiceAdoptArgs) -> Result<Vec<Change>, CliError>
     Ok(changes)
 }
 
-fn write(change: &Change) -> Result<(), CliError> {
+fn write(change: &FileChange) -> Result<(), CliError> {
     let wrong = |why| CliError::file("write", &change.path, why);
     if let Some(dir) = change.path.parent() {
         std::fs::create_dir_all(dir).map_err(wrong)?;
@@ -305,7 +305,7 @@ fn write(change: &Change) -> Result<(), CliError> {
 }
 
 /// Removes a file, and its drop-in directory if that becomes empty.
-fn take_away(path: &Path) -> Result<(), CliError> {
+fn remove_generated_file(path: &Path) -> Result<(), CliError> {
     std::fs::remove_file(path).map_err(|why| CliError::file("remove", path, why))?;
     let is_drop_in = path.ends_with(DROP_IN) || path.ends_with(FORMER_DROP_IN);
     if let Some(dir) = path.parent().filter(|_| is_drop_in) {
@@ -343,11 +343,11 @@ mod tests {
         }
     }
 
-    fn again(change: &Change) -> Change {
-        Change { path: change.path.clone(), text: change.text.clone() }
+    fn clone_change(change: &FileChange) -> FileChange {
+        FileChange { path: change.path.clone(), text: change.text.clone() }
     }
 
-    fn all(dir: &Path) -> Vec<String> {
+    fn list_tree(dir: &Path) -> Vec<String> {
         let mut found = Vec::new();
         let mut folders = vec![dir.to_owned()];
         while let Some(folder) = folders.pop() {
@@ -374,8 +374,8 @@ mod tests {
             "[instance.db]\nservice = \"db\"\nport = 1\n",
         )
         .unwrap();
-        let before = all(dir.path());
-        let adopted = Adopted {
+        let before = list_tree(dir.path());
+        let adopted = AdoptedUnit {
             unit: "web.service".to_owned(),
             key: "web.service".to_owned(),
             mesh: "/usr/bin/mesh".to_owned(),
@@ -383,41 +383,41 @@ mod tests {
             is_hasty: false,
         };
         let (id, service) = names("web.service", &args).unwrap();
-        let host = Change {
+        let host = FileChange {
             path: args.services_dir.join("web.toml"),
             text: host_file(&adopted, &id, &service, 80),
         };
-        let drop_in = Change {
+        let drop_in = FileChange {
             path: args.units_dir.join("web.service.d").join(DROP_IN),
             text: drop_in(&adopted, std::slice::from_ref(&id)),
         };
         write(&host).unwrap();
         write(&drop_in).unwrap();
-        let found = declared(&args.services_dir, &["web.service"]).unwrap();
+        let found = declared_instances(&args.services_dir, &["web.service"]).unwrap();
         assert_eq!((&found[0].id, found.len()), (&id, 1));
-        is_as_asked("web.service", &args, &found).unwrap();
+        check_matches_declaration("web.service", &args, &found).unwrap();
         let other = ServiceAdoptArgs { port: Some(81), ..args.clone() };
-        let refused = is_as_asked("web.service", &other, &found).unwrap_err().to_string();
+        let refused = check_matches_declaration("web.service", &other, &found).unwrap_err().to_string();
         assert!(refused.contains("as web on port 80"), "{refused}");
-        assert!(written("other.service", &args).is_err(), "of another unit");
-        assert_eq!(written("web.service", &args).unwrap(), [&host, &drop_in].map(again));
-        assert_eq!(missing([&host, &drop_in].map(again).into(), "web.service").unwrap(), []);
-        let newer = Adopted { mesh: "/opt/mesh".to_owned(), ..adopted };
-        let newer = Change {
+        assert!(generated_files("other.service", &args).is_err(), "of another unit");
+        assert_eq!(generated_files("web.service", &args).unwrap(), [&host, &drop_in].map(clone_change));
+        assert_eq!(pending_changes([&host, &drop_in].map(clone_change).into(), "web.service").unwrap(), []);
+        let newer = AdoptedUnit { mesh: "/opt/mesh".to_owned(), ..adopted };
+        let newer = FileChange {
             path: drop_in.path.clone(),
             text: templates::drop_in(&newer, std::slice::from_ref(&id)),
         };
-        let left = missing(vec![again(&host), again(&newer)], "web.service").unwrap();
+        let left = pending_changes(vec![clone_change(&host), clone_change(&newer)], "web.service").unwrap();
         assert_eq!(left, [newer], "ours is brought up to date");
         std::fs::write(&drop_in.path, "[Unit]\n").unwrap();
-        let others = missing(vec![again(&drop_in)], "web.service").unwrap_err().to_string();
+        let others = pending_changes(vec![clone_change(&drop_in)], "web.service").unwrap_err().to_string();
         assert!(others.contains("zz-mesh.conf exists already"), "{others}");
         write(&drop_in).unwrap();
-        for change in written("web.service", &args).unwrap() {
-            take_away(&change.path).unwrap();
+        for change in generated_files("web.service", &args).unwrap() {
+            remove_generated_file(&change.path).unwrap();
         }
-        assert_eq!(all(dir.path()), before);
-        let none = written("web.service", &args).unwrap_err().to_string();
+        assert_eq!(list_tree(dir.path()), before);
+        let none = generated_files("web.service", &args).unwrap_err().to_string();
         assert!(none.contains("nothing was written for web.service"), "{none}");
     }
 
@@ -426,23 +426,23 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let args = args(dir.path());
         let unit = "web.service";
-        assert_eq!(former(unit, &args).unwrap(), None);
-        let adopted = Adopted {
+        assert_eq!(legacy_drop_in(unit, &args).unwrap(), None);
+        let adopted = AdoptedUnit {
             unit: unit.to_owned(),
             key: unit.to_owned(),
             mesh: "/usr/bin/mesh".to_owned(),
             stops: Vec::new(),
             is_hasty: false,
         };
-        let path = beside(unit, &args, FORMER_DROP_IN);
-        let old = Change { path, text: drop_in(&adopted, &["web".parse().unwrap()]) };
+        let path = drop_in_path_for(unit, &args, FORMER_DROP_IN);
+        let old = FileChange { path, text: drop_in(&adopted, &["web".parse().unwrap()]) };
         write(&old).unwrap();
-        assert_eq!(former(unit, &args).unwrap().as_ref(), Some(&old.path));
-        assert_eq!(written(unit, &args).unwrap(), [again(&old)]);
+        assert_eq!(legacy_drop_in(unit, &args).unwrap().as_ref(), Some(&old.path));
+        assert_eq!(generated_files(unit, &args).unwrap(), [clone_change(&old)]);
         std::fs::write(&old.path, old.text.replace("30s", "60s")).unwrap();
-        assert!(former(unit, &args).is_err(), "somebody changed it");
-        take_away(&old.path).unwrap();
-        assert_eq!(all(dir.path()), ["system"]);
+        assert!(legacy_drop_in(unit, &args).is_err(), "somebody changed it");
+        remove_generated_file(&old.path).unwrap();
+        assert_eq!(list_tree(dir.path()), ["system"]);
     }
 
     #[test]
@@ -450,8 +450,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let args = args(dir.path());
         let text = format!("{}\n# no seal\n[instance.web]\n", header("web.service"));
-        write(&Change { path: args.services_dir.join("web.toml"), text }).unwrap();
-        let why = written("web.service", &args).unwrap_err().to_string();
+        write(&FileChange { path: args.services_dir.join("web.toml"), text }).unwrap();
+        let why = generated_files("web.service", &args).unwrap_err().to_string();
         assert!(why.contains("was changed since"), "{why}");
     }
 }

@@ -8,7 +8,7 @@ use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use super::args::{DrainArgs, MaintenanceArgs, Switch, WordArgs};
-use crate::agent_socket::{Drained, Request, SocketArgs, ask};
+use crate::agent_socket::{DrainStatus, AgentRequest, SocketArgs, query_agent};
 use crate::context::Context;
 use crate::error::{CliError, count};
 use crate::output::note;
@@ -16,25 +16,25 @@ use crate::output::note;
 /// How often to check whether a drain has finished.
 const DRAIN_POLL: Duration = Duration::from_millis(100);
 /// How long the agent may be disconnected from the servers before waiting for a drain is abandoned.
-const DRAIN_ALONE: Duration = Duration::from_secs(3);
+const DRAIN_DISCONNECTED_MAX: Duration = Duration::from_secs(3);
 
 /// The health status to report for an instance.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Word {
+pub(super) enum HealthStatus {
     Pass,
     Warn,
     Fail,
 }
 
 /// Reports an instance's health to the agent.
-pub(super) async fn word(context: &Context, args: WordArgs, word: Word) -> Result<(), CliError> {
+pub(super) async fn report_health(context: &Context, args: WordArgs, word: HealthStatus) -> Result<(), CliError> {
     let (good, text) = match word {
-        Word::Pass => (true, args.note),
-        Word::Warn => (true, format!("warning: {}", args.note)),
-        Word::Fail => (false, args.note),
+        HealthStatus::Pass => (true, args.note),
+        HealthStatus::Warn => (true, format!("warning: {}", args.note)),
+        HealthStatus::Fail => (false, args.note),
     };
-    let request = Request::ServiceWord { name: args.name.to_string(), good, note: text };
-    let told: Vec<String> = ask(&args.socket.socket, &request).await?;
+    let request = AgentRequest::ServiceWord { name: args.name.to_string(), good, note: text };
+    let told: Vec<String> = query_agent(&args.socket.socket, &request).await?;
     let state = if good { "passes" } else { "fails" };
     let value = json!({ "instances": told, "passing": good });
     context.output.show(&value, || format!("{} {state}", told.join(", ")))
@@ -47,8 +47,8 @@ pub(super) async fn maintenance(context: &Context, args: MaintenanceArgs) -> Res
         Switch::Off => None,
     };
     let out = reason.is_some();
-    let request = Request::ServiceMaintenance { name: args.name.to_string(), reason };
-    let changed: Vec<String> = ask(&args.socket.socket, &request).await?;
+    let request = AgentRequest::ServiceMaintenance { name: args.name.to_string(), reason };
+    let changed: Vec<String> = query_agent(&args.socket.socket, &request).await?;
     let value = json!({ "instances": changed, "maintenance": out });
     context.output.show(&value, || {
         let all = changed.join(", ");
@@ -65,8 +65,8 @@ pub(super) async fn maintenance(context: &Context, args: MaintenanceArgs) -> Res
 pub(super) async fn undrain(
     context: &Context, name: &InstanceId, socket: &SocketArgs,
 ) -> Result<(), CliError> {
-    let request = Request::ServiceDrain { name: name.to_string(), reason: None };
-    let changed: Vec<String> = ask(&socket.socket, &request).await?;
+    let request = AgentRequest::ServiceDrain { name: name.to_string(), reason: None };
+    let changed: Vec<String> = query_agent(&socket.socket, &request).await?;
     let value = json!({ "instances": changed, "drained": false });
     context.output.show(&value, || format!("{}: not drained any more", changed.join(", ")))
 }
@@ -75,8 +75,8 @@ pub(super) async fn undrain(
 /// stop them.
 pub(super) async fn drain(context: &Context, args: DrainArgs) -> Result<(), CliError> {
     let until = Instant::now() + args.limit;
-    let request = Request::ServiceDrain { name: args.name.to_string(), reason: Some(args.reason) };
-    let changed: Vec<String> = ask(&args.socket.socket, &request).await?;
+    let request = AgentRequest::ServiceDrain { name: args.name.to_string(), reason: Some(args.reason) };
+    let changed: Vec<String> = query_agent(&args.socket.socket, &request).await?;
     let all = changed.join(", ");
     if args.wait {
         wait(&args.socket.socket, &args.name, until).await?;
@@ -93,8 +93,8 @@ async fn wait(socket: &Path, name: &InstanceId, until: Instant) -> Result<(), Cl
     let mut told = String::new();
     let mut alone: Option<Instant> = None;
     loop {
-        let request = Request::ServiceDrained { name: name.to_string() };
-        let drained: Drained = match ask(socket, &request).await {
+        let request = AgentRequest::ServiceDrained { name: name.to_string() };
+        let drained: DrainStatus = match query_agent(socket, &request).await {
             // The agent may be in the middle of a hot restart.
             Err(CliError::Unavailable(_)) if Instant::now() < until => {
                 sleep(DRAIN_POLL).await;
@@ -102,11 +102,11 @@ async fn wait(socket: &Path, name: &InstanceId, until: Instant) -> Result<(), Cl
             }
             answered => answered?,
         };
-        let Some(left) = left(&drained) else { return Ok(()) };
+        let Some(left) = drain_blocker(&drained) else { return Ok(()) };
         // Agents switch servers occasionally, so tolerate a short disconnect. Without a server the
         // callers cannot be notified and will only notice failures, so waiting longer is pointless.
         alone = if drained.connected { None } else { alone.or_else(|| Some(Instant::now())) };
-        if alone.is_some_and(|since| since.elapsed() >= DRAIN_ALONE) {
+        if alone.is_some_and(|since| since.elapsed() >= DRAIN_DISCONNECTED_MAX) {
             return Err(CliError::Refused(format!("{name} is marked, but {left}")));
         }
         if Instant::now() >= until {
@@ -121,15 +121,15 @@ async fn wait(socket: &Path, name: &InstanceId, until: Instant) -> Result<(), Cl
 }
 
 /// Returns why it is not yet safe to stop, or `None` if it is.
-fn left(drained: &Drained) -> Option<String> {
+fn drain_blocker(drained: &DrainStatus) -> Option<String> {
     match drained {
-        Drained { connected: false, .. } => Some(
+        DrainStatus { connected: false, .. } => Some(
             "no server is connected to tell its callers: they go elsewhere once it fails"
                 .to_owned(),
         ),
-        Drained { known: false, .. } => Some("not all callers know it yet".to_owned()),
-        Drained { open: 0, .. } => None,
-        Drained { open: many, .. } => {
+        DrainStatus { known: false, .. } => Some("not all callers know it yet".to_owned()),
+        DrainStatus { open: 0, .. } => None,
+        DrainStatus { open: many, .. } => {
             let calls = count(usize::try_from(*many).unwrap_or(usize::MAX), "call");
             Some(format!("{calls} of before did not end yet"))
         }
@@ -149,7 +149,7 @@ mod tests {
             (false, false, 0, Some("no server is connected")),
         ];
         for (connected, known, open, want) in cases {
-            let got = left(&Drained { connected, known, open });
+            let got = drain_blocker(&DrainStatus { connected, known, open });
             let fits = got
                 .as_deref()
                 .zip(want)

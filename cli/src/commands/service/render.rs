@@ -1,11 +1,11 @@
 //! The text output of `mesh service`.
 
-use mesh_core::api::{OutOfService, ServiceAnswer, ServiceSummary};
+use mesh_core::api::{OutOfService, ServiceResponse, ServiceSummary};
 use mesh_core::catalog::{Instance, MAINTENANCE};
 use mesh_core::policy::Protocol;
 
 use crate::agent_socket::HostServices;
-use crate::output::{plain, table};
+use crate::output::{sanitize, table};
 
 /// Formats the list of services.
 pub(super) fn services(all: &[ServiceSummary]) -> String {
@@ -35,14 +35,14 @@ pub(crate) fn out_of_service(one: &ServiceSummary) -> Vec<String> {
             true => format!("mesh service maintenance {instance} off"),
             false => format!("mesh service undrain {instance}"),
         };
-        let (service, why) = (&one.service, plain(reason));
+        let (service, why) = (&one.service, sanitize(reason));
         format!("{node}: {instance} of {service} takes no new calls ({why}): `{undo}` there")
     };
     one.out.iter().map(line).collect()
 }
 
 /// Formats one service with its instances and policy.
-pub(super) fn service(answer: &ServiceAnswer) -> String {
+pub(super) fn service(answer: &ServiceResponse) -> String {
     let one = &answer.summary;
     let mut out = format!(
         "service   {}\nidentity  {}\nprotocol  {}\naccess    {}\nhealthy   {} of {}\n",
@@ -104,7 +104,7 @@ pub(super) fn host_services(host: &HostServices) -> String {
             one.service.clone(),
             one.address.clone(),
             match &one.out {
-                Some(why) => plain(why),
+                Some(why) => sanitize(why),
                 None => one.health.clone().unwrap_or_else(|| "unknown".to_owned()),
             },
             one.source.clone(),
@@ -117,7 +117,7 @@ pub(super) fn host_services(host: &HostServices) -> String {
     for problem in &host.problems {
         out.push_str(&format!(
             "\n\nproblem in {}:\n{}",
-            plain(&problem.file),
+            sanitize(&problem.file),
             lines(&problem.message)
         ));
     }
@@ -136,7 +136,7 @@ fn meta(instance: &Instance) -> String {
 
 /// Replaces the control characters in `text`, except line breaks.
 fn lines(text: &str) -> String {
-    text.lines().map(plain).collect::<Vec<_>>().join("\n")
+    text.lines().map(sanitize).collect::<Vec<_>>().join("\n")
 }
 
 #[cfg(test)]

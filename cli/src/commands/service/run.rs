@@ -5,9 +5,9 @@ use mesh_core::name::ServiceName;
 use serde_json::Value;
 
 use super::args::{Check, ServiceAddArgs, ServiceCommand};
-use super::maintenance::{self, Word};
+use super::maintenance::{self, HealthStatus};
 use super::{adopt, render};
-use crate::agent_socket::{HostServices, Request, SocketArgs, ask};
+use crate::agent_socket::{HostServices, AgentRequest, SocketArgs, query_agent};
 use crate::context::Context;
 use crate::error::CliError;
 use crate::util::input::read_text;
@@ -18,14 +18,14 @@ pub(crate) async fn run(context: &Context, command: ServiceCommand) -> Result<()
         ServiceCommand::Add(args) => add(context, args).await,
         ServiceCommand::List(socket) => list(context, &socket).await,
         ServiceCommand::Remove { name, socket } => {
-            let request = Request::ServiceRemove { name: name.to_string() };
-            let _: Value = ask(&socket.socket, &request).await?;
+            let request = AgentRequest::ServiceRemove { name: name.to_string() };
+            let _: Value = query_agent(&socket.socket, &request).await?;
             let removed = serde_json::json!({ "removed": name });
             context.output.show(&removed, || format!("{name} is no longer declared"))
         }
-        ServiceCommand::Pass(args) => maintenance::word(context, args, Word::Pass).await,
-        ServiceCommand::Warn(args) => maintenance::word(context, args, Word::Warn).await,
-        ServiceCommand::Fail(args) => maintenance::word(context, args, Word::Fail).await,
+        ServiceCommand::Pass(args) => maintenance::report_health(context, args, HealthStatus::Pass).await,
+        ServiceCommand::Warn(args) => maintenance::report_health(context, args, HealthStatus::Warn).await,
+        ServiceCommand::Fail(args) => maintenance::report_health(context, args, HealthStatus::Fail).await,
         ServiceCommand::Maintenance(args) => maintenance::maintenance(context, args).await,
         ServiceCommand::Drain(args) => maintenance::drain(context, args).await,
         ServiceCommand::Undrain { name, socket } => {
@@ -49,7 +49,7 @@ pub(crate) async fn show(context: &Context, service: &ServiceName) -> Result<(),
 }
 
 async fn list(context: &Context, socket: &SocketArgs) -> Result<(), CliError> {
-    let host: HostServices = ask(&socket.socket, &Request::Services).await?;
+    let host: HostServices = query_agent(&socket.socket, &AgentRequest::Services).await?;
     context.output.show(&host, || render::host_services(&host))
 }
 
@@ -60,8 +60,8 @@ async fn add(context: &Context, args: ServiceAddArgs) -> Result<(), CliError> {
     };
     hostfile::parse(&name, &text).map_err(CliError::Files)?;
     let only = args.name.as_ref().filter(|_| args.file.is_some()).map(ToString::to_string);
-    let request = Request::ServiceAdd { file: text, name: only };
-    let added: Vec<String> = ask(&args.socket.socket, &request).await?;
+    let request = AgentRequest::ServiceAdd { file: text, name: only };
+    let added: Vec<String> = query_agent(&args.socket.socket, &request).await?;
     let value = serde_json::json!({ "added": added });
     context.output.show(&value, || match added.as_slice() {
         [] => "nothing declared".to_owned(),
@@ -121,7 +121,7 @@ mod tests {
     use super::*;
     use crate::args::{Cli, Command};
 
-    fn flags(words: &[&str]) -> ServiceAddArgs {
+    fn parse_add_args(words: &[&str]) -> ServiceAddArgs {
         let cli = Cli::try_parse_from(["mesh", "service", "add"].iter().chain(words)).unwrap();
         match cli.command {
             Command::Service(ServiceCommand::Add(args)) => args,
@@ -158,7 +158,7 @@ mod tests {
             "--check",
             "unit",
         ];
-        let text = host_file(&flags(&words)).unwrap();
+        let text = host_file(&parse_add_args(&words)).unwrap();
         let instances = hostfile::parse("command line", &text).unwrap();
         let want = "\
 [instance.web-1]

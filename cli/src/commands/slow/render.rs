@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use mesh_core::api::SlowAnswer;
+use mesh_core::api::SlowResponse;
 use mesh_core::name::ServiceName;
 use mesh_core::query::SlowCall;
 
-use crate::output::plain;
-use crate::util::numbers::{percent, took};
+use crate::output::sanitize;
+use crate::util::numbers::{percent, format_micros};
 use crate::util::time::coarse;
 
 /// The line width, which fits any terminal.
@@ -17,8 +17,8 @@ const MISSING_SHOWN: usize = 5;
 
 /// Formats the slowest requests within `since`, for `service` or for all services, and lists the
 /// hosts that did not respond.
-pub(super) fn slow(answer: &SlowAnswer, since: Duration, service: Option<&ServiceName>) -> String {
-    let SlowAnswer { calls, asked, missing } = answer;
+pub(super) fn slow(answer: &SlowResponse, since: Duration, service: Option<&ServiceName>) -> String {
+    let SlowResponse { calls, asked, missing } = answer;
     let mut out: Vec<String> = calls.iter().map(call).collect();
     if calls.is_empty() {
         let ms = u64::try_from(since.as_millis()).unwrap_or(u64::MAX);
@@ -45,14 +45,14 @@ fn call(call: &SlowCall) -> String {
         (_, _) => "nowhere".to_owned(),
     };
     let time: String = call.at.to_string().chars().skip(11).take(8).collect();
-    let first = format!("{:>8}  {stage:<13}  {what}", took(*took_us));
+    let first = format!("{:>8}  {stage:<13}  {what}", format_micros(*took_us));
     let second = format!("{:>8}  {trace}  {place}", time);
-    format!("{}\n{}", fitting(&first), fitting(&second))
+    format!("{}\n{}", truncate_line(&first), truncate_line(&second))
 }
 
 /// Truncates `line` to the terminal width. The JSON output is not truncated.
-fn fitting(line: &str) -> String {
-    let line = plain(line);
+fn truncate_line(line: &str) -> String {
+    let line = sanitize(line);
     if line.chars().count() <= COLUMNS {
         return line;
     }
@@ -91,7 +91,7 @@ mod tests {
         let long = format!("/{}", "x".repeat(90));
         let calls = vec![one("/v2/items/*", app, Some("orders-1")), one(&long, place, None)];
         let missing = vec!["db-1".parse().unwrap()];
-        let text = slow(&SlowAnswer { calls, asked: 3, missing }, Duration::from_secs(900), None);
+        let text = slow(&SlowResponse { calls, asked: 3, missing }, Duration::from_secs(900), None);
         let want = [
             "   4.2 s  app 99 %       web -> orders  200  GET /v2/items/*",
             "17:01:01  0af7651916cd43dd8448eb211c80319c  orders-1 on app-2",
@@ -103,7 +103,7 @@ mod tests {
         .join("\n");
         assert_eq!(text, want);
         assert!(text.lines().all(|line| line.chars().count() <= 80), "{text}");
-        let none = SlowAnswer { calls: vec![], asked: 3, missing: vec![] };
+        let none = SlowResponse { calls: vec![], asked: 3, missing: vec![] };
         let said = |service: Option<&str>| {
             let service = service.map(|name| name.parse().unwrap());
             slow(&none, Duration::from_secs(900), service.as_ref())

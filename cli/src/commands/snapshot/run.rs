@@ -10,10 +10,10 @@ use tokio::fs::OpenOptions;
 use tokio::io::AsyncWrite;
 
 use super::args::SnapshotCommand;
-use crate::commands::written;
+use crate::commands::print_committed;
 use crate::context::Context;
 use crate::error::CliError;
-use crate::output::{note, plain};
+use crate::output::{note, sanitize};
 use crate::util::input::{is_stdin, read_stdin};
 use crate::util::prompt::confirm;
 use crate::util::time::relative;
@@ -59,7 +59,7 @@ async fn save_to(client: &mesh_net::client::Client, path: &Path) -> Result<u64, 
     let mut options = OpenOptions::new();
     options.write(true).create(true).truncate(true).mode(0o600);
     let file = options.open(path).await.map_err(wrong)?;
-    let mut sink = Counted { file, bytes: 0, said: 0 };
+    let mut sink = ProgressWriter { file, bytes: 0, said: 0 };
     let bytes = client.save_snapshot(&mut sink).await?;
     sink.file.sync_all().await.map_err(wrong)?;
     Ok(bytes)
@@ -81,7 +81,7 @@ async fn restore(context: &Context, path: &Path, yes: bool) -> Result<(), CliErr
     }
     note(&format!("sending {} bytes", bytes.len()));
     let answer = client.restore_snapshot(bytes.into()).await?;
-    written(context, answer, "restored in a new epoch; agents resync by themselves")
+    print_committed(context, answer, "restored in a new epoch; agents resync by themselves")
 }
 
 pub(crate) fn read(path: &Path) -> Result<Vec<u8>, CliError> {
@@ -93,20 +93,20 @@ pub(crate) fn read(path: &Path) -> Result<Vec<u8>, CliError> {
 }
 
 /// A file writer that prints the progress of a long save.
-struct Counted {
+struct ProgressWriter {
     file: tokio::fs::File,
     bytes: u64,
     said: u64,
 }
 
-impl AsyncWrite for Counted {
+impl AsyncWrite for ProgressWriter {
     fn poll_write(
         mut self: std::pin::Pin<&mut Self>, cx: &mut std::task::Context<'_>, buf: &[u8],
     ) -> std::task::Poll<std::io::Result<usize>> {
         let polled = std::pin::Pin::new(&mut self.file).poll_write(cx, buf);
         if let std::task::Poll::Ready(Ok(n)) = &polled {
             self.bytes += *n as u64;
-            if self.bytes - self.said >= SAY_EVERY {
+            if self.bytes - self.said >= PROGRESS_EVERY_BYTES {
                 self.said = self.bytes;
                 note(&format!("{} MiB", self.bytes >> 20));
             }
@@ -127,7 +127,7 @@ impl AsyncWrite for Counted {
     }
 }
 
-const SAY_EVERY: u64 = 16 << 20;
+const PROGRESS_EVERY_BYTES: u64 = 16 << 20;
 
 fn inspect(context: &Context, path: &Path) -> Result<(), CliError> {
     let bytes = read(path)?;
@@ -155,7 +155,7 @@ fn inspect(context: &Context, path: &Path) -> Result<(), CliError> {
              hash      {}",
             found.bytes,
             header.made_at,
-            plain(&header.release),
+            sanitize(&header.release),
             header.revision,
             found.policy_version,
             found.servers,

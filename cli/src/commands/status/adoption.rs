@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use mesh_core::api::{AgentStatus, EdgesAnswer, ServiceSummary, Window};
+use mesh_core::api::{AgentStatus, EdgesResponse, ServiceSummary, Window};
 use mesh_core::catalog::{Instance, Node};
 use mesh_core::flow::Wire;
 use mesh_core::name::ServiceName;
@@ -19,14 +19,14 @@ use crate::util::traffic::{notes, span};
 pub(crate) struct Adoption {
     window: Window,
     /// Every service of the mesh.
-    services: BTreeMap<ServiceName, Ways>,
+    services: BTreeMap<ServiceName, TransportCounts>,
     /// The plaintext clients, busiest first.
     callers: Vec<PlainCaller>,
 }
 
 /// A service's requests and connections by transport.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-struct Ways {
+struct TransportCounts {
     mtls: u64,
     same_host: u64,
     plain: u64,
@@ -49,18 +49,18 @@ struct PlainCaller {
 impl Adoption {
     /// Returns whether there were no plaintext connections, and none could have gone uncounted.
     pub(crate) fn is_done(&self) -> bool {
-        let unseen = |ways: &Ways| !ways.open.is_empty() && !ways.counted;
+        let unseen = |ways: &TransportCounts| !ways.open.is_empty() && !ways.counted;
         self.callers.is_empty() && !self.services.values().any(unseen)
     }
 }
 
 /// Builds the report from the data of the servers and agents.
-pub(super) fn adopted(
-    answer: &EdgesAnswer, services: &[ServiceSummary], nodes: &[Node],
+pub(super) fn build_adoption_report(
+    answer: &EdgesResponse, services: &[ServiceSummary], nodes: &[Node],
     (agents, instances): (&[AgentStatus], &[Instance]),
 ) -> Adoption {
-    let names = services.iter().map(|one| (one.service.clone(), Ways::default()));
-    let mut services: BTreeMap<ServiceName, Ways> = names.collect();
+    let names = services.iter().map(|one| (one.service.clone(), TransportCounts::default()));
+    let mut services: BTreeMap<ServiceName, TransportCounts> = names.collect();
     let mut callers = Vec::new();
     for edge in &answer.edges {
         let name = edge.dst.parse::<ServiceName>().ok();
@@ -143,7 +143,7 @@ mod tests {
 
     use super::*;
     use crate::commands::samples;
-    use crate::commands::status::render::Said;
+    use crate::commands::status::render::StatusInputs;
 
     fn edge(src: &str, dst: &str, wires: &[(Wire, u64)]) -> Edge {
         let calls = wires.iter().map(|(_, calls)| calls).sum();
@@ -152,8 +152,8 @@ mod tests {
         Edge { src: src.to_owned(), dst: dst.to_owned(), traffic, series: vec![] }
     }
 
-    fn said(edges: Vec<Edge>, names: &[&str]) -> (Adoption, String) {
-        let answer = EdgesAnswer { edges, ..EdgesAnswer::default() };
+    fn report_for(edges: Vec<Edge>, names: &[&str]) -> (Adoption, String) {
+        let answer = EdgesResponse { edges, ..EdgesResponse::default() };
         let mut services = samples::services();
         let sample = services.remove(0);
         let services: Vec<ServiceSummary> = names
@@ -161,8 +161,8 @@ mod tests {
             .map(|name| ServiceSummary { service: name.parse().unwrap(), ..sample.clone() })
             .collect();
         // In the sample, db is reachable without its agent on db-1 at 10.0.0.3:5432.
-        let Said { agents, instances, nodes, .. } = samples::said();
-        let adoption = adopted(&answer, &services, &nodes, (&agents, &instances));
+        let StatusInputs { agents, instances, nodes, .. } = samples::status_inputs();
+        let adoption = build_adoption_report(&answer, &services, &nodes, (&agents, &instances));
         let text = super::adoption(&adoption);
         (adoption, text)
     }
@@ -175,7 +175,7 @@ mod tests {
             edge("unknown", "mail", &[(Wire::Plain, 0)]),
             edge("web", "outer", &[(Wire::Outside, 7)]),
         ];
-        let (adoption, text) = said(edges, &["orders", "mail", "web", "db"]);
+        let (adoption, text) = report_for(edges, &["orders", "mail", "web", "db"]);
         assert!(!adoption.is_done());
         let rows: Vec<String> = text
             .lines()
@@ -197,9 +197,9 @@ mod tests {
     #[test]
     fn adoption_is_done_without_plaintext_or_uncounted_ports() {
         let watched = || edge("unknown", "db", &[(Wire::Plain, 0)]);
-        assert!(said(vec![watched()], &["db", "web"]).0.is_done());
-        assert!(!said(vec![], &["db", "web"]).0.is_done(), "nobody counts");
+        assert!(report_for(vec![watched()], &["db", "web"]).0.is_done());
+        assert!(!report_for(vec![], &["db", "web"]).0.is_done(), "nobody counts");
         let called = edge("10.0.0.7", "db", &[(Wire::Plain, 1)]);
-        assert!(!said(vec![watched(), called], &["db", "web"]).0.is_done());
+        assert!(!report_for(vec![watched(), called], &["db", "web"]).0.is_done());
     }
 }

@@ -9,10 +9,10 @@ use mesh_core::stream::ExposedPort;
 use mesh_core::time::UnixMillis;
 use serde::{Serialize, Serializer};
 
-use super::render::{Asked, Said, behind};
+use super::render::{QueriedServer, StatusInputs, behind};
 use super::servers;
 use crate::error::count;
-use crate::output::plain;
+use crate::output::sanitize;
 use crate::util::time::relative;
 
 /// A problem with the mesh. It is displayed and serialized as its line in `mesh status`.
@@ -32,7 +32,7 @@ impl Problem {
     }
 
     /// Appends `advice` to the problem's line. Output that shows `fix` omits it.
-    pub(crate) fn advising(self, advice: impl Into<String>) -> Self {
+    pub(crate) fn with_advice(self, advice: impl Into<String>) -> Self {
         Self { advice: advice.into(), ..self }
     }
 }
@@ -50,11 +50,11 @@ impl Serialize for Problem {
 }
 
 /// Returns all problems in display order.
-pub(super) fn all(said: &Said, now: UnixMillis) -> Vec<Problem> {
-    let Said { status, servers, agents, nodes, instances, services: _, ca } = said;
+pub(super) fn all(said: &StatusInputs, now: UnixMillis) -> Vec<Problem> {
+    let StatusInputs { status, servers, agents, nodes, instances, services: _, ca } = said;
     let mut found = quorum_problems(status, servers);
-    found.extend(servers.iter().filter_map(silent));
-    found.extend(differing(servers));
+    found.extend(servers.iter().filter_map(unreachable_server));
+    found.extend(diverged_servers(servers));
     found.extend(servers::problems(servers, now));
     let life = ca.as_ref().and_then(|ca| ca.agent_leaf_seconds);
     let life = life.map_or(DAY_MILLIS, |seconds| seconds.saturating_mul(1000));
@@ -62,7 +62,7 @@ pub(super) fn all(said: &Said, now: UnixMillis) -> Vec<Problem> {
         found.extend(agent_problems(agent, life / LEAF_LATE_PART, now));
         found.extend(agent.report.exposed.iter().map(|port| exposed(agent, port, instances)));
         found.extend(agent.report.warnings.iter().map(|text| {
-            let text = format!("{}: {}", agent.node, plain(text));
+            let text = format!("{}: {}", agent.node, sanitize(text));
             Problem::new(text, "mend it there: docs/reference/service-files.md has every key")
         }));
     }
@@ -74,13 +74,13 @@ pub(super) fn all(said: &Said, now: UnixMillis) -> Vec<Problem> {
     found.extend(servers.iter().filter_map(|server| own_certificate(server, now)));
     // These warnings from the servers already say what to do.
     let of_ca = ca.iter().flat_map(|ca| &ca.warnings);
-    found.extend(of_ca.map(|text| Problem::new(plain(text), SEE_CA)));
-    found.extend(status.warnings.iter().map(|text| Problem::new(plain(text), SEE_TOKENS)));
+    found.extend(of_ca.map(|text| Problem::new(sanitize(text), SEE_CA)));
+    found.extend(status.warnings.iter().map(|text| Problem::new(sanitize(text), SEE_TOKENS)));
     found
 }
 
 /// Returns the problems that prevent the servers from committing writes.
-pub(crate) fn quorum_problems(status: &ServerStatus, servers: &[Asked]) -> Vec<Problem> {
+pub(crate) fn quorum_problems(status: &ServerStatus, servers: &[QueriedServer]) -> Vec<Problem> {
     let mut found = Vec::new();
     if status.leader.is_none() {
         let how = "a majority of them must run and reach each other";
@@ -99,9 +99,9 @@ pub(crate) fn quorum_problems(status: &ServerStatus, servers: &[Asked]) -> Vec<P
     found
 }
 
-fn silent(server: &Asked) -> Option<Problem> {
-    let why = plain(server.error.as_ref()?);
-    let (name, at) = (&server.info.name, plain(&server.info.api_address));
+fn unreachable_server(server: &QueriedServer) -> Option<Problem> {
+    let why = sanitize(server.error.as_ref()?);
+    let (name, at) = (&server.info.name, sanitize(&server.info.api_address));
     Some(Problem::new(
         format!("{name}: no answer at {at}: {why}"),
         "`systemctl start meshd` there; `journalctl -u meshd` says why it ended",
@@ -109,7 +109,7 @@ fn silent(server: &Asked) -> Option<Problem> {
 }
 
 /// Finds servers whose state hash differs from that of others at the same revision.
-fn differing(servers: &[Asked]) -> Vec<Problem> {
+fn diverged_servers(servers: &[QueriedServer]) -> Vec<Problem> {
     let known = servers.iter().filter_map(|one| Some((&one.info.name, one.status.as_ref()?)));
     let alike = |status: &ServerStatus| {
         let same = |other: &&ServerStatus| {
@@ -126,7 +126,7 @@ fn differing(servers: &[Asked]) -> Vec<Problem> {
         })
     };
     let differing = known.clone().filter(differs).map(|(name, status)| {
-        servers::parted(name, &format!("at revision {} is not the others'", status.revision))
+        servers::diverged(name, &format!("at revision {} is not the others'", status.revision))
     });
     differing.collect()
 }
@@ -153,12 +153,12 @@ fn agent_problems(agent: &AgentStatus, late_ms: u64, now: UnixMillis) -> Vec<Pro
     }
     if let Some(error) = &agent.error {
         found.push(Problem::new(
-            format!("{node}: it refused its last config: {}", plain(error)),
+            format!("{node}: it refused its last config: {}", sanitize(error)),
             "upgrade that agent, or take the change back: `mesh rollback`",
         ));
     }
     for (id, end) in &agent.report.leaves {
-        let (id, when) = (plain(id), relative(*end, now));
+        let (id, when) = (sanitize(id), relative(*end, now));
         let fix = "`journalctl -u mesh-agent` there says why it was not renewed";
         if *end <= now {
             let text = format!("{node}: the certificate of {id} expired {when}");
@@ -167,7 +167,7 @@ fn agent_problems(agent: &AgentStatus, late_ms: u64, now: UnixMillis) -> Vec<Pro
             let late = "it should have been renewed long ago";
             let text = format!("{node}: the certificate of {id} ends {when}: {late}");
             let advice = ", the agent's log says why it was not";
-            found.push(Problem::new(text, fix).advising(advice));
+            found.push(Problem::new(text, fix).with_advice(advice));
         }
     }
     found
@@ -182,7 +182,7 @@ fn exposed(agent: &AgentStatus, port: &ExposedPort, instances: &[Instance]) -> P
         agent.node, port.instance, port.address
     );
     let fix = "let it listen on 127.0.0.1, or close it: plaintext = \"strict\" in its host file";
-    Problem::new(text, fix).advising("; let it listen on 127.0.0.1")
+    Problem::new(text, fix).with_advice("; let it listen on 127.0.0.1")
 }
 
 /// Reports suspect nodes. Nodes that become unreachable together are not marked as gone
@@ -195,7 +195,7 @@ fn suspects(nodes: &[Node]) -> Option<Problem> {
             format!("{silent} fell silent with many others and may live"),
             "if they are gone: `mesh node accept-loss`, which else happens after ten minutes",
         )
-        .advising(
+        .with_advice(
             ": called after all others, and taken for gone after ten minutes, or by \
              `mesh node accept-loss`",
         )
@@ -204,13 +204,13 @@ fn suspects(nodes: &[Node]) -> Option<Problem> {
 
 /// Reports a server certificate whose renewal is overdue. Like agents, servers renew at half of the
 /// lifetime.
-fn own_certificate(server: &Asked, now: UnixMillis) -> Option<Problem> {
+fn own_certificate(server: &QueriedServer, now: UnixMillis) -> Option<Problem> {
     let end = server.status.as_ref()?.certificate_ends?;
     let (name, when) = (&server.info.name, relative(end, now));
     (end.since(now) < DAY_MILLIS / LEAF_LATE_PART).then(|| {
         let text = format!("{name}: its own certificate ends {when}");
         let fix = "`journalctl -u meshd` there says why it was not renewed";
-        Problem::new(text, fix).advising(", its log says why it was not renewed")
+        Problem::new(text, fix).with_advice(", its log says why it was not renewed")
     })
 }
 
@@ -236,14 +236,14 @@ mod tests {
     #[test]
     fn diverged_server_is_reported() {
         let at = |name: &str, revision: u64, hash: &str| {
-            let mut asked = samples::asked().remove(0);
+            let mut asked = samples::queried_servers().remove(0);
             asked.info.name = name.parse().unwrap();
             let status = ServerStatus {
                 revision: Revision::new(1, revision),
                 state_hash: hash.to_owned(),
                 ..samples::status()
             };
-            Asked { status: Some(status), ..asked }
+            QueriedServer { status: Some(status), ..asked }
         };
         type Case<'a> = (&'a str, &'a [(&'a str, u64, &'a str)], &'a [&'a str]);
         let cases: &[Case<'_>] = &[
@@ -255,7 +255,7 @@ mod tests {
         ];
         for (name, servers, expected) in cases {
             let servers: Vec<_> = servers.iter().map(|(n, r, h)| at(n, *r, h)).collect();
-            let found = differing(&servers);
+            let found = diverged_servers(&servers);
             let named: Vec<_> =
                 found.iter().filter_map(|one| one.found.split(':').next()).collect();
             assert_eq!(named, *expected, "{name}");
@@ -263,16 +263,16 @@ mod tests {
     }
 
     /// Introduces one fault into a healthy mesh.
-    type Harm = fn(&mut Said);
+    type InjectFault = fn(&mut StatusInputs);
 
     /// Each kind of problem, with an excerpt of its line in `mesh status` and an excerpt of its
     /// fix.
-    const KINDS: &[(Harm, &str, &str)] = &[
+    const KINDS: &[(InjectFault, &str, &str)] = &[
         (|s| s.status.leader = None, "have no leader, so nothing can change: a", "server recover"),
-        (|s| hush(&mut s.servers[0]), "1 of 2 voting servers answer", "server recover"),
-        (|s| hush(&mut s.servers[0]), "ctl-1: no answer at 10.0.0.1:7300: no", "start meshd"),
+        (|s| make_unreachable(&mut s.servers[0]), "1 of 2 voting servers answer", "server recover"),
+        (|s| make_unreachable(&mut s.servers[0]), "ctl-1: no answer at 10.0.0.1:7300: no", "start meshd"),
         (
-            |s| own(s).state_hash = "x".to_owned(),
+            |s| first_server_status(s).state_hash = "x".to_owned(),
             "ctl-1: its state at revision 1.42 is not the others': take it out with `mesh server \
              remove ctl-1`, join it anew by a token, and report it, for this must not be",
             "mesh server remove ctl-1",
@@ -289,8 +289,8 @@ mod tests {
              see `timedatectl` there",
             "timedatectl",
         ),
-        (|s| own(s).backups = Some(backups(Some("full"))), "to /b failed: full", "is there room"),
-        (|s| own(s).backups = Some(backups(None)), "expected every 1h", "journalctl -u meshd"),
+        (|s| first_server_status(s).backups = Some(backups(Some("full"))), "to /b failed: full", "is there room"),
+        (|s| first_server_status(s).backups = Some(backups(None)), "expected every 1h", "journalctl -u meshd"),
         (|s| s.agents[0].connected = false, "no connection, last seen", "mesh node remove web-7"),
         (
             |s| s.agents[0].wanted = Revision::new(1, 50),
@@ -298,9 +298,9 @@ mod tests {
             "mesh events",
         ),
         (|s| s.agents[0].error = Some("no".to_owned()), "its last config: no", "mesh rollback"),
-        (|s| leaves_end(s, NOW), "/svc/web expired", "journalctl -u mesh-agent"),
+        (|s| set_leaf_expiry(s, NOW), "/svc/web expired", "journalctl -u mesh-agent"),
         (
-            |s| leaves_end(s, NOW.plus(5 * 3_600_000)),
+            |s| set_leaf_expiry(s, NOW.plus(5 * 3_600_000)),
             "/svc/web ends in 5h: it should have been renewed long ago, the agent's log says why \
              it was not",
             "journalctl -u mesh-agent",
@@ -323,7 +323,7 @@ mod tests {
             "mesh node accept-loss",
         ),
         (
-            |s| own(s).certificate_ends = Some(NOW.plus(5 * 3_600_000)),
+            |s| first_server_status(s).certificate_ends = Some(NOW.plus(5 * 3_600_000)),
             "ctl-1: its own certificate ends in 5h, its log says why it was not renewed",
             "journalctl -u meshd",
         ),
@@ -338,7 +338,7 @@ mod tests {
     #[test]
     fn each_kind_of_problem_has_a_fix() {
         for (harm, line, fix) in KINDS {
-            let mut said = samples::said();
+            let mut said = samples::status_inputs();
             said.agents.retain(|agent| agent.connected);
             said.nodes.remove(0);
             assert_eq!(all(&said, NOW), [], "it is well before");
@@ -352,16 +352,16 @@ mod tests {
         }
     }
 
-    fn hush(server: &mut Asked) {
+    fn make_unreachable(server: &mut QueriedServer) {
         (server.status, server.error) = (None, Some("no".to_owned()));
     }
 
     /// Returns the first server's own status.
-    fn own(said: &mut Said) -> &mut ServerStatus {
+    fn first_server_status(said: &mut StatusInputs) -> &mut ServerStatus {
         said.servers[0].status.as_mut().unwrap()
     }
 
-    fn leaves_end(said: &mut Said, end: UnixMillis) {
+    fn set_leaf_expiry(said: &mut StatusInputs, end: UnixMillis) {
         said.agents[0].report.leaves.values_mut().for_each(|leaf| *leaf = end);
     }
 

@@ -14,12 +14,12 @@ use super::servers;
 use crate::commands::server::render::role;
 use crate::commands::service::render::out_of_service;
 use crate::error::count;
-use crate::output::{bad, good, plain, table};
+use crate::output::{red, green, sanitize, table};
 use crate::util::time::relative;
 
 /// The result of `mesh status`.
 #[derive(Debug, Serialize)]
-pub(crate) struct Health {
+pub(crate) struct MeshHealth {
     /// Whether there are no problems.
     pub(crate) ok: bool,
     /// The problems found.
@@ -29,7 +29,7 @@ pub(crate) struct Health {
     /// The status of the server that was queried first.
     pub(crate) status: ServerStatus,
     /// The servers, each queried directly.
-    pub(crate) servers: Vec<Asked>,
+    pub(crate) servers: Vec<QueriedServer>,
     /// The agents.
     pub(crate) agents: Vec<AgentStatus>,
     /// The CA's status, if the server reports it.
@@ -38,7 +38,7 @@ pub(crate) struct Health {
 
 /// A server and the result of querying its status directly.
 #[derive(Debug, Serialize)]
-pub(crate) struct Asked {
+pub(crate) struct QueriedServer {
     /// The server's entry in the member list.
     pub(crate) info: ServerInfo,
     /// Its own status, if it responded.
@@ -47,7 +47,7 @@ pub(crate) struct Asked {
     pub(crate) error: Option<String>,
 }
 
-impl Asked {
+impl QueriedServer {
     /// Combines a server's entry with the result of its status query.
     pub(crate) fn new(info: ServerInfo, status: Result<ServerStatus, String>) -> Self {
         match status {
@@ -59,11 +59,11 @@ impl Asked {
 
 /// The responses from which the mesh's health is evaluated.
 #[derive(Debug)]
-pub(crate) struct Said {
+pub(crate) struct StatusInputs {
     /// The status of the server that was queried first.
     pub(crate) status: ServerStatus,
     /// The servers, each queried directly.
-    pub(crate) servers: Vec<Asked>,
+    pub(crate) servers: Vec<QueriedServer>,
     /// The agents.
     pub(crate) agents: Vec<AgentStatus>,
     /// The nodes.
@@ -77,20 +77,20 @@ pub(crate) struct Said {
 }
 
 /// Evaluates the mesh's health. `now` determines which certificates have expired.
-pub(super) fn judge(said: Said, now: UnixMillis) -> Health {
+pub(super) fn evaluate_health(said: StatusInputs, now: UnixMillis) -> MeshHealth {
     let problems = problems::all(&said, now);
-    let Said { status, servers, agents, nodes, instances: _, services, ca } = said;
+    let StatusInputs { status, servers, agents, nodes, instances: _, services, ca } = said;
     let mut notes = notes(&status);
     notes.extend(ca.as_ref().and_then(|ca| ca.rotation.as_ref()).map(rotation));
     notes.extend(servers::notes(&status, &servers));
     notes.extend(nodes.iter().filter_map(drained));
     notes.extend(services.iter().flat_map(out_of_service));
-    Health { ok: problems.is_empty(), problems, notes, status, servers, agents, ca }
+    MeshHealth { ok: problems.is_empty(), problems, notes, status, servers, agents, ca }
 }
 
 fn drained(node: &Node) -> Option<String> {
     let why = node.drained.as_ref()?;
-    let because = if why.is_empty() { String::new() } else { format!(" ({})", plain(why)) };
+    let because = if why.is_empty() { String::new() } else { format!(" ({})", sanitize(why)) };
     Some(format!("{} takes no new calls{because}: `mesh node undrain {0}`", node.name))
 }
 
@@ -136,12 +136,12 @@ pub(super) fn behind(agent: &AgentStatus) -> Option<String> {
     })
 }
 
-fn first_end(agent: &AgentStatus) -> Option<UnixMillis> {
+fn earliest_expiry(agent: &AgentStatus) -> Option<UnixMillis> {
     agent.report.leaves.values().min().copied()
 }
 
 /// Formats `health`.
-pub(super) fn status(health: &Health, now: UnixMillis) -> String {
+pub(super) fn status(health: &MeshHealth, now: UnixMillis) -> String {
     let mut parts = vec![head(&health.status), servers(&health.servers)];
     if health.agents.is_empty() {
         parts.push("no agents yet: `mesh token create --node NAME --service SERVICE`".to_owned());
@@ -149,16 +149,16 @@ pub(super) fn status(health: &Health, now: UnixMillis) -> String {
         parts.push(agents(&health.agents, now));
     }
     let mut last: Vec<String> = health.notes.iter().map(|note| format!("- {note}")).collect();
-    last.extend(health.problems.iter().map(|problem| format!("{} {problem}", bad("×"))));
+    last.extend(health.problems.iter().map(|problem| format!("{} {problem}", red("×"))));
     last.push(match health.problems.len() {
-        0 => format!("{} nothing is wrong", good("✓")),
+        0 => format!("{} nothing is wrong", green("✓")),
         many => count(many, "problem"),
     });
     parts.push(last.join("\n"));
     parts.join("\n\n")
 }
 
-fn servers(all: &[Asked]) -> String {
+fn servers(all: &[QueriedServer]) -> String {
     let rows = all.iter().map(|server| {
         let own = server.status.as_ref();
         vec![
@@ -213,7 +213,7 @@ fn agents(all: &[AgentStatus], now: UnixMillis) -> String {
 }
 
 fn certificate(agent: &AgentStatus, now: UnixMillis) -> String {
-    match first_end(agent) {
+    match earliest_expiry(agent) {
         None => "none".to_owned(),
         Some(end) if end <= now => format!("expired {}", relative(end, now)),
         Some(end) => format!("ends {}", relative(end, now)),
@@ -230,11 +230,11 @@ mod tests {
     use crate::commands::samples::{self, NOW};
 
     /// Returns the problems as they are printed.
-    fn told(health: &Health) -> Vec<String> {
+    fn problem_lines(health: &MeshHealth) -> Vec<String> {
         health.problems.iter().map(ToString::to_string).collect()
     }
 
-    fn golden(health: &Health) -> String {
+    fn golden(health: &MeshHealth) -> String {
         status(health, NOW)
             .replace("\u{1b}[31m", "")
             .replace("\u{1b}[32m", "")
@@ -243,7 +243,7 @@ mod tests {
 
     #[test]
     fn unhealthy_mesh_lists_its_problems() {
-        let health = judge(samples::said(), NOW);
+        let health = evaluate_health(samples::status_inputs(), NOW);
         let want = "\
 mesh      0123456789ab.mesh.internal (dc1)
 policy    v4, access enforce, revision 1.42
@@ -269,26 +269,26 @@ web-7  live   synced       ends in 11h     4s ago  -              0.1.0
 
     #[test]
     fn expiring_certificates_are_problems_but_a_rotation_is_not() {
-        let mut said = Said { ca: Some(samples::ca()), ..samples::said() };
+        let mut said = StatusInputs { ca: Some(samples::ca()), ..samples::status_inputs() };
         said.agents.retain(|agent| agent.connected);
         said.nodes.remove(0);
-        let health = judge(said, NOW);
-        assert_eq!(told(&health), ["the anchor of the CA ends"]);
+        let health = evaluate_health(said, NOW);
+        assert_eq!(problem_lines(&health), ["the anchor of the CA ends"]);
         let want = "rotation 3 of the CA is staged and waits for web-7: see `mesh ca status`";
         assert_eq!(health.notes, [want]);
-        let mut said = Said { agents: vec![], nodes: vec![], ..samples::said() };
+        let mut said = StatusInputs { agents: vec![], nodes: vec![], ..samples::status_inputs() };
         let status = said.servers[0].status.as_mut().unwrap();
         status.certificate_ends = Some(NOW.plus(5 * 3_600_000));
-        let problems = told(&judge(said, NOW));
+        let problems = problem_lines(&evaluate_health(said, NOW));
         assert_eq!(problems.len(), 1, "{problems:?}");
         assert!(problems[0].contains("its own certificate ends in 5h"), "{problems:?}");
         for (hours, found) in [(5, 1), (7, 0)] {
-            let mut said = samples::said();
+            let mut said = samples::status_inputs();
             said.agents.retain(|agent| agent.connected);
             said.nodes.remove(0);
             let end = NOW.plus(hours * 3_600_000);
             said.agents[0].report.leaves.values_mut().for_each(|leaf| *leaf = end);
-            let problems = told(&judge(said, NOW));
+            let problems = problem_lines(&evaluate_health(said, NOW));
             let soon = problems.iter().filter(|text| text.contains("should have been renewed"));
             assert_eq!(soon.count() > 0, found > 0, "{hours} h: {problems:?}");
         }
@@ -296,32 +296,32 @@ web-7  live   synced       ends in 11h     4s ago  -              0.1.0
 
     #[test]
     fn audit_mode_note_explains_how_to_enforce() {
-        let mut said = samples::said();
-        assert!(judge(samples::said(), NOW).notes.is_empty());
+        let mut said = samples::status_inputs();
+        assert!(evaluate_health(samples::status_inputs(), NOW).notes.is_empty());
         said.status.access = AccessMode::Audit;
-        let notes = judge(said, NOW).notes;
+        let notes = evaluate_health(said, NOW).notes;
         assert!(notes[0].contains("`mesh access enforce`"), "{notes:?}");
     }
 
     #[test]
     fn healthy_mesh_is_ok() {
-        let mut said = samples::said();
+        let mut said = samples::status_inputs();
         said.agents.retain(|agent| agent.connected);
         said.nodes.remove(0);
-        let health = judge(said, NOW);
+        let health = evaluate_health(said, NOW);
         assert!(health.ok, "{:?}", health.problems);
         assert!(golden(&health).ends_with("\n\n✓ nothing is wrong"));
     }
 
     #[test]
     fn suspect_and_drained_nodes_come_with_advice() {
-        let mut said = samples::said();
+        let mut said = samples::status_inputs();
         said.agents.retain(|agent| agent.connected);
         said.nodes.remove(0);
         said.nodes[0].liveness = Liveness::Suspect;
         said.nodes[0].drained = Some("a disk".to_owned());
-        let health = judge(said, NOW);
-        let problems = told(&health);
+        let health = evaluate_health(said, NOW);
+        let problems = problem_lines(&health);
         assert_eq!(problems.len(), 1, "{problems:?}");
         assert!(problems[0].starts_with("1 node fell silent with many others"));
         assert!(problems[0].contains("`mesh node accept-loss`"));
@@ -331,22 +331,22 @@ web-7  live   synced       ends in 11h     4s ago  -              0.1.0
 
     #[test]
     fn missing_leader_agents_and_servers_are_problems() {
-        let mut said = Said { agents: vec![], ..samples::said() };
+        let mut said = StatusInputs { agents: vec![], ..samples::status_inputs() };
         said.status.leader = None;
-        let health = judge(said, NOW);
-        let problems = told(&health);
+        let health = evaluate_health(said, NOW);
+        let problems = problem_lines(&health);
         let found: Vec<&str> = problems.iter().filter_map(|text| text.split(':').next()).collect();
         assert_eq!(found, ["the servers have no leader, so nothing can change", "db-1", "web-7"]);
-        let mut servers = samples::asked();
+        let mut servers = samples::queried_servers();
         let first = servers.remove(0).info;
-        servers.insert(0, Asked::new(first, Err("refused".to_owned())));
-        let said = Said { servers, agents: vec![], nodes: vec![], ..samples::said() };
-        let health = judge(said, NOW);
+        servers.insert(0, QueriedServer::new(first, Err("refused".to_owned())));
+        let said = StatusInputs { servers, agents: vec![], nodes: vec![], ..samples::status_inputs() };
+        let health = evaluate_health(said, NOW);
         let want = [
             "1 of 2 voting servers answer, expected a majority: nothing can change, traffic goes on",
             "ctl-1: no answer at 10.0.0.1:7300: refused",
         ];
-        assert_eq!(told(&health), want);
+        assert_eq!(problem_lines(&health), want);
         assert!(golden(&health).contains("ctl-1   no answer  leader  -"));
         let mut restored = samples::agents().remove(1);
         restored.wanted = Revision::new(2, 1);

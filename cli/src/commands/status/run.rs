@@ -11,15 +11,15 @@ use mesh_net::clock::now;
 
 use super::adoption;
 use super::args::StatusArgs;
-use super::render::{self, Asked, Health, Said};
-use crate::agent_socket::{self, Request};
+use super::render::{self, QueriedServer, MeshHealth, StatusInputs};
+use crate::agent_socket::{self, AgentRequest};
 use crate::context::{Context, Credentials};
 use crate::error::CliError;
 use crate::output::note;
 use crate::util::time::coarse;
 
 /// Timeout for one server's status response.
-pub(crate) const STATUS_ANSWER: Duration = Duration::from_secs(3);
+pub(crate) const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// `mesh status`.
 pub(crate) async fn run(context: &Context, args: StatusArgs) -> Result<(), CliError> {
@@ -34,7 +34,7 @@ async fn status(context: &Context, socket: &Path) -> Result<(), CliError> {
     let health = match health(context).await {
         Ok(health) => health,
         Err(why) => {
-            tell_stale(socket).await;
+            warn_if_agent_is_stale(socket).await;
             return Err(why);
         }
     };
@@ -43,9 +43,9 @@ async fn status(context: &Context, socket: &Path) -> Result<(), CliError> {
 }
 
 /// Warns if the local agent at `socket` is serving a config that no server confirms.
-async fn tell_stale(socket: &Path) {
+async fn warn_if_agent_is_stale(socket: &Path) {
     // Ignore errors, because most hosts that run the CLI have no agent.
-    let Ok(agent) = agent_socket::ask::<Status>(socket, &Request::Status).await else { return };
+    let Ok(agent) = agent_socket::query_agent::<Status>(socket, &AgentRequest::Status).await else { return };
     if let Some(since) = agent.stale_since {
         let (node, revision, since) = (agent.node, agent.revision, coarse(now().since(since)));
         note(&format!(
@@ -64,7 +64,7 @@ async fn adoption(context: &Context, since: Duration) -> Result<(), CliError> {
     let nodes = client.nodes(read).await?.value;
     let agents = client.agents(ReadOptions::default()).await?.value;
     let instances = exposed_instances(&client, &agents, read).await;
-    let adoption = adoption::adopted(&edges, &services, &nodes, (&agents, &instances));
+    let adoption = adoption::build_adoption_report(&edges, &services, &nodes, (&agents, &instances));
     context.output.show(&adoption, || adoption::adoption(&adoption))?;
     if adoption.is_done() { Ok(()) } else { Err(CliError::No) }
 }
@@ -83,7 +83,7 @@ async fn exposed_instances(
 }
 
 /// Queries the servers and evaluates the mesh's health.
-pub(crate) async fn health(context: &Context) -> Result<Health, CliError> {
+pub(crate) async fn health(context: &Context) -> Result<MeshHealth, CliError> {
     let credentials = context.credentials()?;
     let client = credentials.client(context.addresses())?;
     let status = client.status().await?.value;
@@ -92,25 +92,25 @@ pub(crate) async fn health(context: &Context) -> Result<Health, CliError> {
         Some(_) => (context.read(), ReadOptions::default()),
         None => (ReadOptions::stale(), ReadOptions::stale()),
     };
-    let servers = each(&credentials, client.servers(read).await?.value).await?;
+    let servers = query_each_server(&credentials, client.servers(read).await?.value).await?;
     let agents = client.agents(heard).await?.value;
     let nodes = client.nodes(read).await?.value;
     let instances = exposed_instances(&client, &agents, read).await;
     let services = client.services(read).await?.value;
     // Older releases lack this route. The rest of the status is still useful.
     let ca = client.ca(heard).await.ok().map(|answer| answer.value);
-    let said = Said { status, servers, agents, nodes, instances, services, ca };
-    Ok(render::judge(said, now()))
+    let said = StatusInputs { status, servers, agents, nodes, instances, services, ca };
+    Ok(render::evaluate_health(said, now()))
 }
 
 /// Queries all servers directly and concurrently, because one server's view of the others may be
 /// out of date.
-async fn each(with: &Credentials, servers: Vec<ServerInfo>) -> Result<Vec<Asked>, CliError> {
+async fn query_each_server(with: &Credentials, servers: Vec<ServerInfo>) -> Result<Vec<QueriedServer>, CliError> {
     let asked = servers.into_iter().map(async |info| {
-        let own = with.client(vec![info.api_address.clone()])?.with_timeout(STATUS_ANSWER);
+        let own = with.client(vec![info.api_address.clone()])?.with_timeout(STATUS_TIMEOUT);
         let status = own.status().await;
         let status = status.map(|answer| answer.value).map_err(|why| why.to_string());
-        Ok::<_, CliError>(Asked::new(info, status))
+        Ok::<_, CliError>(QueriedServer::new(info, status))
     });
     futures_util::future::try_join_all(asked).await
 }

@@ -6,16 +6,16 @@ use mesh_core::name::ServerName;
 use mesh_core::time::UnixMillis;
 
 use super::problems::Problem;
-use super::render::Asked;
-use crate::output::plain;
+use super::render::QueriedServer;
+use crate::output::sanitize;
 use crate::util::time::{coarse, relative};
 
 /// Returns the servers' problems other than being unreachable.
-pub(super) fn problems(servers: &[Asked], now: UnixMillis) -> Vec<Problem> {
+pub(super) fn problems(servers: &[QueriedServer], now: UnixMillis) -> Vec<Problem> {
     let apart = servers.iter().filter(|one| {
         one.info.health.as_ref().is_some_and(|health| health.same_state == Some(false))
     });
-    let apart = apart.map(|one| parted(&one.info.name, "is not the leader's after the same entry"));
+    let apart = apart.map(|one| diverged(&one.info.name, "is not the leader's after the same entry"));
     let backups = servers.iter().filter_map(|one| {
         let backups = one.status.as_ref()?.backups.as_ref()?;
         backup_problem(&one.info.name, backups, now)
@@ -25,17 +25,17 @@ pub(super) fn problems(servers: &[Asked], now: UnixMillis) -> Vec<Problem> {
 
 /// Returns the problem for a server whose state has diverged, as described by `how`. Such a server
 /// can only be replaced, not repaired.
-pub(super) fn parted(name: &ServerName, how: &str) -> Problem {
+pub(super) fn diverged(name: &ServerName, how: &str) -> Problem {
     let fix = format!(
         "take it out with `mesh server remove {name}`, join it anew by a token, and report it, for \
          this must not be"
     );
     let advice = format!(": {fix}");
-    Problem::new(format!("{name}: its state {how}"), fix).advising(advice)
+    Problem::new(format!("{name}: its state {how}"), fix).with_advice(advice)
 }
 
 /// Returns a problem if the server's clock skew exceeds what the mesh tolerates.
-fn clock(server: &Asked) -> Option<Problem> {
+fn clock(server: &QueriedServer) -> Option<Problem> {
     let off = server.info.health.as_ref()?.clock_off_ms?;
     (off.unsigned_abs() > CLOCK_OFF_MS_MAX).then(|| {
         let (by, how) = (coarse(off.unsigned_abs()), if off > 0 { "ahead" } else { "behind" });
@@ -44,15 +44,15 @@ fn clock(server: &Asked) -> Option<Problem> {
             server.info.name
         );
         let fix = "mend the time service there: `timedatectl` shows it";
-        Problem::new(text, fix).advising(": see `timedatectl` there")
+        Problem::new(text, fix).with_advice(": see `timedatectl` there")
     })
 }
 
 fn backup_problem(server: &ServerName, backups: &BackupInfo, now: UnixMillis) -> Option<Problem> {
-    let what = format!("{server}: its last scheduled backup to {}", plain(&backups.folder));
+    let what = format!("{server}: its last scheduled backup to {}", sanitize(&backups.folder));
     if let Some(error) = &backups.error {
         let fix = "is there room, and may meshd write there? It is tried again by itself";
-        return Some(Problem::new(format!("{what} failed: {}", plain(error)), fix));
+        return Some(Problem::new(format!("{what} failed: {}", sanitize(error)), fix));
     }
     let last = backups.last.as_ref()?;
     let overdue = now.since(last.at) > 2 * backups.every_seconds * 1000 + GRACE_MS;
@@ -64,7 +64,7 @@ fn backup_problem(server: &ServerName, backups: &BackupInfo, now: UnixMillis) ->
 }
 
 /// Returns informational notes about the servers.
-pub(super) fn notes(status: &ServerStatus, servers: &[Asked]) -> Vec<String> {
+pub(super) fn notes(status: &ServerStatus, servers: &[QueriedServer]) -> Vec<String> {
     let mut notes = Vec::new();
     for one in servers.iter().filter(|one| !one.info.voter) {
         notes.push(format!("{} follows, and votes once it kept up", one.info.name));
@@ -97,7 +97,7 @@ mod tests {
     use crate::commands::samples::{self, NOW, server_with_health};
 
     /// Returns the problems as they are printed.
-    fn told(servers: &[Asked]) -> Vec<String> {
+    fn problem_lines(servers: &[QueriedServer]) -> Vec<String> {
         problems(servers, NOW).iter().map(ToString::to_string).collect()
     }
 
@@ -123,9 +123,9 @@ mod tests {
             (info(Some(done(10)), Some("no room")), Some("to /b failed: no room")),
         ];
         for (backups, want) in cases {
-            let mut asked = samples::asked();
+            let mut asked = samples::queried_servers();
             asked[0].status.as_mut().unwrap().backups = Some(backups);
-            let found = told(&asked);
+            let found = problem_lines(&asked);
             match want {
                 None => assert_eq!(found, Vec::<String>::new()),
                 Some(text) => assert!(
@@ -145,9 +145,9 @@ mod tests {
             (Some(-90_000), Some("1m behind")),
         ];
         for (clock_off_ms, want) in cases {
-            let mut asked = samples::asked();
+            let mut asked = samples::queried_servers();
             asked[1].info.health.as_mut().unwrap().clock_off_ms = clock_off_ms;
-            let found = told(&asked);
+            let found = problem_lines(&asked);
             let named = |text: &str| found[0].starts_with(&format!("ctl-2: its clock is {text},"));
             assert_eq!(found.len(), usize::from(want.is_some()), "{found:?}");
             assert!(want.is_none_or(named), "{found:?}");
@@ -156,8 +156,8 @@ mod tests {
 
     #[test]
     fn diverged_state_learners_and_old_releases_are_reported() {
-        let mut asked = samples::asked();
-        assert_eq!(told(&asked), Vec::<String>::new());
+        let mut asked = samples::queried_servers();
+        assert_eq!(problem_lines(&asked), Vec::<String>::new());
         assert_eq!(notes(&samples::status(), &asked), Vec::<String>::new());
         asked[0].info.feature_level = 2;
         asked[1].info = server_with_health(Some(ServerHealth {
@@ -169,7 +169,7 @@ mod tests {
             clock_off_ms: None,
         }));
         asked[1].info.voter = false;
-        let found = told(&asked);
+        let found = problem_lines(&asked);
         assert!(found.len() == 1 && found[0].contains("mesh server remove ctl-2"), "{found:?}");
         let want = [
             "ctl-2 follows, and votes once it kept up",

@@ -1,23 +1,23 @@
 //! Formats tapped requests, one per line. Columns have fixed widths because the output is streamed.
 
-use mesh_core::api::{TapLine, TapTold};
+use mesh_core::api::{TapLine, TapEvent};
 use mesh_core::query::TappedCall;
 
-use crate::output::plain;
+use crate::output::sanitize;
 
 /// Formats one tap event. Returns `None` for events that are not shown.
-pub(super) fn tapped(line: &TapLine) -> Option<String> {
+pub(super) fn tap_line(line: &TapLine) -> Option<String> {
     let node = &line.node;
     let text = match &line.told {
-        TapTold::Call(call) => return Some(plain(&called(node.as_str(), call))),
-        TapTold::Begun => return None,
-        TapTold::LeftOut(count) => format!("{node}: {count} more calls came, which are not shown"),
-        TapTold::Missing(why) => format!("{node}: its calls are not seen: {why}"),
+        TapEvent::Call(call) => return Some(sanitize(&request_line(node.as_str(), call))),
+        TapEvent::Begun => return None,
+        TapEvent::LeftOut(count) => format!("{node}: {count} more calls came, which are not shown"),
+        TapEvent::Missing(why) => format!("{node}: its calls are not seen: {why}"),
     };
-    Some(plain(&text))
+    Some(sanitize(&text))
 }
 
-fn called(node: &str, call: &TappedCall) -> String {
+fn request_line(node: &str, call: &TappedCall) -> String {
     let TappedCall { at, side, src, dst, method, path, code, upstream, .. } = call;
     let TappedCall { rule, flags, why, took_us, .. } = call;
     let at = at.to_string();
@@ -75,17 +75,17 @@ mod tests {
             why: Some("no rule allows it".to_owned()),
             ..call.clone()
         };
-        let line = |told| tapped(&TapLine { node: "db-1".parse().unwrap(), told });
+        let line = |told| tap_line(&TapLine { node: "db-1".parse().unwrap(), told });
         let failed = TappedCall { grpc: Some("INTERNAL".to_owned()), ..call.clone() };
-        let text = line(TapTold::Call(Box::new(failed))).unwrap();
+        let text = line(TapEvent::Call(Box::new(failed))).unwrap();
         assert!(text.contains("  grpc INTERNAL  at orders-1"), "{text}");
         let want = "17:01:01Z  db-1          inbound   web -> orders             200         \
             1.5 ms  GET /v2/\u{fffd}[2J  at orders-1  by allow.orders/readers";
-        assert_eq!(line(TapTold::Call(Box::new(call))).as_deref(), Some(want));
-        let text = line(TapTold::Call(Box::new(refused))).unwrap();
+        assert_eq!(line(TapEvent::Call(Box::new(call))).as_deref(), Some(want));
+        let text = line(TapEvent::Call(Box::new(refused))).unwrap();
         assert!(text.ends_with("connection  denied: no rule allows it"), "{text}");
-        assert_eq!(line(TapTold::Begun), None);
-        let more = line(TapTold::LeftOut(7)).unwrap();
+        assert_eq!(line(TapEvent::Begun), None);
+        let more = line(TapEvent::LeftOut(7)).unwrap();
         assert_eq!(more, "db-1: 7 more calls came, which are not shown");
     }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use mesh_core::api::{TapRequest, TapTold};
+use mesh_core::api::{TapRequest, TapEvent};
 use mesh_core::query::TapFilter;
 
 use super::args::TapArgs;
@@ -23,12 +23,12 @@ pub(crate) async fn run(context: &Context, args: TapArgs) -> Result<(), CliError
     while shown < most {
         let Some(line) = tapped.next().await? else { break };
         match &line.told {
-            TapTold::Call(_) => shown += 1,
-            TapTold::Begun => begun = true,
-            TapTold::LeftOut(_) => {}
-            TapTold::Missing(why) => drop(missing.insert(format!("{}: {why}", line.node))),
+            TapEvent::Call(_) => shown += 1,
+            TapEvent::Begun => begun = true,
+            TapEvent::LeftOut(_) => {}
+            TapEvent::Missing(why) => drop(missing.insert(format!("{}: {why}", line.node))),
         }
-        context.output.line(&line, || render::tapped(&line))?;
+        context.output.line(&line, || render::tap_line(&line))?;
     }
     if !begun {
         let hosts: Vec<String> = missing.into_iter().collect();

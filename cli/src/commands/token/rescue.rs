@@ -1,21 +1,21 @@
 //! `mesh token rescue`.
 
 use super::args::TokenRescueArgs;
-use super::run::{keep, seconds};
+use super::run::{save_token, checked_ttl_seconds};
 use crate::commands::server::setup::{
-    Planned, make_parent, refused, settings_flag, write_cli_settings,
+    ServerSetup, make_parent, refused_error, settings_flag, write_cli_settings,
 };
 use crate::context::Context;
 use crate::error::CliError;
 
 /// Creates an admin token using the key of this host's server.
 pub(super) async fn run(context: &Context, args: TokenRescueArgs) -> Result<(), CliError> {
-    seconds("ttl", args.ttl)?;
-    let planned = Planned::new(&args.server)?;
+    checked_ttl_seconds("ttl", args.ttl)?;
+    let planned = ServerSetup::new(&args.server)?;
     make_parent(&args.out)?;
     let made = meshd::bootstrap::rescue::admin_token(&planned.config, args.ttl).await;
-    let made = made.map_err(|why| refused(&why))?;
-    keep(&args.out, &made)?;
+    let made = made.map_err(|why| refused_error(&why))?;
+    save_token(&args.out, &made)?;
     // `mesh init` writes `cli.toml` only on the first server, so write it here too, unless the
     // token goes to another directory.
     let settings = match args.out.parent() == args.server.config.parent() {

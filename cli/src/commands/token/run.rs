@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use mesh_core::api::{CreateTokenAnswer, CreateTokenRequest, TokenPurpose};
+use mesh_core::api::{CreateTokenResponse, CreateTokenRequest, TokenPurpose};
 use mesh_core::catalog::NodePolicy;
 use mesh_core::limits::TOKEN_SECONDS_MAX;
 use mesh_core::trust::Role;
@@ -14,7 +14,7 @@ use mesh_net::token::Secret;
 
 use super::args::{RoleName, TokenCommand, TokenCreateArgs, TokenRenewArgs};
 use super::{render, rescue};
-use crate::commands::{login, logout, written};
+use crate::commands::{login, logout, print_committed};
 use crate::context::Context;
 use crate::error::CliError;
 use crate::output::note;
@@ -29,7 +29,7 @@ pub(crate) async fn run(context: &Context, command: TokenCommand) -> Result<(), 
         TokenCommand::List => list(context).await,
         TokenCommand::Delete { id } => {
             let answer = context.client()?.delete_token(&id).await?;
-            written(context, answer, &format!("token {id} is deleted"))
+            print_committed(context, answer, &format!("token {id} is deleted"))
         }
     }
 }
@@ -44,9 +44,9 @@ pub(crate) async fn create(context: &Context, args: TokenCreateArgs) -> Result<(
     let purpose = purpose(&args)?;
     let what = render::purpose(&purpose);
     let advice = advice(context, &purpose);
-    let ttl_seconds = seconds("ttl", args.ttl)?;
+    let ttl_seconds = checked_ttl_seconds("ttl", args.ttl)?;
     if let Some(path) = &args.out {
-        writable(path)?;
+        check_output_path(path)?;
     }
     let request = CreateTokenRequest { purpose, ttl_seconds, note: args.note };
     // Measure from before the request, so that a TTL of one hour is shown as one hour.
@@ -56,7 +56,7 @@ pub(crate) async fn create(context: &Context, args: TokenCreateArgs) -> Result<(
     note(&format!("token {}: {what}; expires {expires}", answer.id));
     match &args.out {
         Some(path) => {
-            keep(path, &answer)?;
+            save_token(path, &answer)?;
             note(&format!("written to {}", path.display()));
             let value = serde_json::json!({ "id": answer.id, "expires_at": answer.expires_at });
             context.output.show(&value, String::new)?;
@@ -68,7 +68,7 @@ pub(crate) async fn create(context: &Context, args: TokenCreateArgs) -> Result<(
 }
 
 /// Checks that a token TTL is in range and returns it in seconds.
-pub(crate) fn seconds(flag: &str, ttl: Duration) -> Result<u64, CliError> {
+pub(crate) fn checked_ttl_seconds(flag: &str, ttl: Duration) -> Result<u64, CliError> {
     let found = ttl.as_secs();
     match found {
         1..=TOKEN_SECONDS_MAX => Ok(found),
@@ -79,21 +79,21 @@ pub(crate) fn seconds(flag: &str, ttl: Duration) -> Result<u64, CliError> {
 /// Creates a token like the current one, then uses it to delete the old one. The old token is
 /// therefore only deleted once the new one works.
 async fn renew(context: &Context, args: TokenRenewArgs) -> Result<(), CliError> {
-    let ttl_seconds = seconds("ttl", args.ttl)?;
+    let ttl_seconds = checked_ttl_seconds("ttl", args.ttl)?;
     let (old, file) = context.token_in_use()?;
     let path = args.out.or(file).ok_or_else(|| {
         CliError::Usage("the token in use came by no file: say where the next goes by --out".into())
     })?;
-    writable(&path)?;
+    check_output_path(&path)?;
     let credentials = context.credentials()?;
     let client = credentials.client(context.addresses())?;
     let all = client.tokens(context.read()).await?.value;
     let known = all.into_iter().find(|token| token.id == old);
     let known = known.ok_or_else(|| CliError::Refused(format!("token {old} is not there")))?;
-    let login = login::file_of(context, &client, &old).await?;
+    let login = login::login_file_for_token(context, &client, &old).await?;
     let request = CreateTokenRequest { purpose: known.purpose, ttl_seconds, note: known.note };
     let next = client.create_token(&request).await?;
-    keep(&path, &next)?;
+    save_token(&path, &next)?;
     let by_next = credentials.with_token(Secret::new(next.token.clone()));
     by_next.client(context.addresses())?.delete_token(&old).await?;
     if let Some(login) = login {
@@ -109,7 +109,7 @@ async fn renew(context: &Context, args: TokenRenewArgs) -> Result<(), CliError> 
 
 /// Writes a newly created token to a file. The token already exists on the server, so the error
 /// explains how to delete it.
-pub(super) fn keep(path: &Path, made: &CreateTokenAnswer) -> Result<(), CliError> {
+pub(super) fn save_token(path: &Path, made: &CreateTokenResponse) -> Result<(), CliError> {
     write_atomic(path, format!("{}\n", made.token).as_bytes()).map_err(|why| {
         CliError::Refused(format!(
             "{}; the token is lost\n  hint: forget it by `mesh token delete {}`",
@@ -120,7 +120,7 @@ pub(super) fn keep(path: &Path, made: &CreateTokenAnswer) -> Result<(), CliError
 }
 
 /// Checks the output path before the token is created, so that the token is not lost.
-fn writable(path: &Path) -> Result<(), CliError> {
+fn check_output_path(path: &Path) -> Result<(), CliError> {
     let wrong = |why: &str| Err(CliError::file("write", path, why));
     let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
     match folder {
@@ -188,7 +188,7 @@ mod tests {
     use super::*;
     use crate::args::{Cli, Command};
 
-    fn asked(words: &str) -> Result<String, String> {
+    fn purpose_from_flags(words: &str) -> Result<String, String> {
         let all = ["mesh", "token", "create"].into_iter().chain(words.split_whitespace());
         let cli = Cli::try_parse_from(all).map_err(|_| "usage".to_owned())?;
         match cli.command {
@@ -202,7 +202,7 @@ mod tests {
     #[test]
     fn output_path_is_checked_first() {
         let dir = tempfile::tempdir().unwrap();
-        let said = |path: &Path| writable(path).map_err(|why| why.to_string());
+        let said = |path: &Path| check_output_path(path).map_err(|why| why.to_string());
         assert_eq!(said(&dir.path().join("new.token")), Ok(()));
         assert_eq!(said(Path::new("new.token")), Ok(()));
         let absent = said(&dir.path().join("none/new.token")).unwrap_err();
@@ -215,9 +215,9 @@ mod tests {
     fn ttl_ranges_from_a_second_to_a_year() {
         let year = 365 * 86_400;
         for (ttl, good) in [(0, false), (1, true), (year, true), (year + 1, false)] {
-            assert_eq!(seconds("ttl", Duration::from_secs(ttl)).is_ok(), good, "{ttl}");
+            assert_eq!(checked_ttl_seconds("ttl", Duration::from_secs(ttl)).is_ok(), good, "{ttl}");
         }
-        assert!(seconds("ttl", Duration::from_millis(999)).is_err());
+        assert!(checked_ttl_seconds("ttl", Duration::from_millis(999)).is_err());
     }
 
     #[test]
@@ -230,7 +230,7 @@ mod tests {
             ("--role metrics", "API for metrics"),
         ];
         for (words, want) in cases {
-            assert_eq!(asked(words).as_deref(), Ok(want), "{words}");
+            assert_eq!(purpose_from_flags(words).as_deref(), Ok(want), "{words}");
         }
         for (words, want) in [
             ("", "what is the token for?"),
@@ -242,7 +242,7 @@ mod tests {
             ("--node Web", "usage"),
             ("--role metrics --ttl 5", "usage"),
         ] {
-            let got = asked(words).unwrap_err();
+            let got = purpose_from_flags(words).unwrap_err();
             assert!(got.starts_with(want), "{words}: {got}");
         }
     }

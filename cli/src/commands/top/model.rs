@@ -3,7 +3,7 @@
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
-use mesh_core::api::FlowsAnswer;
+use mesh_core::api::FlowsResponse;
 use mesh_core::flow::{FlowKey, Traffic};
 use ratatui::crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
 
@@ -50,12 +50,12 @@ pub(super) struct Model {
     /// The index of the selected row.
     pub(super) at: usize,
     /// The drill-down stack. Only traffic that belongs to the last entry is shown.
-    pub(super) opened: Vec<Opened>,
+    pub(super) opened: Vec<DrillDown>,
 }
 
 /// A row that the user drilled into, with the view and position to return to.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Opened {
+pub(super) struct DrillDown {
     pub(super) names: Vec<String>,
     view: View,
     at: usize,
@@ -147,7 +147,7 @@ impl Sort {
 
 impl Model {
     /// Returns the rows to show, in order.
-    pub(super) fn rows(&self, answer: &FlowsAnswer) -> Vec<Row> {
+    pub(super) fn rows(&self, answer: &FlowsResponse) -> Vec<Row> {
         let within = self.opened.last().map_or(&[][..], |opened| &opened.names);
         let mut all: BTreeMap<Vec<String>, Traffic> = BTreeMap::new();
         for one in &answer.flows {
@@ -167,7 +167,7 @@ impl Model {
     }
 
     /// Clamps the selection to the number of rows.
-    pub(super) fn keep_within(&mut self, rows: usize) {
+    pub(super) fn clamp_selection(&mut self, rows: usize) {
         self.at = self.at.min(rows.saturating_sub(1));
     }
 
@@ -197,16 +197,16 @@ impl Model {
             KeyCode::Char('q') => return Next::Quit,
             KeyCode::Up | KeyCode::Char('k') => self.at = self.at.saturating_sub(1),
             KeyCode::Down | KeyCode::Char('j') => self.at += 1,
-            KeyCode::PageUp => self.at = self.at.saturating_sub(PAGE),
-            KeyCode::PageDown => self.at += PAGE,
+            KeyCode::PageUp => self.at = self.at.saturating_sub(PAGE_ROWS),
+            KeyCode::PageDown => self.at += PAGE_ROWS,
             KeyCode::Home => self.at = 0,
             KeyCode::End => self.at = rows.len(),
             KeyCode::Enter | KeyCode::Right => self.open(rows),
             KeyCode::Esc | KeyCode::Left | KeyCode::Backspace => self.close(),
-            KeyCode::Tab => self.look_at(self.view.next()),
+            KeyCode::Tab => self.switch_view(self.view.next()),
             KeyCode::Char(digit @ '1'..='3') => {
                 let view = View::ALL.get(digit as usize - '1' as usize);
-                self.look_at(view.copied().unwrap_or_default());
+                self.switch_view(view.copied().unwrap_or_default());
             }
             KeyCode::Char('/') => self.is_typing = true,
             KeyCode::Char('s') => self.sort = self.sort.next(),
@@ -237,7 +237,7 @@ impl Model {
         let Some(row) = rows.get(self.at) else { return };
         if self.view != View::Routes {
             let (names, view, at) = (row.names.clone(), self.view, self.at);
-            self.opened.push(Opened { names, view, at });
+            self.opened.push(DrillDown { names, view, at });
             (self.view, self.at) = (self.view.next(), 0);
             self.filter.clear();
         }
@@ -246,16 +246,16 @@ impl Model {
     /// Leaves the last drill-down, or clears the filter if there is none.
     fn close(&mut self) {
         match self.opened.pop() {
-            Some(Opened { view, at, .. }) => (self.view, self.at) = (view, at),
+            Some(DrillDown { view, at, .. }) => (self.view, self.at) = (view, at),
             None => self.filter.clear(),
         }
     }
 
-    fn look_at(&mut self, view: View) {
+    fn switch_view(&mut self, view: View) {
         self.opened.clear();
         (self.view, self.at) = (view, 0);
     }
 }
 
 /// The number of rows that Page Up and Page Down move by.
-const PAGE: usize = 10;
+const PAGE_ROWS: usize = 10;

@@ -9,7 +9,7 @@ use ratatui::text::Line;
 use ratatui::widgets::{self, Clear, HighlightSpacing, Table, TableState};
 
 use super::model::{Model, Row, View};
-use crate::output::plain;
+use crate::output::sanitize;
 use crate::util::numbers::{percent, percentile, rate};
 use crate::util::time::coarse;
 
@@ -36,7 +36,7 @@ impl Screen<'_> {
         let heights = [Constraint::Length(1), Constraint::Fill(1), Constraint::Length(1)];
         let [top, body, bottom] = Layout::vertical(heights).areas(frame.area());
         let title = title(model, rows, self.window.known_ms());
-        frame.render_widget(Line::styled(plain(&title), Style::new().bold()), top);
+        frame.render_widget(Line::styled(sanitize(&title), Style::new().bold()), top);
         self.draw_table(frame, body);
         if let (true, Some(first_row)) = (rows.is_empty(), body.rows().nth(1)) {
             let text =
@@ -44,11 +44,11 @@ impl Screen<'_> {
             frame.render_widget(text, first_row);
         }
         if let (Some(error), Some(last_row)) = (self.error, body.rows().next_back()) {
-            let text = plain(&format!("this is old: {error}"));
+            let text = sanitize(&format!("this is old: {error}"));
             frame.render_widget(Clear, last_row);
             frame.render_widget(Line::styled(text, self.alert_style()), last_row);
         }
-        frame.render_widget(Line::styled(foot(model), Style::new().underlined()), bottom);
+        frame.render_widget(Line::styled(footer_line(model), Style::new().underlined()), bottom);
     }
 
     fn draw_table(&self, frame: &mut Frame<'_>, area: Rect) {
@@ -57,7 +57,7 @@ impl Screen<'_> {
             View::Edges => &["SERVICE", "FROM"],
             View::Routes => &["SERVICE", "FROM", "FOR"],
         };
-        let hidden = opened(self.model).len();
+        let hidden = drill_down_names(self.model).len();
         let headers = all.get(hidden..).unwrap_or_default();
         let widths = name_widths(headers.len(), area.width);
         let header = table_row(headers, &widths, NUMBER_HEADERS.map(str::to_owned));
@@ -102,7 +102,7 @@ fn table_row(
     names: &[impl AsRef<str>], widths: &[u16], numbers: [String; 5],
 ) -> widgets::Row<'static> {
     let names = names.iter().zip(widths).map(|(name, width)| {
-        Line::from(shortened(&plain(name.as_ref()), usize::from(width.saturating_sub(1))))
+        Line::from(shortened(&sanitize(name.as_ref()), usize::from(width.saturating_sub(1))))
     });
     widgets::Row::new(names.chain(numbers.map(|number| Line::from(number).right_aligned())))
 }
@@ -110,7 +110,7 @@ fn table_row(
 fn title(model: &Model, rows: &[Row], ms: u64) -> String {
     let mut all = Traffic::default();
     rows.iter().for_each(|row| all.add(&row.traffic));
-    let within = match opened(model) {
+    let within = match drill_down_names(model) {
         [] => String::new(),
         [dst] => format!(" of {dst}"),
         [dst, src, ..] => format!(" of {dst} by {src}"),
@@ -128,7 +128,7 @@ fn title(model: &Model, rows: &[Row], ms: u64) -> String {
 }
 
 /// Returns the names that were drilled into. All rows share them, so the rows omit them.
-fn opened(model: &Model) -> &[String] {
+fn drill_down_names(model: &Model) -> &[String] {
     model.opened.last().map_or(&[], |opened| &opened.names)
 }
 
@@ -143,7 +143,7 @@ fn numbers(traffic: &Traffic, ms: u64) -> [String; 5] {
     ]
 }
 
-fn foot(model: &Model) -> String {
+fn footer_line(model: &Model) -> String {
     let keys = match model.is_typing {
         true => "type a part of a name   enter keep   esc clear",
         false => "enter open  esc back  1-3 view  / filter  s sort  r reverse  space hold  q quit",

@@ -3,7 +3,7 @@
 use std::io::IsTerminal;
 use std::time::Duration;
 
-use mesh_core::api::FlowsAnswer;
+use mesh_core::api::FlowsResponse;
 use mesh_net::client::{Client, ClientError};
 use ratatui::crossterm::event::Event;
 use tokio::signal::unix::{SignalKind, signal};
@@ -18,7 +18,7 @@ use crate::error::CliError;
 use crate::output::Format;
 
 /// The minimum refresh interval of `mesh top`.
-const EVERY_LEAST: Duration = Duration::from_millis(500);
+const REFRESH_MIN: Duration = Duration::from_millis(500);
 
 pub(crate) async fn run(context: &Context, args: TopArgs) -> Result<(), CliError> {
     let client = context.client()?;
@@ -34,8 +34,8 @@ pub(crate) async fn run(context: &Context, args: TopArgs) -> Result<(), CliError
 }
 
 /// The latest response from the servers.
-struct Seen {
-    answer: FlowsAnswer,
+struct LatestFlows {
+    answer: FlowsResponse,
     /// The error from the last refresh, if it failed and the data is stale.
     error: Option<String>,
 }
@@ -55,12 +55,12 @@ async fn event_loop(client: &Client, args: TopArgs) -> Result<(), CliError> {
     let mut terminal = Terminal::enter().map_err(CliError::Output)?;
     let mut events = terminal::events().map_err(CliError::Output)?;
     let has_colors = std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
-    let every = args.every.max(EVERY_LEAST);
-    let (mut model, mut seen) = (Model::default(), Seen { answer, error: None });
+    let every = args.every.max(REFRESH_MIN);
+    let (mut model, mut seen) = (Model::default(), LatestFlows { answer, error: None });
     let mut asking = Box::pin(ask(every));
     loop {
         let rows = model.rows(&seen.answer);
-        model.keep_within(rows.len());
+        model.clamp_selection(rows.len());
         let (window, error) = (&seen.answer.window, seen.error.as_deref());
         let screen = Screen { model: &model, rows: &rows, window, error, has_colors };
         terminal.draw(|frame| screen.draw(frame)).map_err(CliError::Output)?;
@@ -75,10 +75,10 @@ async fn event_loop(client: &Client, args: TopArgs) -> Result<(), CliError> {
                 asking = Box::pin(ask(every));
                 match answer {
                     Ok(answer) if !model.is_held => {
-                        seen = Seen { answer: answer.value, error: None };
+                        seen = LatestFlows { answer: answer.value, error: None };
                     }
                     Ok(_) => {}
-                    Err(why) => seen.error = Some(short(&why)),
+                    Err(why) => seen.error = Some(error_summary(&why)),
                 }
             }
             _ = ended.recv() => return Ok(()),
@@ -87,6 +87,6 @@ async fn event_loop(client: &Client, args: TopArgs) -> Result<(), CliError> {
     }
 }
 
-fn short(why: &ClientError) -> String {
+fn error_summary(why: &ClientError) -> String {
     mesh_net::telemetry::Chain(why).to_string()
 }

@@ -1,7 +1,7 @@
 //! Tests that press keys over a small set of flows and check the resulting screen.
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
-use mesh_core::api::{FlowSums, FlowsAnswer, Window};
+use mesh_core::api::{FlowSums, FlowsResponse, Window};
 use mesh_core::flow::{Class, FlowKey, Latency, Sums, Verdict, Wire};
 use mesh_core::time::UnixMillis;
 use ratatui::Terminal;
@@ -12,7 +12,7 @@ use ratatui::style::Color;
 use super::model::{Model, Next};
 use super::render::Screen;
 
-fn answer() -> FlowsAnswer {
+fn sample_flows() -> FlowsResponse {
     let flow = |src: &str, dst: &str, path: &str, verdict, class, calls: u64| {
         let mut took = [0; Latency::BUCKETS];
         took[Latency::bucket(1_200)] = u32::try_from(calls).unwrap();
@@ -40,14 +40,14 @@ fn answer() -> FlowsAnswer {
         flow("batch", "orders", "/v2/list", denied, Class::Client, 300),
         flow("orders", "payments", "/pay", allowed, Class::Success, 600),
     ];
-    FlowsAnswer { window, flows }
+    FlowsResponse { window, flows }
 }
 
 /// The color and text of one line of the screen.
 type Line = (Color, String);
 
 fn draw(model: &Model, error: Option<&str>, (width, height): (u16, u16)) -> Vec<Line> {
-    let answer = answer();
+    let answer = sample_flows();
     let rows = model.rows(&answer);
     let screen = Screen { model, rows: &rows, window: &answer.window, error, has_colors: true };
     let mut terminal = Terminal::new(TestBackend::new(width, height)).unwrap();
@@ -66,15 +66,15 @@ fn key(typed: char) -> KeyEvent {
 }
 
 /// Returns the model and the screen after pressing `keys`.
-fn after(keys: &str, size: (u16, u16)) -> (Model, Vec<Line>) {
-    let (answer, mut model) = (answer(), Model::default());
+fn press_keys(keys: &str, size: (u16, u16)) -> (Model, Vec<Line>) {
+    let (answer, mut model) = (sample_flows(), Model::default());
     for key in keys.chars().map(key) {
         let rows = model.rows(&answer);
-        model.keep_within(rows.len());
+        model.clamp_selection(rows.len());
         assert_eq!(model.press(key, &rows), Next::Draw, "{key:?}");
     }
     let rows = model.rows(&answer);
-    model.keep_within(rows.len());
+    model.clamp_selection(rows.len());
     let lines = draw(&model, None, size);
     (model, lines)
 }
@@ -85,7 +85,7 @@ fn texts(lines: &[Line]) -> Vec<&str> {
 
 #[test]
 fn services_fill_a_screen_of_any_size() {
-    let (_, lines) = after("", (80, 24));
+    let (_, lines) = press_keys("", (80, 24));
     let want = [
         "mesh top: services, the last 1m  66.0/s  failed 1.5 %  by rate",
         "  SERVICE                               RATE   FAILED  REFUSED      P50      P99",
@@ -96,7 +96,7 @@ fn services_fill_a_screen_of_any_size() {
     assert_eq!(texts(&lines), want);
     for size in [(200, 60), (30, 5), (10, 2), (1, 1)] {
         for keys in ["", "3", "/none"] {
-            let (_, lines) = after(keys, size);
+            let (_, lines) = press_keys(keys, size);
             assert!(!texts(&lines).is_empty(), "{keys:?} at {size:?}");
         }
     }
@@ -104,49 +104,49 @@ fn services_fill_a_screen_of_any_size() {
 
 #[test]
 fn selected_row_scrolls_into_view() {
-    let (_, lines) = after("3↓↓↓", (100, 5));
+    let (_, lines) = press_keys("3↓↓↓", (100, 5));
     assert!(lines[3].1.starts_with("> ") && lines[3].1.contains("/v2/items/*"), "{lines:?}");
 }
 
 #[test]
 fn alt_with_a_character_acts_as_escape_then_the_character() {
-    let (mut model, _) = after("/pay", (80, 24));
+    let (mut model, _) = press_keys("/pay", (80, 24));
     model.press(KeyEvent::new(KeyCode::Char('r'), KeyModifiers::ALT), &[]);
     assert!(model.filter.is_empty() && model.is_reversed, "{model:?}");
 }
 
 #[test]
 fn rows_drill_down_and_back() {
-    let (_, lines) = after("\r", (80, 24));
+    let (_, lines) = press_keys("\r", (80, 24));
     assert_eq!(
         lines[0].1.trim_end(),
         "mesh top: edges of orders, the last 1m  56.0/s  failed 1.8 %  by rate"
     );
     assert!(lines[2].1.starts_with("> web "), "{lines:?}");
-    let (_, lines) = after("\r\r", (80, 24));
+    let (_, lines) = press_keys("\r\r", (80, 24));
     assert!(lines[0].1.starts_with("mesh top: routes of orders by web, "), "{lines:?}");
     assert!(lines[2].1.starts_with("> GET /v2/list "), "{lines:?}");
     assert_eq!(lines[3].0, Color::Red, "it fails");
-    let (model, _) = after("↓\r\u{1b}", (80, 24));
+    let (model, _) = press_keys("↓\r\u{1b}", (80, 24));
     assert_eq!((model.at, model.opened.len()), (1, 0), "back where it was");
-    let (_, lines) = after("3", (80, 24));
+    let (_, lines) = press_keys("3", (80, 24));
     assert_eq!(texts(&lines).len(), 3 + 4);
 }
 
 #[test]
 fn rows_are_sorted_and_filtered() {
-    let (_, lines) = after("2sss", (80, 24));
+    let (_, lines) = press_keys("2sss", (80, 24));
     assert!(lines[0].1.contains("by p99"), "{lines:?}");
-    let (_, lines) = after("2ss", (80, 24));
+    let (_, lines) = press_keys("2ss", (80, 24));
     assert!(lines[2].1.starts_with("> orders      batch"), "the most refused: {lines:?}");
-    let (_, lines) = after("r", (80, 24));
+    let (_, lines) = press_keys("r", (80, 24));
     assert!(lines[2].1.starts_with("> payments"), "{lines:?}");
-    let (model, lines) = after("/pq", (80, 24));
+    let (model, lines) = press_keys("/pq", (80, 24));
     assert!(model.is_typing && lines[0].1.contains("/pq_"), "{lines:?}");
     assert!(lines[2].1.starts_with("  no name has that"), "{lines:?}");
-    let (_, lines) = after("/pay\r", (80, 24));
+    let (_, lines) = press_keys("/pay\r", (80, 24));
     assert_eq!(texts(&lines).len(), 3 + 1, "{lines:?}");
-    let (model, _) = after(" ", (80, 24));
+    let (model, _) = press_keys(" ", (80, 24));
     assert!(model.is_held);
 }
 

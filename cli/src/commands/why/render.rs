@@ -4,14 +4,14 @@ use std::fmt::Write;
 
 use mesh_core::access::{Decision, Reason};
 use mesh_core::policy::text::resilience_lines;
-use mesh_core::policy::{LimitScope, Origin, OutsideTls, Protocol, RuleKind};
-use mesh_core::why::{WhyAnswer, WhyBackend, WhyLimit, WhyQuery, WhyResilience};
+use mesh_core::policy::{LimitScope, Origin, ExternalTls, Protocol, RuleKind};
+use mesh_core::why::{WhyResponse, WhyBackend, WhyLimit, WhyQuery, WhyResilience};
 
-use crate::output::{plain, table};
+use crate::output::{sanitize, table};
 
 /// Formats the `answer` to `query`. The first word is the verdict: `ALLOWED`, `DENIED`, or
 /// `UNREACHABLE` if the rules allow the request but no endpoint is usable.
-pub(super) fn why(query: &WhyQuery, answer: &WhyAnswer) -> String {
+pub(super) fn why(query: &WhyQuery, answer: &WhyResponse) -> String {
     let mut out = verdict(query, answer);
     let mut line = |text: String| {
         out.push('\n');
@@ -22,13 +22,13 @@ pub(super) fn why(query: &WhyQuery, answer: &WhyAnswer) -> String {
     path(answer).into_iter().for_each(&mut line);
     line(format!("route     {}", route(answer)));
     for step in &answer.steps {
-        line(format!("step      {}", plain(step)));
+        line(format!("step      {}", sanitize(step)));
     }
     for text in resilience(answer) {
-        line(format!("holds     {}", plain(&text)));
+        line(format!("holds     {}", sanitize(&text)));
     }
     for note in &answer.notes {
-        line(format!("note      {}", plain(note)));
+        line(format!("note      {}", sanitize(note)));
     }
     for backend in &answer.backends {
         line(format!("\n{}", backend_text(backend, answer)));
@@ -37,7 +37,7 @@ pub(super) fn why(query: &WhyQuery, answer: &WhyAnswer) -> String {
 }
 
 /// Returns the timeouts and resilience settings that apply, in policy syntax.
-fn resilience(answer: &WhyAnswer) -> Vec<String> {
+fn resilience(answer: &WhyResponse) -> Vec<String> {
     let WhyResilience { timeout_ms, connect_timeout_ms, policy } = &answer.resilience;
     let mut lines =
         vec![format!("timeout {timeout_ms} ms, connect_timeout {connect_timeout_ms} ms")];
@@ -45,8 +45,8 @@ fn resilience(answer: &WhyAnswer) -> Vec<String> {
     lines
 }
 
-fn verdict(query: &WhyQuery, answer: &WhyAnswer) -> String {
-    let word = match (answer.allowed, refusing(answer)) {
+fn verdict(query: &WhyQuery, answer: &WhyResponse) -> String {
+    let word = match (answer.allowed, denying_backend(answer)) {
         (true, _) => "ALLOWED",
         (false, Some(_)) => "DENIED",
         // No rule denies the request, but there is no usable endpoint.
@@ -56,35 +56,35 @@ fn verdict(query: &WhyQuery, answer: &WhyAnswer) -> String {
     let from = from.or_else(|| answer.caller.as_node().map(|name| format!("node:{name}")));
     let from = from.unwrap_or_else(|| answer.caller.to_string());
     let asked = query.http.as_ref().map(|http| format!(" {} {}", http.method, http.path));
-    let call = plain(&format!("{from} -> {}{}", query.to, asked.unwrap_or_default()));
+    let call = sanitize(&format!("{from} -> {}{}", query.to, asked.unwrap_or_default()));
     format!("{word}  {call}  {}", reason(answer))
 }
 
 /// Returns the first backend that can be selected and that denies the request.
-fn refusing(answer: &WhyAnswer) -> Option<&WhyBackend> {
+fn denying_backend(answer: &WhyResponse) -> Option<&WhyBackend> {
     answer.backends.iter().find(|b| b.weight > 0 && !b.decision.allowed)
 }
 
 /// Returns the reason for the verdict as one phrase.
-fn reason(answer: &WhyAnswer) -> String {
+fn reason(answer: &WhyResponse) -> String {
     let chosen = || answer.backends.iter().filter(|b| b.weight > 0);
-    let decides = refusing(answer).or_else(|| chosen().next().filter(|_| answer.allowed));
+    let decides = denying_backend(answer).or_else(|| chosen().next().filter(|_| answer.allowed));
     if let Some(backend) = decides {
-        return format!("by {}", by(&backend.decision));
+        return format!("by {}", decided_by(&backend.decision));
     }
     if answer.allowed && answer.backends.is_empty() {
         return "no rule is asked: the caller's agent answers it".to_owned();
     }
     match chosen().find(|b| !b.is_there()) {
         Some(backend) => {
-            let by = by(&backend.decision);
+            let by = decided_by(&backend.decision);
             format!("allowed by {by}, but {} has no usable endpoint", name(backend))
         }
         None => "there is nowhere to go".to_owned(),
     }
 }
 
-fn by(decision: &Decision) -> String {
+fn decided_by(decision: &Decision) -> String {
     match &decision.reason {
         Reason::Rule(rule) => {
             format!("{} at {}@v{}", rule.id, origin(&rule.origin), rule.version)
@@ -95,24 +95,24 @@ fn by(decision: &Decision) -> String {
 }
 
 fn origin(origin: &Origin) -> String {
-    plain(&origin.to_string())
+    sanitize(&origin.to_string())
 }
 
-fn protocol(answer: &WhyAnswer) -> String {
+fn protocol(answer: &WhyResponse) -> String {
     let protocol = answer.protocol.map_or("undeclared, so opaque TCP", Protocol::as_str);
     format!("protocol  {protocol}")
 }
 
-fn path(answer: &WhyAnswer) -> Option<String> {
+fn path(answer: &WhyResponse) -> Option<String> {
     let (before, after) = answer.path_before.as_deref().zip(answer.path_after.as_deref())?;
-    let (before, after) = (plain(before), plain(after));
+    let (before, after) = (sanitize(before), sanitize(after));
     if before == after {
         return Some(format!("path      {after}"));
     }
     Some(format!("path      {before} -> {after} (decided on and forwarded)"))
 }
 
-fn route(answer: &WhyAnswer) -> String {
+fn route(answer: &WhyResponse) -> String {
     let route = &answer.route;
     match &route.origin {
         Some(at) => format!("{} at {}@v{}", route.id, origin(at), route.version),
@@ -127,7 +127,7 @@ fn name(backend: &WhyBackend) -> String {
     }
 }
 
-fn backend_text(backend: &WhyBackend, answer: &WhyAnswer) -> String {
+fn backend_text(backend: &WhyBackend, answer: &WhyResponse) -> String {
     let total: u64 = answer.backends.iter().map(|b| u64::from(b.weight)).sum();
     let usable = backend.endpoints.iter().filter(|e| e.usable).count();
     let verdict = if backend.decision.allowed { "allowed" } else { "denied" };
@@ -135,7 +135,7 @@ fn backend_text(backend: &WhyBackend, answer: &WhyAnswer) -> String {
         "backend   {} (weight {} of {total}): {verdict} by {}",
         name(backend),
         backend.weight,
-        by(&backend.decision),
+        decided_by(&backend.decision),
     );
     for rule in &backend.decision.audited {
         let would = match rule.id.kind {
@@ -147,15 +147,15 @@ fn backend_text(backend: &WhyBackend, answer: &WhyAnswer) -> String {
     }
     for loser in &backend.losers {
         let (rule, at) = (&loser.rule, origin(&loser.rule.origin));
-        let why = plain(&loser.why);
+        let why = sanitize(&loser.why);
         push(&mut out, &format!("  loser   {} at {at}@v{}: {why}", rule.id, rule.version));
     }
-    push(&mut out, &format!("  balance {}", plain(&backend.balance)));
+    push(&mut out, &format!("  balance {}", sanitize(&backend.balance)));
     for text in resilience_lines(&backend.guards) {
-        push(&mut out, &format!("  holds   {}", plain(&text)));
+        push(&mut out, &format!("  holds   {}", sanitize(&text)));
     }
     for limit in &backend.limits {
-        push(&mut out, &limited(limit));
+        push(&mut out, &limit_line(limit));
     }
     if !backend.outside.is_empty() {
         let hosts: Vec<String> = backend.outside.iter().map(ToString::to_string).collect();
@@ -171,16 +171,16 @@ fn backend_text(backend: &WhyBackend, answer: &WhyAnswer) -> String {
     out
 }
 
-fn tls(of: Option<&OutsideTls>) -> String {
-    let Some(OutsideTls { name, ca }) = of else {
+fn tls(of: Option<&ExternalTls>) -> String {
+    let Some(ExternalTls { name, ca }) = of else {
         return "none, it is spoken to in plain".to_owned();
     };
     let name = name.as_deref().unwrap_or("its host");
     let ca = ca.as_deref().unwrap_or("the authorities of the agent's settings");
-    plain(&format!("verified for {name} by {ca}"))
+    sanitize(&format!("verified for {name} by {ca}"))
 }
 
-fn limited(limit: &WhyLimit) -> String {
+fn limit_line(limit: &WhyLimit) -> String {
     let WhyLimit { id, rate, burst, version, .. } = limit;
     let over = match limit.scope {
         LimitScope::Host => "for each host".to_owned(),

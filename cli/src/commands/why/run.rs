@@ -6,7 +6,7 @@ use super::args::WhyArgs;
 use super::render;
 use crate::context::Context;
 use crate::error::CliError;
-use crate::output::{bad, good};
+use crate::output::{red, green};
 
 /// Prints whether a request would be allowed, and why. A denial results in exit code 1.
 pub(crate) async fn run(context: &Context, args: WhyArgs) -> Result<(), CliError> {
@@ -17,15 +17,15 @@ pub(crate) async fn run(context: &Context, args: WhyArgs) -> Result<(), CliError
     });
     let query = WhyQuery { from: args.caller, to: args.service, http };
     let answer = context.client()?.why(&query).await?.value;
-    context.output.show(&answer, || painted(&render::why(&query, &answer)))?;
+    context.output.show(&answer, || color_verdict(&render::why(&query, &answer)))?;
     if answer.allowed { Ok(()) } else { Err(CliError::No) }
 }
 
 /// Colors the first word of `text` according to the verdict.
-fn painted(text: &str) -> String {
+fn color_verdict(text: &str) -> String {
     match text.split_once(' ') {
-        Some(("ALLOWED", rest)) => format!("{} {rest}", good("ALLOWED")),
-        Some((word, rest)) => format!("{} {rest}", bad(word)),
+        Some(("ALLOWED", rest)) => format!("{} {rest}", green("ALLOWED")),
+        Some((word, rest)) => format!("{} {rest}", red(word)),
         None => text.to_owned(),
     }
 }

@@ -30,7 +30,7 @@ fn service(service: &str) -> SpiffeId {
     id(&format!("ns/default/dc/dc1/svc/{service}"))
 }
 
-fn ask(access: &ServiceAccess, caller: &SpiffeId, http: Option<HttpRequest<'_>>) -> Decision {
+fn authorize(access: &ServiceAccess, caller: &SpiffeId, http: Option<HttpRequest<'_>>) -> Decision {
     decide(access, &AccessRequest { caller, http })
 }
 

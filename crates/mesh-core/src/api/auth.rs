@@ -58,7 +58,7 @@ pub struct CreateTokenRequest {
     derive(schemars::JsonSchema),
     schemars(rename = "CreateTokenAnswer")
 )]
-pub struct CreateTokenAnswer {
+pub struct CreateTokenResponse {
     /// The token's public id.
     pub id: TokenId,
     /// The complete token, including its secret.

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::name::NodeName;
 use crate::revision::Revision;
-use crate::rotation::{Missing, Scope};
+use crate::rotation::{MissingNodes, Scope};
 use crate::time::UnixMillis;
 
 /// `GET /v1/ca`.
@@ -21,13 +21,13 @@ pub struct CaStatus {
     pub rotation: Option<RotationInfo>,
     /// Retired root CAs. They are no longer trusted, but servers still present them to hosts that
     /// were offline.
-    pub former: Vec<FormerInfo>,
+    pub former: Vec<RetiredRootInfo>,
     /// The pending CSR, if one is waiting to be signed by an external CA.
     pub request: Option<RequestInfo>,
     /// The number of nodes with a live lease. A root rotation waits for these.
     pub live: u64,
     /// Unreachable nodes. A rotation does not wait for these.
-    pub away: Missing,
+    pub away: MissingNodes,
     /// Human-readable warnings about upcoming expiry.
     pub warnings: Vec<String>,
     /// The maximum lifetime of a leaf certificate, in seconds.
@@ -87,7 +87,7 @@ pub struct RotationInfo {
     /// The earliest time at which the rotation can proceed.
     pub until: Option<UnixMillis>,
     /// Nodes that had not acknowledged when the rotation proceeded.
-    pub missing: Missing,
+    pub missing: MissingNodes,
 }
 
 /// A node that a rotation waits for.
@@ -103,7 +103,7 @@ pub struct WaitingNode {
 /// A retired root CA.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "FormerInfo"))]
-pub struct FormerInfo {
+pub struct RetiredRootInfo {
     /// The root certificate.
     pub anchor: CertInfo,
     /// The rotation that retired it.
@@ -146,14 +146,14 @@ pub struct CaStepRequest {
     /// The number of the rotation.
     pub number: u64,
     /// The action to take.
-    pub step: CaStepAsked,
+    pub step: CaStepAction,
 }
 
 /// An operator's action on a rotation in progress.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "CaStepAsked"))]
-pub enum CaStepAsked {
+pub enum CaStepAction {
     /// Proceed without waiting any longer.
     Force,
     /// Cancel the rotation. This is possible only until the new CA starts signing.
@@ -163,7 +163,7 @@ pub enum CaStepAsked {
 /// The response to starting or changing a rotation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "CaWritten"))]
-pub struct CaWritten {
+pub struct CaWriteResponse {
     /// The number of the rotation.
     pub number: u64,
     /// The revision after the write.
@@ -173,7 +173,7 @@ pub struct CaWritten {
 /// The response to `POST /v1/ca/csr`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "CsrAnswer"))]
-pub struct CsrAnswer {
+pub struct CsrResponse {
     /// The CSR (PKCS#10 in PEM).
     pub csr_pem: String,
     /// The revision after the write.

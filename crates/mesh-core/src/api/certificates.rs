@@ -13,7 +13,7 @@ use crate::trust::Revoked;
 /// `GET /v1/bundle`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "BundleAnswer"))]
-pub struct BundleAnswer {
+pub struct BundleResponse {
     /// The trust domain.
     pub trust_domain: TrustDomain,
     /// The datacenter of the server.
@@ -48,7 +48,7 @@ pub struct EnrolRequest {
 /// The response to an enrollment: the node's certificate and the trust bundle.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "EnrolAnswer"))]
-pub struct EnrolAnswer {
+pub struct EnrolResponse {
     /// Certificate and intermediate, as PEM.
     pub chain_pem: String,
     /// The trust bundle, in PEM.
@@ -86,7 +86,7 @@ pub struct IssueRequest {
 /// A newly issued leaf certificate.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "LeafAnswer"))]
-pub struct LeafAnswer {
+pub struct LeafResponse {
     /// The certificate's SPIFFE ID.
     pub id: SpiffeId,
     /// Certificate and intermediate, as PEM.

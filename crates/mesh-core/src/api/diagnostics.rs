@@ -20,7 +20,7 @@ pub struct Report {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "SlowAnswer"))]
-pub struct SlowAnswer {
+pub struct SlowResponse {
     /// The requests, slowest first, up to `SLOW_CALLS_MAX`.
     pub calls: Vec<SlowCall>,
     /// The number of hosts queried.
@@ -51,14 +51,14 @@ pub struct TapLine {
     /// The host.
     pub node: NodeName,
     /// The event.
-    pub told: TapTold,
+    pub told: TapEvent,
 }
 
 /// An event in a tap stream.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "TapTold"))]
-pub enum TapTold {
+pub enum TapEvent {
     /// A request that matched the filter.
     Call(Box<TappedCall>),
     /// This many requests were dropped from the stream because too many arrived at once.

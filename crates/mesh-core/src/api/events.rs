@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::audit::{AuditEntry, Mark};
+use crate::audit::{AuditEntry, ChainPosition};
 use crate::name::ServerName;
 use crate::revision::Revision;
 use crate::time::UnixMillis;
@@ -11,11 +11,11 @@ use crate::time::UnixMillis;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "AuditAnswer"))]
-pub struct AuditAnswer {
+pub struct AuditResponse {
     /// The last entry that was dropped from the log. Its number is 0 if none was dropped.
-    pub dropped: Mark,
+    pub dropped: ChainPosition,
     /// The newest entry.
-    pub head: Mark,
+    pub head: ChainPosition,
     /// The requested entries, up to 1,000.
     pub entries: Vec<AuditEntry>,
     /// The state's revision.
@@ -48,7 +48,7 @@ pub struct Event {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "EventsAnswer"))]
-pub struct EventsAnswer {
+pub struct EventsResponse {
     /// The reporting server.
     pub server: ServerName,
     /// When the server started recording events other than audit log entries. If this value

@@ -40,7 +40,7 @@ pub struct NodeGap {
 /// The response to `GET /v1/flows`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "FlowsAnswer"))]
-pub struct FlowsAnswer {
+pub struct FlowsResponse {
     /// The time range covered.
     pub window: Window,
     /// The flows, busiest first, up to `FLOWS_PER_ANSWER_MAX`.
@@ -60,7 +60,7 @@ pub struct FlowSums {
 /// The response to `GET /v1/edges`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "EdgesAnswer"))]
-pub struct EdgesAnswer {
+pub struct EdgesResponse {
     /// The time range covered.
     pub window: Window,
     /// The interval between the points of a series, in milliseconds.

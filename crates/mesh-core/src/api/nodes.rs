@@ -39,7 +39,7 @@ pub struct AddressRequest {
 /// `GET /v1/nodes/{node}`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "NodeAnswer"))]
-pub struct NodeAnswer {
+pub struct NodeResponse {
     /// The node.
     pub node: Node,
     /// The instances that the node registered.
@@ -95,7 +95,7 @@ pub struct PruneRequest {
 /// The nodes affected by a write.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "NodesWritten"))]
-pub struct NodesWritten {
+pub struct NodesWriteResponse {
     /// The nodes, sorted by name.
     pub nodes: Vec<NodeName>,
     /// The revision at which the write is visible.

@@ -80,7 +80,7 @@ pub struct DeleteRequest {
 /// The result of a policy change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "ApplyAnswer"))]
-pub struct ApplyAnswer {
+pub struct ApplyResponse {
     /// The active version.
     pub version: u64,
     /// The revision at which the change is visible.
@@ -191,7 +191,7 @@ pub struct SetAccessRequest {
 /// The response to `PUT /v1/access`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "SetAccessAnswer"))]
-pub struct SetAccessAnswer {
+pub struct SetAccessResponse {
     /// The active mode.
     pub mode: AccessMode,
     /// Services that use the mesh-wide mode and have no enforced allow rule, sorted by name. All

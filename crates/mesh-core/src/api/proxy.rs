@@ -25,16 +25,16 @@ pub struct ProxyView {
     #[cfg_attr(feature = "schema", schemars(with = "Vec<crate::schema::OpaqueObject>"))]
     pub routes: Vec<ServiceRoutes>,
     /// The endpoints of those services.
-    pub endpoints: Vec<SeenEndpoint>,
+    pub endpoints: Vec<EndpointStatus>,
     /// The rate limits of the services that run on this host.
-    pub limits: Vec<HeldLimit>,
+    pub limits: Vec<RateLimitState>,
     /// The remaining retry budget of each service that has a retry policy.
-    pub retries: Vec<RetriesLeft>,
+    pub retries: Vec<RetryBudgetStatus>,
     /// The circuit breaker state of each service whose policy tracks requests.
     #[serde(default)]
-    pub circuits: Vec<SeenCircuit>,
+    pub circuits: Vec<CircuitStatus>,
     /// The services that are reachable by name on this host.
-    pub names: Vec<SeenName>,
+    pub names: Vec<NameStatus>,
 }
 
 /// The TCP sockets of a host, from which service dependencies can be inferred.
@@ -63,7 +63,7 @@ pub struct OwnedSocket {
 /// A service that is reachable by name, and the state of its virtual IP on this host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "SeenName"))]
-pub struct SeenName {
+pub struct NameStatus {
     /// The service.
     pub service: ServiceName,
     /// The service's virtual IP, which is the same on every host.
@@ -77,7 +77,7 @@ pub struct SeenName {
 /// An endpoint and this host's statistics for it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "SeenEndpoint"))]
-pub struct SeenEndpoint {
+pub struct EndpointStatus {
     /// The service.
     pub service: ServiceName,
     /// The endpoint as the servers report it.
@@ -101,7 +101,7 @@ pub struct SeenEndpoint {
 /// This host's retry budget for a service. Each request adds a fraction of a retry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "RetriesLeft"))]
-pub struct RetriesLeft {
+pub struct RetryBudgetStatus {
     /// The service.
     pub service: ServiceName,
     /// The number of retries available.
@@ -113,7 +113,7 @@ pub struct RetriesLeft {
 /// This host's circuit breaker for a service.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "SeenCircuit"))]
-pub struct SeenCircuit {
+pub struct CircuitStatus {
     /// The service.
     pub service: ServiceName,
     /// The state of the circuit.
@@ -142,7 +142,7 @@ pub enum CircuitState {
 /// The state of a rate limit on this host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "HeldLimit"))]
-pub struct HeldLimit {
+pub struct RateLimitState {
     /// The limit's ID.
     pub id: LimitId,
     /// The configured rate.

@@ -123,7 +123,7 @@ pub struct JoinServerRequest {
 /// The response to a join: everything that a server needs to start as a member.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "JoinServerAnswer"))]
-pub struct JoinServerAnswer {
+pub struct JoinServerResponse {
     /// Its Raft id.
     pub id: u64,
     /// Its certificate and the intermediate, as PEM.

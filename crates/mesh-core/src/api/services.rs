@@ -48,7 +48,7 @@ pub struct OutOfService {
 /// `GET /v1/services/{service}`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "ServiceAnswer"))]
-pub struct ServiceAnswer {
+pub struct ServiceResponse {
     /// A summary of the service.
     pub summary: ServiceSummary,
     /// Its identity.

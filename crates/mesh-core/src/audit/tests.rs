@@ -5,8 +5,8 @@ use proptest::prelude::*;
 use super::*;
 use crate::testing::name;
 
-fn asker(at: u64) -> Asker {
-    Asker {
+fn test_actor(at: u64) -> Actor {
+    Actor {
         at: UnixMillis(at),
         revision: Revision::new(1, at),
         by: format!("token:t-{}", at % 3),
@@ -18,8 +18,8 @@ fn log(changes: u64) -> AuditLog {
     let mut log = AuditLog::default();
     for at in 1..=changes {
         let (target, before) = (format!("n-{at}"), String::new());
-        let said = Said { what: "enrol_node", target, before, after: "may host web".to_owned() };
-        log.push(asker(at), said);
+        let said = EntryBody { what: "enrol_node", target, before, after: "may host web".to_owned() };
+        log.push(test_actor(at), said);
     }
     log
 }
@@ -66,7 +66,7 @@ proptest! {
                 bad.truncate(at);
                 let mut anew = AuditLog { dropped: log.dropped, head: bad.last().map_or(log.dropped, AuditEntry::mark), entries: OrdMap::new() };
                 for number in bad.len() as u64 + 1..=len {
-                    anew.push(asker(number), Said { what: "revoke", ..Said::default() });
+                    anew.push(test_actor(number), EntryBody { what: "revoke", ..EntryBody::default() });
                 }
                 bad.extend(entries(&anew));
                 prop_assert_eq!(verify(log.dropped, &bad, anew.head), Ok(()), "a chain of its own");
@@ -83,26 +83,26 @@ proptest! {
 fn error_names_the_kind_of_tampering() {
     let log = log(5);
     type Tamper = fn(&mut Vec<AuditEntry>);
-    let cases: [(&str, Tamper, Broken); 6] = [
-        ("dropped", |all| drop(all.remove(2)), Broken::Order { expected: 3, found: 4 }),
-        ("moved", |all| all.swap(1, 2), Broken::Order { expected: 2, found: 3 }),
-        ("changed", |all| all[3].by = "token:other".to_owned(), Broken::Changed(4)),
+    let cases: [(&str, Tamper, ChainError); 6] = [
+        ("dropped", |all| drop(all.remove(2)), ChainError::Order { expected: 3, found: 4 }),
+        ("moved", |all| all.swap(1, 2), ChainError::Order { expected: 2, found: 3 }),
+        ("changed", |all| all[3].by = "token:other".to_owned(), ChainError::Changed(4)),
         (
             "made anew",
             |all| {
                 all[1].after = "may host *".to_owned();
-                all[1].hash = all[1].computed();
+                all[1].hash = all[1].compute_hash();
             },
-            Broken::Link(3),
+            ChainError::Link(3),
         ),
-        ("cut", |all| all.truncate(3), Broken::End { from: 4, to: 5 }),
+        ("cut", |all| all.truncate(3), ChainError::End { from: 4, to: 5 }),
         (
             "the last one made anew",
             |all| {
                 all[4].target.clear();
-                all[4].hash = all[4].computed();
+                all[4].hash = all[4].compute_hash();
             },
-            Broken::Other(5),
+            ChainError::Other(5),
         ),
     ];
     for (name, tamper, want) in cases {
@@ -120,23 +120,23 @@ fn error_names_the_kind_of_tampering() {
 fn chain_verifies_after_dropping_oldest() {
     let max = AUDIT_ENTRIES_MAX as u64;
     let mut all = log(max);
-    assert_eq!((all.dropped, all.entries.len() as u64), (Mark::BEGIN, max));
+    assert_eq!((all.dropped, all.entries.len() as u64), (ChainPosition::BEGIN, max));
     let first = entries(&all)[0].mark();
-    all.push(asker(max + 1), Said::default());
+    all.push(test_actor(max + 1), EntryBody::default());
     assert_eq!((all.dropped, all.entries.len() as u64), (first, max));
     assert_eq!((all.head.number, all.verify()), (max + 1, Ok(())));
-    let wrong = AuditLog { dropped: Mark { number: 1, ..Mark::BEGIN }, ..all };
-    assert_eq!(wrong.verify(), Err(Broken::Link(2)));
+    let wrong = AuditLog { dropped: ChainPosition { number: 1, ..ChainPosition::BEGIN }, ..all };
+    assert_eq!(wrong.verify(), Err(ChainError::Link(2)));
 }
 
 #[test]
 fn long_texts_are_truncated() {
     let mut log = AuditLog::default();
     for letters in [1024, 1025] {
-        log.push(asker(1), Said { after: "x".repeat(letters), ..Said::default() });
+        log.push(test_actor(1), EntryBody { after: "x".repeat(letters), ..EntryBody::default() });
     }
     // A two-byte character straddles the limit.
-    log.push(asker(1), Said { after: "é".repeat(600), ..Said::default() });
+    log.push(test_actor(1), EntryBody { after: "é".repeat(600), ..EntryBody::default() });
     let texts: Vec<_> = entries(&log).into_iter().map(|entry| entry.after).collect();
     assert_eq!(texts[0], "x".repeat(1024));
     assert_eq!(texts[1], format!("{}...", "x".repeat(1021)));
@@ -149,6 +149,6 @@ fn chain_position_round_trips() {
     let mark = log(3).head;
     assert_eq!(mark.to_string().parse(), Ok(mark));
     for text in ["", "3", "3:", "3:ab", "x:00", &format!("-1:{}", mark.hash)] {
-        assert!(text.parse::<Mark>().is_err(), "{text}");
+        assert!(text.parse::<ChainPosition>().is_err(), "{text}");
     }
 }

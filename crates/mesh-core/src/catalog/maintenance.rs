@@ -15,14 +15,14 @@ pub const DRAINED: &str = "drained";
 /// independent: restarting a unit ends its drain, but not maintenance that an operator set.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Out {
+pub struct OutOfServiceReason {
     /// The reason given to `mesh service maintenance`.
     pub maintenance: Option<String>,
     /// The reason given to `mesh service drain`.
     pub drained: Option<String>,
 }
 
-impl Out {
+impl OutOfServiceReason {
     /// Returns whether the instance is in service.
     pub fn is_none(&self) -> bool {
         self.maintenance.is_none() && self.drained.is_none()
@@ -58,9 +58,9 @@ impl Out {
 impl InstanceSpec {
     /// Returns why the instance is out of service, from the checks that `OutOfServiceReason::cover`
     /// added.
-    pub fn out(&self) -> Out {
+    pub fn out(&self) -> OutOfServiceReason {
         let why = |name| self.checks.get(name).map(|status: &CheckStatus| status.output.clone());
-        Out { maintenance: why(MAINTENANCE), drained: why(DRAINED) }
+        OutOfServiceReason { maintenance: why(MAINTENANCE), drained: why(DRAINED) }
     }
 }
 
@@ -70,7 +70,7 @@ mod tests {
 
     #[test]
     fn out_of_service_instance_drains_and_reports_reason() {
-        let out = |maintenance: Option<&str>, drained: Option<&str>| Out {
+        let out = |maintenance: Option<&str>, drained: Option<&str>| OutOfServiceReason {
             maintenance: maintenance.map(str::to_owned),
             drained: drained.map(str::to_owned),
         };

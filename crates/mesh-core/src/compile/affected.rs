@@ -30,5 +30,5 @@ pub fn touched(before: &MeshState, after: &MeshState) -> Touched {
     if common(before) != common(after) {
         return Touched::All;
     }
-    Touched::Services(after.services_unlike(before).cloned().collect())
+    Touched::Services(after.services_changed_since(before).cloned().collect())
 }

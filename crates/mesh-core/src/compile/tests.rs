@@ -25,8 +25,8 @@ fn endpoint_state_follows_liveness_and_health() {
         let mut world = World::new();
         world.node("n-1", &["*"], 1);
         world.host("n-1", "i", "web", &[]);
-        world.done(&agent("n-1"), set_health("n-1", &[("i", health)]));
-        world.done(&server(), set_liveness("n-1", liveness));
+        world.apply_ok(&agent("n-1"), set_health("n-1", &[("i", health)]));
+        world.apply_ok(&server(), set_liveness("n-1", liveness));
         let endpoints = endpoints(&world.state, &name("web")).endpoints;
         assert_eq!(endpoints.len(), 1);
         assert_eq!(endpoints[0].state, want, "{liveness:?} {health:?}");
@@ -40,8 +40,8 @@ fn drained_node_stays_draining_after_lease_expiry() {
     world.level(2);
     world.node("n-1", &["*"], 1);
     world.host("n-1", "i", "web", &[]);
-    world.done(&admin(), drain("n-1", Some("it is replaced")));
-    world.done(&server(), set_liveness("n-1", Liveness::Gone));
+    world.apply_ok(&admin(), drain("n-1", Some("it is replaced")));
+    world.apply_ok(&server(), set_liveness("n-1", Liveness::Gone));
     let endpoints = endpoints(&world.state, &name("web")).endpoints;
     assert_eq!(endpoints[0].state, EndpointState::Draining);
 }
@@ -79,7 +79,7 @@ fn mesh_mode_change_updates_every_service() {
          [external.mail]\nhosts = [\"a.example:1\"]\n",
     );
     let change = |world: &mut World| {
-        world.done(&admin(), CommandKind::SetAccess1 { mode: AccessMode::Enforce });
+        world.apply_ok(&admin(), CommandKind::SetAccess1 { mode: AccessMode::Enforce });
         world.state.revision
     };
     let changed = change(&mut world);

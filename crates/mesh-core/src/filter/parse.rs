@@ -1,6 +1,6 @@
 //! The filter parser. Every error gives the column, what was found and what was expected.
 
-use super::{Order, Pattern, Test, UNITS};
+use super::{Comparison, Pattern, Expr, UNITS};
 use crate::attribute::{Attribute, Kind};
 use crate::limits::{FILTER_BYTES_MAX, FILTER_DEPTH_MAX};
 
@@ -21,42 +21,42 @@ pub struct FilterError {
 /// and  = not { "and" not }
 /// not  = "not" not | "(" or ")" | ATTRIBUTE [ ORDER VALUE ]
 /// ```
-pub(super) fn parse(text: &str) -> Result<Test, FilterError> {
-    let mut reader = Reader { text, at: 0, depth: 0 };
+pub(super) fn parse(text: &str) -> Result<Expr, FilterError> {
+    let mut reader = FilterParser { text, at: 0, depth: 0 };
     if text.len() > FILTER_BYTES_MAX {
         let found = text.len();
-        return Err(reader.wrong(format!("{found} bytes, expected {FILTER_BYTES_MAX} at most")));
+        return Err(reader.error_here(format!("{found} bytes, expected {FILTER_BYTES_MAX} at most")));
     }
     let test = reader.or()?;
     match reader.peek() {
         "" => Ok(test),
-        found => Err(reader.wrong(format!("{found:?}, expected \"and\", \"or\" or the end"))),
+        found => Err(reader.error_here(format!("{found:?}, expected \"and\", \"or\" or the end"))),
     }
 }
 
-struct Reader<'t> {
+struct FilterParser<'t> {
     text: &'t str,
     /// The number of bytes consumed.
     at: usize,
     depth: usize,
 }
 
-impl<'t> Reader<'t> {
-    fn or(&mut self) -> Result<Test, FilterError> {
-        self.joined("or", Self::and, Test::Or)
+impl<'t> FilterParser<'t> {
+    fn or(&mut self) -> Result<Expr, FilterError> {
+        self.joined("or", Self::and, Expr::Or)
     }
 
-    fn and(&mut self) -> Result<Test, FilterError> {
-        self.joined("and", Self::not, Test::And)
+    fn and(&mut self) -> Result<Expr, FilterError> {
+        self.joined("and", Self::not, Expr::And)
     }
 
     fn joined(
-        &mut self, word: &str, part: fn(&mut Self) -> Result<Test, FilterError>,
-        join: fn(Vec<Test>) -> Test,
-    ) -> Result<Test, FilterError> {
+        &mut self, word: &str, part: fn(&mut Self) -> Result<Expr, FilterError>,
+        join: fn(Vec<Expr>) -> Expr,
+    ) -> Result<Expr, FilterError> {
         let first = part(self)?;
         let mut more = Vec::new();
-        while self.takes(word) {
+        while self.consume_if(word) {
             more.push(part(self)?);
         }
         if more.is_empty() {
@@ -66,61 +66,61 @@ impl<'t> Reader<'t> {
         Ok(join(more))
     }
 
-    fn not(&mut self) -> Result<Test, FilterError> {
+    fn not(&mut self) -> Result<Expr, FilterError> {
         self.depth += 1;
         if self.depth > FILTER_DEPTH_MAX {
             let most = format!("more within each other than {FILTER_DEPTH_MAX}, expected less");
-            return Err(self.wrong(most));
+            return Err(self.error_here(most));
         }
-        let test = if self.takes("not") {
-            Test::Not(Box::new(self.not()?))
-        } else if self.takes("(") {
+        let test = if self.consume_if("not") {
+            Expr::Not(Box::new(self.not()?))
+        } else if self.consume_if("(") {
             let inner = self.or()?;
-            if !self.takes(")") {
+            if !self.consume_if(")") {
                 let found = self.peek();
-                return Err(self.wrong(format!("{found:?}, expected \")\"")));
+                return Err(self.error_here(format!("{found:?}, expected \")\"")));
             }
             inner
         } else {
-            self.test()?
+            self.condition()?
         };
         self.depth -= 1;
         Ok(test)
     }
 
-    fn test(&mut self) -> Result<Test, FilterError> {
+    fn condition(&mut self) -> Result<Expr, FilterError> {
         let name = self.peek();
         if !name.starts_with(|first: char| first.is_alphanumeric()) {
-            return Err(self.wrong(format!("{name:?}, expected an attribute such as status")));
+            return Err(self.error_here(format!("{name:?}, expected an attribute such as status")));
         }
-        let of = Attribute::named(name).map_err(|why| self.wrong(why.to_string()))?;
+        let of = Attribute::named(name).map_err(|why| self.error_here(why.to_string()))?;
         if of.kind() == Kind::Moment {
-            return Err(self.wrong(format!("{name} cannot be asked for, expected such as took")));
+            return Err(self.error_here(format!("{name} cannot be asked for, expected such as took")));
         }
-        self.take(name);
+        self.consume(name);
         let found = self.peek();
-        let Some(order) = Order::ALL.into_iter().find(|order| order.as_str() == found) else {
+        let Some(order) = Comparison::ALL.into_iter().find(|order| order.as_str() == found) else {
             return match found {
-                "" | ")" | "and" | "or" => Ok(Test::Has(of)),
-                _ => Err(self.wrong(format!("{found:?}, expected one of = != < <= > >="))),
+                "" | ")" | "and" | "or" => Ok(Expr::Has(of)),
+                _ => Err(self.error_here(format!("{found:?}, expected one of = != < <= > >="))),
             };
         };
         let is = match order {
-            Order::Is => Some(true),
-            Order::IsNot => Some(false),
-            Order::Less | Order::AtMost | Order::More | Order::AtLeast => None,
+            Comparison::Is => Some(true),
+            Comparison::IsNot => Some(false),
+            Comparison::Less | Comparison::AtMost | Comparison::More | Comparison::AtLeast => None,
         };
         match (of.kind(), is) {
             (Kind::Text, None) => {
-                Err(self.wrong(format!("{found:?}, expected = or !=, for {name} is a text")))
+                Err(self.error_here(format!("{found:?}, expected = or !=, for {name} is a text")))
             }
             (Kind::Text, Some(is)) => {
-                self.take(found);
-                Ok(Test::Text { of, is, text: self.pattern()? })
+                self.consume(found);
+                Ok(Expr::Text { of, is, text: self.pattern()? })
             }
             (Kind::Number | Kind::Span | Kind::Moment, _) => {
-                self.take(found);
-                Ok(Test::Number { of, order, number: self.number(of)? })
+                self.consume(found);
+                Ok(Expr::Number { of, order, number: self.number(of)? })
             }
         }
     }
@@ -130,17 +130,17 @@ impl<'t> Reader<'t> {
         let found = self.peek();
         let Some(inner) = found.strip_prefix('"') else {
             let shown = if found.is_empty() { "nothing" } else { found };
-            return Err(self.wrong(format!("{shown}, expected a text in quotes such as \"web\"")));
+            return Err(self.error_here(format!("{shown}, expected a text in quotes such as \"web\"")));
         };
         let Some(inner) = inner.strip_suffix('"').filter(|_| is_closed(found)) else {
-            return Err(self.wrong(format!("{found} does not end, expected another quote")));
+            return Err(self.error_here(format!("{found} does not end, expected another quote")));
         };
         let (mut text, mut characters) = (String::new(), inner.chars());
         while let Some(next) = characters.next() {
             // A backslash escapes the next character, such as a quote or another backslash.
             text.extend(if next == '\\' { characters.next() } else { Some(next) });
         }
-        self.take(found);
+        self.consume(found);
         let is_prefix = text.ends_with('*');
         text.truncate(text.len() - usize::from(is_prefix));
         Ok(Pattern { text, is_prefix })
@@ -162,8 +162,8 @@ impl<'t> Reader<'t> {
             }
         };
         let shown = if found.is_empty() { "nothing" } else { found };
-        let number = number.ok_or_else(|| self.wrong(format!("{shown}, expected {expected}")))?;
-        self.take(found);
+        let number = number.ok_or_else(|| self.error_here(format!("{shown}, expected {expected}")))?;
+        self.consume(found);
         Ok(number)
     }
 
@@ -176,7 +176,7 @@ impl<'t> Reader<'t> {
         let is_word = |c: char| c.is_alphanumeric() || c == '_';
         let len = match next.chars().next() {
             None => 0,
-            Some('"') => quoted(next),
+            Some('"') => quoted_len(next),
             Some(first) if is_word(first) => next.find(|c: char| !is_word(c)).unwrap_or(next.len()),
             Some('<' | '>' | '!') if next[1..].starts_with('=') => 2,
             Some(first) => first.len_utf8(),
@@ -185,20 +185,20 @@ impl<'t> Reader<'t> {
     }
 
     /// Consumes the token that `peek` returned.
-    fn take(&mut self, found: &str) {
+    fn consume(&mut self, found: &str) {
         self.at += found.len();
     }
 
-    fn takes(&mut self, word: &str) -> bool {
+    fn consume_if(&mut self, word: &str) -> bool {
         let is_next = self.peek() == word;
         if is_next {
-            self.take(word);
+            self.consume(word);
         }
         is_next
     }
 
     /// Creates an error at the column of the next token.
-    fn wrong(&mut self, message: String) -> FilterError {
+    fn error_here(&mut self, message: String) -> FilterError {
         self.peek();
         FilterError { column: self.text[..self.at].chars().count() + 1, message }
     }
@@ -206,7 +206,7 @@ impl<'t> Reader<'t> {
 
 /// Returns the length of the quoted string at the start of `text`, or of all of `text` if it is
 /// unterminated.
-fn quoted(text: &str) -> usize {
+fn quoted_len(text: &str) -> usize {
     let mut is_escaped = false;
     for (at, character) in text.char_indices().skip(1) {
         match character {

@@ -7,9 +7,9 @@ use crate::limits::{FILTER_BYTES_MAX, FILTER_DEPTH_MAX};
 
 /// A request with these string attributes and this duration. It has a status if its code is
 /// numeric.
-struct Known(&'static [(Attribute, &'static str)], u64);
+struct TestCall(&'static [(Attribute, &'static str)], u64);
 
-impl Call for Known {
+impl Call for TestCall {
     fn get(&self, of: Attribute) -> Option<Value<'_>> {
         let text = |of| self.0.iter().find(|(known, _)| *known == of).map(|(_, text)| *text);
         match of {
@@ -20,7 +20,7 @@ impl Call for Known {
     }
 }
 
-const REFUSED: Known = Known(
+const REFUSED: TestCall = TestCall(
     &[
         (Attribute::Src, "web"),
         (Attribute::Dst, "orders"),
@@ -31,8 +31,8 @@ const REFUSED: Known = Known(
     ],
     300_000,
 );
-const CONNECTION: Known =
-    Known(&[(Attribute::Src, "web"), (Attribute::Dst, "db"), (Attribute::Code, "done")], 2_000_000);
+const CONNECTION: TestCall =
+    TestCall(&[(Attribute::Src, "web"), (Attribute::Dst, "db"), (Attribute::Code, "done")], 2_000_000);
 
 #[test]
 fn filters_match_expected_calls() {
@@ -107,7 +107,7 @@ fn filter_depth_and_length_are_limited() {
     assert!(long.parse::<Filter>().unwrap_err().to_string().contains("bytes, expected"));
 }
 
-fn tests() -> impl Strategy<Value = Test> {
+fn any_expr() -> impl Strategy<Value = Expr> {
     let of = |kind: fn(Kind) -> bool| {
         let all: Vec<_> = Attribute::ALL.into_iter().filter(|of| kind(of.kind())).collect();
         proptest::sample::select(all)
@@ -117,24 +117,24 @@ fn tests() -> impl Strategy<Value = Test> {
     let pattern = ("[^*]{0,8}", any::<bool>());
     let pattern = pattern.prop_map(|(text, is_prefix)| Pattern { text, is_prefix });
     let leaf = prop_oneof![
-        texts().prop_map(Test::Has),
-        (texts(), any::<bool>(), pattern).prop_map(|(of, is, text)| Test::Text { of, is, text }),
-        (numbers, proptest::sample::select(Order::ALL.to_vec()), any::<u64>())
-            .prop_map(|(of, order, number)| Test::Number { of, order, number }),
+        texts().prop_map(Expr::Has),
+        (texts(), any::<bool>(), pattern).prop_map(|(of, is, text)| Expr::Text { of, is, text }),
+        (numbers, proptest::sample::select(Comparison::ALL.to_vec()), any::<u64>())
+            .prop_map(|(of, order, number)| Expr::Number { of, order, number }),
     ];
     leaf.prop_recursive(3, 12, 3, |inner| {
         let many = || proptest::collection::vec(inner.clone(), 2..4);
         prop_oneof![
-            inner.clone().prop_map(|test| Test::Not(Box::new(test))),
-            many().prop_map(Test::And),
-            many().prop_map(Test::Or),
+            inner.clone().prop_map(|test| Expr::Not(Box::new(test))),
+            many().prop_map(Expr::And),
+            many().prop_map(Expr::Or),
         ]
     })
 }
 
 proptest! {
     #[test]
-    fn printed_filter_parses_back(test in tests()) {
+    fn printed_filter_parses_back(test in any_expr()) {
         let filter = Filter(test);
         let text = filter.to_string();
         prop_assume!(text.len() <= FILTER_BYTES_MAX);

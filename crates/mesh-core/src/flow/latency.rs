@@ -16,7 +16,7 @@ pub struct Latency(
 );
 
 /// The power of two at which the second bucket begins, in microseconds.
-const FIRST: u32 = 6;
+const FIRST_EXPONENT: u32 = 6;
 
 impl Latency {
     /// The number of buckets.
@@ -24,9 +24,9 @@ impl Latency {
 
     /// Returns the index of the bucket that contains `us` microseconds.
     pub fn bucket(us: u64) -> usize {
-        let Some(log) = us.checked_ilog2().filter(|log| *log >= FIRST) else { return 0 };
+        let Some(log) = us.checked_ilog2().filter(|log| *log >= FIRST_EXPONENT) else { return 0 };
         let half = usize::from((us >> (log - 1)) & 1 == 1);
-        (1 + 2 * (log - FIRST) as usize + half).min(Self::BUCKETS - 1)
+        (1 + 2 * (log - FIRST_EXPONENT) as usize + half).min(Self::BUCKETS - 1)
     }
 
     /// Returns the exclusive upper bound of `bucket`, in microseconds.
@@ -35,7 +35,7 @@ impl Latency {
             return u32::MAX;
         }
         // Even buckets end at a power of two, and odd ones halfway to the next.
-        let whole = 1u32 << (FIRST as usize + bucket / 2);
+        let whole = 1u32 << (FIRST_EXPONENT as usize + bucket / 2);
         whole + u32::from(bucket % 2 == 1) * (whole / 2)
     }
 
@@ -95,7 +95,7 @@ impl Latency {
 mod tests {
     use super::*;
 
-    fn of(times: &[u64]) -> Latency {
+    fn histogram(times: &[u64]) -> Latency {
         let mut counts = [0; Latency::BUCKETS];
         times.iter().for_each(|us| counts[Latency::bucket(*us)] += 1);
         Latency::of(&counts)
@@ -117,21 +117,21 @@ mod tests {
 
     #[test]
     fn percentiles_approximate_samples() {
-        assert_eq!(of(&[]).percentile(50), None);
+        assert_eq!(histogram(&[]).percentile(50), None);
         let times: Vec<u64> = (1..=10_000).collect();
-        let latency = of(&times);
+        let latency = histogram(&times);
         assert_eq!(latency.calls(), 10_000);
         for percent in [1, 10, 50, 90, 99, 100] {
             let (found, want) =
                 (latency.percentile(percent).unwrap_or(0), u64::from(percent) * 100);
             assert!(found.abs_diff(want) <= want / 4, "p{percent} is {found}, expected {want}");
         }
-        assert_eq!(of(&[60_000_000]).percentile(50), Some(8 << 20), "as long at least");
+        assert_eq!(histogram(&[60_000_000]).percentile(50), Some(8 << 20), "as long at least");
     }
 
     #[test]
     fn unknown_buckets_are_invalid() {
-        assert!(of(&[1, 100, 10_000, u64::MAX]).is_sound());
+        assert!(histogram(&[1, 100, 10_000, u64::MAX]).is_sound());
         assert!(!Latency(BTreeMap::from([(100, 1)])).is_sound());
         let far = Latency(BTreeMap::from([(0, 1), (u32::MAX - 1, u64::MAX), (u32::MAX, u64::MAX)]));
         assert!(far.percentile(99).is_some(), "whatever it holds, it is read");

@@ -20,7 +20,7 @@ pub fn template(path: &str, routes: Option<&ServiceRoutes>, out: &mut String) {
             PathMatch::Prefix(prefix) => kept = prefix.trim_end_matches('/').len(),
             PathMatch::Regex(pattern) => {
                 out.push_str(pattern.as_str());
-                return cut(out, begin);
+                return truncate_template(out, begin);
             }
         }
         if kept > 0 {
@@ -33,28 +33,28 @@ pub fn template(path: &str, routes: Option<&ServiceRoutes>, out: &mut String) {
         if number > 0 {
             out.push('/');
         }
-        out.push_str(if names_one(segment) { "*" } else { segment });
+        out.push_str(if looks_like_id(segment) { "*" } else { segment });
         if out.len() - begin > FLOW_PATH_BYTES_MAX {
             break;
         }
     }
-    cut(out, begin);
+    truncate_template(out, begin);
 }
 
 /// Returns whether a path segment is probably an identifier.
-fn names_one(segment: &str) -> bool {
+fn looks_like_id(segment: &str) -> bool {
     let digits = segment.bytes().filter(u8::is_ascii_digit).count();
     let is_hex = || segment.bytes().all(|byte| byte.is_ascii_hexdigit() || byte == b'-');
     digits > 2
         || digits > 0 && (digits == segment.len() || segment.len() >= 8 && is_hex())
-        || segment.len() > SEGMENT_BYTES
+        || segment.len() > SEGMENT_BYTES_MAX
         || segment.contains('@')
-        || segment.len() >= TOKEN_BYTES && is_mixed(segment)
+        || segment.len() >= TOKEN_BYTES_MIN && has_random_case(segment)
 }
 
 /// Returns whether the case switches from lower to upper repeatedly, which is typical of tokens but
 /// not of words.
-fn is_mixed(segment: &str) -> bool {
+fn has_random_case(segment: &str) -> bool {
     let pairs = segment.as_bytes().windows(2);
     let rises =
         |pair: &&[u8]| matches!(pair, [a, b] if a.is_ascii_lowercase() && b.is_ascii_uppercase());
@@ -62,7 +62,7 @@ fn is_mixed(segment: &str) -> bool {
 }
 
 /// Truncates the part of `out` that starts at `begin` to `FLOW_PATH_BYTES_MAX` bytes.
-fn cut(out: &mut String, begin: usize) {
+fn truncate_template(out: &mut String, begin: usize) {
     let mut end = out.len().min(begin + FLOW_PATH_BYTES_MAX);
     while !out.is_char_boundary(end) {
         end -= 1;
@@ -71,6 +71,6 @@ fn cut(out: &mut String, begin: usize) {
 }
 
 /// The minimum length at which a mixed-case segment is treated as a token.
-const TOKEN_BYTES: usize = 16;
+const TOKEN_BYTES_MIN: usize = 16;
 /// Longer segments are always treated as identifiers.
-const SEGMENT_BYTES: usize = 40;
+const SEGMENT_BYTES_MAX: usize = 40;

@@ -35,21 +35,21 @@ impl Traffic {
     /// Adds the counters of one flow.
     pub fn count(&mut self, key: &FlowKey, sums: &Sums) {
         let Sums { calls, failed, sent, received, ref latency } = *sums;
-        add(&mut self.calls, calls);
+        saturating_increment(&mut self.calls, calls);
         match key.outcome() {
-            Outcome::Done => add(&mut self.failed, failed),
-            Outcome::Failed => add(&mut self.failed, calls),
-            Outcome::Denied => add(&mut self.denied, calls),
-            Outcome::Limited => add(&mut self.limited, calls),
+            Outcome::Done => saturating_increment(&mut self.failed, failed),
+            Outcome::Failed => saturating_increment(&mut self.failed, calls),
+            Outcome::Denied => saturating_increment(&mut self.denied, calls),
+            Outcome::Limited => saturating_increment(&mut self.limited, calls),
         }
         if key.verdict == Verdict::Audited {
-            add(&mut self.audited, calls);
+            saturating_increment(&mut self.audited, calls);
         }
-        add(&mut self.sent, sent);
-        add(&mut self.received, received);
+        saturating_increment(&mut self.sent, sent);
+        saturating_increment(&mut self.received, received);
         if key.flags.is_empty() {
             self.latency.add(latency);
-            add(self.wires.entry(key.wire).or_default(), calls);
+            saturating_increment(self.wires.entry(key.wire).or_default(), calls);
         }
     }
 
@@ -70,14 +70,14 @@ impl Traffic {
             (&mut self.sent, sent),
             (&mut self.received, received),
         ];
-        sums.into_iter().for_each(|(sum, more)| add(sum, more));
+        sums.into_iter().for_each(|(sum, more)| saturating_increment(sum, more));
         self.latency.add(&other.latency);
         for (wire, calls) in &other.wires {
-            add(self.wires.entry(*wire).or_default(), *calls);
+            saturating_increment(self.wires.entry(*wire).or_default(), *calls);
         }
     }
 }
 
-fn add(sum: &mut u64, more: u64) {
+fn saturating_increment(sum: &mut u64, more: u64) {
     *sum = sum.saturating_add(more);
 }

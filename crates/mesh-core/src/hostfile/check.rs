@@ -2,7 +2,7 @@
 
 use super::{CheckFile, CheckKind};
 use crate::limits::{CHECKS_PER_INSTANCE_MAX, EXEC_WORDS_MAX};
-use crate::tomltext::{Keys, Table, Value, Walk, format_duration};
+use crate::tomltext::{Keys, Table, Value, TomlReader, format_duration};
 
 const CHECK: Keys = Keys {
     known: &[
@@ -30,7 +30,7 @@ const TTL_MS_MIN: u64 = 1_000;
 const TTL_MS_MAX: u64 = 24 * 3_600_000;
 
 /// Parses the checks of an instance.
-pub(super) fn checks(walk: &mut Walk<'_>, what: &str, value: &Value<'_>) -> Vec<CheckFile> {
+pub(super) fn checks(walk: &mut TomlReader<'_>, what: &str, value: &Value<'_>) -> Vec<CheckFile> {
     let expected = format!("checks, each written [[{what}.check]]");
     let Some(items) = walk.array("check", value, &expected, CHECKS_PER_INSTANCE_MAX) else {
         return Vec::new();
@@ -43,11 +43,11 @@ pub(super) fn checks(walk: &mut Walk<'_>, what: &str, value: &Value<'_>) -> Vec<
     checks
 }
 
-fn check(walk: &mut Walk<'_>, table: &Table<'_, '_>) -> Option<CheckFile> {
+fn check(walk: &mut TomlReader<'_>, table: &Table<'_, '_>) -> Option<CheckFile> {
     walk.keys(table, &CHECK);
     let kind = kind(walk, table);
     if let Some(kind) = kind.as_ref().filter(|kind| !kind.is_tried()) {
-        return Some(untried(walk, table, kind.clone()));
+        return Some(unprobed_check(walk, table, kind.clone()));
     }
     let interval = table
         .get("interval")
@@ -64,7 +64,7 @@ fn check(walk: &mut Walk<'_>, table: &Table<'_, '_>) -> Option<CheckFile> {
 }
 
 /// Parses a check that is not probed, and rejects the keys that configure probing.
-fn untried(walk: &mut Walk<'_>, table: &Table<'_, '_>, kind: CheckKind) -> CheckFile {
+fn unprobed_check(walk: &mut TomlReader<'_>, table: &Table<'_, '_>, kind: CheckKind) -> CheckFile {
     for key in ["interval", "timeout", "rise", "fall"] {
         if let Some(value) = table.get(key) {
             let message = format!("{key} means nothing here: this check is not tried at intervals");
@@ -79,7 +79,7 @@ pub(super) fn default_timeout(interval_ms: u64) -> u64 {
     TIMEOUT_MS.min(interval_ms)
 }
 
-fn timeout(walk: &mut Walk<'_>, value: &Value<'_>, interval_ms: u64) -> u64 {
+fn timeout(walk: &mut TomlReader<'_>, value: &Value<'_>, interval_ms: u64) -> u64 {
     let Some(ms) = walk.duration("timeout", value, 1..=INTERVAL_MS_MAX) else {
         return default_timeout(interval_ms);
     };
@@ -90,7 +90,7 @@ fn timeout(walk: &mut Walk<'_>, value: &Value<'_>, interval_ms: u64) -> u64 {
     ms
 }
 
-fn kind(walk: &mut Walk<'_>, table: &Table<'_, '_>) -> Option<CheckKind> {
+fn kind(walk: &mut TomlReader<'_>, table: &Table<'_, '_>) -> Option<CheckKind> {
     let given: Vec<(&str, &Value<'_>)> =
         KINDS.into_iter().filter_map(|key| table.get(key).map(|value| (key, value))).collect();
     match given[..] {
@@ -99,12 +99,12 @@ fn kind(walk: &mut Walk<'_>, table: &Table<'_, '_>) -> Option<CheckKind> {
             None
         }
         [("http", value)] => http(walk, value),
-        [("tcp", value)] => plain(walk, "tcp", value, CheckKind::Tcp),
+        [("tcp", value)] => flag_check(walk, "tcp", value, CheckKind::Tcp),
         [("grpc", value)] => grpc(walk, value),
         [("ttl", value)] => {
             walk.duration("ttl", value, TTL_MS_MIN..=TTL_MS_MAX).map(CheckKind::Ttl)
         }
-        [("unit", value)] => plain(walk, "unit", value, CheckKind::Unit),
+        [("unit", value)] => flag_check(walk, "unit", value, CheckKind::Unit),
         [("alias", value)] => {
             let expected = "the name of another instance such as \"db-1\"";
             walk.parsed("alias", value, expected).map(CheckKind::Alias)
@@ -119,14 +119,14 @@ fn kind(walk: &mut Walk<'_>, table: &Table<'_, '_>) -> Option<CheckKind> {
 }
 
 /// Parses a check whose only valid value is `true`.
-fn plain(walk: &mut Walk<'_>, key: &str, value: &Value<'_>, kind: CheckKind) -> Option<CheckKind> {
+fn flag_check(walk: &mut TomlReader<'_>, key: &str, value: &Value<'_>, kind: CheckKind) -> Option<CheckKind> {
     match value.get_ref().as_bool() {
         Some(true) => Some(kind),
         Some(false) | None => walk.mismatch(key, value, "true"),
     }
 }
 
-fn grpc(walk: &mut Walk<'_>, value: &Value<'_>) -> Option<CheckKind> {
+fn grpc(walk: &mut TomlReader<'_>, value: &Value<'_>) -> Option<CheckKind> {
     let expected = "true, or a service's full name such as \"shop.v1.Orders\"";
     if value.get_ref().as_bool() == Some(true) {
         return Some(CheckKind::Grpc(String::new()));
@@ -141,12 +141,12 @@ fn grpc(walk: &mut Walk<'_>, value: &Value<'_>) -> Option<CheckKind> {
     }
 }
 
-fn http(walk: &mut Walk<'_>, value: &Value<'_>) -> Option<CheckKind> {
+fn http(walk: &mut TomlReader<'_>, value: &Value<'_>) -> Option<CheckKind> {
     path(walk, "http", value).map(CheckKind::Http)
 }
 
 /// Parses the value of `key` as a path with an optional query.
-pub(super) fn path(walk: &mut Walk<'_>, key: &str, value: &Value<'_>) -> Option<String> {
+pub(super) fn path(walk: &mut TomlReader<'_>, key: &str, value: &Value<'_>) -> Option<String> {
     let expected = "a path such as \"/health\"";
     let path = walk.string(key, value, expected)?;
     let visible = path.bytes().all(|b| b.is_ascii_graphic() && b != b'#');
@@ -156,7 +156,7 @@ pub(super) fn path(walk: &mut Walk<'_>, key: &str, value: &Value<'_>) -> Option<
     Some(path.to_owned())
 }
 
-fn exec(walk: &mut Walk<'_>, value: &Value<'_>) -> Option<CheckKind> {
+fn exec(walk: &mut TomlReader<'_>, value: &Value<'_>) -> Option<CheckKind> {
     let expected = "a command and its arguments such as [\"/usr/lib/check\", \"web\"]";
     let items = walk.array("exec", value, expected, EXEC_WORDS_MAX)?;
     let mut words = Vec::with_capacity(items.len());

@@ -12,7 +12,7 @@ use crate::catalog::InstanceSpec;
 use crate::intercept::Plaintext;
 use crate::limits::{INSTANCE_WEIGHT_MAX, INSTANCES_PER_NODE_MAX, UPSTREAMS_MAX};
 use crate::name::{InstanceId, ServiceName};
-use crate::tomltext::{Keys, Table, Value, Walk};
+use crate::tomltext::{Keys, Table, Value, TomlReader};
 use crate::unit::{UnitPath, is_user};
 
 const INSTANCE: Keys = Keys {
@@ -42,7 +42,7 @@ const UNIT_TEXT: &str =
 const USER_TEXT: &str = "a user's name such as \"web\"";
 
 /// Parses the tables under `instance`, in source order.
-pub(super) fn instances(walk: &mut Walk<'_>, value: &Value<'_>) -> Vec<InstanceFile> {
+pub(super) fn instances(walk: &mut TomlReader<'_>, value: &Value<'_>) -> Vec<InstanceFile> {
     let expected = "a table for each instance, written [instance.NAME]";
     let Some(tables) = walk.table("instance", value, expected) else { return Vec::new() };
     if tables.entries.len() > INSTANCES_PER_NODE_MAX {
@@ -54,7 +54,7 @@ pub(super) fn instances(walk: &mut Walk<'_>, value: &Value<'_>) -> Vec<InstanceF
     let mut ordered: Vec<_> = tables.iter().collect();
     ordered.sort_by_key(|(_, _, value)| value.span().start);
     let mut instances = Vec::with_capacity(ordered.len());
-    let mut listens = Listens::default();
+    let mut listens = ListenAddresses::default();
     for (name, span, value) in ordered {
         let what = format!("instance.{name}");
         let table = walk.table(&what, value, &format!("a table, written [{what}]"));
@@ -66,8 +66,8 @@ pub(super) fn instances(walk: &mut Walk<'_>, value: &Value<'_>) -> Vec<InstanceF
 }
 
 fn instance(
-    walk: &mut Walk<'_>, what: &str, table: &Table<'_, '_>, id: Option<InstanceId>,
-    listens: &mut Listens,
+    walk: &mut TomlReader<'_>, what: &str, table: &Table<'_, '_>, id: Option<InstanceId>,
+    listens: &mut ListenAddresses,
 ) -> Option<InstanceFile> {
     walk.keys(table, &INSTANCE);
     let service: Option<ServiceName> = required(walk, what, table, "service", "\"web\"")
@@ -86,7 +86,7 @@ fn instance(
     let plaintext =
         table.get("plaintext").and_then(|v| walk.choice("plaintext", v, &Plaintext::ALL));
     let metrics = table.get("metrics").and_then(|v| metrics(walk, v));
-    fitting(walk, what, table, id.as_ref(), &checks);
+    validate_checks(walk, what, table, id.as_ref(), &checks);
     let port = port?;
     Some(InstanceFile {
         id: id?,
@@ -106,7 +106,7 @@ fn instance(
 }
 
 /// Parses `metrics` into an optional port and a path.
-fn metrics(walk: &mut Walk<'_>, value: &Value<'_>) -> Option<(Option<u16>, String)> {
+fn metrics(walk: &mut TomlReader<'_>, value: &Value<'_>) -> Option<(Option<u16>, String)> {
     let table = walk.table("metrics", value, "such as { port = 9100, path = \"/metrics\" }")?;
     walk.keys(&table, &METRICS);
     let port = table.get("port").and_then(|v| walk.integer("port", v, 1..=u32::from(u16::MAX)));
@@ -116,8 +116,8 @@ fn metrics(walk: &mut Walk<'_>, value: &Value<'_>) -> Option<(Option<u16>, Strin
 }
 
 /// Validates the checks against the rest of the instance.
-fn fitting(
-    walk: &mut Walk<'_>, what: &str, table: &Table<'_, '_>, id: Option<&InstanceId>,
+fn validate_checks(
+    walk: &mut TomlReader<'_>, what: &str, table: &Table<'_, '_>, id: Option<&InstanceId>,
     checks: &[CheckFile],
 ) {
     let Some(place) = table.get("check").map(|value| value.span()) else { return };
@@ -142,7 +142,7 @@ fn fitting(
 }
 
 fn required<'a, 't>(
-    walk: &mut Walk<'_>, what: &str, table: &Table<'a, 't>, key: &str, example: &str,
+    walk: &mut TomlReader<'_>, what: &str, table: &Table<'a, 't>, key: &str, example: &str,
 ) -> Option<&'a Value<'t>> {
     let value = table.get(key);
     if value.is_none() {
@@ -152,21 +152,21 @@ fn required<'a, 't>(
     value
 }
 
-fn address(walk: &mut Walk<'_>, value: &Value<'_>) -> Option<IpAddr> {
+fn address(walk: &mut TomlReader<'_>, value: &Value<'_>) -> Option<IpAddr> {
     let expected = "an address of this host such as \"127.0.0.1\"";
     let text = walk.string("address", value, expected)?;
     match text.parse::<IpAddr>() {
-        Ok(ip) if !ip.is_unspecified() && !ip.is_multicast() && !broadcast(ip) => Some(ip),
+        Ok(ip) if !ip.is_unspecified() && !ip.is_multicast() && !is_broadcast(ip) => Some(ip),
         Ok(_) | Err(_) => walk.mismatch("address", value, expected),
     }
 }
 
-fn broadcast(ip: IpAddr) -> bool {
+fn is_broadcast(ip: IpAddr) -> bool {
     ip == IpAddr::V4(Ipv4Addr::BROADCAST)
 }
 
 fn text(
-    walk: &mut Walk<'_>, what: &str, value: &Value<'_>, expected: &str, good: impl Fn(&str) -> bool,
+    walk: &mut TomlReader<'_>, what: &str, value: &Value<'_>, expected: &str, good: impl Fn(&str) -> bool,
 ) -> Option<String> {
     let text = walk.string(what, value, expected)?;
     if good(text) { Some(text.to_owned()) } else { walk.mismatch(what, value, expected) }
@@ -181,9 +181,9 @@ fn is_unit(text: &str) -> bool {
 
 /// The listen addresses used so far in the file, with the line of each first use.
 #[derive(Default)]
-struct Listens(BTreeMap<SocketAddr, u32>);
+struct ListenAddresses(BTreeMap<SocketAddr, u32>);
 
-fn upstreams(walk: &mut Walk<'_>, value: &Value<'_>, listens: &mut Listens) -> Vec<UpstreamFile> {
+fn upstreams(walk: &mut TomlReader<'_>, value: &Value<'_>, listens: &mut ListenAddresses) -> Vec<UpstreamFile> {
     let DeValue::Array(items) = value.get_ref() else {
         let expected = format!("a list of {UPSTREAM_TEXT}");
         return walk.mismatch("upstreams", value, &expected).unwrap_or_default();
@@ -206,7 +206,7 @@ fn upstreams(walk: &mut Walk<'_>, value: &Value<'_>, listens: &mut Listens) -> V
     upstreams
 }
 
-fn upstream(walk: &mut Walk<'_>, value: &Value<'_>, listens: &mut Listens) -> Option<UpstreamFile> {
+fn upstream(walk: &mut TomlReader<'_>, value: &Value<'_>, listens: &mut ListenAddresses) -> Option<UpstreamFile> {
     if let DeValue::String(name) = value.get_ref() {
         let service = walk.accept(value.span(), name.parse())?;
         return Some(UpstreamFile { service, listen: None, at: None });
@@ -216,11 +216,11 @@ fn upstream(walk: &mut Walk<'_>, value: &Value<'_>, listens: &mut Listens) -> Op
     let service = required(walk, "upstream", &table, "service", "\"db\"")
         .and_then(|v| walk.parsed("service", v, "a service's name such as \"db\""));
     let listen = table.get("listen").and_then(|v| listen(walk, v, listens));
-    let at = table.get("at").and_then(|v| fixed(walk, v));
+    let at = table.get("at").and_then(|v| redirect_address(walk, v));
     Some(UpstreamFile { service: service?, listen, at })
 }
 
-fn fixed(walk: &mut Walk<'_>, value: &Value<'_>) -> Option<SocketAddr> {
+fn redirect_address(walk: &mut TomlReader<'_>, value: &Value<'_>) -> Option<SocketAddr> {
     let expected = "the address that the application dials such as \"10.0.0.5:5432\"";
     let text = walk.string("at", value, expected)?;
     match text.parse::<SocketAddr>() {
@@ -232,7 +232,7 @@ fn fixed(walk: &mut Walk<'_>, value: &Value<'_>) -> Option<SocketAddr> {
     }
 }
 
-fn listen(walk: &mut Walk<'_>, value: &Value<'_>, listens: &mut Listens) -> Option<SocketAddr> {
+fn listen(walk: &mut TomlReader<'_>, value: &Value<'_>, listens: &mut ListenAddresses) -> Option<SocketAddr> {
     let expected = "a loopback address and port such as \"127.0.0.1:9001\"";
     let text = walk.string("listen", value, expected)?;
     let address = match text.parse::<SocketAddr>() {

@@ -33,7 +33,7 @@ service = "batch"
 port = 1
 "#;
 
-fn unplaced(mut instances: Vec<InstanceFile>) -> Vec<InstanceFile> {
+fn without_origins(mut instances: Vec<InstanceFile>) -> Vec<InstanceFile> {
     instances.iter_mut().for_each(|instance| instance.origin = Origin::default());
     instances
 }
@@ -62,9 +62,9 @@ fn every_key_is_read() {
 
 #[test]
 fn instances_print_and_parse_back() {
-    let instances = unplaced(parse("web.toml", FULL).unwrap());
+    let instances = without_origins(parse("web.toml", FULL).unwrap());
     let text = print(&instances);
-    assert_eq!(unplaced(parse("again.toml", &text).unwrap()), instances);
+    assert_eq!(without_origins(parse("again.toml", &text).unwrap()), instances);
     let want = r#"[instance.web-2]
 service = "web"
 port = 8080
@@ -130,7 +130,7 @@ fn a_short_interval_shortens_the_default_timeout() {
     let text = "[instance.a]\nservice = \"a\"\nport = 1\n[[instance.a.check]]\ntcp = true\ninterval = \"100ms\"\n";
     let instances = parse("a", text).unwrap();
     assert_eq!(instances[0].checks[0].timeout_ms, 100);
-    assert_eq!(unplaced(parse("a", &print(&instances)).unwrap()), unplaced(instances));
+    assert_eq!(without_origins(parse("a", &print(&instances)).unwrap()), without_origins(instances));
 }
 
 /// Pairs of the text that follows `[instance.a]`, `service` and `port`, and the first expected
@@ -341,7 +341,7 @@ fn valid_units_and_users_are_accepted() {
     ] {
         let text = format!("[instance.a]\nservice = \"a\"\nport = 1\n{key} = '{value}'\n");
         let instances = parse("a", &text).expect(value);
-        assert_eq!(unplaced(parse("a", &print(&instances)).unwrap()), unplaced(instances));
+        assert_eq!(without_origins(parse("a", &print(&instances)).unwrap()), without_origins(instances));
     }
 }
 
@@ -386,7 +386,7 @@ proptest! {
         let text: String = chars.into_iter().collect();
         if let Ok(instances) = parse("a", &text) {
             let again = parse("a", &print(&instances)).unwrap();
-            prop_assert_eq!(unplaced(again), unplaced(instances));
+            prop_assert_eq!(without_origins(again), without_origins(instances));
         }
     }
 }

@@ -5,8 +5,8 @@
 
 use std::fmt::Display;
 
-use super::rules::{Rule, Who};
-use super::{Door, Net, Plaintext, Ports, Table};
+use super::rules::{Rule, CallerMatch};
+use super::{ServicePort, Net, Plaintext, Ports, Table};
 use crate::hash::fnv1a;
 use crate::unit::UnitPath;
 
@@ -33,7 +33,7 @@ const CALLERS: &str = "\
 /// Rules that accept connections from this host, whether to a loopback address or from one of its
 /// external addresses. A connection from 127.0.0.1 to an external address is treated as remote, so
 /// that the agent can test whether other hosts are rejected.
-const OWN: [&str; 4] = [
+const LOCAL_ACCEPT_RULES: [&str; 4] = [
     "iif lo ip daddr 127.0.0.0/8 accept",
     "iif lo ip saddr != 127.0.0.0/8 accept",
     "iif lo ip6 daddr ::1 accept",
@@ -41,9 +41,9 @@ const OWN: [&str; 4] = [
 ];
 
 /// The kernel log prefix for a connection whose caller cannot be identified.
-const CHANGED: &str = "mesh: refused, as its source was changed: ";
+const SNAT_LOG_PREFIX: &str = "mesh: refused, as its source was changed: ";
 
-const NOT_OPENING: &str = "tcp flags & (fin | syn | rst | ack) != syn";
+const NOT_SYN: &str = "tcp flags & (fin | syn | rst | ack) != syn";
 
 impl Table {
     /// Returns a script that replaces the table atomically and touches no other table. For an empty
@@ -55,18 +55,18 @@ impl Table {
         }
         out.push_str(&format!("table {TABLE} {{\n"));
         if self.takes() {
-            self.units.iter().for_each(|unit| out.push_str(&set_of(unit)));
+            self.units.iter().for_each(|unit| out.push_str(&unit_set_definition(unit)));
             let mut lines = vec![
                 "type nat hook output priority -100; policy accept;".to_owned(),
                 format!("{NOT_OPENING} return"),
             ];
-            lines.extend(self.rules().iter().flat_map(|rule| lines_of(rule, self.agent_ports)));
+            lines.extend(self.rules().iter().flat_map(|rule| render_rule(rule, self.agent_ports)));
             out.push_str(&chain("outbound", &lines));
-            out.push_str(&chain("arriving", &self.arriving()));
+            out.push_str(&chain("arriving", &self.agent_input_chain()));
         }
         if self.doors().next().is_some() {
             out.push_str(CALLERS);
-            out.push_str(&chain("inbound", &self.inbound()));
+            out.push_str(&chain("inbound", &self.inbound_chain()));
         }
         out.push_str("}\n");
         out
@@ -81,7 +81,7 @@ impl Table {
     /// Returns the chain that protects the agent's ports. The agent identifies a caller by its
     /// source port. If the kernel rewrote that port, another process could own it and be mistaken
     /// for the caller, so such connections are rejected.
-    fn arriving(&self) -> Vec<String> {
+    fn agent_input_chain(&self) -> Vec<String> {
         let changed = format!("tcp dport {} ct status snat", self.agent_ports);
         vec![
             "type filter hook input priority 0; policy accept;".to_owned(),
@@ -91,7 +91,7 @@ impl Table {
         ]
     }
 
-    fn inbound(&self) -> Vec<String> {
+    fn inbound_chain(&self) -> Vec<String> {
         let of = |mode: Option<Plaintext>| {
             let doors = self.doors().filter(|(_, door)| mode.is_none_or(|mode| mode == door.mode));
             set(doors.map(|(port, _)| port))
@@ -100,7 +100,7 @@ impl Table {
             "type filter hook input priority 0; policy accept;".to_owned(),
             format!("{NOT_OPENING} accept"),
         ];
-        lines.extend(OWN.map(ToOwned::to_owned));
+        lines.extend(LOCAL_ACCEPT_RULES.map(ToOwned::to_owned));
         if let Some(ports) = of(None) {
             let count = |of: &str, set: &str| {
                 format!("tcp dport {ports} update @{set} {{ {of} saddr . tcp dport counter }}")
@@ -112,7 +112,7 @@ impl Table {
                 .map(|(of, nets)| format!("{of} saddr {nets} accept comment \"except_from\"")),
         );
         let audited = self.doors().filter(|(_, door)| door.mode == Plaintext::Audit);
-        lines.extend(audited.map(|(port, Door { service, .. })| {
+        lines.extend(audited.map(|(port, ServicePort { service, .. })| {
             let said = format!("mesh: {service} called in plain: ");
             format!("tcp dport {port} limit rate 10/minute log prefix \"{said}\"")
         }));
@@ -125,7 +125,7 @@ impl Table {
 
 /// Returns a script that registers the current cgroup of `unit`, at `path` under /sys/fs/cgroup.
 /// nftables identifies a cgroup by its ID, which changes each time the unit starts.
-pub fn join(unit: &UnitPath, path: &str) -> String {
+pub fn register_unit_script(unit: &UnitPath, path: &str) -> String {
     let set = unit_set(unit);
     format!("flush set {TABLE} {set}\nadd element {TABLE} {set} {{ \"{path}\" }}\n")
 }
@@ -141,7 +141,7 @@ pub fn units_of(script: &str) -> Vec<UnitPath> {
     comments.filter_map(|text| text.strip_suffix('"')?.parse().ok()).collect()
 }
 
-fn set_of(unit: &UnitPath) -> String {
+fn unit_set_definition(unit: &UnitPath) -> String {
     format!("\tset {} {{\n\t\ttype cgroupsv2\n\t\tcomment \"{unit}\"\n\t}}\n", unit_set(unit))
 }
 
@@ -151,11 +151,11 @@ fn chain(name: &str, lines: &[String]) -> String {
 }
 
 /// Renders a rule as nftables lines, one for each address family that it names.
-fn lines_of(rule: &Rule, to_agent: Ports) -> Vec<String> {
+fn render_rule(rule: &Rule, to_agent: Ports) -> Vec<String> {
     let who = match &rule.who {
-        Who::Everyone => String::new(),
-        Who::Users(users) => format!("meta skuid {} ", set(users).unwrap_or_default()),
-        Who::Unit(unit) => {
+        CallerMatch::Everyone => String::new(),
+        CallerMatch::Users(users) => format!("meta skuid {} ", set(users).unwrap_or_default()),
+        CallerMatch::Unit(unit) => {
             let level = unit.as_str().matches('/').count();
             format!("socket cgroupv2 level {level} @{} ", unit_set(unit))
         }
@@ -167,7 +167,7 @@ fn lines_of(rule: &Rule, to_agent: Ports) -> Vec<String> {
         None => String::new(),
     };
     let verdict = if rule.taken { format!("redirect to :{to_agent}") } else { "return".to_owned() };
-    let line = |to: String| format!("{who}{to}{ports}{verdict} comment \"{}\"", short(&rule.why));
+    let line = |to: String| format!("{who}{to}{ports}{verdict} comment \"{}\"", truncate_comment(&rule.why));
     if rule.to.is_empty() {
         return vec![line(String::new())];
     }
@@ -175,7 +175,7 @@ fn lines_of(rule: &Rule, to_agent: Ports) -> Vec<String> {
 }
 
 /// Truncates `text` to fit an nftables comment, which is limited to 127 bytes.
-fn short(text: &str) -> &str {
+fn truncate_comment(text: &str) -> &str {
     text.get(..100).unwrap_or(text)
 }
 

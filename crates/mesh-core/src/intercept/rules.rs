@@ -27,7 +27,7 @@ pub struct Verdict {
 
 /// The processes that a rule applies to.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Who {
+pub(super) enum CallerMatch {
     Everyone,
     Users(BTreeSet<u32>),
     Unit(UnitPath),
@@ -36,7 +36,7 @@ pub(super) enum Who {
 /// An interception rule. All of its conditions must match.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Rule {
-    pub(super) who: Who,
+    pub(super) who: CallerMatch,
     /// The destination networks. Empty matches every address.
     pub(super) to: Vec<Net>,
     /// The destination ports. Empty matches every port.
@@ -48,9 +48,9 @@ pub(super) struct Rule {
 impl Rule {
     fn matches(&self, caller: Caller<'_>, to: SocketAddr) -> bool {
         let who = match &self.who {
-            Who::Everyone => true,
-            Who::Users(users) => users.contains(&caller.uid),
-            Who::Unit(unit) => unit.holds(caller.cgroup),
+            CallerMatch::Everyone => true,
+            CallerMatch::Users(users) => users.contains(&caller.uid),
+            CallerMatch::Unit(unit) => unit.holds(caller.cgroup),
         };
         who && (self.to.is_empty() || self.to.iter().any(|net| net.contains(to.ip())))
             && (self.ports.is_empty() || self.ports.iter().any(|one| one.contains(to.port())))
@@ -72,7 +72,7 @@ impl Table {
     /// for service virtual IPs comes right after SSH.
     pub(super) fn rules(&self) -> Vec<Rule> {
         let spare = |to: Vec<Net>, ports: Vec<Ports>, why: &str| Rule {
-            who: Who::Everyone,
+            who: CallerMatch::Everyone,
             to,
             ports,
             taken: false,
@@ -89,7 +89,7 @@ impl Table {
         }
         rules.extend([
             Rule {
-                who: Who::Users(BTreeSet::from([self.agent])),
+                who: CallerMatch::Users(BTreeSet::from([self.agent])),
                 ..spare(Vec::new(), Vec::new(), "the agent's own")
             },
             spare(Net::LOOPBACK.to_vec(), Vec::new(), "loopback"),
@@ -101,7 +101,7 @@ impl Table {
         if !self.reach.except_ports.is_empty() {
             rules.push(spare(Vec::new(), self.reach.except_ports.clone(), "except_ports"));
         }
-        let take = |who: Who, why: String| Rule {
+        let take = |who: CallerMatch, why: String| Rule {
             who,
             to: self.reach.to.clone(),
             ports: self.reach.ports.clone(),
@@ -109,9 +109,9 @@ impl Table {
             why,
         };
         if !self.users.is_empty() {
-            rules.push(take(Who::Users(self.users.clone()), "users".to_owned()));
+            rules.push(take(CallerMatch::Users(self.users.clone()), "users".to_owned()));
         }
-        let of_unit = |unit: &UnitPath| take(Who::Unit(unit.clone()), format!("unit {unit}"));
+        let of_unit = |unit: &UnitPath| take(CallerMatch::Unit(unit.clone()), format!("unit {unit}"));
         rules.extend(self.units.iter().map(of_unit));
         rules
     }

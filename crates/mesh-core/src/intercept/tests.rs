@@ -20,7 +20,7 @@ agent = "proxy"
 "#;
 
 fn table(settings: &Settings) -> Table {
-    let door = |service: &str, mode| Door { service: service.parse().unwrap(), mode };
+    let door = |service: &str, mode| ServicePort { service: service.parse().unwrap(), mode };
     Table {
         agent: 991,
         agent_ports: Ports::USUAL,
@@ -261,7 +261,7 @@ fn ports() -> impl Strategy<Value = Vec<Ports>> {
 
 fn any_table() -> impl Strategy<Value = Table> {
     let mode = prop::sample::select(Plaintext::ALL.map(|(_, mode)| mode).to_vec());
-    let door = mode.prop_map(|mode| Door { service: "a".parse().unwrap(), mode });
+    let door = mode.prop_map(|mode| ServicePort { service: "a".parse().unwrap(), mode });
     let doors = prop::collection::btree_map(prop_oneof![Just(22), any::<u16>()], door, 0..5);
     let users = prop::collection::btree_set(0..4u32, 0..4);
     let flags = (any::<bool>(), any::<bool>());
@@ -273,7 +273,7 @@ fn any_table() -> impl Strategy<Value = Table> {
             open: [7443].into(),
             users,
             units: unit.then(|| "web.service".parse().unwrap()).into_iter().collect(),
-            reach: Reach { to, ports, except, except_ports },
+            reach: Destinations { to, ports, except, except_ports },
             names,
             doors,
             except_from: Vec::new(),

@@ -2,9 +2,9 @@
 
 use toml::de::DeValue;
 
-use super::{Net, Ports, Reach, Settings};
+use super::{Net, Ports, Destinations, Settings};
 use crate::limits::{INTERCEPT_ITEMS_MAX, INTERCEPT_UNIT_BYTES_MAX as UNIT_BYTES_MAX};
-use crate::tomltext::{Diagnostic, Keys, Table, Value, Walk};
+use crate::tomltext::{Diagnostic, Keys, Table, Value, TomlReader};
 use crate::unit::{UnitPath, is_user};
 
 const TOP: Keys = Keys {
@@ -31,16 +31,16 @@ const PORT_TEXT: &str = "a port such as 5432, or a range such as \"8000-8099\"";
 /// # Errors
 /// Returns all diagnostics, in source order.
 pub fn parse(name: &str, text: &str) -> Result<Settings, Vec<Diagnostic>> {
-    Walk::read(name, text, read)
+    TomlReader::read(name, text, read)
 }
 
-fn read(walk: &mut Walk<'_>, root: &Table<'_, '_>) -> Settings {
+fn read(walk: &mut TomlReader<'_>, root: &Table<'_, '_>) -> Settings {
     walk.keys(root, &TOP);
     let agent = root.get("agent").and_then(|value| user(walk, "agent", value));
     let settings = Settings {
         users: list(walk, root, "users", USER_TEXT, user),
         units: list(walk, root, "units", UNIT_TEXT, unit),
-        reach: Reach {
+        reach: Destinations {
             to: list(walk, root, "to", NET_TEXT, net),
             ports: list(walk, root, "ports", PORT_TEXT, ports),
             except: list(walk, root, "except", NET_TEXT, net),
@@ -66,8 +66,8 @@ fn read(walk: &mut Walk<'_>, root: &Table<'_, '_>) -> Settings {
 
 /// Parses each item of the list `key` with `item`. A missing key gives an empty list.
 fn list<T>(
-    walk: &mut Walk<'_>, root: &Table<'_, '_>, key: &str, expected: &str,
-    item: impl Fn(&mut Walk<'_>, &str, &Value<'_>) -> Option<T>,
+    walk: &mut TomlReader<'_>, root: &Table<'_, '_>, key: &str, expected: &str,
+    item: impl Fn(&mut TomlReader<'_>, &str, &Value<'_>) -> Option<T>,
 ) -> Vec<T> {
     let Some(value) = root.get(key) else { return Vec::new() };
     let expected = format!("a list, each of it {expected}");
@@ -75,13 +75,13 @@ fn list<T>(
     items.iter().filter_map(|value| item(walk, key, value)).collect()
 }
 
-fn user(walk: &mut Walk<'_>, what: &str, value: &Value<'_>) -> Option<String> {
+fn user(walk: &mut TomlReader<'_>, what: &str, value: &Value<'_>) -> Option<String> {
     let text = walk.string(what, value, USER_TEXT)?;
     if is_user(text) { Some(text.to_owned()) } else { walk.mismatch(what, value, USER_TEXT) }
 }
 
 /// Parses a unit whose path is safe to embed in an nftables script and in a comment.
-fn unit(walk: &mut Walk<'_>, what: &str, value: &Value<'_>) -> Option<UnitPath> {
+fn unit(walk: &mut TomlReader<'_>, what: &str, value: &Value<'_>) -> Option<UnitPath> {
     let unit: UnitPath = walk.parsed(what, value, UNIT_TEXT)?;
     // Only service units register their cgroup with the rules when they start.
     if unit.as_str().ends_with(".slice") || unit.as_str().ends_with(".scope") {
@@ -99,11 +99,11 @@ fn unit(walk: &mut Walk<'_>, what: &str, value: &Value<'_>) -> Option<UnitPath> 
     }
 }
 
-fn net(walk: &mut Walk<'_>, what: &str, value: &Value<'_>) -> Option<Net> {
+fn net(walk: &mut TomlReader<'_>, what: &str, value: &Value<'_>) -> Option<Net> {
     walk.parsed(what, value, NET_TEXT)
 }
 
-fn ports(walk: &mut Walk<'_>, what: &str, value: &Value<'_>) -> Option<Ports> {
+fn ports(walk: &mut TomlReader<'_>, what: &str, value: &Value<'_>) -> Option<Ports> {
     if let DeValue::String(_) = value.get_ref() {
         return walk.parsed(what, value, PORT_TEXT);
     }

@@ -12,12 +12,12 @@ fn rows(table: &str) -> impl Iterator<Item = (String, Option<&str>)> {
     let lines = table.lines().filter(|line| !line.is_empty() && !line.starts_with("# "));
     lines.map(|line| {
         let (input, want) = line.split_once(" => ").expect("INPUT => WANT");
-        (input.chars().map(pictured).collect(), Some(want).filter(|want| *want != "refused"))
+        (input.chars().map(from_control_picture).collect(), Some(want).filter(|want| *want != "refused"))
     })
 }
 
 /// Maps a Unicode control picture to the control character that it represents.
-fn pictured(c: char) -> char {
+fn from_control_picture(c: char) -> char {
     match u32::from(c) {
         0x2421 => '\x7f',
         code @ 0x2400..=0x2420 => char::from_u32(code - 0x2400).unwrap(),

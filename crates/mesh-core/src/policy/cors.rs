@@ -118,7 +118,7 @@ mod tests {
         }
     }
 
-    fn said(cors: &Cors, origin: Option<&str>, preflight: bool) -> String {
+    fn headers_for(cors: &Cors, origin: Option<&str>, preflight: bool) -> String {
         let fields = cors.fields(origin.map(str::as_bytes), preflight).into_iter();
         let short = |name: &str| name.trim_start_matches("access-control-").to_owned();
         fields.map(|(name, value)| format!("{}={value};", short(name))).collect()
@@ -127,19 +127,19 @@ mod tests {
     #[test]
     fn only_listed_origins_are_allowed_and_vary_is_set() {
         let named = Cors { credentials: true, ..cors(&["https://a.example", "http://b:81"]) };
-        let b = said(&named, Some("http://b:81"), false);
+        let b = headers_for(&named, Some("http://b:81"), false);
         assert_eq!(
             b,
             "vary=origin;allow-origin=http://b:81;allow-credentials=true;expose-headers=x-c;"
         );
         for other in [None, Some("null"), Some("https://a.example.evil"), Some("https://A.example")]
         {
-            assert_eq!(said(&named, other, true), "vary=origin;", "{other:?}");
+            assert_eq!(headers_for(&named, other, true), "vary=origin;", "{other:?}");
         }
         let any = cors(&["*"]);
-        assert_eq!(said(&any, Some("null"), false), "allow-origin=*;expose-headers=x-c;");
+        assert_eq!(headers_for(&any, Some("null"), false), "allow-origin=*;expose-headers=x-c;");
         let asked = "allow-origin=*;allow-methods=PUT;allow-headers=x-a, x-b;max-age=600;";
-        assert_eq!(said(&any, None, true), asked);
+        assert_eq!(headers_for(&any, None, true), asked);
     }
 
     #[test]

@@ -14,7 +14,7 @@ use crate::path::host_and_port;
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(inline, with = "String"))]
-pub struct OutsideHost {
+pub struct ExternalHost {
     name: String,
     port: u16,
 }
@@ -24,12 +24,12 @@ pub struct OutsideHost {
 #[error(
     "host is {found:?}, expected a name or address and a port such as \"api.example.com:443\"{why}"
 )]
-pub struct InvalidOutsideHost {
+pub struct InvalidExternalHost {
     found: String,
     why: String,
 }
 
-impl OutsideHost {
+impl ExternalHost {
     /// Returns the name or address. An IPv6 address is returned without brackets.
     pub fn name(&self) -> &str {
         self.name.trim_start_matches('[').trim_end_matches(']')
@@ -41,11 +41,11 @@ impl OutsideHost {
     }
 }
 
-impl FromStr for OutsideHost {
-    type Err = InvalidOutsideHost;
+impl FromStr for ExternalHost {
+    type Err = InvalidExternalHost;
 
-    fn from_str(text: &str) -> Result<Self, InvalidOutsideHost> {
-        let invalid = |why: String| InvalidOutsideHost { found: text.to_owned(), why };
+    fn from_str(text: &str) -> Result<Self, InvalidExternalHost> {
+        let invalid = |why: String| InvalidExternalHost { found: text.to_owned(), why };
         let (name, port) = host_and_port(text).map_err(|why| invalid(format!(" ({why})")))?;
         if name.contains('_') {
             // Requests may name such a host, but older servers would fail to decode it from the log
@@ -57,22 +57,22 @@ impl FromStr for OutsideHost {
     }
 }
 
-impl fmt::Display for OutsideHost {
+impl fmt::Display for ExternalHost {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}:{}", self.name, self.port)
     }
 }
 
-impl TryFrom<String> for OutsideHost {
-    type Error = InvalidOutsideHost;
+impl TryFrom<String> for ExternalHost {
+    type Error = InvalidExternalHost;
 
     fn try_from(text: String) -> Result<Self, Self::Error> {
         text.parse()
     }
 }
 
-impl From<OutsideHost> for String {
-    fn from(host: OutsideHost) -> Self {
+impl From<ExternalHost> for String {
+    fn from(host: ExternalHost) -> Self {
         host.to_string()
     }
 }
@@ -81,7 +81,7 @@ impl From<OutsideHost> for String {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "OutsideTls"))]
-pub struct OutsideTls {
+pub struct ExternalTls {
     /// The name that the certificate must have. `None` uses the host name.
     pub name: Option<String>,
     /// A file of CA certificates on the calling host. `None` uses the file from the agent's
@@ -96,9 +96,9 @@ pub struct External {
     /// Its name in the mesh.
     pub service: ServiceName,
     /// The hosts, any of which may be used. Never empty.
-    pub hosts: Vec<OutsideHost>,
+    pub hosts: Vec<ExternalHost>,
     /// The TLS settings. `None` means plaintext.
-    pub tls: Option<OutsideTls>,
+    pub tls: Option<ExternalTls>,
     /// Where it is defined.
     pub origin: Origin,
 }
@@ -115,7 +115,7 @@ mod tests {
             ("192.0.2.7:25", "192.0.2.7", 25),
             ("[2001:db8::1]:80", "2001:db8::1", 80),
         ] {
-            let host: OutsideHost = text.parse().unwrap();
+            let host: ExternalHost = text.parse().unwrap();
             assert_eq!((host.name(), host.port(), host.to_string().as_str()), (name, port, text));
         }
         for text in [
@@ -128,7 +128,7 @@ mod tests {
             "::1:80",
             "a_b.example:443",
         ] {
-            assert!(text.parse::<OutsideHost>().is_err(), "{text}");
+            assert!(text.parse::<ExternalHost>().is_err(), "{text}");
         }
     }
 }

@@ -53,7 +53,7 @@ impl FromStr for FieldName {
 
     fn from_str(name: &str) -> Result<Self, InvalidField> {
         let lower = header_name(name).map_err(|_| InvalidField::Name(name.to_owned()))?;
-        match reserved(name) {
+        match reserved_reason(name) {
             Some(why) => Err(InvalidField::Reserved { name: lower, why }),
             None => Ok(Self(lower)),
         }
@@ -62,7 +62,7 @@ impl FromStr for FieldName {
 
 /// Returns whether `name` is a hop-by-hop header (RFC 9110 §7.6.1). `connection` and `upgrade` are
 /// hop-by-hop too, but are excluded because rules see them on upgrade requests.
-pub(super) fn ends_at_a_hop(name: &str) -> bool {
+pub(super) fn is_hop_by_hop(name: &str) -> bool {
     matches!(
         name,
         "http2-settings"
@@ -75,10 +75,10 @@ pub(super) fn ends_at_a_hop(name: &str) -> bool {
 }
 
 /// Returns why only the proxy may set `name`, if it is reserved.
-fn reserved(name: &str) -> Option<&'static str> {
+fn reserved_reason(name: &str) -> Option<&'static str> {
     match name {
         "connection" | "upgrade" => Some("it is of one connection"),
-        _ if ends_at_a_hop(name) => Some("it is of one connection"),
+        _ if is_hop_by_hop(name) => Some("it is of one connection"),
         "content-length" | "expect" | "trailer" | "transfer-encoding" => {
             Some("it says how the message is sent")
         }

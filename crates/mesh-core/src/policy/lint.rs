@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::stripped_headers::unseen_except;
+use super::stripped_headers::stripped_header_warnings_except;
 use super::{HttpMatch, PathMatch, PolicyObject, RuleKind, is_forwarding_header, unused};
 
 /// Returns warnings about `objects`, each starting with its location. `context` is all known
@@ -22,7 +22,7 @@ pub fn lint<'a>(
     objects.flat_map(move |object| {
         let is_behind_proxy = behind_proxies.contains(object.service());
         let arrives = move |name: &str| is_behind_proxy && is_forwarding_header(name.as_bytes());
-        unseen_except(object, arrives)
+        stripped_header_warnings_except(object, arrives)
             .chain(unused(object))
             .chain(get_without_head(object))
             .chain(case_sensitive(object))

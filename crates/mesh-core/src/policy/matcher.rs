@@ -139,7 +139,7 @@ impl PathMatch {
         Some(match self {
             Self::Any => true,
             Self::Exact(exact) => path == exact,
-            Self::Prefix(prefix) => below(prefix, path).is_some(),
+            Self::Prefix(prefix) => strip_segment_prefix(prefix, path).is_some(),
             Self::Regex(pattern) => return pattern.decides(path.as_bytes()),
         })
     }
@@ -147,7 +147,7 @@ impl PathMatch {
 
 /// Strips `prefix` from `path` at a segment boundary. The remainder is empty or starts with a
 /// slash.
-pub(crate) fn below<'a>(prefix: &str, path: &'a str) -> Option<&'a str> {
+pub(crate) fn strip_segment_prefix<'a>(prefix: &str, path: &'a str) -> Option<&'a str> {
     let stem = prefix.strip_suffix('/').unwrap_or(prefix);
     path.strip_prefix(stem).filter(|rest| rest.is_empty() || rest.starts_with('/'))
 }
@@ -200,9 +200,9 @@ impl ValueMatch {
     pub fn decides(&self, value: &[u8]) -> Option<bool> {
         Some(match self {
             Self::Present => true,
-            Self::Exact { text, ignore_case } => same(text, value, *ignore_case),
+            Self::Exact { text, ignore_case } => text_equals(text, value, *ignore_case),
             Self::Prefix { text, ignore_case } => {
-                value.get(..text.len()).is_some_and(|start| same(text, start, *ignore_case))
+                value.get(..text.len()).is_some_and(|start| text_equals(text, start, *ignore_case))
             }
             Self::Regex(pattern) => return pattern.decides(value),
         })
@@ -217,7 +217,7 @@ impl ValueMatch {
     }
 }
 
-fn same(text: &str, value: &[u8], ignore_case: bool) -> bool {
+fn text_equals(text: &str, value: &[u8], ignore_case: bool) -> bool {
     match ignore_case {
         true => text.as_bytes().eq_ignore_ascii_case(value),
         false => text.as_bytes() == value,
@@ -303,15 +303,15 @@ impl QueryMatch {
     pub fn matches(&self, query: &str) -> bool {
         query.split('&').any(|pair| {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-            *decoded(name) == *self.name.as_bytes()
-                && self.value.decides(&decoded(value)).unwrap_or(false)
+            *form_decode(name) == *self.name.as_bytes()
+                && self.value.decides(&form_decode(value)).unwrap_or(false)
         })
     }
 }
 
 /// Decodes `text` as form data: `+` becomes a space and escapes become bytes. Malformed escapes are
 /// kept.
-fn decoded(text: &str) -> Cow<'_, [u8]> {
+fn form_decode(text: &str) -> Cow<'_, [u8]> {
     let bytes = text.as_bytes();
     if !bytes.iter().any(|byte| matches!(byte, b'+' | b'%')) {
         return Cow::Borrowed(bytes);

@@ -64,7 +64,7 @@ impl FromStr for LimitId {
     }
 }
 
-const TIMES: [(&str, u32); 3] = [("s", 1), ("m", 60), ("h", 3600)];
+const RATE_UNITS: [(&str, u32); 3] = [("s", 1), ("m", 60), ("h", 3600)];
 
 impl Rate {
     /// Returns the number of requests per period.
@@ -89,7 +89,7 @@ impl FromStr for Rate {
     fn from_str(text: &str) -> Result<Self, InvalidLimit> {
         let parse = || {
             let (count, time) = text.split_once('/')?;
-            let (_, seconds) = TIMES.iter().find(|(name, _)| *name == time)?;
+            let (_, seconds) = RATE_UNITS.iter().find(|(name, _)| *name == time)?;
             // The integer parser would accept `+1`.
             let digits = count.bytes().all(|byte| byte.is_ascii_digit());
             let count = count.parse().ok().filter(|_| digits)?;
@@ -102,7 +102,7 @@ impl FromStr for Rate {
 
 impl fmt::Display for Rate {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let time = TIMES.iter().find(|(_, seconds)| *seconds == self.seconds);
+        let time = RATE_UNITS.iter().find(|(_, seconds)| *seconds == self.seconds);
         write!(f, "{}/{}", self.count, time.map_or("s", |(name, _)| name))
     }
 }

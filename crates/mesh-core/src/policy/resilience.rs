@@ -45,7 +45,7 @@ impl Resilience {
     }
 
     /// Returns the keys that apply only to HTTP requests, and whether each is set.
-    pub(crate) fn for_requests(&self) -> [(&'static str, bool); 3] {
+    pub(crate) fn http_only_keys(&self) -> [(&'static str, bool); 3] {
         let Self { per_try_timeout_ms, retry, hedge, .. } = self;
         let sees = |on: &RetryOn| *on != RetryOn::Connect;
         [

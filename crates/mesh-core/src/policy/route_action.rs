@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{Cors, Fault, Field, FieldChanges, InvalidField, PathMatch, Percent, below};
+use super::{Cors, Fault, Field, FieldChanges, InvalidField, PathMatch, Percent, strip_segment_prefix};
 use crate::name::{ServiceName, SubsetName};
 use crate::path::{self, Escapes, PathError};
 
@@ -12,9 +12,9 @@ use crate::path::{self, Escapes, PathError};
 /// modified.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Steering {
+pub struct RouteActions {
     /// Responds directly instead of forwarding.
-    pub answer: Option<OwnAnswer>,
+    pub answer: Option<DirectResponse>,
     /// Rewrites the path or host.
     pub rewrite: Option<Rewrite>,
     /// Changes request and response headers.
@@ -27,7 +27,7 @@ pub struct Steering {
     pub fault: Option<Fault>,
 }
 
-impl Steering {
+impl RouteActions {
     /// Returns whether there are no actions. This runs for every request, so it avoids deep
     /// comparisons.
     pub fn is_empty(&self) -> bool {
@@ -45,7 +45,7 @@ impl Steering {
 /// A response that the caller's agent generates itself.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub enum OwnAnswer {
+pub enum DirectResponse {
     /// A redirect.
     Redirect(Redirect),
     /// A fixed response.
@@ -182,7 +182,7 @@ impl Rewrite {
         let rest = match matched {
             PathMatch::Any | PathMatch::Regex(_) => path,
             PathMatch::Exact(_) => "",
-            PathMatch::Prefix(from) => below(from, path).unwrap_or(path),
+            PathMatch::Prefix(from) => strip_segment_prefix(from, path).unwrap_or(path),
         };
         Some(match rest {
             "" => prefix.clone(),

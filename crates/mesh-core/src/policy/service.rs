@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     Balance, Fault, HeaderMatch, Meta, Method, Origin, PathMatch, Percent, QueryMatch, Resilience,
-    Source, Steering,
+    Source, RouteActions,
 };
 use crate::name::{ServiceName, SubsetName};
 use crate::path::Spellings;
@@ -135,7 +135,7 @@ pub struct Route {
     /// Overrides the service's settings, key by key.
     pub resilience: Resilience,
     /// The route's actions.
-    pub steering: Steering,
+    pub steering: RouteActions,
     /// Where it is defined.
     pub origin: Origin,
 }

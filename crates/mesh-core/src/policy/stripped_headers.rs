@@ -2,35 +2,35 @@
 
 use std::collections::BTreeSet;
 
-use super::headers::ends_at_a_hop;
+use super::headers::is_hop_by_hop;
 use super::{HashKey, HttpMatch, LimitKey, Origin, PolicyObject};
 
 /// Returns a warning for each header that `object` uses but that agents strip before routes,
 /// balancers, rules and limits see the request. Each warning has a location and a suggested fix.
 ///
 /// These are not parse errors, because active policy is parsed again and must stay valid.
-pub fn unseen(object: &PolicyObject) -> impl Iterator<Item = String> {
-    unseen_except(object, |_| false)
+pub fn stripped_header_warnings(object: &PolicyObject) -> impl Iterator<Item = String> {
+    stripped_header_warnings_except(object, |_| false)
 }
 
 /// Like `stripped_header_warnings`, but skips the headers that the service's options let through.
-pub(super) fn unseen_except(
+pub(super) fn stripped_header_warnings_except(
     object: &PolicyObject, arrives: impl Fn(&str) -> bool,
 ) -> impl Iterator<Item = String> {
     headers(object).into_iter().filter_map(move |(origin, name)| {
-        let why = dropped(name).filter(|_| !arrives(name))?;
+        let why = strip_reason(name).filter(|_| !arrives(name))?;
         Some(format!("{origin}: {} looks at header {name}, {why}", object.id()))
     })
 }
 
 /// Returns why agents strip the lowercase request header `name` and what to do instead, or `None`
 /// if they forward it.
-pub(crate) fn dropped(name: &str) -> Option<&'static str> {
+pub(crate) fn strip_reason(name: &str) -> Option<&'static str> {
     match name {
-        "transfer-encoding" => Some(OF_ONE_CONNECTION),
-        _ if ends_at_a_hop(name) => Some(OF_ONE_CONNECTION),
+        "transfer-encoding" => Some(HOP_BY_HOP),
+        _ if is_hop_by_hop(name) => Some(HOP_BY_HOP),
         _ if is_forwarding_header(name.as_bytes()) => Some(FORWARDING),
-        _ if name.starts_with("x-mesh-") => Some(CLAIM),
+        _ if name.starts_with("x-mesh-") => Some(MESH_RESERVED),
         _ => None,
     }
 }
@@ -42,13 +42,13 @@ pub fn is_forwarding_header(name: &[u8]) -> bool {
 
 const FORWARDING: &str = "which agents drop, for any caller could make it up: list the callers that \
                           may set it in trusted_proxies";
-const OF_ONE_CONNECTION: &str =
+const HOP_BY_HOP: &str =
     "which ends at the caller's agent: have callers send it by another name";
-const CLAIM: &str = "which agents drop, for any caller could make it up: go by who calls \
+const MESH_RESERVED: &str = "which agents drop, for any caller could make it up: go by who calls \
                      (from, \"identity\", \"caller\"), or have callers send it by another name";
 
 /// Headers that the destination's agent sets itself, so rules and limits can use them.
-const SAID_BY_AGENTS: [&str; 2] = ["x-mesh-caller", "x-mesh-mirror"];
+const SET_BY_AGENTS: [&str; 2] = ["x-mesh-caller", "x-mesh-mirror"];
 
 /// Returns the headers that `object` uses, each with the origin of the table that names it.
 fn headers(object: &PolicyObject) -> BTreeSet<(&Origin, &str)> {
@@ -63,26 +63,26 @@ fn headers(object: &PolicyObject) -> BTreeSet<(&Origin, &str)> {
             };
             routes.chain(key).collect()
         }
-        PolicyObject::Rule(rule) => at_callee(&rule.origin, in_http(&rule.http)),
+        PolicyObject::Rule(rule) => without_agent_headers(&rule.origin, matched_header_names(&rule.http)),
         PolicyObject::Limit(limit) => {
             let keys = limit.key.iter().filter_map(|key| match key {
                 LimitKey::Header(name) => Some(name.as_str()),
                 LimitKey::Identity | LimitKey::Route => None,
             });
-            at_callee(&limit.origin, in_http(&limit.http).chain(keys))
+            without_agent_headers(&limit.origin, matched_header_names(&limit.http).chain(keys))
         }
         PolicyObject::External(_) | PolicyObject::Options(_) => BTreeSet::new(),
     }
 }
 
-fn in_http(http: &[HttpMatch]) -> impl Iterator<Item = &str> {
+fn matched_header_names(http: &[HttpMatch]) -> impl Iterator<Item = &str> {
     http.iter().flat_map(|wanted| &wanted.headers).map(|header| header.name.as_str())
 }
 
-fn at_callee<'a>(
+fn without_agent_headers<'a>(
     origin: &'a Origin, names: impl Iterator<Item = &'a str>,
 ) -> BTreeSet<(&'a Origin, &'a str)> {
-    names.filter(|name| !SAID_BY_AGENTS.contains(name)).map(|name| (origin, name)).collect()
+    names.filter(|name| !SET_BY_AGENTS.contains(name)).map(|name| (origin, name)).collect()
 }
 
 #[cfg(test)]
@@ -124,7 +124,7 @@ mod tests {
         ];
         for (source, want) in cases {
             let file = text::parse("a.toml", &source).unwrap();
-            let found: Vec<String> = file.objects.iter().flat_map(unseen).collect();
+            let found: Vec<String> = file.objects.iter().flat_map(stripped_header_warnings).collect();
             assert_eq!(found.len(), usize::from(want.is_some()), "{source}: {found:?}");
             let right = want.is_none_or(|want| found[0].starts_with(&format!("{want}, which ")));
             assert!(right, "{source}: {found:?}");

@@ -24,7 +24,7 @@ pub use rule::content_name;
 
 use super::{PolicyFile, PolicyObject};
 pub use crate::tomltext::Diagnostic;
-use crate::tomltext::{Keys, Table, Walk, from_bytes};
+use crate::tomltext::{Keys, Table, TomlReader, from_bytes};
 
 const TOP: Keys =
     Keys { known: &["service", "allow", "deny", "limit", "external"], later: &["defaults"] };
@@ -37,7 +37,7 @@ const TOP: Keys =
 /// # Errors
 /// Returns up to `DIAGNOSTICS_MAX` diagnostics, in source order.
 pub fn parse(name: &str, text: &str) -> Result<PolicyFile, Vec<Diagnostic>> {
-    let objects = Walk::read(name, text, objects)?;
+    let objects = TomlReader::read(name, text, objects)?;
     Ok(PolicyFile { name: name.to_owned(), text: text.to_owned(), objects })
 }
 
@@ -50,7 +50,7 @@ pub fn parse_bytes(name: &str, bytes: &[u8]) -> Result<PolicyFile, Vec<Diagnosti
 }
 
 /// Parses the objects of a file, in source order.
-fn objects(walk: &mut Walk<'_>, root: &Table<'_, '_>) -> Vec<PolicyObject> {
+fn objects(walk: &mut TomlReader<'_>, root: &Table<'_, '_>) -> Vec<PolicyObject> {
     let mut found = Vec::new();
     for (key, span, value) in root.iter() {
         match key {
@@ -71,7 +71,7 @@ fn objects(walk: &mut Walk<'_>, root: &Table<'_, '_>) -> Vec<PolicyObject> {
 }
 
 /// An object with its byte offset in the file.
-type Placed = (usize, PolicyObject);
+type PositionedObject = (usize, PolicyObject);
 
 #[cfg(test)]
 mod tests;

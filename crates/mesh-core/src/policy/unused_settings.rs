@@ -12,8 +12,8 @@ pub fn unused(object: &PolicyObject) -> Vec<String> {
     let is_http = policy.protocol.unwrap_or_default().is_http();
     let mut found = Vec::new();
     let mut look = |origin: &Origin, timeout_ms: Option<u64>, resilience: &Resilience| {
-        let timeout = timeout_ms.filter(|_| !is_http).map(|_| TIMEOUT.to_owned());
-        let said = timeout.into_iter().chain(cut(resilience));
+        let timeout = timeout_ms.filter(|_| !is_http).map(|_| TIMEOUT_ON_TCP.to_owned());
+        let said = timeout.into_iter().chain(capped_durations(resilience));
         found.extend(said.map(|what| format!("{origin}: {} {what}", object.id())));
     };
     look(&policy.origin, policy.timeout_ms, &policy.resilience);
@@ -22,7 +22,7 @@ pub fn unused(object: &PolicyObject) -> Vec<String> {
     }
     // The same keys on the service itself are errors, which `check` reports.
     for route in policy.routes.iter().filter(|_| !is_http) {
-        let given = route.resilience.for_requests().into_iter().filter(|(_, given)| *given);
+        let given = route.resilience.http_only_keys().into_iter().filter(|(_, given)| *given);
         let (origin, id) = (&route.origin, object.id());
         found.extend(
             given.map(|(key, _)| format!("{origin}: {id} has a route with {key}, {REQUESTS}")),
@@ -32,7 +32,7 @@ pub fn unused(object: &PolicyObject) -> Vec<String> {
 }
 
 /// Returns a warning for each duration that exceeds its own maximum.
-fn cut(resilience: &Resilience) -> impl Iterator<Item = String> {
+fn capped_durations(resilience: &Resilience) -> impl Iterator<Item = String> {
     let outlier = resilience.outlier.as_deref();
     let retry = resilience.retry.as_deref();
     let times = [
@@ -46,9 +46,9 @@ fn cut(resilience: &Resilience) -> impl Iterator<Item = String> {
     })
 }
 
-const TIMEOUT: &str = "has a timeout, which is for requests, but takes connections: expected \
+const TIMEOUT_ON_TCP: &str = "has a timeout, which is for requests, but takes connections: expected \
                        connect_timeout, idle_timeout or stream_timeout";
-const REQUESTS: &str = "which is for requests, but takes connections";
+const HTTP_ONLY: &str = "which is for requests, but takes connections";
 
 #[cfg(test)]
 mod tests {

@@ -40,7 +40,7 @@ pub struct TapFilter {
 
 /// A borrowed view of a completed request or connection, for matching against a `TapFilter`.
 #[derive(Clone, Copy, Debug)]
-pub struct SeenCall<'a> {
+pub struct TapCandidate<'a> {
     /// Whether the request is inbound to this host.
     pub inbound: bool,
     /// The caller.
@@ -60,7 +60,7 @@ impl TapFilter {
     }
 
     /// Returns whether `call` matches the filter, apart from the `when` expression.
-    pub fn matches(&self, call: &SeenCall<'_>) -> bool {
+    pub fn matches(&self, call: &TapCandidate<'_>) -> bool {
         let is = |asked: &Option<ServiceName>, found: &str| {
             asked.as_ref().is_none_or(|asked| asked.as_str() == found)
         };
@@ -73,7 +73,7 @@ impl TapFilter {
         };
         own == self.service.as_str()
             && concerns
-            && self.status.is_none_or(|codes| codes.has(call.code))
+            && self.status.is_none_or(|codes| codes.matches_code(call.code))
             && request(&self.path, |path, (_, found)| found.starts_with(path))
             && request(&self.method, |method, (found, _)| found.eq_ignore_ascii_case(method))
     }
@@ -122,7 +122,7 @@ pub enum TapCodes {
 pub struct InvalidCodes(String);
 
 impl TapCodes {
-    fn has(self, code: &str) -> bool {
+    fn matches_code(self, code: &str) -> bool {
         let Some(found) = code.parse::<u16>().ok() else { return false };
         match self {
             Self::One(one) => found == one,
@@ -184,7 +184,7 @@ impl TappedCalls {
     /// Returns whether the number of requests and the length of their strings are within the limits
     /// that agents observe.
     pub fn is_sound(&self) -> bool {
-        self.calls.len() <= TAPPED_CALLS_MAX && self.calls.iter().all(TappedCall::is_sound)
+        self.calls.len() <= TAPPED_CALLS_MAX && self.calls.iter().all(TappedCall::is_within_limits)
     }
 }
 
@@ -248,7 +248,7 @@ impl TappedCall {
         !matches!(attribute, Attribute::Time | Attribute::Node)
     }
 
-    fn is_sound(&self) -> bool {
+    fn is_within_limits(&self) -> bool {
         let Self { side, src, dst, method, path, template, route, code, upstream, .. } = self;
         let Self { rule, flags, why, trace, marks, grpc, .. } = self;
         let some = [method, path, template, route, upstream, rule, flags, why, trace, marks, grpc];
@@ -323,16 +323,16 @@ mod tests {
         let name = |text: &str| Some(text.parse().unwrap());
         let text = |text: &str| Some(text.to_owned());
         let codes = |text: &str| Some(text.parse().unwrap());
-        let got = SeenCall {
+        let got = TapCandidate {
             inbound: true,
             src: "web",
             dst: "orders",
             request: Some(("GET", "/v2/items")),
             code: "503",
         };
-        let made = SeenCall { inbound: false, src: "orders", dst: "db", ..got };
-        let others = SeenCall { inbound: false, src: "web", dst: "orders", ..got };
-        let bytes = SeenCall { request: None, code: "done", ..got };
+        let made = TapCandidate { inbound: false, src: "orders", dst: "db", ..got };
+        let others = TapCandidate { inbound: false, src: "web", dst: "orders", ..got };
+        let bytes = TapCandidate { request: None, code: "done", ..got };
         let cases: &[(&str, TapFilter, [bool; 4])] = &[
             ("all", filter(), [true, true, false, true]),
             ("to", TapFilter { to: name("db"), ..filter() }, [false, true, false, false]),

@@ -3,11 +3,11 @@
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use super::*;
-use crate::testing::{Draw, name};
+use crate::testing::{TestRng, name};
 
 /// Lets all `agents` report in turn for `rounds` rounds, and returns their final shares.
 fn settled(agents: &[(&str, u32)], rounds: u64) -> Vec<u32> {
-    let mut division = Division::default();
+    let mut division = QuotaAllocator::default();
     let mut held = vec![0; agents.len()];
     for round in 0..rounds {
         for ((node, calls), share) in agents.iter().zip(&mut held) {
@@ -42,8 +42,8 @@ fn shares_follow_demand() {
 
 #[test]
 fn stale_report_is_ignored() {
-    let mut division = Division::default();
-    let ask = |division: &mut Division, number| {
+    let mut division = QuotaAllocator::default();
+    let ask = |division: &mut QuotaAllocator, number| {
         division.answer(0, &name("a"), (number, Demand::default()), true)
     };
     assert_eq!(ask(&mut division, 2), Some(WHOLE));
@@ -69,7 +69,7 @@ fn report_numbers_wrap_around() {
 
 #[test]
 fn share_grows_only_by_released_quota() {
-    let mut division = Division::default();
+    let mut division = QuotaAllocator::default();
     let mut ask = |now, node: &str, number, share, calls| {
         division.answer(now, &name(node), (number, Demand { share, calls }), true).unwrap()
     };
@@ -109,18 +109,18 @@ enum Message {
 }
 
 struct Run {
-    draw: Draw,
+    draw: TestRng,
     now: u64,
     agents: Vec<Agent>,
     on_their_way: Vec<(u64, Message)>,
     leader: u64,
     led_since: u64,
-    division: Division,
+    division: QuotaAllocator,
 }
 
 impl Run {
     fn new(seed: u64) -> Self {
-        let mut draw = Draw(seed);
+        let mut draw = TestRng(seed);
         let agent = |n| Agent {
             node: name(&format!("n-{n}")),
             number: 0,
@@ -134,7 +134,7 @@ impl Run {
             behind: 0,
         };
         let agents = (0..2 + draw.below(6)).map(agent).collect();
-        let division = Division::default();
+        let division = QuotaAllocator::default();
         // The first leader has no predecessor.
         let (leader, led_since, on_their_way) = (1, 0, Vec::new());
         Self { draw, now: SHARE_LEASE_MS, agents, on_their_way, leader, led_since, division }
@@ -144,7 +144,7 @@ impl Run {
         let before = self.now;
         self.now += 50;
         if !calm {
-            self.trouble();
+            self.inject_fault();
         }
         for agent in &mut self.agents {
             agent.behind += self.now.min(agent.stands_until).saturating_sub(before);
@@ -158,12 +158,12 @@ impl Run {
         }
     }
 
-    fn trouble(&mut self) {
+    fn inject_fault(&mut self) {
         let at = usize::try_from(self.draw.below(self.agents.len() as u64)).unwrap();
         match self.draw.below(400) {
             0 => {
                 (self.leader, self.led_since, self.division) =
-                    (self.leader + 1, self.now, Division::default())
+                    (self.leader + 1, self.now, QuotaAllocator::default())
             }
             1..=4 => self.agents[at].cut_off ^= true,
             5..=9 => self.agents[at].calls = u32::try_from(self.draw.below(200)).unwrap(),
@@ -231,7 +231,7 @@ impl Run {
 
     /// Returns the sum of the active shares. Hosts that were frozen within the last lease period
     /// are excluded, because they can still hold quota that was reassigned in the meantime.
-    fn in_force(&self) -> u64 {
+    fn total_active_shares(&self) -> u64 {
         let stood = |agent: &Agent| self.now < agent.stands_until + SHARE_LEASE_MS;
         let holds = |agent: &&Agent| agent.until > self.now - agent.behind && !stood(agent);
         self.agents.iter().filter(holds).map(|agent| u64::from(agent.share)).sum()
@@ -244,7 +244,7 @@ fn shares_never_add_up_to_more_than_the_whole() {
         let mut run = Run::new(seed);
         for step in 0..2_000 {
             run.step(false);
-            let all = run.in_force();
+            let all = run.total_active_shares();
             assert!(all <= u64::from(WHOLE), "seed {seed}, step {step}: {all} of {WHOLE}");
         }
         // Once the faults stop, nearly the whole limit is soon allocated.
@@ -252,7 +252,7 @@ fn shares_never_add_up_to_more_than_the_whole() {
         for _ in 0..600 {
             run.step(true);
         }
-        let all = run.in_force();
+        let all = run.total_active_shares();
         assert!(all >= u64::from(WHOLE / 100 * 99), "seed {seed}: only {all} is in use");
     }
 }

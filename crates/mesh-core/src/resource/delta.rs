@@ -31,9 +31,9 @@ impl EndpointsDelta {
     /// Computes the delta from `base` to `next`, or returns `None` if it would be no smaller than
     /// `next`.
     pub fn between(base: &ServiceEndpoints, next: &ServiceEndpoints) -> Option<Self> {
-        let (old, new) = (by_place(base), by_place(next));
+        let (old, new) = (index_by_key(base), index_by_key(next));
         let is_new =
-            |(place, endpoint): &(&Place<'_>, &&Endpoint)| old.get(*place) != Some(*endpoint);
+            |(place, endpoint): &(&EndpointKey<'_>, &&Endpoint)| old.get(*place) != Some(*endpoint);
         let changed: Vec<_> =
             new.iter().filter(is_new).map(|(_, one)| Endpoint::clone(one)).collect();
         let removed: Vec<_> = old
@@ -57,11 +57,11 @@ impl EndpointsDelta {
         if base.service != self.service || base.revision != self.base {
             return None;
         }
-        let mut all = by_place(base);
+        let mut all = index_by_key(base);
         for (node, instance) in &self.removed {
             all.remove(&(node, instance));
         }
-        all.extend(self.changed.iter().map(|one| (place(one), one)));
+        all.extend(self.changed.iter().map(|one| (endpoint_key(one), one)));
         Some(ServiceEndpoints {
             service: self.service.clone(),
             revision: self.revision,
@@ -72,14 +72,14 @@ impl EndpointsDelta {
 }
 
 /// The key that identifies and orders endpoints.
-type Place<'a> = (&'a NodeName, &'a InstanceId);
+type EndpointKey<'a> = (&'a NodeName, &'a InstanceId);
 
-fn place(endpoint: &Endpoint) -> Place<'_> {
+fn endpoint_key(endpoint: &Endpoint) -> EndpointKey<'_> {
     (&endpoint.node, &endpoint.instance)
 }
 
-fn by_place(of: &ServiceEndpoints) -> BTreeMap<Place<'_>, &Endpoint> {
-    of.endpoints.iter().map(|one| (place(one), one)).collect()
+fn index_by_key(of: &ServiceEndpoints) -> BTreeMap<EndpointKey<'_>, &Endpoint> {
+    of.endpoints.iter().map(|one| (endpoint_key(one), one)).collect()
 }
 
 #[cfg(test)]

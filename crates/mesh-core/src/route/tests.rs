@@ -147,7 +147,7 @@ cors = { origins = ["https://a.example"], methods = ["PUT"] }
     ] {
         let (caller, http) = (caller("web"), HttpRequest { method, path: "/", headers: &headers });
         let found = find(&routes, Some(&RouteRequest { caller: &caller, http, query: None }));
-        assert_eq!(matches!(found, Found::Route(_)), want, "{method} {headers:?}");
+        assert_eq!(matches!(found, RouteSelection::Route(_)), want, "{method} {headers:?}");
     }
 }
 

@@ -52,7 +52,7 @@ fn older_batches_are_rejected() {
 fn partial_batch_adds_and_full_batch_replaces() {
     let mut world = world();
     let now = snapshot(&world);
-    world.done(&admin(), revoke(Revoked::Serial("0a".to_owned())));
+    world.apply_ok(&admin(), revoke(Revoked::Serial("0a".to_owned())));
     let revision = world.state.revision;
     let more = now.with_batch(revision, false, resources(&world, "orders")).unwrap();
     assert_eq!(more.access.keys().map(ServiceName::as_str).collect::<Vec<_>>(), ["orders", "web"]);

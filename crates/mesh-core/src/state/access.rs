@@ -19,7 +19,7 @@ impl MeshState {
 
     /// Preserves the current mode (from `now`) when restoring a backup of the same mesh. A backup
     /// from before enforcement must not reopen access.
-    pub(super) fn keep_access(&mut self, now: &Self) {
+    pub(super) fn preserve_access_mode(&mut self, now: &Self) {
         if !self.is_same_mesh(now) {
             return;
         }

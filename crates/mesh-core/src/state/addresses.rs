@@ -10,11 +10,11 @@ use crate::name::ServiceName;
 
 impl Addresses {
     /// Allocates the next address to `service`. If the range is exhausted, the service gets none.
-    fn give(&mut self, service: ServiceName) {
+    fn allocate(&mut self, service: ServiceName) {
         let next = self.last.saturating_add(1);
         if next < ADDRESSES_MAX {
             self.last = next;
-            self.by_service.insert(service, Ipv4Addr::from(FIRST.to_bits() | next));
+            self.by_service.insert(service, Ipv4Addr::from(BASE_ADDRESS.to_bits() | next));
         }
     }
 
@@ -34,7 +34,7 @@ impl MeshState {
     }
 
     /// Allocates an address to each service that is new since `before`.
-    pub(super) fn give_addresses(&mut self, before: &Self) {
+    pub(super) fn allocate_addresses(&mut self, before: &Self) {
         if self.feature_level < ADDRESSES_LEVEL {
             return;
         }
@@ -47,13 +47,13 @@ impl MeshState {
             if is_first {
                 self.touch_service(&name);
             }
-            self.addresses.give(name);
+            self.addresses.allocate(name);
         }
     }
 
     /// Adjusts the addresses of a restored state so that those already sent to hosts stay valid.
     /// `ours` is the state before the restore.
-    pub(super) fn keep_addresses(&mut self, ours: &Self) {
+    pub(super) fn preserve_addresses(&mut self, ours: &Self) {
         if ours.is_same_mesh(self) {
             self.addresses = ours.addresses.clone();
         } else {
@@ -63,7 +63,7 @@ impl MeshState {
 
     /// Returns the services that changed since `before`, sorted and without duplicates.
     fn changed_services(&self, before: &Self) -> Vec<ServiceName> {
-        let mut names: Vec<_> = self.services_unlike(before).cloned().collect();
+        let mut names: Vec<_> = self.services_changed_since(before).cloned().collect();
         names.sort();
         names.dedup();
         names
@@ -81,6 +81,6 @@ impl MeshState {
 }
 
 /// The base address of 127.64.0.0/10, which is never allocated.
-const FIRST: Ipv4Addr = Ipv4Addr::new(127, 64, 0, 0);
+const BASE_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 64, 0, 0);
 /// The feature level that introduced virtual IPs.
 const ADDRESSES_LEVEL: u32 = 2;

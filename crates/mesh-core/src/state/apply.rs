@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use super::trust::check_life;
+use super::trust::check_token_lifetime;
 use super::{Mesh, MeshState};
 use crate::command::{
     Command, CommandKind, InitMesh1, Outcome, Rejected, Restore1, SetServerLevel1, may_propose,
@@ -18,13 +18,13 @@ impl MeshState {
     /// A rejected command changes nothing.
     pub fn apply(&mut self, index: u64, command: &Command) -> Outcome {
         let revision = Revision::new(self.revision.epoch.max(1), index);
-        if let Err(why) = self.admit(command) {
+        if let Err(why) = self.check_admissible(command) {
             return Outcome::Rejected(why);
         }
         if let (CommandKind::SyncInstances1(sync), _) = command.kind.asked()
-            && self.is_sure(sync)
+            && self.can_sync_in_place(sync)
         {
-            self.move_to(revision, command.at);
+            self.advance_to(revision, command.at);
             self.sync_in_place(sync, command);
             return Outcome::Done(revision);
         }
@@ -34,25 +34,25 @@ impl MeshState {
     /// Applies an authorized command to a copy of the state, because it may fail partway through.
     pub(super) fn apply_to_copy(&mut self, revision: Revision, command: &Command) -> Outcome {
         let mut next = self.clone();
-        next.move_to(revision, command.at);
-        match next.change(command) {
+        next.advance_to(revision, command.at);
+        match next.apply_command(command) {
             Ok(outcome) => {
-                next.give_addresses(self);
+                next.allocate_addresses(self);
                 let before = std::mem::replace(self, next);
-                self.record(before, command);
+                self.record_audit(before, command);
                 outcome
             }
             Err(why) => Outcome::Rejected(why),
         }
     }
 
-    fn move_to(&mut self, revision: Revision, at: UnixMillis) {
+    fn advance_to(&mut self, revision: Revision, at: UnixMillis) {
         (self.revision, self.clock) = (revision, self.clock.max(at));
     }
 
     /// Checks that the principal may propose the command, and that the mesh is initialized and at a
     /// sufficient feature level.
-    fn admit(&self, Command { by, kind, .. }: &Command) -> Result<(), Rejected> {
+    fn check_admissible(&self, Command { by, kind, .. }: &Command) -> Result<(), Rejected> {
         if !may_propose(by, kind) {
             return Err(Rejected::Forbidden { by: by.to_string() });
         }
@@ -66,7 +66,7 @@ impl MeshState {
         if found > now { Err(Rejected::FeatureLevel { now, found }) } else { Ok(()) }
     }
 
-    fn change(&mut self, command: &Command) -> Result<Outcome, Rejected> {
+    fn apply_command(&mut self, command: &Command) -> Result<Outcome, Rejected> {
         // Lifetimes use the command's own timestamp rather than the state's clock. Otherwise one
         // leader whose clock was ahead would expire the credentials that later leaders issue.
         let (Command { by, kind, .. }, at) = (command, command.at);
@@ -97,7 +97,7 @@ impl MeshState {
             CommandKind::StepCa1(step) => self.step_ca(step)?,
             CommandKind::RequestAnchor1(request) => self.request_anchor(request)?,
             CommandKind::LogIn1(login) => self.log_in(login, at)?,
-            CommandKind::EndTrial1(end) => return self.end_trial(by, end, at),
+            CommandKind::EndTrial1(end) => return self.finish_pending(by, end, at),
             // These only add an audit entry.
             CommandKind::Tap1(_) | CommandKind::TapDenied1(_) => {}
             // Nested wrappers are rejected before this point.
@@ -117,7 +117,7 @@ impl MeshState {
             ca: init.ca.clone(),
             created_at: self.clock,
         }));
-        check_life(&init.token, at)?;
+        check_token_lifetime(&init.token, at)?;
         self.feature_level = init.server.feature_level;
         self.server_id_last = init.server.id;
         self.servers.insert(init.server.name.clone(), Arc::new(init.server.clone()));
@@ -157,19 +157,19 @@ impl MeshState {
         next.tokens = self.tokens_after_restore(&next);
         // Keep the current revocations, because a backup must not restore access.
         next.revoked = next.revoked.union(self.revoked.clone());
-        next.keep_ca(self);
-        next.keep_access(self);
-        next.keep_audit(self);
+        next.preserve_ca(self);
+        next.preserve_access_mode(self);
+        next.preserve_audit(self);
         // A login in the backup may have been ended since.
         next.logins = self.logins.clone();
-        next.keep_addresses(self);
-        next.keep_versions(self, by);
+        next.preserve_addresses(self);
+        next.preserve_versions(self, by);
         next.index_policy();
         if let Some(trial) = next.policy.trial.take() {
             // The version was never confirmed, so roll it back.
-            next.take_back(&trial, by, &format!("v{} of the backup was on trial", trial.version));
+            next.roll_back(&trial, by, &format!("v{} of the backup was on trial", trial.version));
         }
-        next.keep_node_policies(self)?;
+        next.preserve_node_policies(self)?;
         next.touch_all();
         *self = next;
         Ok(())

@@ -6,9 +6,9 @@
 
 use std::sync::Arc;
 
-use super::audit_format::said;
+use super::audit_format::entry_body;
 use super::{MeshState, audit_format};
-use crate::audit::{Asker, AuditLog, AuditOf, Broken, Mark, Said};
+use crate::audit::{Actor, AuditLog, AuditScope, ChainError, ChainPosition, EntryBody};
 use crate::command::{Command, CommandKind, Restore1};
 use crate::name::{NodeName, RequestId, ServerName};
 use crate::trust::{Principal, Role};
@@ -19,17 +19,17 @@ const LEVEL: u32 = 2;
 impl MeshState {
     /// Appends an audit entry for `command` if it changed the state from `before`, or if it records
     /// a tap.
-    pub(super) fn record(&mut self, before: Self, command: &Command) {
+    pub(super) fn record_audit(&mut self, before: Self, command: &Command) {
         let (kind, _) = command.kind.asked();
         let Some(said) = describe(&before, self, kind) else { return };
         let changes_nothing = matches!(kind, CommandKind::Tap1(_) | CommandKind::TapDenied1(_));
-        if changes_nothing || !self.same_but_for_time(before) {
-            self.audit(command, said);
+        if changes_nothing || !self.equals_ignoring_time(before) {
+            self.append_audit(command, said);
         }
     }
 
     /// Appends the entry `said` for `command` to the appropriate audit log.
-    pub(super) fn audit(&mut self, command: &Command, said: Said) {
+    pub(super) fn append_audit(&mut self, command: &Command, said: EntryBody) {
         if self.feature_level < LEVEL {
             return;
         }
@@ -41,22 +41,22 @@ impl MeshState {
             CommandKind::ReplaceServer1(replace) => format!("token:{}", replace.enrol.token),
             _ => by.to_string(),
         };
-        let asker = self.asker(name, request.cloned());
+        let asker = self.actor(name, request.cloned());
         let log = match kind {
             // Viewers have no log of their own, and must not be able to evict the entries of
             // admins.
-            CommandKind::TapDenied1(_) => AuditOf::Operators,
-            _ => log_of(by),
+            CommandKind::TapDenied1(_) => AuditScope::Operators,
+            _ => audit_scope_of(by),
         };
         append(self.log_mut(log), asker, said);
     }
 
     /// Returns a mutable reference to one audit log.
-    pub fn log_mut(&mut self, of: AuditOf) -> &mut Option<Arc<AuditLog>> {
+    pub fn log_mut(&mut self, of: AuditScope) -> &mut Option<Arc<AuditLog>> {
         match of {
-            AuditOf::Admins => &mut self.audit,
-            AuditOf::Operators => &mut self.audit_operators,
-            AuditOf::Nodes => &mut self.audit_nodes,
+            AuditScope::Admins => &mut self.audit,
+            AuditScope::Operators => &mut self.audit_operators,
+            AuditScope::Nodes => &mut self.audit_nodes,
         }
     }
 
@@ -65,20 +65,20 @@ impl MeshState {
         if self.feature_level >= LEVEL {
             let before = format!("servers {}", audit_format::list(lost.iter().chain([me])));
             let after = format!("epoch {}, server {me} alone", self.revision.epoch);
-            let asker = self.asker(format!("server:{me}"), None);
-            append(&mut self.audit, asker, said("recover", me, before, after));
+            let asker = self.actor(format!("server:{me}"), None);
+            append(&mut self.audit, asker, entry_body("recover", me, before, after));
         }
     }
 
-    fn asker(&self, by: String, request: Option<RequestId>) -> Asker {
-        Asker { at: self.clock, revision: self.revision, by, request }
+    fn actor(&self, by: String, request: Option<RequestId>) -> Actor {
+        Actor { at: self.clock, revision: self.revision, by, request }
     }
 
     /// Preserves the audit logs across a restore, which never removes entries. A recreated mesh
     /// continues the logs of the lost one, and the restore's own entry records the heads of both.
-    pub(super) fn keep_audit(&mut self, now: &Self) {
+    pub(super) fn preserve_audit(&mut self, now: &Self) {
         let same = self.is_same_mesh(now);
-        for of in AuditOf::ALL {
+        for of in AuditScope::ALL {
             let log = self.log_mut(of);
             if same || log.is_none() {
                 *log = now.audit_log(of).cloned();
@@ -90,7 +90,7 @@ impl MeshState {
     /// history, and the audit logs except for their heads.
     pub fn strip_history(&mut self) {
         self.policy.versions.clear();
-        for of in AuditOf::ALL {
+        for of in AuditScope::ALL {
             if let Some(log) = self.log_mut(of) {
                 // An empty chain that starts and ends at the head is still valid.
                 let end = log.head;
@@ -103,39 +103,39 @@ impl MeshState {
     ///
     /// # Errors
     /// Returns the `ChainError` for the first invalid entry.
-    pub fn verify_audit(&self) -> Result<(), Broken> {
+    pub fn verify_audit(&self) -> Result<(), ChainError> {
         self.audit_logs().try_for_each(|log| log.verify())
     }
 
     /// Returns whether the state equals `before` apart from its revision and clock. Consuming
     /// `before` releases its share of the logs, so that they can grow in place.
-    fn same_but_for_time(&self, before: Self) -> bool {
+    fn equals_ignoring_time(&self, before: Self) -> bool {
         let (revision, clock) = (self.revision, self.clock);
         Self { revision, clock, ..before } == *self
     }
 }
 
-fn log_of(by: &Principal) -> AuditOf {
+fn audit_scope_of(by: &Principal) -> AuditScope {
     match by {
-        Principal::Node(_) | Principal::ExpiredNode(_) => AuditOf::Nodes,
+        Principal::Node(_) | Principal::ExpiredNode(_) => AuditScope::Nodes,
         Principal::Anonymous
         | Principal::Server(_)
         | Principal::Service(_)
         | Principal::Operator { .. }
         | Principal::Token { .. } => match by.role() {
-            Some(Role::Operator { .. }) => AuditOf::Operators,
-            Some(Role::Admin | Role::Viewer | Role::Metrics) | None => AuditOf::Admins,
+            Some(Role::Operator { .. }) => AuditScope::Operators,
+            Some(Role::Admin | Role::Viewer | Role::Metrics) | None => AuditScope::Admins,
         },
     }
 }
 
-fn append(log: &mut Option<Arc<AuditLog>>, asker: Asker, said: Said) {
+fn append(log: &mut Option<Arc<AuditLog>>, asker: Actor, said: EntryBody) {
     Arc::make_mut(log.get_or_insert_default()).push(asker, said);
 }
 
 /// Describes what `kind` did. Returns `None` for health and liveness updates, which are
 /// observations rather than decisions.
-fn describe(before: &MeshState, after: &MeshState, kind: &CommandKind) -> Option<Said> {
+fn describe(before: &MeshState, after: &MeshState, kind: &CommandKind) -> Option<EntryBody> {
     let none = String::new;
     Some(match kind {
         CommandKind::SetHealth1(_) | CommandKind::SetLiveness1(_) => return None,
@@ -146,18 +146,18 @@ fn describe(before: &MeshState, after: &MeshState, kind: &CommandKind) -> Option
                 "datacenter {dc}, access {access}, server {server}, token {}: {token}",
                 init.token.id
             );
-            said("init_mesh", &init.trust_domain, none(), text)
+            entry_body("init_mesh", &init.trust_domain, none(), text)
         }
         CommandKind::CreateToken1(token) => {
-            said("create_token", &token.id, none(), audit_format::token(token))
+            entry_body("create_token", &token.id, none(), audit_format::token(token))
         }
         CommandKind::DeleteToken1(id) => {
             let was = before.tokens.get(id).map(|token| audit_format::token(token));
-            said("delete_token", id, was.unwrap_or_default(), none())
+            entry_body("delete_token", id, was.unwrap_or_default(), none())
         }
         CommandKind::EnrolNode1(enrol) => {
             let text = |state: &MeshState| audit_format::node(state, &enrol.node);
-            said("enrol_node", &enrol.node, text(before), text(after))
+            entry_body("enrol_node", &enrol.node, text(before), text(after))
         }
         CommandKind::EnrolServer1(enrol) => {
             audit_format::server("enrol_server", before, after, &enrol.name)
@@ -173,56 +173,56 @@ fn describe(before: &MeshState, after: &MeshState, kind: &CommandKind) -> Option
         }
         CommandKind::SetNodeAddress1(set) => {
             let text = |state: &MeshState| audit_format::address(state, &set.node);
-            said("set_node_address", &set.node, text(before), text(after))
+            entry_body("set_node_address", &set.node, text(before), text(after))
         }
         CommandKind::SetNodePolicy1 { node, .. } => {
             let text = |state: &MeshState| audit_format::node(state, node);
-            said("set_node_policy", node, text(before), text(after))
+            entry_body("set_node_policy", node, text(before), text(after))
         }
         CommandKind::RemoveNode1(node) => {
-            said("remove_node", node, audit_format::node(before, node), none())
+            entry_body("remove_node", node, audit_format::node(before, node), none())
         }
         CommandKind::DrainNode1(drain) => {
-            let text = |state: &MeshState| audit_format::service_of(state, &drain.node);
-            said("drain_node", &drain.node, text(before), text(after))
+            let text = |state: &MeshState| audit_format::drain_status(state, &drain.node);
+            entry_body("drain_node", &drain.node, text(before), text(after))
         }
         CommandKind::AcceptLoss1(accept) => {
             let is_new = |name: &&NodeName| before.nodes.get(*name) != after.nodes.get(*name);
             let lost = audit_format::list(accept.nodes.iter().filter(is_new));
-            said("accept_loss", lost, "suspect".to_owned(), "gone".to_owned())
+            entry_body("accept_loss", lost, "suspect".to_owned(), "gone".to_owned())
         }
         CommandKind::ForgetNodes1(forget) => {
             let is_new = |name: &&NodeName| before.nodes.get(*name) != after.nodes.get(*name);
             let old = audit_format::list(forget.nodes.iter().filter(is_new));
             let what = if forget.enrolment { "enrolled" } else { "registered" };
-            said("forget_nodes", old, what.to_owned(), none())
+            entry_body("forget_nodes", old, what.to_owned(), none())
         }
         CommandKind::SyncInstances1(sync) => audit_format::sync(
             sync,
-            &audit_format::named(before, sync),
-            &audit_format::named(after, sync),
+            &audit_format::affected_instances(before, sync),
+            &audit_format::affected_instances(after, sync),
         ),
         CommandKind::ApplyPolicy1(apply) => audit_format::policy(before, after, apply),
         CommandKind::SetAccess1 { .. } => {
-            said("set_access", "mesh", audit_format::access(before), audit_format::access(after))
+            entry_body("set_access", "mesh", audit_format::access(before), audit_format::access(after))
         }
-        CommandKind::Revoke1(revocation) => said(
+        CommandKind::Revoke1(revocation) => entry_body(
             "revoke",
             audit_format::denied(&revocation.what),
             none(),
             revocation.reason.clone(),
         ),
-        CommandKind::Restore1(restore) => restored(before, after, restore),
+        CommandKind::Restore1(restore) => describe_restore(before, after, restore),
         CommandKind::SetFeatureLevel1(level) => {
-            said("set_feature_level", "mesh", before.feature_level.to_string(), level.to_string())
+            entry_body("set_feature_level", "mesh", before.feature_level.to_string(), level.to_string())
         }
-        CommandKind::StageCa1(stage) => said(
+        CommandKind::StageCa1(stage) => entry_body(
             "stage_ca",
             format!("rotation {}", stage.number),
             audit_format::rotation(before),
             audit_format::staged(after, stage),
         ),
-        CommandKind::StepCa1(step) => said(
+        CommandKind::StepCa1(step) => entry_body(
             "step_ca",
             format!("rotation {}", step.number),
             audit_format::rotation(before),
@@ -230,35 +230,35 @@ fn describe(before: &MeshState, after: &MeshState, kind: &CommandKind) -> Option
         ),
         CommandKind::RequestAnchor1(request) => {
             let hash = audit_format::digest(request.csr_pem.as_bytes());
-            said("request_anchor", "anchor", none(), format!("request {hash}"))
+            entry_body("request_anchor", "anchor", none(), format!("request {hash}"))
         }
         CommandKind::LogIn1(login) => {
-            said("log_in", &login.operator, none(), audit_format::login(login))
+            entry_body("log_in", &login.operator, none(), audit_format::login(login))
         }
         CommandKind::EndTrial1(end) => audit_format::trial(before, after, end),
         CommandKind::Tap1(tap) => {
             let (filter, nodes) = (&tap.filter, audit_format::list(&tap.nodes));
             let text = format!("{filter}, for {} s at most, on {nodes}", tap.seconds);
-            said("tap", &filter.service, none(), text)
+            entry_body("tap", &filter.service, none(), text)
         }
-        CommandKind::TapDenied1(denied) => said("tap_denied", "calls", none(), denied.why.clone()),
+        CommandKind::TapDenied1(denied) => entry_body("tap_denied", "calls", none(), denied.why.clone()),
         // The caller has already unwrapped this.
         CommandKind::Asked1(asked) => return describe(before, after, &asked.kind),
     })
 }
 
-fn restored(before: &MeshState, after: &MeshState, restore: &Restore1) -> Said {
+fn describe_restore(before: &MeshState, after: &MeshState, restore: &Restore1) -> EntryBody {
     let text = |state: &MeshState| {
-        let end = |of| state.audit_log(of).map_or(Mark::BEGIN, |log| log.head);
+        let end = |of| state.audit_log(of).map_or(ChainPosition::BEGIN, |log| log.head);
         let (revision, version) = (state.revision, state.policy.version);
-        let [log, operators, nodes] = AuditOf::ALL.map(end);
+        let [log, operators, nodes] = AuditScope::ALL.map(end);
         format!(
             "revision {revision}, policy v{version}, audit log up to {log}, that of operators to \
              {operators}, that of nodes to {nodes}"
         )
     };
     let backup = text(&restore.state);
-    said(
+    entry_body(
         "restore",
         "mesh",
         text(before),

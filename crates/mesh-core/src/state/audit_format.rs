@@ -6,17 +6,17 @@ use std::fmt::Display;
 use std::sync::Arc;
 
 use super::MeshState;
-use crate::audit::Said;
+use crate::audit::EntryBody;
 use crate::catalog::{Instance, InstanceSpec, KeyHash};
 use crate::command::{ApplyPolicy1, EndTrial1, StageCa1, SyncInstances1};
 use crate::hash::sha256;
 use crate::name::{NodeName, ServerName};
 use crate::trust::{CertDer, Login, Revoked, Role, Token, TokenGrant};
 
-pub(super) fn said(
+pub(super) fn entry_body(
     what: &'static str, target: impl ToString, before: String, after: String,
-) -> Said {
-    Said { what, target: target.to_string(), before, after }
+) -> EntryBody {
+    EntryBody { what, target: target.to_string(), before, after }
 }
 
 /// Joins `items` as `a,b`, or returns `nothing` if there are none.
@@ -69,7 +69,7 @@ pub(super) fn access(state: &MeshState) -> String {
 }
 
 /// Describes whether a node is drained.
-pub(super) fn service_of(state: &MeshState, name: &NodeName) -> String {
+pub(super) fn drain_status(state: &MeshState, name: &NodeName) -> String {
     let drained = state.nodes.get(name).and_then(|node| node.drained.as_deref());
     drained.map_or_else(|| "in service".to_owned(), |why| format!("drained, reason {why}"))
 }
@@ -82,7 +82,7 @@ pub(super) fn address(state: &MeshState, name: &NodeName) -> String {
 
 pub(super) fn server(
     what: &'static str, before: &MeshState, after: &MeshState, name: &ServerName,
-) -> Said {
+) -> EntryBody {
     let text = |state: &MeshState| {
         let known = state.servers.get(name);
         known.map_or_else(String::new, |known| {
@@ -91,11 +91,11 @@ pub(super) fn server(
             format!("id {id}, key {key}, api {api}, raft {raft}, level {level}")
         })
     };
-    said(what, name, text(before), text(after))
+    entry_body(what, name, text(before), text(after))
 }
 
 /// Returns the current state of the instances that `sync` refers to, sorted by name.
-pub(super) fn named(state: &MeshState, sync: &SyncInstances1) -> Vec<Arc<Instance>> {
+pub(super) fn affected_instances(state: &MeshState, sync: &SyncInstances1) -> Vec<Arc<Instance>> {
     let ids: BTreeSet<_> = sync.upsert.iter().map(|spec| &spec.id).chain(&sync.remove).collect();
     let mut named: Vec<_> = state.instances_named(&sync.node, &ids).into_iter().cloned().collect();
     named.sort_by(|a, b| a.spec.id.cmp(&b.spec.id));
@@ -103,13 +103,13 @@ pub(super) fn named(state: &MeshState, sync: &SyncInstances1) -> Vec<Arc<Instanc
 }
 
 /// Describes the change from `old` to `new`, both of which come from `affected_instances`.
-pub(super) fn sync(sync: &SyncInstances1, old: &[Arc<Instance>], new: &[Arc<Instance>]) -> Said {
-    said("sync_instances", &sync.node, unlike(old, new), unlike(new, old))
+pub(super) fn sync(sync: &SyncInstances1, old: &[Arc<Instance>], new: &[Arc<Instance>]) -> EntryBody {
+    entry_body("sync_instances", &sync.node, describe_differing(old, new), describe_differing(new, old))
 }
 
 /// Describes the instances in `these` that are missing from or different in `others`. Both must be
 /// sorted by name.
-fn unlike(these: &[Arc<Instance>], others: &[Arc<Instance>]) -> String {
+fn describe_differing(these: &[Arc<Instance>], others: &[Arc<Instance>]) -> String {
     let is_changed = |spec: &&InstanceSpec| {
         let found = others.binary_search_by_key(&&spec.id, |other| &other.spec.id);
         !found.is_ok_and(|at| others[at].spec == **spec)
@@ -142,7 +142,7 @@ fn instance(spec: &InstanceSpec, text: &mut String) {
 }
 
 /// Describes a policy apply: the changed files, each with the hash of its text.
-pub(super) fn policy(before: &MeshState, after: &MeshState, apply: &ApplyPolicy1) -> Said {
+pub(super) fn policy(before: &MeshState, after: &MeshState, apply: &ApplyPolicy1) -> EntryBody {
     let names = apply.files.iter().map(|file| &file.name).chain(&apply.remove);
     let message = match apply.message.as_str() {
         "" => String::new(),
@@ -154,12 +154,12 @@ pub(super) fn policy(before: &MeshState, after: &MeshState, apply: &ApplyPolicy1
 }
 
 /// Describes the confirmation or rollback of a pending version.
-pub(super) fn trial(before: &MeshState, after: &MeshState, end: &EndTrial1) -> Said {
+pub(super) fn trial(before: &MeshState, after: &MeshState, end: &EndTrial1) -> EntryBody {
     let trial = before.policy.trial.as_ref();
     if end.keep {
         let until =
             trial.map_or_else(String::new, |trial| format!("on trial until {}", trial.until));
-        return said("confirm_policy", format!("v{}", end.version), until, "kept".to_owned());
+        return entry_body("confirm_policy", format!("v{}", end.version), until, "kept".to_owned());
     }
     let names = trial.into_iter().flat_map(|trial| trial.replaced.keys());
     files("take_back_policy", before, after, names, "")
@@ -169,7 +169,7 @@ pub(super) fn trial(before: &MeshState, after: &MeshState, end: &EndTrial1) -> S
 fn files<'a>(
     what: &'static str, before: &MeshState, after: &MeshState,
     names: impl Iterator<Item = &'a String>, more: &str,
-) -> Said {
+) -> EntryBody {
     let file = |state: &MeshState, name: &String| {
         let text = state.policy.files.get(name).map(|in_force| &in_force.file.text);
         text.map(|text| digest(text.as_bytes()))
@@ -181,7 +181,7 @@ fn files<'a>(
         format!("v{}: {}", state.policy.version, list(files))
     };
     let target = if names.is_empty() { "policy".to_owned() } else { list(&names) };
-    said(what, target, text(before), text(after) + more)
+    entry_body(what, target, text(before), text(after) + more)
 }
 
 pub(super) fn denied(what: &Revoked) -> String {

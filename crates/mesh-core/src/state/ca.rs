@@ -8,7 +8,7 @@ use crate::catalog::KeyHash;
 use crate::command::{AnchorRequest1, CaStep, Rejected, StageCa1, StepCa1};
 use crate::identity::CaRole;
 use crate::limits;
-use crate::rotation::{AnchorRequest, CaLife, Former, Missing, Phase, Rotation, Scope};
+use crate::rotation::{AnchorRequest, CaHistory, RetiredRoot, MissingNodes, Phase, Rotation, Scope};
 use crate::trust::{CertAuthority, CertDer, Principal, Revocation, Revoked};
 
 impl MeshState {
@@ -30,7 +30,7 @@ impl MeshState {
     }
 
     /// Returns the retired roots, which hosts that were offline may still rely on.
-    pub fn former_anchors(&self) -> &[Former] {
+    pub fn former_anchors(&self) -> &[RetiredRoot] {
         self.ca.as_deref().map_or(&[], |life| &life.former)
     }
 
@@ -61,14 +61,14 @@ impl MeshState {
             && !(known.scope == Scope::Intermediates && known.is_active())
         {
             let (number, phase) = (known.number, known.phase.as_str());
-            return refuse(format!(
+            return reject_rotation(format!(
                 "rotation {number} is {phase}: wait, or end it by `mesh ca rotate --force {number}` \
                  or `--abort {number}`"
             ));
         }
         let (found, expected) = (stage.number, life.rotations + 1);
         if found != expected {
-            return refuse(format!("rotation {found} was asked for, the next one is {expected}"));
+            return reject_rotation(format!("rotation {found} was asked for, the next one is {expected}"));
         }
         at_most("number of denied keys", stage.compromised.len(), limits::CA_DENIED_MAX)?;
         let ca = &self.mesh.as_ref().ok_or(Rejected::NotInitialised)?.ca;
@@ -92,23 +92,23 @@ impl MeshState {
             crosses: stage.crosses.clone(),
             phase: Phase::Staged { next: stage.next.clone() },
         };
-        self.ca = Some(Arc::new(CaLife {
+        self.ca = Some(Arc::new(CaHistory {
             rotations: stage.number,
             rotation: Some(rotation),
             former: life.former,
             request: life.request.filter(used),
         }));
-        self.anchors_changed(stage.scope);
+        self.touch_bundle(stage.scope);
         match stage.compromised.as_slice() {
             [] => Ok(()),
-            issuers => self.replace_at_once(stage.number, issuers),
+            issuers => self.rotate_immediately(stage.number, issuers),
         }
     }
 
     /// Runs the newly staged rotation `number` through all its steps at once, because the CA's keys
     /// may be compromised. Certificates from `issuers` are rejected, even on open connections.
-    fn replace_at_once(&mut self, number: u64, issuers: &[KeyHash]) -> Result<(), Rejected> {
-        let missing = Missing::default();
+    fn rotate_immediately(&mut self, number: u64, issuers: &[KeyHash]) -> Result<(), Rejected> {
+        let missing = MissingNodes::default();
         for step in [CaStep::Acknowledge { missing }, CaStep::Activate, CaStep::Retire] {
             self.step_ca(&StepCa1 { number, step })?;
         }
@@ -124,40 +124,40 @@ impl MeshState {
 
     pub(super) fn step_ca(&mut self, step: &StepCa1) -> Result<(), Rejected> {
         let Some(life) = self.ca.as_deref().cloned() else {
-            return refuse("no rotation is under way".to_owned());
+            return reject_rotation("no rotation is under way".to_owned());
         };
         if step.step == CaStep::Forget {
-            return self.forget_anchor(life, step.number);
+            return self.drop_retired_root(life, step.number);
         }
         let Some(rotation) = life.rotation.clone().filter(|known| known.number == step.number)
         else {
-            return refuse(format!("rotation {} is not under way", step.number));
+            return reject_rotation(format!("rotation {} is not under way", step.number));
         };
         let Rotation { scope, phase, .. } = rotation.clone();
         match (&step.step, phase) {
             (CaStep::Acknowledge { missing }, Phase::Staged { next }) => {
                 let missing = check_missing(missing)?;
                 let phase = Phase::Acknowledged { next, at: self.clock, missing };
-                self.put_rotation(life, Some(Rotation { phase, ..rotation }));
+                self.set_rotation(life, Some(Rotation { phase, ..rotation }));
             }
             (CaStep::Activate, Phase::Acknowledged { next, missing, .. }) => {
                 self.activate(life, rotation, next, missing)?;
             }
             (CaStep::Retire, Phase::Active { before, .. }) => {
                 self.retire(life, &rotation, before)?;
-                self.anchors_changed(scope);
+                self.touch_bundle(scope);
             }
             (CaStep::Abort, Phase::Staged { .. } | Phase::Acknowledged { .. }) => {
-                self.put_rotation(life, None);
-                self.anchors_changed(scope);
+                self.set_rotation(life, None);
+                self.touch_bundle(scope);
             }
             (CaStep::Abort, Phase::Active { .. }) => {
                 let text = "the new CA signs already: begin another rotation instead";
-                return refuse(format!("rotation {}: {text}", rotation.number));
+                return reject_rotation(format!("rotation {}: {text}", rotation.number));
             }
             (step, phase) => {
                 let (number, at) = (rotation.number, phase.as_str());
-                return refuse(format!("rotation {number} is {at}, which {step} does not fit"));
+                return reject_rotation(format!("rotation {number} is {at}, which {step} does not fit"));
             }
         }
         Ok(())
@@ -175,7 +175,7 @@ impl MeshState {
 
     /// Preserves the current CA (from `now`) when restoring a backup of the same mesh. Agents hold
     /// certificates from it, and the backup's CA may have been retired.
-    pub(super) fn keep_ca(&mut self, now: &Self) {
+    pub(super) fn preserve_ca(&mut self, now: &Self) {
         if let (Some(ours), Some(theirs)) = (&now.mesh, &mut self.mesh)
             && ours.created_at == theirs.created_at
         {
@@ -192,7 +192,7 @@ impl MeshState {
     }
 
     fn activate(
-        &mut self, mut life: CaLife, rotation: Rotation, next: CertAuthority, missing: Missing,
+        &mut self, mut life: CaHistory, rotation: Rotation, next: CertAuthority, missing: MissingNodes,
     ) -> Result<(), Rejected> {
         let at = self.clock;
         let mesh = Arc::make_mut(self.mesh.as_mut().ok_or(Rejected::NotInitialised)?);
@@ -205,41 +205,41 @@ impl MeshState {
             }
         }
         let phase = Phase::Active { before, at, missing };
-        self.put_rotation(life, Some(Rotation { phase, ..rotation }));
+        self.set_rotation(life, Some(Rotation { phase, ..rotation }));
         Ok(())
     }
 
     fn retire(
-        &mut self, mut life: CaLife, rotation: &Rotation, before: CertAuthority,
+        &mut self, mut life: CaHistory, rotation: &Rotation, before: CertAuthority,
     ) -> Result<(), Rejected> {
         if rotation.scope == Scope::Root {
             let Some(cross) = rotation.cross_by(&before.root).cloned() else {
-                return refuse("the anchor before has not signed the new one".to_owned());
+                return reject_rotation("the anchor before has not signed the new one".to_owned());
             };
             let CertAuthority { root, root_key, intermediates: _ } = before;
             let (number, retired_at) = (rotation.number, self.clock);
-            life.former.push(Former { root, root_key, cross, number, retired_at });
+            life.former.push(RetiredRoot { root, root_key, cross, number, retired_at });
         }
-        self.put_rotation(life, None);
+        self.set_rotation(life, None);
         Ok(())
     }
 
-    fn forget_anchor(&mut self, mut life: CaLife, number: u64) -> Result<(), Rejected> {
+    fn drop_retired_root(&mut self, mut life: CaHistory, number: u64) -> Result<(), Rejected> {
         let before = life.former.len();
         life.former.retain(|former| former.number != number);
         if life.former.len() == before {
-            return refuse(format!("rotation {number} is not retiring"));
+            return reject_rotation(format!("rotation {number} is not retiring"));
         }
         self.ca = Some(Arc::new(life));
         Ok(())
     }
 
-    fn put_rotation(&mut self, life: CaLife, rotation: Option<Rotation>) {
-        self.ca = Some(Arc::new(CaLife { rotation, ..life }));
+    fn set_rotation(&mut self, life: CaHistory, rotation: Option<Rotation>) {
+        self.ca = Some(Arc::new(CaHistory { rotation, ..life }));
     }
 
     /// Marks the trust bundle as changed if the rotation replaces the root.
-    fn anchors_changed(&mut self, scope: Scope) {
+    fn touch_bundle(&mut self, scope: Scope) {
         match scope {
             Scope::Root => self.trust_modified = self.revision,
             Scope::Intermediates => {}
@@ -247,20 +247,20 @@ impl MeshState {
     }
 }
 
-fn check_root(ca: &CertAuthority, life: &CaLife, stage: &StageCa1) -> Result<(), Rejected> {
+fn check_root(ca: &CertAuthority, life: &CaHistory, stage: &StageCa1) -> Result<(), Rejected> {
     let former = life.former.iter().map(|former| &former.root);
     if former.clone().chain([&ca.root]).any(|root| *root == stage.next.root) {
-        return refuse("the new anchor is one that the mesh has or had".to_owned());
+        return reject_rotation("the new anchor is one that the mesh has or had".to_owned());
     }
     // The active root will be retired too.
     let found = life.former.len() + 1;
     if found > limits::CA_FORMER_MAX && stage.compromised.is_empty() {
         let until = "wait until the oldest is done (`mesh ca status` says when)";
-        return refuse(format!("{} former anchors are still shown: {until}", life.former.len()));
+        return reject_rotation(format!("{} former anchors are still shown: {until}", life.former.len()));
     }
     for root in former.chain([&ca.root]) {
         if !stage.crosses.iter().any(|cross| cross.issuer == *root) {
-            return refuse(format!("the new anchor is not signed by {root:?}"));
+            return reject_rotation(format!("the new anchor is not signed by {root:?}"));
         }
     }
     at_most("number of cross-certificates", stage.crosses.len(), found)?;
@@ -272,10 +272,10 @@ fn check_root(ca: &CertAuthority, life: &CaLife, stage: &StageCa1) -> Result<(),
 fn check_intermediates(ca: &CertAuthority, stage: &StageCa1) -> Result<(), Rejected> {
     let next = &stage.next;
     if !stage.compromised.is_empty() {
-        return refuse("whoever has an issuer's key is kept out by a new anchor only".to_owned());
+        return reject_rotation("whoever has an issuer's key is kept out by a new anchor only".to_owned());
     }
     if next.root != ca.root || next.root_key != ca.root_key || !stage.crosses.is_empty() {
-        return refuse("new intermediates come with the anchor in force".to_owned());
+        return reject_rotation("new intermediates come with the anchor in force".to_owned());
     }
     check_bytes([].iter(), next)?;
     check_roles(ca, stage)
@@ -289,7 +289,7 @@ fn check_roles(ca: &CertAuthority, stage: &StageCa1) -> Result<(), Rejected> {
         next.is_none() || next == of(ca, *role)
     });
     match missing {
-        Some(role) => refuse(format!("it has no new intermediate for {}s", role.as_str())),
+        Some(role) => reject_rotation(format!("it has no new intermediate for {}s", role.as_str())),
         None => Ok(()),
     }
 }
@@ -304,11 +304,11 @@ fn check_bytes<'a>(
     at_most("bytes of a certificate or key of the CA", largest, limits::CA_BYTES_MAX)
 }
 
-fn check_missing(missing: &Missing) -> Result<Missing, Rejected> {
+fn check_missing(missing: &MissingNodes) -> Result<MissingNodes, Rejected> {
     at_most("number of names", missing.nodes.len(), limits::CA_MISSING_MAX)?;
     Ok(missing.clone())
 }
 
-fn refuse<T>(why: String) -> Result<T, Rejected> {
+fn reject_rotation<T>(why: String) -> Result<T, Rejected> {
     Err(Rejected::Rotation(why))
 }

@@ -9,13 +9,13 @@ use imbl::ordmap::{DiffItem, OrdMap};
 use imbl::ordset;
 use serde::Serialize;
 
-use super::{Addresses, MeshState, Policy, Replaced, ServiceInstances};
-use crate::audit::{AuditEntry, AuditLog, AuditOf};
+use super::{Addresses, MeshState, Policy, ReplacedFiles, ServiceInstances};
+use crate::audit::{AuditEntry, AuditLog, AuditScope};
 use crate::name::ServiceName;
 use crate::revision::Revision;
 
 /// Receives the differences between two states.
-pub trait Changes {
+pub trait ChangeVisitor {
     /// Reports that the object `key` in `map` changed from `before` to `after`. A side is `None` if
     /// the object was added or removed.
     fn object<K: Serialize, V: Serialize>(
@@ -33,29 +33,29 @@ pub trait Changes {
 
 impl MeshState {
     /// Reports every object that differs from `before` to `to`. The remaining fields are in `husk`.
-    pub fn changes(&self, before: &Self, to: &mut impl Changes) {
-        one("mesh", before.mesh.as_ref(), self.mesh.as_ref(), to);
-        one("ca", before.ca.as_ref(), self.ca.as_ref(), to);
-        map("servers", &before.servers, &self.servers, to);
-        map("nodes", &before.nodes, &self.nodes, to);
-        map("tokens", &before.tokens, &self.tokens, to);
-        for of in AuditOf::ALL {
+    pub fn changes(&self, before: &Self, to: &mut impl ChangeVisitor) {
+        diff_single("mesh", before.mesh.as_ref(), self.mesh.as_ref(), to);
+        diff_single("ca", before.ca.as_ref(), self.ca.as_ref(), to);
+        diff_map("servers", &before.servers, &self.servers, to);
+        diff_map("nodes", &before.nodes, &self.nodes, to);
+        diff_map("tokens", &before.tokens, &self.tokens, to);
+        for of in AuditScope::ALL {
             let name = match of {
-                AuditOf::Admins => "audit",
-                AuditOf::Operators => "audit_operators",
-                AuditOf::Nodes => "audit_nodes",
+                AuditScope::Admins => "audit",
+                AuditScope::Operators => "audit_operators",
+                AuditScope::Nodes => "audit_nodes",
             };
             let (old, new) = (entries(before.audit_log(of)), entries(self.audit_log(of)));
             for (number, old, new) in old.diff(&new).map(sides) {
                 to.audited(name, *number, old.map(Arc::as_ref), new.map(Arc::as_ref));
             }
         }
-        map("files", &before.policy.files, &self.policy.files, to);
-        map("policies", &before.policy.services, &self.policy.services, to);
-        map("versions", &before.policy.versions, &self.policy.versions, to);
-        map("trial", &replaced(before), &replaced(self), to);
-        map("logins", &before.logins, &self.logins, to);
-        map("addresses", &before.addresses.by_service, &self.addresses.by_service, to);
+        diff_map("files", &before.policy.files, &self.policy.files, to);
+        diff_map("policies", &before.policy.services, &self.policy.services, to);
+        diff_map("versions", &before.policy.versions, &self.policy.versions, to);
+        diff_map("trial", &replaced_files(before), &replaced_files(self), to);
+        diff_map("logins", &before.logins, &self.logins, to);
+        diff_map("addresses", &before.addresses.by_service, &self.addresses.by_service, to);
         for item in before.revoked.diff(&self.revoked) {
             match item {
                 ordset::DiffItem::Add(denied) => to.object("revoked", denied, None, Some(())),
@@ -79,13 +79,13 @@ impl MeshState {
                 new.map(|entry| modified(entry)),
             );
             let (old, new) = (old.map_or(&none, |entry| entry), new.map_or(&none, |entry| entry));
-            service(name, old, new, to);
+            diff_service(name, old, new, to);
         }
     }
 
     /// Returns the services whose instances or policy differ from `before`, possibly with
     /// duplicates.
-    pub(crate) fn services_unlike<'a>(
+    pub(crate) fn services_changed_since<'a>(
         &'a self, before: &'a Self,
     ) -> impl Iterator<Item = &'a ServiceName> {
         let registered = before.services.diff(&self.services).map(|item| sides(item).0);
@@ -104,22 +104,22 @@ impl MeshState {
             services: OrdMap::new(),
             policy: Policy {
                 version: self.policy.version,
-                trial: self.policy.trial.as_ref().map(|trial| Arc::new(trial.husk())),
+                trial: self.policy.trial.as_ref().map(|trial| Arc::new(trial.without_files())),
                 ..Policy::default()
             },
             tokens: OrdMap::new(),
             logins: OrdMap::new(),
             addresses: Addresses { last: self.addresses.last, by_service: OrdMap::new() },
             revoked: ordset::OrdSet::new(),
-            audit: self.audit.as_ref().map(ends),
-            audit_nodes: self.audit_nodes.as_ref().map(ends),
-            audit_operators: self.audit_operators.as_ref().map(ends),
+            audit: self.audit.as_ref().map(without_entries),
+            audit_nodes: self.audit_nodes.as_ref().map(without_entries),
+            audit_operators: self.audit_operators.as_ref().map(without_entries),
             ..self.clone()
         }
     }
 }
 
-fn replaced(state: &MeshState) -> Replaced {
+fn replaced_files(state: &MeshState) -> ReplacedFiles {
     state.policy.trial.as_ref().map_or_else(OrdMap::new, |trial| trial.replaced.clone())
 }
 
@@ -128,14 +128,14 @@ fn entries(log: Option<&Arc<AuditLog>>) -> OrdMap<u64, Arc<AuditEntry>> {
 }
 
 /// Returns `log` with only the two ends of its chain.
-fn ends(log: &Arc<AuditLog>) -> Arc<AuditLog> {
+fn without_entries(log: &Arc<AuditLog>) -> Arc<AuditLog> {
     Arc::new(AuditLog { entries: OrdMap::new(), ..AuditLog::clone(log) })
 }
 
 /// Reports the changes of one service: one object per instance, and one per node because a node may
 /// have no instances.
-fn service(
-    name: &ServiceName, old: &ServiceInstances, new: &ServiceInstances, to: &mut impl Changes,
+fn diff_service(
+    name: &ServiceName, old: &ServiceInstances, new: &ServiceInstances, to: &mut impl ChangeVisitor,
 ) {
     let none = OrdMap::new();
     for item in old.instances.diff(&new.instances) {
@@ -153,8 +153,8 @@ fn service(
 }
 
 /// Reports a change of a singleton object. Usually it is unchanged.
-fn one<V: PartialEq + Serialize>(
-    name: &'static str, old: Option<&Arc<V>>, new: Option<&Arc<V>>, to: &mut impl Changes,
+fn diff_single<V: PartialEq + Serialize>(
+    name: &'static str, old: Option<&Arc<V>>, new: Option<&Arc<V>>, to: &mut impl ChangeVisitor,
 ) {
     let same = match (old, new) {
         (Some(old), Some(new)) => Arc::ptr_eq(old, new) || old == new,
@@ -166,8 +166,8 @@ fn one<V: PartialEq + Serialize>(
     }
 }
 
-fn map<K: Ord + Serialize, V: PartialEq + Serialize>(
-    name: &'static str, old: &OrdMap<K, V>, new: &OrdMap<K, V>, to: &mut impl Changes,
+fn diff_map<K: Ord + Serialize, V: PartialEq + Serialize>(
+    name: &'static str, old: &OrdMap<K, V>, new: &OrdMap<K, V>, to: &mut impl ChangeVisitor,
 ) {
     for item in old.diff(new) {
         let (key, old, new) = sides(item);

@@ -6,20 +6,20 @@ use imbl::ordmap::DiffItem;
 
 use super::{MeshState, ServiceInstances};
 use crate::api::Event;
-use crate::audit::{AuditEntry, AuditLog, AuditOf};
+use crate::audit::{AuditEntry, AuditLog, AuditScope};
 use crate::catalog::{Instance, Liveness, Node};
 use crate::revision::Revision;
 
 /// An event. Audit entries are formatted only on demand.
 #[derive(Clone, Debug)]
-pub enum Happened {
+pub enum StateEvent {
     /// A change from the audit log.
     Audited(Arc<AuditEntry>),
     /// An observed change of liveness or health.
     Seen(Box<Event>),
 }
 
-impl Happened {
+impl StateEvent {
     /// Converts this to an API event.
     pub fn event(&self) -> Event {
         match self {
@@ -36,7 +36,7 @@ impl Happened {
     }
 }
 
-impl From<Event> for Happened {
+impl From<Event> for StateEvent {
     fn from(event: Event) -> Self {
         Self::Seen(Box::new(event))
     }
@@ -45,11 +45,11 @@ impl From<Event> for Happened {
 impl MeshState {
     /// Returns the events since `before` in revision order: audit entries, and changes of node
     /// liveness and instance health. Intermediate changes are visible only if they were audited.
-    pub fn events_since(&self, before: &Self) -> Vec<Happened> {
-        let audited = AuditOf::ALL
+    pub fn events_since(&self, before: &Self) -> Vec<StateEvent> {
+        let audited = AuditScope::ALL
             .into_iter()
-            .flat_map(|of| entries(before.audit_log(of), self.audit_log(of)));
-        let mut events: Vec<Happened> = audited.cloned().map(Happened::Audited).collect();
+            .flat_map(|of| new_entries(before.audit_log(of), self.audit_log(of)));
+        let mut events: Vec<StateEvent> = audited.cloned().map(StateEvent::Audited).collect();
         for item in before.nodes.diff(&self.nodes) {
             if let DiffItem::Update { old: (_, old), new: (_, new) } = item
                 && old.liveness != new.liveness
@@ -59,10 +59,10 @@ impl MeshState {
         }
         for item in before.services.diff(&self.services) {
             if let DiffItem::Update { old: (_, old), new: (_, new) } = item {
-                events.extend(self.health_events(old, new).into_iter().map(Happened::from));
+                events.extend(self.health_events(old, new).into_iter().map(StateEvent::from));
             }
         }
-        events.sort_by_key(Happened::revision);
+        events.sort_by_key(StateEvent::revision);
         events
     }
 
@@ -114,7 +114,7 @@ impl MeshState {
 }
 
 /// Returns the entries of `new` that are not in `old`.
-fn entries<'a>(
+fn new_entries<'a>(
     old: Option<&Arc<AuditLog>>, new: Option<&'a Arc<AuditLog>>,
 ) -> impl Iterator<Item = &'a Arc<AuditEntry>> {
     let from = old.map_or(0, |old| old.head.number).saturating_add(1);

@@ -13,14 +13,14 @@ use std::sync::Arc;
 
 use imbl::OrdMap;
 
-use super::{FileInForce, MeshState, PolicyVersion};
+use super::{ActiveFile, MeshState, PolicyVersion};
 use crate::limits::{POLICY_HISTORY_BYTES_MAX, POLICY_VERSIONS_MAX};
 use crate::trust::{Principal, Role};
 
 type Versions = OrdMap<u64, Arc<PolicyVersion>>;
 
 /// Policy texts by file name.
-pub type Texts<'a> = BTreeMap<&'a str, &'a str>;
+pub type PolicyTexts<'a> = BTreeMap<&'a str, &'a str>;
 
 impl PolicyVersion {
     fn bytes(&self) -> usize {
@@ -34,13 +34,13 @@ impl PolicyVersion {
 
 impl MeshState {
     /// Returns the active texts.
-    pub fn texts(&self) -> Texts<'_> {
+    pub fn texts(&self) -> PolicyTexts<'_> {
         let files = self.policy.files.iter();
         files.map(|(name, in_force)| (name.as_str(), in_force.file.text.as_str())).collect()
     }
 
     /// Returns the texts of `version`, or `None` if that version is not in the history.
-    pub fn texts_at(&self, version: u64) -> Option<Texts<'_>> {
+    pub fn texts_at(&self, version: u64) -> Option<PolicyTexts<'_>> {
         let versions = &self.policy.versions;
         // The predecessor of the oldest entry is the only known version without an entry. That does
         // not hold if the oldest entry is a restore, whose predecessor may be the backup's number
@@ -58,7 +58,7 @@ impl MeshState {
     /// Records that the active version replaced the files `before`, and trims the history to its
     /// limits.
     pub(super) fn record_version(
-        &mut self, before: &OrdMap<String, Arc<FileInForce>>, by: &Principal, message: &str,
+        &mut self, before: &OrdMap<String, Arc<ActiveFile>>, by: &Principal, message: &str,
     ) {
         if self.feature_level < LEVEL {
             return;
@@ -70,12 +70,12 @@ impl MeshState {
             message: message.to_owned(),
             since: self.policy.version.saturating_sub(1),
             operators: matches!(by.role(), Some(Role::Operator { .. })),
-            replaced: replaced(before, &self.policy.files),
+            replaced: replaced_texts(before, &self.policy.files),
         };
         let versions = &mut self.policy.versions;
         versions.insert(self.policy.version, Arc::new(entry));
-        while let Some(size) = too_much(versions) {
-            if !(mostly_operators(versions, size) && fold(versions)) {
+        while let Some(size) = exceeded_measure(versions) {
+            if !(mostly_operators(versions, size) && merge_operator_versions(versions)) {
                 let Some((oldest, _)) = versions.get_min().cloned() else { break };
                 versions.remove(&oldest);
             }
@@ -84,7 +84,7 @@ impl MeshState {
 
     /// Preserves the history of `now` across a restore, and records the restore as a new version. A
     /// recreated mesh continues the history of the lost one.
-    pub(super) fn keep_versions(&mut self, now: &Self, by: &Principal) {
+    pub(super) fn preserve_versions(&mut self, now: &Self, by: &Principal) {
         let born = |state: &Self| state.mesh.as_ref().map(|mesh| mesh.created_at);
         let lost = born(self) != born(now) && !self.policy.versions.is_empty();
         let before = if lost { self.policy.files.clone() } else { now.policy.files.clone() };
@@ -97,7 +97,7 @@ impl MeshState {
 
 /// If the history exceeds its count or size limit, returns the function that measures an entry
 /// against that limit.
-fn too_much(versions: &Versions) -> Option<fn(&PolicyVersion) -> usize> {
+fn exceeded_measure(versions: &Versions) -> Option<fn(&PolicyVersion) -> usize> {
     if versions.len() > POLICY_VERSIONS_MAX {
         return Some(|_| 1);
     }
@@ -114,7 +114,7 @@ fn mostly_operators(versions: &Versions, size: fn(&PolicyVersion) -> usize) -> b
 }
 
 /// Merges the oldest two consecutive operator versions. Returns false if there is no such pair.
-fn fold(versions: &mut Versions) -> bool {
+fn merge_operator_versions(versions: &mut Versions) -> bool {
     let mut pairs = versions.iter().zip(versions.iter().skip(1));
     let both = pairs.find(|((_, old), (_, new))| old.operators && new.operators);
     let Some(((old, older), (new, newer))) = both else { return false };
@@ -127,7 +127,7 @@ fn fold(versions: &mut Versions) -> bool {
 }
 
 /// Reverts `texts` to what they were before `version`.
-pub fn undo<'a>(texts: &mut Texts<'a>, version: &'a PolicyVersion) {
+pub fn undo<'a>(texts: &mut PolicyTexts<'a>, version: &'a PolicyVersion) {
     for (name, text) in &version.replaced {
         match text {
             Some(text) => texts.insert(name, text),
@@ -138,10 +138,10 @@ pub fn undo<'a>(texts: &mut Texts<'a>, version: &'a PolicyVersion) {
 
 /// Returns the previous text of each file that was added, changed or removed between `before` and
 /// `after`.
-fn replaced(
-    before: &OrdMap<String, Arc<FileInForce>>, after: &OrdMap<String, Arc<FileInForce>>,
+fn replaced_texts(
+    before: &OrdMap<String, Arc<ActiveFile>>, after: &OrdMap<String, Arc<ActiveFile>>,
 ) -> BTreeMap<String, Option<String>> {
-    let text = |files: &OrdMap<String, Arc<FileInForce>>, name: &String| {
+    let text = |files: &OrdMap<String, Arc<ActiveFile>>, name: &String| {
         files.get(name).map(|in_force| in_force.file.text.clone())
     };
     let names: BTreeSet<_> = before.keys().chain(after.keys()).collect();
@@ -174,7 +174,7 @@ mod tests {
         // The servers were running from an older state when the backup was restored.
         for (older, v1) in [(blank, None), (first, Some(vec!["# 1\n"]))] {
             world.state = older;
-            world.done(&admin(), restore(2, &backup));
+            world.apply_ok(&admin(), restore(2, &backup));
             let texts = |version: u64| {
                 let texts = world.state.texts_at(version)?;
                 Some(texts.into_values().collect::<Vec<_>>())

@@ -25,8 +25,8 @@ impl MeshState {
         let last = token.expires_at.min(at.plus(LOGIN_MS_MAX));
         let id =
             self.mesh.as_ref().map(|mesh| SpiffeId::operator(&mesh.trust_domain, &login.operator));
-        self.refuse_denied(&login.key, id.as_ref(), &format!("operator {}", login.operator))?;
-        self.forget_logins(|login| login.expires_at <= at);
+        self.reject_if_revoked(&login.key, id.as_ref(), &format!("operator {}", login.operator))?;
+        self.remove_logins(|login| login.expires_at <= at);
         self.check_login(login)?;
         let login = Login { expires_at: login.expires_at.min(last), ..login.clone() };
         self.logins.insert(login.serial.clone(), Arc::new(login));
@@ -52,10 +52,10 @@ impl MeshState {
 
     /// Ends all logins that were obtained with a deleted token.
     pub(super) fn end_logins_of(&mut self, token: &TokenId) {
-        self.forget_logins(|login| login.token == *token);
+        self.remove_logins(|login| login.token == *token);
     }
 
-    fn forget_logins(&mut self, ended: impl Fn(&Login) -> bool) {
+    fn remove_logins(&mut self, ended: impl Fn(&Login) -> bool) {
         let old = self.logins.iter().filter(|(_, login)| ended(login));
         let old: Vec<_> = old.map(|(serial, _)| serial.clone()).collect();
         for serial in &old {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::MeshState;
 use super::apply::{at_most, not_found};
-use super::trust::scope;
+use super::trust::wrong_scope;
 use crate::catalog::{Instance, InstanceSpec, Liveness, Node, NodePolicy};
 use crate::command::{EnrolNode1, Rejected, SetHealth1, SetLiveness1, SetNodeAddress1};
 use crate::limits;
@@ -19,15 +19,15 @@ impl MeshState {
         let granted = self.use_token(&enrol.token, &enrol.secret, &enrol.key, at)?;
         let found = format!("node {}", enrol.node);
         let TokenGrant::JoinNode { node, policy } = granted.grant else {
-            return Err(scope("something else", found));
+            return Err(wrong_scope("something else", found));
         };
         if let Some(node) = node.filter(|node| *node != enrol.node) {
-            return Err(scope(format!("node {node}"), found));
+            return Err(wrong_scope(format!("node {node}"), found));
         }
         if let Some(known) = self.nodes.get(&enrol.node) {
             let (what, name) = ("node".to_owned(), enrol.node.to_string());
             return if known.key == enrol.key {
-                self.refuse_denied(&enrol.key, self.node_id(&enrol.node).as_ref(), &found)
+                self.reject_if_revoked(&enrol.key, self.node_id(&enrol.node).as_ref(), &found)
             } else {
                 Err(Rejected::Exists { what, name })
             };
@@ -35,7 +35,7 @@ impl MeshState {
         if let Some(at) = granted.used_before {
             return Err(Rejected::TokenUsed(at));
         }
-        self.refuse_denied(&enrol.key, self.node_id(&enrol.node).as_ref(), &found)?;
+        self.reject_if_revoked(&enrol.key, self.node_id(&enrol.node).as_ref(), &found)?;
         at_most("number of nodes", self.nodes.len() + 1, limits::NODES_MAX)?;
         let node = Node {
             name: enrol.node.clone(),
@@ -85,7 +85,7 @@ impl MeshState {
 
     /// Preserves the current node policies (from `ours`) across a restore, because a backup must
     /// not restore permissions that were removed.
-    pub(super) fn keep_node_policies(&mut self, ours: &Self) -> Result<(), Rejected> {
+    pub(super) fn preserve_node_policies(&mut self, ours: &Self) -> Result<(), Rejected> {
         if self.feature_level < KEEPS_POLICIES_LEVEL || !ours.is_same_mesh(self) {
             return Ok(());
         }

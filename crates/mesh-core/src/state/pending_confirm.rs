@@ -7,14 +7,14 @@ use std::sync::Arc;
 
 use imbl::OrdMap;
 
-use super::{FileInForce, MeshState, Trial};
+use super::{ActiveFile, MeshState, PendingVersion};
 use crate::command::{CommandKind, EndTrial1, Outcome, Rejected};
 use crate::time::UnixMillis;
 use crate::trust::{Principal, may_write};
 
-impl Trial {
+impl PendingVersion {
     /// Returns a copy without the files, which are compared separately.
-    pub(super) fn husk(&self) -> Self {
+    pub(super) fn without_files(&self) -> Self {
         Self { replaced: OrdMap::new(), ..self.clone() }
     }
 }
@@ -27,7 +27,7 @@ impl MeshState {
     }
 
     /// Rejects policy changes while a version is pending, because its rollback would undo them.
-    pub(super) fn refuse_on_trial(&self) -> Result<(), Rejected> {
+    pub(super) fn reject_if_pending(&self) -> Result<(), Rejected> {
         self.policy.trial.as_ref().map_or(Ok(()), |trial| {
             let (version, until) = (trial.version, trial.until);
             Err(Rejected::OnTrial { version, until })
@@ -36,20 +36,20 @@ impl MeshState {
 
     /// Marks the active version as pending until `until`. `before` holds the files from before that
     /// version.
-    pub(super) fn try_version(
-        &mut self, before: &OrdMap<String, Arc<FileInForce>>, until: UnixMillis,
+    pub(super) fn begin_pending(
+        &mut self, before: &OrdMap<String, Arc<ActiveFile>>, until: UnixMillis,
     ) {
         let after = &self.policy.files;
         let names = before.keys().chain(after.keys());
         let changed = names.filter(|name| before.get(*name) != after.get(*name));
         let replaced = changed.map(|name| (name.clone(), before.get(name).cloned())).collect();
         let version = self.policy.version;
-        self.policy.trial = Some(Arc::new(Trial { version, until, replaced }));
+        self.policy.trial = Some(Arc::new(PendingVersion { version, until, replaced }));
     }
 
     /// Confirms or rolls back the pending version. A user can do either at any time, but a server
     /// can only roll back an overdue version.
-    pub(super) fn end_trial(
+    pub(super) fn finish_pending(
         &mut self, by: &Principal, end: &EndTrial1, at: UnixMillis,
     ) -> Result<Outcome, Rejected> {
         let trial = self.policy.trial.take().filter(|trial| trial.version == end.version);
@@ -62,20 +62,20 @@ impl MeshState {
                 return Err(Rejected::Forbidden { by: by.to_string() });
             }
             Principal::Server(_) => {}
-            _ => self.check_trial(by, &trial)?,
+            _ => self.check_may_finish(by, &trial)?,
         }
         if !end.keep {
             let why = match by {
                 Principal::Server(_) => format!("v{} was not confirmed in time", end.version),
                 _ => format!("v{} was taken back", end.version),
             };
-            self.take_back(&trial, by, &why);
+            self.roll_back(&trial, by, &why);
         }
         Ok(Outcome::Policy { revision: self.revision, version: self.policy.version })
     }
 
     /// Checks that `by` may write every service that the pending version changed.
-    fn check_trial(&self, by: &Principal, trial: &Trial) -> Result<(), Rejected> {
+    fn check_may_finish(&self, by: &Principal, trial: &PendingVersion) -> Result<(), Rejected> {
         let now = trial.replaced.keys().filter_map(|name| self.policy.files.get(name));
         let before = trial.replaced.values().flatten();
         let mut objects = now.chain(before).flat_map(|in_force| &in_force.file.objects);
@@ -89,14 +89,14 @@ impl MeshState {
 
     /// Rolls back a pending version. The resulting files need no check, because they were checked
     /// when first applied and nothing else has changed since.
-    pub(super) fn take_back(&mut self, trial: &Trial, by: &Principal, why: &str) {
+    pub(super) fn roll_back(&mut self, trial: &PendingVersion, by: &Principal, why: &str) {
         let files = self.policy.files.clone();
         self.policy.version += 1;
         let version = self.policy.version;
         for (name, before) in &trial.replaced {
             match before {
                 Some(before) => {
-                    let file = FileInForce { file: before.file.clone(), version };
+                    let file = ActiveFile { file: before.file.clone(), version };
                     self.policy.files.insert(name.clone(), Arc::new(file));
                 }
                 None => {

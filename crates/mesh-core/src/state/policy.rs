@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::apply::{at_most, not_found};
-use super::{FileInForce, MeshState, PolicyOfService};
+use super::{ActiveFile, MeshState, PolicyOfService};
 use crate::command::{ApplyPolicy1, Outcome, Rejected};
 use crate::limits;
 use crate::name::ServiceName;
@@ -22,8 +22,8 @@ impl MeshState {
         if let Some(expected) = apply.expected.filter(|expected| *expected != now) {
             return Err(Rejected::Conflict { now, expected });
         }
-        self.refuse_on_trial()?;
-        if let Some(name) = given_twice(&apply.files) {
+        self.reject_if_pending()?;
+        if let Some(name) = duplicate_file_name(&apply.files) {
             return Err(Rejected::Policy(vec![format!("file {name:?} is given twice")]));
         }
         let mut files = self.policy.files.clone();
@@ -38,7 +38,7 @@ impl MeshState {
         for file in &apply.files {
             let same = files.get(&file.name).is_some_and(|known| known.file == *file);
             if !same {
-                let in_force = FileInForce { file: file.clone(), version: now + 1 };
+                let in_force = ActiveFile { file: file.clone(), version: now + 1 };
                 files.insert(file.name.clone(), Arc::new(in_force));
             }
         }
@@ -61,7 +61,7 @@ impl MeshState {
         if let Some(confirm_ms) = apply.confirm_ms {
             let found = usize::try_from(confirm_ms).unwrap_or(usize::MAX);
             at_most("time to confirm, in milliseconds,", found, limits::CONFIRM_MS_MAX as usize)?;
-            self.try_version(&before, at.plus(confirm_ms));
+            self.begin_pending(&before, at.plus(confirm_ms));
         }
         Ok(Outcome::Policy { revision, version: now + 1 })
     }
@@ -118,20 +118,20 @@ impl MeshState {
                 self.policy.services.insert(name, Arc::new(entry));
             }
         }
-        if self.feature_level >= FORGETS_LEVEL {
-            self.forget_silent_services();
+        if self.feature_level >= EVICTION_LEVEL {
+            self.evict_services_without_policy();
         }
     }
 
     /// If there are too many services, evicts the oldest of those that no longer have policy. It
     /// evicts extra entries, because each run scans all of them.
-    fn forget_silent_services(&mut self) {
+    fn evict_services_without_policy(&mut self) {
         const SPARE: usize = limits::SERVICES_MAX / 16;
         let over = self.policy.services.len().saturating_sub(limits::SERVICES_MAX);
         if over == 0 {
             return;
         }
-        let silent = self.policy.services.iter().filter(|(_, entry)| !entry.speaks());
+        let silent = self.policy.services.iter().filter(|(_, entry)| !entry.has_policy());
         let mut silent: Vec<_> = silent.map(|(name, e)| (e.modified, name.clone())).collect();
         silent.sort();
         for (modified, name) in silent.into_iter().take(over + SPARE) {
@@ -142,10 +142,10 @@ impl MeshState {
 }
 
 /// Returns the first duplicate file name.
-fn given_twice(files: &[PolicyFile]) -> Option<&str> {
+fn duplicate_file_name(files: &[PolicyFile]) -> Option<&str> {
     let mut seen = BTreeSet::new();
     files.iter().map(|file| file.name.as_str()).find(|name| !seen.insert(*name))
 }
 
 /// The feature level from which services that no longer have policy are evicted.
-const FORGETS_LEVEL: u32 = 3;
+const EVICTION_LEVEL: u32 = 3;

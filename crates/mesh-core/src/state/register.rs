@@ -17,7 +17,7 @@ impl MeshState {
     pub(super) fn sync_instances(&mut self, sync: &SyncInstances1) -> Result<(), Rejected> {
         self.check_sync(sync)?;
         self.write_sync(sync);
-        self.forget_empty_services();
+        self.evict_empty_services();
         at_most("number of services", self.services.len(), limits::SERVICES_MAX)?;
         let hosted = self.hosted_count(&sync.node);
         at_most("number of instances on the node", hosted, limits::INSTANCES_PER_NODE_MAX)
@@ -26,7 +26,7 @@ impl MeshState {
     /// Returns whether `sync` cannot fail: it is valid, stays within the limits even if every
     /// instance is new, and needs no new address. Services that it removes from have instances, and
     /// so already have addresses.
-    pub(super) fn is_sure(&self, sync: &SyncInstances1) -> bool {
+    pub(super) fn can_sync_in_place(&self, sync: &SyncInstances1) -> bool {
         let added = sync.upsert.len();
         self.services.len() + added <= limits::SERVICES_MAX
             && self.hosted_count(&sync.node) + added <= limits::INSTANCES_PER_NODE_MAX
@@ -36,11 +36,11 @@ impl MeshState {
 
     /// Applies and audits `sync` in place. `can_sync_in_place` must be true for it.
     pub(super) fn sync_in_place(&mut self, sync: &SyncInstances1, command: &Command) {
-        let before = audit_format::named(self, sync);
+        let before = audit_format::affected_instances(self, sync);
         self.write_sync(sync);
-        let after = audit_format::named(self, sync);
+        let after = audit_format::affected_instances(self, sync);
         if !before.iter().map(Arc::as_ptr).eq(after.iter().map(Arc::as_ptr)) {
-            self.audit(command, audit_format::sync(sync, &before, &after));
+            self.append_audit(command, audit_format::sync(sync, &before, &after));
         }
     }
 
@@ -87,7 +87,7 @@ impl MeshState {
 
     /// If there are too many services, evicts the oldest of those without instances. It evicts
     /// extra entries, because each run scans all of them.
-    fn forget_empty_services(&mut self) {
+    fn evict_empty_services(&mut self) {
         const SPARE: usize = limits::SERVICES_MAX / 16;
         let over = self.services.len().saturating_sub(limits::SERVICES_MAX);
         if over == 0 {

@@ -50,7 +50,7 @@ fn init_happens_once_and_first() {
     assert_eq!(rejected(early), Rejected::NotInitialised);
     assert_eq!(world.state, MeshState::default());
     assert_eq!(world.state.bundle(), None);
-    world.done(&server(), init(AccessMode::Enforce));
+    world.apply_ok(&server(), init(AccessMode::Enforce));
     assert_eq!(world.state.revision, Revision::new(1, 2));
     assert_eq!(world.state.clock, START);
     assert_eq!(world.state.trust_modified, world.state.revision);
@@ -63,7 +63,7 @@ fn init_happens_once_and_first() {
 fn clock_and_revision_never_decrease() {
     let mut world = World::new();
     world.at = UnixMillis(START.0 - 5);
-    world.done(&admin(), CommandKind::CreateToken1(token("t", join_node(None, &[]))));
+    world.apply_ok(&admin(), CommandKind::CreateToken1(token("t", join_node(None, &[]))));
     assert_eq!(world.state.clock, START);
     assert_eq!(world.state.revision, Revision::new(1, 2));
 }
@@ -74,8 +74,8 @@ fn feature_level_only_increases() {
     let early = rejected(world.apply(&server(), CommandKind::SetFeatureLevel1(2)));
     let behind = Rejected::ServerBehind { server: name("ctl-1"), speaks: 1, level: 2 };
     assert_eq!(early, behind, "a server does not speak it yet");
-    world.done(&server(), set_server_level("ctl-1", 2));
-    world.done(&server(), CommandKind::SetFeatureLevel1(2));
+    world.apply_ok(&server(), set_server_level("ctl-1", 2));
+    world.apply_ok(&server(), CommandKind::SetFeatureLevel1(2));
     let back = rejected(world.apply(&server(), set_server_level("ctl-1", 1)));
     assert_eq!(back, Rejected::FeatureLevel { now: 2, found: 1 });
     for found in [0, 1, 2] {
@@ -87,11 +87,11 @@ fn feature_level_only_increases() {
 #[test]
 fn revocations_are_deduplicated_and_reach_the_bundle() {
     let mut world = World::new();
-    world.done(&admin(), revoke(Revoked::Serial("0a".to_owned())));
+    world.apply_ok(&admin(), revoke(Revoked::Serial("0a".to_owned())));
     let first = world.state.trust_modified;
     assert_eq!(first, world.state.revision);
     world.at = START.plus(1);
-    world.done(&admin(), revoke(Revoked::Serial("0a".to_owned())));
+    world.apply_ok(&admin(), revoke(Revoked::Serial("0a".to_owned())));
     assert_eq!(world.state.trust_modified, first, "nothing new is no change of trust");
     assert_eq!(world.state.bundle().unwrap().revoked.len(), 1);
 }
@@ -103,7 +103,7 @@ fn service_names_lists_only_services_in_use() {
     world.host("n-1", "i-1", "web", &[]);
     world.policy("a.toml", "[[allow.orders]]\nfrom = [\"web\"]\n");
     assert_eq!(world.state.service_names(), [name("orders"), name("web")]);
-    world.done(&agent("n-1"), sync("n-1", vec![], &["i-1"]));
-    world.done(&admin(), files(vec![], &["a.toml"]));
+    world.apply_ok(&agent("n-1"), sync("n-1", vec![], &["i-1"]));
+    world.apply_ok(&admin(), files(vec![], &["a.toml"]));
     assert!(world.state.service_names().is_empty());
 }

@@ -21,9 +21,9 @@ impl MeshState {
             let (what, name) = ("token".to_owned(), token.id.to_string());
             return Err(Rejected::Exists { what, name });
         }
-        self.forget_expired_tokens(at);
+        self.remove_expired_tokens(at);
         at_most("number of tokens", self.tokens.len() + 1, limits::TOKENS_MAX)?;
-        check_life(token, at)?;
+        check_token_lifetime(token, at)?;
         self.tokens.insert(token.id.clone(), Arc::new(token.clone()));
         Ok(())
     }
@@ -36,7 +36,7 @@ impl MeshState {
 
     /// Drops tokens that expired more than a day ago. They are kept until then so that errors can
     /// report the expiry.
-    fn forget_expired_tokens(&mut self, now: UnixMillis) {
+    fn remove_expired_tokens(&mut self, now: UnixMillis) {
         const KEPT_MS: u64 = 24 * 3600 * 1000;
         let ended = |token: &Token| now > token.expires_at.plus(KEPT_MS);
         let old: Vec<_> =
@@ -51,7 +51,7 @@ impl MeshState {
     /// or server still exists.
     pub(super) fn use_token(
         &mut self, id: &TokenId, secret: &KeyHash, key: &KeyHash, at: UnixMillis,
-    ) -> Result<Granted, Rejected> {
+    ) -> Result<ConsumedToken, Rejected> {
         let token = self.tokens.get_mut(id).ok_or(Rejected::TokenInvalid)?;
         if token.secret != *secret {
             return Err(Rejected::TokenInvalid);
@@ -59,7 +59,7 @@ impl MeshState {
         match &token.used {
             Some(used) if used.key != *key => return Err(Rejected::TokenUsed(used.at)),
             Some(used) => {
-                return Ok(Granted { grant: token.grant.clone(), used_before: Some(used.at) });
+                return Ok(ConsumedToken { grant: token.grant.clone(), used_before: Some(used.at) });
             }
             None => {}
         }
@@ -67,7 +67,7 @@ impl MeshState {
             return Err(Rejected::TokenExpired(token.expires_at));
         }
         Arc::make_mut(token).used = Some(TokenUse { at, key: *key });
-        Ok(Granted { grant: token.grant.clone(), used_before: None })
+        Ok(ConsumedToken { grant: token.grant.clone(), used_before: None })
     }
 
     /// Returns the tokens after restoring `backup`. A restore undoes neither the use nor the
@@ -85,10 +85,10 @@ impl MeshState {
     ) -> Result<Outcome, Rejected> {
         let granted = self.use_token(&enrol.token, &enrol.secret, &enrol.key, at)?;
         let TokenGrant::JoinServer { server } = granted.grant else {
-            return Err(scope("something else", format!("server {}", enrol.name)));
+            return Err(wrong_scope("something else", format!("server {}", enrol.name)));
         };
         if let Some(server) = server.filter(|server| *server != enrol.name) {
-            return Err(scope(format!("server {server}"), format!("server {}", enrol.name)));
+            return Err(wrong_scope(format!("server {server}"), format!("server {}", enrol.name)));
         }
         let id = self.server_id(&enrol.name);
         let found = format!("server {}", enrol.name);
@@ -97,13 +97,13 @@ impl MeshState {
                 let (what, name) = ("server".to_owned(), enrol.name.to_string());
                 return Err(Rejected::Exists { what, name });
             }
-            self.refuse_denied(&enrol.key, id.as_ref(), &found)?;
+            self.reject_if_revoked(&enrol.key, id.as_ref(), &found)?;
             return Ok(Outcome::Server { revision: self.revision, id: known.id });
         }
         if let Some(at) = granted.used_before {
             return Err(Rejected::TokenUsed(at));
         }
-        self.take_in(enrol)
+        self.add_server(enrol)
     }
 
     /// Replaces a server. This requires a token for exactly that name; a token for any server
@@ -122,10 +122,10 @@ impl MeshState {
             TokenGrant::JoinServer { server: Some(server) } if server == enrol.name => {}
             TokenGrant::JoinServer { server } => {
                 let any = || "a server of a new name".to_owned();
-                return Err(scope(server.map_or_else(any, |name| format!("server {name}")), found));
+                return Err(wrong_scope(server.map_or_else(any, |name| format!("server {name}")), found));
             }
             TokenGrant::JoinNode { .. } | TokenGrant::Api { .. } => {
-                return Err(scope("something else", found));
+                return Err(wrong_scope("something else", found));
             }
         }
         if let Some(at) = granted.used_before {
@@ -140,14 +140,14 @@ impl MeshState {
             at: self.clock,
             reason: format!("server {} with id {} was replaced", known.name, known.id),
         })?;
-        self.take_in(enrol)
+        self.add_server(enrol)
     }
 
     /// Assigns an ID to a server and records it.
-    fn take_in(&mut self, enrol: &EnrolServer1) -> Result<Outcome, Rejected> {
+    fn add_server(&mut self, enrol: &EnrolServer1) -> Result<Outcome, Rejected> {
         let (id, found) = (self.server_id(&enrol.name), format!("server {}", enrol.name));
         // A joining server receives the key-encryption key.
-        self.refuse_denied(&enrol.key, id.as_ref(), &found)?;
+        self.reject_if_revoked(&enrol.key, id.as_ref(), &found)?;
         if enrol.feature_level < self.feature_level {
             // The server could not decode the log.
             let (now, found) = (self.feature_level, enrol.feature_level);
@@ -183,7 +183,7 @@ impl MeshState {
             return Ok(());
         }
         if self.revoked.len() >= limits::REVOCATIONS_MAX {
-            self.forget_old_revocations();
+            self.drop_stale_revocations();
         }
         at_most("number of revocations", self.revoked.len() + 1, limits::REVOCATIONS_MAX)?;
         self.deny(revocation.clone());
@@ -201,7 +201,7 @@ impl MeshState {
     /// A leaf is valid for a day and can be renewed for 90 more, except by a removed node. Entries
     /// for removed nodes therefore last only a day, which suits autoscaled fleets. Identities are
     /// never dropped, because new certificates can be issued for them.
-    fn forget_old_revocations(&mut self) {
+    fn drop_stale_revocations(&mut self) {
         const KEPT_MS: u64 = 120 * 24 * 3600 * 1000;
         let known: BTreeSet<_> = self.nodes.values().map(|node| serials_of(&node.key)).collect();
         let of_removed: BTreeSet<_> = self.revoked.iter().filter_map(removed_serials).collect();
@@ -222,7 +222,7 @@ impl MeshState {
     }
 
     /// Rejects an enrollment whose key or identity is on the deny list.
-    pub(super) fn refuse_denied(
+    pub(super) fn reject_if_revoked(
         &self, key: &KeyHash, id: Option<&SpiffeId>, found: &str,
     ) -> Result<(), Rejected> {
         let denied = self.revoked.iter().find_map(|denied| match &denied.what {
@@ -254,19 +254,19 @@ fn removed_serials(denied: &Revocation) -> Option<&str> {
 
 /// Enforces the maximum token lifetime. It compares whole days, to tolerate clock skew between
 /// servers.
-pub(super) fn check_life(token: &Token, now: UnixMillis) -> Result<(), Rejected> {
+pub(super) fn check_token_lifetime(token: &Token, now: UnixMillis) -> Result<(), Rejected> {
     const DAY: u64 = 86_400;
     let days = usize::try_from(token.expires_at.since(now) / 1000 / DAY).unwrap_or(usize::MAX);
     at_most("days of the token's life", days, (limits::TOKEN_SECONDS_MAX / DAY) as usize)
 }
 
 /// The grant of a consumed token, and when the same key used it before.
-pub(super) struct Granted {
+pub(super) struct ConsumedToken {
     pub(super) grant: TokenGrant,
     pub(super) used_before: Option<UnixMillis>,
 }
 
 /// Creates a `Rejected::TokenScope` error.
-pub(super) fn scope(expected: impl Into<String>, found: impl Into<String>) -> Rejected {
+pub(super) fn wrong_scope(expected: impl Into<String>, found: impl Into<String>) -> Rejected {
     Rejected::TokenScope { expected: expected.into(), found: found.into() }
 }

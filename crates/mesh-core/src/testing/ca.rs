@@ -1,10 +1,10 @@
 //! Test CAs, and the commands that rotate them.
 
-use super::{Draw, admin, key, server, set_server_level};
+use super::{TestRng, admin, key, server, set_server_level};
 use crate::catalog::KeyHash;
 use crate::command::{AnchorRequest1, CaStep, CommandKind, StageCa1, StepCa1};
 use crate::identity::CaRole;
-use crate::rotation::{Cross, Missing, Scope};
+use crate::rotation::{CrossCert, MissingNodes, Scope};
 use crate::state::MeshState;
 use crate::trust::{CertAuthority, CertDer, Intermediate, Principal, SealedKey};
 
@@ -27,8 +27,8 @@ pub fn authority(number: u8, made: u8) -> CertAuthority {
 }
 
 /// Returns the root `number`, cross-signed by `issuer`.
-pub fn cross(number: u8, issuer: CertDer) -> Cross {
-    Cross { cert: CertDer([&[0xcc, number], issuer.0.as_slice()].concat()), issuer }
+pub fn cross(number: u8, issuer: CertDer) -> CrossCert {
+    CrossCert { cert: CertDer([&[0xcc, number], issuer.0.as_slice()].concat()), issuer }
 }
 
 /// Returns the command that stages the next rotation of `state`, to the root `number` or to new
@@ -54,7 +54,7 @@ pub fn stage(state: &MeshState, scope: Scope, number: u8) -> CommandKind {
 
 /// Like `stage` for the root `number`, when the active CA is compromised. `issuers` are the keys to
 /// revoke.
-pub fn replace(state: &MeshState, number: u8, issuers: &[KeyHash]) -> CommandKind {
+pub fn stage_compromised(state: &MeshState, number: u8, issuers: &[KeyHash]) -> CommandKind {
     match stage(state, Scope::Root, number) {
         CommandKind::StageCa1(stage) => {
             let compromised = issuers.to_vec();
@@ -71,7 +71,7 @@ pub fn step(number: u64, step: CaStep) -> CommandKind {
 
 /// Returns an acknowledge step with no missing nodes.
 pub fn acknowledge() -> CaStep {
-    CaStep::Acknowledge { missing: Missing::default() }
+    CaStep::Acknowledge { missing: MissingNodes::default() }
 }
 
 pub fn request_anchor() -> CommandKind {
@@ -81,7 +81,7 @@ pub fn request_anchor() -> CommandKind {
 
 /// Returns a random, usually valid rotation command. If the feature level is too low, it returns a
 /// command that raises it.
-pub(super) fn any_ca(draw: &mut Draw, state: &MeshState) -> (CommandKind, Principal) {
+pub(super) fn any_ca(draw: &mut TestRng, state: &MeshState) -> (CommandKind, Principal) {
     if state.feature_level < 2 {
         let told = state.servers.values().all(|server| server.feature_level >= 2);
         let raise = CommandKind::SetFeatureLevel1(2);
@@ -90,7 +90,7 @@ pub(super) fn any_ca(draw: &mut Draw, state: &MeshState) -> (CommandKind, Princi
     let number = state.rotation().map_or(draw.below(3), |rotation| rotation.number);
     match draw.below(10) {
         0 if state.mesh.is_some() && draw.below(3) == 0 => {
-            (replace(state, draw.byte(5), &[key(draw.byte(4))]), admin())
+            (stage_compromised(state, draw.byte(5), &[key(draw.byte(4))]), admin())
         }
         0 | 1 if state.mesh.is_some() => (stage(state, Scope::Root, draw.byte(5)), admin()),
         2 if state.mesh.is_some() => (stage(state, Scope::Intermediates, 0), server()),

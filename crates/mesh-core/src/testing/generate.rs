@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 
 use super::{
-    START, admin, agent, any_ca, asked, drain, enrol, enrol_server, file, files, forget, init,
-    join_node, key, login, name, node_policy, on_trial, operator, replace_server, restore, revoke,
+    START, admin, agent, any_ca, with_request_id, drain, enrol, enrol_server, file, files, forget, init,
+    join_node, key, login, name, node_policy, with_confirmation, operator, replace_server, restore, revoke,
     server, set_health, set_server_level, spec, sync, tap, token,
 };
 use crate::catalog::{Health, Liveness};
@@ -17,9 +17,9 @@ use crate::time::UnixMillis;
 use crate::trust::{Principal, Revoked, Role, Token, TokenGrant};
 
 /// A SplitMix64 generator. The seed determines the whole run.
-pub struct Draw(pub u64);
+pub struct TestRng(pub u64);
 
-impl Draw {
+impl TestRng {
     pub fn below(&mut self, bound: u64) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.0;
@@ -55,7 +55,7 @@ const TEXTS: [&str; 7] = [
 
 /// Returns a random command. Few names are used so that commands interact, and the principal is
 /// sometimes unauthorized.
-pub fn command(draw: &mut Draw, state: &MeshState) -> Command {
+pub fn command(draw: &mut TestRng, state: &MeshState) -> Command {
     let node = draw.pick(&NODES);
     let by = match draw.below(8) {
         0 => Principal::Anonymous,
@@ -65,11 +65,11 @@ pub fn command(draw: &mut Draw, state: &MeshState) -> Command {
     };
     let (kind, right) = kind(draw, node, state);
     let by = if draw.below(10) == 0 { by } else { right };
-    let kind = if state.feature_level >= 2 && draw.below(4) == 0 { asked(kind) } else { kind };
+    let kind = if state.feature_level >= 2 && draw.below(4) == 0 { with_request_id(kind) } else { kind };
     Command { at: UnixMillis(START.0 + draw.below(3_620_000)), by, kind }
 }
 
-fn kind(draw: &mut Draw, node: &str, state: &MeshState) -> (CommandKind, Principal) {
+fn kind(draw: &mut TestRng, node: &str, state: &MeshState) -> (CommandKind, Principal) {
     let anyone = Principal::Anonymous;
     match draw.below(31) {
         0 => (init(AccessMode::Enforce), server()),
@@ -113,7 +113,7 @@ fn kind(draw: &mut Draw, node: &str, state: &MeshState) -> (CommandKind, Princip
         19..=21 => (any_files(draw), admin()),
         22 => (revoke(Revoked::Key(key(draw.byte(4)))), admin()),
         23..=26 => any_ca(draw, state),
-        27 => (on_trial(any_files(draw), draw.below(3) * 60_000), admin()),
+        27 => (with_confirmation(any_files(draw), draw.below(3) * 60_000), admin()),
         28 => {
             let (version, keep) = (state.policy.version, draw.below(2) == 0);
             let by = if draw.below(2) == 0 { admin() } else { server() };
@@ -136,7 +136,7 @@ fn kind(draw: &mut Draw, node: &str, state: &MeshState) -> (CommandKind, Princip
     }
 }
 
-fn any_fleet(draw: &mut Draw, node: &str) -> CommandKind {
+fn any_fleet(draw: &mut TestRng, node: &str) -> CommandKind {
     match draw.below(4) {
         0 => drain(node, Some("a disk")),
         1 => drain(node, None),
@@ -145,7 +145,7 @@ fn any_fleet(draw: &mut Draw, node: &str) -> CommandKind {
     }
 }
 
-fn any_token(draw: &mut Draw, node: &str) -> Token {
+fn any_token(draw: &mut TestRng, node: &str) -> Token {
     let grant = match draw.below(5) {
         0 => TokenGrant::JoinServer { server: None },
         1 => TokenGrant::Api { role: Role::Viewer },
@@ -155,7 +155,7 @@ fn any_token(draw: &mut Draw, node: &str) -> Token {
     token(draw.pick(&TOKENS), grant)
 }
 
-fn any_sync(draw: &mut Draw, node: &str) -> CommandKind {
+fn any_sync(draw: &mut TestRng, node: &str) -> CommandKind {
     let meta: &[(&str, &str)] = draw.pick(&[&[("v", "1")], &[("v", "2")]]);
     let mut instance = spec(draw.pick(&INSTANCES), draw.pick(&SERVICES), meta);
     instance.port = if draw.below(12) == 0 { 0 } else { 8080 };
@@ -165,13 +165,13 @@ fn any_sync(draw: &mut Draw, node: &str) -> CommandKind {
     sync(node, upsert, remove)
 }
 
-fn any_liveness(draw: &mut Draw, node: &str, to: Liveness) -> CommandKind {
+fn any_liveness(draw: &mut TestRng, node: &str, to: Liveness) -> CommandKind {
     let nodes = BTreeMap::from([(name::<NodeName>(node), to)]);
     let seen = BTreeMap::from([(name(node), UnixMillis(draw.below(START.0 * 2)))]);
     CommandKind::SetLiveness1(SetLiveness1 { nodes, seen })
 }
 
-fn any_files(draw: &mut Draw) -> CommandKind {
+fn any_files(draw: &mut TestRng) -> CommandKind {
     let put = (0..draw.below(3)).map(|_| file(draw.pick(&FILES), draw.pick(&TEXTS))).collect();
     let remove: &[&str] = if draw.below(4) == 0 { &[draw.pick(&FILES)] } else { &[] };
     files(put, remove)

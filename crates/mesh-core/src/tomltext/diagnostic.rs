@@ -34,7 +34,7 @@ impl Diagnostic {
     /// Creates a diagnostic for the byte range `span` of `text`, the contents of `file`. The span
     /// is clipped to its first line.
     pub fn at(file: &str, text: &str, span: Range<usize>, message: String) -> Self {
-        Lines::new(file, text).diagnostic(span, message, None)
+        LineIndex::new(file, text).diagnostic(span, message, None)
     }
 }
 
@@ -60,7 +60,7 @@ impl fmt::Display for Diagnostic {
 }
 
 /// A text with the offsets of its lines.
-pub(super) struct Lines<'t> {
+pub(super) struct LineIndex<'t> {
     file: &'t str,
     text: &'t str,
     starts: Vec<usize>,
@@ -70,7 +70,7 @@ const EXCERPT_CHARS_MAX: usize = 200;
 const EXCERPT_CHARS_BEFORE: usize = 60;
 const MESSAGE_CHARS_MAX: usize = 600;
 
-impl<'t> Lines<'t> {
+impl<'t> LineIndex<'t> {
     pub(super) fn new(file: &'t str, text: &'t str) -> Self {
         let breaks = text.bytes().enumerate().filter(|&(_, b)| b == b'\n').map(|(at, _)| at + 1);
         Self { file, text, starts: std::iter::once(0).chain(breaks).collect() }
@@ -151,7 +151,7 @@ impl<'t> Lines<'t> {
 impl Diagnostic {
     /// Creates a diagnostic for the whole 1-based `line` of `text`.
     pub(crate) fn about_line(file: &str, text: &str, line: u32, message: String) -> Self {
-        Lines::new(file, text).about_line(line, message)
+        LineIndex::new(file, text).about_line(line, message)
     }
 }
 

@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use super::value::Value;
-use super::walk::Walk;
+use super::walk::TomlReader;
 use crate::limits::{META_BYTES_MAX, META_KEYS_MAX};
 
 /// Free-form metadata of an instance or subset, such as `version = "2"`.
 pub type Meta = BTreeMap<String, String>;
 
-impl Walk<'_> {
+impl TomlReader<'_> {
     /// Parses `value` as up to `META_KEYS_MAX` pairs of strings without control characters.
     pub(crate) fn meta(&mut self, value: &Value<'_>) -> Meta {
         let expected = "a table such as { version = \"2\" }";

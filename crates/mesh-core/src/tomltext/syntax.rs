@@ -2,11 +2,11 @@
 
 use std::ops::Range;
 
-use super::diagnostic::Lines;
+use super::diagnostic::LineIndex;
 
 /// Returns the span and message for `error`.
 pub(super) fn explain(
-    lines: &Lines<'_>, error: &toml::de::Error, text_len: usize,
+    lines: &LineIndex<'_>, error: &toml::de::Error, text_len: usize,
 ) -> (Range<usize>, String) {
     let end = text_len..text_len;
     match error.message() {
@@ -21,14 +21,14 @@ pub(super) fn explain(
         }
         other => {
             let span = error.span().unwrap_or(end);
-            let message = format!("{other}, found {}", found(lines, &span));
+            let message = format!("{other}, found {}", describe_found(lines, &span));
             (span, message)
         }
     }
 }
 
 /// Describes the first character of `span` unambiguously.
-fn found(lines: &Lines<'_>, span: &Range<usize>) -> String {
+fn describe_found(lines: &LineIndex<'_>, span: &Range<usize>) -> String {
     let rest = lines.rest(span.start);
     if rest.starts_with('\n') || rest.starts_with("\r\n") {
         return "the end of the line".to_owned();
@@ -42,29 +42,29 @@ fn found(lines: &Lines<'_>, span: &Range<usize>) -> String {
 
 /// Finds the first line with too many dots for a key, because the parser reports no position for
 /// that error.
-fn deep_key(lines: &Lines<'_>) -> Option<Range<usize>> {
+fn deep_key(lines: &LineIndex<'_>) -> Option<Range<usize>> {
     let deep = |line: &usize| lines.line(*line).bytes().filter(|b| *b == b'.').count() >= 80;
     let line = (1..=lines.count()).find(deep)?;
     Some(lines.span_of(line))
 }
 
-fn duplicate(lines: &Lines<'_>, span: &Range<usize>) -> String {
+fn duplicate(lines: &LineIndex<'_>, span: &Range<usize>) -> String {
     let line = lines.line_at(span.start);
     match header(lines.line(line)) {
         Some(name) => {
             let first = (1..line).find(|at| header(lines.line(*at)) == Some(name));
-            format!("{name} is declared twice{}", place(first))
+            format!("{name} is declared twice{}", first_line_suffix(first))
         }
         None => {
             let key = lines.span(span);
             let above = (1..line).rev().take_while(|at| header(lines.line(*at)).is_none());
-            let first = above.into_iter().find(|at| gives(lines.line(*at), key));
-            format!("key {key:?} is given twice{}", place(first))
+            let first = above.into_iter().find(|at| assigns_key(lines.line(*at), key));
+            format!("key {key:?} is given twice{}", first_line_suffix(first))
         }
     }
 }
 
-fn place(first: Option<usize>) -> String {
+fn first_line_suffix(first: Option<usize>) -> String {
     first.map_or_else(String::new, |line| format!(", first at line {line}"))
 }
 
@@ -75,6 +75,6 @@ fn header(line: &str) -> Option<&str> {
 }
 
 /// Returns whether `line` assigns a value to `key`.
-fn gives(line: &str, key: &str) -> bool {
+fn assigns_key(line: &str, key: &str) -> bool {
     line.trim_start().strip_prefix(key).is_some_and(|rest| rest.trim_start().starts_with('='))
 }

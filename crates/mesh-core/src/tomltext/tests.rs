@@ -1,6 +1,6 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "tests fail by panicking")]
 
-use super::diagnostic::Lines;
+use super::diagnostic::LineIndex;
 use super::value::parse_duration;
 use super::walk::nearest;
 use super::*;
@@ -27,7 +27,7 @@ fn durations_are_digits_and_one_unit() {
 
 #[test]
 fn diagnostics_show_the_line_with_a_caret() {
-    let lines = Lines::new("a.toml", "x = 1\r\n\ty = \"é\" # z\n");
+    let lines = LineIndex::new("a.toml", "x = 1\r\n\ty = \"é\" # z\n");
     let shown = lines.diagnostic(12..16, "wrong".to_owned(), Some("help".to_owned()));
     assert_eq!((shown.line, shown.column, shown.width), (2, 6, 3));
     let want = "a.toml:2:6: wrong\n     y = \"é\" # z\n         ^^^\n    hint: help";
@@ -37,14 +37,14 @@ fn diagnostics_show_the_line_with_a_caret() {
         let shown = lines.diagnostic(span.clone(), String::new(), None);
         assert!(shown.width >= 1, "{span:?}");
     }
-    assert_eq!(Lines::new("", "").diagnostic(0..0, String::new(), None).line, 1);
+    assert_eq!(LineIndex::new("", "").diagnostic(0..0, String::new(), None).line, 1);
 }
 
 #[test]
 fn long_lines_are_clipped_and_escapes_neutralized() {
     let text = format!("{}= \u{1b}[2J", "a".repeat(5_000));
     let at = text.find('=').unwrap();
-    let shown = Lines::new("a", &text).diagnostic(at..text.len(), "m".repeat(9_999), None);
+    let shown = LineIndex::new("a", &text).diagnostic(at..text.len(), "m".repeat(9_999), None);
     assert_eq!(shown.column, 5_001);
     assert!(shown.excerpt.chars().count() <= 200);
     assert_eq!(shown.excerpt.chars().nth(shown.indent as usize), Some('='));

@@ -6,7 +6,7 @@ use std::str::FromStr;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
-use super::walk::{Walk, nearest};
+use super::walk::{TomlReader, nearest};
 use crate::time::{DURATION_UNITS, parse_millis};
 
 /// A TOML value with its span.
@@ -30,7 +30,7 @@ impl<'a, 't> Table<'a, 't> {
     }
 }
 
-impl Walk<'_> {
+impl TomlReader<'_> {
     /// Reads `value` as a table. `what` and `expected` are used in the error message.
     pub(crate) fn table<'a, 't>(
         &mut self, what: &str, value: &'a Value<'t>, expected: &str,

@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use toml::de::DeTable;
 
-use super::diagnostic::Lines;
+use super::diagnostic::LineIndex;
 use super::value::{Table, one_of};
 use super::{Diagnostic, Origin, syntax};
 use crate::limits;
@@ -19,15 +19,15 @@ pub(crate) struct Keys {
 }
 
 /// A TOML document being read, with the errors found so far.
-pub(crate) struct Walk<'t> {
-    lines: Lines<'t>,
+pub(crate) struct TomlReader<'t> {
+    lines: LineIndex<'t>,
     text: &'t str,
     file: &'t str,
-    syntax: Vec<Found>,
-    found: Vec<Found>,
+    syntax: Vec<PendingDiagnostic>,
+    found: Vec<PendingDiagnostic>,
 }
 
-struct Found {
+struct PendingDiagnostic {
     span: Range<usize>,
     message: String,
     hint: Option<String>,
@@ -35,9 +35,9 @@ struct Found {
 
 /// The number of errors to collect. It exceeds the number shown, so that the earliest in the file
 /// are among them.
-const FOUND_MAX: usize = 20 * limits::DIAGNOSTICS_MAX;
+const PENDING_DIAGNOSTICS_MAX: usize = 20 * limits::DIAGNOSTICS_MAX;
 
-impl<'t> Walk<'t> {
+impl<'t> TomlReader<'t> {
     /// Parses `text` and calls `read` on its root table. The result is returned only if there were
     /// no errors.
     ///
@@ -46,9 +46,9 @@ impl<'t> Walk<'t> {
     pub(crate) fn read<T>(
         file: &'t str, text: &'t str, read: impl FnOnce(&mut Self, &Table<'_, 't>) -> T,
     ) -> Result<T, Vec<Diagnostic>> {
-        refuse_at_sight(file, text, text.len())?;
+        precheck_file(file, text, text.len())?;
         let (root, mut errors) = DeTable::parse_recoverable(text);
-        let lines = Lines::new(file, text);
+        let lines = LineIndex::new(file, text);
         errors.sort_by_key(|error| error.span().map_or(text.len(), |span| span.start));
         // Later errors are never shown, so skip explaining them.
         let syntax = errors
@@ -56,7 +56,7 @@ impl<'t> Walk<'t> {
             .take(limits::DIAGNOSTICS_MAX)
             .map(|error| {
                 let (span, message) = syntax::explain(&lines, error, text.len());
-                Found { span, message, hint: None }
+                PendingDiagnostic { span, message, hint: None }
             })
             .collect();
         let mut walk = Self { lines, text, file, syntax, found: Vec::new() };
@@ -74,8 +74,8 @@ impl<'t> Walk<'t> {
     pub(crate) fn error_with_hint(
         &mut self, span: Range<usize>, message: String, hint: Option<String>,
     ) {
-        if self.found.len() < FOUND_MAX {
-            self.found.push(Found { span, message, hint });
+        if self.found.len() < PENDING_DIAGNOSTICS_MAX {
+            self.found.push(PendingDiagnostic { span, message, hint });
         }
     }
 
@@ -118,13 +118,13 @@ impl<'t> Walk<'t> {
     }
 
     fn finish(self) -> Vec<Diagnostic> {
-        let line = |found: &Found| self.lines.line_at(found.span.start);
+        let line = |found: &PendingDiagnostic| self.lines.line_at(found.span.start);
         let broken: BTreeSet<usize> = self.syntax.iter().map(line).collect();
         // After a broken table header, keys would be attributed to the wrong table.
         let headers = broken.iter().any(|at| self.lines.line(*at).trim_start().starts_with('['));
         let mut all = self.syntax;
         let lines = &self.lines;
-        let sound = |found: &Found| {
+        let sound = |found: &PendingDiagnostic| {
             let invented = found.span.is_empty() && !broken.is_empty();
             !invented && !broken.contains(&lines.line_at(found.span.start))
         };
@@ -143,7 +143,7 @@ impl<'t> Walk<'t> {
 
 /// Rejects an oversized file or a byte order mark before parsing. `len` is the size of the whole
 /// file.
-pub(super) fn refuse_at_sight(file: &str, text: &str, len: usize) -> Result<(), Vec<Diagnostic>> {
+pub(super) fn precheck_file(file: &str, text: &str, len: usize) -> Result<(), Vec<Diagnostic>> {
     let max = limits::POLICY_FILE_BYTES_MAX;
     // File readers stop one byte past the limit, so the real size is unknown.
     let message = if len == max + 1 {
@@ -158,7 +158,7 @@ pub(super) fn refuse_at_sight(file: &str, text: &str, len: usize) -> Result<(), 
     let plain = |c: &char| *c != '\n' && *c != '\r';
     let first: String =
         text.trim_start_matches('\u{feff}').chars().take(200).take_while(plain).collect();
-    Err(vec![Lines::new(file, &first).diagnostic(0..1, message, None)])
+    Err(vec![LineIndex::new(file, &first).diagnostic(0..1, message, None)])
 }
 
 /// Returns the name in `names` that is closest to `text`, if any is close enough.

@@ -4,9 +4,9 @@
 use super::{WhyBackend, WhyHttp};
 use crate::inspect::visible_path;
 use crate::name::ServiceName;
-use crate::policy::{HeaderMatch, OwnAnswer, Redirect, dropped, is_forwarding_header};
+use crate::policy::{HeaderMatch, DirectResponse, Redirect, strip_reason, is_forwarding_header};
 use crate::resource::{ServiceAccess, ServiceRoutes};
-use crate::route::Found;
+use crate::route::RouteSelection;
 use crate::state::MeshState;
 use crate::{compile, path};
 
@@ -14,7 +14,7 @@ use crate::{compile, path};
 pub(super) const HOST: &str = "host";
 
 /// A request after normalization.
-pub(super) struct Canonical<'a> {
+pub(super) struct NormalizedRequest<'a> {
     pub(super) method: &'a str,
     pub(super) before: &'a str,
     pub(super) path: String,
@@ -25,7 +25,7 @@ pub(super) struct Canonical<'a> {
     is_host_assumed: bool,
 }
 
-impl<'a> Canonical<'a> {
+impl<'a> NormalizedRequest<'a> {
     /// Normalizes `http` as a request to `service`. The host defaults to the service's name.
     pub(super) fn of(http: &'a WhyHttp, service: &ServiceName, is_trusted_proxy: bool) -> Self {
         let (before, query) = match http.path.split_once('?') {
@@ -37,7 +37,7 @@ impl<'a> Canonical<'a> {
         let host = hosts.first().map_or_else(|| service.to_string(), |(_, host)| canonical(host));
         let is_trusted = |name: &str| is_trusted_proxy && is_forwarding_header(name.as_bytes());
         let seen =
-            others.into_iter().filter(|(name, _)| dropped(name).is_none() || is_trusted(name));
+            others.into_iter().filter(|(name, _)| strip_reason(name).is_none() || is_trusted(name));
         let seen = seen.map(|(name, value)| (name, value.as_bytes().to_vec()));
         Self {
             method: &http.method,
@@ -51,7 +51,7 @@ impl<'a> Canonical<'a> {
 
     /// Returns a note about the assumed host, if none was given and the host affects the result.
     pub(super) fn note(
-        &self, state: &MeshState, routes: &ServiceRoutes, found: &Found<'_>, to: &[WhyBackend],
+        &self, state: &MeshState, routes: &ServiceRoutes, found: &RouteSelection<'_>, to: &[WhyBackend],
     ) -> Option<String> {
         let matters = self.is_host_assumed && host_matters(state, routes, found, to);
         matters.then(|| {
@@ -74,7 +74,7 @@ fn canonical(host: &str) -> String {
 /// Returns whether the host affects a route of the destination service, a redirect, or a rule or
 /// limit of a backend.
 fn host_matters(
-    state: &MeshState, routes: &ServiceRoutes, found: &Found<'_>, to: &[WhyBackend],
+    state: &MeshState, routes: &ServiceRoutes, found: &RouteSelection<'_>, to: &[WhyBackend],
 ) -> bool {
     let is_named = |headers: &[HeaderMatch]| headers.iter().any(|header| header.name == HOST);
     let decides = |access: ServiceAccess| {
@@ -83,10 +83,10 @@ fn host_matters(
         http.any(|wanted| is_named(&wanted.headers))
     };
     let is_told = match found.steering().and_then(|steering| steering.answer.as_ref()) {
-        Some(OwnAnswer::Redirect(Redirect { scheme, host, .. })) => {
+        Some(DirectResponse::Redirect(Redirect { scheme, host, .. })) => {
             scheme.is_some() && host.is_none()
         }
-        Some(OwnAnswer::Respond(_)) | None => false,
+        Some(DirectResponse::Respond(_)) | None => false,
     };
     is_told
         || routes.routes.iter().any(|route| is_named(&route.matches.headers))

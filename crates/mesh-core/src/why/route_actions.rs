@@ -7,11 +7,11 @@ use crate::compile;
 use crate::name::ServiceName;
 use crate::path::PathError;
 use crate::policy::{
-    Fault, FieldChanges, HeaderChanges, HttpRequest, Mirror, OwnAnswer, Protocol, Redirect,
-    Respond, Steering, Throttle, preflight,
+    Fault, FieldChanges, HeaderChanges, HttpRequest, Mirror, DirectResponse, Protocol, Redirect,
+    Respond, RouteActions, Throttle, preflight,
 };
 use crate::resource::{CompiledRoute, ServiceRoutes};
-use crate::route::{Found, RouteRequest};
+use crate::route::{RouteSelection, RouteRequest};
 use crate::state::MeshState;
 
 /// The header in which the destination's agent passes the caller's identity to the application.
@@ -20,7 +20,7 @@ const CALLER: &str = "x-mesh-caller";
 const MIRROR: &str = "x-mesh-mirror";
 
 /// A request after its route actions, with a description of each.
-pub(super) struct Steered {
+pub(super) struct RoutedRequest {
     /// The canonical path.
     pub(super) path: String,
     /// The headers, with lowercase names.
@@ -32,27 +32,27 @@ pub(super) struct Steered {
 }
 
 /// Applies the actions of the route `found` to `request`.
-pub(super) fn steered(
-    found: &Found<'_>, routes: &ServiceRoutes, request: &RouteRequest<'_>,
-) -> Result<Steered, PathError> {
+pub(super) fn apply_route_actions(
+    found: &RouteSelection<'_>, routes: &ServiceRoutes, request: &RouteRequest<'_>,
+) -> Result<RoutedRequest, PathError> {
     let (path, headers) = (request.http.path.to_owned(), request.http.headers);
     let headers = headers.iter().map(|(name, value)| ((*name).to_owned(), value.to_vec()));
     let mut steered =
-        Steered { path, headers: headers.collect(), answered: false, steps: Vec::new() };
+        RoutedRequest { path, headers: headers.collect(), answered: false, steps: Vec::new() };
     if let Some(fault) = found.fault(routes, request.caller) {
-        steered.steps.push(failing(fault, routes.protocol));
+        steered.steps.push(describe_fault(fault, routes.protocol));
     }
-    if let Found::Route(route) = found {
-        steered.by(route, request)?;
+    if let RouteSelection::Route(route) = found {
+        steered.apply_route(route, request)?;
     }
     // The destination's agent adds the caller header before authorizing.
     steered.headers.push((CALLER.to_owned(), request.caller.to_string().into_bytes()));
     Ok(steered)
 }
 
-impl Steered {
-    fn by(&mut self, route: &CompiledRoute, request: &RouteRequest<'_>) -> Result<(), PathError> {
-        let Steering { answer, rewrite, headers, cors, mirror: _, fault: _ } = &route.steering;
+impl RoutedRequest {
+    fn apply_route(&mut self, route: &CompiledRoute, request: &RouteRequest<'_>) -> Result<(), PathError> {
+        let RouteActions { answer, rewrite, headers, cors, mirror: _, fault: _ } = &route.steering;
         if cors.is_some() && preflight(&request.http).is_some() {
             self.answered = true;
             self.steps.push("it is answered by cors".to_owned());
@@ -60,7 +60,7 @@ impl Steered {
         }
         if let Some(answer) = answer {
             self.answered = true;
-            self.steps.push(answering(answer, request));
+            self.steps.push(describe_direct_response(answer, request));
         }
         if let Some(rewrite) = rewrite {
             if let Some(path) = rewrite.path(&route.matches.path, &self.path)? {
@@ -82,7 +82,7 @@ impl Steered {
         );
         for (what, changes) in [("its header", request), ("its answer's header", response)] {
             if !changes.is_empty() {
-                self.steps.push(format!("{what}: {}", changed(changes)));
+                self.steps.push(format!("{what}: {}", describe_header_changes(changes)));
             }
         }
         if cors.is_some() {
@@ -93,7 +93,7 @@ impl Steered {
 }
 
 /// Describes the effect of `fault` on traffic of `protocol`.
-pub(super) fn failing(fault: &Fault, protocol: Option<Protocol>) -> String {
+pub(super) fn describe_fault(fault: &Fault, protocol: Option<Protocol>) -> String {
     let mut parts = Vec::new();
     parts.extend(fault.abort.map(|abort| {
         let (percent, status, grpc) = (abort.percent, abort.status(), abort.grpc());
@@ -110,10 +110,10 @@ pub(super) fn failing(fault: &Fault, protocol: Option<Protocol>) -> String {
     format!("on purpose {}", parts.join(", "))
 }
 
-fn answering(answer: &OwnAnswer, request: &RouteRequest<'_>) -> String {
+fn describe_direct_response(answer: &DirectResponse, request: &RouteRequest<'_>) -> String {
     match answer {
-        OwnAnswer::Respond(Respond { status, .. }) => format!("it is answered with {status}"),
-        OwnAnswer::Redirect(redirect @ Redirect { status, .. }) => {
+        DirectResponse::Respond(Respond { status, .. }) => format!("it is answered with {status}"),
+        DirectResponse::Redirect(redirect @ Redirect { status, .. }) => {
             let host = request.http.headers.iter().find(|(name, _)| *name == HOST);
             let host = host.map(|(_, host)| String::from_utf8_lossy(host)).unwrap_or_default();
             let query = request.query.map(|query| format!("?{query}")).unwrap_or_default();
@@ -123,7 +123,7 @@ fn answering(answer: &OwnAnswer, request: &RouteRequest<'_>) -> String {
     }
 }
 
-fn changed(changes: &FieldChanges) -> String {
+fn describe_header_changes(changes: &FieldChanges) -> String {
     let removed = changes.remove.iter().map(|name| format!("without {}", name.as_str()));
     let set = changes.set.iter().map(|field| format!("with {field}"));
     let added = changes.add.iter().map(|field| format!("also with {field}"));
@@ -131,7 +131,7 @@ fn changed(changes: &FieldChanges) -> String {
 }
 
 /// Describes where mirrored requests go, and whether the rules of that service allow them.
-pub(super) fn copied(
+pub(super) fn describe_mirror(
     state: &MeshState, called: &ServiceName, mirror: &Mirror, asking: &AccessRequest<'_>,
 ) -> Option<String> {
     let to = mirror.service.as_ref().unwrap_or(called);

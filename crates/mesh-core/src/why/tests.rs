@@ -51,7 +51,7 @@ fn world() -> World {
     world
 }
 
-fn asked(from: &str, to: &str, http: Option<(&str, &str)>) -> WhyQuery {
+fn why_query(from: &str, to: &str, http: Option<(&str, &str)>) -> WhyQuery {
     let http = http.map(|(method, path)| WhyHttp {
         method: method.to_owned(),
         path: path.to_owned(),
@@ -60,8 +60,8 @@ fn asked(from: &str, to: &str, http: Option<(&str, &str)>) -> WhyQuery {
     WhyQuery { from: WhyCaller::Service(name(from)), to: name(to), http }
 }
 
-fn ask(world: &World, from: &str, to: &str, http: Option<(&str, &str)>) -> WhyAnswer {
-    why(&world.state, &asked(from, to, http)).unwrap()
+fn explain(world: &World, from: &str, to: &str, http: Option<(&str, &str)>) -> WhyResponse {
+    why(&world.state, &why_query(from, to, http)).unwrap()
 }
 
 #[test]
@@ -69,10 +69,10 @@ fn external_service_needs_rule_but_no_endpoint() {
     let mut world = world();
     let mail = "[external.mail]\nhosts = [\"a.example:25\"]\n[[allow.mail]]\nfrom = [\"web\"]\n";
     world.policy("mail.toml", mail);
-    let answer = ask(&world, "web", "mail", None);
+    let answer = explain(&world, "web", "mail", None);
     assert!(answer.allowed && answer.notes.is_empty(), "{answer:?}");
     assert_eq!(answer.backends[0].outside[0].to_string(), "a.example:25");
-    assert!(!ask(&world, "orders", "mail", None).allowed);
+    assert!(!explain(&world, "orders", "mail", None).allowed);
 }
 
 #[test]
@@ -83,29 +83,29 @@ fn applicable_limits_are_listed() {
         [[limit.orders]]\nname = \"canary\"\nrate = \"1/s\"\nhttp = [{ header = { x-any = \"1\" } }]\n";
     world.policy("limits.toml", limits);
     let counted = |method: &str| -> Vec<String> {
-        let answer = ask(&world, "web", "orders", Some((method, "/v2/x")));
+        let answer = explain(&world, "web", "orders", Some((method, "/v2/x")));
         answer.backends[0].limits.iter().map(|limit| limit.id.to_string()).collect()
     };
     assert_eq!(counted("GET"), ["limit.orders/all", "limit.orders/canary"]);
     assert_eq!(counted("POST"), ["limit.orders/all", "limit.orders/canary", "limit.orders/posts"]);
-    let answer = ask(&world, "web", "orders", Some(("POST", "/v2/x")));
+    let answer = explain(&world, "web", "orders", Some(("POST", "/v2/x")));
     let posts = &answer.backends[0].limits[2];
     assert_eq!((posts.origin.to_string(), posts.burst), ("limits.toml:5".to_owned(), 9));
-    assert_eq!(ask(&world, "web", "db", None).backends[0].limits, []);
+    assert_eq!(explain(&world, "web", "db", None).backends[0].limits, []);
 }
 
-fn losers(answer: &WhyAnswer) -> Vec<(String, &str)> {
+fn other_rules(answer: &WhyResponse) -> Vec<(String, &str)> {
     let losers = answer.backends.iter().flat_map(|backend| &backend.losers);
     losers.map(|loser| (loser.rule.id.to_string(), loser.why.as_str())).collect()
 }
 
-fn reason(answer: &WhyAnswer) -> String {
+fn reason(answer: &WhyResponse) -> String {
     answer.backends[0].decision.reason.id()
 }
 
 #[test]
 fn allowed_request_names_rule_file_and_line() {
-    let answer = ask(&world(), "web", "orders", Some(("GET", "/v2/x")));
+    let answer = explain(&world(), "web", "orders", Some(("GET", "/v2/x")));
     assert!(answer.allowed);
     let access::Reason::Rule(rule) = &answer.backends[0].decision.reason else {
         panic!("{answer:?}");
@@ -116,7 +116,7 @@ fn allowed_request_names_rule_file_and_line() {
     assert_eq!(answer.caller.to_string(), "spiffe://td.mesh.internal/ns/default/dc/dc1/svc/web");
     assert!(answer.notes.is_empty(), "{:?}", answer.notes);
     assert_eq!(
-        losers(&answer),
+        other_rules(&answer),
         [
             ("deny.orders/no-admin".to_owned(), "the caller is, the request is not in http"),
             ("allow.orders/trial".to_owned(), "the caller is not in from = [batch]"),
@@ -127,18 +127,18 @@ fn allowed_request_names_rule_file_and_line() {
 #[test]
 fn denied_request_lists_rules_that_would_allow_it() {
     let world = world();
-    let answer = ask(&world, "batch", "orders", Some(("GET", "/v2/x")));
+    let answer = explain(&world, "batch", "orders", Some(("GET", "/v2/x")));
     assert!(!answer.allowed);
     assert_eq!(reason(&answer), "default");
     let audited = &answer.backends[0].decision.audited;
     assert_eq!(audited.len(), 1);
     let trial =
         ("allow.orders/trial".to_owned(), "it matches, but mode = \"audit\" grants nothing");
-    assert!(losers(&answer).contains(&trial), "{:?}", losers(&answer));
+    assert!(other_rules(&answer).contains(&trial), "{:?}", other_rules(&answer));
     assert_eq!(answer.notes, ["no instance of batch is registered"]);
-    let post = ask(&world, "web", "orders", Some(("POST", "/v2/x")));
+    let post = explain(&world, "web", "orders", Some(("POST", "/v2/x")));
     assert_eq!((post.allowed, reason(&post).as_str()), (false, "default"));
-    let admin = ask(&world, "web", "orders", Some(("GET", "/admin/x")));
+    let admin = explain(&world, "web", "orders", Some(("GET", "/admin/x")));
     assert_eq!((admin.allowed, reason(&admin).as_str()), (false, "deny.orders/no-admin"));
 }
 
@@ -153,51 +153,51 @@ fn canonical_path_is_authorized() {
         ("/v2/../v20", "/v20", "default"),
     ];
     for (before, after, want) in cases {
-        let answer = ask(&world, "web", "orders", Some(("GET", before)));
+        let answer = explain(&world, "web", "orders", Some(("GET", before)));
         assert_eq!(answer.path_before.as_deref(), Some(before));
         assert_eq!(answer.path_after.as_deref(), Some(after));
         assert_eq!(reason(&answer), want, "{before}");
     }
     for bad in ["/../x", "/a%2fb", "/a;b", "x", "?b"] {
-        let error = why(&world.state, &asked("web", "orders", Some(("GET", bad)))).unwrap_err();
+        let error = why(&world.state, &why_query("web", "orders", Some(("GET", bad)))).unwrap_err();
         assert!(error.to_string().starts_with("the request would be refused with 400: "), "{bad}");
     }
 }
 
 #[test]
 fn unknown_service_is_denied_with_note() {
-    let answer = ask(&world(), "web", "nowhere", None);
+    let answer = explain(&world(), "web", "nowhere", None);
     assert!(!answer.allowed);
     assert_eq!((reason(&answer).as_str(), answer.protocol), ("default", None));
     assert_eq!(answer.route.id, "service.nowhere/default");
     assert_eq!(answer.notes, ["no instance of nowhere is registered"]);
-    let early = why(&MeshState::default(), &asked("web", "orders", None));
+    let early = why(&MeshState::default(), &why_query("web", "orders", None));
     assert_eq!(early, Err(WhyError::NotInitialised));
 }
 
 #[test]
 fn opaque_services_ignore_http_details() {
     let world = world();
-    let answer = ask(&world, "web", "db", Some(("GET", "/a/../b")));
+    let answer = explain(&world, "web", "db", Some(("GET", "/a/../b")));
     assert!(answer.allowed);
     assert_eq!((answer.path_before, answer.path_after), (None, None));
     assert!(answer.notes[0].starts_with("db declares no HTTP protocol"), "{:?}", answer.notes);
     // For an HTTP service with no request given, HTTP allow rules do not match and HTTP deny rules
     // do.
-    let answer = ask(&world, "web", "orders", None);
+    let answer = explain(&world, "web", "orders", None);
     assert_eq!((answer.allowed, reason(&answer).as_str()), (false, "deny.orders/no-admin"));
     assert!(answer.notes[0].starts_with("orders speaks HTTP"), "{:?}", answer.notes);
     let readers = "it has http matches and the connection is opaque";
-    assert!(losers(&answer).contains(&("allow.orders/readers".to_owned(), readers)));
+    assert!(other_rules(&answer).contains(&("allow.orders/readers".to_owned(), readers)));
 }
 
 #[test]
 fn unusable_endpoints_give_reason() {
     let mut world = world();
     world.host("n-3", "orders-3", "orders", &[("version", "2")]);
-    world.done(&agent("n-2"), set_health("n-2", &[("orders-2", Health::Critical)]));
+    world.apply_ok(&agent("n-2"), set_health("n-2", &[("orders-2", Health::Critical)]));
     let of = |world: &World| {
-        let answer = ask(world, "web", "orders", Some(("GET", "/v2/x")));
+        let answer = explain(world, "web", "orders", Some(("GET", "/v2/x")));
         let endpoints = answer.backends[0].endpoints.iter();
         let said: Vec<_> =
             endpoints.map(|e| (e.endpoint.instance.to_string(), e.usable, e.why.clone())).collect();
@@ -209,7 +209,7 @@ fn unusable_endpoints_give_reason() {
     let (allowed, endpoints) = of(&world);
     assert!(allowed);
     assert_eq!(endpoints, [subset.clone(), critical.clone(), said("orders-3", true, "healthy")]);
-    world.done(&server(), set_liveness("n-3", Liveness::Gone));
+    world.apply_ok(&server(), set_liveness("n-3", Liveness::Gone));
     let (allowed, endpoints) = of(&world);
     assert!(!allowed, "a rule allows it, but nobody is there");
     assert_eq!(
@@ -230,7 +230,7 @@ fn every_weighted_backend_must_allow_request() {
     };
     for (weight, allowed) in [(1, false), (0, true)] {
         world.policy("orders.toml", &split(weight));
-        let answer = ask(&world, "web", "orders", Some(("GET", "/v2/x")));
+        let answer = explain(&world, "web", "orders", Some(("GET", "/v2/x")));
         assert_eq!(answer.allowed, allowed, "shop has no rule and weight {weight}");
         let verdicts: Vec<_> = answer.backends.iter().map(|b| b.decision.allowed).collect();
         assert_eq!(verdicts, [true, false]);
@@ -246,7 +246,7 @@ fn each_backend_has_the_circuit_of_its_own_service() {
                 to = [{ service = \"basket\", weight = 1 }, { service = \"shop\", weight = 9 }]\n\
                 [service.basket]\nprotocol = \"http\"\ncircuit = { max_requests = 5 }\n";
     world.policy("shop.toml", shop);
-    let answer = ask(&world, "web", "shop", Some(("GET", "/")));
+    let answer = explain(&world, "web", "shop", Some(("GET", "/")));
     let most = |backend: &WhyBackend| backend.guards.circuit.as_ref().map(|c| c.max_requests);
     assert_eq!(answer.backends.iter().map(most).collect::<Vec<_>>(), [Some(5), Some(3)]);
     assert_eq!(answer.resilience.timeout_ms, 7_000, "the time is the route's");
@@ -257,20 +257,20 @@ fn each_backend_has_the_circuit_of_its_own_service() {
 fn revoked_identity_is_denied_regardless_of_rules() {
     let mut world = world();
     let web: SpiffeId = name("spiffe://td.mesh.internal/ns/default/dc/dc1/svc/web");
-    world.done(&admin(), revoke(Revoked::Identity(web.clone())));
-    let answer = ask(&world, "web", "orders", Some(("GET", "/v2/x")));
+    world.apply_ok(&admin(), revoke(Revoked::Identity(web.clone())));
+    let answer = explain(&world, "web", "orders", Some(("GET", "/v2/x")));
     assert!(!answer.allowed);
     assert_eq!(answer.notes, [format!("{web} is on the deny list: its connections are refused")]);
-    assert!(ask(&world, "orders", "db", None).allowed);
+    assert!(explain(&world, "orders", "db", None).allowed);
 }
 
 #[test]
 fn node_and_spiffe_callers_are_supported() {
     let world = world();
-    let node = WhyQuery { from: WhyCaller::Node(name("n-1")), ..asked("web", "db", None) };
+    let node = WhyQuery { from: WhyCaller::Node(name("n-1")), ..why_query("web", "db", None) };
     assert!(why(&world.state, &node).unwrap().allowed);
     let server = name("spiffe://td.mesh.internal/dc/dc1/server/ctl-1");
-    let server = WhyQuery { from: WhyCaller::Spiffe(server), ..asked("web", "db", None) };
+    let server = WhyQuery { from: WhyCaller::Spiffe(server), ..why_query("web", "db", None) };
     assert!(!why(&world.state, &server).unwrap().allowed, "no server calls a service");
 }
 
@@ -284,12 +284,12 @@ fn fault_description_depends_on_protocol() {
         let mut world = world();
         let fault = "fault = { abort = { percent = 5 }, from = [\"web\"] }";
         world.policy("shop.toml", &format!("[service.shop]\nprotocol = \"{protocol}\"\n{fault}"));
-        assert_eq!(ask(&world, "web", "shop", http).steps, [want]);
-        assert_eq!(ask(&world, "batch", "shop", http).steps, [""; 0]);
+        assert_eq!(explain(&world, "web", "shop", http).steps, [want]);
+        assert_eq!(explain(&world, "batch", "shop", http).steps, [""; 0]);
     }
 }
 
-const STEERED: &str = r#"[service.shop]
+const ROUTE_ACTIONS: &str = r#"[service.shop]
 protocol = "http"
 fault = { delay = { time = "1s", percent = 0.5 } }
 
@@ -328,8 +328,8 @@ http = [{ header = { x-any = { present = true } } }]
 fn request_is_authorized_after_route_actions() {
     let mut world = world();
     world.host("n-1", "shop-1", "shop", &[]);
-    world.policy("shop.toml", STEERED);
-    let answer = ask(&world, "web", "shop", Some(("GET", "/old/x?v=1")));
+    world.policy("shop.toml", ROUTE_ACTIONS);
+    let answer = explain(&world, "web", "shop", Some(("GET", "/old/x?v=1")));
     assert_eq!((answer.allowed, reason(&answer).as_str()), (true, "allow.shop/guests"));
     assert_eq!(answer.path_before.as_deref(), Some("/old/x"));
     assert_eq!(answer.path_after.as_deref(), Some("/admin/x"));
@@ -340,19 +340,19 @@ fn request_is_authorized_after_route_actions() {
         "1 % are copied to orders: denied by deny.orders/no-admin",
     ];
     assert_eq!(answer.steps, want);
-    let other = ask(&world, "web", "shop", Some(("GET", "/old/x")));
+    let other = explain(&world, "web", "shop", Some(("GET", "/old/x")));
     assert_eq!((other.allowed, reason(&other).as_str()), (false, "deny.shop/marked"));
     assert_eq!(other.steps, want[..1]);
     for (path, want) in [
         ("/gone", "it is answered with 410"),
         ("/moved/a?b=c", "it is answered with 307 to http://other.example/new?b=c"),
     ] {
-        let answer = ask(&world, "batch", "shop", Some(("GET", path)));
+        let answer = explain(&world, "batch", "shop", Some(("GET", path)));
         assert_eq!((answer.allowed, answer.backends.len()), (true, 0), "{path}");
         assert_eq!(answer.steps.last().map(String::as_str), Some(want));
     }
     let page = |method: &str, more: &[(&str, &str)]| {
-        let mut query = asked("web", "shop", Some((method, "/pages/x")));
+        let mut query = why_query("web", "shop", Some((method, "/pages/x")));
         let headers = more.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
         query.http.as_mut().unwrap().headers = headers.collect();
         why(&world.state, &query).unwrap().steps.last().cloned()
@@ -402,7 +402,7 @@ fn rules_see_host_and_forwarded_headers() {
         ("/in/x", &[("host", "shop")], "deny.shop/inner", 0),
     ];
     for (path, headers, want, notes) in cases {
-        let mut query = asked("web", "shop", Some(("GET", path)));
+        let mut query = why_query("web", "shop", Some(("GET", path)));
         let headers = headers.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
         query.http.as_mut().unwrap().headers = headers.collect();
         let answer = why(&world.state, &query).unwrap();
@@ -412,7 +412,7 @@ fn rules_see_host_and_forwarded_headers() {
     }
 }
 
-const TOLD: &str = r#"[service.shop]
+const AGENT_HEADERS: &str = r#"[service.shop]
 protocol = "http"
 
 [[service.shop.route]]
@@ -441,9 +441,9 @@ http = [{ header = { x-mesh-caller = { present = true }, x-mesh-mirror = "1" } }
 #[test]
 fn rules_see_headers_added_by_agents() {
     let mut world = world();
-    world.policy("shop.toml", TOLD);
+    world.policy("shop.toml", AGENT_HEADERS);
     for (caller, want) in [("web", "allow.shop/web"), ("batch", "default")] {
-        let answer = ask(&world, caller, "shop", Some(("GET", "/")));
+        let answer = explain(&world, caller, "shop", Some(("GET", "/")));
         assert_eq!(reason(&answer), want);
         assert_eq!(answer.steps, ["1 % are copied to copies: allowed by allow.copies/web"]);
     }
@@ -454,10 +454,10 @@ fn tcp_split_shows_weight_zone_and_balancer() {
     let mut world = world();
     let mut heavy = crate::testing::spec("db-1", "db", &[("version", "17")]);
     heavy.weight = 300;
-    world.done(&agent("n-3"), crate::testing::sync("n-3", vec![heavy], &[]));
+    world.apply_ok(&agent("n-3"), crate::testing::sync("n-3", vec![heavy], &[]));
     let (address, zone) = (name("10.0.0.3"), Some(name("rack-1")));
     let set = crate::command::SetNodeAddress1 { node: name("n-3"), address, port: 7443, zone };
-    world.done(&agent("n-3"), crate::command::CommandKind::SetNodeAddress1(set));
+    world.apply_ok(&agent("n-3"), crate::command::CommandKind::SetNodeAddress1(set));
     let split = r#"[service.db]
 balance = { by = "round_robin", slow_start = "30s" }
 
@@ -468,7 +468,7 @@ meta = { version = "17" }
 to = [{ weight = 9 }, { subset = "new" }]
 "#;
     world.policy("db.toml", split);
-    let answer = ask(&world, "web", "db", None);
+    let answer = explain(&world, "web", "db", None);
     assert_eq!((answer.allowed, answer.route.id.as_str()), (true, "service.db/route[0]"));
     let weights: Vec<_> = answer.backends.iter().map(|b| (b.subset.clone(), b.weight)).collect();
     assert_eq!(weights, [(None, 9), (Some(name("new")), 1)]);

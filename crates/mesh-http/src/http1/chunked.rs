@@ -2,22 +2,22 @@
 
 use bytes::{Buf, Bytes, BytesMut};
 
-use super::head::{self, Parsing};
+use super::head::{self, ParseOptions};
 use crate::limits::{CHUNK_LINE_FREE, CHUNK_LINE_MAX, CHUNK_LINES_EXCESS_MAX, HEADERS_MAX};
 use crate::message::{Fields, is_value};
 use crate::trailers;
 
 /// A decoder for a chunked body.
 #[derive(Debug)]
-pub(super) struct Chunked {
-    state: State,
-    trailers: Parsing,
+pub(super) struct ChunkedDecoder {
+    state: DecoderState,
+    trailers: ParseOptions,
     /// Bytes of size lines in excess of what the amount of data justifies.
     excess: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum State {
+enum DecoderState {
     /// Before a size line.
     Size,
     /// Within a chunk, with bytes still to come.
@@ -32,7 +32,7 @@ enum State {
 
 /// The result of one decoding step.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Step {
+pub(super) enum DecodeStep {
     /// More input is needed.
     More,
     /// Body data.
@@ -41,43 +41,43 @@ pub(super) enum Step {
     End(Option<Fields>),
 }
 
-impl Chunked {
-    pub(super) fn new(trailers: Parsing) -> Self {
-        Self { state: State::Size, trailers, excess: 0 }
+impl ChunkedDecoder {
+    pub(super) fn new(trailers: ParseOptions) -> Self {
+        Self { state: DecoderState::Size, trailers, excess: 0 }
     }
 
     /// Decodes the next piece of `input`.
     ///
     /// # Errors
     /// Fails on invalid chunked encoding, after which nothing more can be read.
-    pub(super) fn step(&mut self, input: &mut BytesMut) -> Result<Step, &'static str> {
+    pub(super) fn step(&mut self, input: &mut BytesMut) -> Result<DecodeStep, &'static str> {
         loop {
             match self.state {
-                State::Size => match self.size(input)? {
-                    None => return Ok(Step::More),
-                    Some(0) => self.state = State::Trailers(0),
-                    Some(len) => self.state = State::Data(len),
+                DecoderState::Size => match self.size(input)? {
+                    None => return Ok(DecodeStep::More),
+                    Some(0) => self.state = DecoderState::Trailers(0),
+                    Some(len) => self.state = DecoderState::Data(len),
                 },
-                State::Data(_) if input.is_empty() => return Ok(Step::More),
-                State::Data(left) => {
+                DecoderState::Data(_) if input.is_empty() => return Ok(DecodeStep::More),
+                DecoderState::Data(left) => {
                     let len = usize::try_from(left).unwrap_or(usize::MAX).min(input.len());
                     let left = left - len as u64;
-                    self.state = if left == 0 { State::DataEnd } else { State::Data(left) };
-                    return Ok(Step::Data(input.split_to(len).freeze()));
+                    self.state = if left == 0 { DecoderState::DataEnd } else { DecoderState::Data(left) };
+                    return Ok(DecodeStep::Data(input.split_to(len).freeze()));
                 }
-                State::DataEnd => match input.get(..2) {
+                DecoderState::DataEnd => match input.get(..2) {
                     None if input.first().is_some_and(|b| *b != b'\r') => {
                         return Err("a chunk is longer than its size");
                     }
-                    None => return Ok(Step::More),
+                    None => return Ok(DecodeStep::More),
                     Some(b"\r\n") => {
                         input.advance(2);
-                        self.state = State::Size;
+                        self.state = DecoderState::Size;
                     }
                     Some(_) => return Err("a chunk is longer than its size"),
                 },
-                State::Trailers(searched) => return self.trailers(input, searched),
-                State::End => return Ok(Step::End(None)),
+                DecoderState::Trailers(searched) => return self.trailers(input, searched),
+                DecoderState::End => return Ok(DecodeStep::End(None)),
             }
         }
     }
@@ -107,24 +107,24 @@ impl Chunked {
         Ok(Some(size))
     }
 
-    fn trailers(&mut self, input: &mut BytesMut, searched: usize) -> Result<Step, &'static str> {
+    fn trailers(&mut self, input: &mut BytesMut, searched: usize) -> Result<DecodeStep, &'static str> {
         if input.starts_with(b"\r\n") {
             input.advance(2);
-            self.state = State::End;
-            return Ok(Step::End(None));
+            self.state = DecoderState::End;
+            return Ok(DecodeStep::End(None));
         }
-        let Parsing { max_bytes, preserve_case } = self.trailers;
+        let ParseOptions { max_bytes, preserve_case } = self.trailers;
         let window = input.get(..max_bytes).unwrap_or(input);
         let end = head::end(window, searched);
         let Some(end) = end.map_err(|_| "a line of the trailers ends in LF without CR")? else {
-            self.state = State::Trailers(window.len());
+            self.state = DecoderState::Trailers(window.len());
             let has_room = window.len() < max_bytes;
-            return if has_room { Ok(Step::More) } else { Err("trailers are too large") };
+            return if has_room { Ok(DecodeStep::More) } else { Err("trailers are too large") };
         };
         let trailers = forwarded(window.get(..end).unwrap_or_default(), preserve_case)?;
         input.advance(end);
-        self.state = State::End;
-        Ok(Step::End(trailers))
+        self.state = DecoderState::End;
+        Ok(DecodeStep::End(trailers))
     }
 }
 
@@ -152,7 +152,7 @@ mod tests {
 
     /// Decodes `bytes`, delivered in pieces that end at `cuts`.
     fn read(bytes: &[u8], cuts: &[usize]) -> Result<(Vec<u8>, Option<Fields>, usize), String> {
-        let mut chunked = Chunked::new(Parsing::DEFAULT);
+        let mut chunked = ChunkedDecoder::new(ParseOptions::DEFAULT);
         let (mut input, mut data) = (BytesMut::new(), Vec::new());
         let mut ends: Vec<usize> = cuts.iter().map(|cut| cut % (bytes.len() + 1)).collect();
         ends.push(bytes.len());
@@ -163,9 +163,9 @@ mod tests {
             at = end;
             loop {
                 match chunked.step(&mut input)? {
-                    Step::More => break,
-                    Step::Data(part) => data.extend_from_slice(&part),
-                    Step::End(trailers) => {
+                    DecodeStep::More => break,
+                    DecodeStep::Data(part) => data.extend_from_slice(&part),
+                    DecodeStep::End(trailers) => {
                         let left = input.len() + bytes.len() - at;
                         return Ok((data, trailers, left));
                     }

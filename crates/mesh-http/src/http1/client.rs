@@ -10,21 +10,21 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use bytes::{BufMut, BytesMut};
-use download::{Answering, Download};
+use download::{ResponseSource, Download};
 use http::{Method, StatusCode};
-use pool::Pool;
+use pool::IdlePool;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use super::conn::State;
-use super::encode_response::Ending;
-use super::head::{self, Parsing};
-use super::parse_response::Reply;
+use super::conn::ConnState;
+use super::encode_response::BodyFraming;
+use super::head::{self, ParseOptions};
+use super::parse_response::ParsedResponse;
 use super::raw::Raw;
-use super::writer::Writer;
+use super::writer::BodyWriter;
 use super::{encode_response, parse_response};
-use crate::framing::settle_length;
-use crate::limits::APP_CONNECT;
+use crate::framing::normalize_length;
+use crate::limits::APP_CONNECT_TIMEOUT;
 use crate::message::{Body, Fields, Request, Response, Target, name, upgrade};
 use crate::{Interim, PoolKey, RecvBody, Reject, Transport, Upstream, half_close};
 
@@ -42,7 +42,7 @@ impl Transport for TcpStream {
 
 /// An HTTP/1.1 client with a pool of idle connections to applications on this host.
 #[derive(Debug)]
-pub struct Client<IO = TcpStream>(Pool<IO>);
+pub struct Client<IO = TcpStream>(IdlePool<IO>);
 
 /// An application's response to a request.
 #[derive(Debug)]
@@ -63,7 +63,7 @@ impl<IO> Sent<IO> {
     }
 
     /// Returns the response, unless the connection switched protocols.
-    pub fn answer(&self) -> Option<&Response<RecvBody>> {
+    pub fn error_response(&self) -> Option<&Response<RecvBody>> {
         match self {
             Self::Answered(response) => Some(response),
             Self::Switched(_) => None,
@@ -107,7 +107,7 @@ pub enum SendError {
 
 impl<IO> Default for Client<IO> {
     fn default() -> Self {
-        Self(Pool::default())
+        Self(IdlePool::default())
     }
 }
 
@@ -158,15 +158,15 @@ impl<IO: Transport> Client<IO> {
         let Request { method, target, mut fields, body, .. } = request;
         let ending = frame(&method, &mut fields, &body);
         let repeatable = body.is_end() && method.is_idempotent();
-        let mut call = Call {
+        let mut call = InFlightRequest {
             client: Arc::clone(self),
             key,
             single_use,
-            parsing: Parsing { max_bytes: max_header_bytes, preserve_case },
+            parsing: ParseOptions { max_bytes: max_header_bytes, preserve_case },
             method,
             target: target.path_and_query,
             fields,
-            upload: Upload { body, writer: Writer::new(ending, true), broken: false, parts: 0 },
+            upload: Upload { body, writer: BodyWriter::new(ending, true), broken: false, parts: 0 },
         };
         async move {
             if call.key.owner.is_some() {
@@ -174,13 +174,13 @@ impl<IO: Transport> Client<IO> {
             }
             if let Some(state) = call.client.0.take(&call.key, repeatable) {
                 call = match call.exchange(state, interim).await {
-                    Err((SendError::Closed, Some(call))) if repeatable || call.is_whole() => call,
+                    Err((SendError::Closed, Some(call))) if repeatable || call.is_body_untouched() => call,
                     outcome => return outcome.map_err(|(why, _)| why),
                 };
             }
             // Boxed, because most requests find a pooled connection.
             let stream = Box::pin(connect()).await?;
-            call.exchange(Box::new(State::new(stream)), interim).await.map_err(|(why, _)| why)
+            call.exchange(Box::new(ConnState::new(stream)), interim).await.map_err(|(why, _)| why)
         }
     }
 
@@ -201,7 +201,7 @@ impl<IO: Transport> Client<IO> {
 /// Returns `SendError::Connect` on failure or timeout.
 pub async fn connect(address: SocketAddr) -> Result<TcpStream, SendError> {
     let failed = |source| SendError::Connect { address, source };
-    let connecting = timeout(APP_CONNECT, TcpStream::connect(address)).await;
+    let connecting = timeout(APP_CONNECT_TIMEOUT, TcpStream::connect(address)).await;
     let stream = connecting.map_err(|_| failed(io::ErrorKind::TimedOut.into()))?;
     let stream = stream.map_err(failed)?;
     stream.set_nodelay(true).map_err(failed)?;
@@ -209,40 +209,40 @@ pub async fn connect(address: SocketAddr) -> Result<TcpStream, SendError> {
 }
 
 /// Chooses the framing of a request body and sets the headers to match.
-fn frame(method: &Method, fields: &mut Fields, body: &impl Body) -> Ending {
+fn frame(method: &Method, fields: &mut Fields, body: &impl Body) -> BodyFraming {
     fields.remove(name::TRANSFER_ENCODING);
-    if let Some(length) = settle_length(fields) {
-        return Ending::Length(length);
+    if let Some(length) = normalize_length(fields) {
+        return BodyFraming::Length(length);
     }
     if !body.is_end() {
         // Declare the encoding explicitly, or a GET would lose its body.
         fields.set(name::TRANSFER_ENCODING, b"chunked");
-        return Ending::Chunked;
+        return BodyFraming::Chunked;
     }
     // RFC 9110 §8.6: methods that define a meaning for a body declare when it is empty.
     if [Method::POST, Method::PUT, Method::PATCH].contains(method) {
         fields.set(name::CONTENT_LENGTH, b"0");
     }
-    Ending::None
+    BodyFraming::None
 }
 
 fn put_head(out: &mut BytesMut, method: &Method, target: &str, fields: &Fields) {
     out.reserve(target.len() + fields.block().len() + 2 * fields.len() + 64);
     out.put_slice(method.as_str().as_bytes());
     out.put_u8(b' ');
-    out.put_slice(&Target::bytes_of(target));
+    out.put_slice(&Target::encode_latin1(target));
     out.put_slice(b" HTTP/1.1\r\n");
     encode_response::put_fields(out, fields);
     out.put_slice(b"\r\n");
 }
 
 /// A request in flight.
-struct Call<B, IO> {
+struct InFlightRequest<B, IO> {
     client: Arc<Client<IO>>,
     key: PoolKey,
     /// Whether the connection is closed after the response.
     single_use: bool,
-    parsing: Parsing,
+    parsing: ParseOptions,
     method: Method,
     target: String,
     fields: Fields,
@@ -252,28 +252,28 @@ struct Call<B, IO> {
 /// The unsent part of a request body.
 struct Upload<B> {
     body: B,
-    writer: Writer,
+    writer: BodyWriter,
     /// The application stopped accepting the body. It may still respond.
     broken: bool,
     /// The number of parts read from the body.
     parts: u64,
 }
 
-impl<B, IO> Call<B, IO>
+impl<B, IO> InFlightRequest<B, IO>
 where
     B: Body + Send + 'static,
     IO: Transport,
 {
     /// Returns whether the request has a body of which nothing was consumed, in which case the
     /// application cannot have acted on it.
-    fn is_whole(&self) -> bool {
+    fn is_body_untouched(&self) -> bool {
         self.upload.parts == 0 && !self.upload.writer.ended
     }
 
     /// Sends the request on `state` and waits for the response head. If the connection closes
     /// before any response bytes arrive, the request is returned for a retry.
     async fn exchange(
-        mut self, mut state: Box<State<IO>>, interim: &dyn Interim,
+        mut self, mut state: Box<ConnState<IO>>, interim: &dyn Interim,
     ) -> Result<Sent<IO>, (SendError, Option<Self>)> {
         // Reset this for a retry after a closed connection.
         self.upload.broken = false;
@@ -284,9 +284,9 @@ where
                 return Poll::Ready(Err(SendError::Request(why)));
             }
             loop {
-                match take_reply(&mut state.input, &mut looked, &self.method, self.parsing) {
+                match take_response_head(&mut state.input, &mut looked, &self.method, self.parsing) {
                     Err(why) => return Poll::Ready(Err(SendError::Answer(why))),
-                    Ok(Some(reply)) if is_preliminary(reply.status) => {
+                    Ok(Some(reply)) if is_interim(reply.status) => {
                         (looked, informed) = (0, true);
                         interim.send(reply.status, reply.fields);
                         continue;
@@ -302,10 +302,10 @@ where
         });
         match replied.await {
             Ok(reply) if reply.status == StatusCode::SWITCHING_PROTOCOLS => {
-                let switched = Box::pin(self.switched(state, reply)).await;
+                let switched = Box::pin(self.finish_upgrade(state, reply)).await;
                 switched.map(Sent::Switched).map_err(|why| (why, None))
             }
-            Ok(reply) => Ok(Sent::Answered(self.answered(state, reply))),
+            Ok(reply) => Ok(Sent::Answered(self.into_response(state, reply))),
             Err(SendError::Closed) if state.input.is_empty() && !informed => {
                 Err((SendError::Closed, Some(self)))
             }
@@ -317,8 +317,8 @@ where
     }
 
     /// Validates a 101 response against the request and returns the raw connection.
-    async fn switched(
-        mut self, mut state: Box<State<IO>>, reply: Reply,
+    async fn finish_upgrade(
+        mut self, mut state: Box<ConnState<IO>>, reply: ParsedResponse,
     ) -> Result<Response<Raw<IO>>, SendError> {
         if !upgrade::is_accepted(&self.fields, &reply.fields) {
             return Err(SendError::Answer(
@@ -334,12 +334,12 @@ where
         Ok(Response { status: reply.status, fields: reply.fields, body: state.into_raw() })
     }
 
-    fn answered(self, mut state: Box<State<IO>>, reply: Reply) -> Response<RecvBody> {
-        state.receives(reply.ending, self.parsing);
+    fn into_response(self, mut state: Box<ConnState<IO>>, reply: ParsedResponse) -> Response<RecvBody> {
+        state.expect_body(reply.ending, self.parsing);
         let length = match reply.ending {
-            Ending::Length(length) => Some(length),
-            Ending::None => Some(0),
-            Ending::Chunked | Ending::Close => None,
+            BodyFraming::Length(length) => Some(length),
+            BodyFraming::None => Some(0),
+            BodyFraming::Chunked | BodyFraming::Close => None,
         };
         let mut download = Download::new(state, self, &reply);
         let body = match download.take_whole() {
@@ -347,7 +347,7 @@ where
                 download.finish_now();
                 RecvBody::whole(whole)
             }
-            None => RecvBody::new(Arc::new(Answering::new(download)), 0, length),
+            None => RecvBody::new(Arc::new(ResponseSource::new(download)), 0, length),
         };
         Response { status: reply.status, fields: reply.fields, body }
     }
@@ -355,14 +355,14 @@ where
 
 /// Returns whether another response follows this one. A 101 is final, because what follows it is
 /// not HTTP.
-fn is_preliminary(status: StatusCode) -> bool {
+fn is_interim(status: StatusCode) -> bool {
     status.is_informational() && status != StatusCode::SWITCHING_PROTOCOLS
 }
 
 /// Takes a response head from the input, if it is complete.
-fn take_reply(
-    input: &mut BytesMut, looked: &mut usize, method: &Method, parsing: Parsing,
-) -> Result<Option<Reply>, &'static str> {
+fn take_response_head(
+    input: &mut BytesMut, looked: &mut usize, method: &Method, parsing: ParseOptions,
+) -> Result<Option<ParsedResponse>, &'static str> {
     match head::end(input, *looked).map_err(|reject| reject.why)? {
         Some(end) if end <= parsing.max_bytes => {
             parse_response::parse(&input.split_to(end), method, parsing.preserve_case).map(Some)
@@ -381,7 +381,7 @@ where
 {
     /// Sends as much of the body as possible. Ready once all of it is sent.
     fn poll<IO: Transport>(
-        &mut self, state: &mut State<IO>, cx: &mut Context<'_>,
+        &mut self, state: &mut ConnState<IO>, cx: &mut Context<'_>,
     ) -> Poll<Result<(), String>> {
         loop {
             let mut waits = false;

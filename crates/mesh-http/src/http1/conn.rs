@@ -11,31 +11,31 @@ use tokio::io::ReadBuf;
 use tokio::time::{Sleep, sleep};
 use tokio_util::io::poll_read_buf;
 
-use super::chunked::{Chunked, Step};
+use super::chunked::{ChunkedDecoder, DecodeStep};
 use super::encode_response;
-use super::encode_response::Ending;
-use super::head::{Head, Parsing};
+use super::encode_response::BodyFraming;
+use super::head::{ParsedRequest, ParseOptions};
 use super::raw::Raw;
-use crate::body::{BodyError, Source};
+use crate::body::{BodyError, RecvSource};
 use crate::framing::Framing;
 use crate::limits::{
-    COPIED_MAX, GATHERED_MAX, HALF_CLOSED_CHECK, HALF_CLOSED_FIRST_CHECK, HEAD_READ_SIZE,
-    PIPELINED_MAX, READ_LEAST, READ_SIZE,
+    COPIED_MAX, COALESCED_BYTES_MAX, HALF_CLOSED_CHECK, HALF_CLOSED_FIRST_CHECK, HEAD_READ_SIZE,
+    PIPELINED_MAX, READ_SPACE_MIN, READ_SIZE,
 };
 use crate::message::{Fields, Part};
 use crate::{Interim, Transport, poll_write_slices};
 
 /// A connection, shared with the body that is read from it.
-pub(super) struct Conn<IO>(Mutex<State<IO>>);
+pub(super) struct SharedConn<IO>(Mutex<ConnState<IO>>);
 
 /// The state of a connection. Reading and writing use separate wakers, because the body may be read
 /// by a different task than the one that writes.
-pub(super) struct State<IO> {
+pub(super) struct ConnState<IO> {
     pub(super) io: IO,
     /// Bytes that were read but not consumed yet.
     pub(super) input: BytesMut,
-    pub(super) output: Output,
-    body: Remaining,
+    pub(super) output: WriteBuffer,
+    body: RemainingBody,
     /// Counts exchanges, so that the body of an earlier one cannot consume data of a later one.
     turn: u64,
     /// `100 Continue` must be sent before waiting for the body.
@@ -58,11 +58,11 @@ pub(super) struct State<IO> {
 
 /// The unread remainder of the current body.
 #[derive(Debug)]
-enum Remaining {
+enum RemainingBody {
     Nothing,
     Length(u64),
     /// Boxed, so that an idle connection stays small.
-    Chunked(Box<Chunked>),
+    Chunked(Box<ChunkedDecoder>),
     /// Everything until the peer closes.
     Close,
     /// The body can no longer be read.
@@ -71,14 +71,14 @@ enum Remaining {
 
 /// Pending output, in the order of the fields.
 #[derive(Debug, Default)]
-pub(super) struct Output {
+pub(super) struct WriteBuffer {
     first: BytesMut,
     /// Data that is written without copying.
     data: Bytes,
     then: BytesMut,
 }
 
-impl Output {
+impl WriteBuffer {
     /// Returns the buffer to append to.
     pub(super) fn buffer(&mut self) -> &mut BytesMut {
         if self.data.is_empty() { &mut self.first } else { &mut self.then }
@@ -97,7 +97,7 @@ impl Output {
     /// Returns whether the caller must flush before adding more, which could otherwise overtake the
     /// remainder of `then`.
     pub(super) fn is_full(&self) -> bool {
-        !self.data.is_empty() || !self.then.is_empty() || self.first.len() >= GATHERED_MAX
+        !self.data.is_empty() || !self.then.is_empty() || self.first.len() >= COALESCED_BYTES_MAX
     }
 
     fn slices(&self) -> [IoSlice<'_>; 3] {
@@ -127,12 +127,12 @@ impl Output {
     }
 }
 
-impl<IO: Transport> Conn<IO> {
+impl<IO: Transport> SharedConn<IO> {
     pub(super) fn new(io: IO) -> Arc<Self> {
-        Arc::new(Self(Mutex::new(State::new(io))))
+        Arc::new(Self(Mutex::new(ConnState::new(io))))
     }
 
-    pub(super) fn lock(&self) -> MutexGuard<'_, State<IO>> {
+    pub(super) fn lock(&self) -> MutexGuard<'_, ConnState<IO>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -144,21 +144,21 @@ impl<IO: Transport> Conn<IO> {
     }
 }
 
-impl<IO: Transport> Source for Conn<IO> {
+impl<IO: Transport> RecvSource for SharedConn<IO> {
     fn poll_part(&self, turn: u64, cx: &mut Context<'_>) -> Poll<Option<Result<Part, BodyError>>> {
         let mut state = self.lock();
         if state.turn != turn {
             return Poll::Ready(Some(Err(BodyError::Incomplete)));
         }
         let Poll::Ready(part) = state.poll_body(cx) else {
-            keep(&mut state.reader, cx);
+            store_waker(&mut state.reader, cx);
             return Poll::Pending;
         };
         state.awaits_continue = false;
         if let Some(Err(error)) = &part {
-            state.body = Remaining::Failed(*error);
+            state.body = RemainingBody::Failed(*error);
         }
-        if !state.is_read_from() {
+        if !state.has_more_body() {
             wake(&mut state.watcher);
         }
         Poll::Ready(part)
@@ -172,7 +172,7 @@ impl<IO: Transport> Source for Conn<IO> {
     fn has_arrived(&self, turn: u64) -> bool {
         let state = self.lock();
         let buffered = state.input.len() as u64;
-        state.turn == turn && matches!(state.body, Remaining::Length(left) if left <= buffered)
+        state.turn == turn && matches!(state.body, RemainingBody::Length(left) if left <= buffered)
     }
 
     fn abandon(&self, turn: u64) {
@@ -185,7 +185,7 @@ impl<IO: Transport> Source for Conn<IO> {
 }
 
 /// Output queued here is written by the task that waits for the final response.
-impl<IO: Transport> Interim for Conn<IO> {
+impl<IO: Transport> Interim for SharedConn<IO> {
     fn send(&self, status: StatusCode, fields: Fields) {
         let mut state = self.lock();
         if state.takes_interim && !state.output.is_full() {
@@ -201,7 +201,7 @@ impl<IO: Transport> Interim for Conn<IO> {
     }
 }
 
-fn keep(place: &mut Option<Waker>, cx: &Context<'_>) {
+fn store_waker(place: &mut Option<Waker>, cx: &Context<'_>) {
     match place {
         Some(waker) => waker.clone_from(cx.waker()),
         None => *place = Some(cx.waker().clone()),
@@ -214,13 +214,13 @@ fn wake(place: &mut Option<Waker>) {
     }
 }
 
-impl<IO: Transport> State<IO> {
+impl<IO: Transport> ConnState<IO> {
     pub(super) fn new(io: IO) -> Self {
         Self {
             io,
             input: BytesMut::new(),
-            output: Output::default(),
-            body: Remaining::Nothing,
+            output: WriteBuffer::default(),
+            body: RemainingBody::Nothing,
             turn: 0,
             continues: false,
             awaits_continue: false,
@@ -234,49 +234,49 @@ impl<IO: Transport> State<IO> {
     }
 
     /// Starts receiving a body with the framing `ending`.
-    pub(super) fn receives(&mut self, ending: Ending, trailers: Parsing) {
+    pub(super) fn expect_body(&mut self, ending: BodyFraming, trailers: ParseOptions) {
         self.body = match ending {
-            Ending::None | Ending::Length(0) => Remaining::Nothing,
-            Ending::Length(length) => Remaining::Length(length),
-            Ending::Chunked => Remaining::Chunked(Box::new(Chunked::new(trailers))),
-            Ending::Close => Remaining::Close,
+            BodyFraming::None | BodyFraming::Length(0) => RemainingBody::Nothing,
+            BodyFraming::Length(length) => RemainingBody::Length(length),
+            BodyFraming::Chunked => RemainingBody::Chunked(Box::new(ChunkedDecoder::new(trailers))),
+            BodyFraming::Close => RemainingBody::Close,
         };
     }
 
     /// Returns whether the body was read to its end.
     pub(super) fn is_read(&self) -> bool {
-        matches!(self.body, Remaining::Nothing)
+        matches!(self.body, RemainingBody::Nothing)
     }
 
     /// Returns whether more of the body can be read.
-    fn is_read_from(&self) -> bool {
-        !matches!(self.body, Remaining::Nothing | Remaining::Failed(_))
+    fn has_more_body(&self) -> bool {
+        !matches!(self.body, RemainingBody::Nothing | RemainingBody::Failed(_))
     }
 
     /// Returns the body's framing error, if any.
     pub(super) fn malformed(&self) -> Option<&'static str> {
         match self.body {
-            Remaining::Failed(BodyError::Malformed(why)) => Some(why),
+            RemainingBody::Failed(BodyError::Malformed(why)) => Some(why),
             _ => None,
         }
     }
 
     /// Returns whether there is nothing left to read or write, and no unsolicited input.
-    pub(super) fn is_at_rest(&self) -> bool {
+    pub(super) fn is_idle(&self) -> bool {
         self.is_read() && self.input.is_empty() && self.output.is_empty()
     }
 
     /// Begins the exchange for the request with `head`, and returns its number.
-    pub(super) fn begin(&mut self, head: &Head, trailers: impl FnOnce() -> Parsing) -> u64 {
+    pub(super) fn begin(&mut self, head: &ParsedRequest, trailers: impl FnOnce() -> ParseOptions) -> u64 {
         self.turn += 1;
         self.continues = head.expects_continue && self.input.is_empty();
         self.awaits_continue = self.continues;
         self.takes_interim = head.version == Version::HTTP_11;
         (self.is_last, self.is_abandoned) = (!head.keep_alive, false);
         self.body = match head.framing {
-            Framing::None => Remaining::Nothing,
-            Framing::Length(length) => Remaining::Length(length),
-            Framing::Chunked => Remaining::Chunked(Box::new(Chunked::new(trailers()))),
+            Framing::None => RemainingBody::Nothing,
+            Framing::Length(length) => RemainingBody::Length(length),
+            Framing::Chunked => RemainingBody::Chunked(Box::new(ChunkedDecoder::new(trailers()))),
         };
         self.turn
     }
@@ -290,7 +290,7 @@ impl<IO: Transport> State<IO> {
     }
 
     /// Marks the final response as started, so that no interim response is sent any more.
-    pub(super) fn answers(&mut self) {
+    pub(super) fn start_response(&mut self) {
         (self.continues, self.takes_interim) = (false, false);
     }
 
@@ -302,18 +302,18 @@ impl<IO: Transport> State<IO> {
 
     /// Ready once the body has ended, failed or been abandoned.
     pub(super) fn poll_reader_done(&mut self, cx: &Context<'_>) -> Poll<()> {
-        if self.is_abandoned || !self.is_read_from() {
+        if self.is_abandoned || !self.has_more_body() {
             return Poll::Ready(());
         }
-        keep(&mut self.watcher, cx);
+        store_waker(&mut self.watcher, cx);
         Poll::Pending
     }
 
     /// Returns the whole body, if it arrived with the head.
     pub(super) fn take_whole(&mut self) -> Option<Bytes> {
-        let Remaining::Length(length) = self.body else { return None };
+        let RemainingBody::Length(length) = self.body else { return None };
         let len = usize::try_from(length).ok().filter(|len| *len <= self.input.len())?;
-        self.body = Remaining::Nothing;
+        self.body = RemainingBody::Nothing;
         Some(self.input.split_to(len).freeze())
     }
 
@@ -329,11 +329,11 @@ impl<IO: Transport> State<IO> {
     /// Ready once the client has disconnected. Buffers pipelined requests meanwhile, up to a limit.
     /// While a body is still being read, its reader detects the disconnect.
     pub(super) fn poll_gone(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        if self.is_read_from() {
-            keep(&mut self.watcher, cx);
+        if self.has_more_body() {
+            store_waker(&mut self.watcher, cx);
             return Poll::Pending;
         }
-        if matches!(self.body, Remaining::Failed(BodyError::Incomplete)) {
+        if matches!(self.body, RemainingBody::Failed(BodyError::Incomplete)) {
             return Poll::Ready(());
         }
         while self.is_read() && self.input.len() < PIPELINED_MAX {
@@ -378,15 +378,15 @@ impl<IO: Transport> State<IO> {
     /// Converts the connection for use outside of HTTP. The output must already be flushed.
     pub(super) fn into_raw(self) -> Raw<IO> {
         debug_assert!(self.output.is_empty(), "the last head was sent");
-        Raw::after(self.io, self.input)
+        Raw::with_buffered(self.io, self.input)
     }
 
     /// Releases the memory of empty buffers.
-    pub(super) fn rest(&mut self) {
+    pub(super) fn release_buffers(&mut self) {
         if self.input.is_empty() {
             self.input = BytesMut::new();
         }
-        self.output = Output::default();
+        self.output = WriteBuffer::default();
     }
 
     pub(super) fn poll_body(
@@ -394,26 +394,26 @@ impl<IO: Transport> State<IO> {
     ) -> Poll<Option<Result<Part, BodyError>>> {
         loop {
             match &mut self.body {
-                Remaining::Nothing => return Poll::Ready(None),
-                Remaining::Failed(error) => return Poll::Ready(Some(Err(*error))),
-                Remaining::Length(left) if !self.input.is_empty() => {
+                RemainingBody::Nothing => return Poll::Ready(None),
+                RemainingBody::Failed(error) => return Poll::Ready(Some(Err(*error))),
+                RemainingBody::Length(left) if !self.input.is_empty() => {
                     let len = usize::try_from(*left).unwrap_or(usize::MAX).min(self.input.len());
                     let data = self.input.split_to(len).freeze();
                     *left -= len as u64;
                     if *left == 0 {
-                        self.body = Remaining::Nothing;
+                        self.body = RemainingBody::Nothing;
                     }
                     return Poll::Ready(Some(Ok(Part::Data(data))));
                 }
-                Remaining::Close if !self.input.is_empty() => {
+                RemainingBody::Close if !self.input.is_empty() => {
                     return Poll::Ready(Some(Ok(Part::Data(self.input.split().freeze()))));
                 }
-                Remaining::Length(_) | Remaining::Close => {}
-                Remaining::Chunked(chunked) => match chunked.step(&mut self.input) {
-                    Ok(Step::More) => {}
-                    Ok(Step::Data(data)) => return Poll::Ready(Some(Ok(Part::Data(data)))),
-                    Ok(Step::End(trailers)) => {
-                        self.body = Remaining::Nothing;
+                RemainingBody::Length(_) | RemainingBody::Close => {}
+                RemainingBody::Chunked(chunked) => match chunked.step(&mut self.input) {
+                    Ok(DecodeStep::More) => {}
+                    Ok(DecodeStep::Data(data)) => return Poll::Ready(Some(Ok(Part::Data(data)))),
+                    Ok(DecodeStep::End(trailers)) => {
+                        self.body = RemainingBody::Nothing;
                         return Poll::Ready(trailers.map(|fields| Ok(Part::Trailers(fields))));
                     }
                     Err(why) => return Poll::Ready(Some(Err(BodyError::Malformed(why)))),
@@ -421,7 +421,7 @@ impl<IO: Transport> State<IO> {
             }
             match (ready!(self.poll_more(cx)), &self.body) {
                 (Ok(1..), _) => {}
-                (Ok(0), Remaining::Close) => self.body = Remaining::Nothing,
+                (Ok(0), RemainingBody::Close) => self.body = RemainingBody::Nothing,
                 (Ok(0) | Err(_), _) => return Poll::Ready(Some(Err(BodyError::Incomplete))),
             }
         }
@@ -442,7 +442,7 @@ impl<IO: Transport> State<IO> {
         }
         // Body parts share a buffer until it is full. Otherwise a client that sends single bytes
         // would cause one allocation each.
-        if self.input.capacity() - self.input.len() < READ_LEAST {
+        if self.input.capacity() - self.input.len() < READ_SPACE_MIN {
             self.input.reserve(READ_SIZE);
         }
         let read = poll_read_buf(Pin::new(&mut self.io), cx, &mut self.input);
@@ -458,12 +458,12 @@ impl<IO: Transport> State<IO> {
 mod tests {
     #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
     use super::*;
-    use crate::http1::writer::Writer;
+    use crate::http1::writer::BodyWriter;
 
     /// Returns the bytes received by a transport that accepts `step` bytes at a time, with the
     /// output refilled whenever allowed.
     fn written(chunks: &[Bytes], step: usize) -> BytesMut {
-        let (mut output, mut writer) = (Output::default(), Writer::new(Ending::Chunked, false));
+        let (mut output, mut writer) = (WriteBuffer::default(), BodyWriter::new(BodyFraming::Chunked, false));
         let (mut chunks, mut wire) = (chunks.iter().cloned(), BytesMut::new());
         while !writer.ended || !output.is_empty() {
             while !writer.ended && !output.is_full() {
@@ -487,12 +487,12 @@ mod tests {
             (b'a'..).zip(lens).map(|(byte, len)| Bytes::from(vec![byte; len])).collect();
         // These steps make every byte the last one of some write, including the CRLF after a chunk.
         for step in (1..=64).chain(COPIED_MAX - 10..COPIED_MAX + 20) {
-            let (mut wire, mut parser) = (written(&chunks, step), Chunked::new(Parsing::DEFAULT));
+            let (mut wire, mut parser) = (written(&chunks, step), ChunkedDecoder::new(ParseOptions::DEFAULT));
             for chunk in &chunks {
                 let seen = parser.step(&mut wire);
-                assert!(seen == Ok(Step::Data(chunk.clone())), "{step} bytes at a time");
+                assert!(seen == Ok(DecodeStep::Data(chunk.clone())), "{step} bytes at a time");
             }
-            assert_eq!(parser.step(&mut wire), Ok(Step::End(None)), "{step} bytes at a time");
+            assert_eq!(parser.step(&mut wire), Ok(DecodeStep::End(None)), "{step} bytes at a time");
             assert!(wire.is_empty());
         }
     }

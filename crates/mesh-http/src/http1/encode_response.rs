@@ -4,12 +4,12 @@ use bytes::{BufMut, BytesMut};
 use http::{Method, StatusCode, Version};
 
 use crate::Body;
-use crate::framing::{is_plain_number, length_of};
+use crate::framing::{is_canonical_number, parse_length};
 use crate::message::{Fields, name};
 
 /// How a message body is delimited on the wire.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Ending {
+pub(super) enum BodyFraming {
     /// There is no body, regardless of the headers.
     None,
     /// The body has this many bytes.
@@ -22,21 +22,21 @@ pub(super) enum Ending {
 
 /// The parts of a request that affect how its response is encoded.
 #[derive(Clone, Debug)]
-pub(super) struct Asked {
+pub(super) struct RequestLine {
     pub(super) method: Method,
     pub(super) version: Version,
 }
 
-impl Asked {
+impl RequestLine {
     /// Returns whether a response with this status takes the connection out of HTTP (RFC 9110 §7.8,
     /// §9.3.6).
-    pub(super) fn is_left_by(&self, status: StatusCode) -> bool {
+    pub(super) fn switches_protocol(&self, status: StatusCode) -> bool {
         status == StatusCode::SWITCHING_PROTOCOLS
             || (self.method == Method::CONNECT && status.is_success())
     }
 
     /// Returns a stand-in for a request that could not be parsed.
-    pub(super) fn nothing() -> Self {
+    pub(super) fn placeholder() -> Self {
         Self { method: Method::GET, version: Version::HTTP_11 }
     }
 }
@@ -44,50 +44,50 @@ impl Asked {
 /// Chooses the body framing and sets the headers to match. The application's own `Connection` and
 /// `Transfer-Encoding` headers are removed.
 pub(super) fn frame(
-    asked: &Asked, status: StatusCode, fields: &mut Fields, body: &impl Body,
-) -> Ending {
+    asked: &RequestLine, status: StatusCode, fields: &mut Fields, body: &impl Body,
+) -> BodyFraming {
     fields.remove(name::TRANSFER_ENCODING);
     fields.remove(name::CONNECTION);
     let mut declared = fields.get_all(name::CONTENT_LENGTH);
     let (first, second) = (declared.next(), declared.next());
-    let plain = first.is_some_and(is_plain_number);
-    let length = first.filter(|_| second.is_none()).and_then(length_of);
+    let plain = first.is_some_and(is_canonical_number);
+    let length = first.filter(|_| second.is_none()).and_then(parse_length);
     drop(declared);
     if length.is_none() {
         fields.remove(name::CONTENT_LENGTH);
     }
     let bodiless = status == StatusCode::NO_CONTENT || status.is_informational();
-    if bodiless || asked.is_left_by(status) {
+    if bodiless || asked.switches_protocol(status) {
         fields.remove(name::CONTENT_LENGTH);
-        return Ending::None;
+        return BodyFraming::None;
     }
     if asked.method == Method::HEAD || status == StatusCode::NOT_MODIFIED {
-        return Ending::None;
+        return BodyFraming::None;
     }
     let known = if body.is_end() { Some(0) } else { body.length() };
     // HTTP/2 allows trailers after a declared length. HTTP/1.1 has them only with chunked encoding.
     if known.is_none() && asked.version == Version::HTTP_11 && fields.contains(name::TRAILER) {
         fields.remove(name::CONTENT_LENGTH);
         fields.set(name::TRANSFER_ENCODING, b"chunked");
-        return Ending::Chunked;
+        return BodyFraming::Chunked;
     }
     if let Some(known) = length.or(known) {
         if length.is_none() || !plain {
             fields.set_number(name::CONTENT_LENGTH, known);
         }
-        return Ending::Length(known);
+        return BodyFraming::Length(known);
     }
     if asked.version == Version::HTTP_11 {
         fields.set(name::TRANSFER_ENCODING, b"chunked");
-        return Ending::Chunked;
+        return BodyFraming::Chunked;
     }
-    Ending::Close
+    BodyFraming::Close
 }
 
 /// Writes a response head to `out`. `keep` specifies whether the connection stays open. After a 101
 /// it always does, with the new protocol.
 pub(super) fn head(
-    out: &mut BytesMut, asked: &Asked, status: StatusCode, fields: &Fields, keep: bool,
+    out: &mut BytesMut, asked: &RequestLine, status: StatusCode, fields: &Fields, keep: bool,
 ) {
     status_and_fields(out, status, fields);
     if status == StatusCode::SWITCHING_PROTOCOLS {
@@ -169,33 +169,33 @@ pub(super) fn put_fields(out: &mut BytesMut, fields: &Fields) {
 mod tests {
     #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
     use super::*;
-    use crate::testing::Parts;
+    use crate::testing::TestBody;
 
     #[test]
     fn every_response_has_unambiguous_framing() {
-        let get = Asked::nothing();
-        let head = Asked { method: Method::HEAD, ..Asked::nothing() };
-        let old = Asked { version: Version::HTTP_10, ..Asked::nothing() };
-        let connect = Asked { method: Method::CONNECT, ..Asked::nothing() };
-        let full = || Parts::full("abc");
-        let empty = || Parts::empty();
-        type Case<'a> = (&'a Asked, u16, &'a [&'a str], Parts, Ending, Option<&'a str>);
+        let get = RequestLine::placeholder();
+        let head = RequestLine { method: Method::HEAD, ..RequestLine::placeholder() };
+        let old = RequestLine { version: Version::HTTP_10, ..RequestLine::placeholder() };
+        let connect = RequestLine { method: Method::CONNECT, ..RequestLine::placeholder() };
+        let full = || TestBody::full("abc");
+        let empty = || TestBody::empty();
+        type Case<'a> = (&'a RequestLine, u16, &'a [&'a str], TestBody, BodyFraming, Option<&'a str>);
         let cases: Vec<Case<'_>> = vec![
-            (&get, 200, &["3"], full(), Ending::Length(3), Some("3")),
-            (&get, 200, &[], full(), Ending::Length(3), Some("3")),
-            (&get, 200, &["9"], Parts::open(), Ending::Length(9), Some("9")),
-            (&get, 200, &[], Parts::open(), Ending::Chunked, None),
-            (&get, 200, &["1", "2"], Parts::open(), Ending::Chunked, None),
-            (&get, 200, &["x"], Parts::open(), Ending::Chunked, None),
-            (&get, 200, &[], empty(), Ending::Length(0), Some("0")),
-            (&old, 200, &[], Parts::open(), Ending::Close, None),
-            (&old, 200, &["9"], Parts::open(), Ending::Length(9), Some("9")),
-            (&head, 200, &["9"], empty(), Ending::None, Some("9")),
-            (&head, 200, &[], empty(), Ending::None, None),
-            (&get, 304, &["9"], empty(), Ending::None, Some("9")),
-            (&get, 204, &["9"], full(), Ending::None, None),
-            (&connect, 200, &["9"], empty(), Ending::None, None),
-            (&connect, 403, &[], full(), Ending::Length(3), Some("3")),
+            (&get, 200, &["3"], full(), BodyFraming::Length(3), Some("3")),
+            (&get, 200, &[], full(), BodyFraming::Length(3), Some("3")),
+            (&get, 200, &["9"], TestBody::open(), BodyFraming::Length(9), Some("9")),
+            (&get, 200, &[], TestBody::open(), BodyFraming::Chunked, None),
+            (&get, 200, &["1", "2"], TestBody::open(), BodyFraming::Chunked, None),
+            (&get, 200, &["x"], TestBody::open(), BodyFraming::Chunked, None),
+            (&get, 200, &[], empty(), BodyFraming::Length(0), Some("0")),
+            (&old, 200, &[], TestBody::open(), BodyFraming::Close, None),
+            (&old, 200, &["9"], TestBody::open(), BodyFraming::Length(9), Some("9")),
+            (&head, 200, &["9"], empty(), BodyFraming::None, Some("9")),
+            (&head, 200, &[], empty(), BodyFraming::None, None),
+            (&get, 304, &["9"], empty(), BodyFraming::None, Some("9")),
+            (&get, 204, &["9"], full(), BodyFraming::None, None),
+            (&connect, 200, &["9"], empty(), BodyFraming::None, None),
+            (&connect, 403, &[], full(), BodyFraming::Length(3), Some("3")),
         ];
         for (asked, status, lengths, body, want, shown) in cases {
             let lines = lengths.iter().map(|length| (name::CONTENT_LENGTH, *length));
@@ -206,7 +206,7 @@ mod tests {
             let length = fields.get(name::CONTENT_LENGTH).map(|v| str::from_utf8(v).unwrap());
             assert_eq!((got, length), (want, shown), "{status} {lengths:?}");
             let chunked = fields.get(name::TRANSFER_ENCODING).is_some();
-            assert_eq!(chunked, got == Ending::Chunked, "{status} {lengths:?}");
+            assert_eq!(chunked, got == BodyFraming::Chunked, "{status} {lengths:?}");
         }
     }
 

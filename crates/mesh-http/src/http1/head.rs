@@ -11,7 +11,7 @@ use crate::{Reject, framing};
 
 /// A request's head.
 #[derive(Debug)]
-pub(super) struct Head {
+pub(super) struct ParsedRequest {
     pub(super) method: Method,
     pub(super) target: Target,
     pub(super) version: Version,
@@ -46,14 +46,14 @@ pub(super) fn end(bytes: &[u8], from: usize) -> Result<Option<usize>, Reject> {
 
 /// Options for parsing a header or trailer section.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Parsing {
+pub(super) struct ParseOptions {
     pub(super) max_bytes: usize,
     /// Whether to record how names are spelled.
     pub(super) preserve_case: bool,
 }
 
 #[cfg(test)]
-impl Parsing {
+impl ParseOptions {
     pub(super) const DEFAULT: Self =
         Self { max_bytes: crate::HEAD_BYTES_MAX, preserve_case: false };
 }
@@ -78,7 +78,7 @@ pub(super) fn with_slots<'b, T>(
 ///
 /// # Errors
 /// Rejects malformed and ambiguous requests.
-pub(super) fn parse(bytes: &[u8], preserve_case: bool) -> Result<Head, Reject> {
+pub(super) fn parse(bytes: &[u8], preserve_case: bool) -> Result<ParsedRequest, Reject> {
     with_slots(|slots| parse_into(bytes, None, preserve_case, slots)).or_else(|reject| {
         // httparse takes only UTF-8 in a target, so it is given one in ASCII of the same length.
         let mut words = bytes.splitn(3, |byte| *byte == b' ');
@@ -94,7 +94,7 @@ pub(super) fn parse(bytes: &[u8], preserve_case: bool) -> Result<Head, Reject> {
 
 fn parse_into<'b>(
     bytes: &'b [u8], unmasked: Option<&[u8]>, preserve_case: bool, slots: Slots<'_, 'b>,
-) -> Result<Head, Reject> {
+) -> Result<ParsedRequest, Reject> {
     let mut request = httparse::Request::new(&mut []);
     match request.parse_with_uninit_headers(bytes, slots) {
         Ok(httparse::Status::Complete(_)) => {}
@@ -111,9 +111,9 @@ fn parse_into<'b>(
     // Reserve capacity for the trace header that is added to most requests.
     let fields = fields_of(request.headers, bytes.len() + SPARE_HEADER_BYTES, preserve_case)?;
     let framing = framing::of_request(version, &fields)?;
-    let keep_alive = keeps(version, &fields);
+    let keep_alive = is_keep_alive(version, &fields);
     let expects_continue = framing::expects_continue(version, &fields)?;
-    Ok(Head { method, target, version, fields, framing, keep_alive, expects_continue })
+    Ok(ParsedRequest { method, target, version, fields, framing, keep_alive, expects_continue })
 }
 
 pub(super) fn malformed(why: httparse::Error) -> Reject {
@@ -137,7 +137,7 @@ fn target(bytes: &[u8]) -> Result<Target, Reject> {
     if !is_target(bytes) {
         return Err(Reject::bad("target has a control character"));
     }
-    let text = Target::text_of(bytes);
+    let text = Target::decode_latin1(bytes);
     if text.len() > TARGET_BYTES_MAX {
         return Err(Reject::TARGET_TOO_LONG);
     }
@@ -179,7 +179,7 @@ pub(super) fn fields_of(
 }
 
 /// Returns whether the connection persists after this message (RFC 9112 §9.3).
-pub(super) fn keeps(version: Version, fields: &Fields) -> bool {
+pub(super) fn is_keep_alive(version: Version, fields: &Fields) -> bool {
     let says = |option: &str| {
         let values = fields.get_all(name::CONNECTION);
         let mut options = values.flat_map(|value| value.split(|b| *b == b','));
@@ -200,7 +200,7 @@ mod tests {
     #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
     use super::*;
 
-    fn read(text: &str) -> Result<Head, u16> {
+    fn read(text: &str) -> Result<ParsedRequest, u16> {
         let bytes = text.as_bytes();
         let whole = end(bytes, 0).map_err(|why| why.status.as_u16())?;
         assert_eq!(whole, Some(bytes.len()), "{text:?}");

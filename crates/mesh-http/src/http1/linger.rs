@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 
-use super::conn::Conn;
+use super::conn::SharedConn;
 use crate::Transport;
 use crate::limits::{DISCARD_PAUSE, DISCARD_TIME, LINGER, LINGER_BYTES_MAX};
 
@@ -27,13 +27,13 @@ pub(super) enum Linger {
 }
 
 /// Shuts down the sending side. Returns whether that succeeded.
-pub(super) async fn shut<IO: Transport>(conn: &Conn<IO>) -> bool {
+pub(super) async fn shut<IO: Transport>(conn: &SharedConn<IO>) -> bool {
     let closing = poll_fn(|cx| Pin::new(&mut conn.lock().io).poll_shutdown(cx));
     timeout(LINGER, closing).await.is_ok_and(|closed| closed.is_ok())
 }
 
 /// Shuts down the sending side, then discards input for as long as `linger` specifies.
-pub(super) async fn close<IO: Transport>(conn: &Conn<IO>, linger: Linger) {
+pub(super) async fn close<IO: Transport>(conn: &SharedConn<IO>, linger: Linger) {
     // Ignore the result: a real failure shows up in the first read, and a repeated shutdown is
     // harmless.
     shut(conn).await;
@@ -65,7 +65,7 @@ pub(super) async fn close<IO: Transport>(conn: &Conn<IO>, linger: Linger) {
 
 /// Lets a request body finish after an early response. Its reader continues for as long as it
 /// wants, and the rest is discarded within the limits of `Linger::Upload`.
-pub(super) async fn finish_upload<IO: Transport>(conn: &Conn<IO>) {
+pub(super) async fn finish_upload<IO: Transport>(conn: &SharedConn<IO>) {
     poll_fn(|cx| conn.lock().poll_reader_done(cx)).await;
     let next = || timeout(DISCARD_PAUSE, poll_fn(|cx| conn.lock().poll_body(cx)));
     let discarding = async { while let Ok(Some(Ok(_))) = next().await {} };

@@ -4,19 +4,19 @@ use std::time::Duration;
 
 use http::{Method, StatusCode, Version};
 
-use super::encode_response::Ending;
+use super::encode_response::BodyFraming;
 use super::head::{Slots, fields_of, malformed, with_slots};
 use crate::Reject;
-use crate::framing::{is_plain_number, length_of};
+use crate::framing::{is_canonical_number, parse_length};
 use crate::message::{Fields, name};
 
 /// A response head.
 #[derive(Debug)]
-pub(super) struct Reply {
+pub(super) struct ParsedResponse {
     pub(super) status: StatusCode,
     pub(super) fields: Fields,
     /// Where the body ends.
-    pub(super) ending: Ending,
+    pub(super) ending: BodyFraming,
     /// Whether the application keeps the connection.
     pub(super) keep_alive: bool,
 }
@@ -27,18 +27,18 @@ pub(super) struct Reply {
 /// Rejects malformed and ambiguous responses.
 pub(super) fn parse(
     bytes: &[u8], method: &Method, preserve_case: bool,
-) -> Result<Reply, &'static str> {
+) -> Result<ParsedResponse, &'static str> {
     let parsed = with_slots(|slots| parse_into(bytes, preserve_case, slots));
     let (version, status, mut fields) = parsed.map_err(|reject| reject.why)?;
     if status == StatusCode::SWITCHING_PROTOCOLS && version != Version::HTTP_11 {
         return Err("there is no 101 in HTTP/1.0");
     }
-    let ending = ending(method, status, version, &mut fields)?;
-    let keep_alive = super::head::keeps(version, &fields)
-        && ending != Ending::Close
+    let ending = body_framing(method, status, version, &mut fields)?;
+    let keep_alive = super::head::is_keep_alive(version, &fields)
+        && ending != BodyFraming::Close
         && status != StatusCode::SWITCHING_PROTOCOLS
         && !(status == StatusCode::NO_CONTENT && promises_body(&fields));
-    Ok(Reply { status, fields, ending, keep_alive })
+    Ok(ParsedResponse { status, fields, ending, keep_alive })
 }
 
 fn parse_into<'b>(
@@ -78,7 +78,7 @@ pub(super) fn keep_alive_timeout(fields: &Fields) -> Option<Duration> {
     let mut parameters = fields.get(name::KEEP_ALIVE)?.split(|byte| *byte == b',');
     parameters.find_map(|parameter| {
         let (key, seconds) = parameter.trim_ascii().split_at_checked("timeout=".len())?;
-        let seconds = length_of(seconds).filter(|_| key.eq_ignore_ascii_case(b"timeout="))?;
+        let seconds = parse_length(seconds).filter(|_| key.eq_ignore_ascii_case(b"timeout="))?;
         Some(Duration::from_secs(seconds))
     })
 }
@@ -91,9 +91,9 @@ fn promises_body(fields: &Fields) -> bool {
 }
 
 /// Determines the body framing as in RFC 9112 §6.3, but rejects the ambiguous cases.
-fn ending(
+fn body_framing(
     method: &Method, status: StatusCode, version: Version, fields: &mut Fields,
-) -> Result<Ending, &'static str> {
+) -> Result<BodyFraming, &'static str> {
     let length = length(fields)?;
     let mut codings = fields.get_all(name::TRANSFER_ENCODING);
     let coding = match (codings.next(), codings.next()) {
@@ -109,10 +109,10 @@ fn ending(
         || status.is_informational()
         || matches!(status, StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED);
     Ok(match (bodiless, coding, length) {
-        (true, _, _) => Ending::None,
-        (false, Some(_), _) => Ending::Chunked,
-        (false, None, Some(length)) => Ending::Length(length),
-        (false, None, None) => Ending::Close,
+        (true, _, _) => BodyFraming::None,
+        (false, Some(_), _) => BodyFraming::Chunked,
+        (false, None, Some(length)) => BodyFraming::Length(length),
+        (false, None, None) => BodyFraming::Close,
     })
 }
 
@@ -120,10 +120,10 @@ fn ending(
 fn length(fields: &mut Fields) -> Result<Option<u64>, &'static str> {
     let mut values = fields.get_all(name::CONTENT_LENGTH);
     let Some(first) = values.next() else { return Ok(None) };
-    let length = length_of(first).ok_or("Content-Length is no number")?;
-    let mut plain = is_plain_number(first);
+    let length = parse_length(first).ok_or("Content-Length is no number")?;
+    let mut plain = is_canonical_number(first);
     for other in values {
-        if length_of(other) != Some(length) {
+        if parse_length(other) != Some(length) {
             return Err("Content-Length is given more than once");
         }
         plain = false;
@@ -142,32 +142,32 @@ mod tests {
 
     #[test]
     fn response_framing_is_unambiguous() {
-        type Case<'a> = (&'a str, Option<(Ending, bool)>);
+        type Case<'a> = (&'a str, Option<(BodyFraming, bool)>);
         let cases: &[Case<'_>] = &[
-            ("1.1 200 OK\r\nContent-Length: 3\r\n", Some((Ending::Length(3), true))),
-            ("1.1 200\r\nContent-Length: 3\r\n", Some((Ending::Length(3), true))),
+            ("1.1 200 OK\r\nContent-Length: 3\r\n", Some((BodyFraming::Length(3), true))),
+            ("1.1 200\r\nContent-Length: 3\r\n", Some((BodyFraming::Length(3), true))),
             (
                 "1.1 200 OK\r\nContent-Length: 3\r\nContent-Length: 3\r\n",
-                Some((Ending::Length(3), true)),
+                Some((BodyFraming::Length(3), true)),
             ),
-            ("1.1 200 OK\r\nTransfer-Encoding: chunked\r\n", Some((Ending::Chunked, true))),
-            ("1.1 200 OK\r\n", Some((Ending::Close, false))),
-            ("1.0 200 OK\r\nContent-Length: 3\r\n", Some((Ending::Length(3), false))),
+            ("1.1 200 OK\r\nTransfer-Encoding: chunked\r\n", Some((BodyFraming::Chunked, true))),
+            ("1.1 200 OK\r\n", Some((BodyFraming::Close, false))),
+            ("1.0 200 OK\r\nContent-Length: 3\r\n", Some((BodyFraming::Length(3), false))),
             (
                 "1.0 200 OK\r\nContent-Length: 3\r\nConnection: keep-alive\r\n",
-                Some((Ending::Length(3), true)),
+                Some((BodyFraming::Length(3), true)),
             ),
             (
                 "1.1 200 OK\r\nContent-Length: 3\r\nConnection: close\r\n",
-                Some((Ending::Length(3), false)),
+                Some((BodyFraming::Length(3), false)),
             ),
-            ("1.1 204 No Content\r\n", Some((Ending::None, true))),
-            ("1.1 204 No Content\r\nContent-Length: 0\r\n", Some((Ending::None, true))),
-            ("1.1 204 No Content\r\nContent-Length: 3\r\n", Some((Ending::None, false))),
-            ("1.1 204 No Content\r\nTransfer-Encoding: chunked\r\n", Some((Ending::None, false))),
-            ("1.1 101 Switching Protocols\r\n", Some((Ending::None, false))),
-            ("1.1 304 Not Modified\r\nContent-Length: 3\r\n", Some((Ending::None, true))),
-            ("1.1 100 Continue\r\n", Some((Ending::None, true))),
+            ("1.1 204 No Content\r\n", Some((BodyFraming::None, true))),
+            ("1.1 204 No Content\r\nContent-Length: 0\r\n", Some((BodyFraming::None, true))),
+            ("1.1 204 No Content\r\nContent-Length: 3\r\n", Some((BodyFraming::None, false))),
+            ("1.1 204 No Content\r\nTransfer-Encoding: chunked\r\n", Some((BodyFraming::None, false))),
+            ("1.1 101 Switching Protocols\r\n", Some((BodyFraming::None, false))),
+            ("1.1 304 Not Modified\r\nContent-Length: 3\r\n", Some((BodyFraming::None, true))),
+            ("1.1 100 Continue\r\n", Some((BodyFraming::None, true))),
             ("1.1 200 OK\r\nContent-Length: 3\r\nContent-Length: 4\r\n", None),
             ("1.1 200 OK\r\nContent-Length: 3, 3\r\n", None),
             ("1.1 200 OK\r\nContent-Length: -1\r\n", None),
@@ -188,6 +188,6 @@ mod tests {
         }
         let head =
             parse(b"HTTP/1.1 200 OK\r\nContent-Length: 3\r\n\r\n", &Method::HEAD, false).unwrap();
-        assert_eq!(head.ending, Ending::None);
+        assert_eq!(head.ending, BodyFraming::None);
     }
 }

@@ -28,7 +28,7 @@ impl<IO: Transport> Raw<IO> {
         Raw { io: change(self.io), early: self.early }
     }
 
-    pub fn after(io: IO, early: BytesMut) -> Self {
+    pub fn with_buffered(io: IO, early: BytesMut) -> Self {
         // An empty `Bytes` would keep its buffer alive.
         let early = if early.is_empty() { Bytes::new() } else { early.freeze() };
         Self { io, early }

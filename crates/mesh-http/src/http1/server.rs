@@ -14,15 +14,15 @@ use http::{Method, StatusCode};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::conn::{Conn, State};
+use super::conn::{SharedConn, ConnState};
 use super::encode_response;
-use super::encode_response::{Asked, Ending};
-use super::head::{self, Head, Parsing};
+use super::encode_response::{RequestLine, BodyFraming};
+use super::head::{self, ParsedRequest, ParseOptions};
 use super::linger::{self, Linger, shut};
 use super::raw::Raw;
-use super::writer::Writer;
+use super::writer::BodyWriter;
 use crate::framing::Framing;
-use crate::limits::{HEAD_BYTES_MIN, PAUSE, PLACES_MAX};
+use crate::limits::{HEAD_BYTES_MIN, RELEASE_MEMORY_AFTER, CACHED_FUTURES_MAX};
 use crate::message::{Body, Fields, Request, Response, name};
 use crate::{RecvBody, Reject, Service, Transport};
 
@@ -34,24 +34,24 @@ pub struct Config<'a> {
     /// The timeout for a request head, measured from its first byte.
     pub head: Duration,
     /// The allocation budget shared with other connections.
-    pub places: &'a Places,
+    pub places: &'a FutureCache,
 }
 
 /// Limits how many connections retain the allocation of their last request for the next one. The
 /// others allocate per request, so that many mostly idle connections use little memory.
 #[derive(Debug, Default)]
-pub struct Places(AtomicUsize);
+pub struct FutureCache(AtomicUsize);
 
-impl Places {
+impl FutureCache {
     /// Creates a cache with no retained allocations.
     pub const fn new() -> Self {
         Self(AtomicUsize::new(0))
     }
 
     /// Reserves a slot until the result is dropped. Returns `None` at the limit.
-    pub fn keep(&self) -> Option<Kept<'_>> {
-        let kept = Kept(self);
-        (self.0.fetch_add(1, Ordering::Relaxed) < PLACES_MAX).then_some(kept)
+    pub fn try_reserve(&self) -> Option<FutureCacheSlot<'_>> {
+        let kept = FutureCacheSlot(self);
+        (self.0.fetch_add(1, Ordering::Relaxed) < CACHED_FUTURES_MAX).then_some(kept)
     }
 
     /// Returns the number of reserved slots.
@@ -62,9 +62,9 @@ impl Places {
 }
 
 /// A permit to retain one request's allocation for reuse.
-pub struct Kept<'a>(&'a Places);
+pub struct FutureCacheSlot<'a>(&'a FutureCache);
 
-impl Drop for Kept<'_> {
+impl Drop for FutureCacheSlot<'_> {
     fn drop(&mut self) {
         self.0.0.fetch_sub(1, Ordering::Relaxed);
     }
@@ -93,8 +93,8 @@ pub enum Outcome<IO, B> {
 }
 
 /// The next event on a connection.
-enum Next {
-    Request(Head),
+enum NextEvent {
+    Request(ParsedRequest),
     Refuse(Reject),
     Close,
 }
@@ -105,15 +105,15 @@ pub fn serve<IO: Transport, S: Service>(
     io: IO, service: &S, config: &Config<'_>, closing: &CancellationToken,
 ) -> impl Future<Output = Outcome<IO, S::Body>> {
     // Created outside the async block, because an `async fn` would store its arguments twice.
-    let conn = Conn::new(io);
+    let conn = SharedConn::new(io);
     async move {
-        let serving = Serving(&conn);
+        let serving = ServingGuard(&conn);
         let last = serve_requests(&conn, service, config, closing).await;
         drop(serving);
         match last {
-            Last::Ended(served) => Outcome::Ended(served),
+            LastExchange::Ended(served) => Outcome::Ended(served),
             // An upgrade request has no body that could still be in use.
-            Last::Switched(body) => match conn.into_raw() {
+            LastExchange::Switched(body) => match conn.into_raw() {
                 Some(raw) => Outcome::Switched(raw, body),
                 None => Outcome::Ended(Served::Aborted),
             },
@@ -122,53 +122,53 @@ pub fn serve<IO: Transport, S: Service>(
 }
 
 /// The outcome of a connection's last exchange.
-enum Last<B> {
+enum LastExchange<B> {
     Ended(Served),
     Switched(B),
 }
 
 async fn serve_requests<IO: Transport, S: Service>(
-    conn: &Arc<Conn<IO>>, service: &S, config: &Config<'_>, closing: &CancellationToken,
-) -> Last<S::Body> {
+    conn: &Arc<SharedConn<IO>>, service: &S, config: &Config<'_>, closing: &CancellationToken,
+) -> LastExchange<S::Body> {
     loop {
-        let head = match next(conn, service, config, closing).await {
-            Next::Request(head) => head,
+        let head = match wait_for_head(conn, service, config, closing).await {
+            NextEvent::Request(head) => head,
             // These futures are boxed so that they take no space while the connection is idle.
-            last => return Last::Ended(Box::pin(end(conn, service, last)).await),
+            last => return LastExchange::Ended(Box::pin(close_connection(conn, service, last)).await),
         };
-        match Box::pin(exchanges(conn, service, head, config, closing)).await {
-            Ok(After::Next) => conn.lock().rest(),
-            Ok(After::End(last)) => return Last::Ended(Box::pin(end(conn, service, last)).await),
-            Ok(After::Switched(body)) => return Last::Switched(body),
-            Ok(After::Close(linger)) => {
+        match Box::pin(serve_burst(conn, service, head, config, closing)).await {
+            Ok(AfterExchange::Next) => conn.lock().release_buffers(),
+            Ok(AfterExchange::End(last)) => return LastExchange::Ended(Box::pin(close_connection(conn, service, last)).await),
+            Ok(AfterExchange::Switched(body)) => return LastExchange::Switched(body),
+            Ok(AfterExchange::Close(linger)) => {
                 // A drain waits for nothing but an upload.
                 let is_hurried = linger == Linger::Briefly && closing.is_cancelled();
                 let linger = if is_hurried { Linger::Buffered } else { linger };
                 Box::pin(linger::close(conn, linger)).await;
-                return Last::Ended(Served::Done);
+                return LastExchange::Ended(Served::Done);
             }
             Err(served) => {
                 if served == Served::Aborted {
                     conn.lock().io.abort();
                 }
-                return Last::Ended(served);
+                return LastExchange::Ended(served);
             }
         }
     }
 }
 
 /// Serves back-to-back requests, starting with `head`. They share one allocation and one timer.
-async fn exchanges<IO: Transport, S: Service>(
-    conn: &Arc<Conn<IO>>, service: &S, mut head: Head, config: &Config<'_>,
+async fn serve_burst<IO: Transport, S: Service>(
+    conn: &Arc<SharedConn<IO>>, service: &S, mut head: ParsedRequest, config: &Config<'_>,
     closing: &CancellationToken,
-) -> Result<After<S::Body>, Served> {
-    let look = PAUSE.min(config.rest) / 2;
+) -> Result<AfterExchange<S::Body>, Served> {
+    let look = RELEASE_MEMORY_AFTER.min(config.rest) / 2;
     let (mut timer, mut closed) = (pin!(sleep(look)), pin!(closing.cancelled()));
     let mut kept = None;
     loop {
         let after = exchange(conn, service, head, closing).await?;
-        kept = kept.or_else(|| config.places.keep());
-        if kept.is_none() || !matches!(after, After::Next) {
+        kept = kept.or_else(|| config.places.try_reserve());
+        if kept.is_none() || !matches!(after, AfterExchange::Next) {
             return Ok(after);
         }
         let mut is_fresh = true;
@@ -187,19 +187,19 @@ async fn exchanges<IO: Transport, S: Service>(
             closed.as_mut().poll(cx).map(|()| None)
         });
         match soon.await {
-            Some(Next::Request(next)) => head = next,
-            Some(last) => return Ok(After::End(last)),
-            None => return Ok(After::Next),
+            Some(NextEvent::Request(next)) => head = next,
+            Some(last) => return Ok(AfterExchange::End(last)),
+            None => return Ok(AfterExchange::Next),
         }
     }
 }
 
 /// Returns the next event if the head arrives in one piece. `None` leaves it to `wait_for_head`.
 fn poll_whole<IO: Transport>(
-    state: &mut State<IO>, service: &impl Service, cx: &mut Context<'_>,
-) -> Poll<Option<Next>> {
+    state: &mut ConnState<IO>, service: &impl Service, cx: &mut Context<'_>,
+) -> Poll<Option<NextEvent>> {
     if state.input.is_empty() && !matches!(ready!(state.poll_read(cx)), Ok(1..)) {
-        return Poll::Ready(Some(Next::Close));
+        return Poll::Ready(Some(NextEvent::Close));
     }
     Poll::Ready(if state.input.starts_with(b"\r") {
         None
@@ -209,56 +209,56 @@ fn poll_whole<IO: Transport>(
 }
 
 /// Closes a connection on which no valid request follows.
-async fn end<IO: Transport, S: Service>(conn: &Conn<IO>, service: &S, last: Next) -> Served {
-    let Next::Refuse(reject) = last else {
+async fn close_connection<IO: Transport, S: Service>(conn: &SharedConn<IO>, service: &S, last: NextEvent) -> Served {
+    let NextEvent::Refuse(reject) = last else {
         shut(conn).await;
         return Served::Done;
     };
-    let told = respond(conn, &Asked::nothing(), service.refuse(&reject), false).await;
+    let told = respond(conn, &RequestLine::placeholder(), service.refuse(&reject), false).await;
     linger::close(conn, Linger::Briefly).await;
     if told.is_ok() { Served::Refused } else { Served::Gone }
 }
 
 /// A guard that ends the current exchange when serving stops, so that a task that is still reading
 /// the body cannot keep the connection open.
-struct Serving<'a, IO: Transport>(&'a Conn<IO>);
+struct ServingGuard<'a, IO: Transport>(&'a SharedConn<IO>);
 
-impl<IO: Transport> Drop for Serving<'_, IO> {
+impl<IO: Transport> Drop for ServingGuard<'_, IO> {
     fn drop(&mut self) {
         self.0.lock().finish();
     }
 }
 
 /// What to do after an exchange.
-enum After<B> {
+enum AfterExchange<B> {
     /// Wait for the next request.
     Next,
     /// Close the connection.
     Close(Linger),
     /// The client sends nothing more, or sent an invalid request.
-    End(Next),
+    End(NextEvent),
     /// Switch protocols. This is the response's body.
     Switched(B),
 }
 
 /// Serves one request.
 async fn exchange<IO: Transport, S: Service>(
-    conn: &Arc<Conn<IO>>, service: &S, head: Head, closing: &CancellationToken,
-) -> Result<After<S::Body>, Served> {
-    let asked = Asked { method: head.method.clone(), version: head.version };
-    let turn = conn.lock().begin(&head, || Parsing {
+    conn: &Arc<SharedConn<IO>>, service: &S, head: ParsedRequest, closing: &CancellationToken,
+) -> Result<AfterExchange<S::Body>, Served> {
+    let asked = RequestLine { method: head.method.clone(), version: head.version };
+    let turn = conn.lock().begin(&head, || ParseOptions {
         max_bytes: service.max_header_bytes(),
         preserve_case: head.fields.style().is_some(),
     });
     let body = match head.framing {
         Framing::None => RecvBody::empty(),
-        Framing::Length(length) => RecvBody::new(Arc::<Conn<IO>>::clone(conn), turn, Some(length)),
-        Framing::Chunked => RecvBody::new(Arc::<Conn<IO>>::clone(conn), turn, None),
+        Framing::Length(length) => RecvBody::new(Arc::<SharedConn<IO>>::clone(conn), turn, Some(length)),
+        Framing::Chunked => RecvBody::new(Arc::<SharedConn<IO>>::clone(conn), turn, None),
     };
     // RFC 9112 §9.6: nothing follows this request, not even the empty line that some clients send
     // after a body.
     let is_last = !head.keep_alive && body.is_end() && head.method != Method::CONNECT;
-    let Head { method, target, version, fields, keep_alive, .. } = head;
+    let ParsedRequest { method, target, version, fields, keep_alive, .. } = head;
     let request = Request { method, target, version, fields, upgrade: None, body };
     let answer = {
         // Pin it first, because `select!` would copy all of its state.
@@ -269,8 +269,8 @@ async fn exchange<IO: Transport, S: Service>(
             () = poll_fn(|cx| poll_waiting(conn, cx)) => return Err(Served::Gone),
         }
     };
-    if asked.is_left_by(answer.status) {
-        return switch(conn, &asked, answer).await.map(After::Switched);
+    if asked.switches_protocol(answer.status) {
+        return switch(conn, &asked, answer).await.map(AfterExchange::Switched);
     }
     let malformed = conn.lock().malformed();
     // A malformed body overrides the service's response.
@@ -297,11 +297,11 @@ async fn exchange<IO: Transport, S: Service>(
     };
     Ok(match (is_read, kept) {
         (None, _) => Box::pin(after_early_response(conn, kept, closing)).await,
-        (Some(true), true) => After::Next,
-        (Some(true), false) if is_last && !has_input => After::End(Next::Close),
-        (Some(true), false) => After::Close(Linger::Briefly),
-        (Some(false), _) if malformed.is_some() => After::Close(Linger::Briefly),
-        (Some(false), _) => After::Close(Linger::Upload),
+        (Some(true), true) => AfterExchange::Next,
+        (Some(true), false) if is_last && !has_input => AfterExchange::End(NextEvent::Close),
+        (Some(true), false) => AfterExchange::Close(Linger::Briefly),
+        (Some(false), _) if malformed.is_some() => AfterExchange::Close(Linger::Briefly),
+        (Some(false), _) => AfterExchange::Close(Linger::Upload),
     })
 }
 
@@ -317,7 +317,7 @@ fn continues_login(fields: &Fields) -> bool {
 
 /// While waiting for the response, writes interim responses. Ready once the client has
 /// disconnected.
-fn poll_waiting<IO: Transport>(conn: &Conn<IO>, cx: &mut Context<'_>) -> Poll<()> {
+fn poll_waiting<IO: Transport>(conn: &SharedConn<IO>, cx: &mut Context<'_>) -> Poll<()> {
     let mut state = conn.lock();
     if !state.output.is_empty() && matches!(state.poll_flush(cx), Poll::Ready(Err(_))) {
         return Poll::Ready(());
@@ -327,29 +327,29 @@ fn poll_waiting<IO: Transport>(conn: &Conn<IO>, cx: &mut Context<'_>) -> Poll<()
 
 /// Ends an exchange whose response was complete while its request was still being forwarded.
 async fn after_early_response<IO: Transport, B>(
-    conn: &Conn<IO>, kept: bool, closing: &CancellationToken,
-) -> After<B> {
+    conn: &SharedConn<IO>, kept: bool, closing: &CancellationToken,
+) -> AfterExchange<B> {
     if !kept {
         // The client may be waiting for the end of the response.
         shut(conn).await;
     }
     let is_draining = closing.run_until_cancelled(linger::finish_upload(conn)).await.is_none();
     match conn.lock().finish() {
-        true if kept => After::Next,
-        false if is_draining => After::Close(Linger::Upload),
-        true | false => After::Close(Linger::Briefly),
+        true if kept => AfterExchange::Next,
+        false if is_draining => AfterExchange::Close(Linger::Upload),
+        true | false => AfterExchange::Close(Linger::Briefly),
     }
 }
 
 /// Writes the head of a response that switches protocols, and returns its body.
 async fn switch<IO: Transport, B: Body>(
-    conn: &Conn<IO>, asked: &Asked, answer: Response<B>,
+    conn: &SharedConn<IO>, asked: &RequestLine, answer: Response<B>,
 ) -> Result<B, Served> {
     let Response { status, mut fields, body } = answer;
     encode_response::frame(asked, status, &mut fields, &body);
     {
         let mut state = conn.lock();
-        state.answers();
+        state.start_response();
         encode_response::head(state.output.buffer(), asked, status, &fields, true);
     }
     let flushed = poll_fn(|cx| conn.lock().poll_flush(cx)).await;
@@ -357,20 +357,20 @@ async fn switch<IO: Transport, B: Body>(
 }
 
 /// Waits for the head of the next request.
-async fn next<IO: Transport>(
-    conn: &Conn<IO>, service: &impl Service, config: &Config<'_>, closing: &CancellationToken,
-) -> Next {
+async fn wait_for_head<IO: Transport>(
+    conn: &SharedConn<IO>, service: &impl Service, config: &Config<'_>, closing: &CancellationToken,
+) -> NextEvent {
     let mut blank = false;
-    while is_resting(conn, &mut blank) {
+    while is_awaiting_request(conn, &mut blank) {
         let first = timeout(config.rest, poll_fn(|cx| conn.lock().poll_read(cx)));
         let first = tokio::select! {
             biased;
             first = first => first,
-            () = closing.cancelled() => return Next::Close,
+            () = closing.cancelled() => return NextEvent::Close,
         };
         match first {
             Ok(Ok(1..)) => {}
-            Ok(Ok(0) | Err(_)) | Err(_) => return Next::Close,
+            Ok(Ok(0) | Err(_)) | Err(_) => return NextEvent::Close,
         }
     }
     let mut looked = 0;
@@ -382,17 +382,17 @@ async fn next<IO: Transport>(
             }
             match ready!(state.poll_read(cx)) {
                 Ok(1..) => {}
-                Ok(0) | Err(_) => return Poll::Ready(Next::Close),
+                Ok(0) | Err(_) => return Poll::Ready(NextEvent::Close),
             }
         }
     });
     let slow = Reject { status: StatusCode::REQUEST_TIMEOUT, why: "head took too long" };
-    timeout(config.head, whole).await.unwrap_or(Next::Refuse(slow))
+    timeout(config.head, whole).await.unwrap_or(NextEvent::Refuse(slow))
 }
 
 /// Returns whether no byte of a request has arrived. One leading empty line is skipped, because
 /// some clients send it after a body (RFC 9112 §2.2).
-fn is_resting<IO: Transport>(conn: &Conn<IO>, blank: &mut bool) -> bool {
+fn is_awaiting_request<IO: Transport>(conn: &SharedConn<IO>, blank: &mut bool) -> bool {
     let mut state = conn.lock();
     if !*blank && state.input.starts_with(b"\r\n") {
         state.input.advance(2);
@@ -403,40 +403,40 @@ fn is_resting<IO: Transport>(conn: &Conn<IO>, blank: &mut bool) -> bool {
 
 /// Takes the head from the input, if it is complete.
 fn take_head<IO>(
-    state: &mut State<IO>, service: &impl Service, looked: &mut usize,
-) -> Option<Next> {
+    state: &mut ConnState<IO>, service: &impl Service, looked: &mut usize,
+) -> Option<NextEvent> {
     let fits = |len: usize| len <= HEAD_BYTES_MIN || len <= service.max_header_bytes();
     match head::end(&state.input, *looked) {
-        Err(reject) => Some(Next::Refuse(reject)),
+        Err(reject) => Some(NextEvent::Refuse(reject)),
         Ok(Some(end)) if fits(end) => {
             let head = head::parse(&state.input[..end], service.preserves_header_case());
             state.input.advance(end);
-            Some(head.map_or_else(Next::Refuse, Next::Request))
+            Some(head.map_or_else(NextEvent::Refuse, NextEvent::Request))
         }
         Ok(None) if fits(state.input.len() + 1) => {
             *looked = state.input.len().saturating_sub(3);
             None
         }
-        Ok(Some(_) | None) => Some(Next::Refuse(Reject::HEAD_TOO_LARGE)),
+        Ok(Some(_) | None) => Some(NextEvent::Refuse(Reject::HEAD_TOO_LARGE)),
     }
 }
 
 /// Writes a complete response. Returns whether the connection can be reused.
 async fn respond<IO: Transport, B>(
-    conn: &Conn<IO>, asked: &Asked, answer: Response<B>, keep: bool,
+    conn: &SharedConn<IO>, asked: &RequestLine, answer: Response<B>, keep: bool,
 ) -> Result<bool, Served>
 where
     B: Body,
 {
     let Response { status, mut fields, mut body } = answer;
     let ending = encode_response::frame(asked, status, &mut fields, &body);
-    let keep = keep && ending != Ending::Close;
+    let keep = keep && ending != BodyFraming::Close;
     {
         let mut state = conn.lock();
-        state.answers();
+        state.start_response();
         encode_response::head(state.output.buffer(), asked, status, &fields, keep);
     }
-    let mut writer = Writer::new(ending, false);
+    let mut writer = BodyWriter::new(ending, false);
     poll_fn(|cx| {
         loop {
             // Do not hold the lock here, because the body may be read from this same connection.

@@ -18,7 +18,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::*;
 use crate::message::{Fields, Part, Request, Response};
-use crate::testing::{AppBody, PLACES, Parts, collect};
+use crate::testing::{AppBody, FUTURE_CACHE, TestBody, collect};
 use crate::{RecvBody, Reject, Service, Transport};
 
 /// A service that responds according to the path and records the requests.
@@ -33,7 +33,7 @@ fn ok(body: impl Into<AppBody>) -> Response<AppBody> {
 
 /// Like `ok`, with one header.
 fn ok_with(name: &'static str, value: &str, text: &'static str) -> Response<AppBody> {
-    let mut answer = ok(Parts::full(text));
+    let mut answer = ok(TestBody::full(text));
     answer.fields.set(name, value.as_bytes());
     answer
 }
@@ -43,9 +43,9 @@ impl App {
         let Request { method, target, body, .. } = request;
         let line = format!("{method} {}", target.path_and_query);
         let answer = match target.parts().0 {
-            "/early" => ok(Parts::full("no")),
+            "/early" => ok(TestBody::full("no")),
             "/never" => std::future::pending().await,
-            "/silent" => ok(Parts::open()),
+            "/silent" => ok(TestBody::open()),
             // Another task reads the body, as happens with a link.
             "/elsewhere" => {
                 tokio::spawn(collect(body));
@@ -58,9 +58,9 @@ impl App {
             "/chunks" => {
                 let parts = ["ab", "", "c"].map(|part| Part::Data(Bytes::from(part)));
                 let last = Part::Trailers([("x-sum", "7")].into_iter().collect());
-                ok(Parts::stream(parts.into_iter().chain([last])))
+                ok(TestBody::stream(parts.into_iter().chain([last])))
             }
-            "/big" => ok(Parts::full(vec![b'x'; 200_000])),
+            "/big" => ok(TestBody::full(vec![b'x'; 200_000])),
             _ => {
                 let body = match collect(body).await {
                     Ok(body) => body.data,
@@ -68,7 +68,7 @@ impl App {
                 };
                 let text = format!("{line} {}", String::from_utf8_lossy(&body));
                 self.seen.lock().unwrap().push(text.clone());
-                return ok(Parts::full(text));
+                return ok(TestBody::full(text));
             }
         };
         self.seen.lock().unwrap().push(line);
@@ -84,7 +84,7 @@ impl Service for Arc<App> {
     }
 
     fn refuse(&self, reject: &Reject) -> Response<AppBody> {
-        Response::new(reject.status, Parts::full(reject.why).into())
+        Response::new(reject.status, TestBody::full(reject.why).into())
     }
 }
 
@@ -93,7 +93,7 @@ fn serving<IO: Transport>(
 ) -> JoinHandle<Served> {
     let (service, config, stop) = (
         Arc::clone(app),
-        Config { rest: Duration::from_secs(5), head, places: &PLACES },
+        Config { rest: Duration::from_secs(5), head, places: &FUTURE_CACHE },
         closing.clone(),
     );
     tokio::spawn(async move {

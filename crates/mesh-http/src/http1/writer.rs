@@ -1,22 +1,22 @@
 //! Serializes HTTP/1.1 message bodies.
 
-use super::conn::Output;
-use super::encode_response::{Ending, chunk_size, last_chunk};
+use super::conn::WriteBuffer;
+use super::encode_response::{BodyFraming, chunk_size, last_chunk};
 use crate::message::Part;
 use crate::trailers;
 
 /// Encodes a body with the framing that its head declared.
-pub(super) struct Writer {
-    ending: Ending,
+pub(super) struct BodyWriter {
+    ending: BodyFraming,
     /// Whether this is a request body, for which fewer trailers are allowed.
     is_request: bool,
     /// Whether the body is complete.
     pub(super) ended: bool,
 }
 
-impl Writer {
-    pub(super) fn new(ending: Ending, is_request: bool) -> Self {
-        Self { ending, is_request, ended: matches!(ending, Ending::None | Ending::Length(0)) }
+impl BodyWriter {
+    pub(super) fn new(ending: BodyFraming, is_request: bool) -> Self {
+        Self { ending, is_request, ended: matches!(ending, BodyFraming::None | BodyFraming::Length(0)) }
     }
 
     /// Writes the next part of the body, or its end, to `output`.
@@ -24,7 +24,7 @@ impl Writer {
     /// # Errors
     /// Fails if the body is aborted or does not match the declared length.
     pub(super) fn put<E: std::fmt::Display>(
-        &mut self, output: &mut Output, part: Option<Result<Part, E>>,
+        &mut self, output: &mut WriteBuffer, part: Option<Result<Part, E>>,
     ) -> Result<(), String> {
         let part = match part {
             Some(Ok(part)) => part,
@@ -32,19 +32,19 @@ impl Writer {
             None => {
                 self.ended = true;
                 return match self.ending {
-                    Ending::Length(1..) => Err("body is shorter than its length".to_owned()),
-                    Ending::Chunked => {
+                    BodyFraming::Length(1..) => Err("body is shorter than its length".to_owned()),
+                    BodyFraming::Chunked => {
                         last_chunk(output.buffer(), None);
                         Ok(())
                     }
-                    Ending::Length(_) | Ending::None | Ending::Close => Ok(()),
+                    BodyFraming::Length(_) | BodyFraming::None | BodyFraming::Close => Ok(()),
                 };
             }
         };
         let data = match part {
             Part::Data(data) => data,
             Part::Trailers(trailers) => {
-                if self.ending == Ending::Chunked {
+                if self.ending == BodyFraming::Chunked {
                     let trailers = match self.is_request {
                         true => trailers::of_request(trailers),
                         false => trailers::forwarded(trailers),
@@ -59,19 +59,19 @@ impl Writer {
             return Ok(());
         }
         match &mut self.ending {
-            Ending::Length(left) => {
+            BodyFraming::Length(left) => {
                 let len = data.len() as u64;
                 *left = left.checked_sub(len).ok_or("body is longer than its length")?;
                 self.ended = *left == 0;
                 output.data(data);
             }
-            Ending::Chunked => {
+            BodyFraming::Chunked => {
                 chunk_size(output.buffer(), data.len());
                 output.data(data);
                 output.buffer().extend_from_slice(b"\r\n");
             }
-            Ending::Close => output.data(data),
-            Ending::None => {}
+            BodyFraming::Close => output.data(data),
+            BodyFraming::None => {}
         }
         Ok(())
     }

@@ -7,15 +7,15 @@ use std::task::{Context, Poll, ready};
 use bytes::Bytes;
 use http::StatusCode;
 
-use super::conn::Conn;
-use super::stream::Gone;
-use crate::body::{BodyError, Source};
+use super::conn::H2Conn;
+use super::stream::StreamGone;
+use crate::body::{BodyError, RecvSource};
 use crate::message::{Body, Fields, Part};
 use crate::{Interim, trailers};
 
 /// The incoming body of a stream. Dropping it discards the rest.
-pub(super) struct Receiver {
-    conn: Arc<Conn>,
+pub(super) struct StreamBodyReceiver {
+    conn: Arc<H2Conn>,
     stream: u32,
     /// Whether the whole body was delivered. The stream may no longer exist.
     ended: AtomicBool,
@@ -24,16 +24,16 @@ pub(super) struct Receiver {
 }
 
 /// Sends the interim responses of a stream.
-pub(super) struct Informer<'a> {
-    pub(super) conn: &'a Conn,
+pub(super) struct InterimSender<'a> {
+    pub(super) conn: &'a H2Conn,
     pub(super) stream: u32,
     /// Shared with the stream's `StreamBodyReceiver`.
     pub(super) continues: Option<Arc<AtomicBool>>,
 }
 
-impl Interim for Informer<'_> {
+impl Interim for InterimSender<'_> {
     fn send(&self, status: StatusCode, fields: Fields) {
-        self.conn.with(|state| state.inform(self.stream, status, &fields));
+        self.conn.with(|state| state.send_interim(self.stream, status, &fields));
     }
 
     fn defer_continue(&self) {
@@ -41,13 +41,13 @@ impl Interim for Informer<'_> {
     }
 }
 
-impl Receiver {
-    pub(super) fn new(conn: Arc<Conn>, stream: u32, continues: Option<Arc<AtomicBool>>) -> Self {
+impl StreamBodyReceiver {
+    pub(super) fn new(conn: Arc<H2Conn>, stream: u32, continues: Option<Arc<AtomicBool>>) -> Self {
         Self { conn, stream, ended: AtomicBool::new(false), continues }
     }
 }
 
-impl Source for Receiver {
+impl RecvSource for StreamBodyReceiver {
     fn poll_part(&self, _turn: u64, cx: &mut Context<'_>) -> Poll<Option<Result<Part, BodyError>>> {
         if self.ended.load(Ordering::Relaxed) {
             return Poll::Ready(None);
@@ -56,7 +56,7 @@ impl Source for Receiver {
             let part = state.poll_body(self.stream, cx);
             let owed = self.continues.as_ref();
             if owed.is_some_and(|owed| owed.swap(false, Ordering::Relaxed)) && part.is_pending() {
-                state.inform(self.stream, StatusCode::CONTINUE, &Fields::new());
+                state.send_interim(self.stream, StatusCode::CONTINUE, &Fields::new());
             }
             part
         }));
@@ -71,22 +71,22 @@ impl Source for Receiver {
     }
 }
 
-impl Drop for Receiver {
+impl Drop for StreamBodyReceiver {
     fn drop(&mut self) {
         if !self.ended.load(Ordering::Relaxed) {
-            self.conn.with(|state| state.unwanted(self.stream));
+            self.conn.with(|state| state.discard_body(self.stream));
         }
     }
 }
 
 /// A body that is sent on a stream.
-pub(super) struct Upload<B> {
+pub(super) struct StreamUpload<B> {
     body: B,
     /// The remaining bytes, if a length was declared.
     left: Option<u64>,
     /// Data that is waiting for flow-control window.
     data: Bytes,
-    state: Sending,
+    state: UploadState,
     /// Whether the body has been polled.
     pub(super) begun: bool,
     /// Whether this is a request body, for which fewer trailers are allowed.
@@ -94,7 +94,7 @@ pub(super) struct Upload<B> {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Sending {
+enum UploadState {
     /// More of the body is to come.
     Open,
     /// The buffered data is the last of the body.
@@ -104,38 +104,38 @@ enum Sending {
 
 /// Why a body was not sent completely.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Broken {
+pub(super) enum UploadError {
     /// The stream is gone.
-    Gone(Gone),
+    Gone(StreamGone),
     /// The body was aborted, or does not match its declared length.
     Body(String),
 }
 
-impl<B> Upload<B>
+impl<B> StreamUpload<B>
 where
     B: Body,
 {
     /// Creates an upload. `ended` specifies that the headers already ended the stream.
     pub(super) fn new(body: B, left: Option<u64>, ended: bool, is_request: bool) -> Self {
-        let state = if ended { Sending::Done } else { Sending::Open };
+        let state = if ended { UploadState::Done } else { UploadState::Open };
         Self { body, left, data: Bytes::new(), state, begun: false, is_request }
     }
 
     pub(super) fn is_done(&self) -> bool {
-        self.state == Sending::Done
+        self.state == UploadState::Done
     }
 
     /// Sends as much as possible. Ready once the whole body is sent.
     pub(super) fn poll(
-        &mut self, conn: &Conn, stream: u32, cx: &mut Context<'_>,
-    ) -> Poll<Result<(), Broken>> {
-        while self.state != Sending::Done {
-            let last = self.state == Sending::Last;
+        &mut self, conn: &H2Conn, stream: u32, cx: &mut Context<'_>,
+    ) -> Poll<Result<(), UploadError>> {
+        while self.state != UploadState::Done {
+            let last = self.state == UploadState::Last;
             if last || !self.data.is_empty() {
                 let sent = conn.with(|state| state.poll_send(stream, &mut self.data, last, cx));
-                ready!(sent).map_err(Broken::Gone)?;
+                ready!(sent).map_err(UploadError::Gone)?;
                 if last {
-                    self.state = Sending::Done;
+                    self.state = UploadState::Done;
                 }
                 continue;
             }
@@ -143,18 +143,18 @@ where
             // Do not hold the lock here, because the body may be read from this same connection.
             match self.body.poll_part(cx) {
                 Poll::Ready(part) => {
-                    let trailers = self.take(part.transpose()).map_err(Broken::Body)?;
+                    let trailers = self.take(part.transpose()).map_err(UploadError::Body)?;
                     if let Some(fields) = trailers {
                         let put = conn.with(|state| state.trailers(stream, &fields));
-                        put.map_err(Broken::Gone)?;
-                        self.state = Sending::Done;
+                        put.map_err(UploadError::Gone)?;
+                        self.state = UploadState::Done;
                     }
                 }
                 Poll::Pending => {
                     let alive = conn.lock().watch(stream, cx);
                     return match alive {
                         Ok(()) => Poll::Pending,
-                        Err(gone) => Poll::Ready(Err(Broken::Gone(gone))),
+                        Err(gone) => Poll::Ready(Err(UploadError::Gone(gone))),
                     };
                 }
             }
@@ -166,7 +166,7 @@ where
     fn take(&mut self, part: Result<Option<Part>, B::Error>) -> Result<Option<Fields>, String> {
         const SHORT: &str = "body is shorter than its length";
         let Some(part) = part.map_err(|error| error.to_string())? else {
-            self.state = Sending::Last;
+            self.state = UploadState::Last;
             return if self.left > Some(0) { Err(SHORT.to_owned()) } else { Ok(None) };
         };
         let data = match part {
@@ -180,7 +180,7 @@ where
                     false => trailers::forwarded(trailers),
                 };
                 if trailers.is_none() {
-                    self.state = Sending::Last;
+                    self.state = UploadState::Last;
                 }
                 return Ok(trailers);
             }
@@ -191,7 +191,7 @@ where
         }
         self.data = data;
         if self.body.is_end() {
-            self.state = Sending::Last;
+            self.state = UploadState::Last;
             return if self.left > Some(0) { Err(SHORT.to_owned()) } else { Ok(None) };
         }
         Ok(None)

@@ -11,18 +11,18 @@ use std::sync::{Arc, Mutex, PoisonError};
 use bytes::{Bytes, BytesMut};
 use hashbrown::HashMap;
 use http::Method;
-use request::{Call, Outcome};
+use request::{ClientRequest, StreamAttempt};
 use tokio::net::TcpStream;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
-use super::conn::{Accepts, Conn, Role};
-use super::driver::Pump;
-use super::timeouts::Timing;
+use super::conn::{LocalLimits, H2Conn, Role};
+use super::driver::H2Driver;
+use super::timeouts::ConnTimeouts;
 use crate::http1::{SendError, connect};
 use crate::limits::{
-    APP_CONNECTIONS_ALL_MAX, APP_CONNECTIONS_MAX, APP_GREETING, APP_HEAD, APP_REST,
-    APP_STREAM_WAIT, APP_TRIES_MAX,
+    APP_CONNECTIONS_ALL_MAX, APP_CONNECTIONS_MAX, APP_HANDSHAKE_TIMEOUT, APP_HEADERS_TIMEOUT, APP_H2_IDLE_TIMEOUT,
+    APP_STREAM_WAIT, APP_ATTEMPTS_MAX,
 };
 use crate::message::{Body, Fields, Request, Response, Target};
 use crate::{PoolKey, RecvBody, Transport, Upstream};
@@ -40,20 +40,20 @@ type Connect<'a, IO> = dyn Fn() -> Connecting<'a, IO> + Sync + 'a;
 /// connection per application, and more when the stream limit is reached. On drop, the connections
 /// close once their streams have finished.
 pub struct Client {
-    apps: Arc<Mutex<HashMap<PoolKey, Arc<App>>>>,
+    apps: Arc<Mutex<HashMap<PoolKey, Arc<AppPool>>>>,
     spawn: Spawn,
     /// Whether requests use the `https` scheme.
     is_secure: bool,
 }
 
 /// The connections of one [`PoolKey`].
-struct App {
+struct AppPool {
     key: PoolKey,
-    conns: Mutex<Vec<Arc<Conn>>>,
+    conns: Mutex<Vec<Arc<H2Conn>>>,
     /// The holder of this lock may connect, and concurrent requests share the result. A cancelled
     /// request leaves its pending connection to the next one, so that a hung application is not
     /// dialled repeatedly.
-    connecting: tokio::sync::Mutex<Option<Greeting>>,
+    connecting: tokio::sync::Mutex<Option<PendingHandshake>>,
     /// Notified when a stream or a connection slot becomes available.
     freed: Arc<Notify>,
     /// Counts failed connection attempts.
@@ -61,8 +61,8 @@ struct App {
 }
 
 /// A connection that is waiting for the application's initial SETTINGS.
-struct Greeting {
-    conn: Arc<Conn>,
+struct PendingHandshake {
+    conn: Arc<H2Conn>,
     /// The handshake deadline, which all waiters share.
     until: Instant,
 }
@@ -121,9 +121,9 @@ impl Client {
         IO: Transport,
     {
         let address = upstream.key.address;
-        let mut call = Call::new(request, self.is_secure);
+        let mut call = ClientRequest::new(request, self.is_secure);
         let mut until = None;
-        for _ in 0..APP_TRIES_MAX {
+        for _ in 0..APP_ATTEMPTS_MAX {
             let at_once = self.app(&upstream.key).open(&mut call);
             let stream = match at_once {
                 Some(stream) => stream,
@@ -132,20 +132,20 @@ impl Client {
                     // Boxed, because most requests find a free stream.
                     let opening =
                         Box::pin(timeout_at(until, self.open(&upstream, &mut call, connect)));
-                    opening.await.map_err(|_| unseen(address, "it takes no more streams"))??
+                    opening.await.map_err(|_| not_sent(address, "it takes no more streams"))??
                 }
             };
             if upstream.single_use {
                 self.close(&upstream.key);
             }
-            match call.answer(stream, upstream.interim).await {
-                Outcome::Answered(response) => return Ok(response),
-                Outcome::Unseen(again) => call = *again,
-                Outcome::Failed(why) => return Err(why),
-                Outcome::Lost => return Err(unseen(address, "it refused the request")),
+            match call.await_response(stream, upstream.interim).await {
+                StreamAttempt::Answered(response) => return Ok(response),
+                StreamAttempt::Unseen(again) => call = *again,
+                StreamAttempt::Failed(why) => return Err(why),
+                StreamAttempt::Lost => return Err(not_sent(address, "it refused the request")),
             }
         }
-        Err(unseen(address, "it refused the request again and again"))
+        Err(not_sent(address, "it refused the request again and again"))
     }
 
     /// Closes the connections of `key` once their open streams have finished.
@@ -162,14 +162,14 @@ impl Client {
 
     /// Opens a stream, on a new connection if necessary.
     async fn open<B, IO>(
-        &self, upstream: &Upstream<'_>, call: &mut Call<B>, connect: &Connect<'_, IO>,
-    ) -> Result<(Arc<Conn>, u32), SendError>
+        &self, upstream: &Upstream<'_>, call: &mut ClientRequest<B>, connect: &Connect<'_, IO>,
+    ) -> Result<(Arc<H2Conn>, u32), SendError>
     where
         B: Body + Send + 'static,
         IO: Transport,
     {
         let (app, address) = (self.app(&upstream.key), upstream.key.address);
-        let accepts = Accepts { header_bytes: upstream.max_header_bytes, ..Accepts::default() };
+        let accepts = LocalLimits { header_bytes: upstream.max_header_bytes, ..LocalLimits::default() };
         loop {
             let freed = app.freed.notified();
             let mut freed = std::pin::pin!(freed);
@@ -185,13 +185,13 @@ impl Client {
             }
             if app.failed.load(Ordering::Relaxed) != failed {
                 // Fail now, or every waiter would repeat the failed attempt in sequence.
-                return Err(unseen(address, "no connection to it could be made just now"));
+                return Err(not_sent(address, "no connection to it could be made just now"));
             }
             // A connection that closed while no request was waiting is no evidence about the next
             // one.
-            begun.take_if(|begun| !app.runs(&begun.conn));
+            begun.take_if(|begun| !app.is_open(&begun.conn));
             if begun.is_some() || app.has_room() {
-                let made = self.greet(&mut begun, accepts, &app, connect).await;
+                let made = self.await_handshake(&mut begun, accepts, &app, connect).await;
                 if made.is_err() {
                     app.failed.fetch_add(1, Ordering::Relaxed);
                     forget_if_unused(&self.apps, &app);
@@ -204,26 +204,26 @@ impl Client {
         }
     }
 
-    fn app(&self, key: &PoolKey) -> Arc<App> {
+    fn app(&self, key: &PoolKey) -> Arc<AppPool> {
         let mut apps = self.apps.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(app) = apps.get(key) {
             return Arc::clone(app);
         }
-        Arc::clone(apps.entry(key.clone()).or_insert(Arc::new(App::new(key.clone()))))
+        Arc::clone(apps.entry(key.clone()).or_insert(Arc::new(AppPool::new(key.clone()))))
     }
 
     /// Waits for the application's initial SETTINGS, on the pending connection in `begun` or on a
     /// new one.
-    async fn greet<IO: Transport>(
-        &self, begun: &mut Option<Greeting>, accepts: Accepts, app: &Arc<App>,
+    async fn await_handshake<IO: Transport>(
+        &self, begun: &mut Option<PendingHandshake>, accepts: LocalLimits, app: &Arc<AppPool>,
         connect: &Connect<'_, IO>,
     ) -> Result<(), SendError> {
         let (conn, until) = match begun {
-            Some(Greeting { conn, until }) => (Arc::clone(conn), *until),
+            Some(PendingHandshake { conn, until }) => (Arc::clone(conn), *until),
             None => {
-                let conn = self.run(connect().await?, accepts, app);
-                let until = Instant::now() + APP_GREETING;
-                *begun = Some(Greeting { conn: Arc::clone(&conn), until });
+                let conn = self.spawn_connection(connect().await?, accepts, app);
+                let until = Instant::now() + APP_HANDSHAKE_TIMEOUT;
+                *begun = Some(PendingHandshake { conn: Arc::clone(&conn), until });
                 (conn, until)
             }
         };
@@ -233,7 +233,7 @@ impl Client {
                 freed.as_mut().enable();
                 let (greeted, over) = {
                     let state = conn.lock();
-                    (state.is_greeted(), state.over().is_some())
+                    (state.has_peer_settings(), state.over().is_some())
                 };
                 if greeted || over {
                     return greeted;
@@ -246,14 +246,14 @@ impl Client {
         if greeted {
             return Ok(());
         }
-        conn.with(super::conn::State::go);
-        Err(unseen(app.key.address, "it does not greet as HTTP/2"))
+        conn.with(super::conn::H2State::go_away);
+        Err(not_sent(app.key.address, "it does not greet as HTTP/2"))
     }
 
     /// Spawns the task that drives a connection until it closes.
-    fn run(&self, stream: impl Transport, accepts: Accepts, app: &Arc<App>) -> Arc<Conn> {
-        let timing = Timing { rest: APP_REST, head: APP_HEAD };
-        let mut pump = Pump::new(stream, Role::Client, timing, accepts);
+    fn spawn_connection(&self, stream: impl Transport, accepts: LocalLimits, app: &Arc<AppPool>) -> Arc<H2Conn> {
+        let timing = ConnTimeouts { rest: APP_H2_IDLE_TIMEOUT, head: APP_HEADERS_TIMEOUT };
+        let mut pump = H2Driver::new(stream, Role::Client, timing, accepts);
         let conn = Arc::clone(&pump.conn);
         conn.lock().freed = Some(Arc::clone(&app.freed));
         app.lock().push(Arc::clone(&conn));
@@ -270,9 +270,9 @@ impl Client {
 }
 
 /// Removes `app` from `apps` if it has no connection, and only the caller and the map hold it.
-fn forget_if_unused(apps: &Mutex<HashMap<PoolKey, Arc<App>>>, app: &Arc<App>) {
+fn forget_if_unused(apps: &Mutex<HashMap<PoolKey, Arc<AppPool>>>, app: &Arc<AppPool>) {
     let mut apps = apps.lock().unwrap_or_else(PoisonError::into_inner);
-    let is_unused = |known: &Arc<App>| known.lock().is_empty() && Arc::strong_count(known) <= 2;
+    let is_unused = |known: &Arc<AppPool>| known.lock().is_empty() && Arc::strong_count(known) <= 2;
     if apps.get(&app.key).is_some_and(is_unused) {
         apps.remove(&app.key);
     }
@@ -292,7 +292,7 @@ impl std::fmt::Debug for Client {
     }
 }
 
-impl App {
+impl AppPool {
     fn new(key: PoolKey) -> Self {
         Self {
             key,
@@ -303,17 +303,17 @@ impl App {
         }
     }
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, Vec<Arc<Conn>>> {
+    fn lock(&self) -> std::sync::MutexGuard<'_, Vec<Arc<H2Conn>>> {
         self.conns.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn close(&self) {
-        self.lock().iter().for_each(|conn| conn.with(super::conn::State::go));
+        self.lock().iter().for_each(|conn| conn.with(super::conn::H2State::go_away));
     }
 
     /// Returns whether `conn` is still open.
-    fn runs(&self, conn: &Arc<Conn>) -> bool {
-        let runs = |other: &Arc<Conn>| Arc::ptr_eq(other, conn) && conn.lock().over().is_none();
+    fn is_open(&self, conn: &Arc<H2Conn>) -> bool {
+        let runs = |other: &Arc<H2Conn>| Arc::ptr_eq(other, conn) && conn.lock().over().is_none();
         self.lock().iter().any(runs)
     }
 
@@ -322,18 +322,18 @@ impl App {
         let conns = self.lock();
         // Draining connections accept no requests and may last a long time, so they count
         // separately.
-        let open = conns.iter().filter(|conn| !conn.lock().is_going()).count();
+        let open = conns.iter().filter(|conn| !conn.lock().is_going_away()).count();
         open < APP_CONNECTIONS_MAX && conns.len() < APP_CONNECTIONS_ALL_MAX
     }
 
     /// Opens a stream on the first connection that has capacity.
-    fn open<B>(&self, call: &mut Call<B>) -> Option<(Arc<Conn>, u32)>
+    fn open<B>(&self, call: &mut ClientRequest<B>) -> Option<(Arc<H2Conn>, u32)>
     where
         B: Body + Send + 'static,
     {
         let conns = self.lock();
-        let opened = |conn: &Arc<Conn>| {
-            let open = |state: &mut super::conn::State| state.has_room().then(|| call.open(state));
+        let opened = |conn: &Arc<H2Conn>| {
+            let open = |state: &mut super::conn::H2State| state.has_room().then(|| call.open(state));
             conn.with(open).map(|id| (Arc::clone(conn), id))
         };
         conns.iter().find_map(opened)
@@ -341,7 +341,7 @@ impl App {
 }
 
 /// Returns the error for a request that the application never saw.
-fn unseen(address: SocketAddr, why: &'static str) -> SendError {
+fn not_sent(address: SocketAddr, why: &'static str) -> SendError {
     let source = std::io::Error::new(std::io::ErrorKind::ConnectionRefused, why);
     SendError::Connect { address, source }
 }

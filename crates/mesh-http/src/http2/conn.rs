@@ -14,20 +14,20 @@ use std::task::{Context, Waker};
 use bytes::{Bytes, BytesMut};
 use tokio::time::Instant;
 
-use super::error::{Code, Fault};
-use super::flood_guard::Budget;
+use super::error::{H2ErrorCode, H2Error};
+use super::flood_guard::FloodGuard;
 use super::frame::{self, Frame, HEADER_LEN, Header, PREFACE, Settings, WINDOW_LIMIT};
 use super::hpack::Decoder;
-use super::output::Output;
-use super::stream::{Gone, Streams, keep, wake};
+use super::output::FrameOutput;
+use super::stream::{StreamGone, Streams, store_waker, wake};
 use crate::Reject;
 use crate::limits::{
-    APP_STREAMS_MAX, CONNECTION_WINDOW, ENDED_MAX, HEAD_BYTES_MAX, STREAM_WINDOW, STREAMS_MAX,
+    APP_STREAMS_MAX, CONNECTION_WINDOW, CLOSED_STREAMS_MAX, HEAD_BYTES_MAX, STREAM_WINDOW, STREAMS_MAX,
 };
 use crate::message::Request;
 
 /// A connection, shared by its driver and its streams.
-pub(super) struct Conn(Mutex<State>);
+pub(super) struct H2Conn(Mutex<H2State>);
 
 /// The local side of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,24 +38,24 @@ pub(super) enum Role {
 
 /// The limits that this side advertises.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Accepts {
+pub(super) struct LocalLimits {
     /// The maximum size of a header section, counted as in RFC 9113 §6.5.2.
     pub(super) header_bytes: usize,
     /// The maximum number of concurrent streams, for a server.
     pub(super) streams: usize,
 }
 
-impl Default for Accepts {
+impl Default for LocalLimits {
     fn default() -> Self {
         Self { header_bytes: HEAD_BYTES_MAX, streams: STREAMS_MAX }
     }
 }
 
-pub(super) struct State {
+pub(super) struct H2State {
     role: Role,
-    accepts: Accepts,
+    accepts: LocalLimits,
     /// Pending output.
-    pub(super) out: Output,
+    pub(super) out: FrameOutput,
     /// Whether any bytes were received or sent since the last check.
     pub(super) moved: bool,
     streams: Streams,
@@ -63,8 +63,8 @@ pub(super) struct State {
     live: usize,
     decoder: Decoder,
     /// The incomplete header block, if any.
-    block: Option<Block>,
-    greeting: Greeting,
+    block: Option<PartialHeaderBlock>,
+    greeting: PrefaceState,
     /// The id of the most recently opened stream.
     last: u32,
     /// The ids of recently closed streams. The top bit marks those closed by this side, on which
@@ -73,7 +73,7 @@ pub(super) struct State {
     /// The highest id closed by this side that has been evicted from `ended`.
     forgotten: u32,
     /// Requests that have not been handed to the service yet.
-    accepted: VecDeque<(u32, Accepted)>,
+    accepted: VecDeque<(u32, IncomingRequest)>,
     /// Data bytes received since the last connection WINDOW_UPDATE.
     came: u32,
     /// The connection's send window.
@@ -85,9 +85,9 @@ pub(super) struct State {
     queue: VecDeque<u32>,
     /// The number of streams that were granted capacity and have not used it yet.
     granted: usize,
-    budget: Budget,
-    going: Going,
-    over: Option<Over>,
+    budget: FloodGuard,
+    going: GoAwayState,
+    over: Option<ConnEnd>,
     /// The start time of the driver's current poll, read lazily because a clock read costs as much
     /// as a small frame.
     turn: Option<Instant>,
@@ -100,7 +100,7 @@ pub(super) struct State {
 
 /// The progress of the preface and SETTINGS exchange.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Greeting {
+enum PrefaceState {
     Preface,
     Settings,
     Done,
@@ -108,7 +108,7 @@ enum Greeting {
 
 /// Whether new streams are accepted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Going {
+enum GoAwayState {
     /// New streams are accepted.
     No,
     /// The first GOAWAY was sent, but new streams are still accepted.
@@ -121,7 +121,7 @@ enum Going {
 
 /// How a connection ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Over {
+pub(super) enum ConnEnd {
     /// The peer violated the protocol or exceeded a limit.
     Refused,
     /// The peer disconnected with streams in flight.
@@ -132,7 +132,7 @@ pub(super) enum Over {
 
 /// A received request.
 #[derive(Debug)]
-pub(super) enum Accepted {
+pub(super) enum IncomingRequest {
     Request {
         head: Box<Request<()>>,
         /// The request has no body.
@@ -143,7 +143,7 @@ pub(super) enum Accepted {
 }
 
 /// A header block that is waiting for CONTINUATION frames.
-struct Block {
+struct PartialHeaderBlock {
     stream: u32,
     bytes: BytesMut,
     frames: usize,
@@ -153,24 +153,24 @@ struct Block {
 }
 
 /// The payload of the PING that confirms that all requests sent before GOAWAY have arrived.
-const DRAINED: [u8; 8] = *b"drained?";
+const DRAIN_PING: [u8; 8] = *b"drained?";
 
 /// The flag bit for a stream that this side closed.
-const BY_US: u32 = 1 << 31;
+const CLOSED_LOCALLY: u32 = 1 << 31;
 
-impl Conn {
-    pub(super) fn new(role: Role, accepts: Accepts) -> Arc<Self> {
-        let mut state = State {
+impl H2Conn {
+    pub(super) fn new(role: Role, accepts: LocalLimits) -> Arc<Self> {
+        let mut state = H2State {
             role,
             accepts,
             forgotten: 0,
-            out: Output::default(),
+            out: FrameOutput::default(),
             moved: false,
             streams: Streams::default(),
             live: 0,
             decoder: Decoder::new(),
             block: None,
-            greeting: if role == Role::Server { Greeting::Preface } else { Greeting::Settings },
+            greeting: if role == Role::Server { PrefaceState::Preface } else { PrefaceState::Settings },
             last: 0,
             ended: VecDeque::new(),
             accepted: VecDeque::new(),
@@ -180,8 +180,8 @@ impl Conn {
             peer_streams: APP_STREAMS_MAX,
             queue: VecDeque::new(),
             granted: 0,
-            budget: Budget::default(),
-            going: Going::No,
+            budget: FloodGuard::default(),
+            going: GoAwayState::No,
             over: None,
             turn: None,
             driver: None,
@@ -189,31 +189,31 @@ impl Conn {
             freed: None,
         };
         if role == Role::Client {
-            state.greet();
+            state.send_settings();
         }
         Arc::new(Self(Mutex::new(state)))
     }
 
-    pub(super) fn lock(&self) -> MutexGuard<'_, State> {
+    pub(super) fn lock(&self) -> MutexGuard<'_, H2State> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Runs `work` on the state, then wakes the driver if there is output or the connection is
     /// finished.
-    pub(super) fn with<T>(&self, work: impl FnOnce(&mut State) -> T) -> T {
+    pub(super) fn with<T>(&self, work: impl FnOnce(&mut H2State) -> T) -> T {
         let mut state = self.lock();
         let result = work(&mut state);
-        let done = state.over.is_some() || (state.is_going() && state.is_resting());
-        if !state.driven && (!state.out.is_empty() || state.is_awaited() || done) {
+        let done = state.over.is_some() || (state.is_going_away() && state.has_no_streams());
+        if !state.driven && (!state.out.is_empty() || state.has_ready_waiters() || done) {
             wake(&mut state.driver);
         }
         result
     }
 }
 
-impl State {
+impl H2State {
     /// Sends this side's SETTINGS. A server does so after receiving the preface.
-    fn greet(&mut self) {
+    fn send_settings(&mut self) {
         let list = u32::try_from(self.accepts.header_bytes).unwrap_or_default();
         let streams = u32::try_from(self.accepts.streams).unwrap_or_default();
         let (first, entries): (&[u8], _) = match self.role {
@@ -238,35 +238,35 @@ impl State {
         let due = writes && !self.out.is_empty();
         if !due {
             self.driven = false;
-            keep(&mut self.driver, cx);
+            store_waker(&mut self.driver, cx);
         }
         due
     }
 
     /// Returns whether there are no streams.
-    pub(super) fn is_resting(&self) -> bool {
+    pub(super) fn has_no_streams(&self) -> bool {
         self.streams.is_empty() && self.accepted.is_empty()
     }
 
     /// Returns whether a header block, the initial SETTINGS or a non-DATA frame is incomplete.
     /// `cut` is the partial next frame.
     pub(super) fn awaits_head(&self, cut: &[u8]) -> bool {
-        let greets = self.greeting == Greeting::Settings && self.role == Role::Server;
+        let greets = self.greeting == PrefaceState::Settings && self.role == Role::Server;
         let is_data = || Header::read(cut).is_some_and(|header| header.is_data());
         self.block.is_some() || greets || (!cut.is_empty() && !is_data())
     }
 
-    pub(super) fn over(&self) -> Option<Over> {
+    pub(super) fn over(&self) -> Option<ConnEnd> {
         self.over
     }
 
     /// Takes the next received request that has not been reset.
-    pub(super) fn accept(&mut self) -> Option<(u32, Accepted)> {
+    pub(super) fn accept(&mut self) -> Option<(u32, IncomingRequest)> {
         while let Some((id, accepted)) = self.accepted.pop_front() {
             if self.streams.get(&id).is_some_and(|stream| stream.gone.is_none()) {
                 return Some((id, accepted));
             }
-            self.finish(id, Code::No);
+            self.finish(id, H2ErrorCode::No);
         }
         None
     }
@@ -278,12 +278,12 @@ impl State {
         let mut at = 0;
         while self.over.is_none() {
             let rest = bytes.get(at..).unwrap_or_default();
-            match self.next(rest, whole) {
+            match self.process_next(rest, whole) {
                 Ok(0) => return at,
                 Ok(len) => at += len,
                 Err((len, fault)) => {
                     at += len;
-                    self.punish(fault);
+                    self.handle_error(fault);
                 }
             }
         }
@@ -291,8 +291,8 @@ impl State {
     }
 
     /// Processes one frame, or the preface, from `bytes`.
-    fn next(&mut self, bytes: &[u8], whole: Option<&Bytes>) -> Result<usize, (usize, Fault)> {
-        if self.greeting == Greeting::Preface {
+    fn process_next(&mut self, bytes: &[u8], whole: Option<&Bytes>) -> Result<usize, (usize, H2Error)> {
+        if self.greeting == PrefaceState::Preface {
             let begun = PREFACE.get(..bytes.len()).unwrap_or(PREFACE);
             if !bytes.starts_with(begun) {
                 return Err((0, protocol("connection does not begin with HTTP/2's preface")));
@@ -300,25 +300,25 @@ impl State {
             if begun.len() < PREFACE.len() {
                 return Ok(0);
             }
-            self.greeting = Greeting::Settings;
-            self.greet();
+            self.greeting = PrefaceState::Settings;
+            self.send_settings();
             return Ok(PREFACE.len());
         }
         let Some(header) = Header::read(bytes) else { return Ok(0) };
-        header.check().and_then(|()| self.expect(&header)).map_err(|fault| (0, fault))?;
+        header.check().and_then(|()| self.check_order(&header)).map_err(|fault| (0, fault))?;
         let len = HEADER_LEN + header.len;
         let Some(payload) = bytes.get(HEADER_LEN..len) else { return Ok(0) };
-        let taken = header.parse(payload).and_then(|frame| self.take(frame, whole));
+        let taken = header.parse(payload).and_then(|frame| self.handle_frame(frame, whole));
         taken.map(|()| len).map_err(|fault| (len, fault))
     }
 
     /// Checks from its header whether a frame is allowed at this point.
-    fn expect(&mut self, header: &Header) -> Result<(), Fault> {
-        if self.greeting == Greeting::Settings {
+    fn check_order(&mut self, header: &Header) -> Result<(), H2Error> {
+        if self.greeting == PrefaceState::Settings {
             if !header.is_settings() {
                 return Err(protocol("the first frame is no SETTINGS"));
             }
-            self.greeting = Greeting::Done;
+            self.greeting = PrefaceState::Done;
         }
         if self.block.is_some() != header.is_continuation() {
             return Err(protocol("a block of fields is not continued, or was not begun"));
@@ -326,7 +326,7 @@ impl State {
         Ok(())
     }
 
-    fn take(&mut self, frame: Frame<'_>, whole: Option<&Bytes>) -> Result<(), Fault> {
+    fn handle_frame(&mut self, frame: Frame<'_>, whole: Option<&Bytes>) -> Result<(), H2Error> {
         match frame {
             Frame::Data { stream, data, flow, end } => self.data(stream, data, flow, end, whole),
             Frame::Headers { stream, block, end_stream, end_headers, depends_on } => {
@@ -338,38 +338,38 @@ impl State {
                 self.continuation(stream, block, end_headers)
             }
             Frame::Priority { stream, depends_on } => {
-                self.budget.frame()?;
+                self.budget.charge_frame()?;
                 if stream == depends_on {
                     let why = "a stream depends on itself";
-                    return Err(Fault::stream(stream, Code::Protocol, why));
+                    return Err(H2Error::stream(stream, H2ErrorCode::Protocol, why));
                 }
                 Ok(())
             }
             Frame::Reset { stream, code } => self.reset_by_peer(stream, code),
             Frame::Settings(settings) => self.settings(&settings),
-            Frame::SettingsAck | Frame::Unknown => self.budget.frame(),
+            Frame::SettingsAck | Frame::Unknown => self.budget.charge_frame(),
             Frame::Ping { ack: true, payload } => {
-                self.budget.frame()?;
-                if payload == DRAINED && self.going == Going::Announced {
-                    self.go();
+                self.budget.charge_frame()?;
+                if payload == DRAIN_PING && self.going == GoAwayState::Announced {
+                    self.go_away();
                 }
                 Ok(())
             }
             Frame::Ping { ack: false, payload } => {
-                self.budget.frame()?;
+                self.budget.charge_frame()?;
                 self.out.put(|out| frame::put_ping(out, payload, true));
                 Ok(())
             }
-            Frame::GoAway { last, code } => self.told_to_go(last, code),
+            Frame::GoAway { last, code } => self.on_goaway(last, code),
             Frame::WindowUpdate { stream, increment } => {
-                self.budget.frame()?;
+                self.budget.charge_frame()?;
                 self.window_update(stream, increment)
             }
         }
     }
 
-    fn settings(&mut self, settings: &Settings) -> Result<(), Fault> {
-        self.budget.frame()?;
+    fn settings(&mut self, settings: &Settings) -> Result<(), H2Error> {
+        self.budget.charge_frame()?;
         if let Some(streams) = settings.streams {
             self.peer_streams = usize::try_from(streams).unwrap_or(usize::MAX);
         }
@@ -380,7 +380,7 @@ impl State {
                 stream.window += change;
                 if stream.window > i64::from(WINDOW_LIMIT) {
                     let why = "a window is over 2^31-1";
-                    return Err(Fault::connection(Code::FlowControl, why));
+                    return Err(H2Error::connection(H2ErrorCode::FlowControl, why));
                 }
                 if stream.window > 0 {
                     wake(&mut stream.sender);
@@ -393,14 +393,14 @@ impl State {
     }
 
     /// Resets the stream or closes the connection, according to `fault`.
-    fn punish(&mut self, fault: Fault) {
+    fn handle_error(&mut self, fault: H2Error) {
         match fault {
-            Fault::Connection { code, why } => self.fail(code, why),
-            Fault::Stream { id, code, why } if self.is_idle(id) => self.fail(code, why),
-            Fault::Stream { id, code, why } => {
+            H2Error::Connection { code, why } => self.fail(code, why),
+            H2Error::Stream { id, code, why } if self.is_idle(id) => self.fail(code, why),
+            H2Error::Stream { id, code, why } => {
                 tracing::debug!(stream = id, why, "stream ended for what came on it");
-                self.reset(id, code, Gone::Malformed(why));
-                if let Err(Fault::Connection { code, why }) = self.budget.fault() {
+                self.reset(id, code, StreamGone::Malformed(why));
+                if let Err(H2Error::Connection { code, why }) = self.budget.charge_stream_error() {
                     self.fail(code, why);
                 }
             }
@@ -414,14 +414,14 @@ impl State {
     }
 
     fn is_late(&self, id: u32) -> bool {
-        self.role == Role::Server && id > self.last && matches!(self.going, Going::After(_))
+        self.role == Role::Server && id > self.last && matches!(self.going, GoAwayState::After(_))
     }
 
     /// Returns whether a closed stream was closed by this side, or `None` if it was skipped or is
     /// no longer remembered.
-    fn how_ended(&self, id: u32) -> Option<bool> {
-        let ended = self.ended.iter().rev().find(|ended| *ended & !BY_US == id)?;
-        Some(ended & BY_US != 0)
+    fn closed_locally(&self, id: u32) -> Option<bool> {
+        let ended = self.ended.iter().rev().find(|ended| *ended & !CLOSED_LOCALLY == id)?;
+        Some(ended & CLOSED_LOCALLY != 0)
     }
 
     /// Removes a stream.
@@ -444,14 +444,14 @@ impl State {
     }
 
     /// Returns whether spare memory is held for future traffic.
-    pub(super) fn holds_room(&self) -> bool {
-        self.out.holds_room() || (self.streams.capacity() > 0 && self.is_resting())
+    pub(super) fn holds_spare_memory(&self) -> bool {
+        self.out.holds_spare_memory() || (self.streams.capacity() > 0 && self.has_no_streams())
     }
 
     /// Releases the spare memory.
-    pub(super) fn tidy(&mut self) {
-        self.out.tidy();
-        if self.is_resting() {
+    pub(super) fn release_memory(&mut self) {
+        self.out.release_memory();
+        if self.has_no_streams() {
             self.streams = Streams::default();
             (self.queue, self.accepted) = (VecDeque::new(), VecDeque::new());
         }
@@ -463,12 +463,12 @@ impl State {
     }
 
     fn remember(&mut self, id: u32, by_us: bool) {
-        if self.ended.len() >= ENDED_MAX
-            && let Some(oldest) = self.ended.pop_front().filter(|oldest| oldest & BY_US != 0)
+        if self.ended.len() >= CLOSED_STREAMS_MAX
+            && let Some(oldest) = self.ended.pop_front().filter(|oldest| oldest & CLOSED_LOCALLY != 0)
         {
-            self.forgotten = self.forgotten.max(oldest & !BY_US);
+            self.forgotten = self.forgotten.max(oldest & !CLOSED_LOCALLY);
         }
-        self.ended.push_back(if by_us { id | BY_US } else { id });
+        self.ended.push_back(if by_us { id | CLOSED_LOCALLY } else { id });
     }
 
     fn notify_freed(&self) {
@@ -478,20 +478,20 @@ impl State {
     }
 
     /// Returns whether the peer's initial SETTINGS have arrived.
-    pub(super) fn is_greeted(&self) -> bool {
-        self.greeting == Greeting::Done
+    pub(super) fn has_peer_settings(&self) -> bool {
+        self.greeting == PrefaceState::Done
     }
 
     /// Returns whether a client may open another stream.
     pub(super) fn has_room(&self) -> bool {
         self.over.is_none()
-            && self.is_greeted()
-            && self.going == Going::No
+            && self.has_peer_settings()
+            && self.going == GoAwayState::No
             && self.live < self.peer_streams.min(APP_STREAMS_MAX)
             && self.last < WINDOW_LIMIT - 2
     }
 }
 
-fn protocol(why: &'static str) -> Fault {
-    Fault::connection(Code::Protocol, why)
+fn protocol(why: &'static str) -> H2Error {
+    H2Error::connection(H2ErrorCode::Protocol, why)
 }

@@ -11,31 +11,31 @@ use bytes::{Buf, BytesMut};
 use tokio::io::ReadBuf;
 use tokio_util::io::poll_read_buf;
 
-use super::conn::{Accepts, Conn, Over, Role};
-use super::output::Output;
-use super::timeouts::{Clock, Timing};
+use super::conn::{LocalLimits, H2Conn, ConnEnd, Role};
+use super::output::FrameOutput;
+use super::timeouts::{ConnTimers, ConnTimeouts};
 use crate::limits::{
-    FRAMES_READ_SIZE, LINGER, LINGER_BYTES_MAX, LINGER_READ_LEAST, OWED_MAX, READ_LEAST, READ_SIZE,
+    FRAMES_READ_SIZE, LINGER, LINGER_BYTES_MAX, LINGER_READ_COST_MIN, CONTROL_PENDING_MAX, READ_SPACE_MIN, READ_SIZE,
     ROUNDS_MAX, WRITE_STALL,
 };
 use crate::{Transport, poll_write_slices};
 
 /// Drives a connection over its transport.
-pub(super) struct Pump<IO> {
+pub(super) struct H2Driver<IO> {
     io: IO,
-    pub(super) conn: Arc<Conn>,
+    pub(super) conn: Arc<H2Conn>,
     /// The start of an incomplete frame.
     input: BytesMut,
     /// The output that is being written.
-    output: Output,
-    clock: Clock,
+    output: FrameOutput,
+    clock: ConnTimers,
     /// Set once the sending side is shut down: the number of input bytes discarded since.
     closing: Option<usize>,
 }
 
 /// How a connection ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Ended {
+pub(super) enum DriverExit {
     /// The connection had no streams in flight.
     Resting,
     /// The peer disconnected or stopped reading.
@@ -44,14 +44,14 @@ pub(super) enum Ended {
     Refused,
 }
 
-impl<IO: Transport> Pump<IO> {
-    pub(super) fn new(io: IO, role: Role, timing: Timing, accepts: Accepts) -> Self {
+impl<IO: Transport> H2Driver<IO> {
+    pub(super) fn new(io: IO, role: Role, timing: ConnTimeouts, accepts: LocalLimits) -> Self {
         Self {
             io,
-            conn: Conn::new(role, accepts),
+            conn: H2Conn::new(role, accepts),
             input: BytesMut::new(),
-            output: Output::default(),
-            clock: Clock::new(timing),
+            output: FrameOutput::default(),
+            clock: ConnTimers::new(timing),
             closing: None,
         }
     }
@@ -67,7 +67,7 @@ impl<IO: Transport> Pump<IO> {
     /// connection has ended.
     pub(super) fn poll(
         &mut self, cx: &mut Context<'_>, mut work: impl FnMut(&mut Context<'_>),
-    ) -> Poll<Ended> {
+    ) -> Poll<DriverExit> {
         if self.poll_rounds(cx, &mut work) {
             cx.waker().wake_by_ref();
         }
@@ -105,23 +105,23 @@ impl<IO: Transport> Pump<IO> {
         {
             let state = self.conn.lock();
             let owed = self.output.len() + state.out.len();
-            if owed > OWED_MAX || state.over().is_some() || self.closing.is_some() {
+            if owed > CONTROL_PENDING_MAX || state.over().is_some() || self.closing.is_some() {
                 return false;
             }
         }
-        let read = if self.input.is_empty() { self.read_whole(cx) } else { self.read_on(cx) };
+        let read = if self.input.is_empty() { self.read_on_stack(cx) } else { self.read_buffered(cx) };
         match read {
             Poll::Pending => false,
             Poll::Ready(Ok(1..)) => true,
             Poll::Ready(Ok(0) | Err(_)) => {
-                self.conn.lock().left();
+                self.conn.lock().peer_disconnected();
                 false
             }
         }
     }
 
     /// Reads through a stack buffer when no frame is incomplete, so that waiting holds no memory.
-    fn read_whole(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
+    fn read_on_stack(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
         let mut space = [const { MaybeUninit::uninit() }; FRAMES_READ_SIZE];
         let mut read = ReadBuf::uninit(&mut space);
         ready!(Pin::new(&mut self.io).poll_read(cx, &mut read))?;
@@ -132,8 +132,8 @@ impl<IO: Transport> Pump<IO> {
     }
 
     /// Continues reading an incomplete frame. Data stays in the buffer that it is read into.
-    fn read_on(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
-        if self.input.capacity() - self.input.len() < READ_LEAST {
+    fn read_buffered(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
+        if self.input.capacity() - self.input.len() < READ_SPACE_MIN {
             self.input.reserve(READ_SIZE);
         }
         let len = ready!(poll_read_buf(Pin::new(&mut self.io), cx, &mut self.input))?;
@@ -161,9 +161,9 @@ impl<IO: Transport> Pump<IO> {
                 let mut state = self.conn.lock();
                 std::mem::swap(&mut self.output, &mut state.out);
                 state.moved |= !self.output.is_empty();
-                if self.output.is_empty() && self.output.holds_room() {
+                if self.output.is_empty() && self.output.holds_spare_memory() {
                     std::mem::swap(&mut self.output, &mut state.out);
-                    self.output.tidy();
+                    self.output.release_memory();
                 }
             }
             if self.output.is_empty() {
@@ -173,16 +173,16 @@ impl<IO: Transport> Pump<IO> {
             let slices = slices.get(..count).unwrap_or_default();
             match poll_write_slices(&mut self.io, cx, slices) {
                 Poll::Ready(Ok(len @ 1..)) => {
-                    self.clock.moved();
+                    self.clock.mark_progress();
                     self.output.advance(len);
                 }
                 Poll::Pending => {
-                    self.clock.stuck();
+                    self.clock.mark_write_blocked();
                     return false;
                 }
                 Poll::Ready(Ok(_) | Err(_)) => {
-                    self.output = Output::default();
-                    self.conn.lock().left();
+                    self.output = FrameOutput::default();
+                    self.conn.lock().peer_disconnected();
                     return false;
                 }
             }
@@ -190,13 +190,13 @@ impl<IO: Transport> Pump<IO> {
     }
 
     /// Returns how the connection ended, if it has.
-    fn over(&self) -> Option<Ended> {
+    fn over(&self) -> Option<DriverExit> {
         let state = self.conn.lock();
         match state.over() {
-            Some(Over::Refused) => Some(Ended::Refused),
-            Some(Over::Gone) => Some(Ended::Gone),
-            Some(Over::Left) => Some(Ended::Resting),
-            None if state.is_going() && state.is_resting() => Some(Ended::Resting),
+            Some(ConnEnd::Refused) => Some(DriverExit::Refused),
+            Some(ConnEnd::Gone) => Some(DriverExit::Gone),
+            Some(ConnEnd::Left) => Some(DriverExit::Resting),
+            None if state.is_going_away() && state.has_no_streams() => Some(DriverExit::Resting),
             None => None,
         }
     }
@@ -205,7 +205,7 @@ impl<IO: Transport> Pump<IO> {
     /// Further input is discarded for a while, because closing immediately would make the kernel
     /// send a reset, and the last frames might be lost.
     fn poll_close(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        if matches!(self.conn.lock().over(), Some(Over::Gone | Over::Left)) {
+        if matches!(self.conn.lock().over(), Some(ConnEnd::Gone | ConnEnd::Left)) {
             return Poll::Ready(());
         }
         if self.closing.is_none() {
@@ -215,7 +215,7 @@ impl<IO: Transport> Pump<IO> {
                 Some(Poll::Ready(Err(_))) => return Poll::Ready(()),
                 Some(Poll::Pending) | None => return self.clock.poll_closing(WRITE_STALL, cx),
             }
-            self.clock.moved();
+            self.clock.mark_progress();
         }
         let mut space = [const { MaybeUninit::uninit() }; FRAMES_READ_SIZE];
         loop {
@@ -224,8 +224,8 @@ impl<IO: Transport> Pump<IO> {
             match Pin::new(&mut self.io).poll_read(cx, &mut read) {
                 Poll::Pending => return self.clock.poll_closing(LINGER, cx),
                 Poll::Ready(Ok(())) if !read.filled().is_empty() && *thrown < LINGER_BYTES_MAX => {
-                    *thrown += read.filled().len().max(LINGER_READ_LEAST);
-                    self.clock.moved();
+                    *thrown += read.filled().len().max(LINGER_READ_COST_MIN);
+                    self.clock.mark_progress();
                 }
                 Poll::Ready(Ok(()) | Err(_)) => return Poll::Ready(()),
             }

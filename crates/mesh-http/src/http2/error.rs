@@ -2,7 +2,7 @@
 
 /// An error code (RFC 9113 §7).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Code {
+pub(super) enum H2ErrorCode {
     No,
     Protocol,
     Internal,
@@ -17,8 +17,8 @@ pub(super) enum Code {
     Other(u32),
 }
 
-impl Code {
-    pub(super) fn of(number: u32) -> Self {
+impl H2ErrorCode {
+    pub(super) fn from_number(number: u32) -> Self {
         match number {
             0x0 => Self::No,
             0x1 => Self::Protocol,
@@ -53,19 +53,19 @@ impl Code {
 
 /// A protocol error by the peer, and its scope.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Fault {
+pub(super) enum H2Error {
     /// A connection error.
-    Connection { code: Code, why: &'static str },
+    Connection { code: H2ErrorCode, why: &'static str },
     /// A stream error.
-    Stream { id: u32, code: Code, why: &'static str },
+    Stream { id: u32, code: H2ErrorCode, why: &'static str },
 }
 
-impl Fault {
-    pub(super) const fn connection(code: Code, why: &'static str) -> Self {
+impl H2Error {
+    pub(super) const fn connection(code: H2ErrorCode, why: &'static str) -> Self {
         Self::Connection { code, why }
     }
 
-    pub(super) const fn stream(id: u32, code: Code, why: &'static str) -> Self {
+    pub(super) const fn stream(id: u32, code: H2ErrorCode, why: &'static str) -> Self {
         Self::Stream { id, code, why }
     }
 }

@@ -2,22 +2,22 @@
 
 use tokio::time::Instant;
 
-use super::error::{Code, Fault};
+use super::error::{H2ErrorCode, H2Error};
 use crate::limits::{
-    FAULT_RESETS, IDLE_FRAMES_A_FRAME, IDLE_FRAMES_A_SECOND, IDLE_FRAMES_MAX, RESETS_A_SECOND,
+    STREAM_ERROR_COST, CONTROL_FRAMES_PER_MESSAGE_FRAME, CONTROL_FRAMES_PER_SECOND, CONTROL_FRAMES_BURST, RESETS_PER_SECOND,
     RESETS_MAX,
 };
 
 /// Two token buckets that refill over time. Frames that carry messages also refill the frame
 /// bucket, and responses refill the reset bucket.
 #[derive(Debug)]
-pub(super) struct Budget {
-    frames: Bucket,
-    resets: Bucket,
+pub(super) struct FloodGuard {
+    frames: FloodBucket,
+    resets: FloodBucket,
 }
 
 #[derive(Debug)]
-struct Bucket {
+struct FloodBucket {
     left: u32,
     most: u32,
     a_second: u32,
@@ -25,26 +25,26 @@ struct Bucket {
     since: Instant,
 }
 
-impl Default for Budget {
+impl Default for FloodGuard {
     fn default() -> Self {
         let since = Instant::now();
-        let bucket = |most, a_second| Bucket { left: most, most, a_second, since };
+        let bucket = |most, a_second| FloodBucket { left: most, most, a_second, since };
         Self {
-            frames: bucket(IDLE_FRAMES_MAX, IDLE_FRAMES_A_SECOND),
-            resets: bucket(RESETS_MAX, RESETS_A_SECOND),
+            frames: bucket(CONTROL_FRAMES_BURST, CONTROL_FRAMES_PER_SECOND),
+            resets: bucket(RESETS_MAX, RESETS_PER_SECOND),
         }
     }
 }
 
-impl Budget {
+impl FloodGuard {
     /// Credits a sent or received frame that carries part of a message.
-    pub(super) fn message(&mut self) {
-        let left = self.frames.left.saturating_add(IDLE_FRAMES_A_FRAME);
+    pub(super) fn credit_message(&mut self) {
+        let left = self.frames.left.saturating_add(CONTROL_FRAMES_PER_MESSAGE_FRAME);
         self.frames.left = left.min(self.frames.most);
     }
 
     /// Credits a response.
-    pub(super) fn answer(&mut self) {
+    pub(super) fn credit_response(&mut self) {
         self.resets.left = self.resets.most.min(self.resets.left + 1);
     }
 
@@ -52,34 +52,34 @@ impl Budget {
     ///
     /// # Errors
     /// Fails if there were too many.
-    pub(super) fn frame(&mut self) -> Result<(), Fault> {
+    pub(super) fn charge_frame(&mut self) -> Result<(), H2Error> {
         let took = self.frames.take(1, Instant::now);
-        took.ok_or(Fault::connection(Code::Calm, "too many frames without a message"))
+        took.ok_or(H2Error::connection(H2ErrorCode::Calm, "too many frames without a message"))
     }
 
     /// Charges a stream that the peer reset right after opening it, before the response.
     ///
     /// # Errors
     /// Fails if too many streams ended before their response.
-    pub(super) fn reset(&mut self) -> Result<(), Fault> {
-        self.end(1)
+    pub(super) fn charge_reset(&mut self) -> Result<(), H2Error> {
+        self.charge_resets(1)
     }
 
     /// Charges a stream that ended because of the peer's error.
     ///
     /// # Errors
     /// Fails if too many streams ended before their response.
-    pub(super) fn fault(&mut self) -> Result<(), Fault> {
-        self.end(FAULT_RESETS)
+    pub(super) fn charge_stream_error(&mut self) -> Result<(), H2Error> {
+        self.charge_resets(STREAM_ERROR_COST)
     }
 
-    fn end(&mut self, resets: u32) -> Result<(), Fault> {
+    fn charge_resets(&mut self, resets: u32) -> Result<(), H2Error> {
         let took = self.resets.take(resets, Instant::now);
-        took.ok_or(Fault::connection(Code::Calm, "too many streams end before they are answered"))
+        took.ok_or(H2Error::connection(H2ErrorCode::Calm, "too many streams end before they are answered"))
     }
 }
 
-impl Bucket {
+impl FloodBucket {
     /// Takes `count` tokens. The clock is only read if there are not enough.
     fn take(&mut self, count: u32, now: impl Fn() -> Instant) -> Option<()> {
         if self.left < count {
@@ -107,32 +107,32 @@ mod tests {
     /// The clock is paused and only advances explicitly.
     #[tokio::test(start_paused = true)]
     async fn budget_is_exhausted_and_refills() {
-        let mut budget = Budget::default();
+        let mut budget = FloodGuard::default();
         for _ in 0..RESETS_MAX {
-            budget.reset().unwrap();
+            budget.charge_reset().unwrap();
         }
-        assert!(budget.reset().is_err());
-        for _ in 0..IDLE_FRAMES_MAX {
-            budget.frame().unwrap();
+        assert!(budget.charge_reset().is_err());
+        for _ in 0..CONTROL_FRAMES_BURST {
+            budget.charge_frame().unwrap();
         }
-        assert!(budget.frame().is_err());
-        budget.message();
-        for _ in 0..IDLE_FRAMES_A_FRAME {
-            budget.frame().unwrap();
+        assert!(budget.charge_frame().is_err());
+        budget.credit_message();
+        for _ in 0..CONTROL_FRAMES_PER_MESSAGE_FRAME {
+            budget.charge_frame().unwrap();
         }
-        assert!(budget.frame().is_err());
-        assert!(budget.reset().is_err(), "messages pay for no resets");
-        budget.answer();
-        assert!(budget.reset().is_ok() && budget.reset().is_err());
+        assert!(budget.charge_frame().is_err());
+        assert!(budget.charge_reset().is_err(), "messages pay for no resets");
+        budget.credit_response();
+        assert!(budget.charge_reset().is_ok() && budget.charge_reset().is_err());
         tokio::time::advance(Duration::from_millis(100)).await;
-        assert!((0..RESETS_A_SECOND / 10).all(|_| budget.reset().is_ok()));
-        assert!(budget.reset().is_err());
+        assert!((0..RESETS_PER_SECOND / 10).all(|_| budget.charge_reset().is_ok()));
+        assert!(budget.charge_reset().is_err());
     }
 
     #[test]
     fn bucket_refills_over_time_up_to_capacity() {
         let start = Instant::now();
-        let mut bucket = Bucket { left: 1, most: 10, a_second: 5, since: start };
+        let mut bucket = FloodBucket { left: 1, most: 10, a_second: 5, since: start };
         assert_eq!([bucket.take(1, || start), bucket.take(1, || start)], [Some(()), None]);
         assert_eq!(bucket.take(1, || start + Duration::from_millis(100)), None);
         let later = start + Duration::from_millis(400);

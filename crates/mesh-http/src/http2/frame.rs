@@ -2,7 +2,7 @@
 
 use bytes::{BufMut, BytesMut};
 
-use super::error::{Code, Fault};
+use super::error::{H2ErrorCode, H2Error};
 use crate::limits::FRAME_MAX;
 
 /// The client connection preface (RFC 9113 §3.4).
@@ -65,7 +65,7 @@ pub(super) enum Frame<'a> {
     },
     Reset {
         stream: u32,
-        code: Code,
+        code: H2ErrorCode,
     },
     Settings(Settings),
     SettingsAck,
@@ -75,7 +75,7 @@ pub(super) enum Frame<'a> {
     },
     GoAway {
         last: u32,
-        code: Code,
+        code: H2ErrorCode,
     },
     WindowUpdate {
         stream: u32,
@@ -135,9 +135,9 @@ impl Header {
     ///
     /// # Errors
     /// Fails if the frame exceeds the maximum frame size (RFC 9113 §4.2).
-    pub(super) fn check(&self) -> Result<(), Fault> {
+    pub(super) fn check(&self) -> Result<(), H2Error> {
         if self.len > FRAME_MAX {
-            return Err(Fault::connection(Code::FrameSize, "frame is larger than 16 KiB"));
+            return Err(H2Error::connection(H2ErrorCode::FrameSize, "frame is larger than 16 KiB"));
         }
         Ok(())
     }
@@ -146,7 +146,7 @@ impl Header {
     ///
     /// # Errors
     /// Fails on anything that RFC 9113 §6 forbids within a single frame.
-    pub(super) fn parse<'a>(&self, payload: &'a [u8]) -> Result<Frame<'a>, Fault> {
+    pub(super) fn parse<'a>(&self, payload: &'a [u8]) -> Result<Frame<'a>, H2Error> {
         let on_stream = matches!(
             self.kind,
             DATA | HEADERS | PRIORITY | RST_STREAM | PUSH_PROMISE | CONTINUATION
@@ -163,7 +163,7 @@ impl Header {
             PRIORITY => self.priority(payload),
             RST_STREAM => {
                 let code = u32_of(payload).ok_or(size("RST_STREAM has not 4 bytes"))?;
-                Ok(Frame::Reset { stream: self.stream, code: Code::of(code) })
+                Ok(Frame::Reset { stream: self.stream, code: H2ErrorCode::from_number(code) })
             }
             SETTINGS => self.settings(payload),
             PUSH_PROMISE => Err(protocol("nobody may push streams here")),
@@ -186,13 +186,13 @@ impl Header {
         }
     }
 
-    fn data<'a>(&self, payload: &'a [u8]) -> Result<Frame<'a>, Fault> {
+    fn data<'a>(&self, payload: &'a [u8]) -> Result<Frame<'a>, H2Error> {
         let data = self.unpadded(payload)?;
         let flow = u32::try_from(payload.len()).map_err(|_| size("DATA is too large"))?;
         Ok(Frame::Data { stream: self.stream, data, flow, end: self.has(END_STREAM) })
     }
 
-    fn headers<'a>(&self, payload: &'a [u8]) -> Result<Frame<'a>, Fault> {
+    fn headers<'a>(&self, payload: &'a [u8]) -> Result<Frame<'a>, H2Error> {
         let mut block = self.unpadded(payload)?;
         let mut depends_on = None;
         if self.has(PRIORITIZED) {
@@ -210,16 +210,16 @@ impl Header {
         })
     }
 
-    fn priority<'a>(&self, payload: &'a [u8]) -> Result<Frame<'a>, Fault> {
+    fn priority<'a>(&self, payload: &'a [u8]) -> Result<Frame<'a>, H2Error> {
         let fields = payload.first_chunk::<4>().filter(|_| payload.len() == 5);
         let why = "PRIORITY has not 5 bytes";
-        let depends_on = fields.ok_or(Fault::stream(self.stream, Code::FrameSize, why))?;
+        let depends_on = fields.ok_or(H2Error::stream(self.stream, H2ErrorCode::FrameSize, why))?;
         let depends_on = u32::from_be_bytes(*depends_on) & WINDOW_LIMIT;
         Ok(Frame::Priority { stream: self.stream, depends_on })
     }
 
     /// Strips the pad length and the padding (RFC 9113 §6.1).
-    fn unpadded<'a>(&self, payload: &'a [u8]) -> Result<&'a [u8], Fault> {
+    fn unpadded<'a>(&self, payload: &'a [u8]) -> Result<&'a [u8], H2Error> {
         if !self.has(PADDED) {
             return Ok(payload);
         }
@@ -229,7 +229,7 @@ impl Header {
         unpadded.ok_or(protocol("padding is longer than its frame"))
     }
 
-    fn settings<'a>(&self, payload: &'a [u8]) -> Result<Frame<'a>, Fault> {
+    fn settings<'a>(&self, payload: &'a [u8]) -> Result<Frame<'a>, H2Error> {
         if self.has(ACK) {
             let empty = payload.is_empty().then_some(Frame::SettingsAck);
             return empty.ok_or(size("an acknowledgement of SETTINGS has a payload"));
@@ -248,13 +248,13 @@ impl Header {
 
 impl Settings {
     /// Applies one entry. If an identifier repeats, the last value wins (RFC 9113 §6.5.3).
-    fn take(&mut self, kind: u16, value: u32) -> Result<(), Fault> {
+    fn take(&mut self, kind: u16, value: u32) -> Result<(), H2Error> {
         match kind {
             2 if value > 1 => return Err(protocol("SETTINGS_ENABLE_PUSH is neither 0 nor 1")),
             3 => self.streams = Some(value),
             4 if value > WINDOW_LIMIT => {
                 let why = "SETTINGS_INITIAL_WINDOW_SIZE is over 2^31-1";
-                return Err(Fault::connection(Code::FlowControl, why));
+                return Err(H2Error::connection(H2ErrorCode::FlowControl, why));
             }
             4 => self.window = Some(value),
             5 if !(1 << 14..1 << 24).contains(&value) => {
@@ -273,19 +273,19 @@ impl Settings {
 
 fn goaway(payload: &[u8]) -> Option<Frame<'static>> {
     let last = u32_of(payload.get(..4)?)? & WINDOW_LIMIT;
-    Some(Frame::GoAway { last, code: Code::of(u32_of(payload.get(4..8)?)?) })
+    Some(Frame::GoAway { last, code: H2ErrorCode::from_number(u32_of(payload.get(4..8)?)?) })
 }
 
 fn u32_of(bytes: &[u8]) -> Option<u32> {
     bytes.try_into().ok().map(u32::from_be_bytes)
 }
 
-fn protocol(why: &'static str) -> Fault {
-    Fault::connection(Code::Protocol, why)
+fn protocol(why: &'static str) -> H2Error {
+    H2Error::connection(H2ErrorCode::Protocol, why)
 }
 
-fn size(why: &'static str) -> Fault {
-    Fault::connection(Code::FrameSize, why)
+fn size(why: &'static str) -> H2Error {
+    H2Error::connection(H2ErrorCode::FrameSize, why)
 }
 
 fn header(len: usize, kind: u8, flags: u8, stream: u32) -> [u8; HEADER_LEN] {
@@ -330,7 +330,7 @@ pub(super) fn end_headers(out: &mut BytesMut, at: usize, stream: u32, end: bool)
     }
 }
 
-pub(super) fn put_reset(out: &mut BytesMut, stream: u32, code: Code) {
+pub(super) fn put_reset(out: &mut BytesMut, stream: u32, code: H2ErrorCode) {
     put_header(out, 4, RST_STREAM, 0, stream);
     out.put_u32(code.number());
 }
@@ -354,7 +354,7 @@ pub(super) fn put_ping(out: &mut BytesMut, payload: [u8; 8], ack: bool) {
 }
 
 /// Writes a GOAWAY frame with `why` as its debug data.
-pub(super) fn put_goaway(out: &mut BytesMut, last: u32, code: Code, why: &str) {
+pub(super) fn put_goaway(out: &mut BytesMut, last: u32, code: H2ErrorCode, why: &str) {
     put_header(out, 8 + why.len(), GOAWAY, 0, 0);
     out.put_u32(last);
     out.put_u32(code.number());

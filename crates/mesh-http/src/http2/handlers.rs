@@ -8,24 +8,24 @@ use std::task::{Context, Poll, ready};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::time::{Instant, Sleep, sleep};
 
-use crate::http1::{Kept, Places};
-use crate::limits::PAUSE;
+use crate::http1::{FutureCacheSlot, FutureCache};
+use crate::limits::RELEASE_MEMORY_AFTER;
 
 /// A set of request futures with reusable allocations. An empty set still uses memory, so drop it
 /// while the connection is idle.
-pub(super) struct Calls<'a, F> {
-    running: FuturesUnordered<Running<'a, F>>,
+pub(super) struct RequestFutures<'a, F> {
+    running: FuturesUnordered<BoxedRequest<'a, F>>,
     /// The allocations of finished requests.
-    spare: Vec<(Pin<Box<F>>, Kept<'a>)>,
-    places: &'a Places,
+    spare: Vec<(Pin<Box<F>>, FutureCacheSlot<'a>)>,
+    places: &'a FutureCache,
     /// Frees the spare allocations when none has been reused for a while.
     timer: Option<Pin<Box<Sleep>>>,
     taken: bool,
 }
 
-impl<'a, F: Future<Output = ()>> Calls<'a, F> {
+impl<'a, F: Future<Output = ()>> RequestFutures<'a, F> {
     /// Creates an empty set that retains allocations as far as `places` allows.
-    pub(super) fn new(places: &'a Places) -> Self {
+    pub(super) fn new(places: &'a FutureCache) -> Self {
         let (running, spare) = (FuturesUnordered::new(), Vec::new());
         Self { running, spare, places, timer: None, taken: false }
     }
@@ -36,9 +36,9 @@ impl<'a, F: Future<Output = ()>> Calls<'a, F> {
             Some((mut place, kept)) => {
                 place.set(call);
                 self.taken = true;
-                Running { place: Some(place), kept: Some(kept) }
+                BoxedRequest { place: Some(place), kept: Some(kept) }
             }
-            None => Running { place: Some(Box::pin(call)), kept: None },
+            None => BoxedRequest { place: Some(Box::pin(call)), kept: None },
         };
         self.running.push(running);
     }
@@ -46,8 +46,8 @@ impl<'a, F: Future<Output = ()>> Calls<'a, F> {
     /// Polls all futures. Ready once there are no futures and no spare allocations.
     pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         while let Poll::Ready(Some(over)) = self.running.poll_next_unpin(cx) {
-            let Running { place, kept } = over;
-            self.spare.extend(place.zip(kept.or_else(|| self.places.keep())));
+            let BoxedRequest { place, kept } = over;
+            self.spare.extend(place.zip(kept.or_else(|| self.places.try_reserve())));
         }
         if !self.spare.is_empty() {
             ready!(self.poll_unused(cx));
@@ -58,10 +58,10 @@ impl<'a, F: Future<Output = ()>> Calls<'a, F> {
 
     /// Ready once no spare allocation was reused for between one and two timer periods.
     fn poll_unused(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        let timer = self.timer.get_or_insert_with(|| Box::pin(sleep(PAUSE)));
+        let timer = self.timer.get_or_insert_with(|| Box::pin(sleep(RELEASE_MEMORY_AFTER)));
         loop {
             ready!(timer.as_mut().poll(cx));
-            timer.as_mut().reset(Instant::now() + PAUSE);
+            timer.as_mut().reset(Instant::now() + RELEASE_MEMORY_AFTER);
             if !std::mem::take(&mut self.taken) {
                 return Poll::Ready(());
             }
@@ -70,12 +70,12 @@ impl<'a, F: Future<Output = ()>> Calls<'a, F> {
 }
 
 /// A request future that yields its allocation when it completes.
-struct Running<'a, F> {
+struct BoxedRequest<'a, F> {
     place: Option<Pin<Box<F>>>,
-    kept: Option<Kept<'a>>,
+    kept: Option<FutureCacheSlot<'a>>,
 }
 
-impl<'a, F: Future<Output = ()>> Future for Running<'a, F> {
+impl<'a, F: Future<Output = ()>> Future for BoxedRequest<'a, F> {
     type Output = Self;
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self> {
@@ -83,7 +83,7 @@ impl<'a, F: Future<Output = ()>> Future for Running<'a, F> {
         if let Some(call) = &mut this.place {
             ready!(call.as_mut().poll(cx));
         }
-        Poll::Ready(Running { place: this.place.take(), kept: this.kept.take() })
+        Poll::Ready(BoxedRequest { place: this.place.take(), kept: this.kept.take() })
     }
 }
 
@@ -93,12 +93,12 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::limits::PLACES_MAX;
+    use crate::limits::CACHED_FUTURES_MAX;
 
     #[tokio::test(start_paused = true)]
     async fn allocations_are_reused_and_freed() {
-        let places = Places::new();
-        let mut calls = Calls::new(&places);
+        let places = FutureCache::new();
+        let mut calls = RequestFutures::new(&places);
         for round in 0..10 {
             for _ in 0..5 {
                 calls.push(sleep(Duration::from_millis(1)));
@@ -113,17 +113,17 @@ mod tests {
         }
         let began = Instant::now();
         poll_fn(|cx| calls.poll(cx)).await;
-        assert!(began.elapsed() <= PAUSE * 2);
+        assert!(began.elapsed() <= RELEASE_MEMORY_AFTER * 2);
         assert_eq!((places.kept(), calls.spare.capacity()), (0, 0));
     }
 
     #[tokio::test(start_paused = true)]
     async fn spare_allocations_are_limited_and_freed_during_long_request() {
-        let places = Places::new();
-        let mut calls = Calls::new(&places);
-        let most = PLACES_MAX + 20;
+        let places = FutureCache::new();
+        let mut calls = RequestFutures::new(&places);
+        let most = CACHED_FUTURES_MAX + 20;
         for at in 0..=most {
-            let long = if at == 0 { PAUSE * 5 } else { Duration::from_millis(1) };
+            let long = if at == 0 { RELEASE_MEMORY_AFTER * 5 } else { Duration::from_millis(1) };
             calls.push(sleep(long));
         }
         let mut until = async |running, spare| {
@@ -134,7 +134,7 @@ mod tests {
             })
             .await;
         };
-        until(1, PLACES_MAX).await;
+        until(1, CACHED_FUTURES_MAX).await;
         until(1, 0).await;
         assert_eq!(places.kept(), 0);
     }

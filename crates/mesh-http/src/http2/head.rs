@@ -5,7 +5,7 @@ use http::{Method, StatusCode, Version};
 
 use super::hpack::{Decoder, put_field, put_indexed, put_named};
 use crate::Reject;
-use crate::framing::{expects_continue, length_of};
+use crate::framing::{expects_continue, parse_length};
 use crate::limits::{HEADERS_MAX, TARGET_BYTES_MAX};
 use crate::message::{
     FieldError, Fields, Request, Response, Target, is_authority, is_name, is_target, is_value, name,
@@ -22,7 +22,7 @@ pub(super) enum HeadError {
 
 /// The decoded contents of one header block.
 #[derive(Debug, Default)]
-pub(super) struct Block {
+pub(super) struct HeaderBlock {
     /// The pseudo-header values, concatenated.
     values: Vec<u8>,
     pseudo: [Option<(usize, usize)>; PSEUDO.len()],
@@ -59,16 +59,16 @@ const PROTOCOL: usize = 5;
 /// Fails on an HPACK error, which is fatal for the connection.
 pub(super) fn block(
     decoder: &mut Decoder, block: &[u8], max_size: usize,
-) -> Result<Block, &'static str> {
+) -> Result<HeaderBlock, &'static str> {
     // Indexed fields expand when decoded, and the proxy adds headers.
     let fields = Fields::with_capacity(block.len() * 2 + FIELDS_ROOM);
     let values = Vec::with_capacity(PSEUDO_ROOM);
-    let mut whole = Block { fields, values, max_size, ..Block::default() };
+    let mut whole = HeaderBlock { fields, values, max_size, ..HeaderBlock::default() };
     decoder.decode(block, |name, value| whole.take(name, value))?;
     Ok(whole)
 }
 
-impl Block {
+impl HeaderBlock {
     fn take(&mut self, name: &[u8], value: &[u8]) {
         // Browsers send each cookie as a separate field, so only their size is limited.
         let is_crumb = self.crumbs > 0 && name == name::COOKIE.as_bytes();
@@ -77,12 +77,12 @@ impl Block {
         if self.count > HEADERS_MAX || self.size > self.max_size || self.malformed.is_some() {
             return;
         }
-        if let Err(why) = self.keep(name, value) {
+        if let Err(why) = self.store_field(name, value) {
             self.malformed = Some(why);
         }
     }
 
-    fn keep(&mut self, name: &[u8], value: &[u8]) -> Result<(), &'static str> {
+    fn store_field(&mut self, name: &[u8], value: &[u8]) -> Result<(), &'static str> {
         let has_blanks = value.first().is_some_and(is_blank) || value.last().is_some_and(is_blank);
         if name.first() == Some(&b':') {
             if has_blanks {
@@ -104,7 +104,7 @@ impl Block {
         if !is_name(name) {
             return Err("a field's name is no token in lower case");
         }
-        if is_of_connection(name) {
+        if is_connection_specific(name) {
             return Err("a field is about the connection");
         }
         if name == name::TE.as_bytes() && !value.eq_ignore_ascii_case(b"trailers") {
@@ -164,7 +164,7 @@ fn is_blank(byte: &u8) -> bool {
 }
 
 /// Returns whether `name` is a connection-specific header (RFC 9113 §8.2.2).
-fn is_of_connection(name: &[u8]) -> bool {
+fn is_connection_specific(name: &[u8]) -> bool {
     matches!(
         name,
         b"connection" | b"transfer-encoding" | b"upgrade" | b"keep-alive" | b"proxy-connection"
@@ -179,7 +179,7 @@ const fn malformed(why: &'static str) -> HeadError {
 ///
 /// # Errors
 /// Fails if the request is malformed, ambiguous or unsupported.
-pub(super) fn request(mut block: Block) -> Result<(Request<()>, Option<u64>), HeadError> {
+pub(super) fn request(mut block: HeaderBlock) -> Result<(Request<()>, Option<u64>), HeadError> {
     block.check()?;
     let method = block.pseudo(METHOD).ok_or(malformed(":method is missing"))?;
     let method = Method::from_bytes(method).map_err(|_| malformed(":method is no token"))?;
@@ -218,7 +218,7 @@ fn target(bytes: &[u8], method: &Method) -> Result<String, HeadError> {
     if !bytes.starts_with(b"/") && (bytes != b"*" || *method != Method::OPTIONS) {
         return Err(malformed(":path does not begin with a slash"));
     }
-    let text = Some(Target::text_of(bytes)).filter(|text| text.len() <= TARGET_BYTES_MAX);
+    let text = Some(Target::decode_latin1(bytes)).filter(|text| text.len() <= TARGET_BYTES_MAX);
     text.ok_or(HeadError::Refused(Reject::TARGET_TOO_LONG))
 }
 
@@ -253,14 +253,14 @@ fn length(fields: &Fields) -> Result<Option<u64>, HeadError> {
     if values.next().is_some() {
         return Err(malformed("content-length is given more than once"));
     }
-    length_of(only).map(Some).ok_or(malformed("content-length is no number"))
+    parse_length(only).map(Some).ok_or(malformed("content-length is no number"))
 }
 
 /// Returns a response's head and its declared body length, if any.
 ///
 /// # Errors
 /// Fails if the response is malformed or ambiguous.
-pub(super) fn response(mut block: Block) -> Result<(Response<()>, Option<u64>), &'static str> {
+pub(super) fn response(mut block: HeaderBlock) -> Result<(Response<()>, Option<u64>), &'static str> {
     block.check().map_err(why)?;
     let status = block.pseudo(STATUS).ok_or(":status is missing")?;
     if block.pseudo.iter().flatten().count() > 1 {
@@ -277,7 +277,7 @@ pub(super) fn response(mut block: Block) -> Result<(Response<()>, Option<u64>), 
 ///
 /// # Errors
 /// Fails if the block is not valid as trailers.
-pub(super) fn trailers(mut block: Block) -> Result<Option<Fields>, &'static str> {
+pub(super) fn trailers(mut block: HeaderBlock) -> Result<Option<Fields>, &'static str> {
     block.check().map_err(why)?;
     if block.pseudo.iter().any(Option::is_some) {
         return Err("a pseudo-field is in trailers");
@@ -324,7 +324,7 @@ pub(super) fn put_request(
     }
     match &*target.path_and_query {
         "/" => put_indexed(out, 4),
-        target => put_named(out, 4, &Target::bytes_of(target)),
+        target => put_named(out, 4, &Target::encode_latin1(target)),
     }
     put_each(out, fields.iter().filter(|(name, _)| *name != name::HOST.as_bytes()));
 }
@@ -336,7 +336,7 @@ pub(super) fn put_fields(out: &mut BytesMut, fields: &Fields) {
 
 fn put_each<'a>(out: &mut BytesMut, fields: impl Iterator<Item = (&'a [u8], &'a [u8])>) {
     for (name, value) in fields {
-        let skipped = is_of_connection(name)
+        let skipped = is_connection_specific(name)
             || (name == name::TE.as_bytes() && !value.eq_ignore_ascii_case(b"trailers"));
         if !skipped {
             put_field(out, name, value.trim_ascii());

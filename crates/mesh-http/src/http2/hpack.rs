@@ -41,7 +41,7 @@ impl Decoder {
 }
 
 /// A cursor for the validation pass over a block.
-struct Reader<'a> {
+struct BlockScanner<'a> {
     block: &'a [u8],
     at: usize,
     /// The block with Huffman strings decoded, up to `copied`. It stays empty until the first such
@@ -52,7 +52,7 @@ struct Reader<'a> {
 
 /// Validates `block` and returns it with all Huffman strings decoded.
 fn plain(block: &[u8]) -> Result<Cow<'_, [u8]>, &'static str> {
-    let mut reader = Reader { block, at: 0, plain: Vec::new(), copied: 0 };
+    let mut reader = BlockScanner { block, at: 0, plain: Vec::new(), copied: 0 };
     let (mut fields, mut resized) = (0, 0);
     while let Some(&first) = block.get(reader.at) {
         if first & 0xe0 == 0x20 {
@@ -88,7 +88,7 @@ fn plain(block: &[u8]) -> Result<Cow<'_, [u8]>, &'static str> {
     Ok(Cow::Owned(reader.plain))
 }
 
-impl Reader<'_> {
+impl BlockScanner<'_> {
     /// Reads an integer with a prefix of `prefix` bits (RFC 7541 §5.1).
     fn integer(&mut self, prefix: u32) -> Result<usize, &'static str> {
         const CUT: &str = "an integer ends within its block";

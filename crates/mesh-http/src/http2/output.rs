@@ -6,28 +6,28 @@ use std::io::IoSlice;
 use bytes::{Buf, Bytes, BytesMut};
 
 use super::frame::put_data;
-use crate::limits::{SLICED_LEAST, SLICES_MAX, WINDOW_GATHERED_MAX};
+use crate::limits::{ZERO_COPY_MIN, SLICES_MAX, COALESCED_FRAME_BYTES_MAX};
 
 /// Pending output, in order. Large data is referenced without copying, and the rest is coalesced.
 #[derive(Debug, Default)]
-pub(super) struct Output {
+pub(super) struct FrameOutput {
     parts: VecDeque<Bytes>,
     tail: BytesMut,
     len: usize,
 }
 
 /// The initial buffer capacity.
-const ROOM: usize = 2 << 10;
+const INITIAL_CAPACITY: usize = 2 << 10;
 /// An empty buffer with less capacity than this is grown before use.
-const ROOM_LEAST: usize = 256;
+const CAPACITY_MIN: usize = 256;
 /// The maximum buffer capacity that is retained for reuse.
-const ROOM_KEPT: usize = 32 << 10;
+const RETAINED_CAPACITY_MAX: usize = 32 << 10;
 
-impl Output {
+impl FrameOutput {
     /// Lets `put` append to the buffer.
     pub(super) fn put<T>(&mut self, put: impl FnOnce(&mut BytesMut) -> T) -> T {
-        if self.tail.is_empty() && self.tail.capacity() < ROOM_LEAST {
-            self.tail.reserve(ROOM);
+        if self.tail.is_empty() && self.tail.capacity() < CAPACITY_MIN {
+            self.tail.reserve(INITIAL_CAPACITY);
         }
         let before = self.tail.len();
         let result = put(&mut self.tail);
@@ -38,7 +38,7 @@ impl Output {
     /// Adds a DATA frame.
     pub(super) fn data(&mut self, stream: u32, data: Bytes, end: bool) {
         self.put(|out| put_data(out, stream, data.len(), end));
-        if data.len() < SLICED_LEAST {
+        if data.len() < ZERO_COPY_MIN {
             self.put(|out| out.extend_from_slice(&data));
         } else {
             self.parts.push_back(self.tail.split().freeze());
@@ -57,7 +57,7 @@ impl Output {
 
     /// Returns whether the output should be written before more data is added.
     pub(super) fn is_full(&self) -> bool {
-        self.len >= WINDOW_GATHERED_MAX
+        self.len >= COALESCED_FRAME_BYTES_MAX
     }
 
     /// Returns the first slices to write, and their count.
@@ -85,18 +85,18 @@ impl Output {
             self.parts.pop_front();
         }
         self.tail.advance(len.min(self.tail.len()));
-        if self.tail.capacity() > ROOM_KEPT && self.is_empty() {
-            self.tidy();
+        if self.tail.capacity() > RETAINED_CAPACITY_MAX && self.is_empty() {
+            self.release_memory();
         }
     }
 
     /// Returns whether memory is held although there is nothing to write.
-    pub(super) fn holds_room(&self) -> bool {
+    pub(super) fn holds_spare_memory(&self) -> bool {
         self.is_empty() && self.tail.capacity() > 0
     }
 
     /// Releases the memory if there is nothing to write.
-    pub(super) fn tidy(&mut self) {
+    pub(super) fn release_memory(&mut self) {
         if self.is_empty() {
             *self = Self::default();
         }
@@ -108,7 +108,7 @@ mod tests {
     use super::*;
 
     /// Returns the bytes produced by writes of at most `step` bytes each.
-    fn written(mut output: Output, step: usize) -> Vec<u8> {
+    fn written(mut output: FrameOutput, step: usize) -> Vec<u8> {
         let mut all = Vec::new();
         while !output.is_empty() {
             let (slices, count) = output.slices();
@@ -124,16 +124,16 @@ mod tests {
     #[test]
     fn frames_stay_ordered_under_partial_writes() {
         let fill = || {
-            let mut output = Output::default();
+            let mut output = FrameOutput::default();
             output.put(|out| out.extend_from_slice(b"head"));
-            output.data(1, Bytes::from(vec![b'a'; SLICED_LEAST]), false);
+            output.data(1, Bytes::from(vec![b'a'; ZERO_COPY_MIN]), false);
             output.data(3, Bytes::from_static(b"small"), true);
             for _ in 0..SLICES_MAX {
-                output.data(5, Bytes::from(vec![b'b'; SLICED_LEAST]), false);
+                output.data(5, Bytes::from(vec![b'b'; ZERO_COPY_MIN]), false);
             }
             output
         };
-        let large = SLICED_LEAST;
+        let large = ZERO_COPY_MIN;
         let len = 4 + 9 + large + 9 + 5 + SLICES_MAX * (9 + large);
         assert_eq!(fill().len(), len);
         let whole = written(fill(), usize::MAX);
@@ -147,9 +147,9 @@ mod tests {
 
     #[test]
     fn large_data_is_not_copied() {
-        let data = Bytes::from(vec![0; SLICED_LEAST]);
+        let data = Bytes::from(vec![0; ZERO_COPY_MIN]);
         let at = data.as_ptr();
-        let mut output = Output::default();
+        let mut output = FrameOutput::default();
         output.data(1, data, false);
         let (slices, _) = output.slices();
         assert_eq!(slices[1].as_ptr(), at);

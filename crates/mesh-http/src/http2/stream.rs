@@ -7,14 +7,14 @@ use std::task::{Context, Waker};
 use bytes::{Bytes, BytesMut};
 use tokio::time::Instant;
 
-use super::error::Code;
-use crate::limits::{SHARE, SLICED_LEAST, STREAM_WINDOW};
+use super::error::H2ErrorCode;
+use crate::limits::{STREAM_SHARE_BYTES, ZERO_COPY_MIN, STREAM_WINDOW};
 use crate::message::{Fields, Fifo, Response};
 
 /// A stream, from its first headers to the end of both bodies.
 #[derive(Debug)]
-pub(super) struct Stream {
-    pub(super) incoming: Incoming,
+pub(super) struct H2Stream {
+    pub(super) incoming: RecvState,
     /// The send window. It is negative if the peer reduced the initial window size.
     pub(super) window: i64,
     /// Whether the response headers are queued.
@@ -36,19 +36,19 @@ pub(super) struct Stream {
     /// When the client opened the stream.
     pub(super) opened: Option<Instant>,
     /// Why the stream ended prematurely, if it did.
-    pub(super) gone: Option<Gone>,
+    pub(super) gone: Option<StreamGone>,
     /// Whether the peer reset the stream.
     pub(super) by_peer: bool,
     /// On a client, the response head until it is taken.
     pub(super) head: Option<Box<Response<()>>>,
     /// On a client, the interim responses until they are taken.
     pub(super) interim: Vec<Response<()>>,
-    pub(super) expects: Expects,
+    pub(super) expects: ExpectedBlock,
 }
 
 /// The kind of header block that a stream expects next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Expects {
+pub(super) enum ExpectedBlock {
     /// Response headers. `bodiless` is set for a HEAD request.
     Head {
         bodiless: bool,
@@ -58,9 +58,9 @@ pub(super) enum Expects {
 
 /// Why a stream ended prematurely.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Gone {
+pub(super) enum StreamGone {
     /// The stream was reset by the peer or because of its behavior.
-    Reset(Code),
+    Reset(H2ErrorCode),
     /// The peer sent a malformed message.
     Malformed(&'static str),
     /// The peer definitely did not process the request.
@@ -71,7 +71,7 @@ pub(super) enum Gone {
 
 /// The receiving side of a stream.
 #[derive(Debug)]
-pub(super) struct Incoming {
+pub(super) struct RecvState {
     parts: Fifo<Bytes>,
     /// The most recent data, coalesced from small frames.
     tail: BytesMut,
@@ -89,10 +89,10 @@ pub(super) struct Incoming {
     pub(super) reader: Option<Waker>,
 }
 
-impl Stream {
-    pub(super) fn new(window: i64, declared: Option<u64>, ended: bool, expects: Expects) -> Self {
+impl H2Stream {
+    pub(super) fn new(window: i64, declared: Option<u64>, ended: bool, expects: ExpectedBlock) -> Self {
         Self {
-            incoming: Incoming {
+            incoming: RecvState {
                 parts: Fifo::default(),
                 tail: BytesMut::new(),
                 trailers: None,
@@ -109,7 +109,7 @@ impl Stream {
             sender: None,
             queued: false,
             granted: false,
-            share: SHARE,
+            share: STREAM_SHARE_BYTES,
             stalled: None,
             given: 0,
             opened: None,
@@ -122,7 +122,7 @@ impl Stream {
     }
 
     /// Ends the stream prematurely and discards its buffered input.
-    pub(super) fn end(&mut self, gone: Gone) {
+    pub(super) fn end(&mut self, gone: StreamGone) {
         self.gone.get_or_insert(gone);
         self.incoming.discard();
         wake(&mut self.sender);
@@ -130,10 +130,10 @@ impl Stream {
     }
 }
 
-impl Incoming {
+impl RecvState {
     /// Appends data. Large data within `whole` is shared without copying.
     pub(super) fn push(&mut self, data: &[u8], whole: Option<&Bytes>) {
-        match whole.filter(|_| data.len() >= SLICED_LEAST) {
+        match whole.filter(|_| data.len() >= ZERO_COPY_MIN) {
             Some(whole) => {
                 if !self.tail.is_empty() {
                     self.parts.push_back(self.tail.split().freeze());
@@ -163,7 +163,7 @@ impl Incoming {
 }
 
 /// Stores the current task's waker.
-pub(super) fn keep(place: &mut Option<Waker>, cx: &Context<'_>) {
+pub(super) fn store_waker(place: &mut Option<Waker>, cx: &Context<'_>) {
     match place {
         Some(waker) => waker.clone_from(cx.waker()),
         None => *place = Some(cx.waker().clone()),
@@ -178,7 +178,7 @@ pub(super) fn wake(place: &mut Option<Waker>) {
 }
 
 /// The streams of a connection, by id.
-pub(super) type Streams = HashMap<u32, Stream, BuildHasherDefault<IdHasher>>;
+pub(super) type Streams = HashMap<u32, H2Stream, BuildHasherDefault<IdHasher>>;
 
 /// A fast hasher for sequential ids. Few streams are open at a time, so chosen collisions gain an
 /// attacker nothing.

@@ -20,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::*;
 use crate::message::{Body, Fields, Part, Request, Response};
-use crate::testing::{AppBody, PLACES, Parts, collect};
+use crate::testing::{AppBody, FUTURE_CACHE, TestBody, collect};
 use crate::{RecvBody, Reject, Service, Transport};
 
 const LARGE: usize = 16 << 20;
@@ -62,23 +62,23 @@ impl Service for App {
         let line = format!("{method} {path}");
         let body = match path {
             "/echo" => body.into(),
-            "/early" => Parts::full("no").into(),
+            "/early" => TestBody::full("no").into(),
             "/never" => std::future::pending().await,
-            "/endless" => Parts::stream([data("begun")]).unended().into(),
-            "/large" => Parts::full(vec![b'x'; LARGE]).into(),
-            "/trailers" => Parts::stream([data("data"), Part::Trailers(trailers())]).into(),
-            "/broken" => Parts::stream([data("data")]).broken("it broke off").into(),
-            "/short" | "/long" => Parts::stream([data("abc")]).into(),
-            "/empty" => Parts::empty().into(),
+            "/endless" => TestBody::stream([data("begun")]).unended().into(),
+            "/large" => TestBody::full(vec![b'x'; LARGE]).into(),
+            "/trailers" => TestBody::stream([data("data"), Part::Trailers(trailers())]).into(),
+            "/broken" => TestBody::stream([data("data")]).broken("it broke off").into(),
+            "/short" | "/long" => TestBody::stream([data("abc")]).into(),
+            "/empty" => TestBody::empty().into(),
             _ => match collect(body).await {
                 Ok(whole) => {
                     let sums = whole.trailers.map(|fields| format!(" {fields:?}"));
                     let len = whole.data.len();
-                    Parts::full(format!("{line} {len}{}", sums.unwrap_or_default())).into()
+                    TestBody::full(format!("{line} {len}{}", sums.unwrap_or_default())).into()
                 }
                 Err(error) => {
                     self.seen.lock().unwrap().push(format!("{line} broken: {error}"));
-                    Parts::full("broken").into()
+                    TestBody::full("broken").into()
                 }
             },
         };
@@ -95,7 +95,7 @@ impl Service for App {
     }
 
     fn refuse(&self, reject: &Reject) -> Response<AppBody> {
-        Response::new(reject.status, Parts::full(reject.why).into())
+        Response::new(reject.status, TestBody::full(reject.why).into())
     }
 }
 
@@ -110,7 +110,7 @@ impl App {
 }
 
 const CONFIG: Config<'_> =
-    Config { rest: Duration::from_secs(5), head: Duration::from_secs(5), places: &PLACES };
+    Config { rest: Duration::from_secs(5), head: Duration::from_secs(5), places: &FUTURE_CACHE };
 
 fn serving<IO: Transport>(
     io: IO, app: &Arc<App>, config: Config<'static>, closing: &CancellationToken,
@@ -124,9 +124,9 @@ fn idle_connection_is_small() {
     let (io, _other) = tokio::io::duplex(64);
     let (app, closing) = (App::default(), CancellationToken::new());
     let size = size_of_val(&serve(io, &app, &CONFIG, &closing))
-        + size_of::<conn::State>()
+        + size_of::<conn::H2State>()
         + size_of::<tokio::time::Sleep>()
-        + crate::limits::ENDED_MAX * size_of::<u32>();
+        + crate::limits::CLOSED_STREAMS_MAX * size_of::<u32>();
     // This excludes the client's HPACK table, which is limited to the advertised size.
     assert!(size <= 2 << 10, "a connection at rest takes {size} bytes");
 }
@@ -143,19 +143,19 @@ async fn eventually(what: &str, condition: impl Fn() -> bool) {
 }
 
 /// A body of a given length in parts of varying size, followed by trailers.
-struct Varied {
+struct VariedBody {
     left: usize,
     size: usize,
     trailers: Option<Fields>,
 }
 
-impl Varied {
+impl VariedBody {
     fn new(len: usize, trailers: Option<Fields>) -> Self {
         Self { left: len, size: 1, trailers }
     }
 }
 
-impl Body for Varied {
+impl Body for VariedBody {
     type Error = &'static str;
 
     fn poll_part(&mut self, _: &mut Context<'_>) -> Poll<Option<Result<Part, &'static str>>> {

@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use tokio::time::{Instant, Sleep, sleep_until};
 
-use super::conn::State;
-use super::error::Code;
-use crate::limits::{DRAIN, PAUSE, WINDOW_STALL, WRITE_STALL};
+use super::conn::H2State;
+use super::error::H2ErrorCode;
+use crate::limits::{DRAIN, RELEASE_MEMORY_AFTER, WINDOW_STALL, WRITE_STALL};
 
 /// A connection's configurable timeouts.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Timing {
+pub(super) struct ConnTimeouts {
     /// The idle timeout, while there are no streams.
     pub(super) rest: Duration,
     /// The timeout for completing a header block.
@@ -22,8 +22,8 @@ pub(super) struct Timing {
 
 /// Tracks when each timed condition began, and drives all timeouts with a single timer.
 #[derive(Debug)]
-pub(super) struct Clock {
-    timing: Timing,
+pub(super) struct ConnTimers {
+    timing: ConnTimeouts,
     timer: Option<Pin<Box<Sleep>>>,
     resting: Option<Instant>,
     head: Option<Instant>,
@@ -37,8 +37,8 @@ pub(super) struct Clock {
     quiet: Option<Instant>,
 }
 
-impl Clock {
-    pub(super) fn new(timing: Timing) -> Self {
+impl ConnTimers {
+    pub(super) fn new(timing: ConnTimeouts) -> Self {
         Self {
             timing,
             timer: None,
@@ -60,37 +60,37 @@ impl Clock {
     }
 
     /// Records that the transport is not accepting writes.
-    pub(super) fn stuck(&mut self) {
+    pub(super) fn mark_write_blocked(&mut self) {
         self.stuck.get_or_insert_with(Instant::now);
     }
 
     /// Records progress (a write, or discarded input), which restarts the write and close timeouts.
-    pub(super) fn moved(&mut self) {
+    pub(super) fn mark_progress(&mut self) {
         (self.stuck, self.closing) = (None, None);
     }
 
     /// Handles expired timeouts and arms the timer for the next one. Returns whether the caller
     /// should poll again. `cut` is the partial next frame.
-    pub(super) fn poll(&mut self, state: &mut State, cut: &[u8], cx: &mut Context<'_>) -> bool {
+    pub(super) fn poll(&mut self, state: &mut H2State, cut: &[u8], cx: &mut Context<'_>) -> bool {
         let now = Instant::now();
-        mark(&mut self.resting, state.is_resting(), now);
-        mark(&mut self.head, state.awaits_head(cut), now);
-        mark(&mut self.looked, !state.is_resting(), now);
+        track_since(&mut self.resting, state.has_no_streams(), now);
+        track_since(&mut self.head, state.awaits_head(cut), now);
+        track_since(&mut self.looked, !state.has_no_streams(), now);
         if state.take_moved() {
             self.quiet = None;
         }
-        mark(&mut self.quiet, state.holds_room(), now);
+        track_since(&mut self.quiet, state.holds_spare_memory(), now);
         let due = |since: Option<Instant>, wait| since.is_some_and(|since| now >= since + wait);
-        if due(self.quiet, PAUSE) {
-            state.tidy();
+        if due(self.quiet, RELEASE_MEMORY_AFTER) {
+            state.release_memory();
             self.quiet = None;
         }
         if due(self.stuck, WRITE_STALL) {
-            state.left();
+            state.peer_disconnected();
             return true;
         }
         if due(self.head, self.timing.head) {
-            state.fail(Code::Calm, "head took too long");
+            state.fail(H2ErrorCode::Calm, "head took too long");
             return true;
         }
         if due(self.looked, WINDOW_STALL / 2) {
@@ -99,17 +99,17 @@ impl Clock {
             return true;
         }
         let is_over = due(self.resting, self.timing.rest) || due(self.draining, DRAIN);
-        if is_over && !state.is_going() {
-            state.go();
+        if is_over && !state.is_going_away() {
+            state.go_away();
             return true;
         }
-        let draining = self.draining.filter(|_| !state.is_going());
+        let draining = self.draining.filter(|_| !state.is_going_away());
         let next = [
             self.stuck.map(|since| since + WRITE_STALL),
             self.head.map(|since| since + self.timing.head),
             self.looked.map(|since| since + WINDOW_STALL / 2),
             self.resting.map(|since| since + self.timing.rest),
-            self.quiet.map(|since| since + PAUSE),
+            self.quiet.map(|since| since + RELEASE_MEMORY_AFTER),
             draining.map(|since| since + DRAIN),
         ];
         let next = next.into_iter().flatten().min();
@@ -138,7 +138,7 @@ impl Clock {
     }
 }
 
-fn mark(since: &mut Option<Instant>, is: bool, now: Instant) {
+fn track_since(since: &mut Option<Instant>, is: bool, now: Instant) {
     match (is, &since) {
         (false, Some(_)) => *since = None,
         (true, None) => *since = Some(now),

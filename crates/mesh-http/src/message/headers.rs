@@ -46,7 +46,7 @@ pub struct Fields {
 
 /// The approximate size of the headers that the proxy adds: caller identity, client address, trace
 /// context and host.
-const ADDED_BYTES: usize = 256;
+const PROXY_HEADERS_RESERVE_BYTES: usize = 256;
 
 /// The reason a header field could not be added.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -76,9 +76,9 @@ impl Fields {
     /// Copies `count` encoded fields from `block`, which the caller must have validated. Reserves
     /// extra capacity for the headers that the proxy adds.
     pub fn from_block(block: &[u8], count: u16) -> Self {
-        let mut own = Vec::with_capacity(block.len() + ADDED_BYTES);
+        let mut own = Vec::with_capacity(block.len() + PROXY_HEADERS_RESERVE_BYTES);
         own.extend_from_slice(block);
-        let lengths = Iter(block).fold(0, |lengths, (name, _)| lengths | bit_of(name));
+        let lengths = Iter(block).fold(0, |lengths, (name, _)| lengths | length_bit(name));
         Self { block: own, count, lengths, style: None }
     }
 
@@ -127,7 +127,7 @@ impl Fields {
         let name_len = name_len.ok_or(FieldError::Name)?;
         let value_len = u16::try_from(value.len()).map_err(|_| FieldError::Value)?;
         self.count = self.count.checked_add(1).ok_or(FieldError::Count)?;
-        self.lengths |= bit_of(name);
+        self.lengths |= length_bit(name);
         self.block.reserve(name.len() + value.len() + 3);
         self.block.push(name_len);
         let begin = self.block.len();
@@ -144,7 +144,7 @@ impl Fields {
     /// which are known to be short.
     pub fn set(&mut self, name: &'static str, value: &[u8]) {
         let (mut from, mut place, mut count) = (0, 0..0, 0);
-        while self.may_have(name)
+        while self.may_contain(name)
             && let Some((found, old, rest)) = self.block.get(from..).and_then(split)
         {
             from = self.block.len() - rest.len();
@@ -173,13 +173,13 @@ impl Fields {
     /// Returns the first value of `name`, which must be in lower case.
     #[inline]
     pub fn get(&self, name: &str) -> Option<&[u8]> {
-        self.among(name).find(|(found, _)| *found == name.as_bytes()).map(|(_, value)| value)
+        self.candidates_for(name).find(|(found, _)| *found == name.as_bytes()).map(|(_, value)| value)
     }
 
     /// Returns all values of `name` in order. `name` must be in lower case.
     #[inline]
     pub fn get_all<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a [u8]> + 'a {
-        self.among(name).filter(move |(found, _)| *found == name.as_bytes()).map(|(_, value)| value)
+        self.candidates_for(name).filter(move |(found, _)| *found == name.as_bytes()).map(|(_, value)| value)
     }
 
     /// Returns whether a field called `name` exists. `name` must be in lower case.
@@ -205,7 +205,7 @@ impl Fields {
         {
             let len = name.len() + value.len() + 3;
             if keep(name, value) {
-                self.lengths |= bit_of(name);
+                self.lengths |= length_bit(name);
                 if from != to {
                     self.block.copy_within(from..from + len, to);
                 }
@@ -231,19 +231,19 @@ impl Fields {
 
     /// Returns all fields, or an empty iterator if the length bitmap rules out `name`.
     #[inline]
-    fn among(&self, name: &str) -> Iter<'_> {
-        Iter(if self.may_have(name) { &self.block } else { &[] })
+    fn candidates_for(&self, name: &str) -> Iter<'_> {
+        Iter(if self.may_contain(name) { &self.block } else { &[] })
     }
 
     #[inline]
-    fn may_have(&self, name: &str) -> bool {
-        self.lengths & bit_of(name.as_bytes()) != 0
+    fn may_contain(&self, name: &str) -> bool {
+        self.lengths & length_bit(name.as_bytes()) != 0
     }
 }
 
 /// Returns the bit that represents the length of `name` in the length bitmap.
 #[inline]
-fn bit_of(name: &[u8]) -> u32 {
+fn length_bit(name: &[u8]) -> u32 {
     1 << (name.len() % 32)
 }
 
@@ -289,8 +289,8 @@ pub fn split(block: &[u8]) -> Option<(&[u8], &[u8], &[u8])> {
 
 /// Returns whether `name` is a lower-case token (RFC 9110 §5.6.2).
 pub fn is_name(name: &[u8]) -> bool {
-    const IN_NAMES: [bool; 256] = all_of(b"!#$%&'*+-.^_`|~", false);
-    !name.is_empty() && name.iter().all(|byte| IN_NAMES[usize::from(*byte)])
+    const NAME_CHARS: [bool; 256] = char_table(b"!#$%&'*+-.^_`|~", false);
+    !name.is_empty() && name.iter().all(|byte| NAME_CHARS[usize::from(*byte)])
 }
 
 /// Replaces underscores in `name` with hyphens, because many backends (CGI) treat the two as equal.
@@ -304,8 +304,8 @@ pub fn hyphenated(name: &[u8]) -> Cow<'_, [u8]> {
 /// The name that an application could take `name` for, if that is another one. CGI and its descendants
 /// map `-` and `_` to the same variable, PHP also `.`, and some servers any punctuation.
 pub fn alias_of(name: &[u8]) -> Option<Vec<u8>> {
-    const PLAIN: [bool; 256] = all_of(b"-", false);
-    let is_plain = |byte: &u8| PLAIN[usize::from(*byte)];
+    const UNAMBIGUOUS_CHARS: [bool; 256] = char_table(b"-", false);
+    let is_plain = |byte: &u8| UNAMBIGUOUS_CHARS[usize::from(*byte)];
     let hyphenate = |byte: &u8| if is_plain(byte) { *byte } else { b'-' };
     (!name.iter().all(is_plain)).then(|| name.iter().map(hyphenate).collect())
 }
@@ -352,13 +352,13 @@ pub fn is_path(text: &str) -> bool {
 
 /// Returns whether `text` is a valid host with an optional port and no userinfo (RFC 3986 §3.2).
 pub fn is_authority(text: &str) -> bool {
-    const IN_HOSTS: [bool; 256] = all_of(b"-._~!$&'()*+,;=%:[]", true);
-    !text.is_empty() && text.bytes().all(|byte| IN_HOSTS[usize::from(byte)])
+    const AUTHORITY_CHARS: [bool; 256] = char_table(b"-._~!$&'()*+,;=%:[]", true);
+    !text.is_empty() && text.bytes().all(|byte| AUTHORITY_CHARS[usize::from(byte)])
 }
 
 /// Builds a lookup table that allows the bytes in `other`, digits, lower-case letters and, if
 /// `capitals` is set, upper-case letters.
-const fn all_of(other: &[u8], capitals: bool) -> [bool; 256] {
+const fn char_table(other: &[u8], capitals: bool) -> [bool; 256] {
     let mut table = [false; 256];
     let mut at = 0;
     while at < table.len() {

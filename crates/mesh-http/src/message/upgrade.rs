@@ -25,7 +25,7 @@ impl Upgrade {
         method: &Method, version: Version, fields: &Fields, bodiless: bool,
     ) -> Result<Option<Self>, Reject> {
         // `Upgrade` has no meaning in HTTP/1.0, or without the `Connection` option (RFC 9110 §7.8).
-        if version != Version::HTTP_11 || !is_option(fields) {
+        if version != Version::HTTP_11 || !has_upgrade_option(fields) {
             return Ok(None);
         }
         let Some(found) = tokens(fields, name::UPGRADE).find_map(Self::of) else {
@@ -69,7 +69,7 @@ impl Upgrade {
 pub fn offered_protocols(
     method: &Method, version: Version, fields: &Fields, length: Option<u64>,
 ) -> Result<String, Reject> {
-    if !fields.contains(name::UPGRADE) || version != Version::HTTP_11 || !is_option(fields) {
+    if !fields.contains(name::UPGRADE) || version != Version::HTTP_11 || !has_upgrade_option(fields) {
         return Ok(String::new());
     }
     let is_websocket = Upgrade::asked(method, version, fields, length == Some(0))?.is_some();
@@ -95,11 +95,11 @@ pub fn protocols(fields: &Fields) -> impl Iterator<Item = &str> {
 pub(crate) fn is_accepted(request: &Fields, response: &Fields) -> bool {
     let was_offered =
         |chosen: &str| protocols(request).any(|offered| offered.eq_ignore_ascii_case(chosen));
-    response.contains(name::UPGRADE) && protocols(response).all(was_offered) && is_option(response)
+    response.contains(name::UPGRADE) && protocols(response).all(was_offered) && has_upgrade_option(response)
 }
 
 /// Whether `Connection` has the option `upgrade`.
-fn is_option(fields: &Fields) -> bool {
+fn has_upgrade_option(fields: &Fields) -> bool {
     tokens(fields, name::CONNECTION).any(|token| token.eq_ignore_ascii_case(b"upgrade"))
 }
 

@@ -7,14 +7,14 @@ use crate::limits::EARNED_MAX;
 
 /// Counts frames that make no progress, beyond those that progress justifies.
 #[derive(Debug, Default)]
-pub(super) struct Quiet {
+pub(super) struct LinkFloodGuard {
     since: Option<Instant>,
     count: u32,
     /// The number of such frames that progress still justifies, such as WINDOWs for DATA sent.
     earned: u32,
 }
 
-impl Quiet {
+impl LinkFloodGuard {
     /// Counts one frame that made no progress.
     pub(super) fn tick(
         &mut self, now: Instant, max: u32, period: Duration,

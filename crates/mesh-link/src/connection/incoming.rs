@@ -8,19 +8,19 @@ use bytes::Bytes;
 use http::StatusCode;
 use mesh_http::message::Fields;
 
-use super::{Chunk, Connection, Drain, Role};
+use super::{Chunk, Connection, LinkDrain, Role};
 use crate::error::{Code, LinkError};
 use crate::frame::{DATA, Frame, GOAWAY, HEAD, OPEN, PONG, RESET, SETTINGS, TRAILERS, WINDOW};
 use crate::head::{Open, ResponseHead};
 use crate::limits::{
-    BULK_SPAN, HEADS_MAX, INFORMED_MAX, INFORMED_WAITING_BYTES_MAX, INFORMED_WAITING_MAX,
-    UNREAD_PRESSING, WINDOW_FOR_ALL, WINDOW_MAX,
+    BULK_SPAN, HEADS_MAX, INTERIM_HEADS_MAX, INTERIM_QUEUED_BYTES_MAX, INTERIM_QUEUED_MAX,
+    UNREAD_PRESSURE_BYTES, WINDOW_FOR_ALL, WINDOW_MAX,
 };
 use crate::settings::Settings;
 use crate::stream::Stream;
 
 impl Connection {
-    pub(super) fn take(&mut self, now: Instant, frame: Frame) -> Result<(), LinkError> {
+    pub(super) fn handle_frame(&mut self, now: Instant, frame: Frame) -> Result<(), LinkError> {
         if !self.greeted && !matches!(frame, Frame::Settings(_)) {
             return Err(LinkError::Malformed("first frame is not SETTINGS"));
         }
@@ -45,7 +45,7 @@ impl Connection {
 
     /// Periodically rechecks whether bulk streams still qualify, because an idle one receives no
     /// frame that would update it.
-    pub(super) fn calm(&mut self, now: Instant) {
+    pub(super) fn recheck_bulk(&mut self, now: Instant) {
         let looked = |at| now.saturating_duration_since(at) < BULK_SPAN;
         if self.bulk == 0 || self.calmed.is_some_and(looked) {
             return;
@@ -61,7 +61,7 @@ impl Connection {
             return Err(LinkError::State { kind: SETTINGS, stream: 0 });
         }
         self.greeted = true;
-        self.wake_greeting();
+        self.wake_settings_waiters();
         // Frames already sent were counted against the minimum settings, and no peer announces
         // less.
         let more = settings.stream_window - self.theirs.stream_window;
@@ -73,7 +73,7 @@ impl Connection {
         let mut ids: Vec<u32> = self.streams.keys().copied().collect();
         ids.sort_unstable(); // OPENs are sent in order.
         for id in ids {
-            self.list(id);
+            self.schedule(id);
         }
         self.unstall();
         Ok(())
@@ -88,7 +88,7 @@ impl Connection {
             return Err(LinkError::StreamId { kind: OPEN, found: id, expected });
         }
         self.opened = id;
-        if matches!(self.drain, Drain::Final(_)) {
+        if matches!(self.drain, LinkDrain::Final(_)) {
             return Ok(()); // The final GOAWAY, which is in transit, tells the client.
         }
         let head_size = open.size();
@@ -131,9 +131,9 @@ impl Connection {
         } else if head.informational() {
             self.quiet.earn(1);
         }
-        let Some(stream) = self.receiver(now, id, HEAD)? else { return Ok(()) };
+        let Some(stream) = self.receiving_stream(now, id, HEAD)? else { return Ok(()) };
         let misplaced = stream.recv.headed
-            || (head.informational() && (end || (is_counted && stream.informed >= INFORMED_MAX)))
+            || (head.informational() && (end || (is_counted && stream.informed >= INTERIM_HEADS_MAX)))
             || (stream.tcp && head != ResponseHead::connected());
         if misplaced {
             return Err(LinkError::State { kind: HEAD, stream: id });
@@ -141,7 +141,7 @@ impl Connection {
         let waiting = &stream.recv.heads;
         let bytes = || waiting.iter().map(|head| head.fields.size()).sum::<usize>();
         if head.informational()
-            && (waiting.len() >= INFORMED_WAITING_MAX || bytes() > INFORMED_WAITING_BYTES_MAX)
+            && (waiting.len() >= INTERIM_QUEUED_MAX || bytes() > INTERIM_QUEUED_BYTES_MAX)
         {
             return Ok(());
         }
@@ -151,13 +151,13 @@ impl Connection {
         stream.raw |= head.status == StatusCode::SWITCHING_PROTOCOLS;
         stream.recv.heads.push_back(head);
         stream.recv.wake();
-        self.settle(id);
+        self.update_stream(id);
         Ok(())
     }
 
     fn on_data(&mut self, now: Instant, id: u32, end: bool, data: Bytes) -> Result<(), LinkError> {
         let len = spend(&mut self.recv_window, 0, &data)?;
-        let Some(stream) = self.receiver(now, id, DATA)? else {
+        let Some(stream) = self.receiving_stream(now, id, DATA)? else {
             self.credit_connection();
             return Ok(());
         };
@@ -176,7 +176,7 @@ impl Connection {
         self.bulk = self.bulk.saturating_add_signed(bulk);
         self.quiet.earn(1);
         self.credit_connection();
-        self.settle(id);
+        self.update_stream(id);
         Ok(())
     }
 
@@ -184,7 +184,7 @@ impl Connection {
         // Trailer bytes beyond the size that every agent accepts count against the head budget.
         let excess = trailers.size().saturating_sub(Settings::FLOOR.head_max as usize);
         let has_room = excess == 0 || self.heads.saturating_add(excess) <= HEADS_MAX;
-        let Some(stream) = self.receiver(now, id, TRAILERS)? else { return Ok(()) };
+        let Some(stream) = self.receiving_stream(now, id, TRAILERS)? else { return Ok(()) };
         if stream.tcp || !stream.recv.headed {
             return Err(LinkError::State { kind: TRAILERS, stream: id });
         }
@@ -200,7 +200,7 @@ impl Connection {
         }
         stream.recv.wake();
         self.heads += excess;
-        self.settle(id);
+        self.update_stream(id);
         Ok(())
     }
 
@@ -243,7 +243,7 @@ impl Connection {
         if id == 0 {
             self.unstall();
         } else {
-            self.list(id);
+            self.schedule(id);
         }
         Ok(())
     }
@@ -252,9 +252,9 @@ impl Connection {
         if self.pings.pop_front() != Some(value) {
             return Err(LinkError::State { kind: PONG, stream: 0 });
         }
-        if self.drain == Drain::Noticed(value) {
+        if self.drain == LinkDrain::Noticed(value) {
             let last = self.opened;
-            self.drain = Drain::Final(last);
+            self.drain = LinkDrain::Final(last);
             self.control(&Frame::GoAway { last, code: Code::DONE });
             if self.finished() {
                 self.wake_acceptor();
@@ -274,7 +274,7 @@ impl Connection {
             return Err(LinkError::StreamId { kind: GOAWAY, found: last, expected });
         }
         self.peer_last = Some(last);
-        self.wake_retiring();
+        self.wake_drain_waiter();
         if self.role == Role::Client {
             let refused: Vec<u32> = self.streams.keys().copied().filter(|id| *id > last).collect();
             for id in refused {
@@ -314,7 +314,7 @@ impl Connection {
         let Some(stream) = self.streams.get_mut(&id) else { return Poll::Ready(None) };
         if let Some(data) = stream.recv.data.pop() {
             self.credit_stream(id);
-            self.read(data.len());
+            self.release_unread(data.len());
             return Poll::Ready(Some(Ok(Chunk::Data(data))));
         }
         if stream.recv.ended {
@@ -343,7 +343,7 @@ impl Connection {
     }
 
     /// Accounts for `bytes` that left the receive buffers.
-    pub(super) fn read(&mut self, bytes: usize) {
+    pub(super) fn release_unread(&mut self, bytes: usize) {
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
         debug_assert!(bytes <= self.unread, "only what was counted is read");
         self.unread = self.unread.saturating_sub(bytes);
@@ -359,11 +359,11 @@ impl Connection {
     /// handles the other. Bulk streams share the unread budget, and under memory pressure each gets
     /// only the initial window.
     fn credit_stream(&mut self, id: u32) {
-        let pressing = UNREAD_PRESSING.min(self.limits.unread_max / 2);
+        let pressing = UNREAD_PRESSURE_BYTES.min(self.limits.unread_max / 2);
         let pressed = self.unread >= pressing;
         let Some(stream) = self.streams.get_mut(&id) else { return };
         let recv = &mut stream.recv;
-        if stream.failed.is_some() || recv.due(recv.target).is_none() {
+        if stream.failed.is_some() || recv.credit_due(recv.target).is_none() {
             return;
         }
         let initial = self.ours.stream_window;
@@ -375,7 +375,7 @@ impl Connection {
         }
         recv.target = recv.target.min(most);
         let target = if pressed { initial } else { recv.target };
-        if let Some(credit) = recv.due(target) {
+        if let Some(credit) = recv.credit_due(target) {
             recv.window += credit;
             self.control(&Frame::Window { stream: id, credit });
         }
@@ -399,7 +399,7 @@ impl Connection {
 
     /// Returns the stream that a frame is for, or `None` if it was closed locally while the frame
     /// was in transit.
-    fn receiver(
+    fn receiving_stream(
         &mut self, now: Instant, id: u32, kind: u8,
     ) -> Result<Option<&mut Stream>, LinkError> {
         self.check_opened(id, kind)?;

@@ -10,10 +10,10 @@ use super::{Connection, Role};
 use crate::error::{Code, LinkError};
 use crate::frame::{DATA, HEAD, OPEN, TRAILERS, put_block, put_header, put_with};
 use crate::head::{Opening, ResponseHead, encode_trailers};
-use crate::limits::{BATCHES_MAX, INFORMED_MAX, QUEUED_MAX};
+use crate::limits::{BATCHES_MAX, INTERIM_HEADS_MAX, QUEUED_MAX};
 use crate::output::Output;
 use crate::settings::Settings;
-use crate::stream::{Stream, Tail};
+use crate::stream::{Stream, SendTail};
 
 impl Connection {
     /// Opens a stream. `end` specifies that there is no body.
@@ -30,7 +30,7 @@ impl Connection {
             return Err(LinkError::Draining);
         }
         let max = self.theirs.streams_max;
-        if self.active >= max || self.owes() {
+        if self.active >= max || self.is_control_backlogged() {
             return Err(LinkError::TooManyStreams { max });
         }
         let (id, begin) = (self.last + 1, self.control.len());
@@ -44,7 +44,7 @@ impl Connection {
         stream.head_size = self.control.len() - begin;
         stream.send.headed = true;
         if end {
-            stream.send.tail = Tail::Sent;
+            stream.send.tail = SendTail::Sent;
         }
         self.heads += stream.head_size;
         self.streams.insert(id, Box::new(stream));
@@ -59,7 +59,7 @@ impl Connection {
     /// one.
     pub fn send_head(&mut self, id: u32, head: &ResponseHead, end: bool) -> Result<(), LinkError> {
         let server = self.role == Role::Server;
-        let (is_extended, owes) = (self.ours.is_extended() && self.is_extended(), self.owes());
+        let (is_extended, owes) = (self.ours.is_extended() && self.is_extended(), self.is_control_backlogged());
         let stream = self.sender(id)?;
         if !server || stream.send.headed {
             return Err(LinkError::Misuse("no head is due"));
@@ -68,7 +68,7 @@ impl Connection {
             return Err(LinkError::Misuse("a TCP stream has no other head than connected"));
         }
         let informs = head.informational();
-        if informs && (owes || (!is_extended && stream.informed >= INFORMED_MAX)) {
+        if informs && (owes || (!is_extended && stream.informed >= INTERIM_HEADS_MAX)) {
             return Err(LinkError::Misuse("informational heads are spent"));
         }
         let ends = end && !informs;
@@ -80,8 +80,8 @@ impl Connection {
         stream.raw |= head.status == StatusCode::SWITCHING_PROTOCOLS;
         stream.send.headed = !informs;
         if ends {
-            stream.send.tail = Tail::Sent;
-            self.settle(id);
+            stream.send.tail = SendTail::Sent;
+            self.update_stream(id);
         }
         Ok(())
     }
@@ -94,9 +94,9 @@ impl Connection {
         let stream = self.body_sender(id)?;
         stream.send.push(data);
         if end {
-            stream.send.tail = Tail::End;
+            stream.send.tail = SendTail::End;
         }
-        self.list(id);
+        self.schedule(id);
         Ok(())
     }
 
@@ -110,8 +110,8 @@ impl Connection {
         if stream.tcp {
             return Err(LinkError::Misuse("a TCP stream has no trailers"));
         }
-        stream.send.tail = Tail::Trailers(payload);
-        self.list(id);
+        stream.send.tail = SendTail::Trailers(payload);
+        self.schedule(id);
         Ok(())
     }
 
@@ -120,7 +120,7 @@ impl Connection {
     pub fn break_off(&mut self, id: u32, code: Code) {
         let Some(stream) = self.streams.get_mut(&id) else { return };
         if self.role == Role::Server && !stream.send.data.is_empty() {
-            stream.send.tail = Tail::Reset(code);
+            stream.send.tail = SendTail::Reset(code);
         } else {
             self.reset(id, code);
         }
@@ -210,15 +210,15 @@ impl Connection {
             return;
         }
         if stream.send.data.is_empty() {
-            if let Tail::Reset(code) = stream.send.tail {
+            if let SendTail::Reset(code) = stream.send.tail {
                 return self.reset(id, code);
             }
             emit_tail(stream, id, out.buffer(), &self.theirs);
         } else if !self.emit_data(id, out) {
             return;
         }
-        self.list(id);
-        self.settle(id);
+        self.schedule(id);
+        self.update_stream(id);
     }
 
     /// Sends as much data as one frame and both windows allow. Returns whether anything was sent.
@@ -231,19 +231,19 @@ impl Connection {
             return false;
         }
         let credit = self.theirs.data_max.min(send.window).min(self.send_window);
-        let waiting = send.waiting();
+        let waiting = send.queued_payload_len();
         let len = waiting.min(credit as usize);
         let Ok(spent) = u32::try_from(len) else { return false };
         if len == 0 {
             return false;
         }
-        let end = len == waiting && send.tail == Tail::End;
+        let end = len == waiting && send.tail == SendTail::End;
         put_header(out.buffer(), DATA, end, id, len);
         send.drain(len, out);
         send.window -= spent;
         self.send_window -= spent;
         if end {
-            send.tail = Tail::Sent;
+            send.tail = SendTail::Sent;
         }
         if send.queued <= self.limits.send_queue / 2 {
             send.wake();
@@ -253,7 +253,7 @@ impl Connection {
     }
 
     /// Adds the stream to the send queue if it has a frame that can be sent.
-    pub(super) fn list(&mut self, id: u32) {
+    pub(super) fn schedule(&mut self, id: u32) {
         let Some(stream) = self.streams.get_mut(&id) else { return };
         if stream.send.listed || stream.failed.is_some() || !stream.send.sendable() {
             return;
@@ -280,7 +280,7 @@ impl Connection {
         if let Some(error) = &stream.failed {
             return Err(error.clone());
         }
-        if stream.send.tail != Tail::Open {
+        if stream.send.tail != SendTail::Open {
             return Err(LinkError::Misuse("stream was ended"));
         }
         Ok(stream)
@@ -297,9 +297,9 @@ impl Connection {
 
 /// Emits the end of a stream after its data, with or without trailers.
 fn emit_tail(stream: &mut Stream, id: u32, out: &mut BytesMut, to: &Settings) {
-    match std::mem::replace(&mut stream.send.tail, Tail::Sent) {
-        Tail::End => put_header(out, DATA, true, id, 0),
-        Tail::Trailers(block) => put_block(out, (TRAILERS, true, id), &block, to),
-        kept @ (Tail::Open | Tail::Reset(_) | Tail::Sent) => stream.send.tail = kept,
+    match std::mem::replace(&mut stream.send.tail, SendTail::Sent) {
+        SendTail::End => put_header(out, DATA, true, id, 0),
+        SendTail::Trailers(block) => put_block(out, (TRAILERS, true, id), &block, to),
+        kept @ (SendTail::Open | SendTail::Reset(_) | SendTail::Sent) => stream.send.tail = kept,
     }
 }

@@ -75,7 +75,7 @@ fn request_targets_are_validated() {
     assert_eq!(with(|h| h.authority = Some("u@web".into())), user);
     assert_eq!(with(|h| h.authority = Some("web mesh".into())), bad("authority does not parse"));
     assert_eq!(with(|h| h.upgrade = "web socket".into()), bad("upgrade is not a protocol name"));
-    assert_eq!(with(|h| h.target.instance = "a b".into()), bad(INSTANCE));
+    assert_eq!(with(|h| h.target.instance = "a b".into()), bad(INVALID_INSTANCE));
     assert_eq!(with(|h| h.target.instance = "a".repeat(255)), Ok(()));
     assert_eq!(with(|h| h.target.instance = "a".repeat(256)), bad("text of more than 255 bytes"));
 }

@@ -15,16 +15,16 @@ use tokio_rustls::rustls::unbuffered::{
 };
 use tokio_rustls::rustls::{ClientConfig, CommonState, Error, InvalidMessage, ServerConfig};
 
-use super::record::{self, Records};
+use super::record::{self, RecordLayer};
 use super::to_io;
 use crate::ALPN;
 use crate::limits::{HANDSHAKE_BYTES_MAX, HANDSHAKE_READ_SIZE};
 
 /// The result of a handshake in which both sides agreed on `ALPN`.
-pub struct Shaken {
+pub struct HandshakeOutput {
     /// The peer's certificate chain, as accepted by the configured verifier.
     pub chain: Option<Vec<CertificateDer<'static>>>,
-    pub(super) records: Box<Records>,
+    pub(super) records: Box<RecordLayer>,
     /// Bytes received after the handshake.
     pub(super) rest: Vec<u8>,
 }
@@ -37,11 +37,11 @@ pub struct Shaken {
 pub async fn connect(
     io: &mut (impl AsyncRead + AsyncWrite + Unpin), config: Arc<ClientConfig>,
     name: ServerName<'static>,
-) -> io::Result<Shaken> {
+) -> io::Result<HandshakeOutput> {
     let mut config = Arc::unwrap_or_clone(config);
     config.enable_secret_extraction = true;
     let side = UnbufferedClientConnection::new(Arc::new(config), name).map_err(to_io)?;
-    shake(io, side, Vec::new()).await
+    run_handshake(io, side, Vec::new()).await
 }
 
 /// Performs the server handshake. `read` holds all bytes already read from `io`. The caller must
@@ -51,15 +51,15 @@ pub async fn connect(
 /// Same as `connect`.
 pub async fn accept(
     io: &mut (impl AsyncRead + AsyncWrite + Unpin), config: Arc<ServerConfig>, read: Vec<u8>,
-) -> io::Result<Shaken> {
+) -> io::Result<HandshakeOutput> {
     let mut config = Arc::unwrap_or_clone(config);
     config.enable_secret_extraction = true;
-    shake(io, UnbufferedServerConnection::new(Arc::new(config)).map_err(to_io)?, read).await
+    run_handshake(io, UnbufferedServerConnection::new(Arc::new(config)).map_err(to_io)?, read).await
 }
 
-async fn shake(
-    io: &mut (impl AsyncRead + AsyncWrite + Unpin), mut side: impl Side, mut rest: Vec<u8>,
-) -> io::Result<Shaken> {
+async fn run_handshake(
+    io: &mut (impl AsyncRead + AsyncWrite + Unpin), mut side: impl HandshakeSide, mut rest: Vec<u8>,
+) -> io::Result<HandshakeOutput> {
     let (mut given, mut all) = (Vec::new(), 0);
     loop {
         let mut out = Vec::new();
@@ -77,7 +77,7 @@ async fn shake(
         return Err(to_io(Error::NoApplicationProtocol));
     }
     let chain = side.state().peer_certificates().map(<[_]>::to_vec);
-    Ok(Shaken { chain, records: Box::new(side.into_records().map_err(to_io)?), rest })
+    Ok(HandshakeOutput { chain, records: Box::new(side.into_records().map_err(to_io)?), rest })
 }
 
 /// Reads until `rest` starts with a complete record of at most `max` bytes, and returns that
@@ -101,7 +101,7 @@ async fn next_record(
 
 /// Runs rustls until it needs more input than `given`. Appends its output, including any alert, to
 /// `out`.
-fn step(side: &mut impl Side, given: &mut Vec<u8>, out: &mut Vec<u8>) -> Result<(), Error> {
+fn step(side: &mut impl HandshakeSide, given: &mut Vec<u8>, out: &mut Vec<u8>) -> Result<(), Error> {
     let mut outcome = Ok(());
     while outcome.is_ok() || side.state().wants_write() {
         let UnbufferedStatus { discard, state } = side.process(given);
@@ -135,12 +135,12 @@ fn encode<D>(data: &mut EncodeTlsData<'_, D>, out: &mut Vec<u8>) -> Result<(), E
 
 /// Abstracts over the client and server methods of rustls, which have the same names but share no
 /// trait.
-trait Side {
+trait HandshakeSide {
     type Data;
 
     fn process<'c, 'i>(&'c mut self, input: &'i mut [u8]) -> UnbufferedStatus<'c, 'i, Self::Data>;
     fn state(&self) -> &CommonState;
-    fn into_records(self) -> Result<Records, Error>;
+    fn into_records(self) -> Result<RecordLayer, Error>;
 }
 
 macro_rules! side {
@@ -169,7 +169,7 @@ macro_rules! side {
 side!(UnbufferedClientConnection, ClientConnectionData);
 side!(UnbufferedServerConnection, ServerConnectionData);
 
-impl fmt::Debug for Shaken {
+impl fmt::Debug for HandshakeOutput {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Shaken").finish_non_exhaustive()
     }

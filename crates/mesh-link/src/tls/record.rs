@@ -7,13 +7,13 @@ use aws_lc_rs::aead::{self, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use tokio_rustls::rustls::kernel::KernelConnection;
 use tokio_rustls::rustls::{AlertDescription, ConnectionTrafficSecrets, Error, ExtractedSecrets};
 
-use crate::limits::{FRUITLESS_RECORDS_MAX, RECORD_PLAIN_MAX, RECORDS_PER_KEY};
+use crate::limits::{EMPTY_RECORDS_MAX, RECORD_PLAIN_MAX, RECORDS_PER_KEY};
 
 /// The traffic keys of both directions, and the key schedule that derives their successors.
-pub(super) struct Records {
-    schedule: Box<dyn Schedule>,
-    sending: Key,
-    receiving: Key,
+pub(super) struct RecordLayer {
+    schedule: Box<dyn KeySchedule>,
+    sending: TrafficKey,
+    receiving: TrafficKey,
     /// The number of records after which the sending key is updated.
     pub(super) per_key: u64,
     /// The peer has requested a key update.
@@ -24,7 +24,7 @@ pub(super) struct Records {
 
 /// The result of decrypting the first record of the input.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Opened {
+pub(super) enum DecryptOutcome {
     /// The input holds no complete record.
     Incomplete,
     /// A record of `len` bytes, whose plaintext is at `plain` and may be empty.
@@ -34,7 +34,7 @@ pub(super) enum Opened {
 }
 
 /// A traffic key and its next sequence number. A sequence number is never reused.
-struct Key {
+struct TrafficKey {
     key: LessSafeKey,
     iv: [u8; NONCE_LEN],
     sequence: u64,
@@ -44,12 +44,12 @@ struct Key {
 pub(super) type Secrets = (u64, ConnectionTrafficSecrets);
 
 /// The key schedule of rustls (RFC 8446 §7.2), for a client or a server.
-pub(super) trait Schedule: Send + 'static {
+pub(super) trait KeySchedule: Send + 'static {
     fn next_sending(&mut self) -> Result<Secrets, Error>;
     fn next_receiving(&mut self) -> Result<Secrets, Error>;
 }
 
-impl<Side: Send + 'static> Schedule for KernelConnection<Side> {
+impl<Side: Send + 'static> KeySchedule for KernelConnection<Side> {
     fn next_sending(&mut self) -> Result<Secrets, Error> {
         self.update_tx_secret()
     }
@@ -59,12 +59,12 @@ impl<Side: Send + 'static> Schedule for KernelConnection<Side> {
     }
 }
 
-impl Records {
-    pub(super) fn new(secrets: ExtractedSecrets, schedule: impl Schedule) -> Result<Self, Error> {
+impl RecordLayer {
+    pub(super) fn new(secrets: ExtractedSecrets, schedule: impl KeySchedule) -> Result<Self, Error> {
         Ok(Self {
             schedule: Box::new(schedule),
-            sending: Key::new(secrets.tx)?,
-            receiving: Key::new(secrets.rx)?,
+            sending: TrafficKey::new(secrets.tx)?,
+            receiving: TrafficKey::new(secrets.rx)?,
             per_key: RECORDS_PER_KEY,
             owes_update: false,
             fruitless: 0,
@@ -72,22 +72,22 @@ impl Records {
     }
 
     /// Decrypts the first record of `input` in place. It must not be called again after an error.
-    pub(super) fn open(&mut self, input: &mut [u8]) -> Result<Opened, Error> {
-        let Some(len) = length(input) else { return Ok(Opened::Incomplete) };
+    pub(super) fn open(&mut self, input: &mut [u8]) -> Result<DecryptOutcome, Error> {
+        let Some(len) = length(input) else { return Ok(DecryptOutcome::Incomplete) };
         if len > HEADER + RECORD_PLAIN_MAX + 1 + TAG {
             return Err(Error::PeerSentOversizedRecord);
         }
         if !input.starts_with(&PROTECTED) {
             return Err(unexpected("a record that is not protected"));
         }
-        let Some(record) = input.get_mut(..len) else { return Ok(Opened::Incomplete) };
+        let Some(record) = input.get_mut(..len) else { return Ok(DecryptOutcome::Incomplete) };
         let data = match self.receiving.open(record)? {
             (DATA, data) => data.len(),
-            (ALERT, [_, CLOSE_NOTIFY]) => return Ok(Opened::Closed),
+            (ALERT, [_, CLOSE_NOTIFY]) => return Ok(DecryptOutcome::Closed),
             (ALERT, [_, alert]) => return Err(Error::AlertReceived((*alert).into())),
             (HANDSHAKE, [KEY_UPDATE, 0, 0, 1, asks @ (0 | 1)]) => {
                 self.owes_update |= *asks == 1;
-                self.receiving = Key::new(self.schedule.next_receiving()?)?;
+                self.receiving = TrafficKey::new(self.schedule.next_receiving()?)?;
                 0
             }
             // Links never resume a session, so tickets are ignored (RFC 8446 §4.6.1).
@@ -95,10 +95,10 @@ impl Records {
             _ => return Err(unexpected("neither data, an alert nor a whole KeyUpdate")),
         };
         self.fruitless = if data == 0 { self.fruitless + 1 } else { 0 };
-        if self.fruitless > FRUITLESS_RECORDS_MAX {
+        if self.fruitless > EMPTY_RECORDS_MAX {
             return Err(unexpected("too many records without data"));
         }
-        Ok(Opened::Record { plain: HEADER..HEADER + data, len })
+        Ok(DecryptOutcome::Record { plain: HEADER..HEADER + data, len })
     }
 
     /// Encrypts up to `max` bytes of `parts` and appends the records, all full except the last.
@@ -149,7 +149,7 @@ impl Records {
     fn update_if_due(&mut self, out: &mut Vec<u8>) -> Result<(), Error> {
         if std::mem::take(&mut self.owes_update) || self.sending.sequence >= self.per_key {
             self.put(HANDSHAKE, &[KEY_UPDATE, 0, 0, 1, 0], out)?;
-            self.sending = Key::new(self.schedule.next_sending()?)?;
+            self.sending = TrafficKey::new(self.schedule.next_sending()?)?;
         }
         Ok(())
     }
@@ -161,7 +161,7 @@ impl Records {
     }
 }
 
-impl Key {
+impl TrafficKey {
     fn new((sequence, secrets): Secrets) -> Result<Self, Error> {
         let unknown = || Error::General("cipher is neither AES-GCM nor ChaCha20-Poly1305".into());
         let (cipher, key, iv) = match &secrets {

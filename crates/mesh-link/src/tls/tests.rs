@@ -16,11 +16,11 @@ use tokio_rustls::{TlsAcceptor, TlsConnector};
 use super::record::{ALERT, DATA, HANDSHAKE};
 use super::*;
 use crate::ALPN;
-use crate::limits::{FRUITLESS_RECORDS_MAX, RECORD_PLAIN_MAX};
+use crate::limits::{EMPTY_RECORDS_MAX, RECORD_PLAIN_MAX};
 
-type Ours = Session<DuplexStream>;
+type TestSession = Session<DuplexStream>;
 
-fn caller(ca: &TestCa, signer: &TestCa) -> Arc<ClientConfig> {
+fn caller_tls_config(ca: &TestCa, signer: &TestCa) -> Arc<ClientConfig> {
     let (own, expected) = (signer.source(&ca.service_id("web")), ca.service_id("db"));
     tls::client_config(Some(own), ca.trust(), Expected::Id(expected), &[ALPN]).unwrap()
 }
@@ -29,7 +29,7 @@ fn identity(ca: &TestCa) -> Resolver {
     Resolver::One(ca.source(&ca.service_id("db")))
 }
 
-fn callee(ca: &TestCa, protocols: &[&[u8]]) -> Arc<ServerConfig> {
+fn callee_tls_config(ca: &TestCa, protocols: &[&[u8]]) -> Arc<ServerConfig> {
     let auth = ClientAuth::Required(&[CaRole::Service]);
     tls::server_config(identity(ca), ca.trust(), auth, protocols).unwrap()
 }
@@ -38,21 +38,21 @@ fn name() -> ServerName<'static> {
     "db".try_into().unwrap()
 }
 
-async fn dial(mut io: DuplexStream, config: Arc<ClientConfig>) -> io::Result<Ours> {
+async fn dial(mut io: DuplexStream, config: Arc<ClientConfig>) -> io::Result<TestSession> {
     connect(&mut io, config, name()).await.map(|shaken| Session::new(io, shaken))
 }
 
-async fn take(mut io: DuplexStream, config: Arc<ServerConfig>) -> io::Result<Ours> {
+async fn accept_session(mut io: DuplexStream, config: Arc<ServerConfig>) -> io::Result<TestSession> {
     accept(&mut io, config, Vec::new()).await.map(|shaken| Session::new(io, shaken))
 }
 
-async fn pair(ca: &TestCa) -> (Ours, Ours) {
+async fn pair(ca: &TestCa) -> (TestSession, TestSession) {
     let (near, far) = duplex(1 << 20);
-    tokio::try_join!(dial(near, caller(ca, ca)), take(far, callee(ca, &[ALPN]))).unwrap()
+    tokio::try_join!(dial(near, caller_tls_config(ca, ca)), accept_session(far, callee_tls_config(ca, &[ALPN]))).unwrap()
 }
 
 /// Sends `len` bytes in slices of varying sizes and checks that they arrive.
-async fn pass(from: &mut (impl AsyncWrite + Unpin), to: &mut (impl AsyncRead + Unpin), len: usize) {
+async fn assert_transfers(from: &mut (impl AsyncWrite + Unpin), to: &mut (impl AsyncRead + Unpin), len: usize) {
     let sent: Vec<u8> = (0..len).map(|at| (at % 251) as u8).collect();
     let write = async {
         let mut left = &sent[..];
@@ -69,7 +69,7 @@ async fn pass(from: &mut (impl AsyncWrite + Unpin), to: &mut (impl AsyncRead + U
 }
 
 /// Reads `session` to the end. Returns the data and a description of how it ended.
-async fn rest_of(session: &mut Ours) -> (Vec<u8>, String) {
+async fn read_remaining(session: &mut TestSession) -> (Vec<u8>, String) {
     let mut came = Vec::new();
     let end = session.read_to_end(&mut came).await;
     (came, end.map_or_else(|error| error.to_string(), |_| "closed".to_owned()))
@@ -93,11 +93,11 @@ async fn interoperates_with_rustls_server_for_all_ciphers_and_key_updates() {
         let (near, far) = duplex(50_000);
         let theirs = TlsAcceptor::from(Arc::new(config)).accept(far);
         let (mut ours, mut theirs) =
-            tokio::try_join!(dial(near, caller(&ca, &ca)), theirs).unwrap();
+            tokio::try_join!(dial(near, caller_tls_config(&ca, &ca)), theirs).unwrap();
         ours.records.per_key = 3;
         for len in SIZES {
-            pass(&mut ours, &mut theirs, len).await;
-            pass(&mut theirs, &mut ours, len).await;
+            assert_transfers(&mut ours, &mut theirs, len).await;
+            assert_transfers(&mut theirs, &mut ours, len).await;
             assert!(ours.records.sealed() <= 3, "{suite:?}");
         }
         ours.shutdown().await.unwrap();
@@ -110,17 +110,17 @@ async fn interoperates_with_rustls_client_across_fragmentation_and_key_updates()
     let ca = TestCa::new("a.test");
     for room in [7, 1_000, 1 << 20] {
         let (near, far) = duplex(room);
-        let theirs = TlsConnector::from(caller(&ca, &ca)).connect(name(), near);
+        let theirs = TlsConnector::from(caller_tls_config(&ca, &ca)).connect(name(), near);
         let (mut theirs, mut ours) =
-            tokio::try_join!(theirs, take(far, callee(&ca, &[ALPN]))).unwrap();
+            tokio::try_join!(theirs, accept_session(far, callee_tls_config(&ca, &[ALPN]))).unwrap();
         for len in &SIZES[..4] {
-            pass(&mut ours, &mut theirs, *len).await;
+            assert_transfers(&mut ours, &mut theirs, *len).await;
             theirs.get_mut().1.refresh_traffic_keys().unwrap();
-            pass(&mut theirs, &mut ours, *len).await;
-            pass(&mut ours, &mut theirs, 1).await;
+            assert_transfers(&mut theirs, &mut ours, *len).await;
+            assert_transfers(&mut ours, &mut theirs, 1).await;
             assert_eq!(ours.records.sealed(), 1, "it asked for a new key");
         }
-        let (shut, rest) = tokio::join!(theirs.shutdown(), rest_of(&mut ours));
+        let (shut, rest) = tokio::join!(theirs.shutdown(), read_remaining(&mut ours));
         assert_eq!((shut.ok(), rest.1.as_str()), (Some(()), "closed"));
     }
 }
@@ -129,25 +129,25 @@ async fn interoperates_with_rustls_client_across_fragmentation_and_key_updates()
 async fn data_received_with_handshake_is_not_lost() {
     let (ca, (near, far)) = (TestCa::new("a.test"), duplex(1 << 20));
     let early = async {
-        let mut near = dial(near, caller(&ca, &ca)).await?;
+        let mut near = dial(near, caller_tls_config(&ca, &ca)).await?;
         near.write_all(b"at once").await?;
         near.shutdown().await.map(|()| near)
     };
-    let (_near, mut far) = tokio::try_join!(early, take(far, callee(&ca, &[ALPN]))).unwrap();
+    let (_near, mut far) = tokio::try_join!(early, accept_session(far, callee_tls_config(&ca, &[ALPN]))).unwrap();
     assert!(!far.input.is_empty(), "it was read with the handshake");
-    assert_eq!(rest_of(&mut far).await, (b"at once".to_vec(), "closed".to_owned()));
+    assert_eq!(read_remaining(&mut far).await, (b"at once".to_vec(), "closed".to_owned()));
 }
 
 #[tokio::test]
 async fn untrusted_client_and_wrong_alpn_are_rejected() {
     let (ca, (near, far)) = (TestCa::new("a.test"), duplex(1 << 20));
-    let stranger = caller(&ca, &TestCa::new("a.test"));
-    let (near, far) = tokio::join!(dial(near, stranger), take(far, callee(&ca, &[ALPN])));
+    let stranger = caller_tls_config(&ca, &TestCa::new("a.test"));
+    let (near, far) = tokio::join!(dial(near, stranger), accept_session(far, callee_tls_config(&ca, &[ALPN])));
     assert!(far.unwrap_err().to_string().contains("certificate"));
-    assert!(rest_of(&mut near.unwrap()).await.1.contains("alert"));
+    assert!(read_remaining(&mut near.unwrap()).await.1.contains("alert"));
 
     let (near, far) = duplex(1 << 20);
-    let (near, far) = tokio::join!(dial(near, caller(&ca, &ca)), take(far, callee(&ca, &[])));
+    let (near, far) = tokio::join!(dial(near, caller_tls_config(&ca, &ca)), accept_session(far, callee_tls_config(&ca, &[])));
     for end in [near, far] {
         assert!(end.unwrap_err().to_string().contains("protocol"));
     }
@@ -156,8 +156,8 @@ async fn untrusted_client_and_wrong_alpn_are_rejected() {
 #[tokio::test]
 async fn modified_truncated_replayed_or_reordered_record_is_rejected() {
     const LEN: usize = 5 + 3 + 1 + 16;
-    type Harm = Box<dyn Fn(&mut Vec<u8>)>;
-    let mut harms: Vec<Harm> = vec![
+    type Corruption = Box<dyn Fn(&mut Vec<u8>)>;
+    let mut harms: Vec<Corruption> = vec![
         Box::new(|wire| wire.copy_within(..LEN, LEN)),
         Box::new(|wire| wire[LEN..].rotate_left(LEN)),
     ];
@@ -174,15 +174,15 @@ async fn modified_truncated_replayed_or_reordered_record_is_rejected() {
         harm(&mut wire);
         near.io.write_all(&wire).await.unwrap();
         drop(near);
-        let (came, end) = rest_of(&mut far).await;
+        let (came, end) = read_remaining(&mut far).await;
         assert!(came == b"one" && end != "closed", "harm {number}: {came:?}, {end}");
-        assert_eq!(rest_of(&mut far).await, (Vec::new(), end), "harm {number}: for good");
+        assert_eq!(read_remaining(&mut far).await, (Vec::new(), end), "harm {number}: for good");
     }
 }
 
 #[tokio::test]
 async fn invalid_records_end_session_with_alert() {
-    let flood = FRUITLESS_RECORDS_MAX + 1;
+    let flood = EMPTY_RECORDS_MAX + 1;
     let cases: [(&str, u8, &[u8], u32, &str); 8] = [
         ("too large", DATA, &[1; RECORD_PLAIN_MAX + 1], 1, "RecordOverflow"),
         ("padding alone", 0, &[0; 9], 1, "UnexpectedMessage"),
@@ -200,10 +200,10 @@ async fn invalid_records_end_session_with_alert() {
         (0..times).for_each(|_| near.records.put(kind, content, &mut wire).unwrap());
         near.records.close(None, &mut wire).unwrap();
         near.io.write_all(&wire).await.unwrap();
-        assert_eq!(rest_of(&mut far).await.0, b"a", "{case}: what is padded is read");
+        assert_eq!(read_remaining(&mut far).await.0, b"a", "{case}: what is padded is read");
         assert!(far.write_all(b"more").await.is_err(), "{case}");
         far.shutdown().await.unwrap();
-        let (_, told) = rest_of(&mut near).await;
+        let (_, told) = read_remaining(&mut near).await;
         assert!(told.contains(alert), "{case}: {told}");
     }
 }
@@ -216,7 +216,7 @@ async fn shared_buffer_isolates_sessions_and_idle_sessions_hold_none() {
     near.records.put(DATA, b"mine", &mut wire).unwrap();
     near.io.write_all(&wire[..9]).await.unwrap();
     assert!(far.read(&mut came).now_or_never().is_none());
-    pass(&mut other, &mut its_peer, BATCH_SIZE).await;
+    assert_transfers(&mut other, &mut its_peer, BATCH_SIZE).await;
     assert!(its_peer.read(&mut came).now_or_never().is_none());
     let held = [&far.input, &other.output, &its_peer.input].map(Vec::capacity);
     assert_eq!(held, [9, 0, 0]);

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::request::Client;
-use super::shared::Shared;
+use super::shared::ClientShared;
 use super::{ADDRESSES_MAX, CALL_TIMEOUT, CONNECT_TIMEOUT, ClientError};
 use crate::tls::{Expected, SvidSource, TrustStore, roots_from_pem};
 use crate::token::Secret;
@@ -92,7 +92,7 @@ impl ClientBuilder {
             Trust::Pin(pin) => (TrustStore::empty(), Expected::Pin(pin)),
         };
         let authorization = self.token.map(|token| bearer(&token)).transpose()?;
-        let shared = Shared::new(
+        let shared = ClientShared::new(
             addresses,
             store,
             expected,

@@ -7,12 +7,12 @@ use mesh_core::stream::{AgentHello1, ToAgent, ToServer};
 use tokio::sync::mpsc;
 
 use super::ClientError;
-use super::request::{Client, Reply, next_chunk};
+use super::request::{Client, RawResponse, next_chunk};
 use crate::limits::client::OUTGOING_MAX;
 use crate::stream::{FrameReader, encode};
 
 /// The media type of the stream in both directions.
-pub(super) const CONTENT: &str = "application/octet-stream";
+pub(super) const STREAM_CONTENT_TYPE: &str = "application/octet-stream";
 
 /// The sending half of the agent stream. The stream closes when all clones are dropped.
 #[derive(Clone, Debug)]
@@ -24,7 +24,7 @@ pub struct StreamSender {
 /// The receiving half of the agent stream.
 #[derive(Debug)]
 pub struct StreamReceiver {
-    reply: Reply,
+    reply: RawResponse,
     reader: FrameReader<ToAgent>,
 }
 

@@ -195,7 +195,7 @@ pub(crate) fn certificate_alert(error: &(dyn std::error::Error + 'static)) -> Op
     ];
     let mut next = Some(error);
     while let Some(error) = next {
-        let text = match crate::tls::rustls_in(error) {
+        let text = match crate::tls::find_rustls_error(error) {
             Some(error) => error.to_string(),
             // h2 keeps only the text of an I/O error.
             None if error.is::<std::io::Error>() => error.to_string(),

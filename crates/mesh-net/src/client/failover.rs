@@ -7,7 +7,7 @@ use mesh_core::api::ApiError;
 use tokio::time::Instant;
 
 use super::error::certificate_alert;
-use super::request::{Reply, collect};
+use super::request::{RawResponse, collect};
 use super::{ANSWER_BYTES_MAX, ClientError};
 use crate::telemetry::Chain;
 
@@ -15,7 +15,7 @@ use crate::telemetry::Chain;
 const NO_LEADER: &str = "no_leader";
 
 /// Why an attempt on one server failed, which determines whether it can be retried.
-pub(super) enum Miss {
+pub(super) enum AttemptFailure {
     /// The request was never sent, so the next server may be tried.
     NotSent(ClientError),
     /// The server has no leader and did not apply the request.
@@ -26,7 +26,7 @@ pub(super) enum Miss {
     Final(ClientError),
 }
 
-impl Miss {
+impl AttemptFailure {
     pub(super) fn into_error(self) -> ClientError {
         match self {
             Self::NotSent(error)
@@ -38,22 +38,22 @@ impl Miss {
 }
 
 /// Classifies a transport error.
-pub(super) fn judge(error: &reqwest::Error, address: &str, safe: bool) -> Miss {
+pub(super) fn classify_transport_error(error: &reqwest::Error, address: &str, safe: bool) -> AttemptFailure {
     let (address, why) = (address.to_owned(), Chain(error).to_string());
     if error.is_connect() || error.is_builder() {
-        return Miss::NotSent(ClientError::Lost { address, why });
+        return AttemptFailure::NotSent(ClientError::Lost { address, why });
     }
     if let Some(why) = certificate_alert(error) {
-        return Miss::Final(ClientError::Rejected { address, why });
+        return AttemptFailure::Final(ClientError::Rejected { address, why });
     }
-    Miss::Lost(match safe {
+    AttemptFailure::Lost(match safe {
         true => ClientError::Lost { address, why },
         false => ClientError::Unknown { address, why },
     })
 }
 
 /// Returns the error for a request that timed out.
-pub(super) fn late(address: &str, after: Duration, safe: bool) -> ClientError {
+pub(super) fn timeout_error(address: &str, after: Duration, safe: bool) -> ClientError {
     let address = address.to_owned();
     match safe {
         true => ClientError::Timeout { address, after },
@@ -62,12 +62,12 @@ pub(super) fn late(address: &str, after: Duration, safe: bool) -> ClientError {
 }
 
 /// Returns the error for a write whose response was lost.
-pub(super) fn unknown(error: ClientError, address: &str) -> ClientError {
+pub(super) fn unknown_outcome_error(error: ClientError, address: &str) -> ClientError {
     ClientError::Unknown { address: address.to_owned(), why: Chain(&error).to_string() }
 }
 
 /// Classifies a non-2xx response.
-pub(super) async fn refused(reply: Reply, until: Instant, safe: bool) -> Miss {
+pub(super) async fn classify_error_response(reply: RawResponse, until: Instant, safe: bool) -> AttemptFailure {
     let status = reply.response.status();
     let body = tokio::time::timeout_at(until, collect(reply, ANSWER_BYTES_MAX)).await;
     let body = body.ok().and_then(Result::ok).unwrap_or_default();
@@ -75,10 +75,10 @@ pub(super) async fn refused(reply: Reply, until: Instant, safe: bool) -> Miss {
     let no_leader = status == StatusCode::SERVICE_UNAVAILABLE && error.code == NO_LEADER;
     let error = ClientError::Api { status: status.as_u16(), error };
     match status {
-        StatusCode::SERVICE_UNAVAILABLE if no_leader => Miss::NoLeader(error),
+        StatusCode::SERVICE_UNAVAILABLE if no_leader => AttemptFailure::NoLeader(error),
         // Another server may be able to serve a read.
-        StatusCode::SERVICE_UNAVAILABLE if safe => Miss::Lost(error),
-        _ => Miss::Final(error),
+        StatusCode::SERVICE_UNAVAILABLE if safe => AttemptFailure::Lost(error),
+        _ => AttemptFailure::Final(error),
     }
 }
 

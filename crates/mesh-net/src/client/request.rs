@@ -13,8 +13,8 @@ use tokio::time::Instant;
 
 use super::builder::check_addresses;
 use super::error::certificate_alert;
-use super::failover::{Miss, judge, late, refused, unknown};
-use super::shared::Shared;
+use super::failover::{AttemptFailure, classify_transport_error, timeout_error, classify_error_response, unknown_outcome_error};
+use super::shared::ClientShared;
 use super::{ANSWER_BYTES_MAX, ClientError};
 use crate::limits::client::{LEADER_PAUSE, READ_SHARE_MIN};
 use crate::telemetry::Chain;
@@ -77,7 +77,7 @@ impl ReadOptions {
 
 /// The result of a read.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Answer<T> {
+pub struct Response<T> {
     /// The decoded body.
     pub value: T,
     /// The revision that was read, or `Revision::ZERO` for routes that do not read the state.
@@ -90,13 +90,13 @@ pub struct Answer<T> {
 /// and retries.
 #[derive(Clone, Debug)]
 pub struct Client {
-    pub(super) shared: Arc<Shared>,
+    pub(super) shared: Arc<ClientShared>,
     pub(super) call_timeout: Duration,
 }
 
 /// An API request that is not yet bound to a server.
 #[derive(Clone, Debug)]
-pub(super) struct Call {
+pub(super) struct ApiRequest {
     pub(super) method: Method,
     pub(super) path: String,
     pub(super) query: Vec<(&'static str, String)>,
@@ -109,7 +109,7 @@ pub(super) struct Call {
 
 /// A response whose body has not been read yet, with the server's address.
 #[derive(Debug)]
-pub(super) struct Reply {
+pub(super) struct RawResponse {
     pub(super) address: String,
     pub(super) response: reqwest::Response,
 }
@@ -162,8 +162,8 @@ impl Client {
 
     /// Sends `call` and decodes the JSON response.
     pub(super) async fn read<T: DeserializeOwned>(
-        &self, call: Call,
-    ) -> Result<Answer<T>, ClientError> {
+        &self, call: ApiRequest,
+    ) -> Result<Response<T>, ClientError> {
         let (headers, address, body) = self.bytes(call, ANSWER_BYTES_MAX).await?;
         let malformed = |why: String| ClientError::Malformed { address: address.clone(), why };
         let value = serde_json::from_slice(&body).map_err(|e| malformed(e.to_string()))?;
@@ -175,12 +175,12 @@ impl Client {
                 .ok_or_else(|| malformed(format!("{REVISION_HEADER} is no revision")))?,
         };
         let known_leader = headers.get(LEADER_HEADER).is_some_and(|value| value == "true");
-        Ok(Answer { value, revision, known_leader })
+        Ok(Response { value, revision, known_leader })
     }
 
     /// Sends `call` and reads the whole response body, up to `max` bytes.
     pub(super) async fn bytes(
-        &self, call: Call, max: usize,
+        &self, call: ApiRequest, max: usize,
     ) -> Result<(HeaderMap, String, Bytes), ClientError> {
         let deadline = Instant::now() + self.call_timeout + call.wait;
         let safe = call.safe;
@@ -193,17 +193,17 @@ impl Client {
             Err(ClientError::Timeout { address, after })
         });
         // The write got a 2xx status, so it was applied and only the response body is missing.
-        let body = body.map_err(|error| if safe { error } else { unknown(error, &address) })?;
+        let body = body.map_err(|error| if safe { error } else { unknown_outcome_error(error, &address) })?;
         Ok((headers, address, body))
     }
 
     /// Sends `call` until a server responds with 2xx or it can no longer be retried.
-    pub(super) async fn send(&self, call: Call, deadline: Instant) -> Result<Reply, ClientError> {
+    pub(super) async fn send(&self, call: ApiRequest, deadline: Instant) -> Result<RawResponse, ClientError> {
         loop {
-            let error = match self.round(&call, deadline).await {
+            let error = match self.try_each_server(&call, deadline).await {
                 Ok(reply) => return Ok(reply),
-                Err(Miss::NoLeader(error)) => error,
-                Err(Miss::NotSent(error) | Miss::Lost(error) | Miss::Final(error)) => {
+                Err(AttemptFailure::NoLeader(error)) => error,
+                Err(AttemptFailure::NotSent(error) | AttemptFailure::Lost(error) | AttemptFailure::Final(error)) => {
                     return Err(error);
                 }
             };
@@ -215,7 +215,7 @@ impl Client {
     }
 
     /// Tries each server at most once, starting with the preferred one.
-    async fn round(&self, call: &Call, deadline: Instant) -> Result<Reply, Miss> {
+    async fn try_each_server(&self, call: &ApiRequest, deadline: Instant) -> Result<RawResponse, AttemptFailure> {
         let addresses = self.shared.addresses.load_full();
         let first = self.shared.good.load(Ordering::Relaxed);
         let mut tried = Vec::new();
@@ -223,27 +223,27 @@ impl Client {
         for step in 0..addresses.len() {
             let index = (first + step) % addresses.len();
             let address = &addresses[index];
-            let until = share(call, deadline, addresses.len() - step);
+            let until = attempt_deadline(call, deadline, addresses.len() - step);
             match self.attempt(call, address, until).await {
                 Ok(reply) => {
                     self.shared.good.store(index, Ordering::Relaxed);
                     return Ok(reply);
                 }
-                Err(Miss::NotSent(error)) => tried.push(format!("{address}: {}", Chain(&error))),
-                Err(Miss::Lost(error)) if call.safe => worst = Some(Miss::Lost(error)),
-                Err(Miss::NoLeader(error)) => worst = Some(Miss::NoLeader(error)),
+                Err(AttemptFailure::NotSent(error)) => tried.push(format!("{address}: {}", Chain(&error))),
+                Err(AttemptFailure::Lost(error)) if call.safe => worst = Some(AttemptFailure::Lost(error)),
+                Err(AttemptFailure::NoLeader(error)) => worst = Some(AttemptFailure::NoLeader(error)),
                 Err(other) => return Err(other),
             }
             if Instant::now() >= deadline {
                 break;
             }
         }
-        Err(worst.unwrap_or(Miss::NotSent(ClientError::Unreachable { tried })))
+        Err(worst.unwrap_or(AttemptFailure::NotSent(ClientError::Unreachable { tried })))
     }
 
     /// Sends the request to one server.
-    async fn attempt(&self, call: &Call, address: &str, until: Instant) -> Result<Reply, Miss> {
-        let http = self.shared.http().map_err(Miss::Final)?;
+    async fn attempt(&self, call: &ApiRequest, address: &str, until: Instant) -> Result<RawResponse, AttemptFailure> {
+        let http = self.shared.http().map_err(AttemptFailure::Final)?;
         let url = format!("https://{address}{}", call.path);
         let mut request = http.client.request(call.method.clone(), url);
         if !call.query.is_empty() {
@@ -258,23 +258,23 @@ impl Client {
         let started = Instant::now();
         let response = match tokio::time::timeout_at(until, request.send()).await {
             Ok(Ok(response)) => response,
-            Ok(Err(error)) => return Err(judge(&error, address, call.safe)),
-            Err(_) => return Err(Miss::Lost(late(address, started.elapsed(), call.safe))),
+            Ok(Err(error)) => return Err(classify_transport_error(&error, address, call.safe)),
+            Err(_) => return Err(AttemptFailure::Lost(timeout_error(address, started.elapsed(), call.safe))),
         };
-        let reply = Reply { address: address.to_owned(), response };
+        let reply = RawResponse { address: address.to_owned(), response };
         if reply.response.status().is_success() {
             return Ok(reply);
         }
-        Err(refused(reply, until, call.safe).await)
+        Err(classify_error_response(reply, until, call.safe).await)
     }
 
     /// Opens the full-duplex request of the agent stream on the first server that is ready.
     pub(super) async fn open(
         &self, path: &str, level: Option<u32>, body: impl FnOnce() -> reqwest::Body,
-    ) -> Result<Reply, ClientError> {
+    ) -> Result<RawResponse, ClientError> {
         let deadline = Instant::now() + self.call_timeout;
         // A streaming body can be sent only once, so find a reachable server first.
-        let probe = Call {
+        let probe = ApiRequest {
             method: Method::GET,
             path: "/v1/ready".to_owned(),
             query: Vec::new(),
@@ -285,7 +285,7 @@ impl Client {
         let address = self.send(probe, deadline).await?.address;
         let http = self.shared.http()?;
         let url = format!("https://{address}{path}");
-        let request = http.client.post(url).header(header::CONTENT_TYPE, super::duplex::CONTENT);
+        let request = http.client.post(url).header(header::CONTENT_TYPE, super::duplex::STREAM_CONTENT_TYPE);
         let request = match level {
             Some(level) => request.header(mesh_core::stream::LEVEL_HEADER, level),
             None => request,
@@ -293,20 +293,20 @@ impl Client {
         let sent = tokio::time::timeout_at(deadline, request.body(body()).send()).await;
         let response = match sent {
             Ok(Ok(response)) => response,
-            Ok(Err(error)) => return Err(judge(&error, &address, true).into_error()),
-            Err(_) => return Err(late(&address, self.call_timeout, true)),
+            Ok(Err(error)) => return Err(classify_transport_error(&error, &address, true).into_error()),
+            Err(_) => return Err(timeout_error(&address, self.call_timeout, true)),
         };
-        let reply = Reply { address, response };
+        let reply = RawResponse { address, response };
         if reply.response.status().is_success() {
             return Ok(reply);
         }
-        Err(refused(reply, deadline, true).await.into_error())
+        Err(classify_error_response(reply, deadline, true).await.into_error())
     }
 }
 
 /// Returns the deadline for one server when `left` servers remain. A read that hangs must leave
 /// time for the others, while writes and blocking queries get all the remaining time.
-fn share(call: &Call, deadline: Instant, left: usize) -> Instant {
+fn attempt_deadline(call: &ApiRequest, deadline: Instant, left: usize) -> Instant {
     if !call.safe || !call.wait.is_zero() {
         return deadline;
     }
@@ -317,7 +317,7 @@ fn share(call: &Call, deadline: Instant, left: usize) -> Instant {
 }
 
 /// Reads a body of at most `max` bytes.
-pub(super) async fn collect(mut reply: Reply, max: usize) -> Result<Bytes, ClientError> {
+pub(super) async fn collect(mut reply: RawResponse, max: usize) -> Result<Bytes, ClientError> {
     let mut body = BytesMut::new();
     while let Some(chunk) = next_chunk(&mut reply).await? {
         if body.len() + chunk.len() > max {
@@ -330,7 +330,7 @@ pub(super) async fn collect(mut reply: Reply, max: usize) -> Result<Bytes, Clien
 
 /// Returns the next chunk of a body, or `None` at its end. Cancel safe: unread bytes stay in the
 /// response.
-pub(super) async fn next_chunk(reply: &mut Reply) -> Result<Option<Bytes>, ClientError> {
+pub(super) async fn next_chunk(reply: &mut RawResponse) -> Result<Option<Bytes>, ClientError> {
     reply.response.chunk().await.map_err(|error| {
         let (address, why) = (reply.address.clone(), Chain(&error).to_string());
         match certificate_alert(&error) {
@@ -340,7 +340,7 @@ pub(super) async fn next_chunk(reply: &mut Reply) -> Result<Option<Bytes>, Clien
     })
 }
 
-impl Call {
+impl ApiRequest {
     /// Returns the query parameters and the wait time for a read with `options`.
     pub(super) fn query_of(options: &ReadOptions) -> (Vec<(&'static str, String)>, Duration) {
         (options.query(), options.wait.map_or(Duration::ZERO, |wait| wait.wait))

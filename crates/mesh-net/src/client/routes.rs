@@ -5,26 +5,26 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::Method;
 use mesh_core::api::{
-    AddressRequest, AgentStatus, ApplyAnswer, ApplyRequest, AuditAnswer, BundleAnswer, CaStatus,
-    CaStepRequest, CaWritten, ConfirmRequest, CreateTokenAnswer, CreateTokenRequest, CsrAnswer,
-    DeleteRequest, DrainRequest, EdgesAnswer, EnrolAnswer, EnrolRequest, EventsAnswer, FlowsAnswer,
-    HostSockets, ImportRequest, InstanceHealth, IssueRequest, JoinServerAnswer, JoinServerRequest,
-    LeafAnswer, LoginInfo, LoginRequest, NodeAnswer, NodesWritten, PolicyHistory, PolicyList,
+    AddressRequest, AgentStatus, ApplyResponse, ApplyRequest, AuditResponse, BundleResponse, CaStatus,
+    CaStepRequest, CaWriteResponse, ConfirmRequest, CreateTokenResponse, CreateTokenRequest, CsrResponse,
+    DeleteRequest, DrainRequest, EdgesResponse, EnrolResponse, EnrolRequest, EventsResponse, FlowsResponse,
+    HostSockets, ImportRequest, InstanceHealth, IssueRequest, JoinServerResponse, JoinServerRequest,
+    LeafResponse, LoginInfo, LoginRequest, NodeResponse, NodesWriteResponse, PolicyHistory, PolicyList,
     PolicyText, ProxyView, PruneRequest, ROUTES, Ready, RenewRequest, Report, RevokeRequest,
     RollbackRequest, RotateRequest, RouteId, RouteSpec, ScrapeGroup, ServerInfo, ServerStatus,
-    ServiceAnswer, ServiceSummary, SetAccessAnswer, SetAccessRequest, SlowAnswer, SyncRequest,
-    TokenInfo, TransferRequest, VersionTexts, Written,
+    ServiceResponse, ServiceSummary, SetAccessResponse, SetAccessRequest, SlowResponse, SyncRequest,
+    TokenInfo, TransferRequest, VersionTexts, WriteResponse,
 };
-use mesh_core::audit::AuditOf;
+use mesh_core::audit::AuditScope;
 use mesh_core::catalog::{Instance, Node, NodePolicy};
 use mesh_core::name::{NodeName, ServerName, ServiceName, TokenId};
-use mesh_core::why::{WhyAnswer, WhyQuery};
+use mesh_core::why::{WhyResponse, WhyQuery};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::io::{AsyncWrite, AsyncWriteExt};
 use tokio::time::Instant;
 
-use super::request::{Answer, Call, Client, ReadOptions, next_chunk};
+use super::request::{Response, ApiRequest, Client, ReadOptions, next_chunk};
 use super::{ANSWER_BYTES_MAX, ClientError, SNAPSHOT_BYTES_MAX};
 
 /// Defines client methods, which all get the same `# Errors` section.
@@ -69,115 +69,115 @@ methods! {
     /// Returns the API's OpenAPI document.
     openapi() -> serde_json::Value = OpenApi "", (ask);
     /// Returns the trust bundle.
-    bundle(options: ReadOptions) -> Answer<BundleAnswer> = Bundle "", (get options);
+    bundle(options: ReadOptions) -> Response<BundleResponse> = Bundle "", (get options);
     /// Returns the status of the responding server and of the mesh.
-    status() -> Answer<ServerStatus> = Status "", (get ReadOptions::default());
+    status() -> Response<ServerStatus> = Status "", (get ReadOptions::default());
     /// Lists the servers.
-    servers(options: ReadOptions) -> Answer<Vec<ServerInfo>> = Servers "", (get options);
+    servers(options: ReadOptions) -> Response<Vec<ServerInfo>> = Servers "", (get options);
     /// Joins the server cluster with a join token. The client must pin the token's CA.
-    join_server(request: &JoinServerRequest) -> JoinServerAnswer = JoinServer "", (send request);
+    join_server(request: &JoinServerRequest) -> JoinServerResponse = JoinServer "", (send request);
     /// Transfers leadership to another server.
-    transfer(request: &TransferRequest) -> Written = TransferLeader "", (send request);
+    transfer(request: &TransferRequest) -> WriteResponse = TransferLeader "", (send request);
     /// Removes a server from the cluster.
-    remove_server(server: &ServerName) -> Written = RemoveServer server.as_str(), (send);
+    remove_server(server: &ServerName) -> WriteResponse = RemoveServer server.as_str(), (send);
     /// Lists the tokens, without their secrets.
-    tokens(options: ReadOptions) -> Answer<Vec<TokenInfo>> = Tokens "", (get options);
+    tokens(options: ReadOptions) -> Response<Vec<TokenInfo>> = Tokens "", (get options);
     /// Creates a token. Its secret is only returned in this response.
-    create_token(request: &CreateTokenRequest) -> CreateTokenAnswer
+    create_token(request: &CreateTokenRequest) -> CreateTokenResponse
         = CreateToken "", (send request);
     /// Deletes a token.
-    delete_token(token: &TokenId) -> Written = DeleteToken token.as_str(), (send);
+    delete_token(token: &TokenId) -> WriteResponse = DeleteToken token.as_str(), (send);
     /// Issues an operator certificate that can be used in place of the client's token.
-    login(request: &LoginRequest) -> LeafAnswer = Login "", (send request);
+    login(request: &LoginRequest) -> LeafResponse = Login "", (send request);
     /// Lists the valid operator certificates.
-    logins(options: ReadOptions) -> Answer<Vec<LoginInfo>> = Logins "", (get options);
+    logins(options: ReadOptions) -> Response<Vec<LoginInfo>> = Logins "", (get options);
     /// Enrolls this node with a join token. The client must pin the token's CA.
-    enrol(request: &EnrolRequest) -> EnrolAnswer = Enrol "", (send request);
+    enrol(request: &EnrolRequest) -> EnrolResponse = Enrol "", (send request);
     /// Renews this node's certificate, even if it has expired.
-    renew(request: &RenewRequest) -> LeafAnswer = Renew "", (send request);
+    renew(request: &RenewRequest) -> LeafResponse = Renew "", (send request);
     /// Issues the certificate of a service that this node hosts.
-    issue(request: &IssueRequest) -> LeafAnswer = Issue "", (send request);
+    issue(request: &IssueRequest) -> LeafResponse = Issue "", (send request);
     /// Registers changes to this node's instances.
-    sync_instances(request: &SyncRequest) -> Written = SyncInstances "", (send request);
+    sync_instances(request: &SyncRequest) -> WriteResponse = SyncInstances "", (send request);
     /// Lists the instances that this node has registered.
-    own_instances(options: ReadOptions) -> Answer<Vec<Instance>> = OwnInstances "", (get options);
+    own_instances(options: ReadOptions) -> Response<Vec<Instance>> = OwnInstances "", (get options);
     /// Sets the address on which this node's agent listens.
-    set_address(request: &AddressRequest) -> Written = SetAddress "", (send request);
+    set_address(request: &AddressRequest) -> WriteResponse = SetAddress "", (send request);
     /// Lists the nodes.
-    nodes(options: ReadOptions) -> Answer<Vec<Node>> = Nodes "", (get options);
+    nodes(options: ReadOptions) -> Response<Vec<Node>> = Nodes "", (get options);
     /// Returns a node and its instances.
-    node(node: &NodeName, options: ReadOptions) -> Answer<NodeAnswer>
+    node(node: &NodeName, options: ReadOptions) -> Response<NodeResponse>
         = Node node.as_str(), (get options);
     /// Sets which services a node may host.
-    set_node_policy(node: &NodeName, policy: &NodePolicy) -> Written
+    set_node_policy(node: &NodeName, policy: &NodePolicy) -> WriteResponse
         = SetNodePolicy node.as_str(), (send policy);
     /// Removes a node and revokes its key.
-    remove_node(node: &NodeName) -> Written = RemoveNode node.as_str(), (send);
+    remove_node(node: &NodeName) -> WriteResponse = RemoveNode node.as_str(), (send);
     /// Drains or undrains a node.
-    drain_node(node: &NodeName, request: &DrainRequest) -> Written
+    drain_node(node: &NodeName, request: &DrainRequest) -> WriteResponse
         = DrainNode node.as_str(), (send request);
     /// Marks all suspect nodes as gone.
-    accept_loss() -> NodesWritten = AcceptLoss "", (send);
+    accept_loss() -> NodesWriteResponse = AcceptLoss "", (send);
     /// Removes nodes that have been unreachable for a long time, or only lists them in a dry run.
-    prune_nodes(request: &PruneRequest) -> NodesWritten = PruneNodes "", (send request);
+    prune_nodes(request: &PruneRequest) -> NodesWriteResponse = PruneNodes "", (send request);
     /// Returns the status that agents report to any server or, for a `stale` read, to the
     /// responding server.
-    agents(options: ReadOptions) -> Answer<Vec<AgentStatus>> = Agents "", (get options);
+    agents(options: ReadOptions) -> Response<Vec<AgentStatus>> = Agents "", (get options);
     /// Lists the services.
-    services(options: ReadOptions) -> Answer<Vec<ServiceSummary>> = Services "", (get options);
+    services(options: ReadOptions) -> Response<Vec<ServiceSummary>> = Services "", (get options);
     /// Returns a service with its policy, routes and instances.
-    service(service: &ServiceName, options: ReadOptions) -> Answer<ServiceAnswer>
+    service(service: &ServiceName, options: ReadOptions) -> Response<ServiceResponse>
         = Service service.as_str(), (get options);
     /// Lists a service's instances with their health. If `passing` is set, lists only the usable
     /// ones.
     health(service: &ServiceName, passing: bool, options: ReadOptions)
-        -> Answer<Vec<InstanceHealth>>
+        -> Response<Vec<InstanceHealth>>
         = Health service.as_str(), (get options, passing.then(|| ("passing", "true".to_owned())));
     /// Lists the objects of the active policy.
-    policy(options: ReadOptions) -> Answer<PolicyList> = Policy "", (get options);
+    policy(options: ReadOptions) -> Response<PolicyList> = Policy "", (get options);
     /// Returns one policy object, such as `service.orders`, as TOML.
-    policy_object(id: &str, options: ReadOptions) -> Answer<PolicyText>
+    policy_object(id: &str, options: ReadOptions) -> Response<PolicyText>
         = PolicyObject "", (get options, Some(("id", id.to_owned())));
     /// Applies policy files.
-    apply_policy(request: &ApplyRequest) -> ApplyAnswer = ApplyPolicy "", (send request);
+    apply_policy(request: &ApplyRequest) -> ApplyResponse = ApplyPolicy "", (send request);
     /// Removes policy files or objects.
-    delete_policy(request: &DeleteRequest) -> ApplyAnswer = DeletePolicy "", (send request);
+    delete_policy(request: &DeleteRequest) -> ApplyResponse = DeletePolicy "", (send request);
     /// Confirms the policy version that is pending confirmation, or rolls it back.
-    confirm_policy(request: &ConfirmRequest) -> ApplyAnswer = ConfirmPolicy "", (send request);
+    confirm_policy(request: &ConfirmRequest) -> ApplyResponse = ConfirmPolicy "", (send request);
     /// Applies the files of an earlier policy version as a new version.
-    rollback_policy(request: &RollbackRequest) -> ApplyAnswer = RollbackPolicy "", (send request);
+    rollback_policy(request: &RollbackRequest) -> ApplyResponse = RollbackPolicy "", (send request);
     /// Sets the access mode for traffic that no rule allows. A dry run only lists the services
     /// without an allow rule.
-    set_access(request: &SetAccessRequest) -> SetAccessAnswer = SetAccess "", (send request);
+    set_access(request: &SetAccessRequest) -> SetAccessResponse = SetAccess "", (send request);
     /// Lists up to 100 policy versions older than `before`, newest first.
-    policy_versions(before: u64, options: ReadOptions) -> Answer<PolicyHistory>
+    policy_versions(before: u64, options: ReadOptions) -> Response<PolicyHistory>
         = PolicyVersions "", (get options, [("before", before.to_string())]);
     /// Returns the files of a policy version.
-    policy_version(version: u64, options: ReadOptions) -> Answer<VersionTexts>
+    policy_version(version: u64, options: ReadOptions) -> Response<VersionTexts>
         = PolicyVersion version.to_string(), (get options);
     /// Adds an entry to the deny list.
-    revoke(request: &RevokeRequest) -> Written = Revoke "", (send request);
+    revoke(request: &RevokeRequest) -> WriteResponse = Revoke "", (send request);
     /// Returns up to 1,000 audit log entries that follow entry number `after`.
-    audit(after: u64, of: AuditOf, options: ReadOptions) -> Answer<AuditAnswer>
+    audit(after: u64, of: AuditScope, options: ReadOptions) -> Response<AuditResponse>
         = Audit "", (get options, [("after", after.to_string()), ("of", of.as_str().to_owned())]);
     /// Returns the CA's certificates and the progress of any rotation.
-    ca(options: ReadOptions) -> Answer<CaStatus> = Ca "", (get options);
+    ca(options: ReadOptions) -> Response<CaStatus> = Ca "", (get options);
     /// Starts a CA rotation.
-    rotate_ca(request: &RotateRequest) -> CaWritten = RotateCa "", (send request);
+    rotate_ca(request: &RotateRequest) -> CaWriteResponse = RotateCa "", (send request);
     /// Forces a waiting rotation to continue, or aborts it.
-    step_ca(request: &CaStepRequest) -> CaWritten = StepCa "", (send request);
+    step_ca(request: &CaStepRequest) -> CaWriteResponse = StepCa "", (send request);
     /// Returns the recent flows of one service or of all. If `denied` is set, returns only denied
     /// flows.
-    flows(since: Duration, service: Option<&ServiceName>, denied: bool) -> Answer<FlowsAnswer>
-        = Flows "", (get ReadOptions::default(), of_flows(since, service, denied.then_some("denied")));
+    flows(since: Duration, service: Option<&ServiceName>, denied: bool) -> Response<FlowsResponse>
+        = Flows "", (get ReadOptions::default(), flow_query(since, service, denied.then_some("denied")));
     /// Returns the service graph's edges for one service or for all. If `series` is set, includes
     /// time series.
-    edges(since: Duration, service: Option<&ServiceName>, series: bool) -> Answer<EdgesAnswer>
-        = Edges "", (get ReadOptions::default(), of_flows(since, service, series.then_some("series")));
+    edges(since: Duration, service: Option<&ServiceName>, series: bool) -> Response<EdgesResponse>
+        = Edges "", (get ReadOptions::default(), flow_query(since, service, series.then_some("series")));
     /// Creates a CSR for a new root CA that an external CA will sign.
-    ca_csr() -> CsrAnswer = CaCsr "", (send);
+    ca_csr() -> CsrResponse = CaCsr "", (send);
     /// Starts a rotation to the root CA that an external CA has signed.
-    import_ca(request: &ImportRequest) -> CaWritten = ImportCa "", (send request);
+    import_ca(request: &ImportRequest) -> CaWriteResponse = ImportCa "", (send request);
     /// Returns the current state of a node's proxy.
     node_proxy(node: &NodeName) -> ProxyView = NodeProxy node.as_str(), (ask);
     /// Returns a node's listening and connected sockets.
@@ -186,11 +186,11 @@ methods! {
     node_report(node: &NodeName) -> Report = NodeReport node.as_str(), (ask);
     /// Returns up to 1,000 of the responding server's events that follow event number `after`, or
     /// the newest ones if `after` is 0.
-    events(after: u64) -> EventsAnswer
+    events(after: u64) -> EventsResponse
         = Events "", (ask [("after", after.to_string())]);
     /// Returns the slowest recent requests of one service or of all.
-    slow(since: Duration, service: Option<&ServiceName>) -> SlowAnswer
-        = Slow "", (ask of_flows(since, service, None));
+    slow(since: Duration, service: Option<&ServiceName>) -> SlowResponse
+        = Slow "", (ask flow_query(since, service, None));
     /// Returns the responding server's diagnostic report.
     report() -> Report = Report "", (ask);
     /// Returns the scrape targets for Prometheus.
@@ -202,9 +202,9 @@ impl Client {
     ///
     /// # Errors
     /// Returns a `ClientError`, whose `kind` indicates how to react.
-    pub async fn why(&self, query: &WhyQuery) -> Result<Answer<WhyAnswer>, ClientError> {
+    pub async fn why(&self, query: &WhyQuery) -> Result<Response<WhyResponse>, ClientError> {
         // The request is a POST but changes nothing, so it is safe to retry.
-        let call = Call { safe: true, ..call(RouteId::Why, "", Some(json(query)?)) };
+        let call = ApiRequest { safe: true, ..call(RouteId::Why, "", Some(json(query)?)) };
         self.read(call).await
     }
 
@@ -254,7 +254,7 @@ impl Client {
     ///
     /// # Errors
     /// Returns a `ClientError`, whose `kind` indicates how to react.
-    pub async fn restore_snapshot(&self, snapshot: Bytes) -> Result<Written, ClientError> {
+    pub async fn restore_snapshot(&self, snapshot: Bytes) -> Result<WriteResponse, ClientError> {
         let body = ("application/octet-stream", snapshot);
         let slow = self.with_timeout(self.call_timeout.max(Duration::from_secs(120)));
         slow.write(RouteId::RestoreSnapshot, "", Some(body)).await
@@ -263,10 +263,10 @@ impl Client {
     async fn get<T: DeserializeOwned>(
         &self, id: RouteId, segment: &str, options: ReadOptions,
         query: impl IntoIterator<Item = (&'static str, String)>,
-    ) -> Result<Answer<T>, ClientError> {
-        let (mut queries, wait) = Call::query_of(&options);
+    ) -> Result<Response<T>, ClientError> {
+        let (mut queries, wait) = ApiRequest::query_of(&options);
         queries.extend(query);
-        self.read(Call { query: queries, wait, ..call(id, segment, None) }).await
+        self.read(ApiRequest { query: queries, wait, ..call(id, segment, None) }).await
     }
 
     async fn write<T: DeserializeOwned>(
@@ -277,7 +277,7 @@ impl Client {
 }
 
 /// Builds the query parameters for the flow routes.
-fn of_flows(
+fn flow_query(
     since: Duration, service: Option<&ServiceName>, flag: Option<&'static str>,
 ) -> Vec<(&'static str, String)> {
     let since = ("since", format!("{}ms", since.as_millis()));
@@ -301,10 +301,10 @@ pub(super) fn path(id: RouteId, segment: &str) -> String {
     }
 }
 
-pub(super) fn call(id: RouteId, segment: &str, body: Option<(&'static str, Bytes)>) -> Call {
+pub(super) fn call(id: RouteId, segment: &str, body: Option<(&'static str, Bytes)>) -> ApiRequest {
     let method = Method::from_bytes(spec(id).method.as_bytes()).unwrap_or_default();
     let (safe, path) = (method == Method::GET, path(id, segment));
-    Call { method, path, query: Vec::new(), body, safe, wait: Duration::ZERO }
+    ApiRequest { method, path, query: Vec::new(), body, safe, wait: Duration::ZERO }
 }
 
 pub(super) fn json(body: &impl Serialize) -> Result<(&'static str, Bytes), ClientError> {

@@ -14,7 +14,7 @@ use crate::tls::{Expected, Svid, SvidSource, TrustStore, client_config};
 
 /// The state shared by the clones of a client.
 #[derive(Debug)]
-pub(super) struct Shared {
+pub(super) struct ClientShared {
     pub(super) addresses: ArcSwap<Vec<String>>,
     /// The index of the server that last responded.
     pub(super) good: AtomicUsize,
@@ -23,19 +23,19 @@ pub(super) struct Shared {
     identity: Option<Arc<SvidSource>>,
     pub(super) authorization: Option<HeaderValue>,
     connect_timeout: Duration,
-    http: ArcSwap<Http>,
+    http: ArcSwap<HttpClientState>,
 }
 
 /// The HTTP client, with the identity and trust bundle it was built from. Its connections are used
 /// only while those are current.
 #[derive(Debug)]
-pub(super) struct Http {
+pub(super) struct HttpClientState {
     svid: Option<Arc<Svid>>,
     bundle: Arc<Bundle>,
     pub(super) client: reqwest::Client,
 }
 
-impl Shared {
+impl ClientShared {
     pub(super) fn new(
         addresses: Vec<String>, trust: Arc<TrustStore>, expected: Expected,
         identity: Option<Arc<SvidSource>>, authorization: Option<HeaderValue>,
@@ -56,7 +56,7 @@ impl Shared {
 
     /// Returns the HTTP client. Rebuilds it, with new connections, if the identity or trust bundle
     /// has changed.
-    pub(super) fn http(&self) -> Result<Arc<Http>, ClientError> {
+    pub(super) fn http(&self) -> Result<Arc<HttpClientState>, ClientError> {
         let http = self.http.load_full();
         let same_svid = match (&self.identity, &http.svid) {
             (Some(source), Some(svid)) => Arc::ptr_eq(&source.current(), svid),
@@ -76,7 +76,7 @@ impl Shared {
 fn make_http(
     trust: &Arc<TrustStore>, expected: &Expected, identity: Option<&Arc<SvidSource>>,
     connect_timeout: Duration,
-) -> Result<Http, ClientError> {
+) -> Result<HttpClientState, ClientError> {
     let (svid, bundle) = (identity.map(|source| source.current()), trust.bundle());
     let alpn: [&[u8]; 2] = [b"h2", b"http/1.1"];
     let config = client_config(identity.cloned(), trust.clone(), expected.clone(), &alpn)?;
@@ -92,5 +92,5 @@ fn make_http(
         .http2_keep_alive_timeout(KEEP_ALIVE)
         .build()
         .map_err(ClientError::Setup)?;
-    Ok(Http { svid, bundle, client })
+    Ok(HttpClientState { svid, bundle, client })
 }

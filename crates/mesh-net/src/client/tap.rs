@@ -4,15 +4,15 @@ use bytes::{Buf, BytesMut};
 use mesh_core::api::{RouteId, TapLine, TapRequest};
 use tokio::time::{Instant, timeout};
 
-use super::request::{Call, Client, Reply, next_chunk};
+use super::request::{ApiRequest, Client, RawResponse, next_chunk};
 use super::routes::{call, json};
 use super::{ANSWER_BYTES_MAX, ClientError};
-use crate::limits::client::SILENCE_MAX;
+use crate::limits::client::TAP_IDLE_TIMEOUT;
 
 /// A stream of tap events from the agents. Dropping it ends the tap.
 #[derive(Debug)]
-pub struct Tapped {
-    reply: Reply,
+pub struct TapStream {
+    reply: RawResponse,
     buffer: BytesMut,
 }
 
@@ -21,15 +21,15 @@ impl Client {
     ///
     /// # Errors
     /// Returns a `ClientError`, whose `kind` indicates how to react.
-    pub async fn tap(&self, request: &TapRequest) -> Result<Tapped, ClientError> {
+    pub async fn tap(&self, request: &TapRequest) -> Result<TapStream, ClientError> {
         // Safe to retry: a duplicate only adds a second audit log entry.
-        let call = Call { safe: true, ..call(RouteId::Tap, "", Some(json(request)?)) };
+        let call = ApiRequest { safe: true, ..call(RouteId::Tap, "", Some(json(request)?)) };
         let reply = self.send(call, Instant::now() + self.call_timeout).await?;
-        Ok(Tapped { reply, buffer: BytesMut::new() })
+        Ok(TapStream { reply, buffer: BytesMut::new() })
     }
 }
 
-impl Tapped {
+impl TapStream {
     /// Returns the next line, or `None` when the tap has ended.
     ///
     /// Cancel safe: a partially received line is kept.
@@ -43,16 +43,16 @@ impl Tapped {
                 let line = self.buffer.split_to(end);
                 self.buffer.advance(1);
                 if !line.is_empty() {
-                    return serde_json::from_slice(&line).map(Some).map_err(|why| self.bad(&why));
+                    return serde_json::from_slice(&line).map(Some).map_err(|why| self.malformed(&why));
                 }
             }
             if self.buffer.len() > ANSWER_BYTES_MAX {
-                return Err(self.bad(&"a line without end"));
+                return Err(self.malformed(&"a line without end"));
             }
-            let next = timeout(SILENCE_MAX, next_chunk(&mut self.reply)).await;
+            let next = timeout(TAP_IDLE_TIMEOUT, next_chunk(&mut self.reply)).await;
             let late = |_| {
                 let address = self.reply.address.clone();
-                ClientError::Timeout { address, after: SILENCE_MAX }
+                ClientError::Timeout { address, after: TAP_IDLE_TIMEOUT }
             };
             match next.map_err(late)?? {
                 Some(chunk) => self.buffer.extend_from_slice(&chunk),
@@ -61,7 +61,7 @@ impl Tapped {
         }
     }
 
-    fn bad(&self, why: &dyn std::fmt::Display) -> ClientError {
+    fn malformed(&self, why: &dyn std::fmt::Display) -> ClientError {
         ClientError::Malformed { address: self.reply.address.clone(), why: why.to_string() }
     }
 }

@@ -16,8 +16,8 @@ use mesh_core::revision::Revision;
 use mesh_core::stream::{Ack1, AgentHello1, Goodbye1, ToAgent, ToServer};
 use mesh_core::trust::Revoked;
 
-use self::server::{TestServer, answer, echo, refuse};
-use super::request::Call;
+use self::server::{TestServer, json_response, echo, error_response};
+use super::request::ApiRequest;
 use super::*;
 use crate::stream::encode;
 use crate::testing::TestCa;
@@ -32,7 +32,7 @@ fn client(ca: &TestCa, addresses: &[&str]) -> Client {
 }
 
 /// Returns an address with no listener.
-fn dead() -> String {
+fn dead_address() -> String {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     listener.local_addr().unwrap().to_string()
 }
@@ -44,15 +44,15 @@ fn transfer() -> TransferRequest {
 #[tokio::test]
 async fn dead_server_is_skipped_and_working_one_preferred() {
     let ca = TestCa::new("td.example");
-    let server = TestServer::start(&ca, async |_| answer(200, "1.7", "[]")).await;
-    let client = client(&ca, &[&dead(), &server.address]);
+    let server = TestServer::start(&ca, async |_| json_response(200, "1.7", "[]")).await;
+    let client = client(&ca, &[&dead_address(), &server.address]);
     let answer = client.nodes(ReadOptions::default()).await.unwrap();
     assert_eq!((answer.value.len(), answer.known_leader), (0, true));
     assert_eq!(answer.revision, Revision::new(1, 7));
     assert_eq!(client.preferred(), server.address);
     let wrong = client.transfer(&transfer()).await.unwrap_err();
     assert!(matches!(wrong, ClientError::Malformed { .. }), "{wrong:?}");
-    client.set_addresses(vec![server.address.clone(), dead()]).unwrap();
+    client.set_addresses(vec![server.address.clone(), dead_address()]).unwrap();
     assert_eq!(client.preferred(), server.address);
     assert!(client.set_addresses(vec!["nonsense".to_owned()]).is_err());
 }
@@ -60,7 +60,7 @@ async fn dead_server_is_skipped_and_working_one_preferred() {
 #[tokio::test]
 async fn write_without_any_server_is_unavailable() {
     let ca = TestCa::new("td.example");
-    let (one, two) = (dead(), dead());
+    let (one, two) = (dead_address(), dead_address());
     let error = client(&ca, &[&one, &two]).transfer(&transfer()).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable);
     let text = error.to_string();
@@ -70,18 +70,18 @@ async fn write_without_any_server_is_unavailable() {
 #[tokio::test]
 async fn write_is_retried_until_there_is_a_leader() {
     let ca = TestCa::new("td.example");
-    let lost = TestServer::start(&ca, async |_| refuse(503, "no_leader")).await;
+    let lost = TestServer::start(&ca, async |_| error_response(503, "no_leader")).await;
     let calls = Arc::new(AtomicU32::new(0));
     let counted = calls.clone();
     let electing = TestServer::start(&ca, move |_| {
         let call = counted.fetch_add(1, Ordering::Relaxed);
-        async move { if call < 2 { refuse(503, "no_leader") } else { answer(200, "1.7", WRITTEN) } }
+        async move { if call < 2 { error_response(503, "no_leader") } else { json_response(200, "1.7", WRITTEN) } }
     })
     .await;
     let client = client(&ca, &[&lost.address, &electing.address]);
     let written = client.transfer(&transfer()).await.unwrap();
     assert_eq!(written.revision, Revision::new(1, 7));
-    assert_eq!((calls.load(Ordering::Relaxed), lost.asked().len()), (3, 3));
+    assert_eq!((calls.load(Ordering::Relaxed), lost.received_requests().len()), (3, 3));
     let short = client.with_timeout(Duration::from_millis(300));
     short.set_addresses(vec![lost.address.clone()]).unwrap();
     let error = short.transfer(&transfer()).await.unwrap_err();
@@ -92,8 +92,8 @@ async fn write_is_retried_until_there_is_a_leader() {
 async fn write_without_response_is_unknown_and_not_retried() {
     let ca = TestCa::new("td.example");
     let slow = TestServer::start(&ca, async |_| std::future::pending().await).await;
-    let broken = TestServer::start(&ca, async |_| answer(418, "", "")).await;
-    let good = TestServer::start(&ca, async |_| answer(200, "1.7", WRITTEN)).await;
+    let broken = TestServer::start(&ca, async |_| json_response(418, "", "")).await;
+    let good = TestServer::start(&ca, async |_| json_response(200, "1.7", WRITTEN)).await;
     for bad in [&slow, &broken] {
         let client = client(&ca, &[&bad.address, &good.address]);
         let short = client.with_timeout(Duration::from_millis(300));
@@ -101,7 +101,7 @@ async fn write_without_response_is_unknown_and_not_retried() {
         assert!(matches!(error, ClientError::Unknown { .. }), "{error:?}");
         assert_eq!(error.kind(), ErrorKind::Unknown);
         assert!(error.to_string().contains("whether the write is in force is unknown"), "{error}");
-        assert_eq!((bad.asked().len(), good.asked().len()), (1, 0));
+        assert_eq!((bad.received_requests().len(), good.received_requests().len()), (1, 0));
     }
 }
 
@@ -109,13 +109,13 @@ async fn write_without_response_is_unknown_and_not_retried() {
 async fn read_without_response_fails_over() {
     let ca = TestCa::new("td.example");
     let slow = TestServer::start(&ca, async |_| std::future::pending().await).await;
-    let broken = TestServer::start(&ca, async |_| answer(418, "", "")).await;
-    let behind = TestServer::start(&ca, async |_| refuse(503, "not_ready")).await;
-    let good = TestServer::start(&ca, async |_| answer(200, "1.7", "[]")).await;
+    let broken = TestServer::start(&ca, async |_| json_response(418, "", "")).await;
+    let behind = TestServer::start(&ca, async |_| error_response(503, "not_ready")).await;
+    let good = TestServer::start(&ca, async |_| json_response(200, "1.7", "[]")).await;
     for bad in [&slow, &broken, &behind] {
         let client = client(&ca, &[&bad.address, &good.address]);
         assert!(client.nodes(ReadOptions::stale()).await.is_ok());
-        assert!(bad.asked()[0].starts_with("GET /v1/nodes?stale="), "{:?}", bad.asked());
+        assert!(bad.received_requests()[0].starts_with("GET /v1/nodes?stale="), "{:?}", bad.received_requests());
         let alone = client.with_timeout(Duration::from_millis(300));
         alone.set_addresses(vec![bad.address.clone()]).unwrap();
         let error = alone.nodes(ReadOptions::default()).await.unwrap_err();
@@ -139,12 +139,12 @@ async fn errors_are_decoded_and_classified() {
         (504, ErrorKind::Unknown),
     ];
     for (status, kind) in cases {
-        let server = TestServer::start(&ca, move |_| async move { refuse(status, "broken") }).await;
+        let server = TestServer::start(&ca, move |_| async move { error_response(status, "broken") }).await;
         let error = client(&ca, &[&server.address]).transfer(&transfer()).await.unwrap_err();
         assert_eq!((error.kind(), error.has_code("broken")), (kind, true), "{status}");
         assert_eq!(error.to_string(), "because of broken (broken)");
     }
-    let foreign = TestServer::start(&ca, async |_| answer(502, "", "<html>")).await;
+    let foreign = TestServer::start(&ca, async |_| json_response(502, "", "<html>")).await;
     let error = client(&ca, &[&foreign.address]).transfer(&transfer()).await.unwrap_err();
     assert!(error.has_code("http_502") && error.to_string().contains("<html>"), "{error}");
 }
@@ -155,8 +155,8 @@ async fn token_is_sent_only_in_the_header() {
     let server = TestServer::start(&ca, async |request: http::Request<_>| {
         let shown = request.headers().get("authorization").cloned();
         match shown.is_some_and(|value| value == "Bearer mesh1.a.t.hush.ca") {
-            true => answer(200, "1.7", "[]"),
-            false => refuse(401, "unauthenticated"),
+            true => json_response(200, "1.7", "[]"),
+            false => error_response(401, "unauthenticated"),
         }
     })
     .await;
@@ -167,7 +167,7 @@ async fn token_is_sent_only_in_the_header() {
     let builder = builder.token(Secret::new("mesh1.a.t.hush.ca\n".to_owned()));
     let client = builder.clone().build().unwrap();
     assert!(client.nodes(ReadOptions::default()).await.is_ok());
-    let shown = format!("{builder:?} {client:?} {:?}", server.asked());
+    let shown = format!("{builder:?} {client:?} {:?}", server.received_requests());
     assert!(!shown.contains("hush"), "{shown}");
     let bad = ClientBuilder::new(["a:1"]).trust(Trust::Pin([0; 32]));
     assert!(bad.token(Secret::new("two\nlines".to_owned())).build().is_err());
@@ -176,9 +176,9 @@ async fn token_is_sent_only_in_the_header() {
 #[tokio::test]
 async fn response_size_is_limited() {
     let ca = TestCa::new("td.example");
-    let server = TestServer::start(&ca, async |_| answer(200, "1.7", vec![b' '; 5_000])).await;
+    let server = TestServer::start(&ca, async |_| json_response(200, "1.7", vec![b' '; 5_000])).await;
     let client = client(&ca, &[&server.address]);
-    let call = || Call {
+    let call = || ApiRequest {
         method: Method::GET,
         path: "/v1/nodes".to_owned(),
         query: Vec::new(),
@@ -202,7 +202,7 @@ async fn watch_sends_revision_and_resets_when_it_decreases() {
         let revisions = ["1.5", "1.5", "1.9", "1.3", "1.3", "2.1"];
         let call = calls.fetch_add(1, Ordering::Relaxed) as usize;
         let revision = revisions.get(call).copied().unwrap_or("2.1");
-        async move { answer(200, revision, "[]") }
+        async move { json_response(200, revision, "[]") }
     })
     .await;
     let client = client(&ca, &[&server.address]);
@@ -222,7 +222,7 @@ async fn watch_sends_revision_and_resets_when_it_decreases() {
         "GET /v1/nodes -",
         "GET /v1/nodes?index=1.3&wait=1500ms -",
     ];
-    assert_eq!(server.asked(), want);
+    assert_eq!(server.received_requests(), want);
 }
 
 #[tokio::test]
@@ -230,7 +230,7 @@ async fn blocking_query_extends_the_call_timeout() {
     let ca = TestCa::new("td.example");
     let server = TestServer::start(&ca, async |_| {
         tokio::time::sleep(Duration::from_millis(400)).await;
-        answer(200, "1.7", "[]")
+        json_response(200, "1.7", "[]")
     })
     .await;
     let short = client(&ca, &[&server.address]).with_timeout(Duration::from_millis(200));
@@ -238,7 +238,7 @@ async fn blocking_query_extends_the_call_timeout() {
     let wait = Some(Wait { index: Revision::ZERO, wait: Duration::from_millis(400) });
     let options = ReadOptions { consistency: Consistency::Consistent, wait };
     assert!(short.nodes(options).await.is_ok());
-    let asked = server.asked();
+    let asked = server.received_requests();
     assert!(asked[1].contains("?consistent=&index=0.0&wait=400ms"), "{asked:?}");
 }
 
@@ -247,7 +247,7 @@ async fn only_servers_of_the_mesh_are_trusted() {
     let ca = TestCa::new("td.example");
     let other = TestCa::new("td.example");
     let auth = ClientAuth::Optional { roles: &CaRole::ALL, allow_expired: false };
-    let ok = async |_| answer(200, "1.7", "[]");
+    let ok = async |_| json_response(200, "1.7", "[]");
     let server = TestServer::start(&ca, ok).await;
     let fake = TestServer::start_as(&ca, &ca.service_id("web"), auth, ok).await;
     let believes = async |trust: Trust, address: &str| {
@@ -264,13 +264,13 @@ async fn only_servers_of_the_mesh_are_trusted() {
     for trust in foreign {
         assert!(believes(trust, &server.address).await.is_err());
     }
-    assert!(fake.asked().is_empty());
+    assert!(fake.received_requests().is_empty());
 }
 
 #[tokio::test]
 async fn swapped_identity_is_used_for_the_next_request() {
     let ca = TestCa::new("td.example");
-    let server = TestServer::start(&ca, async |_| answer(200, "1.7", WRITTEN)).await;
+    let server = TestServer::start(&ca, async |_| json_response(200, "1.7", WRITTEN)).await;
     let source = ca.source(&ca.node_id("web-7"));
     let builder = ClientBuilder::new([&server.address]).trust(Trust::Store(ca.trust()));
     let client = builder.identity(source.clone()).build().unwrap();
@@ -280,20 +280,20 @@ async fn swapped_identity_is_used_for_the_next_request() {
         client.transfer(&transfer()).await.unwrap();
         source.swap(ca.svid(&ca.node_id("web-7")));
     }
-    let asked = server.asked();
+    let asked = server.received_requests();
     assert!(asked[0].ends_with(&serials[0]) && asked[1].ends_with(&serials[1]), "{asked:?}");
 }
 
 #[tokio::test]
 async fn rejected_certificate_is_forbidden_not_unknown() {
     let (ca, other) = (TestCa::new("td.example"), TestCa::new("td.example"));
-    let server = TestServer::start(&ca, async |_| answer(200, "1.7", WRITTEN)).await;
+    let server = TestServer::start(&ca, async |_| json_response(200, "1.7", WRITTEN)).await;
     let builder = ClientBuilder::new([&server.address]).trust(Trust::Store(ca.trust()));
     let client = builder.identity(other.source(&other.node_id("web-7"))).build().unwrap();
     let request = RevokeRequest { what: Revoked::Serial("aa".into()), reason: String::new() };
     let error = client.revoke(&request).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Forbidden, "{error:?}");
-    assert!(server.asked().is_empty());
+    assert!(server.received_requests().is_empty());
 }
 
 #[tokio::test]
@@ -301,7 +301,7 @@ async fn stream_is_full_duplex() {
     let ca = TestCa::new("td.example");
     let server = TestServer::start(&ca, async |request: http::Request<_>| {
         if request.uri().path() == "/v1/ready" {
-            return answer(200, "0.0", r#"{"ready":true,"reason":null}"#);
+            return json_response(200, "0.0", r#"{"ready":true,"reason":null}"#);
         }
         // Responds to each agent message with a goodbye whose reason is the message's size.
         echo(request, |chunk: Bytes| {
@@ -310,7 +310,7 @@ async fn stream_is_full_duplex() {
         })
     })
     .await;
-    let client = client(&ca, &[&dead(), &server.address]);
+    let client = client(&ca, &[&dead_address(), &server.address]);
     let hello = AgentHello1 {
         node: "web-7".parse().unwrap(),
         generation: 1,

@@ -7,7 +7,7 @@ use futures_util::Stream;
 use mesh_core::revision::Revision;
 use tokio::time::Instant;
 
-use super::{Answer, Client, ClientError, Consistency, ReadOptions, Wait};
+use super::{Response, Client, ClientError, Consistency, ReadOptions, Wait};
 use crate::limits::client::{ERROR_PAUSE_MAX, POLL_PAUSE};
 
 /// Yields the current value, and again each time it may have changed.
@@ -44,7 +44,7 @@ impl Client {
     pub fn watch<T, F, Fut>(&self, consistency: Consistency, wait: Duration, read: F) -> Watch<F>
     where
         F: FnMut(Client, ReadOptions) -> Fut,
-        Fut: Future<Output = Result<Answer<T>, ClientError>>,
+        Fut: Future<Output = Result<Response<T>, ClientError>>,
     {
         let (client, last) = (self.clone(), Revision::ZERO);
         Watch { client, read, consistency, wait, last, errors: 0 }
@@ -65,10 +65,10 @@ impl<F> Watch<F> {
     /// # Errors
     /// Returns the read's errors. The watch can continue after an error, and backs off after
     /// repeated ones.
-    pub async fn next<T, Fut>(&mut self) -> Result<Answer<T>, ClientError>
+    pub async fn next<T, Fut>(&mut self) -> Result<Response<T>, ClientError>
     where
         F: FnMut(Client, ReadOptions) -> Fut,
-        Fut: Future<Output = Result<Answer<T>, ClientError>>,
+        Fut: Future<Output = Result<Response<T>, ClientError>>,
     {
         if self.errors > 0 {
             let pause = POLL_PAUSE * (1 << self.errors.min(8));
@@ -98,10 +98,10 @@ impl<F> Watch<F> {
     }
 
     /// Converts the watch into an endless stream of responses.
-    pub fn into_stream<T, Fut>(self) -> impl Stream<Item = Result<Answer<T>, ClientError>>
+    pub fn into_stream<T, Fut>(self) -> impl Stream<Item = Result<Response<T>, ClientError>>
     where
         F: FnMut(Client, ReadOptions) -> Fut,
-        Fut: Future<Output = Result<Answer<T>, ClientError>>,
+        Fut: Future<Output = Result<Response<T>, ClientError>>,
     {
         futures_util::stream::unfold(self, async |mut watch| Some((watch.next().await, watch)))
     }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use super::*;
 
 /// Simulates a systemd main process that has inherited `sockets` from its predecessor.
-fn process(sockets: Vec<OwnedFd>) -> Listeners {
+fn process_inheriting(sockets: Vec<OwnedFd>) -> Listeners {
     let listeners = Listeners::of_successor();
     listeners.adopt(sockets);
     listeners.lead();
@@ -17,7 +17,7 @@ fn process(sockets: Vec<OwnedFd>) -> Listeners {
 }
 
 /// Hands the sockets over and returns what the next process receives.
-fn handed_on(listeners: &Listeners) -> Vec<OwnedFd> {
+fn hand_over_sockets(listeners: &Listeners) -> Vec<OwnedFd> {
     let copies = listeners.copies().unwrap();
     listeners.hand_over();
     copies
@@ -35,15 +35,15 @@ fn free_port() -> SocketAddr {
 #[test]
 fn connection_between_processes_is_served_by_the_next() {
     let address = free_port();
-    let before = process(Vec::new());
+    let before = process_inheriting(Vec::new());
     let listener = before.tcp(address).unwrap();
-    let sockets = handed_on(&before);
+    let sockets = hand_over_sockets(&before);
     drop((listener, before));
     let mut client = TcpStream::connect(address).unwrap();
     client.write_all(b"hello").unwrap();
     drop(client);
 
-    let now = process(sockets);
+    let now = process_inheriting(sockets);
     let listener = now.tcp(address).unwrap();
     // The listener is non-blocking, but the connection is already queued.
     let (mut stream, _) = listener.accept().unwrap();
@@ -59,12 +59,12 @@ fn connection_between_processes_is_served_by_the_next() {
 #[test]
 fn unclaimed_sockets_are_closed_and_never_conflict() {
     let (one, other) = (free_port(), free_port());
-    let before = process(Vec::new());
+    let before = process_inheriting(Vec::new());
     let listeners = (before.tcp(one).unwrap(), before.tcp(other).unwrap());
-    let sockets = handed_on(&before);
+    let sockets = hand_over_sockets(&before);
     drop(listeners);
 
-    let now = process(sockets);
+    let now = process_inheriting(sockets);
     let everywhere = SocketAddr::from(([0, 0, 0, 0], one.port()));
     let listener = now.tcp(everywhere).unwrap();
     assert_eq!(listener.local_addr().unwrap(), everywhere);
@@ -80,23 +80,23 @@ fn every_kind_of_socket_is_inherited() {
     let path = dir.path().join("agent.sock");
     let (tcp, udp) = (free_port(), free_port());
     let make = || UnixListener::bind(&path);
-    let before = process(Vec::new());
+    let before = process_inheriting(Vec::new());
     let all = (before.tcp(tcp).unwrap(), before.udp(udp).unwrap());
     let unix = before.unix(&path, make).unwrap();
-    let sockets = handed_on(&before);
+    let sockets = hand_over_sockets(&before);
     drop((all, unix));
     assert_eq!(sockets.len(), 3);
 
-    let now = process(sockets);
+    let now = process_inheriting(sockets);
     let never = || -> io::Result<UnixListener> { Err(io::ErrorKind::Unsupported.into()) };
     let _unix = now.unix(&path, never).unwrap();
     let _all = (now.tcp(tcp).unwrap(), now.udp(udp).unwrap());
     assert!(now.lock().given.is_empty());
     UnixStream::connect(&path).unwrap();
 
-    let sockets = handed_on(&now);
+    let sockets = hand_over_sockets(&now);
     std::fs::remove_file(&path).unwrap();
-    let next = process(sockets);
+    let next = process_inheriting(sockets);
     assert!(next.unix(&path, never).is_err(), "nobody could connect to the old one");
     next.unix(&path, make).unwrap();
 }
@@ -105,8 +105,8 @@ fn every_kind_of_socket_is_inherited() {
 fn only_the_main_process_updates_the_fd_store() {
     let address = free_port();
     let names = |listeners: &Listeners| {
-        let (new, old) = listeners.lock().owed();
-        let name = |place: &Place| place.name();
+        let (new, old) = listeners.lock().pending_store_changes();
+        let name = |place: &ListenAddress| place.name();
         (new.iter().map(|(place, _)| name(place)).collect(), old.iter().map(name).collect())
     };
     let name = format!("tcp-{address}").replace(':', "_");
@@ -147,12 +147,12 @@ fn without_systemd_a_socket_closes_with_its_listener() {
 #[test]
 fn fd_names_are_valid_for_systemd() {
     let cases = [
-        (Place::Tcp("[::1]:7302".parse().unwrap()), "tcp-[__1]_7302"),
-        (Place::Udp("127.0.0.1:53".parse().unwrap()), "udp-127.0.0.1_53"),
-        (Place::Unix("/run/mesh/a b:c\n.sock".into()), "unix-/run/mesh/a_b_c_.sock"),
+        (ListenAddress::Tcp("[::1]:7302".parse().unwrap()), "tcp-[__1]_7302"),
+        (ListenAddress::Udp("127.0.0.1:53".parse().unwrap()), "udp-127.0.0.1_53"),
+        (ListenAddress::Unix("/run/mesh/a b:c\n.sock".into()), "unix-/run/mesh/a_b_c_.sock"),
     ];
     for (place, name) in cases {
         assert_eq!(place.name(), name);
     }
-    assert_eq!(Place::Unix("x".repeat(500).into()).name().len(), NAME_BYTES_MAX);
+    assert_eq!(ListenAddress::Unix("x".repeat(500).into()).name().len(), NAME_BYTES_MAX);
 }

@@ -5,13 +5,13 @@ use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
 
-use super::{Named, Settings, SettingsError, Wrong};
+use super::{NamedTable, Settings, SettingsError, SettingProblem};
 
 /// Reads typed values from settings and collects the problems.
 #[derive(Debug)]
 pub struct Reader<'a> {
     settings: &'a Settings,
-    wrong: Vec<Wrong>,
+    wrong: Vec<SettingProblem>,
 }
 
 impl<'a> Reader<'a> {
@@ -80,20 +80,20 @@ impl<'a> Reader<'a> {
     /// Records `message` as a problem with the setting `name`.
     pub fn refuse<T>(&mut self, name: &'static str, message: String) -> Option<T> {
         let wrong = match self.settings.table.find(name) {
-            Some(key) => self.settings.wrong(key, message),
-            None => Wrong::Missing(message),
+            Some(key) => self.settings.problem_for(key, message),
+            None => SettingProblem::Missing(message),
         };
         self.wrong.push(wrong);
         None
     }
 
     /// Returns the tables of the setting `name`. Empty if it is a string or not set.
-    pub fn tables(&self, name: &str) -> &'a [Named] {
+    pub fn tables(&self, name: &str) -> &'a [NamedTable] {
         self.settings.tables.get(name).map(Vec::as_slice).unwrap_or_default()
     }
 
     /// Records `message` as a problem with `key` in `table`, or with the whole table.
-    pub fn refuse_in<T>(&mut self, table: &Named, key: Option<&str>, message: String) -> Option<T> {
+    pub fn refuse_in<T>(&mut self, table: &NamedTable, key: Option<&str>, message: String) -> Option<T> {
         let given = key.and_then(|key| table.given.get(key)).and_then(|given| given.span.clone());
         self.wrong.push(self.settings.at(given.unwrap_or_else(|| table.span.clone()), message));
         None
@@ -101,7 +101,7 @@ impl<'a> Reader<'a> {
 
     /// Records that a required setting is missing.
     pub fn missing(&mut self, message: String) {
-        self.wrong.push(Wrong::Missing(message));
+        self.wrong.push(SettingProblem::Missing(message));
     }
 }
 

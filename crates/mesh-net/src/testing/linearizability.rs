@@ -15,7 +15,7 @@ pub type Value = Option<u64>;
 
 /// An operation on a register.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Ask {
+pub enum Operation {
     /// Reads the value.
     Read,
     /// Writes this value.
@@ -31,7 +31,7 @@ pub enum Ask {
 
 /// The outcome that a client observed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Told {
+pub enum OperationResult {
     /// The read returned this value.
     Holds(Value),
     /// The write took effect.
@@ -44,49 +44,49 @@ pub enum Told {
 
 /// A thread-safe history of invocations and responses, in the order they occurred.
 #[derive(Debug, Default)]
-pub struct Record(Mutex<Vec<Event>>);
+pub struct History(Mutex<Vec<Event>>);
 
 /// A handle to an operation that awaits its response.
 #[derive(Debug)]
 #[must_use = "an operation without an answer counts as unknown"]
-pub struct Asked(usize);
+pub struct PendingOperation(usize);
 
 #[derive(Clone, Debug)]
 enum Event {
-    Ask { key: usize, ask: Ask },
-    Answer { of: usize, told: Told },
+    Ask { key: usize, ask: Operation },
+    Answer { of: usize, told: OperationResult },
 }
 
 /// A response that no ordering of the operations can explain.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Wrong {
+pub struct Violation {
     /// The register.
     pub key: usize,
     /// The operation that cannot be linearized.
-    pub ask: Ask,
+    pub ask: Operation,
     /// Its observed outcome.
-    pub told: Told,
+    pub told: OperationResult,
     /// The values that the register could have had when the response arrived.
     pub possible: Vec<Value>,
 }
 
-impl fmt::Display for Wrong {
+impl fmt::Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { key, ask, told, possible } = self;
         write!(f, "register {key}: {ask:?} was answered by {told:?}, possible were {possible:?}")
     }
 }
 
-impl Record {
+impl History {
     /// Records an invocation. Call this before sending the operation.
-    pub fn ask(&self, key: usize, ask: Ask) -> Asked {
+    pub fn ask(&self, key: usize, ask: Operation) -> PendingOperation {
         let mut events = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         events.push(Event::Ask { key, ask });
-        Asked(events.len() - 1)
+        PendingOperation(events.len() - 1)
     }
 
     /// Records a response. Call this after receiving it.
-    pub fn answer(&self, asked: Asked, told: Told) {
+    pub fn answer(&self, asked: PendingOperation, told: OperationResult) {
         let mut events = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         events.push(Event::Answer { of: asked.0, told });
     }
@@ -95,7 +95,7 @@ impl Record {
     pub fn answered(&self) -> usize {
         let events = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let tells =
-            |event: &&Event| matches!(event, Event::Answer { told, .. } if *told != Told::Nothing);
+            |event: &&Event| matches!(event, Event::Answer { told, .. } if *told != OperationResult::Nothing);
         events.iter().filter(tells).count()
     }
 
@@ -103,7 +103,7 @@ impl Record {
     ///
     /// # Errors
     /// Returns the first response of a register that cannot be explained.
-    pub fn judge(&self) -> Result<(), Wrong> {
+    pub fn judge(&self) -> Result<(), Violation> {
         let events = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let mut keys: BTreeMap<usize, Vec<Step>> = BTreeMap::new();
         for (index, event) in events.iter().enumerate() {
@@ -118,60 +118,60 @@ impl Record {
                 }
             }
         }
-        keys.into_iter().try_for_each(|(key, steps)| judge(key, &steps))
+        keys.into_iter().try_for_each(|(key, steps)| check_register(key, &steps))
     }
 }
 
 /// An event in one register's history.
 #[derive(Clone, Copy, Debug)]
 enum Step {
-    Ask(usize, Ask),
-    Answer(usize, Told),
+    Ask(usize, Operation),
+    Answer(usize, OperationResult),
 }
 
 /// One possible state: the register's value, and which pending operations have already taken
 /// effect.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Past {
+struct Candidate {
     holds: Value,
     happened: BTreeSet<usize>,
 }
 
 /// A pending operation and the outcome that it will eventually report.
 #[derive(Clone, Copy, Debug)]
-struct Open {
-    ask: Ask,
-    told: Told,
+struct OpenOperation {
+    ask: Operation,
+    told: OperationResult,
 }
 
-fn judge(key: usize, steps: &[Step]) -> Result<(), Wrong> {
-    let told: BTreeMap<usize, Told> = steps
+fn check_register(key: usize, steps: &[Step]) -> Result<(), Violation> {
+    let told: BTreeMap<usize, OperationResult> = steps
         .iter()
         .filter_map(|step| match step {
             Step::Answer(of, told) => Some((*of, *told)),
             Step::Ask(..) => None,
         })
         .collect();
-    let seen = seen(steps);
-    let mut open: BTreeMap<usize, Open> = BTreeMap::new();
-    let mut pasts = BTreeSet::from([Past { holds: None, happened: BTreeSet::new() }]);
+    let seen = observed_values(steps);
+    let mut open: BTreeMap<usize, OpenOperation> = BTreeMap::new();
+    let mut pasts = BTreeSet::from([Candidate { holds: None, happened: BTreeSet::new() }]);
     for step in steps {
         match *step {
             Step::Ask(id, ask) => {
-                let told = told.get(&id).copied().unwrap_or(Told::Nothing);
+                let told = told.get(&id).copied().unwrap_or(OperationResult::Nothing);
                 if matters(ask, told, &seen) {
-                    open.insert(id, Open { ask, told });
-                    pasts = pasts.into_iter().map(|past| settled(past, &open)).collect();
+                    open.insert(id, OpenOperation { ask, told });
+                    pasts = pasts.into_iter().map(|past| apply_matching_reads(past, &open)).collect();
                 }
             }
-            Step::Answer(_, Told::Nothing) => {}
+            Step::Answer(_, OperationResult::Nothing) => {}
             Step::Answer(id, told) => {
-                let Some(Open { ask, .. }) = open.get(&id).copied() else { continue };
-                let next = answered(&pasts, &open, id);
+                let Some(OpenOperation { ask, .. }) = open.get(&id).copied() else { continue };
+                let next = linearize_through(&pasts, &open, id);
                 if next.is_empty() {
                     let possible: BTreeSet<Value> = pasts.iter().map(|past| past.holds).collect();
                     let possible = possible.into_iter().collect();
-                    return Err(Wrong { key, ask, told, possible });
+                    return Err(Violation { key, ask, told, possible });
                 }
                 open.remove(&id);
                 pasts = next;
@@ -182,10 +182,10 @@ fn judge(key: usize, steps: &[Step]) -> Result<(), Wrong> {
 }
 
 /// Returns the values that were read, or that a swap expected.
-fn seen(steps: &[Step]) -> BTreeSet<Value> {
+fn observed_values(steps: &[Step]) -> BTreeSet<Value> {
     let value = |step: &Step| match step {
-        Step::Answer(_, Told::Holds(value)) => Some(*value),
-        Step::Ask(_, Ask::Swap { from, .. }) => Some(*from),
+        Step::Answer(_, OperationResult::Holds(value)) => Some(*value),
+        Step::Ask(_, Operation::Swap { from, .. }) => Some(*from),
         Step::Ask(..) | Step::Answer(..) => None,
     };
     steps.iter().filter_map(value).collect()
@@ -194,18 +194,18 @@ fn seen(steps: &[Step]) -> BTreeSet<Value> {
 /// Returns whether an operation can affect the result. A rejected one never took effect, and one
 /// with an unknown outcome whose value was never observed can be assumed not to have. Omitting
 /// these keeps the search small.
-fn matters(ask: Ask, told: Told, seen: &BTreeSet<Value>) -> bool {
+fn matters(ask: Operation, told: OperationResult, seen: &BTreeSet<Value>) -> bool {
     match (told, ask) {
-        (Told::Refused, _) | (Told::Nothing, Ask::Read) => false,
-        (Told::Nothing, Ask::Write(to) | Ask::Swap { to, .. }) => seen.contains(&Some(to)),
-        (Told::Holds(_) | Told::Done, _) => true,
+        (OperationResult::Refused, _) | (OperationResult::Nothing, Operation::Read) => false,
+        (OperationResult::Nothing, Operation::Write(to) | Operation::Swap { to, .. }) => seen.contains(&Some(to)),
+        (OperationResult::Holds(_) | OperationResult::Done, _) => true,
     }
 }
 
 /// Returns the states reachable from `pasts` in which operation `id` has taken effect.
-fn answered(pasts: &BTreeSet<Past>, open: &BTreeMap<usize, Open>, id: usize) -> BTreeSet<Past> {
+fn linearize_through(pasts: &BTreeSet<Candidate>, open: &BTreeMap<usize, OpenOperation>, id: usize) -> BTreeSet<Candidate> {
     let (mut next, mut known) = (BTreeSet::new(), pasts.clone());
-    let mut left: Vec<Past> = pasts.iter().cloned().collect();
+    let mut left: Vec<Candidate> = pasts.iter().cloned().collect();
     while let Some(mut past) = left.pop() {
         if past.happened.remove(&id) {
             next.insert(past);
@@ -215,7 +215,7 @@ fn answered(pasts: &BTreeSet<Past>, open: &BTreeMap<usize, Open>, id: usize) -> 
             let Some(holds) = written(past.holds, one.ask) else { continue };
             let mut happened = past.happened.clone();
             happened.insert(*other);
-            let after = settled(Past { holds: Some(holds), happened }, open);
+            let after = apply_matching_reads(Candidate { holds: Some(holds), happened }, open);
             if known.insert(after.clone()) {
                 left.push(after);
             }
@@ -226,19 +226,19 @@ fn answered(pasts: &BTreeSet<Past>, open: &BTreeMap<usize, Open>, id: usize) -> 
 
 /// Returns the value that `ask` writes to a register that holds `holds`, or `None` if it writes
 /// nothing.
-fn written(holds: Value, ask: Ask) -> Option<u64> {
+fn written(holds: Value, ask: Operation) -> Option<u64> {
     match ask {
-        Ask::Read => None,
-        Ask::Write(to) => Some(to),
-        Ask::Swap { from, to } => (from == holds).then_some(to),
+        Operation::Read => None,
+        Operation::Write(to) => Some(to),
+        Operation::Swap { from, to } => (from == holds).then_some(to),
     }
 }
 
 /// Linearizes every pending read that matches the current value. Reads change nothing, so delaying
 /// them would not allow any additional history.
-fn settled(mut past: Past, open: &BTreeMap<usize, Open>) -> Past {
-    let now = Told::Holds(past.holds);
-    let fits = open.iter().filter(|(_, one)| one.ask == Ask::Read && one.told == now);
+fn apply_matching_reads(mut past: Candidate, open: &BTreeMap<usize, OpenOperation>) -> Candidate {
+    let now = OperationResult::Holds(past.holds);
+    let fits = open.iter().filter(|(_, one)| one.ask == Operation::Read && one.told == now);
     past.happened.extend(fits.map(|(id, _)| *id));
     past
 }

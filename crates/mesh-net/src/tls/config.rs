@@ -12,7 +12,7 @@ use rustls::version::TLS13;
 use rustls::{ClientConfig, ServerConfig};
 
 use super::trust::anchors;
-use super::verify::{CallerVerifier, DialledVerifier};
+use super::verify::{ClientVerifier, ServerVerifier};
 use super::{SvidSource, TlsError, TrustStore, provider};
 
 /// The peer that a client expects.
@@ -91,7 +91,7 @@ pub fn client_config(
         Expected::Roots(roots) => anchors(roots)?,
         Expected::Id(_) | Expected::AnyServer | Expected::Pin(_) => Vec::new(),
     };
-    let verifier = DialledVerifier { trust, expected, anchors, provider: provider() };
+    let verifier = ServerVerifier { trust, expected, anchors, provider: provider() };
     let builder = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&TLS13])
         .map_err(TlsError::Config)?
@@ -130,7 +130,7 @@ pub fn server_config(
         ClientAuth::Required(roles) => (roles, true, false),
         ClientAuth::Optional { roles, allow_expired } => (roles, false, allow_expired),
     };
-    let verifier = CallerVerifier { trust, roles, mandatory, allow_expired, provider: provider() };
+    let verifier = ClientVerifier { trust, roles, mandatory, allow_expired, provider: provider() };
     let mut config = ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&TLS13])
         .map_err(TlsError::Config)?

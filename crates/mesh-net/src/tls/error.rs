@@ -194,7 +194,7 @@ pub fn describe(error: &(dyn std::error::Error + 'static)) -> String {
     let mut parts: Vec<String> = Vec::new();
     let mut next = Some(error);
     while let Some(error) = next {
-        if let Some(ours) = rustls_in(error).and_then(TlsError::cause) {
+        if let Some(ours) = find_rustls_error(error).and_then(TlsError::cause) {
             parts.push(describe(ours));
             break;
         }
@@ -209,7 +209,7 @@ pub fn describe(error: &(dyn std::error::Error + 'static)) -> String {
 }
 
 /// Returns the rustls error that `error` is, or that it wraps in any number of I/O errors.
-pub(crate) fn rustls_in<'a>(
+pub(crate) fn find_rustls_error<'a>(
     error: &'a (dyn std::error::Error + 'static),
 ) -> Option<&'a rustls::Error> {
     let mut error = error;

@@ -10,24 +10,24 @@ use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, ClientConnection, HandshakeKind, ServerConfig, ServerConnection};
 
 use super::*;
-use crate::testing::{TestCa, TestLeaf, set_life, uri_name};
+use crate::testing::{TestCa, TestLeaf, set_validity, uri_name};
 
 const DAY: i64 = 24 * 3600;
 const REQUIRED: ClientAuth = ClientAuth::Required(&CaRole::ALL);
 const GRACE: ClientAuth = ClientAuth::Optional { roles: &CaRole::ALL, allow_expired: true };
 
 /// The result of a handshake at each end.
-struct Ends {
+struct HandshakeResults {
     client: Result<ClientConnection, rustls::Error>,
     server: Result<ServerConnection, rustls::Error>,
 }
 
-impl Ends {
-    fn server_says(&self) -> String {
+impl HandshakeResults {
+    fn server_result(&self) -> String {
         self.server.as_ref().map_or_else(|error| describe(error), |_| "ok".to_owned())
     }
 
-    fn client_says(&self) -> String {
+    fn client_result(&self) -> String {
         self.client.as_ref().map_or_else(|error| describe(error), |_| "ok".to_owned())
     }
 
@@ -37,7 +37,7 @@ impl Ends {
     }
 }
 
-fn handshake(client: Arc<ClientConfig>, server: Arc<ServerConfig>, name: &str) -> Ends {
+fn handshake(client: Arc<ClientConfig>, server: Arc<ServerConfig>, name: &str) -> HandshakeResults {
     let name = ServerName::try_from(name.to_owned()).unwrap();
     let mut client = Ok(ClientConnection::new(client, name).unwrap());
     let mut server = Ok(ServerConnection::new(server).unwrap());
@@ -57,7 +57,7 @@ fn handshake(client: Arc<ClientConfig>, server: Arc<ServerConfig>, name: &str) -
         }
         client = client.and_then(|mut end: ClientConnection| feed(&mut end, &wire).map(|()| end));
     }
-    Ends { client, server }
+    HandshakeResults { client, server }
 }
 
 fn feed<D>(end: &mut rustls::ConnectionCommon<D>, mut wire: &[u8]) -> Result<(), rustls::Error>
@@ -100,7 +100,7 @@ fn both_ways(ca: &TestCa, leaf: &TestLeaf, id: &SpiffeId) -> (String, String) {
     listener.cert_resolver = raw;
     let dialler = dial(ca, Some(good), Expected::Id(id.clone()));
     let as_server = handshake(dialler, Arc::new(listener), "mesh");
-    (as_client.server_says(), as_server.client_says())
+    (as_client.server_result(), as_server.client_result())
 }
 
 #[test]
@@ -198,8 +198,8 @@ fn invalid_leaves_are_rejected_in_both_directions() {
             },
             "UnsupportedCriticalExtension",
         ),
-        ("expired", |p| set_life(p, -DAY, -10), "ended at"),
-        ("not yet valid", |p| set_life(p, 600, DAY), "begins at"),
+        ("expired", |p| set_validity(p, -DAY, -10), "ended at"),
+        ("not yet valid", |p| set_validity(p, 600, DAY), "begins at"),
     ];
     for (name, change, want) in cases {
         let (as_client, as_server) = both_ways(&ca, &ca.leaf(&id, change), &id);
@@ -269,9 +269,9 @@ fn no_certificate_is_refused_unless_optional() {
     let server = ca.svid(&ca.server_id("ctl-1"));
     let nobody = || dial(&ca, None, Expected::AnyServer);
     let ends = handshake(nobody(), listen(&ca, server.clone(), REQUIRED), "mesh");
-    assert_eq!(ends.server_says(), "peer sent no certificates");
+    assert_eq!(ends.server_result(), "peer sent no certificates");
     let ends = handshake(nobody(), listen(&ca, server, GRACE), "mesh");
-    assert_eq!((ends.server_says().as_str(), ends.caller()), ("ok", None));
+    assert_eq!((ends.server_result().as_str(), ends.caller()), ("ok", None));
 }
 
 #[test]
@@ -283,7 +283,7 @@ fn listeners_accept_only_their_roles() {
         [(ca.server_id("ctl-2"), true), (ca.node_id("n"), false), (ca.service_id("s"), false)];
     for (id, ok) in cases {
         let caller = dial(&ca, Some(ca.svid(&id)), Expected::AnyServer);
-        let said = handshake(caller, listen(&ca, server.clone(), auth), "mesh").server_says();
+        let said = handshake(caller, listen(&ca, server.clone(), auth), "mesh").server_result();
         assert_eq!(said == "ok", ok, "{said}");
         assert!(ok || said.contains("expected a certificate issued for: server"), "{said}");
     }
@@ -307,7 +307,7 @@ fn clients_accept_only_the_expected_peer() {
     ];
     for (id, expected, ok) in cases {
         let caller = dial(&ca, Some(me.clone()), expected.clone());
-        let said = handshake(caller, listen(&ca, ca.svid(&id), REQUIRED), "mesh").client_says();
+        let said = handshake(caller, listen(&ca, ca.svid(&id), REQUIRED), "mesh").client_result();
         assert_eq!(said == "ok", ok, "{id} as {expected:?}: {said}");
     }
 }
@@ -319,7 +319,7 @@ fn pin_needs_the_root_in_the_chain_but_no_trust_store() {
     let rootless = Svid::from_der(good.svid().chain[..2].to_vec(), &good.key_der).unwrap();
     let said = |pin, svid: Svid| {
         let joiner = pinned_client_config(pin, &[b"mesh/1"]).unwrap();
-        handshake(joiner, listen(&ca, svid, GRACE), "mesh").client_says()
+        handshake(joiner, listen(&ca, svid, GRACE), "mesh").client_result()
     };
     assert_eq!(said(ca.pin(), good.svid()), "ok");
     for (pin, svid) in [([7; 32], good.svid()), (ca.pin(), rootless)] {
@@ -339,7 +339,7 @@ fn expired_node_is_accepted_and_marked_within_grace_period() {
     let ca = TestCa::new("td.example");
     let node = ca.node_id("web-7");
     let leaf = |id: &SpiffeId, days: i64| {
-        ca.leaf(id, |p| set_life(p, -(days + 1) * DAY, -days * DAY)).svid()
+        ca.leaf(id, |p| set_validity(p, -(days + 1) * DAY, -days * DAY)).svid()
     };
     let try_in = |svid: Svid, auth| {
         let server = listen(&ca, ca.svid(&ca.server_id("ctl-1")), auth);
@@ -355,7 +355,7 @@ fn expired_node_is_accepted_and_marked_within_grace_period() {
         try_in(leaf(&ca.service_id("web"), 30), GRACE),
         try_in(leaf(&ca.server_id("ctl-2"), 30), GRACE),
     ] {
-        assert!(refused.server_says().contains("ended at"), "{}", refused.server_says());
+        assert!(refused.server_result().contains("ended at"), "{}", refused.server_result());
     }
 }
 
@@ -376,9 +376,9 @@ fn deny_list_matches_identity_key_and_serial() {
         let server = server_config(listener, trust.clone(), GRACE, &[]).unwrap();
         let ends =
             handshake(dial(&ca, Some(svid.clone()), Expected::AnyServer), server.clone(), "mesh");
-        assert!(ends.server_says().contains(want), "{}", ends.server_says());
+        assert!(ends.server_result().contains(want), "{}", ends.server_result());
         let ends = handshake(dial(&ca, Some(other.clone()), Expected::AnyServer), server, "mesh");
-        assert_eq!(ends.server_says(), "ok");
+        assert_eq!(ends.server_result(), "ok");
         assert!(!trust.is_revoked(&ends.caller().unwrap()));
     }
 }
@@ -394,7 +394,7 @@ fn swaps_apply_to_the_next_handshake() {
     let shake = || handshake(client.clone(), server.clone(), "mesh");
     assert_eq!(shake().caller().unwrap().serial, mine.current().serial);
     mine.swap(next.svid(&node));
-    assert!(shake().server_says().contains("no valid chain"));
+    assert!(shake().server_result().contains("no valid chain"));
     let mut both = ca.bundle();
     both.roots.extend(next.bundle().roots);
     trust.update(&both).unwrap();
@@ -402,7 +402,7 @@ fn swaps_apply_to_the_next_handshake() {
     assert_eq!(ends.caller().unwrap().serial, mine.current().serial);
     trust.update(&ca.bundle_without(Revoked::Identity(node))).unwrap();
     assert!(trust.is_revoked(&ends.caller().unwrap()));
-    assert!(shake().server_says().contains("revoked"));
+    assert!(shake().server_result().contains("revoked"));
     let foreign = TestCa::new("other.example").bundle();
     assert!(matches!(trust.update(&foreign), Err(TlsError::BundleDomain { .. })));
 }
@@ -444,7 +444,7 @@ fn unknown_alpn_protocol_is_rejected() {
     let me = ca.source(&ca.node_id("web-7"));
     let client = client_config(Some(me), ca.trust(), Expected::AnyServer, &[b"mesh/2"]).unwrap();
     let ends = handshake(client, listen(&ca, server, REQUIRED), "mesh");
-    assert!(ends.server_says().contains("known protocol"), "{}", ends.server_says());
+    assert!(ends.server_result().contains("known protocol"), "{}", ends.server_result());
 }
 
 #[test]

@@ -17,11 +17,11 @@ use crate::clock;
 
 /// The current roots and deny list. Each handshake loads them once, without blocking.
 #[derive(Debug)]
-pub struct TrustStore(ArcSwap<Trusted>);
+pub struct TrustStore(ArcSwap<PreparedBundle>);
 
 /// A bundle prepared for verification, with parsed anchors and an indexed deny list.
 #[derive(Debug)]
-pub(crate) struct Trusted {
+pub(crate) struct PreparedBundle {
     pub(crate) bundle: Arc<Bundle>,
     pub(crate) anchors: Vec<TrustAnchor<'static>>,
     /// Retired root CAs, trusted only for nodes that are renewing and for `servers`.
@@ -42,7 +42,7 @@ impl TrustStore {
     /// `TlsError::Root` if a root is not a valid trust anchor, or `TlsError::Roots` if there are
     /// none or too many.
     pub fn new(bundle: &Bundle) -> Result<Arc<Self>, TlsError> {
-        Ok(Arc::new(Self(ArcSwap::from_pointee(Trusted::new(bundle)?))))
+        Ok(Arc::new(Self(ArcSwap::from_pointee(PreparedBundle::new(bundle)?))))
     }
 
     /// Creates a store that trusts nothing, for configurations that pin a root before the bundle is
@@ -51,7 +51,7 @@ impl TrustStore {
         #[expect(clippy::expect_used, reason = "a literal of the alphabet")]
         let trust_domain: TrustDomain = "nobody.invalid".parse().expect("a trust domain");
         let bundle = Bundle { trust_domain, roots: Vec::new(), revoked: Vec::new() };
-        Arc::new(Self(ArcSwap::from_pointee(Trusted::index(&bundle, Vec::new()))))
+        Arc::new(Self(ArcSwap::from_pointee(PreparedBundle::index(&bundle, Vec::new()))))
     }
 
     /// Uses `bundle` for all later handshakes. On error, the current bundle is kept.
@@ -76,7 +76,7 @@ impl TrustStore {
             let (found, expected) = (bundle.trust_domain.clone(), now.bundle.trust_domain.clone());
             return Err(TlsError::BundleDomain { found, expected });
         }
-        let mut trusted = Trusted::new(bundle)?;
+        let mut trusted = PreparedBundle::new(bundle)?;
         if !former.is_empty() {
             trusted.former = anchors(former)?;
             trusted.servers = servers.iter().copied().collect();
@@ -131,12 +131,12 @@ impl TrustStore {
         super::verify::chain(&self.load(), certs, now)
     }
 
-    pub(crate) fn load(&self) -> Arc<Trusted> {
+    pub(crate) fn load(&self) -> Arc<PreparedBundle> {
         self.0.load_full()
     }
 }
 
-impl Trusted {
+impl PreparedBundle {
     fn new(bundle: &Bundle) -> Result<Self, TlsError> {
         Ok(Self::index(bundle, anchors(&bundle.roots)?))
     }

@@ -14,12 +14,12 @@ use rustls::{DigitallySignedStruct, DistinguishedName, SignatureScheme};
 use webpki::{EndEntityCert, KeyUsage, VerifiedPath};
 
 use super::profile::{self, Leaf, PeerIdentity};
-use super::trust::{Trusted, anchor};
+use super::trust::{PreparedBundle, anchor};
 use super::{CERT_BYTES_MAX, CHAIN_CERTS_MAX, Expected, OFFLINE_GRACE_MS, TlsError, TrustStore};
 use crate::hash;
 
 /// A peer's certificate chain, with the usage and time to verify it for.
-struct Presented<'a> {
+struct PresentedChain<'a> {
     leaf: &'a CertificateDer<'a>,
     others: &'a [CertificateDer<'a>],
     usage: KeyUsage,
@@ -29,7 +29,7 @@ struct Presented<'a> {
 
 /// Verifies the peer against `trusted`: size limits, SPIFFE profile, trust domain, validity period,
 /// chain to a root, the issuer's role, and the deny list.
-fn verify(trusted: &Trusted, presented: &Presented<'_>) -> Result<PeerIdentity, TlsError> {
+fn verify(trusted: &PreparedBundle, presented: &PresentedChain<'_>) -> Result<PeerIdentity, TlsError> {
     let leaf = bounded_leaf(presented)?;
     if leaf.id.trust_domain != trusted.bundle.trust_domain {
         let expected = trusted.bundle.trust_domain.clone();
@@ -57,27 +57,27 @@ fn verify(trusted: &Trusted, presented: &Presented<'_>) -> Result<PeerIdentity, 
 
 /// Verifies a chain outside of a handshake.
 pub(super) fn chain(
-    trusted: &Trusted, certs: &[CertificateDer<'_>], now: UnixMillis,
+    trusted: &PreparedBundle, certs: &[CertificateDer<'_>], now: UnixMillis,
 ) -> Result<PeerIdentity, TlsError> {
     let empty = || TlsError::Pem("no certificate in it".to_owned());
     let (leaf, others) = certs.split_first().ok_or_else(empty)?;
     let now = UnixTime::since_unix_epoch(Duration::from_millis(now.0));
     let usage = KeyUsage::server_auth();
-    verify(trusted, &Presented { leaf, others, usage, now, allow_expired: false })
+    verify(trusted, &PresentedChain { leaf, others, usage, now, allow_expired: false })
 }
 
 /// Verifies a server under the root whose SHA-256 is `pin`. The server must present that root,
 /// because a joining host knows nothing else about the mesh yet.
-fn verify_pinned(pin: [u8; 32], presented: &Presented<'_>) -> Result<PeerIdentity, TlsError> {
+fn verify_pinned(pin: [u8; 32], presented: &PresentedChain<'_>) -> Result<PeerIdentity, TlsError> {
     let root = presented.others.iter().find(|cert| hash::equal(&hash::sha256(cert), &pin));
     let root = root.ok_or(TlsError::Pin { expected: KeyHash(pin) })?;
     let root = anchor(root).map_err(|why| TlsError::Root { index: 0, why: why.to_string() })?;
-    verify_below(&[root], presented)
+    verify_under_roots(&[root], presented)
 }
 
 /// Verifies a peer under `roots`, in any trust domain.
-fn verify_below(
-    roots: &[TrustAnchor<'_>], presented: &Presented<'_>,
+fn verify_under_roots(
+    roots: &[TrustAnchor<'_>], presented: &PresentedChain<'_>,
 ) -> Result<PeerIdentity, TlsError> {
     let leaf = bounded_leaf(presented)?;
     let (at, expired) = verification_time(&leaf, presented)?;
@@ -85,7 +85,7 @@ fn verify_below(
     Ok(leaf.into_peer(expired, presented.others))
 }
 
-fn bounded_leaf(presented: &Presented<'_>) -> Result<Leaf, TlsError> {
+fn bounded_leaf(presented: &PresentedChain<'_>) -> Result<Leaf, TlsError> {
     let found = presented.others.len() + 1;
     if found > CHAIN_CERTS_MAX {
         return Err(TlsError::ChainLength { found });
@@ -100,7 +100,7 @@ fn bounded_leaf(presented: &Presented<'_>) -> Result<Leaf, TlsError> {
 ///
 /// A node certificate that expired within the grace period is verified as of its last valid second,
 /// so that the node can renew.
-fn verification_time(leaf: &Leaf, presented: &Presented<'_>) -> Result<(UnixTime, bool), TlsError> {
+fn verification_time(leaf: &Leaf, presented: &PresentedChain<'_>) -> Result<(UnixTime, bool), TlsError> {
     let now = UnixMillis(presented.now.as_secs().saturating_mul(1000));
     if now < leaf.not_before {
         return Err(TlsError::NotYetValid {
@@ -133,7 +133,7 @@ struct Issuer {
 /// The issuer is taken from the path that was built, not from the second certificate presented,
 /// because a peer may present several.
 fn verify_chain(
-    leaf: &Leaf, presented: &Presented<'_>, anchors: &[TrustAnchor<'_>], at: UnixTime,
+    leaf: &Leaf, presented: &PresentedChain<'_>, anchors: &[TrustAnchor<'_>], at: UnixTime,
     deny: &dyn Fn(&Issuer) -> Option<String>,
 ) -> Result<(), TlsError> {
     let chain = |source| TlsError::Chain { id: leaf.id.clone(), source: Box::new(source) };
@@ -186,7 +186,7 @@ fn is_role(name: &str) -> bool {
 
 /// Verifies the servers and agents that this process connects to.
 #[derive(Debug)]
-pub(crate) struct DialledVerifier {
+pub(crate) struct ServerVerifier {
     pub(crate) trust: Arc<TrustStore>,
     pub(crate) expected: Expected,
     /// The parsed roots of `Expected::Roots`.
@@ -194,11 +194,11 @@ pub(crate) struct DialledVerifier {
     pub(crate) provider: Arc<CryptoProvider>,
 }
 
-impl DialledVerifier {
-    fn check(&self, presented: &Presented<'_>) -> Result<PeerIdentity, TlsError> {
+impl ServerVerifier {
+    fn check(&self, presented: &PresentedChain<'_>) -> Result<PeerIdentity, TlsError> {
         let peer = match &self.expected {
             Expected::Pin(pin) => verify_pinned(*pin, presented)?,
-            Expected::Roots(_) => verify_below(&self.anchors, presented)?,
+            Expected::Roots(_) => verify_under_roots(&self.anchors, presented)?,
             Expected::Id(_) | Expected::AnyServer => verify(&self.trust.load(), presented)?,
         };
         let (fits, expected) = match &self.expected {
@@ -214,13 +214,13 @@ impl DialledVerifier {
     }
 }
 
-impl ServerCertVerifier for DialledVerifier {
+impl ServerCertVerifier for ServerVerifier {
     /// Ignores the TLS server name, because peers are identified by their SPIFFE IDs.
     fn verify_server_cert(
         &self, end_entity: &CertificateDer<'_>, intermediates: &[CertificateDer<'_>],
         _server_name: &ServerName<'_>, _ocsp_response: &[u8], now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        let presented = Presented {
+        let presented = PresentedChain {
             leaf: end_entity,
             others: intermediates,
             usage: KeyUsage::server_auth(),
@@ -250,7 +250,7 @@ impl ServerCertVerifier for DialledVerifier {
 
 /// Verifies the clients that connect to this process.
 #[derive(Debug)]
-pub(crate) struct CallerVerifier {
+pub(crate) struct ClientVerifier {
     pub(crate) trust: Arc<TrustStore>,
     pub(crate) roles: &'static [CaRole],
     pub(crate) mandatory: bool,
@@ -258,8 +258,8 @@ pub(crate) struct CallerVerifier {
     pub(crate) provider: Arc<CryptoProvider>,
 }
 
-impl CallerVerifier {
-    fn check(&self, presented: &Presented<'_>) -> Result<PeerIdentity, TlsError> {
+impl ClientVerifier {
+    fn check(&self, presented: &PresentedChain<'_>) -> Result<PeerIdentity, TlsError> {
         let peer = verify(&self.trust.load(), presented)?;
         if !peer.id.issuer_role().is_some_and(|role| self.roles.contains(&role)) {
             let expected: Vec<_> = self.roles.iter().map(|role| role.as_str()).collect();
@@ -269,7 +269,7 @@ impl CallerVerifier {
     }
 }
 
-impl ClientCertVerifier for CallerVerifier {
+impl ClientCertVerifier for ClientVerifier {
     /// Sends no hints, because they would have to be a fixed list and the roots change at runtime.
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         &[]
@@ -282,7 +282,7 @@ impl ClientCertVerifier for CallerVerifier {
     fn verify_client_cert(
         &self, end_entity: &CertificateDer<'_>, intermediates: &[CertificateDer<'_>], now: UnixTime,
     ) -> Result<ClientCertVerified, rustls::Error> {
-        let presented = Presented {
+        let presented = PresentedChain {
             leaf: end_entity,
             others: intermediates,
             usage: KeyUsage::client_auth(),

@@ -21,7 +21,7 @@ const MOUNTINFO_LEN_MAX: u64 = 4 << 20;
 
 /// The result of looking up a cgroup in the index.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Found {
+pub(super) enum CgroupLookup {
     At(Arc<str>),
     /// In none of the index's units.
     Elsewhere,
@@ -33,23 +33,23 @@ pub(super) enum Found {
 ///
 /// The kernel does not reuse an id until its 64-bit counter wraps, so cached results stay valid.
 #[derive(Debug)]
-pub(super) struct Index {
+pub(super) struct CgroupIndex {
     root: PathBuf,
     units: Vec<UnitPath>,
     known: HashMap<u64, Arc<str>>,
     elsewhere: HashSet<u64>,
-    budget: Budget,
+    budget: ScanBudget,
     /// The maximum number of directories visited per unit, so that one unit cannot crowd out the
     /// others.
     unit_max: usize,
 }
 
-impl Index {
+impl CgroupIndex {
     /// An empty index of `units` under the cgroup2 mount at `root`.
     pub(super) fn new(root: PathBuf, mut units: Vec<UnitPath>, now: Instant) -> Self {
         units.sort();
         units.dedup();
-        let budget = Budget { left: Budget::FULL, at: now };
+        let budget = ScanBudget { left: ScanBudget::FULL, at: now };
         let (known, elsewhere) = (HashMap::new(), HashSet::new());
         Self { root, units, known, elsewhere, budget, unit_max: UNIT_DIRECTORIES_MAX }
     }
@@ -57,35 +57,35 @@ impl Index {
     /// Looks up the cgroup `id`, rescanning the units if it is unknown.
     ///
     /// The cgroup must exist before the call, because negative results are cached.
-    pub(super) fn find(&mut self, id: u64, now: Instant) -> Found {
+    pub(super) fn find(&mut self, id: u64, now: Instant) -> CgroupLookup {
         if let Some(path) = self.known.get(&id) {
-            return Found::At(path.clone());
+            return CgroupLookup::At(path.clone());
         }
         if self.units.is_empty() || self.elsewhere.contains(&id) {
-            return Found::Elsewhere;
+            return CgroupLookup::Elsewhere;
         }
         if !self.budget.allows(now) {
-            return Found::Unresolved;
+            return CgroupLookup::Unresolved;
         }
         let complete = self.refresh();
         match self.known.get(&id) {
-            Some(path) => Found::At(path.clone()),
+            Some(path) => CgroupLookup::At(path.clone()),
             None if complete => {
                 if self.elsewhere.len() >= ELSEWHERE_MAX {
                     self.elsewhere.clear();
                 }
                 self.elsewhere.insert(id);
-                Found::Elsewhere
+                CgroupLookup::Elsewhere
             }
-            None => Found::Unresolved,
+            None => CgroupLookup::Unresolved,
         }
     }
 
     /// Rescans the units' cgroups. Returns whether the scan was complete.
     fn refresh(&mut self) -> bool {
-        let mut walk = Walk { found: HashMap::new(), visited: 0, complete: true };
+        let mut walk = CgroupScan { found: HashMap::new(), visited: 0, complete: true };
         for unit in &self.units {
-            walk.unit(&self.root, unit, self.unit_max);
+            walk.scan_unit(&self.root, unit, self.unit_max);
         }
         self.budget.left -= i64::from(walk.visited.max(WALK_COST_MIN));
         self.known = walk.found;
@@ -98,12 +98,12 @@ impl Index {
 /// Processes can create cgroups, so without this limit they could control how much time the agent
 /// spends scanning.
 #[derive(Debug)]
-struct Budget {
+struct ScanBudget {
     left: i64,
     at: Instant,
 }
 
-impl Budget {
+impl ScanBudget {
     const FULL: i64 = 20_000;
     const PER_SECOND: i64 = 5_000;
 
@@ -121,30 +121,30 @@ impl Budget {
     }
 }
 
-struct Walk {
+struct CgroupScan {
     found: HashMap<u64, Arc<str>>,
     visited: u32,
     complete: bool,
 }
 
-impl Walk {
+impl CgroupScan {
     /// Visits the cgroup of `unit` and its descendants, breadth first.
-    fn unit(&mut self, root: &Path, unit: &UnitPath, mut left: usize) {
+    fn scan_unit(&mut self, root: &Path, unit: &UnitPath, mut left: usize) {
         let top = root.join(unit.as_str().trim_start_matches('/'));
         let device = match fs::symlink_metadata(&top) {
             Ok(meta) if meta.is_dir() => {
-                self.learn(meta.ino(), unit.as_str());
+                self.record_cgroup(meta.ino(), unit.as_str());
                 meta.dev()
             }
             Ok(_) => return,
-            Err(error) => return self.missed(&error),
+            Err(error) => return self.record_error(&error),
         };
         let mut queue = VecDeque::from([(top, unit.as_str().to_owned())]);
         while let Some((directory, path)) = queue.pop_front() {
             let entries = match fs::read_dir(&directory) {
                 Ok(entries) => entries,
                 Err(error) => {
-                    self.missed(&error);
+                    self.record_error(&error);
                     continue;
                 }
             };
@@ -153,7 +153,7 @@ impl Walk {
                     self.complete = false;
                     return;
                 }
-                if let Some(below) = self.below(entry, &path, device) {
+                if let Some(below) = self.visit_child(entry, &path, device) {
                     left -= 1;
                     queue.push_back(below);
                 }
@@ -163,7 +163,7 @@ impl Walk {
 
     /// Records `entry` if it is a child cgroup of `path`, and returns its directory and path for
     /// further scanning.
-    fn below(
+    fn visit_child(
         &mut self, entry: io::Result<DirEntry>, path: &str, device: u64,
     ) -> Option<(PathBuf, String)> {
         let found = entry.and_then(|entry| {
@@ -175,7 +175,7 @@ impl Walk {
             Ok((entry, Some(meta))) if meta.dev() == device => (entry, meta),
             Ok(_) => return None, // A file, or something mounted over a cgroup.
             Err(error) => {
-                self.missed(&error);
+                self.record_error(&error);
                 return None;
             }
         };
@@ -185,18 +185,18 @@ impl Walk {
             return None;
         };
         let path = format!("{path}/{name}");
-        self.learn(meta.ino(), &path);
+        self.record_cgroup(meta.ino(), &path);
         Some((entry.path(), path))
     }
 
-    fn learn(&mut self, id: u64, path: &str) {
+    fn record_cgroup(&mut self, id: u64, path: &str) {
         self.visited = self.visited.saturating_add(1);
         self.found.insert(id, path.into());
     }
 
     /// Marks the scan as incomplete, unless the error is `NotFound`: a unit that is not running has
     /// no cgroup.
-    fn missed(&mut self, error: &io::Error) {
+    fn record_error(&mut self, error: &io::Error) {
         self.complete &= matches!(error.kind(), io::ErrorKind::NotFound);
     }
 }
@@ -269,14 +269,14 @@ mod tests {
             fs::metadata(self.0.path().join(path)).unwrap().ino()
         }
 
-        fn index(&self, units: &[&str], now: Instant) -> Index {
+        fn index(&self, units: &[&str], now: Instant) -> CgroupIndex {
             let units = units.iter().map(|unit| unit.parse().unwrap()).collect();
-            Index::new(self.0.path().to_owned(), units, now)
+            CgroupIndex::new(self.0.path().to_owned(), units, now)
         }
     }
 
-    fn at(path: &str) -> Found {
-        Found::At(path.into())
+    fn at(path: &str) -> CgroupLookup {
+        CgroupLookup::At(path.into())
     }
 
     #[test]
@@ -292,10 +292,10 @@ mod tests {
         let mut find = |path: &str| index.find(tree.id(path), now);
         assert_eq!(find("system.slice/web.service"), at("/system.slice/web.service"));
         assert_eq!(find("system.slice/web.service/a/b"), at("/system.slice/web.service/a/b"));
-        assert_eq!(find("system.slice/web.service-evil"), Found::Elsewhere);
-        assert_eq!(find("user.slice/web.service"), Found::Elsewhere);
-        assert_eq!(find("system.slice/web.service/cgroup.procs"), Found::Elsewhere, "a file");
-        assert_eq!(find("system.slice"), Found::Elsewhere, "the unit's parent");
+        assert_eq!(find("system.slice/web.service-evil"), CgroupLookup::Elsewhere);
+        assert_eq!(find("user.slice/web.service"), CgroupLookup::Elsewhere);
+        assert_eq!(find("system.slice/web.service/cgroup.procs"), CgroupLookup::Elsewhere, "a file");
+        assert_eq!(find("system.slice"), CgroupLookup::Elsewhere, "the unit's parent");
     }
 
     #[test]
@@ -303,9 +303,9 @@ mod tests {
         let now = Instant::now();
         let tree = Tree::new(&["system.slice/web.service"]);
         let mut index = tree.index(&["web.service"], now);
-        assert_eq!(index.find(tree.id("system.slice"), now), Found::Elsewhere);
+        assert_eq!(index.find(tree.id("system.slice"), now), CgroupLookup::Elsewhere);
         let spent = index.budget.left;
-        assert_eq!(index.find(tree.id("system.slice"), now), Found::Elsewhere);
+        assert_eq!(index.find(tree.id("system.slice"), now), CgroupLookup::Elsewhere);
         assert_eq!(index.budget.left, spent, "the second answer costs no walk");
         let id = tree.make("system.slice/web.service/new");
         assert_eq!(index.find(id, now), at("/system.slice/web.service/new"));
@@ -318,11 +318,11 @@ mod tests {
         let mut index = tree.index(&["web.service"], start);
         let absent = (1_u64 << 60)..;
         let answers: Vec<_> = absent.take(2_000).map(|id| index.find(id, start)).collect();
-        let walked = answers.iter().filter(|found| **found == Found::Elsewhere).count();
-        assert_eq!(walked as i64, Budget::FULL / i64::from(WALK_COST_MIN));
-        assert_eq!(answers.last(), Some(&Found::Unresolved));
+        let walked = answers.iter().filter(|found| **found == CgroupLookup::Elsewhere).count();
+        assert_eq!(walked as i64, ScanBudget::FULL / i64::from(WALK_COST_MIN));
+        assert_eq!(answers.last(), Some(&CgroupLookup::Unresolved));
         let id = tree.make("system.slice/web.service/new");
-        assert_eq!(index.find(id, start), Found::Unresolved);
+        assert_eq!(index.find(id, start), CgroupLookup::Unresolved);
         let later = start + Duration::from_millis(100);
         assert_eq!(index.find(id, later), at("/system.slice/web.service/new"));
     }
@@ -338,15 +338,15 @@ mod tests {
         index.unit_max = 8;
         let z = tree.id("system.slice/z.service");
         assert_eq!(index.find(z, now), at("/system.slice/z.service"));
-        assert_eq!(index.find(tree.id("other"), now), Found::Unresolved, "it may be in the crowd");
+        assert_eq!(index.find(tree.id("other"), now), CgroupLookup::Unresolved, "it may be in the crowd");
     }
 
     #[test]
     fn no_scan_without_units() {
         let now = Instant::now();
-        let mut index = Index::new("/nowhere".into(), vec![], now);
-        assert_eq!(index.find(1, now), Found::Elsewhere);
-        assert_eq!(index.budget.left, Budget::FULL);
+        let mut index = CgroupIndex::new("/nowhere".into(), vec![], now);
+        assert_eq!(index.find(1, now), CgroupLookup::Elsewhere);
+        assert_eq!(index.budget.left, ScanBudget::FULL);
     }
 
     #[test]

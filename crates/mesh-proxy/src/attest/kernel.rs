@@ -17,13 +17,13 @@ const KERNEL_SOCKETS_MAX: usize = 64;
 
 /// A pool of netlink sockets, about one per worker. A query holds one for a few microseconds.
 #[derive(Debug)]
-pub(super) struct Kernel {
+pub(super) struct SockDiagPool {
     /// A slot is `None` after an error, until the next query opens a new socket.
     sockets: Box<[Mutex<Option<Diag>>]>,
     next: AtomicUsize,
 }
 
-impl Kernel {
+impl SockDiagPool {
     /// Opens the pool.
     ///
     /// # Errors
@@ -49,11 +49,11 @@ impl Kernel {
         let cookie = socket_cookie(accepted).map_err(ended)?;
         let here = address(getsockname(accepted).map(Some))?;
         let client = address(getpeername(accepted))?;
-        let ends = Ends { cookie, here, client, dialled: dialled.unwrap_or(here) };
-        self.ask(|diag| ends.owner(diag))
+        let ends = AcceptedConnection { cookie, here, client, dialled: dialled.unwrap_or(here) };
+        self.query(|diag| ends.owner(diag))
     }
 
-    fn ask<T>(
+    fn query<T>(
         &self, question: impl FnOnce(&mut Diag) -> Result<Result<T, UnknownReason>, DiagError>,
     ) -> Result<T, UnknownReason> {
         let failed = |error: &(dyn std::error::Error + 'static)| {
@@ -88,7 +88,7 @@ impl Kernel {
 }
 
 /// An accepted connection: the socket's cookie and the addresses of both ends.
-struct Ends {
+struct AcceptedConnection {
     cookie: u64,
     here: SocketAddr,
     client: SocketAddr,
@@ -96,7 +96,7 @@ struct Ends {
     dialled: SocketAddr,
 }
 
-impl Ends {
+impl AcceptedConnection {
     fn owner(&self, diag: &mut Diag) -> Result<Result<SocketInfo, UnknownReason>, DiagError> {
         let Some(first) = live(diag.lookup(self.client, self.dialled)?) else {
             return Ok(Err(UnknownReason::Gone));
@@ -152,7 +152,7 @@ mod tests {
         let (accepted, from) = listener.accept().unwrap();
         let mut diag = Diag::open().unwrap();
         let mut owner = |cookie| {
-            let ends = Ends { cookie, here, client: from, dialled: here };
+            let ends = AcceptedConnection { cookie, here, client: from, dialled: here };
             ends.owner(&mut diag).unwrap().map(|found| found.cookie)
         };
         let cookie = socket_cookie(&accepted).unwrap();
@@ -163,12 +163,12 @@ mod tests {
 
     #[test]
     fn a_failed_socket_is_replaced() {
-        let kernel = Kernel::open().unwrap();
+        let kernel = SockDiagPool::open().unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let _client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let (accepted, _) = listener.accept().unwrap();
         for _ in 0..kernel.sockets.len() * 2 {
-            let failed = kernel.ask::<()>(|_| Err(DiagError::NoAnswer));
+            let failed = kernel.query::<()>(|_| Err(DiagError::NoAnswer));
             assert_eq!(failed, Err(UnknownReason::Kernel));
         }
         assert!(kernel.sockets.iter().all(|slot| slot.lock().unwrap().is_none()));

@@ -29,16 +29,16 @@ pub enum Uid {
 
 /// The kernel-attested attributes of a caller.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct KernelAnswer<'a> {
+pub struct AttestedCaller<'a> {
     /// The user that created the socket.
     pub uid: u32,
     /// The cgroup of the process that created the socket.
-    pub place: Place<'a>,
+    pub place: CallerCgroup<'a>,
 }
 
 /// A caller's cgroup, as far as it can be determined.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Place<'a> {
+pub enum CallerCgroup<'a> {
     /// The cgroup with this full path.
     At(&'a str),
     /// The cgroup is known to be outside every unit that a rule names.
@@ -123,7 +123,7 @@ impl UnknownReason {
 /// a user outranks one without. A tie between two services makes the caller unknown, so the order
 /// of `rules` never matters. If a rule might have matched but the unit or its user cannot be
 /// determined, the caller is unknown and does not fall through to a weaker rule.
-pub fn resolve(answer: KernelAnswer<'_>, rules: &[CallerRule]) -> Caller {
+pub fn resolve(answer: AttestedCaller<'_>, rules: &[CallerRule]) -> Caller {
     let unknown = |reason| Caller::Unknown { reason };
     let of_user = |rule: &&CallerRule| match rule.uid {
         Some(Uid::Known(uid)) => uid == answer.uid,
@@ -131,19 +131,19 @@ pub fn resolve(answer: KernelAnswer<'_>, rules: &[CallerRule]) -> Caller {
     };
     let candidates = rules.iter().filter(of_user);
     let cgroup = match answer.place {
-        Place::At(path) => Some(path),
-        Place::Elsewhere => None,
-        Place::Unavailable if candidates.clone().any(|rule| rule.unit.is_some()) => {
+        CallerCgroup::At(path) => Some(path),
+        CallerCgroup::Elsewhere => None,
+        CallerCgroup::Unavailable if candidates.clone().any(|rule| rule.unit.is_some()) => {
             return unknown(UnknownReason::NoUnits);
         }
-        Place::Unresolved if candidates.clone().any(|rule| rule.unit.is_some()) => {
+        CallerCgroup::Unresolved if candidates.clone().any(|rule| rule.unit.is_some()) => {
             return unknown(UnknownReason::Busy);
         }
-        Place::Unavailable | Place::Unresolved => None,
+        CallerCgroup::Unavailable | CallerCgroup::Unresolved => None,
     };
     let is_unsure = |rule: &&CallerRule| rule.uid == Some(Uid::Unknown);
     let sure = candidates.clone().filter(|rule| !is_unsure(rule));
-    let best = sure.fold(Best::Nobody, |best, rule| match specificity(rule, cgroup) {
+    let best = sure.fold(BestMatch::Nobody, |best, rule| match specificity(rule, cgroup) {
         Some(rank) => best.or(rank, rule),
         None => best,
     });
@@ -152,23 +152,23 @@ pub fn resolve(answer: KernelAnswer<'_>, rules: &[CallerRule]) -> Caller {
         return unknown(UnknownReason::NoUser);
     }
     match best {
-        Best::Nobody => Caller::Other { uid: answer.uid },
-        Best::One(_, rule) => Caller::Service(rule.service.clone()),
-        Best::Several(_) => unknown(UnknownReason::Ambiguous),
+        BestMatch::Nobody => Caller::Other { uid: answer.uid },
+        BestMatch::One(_, rule) => Caller::Service(rule.service.clone()),
+        BestMatch::Several(_) => unknown(UnknownReason::Ambiguous),
     }
 }
 
 /// A rule's specificity: the length of its unit's path, then whether it names a user.
 type Rank = (usize, bool);
 
-enum Best<'a> {
+enum BestMatch<'a> {
     Nobody,
     One(Rank, &'a CallerRule),
     /// Different services match equally well.
     Several(Rank),
 }
 
-impl<'a> Best<'a> {
+impl<'a> BestMatch<'a> {
     fn rank(&self) -> Option<Rank> {
         match self {
             Self::Nobody => None,
@@ -226,7 +226,7 @@ mod tests {
     }
 
     const OTHER: Caller = Caller::Other { uid: 7 };
-    const WEB: Place<'_> = Place::At("/system.slice/web.service");
+    const WEB: CallerCgroup<'_> = CallerCgroup::At("/system.slice/web.service");
 
     #[test]
     fn unit_matches_its_full_path_and_descendants() {
@@ -244,7 +244,7 @@ mod tests {
             ("nothing", "", OTHER),
         ];
         for (name, path, want) in cases {
-            let answer = KernelAnswer { uid: 7, place: Place::At(path) };
+            let answer = AttestedCaller { uid: 7, place: CallerCgroup::At(path) };
             assert_eq!(resolve(answer, &rules), want, "case: {name}");
         }
     }
@@ -254,12 +254,12 @@ mod tests {
         let web = || rule("web", "web.service", None);
         let by_uid = || rule("shell", "", 7);
         let sub = || rule("sub", "/system.slice/web.service/sub", None);
-        let below = Place::At("/system.slice/web.service/sub/x");
+        let below = CallerCgroup::At("/system.slice/web.service/sub/x");
         let ambiguous = unknown(UnknownReason::Ambiguous);
         let cases = [
             ("no rules", WEB, vec![], OTHER),
             ("empty rule", WEB, vec![rule("a", "", None)], OTHER),
-            ("uid", Place::Elsewhere, vec![by_uid()], service("shell")),
+            ("uid", CallerCgroup::Elsewhere, vec![by_uid()], service("shell")),
             ("uid in some unit", WEB, vec![by_uid()], service("shell")),
             ("other uid", WEB, vec![rule("a", "", 8)], OTHER),
             ("both match", WEB, vec![rule("a", "web.service", 7)], service("a")),
@@ -281,7 +281,7 @@ mod tests {
             ("tie of three", WEB, vec![web(), rule("a", "web.service", None), web()], ambiguous),
         ];
         for (name, place, rules, want) in cases {
-            let answer = KernelAnswer { uid: 7, place };
+            let answer = AttestedCaller { uid: 7, place };
             assert_eq!(resolve(answer, &rules), want, "case: {name}");
             let backwards: Vec<_> = rules.into_iter().rev().collect();
             assert_eq!(resolve(answer, &backwards), want, "case: {name}, backwards");
@@ -294,7 +294,7 @@ mod tests {
         let web = || rule("web", "web.service", None);
         let no_user = unknown(UnknownReason::NoUser);
         let cases = [
-            ("anybody", Place::Elsewhere, vec![shop("")], no_user.clone()),
+            ("anybody", CallerCgroup::Elsewhere, vec![shop("")], no_user.clone()),
             ("in the unit", WEB, vec![shop("web.service")], no_user.clone()),
             ("in another unit", WEB, vec![shop("b.service")], OTHER),
             ("over a weaker rule", WEB, vec![shop("web.service"), web()], no_user),
@@ -302,7 +302,7 @@ mod tests {
             ("a known unit", WEB, vec![shop(""), web()], service("web")),
         ];
         for (name, place, rules, want) in cases {
-            assert_eq!(resolve(KernelAnswer { uid: 7, place }, &rules), want, "case: {name}");
+            assert_eq!(resolve(AttestedCaller { uid: 7, place }, &rules), want, "case: {name}");
         }
     }
 
@@ -313,15 +313,15 @@ mod tests {
         let mixed = || vec![rule("web", "web.service", 7), rule("shell", "", 7)];
         let others = || vec![rule("web", "web.service", 8), rule("shell", "", 7)];
         let cases = [
-            ("unavailable", Place::Unavailable, mixed(), no_units),
-            ("unresolved", Place::Unresolved, mixed(), busy),
-            ("unit of another user", Place::Unavailable, others(), service("shell")),
-            ("only users", Place::Unresolved, vec![rule("shell", "", 7)], service("shell")),
-            ("elsewhere", Place::Elsewhere, mixed(), service("shell")),
-            ("no rules", Place::Unavailable, vec![], OTHER),
+            ("unavailable", CallerCgroup::Unavailable, mixed(), no_units),
+            ("unresolved", CallerCgroup::Unresolved, mixed(), busy),
+            ("unit of another user", CallerCgroup::Unavailable, others(), service("shell")),
+            ("only users", CallerCgroup::Unresolved, vec![rule("shell", "", 7)], service("shell")),
+            ("elsewhere", CallerCgroup::Elsewhere, mixed(), service("shell")),
+            ("no rules", CallerCgroup::Unavailable, vec![], OTHER),
         ];
         for (name, place, rules, want) in cases {
-            assert_eq!(resolve(KernelAnswer { uid: 7, place }, &rules), want, "case: {name}");
+            assert_eq!(resolve(AttestedCaller { uid: 7, place }, &rules), want, "case: {name}");
         }
     }
 }

@@ -14,11 +14,11 @@ use super::{Callers, CallersError};
 const CGROUPS_SEEN_MAX: usize = 20_000;
 
 /// Maximum number of listeners, and of connections, in a socket listing.
-const SOCKETS_TOLD_MAX: usize = 10_000;
+const SOCKETS_LISTED_MAX: usize = 10_000;
 
 /// Lists the host's sockets, caching cgroup lookups between calls.
 #[derive(Debug)]
-pub struct Sockets {
+pub struct SocketLister {
     diag: Diag,
     root: PathBuf,
     /// The unit of each cgroup, by cgroup id.
@@ -40,7 +40,7 @@ pub enum SocketsError {
     NoCgroups,
 }
 
-impl Sockets {
+impl SocketLister {
     /// Opens a sock_diag socket and locates the cgroup tree.
     ///
     /// # Errors
@@ -58,7 +58,7 @@ impl Sockets {
     /// Returns `SocketsError::Kernel` if the query fails.
     pub fn all(&mut self) -> Result<HostSockets, SocketsError> {
         let listening = self.look(TcpState::LISTEN)?;
-        Ok(told(listening, self.look(TcpState::ESTABLISHED)?))
+        Ok(summarize_sockets(listening, self.look(TcpState::ESTABLISHED)?))
     }
 
     /// Returns the sockets that are in `state`. Blocks the thread.
@@ -85,14 +85,14 @@ impl Sockets {
 
 /// Deduplicates connections by dropping their ephemeral ports, of which a busy host has many
 /// thousands. Pure.
-fn told(listening: Vec<OwnedSocket>, connected: Vec<OwnedSocket>) -> HostSockets {
+fn summarize_sockets(listening: Vec<OwnedSocket>, connected: Vec<OwnedSocket>) -> HostSockets {
     let ports: BTreeSet<u16> = listening.iter().map(|one| one.local.port()).collect();
     let without_port = |address: SocketAddr| SocketAddr::new(address.ip(), 0);
     let connected = connected.into_iter().map(|one| match ports.contains(&one.local.port()) {
         true => OwnedSocket { remote: without_port(one.remote), ..one },
         false => OwnedSocket { local: without_port(one.local), ..one },
     });
-    let once = |all: BTreeSet<OwnedSocket>| all.into_iter().take(SOCKETS_TOLD_MAX).collect();
+    let once = |all: BTreeSet<OwnedSocket>| all.into_iter().take(SOCKETS_LISTED_MAX).collect();
     HostSockets {
         listening: once(listening.into_iter().collect()),
         connected: once(connected.collect()),
@@ -167,7 +167,7 @@ mod tests {
             one("web", "10.0.0.7:40000", "10.0.0.9:5432"),
             one("web", "10.0.0.7:40001", "10.0.0.9:5432"),
         ];
-        let told = told(listening.clone(), connected);
+        let told = summarize_sockets(listening.clone(), connected);
         assert_eq!(told.listening, listening);
         let want =
             [one("web", "10.0.0.7:0", "10.0.0.9:5432"), one("web", "10.0.0.7:80", "10.0.0.8:0")];
@@ -176,7 +176,7 @@ mod tests {
 
     #[test]
     fn own_sockets_are_listed() {
-        let mut sockets = match Sockets::open() {
+        let mut sockets = match SocketLister::open() {
             Ok(sockets) => sockets,
             Err(why) => return println!("skipped: {why}"),
         };

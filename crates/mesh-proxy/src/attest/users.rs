@@ -77,7 +77,7 @@ async fn uid_in(passwd: &Path, name: &str) -> Result<u32, UserError> {
     let table = read_at_most(file, PASSWD_LEN_MAX).await.map_err(unreadable)?;
     match find(&table, name) {
         Some(uid) => Ok(uid),
-        None => ask_getent(name).await,
+        None => query_getent(name).await,
     }
 }
 
@@ -90,7 +90,7 @@ fn check(name: &str) -> Result<(), UserError> {
     if good { Ok(()) } else { Err(UserError::Name(name.to_owned())) }
 }
 
-async fn ask_getent(name: &str) -> Result<u32, UserError> {
+async fn query_getent(name: &str) -> Result<u32, UserError> {
     let failed = |source| UserError::Getent { name: name.to_owned(), source };
     let mut child = Command::new("getent")
         .args(["passwd", name])

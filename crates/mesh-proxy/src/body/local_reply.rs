@@ -4,13 +4,13 @@ use http::StatusCode;
 use mesh_http::message::{Response, is_value, name};
 
 use super::ProxyBody;
-use crate::error::{ERROR_HEADER, RULE_HEADER, Refusal};
+use crate::error::{ERROR_HEADER, RULE_HEADER, RequestError};
 use crate::http::grpc;
 
 /// The header that indicates that the agent is overloaded, not the service.
 const SHED_HEADER: &str = "x-mesh-shed";
 
-impl Refusal {
+impl RequestError {
     /// Builds the error response, in gRPC form if `is_grpc` is set.
     pub(crate) fn response_to(&self, is_grpc: bool) -> Response<ProxyBody> {
         if is_grpc { grpc_reply(self) } else { self.response() }
@@ -18,7 +18,7 @@ impl Refusal {
 
     /// Builds the HTTP error response.
     pub(crate) fn response(&self) -> Response<ProxyBody> {
-        let body = ProxyBody::own(format!("mesh: {self}\n"));
+        let body = ProxyBody::from_bytes(format!("mesh: {self}\n"));
         let mut response = Response::new(self.status(), body);
         response.fields.set(name::CONTENT_TYPE, b"text/plain; charset=utf-8");
         response.fields.set(ERROR_HEADER, self.code().as_bytes());
@@ -29,7 +29,7 @@ impl Refusal {
             Self::Denied { rule, .. } => Some(rule),
             Self::Over(over) => {
                 response.fields.set_number("retry-after", over.seconds);
-                over.standing.tell(&mut response.fields);
+                over.standing.add_rate_limit_headers(&mut response.fields);
                 Some(&over.limit)
             }
             _ => None,
@@ -42,11 +42,11 @@ impl Refusal {
 }
 
 /// Builds the trailers-only gRPC response for a proxy error.
-fn grpc_reply(refusal: &Refusal) -> Response<ProxyBody> {
+fn grpc_reply(refusal: &RequestError) -> Response<ProxyBody> {
     let mut response = refusal.response().map(|_| ProxyBody::empty());
     response.status = StatusCode::OK;
     response.fields.set(name::CONTENT_TYPE, b"application/grpc");
     response.fields.set_number("grpc-status", grpc::status(refusal).into());
-    response.fields.set("grpc-message", grpc::percent(&format!("mesh: {refusal}")).as_bytes());
+    response.fields.set("grpc-message", grpc::percent_encode(&format!("mesh: {refusal}")).as_bytes());
     response
 }

@@ -16,10 +16,10 @@ const REPLAY_PART_MIN: usize = 64;
 
 /// Buffers a body as it is read, up to a limit, so that it can be read again from the start.
 #[derive(Debug)]
-pub(crate) struct Replay(Arc<Mutex<Kept>>);
+pub(crate) struct Replay(Arc<Mutex<ReplayBuffer>>);
 
 #[derive(Debug)]
-struct Kept {
+struct ReplayBuffer {
     body: ProxyBody,
     /// The parts read so far. Cleared once they exceed the limit.
     parts: Vec<Part>,
@@ -31,8 +31,8 @@ struct Kept {
 
 /// One reader of a buffered body.
 #[derive(Debug)]
-pub(super) struct Reading {
-    kept: Arc<Mutex<Kept>>,
+pub(super) struct ReplayReader {
+    kept: Arc<Mutex<ReplayBuffer>>,
     number: u32,
     /// The number of parts that this reader has returned.
     at: usize,
@@ -41,12 +41,12 @@ pub(super) struct Reading {
 impl Replay {
     /// Buffers up to `max` bytes of `body`.
     pub(crate) fn new(body: ProxyBody, max: usize) -> Self {
-        let kept = Kept { body, parts: Vec::new(), room: Some(max), current: 0 };
+        let kept = ReplayBuffer { body, parts: Vec::new(), room: Some(max), current: 0 };
         Self(Arc::new(Mutex::new(kept)))
     }
 
     /// Returns whether the body can still be read from the start.
-    pub(crate) fn is_whole(&self) -> bool {
+    pub(crate) fn is_replayable(&self) -> bool {
         lock(&self.0).room.is_some()
     }
 
@@ -56,7 +56,7 @@ impl Replay {
         let mut kept = lock(&self.0);
         kept.room?;
         kept.current += 1;
-        Some(ProxyBody::again(Reading { kept: Arc::clone(&self.0), number: kept.current, at: 0 }))
+        Some(ProxyBody::from_replay(ReplayReader { kept: Arc::clone(&self.0), number: kept.current, at: 0 }))
     }
 }
 
@@ -71,12 +71,12 @@ impl Replay {
             Part::Trailers(_) => None,
         };
         let all: Vec<Bytes> = kept.parts.iter().map(data).collect::<Option<_>>()?;
-        Some(ProxyBody::own(all.concat()))
+        Some(ProxyBody::from_bytes(all.concat()))
     }
 }
 
-impl Kept {
-    fn keep(&mut self, part: &Part) {
+impl ReplayBuffer {
+    fn buffer_part(&mut self, part: &Part) {
         let Some(room) = self.room else { return };
         let (part, takes) = match part {
             // Copy small parts, because they would otherwise pin the whole buffer that they were
@@ -91,16 +91,16 @@ impl Kept {
         self.room = room.checked_sub(takes);
         match self.room {
             Some(_) => self.parts.push(part),
-            None => self.forget(),
+            None => self.discard(),
         }
     }
 
-    fn forget(&mut self) {
+    fn discard(&mut self) {
         (self.room, self.parts) = (None, Vec::new());
     }
 }
 
-impl Reading {
+impl ReplayReader {
     pub(super) fn poll_part(
         &mut self, cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Part, BodyError>>> {
@@ -114,9 +114,9 @@ impl Reading {
         }
         let next = ready!(kept.body.poll_part(cx));
         match &next {
-            Some(Ok(part)) => kept.keep(part),
+            Some(Ok(part)) => kept.buffer_part(part),
             // After a failure, a body could look as if it had ended normally.
-            Some(Err(_)) => kept.forget(),
+            Some(Err(_)) => kept.discard(),
             None => {}
         }
         self.at = kept.parts.len();
@@ -139,7 +139,7 @@ impl Reading {
     }
 }
 
-fn lock(kept: &Mutex<Kept>) -> MutexGuard<'_, Kept> {
+fn lock(kept: &Mutex<ReplayBuffer>) -> MutexGuard<'_, ReplayBuffer> {
     kept.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -152,7 +152,7 @@ mod tests {
 
     use super::*;
 
-    async fn all(body: &mut ProxyBody) -> Result<Vec<u8>, BodyError> {
+    async fn read_all(body: &mut ProxyBody) -> Result<Vec<u8>, BodyError> {
         let mut seen = Vec::new();
         while let Some(part) = poll_fn(|cx| body.poll_part(cx)).await {
             match part? {
@@ -167,54 +167,54 @@ mod tests {
     async fn body_is_replayable_within_the_limit() {
         for (len, max, whole) in [(10, 64, true), (5_000, 5_000, true), (5_001, 5_000, false)] {
             let sent: Vec<u8> = (0..len).map(|at| at as u8).collect();
-            let replay = Replay::new(ProxyBody::own(sent.clone()), max);
+            let replay = Replay::new(ProxyBody::from_bytes(sent.clone()), max);
             let mut first = replay.read().unwrap();
             assert_eq!(first.length(), Some(len as u64));
-            assert_eq!(all(&mut first).await.unwrap(), sent);
+            assert_eq!(read_all(&mut first).await.unwrap(), sent);
             assert!(first.is_end());
-            assert_eq!(replay.is_whole(), whole, "{len} of {max}");
+            assert_eq!(replay.is_replayable(), whole, "{len} of {max}");
             let Some(mut second) = replay.read() else {
                 assert!(!whole);
                 continue;
             };
             assert!(!second.is_end() && second.length() == Some(len as u64));
-            assert_eq!(all(&mut second).await.unwrap(), sent);
+            assert_eq!(read_all(&mut second).await.unwrap(), sent);
         }
     }
 
     #[tokio::test]
     async fn superseded_reader_fails() {
-        let replay = Replay::new(ProxyBody::own("abc"), 1 << 10);
+        let replay = Replay::new(ProxyBody::from_bytes("abc"), 1 << 10);
         let mut first = replay.read().unwrap();
         let mut second = replay.read().unwrap();
         assert!(!first.is_end(), "an end here would make half a body a whole one");
-        assert!(matches!(all(&mut first).await, Err(BodyError::SentAgain)));
-        assert_eq!(all(&mut second).await.unwrap(), b"abc");
+        assert!(matches!(read_all(&mut first).await, Err(BodyError::SentAgain)));
+        assert_eq!(read_all(&mut second).await.unwrap(), b"abc");
         assert!(!first.is_end());
     }
 
     #[tokio::test]
     async fn copy_returns_whole_body_without_affecting_reader() {
-        let replay = Replay::new(ProxyBody::own("abc"), 1 << 10);
+        let replay = Replay::new(ProxyBody::from_bytes("abc"), 1 << 10);
         let mut first = replay.read().unwrap();
         assert!(replay.copy().is_none(), "nobody has read it yet");
         let part = poll_fn(|cx| first.poll_part(cx)).await;
         assert!(part.is_some_and(|part| part.is_ok()));
-        assert_eq!(all(&mut replay.copy().unwrap()).await.unwrap(), b"abc");
-        assert_eq!(all(&mut first).await.unwrap(), b"", "the first goes on");
-        let large = Replay::new(ProxyBody::own(vec![0; 65]), 64);
-        all(&mut large.read().unwrap()).await.unwrap();
+        assert_eq!(read_all(&mut replay.copy().unwrap()).await.unwrap(), b"abc");
+        assert_eq!(read_all(&mut first).await.unwrap(), b"", "the first goes on");
+        let large = Replay::new(ProxyBody::from_bytes(vec![0; 65]), 64);
+        read_all(&mut large.read().unwrap()).await.unwrap();
         assert!(large.copy().is_none());
     }
 
     #[tokio::test]
     async fn failed_body_is_not_replayable() {
-        let replay = Replay::new(ProxyBody::own("abc"), 1 << 10);
+        let replay = Replay::new(ProxyBody::from_bytes("abc"), 1 << 10);
         let failing = replay.read().unwrap();
         let _current = replay.read();
         let replay = Replay::new(failing, 1 << 10);
-        assert!(all(&mut replay.read().unwrap()).await.is_err());
-        assert!(!replay.is_whole() && replay.read().is_none());
+        assert!(read_all(&mut replay.read().unwrap()).await.is_err());
+        assert!(!replay.is_replayable() && replay.read().is_none());
     }
 
     proptest! {
@@ -227,7 +227,7 @@ mod tests {
             for (at, len) in lens.iter().enumerate() {
                 let part = Bytes::from(vec![at as u8; *len]);
                 read.extend_from_slice(&part);
-                lock(&replay.0).keep(&Part::Data(part));
+                lock(&replay.0).buffer_part(&Part::Data(part));
                 let kept = lock(&replay.0);
                 let bytes = |part: &Part| match part {
                     Part::Data(data) => data.to_vec(),
@@ -236,7 +236,7 @@ mod tests {
                 let all: Vec<u8> = kept.parts.iter().flat_map(bytes).collect();
                 let is_whole = kept.room.is_some();
                 drop(kept);
-                prop_assert_eq!(replay.is_whole(), is_whole);
+                prop_assert_eq!(replay.is_replayable(), is_whole);
                 prop_assert_eq!(replay.read().is_some(), is_whole);
                 prop_assert!(read.len() <= max || !is_whole);
                 let want = if is_whole { &read[..] } else { &[] };

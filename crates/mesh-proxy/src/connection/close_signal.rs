@@ -12,21 +12,21 @@ use futures_util::task::AtomicWaker;
 /// How long idle local HTTP/1.1 connections stay open while the agent stops. A client that sends a
 /// request in that window is asked to reconnect, whereas a request sent just as the connection
 /// closes is lost.
-pub(crate) const PARTING: Duration = Duration::from_millis(400);
+pub(crate) const IDLE_CLOSE_GRACE: Duration = Duration::from_millis(400);
 
 /// A one-shot close signal that one task at a time can wait for. Clones share the same state.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Close(Arc<State>);
+pub(crate) struct CloseSignal(Arc<CloseState>);
 
 #[derive(Debug, Default)]
-struct State {
+struct CloseState {
     said: AtomicBool,
     /// The application port that the connection reached, or 0 if there is none yet.
     port: AtomicU16,
     waiter: AtomicWaker,
 }
 
-impl Close {
+impl CloseSignal {
     /// Signals the connection to close.
     pub(crate) fn close(&self) {
         self.0.said.store(true, Ordering::Release);
@@ -34,7 +34,7 @@ impl Close {
     }
 
     /// Records that the connection goes to the local application on `port`.
-    pub(crate) fn reaches(&self, port: u16) {
+    pub(crate) fn set_port(&self, port: u16) {
         self.0.port.store(port, Ordering::Relaxed);
     }
 
@@ -72,7 +72,7 @@ mod tests {
 
     #[tokio::test]
     async fn signal_wakes_earlier_and_later_waiters() {
-        let close = Close::default();
+        let close = CloseSignal::default();
         let said = close.clone();
         let waiter = tokio::spawn(async move { close.closed().await });
         tokio::task::yield_now().await;

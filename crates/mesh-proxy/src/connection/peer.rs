@@ -9,7 +9,7 @@ use mesh_net::tls::PeerIdentity;
 
 /// How a caller reaches this agent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Way {
+pub(crate) enum PeerTransport {
     /// Over a link from its agent.
     Link,
     /// From this host.
@@ -18,7 +18,7 @@ pub(crate) enum Way {
     Plain,
 }
 
-impl Way {
+impl PeerTransport {
     pub(crate) fn wire(self) -> Wire {
         match self {
             Self::Link | Self::Plain => Wire::Mtls,
@@ -29,7 +29,7 @@ impl Way {
 
 /// A verified caller, with the strings that each of its requests needs.
 #[derive(Debug)]
-pub(crate) struct Verified {
+pub(crate) struct VerifiedPeer {
     /// The contents of its certificate.
     pub(crate) identity: PeerIdentity,
     /// Its short name, for metrics and logs.
@@ -37,21 +37,21 @@ pub(crate) struct Verified {
     /// Its SPIFFE ID as a string, for the application.
     pub(crate) uri: Arc<str>,
     /// How it connected.
-    pub(crate) way: Way,
+    pub(crate) way: PeerTransport,
     /// Where it connected from, if it is on another host.
     pub(crate) address: Option<SocketAddr>,
 }
 
 /// A verified caller, shared by all requests of a connection.
-pub(crate) type Peer = Arc<Verified>;
+pub(crate) type Peer = Arc<VerifiedPeer>;
 
-impl Verified {
-    pub(crate) fn new(identity: PeerIdentity, way: Way) -> Peer {
-        Self::at(identity, way, None)
+impl VerifiedPeer {
+    pub(crate) fn new(identity: PeerIdentity, way: PeerTransport) -> Peer {
+        Self::with_address(identity, way, None)
     }
 
-    pub(crate) fn at(identity: PeerIdentity, way: Way, address: Option<SocketAddr>) -> Peer {
-        let (name, uri) = (short(&identity.id), identity.id.to_string().into());
+    pub(crate) fn with_address(identity: PeerIdentity, way: PeerTransport, address: Option<SocketAddr>) -> Peer {
+        let (name, uri) = (short_name(&identity.id), identity.id.to_string().into());
         Arc::new(Self { identity, name, uri, way, address })
     }
 
@@ -62,7 +62,7 @@ impl Verified {
 }
 
 /// Returns the short name of an identity for metrics and logs: the service name, or `node:NAME`.
-pub(crate) fn short(id: &SpiffeId) -> String {
+pub(crate) fn short_name(id: &SpiffeId) -> String {
     if let Some((_, service)) = id.as_service() {
         return service.to_string();
     }

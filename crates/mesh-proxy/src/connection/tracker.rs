@@ -19,28 +19,28 @@ use mesh_http::message::{Fields, Target};
 use mesh_net::tls::{PeerIdentity, TrustStore};
 use tokio::sync::Notify;
 
-use super::close_signal::Close;
+use super::close_signal::CloseSignal;
 use super::peer::Peer;
-use crate::error::Refusal;
+use crate::error::RequestError;
 use crate::http::normalize;
 use crate::http::normalize::Canonical;
-use crate::state::config_store::InForce;
+use crate::state::config_store::ActiveConfig;
 
 /// The open connections of one worker.
 #[derive(Debug)]
-pub(crate) struct Connections {
+pub(crate) struct ConnectionTracker {
     next: AtomicU64,
-    open: Mutex<HashMap<u64, Entry>>,
+    open: Mutex<HashMap<u64, TrackedConnection>>,
     /// The number of entries that are links.
     links: AtomicUsize,
     idle: Notify,
     /// The inputs of the most recent check.
-    checked: Mutex<Option<Grounds>>,
+    checked: Mutex<Option<AuthzInputs>>,
 }
 
 /// What to re-check for an open connection.
 #[derive(Clone, Debug)]
-pub(crate) enum Check {
+pub(crate) enum AuthzCheck {
     /// Accepted but not yet identified: a TLS handshake in progress, or a local caller.
     Opening,
     /// A link with another agent. The peer must not be revoked. Its streams are checked separately.
@@ -59,7 +59,7 @@ pub(crate) enum Check {
         /// The destination service.
         service: ServiceName,
         /// The request.
-        asked: Arc<Asked>,
+        asked: Arc<InboundRequest>,
     },
     /// A connection from a local caller that acts as this service, or as the node if `None`. The
     /// service must still be registered on this host. Everything else is decided by the callee's
@@ -67,16 +67,16 @@ pub(crate) enum Check {
     Local(Option<ServiceName>),
 }
 
-impl Check {
+impl AuthzCheck {
     /// Returns 1 for a link and 0 otherwise.
-    fn links(&self) -> usize {
+    fn link_count(&self) -> usize {
         usize::from(matches!(self, Self::Link(_)))
     }
 }
 
 /// The parts of a request that access rules match on.
 #[derive(Debug)]
-pub(crate) struct Asked {
+pub(crate) struct InboundRequest {
     pub(crate) method: Method,
     /// The target as the client sent it.
     pub(crate) target: Target,
@@ -90,46 +90,46 @@ pub(crate) struct Asked {
 }
 
 #[derive(Debug)]
-struct Entry {
-    check: Check,
-    close: Close,
+struct TrackedConnection {
+    check: AuthzCheck,
+    close: CloseSignal,
 }
 
 /// The inputs that connections are authorized against. Holding them keeps their addresses from
 /// being reused, so they can be compared by pointer.
 #[derive(Debug)]
-struct Grounds {
-    in_force: Arc<InForce>,
+struct AuthzInputs {
+    in_force: Arc<ActiveConfig>,
     trust: Arc<Bundle>,
 }
 
-impl Grounds {
+impl AuthzInputs {
     /// Returns whether every input that `check` depends on is the same object as in `before`.
-    fn are_those(&self, before: &Self, check: &Check) -> bool {
+    fn unchanged_for(&self, before: &Self, check: &AuthzCheck) -> bool {
         let trusts = Arc::ptr_eq(&self.trust, &before.trust);
         let rules = |of: &Self, service| of.in_force.snapshot.rules(service).map(ptr::from_ref);
         match check {
-            Check::Link(_) => trusts,
-            Check::Tcp { service, .. } | Check::Http { service, .. } => {
+            AuthzCheck::Link(_) => trusts,
+            AuthzCheck::Tcp { service, .. } | AuthzCheck::Http { service, .. } => {
                 let same_options = Arc::ptr_eq(&self.in_force.options, &before.in_force.options);
                 trusts && same_options && rules(self, service) == rules(before, service)
             }
             // These are cheap to re-check.
-            Check::Opening | Check::Local(_) => false,
+            AuthzCheck::Opening | AuthzCheck::Local(_) => false,
         }
     }
 }
 
 /// Keeps a connection in the tracker until dropped.
 #[derive(Debug)]
-pub(crate) struct Registered {
+pub(crate) struct Registration {
     id: u64,
-    connections: Arc<Connections>,
+    connections: Arc<ConnectionTracker>,
     /// Fires when the connection must close.
-    pub(crate) close: Close,
+    pub(crate) close: CloseSignal,
 }
 
-impl Connections {
+impl ConnectionTracker {
     pub(crate) fn new() -> Arc<Self> {
         Arc::new(Self {
             next: AtomicU64::new(0),
@@ -142,12 +142,12 @@ impl Connections {
 
     /// Registers a connection. Call this before authorizing it, so that the next check catches any
     /// change in between.
-    pub(crate) fn register(self: &Arc<Self>, check: Check) -> Registered {
+    pub(crate) fn register(self: &Arc<Self>, check: AuthzCheck) -> Registration {
         let id = self.next.fetch_add(1, Ordering::Relaxed);
-        let close = Close::default();
-        self.links.fetch_add(check.links(), Ordering::Relaxed);
-        self.lock().insert(id, Entry { check, close: close.clone() });
-        Registered { id, connections: Arc::clone(self), close }
+        let close = CloseSignal::default();
+        self.links.fetch_add(check.link_count(), Ordering::Relaxed);
+        self.lock().insert(id, TrackedConnection { check, close: close.clone() });
+        Registration { id, connections: Arc::clone(self), close }
     }
 
     /// Returns the number of open connections.
@@ -157,7 +157,7 @@ impl Connections {
 
     /// Returns the number of open connections excluding links, which stay open for hours regardless
     /// of traffic.
-    pub(crate) fn passing(&self) -> usize {
+    pub(crate) fn open_without_links(&self) -> usize {
         self.open().saturating_sub(self.links.load(Ordering::Relaxed))
     }
 
@@ -170,27 +170,27 @@ impl Connections {
 
     /// Returns the number of requests and connections that are using the local instance of
     /// `service` on `port`, or could still be sent there.
-    pub(crate) fn serving(&self, service: &ServiceName, port: u16) -> usize {
-        let goes_there = |entry: &&Entry| match &entry.check {
-            Check::Tcp { service: of, .. } | Check::Http { service: of, .. } => {
+    pub(crate) fn in_flight_to(&self, service: &ServiceName, port: u16) -> usize {
+        let goes_there = |entry: &&TrackedConnection| match &entry.check {
+            AuthzCheck::Tcp { service: of, .. } | AuthzCheck::Http { service: of, .. } => {
                 of == service && [0, port].contains(&entry.close.port())
             }
-            Check::Opening | Check::Link(_) | Check::Local(_) => false,
+            AuthzCheck::Opening | AuthzCheck::Link(_) | AuthzCheck::Local(_) => false,
         };
         self.lock().values().filter(goes_there).count()
     }
 
     /// Waits until no connection is open. Cancel safe.
-    pub(crate) async fn idle(&self) {
-        self.none(|_| true).await;
+    pub(crate) async fn wait_until_empty(&self) {
+        self.wait_until_none(|_| true).await;
     }
 
     /// Waits until no local caller is connected. Cancel safe.
-    pub(crate) async fn callers_gone(&self) {
-        self.none(|check| matches!(check, Check::Opening | Check::Local(_))).await;
+    pub(crate) async fn wait_for_local_callers(&self) {
+        self.wait_until_none(|check| matches!(check, AuthzCheck::Opening | AuthzCheck::Local(_))).await;
     }
 
-    async fn none(&self, counts: fn(&Check) -> bool) {
+    async fn wait_until_none(&self, counts: fn(&AuthzCheck) -> bool) {
         loop {
             // `Notified` receives every notification from the moment it is created.
             let changed = self.idle.notified();
@@ -206,12 +206,12 @@ impl Connections {
     /// Most changes only affect endpoints, so a connection is skipped if its rules and the trust
     /// bundle are unchanged. This also holds for connections registered since the last check,
     /// because they were authorized against that check's inputs or newer ones.
-    pub(crate) fn recheck(&self, in_force: &Arc<InForce>, trust: &TrustStore) -> usize {
-        let now = Grounds { in_force: Arc::clone(in_force), trust: trust.bundle() };
+    pub(crate) fn recheck(&self, in_force: &Arc<ActiveConfig>, trust: &TrustStore) -> usize {
+        let now = AuthzInputs { in_force: Arc::clone(in_force), trust: trust.bundle() };
         let mut checked = self.checked.lock().unwrap_or_else(PoisonError::into_inner);
         let before = checked.take();
         let stands =
-            |check: &Check| before.as_ref().is_some_and(|before| now.are_those(before, check));
+            |check: &AuthzCheck| before.as_ref().is_some_and(|before| now.unchanged_for(before, check));
         let open = self.lock();
         let left = open.values().filter(|entry| !stands(&entry.check));
         let denied = left.filter(|entry| is_denied(&entry.check, in_force, trust));
@@ -227,31 +227,31 @@ impl Connections {
         self.lock()
     }
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, HashMap<u64, Entry>> {
+    fn lock(&self) -> std::sync::MutexGuard<'_, HashMap<u64, TrackedConnection>> {
         self.open.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-fn is_denied(check: &Check, in_force: &InForce, trust: &TrustStore) -> bool {
+fn is_denied(check: &AuthzCheck, in_force: &ActiveConfig, trust: &TrustStore) -> bool {
     match check {
-        Check::Opening => false,
-        Check::Link(peer) => trust.is_revoked(&peer.identity),
-        Check::Tcp { peer, service } => {
+        AuthzCheck::Opening => false,
+        AuthzCheck::Link(peer) => trust.is_revoked(&peer.identity),
+        AuthzCheck::Tcp { peer, service } => {
             trust.is_revoked(&peer.identity) || !allows(in_force, service, &peer.identity, None)
         }
-        Check::Http { peer, service, asked } => {
+        AuthzCheck::Http { peer, service, asked } => {
             trust.is_revoked(&peer.identity)
                 || !allows(in_force, service, &peer.identity, Some(asked))
         }
-        Check::Local(Some(service)) => in_force.snapshot.instances_of(service).next().is_none(),
-        Check::Local(None) => false,
+        AuthzCheck::Local(Some(service)) => in_force.snapshot.instances_of(service).next().is_none(),
+        AuthzCheck::Local(None) => false,
     }
 }
 
 /// Returns whether the active access policy still allows the request or connection. The protocol is
 /// re-checked too.
 fn allows(
-    in_force: &InForce, service: &ServiceName, peer: &PeerIdentity, asked: Option<&Asked>,
+    in_force: &ActiveConfig, service: &ServiceName, peer: &PeerIdentity, asked: Option<&InboundRequest>,
 ) -> bool {
     let Some(access) = in_force.snapshot.rules(service) else { return false };
     if access.protocol.unwrap_or_default().is_http() != asked.is_some() {
@@ -262,39 +262,39 @@ fn allows(
         let inspector = Inspector::new(Some(access), None, in_force.options.of(service));
         let is_as_sent =
             |forward| forward == Forward::Original || asked.is_normalized.load(Ordering::Relaxed);
-        if !asked.spelling(&inspector, &peer.id).is_ok_and(is_as_sent)
+        if !asked.check_spelling(&inspector, &peer.id).is_ok_and(is_as_sent)
             || !asked.may_upgrade(&inspector)
         {
             return false;
         }
     }
-    let headers = asked.map(Asked::headers);
+    let headers = asked.map(InboundRequest::headers);
     let http = asked.zip(headers.as_deref()).map(|(asked, headers)| asked.request(headers));
     decide(access, &AccessRequest { caller: &peer.id, http }).allowed
 }
 
-impl Asked {
+impl InboundRequest {
     /// The canonical path, without the query.
     pub(crate) fn path(&self) -> &str {
         self.canonical.path(&self.target.path_and_query)
     }
 
     /// Returns whether the method or path needs a spelling check.
-    pub(crate) fn is_unusual(&self) -> bool {
-        normalize::is_unusual(&self.method, &self.canonical)
+    pub(crate) fn needs_spelling_check(&self) -> bool {
+        normalize::needs_spelling_check(&self.method, &self.canonical)
     }
 
     /// Returns which spelling of the path `inspector` lets `caller` send to the application.
-    pub(crate) fn spelling(
+    pub(crate) fn check_spelling(
         &self, inspector: &Inspector<'_>, caller: &SpiffeId,
-    ) -> Result<Forward, Refusal> {
-        if !self.is_unusual() {
+    ) -> Result<Forward, RequestError> {
+        if !self.needs_spelling_check() {
             return Ok(Forward::Original);
         }
         let headers = self.headers();
         let request =
             RouteRequest { caller, http: self.request(&headers), query: self.target.parts().1 };
-        normalize::spelling(inspector, &self.target.path_and_query, &request)
+        normalize::check_spelling(inspector, &self.target.path_and_query, &request)
     }
 
     /// Whether `inspector` allows all protocols that the application is offered.
@@ -313,13 +313,13 @@ impl Asked {
     }
 }
 
-impl Registered {
+impl Registration {
     /// Creates a second entry with the same check, for a part of the request that may outlive this
     /// entry.
     pub(crate) fn duplicate(&self) -> Self {
         let connections = Arc::clone(&self.connections);
-        let (id, close) = (connections.next.fetch_add(1, Ordering::Relaxed), Close::default());
-        close.reaches(self.close.port());
+        let (id, close) = (connections.next.fetch_add(1, Ordering::Relaxed), CloseSignal::default());
+        close.set_port(self.close.port());
         // A re-check closes entries under this lock, so it either closes both entries or has
         // already closed this one.
         let mut open = self.connections.lock();
@@ -329,8 +329,8 @@ impl Registered {
             .map(|entry| entry.check.clone())
         {
             Some(check) => {
-                connections.links.fetch_add(check.links(), Ordering::Relaxed);
-                open.insert(id, Entry { check, close: close.clone() });
+                connections.links.fetch_add(check.link_count(), Ordering::Relaxed);
+                open.insert(id, TrackedConnection { check, close: close.clone() });
             }
             None => close.close(),
         }
@@ -338,21 +338,21 @@ impl Registered {
     }
 
     /// Replaces the check once more is known about the connection.
-    pub(crate) fn becomes(&self, check: Check) {
+    pub(crate) fn set_check(&self, check: AuthzCheck) {
         if let Some(entry) = self.connections.lock().get_mut(&self.id) {
             let links = &self.connections.links;
-            links.fetch_add(check.links(), Ordering::Relaxed);
-            links.fetch_sub(entry.check.links(), Ordering::Relaxed);
+            links.fetch_add(check.link_count(), Ordering::Relaxed);
+            links.fetch_sub(entry.check.link_count(), Ordering::Relaxed);
             entry.check = check;
         }
         self.connections.idle.notify_waiters();
     }
 }
 
-impl Drop for Registered {
+impl Drop for Registration {
     fn drop(&mut self) {
         let entry = self.connections.lock().remove(&self.id);
-        let links = entry.map_or(0, |entry| entry.check.links());
+        let links = entry.map_or(0, |entry| entry.check.link_count());
         self.connections.links.fetch_sub(links, Ordering::Relaxed);
         self.connections.idle.notify_waiters();
     }
@@ -369,7 +369,7 @@ mod tests {
     use mesh_core::time::UnixMillis;
 
     use super::*;
-    use crate::connection::peer::{Verified, Way};
+    use crate::connection::peer::{VerifiedPeer, PeerTransport};
     use crate::testing::empty;
 
     #[test]
@@ -403,9 +403,9 @@ mod tests {
         next.access.insert(service.clone(), Arc::new(access));
         let rules = Arc::new(next);
         let (trust, denies) = (TrustStore::empty(), TrustStore::empty());
-        let connections = Connections::new();
-        let peer = Verified::new(peer, Way::Plain);
-        let _open = connections.register(Check::Tcp { peer, service });
+        let connections = ConnectionTracker::new();
+        let peer = VerifiedPeer::new(peer, PeerTransport::Plain);
+        let _open = connections.register(AuthzCheck::Tcp { peer, service });
         // No caller is allowed, so the result is 1 whenever the connection is re-checked.
         let cases = [
             ("at first", &first, &trust, 1),
@@ -417,7 +417,7 @@ mod tests {
         let options = Arc::default();
         for (case, snapshot, trust, want) in cases {
             let in_force =
-                Arc::new(InForce { snapshot: Arc::clone(snapshot), options: Arc::clone(&options) });
+                Arc::new(ActiveConfig { snapshot: Arc::clone(snapshot), options: Arc::clone(&options) });
             assert_eq!(connections.recheck(&in_force, trust), want, "{case}");
         }
     }

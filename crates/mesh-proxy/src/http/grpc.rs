@@ -9,26 +9,26 @@ use mesh_http::message::{Fields, Request, Response, name};
 use mesh_traffic::retry::Outcome;
 use tokio::time::Instant;
 
-use crate::error::Refusal;
+use crate::error::RequestError;
 
 /// Returns whether the content type is `application/grpc`, optionally with a suffix or parameters.
-pub(crate) fn is_call(fields: &Fields) -> bool {
+pub(crate) fn is_grpc_content_type(fields: &Fields) -> bool {
     let value = fields.get(name::CONTENT_TYPE).unwrap_or_default();
-    let Some((name, rest)) = value.split_at_checked(CALL.len()) else { return false };
-    name.eq_ignore_ascii_case(CALL) && matches!(rest.first(), None | Some(b'+' | b';'))
+    let Some((name, rest)) = value.split_at_checked(GRPC_CONTENT_TYPE.len()) else { return false };
+    name.eq_ignore_ascii_case(GRPC_CONTENT_TYPE) && matches!(rest.first(), None | Some(b'+' | b';'))
 }
 
 /// Adds `te: trailers` to a gRPC call, because gRPC servers check for it (PROTOCOL-HTTP2).
-pub(crate) fn take_trailers(fields: &mut Fields) {
-    if is_call(fields) {
+pub(crate) fn set_te_trailers(fields: &mut Fields) {
+    if is_grpc_content_type(fields) {
         fields.set(name::TE, b"trailers");
     }
 }
 
 /// Returns whether `request` is treated as a gRPC call. CONNECT never is, because a successful
 /// response to it opens a tunnel.
-pub(crate) fn asks<B>(request: &Request<B>) -> bool {
-    request.method != Method::CONNECT && is_call(&request.fields)
+pub(crate) fn is_grpc_request<B>(request: &Request<B>) -> bool {
+    request.method != Method::CONNECT && is_grpc_content_type(&request.fields)
 }
 
 /// Parses `grpc-timeout`, which is at most eight digits and a unit. An invalid value means no
@@ -86,28 +86,28 @@ pub(crate) fn pushback(fields: &Fields) -> Option<Pushback> {
 }
 
 /// Maps a proxy error to a gRPC status code.
-pub(crate) fn status(refusal: &Refusal) -> u16 {
+pub(crate) fn status(refusal: &RequestError) -> u16 {
     match refusal {
-        Refusal::Timeout { .. } => DEADLINE_EXCEEDED,
-        Refusal::Fault { grpc, .. } => *grpc,
-        Refusal::CallerUnknown(_)
-        | Refusal::CallerNoService(_)
-        | Refusal::PortOfOther(_)
-        | Refusal::Denied { .. }
-        | Refusal::Withdrawn(_) => PERMISSION_DENIED,
-        Refusal::Over(_) | Refusal::Limited(_) => RESOURCE_EXHAUSTED,
-        Refusal::NoService(..) | Refusal::Protocol { .. } => UNIMPLEMENTED,
-        Refusal::BadRequest(_) | Refusal::Rejected(_) => INTERNAL,
-        Refusal::CallerGone => CANCELLED,
-        Refusal::NoRoutes(_)
-        | Refusal::NoEndpoint(_)
-        | Refusal::CircuitOpen(_)
-        | Refusal::CircuitFull(_)
-        | Refusal::Shed
-        | Refusal::NoIdentity(_)
-        | Refusal::NotHosted(_)
-        | Refusal::Connect(_)
-        | Refusal::Broken(_) => UNAVAILABLE,
+        RequestError::Timeout { .. } => DEADLINE_EXCEEDED,
+        RequestError::Fault { grpc, .. } => *grpc,
+        RequestError::CallerUnknown(_)
+        | RequestError::CallerNoService(_)
+        | RequestError::PortOfOther(_)
+        | RequestError::Denied { .. }
+        | RequestError::Withdrawn(_) => PERMISSION_DENIED,
+        RequestError::Over(_) | RequestError::Limited(_) => RESOURCE_EXHAUSTED,
+        RequestError::NoService(..) | RequestError::Protocol { .. } => UNIMPLEMENTED,
+        RequestError::BadRequest(_) | RequestError::Rejected(_) => INTERNAL,
+        RequestError::CallerGone => CANCELLED,
+        RequestError::NoRoutes(_)
+        | RequestError::NoEndpoint(_)
+        | RequestError::CircuitOpen(_)
+        | RequestError::CircuitFull(_)
+        | RequestError::Shed
+        | RequestError::NoIdentity(_)
+        | RequestError::NotHosted(_)
+        | RequestError::Connect(_)
+        | RequestError::Broken(_) => UNAVAILABLE,
     }
 }
 
@@ -119,13 +119,13 @@ pub(crate) fn status_in(fields: &Fields) -> Option<u16> {
 
 /// Returns whether `answer` is a gRPC response. Any HTTP status other than 200 comes from an
 /// intermediary.
-pub(crate) fn is_answer<B>(answer: &Response<B>) -> bool {
-    answer.status == StatusCode::OK && is_call(&answer.fields)
+pub(crate) fn is_grpc_response<B>(answer: &Response<B>) -> bool {
+    answer.status == StatusCode::OK && is_grpc_content_type(&answer.fields)
 }
 
 /// Returns whether `answer` is a gRPC response whose status is still to come.
-pub(crate) fn is_open<B>(answer: &Response<B>) -> bool {
-    is_answer(answer) && status_in(&answer.fields).is_none()
+pub(crate) fn is_status_pending<B>(answer: &Response<B>) -> bool {
+    is_grpc_response(answer) && status_in(&answer.fields).is_none()
 }
 
 /// Returns the outcome that `trailers` report, or `None` if they have no gRPC status.
@@ -135,24 +135,24 @@ pub(crate) fn outcome_in(trailers: &Fields) -> Option<Outcome> {
 }
 
 /// Returns whether `status` indicates a server error rather than a client error.
-pub(crate) fn is_fault(status: u16) -> bool {
+pub(crate) fn is_server_error(status: u16) -> bool {
     let faults = [UNKNOWN, DEADLINE_EXCEEDED, UNIMPLEMENTED, INTERNAL, UNAVAILABLE, DATA_LOSS];
     faults.contains(&status)
 }
 
 /// Returns whether `fields` carry a gRPC status that indicates a server error.
 pub(crate) fn has_failed(fields: &Fields) -> bool {
-    status_in(fields).is_some_and(is_fault)
+    status_in(fields).is_some_and(is_server_error)
 }
 
 /// Returns whether `fields` end a call immediately because the service failed or is overloaded.
-pub(crate) fn is_refused(fields: &Fields) -> bool {
+pub(crate) fn is_failed_or_exhausted(fields: &Fields) -> bool {
     let is_good = |outcome: Outcome| outcome.is_good();
     status_in(fields) == Some(RESOURCE_EXHAUSTED) || !outcome_in(fields).is_none_or(is_good)
 }
 
 /// Returns the name of a status, as OpenTelemetry and the gRPC libraries spell it.
-pub(crate) fn name_of(status: u16) -> &'static str {
+pub(crate) fn status_name(status: u16) -> &'static str {
     const NAMES: [&str; 17] = [
         "OK",
         "CANCELLED",
@@ -176,7 +176,7 @@ pub(crate) fn name_of(status: u16) -> &'static str {
 }
 
 /// Percent-encodes `%` and every byte that is not printable ASCII.
-pub(crate) fn percent(text: &str) -> String {
+pub(crate) fn percent_encode(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for byte in text.bytes() {
         match byte {
@@ -191,7 +191,7 @@ pub(crate) fn percent(text: &str) -> String {
     out
 }
 
-const CALL: &[u8] = b"application/grpc";
+const GRPC_CONTENT_TYPE: &[u8] = b"application/grpc";
 const TIMEOUT: &str = "grpc-timeout";
 const PREVIOUS_ATTEMPTS: &str = "grpc-previous-rpc-attempts";
 pub(crate) const CANCELLED: u16 = 1;
@@ -211,7 +211,7 @@ mod tests {
 
     use super::*;
 
-    fn with(name: &str, value: &str) -> Fields {
+    fn single_field(name: &str, value: &str) -> Fields {
         [(name, value)].into_iter().collect()
     }
 
@@ -226,9 +226,9 @@ mod tests {
             ("text/plain", false),
         ];
         for (value, expected) in cases {
-            assert_eq!(is_call(&with("content-type", value)), expected, "{value}");
+            assert_eq!(is_grpc_content_type(&single_field("content-type", value)), expected, "{value}");
         }
-        assert!(!is_call(&Fields::new()));
+        assert!(!is_grpc_content_type(&Fields::new()));
     }
 
     #[test]
@@ -236,7 +236,7 @@ mod tests {
         let cases =
             [("0", false), ("2", true), ("5", false), ("14", true), ("x", false), ("", false)];
         for (status, expected) in cases {
-            assert_eq!(has_failed(&with("grpc-status", status)), expected, "{status:?}");
+            assert_eq!(has_failed(&single_field("grpc-status", status)), expected, "{status:?}");
         }
         assert!(!has_failed(&Fields::new()));
     }
@@ -262,14 +262,14 @@ mod tests {
             ("10s", None),
         ];
         for (value, expected) in cases {
-            assert_eq!(deadline(&with("grpc-timeout", value)), expected, "{value:?}");
+            assert_eq!(deadline(&single_field("grpc-timeout", value)), expected, "{value:?}");
         }
         assert_eq!(deadline(&Fields::new()), None);
     }
 
     #[test]
     fn proxy_error_becomes_trailers_only_response() {
-        let denied = Refusal::Denied {
+        let denied = RequestError::Denied {
             rule: "deny.orders/x".to_owned(),
             caller: "spiffe://a/b".to_owned(),
             service: "ör%".to_owned(),

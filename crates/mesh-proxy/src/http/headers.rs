@@ -22,7 +22,7 @@ pub(crate) const MIRROR: &str = "x-mesh-mirror";
 
 /// Reports the application's processing time in microseconds to the caller's agent, which removes
 /// it.
-const APP_TOOK: &str = "x-mesh-app-us";
+const APP_TIME: &str = "x-mesh-app-us";
 
 /// Identifies the client connection that a request is bound to. The callee's agent removes it.
 pub(crate) const CONNECTION_ID: &str = "x-mesh-connection";
@@ -52,19 +52,19 @@ pub(crate) struct Annotations {
 }
 
 /// Adds the application's processing time to a response.
-pub(crate) fn tell_app_took(fields: &mut Fields, took: Duration) {
-    fields.set_number(APP_TOOK, u64::try_from(took.as_micros()).unwrap_or(u64::MAX));
+pub(crate) fn set_app_time(fields: &mut Fields, took: Duration) {
+    fields.set_number(APP_TIME, u64::try_from(took.as_micros()).unwrap_or(u64::MAX));
 }
 
 /// Reads the application's processing time, in microseconds, from a response of the callee's agent.
-pub(crate) fn app_took(fields: &Fields) -> Option<u64> {
-    str::from_utf8(fields.get(APP_TOOK)?).ok()?.parse().ok()
+pub(crate) fn app_time_us(fields: &Fields) -> Option<u64> {
+    str::from_utf8(fields.get(APP_TIME)?).ok()?.parse().ok()
 }
 
 /// Prepares request headers for the link. Host is sent as the authority. Forwarding headers are
 /// kept, because the callee's agent decides which callers may set them.
 pub(crate) fn from_caller(fields: &mut Fields) {
-    let named = named(fields);
+    let named = connection_options(fields);
     // The only TE value that concerns the application is `trailers`, which describes what the
     // client accepts.
     let is_trailers = |token: &[u8]| token.trim_ascii().eq_ignore_ascii_case(b"trailers");
@@ -158,7 +158,7 @@ pub(crate) fn switching_from_app(fields: &mut Fields) {
 /// case it is the `offered` one.
 pub(crate) fn switching_to_client(fields: &mut Fields, offered: &str) {
     let chosen = fields.get(UPGRADED_TO).unwrap_or(offered.as_bytes()).to_vec();
-    of_answer(fields);
+    prepare_response(fields);
     fields.set(name::CONNECTION, b"Upgrade");
     fields.set(name::UPGRADE, &chosen);
 }
@@ -168,7 +168,7 @@ pub(crate) fn switching_to_client(fields: &mut Fields, offered: &str) {
 pub(crate) fn from_app(fields: &mut Fields) {
     let is_verdict =
         |name: &[u8]| name == ERROR_HEADER.as_bytes() || name == RULE_HEADER.as_bytes();
-    pass_answer(fields, is_verdict);
+    filter_response(fields, is_verdict);
 }
 
 /// Passes the interim responses of an application to a client of this agent.
@@ -182,8 +182,8 @@ impl Interim for FromApp<'_> {
 }
 
 /// Prepares response headers for the next hop.
-pub(crate) fn of_answer(fields: &mut Fields) {
-    pass_answer(fields, |_| false);
+pub(crate) fn prepare_response(fields: &mut Fields) {
+    filter_response(fields, |_| false);
 }
 
 /// Returns the application's `Retry-After`, if it is given in seconds (RFC 9110 §10.2.3). A proxy's
@@ -201,8 +201,8 @@ pub(crate) fn retry_after<B>(answer: &Response<B>) -> Option<Duration> {
 
 /// Removes the response headers that are never forwarded, and those for which `drops` returns
 /// `true`.
-fn pass_answer(fields: &mut Fields, drops: impl Fn(&[u8]) -> bool) {
-    let named = named(fields);
+fn filter_response(fields: &mut Fields, drops: impl Fn(&[u8]) -> bool) {
+    let named = connection_options(fields);
     fields.retain(|name, _| {
         !is_hop_by_hop(name)
             && !named.iter().any(|named| **named == *name)
@@ -227,7 +227,7 @@ fn tokens<'a>(fields: &'a Fields, name: &'a str) -> impl Iterator<Item = &'a [u8
 
 /// Returns the fields that `Connection` lists, which are hop-by-hop too. `Host` and
 /// `Content-Length` are exempt, because they determine a message's destination and length.
-fn named(fields: &Fields) -> Vec<Box<[u8]>> {
+fn connection_options(fields: &Fields) -> Vec<Box<[u8]>> {
     let tokens =
         tokens(fields, name::CONNECTION).map(|token| token.trim_ascii().to_ascii_lowercase());
     // These are removed whether or not they are listed.
@@ -266,7 +266,7 @@ mod tests {
         from_app(&mut headers);
         assert_eq!(headers, map(&[]));
         let mut headers = map(&said);
-        of_answer(&mut headers);
+        prepare_response(&mut headers);
         assert_eq!(headers, map(&said[..2]), "the callee's proxy can");
     }
 

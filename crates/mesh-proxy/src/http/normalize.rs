@@ -15,14 +15,14 @@ use mesh_core::route::RouteRequest;
 use mesh_http::message::{Fields, Request, is_authority, name};
 
 use super::grpc;
-use crate::error::Refusal;
+use crate::error::RequestError;
 
 /// The maximum length of a method name.
 const METHOD_BYTES_MAX: usize = 32;
 
 /// The target and authority of a validated request.
 #[derive(Debug)]
-pub(crate) struct Admitted {
+pub(crate) struct ValidatedTarget {
     /// The path and the query, as sent.
     pub(crate) target: String,
     /// The host and optional port, as sent.
@@ -42,12 +42,12 @@ pub(crate) struct Canonical {
 impl Canonical {
     /// Computes the canonical form of a request for `target` on `authority`. Every path has a
     /// canonical form, at least for logging. A host that has none is rejected.
-    pub(crate) fn of(target: &str, authority: &str) -> Result<Self, Refusal> {
+    pub(crate) fn new(target: &str, authority: &str) -> Result<Self, RequestError> {
         // An empty port is no port (RFC 3986 §3.2.3).
         let bare =
             authority.strip_suffix(':').filter(|host| host.ends_with(']') || !host.contains(':'));
         let (host, port) = path::host_and_port(bare.unwrap_or(authority))
-            .map_err(|why| Refusal::BadRequest(format!("Host: {why}")))?;
+            .map_err(|why| RequestError::BadRequest(format!("Host: {why}")))?;
         let is_same = |rest: &str| matches!(rest.as_bytes(), [] | [b':', b'1'..=b'9', ..]);
         let authority = match port {
             _ if authority.strip_prefix(&*host).is_some_and(is_same) => None,
@@ -97,30 +97,30 @@ impl Canonical {
 ///
 /// On a port dedicated to one `service`, a request without a usable host goes to that service. Some
 /// health checks send no host, and gRPC clients send their whole list of addresses.
-pub(crate) fn admit<B>(
+pub(crate) fn validate_request<B>(
     request: &mut Request<B>, service: Option<&ServiceName>,
-) -> Result<Admitted, Refusal> {
+) -> Result<ValidatedTarget, RequestError> {
     let Request { method, target, version, fields, .. } = request;
     if !matches!(*version, Version::HTTP_10 | Version::HTTP_11 | Version::HTTP_2) {
-        return Err(Refusal::BadRequest("version is not HTTP/1.0, HTTP/1.1 or HTTP/2".to_owned()));
+        return Err(RequestError::BadRequest("version is not HTTP/1.0, HTTP/1.1 or HTTP/2".to_owned()));
     }
     check_request_line(method, &target.path_and_query)?;
-    let named = host(target.authority.as_deref(), *version, fields)?;
-    let is_usable = || is_authority(named) && Canonical::of("/", named).is_ok();
+    let named = request_host(target.authority.as_deref(), *version, fields)?;
+    let is_usable = || is_authority(named) && Canonical::new("/", named).is_ok();
     let authority = match service {
-        Some(service) if named.is_empty() || grpc::is_call(fields) && !is_usable() => {
+        Some(service) if named.is_empty() || grpc::is_grpc_content_type(fields) && !is_usable() => {
             service.as_str()
         }
-        None if named.is_empty() => return Err(Refusal::BadRequest("Host is missing".to_owned())),
+        None if named.is_empty() => return Err(RequestError::BadRequest("Host is missing".to_owned())),
         Some(_) | None => named,
     };
-    let canonical = Canonical::of(&target.path_and_query, authority)?;
+    let canonical = Canonical::new(&target.path_and_query, authority)?;
     let authority = authority.to_owned();
-    Ok(Admitted { target: std::mem::take(&mut target.path_and_query), authority, canonical })
+    Ok(ValidatedTarget { target: std::mem::take(&mut target.path_and_query), authority, canonical })
 }
 
 /// Rejects methods and targets that are never forwarded to any service.
-pub(crate) fn check_request_line(method: &Method, target: &str) -> Result<(), Refusal> {
+pub(crate) fn check_request_line(method: &Method, target: &str) -> Result<(), RequestError> {
     let name = method.as_str();
     let why = if name.eq_ignore_ascii_case("CONNECT") {
         "CONNECT is not served here"
@@ -134,24 +134,24 @@ pub(crate) fn check_request_line(method: &Method, target: &str) -> Result<(), Re
     } else {
         return Ok(());
     };
-    Err(Refusal::BadRequest(why.to_owned()))
+    Err(RequestError::BadRequest(why.to_owned()))
 }
 
 /// Returns whether a request needs `check_spelling`. Almost no request does.
-pub(crate) fn is_unusual(method: &Method, canonical: &Canonical) -> bool {
-    !canonical.has_plain_path() || !is_plain(method.as_str())
+pub(crate) fn needs_spelling_check(method: &Method, canonical: &Canonical) -> bool {
+    !canonical.has_plain_path() || !is_plain_method(method.as_str())
 }
 
 /// Decides which spelling of the path in `target` to forward under the policy of `inspector`.
 /// Rejects a spelling that could bypass that policy.
-pub(crate) fn spelling(
+pub(crate) fn check_spelling(
     inspector: &Inspector<'_>, target: &str, request: &RouteRequest<'_>,
-) -> Result<Forward, Refusal> {
-    if !is_plain(request.http.method) && inspector.inspects_methods() {
+) -> Result<Forward, RequestError> {
+    if !is_plain_method(request.http.method) && inspector.inspects_methods() {
         let why = "method must be upper-case letters, because policy matches on methods";
-        return Err(Refusal::BadRequest(why.to_owned()));
+        return Err(RequestError::BadRequest(why.to_owned()));
     }
-    inspector.forward(target, request).map_err(|why| Refusal::BadRequest(why.to_string()))
+    inspector.forward(target, request).map_err(|why| RequestError::BadRequest(why.to_string()))
 }
 
 /// The host of a canonical `authority`, without its port.
@@ -163,32 +163,32 @@ pub(crate) fn host_of(authority: &str) -> Cow<'_, str> {
 ///
 /// The target must be exactly a host and a port (RFC 9112 §3.2.3). The port number is ignored,
 /// because a service has only one port.
-pub(crate) fn tunnel<B>(request: &Request<B>) -> Result<String, Refusal> {
+pub(crate) fn connect_target_host<B>(request: &Request<B>) -> Result<String, RequestError> {
     let Request { target, version, fields, .. } = request;
-    let bad = |why: &str| Refusal::BadRequest(why.to_owned());
+    let bad = |why: &str| RequestError::BadRequest(why.to_owned());
     if fields.contains(name::CONTENT_LENGTH) || fields.contains(name::TRANSFER_ENCODING) {
         return Err(bad("CONNECT has a body"));
     }
     let target = target.authority.as_deref().filter(|_| target.path_and_query.is_empty());
     let target = target.ok_or_else(|| bad("CONNECT is not for HOST:PORT"))?;
-    match path::host_and_port(host(Some(target), *version, fields)?) {
+    match path::host_and_port(request_host(Some(target), *version, fields)?) {
         Ok((host, Some(_))) => Ok(host.into_owned()),
         Ok((_, None)) => Err(bad("CONNECT is not for HOST:PORT")),
-        Err(why) => Err(Refusal::BadRequest(format!("Host: {why}"))),
+        Err(why) => Err(RequestError::BadRequest(format!("Host: {why}"))),
     }
 }
 
 /// Returns whether `method` is one that a policy rule can name.
-pub(crate) fn is_plain(method: &str) -> bool {
+pub(crate) fn is_plain_method(method: &str) -> bool {
     method.bytes().all(|byte| byte.is_ascii_uppercase() || byte == b'-')
 }
 
 /// Returns the host that a request names, or an empty string. There must be at most one Host
 /// header, and it must match the target's authority (RFC 9112 §3.2).
-fn host<'a>(
+fn request_host<'a>(
     target: Option<&'a str>, version: Version, fields: &'a Fields,
-) -> Result<&'a str, Refusal> {
-    let bad = |why: &str| Refusal::BadRequest(why.to_owned());
+) -> Result<&'a str, RequestError> {
+    let bad = |why: &str| RequestError::BadRequest(why.to_owned());
     let mut hosts = fields.get_all(name::HOST);
     let (first, second) = (hosts.next(), hosts.next());
     if second.is_some() {
@@ -214,8 +214,8 @@ fn host<'a>(
 pub fn fuzz_admit<B>(request: &Request<B>) -> Option<crate::fuzzing::Admitted> {
     let mut taken = Request::new(request.method.clone(), request.target.clone(), ());
     (taken.version, taken.fields) = (request.version, request.fields.clone());
-    let Admitted { target, authority, canonical } = admit(&mut taken, None).ok()?;
-    path::canonical(path_of(&target)).ok().filter(|_| is_plain(request.method.as_str()))?;
+    let ValidatedTarget { target, authority, canonical } = validate_request(&mut taken, None).ok()?;
+    path::canonical(path_of(&target)).ok().filter(|_| is_plain_method(request.method.as_str()))?;
     let authority = canonical.authority().map_or(authority, str::to_owned);
     Some(crate::fuzzing::Admitted {
         path: canonical.path(&target).to_owned(),
@@ -227,19 +227,19 @@ pub fn fuzz_admit<B>(request: &Request<B>) -> Option<crate::fuzzing::Admitted> {
 
 /// Checks that a service with the `declared` protocol accepts an HTTP or gRPC request. Whether the
 /// client used HTTP/1.1 or HTTP/2 is irrelevant, because the agent terminates that connection.
-pub(crate) fn speaks(
+pub(crate) fn check_protocol(
     service: &ServiceName, declared: Protocol, is_grpc: bool,
-) -> Result<(), Refusal> {
+) -> Result<(), RequestError> {
     match (declared, is_grpc) {
         (Protocol::Http, false) | (Protocol::Http2, _) | (Protocol::Grpc, true) => Ok(()),
-        (Protocol::Tcp | Protocol::Http, true) => Err(mismatch(service, declared, "grpc")),
-        (Protocol::Tcp | Protocol::Grpc, false) => Err(mismatch(service, declared, "http")),
+        (Protocol::Tcp | Protocol::Http, true) => Err(protocol_mismatch(service, declared, "grpc")),
+        (Protocol::Tcp | Protocol::Grpc, false) => Err(protocol_mismatch(service, declared, "http")),
     }
 }
 
 /// Builds the error for a mismatch between the service's declared protocol and the one received.
-pub(crate) fn mismatch(service: &ServiceName, declared: Protocol, found: &'static str) -> Refusal {
-    Refusal::Protocol { service: service.to_string(), declared: declared.as_str(), found }
+pub(crate) fn protocol_mismatch(service: &ServiceName, declared: Protocol, found: &'static str) -> RequestError {
+    RequestError::Protocol { service: service.to_string(), declared: declared.as_str(), found }
 }
 
 #[cfg(test)]
@@ -261,14 +261,14 @@ mod tests {
         request
     }
 
-    fn get(target: &str, pairs: &[(&str, &str)]) -> Result<Admitted, Refusal> {
-        admit(&mut request("GET", target, pairs), None)
+    fn get(target: &str, pairs: &[(&str, &str)]) -> Result<ValidatedTarget, RequestError> {
+        validate_request(&mut request("GET", target, pairs), None)
     }
 
     #[test]
     fn request_keeps_spelling_while_policy_sees_canonical_form() {
         let admitted = get("/a/./b//c?x=\"<1>\"", &[("host", "Orders.mesh:80")]).unwrap();
-        let Admitted { target, authority, canonical } = admitted;
+        let ValidatedTarget { target, authority, canonical } = admitted;
         assert_eq!((&*target, &*authority), ("/a/./b//c?x=\"<1>\"", "Orders.mesh:80"));
         assert_eq!(canonical.path(&target), "/a/b/c");
         assert_eq!(canonical.target(&target), "/a/b/c?x=\"<1>\"");
@@ -289,7 +289,7 @@ mod tests {
         ];
         for (name, target, pairs) in cases {
             let got = get(target, pairs);
-            assert!(matches!(got, Err(Refusal::BadRequest(_))), "case: {name}: {got:?}");
+            assert!(matches!(got, Err(RequestError::BadRequest(_))), "case: {name}: {got:?}");
         }
     }
 
@@ -305,7 +305,7 @@ mod tests {
         ];
         for (host, forwarded) in cases {
             let mut call = request("POST", "/a.B/C", &[("host", host), grpc]);
-            assert_eq!(admit(&mut call, Some(&service)).unwrap().authority, forwarded);
+            assert_eq!(validate_request(&mut call, Some(&service)).unwrap().authority, forwarded);
         }
     }
 
@@ -314,10 +314,10 @@ mod tests {
         let (longest, longer) = ("A".repeat(32), "A".repeat(33));
         let admitted = ["get", "G3T", "VERSION-CONTROL", "HEAD", &longest];
         let rejected = ["CONNECT", "connect", "Head", &longer];
-        let is_admitted = |method| admit(&mut request(method, "/", &[("host", "a")]), None).is_ok();
+        let is_admitted = |method| validate_request(&mut request(method, "/", &[("host", "a")]), None).is_ok();
         assert!(admitted.into_iter().all(is_admitted));
         assert!(!rejected.into_iter().any(is_admitted));
-        assert!(admit(&mut request("OPTIONS", "*", &[("host", "a")]), None).is_ok());
+        assert!(validate_request(&mut request("OPTIONS", "*", &[("host", "a")]), None).is_ok());
         assert!(get("*", &[("host", "a")]).is_err());
     }
 

@@ -3,23 +3,23 @@
 use std::sync::Arc;
 
 use crate::worker::Worker;
-use crate::worker::task_pool::{Hand, Job};
+use crate::worker::task_pool::{IdleTask, StreamJob};
 
 impl Worker {
     /// Hands a stream to an idle task, or spawns a new one.
-    pub(crate) fn hand_out(self: &Arc<Self>, job: Job) {
+    pub(crate) fn dispatch_stream(self: &Arc<Self>, job: StreamJob) {
         match self.task_pool.take() {
-            Some(hand) => hand.order(|orders| orders.job = Some(job)),
-            None => self.spawn(work(Arc::clone(self), job)),
+            Some(hand) => hand.notify(|orders| orders.job = Some(job)),
+            None => self.spawn(run_stream_task(Arc::clone(self), job)),
         }
     }
 }
 
-async fn work(proxy: Arc<Worker>, first: Job) {
+async fn run_stream_task(proxy: Arc<Worker>, first: StreamJob) {
     proxy.serve_stream(first).await;
-    let hand = Arc::new(Hand::default());
+    let hand = Arc::new(IdleTask::default());
     while proxy.task_pool.put(&hand) {
-        match hand.next().await {
+        match hand.next_job().await {
             Some(job) => proxy.serve_stream(job).await,
             None => return,
         }
@@ -30,7 +30,7 @@ async fn work(proxy: Arc<Worker>, first: Job) {
 mod tests {
     use super::*;
 
-    fn size<F>(_work: impl Fn(Arc<Worker>, Job) -> F) -> usize {
+    fn future_size<F>(_work: impl Fn(Arc<Worker>, StreamJob) -> F) -> usize {
         size_of::<F>()
     }
 
@@ -38,7 +38,7 @@ mod tests {
     fn stream_task_future_stays_small() {
         // This state is held for every request in flight, and parts of it are copied on the way to
         // the application.
-        let size = size(work);
+        let size = future_size(run_stream_task);
         println!("measured: {size} bytes");
         assert!(size <= 7_168, "a stream that is served takes {size} bytes");
     }

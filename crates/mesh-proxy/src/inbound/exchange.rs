@@ -14,10 +14,10 @@ use mesh_link::{
 };
 use tokio::time::timeout;
 
-use super::{APPLICATION, Answer, Arrival};
+use super::{APPLICATION, InboundResponse, InboundContext};
 use crate::body::ProxyBody;
 use crate::connection::peer::Peer;
-use crate::error::Refusal;
+use crate::error::RequestError;
 use crate::http::headers;
 use crate::http::normalize::{Canonical, check_request_line};
 use crate::worker::Worker;
@@ -46,32 +46,32 @@ impl Worker {
         let Open::Http(head) = open else { return };
         if let Some(closed) = head.fields.get(headers::CONNECTION_CLOSED) {
             if let Some(owner) = headers::connection_id(closed) {
-                self.release(&peer.uri, owner, service, &head.target);
+                self.release_bound_connections(&peer.uri, owner, service, &head.target);
             }
             return respond(responder, Response::new(StatusCode::NO_CONTENT, ProxyBody::empty()))
                 .await;
         }
         // After the body of an upgrade request, the stream stays open for the new protocol.
         let (body, switched) = if head.upgrade.is_empty() {
-            (ProxyBody::requested(body, &head.fields), None)
+            (ProxyBody::from_link_request(body, &head.fields), None)
         } else {
             let read =
                 Box::pin(timeout(self.shared.limits.head, upgrade_body(&head, &mut body))).await;
             let Ok(Some(whole)) = read else {
                 let why =
                     "an upgrade has a body that is not allowed, or not of its declared length";
-                return respond(responder, Refusal::BadRequest(why.to_owned()).response()).await;
+                return respond(responder, RequestError::BadRequest(why.to_owned()).response()).await;
             };
-            (ProxyBody::own(whole), Some(body))
+            (ProxyBody::from_bytes(whole), Some(body))
         };
         let RequestHead { target, method, path, authority, upgrade, fields } = head;
         let mut request =
             Request::new(method, message::Target::path(path.unwrap_or_default()), body);
         request.fields = fields;
-        let answer = match admit(&mut request, &authority.unwrap_or_default()) {
-            Err(refusal) => Ok(Answer::Http(refusal.response())),
+        let answer = match validate_link_request(&mut request, &authority.unwrap_or_default()) {
+            Err(refusal) => Ok(InboundResponse::Http(refusal.response())),
             Ok(canonical) => {
-                let arrival = Arrival {
+                let arrival = InboundContext {
                     peer,
                     service,
                     target: &target,
@@ -80,7 +80,7 @@ impl Worker {
                     link: Some(&responder),
                 };
                 // Pin first, because `select!` would otherwise copy the future's whole state.
-                let answering = pin!(self.answer(&arrival, request, canonical));
+                let answering = pin!(self.handle_inbound(&arrival, request, canonical));
                 tokio::select! {
                     biased;
                     _ = poll_fn(|cx| responder.poll_cancelled(cx)) => return,
@@ -89,11 +89,11 @@ impl Worker {
             }
         };
         match answer {
-            Ok(Answer::Http(response)) => respond(responder, response).await,
-            Ok(Answer::Switched(mut response)) => match switched {
+            Ok(InboundResponse::Http(response)) => respond(responder, response).await,
+            Ok(InboundResponse::Switched(mut response)) => match switched {
                 Some(body) => {
-                    adapt(&mut response.fields, &responder);
-                    self.switch(responder, body, response);
+                    adapt_for_older_agent(&mut response.fields, &responder);
+                    self.relay_upgraded(responder, body, response);
                 }
                 None => debug_assert!(false, "nobody asked for another protocol"),
             },
@@ -104,9 +104,9 @@ impl Worker {
 }
 
 /// Validates a request for `authority` from another agent, and sets its Host header.
-pub(crate) fn admit<B>(request: &mut Request<B>, authority: &str) -> Result<Canonical, Refusal> {
+pub(crate) fn validate_link_request<B>(request: &mut Request<B>, authority: &str) -> Result<Canonical, RequestError> {
     check_request_line(&request.method, &request.target.path_and_query)?;
-    let canonical = Canonical::of(&request.target.path_and_query, authority)?;
+    let canonical = Canonical::new(&request.target.path_and_query, authority)?;
     request.fields.set(name::HOST, authority.as_bytes());
     Ok(canonical)
 }
@@ -130,7 +130,7 @@ async fn upgrade_body(head: &RequestHead, body: &mut LinkBody) -> Option<Vec<u8>
 }
 
 /// Removes from the `fields` of a response what an older agent would reject.
-fn adapt(fields: &mut Fields, responder: &Responder) {
+fn adapt_for_older_agent(fields: &mut Fields, responder: &Responder) {
     if fields.contains(name::HOST) && !responder.is_extended() {
         fields.remove(name::HOST);
     }
@@ -139,7 +139,7 @@ fn adapt(fields: &mut Fields, responder: &Responder) {
 /// Sends a response over the link.
 async fn respond(mut responder: Responder, response: Response<ProxyBody>) {
     let Response { status, mut fields, body } = response;
-    adapt(&mut fields, &responder);
+    adapt_for_older_agent(&mut fields, &responder);
     match responder.try_send(&ResponseHead { status, fields }, body).await {
         Ok(()) => {}
         Err(SendBodyError::Link(
@@ -147,7 +147,7 @@ async fn respond(mut responder: Responder, response: Response<ProxyBody>) {
         )) => {
             let why = "its headers are larger than the caller's agent takes; upgrade that agent";
             let Response { status, fields, body } =
-                Refusal::rejected_response(APPLICATION, why).response();
+                RequestError::rejected_response(APPLICATION, why).response();
             // Boxed, because it is rare. If this fails too, the stream is reset.
             drop(Box::pin(responder.send(&ResponseHead { status, fields }, body)).await);
         }

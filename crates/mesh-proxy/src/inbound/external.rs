@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use mesh_core::name::ServiceName;
 use mesh_core::path;
-use mesh_core::resource::{Outside, OutsideHost, Protocol, ServiceEndpoints};
+use mesh_core::resource::{ExternalService, ExternalHost, Protocol, ServiceEndpoints};
 use mesh_core::snapshot::ProxySnapshot;
 use mesh_http::http1::{SendError, Sent};
 use mesh_http::http2;
@@ -15,21 +15,21 @@ use mesh_http::message::{Fields, Request, name};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use super::Sending;
+use super::AppSendParams;
 use crate::body::ProxyBody;
-use crate::error::Refusal;
+use crate::error::RequestError;
 use crate::http::headers::CALLER;
-use crate::upstream::external::{Known, Wire};
+use crate::upstream::external::{CacheLookup, AppConnection};
 use crate::worker::Worker;
 
 impl Worker {
     /// Resolves the addresses of the external `service` as endpoints.
-    pub(crate) async fn found_outside(
-        self: &Arc<Self>, snapshot: &ProxySnapshot, service: &ServiceName, outside: &Outside,
-    ) -> Result<Arc<ServiceEndpoints>, Refusal> {
-        match self.shared.resolver.known(service, &outside.hosts) {
-            Known::Now(endpoints) => Ok(endpoints),
-            Known::Lately(endpoints) => {
+    pub(crate) async fn resolve_external(
+        self: &Arc<Self>, snapshot: &ProxySnapshot, service: &ServiceName, outside: &ExternalService,
+    ) -> Result<Arc<ServiceEndpoints>, RequestError> {
+        match self.shared.resolver.cached(service, &outside.hosts) {
+            CacheLookup::Now(endpoints) => Ok(endpoints),
+            CacheLookup::Lately(endpoints) => {
                 let (proxy, service, hosts) =
                     (Arc::clone(self), service.clone(), outside.hosts.clone());
                 let node = snapshot.host.node.clone();
@@ -39,7 +39,7 @@ impl Worker {
                 });
                 Ok(endpoints)
             }
-            Known::Not => {
+            CacheLookup::Not => {
                 let found = self
                     .shared
                     .resolver
@@ -51,69 +51,69 @@ impl Worker {
     }
 
     /// Sends an authorized request to an address of an external service.
-    pub(crate) async fn ask_outside(
-        &self, service: &ServiceName, (outside, instance): (&Outside, &str), sending: &Sending<'_>,
+    pub(crate) async fn forward_to_external(
+        &self, service: &ServiceName, (outside, instance): (&ExternalService, &str), sending: &AppSendParams<'_>,
         mut request: Request<ProxyBody>,
-    ) -> Result<Sent<Wire>, Refusal> {
-        let (address, host) = self.address_outside(service, instance)?;
+    ) -> Result<Sent<AppConnection>, RequestError> {
+        let (address, host) = self.external_address(service, instance)?;
         let clients = self.external_clients.clients(service, outside, &self.runtime);
         // The external host must not learn the caller's identity, and expects its own name as Host.
         request.fields.remove(CALLER);
         set_host(&mut request.fields, outside, &host);
         let host = &host;
         let connect = move || async move {
-            let connected = self.connect_outside(outside, host, address).await;
+            let connected = self.connect_external(outside, host, address).await;
             connected.map_err(|source| SendError::Connect { address, source })
         };
         let sent = match outside.access.protocol.unwrap_or_default() {
             Protocol::Tcp | Protocol::Http => {
-                clients.http1.send_to(sending.to(address), request, connect).await
+                clients.http1.send_to(sending.upstream_for(address), request, connect).await
             }
             Protocol::Http2 | Protocol::Grpc => {
-                let connect = move || Box::pin(connect()) as http2::Connecting<'_, Wire>;
+                let connect = move || Box::pin(connect()) as http2::Connecting<'_, AppConnection>;
                 let sent =
-                    Box::pin(clients.http2.send_to(sending.to(address), request, &connect)).await;
+                    Box::pin(clients.http2.send_to(sending.upstream_for(address), request, &connect)).await;
                 sent.map(Sent::Answered)
             }
         };
         sent.map_err(|why| match why {
             SendError::Connect { source, .. } => unreachable(service, &source),
-            why => Refusal::of_exchange(&format!("{service} outside of the mesh"), &why),
+            why => RequestError::from_send_error(&format!("{service} outside of the mesh"), &why),
         })
     }
 
     /// Connects to an address of an external service for an authorized caller.
-    pub(crate) async fn dial_outside(
-        &self, service: &ServiceName, (outside, instance): (&Outside, &str),
-    ) -> Result<Wire, Refusal> {
-        let (address, host) = self.address_outside(service, instance)?;
-        let connected = self.connect_outside(outside, &host, address).await;
+    pub(crate) async fn dial_external(
+        &self, service: &ServiceName, (outside, instance): (&ExternalService, &str),
+    ) -> Result<AppConnection, RequestError> {
+        let (address, host) = self.external_address(service, instance)?;
+        let connected = self.connect_external(outside, &host, address).await;
         connected.map_err(|why| unreachable(service, &why))
     }
 
-    fn address_outside(
+    fn external_address(
         &self, service: &ServiceName, instance: &str,
-    ) -> Result<(SocketAddr, OutsideHost), Refusal> {
+    ) -> Result<(SocketAddr, ExternalHost), RequestError> {
         // DNS may have changed since the address was chosen.
         let found = self.shared.resolver.address(service, instance);
-        found.ok_or_else(|| Refusal::Connect(format!("{instance}, an address that {service} left")))
+        found.ok_or_else(|| RequestError::Connect(format!("{instance}, an address that {service} left")))
     }
 
-    async fn connect_outside(
-        &self, outside: &Outside, host: &OutsideHost, address: SocketAddr,
-    ) -> io::Result<Wire> {
+    async fn connect_external(
+        &self, outside: &ExternalService, host: &ExternalHost, address: SocketAddr,
+    ) -> io::Result<AppConnection> {
         let protocol = outside.access.protocol.unwrap_or_default();
         let connecting = async {
             let stream = TcpStream::connect(address).await?;
             stream.set_nodelay(true)?;
             match &outside.tls {
-                None => Ok(Wire::Plain(stream)),
+                None => Ok(AppConnection::Plain(stream)),
                 Some(tls) => self
                     .shared
                     .external_roots
-                    .shake(tls, host, protocol, stream)
+                    .handshake(tls, host, protocol, stream)
                     .await
-                    .map(Wire::Tls),
+                    .map(AppConnection::Tls),
             }
         };
         let connected = timeout(Duration::from_millis(outside.connect_timeout_ms), connecting);
@@ -124,7 +124,7 @@ impl Worker {
 
 /// Sets Host in `fields` to the TLS server name, or else to `host`. A Host that already matches
 /// keeps its spelling, because a signature may cover it.
-fn set_host(fields: &mut Fields, outside: &Outside, host: &OutsideHost) {
+fn set_host(fields: &mut Fields, outside: &ExternalService, host: &ExternalHost) {
     let name = outside.tls.as_ref().and_then(|tls| tls.name.as_deref()).unwrap_or(host.name());
     let name = if name.contains(':') { format!("[{name}]") } else { name.to_owned() };
     let usual_port = if outside.tls.is_some() { 443 } else { 80 };
@@ -141,6 +141,6 @@ fn set_host(fields: &mut Fields, outside: &Outside, host: &OutsideHost) {
     }
 }
 
-fn unreachable(service: &ServiceName, why: &io::Error) -> Refusal {
-    Refusal::Connect(format!("{service} outside of the mesh: {why}"))
+fn unreachable(service: &ServiceName, why: &io::Error) -> RequestError {
+    RequestError::Connect(format!("{service} outside of the mesh: {why}"))
 }

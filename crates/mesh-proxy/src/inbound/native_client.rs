@@ -10,7 +10,7 @@ use mesh_core::resource::EndpointState;
 use mesh_core::snapshot::{Health, HostedInstance, ProxySnapshot};
 use mesh_http::message::{Body, Request, Response, Target, name};
 use mesh_http::{
-    Interim, NoInterim, RecvBody, Reject, Service, Spoken, Transport, http1, http2, sniff,
+    Interim, NoInterim, RecvBody, Reject, Service, DetectedProtocol, Transport, http1, http2, detect_protocol,
 };
 use mesh_link::ReadAhead;
 use tokio::net::TcpStream;
@@ -18,31 +18,31 @@ use tokio::time::sleep;
 use tokio_rustls::server::TlsStream;
 use tokio_util::sync::CancellationToken;
 
-use super::{Answer, Arrival, life};
+use super::{InboundResponse, InboundContext, max_connection_age};
 use crate::body::ProxyBody;
-use crate::connection::close_signal::PARTING;
+use crate::connection::close_signal::IDLE_CLOSE_GRACE;
 use crate::connection::peer::Peer;
-use crate::connection::tracker::{Check, Registered};
-use crate::error::Refusal;
-use crate::http::normalize::{Admitted, Canonical, admit};
+use crate::connection::tracker::{AuthzCheck, Registration};
+use crate::error::RequestError;
+use crate::http::normalize::{ValidatedTarget, Canonical, validate_request};
 use crate::http::{grpc, headers};
 use crate::tcp;
-use crate::tcp::tunnel::Taken;
-use crate::telemetry::metrics::{Record, Side};
+use crate::tcp::tunnel::AppStream;
+use crate::telemetry::metrics::{RequestRecord, Side};
 use crate::upstream::binding::Binding;
 use crate::worker::Worker;
 
 /// The signals that shut down a connection gracefully.
-pub(super) struct Leaving {
+pub(super) struct DrainSignals {
     /// Cancelled when the client should be told to reconnect.
     told: CancellationToken,
     /// Cancelled when an idle HTTP/1.1 client should no longer be waited for.
     parting: CancellationToken,
 }
 
-impl Leaving {
+impl DrainSignals {
     /// Creates signals that fire when the agent shuts down.
-    pub(super) fn with(proxy: &Worker) -> Self {
+    pub(super) fn for_worker(proxy: &Worker) -> Self {
         Self {
             told: proxy.shared.closing.child_token(),
             parting: proxy.shared.close_idle.child_token(),
@@ -51,11 +51,11 @@ impl Leaving {
 
     /// Also fires the signals once `service` is drained on this host. Agents learn of a drain by
     /// other means. Never returns.
-    async fn or_drained(&self, proxy: &Worker, service: &ServiceName) {
+    async fn fire_when_drained(&self, proxy: &Worker, service: &ServiceName) {
         let mut changed = proxy.shared.config.changed();
         if is_drained(&proxy.load(), service) {
             // A client that connects despite the drain is served first.
-            sleep(PARTING).await;
+            sleep(IDLE_CLOSE_GRACE).await;
         }
         while !is_drained(&proxy.load(), service) {
             if changed.changed().await.is_err() {
@@ -63,7 +63,7 @@ impl Leaving {
             }
         }
         self.told.cancel();
-        sleep(PARTING).await;
+        sleep(IDLE_CLOSE_GRACE).await;
         self.parting.cancel();
         std::future::pending().await
     }
@@ -86,22 +86,22 @@ fn is_drained(snapshot: &ProxySnapshot, service: &ServiceName) -> bool {
 /// expires.
 pub(crate) async fn serve(
     proxy: Arc<Worker>, tls: TlsStream<ReadAhead<TcpStream>>, peer: Peer, service: ServiceName,
-    registered: Registered,
+    registered: Registration,
 ) {
-    registered.becomes(Check::Link(Arc::clone(&peer)));
+    registered.set_check(AuthzCheck::Link(Arc::clone(&peer)));
     // Check after registering, so that any later revocation closes the connection.
     if proxy.shared.identities.trust().is_revoked(&peer.identity) {
         return;
     }
-    let life = life(&proxy, &peer.identity, &service);
-    let leaving = Leaving::with(&proxy);
+    let life = max_connection_age(&proxy, &peer.identity, &service);
+    let leaving = DrainSignals::for_worker(&proxy);
     let (binding, switched) = Default::default();
-    let plain = Plain { proxy: &proxy, peer, service, leaving: &leaving, binding, switched };
+    let plain = NativeClient { proxy: &proxy, peer, service, leaving: &leaving, binding, switched };
     let serving = async {
-        let Some(mut client) = converse(&proxy, tls, &plain, &leaving).await else { return };
+        let Some(mut client) = serve_http(&proxy, tls, &plain, &leaving).await else { return };
         let taken = plain.switched.lock().unwrap_or_else(PoisonError::into_inner).take();
         if let Some(taken) = taken
-            && Box::pin(proxy.carry(*taken, &mut client)).await != tcp::Ended::Done
+            && Box::pin(proxy.relay_inbound(*taken, &mut client)).await != tcp::StreamEnd::Done
         {
             client.abort();
         }
@@ -110,28 +110,28 @@ pub(crate) async fn serve(
         () = serving => {}
         () = registered.close.closed() => {}
         () = sleep(life) => {}
-        () = leaving.or_drained(&proxy, &plain.service) => {}
+        () = leaving.fire_when_drained(&proxy, &plain.service) => {}
     }
 }
 
 /// Serves HTTP/1.1 or HTTP/2 with `service` until the connection closes. Returns the connection if
 /// it was upgraded.
-pub(super) async fn converse<S: Service>(
-    proxy: &Arc<Worker>, tls: TlsStream<ReadAhead<TcpStream>>, service: &S, leaving: &Leaving,
-) -> Option<impl tcp::End + Transport + use<S>> {
+pub(super) async fn serve_http<S: Service>(
+    proxy: &Arc<Worker>, tls: TlsStream<ReadAhead<TcpStream>>, service: &S, leaving: &DrainSignals,
+) -> Option<impl tcp::RelayEnd + Transport + use<S>> {
     let limits = &proxy.shared.limits;
     let (tls, moved) = tcp::counted(tls);
     let conversing = async {
         let config =
             http1::Config { rest: limits.rest, head: limits.head, places: &proxy.future_cache };
-        let sniffing = Box::pin(sniff(tls, &config, &leaving.parting));
+        let sniffing = Box::pin(detect_protocol(tls, &config, &leaving.parting));
         let (spoken, tls) = sniffing.await?;
         match spoken {
-            Spoken::Http1 => match http1::serve(tls, service, &config, &leaving.parting).await {
+            DetectedProtocol::Http1 => match http1::serve(tls, service, &config, &leaving.parting).await {
                 http1::Outcome::Switched(client, _) => Some(client),
                 http1::Outcome::Ended(_) => None,
             },
-            Spoken::Http2 => {
+            DetectedProtocol::Http2 => {
                 http2::serve(tls, service, &config, &leaving.told).await;
                 None
             }
@@ -144,20 +144,20 @@ pub(super) async fn converse<S: Service>(
 }
 
 /// Handles the requests of one connection from a client without an agent.
-struct Plain<'a> {
+struct NativeClient<'a> {
     proxy: &'a Arc<Worker>,
     peer: Peer,
     service: ServiceName,
-    leaving: &'a Leaving,
+    leaving: &'a DrainSignals,
     binding: Binding,
     /// The application's end, once it has accepted an upgrade.
-    switched: Mutex<Option<Box<Taken>>>,
+    switched: Mutex<Option<Box<AppStream>>>,
 }
 
-impl Drop for Plain<'_> {
+impl Drop for NativeClient<'_> {
     fn drop(&mut self) {
         if let Some(bound) = self.binding.take() {
-            self.proxy.release(
+            self.proxy.release_bound_connections(
                 &self.peer.uri,
                 bound.id,
                 &self.service,
@@ -167,7 +167,7 @@ impl Drop for Plain<'_> {
     }
 }
 
-impl Service for Plain<'_> {
+impl Service for NativeClient<'_> {
     type Body = ProxyBody;
 
     async fn call(&self, request: Request<RecvBody>) -> Response<ProxyBody> {
@@ -177,14 +177,14 @@ impl Service for Plain<'_> {
     async fn call_with(
         &self, request: Request<RecvBody>, interim: &dyn Interim,
     ) -> Response<ProxyBody> {
-        let is_grpc = grpc::asks(&request);
-        let is_shed = !self.proxy.shared.overload.takes_calls();
-        let request = if is_shed { Err(Refusal::Shed) } else { self.admitted(request, interim) };
+        let is_grpc = grpc::is_grpc_request(&request);
+        let is_shed = !self.proxy.shared.overload.accepts_requests();
+        let request = if is_shed { Err(RequestError::Shed) } else { self.normalize(request, interim) };
         let answered = match request {
             Ok((request, canonical, upgrade)) => {
                 let (peer, service, target) =
                     (&self.peer, &self.service, &mesh_link::Target::default());
-                let arrival = Arrival {
+                let arrival = InboundContext {
                     peer,
                     service,
                     target,
@@ -192,16 +192,16 @@ impl Service for Plain<'_> {
                     interim: &headers::FromApp(interim),
                     link: None,
                 };
-                self.proxy.answer(&arrival, request, canonical).await
+                self.proxy.handle_inbound(&arrival, request, canonical).await
             }
             Err(refusal) => {
-                self.refused(&refusal);
+                self.record_rejected(&refusal);
                 Err(refusal)
             }
         };
         let mut response = match answered {
-            Ok(Answer::Http(response)) => response,
-            Ok(Answer::Switched(Response { status, mut fields, body })) => {
+            Ok(InboundResponse::Http(response)) => response,
+            Ok(InboundResponse::Switched(Response { status, mut fields, body })) => {
                 *self.switched.lock().unwrap_or_else(PoisonError::into_inner) =
                     Some(Box::new(body));
                 headers::switching_to_client(&mut fields, "");
@@ -209,7 +209,7 @@ impl Service for Plain<'_> {
             }
             Err(refusal) => refusal.response_to(is_grpc),
         };
-        if is_shed || self.proxy.shared.overload.closes() || self.leaving.told.is_cancelled() {
+        if is_shed || self.proxy.shared.overload.is_closing() || self.leaving.told.is_cancelled() {
             // Closing connections reduces load, and lets the client reconnect to whichever instance
             // is available then.
             response.fields.set(name::CONNECTION, b"close");
@@ -230,23 +230,23 @@ impl Service for Plain<'_> {
     }
 
     fn refuse(&self, reject: &Reject) -> Response<ProxyBody> {
-        let refusal = Refusal::Rejected(reject.clone());
-        self.refused(&refusal);
+        let refusal = RequestError::Rejected(reject.clone());
+        self.record_rejected(&refusal);
         refusal.response()
     }
 
     fn refuse_called(&self, reject: &Reject) -> Response<ProxyBody> {
         // The request was already recorded when it ended.
-        Refusal::Rejected(reject.clone()).response()
+        RequestError::Rejected(reject.clone()).response()
     }
 }
 
-impl Plain<'_> {
+impl NativeClient<'_> {
     /// Counts and logs a request that was rejected before authorization.
-    fn refused(&self, refusal: &Refusal) {
-        self.proxy.recorder.observe(&Record {
+    fn record_rejected(&self, refusal: &RequestError) {
+        self.proxy.recorder.observe(&RequestRecord {
             refusal: Some(refusal),
-            ..Record::new(
+            ..RequestRecord::new(
                 Side::Inbound,
                 (&self.peer.name, self.service.as_str()),
                 refusal.status().as_str(),
@@ -256,18 +256,18 @@ impl Plain<'_> {
 
     /// Returns the request as an agent would send it, its canonical form, and the upgrade protocols
     /// that it offers.
-    fn admitted(
+    fn normalize(
         &self, mut request: Request<RecvBody>, interim: &dyn Interim,
-    ) -> Result<(Request<ProxyBody>, Canonical, String), Refusal> {
-        let Admitted { target, authority, canonical } = admit(&mut request, Some(&self.service))?;
+    ) -> Result<(Request<ProxyBody>, Canonical, String), RequestError> {
+        let ValidatedTarget { target, authority, canonical } = validate_request(&mut request, Some(&self.service))?;
         let Request { method, version, fields, body, .. } = &mut request;
         let upgrade = http1::offered_protocols(method, *version, fields, body.length())
-            .map_err(Refusal::Rejected)?;
+            .map_err(RequestError::Rejected)?;
         headers::from_caller(fields);
         headers::pass_expectation(fields, *version, &upgrade, interim);
         self.binding.mark(fields, &self.proxy.ids);
         fields.set(name::HOST, authority.as_bytes());
         request.target = Target::path(target);
-        Ok((request.map(ProxyBody::caller), canonical, upgrade))
+        Ok((request.map(ProxyBody::from_caller), canonical, upgrade))
     }
 }

@@ -7,17 +7,17 @@ use std::collections::BTreeSet;
 use mesh_core::access::{HttpRequest, counts};
 use mesh_core::name::ServiceName;
 use mesh_core::resource::{CompiledLimit, LimitKey, ServiceAccess, ServiceRoutes};
-use mesh_core::route::{Found, RouteRequest, find};
+use mesh_core::route::{RouteSelection, RouteRequest, find};
 use mesh_core::snapshot::ProxySnapshot;
-use mesh_traffic::token_bucket::{Empty, WAIT_MAX_S};
+use mesh_traffic::token_bucket::{BucketEmpty, WAIT_MAX_S};
 
 use crate::connection::peer::Peer;
-use crate::connection::tracker::Asked;
-use crate::error::{Over, Refusal, Standing};
-use crate::state::rate_limiter::Counts;
+use crate::connection::tracker::InboundRequest;
+use crate::error::{RateLimitExceeded, RequestError, RateLimitStatus};
+use crate::state::rate_limiter::LimitGrant;
 use crate::worker::Worker;
 
-impl Standing {
+impl RateLimitStatus {
     fn new(limit: &CompiledLimit, left: f64, seconds: f64) -> Self {
         let (name, rate) = (&limit.id.name, limit.rate);
         // Limit names contain nothing that needs escaping (RFC 9651 §3.3.3).
@@ -35,14 +35,14 @@ impl Standing {
 impl Worker {
     /// Charges a request that `access` allowed and that has an instance to go to. The request must
     /// be within every limit that applies to it. Returns `None` if none applies.
-    pub(super) fn limit(
+    pub(super) fn charge_rate_limits(
         &self, (snapshot, access): (&ProxySnapshot, Option<&ServiceAccess>), peer: &Peer,
-        asked: Option<&Asked>,
-    ) -> Result<Option<Standing>, Refusal> {
+        asked: Option<&InboundRequest>,
+    ) -> Result<Option<RateLimitStatus>, RequestError> {
         match access {
             Some(access) if !access.limits.is_empty() => {
-                let call = Call { proxy: self, snapshot, peer, asked };
-                call.count(access)
+                let call = RateLimitRequest { proxy: self, snapshot, peer, asked };
+                call.charge(access)
             }
             Some(_) | None => Ok(None),
         }
@@ -52,60 +52,60 @@ impl Worker {
 impl Worker {
     /// Refunds what `charge_rate_limits` charged. The application never saw the request, which may
     /// be retried on another instance and charged there.
-    pub(super) fn uncount(
+    pub(super) fn refund_rate_limits(
         &self, (snapshot, access): (&ProxySnapshot, Option<&ServiceAccess>), peer: &Peer,
-        asked: Option<&Asked>,
+        asked: Option<&InboundRequest>,
     ) {
-        let call = Call { proxy: self, snapshot, peer, asked };
-        access.into_iter().for_each(|access| call.uncount(access));
+        let call = RateLimitRequest { proxy: self, snapshot, peer, asked };
+        access.into_iter().for_each(|access| call.refund(access));
     }
 }
 
 /// A request or connection to charge against rate limits.
-struct Call<'a> {
+struct RateLimitRequest<'a> {
     proxy: &'a Worker,
     snapshot: &'a ProxySnapshot,
     peer: &'a Peer,
-    asked: Option<&'a Asked>,
+    asked: Option<&'a InboundRequest>,
 }
 
-impl Call<'_> {
-    fn count(&self, access: &ServiceAccess) -> Result<Option<Standing>, Refusal> {
+impl RateLimitRequest<'_> {
+    fn charge(&self, access: &ServiceAccess) -> Result<Option<RateLimitStatus>, RequestError> {
         let limiter = &self.proxy.shared.limiter;
-        let headers = self.asked.map(Asked::headers).unwrap_or_default();
+        let headers = self.asked.map(InboundRequest::headers).unwrap_or_default();
         let http = self.asked.map(|asked| asked.request(&headers));
-        let mut taken: Vec<(&CompiledLimit, Counts)> = Vec::with_capacity(access.limits.len());
+        let mut taken: Vec<(&CompiledLimit, LimitGrant)> = Vec::with_capacity(access.limits.len());
         for limit in access.limits.iter().filter(|limit| counts(limit, http.as_ref())) {
             let key = self.key(limit, http.as_ref());
-            match limiter.take(limit, key, || self.hosts(&access.service)) {
+            match limiter.take(limit, key, || self.host_count(&access.service)) {
                 Ok(counts) => taken.push((limit, counts)),
                 Err(empty) => {
                     // The request is rejected, so refund the other limits.
-                    taken.iter().for_each(|(limit, counts)| limiter.give_back(limit, counts.key));
-                    return Err(self.over(limit, empty));
+                    taken.iter().for_each(|(limit, counts)| limiter.refund(limit, counts.key));
+                    return Err(self.exceeded(limit, empty));
                 }
             }
         }
         let nearest = taken.iter().min_by(|(_, a), (_, b)| a.left.total_cmp(&b.left));
-        Ok(nearest.map(|(limit, Counts { left, pace, .. })| {
-            Standing::new(limit, *left, pace.until_next_token(*left))
+        Ok(nearest.map(|(limit, LimitGrant { left, pace, .. })| {
+            RateLimitStatus::new(limit, *left, pace.until_next_token(*left))
         }))
     }
 
-    fn uncount(&self, access: &ServiceAccess) {
-        let headers = self.asked.map(Asked::headers).unwrap_or_default();
+    fn refund(&self, access: &ServiceAccess) {
+        let headers = self.asked.map(InboundRequest::headers).unwrap_or_default();
         let http = self.asked.map(|asked| asked.request(&headers));
         for limit in access.limits.iter().filter(|limit| counts(limit, http.as_ref())) {
-            self.proxy.shared.limiter.give_back(limit, self.key(limit, http.as_ref()));
+            self.proxy.shared.limiter.refund(limit, self.key(limit, http.as_ref()));
         }
     }
 
-    fn over(&self, limit: &CompiledLimit, empty: Empty) -> Refusal {
+    fn exceeded(&self, limit: &CompiledLimit, empty: BucketEmpty) -> RequestError {
         let (src, id) = (&self.peer.name, limit.id.to_string());
         self.proxy.recorder.metrics.limited(src, limit.id.service.as_str(), &id);
-        let standing = Standing::new(limit, 0.0, empty.wait);
+        let standing = RateLimitStatus::new(limit, 0.0, empty.wait);
         let seconds = (empty.wait.ceil() as u64).max(1);
-        Refusal::Over(Box::new(Over { limit: id, rate: limit.rate.to_string(), seconds, standing }))
+        RequestError::Over(Box::new(RateLimitExceeded { limit: id, rate: limit.rate.to_string(), seconds, standing }))
     }
 
     /// Returns the key of the bucket that the request is charged to.
@@ -113,21 +113,21 @@ impl Call<'_> {
         match limit.key.as_slice() {
             [] => 0,
             keys => {
-                let parts = keys.iter().map(|key| self.part(&limit.id.service, key, http));
+                let parts = keys.iter().map(|key| self.key_part(&limit.id.service, key, http));
                 self.proxy.shared.limiter.key(parts.collect::<Vec<_>>())
             }
         }
     }
 
-    fn part<'b>(
+    fn key_part<'b>(
         &'b self, service: &ServiceName, key: &'b LimitKey, http: Option<&HttpRequest<'_>>,
     ) -> Vec<Cow<'b, [u8]>> {
         match key {
             LimitKey::Identity => vec![self.peer.uri.as_bytes().into()],
             LimitKey::Route => {
                 match self.snapshot.routes.get(service).map(|all| self.route(all, http)) {
-                    Some(Found::Route(route)) => vec![route.index.to_be_bytes().to_vec().into()],
-                    Some(Found::Default) | None => Vec::new(),
+                    Some(RouteSelection::Route(route)) => vec![route.index.to_be_bytes().to_vec().into()],
+                    Some(RouteSelection::Default) | None => Vec::new(),
                 }
             }
             LimitKey::Header(name) => {
@@ -138,14 +138,14 @@ impl Call<'_> {
     }
 
     /// Returns the route that matches the request as it was received.
-    fn route<'r>(&self, all: &'r ServiceRoutes, http: Option<&HttpRequest<'_>>) -> Found<'r> {
+    fn route<'r>(&self, all: &'r ServiceRoutes, http: Option<&HttpRequest<'_>>) -> RouteSelection<'r> {
         let query = self.asked.and_then(|asked| asked.target.parts().1);
         let caller = self.peer.id();
         find(all, http.map(|http| RouteRequest { caller, http: *http, query }).as_ref())
     }
 
     /// Returns the number of hosts that run the service.
-    fn hosts(&self, service: &ServiceName) -> usize {
+    fn host_count(&self, service: &ServiceName) -> usize {
         let endpoints = self.snapshot.endpoints.get(service);
         let nodes = endpoints.into_iter().flat_map(|of| &of.endpoints).map(|e| &e.node);
         nodes.collect::<BTreeSet<_>>().len()

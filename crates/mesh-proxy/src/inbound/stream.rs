@@ -10,26 +10,26 @@ use mesh_http::http1::{Raw, SendError};
 use mesh_http::message::Response;
 use mesh_http::{Transport, http1};
 use mesh_link::{Code, Incoming, LinkBody, LinkStream, Responder, ResponseHead, Target};
-use mesh_telemetry::flow_table::Weight;
+use mesh_telemetry::flow_table::FlowCounters;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::time::Instant;
 
-use super::target::{Place, place};
+use super::target::{LocalTarget, resolve_target};
 use super::{APPLICATION, proxy_protocol};
 use crate::connection::peer::Peer;
-use crate::connection::tracker::{Check, Registered};
-use crate::error::Refusal;
+use crate::connection::tracker::{AuthzCheck, Registration};
+use crate::error::RequestError;
 use crate::tcp;
-use crate::tcp::tunnel::Taken;
-use crate::telemetry::flow::{Answered, Flow};
-use crate::telemetry::metrics::{Record, Side};
-use crate::upstream::external::Wire;
+use crate::tcp::tunnel::AppStream;
+use crate::telemetry::flow::{InboundOutcome, Flow};
+use crate::telemetry::metrics::{RequestRecord, Side};
+use crate::upstream::external::AppConnection;
 use crate::worker::Worker;
 
 /// The idle timeout of a connection on the inbound side. It exceeds any that policy allows on the
 /// caller's side, so the caller's agent closes first.
-pub(crate) const TAKEN_IDLE: Duration = Duration::from_secs(25 * 3600);
+pub(crate) const INBOUND_IDLE_TIMEOUT: Duration = Duration::from_secs(25 * 3600);
 
 /// Connects to the application at `address`, and sends a PROXY header for the caller `announced`,
 /// if set.
@@ -49,9 +49,9 @@ impl Worker {
         self: &Arc<Self>, mut incoming: Incoming, peer: &Peer, service: &ServiceName,
     ) {
         let target = incoming.open.target().clone();
-        match self.take_tcp(peer, service, &target).await {
+        match self.accept_inbound_tcp(peer, service, &target).await {
             Ok(taken) => match incoming.accept_tcp() {
-                Ok(stream) => self.carry_apart(taken, stream),
+                Ok(stream) => self.spawn_inbound_relay(taken, stream),
                 Err(error) => tracing::debug!(%error, "stream ended before it was carried"),
             },
             Err(refusal) => incoming.responder.reset(refusal.link_code()),
@@ -59,31 +59,31 @@ impl Worker {
     }
 
     /// Authorizes a TCP connection and connects it to the application.
-    pub(crate) async fn take_tcp(
+    pub(crate) async fn accept_inbound_tcp(
         self: &Arc<Self>, peer: &Peer, service: &ServiceName, target: &Target,
-    ) -> Result<Taken, Refusal> {
+    ) -> Result<AppStream, RequestError> {
         let began = Instant::now();
-        let check = Check::Tcp { peer: Arc::clone(peer), service: service.clone() };
-        let (registered, in_force) = self.enter(check);
+        let check = AuthzCheck::Tcp { peer: Arc::clone(peer), service: service.clone() };
+        let (registered, in_force) = self.register_and_load(check);
         let snapshot = &*in_force.snapshot;
         let taken = async {
             let access = snapshot.rules(service);
-            let decision = self.decide(access, peer, service, None)?;
-            let place = place(snapshot, service, target)?;
-            let standing = self.limit((snapshot, access), peer, None)?;
+            let decision = self.authorize(access, peer, service, None)?;
+            let place = resolve_target(snapshot, service, target)?;
+            let standing = self.charge_rate_limits((snapshot, access), peer, None)?;
             let app = match place {
-                Place::Here(instance) => {
-                    registered.close.reaches(instance.address.port());
+                LocalTarget::Here(instance) => {
+                    registered.close.set_port(instance.address.port());
                     let announced = in_force.options.of(service).proxy_protocol.then_some(peer);
                     let app = connect(instance.address, announced).await;
-                    app.map(Wire::Plain).map_err(|why| Refusal::of_exchange(APPLICATION, &why))
+                    app.map(AppConnection::Plain).map_err(|why| RequestError::from_send_error(APPLICATION, &why))
                 }
-                Place::Outside(outside, at) => {
-                    Box::pin(self.dial_outside(service, (outside, at))).await
+                LocalTarget::Outside(outside, at) => {
+                    Box::pin(self.dial_external(service, (outside, at))).await
                 }
             };
             if app.is_err() && standing.is_some() {
-                self.uncount((snapshot, access), peer, None);
+                self.refund_rate_limits((snapshot, access), peer, None);
             }
             Ok((app?, decision.reason))
         };
@@ -91,25 +91,25 @@ impl Worker {
             Ok((app, reason)) => {
                 let is_outside = snapshot.outside(service).is_some();
                 let reason = Some(&reason);
-                let answered = Answered { status: None, refusal: None, reason, is_outside };
+                let answered = InboundOutcome { status: None, refusal: None, reason, is_outside };
                 let flow = Flow::inbound(peer, service.as_str(), None, &answered, snapshot);
-                let weight = self.recorder.known.flow(&flow, began.elapsed());
+                let weight = self.recorder.known.count_flow(&flow, began.elapsed());
                 let by = (reason.map(Reason::id).unwrap_or_default(), Some(weight));
-                let mut taken = self.taken((Raw::new(app), began), registered, (peer, service), by);
-                taken.passage = Some(flow.passage());
+                let mut taken = self.new_app_stream((Raw::new(app), began), registered, (peer, service), by);
+                taken.passage = Some(flow.verdict_and_wire());
                 Ok(taken)
             }
             Err(refusal) => {
                 let refused = Some(&refusal);
                 let answered =
-                    Answered { status: None, refusal: refused, reason: None, is_outside: false };
+                    InboundOutcome { status: None, refusal: refused, reason: None, is_outside: false };
                 let flow = || Flow::inbound(peer, service.as_str(), None, &answered, snapshot);
-                let flow = (!refusal.is_unseen()).then(flow);
-                self.recorder.observe(&Record {
+                let flow = (!refusal.is_not_sent()).then(flow);
+                self.recorder.observe(&RequestRecord {
                     refusal: Some(&refusal),
                     took: began.elapsed(),
                     flow,
-                    ..Record::new(Side::Inbound, (&peer.name, service.as_str()), "refused")
+                    ..RequestRecord::new(Side::Inbound, (&peer.name, service.as_str()), "refused")
                 });
                 Err(refusal)
             }
@@ -118,39 +118,39 @@ impl Worker {
 
     /// Wraps a connection to `app` that `rule` allowed and that started at `began`. `weight` counts
     /// its bytes.
-    pub(super) fn taken(
-        &self, (app, began): (Raw<Wire>, Instant), registered: Registered,
-        (peer, service): (&Peer, &ServiceName), (rule, weight): (String, Option<Arc<Weight>>),
-    ) -> Taken {
+    pub(super) fn new_app_stream(
+        &self, (app, began): (Raw<AppConnection>, Instant), registered: Registration,
+        (peer, service): (&Peer, &ServiceName), (rule, weight): (String, Option<Arc<FlowCounters>>),
+    ) -> AppStream {
         let (peer, dst) = (Arc::clone(peer), service.clone());
-        let open = self.recorder.open(Side::Inbound, &peer.name, service.as_str());
-        Taken { app, registered, began, rule, peer, dst, weight, passage: None, _open: open }
+        let open = self.recorder.count_open_stream(Side::Inbound, &peer.name, service.as_str());
+        AppStream { app, registered, began, rule, peer, dst, weight, passage: None, _open: open }
     }
 
     /// Sends the 101 response to the caller and starts relaying the upgraded connection. `body` is
     /// the data from the caller.
-    pub(super) fn switch(
-        self: &Arc<Self>, mut responder: Responder, body: LinkBody, response: Response<Taken>,
+    pub(super) fn relay_upgraded(
+        self: &Arc<Self>, mut responder: Responder, body: LinkBody, response: Response<AppStream>,
     ) {
         let Response { status, fields, body: taken } = response;
         let head = ResponseHead { status, fields };
         match responder.respond(&head, false) {
-            Ok(sink) => self.carry_apart(taken, LinkStream::new(sink, body)),
+            Ok(sink) => self.spawn_inbound_relay(taken, LinkStream::new(sink, body)),
             Err(error) => tracing::debug!(%error, "stream ended before it was carried"),
         }
     }
 
     /// Runs `relay_inbound` in its own task, because the task that authorized the stream is large
     /// and the stream may be long-lived.
-    fn carry_apart(self: &Arc<Self>, taken: Taken, mut caller: LinkStream) {
+    fn spawn_inbound_relay(self: &Arc<Self>, taken: AppStream, mut caller: LinkStream) {
         let proxy = Arc::clone(self);
         self.spawn(async move {
-            let ended = proxy.carry(taken, &mut caller).await;
+            let ended = proxy.relay_inbound(taken, &mut caller).await;
             match ended {
                 // No reset, so that the application's last bytes still arrive.
-                tcp::Ended::Done | tcp::Ended::Broken => {}
+                tcp::StreamEnd::Done | tcp::StreamEnd::Broken => {}
                 // The remaining data is not being read, or may no longer be delivered.
-                tcp::Ended::Idle | tcp::Ended::Over | tcp::Ended::Closed => {
+                tcp::StreamEnd::Idle | tcp::StreamEnd::Over | tcp::StreamEnd::Closed => {
                     caller.reset(Code::BROKEN);
                 }
             }
@@ -158,11 +158,11 @@ impl Worker {
     }
 
     /// Relays between the caller and the application until the connection ends.
-    pub(crate) fn carry<S>(
-        self: &Arc<Self>, mut taken: Taken, caller: &mut S,
-    ) -> impl Future<Output = tcp::Ended>
+    pub(crate) fn relay_inbound<S>(
+        self: &Arc<Self>, mut taken: AppStream, caller: &mut S,
+    ) -> impl Future<Output = tcp::StreamEnd>
     where
-        S: tcp::End,
+        S: tcp::RelayEnd,
     {
         // This is not an `async fn`, because that would store its arguments twice.
         let close = taken.registered.close.clone();
@@ -172,16 +172,16 @@ impl Worker {
             let taken = &mut taken;
             let weight = taken.weight.take();
             let (copied, ended) =
-                tcp::copy(caller, &mut taken.app, (TAKEN_IDLE.into(), weight), &close).await;
-            if ended != tcp::Ended::Done {
+                tcp::copy(caller, &mut taken.app, (INBOUND_IDLE_TIMEOUT.into(), weight), &close).await;
+            if ended != tcp::StreamEnd::Done {
                 taken.app.abort();
             }
-            self.recorder.observe(&Record {
+            self.recorder.observe(&RequestRecord {
                 rule: Some(&taken.rule),
                 passage: taken.passage,
                 took: taken.began.elapsed(),
-                bytes: tcp::Copied::sizes(Some(copied)),
-                ..Record::new(Side::Inbound, (&taken.peer.name, taken.dst.as_str()), ended.as_str())
+                bytes: tcp::RelayedBytes::sizes(Some(copied)),
+                ..RequestRecord::new(Side::Inbound, (&taken.peer.name, taken.dst.as_str()), ended.as_str())
             });
             ended
         }

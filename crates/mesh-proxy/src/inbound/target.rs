@@ -4,36 +4,36 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use mesh_core::name::ServiceName;
-use mesh_core::resource::Outside;
+use mesh_core::resource::ExternalService;
 use mesh_core::snapshot::{Health, HostedInstance, ProxySnapshot};
 use mesh_http::PoolKey;
 use mesh_link::Target;
 
-use crate::error::Refusal;
+use crate::error::RequestError;
 use crate::worker::Worker;
 
 /// The destination of an authorized inbound request.
-pub(crate) enum Place<'a> {
+pub(crate) enum LocalTarget<'a> {
     /// An instance on this host.
     Here(&'a HostedInstance),
     /// An external service, at the address with this name.
-    Outside(&'a Outside, &'a str),
+    Outside(&'a ExternalService, &'a str),
 }
 
-pub(crate) fn place<'a>(
+pub(crate) fn resolve_target<'a>(
     snapshot: &'a ProxySnapshot, service: &ServiceName, target: &'a Target,
-) -> Result<Place<'a>, Refusal> {
+) -> Result<LocalTarget<'a>, RequestError> {
     match snapshot.outside(service) {
-        Some(outside) => Ok(Place::Outside(outside, &target.instance)),
-        None => local(snapshot, service, target).map(|instance| Place::Here(instance)),
+        Some(outside) => Ok(LocalTarget::Outside(outside, &target.instance)),
+        None => pick_local_instance(snapshot, service, target).map(|instance| LocalTarget::Here(instance)),
     }
 }
 
 /// Returns the local instance of `service` that gets the request: the requested one, or else any.
 /// It must pass its health checks, and one that is not draining is preferred.
-fn local<'a>(
+fn pick_local_instance<'a>(
     snapshot: &'a ProxySnapshot, service: &ServiceName, target: &Target,
-) -> Result<&'a Arc<HostedInstance>, Refusal> {
+) -> Result<&'a Arc<HostedInstance>, RequestError> {
     let found = if target.instance.is_empty() {
         let find = |health: Health| snapshot.instances_of(service).find(|one| one.health == health);
         // A caller may not know yet that an instance is draining, and the instance still works.
@@ -48,15 +48,15 @@ fn local<'a>(
         return Ok(instance);
     }
     Err(match snapshot.instances_of(service).next() {
-        Some(_) => Refusal::NoEndpoint(format!("{service} on this host")),
-        None => Refusal::NotHosted(service.to_string()),
+        Some(_) => RequestError::NoEndpoint(format!("{service} on this host")),
+        None => RequestError::NotHosted(service.to_string()),
     })
 }
 
 impl Worker {
     /// Closes the connections to `target` of `service` that were dedicated to client connection
     /// `owner` of `caller`.
-    pub(crate) fn release(
+    pub(crate) fn release_bound_connections(
         &self, caller: &Arc<str>, owner: u128, service: &ServiceName, target: &Target,
     ) {
         let key = |address: SocketAddr| PoolKey {
@@ -64,12 +64,12 @@ impl Worker {
             caller: Some(Arc::clone(caller)),
             owner: Some(owner),
         };
-        match place(&self.load(), service, target) {
-            Ok(Place::Here(instance)) => {
+        match resolve_target(&self.load(), service, target) {
+            Ok(LocalTarget::Here(instance)) => {
                 self.shared.bound_apps.close(&key(instance.address));
                 self.h2_apps.close(&key(instance.address));
             }
-            Ok(Place::Outside(_, instance)) => {
+            Ok(LocalTarget::Outside(_, instance)) => {
                 if let Some((address, _)) = self.shared.resolver.address(service, instance) {
                     self.external_clients.close(service, &key(address));
                 }
@@ -115,7 +115,7 @@ mod tests {
                 snapshot.hosted.insert(id, Arc::new(hosted));
             }
             let target = Target { instance: (*asked).to_owned(), ..Target::default() };
-            let found = local(&snapshot, &service, &target);
+            let found = pick_local_instance(&snapshot, &service, &target);
             let found = found.ok().map(|instance| instance.id.to_string());
             assert_eq!(found.as_deref(), *want, "{healths:?}, asked for {asked:?}");
         }

@@ -5,10 +5,10 @@ use mesh_core::resource::{ProxyOptions, is_upgrade_protocol};
 use mesh_http::message::{Fields, name};
 
 use crate::log_throttle::Throttle;
-use crate::state::config_store::InForce;
+use crate::state::config_store::ActiveConfig;
 
 /// Sets the `Upgrade` header in `fields` to those of the `offered` protocols that `service` allows.
-pub(super) fn offer(fields: &mut Fields, offered: &str, service: &ServiceName, in_force: &InForce) {
+pub(super) fn offer(fields: &mut Fields, offered: &str, service: &ServiceName, in_force: &ActiveConfig) {
     static THROTTLE: Throttle = Throttle::new();
     let inspector = in_force.inspector(service);
     let offered =
@@ -28,7 +28,7 @@ pub(super) fn offer(fields: &mut Fields, offered: &str, service: &ServiceName, i
 
 /// Adds one `upgrade` field for each of the `offered` protocols, so that rules and routes match
 /// regardless of case and order. Each is spelled as listed in `options`, or else in lower case.
-pub(crate) fn show_to_policy(fields: &mut Fields, offered: &str, options: &ProxyOptions) {
+pub(crate) fn normalize_upgrade_for_policy(fields: &mut Fields, offered: &str, options: &ProxyOptions) {
     fields.remove(name::UPGRADE);
     for protocol in offered.split(',').map(str::trim) {
         let listed = options.upgrades.iter().find(|listed| listed.eq_ignore_ascii_case(protocol));

@@ -11,20 +11,20 @@ use tokio::sync::{AcquireError, OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::log_throttle::REFUSAL_SAID_EVERY;
+use crate::log_throttle::REFUSAL_LOG_INTERVAL;
 use crate::state::overload::ACCEPT_PAUSE;
 use crate::worker::Worker;
 
 /// How evenly a listener's connections are spread over the workers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Share {
+pub(crate) enum ConnectionSpread {
     /// Exactly evenly, for connections that each carry a lot of traffic.
     Even,
     /// Roughly evenly, because moving a connection costs a wake-up on another core.
     Near,
 }
 
-impl Share {
+impl ConnectionSpread {
     /// Returns how many more connections a worker may have than the least loaded one.
     fn slack(self) -> usize {
         match self {
@@ -41,7 +41,7 @@ impl Share {
 /// # Errors
 /// Fails if the listener cannot be shared between the workers.
 pub(crate) fn accept<F>(
-    workers: &[Arc<Worker>], listener: &std::net::TcpListener, share: Share,
+    workers: &[Arc<Worker>], listener: &std::net::TcpListener, share: ConnectionSpread,
     stop: &CancellationToken,
     serve: impl Fn(Arc<Worker>, TcpStream, SocketAddr) -> F + Clone + Send + Sync + 'static,
 ) -> io::Result<()>
@@ -57,7 +57,7 @@ where
 /// # Errors
 /// Fails if the listener cannot be shared between the workers.
 pub(crate) fn accept_at<F>(
-    workers: &[Arc<Worker>], at: Range<usize>, listener: &std::net::TcpListener, share: Share,
+    workers: &[Arc<Worker>], at: Range<usize>, listener: &std::net::TcpListener, share: ConnectionSpread,
     stop: &CancellationToken,
     serve: impl Fn(Arc<Worker>, TcpStream, SocketAddr) -> F + Clone + Send + Sync + 'static,
 ) -> io::Result<()>
@@ -72,7 +72,7 @@ where
     let files = at.clone().map(|_| listener.try_clone()).collect::<io::Result<Vec<_>>>()?;
     let accepting = workers.iter().enumerate().take(at.end).skip(at.start);
     for ((here, worker), listener) in accepting.zip(files) {
-        let accepting = Accepting {
+        let accepting = AcceptLoop {
             workers: workers.to_vec(),
             here,
             open: Arc::clone(&open),
@@ -94,13 +94,13 @@ where
 }
 
 /// One worker's accept loop for one listener.
-struct Accepting {
+struct AcceptLoop {
     workers: Vec<Arc<Worker>>,
     /// The index of this worker.
     here: usize,
     /// The number of this listener's connections that are open on each worker.
     open: Arc<[AtomicUsize]>,
-    share: Share,
+    share: ConnectionSpread,
     places: Arc<Semaphore>,
     /// The connection limit.
     max: usize,
@@ -108,7 +108,7 @@ struct Accepting {
     said: Arc<Mutex<Option<Instant>>>,
 }
 
-impl Accepting {
+impl AcceptLoop {
     async fn run<F>(
         &self, listener: &TcpListener, stop: &CancellationToken,
         serve: impl Fn(Arc<Worker>, TcpStream, SocketAddr) -> F + Clone + Send + 'static,
@@ -117,8 +117,8 @@ impl Accepting {
     {
         loop {
             let accepted = async {
-                self.workers[self.here].shared.overload.opened().await;
-                let place = self.place(listener).await;
+                self.workers[self.here].shared.overload.wait_until_accepting().await;
+                let place = self.acquire_permit(listener).await;
                 (listener.accept().await, place)
             };
             let (accepted, place) = tokio::select! {
@@ -128,8 +128,8 @@ impl Accepting {
             match accepted {
                 Ok((stream, from)) => {
                     let at = self.choose();
-                    let counted = Counted::new(&self.open, at, place);
-                    self.deal(at, stream, from, counted, serve.clone());
+                    let counted = ConnectionGuard::new(&self.open, at, place);
+                    self.dispatch(at, stream, from, counted, serve.clone());
                 }
                 Err(error) => {
                     tracing::warn!(%error, "cannot accept a connection");
@@ -141,11 +141,11 @@ impl Accepting {
 
     /// Acquires a permit for one more connection. Clients that connect while there is none see an
     /// established connection, so this warning is the only sign of the problem.
-    async fn place(&self, listener: &TcpListener) -> Result<OwnedSemaphorePermit, AcquireError> {
+    async fn acquire_permit(&self, listener: &TcpListener) -> Result<OwnedSemaphorePermit, AcquireError> {
         let taken: usize = self.open.iter().map(|open| open.load(Ordering::Relaxed)).sum();
         // Count open connections rather than permits, because each worker may hold one for its next
         // accept.
-        if taken >= self.max && is_due(&self.said, Instant::now()) {
+        if taken >= self.max && should_log(&self.said, Instant::now()) {
             let (at, max) = (listener.local_addr().ok(), self.max);
             tracing::warn!(?at, max, "limits.connections is reached: new connections wait");
         }
@@ -158,8 +158,8 @@ impl Accepting {
     }
 
     /// Serves the connection in a task on worker `at`.
-    fn deal<F>(
-        &self, at: usize, stream: TcpStream, from: SocketAddr, counted: Counted,
+    fn dispatch<F>(
+        &self, at: usize, stream: TcpStream, from: SocketAddr, counted: ConnectionGuard,
         serve: impl Fn(Arc<Worker>, TcpStream, SocketAddr) -> F + Send + 'static,
     ) where
         F: Future<Output = ()> + Send + 'static,
@@ -195,9 +195,9 @@ impl Accepting {
 }
 
 /// Returns whether enough time has passed since `said` to log again, and if so updates it.
-fn is_due(said: &Mutex<Option<Instant>>, now: Instant) -> bool {
+fn should_log(said: &Mutex<Option<Instant>>, now: Instant) -> bool {
     let mut said = said.lock().unwrap_or_else(PoisonError::into_inner);
-    let is_due = said.is_none_or(|last| now.duration_since(last) >= REFUSAL_SAID_EVERY);
+    let is_due = said.is_none_or(|last| now.duration_since(last) >= REFUSAL_LOG_INTERVAL);
     if is_due {
         *said = Some(now);
     }
@@ -216,13 +216,13 @@ fn choose(mut open: impl Iterator<Item = usize> + Clone, here: usize, slack: usi
 }
 
 /// Counts a connection for its worker and holds its permit until dropped.
-struct Counted {
+struct ConnectionGuard {
     open: Arc<[AtomicUsize]>,
     at: usize,
     _place: Result<OwnedSemaphorePermit, AcquireError>,
 }
 
-impl Counted {
+impl ConnectionGuard {
     fn new(
         open: &Arc<[AtomicUsize]>, at: usize, place: Result<OwnedSemaphorePermit, AcquireError>,
     ) -> Self {
@@ -231,7 +231,7 @@ impl Counted {
     }
 }
 
-impl Drop for Counted {
+impl Drop for ConnectionGuard {
     fn drop(&mut self) {
         self.open[self.at].fetch_sub(1, Ordering::Relaxed);
     }
@@ -244,21 +244,21 @@ mod tests {
     #[test]
     fn connection_limit_warning_is_throttled() {
         let (said, began) = (Mutex::new(None), Instant::now());
-        assert!(is_due(&said, began));
-        assert!(!is_due(&said, began + REFUSAL_SAID_EVERY / 2));
-        assert!(is_due(&said, began + REFUSAL_SAID_EVERY));
+        assert!(should_log(&said, began));
+        assert!(!should_log(&said, began + REFUSAL_LOG_INTERVAL / 2));
+        assert!(should_log(&said, began + REFUSAL_LOG_INTERVAL));
     }
 
     #[test]
     fn connection_stays_on_accepting_worker_unless_unbalanced() {
-        let cases: &[(&str, &[usize], usize, Share, usize)] = &[
-            ("alone", &[7], 0, Share::Even, 0),
-            ("all alike", &[3, 3, 3], 1, Share::Even, 1),
-            ("one more is uneven", &[3, 4, 3], 1, Share::Even, 0),
-            ("the least of several", &[9, 4, 2], 0, Share::Even, 2),
-            ("near enough", &[1, 5], 1, Share::Near, 1),
-            ("no longer near", &[1, 6], 1, Share::Near, 0),
-            ("the least keeps its own", &[1, 60], 0, Share::Near, 0),
+        let cases: &[(&str, &[usize], usize, ConnectionSpread, usize)] = &[
+            ("alone", &[7], 0, ConnectionSpread::Even, 0),
+            ("all alike", &[3, 3, 3], 1, ConnectionSpread::Even, 1),
+            ("one more is uneven", &[3, 4, 3], 1, ConnectionSpread::Even, 0),
+            ("the least of several", &[9, 4, 2], 0, ConnectionSpread::Even, 2),
+            ("near enough", &[1, 5], 1, ConnectionSpread::Near, 1),
+            ("no longer near", &[1, 6], 1, ConnectionSpread::Near, 0),
+            ("the least keeps its own", &[1, 60], 0, ConnectionSpread::Near, 0),
         ];
         for (name, open, here, share, expected) in cases {
             let at = choose(open.iter().copied(), *here, share.slack());

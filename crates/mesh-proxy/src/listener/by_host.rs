@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use tokio::net::TcpStream;
 
-use super::accept::{self, Share};
-use crate::connection::tracker::Check;
+use super::accept::{self, ConnectionSpread};
+use crate::connection::tracker::AuthzCheck;
 use crate::outbound::serve_by_host;
 use crate::worker::Worker;
 
@@ -19,8 +19,8 @@ pub(crate) fn serve_http_listener(
     workers: &[Arc<Worker>], listener: &TcpListener,
 ) -> io::Result<()> {
     let serve = |proxy: Arc<Worker>, stream: TcpStream, _| {
-        let registered = proxy.connections.register(Check::Opening);
+        let registered = proxy.connections.register(AuthzCheck::Opening);
         serve_by_host(proxy, stream, registered)
     };
-    accept::accept(workers, listener, Share::Near, &workers[0].shared.closing, serve)
+    accept::accept(workers, listener, ConnectionSpread::Near, &workers[0].shared.closing, serve)
 }

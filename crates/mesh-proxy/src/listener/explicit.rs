@@ -15,10 +15,10 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::accept;
-use super::accept::Share;
-use crate::connection::tracker::Check;
+use super::accept::ConnectionSpread;
+use crate::connection::tracker::AuthzCheck;
 use crate::outbound;
-use crate::outbound::Upstream;
+use crate::outbound::ExplicitUpstream;
 use crate::worker::Worker;
 
 /// The delay before retrying a failed bind.
@@ -37,19 +37,19 @@ pub struct ListenerState {
     pub error: Option<String>,
 }
 
-struct Running {
-    upstream: Upstream,
+struct RunningListener {
+    upstream: ExplicitUpstream,
     stop: CancellationToken,
     socket: Listening<TcpListener>,
 }
 
 /// Keeps the explicit ports in sync with the snapshot until the proxy stops.
-pub(crate) async fn follow(
+pub(crate) async fn reconcile_listeners(
     workers: Arc<[Arc<Worker>]>, listeners: Listeners, states: watch::Sender<Vec<ListenerState>>,
 ) {
     let proxy = &workers[0];
     let mut changed = proxy.shared.config.changed();
-    let mut running: BTreeMap<SocketAddr, Running> = BTreeMap::new();
+    let mut running: BTreeMap<SocketAddr, RunningListener> = BTreeMap::new();
     loop {
         let failed = reconcile(&workers, &listeners, &mut running, &states);
         let retry = async {
@@ -72,19 +72,19 @@ pub(crate) async fn follow(
 
 /// Starts and stops listeners. Returns whether any port could not be bound.
 fn reconcile(
-    workers: &[Arc<Worker>], listeners: &Listeners, running: &mut BTreeMap<SocketAddr, Running>,
+    workers: &[Arc<Worker>], listeners: &Listeners, running: &mut BTreeMap<SocketAddr, RunningListener>,
     states: &watch::Sender<Vec<ListenerState>>,
 ) -> bool {
-    let wanted = wanted(&workers[0].load());
+    let wanted = desired_listeners(&workers[0].load());
     let is_as_wanted =
-        |address: &SocketAddr, running: &Running| wanted.get(address) == Some(&running.upstream);
+        |address: &SocketAddr, running: &RunningListener| wanted.get(address) == Some(&running.upstream);
     let (kept, other): (BTreeMap<_, _>, BTreeMap<_, _>) = std::mem::take(running)
         .into_iter()
         .partition(|(address, running)| is_as_wanted(address, running));
     *running = kept;
     // A port that is being reassigned stays open in the meantime.
     let mut free = BTreeMap::new();
-    for (address, Running { stop, socket, .. }) in other {
+    for (address, RunningListener { stop, socket, .. }) in other {
         stop.cancel();
         free.insert(address, socket);
     }
@@ -117,11 +117,11 @@ fn reconcile(
 
 /// Returns the explicit ports in the snapshot. If two instances claim one port, the first by name
 /// wins.
-fn wanted(snapshot: &ProxySnapshot) -> BTreeMap<SocketAddr, Upstream> {
+fn desired_listeners(snapshot: &ProxySnapshot) -> BTreeMap<SocketAddr, ExplicitUpstream> {
     let mut wanted = BTreeMap::new();
     for instance in snapshot.hosted.values() {
         for upstream in &instance.upstreams {
-            wanted.entry(upstream.listen).or_insert_with(|| Upstream {
+            wanted.entry(upstream.listen).or_insert_with(|| ExplicitUpstream {
                 instance: instance.id.clone(),
                 source: instance.service.clone(),
                 exclusive: instance.exclusive,
@@ -133,14 +133,14 @@ fn wanted(snapshot: &ProxySnapshot) -> BTreeMap<SocketAddr, Upstream> {
 }
 
 fn start(
-    workers: &[Arc<Worker>], socket: Listening<TcpListener>, upstream: Upstream,
-) -> io::Result<Running> {
+    workers: &[Arc<Worker>], socket: Listening<TcpListener>, upstream: ExplicitUpstream,
+) -> io::Result<RunningListener> {
     let stop = workers[0].shared.closing.child_token();
     let shared = Arc::new(upstream.clone());
     let serve = move |proxy: Arc<Worker>, stream: TcpStream, _| {
-        let registered = proxy.connections.register(Check::Opening);
+        let registered = proxy.connections.register(AuthzCheck::Opening);
         outbound::serve_explicit(proxy, stream, Arc::clone(&shared), registered)
     };
-    accept::accept(workers, &socket, Share::Near, &stop, serve)?;
-    Ok(Running { upstream, stop, socket })
+    accept::accept(workers, &socket, ConnectionSpread::Near, &stop, serve)?;
+    Ok(RunningListener { upstream, stop, socket })
 }

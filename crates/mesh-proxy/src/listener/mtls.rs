@@ -7,7 +7,7 @@ use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
 
-use handshake::{Door, Entered, Secured, Why};
+use handshake::{TlsAcceptorState, AuthenticatedPeer, InboundSession, HandshakeFailure};
 use mesh_core::identity::{self, CaRole};
 use mesh_core::name::ServiceName;
 use mesh_link::LinkServer;
@@ -17,15 +17,15 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsAcceptor;
 
 use super::accept;
-use super::accept::Share;
-use crate::connection::peer::{Peer, Verified, Way};
-use crate::connection::tracker::{Check, Registered};
-use crate::error::Refusal;
-use crate::inbound::{life, metrics_endpoint, native_client};
+use super::accept::ConnectionSpread;
+use crate::connection::peer::{Peer, VerifiedPeer, PeerTransport};
+use crate::connection::tracker::{AuthzCheck, Registration};
+use crate::error::RequestError;
+use crate::inbound::{max_connection_age, metrics_endpoint, native_client};
 use crate::state::identities::Identities;
 use crate::upstream::pool;
 use crate::worker::Worker;
-use crate::worker::task_pool::Job;
+use crate::worker::task_pool::StreamJob;
 
 /// Builds the TLS acceptor of the inbound port. It requires TLS 1.3 and a service or node
 /// certificate, and presents the identity of the requested service or of the node.
@@ -56,27 +56,27 @@ pub(crate) fn acceptor(identities: &Arc<Identities>) -> Result<TlsAcceptor, TlsE
 pub(crate) fn serve(
     workers: &[Arc<Worker>], listener: &TcpListener, acceptor: TlsAcceptor,
 ) -> io::Result<()> {
-    let door = Arc::new(Door::new(acceptor));
+    let door = Arc::new(TlsAcceptorState::new(acceptor));
     let serve = move |proxy: Arc<Worker>, stream, from| {
-        let registered = proxy.connections.register(Check::Opening);
+        let registered = proxy.connections.register(AuthzCheck::Opening);
         serve_connection(proxy, stream, from, Arc::clone(&door), registered)
     };
-    accept::accept(workers, listener, Share::Even, &workers[0].shared.closing, serve)
+    accept::accept(workers, listener, ConnectionSpread::Even, &workers[0].shared.closing, serve)
 }
 
 async fn serve_connection(
-    proxy: Arc<Worker>, stream: TcpStream, from: SocketAddr, door: Arc<Door>,
-    registered: Registered,
+    proxy: Arc<Worker>, stream: TcpStream, from: SocketAddr, door: Arc<TlsAcceptorState>,
+    registered: Registration,
 ) {
-    if let Err(error) = pool::prepare(&stream) {
+    if let Err(error) = pool::configure_link_socket(&stream) {
         tracing::debug!(%from, %error, "connection ended before its handshake");
         return;
     }
     // Boxed, so that the connection does not hold the handshake's memory for its whole life.
-    let Some(entered) = Box::pin(door.enter(&proxy, stream, from)).await else { return };
-    let Entered { secured, name, peer } = entered;
-    if let Secured::Plain(tls) = &secured
-        && let Err(error) = pool::be_patient(tls.get_ref().0.get_ref())
+    let Some(entered) = Box::pin(door.accept(&proxy, stream, from)).await else { return };
+    let AuthenticatedPeer { secured, name, peer } = entered;
+    if let InboundSession::Plain(tls) = &secured
+        && let Err(error) = pool::configure_client_socket(tls.get_ref().0.get_ref())
     {
         tracing::debug!(%from, %error, "connection ended after its handshake");
         return;
@@ -88,25 +88,25 @@ async fn serve_connection(
         .filter(|(_, datacenter)| *datacenter == host.datacenter);
     // Boxed, so that no branch pays for the memory of the others.
     match (secured, asked, peer) {
-        (Secured::Plain(tls), _, Some(peer)) if name.as_deref() == Some(identity::MESH_NAME) => {
+        (InboundSession::Plain(tls), _, Some(peer)) if name.as_deref() == Some(identity::MESH_NAME) => {
             Box::pin(metrics_endpoint::serve(
                 proxy,
                 *tls,
-                Verified::new(peer, Way::Plain),
+                VerifiedPeer::new(peer, PeerTransport::Plain),
                 registered,
             ))
             .await;
         }
-        (Secured::Plain(tls), Some((service, _)), Some(peer)) => {
-            let peer = Verified::new(peer, Way::Plain);
+        (InboundSession::Plain(tls), Some((service, _)), Some(peer)) => {
+            let peer = VerifiedPeer::new(peer, PeerTransport::Plain);
             Box::pin(native_client::serve(proxy, *tls, peer, service, registered)).await;
         }
-        (Secured::Link(tls), Some((service, _)), Some(peer)) => {
-            let peer = Verified::at(peer, Way::Link, Some(from));
+        (InboundSession::Link(tls), Some((service, _)), Some(peer)) => {
+            let peer = VerifiedPeer::with_address(peer, PeerTransport::Link, Some(from));
             Box::pin(serve_link(proxy, tls, peer, service, registered)).await;
         }
         (_, None, _) | (_, _, None) => {
-            door.refuse(&proxy, from, Why::Name, &"not a name of this datacenter");
+            door.record_rejection(&proxy, from, HandshakeFailure::Name, &"not a name of this datacenter");
         }
     }
 }
@@ -115,20 +115,20 @@ async fn serve_connection(
 /// either side's certificate expires.
 async fn serve_link(
     proxy: Arc<Worker>, tls: Session<TcpStream>, peer: Peer, service: ServiceName,
-    registered: Registered,
+    registered: Registration,
 ) {
-    registered.becomes(Check::Link(Arc::clone(&peer)));
+    registered.set_check(AuthzCheck::Link(Arc::clone(&peer)));
     // Check after registering, so that any later revocation closes the link.
     if proxy.shared.identities.trust().is_revoked(&peer.identity) {
         return;
     }
-    let life = life(&proxy, &peer.identity, &service);
+    let life = max_connection_age(&proxy, &peer.identity, &service);
     let (server, driver) = mesh_link::server(tls, mesh_link::Config::default());
     let draining = server.clone();
     let streams = accept_streams(Arc::clone(&proxy), server, peer, service);
     proxy.spawn(streams);
     let closing = proxy.shared.closing.clone();
-    let outlived = proxy.links.outlive(&draining, life);
+    let outlived = proxy.links.enforce_link_lifetime(&draining, life);
     tokio::pin!(driver, outlived);
     let ended = tokio::select! {
         ended = &mut driver => ended,
@@ -150,11 +150,11 @@ async fn serve_link(
 
 async fn accept_streams(proxy: Arc<Worker>, server: LinkServer, peer: Peer, service: ServiceName) {
     while let Some(mut incoming) = server.accept().await {
-        if !proxy.shared.overload.takes_calls() {
+        if !proxy.shared.overload.accepts_requests() {
             // The caller may retry on another host.
-            incoming.responder.reset(Refusal::Shed.link_code());
+            incoming.responder.reset(RequestError::Shed.link_code());
             continue;
         }
-        proxy.hand_out(Job { incoming, peer: Arc::clone(&peer), service: service.clone() });
+        proxy.dispatch_stream(StreamJob { incoming, peer: Arc::clone(&peer), service: service.clone() });
     }
 }

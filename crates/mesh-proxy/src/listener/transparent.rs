@@ -9,26 +9,26 @@ use std::net::{Ipv6Addr, SocketAddr, TcpListener};
 use std::sync::Arc;
 use std::time::Duration;
 
-use addresses::Addresses;
+use addresses::AddressIndex;
 use mesh_core::intercept::{self, Net, Ports};
 use mesh_http::Transport;
 use mesh_net::listeners::{Listeners, Listening};
 use mesh_sys::original_dst::original_dst;
-use mesh_telemetry::access_log::{Ended, Sizes, Tell};
+use mesh_telemetry::access_log::{AccessRecord, ByteCounts, LogValue};
 use rustix::net::sockopt::set_socket_keepalive;
 use tokio::net::TcpStream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout};
 
-use super::accept::Share;
+use super::accept::ConnectionSpread;
 use super::{accept, virtual_ip};
 use crate::attest::Caller;
-use crate::config::Redirected;
-use crate::connection::tracker::{Check, Registered};
-use crate::error::{ProxyError, Refusal};
-use crate::outbound::{Serving, opened, serve_target};
+use crate::config::TransparentSettings;
+use crate::connection::tracker::{AuthzCheck, Registration};
+use crate::error::{ProxyError, RequestError};
+use crate::outbound::{ServeFuture, set_up_and_serve, serve_target};
 use crate::tcp;
-use crate::telemetry::metrics::{Record, Side};
+use crate::telemetry::metrics::{RequestRecord, Side};
 use crate::worker::Worker;
 
 /// Maximum concurrent passthrough connections to addresses outside the mesh.
@@ -47,17 +47,17 @@ const OUTSIDE: &str = "(outside)";
 
 /// The listening sockets for redirected connections.
 #[derive(Debug)]
-pub(crate) struct Door {
+pub(crate) struct TransparentListener {
     listeners: Vec<Listening<TcpListener>>,
     /// The port of the first listener.
     first: u16,
-    hall: Hall,
+    hall: TransparentShared,
 }
 
 /// The state shared by all redirected connections.
 #[derive(Debug)]
-struct Hall {
-    addresses: Addresses,
+struct TransparentShared {
+    addresses: AddressIndex,
     /// Whether connections to addresses outside the mesh are passed through.
     passes: bool,
     /// Limits the number of passthrough connections.
@@ -68,14 +68,14 @@ struct Hall {
     sign: SocketAddr,
 }
 
-impl Door {
+impl TransparentListener {
     /// Listens on the configured port and those after it, `intercept::PORTS` in total, and on the
     /// same ports of ::1 if the host has IPv6.
     ///
     /// # Errors
     /// Returns `ProxyError::Bind` if a port cannot be bound.
-    pub(crate) fn open(redirected: Redirected, sockets: &Listeners) -> Result<Self, ProxyError> {
-        let Redirected { address, passes } = redirected;
+    pub(crate) fn open(redirected: TransparentSettings, sockets: &Listeners) -> Result<Self, ProxyError> {
+        let TransparentSettings { address, passes } = redirected;
         let ports = intercept::ports_from(address.port()).unwrap_or(Ports::USUAL);
         let mut listeners = Vec::with_capacity(2 * usize::from(intercept::PORTS));
         for ip in [address.ip(), Ipv6Addr::LOCALHOST.into()] {
@@ -96,12 +96,12 @@ impl Door {
                 }
             }
         }
-        let hall = Hall {
-            addresses: Addresses::default(),
+        let hall = TransparentShared {
+            addresses: AddressIndex::default(),
             passes,
             places: Arc::new(Semaphore::new(PASSED_MAX)),
             own: rustix::process::geteuid().as_raw(),
-            sign: virtual_ip::sign(ports.first()).into(),
+            sign: virtual_ip::rule_probe_address(ports.first()).into(),
         };
         Ok(Self { listeners, first: ports.first(), hall })
     }
@@ -116,9 +116,9 @@ impl Door {
         for (number, listener) in self.listeners.iter().enumerate() {
             let hall = Arc::clone(&hall);
             let serve = move |proxy: Arc<Worker>, stream, _| {
-                let registered = proxy.connections.register(Check::Opening);
+                let registered = proxy.connections.register(AuthzCheck::Opening);
                 let hall = Arc::clone(&hall);
-                opened(Box::pin(async move { hall.serve(proxy, stream, registered).await }))
+                set_up_and_serve(Box::pin(async move { hall.serve(proxy, stream, registered).await }))
             };
             // The kernel picks the first free port, which is almost always the very first.
             let at = match listener.local_addr()?.port() == self.first {
@@ -126,7 +126,7 @@ impl Door {
                 false => number % workers.len()..number % workers.len() + 1,
             };
             let stop = &workers[0].shared.closing;
-            accept::accept_at(workers, at, listener, Share::Near, stop, serve)?;
+            accept::accept_at(workers, at, listener, ConnectionSpread::Near, stop, serve)?;
         }
         Ok(self.listeners)
     }
@@ -134,7 +134,7 @@ impl Door {
 
 /// The reason a redirected connection is closed immediately.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Stray {
+enum RejectReason {
     /// The client connected to the listener directly, without being redirected.
     Direct,
     /// The connection is the agent's own and would loop forever.
@@ -147,7 +147,7 @@ enum Stray {
     Crowded,
 }
 
-impl Stray {
+impl RejectReason {
     fn as_str(self) -> &'static str {
         match self {
             Self::Direct => "not_redirected",
@@ -173,56 +173,56 @@ impl Stray {
     }
 }
 
-impl Hall {
+impl TransparentShared {
     async fn serve(
-        &self, proxy: Arc<Worker>, stream: TcpStream, registered: Registered,
-    ) -> Serving {
-        let Some(dialled) = dialled(&stream) else {
-            return refuse(&proxy, &stream, None, Stray::Direct);
+        &self, proxy: Arc<Worker>, stream: TcpStream, registered: Registration,
+    ) -> ServeFuture {
+        let Some(dialled) = original_destination(&stream) else {
+            return refuse(&proxy, &stream, None, RejectReason::Direct);
         };
         if dialled == self.sign {
-            return Serving(Box::pin(std::future::ready(())));
+            return ServeFuture(Box::pin(std::future::ready(())));
         }
         // Identify the caller before reading or waiting for anything.
         let caller = proxy.shared.callers.identify_redirected_inline(&stream, dialled);
         if matches!(caller, Caller::Other { uid } if uid == self.own) {
-            return refuse(&proxy, &stream, Some(dialled), Stray::Own);
+            return refuse(&proxy, &stream, Some(dialled), RejectReason::Own);
         }
         if let Some(target) = self.addresses.find(&proxy.load(), dialled) {
-            let source = proxy.told(proxy.source_of(caller, None));
+            let source = proxy.count_if_rejected(proxy.identity_of_caller(caller, None));
             return serve_target(proxy, stream, source, target, registered).await;
         }
         // Passing it through would only redirect it back here.
         if Net::NAMES.contains(dialled.ip()) {
-            return refuse(&proxy, &stream, Some(dialled), Stray::Name);
+            return refuse(&proxy, &stream, Some(dialled), RejectReason::Name);
         }
         if !self.passes {
-            return refuse(&proxy, &stream, Some(dialled), Stray::Outside);
+            return refuse(&proxy, &stream, Some(dialled), RejectReason::Outside);
         }
         let Ok(place) = Arc::clone(&self.places).try_acquire_owned() else {
-            return refuse(&proxy, &stream, Some(dialled), Stray::Crowded);
+            return refuse(&proxy, &stream, Some(dialled), RejectReason::Crowded);
         };
         let (src, service) = match caller {
             Caller::Service(service) => (service.to_string(), Some(service)),
             Caller::Other { .. } | Caller::Unknown { .. } => ("unknown".to_owned(), None),
         };
-        registered.becomes(Check::Local(service));
-        Serving(Box::pin(pass(proxy, stream, dialled, src, (place, registered))))
+        registered.set_check(AuthzCheck::Local(service));
+        ServeFuture(Box::pin(pass_through(proxy, stream, dialled, src, (place, registered))))
     }
 }
 
 /// Returns the connection's original destination, or `None` if that is the listener itself.
-fn dialled(stream: &TcpStream) -> Option<SocketAddr> {
+fn original_destination(stream: &TcpStream) -> Option<SocketAddr> {
     let own = stream.local_addr().ok()?;
     let dialled = original_dst(stream).ok().flatten()?;
     let dialled = SocketAddr::new(dialled.ip().to_canonical(), dialled.port());
     (dialled != own).then_some(dialled)
 }
 
-fn refuse(proxy: &Worker, stream: &TcpStream, to: Option<SocketAddr>, why: Stray) -> Serving {
+fn refuse(proxy: &Worker, stream: &TcpStream, to: Option<SocketAddr>, why: RejectReason) -> ServeFuture {
     proxy.recorder.metrics.caller_refused(why.as_str());
-    let upstream = to.as_ref().map(|to| -> &dyn Tell { to });
-    proxy.recorder.access_log.see(&Ended {
+    let upstream = to.as_ref().map(|to| -> &dyn LogValue { to });
+    proxy.recorder.access_log.record(&AccessRecord {
         node: proxy.recorder.access_log.node(),
         side: Side::Outbound.as_str(),
         src: "unknown",
@@ -242,28 +242,28 @@ fn refuse(proxy: &Worker, stream: &TcpStream, to: Option<SocketAddr>, why: Stray
         trace: None,
         marks: None,
         took: Duration::ZERO,
-        sizes: Sizes::default(),
+        sizes: ByteCounts::default(),
     });
     // A client that only checks whether the port is open gets an orderly close instead of a reset.
-    if why != Stray::Direct {
+    if why != RejectReason::Direct {
         stream.abort();
     }
-    Serving(Box::pin(std::future::ready(())))
+    ServeFuture(Box::pin(std::future::ready(())))
 }
 
 /// Relays a connection to its original destination.
-async fn pass(
+async fn pass_through(
     proxy: Arc<Worker>, mut caller: TcpStream, dialled: SocketAddr, src: String,
-    (_place, registered): (OwnedSemaphorePermit, Registered),
+    (_place, registered): (OwnedSemaphorePermit, Registration),
 ) {
     let began = Instant::now();
     let (code, bytes, refusal) = match connect(&caller, dialled).await {
         Ok(mut callee) => {
-            let _open = proxy.recorder.open(Side::Outbound, &src, OUTSIDE);
+            let _open = proxy.recorder.count_open_stream(Side::Outbound, &src, OUTSIDE);
             let (copied, ended) =
                 tcp::copy(&mut caller, &mut callee, (PASSED_IDLE.into(), None), &registered.close)
                     .await;
-            if ended != tcp::Ended::Done {
+            if ended != tcp::StreamEnd::Done {
                 callee.abort();
                 caller.abort();
             }
@@ -271,15 +271,15 @@ async fn pass(
         }
         Err(why) => {
             caller.abort();
-            ("refused", None, Some(Refusal::Connect(format!("{dialled}: {why}"))))
+            ("refused", None, Some(RequestError::Connect(format!("{dialled}: {why}"))))
         }
     };
-    proxy.recorder.observe(&Record {
+    proxy.recorder.observe(&RequestRecord {
         upstream: Some(&dialled),
         refusal: refusal.as_ref(),
         took: began.elapsed(),
-        bytes: tcp::Copied::sizes(bytes),
-        ..Record::new(Side::Outbound, (&src, OUTSIDE), code)
+        bytes: tcp::RelayedBytes::sizes(bytes),
+        ..RequestRecord::new(Side::Outbound, (&src, OUTSIDE), code)
     });
 }
 

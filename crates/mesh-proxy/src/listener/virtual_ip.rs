@@ -23,15 +23,15 @@ use mesh_core::name::ServiceName;
 use mesh_core::resource::{ServiceEndpoints, ServiceRoutes};
 use mesh_core::snapshot::ProxySnapshot;
 use mesh_net::listeners::{Listeners, Listening};
-pub(crate) use rule::sign;
+pub(crate) use rule::rule_probe_address;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 
 use super::accept;
-use super::accept::Share;
-use crate::connection::tracker::Check;
+use super::accept::ConnectionSpread;
+use crate::connection::tracker::AuthzCheck;
 use crate::listener::explicit::REBIND_PAUSE;
 use crate::outbound;
 use crate::worker::Worker;
@@ -44,14 +44,14 @@ const NAMED_SETTLE: Duration = Duration::from_millis(100);
 
 /// How long after startup the agent leaves free the virtual IP ports that other programs used
 /// before.
-const OTHERS_FIRST: Duration = Duration::from_secs(300);
+const FOREIGN_PORT_GRACE: Duration = Duration::from_secs(300);
 
 /// Maximum number of virtual IP ports per service.
 const NAMED_PORTS_MAX: usize = 16;
 
 /// Which services need listeners on their virtual IPs, and which ports must stay free.
 #[derive(Clone, Debug)]
-pub struct Named {
+pub struct VirtualIpSettings {
     /// The services that local clients call by name.
     pub services: watch::Receiver<BTreeSet<ServiceName>>,
     /// Ports that are reserved for other programs on this host.
@@ -65,7 +65,7 @@ pub struct Named {
 
 /// The state of the listeners on one service's virtual IP.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct NameState {
+pub struct VirtualIpState {
     /// The virtual IP.
     pub address: Ipv4Addr,
     /// The ports that are open.
@@ -75,50 +75,50 @@ pub struct NameState {
 }
 
 /// The listener state of every existing service that is called by name.
-pub type NameStates = Arc<BTreeMap<ServiceName, NameState>>;
+pub type VirtualIpStates = Arc<BTreeMap<ServiceName, VirtualIpState>>;
 
 /// Keeps the listeners in sync with the snapshot and `named` until the proxy stops.
-pub(crate) async fn follow(
-    workers: Arc<[Arc<Worker>]>, sockets: Listeners, mut named: Named,
-    states: watch::Sender<NameStates>,
+pub(crate) async fn reconcile_virtual_ips(
+    workers: Arc<[Arc<Worker>]>, sockets: Listeners, mut named: VirtualIpSettings,
+    states: watch::Sender<VirtualIpStates>,
 ) {
     let proxy = &workers[0];
     let mut changed = proxy.shared.config.changed();
     let (running, taken) = (BTreeMap::new(), BTreeSet::new());
     let workers = Arc::clone(&workers);
-    let mut listeners = Doors { workers, sockets, running, taken, redirected: false };
+    let mut listeners = VirtualIpListeners { workers, sockets, running, taken, redirected: false };
     let mut last_had: BTreeMap<u16, Instant> = BTreeMap::new();
-    let mut ports = Ports::default();
+    let mut ports = PortCache::default();
     let mut again = tokio::time::interval(REBIND_PAUSE);
     again.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         let services = named.services.borrow_and_update().clone();
         let snapshot = proxy.load();
-        let wanted = ports.of(&snapshot, &services);
-        let is_settled = listeners.has_all(&wanted) && !listeners.stands_in_the_way(&snapshot);
+        let wanted = ports.addresses_of(&snapshot, &services);
+        let is_settled = listeners.has_all(&wanted) && !listeners.blocks_local_instance(&snapshot);
         // Always probe for the rule, because it frees ports that other programs may want.
         listeners.redirected = match named.redirected {
-            Some(first) => rule::is_in_force(sign(first)).await,
+            Some(first) => rule::is_rule_active(rule_probe_address(first)).await,
             None => false,
         };
         let in_use = match is_settled || listeners.redirected {
             true => BTreeSet::new(),
-            false => in_use(listeners.places()).await,
+            false => ports_in_use(listeners.bound_addresses()).await,
         };
-        let mut kept = kept(&snapshot, &named.left, &in_use);
+        let mut kept = reserved_ports(&snapshot, &named.left, &in_use);
         // Keep these ports free, so that restarting programs can bind them again.
         for port in named.others.borrow().iter() {
             let had = last_had.entry(*port).or_insert_with(Instant::now);
             if in_use.contains(port) {
                 *had = Instant::now();
-            } else if had.elapsed() < OTHERS_FIRST {
+            } else if had.elapsed() < FOREIGN_PORT_GRACE {
                 let whose = "whoever had it last, for five minutes";
                 kept.entry(*port).or_insert_with(|| whose.to_owned());
             }
         }
         let next = listeners.reconcile(&wanted, &kept);
-        listeners.tell_others(&named.others);
-        tell(&states, next);
+        listeners.update_foreign_ports(&named.others);
+        publish_states(&states, next);
         // Cancel safe: no branch consumes anything.
         let is_gone = tokio::select! {
             changed = changed.changed() => {
@@ -139,7 +139,7 @@ pub(crate) async fn follow(
 
 /// Returns the ports that have listeners other than `own`, or an empty set if that cannot be
 /// determined.
-async fn in_use(own: BTreeSet<SocketAddrV4>) -> BTreeSet<u16> {
+async fn ports_in_use(own: BTreeSet<SocketAddrV4>) -> BTreeSet<u16> {
     match tokio::task::spawn_blocking(move || listening::ports(&own)).await {
         Ok(Ok(ports)) => ports,
         Ok(Err(error)) => {
@@ -152,7 +152,7 @@ async fn in_use(own: BTreeSet<SocketAddrV4>) -> BTreeSet<u16> {
 }
 
 /// Publishes `next` and logs any new problems.
-fn tell(states: &watch::Sender<NameStates>, next: BTreeMap<ServiceName, NameState>) {
+fn publish_states(states: &watch::Sender<VirtualIpStates>, next: BTreeMap<ServiceName, VirtualIpState>) {
     states.send_if_modified(|states| {
         if **states == next {
             return false;
@@ -170,7 +170,7 @@ fn tell(states: &watch::Sender<NameStates>, next: BTreeMap<ServiceName, NameStat
 
 /// Returns the ports that must not be bound at present, each with a description of who it is
 /// reserved for.
-fn kept(
+fn reserved_ports(
     snapshot: &ProxySnapshot, left: &BTreeSet<u16>, in_use: &BTreeSet<u16>,
 ) -> BTreeMap<u16, String> {
     let own = snapshot.hosted.values().map(|own| (own.address.port(), &own.id));
@@ -181,22 +181,22 @@ fn kept(
 }
 
 /// The virtual IP and ports of each service.
-type Wanted = BTreeMap<ServiceName, (Ipv4Addr, Vec<u16>)>;
+type ServiceAddresses = BTreeMap<ServiceName, (Ipv4Addr, Vec<u16>)>;
 
 /// Caches the ports of each service. Unchanged services are not scanned again, because a service
 /// may have thousands of endpoints and some service is always changing.
 #[derive(Default)]
-struct Ports(BTreeMap<ServiceName, Seen>);
+struct PortCache(BTreeMap<ServiceName, CachedPorts>);
 
-struct Seen {
+struct CachedPorts {
     endpoints: Arc<ServiceEndpoints>,
     routes: Arc<ServiceRoutes>,
     found: (Ipv4Addr, Vec<u16>),
 }
 
-impl Ports {
+impl PortCache {
     /// Returns the virtual IP and ports of each of `services` that exists.
-    fn of(&mut self, snapshot: &ProxySnapshot, services: &BTreeSet<ServiceName>) -> Wanted {
+    fn addresses_of(&mut self, snapshot: &ProxySnapshot, services: &BTreeSet<ServiceName>) -> ServiceAddresses {
         let mut before = std::mem::take(&mut self.0);
         for service in services {
             let (Some(endpoints), Some(routes)) =
@@ -204,13 +204,13 @@ impl Ports {
             else {
                 continue;
             };
-            let is_same = |seen: &Seen| {
+            let is_same = |seen: &CachedPorts| {
                 Arc::ptr_eq(&seen.endpoints, endpoints) && Arc::ptr_eq(&seen.routes, routes)
             };
             let seen = before.remove(service).filter(is_same).or_else(|| {
                 let found = (endpoints.address?, ports(endpoints, routes));
                 let (endpoints, routes) = (Arc::clone(endpoints), Arc::clone(routes));
-                Some(Seen { endpoints, routes, found })
+                Some(CachedPorts { endpoints, routes, found })
             });
             self.0.extend(seen.map(|seen| (service.clone(), seen)));
         }
@@ -221,7 +221,7 @@ impl Ports {
 /// Returns a service's ports: 80 if it speaks HTTP, then the ports of its instances or external
 /// hosts in ascending order.
 pub(crate) fn ports(endpoints: &ServiceEndpoints, routes: &ServiceRoutes) -> Vec<u16> {
-    let http = routes.protocol.is_some_and(|protocol| protocol.is_http()).then_some(HTTP);
+    let http = routes.protocol.is_some_and(|protocol| protocol.is_http()).then_some(HTTP_PORT);
     let outside = routes.outside.iter().flat_map(|outside| &outside.hosts);
     let mut declared: BTreeSet<u16> = outside.map(|host| host.port()).collect();
     declared.extend(endpoints.endpoints.iter().map(|endpoint| endpoint.port));
@@ -229,52 +229,52 @@ pub(crate) fn ports(endpoints: &ServiceEndpoints, routes: &ServiceRoutes) -> Vec
     http.into_iter().chain(others).take(NAMED_PORTS_MAX).collect()
 }
 
-fn places(wanted: &Wanted) -> impl Iterator<Item = SocketAddrV4> {
+fn socket_addresses(wanted: &ServiceAddresses) -> impl Iterator<Item = SocketAddrV4> {
     wanted
         .values()
         .flat_map(|(address, ports)| ports.iter().map(|port| SocketAddrV4::new(*address, *port)))
 }
 
-struct Doors {
+struct VirtualIpListeners {
     workers: Arc<[Arc<Worker>]>,
     sockets: Listeners,
-    running: BTreeMap<SocketAddrV4, Running>,
+    running: BTreeMap<SocketAddrV4, VirtualIpListener>,
     /// Ports that could not be bound because other programs use them.
     taken: BTreeSet<u16>,
     /// Whether nftables redirects the connections, which makes listeners unnecessary.
     redirected: bool,
 }
 
-struct Running {
+struct VirtualIpListener {
     stop: CancellationToken,
     _socket: Listening<TcpListener>,
 }
 
-impl Doors {
+impl VirtualIpListeners {
     /// Returns whether every address in `wanted` has a listener.
-    fn has_all(&self, wanted: &Wanted) -> bool {
-        places(wanted).all(|place| self.running.contains_key(&place))
+    fn has_all(&self, wanted: &ServiceAddresses) -> bool {
+        socket_addresses(wanted).all(|place| self.running.contains_key(&place))
     }
 
-    fn places(&self) -> BTreeSet<SocketAddrV4> {
+    fn bound_addresses(&self) -> BTreeSet<SocketAddrV4> {
         self.running.keys().copied().collect()
     }
 
     /// Returns whether a listener uses the port of a local instance, which may be about to bind it.
-    fn stands_in_the_way(&self, snapshot: &ProxySnapshot) -> bool {
+    fn blocks_local_instance(&self, snapshot: &ProxySnapshot) -> bool {
         let own: BTreeSet<u16> = snapshot.hosted.values().map(|own| own.address.port()).collect();
         self.running.keys().any(|place| own.contains(&place.port()))
     }
 
     /// Starts and stops listeners, and returns the resulting state.
     fn reconcile(
-        &mut self, wanted: &Wanted, kept: &BTreeMap<u16, String>,
-    ) -> BTreeMap<ServiceName, NameState> {
+        &mut self, wanted: &ServiceAddresses, kept: &BTreeMap<u16, String>,
+    ) -> BTreeMap<ServiceName, VirtualIpState> {
         // The rule does not redirect SSH.
         let redirected = self.redirected;
         let comes_alone = |port: u16| redirected && port != SSH_PORT;
         // A virtual IP always belongs to the same service, so only the ports change.
-        let places: BTreeSet<SocketAddrV4> = places(wanted).collect();
+        let places: BTreeSet<SocketAddrV4> = socket_addresses(wanted).collect();
         self.running.retain(|place, running| {
             let is_needed = !kept.contains_key(&place.port()) && !comes_alone(place.port());
             let keep = places.contains(place) && is_needed;
@@ -299,7 +299,7 @@ impl Doors {
             }
             open.sort_unstable();
             let problem = (!problems.is_empty()).then(|| problems.join("; "));
-            states.insert(service.clone(), NameState { address: *address, ports: open, problem });
+            states.insert(service.clone(), VirtualIpState { address: *address, ports: open, problem });
         }
         states
     }
@@ -324,13 +324,13 @@ impl Doors {
         if started.as_ref().is_err_and(|why| why.kind() == io::ErrorKind::AddrInUse) {
             self.taken.insert(place.port());
         }
-        self.running.insert(place, started.map_err(|why| reason(&why))?);
+        self.running.insert(place, started.map_err(|why| describe_bind_error(&why))?);
         Ok(())
     }
 
     /// Adds the ports that other programs use to `others`, and removes those that the proxy has
     /// bound.
-    fn tell_others(&self, others: &watch::Sender<BTreeSet<u16>>) {
+    fn update_foreign_ports(&self, others: &watch::Sender<BTreeSet<u16>>) {
         let ours: BTreeSet<u16> = self.running.keys().map(SocketAddrV4::port).collect();
         others.send_if_modified(|others| {
             let next = &(&*others - &ours) | &self.taken;
@@ -341,13 +341,13 @@ impl Doors {
     }
 }
 
-impl Drop for Doors {
+impl Drop for VirtualIpListeners {
     fn drop(&mut self) {
         self.running.values().for_each(|running| running.stop.cancel());
     }
 }
 
-fn reason(why: &io::Error) -> String {
+fn describe_bind_error(why: &io::Error) -> String {
     match why.kind() {
         io::ErrorKind::AddrInUse => {
             "is taken by a process of this host that listens on all addresses".to_owned()
@@ -359,17 +359,17 @@ fn reason(why: &io::Error) -> String {
 fn start(
     workers: &[Arc<Worker>], place: SocketAddrV4, socket: Listening<TcpListener>,
     service: &ServiceName,
-) -> io::Result<Running> {
+) -> io::Result<VirtualIpListener> {
     let (stop, service) = (workers[0].shared.closing.child_token(), service.clone());
     let serve = move |proxy: Arc<Worker>, stream: TcpStream, _| {
-        let registered = proxy.connections.register(Check::Opening);
-        outbound::serve_named(proxy, stream, service.clone(), registered)
+        let registered = proxy.connections.register(AuthzCheck::Opening);
+        outbound::serve_virtual_ip(proxy, stream, service.clone(), registered)
     };
     // There can be many of these listeners, so only one worker accepts on each.
     let at = place.ip().to_bits() as usize % workers.len();
-    accept::accept_at(workers, at..at + 1, &socket, Share::Near, &stop, serve)?;
-    Ok(Running { stop, _socket: socket })
+    accept::accept_at(workers, at..at + 1, &socket, ConnectionSpread::Near, &stop, serve)?;
+    Ok(VirtualIpListener { stop, _socket: socket })
 }
 
 /// The default HTTP port.
-const HTTP: u16 = 80;
+const HTTP_PORT: u16 = 80;

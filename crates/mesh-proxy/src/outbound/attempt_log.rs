@@ -3,42 +3,42 @@
 use std::time::Duration;
 
 use mesh_core::query::Stages;
-use mesh_telemetry::trace::Retried;
+use mesh_telemetry::trace::RetryEvent;
 use mesh_traffic::retry::Outcome;
 use tokio::time::Instant;
 
-use super::exchange::Upstream;
-use crate::error::Refusal;
-use crate::telemetry::flags::Marks;
-use crate::upstream::endpoints::Times;
+use super::exchange::AttemptedEndpoint;
+use crate::error::RequestError;
+use crate::telemetry::flags::RequestFlags;
+use crate::upstream::endpoints::AttemptTimings;
 
 /// The attempts of one request.
 #[derive(Debug, Default)]
-pub(super) struct Tries {
+pub(super) struct AttemptLog {
     /// The endpoint of the last attempt.
-    pub(super) upstream: Option<Upstream>,
+    pub(super) upstream: Option<AttemptedEndpoint>,
     /// The time spent waiting for a concurrency permit.
     pub(super) waited: Duration,
     /// Flags for retries, hedging and ejections.
-    pub(super) marks: Marks,
+    pub(super) marks: RequestFlags,
     /// The attempts that were retried. Policy limits their number.
-    again: Vec<(Instant, Outcome, Upstream)>,
+    again: Vec<(Instant, Outcome, AttemptedEndpoint)>,
 }
 
-impl Tries {
+impl AttemptLog {
     /// Records that the last attempt ended with `outcome` and will be retried.
-    pub(super) fn again(&mut self, outcome: Outcome) {
-        self.marks.add(Marks::RETRIED);
-        if let Some(Upstream(node, instance)) = &self.upstream {
-            let upstream = Upstream(node.clone(), instance.clone());
+    pub(super) fn record_retry(&mut self, outcome: Outcome) {
+        self.marks.add(RequestFlags::RETRIED);
+        if let Some(AttemptedEndpoint(node, instance)) = &self.upstream {
+            let upstream = AttemptedEndpoint(node.clone(), instance.clone());
             self.again.push((Instant::now(), outcome, upstream));
         }
     }
 
     /// Returns the attempts that were retried, with times relative to `began`.
-    pub(super) fn retried(&self, began: Instant) -> Vec<Retried> {
+    pub(super) fn retried(&self, began: Instant) -> Vec<RetryEvent> {
         let told =
-            |(at, outcome, Upstream(node, instance)): &(Instant, Outcome, Upstream)| Retried {
+            |(at, outcome, AttemptedEndpoint(node, instance)): &(Instant, Outcome, AttemptedEndpoint)| RetryEvent {
                 after: at.saturating_duration_since(began),
                 reason: outcome.as_str(),
                 endpoint: (node.to_string(), instance.to_string()),
@@ -50,18 +50,18 @@ impl Tries {
     /// of the last attempt if an endpoint responded. Otherwise `refusal` determines which stage
     /// gets the time.
     pub(super) fn stages(
-        &self, head: Duration, times: Option<Times>, refusal: Option<&Refusal>,
+        &self, head: Duration, times: Option<AttemptTimings>, refusal: Option<&RequestError>,
     ) -> Stages {
         let us = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
         let left = us(head.saturating_sub(self.waited));
         let mut stages = Stages { place_us: us(self.waited), ..Stages::default() };
         let is_first = self.again.is_empty();
-        let Some(Times { connect, took, app }) = times else {
+        let Some(AttemptTimings { connect, took, app }) = times else {
             let lost_to = match refusal {
                 _ if !is_first => &mut stages.tries_us,
-                Some(Refusal::Connect(_)) => &mut stages.connect_us,
+                Some(RequestError::Connect(_)) => &mut stages.connect_us,
                 // No response arrived, and nothing else is known to have taken the time.
-                Some(Refusal::Timeout { .. } | Refusal::Broken(_) | Refusal::CallerGone) => {
+                Some(RequestError::Timeout { .. } | RequestError::Broken(_) | RequestError::CallerGone) => {
                     &mut stages.app_us
                 }
                 Some(_) | None => &mut stages.agents_us,
@@ -84,11 +84,11 @@ mod tests {
     #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
     use super::*;
 
-    fn tries(count: usize) -> Tries {
-        let upstream = || Some(Upstream("n1".parse().unwrap(), "orders-1".parse().unwrap()));
+    fn log_with_retries(count: usize) -> AttemptLog {
+        let upstream = || Some(AttemptedEndpoint("n1".parse().unwrap(), "orders-1".parse().unwrap()));
         let waited = Duration::from_micros(10);
-        let mut tries = Tries { upstream: upstream(), waited, ..Tries::default() };
-        (0..count).for_each(|_| tries.again(Outcome::Broken));
+        let mut tries = AttemptLog { upstream: upstream(), waited, ..AttemptLog::default() };
+        (0..count).for_each(|_| tries.record_retry(Outcome::Broken));
         tries
     }
 
@@ -96,9 +96,9 @@ mod tests {
     fn stages_add_up_to_total_time() {
         let us = Duration::from_micros;
         let times =
-            |connect, took, app| Some(Times { connect: us(connect), took: us(took), app: us(app) });
-        let timeout = Refusal::Timeout { what: "orders".to_owned(), ms: 1 };
-        let connect = Refusal::Connect("orders".to_owned());
+            |connect, took, app| Some(AttemptTimings { connect: us(connect), took: us(took), app: us(app) });
+        let timeout = RequestError::Timeout { what: "orders".to_owned(), ms: 1 };
+        let connect = RequestError::Connect("orders".to_owned());
         for (name, count, times, refusal, want) in [
             ("answered", 0, times(20, 60, 50), None, [10, 0, 20, 20, 50, 0]),
             ("answered at last", 2, times(20, 60, 50), None, [10, 10, 20, 10, 50, 0]),
@@ -108,7 +108,7 @@ mod tests {
             ("not reached", 0, None, Some(&connect), [10, 0, 90, 0, 0, 0]),
             ("nor again", 1, None, Some(&connect), [10, 90, 0, 0, 0, 0]),
         ] {
-            let stages = tries(count).stages(us(100), times, refusal).all().map(|(_, us)| us);
+            let stages = log_with_retries(count).stages(us(100), times, refusal).all().map(|(_, us)| us);
             assert_eq!(stages, want, "{name}");
             assert_eq!(stages.iter().sum::<u64>(), 100, "{name}");
         }

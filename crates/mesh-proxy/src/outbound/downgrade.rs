@@ -13,8 +13,8 @@ use mesh_http::http1::Upgrade;
 use mesh_http::message::{Fields, is_path, name};
 use mesh_link::{LinkClient, RequestHead};
 
-use crate::error::Refusal;
-use crate::http::normalize::{Canonical, is_plain};
+use crate::error::RequestError;
+use crate::http::normalize::{Canonical, is_plain_method};
 
 /// Headers within these limits are accepted by every agent.
 const SMALL_HEAD_BYTES: usize = 8 << 10;
@@ -25,14 +25,14 @@ const SMALL_HEAD_FIELDS: usize = 64;
 /// them wait for that.
 pub(super) async fn adapt(
     link: &LinkClient, head: &RequestHead, client: &dyn Interim,
-) -> Result<Option<RequestHead>, Refusal> {
+) -> Result<Option<RequestHead>, RequestError> {
     let older = for_older_agent(head);
     let size = head.fields.block().len() + head.path.as_ref().map_or(0, String::len);
     let is_small = size <= SMALL_HEAD_BYTES && head.fields.len() <= SMALL_HEAD_FIELDS;
     if is_small && head.fields.style().is_none() && older.as_ref() == Ok(head) {
         return Ok(None);
     }
-    link.greeted().await;
+    link.wait_for_peer_settings().await;
     if link.is_extended() || !link.is_open() {
         return Ok(None);
     }
@@ -42,13 +42,13 @@ pub(super) async fn adapt(
     older.map(Some)
 }
 
-fn for_older_agent(head: &RequestHead) -> Result<RequestHead, Refusal> {
+fn for_older_agent(head: &RequestHead) -> Result<RequestHead, RequestError> {
     let rejected = |why: &dyn std::fmt::Display| {
-        Refusal::BadRequest(format!(
+        RequestError::BadRequest(format!(
             "{why}; upgrade the agent of the called service to forward this"
         ))
     };
-    if !is_plain(head.method.as_str()) {
+    if !is_plain_method(head.method.as_str()) {
         return Err(rejected(&"method is not upper-case letters"));
     }
     let mut older = head.clone();
@@ -61,7 +61,7 @@ fn for_older_agent(head: &RequestHead) -> Result<RequestHead, Refusal> {
         return Err(rejected(&"query has a fragment or bytes that are not ASCII"));
     }
     older.path = Some(escaped);
-    if let Some(canonical) = Canonical::of(target, authority.unwrap_or_default())?.authority() {
+    if let Some(canonical) = Canonical::new(target, authority.unwrap_or_default())?.authority() {
         older.authority = Some(canonical.to_owned());
     }
     older.fields.remove(name::EXPECT);

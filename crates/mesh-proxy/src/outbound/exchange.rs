@@ -9,36 +9,36 @@ use mesh_core::access::HttpRequest;
 use mesh_core::inspect::{Forward, Inspector, path_of};
 use mesh_core::name::{InstanceId, NodeName, ServiceName, SubsetName};
 use mesh_core::resource::{HashKey, Protocol, Resilience, ServiceRoutes, is_forwarding_header};
-use mesh_core::route::{Found, RouteRequest, find};
+use mesh_core::route::{RouteSelection, RouteRequest, find};
 use mesh_core::snapshot::ProxySnapshot;
 use mesh_http::http1::offered_protocols;
 use mesh_http::message::{Body, Request, Response, name};
 use mesh_http::{Interim, RecvBody, Reject};
 use mesh_link::{RequestHead, Target};
-use mesh_telemetry::access_log::{Tell, put_short};
-use mesh_telemetry::trace::Context;
+use mesh_telemetry::access_log::{LogValue, put_short};
+use mesh_telemetry::trace::TraceContext;
 use mesh_traffic::balance::split_mix;
 use mesh_traffic::low_discrepancy::Draw;
 use tokio::time::Instant;
 
-use super::attempt_log::Tries;
-use super::recorder::Told;
-use super::request_info::Trail;
-use super::retry::{Call, Cargo, Client};
-use super::route_actions::{Fate, Steer};
-use super::sticky::Session;
+use super::attempt_log::AttemptLog;
+use super::recorder::OutboundRecorder;
+use super::request_info::RequestInfo;
+use super::retry::{OutboundRequest, RetryableBody, ClientContext};
+use super::route_actions::{ActionOutcome, MatchedRouteActions};
+use super::sticky::SessionAffinity;
 use super::upload_timeout::read_whole;
-use super::{Local, Source, Targets, called, fallback, name_of, of_route, tunnel};
+use super::{LocalConnection, CallerIdentity, TargetMode, backend_routes, fallback, caller_name, route_resilience, tunnel};
 use crate::body::ProxyBody;
-use crate::error::Refusal;
-use crate::http::normalize::{Admitted, Canonical, admit, host_of, mismatch, speaks};
+use crate::error::RequestError;
+use crate::http::normalize::{ValidatedTarget, Canonical, validate_request, host_of, protocol_mismatch, check_protocol};
 use crate::http::{grpc, headers, normalize};
-use crate::inbound::show_to_policy;
+use crate::inbound::normalize_upgrade_for_policy;
 use crate::state::config_store::Options;
-use crate::tcp::Lasting;
-use crate::telemetry::metrics::{Record, Side};
-use crate::telemetry::response_tracker::RoutePlace;
-use crate::upstream::binding::Bound;
+use crate::tcp::StreamTimeouts;
+use crate::telemetry::metrics::{RequestRecord, Side};
+use crate::telemetry::response_tracker::RouteRef;
+use crate::upstream::binding::BoundConnection;
 use crate::upstream::endpoints::balance_of;
 use crate::worker::Worker;
 
@@ -48,12 +48,12 @@ pub(crate) const FIRST_USES: usize = 3;
 
 /// An outbound request after normalization.
 #[derive(Debug)]
-pub(super) struct Asked {
+pub(super) struct NormalizedRequest {
     pub(super) head: RequestHead,
     pub(super) canonical: Canonical,
 }
 
-impl Asked {
+impl NormalizedRequest {
     /// Returns the path and query as they are forwarded.
     pub(super) fn target(&self) -> &str {
         self.head.path.as_deref().unwrap_or_default()
@@ -65,7 +65,7 @@ impl Asked {
     }
 
     /// Returns the query including its `?`, or an empty string.
-    pub(super) fn rest(&self) -> &str {
+    pub(super) fn query_suffix(&self) -> &str {
         self.target().get(path_of(self.target()).len()..).unwrap_or_default()
     }
 
@@ -85,29 +85,29 @@ impl Asked {
 
     /// The request as routes see it.
     fn request<'a>(
-        &'a self, source: &'a Source, headers: &'a [(&'a str, &'a [u8])],
+        &'a self, source: &'a CallerIdentity, headers: &'a [(&'a str, &'a [u8])],
     ) -> RouteRequest<'a> {
         let http = HttpRequest { method: self.head.method.as_str(), path: self.path(), headers };
-        RouteRequest { caller: &source.id, http, query: self.rest().strip_prefix('?') }
+        RouteRequest { caller: &source.id, http, query: self.query_suffix().strip_prefix('?') }
     }
 
     /// Rewrites or rejects anything that could make the application see something other than what
     /// `routes` matched on.
     fn prepare(
-        &mut self, source: &Source, routes: &ServiceRoutes, options: &Options, body: &mut ProxyBody,
-    ) -> Result<(), Refusal> {
+        &mut self, source: &CallerIdentity, routes: &ServiceRoutes, options: &Options, body: &mut ProxyBody,
+    ) -> Result<(), RequestError> {
         let inspector = Inspector::new(None, Some(routes), options.of(&routes.service));
-        if normalize::is_unusual(&self.head.method, &self.canonical) {
+        if normalize::needs_spelling_check(&self.head.method, &self.canonical) {
             let headers = self.headers(|| inspector.trusts_proxy(&source.id));
             let request = self.request(source, &headers);
-            if normalize::spelling(&inspector, self.target(), &request)? == Forward::Canonical {
+            if normalize::check_spelling(&inspector, self.target(), &request)? == Forward::Canonical {
                 self.head.path = Some(self.canonical.target(self.target()));
             }
         }
         if self.canonical.authority().is_some() && inspector.inspects_header(b"host") {
             self.head.authority = Some(self.authority().to_owned());
         }
-        crate::inbound::screen(
+        crate::inbound::drop_policy_aliases(
             &mut self.head.fields,
             body,
             &inspector,
@@ -119,9 +119,9 @@ impl Asked {
 
 /// The endpoint that was tried last.
 #[derive(Debug)]
-pub(super) struct Upstream(pub(super) NodeName, pub(super) InstanceId);
+pub(super) struct AttemptedEndpoint(pub(super) NodeName, pub(super) InstanceId);
 
-impl Tell for Upstream {
+impl LogValue for AttemptedEndpoint {
     fn tell(&self, line: &mut String) {
         [self.0.as_str(), "/", self.1.as_str()].into_iter().for_each(|part| put_short(line, part));
     }
@@ -131,7 +131,7 @@ impl Tell for Upstream {
     }
 }
 
-impl fmt::Display for Upstream {
+impl fmt::Display for AttemptedEndpoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.0.as_str())?;
         f.write_str("/")?;
@@ -141,7 +141,7 @@ impl fmt::Display for Upstream {
 
 /// The routing decision for a request: its route, backend and timeouts.
 #[derive(Debug)]
-pub(super) struct Plan {
+pub(super) struct RouteDecision {
     pub(super) snapshot: Arc<ProxySnapshot>,
     /// The routes of the requested service.
     pub(super) routes: Arc<ServiceRoutes>,
@@ -158,14 +158,14 @@ pub(super) struct Plan {
     pub(super) is_hurried: bool,
     pub(super) connect: Duration,
     /// The actions of the matched route.
-    pub(super) steer: Option<Box<Steer>>,
+    pub(super) steer: Option<Box<MatchedRouteActions>>,
     /// The session affinity state, if the requested service uses it.
-    pub(super) session: Option<Box<Session>>,
+    pub(super) session: Option<Box<SessionAffinity>>,
 }
 
-impl Plan {
+impl RouteDecision {
     /// Returns a decision with the same timeouts for another backend.
-    pub(super) fn elsewhere(&self, service: ServiceName, subset: Option<SubsetName>) -> Self {
+    pub(super) fn with_backend(&self, service: ServiceName, subset: Option<SubsetName>) -> Self {
         let (snapshot, routes) = (Arc::clone(&self.snapshot), Arc::clone(&self.routes));
         let Self { timeout, is_hurried, connect, .. } = *self;
         Self {
@@ -185,37 +185,37 @@ impl Plan {
 
     /// Returns the resilience policy of the matched route.
     pub(super) fn resilience(&self) -> &Resilience {
-        of_route(&self.routes, self.route)
+        route_resilience(&self.routes, self.route)
     }
 
     /// Returns the routes of the backend service.
-    pub(super) fn called(&self) -> Option<&ServiceRoutes> {
+    pub(super) fn backend_routes(&self) -> Option<&ServiceRoutes> {
         // Fast path, because this is called several times per request.
         if self.is_own {
             return Some(&self.routes);
         }
-        called(&self.snapshot, &self.routes, &self.service)
+        backend_routes(&self.snapshot, &self.routes, &self.service)
     }
 
     /// Returns the service-wide resilience policy of the backend service.
-    pub(super) fn guarded(&self) -> Option<&Resilience> {
-        self.called().map(|routes| &routes.resilience)
+    pub(super) fn backend_resilience(&self) -> Option<&Resilience> {
+        self.backend_routes().map(|routes| &routes.resilience)
     }
 }
 
 /// Serves one request from a local caller. Every failure becomes a response that explains it.
 pub(super) async fn serve(
-    local: &Local, request: Request<RecvBody>, interim: &dyn Interim,
+    local: &LocalConnection, request: Request<RecvBody>, interim: &dyn Interim,
 ) -> Response<ProxyBody> {
-    let Local { proxy, source, targets, .. } = local;
+    let LocalConnection { proxy, source, targets, .. } = local;
     let began = Instant::now();
-    let trail = Trail::new(Context::enter(&request.fields, &proxy.ids));
+    let trail = RequestInfo::new(TraceContext::extract_or_new(&request.fields, &proxy.ids));
     let (sent, fate) = (request.body.length(), request.body.fate());
-    let is_grpc = grpc::asks(&request);
-    let mut told = Told { proxy, source, targets, trail, sent, began, is_grpc, is_told: false };
-    let is_shed = !proxy.shared.overload.takes_calls();
+    let is_grpc = grpc::is_grpc_request(&request);
+    let mut told = OutboundRecorder { proxy, source, targets, trail, sent, began, is_grpc, is_told: false };
+    let is_shed = !proxy.shared.overload.accepts_requests();
     let outcome = match source {
-        Ok(_) if is_shed => Err(Refusal::Shed),
+        Ok(_) if is_shed => Err(RequestError::Shed),
         Ok(source) => exchange(local, source, (request, interim), began, &mut told.trail).await,
         Err(refusal) => {
             told.trail.method = Some(request.method);
@@ -223,20 +223,20 @@ pub(super) async fn serve(
         }
     };
     // A malformed request body overrides any other outcome.
-    let malformed = fate.malformed().map(|why| Err(Refusal::Rejected(Reject::bad(why))));
+    let malformed = fate.malformed().map(|why| Err(RequestError::Rejected(Reject::bad(why))));
     let outcome = malformed.unwrap_or(outcome);
     drop(fate);
-    let (mut followed, ending) = told.tell(&outcome);
-    let ambiguous = matches!(outcome, Err(Refusal::BadRequest(_) | Refusal::Rejected(_)));
-    let is_unknown = source.is_err() || matches!(outcome, Err(Refusal::NoIdentity(_)));
+    let (mut followed, ending) = told.record(&outcome);
+    let ambiguous = matches!(outcome, Err(RequestError::BadRequest(_) | RequestError::Rejected(_)));
+    let is_unknown = source.is_err() || matches!(outcome, Err(RequestError::NoIdentity(_)));
     let mut response = outcome.unwrap_or_else(|refusal| {
         let mut response = refusal.response_to(is_grpc);
         if let Some(steer) = &told.trail.steer {
-            steer.refused(&mut response);
+            steer.apply_to_error(&mut response);
         }
         response
     });
-    if is_unknown || ambiguous || is_shed || proxy.shared.overload.closes() {
+    if is_unknown || ambiguous || is_shed || proxy.shared.overload.is_closing() {
         // Close the connection, for one of four reasons. The caller is identified once per
         // connection, so a new one may succeed. After an ambiguous request, nothing else on the
         // connection is unambiguous. Closing connections reduces load. During shutdown, the next
@@ -244,28 +244,28 @@ pub(super) async fn serve(
         response.fields.set(name::CONNECTION, b"close");
     }
     if let Some(followed) = &mut followed {
-        followed.answered(&response.fields);
+        followed.observe_headers(&response.fields);
     }
-    response.map(|body| body.followed(followed).ending(ending))
+    response.map(|body| body.with_tracker(followed).with_grpc_status(ending))
 }
 
 /// Records and responds to a request that is malformed or ambiguous.
-pub(super) fn refuse(
-    proxy: &Arc<Worker>, source: &Result<Source, Refusal>, reject: &Reject,
+pub(super) fn reject_request(
+    proxy: &Arc<Worker>, source: &Result<CallerIdentity, RequestError>, reject: &Reject,
 ) -> Response<ProxyBody> {
-    let refusal = Refusal::Rejected(reject.clone());
-    proxy.recorder.observe(&Record {
+    let refusal = RequestError::Rejected(reject.clone());
+    proxy.recorder.observe(&RequestRecord {
         refusal: Some(&refusal),
-        ..Record::new(Side::Outbound, (name_of(source), "unknown"), refusal.status().as_str())
+        ..RequestRecord::new(Side::Outbound, (caller_name(source), "unknown"), refusal.status().as_str())
     });
     refusal.response()
 }
 
 async fn exchange(
-    local: &Local, source: &Source, (mut request, interim): (Request<RecvBody>, &dyn Interim),
-    began: Instant, trail: &mut Trail,
-) -> Result<Response<ProxyBody>, Refusal> {
-    let Local { proxy, targets, binding, .. } = local;
+    local: &LocalConnection, source: &CallerIdentity, (mut request, interim): (Request<RecvBody>, &dyn Interim),
+    began: Instant, trail: &mut RequestInfo,
+) -> Result<Response<ProxyBody>, RequestError> {
+    let LocalConnection { proxy, targets, binding, .. } = local;
     trail.method = Some(request.method.clone());
     if request.method == Method::CONNECT {
         // Boxed, so that other requests do not carry this future's state.
@@ -273,23 +273,23 @@ async fn exchange(
         return Box::pin(tunnel::open(proxy, source, targets, &request, found)).await;
     }
     let only = match targets {
-        Targets::One(service) => Some(service),
-        Targets::ByHost => None,
+        TargetMode::One(service) => Some(service),
+        TargetMode::ByHost => None,
     };
-    let Admitted { target, authority, canonical } = admit(&mut request, only)?;
+    let ValidatedTarget { target, authority, canonical } = validate_request(&mut request, only)?;
     let Request { method, version, fields, body, .. } = request;
-    let Trail { trace, span, route: taken, method: _, asked, .. } = trail;
-    let Trail { service: found, tries, instead_of, steer, marks, .. } = trail;
+    let RequestInfo { trace, span, route: taken, method: _, asked, .. } = trail;
+    let RequestInfo { service: found, tries, instead_of, steer, marks, .. } = trail;
     let (path, authority, upgrade) = (Some(target), Some(authority), String::new());
     let head = RequestHead { target: Target::default(), method, path, authority, upgrade, fields };
-    let asked = asked.insert(Asked { head, canonical });
+    let asked = asked.insert(NormalizedRequest { head, canonical });
     let service = match only {
         Some(service) => service.clone(),
-        None => by_host(proxy, &host_of(asked.authority()))?,
+        None => service_for_host(proxy, &host_of(asked.authority()))?,
     };
     let RequestHead { method, upgrade, fields, .. } = &mut asked.head;
     *upgrade =
-        offered_protocols(method, version, fields, body.length()).map_err(Refusal::Rejected)?;
+        offered_protocols(method, version, fields, body.length()).map_err(RequestError::Rejected)?;
     headers::from_caller(fields);
     headers::pass_expectation(fields, version, upgrade, interim);
     let bound = binding.mark(fields, &proxy.ids);
@@ -297,16 +297,16 @@ async fn exchange(
         proxy
             .shared
             .config
-            .read_options(|options| show_to_policy(fields, upgrade, options.of(&service)));
+            .read_options(|options| normalize_upgrade_for_policy(fields, upgrade, options.of(&service)));
     }
-    let is_grpc = grpc::is_call(fields);
-    let known = proxy.routes(&service).await?;
-    speaks(&service, known.1.protocol.unwrap_or_default(), is_grpc)?;
+    let is_grpc = grpc::is_grpc_content_type(fields);
+    let known = proxy.wait_for_routes(&service).await?;
+    check_protocol(&service, known.1.protocol.unwrap_or_default(), is_grpc)?;
     // Set this only after the service is known to exist, because a client-supplied name must not
     // become a metric label.
     *found = Some(service.clone());
-    let mut plan = route(proxy, source, &service, known, asked, bound).await?;
-    let mut body = ProxyBody::caller(body);
+    let mut plan = route_request(proxy, source, &service, known, asked, bound).await?;
+    let mut body = ProxyBody::from_caller(body);
     if !plan.routes.routes.is_empty() || plan.session.is_some() {
         proxy
             .shared
@@ -316,11 +316,11 @@ async fn exchange(
     let head = &mut asked.head;
     *span = proxy.recorder.tracer.begin(*trace, &proxy.ids, || plan.routes.trace);
     match span {
-        Some(span) => trace.within(*span).put(&mut head.fields),
+        Some(span) => trace.child_of(*span).inject(&mut head.fields),
         None if trace.is_new() => head.fields.set(headers::TRACE_ID, &trace.trace.digits()),
         None => {}
     }
-    *taken = plan.route.map(|at| RoutePlace(service.clone(), at));
+    *taken = plan.route.map(|at| RouteRef(service.clone(), at));
     let grpc_timeout = is_grpc.then(|| grpc::deadline(&head.fields)).flatten();
     if let Some(limit) = grpc_timeout {
         plan.is_hurried = limit < plan.timeout;
@@ -329,64 +329,64 @@ async fn exchange(
     *found = Some(plan.service.clone());
     if !head.upgrade.is_empty() {
         head.fields.remove(name::UPGRADE);
-        let idle = Lasting::of(plan.resilience(), proxy.shared.limits.idle).idle;
+        let idle = StreamTimeouts::from_policy(plan.resilience(), proxy.shared.limits.idle).idle;
         body = Box::pin(read_whole(body, idle)).await?;
     }
     *steer = plan.steer.take();
     if let Some(steer) = steer {
         // Boxed, so that most requests do not carry this future's state.
-        let steering = steer.before(proxy, source, &mut plan, (asked, marks), body);
+        let steering = steer.apply_to_request(proxy, source, &mut plan, (asked, marks), body);
         match Box::pin(steering).await? {
-            Fate::Goes(on) => body = on,
-            Fate::Answered(answer) => return Ok(answer),
+            ActionOutcome::Goes(on) => body = on,
+            ActionOutcome::Answered(answer) => return Ok(answer),
         }
     }
     let on_its_way = (&mut asked.head, body);
     let client =
-        Client { interim, bound, grpc_timeout: grpc_timeout.map(|timeout| (began, timeout)) };
-    let sent = send(proxy, source, (&plan, client), on_its_way, (found, tries, instead_of));
+        ClientContext { interim, bound, grpc_timeout: grpc_timeout.map(|timeout| (began, timeout)) };
+    let sent = send_or_fall_back(proxy, source, (&plan, client), on_its_way, (found, tries, instead_of));
     let response = sent.await?;
     Ok(match steer {
-        Some(steer) => steer.after(response),
+        Some(steer) => steer.apply_to_response(response),
         None => response,
     })
 }
 
 /// Sends the request according to `plan`, or uses the fallback that policy specifies.
-async fn send(
-    proxy: &Arc<Worker>, source: &Source, (plan, client): (&Plan, Client<'_>),
+async fn send_or_fall_back(
+    proxy: &Arc<Worker>, source: &CallerIdentity, (plan, client): (&RouteDecision, ClientContext<'_>),
     (head, body): (&mut RequestHead, ProxyBody),
     (found, tries, instead_of): (
         &mut Option<ServiceName>,
-        &mut Tries,
-        &mut Option<(ServiceName, Refusal)>,
+        &mut AttemptLog,
+        &mut Option<(ServiceName, RequestError)>,
     ),
-) -> Result<Response<ProxyBody>, Refusal> {
-    let balance = balance_of(plan.called());
+) -> Result<Response<ProxyBody>, RequestError> {
+    let balance = balance_of(plan.backend_routes());
     let caller = (&source.id, &plan.snapshot.host.node);
     let made;
     let session = match &plan.session {
         Some(session) if plan.is_own => session,
         _ => {
-            made = Session::of(balance, caller, Some(&head.fields));
+            made = SessionAffinity::of(balance, caller, Some(&head.fields));
             &made
         }
     };
-    let call = Call::new(proxy, source, plan, session.key, client);
-    let mut cargo = Cargo::new(body, plan.resilience());
+    let call = OutboundRequest::new(proxy, source, plan, session.key, client);
+    let mut cargo = RetryableBody::new(body, plan.resilience());
     match call.send(head, &mut cargo, tries).await {
         Ok(mut response) => {
             // The session that selected this backend must select it again next time.
             let chose = plan.session.as_ref().filter(|_| !plan.is_own);
-            chose.iter().for_each(|chose| chose.mark(&mut response.fields));
-            if chose.is_none_or(|chose| !chose.has_cookie_of(session)) {
-                session.mark(&mut response.fields);
+            chose.iter().for_each(|chose| chose.add_cookie(&mut response.fields));
+            if chose.is_none_or(|chose| !chose.sets_same_cookie(session)) {
+                session.add_cookie(&mut response.fields);
             }
             Ok(response)
         }
-        Err(refusal) if fallback::is_for(&refusal) => {
+        Err(refusal) if fallback::applies_to(&refusal) => {
             // Boxed, so that most requests do not carry this future's state.
-            let other = fallback::answer(&call, &refusal, head, &mut cargo, (found, tries));
+            let other = fallback::fallback_response(&call, &refusal, head, &mut cargo, (found, tries));
             let Some(response) = Box::pin(other).await else { return Err(refusal) };
             *instead_of = Some((plan.service.clone(), refusal));
             response
@@ -396,27 +396,27 @@ async fn send(
 }
 
 /// Returns the service that `host` names, as `NAME` or `NAME.<zone>`.
-pub(super) fn by_host(proxy: &Worker, host: &str) -> Result<ServiceName, Refusal> {
+pub(super) fn service_for_host(proxy: &Worker, host: &str) -> Result<ServiceName, RequestError> {
     let zone = &proxy.shared.dns_zone;
     let name = host.strip_suffix(zone).and_then(|rest| rest.strip_suffix('.')).unwrap_or(host);
     if let Some((known, _)) = proxy.load().routes.get_key_value(name) {
         return Ok(known.clone());
     }
-    name.parse().map_err(|_| Refusal::NoService(host.to_owned(), zone.clone()))
+    name.parse().map_err(|_| RequestError::NoService(host.to_owned(), zone.clone()))
 }
 
 /// Routes the request using a single snapshot. If the backend service is not known here yet, waits
 /// for it and routes again.
-async fn route(
-    proxy: &Arc<Worker>, source: &Source, service: &ServiceName,
-    (mut snapshot, mut routes): (Arc<ProxySnapshot>, Arc<ServiceRoutes>), asked: &Asked,
-    bound: Option<&Bound>,
-) -> Result<Plan, Refusal> {
+async fn route_request(
+    proxy: &Arc<Worker>, source: &CallerIdentity, service: &ServiceName,
+    (mut snapshot, mut routes): (Arc<ProxySnapshot>, Arc<ServiceRoutes>), asked: &NormalizedRequest,
+    bound: Option<&BoundConnection>,
+) -> Result<RouteDecision, RequestError> {
     // Hashing by caller does not affect traffic splits.
     let key = routes.balance.by.key().filter(|key| **key != HashKey::Caller);
     let session = key.map(|_| {
         let caller = (&source.id, &snapshot.host.node);
-        Box::new(Session::of(&routes.balance, caller, Some(&asked.head.fields)))
+        Box::new(SessionAffinity::of(&routes.balance, caller, Some(&asked.head.fields)))
     });
     // A session sticks to one backend of a split, and so does a connection that has authenticated.
     let key =
@@ -424,24 +424,24 @@ async fn route(
     // Derive a different number from the key than the load balancers do.
     let draw = key.map_or_else(|| proxy.route_state.draw(Draw::Split), |key| split_mix(!key));
     for _ in 0..FIRST_USES {
-        let mut plan = plan(proxy, source, service, (snapshot, &routes), asked, draw)?;
+        let mut plan = decide_route(proxy, source, service, (snapshot, &routes), asked, draw)?;
         if plan.service == *service || plan.snapshot.endpoints.contains_key(&plan.service) {
             plan.session = session;
             return Ok(plan);
         }
-        proxy.routes(&plan.service).await?;
-        (snapshot, routes) = proxy.routes(service).await?;
+        proxy.wait_for_routes(&plan.service).await?;
+        (snapshot, routes) = proxy.wait_for_routes(service).await?;
     }
-    Err(Refusal::NoRoutes(service.to_string()))
+    Err(RequestError::NoRoutes(service.to_string()))
 }
 
-fn plan(
-    proxy: &Worker, source: &Source, service: &ServiceName,
-    (snapshot, routes): (Arc<ProxySnapshot>, &Arc<ServiceRoutes>), asked: &Asked, draw: u64,
-) -> Result<Plan, Refusal> {
+fn decide_route(
+    proxy: &Worker, source: &CallerIdentity, service: &ServiceName,
+    (snapshot, routes): (Arc<ProxySnapshot>, &Arc<ServiceRoutes>), asked: &NormalizedRequest, draw: u64,
+) -> Result<RouteDecision, RequestError> {
     let declared = routes.protocol.unwrap_or_default();
     if !declared.is_http() {
-        return Err(mismatch(service, declared, "http"));
+        return Err(protocol_mismatch(service, declared, "http"));
     }
     // Skip collecting the headers if there are no routes to match them.
     let headers: Vec<_> = match routes.routes.is_empty() {
@@ -461,12 +461,12 @@ fn plan(
     };
     let timeout = Duration::from_millis(found.timeout_ms(routes));
     let connect = Duration::from_millis(routes.connect_timeout_ms);
-    let steer = Steer::of(routes, &found, source);
+    let steer = MatchedRouteActions::for_route(routes, &found, source);
     let route = match found {
-        Found::Route(route) => usize::try_from(route.index).ok(),
-        Found::Default => None,
+        RouteSelection::Route(route) => usize::try_from(route.index).ok(),
+        RouteSelection::Default => None,
     };
-    Ok(Plan {
+    Ok(RouteDecision {
         is_own: service == routes.service,
         snapshot,
         routes: Arc::clone(routes),
@@ -496,6 +496,6 @@ mod tests {
             fields: [("accept", "*/*"), ("x-real-ip", "10.0.0.1")].into_iter().collect(),
         };
         let want: [(&str, &[u8]); 2] = [("host", b"shop:80"), ("accept", b"*/*")];
-        assert_eq!(Asked { head, canonical: Canonical::default() }.headers(|| false), want);
+        assert_eq!(NormalizedRequest { head, canonical: Canonical::default() }.headers(|| false), want);
     }
 }

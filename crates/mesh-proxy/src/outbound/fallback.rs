@@ -10,54 +10,54 @@ use mesh_core::snapshot::ProxySnapshot;
 use mesh_http::message::Response;
 use mesh_link::RequestHead;
 
-use super::attempt_log::Tries;
-use super::exchange::Plan;
-use super::retry::{Call, Cargo};
-use super::route_actions::responded;
+use super::attempt_log::AttemptLog;
+use super::exchange::RouteDecision;
+use super::retry::{OutboundRequest, RetryableBody};
+use super::route_actions::direct_response;
 use crate::body::ProxyBody;
-use crate::error::Refusal;
+use crate::error::RequestError;
 use crate::http::grpc;
-use crate::http::normalize::speaks;
+use crate::http::normalize::check_protocol;
 
 /// Returns whether a fallback may replace `refusal`. This requires that the request was never sent,
 /// or that its last attempt never reached the application.
-pub(super) fn is_for(refusal: &Refusal) -> bool {
+pub(super) fn applies_to(refusal: &RequestError) -> bool {
     matches!(
         refusal,
-        Refusal::CircuitOpen(_)
-            | Refusal::CircuitFull(_)
-            | Refusal::NoEndpoint(_)
-            | Refusal::Connect(_)
+        RequestError::CircuitOpen(_)
+            | RequestError::CircuitFull(_)
+            | RequestError::NoEndpoint(_)
+            | RequestError::Connect(_)
     )
 }
 
 /// Returns the fallback response for `refusal`, or `None` if policy has none. A fallback service
 /// never falls back itself.
-pub(super) async fn answer(
-    call: &Call<'_>, refusal: &Refusal, head: &mut RequestHead, cargo: &mut Cargo,
-    (found, tries): (&mut Option<ServiceName>, &mut Tries),
-) -> Option<Result<Response<ProxyBody>, Refusal>> {
-    let Call { proxy, source, plan, client, .. } = call;
-    let is_grpc = grpc::is_call(&head.fields);
-    match plan.guarded()?.circuit.as_ref()?.fallback.as_ref()? {
+pub(super) async fn fallback_response(
+    call: &OutboundRequest<'_>, refusal: &RequestError, head: &mut RequestHead, cargo: &mut RetryableBody,
+    (found, tries): (&mut Option<ServiceName>, &mut AttemptLog),
+) -> Option<Result<Response<ProxyBody>, RequestError>> {
+    let OutboundRequest { proxy, source, plan, client, .. } = call;
+    let is_grpc = grpc::is_grpc_content_type(&head.fields);
+    match plan.backend_resilience()?.circuit.as_ref()?.fallback.as_ref()? {
         // gRPC clients only understand gRPC responses, and other clients do not understand those.
         Fallback::Answer(answer) if is_grpc != answer.as_grpc().is_some() => None,
         Fallback::Answer(answer) => {
             proxy.shared.resilience.metrics.fell_back(&plan.service, refusal.code());
-            Some(responded(answer))
+            Some(direct_response(answer))
         }
         // The fallback service would receive a truncated request.
-        Fallback::Service(_) if !cargo.is_whole() => None,
+        Fallback::Service(_) if !cargo.is_sendable() => None,
         Fallback::Service(other) => {
             proxy.shared.resilience.metrics.fell_back(&plan.service, refusal.code());
             *found = Some(other.clone());
             let sent = async {
-                let known = proxy.routes(other).await?;
-                speaks(other, known.1.protocol.unwrap_or_default(), is_grpc)?;
-                let mut plan = instead(plan, other, known);
+                let known = proxy.wait_for_routes(other).await?;
+                check_protocol(other, known.1.protocol.unwrap_or_default(), is_grpc)?;
+                let mut plan = fallback_decision(plan, other, known);
                 // Queueing or earlier attempts have used up part of the fallback service's time.
-                plan.is_hurried |= !matches!(refusal, Refusal::CircuitOpen(_));
-                let mut instead = Call::new(proxy, source, &plan, None, *client);
+                plan.is_hurried |= !matches!(refusal, RequestError::CircuitOpen(_));
+                let mut instead = OutboundRequest::new(proxy, source, &plan, None, *client);
                 instead.deadline = call.deadline;
                 instead.send(head, cargo, tries).await
             };
@@ -67,9 +67,9 @@ pub(super) async fn answer(
 }
 
 /// Adapts `plan` to the fallback service `other` and its settings.
-fn instead(
-    plan: &Plan, other: &ServiceName, (snapshot, routes): (Arc<ProxySnapshot>, Arc<ServiceRoutes>),
-) -> Plan {
+fn fallback_decision(
+    plan: &RouteDecision, other: &ServiceName, (snapshot, routes): (Arc<ProxySnapshot>, Arc<ServiceRoutes>),
+) -> RouteDecision {
     let connect = Duration::from_millis(routes.connect_timeout_ms);
-    Plan { is_own: true, snapshot, routes, connect, ..plan.elsewhere(other.clone(), None) }
+    RouteDecision { is_own: true, snapshot, routes, connect, ..plan.with_backend(other.clone(), None) }
 }

@@ -12,17 +12,17 @@ use mesh_link::RequestHead;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout};
 
-use super::Source;
-use super::exchange::Plan;
-use super::retry::{Call, Client, refused};
-use super::send::Limit;
+use super::CallerIdentity;
+use super::exchange::RouteDecision;
+use super::retry::{OutboundRequest, ClientContext, permit_error};
+use super::send::AttemptDeadline;
 use crate::body::ProxyBody;
-use crate::body::tee::{Copied, Copying};
-use crate::error::Refusal;
+use crate::body::tee::{MirrorChunk, MirrorTee};
+use crate::error::RequestError;
 use crate::http::headers;
-use crate::upstream::endpoints::Choice;
+use crate::upstream::endpoints::PickParams;
 use crate::worker::Worker;
-use crate::worker::route_state::Place;
+use crate::worker::route_state::MirrorPermit;
 
 /// Maximum body size of a mirrored request, in bytes. Larger requests are not mirrored.
 const MIRROR_BODY_BYTES_MAX: usize = 64 << 10;
@@ -40,27 +40,27 @@ const MIRROR_BODY: Duration = Duration::from_secs(10);
 const MIRROR_ANSWER: Duration = Duration::from_secs(60);
 
 /// Held while the original request is in flight. Dropping it releases the mirrored request.
-pub(super) type UnderWay = oneshot::Sender<()>;
+pub(super) type MirrorHold = oneshot::Sender<()>;
 
 /// One mirrored request.
-struct Sending {
+struct MirrorTask {
     answered: oneshot::Receiver<()>,
     proxy: Arc<Worker>,
-    source: Source,
-    plan: Plan,
+    source: CallerIdentity,
+    plan: RouteDecision,
     head: RequestHead,
-    _place: Place,
+    _place: MirrorPermit,
 }
 
 /// Prepares a mirrored copy of the request `head` and `body` for the destination in `mirror`.
 /// Returns the body to use for the original request, and a handle that releases the copy when
 /// dropped.
-pub(super) fn copy(
-    proxy: &Arc<Worker>, source: &Source, (called, plan): (&ServiceName, &Plan), mirror: &Mirror,
+pub(super) fn start_mirror(
+    proxy: &Arc<Worker>, source: &CallerIdentity, (called, plan): (&ServiceName, &RouteDecision), mirror: &Mirror,
     head: &RequestHead, body: ProxyBody,
-) -> (ProxyBody, Option<UnderWay>) {
+) -> (ProxyBody, Option<MirrorHold>) {
     let service = mirror.service.as_ref().unwrap_or(called);
-    let Some(place) = proxy.route_state.place() else {
+    let Some(place) = proxy.route_state.try_acquire_mirror() else {
         proxy.recorder.metrics.steering().mirror(&source.name, service.as_str(), "crowded");
         return (body, None);
     };
@@ -69,11 +69,11 @@ pub(super) fn copy(
     // The copy must not use the connections that the client has logged in on.
     head.fields.remove(headers::CONNECTION_ID);
     let (under_way, answered) = oneshot::channel();
-    let sending = Sending {
+    let sending = MirrorTask {
         answered,
         proxy: Arc::clone(proxy),
         source: source.clone(),
-        plan: plan.elsewhere(service.clone(), mirror.subset.clone()),
+        plan: plan.with_backend(service.clone(), mirror.subset.clone()),
         head,
         _place: place,
     };
@@ -83,15 +83,15 @@ pub(super) fn copy(
     }
     let (parts, copied) = mpsc::channel(MIRROR_PARTS_MAX);
     proxy.spawn(sending.run(Some(copied)));
-    (body.copied(Copying { parts, left: MIRROR_BODY_BYTES_MAX }), Some(under_way))
+    (body.with_mirror(MirrorTee { parts, left: MIRROR_BODY_BYTES_MAX }), Some(under_way))
 }
 
-impl Sending {
-    async fn run(mut self, copied: Option<mpsc::Receiver<Copied>>) {
+impl MirrorTask {
+    async fn run(mut self, copied: Option<mpsc::Receiver<MirrorChunk>>) {
         let body = match copied {
             None => Some(ProxyBody::empty()),
             // Give up on a long-running body, which is a stream and cannot be mirrored.
-            Some(copied) => timeout(MIRROR_BODY, whole(copied)).await.ok().flatten(),
+            Some(copied) => timeout(MIRROR_BODY, collect_body(copied)).await.ok().flatten(),
         };
         // Wait for the original, because the copy would compete with it for this worker's time.
         drop(timeout(MIRROR_AFTER, &mut self.answered).await);
@@ -111,20 +111,20 @@ impl Sending {
 
     /// Sends the request once to one endpoint, and reads the response to its end, because an
     /// application would treat an early disconnect as an error.
-    async fn send(&mut self, body: ProxyBody) -> Result<(), Refusal> {
+    async fn send(&mut self, body: ProxyBody) -> Result<(), RequestError> {
         let Self { proxy, source, plan, head, .. } = self;
-        let none = || Refusal::NoEndpoint(plan.service.to_string());
-        let to = (&plan.service, plan.called());
-        let choice = Choice::of(&plan.snapshot, to, plan.subset.as_ref(), None);
+        let none = || RequestError::NoEndpoint(plan.service.to_string());
+        let to = (&plan.service, plan.backend_routes());
+        let choice = PickParams::for_service(&plan.snapshot, to, plan.subset.as_ref(), None);
         let endpoint = proxy.pick(&choice.ok_or_else(none)?, &[]);
         let endpoint = endpoint.ok_or_else(none)?;
         endpoint.instance.as_str().clone_into(&mut head.target.instance);
         let allowed = plan.timeout;
-        let limit = Limit::new(Instant::now() + allowed, allowed);
-        let call = Call::new(proxy, source, plan, None, Client::NONE);
+        let limit = AttemptDeadline::new(Instant::now() + allowed, allowed);
+        let call = OutboundRequest::new(proxy, source, plan, None, ClientContext::NONE);
         // Do not mirror to a service that is at its concurrency limit, but do not hold a permit
         // that real requests need either.
-        drop(call.enter_now().map_err(|why| refused(why, &plan.service))?);
+        drop(call.try_acquire_permit().map_err(|why| permit_error(why, &plan.service))?);
         let answer = call.send_to(endpoint, head, body, limit).await;
         let mut body = answer.map_err(|failed| failed.refusal)?.body;
         let reading = async { while let Some(Ok(_)) = poll_fn(|cx| body.poll_part(cx)).await {} };
@@ -135,12 +135,12 @@ impl Sending {
 }
 
 /// Collects the whole body, or returns `None` if it never ended.
-async fn whole(mut copied: mpsc::Receiver<Copied>) -> Option<ProxyBody> {
+async fn collect_body(mut copied: mpsc::Receiver<MirrorChunk>) -> Option<ProxyBody> {
     let mut body = Vec::new();
     loop {
         match copied.recv().await? {
-            Copied::Data(data) => body.extend_from_slice(&data),
-            Copied::End => return Some(ProxyBody::own(body)),
+            MirrorChunk::Data(data) => body.extend_from_slice(&data),
+            MirrorChunk::End => return Some(ProxyBody::from_bytes(body)),
         }
     }
 }

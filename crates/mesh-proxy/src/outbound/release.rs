@@ -8,9 +8,9 @@ use mesh_http::message::Fields;
 use mesh_link::{RequestHead, Target};
 use tokio::time::timeout;
 
-use super::Source;
+use super::CallerIdentity;
 use crate::http::headers::CONNECTION_CLOSED;
-use crate::upstream::binding::Bound;
+use crate::upstream::binding::BoundConnection;
 use crate::upstream::pool::LinkKey;
 use crate::worker::Worker;
 
@@ -20,12 +20,12 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Tells every endpoint pinned to `bound`, a connection of `source`, to close its dedicated
 /// application connections.
-pub(super) async fn tell(proxy: Arc<Worker>, source: Source, bound: Bound) {
+pub(super) async fn notify_endpoints(proxy: Arc<Worker>, source: CallerIdentity, bound: BoundConnection) {
     let (owner, host) = (bound.id, proxy.load().host.clone());
     for (service, endpoint) in bound.into_pinned() {
         let target = Target { instance: endpoint.instance.to_string(), ..Target::default() };
         if endpoint.node == host.node {
-            proxy.release(&source.id.to_string().into(), owner, &service, &target);
+            proxy.release_bound_connections(&source.id.to_string().into(), owner, &service, &target);
             continue;
         }
         let mut fields = Fields::new();
@@ -36,8 +36,8 @@ pub(super) async fn tell(proxy: Arc<Worker>, source: Source, bound: Bound) {
         let destination = host.service_id(&service);
         let key = LinkKey { source: source.id.clone(), destination, address: endpoint.address };
         let telling = async {
-            let (link, _) = proxy.links.link(&key, &source.svid, TIMEOUT).await.ok()?;
-            link.greeted().await;
+            let (link, _) = proxy.links.get_link(&key, &source.svid, TIMEOUT).await.ok()?;
+            link.wait_for_peer_settings().await;
             // An older agent would treat this as a real request.
             let (_, answer) = link.is_extended().then(|| link.open_http(&head, true))?.ok()?;
             answer.await.ok()

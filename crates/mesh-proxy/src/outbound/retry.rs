@@ -8,7 +8,7 @@ use futures_util::StreamExt;
 use futures_util::future::Either;
 use futures_util::stream::FuturesUnordered;
 use mesh_core::name::ServiceName;
-use mesh_core::resource::{Endpoint, Hedge, Outside, Resilience, Retry, ServiceEndpoints};
+use mesh_core::resource::{Endpoint, Hedge, ExternalService, Resilience, Retry, ServiceEndpoints};
 use mesh_http::message::{Body, Response};
 use mesh_http::{Interim, NoInterim};
 use mesh_link::RequestHead;
@@ -16,19 +16,19 @@ use mesh_traffic::retry;
 use mesh_traffic::retry::Outcome;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::Source;
-use super::attempt_log::Tries;
-use super::exchange::{Plan, Upstream};
-use super::send::{Failed, Limit, outcome_of};
+use super::CallerIdentity;
+use super::attempt_log::AttemptLog;
+use super::exchange::{RouteDecision, AttemptedEndpoint};
+use super::send::{FailedAttempt, AttemptDeadline, outcome_of};
 use crate::body::{ProxyBody, Replay};
-use crate::error::Refusal;
+use crate::error::RequestError;
 use crate::http::grpc::Pushback;
 use crate::http::{grpc, headers};
-use crate::tcp::{Lasting, Moved};
-use crate::telemetry::flags::Marks;
-use crate::upstream::binding::Bound;
-use crate::upstream::endpoints::Choice;
-use crate::upstream::resilience::{Attempt, Guard, NoPlace, Place};
+use crate::tcp::{StreamTimeouts, ActivityCounter};
+use crate::telemetry::flags::RequestFlags;
+use crate::upstream::binding::BoundConnection;
+use crate::upstream::endpoints::PickParams;
+use crate::upstream::resilience::{OutlierAttempt, ServiceResilience, AcquireError, Permit};
 use crate::worker::Worker;
 
 /// Maximum bytes of a request that are buffered while searching for a reachable address.
@@ -42,35 +42,35 @@ const NOTABLE_DELAY: Duration = Duration::from_millis(20);
 
 /// What an outbound request needs to know about its client.
 #[derive(Clone, Copy)]
-pub(super) struct Client<'a> {
+pub(super) struct ClientContext<'a> {
     pub(super) interim: &'a dyn Interim,
     /// Set if the client's connection uses connection-bound authentication.
-    pub(super) bound: Option<&'a Bound>,
+    pub(super) bound: Option<&'a BoundConnection>,
     /// When a gRPC client sent the call, and the timeout that it set.
     pub(super) grpc_timeout: Option<(Instant, Duration)>,
 }
 
-impl Client<'_> {
+impl ClientContext<'_> {
     /// The context for a request whose response goes to no client.
     pub(super) const NONE: Self = Self { interim: &NoInterim, bound: None, grpc_timeout: None };
 }
 
 /// One outbound request, across all of its attempts.
-pub(super) struct Call<'a> {
+pub(super) struct OutboundRequest<'a> {
     pub(super) proxy: &'a Arc<Worker>,
-    pub(super) source: &'a Source,
-    pub(super) plan: &'a Plan,
+    pub(super) source: &'a CallerIdentity,
+    pub(super) plan: &'a RouteDecision,
     /// The session affinity key, if any.
     key: Option<u64>,
-    pub(super) client: Client<'a>,
+    pub(super) client: ClientContext<'a>,
     /// The service's resilience state, if policy needs it.
-    guard: Option<Arc<Guard>>,
+    guard: Option<Arc<ServiceResilience>>,
     /// The deadline of the whole request.
     pub(super) deadline: Instant,
 }
 
 /// A request body, buffered up to the replay limit so that it can be retried.
-pub(super) struct Cargo {
+pub(super) struct RetryableBody {
     /// The original body, if it has not been sent yet.
     whole: Option<ProxyBody>,
     is_empty: bool,
@@ -81,12 +81,12 @@ pub(super) struct Cargo {
     kept: Option<Replay>,
 }
 
-impl Cargo {
+impl RetryableBody {
     /// Wraps `body`. `policy` determines how much of it is buffered.
     pub(super) fn new(body: ProxyBody, policy: &Resilience) -> Self {
         let is_empty = body.is_end();
         let is_long = !is_empty && body.length().is_none_or(|length| length > SHORT_REQUEST_BYTES);
-        let is_pending = !body.has_come();
+        let is_pending = !body.is_fully_received();
         let retry = policy.retry.as_deref().filter(|retry| retry.attempts > 0);
         let usual = if policy.hedge.is_some() { Retry::REPLAY_KIB } else { 0 };
         let kib = retry.map_or(usual, |retry| retry.replay_kib);
@@ -100,13 +100,13 @@ impl Cargo {
     }
 
     /// Returns whether the complete body can still be sent.
-    pub(super) fn is_whole(&self) -> bool {
-        self.whole.is_some() || self.is_empty || self.kept.as_ref().is_some_and(Replay::is_whole)
+    pub(super) fn is_sendable(&self) -> bool {
+        self.whole.is_some() || self.is_empty || self.kept.as_ref().is_some_and(Replay::is_replayable)
     }
 
     /// Buffers up to `max` bytes of a body that has not been sent yet, unless policy has already
     /// set up buffering.
-    fn keep(&mut self, max: usize) {
+    fn enable_replay(&mut self, max: usize) {
         if let Some(body) = self.whole.take_if(|_| !self.is_empty && self.kept.is_none()) {
             self.kept = Some(Replay::new(body, max));
         }
@@ -124,7 +124,7 @@ impl Cargo {
         self.whole.take().or_else(empty).or_else(again)
     }
 
-    fn give_back(&mut self, body: ProxyBody) {
+    fn restore(&mut self, body: ProxyBody) {
         if self.kept.is_none() {
             self.whole = Some(body);
         }
@@ -132,19 +132,19 @@ impl Cargo {
 }
 
 /// An endpoint and the result of the attempt on it.
-type Sent<'e> = (&'e Endpoint, Result<Response<ProxyBody>, Failed>);
+type AttemptResult<'e> = (&'e Endpoint, Result<Response<ProxyBody>, FailedAttempt>);
 
-impl<'a> Call<'a> {
+impl<'a> OutboundRequest<'a> {
     pub(super) fn new(
-        proxy: &'a Arc<Worker>, source: &'a Source, plan: &'a Plan, key: Option<u64>,
-        client: Client<'a>,
+        proxy: &'a Arc<Worker>, source: &'a CallerIdentity, plan: &'a RouteDecision, key: Option<u64>,
+        client: ClientContext<'a>,
     ) -> Self {
         let policy = plan.resilience();
         let guards = policy.retry.is_some() || policy.hedge.is_some();
-        let watches = plan.guarded().is_some_and(|service| {
+        let watches = plan.backend_resilience().is_some_and(|service| {
             service.circuit.is_some() || service.outlier.is_some() || service.adaptive
         });
-        let guard = (guards || watches).then(|| proxy.shared.resilience.of(&plan.service));
+        let guard = (guards || watches).then(|| proxy.shared.resilience.get_or_create(&plan.service));
         let deadline = Instant::now() + plan.timeout;
         Self { proxy, source, plan, key, client, guard, deadline }
     }
@@ -152,40 +152,40 @@ impl<'a> Call<'a> {
     /// Acquires a concurrency permit if needed, and sends the request with the retries that policy
     /// allows.
     pub(super) async fn send(
-        &self, head: &mut RequestHead, cargo: &mut Cargo, tries: &mut Tries,
-    ) -> Result<Response<ProxyBody>, Refusal> {
-        match (&self.guard, self.plan.guarded()) {
+        &self, head: &mut RequestHead, cargo: &mut RetryableBody, tries: &mut AttemptLog,
+    ) -> Result<Response<ProxyBody>, RequestError> {
+        match (&self.guard, self.plan.backend_resilience()) {
             (Some(guard), Some(policy)) => {
-                self.send_guarded((guard, policy), head, cargo, tries).await
+                self.send_with_permit((guard, policy), head, cargo, tries).await
             }
-            _ => self.try_each(head, cargo, tries).await,
+            _ => self.send_with_retries(head, cargo, tries).await,
         }
     }
 
-    async fn send_guarded(
-        &self, (guard, policy): (&Arc<Guard>, &Resilience), head: &mut RequestHead,
-        cargo: &mut Cargo, tries: &mut Tries,
-    ) -> Result<Response<ProxyBody>, Refusal> {
+    async fn send_with_permit(
+        &self, (guard, policy): (&Arc<ServiceResilience>, &Resilience), head: &mut RequestHead,
+        cargo: &mut RetryableBody, tries: &mut AttemptLog,
+    ) -> Result<Response<ProxyBody>, RequestError> {
         let protocol = self.plan.routes.protocol.unwrap_or_default();
         let began = Instant::now();
-        let entered = guard.enter(policy, protocol, self.deadline).await;
+        let entered = guard.acquire(policy, protocol, self.deadline).await;
         tries.waited += began.elapsed();
-        let place = entered.map_err(|why| refused(why, &self.plan.service))?;
-        let mut sent = self.try_each(head, cargo, tries).await;
+        let place = entered.map_err(|why| permit_error(why, &self.plan.service))?;
+        let mut sent = self.send_with_retries(head, cargo, tries).await;
         if let Some(mut place) = place {
             let outcome = match &sent {
-                Ok(response) if grpc::is_open(response) => {
-                    place.answered();
+                Ok(response) if grpc::is_status_pending(response) => {
+                    place.response_started();
                     None
                 }
                 Ok(response) => Some(outcome_of(response)),
-                Err(refusal) => outcome_of_refusal(refusal),
+                Err(refusal) => outcome_of_error(refusal),
             };
-            if let Some(outcome) = outcome.filter(|outcome| !self.is_own_fault(*outcome)) {
-                place.judge(outcome);
+            if let Some(outcome) = outcome.filter(|outcome| !self.is_caller_deadline(*outcome)) {
+                place.record_outcome(outcome);
             }
             if let Ok(response) = &mut sent {
-                response.body.hold(place);
+                response.body.hold_permit(place);
             }
         }
         sent
@@ -193,61 +193,61 @@ impl<'a> Call<'a> {
 
     /// Tries to acquire a permit for a hedged or mirrored request without waiting. Returns `None`
     /// if policy sets no limit.
-    pub(super) fn enter_now(&self) -> Result<Option<Place>, NoPlace> {
-        let (Some(guard), Some(policy)) = (&self.guard, self.plan.guarded()) else {
+    pub(super) fn try_acquire_permit(&self) -> Result<Option<Permit>, AcquireError> {
+        let (Some(guard), Some(policy)) = (&self.guard, self.plan.backend_resilience()) else {
             return Ok(None);
         };
-        guard.enter_now(policy, self.plan.called().and_then(|of| of.protocol).unwrap_or_default())
+        guard.try_acquire(policy, self.plan.backend_routes().and_then(|of| of.protocol).unwrap_or_default())
     }
 
     /// Returns the idle timeout and maximum duration that apply once the response has started.
-    pub(super) fn lasting(&self) -> Lasting {
-        Lasting::of(self.plan.resilience(), self.proxy.shared.limits.idle)
+    pub(super) fn stream_timeouts(&self) -> StreamTimeouts {
+        StreamTimeouts::from_policy(self.plan.resilience(), self.proxy.shared.limits.idle)
     }
 
     /// Returns whether `outcome` is a timeout caused by the caller's own short deadline.
-    pub(super) fn is_own_fault(&self, outcome: Outcome) -> bool {
+    pub(super) fn is_caller_deadline(&self, outcome: Outcome) -> bool {
         self.plan.is_hurried && outcome == Outcome::TooSlow
     }
 
     /// Starts an attempt on `endpoint` that counts toward outlier detection, if that is enabled.
-    pub(super) fn watched(&self, endpoint: &Endpoint) -> Option<Attempt> {
+    pub(super) fn begin_outlier_attempt(&self, endpoint: &Endpoint) -> Option<OutlierAttempt> {
         let guard = self.guard.as_ref()?;
-        Some(guard.begin(endpoint, **self.plan.guarded()?.outlier.as_ref()?))
+        Some(guard.begin(endpoint, **self.plan.backend_resilience()?.outlier.as_ref()?))
     }
 
     /// Sends to one endpoint after another, until one responds or no retry is allowed.
-    async fn try_each(
-        &self, head: &mut RequestHead, cargo: &mut Cargo, tries: &mut Tries,
-    ) -> Result<Response<ProxyBody>, Refusal> {
-        let Plan { snapshot, service, subset, .. } = self.plan;
+    async fn send_with_retries(
+        &self, head: &mut RequestHead, cargo: &mut RetryableBody, tries: &mut AttemptLog,
+    ) -> Result<Response<ProxyBody>, RequestError> {
+        let RouteDecision { snapshot, service, subset, .. } = self.plan;
         let policy = self.plan.resilience();
-        let none = || Refusal::NoEndpoint(service.to_string());
-        let called = self.plan.called();
+        let none = || RequestError::NoEndpoint(service.to_string());
+        let called = self.plan.backend_routes();
         let outside = match called.and_then(|routes| routes.outside.as_deref()) {
             // Boxed, so that requests within the mesh do not carry this future's state.
-            Some(at) => Some(Box::pin(self.find_outside(at, cargo)).await?),
+            Some(at) => Some(Box::pin(self.resolve_external_endpoints(at, cargo)).await?),
             None => None,
         };
-        let choice = Choice::of(snapshot, (service, called), subset.as_ref(), self.key);
-        let choice = &choice.ok_or_else(none)?.or_outside(outside.as_ref());
+        let choice = PickParams::for_service(snapshot, (service, called), subset.as_ref(), self.key);
+        let choice = &choice.ok_or_else(none)?.with_external(outside.as_ref());
         // Even without a retry policy, a request that never reached the application is retried.
         // Buffer its body if another endpoint could take it.
         let has_other = choice.endpoints.endpoints.len() > 1 || self.guard.is_some();
         if policy.retry.is_none() && !cargo.is_long && has_other {
-            cargo.keep((Retry::REPLAY_KIB as usize) << 10);
+            cargo.enable_replay((Retry::REPLAY_KIB as usize) << 10);
         }
         if let Some(guard) = &self.guard {
             let percent = policy.retry.as_ref().map(|retry| retry.budget_percent);
             guard.budget.earn(percent.unwrap_or(Retry::BUDGET_PERCENT));
-            if guard.ejects() {
-                tries.marks.add(Marks::EJECTED);
+            if guard.has_ejections() {
+                tries.marks.add(RequestFlags::EJECTED);
             }
         }
         // A streaming gRPC client expects responses while it is still sending.
-        let is_grpc = grpc::is_call(&head.fields);
+        let is_grpc = grpc::is_grpc_content_type(&head.fields);
         let from_end = (cargo.is_long || cargo.is_pending) && !is_grpc;
-        let moved = (policy.is_bounded() || from_end).then(Moved::default);
+        let moved = (policy.is_bounded() || from_end).then(ActivityCounter::default);
         let mut tried: Vec<&Endpoint> = Vec::new();
         let (mut last, mut bad) = (None, None);
         for number in 0.. {
@@ -256,21 +256,21 @@ impl<'a> Call<'a> {
             // There is another attempt, so the previous response is no longer needed.
             drop(bad.take());
             if let Some(moved) = &moved {
-                body = body.moving(moved);
+                body = body.with_activity(moved);
             }
             if is_grpc {
-                self.update_grpc(head, u64::from(number > 0));
+                self.update_grpc_headers(head, u64::from(number > 0));
             }
-            let limit = Limit { from_end, ..self.limit() };
+            let limit = AttemptDeadline { from_end, ..self.attempt_deadline() };
             let (endpoint, sent) = match policy.hedge {
                 Some(hedge) if self.may_repeat(head) && self.client.bound.is_none() => {
                     tried.push(endpoint);
                     let first = tried.len();
-                    let sending = self.send_beside(head.clone(), endpoint, body, limit);
-                    let hedged = self.hedged(hedge, (head, cargo), sending, choice, &mut tried);
+                    let sending = self.send_hedge(head.clone(), endpoint, body, limit);
+                    let hedged = self.send_with_hedging(hedge, (head, cargo), sending, choice, &mut tried);
                     let sent = Box::pin(hedged).await;
                     if tried.len() > first {
-                        tries.marks.add(Marks::HEDGED);
+                        tries.marks.add(RequestFlags::HEDGED);
                     }
                     sent
                 }
@@ -279,20 +279,20 @@ impl<'a> Call<'a> {
                     (endpoint, self.send_to(endpoint, head, body, limit).await)
                 }
             };
-            tries.upstream = Some(Upstream(endpoint.node.clone(), endpoint.instance.clone()));
+            tries.upstream = Some(AttemptedEndpoint(endpoint.node.clone(), endpoint.instance.clone()));
             let pushback = sent.as_ref().ok().and_then(|response| grpc::pushback(&response.fields));
             let (outcome, wait) = match sent {
-                Ok(response) => match self.fault(&response, choice, (&tried, endpoint)) {
+                Ok(response) => match self.retryable_outcome(&response, choice, (&tried, endpoint)) {
                     Some(fault) => {
                         let wait = headers::retry_after(&response);
                         bad = Some(response);
                         (Some(fault), wait.unwrap_or_default())
                     }
-                    None => return Ok(self.bounded(response, moved)),
+                    None => return Ok(self.apply_body_timeouts(response, moved)),
                 },
-                Err(Failed { refusal, body, outcome, .. }) => {
+                Err(FailedAttempt { refusal, body, outcome, .. }) => {
                     if let Some(body) = body {
-                        cargo.give_back(*body);
+                        cargo.restore(*body);
                     }
                     last = Some(refusal);
                     (outcome, Duration::ZERO)
@@ -306,22 +306,22 @@ impl<'a> Call<'a> {
             };
             let others = (choice, tried.as_slice(), wait);
             let again =
-                |why| Some((why, self.again(why, number, (head, cargo), others, asked_pause)?));
+                |why| Some((why, self.next_backoff(why, number, (head, cargo), others, asked_pause)?));
             let Some((outcome, pause)) = outcome.and_then(again) else { break };
             self.proxy.shared.resilience.metrics.retried(service, outcome);
-            tries.again(outcome);
+            tries.record_retry(outcome);
             if !pause.is_zero() {
                 sleep(pause).await;
             }
         }
         match bad {
-            Some(response) => Ok(self.bounded(response, moved)),
+            Some(response) => Ok(self.apply_body_timeouts(response, moved)),
             None => Err(last.unwrap_or_else(none)),
         }
     }
 
     /// Updates the `head` of a gRPC call with the remaining time and `more` previous attempts.
-    fn update_grpc(&self, head: &mut RequestHead, more: u64) {
+    fn update_grpc_headers(&self, head: &mut RequestHead, more: u64) {
         if more > 0 {
             grpc::add_attempts(&mut head.fields, more);
         }
@@ -334,44 +334,44 @@ impl<'a> Call<'a> {
 
     /// Resolves the addresses of the external service `outside`. The first may be unreachable, so
     /// enough of `cargo` is buffered to try another.
-    async fn find_outside(
-        &self, outside: &Outside, cargo: &mut Cargo,
-    ) -> Result<Arc<ServiceEndpoints>, Refusal> {
-        cargo.keep(KEPT_BYTES_MAX);
-        let Plan { snapshot, service, timeout, .. } = self.plan;
-        let finding = self.proxy.found_outside(snapshot, service, outside);
+    async fn resolve_external_endpoints(
+        &self, outside: &ExternalService, cargo: &mut RetryableBody,
+    ) -> Result<Arc<ServiceEndpoints>, RequestError> {
+        cargo.enable_replay(KEPT_BYTES_MAX);
+        let RouteDecision { snapshot, service, timeout, .. } = self.plan;
+        let finding = self.proxy.resolve_external(snapshot, service, outside);
         timeout_at(self.deadline, finding).await.unwrap_or_else(|_| {
             let ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
-            Err(Refusal::Timeout { what: format!("the name of {service}"), ms })
+            Err(RequestError::Timeout { what: format!("the name of {service}"), ms })
         })
     }
 
     /// Returns the outcome of a response from the `last` endpoint if policy wants it retried. A
     /// long `Retry-After` only prevents the retry if every endpoint has been `tried`.
-    fn fault(
-        &self, response: &Response<ProxyBody>, choice: &Choice<'_>,
+    fn retryable_outcome(
+        &self, response: &Response<ProxyBody>, choice: &PickParams<'_>,
         (tried, last): (&[&Endpoint], &Endpoint),
     ) -> Option<Outcome> {
         let policy = self.plan.resilience().retry.as_ref()?;
         let outcome = outcome_of(response);
-        let may_come_back = || retry::may_come_back(policy, response.fields.get("retry-after"));
+        let may_come_back = || retry::retry_after_fits(policy, response.fields.get("retry-after"));
         let has_other = || self.proxy.pick(choice, &[tried, &[last]].concat()).is_some();
-        let is_wanted = retry::wants(policy, outcome) && (may_come_back() || has_other());
+        let is_wanted = retry::is_retryable(policy, outcome) && (may_come_back() || has_other());
         is_wanted.then_some(outcome)
     }
 
     /// Applies the idle timeout and maximum duration to the response body, using the activity
     /// counter `moved`.
-    fn bounded(&self, response: Response<ProxyBody>, moved: Option<Moved>) -> Response<ProxyBody> {
+    fn apply_body_timeouts(&self, response: Response<ProxyBody>, moved: Option<ActivityCounter>) -> Response<ProxyBody> {
         match moved.filter(|_| self.plan.resilience().is_bounded()) {
-            Some(moved) => response.map(|body| body.lasting_at_most(moved, self.lasting())),
+            Some(moved) => response.map(|body| body.with_timeouts(moved, self.stream_timeouts())),
             None => response,
         }
     }
 
     /// Picks an endpoint that is not in `tried`. With a retry policy, reuses a tried one if no
     /// other is left.
-    fn pick<'e>(&self, choice: &Choice<'e>, tried: &mut Vec<&'e Endpoint>) -> Option<&'e Endpoint> {
+    fn pick<'e>(&self, choice: &PickParams<'e>, tried: &mut Vec<&'e Endpoint>) -> Option<&'e Endpoint> {
         if let Some(pinned) =
             self.client.bound.filter(|_| tried.is_empty()).and_then(|bound| bound.endpoint(choice))
         {
@@ -390,12 +390,12 @@ impl<'a> Call<'a> {
     }
 
     /// Returns the deadline for an attempt that starts now.
-    fn limit(&self) -> Limit {
+    fn attempt_deadline(&self) -> AttemptDeadline {
         let (by, allowed) = (self.deadline, self.plan.timeout);
         let each = self.plan.resilience().per_try_timeout_ms.map(Duration::from_millis);
         match each.filter(|each| *each < allowed).map(|each| (Instant::now() + each, each)) {
-            Some((by, allowed)) if by <= self.deadline => Limit::new(by, allowed),
-            each => Limit { is_cut: each.is_some(), ..Limit::new(by, allowed) },
+            Some((by, allowed)) if by <= self.deadline => AttemptDeadline::new(by, allowed),
+            each => AttemptDeadline { is_cut: each.is_some(), ..AttemptDeadline::new(by, allowed) },
         }
     }
 
@@ -410,19 +410,19 @@ impl<'a> Call<'a> {
     /// Returns the backoff before retrying the zero-based attempt `number`, and charges the retry
     /// budget. Returns `None` if there is no retry. A gRPC server may have `asked` for a specific
     /// delay.
-    fn again(
-        &self, outcome: Outcome, number: u32, (head, cargo): (&RequestHead, &Cargo),
-        others: (&Choice<'_>, &[&Endpoint], Duration), asked: Option<Duration>,
+    fn next_backoff(
+        &self, outcome: Outcome, number: u32, (head, cargo): (&RequestHead, &RetryableBody),
+        others: (&PickParams<'_>, &[&Endpoint], Duration), asked: Option<Duration>,
     ) -> Option<Duration> {
         let policy = self.plan.resilience().retry.as_deref();
-        let (is_whole, may_repeat) = (cargo.is_whole(), self.may_repeat(head));
-        let all_refuse = self.proxy.all_refuse(others.0);
-        let failed = retry::Failed { number, outcome, is_whole, may_repeat, all_refuse };
-        let price = retry::again(policy, failed)?;
+        let (is_whole, may_repeat) = (cargo.is_sendable(), self.may_repeat(head));
+        let all_refuse = self.proxy.all_refusing(others.0);
+        let failed = retry::RetryCandidate { number, outcome, is_whole, may_repeat, all_refuse };
+        let price = retry::retry_cost(policy, failed)?;
         let Some(policy) = policy else {
             // Without a policy, no endpoint is tried twice.
             self.proxy.pick(others.0, others.1)?;
-            let budget = &self.proxy.shared.resilience.of(&self.plan.service).budget;
+            let budget = &self.proxy.shared.resilience.get_or_create(&self.plan.service).budget;
             // Requests to a service without a resilience policy only earn budget when they need it.
             if number == 0 && self.guard.is_none() {
                 budget.earn(Retry::BUDGET_PERCENT);
@@ -430,7 +430,7 @@ impl<'a> Call<'a> {
             return budget.pay(price).then_some(Duration::ZERO);
         };
         let left = self.deadline.saturating_duration_since(Instant::now());
-        let pause = asked.unwrap_or_else(|| self.pause(policy, outcome, number, others));
+        let pause = asked.unwrap_or_else(|| self.backoff_delay(policy, outcome, number, others));
         // Do not retry if the backoff would leave no time for the attempt.
         let is_paid = || self.guard.as_ref().is_some_and(|guard| guard.budget.pay(price));
         (pause < left && is_paid()).then_some(pause)
@@ -439,9 +439,9 @@ impl<'a> Call<'a> {
     /// Returns the delay before the next attempt. It is zero if this attempt never reached the
     /// application and another endpoint is available. If there is no other endpoint, it is at least
     /// the last response's `Retry-After`.
-    fn pause(
+    fn backoff_delay(
         &self, policy: &Retry, outcome: Outcome, number: u32,
-        (choice, tried, wait): (&Choice<'_>, &[&Endpoint], Duration),
+        (choice, tried, wait): (&PickParams<'_>, &[&Endpoint], Duration),
     ) -> Duration {
         let is_unseen = matches!(outcome, Outcome::Unseen | Outcome::Crowded);
         let another = (is_unseen || !wait.is_zero()) && self.proxy.pick(choice, tried).is_some();
@@ -449,17 +449,17 @@ impl<'a> Call<'a> {
             return Duration::ZERO;
         }
         let draw = self.proxy.endpoints.draw();
-        let pause = Duration::from_millis(retry::pause_ms(policy, number, draw));
+        let pause = Duration::from_millis(retry::backoff_ms(policy, number, draw));
         if another { pause } else { pause.max(wait) }
     }
 
     /// Awaits `first`, and sends hedged attempts to other endpoints while there is no response,
     /// once the whole body has arrived. The first successful response wins and the other attempts
     /// are cancelled.
-    async fn hedged<'e>(
-        &self, hedge: Hedge, (head, cargo): (&RequestHead, &Cargo),
-        first: impl Future<Output = Sent<'e>>, choice: &Choice<'e>, tried: &mut Vec<&'e Endpoint>,
-    ) -> Sent<'e> {
+    async fn send_with_hedging<'e>(
+        &self, hedge: Hedge, (head, cargo): (&RequestHead, &RetryableBody),
+        first: impl Future<Output = AttemptResult<'e>>, choice: &PickParams<'e>, tried: &mut Vec<&'e Endpoint>,
+    ) -> AttemptResult<'e> {
         let (mut under_way, mut places) = (FuturesUnordered::new(), Vec::new());
         under_way.push(Either::Left(first));
         let mut more = hedge.max;
@@ -480,17 +480,17 @@ impl<'a> Call<'a> {
                     more -= 1;
                     let other = self.proxy.pick(choice, tried);
                     let paid = || self.guard.as_ref().is_some_and(|guard| guard.budget.spend());
-                    if let (Some(other), Ok(place)) = (other, self.enter_now())
+                    if let (Some(other), Ok(place)) = (other, self.try_acquire_permit())
                         && paid()
                     {
                         places.push(place);
                         self.proxy.shared.resilience.metrics.hedged(&self.plan.service);
                         tried.push(other);
                         let mut head = head.clone();
-                        if grpc::is_call(&head.fields) {
-                            self.update_grpc(&mut head, places.len() as u64);
+                        if grpc::is_grpc_content_type(&head.fields) {
+                            self.update_grpc_headers(&mut head, places.len() as u64);
                         }
-                        let sending = self.send_beside(head, other, body, self.limit());
+                        let sending = self.send_hedge(head, other, body, self.attempt_deadline());
                         under_way.push(Either::Right(sending));
                     }
                 }
@@ -499,48 +499,48 @@ impl<'a> Call<'a> {
     }
 
     /// Sends one of several concurrent attempts of the same request.
-    async fn send_beside<'e>(
-        &self, mut head: RequestHead, endpoint: &'e Endpoint, body: ProxyBody, limit: Limit,
-    ) -> Sent<'e> {
+    async fn send_hedge<'e>(
+        &self, mut head: RequestHead, endpoint: &'e Endpoint, body: ProxyBody, limit: AttemptDeadline,
+    ) -> AttemptResult<'e> {
         endpoint.instance.as_str().clone_into(&mut head.target.instance);
         (endpoint, self.send_to(endpoint, &head, body, limit).await)
     }
 }
 
 /// Converts a failure to acquire a permit into the error for the caller.
-pub(super) fn refused(why: NoPlace, service: &ServiceName) -> Refusal {
+pub(super) fn permit_error(why: AcquireError, service: &ServiceName) -> RequestError {
     match why {
-        NoPlace::Open => Refusal::CircuitOpen(service.to_string()),
-        NoPlace::Full => Refusal::CircuitFull(service.to_string()),
+        AcquireError::Open => RequestError::CircuitOpen(service.to_string()),
+        AcquireError::Full => RequestError::CircuitFull(service.to_string()),
     }
 }
 
 /// Returns what a proxy error says about the service, or `None` if it says nothing.
-pub(super) fn outcome_of_refusal(refusal: &Refusal) -> Option<Outcome> {
+pub(super) fn outcome_of_error(refusal: &RequestError) -> Option<Outcome> {
     match refusal {
-        Refusal::Connect(_) => Some(Outcome::Unseen),
-        Refusal::Broken(_) => Some(Outcome::Broken),
-        Refusal::Timeout { .. } => Some(Outcome::TooSlow),
-        Refusal::BadRequest(_)
-        | Refusal::Rejected(_)
-        | Refusal::CallerUnknown(_)
-        | Refusal::CallerNoService(_)
-        | Refusal::PortOfOther(_)
-        | Refusal::Denied { .. }
-        | Refusal::Over(_)
-        | Refusal::Limited(_)
-        | Refusal::Fault { .. }
-        | Refusal::Withdrawn(_)
-        | Refusal::NoService(..)
-        | Refusal::NoRoutes(_)
-        | Refusal::CircuitOpen(_)
-        | Refusal::CircuitFull(_)
-        | Refusal::Shed
-        | Refusal::CallerGone
-        | Refusal::Protocol { .. }
-        | Refusal::NoIdentity(_)
+        RequestError::Connect(_) => Some(Outcome::Unseen),
+        RequestError::Broken(_) => Some(Outcome::Broken),
+        RequestError::Timeout { .. } => Some(Outcome::TooSlow),
+        RequestError::BadRequest(_)
+        | RequestError::Rejected(_)
+        | RequestError::CallerUnknown(_)
+        | RequestError::CallerNoService(_)
+        | RequestError::PortOfOther(_)
+        | RequestError::Denied { .. }
+        | RequestError::Over(_)
+        | RequestError::Limited(_)
+        | RequestError::Fault { .. }
+        | RequestError::Withdrawn(_)
+        | RequestError::NoService(..)
+        | RequestError::NoRoutes(_)
+        | RequestError::CircuitOpen(_)
+        | RequestError::CircuitFull(_)
+        | RequestError::Shed
+        | RequestError::CallerGone
+        | RequestError::Protocol { .. }
+        | RequestError::NoIdentity(_)
         // No endpoint was contacted.
-        | Refusal::NoEndpoint(_)
-        | Refusal::NotHosted(_) => None,
+        | RequestError::NoEndpoint(_)
+        | RequestError::NotHosted(_) => None,
     }
 }

@@ -11,14 +11,14 @@ use mesh_traffic::balance::hash;
 
 /// The affinity key of a request or connection.
 #[derive(Debug, Default)]
-pub(super) struct Session {
+pub(super) struct SessionAffinity {
     /// The hash key shared by related requests, or `None` if the request has no affinity.
     pub(super) key: Option<u64>,
     /// The `Set-Cookie` value for a client that has no affinity cookie yet.
     cookie: Option<String>,
 }
 
-impl Session {
+impl SessionAffinity {
     /// Computes the affinity of a request from `caller` on `node`, or of a TCP connection if
     /// `fields` is `None`.
     pub(super) fn of(
@@ -39,7 +39,7 @@ impl Session {
             }
             (Some(HashKey::Cookie { name, ttl_ms }), Some(fields)) => match cookie(fields, name) {
                 Some(value) => Self { key: by(value), cookie: None },
-                None => random().map_or_else(Self::default, |value| Self {
+                None => random_cookie_value().map_or_else(Self::default, |value| Self {
                     key: by(value.as_bytes()),
                     cookie: Some(set_cookie(name, &value, *ttl_ms)),
                 }),
@@ -48,13 +48,13 @@ impl Session {
     }
 
     /// Returns whether both sessions set a cookie with the same name.
-    pub(super) fn has_cookie_of(&self, other: &Self) -> bool {
+    pub(super) fn sets_same_cookie(&self, other: &Self) -> bool {
         let name = |session: &Self| Some(session.cookie.as_ref()?.split_once('=')?.0.to_owned());
         self.cookie.is_some() && name(self) == name(other)
     }
 
     /// Adds the affinity cookie to a response, if the client needs one.
-    pub(super) fn mark(&self, answer: &mut Fields) {
+    pub(super) fn add_cookie(&self, answer: &mut Fields) {
         if let Some(cookie) = &self.cookie
             && let Err(error) = answer.append(SET_COOKIE, cookie.as_bytes())
         {
@@ -75,7 +75,7 @@ fn cookie<'a>(fields: &'a Fields, name: &str) -> Option<&'a [u8]> {
 
 /// Returns a random cookie value, which reveals nothing about the endpoints or this process.
 /// Returns `None` if no entropy is available.
-fn random() -> Option<String> {
+fn random_cookie_value() -> Option<String> {
     let mut bytes = [0; 16];
     aws_lc_rs::rand::fill(&mut bytes).ok()?;
     Some(format!("{:032x}", u128::from_be_bytes(bytes)))
@@ -97,12 +97,12 @@ mod tests {
 
     use super::*;
 
-    fn session(key: HashKey, fields: &[(&str, &str)]) -> Session {
+    fn session(key: HashKey, fields: &[(&str, &str)]) -> SessionAffinity {
         let balance = Balance { by: Balancer::Maglev(key), ..Balance::USUAL };
         let mut all = Fields::new();
         fields.iter().for_each(|(n, v)| all.append(n.as_bytes(), v.as_bytes()).unwrap());
         let caller = "spiffe://td/ns/default/dc/dc1/svc/web".parse().unwrap();
-        Session::of(&balance, (&caller, &"n1".parse().unwrap()), Some(&all))
+        SessionAffinity::of(&balance, (&caller, &"n1".parse().unwrap()), Some(&all))
     }
 
     fn sid(ttl_ms: Option<u64>) -> HashKey {
@@ -113,7 +113,7 @@ mod tests {
     fn generated_cookie_maps_to_same_key() {
         let first = session(sid(Some(3_600_000)), &[("cookie", "asid=1; sid=; other=sid=2")]);
         let mut answer = Fields::new();
-        first.mark(&mut answer);
+        first.add_cookie(&mut answer);
         let cookie = str::from_utf8(answer.get("set-cookie").unwrap()).unwrap();
         let (pair, rest) = cookie.split_once("; ").unwrap();
         let value = pair.strip_prefix("sid=").unwrap();
@@ -122,7 +122,7 @@ mod tests {
         let next = session(sid(None), &[("cookie", "a=b"), ("cookie", &format!("c=d;{pair}"))]);
         assert_eq!(next.key, first.key);
         let mut answer = Fields::new();
-        next.mark(&mut answer);
+        next.add_cookie(&mut answer);
         assert!(answer.is_empty(), "it has one already");
     }
 

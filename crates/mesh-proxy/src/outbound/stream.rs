@@ -10,80 +10,80 @@ use mesh_net::tls::{PeerIdentity, SvidSource};
 use tokio::net::TcpStream;
 use tokio::time::Instant;
 
-use super::connect::{self, Connected};
-use super::fault::befall_connection;
-use super::{Source, name_of};
-use crate::connection::close_signal::Close;
-use crate::connection::peer::{Peer, Verified, Way, short};
-use crate::error::Refusal;
+use super::connect::{self, EstablishedStream};
+use super::fault::inject_connection_fault;
+use super::{CallerIdentity, caller_name};
+use crate::connection::close_signal::CloseSignal;
+use crate::connection::peer::{Peer, VerifiedPeer, PeerTransport, short_name};
+use crate::error::RequestError;
 use crate::tcp;
-use crate::tcp::throttle::Slowed;
-pub(crate) use crate::tcp::tunnel::{Carried, Switched};
-use crate::tcp::{Copied, Ended, Lasting};
-use crate::telemetry::flags::Marks;
+use crate::tcp::throttle::ThrottledIo;
+pub(crate) use crate::tcp::tunnel::{UpstreamStream, UpgradedStream};
+use crate::tcp::{RelayedBytes, StreamEnd, StreamTimeouts};
+use crate::telemetry::flags::RequestFlags;
 use crate::telemetry::flow::Flow;
-use crate::telemetry::metrics::{Record, Side};
+use crate::telemetry::metrics::{RequestRecord, Side};
 use crate::upstream::endpoints::InFlight;
 use crate::upstream::pool::remaining;
 use crate::worker::Worker;
 
 /// Relays an upgraded connection from `src`. It counts as in flight until it ends.
-pub(super) async fn switched(
+pub(super) async fn relay_upgraded(
     proxy: &Arc<Worker>, caller: impl Transport,
-    (switched, _flight): (Box<Switched>, Option<InFlight>), src: String, close: &Close,
+    (switched, _flight): (Box<UpgradedStream>, Option<InFlight>), src: String, close: &CloseSignal,
 ) {
     let began = Instant::now();
-    let Switched { carried, service, lasting, bandwidth, place: _place } = *switched;
-    let _open = proxy.recorder.open(Side::Outbound, &src, service.as_str());
+    let UpgradedStream { carried, service, lasting, bandwidth, place: _place } = *switched;
+    let _open = proxy.recorder.count_open_stream(Side::Outbound, &src, service.as_str());
     let (ended, copied) = match bandwidth {
-        None => carry(proxy, caller, carried, (lasting, close)).await,
+        None => relay(proxy, caller, carried, (lasting, close)).await,
         Some(rate) => {
-            Box::pin(carry(proxy, Slowed::new(caller, rate), carried, (lasting, close))).await
+            Box::pin(relay(proxy, ThrottledIo::new(caller, rate), carried, (lasting, close))).await
         }
     };
-    proxy.recorder.observe(&Record {
+    proxy.recorder.observe(&RequestRecord {
         took: began.elapsed(),
-        bytes: Copied::sizes(copied),
-        ..Record::new(Side::Outbound, (&src, service.as_str()), ended)
+        bytes: RelayedBytes::sizes(copied),
+        ..RequestRecord::new(Side::Outbound, (&src, service.as_str()), ended)
     });
 }
 
 /// Serves one TCP connection to `service`, or closes it if it is rejected.
 pub(super) async fn serve(
-    proxy: &Arc<Worker>, caller: TcpStream, source: Result<Source, Refusal>,
-    mut service: ServiceName, routes: Result<(Arc<ProxySnapshot>, Arc<ServiceRoutes>), Refusal>,
-    close: &Close,
+    proxy: &Arc<Worker>, caller: TcpStream, source: Result<CallerIdentity, RequestError>,
+    mut service: ServiceName, routes: Result<(Arc<ProxySnapshot>, Arc<ServiceRoutes>), RequestError>,
+    close: &CloseSignal,
 ) {
     let began = Instant::now();
-    let src = name_of(&source).to_owned();
-    let mut marks = Marks::default();
+    let src = caller_name(&source).to_owned();
+    let mut marks = RequestFlags::default();
     let carried = async {
         let source = source?;
         let (snapshot, routes) = routes?;
         let bandwidth = match routes.fault {
-            Some(_) => befall_connection(proxy, &source, &routes, &mut marks).await?,
+            Some(_) => inject_connection_fault(proxy, &source, &routes, &mut marks).await?,
             None => None,
         };
-        let way = connect::way(proxy, &service, (snapshot, routes)).await?;
+        let way = connect::route_tcp(proxy, &service, (snapshot, routes)).await?;
         service = way.service.clone();
-        let lasting = Lasting::of(way.resilience(), proxy.shared.limits.idle);
+        let lasting = StreamTimeouts::from_policy(way.resilience(), proxy.shared.limits.idle);
         Ok((connect::connect(proxy, &source, &way).await?, bandwidth, lasting))
     };
     // Boxed, so that this state is freed once relaying starts.
     let (ended, copied, refusal) = match Box::pin(carried).await {
         Ok((connected, bandwidth, lasting)) => {
-            let Connected { carried, endpoint, instead, .. } = connected;
+            let EstablishedStream { carried, endpoint, instead, .. } = connected;
             // Held until the connection ends.
             let _held = (connected.flight, connected.place);
             marks.add(connected.marks);
             service = instead.unwrap_or(service);
-            let _open = proxy.recorder.open(Side::Outbound, &src, service.as_str());
+            let _open = proxy.recorder.count_open_stream(Side::Outbound, &src, service.as_str());
             tracing::debug!(dst = %service, endpoint, "connection carried");
             let (ended, copied) = match bandwidth {
-                None => carry(proxy, caller, carried, (lasting, close)).await,
+                None => relay(proxy, caller, carried, (lasting, close)).await,
                 Some(rate) => {
-                    let slowed = Slowed::new(caller, rate);
-                    Box::pin(carry(proxy, slowed, carried, (lasting, close))).await
+                    let slowed = ThrottledIo::new(caller, rate);
+                    Box::pin(relay(proxy, slowed, carried, (lasting, close))).await
                 }
             };
             (ended, copied, None)
@@ -91,39 +91,39 @@ pub(super) async fn serve(
         Err(refusal) => ("refused", None, Some(refusal)),
     };
     // The callee's agent has already counted what its rules rejected.
-    let own = refusal.as_ref().filter(|refusal: &&Refusal| !refusal.is_told());
+    let own = refusal.as_ref().filter(|refusal: &&RequestError| !refusal.is_counted_by_callee());
     let flow =
         own.map(|refusal| Flow::outbound((&src, service.as_str()), None, None, Some(refusal)));
-    let record = Record {
+    let record = RequestRecord {
         refusal: refusal.as_ref(),
         took: began.elapsed(),
-        bytes: Copied::sizes(copied),
+        bytes: RelayedBytes::sizes(copied),
         flow,
-        ..Record::new(Side::Outbound, (&src, service.as_str()), ended)
+        ..RequestRecord::new(Side::Outbound, (&src, service.as_str()), ended)
     };
-    proxy.recorder.observe_marked(&record, marks);
+    proxy.recorder.observe_with_flags(&record, marks);
 }
 
-fn carry<T: Transport>(
-    proxy: &Arc<Worker>, caller: T, carried: Carried, (lasting, close): (Lasting, &Close),
-) -> impl Future<Output = (&'static str, Option<Copied>)> {
+fn relay<T: Transport>(
+    proxy: &Arc<Worker>, caller: T, carried: UpstreamStream, (lasting, close): (StreamTimeouts, &CloseSignal),
+) -> impl Future<Output = (&'static str, Option<RelayedBytes>)> {
     // This is not an `async fn`, because that would store its arguments twice.
     let (mut caller, moved) = tcp::counted(caller);
     async move {
         let (copied, ended) = match carried {
             // The inbound side counts the bytes.
-            Carried::Here(taken) => tokio::select! {
+            UpstreamStream::Here(taken) => tokio::select! {
                 // Boxed, so that connections to other hosts do not carry this future's state.
-                ended = Box::pin(proxy.carry(*taken, &mut caller)) => (None, ended),
-                () = close.closed() => (None, Ended::Closed),
-                ended = moved.outlasted(lasting) => (None, ended),
+                ended = Box::pin(proxy.relay_inbound(*taken, &mut caller)) => (None, ended),
+                () = close.closed() => (None, StreamEnd::Closed),
+                ended = moved.timed_out(lasting) => (None, ended),
             },
-            Carried::There(stream) => {
+            UpstreamStream::There(stream) => {
                 let (copied, ended) = tcp::copy(&mut caller, stream, (lasting, None), close).await;
                 (Some(copied), ended)
             }
         };
-        if ended != Ended::Done {
+        if ended != StreamEnd::Done {
             caller.abort();
         }
         (ended.as_str(), copied)
@@ -133,13 +133,13 @@ fn carry<T: Transport>(
 impl Worker {
     /// Checks that the caller's certificate has not expired, is not revoked, and is still the one
     /// of its service.
-    pub(super) fn valid(&self, source: &Source) -> Result<(), Refusal> {
-        self.held(source)?;
+    pub(super) fn check_caller_certificate(&self, source: &CallerIdentity) -> Result<(), RequestError> {
+        self.check_identity_held(source)?;
         let svid = source.svid.current();
         let revoked =
             self.shared.identities.trust().is_named(&svid.id, &svid.key_hash, &svid.serial);
         if revoked || remaining(svid.not_after).is_zero() {
-            return Err(Refusal::NoIdentity(source.name.to_string()));
+            return Err(RequestError::NoIdentity(source.name.to_string()));
         }
         Ok(())
     }
@@ -147,28 +147,28 @@ impl Worker {
     /// Like `check_caller_certificate`, for a request that is authorized on this host. There is no
     /// handshake, so this also checks the certificate of `service`, unless it is external and has
     /// none.
-    pub(super) fn valid_here(
-        &self, source: &Source, service: &ServiceName, snapshot: &ProxySnapshot,
-    ) -> Result<Peer, Refusal> {
-        self.held(source)?;
-        let peer = self.shown(&source.svid)?;
+    pub(super) fn check_local_certificates(
+        &self, source: &CallerIdentity, service: &ServiceName, snapshot: &ProxySnapshot,
+    ) -> Result<Peer, RequestError> {
+        self.check_identity_held(source)?;
+        let peer = self.verify_as_peer(&source.svid)?;
         match self.shared.identities.service(service) {
-            Some(callee) => self.shown(&callee).map(|_| peer),
+            Some(callee) => self.verify_as_peer(&callee).map(|_| peer),
             None if snapshot.outside(service).is_some() => Ok(peer),
-            None => Err(Refusal::NoIdentity(service.to_string())),
+            None => Err(RequestError::NoIdentity(service.to_string())),
         }
     }
 
     /// Checks that this host still holds the caller's identity, which was resolved when the
     /// connection opened.
-    fn held(&self, source: &Source) -> Result<(), Refusal> {
-        if self.shared.identities.holds(&source.id, &source.svid) {
+    fn check_identity_held(&self, source: &CallerIdentity) -> Result<(), RequestError> {
+        if self.shared.identities.is_current(&source.id, &source.svid) {
             return Ok(());
         }
-        Err(Refusal::NoIdentity(source.name.to_string()))
+        Err(RequestError::NoIdentity(source.name.to_string()))
     }
 
-    fn shown(&self, source: &SvidSource) -> Result<Peer, Refusal> {
+    fn verify_as_peer(&self, source: &SvidSource) -> Result<Peer, RequestError> {
         let svid = source.current();
         let expired = remaining(svid.not_after).is_zero();
         let peer = PeerIdentity {
@@ -180,9 +180,9 @@ impl Worker {
             beside: Vec::new(),
         };
         if expired || self.shared.identities.trust().is_revoked(&peer) {
-            return Err(Refusal::NoIdentity(short(&peer.id)));
+            return Err(RequestError::NoIdentity(short_name(&peer.id)));
         }
-        Ok(Verified::new(peer, Way::Host))
+        Ok(VerifiedPeer::new(peer, PeerTransport::Host))
     }
 }
 
@@ -203,12 +203,12 @@ mod tests {
 
     #[test]
     fn upgraded_connection_state_stays_small() {
-        type Caller = Raw<tcp::Counted<TcpStream>>;
+        type Caller = Raw<tcp::CountedIo<TcpStream>>;
         // This is what each hop holds for an idle connection. It must include no buffer and no
         // per-request state.
-        type Far = (Box<Switched>, Option<InFlight>);
-        let there = size_of_five::<&Arc<Worker>, Caller, Far, String, &Close, _>(switched);
-        let here = size::<&Arc<Worker>, tcp::tunnel::Taken, &mut LinkStream, _>(Worker::carry);
+        type Far = (Box<UpgradedStream>, Option<InFlight>);
+        let there = size_of_five::<&Arc<Worker>, Caller, Far, String, &CloseSignal, _>(relay_upgraded);
+        let here = size::<&Arc<Worker>, tcp::tunnel::AppStream, &mut LinkStream, _>(Worker::relay_inbound);
         println!("measured: {there} bytes at the caller's agent, {here} at the callee's");
         assert!(there <= 2 << 10, "at the caller's agent it takes {there} bytes");
         assert!(here <= 2 << 10, "at the callee's agent it takes {here} bytes");

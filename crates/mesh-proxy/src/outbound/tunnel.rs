@@ -11,47 +11,47 @@ use mesh_core::name::ServiceName;
 use mesh_http::RecvBody;
 use mesh_http::message::{Request, Response};
 
-use super::connect::{self, Connected};
-use super::exchange::by_host;
-use super::fault::befall_connection;
-use super::{Source, Targets};
+use super::connect::{self, EstablishedStream};
+use super::exchange::service_for_host;
+use super::fault::inject_connection_fault;
+use super::{CallerIdentity, TargetMode};
 use crate::body::ProxyBody;
-use crate::error::Refusal;
+use crate::error::RequestError;
 use crate::http::normalize;
-use crate::http::normalize::mismatch;
-use crate::tcp::Lasting;
-use crate::tcp::tunnel::Switched;
-use crate::telemetry::flags::Marks;
+use crate::http::normalize::protocol_mismatch;
+use crate::tcp::StreamTimeouts;
+use crate::tcp::tunnel::UpgradedStream;
+use crate::telemetry::flags::RequestFlags;
 use crate::worker::Worker;
 
 /// Connects to the service that `request` names, and stores that service in `found` once it is
 /// known.
 pub(super) async fn open(
-    proxy: &Arc<Worker>, source: &Source, targets: &Targets, request: &Request<RecvBody>,
-    (found, marks): (&mut Option<ServiceName>, &mut Marks),
-) -> Result<Response<ProxyBody>, Refusal> {
-    let host = normalize::tunnel(request)?;
+    proxy: &Arc<Worker>, source: &CallerIdentity, targets: &TargetMode, request: &Request<RecvBody>,
+    (found, marks): (&mut Option<ServiceName>, &mut RequestFlags),
+) -> Result<Response<ProxyBody>, RequestError> {
+    let host = normalize::connect_target_host(request)?;
     let service = match targets {
-        Targets::ByHost => by_host(proxy, &host)?,
-        Targets::One(_) => {
+        TargetMode::ByHost => service_for_host(proxy, &host)?,
+        TargetMode::One(_) => {
             let why = "CONNECT is served by the listener that routes by Host alone";
-            return Err(Refusal::BadRequest(why.to_owned()));
+            return Err(RequestError::BadRequest(why.to_owned()));
         }
     };
-    let (snapshot, routes) = proxy.routes(&service).await?;
+    let (snapshot, routes) = proxy.wait_for_routes(&service).await?;
     *found = Some(service.clone());
     let declared = routes.protocol.unwrap_or_default();
     if declared.is_http() {
-        return Err(mismatch(&service, declared, "tcp"));
+        return Err(protocol_mismatch(&service, declared, "tcp"));
     }
-    let bandwidth = befall_connection(proxy, source, &routes, marks).await?;
-    let way = connect::way(proxy, &service, (snapshot, routes)).await?;
+    let bandwidth = inject_connection_fault(proxy, source, &routes, marks).await?;
+    let way = connect::route_tcp(proxy, &service, (snapshot, routes)).await?;
     let connected = connect::connect(proxy, source, &way).await?;
-    let Connected { carried, flight, place, instead, .. } = connected;
+    let EstablishedStream { carried, flight, place, instead, .. } = connected;
     marks.add(connected.marks);
-    let lasting = Lasting::of(way.resilience(), proxy.shared.limits.idle);
+    let lasting = StreamTimeouts::from_policy(way.resilience(), proxy.shared.limits.idle);
     let service = instead.unwrap_or(way.service);
     *found = Some(service.clone());
-    let body = ProxyBody::switched(Switched { carried, service, lasting, bandwidth, place });
-    Ok(Response::new(StatusCode::OK, body.counted(flight)))
+    let body = ProxyBody::switched(UpgradedStream { carried, service, lasting, bandwidth, place });
+    Ok(Response::new(StatusCode::OK, body.with_in_flight(flight)))
 }

@@ -9,10 +9,10 @@ use mesh_http::message::{Body, Fields, Part};
 use mesh_http::{Interim, Reject};
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::send::Limit;
+use super::send::AttemptDeadline;
 use crate::body::ProxyBody;
-use crate::error::Refusal;
-use crate::tcp::Moved;
+use crate::error::RequestError;
+use crate::tcp::ActivityCounter;
 
 /// The response to a client that stopped sending its body.
 pub(super) const PAUSED_TOO_LONG: Reject = Reject {
@@ -22,14 +22,14 @@ pub(super) const PAUSED_TOO_LONG: Reject = Reject {
 
 /// The side that caused a timeout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Late {
+pub(super) enum TimeoutCause {
     Endpoint,
     Client,
 }
 
 /// The progress of a request body that is being sent.
 pub(super) struct Upload {
-    pub(super) moved: Moved,
+    pub(super) moved: ActivityCounter,
     /// How long the client may pause.
     pub(super) idle: Duration,
     /// Whether the client may be waiting for `100 Continue` before it starts.
@@ -37,12 +37,12 @@ pub(super) struct Upload {
 }
 
 /// Forwards interim responses to the `client`. `100 Continue` counts as the start of its upload.
-pub(super) struct Continuing<'a> {
+pub(super) struct ContinueObserver<'a> {
     pub(super) client: &'a dyn Interim,
-    pub(super) moved: Option<Moved>,
+    pub(super) moved: Option<ActivityCounter>,
 }
 
-impl Interim for Continuing<'_> {
+impl Interim for ContinueObserver<'_> {
     fn send(&self, status: StatusCode, fields: Fields) {
         if let Some(moved) = self.moved.as_ref().filter(|_| status == StatusCode::CONTINUE) {
             moved.add(1);
@@ -54,9 +54,9 @@ impl Interim for Continuing<'_> {
 /// Awaits `sending` within `limit`. With an `upload`, the timeout starts at the end of the body, or
 /// when the endpoint last accepted part of it. `sending` is borrowed so that it is not stored
 /// twice.
-pub(super) async fn in_time<T>(
-    mut sending: Pin<&mut impl Future<Output = T>>, limit: Limit, upload: Option<Upload>,
-) -> Result<T, Late> {
+pub(super) async fn within_deadline<T>(
+    mut sending: Pin<&mut impl Future<Output = T>>, limit: AttemptDeadline, upload: Option<Upload>,
+) -> Result<T, TimeoutCause> {
     let (mut by, mut before, mut moved_at) = (limit.by, 0, None);
     loop {
         let look =
@@ -64,7 +64,7 @@ pub(super) async fn in_time<T>(
         if let Ok(sent) = timeout_at(look.map_or(by, |look| look.min(by)), sending.as_mut()).await {
             return Ok(sent);
         }
-        let Upload { moved, idle, expects_continue } = upload.as_ref().ok_or(Late::Endpoint)?;
+        let Upload { moved, idle, expects_continue } = upload.as_ref().ok_or(TimeoutCause::Endpoint)?;
         let (now, count) = (Instant::now(), moved.get());
         let has_moved = std::mem::replace(&mut before, count) != count;
         let paused_since =
@@ -72,25 +72,25 @@ pub(super) async fn in_time<T>(
         let is_paused = moved.awaits_client() && (count > 0 || !expects_continue);
         by = match moved.sent_at() {
             Some(sent) => by.max(sent + limit.allowed),
-            None if is_paused && now - paused_since >= *idle => return Err(Late::Client),
+            None if is_paused && now - paused_since >= *idle => return Err(TimeoutCause::Client),
             None if has_moved || is_paused => now + limit.allowed,
             None => by,
         };
         if by <= now {
-            return Err(Late::Endpoint);
+            return Err(TimeoutCause::Endpoint);
         }
     }
 }
 
 /// Reads the whole, short body of an upgrade request. The client may pause for up to `idle`.
-pub(super) async fn read_whole(mut body: ProxyBody, idle: Duration) -> Result<ProxyBody, Refusal> {
+pub(super) async fn read_whole(mut body: ProxyBody, idle: Duration) -> Result<ProxyBody, RequestError> {
     let mut whole = Vec::new();
     loop {
         let next = timeout(idle, poll_fn(|cx| body.poll_part(cx))).await;
-        match next.map_err(|_| Refusal::Rejected(PAUSED_TOO_LONG))? {
+        match next.map_err(|_| RequestError::Rejected(PAUSED_TOO_LONG))? {
             Some(Ok(Part::Data(data))) => whole.extend_from_slice(&data),
-            Some(Ok(Part::Trailers(_))) | None => return Ok(ProxyBody::own(whole)),
-            Some(Err(why)) => return Err(Refusal::BadRequest(why.to_string())),
+            Some(Ok(Part::Trailers(_))) | None => return Ok(ProxyBody::from_bytes(whole)),
+            Some(Err(why)) => return Err(RequestError::BadRequest(why.to_string())),
         }
     }
 }
@@ -105,10 +105,10 @@ mod tests {
     /// Simulates a request that uploads one part per second for `upload` seconds, and gets its
     /// response `answer` seconds after the body ends. Returns the elapsed seconds and whether it
     /// finished in time.
-    async fn call(upload: u64, ends: bool, answer: u64) -> (u64, bool) {
+    async fn simulate_request(upload: u64, ends: bool, answer: u64) -> (u64, bool) {
         let (began, allowed) = (Instant::now(), Duration::from_secs(10));
-        let limit = Limit::new(began + allowed, allowed);
-        let moved = Moved::default();
+        let limit = AttemptDeadline::new(began + allowed, allowed);
+        let moved = ActivityCounter::default();
         let sending = async {
             for _ in 0..upload {
                 sleep(Duration::from_secs(1)).await;
@@ -117,7 +117,7 @@ mod tests {
             if !ends {
                 std::future::pending::<()>().await;
             }
-            moved.sent();
+            moved.mark_sent();
             sleep(Duration::from_secs(answer)).await;
         };
         let upload = Upload {
@@ -125,25 +125,25 @@ mod tests {
             idle: Duration::from_secs(3600),
             expects_continue: false,
         };
-        let sent = in_time(std::pin::pin!(sending), limit, Some(upload)).await;
+        let sent = within_deadline(std::pin::pin!(sending), limit, Some(upload)).await;
         (began.elapsed().as_secs(), sent.is_ok())
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_client_may_pause_for_the_idle_timeout() {
         let cases = [
-            (800, false, Late::Client, 800..=820),
-            (4, false, Late::Client, 4..=5),
-            (800, true, Late::Endpoint, 10..=10),
+            (800, false, TimeoutCause::Client, 800..=820),
+            (4, false, TimeoutCause::Client, 4..=5),
+            (800, true, TimeoutCause::Endpoint, 10..=10),
         ];
         for (idle, expects_continue, late, seconds) in cases {
             let (began, allowed, moved) =
-                (Instant::now(), Duration::from_secs(10), Moved::default());
+                (Instant::now(), Duration::from_secs(10), ActivityCounter::default());
             moved.set_awaits_client(true);
             let upload = Upload { moved, idle: Duration::from_secs(idle), expects_continue };
             let never = std::pin::pin!(std::future::pending::<()>());
             assert_eq!(
-                in_time(never, Limit::new(began + allowed, allowed), Some(upload)).await,
+                within_deadline(never, AttemptDeadline::new(began + allowed, allowed), Some(upload)).await,
                 Err(late)
             );
             assert!(seconds.contains(&began.elapsed().as_secs()), "{idle}: {:?}", began.elapsed());
@@ -152,11 +152,11 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn response_timeout_starts_after_upload() {
-        assert_eq!(call(3, true, 5).await, (8, true), "within its time at all");
-        assert_eq!(call(60, true, 5).await, (65, true), "while it moves");
-        assert_eq!(call(60, true, 11).await, (70, false), "but not for ever after");
-        assert_eq!(call(0, false, 0).await, (10, false), "nothing moves");
-        let (ended, in_time) = call(25, false, 0).await;
+        assert_eq!(simulate_request(3, true, 5).await, (8, true), "within its time at all");
+        assert_eq!(simulate_request(60, true, 5).await, (65, true), "while it moves");
+        assert_eq!(simulate_request(60, true, 11).await, (70, false), "but not for ever after");
+        assert_eq!(simulate_request(0, false, 0).await, (10, false), "nothing moves");
+        let (ended, in_time) = simulate_request(25, false, 0).await;
         assert!(!in_time && (35..=45).contains(&ended), "it stands still: {ended}");
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::time::{sleep, timeout};
 
-use crate::connection::close_signal::PARTING;
+use crate::connection::close_signal::IDLE_CLOSE_GRACE;
 use crate::runtime::ProxyHandle;
 use crate::worker::thread;
 
@@ -15,7 +15,7 @@ use crate::worker::thread;
 pub const CLOSING: Duration = Duration::from_millis(800);
 
 /// How often a draining agent checks whether any requests are still in flight.
-const ENDING_LOOK: Duration = Duration::from_millis(50);
+const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 impl ProxyHandle {
     /// Waits for the shutdown token, then drains until all requests in flight have finished or the
@@ -24,7 +24,7 @@ impl ProxyHandle {
         let drain = self.workers[0].shared.limits.drain;
         let parting = self.workers[0].shared.close_idle.clone();
         let over = async move {
-            let rest = PARTING.min(drain);
+            let rest = IDLE_CLOSE_GRACE.min(drain);
             sleep(rest).await;
             parting.cancel();
             sleep(drain - rest).await;
@@ -35,8 +35,8 @@ impl ProxyHandle {
     /// Waits until no TCP stream or upgraded connection (such as a WebSocket) is open. There is no
     /// way to tell how long these will last. Cancel safe.
     pub async fn rests(&self) {
-        while self.workers[0].recorder.metrics.lasting() > 0 {
-            sleep(ENDING_LOOK).await;
+        while self.workers[0].recorder.metrics.open_streams() > 0 {
+            sleep(DRAIN_POLL_INTERVAL).await;
         }
     }
 
@@ -46,14 +46,14 @@ impl ProxyHandle {
     pub async fn closed(self) {
         let (workers, drain) = (self.workers.clone(), self.workers[0].shared.limits.drain);
         let over = async move {
-            let rest = PARTING.min(drain);
+            let rest = IDLE_CLOSE_GRACE.min(drain);
             sleep(rest).await;
             workers[0].shared.close_idle.cancel();
             let calls_end = async {
                 sleep(CLOSING - rest).await;
-                let passing = || workers.iter().map(|worker| worker.connections.passing()).sum();
-                while workers[0].recorder.metrics.lasting() < passing() {
-                    sleep(ENDING_LOOK).await;
+                let passing = || workers.iter().map(|worker| worker.connections.open_without_links()).sum();
+                while workers[0].recorder.metrics.open_streams() < passing() {
+                    sleep(DRAIN_POLL_INTERVAL).await;
                 }
             };
             // Give up at the drain timeout.
@@ -75,9 +75,9 @@ impl ProxyHandle {
             // The order matters: accepted connections must be registered first, and local callers
             // still need the links.
             first.shared.accepting.wait().await;
-            join_all(workers.iter().map(|worker| worker.connections.callers_gone())).await;
+            join_all(workers.iter().map(|worker| worker.connections.wait_for_local_callers())).await;
             workers.iter().for_each(|worker| worker.links.close_gracefully());
-            join_all(workers.iter().map(|worker| worker.connections.idle())).await;
+            join_all(workers.iter().map(|worker| worker.connections.wait_until_empty())).await;
         };
         let drained = tokio::select! {
             () = draining => true,
@@ -87,7 +87,7 @@ impl ProxyHandle {
             let open: usize = workers.iter().map(|worker| worker.connections.open()).sum();
             tracing::warn!(open, "drain time is over, closing the rest");
         }
-        let stop = move || threads.into_iter().for_each(thread::Thread::stop);
+        let stop = move || threads.into_iter().for_each(thread::WorkerThread::stop);
         if let Err(error) = tokio::task::spawn_blocking(stop).await {
             tracing::error!(%error, "a worker did not end well");
         }

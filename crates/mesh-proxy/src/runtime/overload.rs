@@ -8,33 +8,33 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mesh_sys::process;
-use mesh_traffic::idle_trim::{Clocks, Rest};
-use mesh_traffic::overload::{Shed, Use};
+use mesh_traffic::idle_trim::{Clocks, IdleTrim};
+use mesh_traffic::overload::{LoadShedder, ResourceUsage};
 use rustix::process::{Resource, getrlimit};
 use tokio::time::{Instant, sleep};
 
 use crate::worker::Worker;
 
 /// The minimum interval between measurements of the process's memory and file descriptor use.
-const SHED_LOOK: Duration = Duration::from_millis(100);
+const OVERLOAD_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Monitors the process's resource usage until the worker stops.
-pub(crate) async fn watch(workers: Arc<[Arc<Worker>]>) {
+pub(crate) async fn monitor_overload(workers: Arc<[Arc<Worker>]>) {
     let gate = &workers[0].shared.overload;
     let limits = memory_limits(Path::new(CGROUPS));
-    let mut shed = Shed::default().step(uses(&limits), 0);
+    let mut shed = LoadShedder::default().step(resource_usage(&limits), 0);
     // The steps since the last measurement, and the number of connections that were open then.
     let (mut steps, mut were_open) = (0, 0);
-    let (began, mut rest) = (Instant::now(), Rest::default());
+    let (began, mut rest) = (Instant::now(), IdleTrim::default());
     loop {
-        let open: usize = workers.iter().map(|worker| worker.connections.passing()).sum();
+        let open: usize = workers.iter().map(|worker| worker.connections.open_without_links()).sum();
         steps += 1;
         if shed.is_due(steps, open.saturating_sub(were_open)) {
-            shed = shed.step(uses(&limits), open);
+            shed = shed.step(resource_usage(&limits), open);
             (steps, were_open) = (0, open);
         }
         let takes = shed.takes(open);
-        if gate.put(takes) {
+        if gate.set_level(takes) {
             tracing::warn!(?takes, open, "load of this agent changed what it takes");
         }
         rest = rest.step(clocks(began));
@@ -43,7 +43,7 @@ pub(crate) async fn watch(workers: Arc<[Arc<Worker>]>) {
             process::trim_heap();
             rest = rest.trimmed(clocks(began));
         }
-        sleep(SHED_LOOK).await;
+        sleep(OVERLOAD_CHECK_INTERVAL).await;
     }
 }
 
@@ -52,21 +52,21 @@ fn clocks(began: Instant) -> Clocks {
 }
 
 /// Returns this process's usage of each limited resource.
-fn uses(memory_limits: &[PathBuf]) -> Vec<Use> {
+fn resource_usage(memory_limits: &[PathBuf]) -> Vec<ResourceUsage> {
     let mut uses = Vec::with_capacity(3);
     let limit = |resource| getrlimit(resource).current.unwrap_or(u64::MAX);
-    uses.extend(open_files().map(|now| Use { now, max: limit(Resource::Nofile) }));
+    uses.extend(open_files().map(|now| ResourceUsage { now, max: limit(Resource::Nofile) }));
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
-    uses.extend(bytes(&status, "VmSize:").map(|now| Use { now, max: limit(Resource::As) }));
+    uses.extend(status_bytes(&status, "VmSize:").map(|now| ResourceUsage { now, max: limit(Resource::As) }));
     let number = |path: &PathBuf| fs::read_to_string(path).ok()?.trim().parse::<u64>().ok();
     let max = memory_limits.iter().filter_map(number).min().unwrap_or(u64::MAX);
     // Only anonymous memory counts, because file-backed pages can be reclaimed.
-    uses.extend(bytes(&status, "RssAnon:").map(|now| Use { now, max }));
+    uses.extend(status_bytes(&status, "RssAnon:").map(|now| ResourceUsage { now, max }));
     uses
 }
 
 /// Parses the value of `key` in `/proc/self/status`, such as `VmSize:   10 kB`, into bytes.
-fn bytes(status: &str, key: &str) -> Option<u64> {
+fn status_bytes(status: &str, key: &str) -> Option<u64> {
     let rest = status.lines().find_map(|line| line.strip_prefix(key))?;
     Some(rest.trim().strip_suffix(" kB")?.parse::<u64>().ok()? << 10)
 }
@@ -100,10 +100,10 @@ mod tests {
         let files = open_files().unwrap();
         let _more: Vec<_> = (0..10).map(|_| fs::File::open("/dev/null").unwrap()).collect();
         assert!(open_files().unwrap() >= files + 5, "other tests may close some");
-        let found = uses(&[]);
+        let found = resource_usage(&[]);
         assert_eq!(found.len(), 3);
         assert!(found.iter().all(|one| one.now > 0 && one.now <= one.max), "{found:?}");
-        assert_eq!(bytes("A: 1\nVmSize:\t   10 kB\n", "VmSize:"), Some(10 << 10));
+        assert_eq!(status_bytes("A: 1\nVmSize:\t   10 kB\n", "VmSize:"), Some(10 << 10));
     }
 
     #[test]

@@ -16,7 +16,7 @@ const GROUP_IDLE: Duration = Duration::from_secs(600);
 
 /// Re-checks open connections on every snapshot change and periodically prunes idle state, until
 /// the proxy stops.
-pub(crate) async fn recheck(workers: Arc<[Arc<Worker>]>, changed: watch::Receiver<u64>) {
+pub(crate) async fn run_rechecks(workers: Arc<[Arc<Worker>]>, changed: watch::Receiver<u64>) {
     let prune = || {
         let snapshot = workers[0].load();
         workers[0].shared.resolver.reconcile(&snapshot);
@@ -29,12 +29,12 @@ pub(crate) async fn recheck(workers: Arc<[Arc<Worker>]>, changed: watch::Receive
             worker.endpoints.prune(GROUP_IDLE, &snapshot);
         }
     };
-    follow(changed, || check(&workers), prune).await;
+    check_and_prune(changed, || recheck_all_workers(&workers), prune).await;
 }
 
 /// Calls `check` on every change, and `prune` at a fixed interval no matter how frequent the
 /// changes are.
-async fn follow(mut changed: watch::Receiver<u64>, check: impl Fn(), prune: impl Fn()) {
+async fn check_and_prune(mut changed: watch::Receiver<u64>, check: impl Fn(), prune: impl Fn()) {
     let mut prunings = interval_at(Instant::now() + APP_PRUNE_EVERY, APP_PRUNE_EVERY);
     prunings.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
@@ -49,8 +49,8 @@ async fn follow(mut changed: watch::Receiver<u64>, check: impl Fn(), prune: impl
 }
 
 /// Closes the connections that the active snapshot denies, on all workers.
-fn check(workers: &[Arc<Worker>]) {
-    let in_force = workers[0].shared.config.in_force();
+fn recheck_all_workers(workers: &[Arc<Worker>]) {
+    let in_force = workers[0].shared.config.load_active();
     let snapshot = &in_force.snapshot;
     let all = snapshot.endpoints.values().flat_map(|of| &of.endpoints);
     let addresses = all.map(|endpoint| endpoint.address).collect();
@@ -84,7 +84,7 @@ mod tests {
                 sender.send_replace(revision);
             }
         };
-        tokio::join!(changing, follow(changed, || count(&checks), || count(&prunings)));
+        tokio::join!(changing, check_and_prune(changed, || count(&checks), || count(&prunings)));
         // The last change may coincide with the channel closing.
         assert!((29..=30).contains(&checks.get()), "{} checks", checks.get());
         assert_eq!(prunings.get(), 7, "in 30 s, every 4 s");

@@ -38,7 +38,7 @@ pub struct MeshBatch {
 
 /// The reason why a batch was not applied.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Refused {
+pub enum BatchRejected {
     /// The batch is older than the active config, because the sender lags or resent it.
     #[error("batch is of revision {found}, expected {held} or later")]
     Older {
@@ -70,12 +70,12 @@ pub enum Refused {
 
 /// A snapshot and the options of its services, which are replaced atomically.
 #[derive(Debug)]
-pub struct InForce {
+pub struct ActiveConfig {
     pub snapshot: Arc<ProxySnapshot>,
     pub options: Arc<Options>,
 }
 
-impl InForce {
+impl ActiveConfig {
     /// Returns an inspector for the policy of `service`, as this agent knows it.
     pub(crate) fn inspector(&self, service: &ServiceName) -> Inspector<'_> {
         let routes = self.snapshot.routes.get(service).map(|routes| &**routes);
@@ -85,8 +85,8 @@ impl InForce {
 
 /// Holds the active config. It is cheap to share.
 #[derive(Debug)]
-pub struct Live {
-    in_force: ArcSwap<InForce>,
+pub struct ConfigStore {
+    in_force: ArcSwap<ActiveConfig>,
     generation: watch::Sender<u64>,
     /// Undeclared services that a local caller has requested.
     wanted: Mutex<BTreeSet<ServiceName>>,
@@ -96,7 +96,7 @@ pub struct Live {
     hoped: Mutex<Vec<Arc<ServiceEndpoints>>>,
 }
 
-impl Live {
+impl ConfigStore {
     /// Creates a store from a snapshot cached on disk. If none of a service's endpoints was usable
     /// when the snapshot was saved, all of them are tried, because draining or gone instances may
     /// have returned and no server may be reachable to report it.
@@ -111,17 +111,17 @@ impl Live {
             hoped.push(std::mem::replace(of, Arc::new(tried)));
         }
         let live = Self::new(snapshot);
-        *live.lock_hoped() = hoped;
+        *live.lock_original_endpoints() = hoped;
         live
     }
 
     /// Restores the reported endpoint states. Call it once a server is reachable.
     pub fn confirm(&self) {
-        let before = std::mem::take(&mut *self.lock_hoped());
+        let before = std::mem::take(&mut *self.lock_original_endpoints());
         if before.is_empty() {
             return;
         }
-        self.change(|now| {
+        self.update_snapshot(|now| {
             let mut next = now.clone();
             let all = before.iter().map(|of| (of.service.clone(), Arc::clone(of)));
             next.endpoints.extend(all);
@@ -131,17 +131,17 @@ impl Live {
 
     /// Returns whether any endpoints are optimistically treated as usable.
     pub fn hopes(&self) -> bool {
-        !self.lock_hoped().is_empty()
+        !self.lock_original_endpoints().is_empty()
     }
 
-    fn lock_hoped(&self) -> MutexGuard<'_, Vec<Arc<ServiceEndpoints>>> {
+    fn lock_original_endpoints(&self) -> MutexGuard<'_, Vec<Arc<ServiceEndpoints>>> {
         self.hoped.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Creates a store that holds `first`.
     pub fn new(first: ProxySnapshot) -> Arc<Self> {
         Arc::new(Self {
-            in_force: ArcSwap::from_pointee(InForce {
+            in_force: ArcSwap::from_pointee(ActiveConfig {
                 snapshot: first.into(),
                 options: Arc::default(),
             }),
@@ -159,7 +159,7 @@ impl Live {
     }
 
     /// Returns the active snapshot together with the options of the same revision.
-    pub fn in_force(&self) -> Arc<InForce> {
+    pub fn load_active(&self) -> Arc<ActiveConfig> {
         self.in_force.load_full()
     }
 
@@ -170,7 +170,7 @@ impl Live {
 
     /// Replaces the options, for example with those cached on disk alongside the snapshot.
     pub fn set_options(&self, options: &Arc<Options>) {
-        self.replace(|now| InForce { snapshot: now.snapshot.clone(), options: options.clone() });
+        self.replace(|now| ActiveConfig { snapshot: now.snapshot.clone(), options: options.clone() });
     }
 
     /// Activates `next` unless its revision is older, and returns whether it did. At the same
@@ -181,7 +181,7 @@ impl Live {
             return false;
         }
         let snapshot = Arc::new(next);
-        self.replace(|now| InForce { snapshot: snapshot.clone(), options: now.options.clone() });
+        self.replace(|now| ActiveConfig { snapshot: snapshot.clone(), options: now.options.clone() });
         true
     }
 
@@ -192,17 +192,17 @@ impl Live {
     /// Returns `BatchRejected` and leaves the active config unchanged.
     pub fn publish_mesh(
         &self, batch: &MeshBatch, wanted: &BTreeSet<ResourceKey>,
-    ) -> Result<(), Refused> {
+    ) -> Result<(), BatchRejected> {
         self.accepts(batch, wanted)?;
-        self.replace(|InForce { snapshot: now, options }| {
-            let next = now.with_batch(batch.revision, batch.full, whole(batch, now));
+        self.replace(|ActiveConfig { snapshot: now, options }| {
+            let next = now.with_batch(batch.revision, batch.full, resolve_deltas(batch, now));
             // Only this task advances the revision, so a batch that passed the check is still new
             // enough.
             let mut next = next.unwrap_or_else(|| ProxySnapshot::clone(now));
             next.retain(|key| wanted.contains(key));
-            let changed = Some(options.after(batch, &next)).filter(|after| after != &**options);
+            let changed = Some(options.with_batch_applied(batch, &next)).filter(|after| after != &**options);
             let options = changed.map_or_else(|| Arc::clone(options), Arc::new);
-            InForce { snapshot: Arc::new(next), options }
+            ActiveConfig { snapshot: Arc::new(next), options }
         });
         Ok(())
     }
@@ -213,8 +213,8 @@ impl Live {
     /// Returns the reason why the batch would be rejected.
     pub fn accepts(
         &self, batch: &MeshBatch, wanted: &BTreeSet<ResourceKey>,
-    ) -> Result<(), Refused> {
-        check(batch, &self.load(), wanted)
+    ) -> Result<(), BatchRejected> {
+        check_batch(batch, &self.load(), wanted)
     }
 
     /// Publishes the host's own instances, preserving the config from the servers. Returns whether
@@ -223,18 +223,18 @@ impl Live {
         if self.load().hosted == *hosted {
             return false;
         }
-        self.change(|now| ProxySnapshot { hosted: hosted.clone(), ..now.clone() });
+        self.update_snapshot(|now| ProxySnapshot { hosted: hosted.clone(), ..now.clone() });
         true
     }
 
-    fn change(&self, change: impl Fn(&ProxySnapshot) -> ProxySnapshot) {
-        self.replace(|now| InForce {
+    fn update_snapshot(&self, change: impl Fn(&ProxySnapshot) -> ProxySnapshot) {
+        self.replace(|now| ActiveConfig {
             snapshot: Arc::new(change(&now.snapshot)),
             options: Arc::clone(&now.options),
         });
     }
 
-    fn replace(&self, next: impl Fn(&InForce) -> InForce) {
+    fn replace(&self, next: impl Fn(&ActiveConfig) -> ActiveConfig) {
         self.in_force.rcu(|now| next(now));
         self.generation.send_modify(|generation| *generation += 1);
     }
@@ -278,15 +278,15 @@ impl Live {
     }
 }
 
-fn check(
+fn check_batch(
     batch: &MeshBatch, now: &ProxySnapshot, wanted: &BTreeSet<ResourceKey>,
-) -> Result<(), Refused> {
+) -> Result<(), BatchRejected> {
     let (found, held) = (batch.revision, now.revision);
     if found < held {
-        return Err(Refused::Older { found, held });
+        return Err(BatchRejected::Older { found, held });
     }
     if found.epoch > held.epoch && !batch.full && held != Revision::ZERO {
-        return Err(Refused::EpochNotFull { found, held: held.epoch });
+        return Err(BatchRejected::EpochNotFull { found, held: held.epoch });
     }
     for delta in &batch.deltas {
         let held = now.endpoints.get(&delta.service).map(|held| held.revision);
@@ -297,14 +297,14 @@ fn check(
         let held = held.unwrap_or(Revision::ZERO);
         if held != delta.base {
             let (service, found) = (delta.service.clone(), delta.base);
-            return Err(Refused::OtherBase { service, found, held });
+            return Err(BatchRejected::OtherBase { service, found, held });
         }
     }
     Ok(())
 }
 
 /// Returns the complete resources of `batch`, with its deltas applied to the endpoints in `now`.
-fn whole(batch: &MeshBatch, now: &ProxySnapshot) -> Vec<Resource> {
+fn resolve_deltas(batch: &MeshBatch, now: &ProxySnapshot) -> Vec<Resource> {
     let changed = batch.deltas.iter().filter_map(|delta| {
         let held = now.endpoints.get(&delta.service)?;
         Some(Resource::Endpoints(delta.apply(held)?))
@@ -329,7 +329,7 @@ mod tests {
         MeshBatch { revision, full, resources, deltas: Vec::new() }
     }
 
-    fn all(services: &[&str]) -> BTreeSet<ResourceKey> {
+    fn endpoint_keys(services: &[&str]) -> BTreeSet<ResourceKey> {
         services.iter().map(|s| ResourceKey::Endpoints(s.parse().unwrap())).collect()
     }
 
@@ -349,7 +349,7 @@ mod tests {
 
     #[test]
     fn unknown_names_do_not_exhaust_first_use_limit() {
-        let live = Live::new(empty());
+        let live = ConfigStore::new(empty());
         for number in 0..WANTED_MAX + 10 {
             assert!(live.want(&format!("nobody-{number}").parse().unwrap()), "{number}");
         }
@@ -358,11 +358,11 @@ mod tests {
 
     #[test]
     fn mesh_and_local_updates_preserve_each_other() {
-        let live = Live::new(empty());
+        let live = ConfigStore::new(empty());
         let changed = live.changed();
         assert!(live.publish_local(&hosted()));
         assert!(!live.publish_local(&hosted()), "nothing new");
-        live.publish_mesh(&batch(1, 5, false, &["a", "b"]), &all(&["a"])).unwrap();
+        live.publish_mesh(&batch(1, 5, false, &["a", "b"]), &endpoint_keys(&["a"])).unwrap();
         let now = live.load();
         assert_eq!(now.hosted, hosted());
         assert_eq!(now.endpoints.len(), 1, "b is not wanted");
@@ -391,7 +391,7 @@ mod tests {
         };
         use EndpointState::{Draining, Gone, Healthy, Suspect};
         snapshot.endpoints.extend([of("a", &[Healthy, Gone]), of("b", &[Draining, Gone])]);
-        let live = Live::kept(snapshot.clone());
+        let live = ConfigStore::kept(snapshot.clone());
         let states = |name: &str| -> Vec<_> {
             let now = live.load();
             now.endpoints[name].endpoints.iter().map(|endpoint| endpoint.state).collect()
@@ -407,13 +407,13 @@ mod tests {
 
     #[test]
     fn older_batch_and_partial_new_epoch_are_rejected() {
-        let live = Live::new(empty());
-        let wanted = all(&["a", "b"]);
+        let live = ConfigStore::new(empty());
+        let wanted = endpoint_keys(&["a", "b"]);
         live.publish_mesh(&batch(1, 5, true, &["a"]), &wanted).unwrap();
         let older = live.publish_mesh(&batch(1, 4, false, &["b"]), &wanted);
-        assert!(matches!(older, Err(Refused::Older { .. })));
+        assert!(matches!(older, Err(BatchRejected::Older { .. })));
         let partial = live.publish_mesh(&batch(2, 1, false, &["b"]), &wanted);
-        assert!(matches!(partial, Err(Refused::EpochNotFull { .. })));
+        assert!(matches!(partial, Err(BatchRejected::EpochNotFull { .. })));
         live.publish_mesh(&batch(2, 1, true, &["b"]), &wanted).unwrap();
         let held: Vec<_> = live.load().endpoints.keys().cloned().collect();
         assert_eq!(held, ["b".parse().unwrap()], "a full batch drops the rest");
@@ -421,8 +421,8 @@ mod tests {
 
     #[test]
     fn delta_applies_only_to_its_base_revision() {
-        let live = Live::new(empty());
-        let wanted = all(&["a"]);
+        let live = ConfigStore::new(empty());
+        let wanted = endpoint_keys(&["a"]);
         let endpoint = |name: &str| Endpoint {
             instance: name.parse().unwrap(),
             node: "n-1".parse().unwrap(),
@@ -444,14 +444,14 @@ mod tests {
         let with = |index, delta| MeshBatch { deltas: vec![delta], ..batch(1, index, false, &[]) };
         let at = |index| Revision::new(1, index);
         let early = live.publish_mesh(&with(4, delta(at(3), 4, "i-1")), &wanted);
-        assert!(matches!(early, Err(Refused::OtherBase { held: Revision::ZERO, .. })), "{early:?}");
+        assert!(matches!(early, Err(BatchRejected::OtherBase { held: Revision::ZERO, .. })), "{early:?}");
         live.publish_mesh(&batch(1, 5, true, &["a"]), &wanted).unwrap();
         live.publish_mesh(&with(6, delta(at(5), 6, "i-1")), &wanted).unwrap();
         live.publish_mesh(&with(8, delta(at(6), 8, "i-2")), &wanted).unwrap();
         let before = live.load();
         assert_eq!(before.endpoints["a"].endpoints, [endpoint("i-1"), endpoint("i-2")]);
         let other = live.publish_mesh(&with(9, delta(at(6), 9, "i-3")), &wanted);
-        assert!(matches!(other, Err(Refused::OtherBase { .. })), "{other:?}");
+        assert!(matches!(other, Err(BatchRejected::OtherBase { .. })), "{other:?}");
         assert_eq!(*live.load(), *before, "nothing of it is in force");
         // A host file dropped the service, and the server does not know that yet.
         let none = BTreeSet::new();
@@ -466,11 +466,11 @@ mod tests {
         fn revision_never_decreases(
             batches in prop::collection::vec((0..3u64, 0..9u64, any::<bool>()), 0..40)
         ) {
-            let live = Live::new(empty());
+            let live = ConfigStore::new(empty());
             for (epoch, index, full) in batches {
                 let before = live.load().revision;
                 let batch = batch(epoch, index, full, &["a"]);
-                let accepted = live.publish_mesh(&batch, &all(&["a"])).is_ok();
+                let accepted = live.publish_mesh(&batch, &endpoint_keys(&["a"])).is_ok();
                 let after = live.load().revision;
                 prop_assert!(after >= before);
                 prop_assert_eq!(after, if accepted { batch.revision } else { before });

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 /// The validity period of a certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Life {
+pub struct Validity {
     /// The start of the period.
     pub begins: UnixMillis,
     /// The expiry time.
@@ -50,7 +50,7 @@ impl Identities {
 
     /// Returns whether `source` is still valid for `id`. A service's identity can be removed while
     /// its connections are open.
-    pub fn holds(&self, id: &SpiffeId, source: &Arc<SvidSource>) -> bool {
+    pub fn is_current(&self, id: &SpiffeId, source: &Arc<SvidSource>) -> bool {
         let Some((_, service)) = id.as_service() else { return true };
         self.services.load().get(service).is_some_and(|held| Arc::ptr_eq(held, source))
     }
@@ -61,13 +61,13 @@ impl Identities {
     }
 
     /// Returns the validity period of every certificate, by identity.
-    pub fn leaves(&self) -> BTreeMap<String, Life> {
+    pub fn leaves(&self) -> BTreeMap<String, Validity> {
         let services = self.services.load();
         std::iter::once(&self.node)
             .chain(services.values())
             .map(|source| source.current())
             .map(|svid| {
-                (svid.id.to_string(), Life { begins: svid.not_before, ends: svid.not_after })
+                (svid.id.to_string(), Validity { begins: svid.not_before, ends: svid.not_after })
             })
             .collect()
     }
@@ -96,7 +96,7 @@ impl Identities {
     }
 
     /// Sets the initial identities of all services at once.
-    pub fn begin_with(&self, all: impl Iterator<Item = (ServiceName, Svid)>) {
+    pub fn set_initial(&self, all: impl Iterator<Item = (ServiceName, Svid)>) {
         let all = all.map(|(service, svid)| (service, SvidSource::new(svid)));
         self.services.store(Arc::new(all.collect()));
     }

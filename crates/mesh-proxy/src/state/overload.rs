@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 use std::time::Duration;
 
-use mesh_traffic::overload::Takes;
+use mesh_traffic::overload::AdmissionLevel;
 use tokio::time::sleep;
 
 /// The delay after accept failed for lack of file descriptors or memory.
@@ -11,26 +11,26 @@ pub(crate) const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
 /// What the proxy currently accepts. Shared by all workers.
 #[derive(Debug, Default)]
-pub(crate) struct Gate {
+pub(crate) struct OverloadState {
     takes: AtomicU8,
     closing: AtomicBool,
 }
 
-impl Gate {
+impl OverloadState {
     /// Returns whether new requests are served.
-    pub(crate) fn takes_calls(&self) -> bool {
-        self.takes.load(Ordering::Relaxed) <= Takes::Calls as u8
+    pub(crate) fn accepts_requests(&self) -> bool {
+        self.takes.load(Ordering::Relaxed) <= AdmissionLevel::Calls as u8
     }
 
     /// Waits until new connections are accepted.
-    pub(crate) async fn opened(&self) {
-        while self.takes.load(Ordering::Relaxed) > Takes::All as u8 {
+    pub(crate) async fn wait_until_accepting(&self) {
+        while self.takes.load(Ordering::Relaxed) > AdmissionLevel::All as u8 {
             sleep(ACCEPT_PAUSE).await;
         }
     }
 
     /// Returns whether each response should be the last on its connection.
-    pub(crate) fn closes(&self) -> bool {
+    pub(crate) fn is_closing(&self) -> bool {
         self.closing.load(Ordering::Relaxed)
     }
 
@@ -40,7 +40,7 @@ impl Gate {
     }
 
     /// Sets the admission level, and returns whether it changed.
-    pub(crate) fn put(&self, takes: Takes) -> bool {
+    pub(crate) fn set_level(&self, takes: AdmissionLevel) -> bool {
         self.takes.swap(takes as u8, Ordering::Relaxed) != takes as u8
     }
 }

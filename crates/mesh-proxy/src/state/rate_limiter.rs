@@ -11,13 +11,13 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::Instant;
 
 use hashbrown::HashMap;
-use mesh_core::api::HeldLimit;
+use mesh_core::api::RateLimitState;
 use mesh_core::limits::{LIMITS_PER_REPORT_MAX, SHARE_LEASE_MS};
 use mesh_core::quota::{Demand, WHOLE};
 use mesh_core::resource::{CompiledLimit, LimitId, LimitScope, OnLoss};
 use mesh_core::snapshot::ProxySnapshot;
 use mesh_core::stream::{Demands1, Shares1};
-use mesh_traffic::token_bucket::{Buckets, Empty, Pace};
+use mesh_traffic::token_bucket::{Buckets, BucketEmpty, BucketConfig};
 
 /// How long to wait for the response to a report before sending another, in nanoseconds.
 const REPORT_WAIT_NS: u64 = 2_000_000_000;
@@ -27,23 +27,23 @@ const REPORT_WAIT_NS: u64 = 2_000_000_000;
 pub struct Limiter {
     began: Instant,
     hasher: RandomState,
-    counted: RwLock<HashMap<LimitId, Arc<Mutex<Counted>>>>,
+    counted: RwLock<HashMap<LimitId, Arc<Mutex<LimitState>>>>,
     last: Mutex<LastReport>,
 }
 
 #[derive(Debug)]
-struct Counted {
+struct LimitState {
     buckets: Buckets,
     /// The number of requests since the last report.
     calls: u32,
-    share: Option<Share>,
+    share: Option<LeasedQuota>,
     /// The time after which the servers count as unreachable, unless one responds.
     lost_ns: u64,
 }
 
 /// This host's quota of a global limit, and when its lease expires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Share {
+struct LeasedQuota {
     part: u32,
     until_ns: u64,
 }
@@ -58,7 +58,7 @@ struct LastReport {
 
 /// The fraction of a limit that applies on this host.
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Part {
+enum LocalQuota {
     Of(f64),
     Unlimited,
     Nothing,
@@ -66,13 +66,13 @@ enum Part {
 
 /// The result of counting an allowed request.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Counts {
+pub struct LimitGrant {
     /// The bucket key, from `Limiter::key`.
     pub(crate) key: u64,
     /// The remaining burst capacity.
     pub(crate) left: f64,
     /// The effective rate and burst on this host.
-    pub(crate) pace: Pace,
+    pub(crate) pace: BucketConfig,
 }
 
 impl Limiter {
@@ -102,37 +102,37 @@ impl Limiter {
     /// Fails if the request exceeds the limit.
     pub fn take(
         &self, limit: &CompiledLimit, key: u64, hosts: impl Fn() -> usize,
-    ) -> Result<Counts, Empty> {
+    ) -> Result<LimitGrant, BucketEmpty> {
         let now = self.now_ns();
-        let counted = self.counted(&limit.id);
+        let counted = self.state_for(&limit.id);
         let mut counted = lock(&counted);
         counted.calls = counted.calls.saturating_add(1);
-        let whole = Pace { per_second: limit.rate.per_second(), burst: f64::from(limit.burst) };
-        let pace = match part(limit.scope, counted.share, (now, counted.lost_ns), hosts) {
-            Part::Of(part) => whole.part(part),
-            Part::Unlimited => return Ok(Counts { key, left: whole.burst, pace: whole }),
-            Part::Nothing => return Err(Empty { wait: 1.0 }),
+        let whole = BucketConfig { per_second: limit.rate.per_second(), burst: f64::from(limit.burst) };
+        let pace = match local_quota(limit.scope, counted.share, (now, counted.lost_ns), hosts) {
+            LocalQuota::Of(part) => whole.part(part),
+            LocalQuota::Unlimited => return Ok(LimitGrant { key, left: whole.burst, pace: whole }),
+            LocalQuota::Nothing => return Err(BucketEmpty { wait: 1.0 }),
         };
         let left = counted.buckets.take(key, pace, now)?;
-        Ok(Counts { key, left, pace })
+        Ok(LimitGrant { key, left, pace })
     }
 
     /// Refunds a request that was not forwarded, because another limit rejected it or no instance
     /// was available.
-    pub(crate) fn give_back(&self, limit: &CompiledLimit, key: u64) {
-        let counted = self.counted(&limit.id);
+    pub(crate) fn refund(&self, limit: &CompiledLimit, key: u64) {
+        let counted = self.state_for(&limit.id);
         let mut counted = lock(&counted);
         counted.calls = counted.calls.saturating_sub(1);
         counted.buckets.give_back(key);
     }
 
     /// Returns the status of `limit` for display.
-    pub fn held(&self, limit: &CompiledLimit) -> HeldLimit {
-        let counted = self.counted(&limit.id);
+    pub fn limit_status(&self, limit: &CompiledLimit) -> RateLimitState {
+        let counted = self.state_for(&limit.id);
         let counted = lock(&counted);
         let share = counted.share.filter(|_| matches!(limit.scope, LimitScope::Mesh(_)));
         let now = self.now_ns();
-        HeldLimit {
+        RateLimitState {
             id: limit.id.clone(),
             rate: limit.rate,
             share: share.map(|share| share.part),
@@ -152,8 +152,8 @@ impl Limiter {
         drop(counted);
         // Create the state now, so that the servers' silence is measured from here and not from the
         // first request.
-        for limit in over_the_mesh(snapshot) {
-            self.counted(&limit.id);
+        for limit in global_limits(snapshot) {
+            self.state_for(&limit.id);
         }
     }
 
@@ -170,7 +170,7 @@ impl Limiter {
         if last.open && now.saturating_sub(last.sent_ns) < REPORT_WAIT_NS {
             return None;
         }
-        let limits: BTreeMap<LimitId, Demand> = over_the_mesh(snapshot)
+        let limits: BTreeMap<LimitId, Demand> = global_limits(snapshot)
             .take(LIMITS_PER_REPORT_MAX)
             .map(|limit| (limit.id.clone(), self.demand(&limit.id, now)))
             .collect();
@@ -182,7 +182,7 @@ impl Limiter {
     }
 
     fn demand(&self, id: &LimitId, now_ns: u64) -> Demand {
-        let counted = self.counted(id);
+        let counted = self.state_for(id);
         let mut counted = lock(&counted);
         let share = counted.share.filter(|share| now_ns < share.until_ns);
         let share = share.map_or(0, |share| share.part);
@@ -191,7 +191,7 @@ impl Limiter {
 
     /// Applies the quotas in the response to the last report. Responses to earlier reports are
     /// ignored, which the servers' quota allocation relies on.
-    pub fn answered(&self, answer: &Shares1) {
+    pub fn apply_quotas(&self, answer: &Shares1) {
         let mut last = lock(&self.last);
         if !last.open || answer.number != last.number {
             return;
@@ -206,13 +206,13 @@ impl Limiter {
             // 0 means no quota yet, because other hosts must release theirs first. Once this host's
             // lease has expired, its old quota may have gone to them.
             counted.share = match answer.shares.get(id).copied().filter(|part| *part > 0) {
-                Some(part) => Some(Share { part, until_ns }),
+                Some(part) => Some(LeasedQuota { part, until_ns }),
                 None => counted.share.filter(|share| now < share.until_ns),
             };
         }
     }
 
-    fn counted(&self, id: &LimitId) -> Arc<Mutex<Counted>> {
+    fn state_for(&self, id: &LimitId) -> Arc<Mutex<LimitState>> {
         let known = self.counted.read().unwrap_or_else(PoisonError::into_inner);
         if let Some(counted) = known.get(id) {
             return Arc::clone(counted);
@@ -220,7 +220,7 @@ impl Limiter {
         drop(known);
         let mut known = self.counted.write().unwrap_or_else(PoisonError::into_inner);
         let lost_ns = self.now_ns().saturating_add(SHARE_LEASE_MS * 1_000_000);
-        let new = Counted { buckets: Buckets::default(), calls: 0, share: None, lost_ns };
+        let new = LimitState { buckets: Buckets::default(), calls: 0, share: None, lost_ns };
         Arc::clone(known.entry(id.clone()).or_insert_with(|| Arc::new(Mutex::new(new))))
     }
 
@@ -230,28 +230,28 @@ impl Limiter {
 }
 
 /// Returns the limits in `snapshot` that servers divide among hosts.
-fn over_the_mesh(snapshot: &ProxySnapshot) -> impl Iterator<Item = &CompiledLimit> {
+fn global_limits(snapshot: &ProxySnapshot) -> impl Iterator<Item = &CompiledLimit> {
     let all = snapshot.all_rules().flat_map(|access| &access.limits);
     all.filter(|limit| matches!(limit.scope, LimitScope::Mesh(_)))
 }
 
 /// Returns the fraction of a limit that applies here. The servers count as unreachable from
 /// `lost_ns`. Pure.
-fn part(
-    scope: LimitScope, share: Option<Share>, (now_ns, lost_ns): (u64, u64),
+fn local_quota(
+    scope: LimitScope, share: Option<LeasedQuota>, (now_ns, lost_ns): (u64, u64),
     hosts: impl Fn() -> usize,
-) -> Part {
-    let LimitScope::Mesh(on_loss) = scope else { return Part::Of(1.0) };
+) -> LocalQuota {
+    let LimitScope::Mesh(on_loss) = scope else { return LocalQuota::Of(1.0) };
     // Merely waiting for a quota does not count as losing the servers.
     let on_loss = if now_ns < lost_ns { OnLoss::Share } else { on_loss };
-    let of = |share: Share| Part::Of(f64::from(share.part) / f64::from(WHOLE));
+    let of = |share: LeasedQuota| LocalQuota::Of(f64::from(share.part) / f64::from(WHOLE));
     match (share, on_loss) {
         (Some(share), _) if now_ns < share.until_ns => of(share),
-        (_, OnLoss::Open) => Part::Unlimited,
-        (_, OnLoss::Closed) => Part::Nothing,
+        (_, OnLoss::Open) => LocalQuota::Unlimited,
+        (_, OnLoss::Closed) => LocalQuota::Nothing,
         (Some(share), OnLoss::Share) => of(share),
         // Without any quota so far, assume that requests are spread evenly over the hosts.
-        (None, OnLoss::Share) => Part::Of(1.0 / hosts().max(1) as f64),
+        (None, OnLoss::Share) => LocalQuota::Of(1.0 / hosts().max(1) as f64),
     }
 }
 
@@ -306,27 +306,27 @@ mod tests {
     #[test]
     fn local_quota_follows_lease() {
         use OnLoss::{Closed, Open, Share as Last};
-        let share = Some(Share { part: 250_000, until_ns: 100 });
-        let ended = Some(Share { part: 250_000, until_ns: 50 });
+        let share = Some(LeasedQuota { part: 250_000, until_ns: 100 });
+        let ended = Some(LeasedQuota { part: 250_000, until_ns: 50 });
         let cases = [
-            (LimitScope::Host, None, 0, Part::Of(1.0)),
-            (LimitScope::Mesh(Last), share, 99, Part::Of(0.25)),
-            (LimitScope::Mesh(Open), share, 99, Part::Of(0.25)),
-            (LimitScope::Mesh(Closed), share, 99, Part::Of(0.25)),
-            (LimitScope::Mesh(Last), share, 100, Part::Of(0.25)),
-            (LimitScope::Mesh(Open), share, 100, Part::Unlimited),
-            (LimitScope::Mesh(Closed), share, 100, Part::Nothing),
-            (LimitScope::Mesh(Open), ended, 99, Part::Of(0.25)),
-            (LimitScope::Mesh(Closed), ended, 99, Part::Of(0.25)),
-            (LimitScope::Mesh(Last), None, 99, Part::Of(0.5)),
-            (LimitScope::Mesh(Open), None, 99, Part::Of(0.5)),
-            (LimitScope::Mesh(Closed), None, 99, Part::Of(0.5)),
-            (LimitScope::Mesh(Last), None, 100, Part::Of(0.5)),
-            (LimitScope::Mesh(Open), None, 100, Part::Unlimited),
-            (LimitScope::Mesh(Closed), None, 100, Part::Nothing),
+            (LimitScope::Host, None, 0, LocalQuota::Of(1.0)),
+            (LimitScope::Mesh(Last), share, 99, LocalQuota::Of(0.25)),
+            (LimitScope::Mesh(Open), share, 99, LocalQuota::Of(0.25)),
+            (LimitScope::Mesh(Closed), share, 99, LocalQuota::Of(0.25)),
+            (LimitScope::Mesh(Last), share, 100, LocalQuota::Of(0.25)),
+            (LimitScope::Mesh(Open), share, 100, LocalQuota::Unlimited),
+            (LimitScope::Mesh(Closed), share, 100, LocalQuota::Nothing),
+            (LimitScope::Mesh(Open), ended, 99, LocalQuota::Of(0.25)),
+            (LimitScope::Mesh(Closed), ended, 99, LocalQuota::Of(0.25)),
+            (LimitScope::Mesh(Last), None, 99, LocalQuota::Of(0.5)),
+            (LimitScope::Mesh(Open), None, 99, LocalQuota::Of(0.5)),
+            (LimitScope::Mesh(Closed), None, 99, LocalQuota::Of(0.5)),
+            (LimitScope::Mesh(Last), None, 100, LocalQuota::Of(0.5)),
+            (LimitScope::Mesh(Open), None, 100, LocalQuota::Unlimited),
+            (LimitScope::Mesh(Closed), None, 100, LocalQuota::Nothing),
         ];
         for (scope, share, now, want) in cases {
-            let got = part(scope, share, (now, 100), || 2);
+            let got = local_quota(scope, share, (now, 100), || 2);
             assert_eq!(got, want, "{scope:?} {share:?} at {now}");
         }
     }
@@ -349,14 +349,14 @@ mod tests {
             lease_ms: 60_000,
             shares: BTreeMap::from([(shared.id.clone(), part)]),
         };
-        limiter.answered(&answer(first.number, WHOLE));
+        limiter.apply_quotas(&answer(first.number, WHOLE));
         assert_eq!(passing(&limiter, &shared, 2), 2, "a later report is under way");
-        limiter.answered(&answer(second.number, 0));
+        limiter.apply_quotas(&answer(second.number, 0));
         assert_eq!(passing(&limiter, &shared, 3), 2, "others have not given back yet");
         let third = limiter.report(&snapshot).unwrap();
-        limiter.answered(&answer(third.number, WHOLE / 2));
+        limiter.apply_quotas(&answer(third.number, WHOLE / 2));
         assert_eq!(passing(&limiter, &shared, 4), 5, "half of the burst");
-        limiter.answered(&answer(third.number, WHOLE));
+        limiter.apply_quotas(&answer(third.number, WHOLE));
         let fourth = limiter.report(&snapshot).unwrap();
         assert_eq!(fourth.limits[&shared.id], Demand { share: WHOLE / 2, calls: 6 });
     }
@@ -370,7 +370,7 @@ mod tests {
             let limiter = Limiter::new(1);
             let answer = |lease_ms, shares| {
                 let number = limiter.report(&snapshot).unwrap().number;
-                limiter.answered(&Shares1 { number, lease_ms, shares });
+                limiter.apply_quotas(&Shares1 { number, lease_ms, shares });
             };
             answer(0, BTreeMap::from([(shared.id.clone(), WHOLE)]));
             assert_eq!(passing(&limiter, &shared, 1), 10, "servers are not lost yet");

@@ -13,10 +13,10 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio_util::io::poll_read_buf;
 
-use super::{Counted, Counter};
+use super::{CountedIo, ByteCount};
 
 /// One end of a relay. A link stream passes buffers in and out without copying.
-pub(crate) trait End: AsyncRead + AsyncWrite + Unpin {
+pub(crate) trait RelayEnd: AsyncRead + AsyncWrite + Unpin {
     /// Moves the received data into the empty `parts`, and returns the number of bytes, which is 0
     /// at the end of the stream. Returns `None` for an end that must be read through `AsyncRead`.
     fn poll_parts(
@@ -27,12 +27,12 @@ pub(crate) trait End: AsyncRead + AsyncWrite + Unpin {
 
     /// Returns how many bytes are worth reading at once for this end. Whatever it does not accept
     /// must be buffered meanwhile.
-    fn appetite(&self) -> usize {
+    fn preferred_write_size(&self) -> usize {
         4 * FRAME
     }
 
     /// Writes some of the non-empty `parts`, and returns the number of bytes written.
-    fn poll_take(&mut self, cx: &mut Context<'_>, parts: &mut Slices) -> Poll<io::Result<usize>> {
+    fn poll_write_parts(&mut self, cx: &mut Context<'_>, parts: &mut Slices) -> Poll<io::Result<usize>> {
         let (slices, count) = parts.first();
         let slices = slices.get(..count).unwrap_or_default();
         let len = ready!(poll_write_slices(self, cx, slices))?;
@@ -41,13 +41,13 @@ pub(crate) trait End: AsyncRead + AsyncWrite + Unpin {
     }
 }
 
-impl End for TcpStream {}
-impl<T: Transport> End for Raw<T> {}
-impl<T: Transport> End for Counted<T> {}
+impl RelayEnd for TcpStream {}
+impl<T: Transport> RelayEnd for Raw<T> {}
+impl<T: Transport> RelayEnd for CountedIo<T> {}
 #[cfg(test)]
-impl End for tokio::io::DuplexStream {}
+impl RelayEnd for tokio::io::DuplexStream {}
 
-impl End for LinkStream {
+impl RelayEnd for LinkStream {
     fn appetite(&self) -> usize {
         LinkStream::appetite(self)
     }
@@ -63,9 +63,9 @@ impl End for LinkStream {
     }
 }
 
-impl<T: End> End for &mut T {
+impl<T: RelayEnd> RelayEnd for &mut T {
     fn appetite(&self) -> usize {
-        T::appetite(self)
+        T::preferred_write_size(self)
     }
 
     fn poll_parts(
@@ -75,55 +75,55 @@ impl<T: End> End for &mut T {
     }
 
     fn poll_take(&mut self, cx: &mut Context<'_>, parts: &mut Slices) -> Poll<io::Result<usize>> {
-        T::poll_take(self, cx, parts)
+        T::poll_write_parts(self, cx, parts)
     }
 }
 
 /// One direction of a relay. It holds no buffer while idle. Data is read onto the stack, unless a
 /// lot arrives or it cannot be written immediately.
 #[derive(Debug)]
-pub(super) struct Way {
+pub(super) struct RelayHalf {
     /// Data that has been read but not yet written.
     rest: Slices,
     /// The number of full frames in the last read. If there were any, the next read goes to the
     /// heap instead of the stack.
     frames: u8,
-    stage: Stage,
+    stage: RelayStage,
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Stage {
+enum RelayStage {
     Copying,
     /// The source has ended, and the destination has not been shut down yet.
     Ending,
     Done,
 }
 
-impl Way {
+impl RelayHalf {
     pub(super) fn new() -> Self {
-        Self { rest: Slices::default(), frames: 0, stage: Stage::Copying }
+        Self { rest: Slices::default(), frames: 0, stage: RelayStage::Copying }
     }
 
     /// Copies as much as possible. Returns `Ready` once the end of the stream has been forwarded.
-    pub(super) fn poll<R: End, W: End>(
-        &mut self, cx: &mut Context<'_>, from: &mut R, to: &mut W, bytes: &Counter,
+    pub(super) fn poll<R: RelayEnd, W: RelayEnd>(
+        &mut self, cx: &mut Context<'_>, from: &mut R, to: &mut W, bytes: &ByteCount,
     ) -> Poll<io::Result<()>> {
         loop {
-            ready!(self.poll_rest(cx, to, bytes))?;
+            ready!(self.poll_write_pending(cx, to, bytes))?;
             match self.stage {
-                Stage::Done => return Poll::Ready(Ok(())),
-                Stage::Ending => {
+                RelayStage::Done => return Poll::Ready(Ok(())),
+                RelayStage::Ending => {
                     ready!(Pin::new(&mut *to).poll_shutdown(cx))?;
-                    self.stage = Stage::Done;
+                    self.stage = RelayStage::Done;
                 }
-                Stage::Copying => {
+                RelayStage::Copying => {
                     let come = match from.poll_parts(cx, &mut self.rest) {
                         Some(come) => come?,
-                        None if self.frames > 0 => self.poll_much(cx, from, to.appetite())?,
-                        None => self.poll_some(cx, from, to, bytes)?,
+                        None if self.frames > 0 => self.poll_read_heap(cx, from, to.appetite())?,
+                        None => self.poll_read_stack(cx, from, to, bytes)?,
                     };
                     match come {
-                        Poll::Ready(0) => self.stage = Stage::Ending,
+                        Poll::Ready(0) => self.stage = RelayStage::Ending,
                         Poll::Ready(_) => {}
                         Poll::Pending => {
                             ready!(Pin::new(&mut *to).poll_flush(cx))?;
@@ -137,19 +137,19 @@ impl Way {
 
     /// Forwards the data that has already arrived on a failed connection. Returns `Ready` once it
     /// has been written or cannot be. The destination is not shut down.
-    pub(super) fn poll_left<R: End, W: End>(
-        &mut self, cx: &mut Context<'_>, from: &mut R, to: &mut W, bytes: &Counter,
+    pub(super) fn poll_drain<R: RelayEnd, W: RelayEnd>(
+        &mut self, cx: &mut Context<'_>, from: &mut R, to: &mut W, bytes: &ByteCount,
     ) -> Poll<()> {
         loop {
-            if ready!(self.poll_rest(cx, to, bytes)).is_err() {
+            if ready!(self.poll_write_pending(cx, to, bytes)).is_err() {
                 return Poll::Ready(());
             }
-            if !matches!(self.stage, Stage::Copying) {
+            if !matches!(self.stage, RelayStage::Copying) {
                 return Poll::Ready(());
             }
             let come = match from.poll_parts(cx, &mut self.rest) {
                 Some(come) => come,
-                None => self.poll_much(cx, from, to.appetite()),
+                None => self.poll_read_heap(cx, from, to.appetite()),
             };
             if !matches!(come, Poll::Ready(Ok(1..))) {
                 return Pin::new(&mut *to).poll_flush(cx).map(drop);
@@ -158,7 +158,7 @@ impl Way {
     }
 
     /// Reads into a heap buffer, which is written without another copy.
-    fn poll_much<R: End>(
+    fn poll_read_heap<R: RelayEnd>(
         &mut self, cx: &mut Context<'_>, from: &mut R, wanted: usize,
     ) -> Poll<io::Result<usize>> {
         // Grow gradually, because the whole buffer is held however little arrives.
@@ -173,8 +173,8 @@ impl Way {
     }
 
     /// Reads onto the stack, and immediately writes as much as possible.
-    fn poll_some<R: End, W: End>(
-        &mut self, cx: &mut Context<'_>, from: &mut R, to: &mut W, bytes: &Counter,
+    fn poll_read_stack<R: RelayEnd, W: RelayEnd>(
+        &mut self, cx: &mut Context<'_>, from: &mut R, to: &mut W, bytes: &ByteCount,
     ) -> Poll<io::Result<usize>> {
         let mut space = [const { MaybeUninit::uninit() }; FRAME];
         let mut read = ReadBuf::uninit(&mut space);
@@ -185,7 +185,7 @@ impl Way {
         if all > 0
             && let Poll::Ready(len) = Pin::new(to).poll_write(cx, found)?
         {
-            bytes.add(wrote(len)?);
+            bytes.add(check_written(len)?);
             found.advance(len);
         }
         if !found.is_empty() {
@@ -194,14 +194,14 @@ impl Way {
         Poll::Ready(Ok(all))
     }
 
-    fn poll_rest<W: End>(
-        &mut self, cx: &mut Context<'_>, to: &mut W, bytes: &Counter,
+    fn poll_write_pending<W: RelayEnd>(
+        &mut self, cx: &mut Context<'_>, to: &mut W, bytes: &ByteCount,
     ) -> Poll<io::Result<()>> {
         if self.rest.is_empty() {
             return Poll::Ready(Ok(()));
         }
         while !self.rest.is_empty() {
-            bytes.add(wrote(ready!(to.poll_take(cx, &mut self.rest))?)?);
+            bytes.add(check_written(ready!(to.poll_write_parts(cx, &mut self.rest))?)?);
         }
         self.rest = Slices::default();
         Poll::Ready(Ok(()))
@@ -209,7 +209,7 @@ impl Way {
 }
 
 /// Turns a write of zero bytes into an error.
-fn wrote(len: usize) -> io::Result<usize> {
+fn check_written(len: usize) -> io::Result<usize> {
     if len == 0 { Err(io::ErrorKind::WriteZero.into()) } else { Ok(len) }
 }
 

@@ -11,17 +11,17 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep, sleep_until};
 
 /// The maximum size of one read.
-const STEP_SIZE: usize = 16 << 10;
+const READ_SIZE_MAX: usize = 16 << 10;
 
 /// Limits the bytes per second. After each chunk, it blocks for as long as that chunk takes at the
 /// configured rate.
 #[derive(Debug)]
-pub(crate) struct Gate {
+pub(crate) struct BandwidthThrottle {
     bandwidth: Bandwidth,
     opens: Pin<Box<Sleep>>,
 }
 
-impl Gate {
+impl BandwidthThrottle {
     pub(crate) fn new(bandwidth: Bandwidth) -> Self {
         Self { bandwidth, opens: Box::pin(sleep_until(Instant::now())) }
     }
@@ -32,7 +32,7 @@ impl Gate {
     }
 
     /// Accounts for `bytes` by blocking for the time that they take.
-    pub(crate) fn pass(&mut self, bytes: usize) {
+    pub(crate) fn consume(&mut self, bytes: usize) {
         let seconds = bytes as f64 / self.bandwidth.bytes_per_second() as f64;
         let from = self.opens.deadline().max(Instant::now());
         // Cap the wait, because a very long one would overflow the clock.
@@ -42,7 +42,7 @@ impl Gate {
     }
 
     /// Returns the chunk size, chosen so that data flows smoothly instead of in bursts.
-    fn step(&self) -> usize {
+    fn chunk_size(&self) -> usize {
         let step = self.bandwidth.bytes_per_second() / 20;
         usize::try_from(step).unwrap_or(usize::MAX).max(1)
     }
@@ -50,48 +50,48 @@ impl Gate {
 
 /// A connection whose bandwidth is limited in each direction independently.
 #[derive(Debug)]
-pub(crate) struct Slowed<T> {
+pub(crate) struct ThrottledIo<T> {
     io: T,
-    read: Gate,
-    write: Gate,
+    read: BandwidthThrottle,
+    write: BandwidthThrottle,
 }
 
-impl<T> Slowed<T> {
+impl<T> ThrottledIo<T> {
     pub(crate) fn new(io: T, bandwidth: Bandwidth) -> Self {
-        Self { io, read: Gate::new(bandwidth), write: Gate::new(bandwidth) }
+        Self { io, read: BandwidthThrottle::new(bandwidth), write: BandwidthThrottle::new(bandwidth) }
     }
 }
 
-impl<T: Transport> Transport for Slowed<T> {
+impl<T: Transport> Transport for ThrottledIo<T> {
     fn abort(&self) {
         self.io.abort();
     }
 }
 
-impl<T: AsyncRead + Unpin> AsyncRead for Slowed<T> {
+impl<T: AsyncRead + Unpin> AsyncRead for ThrottledIo<T> {
     fn poll_read(
         self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         ready!(this.read.poll_open(cx));
-        let mut some = vec![0; this.read.step().min(buf.remaining()).min(STEP_SIZE)];
+        let mut some = vec![0; this.read.chunk_size().min(buf.remaining()).min(READ_SIZE_MAX)];
         let mut part = ReadBuf::new(&mut some);
         ready!(Pin::new(&mut this.io).poll_read(cx, &mut part))?;
         buf.put_slice(part.filled());
-        this.read.pass(part.filled().len());
+        this.read.consume(part.filled().len());
         Poll::Ready(Ok(()))
     }
 }
 
-impl<T: AsyncWrite + Unpin> AsyncWrite for Slowed<T> {
+impl<T: AsyncWrite + Unpin> AsyncWrite for ThrottledIo<T> {
     fn poll_write(
         self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8],
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
         ready!(this.write.poll_open(cx));
-        let some = buf.get(..this.write.step()).unwrap_or(buf);
+        let some = buf.get(..this.write.chunk_size()).unwrap_or(buf);
         let len = ready!(Pin::new(&mut this.io).poll_write(cx, some))?;
-        this.write.pass(len);
+        this.write.consume(len);
         Poll::Ready(Ok(len))
     }
 
@@ -114,7 +114,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn throttle_limits_each_direction() {
         let (mut far, near) = tokio::io::duplex(1 << 20);
-        let mut near = Slowed::new(near, "10KiB/s".parse().unwrap());
+        let mut near = ThrottledIo::new(near, "10KiB/s".parse().unwrap());
         let began = Instant::now();
         near.write_all(&[1; 50 << 10]).await.unwrap();
         near.flush().await.unwrap();

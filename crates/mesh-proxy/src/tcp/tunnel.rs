@@ -7,27 +7,27 @@ use mesh_core::name::ServiceName;
 use mesh_core::resource::Bandwidth;
 use mesh_http::http1::Raw;
 use mesh_link::LinkStream;
-use mesh_telemetry::flow_table::Weight;
+use mesh_telemetry::flow_table::FlowCounters;
 use tokio::time::Instant;
 
-use super::Lasting;
+use super::StreamTimeouts;
 use crate::connection::peer::Peer;
-use crate::connection::tracker::Registered;
+use crate::connection::tracker::Registration;
 use crate::telemetry::metrics::OpenGuard;
-use crate::upstream::external::Wire;
-use crate::upstream::resilience::Place;
+use crate::upstream::external::AppConnection;
+use crate::upstream::resilience::Permit;
 
 /// An authorized byte stream that is connected to the application.
 #[derive(Debug)]
-pub(crate) struct Taken {
-    pub(crate) app: Raw<Wire>,
-    pub(crate) registered: Registered,
+pub(crate) struct AppStream {
+    pub(crate) app: Raw<AppConnection>,
+    pub(crate) registered: Registration,
     pub(crate) began: Instant,
     pub(crate) rule: String,
     pub(crate) peer: Peer,
     pub(crate) dst: ServiceName,
     /// Counts the stream's bytes.
-    pub(crate) weight: Option<Arc<Weight>>,
+    pub(crate) weight: Option<Arc<FlowCounters>>,
     /// The flow's verdict and transport, unless the upgrade request already reported them.
     pub(crate) passage: Option<(Verdict, flow::Wire)>,
     pub(crate) _open: OpenGuard,
@@ -35,24 +35,24 @@ pub(crate) struct Taken {
 
 /// The upstream end of a byte stream.
 #[derive(Debug)]
-pub(crate) enum Carried {
+pub(crate) enum UpstreamStream {
     /// An instance on this host.
-    Here(Box<Taken>),
+    Here(Box<AppStream>),
     /// An instance on another host, reached through its agent.
     There(LinkStream),
 }
 
 /// The upstream side of a connection that has been upgraded from HTTP.
 #[derive(Debug)]
-pub(crate) struct Switched {
+pub(crate) struct UpgradedStream {
     /// The upstream end.
-    pub(crate) carried: Carried,
+    pub(crate) carried: UpstreamStream,
     /// The destination service.
     pub(crate) service: ServiceName,
     /// The idle timeout and maximum duration.
-    pub(crate) lasting: Lasting,
+    pub(crate) lasting: StreamTimeouts,
     /// The injected bandwidth limit.
     pub(crate) bandwidth: Option<Bandwidth>,
     /// The concurrency permit.
-    pub(crate) place: Option<Place>,
+    pub(crate) place: Option<Permit>,
 }

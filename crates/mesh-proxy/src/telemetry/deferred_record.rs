@@ -6,19 +6,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mesh_core::flow::{Verdict, Wire};
-use mesh_telemetry::access_log::{Ended, Sizes, Tell};
+use mesh_telemetry::access_log::{AccessRecord, ByteCounts, LogValue};
 use mesh_telemetry::trace::TraceId;
 
 use super::Recorder;
-use super::flags::Marks;
+use super::flags::RequestFlags;
 use super::flow::Flow;
-use super::metrics::{Record, Templated};
-use crate::error::Refusal;
+use super::metrics::{RequestRecord, LazyTemplate};
+use crate::error::RequestError;
 
 /// The record of a gRPC call that is waiting for its status. It needs two allocations: one for
 /// itself and one for its strings.
 #[derive(Debug)]
-pub(crate) struct Held {
+pub(crate) struct DeferredRecord {
     recorder: Arc<Recorder>,
     /// All strings, concatenated. The ranges below index into this.
     texts: String,
@@ -31,46 +31,46 @@ pub(crate) struct Held {
     flags: Option<&'static str>,
     passage: Option<(Verdict, Wire)>,
     trace: Option<TraceId>,
-    marks: Option<Marks>,
+    marks: Option<RequestFlags>,
     took: Duration,
-    sizes: Sizes,
+    sizes: ByteCounts,
 }
 
-impl Held {
+impl DeferredRecord {
     /// Copies `record`, unless neither an access log nor a tap is active.
     pub(crate) fn new(
-        recorder: &Arc<Recorder>, record: &Record<'_>, marks: Marks,
+        recorder: &Arc<Recorder>, record: &RequestRecord<'_>, marks: RequestFlags,
     ) -> Option<Box<Self>> {
-        if !recorder.access_log.is_on() && !recorder.taps.is_open() {
+        if !recorder.access_log.is_enabled() && !recorder.taps.is_open() {
             return None;
         }
         let (method, path) = record.request?;
         let mut texts = String::with_capacity(path.len() + NAMES_BYTES);
         Some(Box::new(Self {
             recorder: Arc::clone(recorder),
-            method: keep(&mut texts, |to| to.push_str(method)),
-            path: keep(&mut texts, |to| to.push_str(path)),
-            route: record.route.map(|route| keep_shown(&mut texts, route)),
-            why: record.refusal.map(|why| keep_shown(&mut texts, why)),
-            rule: record.rule.map(|rule| keep(&mut texts, |to| rule.tell(to))),
-            upstream: record.upstream.map(|upstream| keep(&mut texts, |to| upstream.tell(to))),
+            method: append_text(&mut texts, |to| to.push_str(method)),
+            path: append_text(&mut texts, |to| to.push_str(path)),
+            route: record.route.map(|route| append_display(&mut texts, route)),
+            why: record.refusal.map(|why| append_display(&mut texts, why)),
+            rule: record.rule.map(|rule| append_text(&mut texts, |to| rule.append_to(to))),
+            upstream: record.upstream.map(|upstream| append_text(&mut texts, |to| upstream.append_to(to))),
             texts,
-            flags: record.refusal.map(Refusal::code),
-            passage: record.flow.as_ref().map(Flow::passage),
+            flags: record.refusal.map(RequestError::code),
+            passage: record.flow.as_ref().map(Flow::verdict_and_wire),
             trace: record.trace,
-            marks: marks.some(),
+            marks: marks.non_empty(),
             took: record.took,
             sizes: record.bytes,
         }))
     }
 
     /// Writes the record of the call from `src` to `dst`, which ended with the status named `grpc`.
-    pub(crate) fn tell(&self, side: &'static str, (src, dst): (&str, &str), grpc: &'static str) {
+    pub(crate) fn emit(&self, side: &'static str, (src, dst): (&str, &str), grpc: &'static str) {
         let (recorder, path) = (&*self.recorder, self.text(&self.path));
         let some = [&self.route, &self.why, &self.rule, &self.upstream];
         let [route, why, rule, upstream] = some.map(|at| at.as_ref().map(|at| self.text(at)));
-        let template = Templated { recorder, dst, path };
-        let ended = Ended {
+        let template = LazyTemplate { recorder, dst, path };
+        let ended = AccessRecord {
             node: recorder.access_log.node(),
             side,
             src,
@@ -85,16 +85,16 @@ impl Held {
             template: Some(&template),
             route: route.as_ref().map(|route| -> &dyn Display { route }),
             why: why.as_ref().map(|why| -> &dyn Display { why }),
-            rule: rule.as_ref().map(|rule| -> &dyn Tell { rule }),
-            upstream: upstream.as_ref().map(|upstream| -> &dyn Tell { upstream }),
+            rule: rule.as_ref().map(|rule| -> &dyn LogValue { rule }),
+            upstream: upstream.as_ref().map(|upstream| -> &dyn LogValue { upstream }),
             trace: self.trace,
             marks: self.marks.as_ref().map(|marks| -> &dyn Display { marks }),
             took: self.took,
             at: None,
             sizes: self.sizes,
         };
-        recorder.taps.see(&ended);
-        recorder.access_log.see(&ended);
+        recorder.taps.offer(&ended);
+        recorder.access_log.record(&ended);
     }
 
     fn text(&self, at: &Range<usize>) -> &str {
@@ -102,14 +102,14 @@ impl Held {
     }
 }
 
-fn keep_shown(texts: &mut String, shown: &dyn Display) -> Range<usize> {
-    keep(texts, |to| {
+fn append_display(texts: &mut String, shown: &dyn Display) -> Range<usize> {
+    append_text(texts, |to| {
         let _infallible = write!(to, "{shown}");
     })
 }
 
 /// Lets `put` append to `texts`, and returns the range that it wrote.
-fn keep(texts: &mut String, put: impl FnOnce(&mut String)) -> Range<usize> {
+fn append_text(texts: &mut String, put: impl FnOnce(&mut String)) -> Range<usize> {
     let from = texts.len();
     put(texts);
     from..texts.len()

@@ -25,13 +25,13 @@ const EXEMPLARS_PAUSE_MS: u64 = 100;
 #[derive(Debug, Default)]
 pub struct Exemplars {
     /// The exemplars, keyed by the text of the series line up to its value.
-    lines: Mutex<Lines>,
+    lines: Mutex<ExemplarsBySeries>,
     /// When the last exemplar was stored, for each latency bucket and, in the last slot, for
     /// errors.
     last: [AtomicU64; BUCKETS.len() + 2],
 }
 
-type Lines = BTreeMap<String, Exemplar>;
+type ExemplarsBySeries = BTreeMap<String, Exemplar>;
 
 /// One request that contributed to a series.
 #[derive(Clone, Debug)]
@@ -49,7 +49,7 @@ pub(crate) const BUCKETS: [f64; 13] =
 impl Exemplars {
     /// Records a request of `trace` that lasted `took`. `pair` holds the labels of its latency
     /// series, and `failed` those of its request counter if it failed.
-    pub(crate) fn put<L: fmt::Display>(
+    pub(crate) fn record<L: fmt::Display>(
         &self, trace: &dyn fmt::Display, (took, now): (Duration, UnixMillis), pair: L,
         failed: Option<L>,
     ) {
@@ -58,10 +58,10 @@ impl Exemplars {
         let exemplar = |value| Exemplar { trace: trace.to_string(), value, at: now };
         if self.is_due(bucket.unwrap_or(BUCKETS.len()), now) {
             let bound = bucket.map_or(f64::INFINITY, |at| BUCKETS[at]);
-            self.keep(line_of_bucket(bound, pair), exemplar(seconds));
+            self.store(bucket_series(bound, pair), exemplar(seconds));
         }
         if let Some(call) = failed.filter(|_| self.is_due(BUCKETS.len() + 1, now)) {
-            self.keep(line_of_count(call), exemplar(1.0));
+            self.store(counter_series(call), exemplar(1.0));
         }
     }
 
@@ -73,7 +73,7 @@ impl Exemplars {
         due && last.compare_exchange(before, now.0, Ordering::Relaxed, Ordering::Relaxed).is_ok()
     }
 
-    fn keep(&self, line: String, exemplar: Exemplar) {
+    fn store(&self, line: String, exemplar: Exemplar) {
         let mut lines = self.lines.lock().unwrap_or_else(PoisonError::into_inner);
         if lines.len() >= EXEMPLARS_MAX {
             lines.clear();
@@ -98,7 +98,7 @@ impl Exemplars {
 
     /// Returns the protobuf exposition `page` with the exemplars added. Bucket exemplars also serve
     /// the accompanying native histogram.
-    pub fn add_to_messages(&self, page: &[u8]) -> Vec<u8> {
+    pub fn add_to_protobuf(&self, page: &[u8]) -> Vec<u8> {
         let (lines, mut rest) = (self.lines(), page);
         let mut with = Vec::with_capacity(page.len() + 128 * lines.len());
         while !rest.is_empty() {
@@ -115,37 +115,37 @@ impl Exemplars {
     }
 
     /// Returns a copy, so that requests do not wait while a large response is rendered.
-    fn lines(&self) -> Lines {
+    fn lines(&self) -> ExemplarsBySeries {
         self.lines.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 }
 
-fn add_to_metric(metric: &mut messages::Metric, lines: &Lines) {
+fn add_to_metric(metric: &mut messages::Metric, lines: &ExemplarsBySeries) {
     let labels = metric.label.iter().map(|one| format!("{}=\"{}\"", one.name, one.value));
     let labels = labels.collect::<Vec<_>>().join(",");
     if let Some(counter) = &mut metric.counter {
-        counter.exemplar = lines.get(&line_of_count(&labels)).map(Exemplar::message);
+        counter.exemplar = lines.get(&counter_series(&labels)).map(Exemplar::to_protobuf);
     }
     if let Some(histogram) = &mut metric.histogram {
         for bucket in &mut histogram.bucket {
-            let line = line_of_bucket(bucket.upper_bound, &labels);
-            bucket.exemplar = lines.get(&line).map(Exemplar::message);
+            let line = bucket_series(bucket.upper_bound, &labels);
+            bucket.exemplar = lines.get(&line).map(Exemplar::to_protobuf);
         }
     }
 }
 
-fn line_of_count(labels: impl fmt::Display) -> String {
+fn counter_series(labels: impl fmt::Display) -> String {
     format!("{REQUESTS}{{{labels}}} ")
 }
 
-fn line_of_bucket(bound: f64, labels: impl fmt::Display) -> String {
+fn bucket_series(bound: f64, labels: impl fmt::Display) -> String {
     let bound =
-        if bound.is_finite() { text::of(format_args!("{bound:?}")) } else { "+Inf".to_owned() };
-    text::of(format_args!("{LATENCY}_bucket{{le=\"{bound}\",{labels}}} "))
+        if bound.is_finite() { text::from_display(format_args!("{bound:?}")) } else { "+Inf".to_owned() };
+    text::from_display(format_args!("{LATENCY}_bucket{{le=\"{bound}\",{labels}}} "))
 }
 
 impl Exemplar {
-    fn message(&self) -> messages::Exemplar {
+    fn to_protobuf(&self) -> messages::Exemplar {
         let trace = messages::LabelPair { name: "trace_id".to_owned(), value: self.trace.clone() };
         let at = UNIX_EPOCH + Duration::from_millis(self.at.0);
         messages::Exemplar { label: vec![trace], value: self.value, timestamp: Some(at.into()) }
@@ -179,11 +179,11 @@ mod tests {
         let pair = "side=\"inbound\",src=\"web\",dst=\"orders\"";
         let call = format!("{pair},code=\"503\",flags=\"connect\"");
         let at = UnixMillis(1_700_000_000_250);
-        exemplars.put(&"ab12", (Duration::from_millis(3), at), pair, Some(&call));
+        exemplars.record(&"ab12", (Duration::from_millis(3), at), pair, Some(&call));
         // The first of these is too soon after the previous one, and the second exceeds all bucket
         // bounds.
-        exemplars.put(&"cd34", (Duration::from_millis(4), at), pair, None);
-        exemplars.put(&"ef56", (Duration::from_secs(60), at), pair, None);
+        exemplars.record(&"cd34", (Duration::from_millis(4), at), pair, None);
+        exemplars.record(&"ef56", (Duration::from_secs(60), at), pair, None);
         let bucket = |bound: &str| {
             format!("mesh_request_duration_seconds_bucket{{le=\"{bound}\",{pair}}} 7")
         };
@@ -223,9 +223,9 @@ mod tests {
 
         let (exemplars, pair) = (Exemplars::default(), "src=\"web\",dst=\"orders\"");
         let at = UnixMillis(1_700_000_000_250);
-        exemplars.put(&"ab12", (Duration::from_millis(3), at), pair, Some(pair));
-        exemplars.put(&"ef56", (Duration::from_secs(60), at), pair, None);
-        let page = exemplars.add_to_messages(&encode_to_vec(&registry).unwrap());
+        exemplars.record(&"ab12", (Duration::from_millis(3), at), pair, Some(pair));
+        exemplars.record(&"ef56", (Duration::from_secs(60), at), pair, None);
+        let page = exemplars.add_to_protobuf(&encode_to_vec(&registry).unwrap());
 
         let (mut rest, mut found) = (page.as_slice(), Vec::new());
         while !rest.is_empty() {

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::sync::Arc;
 
-use mesh_net::metrics::{Page, PageError};
+use mesh_net::metrics::{MetricsResponse, MetricsEncodeError};
 use tokio::sync::Semaphore;
 
 /// Maximum concurrent metrics scrapes from other hosts.
@@ -11,22 +11,22 @@ pub(crate) const PAGES_AT_ONCE: usize = 2;
 
 /// Renders the agent's metrics in a format that the client accepts.
 #[derive(Clone)]
-pub struct MakePage {
-    pub(crate) make: Arc<Make>,
+pub struct MetricsRenderer {
+    pub(crate) make: Arc<RenderFn>,
     /// Limits concurrent renders. Each is small, but many at once could exhaust the host's memory.
     pub(crate) turns: Arc<Semaphore>,
 }
 
-pub(crate) type Make = dyn Fn(&str) -> Result<Page, PageError> + Send + Sync;
+pub(crate) type RenderFn = dyn Fn(&str) -> Result<MetricsResponse, MetricsEncodeError> + Send + Sync;
 
-impl MakePage {
+impl MetricsRenderer {
     /// Creates a renderer. `make` receives the value of the `Accept` header.
-    pub fn new(make: impl Fn(&str) -> Result<Page, PageError> + Send + Sync + 'static) -> Self {
+    pub fn new(make: impl Fn(&str) -> Result<MetricsResponse, MetricsEncodeError> + Send + Sync + 'static) -> Self {
         Self { make: Arc::new(make), turns: Arc::new(Semaphore::new(PAGES_AT_ONCE)) }
     }
 }
 
-impl fmt::Debug for MakePage {
+impl fmt::Debug for MetricsRenderer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("MakePage")
     }

@@ -7,13 +7,13 @@ use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::registry::Registry;
 
-use super::metrics::{Bounded, Labels, OTHER};
+use super::metrics::{BoundedFamily, CallerLabels, OTHER};
 
 /// The set of policy actions applied to one request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Marks(u16);
+pub(crate) struct RequestFlags(u16);
 
-impl Marks {
+impl RequestFlags {
     /// Fault injection aborted the request.
     pub(crate) const ABORT: Self = Self(1);
     /// Fault injection delayed the request.
@@ -64,13 +64,13 @@ impl Marks {
     }
 
     /// Returns `self` if any flag is set.
-    pub(crate) fn some(self) -> Option<Self> {
+    pub(crate) fn non_empty(self) -> Option<Self> {
         (self.0 != 0).then_some(self)
     }
 }
 
 /// Formats the flags as a comma-separated list of names.
-impl fmt::Display for Marks {
+impl fmt::Display for RequestFlags {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let names = Self::NAMES.iter().filter(|(mark, _)| self.0 & mark.0 != 0);
         for (at, (_, name)) in names.enumerate() {
@@ -82,7 +82,7 @@ impl fmt::Display for Marks {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct Fault {
+struct FaultLabels {
     src: String,
     dst: String,
     /// The name of the flag.
@@ -90,19 +90,19 @@ struct Fault {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct Copy {
+struct MirrorLabels {
     src: String,
     dst: String,
     outcome: &'static str,
 }
 
-impl Labels for Fault {
+impl CallerLabels for FaultLabels {
     fn of_others(self) -> Self {
         Self { src: OTHER.to_owned(), ..self }
     }
 }
 
-impl Labels for Copy {
+impl CallerLabels for MirrorLabels {
     fn of_others(self) -> Self {
         Self { src: OTHER.to_owned(), ..self }
     }
@@ -110,12 +110,12 @@ impl Labels for Copy {
 
 /// Counters for fault injection and mirroring. Clones share them.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct SteeringMetrics {
-    faults: Bounded<Fault, Counter>,
-    mirrors: Bounded<Copy, Counter>,
+pub(crate) struct RouteActionMetrics {
+    faults: BoundedFamily<FaultLabels, Counter>,
+    mirrors: BoundedFamily<MirrorLabels, Counter>,
 }
 
-impl SteeringMetrics {
+impl RouteActionMetrics {
     pub(crate) fn register(registry: &mut Registry) -> Self {
         let metrics = Self::default();
         let m = metrics.clone();
@@ -125,15 +125,15 @@ impl SteeringMetrics {
     }
 
     /// Counts a fault injected into a request from `src` to `dst`. `fault` must be a single flag.
-    pub(crate) fn fault(&self, src: &str, dst: &str, fault: Marks) {
-        let name = Marks::NAMES.iter().find(|(mark, _)| *mark == fault);
+    pub(crate) fn fault(&self, src: &str, dst: &str, fault: RequestFlags) {
+        let name = RequestFlags::NAMES.iter().find(|(mark, _)| *mark == fault);
         let fault = name.map_or("", |(_, name)| name);
-        self.faults.get(Fault { src: src.to_owned(), dst: dst.to_owned(), fault }).inc();
+        self.faults.get(FaultLabels { src: src.to_owned(), dst: dst.to_owned(), fault }).inc();
     }
 
     /// Counts a mirrored request from `src` that was sent, or was meant to be sent, to `dst`.
     pub(crate) fn mirror(&self, src: &str, dst: &str, outcome: &'static str) {
-        self.mirrors.get(Copy { src: src.to_owned(), dst: dst.to_owned(), outcome }).inc();
+        self.mirrors.get(MirrorLabels { src: src.to_owned(), dst: dst.to_owned(), outcome }).inc();
     }
 }
 
@@ -143,13 +143,13 @@ mod tests {
 
     #[test]
     fn flags_combine_and_format_as_names() {
-        let mut marks = Marks::default();
-        assert_eq!(marks.some(), None);
-        marks.add(Marks::MIRRORED);
-        marks.add(Marks::DELAY);
-        marks.add(Marks::DELAY);
-        marks.add(Marks::FALLBACK);
-        let names = marks.some().map(|marks| marks.to_string());
+        let mut marks = RequestFlags::default();
+        assert_eq!(marks.non_empty(), None);
+        marks.add(RequestFlags::MIRRORED);
+        marks.add(RequestFlags::DELAY);
+        marks.add(RequestFlags::DELAY);
+        marks.add(RequestFlags::FALLBACK);
+        let names = marks.non_empty().map(|marks| marks.to_string());
         assert_eq!(names.as_deref(), Some("delay,mirrored,fallback"));
     }
 }

@@ -15,26 +15,26 @@ use mesh_core::flow::{Class, Verdict, Wire, template};
 use mesh_core::resource::RuleKind;
 use mesh_core::snapshot::ProxySnapshot;
 use mesh_http::message::Part;
-use mesh_telemetry::flow_table::{Call, Table, Weight};
+use mesh_telemetry::flow_table::{FlowSample, FlowTable, FlowCounters};
 
-use crate::connection::peer::Verified;
-use crate::connection::tracker::Asked;
-use crate::error::{BodyError, Refusal};
+use crate::connection::peer::VerifiedPeer;
+use crate::connection::tracker::InboundRequest;
+use crate::error::{BodyError, RequestError};
 use crate::http::grpc;
 
 /// A request or connection that this side counts.
 pub(crate) struct Flow<'a> {
-    call: Call<'a>,
+    call: FlowSample<'a>,
     /// Provides the routes that paths are templated by.
     snapshot: Option<&'a ProxySnapshot>,
 }
 
 /// The outcome of a request that reached the callee's agent.
-pub(crate) struct Answered<'a> {
+pub(crate) struct InboundOutcome<'a> {
     /// The response status, or `None` for a TCP connection.
     pub(crate) status: Option<StatusCode>,
     /// The error, if the mesh responded instead of the application.
-    pub(crate) refusal: Option<&'a Refusal>,
+    pub(crate) refusal: Option<&'a RequestError>,
     /// The reason for the access decision.
     pub(crate) reason: Option<&'a Reason>,
     /// Whether the request went to an external service.
@@ -44,15 +44,15 @@ pub(crate) struct Answered<'a> {
 impl<'a> Flow<'a> {
     /// Creates the flow for a request from `peer` to `dst`, at the callee's agent.
     pub(crate) fn inbound(
-        peer: &'a Verified, dst: &'a str, request: Option<(&'a str, &'a str)>,
-        answered: &Answered<'a>, snapshot: &'a ProxySnapshot,
+        peer: &'a VerifiedPeer, dst: &'a str, request: Option<(&'a str, &'a str)>,
+        answered: &InboundOutcome<'a>, snapshot: &'a ProxySnapshot,
     ) -> Self {
-        let Answered { status, refusal, reason, is_outside } = *answered;
-        let (verdict, rule) = decided(refusal, reason);
+        let InboundOutcome { status, refusal, reason, is_outside } = *answered;
+        let (verdict, rule) = verdict_and_rule(refusal, reason);
         let wire = if is_outside { Wire::Outside } else { peer.way.wire() };
         let class = status.map_or(Class::Connection, |status| Class::of(status.as_u16()));
-        let flags = refusal.map_or("", Refusal::code);
-        let call = Call { src: &peer.name, dst, request, verdict, rule, class, flags, wire };
+        let flags = refusal.map_or("", RequestError::code);
+        let call = FlowSample { src: &peer.name, dst, request, verdict, rule, class, flags, wire };
         Self { call, snapshot: Some(snapshot) }
     }
 
@@ -60,22 +60,22 @@ impl<'a> Flow<'a> {
     /// caller's agent rejected it or policy responded directly with `status`.
     pub(crate) fn outbound(
         (src, dst): (&'a str, &'a str), request: Option<(&'a str, &'a str)>,
-        status: Option<StatusCode>, refusal: Option<&'a Refusal>,
+        status: Option<StatusCode>, refusal: Option<&'a RequestError>,
     ) -> Self {
-        let (verdict, rule) = decided(refusal, None);
+        let (verdict, rule) = verdict_and_rule(refusal, None);
         let class = status.map_or(Class::Connection, |status| Class::of(status.as_u16()));
-        let (flags, wire) = (refusal.map_or("", Refusal::code), Wire::Nowhere);
-        let call = Call { src, dst, request, verdict, rule, class, flags, wire };
+        let (flags, wire) = (refusal.map_or("", RequestError::code), Wire::Nowhere);
+        let call = FlowSample { src, dst, request, verdict, rule, class, flags, wire };
         Self { call, snapshot: None }
     }
 
     /// Returns the access verdict and the transport.
-    pub(crate) fn passage(&self) -> (Verdict, Wire) {
+    pub(crate) fn verdict_and_wire(&self) -> (Verdict, Wire) {
         (self.call.verdict, self.call.wire)
     }
 
     /// Counts the flow in `table` and returns its byte counters.
-    pub(crate) fn count(&self, table: &mut Table, took: Duration) -> Arc<Weight> {
+    pub(crate) fn count(&self, table: &mut FlowTable, took: Duration) -> Arc<FlowCounters> {
         table.count(&self.call, took, |path, out| {
             let routes = self.snapshot.and_then(|all| all.routes.get(self.call.dst));
             template(path, routes.map(|routes| &**routes), out);
@@ -84,19 +84,19 @@ impl<'a> Flow<'a> {
 }
 
 /// Returns the access verdict and the id of the rule or limit that decided it.
-fn decided<'a>(
-    refusal: Option<&'a Refusal>, reason: Option<&'a Reason>,
+fn verdict_and_rule<'a>(
+    refusal: Option<&'a RequestError>, reason: Option<&'a Reason>,
 ) -> (Verdict, Option<&'a dyn Display>) {
     match refusal {
-        Some(Refusal::Denied { rule, .. }) => return (Verdict::Denied, Some(rule)),
+        Some(RequestError::Denied { rule, .. }) => return (Verdict::Denied, Some(rule)),
         Some(
-            Refusal::CallerUnknown(_)
-            | Refusal::CallerNoService(_)
-            | Refusal::PortOfOther(_)
-            | Refusal::Withdrawn(_),
+            RequestError::CallerUnknown(_)
+            | RequestError::CallerNoService(_)
+            | RequestError::PortOfOther(_)
+            | RequestError::Withdrawn(_),
         ) => return (Verdict::Denied, None),
-        Some(Refusal::Over(over)) => return (Verdict::Limited, Some(&over.limit)),
-        Some(Refusal::Limited(_)) => return (Verdict::Limited, None),
+        Some(RequestError::Over(over)) => return (Verdict::Limited, Some(&over.limit)),
+        Some(RequestError::Limited(_)) => return (Verdict::Limited, None),
         Some(_) | None => {}
     }
     let Some(reason) = reason else { return (Verdict::Undecided, None) };
@@ -106,16 +106,16 @@ fn decided<'a>(
 
 /// Counts the bytes of a body for its flow.
 #[derive(Debug)]
-pub(crate) enum Weighed {
+pub(crate) enum ByteCounter {
     /// Counts a request body. The flow is not known until there is a response.
-    Request(Arc<Asked>),
+    Request(Arc<InboundRequest>),
     /// Counts a response body, and adds the request's bytes when it ends.
-    Answer(Arc<Weight>, Arc<Asked>),
+    Answer(Arc<FlowCounters>, Arc<InboundRequest>),
 }
 
-impl Weighed {
+impl ByteCounter {
     /// Counts a body part, or records a failure.
-    pub(crate) fn see(&self, part: &Result<Part, BodyError>) {
+    pub(crate) fn observe_part(&self, part: &Result<Part, BodyError>) {
         match (self, part) {
             (Self::Request(asked), Ok(Part::Data(data))) => {
                 asked.sent.fetch_add(data.len() as u64, Ordering::Relaxed);
@@ -132,7 +132,7 @@ impl Weighed {
     }
 }
 
-impl Drop for Weighed {
+impl Drop for ByteCounter {
     fn drop(&mut self) {
         if let Self::Answer(weight, asked) = self {
             weight.add(asked.sent.load(Ordering::Relaxed), 0);

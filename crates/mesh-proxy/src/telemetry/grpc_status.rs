@@ -10,14 +10,14 @@ use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::registry::Registry;
 
-use super::deferred_record::Held;
-use super::metrics::{Bounded, Labels, OTHER, Side};
+use super::deferred_record::DeferredRecord;
+use super::metrics::{BoundedFamily, CallerLabels, OTHER, Side};
 use crate::error::BodyError;
-use crate::http::grpc::{CANCELLED, UNAVAILABLE, UNKNOWN, is_answer, name_of, status_in};
+use crate::http::grpc::{CANCELLED, UNAVAILABLE, UNKNOWN, is_grpc_response, status_name, status_in};
 use crate::telemetry::metrics::cache::KNOWN_CALLS_MAX;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct Call {
+struct GrpcLabels {
     side: &'static str,
     src: String,
     dst: String,
@@ -25,7 +25,7 @@ struct Call {
     grpc: &'static str,
 }
 
-impl Labels for Call {
+impl CallerLabels for GrpcLabels {
     fn of_others(self) -> Self {
         Self { src: OTHER.to_owned(), ..self }
     }
@@ -34,33 +34,33 @@ impl Labels for Call {
 /// Counts gRPC responses. Clones share the counters.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct GrpcMetrics {
-    calls: Bounded<Call, Counter>,
+    calls: BoundedFamily<GrpcLabels, Counter>,
     /// The counters by source and destination, cached to avoid rebuilding the labels.
-    known: Arc<RwLock<HashTable<Arc<Pair>>>>,
+    known: Arc<RwLock<HashTable<Arc<GrpcPairCounters>>>>,
     hasher: DefaultHashBuilder,
 }
 
 /// The counters for calls from one service to another, on one side.
 #[derive(Debug)]
-struct Pair {
+struct GrpcPairCounters {
     side: &'static str,
     src: String,
     dst: String,
-    calls: Bounded<Call, Counter>,
+    calls: BoundedFamily<GrpcLabels, Counter>,
     /// One counter per status. The last one counts statuses that gRPC does not define.
-    counts: [OnceLock<Counter>; STATUSES + 1],
+    counts: [OnceLock<Counter>; STATUS_COUNT + 1],
 }
 
 /// The number of statuses that gRPC defines, starting at 0.
-const STATUSES: usize = 17;
+const STATUS_COUNT: usize = 17;
 
 /// Tracks the status of one gRPC response and counts it when dropped.
 #[derive(Debug)]
-pub(crate) struct Ending {
-    of: Arc<Pair>,
+pub(crate) struct GrpcStatusTracker {
+    of: Arc<GrpcPairCounters>,
     status: u16,
     /// The deferred record for access logs and taps, if any are active.
-    held: Option<Box<Held>>,
+    held: Option<Box<DeferredRecord>>,
     /// The callee side's tracker for the same call, if the callee is on this host too.
     within: Option<Box<Self>>,
 }
@@ -75,33 +75,33 @@ impl GrpcMetrics {
     }
 
     /// Returns a tracker that counts `answer` when it ends, or `None` if it is not a gRPC response.
-    pub(crate) fn watch(
+    pub(crate) fn track(
         &self, side: Side, (src, dst): (&str, &str), answer: &Response<impl Body>,
-    ) -> Option<Ending> {
-        if !is_answer(answer) {
+    ) -> Option<GrpcStatusTracker> {
+        if !is_grpc_response(answer) {
             return None;
         }
         // A client that leaves before the end has cancelled the call.
         let usual = if answer.body.is_end() { UNKNOWN } else { CANCELLED };
         let status = status_in(&answer.fields).unwrap_or(usual);
-        Some(Ending { of: self.pair(side.as_str(), src, dst), status, held: None, within: None })
+        Some(GrpcStatusTracker { of: self.pair(side.as_str(), src, dst), status, held: None, within: None })
     }
 
-    fn pair(&self, side: &'static str, src: &str, dst: &str) -> Arc<Pair> {
+    fn pair(&self, side: &'static str, src: &str, dst: &str) -> Arc<GrpcPairCounters> {
         let hash = self.hasher.hash_one((side, src, dst));
-        let is = |pair: &Arc<Pair>| pair.side == side && pair.src == src && pair.dst == dst;
+        let is = |pair: &Arc<GrpcPairCounters>| pair.side == side && pair.src == src && pair.dst == dst;
         let known = self.known.read().unwrap_or_else(PoisonError::into_inner);
         if let Some(pair) = known.find(hash, is) {
             return Arc::clone(pair);
         }
         drop(known);
         let (src, dst, calls) = (src.to_owned(), dst.to_owned(), self.calls.clone());
-        let pair = Arc::new(Pair { side, src, dst, calls, counts: Default::default() });
+        let pair = Arc::new(GrpcPairCounters { side, src, dst, calls, counts: Default::default() });
         let mut known = self.known.write().unwrap_or_else(PoisonError::into_inner);
         if known.len() >= KNOWN_CALLS_MAX {
             known.clear();
         }
-        let again = |pair: &Arc<Pair>| self.hasher.hash_one((pair.side, &*pair.src, &*pair.dst));
+        let again = |pair: &Arc<GrpcPairCounters>| self.hasher.hash_one((pair.side, &*pair.src, &*pair.dst));
         // Another worker may have inserted the same pair. That is harmless, because both use the
         // same counters.
         known.insert_unique(hash, Arc::clone(&pair), again);
@@ -109,36 +109,36 @@ impl GrpcMetrics {
     }
 }
 
-impl Pair {
+impl GrpcPairCounters {
     fn count(&self, status: u16) {
         let new = || {
             let Self { side, src, dst, .. } = self;
-            let (src, dst, grpc) = (src.clone(), dst.clone(), name_of(status));
-            self.calls.get(Call { side, src, dst, grpc })
+            let (src, dst, grpc) = (src.clone(), dst.clone(), status_name(status));
+            self.calls.get(GrpcLabels { side, src, dst, grpc })
         };
-        if let Some(count) = self.counts.get(usize::from(status).min(STATUSES)) {
+        if let Some(count) = self.counts.get(usize::from(status).min(STATUS_COUNT)) {
             count.get_or_init(new).inc();
         }
     }
 }
 
-impl Ending {
+impl GrpcStatusTracker {
     /// Attaches a deferred record, which is written with the final status.
-    pub(crate) fn telling(mut self, held: Option<Box<Held>>) -> Self {
+    pub(crate) fn with_deferred_record(mut self, held: Option<Box<DeferredRecord>>) -> Self {
         self.held = held;
         self
     }
 
     /// Attaches `other`, which then ends together with this tracker.
-    pub(crate) fn with(mut self, other: Option<Self>) -> Self {
+    pub(crate) fn with_inner(mut self, other: Option<Self>) -> Self {
         self.within = other.map(Box::new);
         self
     }
 
     /// Observes a part of the response body.
-    pub(crate) fn see(&mut self, part: &Result<Part, BodyError>) {
+    pub(crate) fn observe_part(&mut self, part: &Result<Part, BodyError>) {
         if let Some(within) = &mut self.within {
-            within.see(part);
+            within.observe_part(part);
         }
         self.status = match part {
             Ok(Part::Data(_)) => return,
@@ -148,10 +148,10 @@ impl Ending {
     }
 }
 
-impl Drop for Ending {
+impl Drop for GrpcStatusTracker {
     fn drop(&mut self) {
         if let Some(held) = &self.held {
-            held.tell(self.of.side, (&self.of.src, &self.of.dst), name_of(self.status));
+            held.emit(self.of.side, (&self.of.src, &self.of.dst), status_name(self.status));
         }
         self.of.count(self.status);
     }

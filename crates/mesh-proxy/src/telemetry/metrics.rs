@@ -8,31 +8,31 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cache::CallRef;
-pub(crate) use cache::Known;
+use cache::RequestLabelsRef;
+pub(crate) use cache::MetricCache;
 use mesh_core::access::{Decision, Reason};
 use mesh_core::flow::{Class, Verdict, Wire, template};
-use mesh_telemetry::access_log::{Ended, Sizes, Tell};
-use mesh_telemetry::flow_table::Weight;
-use mesh_telemetry::trace::{Context, TraceId};
+use mesh_telemetry::access_log::{AccessRecord, ByteCounts, LogValue};
+use mesh_telemetry::flow_table::FlowCounters;
+use mesh_telemetry::trace::{TraceContext, TraceId};
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
-pub(crate) use series::{Bounded, Labels, OTHER};
+pub(crate) use series::{BoundedFamily, CallerLabels, OTHER};
 use tokio::time::Instant;
 
 use super::Recorder;
 use super::exemplars::{BUCKETS, Exemplars};
-use super::flags::{Marks, SteeringMetrics};
+use super::flags::{RequestFlags, RouteActionMetrics};
 use super::flow::Flow;
-use crate::error::Refusal;
+use crate::error::RequestError;
 use crate::http::grpc;
 use crate::telemetry::grpc_status::GrpcMetrics;
 use crate::upstream::pool::LinkMetrics;
-use crate::upstream::resilience::GuardMetrics;
+use crate::upstream::resilience::ResilienceMetrics;
 
 /// The side that records a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -54,7 +54,7 @@ impl Side {
 
 /// The labels of a request or connection.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct Call {
+struct RequestLabels {
     side: &'static str,
     src: String,
     dst: String,
@@ -65,41 +65,41 @@ struct Call {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct Pair {
+struct PairLabels {
     side: &'static str,
     src: String,
     dst: String,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct Denial {
+struct RuleLabels {
     src: String,
     dst: String,
     rule: String,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct Why {
+struct ReasonLabels {
     reason: &'static str,
 }
 
 /// The proxy's metrics. Clones share them.
 #[derive(Clone, Debug)]
 pub struct ProxyMetrics {
-    requests: Bounded<Call, Counter>,
-    connections: Bounded<Call, Counter>,
-    open: Bounded<Pair, Gauge>,
+    requests: BoundedFamily<RequestLabels, Counter>,
+    connections: BoundedFamily<RequestLabels, Counter>,
+    open: BoundedFamily<PairLabels, Gauge>,
     /// The total number of open TCP and upgraded connections.
     lasting: Gauge,
-    latency: Bounded<Pair, Histogram>,
-    denied: Bounded<Denial, Counter>,
-    audited: Bounded<Denial, Counter>,
-    limited: Bounded<Denial, Counter>,
-    callers_refused: Family<Why, Counter>,
-    handshakes_refused: Family<Why, Counter>,
+    latency: BoundedFamily<PairLabels, Histogram>,
+    denied: BoundedFamily<RuleLabels, Counter>,
+    audited: BoundedFamily<RuleLabels, Counter>,
+    limited: BoundedFamily<RuleLabels, Counter>,
+    callers_refused: Family<ReasonLabels, Counter>,
+    handshakes_refused: Family<ReasonLabels, Counter>,
     links: LinkMetrics,
-    steering: SteeringMetrics,
-    guards: GuardMetrics,
+    steering: RouteActionMetrics,
+    guards: ResilienceMetrics,
     grpc: GrpcMetrics,
     exemplars: Arc<Exemplars>,
 }
@@ -112,19 +112,19 @@ impl ProxyMetrics {
     /// Creates the metrics and registers them in `registry`.
     pub fn register(registry: &mut Registry) -> Self {
         let metrics = Self {
-            requests: Bounded::default(),
-            connections: Bounded::default(),
-            open: Bounded::default(),
+            requests: BoundedFamily::default(),
+            connections: BoundedFamily::default(),
+            open: BoundedFamily::default(),
             lasting: Gauge::default(),
-            latency: Bounded::new(latency_buckets),
-            denied: Bounded::default(),
-            audited: Bounded::default(),
-            limited: Bounded::default(),
+            latency: BoundedFamily::new(latency_buckets),
+            denied: BoundedFamily::default(),
+            audited: BoundedFamily::default(),
+            limited: BoundedFamily::default(),
             callers_refused: Family::default(),
             handshakes_refused: Family::default(),
             links: LinkMetrics::register(registry),
-            steering: SteeringMetrics::register(registry),
-            guards: GuardMetrics::register(registry),
+            steering: RouteActionMetrics::register(registry),
+            guards: ResilienceMetrics::register(registry),
             grpc: GrpcMetrics::register(registry),
             exemplars: Arc::default(),
         };
@@ -164,14 +164,14 @@ impl ProxyMetrics {
 
     /// Counts a local connection that was rejected for `reason`.
     pub(crate) fn caller_refused(&self, reason: &'static str) {
-        self.callers_refused.get_or_create(&Why { reason }).inc();
+        self.callers_refused.get_or_create(&ReasonLabels { reason }).inc();
     }
 
     pub(crate) fn links(&self) -> LinkMetrics {
         self.links.clone()
     }
 
-    pub(crate) fn steering(&self) -> &SteeringMetrics {
+    pub(crate) fn steering(&self) -> &RouteActionMetrics {
         &self.steering
     }
 
@@ -179,27 +179,27 @@ impl ProxyMetrics {
         &self.grpc
     }
 
-    pub(crate) fn guards(&self) -> GuardMetrics {
+    pub(crate) fn resilience(&self) -> ResilienceMetrics {
         self.guards.clone()
     }
 
     pub(crate) fn handshake_refused(&self, reason: &'static str) {
-        self.handshakes_refused.get_or_create(&Why { reason }).inc();
+        self.handshakes_refused.get_or_create(&ReasonLabels { reason }).inc();
     }
 
     /// Returns the number of open TCP and upgraded connections.
-    pub(crate) fn lasting(&self) -> usize {
+    pub(crate) fn open_streams(&self) -> usize {
         usize::try_from(self.lasting.get()).unwrap_or_default()
     }
 
     /// Counts a request that exceeded the rate limit `rule`.
     pub(crate) fn limited(&self, src: &str, dst: &str, rule: &str) {
         let (src, dst, rule) = (src.to_owned(), dst.to_owned(), rule.to_owned());
-        self.limited.get(Denial { src, dst, rule }).inc();
+        self.limited.get(RuleLabels { src, dst, rule }).inc();
     }
 
-    pub(crate) fn decided(&self, src: &str, dst: &str, decision: &Decision) {
-        let denial = |rule: String| Denial { src: src.to_owned(), dst: dst.to_owned(), rule };
+    pub(crate) fn record_decision(&self, src: &str, dst: &str, decision: &Decision) {
+        let denial = |rule: String| RuleLabels { src: src.to_owned(), dst: dst.to_owned(), rule };
         if !decision.allowed {
             self.denied.get(denial(decision.reason.id())).inc();
         }
@@ -227,7 +227,7 @@ impl Drop for OpenGuard {
 }
 
 /// Everything known about a request or connection when it ends.
-pub(crate) struct Record<'a> {
+pub(crate) struct RequestRecord<'a> {
     pub(crate) side: Side,
     pub(crate) src: &'a str,
     pub(crate) dst: &'a str,
@@ -236,14 +236,14 @@ pub(crate) struct Record<'a> {
     /// The status code, or how a connection ended.
     pub(crate) code: &'a str,
     /// The other agent, or the application.
-    pub(crate) upstream: Option<&'a dyn Tell>,
+    pub(crate) upstream: Option<&'a dyn LogValue>,
     /// The rule that decided access, if the decision was made on this side.
-    pub(crate) rule: Option<&'a dyn Tell>,
-    pub(crate) refusal: Option<&'a Refusal>,
+    pub(crate) rule: Option<&'a dyn LogValue>,
+    pub(crate) refusal: Option<&'a RequestError>,
     pub(crate) took: Duration,
     /// When the request ended, if the clock has already been read for it.
     pub(crate) at: Option<Instant>,
-    pub(crate) bytes: Sizes,
+    pub(crate) bytes: ByteCounts,
     /// The flow, if this side counts it. Each request is counted on one side only.
     pub(crate) flow: Option<Flow<'a>>,
     /// The trace id, or `None` if there is none, as for TCP connections.
@@ -259,7 +259,7 @@ pub(crate) struct Record<'a> {
     pub(crate) is_held: bool,
 }
 
-impl<'a> Record<'a> {
+impl<'a> RequestRecord<'a> {
     /// Creates a record with only the side, source, destination and `code` set.
     pub(crate) fn new(side: Side, (src, dst): (&'a str, &'a str), code: &'a str) -> Self {
         Self {
@@ -273,7 +273,7 @@ impl<'a> Record<'a> {
             refusal: None,
             took: Duration::ZERO,
             at: None,
-            bytes: Sizes::default(),
+            bytes: ByteCounts::default(),
             flow: None,
             trace: None,
             route: None,
@@ -286,7 +286,7 @@ impl<'a> Record<'a> {
 
 /// Returns the metric label for the status `code`. An application can respond with any code, so
 /// those that IANA has not registered (RFC 9110 §16.2.1) are grouped by class.
-fn label_of(code: &str) -> &str {
+fn status_label(code: &str) -> &str {
     match code.parse::<u16>() {
         Ok(100..=104 | 200..=208 | 226 | 300..=308 | 400..=418 | 421..=426 | 428 | 429) => code,
         // 499 is not registered. It means that the caller went away.
@@ -296,13 +296,13 @@ fn label_of(code: &str) -> &str {
 }
 
 /// A path template that is only computed when it is formatted.
-pub(crate) struct Templated<'a> {
+pub(crate) struct LazyTemplate<'a> {
     pub(crate) recorder: &'a Recorder,
     pub(crate) dst: &'a str,
     pub(crate) path: &'a str,
 }
 
-impl fmt::Display for Templated<'_> {
+impl fmt::Display for LazyTemplate<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (snapshot, mut out) = (self.recorder.live.load(), String::new());
         template(self.path, snapshot.routes.get(self.dst).map(|routes| &**routes), &mut out);
@@ -312,25 +312,25 @@ impl fmt::Display for Templated<'_> {
 
 impl Recorder {
     /// Counts a TCP connection as open until the returned guard is dropped.
-    pub(crate) fn open(&self, side: Side, src: &str, dst: &str) -> OpenGuard {
-        let gauge = self.known.open(&self.metrics, side, src, dst);
+    pub(crate) fn count_open_stream(&self, side: Side, src: &str, dst: &str) -> OpenGuard {
+        let gauge = self.known.open_gauge(&self.metrics, side, src, dst);
         gauge.inc();
         self.metrics.lasting.inc();
         OpenGuard(gauge, self.metrics.lasting.clone())
     }
 
     /// Counts and logs a finished request or connection.
-    pub(crate) fn observe(&self, record: &Record<'_>) {
-        self.observe_marked(record, Marks::default());
+    pub(crate) fn observe(&self, record: &RequestRecord<'_>) {
+        self.observe_with_flags(record, RequestFlags::default());
     }
 
     /// Like `observe`, with the flags of the policy actions that were applied. Returns the counters
     /// for the remaining bytes, if this side counts the flow.
-    pub(crate) fn observe_marked(&self, record: &Record<'_>, marks: Marks) -> Option<Arc<Weight>> {
-        let (marks, flags) = (marks.some(), record.refusal.map(Refusal::code));
-        let templated = |(_, path)| Templated { recorder: self, dst: record.dst, path };
+    pub(crate) fn observe_with_flags(&self, record: &RequestRecord<'_>, marks: RequestFlags) -> Option<Arc<FlowCounters>> {
+        let (marks, flags) = (marks.non_empty(), record.refusal.map(RequestError::code));
+        let templated = |(_, path)| LazyTemplate { recorder: self, dst: record.dst, path };
         let templated = record.request.map(templated);
-        let mut ended = Ended {
+        let mut ended = AccessRecord {
             node: self.access_log.node(),
             side: record.side.as_str(),
             src: record.src,
@@ -338,8 +338,8 @@ impl Recorder {
             code: record.code,
             flags,
             common: None,
-            grpc: record.grpc.map(grpc::name_of),
-            passage: record.flow.as_ref().map(Flow::passage).or(record.passage),
+            grpc: record.grpc.map(grpc::status_name),
+            passage: record.flow.as_ref().map(Flow::verdict_and_wire).or(record.passage),
             request: record.request,
             template: templated.as_ref().map(|templated| -> &dyn fmt::Display { templated }),
             route: record.route,
@@ -352,37 +352,37 @@ impl Recorder {
             at: record.at,
             sizes: record.bytes,
         };
-        let Ended { side, src, dst, code, .. } = ended;
-        let call = CallRef { side, src, dst, code, flags: flags.unwrap_or_default() };
+        let AccessRecord { side, src, dst, code, .. } = ended;
+        let call = RequestLabelsRef { side, src, dst, code, flags: flags.unwrap_or_default() };
         let flow = record.flow.as_ref();
         let (weight, common) = if record.request.is_some() {
-            let line = || self.access_log.common(&ended);
-            self.known.request(&self.metrics, &call, (record.took, flow), line)
+            let line = || self.access_log.common_prefix(&ended);
+            self.known.count_request(&self.metrics, &call, (record.took, flow), line)
         } else {
-            self.known.connection(&self.metrics, &call);
-            (flow.map(|flow| self.known.flow(flow, record.took)), None)
+            self.known.count_connection(&self.metrics, &call);
+            (flow.map(|flow| self.known.count_flow(flow, record.took)), None)
         };
         ended.common = common.as_deref();
         if !record.is_held {
-            self.taps.see(&ended);
-            self.access_log.see(&ended);
+            self.taps.offer(&ended);
+            self.access_log.record(&ended);
         }
         weight
     }
 
     /// Stores the request's trace as an exemplar, if the trace is sampled.
-    pub(crate) fn exemplify(&self, record: &Record<'_>, context: Context) {
+    pub(crate) fn record_exemplar(&self, record: &RequestRecord<'_>, context: TraceContext) {
         if !context.is_sampled() {
             return;
         }
-        let Record { src, dst, code, refusal, took, .. } = *record;
-        let code = label_of(code);
+        let RequestRecord { src, dst, code, refusal, took, .. } = *record;
+        let code = status_label(code);
         let side = record.side.as_str();
         let pair = format_args!("side=\"{side}\",src=\"{src}\",dst=\"{dst}\"");
-        let flags = refusal.map_or("", Refusal::code);
+        let flags = refusal.map_or("", RequestError::code);
         let call = format_args!("{pair},code=\"{code}\",flags=\"{flags}\"");
         let failed = (refusal.is_some() || code.starts_with('5')).then_some(call);
-        self.metrics.exemplars.put(&context.trace, (took, mesh_net::clock::now()), pair, failed);
+        self.metrics.exemplars.record(&context.trace, (took, mesh_net::clock::now()), pair, failed);
     }
 }
 

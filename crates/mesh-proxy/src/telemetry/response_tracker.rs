@@ -13,15 +13,15 @@ use mesh_core::name::{NodeName, ServiceName};
 use mesh_core::query::{SlowCall, Stages};
 use mesh_http::message::{Fields, Part};
 use mesh_net::clock;
-use mesh_telemetry::trace::{Context, Extent, Retried, Span, SpanId, text};
+use mesh_telemetry::trace::{TraceContext, SpanParams, RetryEvent, Span, SpanId, text};
 use smol_str::SmolStr;
 use tokio::time::Instant;
 
 use super::Recorder;
-use super::flags::Marks;
+use super::flags::RequestFlags;
 use super::metrics::Side;
-use super::tap::cut;
-use crate::error::{BodyError, Refusal};
+use super::tap::truncate_text;
+use crate::error::{BodyError, RequestError};
 use crate::http::grpc;
 
 /// A response body that takes longer than this counts as a stream, not as a slow request.
@@ -30,7 +30,7 @@ const LONG_ANSWER: Duration = Duration::from_secs(60);
 /// What one side knows about a request when its response starts. Strings are only formatted if the
 /// request is recorded.
 #[derive(Debug)]
-pub(crate) struct Hop {
+pub(crate) struct HopInfo {
     pub(crate) side: Side,
     pub(crate) src: SmolStr,
     pub(crate) dst: ServiceName,
@@ -38,7 +38,7 @@ pub(crate) struct Hop {
     /// The canonical path, without the query.
     pub(crate) path: SmolStr,
     pub(crate) status: StatusCode,
-    pub(crate) refusal: Option<Refusal>,
+    pub(crate) refusal: Option<RequestError>,
     /// The rule that decided access, if the decision was made on this side.
     pub(crate) rule: Option<SmolStr>,
     pub(crate) began: Instant,
@@ -47,24 +47,24 @@ pub(crate) struct Hop {
     /// The breakdown of that time by stage.
     pub(crate) stages: Stages,
     /// The trace context, as received.
-    pub(crate) context: Context,
+    pub(crate) context: TraceContext,
     /// Set if the request is traced.
     pub(crate) span: Option<SpanId>,
     /// The node and instance that the request was sent to.
     pub(crate) endpoint: Option<(NodeName, SmolStr)>,
     /// The route that matched.
-    pub(crate) route: Option<RoutePlace>,
-    pub(crate) retries: Vec<Retried>,
-    pub(crate) marks: Marks,
+    pub(crate) route: Option<RouteRef>,
+    pub(crate) retries: Vec<RetryEvent>,
+    pub(crate) marks: RequestFlags,
     pub(crate) is_grpc: bool,
 }
 
 /// Identifies a route by its service and its index among that service's routes, in the notation
 /// used for policy matches.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct RoutePlace(pub(crate) ServiceName, pub(crate) usize);
+pub(crate) struct RouteRef(pub(crate) ServiceName, pub(crate) usize);
 
-impl fmt::Display for RoutePlace {
+impl fmt::Display for RouteRef {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "service.{}/route[{}]", self.0, self.1)
     }
@@ -72,9 +72,9 @@ impl fmt::Display for RoutePlace {
 
 /// Tracks a response to its end. When dropped, it records the span and the slow-request entry.
 #[derive(Debug)]
-pub(crate) struct Followed {
+pub(crate) struct ResponseTracker {
     recorder: Arc<Recorder>,
-    hop: Hop,
+    hop: HopInfo,
     /// Whether this side may add the request to the slow-request list. Each request is counted on
     /// one side only.
     is_told: bool,
@@ -89,32 +89,32 @@ impl Recorder {
     /// Returns whether a request between the source and destination in `of` counts as slow, given
     /// when it `began` and how long the response headers `took`.
     pub(crate) fn is_slow(&self, of: (&str, &str), (began, took): (Instant, Duration)) -> bool {
-        self.slow.wants(of, took, began + took)
+        self.slow.qualifies(of, took, began + took)
     }
 }
 
-impl Followed {
+impl ResponseTracker {
     /// Starts tracking `hop` to the end of its response.
-    pub(crate) fn new(recorder: &Arc<Recorder>, hop: Hop, is_told: bool) -> Box<Self> {
+    pub(crate) fn new(recorder: &Arc<Recorder>, hop: HopInfo, is_told: bool) -> Box<Self> {
         let recorder = Arc::clone(recorder);
         Box::new(Self { recorder, hop, is_told, grpc: None, broke_off: false, within: None })
     }
 
     /// Attaches `other`, which then ends together with this tracker.
-    pub(crate) fn with(mut self: Box<Self>, other: Option<Box<Self>>) -> Box<Self> {
+    pub(crate) fn with_inner(mut self: Box<Self>, other: Option<Box<Self>>) -> Box<Self> {
         self.within = other;
         self
     }
 
     /// Observes the response headers.
-    pub(crate) fn answered(&mut self, fields: &Fields) {
+    pub(crate) fn observe_headers(&mut self, fields: &Fields) {
         self.grpc = grpc::status_in(fields).filter(|_| self.hop.is_grpc);
     }
 
     /// Observes a part of the response body.
-    pub(crate) fn see(&mut self, part: &Result<Part, BodyError>) {
+    pub(crate) fn observe_part(&mut self, part: &Result<Part, BodyError>) {
         if let Some(within) = &mut self.within {
-            within.see(part);
+            within.observe_part(part);
         }
         match part {
             Ok(Part::Data(_)) => {}
@@ -126,8 +126,8 @@ impl Followed {
     }
 
     /// Returns the path template that groups similar requests.
-    fn kind(&self) -> String {
-        let (hop, mut kind) = (&self.hop, text::room());
+    fn path_template(&self) -> String {
+        let (hop, mut kind) = (&self.hop, text::preallocated());
         // Any snapshot will do, because the template is only a label and decides nothing.
         let snapshot = self.recorder.live.load();
         template(&hop.path, snapshot.routes.get(&hop.dst).map(|routes| &**routes), &mut kind);
@@ -137,7 +137,7 @@ impl Followed {
     fn span(&self, id: SpanId, took: Duration, body_us: u64) -> Span {
         let hop = &self.hop;
         let is_server = hop.side == Side::Inbound;
-        let mut span = Span::new(&Extent {
+        let mut span = Span::new(&SpanParams {
             context: hop.context,
             id,
             is_server,
@@ -146,20 +146,20 @@ impl Followed {
             took,
         });
         match hop.is_grpc {
-            true => hop.rpc(&mut span),
-            false => hop.http(&self.kind(), &mut span),
+            true => hop.describe_grpc(&mut span),
+            false => hop.describe_http(&self.path_template(), &mut span),
         }
-        hop.describe(&mut span);
+        hop.add_mesh_attributes(&mut span);
         let stages = Stages { body_us, ..hop.stages };
         let named = STAGES.iter().zip(stages.all()).filter(|(_, (_, us))| *us > 0);
-        named.for_each(|(name, (_, us))| span.number(name, us));
+        named.for_each(|(name, (_, us))| span.add_int(name, us));
         if let Some(status) = self.grpc {
-            span.text("rpc.response.status_code", grpc::name_of(status));
+            span.add_string("rpc.response.status_code", grpc::status_name(status));
         }
-        hop.retries.iter().for_each(|retried| span.retried(retried));
+        hop.retries.iter().for_each(|retried| span.add_retry(retried));
         if let Some((what, why)) = self.error() {
-            span.text("error.type", &what);
-            span.failed(why);
+            span.add_string("error.type", &what);
+            span.set_error(why);
         }
         span
     }
@@ -173,10 +173,10 @@ impl Followed {
         }
         let is_server = hop.side == Side::Inbound;
         let why =
-            || hop.refusal.as_ref().map(|why| cut(&why.to_string()).to_owned()).unwrap_or_default();
+            || hop.refusal.as_ref().map(|why| truncate_text(&why.to_string()).to_owned()).unwrap_or_default();
         if let Some(status) = self.grpc {
-            let is_fault = status != 0 && (!is_server || grpc::is_fault(status));
-            return is_fault.then(|| (grpc::name_of(status).to_owned(), why()));
+            let is_fault = status != 0 && (!is_server || grpc::is_server_error(status));
+            return is_fault.then(|| (grpc::status_name(status).to_owned(), why()));
         }
         let least = if is_server { 500 } else { 400 };
         let code = || hop.refusal.as_ref().map(|why| why.code().to_owned());
@@ -185,13 +185,13 @@ impl Followed {
     }
 
     /// Stores the request if it is among the slowest.
-    fn keep(&self, took: Duration, body_us: u64) {
+    fn record_if_slow(&self, took: Duration, body_us: u64) {
         let hop = &self.hop;
         // A long-running response body is a stream, not a slow request.
         let is_stream = body_us >= micros(LONG_ANSWER);
         let (took, body_us) = if is_stream { (hop.head, 0) } else { (took, body_us) };
         let now = Instant::now();
-        if !self.recorder.slow.wants((&*hop.src, hop.dst.as_str()), took, now) {
+        if !self.recorder.slow.qualifies((&*hop.src, hop.dst.as_str()), took, now) {
             return;
         }
         let (node, instance) = hop.endpoint.clone().unzip();
@@ -199,8 +199,8 @@ impl Followed {
             at: clock::now(),
             src: hop.src.to_string(),
             dst: hop.dst.to_string(),
-            method: known(hop.method.as_str()).to_owned(),
-            template: self.kind(),
+            method: method_label(hop.method.as_str()).to_owned(),
+            template: self.path_template(),
             code: hop.status.as_str().to_owned(),
             instance: instance.map(String::from),
             node: node.map(|node| node.to_string()),
@@ -208,59 +208,59 @@ impl Followed {
             took_us: micros(took),
             stages: Stages { body_us, ..hop.stages },
         };
-        self.recorder.slow.keep(call, now);
+        self.recorder.slow.record(call, now);
     }
 }
 
-impl Drop for Followed {
+impl Drop for ResponseTracker {
     fn drop(&mut self) {
         let took = self.hop.began.elapsed();
         let body_us = micros(took.saturating_sub(self.hop.head));
         if let Some(id) = self.hop.span {
             let span = self.span(id, took, body_us);
-            self.recorder.tracer.tell(span);
+            self.recorder.tracer.record_span(span);
         }
         if self.is_told {
-            self.keep(took, body_us);
+            self.record_if_slow(took, body_us);
         }
     }
 }
 
-impl Hop {
+impl HopInfo {
     /// Names the span of a gRPC call, and adds its attributes.
-    fn rpc(&self, span: &mut Span) {
-        let method = cut(self.path.trim_start_matches('/'));
-        span.name(&[method]);
-        span.text("rpc.system.name", "grpc");
-        span.text("rpc.method", method);
+    fn describe_grpc(&self, span: &mut Span) {
+        let method = truncate_text(self.path.trim_start_matches('/'));
+        span.set_name(&[method]);
+        span.add_string("rpc.system.name", "grpc");
+        span.add_string("rpc.method", method);
     }
 
     /// Names the span of an HTTP request with the path template `kind`, and adds its attributes.
-    fn http(&self, kind: &str, span: &mut Span) {
-        let method = known(self.method.as_str());
+    fn describe_http(&self, kind: &str, span: &mut Span) {
+        let method = method_label(self.method.as_str());
         // A non-standard method is not used in the span name.
-        span.name(&[if method == OTHER { "HTTP" } else { method }, " ", kind]);
-        span.text("http.request.method", method);
-        span.text("url.path", cut(&self.path));
-        span.text("url.scheme", "http");
+        span.set_name(&[if method == OTHER { "HTTP" } else { method }, " ", kind]);
+        span.add_string("http.request.method", method);
+        span.add_string("url.path", truncate_text(&self.path));
+        span.add_string("url.scheme", "http");
         if self.side == Side::Inbound {
-            span.text("http.route", kind);
+            span.add_string("http.route", kind);
         } else {
             // The URL names the service, as `server.address` does, not the local port that the
             // application dialled. The target of `OPTIONS *` is not part of a URL.
-            let path = if self.path.starts_with('/') { cut(&self.path) } else { "" };
-            span.text("url.full", &text::of(format_args!("http://{}{path}", self.dst)));
-            span.number("server.port", 80);
-            span.text("url.template", kind);
+            let path = if self.path.starts_with('/') { truncate_text(&self.path) } else { "" };
+            span.add_string("url.full", &text::from_display(format_args!("http://{}{path}", self.dst)));
+            span.add_int("server.port", 80);
+            span.add_string("url.template", kind);
         }
-        span.number("http.response.status_code", self.status.as_u16().into());
+        span.add_int("http.response.status_code", self.status.as_u16().into());
     }
 
     /// Adds the mesh-specific attributes.
-    fn describe(&self, span: &mut Span) {
+    fn add_mesh_attributes(&self, span: &mut Span) {
         let endpoint = self.endpoint.as_ref().map(|(node, id)| (node.as_str(), id.as_str()));
         let (node, instance) = endpoint.unzip();
-        let (route, marks) = (self.route.as_ref().map(text::of), self.marks.some().map(text::of));
+        let (route, marks) = (self.route.as_ref().map(text::from_display), self.marks.non_empty().map(text::from_display));
         let texts = [
             ("mesh.src", Some(&*self.src)),
             ("mesh.dst", Some(self.dst.as_str())),
@@ -269,11 +269,11 @@ impl Hop {
             ("mesh.rule", self.rule.as_deref()),
             ("mesh.node", node),
             ("mesh.instance", instance),
-            ("mesh.flags", self.refusal.as_ref().map(Refusal::code)),
+            ("mesh.flags", self.refusal.as_ref().map(RequestError::code)),
             ("mesh.marks", marks.as_deref()),
         ];
         let known = texts.into_iter().filter_map(|(key, text)| Some((key, text?)));
-        known.for_each(|(key, text)| span.text(key, text));
+        known.for_each(|(key, text)| span.add_string(key, text));
     }
 }
 
@@ -283,7 +283,7 @@ fn micros(time: Duration) -> u64 {
 
 /// Returns `method` if it is a standard HTTP method and `_OTHER` otherwise, because clients can
 /// invent any number of methods.
-fn known(method: &str) -> &str {
+fn method_label(method: &str) -> &str {
     let all =
         ["GET", "HEAD", "POST", "PUT", "DELETE", "PATCH", "OPTIONS", "QUERY", "TRACE", "CONNECT"];
     if all.contains(&method) { method } else { OTHER }

@@ -6,9 +6,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
 use mesh_core::limits::{TAPPED_CALLS_MAX, TAPPED_PATH_BYTES_MAX};
-use mesh_core::query::{SeenCall, TapFilter, TappedCall, TappedCalls};
+use mesh_core::query::{TapCandidate, TapFilter, TappedCall, TappedCalls};
 use mesh_net::clock;
-use mesh_telemetry::access_log::Ended;
+use mesh_telemetry::access_log::AccessRecord;
 
 use super::metrics::Side;
 
@@ -28,19 +28,19 @@ struct Tap {
 
 /// One open tap, which closes when dropped.
 #[derive(Debug)]
-pub struct Looking {
+pub struct TapSubscription {
     taps: Arc<Taps>,
     tap: Arc<Tap>,
 }
 
 impl Taps {
     /// Starts capturing the requests that match `filter`.
-    pub fn open(self: &Arc<Self>, filter: TapFilter) -> Looking {
+    pub fn open(self: &Arc<Self>, filter: TapFilter) -> TapSubscription {
         let tap = Arc::new(Tap { filter, caught: Mutex::default() });
         let mut all = self.all.write().unwrap_or_else(PoisonError::into_inner);
         all.push(Arc::clone(&tap));
         self.open.store(true, Ordering::Relaxed);
-        Looking { taps: Arc::clone(self), tap }
+        TapSubscription { taps: Arc::clone(self), tap }
     }
 
     /// Returns whether any tap is open.
@@ -49,17 +49,17 @@ impl Taps {
     }
 
     /// Offers a finished request to all taps.
-    pub(crate) fn see(&self, ended: &Ended<'_>) {
+    pub(crate) fn offer(&self, ended: &AccessRecord<'_>) {
         if self.is_open() {
-            self.show(ended);
+            self.capture(ended);
         }
     }
 
     #[cold]
-    fn show(&self, ended: &Ended<'_>) {
-        let Ended { side, src, dst, request, code, .. } = *ended;
+    fn capture(&self, ended: &AccessRecord<'_>) {
+        let AccessRecord { side, src, dst, request, code, .. } = *ended;
         let inbound = side == Side::Inbound.as_str();
-        let call = SeenCall { inbound, src, dst, request, code };
+        let call = TapCandidate { inbound, src, dst, request, code };
         let all = self.all.read().unwrap_or_else(PoisonError::into_inner);
         for tap in all.iter().filter(|tap| tap.filter.matches(&call)) {
             // Filter before counting, because only a few of many requests may match.
@@ -68,7 +68,7 @@ impl Taps {
             }
             let mut caught = tap.caught.lock().unwrap_or_else(PoisonError::into_inner);
             if caught.calls.len() < TAPPED_CALLS_MAX {
-                caught.calls.push(told(ended));
+                caught.calls.push(to_tapped_call(ended));
             } else {
                 caught.left_out += 1;
             }
@@ -76,7 +76,7 @@ impl Taps {
     }
 }
 
-impl Looking {
+impl TapSubscription {
     /// Returns the requests captured since the last call, up to `TAPPED_CALLS_MAX`, and how many
     /// more were dropped.
     pub fn take(&self) -> TappedCalls {
@@ -84,7 +84,7 @@ impl Looking {
     }
 }
 
-impl Drop for Looking {
+impl Drop for TapSubscription {
     fn drop(&mut self) {
         let mut all = self.taps.all.write().unwrap_or_else(PoisonError::into_inner);
         all.retain(|tap| !Arc::ptr_eq(tap, &self.tap));
@@ -92,8 +92,8 @@ impl Drop for Looking {
     }
 }
 
-fn told(ended: &Ended<'_>) -> TappedCall {
-    let text = |text: &str| cut(text).to_owned();
+fn to_tapped_call(ended: &AccessRecord<'_>) -> TappedCall {
+    let text = |text: &str| truncate_text(text).to_owned();
     TappedCall {
         at: clock::now(),
         side: ended.side.to_owned(),
@@ -101,28 +101,28 @@ fn told(ended: &Ended<'_>) -> TappedCall {
         dst: ended.dst.to_owned(),
         method: ended.request.map(|(method, _)| text(method)),
         path: ended.request.map(|(_, path)| text(path)),
-        template: ended.template.map(shown),
-        route: ended.route.map(shown),
+        template: ended.template.map(display_truncated),
+        route: ended.route.map(display_truncated),
         code: ended.code.to_owned(),
         grpc: ended.grpc.map(text),
-        upstream: ended.upstream.map(|upstream| shown(&upstream)),
-        rule: ended.rule.map(|rule| shown(&rule)),
+        upstream: ended.upstream.map(|upstream| display_truncated(&upstream)),
+        rule: ended.rule.map(|rule| display_truncated(&rule)),
         flags: ended.flags.map(text),
-        why: ended.why.map(shown),
+        why: ended.why.map(display_truncated),
         trace: ended.trace.map(|trace| trace.to_string()),
-        marks: ended.marks.map(shown),
+        marks: ended.marks.map(display_truncated),
         took_us: u64::try_from(ended.took.as_micros()).unwrap_or(u64::MAX),
         sent: ended.sizes.sent,
         received: ended.sizes.received,
     }
 }
 
-fn shown(text: &dyn fmt::Display) -> String {
-    cut(&text.to_string()).to_owned()
+fn display_truncated(text: &dyn fmt::Display) -> String {
+    truncate_text(&text.to_string()).to_owned()
 }
 
 /// Truncates `text` to the size limit for tapped strings.
-pub(crate) fn cut(text: &str) -> &str {
+pub(crate) fn truncate_text(text: &str) -> &str {
     let mut ends = (0..=text.len().min(TAPPED_PATH_BYTES_MAX)).rev();
     ends.find_map(|end| text.get(..end)).unwrap_or_default()
 }
@@ -135,11 +135,11 @@ mod tests {
 
     use super::*;
 
-    fn record<'a>(dst: &'a str, path: &'a str) -> Ended<'a> {
-        Ended {
+    fn record<'a>(dst: &'a str, path: &'a str) -> AccessRecord<'a> {
+        AccessRecord {
             dst,
             rule: Some(&"allow.orders/all"),
-            ..mesh_telemetry::access_log::testing::seen(path)
+            ..mesh_telemetry::access_log::testing::sample_record(path)
         }
     }
 
@@ -148,12 +148,12 @@ mod tests {
         let taps = Arc::<Taps>::default();
         let service = "orders".parse().unwrap();
         let filter = TapFilter::of(service);
-        taps.see(&record("orders", "/before"));
+        taps.offer(&record("orders", "/before"));
         let looking = taps.open(filter.clone());
         let second = taps.open(filter.clone());
         let long = "/é".repeat(TAPPED_PATH_BYTES_MAX);
-        taps.see(&record("orders", &long));
-        taps.see(&record("other", "/"));
+        taps.offer(&record("orders", &long));
+        taps.offer(&record("other", "/"));
         let caught = looking.take();
         assert_eq!((caught.calls.len(), caught.left_out), (1, 0));
         let call = &caught.calls[0];
@@ -161,22 +161,22 @@ mod tests {
         let path = call.path.as_deref().unwrap();
         assert!(path.len() <= TAPPED_PATH_BYTES_MAX && long.starts_with(path), "{path}");
         for _ in 0..TAPPED_CALLS_MAX + 7 {
-            taps.see(&record("orders", "/"));
+            taps.offer(&record("orders", "/"));
         }
         let caught = looking.take();
         assert_eq!((caught.calls.len(), caught.left_out), (TAPPED_CALLS_MAX, 7));
         assert_eq!(looking.take(), TappedCalls::default());
         drop(looking);
-        taps.see(&record("orders", "/"));
+        taps.offer(&record("orders", "/"));
         assert_eq!(second.take().left_out, 9, "another one still looks");
         drop(second);
         let mut slow = record("orders", "/slow");
         slow.took = Duration::from_millis(300);
         let picky = taps.open(TapFilter { when: Some("took > 250ms".parse().unwrap()), ..filter });
         for _ in 0..10 * TAPPED_CALLS_MAX {
-            taps.see(&record("orders", "/"));
+            taps.offer(&record("orders", "/"));
         }
-        taps.see(&slow);
+        taps.offer(&slow);
         let caught = picky.take();
         assert_eq!((caught.calls.len(), caught.left_out), (1, 0), "one among many");
         drop(picky);

@@ -13,7 +13,7 @@ use super::world::*;
 
 /// Gives service `name` on n2 one instance for each entry of `all`. After the entry's delay, each
 /// responds with the entry's prefix and its own number.
-async fn copies(world: &World, name: &str, all: &[(Duration, &'static str)]) -> JoinSet<()> {
+async fn spawn_instances(world: &World, name: &str, all: &[(Duration, &'static str)]) -> JoinSet<()> {
     let (mut apps, mut addresses) = (JoinSet::new(), Vec::new());
     for (number, (wait, head)) in all.iter().copied().enumerate() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -21,7 +21,7 @@ async fn copies(world: &World, name: &str, all: &[(Duration, &'static str)]) -> 
         apps.spawn(async move {
             let mut connections = JoinSet::new();
             while let Ok((stream, _)) = listener.accept().await {
-                connections.spawn(say(stream, wait, format!("{head}{number}")));
+                connections.spawn(reply_with(stream, wait, format!("{head}{number}")));
             }
         });
     }
@@ -48,7 +48,7 @@ async fn copies(world: &World, name: &str, all: &[(Duration, &'static str)]) -> 
 }
 
 /// Sends `text` after every read, or immediately if it is not HTTP.
-async fn say(mut stream: TcpStream, wait: Duration, text: String) {
+async fn reply_with(mut stream: TcpStream, wait: Duration, text: String) {
     let mut buffer = [0; 4096];
     while !text.starts_with("HTTP") || matches!(stream.read(&mut buffer).await, Ok(1..)) {
         tokio::time::sleep(wait).await;
@@ -59,7 +59,7 @@ async fn say(mut stream: TcpStream, wait: Duration, text: String) {
 }
 
 const OK: &str = "HTTP/1.1 200 OK\r\ncontent-length: 1\r\n\r\n";
-const LATER: &str =
+const RETRY_LATER: &str =
     "HTTP/1.1 429 Too Many Requests\r\nretry-after: 50\r\ncontent-length: 1\r\n\r\n";
 
 fn change_endpoints(world: &World, name: &str, change: impl FnOnce(&mut ServiceEndpoints)) {
@@ -79,7 +79,7 @@ fn balance(world: &World, name: &str, by: Balancer) {
 async fn slow_instance_gets_under_a_tenth_of_its_share() {
     let world = World::new().await;
     let (fast, slow) = (Duration::from_millis(1), Duration::from_millis(800));
-    let _apps = copies(&world, "orders", &[(fast, OK), (fast, OK), (slow, OK)]).await;
+    let _apps = spawn_instances(&world, "orders", &[(fast, OK), (fast, OK), (slow, OK)]).await;
     let mut client = Client::open(world.to_orders).await;
     let mut to_slow = 0;
     for call in 0..330 {
@@ -94,7 +94,7 @@ async fn slow_instance_gets_under_a_tenth_of_its_share() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn instance_that_sends_retry_after_is_avoided() {
     let world = World::new().await;
-    let _apps = copies(&world, "orders", &[(Duration::ZERO, OK), (Duration::ZERO, LATER)]).await;
+    let _apps = spawn_instances(&world, "orders", &[(Duration::ZERO, OK), (Duration::ZERO, RETRY_LATER)]).await;
     balance(&world, "orders", Balancer::RoundRobin);
     let mut client = Client::open(world.to_orders).await;
     let mut refused = 0;
@@ -109,7 +109,7 @@ async fn instance_that_sends_retry_after_is_avoided() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_session_stays_with_its_instance() {
     let world = World::new().await;
-    let _apps = copies(&world, "orders", &[(Duration::ZERO, OK); 4]).await;
+    let _apps = spawn_instances(&world, "orders", &[(Duration::ZERO, OK); 4]).await;
     let ttl_ms = Some(60_000);
     let key = HashKey::Cookie { name: "sid".to_owned(), ttl_ms };
     balance(&world, "orders", Balancer::Maglev(key));
@@ -164,7 +164,7 @@ fn split(world: &World, name: &str, weights: [u32; 2]) {
 }
 
 /// Counts how many of 10,000 requests from concurrent clients each instance of orders gets.
-async fn ten_thousand(world: &World) -> [u32; 2] {
+async fn distribute_requests(world: &World) -> [u32; 2] {
     let mut clients = JoinSet::new();
     for _ in 0..8 {
         let address = world.to_orders;
@@ -184,16 +184,16 @@ async fn ten_thousand(world: &World) -> [u32; 2] {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn requests_follow_weights() {
     let world = World::new().await;
-    let _apps = copies(&world, "orders", &[(Duration::ZERO, OK); 2]).await;
+    let _apps = spawn_instances(&world, "orders", &[(Duration::ZERO, OK); 2]).await;
     change_endpoints(&world, "orders", |of| of.endpoints[1].weight = 900);
     let within = |[_, second]: [u32; 2]| (8_900..=9_100).contains(&second);
     for by in [Balancer::RoundRobin, Balancer::Random] {
         balance(&world, "orders", by.clone());
-        let seen = ten_thousand(&world).await;
+        let seen = distribute_requests(&world).await;
         assert!(within(seen), "instances of 100 and 900, {by:?}: {seen:?}");
     }
     split(&world, "orders", [10, 90]);
-    let seen = ten_thousand(&world).await;
+    let seen = distribute_requests(&world).await;
     assert!(within(seen), "versions of 10 and 90: {seen:?}");
     world.stop().await;
 }
@@ -201,7 +201,7 @@ async fn requests_follow_weights() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_session_stays_with_its_version() {
     let world = World::new().await;
-    let _apps = copies(&world, "orders", &[(Duration::ZERO, OK); 2]).await;
+    let _apps = spawn_instances(&world, "orders", &[(Duration::ZERO, OK); 2]).await;
     let key = HashKey::Cookie { name: "sid".to_owned(), ttl_ms: None };
     balance(&world, "orders", Balancer::Maglev(key));
     split(&world, "orders", [50, 50]);
@@ -225,7 +225,7 @@ async fn a_session_stays_with_its_version() {
 async fn connections_are_split_by_weight() {
     const CONNECTIONS: u32 = 1_000;
     let world = World::new().await;
-    let _apps = copies(&world, "db", &[(Duration::ZERO, "db-"); 2]).await;
+    let _apps = spawn_instances(&world, "db", &[(Duration::ZERO, "db-"); 2]).await;
     let split = |weights: [u32; 2]| split(&world, "db", weights);
     let greetings = async || {
         let mut to_second = 0;

@@ -11,15 +11,15 @@ use mesh_core::policy::{HeaderMatch, HttpMatch, PathMatch, Source};
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
 
-use super::paths::{Witness, change, lines_of, on};
+use super::paths::{RequestProbe, change_snapshot, expected_lines, exact_path};
 use super::world::{Client, World, service};
 use crate::config::LocalCallers;
 
-fn below(prefix: &str) -> HttpMatch {
+fn path_prefix(prefix: &str) -> HttpMatch {
     HttpMatch { path: PathMatch::prefix(prefix).unwrap(), ..HttpMatch::default() }
 }
 
-fn with(name: &str, value: &str) -> HttpMatch {
+fn header_match(name: &str, value: &str) -> HttpMatch {
     HttpMatch { headers: vec![HeaderMatch::new(name, value).unwrap()], ..HttpMatch::default() }
 }
 
@@ -28,7 +28,7 @@ fn get(target: &str) -> Vec<u8> {
 }
 
 /// Builds a GET request with these header lines, each ending in CRLF.
-fn fields(lines: &[u8]) -> Vec<u8> {
+fn get_with_headers(lines: &[u8]) -> Vec<u8> {
     [b"GET /a HTTP/1.1\r\nHost: orders\r\n", lines, b"\r\n"].concat()
 }
 
@@ -37,18 +37,18 @@ fn text(bytes: &[u8]) -> String {
 }
 
 /// Creates a mesh that allows everything except paths under `/admin`.
-async fn without_admin(name: &str) -> Witness {
-    let witness = Witness::new(name, LocalCallers::Deny).await;
-    witness.rule(&[("allow", Source::Any, &[]), ("deny", Source::Any, &[below("/admin")])]);
-    let judged = witness.judge(&get("/public")).await;
+async fn without_admin(name: &str) -> RequestProbe {
+    let witness = RequestProbe::new(name, LocalCallers::Deny).await;
+    witness.set_rules(&[("allow", Source::Any, &[]), ("deny", Source::Any, &[path_prefix("/admin")])]);
+    let judged = witness.send_raw(&get("/public")).await;
     assert_eq!((judged.status, judged.seen.len()), (200, 1), "what is not denied passes");
     witness
 }
 
 /// Asserts that none of `targets` reaches the application, and that each gets one of `statuses`.
-async fn none_passes(witness: &Witness, statuses: &[u16], targets: &[&str]) {
+async fn assert_blocked(witness: &RequestProbe, statuses: &[u16], targets: &[&str]) {
     for target in targets {
-        let judged = witness.judge(&get(target)).await;
+        let judged = witness.send_raw(&get(target)).await;
         assert!(statuses.contains(&judged.status), "{target}: {judged:?}");
         assert_eq!(judged.seen, [], "{target}");
     }
@@ -60,10 +60,10 @@ async fn cve_2021_31920_other_spellings_of_a_path() {
     let witness = without_admin("31920").await;
     let denied =
         ["/admin", "//admin", "/admin/", "/./admin", "/x/../admin", "/%61dmin", "/admin//x"];
-    none_passes(&witness, &[403], &denied).await;
+    assert_blocked(&witness, &[403], &denied).await;
     let refused =
         ["/%2fadmin", "/admin%2fx", "/%5cadmin", "/x%5c..%5cadmin", "/\\admin", "/x/..%2fadmin"];
-    none_passes(&witness, &[400], &refused).await;
+    assert_blocked(&witness, &[400], &refused).await;
     witness.stop().await;
 }
 
@@ -71,7 +71,7 @@ async fn cve_2021_31920_other_spellings_of_a_path() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cve_2021_39156_fragments() {
     let witness = without_admin("39156").await;
-    none_passes(&witness, &[400], &["/admin#", "/admin#x", "/public#/../admin", "/#", "/public?#"])
+    assert_blocked(&witness, &[400], &["/admin#", "/admin#x", "/public#/../admin", "/#", "/public?#"])
         .await;
     witness.stop().await;
 }
@@ -82,7 +82,7 @@ async fn cve_2021_39155_case_of_hosts() {
     let world = World::with(LocalCallers::Node).await;
     let http = world.n1.handle.http().unwrap();
     for allowed in [true, false] {
-        change(&world.n2, |next| {
+        change_snapshot(&world.n2, |next| {
             let of = std::sync::Arc::make_mut(next.access.get_mut(&service("orders")).unwrap());
             of.rules[0].from = if allowed { vec![Source::Any] } else { Vec::new() };
         });
@@ -103,7 +103,7 @@ async fn cve_2026_73553_parameters_of_segments() {
     let witness = without_admin("73553").await;
     let targets =
         ["/admin;", "/admin;x=y", "/admin;x/users", "/;/admin", "/public/..;/admin", "/admin%3bx"];
-    none_passes(&witness, &[400], &targets).await;
+    assert_blocked(&witness, &[400], &targets).await;
     witness.stop().await;
 }
 
@@ -111,14 +111,14 @@ async fn cve_2026_73553_parameters_of_segments() {
 /// than the application's interpretation would.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cve_2026_73511_parameters_cannot_change_the_route() {
-    let witness = Witness::new("73511", LocalCallers::Deny).await;
-    witness.rule(&[("allow", Source::Any, &[])]);
+    let witness = RequestProbe::new("73511", LocalCallers::Deny).await;
+    witness.set_rules(&[("allow", Source::Any, &[])]);
     for path in ["/public", "/"].map(|prefix| PathMatch::prefix(prefix).unwrap()) {
         witness.route(&path);
-        assert_eq!(witness.judge(&get("/public/a")).await.status, 200, "{path:?}");
+        assert_eq!(witness.send_raw(&get("/public/a")).await.status, 200, "{path:?}");
         let targets =
             ["/public;/a", "/public/;x", "/public/a;x=y", "/public;x/../b", "/public/a%3B/b"];
-        none_passes(&witness, &[400], &targets).await;
+        assert_blocked(&witness, &[400], &targets).await;
     }
     witness.stop().await;
 }
@@ -126,9 +126,9 @@ async fn cve_2026_73511_parameters_cannot_change_the_route() {
 /// Envoy: a match on a header that was not UTF-8 failed, and the rule was skipped.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cve_2026_73552_values_that_are_not_utf8() {
-    let witness = Witness::new("73552", LocalCallers::Deny).await;
-    let guest = with("x-role", "guest");
-    witness.rule(&[("allow", Source::Any, &[]), ("deny", Source::Any, &[guest])]);
+    let witness = RequestProbe::new("73552", LocalCallers::Deny).await;
+    let guest = header_match("x-role", "guest");
+    witness.set_rules(&[("allow", Source::Any, &[]), ("deny", Source::Any, &[guest])]);
     for lines in [
         &b"X-Role: guest\r\n"[..],
         b"X-Role: \xff\r\nX-Role: guest\r\n",
@@ -136,26 +136,26 @@ async fn cve_2026_73552_values_that_are_not_utf8() {
         b"X-Role: \xff, guest\r\n",
         b"X-Other: \xff\r\nX-Role: guest\r\n",
     ] {
-        let judged = witness.judge(&fields(lines)).await;
+        let judged = witness.send_raw(&get_with_headers(lines)).await;
         assert_eq!((judged.status, judged.seen.len()), (403, 0), "{}", text(lines));
     }
-    witness.rule(&[("allow", Source::Any, &[with("x-role", "admin")])]);
+    witness.set_rules(&[("allow", Source::Any, &[header_match("x-role", "admin")])]);
     for lines in
         [&b"X-Role: \xff\r\n"[..], b"X-Role: admin\xff\r\n", b"X-Role: admin\r\nX-Role: \xff\r\n"]
     {
-        let judged = witness.judge(&fields(lines)).await;
+        let judged = witness.send_raw(&get_with_headers(lines)).await;
         assert_eq!((judged.status, judged.seen.len()), (403, 0), "{}", text(lines));
     }
-    assert_eq!(witness.judge(&fields(b"X-Role: admin\r\n")).await.status, 200);
+    assert_eq!(witness.send_raw(&get_with_headers(b"X-Role: admin\r\n")).await.status, 200);
     witness.stop().await;
 }
 
 /// Envoy: rules only saw one value of a header that had several.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cve_2026_26308_headers_with_several_values() {
-    let witness = Witness::new("26308", LocalCallers::Deny).await;
-    let guest = with("x-role", "guest");
-    witness.rule(&[("allow", Source::Any, &[]), ("deny", Source::Any, &[guest])]);
+    let witness = RequestProbe::new("26308", LocalCallers::Deny).await;
+    let guest = header_match("x-role", "guest");
+    witness.set_rules(&[("allow", Source::Any, &[]), ("deny", Source::Any, &[guest])]);
     for lines in [
         "X-Role: admin\r\nX-Role: guest\r\n",
         "X-Role: guest\r\nX-Role: admin\r\n",
@@ -164,10 +164,10 @@ async fn cve_2026_26308_headers_with_several_values() {
         "X-Role: admin ,\tguest ,\r\n",
         "X-Role: a\r\nX-Role: b\r\nX-Role: c, guest\r\n",
     ] {
-        let judged = witness.judge(&fields(lines.as_bytes())).await;
+        let judged = witness.send_raw(&get_with_headers(lines.as_bytes())).await;
         assert_eq!((judged.status, judged.seen.len()), (403, 0), "{lines:?}");
     }
-    witness.rule(&[("allow", Source::Any, &[with("x-role", "admin")])]);
+    witness.set_rules(&[("allow", Source::Any, &[header_match("x-role", "admin")])]);
     for lines in [
         "X-Role: admin\r\nX-Role: guest\r\n",
         "X-Role: guest\r\nX-Role: admin\r\n",
@@ -175,7 +175,7 @@ async fn cve_2026_26308_headers_with_several_values() {
         "X-Role: admin,\r\n",
         "X-Role:\r\nX-Role: admin\r\n",
     ] {
-        let judged = witness.judge(&fields(lines.as_bytes())).await;
+        let judged = witness.send_raw(&get_with_headers(lines.as_bytes())).await;
         assert_eq!((judged.status, judged.seen.len()), (403, 0), "{lines:?}");
     }
     witness.stop().await;
@@ -184,17 +184,17 @@ async fn cve_2026_26308_headers_with_several_values() {
 /// Envoy: a CONNECT request without a path crashed the authorization check.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cve_2026_73547_requests_without_a_path() {
-    let witness = Witness::new("73547", LocalCallers::Deny).await;
-    witness.rule(&[("allow", Source::Any, &[])]);
+    let witness = RequestProbe::new("73547", LocalCallers::Deny).await;
+    witness.set_rules(&[("allow", Source::Any, &[])]);
     for line in ["CONNECT orders:80", "CONNECT orders", "CONNECT /", "GET orders:80", "GET *"] {
         let request = format!("{line} HTTP/1.1\r\nHost: orders\r\n\r\n");
-        let judged = witness.judge(request.as_bytes()).await;
+        let judged = witness.send_raw(request.as_bytes()).await;
         assert_eq!((judged.status, judged.seen.len()), (400, 0), "{line}");
     }
     for line in ["GET http://orders", "OPTIONS http://orders", "OPTIONS *"] {
         let request = format!("{line} HTTP/1.1\r\nHost: orders\r\n\r\n");
-        let judged = witness.judge(request.as_bytes()).await;
-        assert_eq!((judged.status, &judged.logged), (200, &lines_of("/")), "{line}");
+        let judged = witness.send_raw(request.as_bytes()).await;
+        assert_eq!((judged.status, &judged.logged), (200, &expected_lines("/")), "{line}");
     }
     witness.stop().await;
 }
@@ -202,9 +202,9 @@ async fn cve_2026_73547_requests_without_a_path() {
 /// Consul: an allow rule for one path matched a path that the application resolves to another.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cve_2024_10005_allows_by_path() {
-    let witness = Witness::new("10005", LocalCallers::Deny).await;
-    witness.rule(&[("allow", Source::Any, &[below("/public")])]);
-    assert_eq!(witness.judge(&get("/public/./x")).await.status, 200);
+    let witness = RequestProbe::new("10005", LocalCallers::Deny).await;
+    witness.set_rules(&[("allow", Source::Any, &[path_prefix("/public")])]);
+    assert_eq!(witness.send_raw(&get("/public/./x")).await.status, 200);
     let denied = [
         "/public/../admin",
         "/public/%2e%2e/admin",
@@ -215,36 +215,36 @@ async fn cve_2024_10005_allows_by_path() {
         "/PUBLIC/x",
         "/public%2e",
     ];
-    none_passes(&witness, &[403], &denied).await;
+    assert_blocked(&witness, &[403], &denied).await;
     let refused = [
         "/public/..%2fadmin",
         "/public/..;/admin",
         "/public/..\\admin",
         "/public/%252e%252e/admin",
     ];
-    none_passes(&witness, &[400], &refused).await;
+    assert_blocked(&witness, &[400], &refused).await;
     witness.stop().await;
 }
 
 /// Consul: a deny rule on a header was bypassed by another spelling of the header.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cve_2024_10006_denies_by_header() {
-    let witness = Witness::new("10006", LocalCallers::Deny).await;
-    let guest = with("x-role", "guest");
-    witness.rule(&[("allow", Source::Any, &[]), ("deny", Source::Any, &[guest])]);
+    let witness = RequestProbe::new("10006", LocalCallers::Deny).await;
+    let guest = header_match("x-role", "guest");
+    witness.set_rules(&[("allow", Source::Any, &[]), ("deny", Source::Any, &[guest])]);
     for lines in
         ["x-role: guest\r\n", "X-ROLE: guest\r\n", "X-Role:guest\r\n", "X-Role: \t guest\t \r\n"]
     {
-        let judged = witness.judge(&fields(lines.as_bytes())).await;
+        let judged = witness.send_raw(&get_with_headers(lines.as_bytes())).await;
         assert_eq!((judged.status, judged.seen.len()), (403, 0), "{lines:?}");
     }
     for lines in ["X-Role : guest\r\n", "X-Role:\r\n guest\r\n", "X-Role: gue\u{0}st\r\n"] {
-        let judged = witness.judge(&fields(lines.as_bytes())).await;
+        let judged = witness.send_raw(&get_with_headers(lines.as_bytes())).await;
         assert_eq!((judged.status, judged.seen.len()), (400, 0), "{lines:?}");
     }
     // Headers that no rule sees are hidden from the application too.
     for lines in ["X_Role: guest\r\n", "Connection: x-role\r\nX-Role: guest\r\n"] {
-        let judged = witness.judge(&fields(lines.as_bytes())).await;
+        let judged = witness.send_raw(&get_with_headers(lines.as_bytes())).await;
         assert_eq!((judged.status, judged.seen.len()), (200, 1), "{lines:?}");
         let names: Vec<&str> = judged.seen[0].fields.keys().map(String::as_str).collect();
         assert_eq!(names, ["host", "x-mesh-caller"], "{lines:?}");
@@ -256,17 +256,17 @@ async fn cve_2024_10006_denies_by_header() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cve_2025_46821_stars_are_characters() {
     let witness = without_admin("46821").await;
-    none_passes(&witness, &[403], &["/admin/*", "/admin/a*b", "/admin/%2a", "/admin/**"]).await;
-    witness.rule(&[("allow", Source::Any, &[on("/*"), below("/a*")])]);
-    none_passes(&witness, &[403], &["/", "/b", "/ab", "/a", "/**", "/a/b"]).await;
-    assert_eq!(witness.judge(&get("/a%2A/b")).await.status, 200);
+    assert_blocked(&witness, &[403], &["/admin/*", "/admin/a*b", "/admin/%2a", "/admin/**"]).await;
+    witness.set_rules(&[("allow", Source::Any, &[exact_path("/*"), path_prefix("/a*")])]);
+    assert_blocked(&witness, &[403], &["/", "/b", "/ab", "/a", "/**", "/a/b"]).await;
+    assert_eq!(witness.send_raw(&get("/a%2A/b")).await.status, 200);
     witness.stop().await;
 }
 
 /// Istio: a `.` in a caller's name matched any character.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cve_2026_39350_dots_in_names_of_callers() {
-    let witness = Witness::new("39350", LocalCallers::Deny).await;
+    let witness = RequestProbe::new("39350", LocalCallers::Deny).await;
     let spiffe = |domain: &str| {
         Source::Spiffe(format!("spiffe://{domain}/ns/default/dc/dc1/svc/web").parse().unwrap())
     };
@@ -274,30 +274,30 @@ async fn cve_2026_39350_dots_in_names_of_callers() {
         let Ok(id) = format!("spiffe://{domain}/ns/default/dc/dc1/svc/web").parse() else {
             continue;
         };
-        witness.rule(&[("allow", Source::Spiffe(id), &[])]);
-        assert_eq!(witness.judge(&get("/")).await.status, 403, "{domain}");
+        witness.set_rules(&[("allow", Source::Spiffe(id), &[])]);
+        assert_eq!(witness.send_raw(&get("/")).await.status, 403, "{domain}");
     }
     // The dot in the caller's own name is literal too.
-    witness.rule(&[("allow", spiffe("testxmesh"), &[])]);
-    assert_eq!(witness.judge(&get("/")).await.status, 403);
-    witness.rule(&[("allow", spiffe("test.mesh"), &[])]);
-    assert_eq!(witness.judge(&get("/")).await.status, 200);
+    witness.set_rules(&[("allow", spiffe("testxmesh"), &[])]);
+    assert_eq!(witness.send_raw(&get("/")).await.status, 403);
+    witness.set_rules(&[("allow", spiffe("test.mesh"), &[])]);
+    assert_eq!(witness.send_raw(&get("/")).await.status, 200);
     witness.stop().await;
 }
 
 /// Consul: a deny rule with an HTTP match turned into an allow.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn go_2022_0895_deny_with_http_match_stays_a_deny() {
-    let witness = Witness::new("0895", LocalCallers::Deny).await;
-    witness.rule(&[("deny", Source::Any, &[below("/admin")])]);
-    none_passes(&witness, &[403], &["/admin", "/public", "/"]).await;
+    let witness = RequestProbe::new("0895", LocalCallers::Deny).await;
+    witness.set_rules(&[("deny", Source::Any, &[path_prefix("/admin")])]);
+    assert_blocked(&witness, &[403], &["/admin", "/public", "/"]).await;
     for order in [0, 1] {
         let mut rules =
-            [("deny", Source::Any, &[below("/admin")][..]), ("allow", Source::Any, &[])];
+            [("deny", Source::Any, &[path_prefix("/admin")][..]), ("allow", Source::Any, &[])];
         rules.rotate_left(order);
-        witness.rule(&rules);
-        none_passes(&witness, &[403], &["/admin", "/admin/x"]).await;
-        assert_eq!(witness.judge(&get("/public")).await.status, 200);
+        witness.set_rules(&rules);
+        assert_blocked(&witness, &[403], &["/admin", "/admin/x"]).await;
+        assert_eq!(witness.send_raw(&get("/public")).await.status, 200);
     }
     witness.stop().await;
 }
@@ -320,11 +320,11 @@ async fn cve_2020_16844_denies_apply_to_tcp() {
         (Source::Any, Vec::new()),
         (web.clone(), Vec::new()),
         (spiffe, Vec::new()),
-        (Source::Any, vec![below("/admin")]),
-        (web, vec![with("x-role", "guest")]),
+        (Source::Any, vec![path_prefix("/admin")]),
+        (web, vec![header_match("x-role", "guest")]),
     ] {
         let before = world.n2.live.load();
-        change(&world.n2, |next| {
+        change_snapshot(&world.n2, |next| {
             let of = std::sync::Arc::make_mut(next.access.get_mut(&service("db")).unwrap());
             let mut deny = of.rules[0].clone();
             (deny.id, deny.from, deny.http) =
@@ -332,7 +332,7 @@ async fn cve_2020_16844_denies_apply_to_tcp() {
             of.rules.insert(0, deny);
         });
         assert!(!greeted().await, "{from}");
-        change(&world.n2, |next| next.access = before.access.clone());
+        change_snapshot(&world.n2, |next| next.access = before.access.clone());
         assert!(greeted().await, "and without it, it passes");
     }
     world.stop().await;
@@ -383,13 +383,13 @@ async fn linkerd_edge_23_10_3_removed_endpoint_gets_no_requests() {
         assert!(head.starts_with("HTTP/1.1 200"), "{head}");
         // The link to the endpoint is still open, and so is the caller's connection.
         let left = world.n1.live.load().endpoints[&service("orders")].clone();
-        change(&world.n1, |next| {
+        change_snapshot(&world.n1, |next| {
             let of = next.endpoints.get_mut(&service("orders")).unwrap();
             std::sync::Arc::make_mut(of).endpoints.clear();
         });
         let (head, _) = client.get("/").await.unwrap();
         assert!(head.contains("mesh-error: no_endpoint"), "{head}");
-        change(&world.n1, |next| drop(next.endpoints.insert(service("orders"), left)));
+        change_snapshot(&world.n1, |next| drop(next.endpoints.insert(service("orders"), left)));
     }
     world.stop().await;
 }

@@ -4,7 +4,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use mesh_core::resource::{Circuit, Outside, OutsideTls, Protocol};
+use mesh_core::resource::{Circuit, ExternalService, ExternalTls, Protocol};
 use mesh_net::testing::{TestCa, dns_name};
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
@@ -37,7 +37,7 @@ fn acceptor(ca: &TestCa, protocols: &[&[u8]]) -> TlsAcceptor {
 }
 
 /// Starts an HTTPS server that echoes each request's headers.
-async fn https(ca: &TestCa, tasks: &mut JoinSet<()>) -> SocketAddr {
+async fn https_server(ca: &TestCa, tasks: &mut JoinSet<()>) -> SocketAddr {
     let acceptor = acceptor(ca, &[]);
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
@@ -64,14 +64,14 @@ async fn https(ca: &TestCa, tasks: &mut JoinSet<()>) -> SocketAddr {
 }
 
 /// Makes `name` an external service at `hosts` for callers on n1, and allows `web` to call it.
-pub(super) fn outside(world: &World, name: &str, hosts: &[SocketAddr], tls: Option<OutsideTls>) {
+pub(super) fn make_external(world: &World, name: &str, hosts: &[SocketAddr], tls: Option<ExternalTls>) {
     swap(&world.n1, |snapshot| {
         let protocol = snapshot.routes[&service(name)].protocol.unwrap();
         access(&world.ca, snapshot, name, protocol, &["web"]);
         let rules = snapshot.access.remove(&service(name)).unwrap();
         let hosts = hosts.iter().map(|host| host.to_string().parse().unwrap()).collect();
         let access = Arc::unwrap_or_clone(rules);
-        let outside = Outside { hosts, tls, connect_timeout_ms: 2_000, access };
+        let outside = ExternalService { hosts, tls, connect_timeout_ms: 2_000, access };
         Arc::make_mut(snapshot.routes.get_mut(&service(name)).unwrap()).outside =
             Some(Box::new(outside));
     });
@@ -82,7 +82,7 @@ async fn external_requests_are_authorized_verified_and_rate_limited() {
     let world = World::new().await;
     let (mut tasks, dir) = (JoinSet::new(), tempfile::tempdir().unwrap());
     let other = TestCa::new("other.example");
-    let host = https(&other, &mut tasks).await;
+    let host = https_server(&other, &mut tasks).await;
     let file = |name: &str, ca: &TestCa| {
         let path = dir.path().join(name);
         std::fs::write(&path, ca.root_pem()).unwrap();
@@ -91,20 +91,20 @@ async fn external_requests_are_authorized_verified_and_rate_limited() {
     let (right, wrong) = (file("right.pem", &other), file("wrong.pem", &world.ca));
     let name = |name: &str| Some(name.to_owned());
     for (case, tls, says) in [
-        ("another CA", OutsideTls { name: name("api.example.com"), ca: wrong }, "certificate"),
+        ("another CA", ExternalTls { name: name("api.example.com"), ca: wrong }, "certificate"),
         (
             "another name",
-            OutsideTls { name: name("example.com"), ca: right.clone() },
+            ExternalTls { name: name("example.com"), ca: right.clone() },
             "certificate",
         ),
-        ("no file", OutsideTls::default(), "/nowhere"),
+        ("no file", ExternalTls::default(), "/nowhere"),
     ] {
-        outside(&world, "orders", &[host], Some(tls));
+        make_external(&world, "orders", &[host], Some(tls));
         let (head, body) = Client::open(world.to_orders).await.get("/").await.unwrap();
         assert!(head.starts_with("HTTP/1.1 502") && body.contains(says), "{case}: {head} {body}");
     }
-    let tls = OutsideTls { name: name("api.example.com"), ca: right };
-    outside(&world, "orders", &[host], Some(tls));
+    let tls = ExternalTls { name: name("api.example.com"), ca: right };
+    make_external(&world, "orders", &[host], Some(tls));
     let mut client = Client::open(world.to_orders).await;
     let first = client.get("/v1?a=b").await.unwrap().1;
     let (count, asked) = first.split_once('\n').unwrap();
@@ -130,7 +130,7 @@ async fn external_service_can_use_grpc() {
     let world = World::new().await;
     let (mut tasks, dir) = (JoinSet::new(), tempfile::tempdir().unwrap());
     let other = TestCa::new("other.example");
-    let old = https(&other, &mut tasks).await;
+    let old = https_server(&other, &mut tasks).await;
     let (acceptor, listener) = (acceptor(&other, &[b"h2"]), TcpListener::bind("127.0.0.1:0").await);
     let listener = listener.unwrap();
     let host = listener.local_addr().unwrap();
@@ -148,8 +148,8 @@ async fn external_service_can_use_grpc() {
     let ca = dir.path().join("ca.pem");
     std::fs::write(&ca, other.root_pem()).unwrap();
     let ca = Some(ca.to_str().unwrap().to_owned());
-    let tls = OutsideTls { name: Some("api.example.com".to_owned()), ca };
-    outside(&world, "orders", &[host], Some(tls.clone()));
+    let tls = ExternalTls { name: Some("api.example.com".to_owned()), ca };
+    make_external(&world, "orders", &[host], Some(tls.clone()));
     let mut client = http2_requests::client(world.to_orders, &mut tasks).await;
     let sent = bytes::Bytes::from_static(b"some message");
     let answer = client.send_request(http2_requests::grpc("/a.B/C", sent.clone())).await.unwrap();
@@ -159,7 +159,7 @@ async fn external_service_can_use_grpc() {
     let body = http_body_util::BodyExt::collect(answer.into_body()).await.unwrap();
     assert_eq!(body.trailers().unwrap()["grpc-status"], "0");
     assert_eq!(body.to_bytes(), sent);
-    outside(&world, "orders", &[old], Some(tls));
+    make_external(&world, "orders", &[old], Some(tls));
     let refused = client.send_request(http2_requests::grpc("/a.B/C", sent)).await.unwrap();
     let said = |name: &str| refused.headers().get(name).unwrap().to_str().unwrap();
     assert_eq!(said("grpc-status"), "14");
@@ -172,7 +172,7 @@ async fn external_service_can_use_grpc() {
 async fn external_connection_closes_when_denied() {
     let world = World::new().await;
     assert_eq!(world.n1.live.load().routes[&service("db")].protocol, Some(Protocol::Tcp));
-    outside(&world, "db", &[world.db_app], None);
+    make_external(&world, "db", &[world.db_app], None);
     swap(&world.n1, |snapshot| {
         let circuit = Circuit { max_connections: 1, max_pending: 0, ..Circuit::default() };
         let routes = Arc::make_mut(snapshot.routes.get_mut(&service("db")).unwrap());

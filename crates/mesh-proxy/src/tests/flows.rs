@@ -7,7 +7,7 @@ use mesh_core::flow::{Class, FlowKey, Flows, Sums, Verdict, Wire};
 use super::world::{Agent, Client, World, service, swap};
 
 /// Returns the flows that an agent has counted since the last call.
-fn take(agent: &Agent) -> Flows {
+fn take_flows(agent: &Agent) -> Flows {
     let mut all = Flows::new();
     for (key, sums) in agent.handle.viewer().take_flows().into_iter().flatten() {
         all.entry(key).or_default().add(&sums);
@@ -16,33 +16,33 @@ fn take(agent: &Agent) -> Flows {
 }
 
 /// Creates a mesh in which no flow has been counted yet.
-async fn quiet() -> World {
+async fn world_without_flows() -> World {
     let world = World::new().await;
     // The fixture probes its ports, which counts as a connection to db.
-    while take(&world.n2).is_empty() {
+    while take_flows(&world.n2).is_empty() {
         tokio::time::sleep(std::time::Duration::from_millis(5)).await;
     }
     // The greeting from db is counted as it passes.
     world.n1.handle.rests().await;
     world.n2.handle.rests().await;
-    take(&world.n2);
+    take_flows(&world.n2);
     world
 }
 
 /// Returns the only flow.
-fn one(flows: &Flows) -> (&FlowKey, &Sums) {
+fn only_flow(flows: &Flows) -> (&FlowKey, &Sums) {
     assert_eq!(flows.len(), 1, "{flows:#?}");
     flows.first_key_value().map(|(key, sums)| (&**key, sums)).unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn callee_counts_flow_with_deciding_rule() {
-    let world = quiet().await;
+    let world = world_without_flows().await;
     let mut client = Client::open(world.to_orders).await;
     for path in ["/items/17", "/items/18?secret=1", "/items/19"] {
         client.get(path).await.unwrap();
     }
-    let (own, found) = (take(&world.n1), take(&world.n2));
+    let (own, found) = (take_flows(&world.n1), take_flows(&world.n2));
     assert!(own.is_empty(), "the caller's agent counted too: {own:#?}");
     let want = FlowKey {
         src: "web".to_owned(),
@@ -55,12 +55,12 @@ async fn callee_counts_flow_with_deciding_rule() {
         flags: String::new(),
         wire: Wire::Mtls,
     };
-    let (key, sums) = one(&found);
+    let (key, sums) = only_flow(&found);
     assert_eq!((key, sums.calls, sums.latency.calls()), (&want, 3, 3));
 
     Client::open(world.batch_to_orders).await.get("/x").await.unwrap();
-    let found = take(&world.n2);
-    let (key, sums) = one(&found);
+    let found = take_flows(&world.n2);
+    let (key, sums) = only_flow(&found);
     assert_eq!((key.verdict, &*key.rule, &*key.flags), (Verdict::Denied, "default", "denied"));
     assert_eq!((&*key.src, key.class, sums.calls), ("batch", Class::Client, 1));
     world.stop().await;
@@ -68,7 +68,7 @@ async fn callee_counts_flow_with_deciding_rule() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn bytes_of_bodies_and_connections_are_counted_once() {
-    let world = quiet().await;
+    let world = world_without_flows().await;
     let mut client = Client::open(world.to_orders).await;
     let sent = "x".repeat(200_000);
     let request =
@@ -77,7 +77,7 @@ async fn bytes_of_bodies_and_connections_are_counted_once() {
     let (mut bytes, want) = ((0, 0), (200_000, body.len() as u64));
     // The caller can see the end of the body before the callee's agent has finished counting it.
     for _ in 0..200 {
-        for sums in take(&world.n2).values() {
+        for sums in take_flows(&world.n2).values() {
             bytes = (bytes.0 + sums.sent, bytes.1 + sums.received);
         }
         if bytes == want {
@@ -91,8 +91,8 @@ async fn bytes_of_bodies_and_connections_are_counted_once() {
     assert_eq!(db.until("hello\n").await, "hello\n");
     db.send("ping").await;
     assert_eq!(db.until("ping").await, "ping");
-    let found = take(&world.n2);
-    let (key, sums) = one(&found);
+    let found = take_flows(&world.n2);
+    let (key, sums) = only_flow(&found);
     assert_eq!((&*key.dst, key.class, &*key.template), ("db", Class::Connection, ""));
     assert_eq!((sums.calls, sums.sent, sums.received), (1, 4, 10), "while it is open");
     world.stop().await;
@@ -100,38 +100,38 @@ async fn bytes_of_bodies_and_connections_are_counted_once() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn caller_counts_requests_that_reach_no_callee() {
-    let world = quiet().await;
+    let world = world_without_flows().await;
     swap(&world.n1, |next| {
         Arc::make_mut(next.endpoints.get_mut(&service("orders")).unwrap()).endpoints.clear();
     });
     Client::open(world.to_orders).await.get("/a").await.unwrap();
-    let found = take(&world.n1);
-    let (key, _) = one(&found);
+    let found = take_flows(&world.n1);
+    let (key, _) = only_flow(&found);
     assert_eq!((key.verdict, &*key.flags), (Verdict::Undecided, "no_endpoint"));
     assert_eq!((&*key.src, &*key.dst, key.wire), ("web", "orders", Wire::Nowhere));
 
     // An unknown caller is denied before any request is sent.
     let http = world.n1.handle.http().unwrap();
     Client::open(http).await.get("/").await.unwrap();
-    let found = take(&world.n1);
-    let (key, _) = one(&found);
+    let found = take_flows(&world.n1);
+    let (key, _) = only_flow(&found);
     assert_eq!(
         (key.verdict, &*key.flags, &*key.src),
         (Verdict::Denied, "caller_no_service", "unknown")
     );
-    assert!(take(&world.n2).is_empty());
+    assert!(take_flows(&world.n2).is_empty());
 
     // Within one host, a single agent is both sides.
     Client::open(world.to_local).await.get("/a").await.unwrap();
-    let found = take(&world.n1);
-    let (key, sums) = one(&found);
+    let found = take_flows(&world.n1);
+    let (key, sums) = only_flow(&found);
     assert_eq!((key.wire, sums.calls, &*key.dst), (Wire::Host, 1, "local"));
     world.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn request_that_reaches_no_application_is_counted_once() {
-    let world = quiet().await;
+    let world = world_without_flows().await;
     // Nothing listens on this port.
     let gone = super::world::free_port().await;
     swap(&world.n2, |next| {
@@ -142,7 +142,7 @@ async fn request_that_reaches_no_application_is_counted_once() {
     let (head, _) = Client::open(world.to_orders).await.get("/a").await.unwrap();
     assert!(head.contains("mesh-error: connect"), "{head}");
     assert!(Client::open(world.to_db).await.ends().await);
-    let (own, other) = (take(&world.n1), take(&world.n2));
+    let (own, other) = (take_flows(&world.n1), take_flows(&world.n2));
     assert!(other.is_empty(), "{other:#?}");
     let found: Vec<_> =
         own.iter().map(|(key, sums)| (&*key.dst, &*key.flags, sums.calls)).collect();
@@ -152,7 +152,7 @@ async fn request_that_reaches_no_application_is_counted_once() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn abandoned_request_is_counted_as_failed() {
-    let world = quiet().await;
+    let world = world_without_flows().await;
     // An application that accepts connections and never responds.
     let app = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     for (agent, id) in [(&world.n2, "orders-1"), (&world.n1, "local-1")] {
@@ -168,11 +168,11 @@ async fn abandoned_request_is_counted_as_failed() {
         drop(client);
         let mut found = Flows::new();
         super::world::until("its flow", || {
-            found.append(&mut take(&world.n1));
+            found.append(&mut take_flows(&world.n1));
             !found.is_empty()
         })
         .await;
-        let (key, sums) = one(&found);
+        let (key, sums) = only_flow(&found);
         assert_eq!((&*key.src, &*key.flags, sums.calls), ("web", "caller_gone", 1));
         assert_eq!(key.outcome(), mesh_core::flow::Outcome::Failed);
     }
@@ -183,6 +183,6 @@ async fn abandoned_request_is_counted_as_failed() {
         page.contains(want)
     })
     .await;
-    assert!(take(&world.n2).is_empty(), "both sides count it");
+    assert!(take_flows(&world.n2).is_empty(), "both sides count it");
     world.stop().await;
 }

@@ -9,15 +9,15 @@ use mesh_core::policy::Respond;
 use mesh_core::resource::{Circuit, Fallback, Outlier, Protocol, Resilience};
 use tokio::task::JoinSet;
 
-use super::http2_requests::{Peers, client, grpc, h2_app};
+use super::http2_requests::{Http2World, client, grpc, h2_app};
 use super::paths::take_lines;
-use super::rate_limits::{limit, limited};
-use super::route_actions::steer;
+use super::rate_limits::{limit, add_limit};
+use super::route_actions::apply_routes;
 use super::world::*;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn grpc_status_in_trailers_trips_breaker_and_ejects() {
-    let peers = Peers::new().await;
+    let peers = Http2World::new().await;
     let circuit =
         Circuit { open_percent: 50, open_calls: 3, open_ms: 60_000, ..Circuit::default() };
     let outlier = Outlier {
@@ -60,7 +60,7 @@ async fn grpc_status_in_trailers_trips_breaker_and_ejects() {
     until("the endpoint is left out", left_out).await;
 
     for (agent, side) in [(&peers.world.n1, "outbound"), (&peers.world.n2, "inbound")] {
-        until(side, || answers(agent, side, "UNAVAILABLE", 6) && answers(agent, side, "OK", 1))
+        until(side, || has_grpc_count(agent, side, "UNAVAILABLE", 6) && has_grpc_count(agent, side, "OK", 1))
             .await;
     }
     drop(tasks);
@@ -70,7 +70,7 @@ async fn grpc_status_in_trailers_trips_breaker_and_ejects() {
 /// Responses that policy generates for a gRPC service are gRPC statuses that clients understand.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn limits_routes_and_fallbacks_return_grpc_statuses() {
-    let peers = Peers::new().await;
+    let peers = Http2World::new().await;
     let mut tasks = JoinSet::new();
     let mut feed = client(peers.to_feed, &mut tasks).await;
     let mut call = async || {
@@ -78,14 +78,14 @@ async fn limits_routes_and_fallbacks_return_grpc_statuses() {
         let told = |name| Some(answer.headers().get(name)?.to_str().unwrap().to_owned());
         (told("grpc-status"), told("grpc-message"))
     };
-    limited(&peers.world, limit("feed", 1, &[]));
+    add_limit(&peers.world, limit("feed", 1, &[]));
     assert_eq!(call().await.0, None, "its status comes in trailers");
     let (status, why) = call().await;
     assert_eq!(status.as_deref(), Some("8"), "RESOURCE_EXHAUSTED");
     assert!(why.is_some_and(|why| why.starts_with("mesh: over limit.feed/api")));
 
     let route = "[service.feed]\nprotocol = \"grpc\"\n[[service.feed.route]]\n";
-    steer(&peers.world, &format!("{route}respond = {{ grpc = 5, message = \"moved to news\" }}"));
+    apply_routes(&peers.world, &format!("{route}respond = {{ grpc = 5, message = \"moved to news\" }}"));
     let words = |code: &str, why: &str| (Some(code.to_owned()), Some(why.to_owned()));
     assert_eq!(call().await, words("5", "moved to news"));
 
@@ -103,7 +103,7 @@ async fn limits_routes_and_fallbacks_return_grpc_statuses() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn same_host_call_is_counted_on_both_sides() {
-    let peers = Peers::new().await;
+    let peers = Http2World::new().await;
     let (world, mut tasks) = (&peers.world, JoinSet::new());
     let app = h2_app(&mut tasks).await;
     world.n1.identities.put(&service("feed"), world.ca.svid(&world.ca.service_id("feed")));
@@ -116,7 +116,7 @@ async fn same_host_call_is_counted_on_both_sides() {
     let answer = feed.send_request(grpc("/broken", Bytes::new())).await.unwrap();
     answer.into_body().collect().await.unwrap();
     for side in ["outbound", "inbound"] {
-        until(side, || answers(&world.n1, side, "UNAVAILABLE", 1)).await;
+        until(side, || has_grpc_count(&world.n1, side, "UNAVAILABLE", 1)).await;
     }
     drop(tasks);
     peers.stop().await;
@@ -124,18 +124,18 @@ async fn same_host_call_is_counted_on_both_sides() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_side_logs_one_line_with_grpc_status() {
-    let peers = Peers::new().await;
+    let peers = Http2World::new().await;
     let mut tasks = JoinSet::new();
     let mut feed = client(peers.to_feed, &mut tasks).await;
-    limited(&peers.world, limit("feed", 1, &[]));
+    add_limit(&peers.world, limit("feed", 1, &[]));
     let cases = [("/told-grpc/broken", "UNAVAILABLE"), ("/told-grpc/over", "RESOURCE_EXHAUSTED")];
     for (path, status) in cases {
         let answer = feed.send_request(grpc(path, Bytes::new())).await.unwrap();
         answer.into_body().collect().await.unwrap();
         // A call is counted after its log line has been written.
         until(status, || {
-            answers(&peers.world.n1, "outbound", status, 1)
-                && answers(&peers.world.n2, "inbound", "UNAVAILABLE", 1)
+            has_grpc_count(&peers.world.n1, "outbound", status, 1)
+                && has_grpc_count(&peers.world.n2, "inbound", "UNAVAILABLE", 1)
         })
         .await;
         let lines = take_lines("path", path);
@@ -148,7 +148,7 @@ async fn each_side_logs_one_line_with_grpc_status() {
 }
 
 /// Returns whether `side` of `agent` has counted `want` responses from feed to web with `status`.
-fn answers(agent: &Agent, side: &str, status: &str, want: u32) -> bool {
+fn has_grpc_count(agent: &Agent, side: &str, status: &str, want: u32) -> bool {
     let mut text = String::new();
     prometheus_client::encoding::text::encode(&mut text, &agent.registry).unwrap();
     let labels = format!("side=\"{side}\",src=\"web\",dst=\"feed\",grpc=\"{status}\"");

@@ -42,7 +42,7 @@ async fn response_header_limit_is_the_same_remote_and_local() {
     let world = World::new().await;
     let mut apps = JoinSet::new();
     for (len, status) in [(HEAD_BYTES_MAX, 200), (HEAD_BYTES_MAX + 1, 502), (80_000, 502)] {
-        let app = answers_with(&mut apps, len).await;
+        let app = app_with_header_size(&mut apps, len).await;
         swap(&world.n2, |next| hosted(next, "orders", app, &[]));
         swap(&world.n1, |next| hosted(next, "local", app, &[]));
         for port in [world.to_orders, world.to_local] {
@@ -54,7 +54,7 @@ async fn response_header_limit_is_the_same_remote_and_local() {
 }
 
 /// Starts an application whose responses have `len` bytes of headers.
-async fn answers_with(apps: &mut JoinSet<()>, len: usize) -> SocketAddr {
+async fn app_with_header_size(apps: &mut JoinSet<()>, len: usize) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let rest = "HTTP/1.1 200 OK\r\nContent-Length: 0\r\nX: \r\n\r\n".len();

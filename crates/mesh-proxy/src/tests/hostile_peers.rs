@@ -15,11 +15,11 @@ use rustls_pki_types::ServerName;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
-use super::paths::on;
+use super::paths::exact_path;
 use super::world::{Client, World, service, swap};
 
 /// Opens a link to service `name` on n2, as a hostile agent that holds a certificate of `web`.
-pub(super) async fn hostile(world: &World, sni: &str, name: &str) -> LinkClient {
+pub(super) async fn hostile_link(world: &World, sni: &str, name: &str) -> LinkClient {
     let source = world.ca.source(&world.ca.service_id("web"));
     let expected = Expected::Id(world.ca.service_id(name));
     let config = client_config(Some(source), world.ca.trust(), expected, &[ALPN]).unwrap();
@@ -62,7 +62,7 @@ pub(super) async fn status(
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn wrong_content_length_cannot_affect_next_request() {
     let world = World::new().await;
-    let link = hostile(&world, &sni(&world, "orders"), "orders").await;
+    let link = hostile_link(&world, &sni(&world, "orders"), "orders").await;
     assert_eq!(status(&link, head("POST", None), Some(b"x")).await, Ok(200));
     let cases: [(&str, Option<&'static [u8]>); 3] =
         [("no body", None), ("short", Some(b"abc")), ("long", Some(b"0123456789GET /evil"))];
@@ -83,13 +83,13 @@ async fn callee_canonicalizes_request_itself() {
     let world = World::new().await;
     swap(&world.n2, |next| {
         let rules = &mut Arc::make_mut(next.access.get_mut("orders").unwrap()).rules;
-        let http = vec![HttpMatch { methods: vec!["GET".parse().unwrap()], ..on("/b") }];
+        let http = vec![HttpMatch { methods: vec!["GET".parse().unwrap()], ..exact_path("/b") }];
         rules.insert(
             0,
             CompiledRule { id: "deny.orders/b".parse().unwrap(), http, ..rules[0].clone() },
         );
     });
-    let link = hostile(&world, &sni(&world, "orders"), "orders").await;
+    let link = hostile_link(&world, &sni(&world, "orders"), "orders").await;
     assert_eq!(status(&link, head("GET", None), None).await, Ok(200));
     for method in ["get", "CONNECT"] {
         assert_eq!(status(&link, head(method, None), None).await, Ok(400), "{method}");
@@ -108,10 +108,10 @@ async fn callee_canonicalizes_request_itself() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn service_only_accepts_its_own_protocol() {
     let world = World::new().await;
-    let orders = hostile(&world, &sni(&world, "orders"), "orders").await;
+    let orders = hostile_link(&world, &sni(&world, "orders"), "orders").await;
     let stream = orders.open_tcp(TcpOpen::default()).unwrap();
     assert!(stream.connected().await.is_err(), "orders is HTTP");
-    let db = hostile(&world, &sni(&world, "db"), "db").await;
+    let db = hostile_link(&world, &sni(&world, "db"), "db").await;
     assert_eq!(status(&db, head("GET", None), None).await, Ok(502), "db is TCP");
     let other = Target { instance: "db-1".to_owned(), port: 0 };
     let refused = status(&orders, RequestHead { target: other, ..head("GET", None) }, None).await;
@@ -124,7 +124,7 @@ async fn server_name_of_another_datacenter_is_rejected() {
     let world = World::new().await;
     let dc2 = "dc2".parse().unwrap();
     let sni = server_name(&world.ca.trust_domain, &dc2, &service("orders"));
-    let link = hostile(&world, &sni, "orders").await;
+    let link = hostile_link(&world, &sni, "orders").await;
     assert!(status(&link, head("GET", None), None).await.is_err());
     world.stop().await;
 }

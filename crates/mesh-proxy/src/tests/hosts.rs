@@ -3,7 +3,7 @@
 
 use mesh_core::policy::{HeaderMatch, HttpMatch, Source};
 
-use super::paths::{Judged, Witness, change, rows};
+use super::paths::{ProbeResult, RequestProbe, change_snapshot, rows};
 use super::world::{Client, service};
 use crate::config::LocalCallers;
 
@@ -19,23 +19,23 @@ fn hosts() -> impl Iterator<Item = (String, Option<&'static str>)> {
     rows(HOSTS).filter(|(host, _)| !["", "orders:", "orders.:", "[::1]:"].contains(&host.trim()))
 }
 
-fn look_at_host(witness: &Witness) {
+fn add_host_rule(witness: &RequestProbe) {
     let headers = vec![HeaderMatch::new("host", "never").unwrap()];
     let never = HttpMatch { headers, ..HttpMatch::default() };
-    witness.rule(&[("allow", Source::Any, &[]), ("deny", Source::Any, &[never])]);
+    witness.set_rules(&[("allow", Source::Any, &[]), ("deny", Source::Any, &[never])]);
 }
 
-fn refused() -> Judged {
-    Judged { status: 400, seen: Vec::new(), logged: Vec::new() }
+fn refused() -> ProbeResult {
+    ProbeResult { status: 400, seen: Vec::new(), logged: Vec::new() }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn application_gets_canonical_host() {
-    let witness = Witness::new("hosts", LocalCallers::Deny).await;
-    look_at_host(&witness);
+    let witness = RequestProbe::new("hosts", LocalCallers::Deny).await;
+    add_host_rule(&witness);
     let (mut good, mut bad) = (0, 0);
     for (host, want) in hosts() {
-        let judged = witness.judge(get(&host).as_bytes()).await;
+        let judged = witness.send_raw(get(&host).as_bytes()).await;
         let Some(want) = want else {
             assert_eq!(judged, refused(), "{host:?}");
             bad += 1;
@@ -50,15 +50,15 @@ async fn application_gets_canonical_host() {
     }
     assert!(good >= 35 && bad >= 100, "{good} and {bad} rows");
     let longest = format!("{}a", "a.".repeat(127));
-    assert_eq!(witness.judge(get(&longest).as_bytes()).await.status, 200);
-    assert_eq!(witness.judge(get(&format!("{longest}.")).as_bytes()).await, refused());
+    assert_eq!(witness.send_raw(get(&longest).as_bytes()).await.status, 200);
+    assert_eq!(witness.send_raw(get(&format!("{longest}.")).as_bytes()).await, refused());
     witness.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn host_must_be_unique_and_match_target() {
-    let witness = Witness::new("targets", LocalCallers::Deny).await;
-    look_at_host(&witness);
+    let witness = RequestProbe::new("targets", LocalCallers::Deny).await;
+    add_host_rule(&witness);
     // In each case, the first line is the request line.
     let cases: &[(&str, &str, Option<&str>)] = &[
         ("same", "GET http://orders/a|Host: orders", Some("orders")),
@@ -96,7 +96,7 @@ async fn host_must_be_unique_and_match_target() {
         let lines = lines.replacen('|', " HTTP/1.1|", 1);
         let first = if lines.contains('|') { lines } else { format!("{lines} HTTP/1.1") };
         let request = format!("{}\r\n\r\n", first.replace('|', "\r\n"));
-        let judged = witness.judge(request.as_bytes()).await;
+        let judged = witness.send_raw(request.as_bytes()).await;
         let Some(want) = want else {
             assert_eq!(judged, refused(), "{name}");
             continue;
@@ -111,10 +111,10 @@ async fn host_must_be_unique_and_match_target() {
 /// On the Host-routed listener, every spelling of a name gets the same route and the same rule.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn host_routing_uses_canonical_host() {
-    let witness = Witness::new("named", LocalCallers::Node).await;
+    let witness = RequestProbe::new("named", LocalCallers::Node).await;
     let world = &witness.world;
     let http = world.n1.handle.http().unwrap();
-    change(&world.n2, |next| {
+    change_snapshot(&world.n2, |next| {
         let of = std::sync::Arc::make_mut(next.access.get_mut(&service("orders")).unwrap());
         of.rules[0].from = vec![Source::Any];
     });

@@ -21,20 +21,20 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
-use super::route_actions::steer;
+use super::route_actions::apply_routes;
 use super::world::*;
 
 type Body = UnsyncBoxBody<Bytes, Infallible>;
 
 /// `feed` (gRPC) and `pages` (HTTP/2) on n2, called by `web` on n1.
-pub(super) struct Peers {
+pub(super) struct Http2World {
     pub(super) world: World,
     pub(super) to_feed: std::net::SocketAddr,
     to_pages: std::net::SocketAddr,
     app: JoinSet<()>,
 }
 
-impl Peers {
+impl Http2World {
     pub(super) async fn new() -> Self {
         let world = World::new().await;
         let mut app = JoinSet::new();
@@ -157,7 +157,7 @@ fn header<'a>(response: &'a Response<Incoming>, name: &str) -> &'a str {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_grpc_calls_pass_with_trailers() {
-    let peers = Peers::new().await;
+    let peers = Http2World::new().await;
     let mut tasks = JoinSet::new();
     let client = client(peers.to_feed, &mut tasks).await;
     let mut calls = JoinSet::new();
@@ -185,7 +185,7 @@ async fn concurrent_grpc_calls_pass_with_trailers() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn proxy_errors_reach_grpc_callers_as_statuses() {
-    let peers = Peers::new().await;
+    let peers = Http2World::new().await;
     let mut tasks = JoinSet::new();
     let mut feed = client(peers.to_feed, &mut tasks).await;
     let mut orders = client(peers.world.to_orders, &mut tasks).await;
@@ -215,11 +215,11 @@ async fn proxy_errors_reach_grpc_callers_as_statuses() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn injected_abort_uses_configured_grpc_status() {
-    let peers = Peers::new().await;
+    let peers = Http2World::new().await;
     let mut tasks = JoinSet::new();
     let mut feed = client(peers.to_feed, &mut tasks).await;
     for (abort, want) in [("{}", "14"), ("{ status = 500, grpc = 8 }", "8")] {
-        steer(&peers.world, &format!("[service.feed]\nfault = {{ abort = {abort} }}"));
+        apply_routes(&peers.world, &format!("[service.feed]\nfault = {{ abort = {abort} }}"));
         let failed = feed.send_request(call("/a.B/C", GRPC, Bytes::new())).await.unwrap();
         assert_eq!((failed.status().as_u16(), header(&failed, "grpc-status")), (200, want));
         assert_eq!(header(&failed, "mesh-error"), "fault");
@@ -228,7 +228,7 @@ async fn injected_abort_uses_configured_grpc_status() {
 
 #[tokio::test]
 async fn trailers_only_response_is_retried_by_grpc_status() {
-    let peers = Peers::new().await;
+    let peers = Http2World::new().await;
     swap(&peers.world.n1, |next| {
         let routes = std::sync::Arc::make_mut(next.routes.get_mut(&service("feed")).unwrap());
         let on = BTreeSet::from([RetryOn::Connect, RetryOn::Grpc(14)]);
@@ -249,7 +249,7 @@ async fn trailers_only_response_is_retried_by_grpc_status() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn services_accept_http1_and_http2_clients() {
-    let peers = Peers::new().await;
+    let peers = Http2World::new().await;
     let mut tasks = JoinSet::new();
     // An HTTP/2 client and an HTTP/1.1 application.
     let mut orders = client(peers.world.to_orders, &mut tasks).await;
@@ -272,7 +272,7 @@ async fn services_accept_http1_and_http2_clients() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn drain_closes_http2_connections_after_their_requests() {
-    let peers = Peers::new().await;
+    let peers = Http2World::new().await;
     let mut tasks = JoinSet::new();
     let mut pages = client(peers.to_pages, &mut tasks).await;
     let (mut sender, body) = http_body_util::channel::Channel::<Bytes, Infallible>::new(1);
@@ -297,7 +297,7 @@ async fn drain_closes_http2_connections_after_their_requests() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn http2_and_grpc_spans_have_parents() {
-    let mut peers = Peers::new().await;
+    let mut peers = Http2World::new().await;
     let mut tasks = JoinSet::new();
     let parent = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
     let calls = [
@@ -312,7 +312,7 @@ async fn http2_and_grpc_spans_have_parents() {
         assert_eq!(server.span.parent_span_id, caller.span.span_id, "{name}");
         for read in [server, caller] {
             assert_eq!((&*read.span.name, &read.span.status), (name, &None));
-            assert_eq!(read.said("rpc.response.status_code") == "OK", name == "a.B/C", "{read:?}");
+            assert_eq!(read.attribute("rpc.response.status_code") == "OK", name == "a.B/C", "{read:?}");
         }
     }
     drop(tasks);

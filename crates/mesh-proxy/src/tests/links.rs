@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use mesh_http::message::Fields;
 use mesh_link::{ALPN, Config, Target, TcpOpen};
-use mesh_net::testing::set_life;
+use mesh_net::testing::set_validity;
 use mesh_net::tls::{Expected, client_config};
 use rustls_pki_types::ServerName;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -25,13 +25,13 @@ fn metric(agent: &Agent, name: &str) -> u64 {
     value.map_or(0, |value| value.parse().unwrap())
 }
 
-fn made(agent: &Agent, reason: &str) -> u64 {
+fn links_opened(agent: &Agent, reason: &str) -> u64 {
     metric(agent, &format!("mesh_links_made_total{{reason=\"{reason}\"}}"))
 }
 
-fn all_made(agent: &Agent) -> u64 {
+fn total_links_opened(agent: &Agent) -> u64 {
     ["call", "ahead", "successor", "shared", "full", "bulk"]
-        .map(|why| made(agent, why))
+        .map(|why| links_opened(agent, why))
         .iter()
         .sum()
 }
@@ -51,18 +51,18 @@ async fn until(what: &str, is: impl Fn() -> bool) {
 
 /// Waits until all declared links (web and batch to orders, web to db) are open and no more are
 /// being opened.
-async fn warm(world: &World) {
+async fn wait_for_prewarm(world: &World) {
     for _ in 0..20 {
-        let before = all_made(&world.n1);
+        let before = total_links_opened(&world.n1);
         sleep(Duration::from_millis(700)).await;
-        if open(&world.n1) >= 3 && all_made(&world.n1) == before {
+        if open(&world.n1) >= 3 && total_links_opened(&world.n1) == before {
             return;
         }
     }
-    panic!("{} links are open, {} were made", open(&world.n1), all_made(&world.n1));
+    panic!("{} links are open, {} were made", open(&world.n1), total_links_opened(&world.n1));
 }
 
-async fn greeted(world: &World) -> TcpStream {
+async fn connect_to_db(world: &World) -> TcpStream {
     let mut stream = TcpStream::connect(world.to_db).await.unwrap();
     let mut greeting = [0; 6];
     timeout(Duration::from_secs(5), stream.read_exact(&mut greeting)).await.unwrap().unwrap();
@@ -85,7 +85,7 @@ fn renew(world: &World, life: i64) {
     {
         for name in names {
             let id = world.ca.service_id(name);
-            let leaf = world.ca.leaf(&id, |params| set_life(params, -300, life));
+            let leaf = world.ca.leaf(&id, |params| set_validity(params, -300, life));
             agent.identities.put(&service(name), leaf.svid());
         }
     }
@@ -94,8 +94,8 @@ fn renew(world: &World, life: i64) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_request_fails_during_certificate_renewal() {
     let life = 5;
-    let world = World::made(Setup { life, ..Setup::default() }).await;
-    warm(&world).await;
+    let world = World::with_setup(Setup { life, ..Setup::default() }).await;
+    wait_for_prewarm(&world).await;
     let until_then = Instant::now() + Duration::from_secs(11);
     let mut callers = JoinSet::new();
     for _ in 0..6 {
@@ -112,25 +112,25 @@ async fn no_request_fails_during_certificate_renewal() {
         });
     }
     sleep(Duration::from_millis(300)).await;
-    let (called, ahead) = (made(&world.n1, "call"), made(&world.n1, "ahead"));
+    let (called, ahead) = (links_opened(&world.n1, "call"), links_opened(&world.n1, "ahead"));
     while Instant::now() < until_then {
         renew(&world, life);
         for _ in 0..20 {
-            assert!(echoes(&mut greeted(&world).await).await, "a new connection");
+            assert!(echoes(&mut connect_to_db(&world).await).await, "a new connection");
             sleep(Duration::from_millis(80)).await;
         }
     }
     let calls: u32 = callers.join_all().await.iter().sum();
-    let successors = made(&world.n1, "successor");
+    let successors = links_opened(&world.n1, "successor");
     assert!(calls > 1_000, "{calls} calls in all");
     // A link with a 5 s certificate serves for 3.5 to 4 s, so each of at least two keys is replaced
     // twice in 11 s.
     assert!(successors >= 3, "{successors} successors");
     // Half a second is enough for a handshake, unless the machine is very busy.
-    let waited = made(&world.n1, "call") - called;
+    let waited = links_opened(&world.n1, "call") - called;
     assert!(waited <= successors / 2, "{waited} handshakes for calls, {successors} ahead of them");
     // batch sends no requests but still has a link, one per certificate lifetime.
-    let anew = made(&world.n1, "ahead") - ahead;
+    let anew = links_opened(&world.n1, "ahead") - ahead;
     assert!((1..=5).contains(&anew), "{anew} links for who calls nobody");
     world.stop().await;
 }
@@ -138,9 +138,9 @@ async fn no_request_fails_during_certificate_renewal() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn connection_closes_when_certificates_expire_and_no_new_one_opens() {
     let began = Instant::now();
-    let world = World::made(Setup { life: 6, ..Setup::default() }).await;
+    let world = World::with_setup(Setup { life: 6, ..Setup::default() }).await;
     let made_at = Instant::now();
-    let mut lasting = greeted(&world).await;
+    let mut lasting = connect_to_db(&world).await;
     assert!(echoes(&mut lasting).await);
     let ended = timeout(Duration::from_secs(15), lasting.read(&mut [0; 1])).await;
     assert!(matches!(ended, Ok(Ok(0) | Err(_))), "it outlives them: {ended:?}");
@@ -161,12 +161,12 @@ async fn connection_closes_when_certificates_expire_and_no_new_one_opens() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_connection_outlives_the_age_of_its_link() {
     let links = LinkLimits { age: Duration::from_secs(1), ..LinkLimits::default() };
-    let world = World::made(Setup { links, ..Setup::default() }).await;
-    let mut lasting = greeted(&world).await;
+    let world = World::with_setup(Setup { links, ..Setup::default() }).await;
+    let mut lasting = connect_to_db(&world).await;
     let began = Instant::now();
     while began.elapsed() < Duration::from_secs(3) {
         assert!(echoes(&mut lasting).await, "after {:?}", began.elapsed());
-        assert!(echoes(&mut greeted(&world).await).await);
+        assert!(echoes(&mut connect_to_db(&world).await).await);
         sleep(Duration::from_millis(20)).await;
     }
     let retired = metric(&world.n1, "mesh_links_retired_total{reason=\"aged\"}");
@@ -179,7 +179,7 @@ async fn a_connection_outlives_the_age_of_its_link() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn server_drains_old_link_and_lets_its_streams_finish() {
     let links = LinkLimits { age: Duration::from_secs(1), ..LinkLimits::default() };
-    let world = World::made(Setup { links, ..Setup::default() }).await;
+    let world = World::with_setup(Setup { links, ..Setup::default() }).await;
     let source = world.ca.source(&world.ca.service_id("web"));
     let expected = Expected::Id(world.ca.service_id("db"));
     let config = client_config(Some(source), world.ca.trust(), expected, &[ALPN]).unwrap();
@@ -211,57 +211,57 @@ async fn server_drains_old_link_and_lets_its_streams_finish() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn first_requests_to_declared_upstream_find_a_link() {
     let world = World::new().await;
-    warm(&world).await;
-    let before = all_made(&world.n1);
+    wait_for_prewarm(&world).await;
+    let before = total_links_opened(&world.n1);
     // Enough requests to reach both workers, but too few to justify a link for each.
     for _ in 0..6 {
         let (head, _) = Client::open(world.to_orders).await.get("/").await.unwrap();
         assert!(head.starts_with("HTTP/1.1 200"), "{head}");
     }
-    assert_eq!(all_made(&world.n1), before, "a link was made by or for a call");
+    assert_eq!(total_links_opened(&world.n1), before, "a link was made by or for a call");
     world.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn new_service_is_prewarmed_once_it_has_a_certificate() {
     let world = World::new().await;
-    warm(&world).await;
-    let (before, port) = (all_made(&world.n1), free_port().await);
+    wait_for_prewarm(&world).await;
+    let (before, port) = (total_links_opened(&world.n1), free_port().await);
     let here = free_port().await;
     swap(&world.n1, |next| hosted(next, "late", here, &[("orders", port)]));
     sleep(Duration::from_millis(700)).await;
-    assert_eq!(all_made(&world.n1), before, "it has nothing to show");
+    assert_eq!(total_links_opened(&world.n1), before, "it has nothing to show");
     world.n1.identities.put(&service("late"), world.ca.svid(&world.ca.service_id("late")));
-    until("its link", || all_made(&world.n1) == before + 1).await;
+    until("its link", || total_links_opened(&world.n1) == before + 1).await;
     world.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_declared_upstreams_keep_an_idle_link() {
     let links = LinkLimits { idle: Duration::from_millis(400), ..LinkLimits::default() };
-    let world = World::made(Setup { links, ..Setup::default() }).await;
-    warm(&world).await;
+    let world = World::with_setup(Setup { links, ..Setup::default() }).await;
+    wait_for_prewarm(&world).await;
     until("one link each", || open(&world.n1) == 3).await;
-    let before = all_made(&world.n1);
+    let before = total_links_opened(&world.n1);
     sleep(Duration::from_millis(1_500)).await;
-    assert_eq!((all_made(&world.n1), open(&world.n1)), (before, 3), "long after they idled out");
+    assert_eq!((total_links_opened(&world.n1), open(&world.n1)), (before, 3), "long after they idled out");
     // Removing batch also removes its declared upstream.
     swap(&world.n1, |next| drop(next.hosted.remove("batch-1")));
     until("the link of batch closes", || open(&world.n1) == 2).await;
     swap(&world.n1, |_| {});
     sleep(Duration::from_millis(700)).await;
-    assert_eq!((all_made(&world.n1), open(&world.n1)), (before, 2), "made for nobody");
+    assert_eq!((total_links_opened(&world.n1), open(&world.n1)), (before, 2), "made for nobody");
     let (head, _) = Client::open(world.to_orders).await.get("/").await.unwrap();
     assert!(head.starts_with("HTTP/1.1 200"), "{head}");
-    assert_eq!(all_made(&world.n1), before, "the call found one");
+    assert_eq!(total_links_opened(&world.n1), before, "the call found one");
     world.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn bulk_stream_causes_a_second_link_and_no_third() {
     let links = LinkLimits { idle: Duration::from_millis(700), ..LinkLimits::default() };
-    let world = World::made(Setup { links, ..Setup::default() }).await;
-    let (mut read, mut write) = greeted(&world).await.into_split();
+    let world = World::with_setup(Setup { links, ..Setup::default() }).await;
+    let (mut read, mut write) = connect_to_db(&world).await.into_split();
     let writing = tokio::spawn(async move {
         let block = vec![7; 64 << 10];
         while write.write_all(&block).await.is_ok() {}
@@ -271,15 +271,15 @@ async fn bulk_stream_causes_a_second_link_and_no_third() {
         while let Ok(1..) = read.read(&mut block).await {}
     });
     let mut others = Vec::new();
-    while made(&world.n1, "bulk") == 0 {
+    while links_opened(&world.n1, "bulk") == 0 {
         assert!(others.len() < 400, "no second link");
-        others.push(greeted(&world).await);
+        others.push(connect_to_db(&world).await);
         sleep(Duration::from_millis(10)).await;
     }
     for _ in 0..20 {
-        others.push(greeted(&world).await);
+        others.push(connect_to_db(&world).await);
     }
-    assert_eq!(made(&world.n1, "bulk"), 1, "one worker has the bulk stream");
+    assert_eq!(links_opened(&world.n1, "bulk"), 1, "one worker has the bulk stream");
     for other in &mut others {
         assert!(echoes(other).await);
     }

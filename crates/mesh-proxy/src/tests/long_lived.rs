@@ -12,7 +12,7 @@ use tokio::time::timeout;
 
 use super::world::{Agent, Client, World, access, endpoint, hosted, service};
 
-async fn greeted(world: &World) -> TcpStream {
+async fn connect_to_db(world: &World) -> TcpStream {
     let mut stream = TcpStream::connect(world.to_db).await.unwrap();
     let mut greeting = [0; 6];
     timeout(Duration::from_secs(5), stream.read_exact(&mut greeting)).await.unwrap().unwrap();
@@ -50,7 +50,7 @@ async fn endless_response_is_aborted_when_denied() {
     let mut client = Client::open(world.to_orders).await;
     client.send("GET /stream HTTP/1.1\r\nHost: orders\r\n\r\n").await;
     assert!(client.until("hi\r\n").await.starts_with("HTTP/1.1 200"));
-    let mut other = greeted(&world).await;
+    let mut other = connect_to_db(&world).await;
     world.deny("orders");
     assert!(client.ends().await, "the stream went on");
     other.write_all(b"still").await.unwrap();
@@ -62,7 +62,7 @@ async fn endless_response_is_aborted_when_denied() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_connection_closes_when_its_service_becomes_http() {
     let world = World::new().await;
-    let mut stream = greeted(&world).await;
+    let mut stream = connect_to_db(&world).await;
     let mut next = (*world.n2.live.load()).clone();
     access(&world.ca, &mut next, "db", Protocol::Http, &["web"]);
     assert!(world.n2.live.publish(next));
@@ -75,7 +75,7 @@ async fn revocation_closes_connections_within_one_host_too() {
     for name in ["web", "db"] {
         let world = World::new().await;
         move_db_to_n1(&world);
-        let mut stream = greeted(&world).await;
+        let mut stream = connect_to_db(&world).await;
         revoke(&world, &world.n1, Revoked::Identity(world.ca.service_id(name)));
         if name == "web" {
             assert!(closes(&mut stream).await, "the caller is revoked");
@@ -89,7 +89,7 @@ async fn revocation_closes_connections_within_one_host_too() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn connections_close_when_caller_service_leaves_host() {
     let world = World::new().await;
-    let mut stream = greeted(&world).await;
+    let mut stream = connect_to_db(&world).await;
     let mut client = Client::open(world.to_orders).await;
     assert!(client.get("/").await.unwrap().0.starts_with("HTTP/1.1 200"));
     let mut next = (*world.n1.live.load()).clone();

@@ -13,7 +13,7 @@ use mesh_core::snapshot::Health;
 use mesh_core::trust::{Revocation, Revoked};
 use mesh_net::testing::dns_name;
 use mesh_net::tls::{Expected, client_config};
-use mesh_traffic::overload::Takes;
+use mesh_traffic::overload::AdmissionLevel;
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivatePkcs8KeyDer, ServerName};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -51,7 +51,7 @@ fn get(path: &str, version: Version) -> Request<Full<Bytes>> {
 }
 
 /// Sends a GET over HTTP/2 or HTTP/1.1, and returns the status and body.
-async fn ask(tls: TlsStream<TcpStream>, path: &str, version: Version) -> (StatusCode, String) {
+async fn send_get(tls: TlsStream<TcpStream>, path: &str, version: Version) -> (StatusCode, String) {
     let io = TokioIo::new(tls);
     let answer = if version == Version::HTTP_2 {
         let (mut client, driver) = http2::handshake(TokioExecutor::new(), io).await.unwrap();
@@ -81,16 +81,16 @@ async fn native_clients_pass_the_inbound_stages() {
         [(&[b"h2"], Version::HTTP_2), (&[b"http/1.1"], Version::HTTP_11), (&[], Version::HTTP_11)];
     for (alpn, version) in cases {
         let tls = connect(&world, "web", "orders", alpn).await.unwrap();
-        let (status, body) = ask(tls, "/a/./b?x=1", version).await;
+        let (status, body) = send_get(tls, "/a/./b?x=1", version).await;
         assert_eq!(status, StatusCode::OK, "{version:?}");
         assert!(body.starts_with("orders\nGET /a/./b?x=1 HTTP/1.1\r\n"), "{version:?}: {body}");
         assert!(body.contains("/svc/web") && !body.contains("forged"), "{version:?}: {body}");
         let tls = connect(&world, "batch", "orders", alpn).await.unwrap();
-        let (status, body) = ask(tls, "/", version).await;
+        let (status, body) = send_get(tls, "/", version).await;
         assert_eq!(status, StatusCode::FORBIDDEN, "{version:?}: {body}");
         // A TCP service accepts no HTTP.
         let tls = connect(&world, "web", "db", alpn).await.unwrap();
-        assert_eq!(ask(tls, "/", version).await.0, StatusCode::BAD_GATEWAY, "{version:?}");
+        assert_eq!(send_get(tls, "/", version).await.0, StatusCode::BAD_GATEWAY, "{version:?}");
     }
     // HTTP/1.0 needs no Host, because the connection is for one service.
     let mut tls = connect(&world, "web", "orders", &[]).await.unwrap();
@@ -104,7 +104,7 @@ async fn native_clients_pass_the_inbound_stages() {
 }
 
 /// Builds a config that verifies n2 as Prometheus does: by CA and DNS name, without SPIFFE.
-fn by_name(world: &World, who: &str, alpn: &[&[u8]]) -> ClientConfig {
+fn dns_name_client_config(world: &World, who: &str, alpn: &[&[u8]]) -> ClientConfig {
     let mut roots = RootCertStore::empty();
     for root in &world.ca.bundle().roots {
         roots.add(root.0.clone().into()).unwrap();
@@ -131,7 +131,7 @@ async fn only_prometheus_can_read_agent_metrics() {
     world.n2.identities.node().swap(node.svid());
     let open = async |who: &str, alpn: &[&[u8]]| {
         let tcp = TcpStream::connect(world.n2.handle.inbound()).await.unwrap();
-        let config = by_name(&world, who, alpn);
+        let config = dns_name_client_config(&world, who, alpn);
         let name = ServerName::try_from("mesh").unwrap();
         TlsConnector::from(Arc::new(config)).connect(name, tcp).await.unwrap()
     };
@@ -145,7 +145,7 @@ async fn only_prometheus_can_read_agent_metrics() {
             (&[b"h2".as_slice(), b"http/1.1"], Version::HTTP_2),
             (&[b"http/1.1", b"http/1.0"], Version::HTTP_11),
         ] {
-            let (status, body) = ask(open(who, alpn).await, path, version).await;
+            let (status, body) = send_get(open(who, alpn).await, path, version).await;
             assert_eq!(status, want, "{who} {path} {version:?}: {body}");
             assert!(body.starts_with(says), "{who} {path} {version:?}: {body}");
         }
@@ -160,8 +160,8 @@ async fn native_client_gets_503_from_overloaded_agent() {
     loop {
         let tls = connect(&world, "web", "orders", &[]).await.unwrap();
         // This only lasts until the overload monitor's next check, hence the loop.
-        world.n2.handle.workers[0].shared.overload.put(Takes::Nothing);
-        let (status, body) = ask(tls, "/", Version::HTTP_11).await;
+        world.n2.handle.workers[0].shared.overload.set_level(AdmissionLevel::Nothing);
+        let (status, body) = send_get(tls, "/", Version::HTTP_11).await;
         if status == StatusCode::SERVICE_UNAVAILABLE {
             assert!(body.contains("overloaded"), "{body}");
             break;
@@ -229,13 +229,13 @@ async fn native_clients_of_drained_service_are_closed_gracefully() {
     }
     // A client that connects despite the drain is served.
     for (alpn, version) in [(&[b"h2".as_slice()][..], Version::HTTP_2), (&[], Version::HTTP_11)] {
-        assert_eq!(ask(open(alpn).await, "/", version).await.0, StatusCode::OK, "{version:?}");
+        assert_eq!(send_get(open(alpn).await, "/", version).await.0, StatusCode::OK, "{version:?}");
     }
     world.stop().await;
 }
 
 /// More than the buffers of a socket pair can hold.
-const MUCH: usize = 64 << 20;
+const LARGE_BODY_BYTES: usize = 64 << 20;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn native_client_may_pause_longer_than_an_agent() {
@@ -248,7 +248,7 @@ async fn native_client_may_pause_longer_than_an_agent() {
             if let Ok(1..) = stream.read(&mut head).await {
                 let head = format!("HTTP/1.1 200 OK\r\ncontent-length: {MUCH}\r\n\r\n");
                 stream.write_all(head.as_bytes()).await.unwrap();
-                let _cut_off = stream.write_all(&vec![b'x'; MUCH]).await;
+                let _cut_off = stream.write_all(&vec![b'x'; LARGE_BODY_BYTES]).await;
             }
         }
     });
@@ -260,7 +260,7 @@ async fn native_client_may_pause_longer_than_an_agent() {
     tokio::time::sleep(UNACKNOWLEDGED_MAX + Duration::from_secs(2)).await;
     let mut rest = Vec::new();
     let read = tls.read_to_end(&mut rest).await;
-    assert!(read.is_ok() && rest.len() >= MUCH - first.len(), "{read:?}: {} bytes", rest.len());
+    assert!(read.is_ok() && rest.len() >= LARGE_BODY_BYTES - first.len(), "{read:?}: {} bytes", rest.len());
     serving.abort();
     world.stop().await;
 }

@@ -29,7 +29,7 @@ fn without_endpoints(of: &'static str) -> impl FnOnce(&mut ProxySnapshot) {
 
 /// Adds a preferred endpoint of `name` whose agent accepts connections and never responds. Until it
 /// is dropped, a request is held between its first pick and its second.
-async fn hold_before(world: &World, name: &'static str) -> TcpListener {
+async fn add_stalling_endpoint(world: &World, name: &'static str) -> TcpListener {
     let hold = listener().await;
     let address = hold.local_addr().unwrap();
     swap(&world.n1, |next| {
@@ -45,7 +45,7 @@ async fn hold_before(world: &World, name: &'static str) -> TcpListener {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn request_retries_with_its_original_snapshot() {
     let world = World::new().await;
-    let hold = hold_before(&world, "orders").await;
+    let hold = add_stalling_endpoint(&world, "orders").await;
     let mut client = Client::open(world.to_orders).await;
     client.send("GET /held HTTP/1.1\r\nHost: orders\r\n\r\n").await;
     let held = accepted(&hold).await;
@@ -65,7 +65,7 @@ async fn connection_retries_with_its_original_snapshot() {
     // Connect once first, so that the connection that is held is not the fixture's port probe.
     let mut first = TcpStream::connect(world.to_db).await.unwrap();
     timeout(Duration::from_secs(5), first.read_exact(&mut greeting)).await.unwrap().unwrap();
-    let hold = hold_before(&world, "db").await;
+    let hold = add_stalling_endpoint(&world, "db").await;
     let mut client = TcpStream::connect(world.to_db).await.unwrap();
     let held = accepted(&hold).await;
     swap(&world.n1, without_endpoints("db"));
@@ -79,7 +79,7 @@ async fn connection_retries_with_its_original_snapshot() {
 }
 
 /// Replaces the application of `name` with a listener that the test controls.
-async fn play(agent: &Agent, name: &'static str) -> TcpListener {
+async fn fake_app(agent: &Agent, name: &'static str) -> TcpListener {
     let app = listener().await;
     let address = app.local_addr().unwrap();
     swap(agent, |next| hosted(next, name, address, &[]));
@@ -106,7 +106,7 @@ async fn body_follows_its_headers_on_both_sides() {
             "orders" => (&world.n2, world.to_orders),
             _ => (&world.n1, world.to_local),
         };
-        let first = play(callee, name).await;
+        let first = fake_app(callee, name).await;
         let mut client = Client::open(port).await;
         client.send("POST /b HTTP/1.1\r\nHost: x\r\nContent-Length: 10\r\n\r\nhello").await;
         let mut app = accepted(&first).await;
@@ -114,7 +114,7 @@ async fn body_follows_its_headers_on_both_sides() {
         assert!(head.starts_with("POST /b"), "{head}");
         // The request has been routed, authorized and sent. After this change, each of those steps
         // would have a different result.
-        let second = play(callee, name).await;
+        let second = fake_app(callee, name).await;
         swap(&world.n1, without_endpoints(name));
         client.send("world").await;
         assert_eq!(read_until(&mut app, "world").await, "world");

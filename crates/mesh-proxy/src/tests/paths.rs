@@ -9,11 +9,11 @@ use mesh_core::policy::{HttpMatch, Mode, Origin, PathMatch, Protocol, RouteMatch
 use mesh_core::resource::{Backend, CompiledRoute, CompiledRule, ServiceEndpoints};
 use mesh_core::snapshot::ProxySnapshot;
 use mesh_telemetry::access_log::AccessLog;
-use mesh_telemetry::access_log::testing::{Kept, Line};
+use mesh_telemetry::access_log::testing::{CapturedLog, CapturedLine};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use super::recorder::{Recorder, Seen};
+use super::recorder::{Recorder, RecordedRequest};
 use super::world::{
     Agent, Client, World, access, endpoint, free_port, hosted, routes, service, swap,
 };
@@ -37,13 +37,13 @@ pub(super) fn rows(table: &'static str) -> impl Iterator<Item = (String, Option<
 
 /// A fixture with two services that `web` calls, one remote and one local. Each sits behind a
 /// route-only service, and everything logged about them is captured.
-pub(super) struct Witness {
+pub(super) struct RequestProbe {
     pub(super) world: World,
     /// The name, port and application of each service.
     ways: [(String, SocketAddr, Recorder); 2],
 }
 
-impl Witness {
+impl RequestProbe {
     /// `name` makes the service names unique among concurrently running tests.
     pub(super) async fn new(name: &str, local_callers: LocalCallers) -> Self {
         let world = World::with(local_callers).await;
@@ -53,11 +53,11 @@ impl Witness {
         for (agent, name) in [(&world.n2, &far), (&world.n1, &near)] {
             agent.identities.put(&service(name), world.ca.svid(&world.ca.service_id(name)));
         }
-        change(&world.n2, |next| {
+        change_snapshot(&world.n2, |next| {
             hosted(next, &far, apps[0].address, &[]);
             access(&world.ca, next, &far, Protocol::Http, &[]);
         });
-        change(&world.n1, |next| {
+        change_snapshot(&world.n1, |next| {
             hosted(next, &near, apps[1].address, &[]);
             access(&world.ca, next, &near, Protocol::Http, &[]);
             for (name, node, agent) in [(&far, "n2", &world.n2), (&near, "n1", &world.n1)] {
@@ -87,7 +87,7 @@ impl Witness {
 
     /// Routes the requests that `path` matches, and no others.
     pub(super) fn route(&self, path: &PathMatch) {
-        change(&self.world.n1, |next| {
+        change_snapshot(&self.world.n1, |next| {
             for (name, ..) in &self.ways {
                 let via = service(&format!("via-{name}"));
                 let backend = Backend {
@@ -112,9 +112,9 @@ impl Witness {
     }
 
     /// Sets the rules of both services. Each rule is `allow` or `deny`, a source, and HTTP matches.
-    pub(super) fn rule(&self, rules: &[(&str, Source, &[HttpMatch])]) {
+    pub(super) fn set_rules(&self, rules: &[(&str, Source, &[HttpMatch])]) {
         for (agent, (name, ..)) in [&self.world.n2, &self.world.n1].into_iter().zip(&self.ways) {
-            change(agent, |next| {
+            change_snapshot(agent, |next| {
                 let compiled =
                     rules.iter().enumerate().map(|(at, (kind, from, http))| CompiledRule {
                         id: format!("{kind}.{name}/rule-{at}").parse().unwrap(),
@@ -132,15 +132,15 @@ impl Witness {
 
     /// Sends `bytes` to both services on new connections, and checks that the results agree.
     /// Returns the first status, what the application saw, and what was logged.
-    pub(super) async fn judge(&self, bytes: &[u8]) -> Judged {
+    pub(super) async fn send_raw(&self, bytes: &[u8]) -> ProbeResult {
         let mut both = Vec::new();
         for (name, port, app) in &self.ways {
             let status = send(*port, bytes).await;
             let lines = take_lines("dst", name);
             let paths = lines.into_iter().map(|line| (line["side"].clone(), line["path"].clone()));
-            both.push(Judged { status, seen: app.take(), logged: paths.collect() });
+            both.push(ProbeResult { status, seen: app.take(), logged: paths.collect() });
         }
-        let [mut first, second]: [Judged; 2] = both.try_into().expect("two ways");
+        let [mut first, second]: [ProbeResult; 2] = both.try_into().expect("two ways");
         let text = String::from_utf8_lossy(bytes);
         assert_eq!((first.status, &first.seen), (second.status, &second.seen), "near: {text:?}");
         match first.status {
@@ -157,14 +157,14 @@ impl Witness {
 }
 
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Judged {
+pub(super) struct ProbeResult {
     pub(super) status: u16,
-    pub(super) seen: Vec<Seen>,
+    pub(super) seen: Vec<RecordedRequest>,
     /// The side and path of each log line about the service.
     pub(super) logged: Vec<(String, String)>,
 }
 
-pub(super) fn on(path: &str) -> HttpMatch {
+pub(super) fn exact_path(path: &str) -> HttpMatch {
     HttpMatch { path: PathMatch::exact(path).unwrap(), ..HttpMatch::default() }
 }
 
@@ -172,7 +172,7 @@ fn origin() -> Origin {
     Origin { file: "test.toml".to_owned(), line: 1 }
 }
 
-pub(super) fn change(agent: &Agent, edit: impl FnOnce(&mut ProxySnapshot)) {
+pub(super) fn change_snapshot(agent: &Agent, edit: impl FnOnce(&mut ProxySnapshot)) {
     let mut next = (*agent.live.load()).clone();
     next.revision.index += 1;
     edit(&mut next);
@@ -202,27 +202,27 @@ async fn send(port: SocketAddr, bytes: &[u8]) -> u16 {
 
 /// The access log shared by all tests. It keeps services named `far-*` or `near-*`, and paths that
 /// match `/told-*`.
-static LOG: LazyLock<Kept> =
-    LazyLock::new(|| Kept::new("dst = \"far-*\" or dst = \"near-*\" or path = \"/told-*\""));
+static LOG: LazyLock<CapturedLog> =
+    LazyLock::new(|| CapturedLog::new("dst = \"far-*\" or dst = \"near-*\" or path = \"/told-*\""));
 
-static LINES: Mutex<Vec<Line>> = Mutex::new(Vec::new());
+static LINES: Mutex<Vec<CapturedLine>> = Mutex::new(Vec::new());
 
 pub(super) fn access_log() -> Arc<AccessLog> {
     LOG.log()
 }
 
 /// Takes the lines of the access log whose `attribute` is `value`.
-pub(super) fn take_lines(attribute: &str, value: &str) -> Vec<Line> {
+pub(super) fn take_lines(attribute: &str, value: &str) -> Vec<CapturedLine> {
     let mut all = LINES.lock().unwrap();
     all.extend(LOG.take());
-    let is_of = |line: &Line| line.get(attribute).is_some_and(|found| found == value);
+    let is_of = |line: &CapturedLine| line.get(attribute).is_some_and(|found| found == value);
     let (of, rest) = all.drain(..).partition(is_of);
     *all = rest;
     of
 }
 
 /// Returns the log lines expected for one completed request: the callee's, then the caller's.
-pub(super) fn lines_of(path: &str) -> Vec<(String, String)> {
+pub(super) fn expected_lines(path: &str) -> Vec<(String, String)> {
     ["inbound", "outbound"].map(|side| (side.to_owned(), path.to_owned())).to_vec()
 }
 
@@ -254,37 +254,37 @@ async fn unusual_spellings_only_reach_services_that_allow_them() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn routing_rules_and_log_see_the_canonical_path() {
-    let witness = Witness::new("paths", LocalCallers::Deny).await;
+    let witness = RequestProbe::new("paths", LocalCallers::Deny).await;
     let (mut good, mut bad) = (0, 0);
     // Everything after `?` is the query.
     for (path, want) in rows(PATHS).filter(|(path, _)| !path.contains('?')) {
         let request = format!("GET {path} HTTP/1.1\r\nHost: orders\r\n\r\n");
         let Some(want) = want else {
-            witness.rule(&[("allow", Source::Any, &[])]);
+            witness.set_rules(&[("allow", Source::Any, &[])]);
             witness.route(&PathMatch::prefix("/").unwrap());
             // The text after a space is parsed as the HTTP version.
             let status = if path.contains(' ') { 505 } else { 400 };
-            let refused = Judged { status, seen: Vec::new(), logged: Vec::new() };
-            assert_eq!(witness.judge(request.as_bytes()).await, refused, "{path:?}");
+            let refused = ProbeResult { status, seen: Vec::new(), logged: Vec::new() };
+            assert_eq!(witness.send_raw(request.as_bytes()).await, refused, "{path:?}");
             bad += 1;
             continue;
         };
         // Only a route and an allow rule for exactly the canonical path are in place.
         witness.route(&PathMatch::exact(want).unwrap());
-        witness.rule(&[("allow", Source::Any, &[on(want)])]);
-        let judged = witness.judge(request.as_bytes()).await;
+        witness.set_rules(&[("allow", Source::Any, &[exact_path(want)])]);
+        let judged = witness.send_raw(request.as_bytes()).await;
         assert_eq!((judged.status, judged.seen.len()), (200, 1), "{path:?}: {judged:?}");
         let seen = judged.seen[0].line.split(' ').nth(1).unwrap();
         assert!(
             seen == want || (seen == path && !path.contains("//") && !path.contains("/./")),
             "{path:?}: {seen}"
         );
-        assert_eq!(judged.logged, lines_of(want), "{path:?}");
+        assert_eq!(judged.logged, expected_lines(want), "{path:?}");
         // A deny rule for the canonical path stops the request.
-        witness.rule(&[("allow", Source::Any, &[]), ("deny", Source::Any, &[on(want)])]);
-        let judged = witness.judge(request.as_bytes()).await;
+        witness.set_rules(&[("allow", Source::Any, &[]), ("deny", Source::Any, &[exact_path(want)])]);
+        let judged = witness.send_raw(request.as_bytes()).await;
         assert_eq!((judged.status, judged.seen.len()), (403, 0), "{path:?}");
-        assert_eq!(judged.logged, lines_of(want), "{path:?}");
+        assert_eq!(judged.logged, expected_lines(want), "{path:?}");
         good += 1;
     }
     assert!(good >= 100 && bad >= 150, "{good} and {bad} rows");
@@ -293,27 +293,27 @@ async fn routing_rules_and_log_see_the_canonical_path() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn query_is_forwarded_unchanged_and_is_not_part_of_the_path() {
-    let witness = Witness::new("queries", LocalCallers::Deny).await;
+    let witness = RequestProbe::new("queries", LocalCallers::Deny).await;
     witness.route(&PathMatch::exact("/a").unwrap());
-    witness.rule(&[("allow", Source::Any, &[on("/a")])]);
+    witness.set_rules(&[("allow", Source::Any, &[exact_path("/a")])]);
     for query in ["", "b", "b=c&d=%2f%2e%2e", "/../../b", "?", "a?b", ";x=y", "%", "%zz", "a+b%2b"]
     {
         for path in ["/a", "//a", "/x/../a", "/%61"] {
             let request = format!("GET {path}?{query} HTTP/1.1\r\nHost: orders\r\n\r\n");
-            let judged = witness.judge(request.as_bytes()).await;
+            let judged = witness.send_raw(request.as_bytes()).await;
             assert_eq!((judged.status, judged.seen.len()), (200, 1), "{path}?{query}");
             assert_eq!(judged.seen[0].line, format!("GET /a?{query} HTTP/1.1"), "{path}?{query}");
-            assert_eq!(judged.logged, lines_of("/a"), "{path}?{query}");
+            assert_eq!(judged.logged, expected_lines("/a"), "{path}?{query}");
         }
     }
     for target in ["/b?/a", "/a/?", "/a%3f", "/?a", "/a%3fb?"] {
         let request = format!("GET {target} HTTP/1.1\r\nHost: orders\r\n\r\n");
-        let judged = witness.judge(request.as_bytes()).await;
+        let judged = witness.send_raw(request.as_bytes()).await;
         assert_eq!((judged.status, judged.seen.len()), (503, 0), "no route takes {target}");
     }
     for target in ["?", "?/a", "/a?\\#", "/a?b#c", "/a?b\tc", "/a?\u{0}"] {
         let request = format!("GET {target} HTTP/1.1\r\nHost: orders\r\n\r\n");
-        let judged = witness.judge(request.as_bytes()).await;
+        let judged = witness.send_raw(request.as_bytes()).await;
         assert_eq!((judged.status, judged.seen.len()), (400, 0), "{target:?}");
     }
     witness.stop().await;
@@ -321,9 +321,9 @@ async fn query_is_forwarded_unchanged_and_is_not_part_of_the_path() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_byte_below_a_denied_prefix_is_denied() {
-    let witness = Witness::new("bytes", LocalCallers::Deny).await;
+    let witness = RequestProbe::new("bytes", LocalCallers::Deny).await;
     let below = HttpMatch { path: PathMatch::prefix("/admin").unwrap(), ..HttpMatch::default() };
-    witness.rule(&[("allow", Source::Any, &[]), ("deny", Source::Any, &[below])]);
+    witness.set_rules(&[("allow", Source::Any, &[]), ("deny", Source::Any, &[below])]);
     for byte in 0..=u8::MAX {
         for target in [
             [b"/admin/".as_slice(), &[byte], b"x"].concat(),
@@ -331,7 +331,7 @@ async fn every_byte_below_a_denied_prefix_is_denied() {
             format!("/x/../admin/%{byte:02X}").into_bytes(),
         ] {
             let request = [b"GET ", &target[..], b" HTTP/1.1\r\nHost: orders\r\n\r\n"].concat();
-            let judged = witness.judge(&request).await;
+            let judged = witness.send_raw(&request).await;
             let text = String::from_utf8_lossy(&target);
             assert!(matches!(judged.status, 400 | 403 | 505), "{text}: {judged:?}");
             assert_eq!(judged.seen, [], "{text}");

@@ -33,7 +33,7 @@ async fn read(stream: &mut TcpStream, len: usize) -> Vec<u8> {
 }
 
 /// Reads until the connection closes.
-async fn rest(stream: &mut TcpStream) -> Vec<u8> {
+async fn read_rest(stream: &mut TcpStream) -> Vec<u8> {
     let mut bytes = Vec::new();
     let reading = timeout(Duration::from_secs(10), stream.read_to_end(&mut bytes));
     drop(reading.await.expect("an end in time"));
@@ -42,35 +42,35 @@ async fn rest(stream: &mut TcpStream) -> Vec<u8> {
 
 /// Asserts that the application's greeting arrives first, and that whatever is sent is echoed
 /// without waiting for more.
-async fn is_opaque(port: SocketAddr) {
+async fn assert_opaque(port: SocketAddr) {
     for first in FIRST {
         let mut stream = TcpStream::connect(port).await.unwrap();
         assert_eq!(read(&mut stream, 6).await, b"hello\n", "without a byte from the client");
         stream.write_all(first).await.unwrap();
         assert_eq!(read(&mut stream, first.len()).await, first);
         stream.shutdown().await.unwrap();
-        assert_eq!(rest(&mut stream).await, b"", "and nothing else");
+        assert_eq!(read_rest(&mut stream).await, b"", "and nothing else");
     }
     // The same, but sent before the greeting has been read.
     for first in FIRST {
         let mut stream = TcpStream::connect(port).await.unwrap();
         stream.write_all(first).await.unwrap();
         stream.shutdown().await.unwrap();
-        assert_eq!(rest(&mut stream).await, [b"hello\n", first].concat());
+        assert_eq!(read_rest(&mut stream).await, [b"hello\n", first].concat());
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tcp_is_opaque_whether_declared_or_not() {
     let world = World::new().await;
-    is_opaque(world.to_db).await;
+    assert_opaque(world.to_db).await;
     swap(&world.n1, |next| {
         Arc::make_mut(next.routes.get_mut(&service("db")).unwrap()).protocol = None;
     });
     swap(&world.n2, |next| {
         Arc::make_mut(next.access.get_mut(&service("db")).unwrap()).protocol = None;
     });
-    is_opaque(world.to_db).await;
+    assert_opaque(world.to_db).await;
     world.stop().await;
 }
 
@@ -85,14 +85,14 @@ async fn http_service_never_falls_back_to_tcp() {
         let mut stream = open().await;
         stream.write_all(first).await.unwrap();
         stream.shutdown().await.unwrap();
-        assert_eq!(rest(&mut stream).await, b"", "{first:?}");
+        assert_eq!(read_rest(&mut stream).await, b"", "{first:?}");
     }
     // Input that is not HTTP.
     for first in [FIRST[4], b"\0\n", b"SSH-2.0-x\r\n\r\n", b"PRI * HTTP/1.1\r\nHost: a\r\n\r\n"] {
         let mut stream = open().await;
         stream.write_all(first).await.unwrap();
         stream.write_all(b"\r\n\r\n").await.unwrap();
-        let answer = rest(&mut stream).await;
+        let answer = read_rest(&mut stream).await;
         assert!(answer.starts_with(b"HTTP/1.1 400"), "{first:?}: {answer:?}");
     }
     assert_eq!(app.take(), [], "of all this the application saw nothing");
@@ -123,7 +123,7 @@ async fn tcp_callee_rejects_http_from_callers_agent() {
     });
     let mut stream = TcpStream::connect(world.to_db).await.unwrap();
     stream.write_all(b"GET / HTTP/1.1\r\nHost: db\r\nConnection: close\r\n\r\n").await.unwrap();
-    let answer = String::from_utf8(rest(&mut stream).await).unwrap();
+    let answer = String::from_utf8(read_rest(&mut stream).await).unwrap();
     assert!(
         answer.starts_with("HTTP/1.1 502") && answer.contains("mesh-error: protocol"),
         "{answer}"

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use mesh_core::name::InstanceId;
 use mesh_core::policy::{PathMatch, RouteMatch};
 use mesh_core::resource::{CompiledLimit, CompiledRoute, LimitKey, LimitScope, Protocol};
-use mesh_telemetry::access_log::testing::Line;
+use mesh_telemetry::access_log::testing::CapturedLine;
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
@@ -29,7 +29,7 @@ pub(super) fn limit(of: &str, burst: u32, key: &[&str]) -> CompiledLimit {
     }
 }
 
-pub(super) fn limited(world: &World, limit: CompiledLimit) {
+pub(super) fn add_limit(world: &World, limit: CompiledLimit) {
     swap(&world.n2, |snapshot| {
         let access = snapshot.access.get_mut(&limit.id.service).unwrap();
         Arc::make_mut(access).limits.push(limit);
@@ -43,7 +43,7 @@ fn header<'a>(head: &'a str, name: &str) -> Option<&'a str> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn ratelimit_header_gives_the_time_until_more_quota() {
     let world = World::new().await;
-    limited(&world, CompiledLimit { rate: "1/m".parse().unwrap(), ..limit("orders", 5, &[]) });
+    add_limit(&world, CompiledLimit { rate: "1/m".parse().unwrap(), ..limit("orders", 5, &[]) });
     let mut client = Client::open(world.to_orders).await;
     for left in [4, 3, 2] {
         let (head, _) = client.get("/").await.unwrap();
@@ -57,7 +57,7 @@ async fn ratelimit_header_gives_the_time_until_more_quota() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn request_over_limit_gets_429_with_retry_after() {
     let world = World::new().await;
-    limited(&world, limit("orders", 2, &[]));
+    add_limit(&world, limit("orders", 2, &[]));
     let mut client = Client::open(world.to_orders).await;
     for left in [1, 0] {
         let (head, body) = client.get("/").await.unwrap();
@@ -68,7 +68,7 @@ async fn request_over_limit_gets_429_with_retry_after() {
     }
     let (head, body) = client.get("/told-limited").await.unwrap();
     assert!(head.starts_with("HTTP/1.1 429"), "{head}");
-    let is_flagged = |line: &Line| line["side"] == "inbound" && line["flags"] == "limited";
+    let is_flagged = |line: &CapturedLine| line["side"] == "inbound" && line["flags"] == "limited";
     until("its line says so", || take_lines("path", "/told-limited").iter().any(is_flagged)).await;
     assert_eq!(header(&head, "mesh-error"), Some("limited"));
     assert_eq!(header(&head, "mesh-rule"), Some("limit.orders/api"));
@@ -85,7 +85,7 @@ async fn request_over_limit_gets_429_with_retry_after() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn limit_is_exact_across_workers() {
     let world = World::new().await;
-    limited(&world, limit("orders", 37, &[]));
+    add_limit(&world, limit("orders", 37, &[]));
     let mut calls = JoinSet::new();
     for _ in 0..16 {
         let to = world.to_orders;
@@ -114,8 +114,8 @@ fn address_of(world: &World, name: &str) -> SocketAddr {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn request_that_reaches_no_application_is_refunded() {
     let world = World::new().await;
-    limited(&world, limit("orders", 1, &["identity"]));
-    limited(&world, limit("db", 1, &[]));
+    add_limit(&world, limit("orders", 1, &["identity"]));
+    add_limit(&world, limit("db", 1, &[]));
     let (dead, mut client) = (free_port().await, Client::open(world.to_orders).await);
     let before: Vec<_> = ["orders", "db"].map(|name| address_of(&world, name)).into();
     for name in ["orders", "db"] {
@@ -142,7 +142,7 @@ async fn keys_have_separate_buckets() {
     swap(&world.n2, |snapshot| {
         access(&world.ca, snapshot, "orders", Protocol::Http, &["web", "batch"]);
     });
-    limited(&world, limit("orders", 1, &["identity", "header:x-user"]));
+    add_limit(&world, limit("orders", 1, &["identity", "header:x-user"]));
     let mut clients =
         [Client::open(world.to_orders).await, Client::open(world.batch_to_orders).await];
     let (web, batch) = (0, 1);
@@ -180,7 +180,7 @@ async fn each_route_has_its_own_bucket() {
         let of_orders = Arc::make_mut(next.routes.get_mut(&service("orders")).unwrap());
         of_orders.routes = vec![route(0, "/a"), route(1, "/b")];
     });
-    limited(&world, limit("orders", 1, &["route"]));
+    add_limit(&world, limit("orders", 1, &["route"]));
     let mut client = Client::open(world.to_orders).await;
     for (path, passes) in
         [("/a", true), ("/a", false), ("/b", true), ("/b", false), ("/c", true), ("/d", false)]
@@ -196,8 +196,8 @@ async fn rejected_request_uses_no_quota_of_other_limits() {
     let world = World::new().await;
     let mut own = limit("orders", 1, &["header:x-user"]);
     own.id = "limit.orders/own".parse().unwrap();
-    limited(&world, limit("orders", 2, &[]));
-    limited(&world, own);
+    add_limit(&world, limit("orders", 2, &[]));
+    add_limit(&world, own);
     let mut batch = Client::open(world.batch_to_orders).await;
     for _ in 0..3 {
         assert!(batch.get("/").await.unwrap().0.starts_with("HTTP/1.1 403"));
@@ -220,7 +220,7 @@ async fn rejected_request_uses_no_quota_of_other_limits() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn connections_over_the_limit_are_closed_unserved() {
     let world = World::new().await;
-    limited(&world, limit("db", 3, &["identity"]));
+    add_limit(&world, limit("db", 3, &["identity"]));
     let (mut served, mut refused) = (Vec::new(), 0);
     for _ in 0..5 {
         let mut stream = TcpStream::connect(world.to_db).await.unwrap();

@@ -10,7 +10,7 @@ use tokio::task::JoinSet;
 
 /// A request as the application saw it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Seen {
+pub(super) struct RecordedRequest {
     pub(super) line: String,
     /// The headers, with lower-case names. A duplicate is an error, except for `cookie`.
     pub(super) fields: BTreeMap<String, String>,
@@ -20,7 +20,7 @@ pub(super) struct Seen {
 /// An application that records requests and responds to each with `ok`.
 pub(super) struct Recorder {
     pub(super) address: SocketAddr,
-    seen: Arc<Mutex<Vec<Result<Seen, String>>>>,
+    seen: Arc<Mutex<Vec<Result<RecordedRequest, String>>>>,
     _serving: JoinSet<()>,
 }
 
@@ -41,16 +41,16 @@ impl Recorder {
     }
 
     /// Returns the requests seen since the last call, in order.
-    pub(super) fn take(&self) -> Vec<Seen> {
+    pub(super) fn take(&self) -> Vec<RecordedRequest> {
         let seen = std::mem::take(&mut *self.seen.lock().unwrap());
         seen.into_iter().map(|one| one.expect("the application saw no request")).collect()
     }
 }
 
-async fn record(mut stream: TcpStream, all: Arc<Mutex<Vec<Result<Seen, String>>>>) {
+async fn record(mut stream: TcpStream, all: Arc<Mutex<Vec<Result<RecordedRequest, String>>>>) {
     let (mut bytes, mut buffer) = (Vec::new(), [0; 4096]);
     loop {
-        match read(&bytes) {
+        match parse_request(&bytes) {
             Ok(Some((seen, len))) => {
                 bytes.drain(..len);
                 all.lock().unwrap().push(Ok(seen));
@@ -74,7 +74,7 @@ async fn record(mut stream: TcpStream, all: Arc<Mutex<Vec<Result<Seen, String>>>
 
 /// Parses the first request in `bytes` and returns it with its length, or `None` if it is
 /// incomplete.
-fn read(bytes: &[u8]) -> Result<Option<(Seen, usize)>, String> {
+fn parse_request(bytes: &[u8]) -> Result<Option<(RecordedRequest, usize)>, String> {
     let Some(end) = bytes.windows(4).position(|four| four == b"\r\n\r\n") else {
         return Ok(None);
     };
@@ -111,13 +111,13 @@ fn read(bytes: &[u8]) -> Result<Option<(Seen, usize)>, String> {
             let length: usize = length.parse().map_err(|_| "content-length")?;
             rest.get(..length).map(|body| (body.to_vec(), length))
         }
-        (None, Some(coding)) if coding == "chunked" => chunks(rest)?,
+        (None, Some(coding)) if coding == "chunked" => parse_chunks(rest)?,
         _ => return Err("two framings".to_owned()),
     };
-    Ok(body.map(|(body, len)| (Seen { line, fields, body }, end + 4 + len)))
+    Ok(body.map(|(body, len)| (RecordedRequest { line, fields, body }, end + 4 + len)))
 }
 
-fn chunks(bytes: &[u8]) -> Result<Option<(Vec<u8>, usize)>, String> {
+fn parse_chunks(bytes: &[u8]) -> Result<Option<(Vec<u8>, usize)>, String> {
     let (mut at, mut body) = (0, Vec::new());
     loop {
         let rest = &bytes[at..];

@@ -10,21 +10,21 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use apps::{App, Does};
+use apps::{App, AppBehavior};
 use mesh_core::policy::Field;
 use mesh_core::resource::{
     Balancer, Circuit, Endpoint, Fallback, Hedge, Outlier, Protocol, Resilience, Respond, Retry,
     RetryOn,
 };
-use mesh_traffic::overload::Takes;
+use mesh_traffic::overload::AdmissionLevel;
 use tokio::task::JoinSet;
 
-use super::external::outside;
+use super::external::make_external;
 use super::world::*;
-use crate::upstream::resilience::GUARD_LOOK;
+use crate::upstream::resilience::RESILIENCE_INTERVAL;
 
 /// Makes each of `apps` an instance of orders, and gives callers the resilience `policy`.
-fn put(world: &World, apps: &[&App], policy: &Resilience) {
+fn deploy(world: &World, apps: &[&App], policy: &Resilience) {
     swap(&world.n2, |next| {
         let first = next.hosted.remove("orders-1").unwrap();
         for (number, app) in apps.iter().enumerate() {
@@ -82,20 +82,20 @@ async fn request_is_only_retried_where_policy_allows() {
     // Each case is the first response, the policy, the request, and the expected number of
     // attempts.
     let cases = [
-        ("an answer", Does::Answer(503), &usual, GET.to_owned(), 2),
-        ("a reset", Does::Close, &usual, GET.to_owned(), 2),
-        ("other answers", Does::Answer(404), &usual, GET.to_owned(), 1),
-        ("told to wait", Does::Wait(503), &usual, GET.to_owned(), 1),
-        ("no retries", Does::Answer(503), &off, GET.to_owned(), 1),
-        ("a POST after an answer", Does::Answer(503), &usual, post(0), 1),
-        ("a POST after a reset", Does::Close, &usual, post(9), 1),
-        ("a POST that may be", Does::Close, &unsafe_methods, post(9), 2),
-        ("a body that is kept", Does::Answer(503), &usual, put_of(60 << 10), 2),
-        ("a body that is not", Does::Answer(503), &usual, put_of(70 << 10), 1),
+        ("an answer", AppBehavior::Answer(503), &usual, GET.to_owned(), 2),
+        ("a reset", AppBehavior::Close, &usual, GET.to_owned(), 2),
+        ("other answers", AppBehavior::Answer(404), &usual, GET.to_owned(), 1),
+        ("told to wait", AppBehavior::Wait(503), &usual, GET.to_owned(), 1),
+        ("no retries", AppBehavior::Answer(503), &off, GET.to_owned(), 1),
+        ("a POST after an answer", AppBehavior::Answer(503), &usual, post(0), 1),
+        ("a POST after a reset", AppBehavior::Close, &usual, post(9), 1),
+        ("a POST that may be", AppBehavior::Close, &unsafe_methods, post(9), 2),
+        ("a body that is kept", AppBehavior::Answer(503), &usual, put_of(60 << 10), 2),
+        ("a body that is not", AppBehavior::Answer(503), &usual, put_of(70 << 10), 1),
     ];
     for (name, first, retry, request, want) in cases {
-        let app = App::new(move |number| if number == 0 { first } else { Does::Answer(200) }).await;
-        put(&world, &[&app], &with_retry(retry.clone()));
+        let app = App::new(move |number| if number == 0 { first } else { AppBehavior::Answer(200) }).await;
+        deploy(&world, &[&app], &with_retry(retry.clone()));
         let status = status(&world, &request).await;
         assert_eq!(app.requests(), want, "{name}: {status}");
         assert_eq!(status == 200, want == 2, "{name}: {status}");
@@ -108,9 +108,9 @@ async fn request_is_only_retried_where_policy_allows() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn retry_storm_stays_within_budget() {
     let world = World::new().await;
-    let app = App::new(|_| Does::Answer(503)).await;
+    let app = App::new(|_| AppBehavior::Answer(503)).await;
     let retry = Retry { attempts: 5, ..retrying(&[RetryOn::ServerError]) };
-    put(&world, &[&app], &with_retry(retry));
+    deploy(&world, &[&app], &with_retry(retry));
     let mut client = Client::open(world.to_orders).await;
     let mut sent_for = async |calls| {
         let before = app.requests();
@@ -129,10 +129,10 @@ async fn retry_storm_stays_within_budget() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn retry_is_skipped_if_backoff_exceeds_deadline() {
     let world = World::new().await;
-    let app = App::new(|_| Does::Answer(503)).await;
+    let app = App::new(|_| AppBehavior::Answer(503)).await;
     let usual = retrying(&[RetryOn::ServerError]);
     let retry = Retry { backoff_ms: 1 << 40, max_backoff_ms: 1 << 40, ..usual };
-    put(&world, &[&app], &with_retry(retry));
+    deploy(&world, &[&app], &with_retry(retry));
     assert_eq!(status(&world, GET).await, 503, "the answer, and no timeout");
     assert_eq!(app.requests(), 1);
     world.stop().await;
@@ -141,15 +141,15 @@ async fn retry_is_skipped_if_backoff_exceeds_deadline() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn slow_attempt_is_retried_on_another_endpoint() {
     let world = World::new().await;
-    let (slow, fast) = (App::new(|_| Does::Hang).await, App::new(|_| Does::Answer(200)).await);
+    let (slow, fast) = (App::new(|_| AppBehavior::Hang).await, App::new(|_| AppBehavior::Answer(200)).await);
     let policy =
         Resilience { per_try_timeout_ms: Some(100), ..with_retry(retrying(&[RetryOn::Timeout])) };
-    put(&world, &[&slow, &fast], &policy);
+    deploy(&world, &[&slow, &fast], &policy);
     for _ in 0..4 {
         assert_eq!(status(&world, GET).await, 200);
     }
     assert!(fast.requests() >= 4);
-    put(&world, &[&slow], &policy);
+    deploy(&world, &[&slow], &policy);
     assert_eq!(status(&world, GET).await, 504);
     world.stop().await;
 }
@@ -157,9 +157,9 @@ async fn slow_attempt_is_retried_on_another_endpoint() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn first_good_hedged_response_wins_and_cancels_the_rest() {
     let world = World::new().await;
-    let (slow, fast) = (App::new(|_| Does::Hang).await, App::new(|_| Does::Answer(200)).await);
+    let (slow, fast) = (App::new(|_| AppBehavior::Hang).await, App::new(|_| AppBehavior::Answer(200)).await);
     let hedge = Some(Hedge { after_ms: 50, max: 1 });
-    put(&world, &[&slow, &fast], &Resilience { hedge, ..Resilience::default() });
+    deploy(&world, &[&slow, &fast], &Resilience { hedge, ..Resilience::default() });
     for _ in 0..8 {
         assert_eq!(status(&world, GET).await, 200);
     }
@@ -167,7 +167,7 @@ async fn first_good_hedged_response_wins_and_cancels_the_rest() {
     assert!(slow.requests() > 0, "none went there first");
     until("the slow calls are cancelled", || slow.cancelled() == slow.requests()).await;
     let before = slow.requests() + fast.requests();
-    put(&world, &[&slow], &Resilience { hedge, ..Resilience::default() });
+    deploy(&world, &[&slow], &Resilience { hedge, ..Resilience::default() });
     assert_eq!(status(&world, &post(0)).await, 504);
     assert_eq!(slow.requests() + fast.requests(), before + 1, "a POST is sent once");
     world.stop().await;
@@ -177,10 +177,10 @@ async fn first_good_hedged_response_wins_and_cancels_the_rest() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn hedged_request_includes_fully_received_body() {
     let world = World::new().await;
-    let (slow, fast) = (App::new(|_| Does::Hang).await, App::new(|_| Does::Answer(200)).await);
+    let (slow, fast) = (App::new(|_| AppBehavior::Hang).await, App::new(|_| AppBehavior::Answer(200)).await);
     let hedge = Some(Hedge { after_ms: 50, max: 1 });
     let retry = Retry { unsafe_methods: true, ..retrying(&[]) };
-    put(&world, &[&slow, &fast], &Resilience { hedge, ..with_retry(retry) });
+    deploy(&world, &[&slow, &fast], &Resilience { hedge, ..with_retry(retry) });
     for _ in 0..8 {
         assert_eq!(status(&world, &post(3_000)).await, 200);
     }
@@ -196,11 +196,11 @@ async fn hedged_request_includes_fully_received_body() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrency_limit_is_exact_across_workers() {
     let world = World::new().await;
-    let app = App::new(|_| Does::Hang).await;
+    let app = App::new(|_| AppBehavior::Hang).await;
     let headers = vec![Field::new("x-why", "busy").unwrap()];
     let busy = Fallback::Answer(Respond { status: 429, body: "later".to_owned(), headers });
     let circuit = Circuit { max_requests: 5, max_pending: 0, ..Circuit::default() };
-    put(&world, &[&app], &with_circuit(circuit.clone()));
+    deploy(&world, &[&app], &with_circuit(circuit.clone()));
     let mut calls = JoinSet::new();
     for _ in 0..40 {
         let to = world.to_orders;
@@ -213,12 +213,12 @@ async fn concurrency_limit_is_exact_across_workers() {
         refused += 1;
     }
     until("the others are under way", || app.requests() == 5).await;
-    put(&world, &[&app], &with_circuit(Circuit { fallback: Some(busy), ..circuit.clone() }));
+    deploy(&world, &[&app], &with_circuit(Circuit { fallback: Some(busy), ..circuit.clone() }));
     let (head, body) = Client::open(world.to_orders).await.ask(GET).await.unwrap();
     assert!(head.starts_with("HTTP/1.1 429") && head.contains("x-why: busy"), "{head}");
     assert_eq!(body, "later");
     let fallback = Some(Fallback::Service(service("local")));
-    put(&world, &[&app], &with_circuit(Circuit { fallback, ..circuit }));
+    deploy(&world, &[&app], &with_circuit(Circuit { fallback, ..circuit }));
     let (head, body) = Client::open(world.to_orders).await.ask(GET).await.unwrap();
     assert!(head.starts_with("HTTP/1.1 200") && body.starts_with("local\n"), "{head} {body}");
     drop(calls);
@@ -228,10 +228,10 @@ async fn concurrency_limit_is_exact_across_workers() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn circuit_opens_on_failures_and_closes_after_probe() {
     let world = World::new().await;
-    let app = App::new(|number| Does::Answer(if number < 10 { 500 } else { 200 })).await;
+    let app = App::new(|number| AppBehavior::Answer(if number < 10 { 500 } else { 200 })).await;
     let (open_percent, open_calls, open_ms, probes) = (50, 10, 300, 1);
     let circuit = Circuit { open_percent, open_calls, open_ms, probes, ..Circuit::default() };
-    put(&world, &[&app], &with_circuit(circuit));
+    deploy(&world, &[&app], &with_circuit(circuit));
     for _ in 0..10 {
         assert_eq!(status(&world, GET).await, 500);
     }
@@ -251,10 +251,10 @@ async fn circuit_opens_on_failures_and_closes_after_probe() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn missing_endpoints_do_not_open_the_circuit() {
     let world = World::new().await;
-    let app = App::new(|_| Does::Answer(200)).await;
+    let app = App::new(|_| AppBehavior::Answer(200)).await;
     let (open_percent, open_calls, open_ms) = (50, 10, 60_000);
     let circuit = Circuit { open_percent, open_calls, open_ms, ..Circuit::default() };
-    put(&world, &[&app], &with_circuit(circuit.clone()));
+    deploy(&world, &[&app], &with_circuit(circuit.clone()));
     let known = world.n1.live.load().endpoints[&service("orders")].clone();
     swap(&world.n1, |next| {
         let all = Arc::make_mut(next.endpoints.get_mut(&service("orders")).unwrap());
@@ -264,7 +264,7 @@ async fn missing_endpoints_do_not_open_the_circuit() {
         assert_eq!(status(&world, GET).await, 503);
     }
     // Long enough for the evaluator to have seen these results.
-    tokio::time::sleep(3 * GUARD_LOOK).await;
+    tokio::time::sleep(3 * RESILIENCE_INTERVAL).await;
     swap(&world.n1, |next| *next.endpoints.get_mut(&service("orders")).unwrap() = known);
     assert_eq!(status(&world, GET).await, 200);
     world.stop().await;
@@ -274,9 +274,9 @@ async fn missing_endpoints_do_not_open_the_circuit() {
 async fn failing_endpoint_is_ejected() {
     let world = World::new().await;
     let (bad, good) =
-        (App::new(|_| Does::Answer(500)).await, App::new(|_| Does::Answer(200)).await);
+        (App::new(|_| AppBehavior::Answer(500)).await, App::new(|_| AppBehavior::Answer(200)).await);
     let outlier = Outlier { consecutive_5xx: 2, eject_ms: 60_000, ..Outlier::default() };
-    put(
+    deploy(
         &world,
         &[&bad, &good],
         &Resilience { outlier: Some(Box::new(outlier)), ..Resilience::default() },
@@ -312,10 +312,10 @@ async fn failing_endpoint_is_ejected() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn endpoint_with_truncated_responses_is_ejected() {
     let world = World::new().await;
-    let (bad, good) = (App::new(|_| Does::Cut).await, App::new(|_| Does::Answer(200)).await);
+    let (bad, good) = (App::new(|_| AppBehavior::Cut).await, App::new(|_| AppBehavior::Answer(200)).await);
     let outlier = Outlier { consecutive_local: 2, eject_ms: 60_000, ..Outlier::default() };
     let policy = Resilience { outlier: Some(Box::new(outlier)), ..Resilience::default() };
-    put(&world, &[&bad, &good], &policy);
+    deploy(&world, &[&bad, &good], &policy);
     swap(&world.n1, |next| {
         // Use round robin, because latency-based balancing alone would avoid the endpoint for a
         // while.
@@ -344,10 +344,10 @@ async fn endpoint_with_truncated_responses_is_ejected() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn withdrawn_responses_do_not_eject_the_endpoint() {
     let world = World::new().await;
-    let apps = [App::new(|_| Does::Stall).await, App::new(|_| Does::Stall).await];
+    let apps = [App::new(|_| AppBehavior::Stall).await, App::new(|_| AppBehavior::Stall).await];
     let outlier = Outlier { consecutive_local: 1, eject_ms: 60_000, ..Outlier::default() };
     let policy = Resilience { outlier: Some(Box::new(outlier)), ..Resilience::default() };
-    put(&world, &apps.each_ref(), &policy);
+    deploy(&world, &apps.each_ref(), &policy);
     let mut clients = Vec::new();
     while apps.iter().any(|app| app.requests() == 0) {
         let mut client = Client::open(world.to_orders).await;
@@ -359,7 +359,7 @@ async fn withdrawn_responses_do_not_eject_the_endpoint() {
     for client in &mut clients {
         assert!(client.ends().await, "its answer may not go on");
     }
-    tokio::time::sleep(4 * GUARD_LOOK).await;
+    tokio::time::sleep(4 * RESILIENCE_INTERVAL).await;
     let seen = world.n1.handle.viewer().view().endpoints;
     assert!(seen.iter().all(|one| one.ejected_ms.is_none()), "{seen:?}");
     world.stop().await;
@@ -369,7 +369,7 @@ async fn withdrawn_responses_do_not_eject_the_endpoint() {
 async fn external_addresses_are_retried_and_ejected_like_endpoints() {
     let world = World::new().await;
     let (bad, good) =
-        (App::new(|_| Does::Answer(500)).await, App::new(|_| Does::Answer(200)).await);
+        (App::new(|_| AppBehavior::Answer(500)).await, App::new(|_| AppBehavior::Answer(200)).await);
     let nobody = free_port().await;
     let outlier = Outlier { consecutive_5xx: 2, eject_ms: 60_000, ..Outlier::default() };
     let with = |resilience: Resilience| {
@@ -380,13 +380,13 @@ async fn external_addresses_are_retried_and_ejected_like_endpoints() {
         });
     };
     with(Resilience::default());
-    outside(&world, "orders", &[nobody, good.address], None);
+    make_external(&world, "orders", &[nobody, good.address], None);
     for _ in 0..4 {
         assert_eq!(status(&world, &post(100_000)).await, 200, "the body is still there");
     }
     assert_eq!(good.bodies(), [100_000; 4]);
 
-    outside(&world, "orders", &[bad.address, good.address], None);
+    make_external(&world, "orders", &[bad.address, good.address], None);
     let retrying = with_retry(retrying(&[RetryOn::ServerError]));
     with(Resilience { outlier: Some(Box::new(outlier)), ..retrying });
     let left_out = || {
@@ -413,9 +413,9 @@ async fn external_addresses_are_retried_and_ejected_like_endpoints() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stalled_response_hits_idle_timeout() {
     let world = World::new().await;
-    let app = App::new(|_| Does::Stall).await;
+    let app = App::new(|_| AppBehavior::Stall).await;
     let policy = Resilience { idle_timeout_ms: Some(100), ..Resilience::default() };
-    put(&world, &[&app], &policy);
+    deploy(&world, &[&app], &policy);
     let mut client = Client::open(world.to_orders).await;
     client.send(GET).await;
     let seen = client.until("no such end").await;
@@ -460,7 +460,7 @@ async fn overloaded_agent_sheds_and_recovers() {
         let mut client = Client::open(world.to_orders).await;
         assert!(client.get("/").await.unwrap().0.starts_with("HTTP/1.1 200"));
         // This only lasts until the overload monitor's next check, hence the loop.
-        world.n1.handle.workers[0].shared.overload.put(Takes::Nothing);
+        world.n1.handle.workers[0].shared.overload.set_level(AdmissionLevel::Nothing);
         let (head, _) = client.get("/").await.unwrap();
         if head.starts_with("HTTP/1.1 503") {
             assert!(head.contains("x-mesh-shed: 1") && head.contains("mesh-error: shed"), "{head}");
@@ -469,11 +469,11 @@ async fn overloaded_agent_sheds_and_recovers() {
         }
         assert!(tokio::time::Instant::now() < ends, "{head}");
     }
-    until("it has room", || world.n1.handle.workers[0].shared.overload.takes_calls()).await;
+    until("it has room", || world.n1.handle.workers[0].shared.overload.accepts_requests()).await;
     assert_eq!(status(&world, GET).await, 200);
     // Open links do not prevent recovery either.
     let workers = &world.n2.handle.workers;
-    let passing = || workers.iter().map(|worker| worker.connections.passing()).sum::<usize>();
+    let passing = || workers.iter().map(|worker| worker.connections.open_without_links()).sum::<usize>();
     until("only links are left", || passing() == 0).await;
     assert!(workers.iter().any(|worker| worker.connections.open() > 0), "there are none");
     world.stop().await;

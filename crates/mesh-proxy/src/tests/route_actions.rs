@@ -9,14 +9,14 @@ use std::sync::Arc;
 use mesh_core::policy::{PolicyObject, ServicePolicy, text};
 use mesh_core::query::TapFilter;
 use mesh_core::resource::{Backend, CompiledRoute};
-use mesh_telemetry::access_log::testing::Line;
+use mesh_telemetry::access_log::testing::CapturedLine;
 
 use super::paths::take_lines;
 use super::recorder::Recorder;
 use super::world::*;
 
 /// Parses the service that `policy` declares.
-fn parsed(policy: &str) -> ServicePolicy {
+fn parse_service_policy(policy: &str) -> ServicePolicy {
     let file = text::parse("test.toml", policy).unwrap_or_else(|errors| panic!("{}", errors[0]));
     match file.objects.into_iter().next() {
         Some(PolicyObject::Service(service)) => service,
@@ -25,8 +25,8 @@ fn parsed(policy: &str) -> ServicePolicy {
 }
 
 /// Applies `policy`, one service with its routes, to the callers on n1.
-pub(super) fn steer(world: &World, policy: &str) {
-    let policy = parsed(policy);
+pub(super) fn apply_routes(world: &World, policy: &str) {
+    let policy = parse_service_policy(policy);
     let backends = |route: &mesh_core::policy::Route| {
         let to = route.to.iter().map(|to| {
             let service = to.service.clone().unwrap_or_else(|| policy.service.clone());
@@ -51,7 +51,7 @@ pub(super) fn steer(world: &World, policy: &str) {
 }
 
 /// Points service `name` on `agent` at the application on `address`.
-fn replace(agent: &Agent, name: &str, address: SocketAddr) {
+fn replace_app(agent: &Agent, name: &str, address: SocketAddr) {
     swap(agent, |next| hosted(next, name, address, &[]));
 }
 
@@ -65,7 +65,7 @@ fn metrics(agent: &Agent) -> String {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn route_returns_redirects_and_direct_responses() {
     let world = World::new().await;
-    steer(
+    apply_routes(
         &world,
         r#"
 [[service.orders.route]]
@@ -119,7 +119,7 @@ to = [{}]
 rewrite = { path_prefix = "/api", host = "app.internal:81" }
 headers = { request = { set = { x-tier = "gold" }, add = { x-more = "2" }, remove = ["x-debug"] }, response = { remove = ["content-type"], add = { x-by = "mesh" } } }
 "#;
-        steer(&world, &route.replace("NAME", service));
+        apply_routes(&world, &route.replace("NAME", service));
         let request = "GET /v1/a/../b?q=/v1 HTTP/1.1\r\nHost: x\r\nX-Tier: iron\r\nx-tier: tin\r\n\
                        X-More: 1\r\nX-Debug: 1\r\n\r\n";
         let (head, body) = Client::open(port).await.ask(request).await.unwrap();
@@ -145,7 +145,7 @@ async fn callee_authorizes_the_rewritten_path() {
     let route = "[[service.orders.route]]\nmatch = { path_prefix = \"/open\" }\nto = [{}]\n\
                  rewrite = { path_prefix = \"/admin\" }\n\n[[service.orders.route]]\n\
                  match = { path_prefix = \"/admin\" }\nto = [{}]\nrewrite = { path_prefix = \"/\" }";
-    steer(&world, route);
+    apply_routes(&world, route);
     let mut client = Client::open(world.to_orders).await;
     let cases = [
         ("/open/x", "403"),
@@ -187,8 +187,8 @@ fn parsed_rules(policy: &str) -> Vec<mesh_core::resource::CompiledRule> {
 async fn cors_preflight_and_responses_follow_policy() {
     let world = World::new().await;
     let app = Recorder::start().await;
-    replace(&world.n2, "orders", app.address);
-    steer(
+    replace_app(&world.n2, "orders", app.address);
+    apply_routes(
         &world,
         r#"
 [[service.orders.route]]
@@ -233,7 +233,7 @@ async fn proxy_errors_carry_cors_headers() {
     let world = World::new().await;
     let route = "[[service.orders.route]]\nto = [{}]\n\
                  cors = { origins = [\"https://shop.example\"], expose = [\"mesh-error\"] }";
-    steer(&world, route);
+    apply_routes(&world, route);
     let request = "GET / HTTP/1.1\r\nHost: orders\r\nOrigin: https://shop.example\r\n\r\n";
     let ask = async || Client::open(world.to_orders).await.ask(request).await.unwrap().0;
     let refused = |head: &str, status: &str, why: &str| {
@@ -254,7 +254,7 @@ async fn proxy_errors_carry_cors_headers() {
 async fn access_log_and_tap_report_the_same_attributes() {
     let world = World::new().await;
     let route = "[[service.orders.route]]\nmatch = { path_prefix = \"/told-items\" }\nto = [{}]";
-    steer(&world, route);
+    apply_routes(&world, route);
     let when = "route = \"service.orders/route[0]\" and template = \"/told-items/*\" \
         and caller = \"service\" and trace and received > 0";
     let filter = TapFilter::of(service("web"));
@@ -282,7 +282,7 @@ async fn access_log_and_tap_report_the_same_attributes() {
 }
 
 /// Waits for the caller's log line for the request to `path`.
-async fn until_line(path: &str) -> Line {
+async fn until_line(path: &str) -> CapturedLine {
     let mut found = None;
     until(path, || {
         let lines = take_lines("path", path);

@@ -8,22 +8,22 @@ use prometheus_client::registry::Registry;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use super::recorder::{Recorder, Seen};
+use super::recorder::{Recorder, RecordedRequest};
 use super::world::{Client, World, hosted};
 
 /// The last request on each connection.
 const END: &str = "GET /end HTTP/1.1\r\nHost: orders\r\nConnection: close\r\n\r\n";
 
-struct Recorded {
+struct SmugglingFixture {
     world: World,
     orders: Recorder,
     local: Recorder,
 }
 
 /// The status of each response, and the requests that the application saw, excluding the last one.
-type Verdict = (Vec<u16>, Vec<Seen>);
+type SmugglingResult = (Vec<u16>, Vec<RecordedRequest>);
 
-impl Recorded {
+impl SmugglingFixture {
     async fn new() -> Self {
         let world = World::new().await;
         let (orders, local) = (Recorder::start().await, Recorder::start().await);
@@ -39,19 +39,19 @@ impl Recorded {
 
     /// Sends `bytes` (one byte per character) and a final request on a new connection, both over a
     /// link and locally, and asserts that the results agree.
-    async fn judge(&self, bytes: &str) -> Verdict {
+    async fn send_raw(&self, bytes: &str) -> SmugglingResult {
         let ways = [
             (self.world.to_orders, &self.orders, &self.world.n2.registry),
             (self.world.to_local, &self.local, &self.world.n1.registry),
         ];
         let mut verdicts = Vec::new();
         for (port, recorder, registry) in ways {
-            let before = answered(registry);
+            let before = inbound_ok_count(registry);
             let statuses = send(port, bytes).await;
             let mut seen = recorder.take();
             let ok = statuses.iter().filter(|status| **status == 200).count();
             assert_eq!(ok, seen.len(), "answered and seen: {bytes:?}: {statuses:?} {seen:?}");
-            assert_eq!(answered(registry) - before, seen.len(), "logged and seen: {bytes:?}");
+            assert_eq!(inbound_ok_count(registry) - before, seen.len(), "logged and seen: {bytes:?}");
             assert!(seen.iter().all(|one| !one.line.contains("smuggled")), "{bytes:?}: {seen:?}");
             seen.retain(|one| one.line != "GET /end HTTP/1.1");
             verdicts.push((statuses, seen));
@@ -67,7 +67,7 @@ impl Recorded {
 }
 
 /// Returns the number of inbound requests that the agent counted with status 200.
-fn answered(registry: &Registry) -> usize {
+fn inbound_ok_count(registry: &Registry) -> usize {
     let mut text = String::new();
     prometheus_client::encoding::text::encode(&mut text, registry).unwrap();
     let calls = text.lines().filter(|line| {
@@ -156,18 +156,18 @@ const CODINGS: [&str; 44] = [
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn obfuscated_transfer_encoding_is_never_forwarded() {
-    let recorded = Recorded::new().await;
+    let recorded = SmugglingFixture::new().await;
     for coding in CODINGS {
         for with in ["", "Content-Length: 5\r\n"] {
             let bytes = post(&format!("{with}{coding}\r\n"), &format!("0\r\n\r\n{SMUGGLED}"));
-            let (statuses, seen) = recorded.judge(&bytes).await;
+            let (statuses, seen) = recorded.send_raw(&bytes).await;
             assert!(matches!(statuses[..], [400 | 501]), "{bytes:?}: {statuses:?}");
             assert_eq!(seen, [], "{bytes:?}");
         }
     }
     for coding in [" chunked", "chunked", "\tchunked", " Chunked ", " CHUNKED\t"] {
         let bytes = post(&format!("Transfer-Encoding:{coding}\r\n"), "2\r\nhi\r\n0\r\n\r\n");
-        let (statuses, seen) = recorded.judge(&bytes).await;
+        let (statuses, seen) = recorded.send_raw(&bytes).await;
         assert_eq!((&statuses[..], seen.len()), (&[200, 200][..], 1), "{bytes:?}");
         assert_eq!(
             (&seen[0].body[..], &*seen[0].fields["transfer-encoding"]),
@@ -175,14 +175,14 @@ async fn obfuscated_transfer_encoding_is_never_forwarded() {
         );
         // Any spelling is rejected if there is also a Content-Length.
         let both = post(&format!("Content-Length: 2\r\nTransfer-Encoding:{coding}\r\n"), "hi");
-        assert_eq!(recorded.judge(&both).await, (vec![400], vec![]), "{both:?}");
+        assert_eq!(recorded.send_raw(&both).await, (vec![400], vec![]), "{both:?}");
     }
     recorded.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn body_framing_is_unambiguous() {
-    let recorded = Recorded::new().await;
+    let recorded = SmugglingFixture::new().await;
     let forwarded: &[(&str, &str, &str)] = &[
         ("Content-Length: 2\r\n", "hi", "hi"),
         ("Content-Length: 002\r\n", "hi", "hi"),
@@ -207,7 +207,7 @@ async fn body_framing_is_unambiguous() {
     for (fields, body, want) in forwarded {
         // In the last case, the trailing CRLF is an empty line before the next request.
         let bytes = post(fields, body);
-        let (statuses, seen) = recorded.judge(&bytes).await;
+        let (statuses, seen) = recorded.send_raw(&bytes).await;
         assert_eq!((&statuses[..], seen.len()), (&[200, 200][..], 1), "{bytes:?}");
         assert_eq!(seen[0].body, want.as_bytes(), "{bytes:?}");
         assert_eq!(seen[0].line, "POST /p HTTP/1.1");
@@ -238,7 +238,7 @@ async fn body_framing_is_unambiguous() {
     ];
     for (fields, body) in refused {
         let bytes = post(fields, &format!("{body}{SMUGGLED}"));
-        let (statuses, seen) = recorded.judge(&bytes).await;
+        let (statuses, seen) = recorded.send_raw(&bytes).await;
         assert!(matches!(statuses[..], [400]), "{bytes:?}: {statuses:?}");
         assert_eq!(seen, [], "{bytes:?}");
     }
@@ -247,7 +247,7 @@ async fn body_framing_is_unambiguous() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn ambiguous_request_lines_and_hosts_are_rejected() {
-    let recorded = Recorded::new().await;
+    let recorded = SmugglingFixture::new().await;
     let host = "Host: orders\r\n";
     let refused: &[String] = &[
         "GET /a HTTP/1.1\r\n\r\n".to_owned(),
@@ -279,15 +279,15 @@ async fn ambiguous_request_lines_and_hosts_are_rejected() {
         format!("\r\n\r\n\u{0}\r\nQUIT\n\u{21}\u{11}\u{0}\u{c}GET /a HTTP/1.1\r\n{host}\r\n"),
     ];
     for bytes in refused {
-        let (statuses, seen) = recorded.judge(bytes).await;
+        let (statuses, seen) = recorded.send_raw(bytes).await;
         assert!(matches!(statuses[..], [400 | 505]), "{bytes:?}: {statuses:?}");
         assert_eq!(seen, [], "{bytes:?}");
     }
     let many = format!("GET /a HTTP/1.1\r\n{host}\r\n").repeat(5);
-    let (statuses, seen) = recorded.judge(&many).await;
+    let (statuses, seen) = recorded.send_raw(&many).await;
     assert_eq!((statuses, seen.len()), (vec![200; 6], 5), "requests that come ahead");
     let bodies = "GET /a HTTP/1.1\r\nHost: orders\r\nContent-Length: 2\r\n\r\nhi";
-    let (_, seen) = recorded.judge(bodies).await;
+    let (_, seen) = recorded.send_raw(bodies).await;
     assert_eq!(seen[0].body, b"hi", "a GET keeps its body");
     // HTTP/1.0 needs no Host, because the port is for one service.
     let ways = [
@@ -304,7 +304,7 @@ async fn ambiguous_request_lines_and_hosts_are_rejected() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn targets_become_paths_and_nothing_is_upgraded() {
-    let recorded = Recorded::new().await;
+    let recorded = SmugglingFixture::new().await;
     let cases: &[(&str, Option<&str>)] = &[
         ("CONNECT orders:80 HTTP/1.1\r\nHost: orders:80", None),
         ("CONNECT orders HTTP/1.1\r\nHost: orders", None),
@@ -334,7 +334,7 @@ async fn targets_become_paths_and_nothing_is_upgraded() {
         ),
     ];
     for (head, want) in cases {
-        let (statuses, seen) = recorded.judge(&format!("{head}\r\n\r\n")).await;
+        let (statuses, seen) = recorded.send_raw(&format!("{head}\r\n\r\n")).await;
         let Some(line) = want else {
             assert_eq!((&statuses[..], seen.len()), (&[400][..], 0), "{head}: {seen:?}");
             continue;
@@ -349,7 +349,7 @@ async fn targets_become_paths_and_nothing_is_upgraded() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn caller_cannot_spoof_identity_or_forwarding_headers() {
-    let recorded = Recorded::new().await;
+    let recorded = SmugglingFixture::new().await;
     let claims = [
         "X-Forwarded-For: 1.2.3.4",
         "X-Forwarded-Host: evil",
@@ -368,7 +368,7 @@ async fn caller_cannot_spoof_identity_or_forwarding_headers() {
     ];
     for claim in claims {
         let (statuses, seen) =
-            recorded.judge(&format!("GET /a HTTP/1.1\r\nHost: orders\r\n{claim}\r\n\r\n")).await;
+            recorded.send_raw(&format!("GET /a HTTP/1.1\r\nHost: orders\r\n{claim}\r\n\r\n")).await;
         assert_eq!((&statuses[..], seen.len()), (&[200, 200][..], 1), "{claim}");
         let want =
             [("host", "orders"), ("x-mesh-caller", "spiffe://test.mesh/ns/default/dc/dc1/svc/web")];

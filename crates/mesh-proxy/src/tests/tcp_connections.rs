@@ -10,7 +10,7 @@ use tokio::time::timeout;
 
 use super::world::*;
 
-async fn greeted(world: &World) -> TcpStream {
+async fn connect_to_db(world: &World) -> TcpStream {
     let (stream, greeting) = greeting(world).await;
     assert_eq!(&greeting, b"hello\n");
     stream
@@ -26,7 +26,7 @@ async fn greeting(world: &World) -> (TcpStream, [u8; 6]) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_server_first_protocol_passes_and_half_close_is_carried() {
     let world = World::new().await;
-    let mut stream = greeted(&world).await;
+    let mut stream = connect_to_db(&world).await;
     stream.write_all(b"echo me").await.unwrap();
     stream.shutdown().await.unwrap();
     let mut rest = Vec::new();
@@ -38,7 +38,7 @@ async fn a_server_first_protocol_passes_and_half_close_is_carried() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn denial_resets_open_connection_and_rejects_new_ones() {
     let world = World::new().await;
-    let mut stream = greeted(&world).await;
+    let mut stream = connect_to_db(&world).await;
     world.deny("db");
     let mut rest = [0; 8];
     let ended = timeout(Duration::from_secs(10), stream.read(&mut rest)).await;
@@ -65,7 +65,7 @@ async fn inbound_port_serves_nothing_without_a_certificate() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn large_transfer_arrives_intact_both_ways() {
     let world = World::new().await;
-    let (mut read, mut write) = greeted(&world).await.into_split();
+    let (mut read, mut write) = connect_to_db(&world).await.into_split();
     let sending = tokio::spawn(async move {
         for part in 0..LARGE / PART {
             write.write_all(&part_of(part)).await.unwrap();
@@ -161,7 +161,7 @@ async fn endpoint_that_refuses_connections_is_ejected() {
     };
     let left_out = async {
         while !is_out("db-2") {
-            greeted(&world).await; // Each connection is retried on the other endpoint.
+            connect_to_db(&world).await; // Each connection is retried on the other endpoint.
         }
     };
     timeout(Duration::from_secs(20), left_out).await.expect("it is left out");

@@ -24,19 +24,19 @@ use crate::listener::mtls::client_hello::HELLO_BYTES_MAX;
 const WITHIN: Duration = Duration::from_secs(5);
 const GRACE: Duration = Duration::from_secs(5);
 
-struct Port {
+struct InboundPort {
     world: World,
     orders: Recorder,
 }
 
 /// What the server sent before it closed a connection, and how long that took.
 #[derive(Debug)]
-struct Ended {
+struct ClosedConnection {
     said: Vec<u8>,
     took: Duration,
 }
 
-impl Port {
+impl InboundPort {
     async fn new() -> Self {
         let world = World::new().await;
         let orders = Recorder::start().await;
@@ -56,11 +56,11 @@ impl Port {
     }
 
     /// Sends `bytes` and waits for the server to close, keeping this side open.
-    fn send(&self, bytes: &[u8]) -> Ended {
+    fn send(&self, bytes: &[u8]) -> ClosedConnection {
         let (mut stream, began) = (self.open(), Instant::now());
         // The server may close before everything has been sent.
         let _sent = stream.write_all(bytes);
-        ended(&mut stream, began)
+        wait_for_close(&mut stream, began)
     }
 
     /// Returns the number of handshakes refused for `reason`.
@@ -84,7 +84,7 @@ impl Port {
 
     /// Performs the handshake, using `send` to write the ClientHello. Then sends a request and
     /// returns the response.
-    fn ask(
+    fn handshake_and_get(
         &self, client: &mut ClientConnection, send: impl FnOnce(&mut TcpStream, &[u8]),
     ) -> (TcpStream, String) {
         let (mut stream, mut first) = (self.open(), Vec::new());
@@ -103,9 +103,9 @@ impl Port {
     }
 
     /// Asserts that a valid client is served, and that the application has seen no other request.
-    fn serves_only_the_good(&self) {
+    fn assert_only_valid_client_served(&self) {
         let mut client = self.client(true, &[b"http/1.1"]);
-        let (_, answer) = self.ask(&mut client, |stream, hello| stream.write_all(hello).unwrap());
+        let (_, answer) = self.handshake_and_get(&mut client, |stream, hello| stream.write_all(hello).unwrap());
         assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
         let seen: Vec<String> = self.orders.take().into_iter().map(|one| one.line).collect();
         assert_eq!(seen, ["GET /good HTTP/1.1"]);
@@ -120,14 +120,14 @@ fn step(client: &mut ClientConnection, stream: &mut TcpStream) -> io::Result<()>
     }
 }
 
-fn ended(stream: &mut TcpStream, began: Instant) -> Ended {
+fn wait_for_close(stream: &mut TcpStream, began: Instant) -> ClosedConnection {
     let mut said = Vec::new();
     match stream.read_to_end(&mut said) {
         Ok(_) => {}
         Err(error) if error.kind() == io::ErrorKind::ConnectionReset => {}
         Err(error) => panic!("still open: {error}"),
     }
-    Ended { said, took: began.elapsed() }
+    ClosedConnection { said, took: began.elapsed() }
 }
 
 /// Returns whether `said` ends with an unencrypted fatal alert.
@@ -137,7 +137,7 @@ fn is_alert(said: &[u8]) -> bool {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn invalid_client_hello_ends_with_an_alert() {
-    let port = Port::new().await;
+    let port = InboundPort::new().await;
     let good = Hello::good(&port.name());
     let named = |name: &[u8]| Hello { name: Some(name.to_vec()), ..good.clone() }.bytes();
     let versions = |all: &[[u8; 2]]| Hello { versions: all.to_vec(), ..good.clone() }.bytes();
@@ -176,14 +176,14 @@ async fn invalid_client_hello_ends_with_an_alert() {
         }
     }
     assert!(wrong.is_empty(), "{wrong:#?}");
-    block_in_place(|| port.serves_only_the_good());
+    block_in_place(|| port.assert_only_valid_client_served());
     port.world.stop().await;
 }
 
 /// These failures are detected or reported under encryption, and still produce a TLS alert.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn missing_certificate_or_unknown_alpn_gets_an_alert() {
-    let port = Port::new().await;
+    let port = InboundPort::new().await;
     let (known, unknown) = (true, false);
     let (untrusted, unspoken) =
         (AlertDescription::CertificateRequired, AlertDescription::NoApplicationProtocol);
@@ -218,17 +218,17 @@ async fn missing_certificate_or_unknown_alpn_gets_an_alert() {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     assert_eq!(counted(), (3, 3));
-    block_in_place(|| port.serves_only_the_good());
+    block_in_place(|| port.assert_only_valid_client_served());
     port.world.stop().await;
 }
 
 /// A way to split a ClientHello that is one record.
-type Cut = fn(&mut TcpStream, &[u8]);
+type HelloSplitter = fn(&mut TcpStream, &[u8]);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn fragmented_client_hello_is_reassembled() {
-    let port = Port::new().await;
-    let ways: [(&str, Cut); 5] = [
+    let port = InboundPort::new().await;
+    let ways: [(&str, HelloSplitter); 5] = [
         ("a byte a packet", |stream, hello| {
             hello.iter().for_each(|byte| stream.write_all(&[*byte]).unwrap());
         }),
@@ -249,7 +249,7 @@ async fn fragmented_client_hello_is_reassembled() {
     for (name, cut) in ways {
         let mut client = port.client(true, &[b"http/1.1"]);
         let (_, answer) = block_in_place(|| {
-            port.ask(&mut client, |stream, hello| {
+            port.handshake_and_get(&mut client, |stream, hello| {
                 // The hello includes a post-quantum key share, so it barely fits into one packet.
                 assert!(hello.len() > 1_400, "{} bytes", hello.len());
                 cut(stream, hello);
@@ -269,7 +269,7 @@ fn in_records_of<const SIZE: usize>(stream: &mut TcpStream, hello: &[u8]) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stalled_handshake_times_out() {
-    let port = Port::new().await;
+    let port = InboundPort::new().await;
     let good = Hello::good(&port.name()).bytes();
     let drip = |bytes: &[u8]| {
         let (mut stream, began) = (port.open(), Instant::now());
@@ -279,7 +279,7 @@ async fn stalled_handshake_times_out() {
             }
             sleep(Duration::from_millis(100));
         }
-        ended(&mut stream, began)
+        wait_for_close(&mut stream, began)
     };
     let early = Hello { early: true, ..Hello::good(&port.name()) }.bytes();
     let early = [early, record(23, b"GET /smuggled HTTP/1.1\r\nHost: orders\r\n\r\n")].concat();
@@ -304,21 +304,21 @@ async fn stalled_handshake_times_out() {
             }
         });
         assert_eq!(port.refused("timeout"), 5);
-        port.serves_only_the_good();
+        port.assert_only_valid_client_served();
     });
     port.world.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn second_handshake_is_rejected() {
-    let port = Port::new().await;
+    let port = InboundPort::new().await;
     let again = Hello::good(&port.name()).bytes();
     let plain = b"GET /smuggled HTTP/1.1\r\nHost: orders\r\n\r\n".to_vec();
     for (name, bytes) in [("a hello", again), ("plain HTTP", plain)] {
         let mut client = port.client(true, &[b"http/1.1"]);
         let failed = block_in_place(|| {
             let (mut stream, answer) =
-                port.ask(&mut client, |stream, hello| stream.write_all(hello).unwrap());
+                port.handshake_and_get(&mut client, |stream, hello| stream.write_all(hello).unwrap());
             assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
             let began = Instant::now();
             stream.write_all(&bytes).unwrap();
@@ -343,18 +343,18 @@ async fn second_handshake_is_rejected() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_scanner_connection_is_counted() {
-    let port = Port::new().await;
+    let port = InboundPort::new().await;
     block_in_place(|| {
         for _ in 0..20 {
             let all: Vec<TcpStream> = (0..20).map(|_| port.open()).collect();
             for mut stream in all {
                 let _sent = stream.write_all(&record(22, &[1, 0, 0, 3, 3, 3, 3]));
-                let ended = ended(&mut stream, Instant::now());
+                let ended = wait_for_close(&mut stream, Instant::now());
                 assert!(is_alert(&ended.said), "{ended:?}");
             }
         }
         assert_eq!(port.refused("not_tls"), 400);
-        port.serves_only_the_good();
+        port.assert_only_valid_client_served();
     });
     port.world.stop().await;
 }

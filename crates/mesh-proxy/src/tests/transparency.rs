@@ -12,7 +12,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use super::hostile_peers::{head, hostile, sni, status};
+use super::hostile_peers::{head, hostile_link, sni, status};
 use super::world::{Client, World, access, hosted, service, swap, until};
 
 /// An application whose behavior depends on the path. It counts its open connections.
@@ -178,7 +178,7 @@ async fn ntlm_connection_without_id_is_used_once() {
     let world = World::new().await;
     let app = App::start(&world).await;
     // An agent of the previous release sends no client connection id.
-    let link = hostile(&world, &sni(&world, "orders"), "orders").await;
+    let link = hostile_link(&world, &sni(&world, "orders"), "orders").await;
     let mut login = head("GET", None);
     login.fields.set("authorization", b"NTLM alice");
     assert_eq!(status(&link, login, None).await, Ok(200));

@@ -6,14 +6,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mesh_core::policy::{Circuit, Fallback, Protocol, Source};
-use mesh_telemetry::access_log::testing::Line;
+use mesh_telemetry::access_log::testing::CapturedLine;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
 
 use super::paths::take_lines;
-use super::rate_limits::{limit, limited};
-use super::route_actions::steer;
+use super::rate_limits::{limit, add_limit};
+use super::route_actions::apply_routes;
 use super::world::*;
 use crate::config::LocalCallers;
 
@@ -21,14 +21,14 @@ use crate::config::LocalCallers;
 /// the address of the Host-routed listener.
 async fn world() -> (World, SocketAddr) {
     let world = World::with(LocalCallers::Node).await;
-    here(&world, "near");
+    host_on_n1(&world, "near");
     allow(&world, true);
     let http = world.n1.handle.http().unwrap();
     (world, http)
 }
 
 /// Adds the TCP service `name` to n1.
-fn here(world: &World, name: &str) {
+fn host_on_n1(world: &World, name: &str) {
     world.n1.identities.put(&service(name), world.ca.svid(&world.ca.service_id(name)));
     swap(&world.n1, |next| {
         routes(&world.ca, next, name, Protocol::Tcp);
@@ -49,7 +49,7 @@ fn allow(world: &World, allowed: bool) {
 }
 
 /// Sends `bytes`, and returns the response head and the connection.
-async fn ask(to: SocketAddr, bytes: &[u8]) -> (String, TcpStream) {
+async fn send_connect(to: SocketAddr, bytes: &[u8]) -> (String, TcpStream) {
     let mut stream = TcpStream::connect(to).await.unwrap();
     stream.write_all(bytes).await.unwrap();
     let mut head = Vec::new();
@@ -62,7 +62,7 @@ async fn ask(to: SocketAddr, bytes: &[u8]) -> (String, TcpStream) {
     (String::from_utf8(head).unwrap(), stream)
 }
 
-async fn rest(mut stream: TcpStream) -> Vec<u8> {
+async fn read_rest(mut stream: TcpStream) -> Vec<u8> {
     let mut bytes = Vec::new();
     let reading = timeout(Duration::from_secs(10), stream.read_to_end(&mut bytes));
     drop(reading.await.expect("an end in time"));
@@ -78,22 +78,22 @@ async fn connect_tunnels_to_tcp_service_with_half_close() {
         "CONNECT db:5432 HTTP/1.0\r\n\r\n",
         "CONNECT near.mesh:5432 HTTP/1.1\r\nHost: near.mesh:5432\r\n\r\n",
     ] {
-        let (head, mut stream) = ask(http, request.as_bytes()).await;
+        let (head, mut stream) = send_connect(http, request.as_bytes()).await;
         assert!(head.starts_with("HTTP/1.1 200 OK\r\n"), "{request:?}: {head}");
         assert!(!head.contains("content-length") && !head.contains("transfer"), "{head}");
         stream.write_all(b"GET /x HTTP/1.1\r\n\r\n").await.unwrap();
         stream.shutdown().await.unwrap();
-        assert_eq!(rest(stream).await, b"hello\nGET /x HTTP/1.1\r\n\r\n", "{request:?}");
+        assert_eq!(read_rest(stream).await, b"hello\nGET /x HTTP/1.1\r\n\r\n", "{request:?}");
     }
     // Bytes that arrive with the request already belong to the tunnel.
-    let (_, stream) = ask(http, b"CONNECT db:1 HTTP/1.1\r\nHost: db:1\r\n\r\nearly").await;
+    let (_, stream) = send_connect(http, b"CONNECT db:1 HTTP/1.1\r\nHost: db:1\r\n\r\nearly").await;
     let mut all = [0; 11];
     let mut stream = stream;
     timeout(Duration::from_secs(10), stream.read_exact(&mut all)).await.unwrap().unwrap();
     assert_eq!(&all, b"hello\nearly");
     // A policy change closes the tunnel.
     allow(&world, false);
-    assert_eq!(rest(stream).await, b"");
+    assert_eq!(read_rest(stream).await, b"");
     world.stop().await;
 }
 
@@ -106,7 +106,7 @@ async fn connect_is_authorized_by_callee_and_denied_by_default() {
         // tunnel is open.
         let grpc = "Content-Type: application/grpc\r\n";
         let request = format!("CONNECT {name}:1 HTTP/1.1\r\nHost: {name}:1\r\n{grpc}\r\n");
-        let (head, stream) = ask(http, request.as_bytes()).await;
+        let (head, stream) = send_connect(http, request.as_bytes()).await;
         assert!(head.starts_with("HTTP/1.1 403") && head.contains("mesh-error: denied"), "{head}");
         drop(stream);
     }
@@ -116,19 +116,19 @@ async fn connect_is_authorized_by_callee_and_denied_by_default() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rate_limited_connect_does_not_open_the_circuit() {
     let (world, http) = world().await;
-    let connect = async || ask(http, b"CONNECT db:1 HTTP/1.1\r\nHost: db:1\r\n\r\n").await.0;
+    let connect = async || send_connect(http, b"CONNECT db:1 HTTP/1.1\r\nHost: db:1\r\n\r\n").await.0;
     swap(&world.n1, |next| {
         let circuit = Circuit { open_percent: 1, open_calls: 1, ..Circuit::default() };
         let routes = Arc::make_mut(next.routes.get_mut(&service("db")).unwrap());
         routes.resilience.circuit = Some(Box::new(circuit));
     });
-    limited(&world, limit("db", 1, &[]));
+    add_limit(&world, limit("db", 1, &[]));
     connect().await;
     for _ in 0..10 {
         let head = connect().await;
         assert!(head.starts_with("HTTP/1.1 429") && head.contains("mesh-error: limited"), "{head}");
     }
-    steer(&world, "[service.db]\nfault = { abort = {} }");
+    apply_routes(&world, "[service.db]\nfault = { abort = {} }");
     let head = connect().await;
     assert!(head.starts_with("HTTP/1.1 503") && head.contains("mesh-error: fault"), "{head}");
     world.stop().await;
@@ -137,7 +137,7 @@ async fn rate_limited_connect_does_not_open_the_circuit() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn connect_fallback_is_logged_under_the_fallback_service() {
     let (world, http) = world().await;
-    here(&world, "near-spare");
+    host_on_n1(&world, "near-spare");
     swap(&world.n1, |next| {
         let of = Arc::make_mut(next.access.get_mut(&service("near-spare")).unwrap());
         of.rules[0].from = vec![Source::Any];
@@ -147,10 +147,10 @@ async fn connect_fallback_is_logged_under_the_fallback_service() {
         routes.resilience.circuit = Some(Box::new(circuit));
         Arc::make_mut(next.endpoints.get_mut(&service("db")).unwrap()).endpoints.clear();
     });
-    let (head, stream) = ask(http, b"CONNECT db:1 HTTP/1.1\r\nHost: db:1\r\n\r\n").await;
+    let (head, stream) = send_connect(http, b"CONNECT db:1 HTTP/1.1\r\nHost: db:1\r\n\r\n").await;
     assert!(head.starts_with("HTTP/1.1 200"), "{head}");
     drop(stream);
-    let is_told = |line: &Line| line.get("marks").is_some_and(|marks| marks == "fallback");
+    let is_told = |line: &CapturedLine| line.get("marks").is_some_and(|marks| marks == "fallback");
     until("its line", || take_lines("dst", "near-spare").iter().any(is_told)).await;
     world.stop().await;
 }
@@ -189,15 +189,15 @@ async fn connect_to_anything_else_is_rejected() {
         (connect("db:1", "Host: db:1\r\n", "Transfer-Encoding: chunked\r\n"), 400),
     ];
     for (request, want) in cases {
-        let (head, stream) = ask(http, request.as_bytes()).await;
+        let (head, stream) = send_connect(http, request.as_bytes()).await;
         assert!(head.starts_with(&format!("HTTP/1.1 {want} ")), "{request:?}: {head}");
         assert!(head.contains("connection: close"), "{request:?}: {head}");
-        let body = String::from_utf8(rest(stream).await).unwrap();
+        let body = String::from_utf8(read_rest(stream).await).unwrap();
         assert!(!body.contains("HTTP/1.1 "), "one answer to {request:?}: {body}");
     }
     // An explicit port only leads to its own service.
     let request = "CONNECT db:1 HTTP/1.1\r\nHost: db:1\r\n\r\n";
-    let (head, _) = ask(world.to_orders, request.as_bytes()).await;
+    let (head, _) = send_connect(world.to_orders, request.as_bytes()).await;
     assert!(head.starts_with("HTTP/1.1 400"), "{head}");
     let accepted = timeout(Duration::from_millis(100), outside.accept()).await;
     assert!(accepted.is_err(), "nobody came from outside the mesh's names");

@@ -13,14 +13,14 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use super::external::outside;
+use super::external::make_external;
 use super::world::World;
 
 /// The headers of a WebSocket upgrade request.
-const ASK: &str = "Host: orders\r\nConnection: keep-alive, Upgrade\r\nUpgrade: WebSocket\r\n\
+const UPGRADE_HEADERS: &str = "Host: orders\r\nConnection: keep-alive, Upgrade\r\nUpgrade: WebSocket\r\n\
                    Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n\r\n";
 
-fn ask(path: &str) -> String {
+fn upgrade_request(path: &str) -> String {
     format!("GET {path} HTTP/1.1\r\n{ASK}")
 }
 
@@ -35,9 +35,9 @@ impl Caller {
     }
 
     /// Opens a connection and upgrades it on `path`.
-    async fn switched(port: SocketAddr, path: &str) -> Self {
+    async fn upgraded(port: SocketAddr, path: &str) -> Self {
         let mut caller = Self::open(port).await;
-        caller.send(ask(path)).await;
+        caller.send(upgrade_request(path)).await;
         let head = caller.head().await;
         assert!(head.starts_with("HTTP/1.1 101 "), "{path}: {head}");
         caller
@@ -63,7 +63,7 @@ impl Caller {
     }
 
     /// Reads the next response. A chunked body is returned with its framing.
-    async fn answer(&mut self) -> (String, String) {
+    async fn response(&mut self) -> (String, String) {
         let head = self.head().await;
         if head.contains("transfer-encoding: chunked") {
             let mut body = self.head().await;
@@ -94,19 +94,19 @@ async fn within<T>(what: impl Future<Output = T>) -> T {
 }
 
 /// Returns the two ports that lead to an application: over a link, and within the host.
-fn ways(world: &World) -> [SocketAddr; 2] {
+fn remote_and_local_ports(world: &World) -> [SocketAddr; 2] {
     [world.to_orders, world.to_local]
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_websocket_passes_and_no_early_byte_is_lost_or_parsed() {
-    let (world, apps) = Apps::behind_a_world().await;
-    for port in ways(&world) {
+    let (world, apps) = Apps::start_with_world().await;
+    for port in remote_and_local_ports(&world) {
         let mut caller = Caller::open(port).await;
         // The bytes that follow the head in the same packet look like a request, but are not one.
         let early = "GET /smuggled HTTP/1.1\r\nHost: orders\r\n\r\n";
         caller
-            .send(ask("/early/./x?q=1").replace("Key:", "Key: k\r\nX-Mesh-Caller:") + early)
+            .send(upgrade_request("/early/./x?q=1").replace("Key:", "Key: k\r\nX-Mesh-Caller:") + early)
             .await;
         let head = caller.head().await;
         let want = "HTTP/1.1 101 Switching Protocols\r\nsec-websocket-accept: s3pPLMBiTxaQ9k\r\n\
@@ -132,19 +132,19 @@ async fn a_websocket_passes_and_no_early_byte_is_lost_or_parsed() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn declined_upgrade_is_a_normal_response_and_http_continues() {
-    let (world, apps) = Apps::behind_a_world().await;
-    for port in ways(&world) {
+    let (world, apps) = Apps::start_with_world().await;
+    for port in remote_and_local_ports(&world) {
         let mut caller = Caller::open(port).await;
         for (path, status, body) in
             [("/401", "401", "who?"), ("/426", "426", "13"), ("/200", "200", "hello, plain")]
         {
             // A second request is pipelined before the client knows that the upgrade was declined.
-            caller.send(ask(path) + "GET /plain HTTP/1.1\r\nHost: orders\r\n\r\n").await;
-            let (head, found) = caller.answer().await;
+            caller.send(upgrade_request(path) + "GET /plain HTTP/1.1\r\nHost: orders\r\n\r\n").await;
+            let (head, found) = caller.response().await;
             assert!(head.starts_with(&format!("HTTP/1.1 {status} ")), "{head}");
             assert!(!head.contains("connection: "), "{head}");
             assert_eq!(found, body);
-            let (head, found) = caller.answer().await;
+            let (head, found) = caller.response().await;
             assert!(head.starts_with("HTTP/1.1 200 ") && found == "plain", "{head} {found}");
         }
         let seen = apps.take();
@@ -161,15 +161,15 @@ async fn declined_upgrade_is_a_normal_response_and_http_continues() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn invalid_101_response_becomes_502() {
-    let (world, apps) = Apps::behind_a_world().await;
+    let (world, apps) = Apps::start_with_world().await;
     let other = ["/101/h2c", "/101/both", "/101/none", "/101/close", "/101/old"];
-    for port in ways(&world) {
+    for port in remote_and_local_ports(&world) {
         let mut caller = Caller::open(port).await;
         let unasked = "GET /echo HTTP/1.1\r\nHost: orders\r\n\r\n".to_owned();
-        let requests = other.iter().map(|path| ask(path)).chain([unasked]);
+        let requests = other.iter().map(|path| upgrade_request(path)).chain([unasked]);
         for request in requests {
             caller.send(&request).await;
-            let (head, body) = caller.answer().await;
+            let (head, body) = caller.response().await;
             assert!(
                 head.starts_with("HTTP/1.1 502 ") && body.contains("mesh: "),
                 "{request}{head}"
@@ -185,7 +185,7 @@ async fn invalid_101_response_becomes_502() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn non_websocket_upgrade_requests_are_plain_http() {
-    let (world, apps) = Apps::behind_a_world().await;
+    let (world, apps) = Apps::start_with_world().await;
     let cases = [
         "GET /plain HTTP/1.1\r\nHost: orders\r\nConnection: Upgrade, HTTP2-Settings\r\n\
          Upgrade: h2c\r\nHTTP2-Settings: AAMAAABk\r\n\r\n",
@@ -199,7 +199,7 @@ async fn non_websocket_upgrade_requests_are_plain_http() {
         "POST /plain HTTP/1.1\r\nHost: orders\r\nConnection: Upgrade\r\nUpgrade: h2c\r\n\
          Content-Length: 2\r\n\r\nhi",
     ];
-    for port in ways(&world) {
+    for port in remote_and_local_ports(&world) {
         let mut caller = Caller::open(port).await;
         for request in cases {
             caller.send(request).await;
@@ -213,19 +213,19 @@ async fn non_websocket_upgrade_requests_are_plain_http() {
         }
         for framing in ["Content-Length: 2", "Transfer-Encoding: chunked"] {
             let mut caller = Caller::open(port).await;
-            caller.send(ask("/echo").replace("Sec-", &format!("{framing}\r\nSec-"))).await;
-            let (head, body) = caller.answer().await;
+            caller.send(upgrade_request("/echo").replace("Sec-", &format!("{framing}\r\nSec-"))).await;
+            let (head, body) = caller.response().await;
             assert!(
                 head.starts_with("HTTP/1.1 400 ") && body.contains("body"),
                 "{framing}: {head}"
             );
         }
         let mut caller = Caller::open(port).await;
-        caller.send(ask("/echo").replace("Sec-", "Upgrade: h2c\r\nSec-")).await;
-        assert!(caller.answer().await.0.starts_with("HTTP/1.1 400 "));
+        caller.send(upgrade_request("/echo").replace("Sec-", "Upgrade: h2c\r\nSec-")).await;
+        assert!(caller.response().await.0.starts_with("HTTP/1.1 400 "));
         // `Content-Length: 0` counts as no body.
         let mut caller = Caller::open(port).await;
-        caller.send(ask("/echo").replace("Sec-", "Content-Length: 0\r\nSec-")).await;
+        caller.send(upgrade_request("/echo").replace("Sec-", "Content-Length: 0\r\nSec-")).await;
         assert!(caller.head().await.starts_with("HTTP/1.1 101 "));
         assert_eq!(apps.take().len(), 1, "of what was refused the application saw nothing");
     }
@@ -234,10 +234,10 @@ async fn non_websocket_upgrade_requests_are_plain_http() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn denied_websocket_gets_403() {
-    let (world, apps) = Apps::behind_a_world().await;
+    let (world, apps) = Apps::start_with_world().await;
     let mut caller = Caller::open(world.batch_to_orders).await;
-    caller.send(ask("/echo")).await;
-    let (head, body) = caller.answer().await;
+    caller.send(upgrade_request("/echo")).await;
+    let (head, body) = caller.response().await;
     assert!(head.starts_with("HTTP/1.1 403 ") && head.contains("mesh-rule: default"), "{head}");
     assert!(body.contains("denied by default"), "{body}");
     assert_eq!(apps.take(), []);
@@ -246,11 +246,11 @@ async fn denied_websocket_gets_403() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn websocket_to_external_service_is_relayed() {
-    let (world, apps) = Apps::behind_a_world().await;
+    let (world, apps) = Apps::start_with_world().await;
     let app = world.n2.live.load().hosted["orders-1"].address;
-    outside(&world, "orders", &[app], None);
+    make_external(&world, "orders", &[app], None);
     apps.take();
-    let mut caller = Caller::switched(world.to_orders, "/echo").await;
+    let mut caller = Caller::upgraded(world.to_orders, "/echo").await;
     caller.echoes("there and back").await;
     let (_, head) = apps.take().remove(0);
     assert!(head.contains("upgrade: WebSocket") && !head.contains("mesh"), "{head}");

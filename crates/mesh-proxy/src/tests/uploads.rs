@@ -12,7 +12,7 @@ use tokio::task::JoinSet;
 use super::world::{Client, Setup, World, hosted};
 
 /// Makes `app` the application of the services `orders` and `local`.
-fn put(world: &World, app: SocketAddr) {
+fn use_app(world: &World, app: SocketAddr) {
     for (agent, name) in [(&world.n2, "orders"), (&world.n1, "local")] {
         let mut next = (*agent.live.load()).clone();
         next.revision.index += 1;
@@ -22,7 +22,7 @@ fn put(world: &World, app: SocketAddr) {
 }
 
 /// Returns the statuses that the callers' agent recorded, with their counts.
-fn answered(registry: &Registry) -> Vec<(String, u64)> {
+fn outbound_statuses(registry: &Registry) -> Vec<(String, u64)> {
     let mut text = String::new();
     prometheus_client::encoding::text::encode(&mut text, registry).unwrap();
     let lines = text.lines().filter(|line| {
@@ -43,7 +43,7 @@ async fn malformed_body_is_recorded_once() {
         let world = World::new().await;
         // An application that never responds.
         let app = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        put(&world, app.local_addr().unwrap());
+        use_app(&world, app.local_addr().unwrap());
         let port = if over_link { world.to_orders } else { world.to_local };
         let mut client = Client::open(port).await;
         client
@@ -54,7 +54,7 @@ async fn malformed_body_is_recorded_once() {
         let answer = client.until("hexadecimal number\n").await;
         assert!(answer.starts_with("HTTP/1.1 400 "), "{answer}");
         assert!(client.ends().await);
-        let found = answered(&world.n1.registry);
+        let found = outbound_statuses(&world.n1.registry);
         assert_eq!(found, [("400".to_owned(), 1)], "over a link: {over_link}");
         world.stop().await;
     }
@@ -92,7 +92,7 @@ async fn upload_continues_after_the_response_starts() {
     let world = World::new().await;
     let mut apps = JoinSet::new();
     let address = early_app(&mut apps).await;
-    put(&world, address);
+    use_app(&world, address);
     for port in [world.to_orders, world.to_local] {
         let mut client = Client::open(port).await;
         let head = "POST /p HTTP/1.1\r\nHost: orders\r\nContent-Length: 600000\r\n\r\n";
@@ -111,9 +111,9 @@ async fn upload_continues_after_the_response_starts() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn caller_that_never_reads_is_closed_with_its_app_connection() {
-    let world = World::made(Setup { idle: Duration::from_secs(2), ..Setup::default() }).await;
+    let world = World::with_setup(Setup { idle: Duration::from_secs(2), ..Setup::default() }).await;
     let app = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    put(&world, app.local_addr().unwrap());
+    use_app(&world, app.local_addr().unwrap());
     for port in [world.to_orders, world.to_local] {
         let mut client = Client::open(port).await;
         client.send("GET / HTTP/1.1\r\nHost: orders\r\n\r\n").await;

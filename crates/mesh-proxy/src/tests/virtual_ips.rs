@@ -11,40 +11,40 @@ use tokio::sync::watch;
 
 use super::world::{Client, World, free_port, service, swap};
 use crate::config::LocalCallers;
-use crate::listener::virtual_ip::{NameStates, follow};
-use crate::{NameState, Named};
+use crate::listener::virtual_ip::{VirtualIpStates, reconcile_virtual_ips};
+use crate::{VirtualIpState, VirtualIpSettings};
 
 const SOON: Duration = Duration::from_secs(10);
 
 /// The virtual IP listeners of the first agent in `world`.
-struct Followed {
+struct VirtualIpFixture {
     names: watch::Sender<BTreeSet<mesh_core::name::ServiceName>>,
-    states: watch::Receiver<NameStates>,
+    states: watch::Receiver<VirtualIpStates>,
     others: watch::Sender<BTreeSet<u16>>,
 }
 
-impl Followed {
+impl VirtualIpFixture {
     fn new(world: &World, names: &[&str]) -> Self {
-        Self::after(world, names, [].into())
+        Self::with_foreign_ports(world, names, [].into())
     }
 
     /// Starts as if an earlier run had seen other programs on the ports in `others`.
-    fn after(world: &World, names: &[&str], others: BTreeSet<u16>) -> Self {
+    fn with_foreign_ports(world: &World, names: &[&str], others: BTreeSet<u16>) -> Self {
         let others = watch::Sender::new(others);
         let names = watch::Sender::new(names.iter().map(|name| service(name)).collect());
-        let (sender, states) = watch::channel(NameStates::default());
+        let (sender, states) = watch::channel(VirtualIpStates::default());
         let workers = world.n1.handle.workers.clone();
-        let named = Named {
+        let named = VirtualIpSettings {
             services: names.subscribe(),
             left: BTreeSet::new(),
             others: others.clone(),
             redirected: None,
         };
-        workers[0].spawn(follow(workers.clone(), Listeners::default(), named, sender));
+        workers[0].spawn(reconcile_virtual_ips(workers.clone(), Listeners::default(), named, sender));
         Self { names, states, others }
     }
 
-    async fn until(&mut self, name: &str, is_so: impl Fn(&NameState) -> bool) -> NameState {
+    async fn until(&mut self, name: &str, is_so: impl Fn(&VirtualIpState) -> bool) -> VirtualIpState {
         let name = service(name);
         let found = self.states.wait_for(|states| states.get(&name).is_some_and(&is_so));
         let found = tokio::time::timeout(SOON, found).await.expect("in time").unwrap();
@@ -53,7 +53,7 @@ impl Followed {
 }
 
 /// Gives service `name` a virtual IP and `port` on the callers' agent.
-fn place(world: &World, name: &str, address: [u8; 4], port: u16) {
+fn set_virtual_ip(world: &World, name: &str, address: [u8; 4], port: u16) {
     swap(&world.n1, |next| {
         let mut of = (*next.endpoints[name]).clone();
         of.address = Some(address.into());
@@ -73,9 +73,9 @@ async fn virtual_ip_caller_is_attested_and_proxied() {
         }
     });
     let (http, tcp) = (free_port().await.port(), free_port().await.port());
-    place(&world, "orders", [127, 65, 0, 1], http);
-    place(&world, "db", [127, 65, 0, 2], tcp);
-    let mut followed = Followed::new(&world, &["orders", "db"]);
+    set_virtual_ip(&world, "orders", [127, 65, 0, 1], http);
+    set_virtual_ip(&world, "db", [127, 65, 0, 2], tcp);
+    let mut followed = VirtualIpFixture::new(&world, &["orders", "db"]);
     followed.until("orders", |state| state.ports.contains(&http)).await;
     let mut client = Client::open(([127, 65, 0, 1], http).into()).await;
     let (head, body) = client.ask("GET /x HTTP/1.1\r\nHost: orders.mesh\r\n\r\n").await.unwrap();
@@ -88,7 +88,7 @@ async fn virtual_ip_caller_is_attested_and_proxied() {
     let state = followed.until("db", |state| !state.ports.is_empty()).await;
     assert_eq!(
         state,
-        NameState { address: [127, 65, 0, 2].into(), ports: vec![tcp], problem: None }
+        VirtualIpState { address: [127, 65, 0, 2].into(), ports: vec![tcp], problem: None }
     );
     let mut stream = TcpStream::connect(("127.65.0.2", tcp)).await.unwrap();
     let mut greeting = [0; 6];
@@ -108,15 +108,15 @@ async fn virtual_ip_caller_is_attested_and_proxied() {
 async fn local_instance_port_stays_free_for_wildcard_bind() {
     let world = World::new().await;
     let own = world.n1.live.load().hosted["web-1"].address;
-    place(&world, "db", [127, 65, 0, 3], own.port());
-    let mut followed = Followed::new(&world, &["db"]);
+    set_virtual_ip(&world, "db", [127, 65, 0, 3], own.port());
+    let mut followed = VirtualIpFixture::new(&world, &["db"]);
     let state = followed.until("db", |state| state.problem.is_some()).await;
     let why = format!("port {} is left to web-1, which does not listen there yet", own.port());
     assert_eq!((state.ports, state.problem), (vec![], Some(why)));
 
     let everywhere = TcpListener::bind(("0.0.0.0", own.port())).await.expect("it can start");
     followed.names.send_modify(|_| {});
-    let is_taken = |state: &NameState| {
+    let is_taken = |state: &VirtualIpState| {
         state.problem.as_ref().is_some_and(|why| why.ends_with("listens on all addresses"))
     };
     let state = followed.until("db", is_taken).await;
@@ -137,8 +137,8 @@ async fn local_instance_port_stays_free_for_wildcard_bind() {
 async fn foreign_port_stays_free_after_restart() {
     let world = World::new().await;
     let port = free_port().await.port();
-    place(&world, "db", [127, 65, 0, 4], port);
-    let mut followed = Followed::after(&world, &["db"], [port].into());
+    set_virtual_ip(&world, "db", [127, 65, 0, 4], port);
+    let mut followed = VirtualIpFixture::with_foreign_ports(&world, &["db"], [port].into());
     let state = followed.until("db", |state| state.problem.is_some()).await;
     let why = state.problem.unwrap();
     assert!(state.ports.is_empty() && why.contains("left to whoever had it last"), "{why}");

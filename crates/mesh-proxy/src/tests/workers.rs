@@ -41,7 +41,7 @@ async fn callers_and_links_are_spread_over_all_workers() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stuck_worker_is_detected() {
     let world = World::new().await;
-    let turn = |within| world.n1.handle.viewer().turn(within);
+    let turn = |within| world.n1.handle.viewer().workers_respond(within);
     assert!(turn(Duration::from_secs(10)).await);
     let (go, stand) = std::sync::mpsc::channel::<()>();
     world.n1.handle.workers[1].runtime.spawn(async move { stand.recv() });

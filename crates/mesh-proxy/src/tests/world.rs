@@ -16,9 +16,9 @@ use mesh_core::revision::Revision;
 use mesh_core::snapshot::{HostIdentity, HostedInstance, ProxySnapshot, UpstreamListener};
 use mesh_core::trust::Bundle;
 use mesh_net::listeners::Listeners;
-use mesh_net::metrics::Page;
-use mesh_net::testing::{TestCa, set_life};
-use mesh_telemetry::trace::{Read, Span, Tracer};
+use mesh_net::metrics::MetricsResponse;
+use mesh_net::testing::{TestCa, set_validity};
+use mesh_telemetry::trace::{DecodedSpan, Span, Tracer};
 use prometheus_client::registry::Registry;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -27,7 +27,7 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::attest::Callers;
-use crate::state::config_store::Live;
+use crate::state::config_store::ConfigStore;
 use crate::state::identities::Identities;
 use crate::state::rate_limiter::Limiter;
 use crate::*;
@@ -48,7 +48,7 @@ pub(super) fn service(name: &str) -> ServiceName {
 
 /// One agent's proxy.
 pub(super) struct Agent {
-    pub(super) live: Arc<Live>,
+    pub(super) live: Arc<ConfigStore>,
     pub(super) identities: Arc<Identities>,
     pub(super) handle: ProxyHandle,
     pub(super) shutdown: CancellationToken,
@@ -94,10 +94,10 @@ impl World {
     }
 
     pub(super) async fn with(local_callers: LocalCallers) -> Self {
-        Self::made(Setup { local_callers, ..Setup::default() }).await
+        Self::with_setup(Setup { local_callers, ..Setup::default() }).await
     }
 
-    pub(super) async fn made(setup: Setup) -> Self {
+    pub(super) async fn with_setup(setup: Setup) -> Self {
         let ca = TestCa::new("test.mesh");
         let mut apps = JoinSet::new();
         let (orders, db, local) = (
@@ -171,9 +171,9 @@ pub(super) async fn listening(port: SocketAddr) -> TcpStream {
 }
 
 /// Waits for the next span that `agent` records.
-pub(super) async fn span(agent: &mut Agent) -> Read {
+pub(super) async fn span(agent: &mut Agent) -> DecodedSpan {
     let span = tokio::time::timeout(Duration::from_secs(5), agent.spans.recv()).await;
-    Read::of(&span.expect("a span in time").unwrap())
+    DecodedSpan::of(&span.expect("a span in time").unwrap())
 }
 
 /// Publishes a changed snapshot on `agent`.
@@ -185,10 +185,10 @@ pub(super) fn swap(agent: &Agent, change: impl FnOnce(&mut ProxySnapshot)) {
 }
 
 async fn agent(ca: &TestCa, node: &str, services: &[&str], setup: Setup) -> Agent {
-    let live = Live::new(empty(ca, node));
+    let live = ConfigStore::new(empty(ca, node));
     let identities = Identities::new(ca.source(&ca.node_id(node)), ca.trust());
     for name in services {
-        let leaf = ca.leaf(&ca.service_id(name), |params| set_life(params, -300, setup.life));
+        let leaf = ca.leaf(&ca.service_id(name), |params| set_validity(params, -300, setup.life));
         identities.put(&service(name), leaf.svid());
     }
     let identities = Arc::new(identities);
@@ -204,8 +204,8 @@ async fn agent(ca: &TestCa, node: &str, services: &[&str], setup: Setup) -> Agen
         metrics: ProxyMetrics::register(&mut registry),
         access_log: super::paths::access_log(),
         tracer,
-        page: MakePage::new(|accept| {
-            Ok(Page { kind: "text/plain", body: format!("for {accept}\n").into() })
+        page: MetricsRenderer::new(|accept| {
+            Ok(MetricsResponse { kind: "text/plain", body: format!("for {accept}\n").into() })
         }),
         local_callers: setup.local_callers,
         inbound: loopback,

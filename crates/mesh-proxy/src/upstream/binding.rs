@@ -10,13 +10,13 @@ use std::sync::{Mutex, OnceLock, PoisonError};
 use mesh_core::name::ServiceName;
 use mesh_core::resource::Endpoint;
 use mesh_http::message::{Fields, name};
-use mesh_telemetry::trace::Ids;
+use mesh_telemetry::trace::IdGenerator;
 
-use super::endpoints::Choice;
+use super::endpoints::PickParams;
 use crate::http::headers::CONNECTION_ID;
 
 /// The maximum number of endpoints pinned to one client connection. The oldest is evicted first.
-const PINNED_MAX: usize = 64;
+const PINNED_ENDPOINTS_MAX: usize = 64;
 
 /// Returns whether a request with `fields` authenticates its connection.
 pub(crate) fn authenticates_connection(fields: &Fields) -> bool {
@@ -30,11 +30,11 @@ pub(crate) fn authenticates_connection(fields: &Fields) -> bool {
 
 /// The binding state of one client connection. It is empty until the client authenticates.
 #[derive(Debug, Default)]
-pub(crate) struct Binding(OnceLock<Box<Bound>>);
+pub(crate) struct Binding(OnceLock<Box<BoundConnection>>);
 
 /// A client connection that has used connection-bound authentication.
 #[derive(Debug)]
-pub(crate) struct Bound {
+pub(crate) struct BoundConnection {
     pub(crate) id: u128,
     pinned: Mutex<Vec<(ServiceName, Endpoint)>>,
 }
@@ -42,9 +42,9 @@ pub(crate) struct Bound {
 impl Binding {
     /// Adds the connection id to `fields` if this or an earlier request authenticated the
     /// connection.
-    pub(crate) fn mark(&self, fields: &mut Fields, ids: &Ids) -> Option<&Bound> {
+    pub(crate) fn mark(&self, fields: &mut Fields, ids: &IdGenerator) -> Option<&BoundConnection> {
         if authenticates_connection(fields) {
-            self.0.get_or_init(|| Box::new(Bound { id: ids.unique(), pinned: Mutex::default() }));
+            self.0.get_or_init(|| Box::new(BoundConnection { id: ids.unique(), pinned: Mutex::default() }));
         }
         let bound = self.0.get()?;
         fields.set(CONNECTION_ID, format!("{:x}", bound.id).as_bytes());
@@ -52,19 +52,19 @@ impl Binding {
     }
 
     /// Ends the binding, if there is one.
-    pub(crate) fn take(&mut self) -> Option<Box<Bound>> {
+    pub(crate) fn take(&mut self) -> Option<Box<BoundConnection>> {
         self.0.take()
     }
 }
 
-impl Bound {
+impl BoundConnection {
     /// Returns the endpoint of `choice` that this connection used last, if it is still usable.
-    pub(crate) fn endpoint<'e>(&self, choice: &Choice<'e>) -> Option<&'e Endpoint> {
+    pub(crate) fn endpoint<'e>(&self, choice: &PickParams<'e>) -> Option<&'e Endpoint> {
         let pinned = self.pinned.lock().unwrap_or_else(PoisonError::into_inner);
         let mut of_service =
             pinned.iter().rev().filter(|(service, _)| *service == choice.endpoints.service);
         of_service.find_map(|(_, used)| {
-            let now = choice.endpoints.endpoints.iter().find(|one| is_same(one, used))?;
+            let now = choice.endpoints.endpoints.iter().find(|one| is_same_endpoint(one, used))?;
             let is_in_subset = choice.subset.is_none_or(|subset| now.subsets.contains(subset));
             (now.state.usable() && is_in_subset).then_some(now)
         })
@@ -73,8 +73,8 @@ impl Bound {
     /// Records that a request on this connection goes to `endpoint` of `service`.
     pub(crate) fn pin(&self, service: &ServiceName, endpoint: &Endpoint) {
         let mut pinned = self.pinned.lock().unwrap_or_else(PoisonError::into_inner);
-        pinned.retain(|(of, used)| of != service || !is_same(used, endpoint));
-        if pinned.len() == PINNED_MAX {
+        pinned.retain(|(of, used)| of != service || !is_same_endpoint(used, endpoint));
+        if pinned.len() == PINNED_ENDPOINTS_MAX {
             pinned.remove(0);
         }
         pinned.push((service.clone(), endpoint.clone()));
@@ -86,6 +86,6 @@ impl Bound {
     }
 }
 
-fn is_same(one: &Endpoint, other: &Endpoint) -> bool {
+fn is_same_endpoint(one: &Endpoint, other: &Endpoint) -> bool {
     one.node == other.node && one.instance == other.instance
 }

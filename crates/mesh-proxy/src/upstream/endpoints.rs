@@ -10,31 +10,31 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
-pub(crate) use group::Tables;
-use group::{Asked, Group};
+pub(crate) use group::HashTableCache;
+use group::{PickContext, EndpointGroup};
 use hashbrown::{Equivalent, HashMap};
-use load::Load;
-pub(crate) use load::{InFlight, Times};
+use load::EndpointLoad;
+pub(crate) use load::{InFlight, AttemptTimings};
 use mesh_core::hash::GOLDEN;
 use mesh_core::name::{InstanceId, NodeName, ServiceName, SubsetName, ZoneName};
 use mesh_core::resource::{Balance, Endpoint, ServiceEndpoints, ServiceRoutes};
 use mesh_core::snapshot::ProxySnapshot;
 use mesh_traffic::balance::{locality, split_mix, unit};
 
-use super::resilience::GuardMetrics;
+use super::resilience::ResilienceMetrics;
 
 /// The longest time that an endpoint is avoided at its own request.
-const LATER_MAX: Duration = Duration::from_secs(60);
+const RETRY_AFTER_MAX: Duration = Duration::from_secs(60);
 
 /// Identifies an instance uniquely across the mesh.
-type Key = (ServiceName, NodeName, InstanceId);
+type EndpointKey = (ServiceName, NodeName, InstanceId);
 
 /// A borrowed `EndpointKey` with the same hash.
 #[derive(Hash)]
-struct KeyRef<'a>(&'a ServiceName, &'a NodeName, &'a InstanceId);
+struct EndpointKeyRef<'a>(&'a ServiceName, &'a NodeName, &'a InstanceId);
 
-impl Equivalent<Key> for KeyRef<'_> {
-    fn equivalent(&self, (service, node, instance): &Key) -> bool {
+impl Equivalent<EndpointKey> for EndpointKeyRef<'_> {
+    fn equivalent(&self, (service, node, instance): &EndpointKey) -> bool {
         self.0 == service && self.1 == node && self.2 == instance
     }
 }
@@ -53,11 +53,11 @@ impl Equivalent<GroupKey> for GroupRef<'_> {
 }
 
 /// A predicate that tells whether this host has currently ejected an endpoint.
-pub(crate) type Ejected<'a> = &'a dyn Fn(&Endpoint) -> bool;
+pub(crate) type IsEjected<'a> = &'a dyn Fn(&Endpoint) -> bool;
 
 /// The candidates and settings for picking an endpoint.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Choice<'a> {
+pub(crate) struct PickParams<'a> {
     /// The service's endpoints.
     pub(crate) endpoints: &'a Arc<ServiceEndpoints>,
     /// If set, only endpoints in this subset may be picked.
@@ -70,10 +70,10 @@ pub(crate) struct Choice<'a> {
     pub(crate) is_outside: bool,
 }
 
-impl<'a> Choice<'a> {
+impl<'a> PickParams<'a> {
     /// Creates the parameters for picking among the endpoints of `service`, whose routes are
     /// `routes`. Returns `None` if `snapshot` has no endpoints entry for it.
-    pub(crate) fn of(
+    pub(crate) fn for_service(
         snapshot: &'a ProxySnapshot, (service, routes): (&ServiceName, Option<&'a ServiceRoutes>),
         subset: Option<&'a SubsetName>, key: Option<u64>,
     ) -> Option<Self> {
@@ -82,14 +82,14 @@ impl<'a> Choice<'a> {
     }
 
     /// Switches to the resolved addresses of an external service, if `found` is set.
-    pub(crate) fn or_outside(self, found: Option<&'a Arc<ServiceEndpoints>>) -> Self {
+    pub(crate) fn with_external(self, found: Option<&'a Arc<ServiceEndpoints>>) -> Self {
         let endpoints = found.unwrap_or(self.endpoints);
         Self { endpoints, is_outside: found.is_some(), ..self }
     }
 
     /// Returns whether panic mode applies: `trusted` is such a small share of `all` that every
     /// endpoint is used.
-    fn panics(&self, trusted: usize, all: usize) -> bool {
+    fn is_panic_mode(&self, trusted: usize, all: usize) -> bool {
         // Most addresses of an external host may be permanently unreachable, for example all of its
         // IPv6 addresses.
         let is_enough = self.is_outside && trusted > 0;
@@ -99,13 +99,13 @@ impl<'a> Choice<'a> {
 
 /// Returns the load balancing settings in `routes`, or the default.
 pub(crate) fn balance_of(routes: Option<&ServiceRoutes>) -> &Balance {
-    static USUAL: Balance = Balance::USUAL;
-    routes.map_or(&USUAL, |routes| &routes.balance)
+    static DEFAULT_BALANCE: Balance = Balance::USUAL;
+    routes.map_or(&DEFAULT_BALANCE, |routes| &routes.balance)
 }
 
 /// One worker's load balancer, with statistics for every endpoint that it uses.
 #[derive(Debug)]
-pub(crate) struct Endpoints {
+pub(crate) struct LoadBalancer {
     started: Instant,
     /// The time of the last pick. It is cached because reading the clock costs as much as the rest
     /// of a pick.
@@ -113,17 +113,17 @@ pub(crate) struct Endpoints {
     draws: AtomicU64,
     /// This host's zone.
     zone: Option<ZoneName>,
-    loads: RwLock<HashMap<Key, Arc<Load>>>,
-    groups: RwLock<HashMap<GroupKey, Arc<Group>>>,
+    loads: RwLock<HashMap<EndpointKey, Arc<EndpointLoad>>>,
+    groups: RwLock<HashMap<GroupKey, Arc<EndpointGroup>>>,
     /// Shared by all workers.
-    tables: Arc<Tables>,
+    tables: Arc<HashTableCache>,
     /// The latest time until which any endpoint has asked callers to back off.
     later_ns: AtomicU64,
-    metrics: GuardMetrics,
+    metrics: ResilienceMetrics,
 }
 
-impl Endpoints {
-    pub(crate) fn new(zone: Option<ZoneName>, tables: Arc<Tables>, metrics: GuardMetrics) -> Self {
+impl LoadBalancer {
+    pub(crate) fn new(zone: Option<ZoneName>, tables: Arc<HashTableCache>, metrics: ResilienceMetrics) -> Self {
         let started = Instant::now();
         // Seed each process differently. With ASLR, the address of a local variable varies between
         // processes.
@@ -143,11 +143,11 @@ impl Endpoints {
 
     /// Returns a pseudo-random number. It is not cryptographically secure.
     pub(crate) fn draw(&self) -> u64 {
-        split_mix(self.turn())
+        split_mix(self.next_golden())
     }
 
     /// Returns the next multiple of the golden ratio, in fixed point.
-    fn turn(&self) -> u64 {
+    fn next_golden(&self) -> u64 {
         self.draws.fetch_add(GOLDEN, Ordering::Relaxed)
     }
 
@@ -155,7 +155,7 @@ impl Endpoints {
     /// preferred, then suspect ones. Endpoints that are `ejected` or have asked callers to back off
     /// are avoided, unless too few would remain.
     pub(crate) fn pick<'a>(
-        &self, choice: &Choice<'a>, tried: &[&Endpoint], ejected: Option<Ejected<'_>>,
+        &self, choice: &PickParams<'a>, tried: &[&Endpoint], ejected: Option<IsEjected<'_>>,
     ) -> Option<&'a Endpoint> {
         let now_ns = self.now_ns();
         self.picked_ns.store(now_ns, Ordering::Relaxed);
@@ -163,22 +163,22 @@ impl Endpoints {
         let all = &choice.endpoints.endpoints;
         let avoids = ejected.is_some() || now_ns < self.later_ns.load(Ordering::Relaxed);
         let trusted = |at: &u32| {
-            let ejected = ejected.zip(all.get(group.place(*at)));
+            let ejected = ejected.zip(all.get(group.endpoint_index(*at)));
             !ejected.is_some_and(|(ejected, endpoint)| ejected(endpoint))
-                && group.load(*at).is_none_or(|load| !load.is_later(now_ns))
+                && group.load(*at).is_none_or(|load| !load.is_backing_off(now_ns))
         };
         for tier in group.tiers(choice.balance.panic_percent) {
             let mut pool = Cow::Borrowed(tier);
             let mut panics = false;
             if avoids {
                 let few: Vec<u32> = pool.iter().copied().filter(trusted).collect();
-                panics = choice.panics(few.len(), pool.len());
+                panics = choice.is_panic_mode(few.len(), pool.len());
                 pool = if panics { pool } else { Cow::Owned(few) };
             }
-            let near = (!tried.is_empty()).then(|| group.near_of(&pool));
+            let near = (!tried.is_empty()).then(|| group.count_in_local_zone(&pool));
             if !tried.is_empty() {
                 let those = |wanted: &dyn Fn(&Endpoint) -> bool| -> Vec<u32> {
-                    let is_wanted = |at: &u32| all.get(group.place(*at)).is_some_and(wanted);
+                    let is_wanted = |at: &u32| all.get(group.endpoint_index(*at)).is_some_and(wanted);
                     pool.iter().copied().filter(is_wanted).collect()
                 };
                 // Prefer another host, because the failure may be the host's and not the
@@ -187,12 +187,12 @@ impl Endpoints {
                 let others = || those(&|e| !tried.contains(&e));
                 pool = if elsewhere.is_empty() { others() } else { elsewhere }.into();
             }
-            let turn = self.turn();
+            let turn = self.next_golden();
             let (draw, point) = (split_mix(turn), unit(turn));
-            let Choice { balance, key, .. } = *choice;
-            let asked = Asked { balance, key, draw, point, now_ns, panics, near };
+            let PickParams { balance, key, .. } = *choice;
+            let asked = PickContext { balance, key, draw, point, now_ns, panics, near };
             if let Some(at) = group.choose(&pool, &asked, &self.tables) {
-                return all.get(group.place(at));
+                return all.get(group.endpoint_index(at));
             }
         }
         None
@@ -200,13 +200,13 @@ impl Endpoints {
 
     /// Returns whether every endpoint that could be picked has just refused its most recent
     /// request.
-    pub(crate) fn all_refuse(&self, choice: &Choice<'_>, ejected: Ejected<'_>) -> bool {
+    pub(crate) fn all_refusing(&self, choice: &PickParams<'_>, ejected: IsEjected<'_>) -> bool {
         let now_ns = self.now_ns();
         let group = self.group(choice, now_ns);
-        let is_out = |at| choice.endpoints.endpoints.get(group.place(at)).is_some_and(ejected);
+        let is_out = |at| choice.endpoints.endpoints.get(group.endpoint_index(at)).is_some_and(ejected);
         let refuses = |at| group.load(at).is_some_and(|load| load.is_refusing(now_ns));
         group.tiers(choice.balance.panic_percent).into_iter().all(|tier| {
-            let panics = choice.panics(tier.iter().filter(|at| !is_out(**at)).count(), tier.len());
+            let panics = choice.is_panic_mode(tier.iter().filter(|at| !is_out(**at)).count(), tier.len());
             tier.iter().all(|&at| refuses(at) || (!panics && is_out(at)))
         })
     }
@@ -219,28 +219,28 @@ impl Endpoints {
     }
 
     /// Avoids the endpoint of `flight` for `wait`, as it requested, capped at `LATER_MAX`.
-    pub(crate) fn later(&self, flight: &InFlight, wait: Duration) {
-        let wait = u64::try_from(wait.min(LATER_MAX).as_nanos()).unwrap_or(u64::MAX);
+    pub(crate) fn back_off(&self, flight: &InFlight, wait: Duration) {
+        let wait = u64::try_from(wait.min(RETRY_AFTER_MAX).as_nanos()).unwrap_or(u64::MAX);
         let until = self.now_ns().saturating_add(wait);
-        flight.later(until);
+        flight.back_off_until(until);
         self.later_ns.fetch_max(until, Ordering::Relaxed);
     }
 
     /// Returns the number of requests in flight on `endpoint` and its current latency estimate in
     /// nanoseconds, or `None` if it has not been used yet.
-    pub(crate) fn seen(&self, service: &ServiceName, endpoint: &Endpoint) -> Option<(u32, f64)> {
-        let known = KeyRef(service, &endpoint.node, &endpoint.instance);
+    pub(crate) fn load_stats(&self, service: &ServiceName, endpoint: &Endpoint) -> Option<(u32, f64)> {
+        let known = EndpointKeyRef(service, &endpoint.node, &endpoint.instance);
         let loads = self.loads.read().unwrap_or_else(PoisonError::into_inner);
-        loads.get(&known).map(|load| load.figures(self.now_ns()))
+        loads.get(&known).map(|load| load.stats(self.now_ns()))
     }
 
     /// Returns the fraction of its weight that `endpoint` currently gets, which is less than 1
     /// during slow start. If it is in several subsets, returns the smallest fraction.
-    pub(crate) fn part(
+    pub(crate) fn slow_start_factor(
         &self, service: &ServiceName, endpoint: &Endpoint, balance: &Balance,
     ) -> f64 {
         let now_ns = self.now_ns();
-        let known = KeyRef(service, &endpoint.node, &endpoint.instance);
+        let known = EndpointKeyRef(service, &endpoint.node, &endpoint.instance);
         let loads = self.loads.read().unwrap_or_else(PoisonError::into_inner);
         let Some(since_ns) = loads.get(&known).map(|load| load.since_ns()) else { return 1.0 };
         drop(loads);
@@ -248,15 +248,15 @@ impl Endpoints {
         let subsets = endpoint.subsets.iter().map(Some).chain([None]);
         subsets
             .filter_map(|subset| groups.get(&GroupRef(service, subset)))
-            .map(|group| group.part(since_ns, balance, now_ns))
+            .map(|group| group.slow_start_factor(since_ns, balance, now_ns))
             .fold(1.0, f64::min)
     }
 
     /// Returns the remaining milliseconds of the backoff that `endpoint` requested.
-    pub(crate) fn later_ms(&self, service: &ServiceName, endpoint: &Endpoint) -> Option<u64> {
-        let known = KeyRef(service, &endpoint.node, &endpoint.instance);
+    pub(crate) fn backoff_remaining_ms(&self, service: &ServiceName, endpoint: &Endpoint) -> Option<u64> {
+        let known = EndpointKeyRef(service, &endpoint.node, &endpoint.instance);
         let loads = self.loads.read().unwrap_or_else(PoisonError::into_inner);
-        loads.get(&known)?.later(self.now_ns()).map(|left| left.div_ceil(1_000_000))
+        loads.get(&known)?.backoff_remaining_ns(self.now_ns()).map(|left| left.div_ceil(1_000_000))
     }
 
     /// Forgets endpoints that are no longer in the snapshot.
@@ -290,19 +290,19 @@ impl Endpoints {
 
     /// Returns the endpoint group for `choice`, rebuilding it if the snapshot's endpoints have
     /// changed.
-    fn group(&self, choice: &Choice<'_>, now_ns: u64) -> Arc<Group> {
+    fn group(&self, choice: &PickParams<'_>, now_ns: u64) -> Arc<EndpointGroup> {
         let service = &choice.endpoints.service;
         let groups = self.groups.read().unwrap_or_else(PoisonError::into_inner);
         let known = groups.get(&GroupRef(service, choice.subset)).cloned();
         drop(groups);
-        if let Some(group) = known.as_ref().filter(|group| group.is_of(choice.endpoints)) {
-            group.used(now_ns);
+        if let Some(group) = known.as_ref().filter(|group| group.is_built_from(choice.endpoints)) {
+            group.mark_used(now_ns);
             return Arc::clone(group);
         }
         let load = |endpoint: &Endpoint| self.load(service, endpoint);
-        let group = Group::new(choice, self.zone.as_ref(), load, now_ns);
+        let group = EndpointGroup::new(choice, self.zone.as_ref(), load, now_ns);
         // Do this before the old group is dropped, because it may hold the same tables.
-        known.iter().for_each(|known| group.take_over(known, &self.tables));
+        known.iter().for_each(|known| group.inherit_tables(known, &self.tables));
         let group = Arc::new(group);
         // A request that started with an older snapshot must not overwrite a newer group.
         if known.is_none_or(|known| !known.is_newer(choice.endpoints)) {
@@ -313,8 +313,8 @@ impl Endpoints {
         group
     }
 
-    fn load(&self, service: &ServiceName, endpoint: &Endpoint) -> Arc<Load> {
-        let known = KeyRef(service, &endpoint.node, &endpoint.instance);
+    fn load(&self, service: &ServiceName, endpoint: &Endpoint) -> Arc<EndpointLoad> {
+        let known = EndpointKeyRef(service, &endpoint.node, &endpoint.instance);
         let loads = self.loads.read().unwrap_or_else(PoisonError::into_inner);
         if let Some(load) = loads.get(&known) {
             return Arc::clone(load);
@@ -322,12 +322,12 @@ impl Endpoints {
         drop(loads);
         let key = (service.clone(), endpoint.node.clone(), endpoint.instance.clone());
         let mut loads = self.loads.write().unwrap_or_else(PoisonError::into_inner);
-        let new = || Arc::new(Load::new(self.now_ns(), self.metrics.broken(service)));
+        let new = || Arc::new(EndpointLoad::new(self.now_ns(), self.metrics.aborted_responses(service)));
         Arc::clone(loads.entry(key).or_insert_with(new))
     }
 
     fn now_ns(&self) -> u64 {
-        load::nanos(self.started)
+        load::elapsed_ns(self.started)
     }
 }
 

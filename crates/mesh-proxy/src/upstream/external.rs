@@ -12,11 +12,11 @@ use std::task::{Context, Poll};
 
 use hashbrown::HashMap;
 use mesh_core::name::ServiceName;
-use mesh_core::resource::{Outside, OutsideHost, OutsideTls};
+use mesh_core::resource::{ExternalService, ExternalHost, ExternalTls};
 use mesh_core::snapshot::ProxySnapshot;
 use mesh_http::{PoolKey, Transport, http1, http2};
-pub(crate) use resolver::{Known, Names};
-pub(crate) use tls::Authorities;
+pub(crate) use resolver::{CacheLookup, ExternalResolver};
+pub(crate) use tls::ExternalTrust;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::runtime::Handle;
@@ -24,36 +24,36 @@ use tokio_rustls::client::TlsStream;
 
 /// A connection to a local application or an external host.
 #[derive(Debug)]
-pub(crate) enum Wire {
+pub(crate) enum AppConnection {
     Plain(TcpStream),
     Tls(Box<TlsStream<TcpStream>>),
 }
 
 /// One worker's connection pools for external services.
 #[derive(Debug, Default)]
-pub(crate) struct Outsides(Mutex<HashMap<ServiceName, Arc<Clients>>>);
+pub(crate) struct ExternalClients(Mutex<HashMap<ServiceName, Arc<ExternalPools>>>);
 
 #[derive(Debug)]
-pub(crate) struct Clients {
+pub(crate) struct ExternalPools {
     /// The settings that the pools were created with. They are not reused once the settings change.
-    hosts: Vec<OutsideHost>,
-    tls: Option<OutsideTls>,
-    pub(crate) http1: Arc<http1::Client<Wire>>,
+    hosts: Vec<ExternalHost>,
+    tls: Option<ExternalTls>,
+    pub(crate) http1: Arc<http1::Client<AppConnection>>,
     pub(crate) http2: http2::Client,
 }
 
-impl Outsides {
+impl ExternalClients {
     pub(crate) fn clients(
-        &self, service: &ServiceName, outside: &Outside, runtime: &Handle,
-    ) -> Arc<Clients> {
+        &self, service: &ServiceName, outside: &ExternalService, runtime: &Handle,
+    ) -> Arc<ExternalPools> {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let same = |known: &&Arc<Clients>| known.hosts == outside.hosts && known.tls == outside.tls;
+        let same = |known: &&Arc<ExternalPools>| known.hosts == outside.hosts && known.tls == outside.tls;
         if let Some(known) = all.get(service).filter(same) {
             return Arc::clone(known);
         }
         let runtime = runtime.clone();
         let http2 = http2::Client::new(move |work| drop(runtime.spawn(work)));
-        let clients = Arc::new(Clients {
+        let clients = Arc::new(ExternalPools {
             hosts: outside.hosts.clone(),
             tls: outside.tls.clone(),
             http1: Arc::default(),
@@ -82,7 +82,7 @@ impl Outsides {
     }
 }
 
-impl Transport for Wire {
+impl Transport for AppConnection {
     fn abort(&self) {
         match self {
             Self::Plain(stream) => stream.abort(),
@@ -91,7 +91,7 @@ impl Transport for Wire {
     }
 }
 
-impl AsyncRead for Wire {
+impl AsyncRead for AppConnection {
     fn poll_read(
         self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
@@ -102,7 +102,7 @@ impl AsyncRead for Wire {
     }
 }
 
-impl AsyncWrite for Wire {
+impl AsyncWrite for AppConnection {
     fn poll_write(
         self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8],
     ) -> Poll<io::Result<usize>> {

@@ -14,92 +14,92 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
-use concurrency::Places;
-pub(crate) use concurrency::{NoPlace, Place};
-pub(crate) use evaluator::keep;
+use concurrency::ConcurrencyLimiter;
+pub(crate) use concurrency::{AcquireError, Permit};
+pub(crate) use evaluator::run_evaluator;
 use hashbrown::{Equivalent, HashMap};
-use mesh_core::api::{CircuitState, SeenCircuit};
+use mesh_core::api::{CircuitState, CircuitStatus};
 use mesh_core::name::{InstanceId, NodeName, ServiceName};
 use mesh_core::resource::{Endpoint, Outlier, ServiceRoutes};
 use mesh_traffic::breaker::{Breaker, State};
-use mesh_traffic::concurrency::{Limit, Sample};
-use mesh_traffic::outlier::Fault;
-use mesh_traffic::retry_budget::Budget;
-pub(crate) use metrics::GuardMetrics;
-use outlier::Watched;
-pub(crate) use outlier::{Attempt, Rest};
+use mesh_traffic::concurrency::{AdaptiveLimit, Sample};
+use mesh_traffic::outlier::EjectionReason;
+use mesh_traffic::retry_budget::RetryBudget;
+pub(crate) use metrics::ResilienceMetrics;
+use outlier::EndpointStats;
+pub(crate) use outlier::{OutlierAttempt, ResponseObserver};
 use tokio::sync::Notify;
 
-use super::external::Names;
+use super::external::ExternalResolver;
 
 /// How often the counters of services with resilience settings are evaluated.
-pub(crate) const GUARD_LOOK: Duration = Duration::from_millis(100);
+pub(crate) const RESILIENCE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The resilience state of every service that this host tracks.
 #[derive(Debug)]
-pub(crate) struct Guards {
-    services: RwLock<HashMap<ServiceName, Arc<Guard>>>,
+pub(crate) struct ResilienceRegistry {
+    services: RwLock<HashMap<ServiceName, Arc<ServiceResilience>>>,
     /// The number of ejected endpoints across all services.
     out: AtomicUsize,
     /// Wakes the evaluator when an event may change its decisions.
     seen: Arc<Notify>,
     started: Instant,
     /// The resolved addresses of external services.
-    names: Arc<Names>,
-    pub(crate) metrics: GuardMetrics,
+    names: Arc<ExternalResolver>,
+    pub(crate) metrics: ResilienceMetrics,
 }
 
 /// The resilience state of one service.
 #[derive(Debug)]
-pub(crate) struct Guard {
+pub(crate) struct ServiceResilience {
     /// The retry budget.
-    pub(crate) budget: Budget,
-    places: Places,
-    endpoints: RwLock<HashMap<Key, Arc<Watched>>>,
+    pub(crate) budget: RetryBudget,
+    places: ConcurrencyLimiter,
+    endpoints: RwLock<HashMap<InstanceKey, Arc<EndpointStats>>>,
     /// The number of ejected endpoints.
     out: AtomicUsize,
     seen: Arc<Notify>,
     /// Only updated by the evaluator.
-    learned: Mutex<Learned>,
+    learned: Mutex<EvaluatorState>,
 }
 
 #[derive(Debug, Default)]
-struct Learned {
+struct EvaluatorState {
     breaker: Breaker,
-    limit: Limit,
+    limit: AdaptiveLimit,
     /// The observations since the adaptive limit's last step.
     sample: Sample,
     /// When the adaptive limit's next step is due.
     step_ms: u64,
 }
 
-impl Learned {
+impl EvaluatorState {
     /// Adds a sample. The adaptive limit takes at most one step per interval, however often the
     /// evaluator runs.
     fn add(&mut self, sample: Sample, now_ms: u64) {
         self.sample = self.sample.and(sample);
         if now_ms >= self.step_ms {
             self.limit = self.limit.step(std::mem::take(&mut self.sample));
-            self.step_ms = now_ms + GUARD_LOOK.as_millis() as u64;
+            self.step_ms = now_ms + RESILIENCE_INTERVAL.as_millis() as u64;
         }
     }
 }
 
 /// Identifies an instance within a service.
-type Key = (NodeName, InstanceId);
+type InstanceKey = (NodeName, InstanceId);
 
 /// A borrowed `InstanceKey` with the same hash.
 #[derive(Hash)]
-struct KeyRef<'a>(&'a NodeName, &'a InstanceId);
+struct InstanceKeyRef<'a>(&'a NodeName, &'a InstanceId);
 
-impl Equivalent<Key> for KeyRef<'_> {
-    fn equivalent(&self, (node, instance): &Key) -> bool {
+impl Equivalent<InstanceKey> for InstanceKeyRef<'_> {
+    fn equivalent(&self, (node, instance): &InstanceKey) -> bool {
         self.0 == node && self.1 == instance
     }
 }
 
-impl Guards {
-    pub(crate) fn new(metrics: GuardMetrics, names: Arc<Names>) -> Arc<Self> {
+impl ResilienceRegistry {
+    pub(crate) fn new(metrics: ResilienceMetrics, names: Arc<ExternalResolver>) -> Arc<Self> {
         Arc::new(Self {
             services: RwLock::default(),
             out: AtomicUsize::new(0),
@@ -112,31 +112,31 @@ impl Guards {
 
     /// Returns whether `endpoint` of `service` is ejected, so that requests should go elsewhere if
     /// possible.
-    pub(crate) fn ejected(&self, service: &ServiceName, endpoint: &Endpoint) -> bool {
+    pub(crate) fn is_ejected(&self, service: &ServiceName, endpoint: &Endpoint) -> bool {
         let services = self.services.read().unwrap_or_else(PoisonError::into_inner);
         let guard = services.get(service);
-        guard.and_then(|guard| guard.known(endpoint)).is_some_and(|watched| watched.is_out())
+        guard.and_then(|guard| guard.endpoint_stats(endpoint)).is_some_and(|watched| watched.is_ejected())
     }
 
     /// Returns the remaining milliseconds and the reason of an endpoint's ejection.
-    pub(crate) fn out(
+    pub(crate) fn ejection(
         &self, service: &ServiceName, endpoint: &Endpoint,
-    ) -> Option<(u64, Option<Fault>)> {
+    ) -> Option<(u64, Option<EjectionReason>)> {
         let services = self.services.read().unwrap_or_else(PoisonError::into_inner);
-        let (until_ms, fault) = services.get(service)?.known(endpoint)?.out()?;
+        let (until_ms, fault) = services.get(service)?.endpoint_stats(endpoint)?.ejection()?;
         Some((until_ms.saturating_sub(self.now_ms()), fault))
     }
 
     /// Returns the circuit breaker status of the service with `routes`, or `None` if policy sets no
     /// concurrency limit.
-    pub(crate) fn circuit(&self, routes: &ServiceRoutes) -> Option<SeenCircuit> {
+    pub(crate) fn circuit(&self, routes: &ServiceRoutes) -> Option<CircuitStatus> {
         let services = self.services.read().unwrap_or_else(PoisonError::into_inner);
         let known = services.get(&routes.service).cloned();
         drop(services);
         // A service that has not been called yet has the default state.
-        let guard = known.unwrap_or_else(|| Arc::new(Guard::new(Arc::default())));
+        let guard = known.unwrap_or_else(|| Arc::new(ServiceResilience::new(Arc::default())));
         let protocol = routes.protocol.unwrap_or_default();
-        let (under_way, most) = guard.under_way(&routes.resilience, protocol)?;
+        let (under_way, most) = guard.in_flight(&routes.resilience, protocol)?;
         let learned = guard.learned.lock().unwrap_or_else(PoisonError::into_inner);
         let (state, open_ms) = match learned.breaker.state() {
             State::Closed => (CircuitState::Closed, None),
@@ -145,7 +145,7 @@ impl Guards {
                 (CircuitState::Open, Some(until_ms.saturating_sub(self.now_ms())))
             }
         };
-        Some(SeenCircuit { service: routes.service.clone(), state, open_ms, under_way, most })
+        Some(CircuitStatus { service: routes.service.clone(), state, open_ms, under_way, most })
     }
 
     /// Returns how many retries the budget of `service` currently allows, or `None` if it has not
@@ -156,19 +156,19 @@ impl Guards {
     }
 
     /// Returns whether any endpoint of any service is ejected.
-    pub(crate) fn ejects(&self) -> bool {
+    pub(crate) fn has_ejections(&self) -> bool {
         self.out.load(Ordering::Relaxed) > 0
     }
 
     /// Returns the state of `service`, creating it if necessary.
-    pub(crate) fn of(&self, service: &ServiceName) -> Arc<Guard> {
+    pub(crate) fn get_or_create(&self, service: &ServiceName) -> Arc<ServiceResilience> {
         let services = self.services.read().unwrap_or_else(PoisonError::into_inner);
         if let Some(guard) = services.get(service) {
             return Arc::clone(guard);
         }
         drop(services);
         let mut services = self.services.write().unwrap_or_else(PoisonError::into_inner);
-        let new = || Arc::new(Guard::new(Arc::clone(&self.seen)));
+        let new = || Arc::new(ServiceResilience::new(Arc::clone(&self.seen)));
         let guard = Arc::clone(services.entry(service.clone()).or_insert_with(new));
         self.seen.notify_one();
         guard
@@ -179,11 +179,11 @@ impl Guards {
     }
 }
 
-impl Guard {
+impl ServiceResilience {
     fn new(seen: Arc<Notify>) -> Self {
         Self {
-            budget: Budget::default(),
-            places: Places::default(),
+            budget: RetryBudget::default(),
+            places: ConcurrencyLimiter::default(),
             endpoints: RwLock::default(),
             out: AtomicUsize::new(0),
             seen,
@@ -192,23 +192,23 @@ impl Guard {
     }
 
     /// Returns whether any of the service's endpoints is ejected.
-    pub(crate) fn ejects(&self) -> bool {
+    pub(crate) fn has_ejections(&self) -> bool {
         self.out.load(Ordering::Relaxed) > 0
     }
 
     /// Starts an attempt on `endpoint`, whose outcome feeds outlier detection.
-    pub(crate) fn begin(&self, endpoint: &Endpoint, policy: Outlier) -> Attempt {
-        let watched = self.known(endpoint).unwrap_or_else(|| {
+    pub(crate) fn begin(&self, endpoint: &Endpoint, policy: Outlier) -> OutlierAttempt {
+        let watched = self.endpoint_stats(endpoint).unwrap_or_else(|| {
             let mut all = self.endpoints.write().unwrap_or_else(PoisonError::into_inner);
             let key = (endpoint.node.clone(), endpoint.instance.clone());
             Arc::clone(all.entry(key).or_default())
         });
-        Attempt::new(watched, policy, Arc::clone(&self.seen))
+        OutlierAttempt::new(watched, policy, Arc::clone(&self.seen))
     }
 
-    fn known(&self, endpoint: &Endpoint) -> Option<Arc<Watched>> {
+    fn endpoint_stats(&self, endpoint: &Endpoint) -> Option<Arc<EndpointStats>> {
         let all = self.endpoints.read().unwrap_or_else(PoisonError::into_inner);
-        all.get(&KeyRef(&endpoint.node, &endpoint.instance)).cloned()
+        all.get(&InstanceKeyRef(&endpoint.node, &endpoint.instance)).cloned()
     }
 }
 

@@ -4,14 +4,14 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
-use mesh_traffic::low_discrepancy::{Draw, even};
+use mesh_traffic::low_discrepancy::{Draw, low_discrepancy_draw};
 
 /// Maximum mirrored requests in flight per worker.
 const MIRRORS_MAX: usize = 128;
 
 /// One worker's sampling counters and number of mirrored requests in flight.
 #[derive(Debug, Default)]
-pub(crate) struct Tally {
+pub(crate) struct RouteState {
     /// One counter per kind of draw. An aborted request is not mirrored, so it must not consume a
     /// draw from those that are.
     turns: [AtomicU64; 5],
@@ -20,9 +20,9 @@ pub(crate) struct Tally {
 
 /// The permit for one mirrored request, released on drop.
 #[derive(Debug)]
-pub(crate) struct Place(Arc<AtomicUsize>);
+pub(crate) struct MirrorPermit(Arc<AtomicUsize>);
 
-impl Tally {
+impl RouteState {
     /// Starts the counters at `seed`, so that workers do not all treat their first requests alike.
     pub(crate) fn new(seed: u64) -> Self {
         Self { turns: [(); 5].map(|()| AtomicU64::new(seed)), copies: Arc::default() }
@@ -30,18 +30,18 @@ impl Tally {
 
     /// Returns the next draw of kind `of`, spread over the whole range of `u64`.
     pub(crate) fn draw(&self, of: Draw) -> u64 {
-        even(self.turns[of as usize].fetch_add(1, Ordering::Relaxed), of)
+        low_discrepancy_draw(self.turns[of as usize].fetch_add(1, Ordering::Relaxed), of)
     }
 
     /// Returns a permit for a mirrored request, unless the limit is reached.
-    pub(crate) fn place(&self) -> Option<Place> {
-        let place = Place(Arc::clone(&self.copies));
+    pub(crate) fn try_acquire_mirror(&self) -> Option<MirrorPermit> {
+        let place = MirrorPermit(Arc::clone(&self.copies));
         let taken = self.copies.fetch_add(1, Ordering::Relaxed);
         (taken < MIRRORS_MAX).then_some(place)
     }
 }
 
-impl Drop for Place {
+impl Drop for MirrorPermit {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }
@@ -56,7 +56,7 @@ mod tests {
 
     #[test]
     fn percentages_are_exact_when_aborts_skip_mirroring() {
-        let tally = Tally::new(7);
+        let tally = RouteState::new(7);
         let percent = |text: &str| text.parse::<Percent>().unwrap();
         let takes = |of, share: &str| percent(share).takes(tally.draw(of));
         let (mut split, mut failed, mut copied) = (0, 0, 0);
@@ -75,10 +75,10 @@ mod tests {
 
     #[test]
     fn mirror_permits_are_limited_and_released() {
-        let tally = Tally::default();
-        let places: Vec<_> = (0..MIRRORS_MAX).map(|_| tally.place()).collect();
-        assert!(places.iter().all(Option::is_some) && tally.place().is_none());
+        let tally = RouteState::default();
+        let places: Vec<_> = (0..MIRRORS_MAX).map(|_| tally.try_acquire_mirror()).collect();
+        assert!(places.iter().all(Option::is_some) && tally.try_acquire_mirror().is_none());
         drop(places);
-        assert!(tally.place().is_some());
+        assert!(tally.try_acquire_mirror().is_some());
     }
 }

@@ -11,11 +11,11 @@ use mesh_link::Incoming;
 use crate::connection::peer::Peer;
 
 /// Maximum number of idle stream handler tasks per worker. Further ones exit.
-const HANDS_MAX: usize = 1_024;
+const IDLE_TASKS_MAX: usize = 1_024;
 
 /// A stream to serve.
 #[derive(Debug)]
-pub(crate) struct Job {
+pub(crate) struct StreamJob {
     pub(crate) incoming: Incoming,
     pub(crate) peer: Peer,
     pub(crate) service: ServiceName,
@@ -23,41 +23,41 @@ pub(crate) struct Job {
 
 /// A worker's idle stream-handler tasks.
 #[derive(Debug, Default)]
-pub(crate) struct Hands(Mutex<Idle>);
+pub(crate) struct StreamTaskPool(Mutex<IdleTasks>);
 
 #[derive(Debug, Default)]
-struct Idle {
+struct IdleTasks {
     /// A stack: the task that became idle last gets the next job.
-    hands: Vec<Arc<Hand>>,
+    hands: Vec<Arc<IdleTask>>,
     /// The smallest number of idle tasks since the last prune.
     least: usize,
 }
 
 /// A handle to one idle task.
 #[derive(Debug, Default)]
-pub(crate) struct Hand(Mutex<Orders>);
+pub(crate) struct IdleTask(Mutex<TaskMailbox>);
 
 #[derive(Debug, Default)]
-pub(crate) struct Orders {
-    pub(crate) job: Option<Job>,
+pub(crate) struct TaskMailbox {
+    pub(crate) job: Option<StreamJob>,
     leave: bool,
     waker: Option<Waker>,
 }
 
-impl Hands {
+impl StreamTaskPool {
     /// Stops the tasks that have been idle since the last prune.
     pub(crate) fn prune(&self) {
         let mut idle = self.lock();
         let spare = idle.least.min(idle.hands.len());
         // The tasks at the bottom of the stack have been idle the longest.
         for hand in idle.hands.drain(..spare) {
-            hand.order(|orders| orders.leave = true);
+            hand.notify(|orders| orders.leave = true);
         }
         idle.hands.shrink_to_fit();
         idle.least = idle.hands.len();
     }
 
-    pub(crate) fn take(&self) -> Option<Arc<Hand>> {
+    pub(crate) fn take(&self) -> Option<Arc<IdleTask>> {
         let mut idle = self.lock();
         let hand = idle.hands.pop();
         idle.least = idle.least.min(idle.hands.len());
@@ -65,22 +65,22 @@ impl Hands {
     }
 
     /// Adds an idle task. Returns `false` if the pool is full.
-    pub(crate) fn put(&self, hand: &Arc<Hand>) -> bool {
+    pub(crate) fn put(&self, hand: &Arc<IdleTask>) -> bool {
         let mut idle = self.lock();
-        let room = idle.hands.len() < HANDS_MAX;
+        let room = idle.hands.len() < IDLE_TASKS_MAX;
         if room {
             idle.hands.push(Arc::clone(hand));
         }
         room
     }
 
-    fn lock(&self) -> MutexGuard<'_, Idle> {
+    fn lock(&self) -> MutexGuard<'_, IdleTasks> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Hand {
-    pub(crate) fn order(&self, order: impl FnOnce(&mut Orders)) {
+impl IdleTask {
+    pub(crate) fn notify(&self, order: impl FnOnce(&mut TaskMailbox)) {
         let mut orders = self.lock();
         order(&mut orders);
         if let Some(waker) = orders.waker.take() {
@@ -89,7 +89,7 @@ impl Hand {
     }
 
     /// Waits for the next stream. Returns `None` if the task should exit.
-    pub(crate) async fn next(&self) -> Option<Job> {
+    pub(crate) async fn next_job(&self) -> Option<StreamJob> {
         poll_fn(|cx| {
             let mut orders = self.lock();
             if orders.job.is_some() || orders.leave {
@@ -101,7 +101,7 @@ impl Hand {
         .await
     }
 
-    fn lock(&self) -> MutexGuard<'_, Orders> {
+    fn lock(&self) -> MutexGuard<'_, TaskMailbox> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -8,7 +8,7 @@ use tokio_util::sync::CancellationToken;
 
 /// The thread of one worker.
 #[derive(Debug)]
-pub(crate) struct Thread {
+pub(crate) struct WorkerThread {
     thread: JoinHandle<()>,
     stop: CancellationToken,
 }
@@ -17,7 +17,7 @@ pub(crate) struct Thread {
 ///
 /// # Errors
 /// Fails if the thread or the epoll instance cannot be created.
-pub(crate) fn start(number: usize) -> io::Result<(Thread, Handle)> {
+pub(crate) fn start(number: usize) -> io::Result<(WorkerThread, Handle)> {
     let runtime = Builder::new_current_thread().enable_all().build()?;
     let handle = runtime.handle().clone();
     let stop = CancellationToken::new();
@@ -25,10 +25,10 @@ pub(crate) fn start(number: usize) -> io::Result<(Thread, Handle)> {
     let thread = std::thread::Builder::new()
         .name(format!("proxy-{number}"))
         .spawn(move || runtime.block_on(stopped.cancelled()))?;
-    Ok((Thread { thread, stop }, handle))
+    Ok((WorkerThread { thread, stop }, handle))
 }
 
-impl Thread {
+impl WorkerThread {
     /// Shuts down the worker's runtime and all of its tasks, and blocks until that is done.
     pub(crate) fn stop(self) {
         self.stop.cancel();

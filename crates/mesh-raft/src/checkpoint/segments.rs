@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use imbl::OrdMap;
-use mesh_core::audit::{AuditEntry, AuditOf};
+use mesh_core::audit::{AuditEntry, AuditScope};
 use mesh_core::state::{MeshState, PolicyVersion};
 use serde::Serialize;
 
@@ -68,10 +68,10 @@ fn segments<T: Serialize>(
     groups.into_iter().map(encode).collect()
 }
 
-const AUDIT: [(&str, AuditOf); 3] = [
-    ("audit-", AuditOf::Admins),
-    ("operators-audit-", AuditOf::Operators),
-    ("nodes-audit-", AuditOf::Nodes),
+const AUDIT: [(&str, AuditScope); 3] = [
+    ("audit-", AuditScope::Admins),
+    ("operators-audit-", AuditScope::Operators),
+    ("nodes-audit-", AuditScope::Nodes),
 ];
 const AUDIT_EACH: u64 = 1000;
 const VERSIONS: &str = "policy-";

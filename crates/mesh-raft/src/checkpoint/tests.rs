@@ -78,15 +78,15 @@ fn failed_checkpoint_leaves_no_files() {
 #[test]
 fn leftovers_are_removed_unless_the_log_is_locked() {
     let dir = TempDir::new().unwrap();
-    sweep(dir.path(), &RealVfs).unwrap();
+    remove_leftovers(dir.path(), &RealVfs).unwrap();
     let (log, left) = (dir.path().join(LOG), dir.path().join(DIR).join("2-3.tmp"));
     fs::create_dir(&log).unwrap();
     fs::create_dir_all(&left).unwrap();
-    let held = Wal::hold(&RealVfs, &log).unwrap();
-    sweep(dir.path(), &RealVfs).unwrap();
+    let held = Wal::lock_dir(&RealVfs, &log).unwrap();
+    remove_leftovers(dir.path(), &RealVfs).unwrap();
     assert!(left.exists(), "it may be under way");
     drop(held);
-    sweep(dir.path(), &RealVfs).unwrap();
+    remove_leftovers(dir.path(), &RealVfs).unwrap();
     assert!(!left.exists());
 }
 
@@ -129,11 +129,11 @@ fn file_above_backup_limit_is_read_back() {
 #[test]
 fn size_of_newest_checkpoint_is_reported() {
     let root = TempDir::new().unwrap();
-    assert_eq!(bytes(root.path()).unwrap(), 0);
+    assert_eq!(newest_size(root.path()).unwrap(), 0);
     write(root.path(), &checkpoint(1)).unwrap();
     write(root.path(), &checkpoint(2)).unwrap();
     let state = fs::metadata(root.path().join("2-3").join(STATE)).unwrap();
-    assert_eq!(bytes(root.path()).unwrap(), state.len(), "it has no history");
+    assert_eq!(newest_size(root.path()).unwrap(), state.len(), "it has no history");
 }
 
 #[test]

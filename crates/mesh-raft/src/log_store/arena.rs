@@ -11,11 +11,11 @@ const CHUNK_BYTES: usize = 64 << 10;
 
 /// The remainder of the chunk being filled. A chunk is freed with its last entry.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Chunks(BytesMut);
+pub(super) struct EntryArena(BytesMut);
 
-impl Chunks {
+impl EntryArena {
     /// Copies `body` into the arena. At most an eighth of a chunk is left unused.
-    pub(super) fn keep(&mut self, body: &[u8]) -> Bytes {
+    pub(super) fn alloc_copy(&mut self, body: &[u8]) -> Bytes {
         if body.len() > CHUNK_BYTES / 8 {
             return Bytes::copy_from_slice(body);
         }
@@ -33,10 +33,10 @@ mod tests {
 
     #[test]
     fn small_bodies_are_contiguous_and_unchanged() {
-        let mut chunks = Chunks::default();
+        let mut chunks = EntryArena::default();
         let lens = [600, CHUNK_BYTES, 700].into_iter().chain([CHUNK_BYTES / 8; 20]);
         let bodies: Vec<Vec<u8>> = lens.zip(0..).map(|(len, byte)| vec![byte; len]).collect();
-        let kept: Vec<Bytes> = bodies.iter().map(|body| chunks.keep(body)).collect();
+        let kept: Vec<Bytes> = bodies.iter().map(|body| chunks.alloc_copy(body)).collect();
         assert_eq!(kept, bodies);
         assert_eq!(kept[0].as_ptr_range().end, kept[2].as_ptr(), "a large one lies elsewhere");
     }

@@ -13,19 +13,19 @@ const RECENT_BYTES_MAX: usize = 2 << 20;
 
 /// Entries with consecutive indices, each with its encoded bytes in the log.
 #[derive(Debug)]
-pub(super) struct Recent<T> {
+pub(super) struct EntryCache<T> {
     first: u64,
     entries: VecDeque<(Bytes, T)>,
     bytes: usize,
 }
 
-impl<T> Default for Recent<T> {
+impl<T> Default for EntryCache<T> {
     fn default() -> Self {
         Self { first: 0, entries: VecDeque::new(), bytes: 0 }
     }
 }
 
-impl<T> Recent<T> {
+impl<T> EntryCache<T> {
     /// Caches `entry`, which `body` encodes, and evicts the oldest entries.
     pub(super) fn put(&mut self, index: u64, body: &Bytes, entry: T) {
         if self.first.checked_add(self.entries.len() as u64) != Some(index) {
@@ -58,7 +58,7 @@ mod tests {
 
     #[test]
     fn entry_is_found_only_by_its_own_allocation() {
-        let (mut recent, first, second) = (Recent::default(), body(3), body(3));
+        let (mut recent, first, second) = (EntryCache::default(), body(3), body(3));
         recent.put(5, &first, "first");
         recent.put(6, &second, "second");
         assert_eq!(
@@ -77,7 +77,7 @@ mod tests {
 
     #[test]
     fn cache_is_bounded_in_entries_and_bytes() {
-        let (mut recent, small) = (Recent::default(), body(1));
+        let (mut recent, small) = (EntryCache::default(), body(1));
         let last = RECENT_MAX as u64;
         (0..=last).for_each(|index| recent.put(index, &small, index));
         assert_eq!((recent.get(0, &small), recent.get(1, &small)), (None, Some(&1)));

@@ -14,28 +14,28 @@ proptest! {
     #[test]
     fn incremental_hash_equals_full_hash(words in prop::collection::vec(any::<u64>(), 0..60)) {
         let mut state = testing::World::new().state;
-        let mut fold = Fold::of(&state);
+        let mut fold = StateHash::of(&state);
         let (first, mut at_once) = (state.clone(), fold);
         for (word, index) in words.iter().zip(2..) {
-            let command = testing::command(&mut testing::Draw(*word), &state);
+            let command = testing::command(&mut testing::TestRng(*word), &state);
             let before = state.clone();
             state.apply(index, &command);
             let was = fold.hash(&before);
             fold.advance(&before, &state);
-            prop_assert_eq!(fold, Fold::of(&state));
+            prop_assert_eq!(fold, StateHash::of(&state));
             prop_assert_eq!(fold.hash(&state) == was, before == state);
         }
         at_once.advance(&first, &state);
         prop_assert_eq!(at_once, fold, "however entries are batched");
         // A decoded state shares no structure with the original.
         let back: MeshState = codec::decode(&codec::encode(&state).unwrap()).unwrap();
-        prop_assert_eq!(Fold::of(&back).hash(&back), fold.hash(&state));
+        prop_assert_eq!(StateHash::of(&back).hash(&back), fold.hash(&state));
     }
 }
 
 #[test]
 fn hashes_are_found_by_index_and_bounded() {
-    let mut hashes = Hashes::default();
+    let mut hashes = HashHistory::default();
     assert_eq!(hashes.at(3), None);
     let most = HASHES_KEPT as u64;
     for index in 3..=most + 7 {

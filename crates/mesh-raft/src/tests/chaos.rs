@@ -10,7 +10,7 @@ use super::*;
 
 /// The numbers of the acknowledged writes and of those that definitely failed.
 #[derive(Default)]
-struct Seen {
+struct WriteHistory {
     next: AtomicUsize,
     acknowledged: Mutex<Vec<usize>>,
     refused: Mutex<Vec<usize>>,
@@ -19,8 +19,8 @@ struct Seen {
 #[tokio::test(flavor = "multi_thread")]
 async fn acknowledged_writes_persist_and_failed_ones_never_appear() {
     let options = Options { checkpoint_every: 50, ..Options::default() };
-    let mut world = World::of(3, options).await;
-    let seen = Arc::new(Seen::default());
+    let mut world = TestCluster::with_voters(3, options).await;
+    let seen = Arc::new(WriteHistory::default());
     for round in 0..6 {
         let stop = Arc::new(AtomicBool::new(false));
         let mut writers = JoinSet::new();
@@ -67,7 +67,7 @@ async fn acknowledged_writes_persist_and_failed_ones_never_appear() {
 }
 
 /// Asserts that a linearizable read on any server shows everything acknowledged before it started.
-async fn read(node: Node, seen: Arc<Seen>, stop: Arc<AtomicBool>) {
+async fn read(node: Node, seen: Arc<WriteHistory>, stop: Arc<AtomicBool>) {
     while !stop.load(Ordering::Relaxed) {
         let told: Vec<usize> =
             seen.acknowledged.lock().unwrap().iter().rev().take(50).copied().collect();
@@ -80,7 +80,7 @@ async fn read(node: Node, seen: Arc<Seen>, stop: Arc<AtomicBool>) {
     }
 }
 
-async fn write(node: Node, seen: Arc<Seen>, stop: Arc<AtomicBool>) {
+async fn write(node: Node, seen: Arc<WriteHistory>, stop: Arc<AtomicBool>) {
     while !stop.load(Ordering::Relaxed) {
         let number = seen.next.fetch_add(1, Ordering::Relaxed);
         let led = node.is_leader();

@@ -17,19 +17,19 @@ struct Writers {
 }
 
 impl Writers {
-    fn start(world: &World) -> Self {
+    fn start(world: &TestCluster) -> Self {
         let mut writers = Self {
             stop: Arc::default(),
             next: Arc::default(),
             acknowledged: Arc::default(),
             tasks: JoinSet::new(),
         };
-        world.nodes.values().for_each(|node| writers.at(node));
+        world.nodes.values().for_each(|node| writers.add_writer(node));
         writers
     }
 
     /// Adds a writer on `node`.
-    fn at(&mut self, node: &Node) {
+    fn add_writer(&mut self, node: &Node) {
         let (stop, next) = (Arc::clone(&self.stop), Arc::clone(&self.next));
         let (acknowledged, node) = (Arc::clone(&self.acknowledged), node.clone());
         self.tasks.spawn(async move {
@@ -53,7 +53,7 @@ impl Writers {
     }
 }
 
-fn all_hold(world: &World, acknowledged: &[usize]) {
+fn assert_all_hold(world: &TestCluster, acknowledged: &[usize]) {
     for node in world.nodes.values() {
         let lost: Vec<_> = acknowledged.iter().filter(|number| !holds(node, **number)).collect();
         assert!(lost.is_empty(), "{} lost {lost:?}", node.name());
@@ -65,7 +65,7 @@ fn all_hold(world: &World, acknowledged: &[usize]) {
 /// partitions the leader exactly as the snapshot arrives.
 #[tokio::test(flavor = "multi_thread")]
 async fn snapshot_under_load_survives_leader_partition() {
-    let world = World::of(3, Options { checkpoint_every: 20, ..Options::default() }).await;
+    let world = TestCluster::with_voters(3, Options { checkpoint_every: 20, ..Options::default() }).await;
     let follower = world.follower().await;
     let writers = Writers::start(&world);
     for round in 0..2 {
@@ -98,14 +98,14 @@ async fn snapshot_under_load_survives_leader_partition() {
     world.leader().await;
     world.converge().await;
     assert!(acknowledged.len() > 10, "only {} writes", acknowledged.len());
-    all_hold(&world, &acknowledged);
+    assert_all_hold(&world, &acknowledged);
     world.end().await;
 }
 
 /// SplitMix64.
-struct Draw(u64);
+struct SplitMix64(u64);
 
-impl Draw {
+impl SplitMix64 {
     fn below(&mut self, bound: usize) -> usize {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut mixed = self.0;
@@ -120,11 +120,11 @@ impl Draw {
     }
 }
 
-impl World {
+impl TestCluster {
     /// Enrolls and starts a server with a new ID. It is not a member yet.
     async fn enrol(&mut self, id: u64) {
         self.boot(id, Start::Join).await.unwrap();
-        let (record, by) = (self.record(id), self.nodes[&self.leader_of_most().await].clone());
+        let (record, by) = (self.record(id), self.nodes[&self.any_leader().await].clone());
         let join = token(&format!("join{id}"), TokenGrant::JoinServer { server: None });
         by.propose(admin(), CommandKind::CreateToken1(join.clone())).await.unwrap();
         let enrol = CommandKind::EnrolServer1(EnrolServer1 {
@@ -140,7 +140,7 @@ impl World {
         assert!(matches!(outcome, Outcome::Server { id: found, .. } if found == id));
     }
 
-    async fn leader_of_most(&self) -> u64 {
+    async fn any_leader(&self) -> u64 {
         let leads = || self.nodes.values().find(|node| node.is_leader()).map(Node::id);
         until("a leader", || leads().is_some()).await;
         leads().unwrap()
@@ -153,12 +153,12 @@ impl World {
 #[tokio::test(flavor = "multi_thread")]
 async fn random_membership_changes_lose_no_writes() {
     for seed in 1..=2 {
-        let mut draw = Draw(seed);
-        let mut world = World::of(3, Options { checkpoint_every: 50, ..Options::default() }).await;
+        let mut draw = SplitMix64(seed);
+        let mut world = TestCluster::with_voters(3, Options { checkpoint_every: 50, ..Options::default() }).await;
         let mut writers = Writers::start(&world);
         let (mut members, mut last_id): (BTreeSet<u64>, u64) = ([1, 2, 3].into(), 3);
         for _ in 0..8 {
-            let by = world.leader_of_most().await;
+            let by = world.any_leader().await;
             let by = world.nodes[&by].clone();
             match draw.below(4) {
                 0 if members.len() < 5 => {
@@ -167,7 +167,7 @@ async fn random_membership_changes_lose_no_writes() {
                     by.admit(world.record(last_id)).await.unwrap();
                     by.promote(last_id).await.unwrap();
                     members.insert(last_id);
-                    writers.at(&world.nodes[&last_id]);
+                    writers.add_writer(&world.nodes[&last_id]);
                 }
                 1 if members.len() > 3 => {
                     let id = draw.pick(&members);
@@ -204,7 +204,7 @@ async fn random_membership_changes_lose_no_writes() {
         }
         world.converge().await;
         assert!(acknowledged.len() > 10, "seed {seed}: only {} writes", acknowledged.len());
-        all_hold(&world, &acknowledged);
+        assert_all_hold(&world, &acknowledged);
         for node in world.nodes.values() {
             let found: BTreeSet<u64> =
                 node.members().iter().filter(|one| one.voter).map(|one| one.id).collect();

@@ -4,7 +4,7 @@ use super::*;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_follower_forwards_writes_and_reads_them_back() {
-    let world = World::of(3, Options::default()).await;
+    let world = TestCluster::with_voters(3, Options::default()).await;
     let (leader, follower) = (world.leader().await, world.follower().await);
     let outcome = world.nodes[&follower].propose(admin(), numbered(1)).await.unwrap();
     let revision = outcome.revision().unwrap();
@@ -21,7 +21,7 @@ async fn a_follower_forwards_writes_and_reads_them_back() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn writes_resume_soon_after_the_leader_stops() {
-    let mut world = World::of(3, Options::default()).await;
+    let mut world = TestCluster::with_voters(3, Options::default()).await;
     let leader = world.leader().await;
     let failed = world.nodes[&leader].failed();
     world.halt(leader).await;
@@ -37,7 +37,7 @@ async fn writes_resume_soon_after_the_leader_stops() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn new_leader_is_elected_when_old_one_is_partitioned() {
-    let world = World::of(3, Options::default()).await;
+    let world = TestCluster::with_voters(3, Options::default()).await;
     let leader = world.leader().await;
     world.cut(leader, true);
     let others = || world.nodes.values().filter(|node| node.id() != leader);
@@ -58,7 +58,7 @@ async fn new_leader_is_elected_when_old_one_is_partitioned() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn rejoining_follower_does_not_disrupt_the_cluster() {
-    let world = World::of(3, Options::default()).await;
+    let world = TestCluster::with_voters(3, Options::default()).await;
     let (leader, follower) = (world.leader().await, world.follower().await);
     let term = world.nodes[&leader].metrics().term;
     world.cut(follower, true);
@@ -74,7 +74,7 @@ async fn rejoining_follower_does_not_disrupt_the_cluster() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn leadership_transfers_to_the_named_server() {
-    let world = World::of(3, Options::default()).await;
+    let world = TestCluster::with_voters(3, Options::default()).await;
     for target in [2, 3, 1] {
         world.leader().await;
         // Any server accepts the request.
@@ -93,7 +93,7 @@ async fn leadership_transfers_to_the_named_server() {
 /// entries, which could not be told apart.
 #[tokio::test(flavor = "multi_thread")]
 async fn killed_leader_does_not_resume_its_term() {
-    let mut world = World::of(3, Options::default()).await;
+    let mut world = TestCluster::with_voters(3, Options::default()).await;
     let leader = world.leader().await;
     world.nodes[&leader].propose(admin(), numbered(1)).await.unwrap();
     world.converge().await;

@@ -24,10 +24,10 @@ fn of_level_2() -> CommandKind {
     })
 }
 
-impl World {
+impl TestCluster {
     /// Creates a mesh of three servers that support `levels`, with level 1 active.
     async fn of_levels(levels: [u32; 3]) -> Self {
-        let mut world = Self::of(3, Options { level: 1, ..Options::default() }).await;
+        let mut world = Self::with_voters(3, Options { level: 1, ..Options::default() }).await;
         for (id, level) in (1..).zip(levels) {
             if level != 1 {
                 world.reboot(id, level).await.unwrap();
@@ -77,7 +77,7 @@ async fn halted(failed: impl Future<Output = NodeFailed>) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn new_command_is_rejected_until_all_servers_support_it() {
-    let world = World::of_levels([2, 2, 1]).await;
+    let world = TestCluster::of_levels([2, 2, 1]).await;
     for id in [1, 3] {
         let refused = world.nodes[&id].propose(admin(), of_level_2()).await.unwrap_err();
         let want = Rejected::FeatureLevel { now: 1, found: 2 };
@@ -96,7 +96,7 @@ async fn new_command_is_rejected_until_all_servers_support_it() {
 /// it arrives in the state or as an entry, and nothing is lost once it is upgraded.
 #[tokio::test(flavor = "multi_thread")]
 async fn unsupported_level_halts_server_until_upgrade() {
-    let mut world = World::of_levels([2, 2, 1]).await;
+    let mut world = TestCluster::of_levels([2, 2, 1]).await;
     let failed = world.nodes[&3].failed();
     let leading = world.nodes[&1].clone();
     world.raise(&leading).await;
@@ -129,7 +129,7 @@ async fn unsupported_level_halts_server_until_upgrade() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn unsupported_entry_never_enters_the_log() {
-    let mut world = World::of_levels([2, 2, 1]).await;
+    let mut world = TestCluster::of_levels([2, 2, 1]).await;
     world.cut(3, true);
     let failed = world.nodes[&3].failed();
     let some = world.nodes[&1].clone();
@@ -160,7 +160,7 @@ async fn unsupported_entry_never_enters_the_log() {
 /// While level 1 is active, a server can be downgraded to the previous release and keep its data.
 #[tokio::test(flavor = "multi_thread")]
 async fn downgrade_works_until_new_level_is_active() {
-    let mut world = World::of_levels([2, 2, 2]).await;
+    let mut world = TestCluster::of_levels([2, 2, 2]).await;
     world.nodes[&1].propose(admin(), numbered(1)).await.unwrap();
     world.nodes[&1].checkpoint().await.unwrap();
     until("a checkpoint", || world.nodes[&1].metrics().checkpoint.is_some()).await;

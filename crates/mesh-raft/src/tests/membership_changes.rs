@@ -5,7 +5,7 @@ use super::*;
 #[tokio::test(flavor = "multi_thread")]
 async fn late_joiner_catches_up_from_snapshot() {
     let options = Options { checkpoint_every: 20, ..Options::default() };
-    let mut world = World::of(2, options).await;
+    let mut world = TestCluster::with_voters(2, options).await;
     for number in 0..120 {
         world.nodes[&1].propose(admin(), numbered(number)).await.unwrap();
     }
@@ -25,7 +25,7 @@ async fn late_joiner_catches_up_from_snapshot() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn members_are_added_once_and_removed_permanently() {
-    let world = World::of(3, Options::default()).await;
+    let world = TestCluster::with_voters(3, Options::default()).await;
     // Adding again changes nothing.
     world.nodes[&2].admit(world.record(3)).await.unwrap();
     let members = world.nodes[&1].members();
@@ -54,7 +54,7 @@ async fn members_are_added_once_and_removed_permanently() {
 /// The leader stops between the two halves of a promotion, and no other change is requested.
 #[tokio::test(flavor = "multi_thread")]
 async fn interrupted_promotion_is_completed() {
-    let mut world = World::new(Options::default()).await;
+    let mut world = TestCluster::new(Options::default()).await;
     world.boot(2, Start::Join).await.unwrap();
     world.nodes[&1].admit(world.record(2)).await.unwrap();
     until("it follows", || world.nodes[&2].state().mesh.is_some()).await;
@@ -75,7 +75,7 @@ async fn interrupted_promotion_is_completed() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn last_voter_cannot_be_removed() {
-    let world = World::new(Options::default()).await;
+    let world = TestCluster::new(Options::default()).await;
     let error = world.nodes[&1].remove_server(name(1), admin(), None).await.unwrap_err();
     assert!(error.contains("only voter"), "{error}");
     world.end().await;

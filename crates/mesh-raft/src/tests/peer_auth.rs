@@ -8,14 +8,14 @@ use mesh_net::tls::{SvidSource, peer_identity};
 use tokio::net::TcpSocket;
 
 use super::*;
-use crate::peers::{Me, Peer, Peers};
+use crate::peers::{LocalPeer, Peer, Peers};
 use crate::server::SERVER_CONNECTIONS_MAX;
 
 /// Returns a caller with a certificate for `id`, whose claims `change` can modify.
 pub(super) fn caller(
-    world: &World, id: &SpiffeId, change: impl FnOnce(&mut Me, &mut u64),
+    world: &TestCluster, id: &SpiffeId, change: impl FnOnce(&mut LocalPeer, &mut u64),
 ) -> Arc<Peer> {
-    let mut me = Me {
+    let mut me = LocalPeer {
         id: 1,
         name: name(1),
         trust_domain: world.ca.trust_domain.clone(),
@@ -32,7 +32,7 @@ pub(super) fn caller(
         raft_address: world.machines[&1].address.to_string(),
         api_address: String::new(),
     };
-    Peers::new(me).another(to, &node)
+    Peers::new(me).dedicated(to, &node)
 }
 
 async fn call(peer: &Peer) -> Result<Bytes, CallError> {
@@ -45,7 +45,7 @@ async fn post(peer: &Peer, route: &str) -> Result<Bytes, CallError> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn only_members_are_accepted() {
-    let world = World::new(Options::default()).await;
+    let world = TestCluster::new(Options::default()).await;
     let node = &world.nodes[&1];
     node.set_app(Arc::new(Echo));
     let server = |n: &str| world.ca.server_id(n);
@@ -91,7 +91,7 @@ async fn only_members_are_accepted() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn idle_unauthenticated_connections_do_not_block_members() {
-    let world = World::new(Options::default()).await;
+    let world = TestCluster::new(Options::default()).await;
     world.nodes[&1].set_app(Arc::new(Echo));
     let mut idle = Vec::new();
     for _ in 0..SERVER_CONNECTIONS_MAX {
@@ -108,7 +108,7 @@ async fn idle_unauthenticated_connections_do_not_block_members() {
 /// After a compromised CA is rotated, certificates forged with it must not keep their connections.
 #[tokio::test(flavor = "multi_thread")]
 async fn certificate_from_revoked_issuer_is_rejected() {
-    let world = World::new(Options::default()).await;
+    let world = TestCluster::new(Options::default()).await;
     world.nodes[&1].set_app(Arc::new(Echo));
     let svid = world.ca.svid(&world.ca.server_id("s1"));
     let issuer = peer_identity(Some(&svid.chain)).unwrap().unwrap().beside[0];
@@ -123,7 +123,7 @@ async fn certificate_from_revoked_issuer_is_rejected() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_renewed_certificate_is_used_at_once() {
-    let world = World::new(Options::default()).await;
+    let world = TestCluster::new(Options::default()).await;
     world.nodes[&1].set_app(Arc::new(Echo));
     let id = world.ca.server_id("s1");
     let old = world.ca.svid(&id);
@@ -140,7 +140,7 @@ async fn a_renewed_certificate_is_used_at_once() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn members_call_each_other_by_name() {
-    let world = World::of(2, Options::default()).await;
+    let world = TestCluster::with_voters(2, Options::default()).await;
     let limit = Duration::from_secs(3);
     let early = world.nodes[&1].call(&name(2), "echo", Bytes::from("a"), limit).await;
     assert!(early.is_err_and(|error| error.was_not_done()));
@@ -154,7 +154,7 @@ async fn members_call_each_other_by_name() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn oversized_commands_are_rejected_before_the_log() {
-    let world = World::new(Options::default()).await;
+    let world = TestCluster::new(Options::default()).await;
     let mut large = token("large", TokenGrant::JoinServer { server: None });
     large.note = "x".repeat(16 << 20);
     let error = world.nodes[&1].propose(admin(), CommandKind::CreateToken1(large)).await;

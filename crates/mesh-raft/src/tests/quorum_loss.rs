@@ -5,9 +5,9 @@ use super::*;
 
 /// How long a leader may still be recognized after losing its quorum: one lease, plus slack for a
 /// slow machine.
-const BELIEVED_MAX: Duration = Duration::from_secs(8);
+const STEP_DOWN_MAX: Duration = Duration::from_secs(8);
 
-fn nobody_leads(node: &Node) -> bool {
+fn knows_no_leader(node: &Node) -> bool {
     let claims = node.is_leader() || node.metrics().role == crate::Role::Leader;
     let names = node.leader().is_some() || node.members().iter().any(|member| member.leader);
     !claims && !names
@@ -15,16 +15,16 @@ fn nobody_leads(node: &Node) -> bool {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn leader_without_quorum_steps_down() {
-    let world = World::of(3, Options::default()).await;
+    let world = TestCluster::with_voters(3, Options::default()).await;
     let leader = world.leader().await;
     let lone = &world.nodes[&leader];
     let others = || world.nodes.keys().filter(|id| **id != leader);
     let since = Instant::now();
     others().for_each(|id| world.cut(*id, true));
     for node in world.nodes.values() {
-        until("nobody is taken for the leader", || nobody_leads(node)).await;
+        until("nobody is taken for the leader", || knows_no_leader(node)).await;
     }
-    assert!(since.elapsed() < BELIEVED_MAX, "{:?}", since.elapsed());
+    assert!(since.elapsed() < STEP_DOWN_MAX, "{:?}", since.elapsed());
     let read = lone.linearizable(Duration::from_secs(1)).await;
     assert!(matches!(read, Err(ReadError::NoLeader(_))), "{read:?}");
     // The write is reported as definitely not applied, and it did not enter the log.
@@ -43,11 +43,11 @@ async fn leader_without_quorum_steps_down() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_write_without_a_leader_waits_and_does_not_spin() {
     const LIMIT: Duration = Duration::from_secs(1);
-    let world = World::of(3, Options::default()).await;
+    let world = TestCluster::with_voters(3, Options::default()).await;
     let leader = world.leader().await;
     let lone = world.nodes[&leader].clone();
     world.nodes.keys().filter(|id| **id != leader).for_each(|id| world.cut(*id, true));
-    until("nobody is taken for the leader", || nobody_leads(&lone)).await;
+    until("nobody is taken for the leader", || knows_no_leader(&lone)).await;
     let mut write = std::pin::pin!(lone.propose_within(admin(), numbered(1), LIMIT));
     let mut polls = 0;
     let told = std::future::poll_fn(|cx| {
@@ -62,20 +62,20 @@ async fn a_write_without_a_leader_waits_and_does_not_spin() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn follower_does_not_recognize_leader_without_quorum() {
-    let world = World::of(4, Options::default()).await;
+    let world = TestCluster::with_voters(4, Options::default()).await;
     let leader = world.leader().await;
     let others: Vec<u64> = world.nodes.keys().copied().filter(|id| *id != leader).collect();
     let (follower, lost) = others.split_first().unwrap();
     lost.iter().for_each(|id| world.cut(*id, true));
     let pair = [&world.nodes[&leader], &world.nodes[follower]];
     for node in pair {
-        until("nobody is taken for the leader", || nobody_leads(node)).await;
+        until("nobody is taken for the leader", || knows_no_leader(node)).await;
     }
     // The leader keeps contacting its follower, with pauses of three seconds. Cover one active
     // period and one pause.
     let end = Instant::now() + Duration::from_secs(7);
     while Instant::now() < end {
-        assert!(pair.into_iter().all(nobody_leads), "the follower believes a heartbeat");
+        assert!(pair.into_iter().all(knows_no_leader), "the follower believes a heartbeat");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     lost.iter().for_each(|id| world.cut(*id, false));
@@ -85,7 +85,7 @@ async fn follower_does_not_recognize_leader_without_quorum() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_only_voter_is_a_majority() {
-    let world = World::new(Options::default()).await;
+    let world = TestCluster::new(Options::default()).await;
     let node = &world.nodes[&1];
     until("it leads", || node.is_leader()).await;
     tokio::time::sleep(Options::default().timing.lease() * 2).await;
@@ -96,7 +96,7 @@ async fn the_only_voter_is_a_majority() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn delayed_follower_learns_the_original_commit_time() {
-    let world = World::of(3, Options::default()).await;
+    let world = TestCluster::with_voters(3, Options::default()).await;
     let (leader, late) = (&world.nodes[&world.leader().await], world.follower().await);
     world.cut(late, true);
     let asked = Instant::now();

@@ -8,7 +8,7 @@ use mesh_core::trust::Revoked;
 use super::*;
 use crate::recover::RecoverError;
 
-impl World {
+impl TestCluster {
     fn raft_dir(&self, id: u64) -> std::path::PathBuf {
         self.machines[&id].dir.path().join("raft")
     }
@@ -30,8 +30,8 @@ impl World {
 }
 
 /// Returns a stopped cluster of three servers with forty writes.
-async fn three_that_stopped() -> World {
-    let mut world = World::of(3, Options { checkpoint_every: 15, ..Options::default() }).await;
+async fn stopped_cluster() -> TestCluster {
+    let mut world = TestCluster::with_voters(3, Options { checkpoint_every: 15, ..Options::default() }).await;
     for number in 0..40 {
         world.nodes[&1].propose(admin(), numbered(number)).await.unwrap();
     }
@@ -44,7 +44,7 @@ async fn three_that_stopped() -> World {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn recovered_server_keeps_its_data_and_excludes_the_others() {
-    let mut world = three_that_stopped().await;
+    let mut world = stopped_cluster().await;
     let recovery = world.recovery(2).unwrap();
     let (last, before) = (recovery.last(), recovery.state().clone());
     assert_eq!(recovery.voters(), 3);
@@ -101,7 +101,7 @@ async fn recovered_server_keeps_its_data_and_excludes_the_others() {
 /// nothing has changed.
 #[tokio::test(flavor = "multi_thread")]
 async fn crash_during_recovery_leaves_old_or_new_cluster() {
-    let mut world = three_that_stopped().await;
+    let mut world = stopped_cluster().await;
     let (wal, kept) = (world.raft_dir(1).join("wal"), world.raft_dir(1).join("wal.before"));
     copy(&wal, &kept);
     let recovery = world.recovery(1).unwrap();
@@ -136,7 +136,7 @@ fn copy(from: &Path, to: &Path) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn locked_or_empty_disk_is_rejected() {
-    let mut world = World::new(Options::default()).await;
+    let mut world = TestCluster::new(Options::default()).await;
     let busy = world.recovery(1).unwrap_err();
     assert!(matches!(busy, RecoverError::Wal(_)), "{busy:?}");
     assert!(busy.to_string().contains("is meshd stopped"), "{busy}");
@@ -146,7 +146,7 @@ async fn locked_or_empty_disk_is_rejected() {
     std::fs::rename(world.raft_dir(1).join("wal"), world.raft_dir(1).join("gone")).unwrap();
     let lost = world.recovery(1).unwrap_err();
     assert!(matches!(lost, RecoverError::Identity(IdentityError::DiskLost { .. })), "{lost:?}");
-    let machine = Machine { dir: TempDir::new().unwrap(), ..world.machines.remove(&1).unwrap() };
+    let machine = TestHost { dir: TempDir::new().unwrap(), ..world.machines.remove(&1).unwrap() };
     world.machines.insert(2, machine);
     std::fs::create_dir_all(world.raft_dir(2)).unwrap();
     let empty = world.recovery(2).unwrap_err();

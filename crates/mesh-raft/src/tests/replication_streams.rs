@@ -11,35 +11,35 @@ use super::peer_auth::caller;
 use super::*;
 use crate::coalesce::BUSY_MESSAGES;
 use crate::peers::Peer;
-use crate::replication_stream::{CALLER_BYTES_MAX, Lane};
+use crate::replication_stream::{CALLER_BYTES_MAX, ReplicationStream};
 use crate::types::Vote;
 use crate::wire::{APPEND_BYTES_MAX, Append, Caller};
 
 const LIMIT: Duration = Duration::from_secs(10);
 
 /// Returns an append from a long-deposed leader, which gets a response but changes nothing.
-pub(crate) fn stale() -> AppendEntriesRequest<TypeConfig> {
+pub(crate) fn stale_append() -> AppendEntriesRequest<TypeConfig> {
     let vote = Vote::from_leader_id(LeaderIdOf::<TypeConfig>::new(0, 1), true);
     AppendEntriesRequest { vote, prev_log_id: None, entries: Vec::new(), leader_commit: None }
 }
 
 fn message() -> Vec<u8> {
-    codec::encode(&Append { quorum_ms: None, commit_us: None, rpc: stale() }).unwrap()
+    codec::encode(&Append { quorum_ms: None, commit_us: None, rpc: stale_append() }).unwrap()
 }
 
-async fn heard(lane: &mut Lane) {
+async fn assert_accepted(lane: &mut ReplicationStream) {
     let answer = lane.append(&message(), Instant::now() + LIMIT).await;
     assert!(matches!(answer, Ok(Some(AppendEntriesResponse::HigherVote(_)))), "{answer:?}");
 }
 
-async fn refusal(lane: &mut Lane) -> String {
+async fn rejection_reason(lane: &mut ReplicationStream) -> String {
     match lane.append(&message(), Instant::now() + LIMIT).await {
         Err(CallError::Refused { why, .. }) => why,
         other => panic!("not refused: {other:?}"),
     }
 }
 
-fn member(world: &World) -> Arc<Peer> {
+fn member(world: &TestCluster) -> Arc<Peer> {
     caller(world, &world.ca.server_id("s1"), |_, _| {})
 }
 
@@ -55,50 +55,50 @@ fn greeting() -> Vec<u8> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn only_members_are_accepted_on_a_stream() {
-    let world = World::new(Options::default()).await;
+    let world = TestCluster::new(Options::default()).await;
     let server = |name: &str| world.ca.server_id(name);
-    let mut good = Lane::new(member(&world));
-    heard(&mut good).await;
+    let mut good = ReplicationStream::new(member(&world));
+    assert_accepted(&mut good).await;
     for (peer, why) in [
         (caller(&world, &server("s0"), |me, _| me.id = 0), "is no member"),
         (caller(&world, &server("s2"), |me, _| me.id = 1), "is no member"),
         (caller(&world, &server("s1"), |_, to| *to = 2), "with id 1, not 2"),
     ] {
-        let found = refusal(&mut Lane::new(peer)).await;
+        let found = rejection_reason(&mut ReplicationStream::new(peer)).await;
         assert!(found.contains(why), "{found}");
     }
     let node = caller(&world, &world.ca.node_id("web-7"), |_, _| {});
-    let answer = Lane::new(node).append(&message(), Instant::now() + LIMIT).await;
+    let answer = ReplicationStream::new(node).append(&message(), Instant::now() + LIMIT).await;
     assert!(matches!(answer, Err(CallError::Unreachable { .. } | CallError::Lost { .. })));
 
     let denied = world.ca.bundle_without(Revoked::Identity(server("s1")));
     world.nodes[&1].trust().update(&denied).unwrap();
-    assert_eq!(refusal(&mut good).await, "certificate is on the deny list");
+    assert_eq!(rejection_reason(&mut good).await, "certificate is on the deny list");
     world.end().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn stream_reconnects_after_renewal_and_peer_restart() {
-    let mut world = World::new(Options::default()).await;
+    let mut world = TestCluster::new(Options::default()).await;
     let id = world.ca.server_id("s1");
     let old = world.ca.svid(&id);
     let denied = world.ca.bundle_without(Revoked::Serial(old.serial.clone()));
     let source = SvidSource::new(old);
-    let mut lane = Lane::new(caller(&world, &id, |me, _| me.identity = Arc::clone(&source)));
-    heard(&mut lane).await;
+    let mut lane = ReplicationStream::new(caller(&world, &id, |me, _| me.identity = Arc::clone(&source)));
+    assert_accepted(&mut lane).await;
     source.swap(world.ca.svid(&id));
     world.nodes[&1].trust().update(&denied).unwrap();
-    heard(&mut lane).await;
+    assert_accepted(&mut lane).await;
 
     world.halt(1).await;
     world.boot(1, Start::Resume).await.unwrap();
-    heard(&mut lane).await;
+    assert_accepted(&mut lane).await;
     world.end().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn malformed_frame_closes_only_its_stream() {
-    let world = World::new(Options::default()).await;
+    let world = TestCluster::new(Options::default()).await;
     let peer = member(&world);
     let over = |max: usize| u32::try_from(max + 1).unwrap().to_be_bytes().to_vec();
     // The flag says whether the caller closes its side. In the other cases the server closes
@@ -112,13 +112,13 @@ async fn malformed_frame_closes_only_its_stream() {
     ];
     for (what, bytes, ends) in cases {
         let mut stream =
-            peers::secure(peer.me(), peer.node(), &[replication_stream::ALPN]).await.unwrap();
+            peers::connect_tls(peer.me(), peer.node(), &[replication_stream::ALPN]).await.unwrap();
         stream.write_all(&bytes).await.unwrap();
         if ends { stream.shutdown().await } else { stream.flush().await }.unwrap();
         let answer = tokio::time::timeout(Duration::from_secs(4), stream.read_u8()).await;
         assert!(matches!(answer, Ok(Err(_))), "{what}: {answer:?}");
     }
-    heard(&mut Lane::new(peer)).await;
+    assert_accepted(&mut ReplicationStream::new(peer)).await;
     let failed = tokio::time::timeout(Duration::ZERO, world.nodes[&1].failed()).await;
     assert!(failed.is_err(), "{failed:?}");
     world.end().await;
@@ -128,9 +128,9 @@ async fn malformed_frame_closes_only_its_stream() {
 /// protocol keeps this name.
 #[tokio::test(flavor = "multi_thread")]
 async fn protocol_version_1_is_stable() {
-    let world = World::new(Options::default()).await;
+    let world = TestCluster::new(Options::default()).await;
     let peer = member(&world);
-    let mut stream = peers::secure(peer.me(), peer.node(), &[b"mesh-append/1"]).await.unwrap();
+    let mut stream = peers::connect_tls(peer.me(), peer.node(), &[b"mesh-append/1"]).await.unwrap();
     let greeting = b"\0\0\0\x15\x83\xa7cluster\xa1x\xa2to\x01\xa4from\x01";
     stream.write_all(&[&greeting[..], &frame(&message())].concat()).await.unwrap();
     stream.flush().await.unwrap();
@@ -143,8 +143,8 @@ async fn protocol_version_1_is_stable() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn members_with_and_without_streams_interoperate() {
-    let mut world = World::new(Options { without_lane: true, ..Options::default() }).await;
-    let answer = Lane::new(member(&world)).append(&message(), Instant::now() + LIMIT).await;
+    let mut world = TestCluster::new(Options { without_lane: true, ..Options::default() }).await;
+    let answer = ReplicationStream::new(member(&world)).append(&message(), Instant::now() + LIMIT).await;
     assert!(matches!(answer, Ok(None)), "{answer:?}");
     world.options = Options::default();
     let world = world.grown(3).await;
@@ -161,7 +161,7 @@ async fn members_with_and_without_streams_interoperate() {
 /// The leader times out while the follower's disk is stalled, and resends the message.
 #[tokio::test(flavor = "multi_thread")]
 async fn write_survives_a_timed_out_stream() {
-    let world = World::of(2, Options::default()).await;
+    let world = TestCluster::with_voters(2, Options::default()).await;
     let (leader, follower) = (world.leader().await, world.follower().await);
     let (slow, deadline) = (&world.machines[&follower].slow, Timing::Lan.append_deadline());
     slow.store(wire::millis(deadline) + 500, Ordering::Relaxed);

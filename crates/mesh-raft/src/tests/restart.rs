@@ -6,7 +6,7 @@ use crate::wal::Wal;
 #[tokio::test(flavor = "multi_thread")]
 async fn full_cluster_restart_keeps_state() {
     let options = Options { checkpoint_every: 30, ..Options::default() };
-    let mut world = World::of(3, options).await;
+    let mut world = TestCluster::with_voters(3, options).await;
     for number in 0..50 {
         let via = number as u64 % 3 + 1;
         world.nodes[&via].propose(admin(), numbered(number)).await.unwrap();
@@ -30,7 +30,7 @@ async fn full_cluster_restart_keeps_state() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_single_server_restarts_from_checkpoint_and_log() {
-    let mut world = World::new(Options::default()).await;
+    let mut world = TestCluster::new(Options::default()).await;
     world.nodes[&1].propose(admin(), numbered(1)).await.unwrap();
     world.nodes[&1].checkpoint().await.unwrap();
     until("a checkpoint", || world.nodes[&1].metrics().checkpoint.is_some()).await;
@@ -49,7 +49,7 @@ async fn a_single_server_restarts_from_checkpoint_and_log() {
 #[tokio::test(flavor = "multi_thread")]
 async fn corrupt_checkpoint_is_recovered_from_older_one_and_log() {
     let options = Options { checkpoint_every: 20, ..Options::default() };
-    let mut world = World::new(options).await;
+    let mut world = TestCluster::new(options).await;
     for number in 0..110 {
         world.nodes[&1].propose(admin(), numbered(number)).await.unwrap();
     }
@@ -77,7 +77,7 @@ async fn corrupt_checkpoint_is_recovered_from_older_one_and_log() {
 async fn large_entries_do_not_stay_in_the_log() {
     const ENTRY: usize = 64 << 10;
     let options = Options { checkpoint_bytes: 1 << 20, ..Options::default() };
-    let mut world = World::of(3, options).await;
+    let mut world = TestCluster::with_voters(3, options).await;
     let large = |number: usize| {
         let mut token = token(&format!("l{}", number % 4), TokenGrant::Api { role: Role::Viewer });
         token.note = "x".repeat(ENTRY);
@@ -116,7 +116,7 @@ async fn large_entries_do_not_stay_in_the_log() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_server_without_its_log_does_not_start() {
-    let mut world = World::new(Options::default()).await;
+    let mut world = TestCluster::new(Options::default()).await;
     world.halt(1).await;
     let dir = world.machines[&1].dir.path().join("raft");
     std::fs::rename(dir.join("wal"), dir.join("gone")).unwrap();
@@ -143,7 +143,7 @@ async fn a_server_without_its_log_does_not_start() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_directory_belongs_to_one_server() {
-    let mut world = World::new(Options::default()).await;
+    let mut world = TestCluster::new(Options::default()).await;
     world.halt(1).await;
     let machine = world.machines.remove(&1).unwrap();
     world.machines.insert(2, machine);
@@ -153,7 +153,7 @@ async fn a_directory_belongs_to_one_server() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn undecodable_entry_prevents_start() {
-    let mut world = World::new(Options::default()).await;
+    let mut world = TestCluster::new(Options::default()).await;
     world.halt(1).await;
     let dir = world.machines[&1].dir.path().join("raft/wal");
     let options = world.options.wal.clone();

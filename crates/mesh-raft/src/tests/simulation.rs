@@ -41,7 +41,7 @@ use tokio::time::{sleep, sleep_until};
 
 use super::*;
 use crate::wal::Vfs;
-use crate::wal::sim::{On, Pace, Rng, Sim};
+use crate::wal::sim::{FaultTarget, WriterPacing, Rng, SimDisk};
 
 /// How long faults are injected, in simulated time.
 const STORM: Duration = Duration::from_secs(15);
@@ -57,7 +57,7 @@ pub(crate) struct Lab {
     net: Arc<Net>,
     ledger: Arc<Ledger>,
     rng: Arc<Mutex<Rng>>,
-    places: Mutex<BTreeMap<u64, Place>>,
+    places: Mutex<BTreeMap<u64, SimMachine>>,
     running: Mutex<BTreeMap<u64, Server>>,
     began: Instant,
     notes: Mutex<Vec<String>>,
@@ -65,8 +65,8 @@ pub(crate) struct Lab {
 
 /// The parts of a simulated server that persist while it is down.
 #[derive(Clone, Default)]
-struct Place {
-    disk: Sim,
+struct SimMachine {
+    disk: SimDisk,
     /// The maximum extra milliseconds that a sync takes.
     slow: Arc<AtomicU64>,
     may_fail: Arc<AtomicBool>,
@@ -86,13 +86,13 @@ impl Lab {
         })
     }
 
-    fn place(&self, id: u64) -> Place {
+    fn machine(&self, id: u64) -> SimMachine {
         self.places.lock().unwrap().entry(id).or_default().clone()
     }
 
     /// Returns the disk and the network port for a new process of this server.
     pub(crate) fn parts(&self, id: u64) -> (Arc<dyn Vfs>, Port) {
-        let (place, host) = (self.place(id), Host::default());
+        let (place, host) = (self.machine(id), Host::default());
         place.may_fail.store(false, Ordering::Relaxed);
         let rng = Arc::clone(&self.rng);
         let takes = move || {
@@ -101,7 +101,7 @@ impl Lab {
             let mut drawn = || Duration::from_millis(rng.draw(most));
             (drawn(), drawn())
         };
-        let pace = Pace { host: host.clone(), takes: Arc::new(takes) };
+        let pace = WriterPacing { host: host.clone(), takes: Arc::new(takes) };
         let disk = Arc::new(place.disk.mount_at(pace));
         (disk, Port { net: Arc::clone(&self.net), id, host })
     }
@@ -113,32 +113,32 @@ impl Lab {
         let Port { id, host, .. } = port;
         let node = host.run(open).await?;
         self.running.lock().unwrap().insert(id, (node.clone(), host.clone()));
-        let (ledger, place, followed) = (Arc::clone(&self.ledger), self.place(id), node.clone());
+        let (ledger, place, followed) = (Arc::clone(&self.ledger), self.machine(id), node.clone());
         host.spawn(async move { ledger.follow(followed, place.may_fail).await });
         Ok(node)
     }
 
     /// Kills a server's process. With `power`, its machine also loses everything that was not
     /// synced.
-    fn kill(&self, world: &mut World, id: u64, power: Option<&mut Rng>) {
+    fn kill(&self, world: &mut TestCluster, id: u64, power: Option<&mut Rng>) {
         let Some((_, host)) = self.running.lock().unwrap().remove(&id) else { return };
         host.kill();
         world.nodes.remove(&id);
         match power {
-            Some(rng) => self.place(id).disk.power_cycle(rng),
-            None => self.place(id).disk.process_restart(),
+            Some(rng) => self.machine(id).disk.power_cycle(rng),
+            None => self.machine(id).disk.process_restart(),
         }
     }
 
     /// Makes the server's disk fail once, which must stop the server.
-    fn fail(&self, id: u64, (on, errno): (On, i32)) {
-        let place = self.place(id);
+    fn fail(&self, id: u64, (on, errno): (FaultTarget, i32)) {
+        let place = self.machine(id);
         place.may_fail.store(true, Ordering::Relaxed);
         place.disk.fail_next(on, errno);
     }
 
     fn slow(&self, id: u64, ms: u64) {
-        self.place(id).slow.store(ms, Ordering::Relaxed);
+        self.machine(id).slow.store(ms, Ordering::Relaxed);
     }
 
     fn server(&self, id: u64) -> Option<Server> {
@@ -184,13 +184,13 @@ struct Run {
 
 /// Returns how long a fault has effects after it is repaired: a lost message is awaited until its
 /// deadline, and the next one is sent after openraft's pause of 200 ms.
-fn aftermath(options: &Options) -> Duration {
+fn recovery_delay(options: &Options) -> Duration {
     options.timing.append_deadline() + Duration::from_millis(200)
 }
 
 /// Runs a cluster through the faults of `seed`.
-async fn live(seed: u64, servers: u64, options: Options, lab: Arc<Lab>) -> Result<Run, String> {
-    let mut world = World::simulated(servers, options.clone(), Arc::clone(&lab)).await;
+async fn run_with_faults(seed: u64, servers: u64, options: Options, lab: Arc<Lab>) -> Result<Run, String> {
+    let mut world = TestCluster::simulated(servers, options.clone(), Arc::clone(&lab)).await;
     lab.note("all run".to_owned());
     let (clients, stop) = (Arc::<Clients>::default(), Arc::<AtomicBool>::default());
     let mut tasks = tokio::task::JoinSet::new();
@@ -204,9 +204,9 @@ async fn live(seed: u64, servers: u64, options: Options, lab: Arc<Lab>) -> Resul
     let agent = tokio::spawn(async move { agent.go(&around, rng, &end).await });
     let watched = Arc::clone(&lab);
     let watch = tokio::spawn(async move { watched.watch().await });
-    faults::storm(&mut world, &mut Rng(seed), STORM).await;
+    faults::inject_faults(&mut world, &mut Rng(seed), STORM).await;
     lab.note("all is mended".to_owned());
-    let settled = Instant::now() + aftermath(&options);
+    let settled = Instant::now() + recovery_delay(&options);
     world.leader().await;
     watch.abort();
     stop.store(true, Ordering::Relaxed);
@@ -217,31 +217,31 @@ async fn live(seed: u64, servers: u64, options: Options, lab: Arc<Lab>) -> Resul
     for id in world.nodes.keys() {
         clients.read_all(&lab.server(*id).unwrap()).await?;
     }
-    let terms = lab.ledger.judge()?;
+    let terms = lab.ledger.verify()?;
     let (mut answers, mut behind) = (0, 0);
     for node in world.nodes.values() {
-        answers = clients.judge(node)?;
-        behind = agent.judge(&node.state())?;
+        answers = clients.verify(node)?;
+        behind = agent.verify(&node.state())?;
     }
     Ok(Run { answers, terms, behind })
 }
 
 /// Returns a runtime with a simulated clock, and seeds openraft's randomness with `seed`.
-fn jumping(seed: u64) -> tokio::runtime::Runtime {
+fn simulated_runtime(seed: u64) -> tokio::runtime::Runtime {
     runtime::seed(seed);
     let mut builder = tokio::runtime::Builder::new_current_thread();
     builder.enable_all().start_paused(true).build().unwrap()
 }
 
 fn simulate(seed: u64, servers: u64, options: &Options) -> Result<Run, String> {
-    let runtime = jumping(seed);
+    let runtime = simulated_runtime(seed);
     let _inside = runtime.enter();
     let lab = Lab::new(seed);
-    let run = live(seed, servers, options.clone(), Arc::clone(&lab));
+    let run = run_with_faults(seed, servers, options.clone(), Arc::clone(&lab));
     let ran = catch_unwind(AssertUnwindSafe(|| runtime.block_on(run)));
     let ran = ran.unwrap_or_else(|_| Err("a panic, above".to_owned()));
     // The first invariant violation is the most informative.
-    let ran = lab.ledger.judge().and(ran);
+    let ran = lab.ledger.verify().and(ran);
     ran.map_err(|wrong| {
         let notes = lab.notes.lock().unwrap().join("\n");
         format!("{notes}\n{servers} servers: {wrong}; replay it with SIM_SEED={seed}")
@@ -253,7 +253,7 @@ fn options() -> Options {
 }
 
 /// Returns the seeds that `SIM_SEED` selects: one, such as `7`, or a range, such as `1-200`.
-fn asked() -> Option<RangeInclusive<u64>> {
+fn seeds_from_env() -> Option<RangeInclusive<u64>> {
     let asked = std::env::var("SIM_SEED").ok()?;
     let (first, last) = asked.split_once('-').unwrap_or((&asked, &asked));
     Some(first.parse().unwrap()..=last.parse().unwrap())
@@ -262,7 +262,7 @@ fn asked() -> Option<RangeInclusive<u64>> {
 /// Simulates `seeds`, unless `SIM_SEED` selects others.
 fn sweep(servers: u64, seeds: RangeInclusive<u64>) {
     let (since, mut all, mut failed) = (std::time::Instant::now(), Run::default(), Vec::new());
-    let seeds = asked().unwrap_or(seeds);
+    let seeds = seeds_from_env().unwrap_or(seeds);
     for seed in seeds.clone() {
         match simulate(seed, servers, &options()) {
             Ok(ran) => {
@@ -279,8 +279,8 @@ fn sweep(servers: u64, seeds: RangeInclusive<u64>) {
     println!("measured: {seeds:?} of {servers} servers in {:?}, {all:?}", since.elapsed());
     assert!(failed.is_empty(), "seeds {failed:?} failed, see above");
     let least = seeds.count() * ANSWERS_MIN;
-    assert!(asked().is_some() || all.answers >= least, "too few answers, expected {least}");
-    assert!(asked().is_some() || all.behind > 0, "no server was ever behind the agent");
+    assert!(seeds_from_env().is_some() || all.answers >= least, "too few answers, expected {least}");
+    assert!(seeds_from_env().is_some() || all.behind > 0, "no server was ever behind the agent");
 }
 
 #[test]
@@ -298,7 +298,7 @@ fn five_servers_keep_invariants_under_faults() {
 fn simulation_detects_leader_that_resumes_its_term() {
     let options = Options { leader_restore: true, ..options() };
     // The first of these seeds usually finds it, as does about one in ten of the others.
-    let mut seeds = asked().unwrap_or(10..=200);
+    let mut seeds = seeds_from_env().unwrap_or(10..=200);
     let found = seeds.find_map(|seed| simulate(seed, 3, &options).err());
     println!("{}", found.expect("it was not found"));
 }
@@ -306,16 +306,16 @@ fn simulation_detects_leader_that_resumes_its_term() {
 /// Seed 3 with five servers reaches this case if the final reads are issued too early.
 #[test]
 fn follower_with_lost_entries_serves_no_stale_read_and_catches_up() {
-    jumping(1).block_on(async {
+    simulated_runtime(1).block_on(async {
         let lab = Lab::new(1);
-        let world = World::simulated(3, options(), Arc::clone(&lab)).await;
+        let world = TestCluster::simulated(3, options(), Arc::clone(&lab)).await;
         let (leader, follower) = (world.leader().await, world.follower().await);
         world.converge().await;
         lab.net.cut(&[(leader, follower)], true);
         world.nodes[&leader].propose(admin(), numbered(1)).await.unwrap();
         sleep(Duration::from_millis(50)).await;
-        lab.net.mend();
-        let settled = Instant::now() + aftermath(&options());
+        lab.net.heal();
+        let settled = Instant::now() + recovery_delay(&options());
         let (node, host) = lab.server(follower).unwrap();
         let read = || host.run(node.linearizable(Duration::from_millis(500)));
         let early = read().await;

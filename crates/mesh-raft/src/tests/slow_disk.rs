@@ -74,7 +74,7 @@ async fn median(node: &Node, first: usize) -> Duration {
 #[tokio::test(flavor = "multi_thread")]
 async fn one_slow_disk_does_not_delay_writes() {
     const SLOW: u64 = 300;
-    let world = World::of(3, Options::default()).await;
+    let world = TestCluster::with_voters(3, Options::default()).await;
     let (leader, follower) = (world.leader().await, world.follower().await);
     let term = world.nodes[&leader].metrics().term;
     let slow = |id: u64, ms: u64| world.machines[&id].slow.store(ms, Ordering::Relaxed);

@@ -5,9 +5,9 @@ use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::image::{Image, Kept};
+use super::image::{Image, LogMetadata};
 use super::record::Record;
-use super::segment::{self, Scan, Segment};
+use super::segment::{self, SegmentScan, Segment};
 use super::vfs::{Vfs, VfsFile};
 use super::{Options, WalError};
 
@@ -33,7 +33,7 @@ pub(super) struct Disk {
     /// Nothing was written after the last marker.
     sealed: bool,
     /// The metadata that the next segment starts with, as of the last batch written.
-    kept: Kept,
+    kept: LogMetadata,
     _lock: Box<dyn Send + Sync>,
 }
 
@@ -42,7 +42,7 @@ struct Replay {
     image: Image,
     segments: VecDeque<Segment>,
     /// The last segment's contents and scan result.
-    tail: Option<(Vec<u8>, Scan)>,
+    tail: Option<(Vec<u8>, SegmentScan)>,
 }
 
 impl Disk {
@@ -78,7 +78,7 @@ impl Disk {
         };
         let dir = dir.to_owned();
         let segment_bytes = options.segment_bytes;
-        let start = segment::HEADER as u64;
+        let start = segment::SEGMENT_HEADER_LEN as u64;
         let mut disk = Self {
             vfs,
             dir,
@@ -113,7 +113,7 @@ impl Disk {
         if is_full && self.end == self.len {
             self.roll()?;
         }
-        let number = self.number();
+        let number = self.last_segment_number();
         let mut bytes = Vec::with_capacity(size);
         marker.encode(number, self.end, &mut bytes);
         for record in records.clone() {
@@ -134,7 +134,7 @@ impl Disk {
         self.end = end;
         self.next_batch += 1;
         self.sealed = true;
-        records.for_each(|record| self.note(record));
+        records.for_each(|record| self.track_record(record));
         Ok(())
     }
 
@@ -170,11 +170,11 @@ impl Disk {
         Ok(())
     }
 
-    fn number(&self) -> u64 {
+    fn last_segment_number(&self) -> u64 {
         self.segments.back().map_or(0, |last| last.number)
     }
 
-    fn note(&mut self, record: &Record) {
+    fn track_record(&mut self, record: &Record) {
         self.sealed = false;
         self.kept.apply(record);
         if let (Record::Entry { index, .. }, Some(last)) = (record, self.segments.back_mut()) {
@@ -184,7 +184,7 @@ impl Disk {
 
     /// Starts a new segment with a copy of the metadata, so that earlier segments can be removed.
     fn roll(&mut self) -> Result<(), WalError> {
-        let number = self.number() + 1;
+        let number = self.last_segment_number() + 1;
         let mut bytes = segment::header(number, self.next_batch);
         for record in self.kept.records() {
             record.encode(number, 0, &mut bytes);
@@ -260,7 +260,7 @@ impl Replay {
     /// segment.
     fn read_segment(
         &mut self, path: &Path, bytes: &[u8], number: u64, next_batch: Option<u64>,
-    ) -> Result<Scan, WalError> {
+    ) -> Result<SegmentScan, WalError> {
         let mut max_index = None;
         let image = &mut self.image;
         let scan = segment::scan(path, bytes, number, |record| {

@@ -5,14 +5,14 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use super::WalError;
-use super::record::{Mark, Record};
+use super::record::{LogPosition, Record};
 
 /// The contents of the log. Entries are contiguous and start right after `kept.purged`.
 ///
 /// Every unpurged entry is held in memory. Periodic checkpoints limit their number.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Image {
-    pub(super) kept: Kept,
+    pub(super) kept: LogMetadata,
     pub(super) entries: BTreeMap<u64, Bytes>,
     /// Sum of the entries' bodies, in bytes.
     pub(super) live_bytes: usize,
@@ -21,13 +21,13 @@ pub(super) struct Image {
 /// The vote, commit position and purge position. Each new segment starts with a copy, so that they
 /// survive the removal of old segments.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Kept {
+pub(super) struct LogMetadata {
     pub(super) vote: Option<Bytes>,
-    pub(super) committed: Option<Mark>,
-    pub(super) purged: Option<Mark>,
+    pub(super) committed: Option<LogPosition>,
+    pub(super) purged: Option<LogPosition>,
 }
 
-impl Kept {
+impl LogMetadata {
     pub(super) fn apply(&mut self, record: &Record) {
         match record {
             Record::Vote(vote) => self.vote = Some(vote.clone()),
@@ -112,7 +112,7 @@ mod tests {
     }
 
     fn purge(index: u64) -> Record {
-        Record::Purge(Mark { index, body: Bytes::new() })
+        Record::Purge(LogPosition { index, body: Bytes::new() })
     }
 
     #[test]

@@ -13,7 +13,7 @@ pub(super) const RECORD_MAX: usize = 16 << 20;
 
 /// A log id as the WAL stores it: the index, plus the caller's opaque encoding of the id.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Mark {
+pub struct LogPosition {
     /// The log index.
     pub index: u64,
     /// The whole id, encoded by the caller.
@@ -28,11 +28,11 @@ pub(super) enum Record {
     /// The entry at `index`.
     Entry { index: u64, body: Bytes },
     /// Sets the commit index.
-    Committed(Option<Mark>),
+    Committed(Option<LogPosition>),
     /// Removes the entries after this index, or all entries if it is `None`.
     TruncateAfter(Option<u64>),
     /// Removes the entries up to and including this one.
-    Purge(Mark),
+    Purge(LogPosition),
     /// Marks the start of a batch. It is written only after the previous sync, so it proves that
     /// **all earlier records are durable**.
     Batch(u64),
@@ -40,7 +40,7 @@ pub(super) enum Record {
 
 /// The reason why a record could not be decoded.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Damage {
+pub(super) enum RecordDamage {
     /// The record is truncated or altered, possibly by a power loss.
     Frame(&'static str),
     /// The checksum is valid but the contents are not, which a power loss cannot explain.
@@ -48,10 +48,10 @@ pub(super) enum Damage {
 }
 
 /// The size of the record header.
-pub(super) const HEAD: usize = 9;
+pub(super) const RECORD_HEADER_LEN: usize = 9;
 
 /// `len` of a batch marker: its type and its number.
-const MARKER: u32 = 9;
+const BATCH_MARKER_LEN: u32 = 9;
 
 const VOTE: u8 = 1;
 const ENTRY: u8 = 2;
@@ -63,7 +63,7 @@ const BATCH: u8 = 6;
 impl Record {
     /// Returns the encoded size in bytes.
     pub(super) fn len(&self) -> usize {
-        HEAD + match self {
+        RECORD_HEADER_LEN + match self {
             Self::Vote(body) => body.len(),
             Self::Entry { body, .. } => 8 + body.len(),
             Self::Committed(None) | Self::TruncateAfter(None) => 0,
@@ -74,7 +74,7 @@ impl Record {
 
     /// Rejects a record larger than `RECORD_MAX`. Called before the record is queued.
     pub(super) fn check_len(&self) -> Result<(), WalError> {
-        let (len, max) = (self.len() - HEAD, RECORD_MAX - 1);
+        let (len, max) = (self.len() - RECORD_HEADER_LEN, RECORD_MAX - 1);
         if len > max { Err(WalError::TooLarge { len, max }) } else { Ok(()) }
     }
 
@@ -82,42 +82,42 @@ impl Record {
     pub(super) fn encode(&self, segment: u64, base: u64, out: &mut Vec<u8>) {
         let start = out.len();
         let offset = base + start as u64;
-        let payload = (self.len() - HEAD + 1) as u32;
+        let payload = (self.len() - RECORD_HEADER_LEN + 1) as u32;
         out.extend_from_slice(&payload.to_le_bytes());
         out.extend_from_slice(&[0; 4]);
         match self {
-            Self::Vote(body) => put(out, VOTE, None, body),
-            Self::Entry { index, body } => put(out, ENTRY, Some(*index), body),
-            Self::Committed(None) => put(out, COMMITTED, None, &[]),
-            Self::Committed(Some(mark)) => put(out, COMMITTED, Some(mark.index), &mark.body),
-            Self::TruncateAfter(index) => put(out, TRUNCATE, *index, &[]),
-            Self::Purge(mark) => put(out, PURGE, Some(mark.index), &mark.body),
-            Self::Batch(number) => put(out, BATCH, Some(*number), &[]),
+            Self::Vote(body) => write_payload(out, VOTE, None, body),
+            Self::Entry { index, body } => write_payload(out, ENTRY, Some(*index), body),
+            Self::Committed(None) => write_payload(out, COMMITTED, None, &[]),
+            Self::Committed(Some(mark)) => write_payload(out, COMMITTED, Some(mark.index), &mark.body),
+            Self::TruncateAfter(index) => write_payload(out, TRUNCATE, *index, &[]),
+            Self::Purge(mark) => write_payload(out, PURGE, Some(mark.index), &mark.body),
+            Self::Batch(number) => write_payload(out, BATCH, Some(*number), &[]),
         }
         let sum = checksum(segment, offset, payload, &out[start + 8..]);
         out[start + 4..start + 8].copy_from_slice(&sum.to_le_bytes());
     }
 
     /// Decodes the record at offset `at` of a segment. Also returns the offset of the next record.
-    pub(super) fn decode(bytes: &[u8], at: usize, segment: u64) -> Result<(Self, usize), Damage> {
+    pub(super) fn decode(bytes: &[u8], at: usize, segment: u64) -> Result<(Self, usize), RecordDamage> {
         let rest = bytes.get(at..).unwrap_or_default();
         let (Some(len), Some(sum)) = (read_u32(rest, 0), read_u32(rest, 4)) else {
-            return Err(Damage::Frame("the bytes end inside a record's head"));
+            return Err(RecordDamage::Frame("the bytes end inside a record's head"));
         };
         let size = len as usize;
         if size == 0 || size > RECORD_MAX {
-            return Err(Damage::Frame("a record has an impossible length"));
+            return Err(RecordDamage::Frame("a record has an impossible length"));
         }
         let Some(payload) = rest.get(8..8 + size) else {
-            return Err(Damage::Frame("the bytes end inside a record"));
+            return Err(RecordDamage::Frame("the bytes end inside a record"));
         };
         if checksum(segment, at as u64, len, payload) != sum {
-            return Err(Damage::Frame("a record's checksum is wrong"));
+            return Err(RecordDamage::Frame("a record's checksum is wrong"));
         }
         Ok((Self::parse(payload)?, at + 8 + size))
     }
 
-    fn parse(payload: &[u8]) -> Result<Self, Damage> {
+    fn parse(payload: &[u8]) -> Result<Self, RecordDamage> {
         let (kind, body) = (payload[0], &payload[1..]);
         let index = read_u64(body);
         let rest = || Bytes::copy_from_slice(&body[8..]);
@@ -125,12 +125,12 @@ impl Record {
             (VOTE, _, _) => Ok(Self::Vote(Bytes::copy_from_slice(body))),
             (ENTRY, Some(index), _) => Ok(Self::Entry { index, body: rest() }),
             (COMMITTED, None, 0) => Ok(Self::Committed(None)),
-            (COMMITTED, Some(index), _) => Ok(Self::Committed(Some(Mark { index, body: rest() }))),
+            (COMMITTED, Some(index), _) => Ok(Self::Committed(Some(LogPosition { index, body: rest() }))),
             (TRUNCATE, index, 0 | 8) => Ok(Self::TruncateAfter(index)),
-            (PURGE, Some(index), _) => Ok(Self::Purge(Mark { index, body: rest() })),
+            (PURGE, Some(index), _) => Ok(Self::Purge(LogPosition { index, body: rest() })),
             (BATCH, Some(number), 8) => Ok(Self::Batch(number)),
             (kind, _, len) => {
-                Err(Damage::Body(format!("stands a record of type {kind} with {len} bytes")))
+                Err(RecordDamage::Body(format!("stands a record of type {kind} with {len} bytes")))
             }
         }
     }
@@ -140,16 +140,16 @@ impl Record {
 ///
 /// Markers have a fixed length, so the search takes a single pass.
 pub(super) fn find_batch(bytes: &[u8], from: usize, segment: u64) -> Option<usize> {
-    let marker = HEAD + 8;
+    let marker = RECORD_HEADER_LEN + 8;
     let last = bytes.len().checked_sub(marker)?;
     (from..=last).find(|&at| {
-        read_u32(&bytes[at..], 0) == Some(MARKER)
+        read_u32(&bytes[at..], 0) == Some(BATCH_MARKER_LEN)
             && bytes[at + 8] == BATCH
             && matches!(Record::decode(bytes, at, segment), Ok((Record::Batch(_), _)))
     })
 }
 
-fn put(out: &mut Vec<u8>, kind: u8, index: Option<u64>, body: &[u8]) {
+fn write_payload(out: &mut Vec<u8>, kind: u8, index: Option<u64>, body: &[u8]) {
     out.push(kind);
     out.extend(index.iter().flat_map(|index| index.to_le_bytes()));
     out.extend_from_slice(body);
@@ -179,8 +179,8 @@ mod tests {
 
     use super::*;
 
-    fn mark(index: u64) -> Mark {
-        Mark { index, body: Bytes::from(vec![index as u8; 3]) }
+    fn mark(index: u64) -> LogPosition {
+        LogPosition { index, body: Bytes::from(vec![index as u8; 3]) }
     }
 
     fn records() -> Vec<Record> {
@@ -221,16 +221,16 @@ mod tests {
         let mut bytes = Vec::new();
         Record::Vote(Bytes::from_static(b"term 5")).encode(1, 0, &mut bytes);
         assert!(Record::decode(&bytes, 0, 1).is_ok());
-        assert!(matches!(Record::decode(&bytes, 0, 2), Err(Damage::Frame(_))), "other segment");
+        assert!(matches!(Record::decode(&bytes, 0, 2), Err(RecordDamage::Frame(_))), "other segment");
         let moved = [&[0; 8], bytes.as_slice()].concat();
-        assert!(matches!(Record::decode(&moved, 8, 1), Err(Damage::Frame(_))), "other offset");
+        assert!(matches!(Record::decode(&moved, 8, 1), Err(RecordDamage::Frame(_))), "other offset");
         for bit in 0..bytes.len() * 8 {
             let mut bad = bytes.clone();
             bad[bit / 8] ^= 1 << (bit % 8);
-            assert!(matches!(Record::decode(&bad, 0, 1), Err(Damage::Frame(_))), "bit {bit}");
+            assert!(matches!(Record::decode(&bad, 0, 1), Err(RecordDamage::Frame(_))), "bit {bit}");
         }
         for cut in 0..bytes.len() {
-            assert!(matches!(Record::decode(&bytes[..cut], 0, 1), Err(Damage::Frame(_))), "{cut}");
+            assert!(matches!(Record::decode(&bytes[..cut], 0, 1), Err(RecordDamage::Frame(_))), "{cut}");
         }
     }
 
@@ -241,7 +241,7 @@ mod tests {
         bytes[8] = 99;
         let sum = checksum(1, 0, 2, &bytes[8..]);
         bytes[4..8].copy_from_slice(&sum.to_le_bytes());
-        assert!(matches!(Record::decode(&bytes, 0, 1), Err(Damage::Body(_))));
+        assert!(matches!(Record::decode(&bytes, 0, 1), Err(RecordDamage::Body(_))));
     }
 
     #[test]

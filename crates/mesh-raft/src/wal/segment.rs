@@ -8,14 +8,14 @@ use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 
 use super::WalError;
-use super::record::{Damage, Record, find_batch};
+use super::record::{RecordDamage, Record, find_batch};
 
 /// The segment format version. Any other version is rejected.
 const VERSION: u16 = 1;
 const MAGIC: [u8; 8] = *b"MESHWAL\0";
 
 /// The size of the header: magic, version, two zero bytes, segment number, first batch, crc32c.
-pub(super) const HEADER: usize = 32;
+pub(super) const SEGMENT_HEADER_LEN: usize = 32;
 
 /// A segment's position in the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -27,7 +27,7 @@ pub(super) struct Segment {
 
 /// The result of scanning a segment.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Scan {
+pub(super) struct SegmentScan {
     /// The length of the intact prefix.
     pub(super) end: usize,
     /// The number of the first batch, written or not.
@@ -51,7 +51,7 @@ pub(super) fn parse_name(name: &str) -> Option<u64> {
 }
 
 pub(super) fn header(number: u64, first_batch: u64) -> Vec<u8> {
-    let mut out = Vec::with_capacity(HEADER);
+    let mut out = Vec::with_capacity(SEGMENT_HEADER_LEN);
     out.extend_from_slice(&MAGIC);
     out.extend_from_slice(&VERSION.to_le_bytes());
     out.extend_from_slice(&[0; 2]);
@@ -73,10 +73,10 @@ pub(super) fn header(number: u64, first_batch: u64) -> Vec<u8> {
 /// `WalError::Corrupt`, or `WalError::Version` if the file has another format version.
 pub(super) fn scan(
     path: &Path, bytes: &[u8], number: u64, mut each: impl FnMut(Record) -> ControlFlow<String>,
-) -> Result<Scan, WalError> {
+) -> Result<SegmentScan, WalError> {
     let first_batch = read_header(path, bytes, number)?;
     let mut scan =
-        Scan { end: HEADER, first_batch, next_batch: first_batch, sealed: true, torn: None };
+        SegmentScan { end: SEGMENT_HEADER_LEN, first_batch, next_batch: first_batch, sealed: true, torn: None };
     while scan.end < bytes.len() {
         let at = scan.end;
         let corrupt = |what: String| WalError::corrupt(path, at as u64, what);
@@ -85,21 +85,21 @@ pub(super) fn scan(
                 return Err(corrupt(format!("starts batch {found}, expected {}", scan.next_batch)));
             }
             Ok((Record::Batch(found), next)) => {
-                scan = Scan { end: next, next_batch: found + 1, sealed: true, ..scan };
+                scan = SegmentScan { end: next, next_batch: found + 1, sealed: true, ..scan };
             }
             Ok((record, next)) => {
                 if let ControlFlow::Break(what) = each(record) {
                     return Err(corrupt(what));
                 }
-                scan = Scan { end: next, sealed: false, ..scan };
+                scan = SegmentScan { end: next, sealed: false, ..scan };
             }
-            Err(Damage::Body(what)) => return Err(corrupt(what)),
-            Err(Damage::Frame(what)) => {
+            Err(RecordDamage::Body(what)) => return Err(corrupt(what)),
+            Err(RecordDamage::Frame(what)) => {
                 if let Some(later) = find_batch(bytes, at + 1, number) {
                     let text = format!("{what}, yet a later batch stands at byte {later}");
                     return Err(corrupt(text));
                 }
-                return Ok(Scan { torn: Some(what), ..scan });
+                return Ok(SegmentScan { torn: Some(what), ..scan });
             }
         }
     }
@@ -109,7 +109,7 @@ pub(super) fn scan(
 /// Validates the header and returns the first batch number. The header cannot be torn, because it
 /// is synced before the file gets its final name.
 fn read_header(path: &Path, bytes: &[u8], number: u64) -> Result<u64, WalError> {
-    let Some(head) = bytes.first_chunk::<HEADER>() else {
+    let Some(head) = bytes.first_chunk::<SEGMENT_HEADER_LEN>() else {
         return Err(WalError::corrupt(path, 0, "the file is shorter than its header"));
     };
     let found = u16::from_le_bytes([head[8], head[9]]);
@@ -146,7 +146,7 @@ mod tests {
         bytes
     }
 
-    fn scan_all(bytes: &[u8]) -> Result<(Scan, usize), WalError> {
+    fn scan_all(bytes: &[u8]) -> Result<(SegmentScan, usize), WalError> {
         let mut count = 0;
         let scan = scan(Path::new("/w/1.wal"), bytes, 1, |_| {
             count += 1;
@@ -182,7 +182,7 @@ mod tests {
             [vote("carried"), Record::Batch(5), vote("a"), Record::Batch(6), vote("b"), vote("c")];
         let bytes = segment(&records);
         let last_marker = segment(&records[..3]).len();
-        for at in HEADER..bytes.len() {
+        for at in SEGMENT_HEADER_LEN..bytes.len() {
             let mut bad = bytes.clone();
             bad[at] ^= 0x10;
             let got = scan_all(&bad);
@@ -205,7 +205,7 @@ mod tests {
         };
         let cases: &[(&str, Vec<u8>, &str)] = &[
             ("empty", vec![], "shorter than its header"),
-            ("short", good[..HEADER - 1].to_vec(), "shorter than its header"),
+            ("short", good[..SEGMENT_HEADER_LEN - 1].to_vec(), "shorter than its header"),
             ("magic", edit(0, b'X'), "does not start like a segment"),
             ("newer", edit(8, 2), "format version 2, expected 1"),
             ("number", edit(12, 9), "checksum or number is wrong"),

@@ -38,7 +38,7 @@ impl Rng {
 
 /// The kind of operation that an injected fault applies to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum On {
+pub(crate) enum FaultTarget {
     Write,
     Sync,
     SyncDir,
@@ -48,10 +48,10 @@ pub(crate) enum On {
 
 /// A handle to the simulated disk. Clones share the disk.
 #[derive(Clone, Default)]
-pub(crate) struct Sim(Arc<Mutex<Disk>>);
+pub(crate) struct SimDisk(Arc<Mutex<DiskState>>);
 
 #[derive(Default)]
-struct Disk {
+struct DiskState {
     files: BTreeMap<u64, Inode>,
     names: BTreeMap<PathBuf, u64>,
     durable_names: BTreeMap<PathBuf, u64>,
@@ -64,7 +64,7 @@ struct Disk {
     calls: u64,
     /// The operation count at which the power fails.
     cut_at: Option<u64>,
-    fault: Option<(On, i32)>,
+    fault: Option<(FaultTarget, i32)>,
     syncs: u64,
 }
 
@@ -89,21 +89,21 @@ struct Inode {
 /// One process's view of the disk. A power loss invalidates it, so that an old writer cannot change
 /// what the next process reads.
 pub(crate) struct Mount {
-    sim: Sim,
+    sim: SimDisk,
     life: u64,
-    pace: Option<Pace>,
+    pace: Option<WriterPacing>,
 }
 
 /// Runs a log's writer as a task instead of a thread, so that it follows the runtime's clock.
 #[derive(Clone)]
 #[allow(unreachable_pub, reason = "the trait that names it is public")]
-pub struct Pace {
+pub struct WriterPacing {
     pub(crate) host: Host,
     /// Returns the delay before the next batch is written and the duration of its sync.
     pub(crate) takes: Arc<dyn Fn() -> (Duration, Duration) + Send + Sync>,
 }
 
-impl Pace {
+impl WriterPacing {
     pub(super) fn start(self, shared: Arc<Shared>, mut disk: Log) {
         let Self { host, takes } = self;
         host.spawn(async move {
@@ -114,7 +114,7 @@ impl Pace {
                 sleep(before).await;
                 let written = disk.commit(batch.iter().map(|op| &op.record));
                 sleep(after).await;
-                if !shared.settle(&mut disk, batch, written) {
+                if !shared.complete_batch(&mut disk, batch, written) {
                     break;
                 }
                 shared.rest();
@@ -123,23 +123,23 @@ impl Pace {
     }
 }
 
-struct Handle {
-    sim: Sim,
+struct SimFile {
+    sim: SimDisk,
     inode: u64,
     life: u64,
 }
 
-struct LockGuard(Sim, PathBuf, u64);
+struct LockGuard(SimDisk, PathBuf, u64);
 
-impl Sim {
+impl SimDisk {
     /// Schedules a power loss at the `calls`-th mutating operation from now.
-    pub(super) fn cut_in(&self, calls: u64) {
+    pub(super) fn cut_power_after(&self, calls: u64) {
         let mut disk = self.disk();
         disk.cut_at = Some(disk.calls + calls);
     }
 
     /// Makes the next operation of this kind fail once with the given OS error.
-    pub(crate) fn fail_next(&self, on: On, errno: i32) {
+    pub(crate) fn fail_next(&self, on: FaultTarget, errno: i32) {
         self.disk().fault = Some((on, errno));
     }
 
@@ -194,7 +194,7 @@ impl Sim {
         disk.names.keys().filter(wal).cloned().collect()
     }
 
-    fn disk(&self) -> MutexGuard<'_, Disk> {
+    fn disk(&self) -> MutexGuard<'_, DiskState> {
         self.0.lock().unwrap()
     }
 
@@ -204,25 +204,25 @@ impl Sim {
     }
 
     /// Like `mount`, but runs the log's writer with the given pacing.
-    pub(crate) fn mount_at(&self, pace: Pace) -> Mount {
+    pub(crate) fn mount_at(&self, pace: WriterPacing) -> Mount {
         Mount { pace: Some(pace), ..self.mount() }
     }
 }
 
 impl Mount {
-    fn disk(&self) -> io::Result<MutexGuard<'_, Disk>> {
+    fn disk(&self) -> io::Result<MutexGuard<'_, DiskState>> {
         let disk = self.sim.disk();
-        if self.life == disk.life { Ok(disk) } else { Err(earlier_life()) }
+        if self.life == disk.life { Ok(disk) } else { Err(stale_handle_error()) }
     }
 }
 
-fn earlier_life() -> io::Error {
+fn stale_handle_error() -> io::Error {
     io::Error::other("the machine lost power since")
 }
 
-impl Disk {
+impl DiskState {
     /// Counts a mutating operation. Fails if the power is off or an injected fault matches.
-    fn call(&mut self, on: On) -> io::Result<()> {
+    fn begin_operation(&mut self, on: FaultTarget) -> io::Result<()> {
         self.calls += 1;
         if self.cut_at.is_some_and(|at| self.calls >= at) {
             return Err(io::Error::other("power is off"));
@@ -306,7 +306,7 @@ impl Inode {
 }
 
 impl Vfs for Mount {
-    fn pace(&self) -> Option<Pace> {
+    fn pace(&self) -> Option<WriterPacing> {
         self.pace.clone()
     }
 
@@ -335,17 +335,17 @@ impl Vfs for Mount {
 
     fn create(&self, path: &Path) -> io::Result<Box<dyn VfsFile>> {
         let mut disk = self.disk()?;
-        disk.call(On::Write)?;
+        disk.begin_operation(FaultTarget::Write)?;
         disk.next_inode += 1;
         let inode = disk.next_inode;
         disk.files.insert(inode, Inode::default());
         disk.rename(NameOp::Link(path.to_owned(), inode));
-        Ok(Box::new(Handle { sim: self.sim.clone(), inode, life: self.life }))
+        Ok(Box::new(SimFile { sim: self.sim.clone(), inode, life: self.life }))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         let mut disk = self.disk()?;
-        disk.call(On::Rename)?;
+        disk.begin_operation(FaultTarget::Rename)?;
         let inode = disk.inode(from)?;
         disk.rename(NameOp::Rename(from.to_owned(), to.to_owned(), inode));
         Ok(())
@@ -353,7 +353,7 @@ impl Vfs for Mount {
 
     fn remove(&self, path: &Path) -> io::Result<()> {
         let mut disk = self.disk()?;
-        disk.call(On::Remove)?;
+        disk.begin_operation(FaultTarget::Remove)?;
         disk.inode(path)?;
         disk.rename(NameOp::Unlink(path.to_owned()));
         Ok(())
@@ -361,20 +361,20 @@ impl Vfs for Mount {
 
     fn sync_dir(&self, _: &Path) -> io::Result<()> {
         let mut disk = self.disk()?;
-        disk.call(On::SyncDir)?;
+        disk.begin_operation(FaultTarget::SyncDir)?;
         disk.pending.clear();
         disk.durable_names = disk.names.clone();
         Ok(())
     }
 }
 
-impl VfsFile for Handle {
+impl VfsFile for SimFile {
     fn write_at(&mut self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         let mut disk = self.sim.disk();
         if self.life != disk.life {
-            return Err(earlier_life());
+            return Err(stale_handle_error());
         }
-        let outcome = disk.call(On::Write);
+        let outcome = disk.begin_operation(FaultTarget::Write);
         // A write that fails may have written a part.
         let part = if outcome.is_ok() { bytes.len() } else { bytes.len() / 2 };
         let inode = disk.files.get_mut(&self.inode).unwrap();
@@ -386,9 +386,9 @@ impl VfsFile for Handle {
         let mut disk = self.sim.disk();
         disk.syncs += 1;
         if self.life != disk.life {
-            return Err(earlier_life());
+            return Err(stale_handle_error());
         }
-        let outcome = disk.call(On::Sync);
+        let outcome = disk.begin_operation(FaultTarget::Sync);
         let inode = disk.files.get_mut(&self.inode).unwrap();
         match &outcome {
             Ok(()) => inode.sync(),

@@ -15,10 +15,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::{Done, Mark, Options, WalError};
+use super::{Done, LogPosition, Options, WalError};
 
 /// Returns options with small segments, so that a few records cause a rollover.
-fn small() -> Options {
+fn small_segments() -> Options {
     Options { segment_bytes: 2_000, commit_delay: Duration::ZERO, ..Options::default() }
 }
 
@@ -26,17 +26,17 @@ fn body(text: impl Into<String>) -> Bytes {
     Bytes::from(text.into())
 }
 
-fn mark(index: u64) -> Mark {
-    Mark { index, body: body(format!("id {index}")) }
+fn mark(index: u64) -> LogPosition {
+    LogPosition { index, body: body(format!("id {index}")) }
 }
 
 /// Returns a `Done` callback and a receiver for its result.
-fn answer() -> (Done, mpsc::Receiver<Result<(), WalError>>) {
+fn done_channel() -> (Done, mpsc::Receiver<Result<(), WalError>>) {
     let (tx, rx) = mpsc::channel();
     (Box::new(move |outcome| tx.send(outcome).unwrap()), rx)
 }
 
-fn ignore() -> Done {
+fn ignore_result() -> Done {
     Box::new(drop)
 }
 

@@ -30,7 +30,7 @@ pub trait Vfs: Send + Sync + 'static {
     /// Returns the pacing with which a simulation runs the log's writer, or `None` to run it on its
     /// own thread.
     #[cfg(test)]
-    fn pace(&self) -> Option<super::sim::Pace> {
+    fn pace(&self) -> Option<super::sim::WriterPacing> {
         None
     }
 }

@@ -17,12 +17,12 @@ use super::{Options, WalError};
 pub type Done = Box<dyn FnOnce(Result<(), WalError>) + Send>;
 
 /// A queued record and its callback.
-pub(super) struct Op {
+pub(super) struct PendingWrite {
     pub(super) record: Record,
     pub(super) done: Option<Done>,
 }
 
-impl Op {
+impl PendingWrite {
     /// Returns whether the record must be written immediately. Only the commit index may wait to
     /// share a sync.
     fn is_urgent(&self) -> bool {
@@ -44,12 +44,12 @@ pub(super) struct Shared {
 /// The in-memory log and the write queue. They share one lock, so that their order cannot differ.
 pub(super) struct State {
     pub(super) image: Image,
-    pending: VecDeque<Op>,
+    pending: VecDeque<PendingWrite>,
     /// The deadline for writing the oldest commit index in `pending`, unless an urgent record comes
     /// first.
     due: Option<Instant>,
     urgent: usize,
-    writer: Writer,
+    writer: WriterActivity,
     closed: bool,
     failed: Option<WalError>,
 }
@@ -57,7 +57,7 @@ pub(super) struct State {
 /// What the writer thread is doing. Waking it costs as much as a write, so callers do so only when
 /// necessary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Writer {
+enum WriterActivity {
     /// The writer is busy and checks the queue when it finishes.
     Works,
     /// The writer checks the queue within `Options::commit_delay`.
@@ -73,7 +73,7 @@ impl Shared {
             pending: VecDeque::new(),
             due: None,
             urgent: 0,
-            writer: Writer::Works,
+            writer: WriterActivity::Works,
             closed: false,
             failed: None,
         };
@@ -98,7 +98,7 @@ impl Shared {
 
     /// Applies `ops` in memory and queues them, atomically with any checks made while holding
     /// `state`.
-    pub(super) fn submit(&self, mut state: MutexGuard<'_, State>, ops: Vec<Op>) {
+    pub(super) fn submit(&self, mut state: MutexGuard<'_, State>, ops: Vec<PendingWrite>) {
         let mut bytes = 0;
         for op in ops {
             bytes += op.record.len();
@@ -127,7 +127,7 @@ impl Shared {
 
     /// Waits for the next batch, which has at most `batch_bytes` unless a single record is larger.
     /// Returns `None` once the log is closed and the queue is empty.
-    fn take(&self) -> Option<Vec<Op>> {
+    fn next_batch(&self) -> Option<Vec<PendingWrite>> {
         let mut state = self.state();
         // A commit index usually follows entries. Use a timed wait first, so that it needs no
         // wakeup.
@@ -135,7 +135,7 @@ impl Shared {
         loop {
             let now = Instant::now();
             if state.is_ready(now) {
-                state.writer = Writer::Works;
+                state.writer = WriterActivity::Works;
                 return Some(state.drain(self.options.batch_bytes));
             }
             if state.closed {
@@ -143,25 +143,25 @@ impl Shared {
             }
             let due = state.due.map(|due| due.saturating_duration_since(now));
             state = if let Some(time) = due.or_else(|| linger.take()) {
-                state.writer = Writer::Lingers;
+                state.writer = WriterActivity::Lingers;
                 self.work.wait_timeout(state, time).unwrap_or_else(PoisonError::into_inner).0
             } else {
-                state.writer = Writer::Sleeps;
+                state.writer = WriterActivity::Sleeps;
                 self.work.wait(state).unwrap_or_else(PoisonError::into_inner)
             };
         }
     }
 
     /// Reports the result of a batch to its callbacks. Returns whether the log is still usable.
-    pub(super) fn settle(
-        &self, disk: &mut Disk, batch: Vec<Op>, written: Result<(), WalError>,
+    pub(super) fn complete_batch(
+        &self, disk: &mut Disk, batch: Vec<PendingWrite>, written: Result<(), WalError>,
     ) -> bool {
         let bytes: usize = batch.iter().map(|op| op.record.len()).sum();
         if let Err(error) = written {
             self.fail(&error, batch);
             return false;
         }
-        answer(batch, &Ok(()));
+        run_callbacks(batch, &Ok(()));
         if let Err(error) = disk.drop_purged() {
             self.fail(&error, Vec::new());
             return false;
@@ -172,21 +172,21 @@ impl Shared {
 
     /// Like `next_batch`, but does not wait. Returns an empty batch if nothing is queued.
     #[cfg(test)]
-    pub(super) fn take_now(&self) -> Vec<Op> {
+    pub(super) fn take_now(&self) -> Vec<PendingWrite> {
         let mut state = self.state();
-        state.writer = Writer::Works;
+        state.writer = WriterActivity::Works;
         if state.pending.is_empty() { Vec::new() } else { state.drain(self.options.batch_bytes) }
     }
 
     /// Marks the writer as idle after a batch from `next_batch_now`.
     #[cfg(test)]
     pub(super) fn rest(&self) {
-        self.state().writer = Writer::Sleeps;
+        self.state().writer = WriterActivity::Sleeps;
     }
 
     /// Fails the log: rejects new writes, then reports the error to `batch` and all queued writes
     /// in order.
-    fn fail(&self, error: &WalError, batch: Vec<Op>) {
+    fn fail(&self, error: &WalError, batch: Vec<PendingWrite>) {
         let mut state = self.state();
         state.failed.get_or_insert_with(|| error.clone());
         let rest = std::mem::take(&mut state.pending);
@@ -195,12 +195,12 @@ impl Shared {
             failed.get_or_insert_with(|| error.clone());
         });
         self.queued.send_replace(0);
-        answer(batch.into_iter().chain(rest), &Err(error.clone()));
+        run_callbacks(batch.into_iter().chain(rest), &Err(error.clone()));
     }
 }
 
 impl State {
-    fn push(&mut self, op: Op, options: &Options) {
+    fn push(&mut self, op: PendingWrite, options: &Options) {
         self.image.apply(&op.record);
         if op.is_urgent() {
             self.urgent += 1;
@@ -212,14 +212,14 @@ impl State {
 
     /// Returns whether a write is queued or in progress.
     pub(super) fn is_busy(&self) -> bool {
-        self.writer == Writer::Works || self.urgent > 0
+        self.writer == WriterActivity::Works || self.urgent > 0
     }
 
     fn needs_waking(&self) -> bool {
         match self.writer {
-            Writer::Works => false,
-            Writer::Lingers => self.urgent > 0,
-            Writer::Sleeps => true,
+            WriterActivity::Works => false,
+            WriterActivity::Lingers => self.urgent > 0,
+            WriterActivity::Sleeps => true,
         }
     }
 
@@ -228,16 +228,16 @@ impl State {
         self.urgent > 0 || (due && !self.pending.is_empty())
     }
 
-    fn drain(&mut self, batch_bytes: usize) -> Vec<Op> {
+    fn drain(&mut self, batch_bytes: usize) -> Vec<PendingWrite> {
         let mut bytes = 0;
         let fitting = self.pending.iter().take_while(|op| {
             bytes += op.record.len();
             bytes <= batch_bytes
         });
         let count = fitting.count();
-        let batch: Vec<Op> = self.pending.drain(..count.clamp(1, self.pending.len())).collect();
+        let batch: Vec<PendingWrite> = self.pending.drain(..count.clamp(1, self.pending.len())).collect();
         self.urgent -= batch.iter().filter(|op| op.is_urgent()).count();
-        if self.pending.iter().all(Op::is_urgent) {
+        if self.pending.iter().all(PendingWrite::is_urgent) {
             self.due = None;
         }
         batch
@@ -247,9 +247,9 @@ impl State {
 /// The writer thread's body.
 pub(super) fn run(shared: &Shared, mut disk: Disk) {
     let _guard = FailOnPanic(shared);
-    while let Some(batch) = shared.take() {
+    while let Some(batch) = shared.next_batch() {
         let written = disk.commit(batch.iter().map(|op| &op.record));
-        if !shared.settle(&mut disk, batch, written) {
+        if !shared.complete_batch(&mut disk, batch, written) {
             return;
         }
     }
@@ -258,7 +258,7 @@ pub(super) fn run(shared: &Shared, mut disk: Disk) {
     }
 }
 
-fn answer(ops: impl IntoIterator<Item = Op>, outcome: &Result<(), WalError>) {
+fn run_callbacks(ops: impl IntoIterator<Item = PendingWrite>, outcome: &Result<(), WalError>) {
     for done in ops.into_iter().filter_map(|op| op.done) {
         done(outcome.clone());
     }

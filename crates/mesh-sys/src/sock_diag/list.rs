@@ -33,7 +33,7 @@ impl Diag {
         let mut buffer = vec![0; DATAGRAM_LEN_MAX];
         for family in FAMILIES {
             self.sequence = self.sequence.wrapping_add(1);
-            self.ask(&wire::list_request(family, state, self.sequence))?;
+            self.send_request(&wire::list_request(family, state, self.sequence))?;
             loop {
                 let Some(datagram) = self.receive(&mut buffer)? else { continue };
                 if wire::parse_list(datagram, self.sequence, &mut found)? {

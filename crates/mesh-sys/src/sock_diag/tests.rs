@@ -4,7 +4,7 @@ use std::net::{TcpListener, TcpStream};
 
 use rustix::net::sockopt::socket_cookie;
 
-use super::wire::{Question, SOCKET_LEN, parse_list};
+use super::wire::{SocketQuery, SOCKET_LEN, parse_list};
 use super::*;
 
 fn connect(at: &str) -> Option<(TcpListener, TcpStream, TcpStream)> {
@@ -105,7 +105,7 @@ fn lookup_is_cheap() {
 }
 
 /// Builds a valid kernel response, with a cgroup ID after another attribute.
-fn answer(sequence: u32) -> Vec<u8> {
+fn sample_response(sequence: u32) -> Vec<u8> {
     let mut socket = [0; SOCKET_LEN];
     (socket[0], socket[1]) = (2, 1);
     socket[4..8].copy_from_slice(&[0x10, 0, 0x20, 0]);
@@ -131,8 +131,8 @@ fn message(kind: u16, sequence: u32, body: &[u8]) -> Vec<u8> {
     bytes
 }
 
-fn question() -> Question {
-    Question::new("127.0.0.1:4096".parse().unwrap(), "127.0.0.2:8192".parse().unwrap()).unwrap()
+fn sample_query() -> SocketQuery {
+    SocketQuery::new("127.0.0.1:4096".parse().unwrap(), "127.0.0.2:8192".parse().unwrap()).unwrap()
 }
 
 #[test]
@@ -144,37 +144,37 @@ fn responses_are_parsed_exactly() {
         cookie: if cfg!(target_endian = "little") { 0x1_0000_0002 } else { 0x2_0000_0001 },
         cgroup_id: Some(4242),
     });
-    let other = Question::new("127.0.0.1:4097".parse().unwrap(), "127.0.0.2:8192".parse().unwrap());
-    assert_eq!(parse(&answer(7), 7, &question()).unwrap(), found);
-    assert_eq!(parse(&answer(7), 8, &question()).unwrap(), Reply::NotOurs, "an earlier answer");
-    assert_eq!(parse(&answer(7), 7, &other.unwrap()).unwrap(), Reply::Missing, "another socket");
-    assert_eq!(parse(&[], 7, &question()).unwrap(), Reply::NotOurs);
-    let both = [answer(6), answer(7)].concat();
-    assert_eq!(parse(&both, 7, &question()).unwrap(), found, "two messages in a datagram");
+    let other = SocketQuery::new("127.0.0.1:4097".parse().unwrap(), "127.0.0.2:8192".parse().unwrap());
+    assert_eq!(parse(&sample_response(7), 7, &sample_query()).unwrap(), found);
+    assert_eq!(parse(&sample_response(7), 8, &sample_query()).unwrap(), Reply::NotOurs, "an earlier answer");
+    assert_eq!(parse(&sample_response(7), 7, &other.unwrap()).unwrap(), Reply::Missing, "another socket");
+    assert_eq!(parse(&[], 7, &sample_query()).unwrap(), Reply::NotOurs);
+    let both = [sample_response(6), sample_response(7)].concat();
+    assert_eq!(parse(&both, 7, &sample_query()).unwrap(), found, "two messages in a datagram");
 }
 
 #[test]
 fn errors_are_distinguished_from_missing_sockets() {
-    let error = |code: i32| parse(&message(2, 7, &code.to_ne_bytes()), 7, &question());
+    let error = |code: i32| parse(&message(2, 7, &code.to_ne_bytes()), 7, &sample_query());
     assert_eq!(error(-2).unwrap(), Reply::Missing);
     assert!(matches!(error(-1), Err(DiagError::Refused(e)) if e.raw_os_error() == Some(1)));
     assert!(matches!(error(i32::MIN), Err(DiagError::Refused(_))));
     assert!(matches!(error(0), Err(DiagError::Malformed(_))));
-    assert!(matches!(parse(&message(3, 7, &[]), 7, &question()), Err(DiagError::Malformed(_))));
+    assert!(matches!(parse(&message(3, 7, &[]), 7, &sample_query()), Err(DiagError::Malformed(_))));
 }
 
 #[test]
 fn malformed_input_does_not_panic() {
-    let good = answer(7);
+    let good = sample_response(7);
     for len in 0..good.len() {
-        let _ = parse(&good[..len], 7, &question());
+        let _ = parse(&good[..len], 7, &sample_query());
         let _ = parse_list(&good[..len], 7, &mut Vec::new());
         // Truncated, but with a matching length field.
         let mut cut = good[..len].to_vec();
         if len >= 4 {
             cut[..4].copy_from_slice(&(len as u32).to_ne_bytes());
         }
-        let _ = parse(&cut, 7, &question());
+        let _ = parse(&cut, 7, &sample_query());
     }
     let mut rng: u64 = 1;
     for _ in 0..200_000 {
@@ -185,7 +185,7 @@ fn malformed_input_does_not_panic() {
             let at = (rng >> 33) as usize % bytes.len();
             bytes[at] = (rng >> 17) as u8;
         }
-        let _ = parse(&bytes, 7, &question());
+        let _ = parse(&bytes, 7, &sample_query());
         let _ = parse_list(&bytes, 7, &mut Vec::new());
     }
 }

@@ -7,11 +7,11 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use super::{DiagError, SOCKETS_MAX, Socket, SocketInfo, TcpState};
 
 /// Maximum size of a response in bytes. The kernel's are under 300.
-pub(super) const ANSWER_LEN_MAX: usize = 4096;
+pub(super) const RESPONSE_LEN_MAX: usize = 4096;
 
 /// A query for one socket by its addresses, which have the same family and are never IPv4-mapped.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Question {
+pub(super) struct SocketQuery {
     local: (IpAddr, u16),
     remote: (IpAddr, u16),
     /// The interface of a link-local IPv6 address, or 0.
@@ -27,7 +27,7 @@ pub(super) enum Reply {
     NotOurs,
 }
 
-impl Question {
+impl SocketQuery {
     pub(super) fn new(local: SocketAddr, remote: SocketAddr) -> Option<Self> {
         let scope = match local {
             SocketAddr::V6(v6) => v6.scope_id(),
@@ -40,7 +40,7 @@ impl Question {
 }
 
 /// Encodes the request for exactly the socket of `question`.
-pub(super) fn request(question: &Question, sequence: u32) -> [u8; REQUEST_LEN] {
+pub(super) fn request(question: &SocketQuery, sequence: u32) -> [u8; REQUEST_LEN] {
     let family = if question.local.0.is_ipv4() { AF_INET } else { AF_INET6 };
     let mut bytes = [0; REQUEST_LEN];
     let mut at = 0;
@@ -68,7 +68,7 @@ pub(super) fn request(question: &Question, sequence: u32) -> [u8; REQUEST_LEN] {
 /// Encodes the request for all sockets of `family` in `state`.
 pub(super) fn list_request(family: u8, state: TcpState, sequence: u32) -> [u8; REQUEST_LEN] {
     let any = (Ipv4Addr::UNSPECIFIED.into(), 0);
-    let mut bytes = request(&Question { local: any, remote: any, scope: 0 }, sequence);
+    let mut bytes = request(&SocketQuery { local: any, remote: any, scope: 0 }, sequence);
     bytes[6..8].copy_from_slice(&(NLM_F_REQUEST | NLM_F_DUMP).to_ne_bytes());
     bytes[HEADER_LEN] = family;
     let states = 1_u32.checked_shl(state.0.into()).unwrap_or(0);
@@ -112,7 +112,7 @@ fn message(bytes: &[u8]) -> Result<Message<'_>, DiagError> {
 
 /// Parses `datagram` as the response to `question`, which was sent with `sequence`.
 pub(super) fn parse(
-    datagram: &[u8], sequence: u32, question: &Question,
+    datagram: &[u8], sequence: u32, question: &SocketQuery,
 ) -> Result<Reply, DiagError> {
     let mut rest = datagram;
     while !rest.is_empty() {
@@ -125,7 +125,7 @@ pub(super) fn parse(
     Ok(Reply::NotOurs)
 }
 
-fn parse_body(kind: u16, body: &[u8], question: &Question) -> Result<Reply, DiagError> {
+fn parse_body(kind: u16, body: &[u8], question: &SocketQuery) -> Result<Reply, DiagError> {
     match kind {
         SOCK_DIAG_BY_FAMILY => parse_socket(body, question),
         NLMSG_ERROR => match i32::from_ne_bytes(field(body, 0)?) {
@@ -143,7 +143,7 @@ fn refused(code: i32) -> DiagError {
     DiagError::Refused(io::Error::from_raw_os_error(code))
 }
 
-fn parse_socket(body: &[u8], question: &Question) -> Result<Reply, DiagError> {
+fn parse_socket(body: &[u8], question: &SocketQuery) -> Result<Reply, DiagError> {
     let Socket { local, remote, info } = read_socket(body)?;
     // If no connection matches, the kernel returns a listener on that address instead.
     let ends = ((local.ip(), local.port()), (remote.ip(), remote.port()));

@@ -5,23 +5,23 @@ use std::fmt::{self, Write};
 use std::str::FromStr;
 
 use mesh_core::attribute::{Attribute, Kind};
-use mesh_core::time::Clock;
+use mesh_core::time::TimestampFormatter;
 
-use super::entry::{Entry, Known};
-use super::json::Json;
+use super::entry::{QueuedEntry, EntryValue};
+use super::json::JsonLine;
 
 /// The format of an access log line.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Format {
+pub enum LineFormat {
     /// A JSON object.
     Json,
     /// A user-defined template.
-    Template(Vec<Part>),
+    Template(Vec<TemplatePart>),
 }
 
 /// A part of a template.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Part {
+pub enum TemplatePart {
     /// Literal text.
     Text(String),
     /// The value of an attribute.
@@ -29,40 +29,40 @@ pub enum Part {
 }
 
 /// The attributes in the default human-readable format.
-const USUAL: [&str; 9] = ["side", "src", "dst", "method", "path", "code", "took", "flags", "rule"];
+const DEFAULT_ATTRIBUTES: [&str; 9] = ["side", "src", "dst", "method", "path", "code", "took", "flags", "rule"];
 
-impl Format {
+impl LineFormat {
     /// Returns the default human-readable format.
-    pub(super) fn usual() -> Self {
-        let text = USUAL.map(|name| format!("%{{{name}}}")).join(" ");
+    pub(super) fn default_text() -> Self {
+        let text = DEFAULT_ATTRIBUTES.map(|name| format!("%{{{name}}}")).join(" ");
         text.parse().unwrap_or(Self::Json)
     }
 
     /// Returns whether the template refers to `attribute`.
-    pub(super) fn names(&self, attribute: Attribute) -> bool {
+    pub(super) fn references(&self, attribute: Attribute) -> bool {
         match self {
             Self::Json => false,
-            Self::Template(parts) => parts.contains(&Part::Of(attribute)),
+            Self::Template(parts) => parts.contains(&TemplatePart::Of(attribute)),
         }
     }
 
     /// Writes `entry` as one line, without a trailing newline.
-    pub(super) fn write(&self, entry: Entry<'_>, line: &mut String) {
+    pub(super) fn write(&self, entry: QueuedEntry<'_>, line: &mut String) {
         match self {
             Self::Json => {
-                let mut json = Json::begin((entry.at, &mut Clock::default()), line);
-                entry.all().for_each(|(attribute, known)| json.put(attribute, known.into()));
+                let mut json = JsonLine::begin((entry.at, &mut TimestampFormatter::default()), line);
+                entry.attributes().for_each(|(attribute, known)| json.put(attribute, known.into()));
                 json.end();
             }
             Self::Template(parts) => {
                 for part in parts {
                     match part {
-                        Part::Text(text) => line.push_str(text),
-                        Part::Of(Attribute::Time) => entry.at.write_with_millis(line),
-                        Part::Of(attribute) => match entry.get(*attribute) {
+                        TemplatePart::Text(text) => line.push_str(text),
+                        TemplatePart::Of(Attribute::Time) => entry.at.write_with_millis(line),
+                        TemplatePart::Of(attribute) => match entry.get(*attribute) {
                             None => line.push('-'),
-                            Some(Known::Text(text)) => escape(text, line),
-                            Some(Known::Number(number)) => write_number(*attribute, number, line),
+                            Some(EntryValue::Text(text)) => escape(text, line),
+                            Some(EntryValue::Number(number)) => write_number(*attribute, number, line),
                         },
                     }
                 }
@@ -94,10 +94,10 @@ pub(super) fn put_number(line: &mut String, number: u64) {
 /// is several times slower.
 pub fn put_short(line: &mut String, text: &str) {
     let is_put = match text.len() {
-        1 => put_ends::<1>(line, text),
-        2..4 => put_ends::<2>(line, text),
-        4..8 => put_ends::<4>(line, text),
-        8..=16 => put_ends::<8>(line, text),
+        1 => put_overlapping::<1>(line, text),
+        2..4 => put_overlapping::<2>(line, text),
+        4..8 => put_overlapping::<4>(line, text),
+        8..=16 => put_overlapping::<8>(line, text),
         _ => None,
     };
     if is_put.is_none() {
@@ -108,7 +108,7 @@ pub fn put_short(line: &mut String, text: &str) {
 /// Appends `text`, which is `N` to `2 * N` bytes long, as two overlapping copies of `N` bytes.
 /// Returns `None` without writing if either copy would split a character.
 #[inline(always)]
-fn put_ends<const N: usize>(line: &mut String, text: &str) -> Option<()> {
+fn put_overlapping<const N: usize>(line: &mut String, text: &str) -> Option<()> {
     let rest = text.len().checked_sub(N)?;
     let (first, last) = (text.get(..N)?, text.get(rest..)?.get(..N)?);
     let kept = line.len() + rest;
@@ -128,21 +128,21 @@ pub(super) fn put(line: &mut String, text: fmt::Arguments<'_>) {
 /// check has no early exit, so it takes only a few instructions.
 pub(super) fn is_plain(text: &str) -> bool {
     let (eights, rest) = text.as_bytes().as_chunks();
-    let odd = eights.iter().fold(0, |odd, eight| odd | odd_of(u64::from_le_bytes(*eight)));
+    let odd = eights.iter().fold(0, |odd, eight| odd | escape_mask(u64::from_le_bytes(*eight)));
     let last = rest.iter().fold(SPACES, |last, byte| last << 8 | u64::from(*byte));
-    odd | odd_of(last) == 0
+    odd | escape_mask(last) == 0
 }
 
-const EACH: u64 = 0x0101_0101_0101_0101;
-const SPACES: u64 = EACH * 0x20;
+const ONE_PER_BYTE: u64 = 0x0101_0101_0101_0101;
+const SPACES: u64 = ONE_PER_BYTE * 0x20;
 
 /// Returns non-zero if any of the eight bytes is a quote, a backslash or not printable ASCII.
-fn odd_of(eight: u64) -> u64 {
-    let below = |eight: u64, bound: u64| eight.wrapping_sub(EACH * bound) & !eight;
-    let is = |byte: u8| below(eight ^ (EACH * u64::from(byte)), 1);
+fn escape_mask(eight: u64) -> u64 {
+    let below = |eight: u64, bound: u64| eight.wrapping_sub(ONE_PER_BYTE * bound) & !eight;
+    let is = |byte: u8| below(eight ^ (ONE_PER_BYTE * u64::from(byte)), 1);
     // Adding one sets the high bit of any byte above the tilde.
-    let above = eight | eight.wrapping_add(EACH);
-    (below(eight, 0x20) | above | is(b'"') | is(b'\\')) & (EACH * 0x80)
+    let above = eight | eight.wrapping_add(ONE_PER_BYTE);
+    (below(eight, 0x20) | above | is(b'"') | is(b'\\')) & (ONE_PER_BYTE * 0x80)
 }
 
 /// Appends `text` as the contents of a JSON string, escaping quotes, line breaks and invisible
@@ -177,7 +177,7 @@ fn is_hidden(character: char) -> bool {
 }
 
 /// Parses `json`, or a template such as `%{src} -> %{dst} %{code}`.
-impl FromStr for Format {
+impl FromStr for LineFormat {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -190,10 +190,10 @@ impl FromStr for Format {
         }
         let (mut parts, mut rest) = (Vec::new(), text);
         while let Some((before, after)) = rest.split_once('%') {
-            push(&mut parts, before);
+            push_literal(&mut parts, before);
             let at = text.len() - after.len();
             if let Some(after) = after.strip_prefix('%') {
-                push(&mut parts, "%");
+                push_literal(&mut parts, "%");
                 rest = after;
                 continue;
             }
@@ -206,22 +206,22 @@ impl FromStr for Format {
             };
             let named = Attribute::named(name);
             let named = named.map_err(|why| format!("column {}: {why}", column(text, at + 1)))?;
-            parts.push(Part::Of(named));
+            parts.push(TemplatePart::Of(named));
             rest = after;
         }
-        push(&mut parts, rest);
-        match parts.iter().any(|part| matches!(part, Part::Of(_))) {
+        push_literal(&mut parts, rest);
+        match parts.iter().any(|part| matches!(part, TemplatePart::Of(_))) {
             true => Ok(Self::Template(parts)),
             false => Err("it names no attribute, expected such as %{src}".to_owned()),
         }
     }
 }
 
-fn push(parts: &mut Vec<Part>, text: &str) {
+fn push_literal(parts: &mut Vec<TemplatePart>, text: &str) {
     match parts.last_mut() {
         _ if text.is_empty() => {}
-        Some(Part::Text(last)) => last.push_str(text),
-        Some(Part::Of(_)) | None => parts.push(Part::Text(text.to_owned())),
+        Some(TemplatePart::Text(last)) => last.push_str(text),
+        Some(TemplatePart::Of(_)) | None => parts.push(TemplatePart::Text(text.to_owned())),
     }
 }
 

@@ -2,12 +2,12 @@
 
 use mesh_core::name::NodeName;
 
-use super::entry::{Batch, Entry, Known};
-use super::format::{Format, escape, key, put};
+use super::entry::{EntryBatch, QueuedEntry, EntryValue};
+use super::format::{LineFormat, escape, key, put};
 
 /// The framing around each line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Wrap {
+pub(super) enum LineFraming {
     /// A trailing newline.
     Line,
     /// `<PRI>TAG[PID]: `, as syslog(3) writes it but without the optional timestamp. journald and
@@ -27,8 +27,8 @@ const LINE_BYTES: usize = 320;
 /// Converts batches into frames.
 #[derive(Debug)]
 pub(super) struct Framer {
-    pub(super) format: Format,
-    pub(super) wrap: Wrap,
+    pub(super) format: LineFormat,
+    pub(super) wrap: LineFraming,
     pub(super) node: NodeName,
 }
 
@@ -36,20 +36,20 @@ pub(super) struct Framer {
 #[derive(Debug, Default)]
 pub(super) struct Frames {
     text: String,
-    ends: Ends,
+    ends: FrameEnds,
     written: usize,
 }
 
 /// Where each frame ends.
 #[derive(Debug)]
-enum Ends {
+enum FrameEnds {
     At(Vec<usize>),
     /// The number of newline-terminated lines. Their ends are only searched for on demand, which is
     /// rare.
     Lines(usize),
 }
 
-impl Default for Ends {
+impl Default for FrameEnds {
     fn default() -> Self {
         Self::Lines(0)
     }
@@ -64,51 +64,51 @@ const PRIORITY: u8 = 3 * 8 + 6;
 
 impl Framer {
     /// Frames all records in `batch` and leaves it empty.
-    pub(super) fn frames(&self, batch: &mut Batch) -> Frames {
+    pub(super) fn frames(&self, batch: &mut EntryBatch) -> Frames {
         if let Some((text, count)) = batch.take_lines() {
-            return Frames { text, ends: Ends::Lines(count), written: 0 };
+            return Frames { text, ends: FrameEnds::Lines(count), written: 0 };
         }
         let mut text = String::with_capacity(batch.len() * LINE_BYTES);
         let mut ends = Vec::with_capacity(batch.len());
         for entry in batch.entries() {
             let from = text.len();
             self.write(entry, &mut text);
-            if self.wrap == Wrap::SyslogStream {
+            if self.wrap == LineFraming::SyslogStream {
                 text.insert_str(from, &format!("{} ", text.len() - from));
             }
             ends.push(text.len());
         }
         batch.clear();
-        Frames { text, ends: Ends::At(ends), written: 0 }
+        Frames { text, ends: FrameEnds::At(ends), written: 0 }
     }
 
-    fn write(&self, entry: Entry<'_>, text: &mut String) {
+    fn write(&self, entry: QueuedEntry<'_>, text: &mut String) {
         match self.wrap {
-            Wrap::Line => {
+            LineFraming::Line => {
                 self.format.write(entry, text);
                 text.push('\n');
             }
-            Wrap::SyslogLocal => {
+            LineFraming::SyslogLocal => {
                 put(text, format_args!("<{PRIORITY}>{PROGRAM}[{}]: ", std::process::id()));
                 self.format.write(entry, text);
             }
-            Wrap::Syslog | Wrap::SyslogStream => {
+            LineFraming::Syslog | LineFraming::SyslogStream => {
                 put(text, format_args!("<{PRIORITY}>1 "));
                 entry.at.write_with_millis(text);
                 let process = std::process::id();
                 put(text, format_args!(" {} {PROGRAM} {process} call - ", self.node));
                 self.format.write(entry, text);
             }
-            Wrap::Journal => {
+            LineFraming::Journal => {
                 put(text, format_args!("PRIORITY=6\nSYSLOG_IDENTIFIER={PROGRAM}\nMESSAGE="));
                 self.format.write(entry, text);
                 text.push('\n');
-                for (attribute, value) in entry.all() {
+                for (attribute, value) in entry.attributes() {
                     put(text, format_args!("MESH_{}=", key(attribute).to_uppercase()));
                     match value {
                         // Escaping guarantees that no value contains a newline.
-                        Known::Text(value) => escape(value, text),
-                        Known::Number(value) => put(text, format_args!("{value}")),
+                        EntryValue::Text(value) => escape(value, text),
+                        EntryValue::Number(value) => put(text, format_args!("{value}")),
                     }
                     text.push('\n');
                 }
@@ -119,35 +119,35 @@ impl Framer {
 
 impl Frames {
     /// Returns the unwritten bytes.
-    pub(super) fn rest(&self) -> &[u8] {
+    pub(super) fn unwritten(&self) -> &[u8] {
         self.text.as_bytes().get(self.written..).unwrap_or_default()
     }
 
     /// Returns about `bytes` unwritten bytes, rounded up to a frame boundary. Lines are never
     /// split, because another process may append to the same file.
-    pub(super) fn piece(&self, bytes: usize) -> &[u8] {
+    pub(super) fn chunk(&self, bytes: usize) -> &[u8] {
         let end = self.end_after((self.written + bytes).saturating_sub(1));
         self.text.as_bytes().get(self.written..end).unwrap_or_default()
     }
 
     /// Returns the unwritten part of the current frame.
-    pub(super) fn next(&self) -> &[u8] {
-        self.piece(1)
+    pub(super) fn current_frame(&self) -> &[u8] {
+        self.chunk(1)
     }
 
     /// Returns the end of the frame that contains byte `at`, or the end of the buffer.
     fn end_after(&self, at: usize) -> usize {
         let end = match &self.ends {
-            Ends::At(ends) => ends.get(ends.partition_point(|end| *end <= at)).copied(),
-            Ends::Lines(_) => {
+            FrameEnds::At(ends) => ends.get(ends.partition_point(|end| *end <= at)).copied(),
+            FrameEnds::Lines(_) => {
                 let rest = self.text.as_bytes().get(at..).unwrap_or_default();
-                rest.iter().position(is_end).map(|found| at + found + 1)
+                rest.iter().position(is_newline).map(|found| at + found + 1)
             }
         };
         end.unwrap_or(self.text.len())
     }
 
-    fn behind(&self) -> &[u8] {
+    fn written_bytes(&self) -> &[u8] {
         self.text.as_bytes().get(..self.written).unwrap_or_default()
     }
 
@@ -161,11 +161,11 @@ impl Frames {
     }
 
     /// Returns the number of fully written lines.
-    pub(super) fn passed(&self) -> usize {
+    pub(super) fn lines_written(&self) -> usize {
         match &self.ends {
-            Ends::At(ends) => ends.partition_point(|end| *end <= self.written),
-            Ends::Lines(count) if self.is_done() => *count,
-            Ends::Lines(_) => self.behind().iter().filter(|byte| is_end(byte)).count(),
+            FrameEnds::At(ends) => ends.partition_point(|end| *end <= self.written),
+            FrameEnds::Lines(count) if self.is_done() => *count,
+            FrameEnds::Lines(_) => self.written_bytes().iter().filter(|byte| is_newline(byte)).count(),
         }
     }
 
@@ -176,16 +176,16 @@ impl Frames {
 
     /// Rewinds to the start of a partially written frame, whose first part went to a previous file
     /// or connection.
-    pub(super) fn again(&mut self) {
+    pub(super) fn rewind_partial(&mut self) {
         let end = match &self.ends {
-            Ends::At(ends) => self.passed().checked_sub(1).and_then(|last| ends.get(last)).copied(),
-            Ends::Lines(_) => self.behind().iter().rposition(is_end).map(|found| found + 1),
+            FrameEnds::At(ends) => self.lines_written().checked_sub(1).and_then(|last| ends.get(last)).copied(),
+            FrameEnds::Lines(_) => self.written_bytes().iter().rposition(is_newline).map(|found| found + 1),
         };
         self.written = end.unwrap_or(0);
     }
 }
 
-fn is_end(byte: &u8) -> bool {
+fn is_newline(byte: &u8) -> bool {
     *byte == b'\n'
 }
 
@@ -195,26 +195,26 @@ mod tests {
 
     #[test]
     fn partial_frame_is_rewound() {
-        [Ends::At(vec![4, 8]), Ends::Lines(2)].into_iter().for_each(begins_anew);
+        [FrameEnds::At(vec![4, 8]), FrameEnds::Lines(2)].into_iter().for_each(assert_rewinds);
     }
 
-    fn begins_anew(ends: Ends) {
+    fn assert_rewinds(ends: FrameEnds) {
         let mut frames = Frames { text: "one\ntwo\n".to_owned(), ends, written: 0 };
-        assert_eq!([4, 5, 9].map(|bytes| frames.piece(bytes).len()), [4, 8, 8]);
+        assert_eq!([4, 5, 9].map(|bytes| frames.chunk(bytes).len()), [4, 8, 8]);
         frames.advance(2);
-        assert_eq!(frames.next(), b"e\n");
-        frames.again();
-        assert_eq!(frames.rest(), b"one\ntwo\n");
+        assert_eq!(frames.current_frame(), b"e\n");
+        frames.rewind_partial();
+        assert_eq!(frames.unwritten(), b"one\ntwo\n");
         frames.advance(4);
-        frames.again();
-        assert_eq!((frames.next(), frames.is_done()), (&b"two\n"[..], false));
-        assert_eq!(frames.passed(), 1);
+        frames.rewind_partial();
+        assert_eq!((frames.current_frame(), frames.is_done()), (&b"two\n"[..], false));
+        assert_eq!(frames.lines_written(), 1);
         frames.advance(3);
-        frames.again();
-        assert_eq!(frames.rest(), b"two\n");
+        frames.rewind_partial();
+        assert_eq!(frames.unwritten(), b"two\n");
         frames.advance(4);
-        assert!(frames.is_done() && frames.next().is_empty());
-        frames.again();
-        assert!(frames.is_done() && frames.passed() == 2, "all of them are whole");
+        assert!(frames.is_done() && frames.current_frame().is_empty());
+        frames.rewind_partial();
+        assert!(frames.is_done() && frames.lines_written() == 2, "all of them are whole");
     }
 }

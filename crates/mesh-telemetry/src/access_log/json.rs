@@ -1,19 +1,19 @@
 //! Formats an access log record as one line of JSON.
 
 use mesh_core::attribute::Attribute;
-use mesh_core::time::{Clock, UnixMillis};
+use mesh_core::time::{TimestampFormatter, UnixMillis};
 
-use super::entry::{Seen, Take, is_name};
+use super::entry::{RawValue, AttributeVisitor, is_verbatim};
 use super::format::{escape, is_plain, put, put_number, put_short};
 use super::limits::TEXT_BYTES_MAX;
 
 /// A JSON line that is written one attribute at a time.
-pub(super) struct Json<'l>(&'l mut String);
+pub(super) struct JsonLine<'l>(&'l mut String);
 
 /// Returns the text that precedes the value of `attribute`, including the opening quote for
 /// strings. The prefixes are spelled out so that a known attribute compiles to a few instructions.
 #[inline(always)]
-const fn begin(attribute: Attribute) -> &'static str {
+const fn key_prefix(attribute: Attribute) -> &'static str {
     match attribute {
         Attribute::Time => ",\"time\":\"",
         Attribute::Node => ",\"node\":\"",
@@ -44,9 +44,9 @@ const fn begin(attribute: Attribute) -> &'static str {
     }
 }
 
-impl<'l> Json<'l> {
+impl<'l> JsonLine<'l> {
     /// Starts a line with the timestamp `at`, formatted by `clock`.
-    pub(super) fn begin((at, clock): (UnixMillis, &mut Clock), line: &'l mut String) -> Self {
+    pub(super) fn begin((at, clock): (UnixMillis, &mut TimestampFormatter), line: &'l mut String) -> Self {
         line.push_str("{\"time\":\"");
         clock.write(at, line);
         line.push('"');
@@ -54,7 +54,7 @@ impl<'l> Json<'l> {
     }
 
     /// Continues a line that is started elsewhere.
-    pub(super) fn within(line: &'l mut String) -> Self {
+    pub(super) fn resume(line: &'l mut String) -> Self {
         Self(line)
     }
 
@@ -65,26 +65,26 @@ impl<'l> Json<'l> {
 
     /// Appends `attribute`, unless its value is an empty string.
     #[inline(always)]
-    pub(super) fn put(&mut self, attribute: Attribute, seen: Seen<'_>) {
+    pub(super) fn put(&mut self, attribute: Attribute, seen: RawValue<'_>) {
         match seen {
-            Seen::Number(number) => {
-                self.0.push_str(begin(attribute));
+            RawValue::Number(number) => {
+                self.0.push_str(key_prefix(attribute));
                 put_number(self.0, number);
             }
-            Seen::Name("") => {}
-            Seen::Name(name) => self.name(attribute, |line| line.push_str(name)),
-            Seen::Text(text) if is_name(text) => self.name(attribute, |line| put_short(line, text)),
-            Seen::Told(told) if told.is_name() => self.name(attribute, |line| told.tell(line)),
-            Seen::Text(text) => self.text(attribute, &|line| line.push_str(text)),
-            Seen::Told(told) => self.text(attribute, &|line| told.tell(line)),
-            Seen::Shown(shown) => self.text(attribute, &|line| put(line, format_args!("{shown}"))),
+            RawValue::Name("") => {}
+            RawValue::Name(name) => self.put_verbatim(attribute, |line| line.push_str(name)),
+            RawValue::Text(text) if is_verbatim(text) => self.put_verbatim(attribute, |line| put_short(line, text)),
+            RawValue::Told(told) if told.is_verbatim() => self.put_verbatim(attribute, |line| told.append_to(line)),
+            RawValue::Text(text) => self.put_escaped(attribute, &|line| line.push_str(text)),
+            RawValue::Told(told) => self.put_escaped(attribute, &|line| told.append_to(line)),
+            RawValue::Shown(shown) => self.put_escaped(attribute, &|line| put(line, format_args!("{shown}"))),
         }
     }
 
     /// Appends the output of `write` verbatim.
     #[inline(always)]
-    fn name(&mut self, attribute: Attribute, write: impl FnOnce(&mut String)) {
-        self.0.push_str(begin(attribute));
+    fn put_verbatim(&mut self, attribute: Attribute, write: impl FnOnce(&mut String)) {
+        self.0.push_str(key_prefix(attribute));
         let from = self.0.len();
         write(self.0);
         debug_assert!(self.0.get(from..).is_some_and(is_plain), "{:?}", self.0);
@@ -94,16 +94,16 @@ impl<'l> Json<'l> {
     /// Appends the output of `write`, truncated and escaped. This is the slow path, so it is not
     /// inlined.
     #[inline(never)]
-    fn text(&mut self, attribute: Attribute, write: &dyn Fn(&mut String)) {
+    fn put_escaped(&mut self, attribute: Attribute, write: &dyn Fn(&mut String)) {
         let line = &mut *self.0;
         let before = line.len();
-        line.push_str(begin(attribute));
+        line.push_str(key_prefix(attribute));
         let from = line.len();
         write(line);
         if line.len() == from {
             return line.truncate(before);
         }
-        cut(line, from);
+        truncate_value(line, from);
         if !line.get(from..).is_some_and(is_plain) {
             let text = line.split_off(from);
             escape(&text, line);
@@ -116,15 +116,15 @@ impl<'l> Json<'l> {
     }
 }
 
-impl Take for Json<'_> {
+impl AttributeVisitor for JsonLine<'_> {
     #[inline(always)]
-    fn take(&mut self, attribute: Attribute, seen: Seen<'_>) {
+    fn take(&mut self, attribute: Attribute, seen: RawValue<'_>) {
         self.put(attribute, seen);
     }
 }
 
 /// Truncates the value that starts at `from` to `TEXT_BYTES_MAX` bytes, on a character boundary.
-pub(super) fn cut(text: &mut String, from: usize) {
+pub(super) fn truncate_value(text: &mut String, from: usize) {
     let mut end = from + TEXT_BYTES_MAX;
     if text.len() > end {
         while !text.is_char_boundary(end) {
@@ -148,7 +148,7 @@ mod tests {
                 Kind::Number | Kind::Span => "",
                 Kind::Text | Kind::Moment => "\"",
             };
-            assert_eq!(begin(attribute), format!(",\"{}\":{quote}", key(attribute)));
+            assert_eq!(key_prefix(attribute), format!(",\"{}\":{quote}", key(attribute)));
         }
     }
 }

@@ -8,11 +8,11 @@ use prometheus_client::registry::Registry;
 /// The counters of all sinks. Clones share them.
 #[derive(Clone, Debug, Default)]
 pub struct AccessMetrics {
-    lines: Family<Labels, Counter>,
+    lines: Family<SinkLabels, Counter>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct Labels {
+struct SinkLabels {
     /// The sink's name in agent.toml.
     sink: String,
     outcome: &'static str,
@@ -20,7 +20,7 @@ struct Labels {
 
 /// The counters of one sink.
 #[derive(Clone, Debug)]
-pub(super) struct Counts {
+pub(super) struct SinkCounters {
     pub(super) written: Counter,
     pub(super) over_rate: Counter,
     pub(super) queue_full: Counter,
@@ -36,10 +36,10 @@ impl AccessMetrics {
         metrics
     }
 
-    pub(super) fn of(&self, sink: &str) -> Counts {
+    pub(super) fn for_sink(&self, sink: &str) -> SinkCounters {
         let of =
-            |outcome| self.lines.get_or_create(&Labels { sink: sink.to_owned(), outcome }).clone();
-        Counts {
+            |outcome| self.lines.get_or_create(&SinkLabels { sink: sink.to_owned(), outcome }).clone();
+        SinkCounters {
             written: of("written"),
             over_rate: of("over_rate"),
             queue_full: of("queue_full"),
@@ -48,7 +48,7 @@ impl AccessMetrics {
     }
 }
 
-impl Counts {
+impl SinkCounters {
     /// Returns the total number of dropped lines.
     pub(super) fn dropped(&self) -> u64 {
         self.over_rate.get() + self.queue_full.get() + self.refused.get()

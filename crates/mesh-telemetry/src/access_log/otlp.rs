@@ -10,14 +10,14 @@ use opentelemetry_proto::tonic::logs::v1::{LogRecord, ResourceLogs, ScopeLogs, S
 use opentelemetry_proto::tonic::resource::v1::Resource;
 use prost::Message;
 
-use super::entry::{Entry, Known};
-use super::format::{Format, key};
+use super::entry::{QueuedEntry, EntryValue};
+use super::format::{LineFormat, key};
 
 /// Encodes an export request for `entries` from `node`. Each record's body is a line in `format`.
-pub(super) fn request(node: &NodeName, format: &Format, entries: &[Entry<'_>]) -> Vec<u8> {
+pub(super) fn request(node: &NodeName, format: &LineFormat, entries: &[QueuedEntry<'_>]) -> Vec<u8> {
     let attributes = vec![
-        pair("service.name", Known::Text("mesh-agent")),
-        pair("host.name", Known::Text(node.as_str())),
+        key_value("service.name", EntryValue::Text("mesh-agent")),
+        key_value("host.name", EntryValue::Text(node.as_str())),
     ];
     let scope = InstrumentationScope {
         name: "mesh-access".to_owned(),
@@ -31,12 +31,12 @@ pub(super) fn request(node: &NodeName, format: &Format, entries: &[Entry<'_>]) -
     ExportLogsServiceRequest { resource_logs }.encode_to_vec()
 }
 
-fn record(format: &Format, entry: Entry<'_>) -> LogRecord {
+fn record(format: &LineFormat, entry: QueuedEntry<'_>) -> LogRecord {
     let mut line = String::new();
     format.write(entry, &mut line);
     let status =
-        entry.get(Attribute::Status).map(|status| pair("http.response.status_code", status));
-    let told = entry.all().filter_map(|(attribute, value)| {
+        entry.get(Attribute::Status).map(|status| key_value("http.response.status_code", status));
+    let told = entry.attributes().filter_map(|(attribute, value)| {
         let name = match attribute {
             // These attributes have dedicated OTLP fields.
             Attribute::Node | Attribute::Trace => return None,
@@ -44,7 +44,7 @@ fn record(format: &Format, entry: Entry<'_>) -> LogRecord {
             Attribute::Path => "url.path".to_owned(),
             other => format!("mesh.{}", key(other)),
         };
-        Some(pair(&name, value))
+        Some(key_value(&name, value))
     });
     let at = entry.at.0.saturating_mul(1_000_000);
     LogRecord {
@@ -54,22 +54,22 @@ fn record(format: &Format, entry: Entry<'_>) -> LogRecord {
         severity_text: "INFO".to_owned(),
         body: Some(AnyValue { value: Some(AnyOf::StringValue(line)) }),
         attributes: told.chain(status).collect(),
-        trace_id: entry.text(Attribute::Trace).map(bytes).unwrap_or_default(),
+        trace_id: entry.text(Attribute::Trace).map(decode_hex).unwrap_or_default(),
         event_name: "mesh.call".to_owned(),
         ..LogRecord::default()
     }
 }
 
 /// Decodes hexadecimal digits. Returns an empty vector if any character is invalid.
-fn bytes(digits: &str) -> Vec<u8> {
+fn decode_hex(digits: &str) -> Vec<u8> {
     let byte = |at| u8::from_str_radix(digits.get(at..at + 2)?, 16).ok();
     (0..digits.len()).step_by(2).map(byte).collect::<Option<_>>().unwrap_or_default()
 }
 
-fn pair(key: &str, value: Known<'_>) -> KeyValue {
+fn key_value(key: &str, value: EntryValue<'_>) -> KeyValue {
     let value = match value {
-        Known::Text(text) => AnyOf::StringValue(text.to_owned()),
-        Known::Number(number) => AnyOf::IntValue(i64::try_from(number).unwrap_or(i64::MAX)),
+        EntryValue::Text(text) => AnyOf::StringValue(text.to_owned()),
+        EntryValue::Number(number) => AnyOf::IntValue(i64::try_from(number).unwrap_or(i64::MAX)),
     };
     KeyValue {
         key: key.to_owned(),
@@ -87,24 +87,24 @@ mod tests {
     use mesh_core::time::UnixMillis;
 
     use super::*;
-    use crate::access_log::entry::{Batch, Ended, Keeps};
-    use crate::access_log::testing::seen;
+    use crate::access_log::entry::{EntryBatch, AccessRecord, QueueMode};
+    use crate::access_log::testing::sample_record;
     use crate::trace::TraceId;
 
     #[test]
     fn request_becomes_log_record_with_trace_id() {
-        let seen = Ended {
+        let seen = AccessRecord {
             side: "outbound",
             code: "503",
             flags: Some("no_endpoint"),
             trace: Some(TraceId::of(7)),
             took: Duration::from_micros(7),
-            ..seen("/v2\n")
+            ..sample_record("/v2\n")
         };
-        let mut batch = Batch::default();
-        batch.push(UnixMillis(1_000), &seen, Keeps::Values);
+        let mut batch = EntryBatch::default();
+        batch.push(UnixMillis(1_000), &seen, QueueMode::Values);
         let entries: Vec<_> = batch.entries().collect();
-        let request = request(&"web-7".parse().unwrap(), &Format::usual(), &entries);
+        let request = request(&"web-7".parse().unwrap(), &LineFormat::default_text(), &entries);
         let read = ExportLogsServiceRequest::decode(&request[..]).unwrap();
         let record = &read.resource_logs[0].scope_logs[0].log_records[0];
         assert_eq!((record.time_unix_nano, record.trace_id.len()), (1_000_000_000, 16));

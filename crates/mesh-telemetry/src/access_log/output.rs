@@ -16,11 +16,11 @@ use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use super::frames::Frames;
-use super::limits::{CACHED_BYTES, PIECE_BYTES, PIECES_BYTES_MAX, PIECES_WITHIN, SEND_WITHIN};
+use super::limits::{CACHED_BYTES, CHUNK_BYTES, CHUNKED_BYTES_MAX, CHUNKED_DURATION_MAX, SEND_TIMEOUT};
 
 /// A destination, which may or may not be open.
 #[derive(Debug)]
-pub(super) enum Output {
+pub(super) enum SinkOutput {
     File(LogFile),
     /// A Unix datagram socket.
     Local(PathBuf, Option<UnixDatagram>),
@@ -28,9 +28,9 @@ pub(super) enum Output {
     Tcp(String, Option<TcpStream>),
 }
 
-impl Output {
+impl SinkOutput {
     /// Returns whether the output accepts any number of lines at once, as a regular file does.
-    pub(super) fn takes_all(&self) -> bool {
+    pub(super) fn is_regular_file(&self) -> bool {
         matches!(self, Self::File(file) if !file.is_pipe)
     }
 
@@ -53,8 +53,8 @@ impl Output {
                     }
                 };
                 while !frames.is_done() {
-                    within(socket.send(frames.next())).await?;
-                    frames.advance(frames.next().len());
+                    with_send_timeout(socket.send(frames.current_frame())).await?;
+                    frames.advance(frames.current_frame().len());
                 }
                 *open = Some(socket);
                 Ok(())
@@ -62,11 +62,11 @@ impl Output {
             Self::Udp(host, open) => {
                 let socket = match open.take() {
                     Some(socket) => socket,
-                    None => within(dial_udp(host)).await?,
+                    None => with_send_timeout(dial_udp(host)).await?,
                 };
                 while !frames.is_done() {
-                    within(socket.send(frames.next())).await?;
-                    frames.advance(frames.next().len());
+                    with_send_timeout(socket.send(frames.current_frame())).await?;
+                    frames.advance(frames.current_frame().len());
                 }
                 *open = Some(socket);
                 Ok(())
@@ -75,12 +75,12 @@ impl Output {
                 let mut stream = match open.take() {
                     Some(stream) => stream,
                     None => {
-                        frames.again();
-                        within(TcpStream::connect(&*host)).await?
+                        frames.rewind_partial();
+                        with_send_timeout(TcpStream::connect(&*host)).await?
                     }
                 };
                 while !frames.is_done() {
-                    match within(stream.write(frames.rest())).await? {
+                    match with_send_timeout(stream.write(frames.unwritten())).await? {
                         0 => return Err(ErrorKind::WriteZero.into()),
                         written => frames.advance(written),
                     }
@@ -92,8 +92,8 @@ impl Output {
     }
 }
 
-async fn within<T>(work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
-    timeout(SEND_WITHIN, work).await.unwrap_or_else(|_| Err(ErrorKind::TimedOut.into()))
+async fn with_send_timeout<T>(work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+    timeout(SEND_TIMEOUT, work).await.unwrap_or_else(|_| Err(ErrorKind::TimedOut.into()))
 }
 
 async fn dial_udp(host: &str) -> io::Result<UdpSocket> {
@@ -139,9 +139,9 @@ impl LogFile {
     }
 
     fn write(&mut self, frames: &mut Frames) -> io::Result<()> {
-        if !self.is_there() {
+        if !self.is_current() {
             // The start of a partial line is in the previous file.
-            frames.again();
+            frames.rewind_partial();
             self.open = None;
             let file = self.open()?;
             self.is_pipe = !file.metadata()?.is_file();
@@ -150,14 +150,14 @@ impl LogFile {
         let Some(file) = &mut self.open else { return Ok(()) };
         // Yielding between chunks lets requests on the same core proceed. A large or slow batch is
         // written at once, because lines would otherwise be dropped.
-        let is_little = (PIECE_BYTES..=PIECES_BYTES_MAX).contains(&frames.rest().len());
+        let is_little = (CHUNK_BYTES..=CHUNKED_BYTES_MAX).contains(&frames.unwritten().len());
         let (began, in_pieces) = (Instant::now(), is_little && !self.is_pipe);
         while !frames.is_done() {
-            let gives_way = in_pieces && began.elapsed() < PIECES_WITHIN;
+            let gives_way = in_pieces && began.elapsed() < CHUNKED_DURATION_MAX;
             if gives_way {
                 thread::yield_now();
             }
-            match file.write(if gives_way { frames.piece(PIECE_BYTES) } else { frames.rest() }) {
+            match file.write(if gives_way { frames.chunk(CHUNK_BYTES) } else { frames.unwritten() }) {
                 Ok(written) => frames.advance(written),
                 Err(why) if why.kind() == ErrorKind::Interrupted => {}
                 Err(why) => {
@@ -168,13 +168,13 @@ impl LogFile {
                 }
             }
         }
-        self.let_go();
+        self.trim_page_cache();
         Ok(())
     }
 
     /// Evicts all but the end of the file, where its readers are, from the page cache. A busy log
     /// would otherwise push out the applications' files and always write to cold pages.
-    fn let_go(&mut self) {
+    fn trim_page_cache(&mut self) {
         // A pipe has no file position.
         let Some(Ok(len)) = self.open.as_mut().map(Seek::stream_position) else { return };
         if len.abs_diff(self.advised) < CACHED_BYTES {
@@ -189,7 +189,7 @@ impl LogFile {
     }
 
     /// Returns whether the path still refers to the open file.
-    fn is_there(&self) -> bool {
+    fn is_current(&self) -> bool {
         let Some(open) = &self.open else { return false };
         let same = |there: fs::Metadata| {
             let here = open.metadata()?;
@@ -225,24 +225,24 @@ mod tests {
     use rustix::fs::{CWD, Mode, mkfifoat};
 
     use super::*;
-    use crate::access_log::entry::{Batch, Keeps};
-    use crate::access_log::format::Format;
-    use crate::access_log::frames::{Framer, Wrap};
-    use crate::access_log::testing::seen;
+    use crate::access_log::entry::{EntryBatch, QueueMode};
+    use crate::access_log::format::LineFormat;
+    use crate::access_log::frames::{Framer, LineFraming};
+    use crate::access_log::testing::sample_record;
 
     #[test]
     fn chunks_end_on_line_boundaries() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("file");
-        let mut batch = Batch::default();
-        (0..1_000).for_each(|at| batch.push(UnixMillis(at), &seen("/"), Keeps::Line));
-        batch.settle();
-        let framer = Framer { format: Format::Json, wrap: Wrap::Line, node: "n".parse().unwrap() };
+        let mut batch = EntryBatch::default();
+        (0..1_000).for_each(|at| batch.push(UnixMillis(at), &sample_record("/"), QueueMode::Line));
+        batch.flush_recent();
+        let framer = Framer { format: LineFormat::Json, wrap: LineFraming::Line, node: "n".parse().unwrap() };
         let mut frames = framer.frames(&mut batch);
-        let (all, line) = (frames.rest().to_vec(), frames.next().len());
-        let piece = frames.piece(PIECE_BYTES);
-        assert!((PIECE_BYTES..PIECE_BYTES + line).contains(&piece.len()) && piece.ends_with(b"\n"));
-        assert_eq!(frames.piece(all.len() + 1), all);
+        let (all, line) = (frames.unwritten().to_vec(), frames.current_frame().len());
+        let piece = frames.chunk(CHUNK_BYTES);
+        assert!((CHUNK_BYTES..CHUNK_BYTES + line).contains(&piece.len()) && piece.ends_with(b"\n"));
+        assert_eq!(frames.chunk(all.len() + 1), all);
         LogFile::new(path.clone()).write(&mut frames).unwrap();
         assert_eq!(fs::read(path).unwrap(), all);
     }
@@ -254,9 +254,9 @@ mod tests {
         mkfifoat(CWD, &pipe, Mode::RWXU).unwrap();
         let _reader = OpenOptions::new().read(true).write(true).open(&pipe).unwrap();
         for (path, want) in [(file, true), (pipe, false)] {
-            let mut output = Output::File(LogFile::new(path));
+            let mut output = SinkOutput::File(LogFile::new(path));
             output.send(&mut Frames::default()).await.unwrap();
-            assert_eq!(output.takes_all(), want, "{output:?}");
+            assert_eq!(output.is_regular_file(), want, "{output:?}");
         }
     }
 }

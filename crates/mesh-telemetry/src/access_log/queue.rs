@@ -6,39 +6,39 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use mesh_core::time::UnixMillis;
 use tokio::sync::Notify;
 
-use super::entry::{Batch, Ended, Keeps};
+use super::entry::{EntryBatch, AccessRecord, QueueMode};
 
 /// A bounded queue of access log records. A worker holds the lock while it copies one record, and
 /// the writer while it swaps out the whole batch.
 #[derive(Debug, Default)]
-pub(super) struct Queue {
-    keeps: Keeps,
-    waiting: Mutex<Batch>,
+pub(super) struct SinkQueue {
+    keeps: QueueMode,
+    waiting: Mutex<EntryBatch>,
     /// Notified when the queue becomes non-empty.
     came: Notify,
     /// Notified when the queue should be flushed.
     ripened: Notify,
 }
 
-impl Queue {
+impl SinkQueue {
     /// Creates a queue that stores records in the given form.
-    pub(super) fn new(keeps: Keeps) -> Self {
+    pub(super) fn new(keeps: QueueMode) -> Self {
         Self { keeps, ..Self::default() }
     }
 
-    pub(super) fn keeps(&self) -> Keeps {
+    pub(super) fn mode(&self) -> QueueMode {
         self.keeps
     }
 
     /// Enqueues a record. Returns `false` if the queue is full.
-    pub(super) fn put(&self, at: UnixMillis, call: &Ended<'_>) -> bool {
+    pub(super) fn put(&self, at: UnixMillis, call: &AccessRecord<'_>) -> bool {
         let mut waiting = self.lock();
         if waiting.is_full() {
             return false;
         }
-        let was_ripe = waiting.is_ripe();
+        let was_ripe = waiting.should_flush();
         waiting.push(at, call, self.keeps);
-        let (is_first, is_ripe) = (waiting.len() == 1, waiting.is_ripe());
+        let (is_first, is_ripe) = (waiting.len() == 1, waiting.should_flush());
         drop(waiting);
         // Later records accumulate while the writer wakes up.
         if is_first {
@@ -51,35 +51,35 @@ impl Queue {
     }
 
     /// Waits until enough records are queued that they should be flushed. Cancel safe.
-    pub(super) async fn ripe(&self) {
-        while !self.lock().is_ripe() {
+    pub(super) async fn wait_for_flush_threshold(&self) {
+        while !self.lock().should_flush() {
             self.ripened.notified().await;
         }
     }
 
     /// Waits for records and replaces the contents of `batch` with them. Cancel safe.
-    pub(super) async fn take(&self, batch: &mut Batch) {
+    pub(super) async fn take(&self, batch: &mut EntryBatch) {
         batch.clear();
         while !self.try_take(batch) {
             // Release the buffers while idle.
-            *batch = Batch::default();
+            *batch = EntryBatch::default();
             self.came.notified().await;
         }
     }
 
     /// Like `take`, but does not wait. Returns whether there were any records.
-    pub(super) fn try_take(&self, batch: &mut Batch) -> bool {
+    pub(super) fn try_take(&self, batch: &mut EntryBatch) -> bool {
         let mut waiting = self.lock();
         if waiting.is_empty() {
-            *waiting = Batch::default();
+            *waiting = EntryBatch::default();
             return false;
         }
-        waiting.settle();
+        waiting.flush_recent();
         mem::swap(&mut *waiting, batch);
         true
     }
 
-    fn lock(&self) -> MutexGuard<'_, Batch> {
+    fn lock(&self) -> MutexGuard<'_, EntryBatch> {
         self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -90,19 +90,19 @@ mod tests {
 
     use super::*;
     use crate::access_log::limits::QUEUE_MAX;
-    use crate::access_log::testing::seen;
+    use crate::access_log::testing::sample_record;
 
     #[test]
     fn writer_wakes_well_before_queue_is_full() {
-        let queue = Queue::new(Keeps::Line);
-        let mut ripe = Box::pin(queue.ripe());
+        let queue = SinkQueue::new(QueueMode::Line);
+        let mut ripe = Box::pin(queue.wait_for_flush_threshold());
         let mut count = 0;
         while (&mut ripe).now_or_never().is_none() {
-            assert!(queue.put(UnixMillis(0), &seen("/")), "full, and nobody was told");
+            assert!(queue.put(UnixMillis(0), &sample_record("/")), "full, and nobody was told");
             count += 1;
         }
         assert!((1_000..=QUEUE_MAX / 4).contains(&count), "{count}");
-        assert!(queue.try_take(&mut Batch::default()));
-        assert!(queue.ripe().now_or_never().is_none());
+        assert!(queue.try_take(&mut EntryBatch::default()));
+        assert!(queue.wait_for_flush_threshold().now_or_never().is_none());
     }
 }

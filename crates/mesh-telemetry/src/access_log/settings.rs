@@ -4,29 +4,29 @@ use std::path::PathBuf;
 
 use mesh_core::filter::Filter;
 use mesh_net::otlp::Collector;
-use mesh_net::settings::{Key, Kind, Named, Reader, is_host_port, within};
+use mesh_net::settings::{Key, Kind, NamedTable, Reader, is_host_port, within};
 
-use super::format::Format;
+use super::format::LineFormat;
 use super::limits::{JOURNAL_RATE, NAME_BYTES_MAX, RATE_MAX, SINKS_MAX};
 
 /// The configuration of one access log sink.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Sink {
+pub struct SinkConfig {
     /// The name used in metrics and log messages.
     pub name: String,
     /// The destination.
-    pub to: Target,
+    pub to: SinkTarget,
     /// The filter. `None` matches every request.
     pub when: Option<Filter>,
     /// The line format. `None` uses the destination's default.
-    pub format: Option<Format>,
+    pub format: Option<LineFormat>,
     /// The maximum number of lines per second.
     pub rate: Option<u32>,
 }
 
 /// The destination of a sink.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Target {
+pub enum SinkTarget {
     /// The agent's own log.
     Log,
     /// journald, with structured fields.
@@ -53,15 +53,15 @@ pub const KEYS: [Key; 4] = [
     Key::new("rate", Kind::Number, "1000", "Lines a second at most"),
 ];
 
-impl Sink {
+impl SinkConfig {
     /// Returns the default sink, which writes failed and denied requests to the agent's own log.
     pub fn usual() -> Self {
         let (name, when) = ("log".to_owned(), Some(Filter::failed()));
-        Self { name, to: Target::Log, when, format: None, rate: Some(JOURNAL_RATE) }
+        Self { name, to: SinkTarget::Log, when, format: None, rate: Some(JOURNAL_RATE) }
     }
 
     /// Returns the sinks for the keyword form of the setting.
-    fn of_word(word: &str) -> Option<Vec<Self>> {
+    fn from_keyword(word: &str) -> Option<Vec<Self>> {
         match word {
             "off" => Some(Vec::new()),
             "failed" => Some(vec![Self::usual()]),
@@ -71,7 +71,7 @@ impl Sink {
     }
 }
 
-impl Target {
+impl SinkTarget {
     /// Parses any destination except `otlp`.
     fn parse(text: &str) -> Option<Self> {
         let path = |path: &str| path.starts_with('/').then(|| PathBuf::from(path));
@@ -106,13 +106,13 @@ impl Target {
 }
 
 /// Reads the configured sinks. `collector` is the destination of `otlp` sinks.
-pub fn read(reader: &mut Reader<'_>, collector: Option<&Collector>) -> Option<Vec<Sink>> {
+pub fn read(reader: &mut Reader<'_>, collector: Option<&Collector>) -> Option<Vec<SinkConfig>> {
     let tables = reader.tables("access_log");
     if tables.is_empty() {
         let which = "\"off\", \"failed\", \"all\" or tables [access_log.NAME], such as";
         return match reader.text("access_log") {
-            None => Some(vec![Sink::usual()]),
-            Some(_) => reader.value("access_log", which, Sink::of_word),
+            None => Some(vec![SinkConfig::usual()]),
+            Some(_) => reader.value("access_log", which, SinkConfig::from_keyword),
         };
     }
     if let Some(beyond) = tables.get(SINKS_MAX) {
@@ -120,11 +120,11 @@ pub fn read(reader: &mut Reader<'_>, collector: Option<&Collector>) -> Option<Ve
         return reader.refuse_in(beyond, None, many);
     }
     // Parse every table, so that all errors are reported together.
-    let sinks: Vec<_> = tables.iter().map(|table| sink(reader, table, collector)).collect();
+    let sinks: Vec<_> = tables.iter().map(|table| read_sink(reader, table, collector)).collect();
     sinks.into_iter().collect()
 }
 
-fn sink(reader: &mut Reader<'_>, table: &Named, collector: Option<&Collector>) -> Option<Sink> {
+fn read_sink(reader: &mut Reader<'_>, table: &NamedTable, collector: Option<&Collector>) -> Option<SinkConfig> {
     let name = table.name();
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_".contains(c);
     if name.is_empty() || name.len() > NAME_BYTES_MAX || !name.chars().all(is_plain) {
@@ -137,13 +137,13 @@ fn sink(reader: &mut Reader<'_>, table: &Named, collector: Option<&Collector>) -
         return reader.refuse_in(table, None, message);
     };
     let found = match (to, collector) {
-        ("otlp", Some(collector)) => Some(Target::Otlp(collector.clone())),
+        ("otlp", Some(collector)) => Some(SinkTarget::Otlp(collector.clone())),
         ("otlp", None) => {
             let message =
                 "to is \"otlp\" and there is no collector, expected otlp.url in the settings";
             return reader.refuse_in(table, Some("to"), message.to_owned());
         }
-        _ => Target::parse(to),
+        _ => SinkTarget::parse(to),
     };
     let Some(to) = found else {
         let message = format!(
@@ -156,8 +156,8 @@ fn sink(reader: &mut Reader<'_>, table: &Named, collector: Option<&Collector>) -
         Ok(when) => when,
         Err(why) => return reader.refuse_in(table, Some("when"), format!("when: {why}")),
     };
-    let format = match table.text("format").map(str::parse::<Format>).transpose() {
-        Ok(Some(_)) if to == Target::Log => {
+    let format = match table.text("format").map(str::parse::<LineFormat>).transpose() {
+        Ok(Some(_)) if to == SinkTarget::Log => {
             let message = "format cannot be set for \"log\", expected log_format, which is that of all its lines";
             return reader.refuse_in(table, Some("format"), message.to_owned());
         }
@@ -174,5 +174,5 @@ fn sink(reader: &mut Reader<'_>, table: &Named, collector: Option<&Collector>) -
             }
         },
     };
-    Some(Sink { name: name.to_owned(), to, when, format, rate })
+    Some(SinkConfig { name: name.to_owned(), to, when, format, rate })
 }

@@ -9,13 +9,13 @@ use std::time::Duration;
 use mesh_core::attribute::Attribute;
 use prometheus_client::registry::Registry;
 
-use super::entry::{Batch, Ended, Entry, Known, Sizes};
-use super::queue::Queue;
-use super::{AccessLog, AccessMetrics, Door};
+use super::entry::{EntryBatch, AccessRecord, QueuedEntry, EntryValue, ByteCounts};
+use super::queue::SinkQueue;
+use super::{AccessLog, AccessMetrics, SinkHandle};
 
 /// Returns the record of a successful request to `path`.
-pub fn seen(path: &str) -> Ended<'_> {
-    Ended {
+pub fn sample_record(path: &str) -> AccessRecord<'_> {
+    AccessRecord {
         node: "web-7",
         side: "inbound",
         src: "web",
@@ -35,26 +35,26 @@ pub fn seen(path: &str) -> Ended<'_> {
         marks: None,
         took: Duration::from_micros(1_500),
         at: None,
-        sizes: Sizes::default(),
+        sizes: ByteCounts::default(),
     }
 }
 
 /// The values of a line, by attribute.
-pub type Line = BTreeMap<&'static str, String>;
+pub type CapturedLine = BTreeMap<&'static str, String>;
 
 /// An access log that captures its lines.
-pub struct Kept {
+pub struct CapturedLog {
     log: Arc<AccessLog>,
-    queue: Arc<Queue>,
+    queue: Arc<SinkQueue>,
 }
 
-impl Kept {
+impl CapturedLog {
     /// Creates a log that captures the requests matching the filter `when`.
     pub fn new(when: &str) -> Self {
-        let counts = AccessMetrics::register(&mut Registry::default()).of("kept");
-        let queue = Arc::<Queue>::default();
+        let counts = AccessMetrics::register(&mut Registry::default()).for_sink("kept");
+        let queue = Arc::<SinkQueue>::default();
         let when = Some(when.parse().unwrap());
-        let doors = vec![Door { when, rate: None, queue: Arc::clone(&queue), counts }];
+        let doors = vec![SinkHandle { when, rate: None, queue: Arc::clone(&queue), counts }];
         let log = Arc::new(AccessLog { node: "test".parse().unwrap(), doors });
         Self { log, queue }
     }
@@ -64,20 +64,20 @@ impl Kept {
     }
 
     /// Returns the lines logged since the previous call.
-    pub fn take(&self) -> Vec<Line> {
-        let mut batch = Batch::default();
+    pub fn take(&self) -> Vec<CapturedLine> {
+        let mut batch = EntryBatch::default();
         self.queue.try_take(&mut batch);
         batch.entries().map(line).collect()
     }
 }
 
-fn line(entry: Entry<'_>) -> Line {
-    let text = |(attribute, known): (Attribute, Known<'_>)| {
+fn line(entry: QueuedEntry<'_>) -> CapturedLine {
+    let text = |(attribute, known): (Attribute, EntryValue<'_>)| {
         let text = match known {
-            Known::Text(text) => text.to_owned(),
-            Known::Number(number) => number.to_string(),
+            EntryValue::Text(text) => text.to_owned(),
+            EntryValue::Number(number) => number.to_string(),
         };
         (attribute.as_str(), text)
     };
-    entry.all().map(text).collect()
+    entry.attributes().map(text).collect()
 }

@@ -11,22 +11,22 @@ use prometheus_client::registry::Registry;
 use rustix::fs::{CWD, FileType, Mode, mknodat};
 use tokio_util::sync::CancellationToken;
 
-use super::testing::seen;
+use super::testing::sample_record;
 use super::*;
 
-fn sink(name: &str, to: Target) -> Sink {
-    Sink { name: name.to_owned(), to, when: None, format: None, rate: None }
+fn sink(name: &str, to: SinkTarget) -> SinkConfig {
+    SinkConfig { name: name.to_owned(), to, when: None, format: None, rate: None }
 }
 
 /// An access log whose writer tasks run until it is stopped.
-struct Written {
+struct RunningLog {
     log: Arc<AccessLog>,
     stop: CancellationToken,
     task: tokio::task::JoinHandle<()>,
 }
 
-impl Written {
-    fn start(sinks: &[Sink]) -> Self {
+impl RunningLog {
+    fn start(sinks: &[SinkConfig]) -> Self {
         let metrics = AccessMetrics::register(&mut Registry::default());
         let (log, writers) = AccessLog::open(sinks, &"web-7".parse().unwrap(), &metrics);
         let stop = CancellationToken::new();
@@ -34,7 +34,7 @@ impl Written {
         Self { log, stop, task }
     }
 
-    fn counts(&self, sink: usize) -> &Counts {
+    fn counts(&self, sink: usize) -> &SinkCounters {
         &self.log.doors[sink].counts
     }
 
@@ -68,20 +68,20 @@ async fn dead_or_slow_sink_does_not_block() {
     let _unread = UnixDatagram::bind(&socket).unwrap();
     // The kernel accepts the connection, but nothing reads from it.
     let stalled = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let log = Written::start(&[
-        sink("good", Target::File(good.clone())),
-        sink("full-pipe", Target::File(pipe)),
-        sink("unread", Target::Local(socket)),
-        sink("stalled", Target::Tcp(stalled.local_addr().unwrap().to_string())),
-        sink("full-disk", Target::File("/dev/full".into())),
-        sink("no-folder", Target::File(home.path().join("none/file"))),
+    let log = RunningLog::start(&[
+        sink("good", SinkTarget::File(good.clone())),
+        sink("full-pipe", SinkTarget::File(pipe)),
+        sink("unread", SinkTarget::Local(socket)),
+        sink("stalled", SinkTarget::Tcp(stalled.local_addr().unwrap().to_string())),
+        sink("full-disk", SinkTarget::File("/dev/full".into())),
+        sink("no-folder", SinkTarget::File(home.path().join("none/file"))),
     ]);
     let path = format!("/{}", "x".repeat(900));
     let (mut longest, mut calls) = (Duration::ZERO, 0);
     for round in 1..=50 {
         for _ in 0..400 {
             let began = Instant::now();
-            log.log.see(&seen(&path));
+            log.log.record(&sample_record(&path));
             longest = longest.max(began.elapsed());
             calls += 1;
         }
@@ -116,16 +116,16 @@ async fn dead_or_slow_sink_does_not_block() {
 async fn rotated_file_is_reopened() {
     let home = tempfile::tempdir().unwrap();
     let (path, moved) = (home.path().join("access.log"), home.path().join("access.log.1"));
-    let log = Written::start(&[sink("file", Target::File(path.clone()))]);
-    log.log.see(&seen("/one"));
+    let log = RunningLog::start(&[sink("file", SinkTarget::File(path.clone()))]);
+    log.log.record(&sample_record("/one"));
     until("it is written", || lines(&path).len() == 1).await;
     assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o640);
     fs::rename(&path, &moved).unwrap();
-    log.log.see(&seen("/two"));
+    log.log.record(&sample_record("/two"));
     until("there is another", || lines(&path).len() == 1).await;
     // This is what logrotate's `copytruncate` does.
     fs::File::options().write(true).open(&path).unwrap().set_len(0).unwrap();
-    log.log.see(&seen("/three"));
+    log.log.record(&sample_record("/three"));
     log.end().await;
     assert_eq!(
         (&lines(&moved)[0]["path"], &lines(&path)[0]["path"]),
@@ -137,9 +137,9 @@ async fn rotated_file_is_reopened() {
 async fn queued_lines_are_flushed_on_shutdown() {
     let home = tempfile::tempdir().unwrap();
     let path = home.path().join("access.log");
-    let log = Written::start(&[sink("file", Target::File(path.clone()))]);
+    let log = RunningLog::start(&[sink("file", SinkTarget::File(path.clone()))]);
     for _ in 0..1_000 {
-        log.log.see(&seen("/"));
+        log.log.record(&sample_record("/"));
     }
     log.end().await;
     assert_eq!(lines(&path).len(), 1_000);
@@ -149,15 +149,15 @@ async fn queued_lines_are_flushed_on_shutdown() {
 async fn each_sink_has_its_own_filter_and_rate() {
     let home = tempfile::tempdir().unwrap();
     let at = |name: &str| home.path().join(name);
-    let slow = Sink {
+    let slow = SinkConfig {
         when: Some("took > 1ms and path = \"/slow*\"".parse().unwrap()),
-        ..sink("slow", Target::File(at("slow")))
+        ..sink("slow", SinkTarget::File(at("slow")))
     };
-    let few = Sink { rate: Some(10), ..sink("few", Target::File(at("few"))) };
-    let log = Written::start(&[slow, few]);
+    let few = SinkConfig { rate: Some(10), ..sink("few", SinkTarget::File(at("few"))) };
+    let log = RunningLog::start(&[slow, few]);
     for _ in 0..50 {
-        log.log.see(&seen("/slow/1"));
-        log.log.see(&seen("/other"));
+        log.log.record(&sample_record("/slow/1"));
+        log.log.record(&sample_record("/other"));
     }
     until("both are written", || lines(&at("slow")).len() == 50).await;
     let counts = log.counts(1).clone();
@@ -176,12 +176,12 @@ async fn syslog_works_over_unix_udp_and_tcp() {
     for timeout in [local.set_read_timeout(Some(WAIT)), udp.set_read_timeout(Some(WAIT))] {
         timeout.unwrap();
     }
-    let log = Written::start(&[
-        sink("local", Target::Local(home.path().join("log"))),
-        sink("udp", Target::Udp(udp.local_addr().unwrap().to_string())),
-        sink("tcp", Target::Tcp(tcp.local_addr().unwrap().to_string())),
+    let log = RunningLog::start(&[
+        sink("local", SinkTarget::Local(home.path().join("log"))),
+        sink("udp", SinkTarget::Udp(udp.local_addr().unwrap().to_string())),
+        sink("tcp", SinkTarget::Tcp(tcp.local_addr().unwrap().to_string())),
     ]);
-    log.log.see(&seen("/a"));
+    log.log.record(&sample_record("/a"));
     let (mut buffer, process) = ([0; 2048], std::process::id());
     let mut messages = Vec::new();
     let len = local.recv(&mut buffer).unwrap();
@@ -220,8 +220,8 @@ async fn records_rejected_by_collector_count_as_refused() {
         ca_bundle: "/nowhere".into(),
         timeout: WAIT,
     };
-    let log = Written::start(&[sink("otlp", Target::Otlp(collector))]);
-    (0..3).for_each(|_| log.log.see(&seen("/a")));
+    let log = RunningLog::start(&[sink("otlp", SinkTarget::Otlp(collector))]);
+    (0..3).for_each(|_| log.log.record(&sample_record("/a")));
     let (mut stream, _) = listener.accept().await.unwrap();
     assert!(stream.read(&mut [0; 8192]).await.unwrap() > 0);
     let partial =

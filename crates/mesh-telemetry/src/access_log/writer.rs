@@ -16,41 +16,41 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
-use super::entry::{Batch, Entry, Keeps};
-use super::format::Format;
-use super::frames::{Framer, Frames, Wrap};
+use super::entry::{EntryBatch, QueuedEntry, QueueMode};
+use super::format::LineFormat;
+use super::frames::{Framer, Frames, LineFraming};
 use super::limits::{
-    FLUSH_WITHIN, GATHER, GATHER_FILE, PAUSE, PAUSE_FULL, RECORDS_MAX, TELL_EVERY,
+    FLUSH_TIMEOUT, BATCH_DELAY, FILE_BATCH_DELAY, RETRY_DELAY, FULL_PIPE_RETRY_DELAY, RECORDS_MAX, DROP_WARNING_INTERVAL,
 };
-use super::metrics::Counts;
+use super::metrics::SinkCounters;
 use super::otlp;
-use super::output::{LogFile, Output};
-use super::queue::Queue;
-use super::settings::{Sink, Target};
+use super::output::{LogFile, SinkOutput};
+use super::queue::SinkQueue;
+use super::settings::{SinkConfig, SinkTarget};
 
 /// Writes queued records to one sink.
 #[derive(Debug)]
-pub struct Writer {
-    queue: Arc<Queue>,
-    way: Way,
-    teller: Teller,
+pub struct SinkWriter {
+    queue: Arc<SinkQueue>,
+    way: SinkDelivery,
+    teller: DropReporter,
 }
 
 /// How lines are delivered to the sink.
 #[derive(Debug)]
-enum Way {
+enum SinkDelivery {
     /// Through the agent's own log.
     Log,
-    Framed(Framer, Output),
+    Framed(Framer, SinkOutput),
     /// As OTLP log records.
-    Records(NodeName, Format, Box<Exporter>),
+    Records(NodeName, LineFormat, Box<Exporter>),
 }
 
 /// Logs rate-limited warnings about a sink's failures and dropped lines.
 #[derive(Debug)]
-struct Teller {
+struct DropReporter {
     sink: String,
-    counts: Counts,
+    counts: SinkCounters,
     /// The total number of dropped lines at the last warning.
     told: u64,
     next: Instant,
@@ -58,12 +58,12 @@ struct Teller {
 }
 
 /// Runs all writers until `stop` is cancelled, then flushes their queues within a timeout.
-pub async fn run(writers: Vec<Writer>, stop: CancellationToken) {
+pub async fn run(writers: Vec<SinkWriter>, stop: CancellationToken) {
     let late = async {
         stop.cancelled().await;
-        sleep(FLUSH_WITHIN).await;
+        sleep(FLUSH_TIMEOUT).await;
     };
-    let all = join_all(writers.into_iter().map(|writer| writer.work(&stop)));
+    let all = join_all(writers.into_iter().map(|writer| writer.drain_queue(&stop)));
     // Cancel safe: a writer is only cut off here if its sink is not accepting data.
     tokio::select! {
         _ended = all => {}
@@ -71,104 +71,104 @@ pub async fn run(writers: Vec<Writer>, stop: CancellationToken) {
     }
 }
 
-impl Way {
+impl SinkDelivery {
     /// Returns the form in which this sink needs its records to be queued.
-    fn keeps(&self) -> Keeps {
+    fn queue_mode(&self) -> QueueMode {
         match self {
-            Self::Framed(Framer { format: Format::Json, wrap: Wrap::Line, .. }, _) => Keeps::Line,
+            Self::Framed(Framer { format: LineFormat::Json, wrap: LineFraming::Line, .. }, _) => QueueMode::Line,
             Self::Framed(Framer { format, .. }, _) | Self::Records(_, format, _)
-                if format.names(Attribute::Template) =>
+                if format.references(Attribute::Template) =>
             {
-                Keeps::Template
+                QueueMode::Template
             }
             Self::Framed(Framer { format, .. }, _) | Self::Records(_, format, _)
-                if Keeps::DERIVED.into_iter().any(|one| format.names(one)) =>
+                if QueueMode::DERIVED.into_iter().any(|one| format.references(one)) =>
             {
-                Keeps::Derived
+                QueueMode::Derived
             }
-            Self::Framed(..) | Self::Log | Self::Records(..) => Keeps::Values,
+            Self::Framed(..) | Self::Log | Self::Records(..) => QueueMode::Values,
         }
     }
 }
 
-impl Writer {
-    pub(super) fn new(sink: &Sink, node: &NodeName, counts: Counts) -> Self {
-        let way = |wrap, usual: fn() -> Format, output| {
+impl SinkWriter {
+    pub(super) fn new(sink: &SinkConfig, node: &NodeName, counts: SinkCounters) -> Self {
+        let way = |wrap, usual: fn() -> LineFormat, output| {
             let format = sink.format.clone().unwrap_or_else(usual);
-            Way::Framed(Framer { format, wrap, node: node.clone() }, output)
+            SinkDelivery::Framed(Framer { format, wrap, node: node.clone() }, output)
         };
-        let json = || Format::Json;
+        let json = || LineFormat::Json;
         let way = match &sink.to {
-            Target::Log => Way::Log,
-            Target::Journal => {
-                way(Wrap::Journal, Format::usual, Output::Local(JOURNAL.into(), None))
+            SinkTarget::Log => SinkDelivery::Log,
+            SinkTarget::Journal => {
+                way(LineFraming::Journal, LineFormat::default_text, SinkOutput::Local(JOURNAL.into(), None))
             }
-            Target::File(path) => way(Wrap::Line, json, Output::File(LogFile::new(path.clone()))),
-            Target::Syslog => way(Wrap::SyslogLocal, json, Output::Local(SYSLOG.into(), None)),
-            Target::Local(path) => way(Wrap::SyslogLocal, json, Output::Local(path.clone(), None)),
-            Target::Udp(host) => way(Wrap::Syslog, json, Output::Udp(host.clone(), None)),
-            Target::Tcp(host) => way(Wrap::SyslogStream, json, Output::Tcp(host.clone(), None)),
-            Target::Otlp(collector) => {
-                let format = sink.format.clone().unwrap_or_else(Format::usual);
-                Way::Records(node.clone(), format, Box::new(Exporter::new(collector.clone())))
+            SinkTarget::File(path) => way(LineFraming::Line, json, SinkOutput::File(LogFile::new(path.clone()))),
+            SinkTarget::Syslog => way(LineFraming::SyslogLocal, json, SinkOutput::Local(SYSLOG.into(), None)),
+            SinkTarget::Local(path) => way(LineFraming::SyslogLocal, json, SinkOutput::Local(path.clone(), None)),
+            SinkTarget::Udp(host) => way(LineFraming::Syslog, json, SinkOutput::Udp(host.clone(), None)),
+            SinkTarget::Tcp(host) => way(LineFraming::SyslogStream, json, SinkOutput::Tcp(host.clone(), None)),
+            SinkTarget::Otlp(collector) => {
+                let format = sink.format.clone().unwrap_or_else(LineFormat::default_text);
+                SinkDelivery::Records(node.clone(), format, Box::new(Exporter::new(collector.clone())))
             }
         };
         let (sink, next) = (sink.name.clone(), Instant::now());
-        let teller = Teller { sink, counts, told: 0, next, failed: None };
-        Self { queue: Arc::new(Queue::new(way.keeps())), way, teller }
+        let teller = DropReporter { sink, counts, told: 0, next, failed: None };
+        Self { queue: Arc::new(SinkQueue::new(way.queue_mode())), way, teller }
     }
 
     /// Returns the queue that this writer drains.
-    pub(super) fn queue(&self) -> Arc<Queue> {
+    pub(super) fn queue(&self) -> Arc<SinkQueue> {
         Arc::clone(&self.queue)
     }
 
-    async fn work(mut self, stop: &CancellationToken) {
-        let mut batch = Batch::default();
+    async fn drain_queue(mut self, stop: &CancellationToken) {
+        let mut batch = EntryBatch::default();
         loop {
             // Cancel safe: `take` loses no records.
             tokio::select! {
                 biased;
                 () = self.queue.take(&mut batch) => {
                     self.write(&mut batch).await;
-                    self.gather(stop).await;
+                    self.wait_for_batch(stop).await;
                 }
                 () = stop.cancelled() => return,
                 () = self.teller.due() => {}
             }
-            self.teller.tell();
+            self.teller.report();
         }
     }
 
     /// Waits for more lines to accumulate, so that busy workers do not wake this task for each one.
-    async fn gather(&self, stop: &CancellationToken) {
-        let is_file = matches!(&self.way, Way::Framed(_, output) if output.takes_all());
+    async fn wait_for_batch(&self, stop: &CancellationToken) {
+        let is_file = matches!(&self.way, SinkDelivery::Framed(_, output) if output.is_regular_file());
         // All branches are cancel safe.
         tokio::select! {
-            () = sleep(if is_file { GATHER_FILE } else { GATHER }) => {}
-            () = self.queue.ripe() => {}
+            () = sleep(if is_file { FILE_BATCH_DELAY } else { BATCH_DELAY }) => {}
+            () = self.queue.wait_for_flush_threshold() => {}
             () = stop.cancelled() => {}
         }
     }
 
     /// Writes the whole batch and leaves it empty.
-    async fn write(&mut self, batch: &mut Batch) {
+    async fn write(&mut self, batch: &mut EntryBatch) {
         let count = batch.len() as u64;
         match &mut self.way {
-            Way::Log => {
+            SinkDelivery::Log => {
                 // Logging can block if the log's reader is slow.
                 let entries = mem::take(batch);
-                let said = spawn_blocking(move || entries.entries().for_each(say));
+                let said = spawn_blocking(move || entries.entries().for_each(log_entry));
                 if said.await.is_ok() {
                     self.teller.counts.written.inc_by(count);
                 }
             }
-            Way::Framed(framer, output) => {
+            SinkDelivery::Framed(framer, output) => {
                 let mut frames = framer.frames(batch);
                 send(output, &mut frames, &mut self.teller).await;
                 batch.reuse(frames.into_text());
             }
-            Way::Records(node, format, exporter) => {
+            SinkDelivery::Records(node, format, exporter) => {
                 let entries: Vec<_> = batch.entries().collect();
                 for some in entries.chunks(RECORDS_MAX) {
                     let body = otlp::request(node, format, some).into();
@@ -183,35 +183,35 @@ impl Writer {
 
 /// Writes all of `frames`, retrying indefinitely. If the queue fills up meanwhile, new records are
 /// dropped.
-async fn send(output: &mut Output, frames: &mut Frames, teller: &mut Teller) {
+async fn send(output: &mut SinkOutput, frames: &mut Frames, teller: &mut DropReporter) {
     let mut counted = 0;
     while !frames.is_done() {
-        let sent = told(output.send(frames), teller).await;
-        let passed = frames.passed();
+        let sent = report_while(output.send(frames), teller).await;
+        let passed = frames.lines_written();
         teller.counts.written.inc_by((passed - counted) as u64);
         counted = passed;
         let Err(why) = sent else { continue };
         let pause = match why.kind() {
             // The pipe's reader is only slow, so retry soon.
-            ErrorKind::WouldBlock => PAUSE_FULL,
-            _ => PAUSE,
+            ErrorKind::WouldBlock => FULL_PIPE_RETRY_DELAY,
+            _ => RETRY_DELAY,
         };
         if why.raw_os_error() == Some(Errno::MSGSIZE.raw_os_error()) {
             // Skip the message, because a retry would be too long as well.
-            frames.advance(frames.next().len());
+            frames.advance(frames.current_frame().len());
             teller.counts.refused.inc();
             counted += 1;
         }
         teller.failed = Some(why.to_string());
-        teller.tell();
+        teller.report();
         sleep(pause).await;
     }
 }
 
 /// Exports `count` records, retrying until the collector accepts them or fails permanently.
-async fn deliver(exporter: &Exporter, body: Bytes, count: u64, teller: &mut Teller) {
+async fn deliver(exporter: &Exporter, body: Bytes, count: u64, teller: &mut DropReporter) {
     loop {
-        let why = match told(exporter.export(LOGS, body.clone()), teller).await {
+        let why = match report_while(exporter.export(LOGS, body.clone()), teller).await {
             Ok(rejected) => {
                 let rejected = count.min(rejected as u64);
                 teller.counts.refused.inc_by(rejected);
@@ -225,42 +225,42 @@ async fn deliver(exporter: &Exporter, body: Bytes, count: u64, teller: &mut Tell
             teller.counts.refused.inc_by(count);
             return;
         }
-        teller.tell();
-        sleep(PAUSE).await;
+        teller.report();
+        sleep(RETRY_DELAY).await;
     }
 }
 
 /// Awaits `work`, logging any warnings that become due meanwhile.
-async fn told<T>(work: impl Future<Output = T>, teller: &mut Teller) -> T {
+async fn report_while<T>(work: impl Future<Output = T>, teller: &mut DropReporter) -> T {
     let mut work = pin!(work);
     loop {
         // Cancel safe: `work` is pinned and resumes.
         tokio::select! {
             done = &mut work => return done,
-            () = teller.due() => teller.tell(),
+            () = teller.due() => teller.report(),
         }
     }
 }
 
-impl Teller {
+impl DropReporter {
     /// Waits until the next warning may be logged, or for one interval if there is nothing to
     /// report.
     async fn due(&self) {
-        match self.has_more() {
+        match self.has_news() {
             true => sleep_until(self.next).await,
-            false => sleep(TELL_EVERY).await,
+            false => sleep(DROP_WARNING_INTERVAL).await,
         }
     }
 
-    fn has_more(&self) -> bool {
+    fn has_news(&self) -> bool {
         self.failed.is_some() || self.counts.dropped() > self.told
     }
 
-    fn tell(&mut self) {
-        if !self.has_more() || Instant::now() < self.next {
+    fn report(&mut self) {
+        if !self.has_news() || Instant::now() < self.next {
             return;
         }
-        let Counts { over_rate, queue_full, refused, .. } = &self.counts;
+        let SinkCounters { over_rate, queue_full, refused, .. } = &self.counts;
         let dropped = self.counts.dropped();
         let why = self.failed.take();
         tracing::warn!(
@@ -273,12 +273,12 @@ impl Teller {
             "a sink of the access log does not take every line"
         );
         self.told = dropped;
-        self.next = Instant::now() + TELL_EVERY;
+        self.next = Instant::now() + DROP_WARNING_INTERVAL;
     }
 }
 
 /// Writes `entry` to the agent's own log.
-fn say(entry: Entry<'_>) {
+fn log_entry(entry: QueuedEntry<'_>) {
     tracing::info!(
         target: "mesh::access",
         side = entry.text(Attribute::Side),

@@ -6,7 +6,7 @@ use std::num::{NonZeroU64, NonZeroU128};
 use mesh_core::hash::split_mix;
 use mesh_http::message::{Fields, name};
 
-use super::Ids;
+use super::IdGenerator;
 
 /// Maximum number of `tracestate` members, and below the length of a member's key and value, from
 /// W3C Trace Context.
@@ -28,7 +28,7 @@ impl TraceId {
 
     /// Parses the output of `digits`.
     pub fn parse(digits: &[u8]) -> Option<Self> {
-        NonZeroU128::new(number(Some(digits).filter(|digits| digits.len() == 32)?)?).map(Self)
+        NonZeroU128::new(parse_hex(Some(digits).filter(|digits| digits.len() == 32)?)?).map(Self)
     }
 
     #[cfg(any(test, feature = "testing"))]
@@ -71,7 +71,7 @@ impl fmt::Display for SpanId {
 
 /// The trace context that a request carries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Context {
+pub struct TraceContext {
     /// The trace id, which is the same on all hops.
     pub trace: TraceId,
     /// The parent of the next span.
@@ -86,28 +86,28 @@ const SAMPLED: u8 = 1;
 /// The flag that marks the last 7 bytes of the trace id as random.
 const RANDOM: u8 = 1 << 1;
 /// The length of a `traceparent` value: `00-`, 32 digits, `-`, 16 digits, `-`, 2 digits.
-const LEN: usize = 55;
+const TRACEPARENT_LEN: usize = 55;
 
-impl Context {
+impl TraceContext {
     /// Returns whether the sampled flag is set.
     pub fn is_sampled(self) -> bool {
         self.flags & SAMPLED != 0
     }
 
     /// Returns the context in `fields`, or a new one if they have no valid one.
-    pub fn enter(fields: &Fields, ids: &Ids) -> Self {
-        Self::of(fields).unwrap_or_else(|| Self::begin(ids.trace(), ids))
+    pub fn extract_or_new(fields: &Fields, ids: &IdGenerator) -> Self {
+        Self::extract(fields).unwrap_or_else(|| Self::new_root(ids.trace(), ids))
     }
 
     /// Parses the `traceparent` in `fields`, of which there must be exactly one.
-    pub fn of(fields: &Fields) -> Option<Self> {
+    pub fn extract(fields: &Fields) -> Option<Self> {
         let mut parents = fields.get_all(name::TRACEPARENT);
         Self::parse(parents.next()?).filter(|_| parents.next().is_none())
     }
 
     /// Creates the context of a `trace` that starts in the mesh. The random flag is not set,
     /// because OpenTelemetry for Go before 1.42 rejects a `traceparent` that has both flags.
-    pub fn begin(trace: TraceId, ids: &Ids) -> Self {
+    pub fn new_root(trace: TraceId, ids: &IdGenerator) -> Self {
         Self { trace, span: ids.span(), flags: 0, is_new: true }
     }
 
@@ -126,59 +126,59 @@ impl Context {
     }
 
     /// Returns the context for the next hop, when this hop is recorded as `span`.
-    pub fn within(self, span: SpanId) -> Self {
+    pub fn child_of(self, span: SpanId) -> Self {
         Self { span, flags: self.flags | SAMPLED, ..self }
     }
 
     /// Writes the context into `fields`. Only a recorded hop does this, because an application that
     /// sees "not sampled" stops its own tracing.
-    pub fn put(self, fields: &mut Fields) {
+    pub fn inject(self, fields: &mut Fields) {
         // §3.3: a `tracestate` is discarded if it is malformed or has no valid `traceparent`.
         if fields.contains(name::TRACESTATE)
-            && (self.is_new || !is_state(fields.get_all(name::TRACESTATE)))
+            && (self.is_new || !is_valid_tracestate(fields.get_all(name::TRACESTATE)))
         {
             fields.remove(name::TRACESTATE);
         }
-        fields.set(name::TRACEPARENT, &self.text());
+        fields.set(name::TRACEPARENT, &self.to_header());
     }
 
     /// Parses a `traceparent`. For a later version, only the fields of version 00 are read (§3.2).
     fn parse(value: &[u8]) -> Option<Self> {
-        let (known, more) = value.split_at_checked(LEN)?;
+        let (known, more) = value.split_at_checked(TRACEPARENT_LEN)?;
         let [v0, v1, b'-', rest @ ..] = known else { return None };
-        let version = number(&[*v0, *v1])?;
+        let version = parse_hex(&[*v0, *v1])?;
         let is_whole = more.is_empty() || (version > 0 && more.starts_with(b"-"));
         let (trace, rest) = rest.split_at_checked(32)?;
         let (span, rest) = rest.strip_prefix(b"-")?.split_at_checked(16)?;
-        let flags = number(rest.strip_prefix(b"-")?)?;
+        let flags = parse_hex(rest.strip_prefix(b"-")?)?;
         if version == 0xff || !is_whole {
             return None;
         }
-        let trace = TraceId(NonZeroU128::new(number(trace)?)?);
-        let span = SpanId(NonZeroU64::new(u64::try_from(number(span)?).ok()?)?);
+        let trace = TraceId(NonZeroU128::new(parse_hex(trace)?)?);
+        let span = SpanId(NonZeroU64::new(u64::try_from(parse_hex(span)?).ok()?)?);
         let flags =
             if flags & 1 == 1 { SAMPLED } else { 0 } | if flags & 2 == 2 { RANDOM } else { 0 };
         Some(Self { trace, span, flags, is_new: false })
     }
 
-    fn text(self) -> [u8; LEN] {
+    fn to_header(self) -> [u8; TRACEPARENT_LEN] {
         let mut text = *b"00-00000000000000000000000000000000-0000000000000000-00";
         write_hex(&mut text[3..35], self.trace.0.get());
         write_hex(&mut text[36..52], self.span.0.get().into());
-        text[53..].copy_from_slice(&digits_of(self.flags.into())[6..]);
+        text[53..].copy_from_slice(&hex_digits(self.flags.into())[6..]);
         text
     }
 }
 
 /// Parses up to 32 hexadecimal digits, which the format requires to be lower case.
-fn number(digits: &[u8]) -> Option<u128> {
+fn parse_hex(digits: &[u8]) -> Option<u128> {
     // This runs for every request, and two 64-bit halves take half as long as one 128-bit number.
     let (high, low) = digits.split_at(digits.len().saturating_sub(16));
     let (mut number, mut wrong) = (0, 0);
     for half in [high, low] {
         let mut value = 0_u64;
         for digit in half {
-            let digit = VALUES[usize::from(*digit)];
+            let digit = HEX_VALUES[usize::from(*digit)];
             wrong |= digit;
             value = value << 4 | u64::from(digit & 0xf);
         }
@@ -188,7 +188,7 @@ fn number(digits: &[u8]) -> Option<u128> {
 }
 
 /// The value of each hexadecimal digit, and a value above 15 for any other byte.
-const VALUES: [u8; 256] = {
+const HEX_VALUES: [u8; 256] = {
     let mut values = [0xf0; 256];
     let mut at = 0;
     while at < DIGITS.len() {
@@ -203,13 +203,13 @@ const DIGITS: &[u8; 16] = b"0123456789abcdef";
 /// `number`.
 fn write_hex(out: &mut [u8], mut number: u128) {
     for eight in out.rchunks_exact_mut(8) {
-        eight.copy_from_slice(&digits_of(number as u32));
+        eight.copy_from_slice(&hex_digits(number as u32));
         number >>= 32;
     }
 }
 
 /// Converts `number` to 8 hexadecimal digits in parallel, because this runs for every request.
-fn digits_of(number: u32) -> [u8; 8] {
+fn hex_digits(number: u32) -> [u8; 8] {
     const EACH: u64 = 0x0101_0101_0101_0101;
     // Spread each nibble into its own byte by repeated halving.
     let spread = |wide: u64, bits: u32, mask: u64| (wide | wide << bits) & mask;
@@ -221,7 +221,7 @@ fn digits_of(number: u32) -> [u8; 8] {
 }
 
 /// Returns whether `values` form one valid list of members without duplicate keys (§3.3.1).
-fn is_state<'a>(values: impl Iterator<Item = &'a [u8]>) -> bool {
+fn is_valid_tracestate<'a>(values: impl Iterator<Item = &'a [u8]>) -> bool {
     let mut keys = [b"".as_slice(); MEMBERS_MAX];
     let mut count = 0;
     for member in values.flat_map(|value| value.split(|byte| *byte == b',')) {
@@ -284,17 +284,17 @@ mod tests {
             ("nothing", String::new(), None),
         ];
         for (name, text, flags) in cases {
-            let read = Context::parse(text.as_bytes());
-            let again = read.map(|context| String::from_utf8(context.text().to_vec()).unwrap());
+            let read = TraceContext::parse(text.as_bytes());
+            let again = read.map(|context| String::from_utf8(context.to_header().to_vec()).unwrap());
             let wanted = flags.map(|flags| format!("00-{TRACE}-{SPAN}-{flags}"));
             assert_eq!(again, wanted, "{name}");
         }
     }
 
-    fn recorded(pairs: &[(&str, &str)]) -> (Context, Fields) {
+    fn recorded(pairs: &[(&str, &str)]) -> (TraceContext, Fields) {
         let mut fields = pairs.iter().copied().collect();
-        let context = Context::enter(&fields, &Ids::default());
-        context.put(&mut fields);
+        let context = TraceContext::extract_or_new(&fields, &IdGenerator::default());
+        context.inject(&mut fields);
         (context, fields)
     }
 
@@ -318,7 +318,7 @@ mod tests {
         for came in junk {
             let (context, fields) = recorded(came);
             assert_ne!(context.trace.to_string(), TRACE);
-            assert_eq!(fields.get_all("traceparent").collect::<Vec<_>>(), [context.text()]);
+            assert_eq!(fields.get_all("traceparent").collect::<Vec<_>>(), [context.to_header()]);
             assert!(!fields.contains("tracestate"), "{fields:?}");
         }
     }

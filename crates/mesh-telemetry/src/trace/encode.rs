@@ -24,7 +24,7 @@ pub(super) fn request(node: &NodeName, spans: &[Span]) -> Vec<u8> {
     let mut request = Vec::new();
     for (service, spans) in services {
         let service = String::from_utf8_lossy(service);
-        let attributes = vec![pair("service.name", &service), pair("host.name", node.as_str())];
+        let attributes = vec![string_attribute("service.name", &service), string_attribute("host.name", node.as_str())];
         let resource = Some(Resource { attributes, ..Resource::default() });
         let mut of_service = ResourceSpans { resource, ..ResourceSpans::default() }.encode_to_vec();
         append(SCOPE_SPANS, &spans, &mut of_service);
@@ -56,7 +56,7 @@ fn scope() -> Vec<u8> {
     ScopeSpans { scope: Some(scope), ..ScopeSpans::default() }.encode_to_vec()
 }
 
-pub(super) fn pair(key: &str, text: &str) -> KeyValue {
+pub(super) fn string_attribute(key: &str, text: &str) -> KeyValue {
     let value = Some(AnyValue { value: Some(Value::StringValue(text.to_owned())) });
     KeyValue { key: key.to_owned(), value, ..KeyValue::default() }
 }

@@ -12,12 +12,12 @@ use super::context::{SpanId, TraceId};
 /// One worker's id generator, which is random but not cryptographically secure. It is seeded with
 /// 128 bits from the kernel, so that no two workers in a fleet generate the same ids.
 #[derive(Debug)]
-pub struct Ids {
+pub struct IdGenerator {
     high: AtomicU64,
     low: AtomicU64,
 }
 
-impl Default for Ids {
+impl Default for IdGenerator {
     fn default() -> Self {
         // `RandomState` is keyed with the kernel's randomness and, unlike reading that directly,
         // cannot fail.
@@ -26,7 +26,7 @@ impl Default for Ids {
     }
 }
 
-impl Ids {
+impl IdGenerator {
     /// Returns a number that no other worker generates.
     pub fn unique(&self) -> u128 {
         u128::from(draw(&self.high)) << 64 | u128::from(draw(&self.low))
@@ -53,8 +53,8 @@ mod tests {
 
     #[test]
     fn no_two_workers_give_the_same_id() {
-        let workers = [Ids::default(), Ids::default(), Ids::default()];
-        let of = |ids: &Ids| (0..10_000).map(|_| ids.trace()).collect::<Vec<_>>();
+        let workers = [IdGenerator::default(), IdGenerator::default(), IdGenerator::default()];
+        let of = |ids: &IdGenerator| (0..10_000).map(|_| ids.trace()).collect::<Vec<_>>();
         let all: HashSet<_> = workers.iter().flat_map(of).collect();
         assert_eq!(all.len(), 30_000);
         let spans: HashSet<_> = (0..10_000).map(|_| workers[0].span()).collect();

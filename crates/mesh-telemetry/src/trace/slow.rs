@@ -21,65 +21,65 @@ const SLOW_KEPT_MAX: usize = 4_096;
 /// One worker's slowest requests of the current minute. Earlier minutes are shared by all workers.
 /// The state is ephemeral.
 #[derive(Debug)]
-pub struct Slow {
+pub struct SlowRequests {
     began: Instant,
-    minute: Mutex<Minute>,
+    minute: Mutex<CurrentMinute>,
     hasher: DefaultHashBuilder,
-    past: Arc<Past>,
+    past: Arc<SlowHistory>,
 }
 
 /// The slowest requests of earlier minutes, oldest first.
 #[derive(Debug, Default)]
-pub struct Past(Mutex<VecDeque<SlowCall>>);
+pub struct SlowHistory(Mutex<VecDeque<SlowCall>>);
 
 #[derive(Debug, Default)]
-struct Minute {
+struct CurrentMinute {
     number: u64,
-    pairs: HashTable<Pair>,
+    pairs: HashTable<SlowestOfPair>,
 }
 
 #[derive(Debug)]
-struct Pair {
+struct SlowestOfPair {
     src: String,
     dst: String,
     calls: Vec<SlowCall>,
 }
 
-impl Pair {
-    fn is(&self, src: &str, dst: &str) -> bool {
+impl SlowestOfPair {
+    fn matches(&self, src: &str, dst: &str) -> bool {
         self.src == src && self.dst == dst
     }
 
     /// Returns the duration that a request must exceed to be among the slowest.
-    fn least_us(&self) -> u64 {
+    fn threshold_us(&self) -> u64 {
         let least = self.calls.iter().map(|call| call.took_us).min().unwrap_or_default();
         if self.calls.len() < SLOWEST_MAX { 0 } else { least }
     }
 }
 
-impl Slow {
-    pub fn new(past: &Arc<Past>) -> Self {
+impl SlowRequests {
+    pub fn new(past: &Arc<SlowHistory>) -> Self {
         let (minute, hasher) = (Mutex::default(), DefaultHashBuilder::default());
         Self { began: Instant::now(), minute, hasher, past: Arc::clone(past) }
     }
 
     /// Returns whether a request from `src` to `dst` that lasted `took` and ended at `now` would be
     /// among the slowest.
-    pub fn wants(&self, (src, dst): (&str, &str), took: Duration, now: Instant) -> bool {
+    pub fn qualifies(&self, (src, dst): (&str, &str), took: Duration, now: Instant) -> bool {
         let minute = self.minute(now);
         let hash = self.hasher.hash_one((src, dst));
-        match minute.pairs.find(hash, |pair| pair.is(src, dst)) {
-            Some(pair) => took.as_micros() > u128::from(pair.least_us()),
+        match minute.pairs.find(hash, |pair| pair.matches(src, dst)) {
+            Some(pair) => took.as_micros() > u128::from(pair.threshold_us()),
             None => minute.pairs.len() < PAIRS_MAX,
         }
     }
 
     /// Stores a request that ended at `now`, if it is among the slowest.
-    pub fn keep(&self, call: SlowCall, now: Instant) {
+    pub fn record(&self, call: SlowCall, now: Instant) {
         let mut minute = self.minute(now);
         let (src, dst) = (call.src.as_str(), call.dst.as_str());
         let hash = self.hasher.hash_one((src, dst));
-        if let Some(pair) = minute.pairs.find_mut(hash, |pair| pair.is(src, dst)) {
+        if let Some(pair) = minute.pairs.find_mut(hash, |pair| pair.matches(src, dst)) {
             if pair.calls.len() < SLOWEST_MAX {
                 pair.calls.push(call);
             } else if let Some(least) = pair.calls.iter_mut().min_by_key(|call| call.took_us)
@@ -91,25 +91,25 @@ impl Slow {
         }
         if minute.pairs.len() < PAIRS_MAX {
             let (src, dst) = (src.to_owned(), dst.to_owned());
-            let again = |pair: &Pair| self.hasher.hash_one((pair.src.as_str(), pair.dst.as_str()));
-            minute.pairs.insert_unique(hash, Pair { src, dst, calls: vec![call] }, again);
+            let again = |pair: &SlowestOfPair| self.hasher.hash_one((pair.src.as_str(), pair.dst.as_str()));
+            minute.pairs.insert_unique(hash, SlowestOfPair { src, dst, calls: vec![call] }, again);
         }
     }
 
     /// Returns the requests of this worker's latest minute that match `wanted`.
-    pub fn seen(&self, wanted: impl Fn(&SlowCall) -> bool) -> Vec<SlowCall> {
+    pub fn matching(&self, wanted: impl Fn(&SlowCall) -> bool) -> Vec<SlowCall> {
         let minute = self.minute.lock().unwrap_or_else(PoisonError::into_inner);
         let calls = minute.pairs.iter().flat_map(|pair| &pair.calls);
         calls.filter(|call| wanted(call)).cloned().collect()
     }
 
     /// Returns the history of earlier minutes, shared by all workers.
-    pub fn past(&self) -> &Past {
+    pub fn past(&self) -> &SlowHistory {
         &self.past
     }
 
     /// Returns the minute that contains `now`, after moving any earlier one to the history.
-    fn minute(&self, now: Instant) -> MutexGuard<'_, Minute> {
+    fn minute(&self, now: Instant) -> MutexGuard<'_, CurrentMinute> {
         let number = now.saturating_duration_since(self.began).as_secs() / 60;
         let mut minute = self.minute.lock().unwrap_or_else(PoisonError::into_inner);
         if minute.number < number {
@@ -121,7 +121,7 @@ impl Slow {
     }
 }
 
-impl Past {
+impl SlowHistory {
     fn add(&self, calls: impl Iterator<Item = SlowCall>) {
         let mut past = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         past.extend(calls);
@@ -130,7 +130,7 @@ impl Past {
     }
 
     /// Returns the requests that match `wanted`.
-    pub fn seen(&self, wanted: impl Fn(&SlowCall) -> bool) -> Vec<SlowCall> {
+    pub fn matching(&self, wanted: impl Fn(&SlowCall) -> bool) -> Vec<SlowCall> {
         let past = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         past.iter().filter(|call| wanted(call)).cloned().collect()
     }
@@ -166,36 +166,36 @@ mod tests {
 
     #[test]
     fn the_slowest_of_each_pair_and_minute_are_kept() {
-        let past = Arc::<Past>::default();
-        let slow = Slow::new(&past);
+        let past = Arc::<SlowHistory>::default();
+        let slow = SlowRequests::new(&past);
         let now = slow.began;
-        let wants = |dst, us| slow.wants(("web", dst), Duration::from_micros(us), now);
+        let wants = |dst, us| slow.qualifies(("web", dst), Duration::from_micros(us), now);
         for us in [5, 9, 2, 7, 1, 8] {
-            slow.keep(call("orders", us), now);
+            slow.record(call("orders", us), now);
         }
-        slow.keep(call("mail", 3), now);
-        assert_eq!(took(slow.seen(|call| call.dst == "orders")), [7, 8, 9]);
+        slow.record(call("mail", 3), now);
+        assert_eq!(took(slow.matching(|call| call.dst == "orders")), [7, 8, 9]);
         assert!(!wants("orders", 7) && wants("orders", 10) && wants("mail", 1));
         let later = now + Duration::from_secs(60);
-        assert!(slow.wants(("web", "orders"), Duration::from_micros(1), later), "a new minute");
+        assert!(slow.qualifies(("web", "orders"), Duration::from_micros(1), later), "a new minute");
         assert_eq!(
-            (took(slow.seen(|_| true)), took(past.seen(|_| true))),
+            (took(slow.matching(|_| true)), took(past.matching(|_| true))),
             (vec![], vec![3, 7, 8, 9])
         );
     }
 
     #[test]
     fn pair_and_history_limits_hold() {
-        let past = Arc::<Past>::default();
-        let slow = Slow::new(&past);
+        let past = Arc::<SlowHistory>::default();
+        let slow = SlowRequests::new(&past);
         for minute in 0..2 * (SLOW_KEPT_MAX / PAIRS_MAX) as u64 {
             let now = slow.began + Duration::from_secs(60 * minute);
             for pair in 0..2 * PAIRS_MAX {
-                slow.keep(call(&format!("s{pair}"), minute), now);
+                slow.record(call(&format!("s{pair}"), minute), now);
             }
-            assert!(!slow.wants(("web", "another"), Duration::MAX, now));
-            assert_eq!(slow.seen(|_| true).len(), PAIRS_MAX);
+            assert!(!slow.qualifies(("web", "another"), Duration::MAX, now));
+            assert_eq!(slow.matching(|_| true).len(), PAIRS_MAX);
         }
-        assert_eq!(past.seen(|_| true).len(), SLOW_KEPT_MAX);
+        assert_eq!(past.matching(|_| true).len(), SLOW_KEPT_MAX);
     }
 }

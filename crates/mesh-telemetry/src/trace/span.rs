@@ -11,8 +11,8 @@ use opentelemetry_proto::tonic::trace::v1::{self as otlp, Status};
 use prost::Message;
 use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint};
 
-use super::encode::pair;
-use super::{Context, SpanId};
+use super::encode::string_attribute;
+use super::{TraceContext, SpanId};
 
 /// One recorded hop of a request.
 #[derive(Clone, Debug)]
@@ -25,9 +25,9 @@ pub struct Span {
 
 /// The fields that every span has.
 #[derive(Clone, Copy, Debug)]
-pub struct Extent<'a> {
+pub struct SpanParams<'a> {
     /// The context that the hop received.
-    pub context: Context,
+    pub context: TraceContext,
     /// The span's own id.
     pub id: SpanId,
     /// Whether this is the callee's side.
@@ -42,7 +42,7 @@ pub struct Extent<'a> {
 
 /// An attempt that was retried.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Retried {
+pub struct RetryEvent {
     /// When the attempt failed, relative to the start of the request.
     pub after: Duration,
     /// The attempt's outcome, as one word.
@@ -79,8 +79,8 @@ mod field {
 
 impl Span {
     /// Creates a span without a name or attributes.
-    pub fn new(extent: &Extent<'_>) -> Self {
-        let Extent { context, id, is_server, service, began_ns, took } = *extent;
+    pub fn new(extent: &SpanParams<'_>) -> Self {
+        let SpanParams { context, id, is_server, service, began_ns, took } = *extent;
         let mut bytes = Vec::with_capacity(SPAN_SIZE);
         bytes.extend_from_slice(service.as_bytes());
         let mut span = Self { bytes, service_len: service.len(), began_ns };
@@ -91,7 +91,7 @@ impl Span {
         }
         let kind = if is_server { SpanKind::Server } else { SpanKind::Client };
         span.put_number(field::KIND, kind as u64);
-        for (field, at) in [(field::START, began_ns), (field::END, span.after(took))] {
+        for (field, at) in [(field::START, began_ns), (field::END, span.timestamp_after(took))] {
             encode_key(field, WireType::SixtyFourBit, &mut span.bytes);
             span.bytes.extend(at.to_le_bytes());
         }
@@ -102,34 +102,34 @@ impl Span {
 
     /// Sets the span's name to the concatenation of `parts`. Similar requests should get the same
     /// name.
-    pub fn name(&mut self, parts: &[&str]) {
+    pub fn set_name(&mut self, parts: &[&str]) {
         self.begin(field::NAME, parts.iter().map(|part| part.len()).sum());
         parts.iter().for_each(|part| self.bytes.extend_from_slice(part.as_bytes()));
     }
 
     /// Adds a string attribute (docs/how-to/tracing.md).
-    pub fn text(&mut self, key: &str, text: &str) {
+    pub fn add_string(&mut self, key: &str, text: &str) {
         self.begin_attribute(key, field_len(text.len()));
         self.put(field::STRING, text.as_bytes());
     }
 
     /// Adds an integer attribute.
-    pub fn number(&mut self, key: &str, number: u64) {
+    pub fn add_int(&mut self, key: &str, number: u64) {
         let number = number.min(i64::MAX.cast_unsigned());
         self.begin_attribute(key, 1 + encoded_len_varint(number));
         self.put_number(field::INT, number);
     }
 
     /// Adds an event for an attempt that was retried.
-    pub fn retried(&mut self, retried: &Retried) {
+    pub fn add_retry(&mut self, retried: &RetryEvent) {
         let (node, instance) = &retried.endpoint;
         let event = Event {
-            time_unix_nano: self.after(retried.after),
+            time_unix_nano: self.timestamp_after(retried.after),
             name: "retry".to_owned(),
             attributes: vec![
-                pair("mesh.reason", retried.reason),
-                pair("mesh.node", node),
-                pair("mesh.instance", instance),
+                string_attribute("mesh.reason", retried.reason),
+                string_attribute("mesh.node", node),
+                string_attribute("mesh.instance", instance),
             ],
             ..Event::default()
         };
@@ -137,7 +137,7 @@ impl Span {
     }
 
     /// Sets the error status with `message`.
-    pub fn failed(&mut self, message: String) {
+    pub fn set_error(&mut self, message: String) {
         let status = Some(Status { message, code: StatusCode::Error.into() });
         self.merge(&otlp::Span { status, ..otlp::Span::default() });
     }
@@ -152,7 +152,7 @@ impl Span {
         more.encode_raw(&mut self.bytes);
     }
 
-    fn after(&self, time: Duration) -> u64 {
+    fn timestamp_after(&self, time: Duration) -> u64 {
         self.began_ns.saturating_add(u64::try_from(time.as_nanos()).unwrap_or(u64::MAX))
     }
 
@@ -193,12 +193,12 @@ pub(super) mod testing {
 
     /// A span as a collector decodes it.
     #[derive(Debug)]
-    pub struct Read {
+    pub struct DecodedSpan {
         pub service: String,
         pub span: otlp::Span,
     }
 
-    impl Read {
+    impl DecodedSpan {
         pub fn of(span: &Span) -> Self {
             let (service, message) = span.parts();
             let service = str::from_utf8(service).unwrap().to_owned();
@@ -206,7 +206,7 @@ pub(super) mod testing {
         }
 
         /// Returns the attribute `key` as a string, or an empty string if it is absent.
-        pub fn said(&self, key: &str) -> String {
+        pub fn attribute(&self, key: &str) -> String {
             let found = self.span.attributes.iter().find(|pair| pair.key == key);
             match found.and_then(|pair| pair.value.clone()?.value) {
                 Some(Value::StringValue(text)) => text,
@@ -225,17 +225,17 @@ pub(super) mod testing {
 mod tests {
     use mesh_http::message::Fields;
 
-    use super::testing::Read;
+    use super::testing::DecodedSpan;
     use super::*;
-    use crate::trace::Ids;
+    use crate::trace::IdGenerator;
 
     #[test]
     fn recorded_root_span_is_sampled() {
-        let ids = Ids::default();
-        let (context, id) = (Context::enter(&Fields::default(), &ids), ids.span());
+        let ids = IdGenerator::default();
+        let (context, id) = (TraceContext::extract_or_new(&Fields::default(), &ids), ids.span());
         let took = Duration::ZERO;
-        let extent = Extent { context, id, is_server: false, service: "web", began_ns: 7, took };
-        let span = Read::of(&Span::new(&extent)).span;
+        let extent = SpanParams { context, id, is_server: false, service: "web", began_ns: 7, took };
+        let span = DecodedSpan::of(&Span::new(&extent)).span;
         assert_eq!((span.parent_span_id.len(), span.flags & 1), (0, 1));
     }
 
@@ -243,24 +243,24 @@ mod tests {
     fn opentelemetry_decodes_the_encoded_span() {
         let parent = format!("00-{}-{}-01", "0a".repeat(16), "0b".repeat(8));
         let fields: Fields = [("traceparent", &*parent)].into_iter().collect();
-        let ids = Ids::default();
-        let (context, id) = (Context::enter(&fields, &ids), ids.span());
+        let ids = IdGenerator::default();
+        let (context, id) = (TraceContext::extract_or_new(&fields, &ids), ids.span());
         let took = Duration::from_nanos(30);
-        let extent = Extent { context, id, is_server: true, service: "web", began_ns: 7, took };
+        let extent = SpanParams { context, id, is_server: true, service: "web", began_ns: 7, took };
         let mut span = Span::new(&extent);
-        span.name(&["GET", " ", "/a"]);
+        span.set_name(&["GET", " ", "/a"]);
         // Somewhere in this range, each of the three nested lengths around a string grows by a
         // byte.
         let texts: Vec<String> = (0..140).chain([20_000]).map(|len| "x".repeat(len)).collect();
-        texts.iter().for_each(|text| span.text("key", text));
+        texts.iter().for_each(|text| span.add_string("key", text));
         let endpoint = ("n2".to_owned(), "orders-1".to_owned());
-        span.retried(&Retried { after: Duration::from_nanos(3), reason: "reset", endpoint });
-        span.failed("why".to_owned());
+        span.add_retry(&RetryEvent { after: Duration::from_nanos(3), reason: "reset", endpoint });
+        span.set_error("why".to_owned());
         let numbers = [("none", 0), ("two", 200), ("most", u64::MAX)];
-        numbers.into_iter().for_each(|(key, number)| span.number(key, number));
+        numbers.into_iter().for_each(|(key, number)| span.add_int(key, number));
 
-        let read = Read::of(&span);
-        assert_eq!(numbers.map(|(key, _)| read.said(key)), ["0", "200", &i64::MAX.to_string()]);
+        let read = DecodedSpan::of(&span);
+        assert_eq!(numbers.map(|(key, _)| read.attribute(key)), ["0", "200", &i64::MAX.to_string()]);
         let mut found = read.span;
         found.attributes.truncate(texts.len());
         let endpoint =
@@ -274,11 +274,11 @@ mod tests {
             kind: SpanKind::Server.into(),
             start_time_unix_nano: 7,
             end_time_unix_nano: 37,
-            attributes: texts.iter().map(|text| pair("key", text)).collect(),
+            attributes: texts.iter().map(|text| string_attribute("key", text)).collect(),
             events: vec![Event {
                 time_unix_nano: 10,
                 name: "retry".to_owned(),
-                attributes: endpoint.map(|(key, text)| pair(key, text)).into(),
+                attributes: endpoint.map(|(key, text)| string_attribute(key, text)).into(),
                 ..Event::default()
             }],
             status: Some(Status { message: "why".to_owned(), code: StatusCode::Error.into() }),

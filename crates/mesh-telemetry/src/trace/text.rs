@@ -7,13 +7,13 @@
 use std::fmt::{Display, Write as _};
 
 /// Returns an empty string with enough capacity for most values.
-pub fn room() -> String {
+pub fn preallocated() -> String {
     String::with_capacity(200)
 }
 
 /// Like `to_string`, but preallocated.
-pub fn of(shown: impl Display) -> String {
-    let mut text = room();
+pub fn from_display(shown: impl Display) -> String {
+    let mut text = preallocated();
     let _infallible = write!(text, "{shown}");
     text
 }

@@ -13,8 +13,8 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::{Context, Ids, Span, SpanId, encode};
-use crate::per_second_limit::Rate;
+use super::{TraceContext, IdGenerator, Span, SpanId, encode};
+use crate::per_second_limit::PerSecondLimit;
 
 /// Maximum spans per second that are recorded because the caller set the sampled flag.
 const ASKED_PER_SECOND_MAX: u32 = 500;
@@ -28,50 +28,50 @@ const WAITING_MAX: usize = 4_096;
 pub struct Tracer {
     /// `None` if there is no collector, in which case nothing is recorded.
     spans: Option<mpsc::Sender<Span>>,
-    asked: Rate,
+    asked: PerSecondLimit,
     began: Instant,
     metrics: SpanMetrics,
 }
 
 /// The queue of spans and the collector that they are sent to.
 #[derive(Debug)]
-pub struct Outgoing {
+pub struct SpanExporter {
     spans: mpsc::Receiver<Span>,
     collector: Collector,
     metrics: SpanMetrics,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct What {
+struct SpanLabels {
     outcome: &'static str,
 }
 
 #[derive(Clone, Debug, Default)]
-struct SpanMetrics(Family<What, Counter>);
+struct SpanMetrics(Family<SpanLabels, Counter>);
 
 impl SpanMetrics {
     fn count(&self, outcome: &'static str, count: usize) {
-        self.0.get_or_create(&What { outcome }).inc_by(count as u64);
+        self.0.get_or_create(&SpanLabels { outcome }).inc_by(count as u64);
     }
 }
 
 impl Tracer {
     /// Creates a tracer that records nothing.
     pub fn off() -> Arc<Self> {
-        let (asked, metrics) = (Rate::new(ASKED_PER_SECOND_MAX), SpanMetrics::default());
+        let (asked, metrics) = (PerSecondLimit::new(ASKED_PER_SECOND_MAX), SpanMetrics::default());
         Arc::new(Self { spans: None, asked, began: Instant::now(), metrics })
     }
 
     /// Creates a tracer that records for `collector`, if there is one.
     pub fn new(
         collector: Option<Collector>, registry: &mut Registry,
-    ) -> (Arc<Self>, Option<Outgoing>) {
+    ) -> (Arc<Self>, Option<SpanExporter>) {
         let Some(collector) = collector else { return (Self::off(), None) };
         let metrics = SpanMetrics::default();
         registry.register("mesh_spans", "Spans, by what became of them", metrics.0.clone());
         let (to, spans) = mpsc::channel(WAITING_MAX);
-        let outgoing = Outgoing { spans, collector, metrics: metrics.clone() };
-        let (spans, asked) = (Some(to), Rate::new(ASKED_PER_SECOND_MAX));
+        let outgoing = SpanExporter { spans, collector, metrics: metrics.clone() };
+        let (spans, asked) = (Some(to), PerSecondLimit::new(ASKED_PER_SECOND_MAX));
         (Arc::new(Self { spans, asked, began: Instant::now(), metrics }), Some(outgoing))
     }
 
@@ -79,25 +79,25 @@ impl Tracer {
     #[cfg(any(test, feature = "testing"))]
     pub fn kept() -> (Arc<Self>, mpsc::Receiver<Span>) {
         let (to, spans) = mpsc::channel(WAITING_MAX);
-        let (asked, metrics) = (Rate::new(ASKED_PER_SECOND_MAX), SpanMetrics::default());
+        let (asked, metrics) = (PerSecondLimit::new(ASKED_PER_SECOND_MAX), SpanMetrics::default());
         (Arc::new(Self { spans: Some(to), asked, began: Instant::now(), metrics }), spans)
     }
 
     /// Returns a span id if the hop is recorded. For a trace that starts here, `share` gives the
     /// sampling rate. Otherwise the trace's originator has decided, subject to a per-second limit.
     pub fn begin(
-        &self, context: Context, ids: &Ids, share: impl FnOnce() -> Option<Percent>,
+        &self, context: TraceContext, ids: &IdGenerator, share: impl FnOnce() -> Option<Percent>,
     ) -> Option<SpanId> {
         self.spans.as_ref()?;
         let is_wanted = match context.parent() {
             None => share().is_some_and(|share| share.takes(context.trace.draw())),
-            Some(_) => context.is_sampled() && self.may_ask(),
+            Some(_) => context.is_sampled() && self.within_rate_limit(),
         };
         is_wanted.then(|| ids.span())
     }
 
-    fn may_ask(&self) -> bool {
-        let may = self.asked.takes(self.began.elapsed().as_secs());
+    fn within_rate_limit(&self) -> bool {
+        let may = self.asked.try_acquire(self.began.elapsed().as_secs());
         if !may {
             self.metrics.count("left_out", 1);
         }
@@ -105,14 +105,14 @@ impl Tracer {
     }
 
     /// Queues the span of a finished hop. Never waits: the span is dropped if the queue is full.
-    pub fn tell(&self, span: Span) {
+    pub fn record_span(&self, span: Span) {
         let Some(spans) = &self.spans else { return };
         let is_taken = spans.try_reserve().map(|place| place.send(span)).is_ok();
         self.metrics.count(if is_taken { "recorded" } else { "lost" }, 1);
     }
 }
 
-impl Outgoing {
+impl SpanExporter {
     /// Exports the spans of `node` until `stop` is cancelled.
     pub async fn run(self, node: NodeName, stop: CancellationToken) {
         let Self { spans, collector, metrics } = self;
@@ -130,9 +130,9 @@ mod tests {
     use mesh_http::message::Fields;
 
     use super::*;
-    use crate::trace::Extent;
+    use crate::trace::SpanParams;
 
-    fn tracer() -> (Arc<Tracer>, Outgoing) {
+    fn tracer() -> (Arc<Tracer>, SpanExporter) {
         let collector = Collector {
             url: "http://127.0.0.1:9".to_owned(),
             headers: None,
@@ -143,15 +143,15 @@ mod tests {
         (tracer, outgoing.unwrap())
     }
 
-    fn context(flags: Option<&str>, ids: &Ids) -> Context {
+    fn context(flags: Option<&str>, ids: &IdGenerator) -> TraceContext {
         let parent = |flags| format!("00-{}1-{}1-{flags}", "0".repeat(31), "0".repeat(15));
         let fields: Fields = flags.map(parent).iter().map(|p| ("traceparent", &**p)).collect();
-        Context::enter(&fields, ids)
+        TraceContext::extract_or_new(&fields, ids)
     }
 
     #[test]
     fn trace_originator_decides_sampling() {
-        let (ids, (tracer, _outgoing)) = (Ids::default(), tracer());
+        let (ids, (tracer, _outgoing)) = (IdGenerator::default(), tracer());
         let all = Some(Percent::ALL);
         for (name, flags, share, is_recorded) in [
             ("a caller that records", Some("01"), None, true),
@@ -167,7 +167,7 @@ mod tests {
 
     #[test]
     fn policy_sets_the_sampling_rate() {
-        let (ids, (tracer, _outgoing)) = (Ids::default(), tracer());
+        let (ids, (tracer, _outgoing)) = (IdGenerator::default(), tracer());
         let share = Some("10".parse().unwrap());
         let begin = |_: &u32| tracer.begin(context(None, &ids), &ids, || share).is_some();
         let recorded = (0..20_000).filter(begin).count();
@@ -176,21 +176,21 @@ mod tests {
 
     #[test]
     fn full_queue_drops_spans_without_waiting() {
-        let (ids, (tracer, spans)) = (Ids::default(), Tracer::kept());
+        let (ids, (tracer, spans)) = (IdGenerator::default(), Tracer::kept());
         let context = context(Some("01"), &ids);
         let (id, took) = (ids.span(), Duration::ZERO);
-        let extent = Extent { context, id, is_server: false, service: "web", began_ns: 0, took };
+        let extent = SpanParams { context, id, is_server: false, service: "web", began_ns: 0, took };
         let span = Span::new(&extent);
         for _ in 0..WAITING_MAX + 7 {
-            tracer.tell(span.clone());
+            tracer.record_span(span.clone());
         }
-        let count = |outcome| tracer.metrics.0.get_or_create(&What { outcome }).get();
+        let count = |outcome| tracer.metrics.0.get_or_create(&SpanLabels { outcome }).get();
         assert_eq!((spans.len(), count("lost")), (WAITING_MAX, 7));
     }
 
     #[test]
     fn caller_requested_spans_are_rate_limited() {
-        let (ids, (tracer, _outgoing)) = (Ids::default(), tracer());
+        let (ids, (tracer, _outgoing)) = (IdGenerator::default(), tracer());
         let asked = context(Some("01"), &ids);
         let most = ASKED_PER_SECOND_MAX as usize;
         let tries = 0..4 * most;

@@ -9,7 +9,7 @@ use mesh_core::hash::GOLDEN;
 use super::unit;
 
 /// A cost ratio above this is considered more than noise.
-const MUCH: f64 = 2.0;
+const SIGNIFICANT_RATIO: f64 = 2.0;
 
 /// The cost of one more request to a candidate.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -30,11 +30,11 @@ impl Cost {
     }
 
     /// Returns whether a request should go here rather than to `other`.
-    fn is_below(self, other: Self) -> bool {
+    fn is_cheaper_than(self, other: Self) -> bool {
         // Sequential requests see the same load on both. Without a margin, a candidate that was
         // once slightly faster would get all of them.
         let alike = self.load.total_cmp(&other.load).is_eq();
-        let least = if alike { MUCH } else { 1.0 };
+        let least = if alike { SIGNIFICANT_RATIO } else { 1.0 };
         self.total() * least < other.total()
     }
 }
@@ -58,7 +58,7 @@ pub fn two(len: usize, draw: u64) -> Option<(usize, usize)> {
 /// is only called for those two.
 pub fn cheaper(len: usize, draw: u64, cost: impl Fn(usize) -> Cost) -> Option<usize> {
     let (a, b) = two(len, draw)?;
-    Some(if a != b && cost(b).is_below(cost(a)) { b } else { a })
+    Some(if a != b && cost(b).is_cheaper_than(cost(a)) { b } else { a })
 }
 
 /// Like `cheaper`, for candidates with different shares. Returns the candidate at `point`, unless a
@@ -72,7 +72,7 @@ pub fn cheaper_by_share(
     let others = len as u64 - 1;
     let Some(step) = draw.checked_rem(others) else { return Some(first) };
     let second = ((first as u64 + 1 + step) % len as u64) as usize;
-    Some(if cost(second).total() * MUCH < cost(first).total() { second } else { first })
+    Some(if cost(second).total() * SIGNIFICANT_RATIO < cost(first).total() { second } else { first })
 }
 
 /// Returns the candidate at `point` in `[0, 1)`, when all are laid out side by side with widths
@@ -127,8 +127,8 @@ mod tests {
             ("one rests, but is slow", (1.0, 1.0), (2.1, 0.0), false),
             ("one more or less", (1.0, 9.0), (1.0, 8.0), true),
         ] {
-            assert_eq!(cost(b).is_below(cost(a)), want, "{name}");
-            assert!(!(cost(a).is_below(cost(b)) && want), "{name}: each is below the other");
+            assert_eq!(cost(b).is_cheaper_than(cost(a)), want, "{name}");
+            assert!(!(cost(a).is_cheaper_than(cost(b)) && want), "{name}: each is below the other");
         }
     }
 

@@ -7,7 +7,7 @@
 //! which makes shares exact but moves other slots too: docs/internals/decisions/0021-maglev.md.
 
 use super::split_mix;
-use super::table::{Placed, Table};
+use super::table::{TableMember, Table};
 use crate::balance::MEMBERS_MAX;
 
 /// The number of slots in a table, each of two bytes. It is prime, so that every step size visits
@@ -15,13 +15,13 @@ use crate::balance::MEMBERS_MAX;
 pub const SLOTS: usize = 65_537;
 
 /// Builds the Maglev table for `members`.
-pub fn fill(members: &[Placed]) -> Table {
+pub fn fill(members: &[TableMember]) -> Table {
     let members = members.get(..MEMBERS_MAX).unwrap_or(members);
     let total: f64 = members.iter().map(|member| f64::from(member.weight)).sum();
     if total == 0.0 {
         return Table { slots: Box::default(), ends: None };
     }
-    let mut walkers: Vec<Walker> = members.iter().map(Walker::of).collect();
+    let mut walkers: Vec<Walker> = members.iter().map(Walker::new).collect();
     let (mut slots, mut reached) = (vec![0; SLOTS], vec![f64::INFINITY; SLOTS]);
     // How far they walk per round affects the amount of work, but never which member is first.
     let mut until = FIRST_VISITS / total;
@@ -50,7 +50,7 @@ struct Walker {
 }
 
 impl Walker {
-    fn of(member: &Placed) -> Self {
+    fn new(member: &TableMember) -> Self {
         Self {
             at: (member.hash % SLOTS as u64) as usize,
             skip: (split_mix(member.hash) % (SLOTS as u64 - 1)) as usize + 1,
@@ -90,7 +90,7 @@ mod tests {
     use super::*;
     use crate::balance::table::tests::members;
 
-    fn counts(members: &[Placed]) -> Vec<f64> {
+    fn counts(members: &[TableMember]) -> Vec<f64> {
         let mut counts = vec![0.0; members.len()];
         fill(members).slots.iter().for_each(|slot| counts[usize::from(*slot)] += 1.0);
         counts
@@ -131,7 +131,7 @@ mod tests {
             all in prop::collection::vec((any::<u64>(), 1..=1_000_u32), 2..40),
             comes in any::<prop::sample::Index>(),
         ) {
-            let placed = |(hash, weight)| Placed { hash, weight };
+            let placed = |(hash, weight)| TableMember { hash, weight };
             let all: Vec<_> = all.into_iter().map(placed).collect();
             let (mut others, comes) = (all.clone(), comes.index(all.len()));
             others.remove(comes);

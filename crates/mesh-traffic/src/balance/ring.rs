@@ -6,7 +6,7 @@
 //! more even; Maglev's are more even still.
 
 use super::split_mix;
-use super::table::{Placed, Table};
+use super::table::{TableMember, Table};
 use crate::balance::MEMBERS_MAX;
 
 /// Maximum number of points in a ring, at ten bytes each. Beyond it each endpoint gets fewer, but
@@ -18,15 +18,15 @@ const POINTS_MAX: u64 = 65_536;
 const POINTS: u64 = 160;
 
 /// The default weight.
-const USUAL: u32 = 100;
+const DEFAULT_WEIGHT: u32 = 100;
 
 /// Builds the ring for `members`.
-pub fn place(members: &[Placed]) -> Table {
+pub fn place(members: &[TableMember]) -> Table {
     let members = members.get(..MEMBERS_MAX).unwrap_or(members);
-    let heaviest = members.iter().map(|member| member.weight).max().unwrap_or(USUAL);
+    let heaviest = members.iter().map(|member| member.weight).max().unwrap_or(DEFAULT_WEIGHT);
     // Scale light members up, because shares would be very uneven with only a point or two each.
-    let unit = u64::from(heaviest.clamp(1, USUAL));
-    let wanted = |member: &Placed| u64::from(member.weight) * POINTS / unit;
+    let unit = u64::from(heaviest.clamp(1, DEFAULT_WEIGHT));
+    let wanted = |member: &TableMember| u64::from(member.weight) * POINTS / unit;
     let total = members.iter().map(wanted).sum::<u64>().max(POINTS_MAX);
     let mut points: Vec<(u64, u16)> = Vec::new();
     for (member, number) in members.iter().zip(0..) {

@@ -29,7 +29,7 @@ fn shares_of_the_last(endpoints: &[(u64, bool)], seconds: u64) -> Vec<f64> {
     let mut shares = vec![0.0; seconds as usize];
     for call in 0..seconds * 1_000 {
         let now = call * MS;
-        endpoints.iter_mut().for_each(|endpoint| endpoint.answer(now));
+        endpoints.iter_mut().for_each(|endpoint| endpoint.complete_due(now));
         let cost = |at: usize| {
             let endpoint: &Endpoint = &endpoints[at];
             endpoint.ewma.cost(endpoint.flights.len() as f64, now)
@@ -45,7 +45,7 @@ fn shares_of_the_last(endpoints: &[(u64, bool)], seconds: u64) -> Vec<f64> {
 }
 
 impl Endpoint {
-    fn answer(&mut self, now: u64) {
+    fn complete_due(&mut self, now: u64) {
         let (fails, ewma) = (self.fails, &mut self.ewma);
         self.flights.retain(|(ends, began)| {
             if *ends <= now {

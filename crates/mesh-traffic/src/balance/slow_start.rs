@@ -1,7 +1,7 @@
 //! Slow start: a new or recovered endpoint receives its share of traffic gradually.
 
 /// The initial fraction of the share.
-const LEAST: f64 = 0.1;
+const INITIAL_FRACTION: f64 = 0.1;
 
 /// Returns the fraction of its share that an endpoint gets `age_ns` into a slow start of
 /// `window_ns`. It rises linearly to 1, and is never below a tenth.
@@ -9,7 +9,7 @@ pub fn ramp(age_ns: u64, window_ns: u64) -> f64 {
     if age_ns >= window_ns {
         return 1.0;
     }
-    (age_ns as f64 / window_ns as f64).max(LEAST)
+    (age_ns as f64 / window_ns as f64).max(INITIAL_FRACTION)
 }
 
 #[cfg(test)]

@@ -2,7 +2,7 @@
 
 /// A member that keys can be assigned to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Placed {
+pub struct TableMember {
     /// The hash of the member's name, which is the same on every host.
     pub hash: u64,
     /// The member's weight, at least 1.
@@ -36,8 +36,8 @@ pub(super) mod tests {
     use super::*;
     use crate::balance::{hash, maglev, ring, split_mix};
 
-    pub(crate) fn members(names: std::ops::Range<u32>) -> Vec<Placed> {
-        let named = |n: u32| Placed { hash: hash([format!("n-{n}").as_bytes()]), weight: 100 };
+    pub(crate) fn members(names: std::ops::Range<u32>) -> Vec<TableMember> {
+        let named = |n: u32| TableMember { hash: hash([format!("n-{n}").as_bytes()]), weight: 100 };
         names.map(named).collect()
     }
 

@@ -21,14 +21,14 @@ pub(super) struct Diff {
 pub(super) fn diff<'a>(
     before: impl Iterator<Item = &'a PolicyFile>, after: impl Iterator<Item = &'a PolicyFile>,
 ) -> Diff {
-    let (before, after) = (texts(before), texts(after));
+    let (before, after) = (texts_by_id(before), texts_by_id(after));
     let added = after.keys().filter(|id| !before.contains_key(*id)).cloned().collect();
     let removed = before.keys().filter(|id| !after.contains_key(*id)).cloned().collect();
     let changed = after.iter().filter(|(id, text)| before.get(*id).is_some_and(|b| b != *text));
     Diff { added, changed: changed.map(|(id, _)| id.clone()).collect(), removed }
 }
 
-fn texts<'a>(files: impl Iterator<Item = &'a PolicyFile>) -> BTreeMap<String, String> {
+fn texts_by_id<'a>(files: impl Iterator<Item = &'a PolicyFile>) -> BTreeMap<String, String> {
     files
         .flat_map(|file| &file.objects)
         .map(|object| (object.id(), text::print(std::slice::from_ref(object))))
@@ -49,23 +49,23 @@ pub(super) fn warnings(state: &MeshState, files: &[PolicyFile]) -> Vec<String> {
         })
         .collect();
     let own = state.mesh.as_ref().map(|mesh| &mesh.datacenter);
-    let strange = |name: Named<'_>| match name {
-        Named::Service(name) => {
+    let strange = |name: ReferencedName<'_>| match name {
+        ReferencedName::Service(name) => {
             let is_known = declared.contains(name) || state.instances(name).next().is_some();
             (!is_known).then(|| format!("service {name}, which nobody registered"))
         }
-        Named::Node(name) => {
+        ReferencedName::Node(name) => {
             let is_known = state.nodes.contains_key(name);
             (!is_known).then(|| format!("node {name}, which never joined"))
         }
-        Named::Datacenter(name) => {
+        ReferencedName::Datacenter(name) => {
             let other = own.filter(|own| *own != name);
             other.map(|own| format!("datacenter {name}, but all of this mesh is in {own}"))
         }
     };
     let objects = || files.iter().flat_map(|file| &file.objects);
     let strangers = objects().flat_map(|object| {
-        named(object).into_iter().filter_map(&strange).map(move |stranger| {
+        referenced_names(object).into_iter().filter_map(&strange).map(move |stranger| {
             let (origin, id) = (object.origin(), object.id());
             format!("{origin}: {id} names {stranger}: is it spelled right?")
         })
@@ -79,14 +79,14 @@ pub(super) fn warnings(state: &MeshState, files: &[PolicyFile]) -> Vec<String> {
 
 /// A name in policy that can be misspelled without making the policy invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Named<'a> {
+enum ReferencedName<'a> {
     Service(&'a ServiceName),
     Node(&'a NodeName),
     Datacenter(&'a Datacenter),
 }
 
 /// Returns the names that an object refers to, other than a service that it declares itself.
-fn named(object: &PolicyObject) -> BTreeSet<Named<'_>> {
+fn referenced_names(object: &PolicyObject) -> BTreeSet<ReferencedName<'_>> {
     match object {
         PolicyObject::Service(policy) => {
             let targets = policy.routes.iter().flat_map(|route| &route.to);
@@ -95,27 +95,27 @@ fn named(object: &PolicyObject) -> BTreeSet<Named<'_>> {
             let faults = faults.chain([&policy.fault]).flatten();
             let callers = policy.routes.iter().flat_map(|route| &route.matches.from);
             let callers = callers.chain(faults.flat_map(|fault| &fault.from));
-            targets.map(Named::Service).chain(callers.flat_map(caller)).collect()
+            targets.map(ReferencedName::Service).chain(callers.flat_map(names_in_source)).collect()
         }
         PolicyObject::Rule(rule) => {
-            let called = Named::Service(&rule.id.service);
-            rule.from.iter().flat_map(caller).chain([called]).collect()
+            let called = ReferencedName::Service(&rule.id.service);
+            rule.from.iter().flat_map(names_in_source).chain([called]).collect()
         }
-        PolicyObject::Limit(limit) => BTreeSet::from([Named::Service(&limit.id.service)]),
-        PolicyObject::Options(one) => one.options.trusted_proxies.iter().flat_map(caller).collect(),
+        PolicyObject::Limit(limit) => BTreeSet::from([ReferencedName::Service(&limit.id.service)]),
+        PolicyObject::Options(one) => one.options.trusted_proxies.iter().flat_map(names_in_source).collect(),
         PolicyObject::External(_) => BTreeSet::new(),
     }
 }
 
 /// Returns the names that a caller pattern refers to.
-fn caller(source: &Source) -> impl Iterator<Item = Named<'_>> {
+fn names_in_source(source: &Source) -> impl Iterator<Item = ReferencedName<'_>> {
     let (service, dc, node) = match source {
         Source::Service { service, dc } => (Some(service), dc.as_ref(), None),
         Source::Node(node) => (None, None, Some(node)),
         Source::Any | Source::Spiffe(_) => (None, None, None),
     };
-    let place = dc.map(Named::Datacenter).into_iter().chain(node.map(Named::Node));
-    service.map(Named::Service).into_iter().chain(place)
+    let place = dc.map(ReferencedName::Datacenter).into_iter().chain(node.map(ReferencedName::Node));
+    service.map(ReferencedName::Service).into_iter().chain(place)
 }
 
 #[cfg(test)]

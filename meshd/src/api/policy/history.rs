@@ -6,14 +6,14 @@ use std::sync::Arc;
 use mesh_core::api::{ConfirmRequest, PolicyHistory, RollbackRequest, VersionInfo, VersionTexts};
 use mesh_core::command::{CommandKind, EndTrial1};
 use mesh_core::limits::POLICY_VERSIONS_PAGE_MAX;
-use mesh_core::state::{MeshState, Texts, undo};
+use mesh_core::state::{MeshState, PolicyTexts, undo};
 
 use super::diff::diff;
-use super::{Change, MESSAGE_BYTES_MAX, answer, newest, parse, propose, put};
-use crate::api::Answer;
+use super::{PolicyChange, MESSAGE_BYTES_MAX, apply_response, latest_state, parse, propose_version, apply_change};
+use crate::api::HandlerResponse;
 use crate::api::error::Failure;
 use crate::api::nodes::check_text;
-use crate::api::request::{Call, Query};
+use crate::api::request::{ApiRequest, Query};
 
 /// Returns the newest versions below the one in the query.
 pub(in crate::api) fn page(state: &MeshState, query: &Query) -> PolicyHistory {
@@ -58,17 +58,17 @@ pub(in crate::api) fn texts(state: &MeshState, version: u64) -> Result<VersionTe
     Ok(VersionTexts { version, files: texts_at(state, version)?.into_iter().map(owned).collect() })
 }
 
-fn texts_at(state: &MeshState, version: u64) -> Result<Texts<'_>, Failure> {
+fn texts_at(state: &MeshState, version: u64) -> Result<PolicyTexts<'_>, Failure> {
     let texts = state.texts_at(version);
     texts.ok_or_else(|| Failure::not_found("policy version", format!("v{version}")))
 }
 
 /// Restores the files of an earlier version. Only files that differ are written, so the caller
 /// needs permission only for those.
-pub(in crate::api) async fn rollback(call: &Call) -> Result<Answer, Failure> {
+pub(in crate::api) async fn rollback(call: &ApiRequest) -> Result<HandlerResponse, Failure> {
     let request: RollbackRequest = call.json()?;
     check_text("message", &request.message, MESSAGE_BYTES_MAX)?;
-    let state = newest(call).await?;
+    let state = latest_state(call).await?;
     let RollbackRequest { version, expected, dry_run, message, confirm_seconds } = request;
     let message = if message.is_empty() { format!("back to v{version}") } else { message };
     // Pin the version, so that a concurrent change is not undone by accident.
@@ -80,7 +80,7 @@ pub(in crate::api) async fn rollback(call: &Call) -> Result<Answer, Failure> {
         let files: Vec<_> = differs.map(owned).collect();
         let gone = now.keys().filter(|name| !then.contains_key(*name));
         let remove = gone.map(|name| (*name).to_owned()).collect();
-        Ok::<_, Failure>(Change {
+        Ok::<_, Failure>(PolicyChange {
             expected,
             files: parse(&files)?,
             remove,
@@ -88,16 +88,16 @@ pub(in crate::api) async fn rollback(call: &Call) -> Result<Answer, Failure> {
             warnings: Vec::new(),
         })
     };
-    put(call, state, (dry_run, confirm_seconds), change).await
+    apply_change(call, state, (dry_run, confirm_seconds), change).await
 }
 
 /// Confirms the version that is pending confirmation, or rolls it back.
-pub(in crate::api) async fn confirm(call: &Call) -> Result<Answer, Failure> {
+pub(in crate::api) async fn confirm(call: &ApiRequest) -> Result<HandlerResponse, Failure> {
     let ConfirmRequest { version, keep } = call.json()?;
-    let state = newest(call).await?;
+    let state = latest_state(call).await?;
     let version = version.unwrap_or(state.policy.version);
     let kind = CommandKind::EndTrial1(EndTrial1 { version, keep });
-    let now = propose(call, kind).await?;
+    let now = propose_version(call, kind).await?;
     let before = &state.policy.files;
     let mut after = before.clone();
     let trial = state.policy.trial.as_ref().filter(|_| !keep);
@@ -108,5 +108,5 @@ pub(in crate::api) async fn confirm(call: &Call) -> Result<Answer, Failure> {
         };
     }
     let diff = diff(before.values().map(|one| &one.file), after.values().map(|one| &one.file));
-    answer(now, diff, Vec::new(), None)
+    apply_response(now, diff, Vec::new(), None)
 }

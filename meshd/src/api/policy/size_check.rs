@@ -9,13 +9,13 @@ use mesh_core::state::MeshState;
 use mesh_core::trust::Principal;
 use mesh_net::{msgpack, stream};
 
-use super::Change;
-use crate::api::error::{Failure, Kind};
+use super::PolicyChange;
+use crate::api::error::{Failure, FailureKind};
 
 /// Rejects a change that makes the routes or access resource of a service too large for a message.
 /// A resource that was already too large is allowed if it does not grow, so that it can be shrunk
 /// in steps.
-pub(super) fn check(state: &MeshState, change: &Change, by: &Principal) -> Result<(), Failure> {
+pub(super) fn check(state: &MeshState, change: &PolicyChange, by: &Principal) -> Result<(), Failure> {
     let apply = ApplyPolicy1 {
         expected: None,
         files: change.files.clone(),
@@ -33,14 +33,14 @@ pub(super) fn check(state: &MeshState, change: &Change, by: &Principal) -> Resul
     let services = next.policy.services.iter();
     for (service, _) in services.filter(|(_, entry)| entry.modified == next.revision) {
         for key in [ResourceKey::Routes(service.clone()), ResourceKey::Access(service.clone())] {
-            let Some(body) = told(&next, &key)? else { continue };
-            if stream::encode_resource_frame(&body).is_err() && grows(told(state, &key)?, &body) {
+            let Some(body) = encoded_resource(&next, &key)? else { continue };
+            if stream::encode_resource_frame(&body).is_err() && grows(encoded_resource(state, &key)?, &body) {
                 let (found, max) = (body.len(), STREAM_MESSAGE_BYTES_MAX);
                 let text = format!(
                     "what policy says of service {service} has {found} bytes for an agent, expected \
                      less than {max}: give it fewer rules, sources or routes"
                 );
-                return Err(Failure::new(Kind::TooLarge, "too_large", text));
+                return Err(Failure::new(FailureKind::TooLarge, "too_large", text));
             }
         }
     }
@@ -48,7 +48,7 @@ pub(super) fn check(state: &MeshState, change: &Change, by: &Principal) -> Resul
 }
 
 /// Returns the encoded resource that agents receive for `key`.
-fn told(state: &MeshState, key: &ResourceKey) -> Result<Option<Vec<u8>>, Failure> {
+fn encoded_resource(state: &MeshState, key: &ResourceKey) -> Result<Option<Vec<u8>>, Failure> {
     let body = compile::resource(state, key).map(|resource| msgpack::to_vec(&resource));
     body.transpose().map_err(|error| Failure::internal(&error))
 }
@@ -82,7 +82,7 @@ mod tests {
         };
         let mut world = World::new();
         let put = |state: &MeshState, numbers: Range<usize>, remove: &[&str]| {
-            let change = Change {
+            let change = PolicyChange {
                 expected: None,
                 files: numbers.map(some).collect(),
                 remove: remove.iter().map(|name| (*name).to_owned()).collect(),
@@ -93,10 +93,10 @@ mod tests {
         };
         assert_eq!(put(&world.state, 0..1, &[]), Ok(()));
         let refused = put(&world.state, 0..5, &[]).unwrap_err();
-        assert_eq!((refused.kind, refused.code), (Kind::TooLarge, "too_large"));
+        assert_eq!((refused.kind, refused.code), (FailureKind::TooLarge, "too_large"));
         assert!(refused.message.contains("service web has"), "{refused:?}");
         // Write an oversized policy directly, as a state that predates the limit may contain.
-        world.done(&admin(), files((0..6).map(some).collect(), &[]));
+        world.apply_ok(&admin(), files((0..6).map(some).collect(), &[]));
         assert_eq!(put(&world.state, 0..0, &["5.toml"]), Ok(()), "a step towards the bound");
         assert!(put(&world.state, 6..7, &[]).is_err(), "and none away from it");
     }

@@ -19,7 +19,7 @@ use mesh_net::{clock, csr, stream};
 use mesh_raft::encode_backup;
 use tokio::time::{Instant, sleep};
 
-use super::world::{World, config, init_options};
+use super::world::{TestServer, config, init_options};
 use crate::bootstrap::init::init;
 use crate::distribution::{self, Caller};
 
@@ -33,7 +33,7 @@ async fn until(what: &str, mut check: impl AsyncFnMut() -> bool) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn anonymous_clients_cannot_exhaust_blocking_queries() {
-    let world = World::new().await;
+    let world = TestServer::new().await;
     let waits = ReadOptions {
         consistency: Consistency::Default,
         wait: Some(Wait { index: Revision::new(1, 9_999), wait: Duration::from_millis(50) }),
@@ -56,7 +56,7 @@ async fn anonymous_clients_cannot_exhaust_connections() {
     init(init_options(dir.path())).await.unwrap();
     let mut config = config(dir.path());
     config.limits.connections = 16;
-    let world = World::start(dir, config).await;
+    let world = TestServer::start(dir, config).await;
     let node = world.enrol("web-7", &["orders"]).await;
     let strangers: Vec<_> = (0..24).map(|_| world.client().build().unwrap()).collect();
     let mut served = 0;
@@ -75,7 +75,7 @@ async fn anonymous_clients_cannot_exhaust_connections() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stalled_stream_closes_when_node_is_removed() {
-    let world = World::new().await;
+    let world = TestServer::new().await;
     let node = world.enrol("web-7", &["orders"]).await;
     node.register(&["orders"]).await.unwrap();
     let svid = node.svid.current();
@@ -118,7 +118,7 @@ async fn stalled_stream_closes_when_node_is_removed() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_removed_node_gets_no_certificate() {
-    let world = World::new().await;
+    let world = TestServer::new().await;
     let node = world.enrol("web-7", &["web"]).await;
     node.register(&["web"]).await.unwrap();
     let (_, csr_pem) = csr::generate().unwrap();
@@ -136,7 +136,7 @@ async fn a_removed_node_gets_no_certificate() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn malicious_backup_is_rejected() {
-    let world = World::new().await;
+    let world = TestServer::new().await;
     let state = MeshState::clone(&world.server.node.state());
     let with_ca = |change: &dyn Fn(&mut mesh_core::trust::CertAuthority)| {
         let mut state = state.clone();
@@ -175,7 +175,7 @@ async fn malicious_backup_is_rejected() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restored_mesh_is_trusted_by_old_clients() {
-    let lost = World::new().await;
+    let lost = TestServer::new().await;
     let mut backup = Vec::new();
     lost.admin.save_snapshot(&mut backup).await.unwrap();
     let ca_pem = lost.ca_pem.clone();
@@ -185,7 +185,7 @@ async fn restored_mesh_is_trusted_by_old_clients() {
     lost.stop().await;
     init(init_options(dir.path())).await.unwrap();
     let settings = config(dir.path());
-    let world = World::start(dir, settings).await;
+    let world = TestServer::start(dir, settings).await;
     world.admin.restore_snapshot(backup.into()).await.unwrap();
     let old = || world.client().trust(Trust::Pem(ca_pem.clone())).build().unwrap();
     until("agents of the lost mesh believe it", async || {

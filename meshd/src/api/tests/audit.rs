@@ -1,27 +1,27 @@
 //! Tests that changes appear in the audit log with the caller and the request ID.
 
 use axum::http::StatusCode;
-use mesh_core::api::{AuditAnswer, REQUEST_ID_HEADER};
-use mesh_core::audit::{AuditOf, verify};
+use mesh_core::api::{AuditResponse, REQUEST_ID_HEADER};
+use mesh_core::audit::{AuditScope, verify};
 use mesh_core::catalog::NodePolicy;
 use mesh_core::name::RequestId;
 use mesh_core::trust::Role;
 use mesh_net::client::{Client, Consistency, ReadOptions, Wait};
 
-use super::raw_client::{Shown, ask};
-use super::world::World;
+use super::raw_client::{TestCredentials, raw_request};
+use super::world::TestServer;
 
-async fn log(client: &Client) -> AuditAnswer {
-    client.audit(0, AuditOf::Admins, ReadOptions::consistent()).await.unwrap().value
+async fn log(client: &Client) -> AuditResponse {
+    client.audit(0, AuditScope::Admins, ReadOptions::consistent()).await.unwrap().value
 }
 
-async fn log_of_nodes(client: &Client) -> AuditAnswer {
-    client.audit(0, AuditOf::Nodes, ReadOptions::consistent()).await.unwrap().value
+async fn log_of_nodes(client: &Client) -> AuditResponse {
+    client.audit(0, AuditScope::Nodes, ReadOptions::consistent()).await.unwrap().value
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn audit_entry_records_caller_and_request() {
-    let world = World::new().await;
+    let world = TestServer::new().await;
     let node = world.enrol("web-7", &["web"]).await;
     node.register(&["web"]).await.unwrap();
     let policy = NodePolicy { services: vec!["web".parse().unwrap(), "orders".parse().unwrap()] };
@@ -55,18 +55,18 @@ async fn audit_entry_records_caller_and_request() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn audit_entry_has_the_response_request_id() {
-    let world = World::new().await;
+    let world = TestServer::new().await;
     let token = std::fs::read_to_string(world.dir.path().join("admin.token")).unwrap();
-    let shown = Shown { token: Some(token.trim().to_owned()), ..Shown::default() };
+    let shown = TestCredentials { token: Some(token.trim().to_owned()), ..TestCredentials::default() };
     let body = r#"{"what":{"Serial":"0a0b"},"reason":"lost"}"#;
-    let (status, headers, _) = ask(&world, &shown, "POST", "/v1/revocations", body).await;
+    let (status, headers, _) = raw_request(&world, &shown, "POST", "/v1/revocations", body).await;
     assert_eq!(status, StatusCode::OK);
     let id: RequestId = headers[REQUEST_ID_HEADER].to_str().unwrap().parse().unwrap();
     let entry = log(&world.admin).await.entries.pop().unwrap();
     assert_eq!((entry.what.as_str(), entry.request), ("revoke", Some(id)));
     // A rejected request changes nothing and appears only in the server's own log.
     let count = log(&world.admin).await.head.number;
-    let (status, ..) = ask(&world, &Shown::default(), "POST", "/v1/revocations", body).await;
+    let (status, ..) = raw_request(&world, &TestCredentials::default(), "POST", "/v1/revocations", body).await;
     assert_eq!(status, StatusCode::UNAUTHORIZED);
     assert_eq!(log(&world.admin).await.head.number, count);
     world.stop().await;
@@ -74,17 +74,17 @@ async fn audit_entry_has_the_response_request_id() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn audit_log_supports_paging_and_blocking_queries() {
-    let world = World::new().await;
+    let world = TestServer::new().await;
     for name in ["a", "b", "c"] {
         world.node_token(&[name]).await;
     }
     let token = std::fs::read_to_string(world.dir.path().join("admin.token")).unwrap();
-    let shown = Shown { token: Some(token.trim().to_owned()), ..Shown::default() };
+    let shown = TestCredentials { token: Some(token.trim().to_owned()), ..TestCredentials::default() };
     let page = async |query: &str| {
         let path = format!("/v1/audit?{query}");
-        let (status, _, body) = ask(&world, &shown, "GET", &path, "").await;
+        let (status, _, body) = raw_request(&world, &shown, "GET", &path, "").await;
         assert_eq!(status, StatusCode::OK, "{query}");
-        let answer: AuditAnswer = serde_json::from_slice(&body).unwrap();
+        let answer: AuditResponse = serde_json::from_slice(&body).unwrap();
         assert_eq!(answer.head.number, 4);
         answer.entries.iter().map(|entry| entry.number).collect::<Vec<_>>()
     };
@@ -93,14 +93,14 @@ async fn audit_log_supports_paging_and_blocking_queries() {
     assert_eq!(page("after=4").await, [0; 0]);
     assert_eq!(page("after=18446744073709551615").await, [0; 0]);
     for query in ["limit=0", "limit=1001", "after=-1", "after=x", "since=1"] {
-        let (status, ..) = ask(&world, &shown, "GET", &format!("/v1/audit?{query}"), "").await;
+        let (status, ..) = raw_request(&world, &shown, "GET", &format!("/v1/audit?{query}"), "").await;
         assert_eq!(status, StatusCode::BAD_REQUEST, "{query}");
     }
-    let seen = world.admin.audit(0, AuditOf::Admins, ReadOptions::default()).await.unwrap();
+    let seen = world.admin.audit(0, AuditScope::Admins, ReadOptions::default()).await.unwrap();
     let wait = Wait { index: seen.revision, wait: std::time::Duration::from_secs(60) };
     let waits = ReadOptions { consistency: Consistency::Default, wait: Some(wait) };
     let (next, _) =
-        tokio::join!(world.admin.audit(4, AuditOf::Admins, waits), world.node_token(&["d"]));
+        tokio::join!(world.admin.audit(4, AuditScope::Admins, waits), world.node_token(&["d"]));
     assert_eq!(next.unwrap().value.entries[0].number, 5);
     world.stop().await;
 }

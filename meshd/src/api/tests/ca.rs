@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use mesh_core::api::{
-    CaStatus, CaStepAsked, CaStepRequest, ImportRequest, IssueRequest, RenewRequest, RotateRequest,
+    CaStatus, CaStepAction, CaStepRequest, ImportRequest, IssueRequest, RenewRequest, RotateRequest,
     RotationInfo,
 };
 use mesh_core::identity::{CaRole, SpiffeId};
@@ -13,16 +13,16 @@ use mesh_net::client::{ClientBuilder, ReadOptions, Trust};
 use mesh_net::csr;
 use mesh_net::tls::{PeerIdentity, Svid, SvidSource, peer_identity};
 
-use super::world::World;
+use super::world::TestServer;
 use crate::api::Peer;
 use crate::api::auth::authenticate;
 
-async fn status(world: &World) -> CaStatus {
+async fn status(world: &TestServer) -> CaStatus {
     world.admin.ca(ReadOptions::default()).await.unwrap().value
 }
 
 /// Waits until the CA status satisfies `done`.
-async fn until(world: &World, what: &str, done: impl Fn(&CaStatus) -> bool) -> CaStatus {
+async fn until(world: &TestServer, what: &str, done: impl Fn(&CaStatus) -> bool) -> CaStatus {
     let look = async {
         loop {
             let status = status(world).await;
@@ -41,7 +41,7 @@ fn phase(status: &CaStatus) -> Option<&str> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rotation_lists_pending_nodes_and_can_be_forced() {
-    let world = World::new().await;
+    let world = TestServer::new().await;
     let node = world.enrol("web-7", &["web"]).await;
     let before = status(&world).await;
     assert_eq!((before.live, before.rotation, before.warnings), (1, None, vec![]));
@@ -64,11 +64,11 @@ async fn rotation_lists_pending_nodes_and_can_be_forced() {
         .await
         .unwrap_err();
     assert!(again.has_code("ca_rotation"), "{again}");
-    let other_rotation = CaStepRequest { number: 7, step: CaStepAsked::Force };
+    let other_rotation = CaStepRequest { number: 7, step: CaStepAction::Force };
     let refused = world.admin.step_ca(&other_rotation).await.unwrap_err();
     assert!(refused.has_code("ca_rotation"), "{refused}");
     // An operator forces the rotation, and the missing nodes are recorded.
-    let force = CaStepRequest { number: 1, step: CaStepAsked::Force };
+    let force = CaStepRequest { number: 1, step: CaStepAction::Force };
     world.admin.step_ca(&force).await.unwrap();
     let active = until(&world, "active", |s| self::phase(s) == Some("active")).await;
     let rotation = active.rotation.unwrap();
@@ -76,7 +76,7 @@ async fn rotation_lists_pending_nodes_and_can_be_forced() {
     assert_eq!(rotation.other, before.anchor);
     assert_eq!(rotation.missing.nodes[0].as_str(), "web-7");
     assert!(rotation.until.is_some());
-    let abort = CaStepRequest { number: 1, step: CaStepAsked::Abort };
+    let abort = CaStepRequest { number: 1, step: CaStepAction::Abort };
     assert!(world.admin.step_ca(&abort).await.unwrap_err().has_code("ca_rotation"));
     // A client that only knows the old root CA can verify the server's new certificate.
     let renewed = async {
@@ -101,14 +101,14 @@ async fn rotation_lists_pending_nodes_and_can_be_forced() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rotation_survives_restart_and_can_be_aborted() {
-    let world = World::new().await;
+    let world = TestServer::new().await;
     world.enrol("web-7", &["web"]).await;
     world.admin.rotate_ca(&RotateRequest { scope: Scope::Root, compromised: false }).await.unwrap();
     let before = status(&world).await;
     let world = world.restart().await;
     let after = status(&world).await;
     assert_eq!(after.rotation.as_ref().unwrap().staged_at, before.rotation.unwrap().staged_at);
-    let abort = CaStepRequest { number: 1, step: CaStepAsked::Abort };
+    let abort = CaStepRequest { number: 1, step: CaStepAction::Abort };
     world.admin.step_ca(&abort).await.unwrap();
     let aborted = status(&world).await;
     assert_eq!((aborted.rotation, aborted.rotations), (None, 1));
@@ -130,7 +130,7 @@ async fn rotation_survives_restart_and_can_be_aborted() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn externally_signed_root_is_imported() {
-    let world = World::new().await;
+    let world = TestServer::new().await;
     let early = world.admin.import_ca(&ImportRequest { cert_pem: world.ca_pem.clone() }).await;
     assert!(early.unwrap_err().has_code("ca_rotation"), "nothing was requested");
     let csr_pem = world.admin.ca_csr().await.unwrap().csr_pem;
@@ -166,7 +166,7 @@ async fn externally_signed_root_is_imported() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn compromised_ca_is_replaced_at_once_and_node_renews_by_key() {
-    let world = World::new().await;
+    let world = TestServer::new().await;
     let node = world.enrol("web-7", &["web"]).await;
     node.register(&["web"]).await.unwrap();
     let before = status(&world).await;
@@ -219,12 +219,12 @@ async fn compromised_ca_is_replaced_at_once_and_node_renews_by_key() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn compromise_during_rotation_replaces_both_cas() {
     for middle in ["staged", "active"] {
-        let world = World::new().await;
+        let world = TestServer::new().await;
         let node = world.enrol("web-7", &["web"]).await;
         let rotate = |compromised| RotateRequest { scope: Scope::Root, compromised };
         world.admin.rotate_ca(&rotate(false)).await.unwrap();
         if middle == "active" {
-            let force = CaStepRequest { number: 1, step: CaStepAsked::Force };
+            let force = CaStepRequest { number: 1, step: CaStepAction::Force };
             world.admin.step_ca(&force).await.unwrap();
         }
         until(&world, middle, |s| phase(s) == Some(middle)).await;

@@ -11,14 +11,14 @@ use mesh_net::client::{ClientBuilder, ErrorKind, ReadOptions, Trust};
 use mesh_net::tls::{PeerIdentity, Svid, SvidSource};
 use mesh_net::{clock, csr};
 
-use super::world::{World, config};
+use super::world::{TestServer, config};
 use crate::api::attempt_limit::ISSUES_MAX;
-use crate::api::auth::by_certificate;
+use crate::api::auth::principal_from_certificate;
 use crate::ca::CsrKey;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn join_token_is_single_use() {
-    let world = World::new().await;
+    let world = TestServer::new().await;
     let token = world.node_token(&["*"]).await;
     let both = tokio::join!(world.enrol_with(&token, "a"), world.enrol_with(&token, "a"));
     let (first, second) = (both.0.is_ok(), both.1.is_ok());
@@ -47,7 +47,7 @@ async fn join_token_is_single_use() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn token_guessing_is_rate_limited() {
-    let world = World::new().await;
+    let world = TestServer::new().await;
     let mut token = world.node_token(&["*"]).await;
     let right = token.secret;
     token.secret = [0; 32];
@@ -63,7 +63,7 @@ async fn token_guessing_is_rate_limited() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn certificates_are_bound_to_node_key_and_policy() {
-    let world = World::new().await;
+    let world = TestServer::new().await;
     let node = world.enrol("web-7", &["web"]).await;
     let (service_key, csr_pem) = csr::generate().unwrap();
     let ask = |service: &str| IssueRequest {
@@ -89,7 +89,7 @@ async fn certificates_are_bound_to_node_key_and_policy() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn certificates_per_node_are_rate_limited() {
-    let world = World::new().await;
+    let world = TestServer::new().await;
     let node = world.enrol("web-7", &["web"]).await;
     node.register(&["web"]).await.unwrap();
     let (_, csr_pem) = csr::generate().unwrap();
@@ -112,7 +112,7 @@ async fn certificates_per_node_are_rate_limited() {
 /// on that.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn instance_outside_node_policy_gets_no_certificate() {
-    let world = World::new().await;
+    let world = TestServer::new().await;
     let node = world.enrol("web-7", &["web"]).await;
     node.register(&["web"]).await.unwrap();
     let (_, csr_pem) = csr::generate().unwrap();
@@ -128,7 +128,7 @@ async fn instance_outside_node_policy_gets_no_certificate() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn expired_certificate_can_only_renew() {
-    let world = World::new().await;
+    let world = TestServer::new().await;
     let node = world.enrol("web-7", &["web"]).await;
     let csr_pem = csr::csr_for(&node.key).unwrap();
     let (server, key) = (&world.server, CsrKey::from_pem(&csr_pem).unwrap());
@@ -150,7 +150,7 @@ async fn expired_certificate_can_only_renew() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unknown_credentials_are_rejected() {
-    let world = World::new().await;
+    let world = TestServer::new().await;
     let anonymous = world.client().build().unwrap();
     let refused = anonymous.nodes(ReadOptions::default()).await.unwrap_err();
     assert!(refused.has_code("unauthenticated"), "{refused}");
@@ -167,7 +167,7 @@ async fn unknown_credentials_are_rejected() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn certificate_requires_the_recorded_key() {
-    let world = World::new().await;
+    let world = TestServer::new().await;
     let state = world.server.node.state();
     let mesh = state.mesh.clone().unwrap();
     let server = state.servers.values().next().unwrap();
@@ -181,7 +181,7 @@ async fn certificate_requires_the_recorded_key() {
         expired: false,
         beside: Vec::new(),
     };
-    let who = |peer: &PeerIdentity, now| by_certificate(&state, peer, UnixMillis(now));
+    let who = |peer: &PeerIdentity, now| principal_from_certificate(&state, peer, UnixMillis(now));
     assert_eq!(who(&good, 999), Principal::Server(server.name.clone()));
     assert_eq!(who(&good, 1_001), Principal::Anonymous, "ended during the connection");
     let other_key = PeerIdentity { key: mesh_core::catalog::KeyHash([0; 32]), ..good.clone() };

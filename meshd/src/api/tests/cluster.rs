@@ -12,7 +12,7 @@ use mesh_core::stream::{AgentHello1, Heartbeat1, ToServer};
 use mesh_net::client::ReadOptions;
 use tokio::time::{Instant, sleep};
 
-use super::world::{World, config, init_options};
+use super::world::{TestServer, config, init_options};
 use crate::bootstrap::init::init;
 use crate::bootstrap::join::{JoinOptions, join};
 use crate::config::Config;
@@ -22,7 +22,7 @@ fn free_port() -> u16 {
     std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port()
 }
 
-pub(super) fn member(dir: &Path, name: &str) -> Config {
+pub(super) fn member_config(dir: &Path, name: &str) -> Config {
     let port = free_port();
     let mut config = config(dir);
     config.name = name.parse().unwrap();
@@ -34,31 +34,31 @@ pub(super) fn member(dir: &Path, name: &str) -> Config {
     config
 }
 
-pub(super) async fn first() -> World {
+pub(super) async fn start_first_server() -> TestServer {
     let dir = tempfile::tempdir().unwrap();
-    let config = member(dir.path(), "ctl-1");
+    let config = member_config(dir.path(), "ctl-1");
     let options =
         crate::bootstrap::init::InitOptions { config: config.clone(), ..init_options(dir.path()) };
     init(options).await.unwrap();
-    World::start(dir, config).await
+    TestServer::start(dir, config).await
 }
 
-pub(super) async fn further(first: &World, name: &str) -> World {
+pub(super) async fn add_server(first: &TestServer, name: &str) -> TestServer {
     let dir = tempfile::tempdir().unwrap();
-    let config = member(dir.path(), name);
-    further_at(first, dir, config, FEATURE_LEVEL).await
+    let config = member_config(dir.path(), name);
+    add_server_at_level(first, dir, config, FEATURE_LEVEL).await
 }
 
 /// Adds and starts a server whose release supports feature level `level`.
-pub(super) async fn further_at(
-    first: &World, dir: tempfile::TempDir, config: Config, level: u32,
-) -> World {
-    joined(first, dir.path(), &config, level).await;
-    World::start_at(dir, config, level).await
+pub(super) async fn add_server_at_level(
+    first: &TestServer, dir: tempfile::TempDir, config: Config, level: u32,
+) -> TestServer {
+    join_without_starting(first, dir.path(), &config, level).await;
+    TestServer::start_at(dir, config, level).await
 }
 
 /// Joins another server to the cluster without starting it.
-pub(super) async fn joined(first: &World, dir: &Path, config: &Config, level: u32) {
+pub(super) async fn join_without_starting(first: &TestServer, dir: &Path, config: &Config, level: u32) {
     let name = &config.name;
     let token = first.token(TokenPurpose::Server { name: Some(name.clone()) }).await;
     let token_file = dir.join("join.token");
@@ -81,21 +81,21 @@ pub(super) async fn until(what: &str, limit: Duration, mut check: impl AsyncFnMu
     }
 }
 
-pub(super) async fn voters(world: &World) -> usize {
+pub(super) async fn voters(world: &TestServer) -> usize {
     let servers = world.admin.servers(ReadOptions::stale()).await;
     servers.map_or(0, |servers| servers.value.iter().filter(|server| server.voter).count())
 }
 
-async fn agent(world: &World) -> Option<AgentStatus> {
+async fn agent(world: &TestServer) -> Option<AgentStatus> {
     world.admin.agents(ReadOptions::default()).await.ok()?.value.pop()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn servers_join_forward_and_take_over() {
     let limit = Duration::from_secs(30);
-    let one = first().await;
-    let two = further(&one, "ctl-2").await;
-    let three = further(&one, "ctl-3").await;
+    let one = start_first_server().await;
+    let two = add_server(&one, "ctl-2").await;
+    let three = add_server(&one, "ctl-3").await;
     until("three voters", limit, async || voters(&one).await == 3).await;
     // Writes and enrollment work on a follower, which forwards writes and holds the CA key.
     let node = two.enrol("web-7", &["web"]).await;
@@ -120,7 +120,7 @@ async fn servers_join_forward_and_take_over() {
         }
     });
     let name = "web-7".parse().unwrap();
-    let liveness = async |world: &World| {
+    let liveness = async |world: &TestServer| {
         let node = world.admin.node(&name, ReadOptions::stale()).await;
         node.unwrap().value.node.liveness
     };

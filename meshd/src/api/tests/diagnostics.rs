@@ -5,26 +5,26 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use mesh_core::api::{ProxyView, TapLine, TapRequest, TapTold, TokenPurpose};
-use mesh_core::audit::AuditOf;
-use mesh_core::query::{Ask1, Part, Question, TapFilter, TappedCall, TappedCalls, Told1};
+use mesh_core::api::{ProxyView, TapLine, TapRequest, TapEvent, TokenPurpose};
+use mesh_core::audit::AuditScope;
+use mesh_core::query::{QueryV1, ResponsePart, AgentQuery, TapFilter, TappedCall, TappedCalls, QueryResponseV1};
 use mesh_core::revision::Revision;
 use mesh_core::stream::{AgentHello1, ToAgent, ToServer};
 use mesh_core::time::UnixMillis;
 use mesh_core::trust::Role;
-use mesh_net::client::{Client, ClientError, ReadOptions, Tapped};
+use mesh_net::client::{Client, ClientError, ReadOptions, TapStream};
 use mesh_net::token::Secret;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 use super::cluster::until;
-use super::forward::{caught_up, end, pair, words};
-use super::world::World;
+use super::forward::{caught_up, stop_both, leader_and_follower, error_parts};
+use super::world::TestServer;
 
 const LIMIT: Duration = Duration::from_secs(30);
 
 /// A fake agent that responds to queries and counts its active taps.
-struct Agent {
+struct FakeAgent {
     looking: Arc<AtomicUsize>,
     asked: Arc<Mutex<Vec<u64>>>,
     task: JoinHandle<()>,
@@ -45,7 +45,7 @@ fn view(node: &str) -> ProxyView {
     }
 }
 
-fn call(path: &str) -> TappedCall {
+fn tapped_call(path: &str) -> TappedCall {
     TappedCall {
         at: UnixMillis(5),
         side: "inbound".to_owned(),
@@ -60,9 +60,9 @@ fn call(path: &str) -> TappedCall {
     }
 }
 
-impl Agent {
+impl FakeAgent {
     /// Enrolls `name`, registers `orders` on it, and opens its stream to `world`.
-    async fn start(world: &World, name: &str) -> Self {
+    async fn start(world: &TestServer, name: &str) -> Self {
         let node = world.enrol(name, &["orders"]).await;
         node.register(&["orders"]).await.unwrap();
         let hello = AgentHello1 {
@@ -79,16 +79,16 @@ impl Agent {
         let task = tokio::spawn(async move {
             while let Ok(Some(message)) = receiver.recv().await {
                 let (id, parts) = match message {
-                    ToAgent::Ask(Ask1 { id, question: Question::Tap(_), .. }) => {
+                    ToAgent::Ask(QueryV1 { id, question: AgentQuery::Tap(_), .. }) => {
                         open.fetch_add(1, Ordering::Relaxed);
-                        let some = TappedCalls { calls: vec![call(&name)], left_out: 3 };
-                        (id, vec![Part::Calls(TappedCalls::default()), Part::Calls(some)])
+                        let some = TappedCalls { calls: vec![tapped_call(&name)], left_out: 3 };
+                        (id, vec![ResponsePart::Calls(TappedCalls::default()), ResponsePart::Calls(some)])
                     }
-                    ToAgent::Ask(Ask1 { id, .. }) => {
+                    ToAgent::Ask(QueryV1 { id, .. }) => {
                         let bytes = serde_json::to_vec(&view(&name)).unwrap();
                         let (one, two) = bytes.split_at(9);
-                        let pieces = [one, two].map(|piece| Part::Piece(piece.to_vec()));
-                        (id, pieces.into_iter().chain([Part::End]).collect())
+                        let pieces = [one, two].map(|piece| ResponsePart::Piece(piece.to_vec()));
+                        (id, pieces.into_iter().chain([ResponsePart::End]).collect())
                     }
                     ToAgent::Unask(_) => {
                         open.fetch_sub(1, Ordering::Relaxed);
@@ -98,7 +98,7 @@ impl Agent {
                 };
                 ids.lock().unwrap().push(id);
                 for part in parts {
-                    sender.send(&ToServer::Told(Told1 { id, part })).await.unwrap();
+                    sender.send(&ToServer::Told(QueryResponseV1 { id, part })).await.unwrap();
                 }
             }
         });
@@ -108,8 +108,8 @@ impl Agent {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn agent_is_queried_through_any_server() {
-    let (leader, follower) = pair().await;
-    let agent = Agent::start(&leader, "db-1").await;
+    let (leader, follower) = leader_and_follower().await;
+    let agent = FakeAgent::start(&leader, "db-1").await;
     let _silent = leader.enrol("db-2", &["orders"]).await;
     caught_up(&follower).await;
     let (db, away) = ("db-1".parse().unwrap(), "db-2".parse().unwrap());
@@ -117,26 +117,26 @@ async fn agent_is_queried_through_any_server() {
         let client = world.admin.clone();
         until("an answer", LIMIT, async || client.node_proxy(&db).await.is_ok()).await;
         assert_eq!(client.node_proxy(&db).await.unwrap(), view("db-1"));
-        let (status, code, text) = words(client.node_proxy(&away).await);
+        let (status, code, text) = error_parts(client.node_proxy(&away).await);
         assert_eq!((status, code.as_str()), (503, "agent_away"), "{text}");
         assert!(text.contains("heard last at 2"), "{text}");
-        let unknown = words(client.node_proxy(&"nobody".parse().unwrap()).await);
+        let unknown = error_parts(client.node_proxy(&"nobody".parse().unwrap()).await);
         assert_eq!((unknown.0, unknown.1.as_str()), (404, "not_found"));
     }
     let ids = agent.asked.lock().unwrap().clone();
     assert!(ids.windows(2).all(|pair| pair[0] < pair[1]), "no id is used twice: {ids:?}");
     agent.task.abort();
     until("it is away", LIMIT, async || leader.admin.node_proxy(&db).await.is_err()).await;
-    end(leader, follower).await;
+    stop_both(leader, follower).await;
 }
 
-fn asks(service: &str) -> TapRequest {
+fn tap_request(service: &str) -> TapRequest {
     let service = service.parse().unwrap();
     let filter = TapFilter::of(service);
     TapRequest { filter, nodes: Vec::new(), seconds: 60 }
 }
 
-async fn lines(tapped: &mut Tapped, count: usize) -> Vec<TapLine> {
+async fn lines(tapped: &mut TapStream, count: usize) -> Vec<TapLine> {
     let mut lines = Vec::new();
     while lines.len() < count {
         lines.push(timeout(LIMIT, tapped.next()).await.unwrap().unwrap().unwrap());
@@ -146,34 +146,34 @@ async fn lines(tapped: &mut Tapped, count: usize) -> Vec<TapLine> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tap_is_audited_and_stops_when_client_leaves() {
-    let (leader, follower) = pair().await;
-    let agents = [Agent::start(&leader, "db-1").await, Agent::start(&follower, "db-2").await];
+    let (leader, follower) = leader_and_follower().await;
+    let agents = [FakeAgent::start(&leader, "db-1").await, FakeAgent::start(&follower, "db-2").await];
     caught_up(&follower).await;
-    let mut tapped = follower.admin.tap(&asks("orders")).await.unwrap();
+    let mut tapped = follower.admin.tap(&tap_request("orders")).await.unwrap();
     let told = lines(&mut tapped, 6).await;
     for node in ["db-1", "db-2"] {
         let own = told.iter().filter(|line| line.node.as_str() == node);
         let own: Vec<_> = own.map(|line| line.told.clone()).collect();
-        let call = TapTold::Call(Box::new(call(node)));
-        assert_eq!(own, [TapTold::Begun, call, TapTold::LeftOut(3)]);
+        let call = TapEvent::Call(Box::new(tapped_call(node)));
+        assert_eq!(own, [TapEvent::Begun, call, TapEvent::LeftOut(3)]);
     }
     let looking = || agents.each_ref().map(|agent| agent.looking.load(Ordering::Relaxed));
     assert_eq!(looking(), [1, 1]);
     let log =
-        leader.admin.audit(0, AuditOf::Admins, ReadOptions::consistent()).await.unwrap().value;
+        leader.admin.audit(0, AuditScope::Admins, ReadOptions::consistent()).await.unwrap().value;
     let entry = log.entries.last().unwrap();
     assert_eq!((entry.what.as_str(), entry.target.as_str()), ("tap", "orders"));
     assert!(entry.after.ends_with("for 60 s at most, on db-1,db-2"), "{}", entry.after);
     drop(tapped);
     until("nobody looks any more", LIMIT, async || looking() == [0, 0]).await;
     agents.iter().for_each(|agent| agent.task.abort());
-    end(leader, follower).await;
+    stop_both(leader, follower).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tap_requires_write_permission_on_the_service() {
-    let world = World::new().await;
-    let agent = Agent::start(&world, "db-1").await;
+    let world = TestServer::new().await;
+    let agent = FakeAgent::start(&world, "db-1").await;
     let role = |text: &str| Role::Operator { services: vec![text.parse().unwrap()] };
     let client = async |role| {
         let token = world.token(TokenPurpose::Api { role }).await;
@@ -181,7 +181,7 @@ async fn tap_requires_write_permission_on_the_service() {
     };
     for refused in [Role::Viewer, Role::Metrics, role("web")] {
         let client: Client = client(refused).await;
-        assert_eq!(words(client.tap(&asks("orders")).await).0, 403);
+        assert_eq!(error_parts(client.tap(&tap_request("orders")).await).0, 403);
     }
     let told = world.server.events.after(0, 999).events;
     let denied: Vec<_> = told.iter().filter(|event| event.what == "access_denied").collect();
@@ -191,15 +191,15 @@ async fn tap_requires_write_permission_on_the_service() {
         denied[0].text.contains("POST /v1/tap: ") && denied[2].text.contains("of service orders")
     );
     let operator = client(role("orders")).await;
-    let mut tapped = operator.tap(&asks("orders")).await.unwrap();
-    assert_eq!(lines(&mut tapped, 1).await[0].told, TapTold::Begun);
-    let log = world.admin.audit(0, AuditOf::Operators, ReadOptions::default()).await.unwrap().value;
+    let mut tapped = operator.tap(&tap_request("orders")).await.unwrap();
+    assert_eq!(lines(&mut tapped, 1).await[0].told, TapEvent::Begun);
+    let log = world.admin.audit(0, AuditScope::Operators, ReadOptions::default()).await.unwrap().value;
     assert!(log.entries.iter().any(|entry| entry.what == "tap"), "{log:?}");
     let bad = [
-        TapRequest { seconds: 0, ..asks("orders") },
-        TapRequest { seconds: 9_999, ..asks("orders") },
-        TapRequest { nodes: vec!["nobody".parse().unwrap()], ..asks("orders") },
-        asks("nothing"),
+        TapRequest { seconds: 0, ..tap_request("orders") },
+        TapRequest { seconds: 9_999, ..tap_request("orders") },
+        TapRequest { nodes: vec!["nobody".parse().unwrap()], ..tap_request("orders") },
+        tap_request("nothing"),
     ];
     for request in bad {
         let refused = world.admin.tap(&request).await;
@@ -208,9 +208,9 @@ async fn tap_requires_write_permission_on_the_service() {
     // Each of these taps stays open until it is dropped.
     let mut open = Vec::new();
     let crowded = loop {
-        match operator.tap(&asks("orders")).await {
+        match operator.tap(&tap_request("orders")).await {
             Ok(tapped) => open.push(tapped),
-            Err(refused) => break words::<()>(Err(refused)),
+            Err(refused) => break error_parts::<()>(Err(refused)),
         }
     };
     assert_eq!((crowded.0, crowded.1.as_str(), open.len()), (429, "too_many_questions", 7));

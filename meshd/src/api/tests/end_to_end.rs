@@ -17,7 +17,7 @@ use mesh_core::why::{WhyCaller, WhyHttp, WhyQuery};
 use mesh_net::client::{Consistency, ErrorKind, ReadOptions, StreamReceiver, Wait};
 use tokio::time::timeout;
 
-use super::world::{World, init_options};
+use super::world::{TestServer, init_options};
 use crate::bootstrap::init::{InitError, init};
 
 const POLICY: &str = "[service.orders]\nprotocol = \"http\"\n\n\
@@ -35,7 +35,7 @@ fn apply(text: &str) -> ApplyRequest {
     }
 }
 
-fn ask(method: &str, path: &str) -> WhyQuery {
+fn why_query(method: &str, path: &str) -> WhyQuery {
     let (method, path) = (method.to_owned(), path.to_owned());
     WhyQuery {
         from: WhyCaller::Service("web".parse().unwrap()),
@@ -46,7 +46,7 @@ fn ask(method: &str, path: &str) -> WhyQuery {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn mesh_works_from_init_to_why() {
-    let world = World::new().await;
+    let world = TestServer::new().await;
     let status = world.admin.status().await.unwrap().value;
     assert_eq!((status.role.as_str(), status.server.as_str()), ("leader", "ctl-1"));
     assert_eq!(status.trust_domain.as_str(), "test.mesh.internal");
@@ -61,9 +61,9 @@ async fn mesh_works_from_init_to_why() {
     assert_eq!(applied.version, 1);
     assert_eq!(applied.added, ["allow.orders/readers", "service.orders"]);
     assert!(applied.revision > written.revision && applied.warnings.is_empty());
-    let yes = world.admin.why(&ask("GET", "/v2/x")).await.unwrap().value;
+    let yes = world.admin.why(&why_query("GET", "/v2/x")).await.unwrap().value;
     assert!(yes.allowed && yes.version == 1, "{yes:?}");
-    let no = world.admin.why(&ask("DELETE", "/v2/x")).await.unwrap().value;
+    let no = world.admin.why(&why_query("DELETE", "/v2/x")).await.unwrap().value;
     assert!(!no.allowed);
     let stale = ApplyRequest { expected: Some(7), ..apply(POLICY) };
     let conflict = world.admin.apply_policy(&stale).await.unwrap_err();
@@ -98,7 +98,7 @@ async fn init_does_not_overwrite_existing_files() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn operators_write_only_their_services() {
-    let world = World::new().await;
+    let world = TestServer::new().await;
     let role = Role::Operator { services: vec!["pay-*".parse().unwrap()] };
     let operator = world.with_role(role).await;
     let refused = operator.apply_policy(&apply(POLICY)).await.unwrap_err();
@@ -119,7 +119,7 @@ async fn operators_write_only_their_services() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn blocking_query_wakes_only_for_its_data() {
-    let world = World::new().await;
+    let world = TestServer::new().await;
     let orders: ServiceName = "orders".parse().unwrap();
     let options = |index| ReadOptions {
         consistency: Consistency::Default,
@@ -145,7 +145,7 @@ async fn blocking_query_wakes_only_for_its_data() {
     world.stop().await;
 }
 
-async fn batch(stream: &mut StreamReceiver) -> (mesh_core::stream::Batch1, Vec<Resource>) {
+async fn next_batch(stream: &mut StreamReceiver) -> (mesh_core::stream::Batch1, Vec<Resource>) {
     let next = async {
         loop {
             if let ToAgent::Batch(head) = stream.recv().await.unwrap().unwrap() {
@@ -165,7 +165,7 @@ async fn batch(stream: &mut StreamReceiver) -> (mesh_core::stream::Batch1, Vec<R
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stream_sends_only_resources_the_agent_may_see() {
-    let world = World::new().await;
+    let world = TestServer::new().await;
     let node = world.enrol("web-7", &["orders"]).await;
     let orders: ServiceName = "orders".parse().unwrap();
     let keys = [
@@ -181,7 +181,7 @@ async fn stream_sends_only_resources_the_agent_may_see() {
         subscriptions: keys.iter().map(|key| (key.clone(), Revision::ZERO)).collect(),
     };
     let (sender, mut receiver) = node.client.stream(hello.clone()).await.unwrap();
-    let (head, resources) = batch(&mut receiver).await;
+    let (head, resources) = next_batch(&mut receiver).await;
     let got: Vec<ResourceKey> = resources.iter().map(Resource::key).collect();
     assert!(head.full);
     let without_access = [ResourceKey::Bundle, keys[0].clone(), keys[1].clone()];
@@ -189,13 +189,13 @@ async fn stream_sends_only_resources_the_agent_may_see() {
     node.register(&["orders"]).await.unwrap();
     let mut got = Vec::new();
     while !got.contains(&keys[2]) {
-        let (head, resources) = batch(&mut receiver).await;
+        let (head, resources) = next_batch(&mut receiver).await;
         assert!(!head.full);
         got.extend(resources.iter().map(Resource::key));
     }
     let revision = world.admin.apply_policy(&apply(POLICY)).await.unwrap().revision;
     let (head, resources) = loop {
-        let (head, resources) = batch(&mut receiver).await;
+        let (head, resources) = next_batch(&mut receiver).await;
         if head.revision >= revision {
             break (head, resources);
         }
@@ -206,7 +206,7 @@ async fn stream_sends_only_resources_the_agent_may_see() {
     let add = vec![ResourceKey::Routes(web)];
     sender.send(&ToServer::Subscribe(Subscribe1 { add, remove: Vec::new() })).await.unwrap();
     let (_, resources) = loop {
-        let next = batch(&mut receiver).await;
+        let next = next_batch(&mut receiver).await;
         if !next.1.is_empty() {
             break next;
         }
@@ -252,7 +252,7 @@ async fn stream_sends_only_resources_the_agent_may_see() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restore_brings_state_back_in_new_epoch() {
-    let world = World::new().await;
+    let world = TestServer::new().await;
     world.admin.apply_policy(&apply(POLICY)).await.unwrap();
     let mut backup = Vec::new();
     world.admin.save_snapshot(&mut backup).await.unwrap();
@@ -273,7 +273,7 @@ async fn restore_brings_state_back_in_new_epoch() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn instances_are_added_and_removed() {
-    let world = World::new().await;
+    let world = TestServer::new().await;
     let node = world.enrol("web-7", &["*"]).await;
     node.register(&["a", "b"]).await.unwrap();
     let own = node.client.own_instances(ReadOptions::default()).await.unwrap().value;

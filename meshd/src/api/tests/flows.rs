@@ -12,8 +12,8 @@ use mesh_net::client::{Client, StreamReceiver, StreamSender};
 use mesh_net::clock;
 use serde::Serialize;
 
-use super::cluster::{first, further, until, voters};
-use super::world::World;
+use super::cluster::{start_first_server, add_server, until, voters};
+use super::world::TestServer;
 use crate::api::schema::{body, check};
 use crate::flows::tests::{flow, sums};
 
@@ -40,7 +40,7 @@ fn report(number: u64, at: UnixMillis) -> FlowReport1 {
 }
 
 /// Sends a report and waits for the acknowledgement that lets the agent discard it.
-async fn tell((sender, receiver): &mut (StreamSender, StreamReceiver), report: FlowReport1) {
+async fn send_report((sender, receiver): &mut (StreamSender, StreamReceiver), report: FlowReport1) {
     let want = FlowsTaken1 { process: report.process, number: report.number };
     sender.send(&ToServer::Flows(report)).await.unwrap();
     let answered = async {
@@ -55,19 +55,19 @@ async fn calls(client: &Client) -> u64 {
     answer.flows.iter().map(|one| one.sums.calls).sum()
 }
 
-fn fits<T: Serialize>(name: &str, value: &T) {
+fn assert_matches_schema<T: Serialize>(name: &str, value: &T) {
     check(&serde_json::to_value(value).unwrap(), &body(name), name).unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_server_has_each_report_once() {
-    let (one, at) = (first().await, clock::now());
-    let two = further(&one, "ctl-2").await;
-    let three = further(&one, "ctl-3").await;
+    let (one, at) = (start_first_server().await, clock::now());
+    let two = add_server(&one, "ctl-2").await;
+    let three = add_server(&one, "ctl-3").await;
     until("three voters", LIMIT, async || voters(&one).await == 3).await;
     let node = two.enrol("web-7", &["web"]).await;
     let mut at_two = stream(&node.client).await;
-    tell(&mut at_two, report(1, at)).await;
+    send_report(&mut at_two, report(1, at)).await;
     for server in [&one, &two, &three] {
         assert_eq!(calls(&server.admin).await, 5, "what a node does not host it cannot speak of");
     }
@@ -76,20 +76,20 @@ async fn every_server_has_each_report_once() {
     // The acknowledgement was lost, and the agent resends the report to another server.
     let elsewhere = one.client().identity(node.svid.clone()).build().unwrap();
     let mut at_one = stream(&elsewhere).await;
-    tell(&mut at_one, report(1, at)).await;
-    tell(&mut at_one, report(2, at)).await;
+    send_report(&mut at_one, report(1, at)).await;
+    send_report(&mut at_one, report(2, at)).await;
     for server in [&one, &two, &three] {
         assert_eq!(calls(&server.admin).await, 10);
     }
 
     // A server that joins later receives the earlier flows.
-    let four = further(&one, "ctl-4").await;
+    let four = add_server(&one, "ctl-4").await;
     until("the fourth knows all", LIMIT, async || calls(&four.admin).await == 10).await;
     four.stop().await;
 
     // A server that is down does not delay acknowledgements.
     three.stop().await;
-    tell(&mut at_one, report(3, at)).await;
+    send_report(&mut at_one, report(3, at)).await;
     assert_eq!(calls(&two.admin).await, 15);
     drop(at_one);
     two.stop().await;
@@ -98,24 +98,24 @@ async fn every_server_has_each_report_once() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn flows_survive_restart_and_are_filtered_by_role() {
-    let (world, at) = (World::new().await, clock::now());
+    let (world, at) = (TestServer::new().await, clock::now());
     let node = world.enrol("web-7", &["web"]).await;
     let mut open = stream(&node.client).await;
-    tell(&mut open, report(1, at)).await;
+    send_report(&mut open, report(1, at)).await;
     drop(open);
     let world = world.restart().await;
     let again = world.client().identity(node.svid.clone()).build().unwrap();
-    tell(&mut stream(&again).await, report(1, at)).await;
+    send_report(&mut stream(&again).await, report(1, at)).await;
     assert_eq!(calls(&world.admin).await, 5, "it was counted before");
 
     let orders = "orders".parse().unwrap();
     let flows = world.admin.flows(MINUTE, Some(&orders), false).await.unwrap().value;
     assert_eq!((flows.flows.len(), flows.window.gaps.len()), (1, 1));
-    fits("FlowsAnswer", &flows);
+    assert_matches_schema("FlowsAnswer", &flows);
     let edges = world.admin.edges(MINUTE * 360, Some(&orders), true).await.unwrap().value;
     let edge = &edges.edges[0];
     assert_eq!((&*edge.src, edge.traffic.calls, edge.series.len()), ("web", 5, 1));
-    fits("EdgesAnswer", &edges);
+    assert_matches_schema("EdgesAnswer", &edges);
     assert!(world.admin.edges(MINUTE, None, true).await.is_err(), "a series is of one service");
     assert_eq!(world.admin.flows(MINUTE, None, true).await.unwrap().value.flows.len(), 0);
 

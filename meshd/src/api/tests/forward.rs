@@ -16,8 +16,8 @@ use mesh_net::client::{ClientError, ReadOptions};
 use mesh_net::token::{JoinToken, Secret};
 use mesh_raft::ProposeError;
 
-use super::cluster::{first, further, until, voters};
-use super::world::{Node, World, spec};
+use super::cluster::{start_first_server, add_server, until, voters};
+use super::world::{TestNode, TestServer, spec};
 
 const ORDERS: &str = "[service.orders]\nprotocol = \"http\"\n";
 const PAY: &str = "[service.pay-eu]\nprotocol = \"http\"\n";
@@ -25,27 +25,27 @@ const PAY: &str = "[service.pay-eu]\nprotocol = \"http\"\n";
 const LIMIT: Duration = Duration::from_secs(30);
 
 /// Starts a leader and a follower.
-pub(super) async fn pair() -> (World, World) {
-    let leader = first().await;
-    let follower = further(&leader, "ctl-2").await;
+pub(super) async fn leader_and_follower() -> (TestServer, TestServer) {
+    let leader = start_first_server().await;
+    let follower = add_server(&leader, "ctl-2").await;
     until("two voters", LIMIT, async || voters(&leader).await == 2).await;
-    let leads = |world: &World| world.server.node.is_leader();
+    let leads = |world: &TestServer| world.server.node.is_leader();
     until("one leads", LIMIT, async || leads(&leader) != leads(&follower)).await;
     if leads(&leader) { (leader, follower) } else { (follower, leader) }
 }
 
 /// Waits until `follower` has applied all earlier writes.
-pub(super) async fn caught_up(follower: &World) {
+pub(super) async fn caught_up(follower: &TestServer) {
     follower.admin.nodes(ReadOptions::consistent()).await.unwrap();
 }
 
-pub(super) async fn end(leader: World, follower: World) {
+pub(super) async fn stop_both(leader: TestServer, follower: TestServer) {
     follower.stop().await;
     leader.stop().await;
 }
 
 /// Returns the status, code and message of an API error.
-pub(super) fn words<T>(refused: Result<T, ClientError>) -> (u16, String, String) {
+pub(super) fn error_parts<T>(refused: Result<T, ClientError>) -> (u16, String, String) {
     match refused {
         Err(ClientError::Api { status, error }) => (status, error.code, error.message),
         Err(other) => panic!("expected a refusal, found {other}"),
@@ -78,7 +78,7 @@ fn command(text: &str) -> CommandKind {
 
 /// Proposes directly, bypassing the follower's own checks, and asserts that the leader rejects the
 /// command.
-async fn refused_by_the_log(follower: &World, by: &Principal, kind: CommandKind) {
+async fn assert_rejected_by_leader(follower: &TestServer, by: &Principal, kind: CommandKind) {
     let said = follower.server.node.propose(by.clone(), kind.clone()).await;
     let who = by.to_string();
     let right = matches!(
@@ -90,48 +90,48 @@ async fn refused_by_the_log(follower: &World, by: &Principal, kind: CommandKind)
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn follower_forwards_write_as_calling_operator() {
-    let (leader, follower) = pair().await;
+    let (leader, follower) = leader_and_follower().await;
     let role = Role::Operator { services: vec!["pay-*".parse().unwrap()] };
     let token = leader.token(TokenPurpose::Api { role: role.clone() }).await;
     caught_up(&follower).await;
-    let client = |at: &World| at.client().token(Secret::new(token.clone())).build().unwrap();
+    let client = |at: &TestServer| at.client().token(Secret::new(token.clone())).build().unwrap();
     let (here, there) = (client(&leader), client(&follower));
 
     let foreign = apply("orders.toml", ORDERS);
-    let by_leader = words(here.apply_policy(&foreign).await);
+    let by_leader = error_parts(here.apply_policy(&foreign).await);
     assert_eq!((by_leader.0, by_leader.1.as_str()), (403, "forbidden"));
-    assert_eq!(words(there.apply_policy(&foreign).await), by_leader);
+    assert_eq!(error_parts(there.apply_policy(&foreign).await), by_leader);
     let purpose = TokenPurpose::Api { role: Role::Admin };
     let more = CreateTokenRequest { purpose, ttl_seconds: 600, note: String::new() };
-    let by_leader = words(here.create_token(&more).await);
+    let by_leader = error_parts(here.create_token(&more).await);
     assert_eq!((by_leader.0, by_leader.1.as_str()), (403, "forbidden"));
-    assert_eq!(words(there.create_token(&more).await), by_leader);
+    assert_eq!(error_parts(there.create_token(&more).await), by_leader);
 
     let id = token.parse::<JoinToken>().unwrap().id.clone();
     let by = Principal::Token { id, role };
-    refused_by_the_log(&follower, &by, command(ORDERS)).await;
+    assert_rejected_by_leader(&follower, &by, command(ORDERS)).await;
     follower.server.node.propose(by.clone(), command(PAY)).await.unwrap();
     there.apply_policy(&apply("pay.toml", PAY)).await.unwrap();
     let policy = leader.admin.policy(ReadOptions::consistent()).await.unwrap().value;
     let ids: Vec<&str> = policy.objects.iter().map(|object| object.id.as_str()).collect();
     assert_eq!(ids, ["service.pay-eu"]);
-    end(leader, follower).await;
+    stop_both(leader, follower).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn follower_forwards_write_as_calling_node() {
-    let (leader, follower) = pair().await;
+    let (leader, follower) = leader_and_follower().await;
     let web = leader.enrol("web-7", &["web"]).await;
     let db = leader.enrol("db-1", &["db"]).await;
     caught_up(&follower).await;
-    let through = |node: &Node| {
+    let through = |node: &TestNode| {
         let client = follower.client().identity(Arc::clone(&node.svid)).build().unwrap();
-        Node { key: node.key.clone(), svid: Arc::clone(&node.svid), client }
+        TestNode { key: node.key.clone(), svid: Arc::clone(&node.svid), client }
     };
     through(&web).register(&["web"]).await.unwrap();
-    let by_leader = words(db.register(&["web"]).await);
+    let by_leader = error_parts(db.register(&["web"]).await);
     assert_eq!((by_leader.0, by_leader.1.as_str()), (403, "node_policy"));
-    assert_eq!(words(through(&db).register(&["web"]).await), by_leader);
+    assert_eq!(error_parts(through(&db).register(&["web"]).await), by_leader);
 
     let node: NodeName = "web-7".parse().unwrap();
     let change = HealthChange { health: Health::Critical, checks: BTreeMap::new() };
@@ -155,7 +155,7 @@ async fn follower_forwards_write_as_calling_node() {
     };
     let before = leader.admin.node(&node, ReadOptions::consistent()).await.unwrap().value;
     for kind in of_web(node.clone()) {
-        refused_by_the_log(&follower, &Principal::Node("db-1".parse().unwrap()), kind).await;
+        assert_rejected_by_leader(&follower, &Principal::Node("db-1".parse().unwrap()), kind).await;
     }
     let after = leader.admin.node(&node, ReadOptions::consistent()).await.unwrap().value;
     assert_eq!(after, before);
@@ -164,5 +164,5 @@ async fn follower_forwards_write_as_calling_node() {
     }
     let after = leader.admin.node(&node, ReadOptions::consistent()).await.unwrap().value;
     assert_eq!(after.node.address, address);
-    end(leader, follower).await;
+    stop_both(leader, follower).await;
 }

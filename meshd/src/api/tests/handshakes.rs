@@ -8,7 +8,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
 
-use super::world::World;
+use super::world::TestServer;
 
 /// The promised time limit, and the extra time allowed on a busy machine.
 const WITHIN: Duration = Duration::from_secs(5);
@@ -16,7 +16,7 @@ const GRACE: Duration = Duration::from_secs(5);
 
 /// Sends `bytes`, and returns everything received until the connection closes and how long that
 /// took.
-async fn said(address: &str, bytes: &[u8]) -> (Vec<u8>, Duration) {
+async fn send_raw(address: &str, bytes: &[u8]) -> (Vec<u8>, Duration) {
     let mut stream = TcpStream::connect(address).await.unwrap();
     let began = Instant::now();
     // The server may close the connection before everything is sent.
@@ -30,7 +30,7 @@ async fn said(address: &str, bytes: &[u8]) -> (Vec<u8>, Duration) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn invalid_handshakes_are_closed_in_time() {
-    let world = World::new().await;
+    let world = TestServer::new().await;
     let hello_of_tls12 = [
         &[22, 3, 1, 0, 47, 1, 0, 0, 43, 3, 3][..],
         &[7; 32],
@@ -47,7 +47,7 @@ async fn invalid_handshakes_are_closed_in_time() {
         ("a hello of 16 MiB", vec![22, 3, 1, 0, 4, 1, 0xff, 0xff, 0xff], false),
     ];
     for (name, bytes, is_told) in cases {
-        let (said, took) = said(&world.address, &bytes).await;
+        let (said, took) = send_raw(&world.address, &bytes).await;
         assert!(took < WITHIN + GRACE, "{name}: {took:?}");
         let is_alert = matches!(said[..], [21, 3, _, 0, 2, 2, _]);
         assert!(is_alert || (said.is_empty() && !is_told), "{name}: {said:?}");

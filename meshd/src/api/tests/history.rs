@@ -7,7 +7,7 @@ use mesh_core::api::{ApplyRequest, ConfirmRequest, RollbackRequest, VersionInfo}
 use mesh_core::trust::Role;
 use mesh_net::client::{Client, ErrorKind, ReadOptions};
 
-use super::world::World;
+use super::world::TestServer;
 
 fn apply(files: &[(&str, &str)]) -> ApplyRequest {
     let files = files.iter().map(|(name, text)| ((*name).to_owned(), (*text).to_owned()));
@@ -21,7 +21,7 @@ fn apply(files: &[(&str, &str)]) -> ApplyRequest {
     }
 }
 
-fn back_to(version: u64) -> RollbackRequest {
+fn rollback_to(version: u64) -> RollbackRequest {
     let message = String::new();
     RollbackRequest { version, expected: None, dry_run: false, message, confirm_seconds: None }
 }
@@ -39,7 +39,7 @@ const PAY: (&str, &str) = ("pay.toml", "# of pay\n[service.pay-eu]\n");
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_apply_creates_a_restorable_version() {
-    let world = World::new().await;
+    let world = TestServer::new().await;
     let admin = &world.admin;
     for files in [&[WEB][..], &[WEB, PAY], &[("web.toml", "[service.web]\nprotocol = \"http\"\n")]]
     {
@@ -55,7 +55,7 @@ async fn every_apply_creates_a_restorable_version() {
     assert_eq!(changes.collect::<Vec<_>>(), want);
     let owned = |(name, text): (&str, &str)| (name.to_owned(), text.to_owned());
     assert_eq!(texts(admin, 2).await, [owned(PAY), owned(WEB)]);
-    let plan = admin.rollback_policy(&RollbackRequest { dry_run: true, ..back_to(2) }).await;
+    let plan = admin.rollback_policy(&RollbackRequest { dry_run: true, ..rollback_to(2) }).await;
     let plan = plan.unwrap();
     assert_eq!(
         (plan.version, plan.added, plan.changed.len()),
@@ -64,20 +64,20 @@ async fn every_apply_creates_a_restorable_version() {
     // A rollback needs write permission on the files that differ.
     let role = |glob: &str| Role::Operator { services: vec![glob.parse().unwrap()] };
     let operator = world.with_role(role("pay-*")).await;
-    let refused = operator.rollback_policy(&back_to(2)).await.unwrap_err();
+    let refused = operator.rollback_policy(&rollback_to(2)).await.unwrap_err();
     assert!(refused.has_code("forbidden"), "{refused}");
-    let done = admin.rollback_policy(&back_to(2)).await.unwrap();
+    let done = admin.rollback_policy(&rollback_to(2)).await.unwrap();
     assert_eq!((done.version, texts(admin, 4).await), (4, texts(admin, 2).await));
     assert_eq!(log(admin).await[0].message, "back to v2");
-    let gone = admin.rollback_policy(&back_to(9)).await.unwrap_err();
+    let gone = admin.rollback_policy(&rollback_to(9)).await.unwrap_err();
     assert_eq!(gone.kind(), ErrorKind::NotFound, "{gone}");
-    let stale = RollbackRequest { expected: Some(3), ..back_to(1) };
+    let stale = RollbackRequest { expected: Some(3), ..rollback_to(1) };
     assert_eq!(admin.rollback_policy(&stale).await.unwrap_err().kind(), ErrorKind::Conflict);
     operator
         .apply_policy(&ApplyRequest { prune: false, ..apply(&[("pay.toml", "")]) })
         .await
         .unwrap();
-    operator.rollback_policy(&back_to(4)).await.unwrap();
+    operator.rollback_policy(&rollback_to(4)).await.unwrap();
     // The history survives a restart.
     let before = log(admin).await;
     let world = world.restart().await;
@@ -87,7 +87,7 @@ async fn every_apply_creates_a_restorable_version() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unconfirmed_version_is_rolled_back() {
-    let world = World::new().await;
+    let world = TestServer::new().await;
     let admin = &world.admin;
     admin.apply_policy(&apply(&[WEB])).await.unwrap();
     let on_trial = |seconds| ApplyRequest { confirm_seconds: Some(seconds), ..apply(&[PAY]) };
@@ -116,7 +116,7 @@ async fn unconfirmed_version_is_rolled_back() {
     assert_eq!(wrong.kind(), ErrorKind::NotFound, "{wrong}");
     let kept = admin.confirm_policy(&end(None, true)).await.unwrap();
     assert_eq!((kept.version, kept.added.len() + kept.removed.len()), (4, 0));
-    let back = RollbackRequest { confirm_seconds: Some(3600), ..back_to(1) };
+    let back = RollbackRequest { confirm_seconds: Some(3600), ..rollback_to(1) };
     admin.rollback_policy(&back).await.unwrap();
     let undone = admin.confirm_policy(&end(Some(5), false)).await.unwrap();
     assert_eq!((undone.version, undone.added), (6, vec!["service.pay-eu".to_owned()]));

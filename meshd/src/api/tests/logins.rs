@@ -4,52 +4,52 @@
 use std::sync::Arc;
 
 use mesh_core::api::{ApplyRequest, LoginRequest, RevokeRequest, TokenPurpose};
-use mesh_core::audit::AuditOf;
+use mesh_core::audit::AuditScope;
 use mesh_core::trust::{Revoked, Role};
 use mesh_net::client::{Client, ClientError, ErrorKind, ReadOptions};
 use mesh_net::tls::{Svid, SvidSource, peer_identity};
 use mesh_net::token::{JoinToken, Secret};
 use mesh_net::{clock, csr};
 
-use super::world::World;
+use super::world::TestServer;
 
 /// An operator who has logged in.
-pub(super) struct Person {
+pub(super) struct LoggedInOperator {
     pub(super) svid: Arc<SvidSource>,
     client: Client,
 }
 
 /// Logs in as `operator` with the credentials of `client`.
 pub(super) async fn log_in(
-    world: &World, client: &Client, operator: &str,
-) -> Result<Person, ClientError> {
+    world: &TestServer, client: &Client, operator: &str,
+) -> Result<LoggedInOperator, ClientError> {
     let (key, csr_pem) = csr::generate().unwrap();
     let operator = operator.parse().unwrap();
     let answer = client.login(&LoginRequest { operator, ttl_seconds: 3600, csr_pem }).await?;
     assert_eq!(answer.roots_pem, world.ca_pem);
     let svid = SvidSource::new(Svid::from_pem(&answer.chain_pem, &key).unwrap());
     let client = world.client().identity(Arc::clone(&svid)).build().unwrap();
-    Ok(Person { svid, client })
+    Ok(LoggedInOperator { svid, client })
 }
 
 /// Creates a token with `role` and a client that uses it.
-async fn token(world: &World, role: Role) -> (JoinToken, Client) {
+async fn token(world: &TestServer, role: Role) -> (JoinToken, Client) {
     let text = world.token(TokenPurpose::Api { role }).await;
     let client = world.client().token(Secret::new(text.clone())).build().unwrap();
     (text.parse().unwrap(), client)
 }
 
-fn serial(person: &Person) -> String {
+fn serial(person: &LoggedInOperator) -> String {
     peer_identity(Some(&person.svid.current().chain)).unwrap().unwrap().serial
 }
 
-async fn is_refused(person: &Person) -> bool {
+async fn is_refused(person: &LoggedInOperator) -> bool {
     person.client.services(ReadOptions::default()).await.is_err()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn login_certificate_has_the_role_of_its_token() {
-    let world = World::new().await;
+    let world = TestServer::new().await;
     let role = Role::Operator { services: vec!["pay-*".parse().unwrap()] };
     let (token, by_token) = token(&world, role.clone()).await;
     let alice = log_in(&world, &by_token, "alice").await.unwrap();
@@ -76,7 +76,7 @@ async fn login_certificate_has_the_role_of_its_token() {
     let by = async |what: &str| {
         let log = world
             .admin
-            .audit(0, AuditOf::Operators, ReadOptions::consistent())
+            .audit(0, AuditScope::Operators, ReadOptions::consistent())
             .await
             .unwrap()
             .value;
@@ -93,7 +93,7 @@ async fn login_certificate_has_the_role_of_its_token() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn login_is_revoked_by_name_serial_or_token() {
-    let world = World::new().await;
+    let world = TestServer::new().await;
     let (first, by_first) = token(&world, Role::Admin).await;
     let (_, by_second) = token(&world, Role::Admin).await;
     let office = log_in(&world, &by_first, "alice").await.unwrap();
@@ -135,7 +135,7 @@ async fn eventually(mut holds: impl AsyncFnMut() -> bool) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unrecorded_operator_certificate_is_anonymous() {
-    let world = World::new().await;
+    let world = TestServer::new().await;
     let (key, csr_pem) = csr::generate().unwrap();
     let key_of = crate::ca::CsrKey::from_pem(&csr_pem).unwrap();
     let issuer = world.server.credentials.issuer(&world.server.node.state()).unwrap();

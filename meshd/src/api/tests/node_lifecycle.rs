@@ -5,11 +5,11 @@ use mesh_core::catalog::{Liveness, Node};
 use mesh_core::resource::EndpointState;
 use mesh_net::client::ReadOptions;
 
-use super::world::{World, config};
+use super::world::{TestServer, config};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn operators_drain_prune_and_accept_losses() {
-    let world = World::new().await;
+    let world = TestServer::new().await;
     let node = world.enrol("db-1", &["orders"]).await;
     node.register(&["orders"]).await.unwrap();
     let (name, orders) = ("db-1".parse().unwrap(), "orders".parse().unwrap());
@@ -36,7 +36,7 @@ async fn operators_drain_prune_and_accept_losses() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn prune_dry_run_lists_nodes_without_removing_them() {
-    let world = World::new().await;
+    let world = TestServer::new().await;
     world.enrol("web-1", &["web"]).await;
     world.enrol("db-1", &["orders"]).await;
     let long_gone = |node: &mut Node| {

@@ -19,8 +19,8 @@ use mesh_net::{clock, csr};
 use tower::ServiceExt;
 
 use super::logins::log_in;
-use super::raw_client::{Shown, ask};
-use super::world::{Node, World};
+use super::raw_client::{TestCredentials, raw_request};
+use super::world::{TestNode, TestServer};
 use crate::api::router;
 use crate::ca::CsrKey;
 
@@ -124,7 +124,7 @@ fn permission_table_matches_committed_file() {
 }
 
 /// Returns a node certificate that expired a few minutes ago.
-fn ended(world: &World, node: &Node) -> Svid {
+fn expired_svid(world: &TestServer, node: &TestNode) -> Svid {
     let key = CsrKey::from_pem(&csr::csr_for(&node.key).unwrap()).unwrap();
     let past = UnixMillis(clock::now().0 - 240_000);
     let issuer = world.server.credentials.issuer(&world.server.node.state()).unwrap();
@@ -134,7 +134,7 @@ fn ended(world: &World, node: &Node) -> Svid {
 }
 
 /// Returns the credentials of each caller.
-async fn callers(world: &World) -> Vec<(&'static str, Shown)> {
+async fn callers(world: &TestServer) -> Vec<(&'static str, TestCredentials)> {
     let node = world.enrol("web-7", &["web"]).await;
     node.register(&["web"]).await.unwrap();
     let (key, csr_pem) = csr::generate().unwrap();
@@ -143,16 +143,16 @@ async fn callers(world: &World) -> Vec<(&'static str, Shown)> {
     let service = Svid::from_pem(&leaf.chain_pem, &key).unwrap();
     let alice = log_in(world, &world.admin, "alice").await.unwrap().svid;
     let by_identity =
-        |svid: Svid| Shown { identity: Some(SvidSource::new(svid)), ..Shown::default() };
+        |svid: Svid| TestCredentials { identity: Some(SvidSource::new(svid)), ..TestCredentials::default() };
     let mut all = vec![
-        ("anonymous", Shown::default()),
-        ("node", Shown { identity: Some(node.svid.clone()), ..Shown::default() }),
-        ("login", Shown { identity: Some(alice), ..Shown::default() }),
-        ("expired", by_identity(ended(world, &node))),
+        ("anonymous", TestCredentials::default()),
+        ("node", TestCredentials { identity: Some(node.svid.clone()), ..TestCredentials::default() }),
+        ("login", TestCredentials { identity: Some(alice), ..TestCredentials::default() }),
+        ("expired", by_identity(expired_svid(world, &node))),
         ("service", by_identity(service)),
         (
             "server",
-            Shown { identity: Some(world.server.credentials.svid.clone()), ..Shown::default() },
+            TestCredentials { identity: Some(world.server.credentials.svid.clone()), ..TestCredentials::default() },
         ),
     ];
     let roles = [
@@ -163,27 +163,27 @@ async fn callers(world: &World) -> Vec<(&'static str, Shown)> {
     ];
     for (name, role) in roles {
         let token = Some(world.token(TokenPurpose::Api { role }).await);
-        all.push((name, Shown { token, ..Shown::default() }));
+        all.push((name, TestCredentials { token, ..TestCredentials::default() }));
     }
     all
 }
 
 /// Calls the route with a nonexistent name in its path and an invalid body. Authorization runs
 /// before either is looked at.
-async fn try_route(world: &World, shown: &Shown, route: &RouteSpec) -> (StatusCode, Vec<u8>) {
+async fn try_route(world: &TestServer, shown: &TestCredentials, route: &RouteSpec) -> (StatusCode, Vec<u8>) {
     let part = |part: &'static str| if part.starts_with('{') { "nothing" } else { part };
     let path: Vec<&str> = route.path.split('/').map(part).collect();
     let body = match route.request {
         Kinds::None => "",
         Kinds::Json(_) | Kinds::Lines(_) | Kinds::Binary | Kinds::Stream => "nonsense",
     };
-    let (status, _, body) = ask(world, shown, route.method, &path.join("/"), body).await;
+    let (status, _, body) = raw_request(world, shown, route.method, &path.join("/"), body).await;
     (status, body)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn roles_get_exactly_the_permissions_in_the_table() {
-    let world = World::new().await;
+    let world = TestServer::new().await;
     let rights = rights();
     let callers = callers(&world).await;
     assert_eq!(callers.len(), CALLERS.len());
@@ -214,13 +214,13 @@ async fn roles_get_exactly_the_permissions_in_the_table() {
 /// An invalid token grants less than no token: even public routes are denied.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn invalid_token_is_rejected_on_every_route() {
-    let world = World::new().await;
+    let world = TestServer::new().await;
     let join = world.node_token(&["*"]).await.to_text().to_string();
     let viewer = world.token(TokenPurpose::Api { role: Role::Viewer }).await;
     let id = viewer.parse::<mesh_net::token::JoinToken>().unwrap().id.clone();
     world.admin.delete_token(&id).await.unwrap();
     for (what, text) in [("a join token", join), ("a deleted one", viewer), ("none", "x".into())] {
-        let shown = Shown { token: Some(text), ..Shown::default() };
+        let shown = TestCredentials { token: Some(text), ..TestCredentials::default() };
         for route in ROUTES {
             let (status, _) = try_route(&world, &shown, route).await;
             assert_eq!(status, StatusCode::UNAUTHORIZED, "{what} at {}", route.path);
@@ -231,7 +231,7 @@ async fn invalid_token_is_rejected_on_every_route() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unknown_paths_and_methods_are_rejected() {
-    let world = World::new().await;
+    let world = TestServer::new().await;
     let routes = router(&world.server);
     let cases = [
         ("GET", "/", StatusCode::NOT_FOUND),

@@ -5,16 +5,16 @@ use mesh_core::api::{ApplyRequest, DeleteRequest};
 use mesh_net::client::ReadOptions;
 
 use super::forward::apply;
-use super::world::World;
+use super::world::TestServer;
 
-async fn ids(world: &World) -> Vec<String> {
+async fn ids(world: &TestServer) -> Vec<String> {
     let policy = world.admin.policy(ReadOptions::consistent()).await.unwrap().value;
     policy.objects.into_iter().map(|object| object.id).collect()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_changes_do_not_undo_each_other() {
-    let world = World::new().await;
+    let world = TestServer::new().await;
     let rule = |number| format!("[[allow.web]]\nname = \"r{number}\"\nfrom = [\"*\"]\n");
     let rules: String = (0..6).map(rule).collect();
     world.admin.apply_policy(&apply("web.toml", &rules)).await.unwrap();
@@ -50,7 +50,7 @@ async fn concurrent_changes_do_not_undo_each_other() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unknown_callers_produce_warnings() {
-    let world = World::new().await;
+    let world = TestServer::new().await;
     let node = world.enrol("web-7", &["*"]).await;
     node.register(&["web", "orders"]).await.unwrap();
     let from = "[\"web\", \"web@dc1\", \"node:web-7\", \"web@dc3\", \"node:wbe-7\"]";

@@ -8,14 +8,14 @@ use axum::http::{Request, Response};
 use mesh_core::api::{ApiError, LEADER_HEADER, ServerStatus};
 use tower::ServiceExt;
 
-use super::cluster::{first, further, until, voters};
-use super::world::World;
+use super::cluster::{start_first_server, add_server, until, voters};
+use super::world::TestServer;
 use crate::api::{Peer, router};
 
 /// The longest that a read may wait for a leader.
-const ANSWER_MAX: Duration = Duration::from_secs(5);
+const RESPONSE_TIME_MAX: Duration = Duration::from_secs(5);
 
-async fn get(world: &World, path: &str) -> Response<Body> {
+async fn get(world: &TestServer, path: &str) -> Response<Body> {
     let token = std::fs::read_to_string(world.dir.path().join("admin.token")).unwrap();
     let request = Request::get(path).header("authorization", format!("Bearer {}", token.trim()));
     let peer = Peer { address: ([127, 0, 0, 1], 9).into(), identity: None };
@@ -28,15 +28,15 @@ async fn body<T: serde::de::DeserializeOwned>(response: Response<Body>) -> T {
     serde_json::from_slice(&body).unwrap()
 }
 
-async fn status(world: &World) -> ServerStatus {
+async fn status(world: &TestServer) -> ServerStatus {
     body(get(world, "/v1/status").await).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn server_without_quorum_serves_only_stale_reads() {
     let limit = Duration::from_secs(30);
-    let one = first().await;
-    let two = further(&one, "ctl-2").await;
+    let one = start_first_server().await;
+    let two = add_server(&one, "ctl-2").await;
     until("two voters", limit, async || voters(&one).await == 2).await;
     until("one leads", limit, async || status(&one).await.role == "leader").await;
     let paths = ["/v1/nodes", "/v1/services", "/v1/agents", "/v1/policy"];
@@ -61,7 +61,7 @@ async fn server_without_quorum_serves_only_stale_reads() {
     for path in paths.map(str::to_owned).into_iter().chain([format!("{}?consistent", paths[0])]) {
         let asked = Instant::now();
         let answer = get(&one, &path).await;
-        assert!(asked.elapsed() < ANSWER_MAX, "{path}: {:?}", asked.elapsed());
+        assert!(asked.elapsed() < RESPONSE_TIME_MAX, "{path}: {:?}", asked.elapsed());
         assert_eq!(answer.status(), 503, "{path}");
         assert_eq!(answer.headers()[LEADER_HEADER], "false", "{path}");
         assert_eq!(body::<ApiError>(answer).await.code, "no_leader", "{path}");

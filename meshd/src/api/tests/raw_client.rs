@@ -10,18 +10,18 @@ use rustls_pki_types::ServerName;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
-use super::world::World;
+use super::world::TestServer;
 
 /// The credentials that a caller presents.
 #[derive(Clone, Default)]
-pub(super) struct Shown {
+pub(super) struct TestCredentials {
     pub(super) identity: Option<Arc<SvidSource>>,
     pub(super) token: Option<String>,
 }
 
 /// Sends one request on a new connection and returns the status, headers and body of the response.
-pub(super) async fn ask(
-    world: &World, shown: &Shown, method: &str, path: &str, body: &'static str,
+pub(super) async fn raw_request(
+    world: &TestServer, shown: &TestCredentials, method: &str, path: &str, body: &'static str,
 ) -> (StatusCode, HeaderMap, Vec<u8>) {
     let roots = roots_from_pem(&world.ca_pem).unwrap();
     let (trust, expected) = (Arc::clone(world.server.node.trust()), Expected::Roots(roots));

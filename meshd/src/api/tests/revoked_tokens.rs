@@ -14,23 +14,23 @@ use mesh_net::token::JoinToken;
 use mesh_raft::Node;
 use tower::ServiceExt;
 
-use super::world::World;
+use super::world::TestServer;
 use crate::api::router;
 
 /// Creates a token and returns it with its ID.
-async fn token(world: &World, role: Role) -> (String, TokenId) {
+async fn token(world: &TestServer, role: Role) -> (String, TokenId) {
     let token = world.token(TokenPurpose::Api { role }).await;
     let id = token.parse::<JoinToken>().unwrap().id.clone();
     (token, id)
 }
 
 /// Deletes a token on behalf of another admin.
-async fn forget(node: Node, id: TokenId) {
+async fn delete_token(node: Node, id: TokenId) {
     let by = Principal::Token { id: "other".parse().unwrap(), role: Role::Admin };
     node.propose(by, CommandKind::DeleteToken1(id)).await.unwrap();
 }
 
-async fn ask(world: &World, token: &str, method: &str, path: &str, body: Body) -> StatusCode {
+async fn request_status(world: &TestServer, token: &str, method: &str, path: &str, body: Body) -> StatusCode {
     let shown = format!("Bearer {token}");
     let request = Request::builder().method(method).uri(path).header(header::AUTHORIZATION, shown);
     let request = request.body(body).unwrap();
@@ -39,28 +39,28 @@ async fn ask(world: &World, token: &str, method: &str, path: &str, body: Body) -
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn token_deleted_during_body_cannot_create_token() {
-    let world = World::new().await;
+    let world = TestServer::new().await;
     let (token, id) = token(&world, Role::Admin).await;
     let purpose = TokenPurpose::Api { role: Role::Admin };
     let wanted = CreateTokenRequest { purpose, ttl_seconds: 600, note: String::new() };
     let (text, node) = (serde_json::to_vec(&wanted).unwrap(), world.server.node.clone());
     let body = stream::once(async move {
-        forget(node, id).await;
+        delete_token(node, id).await;
         Ok::<_, Infallible>(text)
     });
-    let status = ask(&world, &token, "POST", "/v1/tokens", Body::from_stream(body)).await;
+    let status = request_status(&world, &token, "POST", "/v1/tokens", Body::from_stream(body)).await;
     assert_eq!(status, StatusCode::UNAUTHORIZED);
     world.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn token_deleted_during_blocking_query_gets_no_data() {
-    let world = World::new().await;
+    let world = TestServer::new().await;
     let (token, id) = token(&world, Role::Viewer).await;
     // No change in the meantime reaches this index, so the query waits until it times out.
     let path = "/v1/nodes?index=1.999999&wait=2s";
-    let waits = ask(&world, &token, "GET", path, Body::empty());
-    let (status, ()) = tokio::join!(waits, forget(world.server.node.clone(), id));
+    let waits = request_status(&world, &token, "GET", path, Body::empty());
+    let (status, ()) = tokio::join!(waits, delete_token(world.server.node.clone(), id));
     assert_eq!(status, StatusCode::UNAUTHORIZED);
     world.stop().await;
 }

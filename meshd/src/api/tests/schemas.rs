@@ -2,9 +2,9 @@
 
 use mesh_core::api::{
     ApplyRequest, ConfirmRequest, CreateTokenRequest, LoginRequest, RevokeRequest, RollbackRequest,
-    TapLine, TapRequest, TapTold, TokenPurpose,
+    TapLine, TapRequest, TapEvent, TokenPurpose,
 };
-use mesh_core::audit::AuditOf;
+use mesh_core::audit::AuditScope;
 use mesh_core::catalog::NodePolicy;
 use mesh_core::query::{TapFilter, TappedCall};
 use mesh_core::time::UnixMillis;
@@ -14,20 +14,20 @@ use mesh_net::client::ReadOptions;
 use mesh_net::csr;
 use serde::Serialize;
 
-use super::world::World;
+use super::world::TestServer;
 use crate::api::schema::{body, check};
 
-fn fits<T: Serialize>(name: &str, value: &T) {
+fn assert_matches_schema<T: Serialize>(name: &str, value: &T) {
     let value = serde_json::to_value(value).unwrap();
     check(&value, &body(name), name).unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn responses_match_their_schemas() {
-    let world = World::new().await;
+    let world = TestServer::new().await;
     let node = world.enrol("web-7", &["orders"]).await;
     let written = node.register(&["orders"]).await.unwrap();
-    fits("Written", &written);
+    assert_matches_schema("Written", &written);
     let text = "[service.orders]\nprotocol = \"http\"\nretry = {}\n[[allow.orders]]\nfrom = [\"web\"]\n\
         [[deny.orders]]\nfrom = [\"job\"]\nhttp = [{ methods = [\"GET\"] }]\n\
         [[limit.orders]]\nrate = \"9/s\"\n[[limit.orders]]\nrate = \"9/m\"\nscope = \"mesh\"\n";
@@ -39,9 +39,9 @@ async fn responses_match_their_schemas() {
         message: String::new(),
         confirm_seconds: None,
     };
-    fits("ApplyRequest", &apply);
+    assert_matches_schema("ApplyRequest", &apply);
     let admin = &world.admin;
-    fits("ApplyAnswer", &admin.apply_policy(&apply).await.unwrap());
+    assert_matches_schema("ApplyAnswer", &admin.apply_policy(&apply).await.unwrap());
     let back = RollbackRequest {
         version: 0,
         expected: None,
@@ -49,34 +49,34 @@ async fn responses_match_their_schemas() {
         message: String::new(),
         confirm_seconds: Some(60),
     };
-    fits("RollbackRequest", &back);
-    fits("ApplyAnswer", &admin.rollback_policy(&back).await.unwrap());
+    assert_matches_schema("RollbackRequest", &back);
+    assert_matches_schema("ApplyAnswer", &admin.rollback_policy(&back).await.unwrap());
     let read = ReadOptions::default;
-    fits("PolicyHistory", &admin.policy_versions(9, read()).await.unwrap().value);
-    fits("VersionTexts", &admin.policy_version(1, read()).await.unwrap().value);
+    assert_matches_schema("PolicyHistory", &admin.policy_versions(9, read()).await.unwrap().value);
+    assert_matches_schema("VersionTexts", &admin.policy_version(1, read()).await.unwrap().value);
     let undo = ConfirmRequest { version: None, keep: false };
-    fits("ConfirmRequest", &undo);
-    fits("ApplyAnswer", &admin.confirm_policy(&undo).await.unwrap());
+    assert_matches_schema("ConfirmRequest", &undo);
+    assert_matches_schema("ApplyAnswer", &admin.confirm_policy(&undo).await.unwrap());
     let (operator, csr_pem) = ("alice".parse().unwrap(), csr::generate().unwrap().1);
     let login = LoginRequest { operator, ttl_seconds: 60, csr_pem };
-    fits("LoginRequest", &login);
-    fits("LeafAnswer", &admin.login(&login).await.unwrap());
-    fits("Vec<LoginInfo>", &admin.logins(read()).await.unwrap().value);
+    assert_matches_schema("LoginRequest", &login);
+    assert_matches_schema("LeafAnswer", &admin.login(&login).await.unwrap());
+    assert_matches_schema("Vec<LoginInfo>", &admin.logins(read()).await.unwrap().value);
     let (name, service) = ("web-7".parse().unwrap(), "orders".parse().unwrap());
-    fits("ServerStatus", &admin.status().await.unwrap().value);
-    fits("Ready", &admin.ready().await.unwrap());
-    fits("BundleAnswer", &admin.bundle(read()).await.unwrap().value);
-    fits("Vec<ServerInfo>", &admin.servers(read()).await.unwrap().value);
-    fits("AuditAnswer", &admin.audit(0, AuditOf::Admins, read()).await.unwrap().value);
-    fits("Vec<TokenInfo>", &admin.tokens(read()).await.unwrap().value);
-    fits("Vec<Node>", &admin.nodes(read()).await.unwrap().value);
-    fits("NodeAnswer", &admin.node(&name, read()).await.unwrap().value);
-    fits("Vec<ServiceSummary>", &admin.services(read()).await.unwrap().value);
-    fits("ServiceAnswer", &admin.service(&service, read()).await.unwrap().value);
-    fits("Vec<InstanceHealth>", &admin.health(&service, false, read()).await.unwrap().value);
-    fits("PolicyList", &admin.policy(read()).await.unwrap().value);
-    fits("PolicyText", &admin.policy_object("service.orders", read()).await.unwrap().value);
-    fits("Vec<AgentStatus>", &admin.agents(ReadOptions::default()).await.unwrap().value);
+    assert_matches_schema("ServerStatus", &admin.status().await.unwrap().value);
+    assert_matches_schema("Ready", &admin.ready().await.unwrap());
+    assert_matches_schema("BundleAnswer", &admin.bundle(read()).await.unwrap().value);
+    assert_matches_schema("Vec<ServerInfo>", &admin.servers(read()).await.unwrap().value);
+    assert_matches_schema("AuditAnswer", &admin.audit(0, AuditScope::Admins, read()).await.unwrap().value);
+    assert_matches_schema("Vec<TokenInfo>", &admin.tokens(read()).await.unwrap().value);
+    assert_matches_schema("Vec<Node>", &admin.nodes(read()).await.unwrap().value);
+    assert_matches_schema("NodeAnswer", &admin.node(&name, read()).await.unwrap().value);
+    assert_matches_schema("Vec<ServiceSummary>", &admin.services(read()).await.unwrap().value);
+    assert_matches_schema("ServiceAnswer", &admin.service(&service, read()).await.unwrap().value);
+    assert_matches_schema("Vec<InstanceHealth>", &admin.health(&service, false, read()).await.unwrap().value);
+    assert_matches_schema("PolicyList", &admin.policy(read()).await.unwrap().value);
+    assert_matches_schema("PolicyText", &admin.policy_object("service.orders", read()).await.unwrap().value);
+    assert_matches_schema("Vec<AgentStatus>", &admin.agents(ReadOptions::default()).await.unwrap().value);
     for method in ["GET", "PUT"] {
         let (method, path) = (method.to_owned(), "/".to_owned());
         let query = WhyQuery {
@@ -84,11 +84,11 @@ async fn responses_match_their_schemas() {
             to: service.clone(),
             http: Some(WhyHttp { method, path, headers: vec![("a".to_owned(), "b".to_owned())] }),
         };
-        fits("WhyQuery", &query);
-        fits("WhyAnswer", &admin.why(&query).await.unwrap().value);
+        assert_matches_schema("WhyQuery", &query);
+        assert_matches_schema("WhyAnswer", &admin.why(&query).await.unwrap().value);
     }
-    fits("EventsAnswer", &admin.events(0).await.unwrap());
-    fits("Report", &admin.report().await.unwrap());
+    assert_matches_schema("EventsAnswer", &admin.events(0).await.unwrap());
+    assert_matches_schema("Report", &admin.report().await.unwrap());
     let metrics = admin.metrics().await.unwrap();
     assert!(metrics.contains("meshd_raft_leader 1"), "{metrics}");
     let openapi = admin.openapi().await.unwrap();
@@ -116,19 +116,19 @@ fn tap_messages_match_their_schemas() {
         ..TappedCall::default()
     };
     let all = [
-        TapTold::Begun,
-        TapTold::Call(Box::new(call)),
-        TapTold::LeftOut(1),
-        TapTold::Missing("it is away".to_owned()),
+        TapEvent::Begun,
+        TapEvent::Call(Box::new(call)),
+        TapEvent::LeftOut(1),
+        TapEvent::Missing("it is away".to_owned()),
     ];
     for told in all {
-        fits("TapLine", &TapLine { node: "web-7".parse().unwrap(), told });
+        assert_matches_schema("TapLine", &TapLine { node: "web-7".parse().unwrap(), told });
     }
     let service = "orders".parse().unwrap();
     let status = Some("5xx".parse().unwrap());
     let filter =
         TapFilter { service, to: None, from: None, path: None, method: None, status, when: None };
-    fits("TapRequest", &TapRequest { filter, nodes: Vec::new(), seconds: 1 });
+    assert_matches_schema("TapRequest", &TapRequest { filter, nodes: Vec::new(), seconds: 1 });
 }
 
 #[test]
@@ -142,11 +142,11 @@ fn requests_match_their_schemas() {
     ];
     for purpose in purposes {
         let note = String::new();
-        fits("CreateTokenRequest", &CreateTokenRequest { purpose, ttl_seconds: 1, note });
+        assert_matches_schema("CreateTokenRequest", &CreateTokenRequest { purpose, ttl_seconds: 1, note });
     }
     let whats =
         [Revoked::Serial("1f".to_owned()), Revoked::Key(mesh_core::catalog::KeyHash([0; 32]))];
     for what in whats {
-        fits("RevokeRequest", &RevokeRequest { what, reason: String::new() });
+        assert_matches_schema("RevokeRequest", &RevokeRequest { what, reason: String::new() });
     }
 }

@@ -6,10 +6,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use mesh_core::api::{
-    CaStepAsked, CaStepRequest, CreateTokenRequest, JoinServerRequest, RotateRequest, ServerInfo,
+    CaStepAction, CaStepRequest, CreateTokenRequest, JoinServerRequest, RotateRequest, ServerInfo,
     SetAccessRequest, TokenPurpose, TransferRequest,
 };
-use mesh_core::audit::AuditOf;
+use mesh_core::audit::AuditScope;
 use mesh_core::command::FEATURE_LEVEL;
 use mesh_core::policy::AccessMode;
 use mesh_core::revision::Revision;
@@ -20,8 +20,8 @@ use mesh_net::token::{JoinToken, Secret};
 use mesh_net::{clock, csr};
 use mesh_raft::{Clock, decode_backup, inspect};
 
-use super::cluster::{first, further, further_at, joined, member, until, voters};
-use super::world::{World, init_options};
+use super::cluster::{start_first_server, add_server, add_server_at_level, join_without_starting, member_config, until, voters};
+use super::world::{TestServer, init_options};
 use crate::bootstrap::init::{InitOptions, init};
 use crate::bootstrap::rescue::admin_token;
 use crate::ca::WrapKey;
@@ -31,16 +31,16 @@ use crate::{Deps, RunError, start};
 
 const LIMIT: Duration = Duration::from_secs(30);
 
-async fn list(world: &World) -> Vec<ServerInfo> {
+async fn list(world: &TestServer) -> Vec<ServerInfo> {
     world.admin.servers(ReadOptions::stale()).await.unwrap().value
 }
 
-async fn one(world: &World, name: &str) -> ServerInfo {
+async fn server_info(world: &TestServer, name: &str) -> ServerInfo {
     list(world).await.into_iter().find(|one| one.name.as_str() == name).unwrap()
 }
 
 /// Joins as `name` with a new key, without starting a server.
-async fn join_as(world: &World, name: &str) -> Result<u64, ClientError> {
+async fn join_as(world: &TestServer, name: &str) -> Result<u64, ClientError> {
     let token = world.token(TokenPurpose::Server { name: Some(name.parse().unwrap()) }).await;
     let token: JoinToken = token.parse().unwrap();
     let (_, csr_pem) = csr::generate().unwrap();
@@ -60,11 +60,11 @@ async fn join_as(world: &World, name: &str) -> Result<u64, ClientError> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn servers_report_peer_health_and_removal_keeps_quorum() {
-    let a = first().await;
-    let b = further(&a, "ctl-2").await;
-    let c = further(&a, "ctl-3").await;
+    let a = start_first_server().await;
+    let b = add_server(&a, "ctl-2").await;
+    let c = add_server(&a, "ctl-3").await;
     until("three voters", LIMIT, async || voters(&a).await == 3).await;
-    let all_well = async |world: &World| {
+    let all_well = async |world: &TestServer| {
         let all = list(world).await;
         let well = |one: &ServerInfo| {
             let health = one.health.as_ref();
@@ -85,7 +85,7 @@ async fn servers_report_peer_health_and_removal_keeps_quorum() {
     a.admin.transfer(&to).await.unwrap();
     let dir = c.stop_keeping().await;
     until("its silence shows", LIMIT, async || {
-        one(&b, "ctl-3").await.health.is_some_and(|health| !health.well && health.silent_ms > 5_000)
+        server_info(&b, "ctl-3").await.health.is_some_and(|health| !health.well && health.silent_ms > 5_000)
     })
     .await;
     let refused = b.admin.remove_server(&"ctl-2".parse().unwrap()).await.unwrap_err();
@@ -99,7 +99,7 @@ async fn servers_report_peer_health_and_removal_keeps_quorum() {
     assert!(refused.has_code("exists") && refused.to_string().contains("answers"), "{refused}");
     b.admin.remove_server(&"ctl-3".parse().unwrap()).await.unwrap();
     assert_eq!((voters(&a).await, list(&a).await.len()), (2, 2));
-    let log = a.admin.audit(0, AuditOf::Admins, ReadOptions::consistent()).await.unwrap().value;
+    let log = a.admin.audit(0, AuditScope::Admins, ReadOptions::consistent()).await.unwrap().value;
     let removed = log.entries.iter().find(|entry| entry.what == "remove_server").unwrap();
     assert!(removed.by.starts_with("token:") && removed.request.is_some(), "{removed:?}");
     drop(dir);
@@ -113,24 +113,24 @@ async fn servers_report_peer_health_and_removal_keeps_quorum() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn upgrade_raises_level_and_server_with_lost_disk_rejoins() {
     let dir = tempfile::tempdir().unwrap();
-    let config = member(dir.path(), "ctl-1");
+    let config = member_config(dir.path(), "ctl-1");
     let options = InitOptions { config: config.clone(), level: 1, ..init_options(dir.path()) };
     init(options).await.unwrap();
-    let a = World::start_at(dir, config.clone(), 1).await;
+    let a = TestServer::start_at(dir, config.clone(), 1).await;
     let join = async |name: &str, level| {
         let dir = tempfile::tempdir().unwrap();
-        let config = member(dir.path(), name);
-        further_at(&a, dir, config, level).await
+        let config = member_config(dir.path(), name);
+        add_server_at_level(&a, dir, config, level).await
     };
     let (b, c) = (join("ctl-2", 2).await, join("ctl-3", 2).await);
     until("three voters", LIMIT, async || voters(&a).await == 3).await;
     assert_eq!(
-        (one(&a, "ctl-1").await.feature_level, one(&a, "ctl-2").await.feature_level),
+        (server_info(&a, "ctl-1").await.feature_level, server_info(&a, "ctl-2").await.feature_level),
         (1, 2)
     );
     drop(c.stop_keeping().await);
     until("its silence shows", LIMIT, async || {
-        one(&a, "ctl-3").await.health.is_some_and(|health| !health.well)
+        server_info(&a, "ctl-3").await.health.is_some_and(|health| !health.well)
     })
     .await;
     let early = join_as(&b, "ctl-3").await.unwrap_err();
@@ -141,28 +141,28 @@ async fn upgrade_raises_level_and_server_with_lost_disk_rejoins() {
     assert!(early.has_code("feature_level"), "before anybody is asked to confirm it: {early}");
 
     let dir = a.stop_keeping().await;
-    let a = World::start_at(dir, config, 2).await;
+    let a = TestServer::start_at(dir, config, 2).await;
     until("the level rises", LIMIT, async || {
         let status = b.admin.status().await;
         status.is_ok_and(|status| status.value.feature_level == 2)
     })
     .await;
     // The server has lost its disk, including its key and its vote.
-    let before = one(&a, "ctl-3").await;
+    let before = server_info(&a, "ctl-3").await;
     until("its silence shows", LIMIT, async || {
-        one(&a, "ctl-3").await.health.is_some_and(|health| health.silent_ms > 5_000)
+        server_info(&a, "ctl-3").await.health.is_some_and(|health| health.silent_ms > 5_000)
     })
     .await;
     let dir = tempfile::tempdir().unwrap();
-    let new = member(dir.path(), "ctl-3");
-    let c = further_at(&a, dir, new, 2).await;
+    let new = member_config(dir.path(), "ctl-3");
+    let c = add_server_at_level(&a, dir, new, 2).await;
     until("three voters, the lost one not among them", LIMIT, async || {
-        let (now, members) = (one(&a, "ctl-3").await, a.server.node.members());
+        let (now, members) = (server_info(&a, "ctl-3").await, a.server.node.members());
         let ids: Vec<u64> = members.iter().filter(|one| one.voter).map(|one| one.id).collect();
         now.voter && now.id != before.id && ids.len() == 3 && !ids.contains(&before.id)
     })
     .await;
-    assert_eq!(one(&a, "ctl-3").await.id, 4, "ids are never used twice");
+    assert_eq!(server_info(&a, "ctl-3").await.id, 4, "ids are never used twice");
     c.stop().await;
     b.stop().await;
     a.stop().await;
@@ -170,10 +170,10 @@ async fn upgrade_raises_level_and_server_with_lost_disk_rejoins() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn first_start_a_day_after_joining_is_rejected() {
-    let a = first().await;
+    let a = start_first_server().await;
     let dir = tempfile::tempdir().unwrap();
-    let config = member(dir.path(), "ctl-2");
-    joined(&a, dir.path(), &config, FEATURE_LEVEL).await;
+    let config = member_config(dir.path(), "ctl-2");
+    join_without_starting(&a, dir.path(), &config, FEATURE_LEVEL).await;
     let late: Clock = Arc::new(|| clock::now().plus(25 * 3_600_000));
     let refused = start(config, Deps { clock: late, ..Deps::default() }).await.err().unwrap();
     assert!(matches!(refused, RunError::NeverTakenIn(_)), "{refused}");
@@ -183,14 +183,14 @@ async fn first_start_a_day_after_joining_is_rejected() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn automatic_backups_are_written_and_reported() {
     let dir = tempfile::tempdir().unwrap();
-    let mut config = member(dir.path(), "ctl-1");
+    let mut config = member_config(dir.path(), "ctl-1");
     let folder = dir.path().join("backups");
     let every = Duration::from_secs(3600);
     config.backups = Some(Backups { folder: folder.clone(), every, keep: 2 });
     let options = InitOptions { config: config.clone(), ..init_options(dir.path()) };
     init(options).await.unwrap();
-    let world = World::start(dir, config.clone()).await;
-    let told = async |world: &World| world.admin.status().await.unwrap().value.backups.unwrap();
+    let world = TestServer::start(dir, config.clone()).await;
+    let told = async |world: &TestServer| world.admin.status().await.unwrap().value.backups.unwrap();
     until("the first", LIMIT, async || told(&world).await.last.is_some()).await;
     let info = told(&world).await;
     let last = info.last.unwrap();
@@ -212,7 +212,7 @@ async fn automatic_backups_are_written_and_reported() {
 
     // After a restart, the server waits until the next backup is due.
     let dir = world.stop_keeping().await;
-    let world = World::start(dir, config).await;
+    let world = TestServer::start(dir, config).await;
     until("it tells of it", LIMIT, async || told(&world).await.last.is_some()).await;
     tokio::time::sleep(Duration::from_millis(500)).await;
     assert_eq!(told(&world).await.last.unwrap().file, last.file);
@@ -227,11 +227,11 @@ async fn automatic_backups_are_written_and_reported() {
 /// can still return, because its key is recorded.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn server_down_during_rotation_rejoins() {
-    let a = first().await;
-    let b = further(&a, "ctl-2").await;
+    let a = start_first_server().await;
+    let b = add_server(&a, "ctl-2").await;
     let dir = tempfile::tempdir().unwrap();
-    let config = member(dir.path(), "ctl-3");
-    let c = further_at(&a, dir, config.clone(), FEATURE_LEVEL).await;
+    let config = member_config(dir.path(), "ctl-3");
+    let c = add_server_at_level(&a, dir, config.clone(), FEATURE_LEVEL).await;
     until("three voters", LIMIT, async || voters(&a).await == 3).await;
     let dir = c.stop_keeping().await;
     let ca = async || a.admin.ca(ReadOptions::default()).await.unwrap().value;
@@ -239,12 +239,12 @@ async fn server_down_during_rotation_rejoins() {
     let scope = Scope::Root;
     let begun = a.admin.rotate_ca(&RotateRequest { scope, compromised: false }).await.unwrap();
     until("the new anchor signs", LIMIT, async || ca().await.anchor != before).await;
-    let force = CaStepRequest { number: begun.number, step: CaStepAsked::Force };
+    let force = CaStepRequest { number: begun.number, step: CaStepAction::Force };
     a.admin.step_ca(&force).await.unwrap();
     assert_eq!((ca().await.rotation, ca().await.former.len()), (None, 1));
     until("the others show it", LIMIT, async || {
         let anchor = a.server.node.state().mesh.as_ref().unwrap().ca.root.clone();
-        let shows = |world: &World| {
+        let shows = |world: &TestServer| {
             world
                 .server
                 .credentials
@@ -257,7 +257,7 @@ async fn server_down_during_rotation_rejoins() {
         shows(&a) && shows(&b)
     })
     .await;
-    let c = World::start(dir, config).await;
+    let c = TestServer::start(dir, config).await;
     let anchor = a.server.node.state().mesh.as_ref().unwrap().ca.root.clone();
     until("it is one of them again", LIMIT, async || {
         let state = c.server.node.state();
@@ -267,7 +267,7 @@ async fn server_down_during_rotation_rejoins() {
     })
     .await;
     until("the leader says so", LIMIT, async || {
-        one(&a, "ctl-3").await.health.is_some_and(|health| health.well)
+        server_info(&a, "ctl-3").await.health.is_some_and(|health| health.well)
     })
     .await;
     for world in [c, b, a] {
@@ -277,23 +277,23 @@ async fn server_down_during_rotation_rejoins() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn server_with_clock_skew_is_reported_and_signs_nothing() {
-    let a = first().await;
+    let a = start_first_server().await;
     let dir = tempfile::tempdir().unwrap();
-    let config = member(dir.path(), "ctl-2");
-    let b = further_at(&a, dir, config.clone(), FEATURE_LEVEL).await;
+    let config = member_config(dir.path(), "ctl-2");
+    let b = add_server_at_level(&a, dir, config.clone(), FEATURE_LEVEL).await;
     until("two voters", LIMIT, async || voters(&a).await == 2).await;
     let to = TransferRequest { to: Some("ctl-1".parse().unwrap()) };
     a.admin.transfer(&to).await.unwrap();
-    let off = async |name: &str| one(&a, name).await.health.and_then(|health| health.clock_off_ms);
+    let off = async |name: &str| server_info(&a, name).await.health.and_then(|health| health.clock_off_ms);
     until("both clocks are known", LIMIT, async || {
         off("ctl-1").await == Some(0) && off("ctl-2").await.is_some_and(|ms| ms.abs() < 30_000)
     })
     .await;
     let dir = b.stop_keeping().await;
     let ahead: Clock = Arc::new(|| clock::now().plus(90_000));
-    let b = World::start_with(dir, config, Deps { clock: ahead, ..Deps::default() }).await;
+    let b = TestServer::start_with(dir, config, Deps { clock: ahead, ..Deps::default() }).await;
     until("it is known to be ahead", LIMIT, async || {
-        b.server.clock_skew.too_far().is_some_and(|ms| (80_000..100_000).contains(&ms))
+        b.server.clock_skew.excessive_ms().is_some_and(|ms| (80_000..100_000).contains(&ms))
             && off("ctl-2").await.is_some_and(|ms| ms > 80_000)
     })
     .await;
@@ -308,7 +308,7 @@ async fn server_with_clock_skew_is_reported_and_signs_nothing() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn join_checks_token_before_anything_else() {
-    let world = World::new().await;
+    let world = TestServer::new().await;
     let request = JoinServerRequest {
         token: "none".parse().unwrap(),
         secret: "00".repeat(32),
@@ -328,7 +328,7 @@ async fn join_checks_token_before_anything_else() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn root_on_server_host_can_always_create_admin_token() {
-    let world = World::new().await;
+    let world = TestServer::new().await;
     let own: JoinToken = {
         let text = std::fs::read_to_string(world.dir.path().join("admin.token")).unwrap();
         text.trim().parse().unwrap()
@@ -341,7 +341,7 @@ async fn root_on_server_host_can_always_create_admin_token() {
     let admin = world.client().token(Secret::new(made.token)).build().unwrap();
     let tokens = admin.tokens(ReadOptions::default()).await.unwrap().value;
     assert_eq!((tokens.len(), &tokens[0].id), (1, &made.id));
-    let log = admin.audit(0, AuditOf::Admins, ReadOptions::consistent()).await.unwrap().value;
+    let log = admin.audit(0, AuditScope::Admins, ReadOptions::consistent()).await.unwrap().value;
     let last = log.entries.last().unwrap();
     assert_eq!((last.what.as_str(), last.by.as_str()), ("create_token", "server:ctl-1"));
     for (seconds, good) in [(0, false), (1, true), (31_536_000, true), (31_536_001, false)] {
@@ -366,21 +366,21 @@ async fn data_directory_mode_is_tightened_by_init_and_start() {
     init(options).await.unwrap();
     assert_eq!(mode(), 0o700, "after init");
     set(0o750).unwrap();
-    let world = World::start(dir, config).await;
+    let world = TestServer::start(dir, config).await;
     assert_eq!(mode(), 0o700, "after a start");
     world.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn diverged_server_is_reported_and_counted() {
-    let a = first().await;
-    let b = further(&a, "ctl-2").await;
+    let a = start_first_server().await;
+    let b = add_server(&a, "ctl-2").await;
     let dir = tempfile::tempdir().unwrap();
-    let config = member(dir.path(), "ctl-3");
-    let c = further_at(&a, dir, config.clone(), FEATURE_LEVEL).await;
+    let config = member_config(dir.path(), "ctl-3");
+    let c = add_server_at_level(&a, dir, config.clone(), FEATURE_LEVEL).await;
     until("three voters", LIMIT, async || voters(&a).await == 3).await;
     a.enrol("web-7", &["web"]).await;
-    let same = async |name: &str| one(&a, name).await.health.and_then(|health| health.same_state);
+    let same = async |name: &str| server_info(&a, name).await.health.and_then(|health| health.same_state);
     let parted = || a.server.metrics.parted.get() + b.server.metrics.parted.get();
     until("it has the same state", LIMIT, async || same("ctl-3").await == Some(true)).await;
     assert_eq!(parted(), 0);
@@ -396,14 +396,14 @@ async fn diverged_server_is_reported_and_counted() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leader_rotates_intermediates_at_half_lifetime() {
-    let dir = World::new().await.stop_keeping().await;
+    let dir = TestServer::new().await.stop_keeping().await;
     let config = super::world::config(dir.path());
     let days = Arc::new(AtomicU64::new(180));
     let ahead: Clock = {
         let days = Arc::clone(&days);
         Arc::new(move || clock::now().plus(days.load(Ordering::SeqCst) * 86_400_000))
     };
-    let world = World::start_with(dir, config, Deps { clock: ahead, ..Deps::default() }).await;
+    let world = TestServer::start_with(dir, config, Deps { clock: ahead, ..Deps::default() }).await;
     let state = || world.server.node.state();
     let ca = || state().mesh.as_ref().unwrap().ca.clone();
     let rotations = || state().ca.as_ref().map_or(0, |life| life.rotations);

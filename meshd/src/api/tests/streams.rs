@@ -22,7 +22,7 @@ use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::cluster::until;
-use super::world::{Node, World, spec};
+use super::world::{TestNode, TestServer, spec};
 use crate::distribution::{Caller, open};
 
 const LIMIT: Duration = Duration::from_secs(60);
@@ -39,7 +39,7 @@ fn hello(node: &str, services: &[&str]) -> AgentHello1 {
 }
 
 /// Registers `count` healthy instances of `service`.
-async fn host(node: &Node, service: &str, count: usize) {
+async fn register_instances(node: &TestNode, service: &str, count: usize) {
     let instance = |number| {
         let mut spec = spec(service);
         spec.id = format!("i-{number}").parse().unwrap();
@@ -58,13 +58,13 @@ fn health(ids: impl Iterator<Item = usize>, health: Health) -> ToServer {
 /// The endpoints that a calling agent holds for one service, and how many full and delta updates it
 /// received.
 #[derive(Default)]
-struct Held {
+struct ReceivedEndpoints {
     endpoints: Option<ServiceEndpoints>,
     whole: usize,
     deltas: usize,
 }
 
-impl Held {
+impl ReceivedEndpoints {
     fn count(&self, state: EndpointState) -> usize {
         let all = self.endpoints.iter().flat_map(|of| &of.endpoints);
         all.filter(|endpoint| endpoint.state == state).count()
@@ -72,25 +72,25 @@ impl Held {
 }
 
 /// A fake agent that subscribes to `orders` and acknowledges every batch.
-struct Calls {
-    held: Arc<Mutex<Held>>,
+struct CallingAgent {
+    held: Arc<Mutex<ReceivedEndpoints>>,
     task: JoinHandle<()>,
 }
 
-impl Calls {
-    async fn start(world: &World, name: &str) -> Self {
+impl CallingAgent {
+    async fn start(world: &TestServer, name: &str) -> Self {
         let node = world.enrol(name, &["web"]).await;
         let (sender, receiver) = node.client.stream(hello(name, &["orders"])).await.unwrap();
-        let held = Arc::<Mutex<Held>>::default();
-        Self { held: held.clone(), task: tokio::spawn(follow(sender, receiver, held)) }
+        let held = Arc::<Mutex<ReceivedEndpoints>>::default();
+        Self { held: held.clone(), task: tokio::spawn(receive_updates(sender, receiver, held)) }
     }
 
-    async fn until(&self, what: &str, good: impl Fn(&Held) -> bool) {
+    async fn until(&self, what: &str, good: impl Fn(&ReceivedEndpoints) -> bool) {
         until(what, LIMIT, async || good(&self.held.lock().unwrap())).await;
     }
 }
 
-async fn follow(sender: StreamSender, mut receiver: StreamReceiver, held: Arc<Mutex<Held>>) {
+async fn receive_updates(sender: StreamSender, mut receiver: StreamReceiver, held: Arc<Mutex<ReceivedEndpoints>>) {
     let (mut revision, mut missing) = (Revision::ZERO, 0);
     while let Ok(Some(message)) = receiver.recv().await {
         match message {
@@ -120,11 +120,11 @@ async fn follow(sender: StreamSender, mut receiver: StreamReceiver, held: Arc<Mu
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leaving_agent_is_notified_once_callers_know() {
-    let world = World::new().await;
+    let world = TestServer::new().await;
     let node = world.enrol("db-1", &["orders"]).await;
-    host(&node, "orders", 3).await;
+    register_instances(&node, "orders", 3).await;
     let (sender, mut receiver) = node.client.stream(hello("db-1", &[])).await.unwrap();
-    let caller = Calls::start(&world, "web-1").await;
+    let caller = CallingAgent::start(&world, "web-1").await;
     caller.until("endpoints", |held| held.count(EndpointState::Healthy) == 3).await;
     sender.send(&ToServer::Leave(Leave1 { returns: false })).await.unwrap();
     // Later health reports do not put the instances back in service.
@@ -156,12 +156,12 @@ async fn leaving_agent_is_notified_once_callers_know() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restarting_agent_keeps_traffic_if_it_has_the_only_instances() {
-    let world = World::new().await;
+    let world = TestServer::new().await;
     let node = world.enrol("db-1", &["orders"]).await;
-    host(&node, "orders", 2).await;
-    let caller = Calls::start(&world, "web-1").await;
+    register_instances(&node, "orders", 2).await;
+    let caller = CallingAgent::start(&world, "web-1").await;
     caller.until("endpoints", |held| held.count(EndpointState::Healthy) == 2).await;
-    let leave = async |client: &Node| {
+    let leave = async |client: &TestNode| {
         let (sender, mut receiver) = client.client.stream(hello("db-1", &[])).await.unwrap();
         sender.send(&ToServer::Leave(Leave1 { returns: true })).await.unwrap();
         let left =
@@ -172,7 +172,7 @@ async fn restarting_agent_keeps_traffic_if_it_has_the_only_instances() {
     assert_eq!(caller.held.lock().unwrap().count(EndpointState::Healthy), 2, "it is waited for");
 
     let other = world.enrol("db-2", &["orders"]).await;
-    host(&other, "orders", 1).await;
+    register_instances(&other, "orders", 1).await;
     caller.until("a stand-in", |held| held.count(EndpointState::Healthy) == 3).await;
     leave(&node).await;
     caller.until("both drain", |held| held.count(EndpointState::Draining) == 2).await;
@@ -182,11 +182,11 @@ async fn restarting_agent_keeps_traffic_if_it_has_the_only_instances() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn drain_is_confirmed_once_callers_know() {
-    let world = World::new().await;
+    let world = TestServer::new().await;
     let node = world.enrol("db-1", &["orders"]).await;
-    host(&node, "orders", 3).await;
+    register_instances(&node, "orders", 3).await;
     let (sender, mut receiver) = node.client.stream(hello("db-1", &[])).await.unwrap();
-    let caller = Calls::start(&world, "web-1").await;
+    let caller = CallingAgent::start(&world, "web-1").await;
     caller.until("endpoints", |held| held.count(EndpointState::Healthy) == 3).await;
     let question = |number| {
         let instances = vec!["i-0".parse().unwrap(), "gone".parse().unwrap()];
@@ -219,11 +219,11 @@ async fn drain_is_confirmed_once_callers_know() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn flapping_instances_cost_at_most_four_entries_per_second() {
-    let world = World::new().await;
+    let world = TestServer::new().await;
     let node = world.enrol("db-1", &["orders"]).await;
-    host(&node, "orders", 200).await;
+    register_instances(&node, "orders", 200).await;
     let (sender, _receiver) = node.client.stream(hello("db-1", &[])).await.unwrap();
-    let caller = Calls::start(&world, "web-1").await;
+    let caller = CallingAgent::start(&world, "web-1").await;
     caller.until("endpoints", |held| held.count(EndpointState::Healthy) == 200).await;
     let index = || world.server.node.state().revision.index;
     let (began, before) = (Instant::now(), index());
@@ -259,9 +259,9 @@ async fn flapping_instances_cost_at_most_four_entries_per_second() {
 /// server closes the stream.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stalled_agent_does_not_delay_others() {
-    let world = World::new().await;
+    let world = TestServer::new().await;
     let node = world.enrol("db-1", &["orders"]).await;
-    host(&node, "orders", 200).await;
+    register_instances(&node, "orders", 200).await;
     let (sender, _receiver) = node.client.stream(hello("db-1", &[])).await.unwrap();
     let slow = world.enrol("slow-1", &["web"]).await;
     let peer = peer_identity(Some(&slow.svid.current().chain)).unwrap().unwrap();
@@ -270,7 +270,7 @@ async fn stalled_agent_does_not_delay_others() {
     let says = Box::pin(futures_util::StreamExt::chain(says, futures_util::stream::pending()));
     let caller = Caller { node: "slow-1".parse().unwrap(), peer, level: 0 };
     let body = open(&world.server.distributor, caller, says);
-    let caller = Calls::start(&world, "web-1").await;
+    let caller = CallingAgent::start(&world, "web-1").await;
     caller.until("endpoints", |held| held.count(EndpointState::Healthy) == 200).await;
     for turn in 1..20 {
         sender.send(&health(0..turn, Health::Critical)).await.unwrap();
@@ -289,7 +289,7 @@ async fn stalled_agent_does_not_delay_others() {
 
 /// Opens a stream, following redirects until a server sends its hello. Also returns how often the
 /// agent was redirected and how often it got no response.
-async fn come(node: Arc<Node>, hello: AgentHello1) -> ([u64; 2], StreamSender, StreamReceiver) {
+async fn connect_with_retries(node: Arc<TestNode>, hello: AgentHello1) -> ([u64; 2], StreamSender, StreamReceiver) {
     let [mut sent_away, mut unheard] = [0; 2];
     loop {
         // The client may time out on a busy server, and then retries.
@@ -314,7 +314,7 @@ async fn come(node: Arc<Node>, hello: AgentHello1) -> ([u64; 2], StreamSender, S
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn thundering_herd_is_eventually_admitted() {
-    let world = World::new().await;
+    let world = TestServer::new().await;
     let (nodes, streams) = (25, 8);
     let mut enrolled = Vec::new();
     for number in 0..nodes {
@@ -327,9 +327,9 @@ async fn thundering_herd_is_eventually_admitted() {
         for generation in 0..streams {
             // Each stream has its own connection.
             let client = world.client().identity(node.svid.clone()).build().unwrap();
-            let one = Node { key: node.key.clone(), svid: node.svid.clone(), client };
+            let one = TestNode { key: node.key.clone(), svid: node.svid.clone(), client };
             let hello = AgentHello1 { generation, ..hello(&name, &["orders"]) };
-            herd.spawn(come(Arc::new(one), hello));
+            herd.spawn(connect_with_retries(Arc::new(one), hello));
         }
     }
     let all = timeout(2 * LIMIT, herd.join_all()).await.expect("all are in");

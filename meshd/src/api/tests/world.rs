@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use mesh_core::api::{CreateTokenRequest, EnrolRequest, SyncRequest, TokenPurpose, Written};
+use mesh_core::api::{CreateTokenRequest, EnrolRequest, SyncRequest, TokenPurpose, WriteResponse};
 use mesh_core::catalog::{Health, InstanceSpec, NodePolicy};
 use mesh_core::command::FEATURE_LEVEL;
 use mesh_core::name::NodeName;
@@ -25,7 +25,7 @@ use crate::config::{Config, KekSource};
 use crate::{Deps, RunError, start};
 
 /// A running server.
-pub(super) struct World {
+pub(super) struct TestServer {
     pub(super) dir: tempfile::TempDir,
     pub(super) address: String,
     pub(super) ca_pem: String,
@@ -36,7 +36,7 @@ pub(super) struct World {
 }
 
 /// An enrolled node.
-pub(super) struct Node {
+pub(super) struct TestNode {
     pub(super) key: Zeroizing<Vec<u8>>,
     pub(super) svid: Arc<SvidSource>,
     pub(super) client: Client,
@@ -62,7 +62,7 @@ pub(super) fn init_options(dir: &Path) -> InitOptions {
     }
 }
 
-impl World {
+impl TestServer {
     pub(super) async fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
         init(init_options(dir.path())).await.unwrap();
@@ -166,14 +166,14 @@ impl World {
         self.token(TokenPurpose::Node { name: None, policy }).await.parse().unwrap()
     }
 
-    pub(super) async fn enrol(&self, name: &str, globs: &[&str]) -> Node {
+    pub(super) async fn enrol(&self, name: &str, globs: &[&str]) -> TestNode {
         let token = self.node_token(globs).await;
         self.enrol_with(&token, name).await.unwrap()
     }
 
     pub(super) async fn enrol_with(
         &self, token: &JoinToken, name: &str,
-    ) -> Result<Node, ClientError> {
+    ) -> Result<TestNode, ClientError> {
         let (key, csr_pem) = csr::generate().unwrap();
         let request = EnrolRequest {
             token: token.id.clone(),
@@ -188,13 +188,13 @@ impl World {
         assert_eq!(answer.roots_pem, self.ca_pem);
         let svid = SvidSource::new(Svid::from_pem(&answer.chain_pem, &key).unwrap());
         let client = self.client().identity(Arc::clone(&svid)).build().unwrap();
-        Ok(Node { key, svid, client })
+        Ok(TestNode { key, svid, client })
     }
 }
 
-impl Node {
+impl TestNode {
     /// Registers one healthy instance of each service.
-    pub(super) async fn register(&self, services: &[&str]) -> Result<Written, ClientError> {
+    pub(super) async fn register(&self, services: &[&str]) -> Result<WriteResponse, ClientError> {
         let upsert = services.iter().map(|service| spec(service)).collect();
         self.client.sync_instances(&SyncRequest { upsert, remove: Vec::new() }).await
     }

@@ -21,7 +21,7 @@ const FILE_LEN: usize = 2 * Kek::LEN + 1;
 
 /// The kind of key file, which determines the permissions that it may have.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Keeper {
+pub(super) enum SecretFileKind {
     /// A file that meshd manages. Only its owner may have access.
     File,
     /// A systemd credential. systemd may grant the service user access with an ACL, which appears
@@ -48,7 +48,7 @@ impl Kek {
         path: &Path, data: &Path, passphrase: Option<&Passphrase>,
     ) -> Result<Self, KekError> {
         check_outside(path, data)?;
-        key_of(path, &read(path, Keeper::File, SEALED_LEN_MAX)?, passphrase)
+        decode_key(path, &read(path, SecretFileKind::File, SEALED_LEN_MAX)?, passphrase)
     }
 
     /// Reads the key from the systemd credential `kek` in `directory`, which is the value of
@@ -60,7 +60,7 @@ impl Kek {
         directory: Option<&OsStr>, passphrase: Option<&Passphrase>,
     ) -> Result<Self, KekError> {
         let path = credential(directory, CREDENTIAL)?;
-        key_of(&path, &read(&path, Keeper::Credential, SEALED_LEN_MAX)?, passphrase)
+        decode_key(&path, &read(&path, SecretFileKind::Credential, SEALED_LEN_MAX)?, passphrase)
     }
 
     /// Writes the key to a new file at `path`, which must be outside `data`. The file is readable
@@ -75,8 +75,8 @@ impl Kek {
         check_outside(path, data)?;
         let failed = |action| move |source| KekError::Io { action, path: path.to_owned(), source };
         let text = match passphrase {
-            Some(passphrase) => Zeroizing::new(self.sealed_by(passphrase)?.into_bytes()),
-            None => self.in_plain(),
+            Some(passphrase) => Zeroizing::new(self.seal_with(passphrase)?.into_bytes()),
+            None => self.encode_unsealed(),
         };
         let mut options = OpenOptions::new();
         options.write(true).create_new(true).mode(0o600);
@@ -113,7 +113,7 @@ impl Kek {
 
     /// Encodes the key as 64 hex digits and a newline. The buffer never grows, because a
     /// reallocation would leave a copy of the key in memory.
-    fn in_plain(&self) -> Zeroizing<Vec<u8>> {
+    fn encode_unsealed(&self) -> Zeroizing<Vec<u8>> {
         let mut text = Zeroizing::new(vec![b'\n'; FILE_LEN]);
         let digits = hex::encode_to_slice(self.bytes(), &mut text[..2 * Self::LEN]);
         debug_assert!(digits.is_ok(), "two digits for each byte");
@@ -129,7 +129,7 @@ pub(super) fn credential(directory: Option<&OsStr>, name: &str) -> Result<PathBu
 
 /// Reads the file at `path`, up to one byte more than `max`.
 pub(super) fn read(
-    path: &Path, keeper: Keeper, max: usize,
+    path: &Path, keeper: SecretFileKind, max: usize,
 ) -> Result<Zeroizing<Vec<u8>>, KekError> {
     let failed = |source| KekError::Io { action: "read", path: path.to_owned(), source };
     // Open non-blocking, so that a FIFO at this path cannot hang startup.
@@ -145,7 +145,7 @@ pub(super) fn read(
 }
 
 /// Decodes the key in `text`, which was read from `path`.
-fn key_of(path: &Path, text: &[u8], passphrase: Option<&Passphrase>) -> Result<Kek, KekError> {
+fn decode_key(path: &Path, text: &[u8], passphrase: Option<&Passphrase>) -> Result<Kek, KekError> {
     let path = || path.to_owned();
     let found = text.len();
     match (passphrase, passphrase::is_sealed(text)) {
@@ -155,7 +155,7 @@ fn key_of(path: &Path, text: &[u8], passphrase: Option<&Passphrase>) -> Result<K
         (None, false) => parse(text).ok_or_else(|| KekError::Form { path: path(), found }),
         (Some(passphrase), true) => std::str::from_utf8(text)
             .ok()
-            .and_then(|text| Kek::open_by(text, passphrase))
+            .and_then(|text| Kek::unseal_with(text, passphrase))
             .ok_or_else(|| KekError::WrongPassphrase { path: path() }),
     }
 }
@@ -188,7 +188,7 @@ impl Access {
     }
 }
 
-fn check_access(path: &Path, keeper: Keeper, access: &Access) -> Result<(), KekError> {
+fn check_access(path: &Path, keeper: SecretFileKind, access: &Access) -> Result<(), KekError> {
     let Access { regular, mode, owner, user } = *access;
     let refuse = |found, expected| Err(KekError::Access { path: path.to_owned(), found, expected });
     if !regular {
@@ -198,11 +198,11 @@ fn check_access(path: &Path, keeper: Keeper, access: &Access) -> Result<(), KekE
         return refuse(format!("owned by uid {owner}"), "this process's user or root to own it");
     }
     match keeper {
-        Keeper::File if mode & 0o177 != 0 => refuse(format!("mode {mode:04o}"), "0600 or 0400"),
-        Keeper::Credential if mode & 0o337 != 0 => {
+        SecretFileKind::File if mode & 0o177 != 0 => refuse(format!("mode {mode:04o}"), "0600 or 0400"),
+        SecretFileKind::Credential if mode & 0o337 != 0 => {
             refuse(format!("mode {mode:04o}"), "0400 or 0440, as systemd makes it")
         }
-        Keeper::File | Keeper::Credential => Ok(()),
+        SecretFileKind::File | SecretFileKind::Credential => Ok(()),
     }
 }
 
@@ -249,19 +249,19 @@ mod tests {
     fn only_the_owner_may_access_the_key() {
         let ours = Access { regular: true, mode: 0o600, owner: 7, user: 7 };
         let cases = [
-            ("0600", Keeper::File, ours, true),
-            ("0400", Keeper::File, Access { mode: 0o400, ..ours }, true),
-            ("root's", Keeper::File, Access { owner: 0, ..ours }, true),
-            ("another's", Keeper::File, Access { owner: 8, ..ours }, false),
-            ("group reads", Keeper::File, Access { mode: 0o640, ..ours }, false),
-            ("group writes", Keeper::File, Access { mode: 0o620, ..ours }, false),
-            ("world reads", Keeper::File, Access { mode: 0o604, ..ours }, false),
-            ("executable", Keeper::File, Access { mode: 0o700, ..ours }, false),
-            ("a directory", Keeper::File, Access { regular: false, ..ours }, false),
-            ("credential", Keeper::Credential, Access { mode: 0o400, ..ours }, true),
-            ("by ACL", Keeper::Credential, Access { mode: 0o440, owner: 0, ..ours }, true),
-            ("world", Keeper::Credential, Access { mode: 0o444, owner: 0, ..ours }, false),
-            ("another's", Keeper::Credential, Access { mode: 0o400, owner: 8, ..ours }, false),
+            ("0600", SecretFileKind::File, ours, true),
+            ("0400", SecretFileKind::File, Access { mode: 0o400, ..ours }, true),
+            ("root's", SecretFileKind::File, Access { owner: 0, ..ours }, true),
+            ("another's", SecretFileKind::File, Access { owner: 8, ..ours }, false),
+            ("group reads", SecretFileKind::File, Access { mode: 0o640, ..ours }, false),
+            ("group writes", SecretFileKind::File, Access { mode: 0o620, ..ours }, false),
+            ("world reads", SecretFileKind::File, Access { mode: 0o604, ..ours }, false),
+            ("executable", SecretFileKind::File, Access { mode: 0o700, ..ours }, false),
+            ("a directory", SecretFileKind::File, Access { regular: false, ..ours }, false),
+            ("credential", SecretFileKind::Credential, Access { mode: 0o400, ..ours }, true),
+            ("by ACL", SecretFileKind::Credential, Access { mode: 0o440, owner: 0, ..ours }, true),
+            ("world", SecretFileKind::Credential, Access { mode: 0o444, owner: 0, ..ours }, false),
+            ("another's", SecretFileKind::Credential, Access { mode: 0o400, owner: 8, ..ours }, false),
         ];
         for (name, keeper, access, want) in cases {
             let got = check_access(Path::new("kek"), keeper, &access);
@@ -272,7 +272,7 @@ mod tests {
     #[test]
     fn key_encoding_round_trips() {
         let key = Kek::from_bytes(&[0xa7; 32]).unwrap();
-        let text = key.in_plain();
+        let text = key.encode_unsealed();
         assert_eq!((text.len(), text.capacity()), (FILE_LEN, FILE_LEN), "it never grew");
         assert_eq!(parse(&text).unwrap().bytes(), key.bytes());
     }

@@ -12,7 +12,7 @@ use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 use aws_lc_rs::rand;
 use zeroize::Zeroizing;
 
-use super::file::{self, Keeper};
+use super::file::{self, SecretFileKind};
 use super::{Kek, KekError};
 
 /// The maximum length of a passphrase in bytes.
@@ -40,7 +40,7 @@ impl Passphrase {
     /// # Errors
     /// `KekError` if the file is missing or unsafe, or the passphrase is too short or too long.
     pub fn load(path: &Path) -> Result<Self, KekError> {
-        Self::new(file::read(path, Keeper::File, PASSPHRASE_BYTES_MAX)?)
+        Self::new(file::read(path, SecretFileKind::File, PASSPHRASE_BYTES_MAX)?)
             .ok_or_else(|| KekError::Passphrase { path: path.to_owned() })
     }
 
@@ -50,7 +50,7 @@ impl Passphrase {
     /// The errors of `Passphrase::load`, or `KekError::NoCredentials`.
     pub fn load_credential(directory: Option<&OsStr>) -> Result<Self, KekError> {
         let path = file::credential(directory, CREDENTIAL)?;
-        Self::new(file::read(&path, Keeper::Credential, PASSPHRASE_BYTES_MAX)?)
+        Self::new(file::read(&path, SecretFileKind::Credential, PASSPHRASE_BYTES_MAX)?)
             .ok_or(KekError::Passphrase { path })
     }
 
@@ -68,11 +68,11 @@ impl Kek {
     ///
     /// # Errors
     /// `KekError::Random` if the system provides no randomness.
-    pub(super) fn sealed_by(&self, passphrase: &Passphrase) -> Result<String, KekError> {
-        self.sealed_at(passphrase, COST)
+    pub(super) fn seal_with(&self, passphrase: &Passphrase) -> Result<String, KekError> {
+        self.seal_with_cost(passphrase, COST)
     }
 
-    fn sealed_at(&self, passphrase: &Passphrase, cost: Cost) -> Result<String, KekError> {
+    fn seal_with_cost(&self, passphrase: &Passphrase, cost: Cost) -> Result<String, KekError> {
         let (mut salt, mut nonce) = ([0; SALT_LEN], [0; NONCE_LEN]);
         rand::fill(&mut salt)
             .and_then(|()| rand::fill(&mut nonce))
@@ -91,9 +91,9 @@ impl Kek {
     }
 
     /// Unseals the line `text`. Returns `None` if it is malformed or the passphrase is wrong.
-    pub(super) fn open_by(text: &str, passphrase: &Passphrase) -> Option<Self> {
+    pub(super) fn unseal_with(text: &str, passphrase: &Passphrase) -> Option<Self> {
         let words: Vec<&str> = text.split_whitespace().collect();
-        let [FORM, "argon2id", memory, passes, lanes, salt, nonce, sealed] = words[..] else {
+        let [FORMAT_ID, "argon2id", memory, passes, lanes, salt, nonce, sealed] = words[..] else {
             return None;
         };
         let number = |text: &str| text.parse::<u32>().ok();
@@ -116,7 +116,7 @@ impl Kek {
 
 /// Returns whether `text` is a passphrase-sealed key rather than an unsealed one.
 pub(super) fn is_sealed(text: &[u8]) -> bool {
-    text.starts_with(FORM.as_bytes())
+    text.starts_with(FORMAT_ID.as_bytes())
 }
 
 fn head(cost: Cost, salt: &[u8]) -> String {
@@ -134,7 +134,7 @@ fn cipher(passphrase: &Passphrase, cost: Cost, salt: &[u8]) -> Option<LessSafeKe
 }
 
 /// The format identifier. Any change to the format needs a new one.
-const FORM: &str = "mesh-kek-1";
+const FORMAT_ID: &str = "mesh-kek-1";
 /// RFC 9106 §4, the second recommendation: 64 MiB and three passes.
 const COST: Cost = Cost { memory_kib: 64 << 10, passes: 3, lanes: 4 };
 const SALT_LEN: usize = 16;
@@ -158,16 +158,16 @@ mod tests {
     #[test]
     fn sealed_key_opens_only_with_its_passphrase() {
         let (kek, good) = (Kek::generate().unwrap(), passphrase("correct horse battery"));
-        let line = kek.sealed_at(&good, CHEAP).unwrap();
-        assert_eq!(Kek::open_by(&line, &good).unwrap().bytes(), kek.bytes());
-        assert!(Kek::open_by(&line, &passphrase("correct horse batterz")).is_none());
+        let line = kek.seal_with_cost(&good, CHEAP).unwrap();
+        assert_eq!(Kek::unseal_with(&line, &good).unwrap().bytes(), kek.bytes());
+        assert!(Kek::unseal_with(&line, &passphrase("correct horse batterz")).is_none());
         assert!(!line.contains(&hex::encode(kek.bytes())) && is_sealed(line.as_bytes()));
-        assert_ne!(line, kek.sealed_at(&good, CHEAP).unwrap(), "a fresh salt each time");
+        assert_ne!(line, kek.seal_with_cost(&good, CHEAP).unwrap(), "a fresh salt each time");
         // Neither the costs nor any other field can be modified.
         for (from, to) in
             [(" 64 1 1 ", " 65 1 1 "), (" 64 1 1 ", " 64 2 1 "), ("argon2id", "argon2i")]
         {
-            assert!(Kek::open_by(&line.replace(from, to), &good).is_none(), "{to}");
+            assert!(Kek::unseal_with(&line.replace(from, to), &good).is_none(), "{to}");
         }
         let hex_at: Vec<usize> = (0..line.len()).filter(|at| *at > 30).collect();
         for at in hex_at {
@@ -175,16 +175,16 @@ mod tests {
             changed[at] = if changed[at] == b'0' { b'1' } else { b'0' };
             let changed = String::from_utf8(changed).unwrap();
             let same = changed.trim_end() == line.trim_end() || changed.ends_with('0');
-            assert!(same || Kek::open_by(&changed, &good).is_none(), "byte {at}");
+            assert!(same || Kek::unseal_with(&changed, &good).is_none(), "byte {at}");
         }
     }
 
     #[test]
     fn excessive_kdf_costs_are_rejected() {
         let good = passphrase("correct horse battery");
-        let line = Kek::generate().unwrap().sealed_at(&good, CHEAP).unwrap();
+        let line = Kek::generate().unwrap().seal_with_cost(&good, CHEAP).unwrap();
         for costs in [" 4294967295 1 1 ", " 64 4294967295 1 ", " 64 0 1 ", " 64 1 0 ", " -1 1 1 "] {
-            assert!(Kek::open_by(&line.replace(" 64 1 1 ", costs), &good).is_none(), "{costs}");
+            assert!(Kek::unseal_with(&line.replace(" 64 1 1 ", costs), &good).is_none(), "{costs}");
         }
     }
 

@@ -8,13 +8,13 @@ use std::path::{Path, PathBuf};
 use super::*;
 
 /// A directory for the key, next to a data directory.
-struct Place {
+struct KeyDirs {
     _root: tempfile::TempDir,
     etc: PathBuf,
     data: PathBuf,
 }
 
-impl Place {
+impl KeyDirs {
     fn new() -> Self {
         let root = tempfile::tempdir().unwrap();
         let (etc, data) = (root.path().join("etc"), root.path().join("data"));
@@ -31,7 +31,7 @@ fn set_mode(path: &Path, mode: u32) {
 
 #[test]
 fn stored_key_reads_back_and_is_private() {
-    let place = Place::new();
+    let place = KeyDirs::new();
     let path = place.etc.join("kek");
     let kek = Kek::generate().unwrap();
     kek.store(&path, &place.data, None).unwrap();
@@ -49,7 +49,7 @@ fn stored_key_reads_back_and_is_private() {
 
 #[test]
 fn a_key_is_never_replaced() {
-    let place = Place::new();
+    let place = KeyDirs::new();
     let path = place.etc.join("kek");
     let kek = Kek::generate().unwrap();
     kek.store(&path, &place.data, None).unwrap();
@@ -60,7 +60,7 @@ fn a_key_is_never_replaced() {
 
 #[test]
 fn set_aside_never_overwrites() {
-    let place = Place::new();
+    let place = KeyDirs::new();
     let path = place.etc.join("kek");
     assert_eq!(Kek::set_aside(&path).unwrap(), None);
     for name in ["kek.old", "kek.old.2", "kek.old.3"] {
@@ -75,7 +75,7 @@ fn set_aside_never_overwrites() {
 
 #[test]
 fn a_key_inside_the_data_directory_is_refused() {
-    let place = Place::new();
+    let place = KeyDirs::new();
     let kek = Kek::generate().unwrap();
     let inside = place.data.join("kek");
     let error = kek.store(&inside, &place.data, None).err().unwrap();
@@ -93,7 +93,7 @@ fn a_key_inside_the_data_directory_is_refused() {
 
 #[test]
 fn malformed_key_file_is_rejected() {
-    let place = Place::new();
+    let place = KeyDirs::new();
     let path = place.etc.join("kek");
     let missing = Kek::load(&path, &place.data).err().unwrap();
     assert!(matches!(missing, KekError::Io { action: "read", .. }), "{missing}");
@@ -110,7 +110,7 @@ fn malformed_key_file_is_rejected() {
 
 #[test]
 fn key_loads_from_systemd_credential() {
-    let place = Place::new();
+    let place = KeyDirs::new();
     let kek = Kek::generate().unwrap();
     kek.store(&place.etc.join("kek"), &place.data, None).unwrap();
     set_mode(&place.etc.join("kek"), 0o440);
@@ -124,7 +124,7 @@ fn key_loads_from_systemd_credential() {
 
 #[test]
 fn key_is_stored_sealed_with_passphrase() {
-    let place = Place::new();
+    let place = KeyDirs::new();
     let (path, words) = (place.etc.join("kek"), place.etc.join("kek-passphrase"));
     let passphrase = |text: &str| {
         fs::write(&words, text).unwrap();

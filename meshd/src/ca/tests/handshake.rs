@@ -33,7 +33,7 @@ fn server(mesh: &Mesh, id: &SpiffeId, auth: ClientAuth) -> Arc<ServerConfig> {
 }
 
 /// Runs a handshake to completion, or to the first error on either side.
-pub(super) fn shake(
+pub(super) fn run_handshake(
     client: Arc<ClientConfig>, server: Arc<ServerConfig>,
 ) -> Result<(ClientConnection, ServerConnection), rustls::Error> {
     let mut client = ClientConnection::new(client, "meshd".try_into().unwrap())?;
@@ -70,7 +70,7 @@ fn leaves_of_every_role_verify_at_both_ends() {
     ];
     for (caller, callee, auth) in pairs {
         let from = client(&mesh, &caller, Expected::Id(callee.clone()));
-        let (from, to) = shake(from, server(&mesh, &callee, auth)).unwrap();
+        let (from, to) = run_handshake(from, server(&mesh, &callee, auth)).unwrap();
         let seen = peer_identity(from.peer_certificates()).unwrap().unwrap();
         assert_eq!(seen.id, callee);
         let seen = peer_identity(to.peer_certificates()).unwrap().unwrap();
@@ -84,9 +84,9 @@ fn a_joiner_verifies_a_server_by_the_pin_alone() {
     let auth = ClientAuth::Optional { roles: &[CaRole::Node], allow_expired: false };
     let server = server(&mesh, &mesh.server("ctl-1"), auth);
     let pin = mesh_net::hash::sha256(&mesh.issuer.root().0);
-    assert!(shake(pinned_client_config(pin, &[]).unwrap(), server.clone()).is_ok());
+    assert!(run_handshake(pinned_client_config(pin, &[]).unwrap(), server.clone()).is_ok());
     let other = mesh_net::hash::sha256(&Mesh::new().issuer.root().0);
-    assert!(shake(pinned_client_config(other, &[]).unwrap(), server).is_err());
+    assert!(run_handshake(pinned_client_config(other, &[]).unwrap(), server).is_err());
 }
 
 #[test]
@@ -95,12 +95,12 @@ fn another_role_or_another_mesh_is_refused() {
     let node = mesh.node("web-7");
     let ctl = mesh.server("ctl-1");
     let as_service = server(&mesh, &ctl, SERVICES);
-    assert!(shake(client(&mesh, &node, Expected::AnyServer), as_service).is_err());
+    assert!(run_handshake(client(&mesh, &node, Expected::AnyServer), as_service).is_err());
     let to_service = server(&mesh, &mesh.service("orders"), NODES);
-    assert!(shake(client(&mesh, &node, Expected::AnyServer), to_service).is_err());
+    assert!(run_handshake(client(&mesh, &node, Expected::AnyServer), to_service).is_err());
     // The same trust domain under another root.
     let impostor = server(&other, &ctl, NODES);
-    assert!(shake(client(&mesh, &node, Expected::AnyServer), impostor).is_err());
+    assert!(run_handshake(client(&mesh, &node, Expected::AnyServer), impostor).is_err());
     let stranger = client(&other, &node, Expected::AnyServer);
-    assert!(shake(stranger, server(&mesh, &ctl, NODES)).is_err());
+    assert!(run_handshake(stranger, server(&mesh, &ctl, NODES)).is_err());
 }

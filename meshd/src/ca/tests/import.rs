@@ -9,7 +9,7 @@ use rcgen::{
     PublicKeyData, RsaKeySize, SignatureAlgorithm,
 };
 
-use super::rotate::{DAY_MS, Life};
+use super::rotate::{DAY_MS, RotatingMesh};
 use super::*;
 
 type Corporate = CertifiedIssuer<'static, KeyPair>;
@@ -37,8 +37,8 @@ fn rsa() -> KeyPair {
 }
 
 /// Returns a mesh with a pending root request, and that request.
-fn requested() -> (Life, CertificateSigningRequestParams) {
-    let mut life = Life::new();
+fn requested() -> (RotatingMesh, CertificateSigningRequestParams) {
+    let mut life = RotatingMesh::new();
     let request = Stage::new(&life.state, &life.mesh.kek, life.at).unwrap().request().unwrap();
     let csr = CertificateSigningRequestParams::from_pem(&request.csr_pem).unwrap();
     life.apply_as_admin(CommandKind::RequestAnchor1(request));
@@ -61,7 +61,7 @@ fn offset(days: i64) -> time::OffsetDateTime {
     time::OffsetDateTime::now_utc() + time::Duration::days(days)
 }
 
-fn import(life: &Life, pem: &str) -> Result<mesh_core::command::StageCa1, StageError> {
+fn import(life: &RotatingMesh, pem: &str) -> Result<mesh_core::command::StageCa1, StageError> {
     Stage::new(&life.state, &life.mesh.kek, now()).unwrap().import(pem)
 }
 
@@ -212,7 +212,7 @@ fn only_the_certificate_of_the_request_is_used() {
     let found = import(&life, &(others + &sign(&csr, &root, |_| {}))).unwrap();
     let anchor = profile::parse(&found.next.root);
     assert_eq!(anchor.public_key().raw, csr.public_key.subject_public_key_info());
-    let none = import(&Life::new(), &root.pem()).unwrap_err();
+    let none = import(&RotatingMesh::new(), &root.pem()).unwrap_err();
     assert!(matches!(none, StageError::NoRequest), "{none}");
     assert!(
         anchor.validity().not_after.timestamp() > i64::try_from((now().0 + DAY_MS) / 1000).unwrap()

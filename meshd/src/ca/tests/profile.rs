@@ -59,7 +59,7 @@ fn assert_serial(cert: &X509Certificate<'_>) {
 }
 
 /// Returns the lifetime in days, excluding the backdating.
-fn days(cert: &X509Certificate<'_>, made: UnixMillis) -> i64 {
+fn lifetime_days(cert: &X509Certificate<'_>, made: UnixMillis) -> i64 {
     let made = i64::try_from(made.0 / 1000).unwrap();
     assert_eq!(made - cert.validity().not_before.timestamp(), 300);
     (cert.validity().not_after.timestamp() - made) / 86_400
@@ -71,7 +71,7 @@ fn root_is_self_signed_and_signs_only_intermediates() {
     let mesh = Mesh::at("td.mesh.internal", made);
     let root = parse(&mesh.ca.root);
     check_ca(&root, "spiffe://td.mesh.internal", 2);
-    assert_eq!(days(&root, made), 3650);
+    assert_eq!(lifetime_days(&root, made), 3650);
     assert_eq!(root.subject(), root.issuer());
     assert_eq!(
         root.public_key().algorithm.parameters.as_ref().unwrap().as_oid().unwrap().to_id_string(),
@@ -90,7 +90,7 @@ fn intermediate_names_its_role_and_signs_only_leaves() {
         let cert = parse(&intermediate.cert);
         let uri = format!("spiffe://td.mesh.internal/ca/{}", role.as_str());
         check_ca(&cert, &uri, 0);
-        assert_eq!(days(&cert, made), 365);
+        assert_eq!(lifetime_days(&cert, made), 365);
         assert_eq!(cert.issuer(), root.subject());
         assert_eq!(key_ids(&cert).1, key_ids(&root).0);
         cert.verify_signature(Some(root.public_key())).unwrap();
@@ -147,7 +147,7 @@ fn leaf_matches_the_svid_profile() {
         assert_serial(&cert);
         assert_eq!(leaf.serial, hex::encode(cert.raw_serial()));
         assert_eq!(leaf.key, key.hash());
-        assert_eq!(days(&cert, issued), 1);
+        assert_eq!(lifetime_days(&cert, issued), 1);
         let seconds = |at: UnixMillis| i64::try_from(at.0 / 1000).unwrap();
         assert_eq!(cert.validity().not_before.timestamp(), seconds(leaf.not_before));
         assert_eq!(cert.validity().not_after.timestamp(), seconds(leaf.not_after));

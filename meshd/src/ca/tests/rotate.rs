@@ -5,7 +5,7 @@ use std::sync::Arc;
 use mesh_core::command::{CaStep, Command, CommandKind, ServerRecord, StageCa1, StepCa1};
 use mesh_core::identity::CaRole;
 use mesh_core::policy::AccessMode;
-use mesh_core::rotation::Missing;
+use mesh_core::rotation::MissingNodes;
 use mesh_core::state::{Mesh as MeshOf, MeshState};
 use mesh_core::trust::{CertDer, Principal, Revocation, Revoked, Role};
 use mesh_net::tls::{
@@ -13,12 +13,12 @@ use mesh_net::tls::{
     pinned_client_config, server_config,
 };
 
-use super::handshake::shake;
+use super::handshake::run_handshake;
 use super::*;
 use crate::credentials::former_roots;
 
 /// A mesh whose CA can be taken through rotations.
-pub(super) struct Life {
+pub(super) struct RotatingMesh {
     pub(super) mesh: Mesh,
     pub(super) state: MeshState,
     index: u64,
@@ -31,7 +31,7 @@ pub(super) struct Host {
     trust: Arc<TrustStore>,
 }
 
-impl Life {
+impl RotatingMesh {
     pub(super) fn new() -> Self {
         // Start far enough in the past that leaves issued then have expired.
         let at = UnixMillis(now().0 - 10 * DAY_MS);
@@ -87,7 +87,7 @@ impl Life {
     }
 
     pub(super) fn activate(&mut self) {
-        self.step(CaStep::Acknowledge { missing: Missing::default() });
+        self.step(CaStep::Acknowledge { missing: MissingNodes::default() });
         self.step(CaStep::Activate);
     }
 
@@ -126,13 +126,13 @@ impl Life {
 
 /// Runs a handshake from `caller` to the API of `callee`. On success, returns whether the caller
 /// may only renew.
-fn call(caller: &Host, callee: &Host) -> Result<bool, rustls::Error> {
+fn api_handshake(caller: &Host, callee: &Host) -> Result<bool, rustls::Error> {
     let from = (Some(caller.source.clone()), caller.trust.clone());
     let from = client_config(from.0, from.1, Expected::AnyServer, &[]).unwrap();
     let auth = ClientAuth::Optional { roles: &CaRole::ALL, allow_expired: true };
     let to = Resolver::One(callee.source.clone());
     let to = server_config(to, callee.trust.clone(), auth, &[]).unwrap();
-    let (_, session) = shake(from, to)?;
+    let (_, session) = run_handshake(from, to)?;
     Ok(callee.trust.peer(session.peer_certificates()).unwrap().unwrap().expired)
 }
 
@@ -142,7 +142,7 @@ fn verifies(trust: &TrustStore, host: &Host) -> bool {
 
 #[test]
 fn all_hosts_trust_each_other_throughout_a_rotation() {
-    let mut life = Life::new();
+    let mut life = RotatingMesh::new();
     let ctl = life.mesh.server("ctl-1");
     let node = |name: &str| life.mesh.node(name);
     let (web, late) = (node("web-7"), node("late-1"));
@@ -177,7 +177,7 @@ fn all_hosts_trust_each_other_throughout_a_rotation() {
 
 #[test]
 fn host_offline_during_rotations_can_only_renew() {
-    let mut life = Life::new();
+    let mut life = RotatingMesh::new();
     let (ctl, web) = (life.mesh.server("ctl-1"), life.mesh.node("web-7"));
     let off = life.host(&web, UnixMillis(now().0 - 5 * DAY_MS));
     let unexpired = life.host(&web, now());
@@ -188,32 +188,32 @@ fn host_offline_during_rotations_can_only_renew() {
     life.rotate();
     let server = life.host(&ctl, now());
     assert_eq!(server.source.current().chain.len(), 7, "two former roots, each with its cross");
-    assert_eq!(call(&off, &server), Ok(true), "expired, below a former root");
-    assert_eq!(call(&unexpired, &server), Ok(true), "not expired, and may only renew");
+    assert_eq!(api_handshake(&off, &server), Ok(true), "expired, below a former root");
+    assert_eq!(api_handshake(&unexpired, &server), Ok(true), "not expired, and may only renew");
     for other in &others {
-        assert!(call(other, &server).is_err(), "{:?}", other.source.current());
+        assert!(api_handshake(other, &server).is_err(), "{:?}", other.source.current());
     }
     let renewed = Host { source: life.host(&web, now()).source, trust: off.trust.clone() };
-    assert_eq!(call(&renewed, &server), Ok(false));
+    assert_eq!(api_handshake(&renewed, &server), Ok(false));
     life.apply(CommandKind::StepCa1(StepCa1 { number: 1, step: CaStep::Forget }));
     let server = life.host(&ctl, now());
-    assert!(call(&off, &server).is_err(), "after its grace it is a stranger");
+    assert!(api_handshake(&off, &server).is_err(), "after its grace it is a stranger");
     let later = life.host(&web, now());
-    assert_eq!(call(&later, &server), Ok(false));
+    assert_eq!(api_handshake(&later, &server), Ok(false));
 }
 
 /// Runs a handshake between two servers on the Raft port.
-fn meet(caller: &Host, callee: &Host) -> Result<(), rustls::Error> {
+fn raft_handshake(caller: &Host, callee: &Host) -> Result<(), rustls::Error> {
     let expected = Expected::Id(callee.source.current().id.clone());
     let from = client_config(Some(caller.source.clone()), caller.trust.clone(), expected, &[]);
     let auth = ClientAuth::Required(&[CaRole::Server]);
     let to = server_config(Resolver::One(callee.source.clone()), callee.trust.clone(), auth, &[]);
-    shake(from.unwrap(), to.unwrap()).map(drop)
+    run_handshake(from.unwrap(), to.unwrap()).map(drop)
 }
 
 #[test]
 fn server_offline_during_rotations_is_recognized_by_key() {
-    let mut life = Life::new();
+    let mut life = RotatingMesh::new();
     let (one, two) = (life.mesh.server("ctl-1"), life.mesh.server("ctl-2"));
     // The server still has the old CA, and renews its own certificate with it at startup.
     let off = life.host(&two, now());
@@ -222,16 +222,16 @@ fn server_offline_during_rotations_is_recognized_by_key() {
     life.rotate();
     life.rotate();
     let live = life.host(&one, now());
-    assert_eq!((meet(&live, &off), meet(&off, &live)), (Ok(()), Ok(())));
-    assert!(meet(&live, &stranger).is_err() && meet(&stranger, &live).is_err());
+    assert_eq!((raft_handshake(&live, &off), raft_handshake(&off, &live)), (Ok(()), Ok(())));
+    assert!(raft_handshake(&live, &stranger).is_err() && raft_handshake(&stranger, &live).is_err());
     life.state.servers.clear();
     let live = life.host(&one, now());
-    assert!(meet(&live, &off).is_err() && meet(&off, &live).is_err(), "it was removed meanwhile");
+    assert!(raft_handshake(&live, &off).is_err() && raft_handshake(&off, &live).is_err(), "it was removed meanwhile");
 }
 
 #[test]
 fn compromised_ca_certificates_work_only_for_recorded_keys() {
-    let mut life = Life::new();
+    let mut life = RotatingMesh::new();
     let (one, two) = (life.mesh.server("ctl-1"), life.mesh.server("ctl-2"));
     let (web, node) = (life.mesh.service("web"), life.mesh.node("web-7"));
     let [off, web, node] = [&two, &web, &node].map(|id| life.host(id, now()));
@@ -247,9 +247,9 @@ fn compromised_ca_certificates_work_only_for_recorded_keys() {
         assert!(live.trust.is_revoked(&peer), "an open connection of {} stays", peer.id);
         assert!(!live.trust.is_named(&peer.id, &peer.key, &peer.serial));
     }
-    assert_eq!(call(&node, &live), Ok(true), "it gets a new one by its key, and nothing else");
-    assert!(call(&web, &live).is_err());
-    assert_eq!((meet(&live, &off), meet(&off, &live)), (Ok(()), Ok(())));
+    assert_eq!(api_handshake(&node, &live), Ok(true), "it gets a new one by its key, and nothing else");
+    assert!(api_handshake(&web, &live).is_err());
+    assert_eq!((raft_handshake(&live, &off), raft_handshake(&off, &live)), (Ok(()), Ok(())));
     let new = life.host(&life.mesh.service("web"), now());
     assert!(verifies(&live.trust, &new));
     let peer = mesh_net::tls::peer_identity(Some(&new.source.current().chain)).unwrap().unwrap();
@@ -258,12 +258,12 @@ fn compromised_ca_certificates_work_only_for_recorded_keys() {
 
 #[test]
 fn retired_issuers_can_be_revoked_before_their_root() {
-    let mut life = Life::new();
+    let mut life = RotatingMesh::new();
     let (one, two) = (life.mesh.server("ctl-1"), life.mesh.server("ctl-2"));
     let (web, node) = (life.mesh.service("web"), life.mesh.node("web-7"));
     let [off, web, node] = [&two, &web, &node].map(|id| life.host(id, now()));
     life.enrol("ctl-2", &off);
-    let before = |life: &Life| {
+    let before = |life: &RotatingMesh| {
         Stage::new(&life.state, &life.mesh.kek, life.at).unwrap().issuers_before().unwrap()
     };
     life.stage(|stage| stage.root());
@@ -276,29 +276,29 @@ fn retired_issuers_can_be_revoked_before_their_root() {
         life.apply_as_admin(CommandKind::Revoke1(Revocation { what, at, reason }));
     }
     let live = life.host(&one, now());
-    assert!(call(&web, &live).is_err());
-    assert_eq!(call(&node, &live), Ok(true), "it gets a new one by its key, and nothing else");
-    assert_eq!((meet(&live, &off), meet(&off, &live)), (Ok(()), Ok(())), "it is on record");
+    assert!(api_handshake(&web, &live).is_err());
+    assert_eq!(api_handshake(&node, &live), Ok(true), "it gets a new one by its key, and nothing else");
+    assert_eq!((raft_handshake(&live, &off), raft_handshake(&off, &live)), (Ok(()), Ok(())), "it is on record");
 }
 
 #[test]
 fn token_pin_from_before_rotation_still_works() {
-    let mut life = Life::new();
+    let mut life = RotatingMesh::new();
     let pin = mesh_net::hash::sha256(&life.issuer().root().0);
     life.rotate();
     let server = life.host(&life.mesh.server("ctl-1"), now());
     let auth = ClientAuth::Optional { roles: &[CaRole::Node], allow_expired: false };
     let to = server_config(Resolver::One(server.source.clone()), server.trust, auth, &[]);
     let to = to.unwrap();
-    assert!(shake(pinned_client_config(pin, &[]).unwrap(), to.clone()).is_ok());
+    assert!(run_handshake(pinned_client_config(pin, &[]).unwrap(), to.clone()).is_ok());
     let new = mesh_net::hash::sha256(&life.issuer().root().0);
-    assert!(new != pin && shake(pinned_client_config(new, &[]).unwrap(), to.clone()).is_ok());
-    assert!(shake(pinned_client_config([7; 32], &[]).unwrap(), to).is_err());
+    assert!(new != pin && run_handshake(pinned_client_config(new, &[]).unwrap(), to.clone()).is_ok());
+    assert!(run_handshake(pinned_client_config([7; 32], &[]).unwrap(), to).is_err());
 }
 
 #[test]
 fn new_intermediates_are_below_the_same_root() {
-    let mut life = Life::new();
+    let mut life = RotatingMesh::new();
     let before = life.state.mesh.as_ref().unwrap().ca.clone();
     let old = life.host(&life.mesh.node("web-7"), now());
     life.stage(|stage| stage.intermediates());
@@ -317,7 +317,7 @@ fn new_intermediates_are_below_the_same_root() {
 
 #[test]
 fn leaf_serials_are_unique() {
-    let life = Life::new();
+    let life = RotatingMesh::new();
     let (issuer, id, key) = (life.issuer(), life.mesh.node("web-7"), key());
     let serial = |_| issuer.issue(&id, &key, HOUR, now()).unwrap().serial;
     let serials: std::collections::BTreeSet<_> = (0..2_000).map(serial).collect();
@@ -327,7 +327,7 @@ fn leaf_serials_are_unique() {
 
 #[test]
 fn cross_certificate_only_certifies_the_new_root_key() {
-    let mut life = Life::new();
+    let mut life = RotatingMesh::new();
     let before: CertDer = life.issuer().root().clone();
     life.stage(|stage| stage.root());
     let rotation = life.state.rotation().unwrap();
@@ -345,7 +345,7 @@ fn cross_certificate_only_certifies_the_new_root_key() {
 
 #[test]
 fn staging_requires_the_right_kek() {
-    let life = Life::new();
+    let life = RotatingMesh::new();
     let other = Kek::generate().unwrap();
     let error = Stage::new(&life.state, &other, now()).unwrap().root().unwrap_err();
     let sealed = matches!(&error, StageError::Ca(why) if matches!(**why, CaError::Seal(_)));

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use mesh_core::name::ServerName;
-use mesh_raft::majority::{Count, Vote};
+use mesh_raft::majority::{QuorumCount, VoterStatus};
 
 /// A server that has not responded for this long is unhealthy. This spans many heartbeats, even
 /// with `wan`.
@@ -30,7 +30,7 @@ pub(crate) struct Rules {
 
 /// A server's role in the Raft membership.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Part {
+pub(crate) enum MemberRole {
     /// A voting member.
     Voter,
     /// A non-voting member that replicates the log.
@@ -41,13 +41,13 @@ pub(crate) enum Part {
 
 /// The leader's current observation of one server.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Seen {
+pub(crate) struct ObservedServer {
     /// The server's Raft ID.
     pub(crate) id: u64,
     /// The server's name.
     pub(crate) name: ServerName,
     /// The server's role in the membership.
-    pub(crate) part: Part,
+    pub(crate) part: MemberRole,
     /// Whether the state records this name with this ID. A server that was replaced or removed is a
     /// member without a record.
     pub(crate) on_record: bool,
@@ -62,7 +62,7 @@ pub(crate) struct Seen {
 
 /// A server's health and when it last changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Health {
+pub(crate) struct HealthRecord {
     /// Whether the server responds and keeps up with the log.
     pub(crate) well: bool,
     /// When `well` last changed.
@@ -73,11 +73,11 @@ pub(crate) struct Health {
 
 /// The leader's health records of the servers, by Raft ID.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Memory(BTreeMap<u64, Health>);
+pub(crate) struct HealthHistory(BTreeMap<u64, HealthRecord>);
 
 /// A membership change.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Change {
+pub(crate) enum AutopilotChange {
     /// Remove a member that has no record in the state.
     Expel(u64),
     /// Remove a dead server.
@@ -88,13 +88,13 @@ pub(crate) enum Change {
     Promote(u64),
 }
 
-impl Memory {
+impl HealthHistory {
     /// Returns the health of the server with this ID.
-    pub(crate) fn of(&self, id: u64) -> Option<Health> {
+    pub(crate) fn of(&self, id: u64) -> Option<HealthRecord> {
         self.0.get(&id).copied()
     }
 
-    fn take_in(&mut self, now: u64, seen: &[Seen]) {
+    fn update(&mut self, now: u64, seen: &[ObservedServer]) {
         let before = std::mem::take(&mut self.0);
         for one in seen {
             let known = before.get(&one.id);
@@ -107,94 +107,94 @@ impl Memory {
             let well = ever && !silent && one.behind <= BEHIND_MAX && one.speaks;
             let same = known.filter(|known| known.well == well);
             let since_ms = same.map_or(now, |known| known.since_ms);
-            self.0.insert(one.id, Health { well, since_ms, heard_at_ms });
+            self.0.insert(one.id, HealthRecord { well, since_ms, heard_at_ms });
         }
     }
 }
 
 /// Records the observations made at `now` and returns the change to make, if any.
-pub(crate) fn step(memory: &mut Memory, now: u64, seen: &[Seen], rules: &Rules) -> Option<Change> {
-    memory.take_in(now, seen);
-    let step = Step { memory, now, seen, rules };
-    if !Count::of(&step.votes(), None).is_enough() {
+pub(crate) fn next_change(memory: &mut HealthHistory, now: u64, seen: &[ObservedServer], rules: &Rules) -> Option<AutopilotChange> {
+    memory.update(now, seen);
+    let step = ChangePlanner { memory, now, seen, rules };
+    if !QuorumCount::of(&step.votes(), None).has_quorum() {
         // Without a quorum, no change could be committed.
         return None;
     }
     step.expel().or_else(|| step.remove()).or_else(|| step.admit()).or_else(|| step.promote())
 }
 
-struct Step<'a> {
-    memory: &'a Memory,
+struct ChangePlanner<'a> {
+    memory: &'a HealthHistory,
     now: u64,
-    seen: &'a [Seen],
+    seen: &'a [ObservedServer],
     rules: &'a Rules,
 }
 
-impl Step<'_> {
+impl ChangePlanner<'_> {
     /// Returns whether the server is healthy and responded very recently. A server that has just
     /// stopped responding must not be counted.
-    fn answers(&self, id: u64) -> bool {
+    fn is_responsive(&self, id: u64) -> bool {
         self.memory.of(id).is_some_and(|health| {
             health.well && self.now.saturating_sub(health.heard_at_ms) <= FRESH_MS_MAX
         })
     }
 
-    fn votes(&self) -> Vec<Vote> {
-        let voters = self.seen.iter().filter(|one| one.part == Part::Voter);
-        voters.map(|one| Vote { id: one.id, answers: self.answers(one.id) }).collect()
+    fn votes(&self) -> Vec<VoterStatus> {
+        let voters = self.seen.iter().filter(|one| one.part == MemberRole::Voter);
+        voters.map(|one| VoterStatus { id: one.id, answers: self.is_responsive(one.id) }).collect()
     }
 
     /// A member without a record can never return under its ID.
-    fn expel(&self) -> Option<Change> {
-        let strangers = self.seen.iter().filter(|one| !one.on_record && one.part != Part::Outside);
-        strangers.map(|one| one.id).find(|id| self.can_do_without(*id)).map(Change::Expel)
+    fn expel(&self) -> Option<AutopilotChange> {
+        let strangers = self.seen.iter().filter(|one| !one.on_record && one.part != MemberRole::Outside);
+        strangers.map(|one| one.id).find(|id| self.can_do_without(*id)).map(AutopilotChange::Expel)
     }
 
-    fn remove(&self) -> Option<Change> {
+    fn remove(&self) -> Option<AutopilotChange> {
         let dead_after = self.rules.dead_after_ms?;
-        let silent = |one: &&Seen| {
+        let silent = |one: &&ObservedServer| {
             let health = self.memory.of(one.id);
             health.is_some_and(|health| self.now.saturating_sub(health.heard_at_ms) >= dead_after)
         };
         let dead = self.seen.iter().filter(|one| one.on_record).filter(silent);
-        let enough = |one: &&Seen| match one.part {
-            Part::Voter => {
-                let left = Count::of(&self.votes(), Some(one.id)).voters;
+        let enough = |one: &&ObservedServer| match one.part {
+            MemberRole::Voter => {
+                let left = QuorumCount::of(&self.votes(), Some(one.id)).voters;
                 left >= self.rules.voters_min && self.can_do_without(one.id)
             }
-            Part::Learner | Part::Outside => true,
+            MemberRole::Learner | MemberRole::Outside => true,
         };
-        dead.filter(enough).min_by_key(|one| one.id).map(|one| Change::Remove(one.name.clone()))
+        dead.filter(enough).min_by_key(|one| one.id).map(|one| AutopilotChange::Remove(one.name.clone()))
     }
 
     fn can_do_without(&self, id: u64) -> bool {
-        Count::of(&self.votes(), Some(id)).is_enough()
+        QuorumCount::of(&self.votes(), Some(id)).has_quorum()
     }
 
     /// Admits a server only on its second observation. A server that is being removed leaves the
     /// membership first and the state a moment later, and must not be re-admitted in between.
-    fn admit(&self) -> Option<Change> {
-        let waits = |one: &&Seen| {
+    fn admit(&self) -> Option<AutopilotChange> {
+        let waits = |one: &&ObservedServer| {
             let health = self.memory.of(one.id);
             let again = health.is_some_and(|health| health.since_ms < self.now);
-            let namesake = |other: &Seen| {
-                other.name == one.name && other.id != one.id && other.part != Part::Outside
+            let namesake = |other: &ObservedServer| {
+                other.name == one.name && other.id != one.id && other.part != MemberRole::Outside
             };
             let free = !self.seen.iter().any(namesake);
-            one.part == Part::Outside && self.answers(one.id) && again && free
+            one.part == MemberRole::Outside && self.is_responsive(one.id) && again && free
         };
         let waiting = self.seen.iter().filter(waits);
-        waiting.min_by_key(|one| one.id).map(|one| Change::Admit(one.name.clone()))
+        waiting.min_by_key(|one| one.id).map(|one| AutopilotChange::Admit(one.name.clone()))
     }
 
-    fn promote(&self) -> Option<Change> {
-        let ready = |one: &&Seen| {
+    fn promote(&self) -> Option<AutopilotChange> {
+        let ready = |one: &&ObservedServer| {
             let stable = self.memory.of(one.id).is_some_and(|health| {
                 let since = self.now.saturating_sub(health.since_ms);
                 since >= self.rules.stable_after_ms
             });
-            one.part == Part::Learner && one.on_record && stable && self.answers(one.id)
+            one.part == MemberRole::Learner && one.on_record && stable && self.is_responsive(one.id)
         };
-        self.seen.iter().filter(ready).map(|one| one.id).min().map(Change::Promote)
+        self.seen.iter().filter(ready).map(|one| one.id).min().map(AutopilotChange::Promote)
     }
 }

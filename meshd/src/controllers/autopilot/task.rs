@@ -15,12 +15,12 @@ use mesh_core::time::UnixMillis;
 use mesh_core::trust::Principal;
 use mesh_net::msgpack;
 use mesh_net::tasks::Stop;
-use mesh_raft::{Member, Node, listens};
+use mesh_raft::{Member, Node, is_listening};
 use serde::{Deserialize, Serialize};
 use tokio::time::{MissedTickBehavior, timeout};
 
-use super::rule::{Change, Health, Memory, Part, Rules, Seen, step};
-use crate::clock_skew::{self, Off};
+use super::rule::{AutopilotChange, HealthRecord, HealthHistory, MemberRole, Rules, ObservedServer, next_change};
+use crate::clock_skew::{self, ClockSkew};
 use crate::controllers::feature_level;
 use crate::metrics::Metrics;
 
@@ -41,14 +41,14 @@ pub(crate) struct Autopilot {
     /// configured one.
     pub(crate) level: u32,
     /// Autopilot's latest observations, while this server is the leader. Ephemeral.
-    pub(crate) view: View,
-    pub(crate) clock_skew: Arc<Off>,
+    pub(crate) view: HealthView,
+    pub(crate) clock_skew: Arc<ClockSkew>,
     pub(crate) metrics: Metrics,
 }
 
 /// The server health from the leader's last observation.
 #[derive(Default)]
-pub(crate) struct View(Mutex<BTreeMap<u64, ServerHealth>>);
+pub(crate) struct HealthView(Mutex<BTreeMap<u64, ServerHealth>>);
 
 /// The RPC that fetches the leader's view of server health.
 pub(crate) const HEALTH: &str = "health";
@@ -58,12 +58,12 @@ pub(crate) const MARK: &str = "mark";
 /// The response to `HEALTH`, by Raft ID.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Healths(BTreeMap<u64, ServerHealth>);
+struct HealthResponse(BTreeMap<u64, ServerHealth>);
 
 /// The response to `MARK`: a digest of a server's state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Mark {
+pub(crate) struct StateDigest {
     /// The index of the last applied entry.
     pub(crate) index: u64,
     /// The state hash after that entry.
@@ -74,7 +74,7 @@ pub(crate) struct Mark {
 
 /// The result of probing one server.
 #[derive(Clone, Copy, Debug, Default)]
-struct Told {
+struct ProbeResult {
     /// Whether the server has the same state as the leader, or `None` if they cannot be compared.
     same_state: Option<bool>,
     /// How far the server's clock is ahead of the leader's, in milliseconds.
@@ -86,7 +86,7 @@ struct Told {
 pub(crate) async fn run(autopilot: Arc<Autopilot>, mut stop: Stop) -> Result<(), Infallible> {
     let mut ticks = tokio::time::interval(EVERY);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let (mut memory, began) = (Memory::default(), Instant::now());
+    let (mut memory, began) = (HealthHistory::default(), Instant::now());
     loop {
         // Cancel safe. An interrupted change either completes on its own or is made again.
         tokio::select! {
@@ -95,35 +95,35 @@ pub(crate) async fn run(autopilot: Arc<Autopilot>, mut stop: Stop) -> Result<(),
         }
         tokio::select! {
             () = stop.requested() => return Ok(()),
-            () = turn(&autopilot, &mut memory, began) => {}
+            () = run_once(&autopilot, &mut memory, began) => {}
         }
         tokio::select! {
             () = stop.requested() => return Ok(()),
-            () = feature_level::tell(&autopilot.node, autopilot.level) => {}
+            () = feature_level::announce_level(&autopilot.node, autopilot.level) => {}
         }
     }
 }
 
-async fn turn(autopilot: &Autopilot, memory: &mut Memory, began: Instant) {
+async fn run_once(autopilot: &Autopilot, memory: &mut HealthHistory, began: Instant) {
     if !autopilot.node.is_leader() {
         // The next leader builds its own health history.
-        *memory = Memory::default();
-        autopilot.view.own().clear();
+        *memory = HealthHistory::default();
+        autopilot.view.lock_healths().clear();
         autopilot.metrics.parted.set(0);
         let known = view(autopilot).await.remove(&autopilot.node.id());
-        learn_clock(autopilot, known.and_then(|health| health.clock_off_ms));
+        record_clock_skew(autopilot, known.and_then(|health| health.clock_off_ms));
         return;
     }
-    let seen = look(autopilot).await;
+    let seen = observe_servers(autopilot).await;
     let now = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
-    let change = step(memory, now, &seen, &autopilot.rules);
-    show(autopilot, memory, now, &seen).await;
+    let change = next_change(memory, now, &seen, &autopilot.rules);
+    publish_health(autopilot, memory, now, &seen).await;
     if autopilot.node.metrics().joint {
         return settle(autopilot).await;
     }
     let Some(change) = change else { return };
     tracing::info!(?change, "autopilot changes who takes part");
-    match timeout(CHANGE_MAX, make(autopilot, &change)).await {
+    match timeout(CHANGE_MAX, apply_change(autopilot, &change)).await {
         Ok(Ok(())) => tracing::info!(?change, "it is done"),
         Ok(Err(why)) => tracing::warn!(?change, why, "it was not done"),
         Err(_) => tracing::warn!(?change, "it is not done yet"),
@@ -141,18 +141,18 @@ async fn settle(autopilot: &Autopilot) {
 }
 
 /// Observes the members, and the servers that are enrolled but not members.
-async fn look(autopilot: &Autopilot) -> Vec<Seen> {
+async fn observe_servers(autopilot: &Autopilot) -> Vec<ObservedServer> {
     let (state, members) = (autopilot.node.state(), autopilot.node.members());
     let last = members.iter().find(|one| one.id == autopilot.node.id()).and_then(|me| me.matched);
-    let mut seen: Vec<Seen> =
-        members.iter().map(|member| of_member(&state, member, last.unwrap_or(0))).collect();
+    let mut seen: Vec<ObservedServer> =
+        members.iter().map(|member| observe_member(&state, member, last.unwrap_or(0))).collect();
     let outside = state.servers.values().filter(|one| members.iter().all(|m| m.id != one.id));
     let dials = outside.map(async |record| {
-        let answers = listens(&record.raft_address, DIAL_MAX).await;
-        Seen {
+        let answers = is_listening(&record.raft_address, DIAL_MAX).await;
+        ObservedServer {
             id: record.id,
             name: record.name.clone(),
-            part: Part::Outside,
+            part: MemberRole::Outside,
             on_record: true,
             heard_ms: answers.then_some(0),
             behind: 0,
@@ -164,13 +164,13 @@ async fn look(autopilot: &Autopilot) -> Vec<Seen> {
     seen
 }
 
-fn of_member(state: &MeshState, member: &Member, last: u64) -> Seen {
+fn observe_member(state: &MeshState, member: &Member, last: u64) -> ObservedServer {
     let record = state.servers.get(&member.node.name).filter(|record| record.id == member.id);
     let heard_ms = member.heard.map(|heard| u64::try_from(heard.as_millis()).unwrap_or(u64::MAX));
-    Seen {
+    ObservedServer {
         id: member.id,
         name: member.node.name.clone(),
-        part: if member.voter { Part::Voter } else { Part::Learner },
+        part: if member.voter { MemberRole::Voter } else { MemberRole::Learner },
         on_record: record.is_some(),
         heard_ms,
         behind: last.saturating_sub(member.matched.unwrap_or(0)),
@@ -178,18 +178,18 @@ fn of_member(state: &MeshState, member: &Member, last: u64) -> Seen {
     }
 }
 
-async fn make(autopilot: &Autopilot, change: &Change) -> Result<(), String> {
+async fn apply_change(autopilot: &Autopilot, change: &AutopilotChange) -> Result<(), String> {
     let record = |name: &ServerName| -> Option<ServerRecord> {
         autopilot.node.state().servers.get(name).map(|record| ServerRecord::clone(record))
     };
     match change {
-        Change::Expel(id) => autopilot.node.expel(*id).await,
-        Change::Remove(name) => {
+        AutopilotChange::Expel(id) => autopilot.node.expel(*id).await,
+        AutopilotChange::Remove(name) => {
             let by = Principal::Server(autopilot.node.name().clone());
             autopilot.node.remove_server(name.clone(), by, None).await
         }
-        Change::Promote(id) => autopilot.node.promote(*id).await,
-        Change::Admit(name) => match record(name) {
+        AutopilotChange::Promote(id) => autopilot.node.promote(*id).await,
+        AutopilotChange::Admit(name) => match record(name) {
             Some(record) => autopilot.node.admit(record).await,
             None => Err("it is enrolled no more".to_owned()),
         },
@@ -198,15 +198,15 @@ async fn make(autopilot: &Autopilot, change: &Change) -> Result<(), String> {
 
 /// Stores the observations for the API and other servers, including whether each server has the
 /// leader's state.
-async fn show(autopilot: &Autopilot, memory: &Memory, now: u64, seen: &[Seen]) {
+async fn publish_health(autopilot: &Autopilot, memory: &HealthHistory, now: u64, seen: &[ObservedServer]) {
     let healths = seen.iter().filter_map(|one| Some((one, memory.of(one.id)?)));
     let healths = healths.map(async |(one, health)| {
-        let Health { well, since_ms, heard_at_ms } = health;
-        let asked = well && one.part != Part::Outside;
-        let told = if asked { ask(autopilot, one).await } else { Told::default() };
+        let HealthRecord { well, since_ms, heard_at_ms } = health;
+        let asked = well && one.part != MemberRole::Outside;
+        let told = if asked { probe_server(autopilot, one).await } else { ProbeResult::default() };
         // Under load, a server may report an index in the middle of one of our batches, which
         // cannot be compared. That must not clear an earlier mismatch.
-        let before = autopilot.view.own().get(&one.id).and_then(|health| health.same_state);
+        let before = autopilot.view.lock_healths().get(&one.id).and_then(|health| health.same_state);
         let health = ServerHealth {
             well,
             for_ms: now.saturating_sub(since_ms),
@@ -221,46 +221,46 @@ async fn show(autopilot: &Autopilot, memory: &Memory, now: u64, seen: &[Seen]) {
         futures_util::future::join_all(healths).await.into_iter().collect();
     let ahead = healths.iter().filter_map(|(id, health)| Some((*id, health.clock_off_ms?)));
     let ahead: BTreeMap<_, _> = ahead.collect();
-    for (id, off) in clock_skew::off(&ahead) {
+    for (id, off) in clock_skew::skews_from_offsets(&ahead) {
         healths.entry(id).and_modify(|health| health.clock_off_ms = Some(off));
     }
     // A clock that was only compared with itself proves nothing, unless this is the only member.
-    let alone = seen.iter().all(|one| one.id == autopilot.node.id() || one.part == Part::Outside);
+    let alone = seen.iter().all(|one| one.id == autopilot.node.id() || one.part == MemberRole::Outside);
     if alone || ahead.len() > 1 {
-        learn_clock(
+        record_clock_skew(
             autopilot,
             healths.get(&autopilot.node.id()).and_then(|health| health.clock_off_ms),
         );
     }
     let parted = healths.values().filter(|health| health.same_state == Some(false)).count();
     autopilot.metrics.parted.set(i64::try_from(parted).unwrap_or(i64::MAX));
-    *autopilot.view.own() = healths;
+    *autopilot.view.lock_healths() = healths;
 }
 
 /// Fetches a server's state hash at some log index, and its time.
-async fn ask(autopilot: &Autopilot, one: &Seen) -> Told {
+async fn probe_server(autopilot: &Autopilot, one: &ObservedServer) -> ProbeResult {
     if one.id == autopilot.node.id() {
-        return Told { same_state: Some(true), ahead_ms: Some(0) };
+        return ProbeResult { same_state: Some(true), ahead_ms: Some(0) };
     }
     let asked = autopilot.node.now();
     let answer = autopilot.node.call(&one.name, MARK, Bytes::new(), CALL_MAX).await;
     let answered = autopilot.node.now();
-    let mark = answer.ok().and_then(|answer| msgpack::from_slice::<Mark>(&answer).ok());
-    let Some(Mark { index, hash, at }) = mark else { return Told::default() };
+    let mark = answer.ok().and_then(|answer| msgpack::from_slice::<StateDigest>(&answer).ok());
+    let Some(StateDigest { index, hash, at }) = mark else { return ProbeResult::default() };
     let same_state = autopilot.node.hash_at(index).map(|ours| ours == hash);
     if same_state == Some(false) {
         tracing::error!(server = %one.name, index, "its state is not this leader's after that entry");
     }
-    Told { same_state, ahead_ms: Some(clock_skew::ahead(at, asked, answered)) }
+    ProbeResult { same_state, ahead_ms: Some(clock_skew::certain_offset_ms(at, asked, answered)) }
 }
 
 /// Records this server's clock skew, if it is known.
-fn learn_clock(autopilot: &Autopilot, off_ms: Option<i64>) {
+fn record_clock_skew(autopilot: &Autopilot, off_ms: Option<i64>) {
     let Some(off_ms) = off_ms else { return };
-    let before = autopilot.clock_skew.too_far();
-    autopilot.clock_skew.learn(off_ms);
-    autopilot.metrics.clock_off(off_ms);
-    match (before, autopilot.clock_skew.too_far()) {
+    let before = autopilot.clock_skew.excessive_ms();
+    autopilot.clock_skew.record(off_ms);
+    autopilot.metrics.set_clock_skew(off_ms);
+    match (before, autopilot.clock_skew.excessive_ms()) {
         (None, Some(off_ms)) => {
             tracing::error!(off_ms, "this host's clock is off: this server issues no certificates");
         }
@@ -273,16 +273,16 @@ fn learn_clock(autopilot: &Autopilot, off_ms: Option<i64>) {
 /// not respond.
 pub(crate) async fn view(autopilot: &Autopilot) -> BTreeMap<u64, ServerHealth> {
     if autopilot.node.is_leader() {
-        return autopilot.view.own().clone();
+        return autopilot.view.lock_healths().clone();
     }
     let Some(leader) = autopilot.node.leader() else { return BTreeMap::new() };
     let answer = autopilot.node.call(&leader, HEALTH, Bytes::new(), CALL_MAX).await;
-    let healths = answer.ok().and_then(|answer| msgpack::from_slice::<Healths>(&answer).ok());
-    healths.map_or_else(BTreeMap::new, |Healths(all)| all)
+    let healths = answer.ok().and_then(|answer| msgpack::from_slice::<HealthResponse>(&answer).ok());
+    healths.map_or_else(BTreeMap::new, |HealthResponse(all)| all)
 }
 
-impl View {
-    fn own(&self) -> MutexGuard<'_, BTreeMap<u64, ServerHealth>> {
+impl HealthView {
+    fn lock_healths(&self) -> MutexGuard<'_, BTreeMap<u64, ServerHealth>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -290,8 +290,8 @@ impl View {
     ///
     /// # Errors
     /// A human-readable message if encoding fails.
-    pub(crate) fn answer(&self) -> Result<Bytes, String> {
-        let healths = Healths(self.own().clone());
+    pub(crate) fn encode_response(&self) -> Result<Bytes, String> {
+        let healths = HealthResponse(self.lock_healths().clone());
         msgpack::to_vec(&healths).map(Bytes::from).map_err(|error| error.to_string())
     }
 }
@@ -303,6 +303,6 @@ impl View {
 pub(crate) fn mark(node: &Node) -> Result<Bytes, String> {
     let in_force = node.in_force();
     let (index, hash, at) = (in_force.index, in_force.hash, node.now());
-    let mark = Mark { index, hash, at };
+    let mark = StateDigest { index, hash, at };
     msgpack::to_vec(&mark).map(Bytes::from).map_err(|error| error.to_string())
 }

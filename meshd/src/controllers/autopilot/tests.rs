@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use mesh_core::name::ServerName;
 use mesh_raft::majority::majority;
 
-use super::rule::{BEHIND_MAX, Change, Memory, Part, Rules, SILENT_MS_MAX, Seen, step};
+use super::rule::{BEHIND_MAX, AutopilotChange, HealthHistory, MemberRole, Rules, SILENT_MS_MAX, ObservedServer, next_change};
 
 const RULES: Rules = Rules { dead_after_ms: Some(60_000), stable_after_ms: 10_000, voters_min: 3 };
 
@@ -14,30 +14,30 @@ fn name(id: u64) -> ServerName {
     format!("ctl-{id}").parse().unwrap()
 }
 
-fn seen(id: u64, part: Part) -> Seen {
+fn seen(id: u64, part: MemberRole) -> ObservedServer {
     let (on_record, speaks, heard_ms) = (true, true, Some(0));
-    Seen { id, name: name(id), part, on_record, heard_ms, behind: 0, speaks }
+    ObservedServer { id, name: name(id), part, on_record, heard_ms, behind: 0, speaks }
 }
 
-fn voter(id: u64) -> Seen {
-    seen(id, Part::Voter)
+fn voter(id: u64) -> ObservedServer {
+    seen(id, MemberRole::Voter)
 }
 
-fn silent(id: u64, part: Part, ms: u64) -> Seen {
-    Seen { heard_ms: Some(ms), ..seen(id, part) }
+fn silent(id: u64, part: MemberRole, ms: u64) -> ObservedServer {
+    ObservedServer { heard_ms: Some(ms), ..seen(id, part) }
 }
 
 /// Runs one observation per second and returns each change with the second at which it was made.
-fn looks(all: &[Seen], seconds: u64) -> Vec<(u64, Change)> {
-    let mut memory = Memory::default();
+fn changes_over(all: &[ObservedServer], seconds: u64) -> Vec<(u64, AutopilotChange)> {
+    let mut memory = HealthHistory::default();
     let mut made = Vec::new();
     for second in 0..=seconds {
         // An unreachable server stays unreachable.
-        let mut now: Vec<Seen> = all.to_vec();
+        let mut now: Vec<ObservedServer> = all.to_vec();
         for one in &mut now {
             one.heard_ms = one.heard_ms.map(|ms| if ms == 0 { 0 } else { ms + second * 1000 });
         }
-        let change = step(&mut memory, 1_000_000 + second * 1000, &now, &RULES);
+        let change = next_change(&mut memory, 1_000_000 + second * 1000, &now, &RULES);
         made.extend(change.map(|change| (second, change)));
     }
     made
@@ -45,45 +45,45 @@ fn looks(all: &[Seen], seconds: u64) -> Vec<(u64, Change)> {
 
 #[test]
 fn servers_are_admitted_promoted_expelled_and_removed() {
-    use Part::{Learner, Outside, Voter};
-    let stranger = |id| Seen { on_record: false, ..voter(id) };
-    let lost = |id| Seen { on_record: false, ..silent(id, Voter, 9_000) };
-    let renamed = Seen { name: name(3), ..seen(4, Outside) };
-    let old = |part| Seen { speaks: false, ..seen(4, part) };
-    let behind = Seen { behind: BEHIND_MAX + 1, ..seen(4, Learner) };
-    let never = Seen { heard_ms: None, ..seen(4, Outside) };
+    use MemberRole::{Learner, Outside, Voter};
+    let stranger = |id| ObservedServer { on_record: false, ..voter(id) };
+    let lost = |id| ObservedServer { on_record: false, ..silent(id, Voter, 9_000) };
+    let renamed = ObservedServer { name: name(3), ..seen(4, Outside) };
+    let old = |part| ObservedServer { speaks: false, ..seen(4, part) };
+    let behind = ObservedServer { behind: BEHIND_MAX + 1, ..seen(4, Learner) };
+    let never = ObservedServer { heard_ms: None, ..seen(4, Outside) };
     let dead = |id| silent(id, Voter, 100_000);
     let three = || vec![voter(1), voter(2), voter(3)];
-    let with = |more: &[Seen]| [three(), more.to_vec()].concat();
+    let with = |more: &[ObservedServer]| [three(), more.to_vec()].concat();
     // Each case has the observations for 12 seconds, and the first expected change with its time.
-    type Case = (&'static str, Vec<Seen>, Option<(u64, Change)>);
+    type Case = (&'static str, Vec<ObservedServer>, Option<(u64, AutopilotChange)>);
     let cases: Vec<Case> = vec![
         ("all is well", three(), None),
         (
             "a newcomer, at the second look",
             with(&[seen(4, Outside)]),
-            Some((1, Change::Admit(name(4)))),
+            Some((1, AutopilotChange::Admit(name(4)))),
         ),
         ("one that does not answer", with(&[never]), None),
         ("one that speaks too little", with(&[old(Outside)]), None),
         (
             "a follower, once it is stable",
             with(&[seen(4, Learner)]),
-            Some((10, Change::Promote(4))),
+            Some((10, AutopilotChange::Promote(4))),
         ),
         ("a follower that lags", with(&[behind]), None),
         ("a follower of an older release", with(&[old(Learner)]), None),
         ("a follower that is silent", with(&[silent(4, Learner, 6_000)]), None),
-        ("a member without a record", with(&[stranger(9)]), Some((0, Change::Expel(9)))),
+        ("a member without a record", with(&[stranger(9)]), Some((0, AutopilotChange::Expel(9)))),
         (
             "the lost one goes before its successor comes",
             vec![voter(1), voter(2), lost(3), renamed.clone()],
-            Some((0, Change::Expel(3))),
+            Some((0, AutopilotChange::Expel(3))),
         ),
         ("a namesake waits", vec![voter(1), voter(2), voter(3), renamed], None),
-        ("a dead one of four", with(&[dead(4)]), Some((0, Change::Remove(name(4))))),
+        ("a dead one of four", with(&[dead(4)]), Some((0, AutopilotChange::Remove(name(4))))),
         ("a dead one of three stays", vec![voter(1), voter(2), dead(3)], None),
-        ("two dead of five", with(&[dead(4), dead(5)]), Some((0, Change::Remove(name(4))))),
+        ("two dead of five", with(&[dead(4), dead(5)]), Some((0, AutopilotChange::Remove(name(4))))),
         (
             "three dead of five: nothing can be done",
             vec![voter(1), voter(2), dead(3), dead(4), dead(5)],
@@ -92,7 +92,7 @@ fn servers_are_admitted_promoted_expelled_and_removed() {
         (
             "a dead follower",
             with(&[silent(4, Learner, 100_000)]),
-            Some((0, Change::Remove(name(4)))),
+            Some((0, AutopilotChange::Remove(name(4)))),
         ),
         ("silent, and not for long enough", with(&[silent(4, Voter, 20_000)]), None),
         (
@@ -102,43 +102,43 @@ fn servers_are_admitted_promoted_expelled_and_removed() {
         ),
         ("one of two without a record stays: it is needed", vec![voter(1), lost(2)], None),
         ("the only one", vec![voter(1)], None),
-        ("a second one", vec![voter(1), seen(2, Learner)], Some((10, Change::Promote(2)))),
+        ("a second one", vec![voter(1), seen(2, Learner)], Some((10, AutopilotChange::Promote(2)))),
     ];
     for (case, all, want) in cases {
-        assert_eq!(looks(&all, 12).into_iter().next(), want, "case: {case}");
+        assert_eq!(changes_over(&all, 12).into_iter().next(), want, "case: {case}");
     }
 }
 
 #[test]
 fn server_that_never_started_is_removed_eventually() {
-    let never = Seen { heard_ms: None, ..seen(4, Part::Outside) };
+    let never = ObservedServer { heard_ms: None, ..seen(4, MemberRole::Outside) };
     let all = [voter(1), voter(2), voter(3), never];
-    let made = looks(&all, 61);
-    assert_eq!(made.first(), Some(&(60, Change::Remove(name(4)))), "since it was seen first");
+    let made = changes_over(&all, 61);
+    assert_eq!(made.first(), Some(&(60, AutopilotChange::Remove(name(4)))), "since it was seen first");
     let off = Rules { dead_after_ms: None, ..RULES };
-    let mut memory = Memory::default();
+    let mut memory = HealthHistory::default();
     for second in 0..200 {
-        assert_eq!(step(&mut memory, second * 1000, &all, &off), None, "it was told not to");
+        assert_eq!(next_change(&mut memory, second * 1000, &all, &off), None, "it was told not to");
     }
 }
 
 #[test]
 fn flapping_server_is_never_promoted() {
-    let mut memory = Memory::default();
+    let mut memory = HealthHistory::default();
     for second in 0..300 {
         let newcomer = match second % 16 {
-            0..9 => seen(4, Part::Learner),
-            since => silent(4, Part::Learner, (since - 8) * 1000),
+            0..9 => seen(4, MemberRole::Learner),
+            since => silent(4, MemberRole::Learner, (since - 8) * 1000),
         };
         let all = [voter(1), voter(2), voter(3), newcomer];
-        assert_eq!(step(&mut memory, second * 1000, &all, &RULES), None, "second {second}");
+        assert_eq!(next_change(&mut memory, second * 1000, &all, &RULES), None, "second {second}");
     }
 }
 
 /// SplitMix64.
-struct Draw(u64);
+struct SplitMix64(u64);
 
-impl Draw {
+impl SplitMix64 {
     fn below(&mut self, bound: u64) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut mixed = self.0;
@@ -150,24 +150,24 @@ impl Draw {
 
 /// A simulation of servers that join, fail, lose their disks and return, with the membership that
 /// autopilot maintains. A name identifies a host, and an ID identifies one disk's lifetime.
-struct World {
-    draw: Draw,
+struct Simulation {
+    draw: SplitMix64,
     now: u64,
     /// By host: the recorded ID, and whether the host is up.
     hosts: BTreeMap<u64, (u64, bool)>,
     last_id: u64,
     /// By ID: the host, whether it votes, and when it last responded.
     members: BTreeMap<u64, (u64, bool, Option<u64>)>,
-    memory: Memory,
+    memory: HealthHistory,
     /// The number of admissions, promotions, expulsions and removals.
     made: [usize; 4],
 }
 
-impl World {
+impl Simulation {
     fn new(seed: u64) -> Self {
         let (hosts, members) = (BTreeMap::from([(1, (1, true))]), [(1, (1, true, Some(0)))].into());
-        let memory = Memory::default();
-        Self { draw: Draw(seed), now: 1_000_000, hosts, last_id: 1, members, memory, made: [0; 4] }
+        let memory = HealthHistory::default();
+        Self { draw: SplitMix64(seed), now: 1_000_000, hosts, last_id: 1, members, memory, made: [0; 4] }
     }
 
     fn up(&self, id: u64) -> bool {
@@ -209,12 +209,12 @@ impl World {
                 }
             }
             // Leadership changes.
-            6 => self.memory = Memory::default(),
+            6 => self.memory = HealthHistory::default(),
             _ => {}
         }
     }
 
-    fn look(&mut self) -> Vec<Seen> {
+    fn observe(&mut self) -> Vec<ObservedServer> {
         let (now, up): (u64, BTreeSet<u64>) =
             (self.now, self.members.keys().copied().filter(|id| self.up(*id)).collect());
         for (id, (_, _, heard)) in &mut self.members {
@@ -222,82 +222,82 @@ impl World {
                 *heard = Some(now);
             }
         }
-        let member = |(id, (host, votes, heard)): (&u64, &(u64, bool, Option<u64>))| Seen {
+        let member = |(id, (host, votes, heard)): (&u64, &(u64, bool, Option<u64>))| ObservedServer {
             name: name(*host),
             on_record: self.hosts.get(host).is_some_and(|(on_record, _)| on_record == id),
             heard_ms: heard.map(|heard| now - heard),
-            ..seen(*id, if *votes { Part::Voter } else { Part::Learner })
+            ..seen(*id, if *votes { MemberRole::Voter } else { MemberRole::Learner })
         };
         let outside = self.hosts.iter().filter(|(_, (id, _))| !self.members.contains_key(id));
-        let outside = outside.map(|(host, (id, up))| Seen {
+        let outside = outside.map(|(host, (id, up))| ObservedServer {
             name: name(*host),
             heard_ms: up.then_some(0),
-            ..seen(*id, Part::Outside)
+            ..seen(*id, MemberRole::Outside)
         });
         self.members.iter().map(member).chain(outside).collect()
     }
 
-    fn turn(&mut self) {
+    fn tick(&mut self) {
         self.now += 1000;
         if !self.has_majority() {
-            self.memory = Memory::default();
+            self.memory = HealthHistory::default();
             return;
         }
-        let seen = self.look();
-        let Some(change) = step(&mut self.memory, self.now, &seen, &RULES) else { return };
-        self.is_sound(&change, &seen);
+        let seen = self.observe();
+        let Some(change) = next_change(&mut self.memory, self.now, &seen, &RULES) else { return };
+        self.assert_valid(&change, &seen);
         if self.draw.below(5) > 0 {
-            self.make(change);
+            self.apply(change);
             assert!(self.has_majority(), "a change cost the majority: {:?}", self.members);
         }
     }
 
-    fn is_sound(&self, change: &Change, seen: &[Seen]) {
+    fn assert_valid(&self, change: &AutopilotChange, seen: &[ObservedServer]) {
         match change {
-            Change::Remove(server) => {
+            AutopilotChange::Remove(server) => {
                 let one = seen.iter().find(|one| one.on_record && one.name == *server).unwrap();
                 let health = self.memory.of(one.id).unwrap();
                 assert!(self.now - health.heard_at_ms >= 60_000, "{one:?} lived lately");
-                let left = self.voters().len() - usize::from(one.part == Part::Voter);
+                let left = self.voters().len() - usize::from(one.part == MemberRole::Voter);
                 assert!(
-                    one.part != Part::Voter || left >= RULES.voters_min,
+                    one.part != MemberRole::Voter || left >= RULES.voters_min,
                     "{left} would be left"
                 );
             }
-            Change::Expel(id) => {
+            AutopilotChange::Expel(id) => {
                 let on_record = self.hosts.values().any(|(on_record, _)| on_record == id);
                 assert!(!on_record, "{id} is on record");
             }
-            Change::Promote(id) => {
+            AutopilotChange::Promote(id) => {
                 let health = self.memory.of(*id).unwrap();
                 assert!(health.well && self.now - health.since_ms >= 10_000, "{health:?}");
                 assert!(self.now - health.heard_at_ms <= SILENT_MS_MAX);
             }
-            Change::Admit(server) => {
+            AutopilotChange::Admit(server) => {
                 let one = seen.iter().find(|one| one.on_record && one.name == *server).unwrap();
-                assert!(one.part == Part::Outside && self.up(one.id), "{one:?}");
+                assert!(one.part == MemberRole::Outside && self.up(one.id), "{one:?}");
             }
         }
     }
 
-    fn make(&mut self, change: Change) {
+    fn apply(&mut self, change: AutopilotChange) {
         let host = |server: &ServerName| (1..=6).find(|host| name(*host) == *server).unwrap();
         self.made[match change {
-            Change::Admit(_) => 0,
-            Change::Promote(_) => 1,
-            Change::Expel(_) => 2,
-            Change::Remove(_) => 3,
+            AutopilotChange::Admit(_) => 0,
+            AutopilotChange::Promote(_) => 1,
+            AutopilotChange::Expel(_) => 2,
+            AutopilotChange::Remove(_) => 3,
         }] += 1;
         match change {
-            Change::Remove(server) => {
+            AutopilotChange::Remove(server) => {
                 let (id, _) = self.hosts.remove(&host(&server)).unwrap();
                 self.members.remove(&id);
             }
-            Change::Expel(id) => {
+            AutopilotChange::Expel(id) => {
                 self.members.remove(&id).unwrap();
             }
-            Change::Promote(id) => self.members.get_mut(&id).unwrap().1 = true,
-            Change::Admit(server) => {
+            AutopilotChange::Promote(id) => self.members.get_mut(&id).unwrap().1 = true,
+            AutopilotChange::Admit(server) => {
                 let host = host(&server);
                 self.members.insert(self.hosts[&host].0, (host, false, None));
             }
@@ -311,16 +311,16 @@ impl World {
 fn changes_keep_quorum_and_membership_converges() {
     let mut made = [0; 4];
     for seed in 0..500 {
-        let mut world = World::new(seed);
+        let mut world = Simulation::new(seed);
         for _ in 0..400 {
             if world.draw.below(6) == 0 {
                 world.fault();
             }
-            world.turn();
+            world.tick();
         }
         world.hosts.values_mut().for_each(|(_, up)| *up = true);
         for _ in 0..300 {
-            world.turn();
+            world.tick();
         }
         let want: BTreeSet<u64> = world.hosts.values().map(|(id, _)| *id).collect();
         let voters: BTreeSet<u64> = world.voters().into_iter().collect();

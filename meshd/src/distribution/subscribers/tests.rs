@@ -13,7 +13,7 @@ fn names(names: &[&str]) -> BTreeSet<ServiceName> {
 }
 
 fn woken(streams: &[Subscription]) -> Vec<usize> {
-    let is_woken = |at: &usize| streams[*at].news().now_or_never().is_some();
+    let is_woken = |at: &usize| streams[*at].wait_for_change().now_or_never().is_some();
     (0..streams.len()).filter(is_woken).collect()
 }
 
@@ -21,7 +21,7 @@ fn woken(streams: &[Subscription]) -> Vec<usize> {
 async fn change_wakes_only_affected_streams() {
     let all = Subscribers::default();
     let streams = [&["web", "orders"][..], &["orders"], &[]].map(|services| {
-        let stream = all.enter(Revision::ZERO);
+        let stream = all.register(Revision::ZERO);
         stream.follow(names(services));
         stream
     });
@@ -47,18 +47,18 @@ async fn change_wakes_only_affected_streams() {
 #[tokio::test]
 async fn agent_ahead_of_server_is_woken_by_any_change() {
     let (all, nobodys) = (Subscribers::default(), Touched::Services(names(&[])));
-    let streams = [all.enter(at(7))];
-    streams[0].looked(at(5), at(1));
+    let streams = [all.register(at(7))];
+    streams[0].record_examined(at(5), at(1));
     assert!(woken(&streams).is_empty());
     all.announce(at(6), &nobodys);
     assert_eq!(woken(&streams), [0]);
     all.announce(at(7), &nobodys);
-    streams[0].looked(at(6), at(1));
+    streams[0].record_examined(at(6), at(1));
     assert_eq!(woken(&streams), [0], "also by one that came while it looked");
-    streams[0].looked(at(7), at(1));
+    streams[0].record_examined(at(7), at(1));
     all.announce(at(8), &nobodys);
     drop(woken(&streams));
-    streams[0].looked(at(8), at(1));
+    streams[0].record_examined(at(8), at(1));
     all.announce(at(9), &nobodys);
     assert!(woken(&streams).is_empty(), "it is ahead no more");
 }
@@ -66,7 +66,7 @@ async fn agent_ahead_of_server_is_woken_by_any_change() {
 #[tokio::test(start_paused = true)]
 async fn unaffected_streams_are_reminded_round_robin() {
     let all = Subscribers::default();
-    let streams = [(); 5].map(|()| all.enter(at(1)));
+    let streams = [(); 5].map(|()| all.register(at(1)));
     let later = Instant::now() + EMPTY_EVERY;
     all.announce(at(1), &Touched::Services(names(&[])));
     all.remind(9, later);
@@ -86,15 +86,15 @@ async fn unaffected_streams_are_reminded_round_robin() {
 async fn revision_is_applied_once_all_affected_agents_ack() {
     let all = Subscribers::default();
     let know = async |index| {
-        tokio::time::sleep(KNOW_LOOK).await;
-        all.know(at(index))
+        tokio::time::sleep(ACK_POLL_EVERY).await;
+        all.all_have_applied(at(index))
     };
     assert!(know(9).await, "nobody is here");
-    let stream = all.enter(Revision::ZERO);
+    let stream = all.register(Revision::ZERO);
     stream.follow(names(&["orders"]));
     all.announce(at(9), &Touched::Services(names(&[])));
     assert!(!know(9).await, "its stream has not looked yet");
-    stream.looked(at(9), at(5));
+    stream.record_examined(at(9), at(5));
     assert!(!know(9).await, "it lacks a change");
     stream.acked(at(5));
     assert!(know(9).await && !know(10).await, "what came after concerns it not");
@@ -103,7 +103,7 @@ async fn revision_is_applied_once_all_affected_agents_ack() {
     all.announce(at(11), &Touched::Services(names(&["orders"])));
     all.announce(at(12), &Touched::Services(names(&["mail"])));
     assert!(!know(11).await, "it was woken, and has not looked");
-    stream.looked(at(11), at(11));
+    stream.record_examined(at(11), at(11));
     assert!(!know(11).await, "it has not acknowledged");
     stream.acked(at(11));
     assert!(know(12).await);

@@ -13,14 +13,14 @@ fn node(name: &str) -> NodeName {
 }
 
 /// Returns the ID of the next query that the agent receives.
-async fn asked(line: &mut Line) -> u64 {
+async fn next_query_id(line: &mut QueryChannel) -> u64 {
     match line.next().await {
         ToAgent::Ask(ask) => ask.id,
         other => panic!("{other:?}"),
     }
 }
 
-fn calls(count: usize, left_out: u64) -> Part {
+fn calls(count: usize, left_out: u64) -> ResponsePart {
     let call = TappedCall {
         at: UnixMillis(0),
         side: "inbound".to_owned(),
@@ -30,45 +30,45 @@ fn calls(count: usize, left_out: u64) -> Part {
         took_us: 0,
         ..TappedCall::default()
     };
-    Part::Calls(TappedCalls { calls: vec![call; count], left_out })
+    ResponsePart::Calls(TappedCalls { calls: vec![call; count], left_out })
 }
 
 #[tokio::test]
 async fn newest_process_is_queried_and_only_its_parts_count() {
-    let desk = Arc::<Desk>::default();
-    assert!(desk.ask(&node("a"), &Question::Proxy, TIME).unwrap().is_none());
+    let desk = Arc::<QueryDispatcher>::default();
+    assert!(desk.send_query(&node("a"), &AgentQuery::Proxy, TIME).unwrap().is_none());
     let mut newest = desk.open(&node("a"), 7);
     let _older = desk.open(&node("a"), 6);
     let _other = desk.open(&node("b"), 9);
-    let mut answer = desk.ask(&node("a"), &Question::Proxy, TIME).unwrap().unwrap();
-    let id = asked(&mut newest).await;
-    desk.told(&node("b"), Told1 { id, part: Part::Piece(vec![6]) });
-    desk.told(&node("a"), Told1 { id: id + 1, part: Part::Piece(vec![6]) });
-    desk.told(&node("a"), Told1 { id, part: Part::Piece(vec![1]) });
-    desk.told(&node("a"), Told1 { id, part: Part::End });
-    desk.told(&node("a"), Told1 { id, part: Part::Piece(vec![2]) });
-    assert_eq!(answer.next().await, Part::Piece(vec![1]));
-    assert_eq!(answer.next().await, Part::End);
-    assert_eq!(answer.next().await, Part::Failed("its stream ended".to_owned()), "no more");
+    let mut answer = desk.send_query(&node("a"), &AgentQuery::Proxy, TIME).unwrap().unwrap();
+    let id = next_query_id(&mut newest).await;
+    desk.deliver_part(&node("b"), QueryResponseV1 { id, part: ResponsePart::Piece(vec![6]) });
+    desk.deliver_part(&node("a"), QueryResponseV1 { id: id + 1, part: ResponsePart::Piece(vec![6]) });
+    desk.deliver_part(&node("a"), QueryResponseV1 { id, part: ResponsePart::Piece(vec![1]) });
+    desk.deliver_part(&node("a"), QueryResponseV1 { id, part: ResponsePart::End });
+    desk.deliver_part(&node("a"), QueryResponseV1 { id, part: ResponsePart::Piece(vec![2]) });
+    assert_eq!(answer.next().await, ResponsePart::Piece(vec![1]));
+    assert_eq!(answer.next().await, ResponsePart::End);
+    assert_eq!(answer.next().await, ResponsePart::Failed("its stream ended".to_owned()), "no more");
     drop(answer);
-    let mut answer = desk.ask(&node("a"), &Question::Proxy, TIME).unwrap().unwrap();
-    let id = asked(&mut newest).await;
-    let large = Part::Piece(vec![0; ANSWER_PIECE_BYTES_MAX + 1]);
-    desk.told(&node("a"), Told1 { id, part: large });
-    assert!(matches!(answer.next().await, Part::Failed(_)), "too much at once");
+    let mut answer = desk.send_query(&node("a"), &AgentQuery::Proxy, TIME).unwrap().unwrap();
+    let id = next_query_id(&mut newest).await;
+    let large = ResponsePart::Piece(vec![0; ANSWER_PIECE_BYTES_MAX + 1]);
+    desk.deliver_part(&node("a"), QueryResponseV1 { id, part: large });
+    assert!(matches!(answer.next().await, ResponsePart::Failed(_)), "too much at once");
 }
 
 #[tokio::test]
 async fn dropped_queries_and_streams_are_removed() {
-    let desk = Arc::<Desk>::default();
+    let desk = Arc::<QueryDispatcher>::default();
     let mut line = desk.open(&node("a"), 1);
-    let answer = desk.ask(&node("a"), &Question::Report, TIME).unwrap().unwrap();
-    let id = asked(&mut line).await;
+    let answer = desk.send_query(&node("a"), &AgentQuery::Report, TIME).unwrap().unwrap();
+    let id = next_query_id(&mut line).await;
     drop(answer);
-    assert_eq!(line.next().await, ToAgent::Unask(Unask1 { id }));
-    let mut answer = desk.ask(&node("a"), &Question::Report, TIME).unwrap().unwrap();
+    assert_eq!(line.next().await, ToAgent::Unask(CancelQueryV1 { id }));
+    let mut answer = desk.send_query(&node("a"), &AgentQuery::Report, TIME).unwrap().unwrap();
     drop(line);
-    assert!(matches!(answer.next().await, Part::Failed(_)));
+    assert!(matches!(answer.next().await, ResponsePart::Failed(_)));
     drop(answer);
     let table = desk.lock();
     assert!(table.lines.is_empty() && table.asked.is_empty());
@@ -76,38 +76,38 @@ async fn dropped_queries_and_streams_are_removed() {
 
 #[tokio::test]
 async fn slow_caller_never_blocks_the_agent() {
-    let desk = Arc::<Desk>::default();
+    let desk = Arc::<QueryDispatcher>::default();
     let mut line = desk.open(&node("a"), 1);
-    let mut answer = desk.ask(&node("a"), &Question::Proxy, TIME).unwrap().unwrap();
-    let id = asked(&mut line).await;
+    let mut answer = desk.send_query(&node("a"), &AgentQuery::Proxy, TIME).unwrap().unwrap();
+    let id = next_query_id(&mut line).await;
     for _ in 0..PARTS_MAX + 5 {
-        desk.told(&node("a"), Told1 { id, part: calls(2, 1) });
+        desk.deliver_part(&node("a"), QueryResponseV1 { id, part: calls(2, 1) });
     }
     for _ in 0..PARTS_MAX {
         assert_eq!(answer.next().await, calls(2, 1));
     }
-    desk.told(&node("a"), Told1 { id, part: calls(1, 0) });
+    desk.deliver_part(&node("a"), QueryResponseV1 { id, part: calls(1, 0) });
     assert_eq!(answer.next().await, calls(1, 15), "what was not read is counted");
 }
 
 #[test]
 fn queries_are_limited_per_agent_and_per_caller() {
-    let desk = Arc::<Desk>::default();
+    let desk = Arc::<QueryDispatcher>::default();
     let line = desk.open(&node("a"), 1);
-    let ask = || desk.ask(&node("a"), &Question::Proxy, TIME);
+    let ask = || desk.send_query(&node("a"), &AgentQuery::Proxy, TIME);
     let open: Vec<_> = (0..QUESTIONS_PER_NODE_MAX).map(|_| ask().unwrap()).collect();
-    assert!(matches!(ask(), Err(NoAnswer::Crowded(_))));
+    assert!(matches!(ask(), Err(QueryError::Crowded(_))));
     drop((open, line));
     let by = |name: String| Principal::Node(name.parse().unwrap());
-    let turns = |name: &str, count| -> Vec<Turn> {
-        (0..count).map(|_| desk.turn(&by(name.to_owned())).unwrap()).collect()
+    let turns = |name: &str, count| -> Vec<QueryPermit> {
+        (0..count).map(|_| desk.acquire_permit(&by(name.to_owned())).unwrap()).collect()
     };
-    let first = turns("n-0", TURNS_EACH_MAX);
-    assert!(desk.turn(&by("n-0".to_owned())).is_err());
-    let others: Vec<_> = (1..TURNS_MAX / TURNS_EACH_MAX)
-        .map(|other| turns(&format!("n-{other}"), TURNS_EACH_MAX))
+    let first = turns("n-0", QUERIES_EACH_MAX);
+    assert!(desk.acquire_permit(&by("n-0".to_owned())).is_err());
+    let others: Vec<_> = (1..QUERIES_MAX / QUERIES_EACH_MAX)
+        .map(|other| turns(&format!("n-{other}"), QUERIES_EACH_MAX))
         .collect();
-    assert!(desk.turn(&by("n-99".to_owned())).is_err(), "all together");
+    assert!(desk.acquire_permit(&by("n-99".to_owned())).is_err(), "all together");
     drop((first, others));
     assert!(desk.lock().turns.is_empty());
 }

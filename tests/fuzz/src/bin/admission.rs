@@ -6,7 +6,7 @@
 use libfuzzer_sys::{Corpus, fuzz_target};
 use mesh_agent::edge::http1;
 use mesh_agent::fuzzing::Admitted;
-use mesh_fuzz::server::{App, Seen, WAITS, Wire, run};
+use mesh_fuzz::server::{App, RecordedRequest, WAITS, Wire, run};
 use mesh_fuzz::{host, http1 as second, path};
 use tokio_util::sync::CancellationToken;
 
@@ -29,7 +29,7 @@ fuzz_target!(|data: &[u8]| -> Corpus {
     Corpus::Keep
 });
 
-fn same(seen: &Seen, wanted: &second::Request) {
+fn same(seen: &RecordedRequest, wanted: &second::Request) {
     let head = &seen.head;
     assert_eq!(head.method.as_str(), wanted.method);
     assert_eq!(head.version == http::Version::HTTP_11, wanted.one_one);
@@ -41,13 +41,13 @@ fn same(seen: &Seen, wanted: &second::Request) {
         assert!(wanted.whole && seen.body == wanted.body, "{seen:?} {wanted:?}");
     }
     if let Some(admitted) = &seen.admitted {
-        same_admitted(admitted, wanted);
+        assert_same_normalization(admitted, wanted);
     }
 }
 
 /// Checks the normalized request against the reference's interpretation of the target and the
 /// single Host header.
-fn same_admitted(admitted: &Admitted, wanted: &second::Request) {
+fn assert_same_normalization(admitted: &Admitted, wanted: &second::Request) {
     let rules = |b: u8| b.is_ascii_uppercase() || b == b'-';
     assert!(wanted.method.bytes().all(rules) && wanted.method != "CONNECT", "{wanted:?}");
     let hosts: Vec<&[u8]> = wanted.values("host").collect();
@@ -75,7 +75,7 @@ fn same_admitted(admitted: &Admitted, wanted: &second::Request) {
 }
 
 /// Returns whether the request is so ordinary that it must be accepted.
-fn is_plain(request: &second::Request) -> bool {
+fn must_be_accepted(request: &second::Request) -> bool {
     let plain = |b: u8| b.is_ascii_alphanumeric() || b"/-_~".contains(&b);
     let own = ["connection", "content-length", "expect", "host", "transfer-encoding", "upgrade"];
     let others = request.fields.iter().filter(|(name, _)| own.contains(&name.as_str()));

@@ -4,7 +4,7 @@
 
 use libfuzzer_sys::{Corpus, fuzz_target};
 use mesh_agent::edge::http2;
-use mesh_fuzz::server::{App, Seen, WAITS, Wire, run};
+use mesh_fuzz::server::{App, RecordedRequest, WAITS, Wire, run};
 use tokio_util::sync::CancellationToken;
 
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
@@ -26,7 +26,7 @@ fuzz_target!(|data: &[u8]| -> Corpus {
 });
 
 /// Checks that an accepted request has unambiguous framing and no hop-by-hop headers.
-fn sound(seen: &Seen, fed: usize) {
+fn assert_well_formed_request(seen: &RecordedRequest, fed: usize) {
     let (head, fields) = (&seen.head, &seen.head.fields);
     for name in ["connection", "keep-alive", "proxy-connection", "transfer-encoding", "upgrade"] {
         assert!(!fields.contains(name), "{seen:?}");
@@ -62,7 +62,7 @@ fn sound(seen: &Seen, fed: usize) {
 
 /// Checks that `bytes` consists of frames: a nine-byte header and a payload of at most 16 KiB (RFC
 /// 9113 §4.1).
-fn frames(mut bytes: &[u8]) {
+fn assert_well_formed_frames(mut bytes: &[u8]) {
     while let Some((head, rest)) = bytes.split_first_chunk::<9>() {
         let [a, b, c, kind, _, stream @ ..] = *head;
         let len = usize::from(a) << 16 | usize::from(b) << 8 | usize::from(c);

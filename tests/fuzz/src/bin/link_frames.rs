@@ -28,7 +28,7 @@ fuzz_target!(|data: &[u8]| {
     world.drain();
 });
 
-struct World {
+struct LinkFixture {
     role: Role,
     limits: Limits,
     connection: Connection,
@@ -49,7 +49,7 @@ struct World {
     dropped: bool,
 }
 
-impl World {
+impl LinkFixture {
     fn new(first: u8) -> Self {
         let role = if first & 1 == 0 { Role::Server } else { Role::Client };
         let tight = Limits {
@@ -116,7 +116,7 @@ impl World {
             3 => self.read(),
             4 => self.send(),
             5 => drop(
-                self.connection.open(&open(), argument & 1 == 0).map(|id| self.streams.push(id)),
+                self.connection.open(&open_request(), argument & 1 == 0).map(|id| self.streams.push(id)),
             ),
             6 => {
                 let head = match argument {
@@ -164,7 +164,7 @@ impl World {
     }
 
     fn accept(&mut self) {
-        if let Poll::Ready(Some((id, _))) = self.connection.poll_accept(&waiting()) {
+        if let Poll::Ready(Some((id, _))) = self.connection.poll_accept(&noop_context()) {
             assert_eq!(self.role, Role::Server, "only clients open streams");
             assert!(!self.streams.contains(&id), "accepted twice");
             self.streams.push(id);
@@ -173,8 +173,8 @@ impl World {
 
     fn read(&mut self) {
         for id in self.streams.clone() {
-            while let Poll::Ready(Ok(_)) = self.connection.poll_head(id, &waiting()) {}
-            while let Poll::Ready(Some(Ok(chunk))) = self.connection.poll_chunk(id, &waiting()) {
+            while let Poll::Ready(Ok(_)) = self.connection.poll_head(id, &noop_context()) {}
+            while let Poll::Ready(Some(Ok(chunk))) = self.connection.poll_chunk(id, &noop_context()) {
                 if let Chunk::Data(data) = chunk {
                     assert!(!data.is_empty());
                     self.read += data.len();
@@ -184,7 +184,7 @@ impl World {
     }
 
     fn send_data(&mut self, id: u32, len: usize) {
-        if let Poll::Ready(Ok(room)) = self.connection.poll_room(id, &waiting()) {
+        if let Poll::Ready(Ok(room)) = self.connection.poll_room(id, &noop_context()) {
             assert!((1..=self.limits.write_batch).contains(&room));
             let data = Bytes::from(vec![b'x'; len.min(room)]);
             drop(self.connection.send_data(id, data, len.is_multiple_of(512)));
@@ -250,7 +250,7 @@ impl World {
 }
 
 /// Checks that decoding does not depend on how the bytes are split.
-fn decoded_alike(bytes: &[u8], step: usize) {
+fn assert_split_independent(bytes: &[u8], step: usize) {
     let ours = Limits::default().settings();
     let read = |step: usize| {
         let (mut decoder, mut frames) = (Decoder::default(), Vec::new());
@@ -275,7 +275,7 @@ fn decoded_alike(bytes: &[u8], step: usize) {
     }
 }
 
-fn open() -> Open {
+fn open_request() -> Open {
     Open::Http(RequestHead {
         target: Target::default(),
         method: Method::POST,
@@ -286,6 +286,6 @@ fn open() -> Open {
     })
 }
 
-fn waiting() -> Context<'static> {
+fn noop_context() -> Context<'static> {
     Context::from_waker(Waker::noop())
 }

@@ -54,12 +54,12 @@ impl Peer {
         }
         self.wire.extend(&record);
         match fate {
-            CHANGED | IN_PLAIN | ONE_LOST => self.ends(false),
-            _ => self.arrives(inner),
+            CHANGED | IN_PLAIN | ONE_LOST => self.expect_end(false),
+            _ => self.expect_record(inner),
         }
         if fate == TWICE {
             self.wire.extend(&record);
-            self.ends(false);
+            self.expect_end(false);
         }
     }
 
@@ -78,9 +78,9 @@ impl Peer {
         [&header[..], &sealed].concat()
     }
 
-    fn arrives(&mut self, mut inner: &[u8]) {
+    fn expect_record(&mut self, mut inner: &[u8]) {
         if self.end.is_some() || inner.len() > INNER_MAX {
-            return self.ends(false);
+            return self.expect_end(false);
         }
         while let [rest @ .., 0] = inner {
             inner = rest;
@@ -91,19 +91,19 @@ impl Peer {
                 self.data.extend(data);
                 self.empty = 0;
             }
-            [_, 0, 21] => self.ends(true),
+            [_, 0, 21] => self.expect_end(true),
             [24, 0, 0, 1, 0 | 1, 22] => {
                 (self.key, self.sequence) = (self.key.wrapping_add(1), 0);
                 self.empty += 1;
             }
-            _ => self.ends(false),
+            _ => self.expect_end(false),
         }
         if self.empty > EMPTY_MAX {
-            self.ends(false);
+            self.expect_end(false);
         }
     }
 
-    fn ends(&mut self, well: bool) {
+    fn expect_end(&mut self, well: bool) {
         self.end.get_or_insert(well);
     }
 }

@@ -6,7 +6,7 @@
 use mesh_core::limits::PATTERN_BYTES_MAX;
 use mesh_core::path::PATH_LEN_MAX;
 use mesh_core::policy::Pattern;
-use mesh_fuzz::pattern::{TEXT_MAX, all};
+use mesh_fuzz::pattern::{TEXT_MAX, is_full_match};
 
 libfuzzer_sys::fuzz_target!(|data: &[u8]| {
     let end = data.iter().position(|b| *b == b'\n').unwrap_or(data.len());

@@ -39,7 +39,7 @@ libfuzzer_sys::fuzz_target!(|data: &[u8]| {
 });
 
 /// Checks that every rule of a valid policy compiles, with denies first.
-fn compiles(file: PolicyFile) {
+fn assert_compiles(file: PolicyFile) {
     let rules = |service: &_| {
         let of = |object: &&PolicyObject| {
             matches!(object, PolicyObject::Rule(_)) && object.service() == service
@@ -58,13 +58,13 @@ fn compiles(file: PolicyFile) {
             let answers = route.steering.answer.is_some();
             assert!(answers || route.backends.iter().any(|to| to.weight > 0), "{service}");
         }
-        calls(&state, service);
+        evaluate_sample_requests(&state, service);
     }
 }
 
 /// Checks that matches, rewrites and rules handle sample requests, and that the resulting path is
 /// canonical.
-fn calls(state: &MeshState, service: &ServiceName) {
+fn evaluate_sample_requests(state: &MeshState, service: &ServiceName) {
     let from: ServiceName = "web".parse().expect("a name");
     for path in ["/", "/v2/a?x=1", "/a%41//b/../c?x-canary=%31&&="] {
         let headers =

@@ -3,7 +3,7 @@
 #![no_main]
 
 use mesh_core::compile;
-use mesh_core::route::{Found, find};
+use mesh_core::route::{RouteSelection, find};
 use mesh_fuzz::{matching, policy_state, request};
 
 libfuzzer_sys::fuzz_target!(|data: &[u8]| {

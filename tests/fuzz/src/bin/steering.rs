@@ -7,12 +7,12 @@ use mesh_agent::message::{Fields, is_value};
 use mesh_core::compile;
 use mesh_core::path::{canonical, host_and_port};
 use mesh_core::policy::PathMatch;
-use mesh_core::resource::{CompiledRoute, FieldChanges, OwnAnswer};
-use mesh_fuzz::request::Asked;
+use mesh_core::resource::{CompiledRoute, FieldChanges, DirectResponse};
+use mesh_fuzz::request::FuzzRequest;
 use mesh_fuzz::{matching, policy_state, request};
 
 /// Some of the headers that policy must not change.
-const OURS: [&str; 6] = [
+const PROTECTED_HEADERS: [&str; 6] = [
     "host",
     "connection",
     "content-length",
@@ -45,8 +45,8 @@ libfuzzer_sys::fuzz_target!(|data: &[u8]| {
     }
 });
 
-fn redirects(route: &CompiledRoute, asked: &Asked<'_>) {
-    let Some(OwnAnswer::Redirect(redirect)) = &route.steering.answer else { return };
+fn check_redirect(route: &CompiledRoute, asked: &FuzzRequest<'_>) {
+    let Some(DirectResponse::Redirect(redirect)) = &route.steering.answer else { return };
     let query = asked.query.map(|query| format!("?{query}")).unwrap_or_default();
     let location = redirect.location("orders.mesh:80", &format!("{}{query}", asked.path));
     assert!(location.ends_with(&query), "{location}");
@@ -64,7 +64,7 @@ fn redirects(route: &CompiledRoute, asked: &Asked<'_>) {
 }
 
 /// Checks that a rewrite replaces the matched prefix and leaves the rest of the path unchanged.
-fn rewrites(route: &CompiledRoute, asked: &Asked<'_>) {
+fn check_rewrite(route: &CompiledRoute, asked: &FuzzRequest<'_>) {
     let Some(rewrite) = &route.steering.rewrite else { return };
     // The only possible error is a path that became too long.
     let Ok(Some(got)) = rewrite.path(&route.matches.path, &asked.path) else { return };
@@ -83,7 +83,7 @@ fn rewrites(route: &CompiledRoute, asked: &Asked<'_>) {
 
 /// Checks that headers are removed, set and added as the policy specifies, and that setting and
 /// removing are idempotent.
-fn changes(changes: &FieldChanges, asked: &Asked<'_>) {
+fn check_header_changes(changes: &FieldChanges, asked: &FuzzRequest<'_>) {
     let mut fields = Fields::new();
     for (name, value) in &asked.headers {
         // Skip invalid headers, which the HTTP server would reject too.
@@ -104,7 +104,7 @@ fn changes(changes: &FieldChanges, asked: &Asked<'_>) {
     }
     assert_eq!(after, want);
     let ours = |all: &[(String, Vec<u8>)]| -> Vec<_> {
-        all.iter().filter(|(name, _)| OURS.contains(&&**name)).cloned().collect()
+        all.iter().filter(|(name, _)| PROTECTED_HEADERS.contains(&&**name)).cloned().collect()
     };
     assert_eq!(ours(&after), ours(&before));
     if changes.add.is_empty() {

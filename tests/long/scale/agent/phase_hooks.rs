@@ -12,11 +12,11 @@ use mesh_net::client::{StreamReceiver, StreamSender};
 use mesh_net::stream::encode;
 use tokio::time::sleep;
 
-use super::{Agent, Plan, Why, send, spec};
+use super::{Agent, Plan, FailureReason, send, spec};
 
 /// A health change that an agent has not received yet.
 #[derive(Clone, Debug)]
-pub(in crate::long::scale) struct Awaited {
+pub(in crate::long::scale) struct PendingChange {
     pub(in crate::long::scale) host: Plan,
     pub(in crate::long::scale) state: EndpointState,
     pub(in crate::long::scale) due: Instant,
@@ -28,7 +28,7 @@ impl Agent {
 
     /// Returns how many endpoints of the first service of `host` this agent sees on that host in
     /// `state`.
-    pub(in crate::long::scale) fn holds(&self, host: &Plan, state: EndpointState) -> usize {
+    pub(in crate::long::scale) fn count_endpoints(&self, host: &Plan, state: EndpointState) -> usize {
         let now = self.live.load();
         let Some(of) = now.endpoints.get(&host.service) else { return 0 };
         of.endpoints.iter().filter(|one| one.node == host.node && one.state == state).count()
@@ -45,7 +45,7 @@ impl Agent {
     ///
     /// # Errors
     /// Fails if the registration fails.
-    pub(in crate::long::scale) async fn host(&self, count: usize) -> Result<(), Why> {
+    pub(in crate::long::scale) async fn set_instance_count(&self, count: usize) -> Result<(), FailureReason> {
         self.instances.store(count, Ordering::Relaxed);
         self.try_register().await
     }
@@ -65,7 +65,7 @@ impl Agent {
     pub(super) fn time_awaited(&self) {
         let mut seen = self.seen();
         for change in std::mem::take(&mut seen.awaited) {
-            if self.holds(&change.host, change.state) > 0 {
+            if self.count_endpoints(&change.host, change.state) > 0 {
                 seen.delays.push(change.due.elapsed());
             } else {
                 seen.awaited.push(change);
@@ -80,7 +80,7 @@ impl Agent {
         // Cancel safe, both.
         tokio::select! {
             _ = stalled.changed() => {}
-            _ = self.keep_asking(sender, &key) => {}
+            _ = self.resubscribe_forever(sender, &key) => {}
         }
         let mut bytes = 0;
         while let Ok(Some(message)) = receiver.recv().await {
@@ -91,7 +91,7 @@ impl Agent {
 
     /// Subscribes repeatedly, so that the full resource is resent each time. The server notices
     /// nothing until the HTTP/2 window is full, which would take minutes with changes alone.
-    async fn keep_asking(&self, sender: &StreamSender, key: &ResourceKey) -> Infallible {
+    async fn resubscribe_forever(&self, sender: &StreamSender, key: &ResourceKey) -> Infallible {
         loop {
             let again = Subscribe1 { add: vec![key.clone()], remove: Vec::new() };
             let beat = Heartbeat1 { applied: self.live.load().revision, ..Heartbeat1::default() };

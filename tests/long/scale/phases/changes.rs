@@ -12,11 +12,11 @@ use tokio::time::sleep;
 
 use super::{Applied, CHANGE_MAX, Phases};
 use crate::long::scale::agent::Agent;
-use crate::long::scale::fleet::{acknowledged, all, service};
-use crate::long::scale::stats::spread;
+use crate::long::scale::fleet::{acknowledged, wait_for_all, service};
+use crate::long::scale::stats::latency_summary;
 
 /// The interval between two health changes.
-const APART: Duration = Duration::from_millis(500);
+const HEALTH_CHANGE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The latencies of one kind of change.
 #[derive(Default)]
@@ -41,10 +41,10 @@ impl Times {
 
     fn into_json(self) -> Value {
         json!({
-            "apply_call": spread(self.applies),
-            "sent_to_ack": spread(self.acks),
-            "commit_to_ack": spread(self.after_commit),
-            "commit_to_last_ack": spread(self.last),
+            "apply_call": latency_summary(self.applies),
+            "sent_to_ack": latency_summary(self.acks),
+            "commit_to_ack": latency_summary(self.after_commit),
+            "commit_to_last_ack": latency_summary(self.last),
         })
     }
 }
@@ -72,7 +72,7 @@ impl Phases<'_> {
         let hosts: Vec<_> = self.fleet.agents.iter().filter(hosts).cloned().collect();
         self.fleet.forget_acks();
         let applied = self.apply_rules(services).await?;
-        let acks = acknowledged(&hosts, applied.revision, self.by(CHANGE_MAX)).await?;
+        let acks = acknowledged(&hosts, applied.revision, self.deadline_within(CHANGE_MAX)).await?;
         times.add(&applied, &acks);
         let lacks =
             |agent: &Agent, name: &ServiceName| names.contains(name) && !self.has_rule(agent, name);
@@ -96,10 +96,10 @@ impl Phases<'_> {
             ] {
                 times.extend(self.health_change(&agent, health, state).await?);
                 // Pause, because changes in quick succession are batched.
-                sleep(APART).await;
+                sleep(HEALTH_CHANGE_INTERVAL).await;
             }
         }
-        self.figures.insert("endpoint_change_to_ack".to_owned(), spread(times));
+        self.figures.insert("endpoint_change_to_ack".to_owned(), latency_summary(times));
         Ok(())
     }
 
@@ -107,7 +107,7 @@ impl Phases<'_> {
         &self, changed: &Arc<Agent>, health: Health, state: EndpointState,
     ) -> Result<Vec<Duration>, String> {
         let service = &changed.plan.service;
-        let told = self.fleet.wanting(&ResourceKey::Endpoints(service.clone()));
+        let told = self.fleet.subscribers_of(&ResourceKey::Endpoints(service.clone()));
         self.fleet.forget_acks();
         let sent = Instant::now();
         changed.set_health(health);
@@ -118,9 +118,9 @@ impl Phases<'_> {
             let own = all.endpoints.iter().find(|found| found.node == changed.plan.node)?;
             (own.state == state).then_some(all.revision)
         };
-        let end = self.by(CHANGE_MAX);
+        let end = self.deadline_within(CHANGE_MAX);
         let what = format!("heard that {} is {state:?}", changed.plan.node);
-        let revisions = all(&told, end, &what, revision).await?;
+        let revisions = wait_for_all(&told, end, &what, revision).await?;
         let revision = revisions.into_iter().min().unwrap_or(Revision::ZERO);
         let acks = acknowledged(&told, revision, end).await?;
         Ok(acks.iter().map(|at| at.saturating_duration_since(sent)).collect())

@@ -15,7 +15,7 @@ use super::{CHANGE_MAX, Phases};
 use crate::long::scale::agent::Agent;
 use crate::long::scale::fleet::{acknowledged, service};
 
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 impl Phases<'_> {
     /// Checks that all agents converge on the servers' state.
@@ -25,18 +25,18 @@ impl Phases<'_> {
     pub(super) async fn agents_agree(&mut self) -> Result<(), String> {
         self.fleet.forget_acks();
         let applied = self.apply_rules(0..self.options.services).await?;
-        acknowledged(&self.fleet.agents, applied.revision, self.by(CHANGE_MAX)).await?;
-        let lacking = self.fleet.agents.iter().filter(|agent| !self.is_true(agent)).count();
+        acknowledged(&self.fleet.agents, applied.revision, self.deadline_within(CHANGE_MAX)).await?;
+        let lacking = self.fleet.agents.iter().filter(|agent| !self.is_up_to_date(agent)).count();
         if lacking > 0 {
             self.failures.push(format!("{lacking} agents hold what they were not told to"));
         }
         self.endpoints_agree().await?;
-        self.servers_know_all().await
+        self.wait_for_all_synced().await
     }
 
     /// Returns whether an agent has all subscribed resources and the last applied rule.
-    fn is_true(&self, agent: &Agent) -> bool {
-        agent.is_whole() && agent.plan.hosted().all(|name| self.has_rule(agent, name))
+    fn is_up_to_date(&self, agent: &Agent) -> bool {
+        agent.is_synced() && agent.plan.hosted().all(|name| self.has_rule(agent, name))
     }
 
     /// Checks that every agent has the same endpoints for each service as the servers.
@@ -64,8 +64,8 @@ impl Phases<'_> {
     }
 
     /// Waits until the servers consider every agent connected, in sync and alive.
-    pub(super) async fn servers_know_all(&mut self) -> Result<(), String> {
-        let end: Instant = self.by(CHANGE_MAX);
+    pub(super) async fn wait_for_all_synced(&mut self) -> Result<(), String> {
+        let end: Instant = self.deadline_within(CHANGE_MAX);
         loop {
             let agents = self.admin.agents(ReadOptions::default()).await;
             let agents = agents.map_err(|why| Chain(&why).to_string())?.value;
@@ -84,7 +84,7 @@ impl Phases<'_> {
                     "servers take {synced} agents for in sync and {alive} for alive, of {all}"
                 ));
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }

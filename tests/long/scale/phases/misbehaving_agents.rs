@@ -12,8 +12,8 @@ use tokio::time::sleep;
 
 use super::{CHANGE_MAX, Phases};
 use crate::long::scale::agent::Agent;
-use crate::long::scale::fleet::all;
-use crate::long::scale::stats::{millis, round, spread};
+use crate::long::scale::fleet::wait_for_all;
+use crate::long::scale::stats::{millis, round, latency_summary};
 
 /// The number of instances of one service on one host.
 const CROWD: usize = 200;
@@ -38,7 +38,7 @@ impl Phases<'_> {
     /// Checks that log growth depends on time and not on the number of flaps, and that the final
     /// state reaches every agent.
     pub(super) async fn health_flaps(&mut self) -> Result<(), String> {
-        let crowd = self.gather().await?;
+        let crowd = self.add_crowd().await?;
         let began = Instant::now();
         let before = self.log_index().await?;
         for health in [Health::Critical, Health::Passing].into_iter().cycle().take(FLAPS) {
@@ -46,7 +46,7 @@ impl Phases<'_> {
             sleep(FLAP_EVERY).await;
         }
         // Use a state that cannot be confused with any flap.
-        let last = self.tell(&crowd, Health::Draining).await?;
+        let last = self.set_crowd_health(&crowd, Health::Draining).await?;
         let entries = self.log_index().await? - before;
         let seconds = began.elapsed().as_secs_f64();
         let most = seconds * ENTRIES_PER_S_MAX + ENTRIES_SPARE;
@@ -62,23 +62,23 @@ impl Phases<'_> {
             "last_word_ms": millis(last),
         });
         self.figures.insert("flap".to_owned(), figure);
-        self.disperse(&crowd).await
+        self.remove_crowd(&crowd).await
     }
 
     /// Checks that an agent that stops reading is disconnected with little buffered for it, that
     /// the others keep receiving every change, and that it catches up when it reconnects.
     pub(super) async fn one_reads_nothing(&mut self) -> Result<(), String> {
-        let mut crowd = self.gather().await?;
+        let mut crowd = self.add_crowd().await?;
         let other = crowd.told.iter().position(|agent| !Arc::ptr_eq(agent, &crowd.host));
         let slow = crowd.told.remove(other.ok_or("the phase `slow` takes two agents")?);
         let began = Instant::now();
         slow.set_stalled(Some(ResourceKey::Endpoints(crowd.host.plan.service.clone())));
-        let others = self.change_until_given_up(&crowd, &slow).await?;
+        let others = self.change_until_disconnected(&crowd, &slow).await?;
         let given_up = began.elapsed();
-        self.tell(&crowd, Health::Draining).await?;
+        self.set_crowd_health(&crowd, Health::Draining).await?;
         slow.set_stalled(None);
         crowd.told.push(slow.clone());
-        self.until_held(&crowd, EndpointState::Draining, CROWD).await?;
+        self.wait_for_crowd_state(&crowd, EndpointState::Draining, CROWD).await?;
         slow.seen().ends.retain(|why| why != Agent::STALLED);
         let unread = slow.seen().unread.unwrap_or(0);
         // Much less than a full window means that the stream closed for another reason.
@@ -89,21 +89,21 @@ impl Phases<'_> {
         let figure = json!({
             "given_up_ms": millis(given_up),
             "kept_kib": unread.saturating_sub(WINDOW_BYTES) / 1024,
-            "change_to_all_others": spread(others),
+            "change_to_all_others": latency_summary(others),
         });
         self.figures.insert("slow_reader".to_owned(), figure);
-        self.disperse(&crowd).await
+        self.remove_crowd(&crowd).await
     }
 
     /// Makes changes until the slow agent is disconnected. Returns how long each took to reach the
     /// others.
-    async fn change_until_given_up(
+    async fn change_until_disconnected(
         &self, crowd: &Crowd, slow: &Agent,
     ) -> Result<Vec<Duration>, String> {
-        let (end, node, mut times) = (self.by(CHANGE_MAX), &slow.plan.node, Vec::new());
+        let (end, node, mut times) = (self.deadline_within(CHANGE_MAX), &slow.plan.node, Vec::new());
         while Instant::now() < end {
             let health = [Health::Critical, Health::Passing][times.len() % 2];
-            times.push(self.tell(crowd, health).await?);
+            times.push(self.set_crowd_health(crowd, health).await?);
             sleep(CHANGE_EVERY).await;
             let agents = self.admin.agents(ReadOptions::default()).await;
             let agents = agents.map_err(|why| Chain(&why).to_string())?.value;
@@ -114,24 +114,24 @@ impl Phases<'_> {
         Err(format!("{node} reads nothing, and was not given up"))
     }
 
-    async fn gather(&self) -> Result<Crowd, String> {
+    async fn add_crowd(&self) -> Result<Crowd, String> {
         let host = self.fleet.agents[0].clone();
-        host.host(CROWD).await?;
-        let told = self.fleet.wanting(&ResourceKey::Endpoints(host.plan.service.clone()));
+        host.set_instance_count(CROWD).await?;
+        let told = self.fleet.subscribers_of(&ResourceKey::Endpoints(host.plan.service.clone()));
         let crowd = Crowd { host, told };
-        self.until_held(&crowd, EndpointState::Healthy, CROWD).await?;
+        self.wait_for_crowd_state(&crowd, EndpointState::Healthy, CROWD).await?;
         Ok(crowd)
     }
 
-    async fn disperse(&self, crowd: &Crowd) -> Result<(), String> {
-        self.tell(crowd, Health::Passing).await?;
-        crowd.host.host(1).await?;
-        self.until_held(crowd, EndpointState::Healthy, 1).await
+    async fn remove_crowd(&self, crowd: &Crowd) -> Result<(), String> {
+        self.set_crowd_health(crowd, Health::Passing).await?;
+        crowd.host.set_instance_count(1).await?;
+        self.wait_for_crowd_state(crowd, EndpointState::Healthy, 1).await
     }
 
     /// Changes the health of all the instances and returns how long it took to reach every
     /// subscriber.
-    async fn tell(&self, crowd: &Crowd, health: Health) -> Result<Duration, String> {
+    async fn set_crowd_health(&self, crowd: &Crowd, health: Health) -> Result<Duration, String> {
         let state = match health {
             Health::Passing => EndpointState::Healthy,
             Health::Critical => EndpointState::Critical,
@@ -139,17 +139,17 @@ impl Phases<'_> {
         };
         let began = Instant::now();
         crowd.host.set_health(health);
-        self.until_held(crowd, state, CROWD).await?;
+        self.wait_for_crowd_state(crowd, state, CROWD).await?;
         Ok(began.elapsed())
     }
 
-    async fn until_held(
+    async fn wait_for_crowd_state(
         &self, crowd: &Crowd, state: EndpointState, count: usize,
     ) -> Result<(), String> {
         let host = &crowd.host.plan;
         let what = format!("heard that {count} instances on {} are {state:?}", host.node);
-        let holds = |agent: &Agent| (agent.holds(host, state) == count).then_some(());
-        all(&crowd.told, self.by(CHANGE_MAX), &what, holds).await.map(drop)
+        let holds = |agent: &Agent| (agent.count_endpoints(host, state) == count).then_some(());
+        wait_for_all(&crowd.told, self.deadline_within(CHANGE_MAX), &what, holds).await.map(drop)
     }
 
     async fn log_index(&self) -> Result<u64, String> {

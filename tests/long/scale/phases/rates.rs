@@ -9,14 +9,14 @@ use serde_json::{Value, json};
 use tokio::time::{sleep, sleep_until};
 
 use super::{CHANGE_MAX, Phases, cpu_between};
-use crate::long::scale::agent::{Agent, Awaited};
-use crate::long::scale::fleet::all;
-use crate::long::scale::stats::{round, spread};
+use crate::long::scale::agent::{Agent, PendingChange};
+use crate::long::scale::fleet::wait_for_all;
+use crate::long::scale::stats::{round, latency_summary};
 
 /// How many seconds each rate lasts, if there are enough agents.
 const SECONDS: usize = 5;
 /// The interval at which agents are set back to healthy at the end.
-const MEND_EVERY: Duration = Duration::from_millis(1);
+const RECOVERY_INTERVAL: Duration = Duration::from_millis(1);
 
 impl Phases<'_> {
     /// Runs each rate. No agent changes twice within one rate, because servers may merge such
@@ -31,7 +31,7 @@ impl Phases<'_> {
         }
         for agent in self.fleet.agents.iter().take(made) {
             agent.set_health(Health::Passing);
-            sleep(MEND_EVERY).await;
+            sleep(RECOVERY_INTERVAL).await;
         }
         self.until_all_healthy().await
     }
@@ -41,7 +41,7 @@ impl Phases<'_> {
         let (agents, count) = (&self.fleet.agents, turns.len());
         let subscribers = |turn: usize| {
             let service = agents[turn % agents.len()].plan.service.clone();
-            (turn, self.fleet.wanting(&ResourceKey::Endpoints(service)))
+            (turn, self.fleet.subscribers_of(&ResourceKey::Endpoints(service)))
         };
         let turns: Vec<_> = turns.map(subscribers).collect();
         let (before, began) = (self.usage(), Instant::now());
@@ -55,7 +55,7 @@ impl Phases<'_> {
             };
             let host = &agents[turn % agents.len()];
             for agent in told {
-                agent.seen().awaited.push(Awaited { host: host.plan.clone(), state, due });
+                agent.seen().awaited.push(PendingChange { host: host.plan.clone(), state, due });
             }
             host.set_health(health);
         }
@@ -65,13 +65,13 @@ impl Phases<'_> {
             seen.awaited.is_empty().then(|| std::mem::take(&mut seen.delays))
         };
         let what = format!("heard of every change at {rate} a second");
-        let delays = all(agents, self.by(CHANGE_MAX), &what, delays).await?;
+        let delays = wait_for_all(agents, self.deadline_within(CHANGE_MAX), &what, delays).await?;
         let cpu = cpu_between(&before, &self.usage());
         Ok(json!({
             "asked_per_s": rate,
             "made_per_s": round(count as f64 / seconds),
             "seconds": round(seconds),
-            "change_to_applied": spread(delays.concat()),
+            "change_to_applied": latency_summary(delays.concat()),
             "servers_cores": (cpu / began.elapsed().as_secs_f64()).round() / 1e3,
         }))
     }

@@ -6,13 +6,13 @@ use serde_json::json;
 
 use super::{CHANGE_MAX, Phases, cpu_between};
 use crate::long::scale::agent::Agent;
-use crate::long::scale::fleet::{acknowledged, all};
-use crate::long::scale::stats::{millis, spread};
+use crate::long::scale::fleet::{acknowledged, wait_for_all};
+use crate::long::scale::stats::{millis, latency_summary};
 
 /// How long agents may take to reconnect. It exceeds their maximum backoff.
-const BACK_MAX: Duration = Duration::from_secs(90);
+const RECONNECT_AFTER_CRASH_MAX: Duration = Duration::from_secs(90);
 /// How long agents may take to reconnect when no server has died.
-const AGAIN_MAX: Duration = Duration::from_secs(60);
+const RECONNECT_MAX: Duration = Duration::from_secs(60);
 const TRY_EVERY: Duration = Duration::from_millis(50);
 
 impl Phases<'_> {
@@ -28,7 +28,7 @@ impl Phases<'_> {
             }
             agent.lose_stream();
         }
-        let back = self.back_after(lost, AGAIN_MAX).await?;
+        let back = self.wait_for_reconnects(lost, RECONNECT_MAX).await?;
         let (took, used) = (lost.elapsed(), cpu_between(&before, &self.usage()));
         let after = self.term();
         if term != after {
@@ -37,10 +37,10 @@ impl Phases<'_> {
             ));
         }
         let figure = json!({
-            "agents_back": spread(back),
+            "agents_back": latency_summary(back),
             "all_back_ms": millis(took),
             "elections": after.zip(term).map(|(after, before)| after.saturating_sub(before)),
-            "servers_cpu_ms_per_agent": self.each(used),
+            "servers_cpu_ms_per_agent": self.per_agent(used),
             "streams": self.fleet.streams(),
         });
         self.figures.insert("all_streams_lost".to_owned(), figure);
@@ -62,10 +62,10 @@ impl Phases<'_> {
         self.forget_streams_of(&api);
         self.mesh.server_mut(&leader).kill();
         let (written, synced) = self.until_in_sync(killed).await?;
-        let back = self.back_after(killed, BACK_MAX).await?;
+        let back = self.wait_for_reconnects(killed, RECONNECT_AFTER_CRASH_MAX).await?;
         let figure = json!({
             "its_agents": streams,
-            "agents_back": spread(back),
+            "agents_back": latency_summary(back),
             "written_again_ms": millis(written),
             "all_in_sync_ms": millis(synced),
         });
@@ -94,14 +94,14 @@ impl Phases<'_> {
         }
         let ready = killed.elapsed();
         let (written, synced) = self.until_in_sync(killed).await?;
-        let back = self.back_after(killed, BACK_MAX).await?;
+        let back = self.wait_for_reconnects(killed, RECONNECT_AFTER_CRASH_MAX).await?;
         let used = self.usage().iter().map(|usage| usage.cpu).sum::<Duration>();
         let figure = json!({
             "servers_ready_ms": millis(ready),
-            "agents_back": spread(back),
+            "agents_back": latency_summary(back),
             "written_again_ms": millis(written),
             "all_in_sync_ms": millis(synced),
-            "servers_cpu_ms_per_agent": self.each(used.as_secs_f64() * 1e3),
+            "servers_cpu_ms_per_agent": self.per_agent(used.as_secs_f64() * 1e3),
             "streams": self.fleet.streams(),
         });
         self.figures.insert("all_servers_killed".to_owned(), figure);
@@ -120,14 +120,14 @@ impl Phases<'_> {
 
     /// Waits until all agents have reconnected and reconciled their registrations. Returns how long
     /// after `killed` each reconnected.
-    async fn back_after(
+    async fn wait_for_reconnects(
         &self, killed: Instant, longest: Duration,
     ) -> Result<Vec<Duration>, String> {
         let greeted = |agent: &Agent| {
             let seen = agent.seen();
             seen.greeted.filter(|_| seen.server.is_some() && seen.registered)
         };
-        let back = all(&self.fleet.agents, self.by(longest), "come back", greeted).await?;
+        let back = wait_for_all(&self.fleet.agents, self.deadline_within(longest), "come back", greeted).await?;
         let after = |at: Instant| at.checked_duration_since(killed);
         Ok(back.into_iter().filter_map(after).collect())
     }
@@ -136,7 +136,7 @@ impl Phases<'_> {
     /// times, measured from `killed`.
     async fn until_in_sync(&mut self, killed: Instant) -> Result<(Duration, Duration), String> {
         self.fleet.forget_acks();
-        let end = self.by(CHANGE_MAX);
+        let end = self.deadline_within(CHANGE_MAX);
         let applied = loop {
             match self.apply_rules(0..self.options.services).await {
                 Ok(applied) => break applied,
@@ -144,7 +144,7 @@ impl Phases<'_> {
                 Err(_) => tokio::time::sleep(TRY_EVERY).await,
             }
         };
-        let end = self.by(BACK_MAX);
+        let end = self.deadline_within(RECONNECT_AFTER_CRASH_MAX);
         let acks = acknowledged(&self.fleet.agents, applied.revision, end).await?;
         let last = acks.into_iter().max().unwrap_or(applied.answered);
         Ok((applied.answered - killed, last - killed))

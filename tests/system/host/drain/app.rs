@@ -11,7 +11,7 @@ use mesh_tests::backends::local;
 use mesh_tests::net::Host;
 
 /// How long the application takes to respond.
-pub(crate) const TAKES: Duration = Duration::from_millis(300);
+pub(crate) const RESPONSE_DELAY: Duration = Duration::from_millis(300);
 /// The response body.
 pub(crate) const BODY: &str = "slow and whole";
 /// The sample key from RFC 6455 §1.3. `ACCEPT` is the matching response.
@@ -27,7 +27,7 @@ pub(crate) struct App {
 impl App {
     /// Starts the HTTP application on `port` of `host`.
     pub(crate) fn http(host: &Host, port: u16) -> Self {
-        Self::start(host, port, answer_each)
+        Self::start(host, port, serve_http)
     }
 
     /// Starts the TCP echo application on `port` of `host`.
@@ -65,7 +65,7 @@ impl Drop for App {
     }
 }
 
-fn answer_each(mut stream: TcpStream) -> io::Result<()> {
+fn serve_http(mut stream: TcpStream) -> io::Result<()> {
     let (mut seen, mut space) = (Vec::new(), [0; 4096]);
     loop {
         let Some(end) = seen.windows(4).position(|four| four == b"\r\n\r\n") else {
@@ -83,7 +83,7 @@ fn answer_each(mut stream: TcpStream) -> io::Result<()> {
             stream.write_all(format!("{switch}{ACCEPT}\r\n\r\n").as_bytes())?;
             return echo_frames(stream);
         }
-        sleep(TAKES);
+        sleep(RESPONSE_DELAY);
         let head = format!("HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n", BODY.len());
         stream.write_all(format!("{head}{BODY}").as_bytes())?;
     }

@@ -21,7 +21,7 @@ pub(crate) struct Exchange {
 
 /// One client's observations.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Seen {
+pub(crate) struct ClientLog {
     pub(crate) exchanges: Vec<Exchange>,
     /// When the close was announced with `Connection: close` or GOAWAY.
     pub(crate) told: Option<Instant>,
@@ -37,8 +37,8 @@ fn connect(port: u16) -> io::Result<TcpStream> {
 }
 
 /// Sends sequential requests on one HTTP/1.1 connection until `stop` or until it closes.
-pub(crate) fn http1(port: u16, stop: &AtomicBool) -> Seen {
-    let (mut seen, mut stream) = (Seen::default(), connect(port).unwrap());
+pub(crate) fn http1(port: u16, stop: &AtomicBool) -> ClientLog {
+    let (mut seen, mut stream) = (ClientLog::default(), connect(port).unwrap());
     while !stop.load(Ordering::Relaxed) && seen.told.is_none() && seen.ended.is_none() {
         let began = Instant::now();
         let failed = match get(&mut stream) {
@@ -66,7 +66,7 @@ pub(crate) fn http1(port: u16, stop: &AtomicBool) -> Seen {
 
 fn get(stream: &mut TcpStream) -> io::Result<String> {
     stream.write_all(b"GET /slow HTTP/1.1\r\nhost: orders\r\n\r\n")?;
-    let (head, mut body) = head(stream)?;
+    let (head, mut body) = read_response_head(stream)?;
     let length = head.to_lowercase();
     let length = length.lines().find_map(|line| line.strip_prefix("content-length: "));
     let length: usize = length.and_then(|text| text.parse().ok()).unwrap_or(0);
@@ -82,7 +82,7 @@ fn get(stream: &mut TcpStream) -> io::Result<String> {
 }
 
 /// Reads the response headers. Also returns any body bytes read with them.
-fn head(stream: &mut TcpStream) -> io::Result<(String, Vec<u8>)> {
+fn read_response_head(stream: &mut TcpStream) -> io::Result<(String, Vec<u8>)> {
     let (mut seen, mut space) = (Vec::new(), [0; 1024]);
     loop {
         if let Some(end) = seen.windows(4).position(|four| four == b"\r\n\r\n") {
@@ -97,11 +97,11 @@ fn head(stream: &mut TcpStream) -> io::Result<(String, Vec<u8>)> {
 }
 
 /// Sends overlapping requests on one HTTP/2 connection until `stop`, GOAWAY or until it closes.
-pub(crate) fn http2(port: u16, stop: &AtomicBool) -> Seen {
+pub(crate) fn http2(port: u16, stop: &AtomicBool) -> ClientLog {
     let mut stream = connect(port).unwrap();
     stream.set_read_timeout(Some(Duration::from_millis(20))).unwrap();
     stream.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").unwrap();
-    let mut client = Http2 { stream, seen: Seen::default(), open: Vec::new(), bytes: Vec::new() };
+    let mut client = Http2 { stream, seen: ClientLog::default(), open: Vec::new(), bytes: Vec::new() };
     let mut next = Instant::now();
     let mut number = 1;
     loop {
@@ -110,11 +110,11 @@ pub(crate) fn http2(port: u16, stop: &AtomicBool) -> Seen {
             break;
         }
         if opens && Instant::now() >= next {
-            client.ask(number);
+            client.send_request(number);
             number += 2;
             next += Duration::from_millis(50);
         }
-        if let Err(why) = client.hear() {
+        if let Err(why) = client.read_frames() {
             client.seen.ended = Some(Instant::now());
             client.open.iter_mut().filter(|one| !one.done).for_each(|one| {
                 one.failed = Some(why.to_string());
@@ -139,13 +139,13 @@ struct Stream {
 /// A minimal HTTP/2 client (RFC 9113).
 struct Http2 {
     stream: TcpStream,
-    seen: Seen,
+    seen: ClientLog,
     open: Vec<Stream>,
     bytes: Vec<u8>,
 }
 
 impl Http2 {
-    fn ask(&mut self, number: u32) {
+    fn send_request(&mut self, number: u32) {
         let mut block = Vec::new();
         let fields =
             [(":method", "GET"), (":scheme", "http"), (":path", "/slow"), (":authority", "orders")];
@@ -170,7 +170,7 @@ impl Http2 {
     }
 
     /// Reads with a short timeout and handles any complete frames.
-    fn hear(&mut self) -> io::Result<()> {
+    fn read_frames(&mut self) -> io::Result<()> {
         let mut space = [0; 4096];
         match self.stream.read(&mut space) {
             Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
@@ -185,12 +185,12 @@ impl Http2 {
                 break;
             }
             let content: Vec<u8> = self.bytes.drain(..9 + len).skip(9).collect();
-            self.take(kind, flags, u32::from_be_bytes(stream), &content)?;
+            self.handle_frame(kind, flags, u32::from_be_bytes(stream), &content)?;
         }
         Ok(())
     }
 
-    fn take(&mut self, kind: u8, flags: u8, number: u32, content: &[u8]) -> io::Result<()> {
+    fn handle_frame(&mut self, kind: u8, flags: u8, number: u32, content: &[u8]) -> io::Result<()> {
         match kind {
             4 if flags & 1 == 0 => return self.frame(4, 1, 0, &[]),
             6 if flags & 1 == 0 => return self.frame(6, 1, 0, content),
@@ -222,25 +222,25 @@ impl Http2 {
 }
 
 /// Echoes a message over a WebSocket ten times per second until `stop` or until it closes.
-pub(crate) fn websocket(port: u16, stop: &AtomicBool) -> Seen {
+pub(crate) fn websocket(port: u16, stop: &AtomicBool) -> ClientLog {
     let mut stream = connect(port).unwrap();
     let asked = format!(
         "GET /ws HTTP/1.1\r\nhost: orders\r\nconnection: upgrade\r\nupgrade: websocket\r\n\
          sec-websocket-version: 13\r\nsec-websocket-key: {KEY}\r\n\r\n"
     );
     stream.write_all(asked.as_bytes()).unwrap();
-    let (head, rest) = head(&mut stream).unwrap();
+    let (head, rest) = read_response_head(&mut stream).unwrap();
     assert!(head.starts_with("HTTP/1.1 101 ") && rest.is_empty(), "{head}");
-    echoes(stream, stop, b"\x81\x84\0\0\0\0word", b"\x81\x04word")
+    run_echo_loop(stream, stop, b"\x81\x84\0\0\0\0word", b"\x81\x04word")
 }
 
 /// Like `websocket`, but over plain TCP.
-pub(crate) fn tcp(port: u16, stop: &AtomicBool) -> Seen {
-    echoes(connect(port).unwrap(), stop, b"word", b"word")
+pub(crate) fn tcp(port: u16, stop: &AtomicBool) -> ClientLog {
+    run_echo_loop(connect(port).unwrap(), stop, b"word", b"word")
 }
 
-fn echoes(mut stream: TcpStream, stop: &AtomicBool, say: &[u8], hear: &[u8]) -> Seen {
-    let mut seen = Seen::default();
+fn run_echo_loop(mut stream: TcpStream, stop: &AtomicBool, say: &[u8], hear: &[u8]) -> ClientLog {
+    let mut seen = ClientLog::default();
     while !stop.load(Ordering::Relaxed) {
         let (began, mut heard) = (Instant::now(), vec![0; hear.len()]);
         let there = stream.write_all(say).and_then(|()| stream.read_exact(&mut heard));

@@ -12,11 +12,11 @@ use mesh_tests::process::output;
 type Shape = (String, BTreeSet<String>);
 
 /// Checks the metrics of the agents and a server against the documented tables.
-pub(super) fn pages_are(mesh: &Mesh) {
+pub(super) fn assert_metrics_documented(mesh: &Mesh) {
     let known = tables();
     let mut seen = 0;
-    let agents = ["front", "back"].map(|host| of_agent(mesh, host));
-    for page in agents.into_iter().chain([of_server(mesh)]) {
+    let agents = ["front", "back"].map(|host| scrape_agent(mesh, host));
+    for page in agents.into_iter().chain([scrape_server(mesh)]) {
         for (name, found) in shapes(&page) {
             let documented = known.get(&name);
             assert_eq!(documented, Some(&found), "{name} in docs/reference/metrics.md");
@@ -28,7 +28,7 @@ pub(super) fn pages_are(mesh: &Mesh) {
 
 /// Checks that `query` uses only documented metrics and labels. With `or vector(0)`, even a wrong
 /// query would return data.
-pub(super) fn is_known(query: &str) {
+pub(super) fn assert_query_documented(query: &str) {
     let known = tables();
     let is_of_word = |c: char| c.is_ascii_alphanumeric() || c == '_';
     let words = |text: &str| {
@@ -55,13 +55,13 @@ pub(super) fn is_known(query: &str) {
     }
 }
 
-fn of_agent(mesh: &Mesh, host: &str) -> String {
+fn scrape_agent(mesh: &Mesh, host: &str) -> String {
     let mut curl = mesh.net.host(host).command("curl");
     curl.args(["-s", "-H", "accept: application/openmetrics-text", "127.0.0.1:7302/metrics"]);
     output(curl, Duration::from_secs(5)).good().stdout
 }
 
-fn of_server(mesh: &Mesh) -> String {
+fn scrape_server(mesh: &Mesh) -> String {
     let token = fs::read_to_string(mesh.admin_token()).unwrap();
     let server = mesh.server("ctl-1");
     let mut curl = server.host.command("curl");

@@ -5,10 +5,10 @@ use std::fs;
 
 use mesh_tests::backends::local;
 use mesh_tests::eventually;
-use mesh_tests::faulty_apps::{App, Does};
+use mesh_tests::faulty_apps::{App, AppBehavior};
 use mesh_tests::http::Connection;
 
-use super::{MORE_FILES, POLICY, SOON, Watched};
+use super::{MORE_FILES, POLICY, SOON, MonitoredMesh};
 
 const GRPC: &str = "[[service.orders.route]]\nrespond = { grpc = 14 }\n";
 const CIRCUIT: &str = "[service.orders.circuit]\nopen_at = \"50%\"\nopen_calls = 5\n";
@@ -20,9 +20,9 @@ pub(super) fn is_needed_by(query: &str) -> bool {
 
 /// Makes `orders`, whose instance was killed, fail a gRPC call and then the load until its circuit
 /// opens, and checks the panels.
-pub(super) fn panels_show_it(world: &Watched) {
+pub(super) fn check_failure_panels(world: &MonitoredMesh) {
     let mesh = &world.mesh;
-    let _failing = App::start(mesh.net.host("back"), 8089, Does::Answer(503));
+    let _failing = App::start(mesh.net.host("back"), 8089, AppBehavior::Answer(503));
     for (host, file) in MORE_FILES {
         fs::write(mesh.agent(host).dir.join("services.d/more.toml"), file).unwrap();
     }
@@ -31,10 +31,10 @@ pub(super) fn panels_show_it(world: &Watched) {
         let fields = [("content-type", "application/grpc")];
         let call = || Connection::open(local(9001), "orders")?.send("POST", "/a.B/C", &fields, "");
         mesh.net.host("front").run(call).ok()?;
-        world.ask("mesh_grpc_answers_total").pop()
+        world.run_query("mesh_grpc_answers_total").pop()
     });
     mesh.apply("mesh.toml", &format!("{POLICY}{CIRCUIT}"));
-    eventually("the circuit opens", SOON, || world.ask("mesh_circuit_open == 1").pop());
+    eventually("the circuit opens", SOON, || world.run_query("mesh_circuit_open == 1").pop());
     world.panels_have_series(is_needed_by);
-    world.usual_calls();
+    world.restore_normal_traffic();
 }

@@ -11,8 +11,8 @@ use std::time::Duration;
 use mesh_tests::process::output;
 use mesh_tests::{Needs, has};
 
-use super::shipped;
-use crate::turn;
+use super::read_packaged_file;
+use crate::acquire_slot;
 
 /// Two hours of a healthy mesh, in promtool's notation.
 const HEALTHY: &[(&str, &str)] = &[
@@ -87,12 +87,12 @@ const FAULTS: &[(&str, &str, &[&str])] = &[
 
 #[test]
 fn each_fault_raises_its_alerts_and_no_other() {
-    let _turn = turn();
+    let _turn = acquire_slot();
     if !has(&[Needs::Program("promtool")]) {
         return;
     }
     let dir = tempfile::tempdir().unwrap();
-    let rules = shipped("rules.yml");
+    let rules = read_packaged_file("rules.yml");
     fs::write(dir.path().join("rules.yml"), &rules).unwrap();
     let mut text = "rule_files: [rules.yml]\nevaluation_interval: 1m\ntests:\n".to_owned();
     for (part, changed, alerts) in FAULTS {
@@ -125,7 +125,7 @@ fn each_fault_raises_its_alerts_and_no_other() {
 
 /// For each alert: a series, its value during a healthy hour, its value afterwards, the alert, and
 /// its delay in minutes.
-const TIMES: &[(&str, &str, &str, &str, u32)] = &[
+const ALERT_DELAYS: &[(&str, &str, &str, &str, u32)] = &[
     ("mesh_agent_instances{service='web',health='passing'}", "1", "0", "MeshServiceDown", 1),
     ("mesh_agent_instances{service='web',health='critical'}", "0", "1", "MeshInstanceCritical", 2),
     ("up{node='web-7'}", "1", "0", "MeshAgentDown", 2),
@@ -144,14 +144,14 @@ const TIMES: &[(&str, &str, &str, &str, u32)] = &[
 
 #[test]
 fn alerts_fire_after_their_delay_and_not_before() {
-    let _turn = turn();
+    let _turn = acquire_slot();
     if !has(&[Needs::Program("promtool")]) {
         return;
     }
     let dir = tempfile::tempdir().unwrap();
-    fs::write(dir.path().join("rules.yml"), shipped("rules.yml")).unwrap();
+    fs::write(dir.path().join("rules.yml"), read_packaged_file("rules.yml")).unwrap();
     let mut text = "rule_files: [rules.yml]\nevaluation_interval: 1m\ntests:\n".to_owned();
-    for (series, well, wrong, alert, minutes) in TIMES {
+    for (series, well, wrong, alert, minutes) in ALERT_DELAYS {
         let series = series.replace('\'', "\"");
         writeln!(text, "- interval: 1m\n  input_series:").unwrap();
         writeln!(text, "  - {{series: '{series}', values: '{well}x59 {wrong}x60'}}").unwrap();
@@ -170,7 +170,7 @@ fn alerts_fire_after_their_delay_and_not_before() {
 
 #[test]
 fn dashboards_are_valid_for_grafana() {
-    let _turn = turn();
+    let _turn = acquire_slot();
     if !has(&[Needs::Program("npm"), Needs::Program("python3")]) {
         return;
     }

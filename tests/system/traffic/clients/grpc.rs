@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use mesh_tests::cluster::path;
 use mesh_tests::net::Host;
-use mesh_tests::process::{Process, Ran, output};
+use mesh_tests::process::{Process, CommandOutput, output};
 use mesh_tests::{Needs, has, python};
 
-use super::{APP, BATCH, CALLED, Pair, gets_there};
-use crate::turn;
+use super::{APP, BATCH, CALLED, Pair, retry_until_success};
+use crate::acquire_slot;
 
 /// The PyPI package to install.
 pub(crate) const LIBRARY: &str = "grpcio==1.71.0";
@@ -61,7 +61,7 @@ pub(crate) fn client(venv: &Path, folder: &Path, host: &Host, what: &str, port: 
 
 #[test]
 fn official_grpc_client_and_server_work() {
-    let _turn = turn();
+    let _turn = acquire_slot();
     let needs = ["ip", "nsenter", "curl", "python3"].map(Needs::Program);
     if !has(&[&[Needs::Root][..], &needs].concat()) {
         return;
@@ -72,12 +72,12 @@ fn official_grpc_client_and_server_work() {
     let folder = pair.mesh.folder("python");
     write_programs(&folder);
     let server = server(&venv, &folder, &pair.back, APP);
-    let run = |host: &Host, what: &str, port: u16, more: &[&str]| -> Ran {
+    let run = |host: &Host, what: &str, port: u16, more: &[&str]| -> CommandOutput {
         let mut command = client(&venv, &folder, host, what, port);
         command.args(more);
         output(command, Duration::from_secs(120))
     };
-    let ran = gets_there("gRPC", || run(&pair.front, "caller", CALLED, &[]));
+    let ran = retry_until_success("gRPC", || run(&pair.front, "caller", CALLED, &[]));
     assert!(ran.stdout.trim().ends_with("/svc/web"), "{ran:?}");
     let ran = run(&pair.front, "all", CALLED, &[]).good();
     println!("measured: gRPC, {}", ran.stdout.trim().replace('\n', ", "));
@@ -93,7 +93,7 @@ fn official_grpc_client_and_server_work() {
     }
     let ways = [(&pair.front, "job", BY_HOST, &["app"][..]), (&pair.back, "shop", CALLED, &[])];
     for (host, who, port, more) in ways {
-        let ran = gets_there(who, || run(host, "caller", port, more));
+        let ran = retry_until_success(who, || run(host, "caller", port, more));
         assert!(ran.stdout.trim().ends_with(&format!("/svc/{who}")), "{ran:?}");
         let ran = run(host, "all", port, more).good();
         println!("measured: gRPC from {who}, {}", ran.stdout.trim().replace('\n', ", "));

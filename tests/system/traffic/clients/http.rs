@@ -8,11 +8,11 @@ use std::time::{Duration, Instant};
 
 use mesh_tests::backends::local;
 use mesh_tests::cluster::path;
-use mesh_tests::process::{Process, Ran, output, run};
+use mesh_tests::process::{Process, CommandOutput, output, run};
 use mesh_tests::{Needs, eventually, has};
 
-use super::{APP, BATCH, CALLED, Pair, gets_there};
-use crate::turn;
+use super::{APP, BATCH, CALLED, Pair, retry_until_success};
+use crate::acquire_slot;
 
 /// The transfer size in each direction.
 const MIB: u64 = 64;
@@ -43,35 +43,35 @@ impl Site {
             pair.back.run(|| std::net::TcpStream::connect(local(APP)).ok()).map(drop)
         });
         let site = Self { pair, folder, _nginx: nginx };
-        gets_there("a call", || site.curl(CALLED, &["-f", "--http1.1"], "small"));
+        retry_until_success("a call", || site.curl(CALLED, &["-f", "--http1.1"], "small"));
         site
     }
 
     /// Runs curl on the client host. It prints the response's HTTP version and status.
-    fn curl(&self, port: u16, options: &[&str], page: &str) -> Ran {
+    fn curl(&self, port: u16, options: &[&str], page: &str) -> CommandOutput {
         let mut command = self.pair.front.command("curl");
         let told = "%{http_version} %{http_code}";
-        command.args(["-sS", "--noproxy", "*", "-o", path(&self.got()), "-w", told]);
+        command.args(["-sS", "--noproxy", "*", "-o", path(&self.download_path()), "-w", told]);
         command.args(options).arg(format!("http://127.0.0.1:{port}/{page}"));
         output(command, Duration::from_secs(120))
     }
 
     /// Returns the path of curl's output file.
-    fn got(&self) -> PathBuf {
+    fn download_path(&self) -> PathBuf {
         self.folder.join("got")
     }
 
     /// Downloads and uploads a file over HTTP `version`, and compares checksums.
-    fn moves_files(&self, version: &str, option: &str) {
+    fn check_transfers(&self, version: &str, option: &str) {
         let (down, up) = (self.folder.join("files/large"), self.folder.join("to-send"));
         for file in [&down, &up] {
-            noise(file);
+            write_random_file(file);
         }
         let began = Instant::now();
         let ran = self.curl(CALLED, &[option], "large").good();
         let download = began.elapsed();
         assert_eq!(ran.stdout, format!("{version} 200"), "{ran:?}");
-        assert_eq!(sha256(&self.got()), sha256(&down), "downloaded by HTTP/{version}");
+        assert_eq!(sha256(&self.download_path()), sha256(&down), "downloaded by HTTP/{version}");
         let began = Instant::now();
         let ran = self.curl(CALLED, &[option, "-T", path(&up)], "upload").good();
         let upload = began.elapsed();
@@ -141,7 +141,7 @@ fn config(folder: &Path, spoken: &str) -> String {
 }
 
 /// Fills a file with random bytes.
-fn noise(file: &Path) {
+fn write_random_file(file: &Path) {
     let mut command = Command::new("dd");
     command.args(["if=/dev/urandom", "bs=1M", "status=none", "iflag=fullblock"]);
     command.args([format!("count={MIB}"), format!("of={}", file.display())]);
@@ -158,28 +158,28 @@ fn sha256(file: &Path) -> String {
 
 #[test]
 fn curl_transfers_files_with_http1_backend() {
-    let _turn = turn();
+    let _turn = acquire_slot();
     let needs = ["ip", "nsenter", "curl", "nginx"].map(Needs::Program);
     if !has(&[&[Needs::Root][..], &needs].concat()) {
         return;
     }
     let site = Site::start("http");
     for (version, option) in [("1.1", "--http1.1"), ("2", "--http2-prior-knowledge")] {
-        site.moves_files(version, option);
+        site.check_transfers(version, option);
         site.denies(version, option);
     }
 }
 
 #[test]
 fn curl_h2load_and_nghttp_reach_http2_backend() {
-    let _turn = turn();
+    let _turn = acquire_slot();
     let needs = ["ip", "nsenter", "curl", "nginx", "h2load", "nghttp"].map(Needs::Program);
     if !has(&[&[Needs::Root][..], &needs].concat()) {
         return;
     }
     let site = Site::start("http2");
     for (version, option) in [("1.1", "--http1.1"), ("2", "--http2-prior-knowledge")] {
-        site.moves_files(version, option);
+        site.check_transfers(version, option);
         site.denies(version, option);
     }
     site.serves_nghttp();

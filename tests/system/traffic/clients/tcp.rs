@@ -8,18 +8,18 @@ use std::time::Duration;
 use mesh_tests::backends::redis;
 use mesh_tests::cluster::path;
 use mesh_tests::net::Host;
-use mesh_tests::process::{Process, Ran, output};
+use mesh_tests::process::{Process, CommandOutput, output};
 use mesh_tests::{Needs, has};
 
-use super::{APP, CALLED, Pair, gets_there};
-use crate::turn;
+use super::{APP, CALLED, Pair, retry_until_success};
+use crate::acquire_slot;
 
 /// The transfer size in each direction, unless `MESH_TESTS_TRANSFER_MIB` overrides it.
 const TRANSFER_MIB: u64 = 256;
 
 #[test]
 fn redis_benchmark_completes_without_errors() {
-    let _turn = turn();
+    let _turn = acquire_slot();
     let needs = ["ip", "nsenter", "curl", "redis-server", "redis-benchmark"].map(Needs::Program);
     if !has(&[&[Needs::Root][..], &needs].concat()) {
         return;
@@ -32,11 +32,11 @@ fn redis_benchmark_completes_without_errors() {
         command.args(["-p", &port]).args(args);
         output(command, Duration::from_secs(5))
     };
-    gets_there("redis", || {
+    retry_until_success("redis", || {
         let ran = cli(&["ping"]);
         // redis-cli exits with 0 regardless of the reply.
         let code = (ran.stdout == "PONG\n").then_some(0);
-        Ran { code, ..ran }
+        CommandOutput { code, ..ran }
     });
     let mut command = pair.front.command("redis-benchmark");
     command.args(["-p", &port, "-n", "20000", "-c", "50", "-P", "4", "-q", "-t", "set,get,incr"]);
@@ -101,7 +101,7 @@ impl Postgres {
     }
 
     /// Runs a PostgreSQL client on `host` through the upstream port.
-    fn client(&self, host: &Host, program: &str, args: &[&str]) -> Ran {
+    fn client(&self, host: &Host, program: &str, args: &[&str]) -> CommandOutput {
         let mut command = self.command(host, program);
         command.env("PGSSLMODE", "require").env("PGCONNECT_TIMEOUT", "5");
         command.args(["-h", "127.0.0.1", "-p", &CALLED.to_string(), "-U", "tests"]).args(args);
@@ -111,7 +111,7 @@ impl Postgres {
 
 #[test]
 fn postgres_with_its_own_tls_works() {
-    let _turn = turn();
+    let _turn = acquire_slot();
     let needs = ["ip", "nsenter", "curl", "setpriv", "openssl"].map(Needs::Program);
     if !has(&[&[Needs::Root][..], &needs].concat()) {
         return;
@@ -124,7 +124,7 @@ fn postgres_with_its_own_tls_works() {
     let postgres = Postgres::new(programs, pair.mesh.folder("postgres"));
     let mut server = postgres.start(&pair.back);
     let asked = "select version from pg_stat_ssl where pid = pg_backend_pid()";
-    let ran = gets_there("PostgreSQL", || {
+    let ran = retry_until_success("PostgreSQL", || {
         postgres.client(&pair.front, "psql", &["-d", "postgres", "-Atc", asked])
     });
     assert!(ran.stdout.starts_with("TLSv1."), "{ran:?}");
@@ -146,7 +146,7 @@ fn postgres_with_its_own_tls_works() {
 
 #[test]
 fn bulk_transfer_is_intact_in_both_directions() {
-    let _turn = turn();
+    let _turn = acquire_slot();
     let needs = ["ip", "nsenter", "curl", "python3"].map(Needs::Program);
     if !has(&[&[Needs::Root][..], &needs].concat()) {
         return;
@@ -163,7 +163,7 @@ fn bulk_transfer_is_intact_in_both_directions() {
         let args = ["move", &CALLED.to_string(), &mib.to_string()];
         output(bulk(&pair.front, &script, &args), Duration::from_secs(120 + mib / 2))
     };
-    gets_there("bulk", || move_mib(0));
+    retry_until_success("bulk", || move_mib(0));
     let ran = move_mib(mib).good();
     println!("measured: {mib} MiB each way at once: {}", ran.stdout.trim());
 }

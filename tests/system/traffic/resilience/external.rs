@@ -3,11 +3,11 @@
 use std::thread::sleep;
 use std::time::Duration;
 
-use super::{Scene, name, port};
-use crate::turn;
+use super::{Scenario, name, port};
+use crate::acquire_slot;
 use crate::world::nginx;
 
-const OUTSIDE: &str = r#"
+const EXTERNAL_POLICY: &str = r#"
 retry = { on = ["reset"] }
 outlier = { consecutive_local = 2 }
 
@@ -17,12 +17,12 @@ hosts = ["127.0.0.1:8081", "127.0.0.1:8082"]
 
 #[test]
 fn external_address_dies_under_load_without_failures() {
-    let _turn = turn();
-    let Some(scene) = Scene::start(0) else { return };
+    let _turn = acquire_slot();
+    let Some(scene) = Scenario::start(0) else { return };
     // The backends have no agent and no registered instance.
     let start = |number| nginx(&scene.mesh, &scene.front, &name(number), port(number));
     let (first, _second) = (start(1), start(2));
-    scene.apply(OUTSIDE);
+    scene.apply(EXTERNAL_POLICY);
     let load = scene.load(100, 10);
     sleep(Duration::from_secs(1));
     drop(first);

@@ -6,17 +6,17 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use mesh_tests::eventually;
-use mesh_tests::faulty_apps::{App, Does};
+use mesh_tests::faulty_apps::{App, AppBehavior};
 use mesh_tests::http::Connection;
-use mesh_tests::load::Seen;
+use mesh_tests::load::LoadResults;
 use mesh_tests::process::Process;
 
-use super::{Scene, name, port};
-use crate::turn;
+use super::{Scenario, name, port};
+use crate::acquire_slot;
 use crate::world::{WEB_ORDERS, local, nginx};
 
 /// Uses round robin, so that a failing instance gets requests however quickly it fails.
-const GUARDED: &str = r#"
+const OUTLIER_POLICY: &str = r#"
 balance = { by = "round_robin", panic = "20%" }
 per_try_timeout = "1s"
 retry = { attempts = 2, on = ["timeout"] }
@@ -33,15 +33,15 @@ const RATE: u32 = 100;
 
 #[test]
 fn failing_hanging_and_resetting_instances_are_ejected() {
-    let _turn = turn();
-    let Some(scene) = Scene::start(4) else { return };
+    let _turn = acquire_slot();
+    let Some(scene) = Scenario::start(4) else { return };
     let start = |number| nginx(&scene.mesh, &scene.back, &name(number), port(number));
     let mut apps: BTreeMap<u16, Process> = (1..=4).map(|n| (n, start(n))).collect();
-    scene.apply(GUARDED);
+    scene.apply(OUTLIER_POLICY);
 
     apps.remove(&1);
-    let new = App::start(&scene.back, port(1), Does::Answer(500));
-    let seen = until_left_out(&scene, &new);
+    let new = App::start(&scene.back, port(1), AppBehavior::Answer(500));
+    let seen = load_until_ejected(&scene, &new);
     assert!(seen.failed.iter().all(|(_, what)| what.starts_with("500 ")), "{:?}", seen.failed);
     assert!(!seen.failed.is_empty());
     // A request for the new subset still reaches it, because it has no other instance.
@@ -52,14 +52,14 @@ fn failing_hanging_and_resetting_instances_are_ejected() {
     assert_eq!(canary.unwrap().status, 500);
 
     apps.remove(&2);
-    let hangs = App::start(&scene.back, port(2), Does::Hang);
-    let seen = until_left_out(&scene, &hangs);
+    let hangs = App::start(&scene.back, port(2), AppBehavior::Hang);
+    let seen = load_until_ejected(&scene, &hangs);
     assert!(seen.failed.is_empty(), "what takes too long is tried elsewhere: {:?}", seen.failed);
     assert!(hangs.asked() >= 3);
 
     apps.remove(&3);
-    let cuts = App::start(&scene.back, port(3), Does::Cut);
-    let seen = until_left_out(&scene, &cuts);
+    let cuts = App::start(&scene.back, port(3), AppBehavior::Cut);
+    let seen = load_until_ejected(&scene, &cuts);
     let is_answer = |what: &str| what.starts_with(|c: char| c.is_ascii_digit());
     let taken = seen.failed.iter().find(|(_, what)| is_answer(what));
     assert_eq!(taken, None, "half an answer is no answer, and never another");
@@ -71,7 +71,7 @@ fn failing_hanging_and_resetting_instances_are_ejected() {
 }
 
 /// Sends load until `app` has received none for a while. Returns what the clients saw.
-fn until_left_out(scene: &Scene, app: &App) -> Seen {
+fn load_until_ejected(scene: &Scenario, app: &App) -> LoadResults {
     let load = scene.load(RATE, 10);
     let seen = || (app.asked(), load.seen().failed.len());
     eventually("it is left out, and nobody notices it any more", Duration::from_secs(60), || {

@@ -4,29 +4,29 @@
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use mesh_tests::faulty_apps::{App, Does};
+use mesh_tests::faulty_apps::{App, AppBehavior};
 use mesh_tests::load::Load;
 
-use super::{Scene, port};
-use crate::alone;
+use super::{Scenario, port};
+use crate::acquire_all_slots;
 
 const AT_ONCE: u32 = 4;
 const TAKES: Duration = Duration::from_millis(40);
 /// The number of clients. If all of them queue at the service, most responses arrive after the
 /// timeout.
 const CALLERS: u32 = 80;
-const LATE: &str = "timeout = \"250ms\"";
+const TIMEOUT_POLICY: &str = "timeout = \"250ms\"";
 /// The minimum goodput, as a percentage of capacity.
-const LEFT_PERCENT: f64 = 90.0;
+const GOODPUT_PERCENT_MIN: f64 = 90.0;
 
 #[test]
 fn concurrency_limit_preserves_goodput_under_overload() {
-    let _turn = alone();
-    let Some(scene) = Scene::start(1) else { return };
-    let app = App::start(&scene.back, port(1), Does::Work { takes: TAKES, at_once: AT_ONCE });
-    scene.apply(LATE);
+    let _turn = acquire_all_slots();
+    let Some(scene) = Scenario::start(1) else { return };
+    let app = App::start(&scene.back, port(1), AppBehavior::Work { takes: TAKES, at_once: AT_ONCE });
+    scene.apply(TIMEOUT_POLICY);
     // Measure capacity with a closed loop in which some requests are always queued.
-    let capacity = good(scene.load(1_000, 2 * AT_ONCE));
+    let capacity = measure_goodput(scene.load(1_000, 2 * AT_ONCE));
     println!("measured: {capacity:.0} calls a second, {} in all", app.asked());
     let rate = (2.0 * capacity) as u32;
     for (name, keys, is_guarded) in [
@@ -38,15 +38,15 @@ fn concurrency_limit_preserves_goodput_under_overload() {
         ("no limit", "", false),
     ] {
         scene.apply(&format!("{LATE}\n{keys}"));
-        let left = good(scene.load(rate, CALLERS)) / capacity * 100.0;
+        let left = measure_goodput(scene.load(rate, CALLERS)) / capacity * 100.0;
         println!("measured: at {rate} calls a second, {name} leaves {left:.0} % of capacity");
-        let is_left = left >= LEFT_PERCENT;
+        let is_left = left >= GOODPUT_PERCENT_MIN;
         assert_eq!(is_left, is_guarded, "{name} leaves {left:.0} %, the bound is {LEFT_PERCENT}");
     }
 }
 
 /// Returns the successful responses per second after a warm-up.
-fn good(load: Load) -> f64 {
+fn measure_goodput(load: Load) -> f64 {
     sleep(Duration::from_secs(3));
     let (began, before) = (Instant::now(), load.seen().ok);
     sleep(Duration::from_secs(5));

@@ -9,23 +9,23 @@ use std::time::{Duration, Instant};
 use mesh_tests::process::output;
 use mesh_tests::{Needs, eventually, has, http};
 
-use super::{Scene, name, port};
-use crate::turn;
+use super::{Scenario, name, port};
+use crate::acquire_slot;
 use crate::world::{WEB_ORDERS, local, nginx};
 
 /// Slightly less than the maximum header size, so that each incomplete header block stays buffered.
-const HEAD: usize = 30 << 10;
+const HEADER_BYTES: usize = 30 << 10;
 /// How long the flood lasts. It must not outlast the header timeout.
 const FLOOD: Duration = Duration::from_secs(6);
 const CLIENTS_MAX: usize = 900;
 
 #[test]
 fn agent_sheds_load_at_process_limits_and_survives() {
-    let _turn = turn();
+    let _turn = acquire_slot();
     if !has(&[Needs::Program("prlimit")]) {
         return;
     }
-    let Some(mut scene) = Scene::start(1) else { return };
+    let Some(mut scene) = Scenario::start(1) else { return };
     let _app = nginx(&scene.mesh, &scene.back, &name(1), port(1));
     scene.apply("");
     let pid = scene.mesh.agent("front").process.as_ref().unwrap().pid();
@@ -58,7 +58,7 @@ fn agent_sheds_load_at_process_limits_and_survives() {
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-struct Seen {
+struct FloodResult {
     /// The number of clients that connected and sent most of a header block.
     clients: usize,
     /// The number of successful responses on a connection opened before the flood.
@@ -68,10 +68,10 @@ struct Seen {
 }
 
 /// Opens connections as fast as possible and keeps all of them open.
-fn flood() -> Seen {
+fn flood() -> FloodResult {
     let mut before = http::Connection::open(local(WEB_ORDERS), "orders").unwrap();
-    let (mut seen, mut clients) = (Seen::default(), Vec::new());
-    let head = format!("GET / HTTP/1.1\r\nhost: orders\r\nx-much: {}", "m".repeat(HEAD));
+    let (mut seen, mut clients) = (FloodResult::default(), Vec::new());
+    let head = format!("GET / HTTP/1.1\r\nhost: orders\r\nx-much: {}", "m".repeat(HEADER_BYTES));
     let began = Instant::now();
     while began.elapsed() < FLOOD {
         for _ in 0..50 {

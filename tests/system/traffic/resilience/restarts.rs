@@ -9,8 +9,8 @@ use std::time::Duration;
 use mesh_tests::process::Process;
 use mesh_tests::{eventually, http};
 
-use super::{Scene, name, port};
-use crate::turn;
+use super::{Scenario, name, port};
+use crate::acquire_slot;
 use crate::world::{WEB_ORDERS, local, nginx};
 
 const RATE: u32 = 200;
@@ -24,8 +24,8 @@ circuit = { fallback = { status = 503, body = "closed for today" } }
 
 #[test]
 fn three_of_five_instances_die_under_load_without_failures() {
-    let _turn = turn();
-    let Some(scene) = Scene::start(INSTANCES) else { return };
+    let _turn = acquire_slot();
+    let Some(scene) = Scenario::start(INSTANCES) else { return };
     let start = |number| nginx(&scene.mesh, &scene.back, &name(number), port(number));
     let mut apps: BTreeMap<u16, Process> = (1..=INSTANCES).map(|n| (n, start(n))).collect();
     scene.apply(RETRYING);
@@ -38,9 +38,9 @@ fn three_of_five_instances_die_under_load_without_failures() {
     sleep(Duration::from_secs(3));
     for number in [3, 5, 1] {
         apps.insert(number, start(number));
-        let before = asked(&scene, number);
+        let before = request_count(&scene, number);
         eventually("it gets calls again", Duration::from_secs(30), || {
-            (asked(&scene, number) > before).then_some(())
+            (request_count(&scene, number) > before).then_some(())
         });
     }
     let seen = load.stop();
@@ -60,7 +60,7 @@ fn three_of_five_instances_die_under_load_without_failures() {
 }
 
 /// Returns the number of requests in an instance's access log.
-fn asked(scene: &Scene, number: u16) -> usize {
+fn request_count(scene: &Scenario, number: u16) -> usize {
     let log = scene.mesh.folder(&name(number)).join("access.log");
     fs::read_to_string(log).unwrap().lines().count()
 }

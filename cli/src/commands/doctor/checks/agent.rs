@@ -1,34 +1,34 @@
 //! Checks for the local agent: whether it is running, and the status that it reports.
 
-use mesh_agent::status::{Life, Status};
+use mesh_agent::status::{Validity, Status};
 use mesh_core::limits::LEAF_LATE_PART;
 use mesh_core::time::UnixMillis;
 use mesh_net::open_files;
 
-use super::{Finding, Findings, disk, ports};
+use super::{Finding, Findings, check_disk, check_ports};
 use crate::commands::doctor::args::Topic;
-use crate::commands::doctor::facts::{Agent, Answer, Look};
+use crate::commands::doctor::facts::{AgentFacts, AgentProbe, Observed};
 use crate::util::time::relative;
 
 /// Checks the local agent. `version` is the CLI's own version.
-pub(crate) fn agent(agent: &Agent, version: &str, now: UnixMillis) -> Vec<Finding> {
+pub(crate) fn check_agent(agent: &AgentFacts, version: &str, now: UnixMillis) -> Vec<Finding> {
     let mut findings = Findings::new(Topic::Agent);
-    let runs = !matches!(agent.answer, Answer::Silent);
+    let runs = !matches!(agent.answer, AgentProbe::Silent);
     match &agent.answer {
-        Answer::Silent => findings.fail(
+        AgentProbe::Silent => findings.fail(
             "process",
             format!("no agent answers at {}", agent.socket),
             "systemctl enable --now mesh-agent; journalctl -u mesh-agent says why it ended",
         ),
-        Answer::Hidden(why) => findings.skip("process", why),
-        Answer::Status(status) => {
-            running(&mut findings, status, version);
-            certificates(&mut findings, status, now);
-            services(&mut findings, status);
+        AgentProbe::Hidden(why) => findings.skip("process", why),
+        AgentProbe::Status(status) => {
+            check_process(&mut findings, status, version);
+            check_certificates(&mut findings, status, now);
+            check_services(&mut findings, status);
         }
     }
     for problem in &agent.host_files {
-        findings.fail("host files", problem.as_str(), HOST_FILES);
+        findings.fail("host files", problem.as_str(), HOST_FILE_FIX);
     }
     for (instance, unit) in &agent.idle_units {
         findings.warn(
@@ -37,17 +37,17 @@ pub(crate) fn agent(agent: &Agent, version: &str, now: UnixMillis) -> Vec<Findin
             format!("systemctl status '{unit}': is it stopped, or does it have another name?"),
         );
     }
-    ports(&mut findings, &agent.ports, runs);
-    servers(&mut findings, agent);
-    others(&mut findings, agent);
+    check_ports(&mut findings, &agent.ports, runs);
+    check_servers(&mut findings, agent);
+    check_other_agents(&mut findings, agent);
     if runs {
-        open_files(&mut findings, agent);
+        check_open_files(&mut findings, agent);
     }
-    disk(&mut findings, &agent.disk);
+    check_disk(&mut findings, &agent.disk);
     findings.all
 }
 
-fn running(findings: &mut Findings, status: &Status, version: &str) {
+fn check_process(findings: &mut Findings, status: &Status, version: &str) {
     match status.ready() {
         Ok(()) => findings.ok("process", format!("node {} serves", status.node)),
         Err(why) => findings.fail("process", why, "journalctl -u mesh-agent says more"),
@@ -72,9 +72,9 @@ fn running(findings: &mut Findings, status: &Status, version: &str) {
     }
 }
 
-fn certificates(findings: &mut Findings, status: &Status, now: UnixMillis) {
+fn check_certificates(findings: &mut Findings, status: &Status, now: UnixMillis) {
     let mut good = 0;
-    for (id, Life { begins, ends }) in &status.leaves {
+    for (id, Validity { begins, ends }) in &status.leaves {
         let when = relative(*ends, now);
         if *ends <= now {
             let how = "the agent renews it once a server answers; its log says why it could not";
@@ -95,10 +95,10 @@ fn certificates(findings: &mut Findings, status: &Status, now: UnixMillis) {
     }
 }
 
-fn services(findings: &mut Findings, status: &Status) {
+fn check_services(findings: &mut Findings, status: &Status) {
     for problem in &status.problems {
         let found = format!("{}: {}", problem.file, problem.message);
-        findings.fail("host files", found, HOST_FILES);
+        findings.fail("host files", found, HOST_FILE_FIX);
     }
     for (instance, why) in &status.refused {
         let found = format!("{instance} is not registered: {why}");
@@ -131,13 +131,13 @@ fn services(findings: &mut Findings, status: &Status) {
 }
 
 /// Returns the unreachable peers, each formatted with its error.
-fn lost(places: &[(String, Look<()>)]) -> Vec<String> {
+fn unreachable_peers(places: &[(String, Observed<()>)]) -> Vec<String> {
     let lost = places.iter().filter_map(|(name, look)| Some((name, look.as_ref().err()?)));
     lost.map(|(name, why)| format!("{name}: {why}")).collect()
 }
 
-fn others(findings: &mut Findings, agent: &Agent) {
-    let (all, lost) = (agent.others.len(), lost(&agent.others));
+fn check_other_agents(findings: &mut Findings, agent: &AgentFacts) {
+    let (all, lost) = (agent.others.len(), unreachable_peers(&agent.others));
     let how = "does mesh-agent run there, and does the firewall let this host to its port?";
     match lost.len() {
         0 if all == 0 => {}
@@ -146,8 +146,8 @@ fn others(findings: &mut Findings, agent: &Agent) {
     }
 }
 
-fn servers(findings: &mut Findings, agent: &Agent) {
-    let lost = lost(&agent.servers);
+fn check_servers(findings: &mut Findings, agent: &AgentFacts) {
+    let lost = unreachable_peers(&agent.servers);
     let (all, how) = (agent.servers.len(), "does meshd run there, and is its port open from here?");
     match lost.len() {
         0 => findings.ok("servers", format!("{all} of {all} are reached")),
@@ -156,8 +156,8 @@ fn servers(findings: &mut Findings, agent: &Agent) {
     }
 }
 
-fn open_files(findings: &mut Findings, agent: &Agent) {
-    let Some(files) = findings.seen("open files", &agent.open_files).copied() else { return };
+fn check_open_files(findings: &mut Findings, agent: &AgentFacts) {
+    let Some(files) = findings.value_or_skip("open files", &agent.open_files).copied() else { return };
     let room = open_files::connections(agent.connections, files);
     let found = format!("{files} may be open, good for {room} connections of a listener");
     if room >= agent.connections {
@@ -170,4 +170,4 @@ fn open_files(findings: &mut Findings, agent: &Agent) {
     );
 }
 
-const HOST_FILES: &str = "mend it: docs/reference/service-files.md has every key";
+const HOST_FILE_FIX: &str = "mend it: docs/reference/service-files.md has every key";

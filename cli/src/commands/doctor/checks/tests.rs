@@ -3,16 +3,16 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use mesh_agent::host::Problem;
-use mesh_agent::status::{Board, InstanceLine, Life, ListenerLine, Status};
+use mesh_agent::host::HostProblem;
+use mesh_agent::status::{StatusRegistry, InstanceLine, Validity, ListenerLine, Status};
 use mesh_core::catalog::Health;
 use mesh_core::revision::Revision;
 use mesh_core::stream::ExposedPort;
 use mesh_core::time::UnixMillis;
 
-use super::agent::agent;
+use super::agent::check_agent;
 use super::*;
-use crate::commands::doctor::facts::{Agent, Answer};
+use crate::commands::doctor::facts::{AgentFacts, AgentProbe};
 use crate::commands::status::problems;
 
 const NOW: UnixMillis = UnixMillis(1_000_000_000_000);
@@ -29,7 +29,7 @@ fn verdicts(findings: &[Finding]) -> String {
     findings.iter().map(word).collect::<Vec<_>>().join(", ")
 }
 
-fn no<T>() -> Look<T> {
+fn unavailable<T>() -> Observed<T> {
     Err("run as root".to_owned())
 }
 
@@ -42,20 +42,20 @@ fn host_checks_cover_clock_and_kernel() {
     let cases = [
         ("well", Ok(true), Ok(true), Ok(4096), "ok clock, ok callers, ok backlog"),
         ("loose", Ok(false), Ok(false), Ok(1023), "warn clock, warn callers, warn backlog"),
-        ("blind", no(), no(), no(), "skip clock, fail callers, skip backlog"),
+        ("blind", unavailable(), unavailable(), unavailable(), "skip clock, fail callers, skip backlog"),
     ];
     for (name, clock_kept, tells_units, backlog, want) in cases {
-        let found = host(&Host { clock_kept, tells_units, backlog });
+        let found = check_host(&HostFacts { clock_kept, tells_units, backlog });
         assert_eq!(verdicts(&found), want, "case: {name}");
     }
 }
 
-fn port(key: &'static str, address: &str, answers: bool) -> Port {
-    Port { key, address: at(address), answers }
+fn port(key: &'static str, address: &str, answers: bool) -> PortFacts {
+    PortFacts { key, address: at(address), answers }
 }
 
-fn room(free: Look<u64>, sync_ms: u64) -> Disk {
-    Disk { dir: "/var/lib/x".into(), free, sync: Ok(Duration::from_millis(sync_ms)) }
+fn disk_with(free: Observed<u64>, sync_ms: u64) -> DiskFacts {
+    DiskFacts { dir: "/var/lib/x".into(), free, sync: Ok(Duration::from_millis(sync_ms)) }
 }
 
 #[test]
@@ -64,36 +64,36 @@ fn server_checks_cover_ports_and_disk() {
         |api, raft| vec![port("api", "127.0.0.1:7300", api), port("raft", "127.0.0.1:7301", raft)];
     let (much, few, none) = (Ok(9 << 30), Ok((1 << 30) - 1), Ok((100 << 20) - 1));
     let cases = [
-        ("well", ports(true, true), room(much.clone(), 1), "ok ports, ok disk, ok disk speed"),
-        ("slow", ports(true, true), room(few, 10), "ok ports, warn disk, warn disk speed"),
-        ("late", ports(true, true), room(none, 100), "ok ports, fail disk, fail disk speed"),
+        ("well", ports(true, true), disk_with(much.clone(), 1), "ok ports, ok disk, ok disk speed"),
+        ("slow", ports(true, true), disk_with(few, 10), "ok ports, warn disk, warn disk speed"),
+        ("late", ports(true, true), disk_with(none, 100), "ok ports, fail disk, fail disk speed"),
         (
             "cut",
             ports(true, false),
-            room(no(), 1),
+            disk_with(unavailable(), 1),
             "fail ports, ok ports, skip disk, ok disk speed",
         ),
-        ("down", ports(false, false), room(much, 1), "fail process, ok disk, ok disk speed"),
+        ("down", ports(false, false), disk_with(much, 1), "fail process, ok disk, ok disk speed"),
     ];
     for (name, ports, disk, want) in cases {
-        assert_eq!(verdicts(&server(&Server { ports, disk })), want, "case: {name}");
+        assert_eq!(verdicts(&check_server(&ServerFacts { ports, disk })), want, "case: {name}");
     }
 }
 
 fn status() -> Status {
-    let board = Board::new("web-7".parse().unwrap(), 1, UnixMillis(5));
+    let board = StatusRegistry::new("web-7".parse().unwrap(), 1, UnixMillis(5));
     let mut status = board.status();
     status.version = "0.1.0".to_owned();
     status.revision = Revision::new(1, 42);
     (status.listening, status.stale_since) = (true, None);
-    ends(&mut status, 12 * HOUR);
+    set_certificate_expiry(&mut status, 12 * HOUR);
     status
 }
 
-fn running(status: Status) -> Agent {
-    Agent {
+fn running_agent(status: Status) -> AgentFacts {
+    AgentFacts {
         socket: "/run/mesh/agent.sock".to_owned(),
-        answer: Answer::Status(Box::new(status)),
+        answer: AgentProbe::Status(Box::new(status)),
         open_files: Ok(65_536),
         connections: 8_192,
         ports: vec![port("inbound", "127.0.0.1:7443", true)],
@@ -101,13 +101,13 @@ fn running(status: Status) -> Agent {
         others: vec![("db-2 at 10.0.0.5:7443".to_owned(), Ok(()))],
         host_files: Vec::new(),
         idle_units: Vec::new(),
-        disk: room(Ok(9 << 30), 0),
+        disk: disk_with(Ok(9 << 30), 0),
     }
 }
 
 #[test]
 fn healthy_agent_passes_all_checks() {
-    let found = agent(&running(status()), "0.1.0", NOW);
+    let found = check_agent(&running_agent(status()), "0.1.0", NOW);
     let want = "ok process, ok config, ok certificates, ok ports, ok servers, ok other agents, \
          ok open files, ok disk";
     assert_eq!(verdicts(&found), want);
@@ -115,9 +115,9 @@ fn healthy_agent_passes_all_checks() {
 
 #[test]
 fn stopped_unit_is_reported() {
-    let mut facts = running(status());
+    let mut facts = running_agent(status());
     facts.idle_units = vec![("web-1".to_owned(), "wbe.service".to_owned())];
-    assert!(verdicts(&agent(&facts, "0.1.0", NOW)).contains("warn units"));
+    assert!(verdicts(&check_agent(&facts, "0.1.0", NOW)).contains("warn units"));
 }
 
 #[test]
@@ -127,8 +127,8 @@ fn each_agent_problem_produces_one_finding() {
         ("no config", |s| s.revision = Revision::ZERO, "fail process"),
         ("stale", |s| s.stale_since = Some(UnixMillis(7)), "warn config"),
         ("another version", |s| s.version = "0.0.9".to_owned(), "warn version"),
-        ("an old certificate", |s| ends(s, 0), "fail certificates"),
-        ("one that ends soon", |s| ends(s, 6 * HOUR - 1), "warn certificates"),
+        ("an old certificate", |s| set_certificate_expiry(s, 0), "fail certificates"),
+        ("one that ends soon", |s| set_certificate_expiry(s, 6 * HOUR - 1), "warn certificates"),
         (
             "none",
             |s| drop(s.identity_errors.insert("db".to_owned(), "no".to_owned())),
@@ -136,7 +136,7 @@ fn each_agent_problem_produces_one_finding() {
         ),
         (
             "a broken file",
-            |s| s.problems.push(Problem { file: "a.toml".into(), message: "no".into() }),
+            |s| s.problems.push(HostProblem { file: "a.toml".into(), message: "no".into() }),
             "fail host files",
         ),
         (
@@ -144,10 +144,10 @@ fn each_agent_problem_produces_one_finding() {
             |s| drop(s.refused.insert("db".parse().unwrap(), "no".to_owned())),
             "fail services",
         ),
-        ("a taken port", |s| s.listeners.push(taken()), "fail services"),
+        ("a taken port", |s| s.listeners.push(listener_with_port_in_use()), "fail services"),
         (
             "a failing check",
-            |s| drop(s.instances.insert("db".parse().unwrap(), ill())),
+            |s| drop(s.instances.insert("db".parse().unwrap(), failing_instance())),
             "warn services",
         ),
         (
@@ -162,7 +162,7 @@ fn each_agent_problem_produces_one_finding() {
     for (name, change, want) in cases {
         let mut status = status();
         change(&mut status);
-        let found = verdicts(&agent(&running(status), "0.1.0", NOW));
+        let found = verdicts(&check_agent(&running_agent(status), "0.1.0", NOW));
         assert!(found.contains(want), "case {name}: {found}");
         let wrong = found.split(", ").filter(|one| !one.starts_with("ok ")).count();
         assert_eq!(wrong, 1, "case {name}: {found}");
@@ -170,13 +170,13 @@ fn each_agent_problem_produces_one_finding() {
 }
 
 /// Adds a 24-hour certificate that expires in `ms` milliseconds.
-fn ends(status: &mut Status, ms: u64) {
+fn set_certificate_expiry(status: &mut Status, ms: u64) {
     let ends = UnixMillis(NOW.0 + ms);
-    let life = Life { begins: UnixMillis(ends.0 - 24 * HOUR), ends };
+    let life = Validity { begins: UnixMillis(ends.0 - 24 * HOUR), ends };
     status.leaves.insert("spiffe://td/a".to_owned(), life);
 }
 
-fn taken() -> ListenerLine {
+fn listener_with_port_in_use() -> ListenerLine {
     ListenerLine {
         address: at("127.0.0.1:9001"),
         instance: "web".parse().unwrap(),
@@ -185,7 +185,7 @@ fn taken() -> ListenerLine {
     }
 }
 
-fn ill() -> InstanceLine {
+fn failing_instance() -> InstanceLine {
     InstanceLine {
         service: "db".parse().unwrap(),
         address: at("127.0.0.1:5432"),
@@ -197,29 +197,29 @@ fn ill() -> InstanceLine {
 
 #[test]
 fn stopped_agent_is_distinguished_from_inaccessible_agent() {
-    let mut down = running(status());
-    (down.answer, down.others) = (Answer::Silent, vec![]);
+    let mut down = running_agent(status());
+    (down.answer, down.others) = (AgentProbe::Silent, vec![]);
     down.host_files = vec!["a.toml:1:1: no".to_owned()];
-    let found = agent(&down, "0.1.0", NOW);
+    let found = check_agent(&down, "0.1.0", NOW);
     let want = "fail process, fail host files, fail ports, ok servers, ok disk";
     assert_eq!(verdicts(&found), want);
     assert!(found[2].found.contains("another process has 127.0.0.1:7443"), "{found:?}");
-    let mut hidden = running(status());
-    (hidden.answer, hidden.others) = (Answer::Hidden("you may not".to_owned()), vec![]);
-    hidden.open_files = no();
+    let mut hidden = running_agent(status());
+    (hidden.answer, hidden.others) = (AgentProbe::Hidden("you may not".to_owned()), vec![]);
+    hidden.open_files = unavailable();
     hidden.servers.push(("ctl-2:7300".to_owned(), Err("refused".to_owned())));
     let want = "skip process, ok ports, warn servers, skip open files, ok disk";
-    assert_eq!(verdicts(&agent(&hidden, "0.1.0", NOW)), want);
+    assert_eq!(verdicts(&check_agent(&hidden, "0.1.0", NOW)), want);
     drop(hidden.servers.remove(0));
-    assert!(verdicts(&agent(&hidden, "0.1.0", NOW)).contains("fail servers"));
-    let mut narrow = running(status());
+    assert!(verdicts(&check_agent(&hidden, "0.1.0", NOW)).contains("fail servers"));
+    let mut narrow = running_agent(status());
     narrow.open_files = Ok(1_024);
-    assert!(verdicts(&agent(&narrow, "0.1.0", NOW)).contains("warn open files"));
+    assert!(verdicts(&check_agent(&narrow, "0.1.0", NOW)).contains("warn open files"));
 }
 
 #[test]
 fn dns_checks_cover_agent_and_system_resolver() {
-    let well = Names {
+    let well = DnsFacts {
         listener: Some(at("127.0.0.1:5354")),
         zone: "mesh".to_owned(),
         answers: Ok(()),
@@ -227,36 +227,36 @@ fn dns_checks_cover_agent_and_system_resolver() {
         resolved: Ok(vec![[127, 64, 0, 9].into()]),
         nameservers: vec!["127.0.0.53".to_owned()],
     };
-    let other = Names { resolved: Ok(vec![[10, 0, 0, 1].into()]), ..well.clone() };
-    let plain = Names { resolved: no(), nameservers: vec!["10.0.0.2".to_owned()], ..well.clone() };
+    let other = DnsFacts { resolved: Ok(vec![[10, 0, 0, 1].into()]), ..well.clone() };
+    let plain = DnsFacts { resolved: unavailable(), nameservers: vec!["10.0.0.2".to_owned()], ..well.clone() };
     let cases = [
         ("well", well.clone(), "ok agent, ok resolver", ""),
-        ("off", Names { listener: None, ..well.clone() }, "skip agent", ""),
-        ("silent", Names { answers: no(), ..well.clone() }, "fail agent", "mesh-agent"),
-        ("no names", Names { known: None, ..well }, "ok agent, skip resolver", ""),
+        ("off", DnsFacts { listener: None, ..well.clone() }, "skip agent", ""),
+        ("silent", DnsFacts { answers: unavailable(), ..well.clone() }, "fail agent", "mesh-agent"),
+        ("no names", DnsFacts { known: None, ..well }, "ok agent, skip resolver", ""),
         ("elsewhere", other, "ok agent, fail resolver", "resolvectl domain mesh0 '~mesh'"),
         ("not asked", plain, "ok agent, fail resolver", "/etc/resolv.conf names 10.0.0.2"),
     ];
     for (name, names_, want, fix) in cases {
-        let found = names(&names_, true);
+        let found = check_dns(&names_, true);
         assert_eq!(verdicts(&found), want, "case: {name}");
         let last = found.last().unwrap().fix.clone().unwrap_or_default();
         assert!(last.contains(fix), "case {name}: {last}");
         // A user who did not select this topic may not need DNS.
-        let unasked = verdicts(&names(&names_, false));
+        let unasked = verdicts(&check_dns(&names_, false));
         assert_eq!(unasked, want.replace("fail resolver", "warn resolver"), "case: {name}");
     }
 }
 
 #[test]
 fn redirect_ports_must_have_a_listener() {
-    let rules = |ports: &[(u16, bool)]| Ok(Interception { ports: ports.to_vec(), lost: false });
-    let lost = interception(&Ok(Interception { ports: Vec::new(), lost: true }));
+    let rules = |ports: &[(u16, bool)]| Ok(InterceptionFacts { ports: ports.to_vec(), lost: false });
+    let lost = check_interception(&Ok(InterceptionFacts { ports: Vec::new(), lost: true }));
     assert_eq!(verdicts(&lost), "fail rules");
-    assert_eq!(verdicts(&interception(&rules(&[(15001, true)]))), "ok rules");
-    let dead = interception(&rules(&[(15001, true), (15006, false)]));
+    assert_eq!(verdicts(&check_interception(&rules(&[(15001, true)]))), "ok rules");
+    let dead = check_interception(&rules(&[(15001, true), (15006, false)]));
     assert!(verdicts(&dead) == "fail rules" && dead[0].found.contains("port 15006"), "{dead:?}");
-    assert_eq!(verdicts(&interception(&no())), "skip rules");
+    assert_eq!(verdicts(&check_interception(&unavailable())), "skip rules");
 }
 
 #[test]
@@ -267,7 +267,7 @@ fn cluster_checks_cover_status_versions_and_clock() {
     let problem = |text: &str| problems::Problem::new(text, "mend it");
     let mesh = |problems: &[&str], versions: &[&str], ahead_ms| {
         let problems = problems.iter().map(|text| problem(text)).collect();
-        Ok(Cluster { quorum: Vec::new(), problems, servers: 3, versions: all(versions), ahead_ms })
+        Ok(ClusterFacts { quorum: Vec::new(), problems, servers: 3, versions: all(versions), ahead_ms })
     };
     let cases = [
         ("well", mesh(&[], &["1"], Some(4_000)), "ok quorum, ok status, ok versions, ok clock"),
@@ -281,29 +281,29 @@ fn cluster_checks_cover_status_versions_and_clock() {
         ("behind", mesh(&[], &[], Some(-40_001)), "ok quorum, ok status, fail clock"),
         (
             "no majority",
-            mesh(&[], &[], None).map(|it| Cluster { quorum: vec![problem("1 of 3")], ..it }),
+            mesh(&[], &[], None).map(|it| ClusterFacts { quorum: vec![problem("1 of 3")], ..it }),
             "fail quorum",
         ),
-        ("no token", no(), "skip servers"),
+        ("no token", unavailable(), "skip servers"),
     ];
     for (name, facts, want) in cases {
-        assert_eq!(verdicts(&cluster(&facts)), want, "case: {name}");
+        assert_eq!(verdicts(&check_cluster(&facts)), want, "case: {name}");
     }
 }
 
 #[test]
 fn cluster_problems_keep_their_fix() {
     let problem = |found: &str, fix: &str| {
-        vec![problems::Problem::new(found, fix).advising(", and what `mesh status` adds")]
+        vec![problems::Problem::new(found, fix).with_advice(", and what `mesh status` adds")]
     };
-    let facts = Cluster {
+    let facts = ClusterFacts {
         quorum: problem("1 of 3 answers", "start the others"),
         problems: problem("ctl-2: its clock is off", "set it"),
         servers: 3,
         versions: Vec::new(),
         ahead_ms: None,
     };
-    let found = cluster(&Ok(facts));
+    let found = check_cluster(&Ok(facts));
     let told: Vec<_> = found.iter().map(|one| (one.found.as_str(), one.fix.as_deref())).collect();
     let want =
         [("1 of 3 answers", Some("start the others")), ("ctl-2: its clock is off", Some("set it"))];

@@ -7,21 +7,21 @@ use mesh_net::telemetry::Chain;
 use mesh_proxy::attest::Callers;
 
 use super::connect;
-use crate::commands::doctor::facts::{Host, Interception, Look};
+use crate::commands::doctor::facts::{HostFacts, InterceptionFacts, Observed};
 use crate::interception::trial::{CONFIRMED_DIR, confirmed};
 use crate::util::subprocess::query;
 
 /// Collects facts about the clock and the kernel.
-pub(crate) async fn host() -> Host {
+pub(crate) async fn host() -> HostFacts {
     let callers = Callers::new(None, Vec::new()).map_err(|why| Chain(&why).to_string());
-    Host {
-        clock_kept: clock_kept().await,
+    HostFacts {
+        clock_kept: is_clock_synchronized().await,
         tells_units: callers.map(|callers| callers.tells_units()),
-        backlog: number("/proc/sys/net/core/somaxconn"),
+        backlog: read_number("/proc/sys/net/core/somaxconn"),
     }
 }
 
-async fn clock_kept() -> Look<bool> {
+async fn is_clock_synchronized() -> Observed<bool> {
     let asked = query("timedatectl", &["show", "--property=NTPSynchronized", "--value"]).await;
     match asked {
         Ok(said) if said.good => Ok(said.out.trim() == "yes"),
@@ -30,13 +30,13 @@ async fn clock_kept() -> Look<bool> {
     }
 }
 
-fn number(path: &str) -> Look<u64> {
+fn read_number(path: &str) -> Observed<u64> {
     let text = std::fs::read_to_string(path).map_err(|why| format!("cannot read {path}: {why}"))?;
     text.trim().parse().map_err(|_| format!("{path} says {:?}", text.trim()))
 }
 
 /// Collects facts about the rules that redirect connections. Returns `None` if there are none.
-pub(crate) async fn interception() -> Option<Look<Interception>> {
+pub(crate) async fn interception() -> Option<Observed<InterceptionFacts>> {
     let said = match query("nft", &["list", "table", "inet", "mesh"]).await {
         Ok(said) => said,
         // If nft is not installed, the table cannot have been created.
@@ -48,16 +48,16 @@ pub(crate) async fn interception() -> Option<Look<Interception>> {
         let absent = why.contains("No such file or directory");
         let lost = absent && matches!(confirmed(Path::new(CONFIRMED_DIR)), Ok(Some(_)));
         return match (lost, absent) {
-            (true, _) => Some(Ok(Interception { ports: Vec::new(), lost })),
+            (true, _) => Some(Ok(InterceptionFacts { ports: Vec::new(), lost })),
             (false, true) => None,
             (false, false) => Some(Err(format!("run as root to see them: {}", first_line(why)))),
         };
     }
     let mut ports = Vec::new();
-    for port in redirected(&said.out) {
+    for port in redirect_ports(&said.out) {
         ports.push((port, connect(("127.0.0.1", port)).await.is_ok()));
     }
-    Some(Ok(Interception { ports, lost: false }))
+    Some(Ok(InterceptionFacts { ports, lost: false }))
 }
 
 fn first_line(text: &str) -> &str {
@@ -66,7 +66,7 @@ fn first_line(text: &str) -> &str {
 
 /// Returns the distinct ports that a table's rules redirect to, taking the first port of each range
 /// (nft(8), REDIRECT STATEMENT).
-fn redirected(table: &str) -> Vec<u16> {
+fn redirect_ports(table: &str) -> Vec<u16> {
     let after = table.split("redirect to :").skip(1);
     let digits = |text: &str| {
         let end = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
@@ -87,7 +87,7 @@ mod tests {
         let table = "table inet mesh {\n chain out {\n  type nat hook output priority -100;\n  \
                      meta skuid 990 return\n  tcp dport 22 return\n  tcp dport 80 redirect to :15001\n  \
                      tcp dport 81 redirect to :15001-15032 comment \"x\"\n  redirect to :15006\n }\n}\n";
-        assert_eq!(redirected(table), [15001, 15006]);
-        assert_eq!(redirected("table inet mesh {\n}\n"), Vec::<u16>::new());
+        assert_eq!(redirect_ports(table), [15001, 15006]);
+        assert_eq!(redirect_ports("table inet mesh {\n}\n"), Vec::<u16>::new());
     }
 }

@@ -11,9 +11,9 @@ use tokio::net::{UdpSocket, lookup_host};
 use tokio::time::timeout;
 
 use super::CONNECT;
-use crate::agent_socket::{self, Request};
-use crate::commands::doctor::dns::{Reply, question, reply};
-use crate::commands::doctor::facts::{Look, Names};
+use crate::agent_socket::{self, AgentRequest};
+use crate::commands::doctor::dns::{DnsResponse, encode_query, parse_response};
+use crate::commands::doctor::facts::{Observed, DnsFacts};
 
 const RESOLVE: Duration = Duration::from_secs(6);
 /// Maximum number of names queried to find one that resolves.
@@ -22,20 +22,20 @@ const NAMES_TRIED: usize = 16;
 const DNS_BYTES_MAX: usize = 4096;
 
 /// Queries the agent's DNS server and the system resolver.
-pub(crate) async fn names(config: &Config) -> Names {
+pub(crate) async fn names(config: &Config) -> DnsFacts {
     let zone = config.dns_zone.clone();
     let services = match config.socket.as_deref() {
         Some(socket) => services(socket).await,
         None => Vec::new(),
     };
     let nameservers = std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
-    look(config.dns, zone, &services, nameservers_in(&nameservers)).await
+    probe_resolvers(config.dns, zone, &services, nameservers_in(&nameservers)).await
 }
 
-async fn look(
+async fn probe_resolvers(
     listener: Option<SocketAddr>, zone: String, services: &[String], nameservers: Vec<String>,
-) -> Names {
-    let mut names = Names {
+) -> DnsFacts {
+    let mut names = DnsFacts {
         listener,
         answers: Err("it is off".to_owned()),
         known: None,
@@ -44,13 +44,13 @@ async fn look(
         zone,
     };
     let Some(listener) = listener else { return names };
-    names.answers = ask(listener, &names.zone).await.map(drop);
+    names.answers = query_dns(listener, &names.zone).await.map(drop);
     if names.answers.is_err() {
         return names;
     }
     for service in services.iter().take(NAMES_TRIED) {
         let name = format!("{service}.{}", names.zone);
-        let Ok(reply) = ask(listener, &name).await else { continue };
+        let Ok(reply) = query_dns(listener, &name).await else { continue };
         if let Some(address) = reply.addresses.first() {
             names.resolved = resolve(&name).await;
             names.known = Some((name, IpAddr::V4(*address)));
@@ -62,26 +62,26 @@ async fn look(
 
 /// Returns the services that this host may call, according to its agent.
 async fn services(socket: &Path) -> Vec<String> {
-    let view: Result<ProxyView, _> = agent_socket::ask(socket, &Request::Proxy).await;
+    let view: Result<ProxyView, _> = agent_socket::query_agent(socket, &AgentRequest::Proxy).await;
     let routes = view.map(|view| view.routes).unwrap_or_default();
     routes.iter().map(|routes| routes.service.to_string()).collect()
 }
 
 /// Queries the DNS server at `to` for the addresses of `name`.
-async fn ask(to: SocketAddr, name: &str) -> Look<Reply> {
+async fn query_dns(to: SocketAddr, name: &str) -> Observed<DnsResponse> {
     let asked = async {
         let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).await?;
         // Connect the socket, so that a closed port fails immediately.
         socket.connect(to).await?;
-        let question = question(ID, name).ok_or(std::io::ErrorKind::InvalidInput)?;
+        let question = encode_query(QUERY_ID, name).ok_or(std::io::ErrorKind::InvalidInput)?;
         socket.send(&question).await?;
         let mut bytes = vec![0; DNS_BYTES_MAX];
         let len = socket.recv(&mut bytes).await?;
         bytes.truncate(len);
-        Ok::<_, std::io::Error>(reply(ID, &bytes))
+        Ok::<_, std::io::Error>(parse_response(QUERY_ID, &bytes))
     };
     match timeout(CONNECT, asked).await {
-        Ok(Ok(Some(Reply { code: REFUSED, .. }))) => Err(format!("it refuses {name}")),
+        Ok(Ok(Some(DnsResponse { code: REFUSED, .. }))) => Err(format!("it refuses {name}")),
         Ok(Ok(Some(reply))) => Ok(reply),
         Ok(Ok(None)) => Err("its answer is not understood".to_owned()),
         Ok(Err(why)) => Err(why.to_string()),
@@ -90,7 +90,7 @@ async fn ask(to: SocketAddr, name: &str) -> Look<Reply> {
 }
 
 /// Resolves `name` with the system resolver.
-async fn resolve(name: &str) -> Look<Vec<IpAddr>> {
+async fn resolve(name: &str) -> Observed<Vec<IpAddr>> {
     match timeout(RESOLVE, lookup_host((name, 0))).await {
         Ok(Ok(found)) => Ok(found.map(|address| address.ip()).collect()),
         Ok(Err(why)) => Err(why.to_string()),
@@ -108,7 +108,7 @@ fn nameservers_in(text: &str) -> Vec<String> {
 }
 
 /// Each query has its own socket, so a fixed ID is enough.
-const ID: u16 = 0x6d65;
+const QUERY_ID: u16 = 0x6d65;
 const REFUSED: u8 = 5;
 
 #[cfg(test)]
@@ -143,14 +143,14 @@ mod tests {
         };
         let services = ["db".to_owned(), "localhost".to_owned()];
         // Every name in the `localhost` zone resolves to this host (RFC 6761 §6.3).
-        let looked = look(Some(at), "localhost".to_owned(), &services, Vec::new());
+        let looked = probe_resolvers(Some(at), "localhost".to_owned(), &services, Vec::new());
         let names = tokio::select! { names = looked => names, () = answering => unreachable!() };
         assert_eq!(names.answers, Ok(()));
         let (name, address) = names.known.unwrap();
         assert_eq!((name.as_str(), address), ("db.localhost", [127, 0, 0, 1].into()));
         println!("this host's resolver says {:?}", names.resolved);
         drop(server);
-        let names = look(Some(at), "mesh".to_owned(), &services, Vec::new()).await;
+        let names = probe_resolvers(Some(at), "mesh".to_owned(), &services, Vec::new()).await;
         assert!(names.answers.unwrap_err().contains("refused"));
     }
 }

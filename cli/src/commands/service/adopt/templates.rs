@@ -8,7 +8,7 @@ use mesh_core::name::{InstanceId, ServiceName};
 
 /// A systemd unit that is being adopted.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Adopted {
+pub(super) struct AdoptedUnit {
     /// Its name, such as `nginx.service`.
     pub(super) unit: String,
     /// The value of `unit` in the host file: the unit's name or its full cgroup path.
@@ -27,7 +27,7 @@ const STOP_S: u64 = DRAIN_S + 5;
 
 /// Generates the host file for an instance of `service` that listens on `port`.
 pub(super) fn host_file(
-    adopted: &Adopted, id: &InstanceId, service: &ServiceName, port: u16,
+    adopted: &AdoptedUnit, id: &InstanceId, service: &ServiceName, port: u16,
 ) -> String {
     let key = toml::Value::from(adopted.key.as_str());
     let body = format!(
@@ -35,14 +35,14 @@ pub(super) fn host_file(
          # It is out of service as soon as the unit stops ...\n[[instance.{id}.check]]\nunit = true\n\n\
          # ... and in service once it takes connections.\n[[instance.{id}.check]]\ntcp = true\n"
     );
-    sealed(&adopted.unit, &body)
+    with_header_and_checksum(&adopted.unit, &body)
 }
 
 /// Generates the drop-in that makes systemd drain `instances` before the unit stops.
 ///
 /// The unit's own `ExecStop` commands are cleared and added again, so that they run after the
 /// drain.
-pub(super) fn drop_in(adopted: &Adopted, instances: &[InstanceId]) -> String {
+pub(super) fn drop_in(adopted: &AdoptedUnit, instances: &[InstanceId]) -> String {
     let mesh = &adopted.mesh;
     let mut lines = vec![
         "[Unit]".to_owned(),
@@ -62,11 +62,11 @@ pub(super) fn drop_in(adopted: &Adopted, instances: &[InstanceId]) -> String {
         lines.push(format!("TimeoutStopSec={STOP_S}s"));
     }
     lines.extend(adopted.stops.iter().map(|stop| format!("ExecStop={stop}")));
-    sealed(&adopted.unit, &(lines.join("\n") + "\n"))
+    with_header_and_checksum(&adopted.unit, &(lines.join("\n") + "\n"))
 }
 
 /// Removes the file at `path` from the output of `systemctl cat`.
-pub(super) fn without(files: &str, path: &Path) -> String {
+pub(super) fn without_file(files: &str, path: &Path) -> String {
     let (own, mut is_own) = (format!("# {}", path.display()), false);
     let mut is_others = |line: &&str| {
         if line.starts_with("# /") {
@@ -78,9 +78,9 @@ pub(super) fn without(files: &str, path: &Path) -> String {
 }
 
 /// Extracts a unit's `ExecStop` commands from the output of `systemctl cat` (systemd.service(5)).
-pub(super) fn stops(files: &str) -> Vec<String> {
+pub(super) fn stop_commands(files: &str) -> Vec<String> {
     let mut stops = Vec::new();
-    for (key, value) in settings(files) {
+    for (key, value) in service_settings(files) {
         match (key.as_str(), value.as_str()) {
             ("ExecStop", "") => stops.clear(),
             ("ExecStop", _) => stops.push(value),
@@ -92,15 +92,15 @@ pub(super) fn stops(files: &str) -> Vec<String> {
 
 /// Returns whether the unit's stop timeout is shorter than a drain takes. `usual` is systemd's
 /// default timeout.
-pub(super) fn is_hasty(files: &str, usual: &str) -> bool {
+pub(super) fn has_short_stop_timeout(files: &str, usual: &str) -> bool {
     let of_stops = |(key, _): &(String, String)| key == "TimeoutStopSec" || key == "TimeoutSec";
-    let last = settings(files).into_iter().rfind(of_stops).map(|(_, value)| value);
-    seconds(last.as_deref().unwrap_or(usual)).is_some_and(|seconds| seconds < STOP_S as f64)
+    let last = service_settings(files).into_iter().rfind(of_stops).map(|(_, value)| value);
+    parse_seconds(last.as_deref().unwrap_or(usual)).is_some_and(|seconds| seconds < STOP_S as f64)
 }
 
 /// Parses a systemd.time(7) span such as `5` or `1min 30s`. Returns `None` if it is unlimited or
 /// invalid.
-fn seconds(text: &str) -> Option<f64> {
+fn parse_seconds(text: &str) -> Option<f64> {
     let mut sum = 0.0;
     for word in text.split_whitespace() {
         let unit = word.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(word.len());
@@ -118,10 +118,10 @@ fn seconds(text: &str) -> Option<f64> {
 }
 
 /// Returns the settings in a unit's `[Service]` sections, in order.
-fn settings(files: &str) -> Vec<(String, String)> {
+fn service_settings(files: &str) -> Vec<(String, String)> {
     let mut found = Vec::new();
     let mut is_service = false;
-    for line in joined(files).lines().map(str::trim) {
+    for line in join_continuations(files).lines().map(str::trim) {
         if line.starts_with('[') {
             is_service = line == "[Service]";
         } else if is_service && let Some((key, value)) = line.split_once('=') {
@@ -132,7 +132,7 @@ fn settings(files: &str) -> Vec<(String, String)> {
 }
 
 /// Joins lines that end with a backslash to the next line, skipping comments.
-fn joined(text: &str) -> String {
+fn join_continuations(text: &str) -> String {
     let (mut out, mut open) = (String::with_capacity(text.len()), false);
     for line in text.lines() {
         if line.trim_start().starts_with(['#', ';']) {
@@ -158,8 +158,8 @@ fn joined(text: &str) -> String {
 }
 
 /// Prefixes `body` with a header line and a checksum line that detects later edits.
-fn sealed(unit: &str, body: &str) -> String {
-    format!("{}\n{}\n{body}", header(unit), seal(body))
+fn with_header_and_checksum(unit: &str, body: &str) -> String {
+    format!("{}\n{}\n{body}", header(unit), checksum_line(body))
 }
 
 /// Returns the first line of a file generated for `unit`.
@@ -167,14 +167,14 @@ pub(super) fn header(unit: &str) -> String {
     format!("# Written by `mesh service adopt {unit}`; with --undo it takes this file away.")
 }
 
-fn seal(body: &str) -> String {
+fn checksum_line(body: &str) -> String {
     let hash: String = sha256(body.as_bytes()).iter().map(|byte| format!("{byte:02x}")).collect();
     format!("# {hash}")
 }
 
 /// The origin of a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Whose {
+pub(super) enum FileOrigin {
     /// Generated for the unit and unmodified.
     Ours,
     /// Generated for the unit and edited since.
@@ -184,13 +184,13 @@ pub(super) enum Whose {
 }
 
 /// Determines a file's origin from its contents.
-pub(super) fn whose(text: &str, unit: &str) -> Whose {
+pub(super) fn file_origin(text: &str, unit: &str) -> FileOrigin {
     let mut parts = text.splitn(3, '\n');
     if parts.next() != Some(header(unit).as_str()) {
-        return Whose::Others;
+        return FileOrigin::Others;
     }
     let (found, body) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
-    if found == seal(body) { Whose::Ours } else { Whose::Changed }
+    if found == checksum_line(body) { FileOrigin::Ours } else { FileOrigin::Changed }
 }
 
 /// Derives a service or instance name from a unit name: `postgresql@15-main.service` becomes
@@ -224,17 +224,17 @@ mod tests {
             ("TimeoutStartSec=5", false),
             ("", false),
         ] {
-            assert_eq!(is_hasty(&of(line), "1min 30s\n"), want, "{line}");
+            assert_eq!(has_short_stop_timeout(&of(line), "1min 30s\n"), want, "{line}");
         }
-        assert!(is_hasty(&of(""), "10s\n"), "a host where all units stop in haste");
-        assert!(!is_hasty(&of("TimeoutStopSec=90"), "10s\n"));
-        let hasty = Adopted { is_hasty: true, ..nginx(&[]) };
+        assert!(has_short_stop_timeout(&of(""), "10s\n"), "a host where all units stop in haste");
+        assert!(!has_short_stop_timeout(&of("TimeoutStopSec=90"), "10s\n"));
+        let hasty = AdoptedUnit { is_hasty: true, ..nginx(&[]) };
         let text = drop_in(&hasty, &["nginx".parse().unwrap()]);
         assert!(text.ends_with("--wait --for 30s\nTimeoutStopSec=35s\n"), "{text}");
     }
 
-    fn nginx(stops: &[&str]) -> Adopted {
-        Adopted {
+    fn nginx(stops: &[&str]) -> AdoptedUnit {
+        AdoptedUnit {
             unit: "nginx.service".to_owned(),
             key: "nginx.service".to_owned(),
             mesh: "/usr/bin/mesh".to_owned(),
@@ -273,11 +273,11 @@ ExecStop=-/sbin/start-stop-daemon --quiet --stop --retry QUIT/5 --pidfile /run/n
     #[test]
     fn generated_files_are_recognized() {
         let text = drop_in(&nginx(&[]), &["nginx".parse().unwrap()]);
-        assert_eq!(whose(&text, "nginx.service"), Whose::Ours);
-        assert_eq!(whose(&text, "web.service"), Whose::Others);
-        assert_eq!(whose(&text.replace("30s", "5m"), "nginx.service"), Whose::Changed);
-        assert_eq!(whose("", "nginx.service"), Whose::Others);
-        assert_eq!(whose(&header("nginx.service"), "nginx.service"), Whose::Changed);
+        assert_eq!(file_origin(&text, "nginx.service"), FileOrigin::Ours);
+        assert_eq!(file_origin(&text, "web.service"), FileOrigin::Others);
+        assert_eq!(file_origin(&text.replace("30s", "5m"), "nginx.service"), FileOrigin::Changed);
+        assert_eq!(file_origin("", "nginx.service"), FileOrigin::Others);
+        assert_eq!(file_origin(&header("nginx.service"), "nginx.service"), FileOrigin::Changed);
     }
 
     #[test]
@@ -290,7 +290,7 @@ ExecStop=-/sbin/start-stop-daemon --quiet --stop --retry QUIT/5 --pidfile /run/n
             ("[Unit]\nExecStop=/a\n", &[]),
         ];
         for (text, want) in cases {
-            assert_eq!(stops(text), *want, "{text:?}");
+            assert_eq!(stop_commands(text), *want, "{text:?}");
         }
     }
 
@@ -301,8 +301,8 @@ ExecStop=-/sbin/start-stop-daemon --quiet --stop --retry QUIT/5 --pidfile /run/n
         let text = drop_in(&nginx(&["/a"]), &id);
         let again =
             format!("{cat}\n# /etc/override.conf\n[Service]\n\n# /etc/zz-mesh.conf\n{text}");
-        assert_ne!(stops(&again), ["/a"], "systemd would drain first");
-        assert_eq!(stops(&without(&again, Path::new("/etc/zz-mesh.conf"))), ["/a"]);
+        assert_ne!(stop_commands(&again), ["/a"], "systemd would drain first");
+        assert_eq!(stop_commands(&without_file(&again, Path::new("/etc/zz-mesh.conf"))), ["/a"]);
     }
 
     #[test]

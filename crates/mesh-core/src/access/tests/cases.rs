@@ -26,7 +26,7 @@ fn default_is_deny_and_deny_rule_wins() {
         ),
     ];
     for (case, toml, caller, allowed, reason) in cases {
-        let decision = ask(&access(toml), &service(caller), None);
+        let decision = authorize(&access(toml), &service(caller), None);
         assert_eq!((decision.allowed, decision.reason.id().as_str()), (allowed, reason), "{case}");
         assert!(decision.audited.is_empty(), "{case}");
     }
@@ -66,7 +66,7 @@ fn audit_modes_record_without_enforcing() {
         ),
     ];
     for (case, toml, allowed, reason, audited) in cases {
-        let decision = ask(&access(toml), &service("web"), None);
+        let decision = authorize(&access(toml), &service("web"), None);
         assert_eq!(
             (decision.allowed, decision.reason.id().as_str()),
             (*allowed, *reason),
@@ -81,10 +81,10 @@ fn audit_modes_record_without_enforcing() {
 fn service_mode_overrides_mesh_default() {
     let mut world = World::with_access(AccessMode::Audit);
     let audits = crate::compile::access(&world.state, &name("orders")).unwrap();
-    assert!(ask(&audits, &service("web"), None).allowed);
+    assert!(authorize(&audits, &service("web"), None).allowed);
     world.policy("o.toml", "[service.orders]\naccess = \"enforce\"\n");
     let enforces = crate::compile::access(&world.state, &name("orders")).unwrap();
-    assert!(!ask(&enforces, &service("web"), None).allowed);
+    assert!(!authorize(&enforces, &service("web"), None).allowed);
 }
 
 #[test]
@@ -107,7 +107,7 @@ fn methods_paths_and_names_match_literally() {
     ];
     for (caller, method, path, want) in cases {
         let http = HttpRequest { method, path, headers: &[] };
-        let got = ask(&access, &service(caller), Some(http)).allowed;
+        let got = authorize(&access, &service(caller), Some(http)).allowed;
         assert_eq!(got, want, "{caller} {method} {path}");
     }
 }
@@ -154,7 +154,7 @@ fn header_match_checks_every_value() {
     for (values, grants, refuses, refuses_pair) in cases {
         let mut headers: Vec<(&str, &[u8])> = values.iter().map(|v| ("x-env", *v)).collect();
         headers.push(("x-other", b"prod"));
-        let allowed = |access| ask(access, &service("web"), get("/", &headers)).allowed;
+        let allowed = |access| authorize(access, &service("web"), get("/", &headers)).allowed;
         assert_eq!(allowed(&allow), *grants, "allow with {values:?}");
         assert_eq!(allowed(&deny), !refuses, "deny with {values:?}");
         assert_eq!(allowed(&pair), !refuses_pair, "deny of the pair with {values:?}");
@@ -181,16 +181,16 @@ fn host_port_does_not_bypass_deny() {
         let all = "[[allow.orders]]\nfrom = [\"*\"]\n";
         let deny = http_access(&format!("{all}[[deny.orders]]\n{rule}"));
         let headers = [("host", host.as_bytes())];
-        let allowed = |access| ask(access, &service("web"), get("/", &headers)).allowed;
+        let allowed = |access| authorize(access, &service("web"), get("/", &headers)).allowed;
         assert_eq!(allowed(&allow), grants, "allow of {wanted} with {host}");
         assert_eq!(allowed(&deny), !refuses, "deny of {wanted} with {host}");
         let header = HeaderMatch::new("host", wanted).unwrap();
         let request = get("/", &headers).unwrap();
-        assert_eq!(any_value_is(&header, &request), takes, "route of {wanted} with {host}");
+        assert_eq!(any_header_value_matches(&header, &request), takes, "route of {wanted} with {host}");
     }
     let other = HeaderMatch::new("x-host", "admin.shop").unwrap();
     let headers = [("x-host", &b"admin.shop:80"[..])];
-    assert!(!any_value_is(&other, &get("/", &headers).unwrap()), "another header has no port");
+    assert!(!any_header_value_matches(&other, &get("/", &headers).unwrap()), "another header has no port");
 }
 
 #[test]
@@ -200,9 +200,9 @@ fn non_text_header_values_match_no_allow() {
     );
     for value in [&b"prod\xff"[..], b"\xc0\xafprod", b"prod\0", b"\xff"] {
         let headers = [("x-env", value)];
-        assert!(!ask(&allow, &service("web"), get("/", &headers)).allowed, "{value:?}");
+        assert!(!authorize(&allow, &service("web"), get("/", &headers)).allowed, "{value:?}");
         let two = [("x-env", &b"prod"[..]), ("x-env", value)];
-        assert!(!ask(&allow, &service("web"), get("/", &two)).allowed, "prod and {value:?}");
+        assert!(!authorize(&allow, &service("web"), get("/", &two)).allowed, "prod and {value:?}");
     }
 }
 
@@ -210,11 +210,11 @@ fn non_text_header_values_match_no_allow() {
 fn opaque_connection_fails_closed_on_http_rules() {
     let narrow = "from = [\"web\"]\nhttp = [{ methods = [\"GET\"] }]\n";
     let allow = http_access(&format!("[[allow.orders]]\n{narrow}"));
-    assert!(ask(&allow, &service("web"), get("/", &[])).allowed);
-    assert!(!ask(&allow, &service("web"), None).allowed);
+    assert!(authorize(&allow, &service("web"), get("/", &[])).allowed);
+    assert!(!authorize(&allow, &service("web"), None).allowed);
     let deny = http_access(&format!("[[allow.orders]]\nfrom = [\"*\"]\n[[deny.orders]]\n{narrow}"));
-    assert!(!ask(&deny, &service("web"), None).allowed);
-    assert!(ask(&deny, &service("batch"), None).allowed);
+    assert!(!authorize(&deny, &service("web"), None).allowed);
+    assert!(authorize(&deny, &service("batch"), None).allowed);
 }
 
 #[test]
@@ -240,7 +240,7 @@ fn sources_match_expected_identities() {
     for (source, allowed) in cases {
         let access = access(&format!("[[allow.orders]]\nfrom = [\"{source}\"]\n"));
         for (kind, caller) in &callers {
-            let got = ask(&access, caller, None).allowed;
+            let got = authorize(&access, caller, None).allowed;
             assert_eq!(got, allowed.contains(kind), "{source} on {kind}");
         }
     }
@@ -250,7 +250,7 @@ fn sources_match_expected_identities() {
 fn wildcard_deny_overrides_allow_by_spiffe_id() {
     let server = id("dc/dc1/server/ctl-1");
     let toml = format!("[[allow.orders]]\nfrom = [\"{server}\"]\n");
-    assert!(ask(&access(&toml), &server, None).allowed);
+    assert!(authorize(&access(&toml), &server, None).allowed);
     let toml = format!("{toml}[[deny.orders]]\nfrom = [\"*\"]\n");
-    assert!(!ask(&access(&toml), &server, None).allowed);
+    assert!(!authorize(&access(&toml), &server, None).allowed);
 }

@@ -106,35 +106,35 @@ fn any_access() -> impl Strategy<Value = ServiceAccess> {
 type Headers = Vec<(&'static str, &'static [u8])>;
 
 #[derive(Clone, Debug)]
-struct Asked {
+struct TestRequest {
     caller: SpiffeId,
     http: Option<(&'static str, &'static str, Headers)>,
 }
 
-impl Asked {
-    fn of(&self, access: &ServiceAccess, check: impl Fn(&ServiceAccess, &AccessRequest<'_>)) {
+impl TestRequest {
+    fn check_against(&self, access: &ServiceAccess, check: impl Fn(&ServiceAccess, &AccessRequest<'_>)) {
         let http = self.http.as_ref();
         let http = http.map(|(method, path, headers)| HttpRequest { method, path, headers });
         check(access, &AccessRequest { caller: &self.caller, http });
     }
 }
 
-fn asked() -> impl Strategy<Value = Asked> {
+fn any_request() -> impl Strategy<Value = TestRequest> {
     let header = (prop::sample::select(vec!["x-a", "host"]), prop::sample::select(&VALUES[..]));
     let http = (
         prop::sample::select(vec!["GET", "POST", "get"]),
         prop::sample::select(&PATHS[..]),
         prop::collection::vec(header, 0..4),
     );
-    (caller(), prop::option::weighted(0.8, http)).prop_map(|(caller, http)| Asked { caller, http })
+    (caller(), prop::option::weighted(0.8, http)).prop_map(|(caller, http)| TestRequest { caller, http })
 }
 
 proptest! {
     #![proptest_config(ProptestConfig { cases: 2000, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn decide_matches_reference(access in any_access(), asked in asked()) {
-        asked.of(&access, |access, request| {
+    fn decide_matches_reference(access in any_access(), asked in any_request()) {
+        asked.check_against(&access, |access, request| {
             let decision = decide(access, request);
             assert_eq!(decision.allowed, reference::allowed(access, request));
             for rule in &access.rules {
@@ -145,8 +145,8 @@ proptest! {
 
     /// Headers can be omitted if no rule matches on them.
     #[test]
-    fn headers_are_ignored_unless_a_rule_uses_them(access in any_access(), asked in asked()) {
-        asked.of(&access, |access, request| {
+    fn headers_are_ignored_unless_a_rule_uses_them(access in any_access(), asked in any_request()) {
+        asked.check_against(&access, |access, request| {
             let http = request.http.map(|http| HttpRequest { headers: &[], ..http });
             let without = AccessRequest { http, ..*request };
             if !access.looks_at_headers() {
@@ -158,10 +158,10 @@ proptest! {
     /// An audit-mode rule is reported if and only if enforcing that rule alone would reverse the
     /// verdict.
     #[test]
-    fn audited_rules_would_reverse_the_verdict(access in any_access(), asked in asked()) {
+    fn audited_rules_would_reverse_the_verdict(access in any_access(), asked in any_request()) {
         let mut seen = std::collections::BTreeSet::new();
         prop_assume!(access.rules.iter().all(|rule| seen.insert(rule.id.clone())));
-        asked.of(&access, |access, request| {
+        asked.check_against(&access, |access, request| {
             let decision = decide(access, request);
             let now = reference::allowed_by_rules(access, request);
             for (at, rule) in access.rules.iter().enumerate() {
@@ -175,8 +175,8 @@ proptest! {
     }
 
     #[test]
-    fn adding_allow_never_removes_access(access in any_access(), more in rule(RuleKind::Allow), at: prop::sample::Index, asked in asked()) {
-        asked.of(&access, |access, request| {
+    fn adding_allow_never_removes_access(access in any_access(), more in rule(RuleKind::Allow), at: prop::sample::Index, asked in any_request()) {
+        asked.check_against(&access, |access, request| {
             let mut wider = access.clone();
             wider.rules.insert(at.index(access.rules.len() + 1), more.clone());
             assert!(decide(&wider, request).allowed >= decide(access, request).allowed);
@@ -184,8 +184,8 @@ proptest! {
     }
 
     #[test]
-    fn adding_deny_never_grants_access(access in any_access(), more in rule(RuleKind::Deny), at: prop::sample::Index, asked in asked()) {
-        asked.of(&access, |access, request| {
+    fn adding_deny_never_grants_access(access in any_access(), more in rule(RuleKind::Deny), at: prop::sample::Index, asked in any_request()) {
+        asked.check_against(&access, |access, request| {
             let mut narrower = access.clone();
             narrower.rules.insert(at.index(access.rules.len() + 1), more.clone());
             assert!(decide(&narrower, request).allowed <= decide(access, request).allowed);
@@ -198,9 +198,9 @@ proptest! {
             let rules = Just(access.rules.clone()).prop_shuffle();
             (Just(access), rules)
         }),
-        asked in asked(),
+        asked in any_request(),
     ) {
-        asked.of(&access, |access, request| {
+        asked.check_against(&access, |access, request| {
             let shuffled = ServiceAccess { rules: rules.clone(), ..access.clone() };
             assert_eq!(decide(&shuffled, request).allowed, decide(access, request).allowed);
         });
@@ -217,9 +217,9 @@ proptest! {
         ];
         let mut world = World::new();
         let all = names.iter().zip(texts).map(|(name, toml)| file(name, toml)).collect();
-        world.done(&crate::testing::admin(), crate::testing::files(all, &[]));
+        world.apply_ok(&crate::testing::admin(), crate::testing::files(all, &[]));
         let access = crate::compile::access(&world.state, &name("orders")).unwrap();
-        prop_assert_eq!(ask(&access, &service("web"), None).reason.id(), "allow.orders/x");
-        prop_assert_eq!(ask(&access, &service("batch"), None).reason.id(), "deny.orders/w");
+        prop_assert_eq!(authorize(&access, &service("web"), None).reason.id(), "allow.orders/x");
+        prop_assert_eq!(authorize(&access, &service("batch"), None).reason.id(), "deny.orders/w");
     }
 }

@@ -26,7 +26,7 @@ pub(super) fn applies(rule: &CompiledRule, request: &AccessRequest<'_>) -> bool 
     let deny = rule.id.kind == RuleKind::Deny;
     let mut from = false;
     for source in &rule.from {
-        from |= names(&source.to_string(), &request.caller.to_string(), deny);
+        from |= source_names_caller(&source.to_string(), &request.caller.to_string(), deny);
     }
     if !from {
         return false;
@@ -50,7 +50,7 @@ pub(super) fn applies(rule: &CompiledRule, request: &AccessRequest<'_>) -> bool 
 }
 
 /// Compares the string forms, as someone reading the policy would.
-fn names(source: &str, caller: &str, deny: bool) -> bool {
+fn source_names_caller(source: &str, caller: &str, deny: bool) -> bool {
     let ours = caller.strip_prefix("spiffe://td.mesh.internal/");
     let parts: Vec<&str> = ours.map(|path| path.split('/').collect()).unwrap_or_default();
     match (source, &parts[..]) {
@@ -82,7 +82,7 @@ fn path_fits(wanted: &PathMatch, path: &str, deny: bool) -> bool {
         PathMatch::Exact(exact) => exact == path,
         PathMatch::Prefix(prefix) => segments(path).starts_with(&segments(prefix)),
         PathMatch::Regex(pattern) => {
-            spellings.any(|path| whole(pattern.as_str(), path.as_bytes(), deny))
+            spellings.any(|path| matches_pattern(pattern.as_str(), path.as_bytes(), deny))
         }
     }
 }
@@ -108,7 +108,7 @@ fn header_fits(wanted: &HeaderMatch, http: &HttpRequest<'_>, deny: bool) -> bool
     let fits = |value: &Vec<u8>| match form {
         "exact" => lower(value) == text,
         "prefix" => lower(value).starts_with(&text),
-        _ => whole(wanted_pattern(wanted), value, deny),
+        _ => matches_pattern(wanted_pattern(wanted), value, deny),
     };
     if !deny {
         return lines.iter().all(fits);
@@ -145,7 +145,7 @@ fn wanted_pattern(wanted: &HeaderMatch) -> &str {
 }
 
 /// Evaluates the few patterns of these tests without a regex engine. `(` is an invalid pattern.
-fn whole(pattern: &str, value: &[u8], deny: bool) -> bool {
+fn matches_pattern(pattern: &str, value: &[u8], deny: bool) -> bool {
     match pattern {
         "1.*" => value.first() == Some(&b'1'),
         "1, ?2" => matches!(value, b"1,2" | b"1, 2"),

@@ -5,7 +5,7 @@ use std::fmt;
 use toml::de::DeValue;
 
 use crate::policy::{Balance, Balancer, HashKey, Locality};
-use crate::tomltext::{Keys, Table, Value, Walk, format_duration, inline, string};
+use crate::tomltext::{Keys, Table, Value, TomlReader, format_duration, inline, string};
 
 const BALANCE: Keys = Keys { known: &["by", "key", "slow_start", "panic", "locality"], later: &[] };
 const KEY: Keys = Keys { known: &["header", "cookie", "ttl"], later: &["query"] };
@@ -17,7 +17,7 @@ const LOCALITY_TEXT: &str = "such as { prefer = \"zone\", spill = \"70%\" }";
 
 /// The value of `by`, before it is combined with a hash key.
 #[derive(Clone, Copy)]
-enum By {
+enum Algorithm {
     Ewma,
     RoundRobin,
     LeastRequest,
@@ -28,14 +28,14 @@ enum By {
 
 /// The algorithm names. `weighted` is an alias for users who look for it, although all algorithms
 /// honor weights.
-const NAMES: [(&str, By); 7] = [
-    ("ewma", By::Ewma),
-    ("round_robin", By::RoundRobin),
-    ("weighted", By::RoundRobin),
-    ("least_request", By::LeastRequest),
-    ("random", By::Random),
-    ("ring_hash", By::RingHash),
-    ("maglev", By::Maglev),
+const NAMES: [(&str, Algorithm); 7] = [
+    ("ewma", Algorithm::Ewma),
+    ("round_robin", Algorithm::RoundRobin),
+    ("weighted", Algorithm::RoundRobin),
+    ("least_request", Algorithm::LeastRequest),
+    ("random", Algorithm::Random),
+    ("ring_hash", Algorithm::RingHash),
+    ("maglev", Algorithm::Maglev),
 ];
 
 const SPILL_PERCENT: u32 = 70;
@@ -46,14 +46,14 @@ const COOKIE_MS_MAX: u64 = 365 * 24 * 3_600_000;
 const NAME_BYTES_MAX: usize = 128;
 
 /// Parses the value of `balance`.
-pub(super) fn balance(walk: &mut Walk<'_>, value: &Value<'_>) -> Balance {
+pub(super) fn balance(walk: &mut TomlReader<'_>, value: &Value<'_>) -> Balance {
     if let DeValue::String(_) = value.get_ref() {
-        let by = walk.choice("balance", value, &NAMES).unwrap_or(By::Ewma);
+        let by = walk.choice("balance", value, &NAMES).unwrap_or(Algorithm::Ewma);
         return Balance { by: balancer(by, None), ..Balance::USUAL };
     }
     let Some(table) = walk.table("balance", value, BALANCE_TEXT) else { return Balance::USUAL };
     walk.keys(&table, &BALANCE);
-    let by = table.get("by").and_then(|v| walk.choice("by", v, &NAMES)).unwrap_or(By::Ewma);
+    let by = table.get("by").and_then(|v| walk.choice("by", v, &NAMES)).unwrap_or(Algorithm::Ewma);
     let key = table.get("key").and_then(|v| key(walk, v));
     let by = balancer(by, key);
     if let Some(value) = table.get("key")
@@ -76,18 +76,18 @@ pub(super) fn balance(walk: &mut Walk<'_>, value: &Value<'_>) -> Balance {
     }
 }
 
-fn balancer(by: By, key: Option<HashKey>) -> Balancer {
+fn balancer(by: Algorithm, key: Option<HashKey>) -> Balancer {
     match by {
-        By::Ewma => Balancer::Ewma,
-        By::RoundRobin => Balancer::RoundRobin,
-        By::LeastRequest => Balancer::LeastRequest,
-        By::Random => Balancer::Random,
-        By::RingHash => Balancer::RingHash(key.unwrap_or_default()),
-        By::Maglev => Balancer::Maglev(key.unwrap_or_default()),
+        Algorithm::Ewma => Balancer::Ewma,
+        Algorithm::RoundRobin => Balancer::RoundRobin,
+        Algorithm::LeastRequest => Balancer::LeastRequest,
+        Algorithm::Random => Balancer::Random,
+        Algorithm::RingHash => Balancer::RingHash(key.unwrap_or_default()),
+        Algorithm::Maglev => Balancer::Maglev(key.unwrap_or_default()),
     }
 }
 
-fn key(walk: &mut Walk<'_>, value: &Value<'_>) -> Option<HashKey> {
+fn key(walk: &mut TomlReader<'_>, value: &Value<'_>) -> Option<HashKey> {
     if value.get_ref().as_str() == Some("caller") {
         return Some(HashKey::Caller);
     }
@@ -112,19 +112,19 @@ fn key(walk: &mut Walk<'_>, value: &Value<'_>) -> Option<HashKey> {
     }
 }
 
-fn ttl(walk: &mut Walk<'_>, table: &Table<'_, '_>) -> Option<u64> {
+fn ttl(walk: &mut TomlReader<'_>, table: &Table<'_, '_>) -> Option<u64> {
     walk.duration("ttl", table.get("ttl")?, COOKIE_MS_MIN..=COOKIE_MS_MAX)
 }
 
 fn name(
-    walk: &mut Walk<'_>, what: &str, value: &Value<'_>, expected: &str, good: impl Fn(u8) -> bool,
+    walk: &mut TomlReader<'_>, what: &str, value: &Value<'_>, expected: &str, good: impl Fn(u8) -> bool,
 ) -> Option<String> {
     let text = walk.string(what, value, expected)?;
     let fits = (1..=NAME_BYTES_MAX).contains(&text.len()) && text.bytes().all(good);
     if fits { Some(text.to_owned()) } else { walk.mismatch(what, value, expected) }
 }
 
-fn locality(walk: &mut Walk<'_>, value: &Value<'_>) -> Option<Locality> {
+fn locality(walk: &mut TomlReader<'_>, value: &Value<'_>) -> Option<Locality> {
     let table = walk.table("locality", value, LOCALITY_TEXT)?;
     walk.keys(&table, &LOCALITY);
     match table.get("prefer") {
@@ -139,7 +139,7 @@ fn locality(walk: &mut Walk<'_>, value: &Value<'_>) -> Option<Locality> {
 }
 
 /// Parses a percentage string from `least` to 100, such as `70%`.
-fn percent(walk: &mut Walk<'_>, what: &str, value: &Value<'_>, least: u32) -> Option<u32> {
+fn percent(walk: &mut TomlReader<'_>, what: &str, value: &Value<'_>, least: u32) -> Option<u32> {
     let expected = format!("a percentage from \"{least}%\" to \"100%\"");
     let text = walk.string(what, value, &expected)?;
     let digits = text.strip_suffix('%').filter(|text| text.bytes().all(|b| b.is_ascii_digit()));

@@ -10,9 +10,9 @@ use crate::limits::{
 };
 use crate::name::{ServiceName, SubsetName};
 use crate::policy::{
-    External, Fallback, HeaderChanges, HeaderMatch, Limit, Origin, OwnAnswer, PathMatch,
+    External, Fallback, HeaderChanges, HeaderMatch, Limit, Origin, DirectResponse, PathMatch,
     PolicyFile, PolicyObject, Protocol, QueryMatch, Resilience, Respond, Route, RouteMatch, Rule,
-    RuleKind, ServiceOptions, ServicePolicy, Steering, Target, ValueMatch,
+    RuleKind, ServiceOptions, ServicePolicy, RouteActions, Target, ValueMatch,
 };
 
 /// Validates `files` as a whole: IDs, protocols, subsets and limits.
@@ -20,7 +20,7 @@ use crate::policy::{
 /// Returns up to `DIAGNOSTICS_MAX` diagnostics, sorted by file and line. An empty result means that
 /// the policy is valid.
 pub fn check(files: &[PolicyFile]) -> Vec<Diagnostic> {
-    check_by(files, false)
+    run_checks(files, false)
 }
 
 /// Like `check`, for newly proposed policy. It also rejects settings that would have no effect.
@@ -28,10 +28,10 @@ pub fn check(files: &[PolicyFile]) -> Vec<Diagnostic> {
 /// Replicas never run this when applying the log, so it can become stricter without a new feature
 /// level.
 pub fn check_proposed(files: &[PolicyFile]) -> Vec<Diagnostic> {
-    check_by(files, true)
+    run_checks(files, true)
 }
 
-fn check_by(files: &[PolicyFile], is_proposed: bool) -> Vec<Diagnostic> {
+fn run_checks(files: &[PolicyFile], is_proposed: bool) -> Vec<Diagnostic> {
     let mut checker =
         Checker { found: Vec::new(), services: BTreeMap::new(), externals: BTreeMap::new() };
     checker.files(files);
@@ -58,7 +58,7 @@ fn check_by(files: &[PolicyFile], is_proposed: bool) -> Vec<Diagnostic> {
     checker.patterns(files);
     checker.found.sort();
     checker.found.truncate(DIAGNOSTICS_MAX);
-    let diagnostic = |found: Found| {
+    let diagnostic = |found: Finding| {
         let file = files.get(found.file)?;
         Some(Diagnostic::about_line(&file.name, &file.text, found.line, found.message))
     };
@@ -67,21 +67,21 @@ fn check_by(files: &[PolicyFile], is_proposed: bool) -> Vec<Diagnostic> {
 
 /// An error at one line of the file with index `file`.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct Found {
+struct Finding {
     file: usize,
     line: u32,
     message: String,
 }
 
 struct Checker<'a> {
-    found: Vec<Found>,
+    found: Vec<Finding>,
     services: BTreeMap<&'a ServiceName, &'a ServicePolicy>,
     externals: BTreeMap<&'a ServiceName, &'a Origin>,
 }
 
 impl<'a> Checker<'a> {
     fn error(&mut self, file: usize, line: u32, message: String) {
-        self.found.push(Found { file, line, message });
+        self.found.push(Finding { file, line, message });
     }
 
     /// Checks the names, number and total size of the files.
@@ -123,7 +123,7 @@ impl<'a> Checker<'a> {
                 // The duplicate service is already reported.
                 Entry::Occupied(_) if matches!(object, PolicyObject::Options(_)) => {}
                 Entry::Occupied(entry) => {
-                    let message = twice(object, entry.key(), entry.get());
+                    let message = duplicate_message(object, entry.key(), entry.get());
                     self.error(at, origin.line, message);
                 }
             }
@@ -165,7 +165,7 @@ impl<'a> Checker<'a> {
         if rule.http.is_empty() {
             return;
         }
-        if let Some(why) = self.not_http(&rule.id.service) {
+        if let Some(why) = self.non_http_reason(&rule.id.service) {
             let message = format!("{} has HTTP matches, but {why}", rule.id);
             self.error(file, rule.origin.line, message);
         }
@@ -173,7 +173,7 @@ impl<'a> Checker<'a> {
 
     /// Checks that a limit that inspects requests is for an HTTP service.
     fn limit(&mut self, file: usize, limit: &Limit) {
-        if let Some(why) = limit.needs_http().then(|| self.not_http(&limit.id.service)).flatten() {
+        if let Some(why) = limit.needs_http().then(|| self.non_http_reason(&limit.id.service)).flatten() {
             let message = format!("{} looks at requests, but {why}", limit.id);
             self.error(file, limit.origin.line, message);
         }
@@ -181,7 +181,7 @@ impl<'a> Checker<'a> {
 
     /// `proxy_protocol` is for TCP services of the mesh, and all other options are for HTTP.
     fn options(&mut self, file: usize, one: &ServiceOptions) {
-        let (name, not_http) = (&one.service, self.not_http(&one.service));
+        let (name, not_http) = (&one.service, self.non_http_reason(&one.service));
         for key in super::option_keys(&one.options) {
             let problem = match (key, &not_http) {
                 ("proxy_protocol" | "trusted_proxies", _) if self.externals.contains_key(name) => {
@@ -204,7 +204,7 @@ impl<'a> Checker<'a> {
     fn balance(&mut self, file: usize, policy: &ServicePolicy) {
         let key = policy.balance.by.key().filter(|key| key.needs_http());
         if key.is_some()
-            && let Some(why) = self.not_http(&policy.service)
+            && let Some(why) = self.non_http_reason(&policy.service)
         {
             let message = format!("service.{} balances by a header, but {why}", policy.service);
             self.error(file, policy.origin.line, message);
@@ -215,7 +215,7 @@ impl<'a> Checker<'a> {
     /// actions.
     fn routes(&mut self, file: usize, policy: &'a ServicePolicy) {
         for route in &policy.routes {
-            let Steering { answer, rewrite, headers, cors, mirror, fault } = &route.steering;
+            let RouteActions { answer, rewrite, headers, cors, mirror, fault } = &route.steering;
             let for_http = [
                 ("a match", route.matches != RouteMatch::default()),
                 ("respond or redirect", answer.is_some()),
@@ -226,7 +226,7 @@ impl<'a> Checker<'a> {
                 ("fault, which connections take from the service itself", fault.is_some()),
             ];
             let given = for_http.into_iter().filter(|(_, given)| *given);
-            if let Some(why) = self.not_http(&policy.service) {
+            if let Some(why) = self.non_http_reason(&policy.service) {
                 for (key, _) in given {
                     let message =
                         format!("service.{} has a route with {key}, but {why}", policy.service);
@@ -235,8 +235,8 @@ impl<'a> Checker<'a> {
             }
             self.targets(file, policy, route);
             let is_readable = match &route.steering.answer {
-                Some(OwnAnswer::Respond(answer)) => answer.as_grpc().is_some(),
-                Some(OwnAnswer::Redirect(_)) => false,
+                Some(DirectResponse::Respond(answer)) => answer.as_grpc().is_some(),
+                Some(DirectResponse::Redirect(_)) => false,
                 None => route.steering.cors.is_none(),
             };
             if !is_readable && policy.protocol == Some(Protocol::Grpc) {
@@ -269,7 +269,7 @@ impl<'a> Checker<'a> {
     fn fault(&mut self, file: usize, policy: &ServicePolicy) {
         let abort = policy.fault.as_ref().and_then(|fault| fault.abort);
         let status = abort.is_some_and(|abort| abort.status.or(abort.grpc).is_some());
-        if status && let Some(why) = self.not_http(&policy.service) {
+        if status && let Some(why) = self.non_http_reason(&policy.service) {
             let message = format!("fault of service.{} has a status, but {why}", policy.service);
             self.error(file, policy.origin.line, message);
         }
@@ -311,12 +311,12 @@ impl<'a> Checker<'a> {
                 self.error(file, line, message);
             }
             if *to != policy.service
-                && let Some(message) = self.other_kind(&policy.service, to)
+                && let Some(message) = self.protocol_mismatch(&policy.service, to)
             {
                 self.error(file, line, message);
             }
             if let Some(subset) = subset
-                && let Some(why) = self.no_subset(to, subset)
+                && let Some(why) = self.missing_subset_reason(to, subset)
             {
                 self.error(
                     file,
@@ -329,8 +329,8 @@ impl<'a> Checker<'a> {
 
     /// Returns why traffic for `service` cannot be routed to `to`. Both must be HTTP services, or
     /// both TCP.
-    fn other_kind(&self, service: &ServiceName, to: &ServiceName) -> Option<String> {
-        match (self.not_http(service), self.not_http(to)) {
+    fn protocol_mismatch(&self, service: &ServiceName, to: &ServiceName) -> Option<String> {
+        match (self.non_http_reason(service), self.non_http_reason(to)) {
             (None, Some(why)) => Some(format!("route sends requests to {to}, but {why}")),
             (Some(_), None) => {
                 Some(format!("route sends connections to {to}, which takes requests only"))
@@ -351,8 +351,8 @@ impl<'a> Checker<'a> {
             ("circuit.fallback with an answer", matches!(fallback, Some(Fallback::Answer(_)))),
         ];
         let line = policy.origin.line;
-        let opaque = self.not_http(name);
-        let for_http = for_http.into_iter().chain(policy.resilience.for_requests());
+        let opaque = self.non_http_reason(name);
+        let for_http = for_http.into_iter().chain(policy.resilience.http_only_keys());
         for (key, _) in for_http.filter(|(_, given)| *given) {
             if let Some(why) = &opaque {
                 self.error(file, line, format!("service.{name} has {key}, but {why}"));
@@ -369,7 +369,7 @@ impl<'a> Checker<'a> {
             self.error(file, line, message);
         }
         let Some(Fallback::Service(other)) = fallback else { return };
-        let problem = match (&opaque, self.not_http(other)) {
+        let problem = match (&opaque, self.non_http_reason(other)) {
             _ if other == name => Some("that is the service itself".to_owned()),
             (None, Some(why)) => Some(why),
             (Some(why), None) => Some(format!("that speaks HTTP, and {why}")),
@@ -381,7 +381,7 @@ impl<'a> Checker<'a> {
     }
 
     /// Returns why `service` is not an HTTP service, or `None` if it is.
-    fn not_http(&self, service: &ServiceName) -> Option<String> {
+    fn non_http_reason(&self, service: &ServiceName) -> Option<String> {
         let expected = "expected protocol = \"http\", \"http2\" or \"grpc\"";
         let declared = self.services.get(service);
         match declared.and_then(|policy| policy.protocol.map(|protocol| (policy, protocol))) {
@@ -400,7 +400,7 @@ impl<'a> Checker<'a> {
     }
 
     /// Returns an explanation if `service` has no subset `name`.
-    fn no_subset(&self, service: &ServiceName, name: &SubsetName) -> Option<String> {
+    fn missing_subset_reason(&self, service: &ServiceName, name: &SubsetName) -> Option<String> {
         let subsets = self.services.get(service).map(|policy| &policy.subsets);
         if subsets.is_some_and(|subsets| subsets.contains_key(name)) {
             return None;
@@ -432,7 +432,7 @@ fn patterns(object: &PolicyObject) -> usize {
     }
 }
 
-fn twice(object: &PolicyObject, id: &str, first: &Origin) -> String {
+fn duplicate_message(object: &PolicyObject, id: &str, first: &Origin) -> String {
     match object {
         PolicyObject::Rule(rule) if !rule.named => {
             format!("the same rule stands twice, first at {first} (its id is {id})")

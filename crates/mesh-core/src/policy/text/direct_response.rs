@@ -3,11 +3,11 @@
 use super::route_action::{fields, print_fields};
 use crate::limits::RESPOND_BODY_BYTES_MAX;
 use crate::policy::Respond;
-use crate::tomltext::{Table, Value, Walk, string};
+use crate::tomltext::{Table, Value, TomlReader, string};
 
 /// Parses `{ status, body, headers }` or `{ grpc, message, headers }`. The caller has already
 /// checked the keys of `table`.
-pub(super) fn read(walk: &mut Walk<'_>, table: &Table<'_, '_>) -> Respond {
+pub(super) fn read(walk: &mut TomlReader<'_>, table: &Table<'_, '_>) -> Respond {
     if let Some(code) = table.get("grpc") {
         return grpc(walk, table, code);
     }
@@ -34,7 +34,7 @@ pub(super) fn read(walk: &mut Walk<'_>, table: &Table<'_, '_>) -> Respond {
     Respond { status, body, headers: headers.unwrap_or_default() }
 }
 
-fn grpc(walk: &mut Walk<'_>, table: &Table<'_, '_>, code: &Value<'_>) -> Respond {
+fn grpc(walk: &mut TomlReader<'_>, table: &Table<'_, '_>, code: &Value<'_>) -> Respond {
     for key in ["status", "body"] {
         if let Some(value) = table.get(key) {
             let message =
@@ -65,7 +65,7 @@ fn grpc(walk: &mut Walk<'_>, table: &Table<'_, '_>, code: &Value<'_>) -> Respond
 }
 
 /// Parses a response status.
-pub(super) fn status(walk: &mut Walk<'_>, value: &Value<'_>) -> Option<u16> {
+pub(super) fn status(walk: &mut TomlReader<'_>, value: &Value<'_>) -> Option<u16> {
     walk.integer("status", value, 200..=599).and_then(|status| u16::try_from(status).ok())
 }
 

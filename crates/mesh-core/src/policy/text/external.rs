@@ -1,18 +1,18 @@
 //! Parses `[external.NAME]`.
 
-use super::Placed;
+use super::PositionedObject;
 use crate::limits::OUTSIDE_HOSTS_MAX;
 use crate::name::ServiceName;
 use crate::path::canonical_host;
-use crate::policy::{External, OutsideTls, PolicyObject};
-use crate::tomltext::{Keys, Table, Value, Walk};
+use crate::policy::{External, ExternalTls, PolicyObject};
+use crate::tomltext::{Keys, Table, Value, TomlReader};
 
 const EXTERNAL: Keys = Keys { known: &["hosts", "tls"], later: &["cert", "key", "proxy"] };
 const TLS: Keys = Keys { known: &["name", "ca"], later: &["cert", "key"] };
 const HOSTS: &str = "a list such as [\"api.example.com:443\"]";
 
 /// Parses the tables under `external`.
-pub(super) fn externals(walk: &mut Walk<'_>, value: &Value<'_>, found: &mut Vec<Placed>) {
+pub(super) fn externals(walk: &mut TomlReader<'_>, value: &Value<'_>, found: &mut Vec<PositionedObject>) {
     let expected = "a table for each service outside the mesh, written [external.NAME]";
     let Some(services) = walk.table("external", value, expected) else { return };
     for (name, span, value) in services.iter() {
@@ -26,7 +26,7 @@ pub(super) fn externals(walk: &mut Walk<'_>, value: &Value<'_>, found: &mut Vec<
 }
 
 fn external(
-    walk: &mut Walk<'_>, what: &str, table: &Table<'_, '_>, name: Option<ServiceName>,
+    walk: &mut TomlReader<'_>, what: &str, table: &Table<'_, '_>, name: Option<ServiceName>,
 ) -> Option<External> {
     walk.keys(table, &EXTERNAL);
     let hosts = match table.get("hosts") {
@@ -45,9 +45,9 @@ fn external(
 }
 
 /// `true`, `false` or `{ name, ca }`.
-fn tls(walk: &mut Walk<'_>, value: &Value<'_>) -> Option<OutsideTls> {
+fn tls(walk: &mut TomlReader<'_>, value: &Value<'_>) -> Option<ExternalTls> {
     if let Some(on) = value.get_ref().as_bool() {
-        return on.then(OutsideTls::default);
+        return on.then(ExternalTls::default);
     }
     let table =
         walk.table("tls", value, "true, false or a table such as { ca = \"/etc/ssl/own.pem\" }")?;
@@ -69,5 +69,5 @@ fn tls(walk: &mut Walk<'_>, value: &Value<'_>) -> Option<OutsideTls> {
     {
         walk.error(span.clone(), format!("ca is {ca:?}, expected an absolute path"));
     }
-    Some(OutsideTls { name: name.map(|(name, _)| name), ca: ca.map(|(ca, _)| ca) })
+    Some(ExternalTls { name: name.map(|(name, _)| name), ca: ca.map(|(ca, _)| ca) })
 }

@@ -8,7 +8,7 @@ use crate::policy::{
     HeaderMatch, HttpMatch, InvalidMatch, Method, PathMatch, Pattern, QueryMatch, RouteMatch,
     ValueMatch,
 };
-use crate::tomltext::{Keys, Table, Value, Walk};
+use crate::tomltext::{Keys, Table, Value, TomlReader};
 
 const MATCH: Keys = Keys {
     known: &["methods", "path", "path_prefix", "path_regex", "header"],
@@ -24,14 +24,14 @@ const EXPECTED: &str = "a table such as { path_prefix = \"/v2\" }";
 
 /// Parses `{ methods, path | path_prefix | path_regex, header }`. Returns `None` if the value is
 /// not a table.
-pub(super) fn read_match(walk: &mut Walk<'_>, what: &str, value: &Value<'_>) -> Option<HttpMatch> {
+pub(super) fn read_match(walk: &mut TomlReader<'_>, what: &str, value: &Value<'_>) -> Option<HttpMatch> {
     let table = walk.table(what, value, EXPECTED)?;
     walk.keys(&table, &MATCH);
     Some(request(walk, &table))
 }
 
 /// Parses a route's match, which may also use the query and the caller.
-pub(super) fn read_route_match(walk: &mut Walk<'_>, value: &Value<'_>) -> Option<RouteMatch> {
+pub(super) fn read_route_match(walk: &mut TomlReader<'_>, value: &Value<'_>) -> Option<RouteMatch> {
     let table = walk.table("match", value, EXPECTED)?;
     walk.keys(&table, &ROUTE);
     let HttpMatch { methods, path, headers } = request(walk, &table);
@@ -41,14 +41,14 @@ pub(super) fn read_route_match(walk: &mut Walk<'_>, value: &Value<'_>) -> Option
     Some(RouteMatch { path, methods, headers, query, from })
 }
 
-fn request(walk: &mut Walk<'_>, table: &Table<'_, '_>) -> HttpMatch {
+fn request(walk: &mut TomlReader<'_>, table: &Table<'_, '_>) -> HttpMatch {
     let methods = table.get("methods").map(|value| methods(walk, value)).unwrap_or_default();
     let path = path(walk, table);
     let headers = table.get("header").map(|value| pairs(walk, "header", value, HeaderMatch::of));
     HttpMatch { methods, path, headers: headers.unwrap_or_default() }
 }
 
-fn methods(walk: &mut Walk<'_>, value: &Value<'_>) -> Vec<Method> {
+fn methods(walk: &mut TomlReader<'_>, value: &Value<'_>) -> Vec<Method> {
     let expected = "a list such as [\"GET\"]; leave the key out for any method";
     let Some(items) = walk.array("methods", value, expected, MATCH_PARTS_MAX) else {
         return Vec::new();
@@ -56,7 +56,7 @@ fn methods(walk: &mut Walk<'_>, value: &Value<'_>) -> Vec<Method> {
     items.iter().filter_map(|item| walk.parsed("method", item, "a text such as \"GET\"")).collect()
 }
 
-fn path(walk: &mut Walk<'_>, table: &Table<'_, '_>) -> PathMatch {
+fn path(walk: &mut TomlReader<'_>, table: &Table<'_, '_>) -> PathMatch {
     type Read = fn(&str) -> Result<PathMatch, InvalidMatch>;
     let forms: [(&str, Read); 3] = [
         ("path", PathMatch::exact),
@@ -80,7 +80,7 @@ fn path(walk: &mut Walk<'_>, table: &Table<'_, '_>) -> PathMatch {
 
 /// Parses a table that maps names to value matchers.
 fn pairs<T>(
-    walk: &mut Walk<'_>, what: &str, value: &Value<'_>,
+    walk: &mut TomlReader<'_>, what: &str, value: &Value<'_>,
     read: fn(&str, ValueMatch) -> Result<T, InvalidMatch>,
 ) -> Vec<T> {
     let expected = "a table such as { \"x-canary\" = \"1\" }";
@@ -100,7 +100,7 @@ fn pairs<T>(
 }
 
 /// Parses a value matcher: a string for an exact match, or a table.
-fn value_match(walk: &mut Walk<'_>, what: &str, value: &Value<'_>) -> Option<ValueMatch> {
+fn value_match(walk: &mut TomlReader<'_>, what: &str, value: &Value<'_>) -> Option<ValueMatch> {
     let DeValue::Table(_) = value.get_ref() else {
         let expected = "a text, or a table such as { prefix = \"a\" }";
         return walk.string(what, value, expected).map(ValueMatch::exact);

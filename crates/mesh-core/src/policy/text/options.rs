@@ -4,7 +4,7 @@ use super::print::print_sources;
 use super::rule::sources_of;
 use crate::path::Spellings;
 use crate::policy::{ProxyOptions, is_http_upgrade, is_upgrade_protocol};
-use crate::tomltext::{Table, Value, Walk, list, string};
+use crate::tomltext::{Table, Value, TomlReader, list, string};
 
 const UPGRADES_MAX: usize = 64;
 const UPGRADE_BYTES_MAX: usize = 64;
@@ -13,7 +13,7 @@ const PATH_ALLOWS_MAX: usize = 300;
 
 /// Parses the options of a service. The `%2F` and `;` entries of `path_allows` are returned
 /// separately, because `ServicePolicy` stores them.
-pub(super) fn read(walk: &mut Walk<'_>, table: &Table<'_, '_>) -> (Spellings, ProxyOptions) {
+pub(super) fn read(walk: &mut TomlReader<'_>, table: &Table<'_, '_>) -> (Spellings, ProxyOptions) {
     let (mut spellings, mut options) = (Spellings::NONE, ProxyOptions::default());
     if let Some(value) = table.get("path_allows") {
         path_allows(walk, value, &mut spellings, &mut options);
@@ -34,12 +34,12 @@ pub(super) fn read(walk: &mut Walk<'_>, table: &Table<'_, '_>) -> (Spellings, Pr
     (spellings, options)
 }
 
-fn flag(walk: &mut Walk<'_>, table: &Table<'_, '_>, key: &str) -> bool {
+fn flag(walk: &mut TomlReader<'_>, table: &Table<'_, '_>, key: &str) -> bool {
     let Some(value) = table.get(key) else { return false };
     value.get_ref().as_bool().or_else(|| walk.mismatch(key, value, "true or false")) == Some(true)
 }
 
-fn header_kib(walk: &mut Walk<'_>, value: &Value<'_>) -> Option<u32> {
+fn header_kib(walk: &mut TomlReader<'_>, value: &Value<'_>) -> Option<u32> {
     let (min, max) = (ProxyOptions::HEADER_KIB_MIN, ProxyOptions::HEADER_KIB_MAX);
     let number = value.get_ref().as_str().and_then(|text| text.strip_suffix("KiB")?.parse().ok());
     number.filter(|kib| (min..=max).contains(kib)).or_else(|| {
@@ -47,7 +47,7 @@ fn header_kib(walk: &mut Walk<'_>, value: &Value<'_>) -> Option<u32> {
     })
 }
 
-fn upgrades(walk: &mut Walk<'_>, value: &Value<'_>) -> Vec<String> {
+fn upgrades(walk: &mut TomlReader<'_>, value: &Value<'_>) -> Vec<String> {
     let expected = "a list of protocols such as [\"tcp\", \"SPDY/3.1\"]";
     let items = walk.array("upgrades", value, expected, UPGRADES_MAX).unwrap_or_default();
     let protocol = |item: &Value<'_>| match walk.string("upgrades", item, expected)? {
@@ -68,7 +68,7 @@ fn upgrades(walk: &mut Walk<'_>, value: &Value<'_>) -> Vec<String> {
 }
 
 fn path_allows(
-    walk: &mut Walk<'_>, value: &Value<'_>, spellings: &mut Spellings, options: &mut ProxyOptions,
+    walk: &mut TomlReader<'_>, value: &Value<'_>, spellings: &mut Spellings, options: &mut ProxyOptions,
 ) {
     let expected = "a list of \";\" and of escapes such as \"%2F\"";
     for item in walk.array("path_allows", value, expected, PATH_ALLOWS_MAX).unwrap_or_default() {

@@ -5,7 +5,7 @@ use super::{options, resilience};
 use crate::path::Spellings;
 use crate::policy::{
     AccessMode, Balance, External, HeaderMatch, HttpMatch, Limit, LimitScope, Method, Mode, OnLoss,
-    OutsideTls, PathMatch, PolicyObject, ProxyOptions, Route, RouteMatch, Rule, ServicePolicy,
+    ExternalTls, PathMatch, PolicyObject, ProxyOptions, Route, RouteMatch, Rule, ServicePolicy,
     Source, Target, ValueMatch,
 };
 use crate::tomltext::{format_duration, inline, key, list, string};
@@ -131,7 +131,7 @@ pub(super) fn print_limit(out: &mut String, limit: &Limit) {
 fn print_external(out: &mut String, external: &External) {
     line(out, &format!("[external.{}]", external.service));
     pair(out, "hosts", Some(list(external.hosts.iter().map(|host| string(&host.to_string())))));
-    let Some(OutsideTls { name, ca }) = &external.tls else { return };
+    let Some(ExternalTls { name, ca }) = &external.tls else { return };
     let mut pairs = Vec::new();
     pairs.extend(name.as_ref().map(|name| ("name", string(name))));
     pairs.extend(ca.as_ref().map(|ca| ("ca", string(ca))));

@@ -1,12 +1,12 @@
 //! Parses `[[limit.NAME]]`.
 
-use super::Placed;
+use super::PositionedObject;
 use super::print::print_limit;
-use super::rule::{http, named_by, provisional};
+use super::rule::{http, hashed_name, placeholder_name};
 use crate::limits::{LIMIT_KEYS_MAX, LIMITS_PER_SERVICE_MAX, RATE_COUNT_MAX};
 use crate::name::{RuleName, ServiceName};
 use crate::policy::{Limit, LimitId, LimitKey, LimitScope, OnLoss, PolicyObject, Rate};
-use crate::tomltext::{Keys, Table, Value, Walk};
+use crate::tomltext::{Keys, Table, Value, TomlReader};
 
 const LIMIT: Keys = Keys {
     known: &["name", "rate", "burst", "scope", "on_loss", "key", "http"],
@@ -14,12 +14,12 @@ const LIMIT: Keys = Keys {
 };
 const SCOPES: [(&str, LimitScope); 2] =
     [("host", LimitScope::Host), ("mesh", LimitScope::Mesh(OnLoss::Share))];
-const LOSSES: [(&str, OnLoss); 3] =
+const ON_LOSS_MODES: [(&str, OnLoss); 3] =
     [("share", OnLoss::Share), ("open", OnLoss::Open), ("closed", OnLoss::Closed)];
 const RATE: &str = "a text such as \"100/s\", \"30/m\" or \"5/h\"";
 
 /// Parses the tables under `limit`.
-pub(super) fn limits(walk: &mut Walk<'_>, value: &Value<'_>, found: &mut Vec<Placed>) {
+pub(super) fn limits(walk: &mut TomlReader<'_>, value: &Value<'_>, found: &mut Vec<PositionedObject>) {
     let expected = "limits for each service, each written [[limit.NAME]]";
     let Some(services) = walk.table("limit", value, expected) else { return };
     for (name, span, value) in services.iter() {
@@ -36,7 +36,7 @@ pub(super) fn limits(walk: &mut Walk<'_>, value: &Value<'_>, found: &mut Vec<Pla
 }
 
 fn limit(
-    walk: &mut Walk<'_>, what: &str, table: &Table<'_, '_>, service: Option<ServiceName>,
+    walk: &mut TomlReader<'_>, what: &str, table: &Table<'_, '_>, service: Option<ServiceName>,
 ) -> Option<Limit> {
     walk.keys(table, &LIMIT);
     let given = table.get("name");
@@ -53,21 +53,21 @@ fn limit(
     let key = table.get("key").map(|value| keys(walk, value)).unwrap_or_default();
     let http = table.get("http").map(|value| http(walk, value)).unwrap_or_default();
     let named = given.is_some();
-    let id = LimitId { service: service?, name: name.unwrap_or_else(provisional) };
+    let id = LimitId { service: service?, name: name.unwrap_or_else(placeholder_name) };
     let origin = walk.origin(&table.span);
     let mut limit = Limit { id, named, rate: rate?, burst, scope, key, http, origin };
     if !named {
         let mut text = String::new();
         print_limit(&mut text, &limit);
-        limit.id.name = named_by(&text);
+        limit.id.name = hashed_name(&text);
     }
     Some(limit)
 }
 
-fn scope(walk: &mut Walk<'_>, table: &Table<'_, '_>) -> LimitScope {
+fn scope(walk: &mut TomlReader<'_>, table: &Table<'_, '_>) -> LimitScope {
     let scope = table.get("scope").and_then(|v| walk.choice("scope", v, &SCOPES));
     let Some(value) = table.get("on_loss") else { return scope.unwrap_or_default() };
-    let on_loss = walk.choice("on_loss", value, &LOSSES);
+    let on_loss = walk.choice("on_loss", value, &ON_LOSS_MODES);
     match scope {
         Some(LimitScope::Mesh(_)) => LimitScope::Mesh(on_loss.unwrap_or_default()),
         Some(LimitScope::Host) | None => {
@@ -78,7 +78,7 @@ fn scope(walk: &mut Walk<'_>, table: &Table<'_, '_>) -> LimitScope {
     }
 }
 
-fn keys(walk: &mut Walk<'_>, value: &Value<'_>) -> Vec<LimitKey> {
+fn keys(walk: &mut TomlReader<'_>, value: &Value<'_>) -> Vec<LimitKey> {
     let expected = "a list such as [\"identity\"]; leave the key out to count all together";
     let Some(items) = walk.array("key", value, expected, LIMIT_KEYS_MAX) else {
         return Vec::new();

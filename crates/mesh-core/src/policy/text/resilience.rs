@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 
 use super::direct_response;
-use super::service::{LASTING_MS_MAX, TIMEOUT_MS_MAX, timeout};
+use super::service::{STREAM_TIMEOUT_MS_MAX, TIMEOUT_MS_MAX, timeout};
 use crate::limits::{HEDGES_MAX, MATCH_PARTS_MAX, REPLAY_KIB_MAX, RETRIES_MAX};
 use crate::policy::{Circuit, Fallback, Hedge, Outlier, Resilience, Retry, RetryOn};
-use crate::tomltext::{Keys, Table, Value, Walk, format_duration, inline, list, string};
+use crate::tomltext::{Keys, Table, Value, TomlReader, format_duration, inline, list, string};
 
 const RETRY: Keys = Keys {
     known: &["attempts", "on", "backoff", "max_backoff", "budget", "unsafe_methods", "replay"],
@@ -48,23 +48,23 @@ const FALLBACK: Keys =
 const CALLS_MAX: u32 = 1_000_000;
 
 /// Parses the resilience keys of a service.
-pub(super) fn of_service(walk: &mut Walk<'_>, table: &Table<'_, '_>) -> Resilience {
+pub(super) fn read_for_service(walk: &mut TomlReader<'_>, table: &Table<'_, '_>) -> Resilience {
     let adaptive = [("adaptive", true), ("fixed", false)];
     let adaptive = table.get("concurrency").and_then(|v| walk.choice("concurrency", v, &adaptive));
     Resilience {
         outlier: table.get("outlier").and_then(|value| outlier(walk, value)).map(Box::new),
         circuit: table.get("circuit").and_then(|value| circuit(walk, value)).map(Box::new),
         adaptive: adaptive.unwrap_or_default(),
-        ..of_route(walk, table)
+        ..read_for_route(walk, table)
     }
 }
 
 /// Parses the resilience keys that a route may also have.
-pub(super) fn of_route(walk: &mut Walk<'_>, table: &Table<'_, '_>) -> Resilience {
+pub(super) fn read_for_route(walk: &mut TomlReader<'_>, table: &Table<'_, '_>) -> Resilience {
     Resilience {
         per_try_timeout_ms: timeout(walk, table, "per_try_timeout", TIMEOUT_MS_MAX),
-        idle_timeout_ms: timeout(walk, table, "idle_timeout", LASTING_MS_MAX),
-        stream_timeout_ms: timeout(walk, table, "stream_timeout", LASTING_MS_MAX),
+        idle_timeout_ms: timeout(walk, table, "idle_timeout", STREAM_TIMEOUT_MS_MAX),
+        stream_timeout_ms: timeout(walk, table, "stream_timeout", STREAM_TIMEOUT_MS_MAX),
         retry: table.get("retry").and_then(|value| retry(walk, value)).map(Box::new),
         hedge: table.get("hedge").and_then(|value| hedge(walk, value)),
         ..Resilience::default()
@@ -100,14 +100,14 @@ pub fn lines(resilience: &Resilience) -> Vec<String> {
     lines
 }
 
-fn retry(walk: &mut Walk<'_>, value: &Value<'_>) -> Option<Retry> {
+fn retry(walk: &mut TomlReader<'_>, value: &Value<'_>) -> Option<Retry> {
     let table = walk.table("retry", value, "a table such as { attempts = 2, on = [\"503\"] }")?;
     walk.keys(&table, &RETRY);
     let usual = Retry::default();
     let mut on = table.get("on").map(|value| conditions(walk, value)).unwrap_or_default();
     // A request that never reached the application is always safe to retry.
     on.insert(RetryOn::Connect);
-    let mut read = Reader { walk, table: &table };
+    let mut read = DefaultingReader { walk, table: &table };
     let backoff_ms = read.time("backoff", usual.backoff_ms);
     let retry = Retry {
         attempts: read.number("attempts", 0..=RETRIES_MAX, usual.attempts),
@@ -128,13 +128,13 @@ fn retry(walk: &mut Walk<'_>, value: &Value<'_>) -> Option<Retry> {
     Some(retry)
 }
 
-fn conditions(walk: &mut Walk<'_>, value: &Value<'_>) -> BTreeSet<RetryOn> {
+fn conditions(walk: &mut TomlReader<'_>, value: &Value<'_>) -> BTreeSet<RetryOn> {
     let expected = "a list such as [\"reset\", \"503\"]";
     let items = walk.array("on", value, expected, MATCH_PARTS_MAX).unwrap_or_default();
     items.iter().filter_map(|item| condition(walk, item)).collect()
 }
 
-fn condition(walk: &mut Walk<'_>, value: &Value<'_>) -> Option<RetryOn> {
+fn condition(walk: &mut TomlReader<'_>, value: &Value<'_>) -> Option<RetryOn> {
     let text = walk.string("on", value, "a text such as \"reset\" or \"503\"")?;
     if let Ok(status @ 400..=599) = text.parse() {
         return Some(RetryOn::Status(status));
@@ -149,22 +149,22 @@ fn condition(walk: &mut Walk<'_>, value: &Value<'_>) -> Option<RetryOn> {
     walk.mismatch("on", value, &expected)
 }
 
-fn hedge(walk: &mut Walk<'_>, value: &Value<'_>) -> Option<Hedge> {
+fn hedge(walk: &mut TomlReader<'_>, value: &Value<'_>) -> Option<Hedge> {
     let table = walk.table("hedge", value, "a table such as { after = \"50ms\" }")?;
     walk.keys(&table, &HEDGE);
     if table.get("after").is_none() {
         walk.missing(value.span(), "hedge has no after, expected such as \"50ms\"".to_owned());
     }
     let after_ms = timeout(walk, &table, "after", TIMEOUT_MS_MAX)?;
-    let max = Reader { walk, table: &table }.number("max", 1..=HEDGES_MAX, 1);
+    let max = DefaultingReader { walk, table: &table }.number("max", 1..=HEDGES_MAX, 1);
     Some(Hedge { after_ms, max })
 }
 
-fn outlier(walk: &mut Walk<'_>, value: &Value<'_>) -> Option<Outlier> {
+fn outlier(walk: &mut TomlReader<'_>, value: &Value<'_>) -> Option<Outlier> {
     let table = walk.table("outlier", value, "a table such as { consecutive_5xx = 5 }")?;
     walk.keys(&table, &OUTLIER);
     let usual = Outlier::default();
-    let mut read = Reader { walk, table: &table };
+    let mut read = DefaultingReader { walk, table: &table };
     let eject_ms = read.time("eject", usual.eject_ms);
     Some(Outlier {
         consecutive_5xx: read.number("consecutive_5xx", 0..=CALLS_MAX, usual.consecutive_5xx),
@@ -183,12 +183,12 @@ fn outlier(walk: &mut Walk<'_>, value: &Value<'_>) -> Option<Outlier> {
     })
 }
 
-fn circuit(walk: &mut Walk<'_>, value: &Value<'_>) -> Option<Circuit> {
+fn circuit(walk: &mut TomlReader<'_>, value: &Value<'_>) -> Option<Circuit> {
     let table = walk.table("circuit", value, "a table such as { max_requests = 512 }")?;
     walk.keys(&table, &CIRCUIT);
     let usual = Circuit::default();
     let fallback = table.get("fallback").and_then(|value| fallback(walk, value));
-    let mut read = Reader { walk, table: &table };
+    let mut read = DefaultingReader { walk, table: &table };
     Some(Circuit {
         max_requests: read.number("max_requests", 1..=CALLS_MAX, usual.max_requests),
         max_pending: read.number("max_pending", 0..=CALLS_MAX, usual.max_pending),
@@ -201,7 +201,7 @@ fn circuit(walk: &mut Walk<'_>, value: &Value<'_>) -> Option<Circuit> {
     })
 }
 
-fn fallback(walk: &mut Walk<'_>, value: &Value<'_>) -> Option<Fallback> {
+fn fallback(walk: &mut TomlReader<'_>, value: &Value<'_>) -> Option<Fallback> {
     let expected = "a table such as { status = 503, body = \"busy\" } or { service = \"archive\" }";
     let table = walk.table("fallback", value, expected)?;
     walk.keys(&table, &FALLBACK);
@@ -216,12 +216,12 @@ fn fallback(walk: &mut Walk<'_>, value: &Value<'_>) -> Option<Fallback> {
 }
 
 /// Parses optional keys of one table, falling back to defaults.
-struct Reader<'w, 'x, 'a, 't> {
-    walk: &'w mut Walk<'x>,
+struct DefaultingReader<'w, 'x, 'a, 't> {
+    walk: &'w mut TomlReader<'x>,
     table: &'a Table<'a, 't>,
 }
 
-impl Reader<'_, '_, '_, '_> {
+impl DefaultingReader<'_, '_, '_, '_> {
     fn number(&mut self, key: &str, range: RangeInclusive<u32>, usual: u32) -> u32 {
         let value = self.table.get(key).and_then(|value| self.walk.integer(key, value, range));
         value.unwrap_or(usual)
@@ -232,11 +232,11 @@ impl Reader<'_, '_, '_, '_> {
     }
 
     fn percent(&mut self, key: &str, usual: u32) -> u32 {
-        self.measured(key, "%", 0..=100, usual)
+        self.with_unit(key, "%", 0..=100, usual)
     }
 
     fn kib(&mut self, key: &str, range: RangeInclusive<u32>, usual: u32) -> u32 {
-        self.measured(key, "KiB", range, usual)
+        self.with_unit(key, "KiB", range, usual)
     }
 
     fn flag(&mut self, key: &str) -> bool {
@@ -246,7 +246,7 @@ impl Reader<'_, '_, '_, '_> {
     }
 
     /// Parses a number with a unit, such as `20%`.
-    fn measured(&mut self, key: &str, unit: &str, range: RangeInclusive<u32>, usual: u32) -> u32 {
+    fn with_unit(&mut self, key: &str, unit: &str, range: RangeInclusive<u32>, usual: u32) -> u32 {
         let Some(value) = self.table.get(key) else { return usual };
         let expected = format!("\"{}{unit}\" to \"{}{unit}\"", range.start(), range.end());
         let Some(text) = self.walk.string(key, value, &expected) else { return usual };

@@ -11,10 +11,10 @@ use super::rule::sources;
 use crate::limits::{FAULT_DELAY_MS_MAX, MATCH_PARTS_MAX};
 use crate::path::{canonical, host_and_port};
 use crate::policy::{
-    Abort, Cors, Delay, Fault, Field, FieldChanges, HeaderChanges, Mirror, OwnAnswer, PathMatch,
-    Percent, Redirect, Respond, Rewrite, Scheme, Steering, Throttle, header_name, origin,
+    Abort, Cors, Delay, Fault, Field, FieldChanges, HeaderChanges, Mirror, DirectResponse, PathMatch,
+    Percent, Redirect, Respond, Rewrite, Scheme, RouteActions, Throttle, header_name, origin,
 };
-use crate::tomltext::{Keys, Table, Value, Walk};
+use crate::tomltext::{Keys, Table, Value, TomlReader};
 
 const REDIRECT: Keys = Keys { known: &["scheme", "host", "path", "status"], later: &[] };
 const RESPOND: Keys = Keys { known: &["status", "body", "grpc", "message", "headers"], later: &[] };
@@ -36,9 +36,9 @@ const REDIRECTS: [u32; 5] = [301, 302, 303, 307, 308];
 const MAX_AGE_MS_MAX: u64 = 24 * 3_600_000;
 
 /// Parses the actions of the route in `table`, whose path match is `matched`.
-pub(super) fn read(walk: &mut Walk<'_>, table: &Table<'_, '_>, matched: &PathMatch) -> Steering {
-    let answer = own_answer(walk, table);
-    if answers(table) {
+pub(super) fn read(walk: &mut TomlReader<'_>, table: &Table<'_, '_>, matched: &PathMatch) -> RouteActions {
+    let answer = direct_response(walk, table);
+    if has_direct_response(table) {
         for key in ["to", "rewrite", "mirror"] {
             if let Some(value) = table.get(key) {
                 let message = format!("{key} is given, but the route answers by itself");
@@ -46,7 +46,7 @@ pub(super) fn read(walk: &mut Walk<'_>, table: &Table<'_, '_>, matched: &PathMat
             }
         }
     }
-    Steering {
+    RouteActions {
         answer,
         rewrite: table.get("rewrite").and_then(|value| rewrite(walk, value, matched)),
         headers: table.get("headers").map(|value| headers(walk, value)).unwrap_or_default(),
@@ -57,15 +57,15 @@ pub(super) fn read(walk: &mut Walk<'_>, table: &Table<'_, '_>, matched: &PathMat
 }
 
 /// Returns whether the route in `table` has a direct response.
-pub(super) fn answers(table: &Table<'_, '_>) -> bool {
+pub(super) fn has_direct_response(table: &Table<'_, '_>) -> bool {
     ["redirect", "respond"].iter().any(|key| table.get(key).is_some())
 }
 
-fn own_answer(walk: &mut Walk<'_>, table: &Table<'_, '_>) -> Option<OwnAnswer> {
+fn direct_response(walk: &mut TomlReader<'_>, table: &Table<'_, '_>) -> Option<DirectResponse> {
     match (table.get("redirect"), table.get("respond")) {
         (None, None) => None,
-        (Some(value), None) => redirect(walk, value).map(OwnAnswer::Redirect),
-        (None, Some(value)) => respond(walk, value).map(OwnAnswer::Respond),
+        (Some(value), None) => redirect(walk, value).map(DirectResponse::Redirect),
+        (None, Some(value)) => respond(walk, value).map(DirectResponse::Respond),
         (Some(_), Some(value)) => {
             let message = "redirect and respond are both given, expected one of them";
             walk.error(value.span(), message.to_owned());
@@ -74,7 +74,7 @@ fn own_answer(walk: &mut Walk<'_>, table: &Table<'_, '_>) -> Option<OwnAnswer> {
     }
 }
 
-fn redirect(walk: &mut Walk<'_>, value: &Value<'_>) -> Option<Redirect> {
+fn redirect(walk: &mut TomlReader<'_>, value: &Value<'_>) -> Option<Redirect> {
     let table = walk.table("redirect", value, "a table such as { path = \"/new\" }")?;
     walk.keys(&table, &REDIRECT);
     let scheme = table.get("scheme").and_then(|value| walk.choice("scheme", value, &SCHEMES));
@@ -97,7 +97,7 @@ fn redirect(walk: &mut Walk<'_>, value: &Value<'_>) -> Option<Redirect> {
     Some(Redirect { scheme, host, path, status: status.unwrap_or(307) })
 }
 
-fn respond(walk: &mut Walk<'_>, value: &Value<'_>) -> Option<Respond> {
+fn respond(walk: &mut TomlReader<'_>, value: &Value<'_>) -> Option<Respond> {
     let table = walk.table("respond", value, "a table such as { status = 404 }")?;
     walk.keys(&table, &RESPOND);
     if table.get("status").or(table.get("grpc")).is_none() {
@@ -107,7 +107,7 @@ fn respond(walk: &mut Walk<'_>, value: &Value<'_>) -> Option<Respond> {
 }
 
 /// Parses a canonical host with an optional port.
-fn host(walk: &mut Walk<'_>, value: &Value<'_>) -> Option<String> {
+fn host(walk: &mut TomlReader<'_>, value: &Value<'_>) -> Option<String> {
     let text = walk.string("host", value, "a text such as \"new.example\"")?;
     let (name, port) = walk.accept(value.span(), host_and_port(text))?;
     let canonical = match port {
@@ -120,7 +120,7 @@ fn host(walk: &mut Walk<'_>, value: &Value<'_>) -> Option<String> {
     Some(canonical)
 }
 
-fn path(walk: &mut Walk<'_>, what: &str, value: &Value<'_>) -> Option<String> {
+fn path(walk: &mut TomlReader<'_>, what: &str, value: &Value<'_>) -> Option<String> {
     let text = walk.string(what, value, "a text such as \"/v2\"")?;
     let canonical = walk.accept(value.span(), canonical(text))?;
     if canonical != text {
@@ -129,7 +129,7 @@ fn path(walk: &mut Walk<'_>, what: &str, value: &Value<'_>) -> Option<String> {
     Some(canonical.into_owned())
 }
 
-fn rewrite(walk: &mut Walk<'_>, value: &Value<'_>, matched: &PathMatch) -> Option<Rewrite> {
+fn rewrite(walk: &mut TomlReader<'_>, value: &Value<'_>, matched: &PathMatch) -> Option<Rewrite> {
     let table = walk.table("rewrite", value, "a table such as { path_prefix = \"/\" }")?;
     walk.keys(&table, &REWRITE);
     if let (Some(value), PathMatch::Regex(_)) = (table.get("path_prefix"), matched) {
@@ -145,7 +145,7 @@ fn rewrite(walk: &mut Walk<'_>, value: &Value<'_>, matched: &PathMatch) -> Optio
     Some(Rewrite { path_prefix, host })
 }
 
-fn headers(walk: &mut Walk<'_>, value: &Value<'_>) -> HeaderChanges {
+fn headers(walk: &mut TomlReader<'_>, value: &Value<'_>) -> HeaderChanges {
     let expected = "a table such as { request = { set = { x-tier = \"gold\" } } }";
     let Some(table) = walk.table("headers", value, expected) else {
         return HeaderChanges::default();
@@ -155,19 +155,19 @@ fn headers(walk: &mut Walk<'_>, value: &Value<'_>) -> HeaderChanges {
     HeaderChanges { request: read("request"), response: read("response") }
 }
 
-fn changes(walk: &mut Walk<'_>, what: &str, value: &Value<'_>) -> FieldChanges {
+fn changes(walk: &mut TomlReader<'_>, what: &str, value: &Value<'_>) -> FieldChanges {
     let expected = "a table such as { set = { x-tier = \"gold\" }, remove = [\"x-debug\"] }";
     let Some(table) = walk.table(what, value, expected) else { return FieldChanges::default() };
     walk.keys(&table, &CHANGES);
     FieldChanges {
         set: table.get("set").map(|value| fields(walk, "set", value)).unwrap_or_default(),
         add: table.get("add").map(|value| fields(walk, "add", value)).unwrap_or_default(),
-        remove: table.get("remove").map(|v| texts(walk, "remove", v)).unwrap_or_default(),
+        remove: table.get("remove").map(|v| parsed_list(walk, "remove", v)).unwrap_or_default(),
     }
 }
 
 /// Parses a table of headers.
-pub(super) fn fields(walk: &mut Walk<'_>, what: &str, value: &Value<'_>) -> Vec<Field> {
+pub(super) fn fields(walk: &mut TomlReader<'_>, what: &str, value: &Value<'_>) -> Vec<Field> {
     let expected = "a table such as { x-tier = \"gold\" }";
     let Some(table) = walk.table(what, value, expected) else { return Vec::new() };
     let found = table.entries.len();
@@ -185,14 +185,14 @@ pub(super) fn fields(walk: &mut Walk<'_>, what: &str, value: &Value<'_>) -> Vec<
 }
 
 /// Parses a list of strings, each as a `T`.
-fn texts<T: std::str::FromStr<Err: std::fmt::Display>>(
-    walk: &mut Walk<'_>, what: &str, value: &Value<'_>,
+fn parsed_list<T: std::str::FromStr<Err: std::fmt::Display>>(
+    walk: &mut TomlReader<'_>, what: &str, value: &Value<'_>,
 ) -> Vec<T> {
     let items = walk.array(what, value, "a list of texts", MATCH_PARTS_MAX).unwrap_or_default();
     items.iter().filter_map(|item| walk.parsed(what, item, "a text")).collect()
 }
 
-fn cors(walk: &mut Walk<'_>, value: &Value<'_>) -> Option<Cors> {
+fn cors(walk: &mut TomlReader<'_>, value: &Value<'_>) -> Option<Cors> {
     let expected = "a table such as { origins = [\"https://shop.example\"] }";
     let table = walk.table("cors", value, expected)?;
     walk.keys(&table, &CORS);
@@ -223,7 +223,7 @@ fn cors(walk: &mut Walk<'_>, value: &Value<'_>) -> Option<Cors> {
             format!("{key} has \"*\", which means nothing to browsers where credentials = true");
         walk.error(table.get(key).map_or(table.span.clone(), Value::span), message);
     }
-    let methods = table.get("methods").map(|value| texts(walk, "methods", value));
+    let methods = table.get("methods").map(|value| parsed_list(walk, "methods", value));
     let max_age =
         table.get("max_age").and_then(|v| walk.duration("max_age", v, 0..=MAX_AGE_MS_MAX));
     let max_age_s = max_age.and_then(|ms| u32::try_from(ms / 1000).ok());
@@ -233,7 +233,7 @@ fn cors(walk: &mut Walk<'_>, value: &Value<'_>) -> Option<Cors> {
 
 /// Parses a list of header names or `*`. Reserved names are allowed, because these headers are not
 /// changed.
-fn names(walk: &mut Walk<'_>, what: &str, value: &Value<'_>) -> Vec<String> {
+fn names(walk: &mut TomlReader<'_>, what: &str, value: &Value<'_>) -> Vec<String> {
     let items = walk.array(what, value, "a list of names, or [\"*\"]", MATCH_PARTS_MAX);
     let mut names = Vec::new();
     for item in items.unwrap_or_default() {
@@ -246,7 +246,7 @@ fn names(walk: &mut Walk<'_>, what: &str, value: &Value<'_>) -> Vec<String> {
     names
 }
 
-fn mirror(walk: &mut Walk<'_>, value: &Value<'_>) -> Option<Mirror> {
+fn mirror(walk: &mut TomlReader<'_>, value: &Value<'_>) -> Option<Mirror> {
     let expected = "a table such as { subset = \"v3\", percent = 1.0 }";
     let table = walk.table("mirror", value, expected)?;
     walk.keys(&table, &MIRROR);
@@ -259,7 +259,7 @@ fn mirror(walk: &mut Walk<'_>, value: &Value<'_>) -> Option<Mirror> {
 }
 
 /// Parses the key `percent`, which defaults to 100.
-fn percent(walk: &mut Walk<'_>, table: &Table<'_, '_>) -> Percent {
+fn percent(walk: &mut TomlReader<'_>, table: &Table<'_, '_>) -> Percent {
     let Some(value) = table.get("percent") else { return Percent::ALL };
     let text = match value.get_ref() {
         DeValue::Integer(digits) if digits.radix() == 10 => digits.as_str(),
@@ -273,7 +273,7 @@ fn percent(walk: &mut Walk<'_>, table: &Table<'_, '_>) -> Percent {
 }
 
 /// Parses `{ abort, delay, bandwidth, from }` for a route or a service.
-pub(super) fn fault(walk: &mut Walk<'_>, value: &Value<'_>) -> Option<Fault> {
+pub(super) fn fault(walk: &mut TomlReader<'_>, value: &Value<'_>) -> Option<Fault> {
     let expected = "a table such as { delay = { time = \"250ms\", percent = 10 } }";
     let table = walk.table("fault", value, expected)?;
     walk.keys(&table, &FAULT);
@@ -289,7 +289,7 @@ pub(super) fn fault(walk: &mut Walk<'_>, value: &Value<'_>) -> Option<Fault> {
     })
 }
 
-fn abort(walk: &mut Walk<'_>, value: &Value<'_>) -> Option<Abort> {
+fn abort(walk: &mut TomlReader<'_>, value: &Value<'_>) -> Option<Abort> {
     let table = walk.table("abort", value, "a table such as { status = 503, percent = 10 }")?;
     walk.keys(&table, &ABORT);
     let status = table.get("status").and_then(|value| status(walk, value));
@@ -298,7 +298,7 @@ fn abort(walk: &mut Walk<'_>, value: &Value<'_>) -> Option<Abort> {
     Some(Abort { status, grpc, percent: percent(walk, &table) })
 }
 
-fn delay(walk: &mut Walk<'_>, value: &Value<'_>) -> Option<Delay> {
+fn delay(walk: &mut TomlReader<'_>, value: &Value<'_>) -> Option<Delay> {
     let table = walk.table("delay", value, "a table such as { time = \"250ms\", percent = 10 }")?;
     walk.keys(&table, &DELAY);
     let Some(time) = table.get("time") else {
@@ -310,7 +310,7 @@ fn delay(walk: &mut Walk<'_>, value: &Value<'_>) -> Option<Delay> {
 }
 
 /// Parses a rate, or `{ rate, percent }`.
-fn throttle(walk: &mut Walk<'_>, value: &Value<'_>) -> Option<Throttle> {
+fn throttle(walk: &mut TomlReader<'_>, value: &Value<'_>) -> Option<Throttle> {
     let expected = "a text such as \"64KiB/s\"";
     if !matches!(value.get_ref(), DeValue::Table(_)) {
         let rate = walk.parsed("bandwidth", value, expected)?;

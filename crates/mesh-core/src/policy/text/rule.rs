@@ -1,13 +1,13 @@
 //! Parses `[[allow.NAME]]` and `[[deny.NAME]]`.
 
-use super::Placed;
+use super::PositionedObject;
 use super::matches::read_match;
 use super::print::print_rule;
 use crate::hash::fnv1a;
 use crate::limits::{HTTP_MATCHES_PER_RULE_MAX, RULES_PER_SERVICE_MAX, SOURCES_PER_RULE_MAX};
 use crate::name::{RuleName, ServiceName};
 use crate::policy::{HttpMatch, Mode, PolicyObject, Rule, RuleId, RuleKind, Source};
-use crate::tomltext::{Keys, Table, Value, Walk};
+use crate::tomltext::{Keys, Table, Value, TomlReader};
 
 const RULE: Keys = Keys {
     known: &["name", "from", "http", "mode"],
@@ -17,7 +17,7 @@ const MODES: [(&str, Mode); 2] = [("enforce", Mode::Enforce), ("audit", Mode::Au
 const FROM: &str = "at least one caller such as \"web\", \"web@dc2\", \"node:web-7\" or \"*\"";
 
 /// Parses the tables under `allow` or `deny`.
-pub(super) fn rules(walk: &mut Walk<'_>, key: &str, value: &Value<'_>, found: &mut Vec<Placed>) {
+pub(super) fn rules(walk: &mut TomlReader<'_>, key: &str, value: &Value<'_>, found: &mut Vec<PositionedObject>) {
     let kind = if key == RuleKind::Deny.as_str() { RuleKind::Deny } else { RuleKind::Allow };
     let expected = format!("rules for each service, each written [[{key}.NAME]]");
     let Some(services) = walk.table(key, value, &expected) else { return };
@@ -35,7 +35,7 @@ pub(super) fn rules(walk: &mut Walk<'_>, key: &str, value: &Value<'_>, found: &m
 }
 
 fn rule(
-    walk: &mut Walk<'_>, what: &str, table: &Table<'_, '_>, kind: RuleKind,
+    walk: &mut TomlReader<'_>, what: &str, table: &Table<'_, '_>, kind: RuleKind,
     service: Option<ServiceName>,
 ) -> Option<Rule> {
     walk.keys(table, &RULE);
@@ -51,7 +51,7 @@ fn rule(
     let http = table.get("http").map(|value| http(walk, value)).unwrap_or_default();
     let mode = table.get("mode").and_then(|v| walk.choice("mode", v, &MODES)).unwrap_or_default();
     let named = given.is_some();
-    let id = RuleId { kind, service: service?, name: name.unwrap_or_else(provisional) };
+    let id = RuleId { kind, service: service?, name: name.unwrap_or_else(placeholder_name) };
     let mut rule = Rule { id, named, from, http, mode, origin: walk.origin(&table.span) };
     if !named {
         rule.id.name = content_name(&rule);
@@ -59,12 +59,12 @@ fn rule(
     Some(rule)
 }
 
-pub(super) fn sources(walk: &mut Walk<'_>, value: &Value<'_>) -> Vec<Source> {
+pub(super) fn sources(walk: &mut TomlReader<'_>, value: &Value<'_>) -> Vec<Source> {
     sources_of(walk, "from", value)
 }
 
 /// Parses the list of callers under `key`.
-pub(super) fn sources_of(walk: &mut Walk<'_>, key: &str, value: &Value<'_>) -> Vec<Source> {
+pub(super) fn sources_of(walk: &mut TomlReader<'_>, key: &str, value: &Value<'_>) -> Vec<Source> {
     let Some(items) = walk.array(key, value, FROM, SOURCES_PER_RULE_MAX) else {
         return Vec::new();
     };
@@ -109,7 +109,7 @@ fn to_text(why: impl std::fmt::Display) -> String {
 }
 
 /// Parses the `http` list of matches.
-pub(super) fn http(walk: &mut Walk<'_>, value: &Value<'_>) -> Vec<HttpMatch> {
+pub(super) fn http(walk: &mut TomlReader<'_>, value: &Value<'_>) -> Vec<HttpMatch> {
     let expected = "a list such as [{ methods = [\"GET\"] }]; leave the key out for any request";
     let Some(items) = walk.array("http", value, expected, HTTP_MATCHES_PER_RULE_MAX) else {
         return Vec::new();
@@ -132,11 +132,11 @@ pub fn content_name(rule: &Rule) -> RuleName {
     sort(&mut rule.http);
     let mut text = String::new();
     print_rule(&mut text, &rule);
-    named_by(&text)
+    hashed_name(&text)
 }
 
 /// Returns `h-` followed by eight hex digits of a hash of `text`.
-pub(super) fn named_by(text: &str) -> RuleName {
+pub(super) fn hashed_name(text: &str) -> RuleName {
     let hash = fnv1a(text.as_bytes());
     // XOR folding preserves more of FNV's quality than truncation.
     name(&format!("h-{:08x}", (hash >> 32) ^ (hash & 0xffff_ffff)))
@@ -149,7 +149,7 @@ fn sort<T: Ord>(items: &mut Vec<T>) {
 
 /// Returns a placeholder name. It is used until the content hash is known, or when the given name
 /// is invalid and the file will be rejected anyway.
-pub(super) fn provisional() -> RuleName {
+pub(super) fn placeholder_name() -> RuleName {
     name("h-0")
 }
 

@@ -5,8 +5,8 @@ use std::ops::Range;
 
 use super::balance::balance;
 use super::matches::read_route_match;
-use super::route_action::{answers, fault};
-use super::{Placed, options, resilience, route_action};
+use super::route_action::{has_direct_response, fault};
+use super::{PositionedObject, options, resilience, route_action};
 use crate::limits::{ROUTES_PER_SERVICE_MAX, SUBSETS_PER_SERVICE_MAX, TARGETS_PER_ROUTE_MAX};
 use crate::name::{ServiceName, SubsetName};
 use crate::path::Spellings;
@@ -14,7 +14,7 @@ use crate::policy::{
     AccessMode, Percent, PolicyObject, Protocol, ProxyOptions, Route, ServiceOptions,
     ServicePolicy, Subset, Target,
 };
-use crate::tomltext::{Keys, Table, Value, Walk};
+use crate::tomltext::{Keys, Table, Value, TomlReader};
 
 const SERVICE: Keys = Keys {
     known: &[
@@ -79,12 +79,12 @@ const ACCESS: [(&str, AccessMode); 2] =
 
 pub(super) const TIMEOUT_MS_MAX: u64 = 3_600_000;
 /// The maximum for `idle_timeout` and `stream_timeout`.
-pub(super) const LASTING_MS_MAX: u64 = 24 * TIMEOUT_MS_MAX;
+pub(super) const STREAM_TIMEOUT_MS_MAX: u64 = 24 * TIMEOUT_MS_MAX;
 const CONNECT_TIMEOUT_MS_MAX: u64 = 60_000;
 const WEIGHT_MAX: u32 = 1_000_000;
 
 /// Parses the tables under `service`.
-pub(super) fn services(walk: &mut Walk<'_>, value: &Value<'_>, found: &mut Vec<Placed>) {
+pub(super) fn services(walk: &mut TomlReader<'_>, value: &Value<'_>, found: &mut Vec<PositionedObject>) {
     let expected = "a table for each service, written [service.NAME]";
     let Some(services) = walk.table("service", value, expected) else { return };
     for (name, span, value) in services.iter() {
@@ -103,14 +103,14 @@ pub(super) fn services(walk: &mut Walk<'_>, value: &Value<'_>, found: &mut Vec<P
 }
 
 fn service(
-    walk: &mut Walk<'_>, table: &Table<'_, '_>, name: Option<ServiceName>, path_allows: Spellings,
+    walk: &mut TomlReader<'_>, table: &Table<'_, '_>, name: Option<ServiceName>, path_allows: Spellings,
 ) -> Option<ServicePolicy> {
     walk.keys(table, &SERVICE);
     let protocol = table.get("protocol").and_then(|v| walk.choice("protocol", v, &PROTOCOLS));
     let timeout_ms = timeout(walk, table, "timeout", TIMEOUT_MS_MAX);
     let connect_timeout_ms = timeout(walk, table, "connect_timeout", CONNECT_TIMEOUT_MS_MAX);
     let access = table.get("access").and_then(|v| walk.choice("access", v, &ACCESS));
-    let resilience = resilience::of_service(walk, table);
+    let resilience = resilience::read_for_service(walk, table);
     let balance = table.get("balance").map(|value| balance(walk, value)).unwrap_or_default();
     let subsets = table.get("subset").map(|value| subsets(walk, value)).unwrap_or_default();
     let routes = table.get("route").map(|value| routes(walk, value)).unwrap_or_default();
@@ -124,7 +124,7 @@ fn service(
         balance,
         resilience,
         fault: table.get("fault").and_then(|value| fault(walk, value)),
-        trace: table.get("trace").and_then(|value| share(walk, value)),
+        trace: table.get("trace").and_then(|value| trace_percent(walk, value)),
         path_allows,
         subsets,
         routes,
@@ -133,7 +133,7 @@ fn service(
 }
 
 /// Parses `trace`, a string from `0%` to `100%`.
-fn share(walk: &mut Walk<'_>, value: &Value<'_>) -> Option<Percent> {
+fn trace_percent(walk: &mut TomlReader<'_>, value: &Value<'_>) -> Option<Percent> {
     let text = value.get_ref().as_str().and_then(|text| text.strip_suffix('%'));
     let expected = "a text from \"0%\" to \"100%\" such as \"5%\"";
     let share = text.and_then(|text| text.parse().ok());
@@ -142,12 +142,12 @@ fn share(walk: &mut Walk<'_>, value: &Value<'_>) -> Option<Percent> {
 
 /// Parses `key` as a duration of 1 to `max` milliseconds.
 pub(super) fn timeout(
-    walk: &mut Walk<'_>, table: &Table<'_, '_>, key: &str, max: u64,
+    walk: &mut TomlReader<'_>, table: &Table<'_, '_>, key: &str, max: u64,
 ) -> Option<u64> {
     walk.duration(key, table.get(key)?, 1..=max)
 }
 
-fn subsets(walk: &mut Walk<'_>, value: &Value<'_>) -> BTreeMap<SubsetName, Subset> {
+fn subsets(walk: &mut TomlReader<'_>, value: &Value<'_>) -> BTreeMap<SubsetName, Subset> {
     let mut subsets = BTreeMap::new();
     let expected = "a table for each subset, written [service.NAME.subset.SUBSET]";
     let Some(table) = walk.table("subset", value, expected) else { return subsets };
@@ -168,7 +168,7 @@ fn subsets(walk: &mut Walk<'_>, value: &Value<'_>) -> BTreeMap<SubsetName, Subse
     subsets
 }
 
-fn subset(walk: &mut Walk<'_>, what: &str, table: &Table<'_, '_>) -> Subset {
+fn subset(walk: &mut TomlReader<'_>, what: &str, table: &Table<'_, '_>) -> Subset {
     walk.keys(table, &SUBSET);
     let Some(value) = table.get("meta") else {
         let message = format!("{what} has no meta, expected such as meta = {{ version = \"2\" }}");
@@ -183,7 +183,7 @@ fn subset(walk: &mut Walk<'_>, what: &str, table: &Table<'_, '_>) -> Subset {
     Subset { meta }
 }
 
-fn routes(walk: &mut Walk<'_>, value: &Value<'_>) -> Vec<Route> {
+fn routes(walk: &mut TomlReader<'_>, value: &Value<'_>) -> Vec<Route> {
     let expected = "routes, each written [[service.NAME.route]]";
     let Some(items) = walk.array("route", value, expected, ROUTES_PER_SERVICE_MAX) else {
         return Vec::new();
@@ -197,14 +197,14 @@ fn routes(walk: &mut Walk<'_>, value: &Value<'_>) -> Vec<Route> {
     routes
 }
 
-fn route(walk: &mut Walk<'_>, table: &Table<'_, '_>) -> Route {
+fn route(walk: &mut TomlReader<'_>, table: &Table<'_, '_>) -> Route {
     walk.keys(table, &ROUTE);
     let matches = table.get("match").and_then(|value| read_route_match(walk, value));
     let matches = matches.unwrap_or_default();
     let steering = route_action::read(walk, table, &matches.path);
     let to = match table.get("to") {
         Some(value) => targets(walk, value),
-        None if answers(table) => Vec::new(),
+        None if has_direct_response(table) => Vec::new(),
         None => {
             let message = "route has no destination, expected such as to = [{ subset = \"v2\" }]";
             walk.missing(table.span.clone(), message.to_owned());
@@ -215,13 +215,13 @@ fn route(walk: &mut Walk<'_>, table: &Table<'_, '_>) -> Route {
         matches,
         to,
         timeout_ms: timeout(walk, table, "timeout", TIMEOUT_MS_MAX),
-        resilience: resilience::of_route(walk, table),
+        resilience: resilience::read_for_route(walk, table),
         steering,
         origin: walk.origin(&table.span),
     }
 }
 
-fn targets(walk: &mut Walk<'_>, value: &Value<'_>) -> Vec<Target> {
+fn targets(walk: &mut TomlReader<'_>, value: &Value<'_>) -> Vec<Target> {
     let expected = "at least one destination such as { subset = \"v2\", weight = 10 }";
     let Some(items) = walk.array("to", value, expected, TARGETS_PER_ROUTE_MAX) else {
         return Vec::new();
@@ -236,7 +236,7 @@ fn targets(walk: &mut Walk<'_>, value: &Value<'_>) -> Vec<Target> {
     to
 }
 
-fn target(walk: &mut Walk<'_>, table: &Table<'_, '_>) -> Target {
+fn target(walk: &mut TomlReader<'_>, table: &Table<'_, '_>) -> Target {
     walk.keys(table, &TARGET);
     let service = table.get("service").and_then(|v| walk.parsed("service", v, "a service's name"));
     let subset = table.get("subset").and_then(|v| walk.parsed("subset", v, "a subset's name"));
@@ -245,7 +245,7 @@ fn target(walk: &mut Walk<'_>, table: &Table<'_, '_>) -> Target {
     Target { service, subset, weight: weight.unwrap_or(Some(1)).unwrap_or(1) }
 }
 
-fn check_weights(walk: &mut Walk<'_>, span: Range<usize>, to: &[Target]) {
+fn check_weights(walk: &mut TomlReader<'_>, span: Range<usize>, to: &[Target]) {
     if !to.is_empty() && to.iter().all(|target| target.weight == 0) {
         walk.error(span, "weights sum to 0, expected at least 1".to_owned());
     }

@@ -8,7 +8,7 @@ mod route_action;
 use super::*;
 use crate::policy::{
     Balance, Balancer, HashKey, Limit, LimitKey, LimitScope, Locality, Mode, OnLoss, Origin,
-    OutsideTls, PathMatch, Protocol, Rule, RuleKind, Source,
+    ExternalTls, PathMatch, Protocol, Rule, RuleKind, Source,
 };
 
 /// A file with every key.
@@ -72,7 +72,7 @@ fn rules(file: &PolicyFile) -> Vec<&Rule> {
 }
 
 /// Returns `objects` with their origins cleared.
-fn unplaced(mut objects: Vec<PolicyObject>) -> Vec<PolicyObject> {
+fn without_origins(mut objects: Vec<PolicyObject>) -> Vec<PolicyObject> {
     for object in &mut objects {
         match object {
             PolicyObject::Service(policy) => {
@@ -164,7 +164,7 @@ fn objects_print_and_parse_back() {
     let file = parse("orders.toml", FULL).unwrap();
     let text = print(&file.objects);
     let again = parse("again.toml", &text).unwrap();
-    assert_eq!(unplaced(again.objects.clone()), unplaced(file.objects));
+    assert_eq!(without_origins(again.objects.clone()), without_origins(file.objects));
     assert_eq!(print(&again.objects), text);
     let want = r#"[service.orders]
 protocol = "http"
@@ -236,7 +236,7 @@ proxy_protocol = true
     let ids: Vec<String> = file.objects.iter().map(PolicyObject::id).collect();
     assert_eq!(ids, ["service.a", "service.a/options", "service.b", "service.b/options"]);
     let again = parse("again.toml", &print(&file.objects)).unwrap();
-    assert_eq!(unplaced(again.objects), unplaced(file.objects));
+    assert_eq!(without_origins(again.objects), without_origins(file.objects));
 }
 
 #[test]
@@ -282,7 +282,7 @@ fn unnamed_rules_are_named_by_content() {
 #[test]
 fn equivalent_toml_forms_parse_alike() {
     let plain = "[service.a]\nprotocol = \"http\"\n[[allow.a]]\nfrom = [\"b\"]\n";
-    let want = unplaced(parse("a", plain).unwrap().objects);
+    let want = without_origins(parse("a", plain).unwrap().objects);
     for text in [
         plain.replace('\n', "\r\n"),
         "service.a.protocol = \"http\"\nallow.a = [{ from = [\"b\"] }]".to_owned(),
@@ -291,7 +291,7 @@ fn equivalent_toml_forms_parse_alike() {
             .to_owned(),
     ] {
         let file = parse("a", &text).unwrap_or_else(|errors| panic!("{text}: {}", errors[0]));
-        assert_eq!(unplaced(file.objects), want, "{text}");
+        assert_eq!(without_origins(file.objects), want, "{text}");
     }
     for empty in ["", "\n", "# nothing\n", "[service]\n", "[service.a]\n"] {
         assert!(parse("a", empty).is_ok(), "{empty:?}");
@@ -303,7 +303,7 @@ fn external_services_parse_with_and_without_tls() {
     for (tls, want, printed) in [
         ("", None, ""),
         ("tls = false\n", None, ""),
-        ("tls = true\n", Some(OutsideTls::default()), "tls = true\n"),
+        ("tls = true\n", Some(ExternalTls::default()), "tls = true\n"),
     ] {
         let text = format!("[external.mail]\nhosts = [\"a.example:25\"]\n{tls}");
         let file = parse("a", &text).unwrap();

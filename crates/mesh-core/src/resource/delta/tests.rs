@@ -4,7 +4,7 @@ use super::*;
 use crate::catalog::Health;
 use crate::compile;
 use crate::state::MeshState;
-use crate::testing::{Draw, World, agent, command, name, set_health, sync};
+use crate::testing::{TestRng, World, agent, command, name, set_health, sync};
 
 /// Applying a delta to the endpoints of any state yields those of the later state.
 #[test]
@@ -12,7 +12,7 @@ fn base_plus_delta_equals_full_state() {
     let services: [ServiceName; 3] = [name("web"), name("orders"), name("batch-a")];
     let mut deltas = 0;
     for seed in 0..60 {
-        let (mut draw, mut state) = (Draw(seed), MeshState::default());
+        let (mut draw, mut state) = (TestRng(seed), MeshState::default());
         let mut held = services.clone().map(|service| compile::endpoints(&state, &service));
         for index in 1..400 {
             let command = command(&mut draw, &state);
@@ -39,9 +39,9 @@ fn delta_holds_only_the_change_and_needs_its_base() {
     let mut world = World::new();
     world.node("n-1", &["*"], 1);
     let specs = (0..500).map(|n| crate::testing::spec(&format!("i-{n}"), "web", &[])).collect();
-    world.done(&agent("n-1"), sync("n-1", specs, &[]));
+    world.apply_ok(&agent("n-1"), sync("n-1", specs, &[]));
     let before = compile::endpoints(&world.state, &name("web"));
-    world.done(&agent("n-1"), set_health("n-1", &[("i-7", Health::Critical)]));
+    world.apply_ok(&agent("n-1"), set_health("n-1", &[("i-7", Health::Critical)]));
     let after = compile::endpoints(&world.state, &name("web"));
     let delta = EndpointsDelta::between(&before, &after).unwrap();
     assert_eq!((delta.changed.len(), delta.removed.len()), (1, 0));

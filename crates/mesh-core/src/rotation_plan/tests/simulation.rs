@@ -31,7 +31,7 @@ struct Host {
 
 struct Sim {
     seed: u64,
-    draw: Draw,
+    draw: TestRng,
     world: World,
     now: UnixMillis,
     /// The offset of the leader's clock, which may be negative.
@@ -79,7 +79,7 @@ impl Sim {
         let hosts = ["n-1", "n-2", "n-3"].map(host).into();
         Self {
             seed,
-            draw: Draw(seed),
+            draw: TestRng(seed),
             world,
             now: START,
             skew: 0,
@@ -98,16 +98,16 @@ impl Sim {
         match self.draw.below(15 + self.seed % 2) {
             0..=3 => {
                 let time = self.draw_time();
-                self.pass(time);
+                self.advance(time);
             }
-            4..=6 => self.agents_work(),
-            7 | 8 => self.leader_hears(),
+            4..=6 => self.run_agents(),
+            7 | 8 => self.deliver_report(),
             9 | 10 => self.leader_acts(),
-            11 => self.another_leader(),
-            12 => self.a_host_changes(),
+            11 => self.change_leader(),
+            12 => self.change_host(),
             13 => self.operator_acts(),
             14 => self.late_proposal_arrives(),
-            _ => self.the_clock_steps(),
+            _ => self.step_clock(),
         }
     }
 
@@ -117,9 +117,9 @@ impl Sim {
 
     /// Advances time in steps short enough for healthy agents to renew, so that a whole day is
     /// never skipped.
-    fn pass(&mut self, time: u64) {
+    fn advance(&mut self, time: u64) {
         self.now = self.now.plus(time);
-        self.agents_work();
+        self.run_agents();
         for at in 0..self.hosts.len() {
             let host = &self.hosts[at];
             let alive = host.on && host.reaches_servers;
@@ -135,19 +135,19 @@ impl Sim {
         }
     }
 
-    fn agents_work(&mut self) {
+    fn run_agents(&mut self) {
         for at in 0..self.hosts.len() {
             if self.hosts[at].on && self.hosts[at].reaches_servers {
-                self.agent_works(at);
+                self.run_agent(at);
             }
         }
     }
 
     /// Lets one agent renew its leaf if due and fetch the bundle, provided that it and the server
     /// trust each other.
-    fn agent_works(&mut self, at: usize) {
+    fn run_agent(&mut self, at: usize) {
         let (state, now) = (&self.world.state, self.now);
-        if !self.meets_a_server(&self.hosts[at]) {
+        if !self.can_connect_to_server(&self.hosts[at]) {
             return;
         }
         let root = state.mesh.as_ref().unwrap().ca.root.clone();
@@ -165,7 +165,7 @@ impl Sim {
         }
     }
 
-    fn meets_a_server(&self, host: &Host) -> bool {
+    fn can_connect_to_server(&self, host: &Host) -> bool {
         let state = &self.world.state;
         let root = &state.mesh.as_ref().unwrap().ca.root;
         let mut trusted = state.bundle().unwrap().roots;
@@ -176,7 +176,7 @@ impl Sim {
             && verifies(&trusted, &host.leaf.root, &host.leaf.crosses)
     }
 
-    fn leader_hears(&mut self) {
+    fn deliver_report(&mut self) {
         let pick = usize::try_from(self.draw.below(self.hosts.len() as u64)).unwrap();
         let host = &self.hosts[pick];
         if host.on && host.reaches_servers {
@@ -196,8 +196,8 @@ impl Sim {
             return;
         };
         let kind = match next {
-            Next::Propose(kind) => kind,
-            Next::RenewIntermediates => stage(&self.world.state, Scope::Intermediates, 0),
+            RotationAction::Propose(kind) => kind,
+            RotationAction::RenewIntermediates => stage(&self.world.state, Scope::Intermediates, 0),
         };
         match self.draw.below(4) {
             // The leader dies before the command reaches the log.
@@ -225,12 +225,12 @@ impl Sim {
         }
     }
 
-    fn another_leader(&mut self) {
+    fn change_leader(&mut self) {
         self.heard.clear();
         self.skew = 0;
     }
 
-    fn a_host_changes(&mut self) {
+    fn change_host(&mut self) {
         let pick = usize::try_from(self.draw.below(self.hosts.len() as u64)).unwrap();
         let host = &mut self.hosts[pick];
         match self.draw.below(3) {
@@ -256,7 +256,7 @@ impl Sim {
         self.propose(&admin(), kind);
     }
 
-    fn the_clock_steps(&mut self) {
+    fn step_clock(&mut self) {
         let hours = i64::try_from(self.draw.below(80)).unwrap() - 40;
         self.skew = hours * i64::try_from(HOUR).unwrap();
         self.was_wrong |= self.skew != 0;
@@ -299,7 +299,7 @@ impl Sim {
         for host in &self.hosts {
             let in_grace = self.now.since(host.leaf.not_after) <= RULES.grace;
             if in_grace && !self.was_wrong {
-                assert!(self.meets_a_server(host), "{host:?} is stranded at {}", self.now);
+                assert!(self.can_connect_to_server(host), "{host:?} is stranded at {}", self.now);
             }
         }
         let lives = |host: &&Host| self.now <= host.leaf.not_after;
@@ -323,11 +323,11 @@ impl Sim {
             (host.on, host.reaches_servers) = (true, true);
         }
         for _ in 0..20 * 24 {
-            self.pass(5 * HOUR);
+            self.advance(5 * HOUR);
             for _ in 0..6 {
-                self.leader_hears();
+                self.deliver_report();
             }
-            if let Some(Next::Propose(kind)) =
+            if let Some(RotationAction::Propose(kind)) =
                 next(&self.world.state, &self.heard, FRESH, self.leader_now(), RULES)
             {
                 self.propose(&server(), kind);

@@ -1,7 +1,7 @@
 //! Tests of the mesh-wide access mode.
 
 use super::*;
-use crate::audit::AuditOf;
+use crate::audit::AuditScope;
 
 fn set_access(mode: AccessMode) -> CommandKind {
     CommandKind::SetAccess1 { mode }
@@ -20,15 +20,15 @@ fn mode_change_needs_admin_and_level_3_and_is_audited() {
         assert_eq!(why, Rejected::Forbidden { by: by.to_string() });
     }
     assert_eq!(world.state.level(), 2);
-    world.done(&admin(), asked(enforce()));
+    world.apply_ok(&admin(), with_request_id(enforce()));
     assert_eq!(world.state.mesh.as_ref().unwrap().access, AccessMode::Enforce);
     assert_eq!(world.state.level(), 3, "a release before cannot read it");
-    let log = world.state.audit_log(AuditOf::Admins).unwrap().clone();
+    let log = world.state.audit_log(AuditScope::Admins).unwrap().clone();
     let (_, said) = log.entries.get_max().unwrap();
     let texts = [&said.what, &said.target, &said.before, &said.after].map(String::as_str);
     assert_eq!(texts, ["set_access", "mesh", "audit", "enforce"]);
-    world.done(&admin(), enforce());
-    assert_eq!(world.state.audit_log(AuditOf::Admins), Some(&log), "nothing new is no change");
+    world.apply_ok(&admin(), enforce());
+    assert_eq!(world.state.audit_log(AuditScope::Admins), Some(&log), "nothing new is no change");
 }
 
 #[test]

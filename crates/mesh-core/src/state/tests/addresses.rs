@@ -28,7 +28,7 @@ fn service_gets_and_keeps_its_own_address() {
     world.host("n-1", "i-2", "web", &[]);
     assert_eq!(address(&world, "web"), web, "another instance changes nothing");
 
-    world.done(&agent("n-1"), sync("n-1", vec![], &["i-1", "i-2"]));
+    world.apply_ok(&agent("n-1"), sync("n-1", vec![], &["i-1", "i-2"]));
     assert_eq!(address(&world, "web"), None, "there is no such service");
     world.host("n-1", "i-3", "orders", &[]);
     assert_eq!(address(&world, "orders"), Some(Ipv4Addr::new(127, 64, 0, 3)), "nobody's before");
@@ -55,7 +55,7 @@ fn addresses_are_not_reused_after_restore() {
     let backup = world.state.clone();
     world.host("n-1", "i-2", "orders", &[]);
     let orders = address(&world, "orders");
-    world.done(&admin(), restore(5, &backup));
+    world.apply_ok(&admin(), restore(5, &backup));
     assert_eq!(address(&world, "orders"), None);
     world.host("n-1", "i-3", "cache", &[]);
     world.host("n-1", "i-2", "orders", &[]);

@@ -44,7 +44,7 @@ fn entry_records_actor_request_before_and_after() {
     world.node("n-1", &["web"], 1);
     let policy = node_policy(&["web", "batch-*"]);
     let kind = CommandKind::SetNodePolicy1 { node: name("n-1"), policy };
-    world.done(&admin(), asked(kind));
+    world.apply_ok(&admin(), with_request_id(kind));
     let entry = last(&world);
     assert_eq!(entry.request, Some(name("00aa11bb22cc33dd")));
     assert_eq!((entry.by.as_str(), entry.target.as_str()), ("token:root", "n-1"));
@@ -59,12 +59,12 @@ fn no_ops_and_observations_are_not_audited() {
     let mut world = audited();
     world.node("n-1", &["web"], 1);
     world.host("n-1", "web-1", "web", &[]);
-    world.done(&admin(), revoke(Revoked::Key(key(7))));
+    world.apply_ok(&admin(), revoke(Revoked::Key(key(7))));
     let count = entries(&world).len();
-    world.done(&admin(), revoke(Revoked::Key(key(7))));
+    world.apply_ok(&admin(), revoke(Revoked::Key(key(7))));
     world.host("n-1", "web-1", "web", &[]);
-    world.done(&agent("n-1"), set_health("n-1", &[("web-1", Health::Critical)]));
-    world.done(&server(), set_liveness("n-1", Liveness::Gone));
+    world.apply_ok(&agent("n-1"), set_health("n-1", &[("web-1", Health::Critical)]));
+    world.apply_ok(&server(), set_liveness("n-1", Liveness::Gone));
     world.apply(&operator(&["*"]), CommandKind::RemoveNode1(name("n-1")));
     assert_eq!(entries(&world).len(), count);
 }
@@ -73,7 +73,7 @@ fn no_ops_and_observations_are_not_audited() {
 fn request_wrapper_cannot_nest_or_grant_rights() {
     let mut world = audited();
     let delete = || CommandKind::DeleteToken1(name("root"));
-    for kind in [asked(asked(delete())), asked(delete())] {
+    for kind in [with_request_id(with_request_id(delete())), with_request_id(delete())] {
         let by = if matches!(kind.asked().0, CommandKind::Asked1(_)) {
             admin()
         } else {
@@ -83,7 +83,7 @@ fn request_wrapper_cannot_nest_or_grant_rights() {
         assert!(matches!(why, Rejected::Forbidden { .. }), "{why}");
     }
     let mut old = World::new();
-    let why = rejected(old.apply(&admin(), asked(delete())));
+    let why = rejected(old.apply(&admin(), with_request_id(delete())));
     assert!(matches!(why, Rejected::FeatureLevel { found: 2, .. }), "{why}");
 }
 
@@ -92,9 +92,9 @@ fn restore_keeps_audit_entries() {
     let mut world = audited();
     world.node("n-1", &["web"], 1);
     let backup = world.state.clone();
-    world.done(&admin(), CommandKind::RemoveNode1(name("n-1")));
+    world.apply_ok(&admin(), CommandKind::RemoveNode1(name("n-1")));
     let before = entries(&world);
-    world.done(&admin(), restore(2, &backup));
+    world.apply_ok(&admin(), restore(2, &backup));
     let after = entries(&world);
     assert_eq!(after[..before.len()], before);
     let entry = last(&world);
@@ -126,19 +126,19 @@ fn node_entries_do_not_evict_admin_entries() {
 fn replaced_log_has_its_head_recorded() {
     let mut other = World::blank();
     other.at = START.plus(1);
-    other.done(&server(), init(AccessMode::Enforce));
+    other.apply_ok(&server(), init(AccessMode::Enforce));
     other.level(2);
     let mut world = audited();
     world.node("n-1", &["web"], 1);
     let (ours, theirs) = (world.state.audit.clone(), other.state.audit.clone());
-    world.done(&admin(), restore(2, &other.state));
+    world.apply_ok(&admin(), restore(2, &other.state));
     let entry = last(&world);
     assert!(entry.before.contains(&ours.unwrap().head.to_string()), "{}", entry.before);
     assert!(entry.after.contains(&theirs.unwrap().head.to_string()), "{}", entry.after);
     let mut forged = world.state.clone();
     let log = Arc::make_mut(forged.audit.as_mut().unwrap());
     Arc::make_mut(log.entries.get_mut(&1).unwrap()).by = "token:other".to_owned();
-    assert_eq!(forged.verify_audit(), Err(crate::audit::Broken::Changed(1)));
+    assert_eq!(forged.verify_audit(), Err(crate::audit::ChainError::Changed(1)));
 }
 
 #[test]
@@ -147,9 +147,9 @@ fn recreated_mesh_continues_lost_audit_log() {
     lost.node("n-1", &["web"], 1);
     let mut world = World::blank();
     world.at = START.plus(1);
-    world.done(&server(), init(AccessMode::Enforce));
+    world.apply_ok(&server(), init(AccessMode::Enforce));
     world.level(2);
-    world.done(&admin(), restore(2, &lost.state));
+    world.apply_ok(&admin(), restore(2, &lost.state));
     let (old, new) = (entries(&lost), entries(&world));
     assert_eq!(new[..old.len()], old);
     assert_eq!(last(&world).what, "restore");
@@ -161,8 +161,8 @@ fn single_server_recovery_is_audited() {
     let mut enrol = enrol_server("s", "ctl-2", 2);
     enrol.feature_level = 2;
     let grant = TokenGrant::JoinServer { server: None };
-    world.done(&admin(), CommandKind::CreateToken1(token("s", grant)));
-    world.done(&Principal::Anonymous, CommandKind::EnrolServer1(enrol));
+    world.apply_ok(&admin(), CommandKind::CreateToken1(token("s", grant)));
+    world.apply_ok(&Principal::Anonymous, CommandKind::EnrolServer1(enrol));
     let state = world.state.recovered(&name("ctl-1"), 2, 99).unwrap();
     let log: &AuditLog = state.audit.as_deref().unwrap();
     assert_eq!(log.verify(), Ok(()));

@@ -11,7 +11,7 @@ fn world() -> World {
     world
 }
 
-fn why(world: &mut World, kind: CommandKind) -> String {
+fn rejection_message(world: &mut World, kind: CommandKind) -> String {
     rejected(world.apply(&admin(), kind)).to_string()
 }
 
@@ -21,10 +21,10 @@ fn roots(world: &World) -> Vec<CertDer> {
 
 /// Runs a rotation to the root `number` until it is retiring.
 fn rotate(world: &mut World, number: u8) {
-    world.done(&admin(), stage(&world.state, Scope::Root, number));
+    world.apply_ok(&admin(), stage(&world.state, Scope::Root, number));
     let rotation = world.state.ca.as_ref().unwrap().rotations;
     for what in [acknowledge(), CaStep::Activate, CaStep::Retire] {
-        world.done(&server(), step(rotation, what));
+        world.apply_ok(&server(), step(rotation, what));
     }
 }
 
@@ -32,29 +32,29 @@ fn rotate(world: &mut World, number: u8) {
 fn both_roots_are_trusted_until_old_one_retires() {
     let mut world = world();
     let before = world.state.trust_modified;
-    world.done(&admin(), stage(&world.state, Scope::Root, 1));
+    world.apply_ok(&admin(), stage(&world.state, Scope::Root, 1));
     let staged = world.state.trust_modified;
     assert!(staged > before);
     assert_eq!(world.state.rotation().unwrap().staged_in, staged);
     assert_eq!(roots(&world), [anchor(0), anchor(1)]);
     assert_eq!(world.state.mesh.as_ref().unwrap().ca.root, anchor(0), "the old one signs");
     assert_eq!(world.state.crosses(), []);
-    world.done(&server(), step(1, acknowledge()));
+    world.apply_ok(&server(), step(1, acknowledge()));
     assert_eq!(world.state.mesh.as_ref().unwrap().ca.root, anchor(0));
-    world.done(&server(), step(1, CaStep::Activate));
+    world.apply_ok(&server(), step(1, CaStep::Activate));
     assert_eq!(world.state.mesh.as_ref().unwrap().ca, authority(1, 1), "the new one signs");
     assert_eq!(world.state.trust_modified, staged, "the bundle is the same");
     assert_eq!(roots(&world), [anchor(0), anchor(1)]);
     let cross = cross(1, anchor(0)).cert;
     assert_eq!(world.state.crosses(), std::slice::from_ref(&cross));
     assert_eq!(world.state.crosses_of_servers(), [cross.clone(), anchor(0)]);
-    world.done(&server(), step(1, CaStep::Retire));
+    world.apply_ok(&server(), step(1, CaStep::Retire));
     assert!(world.state.trust_modified > staged);
     assert_eq!(roots(&world), [anchor(1)]);
     assert_eq!(world.state.crosses(), []);
     assert_eq!(world.state.crosses_of_servers(), [cross, anchor(0)], "for hosts that were off");
     assert_eq!(world.state.rotation(), None);
-    world.done(&server(), step(1, CaStep::Forget));
+    world.apply_ok(&server(), step(1, CaStep::Forget));
     assert_eq!(world.state.crosses_of_servers(), []);
 }
 
@@ -67,9 +67,9 @@ fn every_retired_root_cross_signs_the_newest() {
     let want = [old, newer, anchor(0), anchor(1)];
     assert_eq!(world.state.crosses_of_servers(), want);
     let third = stage(&world.state, Scope::Root, 3);
-    let third = why(&mut world, third);
+    let third = rejection_message(&mut world, third);
     assert!(third.contains("2 former anchors are still shown"), "{third}");
-    world.done(&server(), step(1, CaStep::Forget));
+    world.apply_ok(&server(), step(1, CaStep::Forget));
     rotate(&mut world, 3);
     assert_eq!(world.state.former_anchors().len(), 2);
 }
@@ -92,8 +92,8 @@ fn steps_are_ordered_and_abort_only_before_activation() {
     for (phase, before, fit) in phases {
         for (name, what) in &steps {
             let mut world = world();
-            world.done(&admin(), stage(&world.state, Scope::Root, 1));
-            before.iter().for_each(|what| drop(world.done(&server(), step(1, what.clone()))));
+            world.apply_ok(&admin(), stage(&world.state, Scope::Root, 1));
+            before.iter().for_each(|what| drop(world.apply_ok(&server(), step(1, what.clone()))));
             let by = if *name == "abort" { admin() } else { server() };
             let other = world.apply(&by, step(2, what.clone()));
             assert!(matches!(other, Outcome::Rejected(_)), "{phase}: {name} of another rotation");
@@ -108,14 +108,14 @@ fn steps_are_ordered_and_abort_only_before_activation() {
 fn aborted_rotation_leaves_only_its_number() {
     let mut world = world();
     let before = roots(&world);
-    world.done(&admin(), stage(&world.state, Scope::Root, 1));
-    world.done(&server(), step(1, acknowledge()));
+    world.apply_ok(&admin(), stage(&world.state, Scope::Root, 1));
+    world.apply_ok(&server(), step(1, acknowledge()));
     let known = world.state.trust_modified;
-    world.done(&admin(), step(1, CaStep::Abort));
+    world.apply_ok(&admin(), step(1, CaStep::Abort));
     assert_eq!(roots(&world), before);
     assert!(world.state.trust_modified > known, "agents are told");
     assert_eq!(world.state.former_anchors(), []);
-    world.done(&admin(), stage(&world.state, Scope::Root, 2));
+    world.apply_ok(&admin(), stage(&world.state, Scope::Root, 2));
     assert_eq!(world.state.rotation().unwrap().number, 2);
 }
 
@@ -125,8 +125,8 @@ fn compromised_ca_is_replaced_immediately() {
     rotate(&mut world, 1);
     rotate(&mut world, 2);
     let known = world.state.trust_modified;
-    let kind = replace(&world.state, 3, &[key(71), key(72)]);
-    world.done(&admin(), kind);
+    let kind = stage_compromised(&world.state, 3, &[key(71), key(72)]);
+    world.apply_ok(&admin(), kind);
     assert_eq!(roots(&world), [anchor(3)], "nobody is told of another");
     assert_eq!(world.state.mesh.as_ref().unwrap().ca.root, anchor(3));
     assert_eq!((world.state.rotation(), world.state.trust_modified > known), (None, true));
@@ -137,18 +137,18 @@ fn compromised_ca_is_replaced_immediately() {
     assert_eq!(former, [anchor(1), anchor(2)]);
     assert_eq!(world.state.crosses_of_servers()[0], cross(3, anchor(1)).cert);
     for number in [2, 3] {
-        world.done(&server(), step(number, CaStep::Forget));
+        world.apply_ok(&server(), step(number, CaStep::Forget));
     }
-    world.done(&admin(), stage(&world.state, Scope::Root, 4));
-    let during = replace(&world.state, 9, &[key(73)]);
-    let refused = why(&mut world, during);
+    world.apply_ok(&admin(), stage(&world.state, Scope::Root, 4));
+    let during = stage_compromised(&world.state, 9, &[key(73)]);
+    let refused = rejection_message(&mut world, during);
     assert!(refused.contains("--force 4"), "{refused}");
-    world.done(&admin(), step(4, CaStep::Abort));
+    world.apply_ok(&admin(), step(4, CaStep::Abort));
     let CommandKind::StageCa1(mut below) = stage(&world.state, Scope::Intermediates, 0) else {
         panic!()
     };
     below.compromised = vec![key(74)];
-    let refused = why(&mut world, CommandKind::StageCa1(below));
+    let refused = rejection_message(&mut world, CommandKind::StageCa1(below));
     assert!(refused.contains("by a new anchor only"), "{refused}");
 }
 
@@ -156,19 +156,19 @@ fn compromised_ca_is_replaced_immediately() {
 fn intermediates_rotate_without_a_change_of_trust() {
     let mut world = world();
     let (trust, anchors) = (world.state.trust_modified, roots(&world));
-    world.done(&server(), stage(&world.state, Scope::Intermediates, 0));
+    world.apply_ok(&server(), stage(&world.state, Scope::Intermediates, 0));
     let next = world.state.rotation().unwrap().other().clone();
-    world.done(&server(), step(1, acknowledge()));
-    world.done(&server(), step(1, CaStep::Activate));
+    world.apply_ok(&server(), step(1, acknowledge()));
+    world.apply_ok(&server(), step(1, CaStep::Activate));
     assert_eq!(world.state.mesh.as_ref().unwrap().ca, next);
     assert_eq!((world.state.trust_modified, roots(&world)), (trust, anchors));
     assert_eq!((world.state.crosses(), world.state.crosses_of_servers()), (vec![], vec![]));
     // An operator can rotate the root without waiting a day for the intermediate rotation to
     // finish.
-    world.done(&admin(), stage(&world.state, Scope::Root, 1));
+    world.apply_ok(&admin(), stage(&world.state, Scope::Root, 1));
     assert_eq!(world.state.rotation().unwrap().number, 2);
     let busy = stage(&world.state, Scope::Intermediates, 0);
-    assert!(why(&mut world, busy).starts_with("the CA: rotation 2 is staged: wait, or"));
+    assert!(rejection_message(&mut world, busy).starts_with("the CA: rotation 2 is staged: wait, or"));
 }
 
 #[test]
@@ -194,13 +194,13 @@ fn invalid_staged_ca_is_rejected() {
             let old = world.state.mesh.as_ref().unwrap().ca.intermediates.clone();
             let mut stage = whole(scope);
             stage.next.intermediates = old;
-            let why = why(&mut world, CommandKind::StageCa1(Box::new(stage)));
+            let why = rejection_message(&mut world, CommandKind::StageCa1(Box::new(stage)));
             assert!(why.contains(want), "{name}: {why}");
             continue;
         }
         let mut stage = whole(scope);
         change(&mut stage);
-        let why = why(&mut world, CommandKind::StageCa1(Box::new(stage)));
+        let why = rejection_message(&mut world, CommandKind::StageCa1(Box::new(stage)));
         assert!(why.contains(want), "{name}: {why}");
     }
 }
@@ -208,12 +208,12 @@ fn invalid_staged_ca_is_rejected() {
 #[test]
 fn csr_is_consumed_by_root_with_its_key() {
     let mut world = world();
-    world.done(&admin(), request_anchor());
+    world.apply_ok(&admin(), request_anchor());
     let kept = |world: &World| world.state.ca.as_ref().unwrap().request.is_some();
-    world.done(&admin(), stage(&world.state, Scope::Root, 1));
+    world.apply_ok(&admin(), stage(&world.state, Scope::Root, 1));
     assert!(kept(&world), "the anchor has a key of its own");
-    world.done(&admin(), step(1, CaStep::Abort));
-    world.done(&admin(), stage(&world.state, Scope::Root, 9));
+    world.apply_ok(&admin(), step(1, CaStep::Abort));
+    world.apply_ok(&admin(), stage(&world.state, Scope::Root, 9));
     assert!(!kept(&world));
 }
 
@@ -222,9 +222,9 @@ fn restore_keeps_current_ca() {
     let mut world = world();
     let backup = world.state.clone();
     rotate(&mut world, 1);
-    world.done(&admin(), stage(&world.state, Scope::Root, 2));
+    world.apply_ok(&admin(), stage(&world.state, Scope::Root, 2));
     let (mesh, staged) = (world.state.mesh.clone(), world.state.rotation().unwrap().staged_in);
-    world.done(&admin(), restore(4, &backup));
+    world.apply_ok(&admin(), restore(4, &backup));
     assert_eq!(world.state.mesh, mesh);
     assert_eq!(roots(&world), [anchor(1), anchor(2)]);
     let rotation = world.state.rotation().unwrap();
@@ -234,9 +234,9 @@ fn restore_keeps_current_ca() {
     let saved = world.state.clone();
     let mut anew = World::blank();
     anew.at = START.plus(1);
-    anew.done(&server(), init(AccessMode::Enforce));
+    anew.apply_ok(&server(), init(AccessMode::Enforce));
     anew.level(2);
-    anew.done(&admin(), restore(9, &saved));
+    anew.apply_ok(&admin(), restore(9, &saved));
     assert_eq!(roots(&anew), [anchor(1), anchor(2)]);
     assert_eq!(anew.state.former_anchors(), saved.former_anchors());
 }
@@ -244,11 +244,11 @@ fn restore_keeps_current_ca() {
 #[test]
 fn level_two_commands_are_rejected_at_level_one() {
     let mut rotating = world();
-    rotating.done(&admin(), request_anchor());
+    rotating.apply_ok(&admin(), request_anchor());
     let mut world = World::new();
     for kind in [stage(&world.state, Scope::Root, 1), restore(9, &rotating.state)] {
         let outcome = world.apply(&admin(), kind);
         assert_eq!(rejected(outcome), Rejected::FeatureLevel { now: 1, found: 2 });
     }
-    world.done(&admin(), restore(9, &world.state.clone()));
+    world.apply_ok(&admin(), restore(9, &world.state.clone()));
 }

@@ -11,12 +11,12 @@ fn events_are_reported_once_and_in_order() {
     world.node("n-2", &["*"], 2);
     world.host("n-1", "web-1", "web", &[]);
     let before = world.state.clone();
-    world.done(&agent("n-1"), set_health("n-1", &[("web-1", Health::Critical)]));
-    world.done(&server(), set_liveness("n-2", Liveness::Gone));
+    world.apply_ok(&agent("n-1"), set_health("n-1", &[("web-1", Health::Critical)]));
+    world.apply_ok(&server(), set_liveness("n-2", Liveness::Gone));
     world.policy("web.toml", "[[allow.web]]\nfrom = [\"*\"]\n");
     let after = world.state.clone();
-    let told = |events: Vec<Happened>| -> Vec<(String, String)> {
-        events.iter().map(Happened::event).map(|event| (event.what, event.subject)).collect()
+    let told = |events: Vec<StateEvent>| -> Vec<(String, String)> {
+        events.iter().map(StateEvent::event).map(|event| (event.what, event.subject)).collect()
     };
     let pair = |what: &str, subject: &str| (what.to_owned(), subject.to_owned());
     let want = [

@@ -11,7 +11,7 @@ type Step<'a> = (&'a [(&'a str, &'a str)], &'a [&'a str]);
 
 /// Returns a level 2 mesh with four policy versions: a file is added, changed, joined by another,
 /// and removed.
-fn changed() -> World {
+fn world_with_history() -> World {
     let mut world = World::new();
     world.level(2);
     let steps: [Step<'_>; 4] = [
@@ -23,18 +23,18 @@ fn changed() -> World {
     for (put, remove) in steps {
         let put = put.iter().map(|(name, text)| file(name, text)).collect();
         world.at = world.at.plus(1000);
-        world.done(&admin(), files(put, remove));
+        world.apply_ok(&admin(), files(put, remove));
     }
     world
 }
 
-fn at(state: &MeshState, version: u64) -> Option<Vec<(&str, &str)>> {
+fn texts_of_version(state: &MeshState, version: u64) -> Option<Vec<(&str, &str)>> {
     state.texts_at(version).map(|texts| texts.into_iter().collect())
 }
 
 #[test]
 fn every_version_can_be_rebuilt() {
-    let world = changed();
+    let world = world_with_history();
     let want: [&[(&str, &str)]; 5] = [
         &[],
         &[("a.toml", "# 1\n")],
@@ -43,9 +43,9 @@ fn every_version_can_be_rebuilt() {
         &[("b.toml", "# 3\n"), ("c.toml", "# 4\n")],
     ];
     for (version, want) in (0..).zip(want) {
-        assert_eq!(at(&world.state, version).as_deref(), Some(want), "v{version}");
+        assert_eq!(texts_of_version(&world.state, version).as_deref(), Some(want), "v{version}");
     }
-    assert_eq!([5, u64::MAX].map(|version| at(&world.state, version)), [None, None]);
+    assert_eq!([5, u64::MAX].map(|version| texts_of_version(&world.state, version)), [None, None]);
     let second = &world.state.policy.versions[&2];
     let replaced = BTreeMap::from([("a.toml".to_owned(), Some("# 1\n".to_owned()))]);
     let (at, revision) = (START.plus(2000), Revision::new(1, 5));
@@ -57,26 +57,26 @@ fn every_version_can_be_rebuilt() {
 
 #[test]
 fn oldest_version_is_dropped_first() {
-    let mut world = changed();
+    let mut world = world_with_history();
     let now = |world: &World| world.state.policy.version;
     while world.state.policy.versions.len() < limits::POLICY_VERSIONS_MAX {
         let text = format!("# {}\n", now(&world));
         world.policy("b.toml", &text);
     }
-    assert!(at(&world.state, 0).is_some());
+    assert!(texts_of_version(&world.state, 0).is_some());
     world.policy("b.toml", "# one more\n");
     assert_eq!(world.state.policy.versions.len(), limits::POLICY_VERSIONS_MAX);
-    assert_eq!(at(&world.state, 0), None);
-    assert_eq!(at(&world.state, 1).as_deref(), Some(&[("a.toml", "# 1\n")][..]));
+    assert_eq!(texts_of_version(&world.state, 0), None);
+    assert_eq!(texts_of_version(&world.state, 1).as_deref(), Some(&[("a.toml", "# 1\n")][..]));
 }
 
 #[test]
 fn operator_versions_merge_instead_of_evicting_others() {
-    let mut world = changed();
+    let mut world = world_with_history();
     let pay = operator(&["pay"]);
     let own = |world: &mut World, round: usize| {
         let text = format!("[service.pay]\ntimeout = \"{}s\"\n", round % 50 + 1);
-        world.done(&pay, files(vec![file("pay.toml", &text)], &[]));
+        world.apply_ok(&pay, files(vec![file("pay.toml", &text)], &[]));
     };
     (0..limits::POLICY_VERSIONS_MAX).for_each(|round| own(&mut world, round));
     world.policy("b.toml", "# by an admin\n");
@@ -84,24 +84,24 @@ fn operator_versions_merge_instead_of_evicting_others() {
     let (state, first) = (&world.state, 4 + limits::POLICY_VERSIONS_MAX as u64);
     assert_eq!(state.policy.versions.len(), limits::POLICY_VERSIONS_MAX);
     for version in 0..=4 {
-        assert_eq!(at(state, version), at(&changed().state, version), "v{version}");
+        assert_eq!(texts_of_version(state, version), texts_of_version(&world_with_history().state, version), "v{version}");
     }
-    assert_eq!(at(state, 5), None, "a step of theirs that is one with the next");
+    assert_eq!(texts_of_version(state, 5), None, "a step of theirs that is one with the next");
     let admins = &state.policy.versions[&(first + 1)];
     assert_eq!((admins.by.as_str(), admins.since), ("token:root", first));
-    let names = |version| at(state, version).unwrap().into_iter().map(|(name, _)| name);
+    let names = |version| texts_of_version(state, version).unwrap().into_iter().map(|(name, _)| name);
     assert_eq!(names(first).collect::<Vec<_>>(), ["b.toml", "c.toml", "pay.toml"]);
-    assert!(at(state, first).unwrap().contains(&("b.toml", "# 3\n")));
+    assert!(texts_of_version(state, first).unwrap().contains(&("b.toml", "# 3\n")));
 }
 
 #[test]
 fn size_limit_evicts_old_versions_but_keeps_newest() {
-    let mut world = changed();
+    let mut world = world_with_history();
     let count = limits::POLICY_HISTORY_BYTES_MAX / limits::POLICY_FILE_BYTES_MAX + 2;
     let text = "a".repeat(limits::POLICY_FILE_BYTES_MAX - 20);
     let large = PolicyFile { text, ..file("large.toml", "") };
     let mut before = world.state.policy.files.clone();
-    let large = FileInForce { file: large, version: 1 };
+    let large = ActiveFile { file: large, version: 1 };
     before.insert("large.toml".to_owned(), Arc::new(large));
     for _ in 0..count {
         // Record the version directly, because an apply would also hash the large texts.
@@ -117,22 +117,22 @@ fn size_limit_evicts_old_versions_but_keeps_newest() {
 
 #[test]
 fn restore_creates_a_version() {
-    let mut world = changed();
+    let mut world = world_with_history();
     let backup = world.state.clone();
     world.policy("d.toml", "# 5\n");
-    world.done(&admin(), restore(2, &backup));
+    world.apply_ok(&admin(), restore(2, &backup));
     assert_eq!(world.state.policy.version, 6);
-    assert_eq!(at(&world.state, 6), at(&backup, 4));
-    assert_eq!(at(&world.state, 5).unwrap().len(), 3, "what the restore undid is known");
-    assert_eq!(at(&world.state, 1), at(&backup, 1));
+    assert_eq!(texts_of_version(&world.state, 6), texts_of_version(&backup, 4));
+    assert_eq!(texts_of_version(&world.state, 5).unwrap().len(), 3, "what the restore undid is known");
+    assert_eq!(texts_of_version(&world.state, 1), texts_of_version(&backup, 1));
     // A mesh that was lost and recreated.
     let mut anew = World::blank();
     anew.at = START.plus(1);
-    anew.done(&server(), init(AccessMode::Enforce));
+    anew.apply_ok(&server(), init(AccessMode::Enforce));
     anew.level(2);
-    anew.done(&admin(), restore(3, &backup));
+    anew.apply_ok(&admin(), restore(3, &backup));
     for version in 0..=4 {
-        assert_eq!(at(&anew.state, version), at(&backup, version), "v{version}");
+        assert_eq!(texts_of_version(&anew.state, version), texts_of_version(&backup, version), "v{version}");
     }
 }
 
@@ -141,6 +141,6 @@ fn no_history_is_kept_at_level_one() {
     let mut world = World::new();
     world.policy("a.toml", "# 1\n");
     assert!(world.state.policy.versions.is_empty());
-    assert_eq!(at(&world.state, 0), None);
+    assert_eq!(texts_of_version(&world.state, 0), None);
     assert_eq!(world.state.level(), 1);
 }

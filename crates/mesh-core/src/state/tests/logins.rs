@@ -12,17 +12,17 @@ fn with_tokens() -> World {
     world.level(2);
     for id in ["a", "b"] {
         let grant = TokenGrant::Api { role: Role::Admin };
-        world.done(&admin(), CommandKind::CreateToken1(token(id, grant)));
+        world.apply_ok(&admin(), CommandKind::CreateToken1(token(id, grant)));
     }
     world
 }
 
-fn by(id: &str) -> Principal {
+fn token_principal(id: &str) -> Principal {
     Principal::Token { id: name(id), role: Role::Admin }
 }
 
 fn log_in(world: &mut World, token: &str, operator: &str, with: u8) -> Outcome {
-    world.apply(&by(token), CommandKind::LogIn1(login(token, operator, with)))
+    world.apply(&token_principal(token), CommandKind::LogIn1(login(token, operator, with)))
 }
 
 #[test]
@@ -30,8 +30,8 @@ fn login_is_limited_to_its_tokens_role_and_lifetime() {
     let mut world = with_tokens();
     let own = login("a", "alice", 1);
     let cases = [
-        ("another's token", by("b"), own.clone()),
-        ("another role", by("a"), Login { role: Role::Viewer, ..own.clone() }),
+        ("another's token", token_principal("b"), own.clone()),
+        ("another role", token_principal("a"), Login { role: Role::Viewer, ..own.clone() }),
         ("a server", server(), own.clone()),
         ("nobody", Principal::Anonymous, own.clone()),
     ];
@@ -48,10 +48,10 @@ fn login_is_limited_to_its_tokens_role_and_lifetime() {
         Rejected::TokenInvalid
     );
     let long = Login { expires_at: UnixMillis(u64::MAX), ..own };
-    world.done(&by("a"), CommandKind::LogIn1(long));
+    world.apply_ok(&token_principal("a"), CommandKind::LogIn1(long));
     assert_eq!(world.state.logins["01"].expires_at, START.plus(HOUR), "the end of the token");
     let root = Login { expires_at: UnixMillis(u64::MAX), ..login_of_root() };
-    world.done(&admin(), CommandKind::LogIn1(root));
+    world.apply_ok(&admin(), CommandKind::LogIn1(root));
     assert_eq!(world.state.logins["07"].expires_at, START.plus(limits::LOGIN_MS_MAX));
 }
 
@@ -68,7 +68,7 @@ fn a_name_belongs_to_one_token_at_a_time() {
     let why = rejected(log_in(&mut world, "b", "alice", 3));
     assert_eq!(why, exists("a login by another token as operator", "alice"));
     assert_eq!(rejected(log_in(&mut world, "a", "alice", 2)), exists("certificate", "02"));
-    world.done(&admin(), CommandKind::DeleteToken1(name("a")));
+    world.apply_ok(&admin(), CommandKind::DeleteToken1(name("a")));
     assert!(world.state.logins.is_empty(), "a deleted token takes its certificates along");
     log_in(&mut world, "b", "alice", 3);
     assert_eq!(world.state.logins.len(), 1);
@@ -79,7 +79,7 @@ fn read_only_roles_cannot_log_in() {
     let mut world = with_tokens();
     for (id, role) in [("v", Role::Viewer), ("m", Role::Metrics)] {
         let grant = TokenGrant::Api { role: role.clone() };
-        world.done(&admin(), CommandKind::CreateToken1(token(id, grant)));
+        world.apply_ok(&admin(), CommandKind::CreateToken1(token(id, grant)));
         let by = Principal::Token { id: name(id), role: role.clone() };
         let login = Login { role, ..login(id, "alice", 1) };
         let why = rejected(world.apply(&by, CommandKind::LogIn1(login)));
@@ -92,10 +92,10 @@ fn operator_logins_go_to_operator_audit_log() {
     let mut world = with_tokens();
     let role = Role::Operator { services: vec![name("web")] };
     let grant = TokenGrant::Api { role: role.clone() };
-    world.done(&admin(), CommandKind::CreateToken1(token("o", grant)));
+    world.apply_ok(&admin(), CommandKind::CreateToken1(token("o", grant)));
     let before = world.state.audit.clone();
     let by = Principal::Token { id: name("o"), role: role.clone() };
-    world.done(&by, CommandKind::LogIn1(Login { role, ..login("o", "bob", 1) }));
+    world.apply_ok(&by, CommandKind::LogIn1(Login { role, ..login("o", "bob", 1) }));
     assert_eq!(world.state.audit, before);
     assert_eq!(world.state.audit_operators.as_ref().unwrap().entries[&1].what, "log_in");
 }
@@ -103,24 +103,24 @@ fn operator_logins_go_to_operator_audit_log() {
 #[test]
 fn leader_clock_ahead_does_not_expire_tokens() {
     let mut world = with_tokens();
-    world.done(&admin(), CommandKind::CreateToken1(token("n", join_node(None, &[]))));
+    world.apply_ok(&admin(), CommandKind::CreateToken1(token("n", join_node(None, &[]))));
     world.at = START.plus(2 * HOUR);
-    world.done(&admin(), revoke(Revoked::Key(key(99))));
+    world.apply_ok(&admin(), revoke(Revoked::Key(key(99))));
     world.at = START;
     log_in(&mut world, "a", "alice", 1);
     assert_eq!(world.state.logins["01"].expires_at, START.plus(HOUR));
-    world.done(&Principal::Anonymous, CommandKind::EnrolNode1(enrol("n", "web-1", 1)));
+    world.apply_ok(&Principal::Anonymous, CommandKind::EnrolNode1(enrol("n", "web-1", 1)));
     assert_eq!(world.state.clock, START.plus(2 * HOUR), "for the order it never falls");
 }
 
 #[test]
 fn revoked_operator_cannot_log_in() {
     let mut world = with_tokens();
-    world.done(
+    world.apply_ok(
         &admin(),
         revoke(Revoked::Identity(name("spiffe://td.mesh.internal/operator/alice"))),
     );
-    world.done(&admin(), revoke(Revoked::Key(key(4))));
+    world.apply_ok(&admin(), revoke(Revoked::Key(key(4))));
     for (operator, with) in [("alice", 1), ("bob", 4)] {
         let why = rejected(log_in(&mut world, "a", operator, with));
         assert!(matches!(why, Rejected::Forbidden { .. }), "{operator}: {why}");
@@ -138,7 +138,7 @@ fn logins_are_limited_and_expired_ones_are_evicted() {
     assert!(matches!(rejected(log_in(&mut world, "root", "root", 200)), Rejected::TooMany { .. }));
     world.at = START.plus(HOUR);
     let new = Login { expires_at: START.plus(2 * HOUR), ..login("root", "root", 200) };
-    world.done(&admin(), CommandKind::LogIn1(new));
+    world.apply_ok(&admin(), CommandKind::LogIn1(new));
     assert_eq!(world.state.logins.len(), 1);
     let why = rejected(log_in(&mut world, "a", "alice", 1));
     assert!(matches!(why, Rejected::TokenExpired(_)), "{why}");
@@ -149,7 +149,7 @@ fn restore_does_not_revive_logins() {
     let mut world = with_tokens();
     log_in(&mut world, "a", "alice", 1);
     let backup = world.state.clone();
-    world.done(&admin(), CommandKind::DeleteToken1(name("a")));
-    world.done(&admin(), restore(2, &backup));
+    world.apply_ok(&admin(), CommandKind::DeleteToken1(name("a")));
+    world.apply_ok(&admin(), restore(2, &backup));
     assert!(world.state.logins.is_empty());
 }

@@ -26,16 +26,16 @@ fn states(world: &World) -> Vec<EndpointState> {
 fn drained_node_gets_no_traffic_until_undrained() {
     use EndpointState::{Draining, Healthy};
     let mut world = world();
-    world.done(&admin(), drain("n-1", Some("a disk")));
+    world.apply_ok(&admin(), drain("n-1", Some("a disk")));
     assert_eq!(states(&world), [Draining, Healthy]);
     assert_eq!(world.state.services.get("web").unwrap().modified, world.state.revision);
     let drained = world.state.revision;
-    world.done(&admin(), drain("n-1", Some("a disk")));
+    world.apply_ok(&admin(), drain("n-1", Some("a disk")));
     assert_eq!(world.state.services.get("web").unwrap().modified, drained, "nothing new");
     // A health report from its agent does not end the drain.
-    world.done(&agent("n-1"), set_health("n-1", &[("a", crate::catalog::Health::Passing)]));
+    world.apply_ok(&agent("n-1"), set_health("n-1", &[("a", crate::catalog::Health::Passing)]));
     assert_eq!(states(&world), [Draining, Healthy]);
-    world.done(&admin(), drain("n-1", None));
+    world.apply_ok(&admin(), drain("n-1", None));
     assert_eq!(states(&world), [Healthy, Healthy]);
     let why = rejected(world.apply(&admin(), drain("n-9", None)));
     assert_eq!(why, not_found("node", "n-9"));
@@ -46,9 +46,9 @@ fn drained_node_gets_no_traffic_until_undrained() {
 #[test]
 fn accept_loss_affects_only_suspect_nodes() {
     let mut world = world();
-    world.done(&server(), set_liveness("n-2", Liveness::Suspect));
+    world.apply_ok(&server(), set_liveness("n-2", Liveness::Suspect));
     let nodes = vec![name("n-1"), name("n-2"), name("n-9")];
-    world.done(&admin(), CommandKind::AcceptLoss1(AcceptLoss1 { nodes }));
+    world.apply_ok(&admin(), CommandKind::AcceptLoss1(AcceptLoss1 { nodes }));
     assert_eq!(states(&world), [EndpointState::Healthy, EndpointState::Gone]);
 }
 
@@ -58,16 +58,16 @@ fn only_long_unreachable_nodes_are_pruned() {
     let began = world.at;
     let left = |world: &World| (world.state.nodes.len(), states(world).len());
     world.at = began.plus(FORGET_LEAST_MS - 1);
-    world.done(&server(), set_liveness("n-1", Liveness::Gone));
-    world.done(&server(), forget(&["n-1", "n-2"], world.at, true));
+    world.apply_ok(&server(), set_liveness("n-1", Liveness::Gone));
+    world.apply_ok(&server(), forget(&["n-1", "n-2"], world.at, true));
     assert_eq!(left(&world), (2, 2), "too early");
     world.at = began.plus(FORGET_LEAST_MS);
-    world.done(&server(), forget(&["n-1"], UnixMillis(began.0 - 1), true));
+    world.apply_ok(&server(), forget(&["n-1"], UnixMillis(began.0 - 1), true));
     assert_eq!(left(&world), (2, 2), "it was seen later");
-    world.done(&server(), forget(&["n-1", "n-2", "n-9"], began, false));
+    world.apply_ok(&server(), forget(&["n-1", "n-2", "n-9"], began, false));
     assert_eq!(left(&world), (2, 1), "what it hosts, and not what lives");
-    world.done(&server(), forget(&["n-1", "n-2"], began, true));
+    world.apply_ok(&server(), forget(&["n-1", "n-2"], began, true));
     assert_eq!(left(&world), (1, 1));
     assert!(world.state.revoked.is_empty(), "its key may join anew");
-    assert_eq!(world.flaw(), None);
+    assert_eq!(world.invariant_violation(), None);
 }

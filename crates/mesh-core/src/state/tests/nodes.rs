@@ -60,15 +60,15 @@ fn node_can_act_only_for_itself() {
 #[test]
 fn narrower_node_policy_removes_disallowed_instances() {
     let mut world = world();
-    world.done(
+    world.apply_ok(
         &agent("n-1"),
         sync("n-1", vec![spec("a", "web", &[]), spec("b", "batch-1", &[])], &[]),
     );
     let policy = node_policy(&["web"]);
-    world.done(&admin(), CommandKind::SetNodePolicy1 { node: name("n-1"), policy });
+    world.apply_ok(&admin(), CommandKind::SetNodePolicy1 { node: name("n-1"), policy });
     assert_eq!(ids(&world, "n-1"), ["web:a"]);
     assert_eq!(world.state.services.get("batch-1").unwrap().modified, world.state.revision);
-    assert_eq!(world.flaw(), None);
+    assert_eq!(world.invariant_violation(), None);
 }
 
 #[test]
@@ -80,18 +80,18 @@ fn sync_applies_only_differences() {
     let web = |world: &World| world.state.services.get("web").unwrap().modified;
     let before = web(&world);
     // Repeating a registration and removing an unknown instance change nothing.
-    world.done(&agent("n-1"), sync("n-1", vec![spec("a", "web", &[])], &["zz"]));
+    world.apply_ok(&agent("n-1"), sync("n-1", vec![spec("a", "web", &[])], &["zz"]));
     assert_eq!(web(&world), before);
     // Move an instance to another service and remove another. The other node is unaffected.
-    world.done(&agent("n-1"), sync("n-1", vec![spec("a", "batch-1", &[])], &["b"]));
+    world.apply_ok(&agent("n-1"), sync("n-1", vec![spec("a", "batch-1", &[])], &["b"]));
     assert_eq!(ids(&world, "n-1"), ["batch-1:a"]);
     assert_eq!(ids(&world, "n-2"), ["web:a"]);
     assert_eq!(web(&world), world.state.revision);
     assert_eq!(world.state.nodes.get("n-1").unwrap().modified, world.state.revision);
     // An instance that is both removed and registered ends up registered.
-    world.done(&agent("n-1"), sync("n-1", vec![spec("a", "web", &[])], &["a"]));
+    world.apply_ok(&agent("n-1"), sync("n-1", vec![spec("a", "web", &[])], &["a"]));
     assert_eq!(ids(&world, "n-1"), ["web:a"]);
-    assert_eq!(world.flaw(), None);
+    assert_eq!(world.invariant_violation(), None);
 }
 
 #[test]
@@ -114,14 +114,14 @@ fn instance_limits_are_enforced() {
     let many = |n: usize| (0..n).map(|i| spec(&format!("i{i}"), "web", &[])).collect();
     let why = rejected(world.apply(&agent("n-1"), sync("n-1", many(1025), &[])));
     assert!(matches!(why, Rejected::TooMany { found: 1025, max: 1024, .. }), "{why}");
-    world.done(&agent("n-1"), sync("n-1", many(1024), &[]));
+    world.apply_ok(&agent("n-1"), sync("n-1", many(1024), &[]));
 }
 
 #[test]
 fn health_changes_known_instances() {
     let mut world = world();
     world.host("n-1", "a", "web", &[("v", "1")]);
-    world.done(
+    world.apply_ok(
         &agent("n-1"),
         set_health("n-1", &[("a", Health::Critical), ("zz", Health::Critical)]),
     );
@@ -130,7 +130,7 @@ fn health_changes_known_instances() {
     assert_eq!((instance.spec.health, instance.spec.meta.len()), (Health::Critical, 1));
     assert_eq!(instance.modified, world.state.revision);
     let changed = world.state.services.get("web").unwrap().modified;
-    world.done(&server(), set_health("n-1", &[("a", Health::Critical)]));
+    world.apply_ok(&server(), set_health("n-1", &[("a", Health::Critical)]));
     assert_eq!(world.state.services.get("web").unwrap().modified, changed, "nothing new");
     let why = rejected(world.apply(&agent("n-9"), set_health("n-9", &[])));
     assert_eq!(why, not_found("node", "n-9"));
@@ -151,20 +151,20 @@ fn liveness_marks_the_services_of_the_node() {
     world.host("n-1", "a", "web", &[]);
     world.host("n-2", "b", "orders", &[]);
     let orders = world.state.services.get("orders").unwrap().modified;
-    world.done(&server(), set_liveness("n-1", Liveness::Gone));
+    world.apply_ok(&server(), set_liveness("n-1", Liveness::Gone));
     assert_eq!(world.state.services.get("web").unwrap().modified, world.state.revision);
     assert_eq!(world.state.services.get("orders").unwrap().modified, orders);
     let gone = world.state.revision;
-    world.done(&server(), set_liveness("n-1", Liveness::Gone));
+    world.apply_ok(&server(), set_liveness("n-1", Liveness::Gone));
     assert_eq!(world.state.services.get("web").unwrap().modified, gone, "nothing new");
-    world.done(&server(), set_liveness("n-9", Liveness::Gone));
+    world.apply_ok(&server(), set_liveness("n-9", Liveness::Gone));
     assert!(!world.state.nodes.contains_key("n-9"));
     let seen = |at: u64| {
         let seen = [(name("n-1"), UnixMillis(at))].into();
         CommandKind::SetLiveness1(crate::command::SetLiveness1 { nodes: [].into(), seen })
     };
-    world.done(&server(), seen(START.0 + 20_000));
-    world.done(&server(), seen(START.0 + 10_000));
+    world.apply_ok(&server(), seen(START.0 + 20_000));
+    world.apply_ok(&server(), seen(START.0 + 10_000));
     assert_eq!(world.state.nodes.get("n-1").unwrap().last_seen, START.plus(20_000));
 }
 
@@ -176,10 +176,10 @@ fn addresses_change_endpoints() {
         let (node, address) = (name("n-1"), "10.0.0.77".parse().unwrap());
         CommandKind::SetNodeAddress1(SetNodeAddress1 { node, address, port, zone: None })
     };
-    world.done(&agent("n-1"), set(7443));
+    world.apply_ok(&agent("n-1"), set(7443));
     let changed = world.state.revision;
     assert_eq!(world.state.services.get("web").unwrap().modified, changed);
-    world.done(&agent("n-1"), set(7443));
+    world.apply_ok(&agent("n-1"), set(7443));
     assert_eq!(world.state.services.get("web").unwrap().modified, changed, "nothing new");
 }
 
@@ -187,7 +187,7 @@ fn addresses_change_endpoints() {
 fn removing_node_removes_instances_and_revokes_key() {
     let mut world = world();
     world.host("n-1", "a", "web", &[]);
-    world.done(&admin(), CommandKind::RemoveNode1(name("n-1")));
+    world.apply_ok(&admin(), CommandKind::RemoveNode1(name("n-1")));
     assert!(world.state.instances(&name("web")).next().is_none());
     assert_eq!(world.state.services.get("web").unwrap().modified, world.state.revision);
     assert!(world.state.revoked.iter().any(|denied| denied.what == Revoked::Key(key(1))));
@@ -204,7 +204,7 @@ fn removing_node_revokes_its_certificates() {
             world.level(level);
         }
         world.node("n-1", &["*"], 1);
-        world.done(&admin(), CommandKind::RemoveNode1(name("n-1")));
+        world.apply_ok(&admin(), CommandKind::RemoveNode1(name("n-1")));
         assert_eq!(world.state.revoked.len(), denied, "level {level}");
         let all = Revoked::Serial(crate::trust::serials_of(&key(1)));
         let named = world.state.revoked.iter().any(|entry| entry.what == all);

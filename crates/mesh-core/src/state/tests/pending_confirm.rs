@@ -9,12 +9,12 @@ const READERS: &str = "[[allow.web]]\nname = \"readers\"\nfrom = [\"web\"]\n";
 
 /// Returns a world in which v1 has two files, and v2 changes one, removes one and adds one. v2 is
 /// pending confirmation for a minute.
-fn on_trial_now() -> World {
+fn world_with_pending_version() -> World {
     let mut world = World::new();
     world.level(2);
-    world.done(&admin(), files(vec![file("a.toml", WEB), file("b.toml", READERS)], &[]));
+    world.apply_ok(&admin(), files(vec![file("a.toml", WEB), file("b.toml", READERS)], &[]));
     let put = vec![file("a.toml", &format!("# new\n{WEB}")), file("c.toml", "")];
-    world.done(&admin(), on_trial(files(put, &["b.toml"]), 60_000));
+    world.apply_ok(&admin(), with_confirmation(files(put, &["b.toml"]), 60_000));
     world
 }
 
@@ -29,7 +29,7 @@ fn texts(world: &World) -> Vec<(String, String)> {
 
 #[test]
 fn any_leader_rolls_back_unconfirmed_version() {
-    let mut world = on_trial_now();
+    let mut world = world_with_pending_version();
     let until = START.plus(60_000);
     assert_eq!(world.state.overdue(UnixMillis(until.0 - 1)), None);
     let kind = world.state.overdue(until).unwrap();
@@ -38,13 +38,13 @@ fn any_leader_rolls_back_unconfirmed_version() {
     assert!(matches!(early, Rejected::Forbidden { .. }), "a leader whose clock is wrong: {early}");
     world.at = until;
     let other = Principal::Server(name("ctl-2"));
-    let done = world.done(&other, kind.clone());
+    let done = world.apply_ok(&other, kind.clone());
     assert_eq!(done, Outcome::Policy { revision: world.state.revision, version: 3 });
     assert_eq!(
         texts(&world),
         [("a.toml", WEB), ("b.toml", READERS)].map(|(a, b)| (a.into(), b.into()))
     );
-    assert_eq!(world.flaw(), None);
+    assert_eq!(world.invariant_violation(), None);
     assert_eq!(world.state.overdue(until), None);
     assert_eq!(world.state.policy.versions[&3].message, "v2 was not confirmed in time");
     // Two successive leaders propose the same rollback.
@@ -53,33 +53,33 @@ fn any_leader_rolls_back_unconfirmed_version() {
 
 #[test]
 fn confirmed_version_stays() {
-    let mut world = on_trial_now();
+    let mut world = world_with_pending_version();
     let before = texts(&world);
     assert!(matches!(rejected(world.apply(&server(), end(2, true))), Rejected::Forbidden { .. }));
     assert_eq!(rejected(world.apply(&admin(), end(1, true))), not_found("policy on trial", "v1"));
-    world.done(&admin(), end(2, true));
+    world.apply_ok(&admin(), end(2, true));
     assert_eq!((texts(&world), world.state.policy.version), (before, 2));
     assert_eq!(world.state.overdue(UnixMillis(u64::MAX)), None);
 }
 
 #[test]
 fn pending_version_blocks_other_applies() {
-    let mut world = on_trial_now();
+    let mut world = world_with_pending_version();
     let why = rejected(world.apply(&admin(), files(vec![file("d.toml", "")], &[])));
     assert_eq!(why, Rejected::OnTrial { version: 2, until: START.plus(60_000) });
-    world.done(&admin(), end(2, false));
+    world.apply_ok(&admin(), end(2, false));
     assert_eq!(world.state.policy.version, 3, "taken back before its time");
-    world.done(&admin(), files(vec![file("d.toml", "")], &[]));
+    world.apply_ok(&admin(), files(vec![file("d.toml", "")], &[]));
 }
 
 #[test]
 fn only_writers_of_changed_services_can_confirm() {
-    let mut world = on_trial_now();
+    let mut world = world_with_pending_version();
     for (globs, keep) in [(&["orders"], true), (&["orders"], false)] {
         let why = rejected(world.apply(&operator(globs), end(2, keep)));
         assert!(matches!(why, Rejected::Forbidden { .. }), "{why}");
     }
-    world.done(&operator(&["web"]), end(2, true));
+    world.apply_ok(&operator(&["web"]), end(2, true));
 }
 
 #[test]
@@ -87,22 +87,22 @@ fn confirmation_is_time_limited_and_needs_a_change() {
     let mut world = World::new();
     world.level(2);
     let kind = files(vec![file("a.toml", WEB)], &[]);
-    let long = on_trial(kind.clone(), limits::CONFIRM_MS_MAX + 1);
+    let long = with_confirmation(kind.clone(), limits::CONFIRM_MS_MAX + 1);
     assert!(matches!(rejected(world.apply(&admin(), long)), Rejected::TooMany { .. }));
-    world.done(&admin(), kind.clone());
-    world.done(&admin(), on_trial(kind, 1));
+    world.apply_ok(&admin(), kind.clone());
+    world.apply_ok(&admin(), with_confirmation(kind, 1));
     assert_eq!(world.state.policy.trial, None);
 }
 
 #[test]
 fn restore_rolls_back_pending_version() {
-    let mut world = on_trial_now();
+    let mut world = world_with_pending_version();
     let (backup, on_trial) = (world.state.clone(), texts(&world));
-    world.done(&admin(), end(2, false));
+    world.apply_ok(&admin(), end(2, false));
     let before = texts(&world);
-    world.done(&admin(), restore(2, &backup));
+    world.apply_ok(&admin(), restore(2, &backup));
     assert_eq!(world.state.overdue(UnixMillis(u64::MAX)), None);
-    assert_eq!((texts(&world), world.flaw()), (before, None), "nobody confirmed it");
+    assert_eq!((texts(&world), world.invariant_violation()), (before, None), "nobody confirmed it");
     let restored = world.state.texts_at(4).unwrap().into_iter();
     let restored: Vec<_> = restored.map(|(a, b)| (a.to_owned(), b.to_owned())).collect();
     assert_eq!((restored, world.state.policy.version), (on_trial, 5));
@@ -113,9 +113,9 @@ fn leader_clock_ahead_does_not_shorten_deadline() {
     let mut world = World::new();
     world.level(2);
     world.at = START.plus(7 * 86_400_000);
-    world.done(&admin(), files(vec![file("a.toml", WEB)], &[]));
+    world.apply_ok(&admin(), files(vec![file("a.toml", WEB)], &[]));
     world.at = START;
-    world.done(&admin(), on_trial(files(vec![file("b.toml", READERS)], &[]), 60_000));
+    world.apply_ok(&admin(), with_confirmation(files(vec![file("b.toml", READERS)], &[]), 60_000));
     assert_eq!(world.state.policy.trial.as_ref().unwrap().until, START.plus(60_000));
     let early = rejected(world.apply(&server(), end(2, false)));
     assert!(matches!(early, Rejected::Forbidden { .. }), "{early}");

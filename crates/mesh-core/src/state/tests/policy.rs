@@ -33,14 +33,14 @@ fn only_effective_applies_create_versions() {
     assert!(orders.rules.is_empty());
     assert_eq!(orders.modified, world.state.revision, "the removal is told");
     assert_eq!(version(world.apply(&admin(), files(vec![], &[]))), 4);
-    assert_eq!(world.flaw(), None);
+    assert_eq!(world.invariant_violation(), None);
 }
 
 #[test]
 fn unchanged_apply_returns_current_version() {
     let mut world = World::new();
     put(&mut world, "a.toml", WEB);
-    let again = world.done(&admin(), files(vec![file("a.toml", WEB)], &[]));
+    let again = world.apply_ok(&admin(), files(vec![file("a.toml", WEB)], &[]));
     assert_eq!(again, Outcome::Policy { revision: Revision::new(1, 3), version: 1 });
     assert_eq!(world.state.revision, Revision::new(1, 3));
 }

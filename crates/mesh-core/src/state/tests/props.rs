@@ -13,7 +13,7 @@ fn log() -> impl Strategy<Value = Vec<u64>> {
 fn run(words: &[u64], mut after_each: impl FnMut(&MeshState, &MeshState, &Outcome)) -> MeshState {
     let mut world = World::new();
     for (word, index) in words.iter().zip(2..) {
-        let command = command(&mut Draw(*word), &world.state);
+        let command = command(&mut TestRng(*word), &world.state);
         let before = world.state.clone();
         let outcome = world.state.apply(index, &command);
         after_each(&before, &world.state, &outcome);
@@ -32,13 +32,13 @@ proptest! {
             assert!(before.policy.version <= after.policy.version);
             assert!(before.trust_modified <= after.trust_modified);
             assert!(before.revoked.is_subset(&after.revoked));
-            assert_eq!(flaw(after), None);
+            assert_eq!(invariant_violation(after), None);
             let head = |state: &MeshState| -> u64 {
                 state.audit_logs().map(|log| log.head.number).sum()
             };
             assert!(head(before) <= head(after) && head(after) <= head(before) + 1);
             assert_eq!(after.verify_audit(), Ok(()));
-            assert!(addresses_hold(before, after));
+            assert!(addresses_are_consistent(before, after));
             match outcome.clone().revision() {
                 Ok(revision) => assert_eq!(revision, after.revision),
                 Err(_) => assert_eq!(before, after),
@@ -64,7 +64,7 @@ proptest! {
         let bytes = rmp_serde::to_vec_named(&replica).unwrap();
         replica = rmp_serde::from_slice(&bytes).unwrap();
         for (word, index) in words.iter().zip(2..).skip(cut) {
-            let command = command(&mut Draw(*word), &replica);
+            let command = command(&mut TestRng(*word), &replica);
             replica.apply(index, &command);
         }
         prop_assert_eq!(replica, run(&words, |_, _, _| {}));
@@ -117,7 +117,7 @@ proptest! {
 }
 
 /// Returns whether every service has a unique address and no existing address changed.
-fn addresses_hold(before: &MeshState, after: &MeshState) -> bool {
+fn addresses_are_consistent(before: &MeshState, after: &MeshState) -> bool {
     let given = &after.addresses.by_service;
     let distinct: BTreeSet<_> = given.values().collect();
     let has = |name: &ServiceName| given.contains_key(name);
@@ -167,7 +167,7 @@ fn mixes(before: &MeshState, after: &MeshState) -> [MeshState; 14] {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Objects(std::collections::BTreeMap<(&'static str, Vec<u8>), Vec<u8>>);
 
-impl Changes for Objects {
+impl ChangeVisitor for Objects {
     fn object<K: Serialize, V: Serialize>(
         &mut self, map: &'static str, key: K, before: Option<V>, after: Option<V>,
     ) {
@@ -182,14 +182,14 @@ impl Changes for Objects {
 fn in_place_sync_matches_sync_on_copy() {
     let (mut changed, mut same) = (0, 0);
     for seed in 0..300 {
-        let (mut draw, mut state) = (Draw(seed), World::new().state);
+        let (mut draw, mut state) = (TestRng(seed), World::new().state);
         for index in 2..150 {
-            let command = command(&mut Draw(draw.below(u64::MAX)), &state);
+            let command = command(&mut TestRng(draw.below(u64::MAX)), &state);
             let mut copy = state.clone();
             let outcome = state.apply(index, &command);
             if let (CommandKind::SyncInstances1(sync), _) = command.kind.asked()
                 && outcome == Outcome::Done(state.revision)
-                && copy.is_sure(sync)
+                && copy.can_sync_in_place(sync)
             {
                 *if copy.services == state.services { &mut same } else { &mut changed } += 1;
                 assert_eq!(copy.apply_to_copy(state.revision, &command), outcome);
@@ -205,7 +205,7 @@ fn in_place_sync_matches_sync_on_copy() {
 fn generated_logs_reach_every_kind_of_outcome() {
     let mut seen = BTreeSet::new();
     for seed in 0..150 {
-        let mut draw = Draw(seed);
+        let mut draw = TestRng(seed);
         let words: Vec<_> = (0..100).map(|_| draw.below(u64::MAX)).collect();
         run(&words, |_, _, outcome| {
             let text = format!("{outcome:?}");

@@ -131,7 +131,7 @@ fn empty_services_are_evicted_for_new_ones() {
     assert_eq!(held, [true, true]);
     assert_eq!(world.state.services_forgotten, Some(Revision::new(1, 1)), "the oldest go first");
     assert!(before <= crate::compile::modified(&world.state, &key));
-    assert_eq!(world.flaw(), None);
+    assert_eq!(world.invariant_violation(), None);
 }
 
 #[test]
@@ -156,7 +156,7 @@ fn services_without_policy_are_evicted_for_new_ones() {
             assert!(matches!(why, Rejected::TooMany { found: 65_537, .. }), "{why}");
             continue;
         }
-        world.done(&admin(), more);
+        world.apply_ok(&admin(), more);
         let services = &world.state.policy.services;
         assert!(services.len() < limits::SERVICES_MAX);
         assert_eq!(["a", "b"].map(|service| services.contains_key(service)), [true, true]);
@@ -166,7 +166,7 @@ fn services_without_policy_are_evicted_for_new_ones() {
             "the oldest go first"
         );
         assert!(before <= crate::compile::modified(&world.state, &key));
-        assert_eq!(world.flaw(), None);
+        assert_eq!(world.invariant_violation(), None);
     }
 }
 

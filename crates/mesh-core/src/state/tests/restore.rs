@@ -2,7 +2,7 @@
 
 use super::*;
 
-fn why(world: &mut World, epoch: u64, backup: &MeshState) -> String {
+fn restore_error(world: &mut World, epoch: u64, backup: &MeshState) -> String {
     rejected(world.apply(&admin(), restore(epoch, backup))).to_string()
 }
 
@@ -10,15 +10,15 @@ fn why(world: &mut World, epoch: u64, backup: &MeshState) -> String {
 fn restore_needs_higher_epoch_and_same_trust_domain() {
     let mut world = World::new();
     let backup = world.state.clone();
-    let blank = why(&mut world, 2, &MeshState::default());
+    let blank = restore_error(&mut world, 2, &MeshState::default());
     assert_eq!(blank, "the backup cannot be restored: it holds no initialised mesh");
-    assert!(why(&mut world, 1, &backup).ends_with("epoch 1 is not above 1"));
+    assert!(restore_error(&mut world, 1, &backup).ends_with("epoch 1 is not above 1"));
     let newer = MeshState { revision: Revision::new(7, 1), ..backup.clone() };
-    assert!(why(&mut world, 7, &newer).ends_with("epoch 7 is not above 7"));
+    assert!(restore_error(&mut world, 7, &newer).ends_with("epoch 7 is not above 7"));
     let mut other = backup.clone();
     let mesh = Arc::make_mut(other.mesh.as_mut().unwrap());
     mesh.trust_domain = name("other.internal");
-    assert!(why(&mut world, 2, &other).ends_with("is other.internal, expected td.mesh.internal"));
+    assert!(restore_error(&mut world, 2, &other).ends_with("is other.internal, expected td.mesh.internal"));
 }
 
 #[test]
@@ -31,7 +31,7 @@ fn restore_raises_epoch_and_marks_everything_changed() {
     world.policy("a.toml", "");
     world.host("n-1", "j", "orders", &[]);
     let before = world.state.revision;
-    world.done(&admin(), restore(5, &backup));
+    world.apply_ok(&admin(), restore(5, &backup));
     let now = world.state.revision;
     assert_eq!(now, Revision::new(5, world.index));
     assert!(now > before);
@@ -48,8 +48,8 @@ fn restore_raises_epoch_and_marks_everything_changed() {
     assert_eq!(world.state.trust_modified, now);
     assert_eq!(world.state.nodes, backup.nodes);
     assert!(!world.state.services.contains_key("orders"));
-    assert_eq!(world.flaw(), None);
-    world.done(&admin(), CommandKind::DeleteToken1(name("t-n-1")));
+    assert_eq!(world.invariant_violation(), None);
+    world.apply_ok(&admin(), CommandKind::DeleteToken1(name("t-n-1")));
     assert_eq!(world.state.revision, Revision::new(5, world.index), "the epoch stays");
 }
 
@@ -69,7 +69,7 @@ fn restore_into_same_mesh_needs_no_history() {
     assert_eq!(bare.verify_audit(), Ok(()));
     let restored = |backup: &MeshState| {
         let mut world = World { state: world.state.clone(), index: world.index, at: world.at };
-        world.done(&admin(), restore(2, backup));
+        world.apply_ok(&admin(), restore(2, backup));
         world.state
     };
     assert_eq!(restored(&bare), restored(&backup));
@@ -80,15 +80,15 @@ fn restore_keeps_current_tokens_and_revocations() {
     let mut world = World::new();
     world.node("n-1", &["*"], 1);
     for id in ["used", "deleted"] {
-        world.done(&admin(), CommandKind::CreateToken1(token(id, join_node(None, &["*"]))));
+        world.apply_ok(&admin(), CommandKind::CreateToken1(token(id, join_node(None, &["*"]))));
     }
     let backup = world.state.clone();
-    world.done(&admin(), CommandKind::RemoveNode1(name("n-1")));
-    world.done(&admin(), CommandKind::DeleteToken1(name("deleted")));
-    world.done(&Principal::Anonymous, CommandKind::EnrolNode1(enrol("used", "n-2", 2)));
-    world.done(&admin(), CommandKind::CreateToken1(token("later", join_node(None, &["*"]))));
+    world.apply_ok(&admin(), CommandKind::RemoveNode1(name("n-1")));
+    world.apply_ok(&admin(), CommandKind::DeleteToken1(name("deleted")));
+    world.apply_ok(&Principal::Anonymous, CommandKind::EnrolNode1(enrol("used", "n-2", 2)));
+    world.apply_ok(&admin(), CommandKind::CreateToken1(token("later", join_node(None, &["*"]))));
     let (tokens, revoked) = (world.state.tokens.clone(), world.state.revoked.clone());
-    world.done(&admin(), restore(2, &backup));
+    world.apply_ok(&admin(), restore(2, &backup));
     assert_eq!(world.state.tokens, tokens);
     assert_eq!(world.state.revoked, revoked);
     let replay = CommandKind::EnrolNode1(enrol("used", "n-3", 3));
@@ -106,12 +106,12 @@ fn restore_keeps_current_node_policies() {
         let backup = world.state.clone();
         let policy = node_policy(&["web"]);
         let set = CommandKind::SetNodePolicy1 { node: name("n-1"), policy: policy.clone() };
-        world.done(&admin(), set);
-        world.done(&admin(), restore(2, &backup));
+        world.apply_ok(&admin(), set);
+        world.apply_ok(&admin(), restore(2, &backup));
         let node = name("n-1");
         assert_eq!(world.state.instances_on(&node).count(), hosted, "level {level}");
         assert_eq!(world.state.nodes[&node].policy == policy, level > 2);
-        assert_eq!(world.flaw(), None);
+        assert_eq!(world.invariant_violation(), None);
     }
 }
 
@@ -121,24 +121,24 @@ fn restore_keeps_current_access_mode() {
     let mut world = World::with_access(AccessMode::Audit);
     world.level(3);
     let backup = world.state.clone();
-    world.done(&admin(), CommandKind::SetAccess1 { mode: AccessMode::Enforce });
+    world.apply_ok(&admin(), CommandKind::SetAccess1 { mode: AccessMode::Enforce });
     let changed = world.state.access_modified;
-    world.done(&admin(), restore(2, &backup));
+    world.apply_ok(&admin(), restore(2, &backup));
     assert_eq!(mode(&world.state), AccessMode::Enforce);
     assert_eq!((world.state.access_modified, world.state.level()), (changed, 3));
     // A different mesh takes the backup's mode.
     let mut world = World::blank();
     world.at = START.plus(1);
-    world.done(&server(), init(AccessMode::Enforce));
+    world.apply_ok(&server(), init(AccessMode::Enforce));
     world.level(3);
-    world.done(&admin(), restore(2, &backup));
+    world.apply_ok(&admin(), restore(2, &backup));
     assert_eq!(mode(&world.state), AccessMode::Audit);
 }
 
 #[test]
 fn restore_into_recreated_mesh_brings_backup_tokens() {
     let mut lost = World::new();
-    lost.done(
+    lost.apply_ok(
         &admin(),
         CommandKind::CreateToken1(token(
             "kept",
@@ -147,9 +147,9 @@ fn restore_into_recreated_mesh_brings_backup_tokens() {
     );
     let mut world = World::blank();
     world.at = START.plus(1);
-    world.done(&server(), init(AccessMode::Enforce));
+    world.apply_ok(&server(), init(AccessMode::Enforce));
     let own = world.state.tokens.get("root").cloned();
-    world.done(&admin(), restore(2, &lost.state));
+    world.apply_ok(&admin(), restore(2, &lost.state));
     assert!(world.state.server_id_last > 1000, "its servers of after the backup are strangers");
     assert!(world.state.tokens.contains_key("kept"));
     assert_eq!(world.state.tokens.get("root").cloned(), own, "the operator's stays");
@@ -161,16 +161,16 @@ fn server_ids_are_not_reused_after_restore() {
     let backup = world.state.clone();
     let enrol = |world: &mut World, id: &str, name_: &str, with| {
         let grant = TokenGrant::JoinServer { server: None };
-        world.done(&admin(), CommandKind::CreateToken1(token(id, grant)));
+        world.apply_ok(&admin(), CommandKind::CreateToken1(token(id, grant)));
         let kind = CommandKind::EnrolServer1(enrol_server(id, name_, with));
-        match world.done(&Principal::Anonymous, kind) {
+        match world.apply_ok(&Principal::Anonymous, kind) {
             Outcome::Server { id, .. } => id,
             other => panic!("{other:?}"),
         }
     };
     assert_eq!(enrol(&mut world, "s-2", "ctl-2", 2), 2);
-    world.done(&admin(), CommandKind::RemoveServer1(name("ctl-2")));
-    world.done(&admin(), restore(2, &backup));
+    world.apply_ok(&admin(), CommandKind::RemoveServer1(name("ctl-2")));
+    world.apply_ok(&admin(), restore(2, &backup));
     assert_eq!(world.state.servers.len(), 1, "who the servers are stays");
     assert_eq!(enrol(&mut world, "s-3", "ctl-2", 3), 3);
 }
@@ -181,8 +181,8 @@ fn restore_rebuilds_policy_index() {
     world.policy("a.toml", "[[deny.web]]\nfrom = [\"*\"]\n");
     let mut backup = world.state.clone();
     backup.policy.services = OrdMap::new();
-    world.done(&admin(), restore(2, &backup));
-    assert_eq!(world.flaw(), None);
+    world.apply_ok(&admin(), restore(2, &backup));
+    assert_eq!(world.invariant_violation(), None);
     assert_eq!(world.state.policy.services.get("web").unwrap().rules.len(), 1);
 }
 
@@ -192,15 +192,15 @@ fn backup_with_huge_counters_is_rejected() {
     let mut world = World::new();
     let mut versions = world.state.clone();
     versions.policy.version = u64::MAX;
-    assert!(why(&mut world, 2, &versions).contains("it counts up to"));
+    assert!(restore_error(&mut world, 2, &versions).contains("it counts up to"));
     let ids = MeshState { server_id_last: u64::MAX, ..world.state.clone() };
-    assert!(why(&mut world, 2, &ids).contains("it counts up to"));
+    assert!(restore_error(&mut world, 2, &ids).contains("it counts up to"));
     let backup = world.state.clone();
-    assert!(why(&mut world, u64::MAX, &backup).contains("it counts up to"));
+    assert!(restore_error(&mut world, u64::MAX, &backup).contains("it counts up to"));
     world.level(2);
     world.node("n-1", &["*"], 1);
     world.host("n-1", "i", "web", &[]);
-    world.done(&admin(), request_anchor());
+    world.apply_ok(&admin(), request_anchor());
     let backup = world.state.clone();
     type Spoil = fn(&mut MeshState);
     let spoils: [Spoil; 3] = [
@@ -211,9 +211,9 @@ fn backup_with_huge_counters_is_rejected() {
     for (which, spoil) in spoils.into_iter().enumerate() {
         let mut spoilt = backup.clone();
         spoil(&mut spoilt);
-        assert!(why(&mut world, 2, &spoilt).contains("it counts up to"), "{which}");
+        assert!(restore_error(&mut world, 2, &spoilt).contains("it counts up to"), "{which}");
     }
-    world.done(&admin(), restore(2, &backup));
+    world.apply_ok(&admin(), restore(2, &backup));
 }
 
 #[test]
@@ -222,8 +222,8 @@ fn recovery_removes_and_revokes_other_servers() {
     world.node("n-1", &["web"], 1);
     world.host("n-1", "web-1", "web", &[]);
     for (token, server, with) in [("s-2", "ctl-2", 2), ("s-3", "ctl-3", 3)] {
-        let join = token_of(token);
-        world.done(&admin(), CommandKind::CreateToken1(join));
+        let join = server_join_token(token);
+        world.apply_ok(&admin(), CommandKind::CreateToken1(join));
         let enrol = CommandKind::EnrolServer1(enrol_server(token, server, with));
         assert!(matches!(world.apply(&Principal::Anonymous, enrol), Outcome::Server { .. }));
     }
@@ -260,6 +260,6 @@ fn new_server_recovers_lost_mesh_under_unused_id() {
     assert!(alone.server_id_last > me.id, "the next one has an id of its own");
 }
 
-fn token_of(id: &str) -> Token {
+fn server_join_token(id: &str) -> Token {
     token(id, TokenGrant::JoinServer { server: None })
 }

@@ -4,7 +4,7 @@ use super::*;
 use crate::trust::serials_of;
 
 fn create(world: &mut World, id: &str, grant: TokenGrant) {
-    world.done(&admin(), CommandKind::CreateToken1(token(id, grant)));
+    world.apply_ok(&admin(), CommandKind::CreateToken1(token(id, grant)));
 }
 
 fn join(world: &mut World, token: &str, node: &str, with: u8) -> Outcome {
@@ -40,7 +40,7 @@ fn used_token_enrols_nothing_else() {
     create(&mut world, "t", join_node(None, &["web"]));
     join(&mut world, "t", "n-1", 1);
     assert_eq!(rejected(join(&mut world, "t", "n-2", 1)), Rejected::TokenUsed(START));
-    world.done(&admin(), CommandKind::RemoveNode1(name("n-1")));
+    world.apply_ok(&admin(), CommandKind::RemoveNode1(name("n-1")));
     assert_eq!(rejected(join(&mut world, "t", "n-1", 1)), Rejected::TokenUsed(START));
     assert!(world.state.nodes.is_empty());
 }
@@ -119,7 +119,7 @@ fn taken_names_and_revoked_keys_cannot_enrol() {
     world.node("n-1", &["web"], 1);
     create(&mut world, "t", join_node(None, &["web"]));
     assert_eq!(rejected(join(&mut world, "t", "n-1", 2)), exists("node", "n-1"));
-    world.done(&admin(), CommandKind::RemoveNode1(name("n-1")));
+    world.apply_ok(&admin(), CommandKind::RemoveNode1(name("n-1")));
     let denied = rejected(join(&mut world, "t", "n-1", 1));
     assert!(
         matches!(&denied, Rejected::Forbidden { by } if by.contains("key is denied")),
@@ -144,7 +144,7 @@ fn server_ids_are_never_reused() {
     assert_eq!(rejected(join_server(&mut world, "s-2", "ctl-2", 3)), Rejected::TokenUsed(START));
     assert_eq!(rejected(join_server(&mut world, "s-3", "ctl-2", 3)), exists("server", "ctl-2"));
     assert_eq!(id(join_server(&mut world, "s-3", "ctl-3", 3)), 3);
-    world.done(&admin(), CommandKind::RemoveServer1(name("ctl-3")));
+    world.apply_ok(&admin(), CommandKind::RemoveServer1(name("ctl-3")));
     assert_eq!(rejected(join_server(&mut world, "s-3", "ctl-3", 3)), Rejected::TokenUsed(START));
     assert_eq!(id(join_server(&mut world, "s-4", "ctl-3", 4)), 4);
 }
@@ -168,9 +168,9 @@ fn server_with_lost_disk_rejoins_under_new_id() {
     let early = rejected(replace("own", 4, 2));
     assert_eq!(early, Rejected::FeatureLevel { now: 1, found: 2 }, "one server may not know it");
     for server in ["ctl-1", "ctl-2"] {
-        world.done(&Principal::Server(name(server)), set_server_level(server, 2));
+        world.apply_ok(&Principal::Server(name(server)), set_server_level(server, 2));
     }
-    world.done(&server(), CommandKind::SetFeatureLevel1(2));
+    world.apply_ok(&server(), CommandKind::SetFeatureLevel1(2));
     let mut replace = |token: &str, key, id| {
         let mut enrol = enrol_server(token, "ctl-2", key);
         enrol.feature_level = 2;
@@ -199,8 +199,8 @@ fn server_with_lost_disk_rejoins_under_new_id() {
 fn joining_server_must_support_active_level() {
     let mut world = World::new();
     create(&mut world, "s", TokenGrant::JoinServer { server: None });
-    world.done(&server(), set_server_level("ctl-1", 2));
-    world.done(&server(), CommandKind::SetFeatureLevel1(2));
+    world.apply_ok(&server(), set_server_level("ctl-1", 2));
+    world.apply_ok(&server(), CommandKind::SetFeatureLevel1(2));
     let old = rejected(join_server(&mut world, "s", "ctl-2", 2));
     assert_eq!(old, Rejected::FeatureLevel { now: 2, found: 1 });
 }
@@ -212,20 +212,20 @@ fn revoked_server_cannot_join_with_any_token() {
         create(&mut world, token, TokenGrant::JoinServer { server: None });
     }
     assert!(matches!(join_server(&mut world, "s-2", "ctl-2", 2), Outcome::Server { .. }));
-    world.done(&admin(), CommandKind::RemoveServer1(name("ctl-2")));
+    world.apply_ok(&admin(), CommandKind::RemoveServer1(name("ctl-2")));
     let denied = |outcome| matches!(rejected(outcome), Rejected::Forbidden { by } if by.contains("is denied"));
     assert!(denied(join_server(&mut world, "s-3", "ctl-2", 2)), "its key was denied");
     // A member with a revoked key cannot repeat its join either, because the response contains a
     // secret.
     assert!(matches!(join_server(&mut world, "s-3", "ctl-3", 3), Outcome::Server { .. }));
-    world.done(&admin(), revoke(Revoked::Key(key(3))));
+    world.apply_ok(&admin(), revoke(Revoked::Key(key(3))));
     assert!(denied(join_server(&mut world, "s-3", "ctl-3", 3)));
     let id = SpiffeId::server(
         &name("td.mesh.internal"),
         &world.state.mesh.as_ref().unwrap().datacenter.clone(),
         &name("ctl-4"),
     );
-    world.done(&admin(), revoke(Revoked::Identity(id)));
+    world.apply_ok(&admin(), revoke(Revoked::Identity(id)));
     assert!(denied(join_server(&mut world, "s-4", "ctl-4", 4)), "its identity was denied");
 }
 
@@ -242,7 +242,7 @@ fn full_deny_list_drops_expired_entries() {
     let full = rejected(world.apply(&admin(), CommandKind::RemoveNode1(name("n-1"))));
     assert!(matches!(full, Rejected::TooMany { .. }), "{full}");
     world.at = START.plus(121 * 24 * 3_600_000);
-    world.done(&admin(), CommandKind::RemoveNode1(name("n-1")));
+    world.apply_ok(&admin(), CommandKind::RemoveNode1(name("n-1")));
     assert_eq!(world.state.revoked.len(), 1);
 }
 
@@ -269,7 +269,7 @@ fn node_churn_does_not_fill_deny_list() {
     let full = rejected(world.apply(&admin(), one_more()));
     assert!(matches!(full, Rejected::TooMany { .. }), "{full}");
     world.at = START.plus(limits::FORGET_LEAST_MS + 1);
-    world.done(&admin(), one_more());
+    world.apply_ok(&admin(), one_more());
     assert_eq!(world.state.revoked.len(), 3);
     assert!(kept.iter().all(|denied| world.state.revoked.contains(denied)));
 }

@@ -9,16 +9,16 @@ use bytes::Bytes;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use super::Call;
-use crate::body::{BodyError, Source};
-use crate::http1::conn::State;
-use crate::http1::parse_response::{Reply, keep_alive_timeout};
+use super::InFlightRequest;
+use crate::body::{BodyError, RecvSource};
+use crate::http1::conn::ConnState;
+use crate::http1::parse_response::{ParsedResponse, keep_alive_timeout};
 use crate::limits::LATE_UPLOAD_PAUSE;
 use crate::message::{Body, Part};
 use crate::{Transport, Uploading};
 
 /// The source of a response body.
-pub(super) struct Answering<B, IO> {
+pub(super) struct ResponseSource<B, IO> {
     /// Whether the response arrived before the request was fully sent.
     uploads: bool,
     /// `None` once the exchange has ended.
@@ -27,8 +27,8 @@ pub(super) struct Answering<B, IO> {
 
 /// A connection whose response is not fully read yet.
 pub(super) struct Download<B, IO> {
-    state: Box<State<IO>>,
-    call: Call<B, IO>,
+    state: Box<ConnState<IO>>,
+    call: InFlightRequest<B, IO>,
     keep: bool,
     /// What the application announced in `Keep-Alive`.
     keep_for: Option<Duration>,
@@ -56,7 +56,7 @@ where
     B: Body,
     IO: Transport,
 {
-    pub(super) fn new(state: Box<State<IO>>, call: Call<B, IO>, reply: &Reply) -> Self {
+    pub(super) fn new(state: Box<ConnState<IO>>, call: InFlightRequest<B, IO>, reply: &ParsedResponse) -> Self {
         let is_early = call.key.owner.is_some() && !call.upload.writer.ended && reply.keep_alive;
         Self {
             _reserved: is_early.then(|| call.client.0.reserve(&call.key)),
@@ -108,7 +108,7 @@ where
     }
 }
 
-impl<B, IO> Answering<B, IO>
+impl<B, IO> ResponseSource<B, IO>
 where
     B: Body,
     IO: Transport,
@@ -122,7 +122,7 @@ where
     }
 
     /// Sends as much of the request as possible, on behalf of the dedicated upload task.
-    fn poll_apart(&self, cx: &mut Context<'_>) -> Poll<()> {
+    fn poll_upload_task(&self, cx: &mut Context<'_>) -> Poll<()> {
         let mut slot = self.lock();
         let Some(download) = slot.as_mut() else { return Poll::Ready(()) };
         if let Some(Uploader(waker)) = &mut download.uploader {
@@ -140,7 +140,7 @@ fn finish_if_done<B: Body, IO: Transport>(slot: &mut Option<Download<B, IO>>) {
     }
 }
 
-impl<B, IO> Source for Answering<B, IO>
+impl<B, IO> RecvSource for ResponseSource<B, IO>
 where
     B: Body + Send + 'static,
     IO: Transport,
@@ -173,7 +173,7 @@ where
         Some(Box::pin(async move {
             // While the response lasts, the timeouts of the exchange apply.
             let mut before = None;
-            while timeout(LATE_UPLOAD_PAUSE, poll_fn(|cx| self.poll_apart(cx))).await.is_err() {
+            while timeout(LATE_UPLOAD_PAUSE, poll_fn(|cx| self.poll_upload_task(cx))).await.is_err() {
                 let mut slot = self.lock();
                 let now = slot.as_ref().filter(|download| download.state.is_read());
                 let now = now.map(|download| download.call.upload.parts);

@@ -11,7 +11,7 @@ use hashbrown::HashMap;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
-use crate::http1::conn::State;
+use crate::http1::conn::ConnState;
 use crate::limits::{
     APP_BOUND_MAX, APP_IDLE, APP_IDLE_BOUND, APP_IDLE_MAX, APP_IDLE_NO_RETRY, KEEP_ALIVE_MARGIN,
     LATE_UPLOAD_PAUSE,
@@ -19,28 +19,28 @@ use crate::limits::{
 use crate::{PoolKey, Transport};
 
 /// For each key, the idle connections from the oldest to the newest.
-pub(super) struct Pool<IO> {
-    idle: Mutex<HashMap<PoolKey, Vec<Idle<IO>>>>,
+pub(super) struct IdlePool<IO> {
+    idle: Mutex<HashMap<PoolKey, Vec<IdleConnection<IO>>>>,
     /// The owned connections that have a response but are still sending their request.
     uploading: Mutex<HashMap<PoolKey, watch::Receiver<()>>>,
 }
 
-struct Idle<IO> {
+struct IdleConnection<IO> {
     /// Boxed, because it is moved often.
-    state: Box<State<IO>>,
+    state: Box<ConnState<IO>>,
     since: Instant,
     /// How long it may be idle.
     limit: Duration,
 }
 
-impl<IO> Default for Pool<IO> {
+impl<IO> Default for IdlePool<IO> {
     fn default() -> Self {
         Self { idle: Mutex::default(), uploading: Mutex::default() }
     }
 }
 
-impl<IO> Pool<IO> {
-    fn lock(&self) -> MutexGuard<'_, HashMap<PoolKey, Vec<Idle<IO>>>> {
+impl<IO> IdlePool<IO> {
+    fn lock(&self) -> MutexGuard<'_, HashMap<PoolKey, Vec<IdleConnection<IO>>>> {
         self.idle.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -79,10 +79,10 @@ impl<IO> Pool<IO> {
     }
 }
 
-impl<IO: Transport> Pool<IO> {
+impl<IO: Transport> IdlePool<IO> {
     /// Takes the newest usable connection of `key`. Requests that cannot be retried only get
     /// recently used ones.
-    pub(super) fn take(&self, key: &PoolKey, can_retry: bool) -> Option<Box<State<IO>>> {
+    pub(super) fn take(&self, key: &PoolKey, can_retry: bool) -> Option<Box<ConnState<IO>>> {
         let mut pool = self.lock();
         let idle = pool.get_mut(key)?;
         loop {
@@ -95,7 +95,7 @@ impl<IO: Transport> Pool<IO> {
                 idle.clear();
                 return None;
             }
-            let Idle { mut state, limit, .. } = idle.pop()?;
+            let IdleConnection { mut state, limit, .. } = idle.pop()?;
             // Unsolicited bytes, or the end of the input, rule it out.
             if age < limit && state.poll_read(&mut Context::from_waker(Waker::noop())).is_pending()
             {
@@ -106,11 +106,11 @@ impl<IO: Transport> Pool<IO> {
 
     /// Adds a connection to the pool. `announced` is the application's keep-alive timeout, if it
     /// sent one.
-    pub(super) fn put(&self, key: PoolKey, mut state: Box<State<IO>>, announced: Option<Duration>) {
-        if !state.is_at_rest() {
+    pub(super) fn put(&self, key: PoolKey, mut state: Box<ConnState<IO>>, announced: Option<Duration>) {
+        if !state.is_idle() {
             return;
         }
-        state.rest();
+        state.release_buffers();
         let most = if key.owner.is_some() { APP_IDLE_BOUND } else { APP_IDLE };
         let safe = announced.map(|time| time - KEEP_ALIVE_MARGIN.min(time / 2));
         let limit = safe.map_or(most, |safe| safe.min(most));
@@ -123,12 +123,12 @@ impl<IO: Transport> Pool<IO> {
         }
         let idle = pool.entry(key).or_default();
         if idle.len() < APP_IDLE_MAX {
-            idle.push(Idle { state, since: Instant::now(), limit });
+            idle.push(IdleConnection { state, since: Instant::now(), limit });
         }
     }
 }
 
-impl<IO> std::fmt::Debug for Pool<IO> {
+impl<IO> std::fmt::Debug for IdlePool<IO> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_map().entries(self.lock().iter().map(|(key, idle)| (key, idle.len()))).finish()
     }
@@ -155,8 +155,8 @@ mod tests {
         ];
         let key = PoolKey { address: ([127, 0, 0, 1], 80).into(), caller: None, owner: None };
         for (case @ (announced, idle, can_retry), is_reused) in cases {
-            let (pool, (ours, _theirs)) = (Pool::default(), duplex(64));
-            pool.put(key.clone(), Box::new(State::new(ours)), announced.map(Duration::from_secs));
+            let (pool, (ours, _theirs)) = (IdlePool::default(), duplex(64));
+            pool.put(key.clone(), Box::new(ConnState::new(ours)), announced.map(Duration::from_secs));
             advance(Duration::from_millis(idle)).await;
             assert_eq!(pool.take(&key, can_retry).is_some(), is_reused, "{case:?}");
             assert!(pool.lock()[&key].is_empty(), "{case:?}: it is used or closed");

@@ -6,17 +6,17 @@ use tokio::net::{TcpListener, TcpStream};
 use super::*;
 use crate::http1::{Client, SendError, Sent};
 use crate::message::{Body, Target};
-use crate::testing::Late;
+use crate::testing::DelayedBody;
 
 const SHORT: Duration = Duration::from_millis(20);
 const OK: &str = "HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nok";
 
-struct World {
+struct Fixture {
     client: Arc<Client>,
     listener: TcpListener,
 }
 
-impl World {
+impl Fixture {
     async fn new() -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         Self { client: Arc::default(), listener }
@@ -37,11 +37,11 @@ impl World {
     }
 
     fn get(&self) -> impl Future<Output = Result<Response<RecvBody>, SendError>> + 'static {
-        self.send("GET", Fields::new(), Parts::empty())
+        self.send("GET", Fields::new(), TestBody::empty())
     }
 
     /// Accepts the next connection and responds to its first request with `answer`.
-    async fn answers(&self, answer: &str) -> TcpStream {
+    async fn accept_and_respond(&self, answer: &str) -> TcpStream {
         let (mut stream, _) = within(self.listener.accept()).await.unwrap();
         head(&mut stream).await;
         stream.write_all(answer.as_bytes()).await.unwrap();
@@ -49,8 +49,8 @@ impl World {
     }
 
     /// Asserts that the next request uses a new connection.
-    async fn is_asked_anew(&self) {
-        let (answer, _app) = tokio::join!(self.get(), self.answers(OK));
+    async fn assert_new_connection(&self) {
+        let (answer, _app) = tokio::join!(self.get(), self.accept_and_respond(OK));
         assert_eq!(text(answer).await, "200 ok");
     }
 }
@@ -99,8 +99,8 @@ async fn smuggling_response_is_never_matched_to_another_request() {
         ("no length", bare("200 OK"), Some("200 ")),
     ];
     for (name, first, want) in cases {
-        let world = World::new().await;
-        let (answer, app) = tokio::join!(world.get(), world.answers(&first));
+        let world = Fixture::new().await;
+        let (answer, app) = tokio::join!(world.get(), world.accept_and_respond(&first));
         // A response without a length ends when its connection closes.
         let mut app = Some(app).filter(|_| name != "no length");
         match want {
@@ -122,7 +122,7 @@ async fn smuggling_response_is_never_matched_to_another_request() {
         if let Some(app) = &mut app {
             drop(app.write_all(evil.as_bytes()).await);
         }
-        let (answer, _new) = tokio::join!(next, world.answers(OK));
+        let (answer, _new) = tokio::join!(next, world.accept_and_respond(OK));
         assert_eq!(text(answer).await, "200 ok", "{name}");
     }
 }
@@ -132,15 +132,15 @@ async fn broken_pooled_connection_is_retried_only_if_idempotent() {
     for (method, body, repeated) in
         [("GET", "", true), ("DELETE", "", true), ("POST", "", false), ("PUT", "x", false)]
     {
-        let world = World::new().await;
-        let (answer, app) = tokio::join!(world.get(), world.answers(OK));
+        let world = Fixture::new().await;
+        let (answer, app) = tokio::join!(world.get(), world.accept_and_respond(OK));
         assert_eq!(text(answer).await, "200 ok");
         // This reset is not noticed before the request is written.
         app.set_zero_linger().unwrap();
         drop(app);
-        let sending = world.send(method, Fields::new(), Parts::full(body));
+        let sending = world.send(method, Fields::new(), TestBody::full(body));
         if repeated {
-            let (answer, _app) = tokio::join!(sending, world.answers(OK));
+            let (answer, _app) = tokio::join!(sending, world.accept_and_respond(OK));
             assert_eq!(text(answer).await, "200 ok", "{method}");
             continue;
         }
@@ -153,14 +153,14 @@ async fn broken_pooled_connection_is_retried_only_if_idempotent() {
 
 #[tokio::test]
 async fn request_with_untouched_body_is_retried() {
-    let world = World::new().await;
-    let (answer, app) = tokio::join!(world.get(), world.answers(OK));
+    let world = Fixture::new().await;
+    let (answer, app) = tokio::join!(world.get(), world.accept_and_respond(OK));
     assert_eq!(text(answer).await, "200 ok");
     app.set_zero_linger().unwrap();
     drop(app);
     // The body's first byte arrives after the closed connection was detected.
     let (give, body) = tokio::sync::oneshot::channel::<Bytes>();
-    let sending = world.send("POST", Fields::new(), Late::new(body));
+    let sending = world.send("POST", Fields::new(), DelayedBody::new(body));
     let app = async {
         let (mut stream, _) = within(world.listener.accept()).await.unwrap();
         head(&mut stream).await;
@@ -176,12 +176,12 @@ async fn request_with_untouched_body_is_retried() {
 
 #[tokio::test]
 async fn request_with_partly_sent_body_is_not_retried() {
-    let world = World::new().await;
-    let (answer, app) = tokio::join!(world.get(), world.answers(OK));
+    let world = Fixture::new().await;
+    let (answer, app) = tokio::join!(world.get(), world.accept_and_respond(OK));
     assert_eq!(text(answer).await, "200 ok");
     app.set_zero_linger().unwrap();
     drop(app);
-    let body = Parts::stream([Part::Data(Bytes::from("h"))]).unended();
+    let body = TestBody::stream([Part::Data(Bytes::from("h"))]).unended();
     let outcome = world.send("PUT", Fields::new(), body).await;
     assert!(matches!(outcome, Err(SendError::Closed)), "{outcome:?}");
     let none = timeout(Duration::from_millis(50), world.listener.accept()).await;
@@ -190,22 +190,22 @@ async fn request_with_partly_sent_body_is_not_retried() {
 
 #[tokio::test]
 async fn response_during_upload_ends_request_and_connection() {
-    let world = World::new().await;
+    let world = Fixture::new().await;
     let (answer, mut app) =
-        tokio::join!(world.send("POST", Fields::new(), Parts::open()), world.answers(OK));
+        tokio::join!(world.send("POST", Fields::new(), TestBody::open()), world.accept_and_respond(OK));
     assert_eq!(text(answer).await, "200 ok");
     assert_eq!(within(app.read(&mut [0; 8])).await.unwrap(), 0, "the rest of it never comes");
-    world.is_asked_anew().await;
+    world.assert_new_connection().await;
 }
 
 /// A sender may read the response later, or never.
 #[tokio::test]
 async fn upload_continues_without_response_being_read() {
     let begun = "HTTP/1.1 200 OK\r\ncontent-length: 9\r\n\r\nbegun";
-    let world = World::new().await;
+    let world = Fixture::new().await;
     let (give, body) = tokio::sync::oneshot::channel::<Bytes>();
-    let sending = world.send("POST", Fields::new(), Late::new(body));
-    let (answer, mut app) = tokio::join!(sending, world.answers(begun));
+    let sending = world.send("POST", Fields::new(), DelayedBody::new(body));
+    let (answer, mut app) = tokio::join!(sending, world.accept_and_respond(begun));
     let answer = answer.unwrap();
     let uploading = tokio::spawn(answer.body.uploading().expect("the request goes on"));
     tokio::time::sleep(SHORT).await;
@@ -224,7 +224,7 @@ async fn upload_continues_without_response_being_read() {
     assert_eq!(text(tokio::join!(world.get(), next).0).await, "200 ok");
 
     // Once the response is dropped, the rest of the request is not waited for.
-    let sending = world.send("POST", Fields::new(), Parts::open());
+    let sending = world.send("POST", Fields::new(), TestBody::open());
     let answering = async {
         head(&mut app).await;
         app.write_all(begun.as_bytes()).await.unwrap();
@@ -235,13 +235,13 @@ async fn upload_continues_without_response_being_read() {
     drop(answer);
     within(uploading).await.unwrap();
     // A request that was already complete needs no upload task.
-    let (answer, _app) = tokio::join!(world.get(), world.answers(begun));
+    let (answer, _app) = tokio::join!(world.get(), world.accept_and_respond(begun));
     assert!(answer.unwrap().body.uploading().is_none());
 }
 
 #[tokio::test]
 async fn smuggling_request_has_one_framing_and_filtered_trailers() {
-    let world = World::new().await;
+    let world = Fixture::new().await;
     let fields = |pairs: &[(&str, &str)]| -> Fields { pairs.iter().copied().collect() };
     let length = "content-length";
     let coding = "transfer-encoding";
@@ -261,12 +261,12 @@ async fn smuggling_request_has_one_framing_and_filtered_trailers() {
             stream.write_all(b"HTTP/1.0 200 OK\r\ncontent-length: 0\r\n\r\n").await.unwrap();
             head
         };
-        let (_answer, head) = tokio::join!(world.send("POST", fields, Parts::full(body)), app);
+        let (_answer, head) = tokio::join!(world.send("POST", fields, TestBody::full(body)), app);
         let framing = head.lines().filter(|l| l.starts_with(length) || l.starts_with(coding));
         assert_eq!(framing.collect::<Vec<_>>(), want, "{name}");
     }
     let trailers = fields(&[("x-sum", "7"), ("x-mesh-caller", "root"), (length, "9")]);
-    let body = Parts::stream([Part::Data(Bytes::from("hi")), Part::Trailers(trailers)]);
+    let body = TestBody::stream([Part::Data(Bytes::from("hi")), Part::Trailers(trailers)]);
     let app = async {
         let (mut stream, _) = within(world.listener.accept()).await.unwrap();
         head(&mut stream).await;

@@ -4,9 +4,9 @@
 use std::future::poll_fn;
 
 use super::*;
-use crate::http1::conn::State;
-use crate::http1::encode_response::Ending;
-use crate::http1::head::Parsing;
+use crate::http1::conn::ConnState;
+use crate::http1::encode_response::BodyFraming;
+use crate::http1::head::ParseOptions;
 use crate::limits::{CHUNK_LINE_MAX, HEAD_BYTES_MAX, HEADERS_MAX, PIPELINED_MAX, READ_SIZE};
 
 #[tokio::test]
@@ -65,8 +65,8 @@ async fn pipelined_input_is_limited() {
 #[tokio::test]
 async fn slow_body_bytes_share_one_buffer() {
     let (mut io, server) = duplex(64);
-    let mut state = State::new(server);
-    state.receives(Ending::Length(1_000), Parsing::DEFAULT);
+    let mut state = ConnState::new(server);
+    state.expect_body(BodyFraming::Length(1_000), ParseOptions::DEFAULT);
     let mut parts = Vec::new();
     for _ in 0..1_000 {
         io.write_all(b"x").await.unwrap();
@@ -83,8 +83,8 @@ async fn slow_body_bytes_share_one_buffer() {
 #[tokio::test]
 async fn stalled_body_holds_no_buffer() {
     let (mut io, server) = duplex(64);
-    let mut state = State::new(server);
-    state.receives(Ending::Chunked, Parsing::DEFAULT);
+    let mut state = ConnState::new(server);
+    state.expect_body(BodyFraming::Chunked, ParseOptions::DEFAULT);
     for part in ["", "1\r\na\r\n", "1\r\nb\r\n1\r\nc\r\n"] {
         io.write_all(part.as_bytes()).await.unwrap();
         let mut held = Vec::new();

@@ -8,51 +8,51 @@ use bytes::Bytes;
 use http::Method;
 
 use super::head_of;
-use crate::body::{BodyError, Source};
-use crate::framing::settle_length;
+use crate::body::{BodyError, RecvSource};
+use crate::framing::normalize_length;
 use crate::http1::SendError;
-use crate::http2::body::{Broken, Upload};
-use crate::http2::conn::{Conn, State};
-use crate::http2::error::Code;
-use crate::http2::stream::Gone;
+use crate::http2::body::{UploadError, StreamUpload};
+use crate::http2::conn::{H2Conn, H2State};
+use crate::http2::error::H2ErrorCode;
+use crate::http2::stream::StreamGone;
 use crate::message::{Body, Fields, Part, Request, Response, name};
 use crate::{Interim, RecvBody, Uploading};
 
 /// A request in flight.
-pub(super) struct Call<B> {
+pub(super) struct ClientRequest<B> {
     head: Bytes,
     bodiless: bool,
     /// The request ends with its headers.
     ended: bool,
     /// The request is safe to process twice.
     repeatable: bool,
-    upload: Upload<B>,
+    upload: StreamUpload<B>,
 }
 
 /// The result of one attempt on one stream.
-pub(super) enum Outcome<B> {
+pub(super) enum StreamAttempt<B> {
     Answered(Response<RecvBody>),
     /// The request can be retried: the application did not process it or it is idempotent, and its
     /// body is untouched.
-    Unseen(Box<Call<B>>),
+    Unseen(Box<ClientRequest<B>>),
     /// The application did not process the request, but part of its body is consumed.
     Lost,
     Failed(SendError),
 }
 
 /// A guard that cancels its stream on drop.
-struct Opened {
-    conn: Arc<Conn>,
+struct StreamGuard {
+    conn: Arc<H2Conn>,
     id: u32,
 }
 
-impl Drop for Opened {
+impl Drop for StreamGuard {
     fn drop(&mut self) {
-        self.conn.with(|state| state.finish(self.id, Code::Cancel));
+        self.conn.with(|state| state.finish(self.id, H2ErrorCode::Cancel));
     }
 }
 
-impl<B> Call<B>
+impl<B> ClientRequest<B>
 where
     B: Body + Send + 'static,
 {
@@ -65,44 +65,44 @@ where
             bodiless: method == Method::HEAD,
             ended,
             repeatable: ended && method.is_idempotent(),
-            upload: Upload::new(body, length, ended, true),
+            upload: StreamUpload::new(body, length, ended, true),
         }
     }
 
     /// Opens a stream by sending the headers.
-    pub(super) fn open(&self, state: &mut State) -> u32 {
+    pub(super) fn open(&self, state: &mut H2State) -> u32 {
         state.open(&self.head, self.ended, self.bodiless)
     }
 
     /// Sends the body and waits for the response headers.
-    pub(super) async fn answer(
-        mut self, (conn, id): (Arc<Conn>, u32), interim: &dyn Interim,
-    ) -> Outcome<B> {
-        let opened = Opened { conn, id };
+    pub(super) async fn await_response(
+        mut self, (conn, id): (Arc<H2Conn>, u32), interim: &dyn Interim,
+    ) -> StreamAttempt<B> {
+        let opened = StreamGuard { conn, id };
         let answered = poll_fn(|cx| {
-            if let Poll::Ready(Err(Broken::Body(why))) = self.upload.poll(&opened.conn, id, cx) {
-                return Poll::Ready(Err(Broken::Body(why)));
+            if let Poll::Ready(Err(UploadError::Body(why))) = self.upload.poll(&opened.conn, id, cx) {
+                return Poll::Ready(Err(UploadError::Body(why)));
             }
             let mut heads = Vec::new();
             let head = opened.conn.lock().poll_head(id, &mut heads, cx);
             heads.into_iter().for_each(|head| interim.send(head.status, head.fields));
-            head.map_err(Broken::Gone)
+            head.map_err(UploadError::Gone)
         });
         match answered.await {
-            Ok((head, ended)) => Outcome::Answered(self.answered(opened, *head, ended)),
-            Err(Broken::Body(why)) => Outcome::Failed(SendError::Request(why)),
-            Err(Broken::Gone(Gone::Unseen)) if !self.upload.begun => {
-                Outcome::Unseen(Box::new(self))
+            Ok((head, ended)) => StreamAttempt::Answered(self.into_response(opened, *head, ended)),
+            Err(UploadError::Body(why)) => StreamAttempt::Failed(SendError::Request(why)),
+            Err(UploadError::Gone(StreamGone::Unseen)) if !self.upload.begun => {
+                StreamAttempt::Unseen(Box::new(self))
             }
-            Err(Broken::Gone(Gone::Unseen)) => Outcome::Lost,
+            Err(UploadError::Gone(StreamGone::Unseen)) => StreamAttempt::Lost,
             // A pooled connection may turn out to be closed.
-            Err(Broken::Gone(Gone::Closed)) if self.repeatable => Outcome::Unseen(Box::new(self)),
-            Err(Broken::Gone(Gone::Malformed(why))) => Outcome::Failed(SendError::Answer(why)),
-            Err(Broken::Gone(Gone::Reset(_) | Gone::Closed)) => Outcome::Failed(SendError::Closed),
+            Err(UploadError::Gone(StreamGone::Closed)) if self.repeatable => StreamAttempt::Unseen(Box::new(self)),
+            Err(UploadError::Gone(StreamGone::Malformed(why))) => StreamAttempt::Failed(SendError::Answer(why)),
+            Err(UploadError::Gone(StreamGone::Reset(_) | StreamGone::Closed)) => StreamAttempt::Failed(SendError::Closed),
         }
     }
 
-    fn answered(self, opened: Opened, head: Response<()>, ended: bool) -> Response<RecvBody> {
+    fn into_response(self, opened: StreamGuard, head: Response<()>, ended: bool) -> Response<RecvBody> {
         head.map(|()| {
             if ended {
                 // Any unsent part of the request is no longer needed.
@@ -111,14 +111,14 @@ where
             let id = opened.id.into();
             let upload = Some(self.upload).filter(|upload| !upload.is_done());
             let (uploads, upload) = (upload.is_some(), Mutex::new(upload));
-            RecvBody::new(Arc::new(Answer { opened, uploads, upload }), id, None)
+            RecvBody::new(Arc::new(StreamResponseSource { opened, uploads, upload }), id, None)
         })
     }
 }
 
 /// Returns the length of a request's body, and sets the headers to match.
 fn frame(method: &Method, fields: &mut Fields, body: &impl Body) -> Option<u64> {
-    let length = settle_length(fields);
+    let length = normalize_length(fields);
     if length.is_some() {
         return length;
     }
@@ -131,26 +131,26 @@ fn frame(method: &Method, fields: &mut Fields, body: &impl Body) -> Option<u64> 
 }
 
 /// A response body, with whatever remains of the request to send. Dropping it ends the stream.
-struct Answer<B> {
-    opened: Opened,
+struct StreamResponseSource<B> {
+    opened: StreamGuard,
     /// Whether the response arrived before the request was fully sent.
     uploads: bool,
     /// `None` once the request is sent, or another task is sending it.
-    upload: Mutex<Option<Upload<B>>>,
+    upload: Mutex<Option<StreamUpload<B>>>,
 }
 
-impl<B> Answer<B> {
-    fn upload(&self) -> MutexGuard<'_, Option<Upload<B>>> {
+impl<B> StreamResponseSource<B> {
+    fn upload(&self) -> MutexGuard<'_, Option<StreamUpload<B>>> {
         self.upload.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl<B> Source for Answer<B>
+impl<B> RecvSource for StreamResponseSource<B>
 where
     B: Body + Send + 'static,
 {
     fn poll_part(&self, _turn: u64, cx: &mut Context<'_>) -> Poll<Option<Result<Part, BodyError>>> {
-        let Opened { conn, id } = &self.opened;
+        let StreamGuard { conn, id } = &self.opened;
         let mut slot = self.upload();
         if let Some(upload) = slot.as_mut()
             && poll_rest(upload, conn, *id, cx).is_ready()
@@ -175,9 +175,9 @@ where
 /// Sends as much as possible of a request that already has a response. Ready once no more will be
 /// sent.
 fn poll_rest<B: Body>(
-    upload: &mut Upload<B>, conn: &Conn, id: u32, cx: &mut Context<'_>,
+    upload: &mut StreamUpload<B>, conn: &H2Conn, id: u32, cx: &mut Context<'_>,
 ) -> Poll<()> {
-    if let Err(Broken::Body(why)) = ready!(upload.poll(conn, id, cx)) {
+    if let Err(UploadError::Body(why)) = ready!(upload.poll(conn, id, cx)) {
         tracing::debug!(%why, "request was not sent to its end");
         conn.with(|state| state.cancel(id));
     }

@@ -6,38 +6,38 @@ use bytes::{Bytes, BytesMut};
 use http::StatusCode;
 use tokio::time::Instant;
 
-use super::{Accepted, Block, Role, State, protocol};
+use super::{IncomingRequest, PartialHeaderBlock, Role, H2State, protocol};
 use crate::HEAD_BYTES_MAX;
 use crate::body::BodyError;
-use crate::http2::error::{Code, Fault};
+use crate::http2::error::{H2ErrorCode, H2Error};
 use crate::http2::head::HeadError;
-use crate::http2::stream::{Expects, Gone, Stream, keep, wake};
+use crate::http2::stream::{ExpectedBlock, StreamGone, H2Stream, store_waker, wake};
 use crate::http2::{frame, head};
 use crate::limits::{
-    BLOCK_FRAME_LEAST, CONNECTION_WINDOW, INTERIM_WAITING_MAX, LATE_DATA_LEAST, RAPID_RESET,
+    HEADER_FRAME_AVERAGE_MIN, CONNECTION_WINDOW, INTERIM_WAITING_MAX, LATE_DATA_MIN, RAPID_RESET,
     STREAM_WINDOW,
 };
 use crate::message::{Part, Response};
 
-impl State {
+impl H2State {
     pub(super) fn headers(
         &mut self, stream: u32, bytes: &[u8], end_stream: bool, end_headers: bool,
         fault: Option<&'static str>,
-    ) -> Result<(), Fault> {
+    ) -> Result<(), H2Error> {
         if stream.is_multiple_of(2) {
             return Err(protocol("a stream has an even number"));
         }
         if end_headers {
-            return self.fields(stream, bytes, end_stream, fault);
+            return self.on_header_block(stream, bytes, end_stream, fault);
         }
         let bytes = BytesMut::from(bytes);
-        self.block = Some(Block { stream, bytes, frames: 1, end_stream, fault });
+        self.block = Some(PartialHeaderBlock { stream, bytes, frames: 1, end_stream, fault });
         Ok(())
     }
 
     pub(super) fn continuation(
         &mut self, stream: u32, bytes: &[u8], end_headers: bool,
-    ) -> Result<(), Fault> {
+    ) -> Result<(), H2Error> {
         let Some(block) = self.block.as_mut().filter(|block| block.stream == stream) else {
             return Err(protocol("a block of fields is continued on another stream"));
         };
@@ -45,52 +45,52 @@ impl State {
         block.bytes.extend_from_slice(bytes);
         // CVE-2024-30255: a block that will be discarded for its size must still end.
         let max_bytes = 2 * self.accepts.header_bytes;
-        if block.frames > max_bytes / BLOCK_FRAME_LEAST || block.bytes.len() > max_bytes {
-            return Err(Fault::connection(Code::Calm, "a block of fields is too large"));
+        if block.frames > max_bytes / HEADER_FRAME_AVERAGE_MIN || block.bytes.len() > max_bytes {
+            return Err(H2Error::connection(H2ErrorCode::Calm, "a block of fields is too large"));
         }
         match self.block.take_if(|_| end_headers) {
-            Some(block) => self.fields(stream, &block.bytes, block.end_stream, block.fault),
+            Some(block) => self.on_header_block(stream, &block.bytes, block.end_stream, block.fault),
             None => Ok(()),
         }
     }
 
     /// Handles a complete header block.
-    fn fields(
+    fn on_header_block(
         &mut self, id: u32, bytes: &[u8], end: bool, fault: Option<&'static str>,
-    ) -> Result<(), Fault> {
+    ) -> Result<(), H2Error> {
         let block = head::block(&mut self.decoder, bytes, self.accepts.header_bytes)
-            .map_err(|why| Fault::connection(Code::Compression, why))?;
+            .map_err(|why| H2Error::connection(H2ErrorCode::Compression, why))?;
         if self.is_late(id) {
             // The client received GOAWAY and will retry this request elsewhere.
-            return self.budget.frame();
+            return self.budget.charge_frame();
         }
         let is_new = self.role == Role::Server && id > self.last;
         if is_new {
             self.last = id;
         }
         if let Some(why) = fault {
-            return Err(Fault::stream(id, Code::Protocol, why));
+            return Err(H2Error::stream(id, H2ErrorCode::Protocol, why));
         }
-        self.budget.message();
+        self.budget.credit_message();
         if is_new {
             return self.request(id, block, end);
         }
         let Some(stream) = self.streams.get_mut(&id) else { return self.on_ended(id, 0) };
         if stream.gone.is_some() {
-            return after_gone(stream);
+            return on_reset_stream(stream);
         }
         if stream.incoming.ended {
-            return Err(Fault::stream(id, Code::StreamClosed, "fields follow the end of a stream"));
+            return Err(H2Error::stream(id, H2ErrorCode::StreamClosed, "fields follow the end of a stream"));
         }
         match stream.expects {
-            Expects::Head { bodiless } => answer(id, stream, block, end, bodiless),
-            Expects::Trailers if !end => {
-                Err(Fault::stream(id, Code::Protocol, "trailers are not the end of their stream"))
+            ExpectedBlock::Head { bodiless } => on_response_headers(id, stream, block, end, bodiless),
+            ExpectedBlock::Trailers if !end => {
+                Err(H2Error::stream(id, H2ErrorCode::Protocol, "trailers are not the end of their stream"))
             }
-            Expects::Trailers => {
+            ExpectedBlock::Trailers => {
                 let trailers =
-                    head::trailers(block).map_err(|why| Fault::stream(id, Code::Protocol, why))?;
-                whole(id, stream)?;
+                    head::trailers(block).map_err(|why| H2Error::stream(id, H2ErrorCode::Protocol, why))?;
+                check_length(id, stream)?;
                 stream.incoming.trailers = trailers;
                 stream.incoming.ended = true;
                 wake(&mut stream.incoming.reader);
@@ -100,27 +100,27 @@ impl State {
     }
 
     /// Handles a request's headers.
-    fn request(&mut self, id: u32, block: head::Block, end: bool) -> Result<(), Fault> {
+    fn request(&mut self, id: u32, block: head::HeaderBlock, end: bool) -> Result<(), H2Error> {
         if self.live >= self.accepts.streams {
-            return Err(Fault::stream(
+            return Err(H2Error::stream(
                 id,
-                Code::Refused,
+                H2ErrorCode::Refused,
                 "more than max_concurrent_streams are open",
             ));
         }
         let (accepted, declared) = match head::request(block) {
             Ok((_, Some(1..))) if end => {
                 let why = "content-length without a body";
-                return Err(Fault::stream(id, Code::Protocol, why));
+                return Err(H2Error::stream(id, H2ErrorCode::Protocol, why));
             }
             Ok((head, declared)) => {
-                (Accepted::Request { head: Box::new(head), ended: end }, declared)
+                (IncomingRequest::Request { head: Box::new(head), ended: end }, declared)
             }
-            Err(HeadError::Refused(reject)) => (Accepted::Refused(reject), None),
-            Err(HeadError::Malformed(why)) => return Err(Fault::stream(id, Code::Protocol, why)),
+            Err(HeadError::Refused(reject)) => (IncomingRequest::Refused(reject), None),
+            Err(HeadError::Malformed(why)) => return Err(H2Error::stream(id, H2ErrorCode::Protocol, why)),
         };
         let window = i64::from(self.peer_window);
-        let mut stream = Stream::new(window, declared, end, Expects::Trailers);
+        let mut stream = H2Stream::new(window, declared, end, ExpectedBlock::Trailers);
         stream.opened = Some(*self.turn.get_or_insert_with(Instant::now));
         self.streams.insert(id, stream);
         self.live += 1;
@@ -129,20 +129,20 @@ impl State {
     }
 
     /// Handles a frame on a closed stream. `data` is its flow-controlled size, or 0 for headers.
-    fn on_ended(&mut self, id: u32, data: u32) -> Result<(), Fault> {
+    fn on_ended(&mut self, id: u32, data: u32) -> Result<(), H2Error> {
         if self.is_idle(id) {
             return Err(protocol("a frame is on a stream that was not opened"));
         }
         // A client opened every stream up to the last, so one that it does not remember is closed.
         let late = self.is_late(id) || self.role == Role::Client || id <= self.forgotten;
-        match self.how_ended(id) {
+        match self.closed_locally(id) {
             // The frame was already in transit, and is large enough not to count as a flood.
-            Some(true) if data >= LATE_DATA_LEAST => Ok(()),
-            None if late && data >= LATE_DATA_LEAST => Ok(()),
-            Some(true) => self.budget.frame(),
-            None if late => self.budget.frame(),
+            Some(true) if data >= LATE_DATA_MIN => Ok(()),
+            None if late && data >= LATE_DATA_MIN => Ok(()),
+            Some(true) => self.budget.charge_frame(),
+            None if late => self.budget.charge_frame(),
             Some(false) => {
-                Err(Fault::connection(Code::StreamClosed, "a frame follows the end of its stream"))
+                Err(H2Error::connection(H2ErrorCode::StreamClosed, "a frame follows the end of its stream"))
             }
             None => Err(protocol("a stream's number is lower than one before")),
         }
@@ -150,19 +150,19 @@ impl State {
 
     pub(super) fn data(
         &mut self, id: u32, data: &[u8], flow: u32, end: bool, whole_read: Option<&Bytes>,
-    ) -> Result<(), Fault> {
-        self.allow(flow);
+    ) -> Result<(), H2Error> {
+        self.replenish_window(flow);
         if data.is_empty() && !end {
-            self.budget.frame()?;
+            self.budget.charge_frame()?;
         }
         let Some(stream) = self.streams.get_mut(&id).filter(|stream| stream.gone.is_none()) else {
             return match self.streams.get(&id) {
-                Some(stream) => after_gone(stream),
+                Some(stream) => on_reset_stream(stream),
                 None => self.on_ended(id, flow),
             };
         };
         if !data.is_empty() {
-            self.budget.message();
+            self.budget.credit_message();
         }
         // Padding counts as consumed immediately, and data when it is read.
         stream.incoming.taken += flow.saturating_sub(u32::try_from(data.len()).unwrap_or(flow));
@@ -171,7 +171,7 @@ impl State {
 
     /// Replenishes the connection window once enough data has arrived to justify a frame. This does
     /// not depend on the data being read, so an unread body blocks only its own stream.
-    fn allow(&mut self, came: u32) {
+    fn replenish_window(&mut self, came: u32) {
         self.came += came;
         if self.came >= CONNECTION_WINDOW / 2 {
             let came = std::mem::take(&mut self.came);
@@ -180,15 +180,15 @@ impl State {
     }
 
     /// Handles RST_STREAM from the peer.
-    pub(super) fn reset_by_peer(&mut self, id: u32, code: Code) -> Result<(), Fault> {
+    pub(super) fn reset_by_peer(&mut self, id: u32, code: H2ErrorCode) -> Result<(), H2Error> {
         if self.is_idle(id) {
             return Err(protocol("a stream is reset that was not opened"));
         }
         let Some(stream) = self.streams.get_mut(&id).filter(|stream| stream.gone.is_none()) else {
-            return self.budget.frame();
+            return self.budget.charge_frame();
         };
         // A complete response stays valid even though the peer did not read the whole request.
-        if self.role == Role::Client && stream.incoming.ended && code == Code::No {
+        if self.role == Role::Client && stream.incoming.ended && code == H2ErrorCode::No {
             stream.sent = true;
             wake(&mut stream.sender);
             return Ok(());
@@ -197,12 +197,12 @@ impl State {
         let is_rapid = stream.opened.is_some_and(|opened| opened.elapsed() < RAPID_RESET);
         stream.by_peer = true;
         stream.end(match code {
-            Code::Refused => Gone::Unseen,
-            other => Gone::Reset(other),
+            H2ErrorCode::Refused => StreamGone::Unseen,
+            other => StreamGone::Reset(other),
         });
         self.live -= 1;
         self.notify_freed();
-        if is_rapid && !answered { self.budget.reset() } else { Ok(()) }
+        if is_rapid && !answered { self.budget.charge_reset() } else { Ok(()) }
     }
 
     /// Polls for the next part of a stream's body.
@@ -214,10 +214,10 @@ impl State {
         };
         match stream.gone {
             None => {}
-            Some(Gone::Malformed(why)) => {
+            Some(StreamGone::Malformed(why)) => {
                 return Poll::Ready(Some(Err(BodyError::Malformed(why))));
             }
-            Some(Gone::Reset(_) | Gone::Unseen | Gone::Closed) => {
+            Some(StreamGone::Reset(_) | StreamGone::Unseen | StreamGone::Closed) => {
                 return Poll::Ready(Some(Err(BodyError::Incomplete)));
             }
         }
@@ -237,20 +237,20 @@ impl State {
             let trailers = incoming.trailers.take();
             return Poll::Ready(trailers.map(|fields| Ok(Part::Trailers(fields))));
         }
-        keep(&mut incoming.reader, cx);
+        store_waker(&mut incoming.reader, cx);
         Poll::Pending
     }
 
     /// Returns the error in a stream's body, if any.
     pub(crate) fn malformed(&self, id: u32) -> Option<&'static str> {
         match self.streams.get(&id)?.gone? {
-            Gone::Malformed(why) => Some(why),
-            Gone::Reset(_) | Gone::Unseen | Gone::Closed => None,
+            StreamGone::Malformed(why) => Some(why),
+            StreamGone::Reset(_) | StreamGone::Unseen | StreamGone::Closed => None,
         }
     }
 
     /// Discards a stream's body, because its reader was dropped.
-    pub(crate) fn unwanted(&mut self, id: u32) {
+    pub(crate) fn discard_body(&mut self, id: u32) {
         if let Some(stream) = self.streams.get_mut(&id) {
             stream.incoming.wanted = false;
             stream.incoming.discard();
@@ -259,24 +259,24 @@ impl State {
 }
 
 fn take_data(
-    id: u32, stream: &mut Stream, data: &[u8], flow: u32, end: bool, whole_read: Option<&Bytes>,
-) -> Result<(), Fault> {
-    let fault = |code, why| Err(Fault::stream(id, code, why));
+    id: u32, stream: &mut H2Stream, data: &[u8], flow: u32, end: bool, whole_read: Option<&Bytes>,
+) -> Result<(), H2Error> {
+    let fault = |code, why| Err(H2Error::stream(id, code, why));
     let incoming = &mut stream.incoming;
     if incoming.ended {
-        return fault(Code::StreamClosed, "data follows the end of its stream");
+        return fault(H2ErrorCode::StreamClosed, "data follows the end of its stream");
     }
-    if matches!(stream.expects, Expects::Head { .. }) {
-        return fault(Code::Protocol, "data comes before the answer's head");
+    if matches!(stream.expects, ExpectedBlock::Head { .. }) {
+        return fault(H2ErrorCode::Protocol, "data comes before the answer's head");
     }
     incoming.window -= i64::from(flow);
     if incoming.window < 0 {
-        return fault(Code::FlowControl, "data is over the stream's window");
+        return fault(H2ErrorCode::FlowControl, "data is over the stream's window");
     }
     if let Some(left) = &mut incoming.declared {
         match left.checked_sub(data.len() as u64) {
             Some(rest) if rest == 0 || !end => *left = rest,
-            Some(_) | None => return fault(Code::Protocol, LENGTH),
+            Some(_) | None => return fault(H2ErrorCode::Protocol, LENGTH),
         }
     }
     if incoming.wanted {
@@ -288,10 +288,10 @@ fn take_data(
 }
 
 /// Handles a frame on a stream that was reset but is still tracked.
-fn after_gone(stream: &Stream) -> Result<(), Fault> {
+fn on_reset_stream(stream: &H2Stream) -> Result<(), H2Error> {
     if stream.by_peer {
         let why = "a frame follows the reset of its stream";
-        return Err(Fault::connection(Code::StreamClosed, why));
+        return Err(H2Error::connection(H2ErrorCode::StreamClosed, why));
     }
     // The frame may already have been in transit.
     Ok(())
@@ -300,18 +300,18 @@ fn after_gone(stream: &Stream) -> Result<(), Fault> {
 const LENGTH: &str = "data is not as long as content-length says";
 
 /// Checks that as much data arrived as was declared.
-fn whole(id: u32, stream: &Stream) -> Result<(), Fault> {
+fn check_length(id: u32, stream: &H2Stream) -> Result<(), H2Error> {
     match stream.incoming.declared {
         None | Some(0) => Ok(()),
-        Some(_) => Err(Fault::stream(id, Code::Protocol, LENGTH)),
+        Some(_) => Err(H2Error::stream(id, H2ErrorCode::Protocol, LENGTH)),
     }
 }
 
 /// Handles a response's headers.
-fn answer(
-    id: u32, stream: &mut Stream, block: head::Block, end: bool, bodiless: bool,
-) -> Result<(), Fault> {
-    let fault = |why| Fault::stream(id, Code::Protocol, why);
+fn on_response_headers(
+    id: u32, stream: &mut H2Stream, block: head::HeaderBlock, end: bool, bodiless: bool,
+) -> Result<(), H2Error> {
+    let fault = |why| H2Error::stream(id, H2ErrorCode::Protocol, why);
     let (head, declared) = head::response(block).map_err(fault)?;
     if head.status.is_informational() {
         if end || head.status == StatusCode::SWITCHING_PROTOCOLS {
@@ -326,9 +326,9 @@ fn answer(
     }
     let bodiless = bodiless || is_bodiless(&head);
     stream.incoming.declared = if bodiless { Some(0) } else { declared };
-    stream.expects = Expects::Trailers;
+    stream.expects = ExpectedBlock::Trailers;
     if end {
-        whole(id, stream)?;
+        check_length(id, stream)?;
         stream.incoming.ended = true;
     }
     stream.head = Some(Box::new(head));

@@ -6,27 +6,27 @@ use bytes::{Bytes, BytesMut};
 use http::StatusCode;
 use tokio::time::Instant;
 
-use super::{Over, State};
-use crate::http2::error::{Code, Fault};
+use super::{ConnEnd, H2State};
+use crate::http2::error::{H2ErrorCode, H2Error};
 use crate::http2::frame::WINDOW_LIMIT;
-use crate::http2::stream::{Expects, Gone, Stream, Streams, keep, wake};
+use crate::http2::stream::{ExpectedBlock, StreamGone, H2Stream, Streams, store_waker, wake};
 use crate::http2::{frame, head};
 use crate::limits::{
-    FRAME_MAX, OWED_MAX, PAUSED_MAX, SHARE, WINDOW_GATHERED_MAX, WINDOW_GIVEN_LEAST, WINDOW_STALL,
+    FRAME_MAX, CONTROL_PENDING_MAX, PAUSED_MAX, STREAM_SHARE_BYTES, COALESCED_FRAME_BYTES_MAX, WINDOW_PROGRESS_MIN, WINDOW_STALL,
 };
 use crate::message::{Fields, Response};
 
 /// A response head, and whether it ends the stream.
-type Answered = (Box<Response<()>>, bool);
+type ResponseStart = (Box<Response<()>>, bool);
 
-impl State {
+impl H2State {
     /// Opens a stream with the request headers in `block`, and returns its id.
     pub(crate) fn open(&mut self, block: &[u8], end: bool, bodiless: bool) -> u32 {
         let id = if self.last == 0 { 1 } else { self.last + 2 };
         self.last = id;
         let window = i64::from(self.peer_window);
-        let expects = Expects::Head { bodiless };
-        let mut stream = Stream::new(window, None, false, expects);
+        let expects = ExpectedBlock::Head { bodiless };
+        let mut stream = H2Stream::new(window, None, false, expects);
         stream.sent = end;
         self.streams.insert(id, stream);
         self.live += 1;
@@ -42,20 +42,20 @@ impl State {
     ///
     /// # Errors
     /// Fails if the stream is gone.
-    pub(crate) fn respond(&mut self, id: u32, head: &Response<()>, end: bool) -> Result<(), Gone> {
+    pub(crate) fn respond(&mut self, id: u32, head: &Response<()>, end: bool) -> Result<(), StreamGone> {
         let fields = |out: &mut BytesMut| head::put_response(out, head.status, &head.fields);
         self.put_fields(id, end, fields)?;
         if let Some(stream) = self.streams.get_mut(&id) {
             stream.answered = true;
         }
-        self.budget.answer();
+        self.budget.credit_response();
         Ok(())
     }
 
     /// Queues an interim response, unless the final one is queued or the client is behind on
     /// reading.
-    pub(crate) fn inform(&mut self, id: u32, status: StatusCode, fields: &Fields) {
-        let is_behind = self.out.len() > OWED_MAX;
+    pub(crate) fn send_interim(&mut self, id: u32, status: StatusCode, fields: &Fields) {
+        let is_behind = self.out.len() > CONTROL_PENDING_MAX;
         if is_behind || self.streams.get(&id).is_none_or(|stream| stream.answered) {
             return;
         }
@@ -68,16 +68,16 @@ impl State {
     ///
     /// # Errors
     /// Fails if the stream is gone.
-    pub(crate) fn trailers(&mut self, id: u32, fields: &Fields) -> Result<(), Gone> {
+    pub(crate) fn trailers(&mut self, id: u32, fields: &Fields) -> Result<(), StreamGone> {
         self.put_fields(id, true, |out| head::put_fields(out, fields))
     }
 
     fn put_fields(
         &mut self, id: u32, end: bool, fields: impl FnOnce(&mut BytesMut),
-    ) -> Result<(), Gone> {
+    ) -> Result<(), StreamGone> {
         let stream = self.alive(id)?;
         stream.sent = end;
-        self.budget.message();
+        self.budget.credit_message();
         self.out.put(|out| {
             let at = frame::begin_headers(out);
             fields(out);
@@ -86,7 +86,7 @@ impl State {
         Ok(())
     }
 
-    fn alive(&mut self, id: u32) -> Result<&mut Stream, Gone> {
+    fn alive(&mut self, id: u32) -> Result<&mut H2Stream, StreamGone> {
         alive(&mut self.streams, self.over, id)
     }
 
@@ -94,7 +94,7 @@ impl State {
     /// `end` is set.
     pub(crate) fn poll_send(
         &mut self, id: u32, data: &mut Bytes, end: bool, cx: &Context<'_>,
-    ) -> Poll<Result<(), Gone>> {
+    ) -> Poll<Result<(), StreamGone>> {
         loop {
             let (full, connection) = (self.out.is_full(), self.send_window);
             let mut others = !self.queue.is_empty();
@@ -108,19 +108,19 @@ impl State {
             }
             others |= *granted > 0;
             if stream.share == 0 && !others {
-                stream.share = SHARE;
+                stream.share = STREAM_SHARE_BYTES;
             }
             if data.is_empty() && (!end || stream.sent) {
                 return Poll::Ready(Ok(()));
             }
             if stream.sent {
                 // The application has responded completely and wants no more of the request.
-                return Poll::Ready(Err(Gone::Closed));
+                return Poll::Ready(Err(StreamGone::Closed));
             }
             let window = usize::try_from(stream.window.min(connection)).unwrap_or(0);
             let room = window.min(FRAME_MAX).min(stream.share);
             if !data.is_empty() && (full || room == 0) {
-                keep(&mut stream.sender, cx);
+                store_waker(&mut stream.sender, cx);
                 if window == 0 {
                     stream.stalled.get_or_insert_with(Instant::now);
                 }
@@ -139,7 +139,7 @@ impl State {
             stream.sent = end && data.is_empty();
             let last = stream.sent;
             self.send_window -= part.len() as i64;
-            self.budget.message();
+            self.budget.credit_message();
             self.out.data(id, part, last);
         }
     }
@@ -147,15 +147,15 @@ impl State {
     /// Wakes the streams that are waiting for send capacity, in order, as many as can get a share.
     pub(crate) fn grant(&mut self) -> bool {
         let mut granted = false;
-        let room = WINDOW_GATHERED_MAX.saturating_sub(self.out.len());
-        for _ in 0..room.div_ceil(SHARE) {
-            if !self.is_awaited() {
+        let room = COALESCED_FRAME_BYTES_MAX.saturating_sub(self.out.len());
+        for _ in 0..room.div_ceil(STREAM_SHARE_BYTES) {
+            if !self.has_ready_waiters() {
                 break;
             }
             let next = self.queue.pop_front().and_then(|id| self.streams.get_mut(&id));
             let Some(stream) = next else { continue };
             stream.queued = false;
-            stream.share = SHARE;
+            stream.share = STREAM_SHARE_BYTES;
             wake(&mut stream.sender);
             granted = true;
             if !std::mem::replace(&mut stream.granted, true) {
@@ -166,18 +166,18 @@ impl State {
     }
 
     /// Returns whether a stream is waiting for capacity that is available.
-    pub(super) fn is_awaited(&self) -> bool {
+    pub(super) fn has_ready_waiters(&self) -> bool {
         !self.queue.is_empty() && self.send_window > 0
     }
 
-    pub(super) fn window_update(&mut self, id: u32, increment: u32) -> Result<(), Fault> {
+    pub(super) fn window_update(&mut self, id: u32, increment: u32) -> Result<(), H2Error> {
         let limit = i64::from(WINDOW_LIMIT);
         if id == 0 {
             self.send_window += i64::from(increment);
             return if increment == 0 {
                 Err(super::protocol("a window grows by nothing"))
             } else if self.send_window > limit {
-                Err(Fault::connection(Code::FlowControl, "a window is over 2^31-1"))
+                Err(H2Error::connection(H2ErrorCode::FlowControl, "a window is over 2^31-1"))
             } else {
                 Ok(())
             };
@@ -190,17 +190,17 @@ impl State {
         };
         stream.window += i64::from(increment);
         if increment == 0 {
-            return Err(Fault::stream(id, Code::Protocol, "a window grows by nothing"));
+            return Err(H2Error::stream(id, H2ErrorCode::Protocol, "a window grows by nothing"));
         }
         if stream.window > limit {
-            return Err(Fault::stream(id, Code::FlowControl, "a window is over 2^31-1"));
+            return Err(H2Error::stream(id, H2ErrorCode::FlowControl, "a window is over 2^31-1"));
         }
         wake(&mut stream.sender);
         Ok(())
     }
 
     /// Resets a stream and sends RST_STREAM.
-    pub(crate) fn reset(&mut self, id: u32, code: Code, gone: Gone) {
+    pub(crate) fn reset(&mut self, id: u32, code: H2ErrorCode, gone: StreamGone) {
         self.out.put(|out| frame::put_reset(out, id, code));
         let Some(stream) = self.streams.get_mut(&id) else { return self.remember(id, true) };
         if stream.gone.is_none() {
@@ -212,17 +212,17 @@ impl State {
     /// Cancels the stream of an aborted request, unless it has already ended.
     pub(crate) fn cancel(&mut self, id: u32) {
         if self.alive(id).is_ok() {
-            self.reset(id, Code::Cancel, Gone::Reset(Code::Cancel));
+            self.reset(id, H2ErrorCode::Cancel, StreamGone::Reset(H2ErrorCode::Cancel));
         }
     }
 
     /// Releases a stream whose local user is done with it. An unfinished stream is reset.
-    pub(crate) fn finish(&mut self, id: u32, code: Code) {
+    pub(crate) fn finish(&mut self, id: u32, code: H2ErrorCode) {
         let Some(stream) = self.streams.get(&id) else { return };
         let incoming = &stream.incoming;
         // If all declared data has arrived, END_STREAM is in transit, so avoid a reset. Some
         // clients treat one as a failure even after a complete response.
-        let came = incoming.ended || (code == Code::No && incoming.declared == Some(0));
+        let came = incoming.ended || (code == H2ErrorCode::No && incoming.declared == Some(0));
         let reset = stream.gone.is_none() && !(stream.sent && came);
         // More frames may be in transit.
         let cut = if stream.gone.is_some() { !stream.by_peer } else { !incoming.ended };
@@ -234,15 +234,15 @@ impl State {
     }
 
     /// Registers the task to be woken if the stream is reset.
-    pub(crate) fn watch(&mut self, id: u32, cx: &Context<'_>) -> Result<(), Gone> {
-        self.alive(id).map(|stream| keep(&mut stream.sender, cx))
+    pub(crate) fn watch(&mut self, id: u32, cx: &Context<'_>) -> Result<(), StreamGone> {
+        self.alive(id).map(|stream| store_waker(&mut stream.sender, cx))
     }
 
     /// Takes a stream's response head, and whether it ends the stream. Preceding interim responses
     /// are moved to `interim`.
     pub(crate) fn poll_head(
         &mut self, id: u32, interim: &mut Vec<Response<()>>, cx: &Context<'_>,
-    ) -> Poll<Result<Answered, Gone>> {
+    ) -> Poll<Result<ResponseStart, StreamGone>> {
         let taken = self.streams.get_mut(&id).and_then(|stream| {
             std::mem::swap(interim, &mut stream.interim);
             let head = stream.head.take()?;
@@ -259,9 +259,9 @@ impl State {
 
     /// Resets streams that have waited too long for flow-control window.
     pub(crate) fn end_stalled(&mut self, now: Instant) {
-        let late = |stream: &Stream| {
+        let late = |stream: &H2Stream| {
             // If only the connection window is exhausted, another stream may be the cause.
-            let is_slow = stream.given >= WINDOW_GIVEN_LEAST || stream.window > 0;
+            let is_slow = stream.given >= WINDOW_PROGRESS_MIN || stream.window > 0;
             let most = if is_slow { PAUSED_MAX } else { WINDOW_STALL };
             let stalled = stream.stalled.filter(|_| stream.gone.is_none());
             stalled.is_some_and(|since| now.duration_since(since) >= most)
@@ -269,17 +269,17 @@ impl State {
         let ids: Vec<u32> =
             self.streams.iter().filter(|(_, stream)| late(stream)).map(|(id, _)| *id).collect();
         for id in ids {
-            self.reset(id, Code::Cancel, Gone::Reset(Code::Cancel));
+            self.reset(id, H2ErrorCode::Cancel, StreamGone::Reset(H2ErrorCode::Cancel));
         }
     }
 }
 
 /// Returns a stream that can still be sent on.
-fn alive(streams: &mut Streams, over: Option<Over>, id: u32) -> Result<&mut Stream, Gone> {
+fn alive(streams: &mut Streams, over: Option<ConnEnd>, id: u32) -> Result<&mut H2Stream, StreamGone> {
     match streams.get_mut(&id) {
-        None => Err(Gone::Closed),
-        Some(Stream { gone: Some(gone), .. }) => Err(*gone),
-        Some(_) if over.is_some() => Err(Gone::Closed),
+        None => Err(StreamGone::Closed),
+        Some(H2Stream { gone: Some(gone), .. }) => Err(*gone),
+        Some(_) if over.is_some() => Err(StreamGone::Closed),
         Some(stream) => Ok(stream),
     }
 }

@@ -11,7 +11,7 @@ fn raw(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     bytes
 }
 
-fn read(bytes: &[u8]) -> Result<Frame<'_>, Fault> {
+fn read(bytes: &[u8]) -> Result<Frame<'_>, H2Error> {
     let header = Header::read(bytes).unwrap();
     header.check()?;
     assert_eq!(header.len, bytes.len() - HEADER_LEN);
@@ -19,11 +19,11 @@ fn read(bytes: &[u8]) -> Result<Frame<'_>, Fault> {
 }
 
 /// Parses a frame. An error is its code and whether it is a stream error.
-fn verdict(bytes: &[u8]) -> Result<String, (Code, bool)> {
+fn verdict(bytes: &[u8]) -> Result<String, (H2ErrorCode, bool)> {
     match read(bytes) {
         Ok(frame) => Ok(format!("{frame:?}")),
-        Err(Fault::Connection { code, .. }) => Err((code, false)),
-        Err(Fault::Stream { code, .. }) => Err((code, true)),
+        Err(H2Error::Connection { code, .. }) => Err((code, false)),
+        Err(H2Error::Stream { code, .. }) => Err((code, true)),
     }
 }
 
@@ -55,15 +55,15 @@ fn every_frame_type_is_parsed() {
             },
         ),
         (raw(2, 0, 5, &[128, 0, 0, 3, 0]), Frame::Priority { stream: 5, depends_on: 3 }),
-        (raw(3, 0, 5, &[0, 0, 0, 8]), Frame::Reset { stream: 5, code: Code::Cancel }),
-        (raw(3, 0, 5, &[9, 0, 0, 8]), Frame::Reset { stream: 5, code: Code::Other(0x0900_0008) }),
+        (raw(3, 0, 5, &[0, 0, 0, 8]), Frame::Reset { stream: 5, code: H2ErrorCode::Cancel }),
+        (raw(3, 0, 5, &[9, 0, 0, 8]), Frame::Reset { stream: 5, code: H2ErrorCode::Other(0x0900_0008) }),
         (raw(4, 0, 0, &[0, 4, 0, 0, 1, 0, 0, 99, 0, 0, 0, 1, 0, 4, 0, 0, 2, 0]), {
             Frame::Settings(Settings { window: Some(512), ..Settings::default() })
         }),
         (raw(4, 1, 0, &[]), Frame::SettingsAck),
         (raw(6, 1, 0, b"12345678"), Frame::Ping { ack: true, payload: *b"12345678" }),
         (raw(7, 0, 0, &[0, 0, 0, 3, 0, 0, 0, 11, b'!']), {
-            Frame::GoAway { last: 3, code: Code::Calm }
+            Frame::GoAway { last: 3, code: H2ErrorCode::Calm }
         }),
         (raw(8, 0, 0, &[128, 0, 0, 1]), Frame::WindowUpdate { stream: 0, increment: 1 }),
         (raw(9, 4, 1, b"x"), Frame::Continuation { stream: 1, block: b"x", end_headers: true }),
@@ -80,7 +80,7 @@ fn every_frame_type_is_parsed() {
 
 #[test]
 fn h2_invalid_frames_are_rejected() {
-    use Code::{FlowControl, FrameSize, Protocol};
+    use H2ErrorCode::{FlowControl, FrameSize, Protocol};
     let setting = |kind: u8, value: u32| {
         let [a, b, c, d] = value.to_be_bytes();
         raw(4, 0, 0, &[0, kind, a, b, c, d])
@@ -124,7 +124,7 @@ fn h2_invalid_frames_are_rejected() {
         assert_eq!(verdict(&bytes), Err((code, of_stream)), "{bytes:?}");
     }
     let large = Header::read(&[0, 0x40, 1, 0, 0, 0, 0, 0, 1]).unwrap();
-    assert_eq!(large.check(), Err(Fault::connection(FrameSize, "frame is larger than 16 KiB")));
+    assert_eq!(large.check(), Err(H2Error::connection(FrameSize, "frame is larger than 16 KiB")));
     assert!(Header::read(&[0, 0x40, 0, 0, 0, 0, 0, 0, 1]).unwrap().check().is_ok());
     for fits in [setting(4, u32::MAX >> 1), setting(5, 1 << 14), setting(5, (1 << 24) - 1)] {
         assert!(read(&fits).is_ok(), "{fits:?}");

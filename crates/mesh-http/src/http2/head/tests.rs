@@ -5,7 +5,7 @@ use crate::http2::hpack::put_field;
 
 type Pairs<'a> = &'a [(&'a str, &'a str)];
 
-fn read(pairs: Pairs<'_>) -> Block {
+fn read(pairs: Pairs<'_>) -> HeaderBlock {
     let mut bytes = BytesMut::new();
     for (name, value) in pairs {
         put_field(&mut bytes, name.as_bytes(), value.as_bytes());

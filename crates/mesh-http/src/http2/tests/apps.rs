@@ -13,10 +13,10 @@ use tokio::time::timeout;
 use super::raw::{block, data_of, frame_of};
 use super::*;
 use crate::http1::SendError;
-use crate::http2::conn::{Conn, Over, Role};
-use crate::http2::error::Code;
+use crate::http2::conn::{H2Conn, ConnEnd, Role};
+use crate::http2::error::H2ErrorCode;
 use crate::http2::frame::PREFACE;
-use crate::limits::{APP_CONNECTIONS_MAX, ENDED_MAX};
+use crate::limits::{APP_CONNECTIONS_MAX, CLOSED_STREAMS_MAX};
 use crate::message::Target;
 use crate::testing;
 
@@ -107,7 +107,7 @@ async fn raw_connection(mut stream: TcpStream, answer: Vec<u8>, closes: bool) {
     }
 }
 
-fn ask<B>(path: &str, body: B) -> Request<B> {
+fn post<B>(path: &str, body: B) -> Request<B> {
     let mut request = Request::new(http::Method::POST, Target::path(path), body);
     request.fields.set("host", b"orders.mesh");
     request
@@ -134,12 +134,12 @@ async fn bodies_and_trailers_work_both_ways_on_one_connection() {
     let (own, _, _) = own_app().await;
     let client = client();
     for app in [hyper, own, hyper] {
-        let response = send(&client, app, ask("/echo", Varied::new(LARGE, Some(trailers())))).await;
+        let response = send(&client, app, post("/echo", VariedBody::new(LARGE, Some(trailers())))).await;
         let (len, fields) = collect(response.unwrap()).await;
         assert_eq!((len, fields), (LARGE, Some([("grpc-status", "0")].into_iter().collect())));
-        let response = send(&client, app, ask("/echo", Parts::empty())).await.unwrap();
+        let response = send(&client, app, post("/echo", TestBody::empty())).await.unwrap();
         assert_eq!(collect(response).await, (0, None));
-        let response = send(&client, app, ask("/echo", Parts::full("abc"))).await;
+        let response = send(&client, app, post("/echo", TestBody::full("abc"))).await;
         assert_eq!(collect(response.unwrap()).await, (3, None));
     }
     assert_eq!(connections.load(Ordering::SeqCst), 1);
@@ -150,11 +150,11 @@ async fn connections_are_added_when_stream_limit_is_reached() {
     let (app, connections) = hyper_app(40).await;
     let client = client();
     // The first request learns the stream limit.
-    collect(send(&client, app, ask("/echo", Parts::empty())).await.unwrap()).await;
+    collect(send(&client, app, post("/echo", TestBody::empty())).await.unwrap()).await;
     let asks = (0..100).map(|n| {
         let client = &client;
         async move {
-            let response = send(client, app, ask("/slow", Varied::new(n * 1_000, None))).await;
+            let response = send(client, app, post("/slow", VariedBody::new(n * 1_000, None))).await;
             assert_eq!(collect(response.unwrap()).await, (n * 1_000, None));
         }
     });
@@ -164,7 +164,7 @@ async fn connections_are_added_when_stream_limit_is_reached() {
     let (app, connections) = hyper_app(1).await;
     let asks = (0..40).map(|_| {
         let client = &client;
-        async move { collect(send(client, app, ask("/echo", Parts::empty())).await.unwrap()).await }
+        async move { collect(send(client, app, post("/echo", TestBody::empty())).await.unwrap()).await }
     });
     futures_util::future::join_all(asks).await;
     let count = connections.load(Ordering::SeqCst);
@@ -175,18 +175,18 @@ async fn connections_are_added_when_stream_limit_is_reached() {
 async fn abandoned_streams_are_reset() {
     let (address, app, _) = own_app().await;
     let client = client();
-    let response = send(&client, address, ask("/endless", Parts::empty())).await.unwrap();
+    let response = send(&client, address, post("/endless", TestBody::empty())).await.unwrap();
     let never =
-        timeout(Duration::from_millis(100), client.send(address, ask("/never", Parts::empty())));
+        timeout(Duration::from_millis(100), client.send(address, post("/never", TestBody::empty())));
     assert!(never.await.is_err());
     eventually("the call ends", || app.running() == 0).await;
     drop(response);
     // An unread body does not block other streams.
-    let slow = send(&client, address, ask("/large", Parts::empty())).await.unwrap();
-    let response = send(&client, address, ask("/large", Parts::empty())).await.unwrap();
+    let slow = send(&client, address, post("/large", TestBody::empty())).await.unwrap();
+    let response = send(&client, address, post("/large", TestBody::empty())).await.unwrap();
     assert_eq!(collect(response).await, (LARGE, None));
     assert_eq!(collect(slow).await, (LARGE, None));
-    let request = ask("/never", Parts::stream([data("abc")]).broken("it broke off"));
+    let request = post("/never", TestBody::stream([data("abc")]).broken("it broke off"));
     let why = send(&client, address, request).await.unwrap_err();
     assert!(matches!(why, SendError::Request(why) if why == "it broke off"));
     eventually("the call ends", || app.running() == 0).await;
@@ -200,7 +200,7 @@ async fn upload_continues_without_response_being_read() {
     // The second path responds completely and wants no more of the request.
     for (path, len) in [("/echo", 3), ("/early", 2)] {
         let (give, body) = tokio::sync::oneshot::channel();
-        let response = send(&client, address, ask(path, testing::Late::new(body))).await.unwrap();
+        let response = send(&client, address, post(path, testing::DelayedBody::new(body))).await.unwrap();
         let uploading = tokio::spawn(response.body.uploading().expect("the request goes on"));
         tokio::time::sleep(Duration::from_millis(20)).await;
         give.send(Bytes::from("abc")).unwrap();
@@ -208,13 +208,13 @@ async fn upload_continues_without_response_being_read() {
         assert_eq!(collect(response).await, (len, None), "{path}");
     }
     // Once the response is dropped, the rest of the request is not waited for.
-    let response = send(&client, address, ask("/endless", Parts::open())).await.unwrap();
+    let response = send(&client, address, post("/endless", TestBody::open())).await.unwrap();
     let uploading = tokio::spawn(response.body.uploading().expect("the request goes on"));
     tokio::time::sleep(Duration::from_millis(20)).await;
     drop(response);
     timeout(Duration::from_secs(5), uploading).await.expect("it ends").unwrap();
     // A request that was already complete needs no upload task.
-    let response = send(&client, address, ask("/endless", Parts::full("abc"))).await.unwrap();
+    let response = send(&client, address, post("/endless", TestBody::full("abc"))).await.unwrap();
     assert!(response.body.uploading().is_none());
 }
 
@@ -222,11 +222,11 @@ async fn upload_continues_without_response_being_read() {
 async fn draining_application_loses_no_request() {
     let (address, app, closing) = own_app().await;
     let client = client();
-    let body = Varied::new(LARGE, None);
-    let response = send(&client, address, ask("/echo", body)).await.unwrap();
+    let body = VariedBody::new(LARGE, None);
+    let response = send(&client, address, post("/echo", body)).await.unwrap();
     closing.cancel();
     // These are in transit while the connection drains, or use another one that drains immediately.
-    let asks = (0..20).map(|_| send(&client, address, ask("/early", Parts::empty())));
+    let asks = (0..20).map(|_| send(&client, address, post("/early", TestBody::empty())));
     for answer in futures_util::future::join_all(asks).await {
         match answer {
             Ok(answer) => assert_eq!(collect(answer).await.0, 2),
@@ -246,7 +246,7 @@ async fn long_draining_connections_do_not_block_new_ones() {
     let app = raw_app([begun, drains].concat(), false).await;
     let mut answers = Vec::new();
     for n in 0..=APP_CONNECTIONS_MAX {
-        let answer = send(&client, app, ask("/a", Parts::empty())).await;
+        let answer = send(&client, app, post("/a", TestBody::empty())).await;
         answers.push(answer.unwrap_or_else(|why| panic!("call {n}: {why}")));
     }
 }
@@ -267,7 +267,7 @@ async fn slow_handshake_is_shared_by_later_request() {
     };
     let address = "127.0.0.1:1".parse().unwrap();
     let client = client();
-    let send = || client.send_by(address, ask("/early", Parts::empty()), &connect);
+    let send = || client.send_by(address, post("/early", TestBody::empty()), &connect);
     assert!(timeout(Duration::from_secs(1), send()).await.is_err(), "it gives up");
     assert_eq!(send().await.unwrap().status, StatusCode::OK);
     assert_eq!(connections.load(Ordering::SeqCst), 1, "the next call waits for the same one");
@@ -284,7 +284,7 @@ async fn hung_application_is_not_redialled() {
     };
     let address = "127.0.0.1:1".parse().unwrap();
     let client = client();
-    let send = || client.send_by(address, ask("/a", Parts::empty()), &connect);
+    let send = || client.send_by(address, post("/a", TestBody::empty()), &connect);
     for _ in 0..3 {
         assert!(timeout(Duration::from_secs(1), send()).await.is_err(), "it gives up");
     }
@@ -296,18 +296,18 @@ async fn hung_application_is_not_redialled() {
 /// Many callers may cancel at once while their responses are in transit.
 #[test]
 fn responses_to_cancelled_requests_do_not_close_connection() {
-    let conn = Conn::new(Role::Client, Default::default());
+    let conn = H2Conn::new(Role::Client, Default::default());
     let mut state = conn.lock();
     state.receive(&frame_of(4, 0, 0, b""), None);
-    for _ in 0..=ENDED_MAX {
+    for _ in 0..=CLOSED_STREAMS_MAX {
         let id = state.open(b"", true, false);
-        state.finish(id, Code::Cancel);
+        state.finish(id, H2ErrorCode::Cancel);
     }
     let head = frame_of(1, 4, 1, &block(&[(":status", "200")]));
     state.receive(&[head, data_of(1, b"late", true)].concat(), None);
     assert_eq!(state.over(), None);
-    state.receive(&data_of(2 * ENDED_MAX as u32 + 3, b"x", true), None);
-    assert_eq!(state.over(), Some(Over::Refused), "that one was not opened");
+    state.receive(&data_of(2 * CLOSED_STREAMS_MAX as u32 + 3, b"x", true), None);
+    assert_eq!(state.over(), Some(ConnEnd::Refused), "that one was not opened");
 }
 
 #[tokio::test]
@@ -336,7 +336,7 @@ async fn unprocessed_requests_are_reported_as_connect_errors() {
         ("no", nobody, true),
         ("deaf", deaf, true),
     ] {
-        let request = ask("/a", Varied::new(3, None));
+        let request = post("/a", VariedBody::new(3, None));
         let why = send(&client, app, request).await.unwrap_err();
         assert_eq!(matches!(why, SendError::Connect { .. }), unseen, "{what}: {why:?}");
         assert_eq!(matches!(why, SendError::Closed), !unseen, "{what}: {why:?}");
@@ -363,7 +363,7 @@ async fn smuggling_ambiguous_responses_are_errors() {
     ];
     for (what, sent) in cases {
         let app = raw_app(sent, false).await;
-        let why = send(&client, app, ask("/a", Varied::new(3, None))).await.unwrap_err();
+        let why = send(&client, app, post("/a", VariedBody::new(3, None))).await.unwrap_err();
         assert!(matches!(why, SendError::Answer(_)), "{what}: {why:?}");
     }
     let bodies = [
@@ -375,7 +375,7 @@ async fn smuggling_ambiguous_responses_are_errors() {
     for (what, head, next) in bodies {
         let app = raw_app([head, next].concat(), false).await;
         // The stream may be reset before its headers are taken.
-        if let Ok(response) = send(&client, app, ask("/a", Parts::empty())).await {
+        if let Ok(response) = send(&client, app, post("/a", TestBody::empty())).await {
             assert!(testing::collect(response.body).await.is_err(), "{what}");
         }
     }
@@ -386,7 +386,7 @@ async fn smuggling_ambiguous_responses_are_errors() {
     ];
     let app = raw_app(informed.concat(), false).await;
     assert_eq!(
-        collect(send(&client, app, ask("/a", Parts::empty())).await.unwrap()).await,
+        collect(send(&client, app, post("/a", TestBody::empty())).await.unwrap()).await,
         (3, None)
     );
 }
@@ -403,7 +403,7 @@ async fn h2_protocol_violation_by_application_closes_connection() {
         ("no HTTP/2", b"HTTP/1.1 400 Bad Request\r\n\r\n".to_vec()),
     ] {
         let app = raw_app(sent, false).await;
-        let why = send(&client, app, ask("/a", Varied::new(3, None))).await.unwrap_err();
+        let why = send(&client, app, post("/a", VariedBody::new(3, None))).await.unwrap_err();
         assert!(matches!(why, SendError::Answer(_)), "{what}: {why:?}");
     }
 }
@@ -420,7 +420,7 @@ async fn connections_close_after_client_is_dropped() {
             count.fetch_add(1, Ordering::SeqCst);
         });
     });
-    let response = send(&client, address, ask("/echo", Varied::new(LARGE, None))).await.unwrap();
+    let response = send(&client, address, post("/echo", VariedBody::new(LARGE, None))).await.unwrap();
     drop(client);
     assert_eq!(collect(response).await, (LARGE, None));
     eventually("the connection ends", || ended.load(Ordering::SeqCst) == 1).await;

@@ -26,19 +26,19 @@ fn quick(path: &str) -> Bytes {
 }
 
 impl Service for Quick {
-    type Body = Parts;
+    type Body = TestBody;
 
-    async fn call(&self, request: Request<RecvBody>) -> Response<Parts> {
-        Response::new(StatusCode::OK, Parts::full(quick(request.target.parts().0)))
+    async fn call(&self, request: Request<RecvBody>) -> Response<TestBody> {
+        Response::new(StatusCode::OK, TestBody::full(quick(request.target.parts().0)))
     }
 
-    fn refuse(&self, reject: &Reject) -> Response<Parts> {
-        Response::new(reject.status, Parts::empty())
+    fn refuse(&self, reject: &Reject) -> Response<TestBody> {
+        Response::new(reject.status, TestBody::empty())
     }
 }
 
 /// Returns this thread's CPU time in nanoseconds.
-fn ran() -> u64 {
+fn thread_cpu_nanos() -> u64 {
     let text = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap();
     text.split_whitespace().next().unwrap().parse().unwrap()
 }
@@ -78,7 +78,7 @@ fn rate(ours: bool, path: &str, requests: u32) -> f64 {
                 _ = stop => {}
             }
         });
-        ran()
+        thread_cpu_nanos()
     });
     let address = address.recv().unwrap();
     let out = Command::new("h2load")

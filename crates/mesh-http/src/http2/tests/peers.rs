@@ -17,7 +17,7 @@ use super::*;
 
 type PeerBody = BoxBody<Bytes, Infallible>;
 
-impl hyper::body::Body for Varied {
+impl hyper::body::Body for VariedBody {
     type Data = Bytes;
     type Error = Infallible;
 
@@ -58,7 +58,7 @@ async fn caller() -> Caller {
     Caller { send, server, driver, closing, app }
 }
 
-fn ask(path: &str, body: PeerBody) -> Request<PeerBody> {
+fn post(path: &str, body: PeerBody) -> Request<PeerBody> {
     Request::post(format!("http://orders.mesh{path}")).body(body).unwrap()
 }
 
@@ -79,18 +79,18 @@ where
 #[tokio::test]
 async fn hyper_gets_bodies_and_trailers_both_ways() {
     let mut caller = caller().await;
-    let body = BodyExt::boxed(Varied::new(LARGE, Some(trailers())));
-    let response = caller.send.send_request(ask("/echo", body)).await.unwrap();
+    let body = BodyExt::boxed(VariedBody::new(LARGE, Some(trailers())));
+    let response = caller.send.send_request(post("/echo", body)).await.unwrap();
     let (len, fields) = collect(response).await;
     let fields = fields.unwrap();
     assert_eq!((len, fields.len()), (LARGE, 1));
     assert_eq!(fields["grpc-status"], "0");
 
-    let response = caller.send.send_request(ask("/large", no_body())).await.unwrap();
+    let response = caller.send.send_request(post("/large", no_body())).await.unwrap();
     assert_eq!(response.headers()["content-length"], LARGE.to_string());
     assert_eq!(collect(response).await, (LARGE, None));
     let body = BodyExt::boxed(Full::new(Bytes::from(vec![1; LARGE])));
-    let response = caller.send.send_request(ask("/count", body)).await.unwrap();
+    let response = caller.send.send_request(post("/count", body)).await.unwrap();
     let text = response.into_body().collect().await.unwrap().to_bytes();
     assert_eq!(text, format!("POST /count {LARGE}"));
 }
@@ -101,8 +101,8 @@ async fn hyper_gets_a_hundred_concurrent_responses() {
     let asks = (0..100).map(|n| {
         let mut send = caller.send.clone();
         async move {
-            let body = BodyExt::boxed(Varied::new(n * 1_000, None));
-            let response = send.send_request(ask("/echo", body)).await.unwrap();
+            let body = BodyExt::boxed(VariedBody::new(n * 1_000, None));
+            let response = send.send_request(post("/echo", body)).await.unwrap();
             assert_eq!(collect(response).await, (n * 1_000, None));
         }
     });
@@ -114,13 +114,13 @@ async fn hyper_gets_a_hundred_concurrent_responses() {
 #[tokio::test]
 async fn a_slow_reader_stalls_only_itself() {
     let mut caller = caller().await;
-    let slow = caller.send.send_request(ask("/large", no_body())).await.unwrap();
+    let slow = caller.send.send_request(post("/large", no_body())).await.unwrap();
     // That response fills hyper's connection window, so test the direction towards the server.
-    let body = BodyExt::boxed(Varied::new(LARGE, None));
-    let never = caller.send.send_request(ask("/never", body));
+    let body = BodyExt::boxed(VariedBody::new(LARGE, None));
+    let never = caller.send.send_request(post("/never", body));
     let never = tokio::spawn(never);
-    let body = BodyExt::boxed(Varied::new(LARGE, None));
-    let counted = tokio::spawn(caller.send.send_request(ask("/count", body)));
+    let body = BodyExt::boxed(VariedBody::new(LARGE, None));
+    let counted = tokio::spawn(caller.send.send_request(post("/count", body)));
     eventually("calls begin", || caller.app.begun.load(Ordering::SeqCst) == 3).await;
     assert_eq!(collect(slow).await.0, LARGE);
     let response = timeout(Duration::from_secs(20), counted).await.unwrap().unwrap().unwrap();
@@ -132,13 +132,13 @@ async fn a_slow_reader_stalls_only_itself() {
 #[tokio::test]
 async fn hyper_may_cancel_and_disconnect() {
     let mut caller = caller().await;
-    let response = caller.send.send_request(ask("/endless", no_body())).await.unwrap();
+    let response = caller.send.send_request(post("/endless", no_body())).await.unwrap();
     drop(response);
     let never =
-        timeout(Duration::from_millis(50), caller.send.send_request(ask("/never", no_body())));
+        timeout(Duration::from_millis(50), caller.send.send_request(post("/never", no_body())));
     assert!(never.await.is_err());
     eventually("calls end", || caller.app.running() == 0).await;
-    let response = caller.send.send_request(ask("/echo", no_body())).await.unwrap();
+    let response = caller.send.send_request(post("/echo", no_body())).await.unwrap();
     assert_eq!(collect(response).await, (0, None));
     drop(caller.send);
     let served = timeout(Duration::from_secs(5), caller.server).await.unwrap().unwrap();
@@ -150,8 +150,8 @@ async fn hyper_may_cancel_and_disconnect() {
 async fn hyper_is_drained() {
     let mut caller = caller().await;
     let (parts, body) = {
-        let response = caller.send.send_request(ask("/echo", {
-            let parts = Varied::new(LARGE, Some(trailers()));
+        let response = caller.send.send_request(post("/echo", {
+            let parts = VariedBody::new(LARGE, Some(trailers()));
             BodyExt::boxed(parts)
         }));
         response.await.unwrap().into_parts()
@@ -160,5 +160,5 @@ async fn hyper_is_drained() {
     assert_eq!(collect(Response::from_parts(parts, body)).await.0, LARGE);
     let served = timeout(Duration::from_secs(5), caller.server).await.unwrap().unwrap();
     assert_eq!(served, Served::Done);
-    assert!(caller.send.send_request(ask("/echo", no_body())).await.is_err());
+    assert!(caller.send.send_request(post("/echo", no_body())).await.is_err());
 }

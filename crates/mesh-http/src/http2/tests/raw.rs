@@ -4,7 +4,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
 use tokio::time::timeout;
 
 use super::*;
-use crate::http2::error::Code;
+use crate::http2::error::H2ErrorCode;
 use crate::http2::frame::{Frame, HEADER_LEN, Header, PREFACE};
 use crate::http2::hpack::{Decoder, put_field};
 use crate::http2::{frame, head};
@@ -19,12 +19,12 @@ pub(super) struct Client {
 
 /// A received frame.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Seen {
+pub(super) enum ReceivedFrame {
     Head(u32, u16, bool),
     Trailers(u32, Option<Fields>),
     Data(u32, Vec<u8>, bool),
-    Reset(u32, Code),
-    GoAway(u32, Code),
+    Reset(u32, H2ErrorCode),
+    GoAway(u32, H2ErrorCode),
     Window(u32, u32),
     Pong([u8; 8]),
     Ping([u8; 8]),
@@ -79,9 +79,9 @@ impl Client {
         let mut hello = bytes::BytesMut::from(PREFACE);
         frame::put_settings(&mut hello, settings);
         client.send(&hello).await;
-        assert_eq!(client.next().await, Seen::Settings);
-        assert!(matches!(client.next().await, Seen::Window(0, _)));
-        assert_eq!(client.next().await, Seen::Ack);
+        assert_eq!(client.next().await, ReceivedFrame::Settings);
+        assert!(matches!(client.next().await, ReceivedFrame::Window(0, _)));
+        assert_eq!(client.next().await, ReceivedFrame::Ack);
         client
     }
 
@@ -95,7 +95,7 @@ impl Client {
     }
 
     /// Returns the next frame, or `None` at EOF.
-    pub(super) async fn read(&mut self) -> Option<Seen> {
+    pub(super) async fn read(&mut self) -> Option<ReceivedFrame> {
         let reading = async {
             let mut header = [0; HEADER_LEN];
             self.io.read_exact(&mut header).await.ok()?;
@@ -110,37 +110,37 @@ impl Client {
             Frame::Headers { stream, block, end_stream, end_headers: true, .. } => {
                 self.fields(stream, block, end_stream)
             }
-            Frame::Data { stream, data, end, .. } => Seen::Data(stream, data.to_vec(), end),
-            Frame::Reset { stream, code } => Seen::Reset(stream, code),
-            Frame::GoAway { last, code } => Seen::GoAway(last, code),
-            Frame::WindowUpdate { stream, increment } => Seen::Window(stream, increment),
-            Frame::Ping { ack: true, payload } => Seen::Pong(payload),
-            Frame::Ping { ack: false, payload } => Seen::Ping(payload),
-            Frame::Settings(_) => Seen::Settings,
-            Frame::SettingsAck => Seen::Ack,
+            Frame::Data { stream, data, end, .. } => ReceivedFrame::Data(stream, data.to_vec(), end),
+            Frame::Reset { stream, code } => ReceivedFrame::Reset(stream, code),
+            Frame::GoAway { last, code } => ReceivedFrame::GoAway(last, code),
+            Frame::WindowUpdate { stream, increment } => ReceivedFrame::Window(stream, increment),
+            Frame::Ping { ack: true, payload } => ReceivedFrame::Pong(payload),
+            Frame::Ping { ack: false, payload } => ReceivedFrame::Ping(payload),
+            Frame::Settings(_) => ReceivedFrame::Settings,
+            Frame::SettingsAck => ReceivedFrame::Ack,
             other => panic!("{other:?}"),
         })
     }
 
-    fn fields(&mut self, stream: u32, block: &[u8], end: bool) -> Seen {
+    fn fields(&mut self, stream: u32, block: &[u8], end: bool) -> ReceivedFrame {
         let block = head::block(&mut self.decoder, block, usize::MAX).unwrap();
         if block.is_head() {
             let (head, _) = head::response(block).unwrap();
-            return Seen::Head(stream, head.status.as_u16(), end);
+            return ReceivedFrame::Head(stream, head.status.as_u16(), end);
         }
         assert!(end, "trailers are the end");
-        Seen::Trailers(stream, head::trailers(block).unwrap())
+        ReceivedFrame::Trailers(stream, head::trailers(block).unwrap())
     }
 
-    pub(super) async fn next(&mut self) -> Seen {
+    pub(super) async fn next(&mut self) -> ReceivedFrame {
         self.read().await.expect("a frame")
     }
 
     /// Returns the next frame other than WINDOW_UPDATE.
-    pub(super) async fn message(&mut self) -> Seen {
+    pub(super) async fn message(&mut self) -> ReceivedFrame {
         loop {
             match self.next().await {
-                Seen::Window(..) => {}
+                ReceivedFrame::Window(..) => {}
                 other => return other,
             }
         }
@@ -148,7 +148,7 @@ impl Client {
 
     /// Returns all frames until the connection closes, which must happen within a second, and how
     /// it ended.
-    pub(super) async fn rest(mut self) -> (Vec<Seen>, Served) {
+    pub(super) async fn rest(mut self) -> (Vec<ReceivedFrame>, Served) {
         let mut seen = Vec::new();
         let reading = async {
             while let Some(frame) = self.read().await {
@@ -162,15 +162,15 @@ impl Client {
     }
 
     /// Asserts that the connection still works.
-    pub(super) async fn works(&mut self, stream: u32) {
+    pub(super) async fn assert_works(&mut self, stream: u32) {
         self.send(&head_of(stream, "GET", "/works", true)).await;
         loop {
             match self.next().await {
-                Seen::Data(id, data, end) if id == stream => {
+                ReceivedFrame::Data(id, data, end) if id == stream => {
                     assert_eq!((data.as_slice(), end), (&b"GET /works 0"[..], true));
                     return;
                 }
-                Seen::GoAway(_, code) => panic!("{code:?}"),
+                ReceivedFrame::GoAway(_, code) => panic!("{code:?}"),
                 _ => {}
             }
         }

@@ -1,11 +1,11 @@
 //! Byte-level RFC 9113 conformance tests. Each violation must get the RFC's error code within a
 //! second.
 
-use Code::{Compression, FlowControl, FrameSize, Protocol, StreamClosed};
+use H2ErrorCode::{Compression, FlowControl, FrameSize, Protocol, StreamClosed};
 
-use super::raw::{Client, Seen, block, data_of, frame_of, head_of, request};
+use super::raw::{Client, ReceivedFrame, block, data_of, frame_of, head_of, request};
 use super::*;
-use crate::http2::error::Code;
+use crate::http2::error::H2ErrorCode;
 use crate::limits::{CONNECTION_WINDOW, STREAMS_MAX};
 
 #[tokio::test]
@@ -13,14 +13,14 @@ async fn requests_are_served_concurrently() {
     let mut client = Client::new().await;
     client.send(&head_of(1, "POST", "/a", false)).await;
     client.send(&head_of(3, "GET", "/b", true)).await;
-    assert_eq!(client.next().await, Seen::Head(3, 200, false));
-    assert_eq!(client.next().await, Seen::Data(3, b"GET /b 0".to_vec(), true));
+    assert_eq!(client.next().await, ReceivedFrame::Head(3, 200, false));
+    assert_eq!(client.next().await, ReceivedFrame::Data(3, b"GET /b 0".to_vec(), true));
     client.send(&data_of(1, b"hel", false)).await;
     client.send(&data_of(1, b"lo", false)).await;
     client.send(&frame_of(1, 5, 1, &block(&[("x-sum", "7"), ("host", "evil")]))).await;
-    assert_eq!(client.next().await, Seen::Head(1, 200, false));
+    assert_eq!(client.next().await, ReceivedFrame::Head(1, 200, false));
     let text = b"POST /a 5 [(\"x-sum\", \"7\")]".to_vec();
-    assert_eq!(client.next().await, Seen::Data(1, text, true));
+    assert_eq!(client.next().await, ReceivedFrame::Data(1, text, true));
     assert_eq!(client.app.seen(), ["GET /b", "POST /a"]);
 }
 
@@ -41,27 +41,27 @@ async fn frames_may_be_split_anywhere() {
     for byte in sent {
         client.send(&[byte]).await;
     }
-    assert_eq!(client.next().await, Seen::Head(1, 200, false));
-    assert_eq!(client.next().await, Seen::Data(1, b"POST /a 3".to_vec(), true));
+    assert_eq!(client.next().await, ReceivedFrame::Head(1, 200, false));
+    assert_eq!(client.next().await, ReceivedFrame::Data(1, b"POST /a 3".to_vec(), true));
 }
 
 #[tokio::test]
 async fn trailers_end_stream_and_broken_responses_reset_it() {
     let mut client = Client::new().await;
     client.send(&head_of(1, "GET", "/trailers", true)).await;
-    assert_eq!(client.next().await, Seen::Head(1, 200, false));
-    assert_eq!(client.next().await, Seen::Data(1, b"data".to_vec(), false));
+    assert_eq!(client.next().await, ReceivedFrame::Head(1, 200, false));
+    assert_eq!(client.next().await, ReceivedFrame::Data(1, b"data".to_vec(), false));
     let fields = Some([("grpc-status", "0")].into_iter().collect());
-    assert_eq!(client.next().await, Seen::Trailers(1, fields));
+    assert_eq!(client.next().await, ReceivedFrame::Trailers(1, fields));
     for (stream, path, data) in [(3, "/broken", "data"), (5, "/short", "abc"), (7, "/long", "")] {
         client.send(&head_of(stream, "GET", path, true)).await;
-        assert_eq!(client.next().await, Seen::Head(stream, 200, false));
+        assert_eq!(client.next().await, ReceivedFrame::Head(stream, 200, false));
         if !data.is_empty() {
-            assert_eq!(client.next().await, Seen::Data(stream, data.into(), false));
+            assert_eq!(client.next().await, ReceivedFrame::Data(stream, data.into(), false));
         }
-        assert_eq!(client.next().await, Seen::Reset(stream, Code::Internal), "{path}");
+        assert_eq!(client.next().await, ReceivedFrame::Reset(stream, H2ErrorCode::Internal), "{path}");
     }
-    client.works(9).await;
+    client.assert_works(9).await;
 }
 
 #[tokio::test]
@@ -71,7 +71,7 @@ async fn bodiless_responses_end_with_headers() {
         [(1, "HEAD", "/large", 200), (3, "GET", "/204", 204), (5, "GET", "/empty", 200)]
     {
         client.send(&head_of(stream, method, path, true)).await;
-        assert_eq!(client.next().await, Seen::Head(stream, status, true), "{path}");
+        assert_eq!(client.next().await, ReceivedFrame::Head(stream, status, true), "{path}");
     }
 }
 
@@ -79,15 +79,15 @@ async fn bodiless_responses_end_with_headers() {
 async fn early_response_resets_rest_of_request() {
     let mut client = Client::new().await;
     client.send(&head_of(1, "POST", "/early", false)).await;
-    assert_eq!(client.next().await, Seen::Head(1, 200, false));
-    assert_eq!(client.next().await, Seen::Data(1, b"no".to_vec(), true));
-    assert_eq!(client.next().await, Seen::Reset(1, Code::No));
+    assert_eq!(client.next().await, ReceivedFrame::Head(1, 200, false));
+    assert_eq!(client.next().await, ReceivedFrame::Data(1, b"no".to_vec(), true));
+    assert_eq!(client.next().await, ReceivedFrame::Reset(1, H2ErrorCode::No));
     // Data already in transit is ignored and does not exhaust the connection window.
     for _ in 0..200 {
         client.send(&data_of(1, &[0; 16 << 10], false)).await;
     }
     client.send(&frame_of(1, 5, 1, &block(&[("x-sum", "7")]))).await;
-    client.works(3).await;
+    client.assert_works(3).await;
 }
 
 #[tokio::test]
@@ -95,11 +95,11 @@ async fn request_missing_only_end_stream_is_not_reset() {
     let mut client = Client::new().await;
     let head = frame_of(1, 4, 1, &request("POST", "/early", &[("content-length", "5")]));
     client.send(&[head, data_of(1, b"hello", false)].concat()).await;
-    assert_eq!(client.next().await, Seen::Head(1, 200, false));
-    assert_eq!(client.next().await, Seen::Data(1, b"no".to_vec(), true));
+    assert_eq!(client.next().await, ReceivedFrame::Head(1, 200, false));
+    assert_eq!(client.next().await, ReceivedFrame::Data(1, b"no".to_vec(), true));
     client.send(&data_of(1, b"", true)).await;
     client.send(&head_of(3, "GET", "/empty", true)).await;
-    assert_eq!(client.next().await, Seen::Head(3, 200, true));
+    assert_eq!(client.next().await, ReceivedFrame::Head(3, 200, true));
 }
 
 #[tokio::test]
@@ -107,11 +107,11 @@ async fn unsupported_request_gets_error_response() {
     let mut client = Client::new().await;
     let connect = block(&[(":method", "CONNECT"), (":authority", "db:1")]);
     client.send(&frame_of(1, 4, 1, &connect)).await;
-    assert_eq!(client.next().await, Seen::Head(1, 501, false));
+    assert_eq!(client.next().await, ReceivedFrame::Head(1, 501, false));
     let why = b"CONNECT is not served here".to_vec();
-    assert_eq!(client.next().await, Seen::Data(1, why, true));
-    assert_eq!(client.next().await, Seen::Reset(1, Code::No));
-    client.works(3).await;
+    assert_eq!(client.next().await, ReceivedFrame::Data(1, why, true));
+    assert_eq!(client.next().await, ReceivedFrame::Reset(1, H2ErrorCode::No));
+    client.assert_works(3).await;
 }
 
 /// Errors that reset only their stream.
@@ -189,9 +189,9 @@ async fn h2_malformed_requests_reset_their_stream() {
         let mut client = Client::new().await;
         client.send(&sent).await;
         let seen = client.message().await;
-        assert_eq!(seen, Seen::Reset(1, code), "{what}");
+        assert_eq!(seen, ReceivedFrame::Reset(1, code), "{what}");
         assert!(!client.app.seen().iter().any(|line| line == "POST /a"), "{what}");
-        client.works(3).await;
+        client.assert_works(3).await;
         assert_eq!(client.app.running(), 0, "{what}");
     }
 }
@@ -259,7 +259,7 @@ async fn h2_connection_errors_send_goaway() {
         let app = Arc::clone(&client.app);
         let (seen, served) = client.rest().await;
         let last = seen.last();
-        assert!(matches!(last, Some(Seen::GoAway(_, found)) if *found == code), "{what}: {seen:?}");
+        assert!(matches!(last, Some(ReceivedFrame::GoAway(_, found)) if *found == code), "{what}: {seen:?}");
         assert_eq!((served, app.running()), (Served::Refused, 0), "{what}");
         assert!(!app.seen().iter().any(|line| line.ends_with("/a")), "{what}");
     }
@@ -269,10 +269,10 @@ async fn h2_connection_errors_send_goaway() {
 async fn h2_frame_on_closed_stream_closes_connection() {
     for next in [data_of(1, b"x", true), head_of(1, "GET", "/a", true)] {
         let mut client = Client::new().await;
-        client.works(1).await;
+        client.assert_works(1).await;
         client.send(&next).await;
         let (seen, _) = client.rest().await;
-        assert_eq!(seen, [Seen::GoAway(1, StreamClosed)]);
+        assert_eq!(seen, [ReceivedFrame::GoAway(1, StreamClosed)]);
     }
 }
 
@@ -288,7 +288,7 @@ async fn h2_invalid_preface_closes_connection() {
         let mut client = Client::silent(CONFIG);
         client.send(sent).await;
         let (seen, served) = client.rest().await;
-        assert_eq!(seen.last(), Some(&Seen::GoAway(0, Protocol)), "{sent:?}");
+        assert_eq!(seen.last(), Some(&ReceivedFrame::GoAway(0, Protocol)), "{sent:?}");
         assert_eq!(served, Served::Refused);
     }
 }
@@ -301,12 +301,12 @@ async fn stream_window_limits_unread_body() {
     for _ in 0..3 {
         client.send(&data_of(1, &[0; 16 << 10], false)).await;
     }
-    client.works(3).await;
+    client.assert_works(3).await;
     client.send(&data_of(1, &[0; (16 << 10) - 1], false)).await;
-    client.works(5).await;
+    client.assert_works(5).await;
     client.send(&data_of(1, b"x", false)).await;
-    assert_eq!(client.message().await, Seen::Reset(1, FlowControl));
-    client.works(7).await;
+    assert_eq!(client.message().await, ReceivedFrame::Reset(1, FlowControl));
+    client.assert_works(7).await;
     assert_eq!(client.app.running(), 0);
 
     // Padding counts against the window.
@@ -315,9 +315,9 @@ async fn stream_window_limits_unread_body() {
     for _ in 0..255 {
         client.send(&frame_of(0, 8, 9, &padded)).await;
     }
-    client.works(11).await;
+    client.assert_works(11).await;
     client.send(&frame_of(0, 8, 9, &padded)).await;
-    assert_eq!(client.message().await, Seen::Reset(9, FlowControl));
+    assert_eq!(client.message().await, ReceivedFrame::Reset(9, FlowControl));
 }
 
 #[tokio::test]
@@ -329,7 +329,7 @@ async fn large_responses_are_interleaved() {
     }
     let mut came = [0; 2];
     while came.iter().sum::<usize>() < 4 << 20 {
-        if let Seen::Data(stream, data, _) = client.next().await {
+        if let ReceivedFrame::Data(stream, data, _) = client.next().await {
             came[usize::try_from(stream / 2).unwrap()] += data.len();
         }
     }
@@ -345,7 +345,7 @@ async fn h2_unread_bodies_do_not_block_other_streams() {
         client.send(&head_of(stream, "POST", "/never", false)).await;
         for len in [16 << 10, 16 << 10, 16 << 10, (16 << 10) - 1] {
             while window < len {
-                if let Seen::Window(0, more) = client.next().await {
+                if let ReceivedFrame::Window(0, more) = client.next().await {
                     window += more;
                 }
             }
@@ -353,7 +353,7 @@ async fn h2_unread_bodies_do_not_block_other_streams() {
             client.send(&data_of(stream, &vec![0; len as usize], false)).await;
         }
     }
-    client.works(last).await;
+    client.assert_works(last).await;
     assert_eq!(client.app.running(), STREAMS_MAX - 1);
 }
 
@@ -363,16 +363,16 @@ async fn continue_is_sent_when_body_is_read() {
     let head = |stream, path: &str| frame_of(1, 4, stream, &request("POST", path, &expects));
     let mut client = Client::new().await;
     client.send(&head(1, "/a")).await;
-    assert_eq!(client.next().await, Seen::Head(1, 100, false));
+    assert_eq!(client.next().await, ReceivedFrame::Head(1, 100, false));
     client.send(&data_of(1, b"hi", true)).await;
-    assert_eq!(client.message().await, Seen::Head(1, 200, false));
-    assert_eq!(client.message().await, Seen::Data(1, b"POST /a 2".to_vec(), true));
+    assert_eq!(client.message().await, ReceivedFrame::Head(1, 200, false));
+    assert_eq!(client.message().await, ReceivedFrame::Data(1, b"POST /a 2".to_vec(), true));
     // No 100 is sent if the service responds without reading the body, or the body has already
     // arrived.
     client.send(&head(3, "/early")).await;
-    assert_eq!(client.message().await, Seen::Head(3, 200, false));
-    assert_eq!(client.message().await, Seen::Data(3, b"no".to_vec(), true));
-    assert_eq!(client.message().await, Seen::Reset(3, Code::No));
+    assert_eq!(client.message().await, ReceivedFrame::Head(3, 200, false));
+    assert_eq!(client.message().await, ReceivedFrame::Data(3, b"no".to_vec(), true));
+    assert_eq!(client.message().await, ReceivedFrame::Reset(3, H2ErrorCode::No));
     client.send(&[head(5, "/a"), data_of(5, b"hi", true)].concat()).await;
-    assert_eq!(client.message().await, Seen::Head(5, 200, false));
+    assert_eq!(client.message().await, ReceivedFrame::Head(5, 200, false));
 }

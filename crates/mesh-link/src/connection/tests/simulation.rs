@@ -11,8 +11,8 @@ mod wire;
 
 use std::collections::BTreeMap;
 
-use flow::{Flow, pattern};
-use wire::Wire;
+use flow::{SimStream, pattern};
+use wire::SimWire;
 
 use super::*;
 
@@ -26,21 +26,21 @@ const ROUNDS: usize = 40;
 const BUSY_ROUNDS: usize = 6;
 const CODES: [Code; 4] = [Code::CANCELLED, Code::BROKEN, Code::TIMEOUT, Code::UNAVAILABLE];
 
-struct World {
+struct Simulation {
     rng: u64,
     pair: Pair,
     /// The data in transit from the client and from the server.
-    wires: [Wire; 2],
+    wires: [SimWire; 2],
     tick: u64,
     /// The maximum transit delay.
     delay: usize,
     /// The step at which the transport breaks.
     breaks: Option<usize>,
     broken: bool,
-    streams: BTreeMap<u32, Flow>,
+    streams: BTreeMap<u32, SimStream>,
 }
 
-impl World {
+impl Simulation {
     fn new(seed: u64) -> Self {
         let limits = Limits {
             connection_window: 256 << 10,
@@ -82,7 +82,7 @@ impl World {
         if side == 0 { &mut self.pair.client } else { &mut self.pair.server }
     }
 
-    fn flow(&mut self, id: u32) -> &mut Flow {
+    fn flow(&mut self, id: u32) -> &mut SimStream {
         self.streams.get_mut(&id).unwrap()
     }
 
@@ -98,7 +98,7 @@ impl World {
             self.step();
             self.check();
             if self.breaks == Some(step) {
-                self.break_off();
+                self.break_transport();
             }
         }
     }
@@ -125,7 +125,7 @@ impl World {
         }
         let id = self.pair.client.open(&http(), false).unwrap();
         let stalled = [self.draw(6) == 0, self.draw(6) == 0];
-        self.streams.insert(id, Flow { stalled, ..Flow::default() });
+        self.streams.insert(id, SimStream { stalled, ..SimStream::default() });
     }
 
     fn accept(&mut self) {
@@ -141,7 +141,7 @@ impl World {
         let chance = self.draw(6);
         let Some(id) = self.pick(side).filter(|_| chance < 2) else { return };
         let code = if chance == 0 { CODES[self.draw(CODES.len())] } else { self.dropped(side, id) };
-        let over = self.side(side).streams.get(&id).is_none_or(|stream| stream.over());
+        let over = self.side(side).streams.get(&id).is_none_or(|stream| stream.is_finished());
         let flow = self.flow(id);
         if !over && code != Code::DONE {
             flow.reset[side] = Some(code);
@@ -158,7 +158,7 @@ impl World {
         let Some(stream) = self.side(side).streams.get(&id) else { return Code::DONE };
         match side {
             0 => Code::CANCELLED,
-            _ if stream.send.tail == Tail::Open => Code::BROKEN,
+            _ if stream.send.tail == SendTail::Open => Code::BROKEN,
             _ => Code::DONE,
         }
     }
@@ -244,7 +244,7 @@ impl World {
     }
 
     /// Breaks the transport. A random prefix of the data in transit still arrives.
-    fn break_off(&mut self) {
+    fn break_transport(&mut self) {
         self.broken = true;
         for side in [0, 1] {
             let under_way = self.wires[side].len() + 1;
@@ -302,8 +302,8 @@ impl World {
     }
 
     /// Returns the streams that are unfinished on either side.
-    fn waiting(&self, stalled: bool) -> Vec<(&u32, &Flow)> {
-        let waits = |flow: &Flow, side: usize| {
+    fn waiting(&self, stalled: bool) -> Vec<(&u32, &SimStream)> {
+        let waits = |flow: &SimStream, side: usize| {
             let over = self.broken || flow.reset[0].is_some() || flow.gone[0];
             let never_seen = side == 1 && !flow.accepted && over;
             let done = flow.read_out(side) || (stalled && flow.stalled[side]);
@@ -313,7 +313,7 @@ impl World {
     }
 
     /// Releases all streams, delivers everything and asserts that no state is left.
-    fn nothing_is_left(&mut self) {
+    fn assert_no_state_left(&mut self) {
         let ids: Vec<u32> = self.streams.keys().copied().collect();
         for side in [0, 1] {
             for id in &ids {
@@ -348,10 +348,10 @@ fn no_byte_reaches_another_stream_and_none_is_lost() {
     let one = std::env::var("SIM_SEED").ok().map(|seed| seed.parse::<u64>().unwrap());
     for seed in one.map_or(0..SEEDS, |seed| seed..seed + 1) {
         let ran = std::panic::catch_unwind(|| {
-            let mut world = World::new(seed);
+            let mut world = Simulation::new(seed);
             world.run();
             world.converge();
-            world.nothing_is_left();
+            world.assert_no_state_left();
         });
         assert!(ran.is_ok(), "replay it with SIM_SEED={seed}");
     }
@@ -360,11 +360,11 @@ fn no_byte_reaches_another_stream_and_none_is_lost() {
 #[test]
 fn large_bodies_delay_small_one_by_at_most_one_round() {
     for seed in 0..50 {
-        let mut world = World::new(seed);
+        let mut world = Simulation::new(seed);
         let bulk = 1 + world.draw(20);
         for _ in 0..=bulk {
             let id = world.pair.client.open(&http(), false).unwrap();
-            world.streams.insert(id, Flow::default());
+            world.streams.insert(id, SimStream::default());
         }
         let ids: Vec<u32> = world.streams.keys().copied().collect();
         let small = ids[world.draw(ids.len())];
@@ -382,7 +382,7 @@ fn large_bodies_delay_small_one_by_at_most_one_round() {
     }
 }
 
-impl World {
+impl Simulation {
     /// Fills the queue of every other stream and reads the sent data immediately. Returns the
     /// stream id of each DATA frame sent.
     fn turn_of_bulk(&mut self, small: u32) -> Vec<u32> {

@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use mesh_core::api::{
-    AddressRequest, ApplyRequest, CaStepAsked, CaStepRequest, ConfirmRequest, CreateTokenRequest,
+    AddressRequest, ApplyRequest, CaStepAction, CaStepRequest, ConfirmRequest, CreateTokenRequest,
     DeleteRequest, DrainRequest, EnrolRequest, ImportRequest, IssueRequest, JoinServerRequest,
     LoginRequest, PruneRequest, ROUTES, RenewRequest, RevokeRequest, RollbackRequest,
     RotateRequest, RouteId, SetAccessRequest, SyncRequest, TapRequest, TokenPurpose,
 };
-use mesh_core::audit::AuditOf;
+use mesh_core::audit::AuditScope;
 use mesh_core::catalog::NodePolicy;
 use mesh_core::policy::AccessMode;
 use mesh_core::query::TapFilter;
@@ -17,21 +17,21 @@ use mesh_core::rotation::Scope;
 use mesh_core::trust::{Revoked, Role};
 use mesh_core::why::{WhyCaller, WhyQuery};
 
-use super::server::{TestServer, answer};
+use super::server::{TestServer, json_response};
 use super::*;
 
 #[tokio::test]
 async fn every_route_has_a_method() {
     let ca = TestCa::new("td.example");
     // No single response decodes as every type, so only the requests are checked.
-    let server = TestServer::start(&ca, async |_| answer(200, "1.7", "{}")).await;
+    let server = TestServer::start(&ca, async |_| json_response(200, "1.7", "{}")).await;
     let client = client(&ca, &[&server.address]);
     reads(&client).await;
     writes(&client).await;
     fleet(&client).await;
-    questions(&client).await;
+    remote_queries(&client).await;
     let asked: BTreeSet<String> = server
-        .asked()
+        .received_requests()
         .iter()
         .map(|line| line.split(['?', ' ']).take(2).collect::<Vec<_>>().join(" "))
         .collect();
@@ -79,7 +79,7 @@ async fn reads(client: &Client) {
     let _ = client.scrape().await;
     let _ = client.why(&why()).await;
     let _ = client.ca(options).await;
-    let _ = client.audit(7, AuditOf::Admins, options).await;
+    let _ = client.audit(7, AuditScope::Admins, options).await;
     let _ = client.save_snapshot(&mut Vec::new()).await;
 }
 
@@ -138,7 +138,7 @@ async fn writes(client: &Client) {
     let _ = client.login(&login()).await;
     let _ = client.revoke(&revoke).await;
     let _ = client.rotate_ca(&RotateRequest { scope: Scope::Root, compromised: false }).await;
-    let _ = client.step_ca(&CaStepRequest { number: 1, step: CaStepAsked::Abort }).await;
+    let _ = client.step_ca(&CaStepRequest { number: 1, step: CaStepAction::Abort }).await;
     let _ = client.ca_csr().await;
     let _ = client.import_ca(&ImportRequest { cert_pem: text() }).await;
     let _ = client.restore_snapshot(Bytes::from_static(b"x")).await;
@@ -155,7 +155,7 @@ async fn fleet(client: &Client) {
     let _ = client.remove_node(&node).await;
 }
 
-async fn questions(client: &Client) {
+async fn remote_queries(client: &Client) {
     let (node, service) = ("x".parse().unwrap(), "x".parse().unwrap());
     let filter = TapFilter::of(service);
     let _ = client.node_proxy(&node).await;

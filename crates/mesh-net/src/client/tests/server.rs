@@ -22,8 +22,8 @@ use crate::testing::TestCa;
 use crate::tls::{ClientAuth, Resolver, peer_identity, server_config};
 
 pub(super) type Body = UnsyncBoxBody<Bytes, std::io::Error>;
-type Answering = Pin<Box<dyn Future<Output = Response<Body>> + Send>>;
-type Handler = Arc<dyn Fn(Request<Incoming>) -> Answering + Send + Sync>;
+type ResponseFuture = Pin<Box<dyn Future<Output = Response<Body>> + Send>>;
+type Handler = Arc<dyn Fn(Request<Incoming>) -> ResponseFuture + Send + Sync>;
 
 /// A mock server that runs until it is dropped.
 pub(super) struct TestServer {
@@ -35,7 +35,7 @@ pub(super) struct TestServer {
 impl TestServer {
     /// Returns the requests received: method, path with query, and the client certificate's serial
     /// or `-`.
-    pub(super) fn asked(&self) -> Vec<String> {
+    pub(super) fn received_requests(&self) -> Vec<String> {
         self.log.lock().unwrap().clone()
     }
 
@@ -100,7 +100,7 @@ async fn serve(
 }
 
 /// Builds a response with `status`, a revision header and a JSON body.
-pub(super) fn answer(status: u16, revision: &str, json: impl Into<Bytes>) -> Response<Body> {
+pub(super) fn json_response(status: u16, revision: &str, json: impl Into<Bytes>) -> Response<Body> {
     Response::builder()
         .status(status)
         .header("x-mesh-revision", revision)
@@ -110,8 +110,8 @@ pub(super) fn answer(status: u16, revision: &str, json: impl Into<Bytes>) -> Res
 }
 
 /// Builds an API error response.
-pub(super) fn refuse(status: u16, code: &str) -> Response<Body> {
-    answer(status, "0.0", format!(r#"{{"code":"{code}","message":"because of {code}"}}"#))
+pub(super) fn error_response(status: u16, code: &str) -> Response<Body> {
+    json_response(status, "0.0", format!(r#"{{"code":"{code}","message":"because of {code}"}}"#))
 }
 
 /// Streams each request chunk back in the response, transformed by `change`, while the request is

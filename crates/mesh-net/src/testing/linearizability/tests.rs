@@ -3,10 +3,10 @@
 use super::*;
 
 /// `(client, event)`: a client's invocation, whose response is that client's next line.
-type Line = (usize, Result<Ask, Told>);
+type Line = (usize, Result<Operation, OperationResult>);
 
-fn judged(lines: &[Line]) -> Result<(), Wrong> {
-    let (record, mut waiting) = (Record::default(), BTreeMap::new());
+fn check_history(lines: &[Line]) -> Result<(), Violation> {
+    let (record, mut waiting) = (History::default(), BTreeMap::new());
     for (client, what) in lines {
         match what {
             Ok(ask) => {
@@ -19,24 +19,24 @@ fn judged(lines: &[Line]) -> Result<(), Wrong> {
     record.judge()
 }
 
-fn ask(client: usize, ask: Ask) -> Line {
+fn invoke(client: usize, ask: Operation) -> Line {
     (client, Ok(ask))
 }
 
-fn told(client: usize, told: Told) -> Line {
+fn respond(client: usize, told: OperationResult) -> Line {
     (client, Err(told))
 }
 
 fn write(client: usize, value: u64) -> [Line; 2] {
-    [ask(client, Ask::Write(value)), told(client, Told::Done)]
+    [invoke(client, Operation::Write(value)), respond(client, OperationResult::Done)]
 }
 
 fn read(client: usize, value: Value) -> [Line; 2] {
-    [ask(client, Ask::Read), told(client, Told::Holds(value))]
+    [invoke(client, Operation::Read), respond(client, OperationResult::Holds(value))]
 }
 
-fn swap(client: usize, from: Value, to: u64, end: Told) -> [Line; 2] {
-    [ask(client, Ask::Swap { from, to }), told(client, end)]
+fn swap(client: usize, from: Value, to: u64, end: OperationResult) -> [Line; 2] {
+    [invoke(client, Operation::Swap { from, to }), respond(client, end)]
 }
 
 #[test]
@@ -46,18 +46,18 @@ fn linearizable_histories_are_accepted() {
         (
             "a read beside a write sees either",
             [
-                vec![ask(1, Ask::Write(1))],
+                vec![invoke(1, Operation::Write(1))],
                 read(2, None).to_vec(),
                 read(2, Some(1)).to_vec(),
-                vec![told(1, Told::Done)],
+                vec![respond(1, OperationResult::Done)],
             ]
             .concat(),
         ),
         (
             "two writes at once have either order",
             [
-                vec![ask(1, Ask::Write(1)), ask(2, Ask::Write(2)), told(1, Told::Done)],
-                vec![told(2, Told::Done)],
+                vec![invoke(1, Operation::Write(1)), invoke(2, Operation::Write(2)), respond(1, OperationResult::Done)],
+                vec![respond(2, OperationResult::Done)],
                 read(3, Some(1)).to_vec(),
             ]
             .concat(),
@@ -65,28 +65,28 @@ fn linearizable_histories_are_accepted() {
         (
             "an unknown write happens much later",
             [
-                vec![ask(1, Ask::Write(1)), told(1, Told::Nothing)],
+                vec![invoke(1, Operation::Write(1)), respond(1, OperationResult::Nothing)],
                 [write(2, 2), read(2, Some(2)), read(3, Some(1))].concat(),
             ]
             .concat(),
         ),
         (
             "an unknown write never happens",
-            [vec![ask(1, Ask::Write(1))], [write(2, 2), read(2, Some(2))].concat()].concat(),
+            [vec![invoke(1, Operation::Write(1))], [write(2, 2), read(2, Some(2))].concat()].concat(),
         ),
         (
             "one of two swaps",
             [
-                vec![ask(1, Ask::Swap { from: None, to: 1 })],
-                swap(2, None, 2, Told::Refused).to_vec(),
-                vec![told(1, Told::Done)],
+                vec![invoke(1, Operation::Swap { from: None, to: 1 })],
+                swap(2, None, 2, OperationResult::Refused).to_vec(),
+                vec![respond(1, OperationResult::Done)],
                 read(2, Some(1)).to_vec(),
             ]
             .concat(),
         ),
     ];
     for (case, lines) in cases {
-        assert_eq!(judged(&lines), Ok(()), "case: {case}");
+        assert_eq!(check_history(&lines), Ok(()), "case: {case}");
     }
 }
 
@@ -98,44 +98,44 @@ fn non_linearizable_histories_are_rejected() {
         (
             "a read that goes back, beside the write",
             [
-                vec![ask(1, Ask::Write(1))],
+                vec![invoke(1, Operation::Write(1))],
                 [read(2, Some(1)), read(3, None)].concat(),
-                vec![told(1, Told::Done)],
+                vec![respond(1, OperationResult::Done)],
             ]
             .concat(),
         ),
         ("a value from nowhere", read(1, Some(7)).to_vec()),
         (
             "both swaps went by the same value",
-            [swap(1, None, 1, Told::Done), swap(2, None, 2, Told::Done)].concat(),
+            [swap(1, None, 1, OperationResult::Done), swap(2, None, 2, OperationResult::Done)].concat(),
         ),
-        ("a refused write happened", [swap(1, None, 1, Told::Refused), read(1, Some(1))].concat()),
+        ("a refused write happened", [swap(1, None, 1, OperationResult::Refused), read(1, Some(1))].concat()),
         (
             "an unknown write happens twice",
             [
-                vec![ask(1, Ask::Write(1)), told(1, Told::Nothing)],
+                vec![invoke(1, Operation::Write(1)), respond(1, OperationResult::Nothing)],
                 [read(2, Some(1)), write(2, 2), read(2, Some(2)), read(2, Some(1))].concat(),
             ]
             .concat(),
         ),
         (
             "an unknown write happens before it was asked for",
-            [read(2, Some(1)).to_vec(), vec![ask(1, Ask::Write(1))]].concat(),
+            [read(2, Some(1)).to_vec(), vec![invoke(1, Operation::Write(1))]].concat(),
         ),
     ];
     for (case, lines) in cases {
-        let wrong = judged(&lines);
+        let wrong = check_history(&lines);
         assert!(wrong.is_err(), "case: {case}");
     }
-    let wrong = judged(&[write(1, 1), read(2, None)].concat()).unwrap_err();
+    let wrong = check_history(&[write(1, 1), read(2, None)].concat()).unwrap_err();
     let want = "register 0: Read was answered by Holds(None), possible were [Some(1)]";
     assert_eq!(wrong.to_string(), want);
 }
 
 /// A SplitMix64 generator, so that the seed determines the whole run.
-struct Draw(u64);
+struct SplitMix(u64);
 
-impl Draw {
+impl SplitMix {
     fn below(&mut self, bound: u64) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.0;
@@ -148,13 +148,13 @@ impl Draw {
 /// Simulates twelve clients of one register. Each operation takes effect some time after its
 /// invocation, and its response arrives later or never. `stale` percent of the reads return the
 /// previous value.
-fn simulated(seed: u64, stale: u64) -> Record {
+fn simulated(seed: u64, stale: u64) -> History {
     enum Client {
         Idle,
-        Asked(Asked, Ask),
-        Happened(Asked, Told),
+        Asked(PendingOperation, Operation),
+        Happened(PendingOperation, OperationResult),
     }
-    let (record, mut draw) = (Record::default(), Draw(seed));
+    let (record, mut draw) = (History::default(), SplitMix(seed));
     let (mut holds, mut before, mut next): (Value, Value, u64) = (None, None, 0);
     let mut clients: Vec<Client> = (0..12).map(|_| Client::Idle).collect();
     for _ in 0..900 {
@@ -163,24 +163,24 @@ fn simulated(seed: u64, stale: u64) -> Record {
             Client::Idle => {
                 next += 1;
                 let ask = match draw.below(4) {
-                    0 => Ask::Write(next),
-                    1 => Ask::Swap { from: holds, to: next },
-                    _ => Ask::Read,
+                    0 => Operation::Write(next),
+                    1 => Operation::Swap { from: holds, to: next },
+                    _ => Operation::Read,
                 };
                 Client::Asked(record.ask(0, ask), ask)
             }
             // The operation is lost before it reaches the register.
             Client::Asked(asked, _) if draw.below(20) == 0 => {
-                record.answer(asked, Told::Nothing);
+                record.answer(asked, OperationResult::Nothing);
                 Client::Idle
             }
             Client::Asked(asked, ask) => {
                 let (told, to) = match ask {
-                    Ask::Read if draw.below(100) < stale => (Told::Holds(before), holds),
-                    Ask::Read => (Told::Holds(holds), holds),
-                    Ask::Write(to) => (Told::Done, Some(to)),
-                    Ask::Swap { from, to } if from == holds => (Told::Done, Some(to)),
-                    Ask::Swap { .. } => (Told::Refused, holds),
+                    Operation::Read if draw.below(100) < stale => (OperationResult::Holds(before), holds),
+                    Operation::Read => (OperationResult::Holds(holds), holds),
+                    Operation::Write(to) => (OperationResult::Done, Some(to)),
+                    Operation::Swap { from, to } if from == holds => (OperationResult::Done, Some(to)),
+                    Operation::Swap { .. } => (OperationResult::Refused, holds),
                 };
                 if to != holds {
                     (before, holds) = (holds, to);
@@ -189,7 +189,7 @@ fn simulated(seed: u64, stale: u64) -> Record {
             }
             Client::Happened(asked, told) => {
                 let lost = draw.below(20) == 0;
-                record.answer(asked, if lost { Told::Nothing } else { told });
+                record.answer(asked, if lost { OperationResult::Nothing } else { told });
                 Client::Idle
             }
         };
@@ -208,13 +208,13 @@ fn simulated_register_passes_unless_reads_are_stale() {
 
 #[test]
 fn registers_are_checked_independently() {
-    let record = Record::default();
+    let record = History::default();
     for key in [0, 1] {
-        let asked = record.ask(key, Ask::Write(7));
-        record.answer(asked, Told::Done);
+        let asked = record.ask(key, Operation::Write(7));
+        record.answer(asked, OperationResult::Done);
     }
-    let asked = record.ask(1, Ask::Read);
-    record.answer(asked, Told::Holds(None));
+    let asked = record.ask(1, Operation::Read);
+    record.answer(asked, OperationResult::Holds(None));
     assert_eq!(record.judge().map_err(|wrong| wrong.key), Err(1));
     assert_eq!(record.answered(), 3);
 }

@@ -7,7 +7,7 @@
 use tokio_rustls::rustls;
 use tokio_rustls::rustls::server::{Accepted, Acceptor};
 
-use super::handshake::Why;
+use super::handshake::HandshakeFailure;
 
 /// Maximum size of a ClientHello including record framing. A post-quantum one takes 2 KiB, or 12
 /// KiB in one-byte records.
@@ -25,7 +25,7 @@ pub(crate) struct HelloReader {
 /// The reason a ClientHello was rejected, and the alert to send (RFC 8446 §6).
 #[derive(Debug)]
 pub(crate) struct BadHello {
-    pub(crate) why: Why,
+    pub(crate) why: HandshakeFailure,
     pub(crate) error: rustls::Error,
     pub(crate) alert: Vec<u8>,
 }
@@ -37,7 +37,7 @@ impl HelloReader {
 
     /// Feeds at most `HELLO_READ_SIZE` more bytes. Returns the ClientHello once it is complete; the
     /// result retains any bytes that followed it.
-    pub(crate) fn take(&mut self, mut bytes: &[u8]) -> Result<Option<Accepted>, BadHello> {
+    pub(crate) fn feed(&mut self, mut bytes: &[u8]) -> Result<Option<Accepted>, BadHello> {
         self.taken += bytes.len();
         let read = self.acceptor.read_tls(&mut bytes);
         match self.acceptor.accept() {
@@ -54,7 +54,7 @@ impl HelloReader {
                 if alert.write_all(&mut bytes).is_err() || bytes.is_empty() {
                     bytes = self::alert(DECODE_ERROR);
                 }
-                Err(BadHello { why: Why::of(&error), error, alert: bytes })
+                Err(BadHello { why: HandshakeFailure::from_tls_error(&error), error, alert: bytes })
             }
         }
     }
@@ -63,7 +63,7 @@ impl HelloReader {
 impl BadHello {
     fn too_large() -> Self {
         let error = rustls::Error::General("no hello within its bound".to_owned());
-        Self { why: Why::TooLarge, error, alert: alert(DECODE_ERROR) }
+        Self { why: HandshakeFailure::TooLarge, error, alert: alert(DECODE_ERROR) }
     }
 }
 
@@ -88,7 +88,7 @@ pub fn fuzz_client_hello(
 ) -> Result<Option<crate::fuzzing::Hello>, Vec<u8>> {
     let mut reader = HelloReader::new();
     for part in bytes.chunks(step.clamp(1, HELLO_READ_SIZE)) {
-        if let Some(accepted) = reader.take(part).map_err(|bad| bad.alert)? {
+        if let Some(accepted) = reader.feed(part).map_err(|bad| bad.alert)? {
             let hello = accepted.client_hello();
             return Ok(Some(crate::fuzzing::Hello {
                 name: hello.server_name().map(str::to_owned),

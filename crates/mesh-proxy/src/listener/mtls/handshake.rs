@@ -23,7 +23,7 @@ use tokio_rustls::{StartHandshake, TlsAcceptor};
 
 use super::client_hello::{BadHello, HelloReader, USER_CANCELED, alert};
 use crate::listener::mtls::client_hello::HELLO_READ_SIZE;
-use crate::log_throttle::REFUSAL_SAID_EVERY;
+use crate::log_throttle::REFUSAL_LOG_INTERVAL;
 use crate::worker::Worker;
 
 /// How long a rejected handshake lingers so that the alert is not lost, and below how many bytes it
@@ -33,7 +33,7 @@ const REFUSAL_LINGER_BYTES_MAX: usize = 64 << 10;
 
 /// The reason a handshake failed. It is a metric label, so the set is small.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Why {
+pub(crate) enum HandshakeFailure {
     /// The peer did not speak TLS: plain HTTP, SSL 2 or garbage.
     NotTls,
     /// The ClientHello exceeded the size limit.
@@ -54,7 +54,7 @@ pub(crate) enum Why {
     Other,
 }
 
-impl Why {
+impl HandshakeFailure {
     pub(crate) fn as_str(self) -> &'static str {
         match self {
             Self::NotTls => "not_tls",
@@ -69,7 +69,7 @@ impl Why {
         }
     }
 
-    pub(crate) fn of(error: &rustls::Error) -> Self {
+    pub(crate) fn from_tls_error(error: &rustls::Error) -> Self {
         match error {
             rustls::Error::InvalidMessage(InvalidMessage::HandshakePayloadTooLarge) => {
                 Self::TooLarge
@@ -86,22 +86,22 @@ impl Why {
         }
     }
 
-    fn of_io(error: &io::Error) -> Self {
+    fn from_io_error(error: &io::Error) -> Self {
         let tls = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
-        tls.map_or(Self::Gone, Self::of)
+        tls.map_or(Self::Gone, Self::from_tls_error)
     }
 }
 
 /// A peer that has completed the handshake.
-pub(crate) struct Entered {
-    pub(crate) secured: Secured,
+pub(crate) struct AuthenticatedPeer {
+    pub(crate) secured: InboundSession,
     /// The server name (SNI) that the peer requested.
     pub(crate) name: Option<String>,
     pub(crate) peer: Option<PeerIdentity>,
 }
 
 /// A TLS session, by application protocol.
-pub(crate) enum Secured {
+pub(crate) enum InboundSession {
     /// `mesh/1`, with another agent.
     Link(Session<TcpStream>),
     /// Any other protocol, with a client that has a certificate but no agent.
@@ -109,23 +109,23 @@ pub(crate) enum Secured {
 }
 
 /// The handshake state of one listener.
-pub(crate) struct Door {
+pub(crate) struct TlsAcceptorState {
     acceptor: TlsAcceptor,
-    said: Mutex<Said>,
+    said: Mutex<RejectionLog>,
 }
 
 /// Counts the handshakes rejected since the last log message.
 #[derive(Debug, Default)]
-struct Said {
+struct RejectionLog {
     last: Option<Instant>,
     since: u64,
 }
 
-impl Said {
+impl RejectionLog {
     /// Counts a rejection. If a log message is due, returns the number of rejections to report.
     fn count(&mut self, now: Instant) -> Option<u64> {
         self.since += 1;
-        let due = self.last.is_none_or(|last| now.duration_since(last) >= REFUSAL_SAID_EVERY);
+        let due = self.last.is_none_or(|last| now.duration_since(last) >= REFUSAL_LOG_INTERVAL);
         due.then(|| {
             self.last = Some(now);
             std::mem::take(&mut self.since)
@@ -133,44 +133,44 @@ impl Said {
     }
 }
 
-impl Door {
+impl TlsAcceptorState {
     pub(crate) fn new(acceptor: TlsAcceptor) -> Self {
         Self { acceptor, said: Mutex::default() }
     }
 
     /// Performs the handshake. On failure, alerts the peer, counts and possibly logs the failure,
     /// and returns `None`.
-    pub(crate) async fn enter(
+    pub(crate) async fn accept(
         &self, proxy: &Worker, mut stream: TcpStream, from: SocketAddr,
-    ) -> Option<Entered> {
+    ) -> Option<AuthenticatedPeer> {
         let deadline = Instant::now() + proxy.shared.limits.handshake;
-        let (accepted, read) = match timeout_at(deadline, hello(&mut stream)).await {
+        let (accepted, read) = match timeout_at(deadline, read_client_hello(&mut stream)).await {
             Ok(Ok(hello)) => hello,
-            Ok(Err(NoHello::Gone(error))) => {
-                self.refuse(proxy, from, Why::Gone, &error);
+            Ok(Err(ReadHelloError::Gone(error))) => {
+                self.record_rejection(proxy, from, HandshakeFailure::Gone, &error);
                 return None;
             }
-            Ok(Err(NoHello::Bad(BadHello { why, error, alert }))) => {
-                self.refuse(proxy, from, why, &tls::describe(&error));
-                end(stream, &alert).await;
+            Ok(Err(ReadHelloError::Bad(BadHello { why, error, alert }))) => {
+                self.record_rejection(proxy, from, why, &tls::describe(&error));
+                close_with_alert(stream, &alert).await;
                 return None;
             }
             Err(late) => {
-                self.refuse(proxy, from, Why::Timeout, &late);
-                end(stream, &alert(USER_CANCELED)).await;
+                self.record_rejection(proxy, from, HandshakeFailure::Timeout, &late);
+                close_with_alert(stream, &alert(USER_CANCELED)).await;
                 return None;
             }
         };
-        match timeout_at(deadline, Box::pin(self.shake(stream, accepted, read))).await {
+        match timeout_at(deadline, Box::pin(self.finish_handshake(stream, accepted, read))).await {
             Ok(Ok(entered)) => Some(entered),
             Ok(Err((error, io))) => {
-                self.refuse(proxy, from, Why::of_io(&error), &tls::describe(&error));
+                self.record_rejection(proxy, from, HandshakeFailure::from_io_error(&error), &tls::describe(&error));
                 // The alert, if any, has already been written.
-                end(io, &[]).await;
+                close_with_alert(io, &[]).await;
                 None
             }
             Err(late) => {
-                self.refuse(proxy, from, Why::Timeout, &late);
+                self.record_rejection(proxy, from, HandshakeFailure::Timeout, &late);
                 None
             }
         }
@@ -178,9 +178,9 @@ impl Door {
 
     /// Completes the handshake that began with the ClientHello `accepted`, whose bytes are in
     /// `read`.
-    async fn shake(
+    async fn finish_handshake(
         &self, mut stream: TcpStream, accepted: Accepted, read: Vec<u8>,
-    ) -> Result<Entered, (io::Error, ReadAhead<TcpStream>)> {
+    ) -> Result<AuthenticatedPeer, (io::Error, ReadAhead<TcpStream>)> {
         let (hello, config) = (accepted.client_hello(), self.acceptor.config().clone());
         let name = hello.server_name().map(str::to_owned);
         // The link protocol always wins if it is offered.
@@ -193,20 +193,20 @@ impl Door {
             };
             (
                 tls::peer_identity(shaken.chain.as_deref()),
-                Secured::Link(Session::new(stream, shaken)),
+                InboundSession::Link(Session::new(stream, shaken)),
             )
         } else {
             drop(read);
             let start = StartHandshake::from_parts(accepted, ReadAhead::new(stream));
             let session = Box::new(start.into_stream(config).into_fallible().await?);
-            (tls::peer_identity(session.get_ref().1.peer_certificates()), Secured::Plain(session))
+            (tls::peer_identity(session.get_ref().1.peer_certificates()), InboundSession::Plain(session))
         };
-        Ok(Entered { secured, name, peer: peer.ok().flatten() })
+        Ok(AuthenticatedPeer { secured, name, peer: peer.ok().flatten() })
     }
 
     /// Counts a rejected handshake and logs it occasionally.
-    pub(crate) fn refuse(
-        &self, proxy: &Worker, from: SocketAddr, why: Why, error: &dyn fmt::Display,
+    pub(crate) fn record_rejection(
+        &self, proxy: &Worker, from: SocketAddr, why: HandshakeFailure, error: &dyn fmt::Display,
     ) {
         proxy.recorder.metrics.handshake_refused(why.as_str());
         tracing::debug!(%from, why = why.as_str(), %error, "handshake refused");
@@ -218,22 +218,22 @@ impl Door {
 }
 
 /// The reason no ClientHello was received.
-enum NoHello {
+enum ReadHelloError {
     Bad(BadHello),
     Gone(io::Error),
 }
 
 /// Reads the ClientHello, and returns it with all bytes read so far.
-async fn hello(stream: &mut TcpStream) -> Result<(Accepted, Vec<u8>), NoHello> {
+async fn read_client_hello(stream: &mut TcpStream) -> Result<(Accepted, Vec<u8>), ReadHelloError> {
     let mut read = Vec::new();
     let (mut reader, mut space) = (HelloReader::new(), [0; HELLO_READ_SIZE]);
     loop {
-        let len = stream.read(&mut space).await.map_err(NoHello::Gone)?;
+        let len = stream.read(&mut space).await.map_err(ReadHelloError::Gone)?;
         if len == 0 {
-            return Err(NoHello::Gone(io::ErrorKind::UnexpectedEof.into()));
+            return Err(ReadHelloError::Gone(io::ErrorKind::UnexpectedEof.into()));
         }
         read.extend_from_slice(&space[..len]);
-        if let Some(accepted) = reader.take(&space[..len]).map_err(NoHello::Bad)? {
+        if let Some(accepted) = reader.feed(&space[..len]).map_err(ReadHelloError::Bad)? {
             return Ok((accepted, read));
         }
     }
@@ -241,7 +241,7 @@ async fn hello(stream: &mut TcpStream) -> Result<(Accepted, Vec<u8>), NoHello> {
 
 /// Writes `alert` and closes the connection in a way that lets it arrive. Input is drained first,
 /// because closing with unread data makes the kernel send a reset and discard the alert.
-async fn end(mut io: impl AsyncReadExt + AsyncWriteExt + Unpin, alert: &[u8]) {
+async fn close_with_alert(mut io: impl AsyncReadExt + AsyncWriteExt + Unpin, alert: &[u8]) {
     let ending = async {
         io.write_all(alert).await?;
         io.shutdown().await?;
@@ -266,12 +266,12 @@ mod tests {
 
     #[test]
     fn first_rejection_is_logged_and_later_ones_are_throttled() {
-        let (mut said, began) = (Said::default(), Instant::now());
+        let (mut said, began) = (RejectionLog::default(), Instant::now());
         assert_eq!(said.count(began), Some(1));
         for millis in 1..10_000 {
             assert_eq!(said.count(began + Duration::from_millis(millis)), None);
         }
-        assert_eq!(said.count(began + REFUSAL_SAID_EVERY), Some(10_000));
-        assert_eq!(said.count(began + REFUSAL_SAID_EVERY), None);
+        assert_eq!(said.count(began + REFUSAL_LOG_INTERVAL), Some(10_000));
+        assert_eq!(said.count(began + REFUSAL_LOG_INTERVAL), None);
     }
 }

@@ -14,16 +14,16 @@ use crate::listener::virtual_ip;
 /// The address-to-service map of one snapshot. It is rebuilt when a lookup uses a different
 /// snapshot.
 #[derive(Debug, Default)]
-pub(super) struct Addresses(ArcSwapOption<Known>);
+pub(super) struct AddressIndex(ArcSwapOption<CachedAddresses>);
 
 #[derive(Debug)]
-struct Known {
+struct CachedAddresses {
     /// Held so that no other snapshot can be allocated at the same address.
     of: Weak<ProxySnapshot>,
     services: HashMap<SocketAddr, ServiceName>,
 }
 
-impl Addresses {
+impl AddressIndex {
     /// Returns the service that is at `address` in `snapshot`.
     pub(super) fn find(
         &self, snapshot: &Arc<ProxySnapshot>, address: SocketAddr,
@@ -33,9 +33,9 @@ impl Addresses {
         {
             return known.services.get(&address).cloned();
         }
-        let services = services(snapshot);
+        let services = build_index(snapshot);
         let found = services.get(&address).cloned();
-        self.0.store(Some(Arc::new(Known { of: Arc::downgrade(snapshot), services })));
+        self.0.store(Some(Arc::new(CachedAddresses { of: Arc::downgrade(snapshot), services })));
         found
     }
 }
@@ -44,7 +44,7 @@ impl Addresses {
 /// services' virtual IPs, the addresses that instances listen on, and external services that policy
 /// specifies by IP address. If two instances share an address, a usable one wins, then the first by
 /// name.
-fn services(snapshot: &ProxySnapshot) -> HashMap<SocketAddr, ServiceName> {
+fn build_index(snapshot: &ProxySnapshot) -> HashMap<SocketAddr, ServiceName> {
     let mut found = HashMap::new();
     let mut add = |ip: IpAddr, port, service: &ServiceName| {
         let address = SocketAddr::new(ip.to_canonical(), port);
@@ -85,7 +85,7 @@ mod tests {
     use super::*;
     use crate::testing::empty;
 
-    fn with(endpoints: &[(&str, &str, u16, EndpointState)]) -> Arc<ProxySnapshot> {
+    fn snapshot_with(endpoints: &[(&str, &str, u16, EndpointState)]) -> Arc<ProxySnapshot> {
         let mut snapshot = empty();
         for (service, node, port, state) in endpoints {
             let service: ServiceName = service.parse().unwrap();
@@ -113,8 +113,8 @@ mod tests {
 
     #[test]
     fn host_file_can_map_unused_address_to_service() {
-        let (healthy, addresses) = (EndpointState::Healthy, Addresses::default());
-        let mut snapshot = (*with(&[("db", "10.0.0.5", 5432, healthy)])).clone();
+        let (healthy, addresses) = (EndpointState::Healthy, AddressIndex::default());
+        let mut snapshot = (*snapshot_with(&[("db", "10.0.0.5", 5432, healthy)])).clone();
         let at = "10.0.0.100:5432".parse().unwrap();
         assert_eq!(addresses.find(&Arc::new(snapshot.clone()), at), None);
         let id: InstanceId = "shop-1".parse().unwrap();
@@ -134,17 +134,17 @@ mod tests {
 
     #[test]
     fn instance_address_maps_to_its_service() {
-        let addresses = Addresses::default();
+        let addresses = AddressIndex::default();
         let at = |snapshot: &Arc<ProxySnapshot>, address: &str| {
             let found = addresses.find(snapshot, address.parse().unwrap());
             found.map(|service| service.to_string())
         };
         let (healthy, gone) = (EndpointState::Healthy, EndpointState::Gone);
-        let first = with(&[("db", "10.0.0.5", 5432, healthy), ("old", "10.0.0.6", 80, gone)]);
+        let first = snapshot_with(&[("db", "10.0.0.5", 5432, healthy), ("old", "10.0.0.6", 80, gone)]);
         assert_eq!(at(&first, "10.0.0.5:5432").as_deref(), Some("db"));
         assert_eq!(at(&first, "10.0.0.5:7443"), None, "the agent's own port is nobody's");
         assert_eq!(at(&first, "10.0.0.6:80").as_deref(), Some("old"), "though it is gone");
-        let moved = with(&[("new", "10.0.0.6", 80, healthy), ("a-old", "10.0.0.6", 80, gone)]);
+        let moved = snapshot_with(&[("new", "10.0.0.6", 80, healthy), ("a-old", "10.0.0.6", 80, gone)]);
         assert_eq!(at(&moved, "10.0.0.6:80").as_deref(), Some("new"), "who is there now");
         assert_eq!(at(&moved, "10.0.0.5:5432"), None, "the snapshot is another one");
     }

@@ -20,7 +20,7 @@ pub(super) fn ports(own: &BTreeSet<SocketAddrV4>) -> io::Result<BTreeSet<u16>> {
         };
         for line in lines.skip(1) {
             // Listeners are listed first, and may be followed by a hundred thousand connections.
-            let Some((address, port)) = listener(&line?) else { break };
+            let Some((address, port)) = parse_listener(&line?) else { break };
             if !address.is_some_and(|address| own.contains(&SocketAddrV4::new(address, port))) {
                 ports.insert(port);
             }
@@ -31,7 +31,7 @@ pub(super) fn ports(own: &BTreeSet<SocketAddrV4>) -> io::Result<BTreeSet<u16>> {
 
 /// Parses a line that describes a listener, such as `0: 0100007F:1F90 00000000:0000 0A ...`.
 /// Returns the address, if it is IPv4, and the port.
-fn listener(line: &str) -> Option<(Option<Ipv4Addr>, u16)> {
+fn parse_listener(line: &str) -> Option<(Option<Ipv4Addr>, u16)> {
     let mut words = line.split_whitespace().skip(1);
     let (local, _remote, state) = (words.next()?, words.next()?, words.next()?);
     let (address, port) = local.rsplit_once(':')?;

@@ -9,19 +9,19 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 /// The timeout for testing whether nftables redirects virtual IP traffic to the agent.
-const RULE_LOOK: Duration = Duration::from_secs(1);
+const REDIRECT_PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The last address of the virtual IP range, which is never assigned to a service.
-const NOBODYS: Ipv4Addr = Ipv4Addr::new(127, 127, 255, 254);
+const PROBE_IP: Ipv4Addr = Ipv4Addr::new(127, 127, 255, 254);
 
 /// Returns an address that is only reachable through the rule. It uses the transparent listener's
 /// first port, because no other program can listen there on all addresses.
-pub(crate) fn sign(first: u16) -> SocketAddrV4 {
-    SocketAddrV4::new(NOBODYS, first)
+pub(crate) fn rule_probe_address(first: u16) -> SocketAddrV4 {
+    SocketAddrV4::new(PROBE_IP, first)
 }
 
 /// Returns whether the rule is active.
-pub(super) async fn is_in_force(sign: SocketAddrV4) -> bool {
-    let looked = timeout(RULE_LOOK, TcpStream::connect(SocketAddr::V4(sign))).await;
+pub(super) async fn is_rule_active(sign: SocketAddrV4) -> bool {
+    let looked = timeout(REDIRECT_PROBE_TIMEOUT, TcpStream::connect(SocketAddr::V4(sign))).await;
     looked.is_ok_and(|connected| connected.is_ok())
 }

@@ -32,7 +32,7 @@ impl Options {
 
     /// Returns the options after applying `batch`, which produced `snapshot`. A service's options
     /// are added and removed together with its routes.
-    pub(super) fn after(&self, batch: &MeshBatch, snapshot: &ProxySnapshot) -> Self {
+    pub(super) fn with_batch_applied(&self, batch: &MeshBatch, snapshot: &ProxySnapshot) -> Self {
         let mut next = self.0.clone();
         for resource in &batch.resources {
             if let Resource::Routes(routes) = resource {

@@ -9,7 +9,7 @@ use prometheus_client::encoding::{EncodeMetric, MetricEncoder};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::family::Family;
 
-use super::{Call, Denial, Pair};
+use super::{RequestLabels, RuleLabels, PairLabels};
 
 /// Maximum number of series per metric family, as documented in docs/reference/metrics.md.
 const SERIES_MAX: usize = 10_000;
@@ -18,20 +18,20 @@ const SERIES_MAX: usize = 10_000;
 pub(crate) const OTHER: &str = "other";
 
 /// A label set that includes a caller.
-pub(crate) trait Labels: Clone + Eq + Hash {
+pub(crate) trait CallerLabels: Clone + Eq + Hash {
     /// Replaces the caller, and the rule if there is one, with `OTHER`.
-    fn of_others(self) -> Self;
+    fn into_overflow(self) -> Self;
 }
 
 /// A metric family with at most `SERIES_MAX` series, plus the overflow series. Clones share them.
 #[derive(Clone, Debug)]
-pub(crate) struct Bounded<S, M> {
+pub(crate) struct BoundedFamily<S, M> {
     family: Family<S, M>,
     /// The number of series, excluding the overflow series.
     made: Arc<Mutex<usize>>,
 }
 
-impl<S: Labels, M: Clone> Bounded<S, M> {
+impl<S: CallerLabels, M: Clone> BoundedFamily<S, M> {
     /// Creates an empty family that builds each metric with `make`.
     pub(super) fn new(make: fn() -> M) -> Self {
         Self { family: Family::new_with_constructor(make), made: Arc::default() }
@@ -46,7 +46,7 @@ impl<S: Labels, M: Clone> Bounded<S, M> {
         let mut made = self.made.lock().unwrap_or_else(PoisonError::into_inner);
         if *made >= SERIES_MAX {
             drop(made);
-            return self.family.get_or_create_owned(&labels.of_others());
+            return self.family.get_or_create_owned(&labels.into_overflow());
         }
         // Another worker may have created it in the meantime.
         let is_new = self.family.get(&labels).is_none();
@@ -55,13 +55,13 @@ impl<S: Labels, M: Clone> Bounded<S, M> {
     }
 }
 
-impl<S: Labels, M: Clone + Default> Default for Bounded<S, M> {
+impl<S: CallerLabels, M: Clone + Default> Default for BoundedFamily<S, M> {
     fn default() -> Self {
         Self::new(M::default)
     }
 }
 
-impl<S, M> EncodeMetric for Bounded<S, M>
+impl<S, M> EncodeMetric for BoundedFamily<S, M>
 where
     Family<S, M>: EncodeMetric,
 {
@@ -78,19 +78,19 @@ where
     }
 }
 
-impl Labels for Call {
+impl CallerLabels for RequestLabels {
     fn of_others(self) -> Self {
         Self { src: OTHER.to_owned(), ..self }
     }
 }
 
-impl Labels for Pair {
+impl CallerLabels for PairLabels {
     fn of_others(self) -> Self {
         Self { src: OTHER.to_owned(), ..self }
     }
 }
 
-impl Labels for Denial {
+impl CallerLabels for RuleLabels {
     fn of_others(self) -> Self {
         Self { src: OTHER.to_owned(), rule: OTHER.to_owned(), ..self }
     }
@@ -103,15 +103,15 @@ mod tests {
     use prometheus_client::registry::Registry;
 
     use super::*;
-    use crate::telemetry::metrics::{CallRef, Known, ProxyMetrics};
+    use crate::telemetry::metrics::{RequestLabelsRef, MetricCache, ProxyMetrics};
 
     #[test]
     fn callers_beyond_series_limit_share_overflow_series() {
-        let (mut registry, known) = (Registry::default(), Known::default());
+        let (mut registry, known) = (Registry::default(), MetricCache::default());
         let metrics = ProxyMetrics::register(&mut registry);
         for src in (0..SERIES_MAX + 7).map(|at| format!("node:n{at}")) {
-            let call = CallRef { side: "inbound", src: &src, dst: "db", code: "200", flags: "" };
-            known.request(&metrics, &call, (Duration::ZERO, None), || None);
+            let call = RequestLabelsRef { side: "inbound", src: &src, dst: "db", code: "200", flags: "" };
+            known.count_request(&metrics, &call, (Duration::ZERO, None), || None);
             metrics.limited(&src, "db", "limit.db/all");
         }
         // A caller that already has a series keeps it.

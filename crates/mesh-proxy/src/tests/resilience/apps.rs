@@ -11,7 +11,7 @@ use tokio::task::JoinSet;
 
 /// How the application handles a request.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Does {
+pub(super) enum AppBehavior {
     /// Respond with this status.
     Answer(u16),
     /// Respond with this status and a `Retry-After` of one minute.
@@ -48,7 +48,7 @@ struct Counts {
 impl App {
     /// Starts an application. `does` chooses the behavior for each request by its zero-based
     /// number.
-    pub(super) async fn new(does: impl Fn(usize) -> Does + Send + Sync + 'static) -> Self {
+    pub(super) async fn new(does: impl Fn(usize) -> AppBehavior + Send + Sync + 'static) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let (counts, does) = (Arc::new(Counts::default()), Arc::new(does));
@@ -80,19 +80,19 @@ impl App {
     }
 }
 
-async fn serve(mut stream: TcpStream, counts: &Counts, does: &(dyn Fn(usize) -> Does + Sync)) {
-    while let Some(len) = request(&mut stream).await {
+async fn serve(mut stream: TcpStream, counts: &Counts, does: &(dyn Fn(usize) -> AppBehavior + Sync)) {
+    while let Some(len) = read_request(&mut stream).await {
         counts.bodies.lock().unwrap().push(len);
         let number = counts.requests.fetch_add(1, Ordering::SeqCst);
         let does = does(number);
         let (status, more) = match does {
-            Does::Answer(status) => (status, "content-length: 0\r\n\r\n"),
-            Does::Wait(status) => (status, "retry-after: 60\r\ncontent-length: 0\r\n\r\n"),
-            Does::Soon(status) => (status, "retry-after: 1\r\ncontent-length: 0\r\n\r\n"),
-            Does::Close => return,
-            Does::Stall | Does::Cut => (200, "content-length: 8\r\n\r\nhalf"),
-            Does::Drip => (200, "content-length: 1000000\r\n\r\n"),
-            Does::Hang => {
+            AppBehavior::Answer(status) => (status, "content-length: 0\r\n\r\n"),
+            AppBehavior::Wait(status) => (status, "retry-after: 60\r\ncontent-length: 0\r\n\r\n"),
+            AppBehavior::Soon(status) => (status, "retry-after: 1\r\ncontent-length: 0\r\n\r\n"),
+            AppBehavior::Close => return,
+            AppBehavior::Stall | AppBehavior::Cut => (200, "content-length: 8\r\n\r\nhalf"),
+            AppBehavior::Drip => (200, "content-length: 1000000\r\n\r\n"),
+            AppBehavior::Hang => {
                 let mut rest = [0; 64];
                 while let Ok(1..) = stream.read(&mut rest).await {}
                 counts.cancelled.fetch_add(1, Ordering::SeqCst);
@@ -103,13 +103,13 @@ async fn serve(mut stream: TcpStream, counts: &Counts, does: &(dyn Fn(usize) -> 
         if stream.write_all(answer.as_bytes()).await.is_err() {
             return;
         }
-        while let Does::Drip = does {
+        while let AppBehavior::Drip = does {
             tokio::time::sleep(Duration::from_millis(20)).await;
             if stream.write_all(b"x").await.is_err() {
                 return;
             }
         }
-        if let Does::Cut = does {
+        if let AppBehavior::Cut = does {
             // An immediate close would overtake the headers, and the caller would see no response
             // at all.
             return tokio::time::sleep(Duration::from_millis(50)).await;
@@ -118,7 +118,7 @@ async fn serve(mut stream: TcpStream, counts: &Counts, does: &(dyn Fn(usize) -> 
 }
 
 /// Reads one request and returns the length of its body.
-async fn request(stream: &mut TcpStream) -> Option<usize> {
+async fn read_request(stream: &mut TcpStream) -> Option<usize> {
     let mut head = Vec::new();
     while !head.ends_with(b"\r\n\r\n") {
         head.push(stream.read_u8().await.ok()?);

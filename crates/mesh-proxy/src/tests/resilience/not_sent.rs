@@ -13,8 +13,8 @@ async fn stop_first(world: &World) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unsent_request_is_retried_elsewhere_with_its_body() {
     let world = World::new().await;
-    let apps = [App::new(|_| Does::Answer(200)).await, App::new(|_| Does::Answer(200)).await];
-    put(&world, &apps.each_ref(), &Resilience::default());
+    let apps = [App::new(|_| AppBehavior::Answer(200)).await, App::new(|_| AppBehavior::Answer(200)).await];
+    deploy(&world, &apps.each_ref(), &Resilience::default());
     stop_first(&world).await;
     swap(&world.n1, |next| {
         // Use round robin, because latency-based balancing alone would avoid the first instance.
@@ -32,10 +32,10 @@ async fn unsent_request_is_retried_elsewhere_with_its_body() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn single_endpoint_is_tried_once_and_fallback_response_needs_no_body() {
     let world = World::new().await;
-    let app = App::new(|_| Does::Answer(200)).await;
+    let app = App::new(|_| AppBehavior::Answer(200)).await;
     let busy = Respond { status: 429, body: "later".to_owned(), headers: Vec::new() };
     let circuit = Circuit { fallback: Some(Fallback::Answer(busy)), ..Circuit::default() };
-    put(&world, &[&app], &with_circuit(circuit));
+    deploy(&world, &[&app], &with_circuit(circuit));
     stop_first(&world).await;
     // The length of this body is unknown, so none of it is buffered.
     let chunked = "POST / HTTP/1.1\r\nHost: orders\r\nTransfer-Encoding: chunked\r\n\r\n\
@@ -53,8 +53,8 @@ async fn single_endpoint_is_tried_once_and_fallback_response_needs_no_body() {
 async fn retries_only_use_budget_once_all_endpoints_refuse() {
     const CALLS: u64 = 300;
     let world = World::new().await;
-    let apps = [App::new(|_| Does::Answer(200)).await, App::new(|_| Does::Answer(200)).await];
-    put(&world, &apps.each_ref(), &Resilience::default());
+    let apps = [App::new(|_| AppBehavior::Answer(200)).await, App::new(|_| AppBehavior::Answer(200)).await];
+    deploy(&world, &apps.each_ref(), &Resilience::default());
     stop_first(&world).await;
     swap(&world.n1, |next| {
         let routes = Arc::make_mut(next.routes.get_mut(&service("orders")).unwrap());

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::tests::paths::take_lines;
-use crate::tests::route_actions::steer;
+use crate::tests::route_actions::apply_routes;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn resilience_actions_are_counted_and_logged() {
@@ -15,24 +15,24 @@ async fn resilience_actions_are_counted_and_logged() {
         prometheus_client::encoding::text::encode(&mut text, &world.n1.registry).unwrap();
         text.lines().any(|line| line.starts_with(what))
     };
-    let busy = App::new(|number| Does::Answer(if number == 0 { 503 } else { 200 })).await;
-    put(&world, &[&busy], &with_retry(retrying(&[RetryOn::ServerError])));
+    let busy = App::new(|number| AppBehavior::Answer(if number == 0 { 503 } else { 200 })).await;
+    deploy(&world, &[&busy], &with_retry(retrying(&[RetryOn::ServerError])));
     assert_eq!(ask("retried").await, 200);
-    marked("retried").await;
+    wait_for_mark("retried").await;
     assert!(counted("mesh_retries_total{dst=\"orders\",reason=\"status\"} 1"));
 
-    let (slow, good) = (App::new(|_| Does::Hang).await, App::new(|_| Does::Answer(200)).await);
+    let (slow, good) = (App::new(|_| AppBehavior::Hang).await, App::new(|_| AppBehavior::Answer(200)).await);
     let hedge = Some(Hedge { after_ms: 20, max: 1 });
-    put(&world, &[&slow, &good], &Resilience { hedge, ..Resilience::default() });
+    deploy(&world, &[&slow, &good], &Resilience { hedge, ..Resilience::default() });
     while slow.requests() == 0 {
         assert_eq!(ask("hedged").await, 200);
     }
-    marked("hedged").await;
+    wait_for_mark("hedged").await;
     assert!(counted("mesh_hedges_total{dst=\"orders\"} "));
 
-    let bad = App::new(|_| Does::Answer(500)).await;
+    let bad = App::new(|_| AppBehavior::Answer(500)).await;
     let outlier = Outlier { consecutive_5xx: 1, eject_ms: 60_000, ..Outlier::default() };
-    put(
+    deploy(
         &world,
         &[&bad, &good],
         &Resilience { outlier: Some(Box::new(outlier)), ..Resilience::default() },
@@ -44,50 +44,50 @@ async fn resilience_actions_are_counted_and_logged() {
     }
     until("one is out", || counted("mesh_endpoints_ejected{dst=\"orders\"} 1")).await;
     assert_eq!(ask("ejected").await, 200);
-    marked("ejected").await;
+    wait_for_mark("ejected").await;
 
     let fallback = Some(Fallback::Service(service("local")));
     let (open_percent, open_calls, open_ms) = (50, 2, 60_000);
     let circuit = Circuit { fallback, open_percent, open_calls, open_ms, ..Circuit::default() };
-    put(&world, &[&bad], &with_circuit(circuit.clone()));
+    deploy(&world, &[&bad], &with_circuit(circuit.clone()));
     for _ in 0..2 {
         assert_eq!(ask("any").await, 500);
     }
     until("it is left alone", || counted("mesh_circuit_open{dst=\"orders\"} 1")).await;
     assert_eq!(ask("fallback").await, 200);
-    marked("fallback").await;
+    wait_for_mark("fallback").await;
     assert!(counted("mesh_fallbacks_total{dst=\"orders\",reason=\"circuit_open\"} 1"));
-    put(&world, &[&bad], &with_circuit(Circuit { fallback: None, ..circuit }));
+    deploy(&world, &[&bad], &with_circuit(Circuit { fallback: None, ..circuit }));
     assert_eq!(ask("circuit_open").await, 503);
-    flagged("circuit_open").await;
+    wait_for_flag("circuit_open").await;
 
-    put(&world, &[&good], &Resilience::default());
+    deploy(&world, &[&good], &Resilience::default());
     let faults = [
         ("abort", "{ status = 418 }", 418),
         ("delay", "{ time = \"1ms\" }", 200),
         ("bandwidth", "\"1MiB/s\"", 200),
     ];
     for (fault, how, status) in faults {
-        steer(&world, &format!("[service.orders]\nfault = {{ {fault} = {how} }}"));
+        apply_routes(&world, &format!("[service.orders]\nfault = {{ {fault} = {how} }}"));
         assert_eq!(ask(fault).await, status);
-        marked(fault).await;
+        wait_for_mark(fault).await;
     }
     world.stop().await;
 }
 
 /// Waits for the caller's log line for `/told-{flag}` with the error code `flag`.
-async fn flagged(flag: &str) {
+async fn wait_for_flag(flag: &str) {
     let path = format!("/told-{flag}");
-    let is_flagged = |line: &mesh_telemetry::access_log::testing::Line| {
+    let is_flagged = |line: &mesh_telemetry::access_log::testing::CapturedLine| {
         line["side"] == "outbound" && line["flags"] == flag
     };
     until(flag, || take_lines("path", &path).iter().any(is_flagged)).await;
 }
 
 /// Waits for the caller's log line for `/told-{mark}` with the mark `mark`.
-async fn marked(mark: &str) {
+async fn wait_for_mark(mark: &str) {
     let path = format!("/told-{mark}");
-    let is_marked = |line: &mesh_telemetry::access_log::testing::Line| {
+    let is_marked = |line: &mesh_telemetry::access_log::testing::CapturedLine| {
         line["side"] == "outbound" && line.get("marks").is_some_and(|marks| marks == mark)
     };
     until(mark, || take_lines("path", &path).iter().any(is_marked)).await;

@@ -7,11 +7,11 @@ use tokio::net::TcpListener;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::*;
-use crate::tests::route_actions::steer;
+use crate::tests::route_actions::apply_routes;
 
 const PART: usize = 10_000;
 
-fn change(world: &World, change: impl FnOnce(&mut ServiceRoutes)) {
+fn change_routes(world: &World, change: impl FnOnce(&mut ServiceRoutes)) {
     swap(&world.n1, |next| {
         change(Arc::make_mut(next.routes.get_mut(&service("orders")).unwrap()));
     });
@@ -20,9 +20,9 @@ fn change(world: &World, change: impl FnOnce(&mut ServiceRoutes)) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn slow_upload_succeeds_and_stalled_upload_times_out() {
     let world = World::new().await;
-    let app = App::new(|_| Does::Answer(200)).await;
-    put(&world, &[&app], &Resilience::default());
-    change(&world, |routes| routes.timeout_ms = 300);
+    let app = App::new(|_| AppBehavior::Answer(200)).await;
+    deploy(&world, &[&app], &Resilience::default());
+    change_routes(&world, |routes| routes.timeout_ms = 300);
     let parts = 12;
     let head =
         format!("POST / HTTP/1.1\r\nHost: orders\r\nContent-Length: {}\r\n\r\n", parts * PART);
@@ -37,7 +37,7 @@ async fn slow_upload_succeeds_and_stalled_upload_times_out() {
     assert!(seen.starts_with("HTTP/1.1 200"), "four times its timeout, and it moved: {seen}");
     assert_eq!(app.bodies(), [parts * PART]);
 
-    change(&world, |routes| routes.resilience.idle_timeout_ms = Some(600));
+    change_routes(&world, |routes| routes.resilience.idle_timeout_ms = Some(600));
     let mut client = Client::open(world.to_orders).await;
     client.send(&head).await;
     client.send(&part).await;
@@ -49,14 +49,14 @@ async fn slow_upload_succeeds_and_stalled_upload_times_out() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn hanging_endpoint_is_ejected_despite_short_caller_deadline() {
     let world = World::new().await;
-    let (hung, good) = (App::new(|_| Does::Hang).await, App::new(|_| Does::Answer(200)).await);
+    let (hung, good) = (App::new(|_| AppBehavior::Hang).await, App::new(|_| AppBehavior::Answer(200)).await);
     let outlier = Outlier { consecutive_local: 2, eject_ms: 60_000, ..Outlier::default() };
     let outlier = Some(Box::new(outlier));
     let policy = Resilience { outlier, per_try_timeout_ms: Some(300), ..Resilience::default() };
-    put(&world, &[&hung, &good], &policy);
+    deploy(&world, &[&hung, &good], &policy);
     // The delay shortens the request's timeout, as a caller's own deadline would.
-    steer(&world, "[service.orders]\nfault = { delay = { time = \"5ms\" } }");
-    change(&world, |routes| routes.balance.by = Balancer::RoundRobin);
+    apply_routes(&world, "[service.orders]\nfault = { delay = { time = \"5ms\" } }");
+    change_routes(&world, |routes| routes.balance.by = Balancer::RoundRobin);
     let ends = Instant::now() + Duration::from_secs(20);
     let out = || {
         let seen = world.n1.handle.viewer().view().endpoints;
@@ -74,9 +74,9 @@ async fn hanging_endpoint_is_ejected_despite_short_caller_deadline() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn active_response_ends_at_stream_timeout() {
     let world = World::new().await;
-    let app = App::new(|_| Does::Drip).await;
+    let app = App::new(|_| AppBehavior::Drip).await;
     let policy = Resilience { stream_timeout_ms: Some(400), ..Resilience::default() };
-    put(&world, &[&app], &policy);
+    deploy(&world, &[&app], &policy);
     let (mut client, began) = (Client::open(world.to_orders).await, Instant::now());
     client.send(GET).await;
     let seen = timeout(Duration::from_secs(10), client.until("no such end")).await.unwrap();
@@ -95,7 +95,7 @@ async fn silent_agent_hits_connect_timeout() {
         let all = Arc::make_mut(next.endpoints.get_mut(&service("orders")).unwrap());
         all.endpoints.iter_mut().for_each(|one| one.address = address);
     });
-    change(&world, |routes| (routes.timeout_ms, routes.connect_timeout_ms) = (60_000, 200));
+    change_routes(&world, |routes| (routes.timeout_ms, routes.connect_timeout_ms) = (60_000, 200));
     let began = Instant::now();
     let (head, _) = Client::open(world.to_orders).await.ask(GET).await.unwrap();
     assert!(head.starts_with("HTTP/1.1 502") && head.contains("mesh-error: connect"), "{head}");

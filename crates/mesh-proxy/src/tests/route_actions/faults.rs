@@ -11,7 +11,7 @@ use super::*;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn percentage_of_requests_is_aborted_and_counted() {
     let world = World::new().await;
-    steer(
+    apply_routes(
         &world,
         "[service.orders]\nfault = { abort = { status = 418, percent = 10 }, from = [\"web\"] }",
     );
@@ -48,7 +48,7 @@ async fn injected_delay_is_capped_by_the_timeout() {
     };
     let mut client = Client::open(world.to_orders).await;
     for (time, status, least) in [("300ms", "200", 300), ("30s", "504", 1_000)] {
-        steer(&world, &route(time));
+        apply_routes(&world, &route(time));
         let began = Instant::now();
         let (head, _) = client.get("/").await.unwrap();
         assert!(head.starts_with(&format!("HTTP/1.1 {status}")), "{time}: {head}");
@@ -60,7 +60,7 @@ async fn injected_delay_is_capped_by_the_timeout() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn bandwidth_limit_applies_to_both_bodies() {
     let world = World::new().await;
-    steer(&world, "[service.orders]\nfault = { bandwidth = \"64KiB/s\" }");
+    apply_routes(&world, "[service.orders]\nfault = { bandwidth = \"64KiB/s\" }");
     let sent = "x".repeat(32 << 10);
     let request =
         format!("POST /p HTTP/1.1\r\nHost: orders\r\nContent-Length: {}\r\n\r\n{sent}", sent.len());
@@ -76,7 +76,7 @@ async fn bandwidth_limit_applies_to_both_bodies() {
 async fn throttled_upload_does_not_time_out_while_it_progresses() {
     let world = World::new().await;
     let fault = "fault = { bandwidth = \"256KiB/s\" }";
-    steer(&world, &format!("[[service.orders.route]]\nto = [{{}}]\ntimeout = \"2s\"\n{fault}"));
+    apply_routes(&world, &format!("[[service.orders.route]]\nto = [{{}}]\ntimeout = \"2s\"\n{fault}"));
     // This takes three seconds at that rate.
     let sent = "x".repeat(768 << 10);
     let request = format!(
@@ -92,7 +92,7 @@ async fn throttled_upload_does_not_time_out_while_it_progresses() {
 async fn percentage_of_requests_is_throttled_both_ways() {
     let world = World::new().await;
     let fault = "fault = { bandwidth = { rate = \"1MiB/s\", percent = 10 } }";
-    steer(&world, &format!("[service.orders]\n{fault}"));
+    apply_routes(&world, &format!("[service.orders]\n{fault}"));
     let sent = "x".repeat(32 << 10);
     let request =
         format!("POST /p HTTP/1.1\r\nHost: orders\r\nContent-Length: {}\r\n\r\n{sent}", sent.len());
@@ -116,7 +116,7 @@ async fn percentage_of_requests_is_throttled_both_ways() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn connections_are_refused_delayed_and_slowed() {
     let world = World::new().await;
-    let fault = |fault: &str| steer(&world, &format!("[service.db]\nfault = {{ {fault} }}"));
+    let fault = |fault: &str| apply_routes(&world, &format!("[service.db]\nfault = {{ {fault} }}"));
     let greeted = async || {
         let mut stream = TcpStream::connect(world.to_db).await.unwrap();
         let mut greeting = [0; 6];

@@ -3,17 +3,17 @@
 use std::time::{Duration, Instant};
 
 use mesh_core::policy::Protocol;
-use mesh_telemetry::access_log::testing::Line;
+use mesh_telemetry::access_log::testing::CapturedLine;
 use tokio::net::TcpListener;
 
 use super::*;
 use crate::tests::paths::take_lines;
 
-const COPIED: &str = "[[service.orders.route]]\nto = [{}]\nrewrite = { path_prefix = \"/api\" }\n\
+const MIRROR_ROUTE: &str = "[[service.orders.route]]\nto = [{}]\nrewrite = { path_prefix = \"/api\" }\n\
                       mirror = { service = \"local\" }";
 
 /// Waits until `outcome` has been counted `times` for mirrored requests to `local`.
-async fn counted(world: &World, outcome: &str, times: u32) {
+async fn wait_for_mirrors(world: &World, outcome: &str, times: u32) {
     let want =
         format!("mesh_mirrors_total{{src=\"web\",dst=\"local\",outcome=\"{outcome}\"}} {times}\n");
     let deadline = Instant::now() + Duration::from_secs(15);
@@ -27,30 +27,30 @@ async fn counted(world: &World, outcome: &str, times: u32) {
 async fn mirrored_request_matches_the_original_and_is_marked() {
     let world = World::new().await;
     let (called, app) = (Recorder::start().await, Recorder::start().await);
-    replace(&world.n2, "orders", called.address);
-    replace(&world.n1, "local", app.address);
-    steer(&world, COPIED);
+    replace_app(&world.n2, "orders", called.address);
+    replace_app(&world.n1, "local", app.address);
+    apply_routes(&world, MIRROR_ROUTE);
     let mut client = Client::open(world.to_orders).await;
     assert!(client.get("/a?b=c").await.unwrap().0.starts_with("HTTP/1.1 200"));
-    counted(&world, "answered", 1).await;
+    wait_for_mirrors(&world, "answered", 1).await;
     let post = "POST /p HTTP/1.1\r\nHost: orders\r\nTransfer-Encoding: chunked\r\nX-A: 1\r\n\r\n\
                 3\r\nabc\r\n2\r\nde\r\n0\r\n\r\n";
     assert!(client.ask(post).await.unwrap().0.starts_with("HTTP/1.1 200"));
-    counted(&world, "answered", 2).await;
+    wait_for_mirrors(&world, "answered", 2).await;
     let [get, post] = app.take().try_into().unwrap();
     assert_eq!((get.line.as_str(), get.body.len()), ("GET /api/a?b=c HTTP/1.1", 0));
     assert_eq!((post.line.as_str(), &post.body[..]), ("POST /api/p HTTP/1.1", &b"abcde"[..]));
     for (name, value) in [("x-mesh-mirror", "1"), ("x-a", "1"), ("host", "orders")] {
         assert_eq!(post.fields[name], value);
     }
-    let marked = |seen: &crate::tests::recorder::Seen| seen.fields.contains_key("x-mesh-mirror");
+    let marked = |seen: &crate::tests::recorder::RecordedRequest| seen.fields.contains_key("x-mesh-mirror");
     let called_with = called.take();
     assert!(called_with.len() == 2 && !called_with.iter().any(marked), "{called_with:?}");
     // The body is too large to mirror, but the original request still succeeds.
     let sent = "x".repeat(100_000);
     let long = format!("POST /p HTTP/1.1\r\nHost: orders\r\nContent-Length: 100000\r\n\r\n{sent}");
     assert!(client.ask(&long).await.unwrap().0.starts_with("HTTP/1.1 200"));
-    counted(&world, "body", 1).await;
+    wait_for_mirrors(&world, "body", 1).await;
     assert_eq!(called.take()[0].body.len(), sent.len());
     assert_eq!(app.take(), []);
     world.stop().await;
@@ -68,13 +68,13 @@ async fn access_log_distinguishes_mirrored_requests() {
         });
         swap(&world.n1, |next| endpoint(next, name, "n2", world.n2.handle.inbound()));
     }
-    steer(
+    apply_routes(
         &world,
         "[[service.orders.route]]\nto = [{ service = \"far-called\" }]\n\
          mirror = { service = \"far-copied\" }\nfault = { delay = { time = \"1ms\" } }",
     );
     assert!(Client::open(world.to_orders).await.get("/").await.unwrap().0.contains("200"));
-    let marks = |line: &Line| (line["side"].clone(), line.get("marks").cloned());
+    let marks = |line: &CapturedLine| (line["side"].clone(), line.get("marks").cloned());
     let (mut called, mut copied) = (Vec::new(), Vec::new());
     let deadline = Instant::now() + Duration::from_secs(15);
     while called.len() < 2 || copied.is_empty() {
@@ -94,7 +94,7 @@ async fn unresponsive_mirror_does_not_delay_requests() {
     let world = World::new().await;
     // The kernel accepts connections on this listener, but nothing ever responds.
     let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    replace(&world.n1, "local", silent.local_addr().unwrap());
+    replace_app(&world.n1, "local", silent.local_addr().unwrap());
     let mut client = Client::open(world.to_orders).await;
     let mut median = async || {
         let mut took = Vec::new();
@@ -109,8 +109,8 @@ async fn unresponsive_mirror_does_not_delay_requests() {
     // Alternate the measurements, because the machine is busy with other tests.
     let mut both = [Vec::new(), Vec::new()];
     for _ in 0..3 {
-        for (at, route) in ["[[service.orders.route]]\nto = [{}]", COPIED].into_iter().enumerate() {
-            steer(&world, route);
+        for (at, route) in ["[[service.orders.route]]\nto = [{}]", MIRROR_ROUTE].into_iter().enumerate() {
+            apply_routes(&world, route);
             both[at].push(median().await);
         }
     }
@@ -118,7 +118,7 @@ async fn unresponsive_mirror_does_not_delay_requests() {
     println!("measured: {before:?} without copies, {copied:?} with");
     // Each mirrored request waits five seconds, and creating one costs less than a request.
     assert!(copied < before * 2 + Duration::from_millis(1), "{before:?}, then {copied:?}");
-    counted(&world, "failed", 120).await;
+    wait_for_mirrors(&world, "failed", 120).await;
     world.stop().await;
 }
 

@@ -29,34 +29,34 @@ impl Hello {
         let mut extensions = Vec::new();
         let mut add = |kind: u16, content: Vec<u8>| {
             extensions.extend(kind.to_be_bytes());
-            extensions.extend(long(&content));
+            extensions.extend(u16_prefixed(&content));
         };
         if let Some(name) = &self.name {
-            add(0, long(&[vec![0], long(name)].concat()));
+            add(0, u16_prefixed(&[vec![0], u16_prefixed(name)].concat()));
         }
-        add(10, long(&[0, 0x1d]));
-        add(13, long(&[4, 3, 8, 4]));
+        add(10, u16_prefixed(&[0, 0x1d]));
+        add(13, u16_prefixed(&[4, 3, 8, 4]));
         if !self.protocols.is_empty() {
-            let all: Vec<u8> = self.protocols.iter().flat_map(|name| short(name)).collect();
-            add(16, long(&all));
+            let all: Vec<u8> = self.protocols.iter().flat_map(|name| u8_prefixed(name)).collect();
+            add(16, u16_prefixed(&all));
         }
         if !self.versions.is_empty() {
-            add(43, short(&self.versions.concat()));
+            add(43, u8_prefixed(&self.versions.concat()));
         }
-        add(45, short(&[1]));
-        add(51, long(&[vec![0, 0x1d], long(&[9; 32])].concat()));
+        add(45, u8_prefixed(&[1]));
+        add(51, u16_prefixed(&[vec![0, 0x1d], u16_prefixed(&[9; 32])].concat()));
         if self.early {
             add(42, Vec::new());
-            let ticket = [long(&[7; 64]), vec![0; 4]].concat();
-            add(41, [long(&ticket), long(&short(&[5; 32]))].concat());
+            let ticket = [u16_prefixed(&[7; 64]), vec![0; 4]].concat();
+            add(41, [u16_prefixed(&ticket), u16_prefixed(&u8_prefixed(&[5; 32]))].concat());
         }
         let body = [
             vec![3, 3],
             vec![1; 32],
-            short(&[2; 32]),
-            long(&[0x13, 1, 0x13, 2, 0x13, 3]),
-            short(&[0]),
-            long(&extensions),
+            u8_prefixed(&[2; 32]),
+            u16_prefixed(&[0x13, 1, 0x13, 2, 0x13, 3]),
+            u8_prefixed(&[0]),
+            u16_prefixed(&extensions),
         ];
         message(&body.concat())
     }
@@ -69,7 +69,7 @@ impl Hello {
 
 /// Builds a record with the content type `kind`.
 pub(super) fn record(kind: u8, content: &[u8]) -> Vec<u8> {
-    [vec![kind, 3, 1], long(content)].concat()
+    [vec![kind, 3, 1], u16_prefixed(content)].concat()
 }
 
 /// Builds a `client_hello` handshake message.
@@ -79,13 +79,13 @@ fn message(body: &[u8]) -> Vec<u8> {
 }
 
 /// Prefixes `content` with a two-byte length.
-fn long(content: &[u8]) -> Vec<u8> {
+fn u16_prefixed(content: &[u8]) -> Vec<u8> {
     let len = u16::try_from(content.len()).unwrap().to_be_bytes();
     [&len, content].concat()
 }
 
 /// Prefixes `content` with a one-byte length.
-fn short(content: &[u8]) -> Vec<u8> {
+fn u8_prefixed(content: &[u8]) -> Vec<u8> {
     [&[u8::try_from(content.len()).unwrap()], content].concat()
 }
 
@@ -98,7 +98,7 @@ pub(super) fn ssl2() -> Vec<u8> {
 
 /// Builds an SSL 3.0 hello, which has no extensions.
 pub(super) fn ssl3() -> Vec<u8> {
-    let body = [vec![3, 0], vec![1; 32], vec![0], long(&[0, 4, 0, 5]), short(&[0])];
+    let body = [vec![3, 0], vec![1; 32], vec![0], u16_prefixed(&[0, 4, 0, 5]), u8_prefixed(&[0])];
     let mut bytes = record(22, &message(&body.concat()));
     bytes[2] = 0;
     bytes

@@ -17,18 +17,18 @@ const SWITCHED: &str = "HTTP/1.1 101 Switching Protocols\r\nUpgrade: websocket\r
                         Content-Length: 5\r\n\r\n";
 
 /// The request heads that the applications saw, each with the number of its connection.
-type Seen = Arc<Mutex<Vec<(usize, String)>>>;
+type SeenHeads = Arc<Mutex<Vec<(usize, String)>>>;
 
 /// The applications behind the services `orders` and `local`.
 pub(super) struct Apps {
-    seen: Seen,
+    seen: SeenHeads,
     _serving: JoinSet<()>,
 }
 
 impl Apps {
-    pub(super) async fn behind_a_world() -> (World, Self) {
+    pub(super) async fn start_with_world() -> (World, Self) {
         let world = World::new().await;
-        let (seen, mut serving) = (Seen::default(), JoinSet::new());
+        let (seen, mut serving) = (SeenHeads::default(), JoinSet::new());
         let address = start(&mut serving, Arc::clone(&seen)).await;
         for (agent, name) in [(&world.n2, "orders"), (&world.n1, "local")] {
             let mut next = (*agent.live.load()).clone();
@@ -41,7 +41,7 @@ impl Apps {
 
     /// Waits for the application's report of how its connection ended and how many bytes it
     /// received.
-    pub(super) async fn heard(&self) -> String {
+    pub(super) async fn close_report(&self) -> String {
         for _ in 0..500 {
             let seen = self.take();
             if let Some((_, heard)) = seen.into_iter().find(|(_, text)| text.contains(" after ")) {
@@ -58,7 +58,7 @@ impl Apps {
     }
 }
 
-async fn start(serving: &mut JoinSet<()>, seen: Seen) -> SocketAddr {
+async fn start(serving: &mut JoinSet<()>, seen: SeenHeads) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     serving.spawn(async move {
@@ -72,7 +72,7 @@ async fn start(serving: &mut JoinSet<()>, seen: Seen) -> SocketAddr {
     address
 }
 
-async fn serve(mut stream: TcpStream, number: usize, seen: Seen) {
+async fn serve(mut stream: TcpStream, number: usize, seen: SeenHeads) {
     loop {
         let mut head = Vec::new();
         while !head.ends_with(HEAD_END) {
@@ -102,7 +102,7 @@ async fn serve(mut stream: TcpStream, number: usize, seen: Seen) {
 }
 
 /// Upgrades the connection and behaves as `path` specifies.
-async fn switch(mut stream: TcpStream, path: &str, number: usize, seen: &Seen) {
+async fn switch(mut stream: TcpStream, path: &str, number: usize, seen: &SeenHeads) {
     let head = match path {
         "/101/h2c" => SWITCHED.replace("websocket", "h2c"),
         "/101/both" => SWITCHED.replace("websocket", "websocket, h2c"),
@@ -118,7 +118,7 @@ async fn switch(mut stream: TcpStream, path: &str, number: usize, seen: &Seen) {
         _ => SWITCHED.to_owned(),
     };
     if path == "/never" {
-        return listen(&mut stream, number, seen).await;
+        return read_and_report(&mut stream, number, seen).await;
     }
     if stream.write_all(head.as_bytes()).await.is_err() {
         return;
@@ -127,9 +127,9 @@ async fn switch(mut stream: TcpStream, path: &str, number: usize, seen: &Seen) {
         "/ends-first" => {
             stream.write_all(b"all there is").await.unwrap();
             stream.shutdown().await.unwrap();
-            listen(&mut stream, number, seen).await;
+            read_and_report(&mut stream, number, seen).await;
         }
-        "/listens" => listen(&mut stream, number, seen).await,
+        "/listens" => read_and_report(&mut stream, number, seen).await,
         "/resets" => {
             let mut one = [0; 1];
             stream.read_exact(&mut one).await.unwrap();
@@ -152,7 +152,7 @@ async fn switch(mut stream: TcpStream, path: &str, number: usize, seen: &Seen) {
 }
 
 /// Reads a connection to its end, and records how it ended and how many bytes arrived.
-async fn listen(stream: &mut TcpStream, number: usize, seen: &Seen) {
+async fn read_and_report(stream: &mut TcpStream, number: usize, seen: &SeenHeads) {
     let mut heard = Vec::new();
     let ended = stream.read_to_end(&mut heard).await.map_or("reset", |_| "ended");
     seen.lock().unwrap().push((number, format!("{ended} after {} bytes", heard.len())));

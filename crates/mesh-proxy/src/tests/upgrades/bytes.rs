@@ -6,13 +6,13 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::task::JoinSet;
 
 use super::app::Apps;
-use super::{Caller, ways, within};
-use crate::tests::route_actions::steer;
+use super::{Caller, remote_and_local_ports, within};
+use crate::tests::route_actions::apply_routes;
 
 /// SplitMix64.
-struct Draws(u64);
+struct TestRng(u64);
 
-impl Draws {
+impl TestRng {
     fn below(&mut self, bound: usize) -> usize {
         (self.next() % bound as u64) as usize
     }
@@ -38,28 +38,28 @@ impl Draws {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn half_close_is_relayed_in_each_direction() {
-    let (world, apps) = Apps::behind_a_world().await;
-    for port in ways(&world) {
-        let mut caller = Caller::switched(port, "/echo").await;
+    let (world, apps) = Apps::start_with_world().await;
+    for port in remote_and_local_ports(&world) {
+        let mut caller = Caller::upgraded(port, "/echo").await;
         caller.send("last words").await;
         caller.0.shutdown().await.unwrap();
         assert_eq!(caller.rest().await.unwrap(), b"last words");
 
-        let mut caller = Caller::switched(port, "/ends-first").await;
+        let mut caller = Caller::upgraded(port, "/ends-first").await;
         assert_eq!(caller.rest().await.unwrap(), b"all there is");
         caller.send("x".repeat(100_000)).await;
         caller.0.shutdown().await.unwrap();
-        assert_eq!(apps.heard().await, "ended after 100000 bytes");
+        assert_eq!(apps.close_report().await, "ended after 100000 bytes");
     }
     world.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn bandwidth_limit_applies_to_upgraded_connections() {
-    let (world, _apps) = Apps::behind_a_world().await;
-    for (name, port) in ["orders", "local"].into_iter().zip(ways(&world)) {
-        steer(&world, &format!("[service.{name}]\nfault = {{ bandwidth = \"32KiB/s\" }}"));
-        let mut caller = Caller::switched(port, "/echo").await;
+    let (world, _apps) = Apps::start_with_world().await;
+    for (name, port) in ["orders", "local"].into_iter().zip(remote_and_local_ports(&world)) {
+        apply_routes(&world, &format!("[service.{name}]\nfault = {{ bandwidth = \"32KiB/s\" }}"));
+        let mut caller = Caller::upgraded(port, "/echo").await;
         let began = Instant::now();
         caller.echoes(&"x".repeat(16 << 10)).await;
         // This takes half a second, in both directions concurrently.
@@ -70,19 +70,19 @@ async fn bandwidth_limit_applies_to_upgraded_connections() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reset_is_relayed_in_each_direction() {
-    let (world, apps) = Apps::behind_a_world().await;
-    for port in ways(&world) {
-        let mut caller = Caller::switched(port, "/resets").await;
+    let (world, apps) = Apps::start_with_world().await;
+    for port in remote_and_local_ports(&world) {
+        let mut caller = Caller::upgraded(port, "/resets").await;
         caller.send("x").await;
         let ended = caller.rest().await;
         assert!(ended.is_err(), "a plain close would say that this is all there was: {ended:?}");
 
-        let mut caller = Caller::switched(port, "/listens").await;
+        let mut caller = Caller::upgraded(port, "/listens").await;
         caller.send("some").await;
         tokio::time::sleep(Duration::from_millis(50)).await;
         caller.0.set_zero_linger().unwrap();
         drop(caller);
-        let heard = apps.heard().await;
+        let heard = apps.close_report().await;
         assert!(heard.starts_with("reset after "), "{heard}");
     }
     world.stop().await;
@@ -90,9 +90,9 @@ async fn reset_is_relayed_in_each_direction() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn data_before_a_reset_is_delivered() {
-    let (world, _apps) = Apps::behind_a_world().await;
-    for port in ways(&world) {
-        let mut caller = Caller::switched(port, "/refuses").await;
+    let (world, _apps) = Apps::start_with_world().await;
+    for port in remote_and_local_ports(&world) {
+        let mut caller = Caller::upgraded(port, "/refuses").await;
         caller.send("x".repeat(5_000)).await;
         let mut said = [0; 8];
         within(caller.0.read_exact(&mut said)).await.unwrap();
@@ -104,10 +104,10 @@ async fn data_before_a_reset_is_delivered() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn thousand_messages_are_echoed_intact() {
-    let (world, _apps) = Apps::behind_a_world().await;
-    for port in ways(&world) {
-        let mut draws = Draws(7);
-        let mut caller = Caller::switched(port, "/echo").await;
+    let (world, _apps) = Apps::start_with_world().await;
+    for port in remote_and_local_ports(&world) {
+        let mut draws = TestRng(7);
+        let mut caller = Caller::upgraded(port, "/echo").await;
         let mut back = Vec::new();
         for round in 0..1_000 {
             let len = draws.size();
@@ -123,18 +123,18 @@ async fn thousand_messages_are_echoed_intact() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_streams_stay_intact_under_any_chunking() {
-    let (world, _apps) = Apps::behind_a_world().await;
+    let (world, _apps) = Apps::start_with_world().await;
     let mut callers = JoinSet::new();
     for seed in 0..12 {
         // Most of the connections share one link.
-        let port = ways(&world)[usize::from(seed % 3 == 2)];
+        let port = remote_and_local_ports(&world)[usize::from(seed % 3 == 2)];
         callers.spawn(async move {
-            let caller = Caller::switched(port, "/echo").await;
+            let caller = Caller::upgraded(port, "/echo").await;
             let (mut read, mut write) = caller.0.into_split();
-            let sent = Draws(seed).bytes(1 << 20);
+            let sent = TestRng(seed).bytes(1 << 20);
             let sending = sent.clone();
             let sending = async move {
-                let (mut draws, mut left) = (Draws(seed + 100), &sending[..]);
+                let (mut draws, mut left) = (TestRng(seed + 100), &sending[..]);
                 while !left.is_empty() {
                     let (part, rest) = left.split_at(draws.size().min(left.len()));
                     write.write_all(part).await.unwrap();
@@ -144,7 +144,7 @@ async fn concurrent_streams_stay_intact_under_any_chunking() {
                 write.shutdown().await.unwrap();
             };
             let reading = async {
-                let (mut draws, mut seen) = (Draws(seed + 200), Vec::new());
+                let (mut draws, mut seen) = (TestRng(seed + 200), Vec::new());
                 loop {
                     let mut part = vec![0; draws.size()];
                     let len = read.read(&mut part).await.unwrap();
@@ -170,7 +170,7 @@ async fn concurrent_streams_stay_intact_under_any_chunking() {
     world.stop().await;
 }
 
-async fn pause(draws: &mut Draws) {
+async fn pause(draws: &mut TestRng) {
     match draws.below(12) {
         0 => tokio::time::sleep(Duration::from_millis(1)).await,
         1..4 => tokio::task::yield_now().await,
@@ -180,15 +180,15 @@ async fn pause(draws: &mut Draws) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stalled_reader_only_blocks_itself() {
-    let (world, _apps) = Apps::behind_a_world().await;
+    let (world, _apps) = Apps::start_with_world().await;
     // The application sends endlessly, and these callers never read.
     let mut stalled = Vec::new();
-    for port in ways(&world).into_iter().cycle().take(20) {
-        stalled.push(Caller::switched(port, "/flood").await);
+    for port in remote_and_local_ports(&world).into_iter().cycle().take(20) {
+        stalled.push(Caller::upgraded(port, "/flood").await);
     }
     tokio::time::sleep(Duration::from_millis(300)).await;
-    for port in ways(&world) {
-        let mut caller = Caller::switched(port, "/echo").await;
+    for port in remote_and_local_ports(&world) {
+        let mut caller = Caller::upgraded(port, "/echo").await;
         let talking = async {
             for _ in 0..100 {
                 caller.echoes("still quick").await;

@@ -9,52 +9,52 @@ use prometheus_client::registry::Registry;
 use tokio::time::{Instant, sleep};
 
 use super::app::Apps;
-use super::{Caller, ask, ways, within};
+use super::{Caller, upgrade_request, remote_and_local_ports, within};
 use crate::tests::world::{Agent, World, access, service};
 
 /// Sums the metrics in `registry` whose lines contain all of `parts`.
-fn counted(registry: &Registry, parts: &[&str]) -> i64 {
+fn metric_sum(registry: &Registry, parts: &[&str]) -> i64 {
     let mut text = String::new();
     prometheus_client::encoding::text::encode(&mut text, registry).unwrap();
     let lines = text.lines().filter(|line| parts.iter().all(|part| line.contains(part)));
     lines.map(|line| line.rsplit(' ').next().unwrap().parse::<i64>().unwrap()).sum()
 }
 
-async fn becomes(registry: &Registry, parts: &[&str], want: i64) {
+async fn wait_for_metric(registry: &Registry, parts: &[&str], want: i64) {
     for _ in 0..500 {
-        if counted(registry, parts) == want {
+        if metric_sum(registry, parts) == want {
             return;
         }
         sleep(Duration::from_millis(10)).await;
     }
-    panic!("{parts:?} is {}, expected {want}", counted(registry, parts));
+    panic!("{parts:?} is {}, expected {want}", metric_sum(registry, parts));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn request_timeout_stops_at_the_101_response() {
-    let (world, _apps) = Apps::behind_a_world().await;
+    let (world, _apps) = Apps::start_with_world().await;
     let mut next = (*world.n1.live.load()).clone();
     for name in ["orders", "local"] {
         Arc::make_mut(next.routes.get_mut(&service(name)).unwrap()).timeout_ms = 600;
     }
     assert!(world.n1.live.publish(next));
-    for port in ways(&world) {
-        let mut caller = Caller::switched(port, "/slow").await;
+    for port in remote_and_local_ports(&world) {
+        let mut caller = Caller::upgraded(port, "/slow").await;
         sleep(Duration::from_millis(1_200)).await;
         caller.echoes("still there").await;
         let mut caller = Caller::open(port).await;
-        caller.send(ask("/never")).await;
-        assert!(caller.answer().await.0.starts_with("HTTP/1.1 504 "));
+        caller.send(upgrade_request("/never")).await;
+        assert!(caller.response().await.0.starts_with("HTTP/1.1 504 "));
     }
     world.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_newly_denied_connections_are_reset() {
-    let (world, _apps) = Apps::behind_a_world().await;
-    let [over_link, here] = ways(&world);
+    let (world, _apps) = Apps::start_with_world().await;
+    let [over_link, here] = remote_and_local_ports(&world);
     let (mut first, mut second) =
-        (Caller::switched(over_link, "/echo").await, Caller::switched(here, "/echo").await);
+        (Caller::upgraded(over_link, "/echo").await, Caller::upgraded(here, "/echo").await);
     world.deny("orders");
     assert!(first.rest().await.is_err(), "a plain close would say that this is all there was");
     second.echoes("not meant").await;
@@ -81,29 +81,29 @@ fn deny_websockets(agent: &Agent, name: &str) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn upgrade_deny_rule_rejects_new_and_closes_open_websockets() {
-    let (world, _apps) = Apps::behind_a_world().await;
+    let (world, _apps) = Apps::start_with_world().await;
     let agents = [(&world.n2, "orders"), (&world.n1, "local")];
-    for (port, (agent, name)) in ways(&world).into_iter().zip(agents) {
-        let mut open = Caller::switched(port, "/echo").await;
+    for (port, (agent, name)) in remote_and_local_ports(&world).into_iter().zip(agents) {
+        let mut open = Caller::upgraded(port, "/echo").await;
         open.echoes("allowed so far").await;
         deny_websockets(agent, name);
         assert!(open.rest().await.is_err());
         let mut caller = Caller::open(port).await;
-        caller.send(ask("/echo")).await;
-        let (head, _) = caller.answer().await;
+        caller.send(upgrade_request("/echo")).await;
+        let (head, _) = caller.response().await;
         assert!(head.starts_with("HTTP/1.1 403 ") && head.contains("/websockets"), "{head}");
         caller.send("GET /plain HTTP/1.1\r\nHost: orders\r\n\r\n").await;
-        assert_eq!(caller.answer().await.1, "plain");
+        assert_eq!(caller.response().await.1, "plain");
     }
     world.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unrelated_policy_change_keeps_connection_open() {
-    let (world, _apps) = Apps::behind_a_world().await;
+    let (world, _apps) = Apps::start_with_world().await;
     let mut callers = Vec::new();
-    for port in ways(&world) {
-        callers.push(Caller::switched(port, "/echo").await);
+    for port in remote_and_local_ports(&world) {
+        callers.push(Caller::upgraded(port, "/echo").await);
     }
     for (agent, name) in [(&world.n2, "orders"), (&world.n1, "local")] {
         let mut next = (*agent.live.load()).clone();
@@ -128,10 +128,10 @@ fn revoke(world: &World, agent: &Agent) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn revoked_callers_connections_are_reset() {
-    let (world, _apps) = Apps::behind_a_world().await;
-    let [over_link, here] = ways(&world);
+    let (world, _apps) = Apps::start_with_world().await;
+    let [over_link, here] = remote_and_local_ports(&world);
     let (mut first, mut second) =
-        (Caller::switched(over_link, "/echo").await, Caller::switched(here, "/echo").await);
+        (Caller::upgraded(over_link, "/echo").await, Caller::upgraded(here, "/echo").await);
     revoke(&world, &world.n2);
     assert!(first.rest().await.is_err());
     second.echoes("its agent was not told yet").await;
@@ -143,9 +143,9 @@ async fn revoked_callers_connections_are_reset() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn drain_keeps_upgraded_connection_until_timeout() {
     for callee in [true, false] {
-        let (world, _apps) = Apps::behind_a_world().await;
-        let mut caller = Caller::switched(world.to_orders, "/echo").await;
-        let mut brief = Caller::switched(world.to_orders, "/echo").await;
+        let (world, _apps) = Apps::start_with_world().await;
+        let mut caller = Caller::upgraded(world.to_orders, "/echo").await;
+        let mut brief = Caller::upgraded(world.to_orders, "/echo").await;
         let (draining, other) = if callee { (world.n2, world.n1) } else { (world.n1, world.n2) };
         let began = Instant::now();
         draining.shutdown.cancel();
@@ -167,8 +167,8 @@ async fn drain_keeps_upgraded_connection_until_timeout() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn drain_ends_when_the_last_connection_closes() {
-    let (world, _apps) = Apps::behind_a_world().await;
-    let caller = Caller::switched(world.to_orders, "/echo").await;
+    let (world, _apps) = Apps::start_with_world().await;
+    let caller = Caller::upgraded(world.to_orders, "/echo").await;
     let began = Instant::now();
     world.n1.shutdown.cancel();
     let stopping = tokio::spawn(world.n1.handle.stopped());
@@ -182,20 +182,20 @@ async fn drain_ends_when_the_last_connection_closes() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn disconnect_before_response_cancels_the_request() {
-    let (world, apps) = Apps::behind_a_world().await;
-    for port in ways(&world) {
+    let (world, apps) = Apps::start_with_world().await;
+    for port in remote_and_local_ports(&world) {
         let mut caller = Caller::open(port).await;
-        caller.send(ask("/never")).await;
+        caller.send(upgrade_request("/never")).await;
         sleep(Duration::from_millis(100)).await;
         drop(caller);
-        assert!(apps.heard().await.ends_with("after 0 bytes"));
+        assert!(apps.close_report().await.ends_with("after 0 bytes"));
     }
     world.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn upgrade_is_counted_at_response_while_open_and_at_close() {
-    let (world, _apps) = Apps::behind_a_world().await;
+    let (world, _apps) = Apps::start_with_world().await;
     let places = [
         (world.to_orders, "dst=\"orders\"", &world.n2.registry),
         (world.to_local, "dst=\"local\"", &world.n1.registry),
@@ -203,23 +203,23 @@ async fn upgrade_is_counted_at_response_while_open_and_at_close() {
     for (port, dst, callee) in places {
         let outbound = [dst, "side=\"outbound\""];
         let inbound = [dst, "side=\"inbound\""];
-        let mut caller = Caller::switched(port, "/echo").await;
+        let mut caller = Caller::upgraded(port, "/echo").await;
         caller.echoes("counted").await;
         for (registry, side) in [(&world.n1.registry, &outbound), (callee, &inbound)] {
             let with = |name| [&[name], &side[..]].concat();
-            becomes(registry, &with("mesh_connections_open{"), 1).await;
+            wait_for_metric(registry, &with("mesh_connections_open{"), 1).await;
             let answered = [&with("mesh_requests_total{")[..], &["code=\"101\""]].concat();
-            becomes(registry, &answered, 1).await;
-            assert_eq!(counted(registry, &with("mesh_connections_total{")), 0);
+            wait_for_metric(registry, &answered, 1).await;
+            assert_eq!(metric_sum(registry, &with("mesh_connections_total{")), 0);
         }
         tokio::io::AsyncWriteExt::shutdown(&mut caller.0).await.unwrap();
         assert_eq!(caller.rest().await.unwrap(), b"");
         for (registry, side) in [(&world.n1.registry, &outbound), (callee, &inbound)] {
             let with = |name| [&[name], &side[..]].concat();
-            becomes(registry, &with("mesh_connections_open{"), 0).await;
+            wait_for_metric(registry, &with("mesh_connections_open{"), 0).await;
             let done = [&with("mesh_connections_total{")[..], &["code=\"done\""]].concat();
-            becomes(registry, &done, 1).await;
-            assert_eq!(counted(registry, &with("mesh_requests_total{")), 1);
+            wait_for_metric(registry, &done, 1).await;
+            assert_eq!(metric_sum(registry, &with("mesh_requests_total{")), 1);
         }
     }
     world.stop().await;

@@ -8,20 +8,20 @@ use mesh_core::name::ZoneName;
 use mesh_core::resource::{Balance, Balancer, Endpoint, EndpointState, ServiceEndpoints};
 use mesh_traffic::balance::choice::Cost;
 use mesh_traffic::balance::slow_start::ramp;
-use mesh_traffic::balance::table::{Placed, Table};
+use mesh_traffic::balance::table::{TableMember, Table};
 use mesh_traffic::balance::{choice, hash, locality, maglev, ring, split_mix, unit};
 
-use super::Choice;
-use super::load::Load;
+use super::PickParams;
+use super::load::EndpointLoad;
 
 /// The endpoints of a service or subset. A group is built once per endpoint change, and refers to
 /// its members by index.
 #[derive(Debug)]
-pub(super) struct Group {
+pub(super) struct EndpointGroup {
     of: Arc<ServiceEndpoints>,
     /// Every endpoint in the subset, whatever its state, because hash keys are assigned by
     /// membership and not by health.
-    members: Vec<Member>,
+    members: Vec<GroupMember>,
     /// The healthy members and the suspect members. In each tier, those in the local zone come
     /// first.
     tiers: [Vec<u32>; 2],
@@ -42,18 +42,18 @@ pub(super) struct Group {
 }
 
 #[derive(Debug)]
-struct Member {
+struct GroupMember {
     /// The member's index in the `ServiceEndpoints` resource.
     place: usize,
     weight: u32,
     near: bool,
     since_ns: u64,
-    load: Arc<Load>,
+    load: Arc<EndpointLoad>,
 }
 
 /// The per-request inputs of a pick.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Asked<'a> {
+pub(super) struct PickContext<'a> {
     pub(super) balance: &'a Balance,
     pub(super) key: Option<u64>,
     /// A random number.
@@ -68,9 +68,9 @@ pub(super) struct Asked<'a> {
     pub(super) near: Option<usize>,
 }
 
-impl Group {
+impl EndpointGroup {
     pub(super) fn new(
-        choice: &Choice<'_>, zone: Option<&ZoneName>, load: impl Fn(&Endpoint) -> Arc<Load>,
+        choice: &PickParams<'_>, zone: Option<&ZoneName>, load: impl Fn(&Endpoint) -> Arc<EndpointLoad>,
         now_ns: u64,
     ) -> Self {
         let in_subset =
@@ -80,9 +80,9 @@ impl Group {
         for (place, endpoint) in all.filter(|(_, endpoint)| in_subset(endpoint)) {
             let number = u32::try_from(members.len()).unwrap_or(u32::MAX);
             let load = load(endpoint);
-            let since_ns = load.seen(endpoint.state.usable(), now_ns);
+            let since_ns = load.set_usable(endpoint.state.usable(), now_ns);
             let is_near = zone.is_some() && endpoint.zone.as_ref() == zone;
-            members.push(Member { place, weight: endpoint.weight, near: is_near, since_ns, load });
+            members.push(GroupMember { place, weight: endpoint.weight, near: is_near, since_ns, load });
             match endpoint.state {
                 EndpointState::Healthy => tiers[0].push(number),
                 EndpointState::Suspect => tiers[1].push(number),
@@ -115,7 +115,7 @@ impl Group {
     }
 
     /// Returns whether the group was built from `endpoints`.
-    pub(super) fn is_of(&self, endpoints: &Arc<ServiceEndpoints>) -> bool {
+    pub(super) fn is_built_from(&self, endpoints: &Arc<ServiceEndpoints>) -> bool {
         Arc::ptr_eq(&self.of, endpoints)
     }
 
@@ -124,7 +124,7 @@ impl Group {
         self.of.revision > endpoints.revision
     }
 
-    pub(super) fn used(&self, now_ns: u64) {
+    pub(super) fn mark_used(&self, now_ns: u64) {
         self.used_ns.store(now_ns, Ordering::Relaxed);
     }
 
@@ -134,7 +134,7 @@ impl Group {
 
     /// Acquires the kinds of hash table that `last` had. They are reused if the membership is
     /// unchanged.
-    pub(super) fn take_over(&self, last: &Self, tables: &Tables) {
+    pub(super) fn inherit_tables(&self, last: &Self, tables: &HashTableCache) {
         if last.ring.get().is_some() {
             self.ring(tables);
         }
@@ -154,28 +154,28 @@ impl Group {
     }
 
     /// Returns the index in the `ServiceEndpoints` resource of member `at`.
-    pub(super) fn place(&self, at: u32) -> usize {
+    pub(super) fn endpoint_index(&self, at: u32) -> usize {
         self.members.get(at as usize).map_or(usize::MAX, |member| member.place)
     }
 
-    pub(super) fn load(&self, at: u32) -> Option<&Load> {
+    pub(super) fn load(&self, at: u32) -> Option<&EndpointLoad> {
         self.members.get(at as usize).map(|member| &*member.load)
     }
 
     /// Chooses a member of `pool`, in which members of the local zone must come first.
-    pub(super) fn choose(&self, pool: &[u32], asked: &Asked<'_>, tables: &Tables) -> Option<u32> {
-        let pool = self.in_zone(pool, asked);
+    pub(super) fn choose(&self, pool: &[u32], asked: &PickContext<'_>, tables: &HashTableCache) -> Option<u32> {
+        let pool = self.select_zone(pool, asked);
         let window_ns = self.window_ns(asked.balance, asked.now_ns);
         let ramps = window_ns > 0;
-        let ramp = |member: &Member| ramp(asked.now_ns.saturating_sub(member.since_ns), window_ns);
+        let ramp = |member: &GroupMember| ramp(asked.now_ns.saturating_sub(member.since_ns), window_ns);
         let member = |index: usize| self.members.get(*pool.get(index)? as usize);
         if let Some(table) = self.table(&asked.balance.by, tables) {
-            let most = if ramps { most(pool.len(), |i| member(i).map_or(0.0, ramp)) } else { 1.0 };
-            return self.by_key(&table, pool, asked, |member| ramp(member) / most);
+            let most = if ramps { max_of(pool.len(), |i| member(i).map_or(0.0, ramp)) } else { 1.0 };
+            return self.choose_by_key(&table, pool, asked, |member| ramp(member) / most);
         }
         let due = |index: usize| member(index).map_or(0.0, |m| f64::from(m.weight) * ramp(m));
         let is_even = self.even && !ramps;
-        let most = if is_even { 1.0 } else { most(pool.len(), due) };
+        let most = if is_even { 1.0 } else { max_of(pool.len(), due) };
         let share = |index: usize| if is_even { 1.0 } else { due(index) / most };
         let cheaper = |cost: &dyn Fn(usize) -> Cost| match is_even {
             true => choice::cheaper(pool.len(), asked.draw, cost),
@@ -186,7 +186,7 @@ impl Group {
                 member(index).map_or(Cost::MOST, |m| m.load.cost(share(index), asked.now_ns))
             }),
             Balancer::LeastRequest => cheaper(&|index| {
-                let load = |m: &Member| m.load.outstanding() / share(index);
+                let load = |m: &GroupMember| m.load.outstanding() / share(index);
                 member(index).map_or(Cost::MOST, |m| Cost { each: 1.0, load: load(m) })
             }),
             Balancer::RoundRobin => {
@@ -204,7 +204,7 @@ impl Group {
     }
 
     /// Returns the slow-start factor of a member that has been usable since `since_ns`.
-    pub(super) fn part(&self, since_ns: u64, balance: &Balance, now_ns: u64) -> f64 {
+    pub(super) fn slow_start_factor(&self, since_ns: u64, balance: &Balance, now_ns: u64) -> f64 {
         ramp(now_ns.saturating_sub(since_ns), self.window_ns(balance, now_ns))
     }
 
@@ -217,7 +217,7 @@ impl Group {
     }
 
     /// Returns either the members of `pool` in the local zone or those in other zones.
-    fn in_zone<'p>(&self, pool: &'p [u32], asked: &Asked<'_>) -> &'p [u32] {
+    fn select_zone<'p>(&self, pool: &'p [u32], asked: &PickContext<'_>) -> &'p [u32] {
         let Some(locality) = asked.balance.locality.filter(|_| !asked.panics) else { return pool };
         let is_near = |at: &u32| self.members.get(*at as usize).is_some_and(|member| member.near);
         let (near, far) = pool.split_at(pool.partition_point(is_near));
@@ -229,12 +229,12 @@ impl Group {
     }
 
     /// Returns the number of members of `pool` in the local zone.
-    pub(super) fn near_of(&self, pool: &[u32]) -> usize {
+    pub(super) fn count_in_local_zone(&self, pool: &[u32]) -> usize {
         let is_near = |at: &&u32| self.members.get(**at as usize).is_some_and(|member| member.near);
         pool.iter().filter(is_near).count()
     }
 
-    fn table(&self, by: &Balancer, tables: &Tables) -> Option<Arc<Table>> {
+    fn table(&self, by: &Balancer, tables: &HashTableCache) -> Option<Arc<Table>> {
         match by {
             Balancer::RingHash(_) => Some(self.ring(tables)),
             Balancer::Maglev(_) => Some(self.maglev(tables)),
@@ -246,12 +246,12 @@ impl Group {
 
     /// Returns the member of `pool` that the hash key prefers. During slow start, a new member only
     /// receives a growing fraction of its keys.
-    fn by_key(
-        &self, table: &Table, pool: &[u32], asked: &Asked<'_>, share: impl Fn(&Member) -> f64,
+    fn choose_by_key(
+        &self, table: &Table, pool: &[u32], asked: &PickContext<'_>, share: impl Fn(&GroupMember) -> f64,
     ) -> Option<u32> {
         let key = asked.key.unwrap_or(asked.draw);
         let ready = |at: usize| {
-            let drawn = |member: &Member| unit(split_mix(key ^ at as u64)) < share(member);
+            let drawn = |member: &GroupMember| unit(split_mix(key ^ at as u64)) < share(member);
             pool.contains(&(at as u32)) && self.members.get(at).is_some_and(drawn)
         };
         let picked = table.pick(key, ready).and_then(|at| u32::try_from(at).ok());
@@ -259,15 +259,15 @@ impl Group {
         picked.or_else(|| pool.first().copied())
     }
 
-    fn ring(&self, tables: &Tables) -> Arc<Table> {
-        Arc::clone(self.ring.get_or_init(|| tables.get(1, ring::place, &self.placed())))
+    fn ring(&self, tables: &HashTableCache) -> Arc<Table> {
+        Arc::clone(self.ring.get_or_init(|| tables.get(1, ring::place, &self.table_members())))
     }
 
-    fn maglev(&self, tables: &Tables) -> Arc<Table> {
-        Arc::clone(self.maglev.get_or_init(|| tables.get(2, maglev::fill, &self.placed())))
+    fn maglev(&self, tables: &HashTableCache) -> Arc<Table> {
+        Arc::clone(self.maglev.get_or_init(|| tables.get(2, maglev::fill, &self.table_members())))
     }
 
-    fn placed(&self) -> Vec<Placed> {
+    fn table_members(&self) -> Vec<TableMember> {
         let name = |e: &Endpoint| {
             // An external address must hash the same on all hosts, but each host lists itself as
             // its node.
@@ -277,25 +277,25 @@ impl Group {
         let all = self.members.iter();
         all.filter_map(|member| {
             let endpoint = self.of.endpoints.get(member.place)?;
-            Some(Placed { hash: name(endpoint), weight: member.weight })
+            Some(TableMember { hash: name(endpoint), weight: member.weight })
         })
         .collect()
     }
 }
 
-fn most(len: usize, of: impl Fn(usize) -> f64) -> f64 {
+fn max_of(len: usize, of: impl Fn(usize) -> f64) -> f64 {
     (0..len).map(of).fold(f64::MIN_POSITIVE, f64::max)
 }
 
 /// The ring hash and Maglev tables in use on this host, shared by all workers. Each is built once
 /// and freed with the last group that uses it.
 #[derive(Debug, Default)]
-pub(crate) struct Tables(Mutex<HashMap<u64, Weak<Table>>>);
+pub(crate) struct HashTableCache(Mutex<HashMap<u64, Weak<Table>>>);
 
-impl Tables {
+impl HashTableCache {
     /// Returns the table that `make` builds from `members`. `kind` distinguishes the table types.
-    fn get(&self, kind: u64, make: fn(&[Placed]) -> Table, members: &[Placed]) -> Arc<Table> {
-        let step = |id, one: &Placed| split_mix(split_mix(id ^ one.hash) ^ u64::from(one.weight));
+    fn get(&self, kind: u64, make: fn(&[TableMember]) -> Table, members: &[TableMember]) -> Arc<Table> {
+        let step = |id, one: &TableMember| split_mix(split_mix(id ^ one.hash) ^ u64::from(one.weight));
         let id = members.iter().fold(kind, step);
         let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(table) = known.get(&id).and_then(Weak::upgrade) {

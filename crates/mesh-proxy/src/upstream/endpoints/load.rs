@@ -11,23 +11,23 @@ use mesh_traffic::retry::Outcome;
 use prometheus_client::metrics::counter::Counter;
 
 use crate::http::grpc;
-use crate::upstream::resilience::{Place, Rest};
+use crate::upstream::resilience::{Permit, ResponseObserver};
 
 /// How long an endpoint that refused a request is avoided. It is short because a restarted endpoint
 /// may get no traffic for a while, and must be available when the next one restarts.
-const REFUSING: Duration = Duration::from_secs(1);
+const REFUSED_COOLDOWN: Duration = Duration::from_secs(1);
 
 /// The states of an endpoint: not seen yet, unusable and usable.
-const NEW: u8 = 0;
-const OUT: u8 = 1;
-const IN: u8 = 2;
+const STATE_NEW: u8 = 0;
+const STATE_UNUSABLE: u8 = 1;
+const STATE_USABLE: u8 = 2;
 
 /// A sentinel timestamp meaning that no response has started.
 const UNANSWERED: u64 = u64::MAX;
 
 /// The load of one endpoint and what its responses have revealed.
 #[derive(Debug)]
-pub(super) struct Load {
+pub(super) struct EndpointLoad {
     outstanding: AtomicU32,
     ewma: Mutex<Ewma>,
     /// The end of the backoff that the endpoint requested.
@@ -42,7 +42,7 @@ pub(super) struct Load {
     broken: Counter,
 }
 
-impl Load {
+impl EndpointLoad {
     /// Creates the state for an endpoint that has not been seen yet.
     pub(super) fn new(now_ns: u64, broken: Counter) -> Self {
         Self {
@@ -51,18 +51,18 @@ impl Load {
             later_ns: AtomicU64::new(0),
             refusing_ns: AtomicU64::new(0),
             since_ns: AtomicU64::new(now_ns),
-            state: AtomicU8::new(NEW),
+            state: AtomicU8::new(STATE_NEW),
             broken,
         }
     }
 
     /// Records whether the endpoint is usable, and returns when it became usable.
-    pub(super) fn seen(&self, usable: bool, now_ns: u64) -> u64 {
-        let before = self.state.swap(if usable { IN } else { OUT }, Ordering::Relaxed);
-        if usable && before != IN {
+    pub(super) fn set_usable(&self, usable: bool, now_ns: u64) -> u64 {
+        let before = self.state.swap(if usable { STATE_USABLE } else { STATE_UNUSABLE }, Ordering::Relaxed);
+        if usable && before != STATE_USABLE {
             self.since_ns.store(now_ns, Ordering::Relaxed);
         }
-        if usable && before == OUT {
+        if usable && before == STATE_UNUSABLE {
             // The endpoint passes its health checks again, so its earlier latency is no longer
             // relevant.
             *self.ewma.lock().unwrap_or_else(PoisonError::into_inner) = Ewma::new(now_ns);
@@ -81,7 +81,7 @@ impl Load {
     }
 
     /// Returns the number of requests in flight and the current latency estimate in nanoseconds.
-    pub(super) fn figures(&self, now_ns: u64) -> (u32, f64) {
+    pub(super) fn stats(&self, now_ns: u64) -> (u32, f64) {
         let ewma = *self.ewma.lock().unwrap_or_else(PoisonError::into_inner);
         (self.outstanding.load(Ordering::Relaxed), ewma.decayed(now_ns))
     }
@@ -98,12 +98,12 @@ impl Load {
     }
 
     /// Returns whether the endpoint has asked callers to back off.
-    pub(super) fn is_later(&self, now_ns: u64) -> bool {
-        self.later(now_ns).is_some()
+    pub(super) fn is_backing_off(&self, now_ns: u64) -> bool {
+        self.backoff_remaining_ns(now_ns).is_some()
     }
 
     /// Returns the remaining nanoseconds of the backoff that the endpoint requested.
-    pub(super) fn later(&self, now_ns: u64) -> Option<u64> {
+    pub(super) fn backoff_remaining_ns(&self, now_ns: u64) -> Option<u64> {
         let left = self.later_ns.load(Ordering::Relaxed).saturating_sub(now_ns);
         (left > 0).then_some(left)
     }
@@ -111,7 +111,7 @@ impl Load {
 
 /// The timing breakdown of one attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Times {
+pub(crate) struct AttemptTimings {
     /// Time spent opening or waiting for a link.
     pub(crate) connect: Duration,
     /// Time from the link being ready to the start of the response.
@@ -123,7 +123,7 @@ pub(crate) struct Times {
 /// Counts a request as in flight on an endpoint until dropped. Report the outcome with `done`.
 #[derive(Debug)]
 pub(crate) struct InFlight {
-    load: Arc<Load>,
+    load: Arc<EndpointLoad>,
     origin: Instant,
     /// When the attempt was created, relative to `origin`.
     made_ns: u64,
@@ -134,13 +134,13 @@ pub(crate) struct InFlight {
     /// The application's processing time in microseconds, as reported by the endpoint's agent.
     app_us: u64,
     /// The request's concurrency permit.
-    place: Option<Place>,
+    place: Option<Permit>,
     /// Observes the rest of the response, if policy tracks endpoint health.
-    rest: Option<Rest>,
+    rest: Option<ResponseObserver>,
 }
 
 impl InFlight {
-    pub(super) fn new(load: Arc<Load>, origin: Instant, made_ns: u64) -> Self {
+    pub(super) fn new(load: Arc<EndpointLoad>, origin: Instant, made_ns: u64) -> Self {
         load.outstanding.fetch_add(1, Ordering::Relaxed);
         Self {
             load,
@@ -155,62 +155,62 @@ impl InFlight {
     }
 
     /// Holds the permit `place` until the request ends.
-    pub(crate) fn hold(&mut self, place: Place) {
+    pub(crate) fn hold_permit(&mut self, place: Permit) {
         self.place = Some(place);
     }
 
     /// Sets the observer for the rest of the response.
-    pub(crate) fn watch(&mut self, rest: Option<Rest>) {
+    pub(crate) fn observe_body(&mut self, rest: Option<ResponseObserver>) {
         self.rest = rest;
     }
 
     /// Observes a part of the response. A gRPC call whose status was still pending is classified by
     /// the first part, and the status in its trailers may count against the endpoint.
-    pub(crate) fn see(&mut self, part: &Part) {
+    pub(crate) fn observe_part(&mut self, part: &Part) {
         let ended = match part {
             Part::Data(_) => None,
             Part::Trailers(fields) => grpc::outcome_in(fields),
         };
         if let Some(place) = &mut self.place {
-            place.judge(ended.unwrap_or(Outcome::Answered(200, None)));
+            place.record_outcome(ended.unwrap_or(Outcome::Answered(200, None)));
         }
         let failed = ended.filter(|ended| !ended.is_good());
         if failed.is_some() {
             self.observe(FAILURE_NS);
         }
         if let Some(rest) = &mut self.rest {
-            rest.see(failed);
+            rest.observe(failed);
         }
     }
 
     /// Records that policy ended the response, which counts neither for nor against the endpoint.
-    pub(crate) fn cut_short(&mut self) {
+    pub(crate) fn record_timeout(&mut self) {
         if let Some(rest) = self.rest.take() {
-            rest.forget();
+            rest.discard();
         }
     }
 
     /// Records that the response was aborted after it started, which is as bad as no response.
-    pub(crate) fn broke_off(&mut self) {
+    pub(crate) fn record_aborted(&mut self) {
         self.load.broken.inc();
         self.observe(FAILURE_NS);
         if let Some(place) = &mut self.place {
-            place.judge(Outcome::Broken);
+            place.record_outcome(Outcome::Broken);
         }
         if let Some(rest) = &mut self.rest {
-            rest.see(Some(Outcome::Broken));
+            rest.observe(Some(Outcome::Broken));
         }
     }
 
     /// Starts the latency measurement. The time to open a link is not the endpoint's fault, and
     /// counting it would steer requests away from an endpoint merely because it was cold.
     pub(crate) fn link_ready(&self) {
-        self.began_ns.store(nanos(self.origin), Ordering::Relaxed);
+        self.began_ns.store(elapsed_ns(self.origin), Ordering::Relaxed);
     }
 
     /// Records that the response has started, and whether it is a success.
     pub(crate) fn done(&self, ok: bool) {
-        let now = nanos(self.origin);
+        let now = elapsed_ns(self.origin);
         self.answered_ns.store(now, Ordering::Relaxed);
         let took = now.saturating_sub(self.began_ns.load(Ordering::Relaxed));
         self.observe_at(if ok { took } else { took.max(FAILURE_NS) }, now);
@@ -219,28 +219,28 @@ impl InFlight {
 
     /// Records that the request never reached the application, because the endpoint refused it or
     /// is unreachable.
-    pub(crate) fn unseen(&self) {
+    pub(crate) fn record_not_sent(&self) {
         self.done(false);
-        let until = (self.origin.elapsed() + REFUSING).as_nanos();
+        let until = (self.origin.elapsed() + REFUSED_COOLDOWN).as_nanos();
         self.load.refusing_ns.store(u64::try_from(until).unwrap_or(u64::MAX), Ordering::Relaxed);
     }
 
     /// Records that the mesh itself rejected the caller, which says nothing about the endpoint.
-    pub(crate) fn refused(&self) {
-        self.answered_ns.store(nanos(self.origin), Ordering::Relaxed);
+    pub(crate) fn record_rejected(&self) {
+        self.answered_ns.store(elapsed_ns(self.origin), Ordering::Relaxed);
     }
 
     /// Records the application's processing time, as reported by the endpoint's agent.
-    pub(crate) fn app_took(&mut self, app_us: u64) {
+    pub(crate) fn set_app_time(&mut self, app_us: u64) {
         self.app_us = app_us;
     }
 
     /// Returns the timings up to the start of the response.
-    pub(crate) fn times(&self) -> Times {
+    pub(crate) fn times(&self) -> AttemptTimings {
         let began = self.began_ns.load(Ordering::Relaxed);
         let answered = self.answered_ns.load(Ordering::Relaxed);
         let answered = if answered == UNANSWERED { began } else { answered };
-        Times {
+        AttemptTimings {
             connect: Duration::from_nanos(began.saturating_sub(self.made_ns)),
             took: Duration::from_nanos(answered.saturating_sub(began)),
             app: Duration::from_micros(self.app_us),
@@ -248,7 +248,7 @@ impl InFlight {
     }
 
     fn observe(&self, latency: u64) {
-        self.observe_at(latency, nanos(self.origin));
+        self.observe_at(latency, elapsed_ns(self.origin));
     }
 
     fn observe_at(&self, latency: u64, now: u64) {
@@ -256,7 +256,7 @@ impl InFlight {
         *ewma = ewma.observe(latency, now);
     }
 
-    pub(super) fn later(&self, until_ns: u64) {
+    pub(super) fn back_off_until(&self, until_ns: u64) {
         self.load.later_ns.store(until_ns, Ordering::Relaxed);
     }
 }
@@ -267,7 +267,7 @@ impl Drop for InFlight {
         if *self.answered_ns.get_mut() == UNANSWERED {
             // Count the abandoned wait as a lower bound on latency. Otherwise an endpoint that
             // hangs would look fast forever.
-            let now = nanos(self.origin);
+            let now = elapsed_ns(self.origin);
             let waited = now.saturating_sub(*self.began_ns.get_mut()).min(FAILURE_NS);
             let mut ewma = self.load.ewma.lock().unwrap_or_else(PoisonError::into_inner);
             *ewma = ewma.observe_least(waited, now);
@@ -275,6 +275,6 @@ impl Drop for InFlight {
     }
 }
 
-pub(super) fn nanos(since: Instant) -> u64 {
+pub(super) fn elapsed_ns(since: Instant) -> u64 {
     u64::try_from(since.elapsed().as_nanos()).unwrap_or(u64::MAX)
 }

@@ -22,7 +22,7 @@ fn endpoint(instance: &str, state: EndpointState) -> Endpoint {
     }
 }
 
-fn of(endpoints: Vec<Endpoint>) -> Arc<ServiceEndpoints> {
+fn service_endpoints(endpoints: Vec<Endpoint>) -> Arc<ServiceEndpoints> {
     let service = "orders".parse().unwrap();
     Arc::new(ServiceEndpoints { service, revision: Revision::ZERO, endpoints, address: None })
 }
@@ -31,21 +31,21 @@ fn healthy(instances: &[&str]) -> Vec<Endpoint> {
     instances.iter().map(|instance| endpoint(instance, EndpointState::Healthy)).collect()
 }
 
-fn endpoints() -> Endpoints {
-    Endpoints::new(Some("near".parse().unwrap()), Arc::default(), GuardMetrics::default())
+fn endpoints() -> LoadBalancer {
+    LoadBalancer::new(Some("near".parse().unwrap()), Arc::default(), ResilienceMetrics::default())
 }
 
-fn by(by: Balancer) -> Balance {
+fn balance_by(by: Balancer) -> Balance {
     Balance { by, ..Balance::USUAL }
 }
 
-fn among<'a>(endpoints: &'a Arc<ServiceEndpoints>, balance: &'a Balance) -> Choice<'a> {
-    Choice { endpoints, subset: None, balance, key: None, is_outside: false }
+fn pick_params<'a>(endpoints: &'a Arc<ServiceEndpoints>, balance: &'a Balance) -> PickParams<'a> {
+    PickParams { endpoints, subset: None, balance, key: None, is_outside: false }
 }
 
 /// Counts how many of 10,000 picks each instance gets.
 fn picks(
-    endpoints: &Endpoints, choice: &Choice<'_>, ejected: Option<Ejected<'_>>,
+    endpoints: &LoadBalancer, choice: &PickParams<'_>, ejected: Option<IsEjected<'_>>,
 ) -> BTreeMap<String, u32> {
     let mut picks = BTreeMap::new();
     for _ in 0..10_000 {
@@ -58,7 +58,7 @@ fn picks(
 #[test]
 fn only_usable_endpoints_are_picked_and_suspects_last() {
     let endpoints = endpoints();
-    let all = of(vec![
+    let all = service_endpoints(vec![
         endpoint("a", EndpointState::Healthy),
         endpoint("b", EndpointState::Critical),
         endpoint("c", EndpointState::Suspect),
@@ -75,12 +75,12 @@ fn only_usable_endpoints_are_picked_and_suspects_last() {
         Balancer::RingHash(key.clone()),
         Balancer::Maglev(key),
     ];
-    for balance in balancers.map(by) {
+    for balance in balancers.map(balance_by) {
         for key in 0..100 {
-            let choice = Choice { key: Some(split_mix(key)), ..among(&all, &balance) };
+            let choice = PickParams { key: Some(split_mix(key)), ..pick_params(&all, &balance) };
             assert_eq!(endpoints.pick(&choice, &[], None), Some(&all.endpoints[0]));
             assert_eq!(endpoints.pick(&choice, &tried, None), Some(&all.endpoints[2]));
-            let in_b = Choice { subset: Some(&subset), ..choice };
+            let in_b = PickParams { subset: Some(&subset), ..choice };
             assert_eq!(endpoints.pick(&in_b, &[], None), None);
         }
     }
@@ -91,10 +91,10 @@ fn few_healthy_endpoints_share_load_with_suspects() {
     let endpoints = endpoints();
     let mut some = healthy(&["a"]);
     some.extend(["b", "c", "d"].map(|name| endpoint(name, EndpointState::Suspect)));
-    let all = of(some);
+    let all = service_endpoints(some);
     for (panic_percent, want) in [(50, 2_500), (25, 10_000), (0, 10_000)] {
-        let balance = Balance { panic_percent, ..by(Balancer::RoundRobin) };
-        let picks = picks(&endpoints, &among(&all, &balance), None);
+        let balance = Balance { panic_percent, ..balance_by(Balancer::RoundRobin) };
+        let picks = picks(&endpoints, &pick_params(&all, &balance), None);
         assert_eq!(picks["a"], want, "{panic_percent} %: {picks:?}");
     }
 }
@@ -102,22 +102,22 @@ fn few_healthy_endpoints_share_load_with_suspects() {
 #[test]
 fn a_failing_endpoint_is_avoided() {
     let endpoints = endpoints();
-    let all = of(healthy(&["a", "b"]));
+    let all = service_endpoints(healthy(&["a", "b"]));
     endpoints.begin(&all.service, &all.endpoints[0]).done(false);
     endpoints.begin(&all.service, &all.endpoints[1]).done(true);
     let balance = Balance::default();
     for _ in 0..100 {
-        let picked = endpoints.pick(&among(&all, &balance), &[], None);
+        let picked = endpoints.pick(&pick_params(&all, &balance), &[], None);
         assert_eq!(picked, Some(&all.endpoints[1]));
     }
 }
 
 #[test]
 fn least_request_prefers_fewer_requests_in_flight() {
-    let (endpoints, balance) = (endpoints(), by(Balancer::LeastRequest));
-    let all = of(healthy(&["a", "b"]));
+    let (endpoints, balance) = (endpoints(), balance_by(Balancer::LeastRequest));
+    let all = service_endpoints(healthy(&["a", "b"]));
     let begin = |at: usize| endpoints.begin(&all.service, &all.endpoints[at]);
-    let of_a = || picks(&endpoints, &among(&all, &balance), None).get("a").copied().unwrap_or(0);
+    let of_a = || picks(&endpoints, &pick_params(&all, &balance), None).get("a").copied().unwrap_or(0);
     let at_a = [begin(0), begin(0), begin(0)];
     assert_eq!(of_a(), 0, "three against none");
     let _at_b = begin(1);
@@ -131,47 +131,47 @@ fn weights_hold_within_one_percent_over_10_000_calls() {
     for (endpoint, weight) in some.iter_mut().zip([100, 200, 700]) {
         endpoint.weight = weight;
     }
-    let all = of(some);
+    let all = service_endpoints(some);
     let balancers =
         [Balancer::RoundRobin, Balancer::Ewma, Balancer::LeastRequest, Balancer::Random];
-    for balance in balancers.map(by) {
-        let picks = picks(&endpoints(), &among(&all, &balance), None);
+    for balance in balancers.map(balance_by) {
+        let picks = picks(&endpoints(), &pick_params(&all, &balance), None);
         for (instance, want) in [("a", 1_000), ("b", 2_000), ("c", 7_000)] {
             assert!(picks[instance].abs_diff(want) <= 100, "{balance}: {picks:?}");
         }
     }
-    let balance = by(Balancer::RoundRobin);
-    let even = of(healthy(&["a", "b", "c"]));
+    let balance = balance_by(Balancer::RoundRobin);
+    let even = service_endpoints(healthy(&["a", "b", "c"]));
     let endpoints = endpoints();
-    let choice = among(&even, &balance);
+    let choice = pick_params(&even, &balance);
     let turns: Vec<_> = (0..6).map(|_| endpoints.pick(&choice, &[], None).unwrap()).collect();
     assert_eq!(turns[..3], turns[3..], "equals take turns");
 }
 
 #[test]
 fn ejected_endpoints_are_avoided_until_panic_threshold() {
-    let all = of(healthy(&["a", "b", "c", "d"]));
-    let balance = by(Balancer::RoundRobin);
+    let all = service_endpoints(healthy(&["a", "b", "c", "d"]));
+    let balance = balance_by(Balancer::RoundRobin);
     let out = |these: &'static str| move |e: &Endpoint| these.contains(e.instance.as_str());
     let picks = |these, balance| {
-        let picks = picks(&endpoints(), &among(&all, balance), Some(&out(these)));
+        let picks = picks(&endpoints(), &pick_params(&all, balance), Some(&out(these)));
         picks.into_keys().collect::<String>()
     };
     assert_eq!(picks("a", &balance), "bcd");
     assert_eq!(picks("ab", &balance), "cd", "half of them are enough");
     assert_eq!(picks("abc", &balance), "abcd", "one would be overloaded");
     assert_eq!(picks("abcd", &balance), "abcd");
-    let never = Balance { panic_percent: 0, ..by(Balancer::RoundRobin) };
+    let never = Balance { panic_percent: 0, ..balance_by(Balancer::RoundRobin) };
     assert_eq!(picks("abc", &never), "d");
-    let choice = among(&all, &never);
+    let choice = pick_params(&all, &never);
     assert_eq!(endpoints().pick(&choice, &[], Some(&|_: &Endpoint| true)), None);
 }
 
 #[test]
 fn ejected_external_address_is_avoided_while_another_remains() {
-    let all = of(healthy(&["a", "b", "c", "d"]));
-    let balance = by(Balancer::RoundRobin);
-    let choice = Choice { is_outside: true, ..among(&all, &balance) };
+    let all = service_endpoints(healthy(&["a", "b", "c", "d"]));
+    let balance = balance_by(Balancer::RoundRobin);
+    let choice = PickParams { is_outside: true, ..pick_params(&all, &balance) };
     for (out, want) in [("a", "bcd"), ("abc", "d"), ("abcd", "abcd")] {
         let ejected = |e: &Endpoint| out.contains(e.instance.as_str());
         let picks = picks(&endpoints(), &choice, Some(&ejected));
@@ -182,13 +182,13 @@ fn ejected_external_address_is_avoided_while_another_remains() {
 #[test]
 fn key_maps_to_same_external_address_on_all_hosts() {
     for balancer in [Balancer::RingHash(HashKey::Caller), Balancer::Maglev(HashKey::Caller)] {
-        let balance = by(balancer);
+        let balance = balance_by(balancer);
         let from = |node: &str, is_outside| {
             let mut some = healthy(&["a", "b", "c"]);
             some.iter_mut().for_each(|one| one.node = node.parse().unwrap());
-            let (endpoints, all) = (endpoints(), of(some));
+            let (endpoints, all) = (endpoints(), service_endpoints(some));
             let pick = |key| {
-                let choice = Choice { is_outside, key: Some(key), ..among(&all, &balance) };
+                let choice = PickParams { is_outside, key: Some(key), ..pick_params(&all, &balance) };
                 endpoints.pick(&choice, &[], None).unwrap().instance.clone()
             };
             (0..200).map(split_mix).map(pick).collect::<Vec<_>>()
@@ -201,22 +201,22 @@ fn key_maps_to_same_external_address_on_all_hosts() {
 #[test]
 fn endpoint_requested_backoff_is_honored_and_capped() {
     let endpoints = endpoints();
-    let all = of(healthy(&["a", "b"]));
-    let balance = by(Balancer::RoundRobin);
+    let all = service_endpoints(healthy(&["a", "b"]));
+    let balance = balance_by(Balancer::RoundRobin);
     let flight = endpoints.begin(&all.service, &all.endpoints[0]);
-    endpoints.later(&flight, Duration::from_secs(3600));
-    let choice = among(&all, &balance);
+    endpoints.back_off(&flight, Duration::from_secs(3600));
+    let choice = pick_params(&all, &balance);
     assert_eq!(picks(&endpoints, &choice, None).into_keys().collect::<String>(), "b");
     let until = endpoints.later_ns.load(Ordering::Relaxed);
-    assert!(until <= endpoints.now_ns() + LATER_MAX.as_nanos() as u64, "not for an hour");
-    endpoints.later(&flight, Duration::ZERO);
+    assert!(until <= endpoints.now_ns() + RETRY_AFTER_MAX.as_nanos() as u64, "not for an hour");
+    endpoints.back_off(&flight, Duration::ZERO);
     assert_eq!(picks(&endpoints, &choice, None).into_keys().collect::<String>(), "ab");
 }
 
 #[test]
 fn local_zone_is_preferred_and_spills_proportionally() {
     let balance =
-        Balance { locality: Some(Locality { spill_percent: 70 }), ..by(Balancer::RoundRobin) };
+        Balance { locality: Some(Locality { spill_percent: 70 }), ..balance_by(Balancer::RoundRobin) };
     // There are four local endpoints, of which `usable` are healthy, and two remote ones.
     let near_of_all = |usable: usize, balance: &Balance| {
         let mut some = healthy(&["far-1", "far-2", "near-1", "near-2", "near-3", "near-4"]);
@@ -226,7 +226,7 @@ fn local_zone_is_preferred_and_spills_proportionally() {
                 endpoint.state = EndpointState::Critical;
             }
         }
-        let picks = picks(&endpoints(), &among(&of(some), balance), None);
+        let picks = picks(&endpoints(), &pick_params(&service_endpoints(some), balance), None);
         let near = picks.iter().filter(|(instance, _)| instance.starts_with("near"));
         f64::from(near.map(|(_, picks)| picks).sum::<u32>()) / 10_000.0
     };
@@ -234,20 +234,20 @@ fn local_zone_is_preferred_and_spills_proportionally() {
         let got = near_of_all(usable, &balance);
         assert!((got - want).abs() < 0.02, "{usable} of 4: {got}, expected {want}");
     }
-    let anywhere = near_of_all(4, &by(Balancer::RoundRobin));
+    let anywhere = near_of_all(4, &balance_by(Balancer::RoundRobin));
     assert!((anywhere - 4.0 / 6.0).abs() < 0.01, "{anywhere}");
 }
 
 #[test]
 fn retry_stays_in_zone_with_enough_endpoints() {
     let balance =
-        Balance { locality: Some(Locality { spill_percent: 70 }), ..by(Balancer::RoundRobin) };
+        Balance { locality: Some(Locality { spill_percent: 70 }), ..balance_by(Balancer::RoundRobin) };
     let in_zone = |instance, zone: &str| {
         let zone = Some(zone.parse().unwrap());
         Endpoint { zone, ..endpoint(instance, EndpointState::Healthy) }
     };
-    let all = of(vec![in_zone("a", "near"), in_zone("b", "near"), in_zone("c", "far")]);
-    let (endpoints, choice) = (endpoints(), among(&all, &balance));
+    let all = service_endpoints(vec![in_zone("a", "near"), in_zone("b", "near"), in_zone("c", "far")]);
+    let (endpoints, choice) = (endpoints(), pick_params(&all, &balance));
     let pick = |tried: &[&Endpoint]| endpoints.pick(&choice, tried, None).unwrap().instance.clone();
     let [a, b] = [&all.endpoints[0], &all.endpoints[1]];
     for _ in 0..1_000 {
@@ -260,12 +260,12 @@ fn retry_stays_in_zone_with_enough_endpoints() {
 fn retry_prefers_another_host() {
     let mut all = healthy(&["a", "b", "c"]);
     all[2].node = "n2".parse().unwrap();
-    let all = of(all);
+    let all = service_endpoints(all);
     let [a, b, c] = [0, 1, 2].map(|at| &all.endpoints[at]);
     for by in [Balancer::Ewma, Balancer::RoundRobin, Balancer::RingHash(HashKey::Caller)] {
         let (endpoints, balance) = (endpoints(), Balance { by, ..Balance::USUAL });
         for key in 0..200 {
-            let choice = Choice { key: Some(split_mix(key)), ..among(&all, &balance) };
+            let choice = PickParams { key: Some(split_mix(key)), ..pick_params(&all, &balance) };
             let pick = |tried: &[&Endpoint]| endpoints.pick(&choice, tried, None);
             assert_eq!((pick(&[a]), pick(&[b])), (Some(c), Some(c)));
             assert_eq!(pick(&[a, c]), Some(b), "no other host is left");
@@ -281,18 +281,18 @@ fn slow_start_ramps_up_hash_keys() {
     let key = HashKey::Caller;
     for by in [Balancer::RingHash(key.clone()), Balancer::Maglev(key)] {
         let balance = Balance { by, slow_start_ms: Some(30_000), ..Balance::USUAL };
-        let (before, after) = (of(healthy(&["a", "b"])), of(healthy(&["a", "b", "c"])));
+        let (before, after) = (service_endpoints(healthy(&["a", "b"])), service_endpoints(healthy(&["a", "b", "c"])));
         let endpoints = endpoints();
         let load = |endpoint: &Endpoint| endpoints.load(&"orders".parse().unwrap(), endpoint);
-        Group::new(&among(&before, &balance), None, load, 0);
+        EndpointGroup::new(&pick_params(&before, &balance), None, load, 0);
         let came = 100 * SECOND;
-        let group = Group::new(&among(&after, &balance), None, load, came);
-        let tables = Tables::default();
+        let group = EndpointGroup::new(&pick_params(&after, &balance), None, load, came);
+        let tables = HashTableCache::default();
         let gets = |after: u64| {
             let picked = (0..10_000_u64).filter(|key| {
                 let (balance, key, panics) = (&balance, Some(split_mix(*key)), false);
                 let now_ns = came + after * SECOND;
-                let asked = Asked { balance, key, draw: 0, point: 0.0, now_ns, panics, near: None };
+                let asked = PickContext { balance, key, draw: 0, point: 0.0, now_ns, panics, near: None };
                 group.choose(group.tiers(50)[0], &asked, &tables) == Some(2)
             });
             picked.count() as f64
@@ -313,24 +313,24 @@ fn slow_start_ramps_up_traffic_share() {
     let load = |endpoint: &Endpoint| endpoints.load(&"orders".parse().unwrap(), endpoint);
     for by in [Balancer::Ewma, Balancer::RoundRobin, Balancer::Random, Balancer::LeastRequest] {
         let balance = Balance { by, slow_start_ms: Some(30_000), ..Balance::USUAL };
-        let (before, after) = (of(healthy(&["a", "b"])), of(healthy(&["a", "b", "c"])));
+        let (before, after) = (service_endpoints(healthy(&["a", "b"])), service_endpoints(healthy(&["a", "b", "c"])));
         endpoints.reconcile(&crate::testing::empty());
-        Group::new(&among(&before, &balance), None, load, 0);
+        EndpointGroup::new(&pick_params(&before, &balance), None, load, 0);
         let came = 100 * SECOND;
-        let group = Group::new(&among(&after, &balance), None, load, came);
-        let tables = Tables::default();
+        let group = EndpointGroup::new(&pick_params(&after, &balance), None, load, came);
+        let tables = HashTableCache::default();
         let share_at = |now_ns: u64| {
             let tier = group.tiers(50)[0];
             let picked = (0..10_000_u64).filter(|turn| {
                 let (draw, point) = (split_mix(*turn), unit(turn.wrapping_mul(GOLDEN)));
                 let (balance, key, panics) = (&balance, None, false);
-                let asked = Asked { balance, key, draw, point, now_ns, panics, near: None };
+                let asked = PickContext { balance, key, draw, point, now_ns, panics, near: None };
                 group.choose(tier, &asked, &tables) == Some(2)
             });
             picked.count() as f64 / 10_000.0
         };
         for (after, ramp) in [(0, 0.1), (15, 0.5), (27, 0.9)] {
-            let part = |since_ns| group.part(since_ns, &balance, came + after * SECOND);
+            let part = |since_ns| group.slow_start_factor(since_ns, &balance, came + after * SECOND);
             assert_eq!((part(0), part(came)), (1.0, ramp), "as people are told");
             let (got, want) = (share_at(came + after * SECOND), ramp / (2.0 + ramp));
             assert!((got - want).abs() < 0.03, "{balance} after {after} s: {got}, expected {want}");
@@ -342,29 +342,29 @@ fn slow_start_ramps_up_traffic_share() {
 fn slow_start_factor_is_reported() {
     let endpoints = endpoints();
     let slow = Balance { slow_start_ms: Some(3_600_000), ..Balance::USUAL };
-    let (before, after) = (of(healthy(&["a", "b"])), of(healthy(&["a", "b", "c"])));
+    let (before, after) = (service_endpoints(healthy(&["a", "b"])), service_endpoints(healthy(&["a", "b", "c"])));
     let part = |at: usize, balance: &Balance| {
-        endpoints.part(&after.service, &after.endpoints[at], balance)
+        endpoints.slow_start_factor(&after.service, &after.endpoints[at], balance)
     };
-    endpoints.pick(&among(&before, &slow), &[], None).unwrap();
+    endpoints.pick(&pick_params(&before, &slow), &[], None).unwrap();
     assert_eq!((part(0, &slow), part(2, &slow)), (1.0, 1.0), "all came at once, c is not known");
-    endpoints.pick(&among(&after, &slow), &[], None).unwrap();
+    endpoints.pick(&pick_params(&after, &slow), &[], None).unwrap();
     assert_eq!((part(2, &slow), part(2, &Balance::USUAL)), (0.1, 1.0));
 }
 
 #[test]
 fn hash_table_is_shared_by_workers_and_freed_with_last_user() {
-    let tables: Arc<Tables> = Arc::default();
+    let tables: Arc<HashTableCache> = Arc::default();
     let workers =
-        [(); 2].map(|()| Endpoints::new(None, Arc::clone(&tables), GuardMetrics::default()));
-    let balance = by(Balancer::Maglev(HashKey::Caller));
+        [(); 2].map(|()| LoadBalancer::new(None, Arc::clone(&tables), ResilienceMetrics::default()));
+    let balance = balance_by(Balancer::Maglev(HashKey::Caller));
     let mut all = healthy(&["a", "b", "c"]);
-    let first = of(all.clone());
+    let first = service_endpoints(all.clone());
     all[1].state = EndpointState::Critical;
-    let second = of(all);
+    let second = service_endpoints(all);
     for key in (0..1_000).map(split_mix) {
-        let pick = |worker: &Endpoints, of| {
-            let choice = Choice { key: Some(key), ..among(of, &balance) };
+        let pick = |worker: &LoadBalancer, of| {
+            let choice = PickParams { key: Some(key), ..pick_params(of, &balance) };
             worker.pick(&choice, &[], None).unwrap().instance.to_string()
         };
         let usual = pick(&workers[0], &first);
@@ -406,7 +406,7 @@ proptest! {
             one.zone = (at % 2 == 0).then(|| "near".parse().unwrap());
             one
         });
-        let all = of(made.collect());
+        let all = service_endpoints(made.collect());
         let fate = |one: &Endpoint| fates[one.instance.as_str()[2..].parse::<usize>().unwrap()];
         let tried: Vec<_> = all.endpoints.iter().filter(|one| fate(one).1).collect();
         let ejected = |one: &Endpoint| fate(one).2;
@@ -416,7 +416,7 @@ proptest! {
         let left = usable().filter(|one| !fate(one).1 && (panics || !ejected(one))).count();
         let endpoints = endpoints();
         for draw in 0..20 {
-            let choice = Choice { key: Some(split_mix(key ^ draw)), ..among(&all, &balance) };
+            let choice = PickParams { key: Some(split_mix(key ^ draw)), ..pick_params(&all, &balance) };
             let picked = endpoints.pick(&choice, &tried, Some(&ejected));
             let Some(picked) = picked else {
                 prop_assert_eq!(left, 0);

@@ -12,21 +12,21 @@ use std::time::{Duration, Instant};
 use futures_util::future::join_all;
 use hashbrown::HashMap;
 use mesh_core::name::{InstanceId, NodeName, ServiceName};
-use mesh_core::resource::{Endpoint, EndpointState, OutsideHost, ServiceEndpoints};
+use mesh_core::resource::{Endpoint, EndpointState, ExternalHost, ServiceEndpoints};
 use mesh_core::revision::Revision;
 use mesh_core::snapshot::ProxySnapshot;
 use tokio::sync::{Mutex as Gate, OwnedMutexGuard, Semaphore};
 use tokio::time::timeout;
 
 /// How long a resolved name is cached.
-const LOOK_UP_EVERY: Duration = Duration::from_secs(30);
-const LOOK_UP_WITHIN: Duration = Duration::from_secs(2);
+const RESOLVE_INTERVAL: Duration = Duration::from_secs(30);
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long a request waits for a lookup in progress when a previous result is available.
-const LOOK_UP_SOON: Duration = Duration::from_millis(200);
+const RESOLVE_STALE_WAIT: Duration = Duration::from_millis(200);
 
 /// The delay before retrying a failed lookup.
-const LOOK_UP_AGAIN: Duration = Duration::from_secs(1);
+const RESOLVE_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Maximum number of addresses per name.
 const ADDRESSES_MAX: usize = 32;
@@ -37,36 +37,36 @@ const LOOK_UPS_MAX: usize = 32;
 /// The resolved addresses of the external services that this host calls. The state is ephemeral and
 /// shared by all workers.
 #[derive(Debug, Default)]
-pub(crate) struct Names {
-    found: Mutex<HashMap<ServiceName, Found>>,
-    looking: Mutex<HashMap<ServiceName, Looking>>,
+pub(crate) struct ExternalResolver {
+    found: Mutex<HashMap<ServiceName, Resolution>>,
+    looking: Mutex<HashMap<ServiceName, LookupState>>,
 }
 
 /// The lookup state of one service. Only one lookup runs at a time, so that a hanging resolver
 /// cannot use up all lookup slots.
 #[derive(Debug, Default)]
-struct Looking {
+struct LookupState {
     /// Held until the resolver returns, even if no request is waiting for it any more.
     gate: Arc<Gate<()>>,
     /// The last lookup, if it failed: its time, hosts and error.
-    failed: Option<(Instant, Vec<OutsideHost>, io::ErrorKind, String)>,
+    failed: Option<(Instant, Vec<ExternalHost>, io::ErrorKind, String)>,
 }
 
 /// The resolved addresses of one service.
 #[derive(Clone, Debug)]
-struct Found {
+struct Resolution {
     /// The hosts that were resolved.
-    hosts: Vec<OutsideHost>,
+    hosts: Vec<ExternalHost>,
     /// When the result expires.
     until: Instant,
     endpoints: Arc<ServiceEndpoints>,
     /// The host that each endpoint's address belongs to.
-    of: Vec<OutsideHost>,
+    of: Vec<ExternalHost>,
 }
 
 /// The result of a cache lookup.
 #[derive(Debug)]
-pub(crate) enum Known {
+pub(crate) enum CacheLookup {
     /// The cached addresses are fresh.
     Now(Arc<ServiceEndpoints>),
     /// The cached addresses have just expired. The caller may use them and must start a refresh.
@@ -75,19 +75,19 @@ pub(crate) enum Known {
     Not,
 }
 
-impl Names {
+impl ExternalResolver {
     /// Returns the cached addresses of `service` for `hosts`.
-    pub(crate) fn known(&self, service: &ServiceName, hosts: &[OutsideHost]) -> Known {
+    pub(crate) fn cached(&self, service: &ServiceName, hosts: &[ExternalHost]) -> CacheLookup {
         let now = Instant::now();
         let mut all = self.lock();
         match all.get_mut(service).filter(|found| found.hosts == hosts) {
-            Some(found) if now < found.until => Known::Now(Arc::clone(&found.endpoints)),
-            Some(found) if now < found.until + LOOK_UP_EVERY => {
+            Some(found) if now < found.until => CacheLookup::Now(Arc::clone(&found.endpoints)),
+            Some(found) if now < found.until + RESOLVE_INTERVAL => {
                 // Extend the entry, so that one caller refreshes it while the others keep using it.
-                found.until = now + LOOK_UP_WITHIN;
-                Known::Lately(Arc::clone(&found.endpoints))
+                found.until = now + RESOLVE_TIMEOUT;
+                CacheLookup::Lately(Arc::clone(&found.endpoints))
             }
-            Some(_) | None => Known::Not,
+            Some(_) | None => CacheLookup::Not,
         }
     }
 
@@ -96,26 +96,26 @@ impl Names {
     /// # Errors
     /// Fails if no host resolves and there is no earlier result.
     pub(crate) async fn look_up(
-        &self, service: &ServiceName, hosts: &[OutsideHost], node: &NodeName,
+        &self, service: &ServiceName, hosts: &[ExternalHost], node: &NodeName,
     ) -> io::Result<Arc<ServiceEndpoints>> {
         let gate = Arc::clone(&lock(&self.looking).entry(service.clone()).or_default().gate);
         let held = match Arc::clone(&gate).try_lock_owned() {
             Ok(held) => held,
             Err(_) => {
                 // The previous result will do for now, because nothing indicates that it is wrong.
-                let last = self.last(service, hosts);
-                let patience = if last.is_some() { LOOK_UP_SOON } else { LOOK_UP_WITHIN };
+                let last = self.last_result(service, hosts);
+                let patience = if last.is_some() { RESOLVE_STALE_WAIT } else { RESOLVE_TIMEOUT };
                 let Ok(held) = timeout(patience, gate.lock_owned()).await else {
                     return last.ok_or_else(|| io::ErrorKind::TimedOut.into());
                 };
                 // Another task has completed the lookup in the meantime.
-                if let Known::Now(found) = self.known(service, hosts) {
+                if let CacheLookup::Now(found) = self.cached(service, hosts) {
                     return Ok(found);
                 }
                 held
             }
         };
-        if let Some(why) = self.failed_lately(service, hosts) {
+        if let Some(why) = self.recent_failure(service, hosts) {
             return Err(why);
         }
         let held = Arc::new(held);
@@ -123,12 +123,12 @@ impl Names {
             let (name, port) = (host.name().to_owned(), host.port());
             let held = Arc::clone(&held);
             async move {
-                let looked = timeout(LOOK_UP_WITHIN, addresses(name, port, held)).await;
+                let looked = timeout(RESOLVE_TIMEOUT, resolve_host(name, port, held)).await;
                 looked.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
             }
         });
         let looked = join_all(look_up).await;
-        let settled = self.settle(service, hosts, node, looked);
+        let settled = self.store_results(service, hosts, node, looked);
         let failed = settled.as_ref().err();
         let failed =
             failed.map(|why| (Instant::now(), hosts.to_vec(), why.kind(), why.to_string()));
@@ -137,16 +137,16 @@ impl Names {
     }
 
     /// Returns the error of a very recent failed lookup of `hosts`.
-    fn failed_lately(&self, service: &ServiceName, hosts: &[OutsideHost]) -> Option<io::Error> {
+    fn recent_failure(&self, service: &ServiceName, hosts: &[ExternalHost]) -> Option<io::Error> {
         let looking = lock(&self.looking);
         let (at, of, kind, why) = looking.get(service)?.failed.as_ref()?;
-        let counts = of == hosts && at.elapsed() < LOOK_UP_AGAIN;
+        let counts = of == hosts && at.elapsed() < RESOLVE_RETRY_DELAY;
         counts.then(|| io::Error::new(*kind, why.clone()))
     }
 
     /// Stores the lookup result of each of `hosts`.
-    fn settle(
-        &self, service: &ServiceName, hosts: &[OutsideHost], node: &NodeName,
+    fn store_results(
+        &self, service: &ServiceName, hosts: &[ExternalHost], node: &NodeName,
         looked: Vec<io::Result<Vec<SocketAddr>>>,
     ) -> io::Result<Arc<ServiceEndpoints>> {
         let mut names = self.lock();
@@ -162,17 +162,17 @@ impl Names {
             });
             all.extend(addresses.into_iter().map(|address| (address, host)));
         }
-        let again = if error.is_some() { LOOK_UP_AGAIN } else { LOOK_UP_EVERY };
+        let again = if error.is_some() { RESOLVE_RETRY_DELAY } else { RESOLVE_INTERVAL };
         if all.is_empty() {
             let none = || io::Error::new(io::ErrorKind::NotFound, "no host has an address");
             return Err(error.unwrap_or_else(none));
         }
-        let (endpoints, of) = endpoints(service, node, all);
+        let (endpoints, of) = build_endpoints(service, node, all);
         // Keep the same `Arc` if nothing changed, so that load balancers keep their state.
         let same = before.map(|found| &found.endpoints).filter(|last| ***last == endpoints);
         let endpoints = same.map_or_else(|| Arc::new(endpoints), Arc::clone);
         let (hosts, until) = (hosts.to_vec(), Instant::now() + again);
-        let found = Found { hosts, until, endpoints: Arc::clone(&endpoints), of };
+        let found = Resolution { hosts, until, endpoints: Arc::clone(&endpoints), of };
         names.insert(service.clone(), found);
         Ok(endpoints)
     }
@@ -180,7 +180,7 @@ impl Names {
     /// Returns the address of an endpoint of `service`, and the host that it belongs to.
     pub(crate) fn address(
         &self, service: &ServiceName, instance: &str,
-    ) -> Option<(SocketAddr, OutsideHost)> {
+    ) -> Option<(SocketAddr, ExternalHost)> {
         let all = self.lock();
         let found = all.get(service)?;
         let mut endpoints = found.endpoints.endpoints.iter().zip(&found.of);
@@ -199,7 +199,7 @@ impl Names {
     }
 
     /// Returns the last result for `service` and `hosts`, however old.
-    fn last(&self, service: &ServiceName, hosts: &[OutsideHost]) -> Option<Arc<ServiceEndpoints>> {
+    fn last_result(&self, service: &ServiceName, hosts: &[ExternalHost]) -> Option<Arc<ServiceEndpoints>> {
         let all = self.lock();
         let found = all.get(service).filter(|found| found.hosts == hosts)?;
         Some(Arc::clone(&found.endpoints))
@@ -211,7 +211,7 @@ impl Names {
         lock(&self.looking).retain(|service, _| snapshot.outside(service).is_some());
     }
 
-    fn lock(&self) -> MutexGuard<'_, HashMap<ServiceName, Found>> {
+    fn lock(&self) -> MutexGuard<'_, HashMap<ServiceName, Resolution>> {
         lock(&self.found)
     }
 }
@@ -220,24 +220,24 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-impl Found {
-    fn addresses_of(&self, host: &OutsideHost) -> Vec<SocketAddr> {
+impl Resolution {
+    fn addresses_of(&self, host: &ExternalHost) -> Vec<SocketAddr> {
         let endpoints = self.endpoints.endpoints.iter().zip(&self.of);
         endpoints.filter(|(_, of)| *of == host).map(|(one, _)| one.address).collect()
     }
 }
 
-type Held = OwnedMutexGuard<()>;
+type LookupGuard = OwnedMutexGuard<()>;
 
 /// Resolves `name`. The system resolver cannot be interrupted and blocks a thread while it waits,
 /// so a lookup keeps its permit even after it has been abandoned.
-async fn addresses(name: String, port: u16, held: Arc<Held>) -> io::Result<Vec<SocketAddr>> {
-    static PLACES: Semaphore = Semaphore::const_new(LOOK_UPS_MAX);
-    let place = PLACES.acquire().await;
+async fn resolve_host(name: String, port: u16, held: Arc<LookupGuard>) -> io::Result<Vec<SocketAddr>> {
+    static LOOKUP_PERMITS: Semaphore = Semaphore::const_new(LOOK_UPS_MAX);
+    let place = LOOKUP_PERMITS.acquire().await;
     let looking = tokio::task::spawn_blocking(move || {
         let found = (name.as_str(), port).to_socket_addrs();
         let found = found.map(|all| {
-            let mut found = reached(all.collect(), has_route);
+            let mut found = prefer_reachable(all.collect(), has_route);
             found.truncate(ADDRESSES_MAX);
             found
         });
@@ -249,7 +249,7 @@ async fn addresses(name: String, port: u16, held: Arc<Held>) -> io::Result<Vec<S
 
 /// Returns the addresses in `all` that this host `reaches`. If it reaches none, returns all of
 /// them, because that may change before the next lookup.
-fn reached(all: Vec<SocketAddr>, reaches: impl Fn(&SocketAddr) -> bool) -> Vec<SocketAddr> {
+fn prefer_reachable(all: Vec<SocketAddr>, reaches: impl Fn(&SocketAddr) -> bool) -> Vec<SocketAddr> {
     let some: Vec<SocketAddr> = all.iter().copied().filter(reaches).collect();
     if some.is_empty() { all } else { some }
 }
@@ -266,15 +266,15 @@ fn has_route(address: &SocketAddr) -> bool {
 
 /// Builds one endpoint per address, sorted, together with the host that each belongs to. They are
 /// reached directly from `node`, not through another agent.
-fn endpoints(
-    service: &ServiceName, node: &NodeName, mut all: Vec<(SocketAddr, &OutsideHost)>,
-) -> (ServiceEndpoints, Vec<OutsideHost>) {
+fn build_endpoints(
+    service: &ServiceName, node: &NodeName, mut all: Vec<(SocketAddr, &ExternalHost)>,
+) -> (ServiceEndpoints, Vec<ExternalHost>) {
     // Resolvers vary the order. An address shared by two hosts is assigned to the first.
     all.sort_by_key(|(address, _)| *address);
     all.dedup_by_key(|(address, _)| *address);
-    let endpoint = |(address, host): (SocketAddr, &OutsideHost)| {
+    let endpoint = |(address, host): (SocketAddr, &ExternalHost)| {
         let endpoint = Endpoint {
-            instance: instance(address)?,
+            instance: instance_id(address)?,
             node: node.clone(),
             address,
             port: address.port(),
@@ -291,7 +291,7 @@ fn endpoints(
 }
 
 /// Returns the instance id for `address`, such as `192-0-2-7-443`. This always succeeds.
-fn instance(address: SocketAddr) -> Option<InstanceId> {
+fn instance_id(address: SocketAddr) -> Option<InstanceId> {
     let port = address.port();
     let name = match address.ip() {
         IpAddr::V4(ip) => ip.octets().map(|part| part.to_string()).join("-"),
@@ -307,7 +307,7 @@ mod tests {
 
     use super::*;
 
-    fn hosts(names: &[&str]) -> Vec<OutsideHost> {
+    fn hosts(names: &[&str]) -> Vec<ExternalHost> {
         names.iter().map(|name| name.parse().unwrap()).collect()
     }
 
@@ -322,7 +322,7 @@ mod tests {
         let all = ["[2001:db8::1]:443", "192.0.2.9:443", "192.0.2.7:443"];
         let mut all: Vec<_> = all.iter().map(|one| (one.parse().unwrap(), &hosts[0])).collect();
         all.push(("192.0.2.7:443".parse().unwrap(), &hosts[1]));
-        let (found, of) = endpoints(&service, &node, all.clone());
+        let (found, of) = build_endpoints(&service, &node, all.clone());
         let want = [
             "192-0-2-7-443 192.0.2.7:443",
             "192-0-2-9-443 192.0.2.9:443",
@@ -331,39 +331,39 @@ mod tests {
         assert_eq!(addresses(&found), want);
         assert_eq!(of.len(), 3);
         all.swap(0, 2);
-        assert_eq!(endpoints(&service, &node, all).0, found);
+        assert_eq!(build_endpoints(&service, &node, all).0, found);
         let long = SocketAddr::new([0xffff_u16; 8].into(), 65_535);
-        assert!(instance(long).is_some(), "the longest address has a name");
+        assert!(instance_id(long).is_some(), "the longest address has a name");
     }
 
     #[test]
     fn unroutable_addresses_are_omitted_if_others_remain() {
         let all = ["[2001:db8::1]:443", "192.0.2.9:443", "[2001:db8::2]:443"];
         let all = all.map(|one| one.parse::<SocketAddr>().unwrap()).to_vec();
-        assert_eq!(reached(all.clone(), SocketAddr::is_ipv4), all[1..2]);
-        assert_eq!(reached(all.clone(), |_| false), all);
-        assert_eq!(reached(all.clone(), |_| true), all);
+        assert_eq!(prefer_reachable(all.clone(), SocketAddr::is_ipv4), all[1..2]);
+        assert_eq!(prefer_reachable(all.clone(), |_| false), all);
+        assert_eq!(prefer_reachable(all.clone(), |_| true), all);
         assert!(has_route(&"127.0.0.1:443".parse().unwrap()));
     }
 
     #[tokio::test]
     async fn stale_result_is_served_during_refresh() {
-        let names = Names::default();
+        let names = ExternalResolver::default();
         let (service, node) = ("mail".parse().unwrap(), "n1".parse().unwrap());
         let here = hosts(&["127.0.0.1:25"]);
-        assert!(matches!(names.known(&service, &here), Known::Not));
+        assert!(matches!(names.cached(&service, &here), CacheLookup::Not));
         let found = names.look_up(&service, &here, &node).await.unwrap();
         assert_eq!(addresses(&found), ["127-0-0-1-25 127.0.0.1:25"]);
-        assert!(matches!(names.known(&service, &here), Known::Now(_)));
-        assert!(matches!(names.known(&service, &hosts(&["127.0.0.1:26"])), Known::Not));
+        assert!(matches!(names.cached(&service, &here), CacheLookup::Now(_)));
+        assert!(matches!(names.cached(&service, &hosts(&["127.0.0.1:26"])), CacheLookup::Not));
         let age = |by: Duration| {
             names.lock().values_mut().for_each(|found| found.until = Instant::now() - by);
         };
         age(Duration::from_secs(1));
-        assert!(matches!(names.known(&service, &here), Known::Lately(_)));
-        assert!(matches!(names.known(&service, &here), Known::Now(_)), "another does");
-        age(LOOK_UP_EVERY * 2);
-        assert!(matches!(names.known(&service, &here), Known::Not));
+        assert!(matches!(names.cached(&service, &here), CacheLookup::Lately(_)));
+        assert!(matches!(names.cached(&service, &here), CacheLookup::Now(_)), "another does");
+        age(RESOLVE_INTERVAL * 2);
+        assert!(matches!(names.cached(&service, &here), CacheLookup::Not));
         let again = names.look_up(&service, &here, &node).await.unwrap();
         assert!(Arc::ptr_eq(&found, &again), "nothing changed");
         let (address, host) = names.address(&service, "127-0-0-1-25").unwrap();
@@ -372,7 +372,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn lookups_of_one_service_are_serialized() {
-        let names = Names::default();
+        let names = ExternalResolver::default();
         let (service, node): (ServiceName, _) = ("mail".parse().unwrap(), "n1".parse().unwrap());
         let here = hosts(&["127.0.0.1:25"]);
         // Simulate a hanging resolver.
@@ -392,31 +392,31 @@ mod tests {
 
     #[tokio::test]
     async fn failed_lookup_is_cached_briefly() {
-        let names = Names::default();
+        let names = ExternalResolver::default();
         let (service, node): (ServiceName, _) = ("mail".parse().unwrap(), "n1".parse().unwrap());
         let nowhere = hosts(&["nowhere.invalid:25"]);
         let why = names.look_up(&service, &nowhere, &node).await.unwrap_err().to_string();
-        let known = names.failed_lately(&service, &nowhere).unwrap().to_string();
+        let known = names.recent_failure(&service, &nowhere).unwrap().to_string();
         assert_eq!(known, why);
-        assert!(names.failed_lately(&service, &hosts(&["a.invalid:25"])).is_none());
+        assert!(names.recent_failure(&service, &hosts(&["a.invalid:25"])).is_none());
         let moved = names.look_up(&service, &hosts(&["127.0.0.1:25"]), &node).await;
-        assert!(moved.is_ok() && names.failed_lately(&service, &nowhere).is_none());
+        assert!(moved.is_ok() && names.recent_failure(&service, &nowhere).is_none());
     }
 
     #[test]
     fn failed_lookup_keeps_previous_addresses() {
-        let names = Names::default();
+        let names = ExternalResolver::default();
         let (service, node): (ServiceName, _) = ("mail".parse().unwrap(), "n1".parse().unwrap());
         let (gone, fails) = (hosts(&["mail.example:25"]), || Err(io::ErrorKind::NotFound.into()));
-        let error = names.settle(&service, &gone, &node, vec![fails()]).unwrap_err();
+        let error = names.store_results(&service, &gone, &node, vec![fails()]).unwrap_err();
         assert!(error.to_string().starts_with("mail.example:25: "), "{error}");
         let address = Ok(vec!["192.0.2.7:25".parse().unwrap()]);
-        names.settle(&service, &gone, &node, vec![address]).unwrap();
-        let found = names.settle(&service, &gone, &node, vec![fails()]).unwrap();
+        names.store_results(&service, &gone, &node, vec![address]).unwrap();
+        let found = names.store_results(&service, &gone, &node, vec![fails()]).unwrap();
         assert_eq!(addresses(&found), ["192-0-2-7-25 192.0.2.7:25"]);
         let moved = Ok(vec!["192.0.2.8:25".parse().unwrap()]);
-        names.settle(&service, &gone, &node, vec![moved]).unwrap();
-        let Known::Now(now) = names.known(&service, &gone) else { panic!("it was just looked up") };
+        names.store_results(&service, &gone, &node, vec![moved]).unwrap();
+        let CacheLookup::Now(now) = names.cached(&service, &gone) else { panic!("it was just looked up") };
         assert_eq!(addresses(&now), ["192-0-2-8-25 192.0.2.8:25"], "where it leads now counts");
     }
 }

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use hashbrown::HashMap;
-use mesh_core::resource::{OutsideHost, OutsideTls, Protocol};
+use mesh_core::resource::{ExternalHost, ExternalTls, Protocol};
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, ServerName};
 use tokio::io::AsyncReadExt;
@@ -17,23 +17,23 @@ use tokio_rustls::client::TlsStream;
 use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 
 /// Maximum size of a CA bundle file, in bytes.
-const AUTHORITIES_BYTES_MAX: u64 = 4 << 20;
+const CA_BUNDLE_BYTES_MAX: u64 = 4 << 20;
 
 /// How often a CA bundle file is reloaded.
-const AUTHORITIES_EVERY: Duration = Duration::from_secs(300);
+const CA_BUNDLE_RELOAD_INTERVAL: Duration = Duration::from_secs(300);
 
 /// The TLS client configs for external hosts, cached by CA file and reloaded periodically.
 #[derive(Debug)]
-pub(crate) struct Authorities {
+pub(crate) struct ExternalTrust {
     /// The system CA bundle, used unless policy names another file.
     bundle: PathBuf,
-    read: Mutex<HashMap<Key, (Instant, Arc<ClientConfig>)>>,
+    read: Mutex<HashMap<TlsConfigKey, (Instant, Arc<ClientConfig>)>>,
 }
 
 /// A CA file and an ALPN protocol.
-type Key = (PathBuf, Option<&'static [u8]>);
+type TlsConfigKey = (PathBuf, Option<&'static [u8]>);
 
-impl Authorities {
+impl ExternalTrust {
     pub(crate) fn new(bundle: PathBuf) -> Arc<Self> {
         Arc::new(Self { bundle, read: Mutex::default() })
     }
@@ -43,8 +43,8 @@ impl Authorities {
     /// # Errors
     /// Fails if the certificate is not trusted or does not match the name, or if the host does not
     /// support the protocol.
-    pub(crate) async fn shake(
-        &self, tls: &OutsideTls, host: &OutsideHost, protocol: Protocol, stream: TcpStream,
+    pub(crate) async fn handshake(
+        &self, tls: &ExternalTls, host: &ExternalHost, protocol: Protocol, stream: TcpStream,
     ) -> io::Result<Box<TlsStream<TcpStream>>> {
         let ca = tls.ca.as_deref().map_or(self.bundle.as_path(), Path::new);
         let alpn = alpn(protocol);
@@ -67,7 +67,7 @@ impl Authorities {
             let read = self.read.lock().unwrap_or_else(PoisonError::into_inner);
             read.get(&key).cloned()
         };
-        if let Some((_, config)) = known.filter(|(at, _)| at.elapsed() < AUTHORITIES_EVERY) {
+        if let Some((_, config)) = known.filter(|(at, _)| at.elapsed() < CA_BUNDLE_RELOAD_INTERVAL) {
             return Ok(config);
         }
         let wrong = |why: &dyn std::fmt::Display| {
@@ -75,7 +75,7 @@ impl Authorities {
         };
         let mut pem = Vec::new();
         let file = tokio::fs::File::open(ca).await.map_err(|why| wrong(&why))?;
-        file.take(AUTHORITIES_BYTES_MAX).read_to_end(&mut pem).await.map_err(|why| wrong(&why))?;
+        file.take(CA_BUNDLE_BYTES_MAX).read_to_end(&mut pem).await.map_err(|why| wrong(&why))?;
         let mut roots = RootCertStore::empty();
         // A system bundle may contain a few certificates that cannot be parsed.
         roots.add_parsable_certificates(CertificateDer::pem_slice_iter(&pem).flatten());

@@ -8,18 +8,18 @@ pub(crate) const LINKS_PER_KEY_MAX: usize = 2;
 
 /// What a request should do, given the links for its key. Each number is an index into them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Choice {
+pub(super) enum LinkChoice {
     /// Use this link.
     Use(usize),
     /// Use this link, and open another in the background.
-    Add(usize, Crowded),
+    Add(usize, SaturationReason),
     /// Open a link and wait for it.
     Make,
 }
 
 /// The reason one link is not enough.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Crowded {
+pub(super) enum SaturationReason {
     /// The link is close to its peer's stream limit.
     Full,
     /// A bulk transfer on the link makes other streams queue behind it in the transport's buffers.
@@ -28,27 +28,27 @@ pub(super) enum Crowded {
 
 /// Chooses among `loads`, which are in order of preference. A second link is only used while the
 /// first is saturated, so that it becomes idle again afterwards.
-pub(super) fn choose(loads: &[Load]) -> Choice {
+pub(super) fn choose(loads: &[Load]) -> LinkChoice {
     let open = || loads.iter().enumerate().filter(|(_, load)| load.open);
-    if let Some((at, _)) = open().find(|(_, load)| crowded(load).is_none()) {
-        return Choice::Use(at);
+    if let Some((at, _)) = open().find(|(_, load)| saturation(load).is_none()) {
+        return LinkChoice::Use(at);
     }
     let best = open().min_by_key(|(_, load)| (is_nearly_full(load), load.bulk, load.streams));
-    let Some((at, load)) = best else { return Choice::Make };
-    match crowded(load) {
+    let Some((at, load)) = best else { return LinkChoice::Make };
+    match saturation(load) {
         Some(why) if open().count() < LINKS_PER_KEY_MAX => {
             let refuses = load.streams >= load.streams_max;
-            if refuses { Choice::Make } else { Choice::Add(at, why) }
+            if refuses { LinkChoice::Make } else { LinkChoice::Add(at, why) }
         }
-        _ => Choice::Use(at),
+        _ => LinkChoice::Use(at),
     }
 }
 
-fn crowded(load: &Load) -> Option<Crowded> {
+fn saturation(load: &Load) -> Option<SaturationReason> {
     if is_nearly_full(load) {
-        return Some(Crowded::Full);
+        return Some(SaturationReason::Full);
     }
-    (load.bulk > 0).then_some(Crowded::Bulk)
+    (load.bulk > 0).then_some(SaturationReason::Bulk)
 }
 
 /// Returns whether a link is near its stream limit. The margin covers the streams that arrive
@@ -65,16 +65,16 @@ mod tests {
     fn second_link_is_only_opened_and_used_under_saturation() {
         let load = |streams, bulk| Load { open: true, streams, streams_max: 100, bulk };
         let shut = Load { open: false, ..load(0, 0) };
-        use Choice::{Add, Make, Use};
-        let cases: &[(&str, &[Load], Choice)] = &[
+        use LinkChoice::{Add, Make, Use};
+        let cases: &[(&str, &[Load], LinkChoice)] = &[
             ("none", &[], Make),
             ("retired", &[shut], Make),
             ("idle", &[load(0, 0)], Use(0)),
             ("busy", &[load(74, 0)], Use(0)),
-            ("nearly full", &[load(75, 0)], Add(0, Crowded::Full)),
+            ("nearly full", &[load(75, 0)], Add(0, SaturationReason::Full)),
             ("full", &[load(100, 0)], Make),
-            ("bulk", &[load(3, 1)], Add(0, Crowded::Bulk)),
-            ("bulk, and another retired", &[shut, load(3, 1)], Add(1, Crowded::Bulk)),
+            ("bulk", &[load(3, 1)], Add(0, SaturationReason::Bulk)),
+            ("bulk, and another retired", &[shut, load(3, 1)], Add(1, SaturationReason::Bulk)),
             ("the first is preferred", &[load(70, 0), load(0, 0)], Use(0)),
             ("the second while there is bulk", &[load(1, 1), load(9, 0)], Use(1)),
             ("the second while the first is full", &[load(100, 0), load(9, 0)], Use(1)),

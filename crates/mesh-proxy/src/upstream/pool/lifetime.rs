@@ -15,12 +15,12 @@ const LINK_MARGIN_MAX: Duration = Duration::from_secs(600);
 const LINK_LEAD_MAX: Duration = Duration::from_secs(60);
 
 /// How often a link is checked when nothing is due.
-const LINK_LOOK: Duration = Duration::from_secs(60);
+const LINK_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The lifetime of one link. It closes when the first of its certificates expires and no earlier,
 /// so that requests in flight can finish. Only new requests move to another link before that.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Life {
+pub(super) struct LinkLifetime {
     replace: UnixMillis,
     drain: UnixMillis,
     end: UnixMillis,
@@ -28,7 +28,7 @@ pub(super) struct Life {
 
 /// The stage of a link's lifetime.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Stage {
+pub(super) enum LinkStage {
     /// The link accepts streams.
     Serving,
     /// The link accepts streams, and a replacement should be opened.
@@ -39,14 +39,14 @@ pub(super) enum Stage {
     Over,
 }
 
-impl Life {
+impl LinkLifetime {
     /// Computes the lifetime of a link opened at `now`, whose first certificate expires at `end`
     /// and which accepts streams for at most `age_max`. `draw` adds jitter, so that links opened
     /// together do not close together.
     ///
     /// The client side drains first, because only it can open a replacement in advance. The server
     /// side drains later, for clients that did not.
-    pub(super) fn of(
+    pub(super) fn new(
         role: Role, now: UnixMillis, end: UnixMillis, age_max: Duration, draw: u64,
     ) -> Self {
         let left = end.since(now);
@@ -70,28 +70,28 @@ impl Life {
     }
 
     /// Returns the stage at `now`.
-    pub(super) fn stage(&self, now: UnixMillis) -> Stage {
+    pub(super) fn stage(&self, now: UnixMillis) -> LinkStage {
         if now >= self.end {
-            Stage::Over
+            LinkStage::Over
         } else if now >= self.drain {
-            Stage::Draining
+            LinkStage::Draining
         } else if now >= self.replace {
-            Stage::Aging
+            LinkStage::Aging
         } else {
-            Stage::Serving
+            LinkStage::Serving
         }
     }
 
     /// Returns the time until the next check, or zero once the link has expired. Checks can come
     /// before the next stage, because timers ignore wall clock steps and stop while the host is
     /// suspended.
-    pub(super) fn until_look(&self, now: UnixMillis) -> Duration {
+    pub(super) fn until_next_check(&self, now: UnixMillis) -> Duration {
         let next = match self.stage(now) {
-            Stage::Serving => self.replace,
-            Stage::Aging => self.drain,
-            Stage::Draining | Stage::Over => self.end,
+            LinkStage::Serving => self.replace,
+            LinkStage::Aging => self.drain,
+            LinkStage::Draining | LinkStage::Over => self.end,
         };
-        Duration::from_millis(next.since(now)).min(LINK_LOOK)
+        Duration::from_millis(next.since(now)).min(LINK_CHECK_INTERVAL)
     }
 }
 
@@ -106,8 +106,8 @@ mod tests {
     const HOUR: u64 = 3_600_000;
     const NOW: UnixMillis = UnixMillis(1_700_000_000_000);
 
-    fn of(role: Role, left: u64, age: u64, draw: u64) -> (u64, u64, u64) {
-        let life = Life::of(role, NOW, NOW.plus(left), Duration::from_millis(age), draw);
+    fn lifetime_offsets(role: Role, left: u64, age: u64, draw: u64) -> (u64, u64, u64) {
+        let life = LinkLifetime::new(role, NOW, NOW.plus(left), Duration::from_millis(age), draw);
         (life.replace.since(NOW), life.drain.since(NOW), life.end.since(NOW))
     }
 
@@ -136,7 +136,7 @@ mod tests {
             ("over", Client, 0, HOUR, 500, (0, 0, 0)),
         ];
         for (name, role, left, age, draw, want) in cases {
-            assert_eq!(of(role, left, age, draw), want, "{name}");
+            assert_eq!(lifetime_offsets(role, left, age, draw), want, "{name}");
         }
     }
 
@@ -144,8 +144,8 @@ mod tests {
     fn a_client_drains_before_its_server_whatever_the_draws() {
         for left in [2_000, 60_000, HOUR, 24 * HOUR, 30 * 24 * HOUR] {
             for draws in [(0, 999), (0, 0), (999, 999), (500, 999)] {
-                let (replace, client, end) = of(Role::Client, left, 6 * HOUR, draws.0);
-                let (_, server, _) = of(Role::Server, left, 6 * HOUR, draws.1);
+                let (replace, client, end) = lifetime_offsets(Role::Client, left, 6 * HOUR, draws.0);
+                let (_, server, _) = lifetime_offsets(Role::Server, left, 6 * HOUR, draws.1);
                 assert!(replace < client, "{left} {draws:?}: a successor takes a moment");
                 assert!(client < server && server < end, "{left} {draws:?}: {client} {server}");
             }
@@ -155,30 +155,30 @@ mod tests {
     #[test]
     fn check_interval_is_capped_to_notice_clock_steps() {
         for role in [Role::Client, Role::Server] {
-            let life = Life::of(role, NOW, NOW.plus(24 * HOUR), Duration::from_secs(6 * 3600), 0);
+            let life = LinkLifetime::new(role, NOW, NOW.plus(24 * HOUR), Duration::from_secs(6 * 3600), 0);
             for hours in [0, 3, 6, 23] {
                 let now = NOW.plus(hours * HOUR);
-                assert_eq!(life.until_look(now), LINK_LOOK, "{role:?} after {hours} h");
+                assert_eq!(life.until_next_check(now), LINK_CHECK_INTERVAL, "{role:?} after {hours} h");
             }
         }
     }
 
     #[test]
     fn stages_follow_each_other() {
-        let life = Life::of(Role::Client, NOW, NOW.plus(10_000), Duration::from_secs(60), 0);
+        let life = LinkLifetime::new(Role::Client, NOW, NOW.plus(10_000), Duration::from_secs(60), 0);
         let cases = [
-            (0, Stage::Serving, 7_000),
-            (6_999, Stage::Serving, 1),
-            (7_000, Stage::Aging, 1_000),
-            (8_000, Stage::Draining, 2_000),
-            (9_999, Stage::Draining, 1),
-            (10_000, Stage::Over, 0),
-            (99_999, Stage::Over, 0),
+            (0, LinkStage::Serving, 7_000),
+            (6_999, LinkStage::Serving, 1),
+            (7_000, LinkStage::Aging, 1_000),
+            (8_000, LinkStage::Draining, 2_000),
+            (9_999, LinkStage::Draining, 1),
+            (10_000, LinkStage::Over, 0),
+            (99_999, LinkStage::Over, 0),
         ];
         for (after, stage, next) in cases {
             let now = NOW.plus(after);
             assert_eq!(life.stage(now), stage, "after {after} ms");
-            assert_eq!(life.until_look(now), Duration::from_millis(next), "after {after} ms");
+            assert_eq!(life.until_next_check(now), Duration::from_millis(next), "after {after} ms");
         }
     }
 }

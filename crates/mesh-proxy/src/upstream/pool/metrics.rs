@@ -6,11 +6,11 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 
-use super::choose::Crowded;
+use super::choose::SaturationReason;
 
 /// The reason a link was opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Made {
+pub(crate) enum OpenReason {
     /// A request needed it.
     Call,
     /// It was opened in advance of expected requests.
@@ -20,12 +20,12 @@ pub(crate) enum Made {
     /// This worker's requests keep borrowing another worker's link.
     Shared,
     /// The existing link is saturated.
-    Beside(Crowded),
+    Beside(SaturationReason),
 }
 
 /// The reason a link stopped accepting streams.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Retired {
+pub(super) enum RetireReason {
     /// It was idle.
     Idle,
     /// The pool needed its slot.
@@ -41,7 +41,7 @@ pub(super) enum Retired {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct Why {
+struct LinkReasonLabels {
     reason: &'static str,
 }
 
@@ -49,8 +49,8 @@ struct Why {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LinkMetrics {
     open: Gauge,
-    made: Family<Why, Counter>,
-    retired: Family<Why, Counter>,
+    made: Family<LinkReasonLabels, Counter>,
+    retired: Family<LinkReasonLabels, Counter>,
 }
 
 impl LinkMetrics {
@@ -65,30 +65,30 @@ impl LinkMetrics {
     }
 
     /// Counts a new link, which counts as open until the returned guard is dropped.
-    pub(super) fn made(&self, why: Made) -> OpenLink {
+    pub(super) fn opened(&self, why: OpenReason) -> OpenLink {
         let reason = match why {
-            Made::Call => "call",
-            Made::Ahead => "ahead",
-            Made::Successor => "successor",
-            Made::Shared => "shared",
-            Made::Beside(Crowded::Full) => "full",
-            Made::Beside(Crowded::Bulk) => "bulk",
+            OpenReason::Call => "call",
+            OpenReason::Ahead => "ahead",
+            OpenReason::Successor => "successor",
+            OpenReason::Shared => "shared",
+            OpenReason::Beside(SaturationReason::Full) => "full",
+            OpenReason::Beside(SaturationReason::Bulk) => "bulk",
         };
-        self.made.get_or_create(&Why { reason }).inc();
+        self.made.get_or_create(&LinkReasonLabels { reason }).inc();
         self.open.inc();
         OpenLink(self.open.clone())
     }
 
-    pub(super) fn retired(&self, why: Retired) {
+    pub(super) fn retired(&self, why: RetireReason) {
         let reason = match why {
-            Retired::Idle => "idle",
-            Retired::Evicted => "evicted",
-            Retired::Aged => "aged",
-            Retired::Unwanted => "unwanted",
-            Retired::Stopped => "stopped",
-            Retired::Peer => "peer",
+            RetireReason::Idle => "idle",
+            RetireReason::Evicted => "evicted",
+            RetireReason::Aged => "aged",
+            RetireReason::Unwanted => "unwanted",
+            RetireReason::Stopped => "stopped",
+            RetireReason::Peer => "peer",
         };
-        self.retired.get_or_create(&Why { reason }).inc();
+        self.retired.get_or_create(&LinkReasonLabels { reason }).inc();
     }
 }
 

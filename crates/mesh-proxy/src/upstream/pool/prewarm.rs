@@ -18,10 +18,10 @@ use mesh_core::snapshot::ProxySnapshot;
 use mesh_net::tls::SvidSource;
 use tokio::sync::Semaphore;
 
-use super::metrics::Made;
-use super::slots::Present;
-use super::{LinkKey, Links, jitter};
-use crate::state::config_store::Live;
+use super::metrics::OpenReason;
+use super::slots::SlotStatus;
+use super::{LinkKey, WorkerLinks, jitter};
+use crate::state::config_store::ConfigStore;
 use crate::upstream::pool::slots::{WARM_RETRY, WARM_RETRY_MAX};
 
 /// Maximum number of links that are opened in advance, in addition to existing ones.
@@ -39,7 +39,7 @@ const WARM_SPREAD: Duration = Duration::from_millis(500);
 
 /// A local identity, a service that it may call, and the agents that host that service.
 #[derive(Clone, Debug)]
-struct Wanted {
+struct WarmTarget {
     source: SpiffeId,
     destination: SpiffeId,
     /// Whether an upstream or one of its routes declares the service. If so, one link stays open
@@ -52,7 +52,7 @@ struct Wanted {
 
 /// A link to open.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Make {
+struct PlannedLink {
     key: LinkKey,
     /// The worker whose link is about to expire, or `None` if any worker will do.
     replaces: Option<usize>,
@@ -65,27 +65,27 @@ struct Make {
 /// Replacements come first and do not count against the limit. After that, every service gets one
 /// agent before any gets a second, most recently used first, until there are `most` links in total.
 fn plan(
-    wanted: &[Wanted], present: &[Present], known: &HashSet<LinkKey>, lately: Duration, most: usize,
-) -> Vec<Make> {
+    wanted: &[WarmTarget], present: &[SlotStatus], known: &HashSet<LinkKey>, lately: Duration, most: usize,
+) -> Vec<PlannedLink> {
     let is_lately = |used: Option<Duration>| used.is_some_and(|ago| ago < lately);
-    let mut by_key: BTreeMap<&LinkKey, Vec<&Present>> = BTreeMap::new();
+    let mut by_key: BTreeMap<&LinkKey, Vec<&SlotStatus>> = BTreeMap::new();
     for entry in present {
         by_key.entry(&entry.key).or_default().push(entry);
     }
     let leads_somewhere = |key: &LinkKey| {
-        let of = |want: &&Wanted| want.source == key.source && want.destination == key.destination;
+        let of = |want: &&WarmTarget| want.source == key.source && want.destination == key.destination;
         wanted.iter().filter(of).any(|want| want.agents.contains(&key.address))
     };
-    let ages = |entry: &&Present| entry.open > 0 && entry.open == entry.aging && !entry.waits;
-    let mut makes: Vec<Make> = present
+    let ages = |entry: &&SlotStatus| entry.open > 0 && entry.open == entry.aging && !entry.waits;
+    let mut makes: Vec<PlannedLink> = present
         .iter()
         .filter(ages)
         .filter(|entry| is_lately(entry.used) && leads_somewhere(&entry.key))
-        .map(|entry| Make { key: entry.key.clone(), replaces: Some(entry.worker) })
+        .map(|entry| PlannedLink { key: entry.key.clone(), replaces: Some(entry.worker) })
         .collect();
 
     let mut room = most.saturating_sub(present.iter().map(|entry| entry.open).sum());
-    let mut order: Vec<&Wanted> = wanted.iter().collect();
+    let mut order: Vec<&WarmTarget> = wanted.iter().collect();
     order.sort_by_key(|want| want.used.unwrap_or(Duration::MAX));
     let open = present.iter().filter(|entry| entry.open > 0).map(|entry| &entry.key);
     let linked: HashSet<_> = open.map(|key| (&key.source, &key.destination)).collect();
@@ -107,14 +107,14 @@ fn plan(
                 return makes;
             }
             room -= 1;
-            makes.push(Make { key, replaces: None });
+            makes.push(PlannedLink { key, replaces: None });
         }
     }
     makes
 }
 
 /// Prewarms links until the proxy shuts down.
-pub(crate) async fn follow(pools: Vec<Arc<Links>>, live: Arc<Live>) {
+pub(crate) async fn run_prewarmer(pools: Vec<Arc<WorkerLinks>>, live: Arc<ConfigStore>) {
     let first = &pools[0];
     let closing = first.closing.clone();
     tokio::select! {
@@ -123,35 +123,35 @@ pub(crate) async fn follow(pools: Vec<Arc<Links>>, live: Arc<Live>) {
     }
 }
 
-async fn keep_warm(pools: &[Arc<Links>], live: &Live) {
+async fn keep_warm(pools: &[Arc<WorkerLinks>], live: &ConfigStore) {
     let (first, host) = (&pools[0], &pools[0].host);
     let lately = first.limits.idle;
     let places = Arc::new(Semaphore::new(WARM_AT_ONCE));
     let mut changed = live.changed();
     let (mut known, mut spread, mut retry) = (HashSet::new(), true, WARM_RETRY);
     loop {
-        let present = host.present();
-        let wanted = wanted(&live.load(), &present, lately);
+        let present = host.slot_statuses();
+        let wanted = warm_targets(&live.load(), &present, lately);
         let most = WARM_MAX.min(first.limits.max / 2);
-        remember(&mut known, &wanted, &present);
+        update_known_keys(&mut known, &wanted, &present);
         let declared = wanted.iter().filter(|want| want.declared).take(most);
-        host.declare(declared.map(|w| (w.source.clone(), w.destination.clone())).collect());
-        let mut unmet = present.iter().any(is_unmet);
+        host.set_declared(declared.map(|w| (w.source.clone(), w.destination.clone())).collect());
+        let mut unmet = present.iter().any(needs_retry);
         for make in plan(&wanted, &present, &known, lately, most) {
-            let Some(svid) = first.shows(&make.key.source) else {
+            let Some(svid) = first.certificate_of(&make.key.source) else {
                 unmet = true; // Its certificate has not been issued yet.
                 continue;
             };
             if spread && make.replaces.is_none() {
-                tokio::time::sleep(part(WARM_SPREAD, jitter())).await;
+                tokio::time::sleep(jitter(WARM_SPREAD, jitter())).await;
                 spread = false;
             }
             let Ok(place) = Arc::clone(&places).acquire_owned().await else { return };
-            let why = if make.replaces.is_some() { Made::Successor } else { Made::Ahead };
-            let at = make.replaces.unwrap_or_else(|| home(&make.key, pools.len()));
+            let why = if make.replaces.is_some() { OpenReason::Successor } else { OpenReason::Ahead };
+            let at = make.replaces.unwrap_or_else(|| home_worker(&make.key, pools.len()));
             let slot = host.slot(at, &make.key);
-            pools[at].make_aside(&make.key, &svid, &slot, why, Some(place));
-            tokio::time::sleep(WARM_PAUSE + part(WARM_PAUSE, jitter())).await;
+            pools[at].open_link_in_background(&make.key, &svid, &slot, why, Some(place));
+            tokio::time::sleep(WARM_PAUSE + jitter(WARM_PAUSE, jitter())).await;
         }
         tokio::select! {
             changed = changed.changed() => {
@@ -167,12 +167,12 @@ async fn keep_warm(pools: &[Arc<Links>], live: &Live) {
 }
 
 /// Returns whether a link or a replacement may be needed but cannot be opened right now.
-fn is_unmet(entry: &Present) -> bool {
+fn needs_retry(entry: &SlotStatus) -> bool {
     entry.waits && entry.open == entry.aging
 }
 
 /// Adds the keys that have a link to `known`, and removes those that are no longer wanted.
-fn remember(known: &mut HashSet<LinkKey>, wanted: &[Wanted], present: &[Present]) {
+fn update_known_keys(known: &mut HashSet<LinkKey>, wanted: &[WarmTarget], present: &[SlotStatus]) {
     let leads: HashSet<_> = wanted
         .iter()
         .flat_map(|want| want.agents.iter().map(move |a| (&want.source, &want.destination, a)))
@@ -183,7 +183,7 @@ fn remember(known: &mut HashSet<LinkKey>, wanted: &[Wanted], present: &[Present]
 
 /// Returns the declared upstreams of local services, the backends of their routes, and the services
 /// called within `lately`.
-fn wanted(snapshot: &ProxySnapshot, present: &[Present], lately: Duration) -> Vec<Wanted> {
+fn warm_targets(snapshot: &ProxySnapshot, present: &[SlotStatus], lately: Duration) -> Vec<WarmTarget> {
     // The values are whether the pair is declared, and the time since it was last called.
     let mut pairs: BTreeMap<(SpiffeId, ServiceName), (bool, Option<Duration>)> = BTreeMap::new();
     for instance in snapshot.hosted.values() {
@@ -216,26 +216,26 @@ fn wanted(snapshot: &ProxySnapshot, present: &[Present], lately: Duration) -> Ve
         });
         let agents: BTreeSet<SocketAddr> = usable.map(|endpoint| endpoint.address).collect();
         let destination = snapshot.host.service_id(&service);
-        Some(Wanted { source, destination, declared, used, agents: agents.into_iter().collect() })
+        Some(WarmTarget { source, destination, declared, used, agents: agents.into_iter().collect() })
     };
     pairs.into_iter().filter_map(agents).collect()
 }
 
 /// Returns the worker for a key that no request has chosen one for.
-fn home(key: &LinkKey, workers: usize) -> usize {
+fn home_worker(key: &LinkKey, workers: usize) -> usize {
     let mut hasher = DefaultHasher::new();
     key.hash(&mut hasher);
     usize::try_from(hasher.finish() % workers.max(1) as u64).unwrap_or(0)
 }
 
 /// Returns the fraction of `whole` that `draw` selects.
-fn part(whole: Duration, draw: u64) -> Duration {
+fn jitter(whole: Duration, draw: u64) -> Duration {
     whole / 1000 * u32::try_from(draw % 1000).unwrap_or(0)
 }
 
-impl Links {
+impl WorkerLinks {
     /// Returns the certificate of a local identity, if it has one.
-    fn shows(&self, source: &SpiffeId) -> Option<Arc<SvidSource>> {
+    fn certificate_of(&self, source: &SpiffeId) -> Option<Arc<SvidSource>> {
         match source.as_service() {
             Some((_, service)) => self.identities.service(service),
             None => Some(self.identities.node()),

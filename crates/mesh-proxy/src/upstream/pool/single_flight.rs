@@ -14,7 +14,7 @@ use tokio::time::timeout;
 ///
 /// The caller must apply its own timeout. Cancel safe: the attempt continues, and the next request
 /// finds its result.
-pub(super) async fn found_or_made<T, E, M>(
+pub(super) async fn get_or_connect<T, E, M>(
     turns: &Arc<Mutex<()>>, runtime: &Handle, limit: Duration, find: impl Fn() -> Option<T>,
     make: impl Fn() -> M,
 ) -> Result<T, E>
@@ -82,7 +82,7 @@ mod tests {
                 }
             };
             let limit = Duration::from_secs(5);
-            let linked = found_or_made(&self.turns, &runtime, limit, find, make);
+            let linked = get_or_connect(&self.turns, &runtime, limit, find, make);
             timeout(patience, linked).await.is_ok()
         }
     }

@@ -14,8 +14,8 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout};
 
 use super::LinkKey;
-use super::choose::{Choice, Crowded, choose};
-use super::metrics::{LinkMetrics, Retired};
+use super::choose::{LinkChoice, SaturationReason, choose};
+use super::metrics::{LinkMetrics, RetireReason};
 use crate::upstream::pool::choose::LINKS_PER_KEY_MAX;
 
 /// Eviction closes the link limit divided by this value at once, so that the links do not all have
@@ -23,7 +23,7 @@ use crate::upstream::pool::choose::LINKS_PER_KEY_MAX;
 const LINKS_EVICTED: usize = 16;
 
 /// How often a request that is waiting for pool capacity checks for links that have become idle.
-const PLACE_LOOK: Duration = Duration::from_millis(50);
+const POOL_SLOT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The number of requests within `BORROWED_WITHIN` that use another worker's link before a worker
 /// opens its own.
@@ -40,14 +40,14 @@ pub(crate) const WARM_RETRY_MAX: Duration = Duration::from_secs(60);
 
 /// All links of the host, in one table per worker.
 #[derive(Debug)]
-pub(crate) struct Host {
-    tables: Box<[Table]>,
+pub(crate) struct LinkPool {
+    tables: Box<[SlotTable]>,
     /// One permit for each link that may be open.
     places: Arc<Semaphore>,
     max: usize,
     /// The number of requests waiting for a permit.
     waiting: AtomicUsize,
-    evicted: Mutex<Evicted>,
+    evicted: Mutex<EvictionState>,
     /// The declared (caller, service) pairs. The last link of such a pair is never closed for being
     /// idle.
     declared: Mutex<BTreeSet<(SpiffeId, SpiffeId)>>,
@@ -59,14 +59,14 @@ pub(crate) struct Host {
     pub(super) metrics: LinkMetrics,
 }
 
-type Table = Mutex<HashMap<LinkKey, Arc<Slot>>>;
+type SlotTable = Mutex<HashMap<LinkKey, Arc<LinkSlot>>>;
 
 /// A permit that is held for as long as its link is open.
-pub(super) type Place = Arc<OwnedSemaphorePermit>;
+pub(super) type LinkPermit = Arc<OwnedSemaphorePermit>;
 
 /// The state of the most recent eviction.
 #[derive(Debug, Default)]
-struct Evicted {
+struct EvictionState {
     /// The permits that are about to be released.
     leaving: Vec<Weak<OwnedSemaphorePermit>>,
     /// The earliest time for the next scan, set when too few links were idle.
@@ -75,16 +75,16 @@ struct Evicted {
 
 /// The links for one key on one worker, and the state that is kept for the key even without links.
 #[derive(Debug, Default)]
-pub(super) struct Slot {
-    state: Mutex<State>,
+pub(super) struct LinkSlot {
+    state: Mutex<SlotState>,
     /// Held while connecting, so that a cold key opens only one link.
     pub(super) connecting: Arc<tokio::sync::Mutex<()>>,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct SlotState {
     /// The links that accept new streams, in order of preference.
-    kept: Vec<Arc<Kept>>,
+    kept: Vec<Arc<PooledLink>>,
     /// When a request last asked for this key, in milliseconds of the pool's clock.
     used: Option<u64>,
     /// The start of the current window, and the number of requests in it that borrowed another
@@ -99,7 +99,7 @@ struct State {
 
 /// One pooled link.
 #[derive(Debug)]
-pub(super) struct Kept {
+pub(super) struct PooledLink {
     pub(super) link: LinkClient,
     used: AtomicU64,
     /// Whether a replacement is due.
@@ -109,7 +109,7 @@ pub(super) struct Kept {
 
 /// The state of one key on one worker, as input for prewarming.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Present {
+pub(super) struct SlotStatus {
     pub(super) key: LinkKey,
     pub(super) worker: usize,
     /// The number of links that accept streams, and how many of those are due for replacement.
@@ -122,19 +122,19 @@ pub(super) struct Present {
 }
 
 /// The result of looking for a link without waiting.
-pub(super) enum Found {
+pub(super) enum LinkLookup {
     Link(LinkClient),
     /// The link is usable but saturated, so another should be opened.
-    Crowded(LinkClient, Crowded),
+    Crowded(LinkClient, SaturationReason),
     Nothing,
 }
 
-impl Host {
+impl LinkPool {
     /// Creates an empty pool that allows `max` open links.
     pub(crate) fn new(workers: usize, max: usize, metrics: LinkMetrics) -> Arc<Self> {
         let max = max.max(1);
         Arc::new(Self {
-            tables: (0..workers.max(1)).map(|_| Table::default()).collect(),
+            tables: (0..workers.max(1)).map(|_| SlotTable::default()).collect(),
             places: Arc::new(Semaphore::new(max)),
             max,
             waiting: AtomicUsize::new(0),
@@ -148,7 +148,7 @@ impl Host {
     }
 
     /// Returns the slot of `key` on `worker`, creating it if necessary.
-    pub(super) fn slot(&self, worker: usize, key: &LinkKey) -> Arc<Slot> {
+    pub(super) fn slot(&self, worker: usize, key: &LinkKey) -> Arc<LinkSlot> {
         let mut table = lock(&self.tables[worker]);
         if let Some(slot) = table.get(key) {
             return Arc::clone(slot);
@@ -162,14 +162,14 @@ impl Host {
 
     /// Finds another worker's link for a key that this worker has none for. A saturated link is
     /// only returned if there is no other.
-    pub(super) fn borrow(&self, worker: usize, key: &LinkKey) -> Found {
-        let mut best = Found::Nothing;
+    pub(super) fn borrow(&self, worker: usize, key: &LinkKey) -> LinkLookup {
+        let mut best = LinkLookup::Nothing;
         for (_, table) in self.tables.iter().enumerate().filter(|(at, _)| *at != worker) {
             let Some(slot) = lock(table).get(key).cloned() else { continue };
             match slot.find(self.now()) {
-                Found::Link(link) => return Found::Link(link),
-                crowded @ Found::Crowded(..) => best = crowded,
-                Found::Nothing => {}
+                LinkLookup::Link(link) => return LinkLookup::Link(link),
+                crowded @ LinkLookup::Crowded(..) => best = crowded,
+                LinkLookup::Nothing => {}
             }
         }
         best
@@ -177,17 +177,17 @@ impl Host {
 
     /// Acquires a permit for one more link, evicting idle links if necessary. Waits if all links
     /// are busy, so the caller must apply a timeout. Cancel safe.
-    pub(super) async fn place(&self) -> Option<Place> {
+    pub(super) async fn acquire_permit(&self) -> Option<LinkPermit> {
         if let Ok(place) = Arc::clone(&self.places).try_acquire_owned() {
             return Some(Arc::new(place));
         }
-        let _waiting = Waiting::new(&self.waiting);
+        let _waiting = WaiterGuard::new(&self.waiting);
         // Reuse one future, so that it keeps its position in the queue.
         let mut acquiring = pin!(Arc::clone(&self.places).acquire_owned());
         loop {
             self.evict();
             // Check again periodically, because links that are busy now may become idle.
-            if let Ok(place) = timeout(PLACE_LOOK, acquiring.as_mut()).await {
+            if let Ok(place) = timeout(POOL_SLOT_POLL_INTERVAL, acquiring.as_mut()).await {
                 return place.ok().map(Arc::new);
             }
         }
@@ -204,27 +204,27 @@ impl Host {
         if missing == 0 || now < evicted.again {
             return;
         }
-        for (slot, kept) in self.idle().take(missing.max(self.max / LINKS_EVICTED)) {
-            self.retire(&slot, &kept, Retired::Evicted);
+        for (slot, kept) in self.idle_links().take(missing.max(self.max / LINKS_EVICTED)) {
+            self.retire(&slot, &kept, RetireReason::Evicted);
             // A stream may have started on it in the meantime.
             if kept.link.in_flight() == 0 {
                 evicted.leaving.push(Weak::clone(&kept.place));
             }
         }
         if evicted.leaving.len() < waiting {
-            let pause = u64::try_from(PLACE_LOOK.as_millis()).unwrap_or(u64::MAX);
+            let pause = u64::try_from(POOL_SLOT_POLL_INTERVAL.as_millis()).unwrap_or(u64::MAX);
             evicted.again = now.saturating_add(pause);
         }
     }
 
     /// Returns the idle links, least recently used first.
-    fn idle(&self) -> impl Iterator<Item = (Arc<Slot>, Arc<Kept>)> {
-        let mut idle: Vec<(u64, Arc<Slot>, Arc<Kept>)> = Vec::new();
+    fn idle_links(&self) -> impl Iterator<Item = (Arc<LinkSlot>, Arc<PooledLink>)> {
+        let mut idle: Vec<(u64, Arc<LinkSlot>, Arc<PooledLink>)> = Vec::new();
         for table in &self.tables {
             for slot in lock(table).values() {
                 let kept = slot.state().kept.clone();
                 let resting = kept.into_iter().filter(|kept| kept.link.load().streams == 0);
-                idle.extend(resting.map(|kept| (kept.used(), Arc::clone(slot), kept)));
+                idle.extend(resting.map(|kept| (kept.last_used(), Arc::clone(slot), kept)));
             }
         }
         idle.sort_unstable_by_key(|(used, ..)| *used);
@@ -232,13 +232,13 @@ impl Host {
     }
 
     /// Adds a new link as the least preferred one, and retires the links that it replaces.
-    pub(super) fn keep(&self, slot: &Slot, link: LinkClient, place: &Place) -> Arc<Kept> {
+    pub(super) fn insert(&self, slot: &LinkSlot, link: LinkClient, place: &LinkPermit) -> Arc<PooledLink> {
         let (used, aging) = (AtomicU64::new(self.now()), AtomicBool::new(false));
-        let kept = Arc::new(Kept { link, used, aging, place: Arc::downgrade(place) });
+        let kept = Arc::new(PooledLink { link, used, aging, place: Arc::downgrade(place) });
         let mut state = slot.state();
         (state.failures, state.retry, state.borrowed) = (0, 0, (0, 0));
         let leaves =
-            |kept: &Arc<Kept>| kept.aging.load(Ordering::Relaxed) || !kept.link.load().open;
+            |kept: &Arc<PooledLink>| kept.aging.load(Ordering::Relaxed) || !kept.link.load().open;
         let (old, fresh): (Vec<_>, Vec<_>) = state.kept.drain(..).partition(leaves);
         state.kept = fresh;
         // If there is another link, the new one is the second choice.
@@ -247,17 +247,17 @@ impl Host {
         drop(state);
         for kept in old {
             kept.link.close_gracefully();
-            self.metrics.retired(Retired::Aged);
+            self.metrics.retired(RetireReason::Aged);
         }
         if self.stopped.load(Ordering::SeqCst) {
-            self.retire(slot, &kept, Retired::Stopped);
+            self.retire(slot, &kept, RetireReason::Stopped);
         }
         kept
     }
 
     /// Stops using the link for new streams, and lets open ones finish. Each link is counted only
     /// once.
-    pub(super) fn retire(&self, slot: &Slot, kept: &Arc<Kept>, why: Retired) {
+    pub(super) fn retire(&self, slot: &LinkSlot, kept: &Arc<PooledLink>, why: RetireReason) {
         let mut state = slot.state();
         let before = state.kept.len();
         state.kept.retain(|other| !Arc::ptr_eq(other, kept));
@@ -270,24 +270,24 @@ impl Host {
     }
 
     /// Sets which callers declare which services as upstreams.
-    pub(super) fn declare(&self, pairs: BTreeSet<(SpiffeId, SpiffeId)>) {
+    pub(super) fn set_declared(&self, pairs: BTreeSet<(SpiffeId, SpiffeId)>) {
         *self.declared.lock().unwrap_or_else(PoisonError::into_inner) = pairs;
     }
 
     /// Retires an idle link, unless it is a caller's last link to a declared upstream, which the
     /// next request should find ready.
-    pub(super) fn idled(&self, key: &LinkKey, slot: &Slot, kept: &Arc<Kept>) {
+    pub(super) fn retire_idle(&self, key: &LinkKey, slot: &LinkSlot, kept: &Arc<PooledLink>) {
         // Hold the lock, so that one link remains if several become idle at once.
         let declared = self.declared.lock().unwrap_or_else(PoisonError::into_inner);
         let pair = (key.source.clone(), key.destination.clone());
-        if !declared.contains(&pair) || self.open_of(&pair) > 1 {
-            self.retire(slot, kept, Retired::Idle);
+        if !declared.contains(&pair) || self.count_links(&pair) > 1 {
+            self.retire(slot, kept, RetireReason::Idle);
         }
     }
 
     /// Returns the number of links from a caller to a service, across all of its agents.
-    fn open_of(&self, (source, destination): &(SpiffeId, SpiffeId)) -> usize {
-        let of = |table: &Table| -> usize {
+    fn count_links(&self, (source, destination): &(SpiffeId, SpiffeId)) -> usize {
+        let of = |table: &SlotTable| -> usize {
             let table = lock(table);
             let own = table
                 .iter()
@@ -299,7 +299,7 @@ impl Host {
 
     /// Retires every link of `worker` for which `unwanted` returns `true`.
     pub(super) fn retire_all(
-        &self, worker: usize, why: Retired, unwanted: impl Fn(&LinkKey, &Kept) -> bool,
+        &self, worker: usize, why: RetireReason, unwanted: impl Fn(&LinkKey, &PooledLink) -> bool,
     ) {
         let slots: Vec<_> = lock(&self.tables[worker])
             .iter()
@@ -328,12 +328,12 @@ impl Host {
     }
 
     /// Returns the status of every slot on all workers.
-    pub(super) fn present(&self) -> Vec<Present> {
+    pub(super) fn slot_statuses(&self) -> Vec<SlotStatus> {
         let now = self.now();
         let mut all = Vec::new();
         for (worker, table) in self.tables.iter().enumerate() {
             let table = lock(table);
-            all.extend(table.iter().map(|(key, slot)| slot.present(key, worker, now)));
+            all.extend(table.iter().map(|(key, slot)| slot.status(key, worker, now)));
         }
         all
     }
@@ -344,40 +344,40 @@ impl Host {
     }
 
     /// Returns the time since `kept` was last used.
-    pub(super) fn rested(&self, kept: &Kept) -> Duration {
-        Duration::from_millis(self.now().saturating_sub(kept.used()))
+    pub(super) fn idle_time(&self, kept: &PooledLink) -> Duration {
+        Duration::from_millis(self.now().saturating_sub(kept.last_used()))
     }
 }
 
-impl Slot {
-    fn state(&self) -> MutexGuard<'_, State> {
+impl LinkSlot {
+    fn state(&self) -> MutexGuard<'_, SlotState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Finds a link for a request at `now`.
-    pub(super) fn find(&self, now: u64) -> Found {
+    pub(super) fn find(&self, now: u64) -> LinkLookup {
         let mut state = self.state();
         state.used = Some(now);
-        let mut loads = [NONE; LINKS_PER_KEY_MAX];
+        let mut loads = [NO_LINK; LINKS_PER_KEY_MAX];
         for (load, kept) in loads.iter_mut().zip(&state.kept) {
             *load = kept.link.load();
         }
         let (at, crowded) = match choose(&loads) {
-            Choice::Use(at) => (at, None),
-            Choice::Add(at, why) => (at, Some(why)),
-            Choice::Make => return Found::Nothing,
+            LinkChoice::Use(at) => (at, None),
+            LinkChoice::Add(at, why) => (at, Some(why)),
+            LinkChoice::Make => return LinkLookup::Nothing,
         };
-        let Some(kept) = state.kept.get(at) else { return Found::Nothing };
+        let Some(kept) = state.kept.get(at) else { return LinkLookup::Nothing };
         kept.used.store(now, Ordering::Relaxed);
         match crowded {
-            None => Found::Link(kept.link.clone()),
-            Some(why) => Found::Crowded(kept.link.clone(), why),
+            None => LinkLookup::Link(kept.link.clone()),
+            Some(why) => LinkLookup::Crowded(kept.link.clone(), why),
         }
     }
 
     /// Counts a request that borrowed another worker's link. Returns whether this worker should
     /// open its own.
-    pub(super) fn borrowed(&self, now: u64) -> bool {
+    pub(super) fn record_borrow(&self, now: u64) -> bool {
         let mut state = self.state();
         let (since, count) = state.borrowed;
         let within = u64::try_from(BORROWED_WITHIN.as_millis()).unwrap_or(u64::MAX);
@@ -388,7 +388,7 @@ impl Slot {
 
     /// Returns whether a background attempt may start, which requires that none is in progress or
     /// has just failed. If so, it counts as in progress until `finish_opening`.
-    pub(super) fn opening(&self, now: u64) -> bool {
+    pub(super) fn try_start_opening(&self, now: u64) -> bool {
         let mut state = self.state();
         let may = !state.opening && now >= state.retry;
         state.opening |= may;
@@ -396,7 +396,7 @@ impl Slot {
     }
 
     /// Ends the attempt that `try_start_opening` started, and backs off if it failed.
-    pub(super) fn opened(&self, now: u64, made: bool) {
+    pub(super) fn finish_opening(&self, now: u64, made: bool) {
         let mut state = self.state();
         state.opening = false;
         if !made {
@@ -407,17 +407,17 @@ impl Slot {
     }
 
     /// Returns the number of links that accept streams and are not due for replacement.
-    pub(super) fn lasting(&self) -> usize {
+    pub(super) fn fresh_links(&self) -> usize {
         let state = self.state();
         let lasts =
-            |kept: &&Arc<Kept>| !kept.aging.load(Ordering::Relaxed) && kept.link.load().open;
+            |kept: &&Arc<PooledLink>| !kept.aging.load(Ordering::Relaxed) && kept.link.load().open;
         state.kept.iter().filter(lasts).count()
     }
 
-    fn present(&self, key: &LinkKey, worker: usize, now: u64) -> Present {
+    fn status(&self, key: &LinkKey, worker: usize, now: u64) -> SlotStatus {
         let state = self.state();
         let aging = state.kept.iter().filter(|kept| kept.aging.load(Ordering::Relaxed)).count();
-        Present {
+        SlotStatus {
             key: key.clone(),
             worker,
             open: state.kept.len(),
@@ -428,37 +428,37 @@ impl Slot {
     }
 
     /// Returns whether `kept` is a secondary link, as opposed to the preferred or only one.
-    pub(super) fn is_extra(&self, kept: &Arc<Kept>) -> bool {
+    pub(super) fn is_extra(&self, kept: &Arc<PooledLink>) -> bool {
         self.state().kept.iter().skip(1).any(|other| Arc::ptr_eq(other, kept))
     }
 }
 
-impl Kept {
-    fn used(&self) -> u64 {
+impl PooledLink {
+    fn last_used(&self) -> u64 {
         self.used.load(Ordering::Relaxed)
     }
 }
 
 /// Counts a request as waiting until dropped.
-struct Waiting<'a>(&'a AtomicUsize);
+struct WaiterGuard<'a>(&'a AtomicUsize);
 
-impl<'a> Waiting<'a> {
+impl<'a> WaiterGuard<'a> {
     fn new(count: &'a AtomicUsize) -> Self {
         count.fetch_add(1, Ordering::Relaxed);
         Self(count)
     }
 }
 
-impl Drop for Waiting<'_> {
+impl Drop for WaiterGuard<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
 /// The load of a link that does not exist.
-const NONE: Load = Load { open: false, streams: 0, streams_max: 0, bulk: 0 };
+const NO_LINK: Load = Load { open: false, streams: 0, streams_max: 0, bulk: 0 };
 
-fn lock(table: &Table) -> MutexGuard<'_, HashMap<LinkKey, Arc<Slot>>> {
+fn lock(table: &SlotTable) -> MutexGuard<'_, HashMap<LinkKey, Arc<LinkSlot>>> {
     table.lock().unwrap_or_else(PoisonError::into_inner)
 }
 

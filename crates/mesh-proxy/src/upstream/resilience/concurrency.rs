@@ -7,16 +7,16 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
 use mesh_core::resource::{Circuit, Protocol, Resilience};
 use mesh_traffic::breaker::{Calls, State};
-use mesh_traffic::concurrency::{Limit, Sample};
+use mesh_traffic::concurrency::{AdaptiveLimit, Sample};
 use mesh_traffic::retry::Outcome;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
-use super::Guard;
+use super::ServiceResilience;
 
 /// The in-flight counters, pending queue and circuit gate of one service.
 #[derive(Debug)]
-pub(super) struct Places {
+pub(super) struct ConcurrencyLimiter {
     taken: AtomicU32,
     /// Requests that are waiting for response headers, if the service has an adaptive limit. Only
     /// these count against that limit, so long-running streams do not crowd out other requests.
@@ -27,23 +27,23 @@ pub(super) struct Places {
     gate: AtomicU32,
     /// The current adaptive concurrency limit.
     bears: AtomicU32,
-    calls: Tally,
+    calls: OutcomeCounts,
     /// The outcomes of half-open probes.
-    probes: Tally,
+    probes: OutcomeCounts,
     took_us: AtomicU64,
     /// Requests that timed out.
     late: AtomicU32,
 }
 
 #[derive(Debug, Default)]
-struct Tally {
+struct OutcomeCounts {
     good: AtomicU32,
     failed: AtomicU32,
     spoiled: AtomicU32,
     lasting: AtomicU32,
 }
 
-impl Tally {
+impl OutcomeCounts {
     fn count(&self, good: bool) {
         let count = if good { &self.good } else { &self.failed };
         count.fetch_add(1, Ordering::Relaxed);
@@ -61,19 +61,19 @@ impl Tally {
 }
 
 /// The gate value of a closed circuit, which lets every request through.
-const CLOSED: u32 = u32::MAX;
+const CIRCUIT_CLOSED: u32 = u32::MAX;
 
-impl Default for Places {
+impl Default for ConcurrencyLimiter {
     fn default() -> Self {
         Self {
             taken: AtomicU32::new(0),
             awaited: AtomicU32::new(0),
             waiting: AtomicU32::new(0),
             freed: Notify::new(),
-            gate: AtomicU32::new(CLOSED),
-            bears: AtomicU32::new(Limit::default().get()),
-            calls: Tally::default(),
-            probes: Tally::default(),
+            gate: AtomicU32::new(CIRCUIT_CLOSED),
+            bears: AtomicU32::new(AdaptiveLimit::default().get()),
+            calls: OutcomeCounts::default(),
+            probes: OutcomeCounts::default(),
             took_us: AtomicU64::new(0),
             late: AtomicU32::new(0),
         }
@@ -82,7 +82,7 @@ impl Default for Places {
 
 /// The reason a request did not get a permit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum NoPlace {
+pub(crate) enum AcquireError {
     /// The circuit is open because the service is failing.
     Open,
     /// The concurrency limit is reached, and the pending queue is full or the wait timed out.
@@ -91,19 +91,19 @@ pub(crate) enum NoPlace {
 
 /// A concurrency permit, released on drop.
 #[derive(Debug)]
-pub(crate) struct Place {
-    guard: Arc<Guard>,
+pub(crate) struct Permit {
+    guard: Arc<ServiceResilience>,
     is_probe: bool,
     /// Whether the request counts as waiting for response headers.
     awaits: bool,
-    took: Took,
+    took: PermitLatency,
     /// Whether the request succeeded, once that is known.
     judged: Option<bool>,
 }
 
 /// The maximum number of requests in flight.
 #[derive(Clone, Copy, Debug)]
-struct Most {
+struct ConcurrencyLimit {
     all: u32,
     /// The adaptive limit on requests that are waiting for response headers, if enabled.
     awaited: Option<u32>,
@@ -111,61 +111,61 @@ struct Most {
 
 /// The latency of a request.
 #[derive(Clone, Copy, Debug)]
-enum Took {
+enum PermitLatency {
     /// Still waiting. The permit was granted at this instant.
     Since(Instant),
     /// The response started after this many microseconds.
     Us(u64),
 }
 
-impl Guard {
+impl ServiceResilience {
     /// Acquires a permit, waiting until `by` at the latest. Returns `None` if policy sets no limit.
-    pub(crate) async fn enter(
+    pub(crate) async fn acquire(
         self: &Arc<Self>, resilience: &Resilience, protocol: Protocol, by: Instant,
-    ) -> Result<Option<Place>, NoPlace> {
-        let Some(circuit) = counts(resilience) else { return Ok(None) };
+    ) -> Result<Option<Permit>, AcquireError> {
+        let Some(circuit) = circuit_settings(resilience) else { return Ok(None) };
         let places = &self.places;
-        let is_probe = places.pass().ok_or(NoPlace::Open)?;
-        let most = || places.most(&circuit, protocol, resilience.adaptive);
+        let is_probe = places.pass_gate().ok_or(AcquireError::Open)?;
+        let most = || places.limit(&circuit, protocol, resilience.adaptive);
         let awaits = most().awaited.is_some();
-        if places.take(most()) {
-            return Ok(Some(self.place(is_probe, awaits)));
+        if places.try_take(most()) {
+            return Ok(Some(self.new_permit(is_probe, awaits)));
         }
         places.wait(most, circuit.max_pending, by).await?;
-        let place = self.place(is_probe, awaits);
+        let place = self.new_permit(is_probe, awaits);
         // The outcomes of other requests may have opened the circuit in the meantime.
-        let is_open = !is_probe && places.gate.load(Ordering::Relaxed) != CLOSED;
-        if is_open { Err(NoPlace::Open) } else { Ok(Some(place)) }
+        let is_open = !is_probe && places.gate.load(Ordering::Relaxed) != CIRCUIT_CLOSED;
+        if is_open { Err(AcquireError::Open) } else { Ok(Some(place)) }
     }
 
     /// Like `acquire`, but fails instead of waiting.
-    pub(crate) fn enter_now(
+    pub(crate) fn try_acquire(
         self: &Arc<Self>, resilience: &Resilience, protocol: Protocol,
-    ) -> Result<Option<Place>, NoPlace> {
-        let Some(circuit) = counts(resilience) else { return Ok(None) };
+    ) -> Result<Option<Permit>, AcquireError> {
+        let Some(circuit) = circuit_settings(resilience) else { return Ok(None) };
         let places = &self.places;
-        if places.gate.load(Ordering::Relaxed) != CLOSED {
-            return Err(NoPlace::Open);
+        if places.gate.load(Ordering::Relaxed) != CIRCUIT_CLOSED {
+            return Err(AcquireError::Open);
         }
-        let most = places.most(&circuit, protocol, resilience.adaptive);
-        match places.take(most) {
-            true => Ok(Some(self.place(false, most.awaited.is_some()))),
-            false => Err(NoPlace::Full),
+        let most = places.limit(&circuit, protocol, resilience.adaptive);
+        match places.try_take(most) {
+            true => Ok(Some(self.new_permit(false, most.awaited.is_some()))),
+            false => Err(AcquireError::Full),
         }
     }
 
     /// Creates the permit for a slot that has already been taken.
-    fn place(self: &Arc<Self>, is_probe: bool, awaits: bool) -> Place {
-        let took = Took::Since(Instant::now());
-        Place { guard: Arc::clone(self), is_probe, awaits, took, judged: None }
+    fn new_permit(self: &Arc<Self>, is_probe: bool, awaits: bool) -> Permit {
+        let took = PermitLatency::Since(Instant::now());
+        Permit { guard: Arc::clone(self), is_probe, awaits, took, judged: None }
     }
 
     /// Returns the number of requests in flight and the limit, or `None` if policy sets no limit.
-    pub(super) fn under_way(
+    pub(super) fn in_flight(
         &self, resilience: &Resilience, protocol: Protocol,
     ) -> Option<(u32, u32)> {
-        let circuit = counts(resilience)?;
-        let Most { all, awaited } = self.places.most(&circuit, protocol, resilience.adaptive);
+        let circuit = circuit_settings(resilience)?;
+        let ConcurrencyLimit { all, awaited } = self.places.limit(&circuit, protocol, resilience.adaptive);
         let (now, most) = match awaited.filter(|awaited| *awaited < all) {
             Some(awaited) => (&self.places.awaited, awaited),
             None => (&self.places.taken, all),
@@ -174,7 +174,7 @@ impl Guard {
     }
 
     /// Returns and resets the request counts, probe counts and latency sample for the evaluator.
-    pub(super) fn calls(&self) -> (Calls, Calls, Sample) {
+    pub(super) fn take_counts(&self) -> (Calls, Calls, Sample) {
         let places = &self.places;
         let (calls, probes) = (places.calls.take(), places.probes.take());
         let sample = Sample {
@@ -189,7 +189,7 @@ impl Guard {
     /// Publishes the circuit state and the adaptive limit `bears` for subsequent requests.
     pub(super) fn publish(&self, state: State, probes: u32, bears: u32) {
         let gate = match state {
-            State::Closed => CLOSED,
+            State::Closed => CIRCUIT_CLOSED,
             State::Open { .. } => 0,
             State::HalfOpen { .. } => probes,
         };
@@ -202,33 +202,33 @@ impl Guard {
 }
 
 /// Returns the circuit breaker settings that apply, or `None` if requests are not limited.
-fn counts(resilience: &Resilience) -> Option<Cow<'_, Circuit>> {
+fn circuit_settings(resilience: &Resilience) -> Option<Cow<'_, Circuit>> {
     let usual = || resilience.adaptive.then(|| Cow::Owned(Circuit::default()));
     resilience.circuit.as_deref().map(Cow::Borrowed).or_else(usual)
 }
 
-impl Places {
+impl ConcurrencyLimiter {
     /// Returns the current concurrency limit.
-    fn most(&self, circuit: &Circuit, protocol: Protocol, is_adaptive: bool) -> Most {
+    fn limit(&self, circuit: &Circuit, protocol: Protocol, is_adaptive: bool) -> ConcurrencyLimit {
         if !protocol.is_http() {
-            return Most { all: circuit.max_connections, awaited: None };
+            return ConcurrencyLimit { all: circuit.max_connections, awaited: None };
         }
         let awaited = is_adaptive.then(|| self.bears.load(Ordering::Relaxed));
-        Most { all: circuit.max_requests, awaited }
+        ConcurrencyLimit { all: circuit.max_requests, awaited }
     }
 
     /// Returns `None` if the circuit rejects the request, and otherwise whether it passes as a
     /// probe.
-    fn pass(&self) -> Option<bool> {
-        if self.gate.load(Ordering::Relaxed) == CLOSED {
+    fn pass_gate(&self) -> Option<bool> {
+        if self.gate.load(Ordering::Relaxed) == CIRCUIT_CLOSED {
             return Some(false);
         }
-        let less = |left: u32| if left == CLOSED { Some(CLOSED) } else { left.checked_sub(1) };
+        let less = |left: u32| if left == CIRCUIT_CLOSED { Some(CIRCUIT_CLOSED) } else { left.checked_sub(1) };
         let before = self.gate.fetch_update(Ordering::Relaxed, Ordering::Relaxed, less).ok()?;
-        Some(before != CLOSED)
+        Some(before != CIRCUIT_CLOSED)
     }
 
-    fn take(&self, most: Most) -> bool {
+    fn try_take(&self, most: ConcurrencyLimit) -> bool {
         // This must be sequentially consistent with `waiting`, or a releasing task and a waiting
         // task could miss each other.
         let one_of = |taken: &AtomicU32, most: u32| {
@@ -252,7 +252,7 @@ impl Places {
     }
 
     /// Releases one of the slots that `taken` counts.
-    fn free(&self, taken: &AtomicU32) {
+    fn release(&self, taken: &AtomicU32) {
         taken.fetch_sub(1, Ordering::SeqCst);
         if self.waiting.load(Ordering::SeqCst) > 0 {
             self.freed.notify_one();
@@ -260,51 +260,51 @@ impl Places {
     }
 
     async fn wait(
-        &self, most: impl Fn() -> Most, pending: u32, by: Instant,
-    ) -> Result<(), NoPlace> {
+        &self, most: impl Fn() -> ConcurrencyLimit, pending: u32, by: Instant,
+    ) -> Result<(), AcquireError> {
         let more = |waiting: u32| (waiting < pending).then(|| waiting + 1);
         if self.waiting.fetch_update(Ordering::SeqCst, Ordering::SeqCst, more).is_err() {
-            return Err(NoPlace::Full);
+            return Err(AcquireError::Full);
         }
-        let _waiting = Waiting(&self.waiting);
+        let _waiting = PendingGuard(&self.waiting);
         loop {
             let mut freed = pin!(self.freed.notified());
             freed.as_mut().enable();
-            if self.take(most()) {
+            if self.try_take(most()) {
                 return Ok(());
             }
-            timeout_at(by, freed).await.map_err(|_| NoPlace::Full)?;
+            timeout_at(by, freed).await.map_err(|_| AcquireError::Full)?;
         }
     }
 }
 
 /// Counts a request as pending until dropped.
-struct Waiting<'a>(&'a AtomicU32);
+struct PendingGuard<'a>(&'a AtomicU32);
 
-impl Drop for Waiting<'_> {
+impl Drop for PendingGuard<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::SeqCst);
     }
 }
 
-impl Place {
+impl Permit {
     /// Records that the response has started but its outcome is not known yet.
-    pub(crate) fn answered(&mut self) {
-        self.took = Took::Us(self.took.us());
-        self.awaits_no_more();
+    pub(crate) fn response_started(&mut self) {
+        self.took = PermitLatency::Us(self.took.micros());
+        self.release_adaptive_slot();
     }
 
-    fn awaits_no_more(&mut self) {
+    fn release_adaptive_slot(&mut self) {
         if std::mem::take(&mut self.awaits) {
             let places = &self.guard.places;
-            places.free(&places.awaited);
+            places.release(&places.awaited);
         }
     }
 
     /// Records the request's outcome. Only the first outcome counts, except that a later failure
     /// overrides a success.
-    pub(crate) fn judge(&mut self, outcome: Outcome) {
-        self.awaits_no_more();
+    pub(crate) fn record_outcome(&mut self, outcome: Outcome) {
+        self.release_adaptive_slot();
         let places = &self.guard.places;
         let good = outcome.is_good();
         match self.judged.replace(good) {
@@ -334,7 +334,7 @@ impl Place {
         }
         places.calls.count(good);
         if good {
-            places.took_us.fetch_add(self.took.us(), Ordering::Relaxed);
+            places.took_us.fetch_add(self.took.micros(), Ordering::Relaxed);
             return;
         }
         if outcome == Outcome::TooSlow {
@@ -344,21 +344,21 @@ impl Place {
     }
 }
 
-impl Drop for Place {
+impl Drop for Permit {
     fn drop(&mut self) {
-        self.awaits_no_more();
+        self.release_adaptive_slot();
         let places = &self.guard.places;
         if self.is_probe && self.judged == Some(true) {
             places.probes.lasting.fetch_sub(1, Ordering::Relaxed);
             places.probes.count(true);
             self.guard.seen.notify_one();
         }
-        places.free(&places.taken);
+        places.release(&places.taken);
     }
 }
 
-impl Took {
-    fn us(self) -> u64 {
+impl PermitLatency {
+    fn micros(self) -> u64 {
         match self {
             Self::Since(began) => u64::try_from(began.elapsed().as_micros()).unwrap_or(u64::MAX),
             Self::Us(us) => us,

@@ -9,39 +9,39 @@ use mesh_core::name::ServiceName;
 use mesh_core::resource::{Circuit, Endpoint, Outlier};
 use mesh_core::snapshot::ProxySnapshot;
 use mesh_traffic::breaker::State;
-use mesh_traffic::outlier::{Standing, step};
+use mesh_traffic::outlier::{EjectionState, step};
 use tokio::time::sleep;
 
-use super::{Guard, Guards, KeyRef, Learned};
-use crate::state::config_store::Live;
-use crate::upstream::resilience::GUARD_LOOK;
+use super::{ServiceResilience, ResilienceRegistry, InstanceKeyRef, EvaluatorState};
+use crate::state::config_store::ConfigStore;
+use crate::upstream::resilience::RESILIENCE_INTERVAL;
 
 /// The delay before an evaluation after an event that may change the outcome.
-const GUARD_PAUSE: Duration = Duration::from_millis(2);
+const RESILIENCE_DEBOUNCE: Duration = Duration::from_millis(2);
 
 /// Evaluates all services periodically and whenever a worker signals an event, until the worker
 /// stops.
-pub(crate) async fn keep(guards: Arc<Guards>, live: Arc<Live>) {
+pub(crate) async fn run_evaluator(guards: Arc<ResilienceRegistry>, live: Arc<ConfigStore>) {
     loop {
         let is_idle = guards.services.read().unwrap_or_else(PoisonError::into_inner).is_empty();
         let due = async {
             if is_idle {
                 std::future::pending::<()>().await;
             }
-            sleep(GUARD_LOOK).await;
+            sleep(RESILIENCE_INTERVAL).await;
         };
         tokio::select! {
             () = due => {}
             // Pause briefly, because a service that fails fast signals very often.
-            () = guards.seen.notified() => sleep(GUARD_PAUSE).await,
+            () = guards.seen.notified() => sleep(RESILIENCE_DEBOUNCE).await,
         }
-        guards.look(&live.load());
+        guards.evaluate(&live.load());
     }
 }
 
-impl Guards {
+impl ResilienceRegistry {
     /// Evaluates everything observed since the last run.
-    pub(super) fn look(&self, snapshot: &ProxySnapshot) {
+    pub(super) fn evaluate(&self, snapshot: &ProxySnapshot) {
         let now_ms = self.now_ms();
         let mut services = self.services.write().unwrap_or_else(PoisonError::into_inner);
         services.retain(|service, _| {
@@ -59,7 +59,7 @@ impl Guards {
             let Some(routes) = snapshot.routes.get(&service) else { continue };
             let policy = &routes.resilience;
             let circuit = policy.circuit.as_deref().unwrap_or(&usual);
-            self.look_at_calls(&service, &guard, circuit, now_ms);
+            self.evaluate_circuit(&service, &guard, circuit, now_ms);
             let outside = routes.outside.as_ref().and_then(|_| self.names.endpoints(&service));
             let endpoints = outside.as_ref().or(snapshot.endpoints.get(&service));
             let usable: Vec<&Endpoint> = endpoints
@@ -68,24 +68,24 @@ impl Guards {
                 .filter(|endpoint| policy.outlier.is_some() && endpoint.state.usable())
                 .collect();
             let outlier = policy.outlier.as_deref().copied().unwrap_or_default();
-            let left_out = self.look_at_endpoints(&service, &guard, outlier, &usable, now_ms);
+            let left_out = self.evaluate_outliers(&service, &guard, outlier, &usable, now_ms);
             guard.out.store(left_out, Ordering::Relaxed);
             out += left_out;
         }
         self.out.store(out, Ordering::Relaxed);
     }
 
-    fn look_at_calls(&self, service: &ServiceName, guard: &Guard, circuit: &Circuit, now_ms: u64) {
-        let (calls, probes, sample) = guard.calls();
+    fn evaluate_circuit(&self, service: &ServiceName, guard: &ServiceResilience, circuit: &Circuit, now_ms: u64) {
+        let (calls, probes, sample) = guard.take_counts();
         let mut learned = guard.learned.lock().unwrap_or_else(PoisonError::into_inner);
         learned.add(sample, now_ms);
-        let Learned { breaker, limit, .. } = &mut *learned;
+        let EvaluatorState { breaker, limit, .. } = &mut *learned;
         let before = breaker.state();
         *breaker = breaker.step(circuit, now_ms, calls, probes);
         let state = breaker.state();
         if state != before {
             tracing::info!(%service, ?state, "circuit changed");
-            self.metrics.circuit(service, state != State::Closed);
+            self.metrics.set_circuit_open(service, state != State::Closed);
         }
         // While half open, the gate holds the number of remaining probes and must not be reset.
         if state != before || !matches!(state, State::HalfOpen { .. }) {
@@ -95,8 +95,8 @@ impl Guards {
 
     /// Evaluates outlier detection for `service` and returns the number of ejected or probing
     /// endpoints. Endpoints that are not `usable` are forgotten, and start afresh when they return.
-    fn look_at_endpoints(
-        &self, service: &ServiceName, guard: &Guard, policy: Outlier, usable: &[&Endpoint],
+    fn evaluate_outliers(
+        &self, service: &ServiceName, guard: &ServiceResilience, policy: Outlier, usable: &[&Endpoint],
         now_ms: u64,
     ) -> usize {
         let all = guard.endpoints.read().unwrap_or_else(PoisonError::into_inner);
@@ -106,19 +106,19 @@ impl Guards {
         let known = all.len();
         let watched: Vec<_> = usable
             .iter()
-            .filter_map(|endpoint| all.get_key_value(&KeyRef(&endpoint.node, &endpoint.instance)))
+            .filter_map(|endpoint| all.get_key_value(&InstanceKeyRef(&endpoint.node, &endpoint.instance)))
             .map(|(key, watched)| (key.clone(), Arc::clone(watched)))
             .collect();
         drop(all);
-        let mut seen: Vec<_> = watched.iter().map(|(_, watched)| watched.take()).collect();
+        let mut seen: Vec<_> = watched.iter().map(|(_, watched)| watched.take_interval()).collect();
         step(&policy, now_ms, usable.len(), &mut seen);
         let mut out = 0;
         for (((node, instance), watched), (record, _)) in watched.iter().zip(seen) {
-            if watched.put(record) {
+            if watched.apply(record) {
                 tracing::warn!(%service, %node, %instance, "endpoint fails and is left out");
                 self.metrics.ejected(service);
             }
-            out += usize::from(record.standing() != Standing::In);
+            out += usize::from(record.standing() != EjectionState::In);
         }
         if watched.len() < known {
             let mut all = guard.endpoints.write().unwrap_or_else(PoisonError::into_inner);
@@ -126,7 +126,7 @@ impl Guards {
                 usable.iter().any(|one| one.node == *node && one.instance == *instance)
             });
         }
-        self.metrics.out(service, out);
+        self.metrics.set_ejected(service, out);
         out
     }
 }

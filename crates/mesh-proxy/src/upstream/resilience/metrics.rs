@@ -9,29 +9,29 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct To {
+struct DstLabels {
     dst: String,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct Why {
+struct DstReasonLabels {
     dst: String,
     reason: &'static str,
 }
 
 /// Resilience metrics of the caller's side. Clones share them.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct GuardMetrics {
-    retries: Family<Why, Counter>,
-    hedges: Family<To, Counter>,
-    fallbacks: Family<Why, Counter>,
-    ejections: Family<To, Counter>,
-    ejected: Family<To, Gauge>,
-    circuits: Family<To, Gauge>,
-    broken: Family<To, Counter>,
+pub(crate) struct ResilienceMetrics {
+    retries: Family<DstReasonLabels, Counter>,
+    hedges: Family<DstLabels, Counter>,
+    fallbacks: Family<DstReasonLabels, Counter>,
+    ejections: Family<DstLabels, Counter>,
+    ejected: Family<DstLabels, Gauge>,
+    circuits: Family<DstLabels, Gauge>,
+    broken: Family<DstLabels, Counter>,
 }
 
-impl GuardMetrics {
+impl ResilienceMetrics {
     /// Creates the metrics and registers them in `registry`.
     pub(crate) fn register(registry: &mut Registry) -> Self {
         let metrics = Self::default();
@@ -48,46 +48,46 @@ impl GuardMetrics {
     }
 
     /// Returns the counter of aborted responses from `service`.
-    pub(crate) fn broken(&self, service: &ServiceName) -> Counter {
-        self.broken.get_or_create_owned(&To::new(service))
+    pub(crate) fn aborted_responses(&self, service: &ServiceName) -> Counter {
+        self.broken.get_or_create_owned(&DstLabels::new(service))
     }
 
     pub(crate) fn retried(&self, service: &ServiceName, after: Outcome) {
         let reason = after.as_str();
-        self.retries.get_or_create(&Why { dst: service.to_string(), reason }).inc();
+        self.retries.get_or_create(&DstReasonLabels { dst: service.to_string(), reason }).inc();
     }
 
     pub(crate) fn hedged(&self, service: &ServiceName) {
-        self.hedges.get_or_create(&To::new(service)).inc();
+        self.hedges.get_or_create(&DstLabels::new(service)).inc();
     }
 
     /// Counts a fallback response. `reason` is the code of the error that it replaced.
     pub(crate) fn fell_back(&self, service: &ServiceName, reason: &'static str) {
-        self.fallbacks.get_or_create(&Why { dst: service.to_string(), reason }).inc();
+        self.fallbacks.get_or_create(&DstReasonLabels { dst: service.to_string(), reason }).inc();
     }
 
     pub(super) fn ejected(&self, service: &ServiceName) {
-        self.ejections.get_or_create(&To::new(service)).inc();
+        self.ejections.get_or_create(&DstLabels::new(service)).inc();
     }
 
-    pub(super) fn out(&self, service: &ServiceName, endpoints: usize) {
+    pub(super) fn set_ejected(&self, service: &ServiceName, endpoints: usize) {
         let endpoints = i64::try_from(endpoints).unwrap_or(i64::MAX);
-        self.ejected.get_or_create(&To::new(service)).set(endpoints);
+        self.ejected.get_or_create(&DstLabels::new(service)).set(endpoints);
     }
 
     /// Removes the gauges of a service that is no longer used. Its counters remain.
     pub(super) fn forget(&self, service: &ServiceName) {
-        let to = To::new(service);
+        let to = DstLabels::new(service);
         self.ejected.remove(&to);
         self.circuits.remove(&to);
     }
 
-    pub(super) fn circuit(&self, service: &ServiceName, is_open: bool) {
-        self.circuits.get_or_create(&To::new(service)).set(i64::from(is_open));
+    pub(super) fn set_circuit_open(&self, service: &ServiceName, is_open: bool) {
+        self.circuits.get_or_create(&DstLabels::new(service)).set(i64::from(is_open));
     }
 }
 
-impl To {
+impl DstLabels {
     fn new(service: &ServiceName) -> Self {
         Self { dst: service.to_string() }
     }

@@ -4,13 +4,13 @@ use std::sync::atomic::{AtomicU8, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use mesh_core::resource::Outlier;
-use mesh_traffic::outlier::{Fault, Record, Seen, Standing};
+use mesh_traffic::outlier::{EjectionReason, OutlierRecord, IntervalStats, EjectionState};
 use mesh_traffic::retry::Outcome;
 use tokio::sync::Notify;
 
 /// The outlier statistics and ejection state of one endpoint.
 #[derive(Debug, Default)]
-pub(super) struct Watched {
+pub(super) struct EndpointStats {
     /// `ACTIVE`, `EJECTED` or `PROBING`.
     standing: AtomicU8,
     /// The result of the probe: `PROBE_PENDING`, `PROBE_PASSED` or `PROBE_FAILED`.
@@ -28,39 +28,39 @@ pub(super) struct Watched {
     good: AtomicU32,
     spoiled: AtomicU32,
     /// Only updated by the evaluator.
-    record: Mutex<Record>,
+    record: Mutex<OutlierRecord>,
 }
 
 /// The endpoint receives requests.
-const IN: u8 = 0;
+const ACTIVE: u8 = 0;
 /// The endpoint receives no requests.
-const OUT: u8 = 1;
+const EJECTED: u8 = 1;
 /// The endpoint receives a single probe request.
-const TRIAL: u8 = 2;
+const PROBING: u8 = 2;
 
 /// The probe has no result yet.
-const OPEN: u8 = 0;
-const PASSED: u8 = 1;
-const FAILED: u8 = 2;
+const PROBE_PENDING: u8 = 0;
+const PROBE_PASSED: u8 = 1;
+const PROBE_FAILED: u8 = 2;
 
-impl Watched {
-    pub(super) fn is_out(&self) -> bool {
-        self.standing.load(Ordering::Relaxed) == OUT
+impl EndpointStats {
+    pub(super) fn is_ejected(&self) -> bool {
+        self.standing.load(Ordering::Relaxed) == EJECTED
     }
 
     /// Returns when the ejection ends, on the registry's clock, and its reason.
-    pub(super) fn out(&self) -> Option<(u64, Option<Fault>)> {
+    pub(super) fn ejection(&self) -> Option<(u64, Option<EjectionReason>)> {
         let record = *self.record.lock().unwrap_or_else(PoisonError::into_inner);
         match record.standing() {
-            Standing::Out { until_ms } => Some((until_ms, record.fault())),
-            Standing::In | Standing::Trial { .. } => None,
+            EjectionState::Out { until_ms } => Some((until_ms, record.fault())),
+            EjectionState::In | EjectionState::Trial { .. } => None,
         }
     }
 
     /// Returns the current record and the statistics since the last call, and resets the interval
     /// counters.
-    pub(super) fn take(&self) -> (Record, Seen) {
-        let seen = Seen {
+    pub(super) fn take_interval(&self) -> (OutlierRecord, IntervalStats) {
+        let seen = IntervalStats {
             server_errors: self
                 .server_errors
                 .load(Ordering::Relaxed)
@@ -74,9 +74,9 @@ impl Watched {
             calls: self.calls.swap(0, Ordering::Relaxed),
             good: self.good.swap(0, Ordering::Relaxed),
             spoiled: self.spoiled.swap(0, Ordering::Relaxed),
-            trial: match self.trial.swap(OPEN, Ordering::Relaxed) {
-                PASSED => Some(true),
-                FAILED => Some(false),
+            trial: match self.trial.swap(PROBE_PENDING, Ordering::Relaxed) {
+                PROBE_PASSED => Some(true),
+                PROBE_FAILED => Some(false),
                 _ => None,
             },
         };
@@ -84,31 +84,31 @@ impl Watched {
     }
 
     /// Applies `next`, and returns whether the endpoint has just been ejected.
-    pub(super) fn put(&self, next: Record) -> bool {
+    pub(super) fn apply(&self, next: OutlierRecord) -> bool {
         let mut record = self.record.lock().unwrap_or_else(PoisonError::into_inner);
         let before = std::mem::replace(&mut *record, next).standing();
         if before == next.standing() {
             return false;
         }
         // The failures that caused this transition no longer count.
-        self.forget();
-        self.ended_well();
+        self.reset_failures();
+        self.reset_late_failures();
         let (standing, ejected) = match next.standing() {
-            Standing::In => (IN, false),
-            Standing::Out { .. } => (OUT, true),
-            Standing::Trial { .. } => (TRIAL, false),
+            EjectionState::In => (ACTIVE, false),
+            EjectionState::Out { .. } => (EJECTED, true),
+            EjectionState::Trial { .. } => (PROBING, false),
         };
         self.standing.store(standing, Ordering::Relaxed);
         ejected
     }
 
     /// Resets the consecutive failure counts after a response started successfully.
-    fn forget(&self) {
+    fn reset_failures(&self) {
         clear(&[&self.server_errors, &self.gateway_errors, &self.unanswered]);
     }
 
     /// Resets the late failure counts after a response ended successfully.
-    fn ended_well(&self) {
+    fn reset_late_failures(&self) {
         clear(&[&self.cut, &self.failed]);
     }
 }
@@ -122,35 +122,35 @@ fn clear(counts: &[&AtomicU32]) {
 
 /// One attempt on an endpoint that is subject to outlier detection.
 #[derive(Debug)]
-pub(crate) struct Attempt {
-    watched: Arc<Watched>,
+pub(crate) struct OutlierAttempt {
+    watched: Arc<EndpointStats>,
     policy: Outlier,
     /// Whether this is the probe that decides if the endpoint returns to service.
     is_trial: bool,
     seen: Arc<Notify>,
 }
 
-impl Attempt {
-    pub(super) fn new(watched: Arc<Watched>, policy: Outlier, seen: Arc<Notify>) -> Self {
+impl OutlierAttempt {
+    pub(super) fn new(watched: Arc<EndpointStats>, policy: Outlier, seen: Arc<Notify>) -> Self {
         let relaxed = Ordering::Relaxed;
-        let is_trial = watched.standing.compare_exchange(TRIAL, OUT, relaxed, relaxed).is_ok();
+        let is_trial = watched.standing.compare_exchange(PROBING, EJECTED, relaxed, relaxed).is_ok();
         Self { watched, policy, is_trial, seen }
     }
 
     /// Records the outcome when the response starts, or when it is clear that none will. After a
     /// successful start, returns an observer for the rest of the response.
-    pub(crate) fn ended(self, outcome: Outcome) -> Option<Rest> {
-        let rest = outcome.is_good().then(|| Rest(Some(Left::Judged(Arc::clone(&self.watched)))));
+    pub(crate) fn finish(self, outcome: Outcome) -> Option<ResponseObserver> {
+        let rest = outcome.is_good().then(|| ResponseObserver(Some(ObserverState::Judged(Arc::clone(&self.watched)))));
         self.count(outcome);
         rest
     }
 
     /// Records that the response has started but its outcome is not known yet. A probe passes at
     /// this point, because the first message of a stream may take a long time.
-    pub(crate) fn open(self) -> Option<Rest> {
+    pub(crate) fn defer(self) -> Option<ResponseObserver> {
         match self.is_trial {
-            true => self.ended(GOOD),
-            false => Some(Rest(Some(Left::Open(Box::new(self))))),
+            true => self.finish(GOOD),
+            false => Some(ResponseObserver(Some(ObserverState::Open(Box::new(self))))),
         }
     }
 
@@ -158,13 +158,13 @@ impl Attempt {
         let Self { watched, policy, is_trial, seen } = self;
         let good = outcome.is_good();
         if is_trial {
-            watched.trial.store(if good { PASSED } else { FAILED }, Ordering::Relaxed);
+            watched.trial.store(if good { PROBE_PASSED } else { PROBE_FAILED }, Ordering::Relaxed);
             return seen.notify_one();
         }
         watched.calls.fetch_add(1, Ordering::Relaxed);
         if good {
             watched.good.fetch_add(1, Ordering::Relaxed);
-            return watched.forget();
+            return watched.reset_failures();
         }
         let reached = |count: &AtomicU32, limit: u32| {
             let now = count.fetch_add(1, Ordering::Relaxed).saturating_add(1);
@@ -192,35 +192,35 @@ impl Attempt {
 /// Observes the rest of a response that started successfully. If it is dropped, the response counts
 /// as complete, because a client that leaves early says nothing about the endpoint.
 #[derive(Debug)]
-pub(crate) struct Rest(Option<Left>);
+pub(crate) struct ResponseObserver(Option<ObserverState>);
 
 #[derive(Debug)]
-enum Left {
+enum ObserverState {
     /// The first part decides the outcome. It is either a gRPC message or a status without any
     /// message.
-    Open(Box<Attempt>),
+    Open(Box<OutlierAttempt>),
     /// The response has already been counted as a success.
-    Judged(Arc<Watched>),
+    Judged(Arc<EndpointStats>),
 }
 
-impl Rest {
+impl ResponseObserver {
     /// Discards the observation, because the proxy ended the response and the endpoint is not
     /// responsible.
-    pub(crate) fn forget(mut self) {
+    pub(crate) fn discard(mut self) {
         self.0 = None;
     }
 
     /// Observes a body part, or the end of the response with the outcome `failed`.
-    pub(crate) fn see(&mut self, failed: Option<Outcome>) {
+    pub(crate) fn observe(&mut self, failed: Option<Outcome>) {
         match (&self.0, failed) {
-            (Some(Left::Open(_)), _) | (Some(Left::Judged(_)), Some(_)) => {}
-            (Some(Left::Judged(_)), None) | (None, _) => return,
+            (Some(ObserverState::Open(_)), _) | (Some(ObserverState::Judged(_)), Some(_)) => {}
+            (Some(ObserverState::Judged(_)), None) | (None, _) => return,
         }
         match self.0.take() {
-            Some(Left::Open(attempt)) => {
-                *self = attempt.ended(failed.unwrap_or(GOOD)).unwrap_or(Self(None));
+            Some(ObserverState::Open(attempt)) => {
+                *self = attempt.finish(failed.unwrap_or(GOOD)).unwrap_or(Self(None));
             }
-            Some(Left::Judged(watched)) => {
+            Some(ObserverState::Judged(watched)) => {
                 let kind = match failed {
                     Some(Outcome::Answered(..)) => &watched.failed,
                     Some(
@@ -237,11 +237,11 @@ impl Rest {
     }
 }
 
-impl Drop for Rest {
+impl Drop for ResponseObserver {
     fn drop(&mut self) {
         match self.0.take() {
-            Some(Left::Open(attempt)) => attempt.count(GOOD),
-            Some(Left::Judged(watched)) => watched.ended_well(),
+            Some(ObserverState::Open(attempt)) => attempt.count(GOOD),
+            Some(ObserverState::Judged(watched)) => watched.reset_late_failures(),
             None => {}
         }
     }

@@ -11,19 +11,19 @@ use mesh_core::snapshot::ProxySnapshot;
 use mesh_traffic::retry::Outcome;
 use tokio::time::{Instant, timeout};
 
-use super::concurrency::NoPlace;
+use super::concurrency::AcquireError;
 use super::*;
 use crate::testing::empty;
 
-fn guards() -> Arc<Guards> {
-    Guards::new(GuardMetrics::default(), Arc::default())
+fn guards() -> Arc<ResilienceRegistry> {
+    ResilienceRegistry::new(ResilienceMetrics::default(), Arc::default())
 }
 
 fn orders() -> ServiceName {
     "orders".parse().unwrap()
 }
 
-fn with(circuit: Circuit) -> Resilience {
+fn with_circuit(circuit: Circuit) -> Resilience {
     Resilience { circuit: Some(Box::new(circuit)), ..Resilience::default() }
 }
 
@@ -72,9 +72,9 @@ const GOOD: Outcome = Outcome::Answered(200, None);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn limit_is_exact_across_workers() {
-    let guard = guards().of(&orders());
+    let guard = guards().get_or_create(&orders());
     let policy =
-        Arc::new(with(Circuit { max_requests: 7, max_pending: 1_000, ..Circuit::default() }));
+        Arc::new(with_circuit(Circuit { max_requests: 7, max_pending: 1_000, ..Circuit::default() }));
     let (now, most) = (Arc::new(AtomicU32::new(0)), Arc::new(AtomicU32::new(0)));
     let mut calls = tokio::task::JoinSet::new();
     for _ in 0..400 {
@@ -82,7 +82,7 @@ async fn limit_is_exact_across_workers() {
         let (now, most) = (Arc::clone(&now), Arc::clone(&most));
         calls.spawn(async move {
             let by = Instant::now() + SOON;
-            let place = guard.enter(&policy, Protocol::Http, by).await.unwrap().unwrap();
+            let place = guard.acquire(&policy, Protocol::Http, by).await.unwrap().unwrap();
             most.fetch_max(now.fetch_add(1, Ordering::SeqCst) + 1, Ordering::SeqCst);
             tokio::task::yield_now().await;
             now.fetch_sub(1, Ordering::SeqCst);
@@ -97,110 +97,110 @@ async fn limit_is_exact_across_workers() {
 
 #[tokio::test]
 async fn requests_beyond_pending_limit_are_rejected() {
-    let guard = guards().of(&orders());
-    let policy = with(Circuit { max_requests: 2, max_pending: 1, ..Circuit::default() });
-    let enter = |by| guard.enter(&policy, Protocol::Http, Instant::now() + by);
+    let guard = guards().get_or_create(&orders());
+    let policy = with_circuit(Circuit { max_requests: 2, max_pending: 1, ..Circuit::default() });
+    let enter = |by| guard.acquire(&policy, Protocol::Http, Instant::now() + by);
     let first = enter(SOON).await.unwrap().unwrap();
     let _second = enter(SOON).await.unwrap().unwrap();
     let waiting = enter(SOON);
     tokio::pin!(waiting);
     assert!(timeout(Duration::from_millis(20), &mut waiting).await.is_err());
-    assert_eq!(enter(SOON).await.unwrap_err(), NoPlace::Full);
+    assert_eq!(enter(SOON).await.unwrap_err(), AcquireError::Full);
     drop(first);
     let _third = waiting.await.unwrap().unwrap();
     assert_eq!(
         enter(Duration::from_millis(5)).await.unwrap_err(),
-        NoPlace::Full,
+        AcquireError::Full,
         "it waits so long"
     );
-    let none = guard.enter(&Resilience::default(), Protocol::Http, Instant::now()).await;
+    let none = guard.acquire(&Resilience::default(), Protocol::Http, Instant::now()).await;
     assert!(none.unwrap().is_none(), "nobody counts without policy");
 }
 
 #[tokio::test]
 async fn started_streams_do_not_count_against_adaptive_limit() {
-    let guard = guards().of(&orders());
+    let guard = guards().get_or_create(&orders());
     let policy = Resilience { adaptive: true, ..Resilience::default() };
-    let bears = guard.under_way(&policy, Protocol::Grpc).unwrap().1;
+    let bears = guard.in_flight(&policy, Protocol::Grpc).unwrap().1;
     let mut streams = Vec::new();
     for _ in 0..3 * bears {
-        let mut place = guard.enter_now(&policy, Protocol::Grpc).unwrap().unwrap();
-        place.answered();
+        let mut place = guard.try_acquire(&policy, Protocol::Grpc).unwrap().unwrap();
+        place.response_started();
         streams.push(place);
     }
     let waiting: Vec<_> =
-        (0..bears).map(|_| guard.enter_now(&policy, Protocol::Grpc).unwrap()).collect();
-    assert_eq!(guard.enter_now(&policy, Protocol::Grpc).unwrap_err(), NoPlace::Full);
-    assert_eq!(guard.under_way(&policy, Protocol::Grpc), Some((bears, bears)));
+        (0..bears).map(|_| guard.try_acquire(&policy, Protocol::Grpc).unwrap()).collect();
+    assert_eq!(guard.try_acquire(&policy, Protocol::Grpc).unwrap_err(), AcquireError::Full);
+    assert_eq!(guard.in_flight(&policy, Protocol::Grpc), Some((bears, bears)));
     drop((streams, waiting));
-    assert_eq!(guard.under_way(&policy, Protocol::Grpc), Some((0, bears)));
+    assert_eq!(guard.in_flight(&policy, Protocol::Grpc), Some((0, bears)));
 }
 
 #[test]
 fn adaptive_limit_steps_once_per_interval() {
     let late = Sample { late: 1, ..Sample::default() };
-    let (mut learned, mut limits) = (Learned::default(), Vec::new());
+    let (mut learned, mut limits) = (EvaluatorState::default(), Vec::new());
     for now_ms in 0..=200 {
         learned.add(late, now_ms);
         limits.push(learned.limit.get());
     }
     limits.dedup();
-    let one = Limit::default().step(late);
+    let one = AdaptiveLimit::default().step(late);
     assert_eq!(limits, [one.get(), one.step(late).get(), one.step(late).step(late).get()]);
 }
 
 #[tokio::test]
 async fn an_open_circuit_lets_probes_through_and_closes_after_them() {
     let guards = guards();
-    let guard = guards.of(&orders());
+    let guard = guards.get_or_create(&orders());
     let circuit =
         Circuit { open_percent: 50, open_calls: 4, open_ms: 20, probes: 2, ..Circuit::default() };
-    let policy = with(circuit);
+    let policy = with_circuit(circuit);
     let snapshot = snapshot(policy.clone(), &[]);
-    let enter = async || guard.enter(&policy, Protocol::Http, Instant::now() + SOON).await;
+    let enter = async || guard.acquire(&policy, Protocol::Http, Instant::now() + SOON).await;
     for _ in 0..4 {
-        enter().await.unwrap().unwrap().judge(Outcome::Broken);
+        enter().await.unwrap().unwrap().record_outcome(Outcome::Broken);
     }
-    guards.look(&snapshot);
-    assert_eq!(enter().await.unwrap_err(), NoPlace::Open);
+    guards.evaluate(&snapshot);
+    assert_eq!(enter().await.unwrap_err(), AcquireError::Open);
     tokio::time::sleep(Duration::from_millis(25)).await;
-    guards.look(&snapshot);
+    guards.evaluate(&snapshot);
     let mut probes = [enter().await.unwrap().unwrap(), enter().await.unwrap().unwrap()];
-    assert_eq!(enter().await.unwrap_err(), NoPlace::Open, "more than its probes");
-    probes.iter_mut().for_each(|probe| probe.judge(GOOD));
-    guards.look(&snapshot);
-    assert_eq!(enter().await.unwrap_err(), NoPlace::Open, "an answer that began may break off");
-    probes[0].judge(Outcome::Broken);
+    assert_eq!(enter().await.unwrap_err(), AcquireError::Open, "more than its probes");
+    probes.iter_mut().for_each(|probe| probe.record_outcome(GOOD));
+    guards.evaluate(&snapshot);
+    assert_eq!(enter().await.unwrap_err(), AcquireError::Open, "an answer that began may break off");
+    probes[0].record_outcome(Outcome::Broken);
     drop(probes);
-    guards.look(&snapshot);
+    guards.evaluate(&snapshot);
     tokio::time::sleep(Duration::from_millis(25)).await;
-    guards.look(&snapshot);
+    guards.evaluate(&snapshot);
     for _ in 0..2 {
-        enter().await.unwrap().unwrap().judge(GOOD);
+        enter().await.unwrap().unwrap().record_outcome(GOOD);
     }
-    guards.look(&snapshot);
+    guards.evaluate(&snapshot);
     assert!(enter().await.is_ok());
 }
 
 #[tokio::test]
 async fn pending_request_is_rejected_when_circuit_opens() {
     let guards = guards();
-    let guard = guards.of(&orders());
+    let guard = guards.get_or_create(&orders());
     let policy =
-        with(Circuit { max_requests: 1, open_percent: 60, open_calls: 1, ..Circuit::default() });
-    let enter = || guard.enter(&policy, Protocol::Http, Instant::now() + SOON);
+        with_circuit(Circuit { max_requests: 1, open_percent: 60, open_calls: 1, ..Circuit::default() });
+    let enter = || guard.acquire(&policy, Protocol::Http, Instant::now() + SOON);
     let mut first = enter().await.unwrap().unwrap();
-    assert_eq!(guard.enter_now(&policy, Protocol::Http).unwrap_err(), NoPlace::Full);
+    assert_eq!(guard.try_acquire(&policy, Protocol::Http).unwrap_err(), AcquireError::Full);
     let waiting = enter();
     tokio::pin!(waiting);
     assert!(timeout(Duration::from_millis(20), &mut waiting).await.is_err());
     // The response starts successfully and is then aborted.
-    first.judge(GOOD);
-    first.judge(Outcome::Broken);
-    guards.look(&snapshot(policy.clone(), &[]));
+    first.record_outcome(GOOD);
+    first.record_outcome(Outcome::Broken);
+    guards.evaluate(&snapshot(policy.clone(), &[]));
     drop(first);
-    assert_eq!(waiting.await.unwrap_err(), NoPlace::Open);
-    assert_eq!(guard.enter_now(&policy, Protocol::Http).unwrap_err(), NoPlace::Open);
+    assert_eq!(waiting.await.unwrap_err(), AcquireError::Open);
+    assert_eq!(guard.try_acquire(&policy, Protocol::Http).unwrap_err(), AcquireError::Open);
 }
 
 #[tokio::test]
@@ -209,26 +209,26 @@ async fn failing_endpoint_is_ejected_until_probe_succeeds() {
     let outlier = Outlier { eject_ms: 20, ..Outlier::default() };
     let policy = Resilience { outlier: Some(Box::new(outlier)), ..Resilience::default() };
     let snapshot = snapshot(policy, &["a", "b"]);
-    let (guard, a, b) = (guards.of(&orders()), endpoint("a"), endpoint("b"));
-    let call = |outcome| guard.begin(&a, outlier).ended(outcome);
+    let (guard, a, b) = (guards.get_or_create(&orders()), endpoint("a"), endpoint("b"));
+    let call = |outcome| guard.begin(&a, outlier).finish(outcome);
     call(Outcome::Broken);
     call(Outcome::Unseen);
     call(GOOD);
     call(Outcome::Broken);
     call(Outcome::Broken);
-    guards.look(&snapshot);
-    assert!(!guards.ejected(&orders(), &a), "never three in a row");
+    guards.evaluate(&snapshot);
+    assert!(!guards.is_ejected(&orders(), &a), "never three in a row");
     call(Outcome::TooSlow);
-    guards.look(&snapshot);
-    assert!(guards.ejected(&orders(), &a) && !guards.ejected(&orders(), &b));
+    guards.evaluate(&snapshot);
+    assert!(guards.is_ejected(&orders(), &a) && !guards.is_ejected(&orders(), &b));
     tokio::time::sleep(Duration::from_millis(25)).await;
-    guards.look(&snapshot);
-    assert!(!guards.ejected(&orders(), &a), "it takes one call");
+    guards.evaluate(&snapshot);
+    assert!(!guards.is_ejected(&orders(), &a), "it takes one call");
     let trial = guard.begin(&a, outlier);
-    assert!(guards.ejected(&orders(), &a), "and no second one");
-    trial.ended(GOOD);
-    guards.look(&snapshot);
-    assert!(!guards.ejected(&orders(), &a));
+    assert!(guards.is_ejected(&orders(), &a), "and no second one");
+    trial.finish(GOOD);
+    guards.evaluate(&snapshot);
+    assert!(!guards.is_ejected(&orders(), &a));
     assert_eq!(guards.out.load(Ordering::Relaxed), 0);
 }
 
@@ -237,19 +237,19 @@ async fn grpc_status_counts_equally_in_headers_and_trailers() {
     let guards = guards();
     let outlier = Outlier { consecutive_5xx: 4, ..Outlier::default() };
     let policy = Resilience { outlier: Some(Box::new(outlier)), ..Resilience::default() };
-    let (snapshot, guard, a) = (snapshot(policy, &["a", "b"]), guards.of(&orders()), endpoint("a"));
+    let (snapshot, guard, a) = (snapshot(policy, &["a", "b"]), guards.get_or_create(&orders()), endpoint("a"));
     let internal = Outcome::Answered(200, Some(13));
-    let open = || guard.begin(&a, outlier).open().unwrap();
+    let open = || guard.begin(&a, outlier).defer().unwrap();
     let is_out = |first: Option<Outcome>| {
-        guard.begin(&a, outlier).ended(internal);
-        open().see(Some(internal));
-        open().see(first);
-        guard.begin(&a, outlier).ended(internal);
-        guards.look(&snapshot);
-        guards.ejected(&orders(), &a)
+        guard.begin(&a, outlier).finish(internal);
+        open().observe(Some(internal));
+        open().observe(first);
+        guard.begin(&a, outlier).finish(internal);
+        guards.evaluate(&snapshot);
+        guards.is_ejected(&orders(), &a)
     };
     assert!(!is_out(None), "a message came between");
-    guard.begin(&a, outlier).ended(GOOD);
+    guard.begin(&a, outlier).finish(GOOD);
     assert!(is_out(Some(internal)), "four in a row");
 }
 
@@ -258,11 +258,11 @@ async fn state_is_dropped_when_policy_is_removed() {
     let guards = guards();
     let outlier = Outlier { consecutive_local: 1, ..Outlier::default() };
     let policy = Resilience { outlier: Some(Box::new(outlier)), ..Resilience::default() };
-    guards.of(&orders()).begin(&endpoint("a"), outlier).ended(Outcome::Unseen);
-    guards.look(&snapshot(policy, &["a", "b"]));
-    assert!(guards.ejected(&orders(), &endpoint("a")));
-    guards.look(&snapshot(Resilience::default(), &["a", "b"]));
-    assert!(!guards.ejected(&orders(), &endpoint("a")));
-    guards.look(&empty());
+    guards.get_or_create(&orders()).begin(&endpoint("a"), outlier).finish(Outcome::Unseen);
+    guards.evaluate(&snapshot(policy, &["a", "b"]));
+    assert!(guards.is_ejected(&orders(), &endpoint("a")));
+    guards.evaluate(&snapshot(Resilience::default(), &["a", "b"]));
+    assert!(!guards.is_ejected(&orders(), &endpoint("a")));
+    guards.evaluate(&empty());
     assert!(guards.services.read().unwrap().is_empty());
 }

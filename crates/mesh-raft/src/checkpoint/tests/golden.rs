@@ -20,8 +20,8 @@ fn sample() -> Checkpoint {
     world.host("app-1", "orders-1", "orders", &[("version", "1")]);
     world.host("db-1", "db", "db", &[]);
     let critical = testing::set_health("app-1", &[("orders-1", Health::Critical)]);
-    world.done(&testing::agent("app-1"), critical);
-    world.done(&testing::server(), testing::set_liveness("db-1", Liveness::Gone));
+    world.apply_ok(&testing::agent("app-1"), critical);
+    world.apply_ok(&testing::server(), testing::set_liveness("db-1", Liveness::Gone));
     let policy = "[service.orders]\nprotocol = \"http\"\n[[allow.orders]]\nfrom = [\"web\"]\n";
     world.policy("orders.toml", policy);
     let meta = checkpoint(world.state.revision.index).meta;

@@ -6,14 +6,14 @@ use super::*;
 use crate::testing::World;
 
 /// Applies policy until the mesh has `versions` policy versions, with their audit entries.
-fn grown(world: &mut World, versions: u64) {
+fn grow_history(world: &mut World, versions: u64) {
     while world.state.policy.version < versions {
         let text = format!("# {}\n", world.state.policy.version);
         world.policy("a.toml", &text);
     }
 }
 
-fn begun() -> World {
+fn world_at_level_2() -> World {
     let mut world = World::new();
     world.level(2);
     world
@@ -28,8 +28,8 @@ fn write_now(root: &TempDir, world: &World) -> PathBuf {
 
 #[test]
 fn histories_round_trip() {
-    let (root, mut world) = (TempDir::new().unwrap(), begun());
-    grown(&mut world, 1300);
+    let (root, mut world) = (TempDir::new().unwrap(), world_at_level_2());
+    grow_history(&mut world, 1300);
     world.state.audit_nodes = world.state.audit.clone();
     let path = write_now(&root, &world);
     assert_eq!(*read(&path).unwrap().state, world.state);
@@ -45,11 +45,11 @@ fn histories_round_trip() {
 /// share no file, so a bad sector only affects one of them.
 #[test]
 fn full_segments_are_reused_but_never_shared() {
-    let (root, mut world) = (TempDir::new().unwrap(), begun());
+    let (root, mut world) = (TempDir::new().unwrap(), world_at_level_2());
     let inode = |path: &Path| fs::metadata(path.join("policy-0.msgpack")).unwrap().ino();
     let mut inodes = Vec::new();
     for versions in [120, 130, 140, 150, 160] {
-        grown(&mut world, versions);
+        grow_history(&mut world, versions);
         let path = write_now(&root, &world);
         assert_eq!(*read(&path).unwrap().state, world.state);
         inodes.push(inode(&path));
@@ -60,10 +60,10 @@ fn full_segments_are_reused_but_never_shared() {
 
 #[test]
 fn damaged_segment_is_detected_and_not_reused() {
-    let (root, mut world) = (TempDir::new().unwrap(), begun());
+    let (root, mut world) = (TempDir::new().unwrap(), world_at_level_2());
     let mut paths = Vec::new();
     for versions in [60, 70] {
-        grown(&mut world, versions);
+        grow_history(&mut world, versions);
         paths.push(write_now(&root, &world));
     }
     let damage = |path: &Path| {
@@ -71,7 +71,7 @@ fn damaged_segment_is_detected_and_not_reused() {
         file.write_all_at(b"x", 9).unwrap();
     };
     damage(&paths[0]);
-    grown(&mut world, 80);
+    grow_history(&mut world, 80);
     let third = write_now(&root, &world);
     assert_eq!(*read(&third).unwrap().state, world.state);
     damage(&third);

@@ -1,7 +1,7 @@
 //! A simulated agent that moves between servers with its cached config. A server that is behind
 //! must not roll the agent back, and no other server may omit anything.
 
-use mesh_core::batch_plan::{Held, Plan, plan};
+use mesh_core::batch_plan::{HeldRevisions, BatchPlan, plan};
 use mesh_core::compile;
 use mesh_core::name::ServiceName;
 use mesh_core::resource::ResourceKey;
@@ -36,20 +36,20 @@ impl Watcher {
         while !stop.load(Ordering::Relaxed) {
             sleep(Duration::from_millis(1 + rng.draw(100))).await;
             let Some((node, _)) = lab.any(&mut rng) else { continue };
-            if let Err(wrong) = self.ask(&node.state()) {
-                lab.ledger.wrong(format!("{}: {wrong}", node.name()));
+            if let Err(wrong) = self.sync_from(&node.state()) {
+                lab.ledger.record_violation(format!("{}: {wrong}", node.name()));
             }
         }
         self
     }
 
     /// Applies what a server in `state` would send, as a real agent does.
-    fn ask(&mut self, state: &MeshState) -> Result<(), String> {
+    fn sync_from(&mut self, state: &MeshState) -> Result<(), String> {
         let cursor = self.live.revision;
-        let mut held: Held = keys().map(|key| (key, Revision::ZERO)).collect();
+        let mut held: HeldRevisions = keys().map(|key| (key, Revision::ZERO)).collect();
         held.extend(self.live.held());
         let planned = plan(state, &self.live.host.node, &held, cursor);
-        let Some(Plan { revision, full, resources }) = planned else {
+        let Some(BatchPlan { revision, full, resources }) = planned else {
             self.behind += usize::from(state.revision < cursor);
             return Ok(());
         };
@@ -71,9 +71,9 @@ impl Watcher {
 
     /// Checks that a server in the final `state` brings the agent fully up to date. Returns how
     /// often it queried a server that was behind.
-    pub(super) fn judge(&self, state: &MeshState) -> Result<usize, String> {
+    pub(super) fn verify(&self, state: &MeshState) -> Result<usize, String> {
         let mut last = self.clone();
-        last.ask(state)?;
+        last.sync_from(state)?;
         last.compare(state)?;
         Ok(self.behind)
     }

@@ -5,7 +5,7 @@ use std::sync::Mutex;
 use mesh_core::command::{ApplyPolicy1, Rejected};
 use mesh_core::name::ServiceName;
 use mesh_core::policy::text::parse;
-use mesh_net::testing::linearizability::{Ask, Record, Told, Value};
+use mesh_net::testing::linearizability::{Operation, History, OperationResult, Value};
 use tokio::time::{sleep, timeout};
 
 use super::*;
@@ -14,12 +14,12 @@ use crate::wal::sim::Rng;
 /// The number of registers, which is small so that clients conflict.
 const REGISTERS: u64 = 3;
 /// How long a client waits for an unresponsive server.
-const PATIENCE: Duration = Duration::from_secs(3);
+const CLIENT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The history of client operations and their results.
 #[derive(Default)]
 pub(super) struct Clients {
-    record: Record,
+    record: History,
     next: AtomicU64,
     acknowledged: Mutex<Vec<usize>>,
     refused: Mutex<Vec<usize>>,
@@ -33,7 +33,7 @@ impl Clients {
             let Some(server) = lab.any(&mut rng) else { continue };
             let key = rng.draw(REGISTERS) as usize;
             match rng.draw(4) {
-                0 => self.number(&server).await,
+                0 => self.write_numbered(&server).await,
                 1 => self.write(&server, key, None).await,
                 _ => {
                     let Ok((from, version)) = self.read(&server, key).await else { continue };
@@ -46,17 +46,17 @@ impl Clients {
 
     /// Returns the register's value and the policy version that it was read at.
     async fn read(&self, (node, host): &Server, key: usize) -> Result<(Value, u64), String> {
-        let asked = self.record.ask(key, Ask::Read);
+        let asked = self.record.ask(key, Operation::Read);
         let read = host.run(async {
-            node.linearizable(PATIENCE / 2).await.map_err(|error| error.to_string())?;
+            node.linearizable(CLIENT_TIMEOUT / 2).await.map_err(|error| error.to_string())?;
             let state = node.state();
             let file = state.policy.files.get(&file(key));
             let text = file.map(|one| one.file.text.trim_start_matches("# "));
             let value = text.map(|text| text.lines().next().unwrap().parse().unwrap());
             Ok((value, state.policy.version))
         });
-        let read = timeout(PATIENCE, read).await.unwrap_or_else(|_| Err("silence".to_owned()));
-        let told = read.as_ref().map_or(Told::Nothing, |(value, _)| Told::Holds(*value));
+        let read = timeout(CLIENT_TIMEOUT, read).await.unwrap_or_else(|_| Err("silence".to_owned()));
+        let told = read.as_ref().map_or(OperationResult::Nothing, |(value, _)| OperationResult::Holds(*value));
         self.record.answer(asked, told);
         read
     }
@@ -67,7 +67,7 @@ impl Clients {
         let to = self.next.fetch_add(1, Ordering::Relaxed);
         // Declare a service, so that agents receive an update.
         let text = format!("# {to}\n[service.register-{key}]");
-        let ask = since.map_or(Ask::Write(to), |(from, _)| Ask::Swap { from, to });
+        let ask = since.map_or(Operation::Write(to), |(from, _)| Operation::Swap { from, to });
         let apply = ApplyPolicy1 {
             expected: since.map(|(_, version)| version),
             files: vec![parse(&file(key), &text).unwrap()],
@@ -81,12 +81,12 @@ impl Clients {
     }
 
     /// Writes a numbered value that is never removed.
-    async fn number(&self, server: &Server) {
+    async fn write_numbered(&self, server: &Server) {
         let number = self.next.fetch_add(1, Ordering::Relaxed) as usize;
         match propose(server, numbered(number)).await {
-            Told::Done => self.acknowledged.lock().unwrap().push(number),
-            Told::Refused => self.refused.lock().unwrap().push(number),
-            Told::Holds(_) | Told::Nothing => {}
+            OperationResult::Done => self.acknowledged.lock().unwrap().push(number),
+            OperationResult::Refused => self.refused.lock().unwrap().push(number),
+            OperationResult::Holds(_) | OperationResult::Nothing => {}
         }
     }
 
@@ -101,7 +101,7 @@ impl Clients {
 
     /// Checks that the history is linearizable and that `node` holds the right writes. Returns the
     /// number of responses.
-    pub(super) fn judge(&self, node: &Node) -> Result<usize, String> {
+    pub(super) fn verify(&self, node: &Node) -> Result<usize, String> {
         self.record.judge().map_err(|wrong| wrong.to_string())?;
         let (acknowledged, refused) =
             (self.acknowledged.lock().unwrap(), self.refused.lock().unwrap());
@@ -124,13 +124,13 @@ pub(super) fn services() -> impl Iterator<Item = ServiceName> {
 }
 
 /// Only a write that was definitely not applied counts as refused.
-async fn propose((node, host): &Server, kind: CommandKind) -> Told {
-    let write = host.run(node.propose_within(admin(), kind, PATIENCE / 2));
-    match timeout(PATIENCE, write).await {
-        Ok(Ok(_)) => Told::Done,
-        Ok(Err(ProposeError::Rejected(Rejected::Conflict { .. }))) => Told::Refused,
-        Ok(Err(ProposeError::NoLeader(_) | ProposeError::Unavailable(_))) => Told::Refused,
-        Ok(Err(ProposeError::Unknown(_))) | Err(_) => Told::Nothing,
+async fn propose((node, host): &Server, kind: CommandKind) -> OperationResult {
+    let write = host.run(node.propose_within(admin(), kind, CLIENT_TIMEOUT / 2));
+    match timeout(CLIENT_TIMEOUT, write).await {
+        Ok(Ok(_)) => OperationResult::Done,
+        Ok(Err(ProposeError::Rejected(Rejected::Conflict { .. }))) => OperationResult::Refused,
+        Ok(Err(ProposeError::NoLeader(_) | ProposeError::Unavailable(_))) => OperationResult::Refused,
+        Ok(Err(ProposeError::Unknown(_))) | Err(_) => OperationResult::Nothing,
         Ok(Err(error)) => panic!("{error}"),
     }
 }

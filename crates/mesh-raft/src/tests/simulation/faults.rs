@@ -3,9 +3,9 @@
 
 use tokio::time::{sleep, timeout};
 
-use super::net::Weather;
+use super::net::LinkQuality;
 use super::*;
-use crate::wal::sim::{On, Rng};
+use crate::wal::sim::{FaultTarget, Rng};
 
 const EIO: i32 = 5;
 const ENOSPC: i32 = 28;
@@ -27,37 +27,37 @@ enum Fault {
 }
 
 /// Injects and repairs faults for `time`. All are repaired at the end.
-pub(super) async fn storm(world: &mut World, rng: &mut Rng, time: Duration) {
+pub(super) async fn inject_faults(world: &mut TestCluster, rng: &mut Rng, time: Duration) {
     let end = Instant::now() + time;
     let mut open = Vec::new();
     while Instant::now() < end {
-        open.extend(begin(world, rng).await);
+        open.extend(start_fault(world, rng).await);
         let lasts = [30, 200, 700, 1_500, 4_000][rng.draw(5) as usize];
         sleep(Duration::from_millis(1 + rng.draw(lasts))).await;
         let kept = rng.draw(2) as usize;
         while open.len() > kept {
-            mend(world, open.remove(0)).await;
+            repair(world, open.remove(0)).await;
         }
         sleep(Duration::from_millis(rng.draw(1_500))).await;
     }
     for fault in open {
-        mend(world, fault).await;
+        repair(world, fault).await;
     }
 }
 
 /// Picks a running server, preferring the leader half of the time.
-fn victim(world: &World, rng: &mut Rng) -> Option<u64> {
+fn victim(world: &TestCluster, rng: &mut Rng) -> Option<u64> {
     let leading = world.nodes.values().find(|node| node.is_leader()).map(Node::id);
     let at = rng.draw(world.nodes.len().max(1) as u64);
     let any = world.nodes.keys().nth(at as usize).copied();
     if rng.draw(2) == 0 { leading.or(any) } else { any }
 }
 
-async fn begin(world: &mut World, rng: &mut Rng) -> Option<Fault> {
+async fn start_fault(world: &mut TestCluster, rng: &mut Rng) -> Option<Fault> {
     let one = victim(world, rng)?;
     let lab = world.lab.clone()?;
     let kind = rng.draw(13);
-    lab.note(format!("{} of s{one}", WHAT[kind as usize]));
+    lab.note(format!("{} of s{one}", FAULT_NAMES[kind as usize]));
     Some(match kind {
         0 | 1 => {
             lab.kill(world, one, (kind == 1).then_some(&mut *rng));
@@ -78,13 +78,13 @@ async fn begin(world: &mut World, rng: &mut Rng) -> Option<Fault> {
         }
         4..=8 => {
             let others: Vec<u64> = world.machines.keys().copied().filter(|id| *id != one).collect();
-            let ways = ways(kind, one, &others);
+            let ways = links_to_cut(kind, one, &others);
             lab.net.cut(&ways, true);
             Fault::Cut(ways)
         }
         9 => {
-            let weather = Weather { loss: rng.draw(30), delay: 1 + rng.draw(400) };
-            lab.net.set_weather(weather);
+            let weather = LinkQuality { loss: rng.draw(30), delay: 1 + rng.draw(400) };
+            lab.net.set_link_quality(weather);
             Fault::Weather
         }
         10 => {
@@ -92,7 +92,7 @@ async fn begin(world: &mut World, rng: &mut Rng) -> Option<Fault> {
             Fault::Slow(one)
         }
         11 => {
-            let fault = [(On::Sync, EIO), (On::Write, ENOSPC)][rng.draw(2) as usize];
+            let fault = [(FaultTarget::Sync, EIO), (FaultTarget::Write, ENOSPC)][rng.draw(2) as usize];
             lab.fail(one, fault);
             Fault::Failing(one)
         }
@@ -106,7 +106,7 @@ async fn begin(world: &mut World, rng: &mut Rng) -> Option<Fault> {
 }
 
 /// Returns the links to cut around `one` for the given kind of fault.
-fn ways(kind: u64, one: u64, others: &[u64]) -> Vec<(u64, u64)> {
+fn links_to_cut(kind: u64, one: u64, others: &[u64]) -> Vec<(u64, u64)> {
     let from = others.iter().map(|id| (one, *id));
     let to = others.iter().map(|id| (*id, one));
     match kind {
@@ -124,7 +124,7 @@ fn ways(kind: u64, one: u64, others: &[u64]) -> Vec<(u64, u64)> {
 }
 
 /// The names of the faults, by kind.
-const WHAT: [&str; 13] = [
+const FAULT_NAMES: [&str; 13] = [
     "the death",
     "a power cut",
     "the death of all beside that",
@@ -140,7 +140,7 @@ const WHAT: [&str; 13] = [
     "the election",
 ];
 
-async fn mend(world: &mut World, fault: Fault) {
+async fn repair(world: &mut TestCluster, fault: Fault) {
     let Some(lab) = world.lab.clone() else { return };
     match fault {
         Fault::Down(ids) => {
@@ -152,9 +152,9 @@ async fn mend(world: &mut World, fault: Fault) {
                 }
             }
         }
-        Fault::Paused(host) => host.go_on(),
+        Fault::Paused(host) => host.resume(),
         Fault::Cut(ways) => lab.net.cut(&ways, false),
-        Fault::Weather => lab.net.set_weather(Weather::FAIR),
+        Fault::Weather => lab.net.set_link_quality(LinkQuality::FAIR),
         Fault::Slow(id) => lab.slow(id, 0),
         Fault::Failing(id) => {
             if world.nodes.contains_key(&id) {

@@ -13,10 +13,10 @@ use crate::wire;
 
 /// Records votes, leaders and state hashes, and the invariant violations found in them.
 #[derive(Default)]
-pub(super) struct Ledger(Mutex<Seen>);
+pub(super) struct Ledger(Mutex<LedgerState>);
 
 #[derive(Default)]
-struct Seen {
+struct LedgerState {
     /// The candidate that each server voted for, by server and term.
     votes: BTreeMap<(u64, u64), u64>,
     /// The leader of each term.
@@ -27,17 +27,17 @@ struct Seen {
 }
 
 impl Ledger {
-    fn seen(&self) -> MutexGuard<'_, Seen> {
+    fn seen(&self) -> MutexGuard<'_, LedgerState> {
         self.0.lock().unwrap()
     }
 
     /// Records an invariant violation.
-    pub(super) fn wrong(&self, what: String) {
+    pub(super) fn record_violation(&self, what: String) {
         self.seen().wrong.push(what);
     }
 
     /// Returns the violations as an error, or else the number of terms that had a leader.
-    pub(super) fn judge(&self) -> Result<usize, String> {
+    pub(super) fn verify(&self) -> Result<usize, String> {
         let seen = self.seen();
         let Some(first) = seen.wrong.first() else { return Ok(seen.leaders.len()) };
         Err(format!("{first}, and {} more", seen.wrong.len() - 1))
@@ -45,7 +45,7 @@ impl Ledger {
 
     /// Records a Raft request. A candidate votes for itself, and a server that appends is the
     /// leader.
-    pub(super) fn asked(&self, from: u64, path: &str, sent: &[u8]) {
+    pub(super) fn record_request(&self, from: u64, path: &str, sent: &[u8]) {
         if path == wire::VOTE {
             let VoteRequest::<TypeConfig> { vote, .. } = decode(sent).unwrap();
             self.seen().votes(from, vote.leader_id().term(), from);
@@ -61,7 +61,7 @@ impl Ledger {
     }
 
     /// Records a Raft response, which may grant a vote.
-    pub(super) fn answered(&self, from: u64, to: u64, path: &str, sent: &[u8], answer: &[u8]) {
+    pub(super) fn record_response(&self, from: u64, to: u64, path: &str, sent: &[u8], answer: &[u8]) {
         if path == wire::VOTE {
             let VoteRequest::<TypeConfig> { vote, .. } = decode(sent).unwrap();
             let VoteResponse::<TypeConfig> { vote_granted, .. } = decode(answer).unwrap();
@@ -80,7 +80,7 @@ impl Ledger {
             let now = node.in_force();
             if now.state.revision < last {
                 let found = now.state.revision;
-                self.wrong(format!("{} went from revision {last} to {found}", node.name()));
+                self.record_violation(format!("{} went from revision {last} to {found}", node.name()));
             }
             let between = (index + 1..now.index).filter_map(|at| Some((at, node.hash_at(at)?)));
             for (at, hash) in between.chain([(now.index, now.hash)]) {
@@ -91,7 +91,7 @@ impl Ledger {
                 _ = changed.changed() => {}
                 why = &mut failed => {
                     if !may_fail.load(Ordering::Relaxed) {
-                        self.wrong(format!("{} failed: {why}", node.name()));
+                        self.record_violation(format!("{} failed: {why}", node.name()));
                     }
                     return;
                 }
@@ -100,7 +100,7 @@ impl Ledger {
     }
 }
 
-impl Seen {
+impl LedgerState {
     fn votes(&mut self, voter: u64, term: u64, candidate: u64) {
         let before = *self.votes.entry((voter, term)).or_insert(candidate);
         if before != candidate {

@@ -12,7 +12,7 @@ use tokio::time::sleep;
 
 use super::invariants::Ledger;
 use super::*;
-use crate::peers::Me;
+use crate::peers::LocalPeer;
 use crate::service::Service;
 use crate::wal::sim::Rng;
 use crate::wire;
@@ -20,15 +20,15 @@ use crate::wire;
 /// The simulated network.
 pub(super) struct Net {
     ledger: Arc<Ledger>,
-    state: Mutex<State>,
+    state: Mutex<NetState>,
 }
 
-struct State {
+struct NetState {
     rng: Rng,
-    ends: BTreeMap<u64, End>,
+    ends: BTreeMap<u64, NetEndpoint>,
     /// The directed links, as (from, to), that drop all messages.
     cut: BTreeSet<(u64, u64)>,
-    weather: Weather,
+    weather: LinkQuality,
     snapshots: Snapshots,
 }
 
@@ -44,7 +44,7 @@ pub(super) struct Snapshots {
 
 /// A reachable server.
 #[derive(Clone)]
-struct End {
+struct NetEndpoint {
     host: Host,
     service: Arc<Service>,
     identity: Arc<PeerIdentity>,
@@ -52,29 +52,29 @@ struct End {
 
 /// The loss and delay on links that are not cut.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Weather {
+pub(super) struct LinkQuality {
     /// The percentage of messages that are lost.
     pub(super) loss: u64,
     /// The maximum delay in milliseconds.
     pub(super) delay: u64,
 }
 
-impl Weather {
+impl LinkQuality {
     pub(super) const FAIR: Self = Self { loss: 0, delay: 3 };
 }
 
 impl Net {
     pub(super) fn new(seed: u64, ledger: Arc<Ledger>) -> Self {
         let (ends, cut, snapshots) = Default::default();
-        let state = State { rng: Rng(seed), ends, cut, weather: Weather::FAIR, snapshots };
+        let state = NetState { rng: Rng(seed), ends, cut, weather: LinkQuality::FAIR, snapshots };
         Self { ledger, state: Mutex::new(state) }
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, NetState> {
         self.state.lock().unwrap()
     }
 
-    pub(super) fn set_weather(&self, weather: Weather) {
+    pub(super) fn set_link_quality(&self, weather: LinkQuality) {
         self.state().weather = weather;
     }
 
@@ -91,12 +91,12 @@ impl Net {
     }
 
     /// Restores all links.
-    pub(super) fn mend(&self) {
+    pub(super) fn heal(&self) {
         self.state().cut.clear();
     }
 
     /// Partitions the sender of the next snapshot at the moment when it arrives.
-    pub(super) fn ambush_snapshot(&self) {
+    pub(super) fn interrupt_next_snapshot(&self) {
         self.state().snapshots.is_awaited = true;
     }
 
@@ -106,9 +106,9 @@ impl Net {
 
     /// Partitions the sender of an arriving snapshot if that was requested, and returns whether it
     /// did.
-    fn cuts_short(&self, from: u64) -> bool {
+    fn maybe_interrupt(&self, from: u64) -> bool {
         let mut state = self.state();
-        let State { ends, cut, snapshots, .. } = &mut *state;
+        let NetState { ends, cut, snapshots, .. } = &mut *state;
         let wanted = std::mem::take(&mut snapshots.is_awaited);
         if wanted {
             snapshots.lost += 1;
@@ -121,7 +121,7 @@ impl Net {
     async fn travel(&self, from: u64, to: u64) {
         let drawn = {
             let mut state = self.state();
-            let Weather { loss, delay } = state.weather;
+            let LinkQuality { loss, delay } = state.weather;
             let lost = state.rng.draw(100) < loss;
             // Most messages are fast, so that some overtake others.
             let most = if state.rng.draw(4) == 0 { delay } else { delay.div_ceil(4) };
@@ -153,10 +153,10 @@ impl std::fmt::Debug for Port {
 
 impl Port {
     /// Routes messages for this server to `service`.
-    pub(crate) fn attach(&self, me: &Me, service: &Arc<Service>) {
+    pub(crate) fn attach(&self, me: &LocalPeer, service: &Arc<Service>) {
         let identity = peer_identity(Some(&me.identity.current().chain)).unwrap().unwrap();
         let (host, service) = (self.host.clone(), Arc::clone(service));
-        let end = End { host, service, identity: Arc::new(identity) };
+        let end = NetEndpoint { host, service, identity: Arc::new(identity) };
         self.net.state().ends.insert(self.id, end);
     }
 
@@ -175,22 +175,22 @@ impl Port {
             let path = head.uri.path().to_owned();
             let is_snapshot = path == wire::SNAPSHOT;
             let sent = whole(body).await;
-            net.ledger.asked(from, &path, &sent);
+            net.ledger.record_request(from, &path, &sent);
             let body = Full::new(sent.clone()).map_err(|never| match never {}).boxed_unsync();
             let request = Request::from_parts(head, body);
-            let End { host, service, .. } = there;
+            let NetEndpoint { host, service, .. } = there;
             // The work continues even if the caller gives up.
             let ambush = is_snapshot.then(|| Arc::clone(&net));
             let answer = host.spawn(async move {
-                if ambush.is_some_and(|net| net.cuts_short(from)) {
+                if ambush.is_some_and(|net| net.maybe_interrupt(from)) {
                     std::future::pending::<()>().await;
                 }
-                service.answer(&me.identity, request).await
+                service.handle(&me.identity, request).await
             });
             let (head, body) = answer.await.map_err(|error| error.to_string())?.into_parts();
             let body = whole(body).await;
             if head.status == StatusCode::OK {
-                net.ledger.answered(from, to, &path, &sent, &body);
+                net.ledger.record_response(from, to, &path, &sent, &body);
                 net.state().snapshots.taken += usize::from(is_snapshot);
             }
             net.travel(to, from).await;

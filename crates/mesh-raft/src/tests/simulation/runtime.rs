@@ -22,27 +22,27 @@ tokio::task_local! {
 }
 
 thread_local! {
-    static CHANCE: Cell<u64> = Cell::new(RandomState::new().build_hasher().finish());
+    static RNG_STATE: Cell<u64> = Cell::new(RandomState::new().build_hasher().finish());
 }
 
 /// Seeds openraft's randomness on this thread.
 pub(super) fn seed(seed: u64) {
-    CHANCE.set(seed);
+    RNG_STATE.set(seed);
 }
 
 /// A simulated process, whose tasks can all be paused or killed.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Host(Arc<Mutex<Life>>);
+pub(crate) struct Host(Arc<Mutex<ProcessState>>);
 
 #[derive(Debug, Default)]
-struct Life {
+struct ProcessState {
     paused: bool,
     dead: bool,
     waiting: Vec<Waker>,
 }
 
 impl Host {
-    fn life(&self) -> MutexGuard<'_, Life> {
+    fn life(&self) -> MutexGuard<'_, ProcessState> {
         self.0.lock().unwrap()
     }
 
@@ -52,7 +52,7 @@ impl Host {
     }
 
     /// Resumes the process like SIGCONT.
-    pub(super) fn go_on(&self) {
+    pub(super) fn resume(&self) {
         let waiting = {
             let mut life = self.life();
             life.paused = false;
@@ -64,7 +64,7 @@ impl Host {
     /// Kills the process like SIGKILL, so that none of its tasks runs again.
     pub(super) fn kill(&self) {
         self.life().dead = true;
-        self.go_on();
+        self.resume();
     }
 
     pub(super) fn is_dead(&self) -> bool {
@@ -118,7 +118,7 @@ impl AsyncRuntime for Runtime {
     type Instant = <Tokio as AsyncRuntime>::Instant;
     type TimeoutError = tokio::time::error::Elapsed;
     type Timeout<R, T: Future<Output = R> + OptionalSend> = Timeout<T>;
-    type ThreadLocalRng = Chance;
+    type ThreadLocalRng = SeededRng;
     type Mpsc = <Tokio as AsyncRuntime>::Mpsc;
     type Watch = <Tokio as AsyncRuntime>::Watch;
     type Oneshot = <Tokio as AsyncRuntime>::Oneshot;
@@ -159,8 +159,8 @@ impl AsyncRuntime for Runtime {
         error.is_panic()
     }
 
-    fn thread_rng() -> Chance {
-        Chance
+    fn thread_rng() -> SeededRng {
+        SeededRng
     }
 
     fn new(threads: usize) -> Self {
@@ -175,9 +175,9 @@ impl AsyncRuntime for Runtime {
 /// This thread's seeded random number generator.
 #[derive(Clone, Copy, Debug)]
 #[allow(unreachable_pub, reason = "as for the runtime")]
-pub struct Chance;
+pub struct SeededRng;
 
-impl TryRng for Chance {
+impl TryRng for SeededRng {
     type Error = Infallible;
 
     fn try_next_u32(&mut self) -> Result<u32, Infallible> {
@@ -185,9 +185,9 @@ impl TryRng for Chance {
     }
 
     fn try_next_u64(&mut self) -> Result<u64, Infallible> {
-        let mut rng = Rng(CHANCE.get());
+        let mut rng = Rng(RNG_STATE.get());
         let drawn = rng.next();
-        CHANCE.set(rng.0);
+        RNG_STATE.set(rng.0);
         Ok(drawn)
     }
 

@@ -6,25 +6,25 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::{DEADLINE, answer, body, ignore, mark, small};
-use crate::wal::sim::{On, Sim};
-use crate::wal::{Mark, Options, Wal, WalError};
+use super::{DEADLINE, done_channel, body, ignore_result, mark, small_segments};
+use crate::wal::sim::{FaultTarget, SimDisk};
+use crate::wal::{LogPosition, Options, Wal, WalError};
 
 const ENOSPC: i32 = 28;
 const EIO: i32 = 5;
 
-fn open(sim: &Sim, options: Options) -> Result<Wal, WalError> {
+fn open(sim: &SimDisk, options: Options) -> Result<Wal, WalError> {
     Wal::open_on(Arc::new(sim.mount()), Path::new("/w"), options)
 }
 
-fn chain(error: &dyn std::error::Error) -> String {
+fn error_chain(error: &dyn std::error::Error) -> String {
     let cause = error.source().map(ToString::to_string).unwrap_or_default();
     format!("{error}: {cause}")
 }
 
 #[test]
 fn callbacks_run_in_submission_order() {
-    let wal = open(&Sim::default(), small()).unwrap();
+    let wal = open(&SimDisk::default(), small_segments()).unwrap();
     let (tx, rx) = std::sync::mpsc::channel();
     for call in 1..=300_u64 {
         let tx = tx.clone();
@@ -44,7 +44,7 @@ fn callbacks_run_in_submission_order() {
 
 #[test]
 fn group_commit_shares_one_sync() {
-    let sim = Sim::default();
+    let sim = SimDisk::default();
     let wal = open(&sim, Options::default()).unwrap();
     let before = sim.syncs();
     // The first callback blocks the writer until all other entries are queued.
@@ -52,9 +52,9 @@ fn group_commit_shares_one_sync() {
     let hold = Box::new(move |_: Result<(), WalError>| wait.recv_timeout(DEADLINE).unwrap());
     wal.append(vec![(1, body("first"))], hold).unwrap();
     for index in 2..=500 {
-        wal.append(vec![(index, body("more"))], ignore()).unwrap();
+        wal.append(vec![(index, body("more"))], ignore_result()).unwrap();
     }
-    let (done, rx) = answer();
+    let (done, rx) = done_channel();
     wal.append(vec![(501, body("last"))], done).unwrap();
     release.send(()).unwrap();
     rx.recv_timeout(DEADLINE).unwrap().unwrap();
@@ -63,11 +63,11 @@ fn group_commit_shares_one_sync() {
 
 #[test]
 fn append_wakes_writer_during_commit_delay() {
-    let slow = Options { commit_delay: Duration::from_secs(3_600), ..small() };
-    let wal = open(&Sim::default(), slow).unwrap();
+    let slow = Options { commit_delay: Duration::from_secs(3_600), ..small_segments() };
+    let wal = open(&SimDisk::default(), slow).unwrap();
     for index in 1..=3 {
         until_idle(&wal);
-        let (done, rx) = answer();
+        let (done, rx) = done_channel();
         wal.append(vec![(index, body("entry"))], done).unwrap();
         rx.recv_timeout(DEADLINE).unwrap().unwrap();
         wal.save_committed(Some(mark(index))).unwrap();
@@ -76,8 +76,8 @@ fn append_wakes_writer_during_commit_delay() {
 
 #[test]
 fn commit_index_is_written_by_lingering_or_sleeping_writer() {
-    let (sim, commit_delay) = (Sim::default(), Duration::from_millis(30));
-    let wal = open(&sim, Options { commit_delay, ..small() }).unwrap();
+    let (sim, commit_delay) = (SimDisk::default(), Duration::from_millis(30));
+    let wal = open(&sim, Options { commit_delay, ..small_segments() }).unwrap();
     for (index, pause) in [(1, commit_delay * 4), (2, Duration::ZERO)] {
         until_idle(&wal);
         std::thread::sleep(pause);
@@ -101,8 +101,8 @@ fn until(what: &str, holds: impl Fn() -> bool) {
 
 #[test]
 fn lone_commit_index_is_written_after_delay_or_on_close() {
-    let sim = Sim::default();
-    let slow = Options { commit_delay: Duration::from_secs(3_600), ..small() };
+    let sim = SimDisk::default();
+    let slow = Options { commit_delay: Duration::from_secs(3_600), ..small_segments() };
     let wal = open(&sim, slow.clone()).unwrap();
     let before = sim.syncs();
     wal.save_committed(Some(mark(3))).unwrap();
@@ -112,7 +112,7 @@ fn lone_commit_index_is_written_after_delay_or_on_close() {
     let wal = open(&sim, slow).unwrap();
     assert_eq!(wal.state().unwrap().committed, Some(mark(3)), "close writes it");
     wal.close().unwrap();
-    let wal = open(&sim, small()).unwrap();
+    let wal = open(&sim, small_segments()).unwrap();
     let before = sim.syncs();
     wal.save_committed(Some(mark(4))).unwrap();
     until("it is written", || sim.syncs() > before);
@@ -120,19 +120,19 @@ fn lone_commit_index_is_written_after_delay_or_on_close() {
 
 #[test]
 fn first_error_stops_log_without_retry() {
-    let cases: &[(&str, On, i32, &str)] = &[
-        ("full disk", On::Write, ENOSPC, "cannot append to \"/w/0000000000000001.wal\": No space"),
-        ("failed write", On::Write, EIO, "cannot append to \"/w/0000000000000001.wal\": Input"),
-        ("failed sync", On::Sync, EIO, "cannot sync \"/w/0000000000000001.wal\": Input/output"),
+    let cases: &[(&str, FaultTarget, i32, &str)] = &[
+        ("full disk", FaultTarget::Write, ENOSPC, "cannot append to \"/w/0000000000000001.wal\": No space"),
+        ("failed write", FaultTarget::Write, EIO, "cannot append to \"/w/0000000000000001.wal\": Input"),
+        ("failed sync", FaultTarget::Sync, EIO, "cannot sync \"/w/0000000000000001.wal\": Input/output"),
     ];
     for (name, on, errno, want) in cases {
-        let sim = Sim::default();
-        let wal = open(&sim, small()).unwrap();
+        let sim = SimDisk::default();
+        let wal = open(&sim, small_segments()).unwrap();
         let failed = wal.failed();
         wal.append_blocking(vec![(1, body("kept"))]).unwrap();
         sim.fail_next(*on, *errno);
         let error = wal.append_blocking(vec![(2, body("lost"))]).unwrap_err();
-        assert!(chain(&error).starts_with(want), "{name}: {}", chain(&error));
+        assert!(error_chain(&error).starts_with(want), "{name}: {}", error_chain(&error));
         let told = failed.borrow().clone().map(|error| error.to_string());
         assert_eq!(told, Some(error.to_string()), "{name}: told before the answer");
         let syncs = sim.syncs();
@@ -143,7 +143,7 @@ fn first_error_stops_log_without_retry() {
         assert_eq!(sim.syncs(), syncs, "{name}: nothing is tried again");
         drop(wal);
         sim.process_restart();
-        let wal = open(&sim, small()).unwrap();
+        let wal = open(&sim, small_segments()).unwrap();
         let (index, _) = wal.read(.., usize::MAX).unwrap()[0].clone();
         assert_eq!(index, 1, "{name}: with space again it starts");
         wal.append_blocking(vec![(wal.state().unwrap().last.unwrap().index + 1, body("x"))])
@@ -153,12 +153,12 @@ fn first_error_stops_log_without_retry() {
 
 #[test]
 fn error_fails_all_queued_writes() {
-    let sim = Sim::default();
-    let wal = open(&sim, Options { batch_bytes: 1, ..small() }).unwrap();
-    sim.fail_next(On::Sync, EIO);
+    let sim = SimDisk::default();
+    let wal = open(&sim, Options { batch_bytes: 1, ..small_segments() }).unwrap();
+    sim.fail_next(FaultTarget::Sync, EIO);
     let waits: Vec<_> = (1..=20)
         .filter_map(|index| {
-            let (done, rx) = answer();
+            let (done, rx) = done_channel();
             // Once the log has failed, `append` itself returns the error.
             wal.append(vec![(index, body("x"))], done).ok().map(|()| rx)
         })
@@ -171,7 +171,7 @@ fn error_fails_all_queued_writes() {
 
 #[test]
 fn panicking_callback_closes_log_without_hanging() {
-    let wal = open(&Sim::default(), small()).unwrap();
+    let wal = open(&SimDisk::default(), small_segments()).unwrap();
     let mut failed = wal.failed();
     wal.append(vec![(1, body("x"))], Box::new(|_| panic!("expected by the test"))).unwrap();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
@@ -184,7 +184,7 @@ fn panicking_callback_closes_log_without_hanging() {
 
 #[test]
 fn gaps_overwrites_and_oversized_records_are_rejected() {
-    let wal = open(&Sim::default(), small()).unwrap();
+    let wal = open(&SimDisk::default(), small_segments()).unwrap();
     wal.append_blocking(vec![(5, body("a")), (6, body("b"))]).unwrap();
     let giant = Bytes::from(vec![0; 17 << 20]);
     let cases = [
@@ -194,11 +194,11 @@ fn gaps_overwrites_and_oversized_records_are_rejected() {
         ("giant", vec![(7, giant)], "record has 17825800 bytes, expected at most 16777215"),
     ];
     for (name, entries, want) in cases {
-        let error = wal.append(entries, ignore()).unwrap_err();
+        let error = wal.append(entries, ignore_result()).unwrap_err();
         assert_eq!(error.to_string(), want, "{name}");
     }
-    wal.purge(Mark { index: 9, body: body("id") }).unwrap();
-    let error = wal.append(vec![(9, body("x"))], ignore()).unwrap_err();
+    wal.purge(LogPosition { index: 9, body: body("id") }).unwrap();
+    let error = wal.append(vec![(9, body("x"))], ignore_result()).unwrap_err();
     assert_eq!(error.to_string(), "entry has index 9, expected 10");
     wal.append_blocking(vec![(10, body("x"))]).unwrap();
     assert_eq!(wal.state().unwrap().first, Some(10));
@@ -206,7 +206,7 @@ fn gaps_overwrites_and_oversized_records_are_rejected() {
 
 #[test]
 fn read_respects_byte_limit_but_returns_at_least_one_entry() {
-    let wal = open(&Sim::default(), small()).unwrap();
+    let wal = open(&SimDisk::default(), small_segments()).unwrap();
     wal.append_blocking((1..=9).map(|i| (i, Bytes::from(vec![0; 100]))).collect()).unwrap();
     let count = |range: std::ops::Range<u64>, max| wal.read(range, max).unwrap().len();
     let cases = [
@@ -230,11 +230,11 @@ fn read_respects_byte_limit_but_returns_at_least_one_entry() {
 async fn backpressure_waits_for_queue_to_drain_with_timeout() {
     let options =
         Options { queue_bytes: 1_000, stall_max: Duration::from_millis(100), ..Options::default() };
-    let wal = open(&Sim::default(), options).unwrap();
+    let wal = open(&SimDisk::default(), options).unwrap();
     let (release, wait) = std::sync::mpsc::channel::<()>();
     let hold = Box::new(move |_: Result<(), WalError>| wait.recv_timeout(DEADLINE).unwrap());
     wal.append(vec![(1, body("x"))], hold).unwrap();
-    wal.append(vec![(2, Bytes::from(vec![0; 2_000]))], ignore()).unwrap();
+    wal.append(vec![(2, Bytes::from(vec![0; 2_000]))], ignore_result()).unwrap();
     assert!(matches!(wal.room().await, Err(WalError::Stalled(_))));
     release.send(()).unwrap();
     wal.room().await.unwrap();

@@ -6,13 +6,13 @@ use std::sync::Arc;
 
 use proptest::prelude::*;
 
-use super::{body, mark, small};
-use crate::wal::sim::Sim;
+use super::{body, mark, small_segments};
+use crate::wal::sim::SimDisk;
 use crate::wal::{Options, Wal, WalError};
 
 fn open(dir: &Path) -> Result<Wal, WalError> {
     // Disable preallocation, so that each file ends with its last record.
-    Wal::open(dir, Options { zeroed_bytes: 0, ..small() })
+    Wal::open(dir, Options { zeroed_bytes: 0, ..small_segments() })
 }
 
 fn segments(dir: &Path) -> Vec<PathBuf> {
@@ -180,9 +180,9 @@ fn temporary_segment_is_removed_and_other_files_stay() {
 }
 
 /// Returns a disk with a log of twelve one-entry batches, unsealed as after a crash.
-fn crashed() -> Sim {
-    let sim = Sim::default();
-    let options = Options { segment_bytes: 1_500, ..small() };
+fn crashed_log() -> SimDisk {
+    let sim = SimDisk::default();
+    let options = Options { segment_bytes: 1_500, ..small_segments() };
     let wal = Wal::open_on(Arc::new(sim.mount()), Path::new("/w"), options).unwrap();
     fill(&wal, 12);
     let images: Vec<(PathBuf, Vec<u8>)> = {
@@ -197,8 +197,8 @@ fn crashed() -> Sim {
     sim
 }
 
-fn reopen(sim: Sim) -> Result<Wal, WalError> {
-    Wal::open_on(Arc::new(sim.mount()), Path::new("/w"), small())
+fn reopen(sim: SimDisk) -> Result<Wal, WalError> {
+    Wal::open_on(Arc::new(sim.mount()), Path::new("/w"), small_segments())
 }
 
 proptest! {
@@ -214,7 +214,7 @@ proptest! {
         at: prop::sample::Index,
         flip in 1_u8..,
     ) {
-        let sim = crashed();
+        let sim = crashed_log();
         let paths = sim.segments();
         let mut last = 11;
         sim.edit(&paths[file.index(paths.len())], |bytes| {
@@ -233,7 +233,7 @@ proptest! {
         edits in prop::collection::vec((any::<[prop::sample::Index; 3]>(), any::<u8>()), 1..9),
         cut in 0_usize..400,
     ) {
-        let sim = crashed();
+        let sim = crashed_log();
         let paths = sim.segments();
         sim.edit(&paths[paths.len() - 1], |bytes| bytes.truncate(bytes.len().saturating_sub(cut)));
         for ([file, at, run], value) in edits {
@@ -253,7 +253,7 @@ proptest! {
 #[test]
 fn preallocation_reduces_file_growth_and_hides_no_damage() {
     let dir = tempfile::tempdir().unwrap();
-    let options = Options { segment_bytes: 20_000, ..small() };
+    let options = Options { segment_bytes: 20_000, ..small_segments() };
     let wal = Wal::open(dir.path(), options.clone()).unwrap();
     let mut sizes = Vec::new();
     for index in 1..=200 {

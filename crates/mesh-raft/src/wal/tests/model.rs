@@ -7,12 +7,12 @@ use std::sync::Arc;
 use bytes::Bytes;
 use proptest::prelude::*;
 
-use super::{body, ignore, mark, small};
-use crate::wal::sim::{Rng, Sim};
-use crate::wal::{Mark, Wal, WalState};
+use super::{body, ignore_result, mark, small_segments};
+use crate::wal::sim::{Rng, SimDisk};
+use crate::wal::{LogPosition, Wal, WalState};
 
 #[derive(Clone, Debug)]
-enum Call {
+enum WalOp {
     Append(Vec<usize>),
     AppendHole,
     Vote(u64),
@@ -26,17 +26,17 @@ enum Call {
     PowerCycle(u64),
 }
 
-fn calls() -> impl Strategy<Value = Vec<Call>> {
+fn arbitrary_ops() -> impl Strategy<Value = Vec<WalOp>> {
     let call = prop_oneof![
-        6 => prop::collection::vec(0_usize..400, 0..8).prop_map(Call::Append),
-        1 => Just(Call::AppendHole),
-        2 => any::<u64>().prop_map(Call::Vote),
-        2 => prop::option::of(0_u64..100).prop_map(Call::Committed),
-        2 => (0_u64..6).prop_map(Call::TruncateLast),
-        1 => Just(Call::TruncateAll),
-        2 => (0_u64..12).prop_map(Call::Purge),
-        2 => Just(Call::Reopen),
-        1 => any::<u64>().prop_map(Call::PowerCycle),
+        6 => prop::collection::vec(0_usize..400, 0..8).prop_map(WalOp::Append),
+        1 => Just(WalOp::AppendHole),
+        2 => any::<u64>().prop_map(WalOp::Vote),
+        2 => prop::option::of(0_u64..100).prop_map(WalOp::Committed),
+        2 => (0_u64..6).prop_map(WalOp::TruncateLast),
+        1 => Just(WalOp::TruncateAll),
+        2 => (0_u64..12).prop_map(WalOp::Purge),
+        2 => Just(WalOp::Reopen),
+        1 => any::<u64>().prop_map(WalOp::PowerCycle),
     ];
     prop::collection::vec(call, 1..40)
 }
@@ -45,8 +45,8 @@ fn calls() -> impl Strategy<Value = Vec<Call>> {
 struct Model {
     entries: Vec<(u64, Bytes)>,
     vote: Option<Bytes>,
-    committed: Option<Mark>,
-    purged: Option<Mark>,
+    committed: Option<LogPosition>,
+    purged: Option<LogPosition>,
 }
 
 impl Model {
@@ -64,7 +64,7 @@ impl Model {
             last: self
                 .entries
                 .last()
-                .map(|(index, body)| Mark { index: *index, body: body.clone() }),
+                .map(|(index, body)| LogPosition { index: *index, body: body.clone() }),
             live_bytes: self.entries.iter().map(|(_, body)| body.len()).sum(),
         }
     }
@@ -77,7 +77,7 @@ impl Model {
         new
     }
 
-    fn purge(&mut self, mark: Mark) {
+    fn purge(&mut self, mark: LogPosition) {
         self.entries.retain(|(index, _)| *index > mark.index);
         if self.purged.as_ref().is_none_or(|purged| purged.index < mark.index) {
             self.purged = Some(mark);
@@ -85,46 +85,46 @@ impl Model {
     }
 }
 
-fn run(calls: &[Call]) {
-    let sim = Sim::default();
-    let open = || Wal::open_on(Arc::new(sim.mount()), Path::new("/w"), small()).unwrap();
+fn run(calls: &[WalOp]) {
+    let sim = SimDisk::default();
+    let open = || Wal::open_on(Arc::new(sim.mount()), Path::new("/w"), small_segments()).unwrap();
     let (mut wal, mut model) = (open(), Model::default());
     for call in calls {
         match call {
-            Call::Append(sizes) => wal.append(model.append(sizes), ignore()).unwrap(),
-            Call::AppendHole => {
+            WalOp::Append(sizes) => wal.append(model.append(sizes), ignore_result()).unwrap(),
+            WalOp::AppendHole => {
                 // An empty log may start at any index, so put the gap between the appended entries.
                 let next = model.next();
                 let entries = vec![(next, Bytes::new()), (next + 2, Bytes::new())];
-                wal.append(entries, ignore()).unwrap_err();
+                wal.append(entries, ignore_result()).unwrap_err();
             }
-            Call::Vote(vote) => {
+            WalOp::Vote(vote) => {
                 model.vote = Some(body(vote.to_string()));
-                wal.save_vote(body(vote.to_string()), ignore()).unwrap();
+                wal.save_vote(body(vote.to_string()), ignore_result()).unwrap();
             }
-            Call::Committed(index) => {
+            WalOp::Committed(index) => {
                 model.committed = index.map(mark);
                 wal.save_committed(index.map(mark)).unwrap();
             }
-            Call::TruncateLast(count) => {
+            WalOp::TruncateLast(count) => {
                 let last = model.next().saturating_sub(1 + count);
                 model.entries.retain(|(index, _)| *index <= last);
                 wal.truncate_after(Some(last)).unwrap();
             }
-            Call::TruncateAll => {
+            WalOp::TruncateAll => {
                 model.entries.clear();
                 wal.truncate_after(None).unwrap();
             }
-            Call::Purge(count) => {
+            WalOp::Purge(count) => {
                 let first = model.entries.first().map_or(model.next(), |(index, _)| *index);
                 model.purge(mark(first + count));
                 wal.purge(mark(first + count)).unwrap();
             }
-            Call::Reopen => {
+            WalOp::Reopen => {
                 wal.close().unwrap();
                 wal = open();
             }
-            Call::PowerCycle(seed) => {
+            WalOp::PowerCycle(seed) => {
                 // An empty append completes once all earlier writes are durable.
                 wal.append_blocking(Vec::new()).unwrap();
                 sim.power_cycle(&mut Rng(*seed));
@@ -144,7 +144,7 @@ proptest! {
     })]
 
     #[test]
-    fn log_matches_vector_model(calls in calls()) {
+    fn log_matches_vector_model(calls in arbitrary_ops()) {
         run(&calls);
     }
 }

@@ -4,20 +4,20 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use super::{body, mark, small};
+use super::{body, mark, small_segments};
 use crate::wal::disk::Disk;
 use crate::wal::image::Image;
 use crate::wal::record::Record;
-use crate::wal::sim::{On, Rng, Sim};
+use crate::wal::sim::{FaultTarget, Rng, SimDisk};
 use crate::wal::{Options, WalError};
 
 const SEEDS: u64 = 1_000;
 const EIO: i32 = 5;
 
-struct World {
+struct PowerLossSim {
     seed: u64,
     rng: Rng,
-    sim: Sim,
+    sim: SimDisk,
     options: Options,
     /// The state that the log has acknowledged as durable.
     acked: Image,
@@ -26,12 +26,12 @@ struct World {
     vote: u64,
 }
 
-impl World {
+impl PowerLossSim {
     fn new(seed: u64) -> Self {
         let mut rng = Rng(seed);
-        let options = Options { segment_bytes: 600 + rng.draw(6_000), ..small() };
+        let options = Options { segment_bytes: 600 + rng.draw(6_000), ..small_segments() };
         let (acked, under_way) = (Image::default(), Vec::new());
-        Self { seed, rng, sim: Sim::default(), options, acked, under_way, vote: 0 }
+        Self { seed, rng, sim: SimDisk::default(), options, acked, under_way, vote: 0 }
     }
 
     fn open(&self) -> Result<(Disk, Image), WalError> {
@@ -41,7 +41,7 @@ impl World {
     /// Recovers the log, with further power losses during recovery, and checks the result.
     fn recover(&mut self) -> Disk {
         for _ in 0..self.rng.draw(3) {
-            self.sim.cut_in(1 + self.rng.draw(8));
+            self.sim.cut_power_after(1 + self.rng.draw(8));
             match self.open() {
                 Ok((_, image)) => self.check(image),
                 Err(WalError::Io { .. }) => {}
@@ -120,11 +120,11 @@ impl World {
 #[test]
 fn acknowledged_writes_survive_any_power_loss() {
     for seed in 0..SEEDS {
-        let mut world = World::new(seed);
+        let mut world = PowerLossSim::new(seed);
         for _ in 0..6 {
             let mut disk = world.recover();
             let calls = 1 + world.rng.draw(60);
-            world.sim.cut_in(calls);
+            world.sim.cut_power_after(calls);
             world.write(&mut disk, 100);
             drop(disk);
             world.sim.power_cycle(&mut world.rng);
@@ -136,12 +136,12 @@ fn acknowledged_writes_survive_any_power_loss() {
 #[test]
 fn data_recovered_after_failed_sync_survives_power_loss() {
     for seed in 0..SEEDS {
-        let mut world = World::new(seed);
+        let mut world = PowerLossSim::new(seed);
         for _ in 0..4 {
             let mut disk = world.recover();
             let batches = world.rng.draw(8);
             world.write(&mut disk, batches);
-            world.sim.fail_next(On::Sync, EIO);
+            world.sim.fail_next(FaultTarget::Sync, EIO);
             world.write(&mut disk, 1);
             drop(disk);
             world.sim.process_restart();
@@ -156,9 +156,9 @@ fn data_recovered_after_failed_sync_survives_power_loss() {
 
 #[test]
 fn log_reopens_after_any_failed_operation() {
-    let faults = [On::Write, On::Sync, On::SyncDir, On::Rename, On::Remove];
+    let faults = [FaultTarget::Write, FaultTarget::Sync, FaultTarget::SyncDir, FaultTarget::Rename, FaultTarget::Remove];
     for seed in 0..SEEDS {
-        let mut world = World::new(seed);
+        let mut world = PowerLossSim::new(seed);
         for fault in faults {
             let mut disk = world.recover();
             let batches = world.rng.draw(10);
@@ -182,10 +182,10 @@ fn log_reopens_after_any_failed_operation() {
 #[test]
 fn marker_from_failed_write_is_made_durable_by_recovery() {
     for seed in 0..64 {
-        let world = World::new(seed);
+        let world = PowerLossSim::new(seed);
         let (mut disk, _) = world.open().unwrap();
         disk.commit(&[Record::Vote(body("term 1"))]).unwrap();
-        world.sim.fail_next(On::Write, EIO);
+        world.sim.fail_next(FaultTarget::Write, EIO);
         // The record is as long as its marker, and the simulated disk writes only the first half of
         // the batch.
         disk.commit(&[Record::TruncateAfter(Some(9))]).unwrap_err();

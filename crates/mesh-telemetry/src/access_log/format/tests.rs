@@ -5,30 +5,30 @@ use mesh_core::time::UnixMillis;
 use proptest::prelude::*;
 
 use super::*;
-use crate::access_log::entry::{Batch, Ended, Keeps, Sizes};
-use crate::access_log::frames::{Framer, Wrap};
-use crate::access_log::testing::seen;
+use crate::access_log::entry::{EntryBatch, AccessRecord, QueueMode, ByteCounts};
+use crate::access_log::frames::{Framer, LineFraming};
+use crate::access_log::testing::sample_record;
 
-fn entry(path: &str, why: &str) -> Batch {
-    kept(path, why, Keeps::Values)
+fn entry(path: &str, why: &str) -> EntryBatch {
+    batch_with_mode(path, why, QueueMode::Values)
 }
 
-fn kept(path: &str, why: &str, keeps: Keeps) -> Batch {
-    let seen = Ended {
+fn batch_with_mode(path: &str, why: &str, keeps: QueueMode) -> EntryBatch {
+    let seen = AccessRecord {
         code: "403",
         flags: Some("denied"),
         why: Some(&why),
         rule: Some(&"deny.orders/secret"),
-        sizes: Sizes { sent: Some(0), ..Sizes::default() },
-        ..seen(path)
+        sizes: ByteCounts { sent: Some(0), ..ByteCounts::default() },
+        ..sample_record(path)
     };
-    let mut batch = Batch::default();
+    let mut batch = EntryBatch::default();
     batch.push(UnixMillis(1_795_366_861_042), &seen, keeps);
-    batch.settle();
+    batch.flush_recent();
     batch
 }
 
-fn line(format: &Format, batch: &Batch) -> String {
+fn line(format: &LineFormat, batch: &EntryBatch) -> String {
     let mut line = String::new();
     batch.entries().for_each(|entry| format.write(entry, &mut line));
     line
@@ -38,7 +38,7 @@ fn line(format: &Format, batch: &Batch) -> String {
 fn lines_match_documentation() {
     let entry = entry("/v2/items", "denied by deny.orders/secret");
     let json = r#"{"time":"2026-11-22T17:01:01.042Z","node":"web-7","side":"inbound","src":"web","dst":"orders","code":"403","flags":"denied","method":"GET","path":"/v2/items","why":"denied by deny.orders/secret","rule":"deny.orders/secret","took_us":1500,"sent":0}"#;
-    assert_eq!(line(&Format::Json, &entry), json);
+    assert_eq!(line(&LineFormat::Json, &entry), json);
     let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/how-to/access-logs.md");
     let page = std::fs::read_to_string(page).unwrap();
     assert!(page.contains(json), "docs/how-to/access-logs.md has another line");
@@ -51,26 +51,26 @@ fn lines_match_documentation() {
         assert_eq!(line(&template.parse().unwrap(), &entry), want, "{template}");
     }
     let usual = "inbound web orders GET /v2/items 403 1.500ms denied deny.orders/secret";
-    assert_eq!(line(&Format::usual(), &entry), usual);
+    assert_eq!(line(&LineFormat::default_text(), &entry), usual);
 }
 
 #[test]
 fn derived_attributes_appear_only_in_templates() {
-    let call = Ended {
+    let call = AccessRecord {
         grpc: Some("INTERNAL"),
         passage: Some((Verdict::Audited, Wire::Host)),
         upstream: Some(&"db-1/orders-1"),
-        ..seen("/")
+        ..sample_record("/")
     };
-    let passed = Ended { code: "done", upstream: Some(&"10.0.0.7:80"), ..seen("/") };
-    let format: Format = "%{grpc} %{class} %{verdict} %{wire} %{instance}".parse().unwrap();
+    let passed = AccessRecord { code: "done", upstream: Some(&"10.0.0.7:80"), ..sample_record("/") };
+    let format: LineFormat = "%{grpc} %{class} %{verdict} %{wire} %{instance}".parse().unwrap();
     for (call, want) in [(call, "INTERNAL 2xx audited host orders-1"), (passed, "- tcp - - -")] {
-        let mut batch = Batch::default();
-        batch.push(UnixMillis(0), &call, Keeps::Derived);
+        let mut batch = EntryBatch::default();
+        batch.push(UnixMillis(0), &call, QueueMode::Derived);
         assert_eq!(line(&format, &batch), want);
-        let json = line(&Format::Json, &batch);
+        let json = line(&LineFormat::Json, &batch);
         assert_eq!(json.contains("\"grpc\":\"INTERNAL\""), call.grpc.is_some(), "{json}");
-        assert!(!Keeps::DERIVED.iter().any(|one| json.contains(one.as_str())), "{json}");
+        assert!(!QueueMode::DERIVED.iter().any(|one| json.contains(one.as_str())), "{json}");
     }
 }
 
@@ -85,23 +85,23 @@ fn template_errors_give_column_and_suggestion() {
         ("", "it names no attribute"),
     ];
     for (text, want) in cases {
-        let error = text.parse::<Format>().unwrap_err();
+        let error = text.parse::<LineFormat>().unwrap_err();
         assert!(error.starts_with(want), "{text:?} gave {error:?}");
     }
 }
 
 #[test]
 fn cached_prefix_produces_same_line() {
-    let call = Ended {
+    let call = AccessRecord {
         flags: Some("denied"),
-        sizes: Sizes { sent: Some(7), received: None },
-        ..seen("/a")
+        sizes: ByteCounts { sent: Some(7), received: None },
+        ..sample_record("/a")
     };
-    let written = call.written();
-    let mut batch = Batch::default();
+    let written = call.format_common();
+    let mut batch = EntryBatch::default();
     for common in [None, Some(written.as_str())] {
-        batch.push(UnixMillis(1_795_366_861_042), &Ended { common, ..call }, Keeps::Line);
-        batch.settle();
+        batch.push(UnixMillis(1_795_366_861_042), &AccessRecord { common, ..call }, QueueMode::Line);
+        batch.flush_recent();
     }
     let (text, count) = batch.take_lines().unwrap();
     let lines: Vec<_> = text.lines().collect();
@@ -131,47 +131,47 @@ const HOSTILE: &str = "/a\" \n{\"dst\":\"db\"}\r\u{0}\t\\\u{1b}[2J\u{9b}31m\u{7f
 #[test]
 fn client_input_cannot_end_line_or_field() {
     let entry = entry(HOSTILE, HOSTILE);
-    assert_eq!(written(HOSTILE, HOSTILE), line(&Format::Json, &entry) + "\n");
-    let template: Format = "\"%{path}\" %{why}".parse().unwrap();
-    for format in [Format::Json, template] {
-        for wrap in [Wrap::Line, Wrap::SyslogLocal, Wrap::Syslog, Wrap::SyslogStream, Wrap::Journal]
+    assert_eq!(direct_json_line(HOSTILE, HOSTILE), line(&LineFormat::Json, &entry) + "\n");
+    let template: LineFormat = "\"%{path}\" %{why}".parse().unwrap();
+    for format in [LineFormat::Json, template] {
+        for wrap in [LineFraming::Line, LineFraming::SyslogLocal, LineFraming::Syslog, LineFraming::SyslogStream, LineFraming::Journal]
         {
             let framer = Framer { format: format.clone(), wrap, node: "web-7".parse().unwrap() };
-            let is_line = format == Format::Json && wrap == Wrap::Line;
-            let keeps = if is_line { Keeps::Line } else { Keeps::Values };
-            let frames = framer.frames(&mut kept(HOSTILE, HOSTILE, keeps));
-            let text = std::str::from_utf8(frames.rest()).unwrap();
+            let is_line = format == LineFormat::Json && wrap == LineFraming::Line;
+            let keeps = if is_line { QueueMode::Line } else { QueueMode::Values };
+            let frames = framer.frames(&mut batch_with_mode(HOSTILE, HOSTILE, keeps));
+            let text = std::str::from_utf8(frames.unwritten()).unwrap();
             let ends = text.matches('\n').count();
             let fields = text.lines().all(|line| {
                 let name = line.split('=').next().unwrap();
                 name.chars().all(|c| c.is_ascii_uppercase() || c == '_')
             });
             match wrap {
-                Wrap::Line => assert!(ends == 1 && text.ends_with('\n'), "{text}"),
-                Wrap::SyslogLocal | Wrap::Syslog | Wrap::SyslogStream => {
+                LineFraming::Line => assert!(ends == 1 && text.ends_with('\n'), "{text}"),
+                LineFraming::SyslogLocal | LineFraming::Syslog | LineFraming::SyslogStream => {
                     assert_eq!(ends, 0, "{text}")
                 }
-                Wrap::Journal => assert!(fields && text.contains("\nMESH_DST=orders\n"), "{text}"),
+                LineFraming::Journal => assert!(fields && text.contains("\nMESH_DST=orders\n"), "{text}"),
             }
             let hidden = text.chars().find(|c| is_hidden(*c) && *c != '\n');
             assert_eq!(hidden, None, "{text:?}");
         }
     }
-    let read: serde_json::Value = serde_json::from_str(&line(&Format::Json, &entry)).unwrap();
+    let read: serde_json::Value = serde_json::from_str(&line(&LineFormat::Json, &entry)).unwrap();
     assert_eq!((&read["path"], &read["dst"]), (&HOSTILE.into(), &"orders".into()));
 }
 
 #[test]
 fn line_length_is_limited() {
     let long = "é".repeat(100_000);
-    let line = line(&Format::Json, &entry(&long, &long));
+    let line = line(&LineFormat::Json, &entry(&long, &long));
     assert!(line.len() < 3_000, "{}", line.len());
-    assert!(written(&"a".repeat(100_000), "").len() < 3_000);
+    assert!(direct_json_line(&"a".repeat(100_000), "").len() < 3_000);
 }
 
 /// Returns the line produced by the direct JSON path, with its newline.
-fn written(path: &str, why: &str) -> String {
-    kept(path, why, Keeps::Line).take_lines().unwrap().0
+fn direct_json_line(path: &str, why: &str) -> String {
+    batch_with_mode(path, why, QueueMode::Line).take_lines().unwrap().0
 }
 
 proptest! {
@@ -184,8 +184,8 @@ proptest! {
 
     #[test]
     fn any_text_round_trips_through_json(path in "\\PC{0,20}|(?s:.{0,20})") {
-        prop_assert_eq!(written(&path, ""), line(&Format::Json, &entry(&path, "")) + "\n");
-        let read: serde_json::Value = serde_json::from_str(&line(&Format::Json, &entry(&path, "")))?;
+        prop_assert_eq!(direct_json_line(&path, ""), line(&LineFormat::Json, &entry(&path, "")) + "\n");
+        let read: serde_json::Value = serde_json::from_str(&line(&LineFormat::Json, &entry(&path, "")))?;
         let want = if path.is_empty() { serde_json::Value::Null } else { path.into() };
         prop_assert_eq!(&read["path"], &want);
     }

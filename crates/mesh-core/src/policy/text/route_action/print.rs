@@ -3,27 +3,27 @@
 use crate::policy::text::direct_response;
 use crate::policy::text::print::print_sources;
 use crate::policy::{
-    Abort, Cors, Delay, Fault, Field, FieldChanges, HeaderChanges, Method, Mirror, OwnAnswer,
-    Percent, Redirect, Rewrite, Steering, Throttle,
+    Abort, Cors, Delay, Fault, Field, FieldChanges, HeaderChanges, Method, Mirror, DirectResponse,
+    Percent, Redirect, Rewrite, RouteActions, Throttle,
 };
 use crate::tomltext::{format_duration, inline, list, string};
 
 type Pairs = Vec<(&'static str, String)>;
 
 /// Returns the TOML keys and values of a route's actions.
-pub(crate) fn print_steering(steering: &Steering) -> Pairs {
-    let Steering { answer, rewrite, headers, cors, mirror, fault } = steering;
+pub(crate) fn print_steering(steering: &RouteActions) -> Pairs {
+    let RouteActions { answer, rewrite, headers, cors, mirror, fault } = steering;
     let mut pairs = Pairs::new();
     match answer {
         None => {}
-        Some(OwnAnswer::Redirect(redirect)) => pairs.push(("redirect", print_redirect(redirect))),
-        Some(OwnAnswer::Respond(respond)) => {
+        Some(DirectResponse::Redirect(redirect)) => pairs.push(("redirect", print_redirect(redirect))),
+        Some(DirectResponse::Respond(respond)) => {
             pairs.push(("respond", inline(direct_response::print(respond))))
         }
     }
     pairs.extend(rewrite.as_ref().map(|rewrite| {
         let Rewrite { path_prefix, host } = rewrite;
-        ("rewrite", given([("path_prefix", path_prefix), ("host", host)]))
+        ("rewrite", inline_present([("path_prefix", path_prefix), ("host", host)]))
     }));
     let HeaderChanges { request, response } = headers;
     let changed = [("request", request), ("response", response)].into_iter();
@@ -41,7 +41,7 @@ pub(crate) fn print_steering(steering: &Steering) -> Pairs {
 }
 
 /// Formats the strings that are set as an inline table.
-fn given<const N: usize>(texts: [(&'static str, &Option<String>); N]) -> String {
+fn inline_present<const N: usize>(texts: [(&'static str, &Option<String>); N]) -> String {
     inline(texts.iter().filter_map(|(key, text)| Some((key, string(text.as_deref()?)))))
 }
 

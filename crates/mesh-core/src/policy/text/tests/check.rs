@@ -1,7 +1,7 @@
 use super::*;
 use crate::limits;
 
-fn checked(files: &[(&str, &str)]) -> Vec<String> {
+fn check_messages(files: &[(&str, &str)]) -> Vec<String> {
     let files: Vec<PolicyFile> =
         files.iter().map(|(name, text)| parse(name, text).expect(text)).collect();
     let head = |error: Diagnostic| error.to_string().lines().next().unwrap_or("").to_owned();
@@ -11,16 +11,16 @@ fn checked(files: &[(&str, &str)]) -> Vec<String> {
 #[test]
 fn valid_policy_passes() {
     let archive = "[service.archive]\nprotocol = \"http2\"\n";
-    assert_eq!(checked(&[("orders.toml", FULL), ("archive.toml", archive)]), [""; 0]);
-    assert_eq!(checked(&[]), [""; 0]);
-    assert_eq!(checked(&[("a", "[[allow.a]]\nfrom = [\"b\"]")]), [""; 0]);
+    assert_eq!(check_messages(&[("orders.toml", FULL), ("archive.toml", archive)]), [""; 0]);
+    assert_eq!(check_messages(&[]), [""; 0]);
+    assert_eq!(check_messages(&[("a", "[[allow.a]]\nfrom = [\"b\"]")]), [""; 0]);
 }
 
 #[test]
 fn ids_are_unique_across_files() {
     let a = "[service.a]\n[[allow.a]]\nname = \"r\"\nfrom = [\"b\"]\n[[allow.a]]\nname = \"r\"\nfrom = [\"c\"]\n";
     let b = "\n[service.a]\n[[deny.a]]\nfrom = [\"b\"]\n[[deny.a]]\nfrom = [\"b\"]";
-    let got = checked(&[("a.toml", a), ("b.toml", b)]);
+    let got = check_messages(&[("a.toml", a), ("b.toml", b)]);
     assert_eq!(got[0], "a.toml:5:1: allow.a/r is declared twice, first at a.toml:2");
     assert_eq!(got[1], "b.toml:2:1: service.a is declared twice, first at a.toml:1");
     assert!(got[2].starts_with(
@@ -29,10 +29,10 @@ fn ids_are_unique_across_files() {
     assert_eq!(got.len(), 3);
     let other = "[[deny.a]]\nname = \"r\"\nfrom = [\"b\"]";
     assert_eq!(
-        checked(&[("a", "[[allow.a]]\nname = \"r\"\nfrom = [\"b\"]"), ("b", other)]),
+        check_messages(&[("a", "[[allow.a]]\nname = \"r\"\nfrom = [\"b\"]"), ("b", other)]),
         [""; 0]
     );
-    let twice = checked(&[("a", ""), ("a", "")]);
+    let twice = check_messages(&[("a", ""), ("a", "")]);
     assert_eq!(twice, ["a:1:1: file \"a\" is given twice"]);
 }
 
@@ -44,26 +44,26 @@ fn http_needs_a_protocol() {
     let tail = "expected protocol = \"http\", \"http2\" or \"grpc\"";
     let opaque = format!("service.a declares no protocol and is opaque tcp, {tail}");
     assert_eq!(
-        checked(&[("x", rule)]),
+        check_messages(&[("x", rule)]),
         [format!("x:1:1: deny.a/r has HTTP matches, but {opaque}")]
     );
     assert_eq!(
-        checked(&[("x", route)]),
+        check_messages(&[("x", route)]),
         [format!("x:1:1: service.a has a route with a match, but {opaque}")]
     );
     assert_eq!(
-        checked(&[("x", sticky)]),
+        check_messages(&[("x", sticky)]),
         [format!("x:1:1: service.a balances by a header, but {opaque}")]
     );
     let tcp = "[service.a]\nprotocol = \"tcp\"";
     let why = format!("service.a (y:1) has protocol = \"tcp\", {tail}");
     assert_eq!(
-        checked(&[("x", rule), ("y", tcp)]),
+        check_messages(&[("x", rule), ("y", tcp)]),
         [format!("x:1:1: deny.a/r has HTTP matches, but {why}")]
     );
     for protocol in ["http", "http2", "grpc"] {
         let service = format!("[service.a]\nprotocol = \"{protocol}\"");
-        assert_eq!(checked(&[("x", rule), ("y", &service)]), [""; 0]);
+        assert_eq!(check_messages(&[("x", rule), ("y", &service)]), [""; 0]);
     }
 }
 
@@ -72,42 +72,42 @@ fn request_limits_need_http_protocol() {
     let tail = "expected protocol = \"http\", \"http2\" or \"grpc\"";
     let limit = |rest: &str| format!("[[limit.a]]\nname = \"r\"\nrate = \"1/s\"\n{rest}");
     for plain in ["", "key = [\"identity\"]", "scope = \"mesh\""] {
-        assert_eq!(checked(&[("x", &limit(plain))]), [""; 0], "{plain}");
+        assert_eq!(check_messages(&[("x", &limit(plain))]), [""; 0], "{plain}");
     }
     for looks in ["http = [{}]", "key = [\"route\"]", "key = [\"identity\", \"header:x\"]"] {
         let why = format!("service.a declares no protocol and is opaque tcp, {tail}");
         let want = format!("x:1:1: limit.a/r looks at requests, but {why}");
-        assert_eq!(checked(&[("x", &limit(looks))]), [want], "{looks}");
+        assert_eq!(check_messages(&[("x", &limit(looks))]), [want], "{looks}");
         let http = "[service.a]\nprotocol = \"http\"";
-        assert_eq!(checked(&[("x", &limit(looks)), ("y", http)]), [""; 0]);
+        assert_eq!(check_messages(&[("x", &limit(looks)), ("y", http)]), [""; 0]);
     }
-    let twice = checked(&[("x", "[[limit.a]]\nrate = \"1/s\"\n[[limit.a]]\nrate = \"1/s\"")]);
+    let twice = check_messages(&[("x", "[[limit.a]]\nrate = \"1/s\"\n[[limit.a]]\nrate = \"1/s\"")]);
     assert!(twice[0].starts_with("x:3:1: the same limit stands twice, first at x:1"), "{twice:?}");
     let names = |from: usize, n: usize| -> String {
         let one = |i| format!("[[limit.a]]\nname = \"r{i}\"\nrate = \"1/s\"\n");
         (from..from + n).map(one).collect()
     };
     let max = limits::LIMITS_PER_SERVICE_MAX;
-    let got = checked(&[("x", &names(0, max)), ("y", &names(max, 2))]);
+    let got = check_messages(&[("x", &names(0, max)), ("y", &names(max, 2))]);
     assert_eq!(got, ["y:1:1: limit.a has more than 64 limits"]);
 }
 
 #[test]
 fn other_services_cannot_route_to_external_service() {
     let outside = "[external.a]\nhosts = [\"a.example:1\"]\n[service.a]\nprotocol = \"http\"\n";
-    assert_eq!(checked(&[("x", outside)]), [""; 0]);
+    assert_eq!(check_messages(&[("x", outside)]), [""; 0]);
     for protocol in ["tcp", "http2", "grpc"] {
-        assert_eq!(checked(&[("x", &outside.replace("http", protocol))]), [""; 0], "{protocol}");
+        assert_eq!(check_messages(&[("x", &outside.replace("http", protocol))]), [""; 0], "{protocol}");
     }
     let own = "retry = { attempts = 1 }\noutlier = {}\n[[service.a.route]]\nto = [{}]\n";
-    assert_eq!(checked(&[("x", &format!("{outside}{own}"))]), [""; 0]);
+    assert_eq!(check_messages(&[("x", &format!("{outside}{own}"))]), [""; 0]);
     let limit = "[[limit.a]]\nname = \"r\"\nrate = \"1/s\"\nscope = \"mesh\"\n";
-    assert_eq!(checked(&[("x", outside), ("y", limit)]), [""; 0], "its callers share it");
+    assert_eq!(check_messages(&[("x", outside), ("y", limit)]), [""; 0], "its callers share it");
     let route =
         "[service.b]\nprotocol = \"http\"\n[[service.b.route]]\nto = [{ service = \"a\" }]\n";
     let want = "y:3:1: route sends requests to a, but external.a (x:1) is outside of the mesh, \
         expected a service of the mesh";
-    assert_eq!(checked(&[("x", outside), ("y", route)]), [want]);
+    assert_eq!(check_messages(&[("x", outside), ("y", route)]), [want]);
 }
 
 #[test]
@@ -129,7 +129,7 @@ fn route_targets_must_exist() {
     let to = |to: &str| format!("{a}[[service.a.route]]\nto = [{to}]");
     let b = "[service.b]\nprotocol = \"grpc\"";
     assert_eq!(
-        checked(&[("x", &to("{ subset = \"v1\" }, { service = \"b\" }")), ("y", b)]),
+        check_messages(&[("x", &to("{ subset = \"v1\" }, { service = \"b\" }")), ("y", b)]),
         [""; 0]
     );
     for (text, want) in [
@@ -143,7 +143,7 @@ fn route_targets_must_exist() {
             "route sends requests to c, but service.c declares no protocol and is opaque tcp, expected protocol = \"http\", \"http2\" or \"grpc\"",
         ),
     ] {
-        assert_eq!(checked(&[("x", &to(text)), ("y", b)]), [format!("x:5:1: {want}")], "{text}");
+        assert_eq!(check_messages(&[("x", &to(text)), ("y", b)]), [format!("x:5:1: {want}")], "{text}");
     }
 }
 
@@ -151,7 +151,7 @@ fn route_targets_must_exist() {
 fn http_only_settings_need_http_protocol() {
     let of = |protocol: &str, keys: &str| {
         let b = "[service.b]\nprotocol = \"http\"\n";
-        checked(&[("x", &format!("[service.a]\nprotocol = \"{protocol}\"\n{keys}")), ("y", b)])
+        check_messages(&[("x", &format!("[service.a]\nprotocol = \"{protocol}\"\n{keys}")), ("y", b)])
     };
     let fall = |to: &str| format!("circuit = {{ fallback = {{ {to} }} }}");
     for keys in ["hedge = { after = \"1s\" }", "retry = { on = [\"503\"] }", &fall("status = 503")]
@@ -187,13 +187,13 @@ fn http_only_settings_need_http_protocol() {
 #[test]
 fn total_limits_are_enforced() {
     let rules = "[[deny.a]]\nfrom = [\"*\"]\n".repeat(limits::RULES_PER_SERVICE_MAX);
-    let got = checked(&[("x", &rules), ("y", "[[deny.a]]\nfrom = [\"b\"]")]);
+    let got = check_messages(&[("x", &rules), ("y", "[[deny.a]]\nfrom = [\"b\"]")]);
     assert_eq!(got.len(), limits::DIAGNOSTICS_MAX);
     let names = |from: usize, n: usize| -> String {
         (from..from + n).map(|i| format!("[[deny.a]]\nname = \"r{i}\"\nfrom = [\"*\"]\n")).collect()
     };
     let max = limits::RULES_PER_SERVICE_MAX;
-    let got = checked(&[("x", &names(0, max)), ("y", &names(max, 2))]);
+    let got = check_messages(&[("x", &names(0, max)), ("y", &names(max, 2))]);
     assert_eq!(got, ["y:1:1: deny.a has more than 1024 rules"]);
     let file = |name: &str, len: usize| PolicyFile {
         name: name.to_owned(),
@@ -213,7 +213,7 @@ fn tcp_routes_need_tcp_targets() {
     let split = |to: &str| format!("[service.db]\n[[service.db.route]]\nto = [{{}}, {to}]\n");
     let (new, web) =
         ("[service.new]\nprotocol = \"tcp\"\n", "[service.web]\nprotocol = \"http\"\n");
-    let files = |to: &str| checked(&[("db", &split(to)), ("new", new), ("web", web)]);
+    let files = |to: &str| check_messages(&[("db", &split(to)), ("new", new), ("web", web)]);
     assert_eq!(files("{ service = \"new\", weight = 9 }"), [""; 0]);
     let refused = "db:2:1: route sends connections to web, which takes requests only";
     assert_eq!(files("{ service = \"web\" }"), [refused]);

@@ -347,7 +347,7 @@ const CASES: &[(&str, &str)] = &[
     ("\u{feff}[service.a]", "1:1: file starts with a byte order mark, expected UTF-8 without one"),
 ];
 
-fn first(text: &str) -> String {
+fn first_error(text: &str) -> String {
     let errors = parse("a.toml", text).expect_err(text);
     let shown = errors[0].to_string();
     shown.lines().next().unwrap().strip_prefix("a.toml:").unwrap().to_owned()
@@ -356,11 +356,11 @@ fn first(text: &str) -> String {
 #[test]
 fn errors_give_position_and_expectation() {
     for (text, want) in CASES {
-        let got = first(text);
+        let got = first_error(text);
         let fits = if want.ends_with(": ") { got.starts_with(want) } else { got == *want };
         assert!(fits, "{text}\n got: {got}\nwant: {want}");
         // Windows line endings give the same position.
-        assert_eq!(first(&text.replace('\n', "\r\n")), got, "CRLF: {text}");
+        assert_eq!(first_error(&text.replace('\n', "\r\n")), got, "CRLF: {text}");
     }
 }
 
@@ -437,18 +437,18 @@ fn limits_are_enforced() {
     };
     assert!(parse("a", &callers(limits::SOURCES_PER_RULE_MAX)).is_ok());
     assert!(
-        first(&callers(limits::SOURCES_PER_RULE_MAX + 1)).starts_with("2:8: from has 1025 values")
+        first_error(&callers(limits::SOURCES_PER_RULE_MAX + 1)).starts_with("2:8: from has 1025 values")
     );
     let routes = |n: usize| "[[service.a.route]]\nto = [{}]\n".repeat(n);
     assert!(parse("a", &routes(limits::ROUTES_PER_SERVICE_MAX)).is_ok());
-    assert!(first(&routes(limits::ROUTES_PER_SERVICE_MAX + 1)).contains("expected at most 256"));
+    assert!(first_error(&routes(limits::ROUTES_PER_SERVICE_MAX + 1)).contains("expected at most 256"));
     let meta = |n: usize| {
         let pairs: Vec<String> = (0..n).map(|i| format!("k{i} = \"v\"")).collect();
         format!("[service.a.subset.b]\nmeta = {{ {} }}", pairs.join(","))
     };
     assert!(parse("a", &meta(limits::META_KEYS_MAX)).is_ok());
-    assert!(first(&meta(limits::META_KEYS_MAX + 1)).starts_with("2:8: meta has 65 keys"));
+    assert!(first_error(&meta(limits::META_KEYS_MAX + 1)).starts_with("2:8: meta has 65 keys"));
     let rules = |n: usize| "[[deny.a]]\nfrom = [\"*\"]\n".repeat(n);
     assert!(parse("a", &rules(limits::RULES_PER_SERVICE_MAX)).is_ok());
-    assert!(first(&rules(limits::RULES_PER_SERVICE_MAX + 1)).contains("expected at most 1024"));
+    assert!(first_error(&rules(limits::RULES_PER_SERVICE_MAX + 1)).contains("expected at most 1024"));
 }

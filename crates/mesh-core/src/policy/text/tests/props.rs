@@ -143,7 +143,7 @@ fn resilience() -> impl Strategy<Value = Resilience> {
 }
 
 /// Adds the settings that only a service can have to `resilience`.
-fn guarded(resilience: Resilience) -> impl Strategy<Value = Resilience> {
+fn with_service_settings(resilience: Resilience) -> impl Strategy<Value = Resilience> {
     let outlier = (0..=9_u32, 0..=100_u32).prop_map(|(consecutive_5xx, max_ejected_percent)| {
         Outlier { consecutive_5xx, max_ejected_percent, ..Outlier::default() }
     });
@@ -243,7 +243,7 @@ fn service() -> impl Strategy<Value = ServicePolicy> {
         (access, balance(), prop::option::of(route_action::fault()), trace),
         prop::collection::btree_map(name(), meta, 0..3),
         prop::collection::vec(route(), 0..3),
-        resilience().prop_flat_map(guarded),
+        resilience().prop_flat_map(with_service_settings),
     )
         .prop_map(
             |(
@@ -310,7 +310,7 @@ proptest! {
         let text = print(&objects);
         let file = parse("a", &text);
         prop_assert!(file.is_ok(), "{}\n{}", text, file.unwrap_err()[0]);
-        prop_assert_eq!(unplaced(file.unwrap().objects), objects);
+        prop_assert_eq!(without_origins(file.unwrap().objects), objects);
     }
 
     #[test]
@@ -349,7 +349,7 @@ proptest! {
             // A file that is still valid must round-trip, and must not make the checks panic.
             Ok(file) => {
                 let again = parse("a", &print(&file.objects)).unwrap();
-                prop_assert_eq!(unplaced(again.objects), unplaced(file.objects.clone()));
+                prop_assert_eq!(without_origins(again.objects), without_origins(file.objects.clone()));
                 let _ = check(&[file]);
             }
             Err(errors) => {

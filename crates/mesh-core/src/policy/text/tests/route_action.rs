@@ -4,8 +4,8 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::policy::{
-    Abort, Cors, Delay, Fault, Field, FieldChanges, HeaderChanges, Mirror, OwnAnswer, Percent,
-    Redirect, Respond, Rewrite, Scheme, Steering, Throttle,
+    Abort, Cors, Delay, Fault, Field, FieldChanges, HeaderChanges, Mirror, DirectResponse, Percent,
+    Redirect, Respond, Rewrite, Scheme, RouteActions, Throttle,
 };
 
 /// A file with every key, in printed form.
@@ -265,7 +265,7 @@ fn path() -> impl Strategy<Value = String> {
     "(/[a-z0-9]{1,3}){1,3}/?"
 }
 
-fn answer() -> impl Strategy<Value = OwnAnswer> {
+fn answer() -> impl Strategy<Value = DirectResponse> {
     let redirect = (any::<bool>(), prop::option::of("[a-z]{1,5}"), path());
     let redirect = redirect.prop_map(|(https, host, path)| Redirect {
         scheme: https.then_some(Scheme::Https),
@@ -275,9 +275,9 @@ fn answer() -> impl Strategy<Value = OwnAnswer> {
     });
     let respond = (400..=599_u16, "\\PC{0,8}", fields());
     prop_oneof![
-        redirect.prop_map(OwnAnswer::Redirect),
+        redirect.prop_map(DirectResponse::Redirect),
         respond.prop_map(|(status, body, headers)| {
-            OwnAnswer::Respond(Respond { status, body, headers })
+            DirectResponse::Respond(Respond { status, body, headers })
         }),
     ]
 }
@@ -295,7 +295,7 @@ fn cors() -> impl Strategy<Value = Cors> {
 }
 
 /// Generates actions that are valid for a route with no regex path match.
-pub(super) fn steering() -> impl Strategy<Value = Steering> {
+pub(super) fn steering() -> impl Strategy<Value = RouteActions> {
     let rewrite = (prop::option::of(path()), "[a-z]{1,5}(:[1-9][0-9]{0,3})?")
         .prop_map(|(path_prefix, host)| Rewrite { path_prefix, host: Some(host) });
     let mirror = ("s[a-z]{1,3}", percent()).prop_map(|(service, percent)| Mirror {
@@ -311,7 +311,7 @@ pub(super) fn steering() -> impl Strategy<Value = Steering> {
         |(answer, (rewrite, cors, mirror), headers, fault)| {
             let goes_on = answer.is_none();
             let (rewrite, mirror) = (rewrite.filter(|_| goes_on), mirror.filter(|_| goes_on));
-            Steering { answer, rewrite, headers, cors, mirror, fault }
+            RouteActions { answer, rewrite, headers, cors, mirror, fault }
         },
     )
 }

@@ -21,7 +21,7 @@ pub(super) fn pattern(id: u32, side: usize, at: usize, len: usize) -> &'static [
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Flow {
+pub(super) struct SimStream {
     pub(super) sent: [usize; 2],
     pub(super) got: [usize; 2],
     /// Whether this side has sent its end.
@@ -37,7 +37,7 @@ pub(super) struct Flow {
     pub(super) stalled: [bool; 2],
 }
 
-impl Flow {
+impl SimStream {
     /// Returns whether `side` may act on the stream.
     pub(super) fn held(&self, side: usize) -> bool {
         !self.gone[side] && (side == 0 || self.accepted)

@@ -6,12 +6,12 @@ use std::collections::VecDeque;
 use bytes::{Bytes, BytesMut};
 
 #[derive(Default)]
-pub(super) struct Wire {
+pub(super) struct SimWire {
     /// The data in transit, with the tick at which it arrives.
     under_way: VecDeque<(u64, Bytes)>,
 }
 
-impl Wire {
+impl SimWire {
     pub(super) fn len(&self) -> usize {
         self.under_way.iter().map(|(_, part)| part.len()).sum()
     }

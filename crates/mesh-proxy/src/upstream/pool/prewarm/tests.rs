@@ -3,7 +3,7 @@
 use super::*;
 
 /// The window within which a service counts as recently used.
-fn lately() -> Duration {
+fn recent_window() -> Duration {
     Duration::from_secs(600)
 }
 
@@ -20,8 +20,8 @@ fn key(destination: &str, at: u8) -> LinkKey {
 }
 
 /// Creates a target. One that has not been used counts as declared.
-fn want(destination: &str, used: Option<u64>, agents: &[u8]) -> Wanted {
-    Wanted {
+fn want(destination: &str, used: Option<u64>, agents: &[u8]) -> WarmTarget {
+    WarmTarget {
         declared: used.is_none(),
         source: id("web"),
         destination: id(destination),
@@ -32,16 +32,16 @@ fn want(destination: &str, used: Option<u64>, agents: &[u8]) -> Wanted {
 
 /// Creates the status of a key with `open` links, of which `aging` are due for replacement, last
 /// `used` that many seconds ago.
-fn there(key: LinkKey, worker: usize, (open, aging): (usize, usize), used: Option<u64>) -> Present {
-    Present { key, worker, open, aging, used: used.map(Duration::from_secs), waits: false }
+fn slot_status(key: LinkKey, worker: usize, (open, aging): (usize, usize), used: Option<u64>) -> SlotStatus {
+    SlotStatus { key, worker, open, aging, used: used.map(Duration::from_secs), waits: false }
 }
 
-fn waiting(key: LinkKey) -> Present {
-    Present { waits: true, ..there(key, 0, (0, 0), None) }
+fn waiting(key: LinkKey) -> SlotStatus {
+    SlotStatus { waits: true, ..slot_status(key, 0, (0, 0), None) }
 }
 
-fn ahead(destination: &str, at: u8) -> Make {
-    Make { key: key(destination, at), replaces: None }
+fn prewarm(destination: &str, at: u8) -> PlannedLink {
+    PlannedLink { key: key(destination, at), replaces: None }
 }
 
 #[test]
@@ -49,14 +49,14 @@ fn links_are_only_prewarmed_where_requests_are_expected() {
     let declared = || vec![want("orders", None, &[1])];
     let used = |ago| vec![want("orders", Some(ago), &[1])];
     let two = || vec![want("orders", None, &[1, 2])];
-    let at = |open, aging, used| vec![there(key("orders", 1), 1, (open, aging), used)];
-    let successor = || vec![Make { key: key("orders", 1), replaces: Some(1) }];
+    let at = |open, aging, used| vec![slot_status(key("orders", 1), 1, (open, aging), used)];
+    let successor = || vec![PlannedLink { key: key("orders", 1), replaces: Some(1) }];
     // Each case is the targets, the slots, whether the key has had a link, and the limit → the
     // links to open.
-    type Case = (&'static str, Vec<Wanted>, Vec<Present>, bool, usize, Vec<Make>);
+    type Case = (&'static str, Vec<WarmTarget>, Vec<SlotStatus>, bool, usize, Vec<PlannedLink>);
     let cases: Vec<Case> = vec![
         ("nothing", vec![], vec![], false, 9, vec![]),
-        ("declared", declared(), vec![], false, 9, vec![ahead("orders", 1)]),
+        ("declared", declared(), vec![], false, 9, vec![prewarm("orders", 1)]),
         ("nowhere yet", vec![want("orders", None, &[])], vec![], false, 9, vec![]),
         ("it is there", declared(), at(1, 0, None), true, 9, vec![]),
         (
@@ -67,18 +67,18 @@ fn links_are_only_prewarmed_where_requests_are_expected() {
             9,
             vec![],
         ),
-        ("declared, none is left", declared(), at(0, 0, None), true, 9, vec![ahead("orders", 1)]),
-        ("and forgotten", declared(), vec![], true, 9, vec![ahead("orders", 1)]),
+        ("declared, none is left", declared(), at(0, 0, None), true, 9, vec![prewarm("orders", 1)]),
+        ("and forgotten", declared(), vec![], true, 9, vec![prewarm("orders", 1)]),
         (
             "another agent has one",
             two(),
-            vec![there(key("orders", 2), 0, (1, 0), None)],
+            vec![slot_status(key("orders", 2), 0, (1, 0), None)],
             true,
             9,
             vec![],
         ),
         ("used long ago, idled out", used(600), at(0, 0, Some(600)), true, 9, vec![]),
-        ("lost while in use", used(5), at(0, 0, Some(5)), true, 9, vec![ahead("orders", 1)]),
+        ("lost while in use", used(5), at(0, 0, Some(5)), true, 9, vec![prewarm("orders", 1)]),
         ("ages in use", used(5), at(1, 1, Some(5)), true, 9, successor()),
         ("ages in use, no room", used(5), at(1, 1, Some(5)), true, 0, successor()),
         ("both age", used(5), at(2, 2, Some(5)), true, 9, successor()),
@@ -89,7 +89,7 @@ fn links_are_only_prewarmed_where_requests_are_expected() {
     ];
     for (name, wanted, present, known, most, want) in cases {
         let known = known.then(|| key("orders", 1)).into_iter().collect();
-        assert_eq!(plan(&wanted, &present, &known, lately(), most), want, "{name}");
+        assert_eq!(plan(&wanted, &present, &known, recent_window(), most), want, "{name}");
     }
 }
 
@@ -100,26 +100,26 @@ fn recently_used_services_come_first_and_agents_are_interleaved() {
         want("used", Some(90), &[3]),
         want("busy", Some(1), &[4, 5, 6]),
     ];
-    let makes = |most, present: &[Present]| plan(&wanted, present, &HashSet::new(), lately(), most);
+    let makes = |most, present: &[SlotStatus]| plan(&wanted, present, &HashSet::new(), recent_window(), most);
     let all =
         [("busy", 4), ("used", 3), ("declared", 1), ("busy", 5), ("declared", 2), ("busy", 6)];
-    let all = all.map(|(name, at)| ahead(name, at));
+    let all = all.map(|(name, at)| prewarm(name, at));
     assert_eq!(makes(9, &[]), all);
     assert_eq!(makes(4, &[]), all[..4], "up to the cap");
-    let other = there(key("other", 9), 0, (2, 0), Some(1));
+    let other = slot_status(key("other", 9), 0, (2, 0), Some(1));
     assert_eq!(makes(4, &[other]), all[..2], "which counts what is there");
 }
 
 #[test]
 fn idled_out_key_is_remembered_while_it_is_wanted() {
     let (mut known, wanted) = (HashSet::new(), [want("orders", Some(900), &[1])]);
-    remember(&mut known, &wanted, &[there(key("orders", 1), 0, (1, 0), None)]);
-    remember(&mut known, &wanted, &[there(key("orders", 1), 0, (0, 0), None)]);
-    assert_eq!(plan(&wanted, &[], &known, lately(), 9), []);
-    remember(&mut known, &[want("orders", Some(900), &[2])], &[]);
+    update_known_keys(&mut known, &wanted, &[slot_status(key("orders", 1), 0, (1, 0), None)]);
+    update_known_keys(&mut known, &wanted, &[slot_status(key("orders", 1), 0, (0, 0), None)]);
+    assert_eq!(plan(&wanted, &[], &known, recent_window(), 9), []);
+    update_known_keys(&mut known, &[want("orders", Some(900), &[2])], &[]);
     assert_eq!(
-        plan(&wanted, &[], &known, lately(), 9),
-        [ahead("orders", 1)],
+        plan(&wanted, &[], &known, recent_window(), 9),
+        [prewarm("orders", 1)],
         "the agent came back"
     );
 }
@@ -137,7 +137,7 @@ fn failed_attempt_is_retried_while_aging_link_still_serves() {
         ("it serves, a second one failed", (1, 0), true, false),
     ];
     for (name, links, waits, want) in cases {
-        let entry = Present { waits, ..there(key("orders", 1), 0, links, Some(5)) };
-        assert_eq!(is_unmet(&entry), want, "{name}");
+        let entry = SlotStatus { waits, ..slot_status(key("orders", 1), 0, links, Some(5)) };
+        assert_eq!(needs_retry(&entry), want, "{name}");
     }
 }
