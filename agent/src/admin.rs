@@ -14,7 +14,7 @@ use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use mesh_net::metrics::{self, Format, MetricsResponse, MetricsEncodeError};
+use mesh_net::metrics::{self, Format, MetricsEncodeError, MetricsResponse};
 use mesh_proxy::Exemplars;
 use mesh_proxy::state::config_store::ConfigStore;
 use prometheus_client::registry::Registry;
@@ -93,7 +93,7 @@ impl Admin {
         if !is_local(request.headers()) {
             // This prevents DNS rebinding, in which a web page gets its own name resolved to
             // loopback.
-            let why = "the Host header does not name this host's loopback\n";
+            let why = "the Host header must be localhost or a loopback address\n";
             return text(StatusCode::MISDIRECTED_REQUEST, why.to_owned());
         }
         if request.method() != Method::GET && request.method() != Method::HEAD {
@@ -126,7 +126,9 @@ impl Admin {
     ///
     /// # Errors
     /// Fails if the metrics cannot be encoded.
-    pub(crate) fn render_metrics(&self, accept: &str) -> Result<MetricsResponse, MetricsEncodeError> {
+    pub(crate) fn render_metrics(
+        &self, accept: &str,
+    ) -> Result<MetricsResponse, MetricsEncodeError> {
         let format = Format::negotiate(accept, Format::Text);
         // Serialize scrapes, because each one rewrites the status gauges before encoding.
         let registry = self.registry.lock().unwrap_or_else(PoisonError::into_inner);
@@ -218,7 +220,7 @@ mod tests {
         let admin = admin();
         let (status, why) = get(&admin, "/ready").await;
         assert_eq!(status, StatusCode::SERVICE_UNAVAILABLE);
-        assert!(why.starts_with("no config in force"), "{why}");
+        assert!(why.starts_with("no active config"), "{why}");
         admin.board.update(|status| {
             status.revision = Revision::new(1, 1);
             status.listening = true;

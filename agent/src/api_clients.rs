@@ -55,7 +55,9 @@ impl ApiClients {
                 self.current.store(Arc::new(client));
                 self.renewed.send_modify(|count| *count += 1);
             }
-            Err(why) => tracing::error!("cannot renew the client of the servers' API: {why}"),
+            Err(why) => {
+                tracing::error!("cannot rebuild the API client after certificate renewal: {why}")
+            }
         }
     }
 
@@ -79,7 +81,7 @@ impl ApiClients {
             Ok(()) => {
                 *self.addresses.lock().unwrap_or_else(PoisonError::into_inner) = next;
             }
-            Err(why) => tracing::warn!("servers told of are not used: {why}"),
+            Err(why) => tracing::warn!("ignoring the advertised server list: {why}"),
         }
     }
 }

@@ -115,7 +115,8 @@ impl AppMetrics {
 
     fn store_result(&self, source: &ScrapeTarget, page: Result<Exposition, String>) {
         let before = self.told.load().get(&source.instance).cloned();
-        let duplicates = |page: &Result<Exposition, _>| page.as_ref().map_or(0, |page| page.duplicates);
+        let duplicates =
+            |page: &Result<Exposition, _>| page.as_ref().map_or(0, |page| page.duplicates);
         if duplicates(&page) > 0 && before.as_ref().is_none_or(|told| duplicates(&told.page) == 0) {
             tracing::warn!(
                 instance = %source.instance,
@@ -127,7 +128,7 @@ impl AppMetrics {
         if let Err(why) = page.as_ref()
             && is_new(why)
         {
-            tracing::warn!(instance = %source.instance, "its metrics are left out: {why}");
+            tracing::warn!(instance = %source.instance, "omitting the application's metrics: {why}");
         }
         let service = source.service.clone();
         let told = Arc::new(ScrapeResult { service, at: Instant::now(), page });
@@ -138,7 +139,9 @@ impl AppMetrics {
         });
     }
 
-    fn owner_labels<'a>(&'a self, instance: &'a str, told: &'a ScrapeResult) -> [(&'a str, &'a str); 3] {
+    fn owner_labels<'a>(
+        &'a self, instance: &'a str, told: &'a ScrapeResult,
+    ) -> [(&'a str, &'a str); 3] {
         [("service", &told.service), ("instance", instance), ("node", &self.node)]
     }
 
@@ -203,7 +206,7 @@ async fn scrape(source: ScrapeTarget) -> (ScrapeTarget, Result<Exposition, Strin
         parse::page(&text)
     };
     let page = timeout(SCRAPE_TIMEOUT, asking).await;
-    let page = page.unwrap_or_else(|_| Err(format!("no answer within {FETCH:?}")));
+    let page = page.unwrap_or_else(|_| Err(format!("no response within {SCRAPE_TIMEOUT:?}")));
     (source, page)
 }
 
@@ -230,7 +233,7 @@ impl Collector for AppMetrics {
         if fresh.is_empty() {
             return Ok(());
         }
-        let help = "Whether an application's metrics could be had";
+        let help = "Whether the last scrape of an application's metrics succeeded";
         let mut of = encoder.encode_descriptor("mesh_app_up", help, None, MetricType::Gauge)?;
         for (instance, told) in &fresh {
             let labels = self.owner_labels(instance.as_str(), told);

@@ -40,7 +40,7 @@ pub fn command() -> Command {
         .help(format!("Settings file [default: {CONFIG_FILE}]"));
     let command = Command::new("mesh-agent")
         .version(env!("CARGO_PKG_VERSION"))
-        .about("The agent of a host: registers its services, holds their identities, proxies them")
+        .about("Per-host mesh agent: registers services, holds their identities and proxies their traffic")
         .arg(config);
     SETTINGS.keys.iter().fold(command, |command, key| {
         let arg = Arg::new(key.name)

@@ -15,7 +15,7 @@ const BACKOFF_MIN_MS: u64 = 500;
 /// # Panics
 /// Panics if `jitter_permille` exceeds 1000.
 pub fn wait_before(attempt: u32, jitter_permille: u32) -> Duration {
-    assert!(jitter_permille <= 1000, "jitter is a fraction of one");
+    assert!(jitter_permille <= 1000, "jitter_permille must be at most 1000");
     let doubled = BACKOFF_MIN_MS.saturating_mul(1 << attempt.min(16));
     let bound = doubled.clamp(BACKOFF_MIN_MS, RECONNECT_MS_MAX);
     Duration::from_millis(
@@ -80,7 +80,11 @@ mod tests {
             (u64::MAX, 0, 5_000),
         ];
         for (pause, jitter, want) in cases {
-            assert_eq!(server_requested_delay(pause, jitter), Duration::from_millis(want), "{pause}");
+            assert_eq!(
+                server_requested_delay(pause, jitter),
+                Duration::from_millis(want),
+                "{pause}"
+            );
         }
     }
 

@@ -15,7 +15,7 @@ use mesh_core::intercept;
 use mesh_core::name::{NodeName, ZoneName};
 pub use mesh_net::otlp::Collector;
 use mesh_net::settings::{self, Key, Kind, Table};
-pub use mesh_net::settings::{Settings, SettingsError as ConfigError, SettingProblem};
+pub use mesh_net::settings::{SettingProblem, Settings, SettingsError as ConfigError};
 pub use mesh_net::telemetry::LogFormat;
 use mesh_net::token::JOIN_TOKEN_FILE;
 pub use mesh_proxy::config::LocalCallers;
@@ -190,12 +190,27 @@ const KEYS: [Key; 30] = [
         "data_dir",
         Kind::Text,
         "\"/var/lib/mesh-agent\"",
-        "Where keys and the cache are kept",
+        "Directory for keys and the config cache",
     ),
-    Key::new("services_dir", Kind::Text, "\"/etc/mesh/services.d\"", "Where services are declared"),
-    Key::new("address", Kind::Text, "\"10.0.0.7\"", "Where other agents dial this one"),
-    Key::new("inbound", Kind::Text, "\"0.0.0.0:7443\"", "Listener for calls from other agents"),
-    Key::new("http", Kind::Text, "\"127.0.0.1:7380\"", "Loopback listener by Host; \"\" is off"),
+    Key::new(
+        "services_dir",
+        Kind::Text,
+        "\"/etc/mesh/services.d\"",
+        "Directory of service definitions",
+    ),
+    Key::new("address", Kind::Text, "\"10.0.0.7\"", "Address advertised to other agents"),
+    Key::new(
+        "inbound",
+        Kind::Text,
+        "\"0.0.0.0:7443\"",
+        "Listener for mTLS traffic from other agents",
+    ),
+    Key::new(
+        "http",
+        Kind::Text,
+        "\"127.0.0.1:7380\"",
+        "Loopback listener that routes by Host; \"\" is off",
+    ),
     Key::new(
         "admin",
         Kind::Text,
@@ -203,46 +218,56 @@ const KEYS: [Key; 30] = [
         "Loopback listener for status; \"\" is off",
     ),
     Key::new("socket", Kind::Text, "\"/run/mesh/agent.sock\"", "Socket for the CLI; \"\" is off"),
-    Key::new("local_callers", Kind::Text, "\"deny\"", "Callers that are no service: deny or node"),
+    Key::new(
+        "local_callers",
+        Kind::Text,
+        "\"deny\"",
+        "Local callers that belong to no service: deny or node",
+    ),
     Key::new("dns_zone", Kind::Text, "\"mesh\"", "DNS zone of the mesh's names"),
-    Key::new("dns", Kind::Text, "\"127.0.0.1:5354\"", "Where they are answered; \"\" is off"),
-    Key::new("dns_consul", Kind::Text, "\"127.0.0.1:8600\"", "Where Consul's names are answered"),
+    Key::new(
+        "dns",
+        Kind::Text,
+        "\"127.0.0.1:5354\"",
+        "DNS listener for the mesh's names; \"\" is off",
+    ),
+    Key::new("dns_consul", Kind::Text, "\"127.0.0.1:8600\"", "DNS listener for Consul-style names"),
     Key::new(
         "dns_left_ports",
         Kind::List,
         "[\"80\"]",
-        "Ports of services' addresses left to other programs",
+        "Ports on service virtual IPs to leave to other programs",
     ),
-    Key::new("zone", Kind::Text, "\"rack-1\"", "Where this host stands, for near endpoints"),
+    Key::new("zone", Kind::Text, "\"rack-1\"", "Zone of this host, for locality-aware routing"),
     Key::new(
         "ca_bundle",
         Kind::Text,
         "\"/etc/ssl/certs/ca-certificates.crt\"",
-        "CA certificates for hosts outside of the mesh",
+        "CA certificates for verifying external hosts",
     ),
     Key::new("cgroup_root", Kind::Text, "\"/sys/fs/cgroup\"", "Where cgroup v2 is mounted"),
-    Key::new("workers", Kind::Number, "2", "Threads that carry calls [default: one per core]"),
+    Key::new("workers", Kind::Number, "2", "Proxy worker threads [default: one per core]"),
     Key::new(
         "access_log",
         Kind::TextOrTables(&access_log::KEYS),
         "\"failed\"",
-        "Which calls are logged: off, failed or all; in the file also tables",
+        "Requests to log: off, failed or all; the file also accepts one table per sink",
     ),
     Key::new(
         "otlp.url",
         Kind::Text,
         "\"http://127.0.0.1:4318\"",
-        "Collector for traces, by OTLP over HTTP",
+        "Trace collector (OTLP over HTTP)",
     ),
     Key::new(
         "otlp.headers_file",
         Kind::Text,
         "\"/etc/mesh/otlp.headers\"",
-        "File with headers for it, such as authorization: Bearer ...",
+        "File with headers for the collector, such as authorization: Bearer ...",
     ),
-    Key::new("otlp.timeout", Kind::Text, "\"10s\"", "Longest time for one batch"),
-    Key::new("log", Kind::Text, "\"info\"", "What is logged"),
-    Key::new("log_format", Kind::Text, "\"text\"", "How it is logged: text or json"),
+    Key::new("otlp.timeout", Kind::Text, "\"10s\"", "Timeout for exporting one batch"),
+    Key::new("log", Kind::Text, "\"info\"", "Log filter"),
+    Key::new("log_format", Kind::Text, "\"text\"", "Log format: text or json"),
     Key::new(
         "intercept",
         Kind::Text,
@@ -253,11 +278,16 @@ const KEYS: [Key; 30] = [
         "intercept_others",
         Kind::Text,
         "\"pass\"",
-        "Redirected ones to others than services: pass or refuse",
+        "Redirected connections to non-mesh addresses: pass or refuse",
     ),
-    Key::new("limits.connections", Kind::Number, "8192", "Connections open at once"),
-    Key::new("limits.drain", Kind::Text, "\"5s\"", "Longest drain when the agent stops"),
-    Key::new("limits.handover", Kind::Text, "\"10m\"", "Longest drain when it is reloaded"),
+    Key::new("limits.connections", Kind::Number, "8192", "Maximum open connections"),
+    Key::new("limits.drain", Kind::Text, "\"5s\"", "Drain timeout on shutdown"),
+    Key::new(
+        "limits.handover",
+        Kind::Text,
+        "\"10m\"",
+        "Drain timeout after a hot restart (reload)",
+    ),
 ];
 
 struct ConfigReader<'a>(settings::Reader<'a>);
@@ -319,8 +349,8 @@ impl ConfigReader<'_> {
 
     fn servers(&mut self) -> Option<Vec<String>> {
         let Some(text) = self.0.text("servers") else {
-            let message = "servers is not set, expected such as servers = [\"ctl-1:7300\"]; \
-                           \"mesh join\" sets it";
+            let message =
+                "servers is not set; run \"mesh join\", or set it as in servers = [\"ctl-1:7300\"]";
             self.0.missing(message.to_owned());
             return None;
         };
@@ -337,9 +367,9 @@ impl ConfigReader<'_> {
 
     fn collector(&mut self, ca_bundle: &Path) -> Option<Collector> {
         let url = |text: &str| Collector::is_url(text).then(|| text.to_owned());
-        let url = self.0.value("otlp.url", "an address by http or https such as", url);
+        let url = self.0.value("otlp.url", "an http or https URL such as", url);
         let headers = self.0.path("otlp.headers_file");
-        let some = "a time from \"100ms\" to \"60s\" such as";
+        let some = "a duration from \"100ms\" to \"60s\" such as";
         let within = Duration::from_millis(100)..=Duration::from_secs(60);
         let time = |text: &str| settings::duration(text, within.clone());
         let timeout = self.0.value("otlp.timeout", some, time).unwrap_or(COLLECTOR_WITHIN);
@@ -348,7 +378,8 @@ impl ConfigReader<'_> {
 
     fn interception(&mut self, config: &mut Config) {
         let bind = "127.0.0.1 and a port, or \"\" for none, such as";
-        config.intercept = self.0.value("intercept", bind, parse_intercept_address).unwrap_or(config.intercept);
+        config.intercept =
+            self.0.value("intercept", bind, parse_intercept_address).unwrap_or(config.intercept);
         let others = |text: &str| match text {
             "pass" => Some(InterceptOthers::Pass),
             "refuse" => Some(InterceptOthers::Refuse),
@@ -364,9 +395,9 @@ impl ConfigReader<'_> {
         let many = "a number from 16 to 1000000 such as";
         let connections =
             self.0.value("limits.connections", many, |t| settings::within(t, 16..=1_000_000));
-        let time = "a time from \"0s\" to \"300s\" such as";
+        let time = "a duration from \"0s\" to \"300s\" such as";
         let drain = self.0.value("limits.drain", time, seconds);
-        let time = "a time from \"0s\" to \"6h\" such as";
+        let time = "a duration from \"0s\" to \"6h\" such as";
         let hours = |text: &str| settings::duration(text, Duration::ZERO..=HANDOVER_MAX);
         let handover = self.0.value("limits.handover", time, hours);
         Limits {

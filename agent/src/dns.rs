@@ -69,7 +69,8 @@ pub(crate) async fn run(dns: Dns, shutdown: CancellationToken) {
     let patience = Semaphore::new(FIRST_USES_MAX);
     let known = names.clone();
     let forwarder = Forwarder::default();
-    let desk = QueryHandler { live, names: known, states, metrics, turn, first_use, patience, forwarder };
+    let desk =
+        QueryHandler { live, names: known, states, metrics, turn, first_use, patience, forwarder };
     let desk = Arc::new(desk);
     let mut watcher = mesh.and_then(UpstreamWatcher::new);
     // Load the upstream servers first, because early queries would otherwise be refused.

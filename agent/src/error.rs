@@ -35,21 +35,21 @@ pub enum RunError {
     },
     /// During a hot restart, the running agent uses a different data directory.
     #[error(
-        "the agent that runs does not use the data directory {path}: set data_dir back, or restart the agent", path = path.display()
+        "the running agent does not use the data directory {path}: revert data_dir, or restart the agent", path = path.display()
     )]
     OtherDataDir {
         /// The directory in the settings.
         path: PathBuf,
     },
     /// During a hot restart, the new process is not ready although the old one is.
-    #[error("the new process would not serve: {0}")]
+    #[error("the new process is not ready: {0}")]
     NotReady(String),
     /// The hot restart failed, and the old process keeps running.
     #[error(transparent)]
     Handover(#[from] HandoverError),
     /// No advertise address could be determined.
     #[error(
-        "cannot tell this host's address towards the servers ({}): check their names, or set address in agent.toml",
+        "cannot determine this host's address towards the servers ({}): check their names, or set address in agent.toml",
         tried.join("; ")
     )]
     Address {
@@ -63,7 +63,7 @@ pub enum RunError {
     #[error(transparent)]
     Store(#[from] StoreError),
     /// The root CAs on disk cannot be used.
-    #[error("cannot use the mesh's roots")]
+    #[error("cannot use the mesh's root CAs")]
     Trust(#[source] TlsError),
     /// The API client cannot be set up.
     #[error("cannot set up the client of the servers' API")]
@@ -79,7 +79,7 @@ pub enum RunError {
     Accept(#[source] io::Error),
     /// The admin listener cannot be bound.
     #[error(
-        "cannot listen on {address} for the admin pages: change admin in agent.toml or stop the process that does"
+        "cannot bind the admin listener to {address}: change admin in agent.toml or stop the process that uses the address"
     )]
     Admin {
         /// The address.

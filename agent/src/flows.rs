@@ -42,7 +42,7 @@ pub(crate) async fn run(
             }
         });
         if let Err(error) = kept.await {
-            tracing::error!(%error, "what was called lately is lost");
+            tracing::error!(%error, "recent flow counts were lost");
         }
         if ends {
             return;

@@ -14,13 +14,16 @@ pub(crate) fn next(data_dir: &Path) -> u64 {
         Ok(bytes) => bytes.try_into().map(u64::from_be_bytes).unwrap_or_default(),
         Err(why) if why.is_not_found() => 0,
         Err(why) => {
-            tracing::warn!("process count begins anew: {}", Chain(&why));
+            tracing::warn!(
+                "cannot read the generation counter, starting from the clock: {}",
+                Chain(&why)
+            );
             0
         }
     };
     let next = last.saturating_add(1).max(mesh_net::clock::now().0);
     if let Err(why) = files::write_checked(&path, &next.to_be_bytes()) {
-        tracing::warn!("process count is not kept: {}", Chain(&why));
+        tracing::warn!("cannot save the generation counter: {}", Chain(&why));
     }
     next
 }

@@ -77,7 +77,9 @@ pub fn initial(host: &HostState, store: &HealthStore) -> Report {
 }
 
 /// Combines `checks` into an instance's health, taking maintenance and drain into account.
-fn combined_health(declared: &DeclaredInstance, mut checks: BTreeMap<String, CheckStatus>) -> HealthChange {
+fn combined_health(
+    declared: &DeclaredInstance, mut checks: BTreeMap<String, CheckStatus>,
+) -> HealthChange {
     let health = combine_checks(checks.values());
     HealthChange { health: declared.out.cover(health, &mut checks), checks }
 }
@@ -135,7 +137,8 @@ pub async fn run(
 
 /// Saves the report, if there is a new one, and then the TTL update times, on the blocking pool.
 fn save_on_disk(
-    saving: &mut JoinSet<()>, store: &HealthStore, report: Option<Arc<Report>>, said: TtlUpdateTimes,
+    saving: &mut JoinSet<()>, store: &HealthStore, report: Option<Arc<Report>>,
+    said: TtlUpdateTimes,
 ) {
     let store = store.clone();
     saving.spawn_blocking(move || {

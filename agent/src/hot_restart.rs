@@ -21,7 +21,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-pub use launch::{Role, launch, spawn_successor, role};
+pub use launch::{Role, launch, role, spawn_successor};
 use mesh_core::name::ServiceName;
 use mesh_net::listeners::Listeners;
 pub use predecessor::Predecessor;
@@ -83,14 +83,14 @@ impl InFlightCounts {
 pub enum HandoverError {
     /// There is no service manager that could be told about the new process.
     #[error(
-        "this agent cannot be replaced while it runs: it takes a service manager that speaks sd_notify, such as systemd; restart the agent"
+        "hot restart requires a service manager that supports sd_notify, such as systemd; restart the agent instead"
     )]
     Alone,
     /// The old process is not ready, so it has nothing to hand over.
-    #[error("this agent is not ready itself ({0}): restart it")]
+    #[error("the running agent is not ready ({0}): restart it")]
     NotReady(String),
     /// The old process was asked to stop meanwhile.
-    #[error("this agent stops")]
+    #[error("this agent is shutting down")]
     Stopping,
     /// The binary on disk cannot be started.
     #[error("cannot start the new process")]
@@ -99,12 +99,12 @@ pub enum HandoverError {
     #[error("the new process cannot take over: {0}")]
     Refused(String),
     /// The new process exited, or does not support hot restart.
-    #[error("the new process ended early; the log says why")]
+    #[error("the new process exited early; see the log for the reason")]
     Ended,
     /// The new process timed out.
     #[error("the new process was not ready within {0:?}")]
     Late(Duration),
     /// Communication between the two processes failed.
-    #[error("the two processes do not understand each other")]
+    #[error("hot restart protocol error between the old and new process")]
     Wire(#[source] io::Error),
 }

@@ -108,11 +108,11 @@ mod tests {
         let source = identities.service(&web).unwrap();
         assert!(identities.is_current(&id, &source));
         identities.remove(&web);
-        assert!(!identities.is_current(&id, &source), "taken back");
+        assert!(!identities.is_current(&id, &source), "the identity was removed");
         let next = ca.svid(&id);
         let serial = next.serial.clone();
         identities.put(&web, next);
-        assert!(identities.is_current(&id, &source), "there is one again");
+        assert!(identities.is_current(&id, &source), "the identity was reissued");
         assert_eq!(source.current().serial, serial);
         assert!(identities.is_current(&ca.node_id("n1"), &identities.node()));
     }

@@ -21,7 +21,9 @@ fn main() -> ExitCode {
         Role::Successor => match Predecessor::on_stdin() {
             Ok(predecessor) => (Listeners::of_successor(), Some(predecessor)),
             Err(why) => {
-                eprintln!("mesh-agent: cannot hear the process to take over from: {why}");
+                eprintln!(
+                    "mesh-agent: hot restart failed: cannot connect to the previous process: {why}"
+                );
                 return ExitCode::FAILURE;
             }
         },
@@ -93,7 +95,7 @@ async fn serve(
     tokio::select! {
         ended = &mut agent => return ended,
         never = &mut reloads => match never {},
-        () = wait_for_signal(SignalKind::interrupt()) => tracing::info!("stopping at once"),
+        () = wait_for_signal(SignalKind::interrupt()) => tracing::info!("stopping immediately"),
     }
     Ok(())
 }

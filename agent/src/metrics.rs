@@ -72,18 +72,18 @@ impl ControlMetrics {
             "When the config became stale, in Unix time; 0 if it is not",
             m.stale_since,
         );
-        r.register("mesh_agent_revision_epoch", "Epoch of the config in force", m.epoch);
-        r.register("mesh_agent_revision_index", "Index of the config in force", m.index);
+        r.register("mesh_agent_revision_epoch", "Epoch of the active config", m.epoch);
+        r.register("mesh_agent_revision_index", "Index of the active config", m.index);
         r.register("mesh_agent_batches", "Batches of config, by outcome", m.batches);
         r.register("mesh_agent_streams_opened", "Streams opened to servers", m.streams);
         r.register(
             "mesh_agent_certificate_end_timestamp_seconds",
-            "When the first certificate of this host ends, in Unix time",
+            "Earliest expiry of this host's certificates, in Unix time",
             m.leaf_expiry,
         );
         r.register(
             "mesh_agent_certificate_late_timestamp_seconds",
-            "When a certificate of this host should have been renewed at the latest, in Unix time",
+            "Earliest time at which a certificate renewal on this host becomes overdue, in Unix time",
             m.leaf_late,
         );
         r.register(
@@ -91,9 +91,13 @@ impl ControlMetrics {
             "Instances of this host, by service and health",
             m.instances,
         );
-        r.register("mesh_agent_instances_refused", "Instances that servers refuse", m.refused);
-        r.register("mesh_agent_host_file_problems", "Things wrong in host files", m.problems);
-        r.register("mesh_agent_exposed_ports", "Ports reachable around the agent", m.exposed);
+        r.register("mesh_agent_instances_refused", "Instances rejected by the servers", m.refused);
+        r.register("mesh_agent_host_file_problems", "Problems found in host files", m.problems);
+        r.register(
+            "mesh_agent_exposed_ports",
+            "Ports reachable without going through the agent",
+            m.exposed,
+        );
         r.register("mesh_agent_dns_queries", "DNS queries, by outcome", m.dns_queries);
         metrics
     }
@@ -139,7 +143,8 @@ mod tests {
     fn status_becomes_metrics() {
         let mut registry = Registry::default();
         let metrics = ControlMetrics::register(&mut registry);
-        let board = crate::status::StatusRegistry::new("web-7".parse().unwrap(), 1, UnixMillis(2_500));
+        let board =
+            crate::status::StatusRegistry::new("web-7".parse().unwrap(), 1, UnixMillis(2_500));
         metrics.show(&board.status());
         let mut text = String::new();
         prometheus_client::encoding::text::encode(&mut text, &registry).unwrap();

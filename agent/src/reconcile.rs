@@ -13,15 +13,15 @@ use mesh_core::stream::ExposedPort;
 use mesh_core::unit::UnitPath;
 use mesh_net::telemetry::Chain;
 use mesh_proxy::attest::{CallerRule, Callers, Uid, UserError, uid_of};
-use mesh_proxy::state::config_store::{Hosted, ConfigStore};
+use mesh_proxy::state::config_store::{ConfigStore, Hosted};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use crate::accounts::primary_group;
 use crate::health::Report;
-use crate::registry::{DeclaredInstance, HostState, HostProblem};
-use crate::status::{StatusRegistry, InstanceLine};
+use crate::registry::{DeclaredInstance, HostProblem, HostState};
+use crate::status::{InstanceLine, StatusRegistry};
 
 /// How often user names are resolved again.
 const USER_LOOKUP_INTERVAL: Duration = Duration::from_secs(60);
@@ -80,7 +80,9 @@ impl AttestationState {
 
 /// Keeps the local part of the snapshot, the caller rules and the status in sync with the host's
 /// declarations, until `shutdown`.
-pub(crate) async fn run(mut local: LocalPublisher, mut known: AttestationState, shutdown: CancellationToken) {
+pub(crate) async fn run(
+    mut local: LocalPublisher, mut known: AttestationState, shutdown: CancellationToken,
+) {
     let work = async {
         loop {
             local.publish();
@@ -215,7 +217,9 @@ async fn resolve_user(name: String) -> (String, Result<u32, UserError>) {
 /// A failed lookup keeps the previous uid, so the service keeps working. A user that was never
 /// resolved could be any uid. Name services also report "not found" during a directory outage, so a
 /// previously known user is retained for a while.
-fn merge_lookup(found: Result<u32, UserError>, before: &ResolvedUser, now: Instant) -> ResolvedUser {
+fn merge_lookup(
+    found: Result<u32, UserError>, before: &ResolvedUser, now: Instant,
+) -> ResolvedUser {
     let why = match found {
         Ok(uid) => return ResolvedUser { uid: Some(Uid::Known(uid)), ..ResolvedUser::default() },
         Err(why) => why,
@@ -231,8 +235,10 @@ fn merge_lookup(found: Result<u32, UserError>, before: &ResolvedUser, now: Insta
         _ => (Some(before.uid.unwrap_or(Uid::Unknown)), Some(since)),
     };
     let meanwhile = match uid {
-        Some(Uid::Known(uid)) => format!("; it stays {uid}, as before"),
-        Some(Uid::Unknown) => "; until it is known, callers who may be it are refused".to_owned(),
+        Some(Uid::Known(uid)) => format!("; keeping the previous uid {uid}"),
+        Some(Uid::Unknown) => {
+            "; until the user is resolved, callers that might be this user are denied".to_owned()
+        }
         None => String::new(),
     };
     ResolvedUser { uid, wrong: Some(format!("{}{meanwhile}", Chain(&why))), missing }

@@ -161,7 +161,9 @@ pub async fn run(
             (loader, found, replied)
         });
         let Ok((back, found, replied)) = task.await else {
-            tracing::error!("reading services.d panicked; what it declares no longer changes");
+            tracing::error!(
+                "reading services.d panicked; changes to the host's services are no longer applied"
+            );
             shutdown.cancelled().await;
             return None;
         };

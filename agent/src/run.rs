@@ -17,7 +17,7 @@ use mesh_proxy::config::{ProxyLimits, TransparentSettings};
 use mesh_proxy::state::config_store::ConfigStore;
 use mesh_proxy::state::identities::Identities;
 use mesh_proxy::state::rate_limiter::Limiter;
-use mesh_proxy::{MetricsRenderer, VirtualIpSettings, ProxyDeps, ProxyMetrics};
+use mesh_proxy::{MetricsRenderer, ProxyDeps, ProxyMetrics, VirtualIpSettings};
 use mesh_telemetry::access_log::AccessLog;
 use mesh_telemetry::trace::Tracer;
 use prometheus_client::registry::Registry;
@@ -135,8 +135,8 @@ struct TaskChannels {
 
 impl AgentParts {
     fn new(
-        config: Config, enrolled: Enrolled, svid: Svid, store: IdentityStore, board: Arc<StatusRegistry>,
-        clock: Clock,
+        config: Config, enrolled: Enrolled, svid: Svid, store: IdentityStore,
+        board: Arc<StatusRegistry>, clock: Clock,
     ) -> Result<Self, RunError> {
         let (cache, found) = Cache::open(&config.data_dir, &enrolled.host);
         tracing::info!("{}", found.note);

@@ -171,8 +171,8 @@ impl Status {
     /// Returns a message for operators that explains why it is not.
     pub fn ready(&self) -> Result<(), String> {
         if self.revision == Revision::ZERO {
-            let why = self.stream_error.as_deref().unwrap_or("no server has answered yet");
-            return Err(format!("no config in force: {why}"));
+            let why = self.stream_error.as_deref().unwrap_or("no server has responded yet");
+            return Err(format!("no active config: {why}"));
         }
         if !self.listening {
             return Err("listeners are not open".to_owned());
@@ -227,7 +227,7 @@ mod tests {
     fn ready_needs_a_config_and_listeners() {
         let board = StatusRegistry::new("web-7".parse().unwrap(), 1, UnixMillis(5));
         let why = |board: &StatusRegistry| board.status().ready().unwrap_err();
-        assert_eq!(why(&board), "no config in force: no server has answered yet");
+        assert_eq!(why(&board), "no active config: no server has responded yet");
         board.update(|status| status.revision = Revision::new(1, 1));
         assert_eq!(why(&board), "listeners are not open");
         board.update(|status| status.listening = true);
@@ -258,10 +258,10 @@ mod tests {
         board.update(|status| status.leaves = BTreeMap::from([(id, life)]));
         let (mail, why) = ("service mail".to_owned(), "no server".to_owned());
         board.update(|status| drop(status.identity_errors.insert(mail, why.clone())));
-        assert!(!board.status().is_settled(), "old may have one yet");
+        assert!(!board.status().is_settled(), "old may still get one");
         board.update(|status| drop(status.refused.insert("old-1".parse().unwrap(), why)));
         assert!(board.status().is_settled());
         board.update(|status| status.server = Some("ctl-1:7300".to_owned()));
-        assert!(!board.status().is_settled(), "mail is tried again");
+        assert!(!board.status().is_settled(), "mail is retried");
     }
 }

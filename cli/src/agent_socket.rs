@@ -158,13 +158,13 @@ pub(crate) async fn query_agent<T: DeserializeOwned>(
         Ok(Err(why)) => return Err(connect_error(socket, &why)),
         Err(_) => {
             let socket = socket.display();
-            let text = format!("the agent at {socket} gave no answer within {DEADLINE:?}");
+            let text = format!("the agent at {socket} did not respond within {DEADLINE:?}");
             return Err(CliError::Unavailable(text));
         }
     };
     let broken = |why| {
         let socket = socket.display();
-        CliError::Unavailable(format!("the answer of {socket} is not understood: {why}"))
+        CliError::Unavailable(format!("invalid response from the agent at {socket}: {why}"))
     };
     let answer: AgentResponse = serde_json::from_slice(&line).map_err(broken)?;
     if !answer.ok {
@@ -180,7 +180,7 @@ pub(crate) async fn query_agent<T: DeserializeOwned>(
 pub(crate) async fn pid(socket: &Path) -> Result<i32, String> {
     let stream = UnixStream::connect(socket).await.map_err(|why| why.to_string())?;
     let peer = stream.peer_cred().map_err(|why| why.to_string())?;
-    peer.pid().ok_or_else(|| "the kernel does not say which process it is".to_owned())
+    peer.pid().ok_or_else(|| "the kernel did not report the process ID".to_owned())
 }
 
 async fn exchange(socket: &Path, request: &AgentRequest) -> io::Result<Vec<u8>> {
@@ -202,11 +202,10 @@ fn connect_error(socket: &Path, why: &io::Error) -> CliError {
     let at = socket.display();
     match why.kind() {
         io::ErrorKind::PermissionDenied => CliError::Refused(format!(
-            "you may not use {at}: run this as root or as a member of the group mesh"
+            "permission denied for {at}: run this as root or as a member of the group mesh"
         )),
         _ => CliError::Unavailable(format!(
-            "no agent answers at {at}: {why}\n  hint: check `systemctl status mesh-agent`, or name \
-             another socket by --socket or MESH_AGENT_SOCKET"
+            "cannot reach the agent at {at}: {why}\n  hint: check `systemctl status mesh-agent`, or set another socket with --socket or MESH_AGENT_SOCKET"
         )),
     }
 }
@@ -256,7 +255,9 @@ mod tests {
 
     #[tokio::test]
     async fn missing_agent_error_has_a_hint() {
-        let error = query_agent::<HostServices>("/nowhere/agent.sock".as_ref(), &AgentRequest::Services).await;
+        let error =
+            query_agent::<HostServices>("/nowhere/agent.sock".as_ref(), &AgentRequest::Services)
+                .await;
         let error = error.unwrap_err();
         assert_eq!(error.exit() as u8, 3);
         assert!(error.to_string().contains("systemctl status mesh-agent"), "{error}");

@@ -145,7 +145,7 @@ impl Context {
     pub fn login_path(&self) -> Result<PathBuf, CliError> {
         let given = self.args.login_file.clone().or_else(login::default_path);
         let none =
-            || CliError::Usage("no home directory\n  hint: give --login-file FILE".to_owned());
+            || CliError::Usage("no home directory\n  hint: pass --login-file FILE".to_owned());
         given.ok_or_else(none)
     }
 
@@ -203,7 +203,7 @@ impl Context {
     pub fn join_token(&self, kind: TokenKind) -> Result<JoinToken, CliError> {
         let how = create_command(kind);
         let hint = format!(
-            "give one by --token-file FILE (- is standard input); an admin makes it by `{how}`"
+            "pass one with --token-file FILE (- for standard input); an admin can create it with `{how}`"
         );
         let secret = self.given_token(&hint)?;
         let secret =
@@ -247,7 +247,7 @@ fn parse_token(secret: &Secret) -> Result<JoinToken, CliError> {
     if text.is_empty() {
         return Err(CliError::Usage("the token given is empty".to_owned()));
     }
-    text.parse().map_err(|why| CliError::Usage(format!("the token given is none: {why}")))
+    text.parse().map_err(|why| CliError::Usage(format!("the token given is invalid: {why}")))
 }
 
 fn wrong_kind(found: TokenKind, expected: TokenKind) -> CliError {
@@ -258,7 +258,7 @@ fn wrong_kind(found: TokenKind, expected: TokenKind) -> CliError {
     };
     let (found, wanted, how) = (name(found), name(expected), create_command(expected));
     CliError::Usage(format!(
-        "the token given is {found}, expected {wanted}\n  hint: an admin makes one by `{how}`"
+        "the token given is {found}, expected {wanted}\n  hint: an admin can create one with `{how}`"
     ))
 }
 
@@ -275,7 +275,9 @@ fn read_token(path: &Path, hint: &str) -> Result<Secret, CliError> {
     if is_stdin(path) {
         let bytes = read_stdin(TOKEN_BYTES_MAX)?;
         let text = String::from_utf8(bytes);
-        return text.map(Secret::new).map_err(|_| CliError::Usage("the token is no text".into()));
+        return text
+            .map(Secret::new)
+            .map_err(|_| CliError::Usage("the token is not valid UTF-8".into()));
     }
     Secret::from_file(path).map_err(|why| {
         let why = mesh_net::telemetry::Chain(&why).to_string();

@@ -54,7 +54,7 @@ pub enum CliError {
 
 impl From<SocketsError> for CliError {
     fn from(why: SocketsError) -> Self {
-        Self::Refused(format!("cannot tell whose sockets are: {}", Chain(&why)))
+        Self::Refused(format!("cannot determine the owners of sockets: {}", Chain(&why)))
     }
 }
 
@@ -95,24 +95,23 @@ impl From<ClientError> for CliError {
         let text = Chain(&error).to_string();
         match (&error, error.kind()) {
             (ClientError::Unreachable { .. }, _) => {
-                let hint =
-                    "check that meshd runs there, or name other servers by --addr or MESH_ADDR";
+                let hint = "check that meshd is running there, or choose other servers with --addr or MESH_ADDR";
                 Self::Unavailable(format!("{text}\n  hint: {hint}"))
             }
             (ClientError::Address { .. } | ClientError::Addresses { .. }, _) => {
-                let hint = "--addr or MESH_ADDR takes HOST:PORT, several separated by commas";
+                let hint = "--addr or MESH_ADDR takes a comma-separated list of HOST:PORT";
                 Self::Usage(format!("{text}\n  hint: {hint}"))
             }
             (ClientError::Api { status: 401, .. }, _) => {
                 Self::Refused(format!("{text}\n  hint: {TOKEN_HINT}"))
             }
             (ClientError::Api { status: 403, .. }, _) => {
-                let hint = "an admin can make a token that may: mesh token create --role ROLE";
+                let hint = "an admin can create a token with the required role: mesh token create --role ROLE";
                 Self::Refused(format!("{text}\n  hint: {hint}"))
             }
             (_, ErrorKind::Unavailable) => Self::Unavailable(text),
             (_, ErrorKind::Unknown) => {
-                let hint = "look whether it is in force before trying again";
+                let hint = "check whether the change was applied before retrying";
                 Self::Unavailable(format!("{text}\n  hint: {hint}"))
             }
             (
@@ -127,9 +126,7 @@ impl From<ClientError> for CliError {
 }
 
 /// The hint that explains how to get an API token.
-pub(crate) const TOKEN_HINT: &str = "\
-give a token by --token-file, MESH_TOKEN_FILE or MESH_TOKEN; the first one is in the file that \
-`mesh init` wrote on the first server (/etc/mesh/admin.token), more come from `mesh token create`";
+pub(crate) const TOKEN_HINT: &str = "pass a token with --token-file, MESH_TOKEN_FILE or MESH_TOKEN; `mesh init` wrote the initial one on the first server (/etc/mesh/admin.token), and `mesh token create` creates more";
 
 fn format_diagnostics(found: &[Diagnostic]) -> String {
     let texts: Vec<String> = found.iter().map(ToString::to_string).collect();
@@ -166,9 +163,8 @@ mod tests {
         let tried = vec!["ctl-1:7300: connection refused".to_owned()];
         let error = CliError::from(ClientError::Unreachable { tried });
         assert_eq!(error.exit(), Exit::Unavailable);
-        let want = "\
-error: cannot reach any server: ctl-1:7300: connection refused
-  hint: check that meshd runs there, or name other servers by --addr or MESH_ADDR";
+        let want = "error: cannot reach any server: ctl-1:7300: connection refused
+  hint: check that meshd is running there, or choose other servers with --addr or MESH_ADDR";
         assert_eq!(error.read_output().as_deref(), Some(want));
     }
 
@@ -185,7 +181,9 @@ error: cannot reach any server: ctl-1:7300: connection refused
     #[test]
     fn rejected_token_error_has_a_hint() {
         let text = api(401).read_output().unwrap_or_default();
-        assert!(text.starts_with("error: the token is unknown (denied)\n  hint: give a token by"));
+        assert!(
+            text.starts_with("error: the token is unknown (denied)\n  hint: pass a token with")
+        );
         assert!(text.contains("/etc/mesh/admin.token"), "{text}");
     }
 

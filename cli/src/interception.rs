@@ -21,7 +21,7 @@ use std::path::Path;
 use agent::AgentSettings;
 use args::Places;
 use mesh_core::hostfile::{self, InstanceFile};
-use mesh_core::intercept::{self, AGENT_USER, ServicePort, Ports, Settings, Table};
+use mesh_core::intercept::{self, AGENT_USER, Ports, ServicePort, Settings, Table};
 use mesh_core::limits::POLICY_FILE_BYTES_MAX;
 use mesh_core::name::ServiceName;
 
@@ -82,14 +82,14 @@ async fn table(
     let own = match (&settings.agent, takes) {
         (Some(name), _) => uid_of(name).await?,
         (None, true) => uid_of(AGENT_USER).await.map_err(|why| {
-            let hint = "say in intercept.toml whom the agent runs as: agent = \"root\"";
-            CliError::Refused(format!("{why}, and its connections must be spared\n  hint: {hint}"))
+            let hint = "set the agent's user in intercept.toml: agent = \"root\"";
+            CliError::Refused(format!("{why}, and the agent's own connections must be exempt from redirection\n  hint: {hint}"))
         })?,
         // Nothing is redirected, so no user needs an exemption.
         (None, false) => 0,
     };
     if takes && users.contains(&own) {
-        let text = "users names the agent's own user, whose connections would come back for ever";
+        let text = "`users` includes the agent's own user, whose connections would be redirected in an endless loop";
         return Err(CliError::Refused(text.to_owned()));
     }
     let agent_ports = match agent.taking {
@@ -179,7 +179,7 @@ pub(crate) async fn uid_of(name: &str) -> Result<u32, CliError> {
 pub(crate) mod tests {
     #![allow(clippy::unwrap_used, clippy::expect_used, reason = "tests fail by panicking")]
 
-    use mesh_core::intercept::{Plaintext, Destinations, ports_from};
+    use mesh_core::intercept::{Destinations, Plaintext, ports_from};
 
     use super::*;
 
@@ -224,8 +224,8 @@ pub(crate) mod tests {
         assert_eq!((table.agent, Some(table.agent_ports)), (0, ports_from(16001)));
         assert_eq!(table.users, BTreeSet::from([1000]));
         let door = ServicePort { service: "b".parse().unwrap(), mode: Plaintext::Strict };
-        assert_eq!(table.doors, BTreeMap::from([(80, door)]), "the stricter one counts");
-        assert!(read(&[]).await.unwrap().table.is_empty(), "no files ask for nothing");
+        assert_eq!(table.doors, BTreeMap::from([(80, door)]), "the stricter mode applies");
+        assert!(read(&[]).await.unwrap().table.is_empty(), "no files means no rules");
     }
 
     /// The agent uses port 9300 of a server on another host, while on this host that port belongs
@@ -235,10 +235,11 @@ pub(crate) mod tests {
         let strict = "[instance.a]\nservice = \"a\"\nport = 9300\nplaintext = \"strict\"\n";
         let agent = "servers = [\"ctl-1:9300\"]\n";
         let mut files = vec![("services.d/a.toml", strict), ("agent.toml", agent)];
-        let closes = |wanted: DesiredRules| wanted.table.script().contains("tcp dport { 9300 } reject");
-        assert!(closes(read(&files).await.unwrap()), "a strict service is open to all");
+        let closes =
+            |wanted: DesiredRules| wanted.table.script().contains("tcp dport { 9300 } reject");
+        assert!(closes(read(&files).await.unwrap()), "the strict service's port is not closed");
         files.push(("meshd.toml", "api = \"0.0.0.0:9300\"\n"));
-        assert!(!closes(read(&files).await.unwrap()), "the control server here is cut off");
+        assert!(!closes(read(&files).await.unwrap()), "the local server's port is closed");
     }
 
     #[tokio::test]

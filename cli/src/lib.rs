@@ -58,7 +58,11 @@ mod tests {
         assert!(error.to_string().contains("no API token"), "{error}");
 
         let error = run_args(&["lint", &bad, "--settings", &settings]).await.unwrap_err();
-        assert_eq!((error.exit(), error.read_output()), (Exit::No, None), "lint said it already");
+        assert_eq!(
+            (error.exit(), error.read_output()),
+            (Exit::No, None),
+            "lint has already printed the problem"
+        );
         assert!(run_args(&["lint", &good, "--settings", &settings]).await.is_ok());
     }
 }

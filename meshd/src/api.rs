@@ -94,7 +94,8 @@ pub(crate) fn router(server: &Arc<Server>) -> Router {
     paths.dedup();
     for path in paths {
         let of_path = ROUTES.iter().filter(|route| route.path == path);
-        let methods = of_path.fold(MethodRouter::new(), |methods, spec| add_route(methods, spec, server));
+        let methods =
+            of_path.fold(MethodRouter::new(), |methods, spec| add_route(methods, spec, server));
         router = router.route(path, methods);
     }
     let (missing, wrong) = (Arc::clone(server), Arc::clone(server));
@@ -105,17 +106,22 @@ pub(crate) fn router(server: &Arc<Server>) -> Router {
             std::future::ready(build_response(&missing, &request_id(), Err(failure)))
         })
         .method_not_allowed_fallback(move |request: Request<Body>| {
-            let what = format!("no {} on {}", request.method(), request.uri().path());
+            let what =
+                format!("method {} is not allowed on {}", request.method(), request.uri().path());
             let failure = Failure::new(FailureKind::Method, "wrong_method", what);
             std::future::ready(build_response(&wrong, &request_id(), Err(failure)))
         })
 }
 
-fn add_route(methods: MethodRouter, spec: &'static RouteSpec, server: &Arc<Server>) -> MethodRouter {
+fn add_route(
+    methods: MethodRouter, spec: &'static RouteSpec, server: &Arc<Server>,
+) -> MethodRouter {
     let method = Method::from_bytes(spec.method.as_bytes()).unwrap_or_default();
     let Ok(filter) = MethodFilter::try_from(method) else { return methods };
     let server = Arc::clone(server);
-    methods.on(filter, move |request: Request<Body>| handle_request(Arc::clone(&server), spec, request))
+    methods.on(filter, move |request: Request<Body>| {
+        handle_request(Arc::clone(&server), spec, request)
+    })
 }
 
 /// Handles one request, from authentication to the response.
@@ -169,7 +175,9 @@ async fn serve_route(
     dispatch::dispatch(call, stream).await
 }
 
-fn build_response(server: &Server, id: &RequestId, answered: Result<HandlerResponse, Failure>) -> Response<Body> {
+fn build_response(
+    server: &Server, id: &RequestId, answered: Result<HandlerResponse, Failure>,
+) -> Response<Body> {
     let retry_after = answered.as_ref().err().and_then(|failure| failure.retry_after);
     let (status, answer) = match answered {
         Ok(answer) => (StatusCode::OK, answer),
@@ -212,7 +220,7 @@ fn build_response(server: &Server, id: &RequestId, answered: Result<HandlerRespo
 
 /// Returns 16 random hex digits. Falls back to zeros without randomness, because IDs are only used
 /// to find log lines.
-#[expect(clippy::expect_used, reason = "hex digits are an id")]
+#[expect(clippy::expect_used, reason = "hex digits are a valid request ID")]
 fn request_id() -> RequestId {
     let mut bytes = [0; 8];
     if aws_lc_rs::rand::fill(&mut bytes).is_err() {

@@ -70,28 +70,33 @@ pub fn command() -> Command {
 
 fn init_command() -> Command {
     with_settings(Command::new("init"))
-        .about("Make a new mesh, of which this is the first server")
+        .about("Create a new mesh with this server as its first")
         .arg(string_arg("trust-domain").help("Namespace of all identities [default: random]"))
         .arg(string_arg("datacenter").default_value("dc1").help("Name of this datacenter"))
-        .arg(
-            string_arg("access")
-                .value_parser(["enforce", "audit"])
-                .default_value("enforce")
-                .help("What happens to calls that no rule allows"),
-        )
+        .arg(string_arg("access").value_parser(["enforce", "audit"]).default_value("enforce").help(
+            "Whether traffic that no rule allows is denied (enforce) or only recorded (audit)",
+        ))
         .arg(
             string_arg("token-out")
                 .default_value("/etc/mesh/admin.token")
-                .help("Where to write the first admin token (0600); ca.pem goes beside it"),
+                .help("Where to write the first admin token (0600); ca.pem is written next to it"),
         )
-        .arg(string_arg("token-days").default_value("90").help("How many days that token lasts"))
+        .arg(
+            string_arg("token-days")
+                .default_value("90")
+                .help("Lifetime of the first admin token, in days"),
+        )
 }
 
 fn join_command() -> Command {
     with_settings(Command::new("join"))
-        .about("Become a further server of a mesh")
+        .about("Join an existing mesh as an additional server")
         .arg(string_arg("token-file").required(true).help("File with the join token"))
-        .arg(string_arg("server").required(true).help("API of a server of the mesh, as host:port"))
+        .arg(
+            string_arg("server")
+                .required(true)
+                .help("API address of an existing server, as host:port"),
+        )
 }
 
 fn string_arg(name: &'static str) -> Arg {

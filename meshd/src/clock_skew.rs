@@ -103,7 +103,11 @@ mod tests {
     #[test]
     fn skew_of_thirty_seconds_is_tolerated() {
         let clock = ClockSkew::default();
-        assert_eq!((clock.excessive_ms(), clock.is_verified()), (None, false), "nobody said");
+        assert_eq!(
+            (clock.excessive_ms(), clock.is_verified()),
+            (None, false),
+            "no skew has been reported yet"
+        );
         for (ms, want) in [(30_000, None), (30_001, Some(30_001)), (-30_001, Some(-30_001))] {
             clock.record(ms);
             assert_eq!((clock.excessive_ms(), clock.is_verified()), (want, want.is_none()));

@@ -13,7 +13,7 @@ pub(crate) use kek::{load_kek, load_passphrase};
 use mesh_core::command::FEATURE_LEVEL;
 use mesh_core::name::ServerName;
 use mesh_net::settings::{Key, Kind, Table};
-pub use mesh_net::settings::{Settings, SettingsError as ConfigError, SettingProblem};
+pub use mesh_net::settings::{SettingProblem, Settings, SettingsError as ConfigError};
 use mesh_net::telemetry::LogFormat;
 use mesh_raft::Timing;
 
@@ -181,29 +181,39 @@ pub(crate) static SETTINGS: Table = Table { env: "MESHD", keys: &KEYS };
 
 const KEYS: [Key; 26] = [
     Key::new("name", Kind::Text, "\"ctl-1\"", "Name of this server [default: the host's name]"),
-    Key::new("data_dir", Kind::Text, "\"/var/lib/meshd\"", "Where log, state and keys are kept"),
-    Key::new("api", Kind::Text, "\"0.0.0.0:7300\"", "Listener of the API"),
+    Key::new("data_dir", Kind::Text, "\"/var/lib/meshd\"", "Directory for the log, state and keys"),
+    Key::new("api", Kind::Text, "\"0.0.0.0:7300\"", "Listen address of the API"),
     Key::new(
         "api_address",
         Kind::Text,
         "\"ctl-1:7300\"",
-        "Where agents and operators reach the API",
+        "API address advertised to agents and operators",
     ),
-    Key::new("raft", Kind::Text, "\"0.0.0.0:7301\"", "Listener for the other servers"),
-    Key::new("raft_address", Kind::Text, "\"ctl-1:7301\"", "Where the other servers reach it"),
+    Key::new("raft", Kind::Text, "\"0.0.0.0:7301\"", "Listen address for the other servers (Raft)"),
+    Key::new(
+        "raft_address",
+        Kind::Text,
+        "\"ctl-1:7301\"",
+        "Raft address advertised to the other servers",
+    ),
     Key::new(
         "kek_file",
         Kind::Text,
         "\"/etc/mesh/kek\"",
-        "File of the key-encryption key, or \"credential\" for systemd's",
+        "File with the key-encryption key, or \"credential\" for a systemd credential",
     ),
     Key::new(
         "kek_passphrase_file",
         Kind::Text,
         "\"credential\"",
-        "File of the passphrase that the key-encryption key is sealed by, or \"credential\" [default: it lies in plain]",
+        "File with the passphrase that seals the key-encryption key, or \"credential\" [default: the key is not sealed]",
     ),
-    Key::new("profile", Kind::Text, "\"lan\"", "How far servers are from each other: lan or wan"),
+    Key::new(
+        "profile",
+        Kind::Text,
+        "\"lan\"",
+        "Raft timing profile for the latency between servers: lan or wan",
+    ),
     Key::new(
         "feature_level",
         Kind::Number,
@@ -217,50 +227,50 @@ const KEYS: [Key; 26] = [
         "33554432",
         "Bytes of log entries between two checkpoints",
     ),
-    Key::new("heartbeat", Kind::Text, "\"3s\"", "How often agents heartbeat"),
-    Key::new("lease", Kind::Text, "\"10s\"", "After how long without a heartbeat a node is gone"),
+    Key::new("heartbeat", Kind::Text, "\"3s\"", "Interval between agent heartbeats"),
     Key::new(
-        "leaf_ttl",
+        "lease",
         Kind::Text,
-        "\"24h\"",
-        "How long certificates of agents and their services are good for",
+        "\"10s\"",
+        "Time without a heartbeat after which a node is marked gone",
     ),
+    Key::new("leaf_ttl", Kind::Text, "\"24h\"", "Lifetime of agent and service certificates"),
     Key::new(
         "forget_after",
         Kind::Text,
         "\"72h\"",
-        "After how long a silence what a node hosts is forgotten, or off",
+        "Time after which the instances of an unreachable node are deregistered, or off",
     ),
     Key::new(
         "backup.folder",
         Kind::Text,
         "\"/var/lib/meshd-backups\"",
-        "Where this server puts scheduled backups [default: it makes none]",
+        "Directory for scheduled backups [default: no backups]",
     ),
-    Key::new("backup.every", Kind::Text, "\"24h\"", "How far apart backups are"),
-    Key::new("backup.keep", Kind::Number, "7", "How many backups are kept"),
+    Key::new("backup.every", Kind::Text, "\"24h\"", "Interval between backups"),
+    Key::new("backup.keep", Kind::Number, "7", "Number of backups to retain"),
     Key::new(
         "autopilot.dead_after",
         Kind::Text,
         "\"72h\"",
-        "After how long a silence a server is removed, or off",
+        "Time after which an unreachable server is removed, or off",
     ),
     Key::new(
         "autopilot.stable_after",
         Kind::Text,
         "\"10s\"",
-        "How long a new server keeps up before it votes",
+        "Time that a new server must be healthy before it becomes a voter",
     ),
     Key::new(
         "autopilot.voters_min",
         Kind::Number,
         "3",
-        "No dead server is removed that would leave fewer voters",
+        "Minimum number of voters to keep when removing dead servers",
     ),
-    Key::new("log", Kind::Text, "\"info\"", "What is logged"),
-    Key::new("log_format", Kind::Text, "\"text\"", "How it is logged: text or json"),
-    Key::new("limits.connections", Kind::Number, "16384", "API connections open at once"),
-    Key::new("limits.watches", Kind::Number, "4096", "Blocking queries waiting at once"),
+    Key::new("log", Kind::Text, "\"info\"", "Log filter"),
+    Key::new("log_format", Kind::Text, "\"text\"", "Log format: text or json"),
+    Key::new("limits.connections", Kind::Number, "16384", "Maximum number of open API connections"),
+    Key::new("limits.watches", Kind::Number, "4096", "Maximum number of waiting blocking queries"),
 ];
 
 /// The default log filter. Below `warn`, openraft logs a lot that only its developers can

@@ -107,7 +107,9 @@ pub(crate) fn former_roots(state: &MeshState) -> Vec<CertDer> {
 }
 
 /// Applies each new trust bundle and deny list and saves the roots to disk, until `stop`.
-pub(crate) async fn follow_trust(node: Node, disk: DataDir, mut stop: Stop) -> Result<(), Infallible> {
+pub(crate) async fn follow_trust(
+    node: Node, disk: DataDir, mut stop: Stop,
+) -> Result<(), Infallible> {
     let (mut changed, mut urgent) = (node.changed(), node.trust_changed());
     let mut known = None;
     loop {
@@ -123,7 +125,7 @@ pub(crate) async fn follow_trust(node: Node, disk: DataDir, mut stop: Stop) -> R
             known = now;
             if let Err(error) = node.trust().update_with(&bundle, &former, &servers) {
                 let error = mesh_net::telemetry::Chain(&error);
-                tracing::error!(%error, "the bundle cannot be put in force");
+                tracing::error!(%error, "cannot apply the trust bundle");
             }
             let (disk, roots) = (disk.clone(), pem::certificates(&bundle.roots));
             write_in_background(move || disk.write_roots(&roots)).await;
@@ -227,6 +229,6 @@ where
             let error = mesh_net::telemetry::Chain(&error);
             tracing::error!(%error, "cannot write to the data directory");
         }
-        Err(error) => tracing::error!(%error, "a write to disk broke off"),
+        Err(error) => tracing::error!(%error, "a disk write task failed"),
     }
 }

@@ -42,18 +42,18 @@ pub enum DiskError {
     },
     /// The directory already has content.
     #[error(
-        "the data directory {} is not empty: this server was set up before, or half; start it with `meshd`, or, to begin anew, move the directory away",
+        "the data directory {} is not empty: this server was already set up, fully or partly; start it with `meshd`, or move the directory away to start over",
         .0.display()
     )]
     NotEmpty(PathBuf),
     /// The directory has not been set up yet.
     #[error(
-        "the data directory {} holds no server: run `mesh init` on the first server, or `meshd join` on a further one",
+        "the data directory {} holds no server: run `mesh init` on the first server, or `meshd join` on an additional one",
         .0.display()
     )]
     NotSetUp(PathBuf),
     /// A file is not in the format that this program writes.
-    #[error("{} is damaged: {why}; restore it from a backup, or remove this server and join it anew", path.display())]
+    #[error("{} is damaged: {why}; restore it from a backup, or remove this server and join it again", path.display())]
     Damaged {
         /// The path of the file.
         path: PathBuf,
@@ -124,11 +124,11 @@ impl DataDir {
         use std::os::unix::fs::PermissionsExt;
         let failed =
             |action| move |source| DiskError::Directory { action, path: self.0.clone(), source };
-        let mode = fs::metadata(&self.0).map_err(failed("look at"))?.permissions().mode();
+        let mode = fs::metadata(&self.0).map_err(failed("inspect"))?.permissions().mode();
         if mode & 0o077 != 0 {
             let private = fs::Permissions::from_mode(0o700);
             fs::set_permissions(&self.0, private).map_err(failed("set mode 0700 on"))?;
-            tracing::warn!(path = %self.0.display(), "the data directory was open, and is 0700 now");
+            tracing::warn!(path = %self.0.display(), "the data directory was accessible to other users; its mode is now 0700");
         }
         Ok(())
     }
@@ -139,7 +139,7 @@ impl DataDir {
         use std::os::unix::fs::MetadataExt;
         let failed = |path: &Path| {
             let path = path.to_owned();
-            move |source| DiskError::Directory { action: "give back", path, source }
+            move |source| DiskError::Directory { action: "restore the ownership of", path, source }
         };
         if !rustix::process::geteuid().is_root() {
             return Ok(()); // A non-root user has written the files under its own ID.
@@ -244,7 +244,7 @@ impl DataDir {
         let path = self.0.join(name);
         let bytes = files::read_bounded(&path, FILE_BYTES_MAX)?;
         String::from_utf8(bytes)
-            .map_err(|_| DiskError::Damaged { path, why: "it is no text".to_owned() })
+            .map_err(|_| DiskError::Damaged { path, why: "it is not valid UTF-8".to_owned() })
     }
 
     fn tls(&self, source: TlsError) -> DiskError {

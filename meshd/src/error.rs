@@ -28,11 +28,11 @@ pub enum RunError {
     #[error(transparent)]
     Listen(#[from] Box<ListenError>),
     /// Raft cannot start.
-    #[error("cannot take part in the cluster")]
+    #[error("cannot start Raft")]
     Open(#[from] Box<OpenError>),
     /// The server joined, but its certificate expired before a leader admitted it.
     #[error(
-        "this server joined more than a day ago and never got into the cluster, and its certificate has ended: stop it, empty the data directory {} and join with a new token",
+        "this server joined more than a day ago but was never admitted to the cluster, and its certificate has expired: stop it, empty the data directory {} and join with a new token",
         .0.display()
     )]
     NeverTakenIn(PathBuf),
@@ -40,16 +40,16 @@ pub enum RunError {
     #[error(transparent)]
     Node(#[from] NodeFailed),
     /// A background task of the server failed.
-    #[error("a part of this server failed")]
+    #[error("a background task of this server failed")]
     Task(#[source] TaskError<std::convert::Infallible>),
     /// The state on disk did not yield a CA in time.
     #[error("the state on this server did not become readable within {0:?}")]
     NoState(std::time::Duration),
     /// A thread for blocking work failed.
-    #[error("cannot work on the disk")]
+    #[error("a disk operation was aborted")]
     Thread(#[from] tokio::task::JoinError),
     /// The log could not be closed.
-    #[error("the log was not closed well: {0}")]
+    #[error("the Raft log was not closed cleanly: {0}")]
     Close(String),
 }
 
@@ -62,8 +62,7 @@ impl RunError {
     /// Returns advice for a failing disk. Other errors include their advice in the message.
     pub fn remedy(&self) -> Option<&'static str> {
         self.is_disk().then_some(
-            "look at the disk (`df`, `dmesg`): free some space or mend it, then start this server \
-             again",
+            "check the disk (`df`, `dmesg`): free some space or repair it, then start this server again",
         )
     }
 

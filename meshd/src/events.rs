@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use mesh_core::api::{Event, EventsResponse};
 use mesh_core::name::ServerName;
-use mesh_core::state::{StateEvent, MeshState};
+use mesh_core::state::{MeshState, StateEvent};
 use mesh_core::time::UnixMillis;
 use mesh_core::trust::Principal;
 use mesh_net::clock;
@@ -126,7 +126,8 @@ impl Events {
             // A starting server has to learn of a leader before it can lose one.
             None if kept.led.is_none() => return,
             None => {
-                let text = "nothing can be written here; calls go on".to_owned();
+                let text =
+                    "writes are unavailable on this server; traffic is not affected".to_owned();
                 self.local_event(now, "no_leader", "mesh".to_owned(), text)
             }
         };
@@ -235,7 +236,7 @@ mod tests {
             events.record_leader(None, 6);
         }
         let page = events.after(3, 2);
-        assert_eq!(page.last, 12, "what is gone is passed over");
+        assert_eq!(page.last, 12, "evicted events are skipped");
     }
 
     #[test]
@@ -257,7 +258,10 @@ mod tests {
         events.record_leader(None, 1);
         events.record_leader(Some(&"ctl-2".parse().unwrap()), 1);
         for port in 0..9_999 {
-            events.record_certificate_rejection(([10, 0, 0, 9], port).into(), &"x".repeat(TEXT_BYTES_MAX + 9));
+            events.record_certificate_rejection(
+                ([10, 0, 0, 9], port).into(),
+                &"x".repeat(TEXT_BYTES_MAX + 9),
+            );
         }
         events.record_denial(&Principal::Anonymous, "x");
         let all = events.after(0, EVENTS_MAX).events;

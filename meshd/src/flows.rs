@@ -103,12 +103,12 @@ impl Flows {
         let mut taken = Vec::with_capacity(reports.len());
         for mut report in reports {
             if !report.is_sound() {
-                return Err("a report of flows is beyond its bounds".to_owned());
+                return Err("a flow report exceeds its limits".to_owned());
             }
             report.flows.retain(|(key, _)| may_report(state, node, key));
             let packed = msgpack::to_vec(&(node, &report)).map_err(|error| error.to_string())?;
             if packed.len() > REPLICATE_BYTES_MAX {
-                return Err("a report of flows is too large to be passed on".to_owned());
+                return Err("a flow report is too large to replicate".to_owned());
             }
             let mut kept = self.lock();
             kept.count_report(node, &report, now);
@@ -132,7 +132,7 @@ impl Flows {
         let told = async {
             wait_for_value(&self.ready, |ready| *ready).await;
             let now = clock::now();
-            for report in aggregate::split_parts(body).ok_or("the message is cut")? {
+            for report in aggregate::split_parts(body).ok_or("the message is truncated")? {
                 let report =
                     msgpack::from_slice(report).map_err(|error| Chain(&error).to_string())?;
                 let (node, report): (NodeName, FlowReport1) = report;
@@ -263,7 +263,7 @@ async fn load(dir: &Path) -> (Option<Store>, FlowTable) {
 /// Replaces an unusable store with an empty one.
 async fn recreate_store(dir: &Path, why: &StoreError) -> Option<Store> {
     let found = Chain(why).to_string();
-    tracing::warn!(why = found, dir = %dir.display(), "flows on disk are of no use: they begin anew");
+    tracing::warn!(why = found, dir = %dir.display(), "the flow store on disk is unusable and is being recreated");
     let aside = dir.to_owned();
     let aside = tokio::task::spawn_blocking(move || store::set_aside(&aside)).await;
     let opened = match aside {
@@ -273,7 +273,7 @@ async fn recreate_store(dir: &Path, why: &StoreError) -> Option<Store> {
     };
     let failed = |error: StoreError| {
         let error = Chain(&error);
-        tracing::error!(%error, "flows are in memory only, until this server is started again");
+        tracing::error!(%error, "flows are kept in memory only until this server is restarted");
     };
     opened.map_err(failed).ok()
 }
@@ -348,7 +348,8 @@ impl ReplicationTasks {
         });
         for name in names {
             if !self.others.iter().any(|(known, _)| *known == name) {
-                let task = self.tasks.spawn(replicate_to(Arc::clone(flows), node.clone(), name.clone()));
+                let task =
+                    self.tasks.spawn(replicate_to(Arc::clone(flows), node.clone(), name.clone()));
                 self.others.push((name, task));
             }
         }
@@ -372,7 +373,7 @@ async fn replicate_to(flows: Arc<Flows>, node: Node, other: ServerName) {
         flows.lock().record_replication(&other, told.is_ok().then_some(ticket));
         flows.update_settled();
         if let Err(why) = told {
-            tracing::debug!(%other, %why, "a server does not take flows");
+            tracing::debug!(%other, %why, "cannot replicate flows to a server");
             sleep(REPLICATE_RETRY_AFTER).await;
         }
     }

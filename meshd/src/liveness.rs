@@ -17,7 +17,7 @@ mod tests;
 
 use std::sync::Arc;
 
-pub(crate) use agents::{Agents, AgentStreamId};
+pub(crate) use agents::{AgentStreamId, Agents};
 pub(crate) use leases::Rules;
 use mesh_raft::Node;
 pub(crate) use reaper::FORGET_BATCH;

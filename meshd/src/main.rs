@@ -19,7 +19,7 @@ fn main() -> ExitCode {
     // The CA keys are unencrypted in memory, so prevent core dumps regardless of the resource
     // limits.
     if let Err(error) = set_dumpable_behavior(DumpableBehavior::NotDumpable) {
-        eprintln!("meshd: core dumps cannot be switched off: {error}");
+        eprintln!("meshd: cannot disable core dumps: {error}");
     }
     let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
     let action = match meshd::args::read(std::env::args_os(), &host) {
@@ -57,7 +57,7 @@ async fn run_action(action: Action) -> ExitCode {
                 println!("mesh {} is initialised", made.trust_domain);
                 println!("CA      sha256:{} ({})", made.ca_sha256, made.ca_file.display());
                 println!(
-                    "token   {} (admin, keep it safe; it ends on {}, `mesh token renew` gets the next)",
+                    "token   {} (admin, keep it safe; it expires on {}, renew it with `mesh token renew`)",
                     made.token_file.display(),
                     made.token_ends
                 );
@@ -70,7 +70,7 @@ async fn run_action(action: Action) -> ExitCode {
             Ok(joined) => {
                 println!("joined mesh {} as server id {}", joined.trust_domain, joined.id);
                 println!(
-                    "next    systemctl enable --now meshd (within a day, or it must join anew)"
+                    "next    systemctl enable --now meshd (within a day, or it must join again)"
                 );
                 ExitCode::SUCCESS
             }
@@ -94,7 +94,7 @@ async fn serve(config: meshd::Config) -> Result<(), RunError> {
                 shutdown.cancel();
             }
             (Err(error), _) | (_, Err(error)) => {
-                tracing::error!(%error, "cannot watch signals");
+                tracing::error!(%error, "cannot install signal handlers");
             }
         }
         std::future::pending::<()>().await;

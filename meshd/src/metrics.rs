@@ -146,18 +146,18 @@ impl Metrics {
         registry.register("meshd_api_requests", "API requests by route and status", requests);
         registry.register(
             "meshd_api_request_duration_seconds",
-            "Time to answer, but for streams and blocking queries",
+            "API response time, excluding streams and blocking queries",
             request_seconds,
         );
-        registry.register("meshd_streams", "Agents' streams open", streams);
+        registry.register("meshd_streams", "Open agent streams", streams);
         registry.register(
             "meshd_streams_refused",
-            "Agents told to come back later because too many came at once",
+            "Agents asked to reconnect later because too many connected at once",
             streams_refused,
         );
         registry.register(
             "meshd_streams_moved",
-            "Agents asked to go to a server with fewer",
+            "Agents redirected to another server",
             streams_moved,
         );
         registry.register(
@@ -166,11 +166,11 @@ impl Metrics {
             propagation,
         );
         registry.register("meshd_batches", "Batches sent to agents", batches);
-        registry.register("meshd_batches_refused", "Batches that agents refused", nacks);
-        registry.register("meshd_api_connections", "API connections open", connections);
+        registry.register("meshd_batches_refused", "Batches that agents rejected", nacks);
+        registry.register("meshd_api_connections", "Open API connections", connections);
         registry.register(
             "meshd_api_connections_refused",
-            "API connections refused because there were too many",
+            "API connections rejected because of the connection limit",
             connections_refused,
         );
         registry.register(
@@ -178,46 +178,50 @@ impl Metrics {
             "When this process made its newest scheduled backup; 0 before the first",
             backup_time,
         );
-        registry.register("meshd_backup_bytes", "Bytes of that backup", backup_bytes);
+        registry.register(
+            "meshd_backup_bytes",
+            "Size of the newest scheduled backup in bytes",
+            backup_bytes,
+        );
         registry.register("meshd_backups_failed", "Scheduled backups that failed", backups_failed);
-        registry.register("meshd_flows", "Sums of flows that are kept", flows);
+        registry.register("meshd_flows", "Flow totals held in memory", flows);
         registry.register(
             "meshd_servers_parted",
-            "Servers whose state is not the leader's after the same entry",
+            "Servers whose state differs from the leader's at the same log index",
             parted,
         );
-        registry.register("meshd_certificates_issued", "Leaves issued, by role", issued);
+        registry.register("meshd_certificates_issued", "Leaf certificates issued, by role", issued);
         registry.register(
             "meshd_certificate_end_timestamp_seconds",
-            "When certificates end, in Unix time: the CA's root, the intermediate of each role, and this server's own",
+            "Certificate expiry in Unix time: the CA's root, the intermediate of each role, and this server's own",
             ca_ends,
         );
         registry.register(
             "meshd_ca_rotation_phase",
-            "0 without a rotation of the CA, 1 staged, 2 acknowledged, 3 active",
+            "CA rotation phase: 0 none, 1 staged, 2 acknowledged, 3 active",
             ca_phase,
         );
         registry.register(
             "meshd_ca_rotation_waiting",
-            "Nodes that a rotation of the CA waits for, as the leader knows",
+            "Nodes that a CA rotation is waiting for, as reported by the leader",
             ca_waiting,
         );
         registry.register(
             "meshd_clock_off_seconds",
-            "How far this host's clock is off, as the leader sees it; above 30 no certificates are issued",
+            "Clock skew of this host as measured by the leader; above 30 no certificates are issued",
             clock_off,
         );
         registry.register(
             "meshd_admin_token_end_timestamp_seconds",
-            "When the last of the admins' tokens ends, in Unix time; 0 if none is left",
+            "Expiry of the last admin token in Unix time; 0 if none is left",
             admin_token_end,
         );
         registry.register(
             "meshd_certificates_late",
-            "Certificates of agents that should have been renewed long ago, as the leader knows",
+            "Agent certificates whose renewal is long overdue, as reported by the leader",
             leaves_late,
         );
-        registry.register("meshd_raft_leader", "1 if this server leads", leader);
+        registry.register("meshd_raft_leader", "1 if this server is the leader", leader);
         registry.register("meshd_raft_applied_index", "Last log index applied", applied);
         registry.register("meshd_raft_term", "Raft term", term);
         registry.register(
@@ -227,10 +231,10 @@ impl Metrics {
         );
         registry.register(
             "meshd_raft_has_leader",
-            "1 while this server knows a leader with a majority behind it",
+            "1 while this server knows a leader that has a quorum",
             has_leader,
         );
-        registry.register("meshd_nodes", "Nodes on record, by whether they live", nodes);
+        registry.register("meshd_nodes", "Enrolled nodes, by liveness", nodes);
         metrics
     }
 

@@ -13,11 +13,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-pub(crate) use dispatcher::{AgentResponse, QueryDispatcher, QueryChannel, QueryPermit};
+pub(crate) use dispatcher::{AgentResponse, QueryChannel, QueryDispatcher, QueryPermit};
 pub(crate) use forward::{ForwardedResponses, handle_query_rpc};
 use mesh_core::limits::ANSWER_BYTES_MAX;
 use mesh_core::name::{NodeName, ServerName};
-use mesh_core::query::{ResponsePart, AgentQuery};
+use mesh_core::query::{AgentQuery, ResponsePart};
 use mesh_raft::Node;
 pub(crate) use slow::slow;
 pub(crate) use tap::{Tap, start_tap};
@@ -45,16 +45,16 @@ pub(crate) struct QueryRouter {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum QueryError {
     /// No reachable server has a stream from that agent.
-    #[error("its agent is away: no server has a stream of it{}", format_unreachable(.0))]
+    #[error("its agent is unreachable: it has no stream to any server{}", format_unreachable(.0))]
     Away(Vec<ServerName>),
     /// Too many queries are already pending.
     #[error("{0}")]
     Crowded(String),
     /// The agent rejected the query, or disconnected before it finished responding.
-    #[error("its agent gave no answer: {0}")]
+    #[error("the query to its agent failed: {0}")]
     Failed(String),
     /// The query timed out.
-    #[error("its agent gave no answer within {0:?}")]
+    #[error("its agent did not respond within {0:?}")]
     Late(Duration),
 }
 
@@ -64,7 +64,7 @@ fn format_unreachable(servers: &[ServerName]) -> String {
         return String::new();
     }
     let names: Vec<&str> = servers.iter().map(ServerName::as_str).collect();
-    format!(" ({} did not answer)", names.join(", "))
+    format!(" ({} did not respond)", names.join(", "))
 }
 
 /// Queries the agent of `node` through whichever server holds its stream. Dropping the response
@@ -98,7 +98,9 @@ pub(crate) async fn fetch_document(
                     bytes.extend_from_slice(&piece);
                 }
                 ResponsePart::Piece(_) | ResponsePart::Calls(_) => {
-                    return Err(QueryError::Failed("it said what it was not asked".to_owned()));
+                    return Err(QueryError::Failed(
+                        "it sent an unexpected or oversized response".to_owned(),
+                    ));
                 }
                 ResponsePart::End => return Ok(bytes.freeze()),
                 ResponsePart::Failed(why) => return Err(QueryError::Failed(why)),

@@ -43,7 +43,9 @@ impl AppHandler for PeerRpcHandler {
                 return answer;
             }
             if name == acks::KNOW {
-                return write(&acks::wait_for_local_acks(&targets.distributor, decode_rpc(&body)?).await);
+                return write(
+                    &acks::wait_for_local_acks(&targets.distributor, decode_rpc(&body)?).await,
+                );
             }
             if name == flows::SOON {
                 targets.flows.expect_bootstrap(&from);
@@ -56,14 +58,14 @@ impl AppHandler for PeerRpcHandler {
                 return targets.flows.ingest_from_peer(&body).await;
             }
             if !targets.node.is_leader() {
-                return Err("this server does not lead".to_owned());
+                return Err("this server is not the leader".to_owned());
             }
             match name {
                 liveness::HEARTBEATS => liveness::serve_heartbeats(&targets.liveness, from, &body),
                 liveness::AGENTS => liveness::serve_agents(&targets.liveness, &body),
                 autopilot::HEALTH => targets.autopilot.view.encode_response(),
                 quota::CALL => quota::handle_forwarded_demands(&targets.quota, &body),
-                _ => Err(format!("no call {name:?}")),
+                _ => Err(format!("unknown RPC {name:?}")),
             }
         }
         .boxed()

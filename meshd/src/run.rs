@@ -16,7 +16,7 @@ use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::api::{self, Budgets, Listener, CallerRateLimits, Server};
+use crate::api::{self, Budgets, CallerRateLimits, Listener, Server};
 use crate::bind::bind;
 use crate::ca::Kek;
 use crate::config::{Config, load_kek};
@@ -27,11 +27,13 @@ use crate::controllers::ca_rotation::{self, CaController};
 use crate::controllers::quota::{self, QuotaAllocator};
 use crate::credentials::{self, Credentials, IssuerCell};
 use crate::disk::DataDir;
-use crate::distribution::{ResourceCache, Distributor, AdmissionLimiter, StateHistory, Subscribers, notifier};
+use crate::distribution::{
+    AdmissionLimiter, Distributor, ResourceCache, StateHistory, Subscribers, notifier,
+};
 use crate::error::RunError;
 use crate::events::{self, Events};
 use crate::flows::{self, Flows};
-use crate::liveness::{self, Agents, Rebalancer, LivenessTracker, Rules};
+use crate::liveness::{self, Agents, LivenessTracker, Rebalancer, Rules};
 use crate::metrics::Metrics;
 use crate::query::{ForwardedResponses, QueryRouter};
 use crate::raft_parts::parts;
@@ -184,7 +186,7 @@ impl Running {
             // leader.
             let handed = tokio::time::timeout(HAND_OVER_MAX, server.node.transfer(None)).await;
             if !matches!(handed, Ok(Ok(()))) {
-                tracing::warn!("leadership was not handed over");
+                tracing::warn!("leadership transfer failed");
             }
         }
         // New connections wait for the next process.
@@ -232,8 +234,7 @@ fn address_mismatch(record: &ServerRecord, config: &Config) -> Option<String> {
     let name = &record.name;
     (!differ.is_empty()).then(|| {
         format!(
-            "{}: if this server alone has moved, `mesh server add {name}` and join anew; if most \
-             have, `mesh server recover` on one of them",
+            "{}: if only this server has moved, run `mesh server add {name}` and join again; if most servers have moved, run `mesh server recover` on one of them",
             differ.join(", ")
         )
     })
@@ -362,7 +363,8 @@ fn spawn_tasks(server: &Arc<Server>, listener: Listener) -> Tasks<Infallible> {
     tasks.spawn("flows", flows::run(flows, node(), metrics(), disk.flows(), tasks.stop_signal()));
     tasks.spawn("api", api::serve(Arc::clone(server), listener, tasks.stop_signal()));
     tasks.spawn("trust", credentials::follow_trust(node(), disk.clone(), tasks.stop_signal()));
-    tasks.spawn("certificate", credentials::renew_own_certificate(credentials, tasks.stop_signal()));
+    tasks
+        .spawn("certificate", credentials::renew_own_certificate(credentials, tasks.stop_signal()));
     tasks.spawn("ca", ca_rotation::run(ca, tasks.stop_signal()));
     tasks
         .spawn("leases", liveness::run(Arc::clone(&server.liveness), on_lead, tasks.stop_signal()));

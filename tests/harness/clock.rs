@@ -24,7 +24,7 @@ impl Clock {
     /// If its file cannot be created.
     pub fn install(net: &mut Net) -> Option<Self> {
         let library = library()?;
-        let home = tempfile::tempdir().expect("temporary folder");
+        let home = tempfile::tempdir().expect("temporary directory");
         let clock = Self { home, ahead: Duration::ZERO };
         clock.write();
         let file = clock.file();

@@ -13,7 +13,7 @@ use tempfile::TempDir;
 use crate::net::{Host, Net};
 use crate::notify::Notify;
 use crate::operator::Operator;
-use crate::process::{Process, CommandOutput, binary, output};
+use crate::process::{CommandOutput, Process, binary, output};
 use crate::systemd_unit::Unit;
 use crate::{eventually, http, within};
 
@@ -65,11 +65,11 @@ impl Mesh {
     /// # Panics
     /// If its directory cannot be created.
     pub fn new(net: Net) -> Self {
-        let home = tempfile::tempdir().expect("temporary folder");
+        let home = tempfile::tempdir().expect("temporary directory");
         // Other users must be able to reach the sockets, so that tests can check that they are
         // denied.
         let open = fs::Permissions::from_mode(0o755);
-        fs::set_permissions(home.path(), open).expect("temporary folder");
+        fs::set_permissions(home.path(), open).expect("temporary directory");
         Self { agents: Vec::new(), servers: Vec::new(), home, net, passphrase: None }
     }
 
@@ -128,7 +128,7 @@ impl Mesh {
             curl.args(["-sk", "-o", "/dev/null", "-w", "%{http_code}", "--max-time", "2", &url]);
             (output(curl, Duration::from_secs(5)).stdout == "200").then_some(())
         });
-        assert!(waited.is_some(), "server {name} does not get ready:\n{}", log_of(&server.dir));
+        assert!(waited.is_some(), "server {name} did not become ready:\n{}", log_of(&server.dir));
     }
 
     /// Enrolls `host` as a node that may host `services`, writes `files` as its host file, starts
@@ -193,7 +193,7 @@ impl Mesh {
             answer.is_ok_and(|answer| answer.status == 200).then_some(())
         };
         let waited = within(Duration::from_secs(20), ready);
-        assert!(waited.is_some(), "agent {host} does not get ready:\n{}", log_of(&agent.dir));
+        assert!(waited.is_some(), "agent {host} did not become ready:\n{}", log_of(&agent.dir));
     }
 
     /// The server on `name`.

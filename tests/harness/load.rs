@@ -45,7 +45,9 @@ impl Load {
                 let (stop, seen) = (Arc::clone(&stop), Arc::clone(&seen));
                 let first = began + interval * number / connections;
                 std::thread::spawn(move || {
-                    host.run(|| drive_connection(address, &path, began, first, interval, &stop, &seen));
+                    host.run(|| {
+                        drive_connection(address, &path, began, first, interval, &stop, &seen)
+                    });
                 })
             })
             .collect();

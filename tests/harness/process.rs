@@ -84,7 +84,11 @@ impl Process {
             if let Some(status) = self.child.try_wait().expect("wait") {
                 return status.code();
             }
-            assert!(Instant::now() < deadline, "did not end within {within:?}:\n{}", self.output());
+            assert!(
+                Instant::now() < deadline,
+                "did not exit within {within:?}:\n{}",
+                self.output()
+            );
             std::thread::sleep(Duration::from_millis(10));
         }
     }

@@ -31,11 +31,11 @@ pub fn venv(root: &Path, library: &str) -> Option<PathBuf> {
         let (code, said) = run(command, Duration::from_secs(seconds));
         if code != Some(0) {
             let required = std::env::var("MESH_TESTS_REQUIRE").is_ok_and(|v| v == "all");
-            assert!(!required, "pip does not deliver {library}: {said}");
-            println!("skipped: pip does not deliver {library}: {}", said.trim());
+            assert!(!required, "pip cannot install {library}: {said}");
+            println!("skipped: pip cannot install {library}: {}", said.trim());
             return None;
         }
     }
-    fs::write(whole, "").expect("the mark of a whole environment");
+    fs::write(whole, "").expect("the marker file of a complete environment");
     Some(venv)
 }

@@ -4,7 +4,7 @@
 use std::fs;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use mesh_net::testing::linearizability::{Operation, History, OperationResult, Value, Violation};
+use mesh_net::testing::linearizability::{History, Operation, OperationResult, Value, Violation};
 use serde_json::Value as Json;
 use tempfile::TempDir;
 
@@ -122,7 +122,10 @@ mod tests {
             write_outcome(&CommandOutput { code: Some(code), stdout, stderr })
         };
         assert_eq!(ran(0, ""), OperationResult::Done);
-        assert_eq!(ran(1, "error: policy is at version 4, expected 3 (conflict)"), OperationResult::Refused);
+        assert_eq!(
+            ran(1, "error: policy is at version 4, expected 3 (conflict)"),
+            OperationResult::Refused
+        );
         assert_eq!(ran(1, "error: the server failed (internal)"), OperationResult::Nothing);
         assert_eq!(ran(3, "error: no answer"), OperationResult::Nothing);
     }

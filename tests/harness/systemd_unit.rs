@@ -105,7 +105,7 @@ impl Unit {
         self.told.lock().expect("told").pids.push(process.pid().unsigned_abs());
         self.started.push(process);
         eventually("the unit is ready", Duration::from_secs(30), || {
-            assert!(self.is_alive(self.main()), "it ended:\n{}", self.output());
+            assert!(self.is_alive(self.main()), "the process exited:\n{}", self.output());
             (self.count("READY=1") > before).then_some(())
         });
     }
@@ -146,7 +146,7 @@ impl Unit {
     /// If the processes do not exit within 30 s, or the new one does not become ready.
     pub fn restart(&mut self) {
         self.signal_all(Signal::TERM);
-        eventually("the unit ends", Duration::from_secs(30), || {
+        eventually("the unit stops", Duration::from_secs(30), || {
             (self.processes() == 0).then_some(())
         });
         self.spawn();
@@ -159,7 +159,7 @@ impl Unit {
     pub fn kill(&mut self) {
         signal(self.main(), Signal::KILL);
         self.signal_all(Signal::TERM);
-        eventually("the unit ends", Duration::from_secs(30), || {
+        eventually("the unit stops", Duration::from_secs(30), || {
             (self.processes() == 0).then_some(())
         });
         sleep(RESTART);

@@ -94,7 +94,9 @@ impl RealCa {
     ///
     /// # Panics
     /// If it cannot be signed.
-    pub fn leaf_of(&self, role: CaRole, uris: &[String], life: (i64, i64), key: KeyPair) -> ClientCert {
+    pub fn leaf_of(
+        &self, role: CaRole, uris: &[String], life: (i64, i64), key: KeyPair,
+    ) -> ClientCert {
         self.leaf_that((role, uris, life), key, |_| {})
     }
 

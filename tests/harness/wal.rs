@@ -29,7 +29,10 @@ pub fn term_of(bytes: &[u8]) -> u64 {
     let (index, rest) = bytes.split_first_chunk::<8>().expect("an index");
     let (term, fill) = rest.split_first_chunk::<8>().expect("a term");
     let index = u64::from_be_bytes(*index);
-    assert!(fill.iter().all(|byte| *byte == index as u8), "bytes of entry {index} are another's");
+    assert!(
+        fill.iter().all(|byte| *byte == index as u8),
+        "entry {index} contains another entry's bytes"
+    );
     u64::from_be_bytes(*term)
 }
 

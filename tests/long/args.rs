@@ -16,7 +16,7 @@ impl Args {
     pub fn parse(mut words: impl Iterator<Item = String>) -> Result<Self, String> {
         let mut found = BTreeMap::new();
         while let Some(word) = words.next() {
-            let name = word.strip_prefix("--").ok_or(format!("{word:?} is no option"))?;
+            let name = word.strip_prefix("--").ok_or(format!("{word:?} is not an option"))?;
             let value = words.next().ok_or(format!("{word} has no value"))?;
             if found.insert(name.to_owned(), value).is_some() {
                 return Err(format!("{word} is given twice"));

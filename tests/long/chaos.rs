@@ -48,7 +48,7 @@ pub fn from_args(args: &mut Args) -> Result<Box<dyn Fn() -> Outcome>, String> {
     let minutes: u64 = args.number("minutes", 20)?;
     let rate = args.number("rate", 100)?;
     if rate == 0 {
-        return Err("--rate is at least 1".to_owned());
+        return Err("--rate must be at least 1".to_owned());
     }
     let faults = args.text("faults", "plain");
     if !["plain", "all", "leader"].contains(&faults.as_str()) {
@@ -107,7 +107,7 @@ fn under_load(options: &Options, faults: impl FnOnce(&mut Chaos)) -> Outcome {
     faults(&mut chaos);
     let (policy, services, registers) = writers.stop();
     match registers.judge() {
-        Ok(answers) => chaos.world.say(&format!("{answers} answers about registers fit one order")),
+        Ok(answers) => chaos.world.say(&format!("{answers} register operations are linearizable")),
         Err(wrong) => chaos.failures.push(format!("not linearizable: {wrong}")),
     }
     chaos.verify_writes(&policy, &services, "after the last fault");
@@ -154,7 +154,7 @@ impl Chaos {
         for name in self.world.mesh.server_names() {
             self.world.mesh.server_mut(&name).start();
         }
-        self.converges("the end of every server");
+        self.converges("killing every server");
     }
 
     /// Waits until the mesh is healthy, and checks that no process has exited unexpectedly.
@@ -162,7 +162,7 @@ impl Chaos {
         let converged = self.world.converges(RECOVERY_TIMEOUT);
         let at = self.world.elapsed().as_secs_f64();
         for name in faults::restart_exited(&mut self.world) {
-            self.failures.push(format!("{name} ended by itself before {at:.1} s, {after}"));
+            self.failures.push(format!("{name} exited unexpectedly before {at:.1} s, {after}"));
         }
         match converged {
             Ok(time) => {
@@ -181,7 +181,7 @@ impl Chaos {
     fn verify_writes(&mut self, policy: &[Ledger], services: &[Ledger], when: &str) {
         let operator = self.world.mesh.operator();
         let mut differs = |ledgers: &[Ledger], found: &dyn Fn() -> Option<BTreeSet<String>>| {
-            let mut last = vec!["nobody answers".to_owned()];
+            let mut last = vec!["no server responds".to_owned()];
             within(RECOVERY_TIMEOUT, || {
                 let found = found()?;
                 last = ledgers.iter().flat_map(|ledger| ledger.differs(&found)).collect();
@@ -195,7 +195,7 @@ impl Chaos {
             let all = spare["instances"].as_array()?;
             all.iter().map(|one| Some(one["spec"]["id"].as_str()?.to_owned())).collect()
         });
-        self.world.say(&format!("what was acknowledged was looked for {when}"));
+        self.world.say(&format!("checked the acknowledged writes {when}"));
     }
 
     fn evaluate(mut self, options: &Options, ledgers: &[Ledger]) -> Outcome {
@@ -208,7 +208,7 @@ impl Chaos {
         let sum = |of: fn(&Ledger) -> u64| ledgers.iter().map(of).sum::<u64>();
         let acknowledged = sum(|ledger| ledger.acknowledged);
         if acknowledged == 0 || seen.took.is_empty() {
-            self.failures.push("nothing was written, or nothing answered".to_owned());
+            self.failures.push("no write or no request succeeded".to_owned());
         }
         let slowest_write = ledgers.iter().map(|ledger| ledger.slowest).max().unwrap_or_default();
         let grace = |time: Duration| time.as_secs();

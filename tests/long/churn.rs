@@ -35,7 +35,7 @@ impl Options {
         let minutes: u64 = args.number("minutes", 10)?;
         let (rate, reused) = (args.number("rate", 5_000)?, args.number("reused", 20)?);
         if rate == 0 || reused == 0 {
-            return Err("--rate and --reused are at least 1".to_owned());
+            return Err("--rate and --reused must be at least 1".to_owned());
         }
         Ok(Self { length: Duration::from_secs(minutes * 60), rate, reused })
     }
@@ -87,8 +87,9 @@ pub fn run(options: &Options) -> Outcome {
     if back.is_none() {
         let counted: Vec<u64> = names.iter().map(|name| open_connections(&world, name)).collect();
         let after = files(&series);
-        let why = format!("files: {before:?} before, {after:?} after; {counted:?} calls of TCP");
-        failures.push(format!("what came and went is not all gone: {why}"));
+        let why =
+            format!("files: {before:?} before, {after:?} after; {counted:?} open TCP connections");
+        failures.push(format!("connections were leaked: {why}"));
     }
     failures.extend(Windows::default().unexplained(&seen.failed));
     failures.extend(world.wrong_lines().iter().take(20).map(|line| format!("logged: {line}")));

@@ -63,7 +63,7 @@ pub fn run(options: &Options) -> Outcome {
             }
         }
         lines.push(names.iter().map(|name| metrics(&world, name)).collect::<Vec<usize>>());
-        world.say(&format!("{sent} calls, lines of metrics {:?}", lines[lines.len() - 1]));
+        world.say(&format!("{sent} requests, lines of metrics {:?}", lines[lines.len() - 1]));
     }
     let mut failures = Vec::new();
     let grown = lines[9].iter().zip(&lines[0]).any(|(last, first)| last > first);
@@ -80,10 +80,10 @@ pub fn run(options: &Options) -> Outcome {
     failures.extend(large.map(|one| format!("{} has {} KiB", one.name, highest(one))));
     let flows = reported_flows(&world, all);
     if flows["calls"].as_u64().is_none_or(|calls| calls < all / 2) {
-        failures.push(format!("of {all} calls servers know {flows}"));
+        failures.push(format!("of {all} requests, the servers report {flows}"));
     }
     if flows["kinds"].as_u64().is_none_or(|kinds| kinds > KINDS_MAX) {
-        failures.push(format!("servers tell {flows}, {KINDS_MAX} kinds at most"));
+        failures.push(format!("the servers report {flows}, expected at most {KINDS_MAX} kinds"));
     }
     let logs: Vec<u64> = names.iter().map(|name| log_bytes(&world, name)).collect();
     if logs.iter().any(|bytes| *bytes > LOG_BYTES_A_SECOND * (world.elapsed().as_secs() + 10)) {

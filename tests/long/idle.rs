@@ -42,7 +42,9 @@ impl Options {
     pub fn from_args(args: &mut Args) -> Result<Self, String> {
         let rest = Duration::from_secs(args.number("seconds", 30)?);
         if rest > REST_MAX {
-            return Err(format!("agents close what rests for longer than {REST_MAX:?}"));
+            return Err(format!(
+                "--seconds must be at most {REST_MAX:?}, because agents close idle connections"
+            ));
         }
         let (http, tcp) = (args.number("http", 15_000)?, args.number("tcp", 8_000)?);
         Ok(Self { http, tcp, rest, rounds: args.number("rounds", 2)? })
@@ -151,7 +153,9 @@ impl Idle {
 
     /// Waits until the agents' file descriptor counts are back to their earlier level, and returns
     /// how long that took.
-    fn wait_for_files_closed(&mut self, round: u32, kind: Kind, before: &[Sample; 2]) -> Option<Duration> {
+    fn wait_for_files_closed(
+        &mut self, round: u32, kind: Kind, before: &[Sample; 2],
+    ) -> Option<Duration> {
         let began = Instant::now();
         let mut last = [Sample::default(); 2];
         let back = within(BACK_WITHIN, || {
@@ -179,7 +183,8 @@ impl Idle {
         within(BACK_WITHIN, back).unwrap_or_else(|| {
             let now = self.sample_agents();
             let kib = [0, 1].map(|at| (before[at].rss, now[at].rss));
-            self.failures.push(format!("round {round}, {}: memory is kept: {kib:?}", kind.name));
+            self.failures
+                .push(format!("round {round}, {}: memory was not released: {kib:?}", kind.name));
             now
         })
     }

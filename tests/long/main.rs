@@ -1,6 +1,6 @@
 //! `mesh-long`: runs a soak or stress test and writes its result.
 
-#![expect(clippy::expect_used, reason = "a test's tool fails by panicking")]
+#![expect(clippy::expect_used, reason = "a test program reports failure by panicking")]
 
 mod cleanup;
 
@@ -75,7 +75,7 @@ impl LongTest {
                 let options = writes::Options::from_args(&mut args)?;
                 (vec![writes::NEEDS], Box::new(move || writes::run(&options)))
             }
-            _ => return Err(format!("no long form is called {name:?}")),
+            _ => return Err(format!("unknown test {name:?}")),
         };
         args.end()?;
         Ok(Self { name: name.to_owned(), out, needs: needs.concat(), run })
@@ -89,7 +89,7 @@ impl LongTest {
         let (name, out, at) = (self.name.clone(), self.out.clone(), began.clone());
         // Even after a panic, write the result and leave no process or namespace behind.
         cleanup::on_panic(move |why| {
-            let failures = vec![format!("broken off: {why}")];
+            let failures = vec![format!("aborted: {why}")];
             let outcome = Outcome { failures, ..Outcome::default() };
             drop(report::write(&out, &name, &at, &outcome));
         });

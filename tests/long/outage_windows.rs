@@ -34,7 +34,7 @@ impl Windows {
         if rest.is_empty() {
             return Vec::new();
         }
-        let count = format!("{} requests failed without a reason", rest.len());
+        let count = format!("{} requests failed unexpectedly", rest.len());
         let shown = rest.iter().take(SHOWN).map(|one| {
             let (from, to) = (one.began.as_secs_f64(), one.ended.as_secs_f64());
             format!("failed from {from:.3} s to {to:.3} s: {}", one.what)

@@ -11,7 +11,7 @@ use super::Outcome;
 use super::args::Args;
 use super::outage_windows::Windows;
 use super::sample::{AGENT, SERVER, Series};
-use super::traffic::{TrafficResults, Traffic};
+use super::traffic::{Traffic, TrafficResults};
 use super::world::{self, FRONT, POLICY, World};
 use crate::clock::Clock;
 use crate::cluster::path;
@@ -41,7 +41,7 @@ impl Options {
         let minutes: u64 = args.number("minutes", 30)?;
         let (rate, clock) = (args.number("rate", 100)?, args.number("clock", 180)?);
         if rate == 0 || clock == 0 {
-            return Err("--rate and --clock are at least 1".to_owned());
+            return Err("--rate and --clock must be at least 1".to_owned());
         }
         Ok(Self {
             length: Duration::from_secs(minutes * 60),
@@ -255,7 +255,7 @@ impl Soak {
             // outstanding.
             if options.clock > 1 && found + 1 < rounds {
                 self.failures.push(format!(
-                    "{} put {found} certificates in force, at least {rounds} expected",
+                    "{} installed {found} certificates, expected at least {rounds}",
                     series.name
                 ));
             }

@@ -74,12 +74,12 @@ impl Options {
         let clients = args.text("clients", "1,16,64,256");
         let number = |text: &str| text.parse().ok().filter(|found| (1..=1_000).contains(found));
         let clients: Option<Vec<usize>> = clients.split(',').map(number).collect();
-        let clients = clients.ok_or("--clients are numbers from 1 to 1000, such as 1,16,64")?;
+        let clients = clients.ok_or("--clients must be numbers from 1 to 1000, such as 1,16,64")?;
         if !(1..=100).contains(&rounds) || !(1..=TIME_MAX.as_secs()).contains(&seconds) {
-            return Err("--rounds are 1 to 100, --seconds 1 to 600".to_owned());
+            return Err("--rounds must be 1 to 100, and --seconds 1 to 600".to_owned());
         }
         if !(100..=seconds * 1000).contains(&turn_ms) {
-            return Err("--turn-ms is from 100 to as long as --seconds".to_owned());
+            return Err("--turn-ms must be at least 100 and no longer than --seconds".to_owned());
         }
         let (time, turn) = (Duration::from_secs(seconds), Duration::from_millis(turn_ms));
         Ok(Self { rounds, time, writes, turn, clients })

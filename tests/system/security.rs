@@ -80,7 +80,7 @@ fn unhex(text: &str) -> Vec<u8> {
 /// Extracts the private scalar of a PKCS#8 key (RFC 5915: version 1, then an octet string).
 fn private_scalar(pkcs8: &[u8]) -> &[u8] {
     let before = [0x02, 0x01, 0x01, 0x04];
-    let at = pkcs8.windows(4).position(|four| four == before).expect("a key of a curve") + 4;
+    let at = pkcs8.windows(4).position(|four| four == before).expect("an elliptic curve key") + 4;
     &pkcs8[at + 1..][..usize::from(pkcs8[at])]
 }
 
@@ -134,7 +134,7 @@ fn assert_no_secret_leaks(mesh: &Mesh) {
         secrets.iter().any(|secret| text.contains(secret))
     };
     let kek = fs::read(mesh.server("ctl-1").dir.join("kek")).unwrap();
-    assert!(holds_one(&kek), "it finds nothing");
+    assert!(holds_one(&kek), "the search does not find a known secret");
     let hosts = ["ctl-1", "ctl-2", "ctl-3", "front", "back"];
     let dirs = hosts.map(|host| mesh.folder(host));
     let places = dirs.iter().flat_map(|dir| [dir.join("data"), dir.join("log")]);
@@ -153,7 +153,10 @@ fn assert_no_secret_leaks(mesh: &Mesh) {
         assert!(!holds_one(&bytes), "a secret is in {}", file.display());
     }
     for page in PAGES {
-        assert!(!holds_one(fetch_as_admin(mesh, page).as_bytes()), "a secret is in the answer to {page}");
+        assert!(
+            !holds_one(fetch_as_admin(mesh, page).as_bytes()),
+            "a secret is in the response to {page}"
+        );
     }
 }
 
@@ -165,7 +168,7 @@ fn fetch_as_admin(mesh: &Mesh, page: &str) -> String {
     let mut curl = server.host.command("curl");
     curl.args(["-skf", "--max-time", "10", "-H", &header, &url]);
     let answer = output(curl, Duration::from_secs(15)).good().stdout;
-    assert!(!answer.is_empty(), "{page} says nothing");
+    assert!(!answer.is_empty(), "{page} is empty");
     answer
 }
 

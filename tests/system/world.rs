@@ -138,7 +138,8 @@ impl World {
 
     /// Like `instance_request_count`, but summed over both instances.
     pub(crate) fn request_count(&self, path: &str) -> usize {
-        self.instance_request_count("orders-1", path) + self.instance_request_count("orders-2", path)
+        self.instance_request_count("orders-1", path)
+            + self.instance_request_count("orders-2", path)
     }
 
     /// The backends' host.

@@ -13,7 +13,7 @@ use std::time::Duration;
 use mesh_core::api::ProxyView;
 use mesh_core::name::{InstanceId, ServiceName};
 use mesh_net::listeners::{Listeners, Listening};
-use peer::{SocketOwner, PeerCredentials};
+use peer::{PeerCredentials, SocketOwner};
 use serde::{Deserialize, Serialize};
 use tokio::io::{
     AsyncBufRead, AsyncBufReadExt, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader,
@@ -29,9 +29,9 @@ use crate::control::DrainTracker;
 use crate::flows::PlaintextFlows;
 use crate::flows::plaintext::PlainReport;
 use crate::health::HealthUpdate;
-use crate::hot_restart::{InFlightCounts, Handover, HandoverError};
+use crate::hot_restart::{Handover, HandoverError, InFlightCounts};
 use crate::identity::ExportedIdentity;
-use crate::registry::{OutOfServiceChange, HostCommand, HostState, HostProblem};
+use crate::registry::{HostCommand, HostProblem, HostState, OutOfServiceChange};
 use crate::status::StatusRegistry;
 
 const SOCKET_CONNECTIONS_MAX: usize = 32;
@@ -180,7 +180,7 @@ fn create_listener(path: &Path) -> io::Result<StdListener> {
     if let Some(gid) = accounts::group_id(GROUP) {
         // Only root may change the group. Otherwise the socket keeps the agent's own group.
         if let Err(why) = std::os::unix::fs::chown(path, None, Some(gid)) {
-            tracing::warn!(path = %path.display(), "cannot give the socket to {GROUP}: {why}");
+            tracing::warn!(path = %path.display(), "cannot change the socket's group to {GROUP}: {why}");
         }
     }
     std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o660))?;
@@ -207,9 +207,12 @@ pub(crate) struct SocketService {
 }
 
 /// Serves requests until `shutdown`. Owns the connection tasks.
-pub(crate) async fn serve(listener: UnixListener, service: SocketService, shutdown: CancellationToken) {
+pub(crate) async fn serve(
+    listener: UnixListener, service: SocketService, shutdown: CancellationToken,
+) {
     let service = Arc::new(service);
-    let owner = SocketOwner { uid: rustix::process::geteuid().as_raw(), gid: accounts::group_id(GROUP) };
+    let owner =
+        SocketOwner { uid: rustix::process::geteuid().as_raw(), gid: accounts::group_id(GROUP) };
     let mut connections = JoinSet::new();
     loop {
         // Cancel safe: accept and join_next take one item or none.
@@ -233,7 +236,7 @@ pub(crate) async fn serve(listener: UnixListener, service: SocketService, shutdo
 async fn serve_connection(mut stream: UnixStream, service: Arc<SocketService>, owner: SocketOwner) {
     let allowed = stream
         .peer_cred()
-        .map_err(|why| format!("cannot tell who asks: {why}"))
+        .map_err(|why| format!("cannot get the peer's credentials: {why}"))
         .map(|cred| PeerCredentials { uid: cred.uid(), gid: cred.gid() })
         .and_then(|peer| peer::authorize(peer, owner, accounts::is_member).map(|()| peer));
     let peer = match allowed {
@@ -257,12 +260,12 @@ async fn serve_connection(mut stream: UnixStream, service: Arc<SocketService>, o
         };
         let answer = match request {
             Ok(Request::Certificate { .. }) if peer.uid != 0 && peer.uid != owner.uid => {
-                Err("a key is shown to root alone".to_owned())
+                Err("only root may read a private key".to_owned())
             }
             Ok(request) => timeout(SOCKET_RESPONSE_TIMEOUT, service.handle_request(request))
                 .await
-                .unwrap_or_else(|_| Err(format!("no answer within {SOCKET_ANSWER:?}"))),
-            Err(why) => Err(format!("request is not understood: {why}")),
+                .unwrap_or_else(|_| Err(format!("timed out after {SOCKET_RESPONSE_TIMEOUT:?}"))),
+            Err(why) => Err(format!("invalid request: {why}")),
         };
         if send(&mut write, &SocketResponse::of(answer)).await.is_err() {
             return;
@@ -287,7 +290,9 @@ async fn read_line(lines: &mut (impl AsyncBufRead + Unpin)) -> Result<Option<Vec
 async fn send(stream: &mut (impl AsyncWrite + Unpin), answer: &SocketResponse) -> io::Result<()> {
     let mut line = serde_json::to_vec(answer)?;
     line.push(b'\n');
-    timeout(SOCKET_RESPONSE_TIMEOUT, stream.write_all(&line)).await.map_err(|_| io::ErrorKind::TimedOut)?
+    timeout(SOCKET_RESPONSE_TIMEOUT, stream.write_all(&line))
+        .await
+        .map_err(|_| io::ErrorKind::TimedOut)?
 }
 
 impl SocketService {

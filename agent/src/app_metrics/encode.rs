@@ -12,7 +12,7 @@ use super::parse::{self, ExpositionType};
 
 /// Appends `family` to `page`.
 pub(super) fn append(family: &MergedFamily<'_>, format: Format, page: &mut Vec<u8>) -> fmt::Result {
-    let help = if family.help.is_empty() { "Of an application" } else { family.help };
+    let help = if family.help.is_empty() { "Application metric" } else { family.help };
     page.extend(match format {
         Format::Text => text(family, help, false)?.into_bytes(),
         Format::OpenMetrics => text(family, help, true)?.into_bytes(),
@@ -33,7 +33,10 @@ fn text(family: &MergedFamily<'_>, help: &str, is_openmetrics: bool) -> Result<S
     let (mut name, mut help) = (family.name, help.replace('\\', "\\\\").replace('\n', "\\n"));
     if is_openmetrics {
         help = help.replace('"', "\\\"");
-        name = name.strip_suffix("_total").filter(|_| family.kind == ExpositionType::Counter).unwrap_or(name);
+        name = name
+            .strip_suffix("_total")
+            .filter(|_| family.kind == ExpositionType::Counter)
+            .unwrap_or(name);
     }
     let mut text = format!("# HELP {name} {help}\n# TYPE {name} {kind}\n");
     for Sample { name, owner, labels, value, .. } in &family.samples {
@@ -79,7 +82,8 @@ fn scalar(kind: ExpositionType, sample: &Sample<'_>) -> proto::Metric {
     let Sample { owner, labels, value, .. } = *sample;
     proto::Metric {
         label: label_pairs(&[owner, &labels.common, &labels.bound]),
-        counter: (kind == ExpositionType::Counter).then(|| proto::Counter { value, ..Default::default() }),
+        counter: (kind == ExpositionType::Counter)
+            .then(|| proto::Counter { value, ..Default::default() }),
         gauge: (kind == ExpositionType::Gauge).then_some(proto::Gauge { value }),
         untyped: (kind == ExpositionType::Untyped).then_some(proto::Untyped { value }),
         ..Default::default()

@@ -52,7 +52,7 @@ c_total{n="1"} 2
 c_created{n="1"} 7
 "#;
     assert_eq!(merged_text(&[prometheus, openmetrics], Format::OpenMetrics), want);
-    let want = r#"# HELP c_created Of an application
+    let want = r#"# HELP c_created Application metric
 # TYPE c_created gauge
 c_created{n="0"} 1500000000
 c_created{n="1"} 7
@@ -66,7 +66,7 @@ c_total{n="1"} 2
 
 #[test]
 fn buckets_are_ordered_and_keep_their_spelling() {
-    let want = r#"# HELP h Of an application
+    let want = r#"# HELP h Application metric
 # TYPE h histogram
 h_bucket{n="0",le="2"} 1
 h_bucket{n="0",le="10"} 2

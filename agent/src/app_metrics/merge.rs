@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mesh_net::metrics::Format;
 
-use super::parse::{self, ExpositionType, SeriesLabels, Exposition, SampleRole};
+use super::parse::{self, Exposition, ExpositionType, SampleRole, SeriesLabels};
 
 /// The series that share one `# TYPE` line.
 #[derive(Debug)]
@@ -43,11 +43,15 @@ struct Column<'a> {
 type Columns<'a> = BTreeMap<&'a str, Column<'a>>;
 
 /// Merges `pages`, each with the labels that identify its application. The result is sorted by name.
-pub(super) fn merge<'a>(pages: &[(&'a str, &'a Exposition)], format: Format) -> Vec<MergedFamily<'a>> {
+pub(super) fn merge<'a>(
+    pages: &[(&'a str, &'a Exposition)], format: Format,
+) -> Vec<MergedFamily<'a>> {
     let mut columns = columns(pages);
     let declared: BTreeSet<(&str, ExpositionType)> = columns
         .iter()
-        .filter(|(_, column)| !matches!(column.role.kind, ExpositionType::Gauge | ExpositionType::Untyped))
+        .filter(|(_, column)| {
+            !matches!(column.role.kind, ExpositionType::Gauge | ExpositionType::Untyped)
+        })
         .filter_map(|(name, column)| {
             Some((name.strip_suffix(column.role.suffix)?, column.role.kind))
         })
@@ -67,7 +71,11 @@ pub(super) fn merge<'a>(pages: &[(&'a str, &'a Exposition)], format: Format) -> 
         families.push(family);
     }
     families.extend(columns.into_iter().map(|(name, Column { role, help, samples })| {
-        let kind = if role.kind == ExpositionType::Gauge { ExpositionType::Gauge } else { ExpositionType::Untyped };
+        let kind = if role.kind == ExpositionType::Gauge {
+            ExpositionType::Gauge
+        } else {
+            ExpositionType::Untyped
+        };
         MergedFamily { name, kind, help, samples }
     }));
     families.sort_by_key(|family| family.name);
@@ -96,7 +104,9 @@ fn columns<'a>(pages: &[(&'a str, &'a Exposition)]) -> Columns<'a> {
 
 /// Returns the names that no other family may use, each with the suffix that its samples have in
 /// this one. Returns `None` if the format does not allow `name` for the type.
-fn reserved_names(name: &str, kind: ExpositionType, format: Format) -> Option<Vec<(String, &'static str)>> {
+fn reserved_names(
+    name: &str, kind: ExpositionType, format: Format,
+) -> Option<Vec<(String, &'static str)>> {
     let suffixes: &[&str] = match kind {
         ExpositionType::Histogram => &["", "_bucket", "_count", "_sum"],
         ExpositionType::Summary => &["", "_count", "_sum"],
@@ -181,7 +191,9 @@ fn is_complete(kind: ExpositionType, metric: &[Sample<'_>], format: Format) -> b
                 && with("").all(|quantile| (0.0..=1.0).contains(&quantile.bound()))
                 && with("").is_sorted_by(|a, b| a.bound() < b.bound())
         }
-        ExpositionType::Counter | ExpositionType::Gauge | ExpositionType::Untyped => with("").next().is_some(),
+        ExpositionType::Counter | ExpositionType::Gauge | ExpositionType::Untyped => {
+            with("").next().is_some()
+        }
     }
 }
 

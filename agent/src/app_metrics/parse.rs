@@ -68,7 +68,8 @@ impl SampleRole {
 
 /// Labels that the agent or Prometheus sets. If an application uses one, it gets the prefix
 /// `exported_`.
-const RESERVED_LABELS: [&str; 8] = ["service", "instance", "node", "zone", "server", "job", "side", "rule"];
+const RESERVED_LABELS: [&str; 8] =
+    ["service", "instance", "node", "zone", "server", "job", "side", "rule"];
 
 /// Parses an exposition.
 ///
@@ -82,14 +83,14 @@ pub(super) fn page(text: &str) -> Result<Exposition, String> {
         if line.is_empty() || line.starts_with('#') {
             continue;
         }
-        let wrong = |why: &str| format!("line {} of its metrics {why}", at + 1);
+        let wrong = |why: &str| format!("line {} of the metrics {why}", at + 1);
         let (name, labels, value) = sample(line).map_err(wrong)?;
         if is_reserved(name) {
             continue;
         }
         count += 1;
         if count > SERIES_MAX {
-            return Err(format!("it has more than {SERIES_MAX} series"));
+            return Err(format!("the application exposes more than {SERIES_MAX} series"));
         }
         let samples = page.samples.entry(name.into()).or_insert_with(|| {
             let (declared_as, role) = role(name, &types);
@@ -166,7 +167,7 @@ fn sample(line: &str) -> Result<(&str, LabelMap<'_>, f64), &'static str> {
         || name.len() > NAME_BYTES_MAX
         || name.starts_with(|c: char| c.is_ascii_digit())
     {
-        return Err("begins with no name of a metric");
+        return Err("does not start with a metric name");
     }
     let rest = rest.trim_start();
     let (labels, rest) = match rest.strip_prefix('{') {
@@ -175,7 +176,7 @@ fn sample(line: &str) -> Result<(&str, LabelMap<'_>, f64), &'static str> {
     };
     let value = rest.split_whitespace().next().unwrap_or_default();
     // This accepts Go's float syntax except hexadecimal floats, which no client library writes.
-    let value = value.parse().map_err(|_| "has no number")?;
+    let value = value.parse().map_err(|_| "has no numeric value")?;
     Ok((name, labels, value))
 }
 
@@ -191,7 +192,7 @@ fn read_labels(mut rest: &str) -> Result<(LabelMap<'_>, &str), &'static str> {
         if let Some(rest) = rest.strip_prefix('}') {
             return Ok((labels, rest));
         }
-        let end = rest.find(|c: char| !is_name_char(c)).ok_or("has labels without an end")?;
+        let end = rest.find(|c: char| !is_name_char(c)).ok_or("has an unterminated label set")?;
         let (key, behind) = rest.split_at(end);
         if key.is_empty()
             || key.len() > NAME_BYTES_MAX
@@ -206,7 +207,7 @@ fn read_labels(mut rest: &str) -> Result<(LabelMap<'_>, &str), &'static str> {
         let is_ours = RESERVED_LABELS.contains(&key) || key.starts_with("__");
         let key = if is_ours { format!("exported_{key}") } else { key.to_owned() };
         if labels.len() >= LABELS_MAX || labels.insert(key, value).is_some() {
-            return Err("has a label twice, or too many");
+            return Err("has a duplicate label or too many labels");
         }
         rest = behind.strip_prefix('"').unwrap_or_default();
     }
@@ -217,15 +218,15 @@ fn value_end(value: &str) -> Result<usize, &'static str> {
     let mut escaped = false;
     for (at, c) in value.char_indices() {
         match (escaped, c) {
-            (_, '\0') => return Err("has a value with a NUL"),
+            (_, '\0') => return Err("has a label value containing NUL"),
             (true, '\\' | '"' | 'n') => escaped = false,
-            (true, _) => return Err("has an escape that is none"),
+            (true, _) => return Err("has an invalid escape sequence"),
             (false, '\\') => escaped = true,
             (false, '"') => return Ok(at),
             (false, _) => {}
         }
     }
-    Err("has a value without an end")
+    Err("has an unterminated label value")
 }
 
 /// Returns the names and values in a label string produced by this parser. Values stay escaped.
@@ -326,18 +327,18 @@ mod tests {
         let many = "a 1\n".repeat(SERIES_MAX + 1);
         let labels = (0..=LABELS_MAX).map(|n| format!("l{n}=\"\",")).collect::<String>();
         let cases: [(&str, &str); 14] = [
-            ("<html>", "line 1 of its metrics begins with no name"),
-            ("a 1\n1a 1", "line 2 of its metrics begins with no name"),
-            ("a", "has no number"),
-            ("a one", "has no number"),
-            ("a{x=\"1\"", "has labels without an end"),
-            ("a{x=\"1} 1", "has a value without an end"),
-            ("a{x=\"\\t\"} 1", "has an escape that is none"),
-            ("a{x=\"\0\"} 1", "has a value with a NUL"),
+            ("<html>", "line 1 of the metrics does not start with a metric name"),
+            ("a 1\n1a 1", "line 2 of the metrics does not start with a metric name"),
+            ("a", "has no numeric value"),
+            ("a one", "has no numeric value"),
+            ("a{x=\"1\"", "has an unterminated label set"),
+            ("a{x=\"1} 1", "has an unterminated label value"),
+            ("a{x=\"\\t\"} 1", "has an invalid escape sequence"),
+            ("a{x=\"\0\"} 1", "has a label value containing NUL"),
             ("a{=\"1\"} 1", "has a label without a name"),
             ("a{x=1} 1", "has a label without a value"),
-            ("a{x=\"1\",x=\"2\"} 1", "has a label twice"),
-            ("a{job=\"1\",exported_job=\"2\"} 1", "has a label twice"),
+            ("a{x=\"1\",x=\"2\"} 1", "has a duplicate label"),
+            ("a{job=\"1\",exported_job=\"2\"} 1", "has a duplicate label"),
             (&format!("a{{{labels}}} 1"), "or too many"),
             (&many, "more than"),
         ];

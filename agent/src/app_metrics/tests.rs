@@ -39,8 +39,12 @@ fn host(ports: &[(&str, u16)]) -> HostState {
             "[instance.{name}-1]\nservice = \"{name}\"\nport = 1\nmetrics = {{ port = {port} }}\n"
         );
         let file = hostfile::parse("test", &text).unwrap().remove(0);
-        let declared =
-            DeclaredInstance { file, source: "test".into(), exec: Exec::Refused, out: OutOfServiceReason::default() };
+        let declared = DeclaredInstance {
+            file,
+            source: "test".into(),
+            exec: Exec::Refused,
+            out: OutOfServiceReason::default(),
+        };
         state.instances.insert(declared.file.id.clone(), Arc::new(declared));
     }
     state
@@ -61,17 +65,7 @@ async fn broken_application_does_not_affect_others() {
     registry.register_collector(Box::new(Arc::clone(&apps)));
     let (host, stop) = (watch::Sender::new(Arc::new(host(&ports))), CancellationToken::new());
     tasks.spawn(run(Arc::clone(&apps), host.subscribe(), stop.clone()));
-    let want = "# HELP mesh_app_up Whether an application's metrics could be had\n\
-        # TYPE mesh_app_up gauge\n\
-        mesh_app_up{service=\"broken\",instance=\"broken-1\",node=\"web-7\"} 0\n\
-        mesh_app_up{service=\"good\",instance=\"good-1\",node=\"web-7\"} 1\n\
-        mesh_app_up{service=\"hostile\",instance=\"hostile-1\",node=\"web-7\"} 1\n\
-        mesh_app_up{service=\"other\",instance=\"other-1\",node=\"web-7\"} 1\n\
-        # HELP x Of an application\n\
-        # TYPE x counter\n\
-        x_total{service=\"good\",instance=\"good-1\",node=\"web-7\",exported_node=\"mine\"} 7\n\
-        x_total{service=\"other\",instance=\"other-1\",node=\"web-7\"} 8\n\
-        # EOF\n";
+    let want = "# HELP mesh_app_up Whether the last scrape of an application's metrics succeeded\n# TYPE mesh_app_up gauge\nmesh_app_up{service=\"broken\",instance=\"broken-1\",node=\"web-7\"} 0\nmesh_app_up{service=\"good\",instance=\"good-1\",node=\"web-7\"} 1\nmesh_app_up{service=\"hostile\",instance=\"hostile-1\",node=\"web-7\"} 1\nmesh_app_up{service=\"other\",instance=\"other-1\",node=\"web-7\"} 1\n# HELP x Application metric\n# TYPE x counter\nx_total{service=\"good\",instance=\"good-1\",node=\"web-7\",exported_node=\"mine\"} 7\nx_total{service=\"other\",instance=\"other-1\",node=\"web-7\"} 8\n# EOF\n";
     let read = || {
         let mut body = mesh_net::metrics::encode(&registry, Format::OpenMetrics).unwrap().body;
         apps.append_to(&mut body, Format::OpenMetrics).unwrap();

@@ -167,7 +167,10 @@ fn each_access_log_table_is_a_sink() {
             "to = \"journal\"\nwhne = \"x\"",
             "agent.toml:4:1: unknown key \"whne\", expected \"when\"",
         ),
-        ("when = \"flags\"", "agent.toml:2:13: access_log.x has no `to`, expected such as"),
+        (
+            "when = \"flags\"",
+            "agent.toml:2:13: access_log.x has no `to`, expected a destination such as",
+        ),
         ("to = \"jurnal\"", "agent.toml:3:6: to is \"jurnal\", expected \"log\", \"journal\""),
         (
             "to = \"log\"\nwhen = \"stauts > 1\"",

@@ -59,7 +59,7 @@ impl AdvertiseAddress {
             address = found.or_else(|| self.finder.guess(before));
         }
         if address != before {
-            tracing::info!(?before, ?address, "this host has another address");
+            tracing::info!(?before, ?address, "this host's advertise address changed");
             self.address.send_replace(address);
         }
         address.map(|address| AddressRequest { address, port: self.port, zone: self.zone.clone() })
@@ -103,7 +103,7 @@ impl AddressDetector {
                 Ok(None) => {
                     resolved = true;
                     let why =
-                        "reached from here by loopback, or by IPv6 alone while inbound is IPv4";
+                        "only reachable over loopback, or only over IPv6 while inbound is IPv4";
                     tried.push(format!("{server}: {why}"));
                 }
                 Err(why) => tried.push(format!("{server}: {why}")),
@@ -120,7 +120,13 @@ impl AddressDetector {
     /// Returns `None` if no address is known, because a guess could overwrite a correct address
     /// that the servers already have.
     pub(crate) fn guess(&self, known: Option<IpAddr>) -> Option<IpAddr> {
-        let near = |known| if is_local_address(known) { known } else { self.default_route_address().unwrap_or(known) };
+        let near = |known| {
+            if is_local_address(known) {
+                known
+            } else {
+                self.default_route_address().unwrap_or(known)
+            }
+        };
         self.fixed.or_else(|| known.map(near))
     }
 
@@ -137,7 +143,9 @@ impl AddressDetector {
             Ok(address) => self.store_cached(*address),
             Err(tried) => {
                 let tried = tried.join("; ");
-                tracing::warn!("cannot tell this host's address towards the servers ({tried})");
+                tracing::warn!(
+                    "cannot determine this host's address towards the servers ({tried})"
+                );
             }
         }
         found.ok()
@@ -148,12 +156,14 @@ impl AddressDetector {
             return;
         }
         if let Err(why) = files::write_checked(&self.path, address.to_string().as_bytes()) {
-            tracing::warn!("this host's address is not kept: {}", Chain(&why));
+            tracing::warn!("cannot save this host's address: {}", Chain(&why));
         }
     }
 
     fn default_route_address(&self) -> Option<IpAddr> {
-        DEFAULT_ROUTE_PROBES.iter().find_map(|nobody| address_towards(nobody, self.inbound).ok().flatten())
+        DEFAULT_ROUTE_PROBES
+            .iter()
+            .find_map(|nobody| address_towards(nobody, self.inbound).ok().flatten())
     }
 }
 
@@ -212,7 +222,8 @@ mod tests {
 
     #[test]
     fn unresolvable_server_is_reported_with_reason() {
-        let find = |servers: &[&str]| AddressDetector::new(&config(servers, "/nowhere".into())).find();
+        let find =
+            |servers: &[&str]| AddressDetector::new(&config(servers, "/nowhere".into())).find();
         assert_eq!(find(&["ctl-1:port", "127.0.0.1:7300"]), Ok(LOOPBACK));
         assert_eq!(find(&["ctl-1:port"]), Err(vec!["ctl-1:port: invalid port value".to_owned()]));
     }
@@ -245,16 +256,21 @@ mod tests {
         assert_eq!((finder.find(), finder.guess(Some(LOOPBACK))), (Ok(GONE), Some(GONE)));
         finder.store_cached(GONE);
         config.address = None;
-        assert_eq!(AddressDetector::new(&config).load_cached(), None, "as configured is not as found");
+        assert_eq!(
+            AddressDetector::new(&config).load_cached(),
+            None,
+            "a configured address is not cached"
+        );
     }
 
     #[tokio::test]
     async fn undetected_address_is_not_advertised() {
         let dir = tempfile::tempdir().unwrap();
-        let place = AdvertiseAddress::new(&config(&["ctl-1:port"], dir.path().to_owned()), None, 7443);
+        let place =
+            AdvertiseAddress::new(&config(&["ctl-1:port"], dir.path().to_owned()), None, 7443);
         let mut is_found = false;
         assert_eq!(place.refresh(&mut is_found).await, None);
-        assert!(!is_found, "it is looked for again");
+        assert!(!is_found, "detection must be retried");
     }
 
     #[tokio::test]

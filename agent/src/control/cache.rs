@@ -101,7 +101,7 @@ impl Cache {
     /// Returns a human-readable reason.
     pub fn write(&mut self, snapshot: &ProxySnapshot) -> Result<(), String> {
         std::fs::create_dir_all(&self.dir)
-            .map_err(|why| format!("cannot make {}: {why}", self.dir.display()))?;
+            .map_err(|why| format!("cannot create {}: {why}", self.dir.display()))?;
         let mut buffer = Vec::with_capacity(MAPPED_BYTES);
         let kept = CacheRecordRef { sequence: self.next, snapshot, options: &self.options };
         let bytes =
@@ -116,7 +116,8 @@ impl Cache {
 /// Persists the config that servers send to `live`, at most once per second, until `shutdown`.
 /// `kept` is the snapshot that is already on disk or not worth saving.
 pub async fn run(
-    mut cache: Cache, live: Arc<ConfigStore>, mut kept: Arc<ProxySnapshot>, shutdown: CancellationToken,
+    mut cache: Cache, live: Arc<ConfigStore>, mut kept: Arc<ProxySnapshot>,
+    shutdown: CancellationToken,
 ) {
     let mut changed = live.changed();
     loop {
@@ -156,7 +157,7 @@ async fn write(cache: Cache, snapshot: Arc<ProxySnapshot>) -> Cache {
     match written.await.map_err(|why| why.to_string()) {
         Ok(Ok(writer)) => writer,
         Ok(Err(why)) | Err(why) => {
-            tracing::error!("config is not kept on disk: {why}");
+            tracing::error!("cannot save the config to disk: {why}");
             cache
         }
     }
@@ -206,7 +207,7 @@ impl CacheFile {
         let found = &kept.snapshot.host;
         if found != host {
             let (found, expected) = (found.node_id(), host.node_id());
-            return Err(format!("{} is of {found}, expected {expected}", self.path.display()));
+            return Err(format!("{} belongs to {found}, expected {expected}", self.path.display()));
         }
         Ok(kept)
     }
@@ -220,7 +221,10 @@ fn describe_load(snapshot: Option<&ProxySnapshot>, bad: &[String]) -> String {
     match (snapshot.map(|snapshot| snapshot.revision), bad) {
         (Some(revision), []) => format!("serving revision {revision} from disk"),
         (Some(revision), bad) => {
-            format!("serving revision {revision} from disk, another is lost: {}", bad.join("; "))
+            format!(
+                "serving revision {revision} from disk, the other cache file is unusable: {}",
+                bad.join("; ")
+            )
         }
         (None, []) => "nothing on disk yet".to_owned(),
         (None, bad) => format!("starting without a config: {}", bad.join("; ")),
@@ -266,10 +270,10 @@ mod tests {
         damage(&dir.path().join("cache/snapshot.0"));
         let (mut cache, found) = Cache::open(dir.path(), &host);
         assert_eq!(found.snapshot.unwrap(), at(2), "{}", found.note);
-        assert!(found.note.contains("another is lost"), "{}", found.note);
+        assert!(found.note.contains("the other cache file is unusable"), "{}", found.note);
         cache.write(&at(4)).unwrap();
         let (_, found) = Cache::open(dir.path(), &host);
-        assert_eq!(found.snapshot.unwrap(), at(4), "went over the damaged file");
+        assert_eq!(found.snapshot.unwrap(), at(4), "the write must replace the corrupt file");
 
         damage(&dir.path().join("cache/snapshot.0"));
         damage(&dir.path().join("cache/snapshot.1"));

@@ -80,7 +80,7 @@ mod tests {
         let mut state = host(
             "[instance.a]\nservice = \"a\"\nport = 1\n[instance.b]\nservice = \"b\"\nport = 2\n",
         );
-        assert_eq!(drains.pending_request(&state), None, "nobody asks");
+        assert_eq!(drains.pending_request(&state), None, "no request is pending");
         let out = Arc::make_mut(state.instances.get_mut("a").unwrap());
         out.out.drained = Some(String::new());
         let answering = async {
@@ -89,9 +89,10 @@ mod tests {
             assert_eq!(question, Drain1 { number: 2, instances: vec!["a".parse().unwrap()] });
             drains.record_response(Drained1 { number: 2, known: true });
             drains.record_response(Drained1 { number: 1, known: false });
-            assert_eq!(drains.pending_request(&state), None, "all is answered");
+            assert_eq!(drains.pending_request(&state), None, "all requests have a response");
         };
-        let (first, second, ()) = tokio::join!(drains.wait_for_confirmation(), drains.wait_for_confirmation(), answering);
+        let (first, second, ()) =
+            tokio::join!(drains.wait_for_confirmation(), drains.wait_for_confirmation(), answering);
         assert!(first && second);
     }
 }

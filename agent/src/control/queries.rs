@@ -8,7 +8,7 @@ use mesh_core::api::HostSockets;
 use mesh_core::limits::{
     ANSWER_BYTES_MAX, ANSWER_PIECE_BYTES_MAX, QUESTIONS_PER_NODE_MAX, TAP_SECONDS_MAX,
 };
-use mesh_core::query::{QueryV1, ResponsePart, AgentQuery, TapFilter, QueryResponseV1};
+use mesh_core::query::{AgentQuery, QueryResponseV1, QueryV1, ResponsePart, TapFilter};
 use mesh_net::report::Files;
 use mesh_net::telemetry::Chain;
 use mesh_proxy::Viewer;
@@ -63,7 +63,9 @@ impl ActiveQueries {
     pub(super) fn start_query(&mut self, ask: QueryV1) {
         let QueryV1 { id, question, time_ms } = ask;
         if self.under_way.len() >= QUESTIONS_PER_NODE_MAX {
-            let why = format!("{QUESTIONS_PER_NODE_MAX} questions are being answered: wait");
+            let why = format!(
+                "the agent is already handling {QUESTIONS_PER_NODE_MAX} queries; try again later"
+            );
             // If the channel is full too, the requester gets no response.
             let _ = self.to.try_send(QueryResponseV1 { id, part: ResponsePart::Failed(why) });
             return;
@@ -166,7 +168,7 @@ impl QueryResponder {
             Ok(bytes) => {
                 let found = bytes.len();
                 let why =
-                    format!("the answer has {found} bytes, expected at most {ANSWER_BYTES_MAX}");
+                    format!("the response has {found} bytes, expected at most {ANSWER_BYTES_MAX}");
                 return self.send_part(ResponsePart::Failed(why)).await;
             }
             Err(why) => return self.send_part(ResponsePart::Failed(why.to_string())).await,

@@ -64,7 +64,8 @@ fn is_health_stale(desired: &Specs, acked: &Specs) -> bool {
 /// Returns the instances of `host` to register, with their health.
 pub(crate) fn desired(host: &HostState, health: &Report) -> Specs {
     let spec = |(id, declared): (&InstanceId, &Arc<DeclaredInstance>)| {
-        let HealthChange { health, checks } = health.get(id).cloned().unwrap_or_else(unknown_health);
+        let HealthChange { health, checks } =
+            health.get(id).cloned().unwrap_or_else(unknown_health);
         let file = &declared.file;
         let spec = InstanceSpec {
             id: id.clone(),
@@ -173,7 +174,7 @@ impl Registrar {
         if let Err(why) = &result {
             progress.attempt = progress.attempt.saturating_add(1);
             if progress.attempt == 1 {
-                tracing::warn!("cannot register what the host declares: {}", Chain(why));
+                tracing::warn!("cannot register this host's instances: {}", Chain(why));
             }
         } else {
             progress.attempt = 0;
@@ -187,7 +188,9 @@ impl Registrar {
         });
     }
 
-    async fn reconcile(&self, progress: &mut SyncProgress, mut desired: Specs) -> Result<(), ClientError> {
+    async fn reconcile(
+        &self, progress: &mut SyncProgress, mut desired: Specs,
+    ) -> Result<(), ClientError> {
         let mut acked = match progress.acked.take() {
             Some(acked) => acked,
             None => self.fetch_registered(progress, &desired).await?,
@@ -211,7 +214,9 @@ impl Registrar {
 
     /// Fetches the registered instances. Also resends the advertise address if it may have been
     /// lost, and triggers a health report if the servers' health is stale.
-    async fn fetch_registered(&self, progress: &mut SyncProgress, desired: &Specs) -> Result<Specs, ClientError> {
+    async fn fetch_registered(
+        &self, progress: &mut SyncProgress, desired: &Specs,
+    ) -> Result<Specs, ClientError> {
         let client = self.clients.current();
         let own = client.own_instances(ReadOptions::consistent()).await?;
         let epoch = own.revision.epoch;
@@ -272,7 +277,7 @@ impl Registrar {
 
 fn record_rejection(progress: &mut SyncProgress, part: &SyncRequest, why: &ClientError) {
     let Some(spec) = part.upsert.first() else {
-        tracing::warn!("instances cannot be taken back: {}", Chain(why));
+        tracing::warn!("cannot deregister instances: {}", Chain(why));
         return;
     };
     let by_policy = why.has_code("node_policy");
@@ -289,7 +294,9 @@ fn record_rejection(progress: &mut SyncProgress, part: &SyncRequest, why: &Clien
 ///
 /// A service is excluded if any of its instances was not rejected by the policy, because the policy
 /// may have changed since the other rejections.
-fn forbidden_services(refused: &BTreeMap<InstanceId, RejectedInstance>, host: &HostState) -> BTreeSet<ServiceName> {
+fn forbidden_services(
+    refused: &BTreeMap<InstanceId, RejectedInstance>, host: &HostState,
+) -> BTreeSet<ServiceName> {
     let is_barred = |id: &InstanceId| refused.get(id).is_some_and(|refusal| refusal.by_policy);
     // Use the service name that was rejected, because the host file may have changed since.
     let by_policy = refused.values().filter(|refusal| refusal.by_policy);

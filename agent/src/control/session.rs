@@ -94,12 +94,16 @@ impl Session {
             ToAgent::FlowsTaken(_) if !self.greeted => Err(ProtocolError::BeforeHello("flows")),
             ToAgent::FlowsTaken(taken) => Ok(Some(SessionEvent::FlowsTaken(taken))),
             ToAgent::Redirect(redirect) => Ok(Some(SessionEvent::Redirect(redirect))),
-            ToAgent::Left(_) if !self.greeted => Err(ProtocolError::BeforeHello("a farewell")),
+            ToAgent::Left(_) if !self.greeted => {
+                Err(ProtocolError::BeforeHello("a leave confirmation"))
+            }
             ToAgent::Left(left) => Ok(Some(SessionEvent::Left(left))),
-            ToAgent::Ask(_) if !self.greeted => Err(ProtocolError::BeforeHello("a question")),
+            ToAgent::Ask(_) if !self.greeted => Err(ProtocolError::BeforeHello("a query")),
             ToAgent::Ask(ask) => Ok(Some(SessionEvent::Ask(ask))),
             ToAgent::Unask(unask) => Ok(Some(SessionEvent::Unask(unask.id))),
-            ToAgent::Drained(_) if !self.greeted => Err(ProtocolError::BeforeHello("an answer")),
+            ToAgent::Drained(_) if !self.greeted => {
+                Err(ProtocolError::BeforeHello("a drain confirmation"))
+            }
             ToAgent::Drained(drained) => Ok(Some(SessionEvent::Drained(drained))),
             ToAgent::Batch(batch) => self.begin(batch),
             ToAgent::Resource(resource) => self.add(|batch| batch.resources.push(resource)),
@@ -120,7 +124,9 @@ impl Session {
         Ok(self.completed())
     }
 
-    fn add(&mut self, add: impl FnOnce(&mut MeshBatch)) -> Result<Option<SessionEvent>, ProtocolError> {
+    fn add(
+        &mut self, add: impl FnOnce(&mut MeshBatch),
+    ) -> Result<Option<SessionEvent>, ProtocolError> {
         let (batch, missing) = self.pending.as_mut().ok_or(ProtocolError::NoBatch)?;
         add(batch);
         // A complete batch is no longer pending, so at least one resource is missing here.

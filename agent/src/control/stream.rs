@@ -13,7 +13,7 @@ use mesh_core::revision::Revision;
 use mesh_core::stream::{Ack1, AgentHello1, Leave1, Nack1, Redirect1, ServerHello1, ToServer};
 use mesh_net::client::{ClientError, StreamReceiver, StreamSender};
 use mesh_net::telemetry::Chain;
-use mesh_proxy::state::config_store::{ConfigStore, MeshBatch, BatchRejected};
+use mesh_proxy::state::config_store::{BatchRejected, ConfigStore, MeshBatch};
 use mesh_proxy::state::identities::Identities;
 use mesh_proxy::state::rate_limiter::Limiter;
 pub(crate) use report::StatusReports;
@@ -22,7 +22,7 @@ use tokio::time::{Instant, Interval, MissedTickBehavior, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::queries::{ActiveQueries, QueryContext};
-use super::session::{SessionEvent, ProtocolError, Session};
+use super::session::{ProtocolError, Session, SessionEvent};
 use super::{ApiClients, DrainTracker, subscriptions};
 use crate::flows::Outbox;
 use crate::metrics::{ControlMetrics, OutcomeLabels};
@@ -94,7 +94,9 @@ impl LeaveSignal {
         self.returns.store(returns, Ordering::Relaxed);
         self.asked.cancel();
         if timeout(LEAVE_MAX, self.done.cancelled()).await.is_err() {
-            tracing::warn!("callers may not know yet that this host stops");
+            tracing::warn!(
+                "shutdown was not confirmed in time; callers may still send requests to this host"
+            );
         }
     }
 }
@@ -106,19 +108,19 @@ enum DisconnectReason {
     Client(#[from] ClientError),
     #[error(transparent)]
     Protocol(#[from] ProtocolError),
-    #[error("server ended the stream")]
+    #[error("server closed the stream")]
     Closed,
     #[error("server ends the stream: {0}")]
     Goodbye(String),
-    #[error("{0} not done within {1:?}")]
+    #[error("{0} timed out after {1:?}")]
     Late(&'static str, Duration),
-    #[error("batch refused, connecting again: {0}")]
+    #[error("config batch rejected, reconnecting: {0}")]
     Refused(ApplyError),
     /// Not an error: the agent should connect to another server, or later.
     #[error("server asks to connect again: {}", .0.reason)]
     Redirect(Redirect1),
     /// Not an error: the node certificate was renewed.
-    #[error("connecting again with the new certificate")]
+    #[error("reconnecting with the renewed certificate")]
     Renewed,
 }
 
@@ -161,16 +163,23 @@ struct OpenStream {
 
 impl ControlStream {
     /// Returns the delay before reconnecting after `ended`, or `None` to reconnect immediately.
-    fn wait_after(&self, ended: &DisconnectReason, greeted: bool, attempt: &mut u32) -> Option<Duration> {
+    fn wait_after(
+        &self, ended: &DisconnectReason, greeted: bool, attempt: &mut u32,
+    ) -> Option<Duration> {
         let client = self.clients.current();
         match ended {
             DisconnectReason::Renewed => return None,
-            DisconnectReason::Redirect(Redirect1 { server: Some(server), pause_ms: 0, .. }) if greeted => {
+            DisconnectReason::Redirect(Redirect1 { server: Some(server), pause_ms: 0, .. })
+                if greeted =>
+            {
                 client.prefer(server);
                 return None;
             }
             DisconnectReason::Redirect(Redirect1 { pause_ms, .. }) if !greeted => {
-                return Some(backoff::server_requested_delay(*pause_ms, backoff::random_permille()));
+                return Some(backoff::server_requested_delay(
+                    *pause_ms,
+                    backoff::random_permille(),
+                ));
             }
             // Try another server after a goodbye or an error.
             DisconnectReason::Client(_)
@@ -260,11 +269,14 @@ impl ControlStream {
             Ok::<_, DisconnectReason>(session.take(message)?)
         };
         let event = timeout(STREAM_GREETING, greeting).await;
-        let event = event.map_err(|_| DisconnectReason::Late("the server's hello", STREAM_GREETING))??;
+        let event =
+            event.map_err(|_| DisconnectReason::Late("the server's hello", STREAM_GREETING))??;
         let hello = match event {
             Some(SessionEvent::Hello(hello)) => hello,
             Some(SessionEvent::Goodbye(reason)) => return Err(DisconnectReason::Goodbye(reason)),
-            Some(SessionEvent::Redirect(redirect)) => return Err(DisconnectReason::Redirect(redirect)),
+            Some(SessionEvent::Redirect(redirect)) => {
+                return Err(DisconnectReason::Redirect(redirect));
+            }
             // The session allows no other event before the hello.
             Some(
                 SessionEvent::Batch(_)
@@ -317,14 +329,16 @@ impl ControlStream {
         Ok(())
     }
 
-    async fn handle(&mut self, open: &mut OpenStream, event: SessionEvent) -> Result<(), DisconnectReason> {
+    async fn handle(
+        &mut self, open: &mut OpenStream, event: SessionEvent,
+    ) -> Result<(), DisconnectReason> {
         match event {
             // The session rejects a second hello.
             SessionEvent::Hello(_) => Ok(()),
             SessionEvent::Goodbye(reason) => Err(DisconnectReason::Goodbye(reason)),
             SessionEvent::Redirect(redirect) => Err(DisconnectReason::Redirect(redirect)),
             SessionEvent::Left(left) => {
-                tracing::info!(known = left.known, "this host takes no new calls");
+                tracing::info!(known = left.known, "this host no longer receives new requests");
                 self.leaving.done.cancel();
                 Ok(())
             }
@@ -357,7 +371,9 @@ impl ControlStream {
     }
 
     /// Applies `batch` and acknowledges it. On failure, sends a NACK and keeps the active config.
-    async fn apply(&mut self, open: &mut OpenStream, batch: MeshBatch) -> Result<(), DisconnectReason> {
+    async fn apply(
+        &mut self, open: &mut OpenStream, batch: MeshBatch,
+    ) -> Result<(), DisconnectReason> {
         let (before, revision) = (self.live.load().revision, batch.revision);
         let applied = self.try_apply(&batch);
         let outcome = if applied.is_ok() { "applied" } else { "refused" };
@@ -376,7 +392,7 @@ impl ControlStream {
             }
             Err(error) => error,
         };
-        tracing::error!(%revision, "batch is not put in force: {error}");
+        tracing::error!(%revision, "cannot apply config batch: {error}");
         open.send(ToServer::Nack(Nack1 { revision, error: error.to_string() })).await?;
         self.distrusts |= matches!(error, ApplyError::Refused(BatchRejected::OtherBase { .. }));
         if error.needs_reconnect() { Err(DisconnectReason::Refused(error)) } else { Ok(()) }
@@ -483,7 +499,10 @@ fn is_restored(before: Revision, now: Revision) -> bool {
 }
 
 fn heartbeat(hello: &ServerHello1) -> Interval {
-    every(Duration::from_millis(hello.heartbeat_ms).clamp(HEARTBEAT_INTERVAL_MIN, HEARTBEAT_INTERVAL_MAX))
+    every(
+        Duration::from_millis(hello.heartbeat_ms)
+            .clamp(HEARTBEAT_INTERVAL_MIN, HEARTBEAT_INTERVAL_MAX),
+    )
 }
 
 fn every(time: Duration) -> Interval {

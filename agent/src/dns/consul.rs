@@ -11,7 +11,7 @@ use mesh_traffic::balance::split_mix;
 
 use super::limits::INSTANCES_MAX;
 use super::mesh::soa;
-use super::message::{ResponseCode, RecordData, Query, Record, Reply, kind};
+use super::message::{Query, Record, RecordData, Reply, ResponseCode, kind};
 
 /// The kind of name in a query for the Consul zone.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -100,7 +100,9 @@ pub(super) fn reply(
         Reply { answers, is_some_enough: true, ..Reply::default() }
     };
     match asked {
-        ConsulName::Elsewhere => Reply::without(ResponseCode::Refused, "only names of consul are answered here"),
+        ConsulName::Elsewhere => {
+            Reply::without(ResponseCode::Refused, "this listener only serves the consul zone")
+        }
         ConsulName::Zone if matches!(query.kind, kind::SOA | kind::ANY) => {
             Reply { answers: vec![soa(ZONE, serial)], ..Reply::default() }
         }

@@ -16,7 +16,7 @@ use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 
 use super::limits::{FORWARD_NEXT_AFTER, FORWARD_TIMEOUT, FORWARDS_MAX, UDP_BYTES_MAX};
-use super::message::{ResponseCode, IS_RESPONSE, TRUNCATED, Transport};
+use super::message::{IS_RESPONSE, ResponseCode, TRUNCATED, Transport};
 
 /// The upstream name servers and the limit on queries in flight to them. Ephemeral.
 #[derive(Debug)]

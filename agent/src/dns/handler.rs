@@ -15,7 +15,7 @@ use tokio::sync::{Semaphore, watch};
 use super::consul;
 use super::forward::Forwarder;
 use super::mesh::{self, ServiceLookup};
-use super::message::{ResponseCode, Query, RECURSION_AVAILABLE, Reply, Transport, read};
+use super::message::{Query, RECURSION_AVAILABLE, Reply, ResponseCode, Transport, read};
 use super::names::NameTracker;
 use crate::metrics::{ControlMetrics, OutcomeLabels};
 
@@ -62,9 +62,11 @@ impl QueryHandler {
                     self.count("forwarded");
                     return Some(response);
                 }
-                Err(error) => {
-                    self.encode(&query, &Reply::without(ResponseCode::Failed, error.to_string()), transport)
-                }
+                Err(error) => self.encode(
+                    &query,
+                    &Reply::without(ResponseCode::Failed, error.to_string()),
+                    transport,
+                ),
             },
             None => self.answer(zone, bytes, transport).await?,
         };
@@ -106,7 +108,7 @@ impl QueryHandler {
         if mesh::is_refused(query) {
             return Reply::without(
                 ResponseCode::Refused,
-                "only single records of the internet are answered",
+                "only class IN queries for individual records are supported",
             );
         }
         match zone {
@@ -124,7 +126,8 @@ impl QueryHandler {
                 mesh::reply(query, &asked, found, (zone, serial))
             }
             Zone::Consul => {
-                let asked = consul::parse_name(&query.labels, self.live.load().host.datacenter.as_str());
+                let asked =
+                    consul::parse_name(&query.labels, self.live.load().host.datacenter.as_str());
                 if let consul::ConsulName::Service(service, _) = &asked
                     && let Err(why) = self.wait_for_service(service).await
                 {
@@ -150,7 +153,9 @@ impl QueryHandler {
             return ServiceLookup::Nobody;
         }
         if !self.names.record_lookup(service, is_there) {
-            return ServiceLookup::Unsure("too many names of services were looked up here".to_owned());
+            return ServiceLookup::Unsure(
+                "too many service names have been looked up on this host".to_owned(),
+            );
         }
         // Subscribe even if the host already has the service for another reason, which may go away.
         self.live.want(service);
@@ -161,7 +166,7 @@ impl QueryHandler {
             let states = states.wait_for(|states| states.contains_key(service)).await;
             states.ok()?.get(service).map(lookup_result)
         };
-        let late = || format!("nothing listens for {service} yet");
+        let late = || format!("no listener for {service} yet");
         self.wait(listens, late).await.unwrap_or_else(ServiceLookup::Unsure)
     }
 
@@ -170,7 +175,7 @@ impl QueryHandler {
         &self, arrives: impl Future<Output = Option<T>>, late: impl FnOnce() -> String,
     ) -> Result<T, String> {
         let Ok(_place) = self.patience.try_acquire() else {
-            return Err("too many names are looked up for the first time".to_owned());
+            return Err("too many concurrent first-time lookups".to_owned());
         };
         let arrived = tokio::time::timeout(self.first_use, arrives).await;
         arrived.ok().flatten().ok_or_else(late)
@@ -185,7 +190,7 @@ impl QueryHandler {
             return Ok(snapshot);
         }
         if !self.live.want(service) {
-            return Err("too many services were asked for here".to_owned());
+            return Err("too many services have been requested on this host".to_owned());
         }
         let arrives = async {
             while changed.changed().await.is_ok() {
@@ -196,7 +201,10 @@ impl QueryHandler {
             }
             None
         };
-        self.wait(arrives, || format!("no server has told of {service} in time")).await
+        self.wait(arrives, || {
+            format!("timed out waiting for a server to send the config of {service}")
+        })
+        .await
     }
 }
 
@@ -208,8 +216,10 @@ fn address(snapshot: &ProxySnapshot, service: &ServiceName) -> Option<std::net::
 /// listens on all addresses could be mistaken for the service.
 fn lookup_result(state: &VirtualIpState) -> ServiceLookup {
     if state.ports.is_empty() {
-        let why =
-            state.problem.clone().unwrap_or_else(|| "no instance of it has a port".to_owned());
+        let why = state
+            .problem
+            .clone()
+            .unwrap_or_else(|| "no instance of the service has a port".to_owned());
         return ServiceLookup::Unsure(why);
     }
     ServiceLookup::At(state.address, state.ports.clone())
@@ -220,7 +230,8 @@ impl crate::fuzzing::Fuzzing {
     /// Returns the response to `bytes` from a handler that knows three services, in the mesh zone
     /// or the Consul zone.
     pub async fn dns(bytes: &[u8], is_tcp: bool, is_consul: bool) -> Option<Vec<u8>> {
-        static DESK: std::sync::LazyLock<QueryHandler> = std::sync::LazyLock::new(super::sample::handler);
+        static DESK: std::sync::LazyLock<QueryHandler> =
+            std::sync::LazyLock::new(super::sample::handler);
         let zone = if is_consul { Zone::Consul } else { super::sample::zone() };
         let transport = if is_tcp { Transport::Tcp } else { Transport::Udp };
         DESK.answer(&zone, bytes, transport).await

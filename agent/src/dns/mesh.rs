@@ -6,7 +6,7 @@ use std::net::Ipv4Addr;
 use mesh_core::name::{NodeName, ServiceName};
 
 use super::limits::{NEGATIVE_TTL_SECONDS, RECORD_TTL_SECONDS};
-use super::message::{ResponseCode, RecordData, IN, Query, Record, Reply, kind};
+use super::message::{IN, Query, Record, RecordData, Reply, ResponseCode, kind};
 
 /// The kind of name in a query for the mesh zone.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -77,7 +77,7 @@ pub(super) fn reply(
     };
     let service = match asked {
         MeshName::Elsewhere => {
-            let why = format!("only names of {} are answered here", zone.join("."));
+            let why = format!("this listener only serves the {} zone", zone.join("."));
             return Reply::without(ResponseCode::Refused, why);
         }
         MeshName::Zone if matches!(query.kind, kind::SOA | kind::ANY) => {
@@ -85,9 +85,9 @@ pub(super) fn reply(
         }
         MeshName::Zone => return nothing(),
         MeshName::Nothing => return no_name("no service can have this name"),
-        MeshName::Service(service) | MeshName::Ports(service) | MeshName::EmptyNonTerminal(service) => {
-            service
-        }
+        MeshName::Service(service)
+        | MeshName::Ports(service)
+        | MeshName::EmptyNonTerminal(service) => service,
     };
     let (address, ports) = match found {
         ServiceLookup::At(address, ports) => (address, ports),
@@ -103,8 +103,9 @@ pub(super) fn reply(
             Reply { answers: vec![address()], ..Reply::default() }
         }
         (kind::SRV | kind::ANY, MeshName::Service(_) | MeshName::Ports(_)) => {
-            let place =
-                |port| of(query.name(), RecordData::Place { weight: 1, port, target: target.clone() });
+            let place = |port| {
+                of(query.name(), RecordData::Place { weight: 1, port, target: target.clone() })
+            };
             let answers = ports.into_iter().map(place).collect();
             Reply { answers, beside: vec![address()], ..Reply::default() }
         }
@@ -115,5 +116,9 @@ pub(super) fn reply(
 
 /// The SOA record of `zone`.
 pub(super) fn soa(zone: &str, serial: u32) -> Record {
-    Record { name: zone.to_owned(), ttl: NEGATIVE_TTL_SECONDS, data: RecordData::Authority { serial } }
+    Record {
+        name: zone.to_owned(),
+        ttl: NEGATIVE_TTL_SECONDS,
+        data: RecordData::Authority { serial },
+    }
 }

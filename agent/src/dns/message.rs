@@ -180,7 +180,9 @@ impl Reply {
 /// # Errors
 /// Fails if the message is not a query, or is malformed or ambiguous.
 pub(crate) fn read(bytes: &[u8]) -> Result<Query<'_>, QueryParseError> {
-    let Some((head, rest)) = bytes.split_first_chunk::<12>() else { return Err(QueryParseError::Silence) };
+    let Some((head, rest)) = bytes.split_first_chunk::<12>() else {
+        return Err(QueryParseError::Silence);
+    };
     let [id0, id1, flags, _, questions @ .., more0, more1] = *head;
     if flags & IS_RESPONSE != 0 {
         return Err(QueryParseError::Silence);

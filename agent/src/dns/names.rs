@@ -132,7 +132,7 @@ impl NameTracker {
             files::write_checked(&self.path, &bytes).map_err(|why| Chain(&why).to_string())
         });
         if let Err(why) = saved {
-            tracing::warn!("names that were looked up are not kept: {why}");
+            tracing::warn!("cannot save the looked-up DNS names: {why}");
         }
     }
 }
@@ -145,7 +145,7 @@ fn read(path: &Path) -> StoredNames {
         Err(why) => Err(Chain(&why).to_string()),
     };
     kept.unwrap_or_else(|why| {
-        tracing::warn!("names that were looked up are forgotten: {why}");
+        tracing::warn!("cannot load the looked-up DNS names, starting without them: {why}");
         StoredNames::default()
     })
 }
@@ -222,7 +222,10 @@ mod tests {
         stop.cancel();
         keeping.await.unwrap();
         assert_eq!(new.take_over(), BTreeSet::from([name("late")]));
-        assert!(new.all().borrow().contains(&name("late")), "nothing would listen for it");
+        assert!(
+            new.all().borrow().contains(&name("late")),
+            "the new process must listen for the name"
+        );
     }
 
     #[test]
@@ -232,8 +235,8 @@ mod tests {
         for number in 0..LOOKED_UP_MAX {
             assert!(names.record_lookup(&name(&format!("s-{number}")), |_| true));
         }
-        assert!(!names.record_lookup(&name("late"), |_| true), "all are there");
-        assert!(names.record_lookup(&name("s-7"), |_| true), "known before");
+        assert!(!names.record_lookup(&name("late"), |_| true), "all services still exist");
+        assert!(names.record_lookup(&name("s-7"), |_| true), "already recorded");
         assert!(names.record_lookup(&name("late"), |there| there.as_str() == "s-7"));
         assert_eq!(names.looked_up(), BTreeSet::from([name("late"), name("s-7")]));
     }

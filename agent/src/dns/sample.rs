@@ -1,5 +1,5 @@
 //! A sample query handler with three services, for tests and `tests/fuzz`.
-#![allow(clippy::unwrap_used, reason = "a sample is right or its tests fail")]
+#![allow(clippy::unwrap_used, reason = "an invalid sample fails its tests")]
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -49,7 +49,10 @@ fn state(
     service: &str, last: u8, ports: &[u16], problem: Option<&str>,
 ) -> (ServiceName, VirtualIpState) {
     let (address, ports) = ([127, 64, 0, last].into(), ports.to_vec());
-    (service.parse().unwrap(), VirtualIpState { address, ports, problem: problem.map(str::to_owned) })
+    (
+        service.parse().unwrap(),
+        VirtualIpState { address, ports, problem: problem.map(str::to_owned) },
+    )
 }
 
 fn snapshot() -> ProxySnapshot {

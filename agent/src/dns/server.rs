@@ -36,7 +36,7 @@ pub(super) async fn serve(
         sleep(REBIND_PAUSE).await;
     };
     tell(None);
-    tracing::info!(%address, ?zone, "answering DNS");
+    tracing::info!(%address, ?zone, "DNS server is listening");
     let zone = Arc::new(zone);
     let streams = serve_tcp(desk.clone(), zone.clone(), tcp);
     tokio::join!(serve_udp(desk, zone, udp), streams).0
@@ -46,7 +46,9 @@ type HeldSockets = (Listening<StdUdp>, Listening<StdTcp>);
 
 /// Binds both sockets. The first element keeps them open for the next process; the other two do
 /// not.
-fn bind(address: SocketAddr, sockets: &Listeners) -> io::Result<(HeldSockets, UdpSocket, TcpListener)> {
+fn bind(
+    address: SocketAddr, sockets: &Listeners,
+) -> io::Result<(HeldSockets, UdpSocket, TcpListener)> {
     let (udp, tcp) = (sockets.udp(address)?, sockets.tcp(address)?);
     let datagrams = UdpSocket::from_std(udp.try_clone()?)?;
     let streams = TcpListener::from_std(tcp.try_clone()?)?;
@@ -81,7 +83,7 @@ async fn serve_udp(desk: Arc<QueryHandler>, zone: Arc<Zone>, socket: UdpSocket) 
             if let Some(answer) = desk.resolve(&zone, &query, Transport::Udp, from.ip()).await
                 && let Err(error) = socket.send_to(&answer, from).await
             {
-                tracing::debug!(%error, %from, "cannot send a DNS answer");
+                tracing::debug!(%error, %from, "cannot send a DNS response");
             }
         });
     }
@@ -100,7 +102,7 @@ async fn serve_tcp(desk: Arc<QueryHandler>, zone: Arc<Zone>, listener: TcpListen
                 let (desk, zone) = (desk.clone(), zone.clone());
                 open.spawn(async move {
                     if let Err(error) = serve_connection(&desk, &zone, stream, from.ip()).await {
-                        tracing::debug!(%error, "a DNS connection broke off");
+                        tracing::debug!(%error, "DNS connection closed");
                     }
                 });
             }

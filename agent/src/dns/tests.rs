@@ -34,15 +34,23 @@ fn question(name: &str, kind: u16, size: Option<u16>) -> Vec<u8> {
     bytes
 }
 
-async fn ask(desk: &QueryHandler, zone: &Zone, bytes: &[u8], transport: Transport) -> Option<Message> {
+async fn ask(
+    desk: &QueryHandler, zone: &Zone, bytes: &[u8], transport: Transport,
+) -> Option<Message> {
     Some(reader::read(&desk.answer(zone, bytes, transport).await?))
 }
 
 /// Returns the response code and records for a UDP query without EDNS.
-async fn udp_lookup(desk: &QueryHandler, zone: &Zone, name: &str, kind: u16) -> (u16, [Vec<String>; 3]) {
+async fn udp_lookup(
+    desk: &QueryHandler, zone: &Zone, name: &str, kind: u16,
+) -> (u16, [Vec<String>; 3]) {
     let message = ask(desk, zone, &question(name, kind, None), Transport::Udp).await.unwrap();
     assert_eq!(message.id, 0x1234);
-    assert_eq!(message.question, Some(format!("{name} {kind}")), "as it was sent");
+    assert_eq!(
+        message.question,
+        Some(format!("{name} {kind}")),
+        "the question is echoed unchanged"
+    );
     assert!(!message.is_cut());
     (message.code(), message.records)
 }
@@ -97,7 +105,7 @@ async fn service_names_resolve_to_virtual_ips() {
     }
     let (_, records) = udp_lookup(&desk, &zone, "_http._tcp.orders.mesh", kind::SRV).await;
     assert_eq!(records[0][0], "_http._tcp.orders.mesh 30 SRV 1 80 orders.mesh");
-    assert_eq!(records[2], ["orders.mesh 30 A 127.64.0.1"], "what is asked for next");
+    assert_eq!(records[2], ["orders.mesh 30 A 127.64.0.1"], "the additional section");
 }
 
 #[tokio::test]
@@ -106,7 +114,7 @@ async fn edns_clients_get_extended_error() {
     for (name, code, why) in [
         ("ghost.mesh", 3, "ghost.mesh: the mesh has no such service"),
         ("db.mesh", 2, "port 5432 is left to pg-1"),
-        ("example.com", 5, "only names of mesh are answered here"),
+        ("example.com", 5, "this listener only serves the mesh zone"),
         ("orders.mesh", 0, ""),
     ] {
         let query = question(name, kind::A, Some(1232));
@@ -177,7 +185,8 @@ async fn consul_names_resolve_to_instances() {
 #[tokio::test]
 async fn consul_any_query_returns_the_addresses() {
     let name = "v1.orders.service.consul";
-    let (code, [answers, ..]) = udp_lookup(&sample::handler(), &Zone::Consul, name, kind::ANY).await;
+    let (code, [answers, ..]) =
+        udp_lookup(&sample::handler(), &Zone::Consul, name, kind::ANY).await;
     assert_eq!((code, answers), (0, vec![format!("{name} 0 A 10.88.0.1")]));
 }
 
@@ -187,7 +196,8 @@ async fn consul_records_are_shuffled() {
     let desk = sample::handler();
     let mut first = [0; 2];
     for _ in 0..200 {
-        let (_, [answers, ..]) = udp_lookup(&desk, &Zone::Consul, "orders.service.consul", kind::A).await;
+        let (_, [answers, ..]) =
+            udp_lookup(&desk, &Zone::Consul, "orders.service.consul", kind::A).await;
         first[usize::from(answers[0].ends_with(".2"))] += 1;
     }
     assert!(first.iter().all(|times| *times > 60), "{first:?}");
@@ -203,11 +213,16 @@ async fn first_lookup_waits_for_listener() {
     let mut names = desk.names.all();
     let asking = {
         let desk = desk.clone();
-        tokio::spawn(async move { udp_lookup(&desk, &sample::zone(), "orders.mesh", kind::A).await })
+        tokio::spawn(
+            async move { udp_lookup(&desk, &sample::zone(), "orders.mesh", kind::A).await },
+        )
     };
     // Act as the proxy, which learns of the name and starts listening.
     names.wait_for(|names| names.contains(&orders)).await.unwrap();
-    assert!(desk.live.wanted().contains(&orders), "it stays known while its name is in use");
+    assert!(
+        desk.live.wanted().contains(&orders),
+        "the service stays subscribed while its name is in use"
+    );
     assert!(!asking.is_finished());
     let state = VirtualIpState { address: [127, 64, 0, 1].into(), ports: vec![80], problem: None };
     states.send_replace(VirtualIpStates::new([(orders, state)].into()));

@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use super::limits::{UDP_BYTES_MAX, WHY_CHARS_MAX};
-use super::message::{ResponseCode, RecordData, QueryHeader, IN, IS_RESPONSE, Record, Reply, TRUNCATED, kind};
+use super::message::{
+    IN, IS_RESPONSE, QueryHeader, Record, RecordData, Reply, ResponseCode, TRUNCATED, kind,
+};
 
 /// Writes one message.
 #[derive(Debug)]
@@ -24,7 +26,11 @@ impl ResponseWriter {
     pub(super) fn new(head: QueryHeader, question: &[u8], code: ResponseCode) -> Self {
         let ours = match code {
             ResponseCode::Good | ResponseCode::NoName => AUTHORITATIVE,
-            ResponseCode::Malformed | ResponseCode::Failed | ResponseCode::Unsupported | ResponseCode::Refused | ResponseCode::Version => 0,
+            ResponseCode::Malformed
+            | ResponseCode::Failed
+            | ResponseCode::Unsupported
+            | ResponseCode::Refused
+            | ResponseCode::Version => 0,
         };
         let [_, low] = code.number().to_be_bytes();
         let [id0, id1] = head.id;
@@ -163,7 +169,7 @@ impl ResponseWriter {
                 },
             }
             let (label, after) = rest.split_once('.').unwrap_or((rest, ""));
-            debug_assert!((1..=63).contains(&label.len()), "{name:?} is no name");
+            debug_assert!((1..=63).contains(&label.len()), "{name:?} is not a valid name");
             self.bytes.push(label.len() as u8);
             self.bytes.extend(label.as_bytes());
             rest = after;

@@ -77,7 +77,7 @@ impl Outbox {
         let mut others = processes_in(dir);
         others.remove(&process);
         let mark = made.and_then(|()| Watermark::set(dir, process, now)).inspect_err(|error| {
-            tracing::warn!(%error, dir = %dir.display(), "flows are kept in memory only");
+            tracing::warn!(%error, dir = %dir.display(), "cannot write flow reports to disk; keeping them in memory only");
         });
         let kept = Mutex::new(OutboxState { process, others, ..OutboxState::default() });
         let outbox = Self { dir: dir.to_owned(), mark: mark.ok(), kept, news: Notify::new() };
@@ -98,7 +98,7 @@ impl Outbox {
         let marked =
             written.and_then(|()| self.mark.as_ref().map_or(Ok(()), |mark| mark.advance_to(now)));
         if let Err(error) = marked {
-            tracing::debug!(%error, "what was called lately is in memory only");
+            tracing::debug!(%error, "cannot write the flow report to disk; keeping it in memory only");
         }
         for taken in done {
             // If removal fails, the report is sent again and the servers ignore the duplicate.
@@ -181,7 +181,7 @@ impl Outbox {
     }
 
     fn file(&self, process: u64, number: u64) -> PathBuf {
-        self.dir.join(format!("{process}-{number}{ENDING}"))
+        self.dir.join(format!("{process}-{number}{REPORT_SUFFIX}"))
     }
 
     fn lock(&self) -> MutexGuard<'_, OutboxState> {
@@ -272,7 +272,7 @@ fn read_reports(process: u64, dir: &Path) -> Vec<FlowReport1> {
         let report = report.and_then(|bytes| msgpack::from_slice::<FlowReport1>(&bytes).ok());
         let report = report.filter(FlowReport1::is_sound);
         if report.is_none() {
-            tracing::warn!(path = %path.display(), "a report of flows cannot be read");
+            tracing::warn!(path = %path.display(), "cannot read a stored flow report");
             let _ = fs::remove_file(path);
         }
         report

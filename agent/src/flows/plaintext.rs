@@ -111,7 +111,7 @@ mod tests {
             .map(|(key, sums)| (key.src.as_str(), key.dst.as_str(), key.wire, sums.calls))
             .collect();
         let want = [("10.0.0.9", "a", Wire::Plain, 5), ("unknown", "a", Wire::Plain, 0)];
-        assert_eq!(seen, want, "b says nothing of plaintext");
+        assert_eq!(seen, want, "b has no plaintext setting");
         assert!(plain.take().is_empty());
     }
 

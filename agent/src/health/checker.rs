@@ -15,10 +15,10 @@ use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::{AbortHandle, JoinSet};
 
 use super::probe::ProbeTarget;
-use super::schedule::{ScheduleStart, ProbeOutcome, CheckSchedule};
+use super::schedule::{CheckSchedule, ProbeOutcome, ScheduleStart};
 use super::state::{CheckState, ProbeResult, clip};
 use super::store::TtlUpdateTimes;
-use super::{Report, HealthUpdate, combined_health};
+use super::{HealthUpdate, Report, combined_health};
 use crate::registry::{DeclaredInstance, HostState};
 
 /// How far in the future a TTL update's time may be, in case the clock was set back since.
@@ -113,7 +113,8 @@ impl Checker {
     }
 
     fn start(
-        &mut self, id: &InstanceId, declared: &Arc<DeclaredInstance>, known: &BTreeMap<String, LastResult>,
+        &mut self, id: &InstanceId, declared: &Arc<DeclaredInstance>,
+        known: &BTreeMap<String, LastResult>,
     ) {
         let mut checks = Vec::with_capacity(declared.file.checks.len());
         for (name, check) in with_names(&declared.file.checks) {
@@ -121,7 +122,8 @@ impl Checker {
                 Some((status, said)) => (CheckState::Restored(status.clone()), *said),
                 None => (CheckState::Unknown, None),
             };
-            let begin = said.map_or(ScheduleStart::Now, |said| ScheduleStart::Said(age(said, clock::now())));
+            let begin = said
+                .map_or(ScheduleStart::Now, |said| ScheduleStart::Said(age(said, clock::now())));
             let (run, task) = self.schedule(id, declared, check, begin);
             checks.push(TrackedCheck { name, check: check.clone(), state, said, run, task });
         }
@@ -136,7 +138,8 @@ impl Checker {
 
     /// Spawns the task for a check. Returns its run number and abort handle.
     fn schedule(
-        &mut self, id: &InstanceId, declared: &Arc<DeclaredInstance>, check: &CheckFile, begin: ScheduleStart,
+        &mut self, id: &InstanceId, declared: &Arc<DeclaredInstance>, check: &CheckFile,
+        begin: ScheduleStart,
     ) -> (u64, AbortHandle) {
         self.next_run += 1;
         let schedule = CheckSchedule {
@@ -160,15 +163,16 @@ impl Checker {
     /// Applies a TTL update to `id` and restarts its expiry timer.
     fn apply_ttl_update(&mut self, id: &InstanceId, tried: &ProbeResult) -> Result<(), String> {
         let Some(held) = self.instances.get(id) else {
-            return Err(format!("{id} is not declared any more"));
+            return Err(format!("{id} is no longer declared"));
         };
         let declared = held.declared.clone();
-        let by_word = |(_, watch): &(usize, &TrackedCheck)| matches!(watch.check.kind, CheckKind::Ttl(_));
+        let by_word =
+            |(_, watch): &(usize, &TrackedCheck)| matches!(watch.check.kind, CheckKind::Ttl(_));
         let checks = held.checks.iter().enumerate().filter(by_word);
         let checks: Vec<_> = checks.map(|(at, watch)| (at, watch.check.clone())).collect();
         if checks.is_empty() {
             return Err(format!(
-                "{id} has no check that is told, expected [[instance.{id}.check]] with ttl = \"30s\""
+                "{id} has no TTL check, expected [[instance.{id}.check]] with ttl = \"30s\""
             ));
         }
         for (at, check) in checks {
@@ -235,7 +239,7 @@ impl Checker {
             let held = self.instances.get_mut(id).and_then(|held| held.checks.get_mut(at));
             let Some(watch) = held else { continue };
             watch.task.abort();
-            let output = "it has just started, and does not answer yet".to_owned();
+            let output = "the instance has just started and is not responding yet".to_owned();
             watch.state = CheckState::Restored(CheckStatus { passing: false, output });
             (watch.run, watch.task) = (run, task);
         }
@@ -285,7 +289,7 @@ impl Checker {
             CheckStatus { passing: false, output }
         };
         let Some(held) = self.instances.get(other) else {
-            return fails("is no instance of this host");
+            return fails("is not an instance on this host");
         };
         // Aliases of aliases could form a cycle.
         if held.checks.iter().any(|watch| matches!(watch.check.kind, CheckKind::Alias(_))) {

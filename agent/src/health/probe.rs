@@ -57,7 +57,9 @@ pub(super) async fn probe(check: &CheckFile, target: &ProbeTarget) -> ProbeResul
             unit::check_running(root, file.unit.as_deref())
         }
         // These checks are not probed. Their status comes from elsewhere.
-        CheckKind::Ttl(_) | CheckKind::Alias(_) => Err("nobody has said yet".to_owned()),
+        CheckKind::Ttl(_) | CheckKind::Alias(_) => {
+            Err("no status has been reported yet".to_owned())
+        }
     };
     match result {
         Ok(output) => ProbeResult { good: true, output },
@@ -68,7 +70,7 @@ pub(super) async fn probe(check: &CheckFile, target: &ProbeTarget) -> ProbeResul
 async fn with_timeout(
     limit: Duration, attempt: impl Future<Output = Result<String, String>>,
 ) -> Result<String, String> {
-    timeout(limit, attempt).await.unwrap_or_else(|_| Err(format!("no answer within {limit:?}")))
+    timeout(limit, attempt).await.unwrap_or_else(|_| Err(format!("no response within {limit:?}")))
 }
 
 async fn connect(address: SocketAddr) -> Result<String, String> {

@@ -118,7 +118,7 @@ impl CheckSchedule {
             ScheduleStart::Now | ScheduleStart::Started => Duration::ZERO,
         };
         sleep(ttl.saturating_sub(age)).await;
-        let output = format!("nobody has said how it is for {ttl:?}");
+        let output = format!("TTL expired: no update for {ttl:?}");
         self.send_outcome(ProbeResult { good: false, output }, false).await
     }
 

@@ -81,7 +81,7 @@ pub fn combine_checks<'a>(checks: impl IntoIterator<Item = &'a CheckStatus>) -> 
 /// # Panics
 /// Panics if `jitter_permille` exceeds 1000.
 pub(super) fn wait_before(check: &CheckFile, number: u64, jitter_permille: u32) -> Duration {
-    assert!(jitter_permille <= 1000, "jitter is a fraction of one");
+    assert!(jitter_permille <= 1000, "jitter_permille must be at most 1000");
     let jitter = u64::from(jitter_permille);
     let ms = match number {
         0 => check.interval_ms.min(FIRST_WITHIN_MS) * jitter / 1000,

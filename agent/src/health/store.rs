@@ -68,12 +68,12 @@ fn read<T: DeserializeOwned + Default>(path: &Path) -> T {
         Ok(bytes) => bytes,
         Err(why) if why.is_not_found() => return T::default(),
         Err(why) => {
-            tracing::warn!("kept health is not used: {}", Chain(&why));
+            tracing::warn!("ignoring the saved health state: {}", Chain(&why));
             return T::default();
         }
     };
     msgpack::from_slice(&bytes)
-        .inspect_err(|why| tracing::warn!("kept health is not used: {}", Chain(why)))
+        .inspect_err(|why| tracing::warn!("ignoring the saved health state: {}", Chain(why)))
         .unwrap_or_default()
 }
 
@@ -82,7 +82,7 @@ fn write(path: &Path, kept: &impl Serialize) {
         files::write_checked(path, &bytes).map_err(|why| Chain(&why).to_string())
     });
     if let Err(why) = saved {
-        tracing::warn!("health is not kept: {why}");
+        tracing::warn!("cannot save the health state: {why}");
     }
 }
 
@@ -115,7 +115,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let store = HealthStore::new(dir.path());
         store.save_ttl_times(&TtlUpdateTimes::new());
-        assert!(!dir.path().join("health-said").exists(), "nobody said anything");
+        assert!(!dir.path().join("health-said").exists(), "there were no TTL updates");
         let times = BTreeMap::from([("ttl".to_owned(), UnixMillis(7))]);
         let said = TtlUpdateTimes::from([("web-1".parse().unwrap(), times)]);
         store.save(&Report::new());
@@ -123,7 +123,7 @@ mod tests {
         assert_eq!(store.load_ttl_times(), said);
         let file = std::fs::File::open(dir.path().join("health-said")).unwrap();
         file.set_modified(std::time::UNIX_EPOCH).unwrap();
-        assert_eq!(store.load_ttl_times(), TtlUpdateTimes::new(), "somebody else kept outcomes since");
+        assert_eq!(store.load_ttl_times(), TtlUpdateTimes::new(), "the results file is newer");
         store.save_ttl_times(&said);
         assert_eq!(store.load_ttl_times(), said);
     }

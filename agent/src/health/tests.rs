@@ -17,7 +17,12 @@ fn host(text: &str) -> Arc<HostState> {
         let source = "web.toml".into();
         (
             file.id.clone(),
-            Arc::new(DeclaredInstance { file, source, exec: Exec::Refused, out: Default::default() }),
+            Arc::new(DeclaredInstance {
+                file,
+                source,
+                exec: Exec::Refused,
+                out: Default::default(),
+            }),
         )
     });
     Arc::new(HostState { instances: declared.collect(), problems: vec![] })
@@ -41,8 +46,10 @@ fn check_names_are_unique_and_short() {
          {{ http = \"/h\" }}, {{ http = \"{long}\" }}]"
     );
     let host = host(&text);
-    let names: Vec<_> =
-        with_names(&host.instances[&id("a")].file.checks).into_iter().map(|(name, _)| name).collect();
+    let names: Vec<_> = with_names(&host.instances[&id("a")].file.checks)
+        .into_iter()
+        .map(|(name, _)| name)
+        .collect();
     assert_eq!(names[..3], ["tcp", "tcp#2", "http:/h"]);
     assert_eq!(names[3].len(), 60);
 }
@@ -97,8 +104,8 @@ fn initial_health_is_restored_from_disk() {
     ));
     let report = initial(&host, &store);
     assert_eq!(report[&id("a")], change);
-    assert_eq!(report[&id("b")].health, Health::Critical, "never tried");
-    assert_eq!(report[&id("c")].health, Health::Passing, "nothing to try");
+    assert_eq!(report[&id("b")].health, Health::Critical, "never probed");
+    assert_eq!(report[&id("c")].health, Health::Passing, "no checks");
 }
 
 #[tokio::test]
@@ -113,8 +120,13 @@ async fn restored_results_last_until_first_probe() {
     assert_eq!(health(&checker), Health::Passing);
     let run = checker.instances[&id("a")].checks[0].run;
     let tried = ProbeResult { good: false, output: "down".to_owned() };
-    checker.record_outcome(ProbeOutcome { instance: id("a"), run: run + 1, tried: tried.clone(), began: false });
-    assert_eq!(health(&checker), Health::Passing, "another run's");
+    checker.record_outcome(ProbeOutcome {
+        instance: id("a"),
+        run: run + 1,
+        tried: tried.clone(),
+        began: false,
+    });
+    assert_eq!(health(&checker), Health::Passing, "an outcome of another run is ignored");
     checker.record_outcome(ProbeOutcome { instance: id("a"), run, tried, began: false });
     assert_eq!(health(&checker), Health::Critical);
 }
@@ -146,7 +158,10 @@ impl RunningChecker {
     async fn send_update(&self, instance: &str, good: bool, output: &str) -> Result<(), String> {
         let (reply, answer) = oneshot::channel();
         let tried = ProbeResult { good, output: output.to_owned() };
-        self.words.send(HealthUpdate { instances: vec![id(instance)], tried, reply }).await.unwrap();
+        self.words
+            .send(HealthUpdate { instances: vec![id(instance)], tried, reply })
+            .await
+            .unwrap();
         answer.await.unwrap()
     }
 
@@ -169,7 +184,7 @@ async fn ttl_update_expires() {
     timeout(Duration::from_secs(5), checked.seen.wait_for(newest)).await.unwrap().unwrap();
     until(&mut checked.seen, "a", Some(Health::Critical)).await;
     let said = checked.seen.borrow()[&id("a")].checks["ttl"].output.clone();
-    assert_eq!(said, "nobody has said how it is for 3s");
+    assert_eq!(said, "TTL expired: no update for 3s");
     let wrong = checked.send_update("b", true, "").await.unwrap_err();
     assert!(wrong.contains("[[instance.b.check]] with ttl = "), "{wrong}");
     checked.stop().await;
@@ -204,7 +219,7 @@ async fn restart_or_edit_does_not_extend_ttl() {
     checker.reconcile(&host(&text(1)));
     for port in [2, 3] {
         let outcome = timeout(Duration::from_secs(10), outcomes.recv()).await.unwrap().unwrap();
-        assert_eq!(outcome.tried.output, "nobody has said how it is for 3600s");
+        assert_eq!(outcome.tried.output, "TTL expired: no update for 3600s");
         checker.reconcile(&host(&text(port)));
     }
 }
@@ -255,7 +270,7 @@ fn stalled_disk_does_not_delay_health() {
         let store = HealthStore::new(checked.dir.path());
         checked.shutdown.cancel();
         timeout(Duration::from_secs(5), checked.task).await.unwrap().unwrap();
-        assert_eq!(store.load()[&id("a")]["ttl"].output, "down", "the last word is kept");
+        assert_eq!(store.load()[&id("a")]["ttl"].output, "down", "the last update is saved");
     });
 }
 
@@ -287,9 +302,9 @@ async fn stopped_unit_fails_within_a_second() {
     let output = |instance: &str, check: &str| {
         checked.seen.borrow()[&id(instance)].checks[check].output.clone()
     };
-    assert_eq!(output("b", "alias:a"), "a fails: web.service does not run");
+    assert_eq!(output("b", "alias:a"), "a fails: web.service is not running");
     assert!(output("c", "alias:b").contains("is an alias itself"));
-    assert_eq!(output("d", "alias:gone"), "gone is no instance of this host");
+    assert_eq!(output("d", "alias:gone"), "gone is not an instance on this host");
     checked.stop().await;
 }
 
@@ -344,7 +359,11 @@ async fn instance_in_maintenance_drains_while_checks_continue() {
     until(&mut checked.seen, "a", Some(Health::Draining)).await;
     let said = checked.seen.borrow()[&id("a")].checks["maintenance"].clone();
     assert_eq!(said, CheckStatus { passing: false, output: "a disk".to_owned() });
-    assert_eq!(checked.seen.borrow()[&id("b")].health, Health::Passing, "it does work");
+    assert_eq!(
+        checked.seen.borrow()[&id("b")].health,
+        Health::Passing,
+        "an alias ignores maintenance"
+    );
     checked.stop().await;
 }
 
@@ -377,13 +396,13 @@ async fn undrained_instance_is_probed_first_if_its_unit_restarted() {
     checker.reconcile(&host(text));
     checker.reconcile(&drained);
     checker.reconcile(&host(text));
-    assert_eq!(health(&checker), Health::Passing, "the same run");
+    assert_eq!(health(&checker), Health::Passing, "the same invocation");
 
     checker.reconcile(&drained);
     std::fs::rename(&unit, root.path().join("old")).unwrap();
     std::fs::rename(runs("second"), &unit).unwrap();
     checker.reconcile(&host(text));
-    assert_eq!(health(&checker), Health::Critical, "nobody knows yet whether it answers");
+    assert_eq!(health(&checker), Health::Critical, "the new invocation has not been probed yet");
     // The first result takes effect, and the restart is already known by then.
     let outcome = outcomes.recv().await.unwrap();
     let good = ProbeResult { good: true, output: "up".to_owned() };
@@ -405,5 +424,5 @@ async fn undrained_instance_without_unit_is_always_probed_first() {
     checker.reconcile(&drained);
     assert_eq!(health(&checker), Health::Draining);
     checker.reconcile(&host(text));
-    assert_eq!(health(&checker), Health::Critical, "nobody can tell whether it is the same run");
+    assert_eq!(health(&checker), Health::Critical, "without a unit, a restart cannot be ruled out");
 }

@@ -50,7 +50,7 @@ pub fn launch() -> Option<Launch> {
         }
         Box::pin(async move {
             let ended = command.status().await?;
-            let failed = || std::io::Error::other(format!("it ended with {ended}"));
+            let failed = || std::io::Error::other(format!("the launcher failed with {ended}"));
             if ended.success() { Ok(()) } else { Err(failed()) }
         })
     }))

@@ -53,7 +53,7 @@ impl Predecessor {
     /// Reports why this process cannot take over. The old process keeps running.
     pub fn refuse(&self, why: &(dyn Error + 'static)) {
         if let Err(error) = self.wire.send(&refused(&Chain(why).to_string()), &[]) {
-            tracing::debug!("the old process does not hear: {error}");
+            tracing::debug!("cannot notify the old process: {error}");
         }
     }
 
@@ -118,7 +118,9 @@ impl Predecessor {
         match self.round_trip(&message, TAKE_WITHIN).await? {
             (RestartMessage::Take, fds) => match fds.into_iter().next() {
                 Some(lock) => Ok(lock.into()),
-                None => Err(HandoverError::Wire(io::Error::other("found no lock"))),
+                None => Err(HandoverError::Wire(io::Error::other(
+                    "the data directory lock was not passed",
+                ))),
             },
             (other, _) => Err(unexpected_message(&other)),
         }
@@ -132,7 +134,9 @@ impl Predecessor {
         }
     }
 
-    async fn round_trip(&self, message: &RestartMessage, within: Duration) -> Result<ReceivedMessage, HandoverError> {
+    async fn round_trip(
+        &self, message: &RestartMessage, within: Duration,
+    ) -> Result<ReceivedMessage, HandoverError> {
         self.wire.send(message, &[]).map_err(HandoverError::Wire)?;
         self.recv(within).await
     }
@@ -152,5 +156,5 @@ fn is_peer_gone(why: &io::Error) -> bool {
 type ReceivedMessage = (RestartMessage, Vec<OwnedFd>);
 
 fn unexpected_message(message: &RestartMessage) -> HandoverError {
-    HandoverError::Wire(io::Error::other(format!("found {message:?} out of turn")))
+    HandoverError::Wire(io::Error::other(format!("unexpected message {message:?}")))
 }

@@ -11,7 +11,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use tokio::time::timeout;
 
 use super::wire::{RestartMessage, RestartSocket};
-use super::{InFlightCounts, Handover, HandoverError};
+use super::{Handover, HandoverError, InFlightCounts};
 
 /// The timeout for the launcher to start the new process and exit.
 const LAUNCHED_WITHIN: Duration = Duration::from_secs(10);
@@ -101,7 +101,7 @@ impl Successor {
     pub(crate) fn promote(&self) {
         notify::main_pid(self.pid);
         if let Err(why) = self.wire.send(&RestartMessage::Lead, &[]) {
-            tracing::warn!("the new process is gone already: {why}");
+            tracing::warn!("the new process has already exited: {why}");
         }
     }
 
@@ -140,10 +140,10 @@ impl Successor {
         if let Some(pid) = pid.filter(|_| self.pid != std::process::id())
             && let Err(why) = kill_process(pid, Signal::KILL)
         {
-            tracing::warn!("cannot end the new process: {why}");
+            tracing::warn!("cannot kill the new process: {why}");
         }
         if timeout(KILL_TIMEOUT, self.wire.wait_for_peer_exit()).await.is_err() {
-            tracing::error!(pid = self.pid, "the new process does not end");
+            tracing::error!(pid = self.pid, "the new process did not exit after SIGKILL");
         }
     }
 }
@@ -156,7 +156,9 @@ fn send_sockets(wire: &RestartSocket, sockets: &[OwnedFd]) -> io::Result<()> {
     wire.send(&RestartMessage::Sockets { more: false }, &[])
 }
 
-async fn recv_within(wire: &RestartSocket, within: Duration) -> Result<RestartMessage, HandoverError> {
+async fn recv_within(
+    wire: &RestartSocket, within: Duration,
+) -> Result<RestartMessage, HandoverError> {
     match timeout(within, wire.recv()).await {
         Err(_) => Err(HandoverError::Late(within)),
         Ok(Ok((RestartMessage::Refused { why }, _))) => Err(HandoverError::Refused(why)),
@@ -169,7 +171,7 @@ async fn recv_within(wire: &RestartSocket, within: Duration) -> Result<RestartMe
 }
 
 fn unexpected(message: &RestartMessage) -> HandoverError {
-    HandoverError::Wire(io::Error::other(format!("found {message:?} out of turn")))
+    HandoverError::Wire(io::Error::other(format!("unexpected message {message:?}")))
 }
 
 #[cfg(test)]
@@ -200,7 +202,10 @@ mod tests {
         let handover = Handover { listeners, launch: Some(launch), ..Handover::default() };
         let started = Successor::start(&handover).await;
         assert!(matches!(started, Err(HandoverError::Ended)), "{started:?}");
-        assert!(handover.listeners.is_settled(), "the service manager listens there for ever");
+        assert!(
+            handover.listeners.is_settled(),
+            "systemd would keep listening on the closed socket"
+        );
     }
 
     /// The newest of three processes is queried. The oldest has four requests in flight and the

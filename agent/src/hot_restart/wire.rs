@@ -143,7 +143,8 @@ mod tests {
 
     #[test]
     fn unknown_fields_are_ignored() {
-        let heard = serde_json::from_str::<RestartMessage>(r#"{"prepared":{"pid":7,"version":"9"}}"#);
+        let heard =
+            serde_json::from_str::<RestartMessage>(r#"{"prepared":{"pid":7,"version":"9"}}"#);
         assert_eq!(heard.unwrap(), RestartMessage::Prepared { pid: 7 });
     }
 }

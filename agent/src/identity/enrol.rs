@@ -45,27 +45,27 @@ pub enum EnrolError {
     Leaf(#[from] LeafError),
     /// The host is not enrolled and has no join token.
     #[error(
-        "this host has not joined a mesh: make a token with \"mesh token create\" on a server, and give it to \"mesh join\" here"
+        "this host has not joined a mesh: create a token with \"mesh token create\" on a server, and pass it to \"mesh join\" here"
     )]
     NoToken,
     /// The token file cannot be read.
     #[error("cannot read the join token")]
     TokenFile(#[source] FileError),
     /// The file does not contain a token.
-    #[error("{} holds no join token", .0.display())]
+    #[error("{} does not contain a join token", .0.display())]
     Token(PathBuf, #[source] InvalidToken),
     /// The file contains a different kind of token.
     #[error(
-        "{} holds a token of another kind, expected one of \"mesh token create\" for a node",
+        "{} contains the wrong kind of token, expected a node token from \"mesh token create\"",
         .0.display()
     )]
     TokenKind(PathBuf),
     /// The key could not be generated.
-    #[error("cannot make the node's key")]
+    #[error("cannot generate the node's key")]
     Key(#[from] CsrError),
     /// The configured node name differs from the enrolled one.
     #[error(
-        "this host joined the mesh as node {enrolled}, and agent.toml says {configured}: names are kept for life; set node = \"{enrolled}\", or empty the data directory and join anew"
+        "this host joined the mesh as node {enrolled}, but agent.toml says {configured}: a node cannot be renamed; set node = \"{enrolled}\", or empty the data directory and join again"
     )]
     OtherNode {
         /// The name on disk.
@@ -78,8 +78,7 @@ pub enum EnrolError {
     Refused(#[source] ClientError),
     /// A node with this name and a different key already exists.
     #[error(
-        "the mesh knows another {node}; if it is this one, whose keys are gone, run \"mesh node remove {node}\" \
-         and start this agent again"
+        "the mesh already has a node named {node}; if that is this host and its keys were lost, run \"mesh node remove {node}\" and start this agent again"
     )]
     Known {
         /// The node name.
@@ -218,7 +217,7 @@ fn node_key(store: &IdentityStore) -> Result<Vec<u8>, EnrolError> {
 fn delete_token(path: Option<&Path>) {
     let Some(path) = path else { return };
     if let Err(why) = std::fs::remove_file(path) {
-        tracing::debug!(path = %path.display(), "the used join token stays: {why}");
+        tracing::debug!(path = %path.display(), "cannot delete the used join token: {why}");
     }
 }
 
@@ -243,6 +242,6 @@ mod tests {
         let path = given().unwrap();
         let why = read_token(&path).unwrap_err();
         assert!(why.wants_token(), "{why}");
-        assert!(why.to_string().ends_with("join-token holds no join token"), "{why}");
+        assert!(why.to_string().ends_with("join-token does not contain a join token"), "{why}");
     }
 }

@@ -21,7 +21,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::revalidate::{CertAction, CertChecker};
 use super::store::StoredSvid;
-use super::{Enrolled, IdentityStore, StoreError, parse_leaf, check_identity, renew_at};
+use super::{Enrolled, IdentityStore, StoreError, check_identity, parse_leaf, renew_at};
 use crate::api_clients::ApiClients;
 use crate::registry::HostState;
 use crate::status::StatusRegistry;
@@ -77,7 +77,9 @@ pub(crate) async fn run(mut keeper: CertManager, shutdown: CancellationToken) {
     slots.insert(CertOwner::Node, RenewalSlot::after(&node));
     for service in keeper.identities.services() {
         let held = keeper.identities.service(&service);
-        slots.extend(held.map(|held| (CertOwner::Service(service), RenewalSlot::after(&held.current()))));
+        slots.extend(
+            held.map(|held| (CertOwner::Service(service), RenewalSlot::after(&held.current()))),
+        );
     }
     keeper.publish_status();
     let stopped = shutdown.clone();
@@ -115,10 +117,10 @@ pub(crate) fn restore(
     identities.set_initial(services.iter().filter_map(|service| {
         match read(service) {
             Ok(Some(svid)) if svid.not_after > now => return Some((service.clone(), svid)),
-            Ok(Some(_)) => tracing::info!(%service, "kept certificate has expired"),
+            Ok(Some(_)) => tracing::info!(%service, "stored certificate has expired"),
             Ok(None) => {}
             Err(why) => {
-                tracing::warn!(%service, "kept certificate is not used: {}", Chain(&*why));
+                tracing::warn!(%service, "ignoring the stored certificate: {}", Chain(&*why));
             }
         }
         None
@@ -154,9 +156,12 @@ impl RenewalSlot {
 
 /// Ensures that each of the sorted `services` has a slot, and marks all other services' slots as
 /// unused.
-fn sync_slots(slots: &mut BTreeMap<CertOwner, RenewalSlot>, services: &[ServiceName], now: UnixMillis) {
+fn sync_slots(
+    slots: &mut BTreeMap<CertOwner, RenewalSlot>, services: &[ServiceName], now: UnixMillis,
+) {
     for service in services {
-        let slot = slots.entry(CertOwner::Service(service.clone())).or_insert(RenewalSlot::new(now));
+        let slot =
+            slots.entry(CertOwner::Service(service.clone())).or_insert(RenewalSlot::new(now));
         slot.unused = None;
     }
     for (owner, slot) in slots.iter_mut() {
@@ -227,16 +232,20 @@ impl CertManager {
                 }
                 CertAction::Denied => 0,
                 // Add jitter, because every host does this at the same time.
-                CertAction::Foreign => u64::from(backoff::random_permille()) * FOREIGN_MS_MAX / 1000,
+                CertAction::Foreign => {
+                    u64::from(backoff::random_permille()) * FOREIGN_MS_MAX / 1000
+                }
             };
-            tracing::warn!(id = %svid.id, serial = svid.serial, "a certificate does no longer");
+            tracing::warn!(id = %svid.id, serial = svid.serial, "certificate is no longer trusted; replacing it");
             slot.pause_until(slot.due.min(now.plus(wait)));
         }
     }
 
     /// Renews the certificates that are due. If no server is reachable for one, the rest back off
     /// with it.
-    async fn renew_due(&mut self, slots: &mut BTreeMap<CertOwner, RenewalSlot>, due: Vec<CertOwner>) {
+    async fn renew_due(
+        &mut self, slots: &mut BTreeMap<CertOwner, RenewalSlot>, due: Vec<CertOwner>,
+    ) {
         let mut due = due.into_iter();
         while let Some(owner) = due.next() {
             let Err(IssueFailure { reached: false, .. }) = self.attempt(slots, &owner).await else {
@@ -261,7 +270,7 @@ impl CertManager {
         match renewed {
             Ok(svid) => {
                 *slot = RenewalSlot::renewed(&svid, (self.clock)());
-                tracing::info!(id = %svid.id, until = %svid.not_after, "certificate is in force");
+                tracing::info!(id = %svid.id, until = %svid.not_after, "certificate issued");
                 self.board.update(|status| drop(status.identity_errors.remove(&name)));
                 Ok(())
             }
@@ -272,7 +281,7 @@ impl CertManager {
                 slot.pause_until((self.clock)().plus(wait));
                 let why = failure.why.clone();
                 if slot.attempt == 1 {
-                    tracing::warn!(of = %name, "certificate cannot be had or renewed: {why}");
+                    tracing::warn!(of = %name, "cannot obtain or renew certificate: {why}");
                 }
                 self.board.update(|status| drop(status.identity_errors.insert(name, why)));
                 Err(failure)
@@ -281,7 +290,10 @@ impl CertManager {
     }
 
     async fn renew_node(&mut self) -> Result<Arc<Svid>, IssueFailure> {
-        let key = self.store.node_key()?.ok_or_else(|| IssueFailure::local("the node's key is gone"))?;
+        let key = self
+            .store
+            .node_key()?
+            .ok_or_else(|| IssueFailure::local("the node's key is missing"))?;
         let csr_pem = csr::csr_for(&key)?;
         // Renewal uses its own client, because a connection opened with an expired certificate
         // stays bound to it.
@@ -307,11 +319,13 @@ impl CertManager {
         self.identities.put(service, svid);
         save_to_disk(move || store.put_svid(&name, &kept)).await;
         let source = self.identities.service(service);
-        source.map(|s| s.current()).ok_or_else(|| IssueFailure::local("identity was taken back"))
+        source.map(|s| s.current()).ok_or_else(|| IssueFailure::local("the identity was removed"))
     }
 
     /// Waits until a renewal is due or an input changes, including the set of `forbidden` services.
-    async fn wait(&mut self, slots: &mut BTreeMap<CertOwner, RenewalSlot>, forbidden: &BTreeSet<ServiceName>) {
+    async fn wait(
+        &mut self, slots: &mut BTreeMap<CertOwner, RenewalSlot>, forbidden: &BTreeSet<ServiceName>,
+    ) {
         let now = (self.clock)();
         let next = slots.values().map(|slot| slot.due.since(now)).min().unwrap_or(u64::MAX);
         // Wake up periodically, because the wall clock may jump.
@@ -364,7 +378,7 @@ impl CertManager {
 
 /// The status message for a revoked node certificate.
 const NODE_CERT_REVOKED: &str =
-    "its certificate is on the deny list, so that no server renews it: this host has to join anew";
+    "its certificate is on the deny list, so no server will renew it: this host must join again";
 
 /// Why a certificate could not be obtained.
 struct IssueFailure {
@@ -397,7 +411,7 @@ async fn save_to_disk(write: impl FnOnce() -> Result<(), StoreError> + Send + 's
         Ok(Err(why)) => Chain(&why).to_string(),
         Err(why) => Chain(&why).to_string(),
     };
-    tracing::warn!("certificate is in force, and not on disk: {why}");
+    tracing::warn!("certificate is active but could not be saved to disk: {why}");
 }
 
 impl CertOwner {

@@ -4,7 +4,7 @@ use mesh_core::time::UnixMillis;
 
 /// A validity period that ends before it begins (RFC 5280 §4.1.2.5).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("certificate ends at {not_after}, before it begins at {not_before}")]
+#[error("certificate expires at {not_after}, before it becomes valid at {not_before}")]
 pub struct InvertedValidity {
     /// The start of the validity period.
     pub not_before: UnixMillis,
@@ -25,7 +25,7 @@ pub struct InvertedValidity {
 pub fn renew_at(
     not_before: UnixMillis, not_after: UnixMillis, jitter_permille: u32,
 ) -> Result<UnixMillis, InvertedValidity> {
-    assert!(jitter_permille <= 1000, "jitter is a fraction of one");
+    assert!(jitter_permille <= 1000, "jitter_permille must be at most 1000");
     if not_after < not_before {
         return Err(InvertedValidity { not_before, not_after });
     }
@@ -56,7 +56,10 @@ mod tests {
     #[test]
     fn inverted_validity_is_rejected() {
         let error = renew_at(UnixMillis(2), UnixMillis(1), 0);
-        assert_eq!(error, Err(InvertedValidity { not_before: UnixMillis(2), not_after: UnixMillis(1) }));
+        assert_eq!(
+            error,
+            Err(InvertedValidity { not_before: UnixMillis(2), not_after: UnixMillis(1) })
+        );
         assert_eq!(renew_at(UnixMillis(2), UnixMillis(2), 1000), Ok(UnixMillis(2)));
     }
 

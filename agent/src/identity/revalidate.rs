@@ -113,7 +113,10 @@ mod tests {
         let trust = TrustStore::new(&bundle).unwrap();
         let mut standings = CertChecker::new(&trust, now());
         let found = [good, denied, foreign, alike].map(|svid| standings.action_for(&svid));
-        assert_eq!(found, [CertAction::Keep, CertAction::Denied, CertAction::Foreign, CertAction::Keep]);
+        assert_eq!(
+            found,
+            [CertAction::Keep, CertAction::Denied, CertAction::Foreign, CertAction::Keep]
+        );
         assert_eq!(standings.vouched.len(), 1);
     }
 
@@ -145,6 +148,10 @@ mod tests {
             assert_eq!(action(&node, &trust, now()), CertAction::Lost);
         }
         let late = now().plus(48 * 3_600_000);
-        assert_eq!(action(&svid, &ca.trust(), late), CertAction::Keep, "ended: due anyway");
+        assert_eq!(
+            action(&svid, &ca.trust(), late),
+            CertAction::Keep,
+            "expired, so it is due anyway"
+        );
     }
 }

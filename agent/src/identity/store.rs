@@ -46,7 +46,7 @@ pub(super) struct StoredSvid {
 #[non_exhaustive]
 pub enum StoreError {
     /// The directory cannot be created.
-    #[error("cannot make {path}", path = path.display())]
+    #[error("cannot create {path}", path = path.display())]
     Directory {
         /// The directory's path.
         path: PathBuf,
@@ -55,10 +55,10 @@ pub enum StoreError {
         source: io::Error,
     },
     /// A file cannot be read or written, or is corrupt.
-    #[error("identity on disk")]
+    #[error("cannot access the identity on disk")]
     File(#[from] FileError),
     /// A file's contents cannot be decoded.
-    #[error("identity in {path} is not understood", path = path.display())]
+    #[error("cannot decode the identity in {path}", path = path.display())]
     Content {
         /// The file's path.
         path: PathBuf,

@@ -73,14 +73,18 @@ pub async fn run(
             let changed = *held != found;
             for port in found.iter().filter(|port| !held.contains(port)) {
                 let (instance, address) = (&port.instance, port.address);
-                tracing::warn!(%instance, %address, "port can be reached around the agent");
+                tracing::warn!(%instance, %address, "port is reachable without going through the agent");
             }
             if changed {
                 held.clone_from(&found);
             }
             changed
         });
-        let pause = if exposed.borrow().is_empty() { EXPOSURE_PROBE_INTERVAL } else { EXPOSED_RECHECK_INTERVAL };
+        let pause = if exposed.borrow().is_empty() {
+            EXPOSURE_PROBE_INTERVAL
+        } else {
+            EXPOSED_RECHECK_INTERVAL
+        };
         // Cancel safe: no branch consumes anything.
         tokio::select! {
             () = shutdown.cancelled() => return,
@@ -94,7 +98,10 @@ pub async fn run(
 async fn probe_ports(plan: ExposurePlan) -> Vec<ExposedPort> {
     let mut found = plan.exposed;
     for port in plan.to_try {
-        if matches!(timeout(EXPOSURE_PROBE_TIMEOUT, connect_as_remote(port.address)).await, Ok(Ok(_))) {
+        if matches!(
+            timeout(EXPOSURE_PROBE_TIMEOUT, connect_as_remote(port.address)).await,
+            Ok(Ok(_))
+        ) {
             found.push(port);
         }
     }
@@ -135,8 +142,8 @@ mod tests {
         let found = plan(&host, "10.0.0.7".parse().unwrap());
         assert_eq!(found.exposed, [port("b", "10.0.0.7:81")]);
         let tried = [port("a", "10.0.0.7:80"), port("d", "10.0.0.7:82")];
-        assert_eq!(found.to_try, tried, "c's is b's");
+        assert_eq!(found.to_try, tried, "c's external address belongs to b");
         let local = plan(&host, "127.0.0.1".parse().unwrap());
-        assert_eq!(local.to_try, tried[1..], "nothing else outside to be reached from");
+        assert_eq!(local.to_try, tried[1..], "a loopback advertise address adds no probes");
     }
 }

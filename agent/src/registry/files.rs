@@ -16,7 +16,7 @@ use tokio::sync::oneshot;
 
 use super::last_good::LastGoodFiles;
 use super::maintenance::OutOfServiceStore;
-use super::{DeclaredInstance, HostCommand, HostState, HostProblem};
+use super::{DeclaredInstance, HostCommand, HostProblem, HostState};
 use crate::registry::Exec;
 
 const FILES_MAX: usize = 1024;
@@ -213,15 +213,13 @@ impl Loader {
         }
         let new = files.iter().filter(|file| !state.instances.contains_key(&file.id)).count();
         if state.instances.len() + new > INSTANCES_PER_NODE_MAX {
-            return Err(format!(
-                "the host has {INSTANCES_PER_NODE_MAX} instances, and may not more"
-            ));
+            return Err(format!("a host can have at most {INSTANCES_PER_NODE_MAX} instances"));
         }
         fs::create_dir_all(&self.socket_dir).map_err(|why| self.cannot_write(&why))?;
         for file in &files {
             let text = hostfile::print(std::slice::from_ref(file));
             mesh_net::files::write_atomic(&self.socket_file(&file.id), text.as_bytes())
-                .map_err(|why| format!("cannot keep instance.{}: {}", file.id, Chain(&why)))?;
+                .map_err(|why| format!("cannot save instance.{}: {}", file.id, Chain(&why)))?;
         }
         Ok(files.into_iter().map(|file| file.id).collect())
     }
@@ -269,13 +267,19 @@ impl Loader {
 fn find_conflict(state: &HostState, path: &Path, file: &InstanceFile) -> Option<HostProblem> {
     if let Some(first) = state.instances.get(&file.id) {
         let (id, line, other) = (&file.id, file.origin.line, &first.file.origin);
-        let message =
-            format!("line {line}: instance.{id} is declared twice, first at {other}, which stands");
+        let message = format!(
+            "line {line}: instance.{id} is declared twice, first at {other}, which takes precedence"
+        );
         return Some(problem(path, message));
     }
     (state.instances.len() >= INSTANCES_PER_NODE_MAX).then(|| {
         let id = &file.id;
-        problem(path, format!("instance.{id} is one too many, expected {INSTANCES_PER_NODE_MAX}"))
+        problem(
+            path,
+            format!(
+                "instance.{id} exceeds the limit of {INSTANCES_PER_NODE_MAX} instances per host"
+            ),
+        )
     })
 }
 

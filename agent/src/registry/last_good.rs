@@ -26,9 +26,9 @@ impl LastGoodFiles {
             return;
         }
         if let Err(why) = fs::create_dir_all(&self.0) {
-            tracing::warn!(dir = %self.0.display(), %why, "cannot keep a good host file");
+            tracing::warn!(dir = %self.0.display(), %why, "cannot save the last valid copy of a host file");
         } else if let Err(why) = write_checked(&copy, bytes) {
-            tracing::warn!(why = %Chain(&why), "cannot keep a good host file");
+            tracing::warn!(why = %Chain(&why), "cannot save the last valid copy of a host file");
         }
     }
 
@@ -59,7 +59,7 @@ impl LastGoodFiles {
         for copy in entries.flatten().map(|entry| entry.path()) {
             let is_there = paths.iter().any(|path| path.file_name() == copy.file_name());
             if !is_there && let Err(why) = fs::remove_file(&copy) {
-                tracing::warn!(file = %copy.display(), %why, "cannot forget a removed host file");
+                tracing::warn!(file = %copy.display(), %why, "cannot delete the copy of a removed host file");
             }
         }
     }

@@ -57,8 +57,11 @@ impl OutOfServiceStore {
     pub(super) fn open(data_dir: &Path) -> Self {
         let path = data_dir.join("out-of-service");
         let read = files::read_checked(&path, OUT_BYTES_MAX);
-        let unusable =
-            |why: String| tracing::error!("it is forgotten who is out of service: {why}");
+        let unusable = |why: String| {
+            tracing::error!(
+                "cannot load the maintenance and drain state, so all instances return to service: {why}"
+            )
+        };
         let held = match read {
             Ok(bytes) => msgpack::from_slice(&bytes)
                 .inspect_err(|why| unusable(Chain(why).to_string()))
@@ -75,7 +78,9 @@ impl OutOfServiceStore {
 
     /// Returns why the instance that `file` declares is out of service.
     pub(super) fn of(&self, file: &InstanceFile) -> OutOfServiceReason {
-        let Some(OutOfServiceRecord { out, run, boot }) = self.held.get(&file.id) else { return OutOfServiceReason::default() };
+        let Some(OutOfServiceRecord { out, run, boot }) = self.held.get(&file.id) else {
+            return OutOfServiceReason::default();
+        };
         let mut out = out.clone();
         let now = self.invocation_id(file);
         let is_other_boot = boot.is_some() && self.boot.is_some() && *boot != self.boot;
@@ -113,7 +118,8 @@ impl OutOfServiceStore {
                 OutOfServiceChange::Maintenance(reason) => held.out.maintenance.clone_from(reason),
                 OutOfServiceChange::Drain(reason) => {
                     held.out.drained.clone_from(reason);
-                    held.run = state.instances.get(id).and_then(|one| self.invocation_id(&one.file));
+                    held.run =
+                        state.instances.get(id).and_then(|one| self.invocation_id(&one.file));
                     held.boot.clone_from(&self.boot);
                 }
             }
@@ -145,7 +151,7 @@ impl HostState {
         }
         let known: Vec<&str> = self.instances.keys().map(InstanceId::as_str).collect();
         let known = if known.is_empty() { "none".to_owned() } else { known.join(", ") };
-        Err(format!("{name} is no instance or service of this host, which declares {known}"))
+        Err(format!("{name} is not an instance or service on this host, which declares {known}"))
     }
 }
 
@@ -172,7 +178,9 @@ mod tests {
         let state = host(FILES);
         let mut store = OutOfServiceStore::open(dir.path());
         let why = |text: &str| Some(text.to_owned());
-        let both = store.change(&state, &id("web"), &OutOfServiceChange::Maintenance(why("a disk"))).unwrap();
+        let both = store
+            .change(&state, &id("web"), &OutOfServiceChange::Maintenance(why("a disk")))
+            .unwrap();
         assert_eq!(both, [id("web-1"), id("web-2")], "all of the service");
         store.change(&state, &id("web-1"), &OutOfServiceChange::Drain(why(""))).unwrap();
 
@@ -181,7 +189,11 @@ mod tests {
         let of = |store: &OutOfServiceStore, name: &str| store.of(&state.instances[&id(name)].file);
         assert_eq!((of(&store, "web-1"), of(&store, "db")), (out, OutOfServiceReason::default()));
         store.change(&state, &id("web-1"), &OutOfServiceChange::Drain(None)).unwrap();
-        assert_eq!(of(&store, "web-1").maintenance, why("a disk"), "that is another thing");
+        assert_eq!(
+            of(&store, "web-1").maintenance,
+            why("a disk"),
+            "maintenance is independent of draining"
+        );
         store.change(&state, &id("web"), &OutOfServiceChange::Maintenance(None)).unwrap();
         assert!(store.held.is_empty() && OutOfServiceStore::open(dir.path()).held.is_empty());
     }
@@ -204,7 +216,11 @@ mod tests {
         std::fs::rename(&cgroup, dir.path().join("other")).unwrap();
         assert_eq!(out(&store).drained, why, "it does not run");
         std::fs::create_dir(&cgroup).unwrap();
-        assert_eq!(out(&store), OutOfServiceReason { maintenance: why, drained: None }, "a new run");
+        assert_eq!(
+            out(&store),
+            OutOfServiceReason { maintenance: why, drained: None },
+            "a new run"
+        );
     }
 
     #[test]
@@ -225,7 +241,9 @@ mod tests {
                 store
             };
             std::fs::create_dir_all(&cgroup).unwrap();
-            open(before).change(&state, &id("web"), &OutOfServiceChange::Drain(why.clone())).unwrap();
+            open(before)
+                .change(&state, &id("web"), &OutOfServiceChange::Drain(why.clone()))
+                .unwrap();
             // The cgroup has the same id as before.
             let out = open(after).of(&state.instances[&id("web")].file);
             assert_eq!(out.drained.is_some(), stays, "{before:?} {after:?}");
@@ -236,7 +254,8 @@ mod tests {
     fn invalid_changes_are_rejected_and_corrupt_file_is_ignored() {
         let dir = tempfile::tempdir().unwrap();
         let mut store = OutOfServiceStore::open(dir.path());
-        let unknown = store.change(&host(FILES), &id("mail"), &OutOfServiceChange::Drain(None)).unwrap_err();
+        let unknown =
+            store.change(&host(FILES), &id("mail"), &OutOfServiceChange::Drain(None)).unwrap_err();
         assert!(unknown.ends_with("which declares db, web-1, web-2"), "{unknown}");
         let long = OutOfServiceChange::Drain(Some("x".repeat(OUT_REASON_BYTES_MAX + 1)));
         assert!(

@@ -26,7 +26,12 @@ pub(crate) fn host(text: &str) -> HostState {
         let source = "test.toml".into();
         (
             file.id.clone(),
-            Arc::new(DeclaredInstance { file, source, exec: Exec::Refused, out: Default::default() }),
+            Arc::new(DeclaredInstance {
+                file,
+                source,
+                exec: Exec::Refused,
+                out: Default::default(),
+            }),
         )
     });
     HostState { instances: declared.collect(), problems: vec![] }
@@ -114,7 +119,7 @@ fn an_emptied_file_removes_nothing() {
         assert!(said.file.ends_with("a.toml") && said.message.contains("delete the file"));
     }
     host.write("a.toml", "# not here for now\n");
-    assert_eq!(names(&loader.scan()), ["db-1"], "somebody meant that");
+    assert_eq!(names(&loader.scan()), ["db-1"], "a comment-only file is deliberate");
 }
 
 #[test]
@@ -137,7 +142,7 @@ fn restart_with_unlistable_directory_keeps_instances() {
 fn duplicates_name_both_files() {
     let host = Host::new(&[("a.toml", WEB), ("b.toml", &WEB.replace("8080", "1"))]);
     let state = host.loader().scan();
-    assert_eq!(state.instances["web-1"].file.port, 8080, "the first stands");
+    assert_eq!(state.instances["web-1"].file.port, 8080, "the first declaration wins");
     let problem = &state.problems[0];
     assert!(
         problem.file.ends_with("b.toml") && problem.message.contains("a.toml:1"),
@@ -200,15 +205,25 @@ fn start(host: &Host) -> Running {
     let shutdown = CancellationToken::new();
     let socket = host.data.path().join("agent.sock");
     let board = Arc::new(StatusRegistry::new("web-7".parse().unwrap(), 1, UnixMillis(1)));
-    let proxy = Box::new(|| unreachable!("nobody asks for it"));
+    let proxy = Box::new(|| unreachable!("no test requests the proxy state"));
     let (words, _) = mpsc::channel(1);
     let here = Arc::new(|_: &_, port| u64::from(port == 8080));
     let carried = crate::hot_restart::InFlightCounts { here, before: None };
     let (host, drains) = (state.subscribe(), crate::control::DrainTracker::default());
     let (handover, plain) = (Handover::default(), Arc::default());
     let identity = Box::new(|service: &_| Err(format!("{service} has none")));
-    let service =
-        SocketService { commands, host, board, words, drains, proxy, carried, handover, plain, identity };
+    let service = SocketService {
+        commands,
+        host,
+        board,
+        words,
+        drains,
+        proxy,
+        carried,
+        handover,
+        plain,
+        identity,
+    };
     let seen = state.subscribe();
     let mut tasks = tokio::task::JoinSet::new();
     let listener = bind(&socket, &Listeners::default()).unwrap().try_clone().unwrap();
@@ -249,7 +264,11 @@ async fn the_socket_adds_and_removes() {
     let add = serde_json::json!({ "op": "service_add", "file": DB, "name": "db-1" }).to_string();
     let answer = send_request(&mut stream, &add).await;
     assert_eq!(answer, serde_json::json!({ "ok": true, "result": ["db-1"] }));
-    assert_eq!(names(&running.state.borrow()), ["db-1", "web-1"], "visible once answered");
+    assert_eq!(
+        names(&running.state.borrow()),
+        ["db-1", "web-1"],
+        "the change is visible once the response arrives"
+    );
     assert_eq!(names(&host.loader().scan()), ["db-1", "web-1"], "kept on disk");
 
     let cases = [
@@ -267,9 +286,9 @@ async fn the_socket_adds_and_removes() {
             "expected y alone",
         ),
         (r#"{"op":"service_remove","name":"web-1"}"#, "remove it there"),
-        (r#"{"op":"service_remove","name":"../x"}"#, "not understood"),
-        (r#"{"op":"other"}"#, "not understood"),
-        ("[", "not understood"),
+        (r#"{"op":"service_remove","name":"../x"}"#, "invalid request"),
+        (r#"{"op":"other"}"#, "invalid request"),
+        ("[", "invalid request"),
     ];
     for (line, want) in cases {
         let answer = send_request(&mut stream, line).await;
@@ -297,14 +316,16 @@ async fn socket_sets_and_clears_maintenance_and_drain() {
     let answer = send_request(&mut stream, line).await;
     assert!(answer["error"].to_string().contains("web-1 is in service"), "{answer}");
     let answer =
-        send_request(&mut stream, r#"{"op":"service_drain","name":"web-1","reason":"it stops"}"#).await;
+        send_request(&mut stream, r#"{"op":"service_drain","name":"web-1","reason":"it stops"}"#)
+            .await;
     assert_eq!(answer["result"], serde_json::json!(["web-1"]));
     let out = |id: &str| running.state.borrow().instances[id].out.reason();
     assert_eq!((out("web-1").as_deref(), out("web-2")), (Some("drained: it stops"), None));
     let answer = send_request(&mut stream, line).await;
     let want = serde_json::json!({ "connected": false, "known": false, "open": 1 });
     assert_eq!(answer["result"], want);
-    let answer = send_request(&mut stream, r#"{"op":"service_maintenance","name":"web","reason":""}"#).await;
+    let answer =
+        send_request(&mut stream, r#"{"op":"service_maintenance","name":"web","reason":""}"#).await;
     assert_eq!(answer["result"], serde_json::json!(["web-1", "web-2"]));
     let services = send_request(&mut stream, r#"{"op":"services"}"#).await;
     assert_eq!(services["result"]["services"][1]["out"], "maintenance");
@@ -332,10 +353,14 @@ async fn a_dead_socket_is_replaced_and_a_live_one_is_not() {
     drop(bind().unwrap());
     let live = bind();
     assert!(live.is_ok());
-    assert!(bind().is_err(), "someone answers there");
+    assert!(bind().is_err(), "the socket is live");
     drop(live);
     fs::remove_file(&path).unwrap();
     fs::write(&path, "mine").unwrap();
     assert!(bind().is_err());
-    assert_eq!(fs::read_to_string(&path).unwrap(), "mine", "no socket: not ours to remove");
+    assert_eq!(
+        fs::read_to_string(&path).unwrap(),
+        "mine",
+        "a file that is not a socket must not be removed"
+    );
 }

@@ -14,26 +14,28 @@ use mesh_net::tasks::TaskError;
 use mesh_net::telemetry::Chain;
 use mesh_proxy::runtime::ProxyHandle;
 use mesh_proxy::runtime::drain::CLOSING;
-use mesh_proxy::{ListenerState, MetricsRenderer, VirtualIpState, ProxyMetrics};
+use mesh_proxy::{ListenerState, MetricsRenderer, ProxyMetrics, VirtualIpState};
 use mesh_telemetry::access_log::{AccessLog, AccessMetrics};
 use mesh_telemetry::trace::Tracer;
 use prometheus_client::registry::Registry;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::tasks::{self, AuxListeners, AdminState, HostFileHandles, TaskGroup};
-use super::{TaskChannels, AgentParts};
+use super::tasks::{self, AdminState, AuxListeners, HostFileHandles, TaskGroup};
+use super::{AgentParts, TaskChannels};
 use crate::admin::Admin;
 use crate::app_metrics::AppMetrics;
 use crate::control::QueryContext;
 use crate::control::advertise::AdvertiseAddress;
 use crate::error::RunError;
 use crate::health::{self, HealthStore};
-use crate::hot_restart::{InFlightCounts, Handover, HandoverError, DrainCutoff, Predecessor, Successor};
+use crate::hot_restart::{
+    DrainCutoff, Handover, HandoverError, InFlightCounts, Predecessor, Successor,
+};
 use crate::metrics::ControlMetrics;
 use crate::reconcile::AttestationState;
 use crate::run::sd_notify::SETTLED_WITHIN;
-use crate::status::{StatusRegistry, ListenerLine, NameLine};
+use crate::status::{ListenerLine, NameLine, StatusRegistry};
 
 const STATUS_EVERY: Duration = Duration::from_secs(1);
 
@@ -134,7 +136,12 @@ impl RunningAgent {
         let settings = format!("{:#?}\n", parts.config);
         let answers = QueryContext { admin: admin.clone(), viewer: proxy.viewer(), settings };
         Ok(Self {
-            lasting: parts.spawn_proxy_support((local, recognised), &cells, answers, (writers, spans)),
+            lasting: parts.spawn_proxy_support(
+                (local, recognised),
+                &cells,
+                answers,
+                (writers, spans),
+            ),
             face: Some(AdminState { doors, viewer: proxy.viewer(), names, admin, apps }),
             facing: TaskGroup::default(),
             writing: parts.spawn_writers(&cells, &files, &place),
@@ -176,7 +183,8 @@ impl RunningAgent {
         }
         if let Some(face) = self.face.take() {
             let carried = in_flight_counts(&self.proxy, *before);
-            self.facing = self.parts.spawn_admin(&self.cells, &self.files, face, (handover, carried))?;
+            self.facing =
+                self.parts.spawn_admin(&self.cells, &self.files, face, (handover, carried))?;
         }
         Ok(())
     }
@@ -202,7 +210,7 @@ impl RunningAgent {
                     Ok(successor) => return StopReason::Replaced(successor),
                     Err(why) => {
                         let why = Chain(&why).to_string();
-                        tracing::error!("no other process takes over, this one goes on: {why}");
+                        tracing::error!("hot restart failed, this process keeps serving: {why}");
                         self.parts.board.update(|status| status.reload_error = Some(why));
                     }
                 }
@@ -211,9 +219,11 @@ impl RunningAgent {
     }
 
     /// Starts another process that serves alongside this one, and gives it the data directory.
-    async fn hand_over(&mut self, process: &ProcessContext<'_>) -> Result<Successor, HandoverError> {
+    async fn hand_over(
+        &mut self, process: &ProcessContext<'_>,
+    ) -> Result<Successor, HandoverError> {
         let ProcessContext { handover, lock, shutdown, .. } = process;
-        tracing::info!("another process is to take over");
+        tracing::info!("starting a hot restart");
         self.parts.board.status().ready().map_err(HandoverError::NotReady)?;
         // If this is dropped, the new process has not written anything yet, and exits.
         let starting = shutdown.run_until_cancelled(Successor::start(handover));
@@ -248,7 +258,11 @@ impl RunningAgent {
         successor.promote();
         let limits = self.parts.config.limits;
         let (pid, longest) = (successor.pid(), limits.handover);
-        tracing::info!(pid, ?longest, "another process serves; this one ends what is open");
+        tracing::info!(
+            pid,
+            ?longest,
+            "the new process is serving; this one drains its open connections"
+        );
         self.files.discard_pending();
         self.writing = self.parts.spawn_file_watcher(&self.cells, &self.files);
         let carried = in_flight_counts(&self.proxy, *before);
@@ -261,7 +275,9 @@ impl RunningAgent {
                 () = shutdown.cancelled() => {}
             }
             // Keep reporting the requests in flight to the new process.
-            let asked = async { while successor.wait_for_cutoff(&carried).await == DrainCutoff::Pressed {} };
+            let asked = async {
+                while successor.wait_for_cutoff(&carried).await == DrainCutoff::Pressed {}
+            };
             let _late = timeout(limits.drain, asked).await;
         };
         let over = async {

@@ -36,7 +36,7 @@ pub(super) async fn notify_systemd(board: Arc<StatusRegistry>, stop: Cancellatio
         let line = match (&status.server, status.ready()) {
             (_, Err(why)) => why,
             (Some(server), Ok(())) => format!("revision {} from {server}", status.revision),
-            (None, Ok(())) => format!("revision {}, stale: no server answers", status.revision),
+            (None, Ok(())) => format!("revision {}, stale: no server responds", status.revision),
         };
         let lacking = status.uncertified().join(", ");
         let lacking =

@@ -21,7 +21,7 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use super::sd_notify::notify_systemd;
-use super::{TaskChannels, AgentParts};
+use super::{AgentParts, TaskChannels};
 use crate::admin::{self, Admin};
 use crate::app_metrics::AppMetrics;
 use crate::config::Config;
@@ -29,14 +29,14 @@ use crate::control::QueryContext;
 use crate::control::advertise::AdvertiseAddress;
 use crate::control::cache::{self, Cache};
 use crate::control::register::{self, Registrar};
-use crate::control::stream::{self, StatusReports, ControlStream};
+use crate::control::stream::{self, ControlStream, StatusReports};
 use crate::dns::{self, Dns};
 use crate::error::RunError;
-use crate::health::{self, HealthStore, Sources, HealthUpdate};
-use crate::hot_restart::{InFlightCounts, Handover};
+use crate::health::{self, HealthStore, HealthUpdate, Sources};
+use crate::hot_restart::{Handover, InFlightCounts};
 use crate::identity::{self, CertManager};
 use crate::metrics::ControlMetrics;
-use crate::reconcile::{LocalPublisher, AttestationState};
+use crate::reconcile::{AttestationState, LocalPublisher};
 use crate::registry::{HostCommand, Loader, exposed};
 use crate::{app_metrics, flows, reconcile, registry};
 
@@ -142,8 +142,8 @@ impl AgentParts {
     /// Spawns the tasks that the proxy needs for as long as any request is open. They supply the
     /// host's declarations and the servers' config.
     pub(super) fn spawn_proxy_support(
-        &self, (local, recognised): (LocalPublisher, AttestationState), cells: &TaskChannels, answers: QueryContext,
-        (writers, spans): (Vec<SinkWriter>, Option<SpanExporter>),
+        &self, (local, recognised): (LocalPublisher, AttestationState), cells: &TaskChannels,
+        answers: QueryContext, (writers, spans): (Vec<SinkWriter>, Option<SpanExporter>),
     ) -> TaskGroup {
         let registered = cells.registered.subscribe();
         let viewer = answers.viewer.clone();
@@ -186,7 +186,9 @@ impl AgentParts {
     }
 
     /// Spawns the tasks that write to the data directory and represent the host to the servers.
-    pub(super) fn spawn_writers(&self, cells: &TaskChannels, files: &HostFileHandles, place: &AdvertiseAddress) -> TaskGroup {
+    pub(super) fn spawn_writers(
+        &self, cells: &TaskChannels, files: &HostFileHandles, place: &AdvertiseAddress,
+    ) -> TaskGroup {
         let (host, health) = (cells.host.subscribe(), cells.health.subscribe());
         let registrar = Registrar {
             clients: self.clients.clone(),
@@ -227,7 +229,8 @@ impl AgentParts {
 
     /// Builds the DNS server for service names.
     pub(super) fn dns(
-        &self, proxy: &ProxyHandle, cells: &TaskChannels, metrics: &ControlMetrics, sockets: Listeners,
+        &self, proxy: &ProxyHandle, cells: &TaskChannels, metrics: &ControlMetrics,
+        sockets: Listeners,
     ) -> Dns {
         // Subscribe before the first request to the servers, because applications may have cached
         // these names' addresses.
@@ -265,7 +268,9 @@ impl AgentParts {
     }
 
     /// Spawns the task that watches the host's files.
-    pub(super) fn spawn_file_watcher(&self, cells: &TaskChannels, files: &HostFileHandles) -> TaskGroup {
+    pub(super) fn spawn_file_watcher(
+        &self, cells: &TaskChannels, files: &HostFileHandles,
+    ) -> TaskGroup {
         let left = lock(&files.loader).take();
         // There is no loader left if the disk was so slow that the previous task was aborted.
         let loader = left.unwrap_or_else(|| self.loader());
@@ -283,9 +288,11 @@ impl AgentParts {
     /// # Errors
     /// Fails if a listener cannot be registered with the runtime.
     pub(super) fn spawn_admin(
-        &self, cells: &TaskChannels, files: &HostFileHandles, face: AdminState, (handover, carried): (&Handover, InFlightCounts),
+        &self, cells: &TaskChannels, files: &HostFileHandles, face: AdminState,
+        (handover, carried): (&Handover, InFlightCounts),
     ) -> Result<TaskGroup, RunError> {
-        let AdminState { doors: AuxListeners { socket, admin: door }, viewer, names, admin, apps } = face;
+        let AdminState { doors: AuxListeners { socket, admin: door }, viewer, names, admin, apps } =
+            face;
         let (mut group, workers) = (TaskGroup::default(), viewer.clone());
         if let Some(held) = socket {
             let listener = held.try_clone().and_then(UnixListener::from_std);
@@ -301,7 +308,9 @@ impl AgentParts {
                 carried,
                 plain: self.plain.clone(),
                 handover: handover.clone(),
-                identity: Box::new(move |service| identity::export_identity(&store, &identities, service)),
+                identity: Box::new(move |service| {
+                    identity::export_identity(&store, &identities, service)
+                }),
             };
             group.spawn("socket", |stop| async move {
                 admin::socket::serve(listener, service, stop).await;
@@ -323,7 +332,9 @@ impl AgentParts {
         group.spawn("watchdog", |stop| async move {
             // Feeding the watchdog shows that this runtime and those of the workers are making
             // progress.
-            let fed = mesh_net::notify::watchdog(|| workers.clone().workers_respond(WORKER_STALL_TIMEOUT));
+            let fed = mesh_net::notify::watchdog(|| {
+                workers.clone().workers_respond(WORKER_STALL_TIMEOUT)
+            });
             let _ = stop.run_until_cancelled(fed).await;
         });
         Ok(group)

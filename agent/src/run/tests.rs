@@ -12,7 +12,7 @@ use std::time::Duration;
 use mesh_core::catalog::Health;
 use mesh_net::testing::TestCa;
 use mesh_net::token::{JoinToken, TokenKind};
-use server::{FORBIDDEN, REVISION, ServerLog, Server};
+use server::{FORBIDDEN, REVISION, Server, ServerLog};
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -228,7 +228,7 @@ async fn enrolled_host_starts_without_dns() {
     let agent = host.boot_with(config);
     let status = agent.until("status", |_| true).await;
     assert_eq!(status.ready(), Ok(()), "serves from disk");
-    agent.until("stream to the server told of", |status| status.stale_since.is_none()).await;
+    agent.until("stream to the advertised server", |status| status.stale_since.is_none()).await;
     agent.stop().await;
 }
 
@@ -302,7 +302,8 @@ async fn host_renews_certificate_that_expired_while_off() {
     let host = TestHost::new(&server.ca);
     host.declare("web-1", "web");
     let id = server.ca.node_id("web-7");
-    let leaf = server.ca.leaf(&id, |params| mesh_net::testing::set_validity(params, -7_200, -3_600));
+    let leaf =
+        server.ca.leaf(&id, |params| mesh_net::testing::set_validity(params, -7_200, -3_600));
     let store = IdentityStore::open(&host.path("data")).unwrap();
     store.put_node_key(&leaf.key_der).unwrap();
     let enrolled = Enrolled {

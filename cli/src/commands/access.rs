@@ -66,26 +66,28 @@ pub(crate) async fn run(context: &Context, args: AccessArgs) -> Result<(), CliEr
 /// Describes the mesh's access mode in one line.
 fn access(mode: AccessMode) -> String {
     let what = match mode {
-        AccessMode::Enforce => "are denied",
-        AccessMode::Audit => "pass and are logged",
+        AccessMode::Enforce => "is denied",
+        AccessMode::Audit => "is allowed and logged",
     };
     let mode = mode.as_str();
-    format!("access {mode}: calls that no rule allows {what}, unless a service says otherwise")
+    format!("access {mode}: traffic that no rule allows {what}, unless a service overrides this")
 }
 
 /// Describes the effect of changing to `mode`. `without_allow` lists the services that have no
 /// allow rule.
 fn access_change(mode: AccessMode, without_allow: &[ServiceName]) -> String {
     let (what, when) = match mode {
-        AccessMode::Enforce => ("This denies all calls that no rule allows", "then"),
-        AccessMode::Audit => ("This lets all calls pass, also those that a rule denies", "now"),
+        AccessMode::Enforce => ("This denies all traffic that no rule allows", "afterwards"),
+        AccessMode::Audit => ("This allows all traffic, even if a rule denies it", "at present"),
     };
-    let what = format!("{what}, to every service without an `access` of its own.");
+    let what = format!("{what}, for every service without its own `access` setting.");
     if without_allow.is_empty() {
         return format!("{what}\nEach of them has an allow rule.");
     }
     let names: String = without_allow.iter().map(|name| format!("\n  {name}")).collect();
-    format!("{what}\nWithout an allow rule, so that nobody may call them {when}:{names}")
+    format!(
+        "{what}\nThese services have no allow rule, so all traffic to them is denied {when}:{names}"
+    )
 }
 
 #[cfg(test)]
@@ -97,22 +99,20 @@ mod tests {
     #[test]
     fn mode_change_lists_services_without_allow_rules() {
         let names = ["db", "orders"].map(|name| name.parse::<ServiceName>().unwrap());
-        let want = "\
-This denies all calls that no rule allows, to every service without an `access` of its own.
-Without an allow rule, so that nobody may call them then:
+        let want = "This denies all traffic that no rule allows, for every service without its own `access` setting.
+These services have no allow rule, so all traffic to them is denied afterwards:
   db
   orders";
         assert_eq!(access_change(AccessMode::Enforce, &names), want);
         let none = access_change(AccessMode::Enforce, &[]);
         assert!(none.ends_with("\nEach of them has an allow rule."), "{none}");
         let open = access_change(AccessMode::Audit, &names);
-        assert!(open.starts_with("This lets all calls pass") && open.ends_with("\n  orders"));
+        assert!(open.starts_with("This allows all traffic") && open.ends_with("\n  orders"));
     }
 
     #[test]
     fn mode_is_described_in_one_line() {
-        let want = "access audit: calls that no rule allows pass and are logged, unless a service says \
-                    otherwise";
+        let want = "access audit: traffic that no rule allows is allowed and logged, unless a service overrides this";
         assert_eq!(access(AccessMode::Audit), want);
     }
 }

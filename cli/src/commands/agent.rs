@@ -10,7 +10,7 @@ use mesh_net::files;
 use mesh_net::telemetry::Chain;
 use tokio::time::{Instant, sleep};
 
-use crate::agent_socket::{AgentProcess, ExportedIdentity, AgentRequest, SocketArgs, query_agent};
+use crate::agent_socket::{AgentProcess, AgentRequest, ExportedIdentity, SocketArgs, query_agent};
 use crate::context::Context;
 use crate::error::CliError;
 use crate::util::time::{parse_duration, relative};
@@ -87,7 +87,7 @@ async fn certificate(context: &Context, args: AgentCertificateArgs) -> Result<()
     let value = serde_json::json!({ "folder": out, "expires_at": identity.expires_at });
     context.output.show(&value, || {
         let ends = relative(identity.expires_at, now());
-        format!("{} holds the certificate of {service}; it ends {ends}", out.display())
+        format!("wrote the certificate of {service} to {}; it expires {ends}", out.display())
     })
 }
 
@@ -102,19 +102,19 @@ async fn reload(context: &Context, args: AgentReloadArgs) -> Result<(), CliError
         let seen = query_agent::<AgentProcess>(socket, &AgentRequest::Status).await;
         match seen {
             Ok(now) if now.generation > before.generation => {
-                return context
-                    .output
-                    .show(&now, || format!("another process serves, release {}", now.version));
+                return context.output.show(&now, || {
+                    format!("the agent was reloaded and runs version {}", now.version)
+                });
             }
             Ok(AgentProcess { reload_error: Some(why), .. }) => {
                 return Err(CliError::Refused(format!(
-                    "{why}\n  the agent goes on as it was; `journalctl -u mesh-agent` has more"
+                    "{why}\n  the old agent process keeps running; see `journalctl -u mesh-agent` for details"
                 )));
             }
             // The old process may close the connection while responding.
             Ok(_) | Err(_) if Instant::now() < deadline => {}
             Ok(_) => {
-                let text = format!("no other process took over within {:?}", args.limit);
+                let text = format!("no new agent process took over within {:?}", args.limit);
                 return Err(CliError::Refused(text));
             }
             Err(why) => return Err(why),

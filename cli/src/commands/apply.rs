@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use clap::Args;
 use clap::builder::FalseyValueParser;
-use mesh_core::api::{ApplyResponse, ApplyRequest};
+use mesh_core::api::{ApplyRequest, ApplyResponse};
 use mesh_net::client::ClientError;
 
 use crate::context::Context;
 use crate::error::CliError;
 use crate::output::sanitize;
-use crate::util::files::{InputFile, with_local_paths, check_policy, collect};
+use crate::util::files::{InputFile, check_policy, collect, with_local_paths};
 use crate::util::parse::parse_version;
 use crate::util::time::parse_duration;
 
@@ -82,7 +82,9 @@ fn apply_error(why: ClientError, files: &[InputFile]) -> CliError {
     }
 }
 
-pub(super) fn show(context: &Context, answer: &ApplyResponse, dry_run: bool) -> Result<(), CliError> {
+pub(super) fn show(
+    context: &Context, answer: &ApplyResponse, dry_run: bool,
+) -> Result<(), CliError> {
     context.output.show(answer, || applied(answer, dry_run))
 }
 
@@ -97,15 +99,15 @@ pub(super) fn applied(answer: &ApplyResponse, dry_run: bool) -> String {
     lines.insert(
         0,
         match (lines.is_empty(), dry_run) {
-            (true, _) => format!("nothing changes: policy v{version} is in force"),
+            (true, _) => format!("nothing changes: policy v{version} is active"),
             (false, true) => format!("would change policy v{version}:"),
             (false, false) => {
-                format!("policy v{version} is in force (revision {}):", answer.revision)
+                format!("policy v{version} is active (revision {}):", answer.revision)
             }
         },
     );
     lines.extend(answer.confirm_until.map(|until| {
-        format!("it is taken back at {until} unless it is confirmed: mesh confirm v{version}")
+        format!("it will be rolled back at {until} unless it is confirmed: mesh confirm v{version}")
     }));
     lines.extend(answer.warnings.iter().map(|text| format!("warning: {}", sanitize(text))));
     lines.join("\n")
@@ -118,8 +120,7 @@ mod tests {
 
     #[test]
     fn apply_lists_its_changes() {
-        let want = "\
-policy v4 is in force (revision 1.42):
+        let want = "policy v4 is active (revision 1.42):
   + allow.orders/readers
   ~ service.orders
   - deny.orders/h-01234567
@@ -127,8 +128,7 @@ warning: service db has no instance";
         assert_eq!(applied(&samples::applied(), false), want);
         let until = Some(mesh_core::time::UnixMillis(0));
         let trial = applied(&ApplyResponse { confirm_until: until, ..samples::applied() }, false);
-        let want =
-            "it is taken back at 1970-01-01T00:00:00Z unless it is confirmed: mesh confirm v4";
+        let want = "it will be rolled back at 1970-01-01T00:00:00Z unless it is confirmed: mesh confirm v4";
         assert!(trial.contains(want), "{trial}");
         let dry = applied(&samples::applied(), true);
         assert!(dry.starts_with("would change policy v4:\n"), "{dry}");
@@ -137,6 +137,6 @@ warning: service db has no instance";
         same.changed.clear();
         same.removed.clear();
         same.warnings.clear();
-        assert_eq!(applied(&same, false), "nothing changes: policy v4 is in force");
+        assert_eq!(applied(&same, false), "nothing changes: policy v4 is active");
     }
 }

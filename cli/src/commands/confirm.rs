@@ -31,6 +31,6 @@ pub(crate) async fn run(context: &Context, args: ConfirmArgs) -> Result<(), CliE
     let answer = context.client()?.confirm_policy(&request).await?;
     context.output.show(&answer, || match args.undo {
         true => apply::applied(&answer, false),
-        false => format!("policy v{} stays in force", answer.version),
+        false => format!("policy v{} is confirmed", answer.version),
     })
 }

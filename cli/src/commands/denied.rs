@@ -53,9 +53,9 @@ fn denial_reason(flow: &FlowKey) -> String {
     match (flow.rule.as_str(), flow.flags.as_str()) {
         ("default", _) => "no rule allows it".to_owned(),
         ("revoked", _) => "the deny list".to_owned(),
-        ("", "caller_unknown") => "its agent: no telling who calls".to_owned(),
-        ("", "caller_no_service") => "its agent: the caller is no service".to_owned(),
-        ("", "port_of_other") => "its agent: the port is another service's".to_owned(),
+        ("", "caller_unknown") => "its agent: the caller cannot be identified".to_owned(),
+        ("", "caller_no_service") => "its agent: the caller is not a service".to_owned(),
+        ("", "port_of_other") => "its agent: the port belongs to another service".to_owned(),
         ("", flags) => flags.to_owned(),
         (rule, _) => rule.to_owned(),
     }
@@ -101,15 +101,14 @@ mod tests {
             flow("", "", "default", "denied"),
             flow("GET", "/", "", "caller_no_service"),
         ];
-        let want = "\
-CALLS  FROM   TO      REQUEST       REFUSED BY
+        let want = "CALLS  FROM   TO      REQUEST       REFUSED BY
 7      batch  orders  GET /items/*  deny.orders/no-batch
 7      batch  orders  connection    no rule allows it
-7      batch  orders  GET /         its agent: the caller is no service
+7      batch  orders  GET /         its agent: the caller is not a service
 
-the server that answered knows of calls since 2026-11-22T17:01:01Z only
+the server that responded only has data since 2026-11-22T17:01:01Z
 
-web-7 lost what it counted from 17:00:52 to 17:01:01 UTC";
+web-7 lost its statistics from 17:00:52 to 17:01:01 UTC";
         assert_eq!(render(&FlowsResponse { window, flows }), want);
         let none = FlowsResponse { window: edges_answer().window, flows: vec![] };
         assert_eq!(render(&none), "nothing was refused in the last 5m");

@@ -35,7 +35,8 @@ pub(crate) async fn run(context: &Context, from: u64, to: Option<u64>) -> Result
         Some(to) => to,
         None => client.policy(context.read()).await?.value.version,
     };
-    let (old, new) = (fetch_version(context, &client, from).await?, fetch_version(context, &client, to).await?);
+    let (old, new) =
+        (fetch_version(context, &client, from).await?, fetch_version(context, &client, to).await?);
     let changes = changes(&old, &new);
     context.output.show(&changes, || render(&changes, from, to))
 }

@@ -37,7 +37,7 @@ pub(crate) async fn run(context: &Context, args: EdgesArgs) -> Result<(), CliErr
 fn render(answer: &EdgesResponse) -> String {
     let window = &answer.window;
     if answer.edges.iter().all(|edge| edge.traffic.is_none()) {
-        return format!("nothing was called in {}{}", span(window), notes(window));
+        return format!("no traffic in {}{}", span(window), notes(window));
     }
     format!("{}{}", table_of(answer.edges.iter(), window), notes(window))
 }
@@ -75,6 +75,6 @@ batch   orders    1.0/s   -       100 %    -       -       -
 orders  payments  0.10/s  10 %    -        1.3 ms  1.5 ms  yes";
         assert_eq!(render(&edges_answer()), want);
         let none = EdgesResponse { edges: vec![], ..edges_answer() };
-        assert_eq!(render(&none), "nothing was called in the last 5m");
+        assert_eq!(render(&none), "no traffic in the last 5m");
     }
 }

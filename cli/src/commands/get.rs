@@ -73,7 +73,7 @@ fn objects(list: &PolicyList) -> String {
         ]
     });
     let rows = table(&["ID", "AT", "VERSION", "SUMMARY"], rows);
-    format!("{rows}\n\npolicy v{} is in force", list.version)
+    format!("{rows}\n\npolicy v{} is active", list.version)
 }
 
 #[cfg(test)]
@@ -83,11 +83,10 @@ mod tests {
 
     #[test]
     fn objects_show_their_source_location() {
-        let want = "\
-ID                    AT              VERSION  SUMMARY
+        let want = "ID                    AT              VERSION  SUMMARY
 allow.orders/readers  orders.toml:11  v3       web may GET /v2/*
 
-policy v4 is in force";
+policy v4 is active";
         assert_eq!(objects(&samples::policy()), want);
     }
 }

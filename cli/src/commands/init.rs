@@ -12,7 +12,9 @@ use meshd::bootstrap::init::InitOptions;
 
 use super::access::Access;
 use super::server::args::ServerSettings;
-use super::server::setup::{ServerSetup, make_parents, refused_error, settings_flag, write_cli_settings};
+use super::server::setup::{
+    ServerSetup, make_parents, refused_error, settings_flag, write_cli_settings,
+};
 use super::token;
 use crate::context::Context;
 use crate::error::CliError;
@@ -60,7 +62,10 @@ pub(crate) async fn run(context: &Context, args: InitArgs) -> Result<(), CliErro
             Access::Audit => AccessMode::Audit,
         },
         token_out: args.token_out.clone(),
-        token_life: Duration::from_secs(token::run::checked_ttl_seconds("token-ttl", args.token_ttl)?),
+        token_life: Duration::from_secs(token::run::checked_ttl_seconds(
+            "token-ttl",
+            args.token_ttl,
+        )?),
         level: FEATURE_LEVEL,
     };
     make_parents(&planned.config, &[&args.token_out, &args.server.config])?;
@@ -79,10 +84,7 @@ pub(crate) async fn run(context: &Context, args: InitArgs) -> Result<(), CliErro
     });
     context.output.show(&value, || {
         format!(
-            "{} is the first server of {}\n\
-             admin token: {}, until {}; `mesh token renew` gets the next one\nCA: {}\n\
-             next: systemctl enable --now meshd\n\
-             then: mesh status{}",
+            "{} is the first server of {}\nadmin token: {}, valid until {}; renew it with `mesh token renew`\nCA: {}\nnext: systemctl enable --now meshd\nthen: mesh status{}",
             planned.config.name,
             made.trust_domain,
             made.token_file.display(),

@@ -40,10 +40,7 @@ pub(crate) async fn run(context: &Context, args: LogArgs) -> Result<(), CliError
 /// Formats the list of versions, newest first.
 fn render(log: &PolicyHistory, now: UnixMillis) -> String {
     if log.versions.is_empty() {
-        return format!(
-            "policy v{} is in force; nothing is known of how it came to be",
-            log.version
-        );
+        return format!("policy v{} is active; no history is available", log.version);
     }
     let rows = log.versions.iter().map(|one| {
         let version = match one.since + 1 {
@@ -55,7 +52,7 @@ fn render(log: &PolicyHistory, now: UnixMillis) -> String {
     let rows = table(&["VERSION", "WHEN", "BY", "FILES", "MESSAGE"], rows);
     let trial = log.confirm_until.map(|until| {
         let (version, until) = (log.version, relative(until, now));
-        format!("\n\nv{version} is taken back {until} unless it is confirmed: `mesh confirm`")
+        format!("\n\nv{version} will be rolled back {until} unless it is confirmed: `mesh confirm`")
     });
     rows + &trial.unwrap_or_default()
 }
@@ -63,9 +60,9 @@ fn render(log: &PolicyHistory, now: UnixMillis) -> String {
 /// Formats a version's changes as `+added.toml ~changed.toml -removed.toml`.
 fn files(one: &VersionInfo) -> String {
     let marks = [("+", &one.added), ("~", &one.changed), ("-", &one.removed)];
-    let all = marks
-        .iter()
-        .flat_map(|(mark, names)| names.iter().map(move |name| format!("{mark}{}", sanitize(name))));
+    let all = marks.iter().flat_map(|(mark, names)| {
+        names.iter().map(move |name| format!("{mark}{}", sanitize(name)))
+    });
     let all: Vec<String> = all.collect();
     let more = all.len().saturating_sub(FILES_SHOWN);
     let text = all.iter().take(FILES_SHOWN).cloned().collect::<Vec<_>>().join(" ");
@@ -95,15 +92,15 @@ mod tests {
         };
         let until = Some(UnixMillis(NOW.0 + 300_000));
         let mut all = PolicyHistory { version: 13, confirm_until: until, versions: vec![one] };
-        let want = "\
-VERSION  WHEN    BY                          FILES                        MESSAGE
+        let want =
+            "VERSION  WHEN    BY                          FILES                        MESSAGE
 v13      2m ago  operator:alice (token:t-1)  +a.toml ~b ~c ~d and 1 more  web reads orders
 
-v13 is taken back in 5m unless it is confirmed: `mesh confirm`";
+v13 will be rolled back in 5m unless it is confirmed: `mesh confirm`";
         assert_eq!(render(&all, NOW), want);
         all.versions[0].since = 8;
         assert!(render(&all, NOW).contains("\nv9..v13  2m ago"));
         all.versions.clear();
-        assert!(render(&all, NOW).starts_with("policy v13 is in force"));
+        assert!(render(&all, NOW).starts_with("policy v13 is active"));
     }
 }

@@ -19,7 +19,7 @@ pub(crate) async fn run(context: &Context) -> Result<(), CliError> {
 /// Formats the list of logins.
 fn render(all: &[LoginInfo], now: UnixMillis) -> String {
     if all.is_empty() {
-        return "nobody is logged in".to_owned();
+        return "no operator is logged in".to_owned();
     }
     let rows = all.iter().map(|one| {
         let (name, token) = (one.operator.to_string(), one.token.to_string());
@@ -51,6 +51,6 @@ mod tests {
 OPERATOR  MAY ACT AS         TOKEN  EXPIRES  SERIAL
 alice     operator of pay-*  t-1    in 1h    0a1b";
         assert_eq!(render(&[one], NOW), want);
-        assert_eq!(render(&[], NOW), "nobody is logged in");
+        assert_eq!(render(&[], NOW), "no operator is logged in");
     }
 }

@@ -9,7 +9,7 @@ use crate::error::CliError;
 /// revoked.
 pub(crate) fn run(context: &Context) -> Result<(), CliError> {
     let there = remove(&context.login_path()?)?;
-    let text = if there { "logged out" } else { "nobody was logged in here" };
+    let text = if there { "logged out" } else { "not logged in" };
     context.output.show(&serde_json::json!({ "was_logged_in": there }), || text.to_owned())
 }
 

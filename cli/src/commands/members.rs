@@ -31,10 +31,9 @@ mod tests {
 
     #[test]
     fn members_show_liveness() {
-        let want = "\
-SERVER  ROLE    HEALTH       ID  LEVEL  API            RAFT
-ctl-1   leader  well for 3m  1   1      10.0.0.1:7300  10.0.0.1:7301
-ctl-2   voter   well for 3m  2   1      10.0.0.2:7300  10.0.0.2:7301
+        let want = "SERVER  ROLE    HEALTH          ID  LEVEL  API            RAFT
+ctl-1   leader  healthy for 3m  1   1      10.0.0.1:7300  10.0.0.1:7301
+ctl-2   voter   healthy for 3m  2   1      10.0.0.2:7300  10.0.0.2:7301
 
 NODE   STATE  AGENT          SEEN    MAY HOST
 db-1   gone   10.0.0.3:7443  3m ago  orders,batch-*

@@ -18,8 +18,8 @@ use mesh_core::stream::{ExposedPort, Heartbeat1};
 use mesh_core::time::UnixMillis;
 use mesh_core::trust::Role;
 use mesh_core::why::{
-    NonDecidingRule, WhyResponse, WhyBackend, WhyCaller, WhyEndpoint, WhyHttp, WhyLimit, WhyQuery,
-    WhyResilience,
+    NonDecidingRule, WhyBackend, WhyCaller, WhyEndpoint, WhyHttp, WhyLimit, WhyQuery,
+    WhyResilience, WhyResponse,
 };
 
 use super::status::render::{self, QueriedServer};
@@ -65,7 +65,7 @@ pub(super) fn ca() -> CaStatus {
         not_after: NOW.plus(ends * 24 * HOUR),
     };
     let away = MissingNodes { nodes: vec!["db-1".parse().unwrap()], count: 2 };
-    let why = "it has 1.38 in force, and 1.42 tells of the anchor".to_owned();
+    let why = "it has applied 1.38, and 1.42 adds the root CA".to_owned();
     let rotation = RotationInfo {
         number: 3,
         scope: Scope::Root,
@@ -88,7 +88,7 @@ pub(super) fn ca() -> CaStatus {
         request: None,
         live: 2,
         away,
-        warnings: vec!["the anchor of the CA ends".to_owned()],
+        warnings: vec!["the root CA expires".to_owned()],
         leaf_seconds: 86_400,
         agent_leaf_seconds: None,
         grace_seconds: 90 * 86_400,
@@ -246,7 +246,15 @@ pub(super) fn queried_servers() -> Vec<QueriedServer> {
 pub(super) fn status_inputs() -> render::StatusInputs {
     let instances = vec![instance("db-1", "db")];
     let (servers, agents, nodes) = (queried_servers(), agents(), nodes());
-    render::StatusInputs { status: status(), servers, agents, nodes, instances, services: vec![], ca: None }
+    render::StatusInputs {
+        status: status(),
+        servers,
+        agents,
+        nodes,
+        instances,
+        services: vec![],
+        ca: None,
+    }
 }
 
 pub(super) fn nodes() -> Vec<Node> {

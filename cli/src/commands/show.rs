@@ -24,6 +24,7 @@ pub(super) fn render(texts: &VersionTexts) -> String {
     if texts.files.is_empty() {
         return format!("# v{} had no files", texts.version);
     }
-    let file = |(name, text): &(String, String)| format!("# {}\n{}", sanitize(name), text.trim_end());
+    let file =
+        |(name, text): &(String, String)| format!("# {}\n{}", sanitize(name), text.trim_end());
     texts.files.iter().map(file).collect::<Vec<_>>().join("\n\n")
 }

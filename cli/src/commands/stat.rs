@@ -43,7 +43,7 @@ fn render(service: &ServiceName, answer: &EdgesResponse) -> String {
     let (callers, called): (Vec<&Edge>, Vec<&Edge>) = edges.partition(calls_it);
     let mut out = format!("{service}, {}\n", span(window));
     if callers.is_empty() {
-        out.push_str("\nnobody called it");
+        out.push_str("\nno inbound traffic");
     } else {
         out.push_str(&stats_with_sparklines(&callers, answer));
         out.push_str(&format!(
@@ -127,6 +127,6 @@ and calls
         assert_eq!(render(&"orders".parse().unwrap(), &edges_answer()), want);
         let alone =
             render(&"web".parse().unwrap(), &EdgesResponse { edges: vec![], ..edges_answer() });
-        assert_eq!(alone, "web, the last 5m\n\nnobody called it");
+        assert_eq!(alone, "web, the last 5m\n\nno inbound traffic");
     }
 }

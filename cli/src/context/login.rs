@@ -63,10 +63,10 @@ impl Login {
         let bytes = bytes.map_err(|why| wrong(Chain(&why).to_string()))?;
         let login: Self = serde_json::from_slice(&bytes)
             // The parser's error might quote the key.
-            .map_err(|_| wrong("it is not what `mesh login` writes".to_owned()))?;
+            .map_err(|_| wrong("it was not written by `mesh login`".to_owned()))?;
         if login.expires_at <= now {
             let ended = relative(login.expires_at, now);
-            return Err(wrong(format!("the certificate of {} ended {ended}", login.id)));
+            return Err(wrong(format!("the certificate of {} expired {ended}", login.id)));
         }
         Ok(Some(login))
     }
@@ -90,8 +90,9 @@ impl Login {
     /// # Errors
     /// `CliError::Usage` if the certificate and key are invalid or do not match.
     pub(crate) fn identity(&self) -> Result<Arc<SvidSource>, CliError> {
-        let wrong = |why: String| CliError::Usage(format!("the login: {why}\n  hint: {HINT}"));
-        let key = hex::decode(&self.key).map_err(|_| wrong("its key is no hex".to_owned()))?;
+        let wrong = |why: String| CliError::Usage(format!("invalid login: {why}\n  hint: {HINT}"));
+        let key =
+            hex::decode(&self.key).map_err(|_| wrong("its key is not valid hex".to_owned()))?;
         let svid = Svid::from_pem(&self.chain_pem, &key);
         Ok(SvidSource::new(svid.map_err(|why| wrong(Chain(&why).to_string()))?))
     }
@@ -104,7 +105,8 @@ pub(super) fn default_path() -> Option<PathBuf> {
     Some(config.join("mesh/login.json"))
 }
 
-const HINT: &str = "log in again by `mesh login --token-file FILE`, or forget it by `mesh logout`";
+const HINT: &str =
+    "log in again with `mesh login --token-file FILE`, or remove the login with `mesh logout`";
 
 #[cfg(test)]
 mod tests {
@@ -133,7 +135,7 @@ mod tests {
         let found = Login::read(&path, UnixMillis(9_999)).unwrap().unwrap();
         assert_eq!((found.id.to_string(), found.key), (login().id.to_string(), login().key));
         let why = |now| Login::read(&path, UnixMillis(now)).err().unwrap().to_string();
-        assert!(why(10_000).contains("spiffe://td/operator/alice ended"), "{}", why(10_000));
+        assert!(why(10_000).contains("spiffe://td/operator/alice expired"), "{}", why(10_000));
         assert!(why(10_000).contains("mesh logout"));
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o640)).unwrap();
         assert!(why(0).contains("its mode is 640, expected 600"), "{}", why(0));
@@ -145,6 +147,6 @@ mod tests {
         let path = dir.path().join("login.json");
         files::write_atomic(&path, b"{\"key\": \"hunter2\", \"x\": 1}").unwrap();
         let why = Login::read(&path, UnixMillis(0)).err().unwrap().to_string();
-        assert!(why.contains("not what `mesh login` writes") && !why.contains("hunter2"), "{why}");
+        assert!(why.contains("not written by `mesh login`") && !why.contains("hunter2"), "{why}");
     }
 }

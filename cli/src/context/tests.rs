@@ -51,7 +51,7 @@ fn missing_token_error_has_a_hint() {
     assert_eq!(error.exit() as u8, 2);
     let text = error.read_output().unwrap();
     assert!(
-        text.starts_with("error: no API token\n  hint: give a token by --token-file"),
+        text.starts_with("error: no API token\n  hint: pass a token with --token-file"),
         "{text}"
     );
     assert!(text.contains("/etc/mesh/admin.token") && text.contains("mesh token create"), "{text}");

@@ -44,7 +44,7 @@ impl AgentSettings {
         let table = |name: &str| -> Result<toml::Table, CliError> {
             let path = etc.join(name);
             let text = read_text(&path)?.unwrap_or_default();
-            text.parse().map_err(|why| CliError::file("understand", &path, why))
+            text.parse().map_err(|why| CliError::file("parse", &path, why))
         };
         Ok(Self::from_tables(&table("agent.toml")?, &table("meshd.toml")?, etc))
     }
@@ -93,7 +93,7 @@ mod tests {
         assert_eq!((facts.taking, facts.dns), (intercept::ports_from(16001), None));
         let server = "api = \"0.0.0.0:9300\"\nraft_address = \"ctl-1:9301\"\n".parse().unwrap();
         let both = AgentSettings::from_tables(&text, &server, Path::new("/etc/mesh"));
-        assert!(!facts.own.contains(&9300), "it is another host's");
+        assert!(!facts.own.contains(&9300), "the port belongs to another host");
         assert!(both.own.contains(&9300) && both.own.contains(&9301), "{:?}", both.own);
         assert_eq!(facts.services_dir, Path::new("/srv/mesh"));
         let usual = AgentSettings::from_tables(&none, &none, Path::new("/etc/mesh"));

@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use super::nft;
-use crate::agent_socket::{PlaintextConnections, AgentRequest, query_agent};
+use crate::agent_socket::{AgentRequest, PlaintextConnections, query_agent};
 use crate::error::CliError;
 use crate::output::note;
 
@@ -28,7 +28,7 @@ pub(crate) async fn count(socket: &Path) {
             Ok(now) => (told, said) = (Some(now), String::new()),
             // Unreported connections are included in the next report.
             Err(why) => {
-                let why = format!("calls around the agent are not told: {why}");
+                let why = format!("cannot report connections that bypass the agent: {why}");
                 if why != said {
                     note(&why);
                     said = why;
@@ -53,7 +53,8 @@ async fn report_connections(socket: &Path, before: Option<&Counts>) -> Result<Co
     }
     let calls = before.map(|before| connections_since(before, &now)).unwrap_or_default();
     if !watched.is_empty() {
-        let _: serde_json::Value = query_agent(socket, &AgentRequest::PlainCalls { watched, calls }).await?;
+        let _: serde_json::Value =
+            query_agent(socket, &AgentRequest::PlainCalls { watched, calls }).await?;
     }
     Ok(now)
 }
@@ -94,8 +95,9 @@ mod tests {
         };
         let before = counts(&[(1, 80, 5), (2, 80, 9), (3, 80, 4)]);
         let now = counts(&[(1, 80, 7), (2, 80, 9), (3, 80, 1), (1, 81, 2)]);
-        let told =
-            connections_since(&before, &now).into_iter().map(|call| (call.from, call.port, call.connections));
+        let told = connections_since(&before, &now)
+            .into_iter()
+            .map(|call| (call.from, call.port, call.connections));
         let want = [([10, 0, 0, 1], 80, 2), ([10, 0, 0, 1], 81, 2), ([10, 0, 0, 3], 80, 1)];
         assert_eq!(told.collect::<Vec<_>>(), want.map(|(ip, port, n)| (IpAddr::from(ip), port, n)));
     }

@@ -73,7 +73,7 @@ async fn load_with(
             Ok(joined) => joined.err.trim().to_owned(),
             Err(why) => why.to_string(),
         };
-        note(&format!("connections of {unit} are not taken before it starts again: {why}"));
+        note(&format!("connections of {unit} will not be redirected until it restarts: {why}"));
     }
     Ok(())
 }
@@ -104,7 +104,7 @@ fn refused(ran: &CommandOutput) -> CliError {
         true => "\n  hint: run this as root",
         false => "",
     };
-    CliError::Refused(format!("nftables refuses: {}{hint}", ran.err.trim()))
+    CliError::Refused(format!("nftables failed: {}{hint}", ran.err.trim()))
 }
 
 /// A client that connected to a local port without going through the mesh.
@@ -189,8 +189,9 @@ struct Counter {
 fn read_callers(text: &str, table: Option<&Table>) -> Vec<PlaintextCaller> {
     let Ok(NftListing { nftables }) = serde_json::from_str(text) else { return Vec::new() };
     let sets = nftables.into_iter().filter_map(|item| item.set);
-    let called =
-        sets.flat_map(|set| set.elem.into_iter().map(move |NftElementWrapper { elem }| (set.timeout, elem)));
+    let called = sets.flat_map(|set| {
+        set.elem.into_iter().map(move |NftElementWrapper { elem }| (set.timeout, elem))
+    });
     let called = called.map(|(timeout, element)| {
         let (from, port) = element.val.concat;
         let door = table.and_then(|table| table.door(port));
@@ -216,7 +217,7 @@ mod tests {
 
     use std::cell::RefCell;
 
-    use mesh_core::intercept::{ServicePort, Plaintext};
+    use mesh_core::intercept::{Plaintext, ServicePort};
 
     use super::*;
     use crate::interception::tests::table;
@@ -238,7 +239,7 @@ mod tests {
         load_with(&put, "rules\n", running).await.unwrap();
         assert_eq!(in_force.take(), ["rules\n", "join web\n"]);
         assert!(load_with(&put, "wrong\n", running).await.is_err());
-        assert!(in_force.take().is_empty(), "units are told of rules that are not there");
+        assert!(in_force.take().is_empty(), "units were added although the rules were rejected");
     }
 
     #[tokio::test]

@@ -46,7 +46,11 @@ pub(crate) fn lost_targets(before: &[ProbeResult], after: &[ProbeResult]) -> Vec
 pub(crate) async fn probe_all(wanted: &DesiredRules, more: &[SocketAddr]) -> Vec<ProbeResult> {
     let DesiredRules { table, agent, dials: _ } = wanted;
     let servers = agent.servers.iter().map(|server| async move {
-        ProbeResult { who: format!("control server {server}"), good: stays_connected(server).await, asked: false }
+        ProbeResult {
+            who: format!("control server {server}"),
+            good: stays_connected(server).await,
+            asked: false,
+        }
     });
     let routes = std::fs::read_to_string("/proc/net/route").unwrap_or_default();
     let gateway = async {

@@ -52,7 +52,7 @@ impl RulesStore {
             }
         };
         if tokio::time::timeout(LOCK_TIMEOUT, turn).await.is_err() {
-            return Err(wrong(std::io::Error::other("another mesh intercept is at work")));
+            return Err(wrong(std::io::Error::other("another mesh intercept command is running")));
         }
         Ok(Self { dir: dir.to_owned(), _lock: Some(lock) })
     }
@@ -161,7 +161,7 @@ impl RulesStore {
         }
         let why = ran.err.trim();
         Err(CliError::Refused(format!(
-            "nothing was changed, for the process that would take it back does not start: {why}"
+            "nothing was changed because the rollback watchdog did not start: {why}"
         )))
     }
 }

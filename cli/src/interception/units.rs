@@ -41,7 +41,10 @@ pub(crate) async fn register_unit(unit: &UnitPath) -> Result<(), CliError> {
     if ran.good {
         return Ok(());
     }
-    Err(CliError::Refused(format!("no rule takes connections of {unit}: {}", ran.err.trim())))
+    Err(CliError::Refused(format!(
+        "no rule redirects the connections of {unit}: {}",
+        ran.err.trim()
+    )))
 }
 
 /// Returns the mount point of the cgroup v2 tree, relative to `CGROUPS`.

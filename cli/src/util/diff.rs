@@ -71,7 +71,9 @@ mod tests {
         let of = |other: fn(&str) -> DiffLine<'_>| {
             let lines = all.iter().filter_map(|line| match line {
                 DiffLine::Same(text) => Some(*text),
-                DiffLine::Gone(text) | DiffLine::New(text) => (*line == other(text)).then_some(*text),
+                DiffLine::Gone(text) | DiffLine::New(text) => {
+                    (*line == other(text)).then_some(*text)
+                }
             });
             lines.map(|line| format!("{line}\n")).collect::<String>()
         };

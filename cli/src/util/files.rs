@@ -103,7 +103,11 @@ fn split(bytes: Vec<u8>) -> Vec<InputFile> {
         }
         Err(other) => {
             let bytes = other.into_bytes();
-            return vec![InputFile { name: STDIN_NAME.into(), path: path("standard input"), bytes }];
+            return vec![InputFile {
+                name: STDIN_NAME.into(),
+                path: path("standard input"),
+                bytes,
+            }];
         }
     };
     let mut files: Vec<InputFile> = Vec::new();
@@ -160,7 +164,7 @@ fn add(found: &mut BTreeMap<String, InputFile>, file: InputFile) -> Result<(), C
     if let Some(other) = found.get(&file.name) {
         let (one, two) = (other.path.display(), file.path.display());
         return Err(CliError::Refused(format!(
-            "{one} and {two} would both be {:?} in the mesh\n  hint: give the directory above both",
+            "{one} and {two} would both be {:?} in the mesh\n  hint: pass their common parent directory",
             file.name
         )));
     }
@@ -341,7 +345,7 @@ mod tests {
         let dir = tree(&[("rules.toml", rule)]);
         let files = collect(&[dir.path().to_owned()]).unwrap();
         assert_eq!(check_policy(&files).wrong, []);
-        assert_eq!(check_any(&files).wrong.len(), 1, "lint knows what it is given");
+        assert_eq!(check_any(&files).wrong.len(), 1, "lint only sees the files it is given");
     }
 
     #[test]
@@ -364,7 +368,11 @@ mod tests {
 
     #[test]
     fn multi_file_text_is_split() {
-        let two = format!("{}\na = 1\n{}\n\nb = 2", file_separator("host.toml"), file_separator("policy.toml"));
+        let two = format!(
+            "{}\na = 1\n{}\n\nb = 2",
+            file_separator("host.toml"),
+            file_separator("policy.toml")
+        );
         let names = |text: &str| -> Vec<(String, String)> {
             let text = text.as_bytes().to_vec();
             let files = split(text).into_iter();
@@ -406,7 +414,7 @@ mod tests {
         let checked = check_any(&collect(&[dir.path().to_owned()]).unwrap());
         assert!(checked.wrong.is_empty(), "{:?}", checked.wrong);
         let place =
-            format!("{}:1: service.web looks at ", dir.path().join("policy.toml").display());
+            format!("{}:1: service.web uses header ", dir.path().join("policy.toml").display());
         let is_warned = checked.warnings.len() == 1 && checked.warnings[0].starts_with(&place);
         assert!(is_warned, "{:?}", checked.warnings);
         assert_eq!((checked.policy.len(), checked.host_files, checked.instances), (1, 1, 1));

@@ -15,6 +15,8 @@ pub(crate) fn host_name<T: std::str::FromStr<Err: std::fmt::Display>>(
     let whole = raw_host_name();
     let short = whole.split('.').next().unwrap_or_default().to_lowercase();
     short.parse().map_err(|why| {
-        CliError::Usage(format!("the host's name is no name: {why}\n  hint: give one by {flag}"))
+        CliError::Usage(format!(
+            "the host name is not a valid name: {why}\n  hint: choose one with {flag}"
+        ))
     })
 }

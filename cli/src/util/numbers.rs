@@ -66,7 +66,7 @@ pub(crate) fn wires(traffic: &Traffic) -> String {
     let word = |wire: &Wire| match wire {
         Wire::Mtls => "yes",
         Wire::Host => "same host",
-        Wire::Outside => "outside",
+        Wire::Outside => "external",
         Wire::Nowhere => "-",
         Wire::Plain => "no",
     };

@@ -8,11 +8,11 @@ use crate::error::CliError;
 pub(crate) fn confirm(text: &str, no: &str) -> Result<(), CliError> {
     let mut input = std::io::stdin().lock();
     if !input.is_terminal() {
-        let hint = "give --yes to go on without a question";
+        let hint = "pass --yes to continue without a prompt";
         return Err(CliError::Usage(format!("{text}\n  hint: {hint}")));
     }
     let mut err = std::io::stderr().lock();
-    let asked = write!(err, "{text}\nType yes to go on: ").and_then(|()| err.flush());
+    let asked = write!(err, "{text}\nType yes to continue: ").and_then(|()| err.flush());
     let mut answer = String::new();
     let read = asked.and_then(|()| input.read_line(&mut answer));
     match read {

@@ -57,7 +57,9 @@ pub(crate) async fn run_as(
 ) -> Result<CommandOutput, CliError> {
     let failed = |why: io::Error| {
         let hint = match why.kind() {
-            io::ErrorKind::NotFound => format!("\n  hint: install the package that has {program}"),
+            io::ErrorKind::NotFound => {
+                format!("\n  hint: install the package that provides {program}")
+            }
             _ => String::new(),
         };
         CliError::Refused(format!("cannot run {program}: {why}{hint}"))

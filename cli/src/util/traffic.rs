@@ -30,12 +30,12 @@ pub(crate) fn notes(window: &Window) -> String {
     let mut notes = String::new();
     if window.known_since > window.from {
         let at = window.known_since;
-        notes.push_str(&format!("\n\nthe server that answered knows of calls since {at} only"));
+        notes.push_str(&format!("\n\nthe server that responded only has data since {at}"));
     }
     let time = |at: UnixMillis| at.to_string().chars().skip(11).take(8).collect::<String>();
     for missing in window.gaps.iter().take(GAPS_SHOWN) {
         let (node, from, to) = (&missing.node, time(missing.gap.from), time(missing.gap.to));
-        notes.push_str(&format!("\n\n{node} lost what it counted from {from} to {to} UTC"));
+        notes.push_str(&format!("\n\n{node} lost its statistics from {from} to {to} UTC"));
     }
     if let more @ 1.. = window.gaps.len().saturating_sub(GAPS_SHOWN) {
         notes.push_str(&format!("\nand there are {more} more such gaps"));

@@ -172,7 +172,9 @@ pub fn is_caller(from: &[Source], trust_domain: &TrustDomain, caller: &SpiffeId)
     from.is_empty() || from.iter().any(|source| source_matches(trust_domain, source, caller, false))
 }
 
-fn source_matches(trust_domain: &TrustDomain, source: &Source, caller: &SpiffeId, deny: bool) -> bool {
+fn source_matches(
+    trust_domain: &TrustDomain, source: &Source, caller: &SpiffeId, deny: bool,
+) -> bool {
     match source {
         Source::Spiffe(id) => return id == caller,
         // Denying `*` denies every identity, even one that another rule allows by its SPIFFE ID.
@@ -195,7 +197,9 @@ fn source_matches(trust_domain: &TrustDomain, source: &Source, caller: &SpiffeId
 
 /// Returns whether `request` matches `wanted`. Deny rules and rate limits pass a `cover`, so that
 /// they also match requests that an application could interpret as a match.
-fn request_matches(wanted: &HttpMatch, request: &HttpRequest<'_>, cover: Option<&PathCover>) -> bool {
+fn request_matches(
+    wanted: &HttpMatch, request: &HttpRequest<'_>, cover: Option<&PathCover>,
+) -> bool {
     let method = wanted.methods.is_empty()
         || wanted.methods.iter().any(|method| method.as_str() == request.method);
     let path = || match cover {

@@ -285,7 +285,9 @@ mod tests {
             let name = format!("`{}`", attribute.as_str());
             let rows = page.lines().filter_map(|line| line.strip_prefix("| ")?.split_once(" | "));
             let mut rows = rows.filter(|(names, _)| names.split(", ").any(|one| one == name));
-            let (_, rest) = rows.next().unwrap_or_else(|| panic!("{name} is not on the page"));
+            let (_, rest) = rows
+                .next()
+                .unwrap_or_else(|| panic!("{name} is missing from docs/reference/attributes.md"));
             let types: &[&str] = match attribute.kind() {
                 Kind::Moment => &["timestamp"],
                 Kind::Number => &["number"],

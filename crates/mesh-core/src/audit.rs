@@ -145,7 +145,7 @@ pub struct Actor {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ChainError {
     /// An entry is missing, out of order or duplicated.
-    #[error("entry {expected} is missing: entry {found} stands in its place")]
+    #[error("entry {expected} is missing: found entry {found} instead")]
     Order {
         /// The expected entry number.
         expected: u64,
@@ -153,10 +153,10 @@ pub enum ChainError {
         found: u64,
     },
     /// An entry's fields were modified.
-    #[error("entry {0} was changed: its hash is not that of what it says")]
+    #[error("entry {0} was changed: its hash does not match its contents")]
     Changed(u64),
     /// An entry belongs to another chain, or its predecessor was rewritten.
-    #[error("entry {0} does not follow the one before it: that one, or both, were written anew")]
+    #[error("entry {0} does not follow the previous entry: that entry, or both, were rewritten")]
     Link(u64),
     /// The newest entries are missing.
     #[error("entries {from} to {to} are missing at the end")]
@@ -167,7 +167,9 @@ pub enum ChainError {
         to: u64,
     },
     /// The last entry does not match the expected head.
-    #[error("entry {0} is not the one that was: everything up to it may have been written anew")]
+    #[error(
+        "entry {0} does not match the expected hash: everything up to it may have been rewritten"
+    )]
     Other(u64),
 }
 

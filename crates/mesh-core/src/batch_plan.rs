@@ -40,7 +40,9 @@ pub struct Piece {
 /// Returns `None` if the agent is up to date or ahead, so a lagging server sends nothing. A higher
 /// epoch than the agent's replaces everything. Otherwise the batch has only the resources that
 /// changed since the agent received them, and may be empty.
-pub fn plan(state: &MeshState, node: &NodeName, held: &HeldRevisions, cursor: Revision) -> Option<BatchPlan> {
+pub fn plan(
+    state: &MeshState, node: &NodeName, held: &HeldRevisions, cursor: Revision,
+) -> Option<BatchPlan> {
     let revision = state.revision;
     if revision < cursor {
         return None;
@@ -82,7 +84,9 @@ pub fn mark_sent(held: &mut HeldRevisions, full: bool, pieces: &[Piece]) {
 }
 
 /// Returns the latest revision that changed any of the agent's subscriptions.
-pub fn latest_relevant_revision(state: &MeshState, node: &NodeName, held: &HeldRevisions) -> Revision {
+pub fn latest_relevant_revision(
+    state: &MeshState, node: &NodeName, held: &HeldRevisions,
+) -> Revision {
     held.keys()
         .filter(|key| is_visible_to(state, node, key))
         .map(|key| compile::modified(state, key))

@@ -61,7 +61,7 @@ pub struct KeyHash(pub [u8; 32]);
 
 /// The error for a string that is not 64 lowercase hex digits.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("hash has {0} characters or others than 0-9 a-f, expected 64 hex digits")]
+#[error("hash has {0} characters, expected 64 hex digits (0-9, a-f)")]
 pub struct InvalidHash(usize);
 
 impl FromStr for KeyHash {

@@ -80,10 +80,10 @@ pub enum PathError {
     #[error("path is encoded twice: {0:?}")]
     Twice(String),
     /// A segment that only some applications would treat as `.`, `..` or empty.
-    #[error("path has {0:?}, which hides a '.' or '..' from some readers")]
+    #[error("path has {0:?}, which some applications would treat as '.' or '..'")]
     Hidden(String),
     /// A `..` at the root.
-    #[error("path climbs above its root by '..'")]
+    #[error("path uses '..' to go above the root")]
     AboveRoot,
 }
 

@@ -28,20 +28,20 @@ pub use crate::compat::policy_aliases::*;
 pub use balance::{Balance, Balancer, HashKey, Locality};
 pub(crate) use cors::origin;
 pub use cors::{Cors, InvalidOrigin, preflight};
-pub use external::{External, InvalidExternalHost, ExternalHost, ExternalTls};
+pub use external::{External, ExternalHost, ExternalTls, InvalidExternalHost};
 pub use fault::{Abort, Bandwidth, Delay, Fault, InvalidShare, Percent, Throttle};
 pub use headers::{Field, FieldChanges, FieldName, InvalidField};
 pub use lint::lint;
 pub use matcher::{
     HeaderMatch, HttpMatch, HttpRequest, InvalidMatch, Method, PathMatch, QueryMatch, ValueMatch,
 };
-pub(crate) use matcher::{strip_segment_prefix, header_name};
+pub(crate) use matcher::{header_name, strip_segment_prefix};
 pub use options::{ProxyOptions, ServiceOptions, is_http_upgrade, is_upgrade_protocol};
 pub use pattern::Pattern;
 pub use rate_limit::{InvalidLimit, Limit, LimitId, LimitKey, LimitScope, OnLoss, Rate};
 pub use resilience::{Circuit, Fallback, Hedge, Outlier, Resilience, Retry, RetryOn};
 pub use route_action::{
-    HeaderChanges, Mirror, DirectResponse, Redirect, Respond, Rewrite, Scheme, RouteActions,
+    DirectResponse, HeaderChanges, Mirror, Redirect, Respond, Rewrite, RouteActions, Scheme,
 };
 pub use rule::{Mode, Rule, RuleId, RuleKind, Source};
 use serde::{Deserialize, Serialize};
@@ -58,7 +58,7 @@ pub use crate::tomltext::{Meta, Origin};
 #[serde(deny_unknown_fields)]
 #[expect(
     clippy::large_enum_variant,
-    reason = "there are few objects, and a box would be in every match"
+    reason = "there are few objects, and a box would complicate every match"
 )]
 pub enum PolicyObject {
     /// `[service.NAME]`.

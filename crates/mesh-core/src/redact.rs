@@ -20,7 +20,8 @@ pub fn redact_keys(text: &str) -> Cow<'_, str> {
 /// as password, secret or cookie in TOML and log lines. For structured data, use `is_secret`
 /// instead.
 pub fn redact(text: &str) -> Cow<'_, str> {
-    static PATTERNS: LazyLock<Vec<Redaction>> = LazyLock::new(|| compile_patterns(&named_secret_patterns()));
+    static PATTERNS: LazyLock<Vec<Redaction>> =
+        LazyLock::new(|| compile_patterns(&named_secret_patterns()));
     // Redact policy headers first, while the TOML is still intact.
     let steps: [fn(&str) -> Cow<'_, str>; 3] =
         [redact_headers, redact_keys, |text| apply_redactions(text, &PATTERNS)];
@@ -193,7 +194,8 @@ impl TomlScanner {
     fn enter(&mut self, is_list: bool) {
         let leads_there = self.at.leads_there;
         let is_of_headers = leads_there;
-        let inner = NestingLevel { is_list, in_value: is_list, is_of_headers, hides: false, leads_there };
+        let inner =
+            NestingLevel { is_list, in_value: is_list, is_of_headers, hides: false, leads_there };
         self.around.push(std::mem::replace(&mut self.at, inner));
         self.key = DottedKey::default();
     }
@@ -213,7 +215,13 @@ mod tests {
 
     #[test]
     fn all_patterns_compile() {
-        assert_eq!((compile_patterns(&key_patterns()).len(), compile_patterns(&named_secret_patterns()).len()), (2, 2));
+        assert_eq!(
+            (
+                compile_patterns(&key_patterns()).len(),
+                compile_patterns(&named_secret_patterns()).len()
+            ),
+            (2, 2)
+        );
         assert!(Regex::new(&token_pattern()).is_ok());
     }
 
@@ -255,7 +263,7 @@ cors = { origins = ["https://o1"], headers = ["x-m2"] }
         for stays in names.chain(rest.map(str::to_owned)) {
             assert!(found.contains(&stays), "{stays}: {found}");
         }
-        assert_eq!(redact(&found), found, "once is enough");
+        assert_eq!(redact(&found), found, "redaction is idempotent");
     }
 
     #[test]
@@ -287,7 +295,7 @@ cors = { origins = ["https://o1"], headers = ["x-m2"] }
         ];
         for (text, want) in cases {
             assert_eq!(redact(&text), want);
-            assert_eq!(redact(want), want, "once is enough");
+            assert_eq!(redact(want), want, "redaction is idempotent");
         }
         let same = ["", "GET /v2/items", "token k3v9 was deleted", "kek_file = \"/etc/mesh/kek\""];
         for same in same {

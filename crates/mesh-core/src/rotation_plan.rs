@@ -74,7 +74,9 @@ pub fn next(
 ) -> Option<RotationAction> {
     let none = CaHistory::default();
     let life = state.ca.as_deref().unwrap_or(&none);
-    let step = |number, step| Some(RotationAction::Propose(CommandKind::StepCa1(StepCa1 { number, step })));
+    let step = |number, step| {
+        Some(RotationAction::Propose(CommandKind::StepCa1(StepCa1 { number, step })))
+    };
     if let Some(former) = life.former.iter().find(|f| now >= f.retired_at.plus(rules.grace)) {
         return step(former.number, CaStep::Forget);
     }

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::access::{any_header_value_matches, is_caller};
 use crate::identity::SpiffeId;
-use crate::policy::{Fault, HttpRequest, Origin, Resilience, RouteMatch, RouteActions, preflight};
+use crate::policy::{Fault, HttpRequest, Origin, Resilience, RouteActions, RouteMatch, preflight};
 use crate::resource::{Backend, CompiledRoute, ServiceRoutes};
 
 /// The parts of a request that routes match on.
@@ -44,7 +44,9 @@ pub struct RouteRef {
 
 /// Returns the first route that matches `request`. An opaque connection (`None`) matches only
 /// routes without conditions.
-pub fn find<'a>(routes: &'a ServiceRoutes, request: Option<&RouteRequest<'_>>) -> RouteSelection<'a> {
+pub fn find<'a>(
+    routes: &'a ServiceRoutes, request: Option<&RouteRequest<'_>>,
+) -> RouteSelection<'a> {
     let taken = |route: &&CompiledRoute| match request {
         Some(request) => route_matches(routes, route, request),
         None => route.matches == RouteMatch::default(),
@@ -54,7 +56,9 @@ pub fn find<'a>(routes: &'a ServiceRoutes, request: Option<&RouteRequest<'_>>) -
 }
 
 /// Returns whether `route`, which belongs to `routes`, matches `request`.
-fn route_matches(routes: &ServiceRoutes, route: &CompiledRoute, request: &RouteRequest<'_>) -> bool {
+fn route_matches(
+    routes: &ServiceRoutes, route: &CompiledRoute, request: &RouteRequest<'_>,
+) -> bool {
     let (wanted, http) = (&route.matches, &request.http);
     // A CORS preflight is routed like the request that it asks about.
     let asked = route.steering.cors.as_ref().and_then(|_| preflight(http));

@@ -33,8 +33,8 @@ use crate::catalog::{Instance, ServiceGlob};
 use crate::identity::SpiffeId;
 use crate::name::{InstanceId, NodeName, ServiceName};
 pub use crate::replicated::{
-    Addresses, ActiveFile, Mesh, MeshState, Policy, PolicyOfService, PolicyVersion, ReplacedFiles,
-    ServiceInstances, PendingVersion,
+    ActiveFile, Addresses, Mesh, MeshState, PendingVersion, Policy, PolicyOfService, PolicyVersion,
+    ReplacedFiles, ServiceInstances,
 };
 use crate::trust::Bundle;
 

@@ -15,7 +15,7 @@ use crate::flow::{FlowReport1, FlowsTaken1};
 use crate::limits::STREAM_MESSAGE_BYTES_MAX;
 use crate::name::{InstanceId, NodeName, ServerName};
 use crate::policy::LimitId;
-use crate::query::{QueryV1, QueryResponseV1, CancelQueryV1};
+use crate::query::{CancelQueryV1, QueryResponseV1, QueryV1};
 use crate::quota::Demand;
 use crate::resource::{EndpointsDelta, Resource, ResourceKey};
 use crate::revision::Revision;

@@ -271,7 +271,10 @@ impl World {
     /// Enrolls `node` with its own token.
     pub fn node(&mut self, node: &str, globs: &[&str], with: u8) {
         let id = format!("t-{node}");
-        self.apply_ok(&admin(), CommandKind::CreateToken1(token(&id, join_node(Some(node), globs))));
+        self.apply_ok(
+            &admin(),
+            CommandKind::CreateToken1(token(&id, join_node(Some(node), globs))),
+        );
         self.apply_ok(&Principal::Anonymous, CommandKind::EnrolNode1(enrol(&id, node, with)));
     }
 

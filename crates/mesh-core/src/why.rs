@@ -15,12 +15,12 @@ use crate::inspect::{Forward, Inspector, path_of};
 use crate::name::{NodeName, ServiceName, SubsetName};
 use crate::path::PathError;
 use crate::policy::{
-    HttpRequest, LimitId, LimitKey, LimitScope, Mode, Origin, ExternalHost, ExternalTls, Protocol,
+    ExternalHost, ExternalTls, HttpRequest, LimitId, LimitKey, LimitScope, Mode, Origin, Protocol,
     ProxyOptions, Rate, Resilience, RuleKind,
 };
 use crate::resource::{CompiledLimit, CompiledRule, Endpoint, ServiceAccess, ServiceRoutes};
 use crate::revision::Revision;
-use crate::route::{RouteSelection, RouteRef, RouteRequest, find};
+use crate::route::{RouteRef, RouteRequest, RouteSelection, find};
 use crate::state::MeshState;
 use crate::trust::Revoked;
 
@@ -236,8 +236,9 @@ pub fn why(state: &MeshState, query: &WhyQuery) -> Result<WhyResponse, WhyError>
         query: asked.query,
     });
     let found = find(&routes, request.as_ref());
-    let steered =
-        request.map(|request| route_actions::apply_route_actions(&found, &routes, &request)).transpose()?;
+    let steered = request
+        .map(|request| route_actions::apply_route_actions(&found, &routes, &request))
+        .transpose()?;
     let headers = steered.as_ref().map(|steered| pairs(&steered.headers)).unwrap_or_default();
     let http = asked.as_ref().zip(steered.as_ref()).map(|(asked, steered)| HttpRequest {
         method: asked.method,
@@ -284,9 +285,12 @@ pub fn why(state: &MeshState, query: &WhyQuery) -> Result<WhyResponse, WhyError>
     };
     let goes_on = found.steering().filter(|_| !backends.is_empty());
     let mirror = goes_on.and_then(|steering| steering.mirror.as_ref());
-    let copied = mirror.and_then(|mirror| route_actions::describe_mirror(state, &query.to, mirror, &asking));
+    let copied =
+        mirror.and_then(|mirror| route_actions::describe_mirror(state, &query.to, mirror, &asking));
     let fault = || {
-        found.fault(&routes, &caller).map(|fault| route_actions::describe_fault(fault, routes.protocol))
+        found
+            .fault(&routes, &caller)
+            .map(|fault| route_actions::describe_fault(fault, routes.protocol))
     };
     let (path_after, mut steps) = match steered {
         Some(steered) => (Some(steered.path), steered.steps),
@@ -389,7 +393,9 @@ fn explain_endpoint(endpoint: Endpoint, subset: Option<&SubsetName>) -> WhyEndpo
     }
 }
 
-fn non_deciding_rules(rules: &ServiceAccess, asking: &AccessRequest<'_>, decision: &Decision) -> Vec<NonDecidingRule> {
+fn non_deciding_rules(
+    rules: &ServiceAccess, asking: &AccessRequest<'_>, decision: &Decision,
+) -> Vec<NonDecidingRule> {
     let decided = |rule: &CompiledRule| match &decision.reason {
         access::Reason::Rule(winner) => winner.id == rule.id,
         access::Reason::NoRule | access::Reason::AuditOnly => false,
@@ -398,11 +404,16 @@ fn non_deciding_rules(rules: &ServiceAccess, asking: &AccessRequest<'_>, decisio
         .rules
         .iter()
         .filter(|rule| !decided(rule))
-        .map(|rule| NonDecidingRule { rule: rule.into(), why: non_deciding_reason(rules, rule, asking) })
+        .map(|rule| NonDecidingRule {
+            rule: rule.into(),
+            why: non_deciding_reason(rules, rule, asking),
+        })
         .collect()
 }
 
-fn non_deciding_reason(rules: &ServiceAccess, rule: &CompiledRule, asking: &AccessRequest<'_>) -> String {
+fn non_deciding_reason(
+    rules: &ServiceAccess, rule: &CompiledRule, asking: &AccessRequest<'_>,
+) -> String {
     let caller_only = CompiledRule { http: Vec::new(), ..rule.clone() };
     if !access::matches(rules, &caller_only, asking) {
         let from: Vec<_> = rule.from.iter().map(ToString::to_string).collect();
@@ -410,7 +421,7 @@ fn non_deciding_reason(rules: &ServiceAccess, rule: &CompiledRule, asking: &Acce
     }
     if !access::matches(rules, rule, asking) {
         return match asking.http {
-            Some(_) => "the caller is, the request is not in http".to_owned(),
+            Some(_) => "the caller matches, but the request matches nothing in http".to_owned(),
             None => "it has http matches and the connection is opaque".to_owned(),
         };
     }
@@ -418,9 +429,11 @@ fn non_deciding_reason(rules: &ServiceAccess, rule: &CompiledRule, asking: &Acce
         (Mode::Audit, RuleKind::Allow) => "it matches, but mode = \"audit\" grants nothing".into(),
         (Mode::Audit, RuleKind::Deny) => "it matches, but mode = \"audit\" only counts".into(),
         (Mode::Enforce, RuleKind::Allow) => {
-            "it matches too; a deny or an earlier id decided".into()
+            "it also matches, but a deny rule or a rule with an earlier id decided".into()
         }
-        (Mode::Enforce, RuleKind::Deny) => "it matches too; an earlier id decided".into(),
+        (Mode::Enforce, RuleKind::Deny) => {
+            "it also matches, but a rule with an earlier id decided".into()
+        }
     }
 }
 
@@ -432,12 +445,12 @@ fn notes(
     let to = &query.to;
     if query.http.is_some() && !is_http {
         notes.push(format!(
-            "{to} declares no HTTP protocol, so requests are not told apart; add protocol = \"http\" to [service.{to}]"
+            "{to} declares no HTTP protocol, so its requests are not inspected; add protocol = \"http\" to [service.{to}]"
         ));
     }
     if query.http.is_none() && is_http {
         notes.push(format!(
-            "{to} speaks HTTP and no request is given: rules and routes with http matches are judged as for an opaque connection"
+            "{to} speaks HTTP and no request is given: rules and routes with http matches are evaluated as for an opaque connection"
         ));
     }
     let external =
@@ -450,7 +463,7 @@ fn notes(
         notes.push(format!("no instance of {name} is registered"));
     }
     if let Some(share) = routes.trace {
-        notes.push(format!("{share}% of the traces that begin with such calls are recorded"));
+        notes.push(format!("{share}% of the traces that start with such requests are sampled"));
     }
     if is_denied(state, caller) {
         notes.push(format!("{caller} is on the deny list: its connections are refused"));

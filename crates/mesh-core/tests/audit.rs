@@ -25,7 +25,10 @@ fn world_with_all_commands() -> World {
     world.apply_ok(&server(), CommandKind::InitMesh1(begin));
     tokens_and_servers(&mut world);
     nodes(&mut world);
-    world.apply_ok(&operator(&["*"]), with_request_id(policy(&[("orders.toml", POLICY), ("web.toml", "")], &[])));
+    world.apply_ok(
+        &operator(&["*"]),
+        with_request_id(policy(&[("orders.toml", POLICY), ("web.toml", "")], &[])),
+    );
     world.apply_ok(
         &admin(),
         policy(&[("orders.toml", "[[deny.orders]]\nfrom = [\"*\"]\n")], &["web.toml"]),
@@ -33,14 +36,20 @@ fn world_with_all_commands() -> World {
     for keep in [true, false] {
         let version = world.state.policy.version + 1;
         let by = operator(&["*"]);
-        world.apply_ok(&by, with_confirmation(policy(&[("web.toml", &format!("# {version}\n"))], &[]), 60_000));
+        world.apply_ok(
+            &by,
+            with_confirmation(policy(&[("web.toml", &format!("# {version}\n"))], &[]), 60_000),
+        );
         world.apply_ok(&by, with_request_id(CommandKind::EndTrial1(EndTrial1 { version, keep })));
     }
     world.apply_ok(&admin(), with_request_id(CommandKind::LogIn1(login("root", "alice", 8))));
     world.apply_ok(&admin(), with_request_id(tap("orders")));
     world.apply_ok(&operator(&["*"]), with_request_id(tap("web")));
     let why = "the role viewer lacks the permission Tap".to_owned();
-    world.apply_ok(&operator(&["web"]), with_request_id(CommandKind::TapDenied1(TapDenied1 { why })));
+    world.apply_ok(
+        &operator(&["web"]),
+        with_request_id(CommandKind::TapDenied1(TapDenied1 { why })),
+    );
     let identity = name("spiffe://td.mesh.internal/dc/dc1/node/n-9");
     for what in
         [Revoked::Identity(identity), Revoked::Key(key(8)), Revoked::Serial("0a".to_owned())]
@@ -102,7 +111,10 @@ fn nodes(world: &mut World) {
         SetNodeAddress1 { node: name("n-1"), address: name("fd00::1"), port: 7444, zone: None };
     world.apply_ok(&agent("n-1"), CommandKind::SetNodeAddress1(address));
     let policy = node_policy(&["web"]);
-    world.apply_ok(&admin(), with_request_id(CommandKind::SetNodePolicy1 { node: name("n-1"), policy }));
+    world.apply_ok(
+        &admin(),
+        with_request_id(CommandKind::SetNodePolicy1 { node: name("n-1"), policy }),
+    );
 }
 
 /// A node becomes suspect, is marked as gone, and is pruned a month later.
@@ -127,7 +139,10 @@ fn rotate_ca(world: &mut World) {
     world.apply_ok(&server(), step(1, CaStep::Acknowledge { missing }));
     world.apply_ok(&server(), step(1, CaStep::Activate));
     world.apply_ok(&server(), step(1, CaStep::Retire));
-    world.apply_ok(&admin(), with_request_id(stage_compromised(&world.state, 2, &[key(71), key(72)])));
+    world.apply_ok(
+        &admin(),
+        with_request_id(stage_compromised(&world.state, 2, &[key(71), key(72)])),
+    );
 }
 
 #[test]
@@ -156,7 +171,7 @@ fn audit_log_matches_golden_file() {
         std::fs::write(&path, &text).unwrap();
     }
     let golden = std::fs::read_to_string(&path).unwrap_or_default();
-    assert!(text == golden, "the texts changed, which takes a new feature level:\n{text}");
+    assert!(text == golden, "the audit texts changed, which requires a new feature level:\n{text}");
 }
 
 /// The log contains neither the hash of a token's secret nor a sealed key.
@@ -168,7 +183,7 @@ fn no_secret_is_in_the_audit_log() {
     assert!(!log.contains(&key(9).to_string()), "the hash of a secret");
     assert!(
         log.contains(&key(1).to_string()),
-        "keys of nodes are public, and show how one would look"
+        "node keys are public, and show that a leaked hash would be found"
     );
     let sealed = [world.state.mesh.as_ref().unwrap().ca.root_key.0.as_slice(), &[0xfe; 4]];
     for key in sealed {

@@ -304,7 +304,7 @@ fn every_golden_file_has_a_sample() {
     for entry in std::fs::read_dir(path("x").parent().unwrap()).unwrap() {
         let entry = entry.unwrap();
         let file = entry.file_name().into_string().unwrap();
-        assert!(names.contains(&file), "{file}: a kind was in use once and must still be read");
+        assert!(names.contains(&file), "{file}: a released command kind must remain decodable");
     }
 }
 
@@ -319,7 +319,7 @@ fn unknown_fields_are_errors_at_any_depth() {
             let table = changed.pointer_mut(&path).and_then(Value::as_object_mut).unwrap();
             table.insert("later".to_owned(), json!({ "later": [1] }));
             let read = serde_json::from_value::<Command>(changed);
-            assert!(read.is_err(), "{name}: a field more at {path:?} is not seen");
+            assert!(read.is_err(), "{name}: an unknown field at {path:?} was accepted");
             tried += 1;
         }
     }

@@ -67,5 +67,5 @@ fn apply_and_compile_give_the_same_bytes_in_every_process() {
             assert!(mine == theirs, "{} differ", &mine[..8]);
         }
     }
-    assert!(own.len() > 100_000, "the logs did something");
+    assert!(own.len() > 100_000, "the logs changed the state");
 }

@@ -66,7 +66,7 @@ impl BodyOutcome {
 #[non_exhaustive]
 pub enum BodyError {
     /// The connection closed within the body, or moved on to the next message.
-    #[error("connection ended within a body")]
+    #[error("connection closed before the end of the body")]
     Incomplete,
     /// The body's framing is invalid.
     #[error("body is malformed: {0}")]
@@ -153,7 +153,7 @@ impl Drop for RecvBody {
 
 impl fmt::Debug for BodyOutcome {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Fate").field("turn", &self.turn).finish_non_exhaustive()
+        f.debug_struct("BodyOutcome").field("turn", &self.turn).finish_non_exhaustive()
     }
 }
 

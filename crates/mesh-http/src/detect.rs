@@ -82,8 +82,11 @@ mod tests {
     use super::*;
     use crate::testing::FUTURE_CACHE;
 
-    const CONFIG: Config<'_> =
-        Config { rest: Duration::from_secs(5), head: Duration::from_secs(1), places: &FUTURE_CACHE };
+    const CONFIG: Config<'_> = Config {
+        rest: Duration::from_secs(5),
+        head: Duration::from_secs(1),
+        places: &FUTURE_CACHE,
+    };
 
     #[tokio::test]
     async fn detection_replays_bytes_for_any_split() {
@@ -111,7 +114,8 @@ mod tests {
                 };
                 let closing = CancellationToken::new();
                 let looking = async {
-                    let (spoken, mut raw) = detect_protocol(server, &CONFIG, &closing).await.unwrap();
+                    let (spoken, mut raw) =
+                        detect_protocol(server, &CONFIG, &closing).await.unwrap();
                     let mut all = Vec::new();
                     raw.read_to_end(&mut all).await.unwrap();
                     (spoken, all)

@@ -30,7 +30,7 @@ pub fn of_request(version: Version, fields: &Fields) -> Result<Framing, Reject> 
         (Some(length), None, None, _) => match parse_length(length) {
             Some(0) => Ok(Framing::None),
             Some(length) => Ok(Framing::Length(length)),
-            None => Err(Reject::bad("Content-Length is no number")),
+            None => Err(Reject::bad("Content-Length is not a number")),
         },
         (Some(_), Some(_), _, _) => Err(Reject::bad("Content-Length is given more than once")),
         (Some(_), None, Some(_), _) => {

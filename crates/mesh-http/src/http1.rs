@@ -18,7 +18,7 @@ mod writer;
 pub use client::{Client, SendError, Sent, connect};
 pub use raw::Raw;
 pub(crate) use server::FutureCacheSlot;
-pub use server::{Config, Outcome, FutureCache, Served, serve};
+pub use server::{Config, FutureCache, Outcome, Served, serve};
 
 pub use crate::message::upgrade::{Upgrade, offered_protocols, protocols};
 

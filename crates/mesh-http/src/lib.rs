@@ -117,7 +117,7 @@ impl Reject {
     const TOO_MANY_FIELDS: Self = Self::too_large("more than 900 header fields");
     const VALUE_TOO_LARGE: Self = Self::too_large("a header's value has more than 65535 bytes");
     const TARGET_TOO_LONG: Self =
-        Self { status: StatusCode::URI_TOO_LONG, why: "target has more than 65535 bytes" };
+        Self { status: StatusCode::URI_TOO_LONG, why: "request target is longer than 65535 bytes" };
 }
 
 /// A byte stream that carries HTTP.

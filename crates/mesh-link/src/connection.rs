@@ -24,7 +24,7 @@ use crate::frame::{Decoder, Frame};
 use crate::head::Open;
 use crate::limits::{BUSY_STREAMS_MAX, HEADS_MAX, Limits, PENDING_OUTPUT_MAX, PINGS_MAX};
 use crate::settings::Settings;
-use crate::stream::{Stream, SendTail};
+use crate::stream::{SendTail, Stream};
 
 /// The local side of a link. Only clients open streams.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -422,7 +422,7 @@ impl Connection {
     /// Removes a stream that was never accepted, along with its data.
     fn forget(&mut self, id: u32) {
         if let Some(mut stream) = self.streams.remove(&id) {
-            debug_assert!(!stream.active, "only a stream that is over is forgotten");
+            debug_assert!(!stream.active, "only a closed stream may be removed");
             self.release_unread(stream.recv.data.clear());
             self.shrink_tables(BUSY_STREAMS_MAX);
         }

@@ -17,8 +17,8 @@ use crate::connection::{Connection, Role};
 use crate::error::LinkError;
 use crate::handle::{LinkClient, LinkServer};
 use crate::limits::{
-    CLOSE_TIMEOUT, IDLE_WAKE_INTERVAL, LINGER_BYTES_MAX, LINGER_READ_COST_MIN, Limits, READ_PER_TURN,
-    WRITES_PER_TURN,
+    CLOSE_TIMEOUT, IDLE_WAKE_INTERVAL, LINGER_BYTES_MAX, LINGER_READ_COST_MIN, Limits,
+    READ_PER_TURN, WRITES_PER_TURN,
 };
 use crate::output::Slices;
 

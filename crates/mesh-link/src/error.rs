@@ -96,7 +96,7 @@ pub enum LinkError {
     #[error("setting {id} is {found}, expected {min} to {max}")]
     Setting { id: u16, found: u32, min: u32, max: u32 },
     /// A frame that is not allowed in the current state of the link or stream.
-    #[error("frame of kind {kind:#04x} on stream {stream}, where it may not come")]
+    #[error("unexpected frame of kind {kind:#04x} on stream {stream}")]
     State { kind: u8, stream: u32 },
     /// The peer sent more than its credit.
     #[error("stream {stream} got {found} bytes, expected at most the {window} of its window")]
@@ -110,7 +110,7 @@ pub enum LinkError {
 
     // Local rejections. Nothing was sent.
     /// The peer's concurrent stream limit is reached.
-    #[error("link carries {max} streams, the most its peer takes")]
+    #[error("link is at its peer's limit of {max} concurrent streams")]
     TooManyStreams { max: u32 },
     /// The link is draining.
     #[error("link takes no new streams")]
@@ -125,7 +125,7 @@ pub enum LinkError {
     #[error("head cannot be sent: {0}")]
     BadHead(&'static str),
     /// An operation that the stream's state does not allow. This is a bug in the caller.
-    #[error("stream cannot do this now: {0}")]
+    #[error("invalid operation on stream: {0}")]
     Misuse(&'static str),
 
     // Terminations.

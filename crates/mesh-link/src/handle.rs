@@ -233,7 +233,9 @@ impl Responder {
         }
         let first = poll_fn(|cx| Poll::Ready(body.poll_part(cx))).await;
         match first {
-            Poll::Ready(Some(Ok(Part::Data(data)))) if data.len() <= INLINE_BODY_MAX && body.is_end() => {
+            Poll::Ready(Some(Ok(Part::Data(data))))
+                if data.len() <= INLINE_BODY_MAX && body.is_end() =>
+            {
                 self.send_whole(head, data).map_err(SendBodyError::Link)
             }
             first => {
@@ -363,4 +365,4 @@ impl Drop for RecvHalf {
     }
 }
 
-const ALREADY_RESPONDED: LinkError = LinkError::Misuse("stream was answered");
+const ALREADY_RESPONDED: LinkError = LinkError::Misuse("stream already has a response");

@@ -10,7 +10,7 @@ use mesh_http::Transport;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_util::io::poll_read_buf;
 
-use crate::limits::{LARGE_READ_MIN, AHEAD_SIZE};
+use crate::limits::{AHEAD_SIZE, LARGE_READ_MIN};
 
 /// A buffered transport for use below TLS, which otherwise reads 4 KiB per system call regardless
 /// of how much is available. It holds no buffer while idle.
@@ -128,6 +128,6 @@ mod tests {
             seen.extend_from_slice(&part[..len]);
         }
         assert!(seen == sent, "{} bytes of {}", seen.len(), sent.len());
-        assert_eq!(ahead.rest.capacity(), 0, "nothing is held at the end");
+        assert_eq!(ahead.rest.capacity(), 0, "no buffer is held at EOF");
     }
 }

@@ -326,8 +326,11 @@ mod tests {
         type Transfers = &'static [(u64, u32, bool)];
         let cases: [(&str, Transfers); 5] = [
             ("one large body", &[(0, BULK_BYTES - 1, false), (5, 1, true)]),
-            ("a trickle for long", &[(0, BULK_BYTES / 2, false), (1_000, BULK_BYTES / 2, false)]),
-            ("it goes on", &[(0, BULK_BYTES, true), (1_100, 10, true), (1_900, BULK_BYTES, true)]),
+            ("slow trickle", &[(0, BULK_BYTES / 2, false), (1_000, BULK_BYTES / 2, false)]),
+            (
+                "sustained transfer",
+                &[(0, BULK_BYTES, true), (1_100, 10, true), (1_900, BULK_BYTES, true)],
+            ),
             ("it slows down", &[(0, BULK_BYTES, true), (1_100, 10, true), (2_200, 10, false)]),
             (
                 "it pauses",
@@ -340,7 +343,11 @@ mod tests {
             for (after, bytes, want) in moves {
                 count += burst.count(began + Duration::from_millis(*after), *bytes);
                 assert_eq!(burst.bulk, *want, "{name}, after {after} ms");
-                assert_eq!(count, i32::from(*want), "{name}, after {after} ms: it is counted once");
+                assert_eq!(
+                    count,
+                    i32::from(*want),
+                    "{name}, after {after} ms: the stream is counted once"
+                );
             }
         }
     }

@@ -197,7 +197,8 @@ async fn blocked_sender_times_out_without_blocking_other_streams() {
     let (sink, response) = client.open_http(&request("/fast"), false).unwrap();
     let body = Bytes::from(vec![7; 2 << 20]);
     let send = tokio::spawn(sink.send_body(TestBody::full(body.clone())));
-    let got = within_timeout(collect(within_timeout(response).await.unwrap().1)).await.unwrap().data;
+    let got =
+        within_timeout(collect(within_timeout(response).await.unwrap().1)).await.unwrap().data;
     assert!(got == body);
     send.await.unwrap().unwrap();
     drop((unread, slow, _response, client));
@@ -239,7 +240,7 @@ async fn drained_link_is_read_until_peer_finishes() {
         Frame::Window { stream: 0, credit: 1 }.encode(&mut wire, &floor).unwrap();
         for _ in 0..3 {
             tokio::time::sleep(CLOSE_TIMEOUT * 4 / 5).await;
-            far.write_all(&wire).await.expect("it is read still");
+            far.write_all(&wire).await.expect("the link is still being read");
         }
         let far = Some(far).filter(|_| !leaves);
         assert_eq!(within_timeout(outcome).await.unwrap(), Ok(()), "leaves: {leaves}");
@@ -410,7 +411,7 @@ async fn idle_link_releases_buffers_after_burst() {
     within_timeout(std::future::poll_fn(|cx| {
         for driver in [&mut near, &mut far] {
             let ended = std::pin::Pin::new(driver).poll(cx);
-            assert!(ended.is_pending(), "the link stays: {ended:?}");
+            assert!(ended.is_pending(), "the link should stay open: {ended:?}");
         }
         most = most.max(near.held() + far.held());
         while let std::task::Poll::Ready(next) = burst.poll_join_next(cx) {
@@ -427,7 +428,7 @@ async fn idle_link_releases_buffers_after_burst() {
         if rests { std::task::Poll::Ready(()) } else { std::task::Poll::Pending }
     }))
     .await;
-    assert!(most > 64 << 10, "{most} at most");
+    assert!(most > 64 << 10, "peak buffer size was {most}");
     drop((near, far));
     within_timeout(echoing).await.unwrap();
 }
@@ -455,7 +456,7 @@ async fn reading_pauses_when_client_stops_reading_responses() {
                 return (stream, writer);
             }
         }
-        panic!("all of it was read");
+        panic!("the server read every request");
     });
     let most = std::cell::Cell::new(0);
     let mut driving = std::pin::pin!(std::future::poll_fn(|cx| {
@@ -472,7 +473,7 @@ async fn reading_pauses_when_client_stops_reading_responses() {
     let taking = async {
         let mut space = vec![0; 64 << 10];
         for _ in 0..100 {
-            assert!(reader.read(&mut space).await.unwrap() > 0, "answers come");
+            assert!(reader.read(&mut space).await.unwrap() > 0, "responses should arrive");
         }
         writer.write_all(&[0; 1]).await.unwrap();
     };

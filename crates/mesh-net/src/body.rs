@@ -10,7 +10,7 @@ use hyper::body::Body;
 
 /// The error for a body that does not have its declared length.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("only {found} of {announced} bytes came")]
+#[error("body is truncated: received {found} of {announced} bytes")]
 pub struct TruncatedBody {
     /// The number of bytes received.
     pub found: u64,

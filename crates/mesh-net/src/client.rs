@@ -37,7 +37,7 @@ pub use crate::compat::client_aliases::*;
 pub use builder::{ClientBuilder, Trust};
 pub use duplex::{StreamReceiver, StreamSender};
 pub use error::{ClientError, ErrorKind};
-pub use request::{Response, Client, Consistency, ReadOptions, Wait};
+pub use request::{Client, Consistency, ReadOptions, Response, Wait};
 pub use tap::TapStream;
 pub use watch::Watch;
 

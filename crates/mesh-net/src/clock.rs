@@ -5,7 +5,7 @@ use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use mesh_core::time::UnixMillis;
 
-use crate::limits::clock::{READING_CACHED_FOR, READ_WITHIN};
+use crate::limits::clock::{READ_WITHIN, READING_CACHED_FOR};
 
 /// Returns the current time. A clock set before 1970 reads as 0.
 pub fn now() -> UnixMillis {
@@ -27,7 +27,8 @@ pub fn of(instant: Instant) -> UnixMillis {
         static LAST_READING: Cell<Option<(Instant, u64)>> = const { Cell::new(None) };
     }
     let since = |(then, ns): (Instant, u64)| {
-        let passed = instant.checked_duration_since(then).filter(|passed| *passed < READING_CACHED_FOR)?;
+        let passed =
+            instant.checked_duration_since(then).filter(|passed| *passed < READING_CACHED_FOR)?;
         Some(ns.saturating_add(passed.subsec_nanos().into()))
     };
     let ns = LAST_READING.get().and_then(since).unwrap_or_else(|| {
@@ -53,7 +54,7 @@ mod tests {
         assert!((0..100).any(is_ahead));
         assert!(of(Instant::now()).0.abs_diff(now().0) < 10_000);
         let far = of(Instant::now() + Duration::from_secs(60));
-        assert!((first..=now()).contains(&far), "the clock is read anew");
+        assert!((first..=now()).contains(&far), "the clock is read again");
     }
 
     #[test]

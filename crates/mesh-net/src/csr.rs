@@ -15,10 +15,10 @@ use crate::pem;
 #[non_exhaustive]
 pub enum CsrError {
     /// The system's random source or the crypto library failed.
-    #[error("cannot make a key or sign with it")]
+    #[error("cannot generate a key or sign with it")]
     Crypto,
     /// The key has the wrong type or encoding.
-    #[error("private key is not PKCS#8 of an ECDSA key on P-256")]
+    #[error("private key is not a PKCS#8 ECDSA P-256 key")]
     Key,
 }
 

@@ -29,7 +29,7 @@ pub enum FileError {
         source: io::Error,
     },
     /// The file exceeds its size limit.
-    #[error("{} has more bytes than {max}", path.display())]
+    #[error("{} is larger than {max} bytes", path.display())]
     TooLarge {
         /// The file's path.
         path: PathBuf,
@@ -46,7 +46,7 @@ pub enum FileError {
     },
     /// A key file is accessible to other users.
     #[error(
-        "{} has mode {mode:04o}, expected 0600: others may know this key; make a new one, or `chmod 600` it if nobody can have read it",
+        "{} has mode {mode:04o}, expected 0600: other users may have read this key; create a new one, or `chmod 600` it if you are sure that they have not",
         path.display()
     )]
     Exposed {
@@ -99,11 +99,11 @@ pub fn read_checked(path: &Path, max: u64) -> Result<Vec<u8>, FileError> {
     let overhead = (MAGIC.len() + HASH_BYTES) as u64;
     let mut bytes = read_bounded(path, max.saturating_add(overhead))?;
     let damaged = |what| FileError::Damaged { path: path.to_owned(), what };
-    let rest = bytes.strip_prefix(&MAGIC).ok_or_else(|| damaged("it does not begin as one"))?;
+    let rest = bytes.strip_prefix(&MAGIC).ok_or_else(|| damaged("its header is invalid"))?;
     let (sum, body) =
-        rest.split_first_chunk::<HASH_BYTES>().ok_or_else(|| damaged("it is cut off"))?;
+        rest.split_first_chunk::<HASH_BYTES>().ok_or_else(|| damaged("it is truncated"))?;
     if hash::sha256(body) != *sum {
-        return Err(damaged("its checksum differs"));
+        return Err(damaged("its checksum does not match"));
     }
     bytes.drain(..MAGIC.len() + HASH_BYTES);
     Ok(bytes)
@@ -128,7 +128,7 @@ pub fn read_checked_key(path: &Path, max: u64) -> Result<Vec<u8>, FileError> {
 }
 
 fn check_private(path: &Path) -> Result<(), FileError> {
-    let failed = |source| FileError::Io { action: "look at", path: path.to_owned(), source };
+    let failed = |source| FileError::Io { action: "stat", path: path.to_owned(), source };
     let mode = fs::metadata(path).map_err(failed)?.permissions().mode() & 0o777;
     if mode & 0o077 == 0 { Ok(()) } else { Err(FileError::Exposed { path: path.to_owned(), mode }) }
 }

@@ -193,7 +193,7 @@ mod tests {
         let journal = Journal::at(&path, "meshd".to_owned()).unwrap();
         let began = Instant::now();
         tracing::subscriber::with_default(tracing_subscriber::registry().with(journal), || {
-            (0..2_000).for_each(|number| tracing::info!(number, "a line for nobody"));
+            (0..2_000).for_each(|number| tracing::info!(number, "a line that is never read"));
         });
         // Otherwise every line would wait for the full timeout.
         assert!(began.elapsed() < SEND_WITHIN * 100, "{:?}", began.elapsed());

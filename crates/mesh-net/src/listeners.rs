@@ -126,7 +126,7 @@ impl Listeners {
                     state.kept.insert(place.clone());
                     state.given.insert(place, socket);
                 }
-                None => tracing::warn!("a socket that was kept listens nowhere: it is closed"),
+                None => tracing::warn!("closing an inherited socket that is not listening"),
             }
         }
     }
@@ -186,7 +186,10 @@ impl Listeners {
         let socket = match state.given.remove(&place) {
             Some(socket) => socket,
             None => match make() {
-                Err(why) if why.kind() == io::ErrorKind::AddrInUse && state.close_conflicting(&place) => {
+                Err(why)
+                    if why.kind() == io::ErrorKind::AddrInUse
+                        && state.close_conflicting(&place) =>
+                {
                     retry_until_free(make)?
                 }
                 made => made?,
@@ -231,7 +234,7 @@ impl Listeners {
             match notify::store_fd(&place.name(), socket.as_fd()) {
                 Ok(()) => drop(self.lock().kept.insert(place)),
                 Err(error) => {
-                    tracing::warn!(%error, "the service manager was not told of a socket");
+                    tracing::warn!(%error, "cannot store a socket in systemd");
                     return;
                 }
             }
@@ -247,7 +250,10 @@ impl Listeners {
     /// Closes the inherited sockets that this process does not use.
     pub fn close_unclaimed(&self) {
         for place in std::mem::take(&mut self.lock().given).into_keys() {
-            tracing::info!(socket = place.name(), "nobody listens on this any more: closed");
+            tracing::info!(
+                socket = place.name(),
+                "closed an inherited socket that is no longer used"
+            );
         }
     }
 
@@ -291,7 +297,8 @@ impl ListenersState {
             return (Vec::new(), Vec::new());
         }
         let new = self.open.iter().filter(|(place, _)| !self.kept.contains(place));
-        let copy = |(place, fd): (&ListenAddress, &OwnedFd)| Some((place.clone(), fd.try_clone().ok()?));
+        let copy =
+            |(place, fd): (&ListenAddress, &OwnedFd)| Some((place.clone(), fd.try_clone().ok()?));
         (new.filter_map(copy).collect(), self.gone().cloned().collect())
     }
 

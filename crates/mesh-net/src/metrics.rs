@@ -87,10 +87,13 @@ pub fn encode(registry: &Registry, format: Format) -> Result<MetricsResponse, Me
         text::encode(&mut text, registry).map(|()| text)
     };
     Ok(match format {
-        Format::Text => MetricsResponse { kind: TEXT, body: to_prometheus_text(&openmetrics()?)?.into() },
+        Format::Text => {
+            MetricsResponse { kind: TEXT, body: to_prometheus_text(&openmetrics()?)?.into() }
+        }
         Format::OpenMetrics => MetricsResponse { kind: OPENMETRICS, body: openmetrics()?.into() },
         Format::Protobuf => {
-            let body = prometheus_protobuf::encode_to_vec(registry).map_err(MetricsEncodeError::Protobuf)?;
+            let body = prometheus_protobuf::encode_to_vec(registry)
+                .map_err(MetricsEncodeError::Protobuf)?;
             MetricsResponse { kind: PROTOBUF, body }
         }
     })
@@ -167,7 +170,7 @@ pub fn register(registry: &mut Registry, version: &'static str) {
 /// Registers `mesh_build_info`.
 pub fn register_build(registry: &mut Registry, version: &'static str) {
     let build = Info::new(vec![("version", version)]);
-    registry.register("mesh_build", "The release that runs", build);
+    registry.register("mesh_build", "The running version", build);
 }
 
 /// Registers the `process_*` metrics.
@@ -185,7 +188,7 @@ struct ProcessCollector {
 
 impl Collector for ProcessCollector {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        let help = "Processor time used";
+        let help = "Total CPU time used";
         let counter = ConstCounter::new(processor_seconds());
         let of = encoder.encode_descriptor(
             "process_cpu_seconds",
@@ -195,16 +198,21 @@ impl Collector for ProcessCollector {
         )?;
         counter.encode(of)?;
         let started = self.started.as_secs_f64();
-        gauge(&mut encoder, "process_start_time_seconds", "When it began, in Unix time", started)?;
+        gauge(
+            &mut encoder,
+            "process_start_time_seconds",
+            "Start time of the process since the Unix epoch",
+            started,
+        )?;
         let files = fs::read_dir("/proc/self/fd").map_or(0, Iterator::count);
         let files = i64::try_from(files).unwrap_or(i64::MAX);
-        gauge(&mut encoder, "process_open_fds", "Files and connections open", files)?;
+        gauge(&mut encoder, "process_open_fds", "Number of open file descriptors", files)?;
         let most = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
         let most = i64::try_from(most).unwrap_or(i64::MAX);
-        gauge(&mut encoder, "process_max_fds", "How many there may be", most)?;
+        gauge(&mut encoder, "process_max_fds", "Maximum number of open file descriptors", most)?;
         let memory = fs::read_to_string("/proc/self/status").unwrap_or_default();
         let memory = resident_bytes(&memory).unwrap_or_default();
-        gauge(&mut encoder, "process_resident_memory_bytes", "Memory in use", memory)
+        gauge(&mut encoder, "process_resident_memory_bytes", "Resident memory size", memory)
     }
 }
 
@@ -271,9 +279,7 @@ mod tests {
         register(&mut registry, "1");
         let page = encode(&registry, Format::Text).unwrap();
         let text = page.text().unwrap();
-        let build = "# HELP mesh_build_info The release that runs.\n\
-            # TYPE mesh_build_info gauge\n\
-            mesh_build_info{version=\"1\"} 1\n";
+        let build = "# HELP mesh_build_info The running version.\n# TYPE mesh_build_info gauge\nmesh_build_info{version=\"1\"} 1\n";
         assert!(page.kind == TEXT && text.starts_with(build), "{text}");
         assert!(text.contains("# TYPE process_cpu_seconds_total counter\n"), "{text}");
     }

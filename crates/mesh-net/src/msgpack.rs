@@ -10,13 +10,13 @@ pub use crate::limits::pack::DEPTH_MAX;
 #[derive(Debug, thiserror::Error)]
 pub enum PackError {
     /// The value cannot be represented in MessagePack.
-    #[error("cannot write as MessagePack")]
+    #[error("cannot encode as MessagePack")]
     Write(#[source] rmp_serde::encode::Error),
     /// The bytes do not decode as the expected type.
-    #[error("not the MessagePack expected")]
+    #[error("cannot decode MessagePack")]
     Read(#[source] rmp_serde::decode::Error),
     /// Extra bytes follow the value.
-    #[error("{0} bytes behind the value, expected 0")]
+    #[error("{0} trailing bytes after the value, expected 0")]
     Trailing(usize),
 }
 

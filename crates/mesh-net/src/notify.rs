@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use sd_notify::NotifyState;
 
-use crate::limits::notify::{REPEATED_TIMEOUT, ONE_SHOT_TIMEOUT};
+use crate::limits::notify::{ONE_SHOT_TIMEOUT, REPEATED_TIMEOUT};
 
 /// Notifies systemd that the daemon is ready.
 pub fn ready() {
@@ -82,7 +82,7 @@ pub async fn watchdog<F: Future<Output = bool>>(healthy: impl Fn() -> F) {
         if healthy().await {
             send(&[NotifyState::Watchdog], REPEATED_TIMEOUT);
         } else {
-            tracing::warn!("unhealthy, the watchdog is not fed");
+            tracing::warn!("unhealthy, skipping the systemd watchdog ping");
         }
     }
 }
@@ -94,9 +94,9 @@ fn send(state: &[NotifyState<'_>], patience: Duration) {
     match send_datagram(&place, &lines, &[], patience) {
         Ok(()) => {}
         Err(error) if error.kind() == io::ErrorKind::WouldBlock && patience == REPEATED_TIMEOUT => {
-            tracing::debug!("the service manager does not read");
+            tracing::debug!("systemd is not reading notifications");
         }
-        Err(error) => tracing::warn!(%error, "cannot notify the service manager"),
+        Err(error) => tracing::warn!(%error, "cannot notify systemd"),
     }
 }
 
@@ -137,17 +137,25 @@ mod tests {
         let (say, heard) = mpsc::channel();
         // Use a separate thread, so that blocking forever fails the test.
         std::thread::spawn(move || {
-            let status =
-                |number| send_datagram(place.as_os_str(), &format!("STATUS={number}\n"), &[], REPEATED_TIMEOUT);
+            let status = |number| {
+                send_datagram(
+                    place.as_os_str(),
+                    &format!("STATUS={number}\n"),
+                    &[],
+                    REPEATED_TIMEOUT,
+                )
+            };
             let told =
                 (0..).find_map(|number| status(number).err().map(|why| (number, why.kind())));
-            let once = send_datagram(place.as_os_str(), "STOPPING=1\n", &[], Duration::from_millis(50));
+            let once =
+                send_datagram(place.as_os_str(), "STOPPING=1\n", &[], Duration::from_millis(50));
             say.send((told, once.map_err(|why| why.kind())))
         });
-        let (told, once) = heard.recv_timeout(Duration::from_secs(20)).expect("it waits");
+        let (told, once) =
+            heard.recv_timeout(Duration::from_secs(20)).expect("the sender is blocked");
         let (told, why) = told.unwrap();
         assert_eq!((why, once), (io::ErrorKind::WouldBlock, Err(io::ErrorKind::WouldBlock)));
-        assert!(told > 0, "nothing was told");
+        assert!(told > 0, "no notification was sent");
         let mut buffer = [0; 64];
         for number in 0..told {
             let len = socket.recv(&mut buffer).unwrap();

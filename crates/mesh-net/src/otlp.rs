@@ -24,8 +24,8 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::files::{FileError, read_bounded};
 use crate::limits::otlp::{
-    ANSWER_BYTES_MAX, AUTHORITIES_BYTES_MAX, BATCH_MAX, BATCH_WAIT, HEADERS_BYTES_MAX, FINAL_FLUSH_TIMEOUT,
-    POLL_EVERY, PAUSE, PAUSE_MAX, TRIES, WARN_EVERY,
+    ANSWER_BYTES_MAX, AUTHORITIES_BYTES_MAX, BATCH_MAX, BATCH_WAIT, FINAL_FLUSH_TIMEOUT,
+    HEADERS_BYTES_MAX, PAUSE, PAUSE_MAX, POLL_EVERY, TRIES, WARN_EVERY,
 };
 use crate::telemetry::Chain;
 
@@ -65,10 +65,10 @@ impl Collector {
 #[derive(Debug, thiserror::Error)]
 pub enum OtlpError {
     /// A required file cannot be read.
-    #[error("cannot use the file that the settings name")]
+    #[error("cannot read a file named in the OTLP settings")]
     File(#[from] FileError),
     /// The headers file has an invalid line.
-    #[error("line {line} of {} is no header, expected such as authorization: Bearer ...", path.display())]
+    #[error("line {line} of {} is not a header, expected the form authorization: Bearer ...", path.display())]
     Header {
         /// The file's path.
         path: PathBuf,
@@ -82,10 +82,10 @@ pub enum OtlpError {
     #[error("cannot set up TLS")]
     Tls(#[source] rustls::Error),
     /// The collector is unreachable or did not respond.
-    #[error("the collector gave no answer")]
+    #[error("the collector did not respond")]
     Unanswered(#[source] reqwest::Error),
     /// The collector rejected the whole batch.
-    #[error("the collector answered {status}, expected 200")]
+    #[error("the collector responded with {status}, expected 200")]
     Refused {
         /// The response status.
         status: StatusCode,
@@ -183,10 +183,10 @@ impl Exporter {
             *leaving = None;
             match &sent {
                 Ok(_) if is_well => {}
-                Ok(_) => tracing::info!(path, "the collector takes telemetry again"),
+                Ok(_) => tracing::info!(path, "the collector is accepting telemetry again"),
                 Err(_) if !is_well => lost(count),
                 Err(why) => {
-                    tracing::warn!(path, error = %Chain(why), "telemetry is lost");
+                    tracing::warn!(path, error = %Chain(why), "telemetry export failed, dropping data");
                     lost(count);
                 }
             }

@@ -34,7 +34,7 @@ impl Files {
     pub fn json(&mut self, name: &str, value: &impl Serialize) {
         match json(value) {
             Ok(text) => self.put(name, &text),
-            Err(why) => self.put(name, &format!("this cannot be written: {why}")),
+            Err(why) => self.put(name, &format!("cannot serialize this file: {why}")),
         }
     }
 
@@ -44,7 +44,7 @@ impl Files {
         while !text.is_char_boundary(from) {
             from += 1;
         }
-        let mark = if from == 0 { "" } else { "(the beginning is left out)\n" };
+        let mark = if from == 0 { "" } else { "(the beginning is truncated)\n" };
         self.0.insert(name.to_owned(), format!("{mark}{}", &text[from..]));
     }
 

@@ -208,7 +208,8 @@ impl Settings {
                 continue;
             };
             if let (Kind::TextOrTables(keys), DeValue::Table(all)) = (known.kind, value.get_ref()) {
-                let tables = all.iter().map(|(key, value)| self.read_named_table(keys, key, value, wrong));
+                let tables =
+                    all.iter().map(|(key, value)| self.read_named_table(keys, key, value, wrong));
                 let tables = tables.collect();
                 self.tables.insert(known.name, tables);
             } else if let Some(given) = self.raw_value(known, value, wrong) {
@@ -218,7 +219,9 @@ impl Settings {
     }
 
     /// Converts `value` to the raw value of the key `known`, or records a type mismatch.
-    fn raw_value(&self, known: &Key, value: &Value<'_>, wrong: &mut Vec<SettingProblem>) -> Option<RawValue> {
+    fn raw_value(
+        &self, known: &Key, value: &Value<'_>, wrong: &mut Vec<SettingProblem>,
+    ) -> Option<RawValue> {
         let text = as_text(known.kind, value);
         if text.is_none() {
             wrong.push(self.at(value.span(), mismatch(known)));
@@ -236,14 +239,20 @@ impl Settings {
         if let DeValue::Table(table) = value.get_ref() {
             for (key, value) in table {
                 match keys.iter().find(|known| *known.name == **key.get_ref()) {
-                    None => wrong.push(self.at(key.span(), unknown_key_message(keys, key.get_ref()))),
+                    None => {
+                        wrong.push(self.at(key.span(), unknown_key_message(keys, key.get_ref())))
+                    }
                     Some(known) => {
-                        given.extend(self.raw_value(known, value, wrong).map(|own| (known.name, own)));
+                        given.extend(
+                            self.raw_value(known, value, wrong).map(|own| (known.name, own)),
+                        );
                     }
                 }
             }
         } else {
-            wrong.push(self.at(value.span(), format!("{name} has another type, expected a table")));
+            wrong.push(
+                self.at(value.span(), format!("{name} has the wrong type, expected a table")),
+            );
         }
         NamedTable { name, span, given }
     }
@@ -270,9 +279,9 @@ fn mismatch(key: &Key) -> String {
         Kind::Text => "a string",
         Kind::List => "a list of strings",
         Kind::Number => "a number",
-        Kind::TextOrTables(_) => "a string, or tables with names,",
+        Kind::TextOrTables(_) => "a string, or named tables,",
     };
-    format!("{} has another type, expected {expected} such as {}", key.name, key.example)
+    format!("{} has the wrong type, expected {expected} such as {}", key.name, key.example)
 }
 
 /// All problems found in the settings.

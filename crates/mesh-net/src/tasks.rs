@@ -135,7 +135,9 @@ impl<E: std::error::Error + Send + 'static> Tasks<E> {
         first.or(slow).map_or(Ok(()), Err)
     }
 
-    fn record_exit(&mut self, ended: Result<(Id, Result<(), E>), JoinError>) -> Option<TaskError<E>> {
+    fn record_exit(
+        &mut self, ended: Result<(Id, Result<(), E>), JoinError>,
+    ) -> Option<TaskError<E>> {
         let id = ended.as_ref().map_or_else(JoinError::id, |(id, _)| *id);
         let name = self.names.remove(&id).unwrap_or("unknown");
         match ended {
@@ -148,7 +150,7 @@ impl<E: std::error::Error + Send + 'static> Tasks<E> {
 }
 
 fn panic_text(error: JoinError) -> String {
-    let Ok(payload) = error.try_into_panic() else { return "cut off".to_owned() };
+    let Ok(payload) = error.try_into_panic() else { return "aborted".to_owned() };
     payload
         .downcast::<String>()
         .map(|text| *text)

@@ -52,7 +52,9 @@ pub enum TelemetryError {
     #[error("log format is {0:?}, expected \"text\" or \"json\"")]
     Format(String),
     /// The log filter is invalid.
-    #[error("log level is {found:?}, expected such as \"info\" or \"mesh_net=debug,info\"")]
+    #[error(
+        "log level is {found:?}, expected a filter such as \"info\" or \"mesh_net=debug,info\""
+    )]
     Level {
         /// The invalid filter.
         found: String,
@@ -61,7 +63,7 @@ pub enum TelemetryError {
         source: tracing_subscriber::filter::ParseError,
     },
     /// A global subscriber is already installed.
-    #[error("cannot set up logs")]
+    #[error("cannot set up logging")]
     Init(#[source] tracing_subscriber::util::TryInitError),
 }
 
@@ -89,8 +91,10 @@ pub fn init_at(format: LogFormat, level: &str) -> Result<(), TelemetryError> {
     if to_journal && format == LogFormat::Text {
         // If the journal's socket is unavailable, lines still reach it through standard error.
         if let Ok(journal) = Journal::open() {
-            let kept =
-                tracing_subscriber::fmt::layer().with_writer(MakeBufferWriter).with_ansi(false).without_time();
+            let kept = tracing_subscriber::fmt::layer()
+                .with_writer(MakeBufferWriter)
+                .with_ansi(false)
+                .without_time();
             let all = tracing_subscriber::registry().with(filter).with(journal).with(kept);
             return all.try_init().map_err(TelemetryError::Init);
         }
@@ -249,7 +253,7 @@ mod tests {
         let text = text.unwrap_or_default();
         let starts: Vec<&str> = text.lines().filter_map(|line| line.get(..3)).collect();
         assert_eq!(starts, ["<4>", "<3>"], "{text}");
-        assert!(!is_journal(io::stdin()), "nobody said so");
+        assert!(!is_journal(io::stdin()), "JOURNAL_STREAM does not name standard input");
     }
 
     #[test]

@@ -47,7 +47,7 @@ pub struct TestLeaf {
 impl TestLeaf {
     /// Returns the leaf as an SVID. Panics if it violates the X.509-SVID profile.
     pub fn svid(&self) -> Svid {
-        Svid::from_pem(&self.chain_pem, &self.key_der).expect("a leaf that keeps the profile")
+        Svid::from_pem(&self.chain_pem, &self.key_der).expect("a leaf that conforms to the profile")
     }
 }
 

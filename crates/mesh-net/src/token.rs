@@ -61,7 +61,7 @@ pub enum InvalidToken {
     #[error("token does not begin with \"mesh1.\"")]
     Version,
     /// The kind letter is unknown.
-    #[error("token kind is none of j (node), s (server) and a (API)")]
+    #[error("token kind is unknown, expected j (node), s (server) or a (API)")]
     Kind,
     /// The ID is not a valid name.
     #[error("token id is invalid")]
@@ -144,7 +144,8 @@ impl Secret {
     /// Returns a `FileError` if the file is unreadable, too large or not UTF-8.
     pub fn from_file(path: &Path) -> Result<Self, FileError> {
         let bytes = files::read_bounded(path, TOKEN_BYTES_MAX)?;
-        let damaged = || FileError::Damaged { path: path.to_owned(), what: "it is no text" };
+        let damaged =
+            || FileError::Damaged { path: path.to_owned(), what: "it is not valid UTF-8" };
         String::from_utf8(bytes).map(Self::new).map_err(|_| damaged())
     }
 

@@ -14,7 +14,10 @@ use mesh_core::flow::{
     Class, FlowKey, FlowReport1, FlowsTaken1, Gap, Latency, Sums, Verdict, Wire,
 };
 use mesh_core::policy::LimitId;
-use mesh_core::query::{QueryV1, ResponsePart, AgentQuery, TapFilter, TappedCall, TappedCalls, QueryResponseV1, CancelQueryV1};
+use mesh_core::query::{
+    AgentQuery, CancelQueryV1, QueryResponseV1, QueryV1, ResponsePart, TapFilter, TappedCall,
+    TappedCalls,
+};
 use mesh_core::quota::Demand;
 use mesh_core::resource::{EndpointsDelta, ResourceKey};
 use mesh_core::revision::Revision;
@@ -123,7 +126,8 @@ fn query_responses() -> Vec<ToServer> {
     };
     let calls = TappedCalls { calls: vec![call], left_out: 3 };
     let failed = ResponsePart::Failed("it stops".to_owned());
-    let parts = [ResponsePart::Piece(vec![1, 2]), ResponsePart::Calls(calls), ResponsePart::End, failed];
+    let parts =
+        [ResponsePart::Piece(vec![1, 2]), ResponsePart::Calls(calls), ResponsePart::End, failed];
     parts.map(|part| ToServer::Told(QueryResponseV1 { id: 9, part })).into()
 }
 
@@ -207,7 +211,9 @@ fn limit() -> LimitId {
     name("limit.orders/all")
 }
 
-fn assert_golden<M: Message + PartialEq + std::fmt::Debug>(file: &str, all: &[Kind], messages: &[M]) {
+fn assert_golden<M: Message + PartialEq + std::fmt::Debug>(
+    file: &str, all: &[Kind], messages: &[M],
+) {
     let mut kinds: Vec<Kind> = messages.iter().map(Message::kind_of).collect();
     kinds.dedup();
     assert_eq!(kinds, all, "one of each");

@@ -18,9 +18,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Instant;
 
 use arc_swap::ArcSwap;
-use cgroups::{CgroupLookup, CgroupIndex};
+use cgroups::{CgroupIndex, CgroupLookup};
 use kernel::SockDiagPool;
-pub use matching::{Caller, CallerRule, AttestedCaller, CallerCgroup, Uid, UnknownReason, resolve};
+pub use matching::{AttestedCaller, Caller, CallerCgroup, CallerRule, Uid, UnknownReason, resolve};
 pub use sockets::{SocketLister, SocketsError};
 pub use users::{GETENT_TIMEOUT, UserError, uid_of};
 
@@ -54,7 +54,7 @@ pub enum CallersError {
     #[error("cannot find the cgroup v2 tree")]
     Mounts(#[source] io::Error),
     /// The configured root is not a cgroup v2 mount.
-    #[error("{root} is no cgroup v2 mount, expected one", root = root.display())]
+    #[error("{root} is not a cgroup v2 mount", root = root.display())]
     NotCgroup2 {
         /// The configured root.
         root: PathBuf,

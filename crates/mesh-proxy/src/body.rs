@@ -18,19 +18,19 @@ use mesh_core::resource::Bandwidth;
 use mesh_http::RecvBody;
 use mesh_http::message::{Body, Fields, Part};
 use mesh_link::{Code, LinkBody, LinkError};
-use replay::ReplayReader;
 pub(crate) use replay::Replay;
+use replay::ReplayReader;
 use tee::MirrorTee;
 
 use crate::connection::tracker::Registration;
 use crate::http::headers;
 use crate::tcp::throttle::BandwidthThrottle;
 use crate::tcp::tunnel::UpgradedStream;
-use crate::tcp::{StreamEnd, StreamTimeouts, ActivityCounter};
+use crate::tcp::{ActivityCounter, StreamEnd, StreamTimeouts};
 use crate::telemetry::flow::ByteCounter;
 use crate::telemetry::grpc_status::GrpcStatusTracker;
 use crate::telemetry::response_tracker::ResponseTracker;
-use crate::upstream::endpoints::{InFlight, AttemptTimings};
+use crate::upstream::endpoints::{AttemptTimings, InFlight};
 use crate::upstream::resilience::Permit;
 
 /// A body passing through the proxy, together with the state that is released when it ends. `None`
@@ -395,14 +395,16 @@ impl BodyTimeouts {
         };
         outlasted.as_mut().poll(cx).map(|ended| match ended {
             StreamEnd::Over => BodyError::Over,
-            StreamEnd::Done | StreamEnd::Broken | StreamEnd::Idle | StreamEnd::Closed => BodyError::Idle,
+            StreamEnd::Done | StreamEnd::Broken | StreamEnd::Idle | StreamEnd::Closed => {
+                BodyError::Idle
+            }
         })
     }
 }
 
 impl fmt::Debug for BodyTimeouts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Watched").field("moved", &self.moved).finish_non_exhaustive()
+        f.debug_struct("BodyTimeouts").field("moved", &self.moved).finish_non_exhaustive()
     }
 }
 
@@ -414,7 +416,9 @@ impl Body for ProxyBody {
     }
 
     fn is_end(&self) -> bool {
-        self.0.as_ref().is_none_or(|passing| passing.bytes.is_end() && passing.throttled_data().is_none())
+        self.0
+            .as_ref()
+            .is_none_or(|passing| passing.bytes.is_end() && passing.throttled_data().is_none())
     }
 
     fn length(&self) -> Option<u64> {

@@ -31,7 +31,7 @@ pub(crate) enum RequestError {
     CallerUnknown(&'static str),
     /// The caller is not a service on this host.
     #[error(
-        "caller is uid {0}, which is no service of this host; name its unit or user in services.d, or set local_callers = \"node\""
+        "caller is uid {0}, which is not a service on this host; name its unit or user in services.d, or set local_callers = \"node\""
     )]
     CallerNoService(u32),
     /// The port belongs to another service.
@@ -51,25 +51,25 @@ pub(crate) enum RequestError {
     #[error("over {} ({}), try again in {} s", .0.limit, .0.rate, .0.seconds)]
     Over(Box<RateLimitExceeded>),
     /// The callee's agent rejected a connection because of a rate limit, without further detail.
-    #[error("over a limit of {0}")]
+    #[error("rate limit of {0} exceeded")]
     Limited(String),
     /// Policy, revocation or identity changed while the request was in flight.
-    #[error("access to {0} was withdrawn while the call was under way")]
+    #[error("access to {0} was withdrawn while the request was in flight")]
     Withdrawn(String),
     /// The Host header names no service.
     #[error("no service in Host {0:?}, expected NAME or NAME.{1}")]
     NoService(String, String),
     /// No routes are known for the service.
-    #[error("nothing is known of service {0} yet")]
+    #[error("no routes are known for service {0} yet")]
     NoRoutes(String),
     /// The service has no usable endpoint.
     #[error("no healthy endpoint of {0}")]
     NoEndpoint(String),
     /// The circuit breaker is open because the service is failing.
-    #[error("circuit of {0} is open: most calls failed lately")]
+    #[error("circuit breaker of {0} is open: too many recent requests failed")]
     CircuitOpen(String),
     /// This host has reached its limit of in-flight and pending requests to the service.
-    #[error("as many calls of this host to {0} are under way as policy allows")]
+    #[error("this host has reached its limit of concurrent requests to {0}")]
     CircuitFull(String),
     /// This host's agent is overloaded.
     #[error("the agent of this host is overloaded")]
@@ -103,10 +103,10 @@ pub(crate) enum RequestError {
     NoIdentity(String),
     /// The caller disconnected, or the request or its connection was closed. No response is
     /// delivered.
-    #[error("its caller left, or its connection was closed, before it was answered")]
+    #[error("the caller disconnected, or its connection was closed, before the response")]
     CallerGone,
     /// Fault injection aborted the request.
-    #[error("it fails on purpose: a fault of policy")]
+    #[error("aborted by fault injection")]
     Fault {
         /// The HTTP status.
         status: u16,
@@ -143,7 +143,7 @@ pub(crate) fn log_rejected_response(who: &str, why: &str) {
 impl RequestError {
     /// Returns the error for `who` closing the connection instead of responding.
     pub(crate) fn closed_before_response(who: &str) -> Self {
-        Self::Broken(format!("{who} broke off before it answered"))
+        Self::Broken(format!("{who} closed the connection before sending response headers"))
     }
 
     /// Logs and returns the error for a response from `who` that the proxy does not forward.
@@ -276,7 +276,7 @@ impl RateLimitStatus {
     pub(crate) fn add_rate_limit_headers(&self, fields: &mut Fields) {
         for (name, value) in [("ratelimit-policy", &self.policy), ("ratelimit", &self.state)] {
             if let Err(error) = fields.append(name.as_bytes(), value.as_bytes()) {
-                tracing::debug!(%error, name, "an answer has no room for it");
+                tracing::debug!(%error, name, "cannot add a rate-limit header to the response");
             }
         }
     }
@@ -294,19 +294,19 @@ pub(crate) enum BodyError {
     #[error("the link failed: {0}")]
     Link(LinkError),
     /// The body's length differs from the declared length.
-    #[error("body of the other agent is not of its declared length")]
+    #[error("body from the other agent does not match its declared length")]
     Length,
     /// Policy, revocation or identity changed.
     #[error("call is no longer allowed")]
     Withdrawn,
     /// The request has been retried on another connection.
-    #[error("request was sent again elsewhere")]
+    #[error("request was retried on another connection")]
     SentAgain,
     /// The idle timeout expired.
-    #[error("nothing moved for as long as policy lets an exchange rest")]
+    #[error("idle timeout expired")]
     Idle,
     /// The maximum duration was exceeded.
-    #[error("exchange lasted as long as policy lets it")]
+    #[error("maximum request duration exceeded")]
     Over,
 }
 
@@ -339,7 +339,7 @@ pub enum ProxyError {
         source: std::io::Error,
     },
     /// A worker could not be started.
-    #[error("cannot start a worker of the proxy")]
+    #[error("cannot start a proxy worker thread")]
     Worker(#[source] std::io::Error),
     /// The TLS side could not be set up.
     #[error("cannot set up TLS for the inbound listener")]

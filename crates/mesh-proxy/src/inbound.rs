@@ -42,7 +42,7 @@ use mesh_http::{
 };
 use mesh_link::{Open, Responder, Target};
 use mesh_telemetry::flow_table::FlowCounters;
-use recorder::{ResponseTelemetry, InboundRecorder, InboundTrace};
+use recorder::{InboundRecorder, InboundTrace, ResponseTelemetry};
 use stream::INBOUND_IDLE_TIMEOUT;
 pub(crate) use target::{LocalTarget, resolve_target};
 use tokio::time::{Instant, timeout};
@@ -50,9 +50,9 @@ pub(crate) use upgrade::normalize_upgrade_for_policy;
 
 use crate::body::ProxyBody;
 use crate::connection::peer::{Peer, PeerTransport};
-use crate::connection::tracker::{InboundRequest, AuthzCheck, Registration};
+use crate::connection::tracker::{AuthzCheck, InboundRequest, Registration};
 use crate::error::RequestError;
-use crate::http::normalize::{Canonical, protocol_mismatch, check_protocol};
+use crate::http::normalize::{Canonical, check_protocol, protocol_mismatch};
 use crate::http::{grpc, headers};
 use crate::state::config_store::ActiveConfig;
 use crate::tcp::tunnel::AppStream;
@@ -187,9 +187,16 @@ impl Worker {
                 let single_use =
                     said.connection.is_none() && authenticates_connection(&request.fields);
                 let owner = said.connection.or_else(|| single_use.then(|| self.ids.unique()));
-                let sending =
-                    AppSendParams { arrival, options: in_force.options.of(service), owner, single_use };
-                (self.forward_to_app(place, &sending, declared, request, &registered).await, standing)
+                let sending = AppSendParams {
+                    arrival,
+                    options: in_force.options.of(service),
+                    owner,
+                    single_use,
+                };
+                (
+                    self.forward_to_app(place, &sending, declared, request, &registered).await,
+                    standing,
+                )
             }
         };
         let ResponseTelemetry { weight, followed, ending, app } = told.record(&outcome);
@@ -203,21 +210,27 @@ impl Worker {
                 if peer.way != PeerTransport::Plain {
                     headers::set_app_time(&mut response.fields, app);
                 }
-                response = response.map(|body| body.with_tracker(followed).with_grpc_status(ending));
-                standing.iter().for_each(|standing| standing.add_rate_limit_headers(&mut response.fields));
+                response =
+                    response.map(|body| body.with_tracker(followed).with_grpc_status(ending));
+                standing
+                    .iter()
+                    .for_each(|standing| standing.add_rate_limit_headers(&mut response.fields));
                 Ok(InboundResponse::Http(response))
             }
             Ok(Sent::Switched(response)) => {
                 let rule = decided.map(|decision| decision.reason.id()).unwrap_or_default();
                 let by = (rule, weight);
-                let taken =
-                    |app| self.new_app_stream((app, Instant::now()), registered, (peer, service), by);
+                let taken = |app| {
+                    self.new_app_stream((app, Instant::now()), registered, (peer, service), by)
+                };
                 let mut response = response.map(taken);
                 headers::switching_from_app(&mut response.fields);
                 Ok(InboundResponse::Switched(response))
             }
             Err(
-                refusal @ (RequestError::NotHosted(_) | RequestError::NoEndpoint(_) | RequestError::Connect(_)),
+                refusal @ (RequestError::NotHosted(_)
+                | RequestError::NoEndpoint(_)
+                | RequestError::Connect(_)),
             ) => {
                 if standing.is_some() {
                     self.refund_rate_limits((snapshot, access), peer, Some(&asked));
@@ -242,9 +255,9 @@ impl Worker {
         if let Some(offered) =
             request.fields.get(name::UPGRADE).and_then(|all| str::from_utf8(all).ok())
         {
-            self.shared
-                .config
-                .read_options(|all| normalize_upgrade_for_policy(&mut fields, offered, all.of(arrival.service)));
+            self.shared.config.read_options(|all| {
+                normalize_upgrade_for_policy(&mut fields, offered, all.of(arrival.service))
+            });
         }
         InboundRequest {
             method: request.method.clone(),
@@ -320,7 +333,9 @@ impl Worker {
         let access = access.ok_or_else(|| RequestError::NotHosted(service.to_string()))?;
         let declared = access.protocol.unwrap_or_default();
         match asked {
-            Some(asked) => check_protocol(service, declared, grpc::is_grpc_content_type(&asked.fields))?,
+            Some(asked) => {
+                check_protocol(service, declared, grpc::is_grpc_content_type(&asked.fields))?
+            }
             None if declared.is_http() => return Err(protocol_mismatch(service, declared, "tcp")),
             None => {}
         }
@@ -358,7 +373,8 @@ async fn while_allowed<T>(
 /// Rewrites or rejects anything in `request` that could make the application see something other
 /// than `asked`, which is what policy saw.
 fn align_with_policy_view(
-    arrival: &InboundContext<'_>, in_force: &ActiveConfig, asked: &InboundRequest, request: &mut Request<ProxyBody>,
+    arrival: &InboundContext<'_>, in_force: &ActiveConfig, asked: &InboundRequest,
+    request: &mut Request<ProxyBody>,
 ) -> Result<(), RequestError> {
     let InboundContext { peer, service, .. } = *arrival;
     let Request { target, fields, body, .. } = request;
@@ -409,7 +425,8 @@ fn align_with_policy_view(
 /// Prepares the application's response for the next hop. `weight` counts the remaining bytes of the
 /// exchange.
 fn wrap_app_response(
-    response: Response<RecvBody>, registered: Registration, weight: Option<(Arc<FlowCounters>, Arc<InboundRequest>)>,
+    response: Response<RecvBody>, registered: Registration,
+    weight: Option<(Arc<FlowCounters>, Arc<InboundRequest>)>,
 ) -> Response<ProxyBody> {
     let mut response = response.map(|body| ProxyBody::from_app(body).while_allowed(registered));
     if let Some((weight, asked)) = weight {
@@ -445,7 +462,9 @@ pub(crate) fn drop_policy_aliases(
 
 /// Returns how long a connection from `peer` to `service` may last, which is until either
 /// certificate expires.
-pub(crate) fn max_connection_age(proxy: &Worker, peer: &PeerIdentity, service: &ServiceName) -> Duration {
+pub(crate) fn max_connection_age(
+    proxy: &Worker, peer: &PeerIdentity, service: &ServiceName,
+) -> Duration {
     let own_end = proxy.shared.identities.service(service).map(|source| source.current().not_after);
     pool::remaining(own_end.map_or(peer.not_after, |end| end.min(peer.not_after)))
 }

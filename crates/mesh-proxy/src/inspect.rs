@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use mesh_core::api::{ProxyView, RetryBudgetStatus, EndpointStatus, NameStatus};
+use mesh_core::api::{EndpointStatus, NameStatus, ProxyView, RetryBudgetStatus};
 use mesh_core::flow::Flows;
 use mesh_core::limits::SLOW_CALLS_MAX;
 use mesh_core::name::ServiceName;
@@ -115,21 +115,29 @@ impl Viewer {
         self.0.iter().map(|worker| worker.connections.in_flight_to(service, port) as u64).sum()
     }
 
-    fn endpoint_status(&self, service: &ServiceName, endpoint: &Endpoint, balance: &Balance) -> EndpointStatus {
-        let seen = self.0.iter().filter_map(|worker| worker.endpoints.load_stats(service, endpoint));
+    fn endpoint_status(
+        &self, service: &ServiceName, endpoint: &Endpoint, balance: &Balance,
+    ) -> EndpointStatus {
+        let seen =
+            self.0.iter().filter_map(|worker| worker.endpoints.load_stats(service, endpoint));
         let (mut in_flight, mut latency_us) = (0, None);
         for (outstanding, latency_ns) in seen {
             in_flight += u64::from(outstanding);
             latency_us = latency_us.max(Some((latency_ns / 1000.0) as u64));
         }
-        let (mut ejected_ms, fault) = self.0[0].shared.resilience.ejection(service, endpoint).unzip();
+        let (mut ejected_ms, fault) =
+            self.0[0].shared.resilience.ejection(service, endpoint).unzip();
         let mut ejected_for = fault.flatten().map(|fault| fault.to_string());
         if ejected_ms.is_none() {
-            let later = |worker: &Arc<Worker>| worker.endpoints.backoff_remaining_ms(service, endpoint);
+            let later =
+                |worker: &Arc<Worker>| worker.endpoints.backoff_remaining_ms(service, endpoint);
             ejected_ms = self.0.iter().filter_map(later).max();
             ejected_for = ejected_ms.map(|_| "Retry-After, or out of reach".to_owned());
         }
-        let parts = self.0.iter().map(|worker| worker.endpoints.slow_start_factor(service, endpoint, balance));
+        let parts = self
+            .0
+            .iter()
+            .map(|worker| worker.endpoints.slow_start_factor(service, endpoint, balance));
         // Round up, because an endpoint that gets requests has a non-zero weight.
         let weight_now = (f64::from(endpoint.weight) * parts.fold(1.0, f64::min)).ceil() as u32;
         EndpointStatus {

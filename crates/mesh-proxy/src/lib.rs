@@ -34,7 +34,7 @@ pub use config::{LocalCallers, ProxyLimits, TransparentSettings};
 pub use error::ProxyError;
 pub use inspect::Viewer;
 pub use listener::explicit::ListenerState;
-pub use listener::virtual_ip::{VirtualIpState, VirtualIpStates, VirtualIpSettings};
+pub use listener::virtual_ip::{VirtualIpSettings, VirtualIpState, VirtualIpStates};
 pub use runtime::{ProxyDeps, ProxyHandle, start};
 pub use telemetry::exemplars::Exemplars;
 pub use telemetry::exposition::MetricsRenderer;

@@ -29,7 +29,9 @@ use mesh_core::name::{InstanceId, ServiceName};
 use mesh_core::resource::{ProxyOptions, Resilience, ServiceRoutes};
 use mesh_core::snapshot::ProxySnapshot;
 use mesh_http::message::{Request, Response};
-use mesh_http::{Interim, NoInterim, RecvBody, Reject, Service, DetectedProtocol, http1, http2, detect_protocol};
+use mesh_http::{
+    DetectedProtocol, Interim, NoInterim, RecvBody, Reject, Service, detect_protocol, http1, http2,
+};
 use mesh_net::tls::SvidSource;
 use tokio::net::TcpStream;
 
@@ -89,7 +91,8 @@ pub(crate) fn serve_by_host(
 
 /// Serves one connection on an explicit port.
 pub(crate) fn serve_explicit(
-    proxy: Arc<Worker>, stream: TcpStream, upstream: Arc<ExplicitUpstream>, registered: Registration,
+    proxy: Arc<Worker>, stream: TcpStream, upstream: Arc<ExplicitUpstream>,
+    registered: Registration,
 ) -> impl Future<Output = ()> + Send {
     set_up_and_serve(Box::pin(async move {
         let source = proxy.identify(&stream, Some(&upstream));
@@ -109,8 +112,8 @@ pub(crate) fn serve_virtual_ip(
 
 /// Serves one connection for `target`, using that service's protocol.
 pub(crate) async fn serve_target(
-    proxy: Arc<Worker>, stream: TcpStream, source: Result<CallerIdentity, RequestError>, target: ServiceName,
-    registered: Registration,
+    proxy: Arc<Worker>, stream: TcpStream, source: Result<CallerIdentity, RequestError>,
+    target: ServiceName, registered: Registration,
 ) -> ServeFuture {
     let routes = proxy.wait_for_routes(&target).await;
     let is_http =
@@ -136,8 +139,8 @@ fn local_caller_check(source: &Result<CallerIdentity, RequestError>) -> AuthzChe
 /// Serves a local HTTP connection. This is not an `async fn`, because that would store its
 /// arguments twice.
 pub(crate) fn serve_http(
-    proxy: Arc<Worker>, stream: TcpStream, source: Result<CallerIdentity, RequestError>, targets: TargetMode,
-    registered: Registration,
+    proxy: Arc<Worker>, stream: TcpStream, source: Result<CallerIdentity, RequestError>,
+    targets: TargetMode, registered: Registration,
 ) -> impl Future<Output = ()> + Send {
     registered.set_check(local_caller_check(&source));
     if let Err(error) = stream.set_nodelay(true) {
@@ -181,7 +184,7 @@ pub(crate) fn serve_http(
                     let (src, close) = (caller_name(&service.source).to_owned(), &registered.close);
                     Box::pin(stream::relay_upgraded(&service.proxy, caller, far, src, close)).await;
                 }
-                None => debug_assert!(false, "only what switched leaves HTTP"),
+                None => debug_assert!(false, "only an upgrade response switches protocols"),
             },
             Some(http1::Outcome::Ended(served)) => {
                 tracing::trace!(?served, "local connection ended");
@@ -236,7 +239,11 @@ impl LocalConnection {
 impl Drop for LocalConnection {
     fn drop(&mut self) {
         if let (Some(bound), Ok(source)) = (self.binding.take(), &self.source) {
-            self.proxy.spawn(release::notify_endpoints(Arc::clone(&self.proxy), source.clone(), *bound));
+            self.proxy.spawn(release::notify_endpoints(
+                Arc::clone(&self.proxy),
+                source.clone(),
+                *bound,
+            ));
         }
     }
 }
@@ -282,7 +289,9 @@ impl Service for LocalConnection {
 
 impl Worker {
     /// Identifies the caller on `stream` by asking the kernel, before any data is read.
-    fn identify(&self, stream: &TcpStream, upstream: Option<&ExplicitUpstream>) -> Result<CallerIdentity, RequestError> {
+    fn identify(
+        &self, stream: &TcpStream, upstream: Option<&ExplicitUpstream>,
+    ) -> Result<CallerIdentity, RequestError> {
         let identified = match upstream {
             // The port alone identifies the caller, because the service specifies neither a unit
             // nor a user.
@@ -297,7 +306,9 @@ impl Worker {
 
     /// Counts `identified` if it is an error, and returns it. The caller's requests are logged
     /// individually as they are rejected.
-    pub(crate) fn count_if_rejected(&self, identified: Result<CallerIdentity, RequestError>) -> Result<CallerIdentity, RequestError> {
+    pub(crate) fn count_if_rejected(
+        &self, identified: Result<CallerIdentity, RequestError>,
+    ) -> Result<CallerIdentity, RequestError> {
         if let Err(refusal) = &identified {
             self.recorder.metrics.caller_refused(refusal.code());
         }

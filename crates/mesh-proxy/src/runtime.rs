@@ -21,7 +21,7 @@ use crate::config::{LocalCallers, ProxyLimits, TransparentSettings};
 use crate::connection::tracker::ConnectionTracker;
 use crate::error::ProxyError;
 use crate::listener::explicit::{self, ListenerState};
-use crate::listener::virtual_ip::{self, VirtualIpStates, VirtualIpSettings};
+use crate::listener::virtual_ip::{self, VirtualIpSettings, VirtualIpStates};
 use crate::listener::{by_host, mtls, transparent};
 use crate::state::config_store::ConfigStore;
 use crate::state::identities::Identities;
@@ -31,7 +31,7 @@ use crate::telemetry::Recorder;
 use crate::telemetry::exposition::MetricsRenderer;
 use crate::telemetry::metrics::{MetricCache, ProxyMetrics};
 use crate::upstream::endpoints::LoadBalancer;
-use crate::upstream::external::{ExternalTrust, ExternalResolver, ExternalClients};
+use crate::upstream::external::{ExternalClients, ExternalResolver, ExternalTrust};
 use crate::upstream::pool::{LinkPool, WorkerLinks, prewarm};
 use crate::upstream::resilience::{self, ResilienceRegistry};
 use crate::worker::route_state::RouteState;
@@ -110,7 +110,7 @@ pub async fn start(deps: ProxyDeps) -> Result<ProxyHandle, ProxyError> {
         deps.listeners.tcp(address).map_err(failed)
     };
     let inbound = open(deps.inbound, "connections from other agents", "inbound")?;
-    let http = deps.http.map(|address| open(address, "local HTTP calls", "http")).transpose()?;
+    let http = deps.http.map(|address| open(address, "local HTTP requests", "http")).transpose()?;
     let door = |redirected| transparent::TransparentListener::open(redirected, &deps.listeners);
     let redirected = deps.redirected.map(door).transpose()?;
     let acceptor = mtls::acceptor(&deps.identities).map_err(ProxyError::Tls)?;
@@ -198,7 +198,8 @@ fn start_workers(deps: &ProxyDeps) -> std::io::Result<(Workers, Vec<WorkerThread
     let count = deps.workers.max(1);
     let shared = Arc::new(shared_state(deps));
     let host_links = LinkPool::new(count, deps.limits.links.max, deps.metrics.links());
-    let (taps, tables, slow_history) = (Arc::default(), Arc::default(), Arc::<SlowHistory>::default());
+    let (taps, tables, slow_history) =
+        (Arc::default(), Arc::default(), Arc::<SlowHistory>::default());
     let (mut workers, mut threads) = (Vec::new(), Vec::new());
     for index in 0..count {
         let (thread, runtime) = thread::start(index)?;

@@ -40,7 +40,8 @@ pub(crate) struct RelayedBytes {
 impl RelayedBytes {
     /// Returns the byte counts for the access log. They are unknown if `copied` is `None`.
     pub(crate) fn sizes(copied: Option<Self>) -> ByteCounts {
-        let (sent, received) = copied.map(|RelayedBytes { sent, received }| (sent, received)).unzip();
+        let (sent, received) =
+            copied.map(|RelayedBytes { sent, received }| (sent, received)).unzip();
         ByteCounts { sent, received }
     }
 }
@@ -99,7 +100,8 @@ impl StreamEnd {
 /// Relays between `caller` and `callee`, with half-close, until both finish or a timeout expires.
 /// Bytes are added to `weight` as they pass.
 pub(crate) fn copy<A, B>(
-    mut caller: A, mut callee: B, (lasting, weight): (StreamTimeouts, Option<Arc<FlowCounters>>), close: &CloseSignal,
+    mut caller: A, mut callee: B, (lasting, weight): (StreamTimeouts, Option<Arc<FlowCounters>>),
+    close: &CloseSignal,
 ) -> impl Future<Output = (RelayedBytes, StreamEnd)>
 where
     A: RelayEnd,
@@ -288,7 +290,7 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for CountedIo<T> {
 }
 
 fn broken(error: io::Error) -> StreamEnd {
-    tracing::debug!(%error, "one side broke off");
+    tracing::debug!(%error, "one side of the connection failed");
     StreamEnd::Broken
 }
 
@@ -307,11 +309,15 @@ impl ByteCount {
 }
 
 /// Completes when the idle timeout or the maximum duration expires.
-async fn wait_for_timeout(sent: &ByteCount, received: &ByteCount, StreamTimeouts { idle, whole }: StreamTimeouts) -> StreamEnd {
+async fn wait_for_timeout(
+    sent: &ByteCount, received: &ByteCount, StreamTimeouts { idle, whole }: StreamTimeouts,
+) -> StreamEnd {
     let stalled = stalled(sent, received, idle);
     match whole {
         None => stalled.await,
-        Some(whole) => return timeout(whole, stalled).await.map_or(StreamEnd::Over, |()| StreamEnd::Idle),
+        Some(whole) => {
+            return timeout(whole, stalled).await.map_or(StreamEnd::Over, |()| StreamEnd::Idle);
+        }
     }
     StreamEnd::Idle
 }
@@ -406,13 +412,13 @@ mod tests {
         };
         tokio::select! {
             () = dripping => {}
-            _ = moved.timed_out(idle.into()) => panic!("it was not silent"),
+            _ = moved.timed_out(idle.into()) => panic!("the connection was not idle"),
         }
         // A peer that does not read counts as idle, because a blocked write makes no progress.
         let writing = async { drop(io.write_all(&[0; 100]).await) };
         let began = Instant::now();
         tokio::select! {
-            () = writing => panic!("there is no room for it"),
+            () = writing => panic!("the write should block"),
             _ = moved.timed_out(idle.into()) => {}
         }
         assert!(began.elapsed() <= idle * 2);
@@ -442,7 +448,7 @@ mod tests {
         };
         let (copied, ended) = tokio::select! {
             ended = copy(caller, callee, (StreamTimeouts { idle, whole }, None), &close) => ended,
-            () = talking => panic!("it has no end"),
+            () = talking => panic!("the loop never ends"),
         };
         assert_eq!((ended, began.elapsed().as_secs()), (StreamEnd::Over, 12));
         assert!((11..=12).contains(&copied.sent), "{copied:?}");

@@ -28,8 +28,8 @@ use crate::state::overload::OverloadState;
 use crate::state::rate_limiter::Limiter;
 use crate::telemetry::Recorder;
 use crate::telemetry::exposition::MetricsRenderer;
-use crate::upstream::endpoints::{PickParams, IsEjected, LoadBalancer};
-use crate::upstream::external::{ExternalTrust, ExternalResolver, ExternalClients};
+use crate::upstream::endpoints::{IsEjected, LoadBalancer, PickParams};
+use crate::upstream::external::{ExternalClients, ExternalResolver, ExternalTrust};
 use crate::upstream::pool::WorkerLinks;
 use crate::upstream::resilience::ResilienceRegistry;
 
@@ -112,7 +112,11 @@ impl Worker {
         };
         let ejected: IsEjected<'_> = &ejected;
         // Skip the ejection lookups while no endpoint is ejected.
-        self.endpoints.pick(choice, tried, self.shared.resilience.has_ejections().then_some(ejected))
+        self.endpoints.pick(
+            choice,
+            tried,
+            self.shared.resilience.has_ejections().then_some(ejected),
+        )
     }
 
     /// Returns whether no endpoint in `choice` can be expected to accept a request.

@@ -17,7 +17,7 @@ pub(crate) fn run<T: Send>(work: impl Fn() -> T + Sync) -> T {
         let lowered = getpriority_process(me)
             .and_then(|nice| setpriority_process(me, nice.max(CHECKPOINT_NICE)));
         if let Err(error) = lowered {
-            tracing::debug!(%error, "a checkpoint is written at the priority of writes");
+            tracing::debug!(%error, "cannot lower the priority of the checkpoint thread");
         }
         work()
     };

@@ -42,7 +42,7 @@ pub enum BackupError {
         max: u64,
     },
     /// The backup is truncated or has trailing data.
-    #[error("backup has {found} bytes, expected {expected}: it was cut or added to")]
+    #[error("backup has {found} bytes, expected {expected}: it is truncated or has trailing data")]
     Length {
         /// The actual size.
         found: u64,

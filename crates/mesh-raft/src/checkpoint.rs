@@ -71,17 +71,12 @@ pub enum CheckpointError {
     },
     /// The state in memory does not match its incrementally computed hash.
     #[error(
-        "the state in memory is not the sum of its changes, and was not written: the memory of \
-        this host fails, or this release is at fault; started again, this server goes by its log, \
-        which is whole"
+        "the state in memory does not match its incremental hash and was not written: this host's memory is faulty, or this release has a bug; after a restart this server rebuilds the state from its log, which is intact"
     )]
     Parted,
     /// The log was purged up to `purged`, and no valid checkpoint reaches that far.
     #[error(
-        "the log starts after entry {purged} and no sound checkpoint in {root:?} reaches it \
-        (newest sound: {newest:?}); keep a copy of the data directory, remove this server from \
-        the cluster, empty its data directory and let it join under a new id; only if no majority \
-        is left, restore a backup"
+        "the log starts after entry {purged} and no valid checkpoint in {root:?} reaches it (newest valid: {newest:?}); keep a copy of the data directory, remove this server from the cluster, empty its data directory and let it join under a new id; restore a backup only if no majority is left"
     )]
     NotCovered {
         /// The checkpoint directory.
@@ -201,7 +196,7 @@ pub(crate) fn newest(
             }
             Err(error) => {
                 tracing::error!(%error, source = ?std::error::Error::source(&error),
-                    path = %path.display(), "checkpoint is not sound, trying an older one");
+                    path = %path.display(), "checkpoint is not valid, trying an older one");
                 if matches!(error, CheckpointError::Corrupt { .. }) {
                     set_aside(&path)?;
                 }
@@ -227,7 +222,7 @@ fn read(path: &Path) -> Result<Checkpoint, CheckpointError> {
     let mut state: MeshState = codec::decode(&bytes)
         .map_err(|source| CheckpointError::Content { path: file.clone(), source })?;
     if entry.sha256 != manifest.state_hash || state.revision != manifest.revision {
-        return Err(corrupt(&file, "it is not the state of the manifest"));
+        return Err(corrupt(&file, "the state does not match the manifest"));
     }
     for entry in segments {
         let file = path.join(file_name(path, entry)?);
@@ -332,7 +327,7 @@ fn read_manifest(dir: &Path) -> Result<Manifest, CheckpointError> {
     let path = dir.join(MANIFEST);
     let bytes = read_bounded(&path, MANIFEST_BYTES_MAX)?;
     let text = String::from_utf8(bytes).map_err(|_| corrupt(&path, "not text"))?;
-    let body_len = text.find('\n').ok_or_else(|| corrupt(&path, "cut short"))? + 1;
+    let body_len = text.find('\n').ok_or_else(|| corrupt(&path, "it is truncated"))? + 1;
     let (body, seal) = text.split_at(body_len);
     if seal != format!("sha256 {}\n", hex::encode(codec::sha256(&[body.as_bytes()]))) {
         return Err(corrupt(&path, "its SHA-256 does not match"));

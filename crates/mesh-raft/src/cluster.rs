@@ -24,7 +24,9 @@ use crate::leader_lease::Quorum;
 use crate::peers::{CallError, Peer, Peers, describe};
 use crate::state_machine::{Machine, PublishedState};
 use crate::types::{Request, ServerNode, TypeConfig};
-use crate::wire::{self, MembershipChange, ChangeReply, Propose, ProposeReply, ReadIndex, ReadReply, millis};
+use crate::wire::{
+    self, ChangeReply, MembershipChange, Propose, ProposeReply, ReadIndex, ReadReply, millis,
+};
 
 pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
@@ -206,7 +208,9 @@ impl Cluster {
     }
 
     /// Asks the leader to change the membership, retrying while there is no leader.
-    pub(crate) async fn change(&self, change: MembershipChange, limit: Duration) -> Result<(), String> {
+    pub(crate) async fn change(
+        &self, change: MembershipChange, limit: Duration,
+    ) -> Result<(), String> {
         let end = Instant::now() + limit;
         let mut last = format!("no leader within {limit:?}");
         while Instant::now() < end {
@@ -238,7 +242,7 @@ impl Cluster {
     pub(crate) async fn change_here(&self, change: MembershipChange) -> ChangeReply {
         let (tx, rx) = oneshot::channel();
         if self.changes.try_send((change, tx)).is_err() {
-            return ChangeReply::Failed("too many changes of membership are waiting".to_owned());
+            return ChangeReply::Failed("too many membership changes are waiting".to_owned());
         }
         match timeout(wire::FORWARD_MAX, rx).await {
             Ok(Ok(reply)) => reply,
@@ -253,7 +257,7 @@ impl Cluster {
     ) -> Result<Bytes, CallError> {
         let found = self.nodes().into_iter().find(|(_, node)| node.name == *to);
         let Some((id, node)) = found else {
-            let why = "it is no member of the cluster".to_owned();
+            let why = "it is not a member of the cluster".to_owned();
             return Err(CallError::Unreachable { peer: to.clone(), why });
         };
         let route = format!("{}{name}", wire::CALL);

@@ -162,8 +162,9 @@ mod tests {
     /// No separate notification follows an entry that was committed before it was sent.
     #[tokio::test(start_paused = true)]
     async fn lagging_follower_gets_every_commit() {
-        let said =
-            Vec::from_iter((1..=WRITES).map(|at| FakeMessage { entry: Some(at), commit: Some(at) }));
+        let said = Vec::from_iter(
+            (1..=WRITES).map(|at| FakeMessage { entry: Some(at), commit: Some(at) }),
+        );
         let found = sent(&said, MS).await;
         assert!(found.iter().map(|(_, said)| said).eq(&said), "{found:?}");
     }

@@ -73,7 +73,7 @@ pub(crate) async fn run(
             };
             if let Err(error) = compact_once(&cluster, &wal, &root, bounds, is_new).await {
                 // A failure of the log or of Raft is reported where it makes the server exit.
-                tracing::warn!(%error, "the log's size could not be looked at");
+                tracing::warn!(%error, "cannot check the size of the log");
             }
         }
     };
@@ -105,7 +105,7 @@ async fn compact_once(
         cluster.raft.trigger().snapshot().await.map_err(io::Error::other)?;
     }
     if let Some(upto) = purge {
-        tracing::debug!(live, upto, "the log is cut");
+        tracing::debug!(live, upto, "purging the log");
         cluster.raft.trigger().purge_log(upto).await.map_err(io::Error::other)?;
     }
     Ok(())
@@ -134,7 +134,14 @@ mod tests {
             ("many, and cut there before", 50, 0, Some(25), &[45, 35], none),
             ("the newer came late", 50, 0, None, &[92, 59], cut(59)),
             ("many, and one checkpoint", 50, 0, None, &[92], none),
-            ("both", 250, 100, Some(3), &[9, 7], CompactionPlan { checkpoint: true, purge: Some(7) }),
+            (
+                "both",
+                250,
+                100,
+                Some(3),
+                &[9, 7],
+                CompactionPlan { checkpoint: true, purge: Some(7) },
+            ),
         ];
         for (name, live, since_checkpoint, purged, checkpoints, expected) in cases {
             let sizes = LogSizes {

@@ -58,7 +58,8 @@ mod tests {
             (&[true, true, true, true, false], Some(1), true),
         ];
         for (answers, without, enough) in cases {
-            let votes = (1..).zip(*answers).map(|(id, answers)| VoterStatus { id, answers: *answers });
+            let votes =
+                (1..).zip(*answers).map(|(id, answers)| VoterStatus { id, answers: *answers });
             let count = QuorumCount::of(&votes.collect::<Vec<_>>(), *without);
             assert_eq!(count.has_quorum(), *enough, "{answers:?} without {without:?}: {count:?}");
         }

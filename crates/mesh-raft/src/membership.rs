@@ -20,7 +20,7 @@ use crate::cluster::Cluster;
 use crate::majority::{QuorumCount, VoterStatus};
 use crate::peers::describe;
 use crate::types::{ServerNode, TypeConfig};
-use crate::wire::{MembershipChange, ChangeReply, ProposeReply, Removal};
+use crate::wire::{ChangeReply, MembershipChange, ProposeReply, Removal};
 
 /// How long a new member has to catch up.
 const MEMBERS_CHANGE_MAX: Duration = Duration::from_secs(90);
@@ -38,9 +38,10 @@ pub(crate) async fn run(
     // error.
     let work = async {
         while let Some((change, reply)) = changes.recv().await {
-            let done = timeout(MEMBERS_CHANGE_MAX, apply_change(&cluster, change, transfer_max)).await;
+            let done =
+                timeout(MEMBERS_CHANGE_MAX, apply_change(&cluster, change, transfer_max)).await;
             let done = done.unwrap_or_else(|_| Err(ChangeError::Failed(format!(
-                "not done within {MEMBERS_CHANGE_MAX:?}: is the server up, and its Raft port in reach?"
+                "not done within {MEMBERS_CHANGE_MAX:?}: is the server up, and its Raft port reachable?"
             ))));
             let answer = match done {
                 Ok(()) => ChangeReply::Done,
@@ -59,7 +60,9 @@ enum ChangeError {
     Failed(String),
 }
 
-async fn apply_change(cluster: &Cluster, change: MembershipChange, transfer_max: Duration) -> Result<(), ChangeError> {
+async fn apply_change(
+    cluster: &Cluster, change: MembershipChange, transfer_max: Duration,
+) -> Result<(), ChangeError> {
     if !cluster.is_leader() {
         return Err(ChangeError::NotLeader);
     }
@@ -139,7 +142,9 @@ async fn remove(
         ProposeReply::Done(Outcome::Rejected(why)) => Err(ChangeError::Failed(why.to_string())),
         ProposeReply::Done(_) => Ok(()),
         ProposeReply::NotLeader => Err(ChangeError::NotLeader),
-        ProposeReply::Unavailable(why) | ProposeReply::Unknown(why) => Err(ChangeError::Failed(why)),
+        ProposeReply::Unavailable(why) | ProposeReply::Unknown(why) => {
+            Err(ChangeError::Failed(why))
+        }
     }
 }
 
@@ -169,9 +174,7 @@ fn check_removal(
     let silent: Vec<String> = silent.map(|vote| name_of(vote.id)).collect();
     let (verb, silent) = (if silent.len() == 1 { "does" } else { "do" }, silent.join(", "));
     Err(format!(
-        "without server {name} there would be {voters} voters, of which {answer} would answer and \
-         {needed} must: {silent} {verb} not; start what does not answer, or remove that first, or \
-         add a server (`mesh server add`)"
+        "without server {name} there would be {voters} voters, of which {answer} would respond but a quorum needs {needed}: {silent} {verb} not respond; start the unreachable servers, remove them first, or add a server (`mesh server add`)"
     ))
 }
 
@@ -192,7 +195,7 @@ pub(crate) async fn hand_over(
             let matched =
                 |id: u64| now.replication.as_ref().and_then(|all| all.get(&id).copied().flatten());
             let votes = votes(&now, cluster.quorum.lease() * 2);
-            successor(&votes, now.id, matched).ok_or("no other voter answers")?
+            successor(&votes, now.id, matched).ok_or("no other voter responds")?
         }
     };
     if target == now.id {
@@ -215,14 +218,14 @@ fn successor_named(
 ) -> Result<u64, String> {
     let membership = &now.membership_config;
     let found = membership.nodes().find(|(_, node)| node.name == *name).map(|(id, _)| *id);
-    let id = found.ok_or_else(|| format!("server {name} is no member of the cluster"))?;
+    let id = found.ok_or_else(|| format!("server {name} is not a member of the cluster"))?;
     match votes(now, within).iter().find(|vote| vote.id == id) {
         Some(VoterStatus { answers: true, .. }) => Ok(id),
-        Some(_) => {
-            Err(format!("server {name} does not answer: start it, or hand over to another one"))
-        }
+        Some(_) => Err(format!(
+            "server {name} does not respond: start it, or transfer leadership to another one"
+        )),
         None => {
-            Err(format!("server {name} does not vote yet: `mesh server list` says when it does"))
+            Err(format!("server {name} is not a voter yet: `mesh server list` shows when it is"))
         }
     }
 }
@@ -296,9 +299,9 @@ mod tests {
         let only = check(&[true]).unwrap_err();
         assert!(only.contains("only voter"), "{only}");
         let one = check(&[true, true, false]).unwrap_err();
-        let text = "2 voters, of which 1 would answer and 2 must: ctl-3 does not; start what";
+        let text = "2 voters, of which 1 would respond but a quorum needs 2: ctl-3 does not respond; start";
         assert!(one.contains(text), "{one}");
         let two = check(&[true, true, true, false, false]).unwrap_err();
-        assert!(two.contains("ctl-4, ctl-5 do not; start"), "{two}");
+        assert!(two.contains("ctl-4, ctl-5 do not respond; start"), "{two}");
     }
 }

@@ -23,7 +23,7 @@ use tokio::time::{Instant, sleep_until};
 use crate::backup::encode_backup;
 use crate::coalesce::{Message, coalesce};
 use crate::codec;
-use crate::commit_times::{Commits, CommitProgress};
+use crate::commit_times::{CommitProgress, Commits};
 use crate::leader_lease::Quorum;
 use crate::peers::{Peer, Peers};
 use crate::replication_stream::ReplicationStream;

@@ -34,7 +34,7 @@ use crate::service::{AppHandler, Service};
 use crate::state_machine::{AppliedState, LevelUnknown, Machine};
 use crate::types::ServerNode;
 use crate::wal::{Vfs, Wal, WalError, WalState};
-use crate::wire::{MembershipChange, ChangeReply, ProposeReply, Removal};
+use crate::wire::{ChangeReply, MembershipChange, ProposeReply, Removal};
 use crate::{checkpoint, compaction, membership, server};
 
 const PROPOSE_MAX: Duration = Duration::from_secs(10);
@@ -160,7 +160,7 @@ impl Node {
     /// are asked to retry.
     pub fn set_app(&self, app: Arc<dyn AppHandler>) {
         if self.app.set(app).is_err() {
-            tracing::warn!("the handler of calls was set before");
+            tracing::warn!("the RPC handler was already set");
         }
     }
 
@@ -352,7 +352,7 @@ impl Node {
         // change.
         match self.cluster.change_here(MembershipChange::Settle).await {
             ChangeReply::Done => Ok(()),
-            ChangeReply::NotLeader => Err("this server leads no more".to_owned()),
+            ChangeReply::NotLeader => Err("this server is no longer the leader".to_owned()),
             ChangeReply::Failed(why) => Err(why),
         }
     }
@@ -433,7 +433,7 @@ impl Node {
                 }
                 match &metrics.borrow_watched().running_state {
                     Err(fatal) => return NodeFailed::Raft(describe(fatal)),
-                    Ok(()) if ended => return NodeFailed::Raft("its core ended".to_owned()),
+                    Ok(()) if ended => return NodeFailed::Raft("its core task exited".to_owned()),
                     Ok(()) => {}
                 }
                 tokio::select! {
@@ -462,7 +462,7 @@ impl Node {
             }
         }
         if let Err(error) = self.cluster.raft.shutdown().await {
-            tracing::error!(%error, "Raft did not stop well");
+            tracing::error!(%error, "Raft did not stop cleanly");
         }
         self.stop.cancel();
         let mut tasks = {

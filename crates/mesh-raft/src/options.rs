@@ -141,7 +141,7 @@ mod tests {
         let domain: TrustDomain = "abc.mesh.internal".parse().expect("a trust domain");
         for (timing, heartbeat) in [(Timing::Lan, 100), (Timing::Wan, 400)] {
             let options = Options { timing, ..Options::default() };
-            let config = options.config(&domain).expect("a sound config");
+            let config = options.config(&domain).expect("a valid config");
             assert_eq!(config.heartbeat_interval, heartbeat, "{timing:?}");
         }
     }

@@ -93,7 +93,7 @@ pub enum NodeFailed {
     #[error("Raft stopped: {0}")]
     Raft(String),
     /// The disk is fine, but the server has received or holds data that it must not continue with.
-    #[error("this server must not go on: {0}")]
+    #[error("this server has halted: {0}")]
     Halted(String),
 }
 

@@ -84,7 +84,7 @@ pub enum CallError {
         why: String,
     },
     /// The request was sent, but its outcome is unknown.
-    #[error("no answer from server {peer}: {why}")]
+    #[error("no response from server {peer}: {why}")]
     Lost {
         /// The name of the peer.
         peer: ServerName,
@@ -216,7 +216,10 @@ impl Peer {
         if let Some(port) = &self.me.port {
             let carried = port.carry(self.id, request).map_err(|why| self.unreachable(why))?;
             let answer = timeout_at(end, carried).await;
-            return answer.map_or_else(|_| Err(self.timed_out(limit)), |answer| self.interpret_response(answer));
+            return answer.map_or_else(
+                |_| Err(self.timed_out(limit)),
+                |answer| self.interpret_response(answer),
+            );
         }
         let connection = timeout_at(end, self.connection())
             .await
@@ -233,7 +236,9 @@ impl Peer {
     }
 
     /// Converts an HTTP response to the result of the RPC.
-    fn interpret_response(&self, answer: Result<(StatusCode, Bytes), String>) -> Result<Bytes, CallError> {
+    fn interpret_response(
+        &self, answer: Result<(StatusCode, Bytes), String>,
+    ) -> Result<Bytes, CallError> {
         match answer {
             Ok((StatusCode::OK, body)) => Ok(body),
             Ok((StatusCode::INTERNAL_SERVER_ERROR, body)) => Err(self.lost(error_text(&body))),
@@ -243,7 +248,7 @@ impl Peer {
     }
 
     pub(crate) fn timed_out(&self, limit: Duration) -> CallError {
-        self.lost(format!("none within {limit:?}"))
+        self.lost(format!("timed out after {limit:?}"))
     }
 
     /// Returns the connection, opening one if needed. Cancel safe.
@@ -253,7 +258,9 @@ impl Peer {
         loop {
             let now = state.borrow_and_update().clone();
             match now {
-                ConnectionState::Up(connection) if self.is_usable(&connection) => return Ok(connection),
+                ConnectionState::Up(connection) if self.is_usable(&connection) => {
+                    return Ok(connection);
+                }
                 ConnectionState::Down(Some(why)) if waited => return Err(why),
                 ConnectionState::Connecting => {}
                 ConnectionState::Up(_) | ConnectionState::Down(_) => self.connect(),
@@ -286,7 +293,9 @@ impl Peer {
             let next = match timeout(PEERS_CONNECT_MAX, dial(&me, &node)).await {
                 Ok(Ok(connection)) => ConnectionState::Up(Arc::new(connection)),
                 Ok(Err(why)) => ConnectionState::Down(Some(why)),
-                Err(_) => ConnectionState::Down(Some(format!("no connection within {PEERS_CONNECT_MAX:?}"))),
+                Err(_) => ConnectionState::Down(Some(format!(
+                    "no connection within {PEERS_CONNECT_MAX:?}"
+                ))),
             };
             state.send_replace(next);
         };
@@ -299,7 +308,9 @@ impl Peer {
                 *state = ConnectionState::Down(None);
                 true
             }
-            ConnectionState::Up(_) | ConnectionState::Down(_) | ConnectionState::Connecting => false,
+            ConnectionState::Up(_) | ConnectionState::Down(_) | ConnectionState::Connecting => {
+                false
+            }
         });
     }
 

@@ -52,19 +52,19 @@ pub enum RecoverError {
         source: CodecError,
     },
     /// There is no state to recover.
-    #[error("this server was never a member of a mesh: there is nothing to go on with")]
+    #[error("this server was never a member of a mesh: there is nothing to recover")]
     Empty,
     /// The state cannot start a new epoch.
-    #[error("the state cannot be gone on with: {0}")]
+    #[error("the state cannot be recovered: {0}")]
     State(#[from] Rejected),
     /// A log record cannot be encoded.
-    #[error("cannot write what a log holds")]
+    #[error("cannot encode a log record")]
     Encode(#[from] CodecError),
     /// The resulting membership would be invalid.
-    #[error("the membership would not be sound: {0}")]
+    #[error("the membership would be invalid: {0}")]
     Membership(String),
     /// A directory cannot be created.
-    #[error("cannot make {path:?}")]
+    #[error("cannot create {path:?}")]
     Io {
         /// The path of the directory.
         path: PathBuf,
@@ -113,8 +113,10 @@ impl Recovery {
         };
         for (index, body) in wal.read(folded.last + 1.., usize::MAX)? {
             let entry = codec::decode(&body);
-            folded
-                .apply_entry(entry.map_err(|source| RecoverError::Entry { index, source })?, level)?;
+            folded.apply_entry(
+                entry.map_err(|source| RecoverError::Entry { index, source })?,
+                level,
+            )?;
         }
         let ReplayedLog { state, membership, last, term } = folded;
         if state.mesh.is_none() {

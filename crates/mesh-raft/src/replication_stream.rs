@@ -126,7 +126,7 @@ impl ReplicationStream {
         let open = timeout(limit, dial(&self.peer)).await;
         let open = open.unwrap_or_else(|_| Err(format!("no connection within {limit:?}")));
         let open = open.inspect_err(|why| {
-            tracing::info!(peer = %self.peer.name(), why, "no lane: entries go by HTTP/2");
+            tracing::info!(peer = %self.peer.name(), why, "no replication stream; sending entries over HTTP/2");
             self.absent_until = Some(Instant::now() + REPLICATION_RETRY_AFTER);
         });
         Ok(open.ok())
@@ -154,7 +154,7 @@ async fn dial(peer: &Peer) -> Result<Box<OpenStream>, String> {
     let mut stream = peers::connect_tls(me, peer.node(), &[ALPN, peers::ALPN]).await?;
     let (tcp, tls) = stream.get_ref();
     if tls.alpn_protocol() != Some(ALPN) {
-        return Err("its release knows none".to_owned());
+        return Err("its release does not support replication streams".to_owned());
     }
     keep_alive(tcp).map_err(|e| describe(&e))?;
     let caller = Caller { cluster: me.trust_domain.to_string(), to: peer.id(), from: me.id };
@@ -196,13 +196,14 @@ pub(crate) async fn serve(
 async fn append(
     stream: &mut (impl AsyncRead + Unpin), len: usize, service: &Service,
 ) -> io::Result<Result<Appended, RpcFailure>> {
-    let message = timeout(SERVICE_BODY_MAX + wire::transfer_allowance(len), read_body(stream, len)).await??;
+    let message =
+        timeout(SERVICE_BODY_MAX + wire::transfer_allowance(len), read_body(stream, len)).await??;
     // A waiting leader sends nothing, so any read result means that it gave up. Without this, each
     // retry during a disk stall would leave a stream behind. Both branches are cancel safe.
     tokio::select! {
         biased;
         appended = service.append(&message) => Ok(appended),
-        _ = stream.read_u8() => Err(io::Error::other("the leader did not wait for the answer")),
+        _ = stream.read_u8() => Err(io::Error::other("the leader did not wait for the response")),
     }
 }
 

@@ -47,7 +47,8 @@ pub(crate) fn acceptor(me: &LocalPeer, protocols: &[&[u8]]) -> Result<TlsAccepto
 pub(crate) async fn serve(
     listener: TcpListener, acceptor: TlsAcceptor, service: Arc<Service>, stop: CancellationToken,
 ) {
-    let (room, mut turns) = (Arc::new(Semaphore::new(SERVER_CONNECTIONS_MAX)), HandshakeLimiter::new());
+    let (room, mut turns) =
+        (Arc::new(Semaphore::new(SERVER_CONNECTIONS_MAX)), HandshakeLimiter::new());
     let mut connections = JoinSet::new();
     loop {
         // All branches are cancel safe.
@@ -59,7 +60,7 @@ pub(crate) async fn serve(
         let (stream, address) = match accepted {
             Ok(accepted) => accepted,
             Err(error) => {
-                tracing::warn!(%error, "the Raft port cannot accept");
+                tracing::warn!(%error, "the Raft port cannot accept a connection");
                 // Most likely out of file descriptors. Wait for some to close.
                 tokio::time::sleep(SERVER_ACCEPT_PAUSE).await;
                 continue;
@@ -107,7 +108,8 @@ impl HandshakeLimiter {
 }
 
 async fn serve_raft_connection(
-    stream: TcpStream, acceptor: &TlsAcceptor, turn: HandshakePermit, room: &Semaphore, service: Arc<Service>,
+    stream: TcpStream, acceptor: &TlsAcceptor, turn: HandshakePermit, room: &Semaphore,
+    service: Arc<Service>,
 ) -> Result<(), String> {
     stream.set_nodelay(true).map_err(|e| describe(&e))?;
     let stream = timeout(SERVER_HANDSHAKE_MAX, acceptor.accept(stream))
@@ -160,7 +162,7 @@ mod tests {
         assert_eq!(held.len(), SERVER_HANDSHAKES_EACH_MAX);
         assert!(turns.try_acquire(member).is_some());
         drop(held);
-        assert!(turns.try_acquire(idle).is_some(), "they are given back");
-        assert_eq!(turns.each.len(), 1, "who has none under way is forgotten");
+        assert!(turns.try_acquire(idle).is_some(), "permits are released");
+        assert_eq!(turns.each.len(), 1, "addresses without handshakes are removed");
     }
 }

@@ -55,8 +55,7 @@ type Append = wire::Append<AppendEntriesRequest<TypeConfig>>;
 /// The leader's entries were written by another release.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "the leader's entries cannot be read by this release: install the release that the leader runs, \
-     or a newer one, and start this server again; its log is as it was"
+    "the leader's entries cannot be read by this release: install the release that the leader runs, or a newer one, and start this server again; its log is unchanged"
 )]
 struct AppendUnreadable(#[source] CodecError);
 
@@ -80,10 +79,15 @@ impl Service {
         response
     }
 
-    async fn route(&self, peer: &PeerIdentity, request: Request<Body>) -> Result<Bytes, RpcFailure> {
+    async fn route(
+        &self, peer: &PeerIdentity, request: Request<Body>,
+    ) -> Result<Bytes, RpcFailure> {
         let (head, body) = request.into_parts();
         if head.method != Method::POST {
-            return Err(RpcFailure::Not(StatusCode::METHOD_NOT_ALLOWED, "expected POST".to_owned()));
+            return Err(RpcFailure::Not(
+                StatusCode::METHOD_NOT_ALLOWED,
+                "expected POST".to_owned(),
+            ));
         }
         let is_raft = head.uri.path().starts_with(wire::RAFT);
         let from = self.authorize(peer, &caller(&head.headers)?, is_raft)?;
@@ -171,18 +175,19 @@ impl Service {
         })?;
         let body = read_body(body, wire::CALL_BYTES_MAX).await?;
         let answer = timeout(wire::FORWARD_MAX, app.call(from, name, body)).await;
-        let answer = answer.map_err(|_| RpcFailure::Failed("it took too long".to_owned()))?;
+        let answer = answer.map_err(|_| RpcFailure::Failed("the RPC timed out".to_owned()))?;
         answer.map_err(RpcFailure::Failed)
     }
 
     async fn snapshot(&self, mut body: Bytes) -> Result<Bytes, RpcFailure> {
-        let cut = || bad_request("snapshot was cut");
+        let cut = || bad_request("the snapshot is truncated");
         let len = usize::try_from(body.try_get_u32().map_err(|_| cut())?).map_err(|_| cut())?;
         if len > body.len() {
             return Err(cut());
         }
         let head = body.split_to(len);
-        let SnapshotHead { vote, meta } = codec::decode(&head).map_err(|e| bad_request(describe(&e)))?;
+        let SnapshotHead { vote, meta } =
+            codec::decode(&head).map_err(|e| bad_request(describe(&e)))?;
         tracing::info!(bytes = body.len(), "received a snapshot");
         let decode = tokio::task::spawn_blocking(move || decode_backup(&body));
         let state = decode.await.map_err(failed)?.map_err(|e| bad_request(describe(&e)))?;
@@ -216,18 +221,18 @@ impl Service {
             return Err(refuse("certificate is on the deny list".to_owned()));
         }
         let name =
-            peer.id.as_server().ok_or_else(|| refuse(format!("{} is no server", peer.id)))?;
+            peer.id.as_server().ok_or_else(|| refuse(format!("{} is not a server", peer.id)))?;
         // The certificate's issuer may have been revoked since. In that case only a recorded key is
         // accepted.
         if me.trust.is_revoked(peer) && !self.is_on_record(name, peer) {
-            return Err(refuse("who signed the certificate is on the deny list".to_owned()));
+            return Err(refuse("the issuer of the certificate is on the deny list".to_owned()));
         }
         if peer.id != SpiffeId::server(&me.trust_domain, &me.datacenter, name) {
-            return Err(refuse(format!("{} is of another datacenter", peer.id)));
+            return Err(refuse(format!("{} belongs to another datacenter", peer.id)));
         }
         let newcomer = is_raft && self.is_newer_than_us(from);
         if !newcomer && !self.is_known(name, from) {
-            return Err(refuse(format!("server {name} with id {from} is no member")));
+            return Err(refuse(format!("server {name} with id {from} is not a member")));
         }
         Ok(name.clone())
     }
@@ -266,7 +271,7 @@ async fn read<T: DeserializeOwned>(body: Body, max: usize) -> Result<T, RpcFailu
     let body = read_body(body, max).await?;
     codec::decode(&body).map_err(|error| {
         let why = describe(&error);
-        tracing::error!(why, "a member sent what this release cannot read");
+        tracing::error!(why, "a member sent a message that this release cannot read");
         bad_request(why)
     })
 }
@@ -276,7 +281,9 @@ fn write<T: Serialize>(answer: &T) -> Result<Bytes, RpcFailure> {
 }
 
 fn caller(headers: &HeaderMap) -> Result<Caller, RpcFailure> {
-    let id = |name| header(headers, name)?.parse().map_err(|_| bad_request(format!("{name} is no id")));
+    let id = |name| {
+        header(headers, name)?.parse().map_err(|_| bad_request(format!("{name} is not a valid id")))
+    };
     let cluster = header(headers, wire::CLUSTER)?.to_owned();
     Ok(Caller { cluster, to: id(wire::TO)?, from: id(wire::FROM)? })
 }

@@ -30,7 +30,10 @@ impl StateHash {
 
     /// Updates the sum from `before`, which it must describe, to `after`.
     pub(crate) fn advance(&mut self, before: &MeshState, after: &MeshState) {
-        after.changes(before, &mut StateHashUpdater { fold: self, buffer: Vec::with_capacity(BUFFER_SIZE) });
+        after.changes(
+            before,
+            &mut StateHashUpdater { fold: self, buffer: Vec::with_capacity(BUFFER_SIZE) },
+        );
     }
 
     /// Returns the final hash of `state`, which this sum must describe.
@@ -83,7 +86,10 @@ impl ChangeVisitor for StateHashUpdater<'_> {
     }
 }
 
-#[expect(clippy::expect_used, reason = "what commands bring into the state was serialised there")]
+#[expect(
+    clippy::expect_used,
+    reason = "everything in the state came from a command, which was serialized"
+)]
 fn encoded<'a>(buffer: &'a mut Vec<u8>, value: &impl Serialize) -> &'a [u8] {
     mesh_net::msgpack::to_buffer(buffer, value).expect("a state serialises")
 }

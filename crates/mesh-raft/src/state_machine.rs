@@ -22,7 +22,7 @@ use tokio::sync::watch;
 use crate::background;
 use crate::checkpoint::{self, Checkpoint, CheckpointError};
 use crate::peers::describe;
-use crate::state_hash::{StateHash, HashHistory};
+use crate::state_hash::{HashHistory, StateHash};
 use crate::types::{LogId, Membership, Request, SnapshotMeta, TypeConfig};
 
 /// The current state. Readers never wait and only see complete batches.
@@ -74,7 +74,7 @@ impl PublishedState {
     /// The first reason is kept.
     pub(crate) fn halt(&self, why: &(dyn std::error::Error + 'static)) {
         let why = describe(why);
-        tracing::error!(why, "this server must not go on");
+        tracing::error!(why, "this server is halting");
         self.halt.send_if_modified(|halted| {
             let first = halted.is_none();
             halted.get_or_insert(why);
@@ -132,9 +132,7 @@ pub(crate) struct Machine {
 /// The log or a checkpoint has content that this release cannot read or must not act on.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "{what} is of feature level {found}, and this release of meshd speaks {spoken}: install the \
-     release that the other servers run, or a newer one, and start this server again; it has \
-     changed nothing"
+    "{what} requires feature level {found}, but this release of meshd supports {spoken}: install the release that the other servers run, or a newer one, and start this server again; it has changed nothing"
 )]
 pub struct LevelUnknown {
     /// A description of the content.
@@ -410,8 +408,13 @@ mod tests {
         Arc::make_mut(&mut other).policy.files.insert("x.toml".to_owned(), Arc::new(file()));
         machine.state = other;
         let error = machine.get_snapshot_builder().await.build_snapshot().await.unwrap_err();
-        assert!(error.to_string().contains("not the sum of its changes"), "{error}");
-        assert!(halted.borrow().as_ref().is_some_and(|why| why.contains("goes by its log")));
+        assert!(error.to_string().contains("does not match its incremental hash"), "{error}");
+        assert!(
+            halted
+                .borrow()
+                .as_ref()
+                .is_some_and(|why| why.contains("rebuilds the state from its log"))
+        );
         assert_eq!(checkpoint::indices(root.path()).unwrap(), written);
     }
 

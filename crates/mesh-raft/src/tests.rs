@@ -101,7 +101,7 @@ pub(crate) async fn until(what: &str, done: impl Fn() -> bool) {
 pub(crate) async fn write_past(node: &Node, index: u64, mut number: usize) {
     let end = Instant::now() + Duration::from_secs(60);
     while node.metrics().purged <= Some(index) {
-        assert!(Instant::now() < end, "the log is not cut: {:?}", node.metrics());
+        assert!(Instant::now() < end, "the log was not purged: {:?}", node.metrics());
         node.propose(admin(), numbered(number)).await.unwrap();
         number += 1;
         tokio::time::sleep(Duration::from_millis(10)).await;

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 /// The runtime for openraft's tasks.
 #[cfg(not(test))]
-#[allow(deprecated, reason = "openraft's default; its new place is a crate of its own")]
+#[allow(deprecated, reason = "openraft's default runtime, which has moved to a separate crate")]
 type Runtime = openraft::impls::TokioRuntime;
 
 openraft::declare_raft_types!(
@@ -57,7 +57,7 @@ pub(crate) type Vote = openraft::alias::VoteOf<TypeConfig>;
 /// Required by openraft's log store test suite.
 #[cfg(test)]
 impl Default for ServerNode {
-    #[allow(clippy::expect_used, reason = "a literal of the alphabet")]
+    #[allow(clippy::expect_used, reason = "the literal is a valid name")]
     fn default() -> Self {
         let (raft_address, api_address) = Default::default();
         Self { name: "s0".parse().expect("a name"), raft_address, api_address }

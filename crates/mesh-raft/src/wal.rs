@@ -366,7 +366,9 @@ impl Wal {
         self.shared().options.stall_max
     }
 
-    fn submit_and_wait(&self, start: impl FnOnce(Done) -> Result<(), WalError>) -> Result<(), WalError> {
+    fn submit_and_wait(
+        &self, start: impl FnOnce(Done) -> Result<(), WalError>,
+    ) -> Result<(), WalError> {
         let (tx, rx) = mpsc::sync_channel(1);
         start(Box::new(move |outcome| {
             // The caller may have timed out.

@@ -70,7 +70,7 @@ pub fn recv_fds(socket: impl AsFd, buffer: &mut [u8]) -> io::Result<Received> {
         .flatten()
         .collect();
     if message.flags.contains(ReturnFlags::CTRUNC) || fds.len() > FDS_MAX {
-        let why = format!("found more descriptors in a message than the {FDS_MAX} expected");
+        let why = format!("message has more than {FDS_MAX} descriptors");
         return Err(io::Error::new(io::ErrorKind::InvalidData, why));
     }
     Ok(Received { len: message.bytes, fds })
@@ -145,6 +145,9 @@ mod tests {
         assert_eq!((got.len, got.fds.len()), (2, 0));
         drop(left);
         assert_eq!(recv_fds(&right, &mut [0; 8]).unwrap().len, 0);
-        assert!(send_fds(&right, b"x", &[]).is_err(), "a gone receiver is an error, not a signal");
+        assert!(
+            send_fds(&right, b"x", &[]).is_err(),
+            "a closed receiver causes an error, not a signal"
+        );
     }
 }

@@ -14,7 +14,7 @@ pub fn take(count: u32) -> Vec<OwnedFd> {
     (FIRST..FIRST.saturating_add(count)).filter_map(|fd| take_one(fd).ok().flatten()).collect()
 }
 
-#[allow(unsafe_code, reason = "no safe call gives a descriptor for its number")]
+#[allow(unsafe_code, reason = "there is no safe way to get a descriptor from its number")]
 fn take_one(fd: RawFd) -> io::Result<Option<OwnedFd>> {
     // SAFETY: `fd` is not -1, and the borrow ends with this function. If the descriptor is not
     // open, or its owner closes it meanwhile, the two calls below fail with EBADF and change

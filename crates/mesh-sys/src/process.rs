@@ -40,7 +40,7 @@ mod tests {
     fn cpu_time_advances_with_work() {
         let (before, began) = (super::cpu_time(), std::time::Instant::now());
         while (super::cpu_time() - before).as_millis() < 20 {
-            assert!(began.elapsed().as_secs() < 30, "the clock stands");
+            assert!(began.elapsed().as_secs() < 30, "the CPU clock does not advance");
         }
     }
 

@@ -58,22 +58,22 @@ pub struct SocketInfo {
 #[non_exhaustive]
 pub enum DiagError {
     /// The request could not be sent.
-    #[error("cannot ask sock_diag")]
+    #[error("cannot send a request to sock_diag")]
     Send(#[source] io::Error),
     /// The response could not be received.
-    #[error("cannot receive the answer of sock_diag")]
+    #[error("cannot receive a response from sock_diag")]
     Receive(#[source] io::Error),
     /// The kernel rejected the request.
-    #[error("sock_diag refused the question")]
+    #[error("sock_diag rejected the request")]
     Refused(#[source] io::Error),
     /// The response could not be parsed.
-    #[error("the answer of sock_diag is malformed: {0}")]
+    #[error("malformed response from sock_diag: {0}")]
     Malformed(&'static str),
     /// No matching response arrived in time.
-    #[error("sock_diag gave no answer within {ANSWER_TIMEOUT:?}")]
+    #[error("sock_diag did not respond within {ANSWER_TIMEOUT:?}")]
     NoAnswer,
     /// The two addresses are of different families.
-    #[error("a socket from {local} to {remote} cannot be, expected one address family")]
+    #[error("{local} and {remote} have different address families")]
     Families {
         /// The socket's own address.
         local: SocketAddr,

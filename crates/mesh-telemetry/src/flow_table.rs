@@ -306,7 +306,7 @@ mod tests {
         );
         drop(lasting);
         table.take();
-        assert_eq!(table.entries.len(), 0, "nobody holds it, and nothing was called");
+        assert_eq!(table.entries.len(), 0, "an unreferenced idle entry is removed");
     }
 
     #[test]
@@ -331,6 +331,6 @@ mod tests {
         assert!(flows.len() <= FLOWS_PER_REPORT_MAX);
         assert_eq!(calls(&flows), many + many / 8);
         let often = flows.iter().find(|(key, _)| key.template == "/often").unwrap();
-        assert_eq!(often.1.calls, many / 8, "what is called often is told apart");
+        assert_eq!(often.1.calls, many / 8, "a frequent path keeps its own flow");
     }
 }

@@ -12,10 +12,10 @@ mod span;
 pub mod text;
 mod tracer;
 
-pub use context::{TraceContext, SpanId, TraceId};
+pub use context::{SpanId, TraceContext, TraceId};
 pub use ids::IdGenerator;
 pub use slow::{SlowHistory, SlowRequests};
 #[cfg(any(test, feature = "testing"))]
 pub use span::testing::DecodedSpan;
-pub use span::{SpanParams, RetryEvent, Span};
+pub use span::{RetryEvent, Span, SpanParams};
 pub use tracer::{SpanExporter, Tracer};

@@ -161,7 +161,7 @@ mod tests {
         let half = open.step(&policy(), 1_000, NONE, NONE);
         let lasting = Calls { lasting: 2, ..NONE };
         let waits = half.step(&policy(), 1_999, NONE, lasting);
-        assert_eq!(waits.state(), half.state(), "they may break off yet");
+        assert_eq!(waits.state(), half.state(), "they may still be aborted");
         assert_eq!(waits.step(&policy(), 2_000, NONE, lasting).state(), State::Closed);
         // Probes left over from an earlier outage say nothing about this one.
         let half = open.step(&policy(), 1_000, NONE, lasting);
@@ -217,7 +217,7 @@ mod tests {
         let failed = one.step(&policy(), 1_200, NONE, calls(5, 1));
         assert_eq!(failed.state(), State::Open { until_ms: 2_200 });
         let unheard = half.step(&policy(), 2_000, NONE, NONE);
-        assert_eq!(unheard.state(), State::HalfOpen { until_ms: 3_000 }, "it asks again");
+        assert_eq!(unheard.state(), State::HalfOpen { until_ms: 3_000 }, "it probes again");
     }
 
     #[test]
@@ -228,7 +228,7 @@ mod tests {
         let cases: [(&str, &[Calls], bool); 5] = [
             ("one good one", &[calls(1, 0)], false),
             ("one a round", &[calls(1, 0), calls(1, 0)], true),
-            ("with rests", &[calls(1, 0), NONE, NONE, calls(1, 0)], true),
+            ("with idle rounds", &[calls(1, 0), NONE, NONE, calls(1, 0)], true),
             ("a failure", &[calls(1, 0), calls(0, 1)], false),
             ("one that lasts, however long", &[lasting, lasting, lasting], false),
         ];

@@ -182,7 +182,7 @@ mod tests {
         let late = calm.step(Sample { late: 1, ..sample });
         assert!(late.get() < calm.get());
         let seldom = calm.step(Sample { answers: 100, took_us: 100_000, late: 1, in_flight: 1 });
-        assert_eq!(seldom.get(), calm.get(), "one in a hundred says nothing of the load");
+        assert_eq!(seldom.get(), calm.get(), "a 1% timeout rate does not indicate overload");
     }
 
     #[test]

@@ -50,7 +50,11 @@ impl IdleTrim {
     #[must_use]
     pub fn trimmed(self, now: Clocks) -> Self {
         let took = now.cpu.saturating_sub(self.last.cpu);
-        Self { last: now, busy: None, not_before: now.wall + TRIM_INTERVAL_MIN.max(took * TRIM_PART) }
+        Self {
+            last: now,
+            busy: None,
+            not_before: now.wall + TRIM_INTERVAL_MIN.max(took * TRIM_PART),
+        }
     }
 }
 
@@ -79,9 +83,13 @@ mod tests {
     fn memory_is_trimmed_once_after_work_and_never_during_it() {
         let bursts = |step| if step % 5 == 1 { 50 } else { 0 };
         assert_eq!(trims(|_| 1, 1), [0; 0], "no work");
-        assert_eq!(trims(|_| 10, 1), [0; 0], "no rest");
-        assert_eq!(trims(|step| if step <= 10 { 90 } else { 0 }, 5), [13], "its own is no work");
+        assert_eq!(trims(|_| 10, 1), [0; 0], "never idle");
+        assert_eq!(
+            trims(|step| if step <= 10 { 90 } else { 0 }, 5),
+            [13],
+            "trimming does not count as work"
+        );
         assert_eq!(trims(bursts, 1), [4, 24, 44, 64, 84], "not after each burst");
-        assert_eq!(trims(bursts, 6), [4, 64], "what takes long comes seldom");
+        assert_eq!(trims(bursts, 6), [4, 64], "slow trims run less often");
     }
 }

@@ -44,7 +44,8 @@ mod tests {
 
     fn count_selected(percent: &str, of: Draw, turns: impl Iterator<Item = u64>) -> i64 {
         let percent: Percent = percent.parse().unwrap();
-        i64::try_from(turns.filter(|turn| percent.takes(low_discrepancy_draw(*turn, of))).count()).unwrap()
+        i64::try_from(turns.filter(|turn| percent.takes(low_discrepancy_draw(*turn, of))).count())
+            .unwrap()
     }
 
     #[test]
@@ -69,7 +70,10 @@ mod tests {
         let half: Percent = "50".parse().unwrap();
         let pairs = (0..ALL.len()).flat_map(|b| (0..b).map(move |a| (ALL[a], ALL[b])));
         for (a, b) in pairs {
-            let both = |turn: &u64| half.takes(low_discrepancy_draw(*turn, a)) && half.takes(low_discrepancy_draw(*turn, b));
+            let both = |turn: &u64| {
+                half.takes(low_discrepancy_draw(*turn, a))
+                    && half.takes(low_discrepancy_draw(*turn, b))
+            };
             let both = (0..10_000).filter(both).count();
             assert!((2_400..=2_600).contains(&both), "{a:?} and {b:?}: {both}");
         }

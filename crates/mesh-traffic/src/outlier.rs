@@ -41,10 +41,10 @@ pub enum EjectionReason {
 impl fmt::Display for EjectionReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::ServerErrors(count) => write!(f, "{count} answers in a row were 5xx"),
-            Self::GatewayErrors(count) => write!(f, "{count} answers in a row were 502 to 504"),
-            Self::Unanswered(count) => write!(f, "{count} calls in a row had no answer"),
-            Self::FewGood { good, calls } => write!(f, "{good} of {calls} calls ended well"),
+            Self::ServerErrors(count) => write!(f, "{count} consecutive 5xx responses"),
+            Self::GatewayErrors(count) => write!(f, "{count} consecutive 502 to 504 responses"),
+            Self::Unanswered(count) => write!(f, "{count} consecutive requests got no response"),
+            Self::FewGood { good, calls } => write!(f, "{good} of {calls} requests succeeded"),
         }
     }
 }
@@ -101,8 +101,11 @@ impl OutlierRecord {
 
 /// Advances the state of every endpoint of a service that has received requests. `usable` is the
 /// service's total number of usable endpoints.
-pub fn step(policy: &Outlier, now_ms: u64, usable: usize, endpoints: &mut [(OutlierRecord, IntervalStats)]) {
-    let is_out = |(record, _): &(OutlierRecord, IntervalStats)| record.standing != EjectionState::In;
+pub fn step(
+    policy: &Outlier, now_ms: u64, usable: usize, endpoints: &mut [(OutlierRecord, IntervalStats)],
+) {
+    let is_out =
+        |(record, _): &(OutlierRecord, IntervalStats)| record.standing != EjectionState::In;
     let mut out = endpoints.iter().filter(|endpoint| is_out(endpoint)).count();
     // In a small service the percentage can round down to zero, which would prevent any ejection.
     let least = usize::from(policy.max_ejected_percent > 0 && usable > 1);
@@ -166,7 +169,8 @@ impl OutlierRecord {
         } else if reached(seen.unanswered, policy.consecutive_local) {
             Some(EjectionReason::Unanswered(seen.unanswered))
         } else {
-            (calls >= policy.success_calls && few).then_some(EjectionReason::FewGood { good, calls })
+            (calls >= policy.success_calls && few)
+                .then_some(EjectionReason::FewGood { good, calls })
         }
     }
 

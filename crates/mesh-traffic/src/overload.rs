@@ -147,11 +147,11 @@ mod tests {
         let cases = [
             ("idle", 0, 0, 6),
             ("half is used", 500, 0, 3),
-            ("room for two steps", 700, 0, 2),
-            ("for less", 701, 0, 1),
+            ("headroom for two steps", 700, 0, 2),
+            ("headroom for one step", 701, 0, 1),
             ("beyond the limit", 1_200, 0, 1),
-            ("a few came", 0, 15, 6),
-            ("many came", 0, 16, 1),
+            ("a few new connections", 0, 15, 6),
+            ("many new connections", 0, 16, 1),
         ];
         for (name, used, more, want) in cases {
             let shed = LoadShedder::default().step(usage(used), 100);
@@ -162,11 +162,11 @@ mod tests {
     #[test]
     fn admission_follows_the_scarcest_resource() {
         let cases = [
-            ("room", 849, 100, AdmissionLevel::All),
+            ("below the threshold", 849, 100, AdmissionLevel::All),
             ("near the limit", 850, 100, AdmissionLevel::Calls),
             ("nearer", 919, 100, AdmissionLevel::Calls),
-            ("at it", 920, 100, AdmissionLevel::Nothing),
-            ("but some are always served", 999, 16, AdmissionLevel::Calls),
+            ("at the limit", 920, 100, AdmissionLevel::Nothing),
+            ("a minimum is always served", 999, 16, AdmissionLevel::Calls),
         ];
         for (name, used, open, want) in cases {
             assert_eq!(LoadShedder::default().step(usage(used), open).takes(open), want, "{name}");
@@ -183,7 +183,10 @@ mod tests {
         assert_eq!(shed.takes(1_000), AdmissionLevel::Nothing);
         // The clients have disconnected, but the memory is still allocated.
         let bears = shed.step(usage(959), 100).step(usage(960), 200);
-        assert_eq!((bears.takes(600), bears.takes(700)), (AdmissionLevel::All, AdmissionLevel::Nothing));
+        assert_eq!(
+            (bears.takes(600), bears.takes(700)),
+            (AdmissionLevel::All, AdmissionLevel::Nothing)
+        );
         assert_eq!(bears.step(usage(100), 100).takes(5_000), AdmissionLevel::All);
     }
 
@@ -233,7 +236,11 @@ mod tests {
     fn cap_grows_only_while_requests_are_safe() {
         let mut process = Process { kept: 860, ..Process::default() };
         process.simulate(600, 9_000);
-        assert!(process.open > 5_000, "it began near its limit, and bears {}", process.open);
+        assert!(
+            process.open > 5_000,
+            "started near the limit and sustains only {} connections",
+            process.open
+        );
         process.simulate(3_600, 9_000);
         assert!(process.kept < SHED_CALLS_PERMILLE, "{} are used", process.kept);
     }

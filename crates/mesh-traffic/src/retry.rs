@@ -152,7 +152,7 @@ mod tests {
         ];
         for (name, condition, wanted) in cases {
             let policy = Retry { on: BTreeSet::from([condition]), ..Retry::default() };
-            assert!(is_retryable(&policy, Unseen), "{name}: what nobody saw is always tried again");
+            assert!(is_retryable(&policy, Unseen), "{name}: an unsent request is always retryable");
             for outcome in all {
                 assert_eq!(
                     is_retryable(&policy, outcome),
@@ -203,19 +203,24 @@ mod tests {
         use Outcome::{Answered, Broken, Crowded, Unseen};
         let policy = Retry { on: BTreeSet::from([RetryOn::ServerError]), ..Retry::default() };
         let cases = [
-            ("started anew", None, 0, Unseen, Some(BudgetCost::Nothing)),
-            ("again", None, 1, Unseen, Some(BudgetCost::One)),
-            ("thrice", None, 2, Unseen, None),
-            ("no room", None, 0, Crowded, Some(BudgetCost::One)),
+            ("restarting instance", None, 0, Unseen, Some(BudgetCost::Nothing)),
+            ("second retry", None, 1, Unseen, Some(BudgetCost::One)),
+            ("third retry", None, 2, Unseen, None),
+            ("overloaded", None, 0, Crowded, Some(BudgetCost::One)),
             ("no policy", None, 0, Broken, None),
-            ("policy, started anew", Some(&policy), 0, Unseen, Some(BudgetCost::Nothing)),
-            ("policy, no room", Some(&policy), 0, Crowded, Some(BudgetCost::One)),
-            ("policy wants it", Some(&policy), 0, Answered(500, None), Some(BudgetCost::One)),
-            ("policy does not", Some(&policy), 0, Broken, None),
+            ("policy, restarting instance", Some(&policy), 0, Unseen, Some(BudgetCost::Nothing)),
+            ("policy, overloaded", Some(&policy), 0, Crowded, Some(BudgetCost::One)),
+            ("policy matches", Some(&policy), 0, Answered(500, None), Some(BudgetCost::One)),
+            ("policy does not match", Some(&policy), 0, Broken, None),
         ];
         for (name, policy, number, outcome, want) in cases {
-            let tried =
-                RetryCandidate { number, outcome, is_whole: true, may_repeat: true, all_refuse: false };
+            let tried = RetryCandidate {
+                number,
+                outcome,
+                is_whole: true,
+                may_repeat: true,
+                all_refuse: false,
+            };
             assert_eq!(retry_cost(policy, tried), want, "case: {name}");
         }
     }
@@ -232,10 +237,10 @@ mod tests {
             let price = retry_cost(has_policy.then_some(&policy), tried);
             if price.is_some() {
                 let most = if has_policy { attempts } else { NOT_SENT_ATTEMPTS_MAX - 1 };
-                prop_assert!(is_whole, "a byte of the body is gone");
+                prop_assert!(is_whole, "the body cannot be replayed");
                 prop_assert!(number < most);
                 let is_unseen = matches!(outcome, Outcome::Unseen | Outcome::Crowded);
-                prop_assert!(is_unseen || may_repeat, "somebody may have acted on it");
+                prop_assert!(is_unseen || may_repeat, "the application may have processed the request");
             }
             if price == Some(BudgetCost::Nothing) {
                 prop_assert!(number == 0 && outcome == Outcome::Unseen);

@@ -24,7 +24,8 @@ impl Default for RetryBudget {
 impl RetryBudget {
     /// Deposits `percent` hundredths of a retry. Called once per original request, not for retries.
     pub fn earn(&self, percent: u32) {
-        let more = |left: u32| Some(left.saturating_add(percent).min(SAVED_RETRIES_MAX * RETRY_COST));
+        let more =
+            |left: u32| Some(left.saturating_add(percent).min(SAVED_RETRIES_MAX * RETRY_COST));
         let _ = self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, more);
     }
 
@@ -56,7 +57,7 @@ mod tests {
 
     use super::*;
     use crate::balance::split_mix;
-    use crate::retry::{RetryCandidate, Outcome, retry_cost};
+    use crate::retry::{Outcome, RetryCandidate, retry_cost};
 
     #[test]
     fn retry_storm_is_limited_by_the_budget() {
@@ -75,8 +76,13 @@ mod tests {
         for (outcome, all_refuse) in [(Outcome::Unseen, true), (Outcome::Crowded, false)] {
             let budget = RetryBudget::default();
             let more = |number: u32| {
-                let tried =
-                    RetryCandidate { number, outcome, is_whole: true, may_repeat: false, all_refuse };
+                let tried = RetryCandidate {
+                    number,
+                    outcome,
+                    is_whole: true,
+                    may_repeat: false,
+                    all_refuse,
+                };
                 retry_cost(None, tried).is_some_and(|price| budget.pay(price))
             };
             let call = |_| {

@@ -149,24 +149,32 @@ mod tests {
         /// allowed.
         type Case<'a> = (&'a str, BucketConfig, &'a [(u64, bool)]);
         let cases: &[Case<'_>] = &[
-            ("one at once", bucket_config(10.0, 1.0), &[(0, true), (0, false), (99, false), (100, true)]),
+            (
+                "one at once",
+                bucket_config(10.0, 1.0),
+                &[(0, true), (0, false), (99, false), (100, true)],
+            ),
             (
                 "three at once",
                 bucket_config(10.0, 3.0),
                 &[(0, true), (0, true), (0, true), (0, false), (100, true), (100, false)],
             ),
             (
-                "rest fills up to the burst and no further",
+                "an idle bucket refills only up to the burst",
                 bucket_config(10.0, 2.0),
                 &[(0, true), (9_000, true), (9_000, true), (9_000, false), (9_099, false)],
             ),
-            ("a third of a second", bucket_config(3.0, 1.0), &[(0, true), (333, false), (334, true)]),
+            (
+                "a third of a second",
+                bucket_config(3.0, 1.0),
+                &[(0, true), (333, false), (334, true)],
+            ),
             (
                 "two an hour",
                 bucket_config(2.0 / 3600.0, 1.0),
                 &[(0, true), (1_799_999, false), (1_800_000, true)],
             ),
-            ("nothing comes", bucket_config(0.0, 1.0), &[(0, true), (100_000_000, false)]),
+            ("zero rate", bucket_config(0.0, 1.0), &[(0, true), (100_000_000, false)]),
             (
                 "a clock that steps back",
                 bucket_config(10.0, 1.0),
@@ -199,7 +207,7 @@ mod tests {
         let never = buckets.take(0, BucketConfig { per_second: 0.0, ..pace }, 250 * MS);
         assert_eq!(never, Err(BucketEmpty { wait: WAIT_MAX_S }));
         buckets.give_back(0);
-        assert!(buckets.take(0, pace, 250 * MS).is_ok(), "what was given back is there");
+        assert!(buckets.take(0, pace, 250 * MS).is_ok(), "the refunded token is available");
     }
 
     #[test]
@@ -219,7 +227,7 @@ mod tests {
         // One request per tracked key, plus the burst of the shared bucket.
         assert_eq!(passed.count(), KEYS_PER_LIMIT_MAX - 1 + 2);
         assert_eq!(buckets.len(), KEYS_PER_LIMIT_MAX);
-        assert!(!busy(&mut buckets, MS), "it was not forgotten");
+        assert!(!busy(&mut buckets, MS), "the exhausted bucket was not evicted");
         // Buckets are evicted once they have refilled.
         assert!(buckets.take(1, pace, 1_000_000 * MS).is_ok());
         assert_eq!(buckets.len(), 1);

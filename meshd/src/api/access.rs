@@ -1,6 +1,6 @@
 //! Sets the mesh-wide access mode, which decides what happens to traffic that no rule allows.
 
-use mesh_core::api::{SetAccessResponse, SetAccessRequest};
+use mesh_core::api::{SetAccessRequest, SetAccessResponse};
 use mesh_core::command::CommandKind;
 
 use super::HandlerResponse;
@@ -18,8 +18,7 @@ pub(super) async fn set(call: &ApiRequest) -> Result<HandlerResponse, Failure> {
     if state.feature_level < kind.level() {
         let (now, level) = (state.feature_level, kind.level());
         let text = format!(
-            "the mesh speaks feature level {now}, expected {level}: upgrade all servers first \
-             (`mesh server list`)"
+            "the mesh is at feature level {now}, expected {level}: upgrade all servers first (`mesh server list`)"
         );
         return Err(Failure::new(FailureKind::Conflict, "feature_level", text));
     }

@@ -191,7 +191,7 @@ mod tests {
         for other in 1..10 {
             (0..10).for_each(|_| budgets.take_guess(address(other)).unwrap());
         }
-        assert!(budgets.take_guess(address(99)).is_err(), "over the hundred of all");
+        assert!(budgets.take_guess(address(99)).is_err(), "over the total limit of 100");
         // Guesses from other addresses do not lock out a client with a valid token.
         assert!(budgets.check_not_locked_out(address(99)).is_ok());
         assert!(budgets.check_not_locked_out(address(1)).is_err());

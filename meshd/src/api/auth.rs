@@ -32,7 +32,9 @@ pub(super) fn authenticate(
             return Err(Failure::not_initialised());
         }
         let token = value.to_str().ok().and_then(parse_bearer);
-        return token.and_then(|token| principal_from_token(&state, token, now)).ok_or_else(invalid_token);
+        return token
+            .and_then(|token| principal_from_token(&state, token, now))
+            .ok_or_else(invalid_token);
     }
     let identity = peer.and_then(|peer| peer.identity.as_ref());
     // Identities that are recorded in the state are recognized by their key, so they can renew even
@@ -45,7 +47,8 @@ pub(super) fn authenticate(
         }
     };
     let valid = identity.filter(|identity| !denied(identity));
-    Ok(valid.map_or(Principal::Anonymous, |identity| principal_from_certificate(&state, identity, now)))
+    Ok(valid
+        .map_or(Principal::Anonymous, |identity| principal_from_certificate(&state, identity, now)))
 }
 
 /// Authenticates and authorizes the caller again. Its token may have been deleted, or its
@@ -139,12 +142,11 @@ fn principal_from_login(
 pub(super) fn access_denied(by: &Principal, permission: Permission) -> Failure {
     match by {
         Principal::Anonymous => {
-            let text = "no valid certificate and no token: show a token of `mesh token create`, or \
-                log in by one (`mesh login`)";
+            let text = "no valid certificate or token: pass a token from `mesh token create`, or use one to log in (`mesh login`)";
             Failure::new(FailureKind::Unauthenticated, "unauthenticated", text)
         }
         Principal::ExpiredNode(node) => {
-            let text = format!("the certificate of node {node} ended: renew it first");
+            let text = format!("the certificate of node {node} has expired: renew it first");
             Failure::new(FailureKind::Forbidden, "certificate_expired", text)
         }
         Principal::Server(_)

@@ -10,7 +10,7 @@ use mesh_raft::{ProposeError, decode_backup};
 
 use super::error::{Failure, FailureKind};
 use super::request::ApiRequest;
-use super::{HandlerResponse, BINARY, Server};
+use super::{BINARY, HandlerResponse, Server};
 use crate::bootstrap::restore;
 use crate::liveness;
 
@@ -63,7 +63,7 @@ pub(super) async fn restore(call: &ApiRequest) -> Result<HandlerResponse, Failur
 fn check_restorable(server: &Server, backup: &MeshState) -> Result<(), String> {
     let (now, found) = (server.node.state().revision.epoch, backup.revision.epoch);
     if found.saturating_sub(now) > EPOCHS_AHEAD_MAX {
-        return Err(format!("it is of epoch {found}, this mesh of {now}"));
+        return Err(format!("its epoch {found} is too far ahead of this mesh's epoch {now}"));
     }
     restore::validate_backup(backup, &server.credentials.kek)
 }
@@ -77,9 +77,7 @@ fn unusable_backup(why: String) -> Failure {
 fn restore_error(error: ProposeError) -> Failure {
     let ProposeError::TooLarge { found, max } = error else { return error.into() };
     let text = format!(
-        "the backup has {found} bytes as an entry of the log, expected at most {max}: stop all \
-         servers, move the data directory of one away, and begin anew there (`mesh server recover \
-         --backup`)"
+        "the backup has {found} bytes as a log entry, expected at most {max}: stop all servers, move one server's data directory away, and restore there (`mesh server recover --backup`)"
     );
     Failure::new(FailureKind::TooLarge, "too_large", text)
 }

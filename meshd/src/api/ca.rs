@@ -41,8 +41,7 @@ pub(super) async fn status(call: &ApiRequest) -> Result<HandlerResponse, Failure
 pub(super) async fn rotate(call: &ApiRequest) -> Result<HandlerResponse, Failure> {
     let RotateRequest { scope, compromised } = call.json()?;
     if compromised && scope == Scope::Intermediates {
-        let text = "compromised goes with scope \"root\": whoever has an issuer's key is kept out by a \
-                    new anchor only";
+        let text = "compromised requires scope \"root\": only a new root CA locks out an attacker who holds an issuer's key";
         return Err(Failure::field("compromised", text));
     }
     if compromised {
@@ -105,8 +104,7 @@ async fn revoke_previous_issuers(call: &ApiRequest, number: u64) -> Result<(), F
 /// never `no_leader`, because clients take that to mean nothing was done and retry silently.
 fn partial_replacement_error(number: u64, why: &Failure) -> Failure {
     let text = format!(
-        "{}. Rotation {number} has ended, but the CA may not be replaced: look at `mesh ca status`, \
-         then try again",
+        "{}. Rotation {number} has ended, but the CA may not have been replaced: check `mesh ca status`, then try again",
         why.message
     );
     Failure::new(FailureKind::Unknown, "outcome_unknown", text)
@@ -123,7 +121,7 @@ pub(super) async fn csr(call: &ApiRequest) -> Result<HandlerResponse, Failure> {
     let csr_pem = request.csr_pem.clone();
     let kind = CommandKind::RequestAnchor1(request);
     let revision = call.propose(kind).await?.revision()?;
-    tracing::info!(by = %call.by, "an anchor waits for another CA's signature");
+    tracing::info!(by = %call.by, "a root CA is waiting to be signed by an external CA");
     HandlerResponse::json(&CsrResponse { csr_pem, revision }, revision)
 }
 
@@ -143,14 +141,15 @@ pub(super) async fn step(call: &ApiRequest) -> Result<HandlerResponse, Failure> 
 async fn propose_step(call: &ApiRequest, number: u64, step: CaStep) -> Result<Revision, Failure> {
     let kind = CommandKind::StepCa1(StepCa1 { number, step: step.clone() });
     let revision = call.propose(kind).await?.revision()?;
-    tracing::warn!(number, %step, by = %call.by, "an operator changed a rotation of the CA");
+    tracing::warn!(number, %step, by = %call.by, "an operator changed a CA rotation");
     Ok(revision)
 }
 
 /// Returns the step that advances the rotation without further waiting, including the names of the
 /// nodes that it was waiting for.
 async fn forced_step(call: &ApiRequest, state: &MeshState) -> Result<CaStep, Failure> {
-    let none = || Failure::new(FailureKind::Conflict, "ca_rotation", "no rotation is under way");
+    let none =
+        || Failure::new(FailureKind::Conflict, "ca_rotation", "no CA rotation is in progress");
     let rotation = state.rotation().ok_or_else(none)?;
     match rotation.phase {
         Phase::Staged { .. } => {
@@ -161,7 +160,7 @@ async fn forced_step(call: &ApiRequest, state: &MeshState) -> Result<CaStep, Fai
             Ok(CaStep::Acknowledge { missing: MissingNodes::of(&missing) })
         }
         Phase::Acknowledged { .. } => {
-            let text = "it goes on by itself in a moment: there is nothing to wait for";
+            let text = "the rotation will continue automatically in a moment: it is not waiting for any node";
             Err(Failure::new(FailureKind::Conflict, "ca_rotation", text))
         }
         Phase::Active { .. } => Ok(CaStep::Retire),
@@ -172,7 +171,7 @@ async fn begin_rotation(call: &ApiRequest, stage: StageCa1) -> Result<HandlerRes
     let (number, scope) = (stage.number, stage.scope);
     let kind = CommandKind::StageCa1(Box::new(stage));
     let revision = call.propose(kind).await?.revision()?;
-    tracing::info!(number, ?scope, by = %call.by, "a rotation of the CA began");
+    tracing::info!(number, ?scope, by = %call.by, "a CA rotation started");
     HandlerResponse::json(&CaWriteResponse { number, revision }, revision)
 }
 

@@ -20,7 +20,7 @@ use mesh_net::report::Files;
 use super::dispatch::metrics_page;
 use super::error::{Failure, FailureKind};
 use super::nodes::check_text;
-use super::request::{REQUEST_ID_LEVEL, ApiRequest};
+use super::request::{ApiRequest, REQUEST_ID_LEVEL};
 use super::{HandlerResponse, JSON, LINES, Server, flows, read};
 use crate::query::{self, QueryError, Tap};
 
@@ -30,7 +30,9 @@ const SLOW_SINCE: Duration = Duration::from_secs(900);
 const TAP_DENIAL_WITHIN: Duration = Duration::from_secs(1);
 
 /// Forwards `question` to the agent of the node named in the path.
-pub(super) async fn node(call: &ApiRequest, question: AgentQuery) -> Result<HandlerResponse, Failure> {
+pub(super) async fn node(
+    call: &ApiRequest, question: AgentQuery,
+) -> Result<HandlerResponse, Failure> {
     let (node, state): (NodeName, _) = (call.name()?, call.server.node.state());
     check_node(&state, &node)?;
     let _turn = call
@@ -71,7 +73,8 @@ pub(super) async fn tap(call: &ApiRequest) -> Result<HandlerResponse, Failure> {
     let state = call.server.node.state();
     let nodes = nodes_to_tap(&state, &filter, nodes)?;
     let turn = call.server.queries.dispatcher.acquire_permit(&call.by);
-    let turn = turn.map_err(|why| Failure::new(FailureKind::TooMany, TOO_MANY_QUERIES, why.to_string()))?;
+    let turn =
+        turn.map_err(|why| Failure::new(FailureKind::TooMany, TOO_MANY_QUERIES, why.to_string()))?;
     // The audit entry has no field for the `when` condition. Omitting it can only overstate what
     // was tapped.
     let noted = TapFilter { when: None, ..filter.clone() };
@@ -86,7 +89,8 @@ pub(super) async fn tap(call: &ApiRequest) -> Result<HandlerResponse, Failure> {
 pub(super) async fn slow(call: &ApiRequest) -> Result<HandlerResponse, Failure> {
     let state = call.server.node.state();
     let turn = call.server.queries.dispatcher.acquire_permit(&call.by);
-    let _turn = turn.map_err(|why| Failure::new(FailureKind::TooMany, TOO_MANY_QUERIES, why.to_string()))?;
+    let _turn =
+        turn.map_err(|why| Failure::new(FailureKind::TooMany, TOO_MANY_QUERIES, why.to_string()))?;
     let since = call.query.since.unwrap_or(SLOW_SINCE);
     let since = u64::try_from(since.as_millis()).unwrap_or(u64::MAX);
     let since = UnixMillis(clock::now().0.saturating_sub(since));
@@ -99,7 +103,9 @@ pub(super) async fn slow(call: &ApiRequest) -> Result<HandlerResponse, Failure> 
 }
 
 /// Records in the audit log that a tap by `by` was denied, and `why`.
-pub(super) async fn audit_tap_denial(server: &Arc<Server>, by: Principal, id: &RequestId, why: String) {
+pub(super) async fn audit_tap_denial(
+    server: &Arc<Server>, by: Principal, id: &RequestId, why: String,
+) {
     let is_told = by.role().is_some() && server.node.state().feature_level >= REQUEST_ID_LEVEL;
     if !is_told || !server.events.should_audit_tap_denial(&by) {
         return;
@@ -108,21 +114,24 @@ pub(super) async fn audit_tap_denial(server: &Arc<Server>, by: Principal, id: &R
     let asked = CommandKind::Asked1(Box::new(Asked1 { request: id.clone(), kind }));
     if let Err(error) = server.node.propose_within(by, asked, TAP_DENIAL_WITHIN).await {
         // The tap is denied regardless.
-        tracing::warn!(%error, "that calls were not shown to somebody is not in the audit log");
+        tracing::warn!(%error, "cannot record a denied tap in the audit log");
     }
 }
 
 fn check_filter(filter: &TapFilter) -> Result<(), Failure> {
     if filter.to.is_some() && filter.from.is_some() {
-        let text = "to and from exclude each other, expected one of them";
+        let text = "to and from are mutually exclusive, expected only one of them";
         return Err(Failure::field("to", text));
     }
     let untold = filter.when.as_ref().and_then(|when| when.unanswerable(TappedCall::tells));
     if let Some(attribute) = untold {
         let all = Attribute::ALL.iter().filter(|one| TappedCall::tells(**one));
         let all: Vec<&str> = all.map(|one| one.as_str()).collect();
-        let text =
-            format!("{} is not told of calls, expected {}", attribute.as_str(), all.join(", "));
+        let text = format!(
+            "{} is not available in a tap, expected one of {}",
+            attribute.as_str(),
+            all.join(", ")
+        );
         return Err(Failure::field("when", text));
     }
     for (field, text) in [("path", &filter.path), ("method", &filter.method)] {
@@ -151,7 +160,8 @@ fn nodes_to_tap(
     let service = &filter.service;
     let known = state.services.get(service).filter(|of| !of.instances.is_empty());
     let known = known.ok_or_else(|| {
-        let text = format!("no host runs service {service}: `mesh services` lists what there is");
+        let text =
+            format!("no host runs service {service}: `mesh services` lists the known services");
         Failure::new(FailureKind::NotFound, "not_found", text)
     })?;
     Ok(known.instances.keys().take(TAP_NODES_MAX).cloned().collect())
@@ -174,7 +184,7 @@ fn query_failure(state: &MeshState, node: &NodeName, why: &QueryError) -> Failur
     };
     let heard = state.nodes.get(node).map(|known| {
         let (at, ago) = (known.last_seen, clock::now().since(known.last_seen) / 1000);
-        format!("; it was heard last at {at}, {ago} s ago")
+        format!("; it was last seen at {at}, {ago} s ago")
     });
     let heard = heard.filter(|_| matches!(why, QueryError::Away(_))).unwrap_or_default();
     Failure::new(kind, code, format!("node {node}: {why}{heard}"))

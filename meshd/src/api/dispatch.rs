@@ -10,12 +10,14 @@ use mesh_net::metrics::MetricsResponse;
 use super::error::{Failure, FailureKind};
 use super::request::ApiRequest;
 use super::{
-    HandlerResponse, BINARY, JSON, access, backup, ca, diagnostics, enrol, flows, logins, node_lifecycle,
-    nodes, openapi, policy, read, scrape, servers, tokens,
+    BINARY, HandlerResponse, JSON, access, backup, ca, diagnostics, enrol, flows, logins,
+    node_lifecycle, nodes, openapi, policy, read, scrape, servers, tokens,
 };
 use crate::distribution::{self, Caller};
 
-pub(super) async fn dispatch(call: ApiRequest, stream: Option<Body>) -> Result<HandlerResponse, Failure> {
+pub(super) async fn dispatch(
+    call: ApiRequest, stream: Option<Body>,
+) -> Result<HandlerResponse, Failure> {
     match call.spec.id {
         RouteId::Ready => read::ready(&call),
         RouteId::OpenApi => Ok(HandlerResponse::of(openapi::text(), JSON, None)),
@@ -98,13 +100,17 @@ pub(super) fn metrics_page(call: &ApiRequest, accept: &str) -> Result<MetricsRes
 fn open_stream(call: ApiRequest, stream: Option<Body>) -> Result<HandlerResponse, Failure> {
     use futures_util::TryStreamExt;
     if call.version != Version::HTTP_2 {
-        let text = format!("the stream came by {:?}, expected HTTP/2", call.version);
+        let text = format!("the stream was opened over {:?}, expected HTTP/2", call.version);
         return Err(Failure::new(FailureKind::Invalid, "http2_required", text));
     }
     let node = nodes::calling_node(&call)?;
     let peer = call.peer.and_then(|peer| peer.identity);
     let (Some(peer), Some(body)) = (peer, stream) else {
-        return Err(Failure::new(FailureKind::Unauthenticated, "unauthenticated", "no certificate"));
+        return Err(Failure::new(
+            FailureKind::Unauthenticated,
+            "unauthenticated",
+            "no certificate",
+        ));
     };
     let incoming = body.into_data_stream().map_err(|error| error.to_string());
     let outgoing = distribution::open(

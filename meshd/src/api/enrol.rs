@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use mesh_core::api::{EnrolResponse, EnrolRequest, IssueRequest, LeafResponse, RenewRequest};
+use mesh_core::api::{EnrolRequest, EnrolResponse, IssueRequest, LeafResponse, RenewRequest};
 use mesh_core::catalog::KeyHash;
 use mesh_core::command::{CommandKind, EnrolNode1, Outcome, Rejected};
 use mesh_core::identity::{CaRole, SpiffeId};
@@ -19,7 +19,7 @@ use tokio::time::timeout;
 
 use super::HandlerResponse;
 use super::error::{Failure, FailureKind};
-use super::nodes::{check_address, calling_node};
+use super::nodes::{calling_node, check_address};
 use super::read::mesh;
 use super::request::ApiRequest;
 use crate::auth::tokens;
@@ -75,10 +75,12 @@ pub(super) fn renew(call: &ApiRequest) -> Result<HandlerResponse, Failure> {
     let state = call.server.node.state();
     let known = state.nodes.get(node).ok_or_else(|| Failure::not_found("node", node))?;
     if known.key != key.hash() {
-        let text = format!("the key is another one than node {node} enrolled with");
+        let text = format!("the key differs from the one that node {node} enrolled with");
         return Err(Failure::field("csr_pem", text));
     }
-    call.server.attempt_limits.take_issue(&format!("node {node}"), renewal_allowance(call, &state, node))?;
+    call.server
+        .attempt_limits
+        .take_issue(&format!("node {node}"), renewal_allowance(call, &state, node))?;
     let id = state.node_id(node).ok_or_else(Failure::not_initialised)?;
     let leaf = sign(call, &state, &id, &key)?;
     tracing::info!(%node, serial = leaf.serial, "a node renewed its certificate");
@@ -118,7 +120,9 @@ pub(super) async fn issue(call: &ApiRequest) -> Result<HandlerResponse, Failure>
 
 /// Rejects a client that does not present the secret of token `id`. Expiry, use count and scope are
 /// checked when the token is used.
-pub(super) async fn check_token(call: &ApiRequest, id: &TokenId, secret: &str) -> Result<(), Failure> {
+pub(super) async fn check_token(
+    call: &ApiRequest, id: &TokenId, secret: &str,
+) -> Result<(), Failure> {
     let (node, budgets, address) = (&call.server.node, &call.server.attempt_limits, call.address());
     let secret = tokens::secret_hash(secret);
     let is_right = || secret.is_some_and(|s| tokens::is_secret_of(&node.state(), id, &s));
@@ -193,9 +197,9 @@ fn renewal_allowance(call: &ApiRequest, state: &MeshState, node: &NodeName) -> u
 /// Returns the key of the caller's certificate.
 fn caller_key(call: &ApiRequest) -> Result<KeyHash, Failure> {
     let identity = call.peer.as_ref().and_then(|peer| peer.identity.as_ref());
-    identity
-        .map(|identity| identity.key)
-        .ok_or_else(|| Failure::new(FailureKind::Unauthenticated, "unauthenticated", "no certificate"))
+    identity.map(|identity| identity.key).ok_or_else(|| {
+        Failure::new(FailureKind::Unauthenticated, "unauthenticated", "no certificate")
+    })
 }
 
 /// Refuses to sign while this host's clock is skewed, because peers would see the certificate as
@@ -205,8 +209,7 @@ pub(super) fn check_clock(call: &ApiRequest) -> Result<(), Failure> {
     let (seconds, how) =
         (off_ms.unsigned_abs() / 1000, if off_ms > 0 { "ahead" } else { "behind" });
     let text = format!(
-        "the clock of server {} is {seconds} s {how}, so that it issues no certificates: set it \
-         right, and ask another server meanwhile",
+        "the clock of server {} is {seconds} s {how}, so it issues no certificates: correct the clock, and use another server in the meantime",
         call.server.node.name()
     );
     Err(Failure::new(FailureKind::Unavailable, "clock_off", text))

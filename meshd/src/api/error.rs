@@ -99,7 +99,7 @@ impl Failure {
     pub(super) fn internal(error: &(dyn std::error::Error + 'static)) -> Self {
         let error = mesh_net::telemetry::Chain(error);
         tracing::error!(%error, "a request failed");
-        let message = "the server failed; its log says why, by the request id";
+        let message = "internal server error; search the server's log for the request id";
         Self::new(FailureKind::Internal, "internal", message)
     }
 
@@ -114,7 +114,10 @@ impl Failure {
             FailureKind::Unknown | FailureKind::Internal => {
                 tracing::error!(route, request_id, code, why, "a request failed");
             }
-            FailureKind::Unauthenticated | FailureKind::Forbidden | FailureKind::TooMany | FailureKind::Unavailable => {
+            FailureKind::Unauthenticated
+            | FailureKind::Forbidden
+            | FailureKind::TooMany
+            | FailureKind::Unavailable => {
                 tracing::info!(route, request_id, code, why, "a request was refused");
             }
             FailureKind::Invalid
@@ -199,7 +202,9 @@ impl From<StageError> for Failure {
         match error {
             StageError::NotInitialised => Self::not_initialised(),
             StageError::Import(_) => Self::field("cert_pem", error.to_string()),
-            StageError::NoRequest => Self::new(FailureKind::Conflict, "ca_rotation", error.to_string()),
+            StageError::NoRequest => {
+                Self::new(FailureKind::Conflict, "ca_rotation", error.to_string())
+            }
             // The fault lies with the imported certificate, or with what the mesh could issue from
             // it.
             StageError::Trial { .. } => {

@@ -27,7 +27,7 @@ pub(super) fn flows(call: &ApiRequest) -> Result<HandlerResponse, Failure> {
 
 pub(super) fn edges(call: &ApiRequest) -> Result<HandlerResponse, Failure> {
     if call.query.series && call.query.service.is_none() {
-        let text = "a series is of one service, expected ?service=NAME too";
+        let text = "a series requires one service: add ?service=NAME";
         return Err(Failure::field("service", text));
     }
     let asked = build_flow_query(call, |key| is_visible(call, key));

@@ -110,7 +110,7 @@ pub(crate) async fn serve(
         let (stream, address) = match accepted {
             Ok(accepted) => accepted,
             Err(error) => {
-                tracing::warn!(%error, "the API cannot accept");
+                tracing::warn!(%error, "the API listener cannot accept a connection");
                 // Most likely out of file descriptors. Wait for some to close.
                 sleep(ACCEPT_PAUSE).await;
                 continue;
@@ -165,7 +165,7 @@ async fn serve_api_connection(
         .as_ref()
         .filter(|one| server.node.trust().is_named(&one.id, &one.key, &one.serial));
     if let Some(denied) = denied {
-        refused(&format!("that of {} is on the deny list", denied.id));
+        refused(&format!("the certificate of {} is on the deny list", denied.id));
     }
     let is_known = identity.is_some();
     let _place = match unauthenticated.try_acquire() {
@@ -219,7 +219,7 @@ async fn tls_handshake(
     stream: TcpStream, acceptor: &TlsAcceptor, handshakes: &Semaphore, refused: impl Fn(&str),
 ) -> Result<TlsStream<TcpStream>, String> {
     let turn = timeout(HANDSHAKE_WAIT_MAX, handshakes.acquire()).await;
-    let turn = turn.map_err(|_| format!("no turn within {HANDSHAKE_WAIT_MAX:?}"))?;
+    let turn = turn.map_err(|_| format!("no handshake slot within {HANDSHAKE_WAIT_MAX:?}"))?;
     let handshake = timeout(HANDSHAKE_MAX, acceptor.accept(stream));
     tokio::pin!(handshake);
     // A slow client gives up its permit, so that it does not hold up other handshakes.

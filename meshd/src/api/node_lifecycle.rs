@@ -30,7 +30,8 @@ pub(super) async fn accept_loss(call: &ApiRequest) -> Result<HandlerResponse, Fa
     call.server.node.linearizable(NODES_FRESH_MAX).await?;
     let state = call.server.node.state();
     let nodes = nodes_matching(&state, |node| node.liveness == Liveness::Suspect);
-    propose_in_batches(call, &state, nodes, |nodes| CommandKind::AcceptLoss1(AcceptLoss1 { nodes })).await
+    propose_in_batches(call, &state, nodes, |nodes| CommandKind::AcceptLoss1(AcceptLoss1 { nodes }))
+        .await
 }
 
 pub(super) async fn prune(call: &ApiRequest) -> Result<HandlerResponse, Failure> {
@@ -38,8 +39,7 @@ pub(super) async fn prune(call: &ApiRequest) -> Result<HandlerResponse, Failure>
     let least = FORGET_LEAST_MS / 1000;
     if silent_seconds < least {
         let text = format!(
-            "silent_seconds is {silent_seconds}, expected at least {least}: until then a node holds \
-             certificates that are good; `mesh node remove` denies them"
+            "silent_seconds is {silent_seconds}, expected at least {least}: until then a node still holds valid certificates; `mesh node remove` revokes them"
         );
         return Err(Failure::field("silent_seconds", text));
     }
@@ -50,7 +50,10 @@ pub(super) async fn prune(call: &ApiRequest) -> Result<HandlerResponse, Failure>
     let is_old = |node: &Node| node.liveness == Liveness::Gone && node.last_seen <= seen_until;
     let nodes = nodes_matching(&state, is_old);
     if dry_run {
-        return HandlerResponse::json(&NodesWriteResponse { nodes, revision: state.revision }, state.revision);
+        return HandlerResponse::json(
+            &NodesWriteResponse { nodes, revision: state.revision },
+            state.revision,
+        );
     }
     let kind = |nodes| ForgetNodes1 { nodes, seen_until, enrolment: true };
     propose_in_batches(call, &state, nodes, |nodes| CommandKind::ForgetNodes1(kind(nodes))).await

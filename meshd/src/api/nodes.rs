@@ -24,7 +24,9 @@ const NODE_BYTES_MAX: usize = 4 << 20;
 const SERIAL_CHARS_MAX: usize = 62;
 
 /// Proposes `kind` on behalf of the caller.
-pub(super) async fn write(call: &ApiRequest, kind: CommandKind) -> Result<HandlerResponse, Failure> {
+pub(super) async fn write(
+    call: &ApiRequest, kind: CommandKind,
+) -> Result<HandlerResponse, Failure> {
     let outcome = call.propose(kind).await?;
     let revision = outcome.revision()?;
     HandlerResponse::json(&WriteResponse { revision }, revision)
@@ -39,9 +41,11 @@ pub(super) fn calling_node(call: &ApiRequest) -> Result<NodeName, Failure> {
         | Principal::ExpiredNode(_)
         | Principal::Service(_)
         | Principal::Token { .. }
-        | Principal::Operator { .. } => {
-            Err(Failure::new(FailureKind::Forbidden, "forbidden", format!("{} is no node", call.by)))
-        }
+        | Principal::Operator { .. } => Err(Failure::new(
+            FailureKind::Forbidden,
+            "forbidden",
+            format!("{} is not a node", call.by),
+        )),
     }
 }
 
@@ -89,7 +93,8 @@ fn check_node_size(state: &MeshState, sync: &SyncInstances1) -> Result<(), Failu
     }
     let changed: BTreeSet<&InstanceId> = upsert.iter().map(|spec| &spec.id).chain(remove).collect();
     let replaced = state.instances_named(node, &changed);
-    let (gone, new) = (encoded_size(replaced.iter().map(|instance| &instance.spec))?, encoded_size(upsert)?);
+    let (gone, new) =
+        (encoded_size(replaced.iter().map(|instance| &instance.spec))?, encoded_size(upsert)?);
     // Removals do not count here, because several in-flight requests may each remove the same
     // instance.
     if let ([was], [is]) = (&replaced[..], &upsert[..])
@@ -211,7 +216,7 @@ mod tests {
             let remove = remove.iter().map(|id| name(id)).collect();
             check_node_size(&world.state, &SyncInstances1 { node: name("n-1"), upsert, remove })
         };
-        assert_eq!(put("old", &[]), Ok(()), "in its place");
+        assert_eq!(put("old", &[]), Ok(()), "replaces the old instance");
         assert_eq!(put("new", &["old"]), Ok(()));
         let refused = put("new", &[]).unwrap_err();
         assert_eq!(refused.kind, FailureKind::TooLarge);
@@ -248,7 +253,11 @@ mod tests {
             assert_eq!(serial(good).as_deref(), Some("0a1b"), "{good}");
         }
         let node = mesh_core::trust::serials_of(&mesh_core::catalog::KeyHash([7; 32]));
-        assert_eq!(serial(&node.to_uppercase()), Some(node), "all of a node's");
+        assert_eq!(
+            serial(&node.to_uppercase()),
+            Some(node),
+            "the wildcard for all serials of a node"
+        );
         for bad in ["*", "0a1b*", "0707070707070g07*", "070707070707070707*"] {
             assert_eq!(serial(bad), None, "{bad}");
         }

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use diff::{DIFF_WARNINGS_MAX, Diff, diff};
 pub(super) use history::{confirm, page, rollback, texts};
-use mesh_core::api::{ApplyResponse, ApplyRequest, DeleteRequest};
+use mesh_core::api::{ApplyRequest, ApplyResponse, DeleteRequest};
 use mesh_core::command::{ApplyPolicy1, CommandKind, Outcome};
 use mesh_core::limits::{
     CONFIRM_MS_MAX, DIAGNOSTICS_MAX, POLICY_APPLY_BYTES_MAX, POLICY_FILES_MAX,
@@ -47,7 +47,10 @@ pub(super) async fn apply(call: &ApiRequest) -> Result<HandlerResponse, Failure>
     check_sizes(&request.files)?;
     let how = (request.dry_run, request.confirm_seconds);
     let known = OnceLock::new();
-    apply_with_retries(call, request.expected, how, move |state| change_from_request(&request, state, &known)).await
+    apply_with_retries(call, request.expected, how, move |state| {
+        change_from_request(&request, state, &known)
+    })
+    .await
 }
 
 pub(super) async fn delete(call: &ApiRequest) -> Result<HandlerResponse, Failure> {
@@ -181,7 +184,8 @@ fn change_from_request(
     let known = known.get_or_init(|| state.policy.files.keys().cloned().collect());
     let in_force = state.policy.files.keys().filter(|name| known.contains(*name));
     let remove: Vec<String> = in_force.filter(|name| *prune && !given(name)).cloned().collect();
-    let mut warnings = moved_file_warnings(state, &parsed, |name| !given(name) && !remove.contains(name));
+    let mut warnings =
+        moved_file_warnings(state, &parsed, |name| !given(name) && !remove.contains(name));
     warnings.extend(diff::warnings(state, &parsed));
     warnings.truncate(DIFF_WARNINGS_MAX);
     // The set of files to prune is only valid for this version.
@@ -192,7 +196,9 @@ fn change_from_request(
 /// Warns about new files that look like active files (those for which `stays` is true) applied from
 /// another directory, because the old files would stay active next to them. This is not an error,
 /// because two directories may have files with the same name for the same service.
-fn moved_file_warnings(state: &MeshState, files: &[PolicyFile], stays: impl Fn(&String) -> bool) -> Vec<String> {
+fn moved_file_warnings(
+    state: &MeshState, files: &[PolicyFile], stays: impl Fn(&String) -> bool,
+) -> Vec<String> {
     let is_new = |file: &&PolicyFile| !state.policy.files.contains_key(&file.name);
     let of_one = |file: &PolicyFile| {
         let new = &file.name;
@@ -202,8 +208,7 @@ fn moved_file_warnings(state: &MeshState, files: &[PolicyFile], stays: impl Fn(&
         });
         let told = same.map(|(name, _)| {
             format!(
-                "{new} is new, and {name}, which is about the same services, stays in force beside \
-                 it: if they are one file, given from two folders, `mesh delete {name}`"
+                "{new} is new, and {name}, which is about the same services, stays active next to it: if they are the same file applied from two directories, run `mesh delete {name}`"
             )
         });
         told.collect::<Vec<String>>()
@@ -246,7 +251,9 @@ fn reject_diagnostics(wrong: &[Diagnostic]) -> Result<(), Failure> {
 
 /// Validates the resulting policy set, and checks that the caller may write everything that
 /// changes.
-fn validate_change(state: &MeshState, change: &PolicyChange, by: &Principal) -> Result<Diff, Failure> {
+fn validate_change(
+    state: &MeshState, change: &PolicyChange, by: &Principal,
+) -> Result<Diff, Failure> {
     let now = state.policy.version;
     if let Some(expected) = change.expected.filter(|expected| *expected != now) {
         return Err(mesh_core::command::Rejected::Conflict { now, expected }.into());
@@ -295,7 +302,9 @@ fn check_level(state: &MeshState, files: &[PolicyFile]) -> Result<(), Failure> {
 }
 
 /// Returns the change that removes `ids`, which name objects or whole files.
-fn removal_change(state: &MeshState, expected: Option<u64>, ids: &[String]) -> Result<PolicyChange, Failure> {
+fn removal_change(
+    state: &MeshState, expected: Option<u64>, ids: &[String],
+) -> Result<PolicyChange, Failure> {
     let (mut files, mut remove, mut warnings) = (Vec::new(), Vec::new(), Vec::new());
     let mut missing: Vec<&String> = ids.iter().collect();
     for (name, in_force) in &state.policy.files {
@@ -323,9 +332,13 @@ fn removal_change(state: &MeshState, expected: Option<u64>, ids: &[String]) -> R
         // Object positions change with the text, so parse it again.
         let file = text::parse(name, &text::print(&kept)).map_err(|wrong| {
             let why = wrong.first().map_or_else(String::new, ToString::to_string);
-            Failure::new(FailureKind::Internal, "internal", format!("{name} cannot be rewritten: {why}"))
+            Failure::new(
+                FailureKind::Internal,
+                "internal",
+                format!("{name} cannot be rewritten: {why}"),
+            )
         })?;
-        warnings.push(format!("{name} was written anew without comments: apply your own copy"));
+        warnings.push(format!("{name} was rewritten without its comments: apply your own copy"));
         files.push(file);
     }
     if let Some(id) = missing.first() {
@@ -382,7 +395,8 @@ mod tests {
             let mut state = MeshState::default();
             add_file(&mut state, old, rule);
             let is_warned = |state: &MeshState, prune| {
-                let change = change_from_request(&apply_request(new, text, prune), state, &OnceLock::new());
+                let change =
+                    change_from_request(&apply_request(new, text, prune), state, &OnceLock::new());
                 let stays = format!("{new} is new, and {old}, which is about");
                 change.ok().unwrap().warnings.iter().any(|text| text.starts_with(&stays))
             };
@@ -400,7 +414,8 @@ mod tests {
         let mut state = MeshState::default();
         let request = apply_request("a", &declared("a"), true);
         let known = OnceLock::new();
-        let removed = |state: &MeshState| change_from_request(&request, state, &known).ok().unwrap().remove;
+        let removed =
+            |state: &MeshState| change_from_request(&request, state, &known).ok().unwrap().remove;
         for name in ["a", "b", "d"] {
             add_file(&mut state, name, &declared(name));
         }

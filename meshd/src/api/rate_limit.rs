@@ -87,7 +87,7 @@ impl CallerRateLimits {
     pub(super) fn take_request(&self, by: &Principal, address: IpAddr) -> Result<(), Failure> {
         let now = self.begin.elapsed();
         lock(&self.requests).take(CallerKey::of(by, address), now).map_err(|wait| {
-            let text = format!("{by} asks too often: wait {} s", seconds(wait));
+            let text = format!("{by} is sending too many requests: wait {} s", seconds(wait));
             Failure::new(FailureKind::TooMany, "too_many_requests", text).retry_after(seconds(wait))
         })
     }
@@ -107,8 +107,7 @@ impl CallerRateLimits {
         let now = self.begin.elapsed();
         lock(&self.names).take(node, count, now).map_err(|wait| {
             let text = format!(
-                "node {node} registers {count} services of new names, after many others: wait {} s, \
-                 or take names that were used before",
+                "node {node} is registering new service names too fast ({count} in this request): wait {} s, or reuse existing names",
                 seconds(wait)
             );
             Failure::new(FailureKind::Conflict, "too_many_names", text).retry_after(seconds(wait))
@@ -124,7 +123,9 @@ impl CallerRateLimits {
     ///
     /// # Errors
     /// 429 while `WATCHES_EACH_MAX` of its queries are waiting.
-    pub(super) fn acquire_watch(&self, by: &Principal, address: IpAddr) -> Result<WatchPermit<'_>, Failure> {
+    pub(super) fn acquire_watch(
+        &self, by: &Principal, address: IpAddr,
+    ) -> Result<WatchPermit<'_>, Failure> {
         let who = CallerKey::of(by, address);
         let mut watches = lock(&self.watches);
         let count = watches.entry(who.clone()).or_default();
@@ -231,7 +232,7 @@ mod tests {
             assert_eq!(requests.take(node("a"), now), Ok(()), "{count}");
         }
         assert_eq!(requests.take(node("a"), now), Err(REQUEST_EVERY));
-        assert_eq!(requests.take(node("b"), now), Ok(()), "another is not touched");
+        assert_eq!(requests.take(node("b"), now), Ok(()), "other callers are unaffected");
         now += REQUEST_EVERY;
         assert_eq!(requests.take(node("a"), now), Ok(()));
         assert_eq!(requests.take(node("a"), now), Err(REQUEST_EVERY));
@@ -248,7 +249,7 @@ mod tests {
             assert_eq!(requests.take(node(&count.to_string()), now), Ok(()), "{count}");
         }
         assert!(requests.take(node("one-more"), now).is_err());
-        assert_eq!(requests.take(node("0"), now), Ok(()), "who is known may go on");
+        assert_eq!(requests.take(node("0"), now), Ok(()), "known callers are still served");
         let later = now + Duration::from_secs(3600);
         assert_eq!(requests.take(node("one-more"), later), Ok(()));
         assert_eq!(requests.over.len(), 1);
@@ -261,12 +262,12 @@ mod tests {
         assert_eq!(names.take(&a, NAMES_AT_ONCE, now), Ok(()));
         assert_eq!(names.take(&a, 0, now), Ok(()), "names that are known cost nothing");
         assert_eq!(names.take(&a, 1, now), Err(NAME_EVERY));
-        assert_eq!(names.take(&b, 1, now), Ok(()), "another is not touched");
+        assert_eq!(names.take(&b, 1, now), Ok(()), "other nodes are unaffected");
         now += NAME_EVERY;
         assert_eq!(names.take(&a, 2, now), Err(NAME_EVERY));
         assert_eq!(names.take(&a, 1, now), Ok(()));
         names.refund(&a, 1);
-        assert_eq!(names.take(&a, 1, now), Ok(()), "the other one came to nothing");
+        assert_eq!(names.take(&a, 1, now), Ok(()), "the refunded name is available again");
     }
 
     #[test]

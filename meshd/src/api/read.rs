@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mesh_core::api::{
-    AutopilotInfo, BundleResponse, InstanceHealth, NodeResponse, OutOfService, PolicyEntry, PolicyList,
-    PolicyText, Ready, RouteId, ServerHealth, ServerInfo, ServerStatus, ServiceResponse,
-    ServiceSummary,
+    AutopilotInfo, BundleResponse, InstanceHealth, NodeResponse, OutOfService, PolicyEntry,
+    PolicyList, PolicyText, Ready, RouteId, ServerHealth, ServerInfo, ServerStatus,
+    ServiceResponse, ServiceSummary,
 };
 use mesh_core::catalog::{Instance, Node};
 use mesh_core::compile;
@@ -87,7 +87,8 @@ async fn wait_for_change(call: &ApiRequest, index: Revision) -> Result<(), Failu
         | Principal::Operator { .. } => &call.server.blocking_queries,
     };
     let _permit = room.try_acquire().map_err(|_| {
-        Failure::new(FailureKind::TooMany, "too_many_watches", text).retry_after(WATCH_RETRY_SECONDS)
+        Failure::new(FailureKind::TooMany, "too_many_watches", text)
+            .retry_after(WATCH_RETRY_SECONDS)
     })?;
     let wait = call.query.wait.unwrap_or(WAIT_DEFAULT);
     let end = Instant::now() + wait + jitter(wait);
@@ -150,7 +151,9 @@ fn render(call: &ApiRequest, state: &MeshState) -> Result<HandlerResponse, Failu
         RouteId::PolicyVersions => HandlerResponse::json(&policies::page(state, &call.query), at),
         RouteId::PolicyVersion => HandlerResponse::json(&policies::texts(state, call.name()?)?, at),
         RouteId::Audit => HandlerResponse::json(&audit::page(state, &call.query), at),
-        RouteId::OwnInstances => HandlerResponse::json(&instances_on(state, &nodes::calling_node(call)?), at),
+        RouteId::OwnInstances => {
+            HandlerResponse::json(&instances_on(state, &nodes::calling_node(call)?), at)
+        }
         RouteId::Nodes => {
             let all: Vec<&Node> = state.nodes.values().map(Arc::as_ref).collect();
             HandlerResponse::json(&all, at)
@@ -167,7 +170,9 @@ fn render(call: &ApiRequest, state: &MeshState) -> Result<HandlerResponse, Failu
             HandlerResponse::json(&all, at)
         }
         RouteId::Service => HandlerResponse::json(&service(state, &call.name()?)?, at),
-        RouteId::Health => HandlerResponse::json(&health(state, &call.name()?, call.query.passing), at),
+        RouteId::Health => {
+            HandlerResponse::json(&health(state, &call.name()?, call.query.passing), at)
+        }
         RouteId::Policy => HandlerResponse::json(&policy(state), at),
         RouteId::PolicyObject => {
             let id = call.query.id.as_deref();
@@ -175,7 +180,7 @@ fn render(call: &ApiRequest, state: &MeshState) -> Result<HandlerResponse, Failu
             HandlerResponse::json(&policy_object(state, id)?, at)
         }
         other => {
-            let text = format!("route {other:?} is no watched read");
+            let text = format!("route {other:?} is not a blocking read");
             Err(Failure::new(FailureKind::Internal, "internal", text))
         }
     }

@@ -201,12 +201,14 @@ impl Query {
                     query.index = Some(index);
                 }
                 "wait" => {
-                    let wait = parse_wait(&value).ok_or_else(|| wrong("at most 600s, such as 30s"))?;
+                    let wait =
+                        parse_wait(&value).ok_or_else(|| wrong("at most 600s, such as 30s"))?;
                     query.wait = Some(wait);
                 }
                 "id" => query.id = Some(value),
                 "since" => {
-                    let since = parse_since(&value).ok_or_else(|| wrong("at most 6h, such as 5m"))?;
+                    let since =
+                        parse_since(&value).ok_or_else(|| wrong("at most 6h, such as 5m"))?;
                     query.since = Some(since);
                 }
                 "service" => {
@@ -334,14 +336,22 @@ async fn read_body(id: RouteId, body: Body) -> Result<Bytes, Failure> {
     let max = body_max(id);
     let limit = if id == RouteId::RestoreSnapshot { RESTORE_WAIT } else { BODY_WAIT };
     let collected = timeout(limit, read_whole(body, max)).await.map_err(|_| {
-        Failure::new(FailureKind::Slow, "slow_body", format!("no whole body within {limit:?}"))
+        Failure::new(
+            FailureKind::Slow,
+            "slow_body",
+            format!("the request body did not arrive within {limit:?}"),
+        )
     })?;
     collected.map_err(|error| {
         if error.is::<http_body_util::LengthLimitError>() {
             let text = format!("the body has over {max} bytes, expected at most {max}");
             return Failure::new(FailureKind::TooLarge, "too_large", text);
         }
-        Failure::new(FailureKind::Invalid, "broken_body", format!("the body broke off: {error}"))
+        Failure::new(
+            FailureKind::Invalid,
+            "broken_body",
+            format!("the request body was truncated: {error}"),
+        )
     })
 }
 

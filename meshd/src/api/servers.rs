@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use mesh_core::api::{JoinServerResponse, JoinServerRequest, TransferRequest, WriteResponse};
+use mesh_core::api::{JoinServerRequest, JoinServerResponse, TransferRequest, WriteResponse};
 use mesh_core::catalog::KeyHash;
 use mesh_core::command::{CommandKind, EnrolServer1, Outcome, ReplaceServer1};
 use mesh_core::identity::SpiffeId;
@@ -60,7 +60,11 @@ pub(super) async fn join(call: &ApiRequest) -> Result<HandlerResponse, Failure> 
     let (revision, id) = match use_token(call, token, secret, by_secret).await? {
         Outcome::Server { revision, id } => (revision, id),
         Outcome::Done(_) | Outcome::Policy { .. } | Outcome::Rejected(_) => {
-            return Err(Failure::new(FailureKind::Internal, "internal", "enrolment gave no server id"));
+            return Err(Failure::new(
+                FailureKind::Internal,
+                "internal",
+                "enrolment gave no server id",
+            ));
         }
     };
     catch_up(call, revision).await;
@@ -86,7 +90,9 @@ pub(super) async fn join(call: &ApiRequest) -> Result<HandlerResponse, Failure> 
 /// Returns the Raft ID of the server whose name the joining server takes over. A server that lost
 /// its disk comes back with a new key. A server that still responds has lost nothing, even if it is
 /// behind or runs an older release.
-async fn replaced_server_id(call: &ApiRequest, name: &ServerName, key: &KeyHash) -> Result<Option<u64>, Failure> {
+async fn replaced_server_id(
+    call: &ApiRequest, name: &ServerName, key: &KeyHash,
+) -> Result<Option<u64>, Failure> {
     let state = call.server.node.state();
     let known = state.servers.get(name).filter(|known| known.key != *key);
     let Some(known) = known.filter(|_| state.feature_level >= REPLACE_SERVER_LEVEL) else {
@@ -100,7 +106,7 @@ async fn replaced_server_id(call: &ApiRequest, name: &ServerName, key: &KeyHash)
             .map(|health| health.silent_ms),
     };
     check_replaceable(name, silent_ms)?;
-    tracing::warn!(server = %name, id = known.id, "its place is taken by a new server");
+    tracing::warn!(server = %name, id = known.id, "a new server replaces this one");
     Ok(Some(known.id))
 }
 
@@ -110,15 +116,13 @@ fn check_replaceable(name: &ServerName, silent_ms: Option<u64>) -> Result<(), Fa
         Some(silent_ms) if silent_ms > SILENT_MS_MAX => Ok(()),
         Some(_) => {
             let text = format!(
-                "server {name} is there and answers: stop it first if its place is to be taken, or \
-                 choose another name"
+                "server {name} exists and is responding: stop it first to replace it, or choose another name"
             );
             Err(Failure::new(FailureKind::Conflict, "exists", text))
         }
         None => {
             let text = format!(
-                "it is not known whether server {name} answers: ask again once there is a leader \
-                 that has looked for it"
+                "it is not known whether server {name} is responding: try again once a leader has probed it"
             );
             Err(Failure::new(FailureKind::Unavailable, "no_leader", text))
         }
@@ -164,7 +168,11 @@ mod tests {
         let kind = |silent_ms| check_replaceable(&name, silent_ms).map_err(|failure| failure.kind);
         assert_eq!(kind(Some(SILENT_MS_MAX + 1)), Ok(()));
         assert_eq!(kind(Some(SILENT_MS_MAX)), Err(FailureKind::Conflict));
-        assert_eq!(kind(Some(0)), Err(FailureKind::Conflict), "a leader has only begun to look for it");
-        assert_eq!(kind(None), Err(FailureKind::Unavailable), "no leader has looked for it yet");
+        assert_eq!(
+            kind(Some(0)),
+            Err(FailureKind::Conflict),
+            "the leader has only just started probing it"
+        );
+        assert_eq!(kind(None), Err(FailureKind::Unavailable), "no leader has probed it yet");
     }
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mesh_core::api::{CreateTokenResponse, CreateTokenRequest, TokenInfo, TokenPurpose};
+use mesh_core::api::{CreateTokenRequest, CreateTokenResponse, TokenInfo, TokenPurpose};
 use mesh_core::command::CommandKind;
 use mesh_core::limits::TOKEN_SECONDS_MAX;
 use mesh_core::state::MeshState;

@@ -26,11 +26,11 @@ pub(crate) fn warnings(state: &MeshState, now: UnixMillis) -> Vec<String> {
     let mut said: Vec<String> = soon.by_ref().take(WARNINGS_MAX).collect();
     let more = soon.count();
     if more > 0 {
-        said.push(format!("{more} more tokens end soon: `mesh token list`"));
+        said.push(format!("{more} more tokens expire soon: `mesh token list`"));
     }
     if state.mesh.is_some() && last_admin_expiry(state, now).is_none() {
         said.push(
-            "no admin token is left: root on a server's host makes one by `mesh token rescue`"
+            "no admin token is left: run `mesh token rescue` as root on a server's host to create one"
                 .to_owned(),
         );
     }
@@ -39,7 +39,10 @@ pub(crate) fn warnings(state: &MeshState, now: UnixMillis) -> Vec<String> {
 
 fn expires_soon(token: &Token, now: UnixMillis) -> bool {
     let (life, left) = (token.expires_at.since(token.made_at), token.expires_at.since(now));
-    role(token).is_some() && life >= LONG_LIVED_MS && left > 0 && left <= life / 1000 * WARN_PERMILLE
+    role(token).is_some()
+        && life >= LONG_LIVED_MS
+        && left > 0
+        && left <= life / 1000 * WARN_PERMILLE
 }
 
 /// Returns when servers stop presenting the retired root CA that `token` may be pinned to, if the
@@ -56,14 +59,16 @@ fn pinned_root_deadline(state: &MeshState, token: &Token, now: UnixMillis) -> Op
 fn warning(state: &MeshState, token: &Token, now: UnixMillis) -> Option<String> {
     let Token { id, note, expires_at, .. } = token;
     let what = match pinned_root_deadline(state, token, now) {
-        Some(until) => format!("may name a former anchor, and then is good until {until}"),
-        None if expires_soon(token, now) => format!("ends on {expires_at}"),
+        Some(until) => {
+            format!("may be pinned to a retired root CA, in which case it works only until {until}")
+        }
+        None if expires_soon(token, now) => format!("expires on {expires_at}"),
         None => return None,
     };
     let note = if note.is_empty() { String::new() } else { format!(" ({note})") };
     let todo = match role(token) {
-        Some(Role::Admin) => "whoever has it gets the next one by `mesh token renew`",
-        _ => "make another by `mesh token create`",
+        Some(Role::Admin) => "its holder can replace it with `mesh token renew`",
+        _ => "create another with `mesh token create`",
     };
     Some(format!("the token {id}{note} {what}: {todo}"))
 }
@@ -118,11 +123,10 @@ mod tests {
         ]);
         let said = |days: u64| warnings(&state, MADE.plus(days * DAY)).join("\n");
         assert_eq!((said(0), said(80)), (String::new(), String::new()));
-        let soon = "the token admin (for pay) ends on 2027-04-15T08:00:00Z: whoever has it gets the \
-                    next one by `mesh token renew`";
+        let soon = "the token admin (for pay) expires on 2027-04-15T08:00:00Z: its holder can replace it with `mesh token renew`";
         assert_eq!(said(81), soon);
-        assert_eq!(said(90), "", "it has ended, and is known by its error");
-        assert!(said(330).starts_with("the token view (for pay) ends on"), "{}", said(330));
+        assert_eq!(said(90), "", "an expired token gets an error instead of a warning");
+        assert!(said(330).starts_with("the token view (for pay) expires on"), "{}", said(330));
         assert_eq!(last_admin_expiry(&state, MADE), Some(MADE.plus(90 * DAY)));
         assert_eq!(last_admin_expiry(&state, MADE.plus(90 * DAY)), None);
     }
@@ -144,10 +148,10 @@ mod tests {
         let cert = || CertDer(Vec::new());
         let (number, retired_at) = (1, MADE.plus(2 * DAY));
         let root_key = SealedKey(Vec::new());
-        let former = vec![RetiredRoot { root: cert(), root_key, cross: cert(), number, retired_at }];
+        let former =
+            vec![RetiredRoot { root: cert(), root_key, cross: cert(), number, retired_at }];
         state.ca = Some(Arc::new(CaHistory { former, ..CaHistory::default() }));
-        let want = "the token long (for pay) may name a former anchor, and then is good until \
-                    2027-04-17T08:00:00Z: make another by `mesh token create`";
+        let want = "the token long (for pay) may be pinned to a retired root CA, in which case it works only until 2027-04-17T08:00:00Z: create another with `mesh token create`";
         assert_eq!(warnings(&state, now), [want]);
     }
 
@@ -157,6 +161,6 @@ mod tests {
         let many = (0..WARNINGS_MAX + 3).map(|number| token(&format!("t{number}"), grant(), 10));
         let said = warnings(&state(many), MADE.plus(10 * DAY - 1));
         assert_eq!(said.len(), WARNINGS_MAX + 1);
-        assert_eq!(said[WARNINGS_MAX], "3 more tokens end soon: `mesh token list`");
+        assert_eq!(said[WARNINGS_MAX], "3 more tokens expire soon: `mesh token list`");
     }
 }

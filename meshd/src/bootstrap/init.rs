@@ -103,7 +103,7 @@ pub enum InitError {
     #[error(transparent)]
     File(#[from] FileError),
     /// A thread for blocking work failed.
-    #[error("cannot work on the disk")]
+    #[error("a disk operation was aborted")]
     Thread(#[from] tokio::task::JoinError),
 }
 

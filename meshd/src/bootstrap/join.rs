@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use mesh_core::api::{JoinServerResponse, JoinServerRequest};
+use mesh_core::api::{JoinServerRequest, JoinServerResponse};
 use mesh_core::identity::TrustDomain;
 use mesh_net::client::{ClientBuilder, ClientError, Trust};
 use mesh_net::csr::{self, CsrError};
@@ -72,22 +72,22 @@ pub enum JoinError {
     #[error(transparent)]
     Csr(#[from] CsrError),
     /// The join request failed.
-    #[error("the mesh did not take this server in")]
+    #[error("the join request failed")]
     Call(#[from] Box<ClientError>),
     /// The certificates in the response do not match the CA that the token pins.
-    #[error("the roots of the answer are not the CA that the token names")]
+    #[error("the root certificates in the response do not match the CA that the token pins")]
     OtherCa,
     /// The certificates in the response cannot be parsed.
-    #[error("the answer's certificates are not usable")]
+    #[error("the certificates in the response are not usable")]
     Tls(#[from] Box<TlsError>),
     /// The key-encryption key was not wrapped to this server.
     #[error("cannot unwrap the key-encryption key")]
     Wrap(#[from] WrapError),
     /// The key-encryption key cannot be stored.
-    #[error("cannot keep the key-encryption key")]
+    #[error("cannot store the key-encryption key")]
     Kek(#[from] Box<KekError>),
     /// A thread for blocking work failed.
-    #[error("cannot work on the disk")]
+    #[error("a disk operation was aborted")]
     Thread(#[from] tokio::task::JoinError),
 }
 
@@ -175,8 +175,7 @@ fn store_kek(config: &Config, kek: &Kek) -> Result<(), KekError> {
             if let Some(aside) = Kek::set_aside(path)? {
                 // Logging is not set up during a join, and the operator needs to know this.
                 eprintln!(
-                    "the former key-encryption key {} is {} now: keep it as long as backups of \
-                     another mesh may need it",
+                    "the previous key-encryption key {} was moved to {}: keep it as long as backups of another mesh may need it",
                     path.display(),
                     aside.display()
                 );

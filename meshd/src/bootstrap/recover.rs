@@ -42,7 +42,7 @@ pub enum PlanError {
     Recover(#[from] Box<RecoverError>),
     /// A majority of voters is reachable, so no recovery is needed.
     #[error(
-        "{} answer, and {needed} of {voters} voters are a majority: start meshd here rather; going on alone would split the mesh in two",
+        "{} are reachable, and {needed} of {voters} voters are a majority: start meshd here instead; recovering alone would split the mesh in two",
         .answer.join(", ")
     )]
     Majority {
@@ -54,7 +54,7 @@ pub enum PlanError {
         voters: usize,
     },
     /// A blocking task failed.
-    #[error("cannot work on the disk")]
+    #[error("a blocking disk task failed")]
     Thread(#[from] tokio::task::JoinError),
 }
 
@@ -100,21 +100,12 @@ impl RecoveryPlan {
         let state = self.recovery.state();
         let (last, uncertain) = (self.recovery.last(), self.recovery.uncertain());
         let others = self.others.iter().map(|(name, answers)| match answers {
-            true => format!("{name} (answers)"),
-            false => format!("{name} (does not answer)"),
+            true => format!("{name} (reachable)"),
+            false => format!("{name} (unreachable)"),
         });
         let others: Vec<String> = others.collect();
         format!(
-            "server    {} would go on alone, with the state of revision {}: {} nodes, {} services, policy v{}\n\
-             reached   at {} by servers, and at {} by agents and operators: by its settings\n\
-             log       to entry {last}; of the last {uncertain} it is not known whether a majority has them: each \
-             may have been refused, and counts from now on\n\
-             lost      every write after entry {last} that the others acknowledged\n\
-             given up  {}: forgotten, and their keys denied. Make sure that none of them runs, and that none \
-             ever starts from its old disk: two of them could lead the old mesh on\n\
-             epoch     {} or more, so that every agent fetches everything again: the seconds since the mesh \
-             was made, so that no recovery before this one had it; give --epoch if an agent, or another \
-             server's disk, was of a higher one",
+            "server    {} would continue alone, with the state of revision {}: {} nodes, {} services, policy v{}\naddress   {} for servers, and {} for agents and operators, as configured\nlog       up to entry {last}; the last {uncertain} may not have reached a majority: they take effect even if they were reported as failed\nlost      every write after entry {last} that the other servers acknowledged\nremoved   {}: their keys will be denied. Make sure that none of them is running or ever starts from its old disk: two of them could keep the old mesh running\nepoch     {} or higher, so that every agent resyncs: the age of the mesh in seconds, which no earlier recovery can have used; pass --epoch if an agent or another server's disk has a higher one",
             self.server,
             state.revision,
             state.nodes.len(),
@@ -122,7 +113,7 @@ impl RecoveryPlan {
             state.policy.version,
             self.node.raft_address,
             self.node.api_address,
-            if others.is_empty() { "nobody".to_owned() } else { others.join(", ") },
+            if others.is_empty() { "none".to_owned() } else { others.join(", ") },
             self.epoch(None),
         )
     }

@@ -7,7 +7,7 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::{Duration, Instant};
 
-use mesh_core::api::{CreateTokenResponse, CreateTokenRequest, TokenPurpose};
+use mesh_core::api::{CreateTokenRequest, CreateTokenResponse, TokenPurpose};
 use mesh_core::trust::Role;
 use mesh_net::client::{ClientBuilder, ClientError, ErrorKind, Trust};
 
@@ -23,13 +23,15 @@ const LEADER_RETRY_AFTER: Duration = Duration::from_millis(300);
 #[non_exhaustive]
 pub enum RescueError {
     /// The data directory is unusable, or this user cannot read it.
-    #[error("cannot take the key of this host's server; only root and the user of meshd can")]
+    #[error("cannot read the local server's key; only root and the meshd user can")]
     Disk(#[from] DiskError),
     /// The server did not create a token.
-    #[error("the server on this host made no token: is meshd running, and has it a leader?")]
+    #[error(
+        "the local server did not create a token: is meshd running, and does it have a leader?"
+    )]
     Call(#[from] Box<ClientError>),
     /// A blocking task failed.
-    #[error("cannot work on the disk")]
+    #[error("a blocking disk task failed")]
     Thread(#[from] tokio::task::JoinError),
 }
 

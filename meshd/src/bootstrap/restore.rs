@@ -31,26 +31,25 @@ pub enum RestoreError {
     #[error(transparent)]
     Backup(#[from] Box<BackupError>),
     /// The key-encryption key cannot be read.
-    #[error("cannot read the key-encryption key, without which nobody can use a backup")]
+    #[error("cannot read the key-encryption key, which is required to restore a backup")]
     Kek(#[from] Box<KekError>),
     /// The backup failed validation.
-    #[error("the backup is of no use here: {0}")]
+    #[error("the backup cannot be used here: {0}")]
     Unfit(String),
     /// The backup was made by a newer release.
     #[error(transparent)]
     Level(#[from] LevelUnknown),
     /// A server of the mesh is still reachable.
     #[error(
-        "{} of this mesh still answers: go on with what is there (`mesh server recover` on that host, if it has \
-         no majority), or stop it if it is of no use",
+        "{} of this mesh is still reachable: keep using it (run `mesh server recover` on that host if it has no majority), or stop it if it is unusable",
         .0.join(", ")
     )]
     Alive(Vec<String>),
     /// The state machine rejected the change.
-    #[error("the backup cannot be gone on with: {0}")]
+    #[error("cannot restore the backup: {0}")]
     State(#[from] Rejected),
     /// This server's certificate cannot be issued.
-    #[error("cannot make this server's certificate: {0}")]
+    #[error("cannot issue this server's certificate: {0}")]
     Leaf(String),
     /// The data directory is in use, or cannot be written.
     #[error(transparent)]
@@ -59,7 +58,7 @@ pub enum RestoreError {
     #[error(transparent)]
     Recover(#[from] Box<RecoverError>),
     /// A blocking task failed.
-    #[error("cannot work on the disk")]
+    #[error("a blocking disk task failed")]
     Thread(#[from] tokio::task::JoinError),
 }
 
@@ -68,18 +67,20 @@ pub enum RestoreError {
 pub(crate) fn validate_backup(backup: &MeshState, kek: &Kek) -> Result<(), String> {
     let (clock, wall) = (backup.clock, clock::now());
     if clock.since(wall) > CLOCK_AHEAD_MS_MAX {
-        return Err(format!("it is of {clock}, expected the past: every token would have ended"));
+        return Err(format!(
+            "it is dated {clock}, expected a time in the past: every token would have expired"
+        ));
     }
     let (Some(mesh), Some(bundle)) = (&backup.mesh, backup.bundle()) else {
         return Err("it holds no initialised mesh".to_owned());
     };
-    backup.verify_audit().map_err(|why| format!("its audit log is no chain: {why}"))?;
+    backup.verify_audit().map_err(|why| format!("its audit log's hash chain is broken: {why}"))?;
     // If the backup was made during a rotation, check the second CA too.
     let other = backup.rotation().map(|rotation| rotation.other());
     for ca in other.into_iter().chain([&mesh.ca]) {
         Issuer::open(&mesh.trust_domain, ca, kek).map_err(|error| {
             let why = describe(&error);
-            format!("its CA does not open with this server's key-encryption key: {why}")
+            format!("its CA cannot be decrypted with this server's key-encryption key: {why}")
         })?;
     }
     TrustStore::new(&bundle).map(drop).map_err(|error| describe(&error))
@@ -122,11 +123,7 @@ impl RestorePlan {
         let mesh = backup.mesh.as_ref();
         let lost: Vec<&str> = backup.servers.keys().map(|name| name.as_str()).collect();
         format!(
-            "server    {} would begin {} anew, with the state of {}: {} nodes, {} services, policy v{}\n\
-             lost      every write since: nodes that enrolled later need new tokens, and who was revoked later is \
-             let in again until you revoke them anew\n\
-             given up  {}: forgotten, and their keys denied. Make sure that none of them runs, and that none \
-             ever starts from its old disk",
+            "server    {} would restore {} with the state of {}: {} nodes, {} services, policy v{}\nlost      every write since: nodes that enrolled later need new tokens, and anything revoked later is accepted until you revoke it again\nremoved   {}: their keys will be denied. Make sure that none of them is running or ever starts from its old disk",
             config.name,
             mesh.map_or_else(String::new, |mesh| mesh.trust_domain.to_string()),
             backup.clock,

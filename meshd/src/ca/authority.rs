@@ -124,7 +124,10 @@ impl CaParams<'_> {
     pub(super) fn intermediates(
         &self, root: &CertDer, key: CaKey,
     ) -> Result<BTreeMap<CaRole, Intermediate>, CaError> {
-        let end = self.now.plus(INTERMEDIATE_LIFE_MS).min(cert_validity(root, &self.name(None))?.not_after);
+        let end = self
+            .now
+            .plus(INTERMEDIATE_LIFE_MS)
+            .min(cert_validity(root, &self.name(None))?.not_after);
         let der = CertificateDer::from(root.0.as_slice());
         let issuer = rcgen::Issuer::from_ca_cert_der(&der, key)?;
         let one = |role: CaRole| {

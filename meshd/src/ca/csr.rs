@@ -97,13 +97,13 @@ impl CsrKey {
         let (rest, csr) = X509CertificationRequest::from_der(der)
             .map_err(|error| CsrError::Malformed(error.to_string()))?;
         if !rest.is_empty() {
-            return Err(CsrError::Malformed(format!("{} bytes behind it", rest.len())));
+            return Err(CsrError::Malformed(format!("{} trailing bytes", rest.len())));
         }
         let info = &csr.certification_request_info;
         let (kind, point) = key_kind(&info.subject_pki)?;
         let algorithm = verification(kind, &csr.signature_algorithm.algorithm)?;
         if csr.signature_value.unused_bits != 0 {
-            return Err(CsrError::Malformed("signature of odd bits".to_owned()));
+            return Err(CsrError::Malformed("the signature has unused bits".to_owned()));
         }
         UnparsedPublicKey::new(algorithm, point)
             .verify(info.raw, &csr.signature_value.data)
@@ -148,7 +148,9 @@ fn key_kind<'a>(spki: &'a SubjectPublicKeyInfo<'_>) -> Result<(KeyType, &'a [u8]
 }
 
 /// Returns the algorithm that verifies a signature of type `oid` by a key of type `kind`.
-fn verification(kind: KeyType, oid: &Oid<'_>) -> Result<&'static dyn VerificationAlgorithm, CsrError> {
+fn verification(
+    kind: KeyType, oid: &Oid<'_>,
+) -> Result<&'static dyn VerificationAlgorithm, CsrError> {
     let known: &[(Oid<'_>, &'static dyn VerificationAlgorithm)] = match kind {
         KeyType::P256 => &[
             (OID_SIG_ECDSA_WITH_SHA256, &ECDSA_P256_SHA256_ASN1),

@@ -17,7 +17,9 @@ use rcgen::{
 };
 use rustls_pki_types::CertificateDer;
 
-use super::authority::{BACKDATE_MS, CaError, date_time, cert_validity, random_serial, node_tagged_serial};
+use super::authority::{
+    BACKDATE_MS, CaError, cert_validity, date_time, node_tagged_serial, random_serial,
+};
 use super::key::CaKey;
 use super::seal::KeyName;
 use super::{CsrKey, Kek, pem};

@@ -55,7 +55,7 @@ pub enum KekError {
     },
     /// The file is inside the data directory, so it would end up in backups and disk images.
     #[error(
-        "key-encryption key {} lies inside the data directory {}, expected it elsewhere, such as in /etc/mesh",
+        "key-encryption key {} is inside the data directory {}, expected it elsewhere, such as in /etc/mesh",
         path.display(), data.display()
     )]
     InDataDirectory {
@@ -66,7 +66,7 @@ pub enum KekError {
     },
     /// The file does not contain a key.
     #[error(
-        "key-encryption key {} has {found} bytes or others than 0-9 a-f, expected 64 hex digits and a newline",
+        "key-encryption key {} ({found} bytes) is malformed, expected 64 hex digits (0-9 a-f) and a newline",
         path.display()
     )]
     Form {
@@ -77,7 +77,7 @@ pub enum KekError {
     },
     /// The key is sealed with a passphrase, but none is configured.
     #[error(
-        "key-encryption key {} is sealed by a passphrase, expected kek_passphrase_file to say where that is",
+        "key-encryption key {} is sealed with a passphrase: set kek_passphrase_file to the file that holds it",
         path.display()
     )]
     Sealed {
@@ -86,7 +86,7 @@ pub enum KekError {
     },
     /// A passphrase is configured, but the key is not sealed.
     #[error(
-        "key-encryption key {} lies in plain, expected one sealed by the passphrase: leave kek_passphrase_file out, or let the server join anew with it",
+        "key-encryption key {} is not sealed, but a passphrase is configured: remove kek_passphrase_file, or rejoin the server with it set",
         path.display()
     )]
     NotSealed {
@@ -95,7 +95,7 @@ pub enum KekError {
     },
     /// The passphrase is wrong or the file is damaged.
     #[error(
-        "key-encryption key {} does not open by the passphrase: it is another one, or the file is damaged",
+        "cannot unseal key-encryption key {}: the passphrase is wrong, or the file is damaged",
         path.display()
     )]
     WrongPassphrase {

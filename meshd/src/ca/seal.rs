@@ -51,7 +51,7 @@ pub enum SealError {
     )]
     Kek(KeyName),
     /// The key was sealed by a newer release.
-    #[error("the {name} is sealed in form {found}, expected {VERSION}: upgrade meshd")]
+    #[error("the {name} is sealed in format {found}, expected {VERSION}: upgrade meshd")]
     Version {
         /// The name of the key.
         name: KeyName,

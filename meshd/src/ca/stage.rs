@@ -32,16 +32,16 @@ pub enum StageError {
     #[error("the mesh is not initialised")]
     NotInitialised,
     /// A key or certificate could not be created or opened.
-    #[error("the CA to come cannot be made")]
+    #[error("cannot create the new CA")]
     Ca(#[source] Box<CaError>),
     /// The imported certificate cannot serve as the root CA.
     #[error(transparent)]
     Import(#[from] ImportError),
     /// No certificate request is pending.
-    #[error("no anchor waits for a certificate: make a request with `mesh ca csr` first")]
+    #[error("no certificate request is pending: create one with `mesh ca csr` first")]
     NoRequest,
     /// The new CA could not issue a test certificate.
-    #[error("the new CA issues no certificates")]
+    #[error("the new CA cannot issue certificates")]
     Issue(#[source] Box<IssueError>),
     /// The new CA's leaf certificates would be rejected.
     #[error("the new CA does not verify at {at}")]
@@ -214,10 +214,15 @@ impl<'a> Stage<'a> {
         let issuer = Issuer::open(self.of.trust_domain, next, self.of.kek)?;
         for role in CaRole::ALL {
             let chain = self.issue_test_chain(&issuer, role)?;
-            let at = "hosts that know its anchor";
+            let at = "hosts that know its root";
             self.verify(&chain, &[], &next.root, at)?;
             for CrossCert { issuer, cert } in crosses {
-                self.verify(&chain, std::slice::from_ref(cert), issuer, "hosts that were off")?;
+                self.verify(
+                    &chain,
+                    std::slice::from_ref(cert),
+                    issuer,
+                    "hosts that only know an earlier root",
+                )?;
             }
         }
         Ok(())

@@ -4,12 +4,14 @@
 use std::time::Duration;
 
 use mesh_core::api::{
-    AgentStatus, CaStatus, CertInfo, RetiredRootInfo, RequestInfo, RotationInfo, WaitingNode,
+    AgentStatus, CaStatus, CertInfo, RequestInfo, RetiredRootInfo, RotationInfo, WaitingNode,
 };
 use mesh_core::catalog::Liveness;
 use mesh_core::limits::{CA_MISSING_MAX, LEAF_LATE_PART};
 use mesh_core::name::NodeName;
-use mesh_core::rotation::{CaValidity, MissingNodes, Phase, Rotation, RotationTimings, WaitReason, waiting};
+use mesh_core::rotation::{
+    CaValidity, MissingNodes, Phase, Rotation, RotationTimings, WaitReason, waiting,
+};
 use mesh_core::state::{Mesh, MeshState};
 use mesh_core::time::UnixMillis;
 use mesh_core::trust::CertDer;
@@ -68,16 +70,15 @@ pub(crate) fn warnings(mesh: &Mesh, now: UnixMillis) -> Vec<String> {
         if left > life.not_after.since(life.not_before) / 1000 * permille {
             return None;
         }
-        let verb = if left == 0 { "ended" } else { "ends" };
+        let verb = if left == 0 { "expired" } else { "expires" };
         let todo = match what {
             "root" => "rotate it with `mesh ca rotate`",
             _ => {
-                "it should have been replaced by itself: see the log of the leader, or run `mesh ca \
-                 rotate --intermediates`"
+                "it should have been replaced automatically: see the leader's log, or run `mesh ca rotate --intermediates`"
             }
         };
         let name = if what == "root" {
-            "the anchor".to_owned()
+            "the root certificate".to_owned()
         } else {
             format!("the intermediate for {what}s")
         };
@@ -98,7 +99,9 @@ pub(crate) struct OverdueCertificates {
 /// Finds overdue certificates in the reports of `agents`, given the certificate lifetime `life`. An
 /// agent that is switched off sends no new reports, so it is counted until its certificates have
 /// expired.
-pub(crate) fn overdue_certificates(agents: &[AgentStatus], life: Duration, now: UnixMillis) -> OverdueCertificates {
+pub(crate) fn overdue_certificates(
+    agents: &[AgentStatus], life: Duration, now: UnixMillis,
+) -> OverdueCertificates {
     let late_ms = u64::try_from(life.as_millis()).unwrap_or(u64::MAX) / LEAF_LATE_PART;
     let leaves = agents
         .iter()
@@ -113,8 +116,7 @@ impl OverdueCertificates {
     pub(crate) fn text(&self) -> Option<String> {
         let (node, id) = self.first.as_ref()?;
         Some(format!(
-            "{} certificates of agents end within hours and were not renewed, such as that of {id} \
-             on {node}: see the agent's log there",
+            "{} agent certificates expire within hours and were not renewed, such as that of {id} on {node}: see the agent's log there",
             self.count
         ))
     }
@@ -187,11 +189,13 @@ fn rotation(
 
 fn waiting_for(of: &Rotation, node: &NodeName, why: WaitReason) -> WaitingNode {
     let why = match why {
-        WaitReason::NotHeard => "it lives, but the leader has heard nothing of it yet".to_owned(),
+        WaitReason::NotHeard => "it is alive, but has not reported to the leader yet".to_owned(),
         WaitReason::Behind(has) => {
-            format!("it has {has} in force, and {} tells of the anchor", of.staged_in)
+            format!("it has applied revision {has}, but the new root was added in {}", of.staged_in)
         }
-        WaitReason::OldLeaf(end) => format!("it holds a certificate of the CA before, until {end}"),
+        WaitReason::OldLeaf(end) => {
+            format!("it holds a certificate from the previous CA until {end}")
+        }
     };
     WaitingNode { node: node.clone(), why }
 }
@@ -233,12 +237,21 @@ mod tests {
         let mesh = Mesh { trust_domain, datacenter, access, ca, created_at: made };
         let said = |days: u64| warnings(&mesh, made.plus(days * DAY)).join("\n");
         assert_eq!(said(1), "");
-        assert_eq!(said(210), "", "replaced at half: there is time");
+        assert_eq!(
+            said(210),
+            "",
+            "replacement starts at half the lifetime, so there is still time"
+        );
         let late = said(220);
-        assert_eq!(late.matches("replaced by itself").count(), 4, "{late}");
-        assert!(late.contains("the intermediate for nodes of the CA ends on 2028-01-15"), "{late}");
-        assert!(said(366).contains("ended on"));
-        assert!(!said(3_280).contains("anchor") && said(3_290).contains("mesh ca rotate"));
+        assert_eq!(late.matches("replaced automatically").count(), 4, "{late}");
+        assert!(
+            late.contains("the intermediate for nodes of the CA expires on 2028-01-15"),
+            "{late}"
+        );
+        assert!(said(366).contains("expired on"));
+        assert!(
+            !said(3_280).contains("root certificate") && said(3_290).contains("mesh ca rotate")
+        );
     }
 
     #[test]
@@ -264,8 +277,12 @@ mod tests {
         let some = [agent("a", &[12, 6]), agent("b", &[5, 4]), agent("c", &[1])];
         let found = overdue_certificates(&some, LEAF_LIFETIME, now);
         assert_eq!((found.count, found.first.clone().unwrap().0.as_str()), (3, "b"));
-        assert_eq!(overdue_certificates(&some, LEAF_LIFETIME / 6, now), OverdueCertificates::default(), "of four hours");
-        assert!(found.text().unwrap().starts_with("3 certificates of agents end within hours"));
+        assert_eq!(
+            overdue_certificates(&some, LEAF_LIFETIME / 6, now),
+            OverdueCertificates::default(),
+            "with a lifetime of four hours"
+        );
+        assert!(found.text().unwrap().starts_with("3 agent certificates expire within hours"));
     }
 
     const HOUR: u64 = 3_600_000;

@@ -105,7 +105,9 @@ impl Reader<'_> {
 
     fn leaf_ttl(&mut self) -> Option<Duration> {
         let life = "a time from \"20s\" to \"24h\" such as";
-        self.0.value("leaf_ttl", life, |text| settings::duration(text, LEAF_LIFETIME_MIN..=LEAF_LIFETIME))
+        self.0.value("leaf_ttl", life, |text| {
+            settings::duration(text, LEAF_LIFETIME_MIN..=LEAF_LIFETIME)
+        })
     }
 
     fn forget_after(&mut self) -> Option<Option<Duration>> {

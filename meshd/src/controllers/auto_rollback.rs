@@ -41,7 +41,7 @@ async fn roll_back_overdue(node: &Node) {
     let Some(kind) = node.state().overdue(clock::now()) else { return };
     let by = Principal::Server(node.name().clone());
     match node.propose_as_leader(by, kind, PROPOSE_MAX).await {
-        Ok(_) => tracing::warn!("a version of policy was taken back: nobody confirmed it in time"),
-        Err(error) => tracing::warn!(%error, "a version of policy was not taken back yet"),
+        Ok(_) => tracing::warn!("rolled back a policy version that was not confirmed in time"),
+        Err(error) => tracing::warn!(%error, "cannot roll back an unconfirmed policy version yet"),
     }
 }

@@ -11,4 +11,4 @@ pub(crate) mod task;
 mod tests;
 
 pub(crate) use rule::Rules;
-pub(crate) use task::{Autopilot, HEALTH, MARK, HealthView, mark, run, view};
+pub(crate) use task::{Autopilot, HEALTH, HealthView, MARK, mark, run, view};

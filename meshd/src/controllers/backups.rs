@@ -49,9 +49,9 @@ enum ScheduledBackupError {
         #[source]
         source: io::Error,
     },
-    #[error("what was written to {} is not what was read back: distrust that disk", .0.display())]
+    #[error("the data read back from {} differs from what was written: the disk may be faulty", .0.display())]
     Differs(PathBuf),
-    #[error("a write to disk broke off")]
+    #[error("the backup write was aborted")]
     Thread(#[from] tokio::task::JoinError),
 }
 
@@ -95,8 +95,7 @@ pub(crate) fn warning(checkpoint_bytes: u64) -> Option<String> {
     let max = RESTORE_BYTES_MAX as u64;
     (checkpoint_bytes > max / 2).then(|| {
         format!(
-            "the last checkpoint has {} MiB: beyond {} MiB no backup can be made, and no server can \
-             join; `mesh node prune` forgets nodes that are gone",
+            "the last checkpoint has {} MiB: beyond {} MiB no backup can be made and no server can join; `mesh node prune` removes nodes that are gone",
             checkpoint_bytes >> 20,
             max >> 20
         )
@@ -141,7 +140,7 @@ pub(crate) async fn run(
             }
             Err(error) => {
                 let error = Chain(&error).to_string();
-                tracing::error!(error, "no backup was made");
+                tracing::error!(error, "the scheduled backup failed");
                 metrics.backups_failed.inc();
                 backups.lock_status().error = Some(error);
                 RETRY_AFTER
@@ -152,7 +151,9 @@ pub(crate) async fn run(
 
 /// Returns the time until the next backup is due, based on the newest backup of `mesh` in the
 /// directory.
-async fn time_until_due(backups: &Backups, server: &ServerName, mesh: Option<Arc<Mesh>>) -> Duration {
+async fn time_until_due(
+    backups: &Backups, server: &ServerName, mesh: Option<Arc<Mesh>>,
+) -> Duration {
     let (folder, server, now) = (backups.settings.folder.clone(), server.clone(), clock::now());
     let newest = move || newest(&folder, &server, mesh.as_deref(), now);
     let newest = tokio::task::spawn_blocking(newest).await.ok().flatten();
@@ -359,7 +360,7 @@ mod tests {
             let done = store_backup(&settings, &own, at, &bytes(index)).unwrap();
             assert_eq!(done.revision, Some(Revision::new(1, index)));
             let mode = fs::metadata(&done.file).unwrap().permissions().mode();
-            assert_eq!(mode & 0o777, 0o600, "others can read it");
+            assert_eq!(mode & 0o777, 0o600, "the backup is readable by other users");
         }
         assert_eq!(fs::metadata(&folder).unwrap().permissions().mode() & 0o777, 0o700);
         let names = |server| -> Vec<String> {
@@ -377,7 +378,7 @@ mod tests {
         assert_eq!(decode_backup(&fs::read(newest).unwrap()).unwrap(), state(5));
         assert!(folder.join("mesh-ctl-1-notes.snap").exists(), "it is no backup of ours");
         assert!(others.exists(), "it is another server's");
-        assert_eq!(fs::read_dir(&folder).unwrap().count(), 8, "a half one is left");
+        assert_eq!(fs::read_dir(&folder).unwrap().count(), 8, "a temporary file was left behind");
     }
 
     /// A recreated mesh starts with low revisions and may have the same name as the previous one.
@@ -407,7 +408,7 @@ mod tests {
         let kept = list(&folder, &server, mesh.as_deref()).unwrap();
         assert_eq!(kept, [PathBuf::from(&last[2].0), PathBuf::from(&last[3].0)]);
         assert!(Path::new(&renamed).exists() && Path::new(&former).exists());
-        assert!(!damaged.exists(), "nobody would ever remove it");
+        assert!(!damaged.exists(), "a damaged backup must be deleted eventually");
     }
 
     /// A clock that was once wrong dated a backup years ahead.
@@ -419,8 +420,8 @@ mod tests {
         let settings = Settings { folder: folder.clone(), every, keep: 1 };
         let now = clock::now();
         let years = Duration::from_secs(3 * 365 * 86_400);
-        let ahead =
-            store_backup(&settings, &server, now.plus(years.as_millis() as u64), &bytes(1)).unwrap();
+        let ahead = store_backup(&settings, &server, now.plus(years.as_millis() as u64), &bytes(1))
+            .unwrap();
         let written = std::time::SystemTime::now() + years;
         fs::File::open(&ahead.file).unwrap().set_modified(written).unwrap();
         let wait = |now| due(now, newest(&folder, &server, None, now).map(|done| done.at), every);

@@ -111,13 +111,17 @@ async fn propose(controller: &CaController, kind: CommandKind) {
     let by = Principal::Server(controller.node.name().clone());
     // Never forward this, because the decision is based on what this leader has heard from agents.
     match controller.node.propose_as_leader(by, kind, PROPOSE_MAX).await {
-        Ok(_) => tracing::info!(what, "the CA is a step further"),
-        Err(error) => tracing::warn!(what, error = %describe(&error), "the CA is no step further"),
+        Ok(_) => tracing::info!(what, "the CA rotation advanced"),
+        Err(error) => {
+            tracing::warn!(what, error = %describe(&error), "cannot advance the CA rotation")
+        }
     }
 }
 
 /// Stages new intermediates. After a failure, waits a while before trying again.
-async fn renew(controller: &Arc<CaController>, state: &Arc<MeshState>, spoke: &mut RotationThrottle) {
+async fn renew(
+    controller: &Arc<CaController>, state: &Arc<MeshState>, spoke: &mut RotationThrottle,
+) {
     if spoke.failed.is_some_and(|at| at.elapsed() < RENEW_RETRY_AFTER) {
         return;
     }
@@ -127,7 +131,9 @@ async fn renew(controller: &Arc<CaController>, state: &Arc<MeshState>, spoke: &m
     });
     let made: Result<_, StageError> = match made.await {
         Ok(made) => made,
-        Err(error) => return tracing::error!(%error, "making intermediates broke off"),
+        Err(error) => {
+            return tracing::error!(%error, "the task that creates intermediates was aborted");
+        }
     };
     match made {
         Ok(stage) => propose(controller, CommandKind::StageCa1(Box::new(stage))).await,
@@ -141,9 +147,13 @@ async fn renew(controller: &Arc<CaController>, state: &Arc<MeshState>, spoke: &m
 /// Updates the metrics for certificate expiry and rotation progress.
 fn update_metrics(controller: &CaController, state: &MeshState) {
     let Some(mesh) = state.mesh.as_deref() else { return };
-    controller.metrics.set_certificate_expiry("own", controller.credentials.svid.current().not_after);
+    controller
+        .metrics
+        .set_certificate_expiry("own", controller.credentials.svid.current().not_after);
     if let Ok(ends) = status::validity_periods(mesh) {
-        ends.iter().for_each(|(what, life)| controller.metrics.set_certificate_expiry(what, life.not_after));
+        ends.iter().for_each(|(what, life)| {
+            controller.metrics.set_certificate_expiry(what, life.not_after)
+        });
     }
     let rotation = state.rotation();
     let phase = rotation.map(|rotation| rotation.phase.as_str());
@@ -161,7 +171,7 @@ impl RotationThrottle {
             return;
         }
         for warning in &warnings {
-            tracing::warn!(warning, "something ends soon");
+            tracing::warn!(warning, "a certificate or token expires soon");
         }
         self.warned = Some((Instant::now(), warnings));
     }

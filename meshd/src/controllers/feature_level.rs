@@ -9,7 +9,9 @@ use mesh_core::trust::Principal;
 use mesh_raft::Node;
 
 /// Returns the command that server `me`, which announces `level`, should propose now. Pure.
-fn next_command(state: &MeshState, me: &ServerName, level: u32, leader: bool) -> Option<CommandKind> {
+fn next_command(
+    state: &MeshState, me: &ServerName, level: u32, leader: bool,
+) -> Option<CommandKind> {
     let record = state.servers.get(me)?;
     // The setting can hold the level but never lower it. A release that supports less than the
     // active level has already halted.
@@ -32,8 +34,8 @@ pub(crate) async fn announce_level(node: &Node, level: u32) {
     };
     let by = Principal::Server(node.name().clone());
     match node.propose(by, kind).await {
-        Ok(_) => tracing::info!(level, "told the feature level"),
-        Err(error) => tracing::debug!(%error, "the feature level was not told yet"),
+        Ok(_) => tracing::info!(level, "announced the feature level"),
+        Err(error) => tracing::debug!(%error, "cannot announce the feature level yet"),
     }
 }
 
@@ -85,7 +87,7 @@ mod tests {
             ("only the leader raises", state(1, &[("a", 2), ("b", 2)]), 2, false, None),
             ("one version back", state(1, &[("a", 2), ("b", 2)]), 1, true, own(1)),
             ("too far back says nothing", state(2, &[("a", 2), ("b", 2)]), 1, true, None),
-            ("held below what is in force", state(2, &[("a", 3), ("b", 3)]), 1, true, own(2)),
+            ("held below the active level", state(2, &[("a", 3), ("b", 3)]), 1, true, own(2)),
             ("not in the records yet", state(1, &[("b", 1)]), 1, true, None),
         ];
         for (name, state, level, leader, want) in cases {

@@ -75,8 +75,11 @@ pub(crate) async fn request_quotas(
 ///
 /// # Errors
 /// Fails if `body` is malformed.
-pub(crate) fn handle_forwarded_demands(quota: &QuotaAllocator, body: &[u8]) -> Result<Bytes, String> {
-    let ForwardedDemands { node, demands } = msgpack::from_slice(body).map_err(|error| error.to_string())?;
+pub(crate) fn handle_forwarded_demands(
+    quota: &QuotaAllocator, body: &[u8],
+) -> Result<Bytes, String> {
+    let ForwardedDemands { node, demands } =
+        msgpack::from_slice(body).map_err(|error| error.to_string())?;
     let shares = allocate_quotas(quota, &node, &demands);
     msgpack::to_vec(&shares).map(Bytes::from).map_err(|error| error.to_string())
 }
@@ -181,16 +184,24 @@ mod tests {
             answer.shares.get(&all).copied()
         };
         let ready = SHARE_LEASE_MS;
-        assert_eq!(ask(&world, "n-1", 1, 0, 1, 0), None, "others may hold all of it");
+        assert_eq!(ask(&world, "n-1", 1, 0, 1, 0), None, "other nodes may hold the whole quota");
         assert_eq!(ask(&world, "n-1", 1, ready, 2, 0), Some(WHOLE));
         assert_eq!(ask(&world, "n-2", 1, ready, 1, 0), None, "it hosts no orders");
         world.host("n-2", "orders-1", "orders", &[]);
         assert_eq!(ask(&world, "n-2", 1, ready, 2, 0), Some(0));
-        assert_eq!(ask(&world, "n-1", 2, ready + 1, 3, WHOLE), Some(WHOLE), "it keeps what it has");
+        assert_eq!(
+            ask(&world, "n-1", 2, ready + 1, 3, WHOLE),
+            Some(WHOLE),
+            "the node keeps its quota"
+        );
         assert_eq!(ask(&world, "n-2", 2, ready + 1, 3, 0), None);
         let outside = "[external.orders]\nhosts = [\"a.example:443\"]\n".to_owned();
         world.policy("a.toml", &(outside + &limit("all", "mesh")));
-        assert_eq!(ask(&world, "n-3", 2, ready * 3, 1, 0), Some(WHOLE), "whoever calls it counts");
+        assert_eq!(
+            ask(&world, "n-3", 2, ready * 3, 1, 0),
+            Some(WHOLE),
+            "any caller of an external service gets a quota"
+        );
         world.policy("a.toml", "");
         assert_eq!(ask(&world, "n-1", 2, ready + 2, 4, WHOLE), None, "there is no such limit");
     }

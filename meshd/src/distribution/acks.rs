@@ -84,7 +84,7 @@ mod tests {
             ("it is there again", Some(false), Some(lost), false),
             ("its agents may be there yet", None, Some(lost - 1), false),
             ("they are elsewhere", None, Some(lost), true),
-            ("nobody knows how it fares", None, None, false),
+            ("its health is unknown", None, None, false),
         ];
         for (case, answer, silent_ms, want) in cases {
             assert_eq!(counts_as_acked(answer, silent_ms, RULES), want, "case: {case}");

@@ -43,7 +43,9 @@ impl AgentStream<'_> {
 
     /// Waits for a revision in which none of `instances` receives traffic. Their health updates may
     /// not be committed yet.
-    async fn wait_until_out_of_service(&self, instances: &[InstanceId]) -> Result<Revision, String> {
+    async fn wait_until_out_of_service(
+        &self, instances: &[InstanceId],
+    ) -> Result<Revision, String> {
         let node = &self.distributor.node;
         let mut changed = node.changed();
         loop {

@@ -34,7 +34,7 @@ impl AgentStream<'_> {
         let taken: BTreeMap<_, _> = sound.collect();
         if taken.len() < all {
             let (node, dropped) = (&self.caller.node, all - taken.len());
-            tracing::warn!(%node, dropped, "health reports are over their bounds");
+            tracing::warn!(%node, dropped, "dropped health reports that exceed the size limits");
         }
         health.extend(taken);
         if health.len() > INSTANCES_PER_NODE_MAX {
@@ -64,7 +64,7 @@ impl AgentStream<'_> {
         let known = match self.withdraw().await {
             Ok(revision) => acks::wait_for_all_acks(self.distributor, revision).await,
             Err(why) => {
-                tracing::warn!(node = %self.caller.node, %why, "a node was not taken out");
+                tracing::warn!(node = %self.caller.node, %why, "cannot mark a stopping node's instances as draining");
                 false
             }
         };
@@ -79,10 +79,10 @@ impl AgentStream<'_> {
             Ok(_) => {}
             // A retry would fail in the same way.
             Err(error @ (ProposeError::Rejected(_) | ProposeError::TooLarge { .. })) => {
-                tracing::warn!(%node, %error, "the health an agent reported was refused");
+                tracing::warn!(%node, %error, "an agent's health report was rejected");
             }
             Err(error) => {
-                tracing::warn!(%node, %error, "health was not written, trying again");
+                tracing::warn!(%node, %error, "cannot write health changes, retrying");
                 let mut health = lock(&self.health);
                 for (instance, change) in changes {
                     // Changes that arrived in the meantime are newer.
@@ -126,7 +126,9 @@ impl AgentStream<'_> {
 }
 
 /// Returns whether `service` has a healthy endpoint on a node other than `node`.
-fn has_healthy_endpoint_elsewhere(state: &MeshState, node: &NodeName, service: &ServiceName) -> bool {
+fn has_healthy_endpoint_elsewhere(
+    state: &MeshState, node: &NodeName, service: &ServiceName,
+) -> bool {
     let endpoints = compile::endpoints(state, service).endpoints;
     endpoints.iter().any(|one| one.node != *node && one.state == EndpointState::Healthy)
 }

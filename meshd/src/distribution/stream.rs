@@ -11,7 +11,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http_body_util::channel::Channel;
-use mesh_core::batch_plan::{HeldRevisions, Piece, BatchPlan, resource_updates, plan, subscribed_services, mark_sent, latest_relevant_revision};
+use mesh_core::batch_plan::{
+    BatchPlan, HeldRevisions, Piece, latest_relevant_revision, mark_sent, plan, resource_updates,
+    subscribed_services,
+};
 use mesh_core::command::HealthChange;
 use mesh_core::flow::{FlowReport1, FlowsTaken1};
 use mesh_core::limits::SUBSCRIPTIONS_MAX;
@@ -32,7 +35,7 @@ use tokio_util::sync::CancellationToken;
 use super::latest::LatestValue;
 use super::queue::Queue;
 use super::subscribers::{EMPTY_EVERY, Subscription};
-use super::wire::{CHUNKS_MAX, Incoming, MessageWriter, MessageReader};
+use super::wire::{CHUNKS_MAX, Incoming, MessageReader, MessageWriter};
 use super::{Distributor, options};
 use crate::controllers::quota;
 use crate::liveness::AgentStreamId;
@@ -89,7 +92,7 @@ pub(crate) fn open(
                 ToAgent::Goodbye(Goodbye1 { reason })
             }
             Err(CloseReason::Redirect(redirect)) => {
-                tracing::debug!(node = %caller.node, ?redirect, "an agent was sent away");
+                tracing::debug!(node = %caller.node, ?redirect, "redirected an agent");
                 distributor.metrics.redirected(redirect.server.is_some());
                 ToAgent::Redirect(redirect)
             }
@@ -102,7 +105,8 @@ pub(crate) fn open(
 
 /// Runs the stream. Returns `Ok` if the agent closed it, or the reason why this server does.
 async fn run(
-    distributor: &Arc<Distributor>, caller: &Caller, incoming: impl Incoming, out: &mut MessageWriter,
+    distributor: &Arc<Distributor>, caller: &Caller, incoming: impl Incoming,
+    out: &mut MessageWriter,
 ) -> Result<(), CloseReason> {
     let mut reader = MessageReader::new(incoming);
     let first = timeout(HELLO_MAX, reader.next()).await;
@@ -113,7 +117,7 @@ async fn run(
     check_node(caller, &hello)?;
     if let Err(pause) = distributor.admission.try_admit() {
         distributor.liveness.agents.record_redirect(&hello);
-        let reason = "too many agents come at once".to_owned();
+        let reason = "too many agents are connecting at once".to_owned();
         let pause_ms = u64::try_from(pause.as_millis()).unwrap_or(u64::MAX);
         return Err(CloseReason::Redirect(Redirect1 { reason, server: None, pause_ms }));
     }
@@ -139,7 +143,7 @@ fn check_node(caller: &Caller, hello: &AgentHello1) -> Result<(), String> {
         return Ok(());
     }
     let (found, expected) = (&hello.node, &caller.node);
-    Err(format!("hello is of node {found}, expected {expected} as certified"))
+    Err(format!("hello names node {found}, but the certificate is for {expected}"))
 }
 
 /// The state shared by the concurrent parts of one agent's stream.
@@ -226,7 +230,7 @@ impl<'a> AgentStream<'a> {
                     self.observe_propagation(ack.revision);
                 }
                 ToServer::Nack(nack) => {
-                    tracing::warn!(%node, revision = %nack.revision, "an agent refused a batch");
+                    tracing::warn!(%node, revision = %nack.revision, "an agent rejected a batch");
                     self.distributor.metrics.nacks.inc();
                     agents.record_nack(node, self.opened, nack.revision, &nack.error);
                 }
@@ -238,7 +242,7 @@ impl<'a> AgentStream<'a> {
                 ToServer::Demands(demands) => self.demands.put(demands),
                 ToServer::Flows(report) => {
                     if self.flows.put([report]) > WAITING_MAX {
-                        return Err(format!("over {WAITING_MAX} reports of flows wait"));
+                        return Err(format!("more than {WAITING_MAX} flow reports are waiting"));
                     }
                 }
                 ToServer::Health(report) => self.accept_health(report)?,
@@ -327,7 +331,8 @@ impl<'a> AgentStream<'a> {
     /// Sends quotas, queries, flow acknowledgements and drain responses as they arrive, until
     /// `rest` completes.
     async fn send_side_messages(
-        &self, out: &mut MessageWriter, line: &mut QueryChannel, rest: impl Future<Output = Result<(), CloseReason>>,
+        &self, out: &mut MessageWriter, line: &mut QueryChannel,
+        rest: impl Future<Output = Result<(), CloseReason>>,
     ) -> Result<(), CloseReason> {
         tokio::pin!(rest);
         loop {
@@ -355,7 +360,9 @@ impl<'a> AgentStream<'a> {
             match quota::request_quotas(&self.distributor.quota, &self.caller.node, demands).await {
                 Ok(shares) => self.shares.put(shares),
                 // The agent keeps its current quotas and reports again.
-                Err(why) => tracing::debug!(node = %self.caller.node, why, "no shares"),
+                Err(why) => {
+                    tracing::debug!(node = %self.caller.node, why, "cannot get rate limit quotas")
+                }
             }
         }
     }
@@ -384,7 +391,7 @@ impl<'a> AgentStream<'a> {
         for piece in pieces {
             // Build one frame at a time, so that a slow agent does not pin the others in memory.
             let frame = self.frame(state, piece);
-            let frame = frame.ok_or_else(|| format!("{:?} is lost", piece.key))?;
+            let frame = frame.ok_or_else(|| format!("cannot encode {:?}", piece.key))?;
             out.bytes(frame).await?;
         }
         for options in extra {
@@ -406,7 +413,9 @@ impl<'a> AgentStream<'a> {
     fn frame(&self, state: &MeshState, piece: &Piece) -> Option<Bytes> {
         match options::denial(state, &piece.key, self.caller.level) {
             Some(denial) => mesh_net::stream::encode(&ToAgent::Resource(denial)).ok(),
-            None => self.distributor.cache.delta_or_full_frame(state, &self.distributor.history, piece),
+            None => {
+                self.distributor.cache.delta_or_full_frame(state, &self.distributor.history, piece)
+            }
         }
     }
 
@@ -440,8 +449,10 @@ impl<'a> AgentStream<'a> {
         let (distributor, node, began) = (self.distributor, &self.distributor.node, Instant::now());
         loop {
             self.check_caller(&node.state())?;
-            let redirect =
-                distributor.liveness.balance.leader_unreachable_redirect(distributor.liveness.rules, began.elapsed());
+            let redirect = distributor
+                .liveness
+                .balance
+                .leader_unreachable_redirect(distributor.liveness.rules, began.elapsed());
             // Do not redirect an agent that is shutting down.
             if let Some(redirect) = redirect.filter(|_| !self.leaving.is_cancelled()) {
                 return Err(CloseReason::Redirect(redirect));
@@ -471,7 +482,9 @@ impl<'a> AgentStream<'a> {
             return Err(format!("the certificate of node {node} is on the deny list"));
         }
         if clock::now() > peer.not_after {
-            return Err("the certificate of this stream ended: renew it and connect again".into());
+            return Err(
+                "the certificate of this stream has expired: renew it and connect again".into()
+            );
         }
         Ok(())
     }

@@ -5,7 +5,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use imbl::OrdMap;
-use mesh_core::batch_plan::{HeldRevisions, Piece, BatchPlan, resource_updates, plan, mark_sent, latest_relevant_revision};
+use mesh_core::batch_plan::{
+    BatchPlan, HeldRevisions, Piece, latest_relevant_revision, mark_sent, plan, resource_updates,
+};
 use mesh_core::catalog::{CheckStatus, Health, Instance, InstanceSpec};
 use mesh_core::command::HealthChange;
 use mesh_core::name::{NodeName, ServiceName};
@@ -145,7 +147,11 @@ fn oversized_health_is_rejected() {
         HealthChange { health: Health::Passing, checks: checks.collect() }
     };
     for (checks, bytes, want) in [(0, 0, true), (64, 256, true), (65, 1, false), (1, 257, false)] {
-        assert_eq!(is_within_limits(&change(checks, bytes)), want, "{checks} checks of {bytes} bytes");
+        assert_eq!(
+            is_within_limits(&change(checks, bytes)),
+            want,
+            "{checks} checks of {bytes} bytes"
+        );
     }
 }
 

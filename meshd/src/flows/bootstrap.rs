@@ -15,10 +15,10 @@ use mesh_core::name::ServerName;
 use mesh_raft::Node;
 use tokio::time::{Instant, sleep};
 
-use super::aggregate::{FlowTable, split_parts, push_part};
+use super::aggregate::{FlowTable, push_part, split_parts};
 use super::records::StoreWrite;
 use super::store::Pairs;
-use super::{Flows, REPLICATE_RETRY_AFTER, REPLICATE_BYTES_MAX, REPLICATE_TIMEOUT};
+use super::{Flows, REPLICATE_BYTES_MAX, REPLICATE_RETRY_AFTER, REPLICATE_TIMEOUT};
 
 /// The maximum number of records copied from another server, which exceeds what one can hold.
 const COPY_MAX: usize = 1_000_000;
@@ -63,9 +63,9 @@ impl Flows {
     /// # Errors
     /// A message for the other server's log.
     pub(crate) fn serve_bootstrap_page(&self, body: &[u8]) -> Result<Bytes, String> {
-        let ask = PageRequest::read(body).ok_or("it is no request for flows")?;
+        let ask = PageRequest::read(body).ok_or("malformed request for flows")?;
         if !*self.ready.borrow() {
-            return Err("this server knows nothing yet".to_owned());
+            return Err("this server has not loaded its flows yet".to_owned());
         }
         let mut given = self.given.0.lock().unwrap_or_else(PoisonError::into_inner);
         if ask.copy == 0 {
@@ -80,7 +80,7 @@ impl Flows {
             *given = Some((number, Arc::new(all.into_iter().filter_map(pair).collect())));
         }
         let copy = given.as_ref().filter(|(number, _)| ask.copy == 0 || *number == ask.copy);
-        let (number, pairs) = copy.ok_or("another server has asked since")?;
+        let (number, pairs) = copy.ok_or("another server has requested a newer copy")?;
         let mut page = BytesMut::new();
         page.put_u64(*number);
         let from = usize::try_from(ask.from).unwrap_or(usize::MAX);
@@ -97,7 +97,9 @@ impl Flows {
 
 /// Copies all flows from one of `others`. They are tried in order, and repeatedly for up to
 /// `BOOTSTRAP_MAX`, because a server that has just started may not reach them yet.
-pub(super) async fn bootstrap_from_peers(node: &Node, others: &BTreeSet<ServerName>) -> Option<FlowTable> {
+pub(super) async fn bootstrap_from_peers(
+    node: &Node, others: &BTreeSet<ServerName>,
+) -> Option<FlowTable> {
     let end = Instant::now() + BOOTSTRAP_MAX;
     let mut unaware = others.clone();
     while !others.is_empty() && Instant::now() < end {
@@ -113,10 +115,12 @@ pub(super) async fn bootstrap_from_peers(node: &Node, others: &BTreeSet<ServerNa
             match copy_from(node, other).await {
                 Ok(kept) => {
                     let flows = kept.ring.len();
-                    tracing::info!(%other, flows, "took the flows of another server");
+                    tracing::info!(%other, flows, "copied the flows from another server");
                     return Some(kept);
                 }
-                Err(why) => tracing::debug!(%other, why, "no flows of another server"),
+                Err(why) => {
+                    tracing::debug!(%other, why, "cannot copy the flows from another server")
+                }
             }
         }
         sleep(REPLICATE_RETRY_AFTER).await;
@@ -129,8 +133,8 @@ async fn copy_from(node: &Node, other: &ServerName) -> Result<FlowTable, String>
     loop {
         let page = node.call(other, CALL, ask.write(), REPLICATE_TIMEOUT).await;
         let mut page = page.map_err(|error| error.to_string())?;
-        ask.copy = page.try_get_u64().map_err(|_| "the page is cut")?;
-        let records = split_parts(&page).ok_or("the page is cut")?;
+        ask.copy = page.try_get_u64().map_err(|_| "the page is truncated")?;
+        let records = split_parts(&page).ok_or("the page is truncated")?;
         if records.is_empty() {
             return FlowTable::load(&pairs).ok_or_else(|| "a record cannot be read".to_owned());
         }

@@ -110,7 +110,8 @@ mod tests {
     #[test]
     fn steady_rate_is_exact_for_any_report_phase() {
         for phase_ms in [0, 1, 1_000, 2_500, 4_999] {
-            let (mut kept, mut at) = (FlowTable::default(), UnixMillis(1_800_000_000_000 + phase_ms));
+            let (mut kept, mut at) =
+                (FlowTable::default(), UnixMillis(1_800_000_000_000 + phase_ms));
             for number in 1..=12 {
                 at.0 += 5_000;
                 let flows = vec![(flow("web", "/"), sums(500))];

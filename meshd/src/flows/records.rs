@@ -9,7 +9,7 @@ use mesh_net::msgpack;
 use mesh_net::msgpack::PackError;
 use serde::Serialize;
 
-use super::dedup::{ReportRanges, Process};
+use super::dedup::{Process, ReportRanges};
 use super::ring::{Resolution, Slot};
 
 /// One change to the store.
@@ -53,7 +53,9 @@ pub(super) fn slot_dropped(slot: Slot) -> StoreWrite {
     StoreWrite::Drop(slot_prefix(slot))
 }
 
-pub(super) fn seen(process: &Process, numbers: Option<&ReportRanges>) -> Result<StoreWrite, PackError> {
+pub(super) fn seen(
+    process: &Process, numbers: Option<&ReportRanges>,
+) -> Result<StoreWrite, PackError> {
     let name = record_key(SEEN, process)?;
     Ok(match numbers {
         Some(numbers) => StoreWrite::Put(name, msgpack::to_vec(numbers)?),
@@ -120,11 +122,16 @@ mod tests {
         let cases = [
             (since(UnixMillis(5)), Record::Since(UnixMillis(5))),
             (flow(slot, &key, &sums), Record::Flow(slot, (*key).clone(), sums)),
-            (seen(&process, Some(&ReportRanges::default())), Record::Seen(process, ReportRanges::default())),
+            (
+                seen(&process, Some(&ReportRanges::default())),
+                Record::Seen(process, ReportRanges::default()),
+            ),
             (gap(&missing, true), Record::Gap(missing)),
         ];
         for (write, want) in cases {
-            let StoreWrite::Put(name, value) = write.unwrap() else { panic!("{want:?} is dropped") };
+            let StoreWrite::Put(name, value) = write.unwrap() else {
+                panic!("{want:?} is dropped")
+            };
             assert_eq!(read(&name, &value), Some(want.clone()));
             if matches!(want, Record::Flow(..)) {
                 let StoreWrite::Drop(begin) = slot_dropped(slot) else { panic!("it is put") };

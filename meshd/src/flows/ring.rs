@@ -281,13 +281,17 @@ mod tests {
         assert_eq!(calls(&ring, 60_000, true), (Resolution::Now, 2));
         assert_eq!(calls(&ring, 3_600_000, true), (Resolution::Hour, 4));
         assert_eq!(calls(&ring, 6 * 3_600_000, false), (Resolution::Day, 6));
-        assert_eq!(calls(&ring, 6 * 3_600_000, true), (Resolution::Hour, 4), "no further than an hour");
+        assert_eq!(
+            calls(&ring, 6 * 3_600_000, true),
+            (Resolution::Hour, 4),
+            "no further than an hour"
+        );
         let before = ring.len();
         ring.expire(NOW);
-        assert_eq!(ring.len(), before, "what is too old was never counted");
+        assert_eq!(ring.len(), before, "expired data was never counted");
         ring.expire(NOW.plus(7 * 3_600_000));
         assert_eq!((ring.len(), ring.keys.len()), (0, 0));
-        assert!(ring.changes().put.is_empty(), "what is gone is not written");
+        assert!(ring.changes().put.is_empty(), "dropped slots are not written");
     }
 
     #[test]
@@ -296,7 +300,7 @@ mod tests {
         ring.add(ago(30_000), NOW, &[calls_of("web", "/a", 1)]);
         let grain = |whole_since| ring.since(ago(60_000), NOW, whole_since, true).0;
         assert_eq!(grain(ago(60_000)), Resolution::Now);
-        assert_eq!(grain(ago(59_000)), Resolution::Hour, "the server was started since");
+        assert_eq!(grain(ago(59_000)), Resolution::Hour, "the server restarted within the window");
     }
 
     #[test]
@@ -334,7 +338,8 @@ mod tests {
             ring.add(NOW, NOW, &[calls_of(&format!("s{number}"), "", 1)]);
         }
         assert!(holds_invariants(&ring));
-        let full = |called: &SlotData| called.flows.len() == PATHS_PER_SLOT_MAX + EDGES_PER_SLOT_MAX;
+        let full =
+            |called: &SlotData| called.flows.len() == PATHS_PER_SLOT_MAX + EDGES_PER_SLOT_MAX;
         assert_eq!(ring.slots.values().filter(|called| full(called)).count(), 2);
         assert_eq!(calls(&ring, 1_800_000, true), (Resolution::Hour, paths + callers));
         assert_eq!(calls(&ring, 6 * 3_600_000, false), (Resolution::Day, paths + callers));
@@ -367,9 +372,9 @@ mod tests {
         let (_, slots) = ring.since(ago(1_800_000), NOW, UnixMillis(0), true);
         let [(_, flows)] = &slots[..] else { panic!("{} slots", slots.len()) };
         assert_eq!(flows[&flow("web", "/cart")].calls, 12 * 9, "the busiest keep their paths");
-        assert!(flows.contains_key(&refused), "there is room for the next");
+        assert!(flows.contains_key(&refused), "the next report still has capacity");
         let callers: BTreeSet<_> = flows.keys().map(|key| key.src.as_str()).collect();
-        assert_eq!(callers.len(), 2_003, "each is known by its name");
+        assert_eq!(callers.len(), 2_003, "every caller is listed by name");
     }
 
     proptest! {

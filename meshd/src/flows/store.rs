@@ -66,11 +66,11 @@ pub(super) enum StoreError {
     },
     #[error("a record is damaged")]
     Damaged,
-    #[error("this server ended {0} times while it opened it")]
+    #[error("this server crashed {0} times while opening it")]
     Crashed(u32),
-    #[error("it takes longer than {0:?}")]
+    #[error("it did not respond within {0:?}")]
     Slow(Duration),
-    #[error("its thread ended")]
+    #[error("its thread has exited")]
     Ended,
     #[error("it has {0} bytes, expected at most {DISK_BYTES_MAX}")]
     TooLarge(u64),
@@ -112,7 +112,7 @@ impl Store {
     pub(super) async fn close(self) {
         drop(self.work);
         if timeout(CLOSE_MAX, self.closed).await.is_err() {
-            tracing::warn!("the flows' store is slow to close");
+            tracing::warn!("the flow store is slow to close");
         }
     }
 }
@@ -165,7 +165,7 @@ fn open(dir: &Path) -> Result<(sled::Db, Pairs), StoreError> {
     let db = match open_db(dir) {
         Err(StoreError::Sled { source: sled::Error::Corruption { .. }, .. }) => {
             // sled has two kinds of files, and can rebuild its snapshots from the other kind.
-            remove_snapshots(dir).map_err(failed("mend"))?;
+            remove_snapshots(dir).map_err(failed("repair"))?;
             open_db(dir)?
         }
         outcome => outcome?,
@@ -176,7 +176,7 @@ fn open(dir: &Path) -> Result<(sled::Db, Pairs), StoreError> {
         Ok((name.to_vec(), value))
     });
     let pairs = pairs.collect::<Result<Pairs, StoreError>>()?;
-    fs::remove_file(&mark).map_err(failed("remove the mark of"))?;
+    fs::remove_file(&mark).map_err(failed("remove the marker file of"))?;
     File::open(dir).and_then(|dir| dir.sync_all()).map_err(failed("sync"))?;
     Ok((db, pairs))
 }

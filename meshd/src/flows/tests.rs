@@ -270,7 +270,7 @@ fn replication_queue_is_bounded() {
     let told = aggregate::split_parts(&body).unwrap().len() as u64;
     assert_eq!(kept.replicated_ticket(), last - told);
     kept.record_replication(&other, None);
-    assert_eq!(kept.replicated_ticket(), u64::MAX, "nobody waits for who does not answer");
+    assert_eq!(kept.replicated_ticket(), u64::MAX, "an unreachable peer is not waited for");
     kept.record_replication(&other, Some(99));
     assert_eq!(kept.next_batch_for(&other), None);
 }
@@ -298,10 +298,15 @@ fn newly_joined_server_misses_no_reports() {
     second.enqueue_for_peers(msgpack::to_vec(&(&node, &report)).unwrap());
     let (ticket, _) = second.next_batch_for(a).unwrap();
     second.record_replication(a, Some(ticket));
-    assert_eq!(second.replicated_ticket(), u64::MAX, "the agent waits for one that may not answer yet");
+    assert_eq!(
+        second.replicated_ticket(),
+        u64::MAX,
+        "the agent must not wait for a server that is still joining"
+    );
 
     second.set_peers(&[a.clone(), c.clone()].into());
-    let (_, body) = second.next_batch_for(c).expect("what was reported meanwhile is kept for it");
+    let (_, body) =
+        second.next_batch_for(c).expect("reports that arrived in the meantime are queued for it");
     for report in aggregate::split_parts(&body).unwrap() {
         let (node, report): (NodeName, FlowReport1) = msgpack::from_slice(report).unwrap();
         third.count_report(&node, &report, NOW);

@@ -178,7 +178,9 @@ impl Agents {
     }
 
     /// Records a heartbeat.
-    pub(crate) fn record_heartbeat(&self, node: &NodeName, stream: AgentStreamId, report: Heartbeat1) {
+    pub(crate) fn record_heartbeat(
+        &self, node: &NodeName, stream: AgentStreamId, report: Heartbeat1,
+    ) {
         let now = self.now();
         let mut table = self.lock();
         let entry = table.entries.get_mut(node);
@@ -200,7 +202,9 @@ impl Agents {
     }
 
     /// Records that the agent rejected `revision`.
-    pub(crate) fn record_nack(&self, node: &NodeName, stream: AgentStreamId, revision: Revision, why: &str) {
+    pub(crate) fn record_nack(
+        &self, node: &NodeName, stream: AgentStreamId, revision: Revision, why: &str,
+    ) {
         self.change(node, stream, |status| {
             status.error = Some(format!("{revision}: {}", clip(why)));
         });
@@ -313,7 +317,9 @@ impl Agents {
         self.lock().entries.retain(|name, _| keep.contains(name));
     }
 
-    fn change(&self, node: &NodeName, stream: AgentStreamId, change: impl FnOnce(&mut AgentStatus)) {
+    fn change(
+        &self, node: &NodeName, stream: AgentStreamId, change: impl FnOnce(&mut AgentStatus),
+    ) {
         let mut table = self.lock();
         let Some(entry) = table.entries.get_mut(node) else { return };
         if let Some(status) = entry.authoritative_status(stream.0, &self.me) {

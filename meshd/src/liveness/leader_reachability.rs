@@ -120,7 +120,11 @@ mod tests {
         }
         (0..2).for_each(|_| reach.lock().record_probe(place()));
         reach.record_contact(Tick(5));
-        assert_eq!((reach.redirect_target(), reach.lock().heard), (None, Tick(5)), "it is heard again");
+        assert_eq!(
+            (reach.redirect_target(), reach.lock().heard),
+            (None, Tick(5)),
+            "the leader is reachable again"
+        );
     }
 
     #[test]

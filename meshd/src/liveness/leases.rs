@@ -144,7 +144,9 @@ pub(crate) fn liveness_changes(
     let nodes: BTreeMap<NodeName, Liveness> = state
         .nodes
         .values()
-        .filter_map(|node| Some((node.name.clone(), next_liveness(rules, now, leases, node, guarded)?)))
+        .filter_map(|node| {
+            Some((node.name.clone(), next_liveness(rules, now, leases, node, guarded)?))
+        })
         .collect();
     // Write the other nodes' times with any change, so that the newest recorded time does not run
     // ahead of them.

@@ -30,11 +30,15 @@ pub(super) async fn reap_nodes(tracker: &LivenessTracker, leases: &mut Leases, n
     leases.looked_at = Some(now.tick);
     for forget in due_removals(&tracker.node.state(), now.wall, tracker.forget_after) {
         let (count, enrolment) = (forget.nodes.len(), forget.enrolment);
-        tracing::info!(count, enrolment, "forgetting nodes that were silent for long");
+        tracing::info!(
+            count,
+            enrolment,
+            "removing nodes that have been unreachable for a long time"
+        );
         let by = Principal::Server(tracker.node.name().clone());
         let kind = CommandKind::ForgetNodes1(forget);
         if let Err(error) = tracker.node.propose_as_leader(by, kind, PROPOSE_MAX).await {
-            tracing::warn!(%error, "nodes were not forgotten, trying again");
+            tracing::warn!(%error, "cannot remove unreachable nodes; will retry");
         }
     }
 }

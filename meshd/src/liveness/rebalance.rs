@@ -104,11 +104,13 @@ impl Rebalancer {
     ///
     /// An agent that has just connected is left alone for a moment, because it may not reach any
     /// other server and would keep coming back.
-    pub(crate) fn leader_unreachable_redirect(&self, rules: Rules, time: Duration) -> Option<Redirect1> {
+    pub(crate) fn leader_unreachable_redirect(
+        &self, rules: Rules, time: Duration,
+    ) -> Option<Redirect1> {
         if time < Duration::from_millis(redirect_after_ms(rules)) {
             return None;
         }
-        let reason = "no leader hears this server".to_owned();
+        let reason = "this server cannot reach the leader".to_owned();
         Some(Redirect1 { reason, server: Some(self.reach.redirect_target()?), pause_ms: 0 })
     }
 }
@@ -174,7 +176,10 @@ mod tests {
             let mut next = now.clone();
             for name in &names {
                 let Some((to, count)) = plan_moves(&told, name) else { continue };
-                assert!(count * REDIRECT_SHARE <= told[name] + REDIRECT_SHARE, "gently");
+                assert!(
+                    count * REDIRECT_SHARE <= told[name] + REDIRECT_SHARE,
+                    "only a small share moves per round"
+                );
                 *next.get_mut(name).unwrap() -= count;
                 *next.get_mut(&to).unwrap() += count;
                 moved += count;
@@ -216,7 +221,11 @@ mod tests {
             let moves = spread.keys().filter_map(|name| plan_moves(&spread, name)).count();
             assert_eq!(moves, 0, "{counts:?}");
         }
-        assert_eq!(plan_moves(&spread(&[9, 0]), &"ctl-7".parse().unwrap()), None, "who is not there");
+        assert_eq!(
+            plan_moves(&spread(&[9, 0]), &"ctl-7".parse().unwrap()),
+            None,
+            "an unknown server"
+        );
     }
 
     #[test]
@@ -231,15 +240,21 @@ mod tests {
             }
             near
         };
-        assert!(turn(0, &all, false) && turn(ARRIVAL_WAIT_MS, &all, true), "nobody went yet");
+        assert!(
+            turn(0, &all, false) && turn(ARRIVAL_WAIT_MS, &all, true),
+            "no agent has moved yet"
+        );
         let since = ARRIVAL_WAIT_MS + 1;
         assert!(turn(since, &all, true) && turn(since + ARRIVAL_WAIT_MS - 1, &all, true));
-        assert!(!turn(since + ARRIVAL_WAIT_MS, &all, true), "none has shown");
+        assert!(!turn(since + ARRIVAL_WAIT_MS, &all, true), "no agent has appeared there");
         assert!(!turn(since + AVOIDED_MS - 1, &all, true));
         assert!(turn(since + AVOIDED_MS, &all, true), "it is tried again");
         let some = spread(&[100, 99, 1]);
         assert!(turn(since + AVOIDED_MS + 1, &some, false));
-        assert!(turn(since + AVOIDED_MS + 1 + ARRIVAL_WAIT_MS, &some, false), "one has shown");
+        assert!(
+            turn(since + AVOIDED_MS + 1 + ARRIVAL_WAIT_MS, &some, false),
+            "an agent has appeared there"
+        );
     }
 
     #[tokio::test]
@@ -249,13 +264,16 @@ mod tests {
         let first = balance.wait_for_redirect(rules);
         tokio::pin!(first);
         let moment = Duration::from_millis(50);
-        assert!(tokio::time::timeout(moment, &mut first).await.is_err(), "nobody was asked");
+        assert!(tokio::time::timeout(moment, &mut first).await.is_err(), "no redirect is pending");
         let second = balance.wait_for_redirect(rules);
         tokio::pin!(second);
         assert!(tokio::time::timeout(moment, &mut second).await.is_err());
         lock(&balance.moves).places = vec!["ctl-2:7300".to_owned()];
         balance.asked.notify_one();
-        assert!(tokio::time::timeout(moment, &mut second).await.is_err(), "only one is to go");
+        assert!(
+            tokio::time::timeout(moment, &mut second).await.is_err(),
+            "only one agent is redirected"
+        );
         assert_eq!(first.await.server.as_deref(), Some("ctl-2:7300"));
     }
 }

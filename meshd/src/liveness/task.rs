@@ -49,7 +49,7 @@ pub(crate) async fn run(
         if now.since(before) > PAUSE_MAX_MS && leases.take().is_some() {
             // This process was suspended or starved, so the missing heartbeats are its own fault.
             // All nodes get a full lease again.
-            tracing::warn!(ms = now.since(before), "this server was paused, leases begin anew");
+            tracing::warn!(ms = now.since(before), "this server was paused; restarting all leases");
         }
         prune(&tracker);
         let leader = tracker.node.leader();
@@ -107,7 +107,7 @@ async fn leader_round(tracker: &LivenessTracker, leases: &mut Leases) {
     // Never forward this, because a deposed leader's lease data is stale.
     match tracker.node.propose_as_leader(by, kind, PROPOSE_MAX).await {
         Ok(_) => leases.committed(&set, now.tick),
-        Err(error) => tracing::warn!(%error, "liveness was not written, trying again"),
+        Err(error) => tracing::warn!(%error, "cannot write liveness changes; will retry"),
     }
 }
 
@@ -128,7 +128,7 @@ async fn report_to_leader(tracker: &LivenessTracker, leader: &ServerName) {
         let agents = tracker.agents.take_changes(SEEN_BATCH);
         let last = agents.len() < SEEN_BATCH;
         if let Err(why) = send(tracker, leader, agents).await {
-            tracing::debug!(why, %leader, "the leader did not take the heartbeats");
+            tracing::debug!(why, %leader, "cannot report heartbeats to the leader");
             tracker.agents.mark_all_changed();
             return leader_reachability::probe_for_leader(tracker, Some(leader)).await;
         }

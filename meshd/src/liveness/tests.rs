@@ -14,7 +14,7 @@ use mesh_core::stream::{AgentHello1, Heartbeat1};
 use mesh_core::time::UnixMillis;
 
 use super::agents::STREAMS_PER_NODE_MAX;
-use super::leases::{GUARD_NODES_MIN, GUARD_PERCENT, Leases, SUSPECT_MS, Moment, liveness_changes};
+use super::leases::{GUARD_NODES_MIN, GUARD_PERCENT, Leases, Moment, SUSPECT_MS, liveness_changes};
 use super::rpc::{CALL_BYTES_MAX, Heartbeats, heartbeat_bodies};
 use super::{Agents, Rules, Tick};
 
@@ -172,7 +172,10 @@ fn newest_stream_is_authoritative() {
     let report = Heartbeat1 { applied: Revision::new(1, 9), ..Heartbeat1::default() };
     agents.record_heartbeat(&name(0), old, report.clone());
     let status = agents.page(None, 9).pop().unwrap();
-    assert!(status.connected && status.generation == 2, "the old stream speaks no more");
+    assert!(
+        status.connected && status.generation == 2,
+        "the old stream is no longer authoritative"
+    );
     assert_eq!(status.report.applied, Revision::ZERO);
     agents.record_heartbeat(&name(0), new, report);
     let told = agents.take_changes(9);
@@ -217,7 +220,11 @@ fn local_stream_counts_despite_remote_reports() {
     agents.record_heartbeat(&name(0), new, report);
     let status = agents.page(None, 9).pop().unwrap();
     assert_eq!((status.generation, status.version.as_str()), (2, "2"));
-    assert_eq!(status.report.applied, Revision::new(1, 7), "its stream has lost its voice");
+    assert_eq!(
+        status.report.applied,
+        Revision::new(1, 7),
+        "the local stream must stay authoritative"
+    );
     // The reverse case: the new process is on ctl-2, and the old one here renews the lease.
     let newer = other.register_stream(&hello(3)).unwrap();
     other.record_heartbeat(&name(0), newer, Heartbeat1::default());
@@ -263,7 +270,7 @@ fn agent_of_dead_server_becomes_disconnected() {
     assert!(is_connected_after(0));
     assert!(!is_connected_after(60_000));
     leader.register_stream(&hello(1)).unwrap();
-    assert!(is_connected_after(60_000), "a stream that is open here ends by itself");
+    assert!(is_connected_after(60_000), "a local stream is only ended by closing it");
 }
 
 #[test]
@@ -403,7 +410,9 @@ impl Simulation {
         let heard = (0..self.next.len()).filter(|index| knows(*index));
         let of_each = heard.filter_map(|at| Some((self.names[at].clone(), self.heard[at]?)));
         self.leases.heard = of_each.collect();
-        let Some(set) = liveness_changes(RULES, self.time(), &self.leases, &self.state) else { return };
+        let Some(set) = liveness_changes(RULES, self.time(), &self.leases, &self.state) else {
+            return;
+        };
         self.leases.committed(&set, Tick(self.now));
         apply(&mut self.state, &set);
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use mesh_core::limits::{ANSWER_BYTES_MAX, ANSWER_PIECE_BYTES_MAX, QUESTIONS_PER_NODE_MAX};
 use mesh_core::name::NodeName;
-use mesh_core::query::{QueryV1, ResponsePart, AgentQuery, QueryResponseV1, CancelQueryV1};
+use mesh_core::query::{AgentQuery, CancelQueryV1, QueryResponseV1, QueryV1, ResponsePart};
 use mesh_core::stream::ToAgent;
 use mesh_core::trust::Principal;
 use tokio::sync::mpsc;
@@ -102,7 +102,8 @@ impl QueryDispatcher {
         };
         let asked = table.asked.values().filter(|asked| asked.line.0 == *node).count();
         if asked >= QUESTIONS_PER_NODE_MAX {
-            let text = format!("{asked} questions to the agent of {node} wait: try again later");
+            let text =
+                format!("{asked} queries to the agent of {node} are pending: try again later");
             return Err(QueryError::Crowded(text));
         }
         let id = table.next_id();
@@ -124,7 +125,9 @@ impl QueryDispatcher {
         let asked = table.asked.get_mut(&told.id).filter(|asked| asked.line.0 == *node);
         let Some(asked) = asked else { return };
         let mut part = match told.part {
-            part if !part.is_sound() => ResponsePart::Failed("it said too much at once".to_owned()),
+            part if !part.is_sound() => {
+                ResponsePart::Failed("it sent an oversized response part".to_owned())
+            }
             // Strip control characters, because the text is printed on an operator's terminal.
             ResponsePart::Failed(why) => ResponsePart::Failed(why.replace(char::is_control, " ")),
             part => part,
@@ -152,13 +155,16 @@ impl QueryDispatcher {
     /// # Errors
     /// `QueryError::Crowded` if that principal, or all principals together, have too many pending
     /// queries.
-    pub(crate) fn acquire_permit(self: &Arc<Self>, by: &Principal) -> Result<QueryPermit, QueryError> {
+    pub(crate) fn acquire_permit(
+        self: &Arc<Self>, by: &Principal,
+    ) -> Result<QueryPermit, QueryError> {
         let by = by.to_string();
         let mut table = self.lock();
         let all: usize = table.turns.values().sum();
         let own = table.turns.get(&by).copied().unwrap_or(0);
         if own >= QUERIES_EACH_MAX || all >= QUERIES_MAX {
-            let text = format!("{own} questions of {by} wait, and {all} in all: try again later");
+            let text =
+                format!("{own} queries of {by} are pending, and {all} in total: try again later");
             return Err(QueryError::Crowded(text));
         }
         table.turns.insert(by.clone(), own + 1);

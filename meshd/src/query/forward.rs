@@ -11,7 +11,7 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use mesh_core::name::{NodeName, ServerName};
-use mesh_core::query::{ResponsePart, AgentQuery};
+use mesh_core::query::{AgentQuery, ResponsePart};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, oneshot};
@@ -79,7 +79,9 @@ pub(crate) async fn handle_query_rpc(
     }
 }
 
-fn start_forwarded(router: &Arc<QueryRouter>, asked: ForwardedQuery) -> Result<Option<u64>, String> {
+fn start_forwarded(
+    router: &Arc<QueryRouter>, asked: ForwardedQuery,
+) -> Result<Option<u64>, String> {
     let ForwardedQuery { node, question, time_ms } = asked;
     let answer = router.dispatcher.send_query(&node, &question, Duration::from_millis(time_ms));
     let answer = answer.map_err(|why| why.to_string())?;
@@ -160,7 +162,7 @@ pub(super) async fn forward_query(
             Ok(Ok(None)) => {}
             Ok(Err(why)) => return Err(QueryError::Crowded(why)),
             Err(why) => {
-                tracing::debug!(server = %name, why, "it does not say whose streams it has");
+                tracing::debug!(server = %name, why, "cannot forward a query to a server");
                 unheard.push(name.clone());
             }
         }
@@ -196,7 +198,8 @@ async fn relay_parts(
 ) -> bool {
     loop {
         let parts = call(router, holder, MORE, body.clone()).await;
-        let failed = |why| vec![ResponsePart::Failed(format!("server {holder} is lost: {why}"))];
+        let failed =
+            |why| vec![ResponsePart::Failed(format!("server {holder} is unreachable: {why}"))];
         for part in parts.unwrap_or_else(failed) {
             let is_last = part.is_last();
             if to.send(part).await.is_err() || is_last {

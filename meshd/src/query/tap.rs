@@ -7,14 +7,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http_body_util::channel::{Channel, Sender};
-use mesh_core::api::{TapLine, TapEvent};
+use mesh_core::api::{TapEvent, TapLine};
 use mesh_core::name::NodeName;
-use mesh_core::query::{ResponsePart, AgentQuery, TapFilter, TappedCalls};
+use mesh_core::query::{AgentQuery, ResponsePart, TapFilter, TappedCalls};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{QueryRouter, QueryPermit, query_agent};
+use super::{QueryPermit, QueryRouter, query_agent};
 
 /// The number of tap lines buffered for the client.
 const LINES_AHEAD: usize = 64;
@@ -105,7 +105,9 @@ impl HostTap {
                             }
                             ResponsePart::End => return,
                             ResponsePart::Failed(why) => break why,
-                            ResponsePart::Piece(_) => break "it said what it was not asked".to_owned(),
+                            ResponsePart::Piece(_) => {
+                                break "it sent an unexpected response".to_owned();
+                            }
                         }
                     }
                 }

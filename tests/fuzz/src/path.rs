@@ -7,7 +7,9 @@ pub fn canonical(path: &str) -> Option<String> {
         return None;
     }
     let decoded = decode(path.as_bytes())?;
-    if std::str::from_utf8(&decoded).ok()?.chars().any(char::is_control) || is_double_encoded(&decoded) {
+    if std::str::from_utf8(&decoded).ok()?.chars().any(char::is_control)
+        || is_double_encoded(&decoded)
+    {
         return None;
     }
     let mut kept: Vec<&[u8]> = Vec::new();

@@ -109,6 +109,6 @@ fn assertion_holds(look: Look, text: &[u8], at: usize) -> bool {
         Look::WordEndAscii => was && !is,
         Look::WordStartHalfAscii => !was,
         Look::WordEndHalfAscii => !is,
-        other => unreachable!("{other:?} takes Unicode's tables"),
+        other => unreachable!("{other:?} needs Unicode tables"),
     }
 }

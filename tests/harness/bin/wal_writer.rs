@@ -6,7 +6,7 @@
 //! - `truncate INDEX`: entries after this index may be removed from here on.
 //! - `purge INDEX`: entries up to this index may be removed from here on.
 
-#![expect(clippy::expect_used, reason = "a test's tool fails by panicking")]
+#![expect(clippy::expect_used, reason = "a test program reports failure by panicking")]
 
 use std::io::Write;
 use std::path::Path;

@@ -59,7 +59,7 @@ pub(super) fn begin(world: &mut World, fault: Fault) -> ActiveFault {
         Fault::FillDisk => world.disk.iter().for_each(Tmpfs::fill),
         Fault::BadLink { host, delay_ms, loss_permille } => {
             if !world.mesh.net.worsen(host, *delay_ms, *loss_permille) {
-                world.say("this kernel has no netem: the cable loses, but is not slow");
+                world.say("this kernel has no netem: the link drops packets but adds no delay");
             }
         }
         Fault::KillAgent(host) => world.mesh.agent_mut(host).kill(),
@@ -118,13 +118,15 @@ impl ActiveFault {
             return Vec::new();
         }
         if within(ENDS_WITHIN, || (!process.is_alive()).then_some(())).is_none() {
-            return vec![format!("{SMALL_DISK} met a full disk and runs on for {ENDS_WITHIN:?}")];
+            return vec![format!(
+                "{SMALL_DISK} hit a full disk but is still running after {ENDS_WITHIN:?}"
+            )];
         }
         let code = process.wait(Duration::ZERO);
         server.start();
         match code {
             Some(EXIT_DISK) => Vec::new(),
-            code => vec![format!("{SMALL_DISK} ended with {code:?} on a full disk")],
+            code => vec![format!("{SMALL_DISK} exited with {code:?} on a full disk")],
         }
     }
 
@@ -153,7 +155,7 @@ impl ActiveFault {
         };
         let noticed = (self.from + grace).min(mending);
         windows.add(self.from, noticed, self.fault.to_string());
-        windows.add(mending, now + REPAIR_GRACE, format!("{}, mended", self.fault));
+        windows.add(mending, now + REPAIR_GRACE, format!("{}, repaired", self.fault));
     }
 }
 

@@ -32,7 +32,7 @@ pub(super) fn run(options: &Options) -> Outcome {
             }
             sleep(next.saturating_duration_since(Instant::now()));
         }
-        chaos.converges("the death of the last leader");
+        chaos.converges("killing the last leader");
     });
     outcome.parameters["faults"] = json!("leader");
     outcome.figures["written_again"] = latency_summary(times);
@@ -42,7 +42,8 @@ pub(super) fn run(options: &Options) -> Outcome {
 impl Chaos {
     /// Kills the leader and returns the time until the next successful write.
     fn kill_leader(&mut self, number: usize) -> Result<Duration, String> {
-        let leader = within(RECOVERY_TIMEOUT, || self.world.leader()).ok_or("there is no leader")?;
+        let leader =
+            within(RECOVERY_TIMEOUT, || self.world.leader()).ok_or("there is no leader")?;
         let mesh = &self.world.mesh;
         let writer = Writer {
             servers: mesh.server_names().iter().map(|name| mesh.server(name).api()).collect(),
@@ -54,8 +55,10 @@ impl Chaos {
         let written = front.run(|| writer.write(killed));
         self.world.mesh.server_mut(&leader).start();
         let at = self.world.elapsed().as_secs_f64();
-        self.world.say(&format!("{leader} was killed, a write was taken after {written:?}"));
-        written.map_err(|why| format!("no write until {at:.1} s, for {leader} was killed: {why}"))
+        self.world.say(&format!("{leader} was killed; a write succeeded after {written:?}"));
+        written.map_err(|why| {
+            format!("no write succeeded by {at:.1} s after {leader} was killed: {why}")
+        })
     }
 }
 

@@ -154,7 +154,10 @@ impl Iterator for Plan {
         let (faults, lasts) = match self.draw(20) {
             0..10 => (vec![self.control_plane_fault()], self.between(3_000, 15_000)),
             10..17 => (vec![self.data_plane_fault()], self.between(5_000, 35_000)),
-            _ => (vec![self.control_plane_fault(), self.data_plane_fault()], self.between(5_000, 20_000)),
+            _ => (
+                vec![self.control_plane_fault(), self.data_plane_fault()],
+                self.between(5_000, 20_000),
+            ),
         };
         let rest = self.between(2_000, 5_000);
         Some(Step { faults, lasts: lasts.min(self.longest), rest: rest.min(self.longest) })
@@ -189,13 +192,13 @@ impl fmt::Display for Fault {
             Self::PauseServer(server) => write!(f, "pause {server}"),
             Self::CutServer(server) => write!(f, "cut {server} off"),
             Self::PartServer { from, to, one_way: true } => {
-                write!(f, "part {to} from what {from} says")
+                write!(f, "partition {to} from packets sent by {from}")
             }
-            Self::PartServer { from, to, one_way: false } => write!(f, "part {from} and {to}"),
+            Self::PartServer { from, to, one_way: false } => write!(f, "partition {from} and {to}"),
             Self::WipeServer => write!(f, "wipe the disk of {WIPED}"),
             Self::FillDisk => write!(f, "fill the disk of {SMALL_DISK}"),
             Self::BadLink { host, delay_ms, loss_permille } => {
-                write!(f, "bad cable of {host}: {delay_ms} ms, {loss_permille} of 1000 lost")
+                write!(f, "bad link on {host}: {delay_ms} ms, {loss_permille} of 1000 lost")
             }
             Self::KillAgent(host) => write!(f, "kill the agent on {host}"),
             Self::PauseAgent(host) => write!(f, "pause the agent on {host}"),
@@ -238,15 +241,17 @@ mod tests {
         let kinds: BTreeSet<String> = faults
             .map(|fault| fault.to_string().split(' ').take(2).collect::<Vec<_>>().join(" "))
             .collect();
-        for kind in ["kill the", "kill ctl-1,", "pause the", "cut the", "fill the", "bad cable"] {
+        for kind in ["kill the", "kill ctl-1,", "pause the", "cut the", "fill the", "bad link"] {
             assert!(kinds.contains(kind), "{kind} is not in {kinds:?}");
         }
         assert!(!kinds.iter().any(|kind| kind.starts_with("part") || kind.starts_with("wipe")));
         let shapes = Plan::new(1, longest, true).take(400).flat_map(|step| step.faults);
         let shapes: BTreeSet<_> = shapes.map(|fault| fault.to_string()).collect();
-        for kind in
-            ["part the leader and ctl-2", "part ctl-1 from what the leader says", "wipe the disk"]
-        {
+        for kind in [
+            "partition the leader and ctl-2",
+            "partition ctl-1 from packets sent by the leader",
+            "wipe the disk",
+        ] {
             assert!(shapes.iter().any(|shape| shape.starts_with(kind)), "{kind}: {shapes:?}");
         }
         assert!(kinds.contains("cut back-1") && kinds.contains("kill cache-1"), "{kinds:?}");

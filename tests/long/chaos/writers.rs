@@ -190,7 +190,9 @@ impl Client {
             let (version, told) = (&list["version"], self.ledger.versions.last());
             let server = &other.servers[0];
             let at = |why| {
-                format!("writer {number} read version {version} of {server}, told {told:?}: {why}")
+                format!(
+                    "writer {number} read version {version} from {server}, last acknowledged {told:?}: {why}"
+                )
             };
             let wrong: Vec<_> = self.ledger.differs(&found).into_iter().map(at).collect();
             self.ledger.wrong.extend(wrong);
@@ -211,7 +213,9 @@ fn run_local_cli(host: &Host, dir: &Path, args: &[&str]) -> CommandOutput {
 }
 
 impl Ledger {
-    fn record_write(&mut self, id: String, ran: &CommandOutput, told: ExpectedState, took: Duration) {
+    fn record_write(
+        &mut self, id: String, ran: &CommandOutput, told: ExpectedState, took: Duration,
+    ) {
         if ran.code != Some(0) {
             self.unknown += 1;
             self.known.insert(id, ExpectedState::Unknown);
@@ -234,8 +238,10 @@ impl Ledger {
     pub(super) fn differs(&self, found: &BTreeSet<String>) -> Vec<String> {
         let wrong = self.known.iter().filter_map(|(id, known)| match (known, found.contains(id)) {
             (ExpectedState::There, false) => Some(format!("{id} was acknowledged and is lost")),
-            (ExpectedState::Gone, true) => Some(format!("{id} was taken away and is there again")),
-            (ExpectedState::There, true) | (ExpectedState::Gone, false) | (ExpectedState::Unknown, _) => None,
+            (ExpectedState::Gone, true) => Some(format!("{id} was deleted and has reappeared")),
+            (ExpectedState::There, true)
+            | (ExpectedState::Gone, false)
+            | (ExpectedState::Unknown, _) => None,
         });
         wrong.collect()
     }
@@ -266,7 +272,11 @@ mod tests {
             ledger.differs(&found.iter().map(|id| (*id).to_owned()).collect()).len()
         };
         assert_eq!(differs(&["a"]), 0);
-        assert_eq!(differs(&["a", "c", "of somebody else"]), 0, "nobody was told of c");
+        assert_eq!(
+            differs(&["a", "c", "of somebody else"]),
+            0,
+            "the write of c was not acknowledged"
+        );
         assert_eq!(differs(&[]), 1, "a is lost");
         assert_eq!(differs(&["a", "b"]), 1, "b came back");
         assert_eq!((ledger.acknowledged, ledger.unknown), (3, 1));

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use mesh_agent::control::backoff;
 use mesh_agent::control::register::{Specs, diff};
-use mesh_agent::control::session::{SessionEvent, Session};
+use mesh_agent::control::session::{Session, SessionEvent};
 use mesh_agent::live::{ConfigStore, MeshBatch};
 use mesh_core::api::{AddressRequest, EnrolRequest, IssueRequest};
 use mesh_core::catalog::{Health, InstanceSpec};
@@ -150,7 +150,9 @@ impl Agent {
         Ok(agent)
     }
 
-    fn new(plan: Plan, host: HostIdentity, bundle: Bundle, svid: Svid) -> Result<Arc<Self>, FailureReason> {
+    fn new(
+        plan: Plan, host: HostIdentity, bundle: Bundle, svid: Svid,
+    ) -> Result<Arc<Self>, FailureReason> {
         let trust = TrustStore::new(&bundle).map_err(|why| chained(&why))?;
         let leaves = BTreeMap::from([(svid.id.to_string(), svid.not_after)]);
         let client = ClientBuilder::new(plan.servers.clone())

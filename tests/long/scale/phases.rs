@@ -18,8 +18,8 @@ use mesh_net::token::Secret;
 use serde_json::{Map, Value, json};
 
 use super::agent::Agent;
-use super::fleet::{Fleet, wait_for_all, plans, tokens};
-use super::stats::{Usage, millis, round, latency_summary, wire_bytes};
+use super::fleet::{Fleet, plans, tokens, wait_for_all};
+use super::stats::{Usage, latency_summary, millis, round, wire_bytes};
 use super::{FLEET, Options, Phase};
 use crate::cluster::Mesh;
 
@@ -107,7 +107,13 @@ impl<'a> Phases<'a> {
         let joined = began.elapsed();
         self.fleet.connect(self.options.servers).await;
         let whole = |agent: &Agent| agent.is_synced().then_some(());
-        wait_for_all(&self.fleet.agents, self.deadline_within(CHANGE_MAX * 2), "got all they want", whole).await?;
+        wait_for_all(
+            &self.fleet.agents,
+            self.deadline_within(CHANGE_MAX * 2),
+            "received all subscribed resources",
+            whole,
+        )
+        .await?;
         let synced = began.elapsed();
         let per_second = |took: Duration| round(self.options.agents as f64 / took.as_secs_f64());
         let servers = self.usage();
@@ -142,7 +148,14 @@ impl<'a> Phases<'a> {
 
     async fn until_all_healthy(&self) -> Result<(), String> {
         let healthy = |agent: &Agent| agent.finds_all_healthy().then_some(());
-        wait_for_all(&self.fleet.agents, self.deadline_within(CHANGE_MAX), "found all healthy", healthy).await.map(drop)
+        wait_for_all(
+            &self.fleet.agents,
+            self.deadline_within(CHANGE_MAX),
+            "found all healthy",
+            healthy,
+        )
+        .await
+        .map(drop)
     }
 
     /// Measures the cost of heartbeats alone.
@@ -247,7 +260,7 @@ impl<'a> Phases<'a> {
         self.figures.insert("told_to_come_later".to_owned(), json!(later));
         self.figures.insert("told_to_go_elsewhere".to_owned(), json!(elsewhere));
         if gone > 0 {
-            self.failures.push(format!("agents that lived were told as gone {gone} times"));
+            self.failures.push(format!("live agents were reported as gone {gone} times"));
         }
     }
 }

@@ -79,7 +79,7 @@ async fn enrol(server: &str, node: &str, token: &str) -> TlsStream<TcpStream> {
     let answer = pinned.expect("a client").enrol(&request).await.expect("enrolment");
     let bundle = Bundle {
         trust_domain: answer.trust_domain,
-        roots: roots_from_pem(&answer.roots_pem).expect("the mesh's anchors"),
+        roots: roots_from_pem(&answer.roots_pem).expect("the mesh's root CAs"),
         revoked: Vec::new(),
     };
     let svid = Svid::from_pem(&answer.chain_pem, &key).expect("a certificate");

@@ -61,19 +61,19 @@ pub(crate) fn toml(head: &str, key: &str, value: &str) -> Vec<Row> {
             &["carriage return must be followed by newline"],
         ),
         row(
-            "a string without end",
+            "an unterminated string",
             line(&format!("{key} = \"{value}")),
             "2:",
             &["expected `\"`", "found the end of the line"],
         ),
         row(
-            "a long string without end",
+            "an unterminated multi-line string",
             line(&format!("{key} = \"\"\"{value}")),
             "3:1",
             &["expected `\"`", "found the end of the file"],
         ),
         row(
-            "a table's name without end",
+            "an unterminated table header",
             format!("{}\n{good}\n", head.replace(']', "")),
             "1:",
             &["expected `]`", "found the end of the line"],
@@ -118,7 +118,7 @@ pub(crate) fn policy() -> Vec<Row> {
         row("not a number", service("timeout = nan"), "2:11", duration),
         row("a number too large", service("timeout = 99999999999999999999"), "2:11", duration),
         row("one past 64 bits", service("timeout = 9223372036854775808"), "2:11", duration),
-        row("less than nothing", service("timeout = -1"), "2:11", duration),
+        row("a negative number", service("timeout = -1"), "2:11", duration),
         row("a date", service("timeout = 2026-01-01"), "2:11", &["is a date or time", "expected"]),
         row(
             "NUL in a string",
@@ -147,7 +147,7 @@ pub(crate) fn host() -> Vec<Row> {
     vec![
         row("no port", web(""), "1:1", &["web-2 has no port", "expected"]),
         row("a port too large", web("port = 65536"), "3:8", &["65536", "expected"]),
-        row("a port of words", web("port = \"http\""), "3:8", &["port is \"http\"", "expected"]),
+        row("a port as a string", web("port = \"http\""), "3:8", &["port is \"http\"", "expected"]),
         row(
             "a table of policy",
             web("port = 8082\n[[allow.web]]\nfrom = [\"*\"]"),

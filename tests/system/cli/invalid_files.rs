@@ -10,10 +10,10 @@ use mesh_tests::net::Net;
 use mesh_tests::{Needs, eventually, has};
 use serde_json::Value;
 
+use crate::acquire_slot;
 use crate::cli::invalid_file_cases;
 use crate::cli::invalid_file_cases::Row;
 use crate::cli::invalid_input::{apply_body, apply_by_api, version};
-use crate::acquire_slot;
 
 const POLICY: &str = "[service.orders]\nprotocol = \"http\"\n";
 
@@ -74,7 +74,8 @@ fn api_mismatch(mesh: &Mesh, row: &Row) -> Option<String> {
         return (status != "413").then(|| format!("{}, API: {status} {answer}", row.what));
     }
     let answer: Value = serde_json::from_str(&answer).unwrap_or_default();
-    let unsaid = missing_from_error(row, "row.toml", answer["message"].as_str().unwrap_or_default());
+    let unsaid =
+        missing_from_error(row, "row.toml", answer["message"].as_str().unwrap_or_default());
     let good = status == "400" && unsaid.is_empty();
     (!good).then(|| format!("{}, API: {unsaid:?} is not in {status} {answer}", row.what))
 }
@@ -223,7 +224,8 @@ fn invalid_host_file_keeps_last_good_version() {
     for row in &rows {
         fs::write(&web, &row.text).unwrap();
         let lint = mesh.cli(&["lint", path(&web)]);
-        let good = lint.code == Some(1) && missing_from_error(row, path(&web), &lint.stdout).is_empty();
+        let good =
+            lint.code == Some(1) && missing_from_error(row, path(&web), &lint.stdout).is_empty();
         assert!(good, "{}: {lint:?}", row.what);
         // Also write a valid file, to know when the invalid one has been read.
         port += 1;
@@ -266,7 +268,7 @@ fn registered(mesh: &Mesh, want: &[(&str, u64)]) {
 
 /// Waits until `mesh status` exits with 1 and mentions n1 and `place`.
 fn wait_for_status_problem(mesh: &Mesh, place: &str) {
-    eventually(&format!("the status tells of {place}"), Duration::from_secs(15), || {
+    eventually(&format!("the status reports {place}"), Duration::from_secs(15), || {
         let ran = mesh.cli(&["status"]);
         let told = ran.stdout.lines().any(|line| line.contains("n1: ") && line.contains(place));
         (ran.code == Some(1) && told).then_some(())

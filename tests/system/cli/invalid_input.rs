@@ -92,7 +92,7 @@ fn assert_agent_fails(mesh: &mut Mesh, host: &str, said: &[&str]) {
     let process = agent.process.as_mut().unwrap();
     let code = process.wait(Duration::from_secs(15));
     let log = process.output().split_off(before);
-    assert!(code.is_some_and(|code| code != 0), "{host} ended with {code:?}:\n{log}");
+    assert!(code.is_some_and(|code| code != 0), "{host} exited with {code:?}:\n{log}");
     for word in said {
         assert!(log.contains(word), "{host}: {word:?} is not in:\n{log}");
     }
@@ -142,7 +142,7 @@ fn concurrent_token_use_admits_one_node(mesh: &mut Mesh) {
             !process.is_some_and(|process| process.is_alive())
         })
     });
-    let loser = ended.expect("one of two that used a token at once is refused");
+    let loser = ended.expect("one of two concurrent uses of a token is rejected");
     let winner = if loser == "n3" { "n4" } else { "n3" };
     let log = mesh.agent(loser).process.as_ref().unwrap().output();
     assert!(log.contains("the token was used at"), "{log}");

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use mesh_tests::backends::nginx;
 use mesh_tests::net::{Host, Net};
 use mesh_tests::notify::Notify;
-use mesh_tests::process::{Process, CommandOutput, binary, output};
+use mesh_tests::process::{CommandOutput, Process, binary, output};
 use mesh_tests::{Needs, eventually, has};
 
 const NEEDS: &[Needs] = &[
@@ -100,7 +100,11 @@ impl Lab {
     fn follow(&mut self, part: &str, steps: &[Step]) {
         let blocks = blocks(part);
         let page: Vec<&str> = blocks.iter().map(|(_, block)| block.as_str()).collect();
-        assert_eq!(blocks.len(), steps.len(), "the page has other blocks: {page:#?}");
+        assert_eq!(
+            blocks.len(),
+            steps.len(),
+            "the README has an unexpected number of blocks: {page:#?}"
+        );
         for (step, (before, block)) in steps.iter().zip(&blocks) {
             match step {
                 Step::Type(host) => self.run_block(host, block),

@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use crate::security::private_keys;
 use crate::world::{BATCH_ORDERS, POLICY, WEB_ORDERS, World, local};
-use crate::{security, acquire_slot};
+use crate::{acquire_slot, security};
 
 /// Routes that set, match and respond with credentials. The archive must not contain any of them,
 /// whatever the header's name.
@@ -151,17 +151,17 @@ fn check_debug_archive_has_no_secrets(world: &World) {
 fn check_events(world: &mut World) {
     let mesh = &mut world.mesh;
     mesh.agent_mut("back").kill();
-    eventually("it is told that the host is gone", Duration::from_secs(90), || {
+    eventually("an event reports that the host is gone", Duration::from_secs(90), || {
         let shown = mesh.cli(&["events", "--since", "10m"]).good().stdout;
         let has = |what: &str| shown.lines().any(|line| line.contains(what));
         (has("node_gone             back") && has("apply_policy") && has("leader ")).then_some(())
     });
     let asked = mesh.cli(&["proxy", "status", "back"]);
-    asked.bad(3, "node back: its agent is away: no server has a stream of it; it was heard last");
+    asked.bad(3, "node back: its agent is unreachable: it has no stream to any server");
     let shown = mesh.cli(&["events", "--since", "10m", "-o", "json"]).good().stdout;
     let events = shown.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
     let told: Vec<u64> = events.map(|event| event["at"].as_u64().unwrap()).collect();
     assert!(told.is_sorted(), "{told:?}");
     let named = shown.lines().filter(|line| line.contains("\"node_gone\"")).count();
-    assert_eq!(named, 1, "once, whoever tells it: {shown}");
+    assert_eq!(named, 1, "one event, however many servers report it: {shown}");
 }

@@ -72,7 +72,7 @@ fn assert_matches_golden(name: &str, screen: &[String]) {
         fs::write(&file, &screen).unwrap();
     }
     let want = fs::read_to_string(&file).unwrap_or_default();
-    assert_eq!(screen, want, "{name}: MESH_GOLDEN=write writes it anew");
+    assert_eq!(screen, want, "{name}: MESH_GOLDEN=write regenerates it");
 }
 
 impl Drop for Terminal<'_> {
@@ -159,7 +159,7 @@ fn top(world: &World) {
     terminal.press(&["/", "c", "a", "c", "Enter"]);
     terminal.assert_screen("top-edges-filtered", &["/cac"]);
     terminal.tmux(&["resize-window", "-x", "60", "-y", "10"]);
-    let fits = eventually("the screen is drawn anew", Duration::from_secs(20), || {
+    let fits = eventually("the screen is redrawn", Duration::from_secs(20), || {
         let screen = terminal.tmux(&["capture-pane", "-p"]);
         let fits = screen.lines().count() <= 10 && screen.contains("mesh top: edges");
         (fits && screen.lines().all(|line| line.chars().count() <= 60)).then_some(screen)
@@ -196,7 +196,10 @@ fn check_numbers_match_load(world: &World) {
         let is_near = (0.9..1.15).contains(&(rate / f64::from(RATE)));
         (is_near && ![refused, p50, p99].contains(&"-")).then_some(())
     });
-    assert!(shown.is_some(), "{RATE} calls a second and some refused ones do not show:\n{last}");
+    assert!(
+        shown.is_some(),
+        "{RATE} requests per second and some denied ones do not show:\n{last}"
+    );
 }
 
 /// Returns `line` with the text between `from` and `to` elided.

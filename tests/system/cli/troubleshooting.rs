@@ -131,7 +131,7 @@ impl Troubleshooting {
             last = Some(all.clone());
             has.then_some(all)
         });
-        let told = told.unwrap_or_else(|| panic!("{command} does not tell {texts:?}: {last:#?}"));
+        let told = told.unwrap_or_else(|| panic!("{command} does not print {texts:?}: {last:#?}"));
         println!("$ {command}\n{told}");
         let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/how-to/troubleshooting.md");
         let page = fs::read_to_string(page).unwrap();
@@ -147,7 +147,8 @@ impl Troubleshooting {
         let slow = "mesh tap orders --when \"took > 250ms\" --count 3";
         let told = self.wait_for_output(slow, &["orders-2"]);
         assert!(!told.contains("at orders-1"), "{told}");
-        let told = self.wait_for_output("mesh proxy endpoints web-7 --to orders", &["orders-1", "orders-2"]);
+        let told = self
+            .wait_for_output("mesh proxy endpoints web-7 --to orders", &["orders-1", "orders-2"]);
         let latency = |instance: &str| {
             let line = told.lines().find(|line| line.contains(instance)).unwrap();
             let words: Vec<&str> = line.split_whitespace().collect();
@@ -166,16 +167,16 @@ impl Troubleshooting {
     fn diagnose_wrong_rule(&mut self) {
         self.mesh.apply("mesh.toml", &POLICY.replace("\"/v2\"", "\"/V2\""));
         self.mesh.wait_synced();
-        eventually("web is refused", SOON, || (self.status(ORDERS) == Some(403)).then_some(()));
+        eventually("web is denied", SOON, || (self.status(ORDERS) == Some(403)).then_some(()));
         self.wait_for_output("mesh denied orders", &["web", "GET /v2/items", "no rule allows it"]);
         self.wait_for_output(
             "mesh why web orders GET /v2/items",
-            &["allow.orders/readers", "the request is not in http"],
+            &["allow.orders/readers", "the request matches nothing in http"],
         );
         self.wait_for_output("mesh log -n 2", &["v2", "v1"]);
         self.wait_for_output("mesh diff v1 v2", &["/V2"]);
         self.wait_for_output("mesh rollback v1", &["v3"]);
-        eventually("web is let through", SOON, || (self.status(ORDERS) == Some(200)).then_some(()));
+        eventually("web is allowed", SOON, || (self.status(ORDERS) == Some(200)).then_some(()));
     }
 
     /// A firewall cuts db-2 off from the servers, and a day later its certificates expire.
@@ -183,11 +184,11 @@ impl Troubleshooting {
         self.mesh.net.part(&["db-2"], &["ctl-1"]);
         for _ in 0..2 {
             self.clock.advance(Duration::from_secs(13 * 3600));
-            eventually("those that can renew do", SOON, || {
+            eventually("the connected hosts renew their certificates", SOON, || {
                 let status = self.mesh.cli(&["status"]).stdout;
                 let renewed = |host: &str| {
                     let line = status.lines().find(|line| line.starts_with(host))?;
-                    line.contains("ends in 2").then_some(())
+                    line.contains("expires in 2").then_some(())
                 };
                 renewed("db-1").and(renewed("web-7"))
             });
@@ -197,8 +198,8 @@ impl Troubleshooting {
         });
         let load = Load::start(&self.web(), local(REPORTS), "/v2/items", 5, 1);
         let cause = "× db-2: the certificate of";
-        let told =
-            self.wait_for_output("mesh status", &[cause, "svc/reports expired", "db-2: no connection"]);
+        let told = self
+            .wait_for_output("mesh status", &[cause, "svc/reports expired", "db-2: no connection"]);
         assert!(!told.contains("× db-1") && !told.contains("× web-7"), "{told}");
         self.wait_for_output("mesh tap web --to reports --count 1", &["503", "no_endpoint"]);
         let gone = "gone: its node's lease expired";
@@ -206,7 +207,7 @@ impl Troubleshooting {
         self.wait_for_output("mesh events --since 27h", &["node_gone"]);
         load.stop();
         self.mesh.net.heal();
-        eventually("it renews by itself", SOON, || {
+        eventually("db-2 renews automatically", SOON, || {
             (self.status(REPORTS) == Some(200)).then_some(())
         });
         self.wait_for_output("mesh status", &["db-2"]);

@@ -31,14 +31,17 @@ fn http_reaches_both_instances(world: &World) {
     let answer = front.run(|| http::get(local(WEB_ORDERS), "orders", "/items/1?q=1")).unwrap();
     assert_eq!(answer.status, 200, "{answer:?}");
     assert!(answer.body.contains("/items/1?q=1"), "{answer:?}");
-    assert!(answer.body.contains("/svc/web"), "the backend is not told who calls: {answer:?}");
+    assert!(
+        answer.body.contains("/svc/web"),
+        "the backend did not receive the caller's identity: {answer:?}"
+    );
     // The instances are identical, so each gets about half.
     let load = Load::start(&front, local(WEB_ORDERS), "/spread", 500, 20);
     std::thread::sleep(Duration::from_secs(3));
     let seen = load.stop();
     assert!(seen.failed.is_empty(), "{:?}", seen.failed);
     let of = |name| world.instance_request_count(name, "/spread");
-    println!("measured: {} calls spread as {} and {}", seen.ok, of("orders-1"), of("orders-2"));
+    println!("measured: {} requests spread as {} and {}", seen.ok, of("orders-1"), of("orders-2"));
     let least = usize::try_from(seen.ok).unwrap() / 4;
     assert!(of("orders-1") > least && of("orders-2") > least);
 }
@@ -109,7 +112,7 @@ fn commands_report_current_state(world: &World) {
     assert!(rule.contains("[[allow.orders]]") && rule.contains("\"web\""), "{rule}");
     assert!(names(&mesh.json(&["get"])["objects"], "id").contains(&"service.orders".to_owned()));
     let listed = mesh.cli(&["service", "list"]);
-    assert_ne!(listed.code, Some(0), "there is no agent's socket at the usual place: {listed:?}");
+    assert_ne!(listed.code, Some(0), "there is no agent socket at the default path: {listed:?}");
 }
 
 fn api_serves_openapi_document(world: &World) {
@@ -144,7 +147,7 @@ fn instances_are_added_and_removed_locally(world: &World) {
         let status = agent.admin("/status");
         (status.contains("payments") && status.contains("node policy")).then_some(())
     };
-    eventually(&format!("payments is refused by node policy: {added:?}"), SOON, refused);
+    eventually(&format!("payments is rejected by node policy: {added:?}"), SOON, refused);
     agent.local_cli(None, &["service", "remove", "payments"]);
 }
 
@@ -162,7 +165,7 @@ fn failing_check_removes_instance(world: &mut World) {
     let front = world.front();
     let ask = || front.run(|| http::get(local(WEB_ORDERS), "orders", "/rest"));
     // The agents learn of the change shortly after the servers.
-    eventually("only the other is asked", SOON, || {
+    eventually("only the other instance gets requests", SOON, || {
         let all: Vec<_> = (0..20).map(|_| ask()).collect();
         let good = all.iter().all(|one| one.as_ref().is_ok_and(|answer| answer.status == 200));
         good.then_some(())
@@ -184,13 +187,13 @@ fn agents_stop_cleanly(world: &mut World) {
         let process = agent.process.as_mut().unwrap();
         assert_eq!(process.stop(Duration::from_secs(15)), Some(0), "{}", process.output());
         let notify = agent.notify.as_ref().unwrap();
-        assert!(notify.ready_then_stopping(), "{host} told systemd {:?}", notify.said());
+        assert!(notify.ready_then_stopping(), "{host} sent systemd {:?}", notify.said());
     }
     for name in world.mesh.server_names() {
         let server = world.mesh.server_mut(&name);
         let process = server.process.as_mut().unwrap();
         assert_eq!(process.stop(Duration::from_secs(20)), Some(0), "{}", process.output());
         let notify = server.notify.as_ref().unwrap();
-        assert!(notify.ready_then_stopping(), "{name} told systemd {:?}", notify.said());
+        assert!(notify.ready_then_stopping(), "{name} sent systemd {:?}", notify.said());
     }
 }

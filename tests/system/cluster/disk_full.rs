@@ -49,10 +49,10 @@ fn agent_serves_with_full_disk() {
     agent.kill();
     agent.start();
     mesh.wait_ready("front");
-    eventually("calls pass", Duration::from_secs(20), || called().then_some(()));
+    eventually("requests succeed", Duration::from_secs(20), || called().then_some(()));
     mesh.wait_synced();
     let log = mesh.agent("front").process.as_ref().unwrap().output();
-    assert!(log.contains("No space left"), "nothing tells of the disk: {log}");
+    assert!(log.contains("No space left"), "the log does not mention the full disk: {log}");
 }
 
 #[test]
@@ -105,6 +105,6 @@ fn full_disk_stops_server_without_data_loss() {
     let lost = |note: &&String| !tokens.contains(&format!("\"{note}\""));
     let lost: Vec<&String> = answered.iter().filter(lost).collect();
     assert!(lost.is_empty(), "acknowledged, and lost: {lost:?}");
-    assert!(write(&mesh, "after"), "with room again it does not write");
+    assert!(write(&mesh, "after"), "writes still fail after space was freed");
     println!("measured: full disk, all {} acknowledged writes are there", answered.len());
 }

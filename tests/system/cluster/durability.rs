@@ -21,7 +21,7 @@ fn write_until_killed(dir: &Path, log: &Path, life: Duration) -> String {
     command.arg(dir);
     let mut writer = Process::start(command, log);
     std::thread::sleep(life);
-    assert!(writer.is_alive(), "the writer ended by itself:\n{}", writer.output());
+    assert!(writer.is_alive(), "the writer exited unexpectedly:\n{}", writer.output());
     writer.kill();
     writer.output()
 }
@@ -126,7 +126,7 @@ fn acknowledged_writes_survive_power_losses() {
         image = cut;
         let disk = Disk::mount(&image, &at);
         let kept = std::fs::read(at.join("not-synced")).unwrap_or_default();
-        assert!(!kept.contains(&b'x'), "this was no power cut: unsynced bytes are there");
+        assert!(!kept.contains(&b'x'), "the simulated power loss kept unsynced bytes");
         acknowledged.check(&at.join("wal"));
         drop(disk);
     }

@@ -110,7 +110,7 @@ impl History {
     /// incorrect result.
     pub(crate) fn assert_consistent(&self, mesh: &Mesh, what: &str) {
         for server in mesh.server_names() {
-            assert!(self.read(&client(mesh, &server)), "{what}: {server} answers no read");
+            assert!(self.read(&client(mesh, &server)), "{what}: a read from {server} failed");
         }
         let wrong = lock(&self.wrong).clone();
         assert!(wrong.is_empty(), "{what}: {wrong:#?}");
@@ -120,7 +120,7 @@ impl History {
         let refused = self.refused.load(Ordering::SeqCst);
         assert!(kept > 0 && reads > 0, "{what}: {kept} writes, {reads} reads");
         println!(
-            "measured: {what}, {kept} writes kept, {reads} reads right, {refused} refused, {ordered} answers in order"
+            "measured: {what}, {kept} writes kept, {reads} reads correct, {refused} rejected, {ordered} register operations linearizable"
         );
     }
 

@@ -34,7 +34,10 @@ fn host_gets_traffic_soon_after_link_returns() {
         answer.is_ok_and(|answer| answer.status == 200).then_some(())
     };
     let back = mesh_tests::within(RECOVERY_MAX, answers);
-    assert!(back.is_some(), "no call within {BACK:?} after the cable was back");
+    assert!(
+        back.is_some(),
+        "no request succeeded within {RECOVERY_MAX:?} after the link came back"
+    );
     let took = mended.elapsed();
     let after = calls();
     sleep(Duration::from_secs(15));
@@ -42,5 +45,8 @@ fn host_gets_traffic_soon_after_link_returns() {
     let shown: Vec<_> = seen.failed.iter().take(3).collect();
     assert!(seen.failed.is_empty(), "{} failed once it was back: {shown:?}", seen.failed.len());
     assert!(seen.slowest < Duration::from_secs(2), "{:?}", seen.slowest);
-    println!("measured: called again {took:?} after a cut; then {} calls, none failed", seen.ok);
+    println!(
+        "measured: reachable again {took:?} after an outage; then {} requests, none failed",
+        seen.ok
+    );
 }

@@ -13,9 +13,9 @@ use mesh_tests::tmpfs::Tmpfs;
 use mesh_tests::{Needs, eventually, has};
 use serde_json::Value;
 
+use crate::acquire_slot;
 use crate::cluster::history::{History, client};
 use crate::cluster::partitions::wait_voters;
-use crate::acquire_slot;
 
 const NEEDS: [Needs; 4] =
     [Needs::Root, Needs::Program("ip"), Needs::Program("nsenter"), Needs::Program("curl")];
@@ -57,16 +57,19 @@ fn servers_can_be_added_listed_transferred_to_and_removed() {
     wait_voters(&mesh, 2);
 
     // `add` creates a token, but not for the name of a reachable server.
-    mesh.cli(&["server", "add", "ctl-2"]).bad(1, "is there and answers");
+    mesh.cli(&["server", "add", "ctl-2"]).bad(1, "exists and is responding");
     let token = mesh.cli(&["server", "add", "ctl-3", "--ttl", "10m"]).good();
     assert!(token.stderr.contains("mesh server join"), "{token:?}");
     mesh.add_server("ctl-3");
     wait_voters(&mesh, 3);
-    let text = eventually("all are well", Duration::from_secs(20), || {
+    let text = eventually("all servers are healthy", Duration::from_secs(20), || {
         let text = mesh.cli(&["server", "list"]).good().stdout;
-        (text.matches("well for").count() == 3).then_some(text)
+        (text.matches("healthy for").count() == 3).then_some(text)
     });
-    assert!(text.contains("autopilot of ctl-1: a newcomer votes once it kept up for 0s"), "{text}");
+    assert!(
+        text.contains("autopilot of ctl-1: a new server becomes a voter after keeping up for 0s"),
+        "{text}"
+    );
     let same = |one: &Value| one["health"]["same_state"] == true;
     eventually("all have the leader's state", Duration::from_secs(10), || {
         list_servers(&mesh).iter().all(same).then_some(())
@@ -74,11 +77,11 @@ fn servers_can_be_added_listed_transferred_to_and_removed() {
 
     mesh.cli(&["server", "transfer", "--to", "ctl-2"]).good();
     assert_eq!(mesh.leader(), "ctl-2");
-    mesh.cli(&["server", "transfer", "--to", "ctl-9"]).bad(1, "no member");
+    mesh.cli(&["server", "transfer", "--to", "ctl-9"]).bad(1, "member of the cluster");
 
     // While one server is unreachable, only that one may be removed.
     mesh.server_mut("ctl-3").kill();
-    eventually("its silence shows", Duration::from_secs(20), || {
+    eventually("the server is reported as unreachable", Duration::from_secs(20), || {
         let silent = server_entry(&mesh, "ctl-3")["health"]["silent_ms"].as_u64();
         silent.is_some_and(|ms| ms > 5_000).then_some(())
     });
@@ -86,7 +89,7 @@ fn servers_can_be_added_listed_transferred_to_and_removed() {
     refused.bad(1, "2 voters, of which 1 would answer and 2 must: ctl-3 does not; start what");
     mesh.cli(&["server", "transfer", "--to", "ctl-3"]).bad(1, "ctl-3 does not answer");
     let text = mesh.cli(&["server", "list"]).good().stdout;
-    assert!(text.contains("silent for"), "{text}");
+    assert!(text.contains("unreachable for"), "{text}");
     mesh.cli(&["server", "remove", "ctl-3"]).good();
     assert_eq!(list_servers(&mesh).len(), 2);
     mesh.cli(&["server", "remove", "ctl-3"]).bad(1, "does not exist");
@@ -125,7 +128,7 @@ fn check_scheduled_backups(mesh: &Mesh, folder: &Path, began: Instant) {
     let mode = std::fs::metadata(&file).unwrap().permissions().mode();
     assert_eq!(mode & 0o777, 0o600, "{}", file.display());
     let seen = mesh.cli(&["snapshot", "inspect", path(&file)]).good().stdout;
-    assert!(seen.contains("backup    whole"), "{seen}");
+    assert!(seen.contains("backup    intact"), "{seen}");
     let told = mesh.json(&["status"]);
     let last = &told["servers"][0]["status"]["backups"]["last"];
     assert!(last["bytes"].as_u64().unwrap() > 1000, "{told:#}");
@@ -165,12 +168,12 @@ fn wiped_server_rejoins_under_new_id() {
         std::fs::remove_dir_all(&data).unwrap();
         std::fs::create_dir(&data).unwrap();
     }
-    eventually("its silence shows", Duration::from_secs(20), || {
+    eventually("the server is reported as unreachable", Duration::from_secs(20), || {
         (server_entry(&mesh, "ctl-3")["health"]["well"] == false).then_some(())
     });
     let token = mesh.server("ctl-3").dir.join("again.token");
     let made = mesh.cli(&["server", "add", "ctl-3", "--out", path(&token)]).good();
-    assert!(made.stderr.contains("takes its place"), "{made:?}");
+    assert!(made.stderr.contains("will replace it"), "{made:?}");
     let first = mesh.server("ctl-1").api();
     on_host(&mesh, "ctl-3", &["server", "join", &first, "--token-file", path(&token)]).good();
     let began = Instant::now();
@@ -236,11 +239,11 @@ fn last_server_is_recovered_manually() {
     };
     recover(&mesh, &["--yes"]).bad(1, "is meshd stopped on this host");
     mesh.server_mut("ctl-1").kill();
-    recover(&mesh, &["--yes"]).bad(1, "are a majority: start meshd here rather");
+    recover(&mesh, &["--yes"]).bad(1, "are a majority: start meshd here instead");
     mesh.server_mut("ctl-2").kill();
     mesh.server_mut("ctl-3").kill();
     let asked = recover(&mesh, &[]);
-    for text in ["lost      every write after entry", "ctl-2 (does not answer), ctl-3", "--yes"] {
+    for text in ["lost      every write after entry", "ctl-2 (unreachable), ctl-3", "--yes"] {
         assert!(asked.code == Some(2) && asked.stderr.contains(text), "{text:?}: {asked:?}");
     }
     // Under systemd the data directory belongs to another user, and recovery must preserve that.
@@ -272,7 +275,7 @@ fn last_server_is_recovered_manually() {
     });
     mesh.server_mut("ctl-2").start();
     std::thread::sleep(Duration::from_secs(2));
-    assert!(history.write(&by), "it is disturbed by one that was given up");
+    assert!(history.write(&by), "a removed server disrupts the mesh");
     assert_eq!(list_servers(&mesh).len(), 1);
     mesh.server_mut("ctl-2").kill();
     // A new server takes the lost server's name.
@@ -306,22 +309,22 @@ fn mesh_is_restored_from_backup_after_losing_all_servers() {
         let backup = ["server", "recover", "--backup", path(&backup)];
         on_host(mesh, "ctl-1", &[&backup, flags].concat())
     };
-    recover(&mesh, &["--yes"]).bad(1, "ctl-1, ctl-2 of this mesh still answers");
+    recover(&mesh, &["--yes"]).bad(1, "ctl-1, ctl-2 of this mesh is still reachable");
     for name in ["ctl-1", "ctl-2"] {
         mesh.server_mut(name).kill();
     }
-    recover(&mesh, &["--yes"]).bad(1, "is not empty: this server was set up before");
+    recover(&mesh, &["--yes"]).bad(1, "is not empty: this server was already set up");
     for name in ["ctl-1", "ctl-2"] {
         std::fs::remove_dir_all(mesh.server(name).dir.join("data")).unwrap();
     }
     let asked = recover(&mesh, &[]);
-    assert!(asked.code == Some(2) && asked.stderr.contains("given up  ctl-1, ctl-2"), "{asked:?}");
+    assert!(asked.code == Some(2) && asked.stderr.contains("removed   ctl-1, ctl-2"), "{asked:?}");
     let done = recover(&mesh, &["--yes"]).good();
     let (_, revision) = done.stdout.split_once("the only server now, at revision ").unwrap();
     let epoch = revision.split_once('.').unwrap().0.to_owned() + ".";
     mesh.start_server("ctl-1");
     let by = client(&mesh, "ctl-1");
-    assert!(history.write(&by), "the admin token of before is as good as ever");
+    assert!(history.write(&by), "the original admin token still works");
     let tokens = by.json(&["tokens", "--consistent"]).to_string();
     assert!(tokens.contains("\"note-0\"") && tokens.contains("\"note-1\""), "{tokens}");
     let began = Instant::now();
@@ -330,7 +333,7 @@ fn mesh_is_restored_from_backup_after_losing_all_servers() {
         let applied = agents[0]["report"]["applied"].as_str()?;
         (agents[0]["connected"] == true && applied.starts_with(&epoch)).then_some(())
     });
-    println!("measured: an agent follows {:?} after its mesh began anew", began.elapsed());
+    println!("measured: an agent follows {:?} after its mesh was restored", began.elapsed());
     let token = mesh.server("ctl-2").dir.join("again.token");
     mesh.cli(&["server", "add", "ctl-2", "--out", path(&token)]).good();
     let first = mesh.server("ctl-1").api();
@@ -402,7 +405,7 @@ fn failed_sync_stops_leader_and_others_continue() {
     disk.room.fill();
     let broken = Instant::now();
     // Each write causes a sync. They succeed until the image needs a new block.
-    eventually("the failed disk ends its server", Duration::from_secs(60), || {
+    eventually("the server with the failed disk exits", Duration::from_secs(60), || {
         history.write(&client(&mesh, "ctl-1"));
         let process = mesh.server_mut("ctl-1").process.as_mut().unwrap();
         (!process.is_alive()).then_some(())
@@ -413,8 +416,8 @@ fn failed_sync_stops_leader_and_others_continue() {
     let last = said.lines().last().unwrap_or_default();
     assert_eq!(code, Some(EXIT_DISK), "{said}");
     assert!(last.contains(path(&data)) && last.contains("cannot sync"), "no failed sync: {last}");
-    println!("measured: a failed sync after {:?}, and its server ended", broken.elapsed());
-    eventually("a write of the others", 3 * WRITES_WITHIN, || {
+    println!("measured: a failed sync after {:?}, and its server exited", broken.elapsed());
+    eventually("the other servers accept a write", 3 * WRITES_WITHIN, || {
         history.write(&client(&mesh, "ctl-2")).then_some(())
     });
     for name in ["ctl-2", "ctl-3"] {

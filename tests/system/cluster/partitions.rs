@@ -13,8 +13,8 @@ use mesh_tests::{Needs, eventually, has};
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::cluster::history::{History, client};
 use crate::acquire_slot;
+use crate::cluster::history::{History, client};
 
 const NEEDS: [Needs; 5] = [
     Needs::Root,
@@ -92,7 +92,7 @@ fn check_partition(mesh: &Mesh, minority: &[&str], what: &str) {
     let since = under_clients(mesh, &history, || mesh.net.part(minority, &majority));
     let resumed = history.resumed(&majority, since);
     let resumed = resumed
-        .unwrap_or_else(|| panic!("{what}: no write of the majority\n{}", mesh.last_words()));
+        .unwrap_or_else(|| panic!("{what}: the majority accepted no write\n{}", mesh.last_words()));
     println!("measured: {what}, a write after {} ms", resumed.as_millis());
     assert!(resumed < 3 * WRITES_WITHIN, "{what}: a write after {resumed:?}");
     mesh.wait_same_state();
@@ -105,7 +105,7 @@ fn majority_continues_when_leader_is_partitioned() {
     let Some(mesh) = start_cluster(3) else { return };
     let leader = mesh.leader();
     check_partition(&mesh, &[&leader], "the leader cut off");
-    assert_ne!(mesh.leader(), leader, "nobody else led");
+    assert_ne!(mesh.leader(), leader, "no new leader was elected");
 }
 
 #[test]
@@ -128,7 +128,8 @@ fn cluster_survives_bridge_partition() {
     let since = under_clients(&mesh, &history, || mesh.net.part(&left, &right));
     let all = mesh.server_names();
     let all: Vec<&str> = all.iter().map(String::as_str).collect();
-    let resumed = history.resumed(&all, since).expect("nobody goes on over a bridge");
+    let resumed =
+        history.resumed(&all, since).expect("no write succeeded during the bridge partition");
     println!("measured: a bridge, a write after {} ms", resumed.as_millis());
     assert!(resumed < 3 * WRITES_WITHIN, "a write after {resumed:?}");
     mesh.wait_same_state();
@@ -155,7 +156,8 @@ fn cluster_survives_ring_partition() {
     });
     let all = mesh.server_names();
     let all: Vec<&str> = all.iter().map(String::as_str).collect();
-    let resumed = history.resumed(&all, since).expect("nobody goes on in a ring");
+    let resumed =
+        history.resumed(&all, since).expect("no write succeeded during the ring partition");
     println!("measured: a ring, a write after {} ms", resumed.as_millis());
     mesh.wait_same_state();
     let after = term(&mesh, &mesh.leader());
@@ -177,7 +179,7 @@ fn one_way_partition_causes_few_elections() {
     let others = mesh.server_names().into_iter().filter(|name| *name != follower);
     let others: Vec<String> = others.collect();
     let others: Vec<&str> = others.iter().map(String::as_str).collect();
-    let resumed = history.resumed(&others, since).expect("no write of the others");
+    let resumed = history.resumed(&others, since).expect("the other servers accepted no write");
     println!("measured: one way cut, a write after {} ms", resumed.as_millis());
     mesh.wait_same_state();
     let (after, now) = (term(&mesh, &mesh.leader()), mesh.leader());
@@ -249,7 +251,9 @@ fn paused_leader_serves_no_stale_reads() {
         process.signal(Signal::STOP);
         let paused = Instant::now();
         let by = client(&mesh, &others[0]);
-        eventually("a write of the others", 3 * WRITES_WITHIN, || history.write(&by).then_some(()));
+        eventually("the other servers accept a write", 3 * WRITES_WITHIN, || {
+            history.write(&by).then_some(())
+        });
         println!("measured: pause {round}, a write after {} ms", paused.elapsed().as_millis());
         let old = client(&mesh, &leader);
         std::thread::scope(|scope| {
@@ -316,7 +320,7 @@ fn wall_clock_faults_cause_no_election() {
         assert_eq!((mesh.leader(), term(&mesh, &leader)), (leader.clone(), before), "an election");
     }
     clock.jump(-3_600);
-    eventually("the server is named", Duration::from_secs(15), || {
+    eventually("the status reports the server's clock", Duration::from_secs(15), || {
         let problems = mesh.json(&["status"])["problems"].to_string();
         problems.contains("ctl-3: its clock is").then_some(())
     });

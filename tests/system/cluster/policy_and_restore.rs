@@ -78,9 +78,7 @@ fn allow_becomes_deny(world: &World) {
             within(Duration::from_secs(10), || web_redis.ping().is_err().then(|| began.elapsed()));
         let tcp = tcp.expect("the open TCP connection still passes");
         println!(
-            "measured: allow to deny, apply took {applied:?}; from its start the open HTTP \
-             connection was refused after {http:?}, the open TCP connection after {tcp:?} \
-             (promised {REFUSED_WITHIN:?})"
+            "measured: allow to deny, apply took {applied:?}; from its start the open HTTP connection was denied after {http:?}, the open TCP connection after {tcp:?} (promised {REFUSED_WITHIN:?})"
         );
         assert!(http < 3 * REFUSED_WITHIN && tcp < 3 * REFUSED_WITHIN);
 
@@ -116,7 +114,7 @@ fn restore_reaches_every_agent(world: &World) {
     eventually("web is allowed again", Duration::from_secs(15), || {
         (status(WEB_ORDERS) == 200).then_some(())
     });
-    println!("measured: restore, old policy in force at the agents after {:?}", began.elapsed());
+    println!("measured: restore, old policy active at the agents after {:?}", began.elapsed());
     assert_eq!(status(BATCH_ORDERS), 403);
     let after = epoch(world);
     assert!(after > before, "epoch {after} after the restore, {before} before");

@@ -9,9 +9,9 @@ use mesh_tests::process::{CommandOutput, output};
 use mesh_tests::{Needs, eventually, has};
 use serde_json::Value;
 
+use crate::acquire_slot;
 use crate::cluster::history::client;
 use crate::cluster::partitions::wait_voters;
-use crate::acquire_slot;
 
 const NEEDS: [Needs; 3] = [Needs::Root, Needs::Program("ip"), Needs::Program("nsenter")];
 
@@ -40,7 +40,7 @@ fn rollback_survives_leader_loss_and_new_server_gets_all_versions() {
     assert!(told.contains("unless it is confirmed"), "{told}");
     let leader = mesh.leader();
     mesh.server_mut(&leader).kill();
-    eventually("it is taken back", Duration::from_secs(60), || {
+    eventually("the version is rolled back", Duration::from_secs(60), || {
         let shown = mesh.cli(&["get", "allow.orders/readers"]).stdout;
         shown.contains("\"web\"").then_some(())
     });
@@ -89,7 +89,7 @@ fn check_operator_login(mesh: &Mesh) {
     let listed = mesh.cli(&["logins"]).good().stdout;
     assert!(listed.contains("alice") && listed.contains("operator of orders"), "{listed}");
     mesh.cli(&["revoke", "--operator", "alice", "--reason", "left"]).good();
-    eventually("alice is refused", Duration::from_secs(20), || {
+    eventually("alice is rejected", Duration::from_secs(20), || {
         (run(&["get"]).code != Some(0)).then_some(())
     });
     run(&["logout"]).good();

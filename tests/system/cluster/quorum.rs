@@ -160,7 +160,7 @@ fn heartbeats_stay_out_of_the_log(mesh: &mut Mesh) {
     let applied = |mesh: &Mesh| get(mesh, &leader, "/v1/status").body["applied_index"].as_u64();
     // Wait for the entries from registrations and first health reports.
     let mut still = (applied(mesh), Instant::now());
-    eventually("the log stands still", Duration::from_secs(20), || {
+    eventually("the log stops growing", Duration::from_secs(20), || {
         let now = applied(mesh);
         if now != still.0 {
             still = (now, Instant::now());
@@ -182,7 +182,7 @@ fn heartbeats_stay_out_of_the_log(mesh: &mut Mesh) {
     }
     let (entries, took) = (applied(mesh).unwrap() - first, began.elapsed());
     println!(
-        "measured: {beats} times heard of two agents in {took:?}, {entries} entries in the log"
+        "measured: {beats} heartbeats from two agents in {took:?}, {entries} entries in the log"
     );
     assert!(beats >= 3 && last_seen - first_seen > 3_000, "the agents did not heartbeat: {beats}");
     let most = 1 + took.as_secs() / SEEN_EVERY.as_secs();
@@ -211,7 +211,7 @@ fn check_server_without_majority(mesh: &Mesh, name: &str, written: &Acknowledged
     println!("measured: {name} names no leader after {} ms", asked.elapsed().as_millis());
     for read in ["/v1/tokens", "/v1/tokens?consistent"] {
         let ApiResponse { status, body, took } = get(mesh, name, read);
-        println!("measured: {name} refuses {read} within {} ms", took.as_millis());
+        println!("measured: {name} rejects {read} within {} ms", took.as_millis());
         assert_eq!((status.as_str(), body["code"].as_str()), ("503", Some("no_leader")), "{read}");
         assert!(took < ANSWER_MAX, "{read}: {took:?}");
     }
@@ -236,10 +236,10 @@ fn check_cli_without_majority(mesh: &Mesh, written: &mut AcknowledgedWrites) {
     let before = written.notes.len();
     let ran = written.write(mesh, "3s");
     assert_eq!((ran.code, written.notes.len()), (Some(3), before), "{ran:?}");
-    eventually("the mesh is not well", 3 * ANSWER_MAX, || {
+    eventually("the mesh is reported as unhealthy", 3 * ANSWER_MAX, || {
         let status = mesh.cli(&["status"]);
         assert_eq!(status.code, Some(1), "{status:?}");
-        let all = ["the servers have no leader", "2 of 5 voting servers answer"];
+        let all = ["the servers have no leader", "2 of 5 voting servers respond"];
         all.iter().all(|text| status.stdout.contains(text)).then_some(())
     });
 }
@@ -274,7 +274,7 @@ fn full_disk_stops_only_one_of_three_servers() {
     let mut written = AcknowledgedWrites::default();
     disk.fill();
     let full = Instant::now();
-    eventually("the full disk ends its server", Duration::from_secs(30), || {
+    eventually("the server with the full disk exits", Duration::from_secs(30), || {
         written.write(&mesh, "5s");
         let process = mesh.server_mut("ctl-1").process.as_mut().unwrap();
         (!process.is_alive()).then_some(())

@@ -14,9 +14,9 @@ use mesh_tests::process::output;
 use mesh_tests::{Needs, eventually, has};
 use serde_json::Value;
 
+use crate::acquire_slot;
 use crate::cluster::history::{History, client};
 use crate::cluster::partitions::wait_voters;
-use crate::acquire_slot;
 
 const NEEDS: [Needs; 6] = [
     Needs::Root,
@@ -54,13 +54,17 @@ fn leader_dies_while_sending_snapshot() {
     under_client(&history, &client(&mesh, other), || {
         mesh.net.narrow("ctl-3", 256);
         mesh.server_mut("ctl-3").start();
-        eventually("a snapshot is on its way", LIMIT, || {
+        eventually("a snapshot is being sent", LIMIT, || {
             (count_logged(&mesh, leader, "sending a snapshot") > sent).then_some(())
         });
         // Partition first, or the leader's kernel would send the rest.
         mesh.net.part(&[leader], &["ctl-3"]);
         mesh.server_mut(leader).kill();
-        assert_eq!(count_logged(&mesh, "ctl-3", "received a snapshot"), 0, "it was not cut short");
+        assert_eq!(
+            count_logged(&mesh, "ctl-3", "received a snapshot"),
+            0,
+            "the snapshot was not interrupted"
+        );
         mesh.net.repair("ctl-3");
         let killed = Instant::now();
         // A majority needs the lagging follower.
@@ -103,13 +107,15 @@ fn partitioned_leader_is_replaced() {
         mesh.server_mut("ctl-1").kill();
         mesh.net.heal();
         wait_for_write(&mesh, &history, "ctl-4");
-        assert!(!history.write(&old), "a write through one that was removed");
+        assert!(!history.write(&old), "a removed server accepted a write");
     });
     mesh.forget_server("ctl-3");
     mesh.start_server("ctl-1");
     mesh.wait_same_state();
     for name in stay {
-        eventually("all know who votes", LIMIT, || (voters(&mesh, name) == stay).then_some(()));
+        eventually("all servers agree on the voters", LIMIT, || {
+            (voters(&mesh, name) == stay).then_some(())
+        });
     }
     history.assert_consistent(&mesh, "members that come and go");
 }

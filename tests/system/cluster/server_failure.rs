@@ -147,7 +147,7 @@ fn restart_agent_without_servers(world: &mut World) {
         None
     });
     let log = agent.process.as_ref().unwrap().output();
-    let first = first.unwrap_or_else(|| panic!("the agent does not serve alone:\n{log}"));
+    let first = first.unwrap_or_else(|| panic!("the agent does not serve without servers:\n{log}"));
     println!(
         "measured: agent restart without any server, first 200 after {} ms (promised \
          {SERVES_WITHIN:?})",
@@ -156,7 +156,10 @@ fn restart_agent_without_servers(world: &mut World) {
     assert!(first < 3 * SERVES_WITHIN, "first 200 after {first:?}");
     let status = agent.admin("/status");
     let status: serde_json::Value = serde_json::from_str(&status).unwrap();
-    assert!(!status["stale_since"].is_null(), "the agent does not say that it is stale: {status}");
+    assert!(
+        !status["stale_since"].is_null(),
+        "the agent does not report that it is stale: {status}"
+    );
     let said = agent.local_cli(None, &["status"]);
-    assert!(said.stderr.contains("this host, front, is stale for"), "{said:?}");
+    assert!(said.stderr.contains("this host, front, has been stale for"), "{said:?}");
 }

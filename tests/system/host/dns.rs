@@ -14,9 +14,9 @@ use mesh_tests::net::{Host, Net};
 use mesh_tests::process::{CommandOutput, binary, output};
 use mesh_tests::{Needs, eventually, has, within};
 
+use crate::acquire_slot;
 use crate::traffic::clients::APP;
 use crate::traffic::clients::tcp::Postgres;
-use crate::acquire_slot;
 
 const NEEDS: &[Needs] = &[
     Needs::Root,
@@ -134,12 +134,14 @@ fn unmodified_applications_call_by_name() {
 
     wait_for_stdout("curl", "/svc/web  200", || names.curl(WEB, "http://orders.mesh/by-name"));
     wait_for_stdout("curl", "/svc/web  200", || names.curl(WEB, "http://orders.mesh:8082/by-port"));
-    wait_for_stdout("redis-cli", "PONG", || names.run(WEB, "redis-cli", &["-h", "cache.mesh", "ping"]));
+    wait_for_stdout("redis-cli", "PONG", || {
+        names.run(WEB, "redis-cli", &["-h", "cache.mesh", "ping"])
+    });
     let port = APP.to_string();
     let sql = ["-h", "db.mesh", "-p", &port, "-U", "tests", "-d", "postgres", "-Atc", "select 6*7"];
     wait_for_stdout("psql", "42\n", || names.run(WEB, "psql", &sql));
     let ran = names.curl(NOBODY, "http://orders.mesh/stolen");
-    assert!(ran.stdout.ends_with(" 403"), "a name gives nobody an identity: {ran:?}");
+    assert!(ran.stdout.ends_with(" 403"), "resolving a name grants no identity: {ran:?}");
 
     doctor_checks_resolver(&names);
     dns_responses_match_zone(&names);
@@ -170,13 +172,13 @@ fn interception_serves_names_whose_port_is_taken() {
     fs::write(agent.dir.join("intercept.toml"), "names = true\nagent = \"root\"\n").unwrap();
     intercept("apply");
     wait_for_stdout("the agent", "80, 8082", told);
-    eventually("the agent keeps no port from others", Duration::from_secs(10), || {
+    eventually("the agent no longer occupies the port", Duration::from_secs(10), || {
         names.front.run(|| TcpListener::bind(("0.0.0.0", 8082))).ok()
     });
     wait_for_stdout("curl", "/svc/web  200", || names.curl(WEB, "http://orders.mesh/by-rule"));
     wait_for_stdout("curl", "/svc/web  200", || names.curl(WEB, "http://orders.mesh:8082/by-port"));
     let ran = names.curl(NOBODY, "http://orders.mesh/stolen");
-    assert!(ran.stdout.ends_with(" 403"), "a rule gives nobody an identity: {ran:?}");
+    assert!(ran.stdout.ends_with(" 403"), "interception grants no identity: {ran:?}");
     let ran = names.curl(WEB, "http://orders.mesh:9999/nothing");
     assert!(ran.stdout.ends_with(" 000"), "orders has no such port: {ran:?}");
     let metrics = agent.admin("/metrics");
@@ -194,14 +196,15 @@ fn doctor_checks_resolver(names: &DnsFixture) {
     let ask = || names.run(0, path(&mesh), &["doctor", "dns", "--agent-config", etc]);
     let said = ask().good().stdout;
     assert!(
-        said.contains("orders.mesh is 127.64.") || said.contains("for every program"),
+        said.contains("resolves orders.mesh to 127.64.")
+            || said.contains("the system resolver resolves"),
         "{said}"
     );
     let right = fs::read(&names.resolv).unwrap();
     fs::write(&names.resolv, "nameserver 127.0.0.9\noptions timeout:1 attempts:1\n").unwrap();
     let said = ask();
     assert_eq!(said.code, Some(1), "{said:?}");
-    let fix = "/etc/resolv.conf names 127.0.0.9: have that server send .mesh to 127.0.0.1:53";
+    let fix = "/etc/resolv.conf lists 127.0.0.9: have that server forward .mesh to 127.0.0.1:53";
     assert!(said.stdout.contains(fix), "{said:?}");
     fs::write(&names.resolv, right).unwrap();
 }
@@ -217,7 +220,7 @@ fn dns_responses_match_zone(names: &DnsFixture) {
     for (args, status, beside) in [
         (&["orders.mesh", "AAAA"][..], "NOERROR", "SOA"),
         (&["ghost.mesh"], "NXDOMAIN", "the mesh has no such service"),
-        (&["example.com"], "REFUSED", "only names of mesh are answered here"),
+        (&["example.com"], "REFUSED", "this listener only serves the mesh zone"),
         (&["orders.mesh", "ANY"], "NOERROR", "127.64."),
     ] {
         let said = names.dig(args);
@@ -251,7 +254,7 @@ fn virtual_ip_survives_agent_restart(names: &mut DnsFixture) {
     wait_for_stdout("redis-cli", "PONG", || names.run(WEB, "redis-cli", &["-h", &cache, "ping"]));
     let kept = names.mesh.agent("front").dir.join("data/names");
     assert!(Path::new(&kept).is_file(), "{} is not there", path(&kept));
-    eventually("the agent tells of it", Duration::from_secs(10), || {
+    eventually("the agent reports the address", Duration::from_secs(10), || {
         let status = names.mesh.agent("front").admin("/status");
         let status: serde_json::Value = serde_json::from_str(&status).ok()?;
         (status["names"]["cache"]["address"] == cache).then_some(())

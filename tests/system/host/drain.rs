@@ -16,8 +16,8 @@ use mesh_tests::net::{Host, Net};
 use mesh_tests::process::{Process, output};
 use mesh_tests::{Needs, eventually, has, python};
 
-use crate::traffic::clients::grpc;
 use crate::acquire_slot;
+use crate::traffic::clients::grpc;
 
 const ORDERS: u16 = 9001;
 const CACHE: u16 = 9002;
@@ -108,7 +108,7 @@ impl World {
     /// Waits until every service responds.
     fn wait_until_serving(&self) {
         let front = self.front();
-        eventually("HTTP, TCP and gRPC answer", Duration::from_secs(30), || {
+        eventually("HTTP, TCP and gRPC respond", Duration::from_secs(30), || {
             let get = || mesh_tests::http::get(([127, 0, 0, 1], ORDERS).into(), "orders", "/");
             let once = AtomicBool::new(false);
             let echo = || {
@@ -138,7 +138,7 @@ impl World {
         let lasting = self.rpc.as_ref().map(|rpc| {
             let command = grpc::client(&rpc.venv, &rpc.folder, &front, "lasting", RPC);
             let mut process = Process::start(command, &rpc.folder.join(format!("{host}.log")));
-            eventually("a stream of gRPC runs", Duration::from_secs(30), || {
+            eventually("a gRPC stream is running", Duration::from_secs(30), || {
                 assert!(process.is_alive(), "{}", process.output());
                 process.output().contains("begun").then_some(())
             });
@@ -179,10 +179,7 @@ impl World {
         }
         check_drain(host, &seen, stopped);
         assert!(took >= DRAIN - Duration::from_millis(500), "{host} stopped after {took:?}");
-        println!(
-            "measured: the agent on {host} stopped {:.1} s after it was told",
-            took.as_secs_f64()
-        );
+        println!("measured: the agent on {host} stopped {:.1} s after SIGTERM", took.as_secs_f64());
         self.mesh.agent_mut(host).start();
         self.mesh.wait_ready(host);
         self.wait_until_serving();
@@ -193,7 +190,8 @@ type Client = fn(u16, &AtomicBool) -> ClientLog;
 
 fn check_drain(host: &str, all: &[(&str, ClientLog)], stopped: Instant) {
     for kind in ["HTTP/1.1", "HTTP/2", "WebSocket", "TCP"] {
-        let seen: Vec<&ClientLog> = all.iter().filter(|one| one.0 == kind).map(|one| &one.1).collect();
+        let seen: Vec<&ClientLog> =
+            all.iter().filter(|one| one.0 == kind).map(|one| &one.1).collect();
         let lasts = matches!(kind, "WebSocket" | "TCP");
         let (mut before, mut under_way) = (0, 0);
         for seen in &seen {
@@ -207,19 +205,19 @@ fn check_drain(host: &str, all: &[(&str, ClientLog)], stopped: Instant) {
                 assert!(ended >= least && ended < DRAIN + GRACE, "{kind}: ended after {ended:?}");
                 let good = seen.exchanges.iter().rev().find(|one| one.failed.is_none()).unwrap();
                 let good = good.began.saturating_duration_since(stopped);
-                assert!(good + Duration::from_secs(1) >= DRAIN, "{kind}: of use for {good:?} only");
+                assert!(good + Duration::from_secs(1) >= DRAIN, "{kind}: usable for only {good:?}");
             } else {
                 let last = begun.iter().map(|one| one.began).max().expect("exchanges");
                 under_way += usize::from(stopped.duration_since(last) < app::RESPONSE_DELAY);
             }
             // Only the client-side agent talks to the clients directly.
             if host == "front" && !lasts {
-                let told = seen.told.expect("told that the connection will end");
-                assert!(told >= stopped, "{kind}: told too early");
+                let told = seen.told.expect("the agent announced the close");
+                assert!(told >= stopped, "{kind}: the close was announced too early");
             }
         }
         assert!(before > CLIENTS, "{kind}: {before} exchanges");
-        assert!(lasts || under_way > 0, "{kind}: none was under way");
+        assert!(lasts || under_way > 0, "{kind}: no request was in flight");
         println!("measured: {kind}, {host} stops: {before} exchanges begun before, 0 failed");
     }
 }

@@ -9,13 +9,13 @@ use std::time::{Duration, Instant};
 use mesh_tests::cluster::{Mesh, path};
 use mesh_tests::load::Load;
 use mesh_tests::net::Net;
-use mesh_tests::process::{Process, CommandOutput};
+use mesh_tests::process::{CommandOutput, Process};
 use mesh_tests::{Needs, eventually, has, python};
 use serde_json::Value;
 
+use crate::acquire_slot;
 use crate::security::attestation::Units;
 use crate::traffic::clients::grpc;
-use crate::acquire_slot;
 use crate::world::{WEB_ORDERS, World, local, nginx};
 
 /// Runs `mesh service` against the agent on `host`.
@@ -56,12 +56,16 @@ fn drained_instance_restarts_under_load_without_failures() {
         let before = world.instance_request_count("orders-1", "/load");
         if turn == 0 {
             sleep(Duration::from_secs(1));
-            assert_eq!(world.instance_request_count("orders-1", "/load"), before, "somebody still calls it");
+            assert_eq!(
+                world.instance_request_count("orders-1", "/load"),
+                before,
+                "the drained instance still gets requests"
+            );
         }
         world.backends[0].kill();
         world.backends[0] = nginx(&world.mesh, &back, "orders-1", 8081);
         service(&world.mesh, "back", &["undrain", "orders-1"]).good();
-        eventually("it gets calls again", Duration::from_secs(30), || {
+        eventually("the instance gets requests again", Duration::from_secs(30), || {
             (world.instance_request_count("orders-1", "/load") > before).then_some(())
         });
     }
@@ -75,9 +79,9 @@ fn drained_instance_restarts_under_load_without_failures() {
 fn maintenance_reason_is_reported(world: &mut World) {
     let mesh = &mut world.mesh;
     service(mesh, "back", &["maintenance", "orders-2", "on", "--reason", "a disk"]).good();
-    let told = "back: orders-2 of orders takes no new calls (maintenance: a disk)";
+    let told = "back: orders-2 of orders receives no new requests (maintenance: a disk)";
     for words in [["services"], ["status"]] {
-        eventually(&format!("mesh {words:?} says why"), Duration::from_secs(10), || {
+        eventually(&format!("mesh {words:?} shows the reason"), Duration::from_secs(10), || {
             mesh.cli(&words).stdout.contains(told).then_some(())
         });
     }
@@ -104,9 +108,17 @@ fn maintenance_and_drain_survive_agent_restart() {
     agent.process.as_mut().unwrap().kill();
     agent.start();
     mesh.wait_ready("back");
-    assert_eq!(instance_status(&mesh, "back", "orders-1")["health"], "draining", "from its start");
+    assert_eq!(
+        instance_status(&mesh, "back", "orders-1")["health"],
+        "draining",
+        "right after the restart"
+    );
     service(&mesh, "back", &["undrain", "orders-1"]).good();
-    assert_eq!(instance_status(&mesh, "back", "orders-1")["out"], "maintenance: a disk", "another thing");
+    assert_eq!(
+        instance_status(&mesh, "back", "orders-1")["out"],
+        "maintenance: a disk",
+        "undrain does not end maintenance"
+    );
     service(&mesh, "back", &["maintenance", "orders", "off"]).good();
     wait_for_health(&mesh, "back", "orders-1", "passing");
 }
@@ -169,7 +181,11 @@ fn every_check_kind_tracks_application_health() {
     application.kill();
     wait_for_health(&mesh, "back", "rpc", "critical");
 
-    assert_eq!(instance_status(&mesh, "back", "told")["health"], "critical", "nobody has said anything");
+    assert_eq!(
+        instance_status(&mesh, "back", "told")["health"],
+        "critical",
+        "no TTL update has been sent"
+    );
     service(&mesh, "back", &["pass", "told"]).good();
     wait_for_health(&mesh, "back", "told", "passing");
     service(&mesh, "back", &["fail", "told", "out of paper"]).good();
@@ -177,7 +193,7 @@ fn every_check_kind_tracks_application_health() {
     service(&mesh, "back", &["warn", "told", "paper is low"]).good();
     wait_for_health(&mesh, "back", "told", "passing");
     let lasted = wait_for_health(&mesh, "back", "told", "critical");
-    println!("measured: a word that is good for 10 s held for {lasted:?} more");
+    println!("measured: a TTL update of 10 s lasted another {lasted:?}");
     service(&mesh, "back", &["pass", "rpc"]).bad(1, "rpc has no check that is told");
     stopped_unit_is_critical_within_a_second(&mesh);
 }

@@ -10,13 +10,13 @@ use mesh_tests::backends::{local, nginx};
 use mesh_tests::cluster::Mesh;
 use mesh_tests::load::{Load, LoadResults as Loaded};
 use mesh_tests::net::{Host, Net};
-use mesh_tests::process::{Process, CommandOutput, binary, output};
+use mesh_tests::process::{CommandOutput, Process, binary, output};
 use mesh_tests::systemd_unit::Unit;
 use mesh_tests::{Needs, eventually, has, http};
 
+use crate::acquire_slot;
 use crate::host::drain::app::App;
 use crate::host::drain::clients::{ClientLog, tcp, websocket};
-use crate::acquire_slot;
 
 const ORDERS: u16 = 9001;
 const CACHE: u16 = 9002;
@@ -181,7 +181,7 @@ impl Outcome {
 fn assert_process_replaced(world: &mut World, host: &str, before: u32) {
     let unit = world.unit(host);
     assert_ne!(unit.main(), before, "{host} has another main process");
-    eventually("the old process ends", Duration::from_secs(20), || {
+    eventually("the old process exits", Duration::from_secs(20), || {
         (unit.processes() == 1).then_some(())
     });
 }
@@ -191,7 +191,11 @@ fn reload_is_hitless(world: &mut World) {
         let before = world.unit(host).main();
         let seen = world.under_load(|world| {
             world.reload(host).good();
-            assert_eq!(world.unit(host).processes(), 2, "the old one has what is open");
+            assert_eq!(
+                world.unit(host).processes(),
+                2,
+                "the old process keeps its open connections"
+            );
         });
         seen.assert_no_failures(&format!("{host} reloaded"));
         seen.assert_no_disconnects(&format!("{host} reloaded"));
@@ -214,7 +218,7 @@ fn upgrade_is_hitless(world: &mut World) {
     seen.assert_no_disconnects("front upgraded");
     assert_process_replaced(world, "front", before);
     let now = world.unit("front").main();
-    assert_eq!(exe(now), world.program, "it runs what is on disk");
+    assert_eq!(exe(now), world.program, "the new binary is running");
 }
 
 fn failed_reload_changes_nothing(world: &mut World) {
@@ -230,8 +234,8 @@ fn failed_reload_changes_nothing(world: &mut World) {
         drop(taken);
         fs::write(&settings, &good).unwrap();
     });
-    seen.assert_no_failures("two reloads refused");
-    seen.assert_no_disconnects("two reloads refused");
+    seen.assert_no_failures("two reloads rejected");
+    seen.assert_no_disconnects("two reloads rejected");
     let unit = world.unit("front");
     assert_eq!((unit.main(), unit.processes()), (before, 1));
     // The agent still accepts new instances.
@@ -259,7 +263,7 @@ fn drain_waits_for_old_process(world: &mut World) {
         reloaded.good();
         early
     });
-    early.bad(1, "1 call of before did not end yet");
+    early.bad(1, "1 request still in flight");
     drain(world, "15s").good();
     world.mesh.agent("back").local_cli(None, &["service", "undrain", "cache-1"]).good();
     world.mesh.wait_synced();

@@ -11,7 +11,7 @@ use std::time::Duration;
 use mesh_tests::backends::echoing_nginx;
 use mesh_tests::cluster::{Mesh, path};
 use mesh_tests::net::{Host, Net};
-use mesh_tests::process::{Process, CommandOutput, binary, output};
+use mesh_tests::process::{CommandOutput, Process, binary, output};
 use mesh_tests::{Needs, eventually, has};
 
 use crate::acquire_slot;
@@ -91,7 +91,7 @@ impl World {
         // Copy the binary to where every user can run it, as an installation would.
         fs::copy(binary("mesh"), mesh.agent("front").dir.join("mesh")).unwrap();
         let world = Self { mesh, _orders: orders };
-        eventually("front knows the way to orders", Duration::from_secs(20), || {
+        eventually("front has an endpoint for orders", Duration::from_secs(20), || {
             let ran = world.run(
                 "front",
                 &["proxy", "endpoints", "--to", "orders", "--socket"],
@@ -211,7 +211,7 @@ fn fixed_address_is_intercepted(world: &World) {
     let plan = world.intercept("front", &["intercept", "plan"]).good().stdout;
     assert!(plan.contains("meta skuid 4242") && plan.contains("redirect to :15001"), "{plan}");
     let direct = world.orders(SHOP_UID, "GET");
-    assert!(direct.stdout.ends_with(" 000"), "orders can be reached around the mesh: {direct:?}");
+    assert!(direct.stdout.ends_with(" 000"), "orders is reachable without the mesh: {direct:?}");
     let mut open = call_legacy(&world.host("front"), SHOP_UID, world.at(LEGACY)).unwrap();
 
     let probe = format!("{},{}", world.at(LEGACY), world.at(ORDERS));
@@ -219,18 +219,24 @@ fn fixed_address_is_intercepted(world: &World) {
     assert!(applied.stdout.contains("redirect to :15001"), "{applied:?}");
     let carried = world.orders(SHOP_UID, "GET");
     assert!(carried.stdout.ends_with(" 200"), "{carried:?}");
-    assert!(carried.stdout.contains("/svc/shop"), "it came as somebody else: {carried:?}");
+    assert!(
+        carried.stdout.contains("/svc/shop"),
+        "the request has the wrong identity: {carried:?}"
+    );
     let nobodys = world.curl_as(([10, 88, 0, 100], 80).into(), SHOP_UID, "GET");
     assert!(nobodys.stdout.ends_with(" 200"), "the host file gives it this address: {nobodys:?}");
     let denied = world.orders(SHOP_UID, "POST");
-    assert!(denied.stdout.ends_with(" 403"), "the rules of orders do not hold: {denied:?}");
+    assert!(denied.stdout.ends_with(" 403"), "the rules of orders are not enforced: {denied:?}");
     let other = world.orders(OTHER_UID, "GET");
-    assert!(other.stdout.ends_with(" 000"), "nobody asked for this user: {other:?}");
+    assert!(other.stdout.ends_with(" 000"), "another user was intercepted: {other:?}");
 
-    assert!(is_echoing(&mut open), "a connection that was open already is cut");
+    assert!(is_echoing(&mut open), "an existing connection was cut");
     for at in [world.at(LEGACY), "[fd88::3]:8085".parse().unwrap()] {
         let mut passed = call_legacy(&world.host("front"), SHOP_UID, at).unwrap();
-        assert!(is_echoing(&mut passed), "what is no known service does not go on: {at}");
+        assert!(
+            is_echoing(&mut passed),
+            "a connection to an unknown service was not passed through: {at}"
+        );
     }
     let front = world.host("front");
     assert!(call_legacy(&front, SHOP_UID, ([127, 0, 0, 1], 15_001).into()).is_err());
@@ -244,7 +250,7 @@ fn fixed_address_is_intercepted(world: &World) {
     let socket = world.mesh.agent("front").dir.join("agent.sock");
     let explain = ["intercept", "explain", &address, "--socket", path(&socket)];
     let said = world.intercept("front", &explain).good().stdout;
-    assert!(said.contains("user 4242   the agent takes it"), "{said}");
+    assert!(said.contains("user 4242   redirected to the agent"), "{said}");
     assert!(said.contains("is service orders"), "{said}");
     let ip = world.host("back").ip.to_string();
     let portless = world.intercept("front", &["intercept", "explain", &ip]);
@@ -277,7 +283,7 @@ fn ambiguous_callers_are_refused(world: &World) {
     let metrics = world.mesh.agent("front").admin("/metrics");
     let unknown =
         |line: &&str| line.contains("dst=\"(outside)\"") && !line.contains("src=\"shop\"");
-    assert_eq!(metrics.lines().find(unknown), None, "somebody is taken for another");
+    assert_eq!(metrics.lines().find(unknown), None, "a caller was misidentified");
 }
 
 /// Connects from the shared source address `from`, and reads the `hello`.
@@ -295,7 +301,7 @@ fn connect_from(from: SocketAddr, to: SocketAddr) -> std::io::Result<TcpStream> 
 
 fn third_party_rules_are_untouched(world: &World, before: &str) {
     let with = world.ruleset("front");
-    assert!(with.starts_with(before), "the rules of others are no longer as they were: {with}");
+    assert!(with.starts_with(before), "third-party rules have changed: {with}");
     world.intercept("front", &["intercept", "undo"]).good();
     assert_eq!(world.ruleset("front"), before);
     world.intercept("front", &["intercept", "verify"]).good();
@@ -344,18 +350,21 @@ fn units_are_intercepted_across_restarts(world: &World) {
     fs::create_dir_all(&cgroup).unwrap();
     fs::write(&settings, format!("units = [\"{unit}\"]\nagent = \"root\"\n")).unwrap();
     world.intercept("front", &["intercept", "apply"]).good();
-    assert!(asked(), "the unit's connections are not taken");
-    assert!(world.orders(SHOP_UID, "GET").stdout.ends_with(" 000"), "others of its user are");
+    assert!(asked(), "the unit's connections are not intercepted");
+    assert!(
+        world.orders(SHOP_UID, "GET").stdout.ends_with(" 000"),
+        "the same user is intercepted outside the unit"
+    );
 
-    eventually("the unit has ended", SLOW, || fs::remove_dir(&cgroup).ok());
+    eventually("the unit has stopped", SLOW, || fs::remove_dir(&cgroup).ok());
     fs::create_dir(&cgroup).unwrap();
-    assert!(!asked(), "the test's unit has the cgroup that it had");
+    assert!(!asked(), "the recreated cgroup still matches the old rules");
     world.intercept("front", &["net", "join", &unit]).good();
-    assert!(asked(), "a unit that told the rules of its start is not taken");
+    assert!(asked(), "the unit is not intercepted after `mesh net join`");
 
     world.intercept("front", &["intercept", "undo"]).good();
     fs::write(&settings, INTERCEPT).unwrap();
-    eventually("the unit has ended", SLOW, || fs::remove_dir(&cgroup).ok());
+    eventually("the unit has stopped", SLOW, || fs::remove_dir(&cgroup).ok());
     fs::remove_dir(cgroup.parent().unwrap()).unwrap();
 }
 
@@ -363,17 +372,17 @@ fn units_are_intercepted_across_restarts(world: &World) {
 fn unconfirmed_rules_are_rolled_back(world: &World, before: &str) {
     world.intercept("front", &["intercept", "apply", "--confirm", "15s"]).good();
     assert_ne!(world.ruleset("front"), before);
-    eventually("the rules are taken back", SLOW * 3, || {
+    eventually("the rules are rolled back", SLOW * 3, || {
         (world.ruleset("front") == before).then_some(())
     });
-    eventually("the trial is over", SLOW, || (!has_rollback_process(world)).then_some(()));
-    world.intercept("front", &["intercept", "confirm"]).bad(1, "no rules are on trial");
+    eventually("the rollback process exits", SLOW, || (!has_rollback_process(world)).then_some(()));
+    world.intercept("front", &["intercept", "confirm"]).bad(1, "no rules are pending confirmation");
 
     world.intercept("front", &["intercept", "apply", "--confirm", "60s"]).good();
-    assert!(has_rollback_process(world), "nobody would take the rules back");
+    assert!(has_rollback_process(world), "no rollback process is running");
     world.intercept("front", &["intercept", "confirm"]).good();
-    eventually("nobody waits to take them back", SLOW, || (!has_rollback_process(world)).then_some(()));
-    assert_ne!(world.ruleset("front"), before, "what was confirmed is taken back");
+    eventually("the rollback process exits", SLOW, || (!has_rollback_process(world)).then_some(()));
+    assert_ne!(world.ruleset("front"), before, "confirmed rules were rolled back");
     world.intercept("front", &["intercept", "undo"]).good();
 }
 
@@ -403,7 +412,7 @@ fn failed_probe_rolls_back_immediately(world: &mut World, before: &str) {
 
     let probe = world.at(LEGACY).to_string();
     let cut = world.intercept("front", &["intercept", "apply", "--probe", &probe]);
-    cut.bad(1, &format!("does not reach: {probe}, as user 4242"));
+    cut.bad(1, &format!("unreachable from this host: {probe}, as user 4242"));
     assert_eq!(world.ruleset("front"), before);
     let places = [world.at(LEGACY), "[fd88::3]:8085".parse().unwrap()];
     let reached = || places.map(|at| call_legacy(&world.host("front"), SHOP_UID, at).is_ok());
@@ -435,7 +444,7 @@ fn strict_services_are_closed_to_other_hosts(world: &World) {
     count.args(["net", "count", "--socket", path(&mesh.dir.join("agent.sock"))]);
     let _counts = Process::start(count, &mesh.dir.join("count.log"));
     let adoption = || world.mesh.cli(&["status", "--adoption"]);
-    eventually("it is known that calls in plain are counted", SLOW * 2, || {
+    eventually("the servers know that plaintext connections are counted", SLOW * 2, || {
         row(&adoption(), "legacy").is_some_and(|row| row.ends_with("none")).then_some(())
     });
     assert!(reached());
@@ -443,7 +452,7 @@ fn strict_services_are_closed_to_other_hosts(world: &World) {
     let line = callers.lines().find(|line| line.starts_with(&front.ip.to_string()));
     assert!(line.is_some_and(|line| line.contains("legacy   8085  permissive")), "{callers}");
 
-    let seen = eventually("the servers know who still calls in plain", SLOW * 2, || {
+    let seen = eventually("the servers know the remaining plaintext callers", SLOW * 2, || {
         let seen = adoption();
         row(&seen, &front.ip.to_string()).is_some().then_some(seen)
     });
@@ -457,7 +466,7 @@ fn strict_services_are_closed_to_other_hosts(world: &World) {
         list.args(["list", "table", "inet", "mesh"]);
         output(list, Duration::from_secs(10)).good().stdout.contains("mesh: legacy called in plain")
     };
-    assert!(!is_logged(), "calls are logged where they are only counted");
+    assert!(!is_logged(), "connections are logged although they should only be counted");
     mode("audit");
     assert!(is_logged());
     assert!(reached(), "an audited service is closed to other hosts");

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use mesh_tests::cluster::{Mesh, path};
 use mesh_tests::net::{Host, Net};
-use mesh_tests::process::{Process, CommandOutput, output};
+use mesh_tests::process::{CommandOutput, Process, output};
 use mesh_tests::{Needs, eventually, has};
 
 use crate::acquire_slot;

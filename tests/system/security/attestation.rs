@@ -36,12 +36,15 @@ pub(crate) fn ports_belong_to_their_service(world: &World) {
     let units = Units::make();
     declare(world, units.as_ref());
     let front = world.front();
-    eventually("the job's user is let in", Duration::from_secs(10), || {
+    eventually("the job's user is accepted", Duration::from_secs(10), || {
         let ran = curl(front.command_as(JOB_UID, "curl"), JOB_ORDERS, "/job");
         ran.stdout.ends_with(" 200").then_some(())
     });
     let ran = curl(front.command_as(JOB_UID, "curl"), JOB_ORDERS, "/job");
-    assert!(ran.stdout.contains("/svc/job"), "the backend is told of another caller: {ran:?}");
+    assert!(
+        ran.stdout.contains("/svc/job"),
+        "the backend received another caller identity: {ran:?}"
+    );
     for uid in [0, NOBODY, JOB_UID + 1] {
         let ran = curl(front.command_as(uid, "curl"), JOB_ORDERS, "/stolen-by-user");
         assert!(!ran.stdout.ends_with(" 200"), "user {uid} uses the job's port: {ran:?}");
@@ -69,7 +72,7 @@ fn check_host_listener_by_user(world: &World) {
 
 /// Returns whether the listener itself rejected `uid`, independently of the destination's rules.
 fn is_unknown_caller(ran: &CommandOutput, uid: u32) -> bool {
-    let told = ran.stdout.contains(&format!("caller is uid {uid}, which is no service"));
+    let told = ran.stdout.contains(&format!("caller is uid {uid}, which is not a service"));
     told && ran.stdout.ends_with(" 403")
 }
 
@@ -94,7 +97,7 @@ fn check_closed_socket_is_not_root(world: &World) {
     let text = "[instance.chief-1]\nservice = \"chief\"\nport = 8103\nuser = \"root\"\n";
     let file = world.mesh.agent("front").dir.join("services.d/chief.toml");
     fs::write(&file, text).unwrap();
-    eventually("root is let in as chief", Duration::from_secs(10), || {
+    eventually("root is accepted as chief", Duration::from_secs(10), || {
         let ran = curl(front.command("curl"), BY_HOST, "/chief");
         (ran.stdout.ends_with(" 200") && ran.stdout.contains("/svc/chief")).then_some(())
     });
@@ -104,12 +107,12 @@ fn check_closed_socket_is_not_root(world: &World) {
         // user.
         rustix::thread::set_thread_res_uid(nobody, nobody, nobody).unwrap();
         let waited = mesh_tests::http::get(local(BY_HOST), "orders", "/stolen-by-nobody").unwrap();
-        assert_eq!(waited.status, 403, "who waits is known: {waited:?}");
+        assert_eq!(waited.status, 403, "a client that waits is identified: {waited:?}");
         send_and_close(BY_HOST);
     });
     assert_none_reached_backend(world);
     fs::remove_file(&file).unwrap();
-    eventually("root is nobody again", Duration::from_secs(10), || {
+    eventually("root is an unknown caller again", Duration::from_secs(10), || {
         let ran = curl(front.command("curl"), BY_HOST, "/chief-no-more");
         is_unknown_caller(&ran, 0).then_some(())
     });
@@ -179,18 +182,25 @@ fn assert_none_reached_backend(world: &World) {
     eventually("the request is in the log", Duration::from_secs(5), || {
         (world.request_count("/after-them") == before + 1).then_some(())
     });
-    assert_eq!(world.request_count("/stolen-at-once"), 0, "a client that sent and closed got through");
+    assert_eq!(
+        world.request_count("/stolen-at-once"),
+        0,
+        "a client that sent and closed got through"
+    );
 }
 
 fn check_port_accepts_only_its_unit(world: &World, units: &Units) {
     let front = world.front();
-    eventually("the unit is let in", Duration::from_secs(10), || {
+    eventually("the unit is accepted", Duration::from_secs(10), || {
         let ran =
             curl(units.command_in(&units.inside, &front.command("curl")), CRON_ORDERS, "/cron");
         ran.stdout.ends_with(" 200").then_some(())
     });
     let ran = curl(units.command_in(&units.inside, &front.command("curl")), CRON_ORDERS, "/cron");
-    assert!(ran.stdout.contains("/svc/cron"), "the backend is told of another caller: {ran:?}");
+    assert!(
+        ran.stdout.contains("/svc/cron"),
+        "the backend received another caller identity: {ran:?}"
+    );
     for (who, command) in units.others(&front.command("curl")) {
         let ran = curl(command, CRON_ORDERS, "/stolen-by-unit");
         assert!(!ran.stdout.ends_with(" 200"), "{who} uses the unit's port: {ran:?}");

@@ -11,8 +11,8 @@ use mesh_tests::net::Net;
 use mesh_tests::{Needs, eventually, has};
 use serde_json::{Value, json};
 
-use crate::cluster::partitions::wait_voters;
 use crate::acquire_slot;
+use crate::cluster::partitions::wait_voters;
 
 const NEEDS: [Needs; 3] = [Needs::Root, Needs::Program("ip"), Needs::Program("nsenter")];
 
@@ -109,20 +109,21 @@ fn check_tampering_is_detected(mesh: &Mesh, log: &Value, dir: &Path) {
     let changed = tampered(&|all| all[2]["by"] = json!("token:other"));
     verify(&changed).bad(1, "entry 3 was changed");
     let dropped = tampered(&|all| drop(all.remove(2)));
-    verify(&dropped).bad(1, "entry 3 is missing: entry 4 stands in its place");
+    verify(&dropped).bad(1, "entry 3 is missing: found entry 4 instead");
     let moved = tampered(&|all| all.swap(1, 3));
-    verify(&moved).bad(1, "entry 2 is missing: entry 4 stands in its place");
+    verify(&moved).bad(1, "entry 2 is missing: found entry 4 instead");
     let cut = tampered(&|all| drop(all.pop()));
     verify(&cut).bad(1, "missing at the end");
     let other = format!("2:{}", "0".repeat(64));
-    mesh.cli(&["audit", "verify", "--expect", &other]).bad(1, "entry 2 is not the one that was");
+    mesh.cli(&["audit", "verify", "--expect", &other])
+        .bad(1, "entry 2 does not match the expected hash");
 }
 
 /// Checks that the chain continues under a new leader and is the same on every server.
 fn check_chain_survives_leader_loss(mesh: &mut Mesh, before: &str) {
     let leader = mesh.leader();
     mesh.server_mut(&leader).kill();
-    eventually("another leads and writes", Duration::from_secs(30), || {
+    eventually("a new leader accepts writes", Duration::from_secs(30), || {
         let args = ["revoke", "--serial", "0c0d", "--reason", "later"];
         (mesh.cli(&args).code == Some(0)).then_some(())
     });

@@ -127,7 +127,7 @@ impl World {
     }
 
     fn retired(&self) -> Value {
-        self.until("the old anchor is retired", |ca| ca["rotation"].is_null())
+        self.until("the old root CA is retired", |ca| ca["rotation"].is_null())
     }
 
     /// Kills the leader, and waits for the next one.
@@ -184,7 +184,7 @@ fn root_ca_is_rotated_under_load() {
     assert_eq!(missing, ["far", "off"], "{active:#}");
     println!("measured: active without {missing:?}");
     let says = world.mesh.cli(&["ca", "status"]).good().stdout;
-    assert!(says.contains("went on without: far, off"), "{says}");
+    assert!(says.contains("continued without: far, off"), "{says}");
     world.advance_half_day();
     world.all_renewed();
     // Use a new link, so that an agent that knows only the old CA sees a leaf from the new one.
@@ -199,7 +199,7 @@ fn root_ca_is_rotated_under_load() {
     world.mesh.agent_mut("off").start();
     world.until("off is back", |ca| ca["away"]["count"] == 0);
     for (host, load) in ["front", "far"].into_iter().zip(loads) {
-        nothing_failed(&format!("anchor rotated under load from {host}"), &load.stop());
+        nothing_failed(&format!("root CA rotated under load from {host}"), &load.stop());
     }
     world.mesh.wait_synced();
     world.mesh.wait_same_state();
@@ -262,12 +262,15 @@ fn traffic_continues_without_servers_until_certificates_expire() {
         world.mesh.agent_mut(host).start();
         let began = Instant::now();
         for port in [ORDERS, CACHE] {
-            eventually("calls go on", limit, || world.call("far", port));
+            eventually("requests succeed", limit, || world.call("far", port));
         }
-        println!("measured: no servers, calls {:?} after {host} was started", began.elapsed());
+        println!(
+            "measured: no servers, requests succeed {:?} after {host} was started",
+            began.elapsed()
+        );
     }
     world.clock.advance(Duration::from_secs(17 * 3600));
-    eventually("calls end after a day", limit, || {
+    eventually("requests fail after a day", limit, || {
         world.call("far", ORDERS).is_none().then_some(())
     });
 }

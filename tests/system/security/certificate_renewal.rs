@@ -58,12 +58,15 @@ fn host_recovers_after_three_certificate_lifetimes() {
     let load = Load::start(&front, local(WEB_ORDERS), "/load", RATE, 4);
     sleep(LIFE * 2);
     let seen = load.stop();
-    println!("measured: {} calls over two lives, the slowest took {:?}", seen.ok, seen.slowest);
+    println!(
+        "measured: {} requests over two lifetimes, the slowest took {:?}",
+        seen.ok, seen.slowest
+    );
     assert!(seen.failed.is_empty() && seen.ok > 0, "{:?}", seen.failed);
 
     mesh.agent_mut("back").kill();
     sleep(LIFE * 3);
-    assert!(call().is_ok_and(|answer| answer.status == 503), "nobody is there");
+    assert!(call().is_ok_and(|answer| answer.status == 503), "no endpoint is available");
     let began = Instant::now();
     mesh.agent_mut("back").start();
     eventually("web reaches orders again", Duration::from_secs(20), answers);

@@ -25,7 +25,10 @@ fn exposed_port_is_reported_until_closed() {
     let open = listen(&back, "0.0.0.0:8081");
     mesh.add_agent("back", "orders,cache", ORDERS);
     assert!(reaches(&other, around), "the test's own port is not exposed");
-    wait_for_status_problem(&mesh, &format!("back: orders-1 of service orders answers at {around} "));
+    wait_for_status_problem(
+        &mesh,
+        &format!("back: orders-1 of service orders is reachable at {around} "),
+    );
 
     drop(open);
     let closed = listen(&back, "127.0.0.1:8081");
@@ -48,7 +51,10 @@ fn declared_on_the_hosts_address(mesh: &Mesh, back: &Host) {
         back.ip
     );
     fs::write(&file, &text).unwrap();
-    wait_for_status_problem(mesh, &format!("back: cache-1 of service cache answers at {address} "));
+    wait_for_status_problem(
+        mesh,
+        &format!("back: cache-1 of service cache is reachable at {address} "),
+    );
     fs::write(&file, text.replace(&back.ip.to_string(), "127.0.0.1")).unwrap();
     mesh.wait_synced();
 }

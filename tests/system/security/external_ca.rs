@@ -136,7 +136,7 @@ fn check_import(what: &str, issuer: &str, sign: impl Fn(&CorporateCa)) {
     mesh.cli(&["ca", "csr", "--out", path(&csr)]).good();
     sign(&corporate);
     mesh.cli(&["ca", "import", path(&corporate.dir.join("signed.pem"))]).good();
-    let active = eventually("the imported anchor signs", Duration::from_secs(60), || {
+    let active = eventually("the imported root CA becomes active", Duration::from_secs(60), || {
         let ran = mesh.cli(&["ca", "status", "-o", "json", "--timeout", "5s"]);
         let ca: Value = serde_json::from_str(&ran.stdout).ok()?;
         (ca["rotation"]["phase"] == "active").then_some(ca)
@@ -145,14 +145,14 @@ fn check_import(what: &str, issuer: &str, sign: impl Fn(&CorporateCa)) {
     assert_eq!(active["rotation"]["missing"]["count"], 0);
     check_corporate_root_is_not_trusted(&mesh, &corporate);
     let shown = openssl_verifies(&mesh, &corporate);
-    println!("measured: {what}: an anchor signed by {issuer}; OpenSSL verifies {shown}");
+    println!("measured: {what}: a root CA signed by {issuer}; OpenSSL verifies {shown}");
     // A server with the wrong passphrase does not start.
     fs::write(&words, "another passphrase altogether").unwrap();
     mesh.server_mut("ctl-2").kill();
     mesh.server_mut("ctl-2").start();
     let log = mesh.server("ctl-2").dir.join("log");
-    eventually("it says why", Duration::from_secs(20), || {
-        fs::read_to_string(&log).unwrap().contains("does not open by the passphrase").then_some(())
+    eventually("the server logs the reason", Duration::from_secs(20), || {
+        fs::read_to_string(&log).unwrap().contains("the passphrase is wrong").then_some(())
     });
 }
 
@@ -177,7 +177,7 @@ fn server_leaves_no_core_dump() {
         status.core_dumped()
     };
     if !dumped("sleep", &["60"]) {
-        println!("skipped: this kernel dumps nobody's core");
+        println!("skipped: this kernel writes no core dumps");
         return;
     }
     let meshd = binary("meshd");
@@ -196,7 +196,7 @@ fn check_corporate_root_is_not_trusted(mesh: &Mesh, corporate: &CorporateCa) {
     fs::write(corporate.dir.join("bundle.pem"), roots).unwrap();
     let body = |pem: &str| pem.lines().filter(|line| !line.starts_with('-')).collect::<String>();
     let root = fs::read_to_string(corporate.dir.join("root.pem")).unwrap();
-    assert!(!body(roots).contains(&body(&root)), "the corporate root became an anchor");
+    assert!(!body(roots).contains(&body(&root)), "the corporate root is in the trust bundle");
 }
 
 /// Checks that OpenSSL verifies a server's chain against the mesh's roots, and not against an

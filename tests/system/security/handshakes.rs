@@ -11,7 +11,7 @@ use mesh_net::files::read_checked;
 use mesh_net::testing::TestCa;
 use mesh_net::{csr, msgpack};
 use mesh_tests::cluster::path;
-use mesh_tests::tls::{Dial, Outcome, RealCa, ClientCert};
+use mesh_tests::tls::{ClientCert, Dial, Outcome, RealCa};
 use rcgen::{
     BasicConstraints, CertificateParams, ExtendedKeyUsagePurpose, IsCa, KeyPair, KeyUsagePurpose,
 };
@@ -51,7 +51,7 @@ pub(crate) fn only_valid_certificates_are_accepted(world: &World) {
 fn assert_rejected(dial: Dial<'_>, what: &str, shown: Option<&ClientCert>) {
     match dial.handshake(shown) {
         Outcome::Refused(_) => {}
-        Outcome::Open => panic!("{what} is let in at {dial:?}"),
+        Outcome::Open => panic!("{what} is accepted at {dial:?}"),
     }
 }
 
@@ -80,7 +80,10 @@ fn defective_certificates(ca: &RealCa, id: &SpiffeId) -> Vec<(String, ClientCert
         ),
         ("two URI names".to_owned(), ca.leaf(role, &two, DAY)),
         ("no URI name".to_owned(), ca.leaf(role, &[], DAY)),
-        ("a life that begins tomorrow".to_owned(), ca.leaf(role, &own, (86_400, 172_800))),
+        (
+            "a validity period that starts tomorrow".to_owned(),
+            ca.leaf(role, &own, (86_400, 172_800)),
+        ),
     ];
     let profile = |(what, change): (&str, Change)| {
         let key = KeyPair::generate().unwrap();
@@ -101,10 +104,12 @@ const PROFILE_VIOLATIONS: [(&str, Change); 6] = [
     ("no key usage", |leaf| leaf.key_usages.clear()),
     ("the key usage keyCertSign", |leaf| leaf.key_usages.push(KeyUsagePurpose::KeyCertSign)),
     ("no extended key usage", |leaf| leaf.extended_key_usages.clear()),
-    ("the use of servers only", |leaf| {
+    ("the serverAuth usage only", |leaf| {
         leaf.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
     }),
-    ("another use", |leaf| leaf.extended_key_usages = vec![ExtendedKeyUsagePurpose::CodeSigning]),
+    ("another extended key usage", |leaf| {
+        leaf.extended_key_usages = vec![ExtendedKeyUsagePurpose::CodeSigning]
+    }),
 ];
 
 fn check_agent_port(world: &World, ca: &RealCa, names: &Names) {
@@ -167,7 +172,11 @@ fn check_raft_port(world: &World, ca: &RealCa, names: &Names) {
     let (_, agent) = read_node_identity(&world.mesh.agent("front").dir);
     assert_rejected(dial, "an agent's certificate", Some(&agent));
     let server = [names.server.to_string()];
-    assert_rejected(dial, "an expired certificate", Some(&ca.leaf(CaRole::Server, &server, EXPIRED)));
+    assert_rejected(
+        dial,
+        "an expired certificate",
+        Some(&ca.leaf(CaRole::Server, &server, EXPIRED)),
+    );
     let service = ca.leaf(CaRole::Service, &[names.web.to_string()], DAY);
     assert_rejected(dial, "a service's certificate", Some(&service));
     for (what, shown) in defective_certificates(ca, &names.server) {

@@ -40,14 +40,14 @@ fn http2_floods_use_little_memory_and_fail_no_other_requests() {
     let beside_load = |name: &str, work: &mut dyn FnMut()| {
         let load = Load::start(&front, local(WEB_ORDERS), "/", 50, 2);
         let passes = |calls: u64| {
-            eventually("calls pass", SOON, || (load.seen().ok >= calls).then_some(()));
+            eventually("requests succeed", SOON, || (load.seen().ok >= calls).then_some(()));
         };
         passes(10);
         work();
         passes(load.seen().ok + 10);
         let seen = load.stop();
         println!(
-            "measured: beside {name} the slowest of {} calls took {:?}",
+            "measured: during {name} the slowest of {} requests took {:?}",
             seen.ok, seen.slowest
         );
         assert!(seen.failed.is_empty(), "{name}: {:?}", seen.failed);
@@ -67,7 +67,10 @@ fn http2_floods_use_little_memory_and_fail_no_other_requests() {
 fn floods() -> [(&'static str, Vec<u8>); 3] {
     let pings = frame(PING, 0, 0, &[0; 8]).repeat(FLOOD_SIZE as usize);
     let more = frame(CONTINUATION, 0, 1, &[0x90; 4096]).repeat(FLOOD_SIZE as usize);
-    let reset = |id| [frame(HEADERS, END_STREAM_AND_HEADERS, id, GET), frame(RST_STREAM, 0, id, &CANCEL)].concat();
+    let reset = |id| {
+        [frame(HEADERS, END_STREAM_AND_HEADERS, id, GET), frame(RST_STREAM, 0, id, &CANCEL)]
+            .concat()
+    };
     let mut resets: Vec<u8> = (0..FLOOD_SIZE).flat_map(|at| reset(2 * at + 1)).collect();
     // A slow agent may process resets below the rate limit. This invalid frame then closes the
     // connection.

@@ -78,7 +78,9 @@ pub(crate) fn nothing_is_readable_between_hosts(world: &World) {
     for text in HTTP.iter().chain(&REDIS) {
         assert!(!between.holds(text), "{text:?} can be read between the hosts");
     }
-    println!("measured: {bytes} bytes captured between hosts hold no marker, {legs} beside do");
+    println!(
+        "measured: {bytes} bytes captured between hosts contain no marker, {legs} bytes on loopback do"
+    );
 }
 
 fn marked_http() {

@@ -17,7 +17,7 @@ use crate::world::World;
 /// A service's key in the agent's file format.
 #[derive(Deserialize)]
 struct StoredSvid {
-    #[expect(dead_code, reason = "the file has it")]
+    #[expect(dead_code, reason = "the field is part of the file format")]
     chain_pem: String,
     #[serde(with = "trust::bytes")]
     key_der: Vec<u8>,

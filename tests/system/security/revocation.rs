@@ -30,16 +30,16 @@ fn revocation_by_serial_identity_and_node_ends_open_connections() {
     let web = open(&world, WEB_CACHE);
     let now = serial_of(&world, "web");
     assert_ne!(now, before);
-    assert_eq!(now[..16], before[..16], "both are of one node");
+    assert_eq!(now[..16], before[..16], "both serials belong to the same node");
     // Revoke an identity, which covers all of its certificates, however new.
     let id = identity(&world, "web");
     revoke_and_wait_for_close(&world, "identity", &[&id], web);
     let batch = still_open("another identity's connection", batch);
-    assert!(ping(&connect(&world, WEB_CACHE)).is_err(), "web is refused from now on");
+    assert!(ping(&connect(&world, WEB_CACHE)).is_err(), "web is rejected from now on");
     // Revoke a node, which covers the certificates of all its services.
     revoke_and_wait_for_close(&world, "node", &["--node", "front"], batch);
-    assert!(ping(&connect(&world, BATCH_CACHE)).is_err(), "all of the node is refused");
-    eventually("the servers end its stream", Duration::from_secs(10), || {
+    assert!(ping(&connect(&world, BATCH_CACHE)).is_err(), "every service of the node is rejected");
+    eventually("the servers close the node's stream", Duration::from_secs(10), || {
         let ran = world.mesh.cli(&["status", "-o", "json", "--timeout", "3s"]);
         let status: Value = serde_json::from_str(&ran.stdout).ok()?;
         let agents = status["agents"].as_array()?;
@@ -57,7 +57,7 @@ fn revoke_and_wait_for_close(world: &World, what: &str, args: &[&str], open: Tcp
     open.set_read_timeout(Some(waited)).unwrap();
     let ended = match (&open).read(&mut [0]) {
         Ok(0) => true,
-        Ok(_) => panic!("{what}: redis said something unasked"),
+        Ok(_) => panic!("{what}: unexpected data from redis"),
         Err(why) => !matches!(why.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut),
     };
     let took = began.elapsed();
@@ -75,7 +75,7 @@ fn still_open(what: &str, open: TcpStream) -> TcpStream {
 
 /// Opens a connection to redis and verifies it with a PING.
 fn open(world: &World, port: u16) -> TcpStream {
-    eventually("redis answers", Duration::from_secs(30), || {
+    eventually("redis responds", Duration::from_secs(30), || {
         let open = connect(world, port);
         ping(&open).is_ok().then_some(open)
     })

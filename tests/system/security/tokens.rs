@@ -24,9 +24,9 @@ fn admin_token_can_be_renewed_and_rescued() {
         (fs::read_to_string(&file).unwrap(), || mesh.json(&["token", "list"]).as_array().cloned());
     mesh.cli(&["token", "renew", "--ttl", "366d"]).bad(2, "expected 1s to 365d");
     let told = mesh.cli(&["token", "renew", "--ttl", "30d"]).good().stdout;
-    assert!(told.contains("is forgotten"), "{told}");
+    assert!(told.contains("was deleted"), "{told}");
     assert_ne!(fs::read_to_string(&file).unwrap(), first);
-    assert_eq!(tokens().map(|all| all.len()), Some(1), "the one before is gone");
+    assert_eq!(tokens().map(|all| all.len()), Some(1), "the previous token is gone");
 
     fs::write(&file, &first).unwrap();
     mesh.cli(&["token", "list"]).bad(1, "the token is unknown");

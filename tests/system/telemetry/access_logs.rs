@@ -53,25 +53,27 @@ fn stuck_access_log_sinks_do_not_affect_requests() {
     restart_with(&mut world, &sinks);
 
     let load = Load::start(&world.front(), local(WEB_ORDERS), "/lines", RATE, 30);
-    eventually("each that is stuck drops lines", Duration::from_secs(90), || {
+    eventually("every stuck sink drops lines", Duration::from_secs(90), || {
         let stuck = ["disk", "pipe", "socket", "stalled"];
         stuck.iter().all(|sink| sink_line_count(&world, sink, "queue_full") > 0).then_some(())
     });
     let seen = load.stop();
     println!(
-        "measured: {} calls, the slowest {:?}, while four sinks were stuck",
+        "measured: {} requests, the slowest {:?}, while four sinks were stuck",
         seen.ok, seen.slowest
     );
-    assert!(seen.failed.is_empty(), "of {} calls {:?} failed", seen.ok, seen.failed);
+    assert!(seen.failed.is_empty(), "of {} requests {:?} failed", seen.ok, seen.failed);
     let mut found = 0;
-    let all = eventually("the good one has every line", SOON, || {
+    let all = eventually("the working sink has every line", SOON, || {
         found = lines_with_path(&good, "/lines").len() as u64;
         (found >= seen.ok).then_some(found)
     });
     assert_eq!((all, sink_line_count(&world, "good", "queue_full")), (seen.ok, 0));
-    eventually("the agent's log names each that is stuck, and not all the time", SOON, || {
+    eventually("the agent logs each stuck sink, at a limited rate", SOON, || {
         let log = fs::read_to_string(world.mesh.agent("back").dir.join("log")).unwrap();
-        let said = log.lines().filter(|line| line.contains("does not take every line"));
+        let said = log
+            .lines()
+            .filter(|line| line.contains("access log sink is failing or dropping lines"));
         let said: Vec<&str> = said.collect();
         assert!(said.len() <= 12, "{said:#?}");
         let stuck = ["disk", "pipe", "socket", "stalled"].map(|name| format!("sink=\"{name}\""));
@@ -79,7 +81,7 @@ fn stuck_access_log_sinks_do_not_affect_requests() {
     });
 
     disk.empty();
-    eventually("the disk has room again, and each line is whole", SOON, || {
+    eventually("the disk has space again, and every line is complete", SOON, || {
         (lines_with_path(&full, "/lines").len() > 100).then_some(())
     });
     check_file_rotation(&world, &good);
@@ -108,7 +110,7 @@ fn restart_with(world: &mut World, sinks: &[(&str, &str, &str)]) {
     agent.process = Some(Process::start(command, &agent.dir.join("log")));
     world.mesh.wait_ready("back");
     let front = world.front();
-    eventually("calls pass again", SOON, || {
+    eventually("requests succeed again", SOON, || {
         let answer = front.run(|| http::get(local(WEB_ORDERS), "orders", "/"));
         answer.is_ok_and(|answer| answer.status == 200).then_some(())
     });
@@ -165,5 +167,5 @@ fn check_journal_fields(world: &World) {
     assert!(message.starts_with("inbound web orders GET /journal/1 200 "), "{message}");
     let refused = &asked("MESH_FLAGS=denied")[0];
     assert_eq!((&refused["MESH_SRC"], &refused["MESH_CODE"]), (&"batch".into(), &"403".into()));
-    assert_eq!(asked("MESH_DST=cache"), [] as [Value; 0], "no caller makes fields");
+    assert_eq!(asked("MESH_DST=cache"), [] as [Value; 0], "a client cannot inject journal fields");
 }

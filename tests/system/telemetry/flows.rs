@@ -62,7 +62,7 @@ fn assert_servers_report(
             last = reported_requests(world, name, path);
             last.filter(|calls| want.contains(calls))
         });
-        assert!(told.is_some(), "{when}, {name} knows of {last:?}, expected {want:?}");
+        assert!(told.is_some(), "{when}, {name} reports {last:?}, expected {want:?}");
     }
 }
 
@@ -79,7 +79,7 @@ fn every_server_counts_each_request_once_despite_failures() {
     sleep(Duration::from_secs(7));
     let seen = running.stop();
     let sent = request_count_range(&seen);
-    println!("measured: {sent:?} calls, {} of them failed", seen.failed.len());
+    println!("measured: {sent:?} requests, {} of them failed", seen.failed.len());
     let left: Vec<&str> = servers.into_iter().filter(|name| *name != leader).collect();
     assert_servers_report(&world, &left, "/sums", &sent, "without the leader");
     world.mesh.start_server(&leader);
@@ -92,7 +92,13 @@ fn every_server_counts_each_request_once_despite_failures() {
     world.mesh.net.heal();
     sleep(Duration::from_secs(3));
     let parted = running.stop();
-    assert_servers_report(&world, &servers, "/parted", &request_count_range(&parted), "after a partition");
+    assert_servers_report(
+        &world,
+        &servers,
+        "/parted",
+        &request_count_range(&parted),
+        "after a partition",
+    );
     check_series_totals(&world);
     check_six_hour_totals(&world, &[("/sums", &seen), ("/parted", &parted)]);
 
@@ -101,25 +107,30 @@ fn every_server_counts_each_request_once_despite_failures() {
     restart_agent(&mut world, false);
     sleep(Duration::from_secs(3));
     let sent = request_count_range(&running.stop());
-    let gap = eventually("the gap is told", REPORTED_WITHIN, || {
+    let gap = eventually("the gap is reported", REPORTED_WITHIN, || {
         let answer = try_json(&world, &["edges", "--since", "10m"])?;
         answer["window"]["gaps"].as_array()?.iter().find(|gap| gap["node"] == "back").cloned()
     });
     let lasted = gap["gap"]["to"].as_u64().unwrap() - gap["gap"]["from"].as_u64().unwrap();
-    assert!(lasted <= LOST_MS, "{lasted} ms are lost, expected what is not reported yet: {gap}");
+    assert!(
+        lasted <= LOST_MS,
+        "{lasted} ms are lost, expected only the unreported interval: {gap}"
+    );
     // Only requests since the last report are lost. While this agent is down, the client-side agent
     // counts them.
     let lost = u64::from(RATE) * LOST_SECS;
     let want = sent.start().saturating_sub(lost)..=*sent.end();
     assert_servers_report(&world, &servers, "/killed", &want, "after a kill");
-    println!("measured: of {sent:?} calls {want:?} are known after a kill, with the gap {gap}");
+    println!("measured: of {sent:?} requests {want:?} are known after a kill, with the gap {gap}");
     // Wait long enough for any duplicate report to arrive.
     sleep(Duration::from_secs(10));
     for name in servers {
-        let calls = eventually("an answer", REPORTED_WITHIN, || reported_requests(&world, name, "/killed"));
+        let calls = eventually("a response", REPORTED_WITHIN, || {
+            reported_requests(&world, name, "/killed")
+        });
         assert!(
             want.contains(&calls),
-            "{name} knows of {calls} calls in the end, expected {want:?}"
+            "{name} finally reports {calls} requests, expected {want:?}"
         );
     }
 
@@ -142,7 +153,7 @@ fn check_series_totals(world: &World) {
         paths = of_web.filter_map(|one| one["sums"]["calls"].as_u64()).sum::<u64>();
         (steps == paths && steps > 0).then_some(())
     });
-    assert!(equal.is_some(), "{steps} calls by steps, {paths} by paths");
+    assert!(equal.is_some(), "{steps} requests by steps, {paths} by paths");
 }
 
 /// Checks the six-hour history, which is stored separately from the last hour and only per pair of
@@ -174,8 +185,8 @@ fn check_six_hour_totals(world: &World, loads: &[(&str, &LoadResults)]) {
         let found = last.insert(found.collect::<Vec<u64>>());
         found.iter().zip(&want).all(|(found, want)| want.contains(found)).then_some(())
     });
-    assert!(equal.is_some(), "calls, failures and bytes are {last:?}, expected {want:?}");
-    println!("measured: calls, failures and bytes of six hours are {last:?}, as callers saw");
+    assert!(equal.is_some(), "requests, failures and bytes are {last:?}, expected {want:?}");
+    println!("measured: requests, failures and bytes of six hours are {last:?}, as clients saw");
 }
 
 /// Returns the requests, failures and response bytes of the setup requests from `web`, which use
@@ -216,7 +227,7 @@ fn restart_agent(world: &mut World, gently: bool) {
 fn denied_requests_are_reported_with_reason(world: &World) {
     let get = || http::get(local(BATCH_ORDERS), "orders", "/secret/17");
     assert_eq!(world.front().run(get).unwrap().status, 403);
-    eventually("the refused call is told", REPORTED_WITHIN, || {
+    eventually("the denied request is reported", REPORTED_WITHIN, || {
         let said = world.mesh.cli(&["denied", "orders", "--since", "15m"]).stdout;
         let row = said.lines().find(|line| line.contains("batch"))?.to_owned();
         (row.contains("GET /secret/*") && row.contains("no rule allows it")).then_some(())
@@ -232,6 +243,13 @@ fn lost_flow_store_is_rebuilt(world: &mut World) {
     sleep(Duration::from_secs(3));
     let sent = request_count_range(&running.stop());
     assert_servers_report(world, &["ctl-2"], "/again", &sent, "with a new store");
-    let before = eventually("an answer", REPORTED_WITHIN, || reported_requests(world, "ctl-1", "/sums"));
-    assert_servers_report(world, &["ctl-2"], "/sums", &(before..=before), "by the word of another");
+    let before =
+        eventually("a response", REPORTED_WITHIN, || reported_requests(world, "ctl-1", "/sums"));
+    assert_servers_report(
+        world,
+        &["ctl-2"],
+        "/sums",
+        &(before..=before),
+        "after syncing from a peer",
+    );
 }

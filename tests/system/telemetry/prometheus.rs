@@ -142,7 +142,8 @@ impl MonitoredMesh {
         export_certificate(&mesh, &dir);
         let rules = dir.join("rules.yml");
         let text = read_packaged_file("rules.yml");
-        fs::write(&rules, if uses_real_alert_delays() { text } else { with_short_delays(&text) }).unwrap();
+        fs::write(&rules, if uses_real_alert_delays() { text } else { with_short_delays(&text) })
+            .unwrap();
         let settings = settings(&mesh, &dir);
         fs::write(dir.join("prometheus.yml"), settings).unwrap();
         let prometheus = prometheus(&front, &dir, 9090, "exemplar-storage");
@@ -194,7 +195,7 @@ impl MonitoredMesh {
         let file = self.mesh.agent("front").dir.join("services.d/host.toml");
         fs::write(&file, format!("{WEB}metrics = {{}}\n")).unwrap();
         let query = "prometheus_build_info{service=\"prometheus\",node=\"front\"}";
-        eventually("an agent shows an application's metrics", SOON, || {
+        eventually("an agent exposes an application's metrics", SOON, || {
             (!self.run_query(query).is_empty()).then_some(())
         });
         let metadata = self.get(9090, "/api/v1/metadata");
@@ -240,7 +241,7 @@ impl MonitoredMesh {
         }
         let front = self.mesh.net.host("front");
         let answer = front.run(|| http::get((front.ip, 7443).into(), "front", "/"));
-        assert!(answer.is_err(), "whoever has no certificate is let in: {answer:?}");
+        assert!(answer.is_err(), "a client without a certificate was accepted: {answer:?}");
     }
 
     /// Undoes `generate_varied_traffic`.
@@ -322,14 +323,18 @@ impl MonitoredMesh {
             alerts.iter().all(|alert| firing.contains(*alert)).then_some(())
         });
         if fired.is_none() {
-            panic!("{what}: {alerts:?}, but {:?} of {:?}", self.run_query("ALERTS"), self.run_query("up"));
+            panic!(
+                "{what}: {alerts:?}, but {:?} of {:?}",
+                self.run_query("ALERTS"),
+                self.run_query("up")
+            );
         }
         println!("measured: {what}: {took:?}");
         for (alert, took) in took.into_iter().filter(|_| uses_real_alert_delays()) {
             let stated = alert_delay(alert);
             // Scrapes and evaluations run every second here, and a hung agent times out after ten.
             let most = stated + Duration::from_secs(30);
-            assert!(took < most, "{alert} took {took:?}, and is said to take {stated:?}");
+            assert!(took < most, "{alert} took {took:?}, but its rule specifies {stated:?}");
         }
     }
 
@@ -363,7 +368,7 @@ impl MonitoredMesh {
         self.mesh.add_agent("late", "late", "[instance.late]\nservice = \"late\"\nport = 8080\n");
         self.mesh.net.part(&["late"], &SERVERS);
         self.wait_for_alerts("an agent is cut off", &["MeshAgentStale"]);
-        eventually("its certificate is late", life + SOON, || {
+        eventually("its certificate renewal is overdue", life + SOON, || {
             let late = "0 < mesh_agent_certificate_late_timestamp_seconds{node=\"late\"} < time()";
             self.run_query(late).pop()
         });
@@ -376,12 +381,15 @@ impl MonitoredMesh {
         let text = fs::read_to_string(&self.rules).unwrap();
         fs::write(&self.rules, text.replace("6 * 3600", "48 * 3600")).unwrap();
         self.prometheus.signal(Signal::HUP);
-        self.wait_for_alerts("servers' certificates near their end", &["MeshServerCertificateEnds"]);
+        self.wait_for_alerts("servers' certificates expire soon", &["MeshServerCertificateEnds"]);
         self.load.take().map(Load::stop);
         for name in ["ctl-2", "ctl-3"] {
             self.mesh.server_mut(name).kill();
         }
-        self.wait_for_alerts("two of three servers were killed", &["MeshNoQuorum", "MeshServerDown"]);
+        self.wait_for_alerts(
+            "two of three servers were killed",
+            &["MeshNoQuorum", "MeshServerDown"],
+        );
     }
 }
 

@@ -129,7 +129,7 @@ fn one_trace_spans_two_services() {
         }
         shop.join().unwrap();
     });
-    let told = eventually("all hops are told", Duration::from_secs(30), || {
+    let told = eventually("all hops are reported", Duration::from_secs(30), || {
         let told = collector.told();
         let retried = |one: &ReceivedSpan| one.service == "shop" && !one.span.events.is_empty();
         (told.len() >= 9 && told.iter().any(retried)).then_some(told)
@@ -138,16 +138,20 @@ fn one_trace_spans_two_services() {
     let of_trace: Vec<&ReceivedSpan> =
         told.iter().filter(|one| one.span.trace_id == again.span.trace_id).collect();
     assert_span_tree(&of_trace, again);
-    assert!(!format!("{told:?}").contains("secret"), "a query is told: {told:?}");
+    assert!(!format!("{told:?}").contains("secret"), "a query string was exported: {told:?}");
     check_slow_request_breakdown(mesh, &again.span.trace_id);
-    eventually("the callee's line is told of the same trace", Duration::from_secs(30), || {
-        let logged = collector.logged();
-        let of_trace = logged.iter().filter(|line| line.trace_id == again.span.trace_id);
-        let names = |line: &LogRecord| {
-            line.attributes.iter().any(|pair| pair.key == "mesh.dst" && pair.value.is_some())
-        };
-        of_trace.into_iter().any(names).then_some(())
-    });
+    eventually(
+        "the server-side access log record has the same trace id",
+        Duration::from_secs(30),
+        || {
+            let logged = collector.logged();
+            let of_trace = logged.iter().filter(|line| line.trace_id == again.span.trace_id);
+            let names = |line: &LogRecord| {
+                line.attributes.iter().any(|pair| pair.key == "mesh.dst" && pair.value.is_some())
+            };
+            of_trace.into_iter().any(names).then_some(())
+        },
+    );
 }
 
 /// Makes the host of `shop` also send its access log to the collector.
@@ -169,11 +173,15 @@ fn assert_span_tree(all: &[&ReceivedSpan], again: &ReceivedSpan) {
         all.iter().filter(|one| one.span.parent_span_id == parent).collect()
     };
     let is_server = |one: &ReceivedSpan| one.span.kind == 2;
-    let [first] = below(&[])[..] else { panic!("not one beginning: {all:?}") };
+    let [first] = below(&[])[..] else { panic!("expected exactly one root span: {all:?}") };
     assert_eq!((first.service.as_str(), is_server(first)), ("web", false));
-    let [second] = below(&first.span.span_id)[..] else { panic!("not one callee: {all:?}") };
+    let [second] = below(&first.span.span_id)[..] else {
+        panic!("expected exactly one server span: {all:?}")
+    };
     assert_eq!((second.service.as_str(), is_server(second)), ("shop", true));
-    let [third] = below(&second.span.span_id)[..] else { panic!("not one caller: {all:?}") };
+    let [third] = below(&second.span.span_id)[..] else {
+        panic!("expected exactly one client span: {all:?}")
+    };
     assert_eq!((third.service.as_str(), is_server(third)), ("shop", false));
     assert_eq!(third.span.span_id, again.span.span_id);
     let mut tries = below(&third.span.span_id);
@@ -223,7 +231,7 @@ fn stalled_collector_delays_no_request() {
     });
     sleep(Duration::from_secs(2));
     let seen = load.stop();
-    println!("measured: {} calls, the slowest took {:?}", seen.ok, seen.slowest);
+    println!("measured: {} requests, the slowest took {:?}", seen.ok, seen.slowest);
     assert!(seen.failed.is_empty(), "{:?}", seen.failed);
     assert!(seen.slowest < Duration::from_secs(1), "{:?}", seen.slowest);
     assert!(collector.told().is_empty());

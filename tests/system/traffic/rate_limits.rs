@@ -66,11 +66,11 @@ fn global_rate_limit_works_with_and_without_servers() {
     mesh.apply("mesh.toml", POLICY);
     mesh.wait_synced();
     let front = mesh.net.host("front").clone();
-    eventually("calls that no limit counts pass", LEASE, || {
+    eventually("requests without a limit pass", LEASE, || {
         (count_allowed(&front, "/") == 20).then_some(())
     });
     // The limits are new, so quotas are granted without waiting for old ones to expire.
-    eventually("with a server \"closed\" refuses none of these", LEASE / 2, || {
+    eventually("with a server \"closed\" rejects none of these", LEASE / 2, || {
         (count_allowed(&front, "/closed") == 20).then_some(())
     });
     let open = count_allowed(&front, "/open");
@@ -79,7 +79,7 @@ fn global_rate_limit_works_with_and_without_servers() {
     assert_quotas_add_up(&mesh);
 
     mesh.server_mut("ctl-1").kill();
-    eventually("without servers \"closed\" refuses all", LEASE * 3, || {
+    eventually("without servers \"closed\" rejects all", LEASE * 3, || {
         (count_allowed(&front, "/closed") == 0).then_some(())
     });
     assert_eq!(count_allowed(&front, "/open"), 20, "without servers there is no limit");
@@ -107,8 +107,8 @@ fn assert_rate_is_limited(front: &Host, when: &str) {
     let other = seen.failed.iter().find(|(_, what)| !what.starts_with("429 "));
     assert_eq!(other, None, "{when}");
     let rate = passed as f64 / took.as_secs_f64();
-    println!("measured: {when}, {rate:.1} calls a second pass of 300, 100 may");
-    assert!((97.0..=105.0).contains(&rate), "{when}, {rate:.1} calls a second pass");
+    println!("measured: {when}, {rate:.1} of 300 requests per second pass, the limit is 100");
+    assert!((97.0..=105.0).contains(&rate), "{when}, {rate:.1} requests per second pass");
 }
 
 /// Checks that the hosts' quotas add up to the whole limit.

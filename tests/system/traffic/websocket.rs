@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use mesh_tests::cluster::{Mesh, path};
 use mesh_tests::net::{Host, Net};
-use mesh_tests::process::{Process, CommandOutput, output};
+use mesh_tests::process::{CommandOutput, Process, output};
 use mesh_tests::{Needs, eventually, has, python, within};
 
 use crate::acquire_slot;
@@ -144,12 +144,14 @@ fn check_many_idle_connections(mesh: &Mesh, python: &Python, front: &Host) {
     let after = agents.map(resident_kib);
     let each = |at: usize| (after[at] - before[at]) as f64 / callers as f64;
     println!(
-        "measured: each of {callers} at rest takes {:.1} KiB at the caller's agent, {:.1} at the callee's",
+        "measured: each of {callers} idle connections takes {:.1} KiB at the caller's agent, {:.1} at the callee's",
         each(0),
         each(1)
     );
     client.kill();
-    eventually("none is open", Duration::from_secs(20), || (open_connections(mesh) == [0, 0]).then_some(()));
+    eventually("none is open", Duration::from_secs(20), || {
+        (open_connections(mesh) == [0, 0]).then_some(())
+    });
 }
 
 /// Returns the number of open WebSockets of `web` at the client-side and the server-side agent.
@@ -182,7 +184,7 @@ fn check_denied_connection_is_closed(mesh: &Mesh, python: &Python, front: &Host)
     });
     assert_eq!(open_connections(mesh), [1, 1]);
     mesh.apply("mesh.toml", &POLICY.replace("\"web\", ", ""));
-    eventually("it was ended", Duration::from_secs(10), || {
+    eventually("the connection is closed", Duration::from_secs(10), || {
         client.output().contains("ended None").then_some(())
     });
     assert_eq!(client.wait(Duration::from_secs(10)), Some(0), "{}", client.output());

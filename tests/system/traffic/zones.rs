@@ -61,16 +61,18 @@ fn requests_leave_their_zone_only_when_necessary() {
         by
     };
     let all_by = |name: &'static str| BTreeMap::from([(name, 40)]);
-    eventually("both are known, and the near one has all calls", Duration::from_secs(20), || {
-        (called() == all_by("near")).then_some(())
-    });
+    eventually(
+        "both instances are known, and the near one gets all requests",
+        Duration::from_secs(20),
+        || (called() == all_by("near")).then_some(()),
+    );
     drop(backends.remove("near"));
-    eventually("the far one has them", Duration::from_secs(20), || {
+    eventually("the far instance gets all requests", Duration::from_secs(20), || {
         (called() == all_by("far")).then_some(())
     });
     let near = mesh.net.host("near").clone();
     backends.insert("near", nginx(&mesh, &near, "near", 8081));
-    eventually("they are back in their zone", Duration::from_secs(20), || {
+    eventually("requests return to their zone", Duration::from_secs(20), || {
         (called() == all_by("near")).then_some(())
     });
 }

@@ -8,8 +8,8 @@ use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use super::SocketService;
-use crate::health::{ProbeResult, HealthUpdate};
-use crate::registry::{OutOfServiceChange, HostCommand};
+use crate::health::{HealthUpdate, ProbeResult};
+use crate::registry::{HostCommand, OutOfServiceChange};
 
 /// The timeout for one drain confirmation request.
 const DRAINED_WAIT: Duration = Duration::from_secs(4);
@@ -32,7 +32,11 @@ impl SocketService {
     ) -> Result<serde_json::Value, String> {
         let instances = self.host.borrow().meant(name)?;
         let (reply, answer) = oneshot::channel();
-        let word = HealthUpdate { instances: instances.clone(), tried: ProbeResult { good, output }, reply };
+        let word = HealthUpdate {
+            instances: instances.clone(),
+            tried: ProbeResult { good, output },
+            reply,
+        };
         let stopping = || "the agent is stopping".to_owned();
         self.words.send(word).await.map_err(|_| stopping())?;
         answer.await.map_err(|_| stopping())??;
@@ -57,7 +61,8 @@ impl SocketService {
             return Err(format!("{id} is in service, expected it to be drained first"));
         }
         let connected = self.board.status().server.is_some();
-        let known = connected && timeout(DRAINED_WAIT, self.drains.wait_for_confirmation()).await.unwrap_or(false);
+        let known = connected
+            && timeout(DRAINED_WAIT, self.drains.wait_for_confirmation()).await.unwrap_or(false);
         let meant = meant.iter().filter_map(|id| host.instances.get(id));
         let mut open: u64 = 0;
         for one in meant {

@@ -38,14 +38,17 @@ mod tests {
     #[test]
     fn only_root_agent_user_and_group_are_authorized() {
         let owner = SocketOwner { uid: 900, gid: Some(990) };
-        let ask =
-            |uid, gid| authorize(PeerCredentials { uid, gid }, owner, |uid, gid| uid == 1000 && gid == 990);
+        let ask = |uid, gid| {
+            authorize(PeerCredentials { uid, gid }, owner, |uid, gid| uid == 1000 && gid == 990)
+        };
         assert!(ask(0, 0).is_ok());
         assert!(ask(900, 900).is_ok());
         assert!(ask(1001, 990).is_ok(), "primary group");
         assert!(ask(1000, 1000).is_ok(), "listed member");
         assert!(ask(1001, 1001).is_err());
         let ungrouped = SocketOwner { uid: 900, gid: None };
-        assert!(authorize(PeerCredentials { uid: 1000, gid: 1000 }, ungrouped, |_, _| true).is_err());
+        assert!(
+            authorize(PeerCredentials { uid: 1000, gid: 1000 }, ungrouped, |_, _| true).is_err()
+        );
     }
 }

@@ -69,7 +69,7 @@ fn health_change_alone_gives_empty_diff() {
     let good = Specs::from([("a".parse().unwrap(), spec("a", "x", 1, Health::Passing))]);
     let bad = Specs::from([("a".parse().unwrap(), spec("a", "x", 1, Health::Critical))]);
     assert!(diff(&good, &bad).upsert.is_empty());
-    assert!(is_health_stale(&good, &bad), "but the stream tells it again");
+    assert!(is_health_stale(&good, &bad), "the stream must report the health again");
     assert!(!is_health_stale(&good, &good) && !is_health_stale(&good, &Specs::new()));
 }
 

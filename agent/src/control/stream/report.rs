@@ -137,10 +137,10 @@ mod tests {
         reports.start();
         reports.changed().await;
         assert_eq!(reports.health().len(), 1);
-        assert_eq!(reports.health().len(), 0, "told");
+        assert_eq!(reports.health().len(), 0, "already reported");
         registrations.send(1).unwrap();
         reports.changed().await;
-        assert_eq!(reports.health().len(), 1, "told again");
+        assert_eq!(reports.health().len(), 1, "reported again");
         reports.start();
         assert_eq!(reports.health().len(), 1, "another server");
     }

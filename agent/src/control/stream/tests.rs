@@ -5,7 +5,8 @@ use super::*;
 #[test]
 fn rejected_batch_forces_reconnect_unless_stale() {
     let (older, newer) = (Revision::new(1, 7), Revision::new(1, 8));
-    let other = BatchRejected::OtherBase { service: "db".parse().unwrap(), found: newer, held: older };
+    let other =
+        BatchRejected::OtherBase { service: "db".parse().unwrap(), found: newer, held: older };
     let cases = [
         (ApplyError::Refused(BatchRejected::Older { found: older, held: newer }), false),
         (ApplyError::Refused(BatchRejected::EpochNotFull { found: newer, held: 0 }), true),
@@ -20,7 +21,11 @@ fn rejected_batch_forces_reconnect_unless_stale() {
 #[test]
 fn backoff_grows_until_stream_is_healthy() {
     let refused = DisconnectReason::Refused(ApplyError::Trust(String::new()));
-    let cases = [(&DisconnectReason::Closed, true, 1), (&DisconnectReason::Closed, false, 6), (&refused, true, 6)];
+    let cases = [
+        (&DisconnectReason::Closed, true, 1),
+        (&DisconnectReason::Closed, false, 6),
+        (&refused, true, 6),
+    ];
     for (ended, greeted, want) in cases {
         assert_eq!(next_attempt(ended, greeted, 5), want, "{ended}, greeted: {greeted}");
     }

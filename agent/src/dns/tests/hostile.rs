@@ -14,7 +14,12 @@ async fn code(bytes: &[u8]) -> Option<u16> {
     let answer = sample::handler().answer(&sample::zone(), bytes, Transport::Udp).await?;
     let message = reader::read(&answer);
     assert_eq!(message.id.to_be_bytes()[..], bytes[..2]);
-    assert!(answer.len() <= bytes.len(), "{} bytes are told {}", bytes.len(), answer.len());
+    assert!(
+        answer.len() <= bytes.len(),
+        "a query of {} bytes got a response of {}",
+        bytes.len(),
+        answer.len()
+    );
     Some(message.code())
 }
 
@@ -38,7 +43,7 @@ async fn dns_truncated_queries_are_malformed_or_ignored() {
         assert_eq!(code(&whole[..len]).await, expected, "{len} bytes");
     }
     let longer = [&whole[..], &[0]].concat();
-    assert_eq!(code(&longer).await, MALFORMED, "a byte behind it");
+    assert_eq!(code(&longer).await, MALFORMED, "a trailing byte");
 }
 
 #[tokio::test]
@@ -131,7 +136,8 @@ async fn dns_zone_transfers_and_other_classes_are_refused() {
 #[tokio::test]
 async fn dns_responses_get_no_response() {
     assert_eq!(code(&with(orders(), 2, 0x81)).await, None);
-    let answer = sample::handler().answer(&sample::zone(), &orders(), Transport::Udp).await.unwrap();
+    let answer =
+        sample::handler().answer(&sample::zone(), &orders(), Transport::Udp).await.unwrap();
     assert_eq!(read(&answer), Err(QueryParseError::Silence));
 }
 
@@ -204,7 +210,7 @@ async fn dns_long_responses_are_trimmed_to_fit() {
             let message = reader::read(&answer);
             assert!(answer.len() <= room, "{} bytes for {room}", answer.len());
             assert!(!message.records[0].is_empty());
-            assert!(!message.is_cut(), "some are as good as all");
+            assert!(!message.is_cut(), "a subset of the instances is enough");
         }
     }
 }

@@ -1,6 +1,10 @@
 //! An independent parser for DNS responses, including compressed names. It panics on invalid input.
 //! `tests/fuzz` also includes it by path.
-#![allow(clippy::unwrap_used, unreachable_pub, reason = "two crates read by it, and fail by it")]
+#![allow(
+    clippy::unwrap_used,
+    unreachable_pub,
+    reason = "test parser shared by two crates; it fails by panicking"
+)]
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
@@ -39,7 +43,7 @@ pub fn read(bytes: &[u8]) -> Message {
     let mut at = 12;
     let word = |at: usize| u16::from_be_bytes([bytes[at], bytes[at + 1]]);
     let (id, flags) = (word(0), word(2));
-    assert_eq!(flags & 0x8000, 0x8000, "it is no answer");
+    assert_eq!(flags & 0x8000, 0x8000, "not a response");
     let question = (word(4) == 1).then(|| {
         let name = name(bytes, &mut at);
         at += 4;
@@ -48,7 +52,7 @@ pub fn read(bytes: &[u8]) -> Message {
     });
     let counts = [6, 8, 10].map(word);
     let records = counts.map(|count| (0..count).map(|_| record(bytes, &mut at)).collect());
-    assert_eq!(at, bytes.len(), "there is more behind it");
+    assert_eq!(at, bytes.len(), "trailing bytes");
     Message { id, flags, question, records }
 }
 
@@ -96,7 +100,7 @@ fn name(bytes: &[u8], at: &mut usize) -> String {
         let len = usize::from(bytes[here]);
         if len >= 0xc0 {
             let to = (len & 0x3f) << 8 | usize::from(bytes[here + 1]);
-            assert!(to < here, "a name points ahead");
+            assert!(to < here, "forward compression pointer");
             end = end.or(Some(here + 2));
             here = to;
             continue;

@@ -48,11 +48,11 @@ fn report_is_resent_on_each_stream_until_acknowledged() {
     let dir = tempfile::tempdir().unwrap();
     let outbox = Outbox::open(dir.path(), 3, UnixMillis(START));
     outbox.add(vec![], UnixMillis(START));
-    assert_eq!(sent(&outbox), [], "nothing was called");
+    assert_eq!(sent(&outbox), [], "there were no flows");
     outbox.add(calls(5), UnixMillis(START));
     assert_eq!(of(&sent(&outbox)), [(3, 1, 5)]);
     outbox.add(calls(6), UnixMillis(START + 5_000));
-    assert_eq!(of(&sent(&outbox)), [(3, 2, 6)], "what was sent does not change");
+    assert_eq!(of(&sent(&outbox)), [(3, 2, 6)], "a sent report must not change");
     outbox.start();
     assert_eq!(of(&sent(&outbox)), [(3, 1, 5), (3, 2, 6)]);
     taken(&outbox, 3, 1);

@@ -45,7 +45,7 @@ pub(super) async fn run(
     if let Some(user) = user
         && let Some((uid, gid)) = timeout(limit, credentials_for(user))
             .await
-            .map_err(|_| format!("nobody said within {limit:?} who {user} is"))??
+            .map_err(|_| format!("cannot resolve user {user} within {limit:?}"))??
     {
         // This also drops the agent's supplementary groups.
         prepared.uid(uid).gid(gid);
@@ -65,7 +65,7 @@ pub(super) async fn run(
         Err(_) => {
             // Reap the killed process, which is quick after SIGKILL.
             let _ = timeout(EXEC_REAP, group.child.wait()).await;
-            Err(format!("{command} did not end within {limit:?}"))
+            Err(format!("{command} did not exit within {limit:?}"))
         }
     }
 }
@@ -77,7 +77,7 @@ fn resolve_root_owned(command: &Path) -> Result<PathBuf, String> {
         let meta = std::fs::metadata(part).map_err(|why| why.to_string())?;
         if meta.uid() != 0 || meta.mode() & 0o022 != 0 {
             let part = part.display();
-            return Err(format!("{part} is not owned and writable by root alone, expected that"));
+            return Err(format!("{part} is not owned and writable by root alone"));
         }
     }
     Ok(real)
@@ -92,8 +92,7 @@ async fn credentials_for(user: &str) -> Result<Option<(u32, u32)>, String> {
     }
     if !own.is_root() {
         return Err(format!(
-            "it would run as the service's user {user}, which the agent may not become: have a timer of \
-             the service's own say how it is (`ttl`, and `mesh service pass`)"
+            "the check must run as the service's user {user}, which the agent may not become: use a `ttl` check, and run `mesh service pass` from the service's own timer"
         ));
     }
     let gid = primary_group(uid);

@@ -27,14 +27,15 @@ pub(super) async fn check(address: SocketAddr, service: &str) -> Result<String, 
         owner.lock().unwrap_or_else(PoisonError::into_inner).spawn(driver);
     });
     let path = Target::path("/grpc.health.v1.Health/Check");
-    let mut request = Request::new(Method::POST, path, SingleMessageBody(Some(encode_request(service))));
+    let mut request =
+        Request::new(Method::POST, path, SingleMessageBody(Some(encode_request(service))));
     request.fields.set(name::HOST, address.to_string().as_bytes());
     request.fields.set(name::CONTENT_TYPE, b"application/grpc");
     request.fields.set(name::TE, b"trailers");
     request.fields.set("user-agent", b"mesh-agent");
     let response = client.send(address, request).await.map_err(|why| why.to_string())?;
     if response.status != StatusCode::OK {
-        return Err(format!("HTTP {}, expected an answer of gRPC", response.status));
+        return Err(format!("HTTP {}, expected a gRPC response", response.status));
     }
     let (answer, trailers) = collect(response.body).await?;
     // A trailers-only response has its status in the headers.
@@ -68,7 +69,7 @@ async fn collect(mut body: RecvBody) -> Result<(Vec<u8>, Option<Fields>), String
     while let Some(part) = poll_fn(|cx| body.poll_part(cx)).await {
         match part.map_err(|why| why.to_string())? {
             Part::Data(more) if data.len() + more.len() <= BODY_BYTES_MAX => data.extend(more),
-            Part::Data(_) => return Err(format!("answer has over {BODY_BYTES_MAX} bytes")),
+            Part::Data(_) => return Err(format!("response exceeds {BODY_BYTES_MAX} bytes")),
             Part::Trailers(fields) => return Ok((data, Some(fields))),
         }
     }
@@ -89,14 +90,14 @@ fn interpret_response(answer: &[u8], status: &Fields, service: &str) -> Result<S
             let (code, said) = (String::from_utf8_lossy(code), String::from_utf8_lossy(said));
             return Err(format!("gRPC status {code}: {said}"));
         }
-        None => return Err("answer has no grpc-status".to_owned()),
+        None => return Err("response has no grpc-status".to_owned()),
     }
     // An uncompressed message: the prefix, then field 1 as a varint, which is omitted if it is 0.
     match answer {
         [0, _, _, _, _, 0x08, 1, ..] => Ok(format!("{what} is serving")),
         [0, _, _, _, _, 0x08, 2, ..] => Err(format!("{what} is not serving")),
-        [0, _, _, _, _, ..] => Err(format!("{what} does not say whether it serves")),
-        _ => Err("answer has no message".to_owned()),
+        [0, _, _, _, _, ..] => Err(format!("{what} has an unknown serving status")),
+        _ => Err("response has no message".to_owned()),
     }
 }
 
@@ -138,9 +139,9 @@ mod tests {
         let cases: &[Case<'_>] = &[
             ("serving", message(&[8, 1]), Some("0"), Ok("db is serving")),
             ("not serving", message(&[8, 2]), Some("0"), Err("db is not serving")),
-            ("unknown", message(&[]), Some("0"), Err("db does not say whether it serves")),
-            ("empty", vec![], Some("0"), Err("answer has no message")),
-            ("no status", message(&[8, 1]), None, Err("answer has no grpc-status")),
+            ("unknown", message(&[]), Some("0"), Err("db has an unknown serving status")),
+            ("empty", vec![], Some("0"), Err("response has no message")),
+            ("no status", message(&[8, 1]), None, Err("response has no grpc-status")),
             ("no such service", vec![], Some("5"), Err("the application does not know db")),
             (
                 "no health",

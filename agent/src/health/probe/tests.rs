@@ -12,7 +12,8 @@ fn target(address: SocketAddr, exec: Exec, more: &str) -> ProbeTarget {
     let (ip, port) = (address.ip(), address.port());
     let text = format!("[instance.a]\nservice = \"a\"\naddress = \"{ip}\"\nport = {port}\n{more}");
     let file = mesh_core::hostfile::parse("a.toml", &text).unwrap().remove(0);
-    let declared = DeclaredInstance { file, source: "a.toml".into(), exec, out: Default::default() };
+    let declared =
+        DeclaredInstance { file, source: "a.toml".into(), exec, out: Default::default() };
     ProbeTarget { declared: Arc::new(declared), cgroups: None }
 }
 
@@ -55,7 +56,7 @@ async fn http_passes_on_2xx_only() {
     let other = get("SSH-2.0-x\r\n").await;
     assert!(!other.good, "{other:?}");
     let silent = get("").await;
-    assert_eq!(silent, ProbeResult { good: false, output: "no answer within 500ms".to_owned() });
+    assert_eq!(silent, ProbeResult { good: false, output: "no response within 500ms".to_owned() });
 }
 
 #[tokio::test]
@@ -97,7 +98,7 @@ async fn exec_kills_the_whole_group_at_its_deadline() {
     let script = format!("(sleep 3; touch {}) & wait", mark.display());
     let started = Instant::now();
     let tried = run(&["/bin/sh", "-c", &script], 200, Exec::Allowed).await;
-    assert!(!tried.good && tried.output.contains("did not end within 200ms"), "{tried:?}");
+    assert!(!tried.good && tried.output.contains("did not exit within 200ms"), "{tried:?}");
     assert!(started.elapsed() < Duration::from_millis(2_900));
     tokio::time::sleep(Duration::from_millis(3_300)).await;
     assert!(!mark.exists(), "a child of the command outlived it");

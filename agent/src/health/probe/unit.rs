@@ -11,16 +11,18 @@ use mesh_net::telemetry::Chain;
 ///
 /// This is deliberately synchronous, because reading one line from cgroupfs takes microseconds.
 pub(super) fn check_running(root: Option<&Path>, unit: Option<&str>) -> Result<String, String> {
-    let root = root.ok_or("no cgroup v2 tree is mounted, so nobody can tell whether it runs")?;
+    let root = root.ok_or("cannot check the unit because no cgroup v2 tree is mounted")?;
     let unit = unit.ok_or("the instance names no unit")?;
     let path: UnitPath = unit.parse().map_err(|why| Chain(&why).to_string())?;
     let events = root.join(path.as_str().trim_start_matches('/')).join("cgroup.events");
     match std::fs::read_to_string(&events) {
-        Ok(said) if said.lines().any(|line| line == "populated 1") => Ok(format!("{unit} runs")),
-        Ok(_) => Err(format!("{unit} does not run")),
+        Ok(said) if said.lines().any(|line| line == "populated 1") => {
+            Ok(format!("{unit} is running"))
+        }
+        Ok(_) => Err(format!("{unit} is not running")),
         // A stopped unit has no cgroup, and that of a unit that is stopping cannot be read.
         Err(why) if why.kind() == io::ErrorKind::NotFound || why.raw_os_error() == Some(ENODEV) => {
-            Err(format!("{unit} does not run"))
+            Err(format!("{unit} is not running"))
         }
         Err(why) => Err(format!("cannot read {}: {why}", events.display())),
     }
@@ -48,12 +50,12 @@ mod tests {
     fn a_unit_runs_while_its_cgroup_has_processes() {
         let root = tempfile::tempdir().unwrap();
         let runs = |unit: &str| check_running(Some(root.path()), Some(unit));
-        assert_eq!(runs("web.service"), Err("web.service does not run".to_owned()));
+        assert_eq!(runs("web.service"), Err("web.service is not running".to_owned()));
         let cgroup = root.path().join("system.slice/web.service");
         std::fs::create_dir_all(&cgroup).unwrap();
         let events = cgroup.join("cgroup.events");
         std::fs::write(&events, "populated 1\nfrozen 0\n").unwrap();
-        assert_eq!(runs("web.service"), Ok("web.service runs".to_owned()));
+        assert_eq!(runs("web.service"), Ok("web.service is running".to_owned()));
         assert!(runs("/system.slice/web.service").is_ok());
         std::fs::write(&events, "populated 0\nfrozen 0\n").unwrap();
         assert!(runs("web.service").is_err());

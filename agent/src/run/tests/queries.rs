@@ -1,7 +1,9 @@
 //! Remote queries from operators to an agent, through a server.
 
 use mesh_core::api::{ProxyView, Report};
-use mesh_core::query::{QueryV1, ResponsePart, AgentQuery, TapFilter, QueryResponseV1, CancelQueryV1};
+use mesh_core::query::{
+    AgentQuery, CancelQueryV1, QueryResponseV1, QueryV1, ResponsePart, TapFilter,
+};
 use mesh_core::stream::ToAgent;
 
 use super::*;
@@ -35,15 +37,21 @@ async fn agent_responds_to_queries_without_leaking_secrets() {
     agent.until("certificate of web", |status| status.leaves.contains_key(&web)).await;
     let service = "web".parse().unwrap();
     let filter = TapFilter::of(service);
-    seen(&server).questions =
-        vec![query(1, AgentQuery::Proxy), query(2, AgentQuery::Report), query(3, AgentQuery::Tap(filter))];
-    until(&server, "answers", |seen| [1, 2].iter().all(|id| query_response(seen, *id).is_some())).await;
-    until(&server, "a sign that calls are seen", |seen| {
-        let begun = |told: &QueryResponseV1| told.id == 3 && matches!(told.part, ResponsePart::Calls(_));
+    seen(&server).questions = vec![
+        query(1, AgentQuery::Proxy),
+        query(2, AgentQuery::Report),
+        query(3, AgentQuery::Tap(filter)),
+    ];
+    until(&server, "answers", |seen| [1, 2].iter().all(|id| query_response(seen, *id).is_some()))
+        .await;
+    until(&server, "the first tap message", |seen| {
+        let begun =
+            |told: &QueryResponseV1| told.id == 3 && matches!(told.part, ResponsePart::Calls(_));
         seen.told.iter().any(begun)
     })
     .await;
-    let view: ProxyView = serde_json::from_slice(&query_response(&seen(&server), 1).unwrap()).unwrap();
+    let view: ProxyView =
+        serde_json::from_slice(&query_response(&seen(&server), 1).unwrap()).unwrap();
     assert_eq!((view.node.as_str(), view.revision), ("web-7", REVISION));
     let report = query_response(&seen(&server), 2).unwrap();
     let Report { files } = serde_json::from_slice(&report).unwrap();

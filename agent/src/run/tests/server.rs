@@ -14,7 +14,7 @@ use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use mesh_core::api::{
-    AddressRequest, ApiError, EnrolResponse, EnrolRequest, IssueRequest, LeafResponse, Ready,
+    AddressRequest, ApiError, EnrolRequest, EnrolResponse, IssueRequest, LeafResponse, Ready,
     RenewRequest, SyncRequest, WriteResponse,
 };
 use mesh_core::catalog::{Health, Instance, InstanceSpec};
@@ -89,7 +89,8 @@ impl Server {
         let config = server_config(identity, ca.trust(), auth, &[b"h2"]).unwrap();
         let acceptor = TlsAcceptor::from(config);
         let seen: Arc<Mutex<ServerLog>> = Arc::default();
-        let world = FakeServerState { ca: ca.clone(), seen: seen.clone(), address: address.to_string() };
+        let world =
+            FakeServerState { ca: ca.clone(), seen: seen.clone(), address: address.to_string() };
         let task = tokio::spawn(async move {
             // This is dropped with the server, which closes its connections.
             let mut connections = tokio::task::JoinSet::new();

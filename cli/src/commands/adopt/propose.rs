@@ -33,7 +33,9 @@ impl Observations {
             let Some(unit) = one.unit.as_deref().filter(|unit| is_application(unit)) else {
                 continue;
             };
-            if self.listeners.len() < OBSERVATIONS_MAX && !EXCLUDED_PORTS.contains(&one.local.port()) {
+            if self.listeners.len() < OBSERVATIONS_MAX
+                && !EXCLUDED_PORTS.contains(&one.local.port())
+            {
                 self.listeners.insert((unit.to_owned(), one.local.port()));
             }
         }
@@ -104,7 +106,8 @@ pub(super) fn propose(
         // A unit that listens on several ports becomes several services.
         let name = if services.contains_key(&first) { format!("{first}-{port}") } else { first };
         by_port.insert(*port, name.clone());
-        let service = LocalService { unit, is_known: false, port: Some(*port), calls: BTreeSet::new() };
+        let service =
+            LocalService { unit, is_known: false, port: Some(*port), calls: BTreeSet::new() };
         services.insert(name, service);
     }
     // A unit without a listener can only be recognized by its name.
@@ -143,10 +146,12 @@ fn service_name(unit: &str) -> String {
     if name.is_empty() { "unnamed".to_owned() } else { name }
 }
 
-fn render_host_file(services: &BTreeMap<String, LocalService<'_>>, taken: &BTreeSet<u16>) -> String {
+fn render_host_file(
+    services: &BTreeMap<String, LocalService<'_>>, taken: &BTreeSet<u16>,
+) -> String {
     let mut free = (FIRST_PORT..=u16::MAX).filter(|port| !taken.contains(port));
     let mut out =
-        "# /etc/mesh/services.d/host.toml: what this host runs, as it was seen.\n".to_owned();
+        "# /etc/mesh/services.d/host.toml: the services observed on this host.\n".to_owned();
     for (name, LocalService { unit, is_known, port, calls }) in services {
         let upstream = |callee: &String| {
             let port = free.next()?;
@@ -154,15 +159,17 @@ fn render_host_file(services: &BTreeMap<String, LocalService<'_>>, taken: &BTree
         };
         let upstreams: String = calls.iter().filter_map(upstream).collect();
         if *is_known {
-            out +=
-                &format!("\n# {name} is of the mesh already. It also calls, for its upstreams:\n");
+            out += &format!("\n# {name} is already in the mesh. Add these to its upstreams:\n");
             upstreams.lines().for_each(|line| out += &format!("# {line}\n"));
             continue;
         }
         out += &format!("\n[instance.{name}]\nservice = \"{name}\"\n");
         match port {
             Some(port) => out += &format!("port = {port}\n"),
-            None => out += "port = 9 # it was not seen to listen: it only calls\n",
+            None => {
+                out +=
+                    "port = 9 # placeholder: no listener was observed, only outbound connections\n"
+            }
         }
         out += &format!("unit = {}\n", toml::Value::from(*unit));
         if !upstreams.is_empty() {
@@ -173,13 +180,14 @@ fn render_host_file(services: &BTreeMap<String, LocalService<'_>>, taken: &BTree
 }
 
 fn render_policy_file(
-    services: &BTreeMap<String, LocalService<'_>>, outside: &BTreeMap<String, SocketAddr>, seen: &Observations,
-    by_port: &BTreeMap<u16, String>,
+    services: &BTreeMap<String, LocalService<'_>>, outside: &BTreeMap<String, SocketAddr>,
+    seen: &Observations, by_port: &BTreeMap<u16, String>,
 ) -> String {
-    let mut out = "# For `mesh apply`: who was seen to call whom, and nobody else.\n".to_owned();
+    let mut out =
+        "# For `mesh apply`: allows only the connections that were observed.\n".to_owned();
     for (name, at) in outside {
         out += &format!(
-            "\n# Outside of the mesh, until its host joins.\n[external.{name}]\nhosts = [\"{at}\"]\n"
+            "\n# External until its host joins the mesh.\n[external.{name}]\nhosts = [\"{at}\"]\n"
         );
     }
     let mut callers: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
@@ -199,7 +207,7 @@ fn render_policy_file(
         .collect();
     if !others.is_empty() {
         out += &format!(
-            "\n# Called from other hosts too: `mesh adopt` there tells by whom.\n{}",
+            "\n# Also called from other hosts: run `mesh adopt` there to identify the callers.\n{}",
             others.concat()
         );
     }
@@ -261,10 +269,9 @@ mod tests {
             socket_of("ssh.service", "10.0.0.7:22", "10.0.0.8:50001"),
         ];
         let proposal = checked_proposal(&listening, &connected);
-        let host = "\
-[instance.batch]
+        let host = "[instance.batch]
 service = \"batch\"
-port = 9 # it was not seen to listen: it only calls
+port = 9 # placeholder: no listener was observed, only outbound connections
 unit = \"/system.slice/batch.service\"
 upstreams = [
     { service = \"at-10-0-0-9-6379\", listen = \"127.0.0.1:9002\" },
@@ -292,8 +299,7 @@ upstreams = [
 ]
 ";
         assert_eq!(proposal.host.split_once("\n\n").map(|parts| parts.1), Some(host));
-        let policy = "\
-# Outside of the mesh, until its host joins.
+        let policy = "# External until its host joins the mesh.
 [external.at-10-0-0-9-6379]
 hosts = [\"10.0.0.9:6379\"]
 
@@ -306,7 +312,7 @@ from = [\"nginx\"]
 [[allow.sql]]
 from = [\"orders\"]
 
-# Called from other hosts too: `mesh adopt` there tells by whom.
+# Also called from other hosts: run `mesh adopt` there to identify the callers.
 #   nginx from 10.0.0.8
 ";
         assert_eq!(proposal.policy.split_once("\n\n").map(|parts| parts.1), Some(policy));
@@ -328,8 +334,7 @@ from = [\"orders\"]
         let known = [(at(80), "pages"), (at(8080), "shop")].map(|(at, name)| (at, name.to_owned()));
         let own = BTreeSet::from([at(0).ip()]);
         let Proposal { host, policy } = propose(&seen, &own, &known.into());
-        let want = "\
-[instance.new]
+        let want = "[instance.new]
 service = \"new\"
 port = 90
 unit = \"/system.slice/new.service\"
@@ -337,10 +342,10 @@ upstreams = [
     { service = \"pages\", listen = \"127.0.0.1:9001\" },
 ]
 
-# pages is of the mesh already. It also calls, for its upstreams:
+# pages is already in the mesh. Add these to its upstreams:
 #     { service = \"new\", listen = \"127.0.0.1:9002\" },
 
-# shop is of the mesh already. It also calls, for its upstreams:
+# shop is already in the mesh. Add these to its upstreams:
 #     { service = \"new\", listen = \"127.0.0.1:9003\" },
 ";
         assert_eq!(host.split_once("\n\n").map(|parts| parts.1), Some(want));

@@ -12,7 +12,7 @@ use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use super::args::AdoptArgs;
-use super::propose::{Proposal, Observations, propose};
+use super::propose::{Observations, Proposal, propose};
 use crate::context::Context;
 use crate::error::CliError;
 use crate::output::note;
@@ -32,9 +32,10 @@ pub(crate) async fn run(context: &Context, args: AdoptArgs) -> Result<(), CliErr
     };
     let until = Instant::now() + Duration::from_secs(60 * u64::from(args.minutes));
     if args.minutes > 0 {
-        note(&format!("looking for {} min; nothing is changed", args.minutes));
+        note(&format!("observing for {} min; nothing will be changed", args.minutes));
     }
-    let (mut seen, mut own, mut missed) = (Observations::default(), BTreeSet::<IpAddr>::new(), false);
+    let (mut seen, mut own, mut missed) =
+        (Observations::default(), BTreeSet::<IpAddr>::new(), false);
     loop {
         match looking.list_sockets(context).await {
             Ok(HostSockets { listening, connected }) => {
@@ -45,7 +46,7 @@ pub(crate) async fn run(context: &Context, args: AdoptArgs) -> Result<(), CliErr
             // The agent or its server may restart meanwhile. Keep what has been observed so far.
             Err(why) if !own.is_empty() => {
                 if !std::mem::replace(&mut missed, true) {
-                    note(&format!("nothing is seen for now: {why}"));
+                    note(&format!("cannot list sockets at the moment: {why}"));
                 }
             }
             Err(why) => return Err(why),
@@ -57,25 +58,25 @@ pub(crate) async fn run(context: &Context, args: AdoptArgs) -> Result<(), CliErr
     }
     let Proposal { host, policy } = propose(&seen, &own, &known);
     if !host.contains("[instance.") {
-        let hint = if args.host.is_none() { "; as root all are seen" } else { "" };
-        note(&format!("no systemd unit was seen that listens or calls somebody{hint}"));
+        let hint = if args.host.is_none() { "; run as root to see all units" } else { "" };
+        note(&format!("found no systemd unit that listens or opens connections{hint}"));
     }
     if let Some(dir) = &args.out {
-        std::fs::create_dir_all(dir).map_err(|why| CliError::file("make", dir, why))?;
+        std::fs::create_dir_all(dir).map_err(|why| CliError::file("create", dir, why))?;
         write(&dir.join(HOST_FILE), &host)?;
         write(&dir.join(POLICY_FILE), &policy)?;
         let value = json!({ "host": dir.join(HOST_FILE), "policy": dir.join(POLICY_FILE) });
         return context.output.show(&value, || {
             format!(
-                "{HOST} and {POLICY} are in {0}: look at them, then mesh lint {0}",
+                "wrote {HOST_FILE} and {POLICY_FILE} to {0}: review them, then run mesh lint {0}",
                 dir.display()
             )
         });
     }
     let value = json!({ "host": host, "policy": policy });
-    context
-        .output
-        .show(&value, || format!("{}\n{host}\n{}\n{policy}", file_separator(HOST_FILE), file_separator(POLICY_FILE)))
+    context.output.show(&value, || {
+        format!("{}\n{host}\n{}\n{policy}", file_separator(HOST_FILE), file_separator(POLICY_FILE))
+    })
 }
 
 /// Where the socket list comes from.
@@ -92,7 +93,7 @@ impl SocketSource<'_> {
             Self::Afar(host) => context.client()?.node_sockets(host).await.map_err(|why| {
                 match CliError::from(why) {
                     CliError::Refused(text) => CliError::Refused(format!(
-                        "{text}\n  hint: where no agent runs yet, run `mesh adopt` on the host itself"
+                        "{text}\n  hint: if the host has no agent yet, run `mesh adopt` on the host itself"
                     )),
                     other => other,
                 }

@@ -8,7 +8,8 @@ use crate::output::table;
 /// Formats the entries, one per row.
 pub(super) fn audit(log: &AuditResponse) -> String {
     if log.head.number == 0 {
-        return "nothing is in this log yet; it begins with feature level 2, when every server speaks it".to_owned();
+        return "the audit log is empty; it starts once every server supports feature level 2"
+            .to_owned();
     }
     let rows = log.entries.iter().map(|entry| {
         vec![
@@ -38,10 +39,10 @@ pub(super) fn audit_verified(log: &AuditResponse) -> String {
     let AuditResponse { dropped, head, .. } = log;
     let older = match dropped.number {
         0 => String::new(),
-        number => format!("; entries 1 to {number} were dropped, as the oldest are"),
+        number => format!("; entries 1 to {number} were dropped by retention"),
     };
     let from = (dropped.number + 1).min(head.number);
-    format!("entries {from} to {} are as they were written{older}\n{head}", head.number)
+    format!("entries {from} to {} are intact{older}\n{head}", head.number)
 }
 
 #[cfg(test)]
@@ -61,10 +62,10 @@ NO  WHEN                  BY            REQUEST           WHAT             TARGE
     #[test]
     fn verified_log_shows_range_and_head_hash() {
         let log = samples::audit();
-        let want = "entries 8 to 9 are as they were written; entries 1 to 7 were dropped, as the oldest are\n9:";
+        let want = "entries 8 to 9 are intact; entries 1 to 7 were dropped by retention\n9:";
         let text = audit_verified(&log);
         assert!(text.starts_with(want) && text.ends_with(&log.head.hash.to_string()), "{text}");
         let whole = AuditResponse { dropped: mesh_core::audit::ChainPosition::BEGIN, ..log };
-        assert!(audit_verified(&whole).starts_with("entries 1 to 9 are as they were written\n9:"));
+        assert!(audit_verified(&whole).starts_with("entries 1 to 9 are intact\n9:"));
     }
 }

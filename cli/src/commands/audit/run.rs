@@ -42,7 +42,8 @@ async fn check(context: &Context, args: &AuditVerifyArgs) -> Result<(), CliError
         Some(path) => read_exported_log(path)?,
         None => fetch_log(context, args.of).await?,
     };
-    verify_log(&log, args.expect).map_err(|why| CliError::Refused(format!("the audit log: {why}")))?;
+    verify_log(&log, args.expect)
+        .map_err(|why| CliError::Refused(format!("audit log verification failed: {why}")))?;
     let AuditResponse { dropped, head, .. } = &log;
     let value = serde_json::json!({
         "ok": true, "dropped": dropped, "head": head, "entries": log.entries.len(),
@@ -59,11 +60,11 @@ fn verify_log(log: &AuditResponse, expect: Option<ChainPosition>) -> Result<(), 
         Some(found) if found == expect => Ok(()),
         Some(_) => Err(ChainError::Other(expect.number).to_string()),
         None if expect.number < log.dropped.number => Err(format!(
-            "entry {} was dropped since, as the oldest are: nothing tells whether it was the same",
+            "entry {} has been dropped by retention, so it cannot be compared",
             expect.number
         )),
         None => Err(format!(
-            "it ends with entry {}, and had entry {} before",
+            "the log ends at entry {}, but it previously contained entry {}",
             log.head.number, expect.number
         )),
     }
@@ -131,9 +132,9 @@ mod tests {
             assert_eq!(verify_log(&log, good), Ok(()), "{good:?}");
         }
         let cases = [
-            (mark(8, log.head), "entry 8 is not the one that was"),
-            (mark(3, log.head), "entry 3 was dropped since"),
-            (mark(10, log.head), "it ends with entry 9, and had entry 10"),
+            (mark(8, log.head), "entry 8 does not match the expected hash"),
+            (mark(3, log.head), "entry 3 has been dropped"),
+            (mark(10, log.head), "the log ends at entry 9, but it previously contained entry 10"),
         ];
         for (expect, want) in cases {
             let why = verify_log(&log, Some(expect)).unwrap_err();

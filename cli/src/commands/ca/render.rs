@@ -14,7 +14,7 @@ pub(super) fn ca(status: &CaStatus, now: UnixMillis) -> String {
     parts.extend(status.rotation.as_ref().map(|rotation| rotation_progress(status, rotation, now)));
     parts.extend(status.former.iter().map(|former| {
         format!(
-            "rotation {} is retiring: hosts that were off may come back until {} ({})",
+            "rotation {} is retiring: hosts that were offline can reconnect until {} ({})",
             former.number,
             former.until,
             relative(former.until, now)
@@ -22,13 +22,12 @@ pub(super) fn ca(status: &CaStatus, now: UnixMillis) -> String {
     }));
     parts.extend(status.request.as_ref().map(|request| {
         format!(
-            "an anchor waits for its certificate since {}: `mesh ca import FILE`, or `mesh ca csr` \
-             for a new request",
+            "a new root CA has been waiting for its certificate since {}: run `mesh ca import FILE`, or `mesh ca csr` for a new CSR",
             request.at
         )
     }));
     if status.rotation.is_none() && status.former.is_empty() {
-        parts.push("no rotation is under way".to_owned());
+        parts.push("no rotation is in progress".to_owned());
     }
     let warnings: Vec<String> =
         status.warnings.iter().map(|text| format!("{} {}", red("×"), sanitize(text))).collect();
@@ -50,21 +49,23 @@ fn certificates(status: &CaStatus, now: UnixMillis) -> String {
         ]
     };
     let own = status.anchor.issuer.as_str();
-    let anchor = row(&status.anchor, "anchor");
+    let anchor = row(&status.anchor, "root CA");
     let below = status.intermediates.iter().map(|cert| {
         let mut row = row(cert, &cert.what);
         if cert.issuer == status.anchor.subject {
-            row[3] = "the anchor".to_owned();
+            row[3] = "root CA".to_owned();
         }
         row
     });
-    let former = status.former.iter().map(|former| row(&former.anchor, "former anchor"));
+    let former = status.former.iter().map(|former| row(&former.anchor, "retired root CA"));
     let rows = [anchor].into_iter().chain(below).chain(former);
-    let text = table(&["CERTIFICATE", "ENDS", "", "SIGNED BY", "SHA-256"], rows);
+    let text = table(&["CERTIFICATE", "EXPIRES", "", "SIGNED BY", "SHA-256"], rows);
     match own == status.anchor.subject {
         true => text,
         false => {
-            format!("{text}\n\nthe anchor is signed by {own}, which nobody in the mesh trusts")
+            format!(
+                "{text}\n\nthe root CA is signed by {own}, which the mesh itself does not trust"
+            )
         }
     }
 }
@@ -72,7 +73,7 @@ fn certificates(status: &CaStatus, now: UnixMillis) -> String {
 fn rotation_progress(status: &CaStatus, rotation: &RotationInfo, now: UnixMillis) -> String {
     let what = scope_name(rotation.scope);
     let mut lines = vec![format!(
-        "rotation {} of {what}, begun {} by {}: {} since {}",
+        "rotation {} of {what}, started {} by {}: {} since {}",
         rotation.number,
         relative(rotation.staged_at, now),
         sanitize(&rotation.by),
@@ -83,29 +84,35 @@ fn rotation_progress(status: &CaStatus, rotation: &RotationInfo, now: UnixMillis
         rotation.waiting.iter().map(|node| format!("  {}: {}", node.node, sanitize(&node.why)));
     if rotation.waiting_count > 0 {
         let many = usize::try_from(rotation.waiting_count).unwrap_or(usize::MAX);
-        lines.push(format!("waits for {}:", count(many, "node")));
+        lines.push(format!("waiting for {}:", count(many, "node")));
         lines.extend(waits);
         if rotation.waiting_count > rotation.waiting.len() as u64 {
             lines.push("  ...".to_owned());
         }
-        lines.push(format!("to go on without: `mesh ca rotate --force {}`", rotation.number));
+        lines.push(format!(
+            "to continue without them: `mesh ca rotate --force {}`",
+            rotation.number
+        ));
     }
     if let Some(until) = rotation.until {
         lines.push(format!(
-            "leaves of the CA before may last until {until} ({}): it waits for that",
+            "waiting for the old CA's leaf certificates to expire at {until} ({})",
             relative(until, now)
         ));
     }
     if rotation.missing.count > 0 {
-        let verb =
-            if rotation.phase == "staged" { "away, not waited for" } else { "went on without" };
+        let verb = if rotation.phase == "staged" {
+            "offline, not waited for"
+        } else {
+            "continued without"
+        };
         lines.push(format!("{verb}: {}", names(&rotation.missing)));
     }
     if rotation.phase != "active" {
         lines.push(format!("to undo it: `mesh ca rotate --abort {}`", rotation.number));
     } else if rotation.scope == Scope::Root {
         let days = coarse(status.grace_seconds.saturating_mul(1000));
-        lines.push(format!("hosts that are off may come back for {days} after that"));
+        lines.push(format!("offline hosts can reconnect for {days} after that"));
     }
     lines.join("\n")
 }
@@ -121,25 +128,25 @@ pub(super) fn plan(status: &CaStatus, scope: Scope, now: UnixMillis) -> String {
     let mut steps = match scope {
         Scope::Root => vec![
             format!(
-                "staged        a new anchor is made, the old one signs it; {live} must trust both"
+                "staged        a new root CA is created and signed by the old one; {live} must trust both"
             ),
-            "acknowledged  all of them do".to_owned(),
-            "active        the new anchor signs; hosts renew by themselves".to_owned(),
+            "acknowledged  all of them trust both".to_owned(),
+            "active        the new root CA signs; hosts renew automatically".to_owned(),
             format!(
-                "retiring      {leaf} later, when no old leaf is left: the old anchor is trusted no more"
+                "retiring      {leaf} later, when all old leaf certificates have expired: the old root CA is no longer trusted"
             ),
             format!(
-                "done          {grace} after that: until then hosts that were off come back by themselves"
+                "done          {grace} after that: until then, hosts that were offline reconnect automatically"
             ),
         ],
         Scope::Intermediates => vec![
-            "active        new intermediates sign, below the same anchor; nobody has to learn of it"
+            "active        new intermediates sign, under the same root CA; trust bundles do not change"
                 .to_owned(),
-            format!("done          {leaf} later, when no leaf of the old ones is left"),
+            format!("done          {leaf} later, when all leaf certificates of the old ones have expired"),
         ],
     };
     if scope == Scope::Root && status.away.count > 0 {
-        steps.push(format!("\naway, not waited for: {}", names(&status.away)));
+        steps.push(format!("\noffline, not waited for: {}", names(&status.away)));
     }
     steps.join("\n")
 }
@@ -148,24 +155,18 @@ pub(super) fn plan(status: &CaStatus, scope: Scope, now: UnixMillis) -> String {
 pub(super) fn replacement(status: &CaStatus) -> String {
     let live = count(usize::try_from(status.live).unwrap_or(usize::MAX), "live node");
     let away = match status.away.count {
-        0 => "nobody".to_owned(),
+        0 => "none".to_owned(),
         _ => names(&status.away),
     };
     format!(
-        "a new anchor takes the place of {} at once, and nobody is waited for:\n\
-         live     {live}: each gets new certificates within a minute; until then calls between hosts fail, and every \
-         connection of before is closed\n\
-         away     {away}: back by themselves, but whoever has the old keys can pose as a server to them until then\n\
-         people   `mesh token renew` for each API token, new tokens for who is to join, and the new ca.pem \
-         where the old one lies: all of them name the old anchor\n\
-         not done the key-encryption key stays. Whoever has that and a backup has the new keys too",
+        "a new root CA replaces {} immediately, without waiting for any node:\nlive     {live}: each gets new certificates within a minute; until then traffic between hosts fails, and all existing connections are closed\noffline  {away}: they reconnect automatically, but until then anyone with the old keys can impersonate a server to them\nto do    run `mesh token renew` for each API token, create new join tokens, and replace every copy of ca.pem: all of these refer to the old root CA\nnot done the key-encryption key is unchanged. Anyone who has it and a backup also has the new keys",
         status.anchor.fingerprint
     )
 }
 
 fn scope_name(scope: Scope) -> &'static str {
     match scope {
-        Scope::Root => "the anchor",
+        Scope::Root => "the root CA",
         Scope::Intermediates => "the intermediates",
     }
 }
@@ -190,19 +191,18 @@ mod tests {
 
     #[test]
     fn rotation_status_lists_waiting_nodes_and_options() {
-        let want = "\
-CERTIFICATE  ENDS                           SIGNED BY   SHA-256
-anchor       2027-11-22T17:01:01Z  in 365d  itself      a0a0
-server       2027-05-23T17:01:01Z  in 182d  the anchor  b1b1
+        let want = "CERTIFICATE  EXPIRES                        SIGNED BY  SHA-256
+root CA      2027-11-22T17:01:01Z  in 365d  itself     a0a0
+server       2027-05-23T17:01:01Z  in 182d  root CA    b1b1
 
-rotation 3 of the anchor, begun 1h ago by token:root: staged since 2026-11-22T16:01:01Z
-waits for 1 node:
-  web-7: it has 1.38 in force, and 1.42 tells of the anchor
-to go on without: `mesh ca rotate --force 3`
-away, not waited for: db-1 and 1 more
+rotation 3 of the root CA, started 1h ago by token:root: staged since 2026-11-22T16:01:01Z
+waiting for 1 node:
+  web-7: it has applied 1.38, and 1.42 adds the root CA
+to continue without them: `mesh ca rotate --force 3`
+offline, not waited for: db-1 and 1 more
 to undo it: `mesh ca rotate --abort 3`
 
-× the anchor of the CA ends";
+× the root CA expires";
         let mut status = samples::ca();
         let shown = ca(&status, NOW).replace("\u{1b}[31m", "").replace("\u{1b}[0m", "");
         assert_eq!(shown, want);
@@ -212,8 +212,8 @@ to undo it: `mesh ca rotate --abort 3`
             vec![WaitingNode { node: "a".parse().unwrap(), why: "\u{7}".to_owned() }];
         rotation.until = Some(NOW.plus(3_600_000));
         let active = ca(&status, NOW);
-        assert!(active.contains("(in 1h): it waits for that"), "{active}");
-        assert!(active.contains("went on without: db-1"), "{active}");
+        assert!(active.contains("to expire at 2026-11-22T18:01:01Z (in 1h)"), "{active}");
+        assert!(active.contains("continued without: db-1"), "{active}");
         assert!(!active.contains("--abort") && !active.contains('\u{7}'), "{active}");
     }
 
@@ -222,18 +222,18 @@ to undo it: `mesh ca rotate --abort 3`
         let mut status = samples::ca();
         let text = replacement(&status);
         for part in
-            ["takes the place of a0a0 at once", "2 live nodes: each", "db-1 and 1 more: back"]
+            ["replaces a0a0 immediately", "2 live nodes: each", "db-1 and 1 more: they reconnect"]
         {
             assert!(text.contains(part), "{part}: {text}");
         }
         status.away = MissingNodes::default();
-        assert!(replacement(&status).contains("away     nobody:"));
+        assert!(replacement(&status).contains("offline  none:"));
     }
 
     #[test]
     fn plan_lists_phases_and_affected_nodes() {
         let mut status = samples::ca();
-        assert!(plan(&status, Scope::Root, NOW).starts_with("rotation 3 of the anchor"));
+        assert!(plan(&status, Scope::Root, NOW).starts_with("rotation 3 of the root CA"));
         status.rotation = None;
         let text = plan(&status, Scope::Root, NOW);
         for part in ["2 live nodes must trust both", "retiring      24h later", "90d after", "db-1"]
@@ -241,10 +241,10 @@ to undo it: `mesh ca rotate --abort 3`
             assert!(text.contains(part), "{part}: {text}");
         }
         let text = plan(&status, Scope::Intermediates, NOW);
-        assert!(text.contains("below the same anchor") && !text.contains("db-1"), "{text}");
-        assert!(ca(&status, NOW).contains("no rotation is under way"));
+        assert!(text.contains("under the same root CA") && !text.contains("db-1"), "{text}");
+        assert!(ca(&status, NOW).contains("no rotation is in progress"));
         status.anchor.issuer = "CN=Corporate Root".to_owned();
         let text = ca(&status, NOW);
-        assert!(text.contains("signed by CN=Corporate Root, which nobody in the mesh trusts"));
+        assert!(text.contains("signed by CN=Corporate Root, which the mesh itself does not trust"));
     }
 }

@@ -49,11 +49,11 @@ async fn rotate(context: &Context, args: CaRotateArgs) -> Result<(), CliError> {
         }
         (_, Some(number), _) => {
             let answer = client.step_ca(&step(number, CaStepAction::Force)).await?;
-            print_rotation(context, answer, "waits no longer")
+            print_rotation(context, answer, "was forced to continue")
         }
         (_, _, Some(number)) => {
             let answer = client.step_ca(&step(number, CaStepAction::Abort)).await?;
-            print_rotation(context, answer, "is undone")
+            print_rotation(context, answer, "was aborted")
         }
         (false, None, None) => {
             let compromised = args.compromised;
@@ -66,8 +66,10 @@ async fn rotate(context: &Context, args: CaRotateArgs) -> Result<(), CliError> {
             }
             let answer = client.rotate_ca(&RotateRequest { scope, compromised }).await?;
             let what = match compromised {
-                true => "has replaced the anchor; `mesh status` says who is not back yet",
-                false => "has begun; `mesh ca status` says how far it is",
+                true => {
+                    "has replaced the root CA; `mesh status` lists the nodes that have not reconnected yet"
+                }
+                false => "has started; follow its progress with `mesh ca status`",
             };
             print_rotation(context, answer, what)
         }
@@ -81,8 +83,7 @@ async fn csr(context: &Context, out: Option<PathBuf>) -> Result<(), CliError> {
     let value = serde_json::json!({ "file": path, "revision": answer.revision });
     context.output.show(&value, || {
         format!(
-            "the request is in {}: have your CA sign it as a CA with path length 1 or more, then \
-             `mesh ca import FILE`",
+            "wrote the CSR to {}: have your CA sign it as a CA with path length 1 or more, then run `mesh ca import FILE`",
             path.display()
         )
     })
@@ -91,7 +92,11 @@ async fn csr(context: &Context, out: Option<PathBuf>) -> Result<(), CliError> {
 async fn import(context: &Context, path: &Path) -> Result<(), CliError> {
     let request = ImportRequest { cert_pem: read_text(path)? };
     let answer = context.client()?.import_ca(&request).await?;
-    print_rotation(context, answer, "to the imported anchor has begun; `mesh ca status` says how far it is")
+    print_rotation(
+        context,
+        answer,
+        "to the imported root CA has started; follow its progress with `mesh ca status`",
+    )
 }
 
 fn print_rotation(context: &Context, answer: CaWriteResponse, what: &str) -> Result<(), CliError> {

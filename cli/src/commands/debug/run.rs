@@ -93,7 +93,9 @@ async fn collect(
 }
 
 /// Adds the cluster-wide state, which any server can provide.
-async fn add_cluster_state(case: &mut DebugBundle<impl Write>, client: &Client) -> Result<(), CliError> {
+async fn add_cluster_state(
+    case: &mut DebugBundle<impl Write>, client: &Client,
+) -> Result<(), CliError> {
     let stale = ReadOptions::stale;
     let status = client.status().await.map(|answer| answer.value);
     let version = status.as_ref().map_or(0, |status| status.policy_version);
@@ -102,8 +104,10 @@ async fn add_cluster_state(case: &mut DebugBundle<impl Write>, client: &Client) 
     case.json("mesh/nodes.json", client.nodes(stale()).await.map(|answer| answer.value))?;
     case.json("mesh/services.json", client.services(stale()).await.map(|answer| answer.value))?;
     case.json("mesh/ca.json", client.ca(ReadOptions::default()).await.map(|answer| answer.value))?;
-    let head =
-        client.audit(u64::MAX - 1, AuditScope::Admins, stale()).await.map(|answer| answer.value.head);
+    let head = client
+        .audit(u64::MAX - 1, AuditScope::Admins, stale())
+        .await
+        .map(|answer| answer.value.head);
     let from = head.map_or(0, |head| head.number.saturating_sub(AUDIT_PAGE_MAX));
     let audit = client.audit(from, AuditScope::Admins, stale()).await;
     case.json("mesh/audit.json", audit.map(|answer| answer.value))?;

@@ -83,7 +83,10 @@ mod tests {
         let long = vec![b'x'; BLOCK + 1];
         archive.file("empty.txt", b"").unwrap();
         archive.file("nodes/web-7/log.txt", &long).unwrap();
-        assert!(archive.file(&"n".repeat(100), b"").is_err(), "a name that has no room");
+        assert!(
+            archive.file(&"n".repeat(100), b"").is_err(),
+            "the name is too long for the header"
+        );
         let bytes = archive.finish().unwrap();
         assert_eq!(bytes.len(), BLOCK * (1 + 1 + 2 + 2));
         let dir = tempfile::tempdir().unwrap();

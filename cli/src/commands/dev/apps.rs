@@ -130,5 +130,5 @@ pub(super) async fn get(
         }
     };
     let answer = tokio::time::timeout(Duration::from_secs(10), asking).await;
-    answer.unwrap_or_else(|_| Err(format!("{address} did not answer within 10 s")))
+    answer.unwrap_or_else(|_| Err(format!("{address} did not respond within 10 s")))
 }

@@ -21,10 +21,13 @@ pub(super) async fn run(
     client: &Client, servers: &mut Servers, counts: &TrafficStats,
 ) -> Result<(), CliError> {
     step("services are registered and healthy", wait_until_registered(client).await)?;
-    step("web calls orders through mTLS, both versions answer", check_requests_succeed(counts).await)?;
+    step(
+        "web calls orders through mTLS, both versions respond",
+        check_requests_succeed(counts).await,
+    )?;
     step("batch is denied", check_batch_is_denied(counts).await)?;
-    step("the servers tell who calls whom", check_edges_are_reported(client).await)?;
-    step("calls go on without their leader", check_leader_loss(client, servers, counts).await)?;
+    step("the servers report who calls whom", check_edges_are_reported(client).await)?;
+    step("requests continue without the leader", check_leader_loss(client, servers, counts).await)?;
     println!("ok: the mesh works");
     Ok(())
 }
@@ -77,14 +80,14 @@ pub(super) async fn wait_until_registered(client: &Client) -> Result<String, Str
 async fn check_requests_succeed(counts: &TrafficStats) -> Result<String, String> {
     poll_until_ok(CHECK_STEP, async || {
         let seen = counts.read();
-        let count = seen.get(&("web", "orders")).ok_or("no answer yet")?;
+        let count = seen.get(&("web", "orders")).ok_or("no response yet")?;
         let of = |name: &str| count.by_instance.get(name).copied().unwrap_or(0);
         let (v1, v2) = (of("orders-v1"), of("orders-v2"));
         if count.ok >= 100 && v1 > v2 && v2 > 0 {
-            return Ok(format!("{} answers, v1 {v1}, v2 {v2}", count.ok));
+            return Ok(format!("{} responses, v1 {v1}, v2 {v2}", count.ok));
         }
         let last = count.last_failure.as_deref().unwrap_or("none");
-        Err(format!("{} answers, v1 {v1}, v2 {v2}; last failure: {last}", count.ok))
+        Err(format!("{} responses, v1 {v1}, v2 {v2}; last failure: {last}", count.ok))
     })
     .await
 }
@@ -92,12 +95,12 @@ async fn check_requests_succeed(counts: &TrafficStats) -> Result<String, String>
 async fn check_batch_is_denied(counts: &TrafficStats) -> Result<String, String> {
     poll_until_ok(CHECK_STEP, async || {
         let seen = counts.read();
-        let count = seen.get(&("batch", "orders")).ok_or("no answer yet")?;
+        let count = seen.get(&("batch", "orders")).ok_or("no response yet")?;
         if count.ok > 0 {
-            return Err(format!("{} calls of batch passed", count.ok));
+            return Err(format!("{} requests from batch were allowed", count.ok));
         }
         if count.denied >= 3 {
-            return Ok(format!("{} calls got 403, none passed", count.denied));
+            return Ok(format!("{} requests got 403, none passed", count.denied));
         }
         let last = count.last_failure.as_deref().unwrap_or("none");
         Err(format!("{} denials; last failure: {last}", count.denied))
@@ -110,10 +113,11 @@ async fn check_edges_are_reported(client: &Client) -> Result<String, String> {
         let asked = client.edges(Duration::from_secs(60), None, false).await;
         let edges = asked.map_err(|why| why.to_string())?.value.edges;
         let of = |src: &str| edges.iter().find(|edge| edge.src == src && edge.dst == "orders");
-        let (web, batch) = of("web").zip(of("batch")).ok_or("no word of web and batch yet")?;
+        let (web, batch) =
+            of("web").zip(of("batch")).ok_or("no edges reported for web and batch yet")?;
         let (passed, denied) = (&web.traffic, &batch.traffic);
         if passed.denied > 0 || denied.denied != denied.calls {
-            return Err(format!("of web {passed:?}, of batch {denied:?}"));
+            return Err(format!("from web {passed:?}, from batch {denied:?}"));
         }
         let counts = (edges.len(), passed.calls, denied.calls);
         Ok(format!(
@@ -141,9 +145,9 @@ async fn check_leader_loss(
     let (more, failed) = (after.ok - before.ok, after.failed - before.failed);
     if failed > 0 || after.denied > before.denied || more == 0 {
         let last = after.last_failure.as_deref().unwrap_or("none");
-        return Err(format!("{more} calls passed, {failed} failed; last failure: {last}"));
+        return Err(format!("{more} requests passed, {failed} failed; last failure: {last}"));
     }
-    Ok(format!("{leader} stopped, {more} calls passed, none failed; {wrote}"))
+    Ok(format!("{leader} stopped, {more} requests passed, none failed; {wrote}"))
 }
 
 async fn write(client: &Client) -> Result<(), String> {

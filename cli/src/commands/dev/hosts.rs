@@ -14,7 +14,7 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use super::apps::{self, App};
-use super::place::{ADMIN, AddressBlock, DNS, HTTP, INBOUND, DevDir};
+use super::place::{ADMIN, AddressBlock, DNS, DevDir, HTTP, INBOUND};
 use super::sample::{self, HOSTS, SampleHost};
 use crate::error::CliError;
 

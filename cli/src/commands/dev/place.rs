@@ -74,7 +74,7 @@ impl DevDir {
         let mut content =
             std::fs::read_dir(&dir).map_err(|why| CliError::file("read", &dir, why))?;
         if content.next().is_some() {
-            let why = "it is not empty; name a new directory, or remove it";
+            let why = "it is not empty; choose a new directory, or remove this one";
             return Err(CliError::file("use", &dir, why));
         }
         Ok(Self { dir, kept })

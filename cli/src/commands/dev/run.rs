@@ -150,7 +150,7 @@ impl DevMesh {
                     return Err(unexpected_exit(ended));
                 }
                 if Instant::now() > deadline {
-                    let why = format!("no request passed in 30 s: {last}");
+                    let why = format!("no request succeeded within 30 s: {last}");
                     return Err(CliError::Unavailable(why));
                 }
                 tokio::time::sleep(Duration::from_millis(20)).await;
@@ -200,7 +200,7 @@ impl DevMesh {
         let admin = self.block.port(HOSTS[0].number, ADMIN);
         let web = self.block.port(hosts::app_octet(&HOSTS[0]), WEB_TO_ORDERS);
         let policy = self.place.dir.join("policy");
-        let gone = if kept { "" } else { " (removed at the end; --keep DIR keeps it)" };
+        let gone = if kept { "" } else { " (removed on exit; use --keep DIR to keep it)" };
         format!(
             "\nweb calls orders v1 and v2, which call payments; batch is denied.\n\
              Everything is in {dir}{gone}\n\n\
@@ -234,7 +234,7 @@ impl DevMesh {
         stop.cancel();
         let ending = async { while tasks.join_next().await.is_some() {} };
         if tokio::time::timeout(STOP, ending).await.is_err() {
-            tracing::warn!("some parts did not stop in time");
+            tracing::warn!("some components did not stop in time");
         }
         tasks.shutdown().await;
         servers.stop().await;
@@ -266,7 +266,7 @@ fn print_progress(began: Instant, what: &str) {
 fn unexpected_exit(ended: Result<Result<(), CliError>, tokio::task::JoinError>) -> CliError {
     match ended {
         Ok(Err(why)) => why,
-        Ok(Ok(())) => CliError::Refused("a part of the mesh ended by itself".to_owned()),
-        Err(why) => failed("a part of the mesh", &why),
+        Ok(Ok(())) => CliError::Refused("a component of the mesh exited unexpectedly".to_owned()),
+        Err(why) => failed("a component of the mesh", &why),
     }
 }

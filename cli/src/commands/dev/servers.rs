@@ -115,7 +115,7 @@ impl Servers {
         let status = client.status().await.map_err(|why| why.to_string())?;
         let leader = status.value.leader.ok_or("no leader is known")?;
         let at = self.running.iter().position(|one| one.name == leader);
-        let one = self.running.swap_remove(at.ok_or("the leader is no server of this process")?);
+        let one = self.running.swap_remove(at.ok_or("the leader is not a server of this process")?);
         one.runtime.shutdown_background();
         Ok(leader)
     }
@@ -129,7 +129,7 @@ impl Servers {
                     return match (&mut one.serving).await {
                         Ok(Err(why)) => failed(&format!("server {name}"), &why),
                         Ok(Ok(())) | Err(_) => {
-                            CliError::Refused(format!("server {name} ended by itself"))
+                            CliError::Refused(format!("server {name} exited unexpectedly"))
                         }
                     };
                 }

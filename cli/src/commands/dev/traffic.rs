@@ -58,7 +58,9 @@ impl TrafficStats {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    fn add(&self, calls: &TrafficSource, answer: Result<(StatusCode, String), String>, took: Duration) {
+    fn add(
+        &self, calls: &TrafficSource, answer: Result<(StatusCode, String), String>, took: Duration,
+    ) {
         let mut counts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let count = counts.entry((calls.from, calls.to)).or_default();
         match answer {
@@ -105,7 +107,7 @@ pub(super) async fn run(calls: TrafficSource, counts: TrafficStats, stop: Cancel
         }
         while pending.try_join_next().is_some() {}
         if pending.len() >= TRAFFIC_PENDING_MAX {
-            counts.add(&calls, Err("too many calls unanswered".to_owned()), Duration::ZERO);
+            counts.add(&calls, Err("too many requests in flight".to_owned()), Duration::ZERO);
             continue;
         }
         let counts = counts.clone();

@@ -8,7 +8,10 @@ use mesh_core::limits::CLOCK_OFF_MS_MAX;
 use serde::Serialize;
 
 use super::args::Topic;
-use super::facts::{ClusterFacts, DiskFacts, HostFacts, InterceptionFacts, Observed, DnsFacts, PortFacts, ServerFacts};
+use super::facts::{
+    ClusterFacts, DiskFacts, DnsFacts, HostFacts, InterceptionFacts, Observed, PortFacts,
+    ServerFacts,
+};
 use crate::util::time::coarse;
 
 /// The listen backlog that the agent requests.
@@ -64,7 +67,9 @@ impl Findings {
         Self { topic, all: Vec::new() }
     }
 
-    fn add_finding(&mut self, check: &'static str, verdict: Verdict, found: String, fix: Option<String>) {
+    fn add_finding(
+        &mut self, check: &'static str, verdict: Verdict, found: String, fix: Option<String>,
+    ) {
         self.all.push(Finding { topic: self.topic, check, verdict, found, fix });
     }
 
@@ -86,7 +91,9 @@ impl Findings {
 
     /// Returns the fact if it was collected. Otherwise records the check as skipped, with the
     /// reason.
-    fn value_or_skip<'a, T>(&mut self, check: &'static str, look: &'a Observed<T>) -> Option<&'a T> {
+    fn value_or_skip<'a, T>(
+        &mut self, check: &'static str, look: &'a Observed<T>,
+    ) -> Option<&'a T> {
         look.as_ref().inspect_err(|why| self.skip(check, why)).ok()
     }
 }
@@ -94,7 +101,10 @@ impl Findings {
 /// Returns the finding for a topic that does not apply to this host.
 pub(super) fn not_configured(topic: Topic) -> Vec<Finding> {
     let mut findings = Findings::new(topic);
-    findings.skip("settings", "this host has none of it: no settings in /etc/mesh, and no rules");
+    findings.skip(
+        "settings",
+        "not set up on this host: no configuration in /etc/mesh and no nftables rules",
+    );
     findings.all
 }
 
@@ -110,36 +120,36 @@ pub(super) fn invalid_config(topic: Topic, why: &str) -> Vec<Finding> {
 pub(super) fn check_host(host: &HostFacts) -> Vec<Finding> {
     let mut findings = Findings::new(Topic::Host);
     match findings.value_or_skip("clock", &host.clock_kept) {
-        Some(true) => findings.ok("clock", "a time service keeps it"),
+        Some(true) => findings.ok("clock", "synchronized by a time service"),
         Some(false) => findings.warn(
             "clock",
-            "no time service keeps it: certificates are judged by it",
+            "not synchronized by a time service; certificate validation depends on the clock",
             "systemctl enable --now systemd-timesyncd, or chrony",
         ),
         None => {}
     }
     match &host.tells_units {
-        Ok(true) => findings.ok("callers", "the kernel tells which user and unit calls"),
+        Ok(true) => findings.ok("callers", "the kernel can identify the user and unit of a caller"),
         Ok(false) => findings.warn(
             "callers",
-            "no cgroup v2 tree is mounted, so host files with `unit` recognise nobody",
-            "boot with systemd.unified_cgroup_hierarchy=1, or recognise services by `user`",
+            "cgroup v2 is not mounted, so `unit` in host files cannot match any caller",
+            "boot with systemd.unified_cgroup_hierarchy=1, or identify services by `user`",
         ),
         Err(why) => findings.fail(
             "callers",
-            format!("the kernel does not tell who calls: {why}"),
+            format!("the kernel cannot identify callers: {why}"),
             "modprobe tcp_diag, or run a kernel with CONFIG_INET_TCP_DIAG",
         ),
     }
     match findings.value_or_skip("backlog", &host.backlog) {
         Some(held) if *held < BACKLOG_MIN => findings.warn(
             "backlog",
-            format!("net.core.somaxconn is {held}: connections that come in bursts are dropped"),
+            format!("net.core.somaxconn is {held}: bursts of connections will be dropped"),
             format!(
-                "sysctl -w net.core.somaxconn=4096, and in /etc/sysctl.d (at least {BACKLOG_LEAST})"
+                "sysctl -w net.core.somaxconn=4096, and persist it in /etc/sysctl.d (at least {BACKLOG_MIN})"
             ),
         ),
-        Some(held) => findings.ok("backlog", format!("{held} connections may wait")),
+        Some(held) => findings.ok("backlog", format!("up to {held} connections can be queued")),
         None => {}
     }
     findings.all
@@ -152,13 +162,13 @@ pub(super) fn check_server(server: &ServerFacts) -> Vec<Finding> {
     if runs {
         check_ports(&mut findings, &server.ports, runs);
     } else {
-        let how = "systemctl enable --now meshd; journalctl -u meshd says why it ended";
-        findings.fail("process", "meshd does not run here, though it is set up", how);
+        let how = "systemctl enable --now meshd; journalctl -u meshd shows why it exited";
+        findings.fail("process", "meshd is configured on this host but is not running", how);
     }
     check_disk(&mut findings, &server.disk);
     if let Some(took) = findings.value_or_skip("disk speed", &server.disk.sync).copied() {
-        let found = format!("a write is on the disk after {}", millis(took));
-        let how = "every change waits for it: mount a faster disk, or one of its own, at data_dir";
+        let found = format!("syncing a write to disk takes {}", millis(took));
+        let how = "every write waits for this sync: mount a faster or dedicated disk at data_dir";
         match took {
             long if long >= SYNC_FAIL => findings.fail("disk speed", found, how),
             slow if slow >= SYNC_WARN => findings.warn("disk speed", found, how),
@@ -176,26 +186,29 @@ fn check_ports(findings: &mut Findings, ports: &[PortFacts], runs: bool) {
             (true, true) => good.push(format!("{key} {address}")),
             (true, false) => findings.fail(
                 "ports",
-                format!("nothing answers at {address} ({key})"),
-                "look into the daemon's log, and for rules of a firewall on this host",
+                format!("nothing is listening on {address} ({key})"),
+                "check the daemon's log and this host's firewall rules",
             ),
             (false, true) => findings.fail(
                 "ports",
-                format!("another process has {address} ({key})"),
-                format!("stop it (ss -ltnp 'sport = :{}' names it), or set {key}", address.port()),
+                format!("another process is listening on {address} ({key})"),
+                format!(
+                    "stop it (find it with ss -ltnp 'sport = :{}'), or change {key}",
+                    address.port()
+                ),
             ),
             (false, false) => {}
         }
     }
     if !good.is_empty() {
-        findings.ok("ports", format!("{} answer", good.join(", ")));
+        findings.ok("ports", format!("listening: {}", good.join(", ")));
     }
 }
 
 fn check_disk(findings: &mut Findings, disk: &DiskFacts) {
     let Some(free) = findings.value_or_skip("disk", &disk.free).copied() else { return };
-    let found = format!("{} MiB are free below {}", free >> 20, disk.dir.display());
-    let how = "make room, or mount a larger disk there";
+    let found = format!("{} MiB free in {}", free >> 20, disk.dir.display());
+    let how = "free up space, or mount a larger disk there";
     match free {
         none if none < FREE_BYTES_FAIL => findings.fail("disk", found, how),
         few if few < FREE_BYTES_WARN => findings.warn("disk", found, how),
@@ -208,33 +221,34 @@ fn check_disk(findings: &mut Findings, disk: &DiskFacts) {
 pub(super) fn check_dns(names: &DnsFacts, asked: bool) -> Vec<Finding> {
     let mut findings = Findings::new(Topic::Dns);
     let Some(listener) = names.listener else {
-        findings.skip("agent", "the agent's DNS is off (`dns` in agent.toml)");
+        findings.skip("agent", "the agent's DNS server is disabled (`dns` in agent.toml)");
         return findings.all;
     };
     if let Err(why) = &names.answers {
         findings.fail(
             "agent",
-            format!("the agent's DNS at {listener} does not answer: {why}"),
-            "systemctl status mesh-agent; its log says why the port could not be had",
+            format!("the agent's DNS server at {listener} does not respond: {why}"),
+            "systemctl status mesh-agent; its log shows why the port could not be bound",
         );
         return findings.all;
     }
-    findings.ok("agent", format!("its DNS answers at {listener} for .{}", names.zone));
+    findings.ok("agent", format!("its DNS server responds at {listener} for .{}", names.zone));
     let Some((name, address)) = &names.known else {
-        let why = "no service has a name here yet: declare one as an upstream, and look again";
+        let why =
+            "no service name resolves on this host yet: declare an upstream and run this again";
         findings.skip("resolver", why);
         return findings.all;
     };
     let found = match &names.resolved {
         Ok(found) if found.contains(address) => {
-            findings.ok("resolver", format!("{name} is {address} for every program"));
+            findings.ok("resolver", format!("the system resolver resolves {name} to {address}"));
             return findings.all;
         }
         Ok(found) => {
             let found: Vec<String> = found.iter().map(ToString::to_string).collect();
-            format!("{name} is {} here, expected {address}", found.join(", "))
+            format!("{name} resolves to {} on this host, expected {address}", found.join(", "))
         }
-        Err(why) => format!("{name} is not resolved here ({why}), expected {address}"),
+        Err(why) => format!("{name} does not resolve on this host ({why}), expected {address}"),
     };
     let fix = resolver_fix(names, listener);
     match asked {
@@ -248,14 +262,12 @@ fn resolver_fix(names: &DnsFacts, listener: std::net::SocketAddr) -> String {
     let zone = &names.zone;
     if names.nameservers.iter().any(|server| server == RESOLVED) {
         return format!(
-            "systemctl enable --now mesh-names, or by hand, on an interface of its own: resolvectl dns \
-             mesh0 {listener}; resolvectl domain mesh0 '~{zone}'"
+            "systemctl enable --now mesh-names, or manually on a dedicated interface: resolvectl dns mesh0 {listener}; resolvectl domain mesh0 '~{zone}'"
         );
     }
     let now = names.nameservers.join(", ");
     format!(
-        "/etc/resolv.conf names {}: have that server send .{zone} to {listener}, or set dns = \
-         \"127.0.0.1:53\" in agent.toml and put `nameserver 127.0.0.1` first",
+        "/etc/resolv.conf lists {}: have that server forward .{zone} to {listener}, or set dns = \"127.0.0.1:53\" in agent.toml and put `nameserver 127.0.0.1` first",
         if now.is_empty() { "no server" } else { &now }
     )
 }
@@ -265,8 +277,8 @@ pub(super) fn check_interception(rules: &Observed<InterceptionFacts>) -> Vec<Fin
     let mut findings = Findings::new(Topic::Interception);
     let Some(rules) = findings.value_or_skip("rules", rules) else { return findings.all };
     if rules.lost {
-        let found = "rules were confirmed, and the packet filter has none of them";
-        findings.fail("rules", found, "put them back: systemctl restart mesh-net");
+        let found = "rules were confirmed but are missing from nftables";
+        findings.fail("rules", found, "restore them: systemctl restart mesh-net");
         return findings.all;
     }
     let dead: Vec<String> = rules
@@ -276,12 +288,16 @@ pub(super) fn check_interception(rules: &Observed<InterceptionFacts>) -> Vec<Fin
         .map(|(port, _)| port.to_string())
         .collect();
     if dead.is_empty() {
-        findings.ok("rules", "the table `inet mesh` is there, and somebody answers where it leads");
+        findings
+            .ok("rules", "the table `inet mesh` exists and its redirect ports accept connections");
     } else {
         findings.fail(
             "rules",
-            format!("connections are redirected to port {}, where nobody answers", dead.join(", ")),
-            "start the agent, or take the rules away: mesh intercept undo",
+            format!(
+                "connections are redirected to port {}, where nothing is listening",
+                dead.join(", ")
+            ),
+            "start the agent, or remove the rules: mesh intercept undo",
         );
     }
     findings.all
@@ -295,16 +311,14 @@ pub(super) fn check_cluster(cluster: &Observed<ClusterFacts>) -> Vec<Finding> {
         findings.fail("quorum", problem.found.as_str(), problem.fix.as_str());
     }
     if cluster.quorum.is_empty() && cluster.servers > 0 {
-        findings.ok("quorum", format!("one of {} servers leads", cluster.servers));
+        findings.ok("quorum", format!("one of {} servers is the leader", cluster.servers));
     }
     for problem in &cluster.problems {
         findings.fail("status", problem.found.as_str(), problem.fix.as_str());
     }
     if cluster.problems.is_empty() && cluster.quorum.is_empty() {
-        findings.ok(
-            "status",
-            format!("nothing is wrong with {} servers and their agents", cluster.servers),
-        );
+        findings
+            .ok("status", format!("no problems with {} servers and their agents", cluster.servers));
     }
     match cluster.versions.as_slice() {
         [] => {}
@@ -315,16 +329,21 @@ pub(super) fn check_cluster(cluster: &Observed<ClusterFacts>) -> Vec<Finding> {
             findings.warn(
                 "versions",
                 each.collect::<Vec<_>>().join("; "),
-                "finish the upgrade: what is new waits for the last server",
+                "finish the upgrade: new features stay disabled until every server is upgraded",
             );
         }
     }
     if let Some(ahead) = cluster.ahead_ms {
         let how = if ahead < 0 { "behind" } else { "ahead of" };
-        let off = format!("this host's is {} {how} the servers'", coarse(ahead.unsigned_abs()));
+        let off =
+            format!("this host's clock is {} {how} the servers'", coarse(ahead.unsigned_abs()));
         match ahead.unsigned_abs() > CLOCK_SKEW_MS_MAX {
-            true => findings.fail("clock", off, "mend the time service of whichever is wrong"),
-            false => findings.ok("clock", "this host's agrees with the servers'"),
+            true => findings.fail(
+                "clock",
+                off,
+                "fix time synchronization on the host whose clock is wrong",
+            ),
+            false => findings.ok("clock", "this host's clock agrees with the servers'"),
         }
     }
     findings.all

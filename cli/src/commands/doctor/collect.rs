@@ -26,14 +26,16 @@ use rustix::fs::{CWD, Mode, OFlags, openat, statvfs};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use super::facts::{AgentFacts, AgentProbe, ClusterFacts, DiskFacts, Observed, PortFacts, ServerFacts};
+use super::facts::{
+    AgentFacts, AgentProbe, ClusterFacts, DiskFacts, Observed, PortFacts, ServerFacts,
+};
 use crate::agent_socket::{self, AgentRequest};
 use crate::commands::status;
 use crate::commands::status::problems::{Problem, quorum_problems};
 use crate::commands::status::render::MeshHealth;
 use crate::context::Context;
 use crate::error::{CliError, Exit};
-use crate::util::files::{sets_nothing, read_config_or_empty};
+use crate::util::files::{read_config_or_empty, sets_nothing};
 use crate::util::host_name::raw_host_name;
 
 /// The number of writes that are timed.
@@ -65,7 +67,7 @@ pub(super) fn server_config(path: &Path) -> Option<Observed<ServerConfig>> {
         }
         Ok(Action::Run(config)) => Ok(config),
         // These arguments cannot select any other action.
-        Ok(Action::Init(_) | Action::Join(_)) => Err("they set a server up".to_owned()),
+        Ok(Action::Init(_) | Action::Join(_)) => Err("unexpected init or join action".to_owned()),
         Err(why) => Err(Chain(&why).to_string()),
     })
 }
@@ -122,7 +124,7 @@ async fn probe_other_agents(config: &AgentConfig) -> Vec<(String, Observed<()>)>
 
 async fn probe_agent(config: &AgentConfig) -> (AgentProbe, Observed<u64>) {
     let Some(socket) = config.socket.as_deref() else {
-        let why = "the agent's socket is off (`socket` in agent.toml)".to_owned();
+        let why = "the agent's socket is disabled (`socket` in agent.toml)".to_owned();
         return (AgentProbe::Hidden(why.clone()), Err(why));
     };
     match agent_socket::query_agent(socket, &AgentRequest::Status).await {
@@ -143,8 +145,8 @@ fn open_files(pid: i32) -> Observed<u64> {
     let line = table.lines().find_map(|line| line.strip_prefix("Max open files"));
     match line.and_then(|line| line.split_whitespace().next()) {
         Some("unlimited") => Ok(u64::MAX),
-        Some(soft) => soft.parse().map_err(|_| format!("{path} says {soft:?}")),
-        None => Err(format!("{path} does not say")),
+        Some(soft) => soft.parse().map_err(|_| format!("unexpected value in {path}: {soft:?}")),
+        None => Err(format!("{path} has no open file limit")),
     }
 }
 
@@ -228,7 +230,7 @@ async fn connect(to: impl tokio::net::ToSocketAddrs) -> Observed<()> {
     match timeout(CONNECT, TcpStream::connect(to)).await {
         Ok(Ok(_)) => Ok(()),
         Ok(Err(why)) => Err(why.to_string()),
-        Err(_) => Err(format!("no answer within {CONNECT:?}")),
+        Err(_) => Err(format!("no response within {CONNECT:?}")),
     }
 }
 
@@ -236,7 +238,7 @@ async fn connect(to: impl tokio::net::ToSocketAddrs) -> Observed<()> {
 async fn disk(dir: &Path, time: bool) -> DiskFacts {
     let dir = dir.to_owned();
     let shown = |why: io::Error| match why.kind() {
-        io::ErrorKind::PermissionDenied => "run as root to look at the data directory".to_owned(),
+        io::ErrorKind::PermissionDenied => "run as root to inspect the data directory".to_owned(),
         _ => why.to_string(),
     };
     let look = tokio::task::spawn_blocking(move || {
@@ -274,7 +276,7 @@ pub(super) async fn cluster(context: &Context) -> Observed<ClusterFacts> {
         Ok(health) => Ok(summary(health)),
         Err(CliError::Usage(why)) => {
             let first = why.lines().next().unwrap_or_default();
-            Err(format!("{first}: run this where `mesh status` works, or give --token-file"))
+            Err(format!("{first}: run this where `mesh status` works, or pass --token-file"))
         }
         Err(why) => Ok(ClusterFacts {
             quorum: Vec::new(),
@@ -313,8 +315,7 @@ fn summary(health: MeshHealth) -> ClusterFacts {
 }
 
 /// The suggested fix when the cluster's status cannot be fetched.
-const NO_STATUS_FIX: &str =
-    "do the servers run (`systemctl status meshd` there), and is the token here a good one?";
+const NO_STATUS_FIX: &str = "check that the servers are running (`systemctl status meshd` there) and that your token is valid";
 
 #[cfg(test)]
 mod tests {
@@ -346,7 +347,7 @@ mod tests {
         let seen = disk(dir.path(), true).await;
         assert!(seen.free.unwrap() > 0);
         println!("a write takes {:?}", seen.sync);
-        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0, "nothing is left");
+        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0, "no file is left behind");
         assert!(disk("/nowhere".as_ref(), true).await.free.is_err());
         let open = std::net::TcpListener::bind("0.0.0.0:0").unwrap();
         let port = open.local_addr().unwrap().port();
@@ -371,7 +372,10 @@ mod tests {
         std::fs::create_dir_all(&cgroup).unwrap();
         std::fs::write(cgroup.join("cgroup.events"), "populated 1\nfrozen 0\n").unwrap();
         assert!(unit_has_processes(root.path(), "web.service"));
-        assert!(!unit_has_processes(root.path(), "wbe.service") && !unit_has_processes(root.path(), "no unit"));
+        assert!(
+            !unit_has_processes(root.path(), "wbe.service")
+                && !unit_has_processes(root.path(), "no unit")
+        );
     }
 
     #[test]

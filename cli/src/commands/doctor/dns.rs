@@ -100,8 +100,12 @@ mod tests {
     fn only_matching_responses_are_parsed() {
         let want = DnsResponse { code: 0, addresses: vec![[127, 64, 0, 9].into()] };
         assert_eq!(parse_response(7, &sample_response()), Some(want));
-        assert_eq!(parse_response(8, &sample_response()), None, "to another question");
-        assert_eq!(parse_response(7, &encode_query(7, "orders.mesh").unwrap()), None, "a question");
+        assert_eq!(parse_response(8, &sample_response()), None, "response to another query");
+        assert_eq!(
+            parse_response(7, &encode_query(7, "orders.mesh").unwrap()),
+            None,
+            "a query is not a response"
+        );
         let mut refused = encode_query(7, "orders.mesh").unwrap();
         (refused[2], refused[3]) = (0x80, 5);
         assert_eq!(parse_response(7, &refused), Some(DnsResponse { code: 5, addresses: vec![] }));

@@ -3,7 +3,7 @@
 use super::checks::Verdict;
 use super::run::Report;
 use crate::error::count;
-use crate::output::{red, green, sanitize};
+use crate::output::{green, red, sanitize};
 
 /// Formats the report.
 pub(super) fn doctor(report: &Report) -> String {
@@ -19,14 +19,14 @@ pub(super) fn doctor(report: &Report) -> String {
     let many = |verdict| report.findings.iter().filter(|one| one.verdict == verdict).count();
     let (fails, warns, skips) = (many(Verdict::Fail), many(Verdict::Warn), many(Verdict::Skip));
     let mut last = match fails {
-        0 => format!("\n{} nothing fails", green("✓")),
+        0 => format!("\n{} no failures", green("✓")),
         _ => format!("\n{} {}", red("×"), count(fails, "failure")),
     };
     if warns > 0 {
         last.push_str(&format!(", {}", count(warns, "warning")));
     }
     if skips > 0 {
-        last.push_str(&format!(", {skips} not looked at"));
+        last.push_str(&format!(", {skips} skipped"));
     }
     out + &last
 }
@@ -69,14 +69,13 @@ mod tests {
         let text = doctor(&Report { ok: false, findings });
         let text =
             text.replace("\u{1b}[32m", "").replace("\u{1b}[31m", "").replace("\u{1b}[0m", "");
-        let want = "\
-ok    agent process               it serves
+        let want = "ok    agent process               it serves
 fail  agent disk                  full
                                   \u{fffd}[2J
                                   → make room
 skip  agent open files            run as root
 
-× 1 failure, 1 not looked at";
+× 1 failure, 1 skipped";
         assert_eq!(text, want);
     }
 }

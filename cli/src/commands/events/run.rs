@@ -80,9 +80,10 @@ impl EventSources {
     /// # Errors
     /// `CliError::Unavailable` if no server responds.
     pub(crate) async fn next(&mut self) -> Result<Vec<Event>, CliError> {
-        let asked = futures_util::future::join_all(self.servers.iter_mut().map(EventSource::next)).await;
+        let asked =
+            futures_util::future::join_all(self.servers.iter_mut().map(EventSource::next)).await;
         if asked.iter().all(Option::is_none) {
-            return Err(CliError::Unavailable("no server answers".to_owned()));
+            return Err(CliError::Unavailable("no server responded".to_owned()));
         }
         let mut events: Vec<Event> = asked.into_iter().flatten().flatten().collect();
         events.sort();
@@ -113,7 +114,7 @@ impl EventSource {
             }
             Err(why) => {
                 if !std::mem::replace(&mut self.silent, true) {
-                    note(&format!("server {} does not tell what it knows: {why}", self.name));
+                    note(&format!("cannot fetch events from server {}: {why}", self.name));
                 }
                 None
             }

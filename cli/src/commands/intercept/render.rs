@@ -7,7 +7,7 @@ use mesh_core::intercept::{ServicePort, Verdict};
 use serde_json::{Value, json};
 
 use crate::interception::nft::PlaintextCaller;
-use crate::output::{red, green, table};
+use crate::output::{green, red, table};
 use crate::util::diff::{DiffLine, diff};
 use crate::util::time::coarse;
 
@@ -20,10 +20,9 @@ pub(super) fn rules(what: &str, now: &str, then: &str) -> String {
     });
     let changed: Vec<String> = changed.collect();
     match (changed.is_empty(), then.is_empty()) {
-        (true, true) => "nothing changes: there are no rules, and none are asked for\n\
-                         intercept.toml asks for some by users or units, a host file by plaintext"
+        (true, true) => "nothing changes: there are no rules, and none are configured\nrules come from users or units in intercept.toml, or from plaintext in a host file"
             .to_owned(),
-        (true, false) => "nothing changes: the rules are in force".to_owned(),
+        (true, false) => "nothing changes: the rules are already active".to_owned(),
         (false, _) => {
             format!("{what} the table `inet mesh`, and no other:\n{}", changed.join("\n"))
         }
@@ -33,8 +32,7 @@ pub(super) fn rules(what: &str, now: &str, then: &str) -> String {
 /// Formats the output of `mesh intercept callers`.
 pub(super) fn plain_callers(called: &[PlaintextCaller]) -> String {
     if called.is_empty() {
-        return "nobody called around the mesh since the rules are in force, or for a day\n\
-                only services with `plaintext` in their host file are watched"
+        return "no connection has bypassed the mesh in the last day, or since the rules were applied\nonly services with `plaintext` in their host file are monitored"
             .to_owned();
     }
     let rows = called.iter().map(|one| {
@@ -83,29 +81,28 @@ impl AddressExplanation {
 pub(super) fn explained(explained: &AddressExplanation) -> String {
     let AddressExplanation { address, whose, services, door } = explained;
     let rows = whose.iter().map(|(who, verdict)| {
-        let what = if verdict.taken { "the agent takes it" } else { "it goes there directly" };
+        let what = if verdict.taken { "redirected to the agent" } else { "connects directly" };
         vec![who.clone(), what.to_owned(), verdict.why.clone()]
     });
-    let mut out = table(&["WHOSE", "WHAT BECOMES OF IT", "RULE"], rows);
+    let mut out = table(&["CALLER", "ACTION", "RULE"], rows);
     let there = match services {
         Ok(all) if all.is_empty() => format!(
-            "{address} is no service that this host knows: what the agent takes goes on there as it is\n\
-             a service is known once an instance here names it under upstreams"
+            "{address} is not a service that this host knows: redirected connections are passed through unchanged\na service becomes known once a local instance lists it under upstreams"
         ),
         Ok(all) => {
             let names: Vec<&str> = all.iter().map(String::as_str).collect();
             format!(
-                "{address} is service {}: its rules hold for what the agent takes",
+                "{address} is service {}: its rules apply to redirected connections",
                 names.join(", ")
             )
         }
-        Err(why) => format!("which service is at {address} is not known: {why}"),
+        Err(why) => format!("cannot determine the service at {address}: {why}"),
     };
     out.push_str(&format!("\n\n{there}"));
     if let Some(ServicePort { service, mode }) = door {
         let mode = mode.as_str();
         out.push_str(&format!(
-            "\nfrom other hosts, port {} of this one is {service}'s, whose plaintext is {mode}",
+            "\nfor connections from other hosts, local port {} belongs to {service}, whose plaintext mode is {mode}",
             address.port()
         ));
     }
@@ -123,7 +120,10 @@ mod tests {
         let want = "would change the table `inet mesh`, and no other:\n\
                     \u{1b}[31m-     a\u{1b}[0m\n\u{1b}[32m+     b\u{1b}[0m";
         assert_eq!(rules("would change", now, &then), want);
-        assert_eq!(rules("would change", now, now), "nothing changes: the rules are in force");
+        assert_eq!(
+            rules("would change", now, now),
+            "nothing changes: the rules are already active"
+        );
         assert!(rules("would change", "", "").contains("there are no rules"));
     }
 
@@ -134,22 +134,21 @@ mod tests {
             address: "10.0.0.5:5432".parse().unwrap(),
             whose: vec![
                 ("user 1000".to_owned(), verdict(true, "users")),
-                ("all others".to_owned(), verdict(false, "no rule takes it")),
+                ("all others".to_owned(), verdict(false, "no rule matches")),
             ],
             services: Ok(["db".to_owned()].into()),
             door: None,
         };
-        let want = "\
-WHOSE       WHAT BECOMES OF IT      RULE
-user 1000   the agent takes it      users
-all others  it goes there directly  no rule takes it
+        let want = "CALLER      ACTION                   RULE
+user 1000   redirected to the agent  users
+all others  connects directly        no rule matches
 
-10.0.0.5:5432 is service db: its rules hold for what the agent takes";
+10.0.0.5:5432 is service db: its rules apply to redirected connections";
         assert_eq!(explained(&one), want);
         one.services = Err("no agent".to_owned());
         let said = explained(&one);
         assert!(
-            said.ends_with("which service is at 10.0.0.5:5432 is not known: no agent"),
+            said.ends_with("cannot determine the service at 10.0.0.5:5432: no agent"),
             "{said}"
         );
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use mesh_core::api::{ProxyView, EndpointStatus, NameStatus};
+use mesh_core::api::{EndpointStatus, NameStatus, ProxyView};
 use mesh_core::intercept::{Caller, Table, Verdict};
 
 use super::args::{ExplainArgs, InterceptArgs, InterceptCommand};
@@ -29,13 +29,22 @@ pub(crate) async fn run(context: &Context, args: InterceptArgs) -> Result<(), Cl
         InterceptCommand::Apply { confirm, probe } => {
             apply(context, &places, confirm, &probe).await
         }
-        InterceptCommand::Confirm => match RulesStore::open(&places.state).await?.confirm_pending().await? {
-            true => print_state(context, "kept", "the rules are kept, also over a restart of the host"),
-            false => {
-                let hint = "rules are on trial after `mesh intercept apply --confirm 60s`";
-                Err(CliError::Refused(format!("no rules are on trial\n  hint: {hint}")))
+        InterceptCommand::Confirm => {
+            match RulesStore::open(&places.state).await?.confirm_pending().await? {
+                true => print_state(
+                    context,
+                    "kept",
+                    "the rules are confirmed and will persist across reboots",
+                ),
+                false => {
+                    let hint =
+                        "rules await confirmation only after `mesh intercept apply --confirm 60s`";
+                    Err(CliError::Refused(format!(
+                        "no rules are pending confirmation\n  hint: {hint}"
+                    )))
+                }
             }
-        },
+        }
         InterceptCommand::Verify => verify(context, &places).await,
         InterceptCommand::Explain(args) => explain(context, &places, args).await,
         InterceptCommand::Callers => {
@@ -45,7 +54,11 @@ pub(crate) async fn run(context: &Context, args: InterceptArgs) -> Result<(), Cl
         }
         InterceptCommand::Undo => {
             RulesStore::open(&places.state).await?.undo().await?;
-            print_state(context, "gone", "the rules are gone, and those of others are as they were")
+            print_state(
+                context,
+                "gone",
+                "the mesh's rules were removed; other nftables rules are unchanged",
+            )
         }
     }
 }
@@ -82,12 +95,13 @@ async fn apply(
 ) -> Result<(), CliError> {
     let wanted = DesiredRules::read(places).await?;
     if !more.is_empty() && wanted.table.users.is_empty() {
-        let text = "--probe tries addresses as the users of intercept.toml, which names none";
+        let text =
+            "--probe tests addresses as the users listed in intercept.toml, but it lists none";
         return Err(CliError::Usage(text.to_owned()));
     }
     let port = wanted.table.agent_ports.first();
     if wanted.takes() && !probe::agent_is_listening(port).await {
-        let hint = "start mesh-agent, or look at `intercept` in agent.toml";
+        let hint = "start mesh-agent, or check `intercept` in agent.toml";
         let text = format!("nothing was changed: no agent listens on 127.0.0.1:{port}");
         return Err(CliError::Refused(format!("{text}\n  hint: {hint}")));
     }
@@ -101,17 +115,18 @@ async fn apply(
         RulesStore::open(&places.state).await?.revert(None).await?;
         let lost = lost.join("; ");
         return Err(CliError::Refused(format!(
-            "the rules were taken back, for with them this host does not reach: {lost}\n  \
-             hint: leave these out by `except` or `except_ports` in intercept.toml"
+            "the rules were rolled back because they made these unreachable from this host: {lost}\n  hint: exclude them with `except` or `except_ports` in intercept.toml"
         )));
     }
     if confirm.is_none() && !RulesStore::open(&places.state).await?.confirm_pending().await? {
-        let text = "the rules were taken back, for it took too long to put them in force";
+        let text = "the rules were rolled back because applying them took too long";
         return Err(CliError::Refused(text.to_owned()));
     }
     change.show(context, "changed")?;
     if confirm.is_some() {
-        note(&format!("taken back in {limit:?} unless it is confirmed: mesh intercept confirm"));
+        note(&format!(
+            "the rules will be rolled back in {limit:?} unless you run: mesh intercept confirm"
+        ));
     }
     Ok(())
 }
@@ -120,16 +135,16 @@ async fn verify(context: &Context, places: &Places) -> Result<(), CliError> {
     let confirmed = trial::confirmed(&places.state)?;
     let change = RulesChange::preview(&confirmed.clone().unwrap_or_default()).await?;
     if !change.is_none() {
-        change.show(context, "is not as it was confirmed; `mesh net up` would change")?;
+        change.show(context, "differs from the confirmed rules; `mesh net up` would change")?;
         return Err(CliError::No);
     }
     let wanted = DesiredRules::read(places).await?;
     let (state, text) = match confirmed {
-        Some(_) => ("confirmed", "the packet filter does what was confirmed"),
-        None => ("none", "no rules were confirmed, and none are in force"),
+        Some(_) => ("confirmed", "the active nftables rules match the confirmed rules"),
+        None => ("none", "no rules were confirmed, and none are active"),
     };
     if confirmed.unwrap_or_else(Table::removal) != wanted.table.script() {
-        note("the files say something else by now: mesh intercept plan");
+        note("the configuration files have changed since: see mesh intercept plan");
     }
     print_state(context, state, text)
 }
@@ -155,7 +170,8 @@ async fn explain(context: &Context, places: &Places, args: ExplainArgs) -> Resul
     let services = match dials.get(&address) {
         Some(service) => Ok(BTreeSet::from([service.to_string()])),
         None => {
-            let view: Result<ProxyView, CliError> = query_agent(&socket.socket, &AgentRequest::Proxy).await;
+            let view: Result<ProxyView, CliError> =
+                query_agent(&socket.socket, &AgentRequest::Proxy).await;
             view.map(|view| services_at(&view, address)).map_err(|why| why.to_string())
         }
     };

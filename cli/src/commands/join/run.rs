@@ -14,7 +14,7 @@ use super::args::JoinArgs;
 use crate::context::Context;
 use crate::error::CliError;
 use crate::output::note;
-use crate::util::files::{sets_nothing, read_config_or_empty};
+use crate::util::files::{read_config_or_empty, sets_nothing};
 use crate::util::host_name::host_name;
 
 /// Writes the agent's configuration and join token. The agent enrolls when it starts.
@@ -33,8 +33,7 @@ pub(crate) fn run(context: &Context, args: JoinArgs) -> Result<(), CliError> {
     let former = read_config_or_empty(&args.config)?;
     if !sets_nothing(&former) && !args.force {
         return Err(CliError::Refused(format!(
-            "{} exists already\n  hint: --force puts what is given here in place of what it says, and \
-             leaves its other settings",
+            "{} exists already\n  hint: --force overwrites the settings given on this command line and keeps the others",
             args.config.display()
         )));
     }
@@ -49,7 +48,7 @@ pub(crate) fn run(context: &Context, args: JoinArgs) -> Result<(), CliError> {
     let value = serde_json::json!({ "node": node, "config": args.config });
     context.output.show(&value, || {
         format!(
-            "{} is written: this host is node {node}\nnext: systemctl enable --now mesh-agent",
+            "wrote {}: this host is node {node}\nnext: systemctl enable --now mesh-agent",
             args.config.display()
         )
     })
@@ -64,10 +63,7 @@ fn ensure_not_enrolled(data_dir: &Path, node: &NodeName) -> Result<(), CliError>
     }
     let dir = data_dir.display();
     Err(CliError::Refused(format!(
-        "this host has joined a mesh: its agent goes by {}, and a token changes nothing\n  \
-         hint: for other settings edit {SETTINGS}. To join anew: `mesh node remove {node}` by an admin, if \
-         `mesh members` still has it; here `systemctl stop mesh-agent && rm -r {dir}/*`; then this again \
-         with --force, and `systemctl start mesh-agent`",
+        "this host has already joined a mesh: its agent uses {} and would ignore the token\n  hint: to change settings, edit {SETTINGS}. To re-enroll: have an admin run `mesh node remove {node}` if `mesh members` still lists it; run `systemctl stop mesh-agent && rm -r {dir}/*` here; then repeat this command with --force and run `systemctl start mesh-agent`",
         identity.display()
     )))
 }
@@ -112,7 +108,7 @@ fn retained_settings(args: &JoinArgs, former: &str) -> Result<String, CliError> 
     let aside = PathBuf::from(aside);
     write_settings(&aside, former)?;
     note(&format!(
-        "{} was no TOML, so that its settings are gone: it is kept as {}",
+        "{} was not valid TOML, so its settings were dropped; the old file is saved as {}",
         args.config.display(),
         aside.display()
     ));
@@ -145,12 +141,12 @@ fn write_settings(path: &Path, text: &str) -> Result<(), CliError> {
 fn make_parent(path: &Path) -> Result<(), CliError> {
     let Some(parent) = path.parent() else { return Ok(()) };
     std::fs::create_dir_all(parent).map_err(|why| {
-        CliError::Refused(root_hint(&format!("cannot make {}: {why}", parent.display())))
+        CliError::Refused(root_hint(&format!("cannot create {}: {why}", parent.display())))
     })
 }
 
 fn root_hint(text: &str) -> String {
-    format!("{text}\n  hint: run this as root, or name other places by --config and --token-out")
+    format!("{text}\n  hint: run this as root, or choose other paths with --config and --token-out")
 }
 
 /// The first line of a configuration file written by `mesh join`.
@@ -212,11 +208,11 @@ mod tests {
         assert!(again.to_string().contains("--force"), "{again}");
         run(dir.path(), TokenKind::JoinNode, &["--force"]).unwrap();
         let config = dir.path().join("etc/agent.toml");
-        assert_eq!(std::fs::read_to_string(&config).unwrap(), want, "the address stays");
+        assert_eq!(std::fs::read_to_string(&config).unwrap(), want, "the address is preserved");
         std::fs::write(&config, "zone = rack-1\n").unwrap();
         run(dir.path(), TokenKind::JoinNode, &["--force"]).unwrap();
         let aside = std::fs::read_to_string(dir.path().join("etc/agent.toml.old")).unwrap();
-        assert_eq!(aside, "zone = rack-1\n", "no TOML");
+        assert_eq!(aside, "zone = rack-1\n", "invalid TOML is saved");
         // The packaged default file needs no --force, and its comments are kept below the new
         // settings.
         std::fs::write(&config, "\n# Control servers\n#servers = []\n").unwrap();

@@ -52,13 +52,13 @@ async fn rules_up(state: &Path) -> Result<(), CliError> {
         Err(why) => Err(why),
     };
     match reverted {
-        Ok(true) => line("the rules on trial were taken back")?,
+        Ok(true) => line("the unconfirmed rules were rolled back")?,
         Ok(false) => {}
-        Err(why) => note(&format!("rules on trial, if there are any, stay so: {why}")),
+        Err(why) => note(&format!("cannot roll back unconfirmed rules, if there are any: {why}")),
     }
     if let Some(script) = trial::confirmed(state)? {
         nft::load(&script).await?;
-        line("the confirmed rules are in force")?;
+        line("the confirmed rules are active")?;
     }
     Ok(())
 }
@@ -69,12 +69,14 @@ async fn names_up(etc: &Path) -> Result<(), CliError> {
         Err(why) => Err(why),
     };
     match names {
-        Ok(DnsSetup::Asked) => line("systemd-resolved asks the agent for the mesh's names"),
-        Ok(DnsSetup::NoResolved) => line("no systemd-resolved here: names are left as they are"),
-        Ok(DnsSetup::Off) => line("the agent answers no names: `dns` is off in agent.toml"),
+        Ok(DnsSetup::Asked) => line("systemd-resolved forwards mesh names to the agent"),
+        Ok(DnsSetup::NoResolved) => {
+            line("systemd-resolved is not available: DNS settings are unchanged")
+        }
+        Ok(DnsSetup::Off) => line("the agent does not serve DNS: `dns` is off in agent.toml"),
         // Do not fail the unit: the rules are already active, and stay so only while the unit does.
         Err(why) => {
-            note(&format!("names are left as they are: {why}"));
+            note(&format!("DNS settings are unchanged: {why}"));
             Ok(())
         }
     }

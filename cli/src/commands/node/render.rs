@@ -40,7 +40,7 @@ pub(super) fn node(answer: &NodeResponse, now: UnixMillis) -> String {
         one.key,
     );
     if let Some(why) = &one.drained {
-        out = format!("{out}drained   takes no new calls: {}\n", sanitize(why));
+        out = format!("{out}drained   receives no new requests: {}\n", sanitize(why));
     }
     if !answer.instances.is_empty() {
         out = format!("{out}\n{}", instances(&answer.instances));

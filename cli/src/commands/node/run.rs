@@ -22,30 +22,33 @@ pub(crate) async fn run(context: &Context, command: NodeCommand) -> Result<(), C
             let globs: Vec<String> = policy.services.iter().map(ToString::to_string).collect();
             let (node, globs) = (&args.node, globs.join(", "));
             let what = format!(
-                "{node} may host {globs}; certificates that it has for others last up to 24 h, unless \
-                 `mesh revoke` ends them"
+                "{node} may host {globs}; its existing certificates for other services stay valid for up to 24 h unless you use `mesh revoke`"
             );
             print_committed(context, answer, &what)
         }
         NodeCommand::Drain(NodeDrainArgs { node, reason }) => {
             let request = DrainRequest { drained: true, reason };
             let answer = context.client()?.drain_node(&node, &request).await?;
-            print_committed(context, answer, &format!("{node} takes no new calls"))
+            print_committed(
+                context,
+                answer,
+                &format!("{node} is drained and receives no new requests"),
+            )
         }
         NodeCommand::Undrain { node } => {
             let request = DrainRequest { drained: false, reason: String::new() };
             let answer = context.client()?.drain_node(&node, &request).await?;
-            print_committed(context, answer, &format!("{node} takes calls"))
+            print_committed(context, answer, &format!("{node} receives requests again"))
         }
         NodeCommand::AcceptLoss => {
             let answer = context.client()?.accept_loss().await?;
-            let text = || format_node_list(&answer.nodes, "no node is suspect", "taken for gone");
+            let text = || format_node_list(&answer.nodes, "no node is suspect", "marked as gone");
             context.output.show(&answer, text)
         }
         NodeCommand::Prune(args) => prune(context, &args).await,
         NodeCommand::Remove { node } => {
             let answer = context.client()?.remove_node(&node).await?;
-            print_committed(context, answer, &format!("{node} is removed and its key refused"))
+            print_committed(context, answer, &format!("{node} was removed and its key revoked"))
         }
     }
 }
@@ -54,8 +57,9 @@ async fn prune(context: &Context, args: &NodePruneArgs) -> Result<(), CliError> 
     let (silent_seconds, dry_run) = (args.older_than.as_secs(), args.dry_run);
     let request = PruneRequest { silent_seconds, dry_run };
     let answer = context.client()?.prune_nodes(&request).await?;
-    let done = if dry_run { "to be forgotten" } else { "forgotten" };
-    let text = || format_node_list(&answer.nodes, "no node has been silent for so long", done);
+    let done = if dry_run { "would be removed" } else { "removed" };
+    let text =
+        || format_node_list(&answer.nodes, "no node has been unreachable for that long", done);
     context.output.show(&answer, text)
 }
 

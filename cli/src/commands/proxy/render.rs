@@ -1,7 +1,8 @@
 //! Formats the state of one host's proxy.
 
 use mesh_core::api::{
-    CircuitState, RateLimitState, ProxyView, RetryBudgetStatus, CircuitStatus, EndpointStatus, NameStatus,
+    CircuitState, CircuitStatus, EndpointStatus, NameStatus, ProxyView, RateLimitState,
+    RetryBudgetStatus,
 };
 use mesh_core::name::{ServiceName, SubsetName};
 use mesh_core::policy::text::print_route_match;
@@ -36,14 +37,14 @@ pub(super) fn proxy(view: &ProxyView) -> String {
             vec![service.to_string(), format!("{left} of {most}")]
         });
         out.push_str("\n\n");
-        out.push_str(&table(&["CALLS OF", "RETRIES LEFT"], rows));
+        out.push_str(&table(&["UPSTREAM", "RETRIES LEFT"], rows));
     }
     if !circuits.is_empty() {
         let rows = circuits.iter().map(|circuit| {
             let CircuitStatus { service, state, open_ms, under_way, most } = circuit;
             let state = match state {
                 CircuitState::Closed => "closed".to_owned(),
-                CircuitState::HalfOpen => "half open: a few calls are let through".to_owned(),
+                CircuitState::HalfOpen => "half open: a few requests are allowed".to_owned(),
                 CircuitState::Open => {
                     format!("open for {} s more", open_ms.unwrap_or_default().div_ceil(1000))
                 }
@@ -51,7 +52,7 @@ pub(super) fn proxy(view: &ProxyView) -> String {
             vec![service.to_string(), format!("{under_way} of {most}"), state]
         });
         out.push_str("\n\n");
-        out.push_str(&table(&["CALLS OF", "UNDER WAY", "CIRCUIT"], rows));
+        out.push_str(&table(&["UPSTREAM", "IN FLIGHT", "CIRCUIT"], rows));
     }
     out
 }
@@ -63,7 +64,7 @@ fn share(limit: &RateLimitState) -> String {
         (None, true) => "all".to_owned(),
         (None, false) => "no share yet".to_owned(),
         (Some(share), true) => percent(share),
-        (Some(share), false) => format!("{}, and no server answers", percent(share)),
+        (Some(share), false) => format!("{}, servers not reachable", percent(share)),
     }
 }
 
@@ -73,7 +74,7 @@ pub(super) fn proxy_routes(view: &ProxyView) -> String {
         let first = routes.routes.iter().map(|route| row(view, routes, route));
         let rest = [
             format!("service.{}/default", routes.service),
-            "every other".to_owned(),
+            "all others".to_owned(),
             format!("{} ({})", routes.service, usable_summary(view, &routes.service, None)),
             ms(routes.timeout_ms),
         ];
@@ -118,7 +119,7 @@ pub(super) fn proxy_endpoints(view: &ProxyView) -> String {
         let EndpointStatus { service, endpoint, in_flight, latency_us, .. } = one;
         let EndpointStatus { weight_now, ejected_ms, ejected_for, .. } = one;
         let why = ejected_for.as_deref().unwrap_or("it failed");
-        let left_out = |ms: &u64| format!("left out for {} s: {why}", ms.div_ceil(1000));
+        let left_out = |ms: &u64| format!("ejected for {} s: {why}", ms.div_ceil(1000));
         vec![
             service.to_string(),
             endpoint.instance.to_string(),
@@ -207,7 +208,7 @@ mod tests {
         };
         let failing = EndpointStatus {
             ejected_ms: Some(12_300),
-            ejected_for: Some("3 calls in a row had no answer".to_owned()),
+            ejected_for: Some("3 consecutive requests got no response".to_owned()),
             weight_now: None,
             ..endpoint("orders-3", EndpointState::Healthy, Some(2_000_000))
         };
@@ -231,7 +232,11 @@ mod tests {
                 limit("limit.web/c", Some(WHOLE), false),
                 limit("limit.web/d", None, false),
             ],
-            retries: vec![RetryBudgetStatus { service: "orders".parse().unwrap(), left: 4, most: 10 }],
+            retries: vec![RetryBudgetStatus {
+                service: "orders".parse().unwrap(),
+                left: 4,
+                most: 10,
+            }],
             circuits: vec![
                 circuit("orders", CircuitState::Open, Some(2_100)),
                 circuit("search", CircuitState::Closed, None),
@@ -245,8 +250,7 @@ mod tests {
 
     #[test]
     fn status_shows_local_share_of_limits() {
-        let want = "\
-node       web-7
+        let want = "node       web-7
 revision   1.42
 workers    2
 open       17 connections and exchanges
@@ -255,13 +259,13 @@ services   0 can be called, at 2 of 3 endpoints
 LIMIT        RATE   HERE                            KEYS
 limit.web/a  100/s  all                             1
 limit.web/b  100/s  33.3 %                          1
-limit.web/c  100/s  100.0 %, and no server answers  1
+limit.web/c  100/s  100.0 %, servers not reachable  1
 limit.web/d  100/s  no share yet                    1
 
-CALLS OF  RETRIES LEFT
+UPSTREAM  RETRIES LEFT
 orders    4 of 10
 
-CALLS OF  UNDER WAY  CIRCUIT
+UPSTREAM  IN FLIGHT  CIRCUIT
 orders    3 of 64    open for 3 s more
 search    3 of 64    closed";
         assert_eq!(proxy(&view()), want);
@@ -283,11 +287,10 @@ search    3 of 64    closed";
 
     #[test]
     fn endpoints_show_load_latency_and_state() {
-        let want = "\
-SERVICE  INSTANCE  NODE  AGENT          WEIGHT     IN FLIGHT  LATENCY    STATE
+        let want = "SERVICE  INSTANCE  NODE  AGENT          WEIGHT     IN FLIGHT  LATENCY    STATE
 orders   orders-1  db-1  10.0.0.3:7443  100        2          1.3 ms     healthy
 orders   orders-2  db-1  10.0.0.3:7443  10 of 100  2          -          draining: it is being taken out of service
-orders   orders-3  db-1  10.0.0.3:7443  100        2          2000.0 ms  left out for 13 s: 3 calls in a row had no answer";
+orders   orders-3  db-1  10.0.0.3:7443  100        2          2000.0 ms  ejected for 13 s: 3 consecutive requests got no response";
         assert_eq!(proxy_endpoints(&view()), want);
     }
 

@@ -31,7 +31,7 @@ pub(crate) async fn run(context: &Context, command: ProxyCommand) -> Result<(), 
             view.names.retain(|one| is_selected(&args, &one.service));
             if let (Some(service), true) = (&args.to, view.names.is_empty()) {
                 let text = format!(
-                    "nobody calls {service} by name on this host: no upstreams declare it without a port of its own, and it was not looked up, or is no service"
+                    "{service} has no virtual IP on this host: either it does not exist, or it has been neither resolved nor declared as an upstream without a listen port"
                 );
                 return Err(CliError::Refused(text));
             }
@@ -44,16 +44,20 @@ async fn fetch_view(context: &Context, host: &ProxyHost) -> Result<ProxyView, Cl
     match &host.node {
         Some(node) => context.client()?.node_proxy(node).await.map_err(|why| match why.into() {
             CliError::Refused(text) => CliError::Refused(format!(
-                "{text}\n  hint: the host comes first, a service by --to"
+                "{text}\n  hint: the positional argument is a host; select a service with --to"
             )),
             other => other,
         }),
-        None => query_agent(&host.socket.socket, &AgentRequest::Proxy).await.map_err(|error| match error {
-            CliError::Unavailable(text) => CliError::Unavailable(format!(
-                "{text}\n  hint: mesh proxy status HOST asks another host"
-            )),
-            other => other,
-        }),
+        None => {
+            query_agent(&host.socket.socket, &AgentRequest::Proxy).await.map_err(
+                |error| match error {
+                    CliError::Unavailable(text) => CliError::Unavailable(format!(
+                        "{text}\n  hint: to query another host, use mesh proxy status HOST"
+                    )),
+                    other => other,
+                },
+            )
+        }
     }
 }
 
@@ -62,14 +66,16 @@ fn is_selected(args: &ProxyArgs, service: &ServiceName) -> bool {
 }
 
 /// Fetches the proxy's state. Fails if the proxy does not know the selected service.
-async fn fetch_view_for_service(context: &Context, args: &ProxyArgs) -> Result<ProxyView, CliError> {
+async fn fetch_view_for_service(
+    context: &Context, args: &ProxyArgs,
+) -> Result<ProxyView, CliError> {
     let view = fetch_view(context, &args.host).await?;
     let mut known = view.routes.iter().map(|routes| &routes.service);
     let mut at = view.endpoints.iter().map(|endpoint| &endpoint.service);
     match &args.to {
         Some(service) if known.all(|one| one != service) && at.all(|one| one != service) => {
             let text = format!(
-                "{} knows nothing of service {service}: none of its services called it yet, nor declares it under upstreams",
+                "{} does not know service {service}: none of its services has called it or declares it under upstreams",
                 view.node
             );
             Err(CliError::Refused(text))

@@ -39,8 +39,7 @@ pub(super) async fn run(context: &Context, args: ServerJoinArgs) -> Result<(), C
         let others = joined.servers.iter().filter(|other| other.as_str() != name.as_str());
         let others = others.map(String::as_str).collect::<Vec<_>>().join(", ");
         format!(
-            "{name} is a member of {}, beside {others}\n\
-             next: systemctl enable --now meshd (within a day, or it must join anew)",
+            "{name} is a member of {}, together with {others}\nnext: systemctl enable --now meshd (within a day, or it must join again)",
             joined.trust_domain
         )
     })

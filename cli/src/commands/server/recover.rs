@@ -15,8 +15,9 @@ pub(super) async fn run(context: &Context, args: ServerRecoverArgs) -> Result<()
     if let Some(backup) = &args.backup {
         return recover_from_backup(context, &planned, snapshot::run::read(backup)?, &args).await;
     }
-    let plan =
-        meshd::bootstrap::recover::plan(&planned.config).await.map_err(|why| refused_error(&why))?;
+    let plan = meshd::bootstrap::recover::plan(&planned.config)
+        .await
+        .map_err(|why| refused_error(&why))?;
     let text = plan.text();
     if args.yes {
         note(&text);

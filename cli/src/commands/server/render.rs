@@ -24,7 +24,8 @@ pub(crate) fn servers(all: &[ServerInfo]) -> String {
 /// Formats the table of servers, followed by the autopilot settings.
 pub(super) fn list(all: &[ServerInfo], leader: Option<&ServerStatus>) -> String {
     let autopilot = leader.and_then(|status| Some((status, status.autopilot.as_ref()?)));
-    let autopilot = autopilot.map(|(status, rules)| format!("\n\n{}", autopilot_summary(status, rules)));
+    let autopilot =
+        autopilot.map(|(status, rules)| format!("\n\n{}", autopilot_summary(status, rules)));
     format!("{}{}", servers(all), autopilot.unwrap_or_default())
 }
 
@@ -32,13 +33,13 @@ fn autopilot_summary(status: &ServerStatus, rules: &AutopilotInfo) -> String {
     let AutopilotInfo { dead_after_seconds, stable_after_seconds, voters_min } = rules;
     let dead = match dead_after_seconds {
         Some(seconds) => format!(
-            "one that is silent for {} is removed, while {voters_min} voters or more are left",
+            "a server that is unreachable for {} is removed, as long as at least {voters_min} voters remain",
             coarse(seconds * 1000)
         ),
-        None => "one that is silent stays".to_owned(),
+        None => "unreachable servers are never removed".to_owned(),
     };
     format!(
-        "autopilot of {}: a newcomer votes once it kept up for {}; {dead}",
+        "autopilot of {}: a new server becomes a voter after keeping up for {}; {dead}",
         status.server,
         coarse(stable_after_seconds * 1000),
     )
@@ -57,11 +58,13 @@ fn health(health: Option<&ServerHealth>) -> String {
     let Some(health) = health else { return "unknown".to_owned() };
     let ServerHealth { well, for_ms, silent_ms, behind, same_state, clock_off_ms: _ } = health;
     match (well, same_state) {
-        (_, Some(false)) => "another state".to_owned(),
-        (true, _) => format!("well for {}", coarse(*for_ms)),
-        (false, _) if *silent_ms >= UNREACHABLE_AFTER_MS => format!("silent for {}", coarse(*silent_ms)),
+        (_, Some(false)) => "diverged".to_owned(),
+        (true, _) => format!("healthy for {}", coarse(*for_ms)),
+        (false, _) if *silent_ms >= UNREACHABLE_AFTER_MS => {
+            format!("unreachable for {}", coarse(*silent_ms))
+        }
         (false, _) if *behind > 0 => format!("behind by {behind}"),
-        (false, _) => "not heard yet".to_owned(),
+        (false, _) => "no contact yet".to_owned(),
     }
 }
 
@@ -85,14 +88,14 @@ mod tests {
         };
         let cases = [
             (None, "unknown"),
-            (Some(base.clone()), "well for 3m"),
-            (Some(ServerHealth { same_state: Some(false), ..base.clone() }), "another state"),
+            (Some(base.clone()), "healthy for 3m"),
+            (Some(ServerHealth { same_state: Some(false), ..base.clone() }), "diverged"),
             (
                 Some(ServerHealth { well: false, silent_ms: 7_400_000, ..base.clone() }),
-                "silent for 2h",
+                "unreachable for 2h",
             ),
             (Some(ServerHealth { well: false, behind: 812, ..base.clone() }), "behind by 812"),
-            (Some(ServerHealth { well: false, ..base }), "not heard yet"),
+            (Some(ServerHealth { well: false, ..base }), "no contact yet"),
         ];
         for (given, want) in cases {
             assert_eq!(health(given.as_ref()), want);
@@ -109,16 +112,15 @@ mod tests {
         };
         status.autopilot = Some(rules.clone());
         let text = list(&samples::servers(), Some(&status));
-        let want = "\
-SERVER  ROLE    HEALTH       ID  LEVEL  API            RAFT
-ctl-1   leader  well for 3m  1   1      10.0.0.1:7300  10.0.0.1:7301
-ctl-2   voter   well for 3m  2   1      10.0.0.2:7300  10.0.0.2:7301
+        let want = "SERVER  ROLE    HEALTH          ID  LEVEL  API            RAFT
+ctl-1   leader  healthy for 3m  1   1      10.0.0.1:7300  10.0.0.1:7301
+ctl-2   voter   healthy for 3m  2   1      10.0.0.2:7300  10.0.0.2:7301
 
-autopilot of ctl-2: a newcomer votes once it kept up for 10s; one that is silent for 3d is removed, while 3 voters or more are left";
+autopilot of ctl-2: a new server becomes a voter after keeping up for 10s; a server that is unreachable for 3d is removed, as long as at least 3 voters remain";
         assert_eq!(text, want);
         status.autopilot = Some(AutopilotInfo { dead_after_seconds: None, ..rules });
         let text = list(&samples::servers(), Some(&status));
-        assert!(text.ends_with("one that is silent stays"), "{text}");
+        assert!(text.ends_with("unreachable servers are never removed"), "{text}");
         assert_eq!(list(&samples::servers(), None), servers(&samples::servers()));
     }
 }

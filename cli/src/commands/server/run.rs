@@ -9,7 +9,7 @@ use super::args::{ServerAddArgs, ServerCommand};
 use super::{join, recover, render};
 use crate::commands::token::args::TokenCreateArgs;
 use crate::commands::wait::STATUS_POLL;
-use crate::commands::{token, print_committed};
+use crate::commands::{print_committed, token};
 use crate::context::Context;
 use crate::error::CliError;
 use crate::output::note;
@@ -29,7 +29,7 @@ pub(crate) async fn run(context: &Context, command: ServerCommand) -> Result<(),
             let request = TransferRequest { to: args.to };
             let answer = context.client()?.transfer(&request).await?;
             let to = request.to.map_or_else(|| "another server".to_owned(), |to| to.to_string());
-            print_committed(context, answer, &format!("leadership goes to {to}"))
+            print_committed(context, answer, &format!("transferring leadership to {to}"))
         }
     }
 }
@@ -59,12 +59,11 @@ async fn add(context: &Context, args: ServerAddArgs) -> Result<(), CliError> {
     match &known {
         Some(known) if answers(known) => {
             return Err(CliError::Refused(format!(
-                "server {server} is there and answers; choose another name"
+                "server {server} already exists and is responding; choose another name"
             )));
         }
         Some(known) => note(&format!(
-            "server {server} with id {} does not answer: the one that joins takes its place, and \
-             the old one, its disk and its key are refused from then on",
+            "server {server} with id {} is not responding: the new server will replace it, and the old one's data and key will be rejected from then on",
             known.id
         )),
         None => {}
@@ -87,11 +86,11 @@ async fn add(context: &Context, args: ServerAddArgs) -> Result<(), CliError> {
     loop {
         let joined = find(&client, &server).await?.filter(|one| Some(one.id) != old);
         if let Some(joined) = joined.filter(|one| one.voter) {
-            note(&format!("server {server} votes, with id {}", joined.id));
+            note(&format!("server {server} is a voter, with id {}", joined.id));
             return Ok(());
         }
         if Instant::now() >= until {
-            let text = format!("server {server} does not vote yet, after {limit:?}");
+            let text = format!("server {server} has not become a voter within {limit:?}");
             return Err(CliError::Refused(text));
         }
         sleep(STATUS_POLL).await;

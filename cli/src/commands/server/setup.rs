@@ -9,7 +9,7 @@ use meshd::config::{Config, KekSource};
 use super::args::ServerSettings;
 use crate::context::SETTINGS_FILE;
 use crate::error::CliError;
-use crate::util::files::{sets_nothing, read_config_or_empty};
+use crate::util::files::{read_config_or_empty, sets_nothing};
 use crate::util::host_name::host_name;
 
 /// The server's configuration, and the file to write if the existing one is missing or sets
@@ -33,7 +33,7 @@ impl ServerSetup {
         for (key, value) in flag_settings(server) {
             if there && value.is_some() {
                 return Err(CliError::Usage(format!(
-                    "{} exists, so --{} must stand in it, not among the flags",
+                    "{} exists, so --{} must be set in that file, not as a flag",
                     path.display(),
                     key.replace('_', "-")
                 )));
@@ -88,7 +88,7 @@ pub(crate) fn write_cli_settings(
     }
     let quoted = |text: &str| toml::Value::from(text).to_string();
     let text = format!(
-        "# Written by `mesh`: what `mesh` goes by on this host.\naddr = [{}]\ntoken_file = {}\n",
+        "# Written by `mesh`: the CLI's settings on this host.\naddr = [{}]\ntoken_file = {}\n",
         quoted(api_address),
         quoted(&token.display().to_string()),
     );
@@ -123,7 +123,7 @@ pub(crate) fn make_parents(config: &Config, paths: &[&Path]) -> Result<(), CliEr
 
 pub(crate) fn make_parent(path: &Path) -> Result<(), CliError> {
     let Some(parent) = path.parent() else { return Ok(()) };
-    std::fs::create_dir_all(parent).map_err(|why| CliError::file("make", parent, why))
+    std::fs::create_dir_all(parent).map_err(|why| CliError::file("create", parent, why))
 }
 
 pub(crate) fn refused_error(why: &(dyn std::error::Error + 'static)) -> CliError {
@@ -167,7 +167,7 @@ mod tests {
         assert_eq!(again.config.name, first.config.name);
         assert_eq!(again.config.raft, first.config.raft);
         let both = setup_from_args(&words).unwrap_err().to_string();
-        assert!(both.contains("exists, so --name must stand in it"), "{both}");
+        assert!(both.contains("exists, so --name must be set in that file"), "{both}");
         // The packaged default file does not conflict with flags, and is kept below the new
         // settings.
         let sample = Config::sample();

@@ -15,7 +15,8 @@ use mesh_proxy::attest::SocketLister;
 use mesh_sys::sock_diag::TcpState;
 use serde::Serialize;
 use templates::{
-    AdoptedUnit, FileOrigin, drop_in, header, host_file, has_short_stop_timeout, name_of, stop_commands, file_origin, without_file,
+    AdoptedUnit, FileOrigin, drop_in, file_origin, has_short_stop_timeout, header, host_file,
+    name_of, stop_commands, without_file,
 };
 
 use super::args::ServiceAdoptArgs;
@@ -51,7 +52,7 @@ pub(super) async fn adopt(context: &Context, args: ServiceAdoptArgs) -> Result<(
         }
         let reloaded = subprocess::query("systemctl", &["daemon-reload"]).await;
         if !reloaded.is_ok_and(|said| said.good) {
-            note("systemd has not read it yet: systemctl daemon-reload");
+            note("systemd has not loaded the change yet: run systemctl daemon-reload");
         }
     }
     context.output.show(&changes, || format_changes(&unit, &args, &changes))
@@ -59,19 +60,20 @@ pub(super) async fn adopt(context: &Context, args: ServiceAdoptArgs) -> Result<(
 
 fn format_changes(unit: &str, args: &ServiceAdoptArgs, changes: &[FileChange]) -> String {
     if changes.is_empty() {
-        return format!("{unit} is of the mesh already: nothing to write");
+        return format!("{unit} is already in the mesh: nothing to write");
     }
     if args.dry_run {
-        let file = |change: &FileChange| format!("==> {} <==\n{}", change.path.display(), change.text);
+        let file =
+            |change: &FileChange| format!("==> {} <==\n{}", change.path.display(), change.text);
         let files: Vec<String> = changes.iter().map(file).collect();
-        let what = if args.undo { "taken away" } else { "written" };
+        let what = if args.undo { "removed" } else { "written" };
         return format!("{}\nnothing was changed: this would be {what}", files.join("\n"));
     }
     let paths: Vec<String> = changes.iter().map(|one| one.path.display().to_string()).collect();
     match args.undo {
-        true => format!("{unit} is on its own again: {} taken away", paths.join(", ")),
+        true => format!("{unit} is no longer in the mesh: removed {}", paths.join(", ")),
         false => format!(
-            "{unit} is of the mesh: {} written\nnext: mesh service list; it says if a server refuses it",
+            "{unit} is in the mesh: wrote {}\nnext: mesh service list, which shows whether a server rejected it",
             paths.join(", ")
         ),
     }
@@ -82,7 +84,10 @@ async fn plan(unit: &str, args: &ServiceAdoptArgs) -> Result<Vec<FileChange>, Cl
     let cgroup = cgroup(unit).await?;
     let cat = systemctl(&["cat", "--", unit]).await?;
     let drop_in_path = drop_in_path_for(unit, args, DROP_IN);
-    let files = without_file(&without_file(&cat, &drop_in_path), &drop_in_path_for(unit, args, FORMER_DROP_IN));
+    let files = without_file(
+        &without_file(&cat, &drop_in_path),
+        &drop_in_path_for(unit, args, FORMER_DROP_IN),
+    );
     let usual = systemctl(&["show", "--property=DefaultTimeoutStopUSec", "--value"]).await?;
     let is_known = cgroup.parse::<UnitPath>().ok() == unit.parse::<UnitPath>().ok();
     let adopted = AdoptedUnit {
@@ -124,8 +129,7 @@ fn legacy_drop_in(unit: &str, args: &ServiceAdoptArgs) -> Result<Option<PathBuf>
 
 fn conflict_error(path: &Path, unit: &str) -> CliError {
     CliError::Refused(format!(
-        "{} exists already, and is not as it was written for {unit}\n  hint: keep what you need of it, \
-         then rm it and run this again",
+        "{} exists already and is not the file that was generated for {unit}\n  hint: save anything you need from it, then rm it and run this again",
         path.display()
     ))
 }
@@ -153,11 +157,11 @@ async fn cgroup(unit: &str) -> Result<String, CliError> {
         value.unwrap_or_default().to_owned()
     };
     if property("LoadState") != "loaded" {
-        return Err(CliError::Refused(format!("systemd knows no unit {unit}")));
+        return Err(CliError::Refused(format!("systemd has no unit named {unit}")));
     }
     match property("ControlGroup") {
         none if none.is_empty() => Err(CliError::Refused(format!(
-            "{unit} does not run, so nobody can tell where it listens\n  hint: systemctl start {unit}"
+            "{unit} is not running, so its listening port cannot be detected\n  hint: systemctl start {unit}"
         ))),
         cgroup => Ok(cgroup),
     }
@@ -167,7 +171,7 @@ async fn systemctl(words: &[&str]) -> Result<String, CliError> {
     match subprocess::query("systemctl", words).await {
         Ok(said) if said.good => Ok(said.out),
         Ok(said) => Err(CliError::Refused(format!("systemctl: {}", said.err.trim()))),
-        Err(why) => Err(CliError::Unavailable(format!("systemd cannot be asked: {why}"))),
+        Err(why) => Err(CliError::Unavailable(format!("cannot run systemctl: {why}"))),
     }
 }
 
@@ -202,8 +206,7 @@ fn check_matches_declaration(
         return Ok(());
     };
     Err(CliError::Refused(format!(
-        "{unit} is declared already, as {} on port {}\n  hint: change its host file, or begin with `mesh service adopt \
-         {unit} --undo`",
+        "{unit} is already declared as {} on port {}\n  hint: edit its host file, or first run `mesh service adopt {unit} --undo`",
         file.service, file.port
     )))
 }
@@ -229,7 +232,7 @@ fn names(unit: &str, args: &ServiceAdoptArgs) -> Result<(InstanceId, ServiceName
     let name = name_of(unit);
     let wrong = |why: String| {
         CliError::Usage(format!(
-            "{unit} gives no name for a service: {why}\n  hint: give one by --service"
+            "cannot derive a service name from {unit}: {why}\n  hint: choose one with --service"
         ))
     };
     let service = match &args.service {
@@ -253,13 +256,13 @@ fn port(unit: &str, cgroup: &str, args: &ServiceAdoptArgs) -> Result<u16, CliErr
     match ports.as_slice() {
         [port] => Ok(*port),
         [] => Err(CliError::Refused(format!(
-            "{unit} listens nowhere that can be seen\n  hint: name the port by --port"
+            "found no listening port for {unit}\n  hint: specify the port with --port"
         ))),
         several => {
             let several: Vec<String> = several.iter().map(u16::to_string).collect();
             let several = several.join(", ");
             Err(CliError::Refused(format!(
-                "{unit} listens on {several}\n  hint: name the one to be called by --port"
+                "{unit} listens on {several}\n  hint: choose one with --port"
             )))
         }
     }
@@ -281,8 +284,7 @@ fn generated_files(unit: &str, args: &ServiceAdoptArgs) -> Result<Vec<FileChange
             FileOrigin::Changed => {
                 let path = path.display();
                 return Err(CliError::Refused(format!(
-                    "{path} was changed since it was written for {unit}; nothing was taken away\n  hint: keep \
-                     what you need of it, then rm {path} and run this again"
+                    "{path} was changed since it was written for {unit}; nothing was removed\n  hint: save anything you need from it, then rm {path} and run this again"
                 )));
             }
         }
@@ -290,7 +292,7 @@ fn generated_files(unit: &str, args: &ServiceAdoptArgs) -> Result<Vec<FileChange
     if changes.is_empty() {
         let first = header(unit);
         return Err(CliError::Refused(format!(
-            "nothing was written for {unit}: no file begins {first:?}"
+            "nothing was written for {unit}: no file begins with {first:?}"
         )));
     }
     Ok(changes)
@@ -397,20 +399,32 @@ mod tests {
         assert_eq!((&found[0].id, found.len()), (&id, 1));
         check_matches_declaration("web.service", &args, &found).unwrap();
         let other = ServiceAdoptArgs { port: Some(81), ..args.clone() };
-        let refused = check_matches_declaration("web.service", &other, &found).unwrap_err().to_string();
+        let refused =
+            check_matches_declaration("web.service", &other, &found).unwrap_err().to_string();
         assert!(refused.contains("as web on port 80"), "{refused}");
-        assert!(generated_files("other.service", &args).is_err(), "of another unit");
-        assert_eq!(generated_files("web.service", &args).unwrap(), [&host, &drop_in].map(clone_change));
-        assert_eq!(pending_changes([&host, &drop_in].map(clone_change).into(), "web.service").unwrap(), []);
+        assert!(
+            generated_files("other.service", &args).is_err(),
+            "nothing was generated for another unit"
+        );
+        assert_eq!(
+            generated_files("web.service", &args).unwrap(),
+            [&host, &drop_in].map(clone_change)
+        );
+        assert_eq!(
+            pending_changes([&host, &drop_in].map(clone_change).into(), "web.service").unwrap(),
+            []
+        );
         let newer = AdoptedUnit { mesh: "/opt/mesh".to_owned(), ..adopted };
         let newer = FileChange {
             path: drop_in.path.clone(),
             text: templates::drop_in(&newer, std::slice::from_ref(&id)),
         };
-        let left = pending_changes(vec![clone_change(&host), clone_change(&newer)], "web.service").unwrap();
-        assert_eq!(left, [newer], "ours is brought up to date");
+        let left = pending_changes(vec![clone_change(&host), clone_change(&newer)], "web.service")
+            .unwrap();
+        assert_eq!(left, [newer], "a generated file is updated");
         std::fs::write(&drop_in.path, "[Unit]\n").unwrap();
-        let others = pending_changes(vec![clone_change(&drop_in)], "web.service").unwrap_err().to_string();
+        let others =
+            pending_changes(vec![clone_change(&drop_in)], "web.service").unwrap_err().to_string();
         assert!(others.contains("zz-mesh.conf exists already"), "{others}");
         write(&drop_in).unwrap();
         for change in generated_files("web.service", &args).unwrap() {
@@ -440,7 +454,7 @@ mod tests {
         assert_eq!(legacy_drop_in(unit, &args).unwrap().as_ref(), Some(&old.path));
         assert_eq!(generated_files(unit, &args).unwrap(), [clone_change(&old)]);
         std::fs::write(&old.path, old.text.replace("30s", "60s")).unwrap();
-        assert!(legacy_drop_in(unit, &args).is_err(), "somebody changed it");
+        assert!(legacy_drop_in(unit, &args).is_err(), "the file was edited");
         remove_generated_file(&old.path).unwrap();
         assert_eq!(list_tree(dir.path()), ["system"]);
     }

@@ -8,7 +8,7 @@ use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use super::args::{DrainArgs, MaintenanceArgs, Switch, WordArgs};
-use crate::agent_socket::{DrainStatus, AgentRequest, SocketArgs, query_agent};
+use crate::agent_socket::{AgentRequest, DrainStatus, SocketArgs, query_agent};
 use crate::context::Context;
 use crate::error::{CliError, count};
 use crate::output::note;
@@ -27,7 +27,9 @@ pub(super) enum HealthStatus {
 }
 
 /// Reports an instance's health to the agent.
-pub(super) async fn report_health(context: &Context, args: WordArgs, word: HealthStatus) -> Result<(), CliError> {
+pub(super) async fn report_health(
+    context: &Context, args: WordArgs, word: HealthStatus,
+) -> Result<(), CliError> {
     let (good, text) = match word {
         HealthStatus::Pass => (true, args.note),
         HealthStatus::Warn => (true, format!("warning: {}", args.note)),
@@ -54,7 +56,7 @@ pub(super) async fn maintenance(context: &Context, args: MaintenanceArgs) -> Res
         let all = changed.join(", ");
         match out {
             true => {
-                format!("{all}: no new calls until `mesh service maintenance {} off`", args.name)
+                format!("{all}: no new requests until `mesh service maintenance {} off`", args.name)
             }
             false => format!("{all}: no longer under maintenance"),
         }
@@ -68,14 +70,15 @@ pub(super) async fn undrain(
     let request = AgentRequest::ServiceDrain { name: name.to_string(), reason: None };
     let changed: Vec<String> = query_agent(&socket.socket, &request).await?;
     let value = json!({ "instances": changed, "drained": false });
-    context.output.show(&value, || format!("{}: not drained any more", changed.join(", ")))
+    context.output.show(&value, || format!("{}: no longer drained", changed.join(", ")))
 }
 
 /// Drains instances, so that callers use other endpoints. With `--wait`, returns when it is safe to
 /// stop them.
 pub(super) async fn drain(context: &Context, args: DrainArgs) -> Result<(), CliError> {
     let until = Instant::now() + args.limit;
-    let request = AgentRequest::ServiceDrain { name: args.name.to_string(), reason: Some(args.reason) };
+    let request =
+        AgentRequest::ServiceDrain { name: args.name.to_string(), reason: Some(args.reason) };
     let changed: Vec<String> = query_agent(&args.socket.socket, &request).await?;
     let all = changed.join(", ");
     if args.wait {
@@ -84,7 +87,7 @@ pub(super) async fn drain(context: &Context, args: DrainArgs) -> Result<(), CliE
     let value = json!({ "instances": changed, "drained": true, "safe": args.wait });
     context.output.show(&value, || match args.wait {
         true => format!("{all}: drained, safe to stop"),
-        false => format!("{all}: no new calls until `mesh service undrain {}`", args.name),
+        false => format!("{all}: no new requests until `mesh service undrain {}`", args.name),
     })
 }
 
@@ -107,10 +110,12 @@ async fn wait(socket: &Path, name: &InstanceId, until: Instant) -> Result<(), Cl
         // callers cannot be notified and will only notice failures, so waiting longer is pointless.
         alone = if drained.connected { None } else { alone.or_else(|| Some(Instant::now())) };
         if alone.is_some_and(|since| since.elapsed() >= DRAIN_DISCONNECTED_MAX) {
-            return Err(CliError::Refused(format!("{name} is marked, but {left}")));
+            return Err(CliError::Refused(format!("{name} is marked as draining, but {left}")));
         }
         if Instant::now() >= until {
-            return Err(CliError::Refused(format!("{name} is marked, but in time {left}")));
+            return Err(CliError::Refused(format!(
+                "{name} is marked as draining, but the wait timed out: {left}"
+            )));
         }
         if told != left {
             note(&left);
@@ -124,14 +129,14 @@ async fn wait(socket: &Path, name: &InstanceId, until: Instant) -> Result<(), Cl
 fn drain_blocker(drained: &DrainStatus) -> Option<String> {
     match drained {
         DrainStatus { connected: false, .. } => Some(
-            "no server is connected to tell its callers: they go elsewhere once it fails"
+            "no server is connected to notify its callers: they will switch endpoints once it fails"
                 .to_owned(),
         ),
-        DrainStatus { known: false, .. } => Some("not all callers know it yet".to_owned()),
+        DrainStatus { known: false, .. } => Some("not all callers have been notified yet".to_owned()),
         DrainStatus { open: 0, .. } => None,
         DrainStatus { open: many, .. } => {
-            let calls = count(usize::try_from(*many).unwrap_or(usize::MAX), "call");
-            Some(format!("{calls} of before did not end yet"))
+            let calls = count(usize::try_from(*many).unwrap_or(usize::MAX), "request");
+            Some(format!("{calls} still in flight"))
         }
     }
 }
@@ -144,8 +149,8 @@ mod tests {
     fn drain_is_safe_once_callers_are_notified_and_idle() {
         let cases = [
             (true, true, 0, None),
-            (true, true, 1, Some("1 call of before did not end yet")),
-            (true, false, 0, Some("not all callers know it yet")),
+            (true, true, 1, Some("1 request still in flight")),
+            (true, false, 0, Some("not all callers have been notified yet")),
             (false, false, 0, Some("no server is connected")),
         ];
         for (connected, known, open, want) in cases {

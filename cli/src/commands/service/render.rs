@@ -10,7 +10,7 @@ use crate::output::{sanitize, table};
 /// Formats the list of services.
 pub(super) fn services(all: &[ServiceSummary]) -> String {
     if all.is_empty() {
-        return "no services yet: register one on its host by `mesh service add`".to_owned();
+        return "no services yet: register one on its host with `mesh service add`".to_owned();
     }
     let rows = all.iter().map(|one| {
         vec![
@@ -36,7 +36,7 @@ pub(crate) fn out_of_service(one: &ServiceSummary) -> Vec<String> {
             false => format!("mesh service undrain {instance}"),
         };
         let (service, why) = (&one.service, sanitize(reason));
-        format!("{node}: {instance} of {service} takes no new calls ({why}): `{undo}` there")
+        format!("{node}: {instance} of {service} receives no new requests ({why}): `{undo}` there")
     };
     one.out.iter().map(line).collect()
 }
@@ -70,7 +70,7 @@ pub(super) fn service(answer: &ServiceResponse) -> String {
         out = format!("{out}\n{endpoints}\n");
     }
     match answer.policy.trim() {
-        "" => format!("{out}\nno policy speaks of it, so every call is denied by default"),
+        "" => format!("{out}\nit has no policy, so all traffic is denied by default"),
         policy => format!("{out}\n{}", lines(policy)),
     }
 }
@@ -161,11 +161,10 @@ db       tcp (undeclared)  0/1      audit    0      1.12";
         };
         all[0].out = vec![out("orders-1", "maintenance: a disk"), out("orders-2", "drained")];
         let text = services(&all);
-        let want = "\
-1.12
+        let want = "1.12
 
-db-1: orders-1 of orders takes no new calls (maintenance: a disk): `mesh service maintenance orders-1 off` there
-db-1: orders-2 of orders takes no new calls (drained): `mesh service undrain orders-2` there";
+db-1: orders-1 of orders receives no new requests (maintenance: a disk): `mesh service maintenance orders-1 off` there
+db-1: orders-2 of orders receives no new requests (drained): `mesh service undrain orders-2` there";
         assert!(text.ends_with(want), "{text}");
     }
 

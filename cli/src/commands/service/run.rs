@@ -7,7 +7,7 @@ use serde_json::Value;
 use super::args::{Check, ServiceAddArgs, ServiceCommand};
 use super::maintenance::{self, HealthStatus};
 use super::{adopt, render};
-use crate::agent_socket::{HostServices, AgentRequest, SocketArgs, query_agent};
+use crate::agent_socket::{AgentRequest, HostServices, SocketArgs, query_agent};
 use crate::context::Context;
 use crate::error::CliError;
 use crate::util::input::read_text;
@@ -23,9 +23,15 @@ pub(crate) async fn run(context: &Context, command: ServiceCommand) -> Result<()
             let removed = serde_json::json!({ "removed": name });
             context.output.show(&removed, || format!("{name} is no longer declared"))
         }
-        ServiceCommand::Pass(args) => maintenance::report_health(context, args, HealthStatus::Pass).await,
-        ServiceCommand::Warn(args) => maintenance::report_health(context, args, HealthStatus::Warn).await,
-        ServiceCommand::Fail(args) => maintenance::report_health(context, args, HealthStatus::Fail).await,
+        ServiceCommand::Pass(args) => {
+            maintenance::report_health(context, args, HealthStatus::Pass).await
+        }
+        ServiceCommand::Warn(args) => {
+            maintenance::report_health(context, args, HealthStatus::Warn).await
+        }
+        ServiceCommand::Fail(args) => {
+            maintenance::report_health(context, args, HealthStatus::Fail).await
+        }
         ServiceCommand::Maintenance(args) => maintenance::maintenance(context, args).await,
         ServiceCommand::Drain(args) => maintenance::drain(context, args).await,
         ServiceCommand::Undrain { name, socket } => {

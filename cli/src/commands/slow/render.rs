@@ -7,7 +7,7 @@ use mesh_core::name::ServiceName;
 use mesh_core::query::SlowCall;
 
 use crate::output::sanitize;
-use crate::util::numbers::{percent, format_micros};
+use crate::util::numbers::{format_micros, percent};
 use crate::util::time::coarse;
 
 /// The line width, which fits any terminal.
@@ -17,12 +17,14 @@ const MISSING_SHOWN: usize = 5;
 
 /// Formats the slowest requests within `since`, for `service` or for all services, and lists the
 /// hosts that did not respond.
-pub(super) fn slow(answer: &SlowResponse, since: Duration, service: Option<&ServiceName>) -> String {
+pub(super) fn slow(
+    answer: &SlowResponse, since: Duration, service: Option<&ServiceName>,
+) -> String {
     let SlowResponse { calls, asked, missing } = answer;
     let mut out: Vec<String> = calls.iter().map(call).collect();
     if calls.is_empty() {
         let ms = u64::try_from(since.as_millis()).unwrap_or(u64::MAX);
-        let to = service.map_or(String::new(), |service| format!(" of or to {service}"));
+        let to = service.map_or(String::new(), |service| format!(" from or to {service}"));
         out.push(format!("no request{to} was made in the last {}", coarse(ms)));
     }
     if !missing.is_empty() {
@@ -30,7 +32,7 @@ pub(super) fn slow(answer: &SlowResponse, since: Duration, service: Option<&Serv
             missing.iter().take(MISSING_SHOWN).map(|name| name.as_str()).collect();
         let more = if missing.len() > names.len() { " and others" } else { "" };
         let (count, names) = (missing.len(), names.join(", "));
-        out.push(format!("\n{count} of {asked} hosts did not answer: {names}{more}"));
+        out.push(format!("\n{count} of {asked} hosts did not respond: {names}{more}"));
     }
     out.join("\n")
 }
@@ -42,7 +44,7 @@ fn call(call: &SlowCall) -> String {
     let what = format!("{src} -> {dst}  {code}  {method} {template}");
     let place = match (&call.instance, &call.node) {
         (Some(instance), Some(node)) => format!("{instance} on {node}"),
-        (_, _) => "nowhere".to_owned(),
+        (_, _) => "no endpoint".to_owned(),
     };
     let time: String = call.at.to_string().chars().skip(11).take(8).collect();
     let first = format!("{:>8}  {stage:<13}  {what}", format_micros(*took_us));
@@ -96,9 +98,9 @@ mod tests {
             "   4.2 s  app 99 %       web -> orders  200  GET /v2/items/*",
             "17:01:01  0af7651916cd43dd8448eb211c80319c  orders-1 on app-2",
             "  900 ms  place 100 %    web -> orders  200  GET /xxxxxxxxxxxxxxxxxxxxxxxxxxx...",
-            "17:01:01  0af7651916cd43dd8448eb211c80319c  nowhere",
+            "17:01:01  0af7651916cd43dd8448eb211c80319c  no endpoint",
             "",
-            "1 of 3 hosts did not answer: db-1",
+            "1 of 3 hosts did not respond: db-1",
         ]
         .join("\n");
         assert_eq!(text, want);
@@ -109,6 +111,6 @@ mod tests {
             slow(&none, Duration::from_secs(900), service.as_ref())
         };
         assert_eq!(said(None), "no request was made in the last 15m");
-        assert_eq!(said(Some("orders")), "no request of or to orders was made in the last 15m");
+        assert_eq!(said(Some("orders")), "no request from or to orders was made in the last 15m");
     }
 }

@@ -72,8 +72,7 @@ async fn restore(context: &Context, path: &Path, yes: bool) -> Result<(), CliErr
         let status = client.status().await?.value;
         confirm(
             &format!(
-                "This replaces the whole state of {} ({} nodes, policy v{}) by the backup; changes \
-             since it was made are lost.",
+                "This replaces the entire state of {} ({} nodes, policy v{}) with the backup; changes made since the backup will be lost.",
                 status.trust_domain, status.nodes, status.policy_version
             ),
             "not restored",
@@ -81,7 +80,7 @@ async fn restore(context: &Context, path: &Path, yes: bool) -> Result<(), CliErr
     }
     note(&format!("sending {} bytes", bytes.len()));
     let answer = client.restore_snapshot(bytes.into()).await?;
-    print_committed(context, answer, "restored in a new epoch; agents resync by themselves")
+    print_committed(context, answer, "restored in a new epoch; agents resync automatically")
 }
 
 pub(crate) fn read(path: &Path) -> Result<Vec<u8>, CliError> {
@@ -150,9 +149,7 @@ fn inspect(context: &Context, path: &Path) -> Result<(), CliError> {
         let mesh = header.trust_domain.as_ref().map_or("none yet", |name| name.as_str());
         let age = relative(header.made_at, mesh_net::clock::now());
         format!(
-            "backup    whole, {} bytes\nmesh      {mesh}\nmade      {} ({age}) by release {}\n\
-             revision  {}\npolicy    v{}\nholds     {} servers, {} nodes, {} services\n\
-             hash      {}",
+            "backup    intact, {} bytes\nmesh      {mesh}\nmade      {} ({age}) by release {}\nrevision  {}\npolicy    v{}\nholds     {} servers, {} nodes, {} services\nhash      {}",
             found.bytes,
             header.made_at,
             sanitize(&header.release),

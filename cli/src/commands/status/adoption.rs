@@ -111,7 +111,7 @@ pub(super) fn adoption(adoption: &Adoption) -> String {
         vec![service.to_string(), all.to_string(), mtls, host, plain]
     });
     let mut out = format!(
-        "how services were called, {}\n{}",
+        "traffic by transport, {}\n{}",
         span(window),
         table(&["SERVICE", "CALLS", "MTLS", "SAME HOST", "PLAINTEXT"], rows)
     );
@@ -121,13 +121,12 @@ pub(super) fn adoption(adoption: &Adoption) -> String {
             vec![one.from.clone(), node, one.service.to_string(), one.connections.to_string()]
         });
         let rows = table(&["FROM", "HOST", "SERVICE", "CONNECTIONS"], rows);
-        out.push_str(&format!("\n\nstill called in plain by\n{rows}"));
+        out.push_str(&format!("\n\nremaining plaintext clients\n{rows}"));
     }
     for (service, ways) in services.iter().filter(|(_, ways)| !ways.counted) {
         for place in &ways.open {
             out.push_str(&format!(
-                "\n\n{service} answers without its agent on {place}, and nobody counts who calls it there\n  \
-                 hint: plaintext = \"permissive\" in its host file, then `mesh intercept apply` there"
+                "\n\n{service} is reachable without its agent on {place}, and connections there are not counted\n  hint: set plaintext = \"permissive\" in its host file, then run `mesh intercept apply` there"
             ));
         }
     }
@@ -190,15 +189,15 @@ mod tests {
         ] {
             assert!(rows.iter().any(|row| row == want), "{want}: {text}");
         }
-        assert!(text.contains("db answers without its agent on db-1 10.0.0.3:5432"), "{text}");
-        assert!(!text.contains("outer"), "it is outside of the mesh: {text}");
+        assert!(text.contains("db is reachable without its agent on db-1 10.0.0.3:5432"), "{text}");
+        assert!(!text.contains("outer"), "external services are not listed: {text}");
     }
 
     #[test]
     fn adoption_is_done_without_plaintext_or_uncounted_ports() {
         let watched = || edge("unknown", "db", &[(Wire::Plain, 0)]);
         assert!(report_for(vec![watched()], &["db", "web"]).0.is_done());
-        assert!(!report_for(vec![], &["db", "web"]).0.is_done(), "nobody counts");
+        assert!(!report_for(vec![], &["db", "web"]).0.is_done(), "the exposed port is not counted");
         let called = edge("10.0.0.7", "db", &[(Wire::Plain, 1)]);
         assert!(!report_for(vec![watched(), called], &["db", "web"]).0.is_done());
     }

@@ -83,16 +83,15 @@ pub(super) fn all(said: &StatusInputs, now: UnixMillis) -> Vec<Problem> {
 pub(crate) fn quorum_problems(status: &ServerStatus, servers: &[QueriedServer]) -> Vec<Problem> {
     let mut found = Vec::new();
     if status.leader.is_none() {
-        let how = "a majority of them must run and reach each other";
-        let text = format!("the servers have no leader, so nothing can change: {how}");
+        let how = "a majority of them must be running and able to reach each other";
+        let text = format!("the servers have no leader, so writes are unavailable: {how}");
         found.push(Problem::new(text, NO_QUORUM));
     }
     let voters = servers.iter().filter(|server| server.info.voter);
     let (all, alive) = (voters.clone().count(), voters.filter(|one| one.status.is_some()).count());
     if alive * 2 <= all {
         let text = format!(
-            "{alive} of {all} voting servers answer, expected a majority: nothing can change, \
-             traffic goes on"
+            "{alive} of {all} voting servers respond, expected a majority: writes are unavailable, but traffic continues"
         );
         found.push(Problem::new(text, NO_QUORUM));
     }
@@ -103,8 +102,8 @@ fn unreachable_server(server: &QueriedServer) -> Option<Problem> {
     let why = sanitize(server.error.as_ref()?);
     let (name, at) = (&server.info.name, sanitize(&server.info.api_address));
     Some(Problem::new(
-        format!("{name}: no answer at {at}: {why}"),
-        "`systemctl start meshd` there; `journalctl -u meshd` says why it ended",
+        format!("{name}: no response from {at}: {why}"),
+        "`systemctl start meshd` there; `journalctl -u meshd` shows why it exited",
     ))
 }
 
@@ -126,7 +125,10 @@ fn diverged_servers(servers: &[QueriedServer]) -> Vec<Problem> {
         })
     };
     let differing = known.clone().filter(differs).map(|(name, status)| {
-        servers::diverged(name, &format!("at revision {} is not the others'", status.revision))
+        servers::diverged(
+            name,
+            &format!("at revision {} differs from the others'", status.revision),
+        )
     });
     differing.collect()
 }
@@ -137,10 +139,9 @@ fn agent_problems(agent: &AgentStatus, late_ms: u64, now: UnixMillis) -> Vec<Pro
     if !agent.connected {
         let seen = relative(agent.seen, now);
         found.push(Problem::new(
-            format!("{node}: no connection, last seen {seen}; it serves what it had then"),
+            format!("{node}: no connection, last seen {seen}; it keeps using its last config"),
             format!(
-                "`journalctl -u mesh-agent` there says why; is the host gone for good: \
-                 `mesh node remove {node}`"
+                "`journalctl -u mesh-agent` there shows why; if the host is permanently gone: `mesh node remove {node}`"
             ),
         ));
     }
@@ -148,25 +149,25 @@ fn agent_problems(agent: &AgentStatus, late_ms: u64, now: UnixMillis) -> Vec<Pro
         let (has, wants) = (agent.report.applied, agent.wanted);
         found.push(Problem::new(
             format!("{node}: {behind} (has {has}, wants {wants})"),
-            "`mesh events` and that agent's log say what holds it up",
+            "`mesh events` and that agent's log show what is delaying it",
         ));
     }
     if let Some(error) = &agent.error {
         found.push(Problem::new(
-            format!("{node}: it refused its last config: {}", sanitize(error)),
-            "upgrade that agent, or take the change back: `mesh rollback`",
+            format!("{node}: it rejected its last config: {}", sanitize(error)),
+            "upgrade that agent, or revert the change: `mesh rollback`",
         ));
     }
     for (id, end) in &agent.report.leaves {
         let (id, when) = (sanitize(id), relative(*end, now));
-        let fix = "`journalctl -u mesh-agent` there says why it was not renewed";
+        let fix = "`journalctl -u mesh-agent` there shows why it was not renewed";
         if *end <= now {
             let text = format!("{node}: the certificate of {id} expired {when}");
             found.push(Problem::new(text, fix));
         } else if end.since(now) < late_ms {
-            let late = "it should have been renewed long ago";
-            let text = format!("{node}: the certificate of {id} ends {when}: {late}");
-            let advice = ", the agent's log says why it was not";
+            let late = "renewal is overdue";
+            let text = format!("{node}: the certificate of {id} expires {when}: {late}");
+            let advice = "; the agent's log shows why";
             found.push(Problem::new(text, fix).with_advice(advice));
         }
     }
@@ -178,11 +179,11 @@ fn exposed(agent: &AgentStatus, port: &ExposedPort, instances: &[Instance]) -> P
     let known = instances.iter().find(|i| i.node == agent.node && i.spec.id == port.instance);
     let service = known.map_or_else(String::new, |i| format!(" of service {}", i.spec.service));
     let text = format!(
-        "{}: {}{service} answers at {} without the agent, so no rule protects it there",
+        "{}: {}{service} is reachable at {} without the agent, so no rule protects it there",
         agent.node, port.instance, port.address
     );
-    let fix = "let it listen on 127.0.0.1, or close it: plaintext = \"strict\" in its host file";
-    Problem::new(text, fix).with_advice("; let it listen on 127.0.0.1")
+    let fix = "make it listen on 127.0.0.1, or close the port with plaintext = \"strict\" in its host file";
+    Problem::new(text, fix).with_advice("; make it listen on 127.0.0.1")
 }
 
 /// Reports suspect nodes. Nodes that become unreachable together are not marked as gone
@@ -192,12 +193,11 @@ fn suspects(nodes: &[Node]) -> Option<Problem> {
     (silent > 0).then(|| {
         let silent = count(silent, "node");
         Problem::new(
-            format!("{silent} fell silent with many others and may live"),
-            "if they are gone: `mesh node accept-loss`, which else happens after ten minutes",
+            format!("{silent} lost contact along with many others and may still be running"),
+            "if they are gone, run `mesh node accept-loss`; otherwise that happens automatically after ten minutes",
         )
         .with_advice(
-            ": called after all others, and taken for gone after ten minutes, or by \
-             `mesh node accept-loss`",
+            ": used only as a last resort, and marked as gone after ten minutes or by `mesh node accept-loss`",
         )
     })
 }
@@ -208,20 +208,19 @@ fn own_certificate(server: &QueriedServer, now: UnixMillis) -> Option<Problem> {
     let end = server.status.as_ref()?.certificate_ends?;
     let (name, when) = (&server.info.name, relative(end, now));
     (end.since(now) < DAY_MILLIS / LEAF_LATE_PART).then(|| {
-        let text = format!("{name}: its own certificate ends {when}");
-        let fix = "`journalctl -u meshd` there says why it was not renewed";
-        Problem::new(text, fix).with_advice(", its log says why it was not renewed")
+        let text = format!("{name}: its own certificate expires {when}");
+        let fix = "`journalctl -u meshd` there shows why it was not renewed";
+        Problem::new(text, fix).with_advice("; its log shows why it was not renewed")
     })
 }
 
 /// The default certificate lifetime.
 const DAY_MILLIS: u64 = 24 * 3_600_000;
 
-const NO_QUORUM: &str = "\
-`systemctl start meshd` on each server that does not answer; if a majority is lost for good: \
-`mesh server recover` on one that is left";
-const SEE_CA: &str = "do as it says; `mesh ca status` has every certificate of the CA";
-const SEE_TOKENS: &str = "do as it says; `mesh token list` has every token and its end";
+const NO_QUORUM: &str = "`systemctl start meshd` on each server that does not respond; if a majority is permanently lost, run `mesh server recover` on a remaining one";
+const SEE_CA: &str = "follow the warning's advice; `mesh ca status` lists all CA certificates";
+const SEE_TOKENS: &str =
+    "follow the warning's advice; `mesh token list` lists all tokens and their expiry";
 
 #[cfg(test)]
 mod tests {
@@ -250,7 +249,7 @@ mod tests {
             ("all alike", &[("a", 7, "x"), ("b", 7, "x"), ("c", 7, "x")], &[]),
             ("one behind", &[("a", 7, "x"), ("b", 6, "y"), ("c", 7, "x")], &[]),
             ("one differs", &[("a", 7, "x"), ("b", 7, "y"), ("c", 7, "x")], &["b"]),
-            ("nobody can tell", &[("a", 7, "x"), ("b", 7, "y")], &["a", "b"]),
+            ("a tie", &[("a", 7, "x"), ("b", 7, "y")], &["a", "b"]),
             ("one", &[("a", 7, "x")], &[]),
         ];
         for (name, servers, expected) in cases {
@@ -268,29 +267,46 @@ mod tests {
     /// Each kind of problem, with an excerpt of its line in `mesh status` and an excerpt of its
     /// fix.
     const KINDS: &[(InjectFault, &str, &str)] = &[
-        (|s| s.status.leader = None, "have no leader, so nothing can change: a", "server recover"),
-        (|s| make_unreachable(&mut s.servers[0]), "1 of 2 voting servers answer", "server recover"),
-        (|s| make_unreachable(&mut s.servers[0]), "ctl-1: no answer at 10.0.0.1:7300: no", "start meshd"),
+        (
+            |s| s.status.leader = None,
+            "have no leader, so writes are unavailable: a",
+            "server recover",
+        ),
+        (
+            |s| make_unreachable(&mut s.servers[0]),
+            "1 of 2 voting servers respond",
+            "server recover",
+        ),
+        (
+            |s| make_unreachable(&mut s.servers[0]),
+            "ctl-1: no response from 10.0.0.1:7300: no",
+            "start meshd",
+        ),
         (
             |s| first_server_status(s).state_hash = "x".to_owned(),
-            "ctl-1: its state at revision 1.42 is not the others': take it out with `mesh server \
-             remove ctl-1`, join it anew by a token, and report it, for this must not be",
+            "ctl-1: its state at revision 1.42 differs from the others': remove it with `mesh server remove ctl-1`, rejoin it with a new token, and report this as a bug",
             "mesh server remove ctl-1",
         ),
         (
             |s| s.servers[1].info.health.as_mut().unwrap().same_state = Some(false),
-            "ctl-2: its state is not the leader's after the same entry: take it out with `mesh \
-             server remove ctl-2`, join it anew by a token, and report it, for this must not be",
+            "ctl-2: its state differs from the leader's at the same log entry: remove it with `mesh server remove ctl-2`, rejoin it with a new token, and report this as a bug",
             "mesh server remove ctl-2",
         ),
         (
             |s| s.servers[1].info.health.as_mut().unwrap().clock_off_ms = Some(-90_000),
-            "ctl-2: its clock is 1m behind, and it issues no certificates until that is mended: \
-             see `timedatectl` there",
+            "ctl-2: its clock is 1m behind, and it issues no certificates until that is fixed: see `timedatectl` there",
             "timedatectl",
         ),
-        (|s| first_server_status(s).backups = Some(backups(Some("full"))), "to /b failed: full", "is there room"),
-        (|s| first_server_status(s).backups = Some(backups(None)), "expected every 1h", "journalctl -u meshd"),
+        (
+            |s| first_server_status(s).backups = Some(backups(Some("full"))),
+            "to /b failed: full",
+            "check free space",
+        ),
+        (
+            |s| first_server_status(s).backups = Some(backups(None)),
+            "expected every 1h",
+            "journalctl -u meshd",
+        ),
         (|s| s.agents[0].connected = false, "no connection, last seen", "mesh node remove web-7"),
         (
             |s| s.agents[0].wanted = Revision::new(1, 50),
@@ -301,13 +317,12 @@ mod tests {
         (|s| set_leaf_expiry(s, NOW), "/svc/web expired", "journalctl -u mesh-agent"),
         (
             |s| set_leaf_expiry(s, NOW.plus(5 * 3_600_000)),
-            "/svc/web ends in 5h: it should have been renewed long ago, the agent's log says why \
-             it was not",
+            "/svc/web expires in 5h: renewal is overdue; the agent's log shows why",
             "journalctl -u mesh-agent",
         ),
         (
             |s| s.agents[0].report.exposed = samples::agents().remove(0).report.exposed,
-            "without the agent, so no rule protects it there; let it listen on 127.0.0.1",
+            "without the agent, so no rule protects it there; make it listen on 127.0.0.1",
             "plaintext = \"strict\"",
         ),
         (
@@ -318,19 +333,18 @@ mod tests {
         (|s| s.agents.clear(), "web-7: its agent has not connected", "enable --now mesh-agent"),
         (
             |s| s.nodes[0].liveness = Liveness::Suspect,
-            "1 node fell silent with many others and may live: called after all others, and taken \
-             for gone after ten minutes, or by `mesh node accept-loss`",
+            "1 node lost contact along with many others and may still be running: used only as a last resort, and marked as gone after ten minutes or by `mesh node accept-loss`",
             "mesh node accept-loss",
         ),
         (
             |s| first_server_status(s).certificate_ends = Some(NOW.plus(5 * 3_600_000)),
-            "ctl-1: its own certificate ends in 5h, its log says why it was not renewed",
+            "ctl-1: its own certificate expires in 5h; its log shows why it was not renewed",
             "journalctl -u meshd",
         ),
-        (|s| s.ca = Some(samples::ca()), "the anchor of the CA ends", "mesh ca status"),
+        (|s| s.ca = Some(samples::ca()), "the root CA expires", "mesh ca status"),
         (
-            |s| s.status.warnings = vec!["the token t-1 ends".to_owned()],
-            "the token t-1 ends",
+            |s| s.status.warnings = vec!["the token t-1 expires".to_owned()],
+            "the token t-1 expires",
             "mesh token list",
         ),
     ];
@@ -341,14 +355,18 @@ mod tests {
             let mut said = samples::status_inputs();
             said.agents.retain(|agent| agent.connected);
             said.nodes.remove(0);
-            assert_eq!(all(&said, NOW), [], "it is well before");
+            assert_eq!(all(&said, NOW), [], "the mesh starts out healthy");
             harm(&mut said);
             let found = all(&said, NOW);
             let one = found.iter().find(|one| one.to_string().contains(line));
             let one = one.unwrap_or_else(|| panic!("no {line:?} in {found:#?}"));
             assert!(one.fix.contains(fix), "{one:?}");
-            assert!(!one.found.contains(fix), "said twice: {one:?}");
-            assert_eq!(serde_json::to_value(one).unwrap(), one.to_string(), "scripts read text");
+            assert!(!one.found.contains(fix), "the description repeats the fix: {one:?}");
+            assert_eq!(
+                serde_json::to_value(one).unwrap(),
+                one.to_string(),
+                "a problem serializes as its text"
+            );
         }
     }
 

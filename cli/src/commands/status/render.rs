@@ -14,7 +14,7 @@ use super::servers;
 use crate::commands::server::render::role;
 use crate::commands::service::render::out_of_service;
 use crate::error::count;
-use crate::output::{red, green, sanitize, table};
+use crate::output::{green, red, sanitize, table};
 use crate::util::time::relative;
 
 /// The result of `mesh status`.
@@ -91,7 +91,7 @@ pub(super) fn evaluate_health(said: StatusInputs, now: UnixMillis) -> MeshHealth
 fn drained(node: &Node) -> Option<String> {
     let why = node.drained.as_ref()?;
     let because = if why.is_empty() { String::new() } else { format!(" ({})", sanitize(why)) };
-    Some(format!("{} takes no new calls{because}: `mesh node undrain {0}`", node.name))
+    Some(format!("{} receives no new requests{because}: `mesh node undrain {0}`", node.name))
 }
 
 /// Summarizes the progress of a CA rotation in one line.
@@ -100,8 +100,8 @@ fn rotation(rotation: &RotationInfo) -> String {
     let first: Vec<String> = waiting.iter().take(3).map(|one| one.node.to_string()).collect();
     let waits = match waiting_count {
         0 => String::new(),
-        many if *many > first.len() as u64 => format!(" and waits for {many} nodes"),
-        _ => format!(" and waits for {}", first.join(", ")),
+        many if *many > first.len() as u64 => format!(" and is waiting for {many} nodes"),
+        _ => format!(" and is waiting for {}", first.join(", ")),
     };
     format!("rotation {number} of the CA is {phase}{waits}: see `mesh ca status`")
 }
@@ -112,8 +112,7 @@ fn notes(status: &ServerStatus) -> Vec<String> {
         AccessMode::Enforce => {}
         AccessMode::Audit => {
             notes.push(
-                "access audit: calls that no rule allows pass and are logged; `mesh access enforce` \
-                 denies them"
+                "access audit: traffic that no rule allows is allowed and logged; `mesh access enforce` denies it"
                     .to_owned(),
             );
         }
@@ -151,7 +150,7 @@ pub(super) fn status(health: &MeshHealth, now: UnixMillis) -> String {
     let mut last: Vec<String> = health.notes.iter().map(|note| format!("- {note}")).collect();
     last.extend(health.problems.iter().map(|problem| format!("{} {problem}", red("×"))));
     last.push(match health.problems.len() {
-        0 => format!("{} nothing is wrong", green("✓")),
+        0 => format!("{} no problems found", green("✓")),
         many => count(many, "problem"),
     });
     parts.push(last.join("\n"));
@@ -163,7 +162,7 @@ fn servers(all: &[QueriedServer]) -> String {
         let own = server.status.as_ref();
         vec![
             server.info.name.to_string(),
-            if own.is_some() { "live" } else { "no answer" }.to_owned(),
+            if own.is_some() { "live" } else { "no response" }.to_owned(),
             role(&server.info).to_owned(),
             own.map_or_else(|| "-".to_owned(), |own| own.revision.to_string()),
             server.info.api_address.clone(),
@@ -216,7 +215,7 @@ fn certificate(agent: &AgentStatus, now: UnixMillis) -> String {
     match earliest_expiry(agent) {
         None => "none".to_owned(),
         Some(end) if end <= now => format!("expired {}", relative(end, now)),
-        Some(end) => format!("ends {}", relative(end, now)),
+        Some(end) => format!("expires {}", relative(end, now)),
     }
 }
 
@@ -244,8 +243,7 @@ mod tests {
     #[test]
     fn unhealthy_mesh_lists_its_problems() {
         let health = evaluate_health(samples::status_inputs(), NOW);
-        let want = "\
-mesh      0123456789ab.mesh.internal (dc1)
+        let want = "mesh      0123456789ab.mesh.internal (dc1)
 policy    v4, access enforce, revision 1.42
 leader    ctl-1, term 3 (asked ctl-2)
 catalog   2 nodes, 3 services, 1 instance
@@ -256,12 +254,12 @@ ctl-2   live   voter   1.42      10.0.0.2:7300  0.1.0
 
 AGENT  STATE  CONFIG       CERTIFICATE     SEEN    EXPOSED        VERSION
 db-1   stale  behind by 4  expired 2h ago  3m ago  10.0.0.3:5432  0.1.0
-web-7  live   synced       ends in 11h     4s ago  -              0.1.0
+web-7  live   synced       expires in 11h  4s ago  -              0.1.0
 
-× db-1: no connection, last seen 3m ago; it serves what it had then
+× db-1: no connection, last seen 3m ago; it keeps using its last config
 × db-1: behind by 4 (has 1.38, wants 1.42)
 × db-1: the certificate of spiffe://0123456789ab.mesh.internal/ns/default/dc/dc1/svc/db expired 2h ago
-× db-1: db-1 of service db answers at 10.0.0.3:5432 without the agent, so no rule protects it there; let it listen on 127.0.0.1
+× db-1: db-1 of service db is reachable at 10.0.0.3:5432 without the agent, so no rule protects it there; make it listen on 127.0.0.1
 4 problems";
         assert_eq!(golden(&health), want);
         assert!(!health.ok);
@@ -273,15 +271,15 @@ web-7  live   synced       ends in 11h     4s ago  -              0.1.0
         said.agents.retain(|agent| agent.connected);
         said.nodes.remove(0);
         let health = evaluate_health(said, NOW);
-        assert_eq!(problem_lines(&health), ["the anchor of the CA ends"]);
-        let want = "rotation 3 of the CA is staged and waits for web-7: see `mesh ca status`";
+        assert_eq!(problem_lines(&health), ["the root CA expires"]);
+        let want = "rotation 3 of the CA is staged and is waiting for web-7: see `mesh ca status`";
         assert_eq!(health.notes, [want]);
         let mut said = StatusInputs { agents: vec![], nodes: vec![], ..samples::status_inputs() };
         let status = said.servers[0].status.as_mut().unwrap();
         status.certificate_ends = Some(NOW.plus(5 * 3_600_000));
         let problems = problem_lines(&evaluate_health(said, NOW));
         assert_eq!(problems.len(), 1, "{problems:?}");
-        assert!(problems[0].contains("its own certificate ends in 5h"), "{problems:?}");
+        assert!(problems[0].contains("its own certificate expires in 5h"), "{problems:?}");
         for (hours, found) in [(5, 1), (7, 0)] {
             let mut said = samples::status_inputs();
             said.agents.retain(|agent| agent.connected);
@@ -289,7 +287,7 @@ web-7  live   synced       ends in 11h     4s ago  -              0.1.0
             let end = NOW.plus(hours * 3_600_000);
             said.agents[0].report.leaves.values_mut().for_each(|leaf| *leaf = end);
             let problems = problem_lines(&evaluate_health(said, NOW));
-            let soon = problems.iter().filter(|text| text.contains("should have been renewed"));
+            let soon = problems.iter().filter(|text| text.contains("renewal is overdue"));
             assert_eq!(soon.count() > 0, found > 0, "{hours} h: {problems:?}");
         }
     }
@@ -310,7 +308,7 @@ web-7  live   synced       ends in 11h     4s ago  -              0.1.0
         said.nodes.remove(0);
         let health = evaluate_health(said, NOW);
         assert!(health.ok, "{:?}", health.problems);
-        assert!(golden(&health).ends_with("\n\n✓ nothing is wrong"));
+        assert!(golden(&health).ends_with("\n\n✓ no problems found"));
     }
 
     #[test]
@@ -323,9 +321,9 @@ web-7  live   synced       ends in 11h     4s ago  -              0.1.0
         let health = evaluate_health(said, NOW);
         let problems = problem_lines(&health);
         assert_eq!(problems.len(), 1, "{problems:?}");
-        assert!(problems[0].starts_with("1 node fell silent with many others"));
+        assert!(problems[0].starts_with("1 node lost contact along with many others"));
         assert!(problems[0].contains("`mesh node accept-loss`"));
-        let note = "web-7 takes no new calls (a disk): `mesh node undrain web-7`";
+        let note = "web-7 receives no new requests (a disk): `mesh node undrain web-7`";
         assert!(health.notes.contains(&note.to_owned()), "{:?}", health.notes);
     }
 
@@ -336,18 +334,22 @@ web-7  live   synced       ends in 11h     4s ago  -              0.1.0
         let health = evaluate_health(said, NOW);
         let problems = problem_lines(&health);
         let found: Vec<&str> = problems.iter().filter_map(|text| text.split(':').next()).collect();
-        assert_eq!(found, ["the servers have no leader, so nothing can change", "db-1", "web-7"]);
+        assert_eq!(
+            found,
+            ["the servers have no leader, so writes are unavailable", "db-1", "web-7"]
+        );
         let mut servers = samples::queried_servers();
         let first = servers.remove(0).info;
         servers.insert(0, QueriedServer::new(first, Err("refused".to_owned())));
-        let said = StatusInputs { servers, agents: vec![], nodes: vec![], ..samples::status_inputs() };
+        let said =
+            StatusInputs { servers, agents: vec![], nodes: vec![], ..samples::status_inputs() };
         let health = evaluate_health(said, NOW);
         let want = [
-            "1 of 2 voting servers answer, expected a majority: nothing can change, traffic goes on",
-            "ctl-1: no answer at 10.0.0.1:7300: refused",
+            "1 of 2 voting servers respond, expected a majority: writes are unavailable, but traffic continues",
+            "ctl-1: no response from 10.0.0.1:7300: refused",
         ];
         assert_eq!(problem_lines(&health), want);
-        assert!(golden(&health).contains("ctl-1   no answer  leader  -"));
+        assert!(golden(&health).contains("ctl-1   no response  leader  -"));
         let mut restored = samples::agents().remove(1);
         restored.wanted = Revision::new(2, 1);
         assert_eq!(behind(&restored).as_deref(), Some("behind by a restore"));

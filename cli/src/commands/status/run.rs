@@ -11,7 +11,7 @@ use mesh_net::clock::now;
 
 use super::adoption;
 use super::args::StatusArgs;
-use super::render::{self, QueriedServer, MeshHealth, StatusInputs};
+use super::render::{self, MeshHealth, QueriedServer, StatusInputs};
 use crate::agent_socket::{self, AgentRequest};
 use crate::context::{Context, Credentials};
 use crate::error::CliError;
@@ -45,11 +45,13 @@ async fn status(context: &Context, socket: &Path) -> Result<(), CliError> {
 /// Warns if the local agent at `socket` is serving a config that no server confirms.
 async fn warn_if_agent_is_stale(socket: &Path) {
     // Ignore errors, because most hosts that run the CLI have no agent.
-    let Ok(agent) = agent_socket::query_agent::<Status>(socket, &AgentRequest::Status).await else { return };
+    let Ok(agent) = agent_socket::query_agent::<Status>(socket, &AgentRequest::Status).await else {
+        return;
+    };
     if let Some(since) = agent.stale_since {
         let (node, revision, since) = (agent.node, agent.revision, coarse(now().since(since)));
         note(&format!(
-            "this host, {node}, is stale for {since}: no server confirms revision {revision}, with which it serves on"
+            "this host, {node}, has been stale for {since}: it keeps serving revision {revision}, which no server confirms"
         ));
     }
 }
@@ -64,7 +66,8 @@ async fn adoption(context: &Context, since: Duration) -> Result<(), CliError> {
     let nodes = client.nodes(read).await?.value;
     let agents = client.agents(ReadOptions::default()).await?.value;
     let instances = exposed_instances(&client, &agents, read).await;
-    let adoption = adoption::build_adoption_report(&edges, &services, &nodes, (&agents, &instances));
+    let adoption =
+        adoption::build_adoption_report(&edges, &services, &nodes, (&agents, &instances));
     context.output.show(&adoption, || adoption::adoption(&adoption))?;
     if adoption.is_done() { Ok(()) } else { Err(CliError::No) }
 }
@@ -105,7 +108,9 @@ pub(crate) async fn health(context: &Context) -> Result<MeshHealth, CliError> {
 
 /// Queries all servers directly and concurrently, because one server's view of the others may be
 /// out of date.
-async fn query_each_server(with: &Credentials, servers: Vec<ServerInfo>) -> Result<Vec<QueriedServer>, CliError> {
+async fn query_each_server(
+    with: &Credentials, servers: Vec<ServerInfo>,
+) -> Result<Vec<QueriedServer>, CliError> {
     let asked = servers.into_iter().map(async |info| {
         let own = with.client(vec![info.api_address.clone()])?.with_timeout(STATUS_TIMEOUT);
         let status = own.status().await;

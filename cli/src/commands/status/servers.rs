@@ -15,7 +15,8 @@ pub(super) fn problems(servers: &[QueriedServer], now: UnixMillis) -> Vec<Proble
     let apart = servers.iter().filter(|one| {
         one.info.health.as_ref().is_some_and(|health| health.same_state == Some(false))
     });
-    let apart = apart.map(|one| diverged(&one.info.name, "is not the leader's after the same entry"));
+    let apart = apart
+        .map(|one| diverged(&one.info.name, "differs from the leader's at the same log entry"));
     let backups = servers.iter().filter_map(|one| {
         let backups = one.status.as_ref()?.backups.as_ref()?;
         backup_problem(&one.info.name, backups, now)
@@ -27,8 +28,7 @@ pub(super) fn problems(servers: &[QueriedServer], now: UnixMillis) -> Vec<Proble
 /// can only be replaced, not repaired.
 pub(super) fn diverged(name: &ServerName, how: &str) -> Problem {
     let fix = format!(
-        "take it out with `mesh server remove {name}`, join it anew by a token, and report it, for \
-         this must not be"
+        "remove it with `mesh server remove {name}`, rejoin it with a new token, and report this as a bug"
     );
     let advice = format!(": {fix}");
     Problem::new(format!("{name}: its state {how}"), fix).with_advice(advice)
@@ -40,10 +40,10 @@ fn clock(server: &QueriedServer) -> Option<Problem> {
     (off.unsigned_abs() > CLOCK_OFF_MS_MAX).then(|| {
         let (by, how) = (coarse(off.unsigned_abs()), if off > 0 { "ahead" } else { "behind" });
         let text = format!(
-            "{}: its clock is {by} {how}, and it issues no certificates until that is mended",
+            "{}: its clock is {by} {how}, and it issues no certificates until that is fixed",
             server.info.name
         );
-        let fix = "mend the time service there: `timedatectl` shows it";
+        let fix = "fix time synchronization there: check it with `timedatectl`";
         Problem::new(text, fix).with_advice(": see `timedatectl` there")
     })
 }
@@ -51,7 +51,8 @@ fn clock(server: &QueriedServer) -> Option<Problem> {
 fn backup_problem(server: &ServerName, backups: &BackupInfo, now: UnixMillis) -> Option<Problem> {
     let what = format!("{server}: its last scheduled backup to {}", sanitize(&backups.folder));
     if let Some(error) = &backups.error {
-        let fix = "is there room, and may meshd write there? It is tried again by itself";
+        let fix =
+            "check free space and that meshd can write there; the backup is retried automatically";
         return Some(Problem::new(format!("{what} failed: {}", sanitize(error)), fix));
     }
     let last = backups.last.as_ref()?;
@@ -59,7 +60,7 @@ fn backup_problem(server: &ServerName, backups: &BackupInfo, now: UnixMillis) ->
     overdue.then(|| {
         let (made, every) = (relative(last.at, now), coarse(backups.every_seconds * 1000));
         let text = format!("{what} was made {made}, expected every {every}");
-        Problem::new(text, "`journalctl -u meshd` there says what holds it up")
+        Problem::new(text, "`journalctl -u meshd` there shows what is delaying it")
     })
 }
 
@@ -67,7 +68,10 @@ fn backup_problem(server: &ServerName, backups: &BackupInfo, now: UnixMillis) ->
 pub(super) fn notes(status: &ServerStatus, servers: &[QueriedServer]) -> Vec<String> {
     let mut notes = Vec::new();
     for one in servers.iter().filter(|one| !one.info.voter) {
-        notes.push(format!("{} follows, and votes once it kept up", one.info.name));
+        notes.push(format!(
+            "{} is a learner and becomes a voter once it has caught up",
+            one.info.name
+        ));
     }
     let least = servers.iter().map(|one| one.info.feature_level).min().unwrap_or_default();
     let most = servers.iter().map(|one| one.info.feature_level).max().unwrap_or_default();
@@ -75,8 +79,7 @@ pub(super) fn notes(status: &ServerStatus, servers: &[QueriedServer]) -> Vec<Str
         let behind = servers.iter().filter(|one| one.info.feature_level < most);
         let behind: Vec<&str> = behind.map(|one| one.info.name.as_str()).collect();
         notes.push(format!(
-            "feature level {} is in force, some servers speak {most}: upgrade {}, or lift \
-             `feature_level` in meshd.toml there",
+            "feature level {} is active, but some servers support {most}: upgrade {}, or raise `feature_level` in meshd.toml there",
             status.feature_level,
             behind.join(", ")
         ));
@@ -172,9 +175,8 @@ mod tests {
         let found = problem_lines(&asked);
         assert!(found.len() == 1 && found[0].contains("mesh server remove ctl-2"), "{found:?}");
         let want = [
-            "ctl-2 follows, and votes once it kept up",
-            "feature level 1 is in force, some servers speak 2: upgrade ctl-2, or lift \
-             `feature_level` in meshd.toml there",
+            "ctl-2 is a learner and becomes a voter once it has caught up",
+            "feature level 1 is active, but some servers support 2: upgrade ctl-2, or raise `feature_level` in meshd.toml there",
         ];
         assert_eq!(notes(&samples::status(), &asked), want);
     }

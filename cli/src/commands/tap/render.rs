@@ -1,6 +1,6 @@
 //! Formats tapped requests, one per line. Columns have fixed widths because the output is streamed.
 
-use mesh_core::api::{TapLine, TapEvent};
+use mesh_core::api::{TapEvent, TapLine};
 use mesh_core::query::TappedCall;
 
 use crate::output::sanitize;
@@ -11,8 +11,8 @@ pub(super) fn tap_line(line: &TapLine) -> Option<String> {
     let text = match &line.told {
         TapEvent::Call(call) => return Some(sanitize(&request_line(node.as_str(), call))),
         TapEvent::Begun => return None,
-        TapEvent::LeftOut(count) => format!("{node}: {count} more calls came, which are not shown"),
-        TapEvent::Missing(why) => format!("{node}: its calls are not seen: {why}"),
+        TapEvent::LeftOut(count) => format!("{node}: {count} more requests are not shown"),
+        TapEvent::Missing(why) => format!("{node}: its requests cannot be tapped: {why}"),
     };
     Some(sanitize(&text))
 }
@@ -86,6 +86,6 @@ mod tests {
         assert!(text.ends_with("connection  denied: no rule allows it"), "{text}");
         assert_eq!(line(TapEvent::Begun), None);
         let more = line(TapEvent::LeftOut(7)).unwrap();
-        assert_eq!(more, "db-1: 7 more calls came, which are not shown");
+        assert_eq!(more, "db-1: 7 more requests are not shown");
     }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use mesh_core::api::{TapRequest, TapEvent};
+use mesh_core::api::{TapEvent, TapRequest};
 use mesh_core::query::TapFilter;
 
 use super::args::TapArgs;
@@ -32,10 +32,13 @@ pub(crate) async fn run(context: &Context, args: TapArgs) -> Result<(), CliError
     }
     if !begun {
         let hosts: Vec<String> = missing.into_iter().collect();
-        return Err(CliError::Unavailable(format!("no host tells: {}", hosts.join("; "))));
+        return Err(CliError::Unavailable(format!(
+            "the tap did not start on any host: {}",
+            hosts.join("; ")
+        )));
     }
     if shown == 0 {
-        note("no such call ended meanwhile");
+        note("no matching request completed in that time");
     }
     Ok(())
 }

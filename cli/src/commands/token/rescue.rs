@@ -1,7 +1,7 @@
 //! `mesh token rescue`.
 
 use super::args::TokenRescueArgs;
-use super::run::{save_token, checked_ttl_seconds};
+use super::run::{checked_ttl_seconds, save_token};
 use crate::commands::server::setup::{
     ServerSetup, make_parent, refused_error, settings_flag, write_cli_settings,
 };
@@ -31,9 +31,9 @@ pub(super) async fn run(context: &Context, args: TokenRescueArgs) -> Result<(), 
     });
     context.output.show(&value, || {
         let next = settings.as_deref().map(|path| {
-            format!("\n{} is new\nnext: mesh status{}", path.display(), settings_flag(Some(path)))
+            format!("\ncreated {}\nnext: mesh status{}", path.display(), settings_flag(Some(path)))
         });
         let (file, next) = (args.out.display(), next.unwrap_or_default());
-        format!("admin token {id} is in {file} until {expires_at}{next}")
+        format!("wrote admin token {id} to {file}, valid until {expires_at}{next}")
     })
 }

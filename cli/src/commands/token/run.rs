@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use mesh_core::api::{CreateTokenResponse, CreateTokenRequest, TokenPurpose};
+use mesh_core::api::{CreateTokenRequest, CreateTokenResponse, TokenPurpose};
 use mesh_core::catalog::NodePolicy;
 use mesh_core::limits::TOKEN_SECONDS_MAX;
 use mesh_core::trust::Role;
@@ -82,14 +82,14 @@ async fn renew(context: &Context, args: TokenRenewArgs) -> Result<(), CliError> 
     let ttl_seconds = checked_ttl_seconds("ttl", args.ttl)?;
     let (old, file) = context.token_in_use()?;
     let path = args.out.or(file).ok_or_else(|| {
-        CliError::Usage("the token in use came by no file: say where the next goes by --out".into())
+        CliError::Usage("the current token was not read from a file: specify where to write the new one with --out".into())
     })?;
     check_output_path(&path)?;
     let credentials = context.credentials()?;
     let client = credentials.client(context.addresses())?;
     let all = client.tokens(context.read()).await?.value;
     let known = all.into_iter().find(|token| token.id == old);
-    let known = known.ok_or_else(|| CliError::Refused(format!("token {old} is not there")))?;
+    let known = known.ok_or_else(|| CliError::Refused(format!("token {old} does not exist")))?;
     let login = login::login_file_for_token(context, &client, &old).await?;
     let request = CreateTokenRequest { purpose: known.purpose, ttl_seconds, note: known.note };
     let next = client.create_token(&request).await?;
@@ -98,12 +98,18 @@ async fn renew(context: &Context, args: TokenRenewArgs) -> Result<(), CliError> 
     by_next.client(context.addresses())?.delete_token(&old).await?;
     if let Some(login) = login {
         logout::remove(&login)?;
-        note(&format!("the login in {} ended with {old}: `mesh login` again", login.display()));
+        note(&format!(
+            "the login in {} was invalidated along with {old}: run `mesh login` again",
+            login.display()
+        ));
     }
     let (id, expires_at) = (&next.id, next.expires_at);
     let value = serde_json::json!({ "id": id, "expires_at": expires_at, "file": path });
     context.output.show(&value, || {
-        format!("token {id} is in {} until {expires_at}; {old} is forgotten", path.display())
+        format!(
+            "wrote token {id} to {}, valid until {expires_at}; {old} was deleted",
+            path.display()
+        )
     })
 }
 
@@ -112,7 +118,7 @@ async fn renew(context: &Context, args: TokenRenewArgs) -> Result<(), CliError> 
 pub(super) fn save_token(path: &Path, made: &CreateTokenResponse) -> Result<(), CliError> {
     write_atomic(path, format!("{}\n", made.token).as_bytes()).map_err(|why| {
         CliError::Refused(format!(
-            "{}; the token is lost\n  hint: forget it by `mesh token delete {}`",
+            "{}; the token is lost\n  hint: delete it with `mesh token delete {}`",
             Chain(&why),
             made.id
         ))
@@ -125,7 +131,7 @@ fn check_output_path(path: &Path) -> Result<(), CliError> {
     let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
     match folder {
         _ if path.is_dir() => wrong("it is a directory"),
-        Some(folder) if !folder.is_dir() => wrong("its directory is not there"),
+        Some(folder) if !folder.is_dir() => wrong("its directory does not exist"),
         Some(_) | None => Ok(()),
     }
 }
@@ -206,7 +212,7 @@ mod tests {
         assert_eq!(said(&dir.path().join("new.token")), Ok(()));
         assert_eq!(said(Path::new("new.token")), Ok(()));
         let absent = said(&dir.path().join("none/new.token")).unwrap_err();
-        assert!(absent.ends_with("its directory is not there"), "{absent}");
+        assert!(absent.ends_with("its directory does not exist"), "{absent}");
         let folder = said(dir.path()).unwrap_err();
         assert!(folder.ends_with("it is a directory"), "{folder}");
     }

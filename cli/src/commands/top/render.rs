@@ -40,11 +40,11 @@ impl Screen<'_> {
         self.draw_table(frame, body);
         if let (true, Some(first_row)) = (rows.is_empty(), body.rows().nth(1)) {
             let text =
-                if model.filter.is_empty() { "  nothing was called" } else { "  no name has that" };
+                if model.filter.is_empty() { "  no traffic" } else { "  no rows match the filter" };
             frame.render_widget(text, first_row);
         }
         if let (Some(error), Some(last_row)) = (self.error, body.rows().next_back()) {
-            let text = sanitize(&format!("this is old: {error}"));
+            let text = sanitize(&format!("stale data: {error}"));
             frame.render_widget(Clear, last_row);
             frame.render_widget(Line::styled(text, self.alert_style()), last_row);
         }
@@ -145,7 +145,7 @@ fn numbers(traffic: &Traffic, ms: u64) -> [String; 5] {
 
 fn footer_line(model: &Model) -> String {
     let keys = match model.is_typing {
-        true => "type a part of a name   enter keep   esc clear",
+        true => "type part of a name   enter apply   esc clear",
         false => "enter open  esc back  1-3 view  / filter  s sort  r reverse  space hold  q quit",
     };
     keys.to_owned()

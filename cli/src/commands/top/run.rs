@@ -27,7 +27,7 @@ pub(crate) async fn run(context: &Context, args: TopArgs) -> Result<(), CliError
         return context.output.show(&answer, String::new);
     }
     if !std::io::stdin().is_terminal() || !std::io::stdout().is_terminal() {
-        let text = "this is no terminal\n  hint: `mesh edges` prints the same once";
+        let text = "`mesh top` needs a terminal\n  hint: `mesh edges` prints the same data once";
         return Err(CliError::Usage(text.to_owned()));
     }
     event_loop(&client, args).await

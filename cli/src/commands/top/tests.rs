@@ -126,9 +126,9 @@ fn rows_drill_down_and_back() {
     let (_, lines) = press_keys("\r\r", (80, 24));
     assert!(lines[0].1.starts_with("mesh top: routes of orders by web, "), "{lines:?}");
     assert!(lines[2].1.starts_with("> GET /v2/list "), "{lines:?}");
-    assert_eq!(lines[3].0, Color::Red, "it fails");
+    assert_eq!(lines[3].0, Color::Red, "the row has failures");
     let (model, _) = press_keys("↓\r\u{1b}", (80, 24));
-    assert_eq!((model.at, model.opened.len()), (1, 0), "back where it was");
+    assert_eq!((model.at, model.opened.len()), (1, 0), "the selection is restored");
     let (_, lines) = press_keys("3", (80, 24));
     assert_eq!(texts(&lines).len(), 3 + 4);
 }
@@ -138,12 +138,15 @@ fn rows_are_sorted_and_filtered() {
     let (_, lines) = press_keys("2sss", (80, 24));
     assert!(lines[0].1.contains("by p99"), "{lines:?}");
     let (_, lines) = press_keys("2ss", (80, 24));
-    assert!(lines[2].1.starts_with("> orders      batch"), "the most refused: {lines:?}");
+    assert!(
+        lines[2].1.starts_with("> orders      batch"),
+        "the row with the most rejections is first: {lines:?}"
+    );
     let (_, lines) = press_keys("r", (80, 24));
     assert!(lines[2].1.starts_with("> payments"), "{lines:?}");
     let (model, lines) = press_keys("/pq", (80, 24));
     assert!(model.is_typing && lines[0].1.contains("/pq_"), "{lines:?}");
-    assert!(lines[2].1.starts_with("  no name has that"), "{lines:?}");
+    assert!(lines[2].1.starts_with("  no rows match the filter"), "{lines:?}");
     let (_, lines) = press_keys("/pay\r", (80, 24));
     assert_eq!(texts(&lines).len(), 3 + 1, "{lines:?}");
     let (model, _) = press_keys(" ", (80, 24));
@@ -153,7 +156,7 @@ fn rows_are_sorted_and_filtered() {
 #[test]
 fn stale_data_is_marked_and_quit_keys_exit() {
     let lines = draw(&Model::default(), Some("cannot reach any server"), (80, 24));
-    assert_eq!(lines[22].1.trim_end(), "this is old: cannot reach any server");
+    assert_eq!(lines[22].1.trim_end(), "stale data: cannot reach any server");
     for key in [key('q'), KeyEvent::new(KeyCode::Char('c'), KeyModifiers::CONTROL)] {
         assert_eq!(Model::default().press(key, &[]), Next::Quit);
     }

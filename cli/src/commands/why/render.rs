@@ -4,8 +4,8 @@ use std::fmt::Write;
 
 use mesh_core::access::{Decision, Reason};
 use mesh_core::policy::text::resilience_lines;
-use mesh_core::policy::{LimitScope, Origin, ExternalTls, Protocol, RuleKind};
-use mesh_core::why::{WhyResponse, WhyBackend, WhyLimit, WhyQuery, WhyResilience};
+use mesh_core::policy::{ExternalTls, LimitScope, Origin, Protocol, RuleKind};
+use mesh_core::why::{WhyBackend, WhyLimit, WhyQuery, WhyResilience, WhyResponse};
 
 use crate::output::{sanitize, table};
 
@@ -25,7 +25,7 @@ pub(super) fn why(query: &WhyQuery, answer: &WhyResponse) -> String {
         line(format!("step      {}", sanitize(step)));
     }
     for text in resilience(answer) {
-        line(format!("holds     {}", sanitize(&text)));
+        line(format!("applies   {}", sanitize(&text)));
     }
     for note in &answer.notes {
         line(format!("note      {}", sanitize(note)));
@@ -73,14 +73,14 @@ fn reason(answer: &WhyResponse) -> String {
         return format!("by {}", decided_by(&backend.decision));
     }
     if answer.allowed && answer.backends.is_empty() {
-        return "no rule is asked: the caller's agent answers it".to_owned();
+        return "no rule is evaluated: the caller's agent responds directly".to_owned();
     }
     match chosen().find(|b| !b.is_there()) {
         Some(backend) => {
             let by = decided_by(&backend.decision);
             format!("allowed by {by}, but {} has no usable endpoint", name(backend))
         }
-        None => "there is nowhere to go".to_owned(),
+        None => "there is no backend".to_owned(),
     }
 }
 
@@ -109,14 +109,14 @@ fn path(answer: &WhyResponse) -> Option<String> {
     if before == after {
         return Some(format!("path      {after}"));
     }
-    Some(format!("path      {before} -> {after} (decided on and forwarded)"))
+    Some(format!("path      {before} -> {after} (used for matching and forwarding)"))
 }
 
 fn route(answer: &WhyResponse) -> String {
     let route = &answer.route;
     match &route.origin {
         Some(at) => format!("{} at {}@v{}", route.id, origin(at), route.version),
-        None => format!("{} (no policy speaks of it)", route.id),
+        None => format!("{} (not set by policy)", route.id),
     }
 }
 
@@ -148,18 +148,18 @@ fn backend_text(backend: &WhyBackend, answer: &WhyResponse) -> String {
     for loser in &backend.losers {
         let (rule, at) = (&loser.rule, origin(&loser.rule.origin));
         let why = sanitize(&loser.why);
-        push(&mut out, &format!("  loser   {} at {at}@v{}: {why}", rule.id, rule.version));
+        push(&mut out, &format!("  other   {} at {at}@v{}: {why}", rule.id, rule.version));
     }
     push(&mut out, &format!("  balance {}", sanitize(&backend.balance)));
     for text in resilience_lines(&backend.guards) {
-        push(&mut out, &format!("  holds   {}", sanitize(&text)));
+        push(&mut out, &format!("  applies {}", sanitize(&text)));
     }
     for limit in &backend.limits {
         push(&mut out, &limit_line(limit));
     }
     if !backend.outside.is_empty() {
         let hosts: Vec<String> = backend.outside.iter().map(ToString::to_string).collect();
-        let text = "outside of the mesh, decided by the caller's own host";
+        let text = "external, authorized by the caller's own agent";
         push(&mut out, &format!("  hosts   {}: {text}", hosts.join(", ")));
         push(&mut out, &format!("  tls     {}", tls(backend.tls.as_ref())));
         return out;
@@ -173,10 +173,10 @@ fn backend_text(backend: &WhyBackend, answer: &WhyResponse) -> String {
 
 fn tls(of: Option<&ExternalTls>) -> String {
     let Some(ExternalTls { name, ca }) = of else {
-        return "none, it is spoken to in plain".to_owned();
+        return "none, plaintext".to_owned();
     };
     let name = name.as_deref().unwrap_or("its host");
-    let ca = ca.as_deref().unwrap_or("the authorities of the agent's settings");
+    let ca = ca.as_deref().unwrap_or("the CAs in the agent's configuration");
     sanitize(&format!("verified for {name} by {ca}"))
 }
 
@@ -185,13 +185,13 @@ fn limit_line(limit: &WhyLimit) -> String {
     let over = match limit.scope {
         LimitScope::Host => "for each host".to_owned(),
         LimitScope::Mesh(on_loss) => {
-            format!("over the mesh, without servers: {}", on_loss.as_str())
+            format!("mesh-wide, without servers: {}", on_loss.as_str())
         }
     };
     let key: Vec<String> = limit.key.iter().map(ToString::to_string).collect();
     let apart = if key.is_empty() { String::new() } else { format!(" by {}", key.join(", ")) };
     let at = origin(&limit.origin);
-    format!("  limit   {id} at {at}@v{version}: {rate}, {burst} at once{apart}, {over}")
+    format!("  limit   {id} at {at}@v{version}: {rate}, burst {burst}{apart}, {over}")
 }
 
 fn endpoints(backend: &WhyBackend) -> String {
@@ -227,30 +227,29 @@ mod tests {
     #[test]
     fn allowed_request_shows_rules_route_and_endpoints() {
         let (query, answer) = samples::why("/v2/./x");
-        let want = "\
-ALLOWED  web -> orders GET /v2/./x  by allow.orders/readers at orders.toml:11@v3
+        let want = "ALLOWED  web -> orders GET /v2/./x  by allow.orders/readers at orders.toml:11@v3
 caller    spiffe://0123456789ab.mesh.internal/ns/default/dc/dc1/svc/web
 protocol  http
-path      /v2/./x -> /v2/x (decided on and forwarded)
+path      /v2/./x -> /v2/x (used for matching and forwarding)
 route     service.orders/route[0] at orders.toml:7@v3
-holds     timeout 2000 ms, connect_timeout 250 ms
-holds     hedge = { after = \"50ms\", max = 1 }
+applies   timeout 2000 ms, connect_timeout 250 ms
+applies   hedge = { after = \"50ms\", max = 1 }
 
 backend   orders subset v2 (weight 10 of 100): allowed by allow.orders/readers at orders.toml:11@v3
-  loser   deny.orders/no-batch at orders.toml:16@v3: the caller is not in from = [batch]
+  other   deny.orders/no-batch at orders.toml:16@v3: the caller is not in from = [batch]
   balance \"ewma\"
-  holds   concurrency = \"adaptive\"
-  limit   limit.orders/api at orders.toml:21@v3: 100/s, 200 at once by identity, for each host
+  applies concurrency = \"adaptive\"
+  limit   limit.orders/api at orders.toml:21@v3: 100/s, burst 200 by identity, for each host
   endpoints 1 of 2 usable
     INSTANCE  NODE  AGENT          WEIGHT  ZONE    USABLE  WHY
     orders-1  db-1  10.0.0.3:7443  100     rack-1  no      not in subset v2: its meta does not match
     orders-2  db-1  10.0.0.3:7443  100     rack-1  yes     healthy
 
 backend   orders (weight 90 of 100): allowed by allow.orders/readers at orders.toml:11@v3
-  loser   deny.orders/no-batch at orders.toml:16@v3: the caller is not in from = [batch]
+  other   deny.orders/no-batch at orders.toml:16@v3: the caller is not in from = [batch]
   balance \"ewma\"
-  holds   concurrency = \"adaptive\"
-  limit   limit.orders/api at orders.toml:21@v3: 100/s, 200 at once by identity, for each host
+  applies concurrency = \"adaptive\"
+  limit   limit.orders/api at orders.toml:21@v3: 100/s, burst 200 by identity, for each host
   endpoints 1 of 2 usable
     INSTANCE  NODE  AGENT          WEIGHT  ZONE    USABLE  WHY
     orders-1  db-1  10.0.0.3:7443  100     rack-1  no      critical: a check fails or has not passed yet
@@ -283,8 +282,7 @@ backend   orders (weight 90 of 100): allowed by allow.orders/readers at orders.t
         answer.backends.clear();
         answer.steps = vec!["it is answered with 410".to_owned()];
         let text = why(&query, &answer);
-        let want =
-            "ALLOWED  web -> orders GET /v2/x  no rule is asked: the caller's agent answers it\n";
+        let want = "ALLOWED  web -> orders GET /v2/x  no rule is evaluated: the caller's agent responds directly\n";
         assert!(
             text.starts_with(want) && text.contains("\nstep      it is answered with 410"),
             "{text}"

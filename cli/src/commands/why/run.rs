@@ -6,7 +6,7 @@ use super::args::WhyArgs;
 use super::render;
 use crate::context::Context;
 use crate::error::CliError;
-use crate::output::{red, green};
+use crate::output::{green, red};
 
 /// Prints whether a request would be allowed, and why. A denial results in exit code 1.
 pub(crate) async fn run(context: &Context, args: WhyArgs) -> Result<(), CliError> {

@@ -18,7 +18,8 @@ fn log(changes: u64) -> AuditLog {
     let mut log = AuditLog::default();
     for at in 1..=changes {
         let (target, before) = (format!("n-{at}"), String::new());
-        let said = EntryBody { what: "enrol_node", target, before, after: "may host web".to_owned() };
+        let said =
+            EntryBody { what: "enrol_node", target, before, after: "may host web".to_owned() };
         log.push(test_actor(at), said);
     }
     log
@@ -69,7 +70,7 @@ proptest! {
                     anew.push(test_actor(number), EntryBody { what: "revoke", ..EntryBody::default() });
                 }
                 bad.extend(entries(&anew));
-                prop_assert_eq!(verify(log.dropped, &bad, anew.head), Ok(()), "a chain of its own");
+                prop_assert_eq!(verify(log.dropped, &bad, anew.head), Ok(()), "the rewritten chain is consistent in itself");
             }
         }
         if bad != entries(&log) {
@@ -88,7 +89,7 @@ fn error_names_the_kind_of_tampering() {
         ("moved", |all| all.swap(1, 2), ChainError::Order { expected: 2, found: 3 }),
         ("changed", |all| all[3].by = "token:other".to_owned(), ChainError::Changed(4)),
         (
-            "made anew",
+            "rewritten",
             |all| {
                 all[1].after = "may host *".to_owned();
                 all[1].hash = all[1].compute_hash();
@@ -97,7 +98,7 @@ fn error_names_the_kind_of_tampering() {
         ),
         ("cut", |all| all.truncate(3), ChainError::End { from: 4, to: 5 }),
         (
-            "the last one made anew",
+            "last entry rewritten",
             |all| {
                 all[4].target.clear();
                 all[4].hash = all[4].compute_hash();

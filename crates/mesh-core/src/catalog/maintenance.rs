@@ -97,7 +97,7 @@ mod tests {
                 health,
                 checks,
             };
-            assert_eq!(spec.out(), out, "the servers know it as it is");
+            assert_eq!(spec.out(), out, "the reason can be recovered from the checks");
         }
     }
 }

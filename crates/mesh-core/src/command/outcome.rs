@@ -109,7 +109,7 @@ pub enum Rejected {
     Instance(#[from] InvalidInstance),
     /// Another write changed the policy first.
     #[error(
-        "policy is at version {now}, expected {expected}; look at the difference and apply again"
+        "policy is at version {now}, expected {expected}; review the difference and apply again"
     )]
     Conflict {
         /// The active version.
@@ -119,7 +119,7 @@ pub enum Rejected {
     },
     /// Another version is pending confirmation.
     #[error(
-        "policy v{version} is taken back at {until} unless it is confirmed, and nothing changes until then: `mesh confirm` keeps it, `mesh confirm --undo` takes it back now"
+        "policy v{version} is pending confirmation and will be rolled back at {until}; no other change is accepted until then: run `mesh confirm` to keep it or `mesh confirm --undo` to roll it back"
     )]
     OnTrial {
         /// The active version.
@@ -154,7 +154,7 @@ pub enum Rejected {
     },
     /// The level is below the active one. Feature levels only increase, and every server must
     /// support the active one.
-    #[error("feature level {found} does not do, the mesh speaks {now} already")]
+    #[error("feature level {found} is too low: the mesh is already at level {now}")]
     FeatureLevel {
         /// The active level.
         now: u32,
@@ -162,7 +162,7 @@ pub enum Rejected {
         found: u32,
     },
     /// A server would be unable to decode the command.
-    #[error("server {server} speaks feature level {speaks}, expected {level}; upgrade it first")]
+    #[error("server {server} supports feature level {speaks}, expected {level}; upgrade it first")]
     ServerBehind {
         /// The server.
         server: ServerName,

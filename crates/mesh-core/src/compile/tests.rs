@@ -30,7 +30,11 @@ fn endpoint_state_follows_liveness_and_health() {
         let endpoints = endpoints(&world.state, &name("web")).endpoints;
         assert_eq!(endpoints.len(), 1);
         assert_eq!(endpoints[0].state, want, "{liveness:?} {health:?}");
-        assert_eq!(endpoints[0].address.to_string(), "10.0.0.1:7443", "the agent, never the app");
+        assert_eq!(
+            endpoints[0].address.to_string(),
+            "10.0.0.1:7443",
+            "the address is the agent's, not the application's"
+        );
     }
 }
 

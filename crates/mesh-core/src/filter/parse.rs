@@ -1,6 +1,6 @@
 //! The filter parser. Every error gives the column, what was found and what was expected.
 
-use super::{Comparison, Pattern, Expr, UNITS};
+use super::{Comparison, Expr, Pattern, UNITS};
 use crate::attribute::{Attribute, Kind};
 use crate::limits::{FILTER_BYTES_MAX, FILTER_DEPTH_MAX};
 
@@ -25,7 +25,9 @@ pub(super) fn parse(text: &str) -> Result<Expr, FilterError> {
     let mut reader = FilterParser { text, at: 0, depth: 0 };
     if text.len() > FILTER_BYTES_MAX {
         let found = text.len();
-        return Err(reader.error_here(format!("{found} bytes, expected {FILTER_BYTES_MAX} at most")));
+        return Err(
+            reader.error_here(format!("{found} bytes, expected {FILTER_BYTES_MAX} at most"))
+        );
     }
     let test = reader.or()?;
     match reader.peek() {
@@ -69,7 +71,7 @@ impl<'t> FilterParser<'t> {
     fn not(&mut self) -> Result<Expr, FilterError> {
         self.depth += 1;
         if self.depth > FILTER_DEPTH_MAX {
-            let most = format!("more within each other than {FILTER_DEPTH_MAX}, expected less");
+            let most = format!("expression is nested more than {FILTER_DEPTH_MAX} levels deep");
             return Err(self.error_here(most));
         }
         let test = if self.consume_if("not") {
@@ -95,7 +97,9 @@ impl<'t> FilterParser<'t> {
         }
         let of = Attribute::named(name).map_err(|why| self.error_here(why.to_string()))?;
         if of.kind() == Kind::Moment {
-            return Err(self.error_here(format!("{name} cannot be asked for, expected such as took")));
+            return Err(self.error_here(format!(
+                "{name} cannot be used in a filter, expected an attribute such as took"
+            )));
         }
         self.consume(name);
         let found = self.peek();
@@ -112,7 +116,8 @@ impl<'t> FilterParser<'t> {
         };
         match (of.kind(), is) {
             (Kind::Text, None) => {
-                Err(self.error_here(format!("{found:?}, expected = or !=, for {name} is a text")))
+                Err(self
+                    .error_here(format!("{found:?}, expected = or != because {name} is a string")))
             }
             (Kind::Text, Some(is)) => {
                 self.consume(found);
@@ -130,10 +135,14 @@ impl<'t> FilterParser<'t> {
         let found = self.peek();
         let Some(inner) = found.strip_prefix('"') else {
             let shown = if found.is_empty() { "nothing" } else { found };
-            return Err(self.error_here(format!("{shown}, expected a text in quotes such as \"web\"")));
+            return Err(
+                self.error_here(format!("{shown}, expected a quoted string such as \"web\""))
+            );
         };
         let Some(inner) = inner.strip_suffix('"').filter(|_| is_closed(found)) else {
-            return Err(self.error_here(format!("{found} does not end, expected another quote")));
+            return Err(
+                self.error_here(format!("{found} is unterminated, expected a closing quote"))
+            );
         };
         let (mut text, mut characters) = (String::new(), inner.chars());
         while let Some(next) = characters.next() {
@@ -155,14 +164,15 @@ impl<'t> FilterParser<'t> {
                 let each = UNITS.iter().find(|(known, _)| *known == unit);
                 let micros =
                     number.zip(each).and_then(|(count, (_, each))| count.checked_mul(*each));
-                (micros, "a time such as 250ms or 2s")
+                (micros, "a duration such as 250ms or 2s")
             }
             Kind::Number | Kind::Text | Kind::Moment => {
                 (number.filter(|_| unit.is_empty()), "a number such as 500")
             }
         };
         let shown = if found.is_empty() { "nothing" } else { found };
-        let number = number.ok_or_else(|| self.error_here(format!("{shown}, expected {expected}")))?;
+        let number =
+            number.ok_or_else(|| self.error_here(format!("{shown}, expected {expected}")))?;
         self.consume(found);
         Ok(number)
     }

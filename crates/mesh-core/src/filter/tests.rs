@@ -31,8 +31,10 @@ const REFUSED: TestCall = TestCall(
     ],
     300_000,
 );
-const CONNECTION: TestCall =
-    TestCall(&[(Attribute::Src, "web"), (Attribute::Dst, "db"), (Attribute::Code, "done")], 2_000_000);
+const CONNECTION: TestCall = TestCall(
+    &[(Attribute::Src, "web"), (Attribute::Dst, "db"), (Attribute::Code, "done")],
+    2_000_000,
+);
 
 #[test]
 fn filters_match_expected_calls() {
@@ -78,14 +80,17 @@ fn errors_give_column_and_expectation() {
         ("status 500", "column 8: \"500\", expected one of = != < <= > >="),
         ("status >= 5xx", "column 11: 5xx, expected a number such as 500"),
         ("status >=", "column 10: nothing, expected a number such as 500"),
-        ("took > 250", "column 8: 250, expected a time such as 250ms or 2s"),
-        ("took > 99999999999999999999s", "column 8: 99999999999999999999s, expected a time"),
-        ("dst = orders", "column 7: orders, expected a text in quotes such as \"web\""),
-        ("dst = \"orders", "column 7: \"orders does not end, expected another quote"),
-        (r#"dst = "a\""#, "column 7: \"a\\\" does not end"),
-        ("dst = \"", "column 7: \" does not end"),
-        ("dst > \"a\"", "column 5: \">\", expected = or !=, for dst is a text"),
-        ("time > 5s", "column 1: time cannot be asked for, expected such as took"),
+        ("took > 250", "column 8: 250, expected a duration such as 250ms or 2s"),
+        ("took > 99999999999999999999s", "column 8: 99999999999999999999s, expected a duration"),
+        ("dst = orders", "column 7: orders, expected a quoted string such as \"web\""),
+        ("dst = \"orders", "column 7: \"orders is unterminated, expected a closing quote"),
+        (r#"dst = "a\""#, "column 7: \"a\\\" is unterminated"),
+        ("dst = \"", "column 7: \" is unterminated"),
+        ("dst > \"a\"", "column 5: \">\", expected = or != because dst is a string"),
+        (
+            "time > 5s",
+            "column 1: time cannot be used in a filter, expected an attribute such as took",
+        ),
         ("(flags", "column 7: \"\", expected \")\""),
         ("flags)", "column 6: \")\", expected \"and\", \"or\" or the end"),
         ("flags and", "column 10: \"\", expected an attribute"),

@@ -126,7 +126,11 @@ mod tests {
                 (latency.percentile(percent).unwrap_or(0), u64::from(percent) * 100);
             assert!(found.abs_diff(want) <= want / 4, "p{percent} is {found}, expected {want}");
         }
-        assert_eq!(histogram(&[60_000_000]).percentile(50), Some(8 << 20), "as long at least");
+        assert_eq!(
+            histogram(&[60_000_000]).percentile(50),
+            Some(8 << 20),
+            "the last bucket reports its lower bound"
+        );
     }
 
     #[test]
@@ -134,6 +138,6 @@ mod tests {
         assert!(histogram(&[1, 100, 10_000, u64::MAX]).is_sound());
         assert!(!Latency(BTreeMap::from([(100, 1)])).is_sound());
         let far = Latency(BTreeMap::from([(0, 1), (u32::MAX - 1, u64::MAX), (u32::MAX, u64::MAX)]));
-        assert!(far.percentile(99).is_some(), "whatever it holds, it is read");
+        assert!(far.percentile(99).is_some(), "invalid buckets must not break percentiles");
     }
 }

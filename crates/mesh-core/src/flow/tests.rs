@@ -105,9 +105,9 @@ fn rare_flows_fold_into_their_edge() {
     fold(&mut flows, 40);
     assert!(flows.len() <= 31, "{}", flows.len());
     assert_eq!(total(&flows), before);
-    assert!(flows.contains_key(&key("web", "GET", "/99")), "the most frequent stay");
+    assert!(flows.contains_key(&key("web", "GET", "/99")), "the most frequent flows are kept");
     assert!(flows.contains_key(&key("web", OTHER, OTHER)));
-    assert!(flows.contains_key(&key("batch", "", "")), "a connection has no path to lose");
+    assert!(flows.contains_key(&key("batch", "", "")), "connections have no path to fold");
 }
 
 #[test]
@@ -131,11 +131,11 @@ fn traffic_counts_by_outcome() {
     }
     let Traffic { calls, failed, denied, limited, .. } = traffic;
     assert_eq!((calls, failed, denied, limited), (9, 4, 1, 1));
-    assert_eq!(traffic.latency.calls(), 4, "a refusal is quick, and no answer");
+    assert_eq!(traffic.latency.calls(), 4, "rejected requests do not count toward latency");
     assert_eq!(traffic.wires, BTreeMap::from([(Wire::Mtls, 4)]));
     let late = Sums { calls: 0, failed: 2, ..Sums::default() };
     traffic.count(&key("web", "GET", "/"), &late);
-    assert_eq!(traffic.failed, 6, "an answer that broke off");
+    assert_eq!(traffic.failed, 6, "aborted responses count as failures");
     let mut twice = traffic.clone();
     twice.add(&traffic);
     assert_eq!((twice.calls, twice.latency.calls()), (18, 8));

@@ -2,7 +2,7 @@
 
 use super::{CheckFile, CheckKind};
 use crate::limits::{CHECKS_PER_INSTANCE_MAX, EXEC_WORDS_MAX};
-use crate::tomltext::{Keys, Table, Value, TomlReader, format_duration};
+use crate::tomltext::{Keys, Table, TomlReader, Value, format_duration};
 
 const CHECK: Keys = Keys {
     known: &[
@@ -67,7 +67,8 @@ fn check(walk: &mut TomlReader<'_>, table: &Table<'_, '_>) -> Option<CheckFile> 
 fn unprobed_check(walk: &mut TomlReader<'_>, table: &Table<'_, '_>, kind: CheckKind) -> CheckFile {
     for key in ["interval", "timeout", "rise", "fall"] {
         if let Some(value) = table.get(key) {
-            let message = format!("{key} means nothing here: this check is not tried at intervals");
+            let message =
+                format!("{key} does not apply here: this check does not run at an interval");
             walk.error(value.span(), message);
         }
     }
@@ -95,7 +96,7 @@ fn kind(walk: &mut TomlReader<'_>, table: &Table<'_, '_>) -> Option<CheckKind> {
         KINDS.into_iter().filter_map(|key| table.get(key).map(|value| (key, value))).collect();
     match given[..] {
         [] => {
-            walk.missing(table.span.clone(), format!("check tries nothing, expected {KIND_TEXT}"));
+            walk.missing(table.span.clone(), format!("check has no type, expected {KIND_TEXT}"));
             None
         }
         [("http", value)] => http(walk, value),
@@ -119,7 +120,9 @@ fn kind(walk: &mut TomlReader<'_>, table: &Table<'_, '_>) -> Option<CheckKind> {
 }
 
 /// Parses a check whose only valid value is `true`.
-fn flag_check(walk: &mut TomlReader<'_>, key: &str, value: &Value<'_>, kind: CheckKind) -> Option<CheckKind> {
+fn flag_check(
+    walk: &mut TomlReader<'_>, key: &str, value: &Value<'_>, kind: CheckKind,
+) -> Option<CheckKind> {
     match value.get_ref().as_bool() {
         Some(true) => Some(kind),
         Some(false) | None => walk.mismatch(key, value, "true"),

@@ -12,7 +12,7 @@ use crate::catalog::InstanceSpec;
 use crate::intercept::Plaintext;
 use crate::limits::{INSTANCE_WEIGHT_MAX, INSTANCES_PER_NODE_MAX, UPSTREAMS_MAX};
 use crate::name::{InstanceId, ServiceName};
-use crate::tomltext::{Keys, Table, Value, TomlReader};
+use crate::tomltext::{Keys, Table, TomlReader, Value};
 use crate::unit::{UnitPath, is_user};
 
 const INSTANCE: Keys = Keys {
@@ -166,7 +166,8 @@ fn is_broadcast(ip: IpAddr) -> bool {
 }
 
 fn text(
-    walk: &mut TomlReader<'_>, what: &str, value: &Value<'_>, expected: &str, good: impl Fn(&str) -> bool,
+    walk: &mut TomlReader<'_>, what: &str, value: &Value<'_>, expected: &str,
+    good: impl Fn(&str) -> bool,
 ) -> Option<String> {
     let text = walk.string(what, value, expected)?;
     if good(text) { Some(text.to_owned()) } else { walk.mismatch(what, value, expected) }
@@ -183,7 +184,9 @@ fn is_unit(text: &str) -> bool {
 #[derive(Default)]
 struct ListenAddresses(BTreeMap<SocketAddr, u32>);
 
-fn upstreams(walk: &mut TomlReader<'_>, value: &Value<'_>, listens: &mut ListenAddresses) -> Vec<UpstreamFile> {
+fn upstreams(
+    walk: &mut TomlReader<'_>, value: &Value<'_>, listens: &mut ListenAddresses,
+) -> Vec<UpstreamFile> {
     let DeValue::Array(items) = value.get_ref() else {
         let expected = format!("a list of {UPSTREAM_TEXT}");
         return walk.mismatch("upstreams", value, &expected).unwrap_or_default();
@@ -206,7 +209,9 @@ fn upstreams(walk: &mut TomlReader<'_>, value: &Value<'_>, listens: &mut ListenA
     upstreams
 }
 
-fn upstream(walk: &mut TomlReader<'_>, value: &Value<'_>, listens: &mut ListenAddresses) -> Option<UpstreamFile> {
+fn upstream(
+    walk: &mut TomlReader<'_>, value: &Value<'_>, listens: &mut ListenAddresses,
+) -> Option<UpstreamFile> {
     if let DeValue::String(name) = value.get_ref() {
         let service = walk.accept(value.span(), name.parse())?;
         return Some(UpstreamFile { service, listen: None, at: None });
@@ -232,7 +237,9 @@ fn redirect_address(walk: &mut TomlReader<'_>, value: &Value<'_>) -> Option<Sock
     }
 }
 
-fn listen(walk: &mut TomlReader<'_>, value: &Value<'_>, listens: &mut ListenAddresses) -> Option<SocketAddr> {
+fn listen(
+    walk: &mut TomlReader<'_>, value: &Value<'_>, listens: &mut ListenAddresses,
+) -> Option<SocketAddr> {
     let expected = "a loopback address and port such as \"127.0.0.1:9001\"";
     let text = walk.string("listen", value, expected)?;
     let address = match text.parse::<SocketAddr>() {

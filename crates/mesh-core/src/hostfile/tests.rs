@@ -130,7 +130,10 @@ fn a_short_interval_shortens_the_default_timeout() {
     let text = "[instance.a]\nservice = \"a\"\nport = 1\n[[instance.a.check]]\ntcp = true\ninterval = \"100ms\"\n";
     let instances = parse("a", text).unwrap();
     assert_eq!(instances[0].checks[0].timeout_ms, 100);
-    assert_eq!(without_origins(parse("a", &print(&instances)).unwrap()), without_origins(instances));
+    assert_eq!(
+        without_origins(parse("a", &print(&instances)).unwrap()),
+        without_origins(instances)
+    );
 }
 
 /// Pairs of the text that follows `[instance.a]`, `service` and `port`, and the first expected
@@ -211,7 +214,7 @@ const CASES: &[(&str, &str)] = &[
     ),
     (
         "[[instance.a.check]]",
-        "4:1: check tries nothing, expected one of http = \"/health\", tcp = true, grpc = true, exec = [\"/usr/lib/check\"], ttl = \"30s\", unit = true, alias = \"db-1\"",
+        "4:1: check has no type, expected one of http = \"/health\", tcp = true, grpc = true, exec = [\"/usr/lib/check\"], ttl = \"30s\", unit = true, alias = \"db-1\"",
     ),
     (
         "[instance.a.check]\ntcp = true",
@@ -265,7 +268,7 @@ const CASES: &[(&str, &str)] = &[
     ("[[instance.a.check]]\nttl = \"0s\"", "5:7: ttl is \"0s\", expected 1s to 24h"),
     (
         "[[instance.a.check]]\nttl = \"9s\"\nrise = 2",
-        "6:8: rise means nothing here: this check is not tried at intervals",
+        "6:8: rise does not apply here: this check does not run at an interval",
     ),
     ("[[instance.a.check]]\nunit = \"a.service\"", "5:8: unit is \"a.service\", expected true"),
     (
@@ -341,7 +344,10 @@ fn valid_units_and_users_are_accepted() {
     ] {
         let text = format!("[instance.a]\nservice = \"a\"\nport = 1\n{key} = '{value}'\n");
         let instances = parse("a", &text).expect(value);
-        assert_eq!(without_origins(parse("a", &print(&instances)).unwrap()), without_origins(instances));
+        assert_eq!(
+            without_origins(parse("a", &print(&instances)).unwrap()),
+            without_origins(instances)
+        );
     }
 }
 

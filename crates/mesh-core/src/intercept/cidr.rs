@@ -17,7 +17,7 @@ pub enum InvalidNet {
     #[error("network is {0:?}, expected one such as \"10.0.0.0/8\", or an address")]
     Text(String),
     /// Host bits are set, which suggests a typo or an unintended network.
-    #[error("network is {found:?}, whose address has bits beyond its prefix, expected \"{meant}\"")]
+    #[error("network {found:?} has host bits set, expected \"{meant}\"")]
     Bits {
         /// The input.
         found: String,

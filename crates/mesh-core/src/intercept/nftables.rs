@@ -5,8 +5,8 @@
 
 use std::fmt::Display;
 
-use super::rules::{Rule, CallerMatch};
-use super::{ServicePort, Net, Plaintext, Ports, Table};
+use super::rules::{CallerMatch, Rule};
+use super::{Net, Plaintext, Ports, ServicePort, Table};
 use crate::hash::fnv1a;
 use crate::unit::UnitPath;
 
@@ -58,7 +58,7 @@ impl Table {
             self.units.iter().for_each(|unit| out.push_str(&unit_set_definition(unit)));
             let mut lines = vec![
                 "type nat hook output priority -100; policy accept;".to_owned(),
-                format!("{NOT_OPENING} return"),
+                format!("{NOT_SYN} return"),
             ];
             lines.extend(self.rules().iter().flat_map(|rule| render_rule(rule, self.agent_ports)));
             out.push_str(&chain("outbound", &lines));
@@ -85,8 +85,8 @@ impl Table {
         let changed = format!("tcp dport {} ct status snat", self.agent_ports);
         vec![
             "type filter hook input priority 0; policy accept;".to_owned(),
-            format!("{NOT_OPENING} accept"),
-            format!("{changed} limit rate 10/minute log prefix \"{CHANGED}\""),
+            format!("{NOT_SYN} accept"),
+            format!("{changed} limit rate 10/minute log prefix \"{SNAT_LOG_PREFIX}\""),
             format!("{changed} reject with tcp reset"),
         ]
     }
@@ -98,7 +98,7 @@ impl Table {
         };
         let mut lines = vec![
             "type filter hook input priority 0; policy accept;".to_owned(),
-            format!("{NOT_OPENING} accept"),
+            format!("{NOT_SYN} accept"),
         ];
         lines.extend(LOCAL_ACCEPT_RULES.map(ToOwned::to_owned));
         if let Some(ports) = of(None) {
@@ -167,7 +167,9 @@ fn render_rule(rule: &Rule, to_agent: Ports) -> Vec<String> {
         None => String::new(),
     };
     let verdict = if rule.taken { format!("redirect to :{to_agent}") } else { "return".to_owned() };
-    let line = |to: String| format!("{who}{to}{ports}{verdict} comment \"{}\"", truncate_comment(&rule.why));
+    let line = |to: String| {
+        format!("{who}{to}{ports}{verdict} comment \"{}\"", truncate_comment(&rule.why))
+    };
     if rule.to.is_empty() {
         return vec![line(String::new())];
     }

@@ -111,7 +111,8 @@ impl Table {
         if !self.users.is_empty() {
             rules.push(take(CallerMatch::Users(self.users.clone()), "users".to_owned()));
         }
-        let of_unit = |unit: &UnitPath| take(CallerMatch::Unit(unit.clone()), format!("unit {unit}"));
+        let of_unit =
+            |unit: &UnitPath| take(CallerMatch::Unit(unit.clone()), format!("unit {unit}"));
         rules.extend(self.units.iter().map(of_unit));
         rules
     }

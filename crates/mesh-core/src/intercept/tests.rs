@@ -71,7 +71,7 @@ fn errors_give_position_and_expectation() {
         ),
         (
             "users = []",
-            "1:9: users is an empty array, expected a list, each of it a user's name or number such as \"shop\"",
+            "1:9: users is an empty array, expected a list in which each item is a user's name or number such as \"shop\"",
         ),
         (
             "units = [\"web\"]",
@@ -83,7 +83,7 @@ fn errors_give_position_and_expectation() {
         ),
         (
             "users = [\"a\"]\nto = [\"10.0.0.1/8\"]",
-            "2:7: network is \"10.0.0.1/8\", whose address has bits beyond its prefix, expected \"10.0.0.0/8\"",
+            "2:7: network \"10.0.0.1/8\" has host bits set, expected \"10.0.0.0/8\"",
         ),
         (
             "users = [\"a\"]\nto = [\"10/8\"]",
@@ -94,10 +94,7 @@ fn errors_give_position_and_expectation() {
             "users = [\"a\"]\nports = [\"9-8\"]",
             "2:10: ports are \"9-8\", expected a port such as 5432, or a range such as \"8000-8099\"",
         ),
-        (
-            "ports = [80]",
-            "1:9: ports is given without users or units, whose connections it is about",
-        ),
+        ("ports = [80]", "1:9: ports has no effect without users or units"),
     ];
     for (text, want) in cases {
         let errors = parse("i", text).expect_err(text);

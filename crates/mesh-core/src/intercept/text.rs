@@ -2,9 +2,9 @@
 
 use toml::de::DeValue;
 
-use super::{Net, Ports, Destinations, Settings};
+use super::{Destinations, Net, Ports, Settings};
 use crate::limits::{INTERCEPT_ITEMS_MAX, INTERCEPT_UNIT_BYTES_MAX as UNIT_BYTES_MAX};
-use crate::tomltext::{Diagnostic, Keys, Table, Value, TomlReader};
+use crate::tomltext::{Diagnostic, Keys, Table, TomlReader, Value};
 use crate::unit::{UnitPath, is_user};
 
 const TOP: Keys = Keys {
@@ -56,8 +56,7 @@ fn read(walk: &mut TomlReader<'_>, root: &Table<'_, '_>) -> Settings {
     let whom = settings.users.is_empty() && settings.units.is_empty();
     for key in ["to", "ports", "except", "except_ports"] {
         if let Some(value) = root.get(key).filter(|_| whom) {
-            let message =
-                format!("{key} is given without users or units, whose connections it is about");
+            let message = format!("{key} has no effect without users or units");
             walk.error(value.span(), message);
         }
     }
@@ -70,7 +69,7 @@ fn list<T>(
     item: impl Fn(&mut TomlReader<'_>, &str, &Value<'_>) -> Option<T>,
 ) -> Vec<T> {
     let Some(value) = root.get(key) else { return Vec::new() };
-    let expected = format!("a list, each of it {expected}");
+    let expected = format!("a list in which each item is {expected}");
     let items = walk.array(key, value, &expected, INTERCEPT_ITEMS_MAX).unwrap_or_default();
     items.iter().filter_map(|value| item(walk, key, value)).collect()
 }

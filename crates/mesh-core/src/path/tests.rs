@@ -12,7 +12,10 @@ fn rows(table: &str) -> impl Iterator<Item = (String, Option<&str>)> {
     let lines = table.lines().filter(|line| !line.is_empty() && !line.starts_with("# "));
     lines.map(|line| {
         let (input, want) = line.split_once(" => ").expect("INPUT => WANT");
-        (input.chars().map(from_control_picture).collect(), Some(want).filter(|want| *want != "refused"))
+        (
+            input.chars().map(from_control_picture).collect(),
+            Some(want).filter(|want| *want != "refused"),
+        )
     })
 }
 
@@ -56,7 +59,7 @@ fn equivalent_paths_share_one_canonical_form() {
     let forms: std::collections::BTreeSet<_> = rows(PATHS).filter_map(|(_, want)| want).collect();
     for form in &forms {
         let twin = forms.iter().find(|other| *other != form && decoded(other) == decoded(form));
-        assert_eq!(twin, None, "two forms of what applications read alike: {form}");
+        assert_eq!(twin, None, "two canonical forms decode to the same path: {form}");
         let escape = |b: u8| match b {
             b'/' => "/".to_owned(),
             _ => format!("%{b:02x}"),

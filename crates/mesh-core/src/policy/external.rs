@@ -50,7 +50,7 @@ impl FromStr for ExternalHost {
         if name.contains('_') {
             // Requests may name such a host, but older servers would fail to decode it from the log
             // and halt.
-            return Err(invalid(" (names of hosts have no '_')".to_owned()));
+            return Err(invalid(" (host names cannot contain '_')".to_owned()));
         }
         let port = port.ok_or_else(|| invalid(String::new()))?;
         Ok(Self { name: name.into_owned(), port: port.get() })

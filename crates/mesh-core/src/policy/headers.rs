@@ -77,16 +77,16 @@ pub(super) fn is_hop_by_hop(name: &str) -> bool {
 /// Returns why only the proxy may set `name`, if it is reserved.
 fn reserved_reason(name: &str) -> Option<&'static str> {
     match name {
-        "connection" | "upgrade" => Some("it is of one connection"),
-        _ if is_hop_by_hop(name) => Some("it is of one connection"),
+        "connection" | "upgrade" => Some("it is a hop-by-hop header"),
+        _ if is_hop_by_hop(name) => Some("it is a hop-by-hop header"),
         "content-length" | "expect" | "trailer" | "transfer-encoding" => {
-            Some("it says how the message is sent")
+            Some("it controls how the message is framed or sent")
         }
-        "host" => Some("it is changed by rewrite = { host = \"...\" }"),
-        "forwarded" | "x-real-ip" => Some("it says who calls"),
-        _ if name.starts_with("x-forwarded-") => Some("it says who calls"),
+        "host" => Some("use rewrite = { host = \"...\" } instead"),
+        "forwarded" | "x-real-ip" => Some("it identifies the caller"),
+        _ if name.starts_with("x-forwarded-") => Some("it identifies the caller"),
         _ if name.starts_with("x-mesh-") || name.starts_with("mesh-") => {
-            Some("only the mesh says so")
+            Some("it is reserved for the mesh")
         }
         _ => None,
     }

@@ -48,7 +48,7 @@ pub enum InvalidMatch {
     #[error("parameter is {0:?}, expected 1 to 128 visible ASCII characters")]
     Parameter(String),
     /// Not a valid regular expression, or one that exceeds the limits.
-    #[error("{found:?} is no pattern that is taken here: {why}")]
+    #[error("invalid regex {found:?}: {why}")]
     Pattern {
         /// The input.
         found: String,

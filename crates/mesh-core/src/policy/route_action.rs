@@ -2,7 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{Cors, Fault, Field, FieldChanges, InvalidField, PathMatch, Percent, strip_segment_prefix};
+use super::{
+    Cors, Fault, Field, FieldChanges, InvalidField, PathMatch, Percent, strip_segment_prefix,
+};
 use crate::name::{ServiceName, SubsetName};
 use crate::path::{self, Escapes, PathError};
 

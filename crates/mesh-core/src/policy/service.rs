@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     Balance, Fault, HeaderMatch, Meta, Method, Origin, PathMatch, Percent, QueryMatch, Resilience,
-    Source, RouteActions,
+    RouteActions, Source,
 };
 use crate::name::{ServiceName, SubsetName};
 use crate::path::Spellings;

@@ -19,7 +19,7 @@ pub(super) fn stripped_header_warnings_except(
 ) -> impl Iterator<Item = String> {
     headers(object).into_iter().filter_map(move |(origin, name)| {
         let why = strip_reason(name).filter(|_| !arrives(name))?;
-        Some(format!("{origin}: {} looks at header {name}, {why}", object.id()))
+        Some(format!("{origin}: {} uses header {name}, {why}", object.id()))
     })
 }
 
@@ -40,12 +40,10 @@ pub fn is_forwarding_header(name: &[u8]) -> bool {
     name.starts_with(b"x-forwarded-") || matches!(name, b"forwarded" | b"x-real-ip")
 }
 
-const FORWARDING: &str = "which agents drop, for any caller could make it up: list the callers that \
-                          may set it in trusted_proxies";
+const FORWARDING: &str = "which agents strip because any caller could forge it: list the callers that may set it in trusted_proxies";
 const HOP_BY_HOP: &str =
-    "which ends at the caller's agent: have callers send it by another name";
-const MESH_RESERVED: &str = "which agents drop, for any caller could make it up: go by who calls \
-                     (from, \"identity\", \"caller\"), or have callers send it by another name";
+    "which is hop-by-hop and ends at the caller's agent: have callers send it under another name";
+const MESH_RESERVED: &str = "which agents strip because any caller could forge it: match on the caller instead (from, \"identity\", \"caller\"), or have callers send it under another name";
 
 /// Headers that the destination's agent sets itself, so rules and limits can use them.
 const SET_BY_AGENTS: [&str; 2] = ["x-mesh-caller", "x-mesh-mirror"];
@@ -63,7 +61,9 @@ fn headers(object: &PolicyObject) -> BTreeSet<(&Origin, &str)> {
             };
             routes.chain(key).collect()
         }
-        PolicyObject::Rule(rule) => without_agent_headers(&rule.origin, matched_header_names(&rule.http)),
+        PolicyObject::Rule(rule) => {
+            without_agent_headers(&rule.origin, matched_header_names(&rule.http))
+        }
         PolicyObject::Limit(limit) => {
             let keys = limit.key.iter().filter_map(|key| match key {
                 LimitKey::Header(name) => Some(name.as_str()),
@@ -108,23 +108,24 @@ mod tests {
             format!("[[limit.a]]\nname = \"l\"\nrate = \"1/s\"\nkey = [\"header:{name}\"]\n")
         };
         let cases = [
-            (route("x-forwarded-for"), Some("a.toml:3: service.a looks at header x-forwarded-for")),
-            (route("te"), Some("a.toml:3: service.a looks at header te")),
-            (route("x-mesh-caller"), Some("a.toml:3: service.a looks at header x-mesh-caller")),
+            (route("x-forwarded-for"), Some("a.toml:3: service.a uses header x-forwarded-for")),
+            (route("te"), Some("a.toml:3: service.a uses header te")),
+            (route("x-mesh-caller"), Some("a.toml:3: service.a uses header x-mesh-caller")),
             (route("upgrade"), None),
             (route("host"), None),
-            (balance("x-real-ip"), Some("a.toml:1: service.a looks at header x-real-ip")),
+            (balance("x-real-ip"), Some("a.toml:1: service.a uses header x-real-ip")),
             (balance("x-user"), None),
-            (rule("forwarded"), Some("a.toml:1: deny.a/r looks at header forwarded")),
+            (rule("forwarded"), Some("a.toml:1: deny.a/r uses header forwarded")),
             (rule("x-mesh-mirror"), None),
             (rule("content-length"), None),
-            (limit("x-forwarded-for"), Some("a.toml:1: limit.a/l looks at header x-forwarded-for")),
+            (limit("x-forwarded-for"), Some("a.toml:1: limit.a/l uses header x-forwarded-for")),
             (limit("x-forwarded"), None),
             (limit("x-mesh-caller"), None),
         ];
         for (source, want) in cases {
             let file = text::parse("a.toml", &source).unwrap();
-            let found: Vec<String> = file.objects.iter().flat_map(stripped_header_warnings).collect();
+            let found: Vec<String> =
+                file.objects.iter().flat_map(stripped_header_warnings).collect();
             assert_eq!(found.len(), usize::from(want.is_some()), "{source}: {found:?}");
             let right = want.is_none_or(|want| found[0].starts_with(&format!("{want}, which ")));
             assert!(right, "{source}: {found:?}");

@@ -25,7 +25,7 @@ pub fn unused(object: &PolicyObject) -> Vec<String> {
         let given = route.resilience.http_only_keys().into_iter().filter(|(_, given)| *given);
         let (origin, id) = (&route.origin, object.id());
         found.extend(
-            given.map(|(key, _)| format!("{origin}: {id} has a route with {key}, {REQUESTS}")),
+            given.map(|(key, _)| format!("{origin}: {id} has a route with {key}, {HTTP_ONLY}")),
         );
     }
     found
@@ -42,13 +42,12 @@ fn capped_durations(resilience: &Resilience) -> impl Iterator<Item = String> {
     let above = times.into_iter().flatten().filter(|(_, given, most)| given > most);
     above.map(|(key, given, most)| {
         let (given, most) = (format_duration(given), format_duration(most));
-        format!("has {key} = \"{given}\", but max_{key} beside it is \"{most}\", which holds")
+        format!("has {key} = \"{given}\", but max_{key} caps it at \"{most}\"")
     })
 }
 
-const TIMEOUT_ON_TCP: &str = "has a timeout, which is for requests, but takes connections: expected \
-                       connect_timeout, idle_timeout or stream_timeout";
-const HTTP_ONLY: &str = "which is for requests, but takes connections";
+const TIMEOUT_ON_TCP: &str = "has a timeout, which applies only to HTTP requests, but is a TCP service: use connect_timeout, idle_timeout or stream_timeout";
+const HTTP_ONLY: &str = "which applies only to HTTP requests, but is a TCP service";
 
 #[cfg(test)]
 mod tests {
@@ -83,11 +82,11 @@ mod tests {
             (of(tcp, "outlier = { eject = \"10m\" }"), None),
             (
                 of(tcp, "outlier = { eject = \"10m\", max_eject = \"5m\" }"),
-                Some("a.toml:1: service.a has eject = \"10m\", but max_eject beside it is \"5m\""),
+                Some("a.toml:1: service.a has eject = \"10m\", but max_eject caps it at \"5m\""),
             ),
             (
                 of(http, "retry = { backoff = \"1s\", max_backoff = \"10ms\" }"),
-                Some("a.toml:1: service.a has backoff = \"1s\", but max_backoff beside it is"),
+                Some("a.toml:1: service.a has backoff = \"1s\", but max_backoff caps it at"),
             ),
             ("[[allow.a]]\nfrom = [\"b\"]\n".to_owned(), None),
         ];

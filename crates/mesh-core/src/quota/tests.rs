@@ -76,8 +76,8 @@ fn share_grows_only_by_released_quota() {
     assert_eq!(ask(0, "a", 1, 0, 10), WHOLE);
     assert_eq!(ask(10, "b", 1, 0, 10), 0, "a may use all of it");
     let less = ask(500, "a", 2, WHOLE, 10);
-    assert_eq!(less, 500_000, "for b lacks it");
-    assert_eq!(ask(510, "b", 2, 0, 10), 0, "a may not have heard yet");
+    assert_eq!(less, 500_000, "b needs a share");
+    assert_eq!(ask(510, "b", 2, 0, 10), 0, "a may not have received its smaller share yet");
     ask(1000, "a", 3, less, 10);
     assert_eq!(ask(1010, "b", 3, 0, 10), 500_000);
     // Node a stops reporting.

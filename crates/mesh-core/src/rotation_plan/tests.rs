@@ -14,7 +14,8 @@ const HOUR: u64 = 3_600_000;
 const DAY: u64 = 24 * HOUR;
 const RULES: RotationTimings = RotationTimings { leaf: DAY, skew: HOUR / 6, grace: 90 * DAY };
 /// Intermediates that are far from expiry.
-const FRESH: &[CaValidity] = &[CaValidity { not_before: START, not_after: UnixMillis(START.0 + 365 * DAY) }];
+const FRESH: &[CaValidity] =
+    &[CaValidity { not_before: START, not_after: UnixMillis(START.0 + 365 * DAY) }];
 
 fn world() -> World {
     let mut world = World::new();
@@ -63,9 +64,13 @@ fn staged_waits_for_live_agents_and_lists_gone_ones() {
     let mut agents = all_agents(&world, START);
     assert_eq!(next_step(&world, &agents, START), Some(acknowledge()));
     agents[1].report.applied = old;
-    assert_eq!(next_step(&world, &agents, START), None, "one is behind");
+    assert_eq!(next_step(&world, &agents, START), None, "one agent is behind");
     agents.remove(1);
-    assert_eq!(next_step(&world, &agents, START), None, "one lives, and the leader knows nothing of it");
+    assert_eq!(
+        next_step(&world, &agents, START),
+        None,
+        "one node is alive, but the leader has no report from it"
+    );
     let rotation = world.state.rotation().unwrap();
     let found = waiting(&world.state, rotation, &agents, RULES);
     assert_eq!((found.on, found.away), (vec![(name("n-2"), WaitReason::NotHeard)], vec![]));
@@ -86,7 +91,11 @@ fn active_waits_for_leaf_lifetime_and_agent_reports() {
     let mut world = world();
     world.apply_ok(&admin(), stage(&world.state, Scope::Root, 1));
     world.apply_ok(&server(), step(1, acknowledge()));
-    assert_eq!(next_step(&world, &[], START), Some(CaStep::Activate), "nobody is asked any more");
+    assert_eq!(
+        next_step(&world, &[], START),
+        Some(CaStep::Activate),
+        "activation needs no agent reports"
+    );
     world.apply_ok(&server(), step(1, CaStep::Activate));
     let (since, late) = (world.state.clock, world.state.clock.plus(DAY + RULES.skew));
     let fresh = all_agents(&world, since.plus(DAY + 1));
@@ -97,11 +106,15 @@ fn active_waits_for_leaf_lifetime_and_agent_reports() {
     assert_eq!(next_step(&world, &old, late.plus(365 * DAY)), None);
     let found = waiting(&world.state, world.state.rotation().unwrap(), &old, RULES);
     assert_eq!(found.on[0], (name("n-1"), WaitReason::OldLeaf(since.plus(DAY))));
-    assert_eq!(next_step(&world, &[], late), None, "a new leader has heard of nobody");
+    assert_eq!(next_step(&world, &[], late), None, "a new leader has no reports yet");
     for node in ["n-1", "n-2", "n-3"] {
         world.apply_ok(&server(), set_liveness(node, Liveness::Gone));
     }
-    assert_eq!(next_step(&world, &[], late), Some(CaStep::Retire), "those that are away come back anew");
+    assert_eq!(
+        next_step(&world, &[], late),
+        Some(CaStep::Retire),
+        "unreachable nodes are not waited for"
+    );
 }
 
 /// An example is the leaf of a service that the node may no longer host.
@@ -121,7 +134,11 @@ fn expired_unrenewed_leaf_does_not_block() {
         agents
     };
     let early = agents(UnixMillis(ended.0 - 1));
-    assert_eq!(next_step(&world, &early, ended.plus(365 * DAY)), None, "the leader's clock may be ahead");
+    assert_eq!(
+        next_step(&world, &early, ended.plus(365 * DAY)),
+        None,
+        "the leader's clock may be ahead"
+    );
     assert_eq!(next_step(&world, &agents(ended), ended), Some(CaStep::Retire));
 }
 

@@ -57,7 +57,7 @@ fn partial_batch_adds_and_full_batch_replaces() {
     let more = now.with_batch(revision, false, resources(&world, "orders")).unwrap();
     assert_eq!(more.access.keys().map(ServiceName::as_str).collect::<Vec<_>>(), ["orders", "web"]);
     assert_eq!(more.bundle.revoked.len(), 1);
-    assert!(Arc::ptr_eq(&more.routes["web"], &now.routes["web"]), "what stays is shared");
+    assert!(Arc::ptr_eq(&more.routes["web"], &now.routes["web"]), "unchanged resources are shared");
     let full = more.with_batch(revision, true, resources(&world, "orders")).unwrap();
     for names in [
         full.access.keys().collect::<Vec<_>>(),
@@ -66,7 +66,7 @@ fn partial_batch_adds_and_full_batch_replaces() {
     ] {
         assert_eq!(names, [&name::<ServiceName>("orders")]);
     }
-    assert_eq!((full.host, full.hosted), (now.host, now.hosted), "the host's own part stays");
+    assert_eq!((full.host, full.hosted), (now.host, now.hosted), "the host's own data is kept");
 }
 
 #[test]
@@ -99,5 +99,5 @@ fn wanted_covers_hosted_services_and_upstreams() {
         ResourceKey::Endpoints(web.clone()),
         ResourceKey::Access(web),
     ];
-    assert_eq!(wanted, want, "never who may call others");
+    assert_eq!(wanted, want, "the access rules of upstreams are not requested");
 }

@@ -131,7 +131,7 @@ impl MeshState {
         let ours = self.mesh.as_ref().ok_or(Rejected::NotInitialised)?;
         let refuse = |why: String| Err(Rejected::Restore(why));
         let Some(theirs) = &restore.state.mesh else {
-            return refuse("it holds no initialised mesh".to_owned());
+            return refuse("it contains no initialised mesh".to_owned());
         };
         if ours.trust_domain != theirs.trust_domain {
             let (found, expected) = (&theirs.trust_domain, &ours.trust_domain);
@@ -144,7 +144,7 @@ impl MeshState {
         // Reject values from which a counter could overflow.
         let counters = counters(&restore.state).into_iter().chain([restore.epoch]);
         if let Some(found) = counters.into_iter().find(|found| *found > COUNTER_MAX) {
-            return refuse(format!("it counts up to {found}, expected at most {COUNTER_MAX}"));
+            return refuse(format!("it has a counter of {found}, expected at most {COUNTER_MAX}"));
         }
         let mut next = (*restore.state).clone();
         next.revision = Revision::new(restore.epoch, self.revision.index);

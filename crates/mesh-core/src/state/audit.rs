@@ -203,9 +203,12 @@ fn describe(before: &MeshState, after: &MeshState, kind: &CommandKind) -> Option
             &audit_format::affected_instances(after, sync),
         ),
         CommandKind::ApplyPolicy1(apply) => audit_format::policy(before, after, apply),
-        CommandKind::SetAccess1 { .. } => {
-            entry_body("set_access", "mesh", audit_format::access(before), audit_format::access(after))
-        }
+        CommandKind::SetAccess1 { .. } => entry_body(
+            "set_access",
+            "mesh",
+            audit_format::access(before),
+            audit_format::access(after),
+        ),
         CommandKind::Revoke1(revocation) => entry_body(
             "revoke",
             audit_format::denied(&revocation.what),
@@ -213,9 +216,12 @@ fn describe(before: &MeshState, after: &MeshState, kind: &CommandKind) -> Option
             revocation.reason.clone(),
         ),
         CommandKind::Restore1(restore) => describe_restore(before, after, restore),
-        CommandKind::SetFeatureLevel1(level) => {
-            entry_body("set_feature_level", "mesh", before.feature_level.to_string(), level.to_string())
-        }
+        CommandKind::SetFeatureLevel1(level) => entry_body(
+            "set_feature_level",
+            "mesh",
+            before.feature_level.to_string(),
+            level.to_string(),
+        ),
         CommandKind::StageCa1(stage) => entry_body(
             "stage_ca",
             format!("rotation {}", stage.number),
@@ -241,7 +247,9 @@ fn describe(before: &MeshState, after: &MeshState, kind: &CommandKind) -> Option
             let text = format!("{filter}, for {} s at most, on {nodes}", tap.seconds);
             entry_body("tap", &filter.service, none(), text)
         }
-        CommandKind::TapDenied1(denied) => entry_body("tap_denied", "calls", none(), denied.why.clone()),
+        CommandKind::TapDenied1(denied) => {
+            entry_body("tap_denied", "calls", none(), denied.why.clone())
+        }
         // The caller has already unwrapped this.
         CommandKind::Asked1(asked) => return describe(before, after, &asked.kind),
     })

@@ -103,8 +103,15 @@ pub(super) fn affected_instances(state: &MeshState, sync: &SyncInstances1) -> Ve
 }
 
 /// Describes the change from `old` to `new`, both of which come from `affected_instances`.
-pub(super) fn sync(sync: &SyncInstances1, old: &[Arc<Instance>], new: &[Arc<Instance>]) -> EntryBody {
-    entry_body("sync_instances", &sync.node, describe_differing(old, new), describe_differing(new, old))
+pub(super) fn sync(
+    sync: &SyncInstances1, old: &[Arc<Instance>], new: &[Arc<Instance>],
+) -> EntryBody {
+    entry_body(
+        "sync_instances",
+        &sync.node,
+        describe_differing(old, new),
+        describe_differing(new, old),
+    )
 }
 
 /// Describes the instances in `these` that are missing from or different in `others`. Both must be

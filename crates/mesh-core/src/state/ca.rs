@@ -8,7 +8,9 @@ use crate::catalog::KeyHash;
 use crate::command::{AnchorRequest1, CaStep, Rejected, StageCa1, StepCa1};
 use crate::identity::CaRole;
 use crate::limits;
-use crate::rotation::{AnchorRequest, CaHistory, RetiredRoot, MissingNodes, Phase, Rotation, Scope};
+use crate::rotation::{
+    AnchorRequest, CaHistory, MissingNodes, Phase, RetiredRoot, Rotation, Scope,
+};
 use crate::trust::{CertAuthority, CertDer, Principal, Revocation, Revoked};
 
 impl MeshState {
@@ -68,7 +70,9 @@ impl MeshState {
         }
         let (found, expected) = (stage.number, life.rotations + 1);
         if found != expected {
-            return reject_rotation(format!("rotation {found} was asked for, the next one is {expected}"));
+            return reject_rotation(format!(
+                "rotation {found} was requested, but the next one is {expected}"
+            ));
         }
         at_most("number of denied keys", stage.compromised.len(), limits::CA_DENIED_MAX)?;
         let ca = &self.mesh.as_ref().ok_or(Rejected::NotInitialised)?.ca;
@@ -124,14 +128,14 @@ impl MeshState {
 
     pub(super) fn step_ca(&mut self, step: &StepCa1) -> Result<(), Rejected> {
         let Some(life) = self.ca.as_deref().cloned() else {
-            return reject_rotation("no rotation is under way".to_owned());
+            return reject_rotation("no rotation is in progress".to_owned());
         };
         if step.step == CaStep::Forget {
             return self.drop_retired_root(life, step.number);
         }
         let Some(rotation) = life.rotation.clone().filter(|known| known.number == step.number)
         else {
-            return reject_rotation(format!("rotation {} is not under way", step.number));
+            return reject_rotation(format!("rotation {} is not in progress", step.number));
         };
         let Rotation { scope, phase, .. } = rotation.clone();
         match (&step.step, phase) {
@@ -152,12 +156,14 @@ impl MeshState {
                 self.touch_bundle(scope);
             }
             (CaStep::Abort, Phase::Active { .. }) => {
-                let text = "the new CA signs already: begin another rotation instead";
+                let text = "the new CA is already signing: start another rotation instead";
                 return reject_rotation(format!("rotation {}: {text}", rotation.number));
             }
             (step, phase) => {
                 let (number, at) = (rotation.number, phase.as_str());
-                return reject_rotation(format!("rotation {number} is {at}, which {step} does not fit"));
+                return reject_rotation(format!(
+                    "rotation {number} is {at}, so {step} is not possible"
+                ));
             }
         }
         Ok(())
@@ -192,7 +198,8 @@ impl MeshState {
     }
 
     fn activate(
-        &mut self, mut life: CaHistory, rotation: Rotation, next: CertAuthority, missing: MissingNodes,
+        &mut self, mut life: CaHistory, rotation: Rotation, next: CertAuthority,
+        missing: MissingNodes,
     ) -> Result<(), Rejected> {
         let at = self.clock;
         let mesh = Arc::make_mut(self.mesh.as_mut().ok_or(Rejected::NotInitialised)?);
@@ -214,7 +221,9 @@ impl MeshState {
     ) -> Result<(), Rejected> {
         if rotation.scope == Scope::Root {
             let Some(cross) = rotation.cross_by(&before.root).cloned() else {
-                return reject_rotation("the anchor before has not signed the new one".to_owned());
+                return reject_rotation(
+                    "the previous root has not cross-signed the new one".to_owned(),
+                );
             };
             let CertAuthority { root, root_key, intermediates: _ } = before;
             let (number, retired_at) = (rotation.number, self.clock);
@@ -250,17 +259,20 @@ impl MeshState {
 fn check_root(ca: &CertAuthority, life: &CaHistory, stage: &StageCa1) -> Result<(), Rejected> {
     let former = life.former.iter().map(|former| &former.root);
     if former.clone().chain([&ca.root]).any(|root| *root == stage.next.root) {
-        return reject_rotation("the new anchor is one that the mesh has or had".to_owned());
+        return reject_rotation("the new root is the same as a current or retired root".to_owned());
     }
     // The active root will be retired too.
     let found = life.former.len() + 1;
     if found > limits::CA_FORMER_MAX && stage.compromised.is_empty() {
-        let until = "wait until the oldest is done (`mesh ca status` says when)";
-        return reject_rotation(format!("{} former anchors are still shown: {until}", life.former.len()));
+        let until = "wait until the oldest one is dropped (`mesh ca status` shows when)";
+        return reject_rotation(format!(
+            "{} retired roots are still in their grace period: {until}",
+            life.former.len()
+        ));
     }
     for root in former.chain([&ca.root]) {
         if !stage.crosses.iter().any(|cross| cross.issuer == *root) {
-            return reject_rotation(format!("the new anchor is not signed by {root:?}"));
+            return reject_rotation(format!("the new root is not cross-signed by {root:?}"));
         }
     }
     at_most("number of cross-certificates", stage.crosses.len(), found)?;
@@ -272,10 +284,12 @@ fn check_root(ca: &CertAuthority, life: &CaHistory, stage: &StageCa1) -> Result<
 fn check_intermediates(ca: &CertAuthority, stage: &StageCa1) -> Result<(), Rejected> {
     let next = &stage.next;
     if !stage.compromised.is_empty() {
-        return reject_rotation("whoever has an issuer's key is kept out by a new anchor only".to_owned());
+        return reject_rotation(
+            "a compromised CA can only be replaced by rotating the root".to_owned(),
+        );
     }
     if next.root != ca.root || next.root_key != ca.root_key || !stage.crosses.is_empty() {
-        return reject_rotation("new intermediates come with the anchor in force".to_owned());
+        return reject_rotation("new intermediates must keep the active root".to_owned());
     }
     check_bytes([].iter(), next)?;
     check_roles(ca, stage)

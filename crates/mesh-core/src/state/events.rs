@@ -68,9 +68,11 @@ impl MeshState {
 
     fn node_event(&self, node: &Node) -> Event {
         let (what, text) = match node.liveness {
-            Liveness::Alive => ("node_alive", "its agent is heard again".to_owned()),
-            Liveness::Suspect => ("node_suspect", "silent, as many others are".to_owned()),
-            Liveness::Gone => ("node_gone", format!("it was heard last at {}", node.last_seen)),
+            Liveness::Alive => ("node_alive", "its agent is sending heartbeats again".to_owned()),
+            Liveness::Suspect => {
+                ("node_suspect", "unreachable, together with many other nodes".to_owned())
+            }
+            Liveness::Gone => ("node_gone", format!("last seen at {}", node.last_seen)),
         };
         Event {
             at: self.clock,

@@ -54,7 +54,7 @@ impl MeshState {
     ) -> Result<Outcome, Rejected> {
         let trial = self.policy.trial.take().filter(|trial| trial.version == end.version);
         let trial = trial.ok_or_else(|| Rejected::NotFound {
-            what: "policy on trial".to_owned(),
+            what: "pending policy version".to_owned(),
             name: format!("v{}", end.version),
         })?;
         match by {

@@ -73,7 +73,7 @@ fn feature_level_only_increases() {
     let mut world = World::new();
     let early = rejected(world.apply(&server(), CommandKind::SetFeatureLevel1(2)));
     let behind = Rejected::ServerBehind { server: name("ctl-1"), speaks: 1, level: 2 };
-    assert_eq!(early, behind, "a server does not speak it yet");
+    assert_eq!(early, behind, "a server does not support the level yet");
     world.apply_ok(&server(), set_server_level("ctl-1", 2));
     world.apply_ok(&server(), CommandKind::SetFeatureLevel1(2));
     let back = rejected(world.apply(&server(), set_server_level("ctl-1", 1)));
@@ -92,7 +92,7 @@ fn revocations_are_deduplicated_and_reach_the_bundle() {
     assert_eq!(first, world.state.revision);
     world.at = START.plus(1);
     world.apply_ok(&admin(), revoke(Revoked::Serial("0a".to_owned())));
-    assert_eq!(world.state.trust_modified, first, "nothing new is no change of trust");
+    assert_eq!(world.state.trust_modified, first, "a duplicate revocation does not change trust");
     assert_eq!(world.state.bundle().unwrap().revoked.len(), 1);
 }
 

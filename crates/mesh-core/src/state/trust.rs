@@ -59,7 +59,10 @@ impl MeshState {
         match &token.used {
             Some(used) if used.key != *key => return Err(Rejected::TokenUsed(used.at)),
             Some(used) => {
-                return Ok(ConsumedToken { grant: token.grant.clone(), used_before: Some(used.at) });
+                return Ok(ConsumedToken {
+                    grant: token.grant.clone(),
+                    used_before: Some(used.at),
+                });
             }
             None => {}
         }
@@ -117,12 +120,15 @@ impl MeshState {
         let known = known.filter(|known| known.key != enrol.key);
         let Some(known) = known else { return self.enrol_server(enrol, at) };
         let granted = self.use_token(&enrol.token, &enrol.secret, &enrol.key, at)?;
-        let found = format!("server {}, which is there", enrol.name);
+        let found = format!("server {}, which already exists", enrol.name);
         match granted.grant {
             TokenGrant::JoinServer { server: Some(server) } if server == enrol.name => {}
             TokenGrant::JoinServer { server } => {
-                let any = || "a server of a new name".to_owned();
-                return Err(wrong_scope(server.map_or_else(any, |name| format!("server {name}")), found));
+                let any = || "a server with a new name".to_owned();
+                return Err(wrong_scope(
+                    server.map_or_else(any, |name| format!("server {name}")),
+                    found,
+                ));
             }
             TokenGrant::JoinNode { .. } | TokenGrant::Api { .. } => {
                 return Err(wrong_scope("something else", found));
@@ -257,7 +263,7 @@ fn removed_serials(denied: &Revocation) -> Option<&str> {
 pub(super) fn check_token_lifetime(token: &Token, now: UnixMillis) -> Result<(), Rejected> {
     const DAY: u64 = 86_400;
     let days = usize::try_from(token.expires_at.since(now) / 1000 / DAY).unwrap_or(usize::MAX);
-    at_most("days of the token's life", days, (limits::TOKEN_SECONDS_MAX / DAY) as usize)
+    at_most("token lifetime in days", days, (limits::TOKEN_SECONDS_MAX / DAY) as usize)
 }
 
 /// The grant of a consumed token, and when the same key used it before.

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 
 use super::{
-    START, admin, agent, any_ca, with_request_id, drain, enrol, enrol_server, file, files, forget, init,
-    join_node, key, login, name, node_policy, with_confirmation, operator, replace_server, restore, revoke,
-    server, set_health, set_server_level, spec, sync, tap, token,
+    START, admin, agent, any_ca, drain, enrol, enrol_server, file, files, forget, init, join_node,
+    key, login, name, node_policy, operator, replace_server, restore, revoke, server, set_health,
+    set_server_level, spec, sync, tap, token, with_confirmation, with_request_id,
 };
 use crate::catalog::{Health, Liveness};
 use crate::command::{AcceptLoss1, Command, CommandKind, EndTrial1, SetLiveness1, SetNodeAddress1};
@@ -65,7 +65,8 @@ pub fn command(draw: &mut TestRng, state: &MeshState) -> Command {
     };
     let (kind, right) = kind(draw, node, state);
     let by = if draw.below(10) == 0 { by } else { right };
-    let kind = if state.feature_level >= 2 && draw.below(4) == 0 { with_request_id(kind) } else { kind };
+    let kind =
+        if state.feature_level >= 2 && draw.below(4) == 0 { with_request_id(kind) } else { kind };
     Command { at: UnixMillis(START.0 + draw.below(3_620_000)), by, kind }
 }
 

@@ -67,7 +67,7 @@ fn bytes_must_be_utf8_of_bounded_length() {
         assert_eq!(errors[0].message, "file has 1048578 bytes, expected at most 1048576");
         let errors = from_bytes("a", &vec![byte; POLICY_FILE_BYTES_MAX + 1], read).unwrap_err();
         let want = "file has more than 1048576 bytes, expected at most that";
-        assert_eq!(errors[0].message, want, "read no further");
+        assert_eq!(errors[0].message, want, "the reader stopped one byte past the limit");
     }
 }
 

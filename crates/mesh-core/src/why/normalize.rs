@@ -4,7 +4,7 @@
 use super::{WhyBackend, WhyHttp};
 use crate::inspect::visible_path;
 use crate::name::ServiceName;
-use crate::policy::{HeaderMatch, DirectResponse, Redirect, strip_reason, is_forwarding_header};
+use crate::policy::{DirectResponse, HeaderMatch, Redirect, is_forwarding_header, strip_reason};
 use crate::resource::{ServiceAccess, ServiceRoutes};
 use crate::route::RouteSelection;
 use crate::state::MeshState;
@@ -51,12 +51,15 @@ impl<'a> NormalizedRequest<'a> {
 
     /// Returns a note about the assumed host, if none was given and the host affects the result.
     pub(super) fn note(
-        &self, state: &MeshState, routes: &ServiceRoutes, found: &RouteSelection<'_>, to: &[WhyBackend],
+        &self, state: &MeshState, routes: &ServiceRoutes, found: &RouteSelection<'_>,
+        to: &[WhyBackend],
     ) -> Option<String> {
         let matters = self.is_host_assumed && host_matters(state, routes, found, to);
         matters.then(|| {
             let service = &routes.service;
-            format!("no host is given, so it is taken to be {service}: add -H 'host: NAME' to ask about another")
+            format!(
+                "no host is given, so {service} is assumed: add -H 'host: NAME' to check another"
+            )
         })
     }
 }

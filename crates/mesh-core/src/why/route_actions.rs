@@ -7,11 +7,11 @@ use crate::compile;
 use crate::name::ServiceName;
 use crate::path::PathError;
 use crate::policy::{
-    Fault, FieldChanges, HeaderChanges, HttpRequest, Mirror, DirectResponse, Protocol, Redirect,
+    DirectResponse, Fault, FieldChanges, HeaderChanges, HttpRequest, Mirror, Protocol, Redirect,
     Respond, RouteActions, Throttle, preflight,
 };
 use crate::resource::{CompiledRoute, ServiceRoutes};
-use crate::route::{RouteSelection, RouteRequest};
+use crate::route::{RouteRequest, RouteSelection};
 use crate::state::MeshState;
 
 /// The header in which the destination's agent passes the caller's identity to the application.
@@ -51,11 +51,13 @@ pub(super) fn apply_route_actions(
 }
 
 impl RoutedRequest {
-    fn apply_route(&mut self, route: &CompiledRoute, request: &RouteRequest<'_>) -> Result<(), PathError> {
+    fn apply_route(
+        &mut self, route: &CompiledRoute, request: &RouteRequest<'_>,
+    ) -> Result<(), PathError> {
         let RouteActions { answer, rewrite, headers, cors, mirror: _, fault: _ } = &route.steering;
         if cors.is_some() && preflight(&request.http).is_some() {
             self.answered = true;
-            self.steps.push("it is answered by cors".to_owned());
+            self.steps.push("the agent responds to the CORS preflight".to_owned());
             return Ok(());
         }
         if let Some(answer) = answer {
@@ -64,11 +66,11 @@ impl RoutedRequest {
         }
         if let Some(rewrite) = rewrite {
             if let Some(path) = rewrite.path(&route.matches.path, &self.path)? {
-                self.steps.push(format!("its path {} becomes {path}", self.path));
+                self.steps.push(format!("path {} is rewritten to {path}", self.path));
                 self.path = path;
             }
             if let Some(host) = &rewrite.host {
-                self.steps.push(format!("its host becomes {host}"));
+                self.steps.push(format!("host is rewritten to {host}"));
                 // Rules see the rewritten host.
                 self.headers.retain(|(name, _)| name != HOST);
                 self.headers.push((HOST.to_owned(), host.clone().into_bytes()));
@@ -80,13 +82,13 @@ impl RoutedRequest {
         self.headers.extend(
             added.map(|field| (field.name().to_owned(), field.value().as_bytes().to_vec())),
         );
-        for (what, changes) in [("its header", request), ("its answer's header", response)] {
+        for (what, changes) in [("request headers", request), ("response headers", response)] {
             if !changes.is_empty() {
                 self.steps.push(format!("{what}: {}", describe_header_changes(changes)));
             }
         }
         if cors.is_some() {
-            self.steps.push("cors says which pages may read its answer".to_owned());
+            self.steps.push("CORS headers are added to the response".to_owned());
         }
         Ok(())
     }
@@ -101,32 +103,36 @@ pub(super) fn describe_fault(fault: &Fault, protocol: Option<Protocol>) -> Strin
             Protocol::Tcp => format!("{percent} % are refused"),
             Protocol::Http => format!("{percent} % fail with {status}"),
             Protocol::Http2 => format!("{percent} % fail with {status}, gRPC with {grpc}"),
-            Protocol::Grpc => format!("{percent} % fail with status {grpc} of gRPC"),
+            Protocol::Grpc => format!("{percent} % fail with gRPC status {grpc}"),
         }
     }));
-    parts.extend(fault.delay.map(|delay| format!("{} % wait {} ms", delay.percent, delay.time_ms)));
-    let held = |Throttle { rate, percent }| format!("{percent} % are held to {rate}");
+    parts.extend(
+        fault.delay.map(|delay| format!("{} % are delayed by {} ms", delay.percent, delay.time_ms)),
+    );
+    let held = |Throttle { rate, percent }| format!("{percent} % are throttled to {rate}");
     parts.extend(fault.bandwidth.map(held));
-    format!("on purpose {}", parts.join(", "))
+    format!("fault injection: {}", parts.join(", "))
 }
 
 fn describe_direct_response(answer: &DirectResponse, request: &RouteRequest<'_>) -> String {
     match answer {
-        DirectResponse::Respond(Respond { status, .. }) => format!("it is answered with {status}"),
+        DirectResponse::Respond(Respond { status, .. }) => {
+            format!("the agent responds with {status}")
+        }
         DirectResponse::Redirect(redirect @ Redirect { status, .. }) => {
             let host = request.http.headers.iter().find(|(name, _)| *name == HOST);
             let host = host.map(|(_, host)| String::from_utf8_lossy(host)).unwrap_or_default();
             let query = request.query.map(|query| format!("?{query}")).unwrap_or_default();
             let asked = format!("{}{query}", request.http.path);
-            format!("it is answered with {status} to {}", redirect.location(&host, &asked))
+            format!("the agent redirects with {status} to {}", redirect.location(&host, &asked))
         }
     }
 }
 
 fn describe_header_changes(changes: &FieldChanges) -> String {
-    let removed = changes.remove.iter().map(|name| format!("without {}", name.as_str()));
-    let set = changes.set.iter().map(|field| format!("with {field}"));
-    let added = changes.add.iter().map(|field| format!("also with {field}"));
+    let removed = changes.remove.iter().map(|name| format!("remove {}", name.as_str()));
+    let set = changes.set.iter().map(|field| format!("set {field}"));
+    let added = changes.add.iter().map(|field| format!("add {field}"));
     removed.chain(set).chain(added).collect::<Vec<_>>().join(", ")
 }
 
@@ -143,7 +149,7 @@ pub(super) fn describe_mirror(
     let subset = mirror.subset.as_ref().map(|subset| format!(" subset {subset}"));
     let verdict = if decision.allowed { "allowed" } else { "denied" };
     Some(format!(
-        "{} % are copied to {to}{}: {verdict} by {}",
+        "{} % are mirrored to {to}{}: {verdict} by {}",
         mirror.percent,
         subset.unwrap_or_default(),
         decision.reason,

@@ -118,7 +118,10 @@ fn allowed_request_names_rule_file_and_line() {
     assert_eq!(
         other_rules(&answer),
         [
-            ("deny.orders/no-admin".to_owned(), "the caller is, the request is not in http"),
+            (
+                "deny.orders/no-admin".to_owned(),
+                "the caller matches, but the request matches nothing in http"
+            ),
             ("allow.orders/trial".to_owned(), "the caller is not in from = [batch]"),
         ]
     );
@@ -211,7 +214,7 @@ fn unusable_endpoints_give_reason() {
     assert_eq!(endpoints, [subset.clone(), critical.clone(), said("orders-3", true, "healthy")]);
     world.apply_ok(&server(), set_liveness("n-3", Liveness::Gone));
     let (allowed, endpoints) = of(&world);
-    assert!(!allowed, "a rule allows it, but nobody is there");
+    assert!(!allowed, "a rule allows the request, but no endpoint is usable");
     assert_eq!(
         endpoints,
         [subset, critical, said("orders-3", false, "gone: its node's lease expired")]
@@ -249,8 +252,8 @@ fn each_backend_has_the_circuit_of_its_own_service() {
     let answer = explain(&world, "web", "shop", Some(("GET", "/")));
     let most = |backend: &WhyBackend| backend.guards.circuit.as_ref().map(|c| c.max_requests);
     assert_eq!(answer.backends.iter().map(most).collect::<Vec<_>>(), [Some(5), Some(3)]);
-    assert_eq!(answer.resilience.timeout_ms, 7_000, "the time is the route's");
-    assert_eq!(answer.resilience.policy.circuit, None, "it would be said twice");
+    assert_eq!(answer.resilience.timeout_ms, 7_000, "the timeout comes from the route");
+    assert_eq!(answer.resilience.policy.circuit, None, "the circuit is reported only per backend");
 }
 
 #[test]
@@ -277,9 +280,9 @@ fn node_and_spiffe_callers_are_supported() {
 #[test]
 fn fault_description_depends_on_protocol() {
     for (protocol, http, want) in [
-        ("tcp", None, "on purpose 5 % are refused"),
-        ("http", Some(("GET", "/")), "on purpose 5 % fail with 503"),
-        ("grpc", Some(("POST", "/")), "on purpose 5 % fail with status 14 of gRPC"),
+        ("tcp", None, "fault injection: 5 % are refused"),
+        ("http", Some(("GET", "/")), "fault injection: 5 % fail with 503"),
+        ("grpc", Some(("POST", "/")), "fault injection: 5 % fail with gRPC status 14"),
     ] {
         let mut world = world();
         let fault = "fault = { abort = { percent = 5 }, from = [\"web\"] }";
@@ -334,18 +337,18 @@ fn request_is_authorized_after_route_actions() {
     assert_eq!(answer.path_before.as_deref(), Some("/old/x"));
     assert_eq!(answer.path_after.as_deref(), Some("/admin/x"));
     let want = [
-        "on purpose 0.5 % wait 1000 ms",
-        "its path /old/x becomes /admin/x",
-        "its header: without x-any, with x-role: guest",
-        "1 % are copied to orders: denied by deny.orders/no-admin",
+        "fault injection: 0.5 % are delayed by 1000 ms",
+        "path /old/x is rewritten to /admin/x",
+        "request headers: remove x-any, set x-role: guest",
+        "1 % are mirrored to orders: denied by deny.orders/no-admin",
     ];
     assert_eq!(answer.steps, want);
     let other = explain(&world, "web", "shop", Some(("GET", "/old/x")));
     assert_eq!((other.allowed, reason(&other).as_str()), (false, "deny.shop/marked"));
     assert_eq!(other.steps, want[..1]);
     for (path, want) in [
-        ("/gone", "it is answered with 410"),
-        ("/moved/a?b=c", "it is answered with 307 to http://other.example/new?b=c"),
+        ("/gone", "the agent responds with 410"),
+        ("/moved/a?b=c", "the agent redirects with 307 to http://other.example/new?b=c"),
     ] {
         let answer = explain(&world, "batch", "shop", Some(("GET", path)));
         assert_eq!((answer.allowed, answer.backends.len()), (true, 0), "{path}");
@@ -359,8 +362,11 @@ fn request_is_authorized_after_route_actions() {
     };
     let origin = ("Origin", "https://shop.example");
     let leave = [origin, ("Access-Control-Request-Method", "PUT")];
-    assert_eq!(page("OPTIONS", &leave).as_deref(), Some("it is answered by cors"));
-    let read = "cors says which pages may read its answer";
+    assert_eq!(
+        page("OPTIONS", &leave).as_deref(),
+        Some("the agent responds to the CORS preflight")
+    );
+    let read = "CORS headers are added to the response";
     assert_eq!(page("GET", &[origin]).as_deref(), Some(read));
 }
 
@@ -445,7 +451,7 @@ fn rules_see_headers_added_by_agents() {
     for (caller, want) in [("web", "allow.shop/web"), ("batch", "default")] {
         let answer = explain(&world, caller, "shop", Some(("GET", "/")));
         assert_eq!(reason(&answer), want);
-        assert_eq!(answer.steps, ["1 % are copied to copies: allowed by allow.copies/web"]);
+        assert_eq!(answer.steps, ["1 % are mirrored to copies: allowed by allow.copies/web"]);
     }
 }
 

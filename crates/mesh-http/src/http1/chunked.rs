@@ -62,7 +62,8 @@ impl ChunkedDecoder {
                 DecoderState::Data(left) => {
                     let len = usize::try_from(left).unwrap_or(usize::MAX).min(input.len());
                     let left = left - len as u64;
-                    self.state = if left == 0 { DecoderState::DataEnd } else { DecoderState::Data(left) };
+                    self.state =
+                        if left == 0 { DecoderState::DataEnd } else { DecoderState::Data(left) };
                     return Ok(DecodeStep::Data(input.split_to(len).freeze()));
                 }
                 DecoderState::DataEnd => match input.get(..2) {
@@ -98,7 +99,7 @@ impl ChunkedDecoder {
             extension.is_empty() || (extension.get(blanks) == Some(&b';') && is_value(extension));
         let size = str::from_utf8(digits).ok().and_then(|text| u64::from_str_radix(text, 16).ok());
         let size = size.filter(|size| extension_ok && size >> 60 == 0);
-        let size = size.ok_or("a chunk's size is no hexadecimal number")?;
+        let size = size.ok_or("a chunk's size is not a hexadecimal number")?;
         self.excess = (self.excess + lf as u64).saturating_sub(CHUNK_LINE_FREE + 2 * size);
         if self.excess > CHUNK_LINES_EXCESS_MAX {
             return Err("chunk extensions are far larger than their data");
@@ -107,7 +108,9 @@ impl ChunkedDecoder {
         Ok(Some(size))
     }
 
-    fn trailers(&mut self, input: &mut BytesMut, searched: usize) -> Result<DecodeStep, &'static str> {
+    fn trailers(
+        &mut self, input: &mut BytesMut, searched: usize,
+    ) -> Result<DecodeStep, &'static str> {
         if input.starts_with(b"\r\n") {
             input.advance(2);
             self.state = DecoderState::End;
@@ -137,7 +140,9 @@ fn forwarded(bytes: &[u8], preserve_case: bool) -> Result<Option<Fields>, &'stat
     let fields = match httparse::parse_headers(bytes, &mut fields) {
         Ok(httparse::Status::Complete((_, fields))) => fields,
         Err(httparse::Error::TooManyHeaders) => return Err("trailers have too many fields"),
-        Ok(httparse::Status::Partial) | Err(_) => return Err("trailers are no header fields"),
+        Ok(httparse::Status::Partial) | Err(_) => {
+            return Err("trailers are not valid header fields");
+        }
     };
     let found = head::fields_of(fields, bytes.len(), preserve_case).map_err(|reject| reject.why)?;
     Ok(trailers::forwarded(found))

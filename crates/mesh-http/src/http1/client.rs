@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use bytes::{BufMut, BytesMut};
-use download::{ResponseSource, Download};
+use download::{Download, ResponseSource};
 use http::{Method, StatusCode};
 use pool::IdlePool;
 use tokio::net::TcpStream;
@@ -31,7 +31,7 @@ use crate::{Interim, PoolKey, RecvBody, Reject, Transport, Upstream, half_close}
 impl Transport for TcpStream {
     fn abort(&self) {
         if let Err(error) = self.set_zero_linger() {
-            tracing::debug!(%error, "connection is closed without a reset");
+            tracing::debug!(%error, "cannot set SO_LINGER; closing the connection without a reset");
         }
     }
 
@@ -95,13 +95,13 @@ pub enum SendError {
         source: io::Error,
     },
     /// The application closed the connection before responding.
-    #[error("the application closed the connection before it answered")]
+    #[error("the application closed the connection before responding")]
     Closed,
     /// The request body was aborted.
-    #[error("the request broke off: {0}")]
+    #[error("the request body was aborted: {0}")]
     Request(String),
     /// The response is malformed or ambiguous.
-    #[error("the application's answer is malformed: {0}")]
+    #[error("the application's response is malformed: {0}")]
     Answer(&'static str),
 }
 
@@ -174,7 +174,11 @@ impl<IO: Transport> Client<IO> {
             }
             if let Some(state) = call.client.0.take(&call.key, repeatable) {
                 call = match call.exchange(state, interim).await {
-                    Err((SendError::Closed, Some(call))) if repeatable || call.is_body_untouched() => call,
+                    Err((SendError::Closed, Some(call)))
+                        if repeatable || call.is_body_untouched() =>
+                    {
+                        call
+                    }
                     outcome => return outcome.map_err(|(why, _)| why),
                 };
             }
@@ -284,7 +288,8 @@ where
                 return Poll::Ready(Err(SendError::Request(why)));
             }
             loop {
-                match take_response_head(&mut state.input, &mut looked, &self.method, self.parsing) {
+                match take_response_head(&mut state.input, &mut looked, &self.method, self.parsing)
+                {
                     Err(why) => return Poll::Ready(Err(SendError::Answer(why))),
                     Ok(Some(reply)) if is_interim(reply.status) => {
                         (looked, informed) = (0, true);
@@ -310,7 +315,7 @@ where
                 Err((SendError::Closed, Some(self)))
             }
             Err(SendError::Closed) if !state.input.is_empty() => {
-                Err((SendError::Answer("the connection ended within the headers"), None))
+                Err((SendError::Answer("the connection closed in the middle of the headers"), None))
             }
             Err(why) => Err((why, None)),
         }
@@ -334,7 +339,9 @@ where
         Ok(Response { status: reply.status, fields: reply.fields, body: state.into_raw() })
     }
 
-    fn into_response(self, mut state: Box<ConnState<IO>>, reply: ParsedResponse) -> Response<RecvBody> {
+    fn into_response(
+        self, mut state: Box<ConnState<IO>>, reply: ParsedResponse,
+    ) -> Response<RecvBody> {
         state.expect_body(reply.ending, self.parsing);
         let length = match reply.ending {
             BodyFraming::Length(length) => Some(length),

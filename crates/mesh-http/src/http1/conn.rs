@@ -14,13 +14,13 @@ use tokio_util::io::poll_read_buf;
 use super::chunked::{ChunkedDecoder, DecodeStep};
 use super::encode_response;
 use super::encode_response::BodyFraming;
-use super::head::{ParsedRequest, ParseOptions};
+use super::head::{ParseOptions, ParsedRequest};
 use super::raw::Raw;
 use crate::body::{BodyError, RecvSource};
 use crate::framing::Framing;
 use crate::limits::{
-    COPIED_MAX, COALESCED_BYTES_MAX, HALF_CLOSED_CHECK, HALF_CLOSED_FIRST_CHECK, HEAD_READ_SIZE,
-    PIPELINED_MAX, READ_SPACE_MIN, READ_SIZE,
+    COALESCED_BYTES_MAX, COPIED_MAX, HALF_CLOSED_CHECK, HALF_CLOSED_FIRST_CHECK, HEAD_READ_SIZE,
+    PIPELINED_MAX, READ_SIZE, READ_SPACE_MIN,
 };
 use crate::message::{Fields, Part};
 use crate::{Interim, Transport, poll_write_slices};
@@ -267,7 +267,9 @@ impl<IO: Transport> ConnState<IO> {
     }
 
     /// Begins the exchange for the request with `head`, and returns its number.
-    pub(super) fn begin(&mut self, head: &ParsedRequest, trailers: impl FnOnce() -> ParseOptions) -> u64 {
+    pub(super) fn begin(
+        &mut self, head: &ParsedRequest, trailers: impl FnOnce() -> ParseOptions,
+    ) -> u64 {
         self.turn += 1;
         self.continues = head.expects_continue && self.input.is_empty();
         self.awaits_continue = self.continues;
@@ -377,7 +379,7 @@ impl<IO: Transport> ConnState<IO> {
 
     /// Converts the connection for use outside of HTTP. The output must already be flushed.
     pub(super) fn into_raw(self) -> Raw<IO> {
-        debug_assert!(self.output.is_empty(), "the last head was sent");
+        debug_assert!(self.output.is_empty(), "the last head must be flushed");
         Raw::with_buffered(self.io, self.input)
     }
 
@@ -463,7 +465,8 @@ mod tests {
     /// Returns the bytes received by a transport that accepts `step` bytes at a time, with the
     /// output refilled whenever allowed.
     fn written(chunks: &[Bytes], step: usize) -> BytesMut {
-        let (mut output, mut writer) = (WriteBuffer::default(), BodyWriter::new(BodyFraming::Chunked, false));
+        let (mut output, mut writer) =
+            (WriteBuffer::default(), BodyWriter::new(BodyFraming::Chunked, false));
         let (mut chunks, mut wire) = (chunks.iter().cloned(), BytesMut::new());
         while !writer.ended || !output.is_empty() {
             while !writer.ended && !output.is_full() {
@@ -487,7 +490,8 @@ mod tests {
             (b'a'..).zip(lens).map(|(byte, len)| Bytes::from(vec![byte; len])).collect();
         // These steps make every byte the last one of some write, including the CRLF after a chunk.
         for step in (1..=64).chain(COPIED_MAX - 10..COPIED_MAX + 20) {
-            let (mut wire, mut parser) = (written(&chunks, step), ChunkedDecoder::new(ParseOptions::DEFAULT));
+            let (mut wire, mut parser) =
+                (written(&chunks, step), ChunkedDecoder::new(ParseOptions::DEFAULT));
             for chunk in &chunks {
                 let seen = parser.step(&mut wire);
                 assert!(seen == Ok(DecodeStep::Data(chunk.clone())), "{step} bytes at a time");

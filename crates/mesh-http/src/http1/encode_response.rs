@@ -179,7 +179,8 @@ mod tests {
         let connect = RequestLine { method: Method::CONNECT, ..RequestLine::placeholder() };
         let full = || TestBody::full("abc");
         let empty = || TestBody::empty();
-        type Case<'a> = (&'a RequestLine, u16, &'a [&'a str], TestBody, BodyFraming, Option<&'a str>);
+        type Case<'a> =
+            (&'a RequestLine, u16, &'a [&'a str], TestBody, BodyFraming, Option<&'a str>);
         let cases: Vec<Case<'_>> = vec![
             (&get, 200, &["3"], full(), BodyFraming::Length(3), Some("3")),
             (&get, 200, &[], full(), BodyFraming::Length(3), Some("3")),

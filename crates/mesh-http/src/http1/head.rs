@@ -98,7 +98,7 @@ fn parse_into<'b>(
     let mut request = httparse::Request::new(&mut []);
     match request.parse_with_uninit_headers(bytes, slots) {
         Ok(httparse::Status::Complete(_)) => {}
-        Ok(httparse::Status::Partial) => return Err(Reject::bad("head is no whole request")),
+        Ok(httparse::Status::Partial) => return Err(Reject::bad("request head is incomplete")),
         Err(why) => return Err(malformed(why)),
     }
     let version = match request.version {
@@ -106,7 +106,7 @@ fn parse_into<'b>(
         _ => Version::HTTP_10,
     };
     let method = request.method.and_then(|text| Method::from_bytes(text.as_bytes()).ok());
-    let method = method.ok_or(Reject::bad("method is no token"))?;
+    let method = method.ok_or(Reject::bad("method is not a valid token"))?;
     let target = target(unmasked.unwrap_or(request.path.unwrap_or_default().as_bytes()))?;
     // Reserve capacity for the trace header that is added to most requests.
     let fields = fields_of(request.headers, bytes.len() + SPARE_HEADER_BYTES, preserve_case)?;
@@ -123,7 +123,7 @@ pub(super) fn malformed(why: httparse::Error) -> Reject {
             status: StatusCode::HTTP_VERSION_NOT_SUPPORTED,
             why: "version is not HTTP/1.0 or HTTP/1.1",
         },
-        httparse::Error::HeaderName => Reject::bad("a header's name is no token"),
+        httparse::Error::HeaderName => Reject::bad("a header's name is not a valid token"),
         httparse::Error::HeaderValue => Reject::bad("a header's value has a control character"),
         httparse::Error::NewLine => Reject::bad("a line does not end in CRLF"),
         httparse::Error::Status | httparse::Error::Token => {
@@ -149,7 +149,7 @@ fn target(bytes: &[u8]) -> Result<Target, Reject> {
     let (start, rest) = text.split_at(rest.map_or(text.len(), |at| authority_start + at));
     let uri = start.parse::<Uri>().ok().filter(|_| !start.contains('#'));
     let uri = uri.filter(|uri| rest.is_empty() || uri.scheme().is_some());
-    let uri = uri.ok_or(Reject::bad("target is no path, URI or authority"))?;
+    let uri = uri.ok_or(Reject::bad("request target is not a path, URI or authority"))?;
     // An omitted path means the root (RFC 9110 §4.2.3).
     let root = if rest.starts_with('/') { "" } else { uri.path() };
     let authority = uri.authority().map(|authority| authority.as_str().to_owned());

@@ -50,10 +50,10 @@ fn parse_into<'b>(
         Ok(httparse::Status::Complete(_)) => {}
         Ok(httparse::Status::Partial) => return Err(Reject::bad("headers are incomplete")),
         Err(httparse::Error::Status | httparse::Error::Token | httparse::Error::Version) => {
-            return Err(Reject::bad("status line is not of HTTP/1.0 or HTTP/1.1"));
+            return Err(Reject::bad("status line is not valid HTTP/1.0 or HTTP/1.1"));
         }
         Err(httparse::Error::HeaderName) => {
-            return Err(Reject::bad("a header's name is no token, or a header is folded"));
+            return Err(Reject::bad("a header's name is not a valid token, or a header is folded"));
         }
         Err(why) => return Err(malformed(why)),
     }
@@ -62,7 +62,7 @@ fn parse_into<'b>(
         _ => Version::HTTP_10,
     };
     let status = response.code.and_then(|code| StatusCode::from_u16(code).ok());
-    let status = status.ok_or(Reject::bad("status is no number from 100 to 999"))?;
+    let status = status.ok_or(Reject::bad("status is not a number from 100 to 999"))?;
     let mut fields = fields_of(response.headers, bytes.len(), preserve_case)?;
     if response.reason != status.canonical_reason() {
         // From the bytes, because httparse gives an empty phrase for one that is not ASCII.
@@ -103,7 +103,7 @@ fn body_framing(
         (Some(_), None) => return Err("Transfer-Encoding is not exactly \"chunked\""),
     };
     if coding.is_some() && (length.is_some() || version != Version::HTTP_11) {
-        return Err("Transfer-Encoding beside Content-Length, or in HTTP/1.0");
+        return Err("Transfer-Encoding is combined with Content-Length, or used in HTTP/1.0");
     }
     let bodiless = *method == Method::HEAD
         || status.is_informational()
@@ -120,7 +120,7 @@ fn body_framing(
 fn length(fields: &mut Fields) -> Result<Option<u64>, &'static str> {
     let mut values = fields.get_all(name::CONTENT_LENGTH);
     let Some(first) = values.next() else { return Ok(None) };
-    let length = parse_length(first).ok_or("Content-Length is no number")?;
+    let length = parse_length(first).ok_or("Content-Length is not a number")?;
     let mut plain = is_canonical_number(first);
     for other in values {
         if parse_length(other) != Some(length) {
@@ -164,7 +164,10 @@ mod tests {
             ("1.1 204 No Content\r\n", Some((BodyFraming::None, true))),
             ("1.1 204 No Content\r\nContent-Length: 0\r\n", Some((BodyFraming::None, true))),
             ("1.1 204 No Content\r\nContent-Length: 3\r\n", Some((BodyFraming::None, false))),
-            ("1.1 204 No Content\r\nTransfer-Encoding: chunked\r\n", Some((BodyFraming::None, false))),
+            (
+                "1.1 204 No Content\r\nTransfer-Encoding: chunked\r\n",
+                Some((BodyFraming::None, false)),
+            ),
             ("1.1 101 Switching Protocols\r\n", Some((BodyFraming::None, false))),
             ("1.1 304 Not Modified\r\nContent-Length: 3\r\n", Some((BodyFraming::None, true))),
             ("1.1 100 Continue\r\n", Some((BodyFraming::None, true))),

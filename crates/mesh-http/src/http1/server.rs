@@ -14,15 +14,15 @@ use http::{Method, StatusCode};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::conn::{SharedConn, ConnState};
+use super::conn::{ConnState, SharedConn};
 use super::encode_response;
-use super::encode_response::{RequestLine, BodyFraming};
-use super::head::{self, ParsedRequest, ParseOptions};
+use super::encode_response::{BodyFraming, RequestLine};
+use super::head::{self, ParseOptions, ParsedRequest};
 use super::linger::{self, Linger, shut};
 use super::raw::Raw;
 use super::writer::BodyWriter;
 use crate::framing::Framing;
-use crate::limits::{HEAD_BYTES_MIN, RELEASE_MEMORY_AFTER, CACHED_FUTURES_MAX};
+use crate::limits::{CACHED_FUTURES_MAX, HEAD_BYTES_MIN, RELEASE_MEMORY_AFTER};
 use crate::message::{Body, Fields, Request, Response, name};
 use crate::{RecvBody, Reject, Service, Transport};
 
@@ -134,11 +134,15 @@ async fn serve_requests<IO: Transport, S: Service>(
         let head = match wait_for_head(conn, service, config, closing).await {
             NextEvent::Request(head) => head,
             // These futures are boxed so that they take no space while the connection is idle.
-            last => return LastExchange::Ended(Box::pin(close_connection(conn, service, last)).await),
+            last => {
+                return LastExchange::Ended(Box::pin(close_connection(conn, service, last)).await);
+            }
         };
         match Box::pin(serve_burst(conn, service, head, config, closing)).await {
             Ok(AfterExchange::Next) => conn.lock().release_buffers(),
-            Ok(AfterExchange::End(last)) => return LastExchange::Ended(Box::pin(close_connection(conn, service, last)).await),
+            Ok(AfterExchange::End(last)) => {
+                return LastExchange::Ended(Box::pin(close_connection(conn, service, last)).await);
+            }
             Ok(AfterExchange::Switched(body)) => return LastExchange::Switched(body),
             Ok(AfterExchange::Close(linger)) => {
                 // A drain waits for nothing but an upload.
@@ -209,7 +213,9 @@ fn poll_whole<IO: Transport>(
 }
 
 /// Closes a connection on which no valid request follows.
-async fn close_connection<IO: Transport, S: Service>(conn: &SharedConn<IO>, service: &S, last: NextEvent) -> Served {
+async fn close_connection<IO: Transport, S: Service>(
+    conn: &SharedConn<IO>, service: &S, last: NextEvent,
+) -> Served {
     let NextEvent::Refuse(reject) = last else {
         shut(conn).await;
         return Served::Done;
@@ -252,7 +258,9 @@ async fn exchange<IO: Transport, S: Service>(
     });
     let body = match head.framing {
         Framing::None => RecvBody::empty(),
-        Framing::Length(length) => RecvBody::new(Arc::<SharedConn<IO>>::clone(conn), turn, Some(length)),
+        Framing::Length(length) => {
+            RecvBody::new(Arc::<SharedConn<IO>>::clone(conn), turn, Some(length))
+        }
         Framing::Chunked => RecvBody::new(Arc::<SharedConn<IO>>::clone(conn), turn, None),
     };
     // RFC 9112 §9.6: nothing follows this request, not even the empty line that some clients send
@@ -386,7 +394,10 @@ async fn wait_for_head<IO: Transport>(
             }
         }
     });
-    let slow = Reject { status: StatusCode::REQUEST_TIMEOUT, why: "head took too long" };
+    let slow = Reject {
+        status: StatusCode::REQUEST_TIMEOUT,
+        why: "timed out reading the request headers",
+    };
     timeout(config.head, whole).await.unwrap_or(NextEvent::Refuse(slow))
 }
 
@@ -447,7 +458,7 @@ where
                     break;
                 };
                 if let Err(why) = writer.put(&mut conn.lock().output, part) {
-                    tracing::debug!(%why, "answer could not be sent to its end");
+                    tracing::debug!(%why, "response was not sent completely");
                     return Poll::Ready(Err(Served::Aborted));
                 }
             }

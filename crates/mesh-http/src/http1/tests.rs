@@ -240,7 +240,7 @@ async fn rejected_head_closes_connection() {
 #[tokio::test]
 async fn malformed_body_is_an_error_not_eof() {
     for (sent, why) in [
-        ("3\r\nabc\r\nzz\r\n", "a chunk's size is no hexadecimal number"),
+        ("3\r\nabc\r\nzz\r\n", "a chunk's size is not a hexadecimal number"),
         ("3\r\nabcd\r\n0\r\n\r\n", "a chunk is longer than its size"),
     ] {
         let mut client = Client::new();

@@ -16,7 +16,11 @@ pub(super) struct BodyWriter {
 
 impl BodyWriter {
     pub(super) fn new(ending: BodyFraming, is_request: bool) -> Self {
-        Self { ending, is_request, ended: matches!(ending, BodyFraming::None | BodyFraming::Length(0)) }
+        Self {
+            ending,
+            is_request,
+            ended: matches!(ending, BodyFraming::None | BodyFraming::Length(0)),
+        }
     }
 
     /// Writes the next part of the body, or its end, to `output`.

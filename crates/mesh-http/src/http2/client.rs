@@ -16,13 +16,13 @@ use tokio::net::TcpStream;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
-use super::conn::{LocalLimits, H2Conn, Role};
+use super::conn::{H2Conn, LocalLimits, Role};
 use super::driver::H2Driver;
 use super::timeouts::ConnTimeouts;
 use crate::http1::{SendError, connect};
 use crate::limits::{
-    APP_CONNECTIONS_ALL_MAX, APP_CONNECTIONS_MAX, APP_HANDSHAKE_TIMEOUT, APP_HEADERS_TIMEOUT, APP_H2_IDLE_TIMEOUT,
-    APP_STREAM_WAIT, APP_ATTEMPTS_MAX,
+    APP_ATTEMPTS_MAX, APP_CONNECTIONS_ALL_MAX, APP_CONNECTIONS_MAX, APP_H2_IDLE_TIMEOUT,
+    APP_HANDSHAKE_TIMEOUT, APP_HEADERS_TIMEOUT, APP_STREAM_WAIT,
 };
 use crate::message::{Body, Fields, Request, Response, Target};
 use crate::{PoolKey, RecvBody, Transport, Upstream};
@@ -132,7 +132,9 @@ impl Client {
                     // Boxed, because most requests find a free stream.
                     let opening =
                         Box::pin(timeout_at(until, self.open(&upstream, &mut call, connect)));
-                    opening.await.map_err(|_| not_sent(address, "it takes no more streams"))??
+                    opening.await.map_err(|_| {
+                        not_sent(address, "timed out waiting for a free HTTP/2 stream")
+                    })??
                 }
             };
             if upstream.single_use {
@@ -145,7 +147,7 @@ impl Client {
                 StreamAttempt::Lost => return Err(not_sent(address, "it refused the request")),
             }
         }
-        Err(not_sent(address, "it refused the request again and again"))
+        Err(not_sent(address, "it refused the request repeatedly"))
     }
 
     /// Closes the connections of `key` once their open streams have finished.
@@ -169,7 +171,8 @@ impl Client {
         IO: Transport,
     {
         let (app, address) = (self.app(&upstream.key), upstream.key.address);
-        let accepts = LocalLimits { header_bytes: upstream.max_header_bytes, ..LocalLimits::default() };
+        let accepts =
+            LocalLimits { header_bytes: upstream.max_header_bytes, ..LocalLimits::default() };
         loop {
             let freed = app.freed.notified();
             let mut freed = std::pin::pin!(freed);
@@ -185,7 +188,7 @@ impl Client {
             }
             if app.failed.load(Ordering::Relaxed) != failed {
                 // Fail now, or every waiter would repeat the failed attempt in sequence.
-                return Err(not_sent(address, "no connection to it could be made just now"));
+                return Err(not_sent(address, "a concurrent connection attempt failed"));
             }
             // A connection that closed while no request was waiting is no evidence about the next
             // one.
@@ -247,11 +250,13 @@ impl Client {
             return Ok(());
         }
         conn.with(super::conn::H2State::go_away);
-        Err(not_sent(app.key.address, "it does not greet as HTTP/2"))
+        Err(not_sent(app.key.address, "it did not complete the HTTP/2 handshake"))
     }
 
     /// Spawns the task that drives a connection until it closes.
-    fn spawn_connection(&self, stream: impl Transport, accepts: LocalLimits, app: &Arc<AppPool>) -> Arc<H2Conn> {
+    fn spawn_connection(
+        &self, stream: impl Transport, accepts: LocalLimits, app: &Arc<AppPool>,
+    ) -> Arc<H2Conn> {
         let timing = ConnTimeouts { rest: APP_H2_IDLE_TIMEOUT, head: APP_HEADERS_TIMEOUT };
         let mut pump = H2Driver::new(stream, Role::Client, timing, accepts);
         let conn = Arc::clone(&pump.conn);
@@ -333,7 +338,8 @@ impl AppPool {
     {
         let conns = self.lock();
         let opened = |conn: &Arc<H2Conn>| {
-            let open = |state: &mut super::conn::H2State| state.has_room().then(|| call.open(state));
+            let open =
+                |state: &mut super::conn::H2State| state.has_room().then(|| call.open(state));
             conn.with(open).map(|id| (Arc::clone(conn), id))
         };
         conns.iter().find_map(opened)

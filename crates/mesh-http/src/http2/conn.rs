@@ -14,7 +14,7 @@ use std::task::{Context, Waker};
 use bytes::{Bytes, BytesMut};
 use tokio::time::Instant;
 
-use super::error::{H2ErrorCode, H2Error};
+use super::error::{H2Error, H2ErrorCode};
 use super::flood_guard::FloodGuard;
 use super::frame::{self, Frame, HEADER_LEN, Header, PREFACE, Settings, WINDOW_LIMIT};
 use super::hpack::Decoder;
@@ -22,7 +22,8 @@ use super::output::FrameOutput;
 use super::stream::{StreamGone, Streams, store_waker, wake};
 use crate::Reject;
 use crate::limits::{
-    APP_STREAMS_MAX, CONNECTION_WINDOW, CLOSED_STREAMS_MAX, HEAD_BYTES_MAX, STREAM_WINDOW, STREAMS_MAX,
+    APP_STREAMS_MAX, CLOSED_STREAMS_MAX, CONNECTION_WINDOW, HEAD_BYTES_MAX, STREAM_WINDOW,
+    STREAMS_MAX,
 };
 use crate::message::Request;
 
@@ -170,7 +171,11 @@ impl H2Conn {
             live: 0,
             decoder: Decoder::new(),
             block: None,
-            greeting: if role == Role::Server { PrefaceState::Preface } else { PrefaceState::Settings },
+            greeting: if role == Role::Server {
+                PrefaceState::Preface
+            } else {
+                PrefaceState::Settings
+            },
             last: 0,
             ended: VecDeque::new(),
             accepted: VecDeque::new(),
@@ -291,7 +296,9 @@ impl H2State {
     }
 
     /// Processes one frame, or the preface, from `bytes`.
-    fn process_next(&mut self, bytes: &[u8], whole: Option<&Bytes>) -> Result<usize, (usize, H2Error)> {
+    fn process_next(
+        &mut self, bytes: &[u8], whole: Option<&Bytes>,
+    ) -> Result<usize, (usize, H2Error)> {
         if self.greeting == PrefaceState::Preface {
             let begun = PREFACE.get(..bytes.len()).unwrap_or(PREFACE);
             if !bytes.starts_with(begun) {
@@ -316,12 +323,12 @@ impl H2State {
     fn check_order(&mut self, header: &Header) -> Result<(), H2Error> {
         if self.greeting == PrefaceState::Settings {
             if !header.is_settings() {
-                return Err(protocol("the first frame is no SETTINGS"));
+                return Err(protocol("the first frame is not SETTINGS"));
             }
             self.greeting = PrefaceState::Done;
         }
         if self.block.is_some() != header.is_continuation() {
-            return Err(protocol("a block of fields is not continued, or was not begun"));
+            return Err(protocol("CONTINUATION is missing or unexpected"));
         }
         Ok(())
     }
@@ -379,7 +386,7 @@ impl H2State {
             for stream in self.streams.values_mut() {
                 stream.window += change;
                 if stream.window > i64::from(WINDOW_LIMIT) {
-                    let why = "a window is over 2^31-1";
+                    let why = "flow-control window exceeds 2^31-1";
                     return Err(H2Error::connection(H2ErrorCode::FlowControl, why));
                 }
                 if stream.window > 0 {
@@ -398,7 +405,7 @@ impl H2State {
             H2Error::Connection { code, why } => self.fail(code, why),
             H2Error::Stream { id, code, why } if self.is_idle(id) => self.fail(code, why),
             H2Error::Stream { id, code, why } => {
-                tracing::debug!(stream = id, why, "stream ended for what came on it");
+                tracing::debug!(stream = id, why, "resetting HTTP/2 stream after a peer error");
                 self.reset(id, code, StreamGone::Malformed(why));
                 if let Err(H2Error::Connection { code, why }) = self.budget.charge_stream_error() {
                     self.fail(code, why);
@@ -464,7 +471,8 @@ impl H2State {
 
     fn remember(&mut self, id: u32, by_us: bool) {
         if self.ended.len() >= CLOSED_STREAMS_MAX
-            && let Some(oldest) = self.ended.pop_front().filter(|oldest| oldest & CLOSED_LOCALLY != 0)
+            && let Some(oldest) =
+                self.ended.pop_front().filter(|oldest| oldest & CLOSED_LOCALLY != 0)
         {
             self.forgotten = self.forgotten.max(oldest & !CLOSED_LOCALLY);
         }

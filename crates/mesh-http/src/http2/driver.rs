@@ -11,12 +11,12 @@ use bytes::{Buf, BytesMut};
 use tokio::io::ReadBuf;
 use tokio_util::io::poll_read_buf;
 
-use super::conn::{LocalLimits, H2Conn, ConnEnd, Role};
+use super::conn::{ConnEnd, H2Conn, LocalLimits, Role};
 use super::output::FrameOutput;
-use super::timeouts::{ConnTimers, ConnTimeouts};
+use super::timeouts::{ConnTimeouts, ConnTimers};
 use crate::limits::{
-    FRAMES_READ_SIZE, LINGER, LINGER_BYTES_MAX, LINGER_READ_COST_MIN, CONTROL_PENDING_MAX, READ_SPACE_MIN, READ_SIZE,
-    ROUNDS_MAX, WRITE_STALL,
+    CONTROL_PENDING_MAX, FRAMES_READ_SIZE, LINGER, LINGER_BYTES_MAX, LINGER_READ_COST_MIN,
+    READ_SIZE, READ_SPACE_MIN, ROUNDS_MAX, WRITE_STALL,
 };
 use crate::{Transport, poll_write_slices};
 
@@ -109,7 +109,8 @@ impl<IO: Transport> H2Driver<IO> {
                 return false;
             }
         }
-        let read = if self.input.is_empty() { self.read_on_stack(cx) } else { self.read_buffered(cx) };
+        let read =
+            if self.input.is_empty() { self.read_on_stack(cx) } else { self.read_buffered(cx) };
         match read {
             Poll::Pending => false,
             Poll::Ready(Ok(1..)) => true,

@@ -2,10 +2,10 @@
 
 use tokio::time::Instant;
 
-use super::error::{H2ErrorCode, H2Error};
+use super::error::{H2Error, H2ErrorCode};
 use crate::limits::{
-    STREAM_ERROR_COST, CONTROL_FRAMES_PER_MESSAGE_FRAME, CONTROL_FRAMES_PER_SECOND, CONTROL_FRAMES_BURST, RESETS_PER_SECOND,
-    RESETS_MAX,
+    CONTROL_FRAMES_BURST, CONTROL_FRAMES_PER_MESSAGE_FRAME, CONTROL_FRAMES_PER_SECOND, RESETS_MAX,
+    RESETS_PER_SECOND, STREAM_ERROR_COST,
 };
 
 /// Two token buckets that refill over time. Frames that carry messages also refill the frame
@@ -75,7 +75,10 @@ impl FloodGuard {
 
     fn charge_resets(&mut self, resets: u32) -> Result<(), H2Error> {
         let took = self.resets.take(resets, Instant::now);
-        took.ok_or(H2Error::connection(H2ErrorCode::Calm, "too many streams end before they are answered"))
+        took.ok_or(H2Error::connection(
+            H2ErrorCode::Calm,
+            "too many streams were reset before their response",
+        ))
     }
 }
 
@@ -121,7 +124,7 @@ mod tests {
             budget.charge_frame().unwrap();
         }
         assert!(budget.charge_frame().is_err());
-        assert!(budget.charge_reset().is_err(), "messages pay for no resets");
+        assert!(budget.charge_reset().is_err(), "messages do not refill the reset bucket");
         budget.credit_response();
         assert!(budget.charge_reset().is_ok() && budget.charge_reset().is_err());
         tokio::time::advance(Duration::from_millis(100)).await;

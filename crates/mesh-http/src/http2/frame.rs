@@ -2,7 +2,7 @@
 
 use bytes::{BufMut, BytesMut};
 
-use super::error::{H2ErrorCode, H2Error};
+use super::error::{H2Error, H2ErrorCode};
 use crate::limits::FRAME_MAX;
 
 /// The client connection preface (RFC 9113 §3.4).
@@ -152,28 +152,29 @@ impl Header {
             DATA | HEADERS | PRIORITY | RST_STREAM | PUSH_PROMISE | CONTINUATION
         );
         if on_stream && self.stream == 0 {
-            return Err(protocol("a frame of a stream is on stream 0"));
+            return Err(protocol("stream frame on stream 0"));
         }
         if matches!(self.kind, SETTINGS | PING | GOAWAY) && self.stream != 0 {
-            return Err(protocol("a frame of the connection is on a stream"));
+            return Err(protocol("connection frame on a non-zero stream"));
         }
         match self.kind {
             DATA => self.data(payload),
             HEADERS => self.headers(payload),
             PRIORITY => self.priority(payload),
             RST_STREAM => {
-                let code = u32_of(payload).ok_or(size("RST_STREAM has not 4 bytes"))?;
+                let code = u32_of(payload).ok_or(size("RST_STREAM payload is not 4 bytes"))?;
                 Ok(Frame::Reset { stream: self.stream, code: H2ErrorCode::from_number(code) })
             }
             SETTINGS => self.settings(payload),
-            PUSH_PROMISE => Err(protocol("nobody may push streams here")),
+            PUSH_PROMISE => Err(protocol("server push is not supported")),
             PING => {
-                let payload = payload.try_into().map_err(|_| size("PING has not 8 bytes"))?;
+                let payload =
+                    payload.try_into().map_err(|_| size("PING payload is not 8 bytes"))?;
                 Ok(Frame::Ping { ack: self.has(ACK), payload })
             }
-            GOAWAY => goaway(payload).ok_or(size("GOAWAY has less than 8 bytes")),
+            GOAWAY => goaway(payload).ok_or(size("GOAWAY payload is shorter than 8 bytes")),
             WINDOW_UPDATE => {
-                let raw = u32_of(payload).ok_or(size("WINDOW_UPDATE has not 4 bytes"))?;
+                let raw = u32_of(payload).ok_or(size("WINDOW_UPDATE payload is not 4 bytes"))?;
                 let increment = raw & WINDOW_LIMIT;
                 Ok(Frame::WindowUpdate { stream: self.stream, increment })
             }
@@ -196,8 +197,9 @@ impl Header {
         let mut block = self.unpadded(payload)?;
         let mut depends_on = None;
         if self.has(PRIORITIZED) {
-            let (priority, rest) =
-                block.split_first_chunk::<5>().ok_or(size("HEADERS end within their priority"))?;
+            let (priority, rest) = block
+                .split_first_chunk::<5>()
+                .ok_or(size("HEADERS priority field is truncated"))?;
             depends_on = u32_of(priority.get(..4).unwrap_or_default()).map(|id| id & WINDOW_LIMIT);
             block = rest;
         }
@@ -212,7 +214,7 @@ impl Header {
 
     fn priority<'a>(&self, payload: &'a [u8]) -> Result<Frame<'a>, H2Error> {
         let fields = payload.first_chunk::<4>().filter(|_| payload.len() == 5);
-        let why = "PRIORITY has not 5 bytes";
+        let why = "PRIORITY payload is not 5 bytes";
         let depends_on = fields.ok_or(H2Error::stream(self.stream, H2ErrorCode::FrameSize, why))?;
         let depends_on = u32::from_be_bytes(*depends_on) & WINDOW_LIMIT;
         Ok(Frame::Priority { stream: self.stream, depends_on })
@@ -223,7 +225,7 @@ impl Header {
         if !self.has(PADDED) {
             return Ok(payload);
         }
-        let (padding, rest) = payload.split_first().ok_or(size("padding has no length"))?;
+        let (padding, rest) = payload.split_first().ok_or(size("pad length is missing"))?;
         let len = rest.len().checked_sub(usize::from(*padding));
         let unpadded = len.and_then(|len| rest.get(..len));
         unpadded.ok_or(protocol("padding is longer than its frame"))
@@ -236,7 +238,7 @@ impl Header {
         }
         let (entries, rest) = payload.as_chunks::<6>();
         if !rest.is_empty() {
-            return Err(size("SETTINGS end within an entry"));
+            return Err(size("SETTINGS entry is truncated"));
         }
         let mut settings = Settings::default();
         for &[k0, k1, v0, v1, v2, v3] in entries {

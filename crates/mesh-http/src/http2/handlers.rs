@@ -8,7 +8,7 @@ use std::task::{Context, Poll, ready};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::time::{Instant, Sleep, sleep};
 
-use crate::http1::{FutureCacheSlot, FutureCache};
+use crate::http1::{FutureCache, FutureCacheSlot};
 use crate::limits::RELEASE_MEMORY_AFTER;
 
 /// A set of request futures with reusable allocations. An empty set still uses memory, so drop it
@@ -105,7 +105,7 @@ mod tests {
             }
             poll_fn(|cx| {
                 let over = calls.poll(cx);
-                assert!(over.is_pending(), "its places wait for more");
+                assert!(over.is_pending(), "spare allocations are retained");
                 if calls.running.is_empty() { Poll::Ready(()) } else { Poll::Pending }
             })
             .await;

@@ -86,26 +86,26 @@ impl HeaderBlock {
         let has_blanks = value.first().is_some_and(is_blank) || value.last().is_some_and(is_blank);
         if name.first() == Some(&b':') {
             if has_blanks {
-                return Err("a pseudo-field's value begins or ends with a blank");
+                return Err("a pseudo-header's value begins or ends with whitespace");
             }
             let known = PSEUDO.iter().position(|known| *known == name);
             let slot = known.and_then(|at| self.pseudo.get_mut(at));
-            let slot = slot.ok_or("a pseudo-field is unknown")?;
+            let slot = slot.ok_or("unknown pseudo-header")?;
             if !self.fields.is_empty() {
-                return Err("a pseudo-field follows a field");
+                return Err("a pseudo-header follows a regular header");
             }
             let begin = self.values.len();
             if slot.replace((begin, begin + value.len())).is_some() {
-                return Err("a pseudo-field is given more than once");
+                return Err("a pseudo-header is given more than once");
             }
             self.values.extend_from_slice(value);
             return Ok(());
         }
         if !is_name(name) {
-            return Err("a field's name is no token in lower case");
+            return Err("a header's name is not a lower-case token");
         }
         if is_connection_specific(name) {
-            return Err("a field is about the connection");
+            return Err("connection-specific header is not allowed in HTTP/2");
         }
         if name == name::TE.as_bytes() && !value.eq_ignore_ascii_case(b"trailers") {
             return Err("te is not \"trailers\"");
@@ -182,12 +182,13 @@ const fn malformed(why: &'static str) -> HeadError {
 pub(super) fn request(mut block: HeaderBlock) -> Result<(Request<()>, Option<u64>), HeadError> {
     block.check()?;
     let method = block.pseudo(METHOD).ok_or(malformed(":method is missing"))?;
-    let method = Method::from_bytes(method).map_err(|_| malformed(":method is no token"))?;
+    let method =
+        Method::from_bytes(method).map_err(|_| malformed(":method is not a valid token"))?;
     if block.pseudo(STATUS).is_some() {
         return Err(malformed(":status is in a request"));
     }
     if method == Method::CONNECT {
-        let why = "CONNECT is not served here";
+        let why = "CONNECT is not supported over HTTP/2";
         return Err(HeadError::Refused(Reject { status: StatusCode::NOT_IMPLEMENTED, why }));
     }
     if block.pseudo(PROTOCOL).is_some() {
@@ -229,7 +230,7 @@ fn authority<'a>(bytes: &'a [u8], fields: &Fields) -> Result<&'a str, HeadError>
     match str::from_utf8(bytes) {
         Ok(text) if is_authority(text) || (is_grpc() && is_value(bytes)) => Ok(text),
         Ok(text) if text.contains('@') => Err(malformed(":authority has user information")),
-        Ok(_) | Err(_) => Err(malformed(":authority is no host")),
+        Ok(_) | Err(_) => Err(malformed(":authority is not a valid host")),
     }
 }
 
@@ -253,22 +254,24 @@ fn length(fields: &Fields) -> Result<Option<u64>, HeadError> {
     if values.next().is_some() {
         return Err(malformed("content-length is given more than once"));
     }
-    parse_length(only).map(Some).ok_or(malformed("content-length is no number"))
+    parse_length(only).map(Some).ok_or(malformed("content-length is not a number"))
 }
 
 /// Returns a response's head and its declared body length, if any.
 ///
 /// # Errors
 /// Fails if the response is malformed or ambiguous.
-pub(super) fn response(mut block: HeaderBlock) -> Result<(Response<()>, Option<u64>), &'static str> {
+pub(super) fn response(
+    mut block: HeaderBlock,
+) -> Result<(Response<()>, Option<u64>), &'static str> {
     block.check().map_err(why)?;
     let status = block.pseudo(STATUS).ok_or(":status is missing")?;
     if block.pseudo.iter().flatten().count() > 1 {
-        return Err("a pseudo-field of a request is in an answer");
+        return Err("request pseudo-header in a response");
     }
     let digits = status.len() == 3 && status.iter().all(u8::is_ascii_digit);
     let status = StatusCode::from_bytes(status).ok().filter(|_| digits);
-    let status = status.ok_or(":status is no number from 100 to 999")?;
+    let status = status.ok_or(":status is not a number from 100 to 999")?;
     let length = length(&block.fields).map_err(why)?;
     Ok((Response { status, fields: block.fields, body: () }, length))
 }
@@ -280,7 +283,7 @@ pub(super) fn response(mut block: HeaderBlock) -> Result<(Response<()>, Option<u
 pub(super) fn trailers(mut block: HeaderBlock) -> Result<Option<Fields>, &'static str> {
     block.check().map_err(why)?;
     if block.pseudo.iter().any(Option::is_some) {
-        return Err("a pseudo-field is in trailers");
+        return Err("pseudo-header in trailers");
     }
     Ok(crate::trailers::forwarded(block.fields))
 }

@@ -36,7 +36,7 @@ impl Decoder {
     ) -> Result<(), &'static str> {
         let plain = plain(block)?;
         let decoded = self.0.decode_with_cb(&plain, |name, value| take(&name, &value));
-        decoded.map_err(|_| "a field is in no table")
+        decoded.map_err(|_| "invalid HPACK table index")
     }
 }
 
@@ -60,10 +60,10 @@ fn plain(block: &[u8]) -> Result<Cow<'_, [u8]>, &'static str> {
             // RFC 7541 §4.2: a size update is allowed only at the start, and twice if the size
             // shrank in between.
             if fields > 0 || resized > 2 {
-                return Err("the table's size changes within a block");
+                return Err("HPACK table size update in the middle of a block");
             }
             if reader.integer(5)? > TABLE_BYTES_MAX {
-                return Err("the table's size is over what was agreed");
+                return Err("HPACK table size exceeds the advertised limit");
             }
             continue;
         }
@@ -79,7 +79,7 @@ fn plain(block: &[u8]) -> Result<Cow<'_, [u8]>, &'static str> {
         reader.string()?;
     }
     if fields == 0 && resized > 0 {
-        return Err("a block ends with a change of the table's size");
+        return Err("header block ends with an HPACK table size update");
     }
     if reader.copied == 0 {
         return Ok(Cow::Borrowed(block));
@@ -91,7 +91,7 @@ fn plain(block: &[u8]) -> Result<Cow<'_, [u8]>, &'static str> {
 impl BlockScanner<'_> {
     /// Reads an integer with a prefix of `prefix` bits (RFC 7541 §5.1).
     fn integer(&mut self, prefix: u32) -> Result<usize, &'static str> {
-        const CUT: &str = "an integer ends within its block";
+        const CUT: &str = "HPACK integer is truncated";
         let mask = (1_usize << prefix) - 1;
         let first = self.block.get(self.at).ok_or(CUT)?;
         self.at += 1;
@@ -107,11 +107,11 @@ impl BlockScanner<'_> {
                 return Ok(value);
             }
         }
-        Err("an integer is too large")
+        Err("HPACK integer is too large")
     }
 
     fn string(&mut self) -> Result<(), &'static str> {
-        const CUT: &str = "a string ends within its block";
+        const CUT: &str = "HPACK string is truncated";
         let begin = self.at;
         let first = self.block.get(begin).ok_or(CUT)?;
         let len = self.integer(7)?;
@@ -120,7 +120,7 @@ impl BlockScanner<'_> {
         if first & 0x80 != 0 {
             let decoded = Octets::with_slice(coded)
                 .get_huffman_decoded_with_max_length(STRING_BYTES_MAX)
-                .map_err(|_| "a string is not in Huffman's code")?;
+                .map_err(|_| "invalid Huffman-coded string")?;
             self.copy(begin);
             put_integer(&mut self.plain, decoded.len(), 7, 0);
             self.plain.extend_from_slice(&decoded);
@@ -140,7 +140,7 @@ impl BlockScanner<'_> {
 
 fn put_integer(out: &mut impl std::io::Write, value: usize, prefix: u8, first: u8) {
     let put = encode_integer_into(value, prefix, first, out);
-    debug_assert!(put.is_ok(), "memory takes all");
+    debug_assert!(put.is_ok(), "writing to memory cannot fail");
 }
 
 /// Encodes a field whose name and value are both in the static table.

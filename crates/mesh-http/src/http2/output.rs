@@ -6,7 +6,7 @@ use std::io::IoSlice;
 use bytes::{Buf, Bytes, BytesMut};
 
 use super::frame::put_data;
-use crate::limits::{ZERO_COPY_MIN, SLICES_MAX, COALESCED_FRAME_BYTES_MAX};
+use crate::limits::{COALESCED_FRAME_BYTES_MAX, SLICES_MAX, ZERO_COPY_MIN};
 
 /// Pending output, in order. Large data is referenced without copying, and the rest is coalesced.
 #[derive(Debug, Default)]

@@ -9,8 +9,8 @@ use std::task::Poll;
 use http::{Method, StatusCode};
 use tokio_util::sync::CancellationToken;
 
-use super::body::{UploadError, InterimSender, StreamBodyReceiver, StreamUpload};
-use super::conn::{IncomingRequest, LocalLimits, H2Conn, Role};
+use super::body::{InterimSender, StreamBodyReceiver, StreamUpload, UploadError};
+use super::conn::{H2Conn, IncomingRequest, LocalLimits, Role};
 use super::driver::{DriverExit, H2Driver};
 use super::error::H2ErrorCode;
 use super::handlers::RequestFutures;
@@ -106,7 +106,7 @@ where
 {
     let Response { status, mut fields, body } = answer;
     if status.is_informational() {
-        tracing::debug!(%status, "answer is no answer");
+        tracing::debug!(%status, "service returned an interim status as its final response");
         return H2ErrorCode::Internal;
     }
     let ResponseFraming { length, bodiless } = ending(method, status, &mut fields, &body);
@@ -120,7 +120,7 @@ where
     match poll_fn(|cx| upload.poll(conn, id, cx)).await {
         Ok(()) | Err(UploadError::Gone(_)) => H2ErrorCode::No,
         Err(UploadError::Body(why)) => {
-            tracing::debug!(%why, "answer could not be sent to its end");
+            tracing::debug!(%why, "response was not sent completely");
             H2ErrorCode::Internal
         }
     }
@@ -135,7 +135,9 @@ struct ResponseFraming {
 }
 
 /// Chooses the body framing and sets the headers to match.
-fn ending(method: &Method, status: StatusCode, fields: &mut Fields, body: &impl Body) -> ResponseFraming {
+fn ending(
+    method: &Method, status: StatusCode, fields: &mut Fields, body: &impl Body,
+) -> ResponseFraming {
     let mut declared = fields.get_all(name::CONTENT_LENGTH);
     let length = match (declared.next(), declared.next()) {
         (Some(only), None) => parse_length(only),

@@ -8,7 +8,7 @@ use bytes::{Bytes, BytesMut};
 use tokio::time::Instant;
 
 use super::error::H2ErrorCode;
-use crate::limits::{STREAM_SHARE_BYTES, ZERO_COPY_MIN, STREAM_WINDOW};
+use crate::limits::{STREAM_SHARE_BYTES, STREAM_WINDOW, ZERO_COPY_MIN};
 use crate::message::{Fields, Fifo, Response};
 
 /// A stream, from its first headers to the end of both bodies.
@@ -90,7 +90,9 @@ pub(super) struct RecvState {
 }
 
 impl H2Stream {
-    pub(super) fn new(window: i64, declared: Option<u64>, ended: bool, expects: ExpectedBlock) -> Self {
+    pub(super) fn new(
+        window: i64, declared: Option<u64>, ended: bool, expects: ExpectedBlock,
+    ) -> Self {
         Self {
             incoming: RecvState {
                 parts: Fifo::default(),

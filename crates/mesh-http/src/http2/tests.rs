@@ -67,7 +67,7 @@ impl Service for App {
             "/endless" => TestBody::stream([data("begun")]).unended().into(),
             "/large" => TestBody::full(vec![b'x'; LARGE]).into(),
             "/trailers" => TestBody::stream([data("data"), Part::Trailers(trailers())]).into(),
-            "/broken" => TestBody::stream([data("data")]).broken("it broke off").into(),
+            "/broken" => TestBody::stream([data("data")]).broken("body aborted").into(),
             "/short" | "/long" => TestBody::stream([data("abc")]).into(),
             "/empty" => TestBody::empty().into(),
             _ => match collect(body).await {
@@ -128,7 +128,7 @@ fn idle_connection_is_small() {
         + size_of::<tokio::time::Sleep>()
         + crate::limits::CLOSED_STREAMS_MAX * size_of::<u32>();
     // This excludes the client's HPACK table, which is limited to the advertised size.
-    assert!(size <= 2 << 10, "a connection at rest takes {size} bytes");
+    assert!(size <= 2 << 10, "an idle connection takes {size} bytes");
 }
 
 /// Waits up to five seconds for `condition`.
@@ -139,7 +139,7 @@ async fn eventually(what: &str, condition: impl Fn() -> bool) {
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    panic!("never: {what}");
+    panic!("timed out waiting until {what}");
 }
 
 /// A body of a given length in parts of varying size, followed by trailers.

@@ -90,7 +90,7 @@ impl ConnTimers {
             return true;
         }
         if due(self.head, self.timing.head) {
-            state.fail(H2ErrorCode::Calm, "head took too long");
+            state.fail(H2ErrorCode::Calm, "timed out reading headers");
             return true;
         }
         if due(self.looked, WINDOW_STALL / 2) {

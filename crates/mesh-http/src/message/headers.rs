@@ -52,10 +52,10 @@ const PROXY_HEADERS_RESERVE_BYTES: usize = 256;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FieldError {
     /// The name is empty or longer than 255 bytes.
-    #[error("a header's name has no byte, or more than 255")]
+    #[error("header name is empty or longer than 255 bytes")]
     Name,
     /// The value is longer than 65535 bytes.
-    #[error("a header's value has more than 65535 bytes")]
+    #[error("header value is longer than 65535 bytes")]
     Value,
     /// There would be more than 65535 fields.
     #[error("more than 65535 header fields")]
@@ -173,13 +173,17 @@ impl Fields {
     /// Returns the first value of `name`, which must be in lower case.
     #[inline]
     pub fn get(&self, name: &str) -> Option<&[u8]> {
-        self.candidates_for(name).find(|(found, _)| *found == name.as_bytes()).map(|(_, value)| value)
+        self.candidates_for(name)
+            .find(|(found, _)| *found == name.as_bytes())
+            .map(|(_, value)| value)
     }
 
     /// Returns all values of `name` in order. `name` must be in lower case.
     #[inline]
     pub fn get_all<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a [u8]> + 'a {
-        self.candidates_for(name).filter(move |(found, _)| *found == name.as_bytes()).map(|(_, value)| value)
+        self.candidates_for(name)
+            .filter(move |(found, _)| *found == name.as_bytes())
+            .map(|(_, value)| value)
     }
 
     /// Returns whether a field called `name` exists. `name` must be in lower case.

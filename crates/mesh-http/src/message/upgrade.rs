@@ -69,7 +69,8 @@ impl Upgrade {
 pub fn offered_protocols(
     method: &Method, version: Version, fields: &Fields, length: Option<u64>,
 ) -> Result<String, Reject> {
-    if !fields.contains(name::UPGRADE) || version != Version::HTTP_11 || !has_upgrade_option(fields) {
+    if !fields.contains(name::UPGRADE) || version != Version::HTTP_11 || !has_upgrade_option(fields)
+    {
         return Ok(String::new());
     }
     let is_websocket = Upgrade::asked(method, version, fields, length == Some(0))?.is_some();
@@ -95,7 +96,9 @@ pub fn protocols(fields: &Fields) -> impl Iterator<Item = &str> {
 pub(crate) fn is_accepted(request: &Fields, response: &Fields) -> bool {
     let was_offered =
         |chosen: &str| protocols(request).any(|offered| offered.eq_ignore_ascii_case(chosen));
-    response.contains(name::UPGRADE) && protocols(response).all(was_offered) && has_upgrade_option(response)
+    response.contains(name::UPGRADE)
+        && protocols(response).all(was_offered)
+        && has_upgrade_option(response)
 }
 
 /// Whether `Connection` has the option `upgrade`.

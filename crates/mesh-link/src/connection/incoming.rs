@@ -133,7 +133,8 @@ impl Connection {
         }
         let Some(stream) = self.receiving_stream(now, id, HEAD)? else { return Ok(()) };
         let misplaced = stream.recv.headed
-            || (head.informational() && (end || (is_counted && stream.informed >= INTERIM_HEADS_MAX)))
+            || (head.informational()
+                && (end || (is_counted && stream.informed >= INTERIM_HEADS_MAX)))
             || (stream.tcp && head != ResponseHead::connected());
         if misplaced {
             return Err(LinkError::State { kind: HEAD, stream: id });
@@ -270,7 +271,7 @@ impl Connection {
         self.quiet(now)?;
         let raised = self.peer_last.is_some_and(|before| last > before);
         if raised || (self.role == Role::Server && last != 0) {
-            let expected = "no more than before, and 0 from a client";
+            let expected = "an id no higher than before, and 0 from a client";
             return Err(LinkError::StreamId { kind: GOAWAY, found: last, expected });
         }
         self.peer_last = Some(last);
@@ -345,7 +346,7 @@ impl Connection {
     /// Accounts for `bytes` that left the receive buffers.
     pub(super) fn release_unread(&mut self, bytes: usize) {
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
-        debug_assert!(bytes <= self.unread, "only what was counted is read");
+        debug_assert!(bytes <= self.unread, "released more bytes than were counted");
         self.unread = self.unread.saturating_sub(bytes);
         if bytes > 0 {
             self.credit_connection();

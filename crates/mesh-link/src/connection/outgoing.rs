@@ -13,7 +13,7 @@ use crate::head::{Opening, ResponseHead, encode_trailers};
 use crate::limits::{BATCHES_MAX, INTERIM_HEADS_MAX, QUEUED_MAX};
 use crate::output::Output;
 use crate::settings::Settings;
-use crate::stream::{Stream, SendTail};
+use crate::stream::{SendTail, Stream};
 
 impl Connection {
     /// Opens a stream. `end` specifies that there is no body.
@@ -59,17 +59,18 @@ impl Connection {
     /// one.
     pub fn send_head(&mut self, id: u32, head: &ResponseHead, end: bool) -> Result<(), LinkError> {
         let server = self.role == Role::Server;
-        let (is_extended, owes) = (self.ours.is_extended() && self.is_extended(), self.is_control_backlogged());
+        let (is_extended, owes) =
+            (self.ours.is_extended() && self.is_extended(), self.is_control_backlogged());
         let stream = self.sender(id)?;
         if !server || stream.send.headed {
-            return Err(LinkError::Misuse("no head is due"));
+            return Err(LinkError::Misuse("a response head is not allowed here"));
         }
         if stream.tcp && *head != ResponseHead::connected() {
-            return Err(LinkError::Misuse("a TCP stream has no other head than connected"));
+            return Err(LinkError::Misuse("a TCP stream only accepts the connected head"));
         }
         let informs = head.informational();
         if informs && (owes || (!is_extended && stream.informed >= INTERIM_HEADS_MAX)) {
-            return Err(LinkError::Misuse("informational heads are spent"));
+            return Err(LinkError::Misuse("too many interim responses"));
         }
         let ends = end && !informs;
         put_with(&mut self.control, (HEAD, ends, id), &self.theirs, |out| {
@@ -289,7 +290,7 @@ impl Connection {
     fn body_sender(&mut self, id: u32) -> Result<&mut Stream, LinkError> {
         let stream = self.sender(id)?;
         if !stream.send.headed {
-            return Err(LinkError::Misuse("the head comes first"));
+            return Err(LinkError::Misuse("the head must be sent first"));
         }
         Ok(stream)
     }

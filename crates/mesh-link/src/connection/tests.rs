@@ -392,10 +392,10 @@ fn pending_control_output_is_limited() {
         pair.server.release_send(id);
         pair.server.release_recv(id);
         rounds += 1;
-        assert!(rounds < 1_000, "answers that nobody takes are gathered without end");
+        assert!(rounds < 1_000, "unread responses accumulate without limit");
     }
     pair.server.output(&mut wire);
-    assert!(!pair.server.is_choked(), "what was given to the transport is no more owed here");
+    assert!(!pair.server.is_choked(), "output handed to the transport is no longer pending");
     // A client limits its pending heads too, and fails before sending anything.
     let refused = (0..100_000).find_map(|_| pair.client.open(&http(), true).err());
     assert!(refused.is_some_and(|why| why.unprocessed()));
@@ -466,7 +466,7 @@ fn reset_is_sent_after_data_fills_the_batch() {
     pair.client.input(pair.now, &out).unwrap();
     out.clear();
     pair.server.output(&mut out);
-    assert!(!out.is_empty(), "who writes takes this for the end");
+    assert!(!out.is_empty(), "the driver would take empty output for the end");
     pair.client.input(pair.now, &out).unwrap();
     let said = Poll::Ready(Some(Ok(Chunk::Data(vec![7; 100].into()))));
     assert_eq!(pair.client.poll_chunk(id, &cx()), said);

@@ -8,15 +8,17 @@ use futures_util::FutureExt;
 use tokio::io::{AsyncRead, AsyncReadExt, ReadBuf};
 use tokio_rustls::rustls::{ConnectionTrafficSecrets, Error, ExtractedSecrets};
 
-use super::record::{RecordLayer, KeySchedule, Secrets};
-use super::{Session, HandshakeOutput};
+use super::record::{KeySchedule, RecordLayer, Secrets};
+use super::{HandshakeOutput, Session};
 
 /// Feeds `wire` to a session `step` bytes at a time. Returns the plaintext and whether the session
 /// closed cleanly. The peer uses AES-256-GCM, and every byte of its `n`th key and IV is `n`,
 /// counting from 0.
 pub fn records(wire: &[u8], step: usize) -> (Vec<u8>, bool) {
     let secrets = ExtractedSecrets { tx: nth_secrets(0), rx: nth_secrets(0) };
-    let Ok(records) = RecordLayer::new(secrets, CountingSchedule(0)) else { return (Vec::new(), false) };
+    let Ok(records) = RecordLayer::new(secrets, CountingSchedule(0)) else {
+        return (Vec::new(), false);
+    };
     let shaken = HandshakeOutput { chain: None, records: Box::new(records), rest: Vec::new() };
     let (mut session, mut data) = (Session::new(SteppedReader { wire, step }, shaken), Vec::new());
     let ended = session.read_to_end(&mut data).now_or_never();

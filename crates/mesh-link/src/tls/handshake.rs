@@ -101,7 +101,9 @@ async fn next_record(
 
 /// Runs rustls until it needs more input than `given`. Appends its output, including any alert, to
 /// `out`.
-fn step(side: &mut impl HandshakeSide, given: &mut Vec<u8>, out: &mut Vec<u8>) -> Result<(), Error> {
+fn step(
+    side: &mut impl HandshakeSide, given: &mut Vec<u8>, out: &mut Vec<u8>,
+) -> Result<(), Error> {
     let mut outcome = Ok(());
     while outcome.is_ok() || side.state().wants_write() {
         let UnbufferedStatus { discard, state } = side.process(given);
@@ -171,6 +173,6 @@ side!(UnbufferedServerConnection, ServerConnectionData);
 
 impl fmt::Debug for HandshakeOutput {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Shaken").finish_non_exhaustive()
+        f.debug_struct("HandshakeOutput").finish_non_exhaustive()
     }
 }

@@ -60,7 +60,9 @@ impl<Side: Send + 'static> KeySchedule for KernelConnection<Side> {
 }
 
 impl RecordLayer {
-    pub(super) fn new(secrets: ExtractedSecrets, schedule: impl KeySchedule) -> Result<Self, Error> {
+    pub(super) fn new(
+        secrets: ExtractedSecrets, schedule: impl KeySchedule,
+    ) -> Result<Self, Error> {
         Ok(Self {
             schedule: Box::new(schedule),
             sending: TrafficKey::new(secrets.tx)?,
@@ -92,7 +94,11 @@ impl RecordLayer {
             }
             // Links never resume a session, so tickets are ignored (RFC 8446 §4.6.1).
             (HANDSHAKE, messages) if are_session_tickets(messages) => 0,
-            _ => return Err(unexpected("neither data, an alert nor a whole KeyUpdate")),
+            _ => {
+                return Err(unexpected(
+                    "a record that is not data, an alert or a complete KeyUpdate",
+                ));
+            }
         };
         self.fruitless = if data == 0 { self.fruitless + 1 } else { 0 };
         if self.fruitless > EMPTY_RECORDS_MAX {
@@ -212,7 +218,7 @@ impl TrafficKey {
         let inner = self.key.open_in_place(nonce, Aad::from(header), sealed);
         let inner = inner.map_err(|_| Error::DecryptError)?;
         let kind = inner.iter().rposition(|byte| *byte != 0);
-        let kind = kind.ok_or_else(|| unexpected("a record of padding alone"))?;
+        let kind = kind.ok_or_else(|| unexpected("a record that contains only padding"))?;
         Ok((inner[kind], &inner[..kind]))
     }
 }

@@ -42,17 +42,25 @@ async fn dial(mut io: DuplexStream, config: Arc<ClientConfig>) -> io::Result<Tes
     connect(&mut io, config, name()).await.map(|shaken| Session::new(io, shaken))
 }
 
-async fn accept_session(mut io: DuplexStream, config: Arc<ServerConfig>) -> io::Result<TestSession> {
+async fn accept_session(
+    mut io: DuplexStream, config: Arc<ServerConfig>,
+) -> io::Result<TestSession> {
     accept(&mut io, config, Vec::new()).await.map(|shaken| Session::new(io, shaken))
 }
 
 async fn pair(ca: &TestCa) -> (TestSession, TestSession) {
     let (near, far) = duplex(1 << 20);
-    tokio::try_join!(dial(near, caller_tls_config(ca, ca)), accept_session(far, callee_tls_config(ca, &[ALPN]))).unwrap()
+    tokio::try_join!(
+        dial(near, caller_tls_config(ca, ca)),
+        accept_session(far, callee_tls_config(ca, &[ALPN]))
+    )
+    .unwrap()
 }
 
 /// Sends `len` bytes in slices of varying sizes and checks that they arrive.
-async fn assert_transfers(from: &mut (impl AsyncWrite + Unpin), to: &mut (impl AsyncRead + Unpin), len: usize) {
+async fn assert_transfers(
+    from: &mut (impl AsyncWrite + Unpin), to: &mut (impl AsyncRead + Unpin), len: usize,
+) {
     let sent: Vec<u8> = (0..len).map(|at| (at % 251) as u8).collect();
     let write = async {
         let mut left = &sent[..];
@@ -118,7 +126,7 @@ async fn interoperates_with_rustls_client_across_fragmentation_and_key_updates()
             theirs.get_mut().1.refresh_traffic_keys().unwrap();
             assert_transfers(&mut theirs, &mut ours, *len).await;
             assert_transfers(&mut ours, &mut theirs, 1).await;
-            assert_eq!(ours.records.sealed(), 1, "it asked for a new key");
+            assert_eq!(ours.records.sealed(), 1, "the peer requested a key update");
         }
         let (shut, rest) = tokio::join!(theirs.shutdown(), read_remaining(&mut ours));
         assert_eq!((shut.ok(), rest.1.as_str()), (Some(()), "closed"));
@@ -133,8 +141,9 @@ async fn data_received_with_handshake_is_not_lost() {
         near.write_all(b"at once").await?;
         near.shutdown().await.map(|()| near)
     };
-    let (_near, mut far) = tokio::try_join!(early, accept_session(far, callee_tls_config(&ca, &[ALPN]))).unwrap();
-    assert!(!far.input.is_empty(), "it was read with the handshake");
+    let (_near, mut far) =
+        tokio::try_join!(early, accept_session(far, callee_tls_config(&ca, &[ALPN]))).unwrap();
+    assert!(!far.input.is_empty(), "the data was read with the handshake");
     assert_eq!(read_remaining(&mut far).await, (b"at once".to_vec(), "closed".to_owned()));
 }
 
@@ -142,12 +151,16 @@ async fn data_received_with_handshake_is_not_lost() {
 async fn untrusted_client_and_wrong_alpn_are_rejected() {
     let (ca, (near, far)) = (TestCa::new("a.test"), duplex(1 << 20));
     let stranger = caller_tls_config(&ca, &TestCa::new("a.test"));
-    let (near, far) = tokio::join!(dial(near, stranger), accept_session(far, callee_tls_config(&ca, &[ALPN])));
+    let (near, far) =
+        tokio::join!(dial(near, stranger), accept_session(far, callee_tls_config(&ca, &[ALPN])));
     assert!(far.unwrap_err().to_string().contains("certificate"));
     assert!(read_remaining(&mut near.unwrap()).await.1.contains("alert"));
 
     let (near, far) = duplex(1 << 20);
-    let (near, far) = tokio::join!(dial(near, caller_tls_config(&ca, &ca)), accept_session(far, callee_tls_config(&ca, &[])));
+    let (near, far) = tokio::join!(
+        dial(near, caller_tls_config(&ca, &ca)),
+        accept_session(far, callee_tls_config(&ca, &[]))
+    );
     for end in [near, far] {
         assert!(end.unwrap_err().to_string().contains("protocol"));
     }
@@ -175,8 +188,12 @@ async fn modified_truncated_replayed_or_reordered_record_is_rejected() {
         near.io.write_all(&wire).await.unwrap();
         drop(near);
         let (came, end) = read_remaining(&mut far).await;
-        assert!(came == b"one" && end != "closed", "harm {number}: {came:?}, {end}");
-        assert_eq!(read_remaining(&mut far).await, (Vec::new(), end), "harm {number}: for good");
+        assert!(came == b"one" && end != "closed", "corruption {number}: {came:?}, {end}");
+        assert_eq!(
+            read_remaining(&mut far).await,
+            (Vec::new(), end),
+            "corruption {number}: the error is permanent"
+        );
     }
 }
 
@@ -185,13 +202,13 @@ async fn invalid_records_end_session_with_alert() {
     let flood = EMPTY_RECORDS_MAX + 1;
     let cases: [(&str, u8, &[u8], u32, &str); 8] = [
         ("too large", DATA, &[1; RECORD_PLAIN_MAX + 1], 1, "RecordOverflow"),
-        ("padding alone", 0, &[0; 9], 1, "UnexpectedMessage"),
+        ("only padding", 0, &[0; 9], 1, "UnexpectedMessage"),
         ("change_cipher_spec", 20, &[1], 1, "UnexpectedMessage"),
-        ("half an alert", ALERT, &[1], 1, "UnexpectedMessage"),
+        ("truncated alert", ALERT, &[1], 1, "UnexpectedMessage"),
         ("a truncated ticket", HANDSHAKE, &[4, 0, 0, 2, 0], 1, "UnexpectedMessage"),
-        ("an update that asks for 2", HANDSHAKE, &[24, 0, 0, 1, 2], 1, "UnexpectedMessage"),
+        ("KeyUpdate with request_update 2", HANDSHAKE, &[24, 0, 0, 1, 2], 1, "UnexpectedMessage"),
         ("the old key after an update", HANDSHAKE, &[24, 0, 0, 1, 0], 2, "BadRecordMac"),
-        ("empty ones", DATA, &[], flood, "UnexpectedMessage"),
+        ("too many empty records", DATA, &[], flood, "UnexpectedMessage"),
     ];
     let ca = TestCa::new("a.test");
     for (case, kind, content, times, alert) in cases {
@@ -200,7 +217,7 @@ async fn invalid_records_end_session_with_alert() {
         (0..times).for_each(|_| near.records.put(kind, content, &mut wire).unwrap());
         near.records.close(None, &mut wire).unwrap();
         near.io.write_all(&wire).await.unwrap();
-        assert_eq!(read_remaining(&mut far).await.0, b"a", "{case}: what is padded is read");
+        assert_eq!(read_remaining(&mut far).await.0, b"a", "{case}: the padded record is read");
         assert!(far.write_all(b"more").await.is_err(), "{case}");
         far.shutdown().await.unwrap();
         let (_, told) = read_remaining(&mut near).await;

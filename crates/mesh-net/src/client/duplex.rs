@@ -80,7 +80,7 @@ impl StreamSender {
         })?;
         self.frames.send(frame).await.map_err(|_| ClientError::Lost {
             address: self.address.clone(),
-            why: "the stream is over".to_owned(),
+            why: "the stream is closed".to_owned(),
         })
     }
 }
@@ -111,7 +111,7 @@ impl StreamReceiver {
                 Some(chunk) => self.reader.push(chunk),
                 None if self.reader.is_empty() => return Ok(None),
                 None => {
-                    let why = "it ended within a message".to_owned();
+                    let why = "the stream closed in the middle of a message".to_owned();
                     return Err(ClientError::Lost { address: self.reply.address.clone(), why });
                 }
             }

@@ -51,7 +51,7 @@ pub enum ClientError {
         why: String,
     },
     /// A read timed out.
-    #[error("no answer from {address} within {after:?}")]
+    #[error("no response from {address} within {after:?}")]
     Timeout {
         /// The last server that was tried.
         address: String,
@@ -67,7 +67,7 @@ pub enum ClientError {
         why: String,
     },
     /// A write was sent but got no response, so it may or may not have been applied.
-    #[error("no answer from {address} ({why}): whether the write is in force is unknown")]
+    #[error("no response from {address} ({why}): the write may or may not have been applied")]
     Unknown {
         /// The server's address.
         address: String,
@@ -75,7 +75,7 @@ pub enum ClientError {
         why: String,
     },
     /// The response exceeds the size limit.
-    #[error("answer of {address} has more than {max} bytes")]
+    #[error("response from {address} has more than {max} bytes")]
     TooLarge {
         /// The server's address.
         address: String,
@@ -84,7 +84,7 @@ pub enum ClientError {
     },
     /// The response does not have the expected format. The peer may run another version, or may not
     /// be a mesh server.
-    #[error("answer of {address} is not understood: {why}")]
+    #[error("invalid response from {address}: {why}")]
     Malformed {
         /// The server's address.
         address: String,
@@ -107,7 +107,7 @@ pub enum ClientError {
     #[error("no trust given: a CA certificate, a bundle, or a token with the CA's hash")]
     NoTrust,
     /// The token is not a valid header value.
-    #[error("token has characters that no token has")]
+    #[error("token contains invalid characters")]
     Token,
     /// The trust or identity is invalid.
     #[error("cannot use the given trust or identity")]

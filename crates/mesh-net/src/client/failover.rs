@@ -38,7 +38,9 @@ impl AttemptFailure {
 }
 
 /// Classifies a transport error.
-pub(super) fn classify_transport_error(error: &reqwest::Error, address: &str, safe: bool) -> AttemptFailure {
+pub(super) fn classify_transport_error(
+    error: &reqwest::Error, address: &str, safe: bool,
+) -> AttemptFailure {
     let (address, why) = (address.to_owned(), Chain(error).to_string());
     if error.is_connect() || error.is_builder() {
         return AttemptFailure::NotSent(ClientError::Lost { address, why });
@@ -57,7 +59,7 @@ pub(super) fn timeout_error(address: &str, after: Duration, safe: bool) -> Clien
     let address = address.to_owned();
     match safe {
         true => ClientError::Timeout { address, after },
-        false => ClientError::Unknown { address, why: format!("none within {after:?}") },
+        false => ClientError::Unknown { address, why: format!("timed out after {after:?}") },
     }
 }
 
@@ -67,7 +69,9 @@ pub(super) fn unknown_outcome_error(error: ClientError, address: &str) -> Client
 }
 
 /// Classifies a non-2xx response.
-pub(super) async fn classify_error_response(reply: RawResponse, until: Instant, safe: bool) -> AttemptFailure {
+pub(super) async fn classify_error_response(
+    reply: RawResponse, until: Instant, safe: bool,
+) -> AttemptFailure {
     let status = reply.response.status();
     let body = tokio::time::timeout_at(until, collect(reply, ANSWER_BYTES_MAX)).await;
     let body = body.ok().and_then(Result::ok).unwrap_or_default();
@@ -86,6 +90,6 @@ pub(super) async fn classify_error_response(reply: RawResponse, until: Instant, 
 /// balancer.
 fn foreign_error(status: StatusCode, body: &[u8]) -> ApiError {
     let text = String::from_utf8_lossy(&body[..body.len().min(256)]);
-    let message = format!("server answered {status}: {}", text.trim());
+    let message = format!("server responded with {status}: {}", text.trim());
     ApiError { code: format!("http_{}", status.as_u16()), message, field: None, request_id: None }
 }

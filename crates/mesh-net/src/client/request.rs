@@ -13,7 +13,10 @@ use tokio::time::Instant;
 
 use super::builder::check_addresses;
 use super::error::certificate_alert;
-use super::failover::{AttemptFailure, classify_transport_error, timeout_error, classify_error_response, unknown_outcome_error};
+use super::failover::{
+    AttemptFailure, classify_error_response, classify_transport_error, timeout_error,
+    unknown_outcome_error,
+};
 use super::shared::ClientShared;
 use super::{ANSWER_BYTES_MAX, ClientError};
 use crate::limits::client::{LEADER_PAUSE, READ_SHARE_MIN};
@@ -172,7 +175,7 @@ impl Client {
             Some(text) => text
                 .ok()
                 .and_then(|text| text.parse().ok())
-                .ok_or_else(|| malformed(format!("{REVISION_HEADER} is no revision")))?,
+                .ok_or_else(|| malformed(format!("{REVISION_HEADER} is not a valid revision")))?,
         };
         let known_leader = headers.get(LEADER_HEADER).is_some_and(|value| value == "true");
         Ok(Response { value, revision, known_leader })
@@ -193,17 +196,24 @@ impl Client {
             Err(ClientError::Timeout { address, after })
         });
         // The write got a 2xx status, so it was applied and only the response body is missing.
-        let body = body.map_err(|error| if safe { error } else { unknown_outcome_error(error, &address) })?;
+        let body = body
+            .map_err(|error| if safe { error } else { unknown_outcome_error(error, &address) })?;
         Ok((headers, address, body))
     }
 
     /// Sends `call` until a server responds with 2xx or it can no longer be retried.
-    pub(super) async fn send(&self, call: ApiRequest, deadline: Instant) -> Result<RawResponse, ClientError> {
+    pub(super) async fn send(
+        &self, call: ApiRequest, deadline: Instant,
+    ) -> Result<RawResponse, ClientError> {
         loop {
             let error = match self.try_each_server(&call, deadline).await {
                 Ok(reply) => return Ok(reply),
                 Err(AttemptFailure::NoLeader(error)) => error,
-                Err(AttemptFailure::NotSent(error) | AttemptFailure::Lost(error) | AttemptFailure::Final(error)) => {
+                Err(
+                    AttemptFailure::NotSent(error)
+                    | AttemptFailure::Lost(error)
+                    | AttemptFailure::Final(error),
+                ) => {
                     return Err(error);
                 }
             };
@@ -215,7 +225,9 @@ impl Client {
     }
 
     /// Tries each server at most once, starting with the preferred one.
-    async fn try_each_server(&self, call: &ApiRequest, deadline: Instant) -> Result<RawResponse, AttemptFailure> {
+    async fn try_each_server(
+        &self, call: &ApiRequest, deadline: Instant,
+    ) -> Result<RawResponse, AttemptFailure> {
         let addresses = self.shared.addresses.load_full();
         let first = self.shared.good.load(Ordering::Relaxed);
         let mut tried = Vec::new();
@@ -229,9 +241,15 @@ impl Client {
                     self.shared.good.store(index, Ordering::Relaxed);
                     return Ok(reply);
                 }
-                Err(AttemptFailure::NotSent(error)) => tried.push(format!("{address}: {}", Chain(&error))),
-                Err(AttemptFailure::Lost(error)) if call.safe => worst = Some(AttemptFailure::Lost(error)),
-                Err(AttemptFailure::NoLeader(error)) => worst = Some(AttemptFailure::NoLeader(error)),
+                Err(AttemptFailure::NotSent(error)) => {
+                    tried.push(format!("{address}: {}", Chain(&error)))
+                }
+                Err(AttemptFailure::Lost(error)) if call.safe => {
+                    worst = Some(AttemptFailure::Lost(error))
+                }
+                Err(AttemptFailure::NoLeader(error)) => {
+                    worst = Some(AttemptFailure::NoLeader(error))
+                }
                 Err(other) => return Err(other),
             }
             if Instant::now() >= deadline {
@@ -242,7 +260,9 @@ impl Client {
     }
 
     /// Sends the request to one server.
-    async fn attempt(&self, call: &ApiRequest, address: &str, until: Instant) -> Result<RawResponse, AttemptFailure> {
+    async fn attempt(
+        &self, call: &ApiRequest, address: &str, until: Instant,
+    ) -> Result<RawResponse, AttemptFailure> {
         let http = self.shared.http().map_err(AttemptFailure::Final)?;
         let url = format!("https://{address}{}", call.path);
         let mut request = http.client.request(call.method.clone(), url);
@@ -259,7 +279,13 @@ impl Client {
         let response = match tokio::time::timeout_at(until, request.send()).await {
             Ok(Ok(response)) => response,
             Ok(Err(error)) => return Err(classify_transport_error(&error, address, call.safe)),
-            Err(_) => return Err(AttemptFailure::Lost(timeout_error(address, started.elapsed(), call.safe))),
+            Err(_) => {
+                return Err(AttemptFailure::Lost(timeout_error(
+                    address,
+                    started.elapsed(),
+                    call.safe,
+                )));
+            }
         };
         let reply = RawResponse { address: address.to_owned(), response };
         if reply.response.status().is_success() {
@@ -285,7 +311,8 @@ impl Client {
         let address = self.send(probe, deadline).await?.address;
         let http = self.shared.http()?;
         let url = format!("https://{address}{path}");
-        let request = http.client.post(url).header(header::CONTENT_TYPE, super::duplex::STREAM_CONTENT_TYPE);
+        let request =
+            http.client.post(url).header(header::CONTENT_TYPE, super::duplex::STREAM_CONTENT_TYPE);
         let request = match level {
             Some(level) => request.header(mesh_core::stream::LEVEL_HEADER, level),
             None => request,
@@ -293,7 +320,9 @@ impl Client {
         let sent = tokio::time::timeout_at(deadline, request.body(body()).send()).await;
         let response = match sent {
             Ok(Ok(response)) => response,
-            Ok(Err(error)) => return Err(classify_transport_error(&error, &address, true).into_error()),
+            Ok(Err(error)) => {
+                return Err(classify_transport_error(&error, &address, true).into_error());
+            }
             Err(_) => return Err(timeout_error(&address, self.call_timeout, true)),
         };
         let reply = RawResponse { address, response };

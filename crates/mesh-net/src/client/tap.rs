@@ -43,11 +43,13 @@ impl TapStream {
                 let line = self.buffer.split_to(end);
                 self.buffer.advance(1);
                 if !line.is_empty() {
-                    return serde_json::from_slice(&line).map(Some).map_err(|why| self.malformed(&why));
+                    return serde_json::from_slice(&line)
+                        .map(Some)
+                        .map_err(|why| self.malformed(&why));
                 }
             }
             if self.buffer.len() > ANSWER_BYTES_MAX {
-                return Err(self.malformed(&"a line without end"));
+                return Err(self.malformed(&"a line exceeds the size limit"));
             }
             let next = timeout(TAP_IDLE_TIMEOUT, next_chunk(&mut self.reply)).await;
             let late = |_| {

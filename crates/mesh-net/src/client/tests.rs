@@ -16,7 +16,7 @@ use mesh_core::revision::Revision;
 use mesh_core::stream::{Ack1, AgentHello1, Goodbye1, ToAgent, ToServer};
 use mesh_core::trust::Revoked;
 
-use self::server::{TestServer, json_response, echo, error_response};
+use self::server::{TestServer, echo, error_response, json_response};
 use super::request::ApiRequest;
 use super::*;
 use crate::stream::encode;
@@ -75,7 +75,13 @@ async fn write_is_retried_until_there_is_a_leader() {
     let counted = calls.clone();
     let electing = TestServer::start(&ca, move |_| {
         let call = counted.fetch_add(1, Ordering::Relaxed);
-        async move { if call < 2 { error_response(503, "no_leader") } else { json_response(200, "1.7", WRITTEN) } }
+        async move {
+            if call < 2 {
+                error_response(503, "no_leader")
+            } else {
+                json_response(200, "1.7", WRITTEN)
+            }
+        }
     })
     .await;
     let client = client(&ca, &[&lost.address, &electing.address]);
@@ -100,7 +106,10 @@ async fn write_without_response_is_unknown_and_not_retried() {
         let error = short.transfer(&transfer()).await.unwrap_err();
         assert!(matches!(error, ClientError::Unknown { .. }), "{error:?}");
         assert_eq!(error.kind(), ErrorKind::Unknown);
-        assert!(error.to_string().contains("whether the write is in force is unknown"), "{error}");
+        assert!(
+            error.to_string().contains("the write may or may not have been applied"),
+            "{error}"
+        );
         assert_eq!((bad.received_requests().len(), good.received_requests().len()), (1, 0));
     }
 }
@@ -115,7 +124,11 @@ async fn read_without_response_fails_over() {
     for bad in [&slow, &broken, &behind] {
         let client = client(&ca, &[&bad.address, &good.address]);
         assert!(client.nodes(ReadOptions::stale()).await.is_ok());
-        assert!(bad.received_requests()[0].starts_with("GET /v1/nodes?stale="), "{:?}", bad.received_requests());
+        assert!(
+            bad.received_requests()[0].starts_with("GET /v1/nodes?stale="),
+            "{:?}",
+            bad.received_requests()
+        );
         let alone = client.with_timeout(Duration::from_millis(300));
         alone.set_addresses(vec![bad.address.clone()]).unwrap();
         let error = alone.nodes(ReadOptions::default()).await.unwrap_err();
@@ -139,7 +152,8 @@ async fn errors_are_decoded_and_classified() {
         (504, ErrorKind::Unknown),
     ];
     for (status, kind) in cases {
-        let server = TestServer::start(&ca, move |_| async move { error_response(status, "broken") }).await;
+        let server =
+            TestServer::start(&ca, move |_| async move { error_response(status, "broken") }).await;
         let error = client(&ca, &[&server.address]).transfer(&transfer()).await.unwrap_err();
         assert_eq!((error.kind(), error.has_code("broken")), (kind, true), "{status}");
         assert_eq!(error.to_string(), "because of broken (broken)");
@@ -176,7 +190,8 @@ async fn token_is_sent_only_in_the_header() {
 #[tokio::test]
 async fn response_size_is_limited() {
     let ca = TestCa::new("td.example");
-    let server = TestServer::start(&ca, async |_| json_response(200, "1.7", vec![b' '; 5_000])).await;
+    let server =
+        TestServer::start(&ca, async |_| json_response(200, "1.7", vec![b' '; 5_000])).await;
     let client = client(&ca, &[&server.address]);
     let call = || ApiRequest {
         method: Method::GET,

@@ -7,7 +7,7 @@ use futures_util::Stream;
 use mesh_core::revision::Revision;
 use tokio::time::Instant;
 
-use super::{Response, Client, ClientError, Consistency, ReadOptions, Wait};
+use super::{Client, ClientError, Consistency, ReadOptions, Response, Wait};
 use crate::limits::client::{ERROR_PAUSE_MAX, POLL_PAUSE};
 
 /// Yields the current value, and again each time it may have changed.

@@ -53,7 +53,7 @@ fn connection_between_processes_is_served_by_the_next() {
     stream.read_to_string(&mut text).unwrap();
     assert_eq!(text, "hello");
     drop(listener);
-    assert!(TcpStream::connect(address).is_err(), "nobody wants it any more");
+    assert!(TcpStream::connect(address).is_err(), "the socket is closed with its listener");
 }
 
 #[test]
@@ -97,7 +97,10 @@ fn every_kind_of_socket_is_inherited() {
     let sockets = hand_over_sockets(&now);
     std::fs::remove_file(&path).unwrap();
     let next = process_inheriting(sockets);
-    assert!(next.unix(&path, never).is_err(), "nobody could connect to the old one");
+    assert!(
+        next.unix(&path, never).is_err(),
+        "the inherited socket is unreachable without its file"
+    );
     next.unix(&path, make).unwrap();
 }
 
@@ -115,12 +118,12 @@ fn only_the_main_process_updates_the_fd_store() {
     let listeners = Listeners::of_successor();
     let listener = listeners.tcp(address).unwrap();
     let any = listeners.tcp("127.0.0.1:0".parse().unwrap()).unwrap();
-    assert_eq!(names(&listeners), none, "another process speaks");
+    assert_eq!(names(&listeners), none, "this is not the main process yet");
     listeners.lead();
     assert_eq!(names(&listeners), (vec![name.clone()], vec![]));
     drop(any);
     listeners.settle();
-    assert_eq!(names(&listeners), none, "told");
+    assert_eq!(names(&listeners), none, "the store is up to date");
     drop(listener);
     assert_eq!(names(&listeners), (vec![], vec![name]));
     listeners.settle();

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
 
-use super::{NamedTable, Settings, SettingsError, SettingProblem};
+use super::{NamedTable, SettingProblem, Settings, SettingsError};
 
 /// Reads typed values from settings and collects the problems.
 #[derive(Debug)]
@@ -72,7 +72,9 @@ impl<'a> Reader<'a> {
         }
         let found = host_label(host).parse().ok();
         if found.is_none() {
-            self.missing(format!("{name} is not set, and the host's name {host:?} is no {what}"));
+            self.missing(format!(
+                "{name} is not set, and the host name {host:?} is not a valid {what}"
+            ));
         }
         found
     }
@@ -93,7 +95,9 @@ impl<'a> Reader<'a> {
     }
 
     /// Records `message` as a problem with `key` in `table`, or with the whole table.
-    pub fn refuse_in<T>(&mut self, table: &NamedTable, key: Option<&str>, message: String) -> Option<T> {
+    pub fn refuse_in<T>(
+        &mut self, table: &NamedTable, key: Option<&str>, message: String,
+    ) -> Option<T> {
         let given = key.and_then(|key| table.given.get(key)).and_then(|given| given.span.clone());
         self.wrong.push(self.settings.at(given.unwrap_or_else(|| table.span.clone()), message));
         None

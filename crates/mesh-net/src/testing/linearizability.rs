@@ -48,7 +48,7 @@ pub struct History(Mutex<Vec<Event>>);
 
 /// A handle to an operation that awaits its response.
 #[derive(Debug)]
-#[must_use = "an operation without an answer counts as unknown"]
+#[must_use = "an operation without a response counts as unknown"]
 pub struct PendingOperation(usize);
 
 #[derive(Clone, Debug)]
@@ -73,7 +73,10 @@ pub struct Violation {
 impl fmt::Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { key, ask, told, possible } = self;
-        write!(f, "register {key}: {ask:?} was answered by {told:?}, possible were {possible:?}")
+        write!(
+            f,
+            "register {key}: {ask:?} returned {told:?}, but the possible values were {possible:?}"
+        )
     }
 }
 
@@ -94,8 +97,7 @@ impl History {
     /// Returns the number of operations with a conclusive response.
     pub fn answered(&self) -> usize {
         let events = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let tells =
-            |event: &&Event| matches!(event, Event::Answer { told, .. } if *told != OperationResult::Nothing);
+        let tells = |event: &&Event| matches!(event, Event::Answer { told, .. } if *told != OperationResult::Nothing);
         events.iter().filter(tells).count()
     }
 
@@ -161,7 +163,8 @@ fn check_register(key: usize, steps: &[Step]) -> Result<(), Violation> {
                 let told = told.get(&id).copied().unwrap_or(OperationResult::Nothing);
                 if matters(ask, told, &seen) {
                     open.insert(id, OpenOperation { ask, told });
-                    pasts = pasts.into_iter().map(|past| apply_matching_reads(past, &open)).collect();
+                    pasts =
+                        pasts.into_iter().map(|past| apply_matching_reads(past, &open)).collect();
                 }
             }
             Step::Answer(_, OperationResult::Nothing) => {}
@@ -197,13 +200,17 @@ fn observed_values(steps: &[Step]) -> BTreeSet<Value> {
 fn matters(ask: Operation, told: OperationResult, seen: &BTreeSet<Value>) -> bool {
     match (told, ask) {
         (OperationResult::Refused, _) | (OperationResult::Nothing, Operation::Read) => false,
-        (OperationResult::Nothing, Operation::Write(to) | Operation::Swap { to, .. }) => seen.contains(&Some(to)),
+        (OperationResult::Nothing, Operation::Write(to) | Operation::Swap { to, .. }) => {
+            seen.contains(&Some(to))
+        }
         (OperationResult::Holds(_) | OperationResult::Done, _) => true,
     }
 }
 
 /// Returns the states reachable from `pasts` in which operation `id` has taken effect.
-fn linearize_through(pasts: &BTreeSet<Candidate>, open: &BTreeMap<usize, OpenOperation>, id: usize) -> BTreeSet<Candidate> {
+fn linearize_through(
+    pasts: &BTreeSet<Candidate>, open: &BTreeMap<usize, OpenOperation>, id: usize,
+) -> BTreeSet<Candidate> {
     let (mut next, mut known) = (BTreeSet::new(), pasts.clone());
     let mut left: Vec<Candidate> = pasts.iter().cloned().collect();
     while let Some(mut past) = left.pop() {

@@ -34,7 +34,7 @@ pub enum TlsError {
         found: usize,
     },
     /// The URI name is not a valid mesh identity.
-    #[error("certificate names no identity of the mesh")]
+    #[error("certificate's URI name is not a mesh identity")]
     Identity(#[source] InvalidSpiffeId),
     /// The certificate names a CA, which cannot be a peer.
     #[error("certificate names {0}, expected a service, node or server")]
@@ -69,7 +69,7 @@ pub enum TlsError {
         missing: &'static str,
     },
     /// The certificate has expired.
-    #[error("certificate of {id} ended at {not_after}, now is {now}")]
+    #[error("certificate of {id} expired at {not_after}, current time is {now}")]
     Expired {
         /// The identity presented.
         id: SpiffeId,
@@ -79,7 +79,7 @@ pub enum TlsError {
         now: UnixMillis,
     },
     /// The certificate is not valid yet, usually because of clock skew.
-    #[error("certificate of {id} begins at {not_before}, now is {now}")]
+    #[error("certificate of {id} is not valid until {not_before}, current time is {now}")]
     NotYetValid {
         /// The identity presented.
         id: SpiffeId,
@@ -132,7 +132,7 @@ pub enum TlsError {
         expected: String,
     },
     /// The chain does not contain the certificate that the token pins.
-    #[error("no certificate of the chain has SHA-256 {expected}")]
+    #[error("no certificate in the chain has SHA-256 {expected}")]
     Pin {
         /// The pinned hash.
         expected: KeyHash,
@@ -144,7 +144,7 @@ pub enum TlsError {
         found: usize,
     },
     /// A root is not a valid trust anchor.
-    #[error("root {index} of the bundle is no trust anchor: {why}")]
+    #[error("root {index} of the bundle is not a valid trust anchor: {why}")]
     Root {
         /// Its zero-based index.
         index: usize,

@@ -96,7 +96,7 @@ pub(crate) fn parse<'a>(der: &'a CertificateDer<'_>) -> Result<X509Certificate<'
     }
     let (rest, cert) = X509Certificate::from_der(der).map_err(malformed)?;
     if !rest.is_empty() {
-        return Err(TlsError::Malformed(format!("{} bytes behind it, expected 0", rest.len())));
+        return Err(TlsError::Malformed(format!("{} trailing bytes, expected 0", rest.len())));
     }
     Ok(cert)
 }

@@ -74,7 +74,7 @@ impl Svid {
         if chain.len() > CHAIN_CERTS_MAX {
             return Err(TlsError::ChainLength { found: chain.len() });
         }
-        let first = chain.first().ok_or(TlsError::Pem("no certificate in it".to_owned()))?;
+        let first = chain.first().ok_or(TlsError::Pem("no certificate found".to_owned()))?;
         let leaf = Leaf::parse(first)?;
         Ok(Self {
             id: leaf.id,
@@ -96,8 +96,7 @@ impl Svid {
 
     fn certified(&self) -> Option<Arc<CertifiedKey>> {
         let make = || {
-            let failed =
-                |why: &TlsError| tracing::error!(id = %self.id, %why, "a key is of no use");
+            let failed = |why: &TlsError| tracing::error!(id = %self.id, %why, "private key is not usable with its certificate");
             self.certify().inspect_err(failed).ok().map(Arc::new)
         };
         self.certified.get_or_init(make).clone()

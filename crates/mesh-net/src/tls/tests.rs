@@ -143,7 +143,7 @@ fn invalid_leaves_are_rejected_in_both_directions() {
             "trust domain of spiffe://other/dc/dc1/node/web-7 is \"other\", expected \"td.example\"",
         ),
         (
-            "no shape of ours",
+            "unknown path shape",
             |p| p.subject_alt_names = vec![uri_name("spiffe://td.example/ns/default/web")],
             "unknown path",
         ),
@@ -198,8 +198,8 @@ fn invalid_leaves_are_rejected_in_both_directions() {
             },
             "UnsupportedCriticalExtension",
         ),
-        ("expired", |p| set_validity(p, -DAY, -10), "ended at"),
-        ("not yet valid", |p| set_validity(p, 600, DAY), "begins at"),
+        ("expired", |p| set_validity(p, -DAY, -10), "expired at"),
+        ("not yet valid", |p| set_validity(p, 600, DAY), "is not valid until"),
     ];
     for (name, change, want) in cases {
         let (as_client, as_server) = both_ways(&ca, &ca.leaf(&id, change), &id);
@@ -324,7 +324,7 @@ fn pin_needs_the_root_in_the_chain_but_no_trust_store() {
     assert_eq!(said(ca.pin(), good.svid()), "ok");
     for (pin, svid) in [([7; 32], good.svid()), (ca.pin(), rootless)] {
         let wrong = said(pin, svid);
-        assert!(wrong.contains("no certificate of the chain has SHA-256"), "{wrong}");
+        assert!(wrong.contains("no certificate in the chain has SHA-256"), "{wrong}");
     }
     // Pin another mesh's root, and present it with a chain that it did not sign.
     let other = TestCa::new("td.example");
@@ -355,7 +355,7 @@ fn expired_node_is_accepted_and_marked_within_grace_period() {
         try_in(leaf(&ca.service_id("web"), 30), GRACE),
         try_in(leaf(&ca.server_id("ctl-2"), 30), GRACE),
     ] {
-        assert!(refused.server_result().contains("ended at"), "{}", refused.server_result());
+        assert!(refused.server_result().contains("expired at"), "{}", refused.server_result());
     }
 }
 

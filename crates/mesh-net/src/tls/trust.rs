@@ -48,7 +48,7 @@ impl TrustStore {
     /// Creates a store that trusts nothing, for configurations that pin a root before the bundle is
     /// known.
     pub fn empty() -> Arc<Self> {
-        #[expect(clippy::expect_used, reason = "a literal of the alphabet")]
+        #[expect(clippy::expect_used, reason = "the literal is a valid trust domain")]
         let trust_domain: TrustDomain = "nobody.invalid".parse().expect("a trust domain");
         let bundle = Bundle { trust_domain, roots: Vec::new(), revoked: Vec::new() };
         Arc::new(Self(ArcSwap::from_pointee(PreparedBundle::index(&bundle, Vec::new()))))

@@ -29,7 +29,9 @@ struct PresentedChain<'a> {
 
 /// Verifies the peer against `trusted`: size limits, SPIFFE profile, trust domain, validity period,
 /// chain to a root, the issuer's role, and the deny list.
-fn verify(trusted: &PreparedBundle, presented: &PresentedChain<'_>) -> Result<PeerIdentity, TlsError> {
+fn verify(
+    trusted: &PreparedBundle, presented: &PresentedChain<'_>,
+) -> Result<PeerIdentity, TlsError> {
     let leaf = bounded_leaf(presented)?;
     if leaf.id.trust_domain != trusted.bundle.trust_domain {
         let expected = trusted.bundle.trust_domain.clone();
@@ -59,7 +61,7 @@ fn verify(trusted: &PreparedBundle, presented: &PresentedChain<'_>) -> Result<Pe
 pub(super) fn chain(
     trusted: &PreparedBundle, certs: &[CertificateDer<'_>], now: UnixMillis,
 ) -> Result<PeerIdentity, TlsError> {
-    let empty = || TlsError::Pem("no certificate in it".to_owned());
+    let empty = || TlsError::Pem("no certificate found".to_owned());
     let (leaf, others) = certs.split_first().ok_or_else(empty)?;
     let now = UnixTime::since_unix_epoch(Duration::from_millis(now.0));
     let usage = KeyUsage::server_auth();
@@ -100,7 +102,9 @@ fn bounded_leaf(presented: &PresentedChain<'_>) -> Result<Leaf, TlsError> {
 ///
 /// A node certificate that expired within the grace period is verified as of its last valid second,
 /// so that the node can renew.
-fn verification_time(leaf: &Leaf, presented: &PresentedChain<'_>) -> Result<(UnixTime, bool), TlsError> {
+fn verification_time(
+    leaf: &Leaf, presented: &PresentedChain<'_>,
+) -> Result<(UnixTime, bool), TlsError> {
     let now = UnixMillis(presented.now.as_secs().saturating_mul(1000));
     if now < leaf.not_before {
         return Err(TlsError::NotYetValid {
@@ -170,7 +174,7 @@ fn verify_path(
             }
         } else if let Some(name) = names.iter().find(|name| is_role(name)) {
             // A role intermediate must never issue sub-CAs, which could claim other roles.
-            return Err(wrong(format!("vouched for by {name}")));
+            return Err(wrong(format!("itself issued under {name}")));
         }
         above += 1;
     }

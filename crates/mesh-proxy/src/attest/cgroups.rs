@@ -294,7 +294,11 @@ mod tests {
         assert_eq!(find("system.slice/web.service/a/b"), at("/system.slice/web.service/a/b"));
         assert_eq!(find("system.slice/web.service-evil"), CgroupLookup::Elsewhere);
         assert_eq!(find("user.slice/web.service"), CgroupLookup::Elsewhere);
-        assert_eq!(find("system.slice/web.service/cgroup.procs"), CgroupLookup::Elsewhere, "a file");
+        assert_eq!(
+            find("system.slice/web.service/cgroup.procs"),
+            CgroupLookup::Elsewhere,
+            "a file"
+        );
         assert_eq!(find("system.slice"), CgroupLookup::Elsewhere, "the unit's parent");
     }
 
@@ -306,7 +310,7 @@ mod tests {
         assert_eq!(index.find(tree.id("system.slice"), now), CgroupLookup::Elsewhere);
         let spent = index.budget.left;
         assert_eq!(index.find(tree.id("system.slice"), now), CgroupLookup::Elsewhere);
-        assert_eq!(index.budget.left, spent, "the second answer costs no walk");
+        assert_eq!(index.budget.left, spent, "the second lookup must not rescan");
         let id = tree.make("system.slice/web.service/new");
         assert_eq!(index.find(id, now), at("/system.slice/web.service/new"));
     }
@@ -338,7 +342,11 @@ mod tests {
         index.unit_max = 8;
         let z = tree.id("system.slice/z.service");
         assert_eq!(index.find(z, now), at("/system.slice/z.service"));
-        assert_eq!(index.find(tree.id("other"), now), CgroupLookup::Unresolved, "it may be in the crowd");
+        assert_eq!(
+            index.find(tree.id("other"), now),
+            CgroupLookup::Unresolved,
+            "it may be in the unit that was cut short"
+        );
     }
 
     #[test]

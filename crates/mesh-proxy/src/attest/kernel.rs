@@ -57,7 +57,7 @@ impl SockDiagPool {
         &self, question: impl FnOnce(&mut Diag) -> Result<Result<T, UnknownReason>, DiagError>,
     ) -> Result<T, UnknownReason> {
         let failed = |error: &(dyn std::error::Error + 'static)| {
-            tracing::warn!(error, "cannot ask the kernel who is calling");
+            tracing::warn!(error, "cannot identify the caller: sock_diag query failed");
             UnknownReason::Kernel
         };
         let mut slot = self.socket();

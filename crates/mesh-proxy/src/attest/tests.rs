@@ -193,7 +193,7 @@ fn identification_is_fast_and_thread_safe() {
     let (accepted, _) = listener.accept().unwrap();
     let start = Instant::now();
     (0..1000).for_each(|_| assert_eq!(callers.identify_inline(&accepted), service("me")));
-    println!("measured: to tell who calls takes {:?} a connection", start.elapsed() / 1000);
+    println!("measured: identifying a caller takes {:?} per connection", start.elapsed() / 1000);
     let start = Instant::now();
     std::thread::scope(|scope| {
         for _ in 0..4 {
@@ -204,8 +204,8 @@ fn identification_is_fast_and_thread_safe() {
             });
         }
     });
-    println!("2000 answers to 4 threads in {:?}", start.elapsed());
-    assert!(start.elapsed() < Duration::from_secs(20), "orders of magnitude over the usual");
+    println!("2000 lookups on 4 threads in {:?}", start.elapsed());
+    assert!(start.elapsed() < Duration::from_secs(20), "orders of magnitude slower than expected");
 }
 
 /// Re-runs itself in a new network namespace in which nftables redirects port 81 to 8181.

@@ -18,7 +18,7 @@ const GETENT_LEN_MAX: u64 = 64 << 10;
 #[non_exhaustive]
 pub enum UserError {
     /// The name is not a valid user name.
-    #[error("user {0:?} is no user name, expected letters, digits and '_', '-', '.'")]
+    #[error("{0:?} is not a valid user name, expected letters, digits and '_', '-', '.'")]
     Name(String),
     /// Neither `/etc/passwd` nor `getent` knows the user, possibly because a directory server is
     /// unreachable.
@@ -34,7 +34,7 @@ pub enum UserError {
         source: io::Error,
     },
     /// `getent` could not be run.
-    #[error("cannot ask getent for user {name:?}")]
+    #[error("cannot run getent for user {name:?}")]
     Getent {
         /// The user name.
         name: String,

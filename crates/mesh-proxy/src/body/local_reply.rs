@@ -47,6 +47,8 @@ fn grpc_reply(refusal: &RequestError) -> Response<ProxyBody> {
     response.status = StatusCode::OK;
     response.fields.set(name::CONTENT_TYPE, b"application/grpc");
     response.fields.set_number("grpc-status", grpc::status(refusal).into());
-    response.fields.set("grpc-message", grpc::percent_encode(&format!("mesh: {refusal}")).as_bytes());
+    response
+        .fields
+        .set("grpc-message", grpc::percent_encode(&format!("mesh: {refusal}")).as_bytes());
     response
 }

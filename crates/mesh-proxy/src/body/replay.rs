@@ -56,7 +56,11 @@ impl Replay {
         let mut kept = lock(&self.0);
         kept.room?;
         kept.current += 1;
-        Some(ProxyBody::from_replay(ReplayReader { kept: Arc::clone(&self.0), number: kept.current, at: 0 }))
+        Some(ProxyBody::from_replay(ReplayReader {
+            kept: Arc::clone(&self.0),
+            number: kept.current,
+            at: 0,
+        }))
     }
 }
 
@@ -187,7 +191,10 @@ mod tests {
         let replay = Replay::new(ProxyBody::from_bytes("abc"), 1 << 10);
         let mut first = replay.read().unwrap();
         let mut second = replay.read().unwrap();
-        assert!(!first.is_end(), "an end here would make half a body a whole one");
+        assert!(
+            !first.is_end(),
+            "reporting the end here would make a truncated body look complete"
+        );
         assert!(matches!(read_all(&mut first).await, Err(BodyError::SentAgain)));
         assert_eq!(read_all(&mut second).await.unwrap(), b"abc");
         assert!(!first.is_end());
@@ -197,11 +204,11 @@ mod tests {
     async fn copy_returns_whole_body_without_affecting_reader() {
         let replay = Replay::new(ProxyBody::from_bytes("abc"), 1 << 10);
         let mut first = replay.read().unwrap();
-        assert!(replay.copy().is_none(), "nobody has read it yet");
+        assert!(replay.copy().is_none(), "the body has not been read yet");
         let part = poll_fn(|cx| first.poll_part(cx)).await;
         assert!(part.is_some_and(|part| part.is_ok()));
         assert_eq!(read_all(&mut replay.copy().unwrap()).await.unwrap(), b"abc");
-        assert_eq!(read_all(&mut first).await.unwrap(), b"", "the first goes on");
+        assert_eq!(read_all(&mut first).await.unwrap(), b"", "the first reader is still valid");
         let large = Replay::new(ProxyBody::from_bytes(vec![0; 65]), 64);
         read_all(&mut large.read().unwrap()).await.unwrap();
         assert!(large.copy().is_none());

@@ -25,7 +25,8 @@ impl MirrorTee {
             let Some(left) = self.left.checked_sub(data.len()) else { return false };
             self.left = left;
             // The last slot in the channel is reserved for the end marker.
-            if self.parts.capacity() < 2 || self.parts.try_send(MirrorChunk::Data(data.clone())).is_err()
+            if self.parts.capacity() < 2
+                || self.parts.try_send(MirrorChunk::Data(data.clone())).is_err()
             {
                 return false;
             }

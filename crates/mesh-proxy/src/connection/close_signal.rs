@@ -79,6 +79,6 @@ mod tests {
         assert!(!waiter.is_finished());
         said.close();
         tokio::time::timeout(Duration::from_secs(5), waiter).await.expect("woken").expect("ends");
-        tokio::time::timeout(Duration::from_secs(5), said.closed()).await.expect("said already");
+        tokio::time::timeout(Duration::from_secs(5), said.closed()).await.expect("already closed");
     }
 }

@@ -50,7 +50,9 @@ impl VerifiedPeer {
         Self::with_address(identity, way, None)
     }
 
-    pub(crate) fn with_address(identity: PeerIdentity, way: PeerTransport, address: Option<SocketAddr>) -> Peer {
+    pub(crate) fn with_address(
+        identity: PeerIdentity, way: PeerTransport, address: Option<SocketAddr>,
+    ) -> Peer {
         let (name, uri) = (short_name(&identity.id), identity.id.to_string().into());
         Arc::new(Self { identity, name, uri, way, address })
     }

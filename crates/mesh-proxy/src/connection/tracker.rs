@@ -187,7 +187,8 @@ impl ConnectionTracker {
 
     /// Waits until no local caller is connected. Cancel safe.
     pub(crate) async fn wait_for_local_callers(&self) {
-        self.wait_until_none(|check| matches!(check, AuthzCheck::Opening | AuthzCheck::Local(_))).await;
+        self.wait_until_none(|check| matches!(check, AuthzCheck::Opening | AuthzCheck::Local(_)))
+            .await;
     }
 
     async fn wait_until_none(&self, counts: fn(&AuthzCheck) -> bool) {
@@ -210,8 +211,9 @@ impl ConnectionTracker {
         let now = AuthzInputs { in_force: Arc::clone(in_force), trust: trust.bundle() };
         let mut checked = self.checked.lock().unwrap_or_else(PoisonError::into_inner);
         let before = checked.take();
-        let stands =
-            |check: &AuthzCheck| before.as_ref().is_some_and(|before| now.unchanged_for(before, check));
+        let stands = |check: &AuthzCheck| {
+            before.as_ref().is_some_and(|before| now.unchanged_for(before, check))
+        };
         let open = self.lock();
         let left = open.values().filter(|entry| !stands(&entry.check));
         let denied = left.filter(|entry| is_denied(&entry.check, in_force, trust));
@@ -243,7 +245,9 @@ fn is_denied(check: &AuthzCheck, in_force: &ActiveConfig, trust: &TrustStore) ->
             trust.is_revoked(&peer.identity)
                 || !allows(in_force, service, &peer.identity, Some(asked))
         }
-        AuthzCheck::Local(Some(service)) => in_force.snapshot.instances_of(service).next().is_none(),
+        AuthzCheck::Local(Some(service)) => {
+            in_force.snapshot.instances_of(service).next().is_none()
+        }
         AuthzCheck::Local(None) => false,
     }
 }
@@ -251,7 +255,8 @@ fn is_denied(check: &AuthzCheck, in_force: &ActiveConfig, trust: &TrustStore) ->
 /// Returns whether the active access policy still allows the request or connection. The protocol is
 /// re-checked too.
 fn allows(
-    in_force: &ActiveConfig, service: &ServiceName, peer: &PeerIdentity, asked: Option<&InboundRequest>,
+    in_force: &ActiveConfig, service: &ServiceName, peer: &PeerIdentity,
+    asked: Option<&InboundRequest>,
 ) -> bool {
     let Some(access) = in_force.snapshot.rules(service) else { return false };
     if access.protocol.unwrap_or_default().is_http() != asked.is_some() {
@@ -318,7 +323,8 @@ impl Registration {
     /// entry.
     pub(crate) fn duplicate(&self) -> Self {
         let connections = Arc::clone(&self.connections);
-        let (id, close) = (connections.next.fetch_add(1, Ordering::Relaxed), CloseSignal::default());
+        let (id, close) =
+            (connections.next.fetch_add(1, Ordering::Relaxed), CloseSignal::default());
         close.set_port(self.close.port());
         // A re-check closes entries under this lock, so it either closes both entries or has
         // already closed this one.
@@ -369,7 +375,7 @@ mod tests {
     use mesh_core::time::UnixMillis;
 
     use super::*;
-    use crate::connection::peer::{VerifiedPeer, PeerTransport};
+    use crate::connection::peer::{PeerTransport, VerifiedPeer};
     use crate::testing::empty;
 
     #[test]
@@ -416,8 +422,10 @@ mod tests {
         ];
         let options = Arc::default();
         for (case, snapshot, trust, want) in cases {
-            let in_force =
-                Arc::new(ActiveConfig { snapshot: Arc::clone(snapshot), options: Arc::clone(&options) });
+            let in_force = Arc::new(ActiveConfig {
+                snapshot: Arc::clone(snapshot),
+                options: Arc::clone(&options),
+            });
             assert_eq!(connections.recheck(&in_force, trust), want, "{case}");
         }
     }

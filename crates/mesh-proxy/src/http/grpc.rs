@@ -226,7 +226,11 @@ mod tests {
             ("text/plain", false),
         ];
         for (value, expected) in cases {
-            assert_eq!(is_grpc_content_type(&single_field("content-type", value)), expected, "{value}");
+            assert_eq!(
+                is_grpc_content_type(&single_field("content-type", value)),
+                expected,
+                "{value}"
+            );
         }
         assert!(!is_grpc_content_type(&Fields::new()));
     }

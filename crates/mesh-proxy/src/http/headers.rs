@@ -150,7 +150,7 @@ pub(crate) fn switching_from_app(fields: &mut Fields) {
     let chosen = fields.get_all(name::UPGRADE).collect::<Vec<_>>().join(&b", "[..]);
     from_app(fields);
     if let Err(error) = fields.append(UPGRADED_TO.as_bytes(), &chosen) {
-        tracing::debug!(%error, "the protocol of a 101 response does not fit");
+        tracing::debug!(%error, "the Upgrade header of a 101 response is too large to forward");
     }
 }
 
@@ -286,7 +286,7 @@ mod tests {
             answer.fields = map(&[("retry-after", value)]);
             assert_eq!(retry_after(&answer), want.map(Duration::from_secs), "{status} {value}");
             answer.fields.set(ERROR_HEADER, b"limited");
-            assert_eq!(retry_after(&answer), None, "{status} {value} of a proxy");
+            assert_eq!(retry_after(&answer), None, "{status} {value} from a proxy");
         }
     }
 

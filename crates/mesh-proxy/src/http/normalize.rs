@@ -102,7 +102,9 @@ pub(crate) fn validate_request<B>(
 ) -> Result<ValidatedTarget, RequestError> {
     let Request { method, target, version, fields, .. } = request;
     if !matches!(*version, Version::HTTP_10 | Version::HTTP_11 | Version::HTTP_2) {
-        return Err(RequestError::BadRequest("version is not HTTP/1.0, HTTP/1.1 or HTTP/2".to_owned()));
+        return Err(RequestError::BadRequest(
+            "version is not HTTP/1.0, HTTP/1.1 or HTTP/2".to_owned(),
+        ));
     }
     check_request_line(method, &target.path_and_query)?;
     let named = request_host(target.authority.as_deref(), *version, fields)?;
@@ -111,7 +113,9 @@ pub(crate) fn validate_request<B>(
         Some(service) if named.is_empty() || grpc::is_grpc_content_type(fields) && !is_usable() => {
             service.as_str()
         }
-        None if named.is_empty() => return Err(RequestError::BadRequest("Host is missing".to_owned())),
+        None if named.is_empty() => {
+            return Err(RequestError::BadRequest("Host is missing".to_owned()));
+        }
         Some(_) | None => named,
     };
     let canonical = Canonical::new(&target.path_and_query, authority)?;
@@ -214,7 +218,8 @@ fn request_host<'a>(
 pub fn fuzz_admit<B>(request: &Request<B>) -> Option<crate::fuzzing::Admitted> {
     let mut taken = Request::new(request.method.clone(), request.target.clone(), ());
     (taken.version, taken.fields) = (request.version, request.fields.clone());
-    let ValidatedTarget { target, authority, canonical } = validate_request(&mut taken, None).ok()?;
+    let ValidatedTarget { target, authority, canonical } =
+        validate_request(&mut taken, None).ok()?;
     path::canonical(path_of(&target)).ok().filter(|_| is_plain_method(request.method.as_str()))?;
     let authority = canonical.authority().map_or(authority, str::to_owned);
     Some(crate::fuzzing::Admitted {
@@ -233,12 +238,16 @@ pub(crate) fn check_protocol(
     match (declared, is_grpc) {
         (Protocol::Http, false) | (Protocol::Http2, _) | (Protocol::Grpc, true) => Ok(()),
         (Protocol::Tcp | Protocol::Http, true) => Err(protocol_mismatch(service, declared, "grpc")),
-        (Protocol::Tcp | Protocol::Grpc, false) => Err(protocol_mismatch(service, declared, "http")),
+        (Protocol::Tcp | Protocol::Grpc, false) => {
+            Err(protocol_mismatch(service, declared, "http"))
+        }
     }
 }
 
 /// Builds the error for a mismatch between the service's declared protocol and the one received.
-pub(crate) fn protocol_mismatch(service: &ServiceName, declared: Protocol, found: &'static str) -> RequestError {
+pub(crate) fn protocol_mismatch(
+    service: &ServiceName, declared: Protocol, found: &'static str,
+) -> RequestError {
     RequestError::Protocol { service: service.to_string(), declared: declared.as_str(), found }
 }
 
@@ -314,7 +323,8 @@ mod tests {
         let (longest, longer) = ("A".repeat(32), "A".repeat(33));
         let admitted = ["get", "G3T", "VERSION-CONTROL", "HEAD", &longest];
         let rejected = ["CONNECT", "connect", "Head", &longer];
-        let is_admitted = |method| validate_request(&mut request(method, "/", &[("host", "a")]), None).is_ok();
+        let is_admitted =
+            |method| validate_request(&mut request(method, "/", &[("host", "a")]), None).is_ok();
         assert!(admitted.into_iter().all(is_admitted));
         assert!(!rejected.into_iter().any(is_admitted));
         assert!(validate_request(&mut request("OPTIONS", "*", &[("host", "a")]), None).is_ok());

@@ -40,6 +40,6 @@ mod tests {
         // the application.
         let size = future_size(run_stream_task);
         println!("measured: {size} bytes");
-        assert!(size <= 7_168, "a stream that is served takes {size} bytes");
+        assert!(size <= 7_168, "serving a stream takes {size} bytes");
     }
 }

@@ -14,7 +14,7 @@ use mesh_link::{
 };
 use tokio::time::timeout;
 
-use super::{APPLICATION, InboundResponse, InboundContext};
+use super::{APPLICATION, InboundContext, InboundResponse};
 use crate::body::ProxyBody;
 use crate::connection::peer::Peer;
 use crate::error::RequestError;
@@ -58,9 +58,9 @@ impl Worker {
             let read =
                 Box::pin(timeout(self.shared.limits.head, upgrade_body(&head, &mut body))).await;
             let Ok(Some(whole)) = read else {
-                let why =
-                    "an upgrade has a body that is not allowed, or not of its declared length";
-                return respond(responder, RequestError::BadRequest(why.to_owned()).response()).await;
+                let why = "upgrade request has a body that is not allowed or does not match its declared length";
+                return respond(responder, RequestError::BadRequest(why.to_owned()).response())
+                    .await;
             };
             (ProxyBody::from_bytes(whole), Some(body))
         };
@@ -95,7 +95,7 @@ impl Worker {
                     adapt_for_older_agent(&mut response.fields, &responder);
                     self.relay_upgraded(responder, body, response);
                 }
-                None => debug_assert!(false, "nobody asked for another protocol"),
+                None => debug_assert!(false, "no upgrade was requested"),
             },
             // The application saw nothing, so the caller's agent may try another instance.
             Err(refusal) => responder.reset(refusal.link_code()),
@@ -104,7 +104,9 @@ impl Worker {
 }
 
 /// Validates a request for `authority` from another agent, and sets its Host header.
-pub(crate) fn validate_link_request<B>(request: &mut Request<B>, authority: &str) -> Result<Canonical, RequestError> {
+pub(crate) fn validate_link_request<B>(
+    request: &mut Request<B>, authority: &str,
+) -> Result<Canonical, RequestError> {
     check_request_line(&request.method, &request.target.path_and_query)?;
     let canonical = Canonical::new(&request.target.path_and_query, authority)?;
     request.fields.set(name::HOST, authority.as_bytes());
@@ -145,12 +147,12 @@ async fn respond(mut responder: Responder, response: Response<ProxyBody>) {
         Err(SendBodyError::Link(
             LinkError::HeadTooLarge { .. } | LinkError::TooManyHeaders { .. },
         )) => {
-            let why = "its headers are larger than the caller's agent takes; upgrade that agent";
+            let why = "its headers are larger than the caller's agent accepts; upgrade that agent";
             let Response { status, fields, body } =
                 RequestError::rejected_response(APPLICATION, why).response();
             // Boxed, because it is rare. If this fails too, the stream is reset.
             drop(Box::pin(responder.send(&ResponseHead { status, fields }, body)).await);
         }
-        Err(error) => tracing::debug!(%error, "response was not sent to its end"),
+        Err(error) => tracing::debug!(%error, "response was not sent completely"),
     }
 }

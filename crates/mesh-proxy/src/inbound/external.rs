@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use mesh_core::name::ServiceName;
 use mesh_core::path;
-use mesh_core::resource::{ExternalService, ExternalHost, Protocol, ServiceEndpoints};
+use mesh_core::resource::{ExternalHost, ExternalService, Protocol, ServiceEndpoints};
 use mesh_core::snapshot::ProxySnapshot;
 use mesh_http::http1::{SendError, Sent};
 use mesh_http::http2;
@@ -19,13 +19,14 @@ use super::AppSendParams;
 use crate::body::ProxyBody;
 use crate::error::RequestError;
 use crate::http::headers::CALLER;
-use crate::upstream::external::{CacheLookup, AppConnection};
+use crate::upstream::external::{AppConnection, CacheLookup};
 use crate::worker::Worker;
 
 impl Worker {
     /// Resolves the addresses of the external `service` as endpoints.
     pub(crate) async fn resolve_external(
-        self: &Arc<Self>, snapshot: &ProxySnapshot, service: &ServiceName, outside: &ExternalService,
+        self: &Arc<Self>, snapshot: &ProxySnapshot, service: &ServiceName,
+        outside: &ExternalService,
     ) -> Result<Arc<ServiceEndpoints>, RequestError> {
         match self.shared.resolver.cached(service, &outside.hosts) {
             CacheLookup::Now(endpoints) => Ok(endpoints),
@@ -52,8 +53,8 @@ impl Worker {
 
     /// Sends an authorized request to an address of an external service.
     pub(crate) async fn forward_to_external(
-        &self, service: &ServiceName, (outside, instance): (&ExternalService, &str), sending: &AppSendParams<'_>,
-        mut request: Request<ProxyBody>,
+        &self, service: &ServiceName, (outside, instance): (&ExternalService, &str),
+        sending: &AppSendParams<'_>, mut request: Request<ProxyBody>,
     ) -> Result<Sent<AppConnection>, RequestError> {
         let (address, host) = self.external_address(service, instance)?;
         let clients = self.external_clients.clients(service, outside, &self.runtime);
@@ -71,8 +72,12 @@ impl Worker {
             }
             Protocol::Http2 | Protocol::Grpc => {
                 let connect = move || Box::pin(connect()) as http2::Connecting<'_, AppConnection>;
-                let sent =
-                    Box::pin(clients.http2.send_to(sending.upstream_for(address), request, &connect)).await;
+                let sent = Box::pin(clients.http2.send_to(
+                    sending.upstream_for(address),
+                    request,
+                    &connect,
+                ))
+                .await;
                 sent.map(Sent::Answered)
             }
         };
@@ -96,7 +101,11 @@ impl Worker {
     ) -> Result<(SocketAddr, ExternalHost), RequestError> {
         // DNS may have changed since the address was chosen.
         let found = self.shared.resolver.address(service, instance);
-        found.ok_or_else(|| RequestError::Connect(format!("{instance}, an address that {service} left")))
+        found.ok_or_else(|| {
+            RequestError::Connect(format!(
+                "{instance}, an address that {service} no longer resolves to"
+            ))
+        })
     }
 
     async fn connect_external(

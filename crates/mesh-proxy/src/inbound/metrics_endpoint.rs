@@ -35,7 +35,11 @@ pub(crate) async fn serve(
     }
     let own_end = proxy.shared.identities.node().current().not_after;
     let life = pool::remaining(own_end.min(peer.identity.not_after));
-    let own = MetricsEndpoint { proxy: &proxy, reads: may_read_metrics(&proxy.load().host, peer.id()), peer };
+    let own = MetricsEndpoint {
+        proxy: &proxy,
+        reads: may_read_metrics(&proxy.load().host, peer.id()),
+        peer,
+    };
     let leaving = native_client::DrainSignals::for_worker(&proxy);
     tokio::select! {
         _ = native_client::serve_http(&proxy, tls, &own, &leaving) => {}

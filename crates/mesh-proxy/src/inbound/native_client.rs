@@ -10,7 +10,8 @@ use mesh_core::resource::EndpointState;
 use mesh_core::snapshot::{Health, HostedInstance, ProxySnapshot};
 use mesh_http::message::{Body, Request, Response, Target, name};
 use mesh_http::{
-    Interim, NoInterim, RecvBody, Reject, Service, DetectedProtocol, Transport, http1, http2, detect_protocol,
+    DetectedProtocol, Interim, NoInterim, RecvBody, Reject, Service, Transport, detect_protocol,
+    http1, http2,
 };
 use mesh_link::ReadAhead;
 use tokio::net::TcpStream;
@@ -18,13 +19,13 @@ use tokio::time::sleep;
 use tokio_rustls::server::TlsStream;
 use tokio_util::sync::CancellationToken;
 
-use super::{InboundResponse, InboundContext, max_connection_age};
+use super::{InboundContext, InboundResponse, max_connection_age};
 use crate::body::ProxyBody;
 use crate::connection::close_signal::IDLE_CLOSE_GRACE;
 use crate::connection::peer::Peer;
 use crate::connection::tracker::{AuthzCheck, Registration};
 use crate::error::RequestError;
-use crate::http::normalize::{ValidatedTarget, Canonical, validate_request};
+use crate::http::normalize::{Canonical, ValidatedTarget, validate_request};
 use crate::http::{grpc, headers};
 use crate::tcp;
 use crate::tcp::tunnel::AppStream;
@@ -127,10 +128,12 @@ pub(super) async fn serve_http<S: Service>(
         let sniffing = Box::pin(detect_protocol(tls, &config, &leaving.parting));
         let (spoken, tls) = sniffing.await?;
         match spoken {
-            DetectedProtocol::Http1 => match http1::serve(tls, service, &config, &leaving.parting).await {
-                http1::Outcome::Switched(client, _) => Some(client),
-                http1::Outcome::Ended(_) => None,
-            },
+            DetectedProtocol::Http1 => {
+                match http1::serve(tls, service, &config, &leaving.parting).await {
+                    http1::Outcome::Switched(client, _) => Some(client),
+                    http1::Outcome::Ended(_) => None,
+                }
+            }
             DetectedProtocol::Http2 => {
                 http2::serve(tls, service, &config, &leaving.told).await;
                 None
@@ -179,7 +182,8 @@ impl Service for NativeClient<'_> {
     ) -> Response<ProxyBody> {
         let is_grpc = grpc::is_grpc_request(&request);
         let is_shed = !self.proxy.shared.overload.accepts_requests();
-        let request = if is_shed { Err(RequestError::Shed) } else { self.normalize(request, interim) };
+        let request =
+            if is_shed { Err(RequestError::Shed) } else { self.normalize(request, interim) };
         let answered = match request {
             Ok((request, canonical, upgrade)) => {
                 let (peer, service, target) =
@@ -259,7 +263,8 @@ impl NativeClient<'_> {
     fn normalize(
         &self, mut request: Request<RecvBody>, interim: &dyn Interim,
     ) -> Result<(Request<ProxyBody>, Canonical, String), RequestError> {
-        let ValidatedTarget { target, authority, canonical } = validate_request(&mut request, Some(&self.service))?;
+        let ValidatedTarget { target, authority, canonical } =
+            validate_request(&mut request, Some(&self.service))?;
         let Request { method, version, fields, body, .. } = &mut request;
         let upgrade = http1::offered_protocols(method, *version, fields, body.length())
             .map_err(RequestError::Rejected)?;

@@ -7,13 +7,13 @@ use std::collections::BTreeSet;
 use mesh_core::access::{HttpRequest, counts};
 use mesh_core::name::ServiceName;
 use mesh_core::resource::{CompiledLimit, LimitKey, ServiceAccess, ServiceRoutes};
-use mesh_core::route::{RouteSelection, RouteRequest, find};
+use mesh_core::route::{RouteRequest, RouteSelection, find};
 use mesh_core::snapshot::ProxySnapshot;
 use mesh_traffic::token_bucket::{BucketEmpty, WAIT_MAX_S};
 
 use crate::connection::peer::Peer;
 use crate::connection::tracker::InboundRequest;
-use crate::error::{RateLimitExceeded, RequestError, RateLimitStatus};
+use crate::error::{RateLimitExceeded, RateLimitStatus, RequestError};
 use crate::state::rate_limiter::LimitGrant;
 use crate::worker::Worker;
 
@@ -105,7 +105,12 @@ impl RateLimitRequest<'_> {
         self.proxy.recorder.metrics.limited(src, limit.id.service.as_str(), &id);
         let standing = RateLimitStatus::new(limit, 0.0, empty.wait);
         let seconds = (empty.wait.ceil() as u64).max(1);
-        RequestError::Over(Box::new(RateLimitExceeded { limit: id, rate: limit.rate.to_string(), seconds, standing }))
+        RequestError::Over(Box::new(RateLimitExceeded {
+            limit: id,
+            rate: limit.rate.to_string(),
+            seconds,
+            standing,
+        }))
     }
 
     /// Returns the key of the bucket that the request is charged to.
@@ -126,7 +131,9 @@ impl RateLimitRequest<'_> {
             LimitKey::Identity => vec![self.peer.uri.as_bytes().into()],
             LimitKey::Route => {
                 match self.snapshot.routes.get(service).map(|all| self.route(all, http)) {
-                    Some(RouteSelection::Route(route)) => vec![route.index.to_be_bytes().to_vec().into()],
+                    Some(RouteSelection::Route(route)) => {
+                        vec![route.index.to_be_bytes().to_vec().into()]
+                    }
                     Some(RouteSelection::Default) | None => Vec::new(),
                 }
             }
@@ -138,7 +145,9 @@ impl RateLimitRequest<'_> {
     }
 
     /// Returns the route that matches the request as it was received.
-    fn route<'r>(&self, all: &'r ServiceRoutes, http: Option<&HttpRequest<'_>>) -> RouteSelection<'r> {
+    fn route<'r>(
+        &self, all: &'r ServiceRoutes, http: Option<&HttpRequest<'_>>,
+    ) -> RouteSelection<'r> {
         let query = self.asked.and_then(|asked| asked.target.parts().1);
         let caller = self.peer.id();
         find(all, http.map(|http| RouteRequest { caller, http: *http, query }).as_ref())

@@ -12,7 +12,7 @@ use mesh_http::http1::Sent;
 use mesh_http::message::{Body, Fields};
 use mesh_telemetry::access_log::{ByteCounts, LogValue};
 use mesh_telemetry::flow_table::FlowCounters;
-use mesh_telemetry::trace::{TraceContext, SpanId, TraceId, text};
+use mesh_telemetry::trace::{SpanId, TraceContext, TraceId, text};
 use tokio::time::Instant;
 
 use crate::connection::peer::{Peer, PeerTransport};
@@ -21,10 +21,10 @@ use crate::error::RequestError;
 use crate::http::grpc;
 use crate::telemetry::deferred_record::DeferredRecord;
 use crate::telemetry::flags::RequestFlags;
-use crate::telemetry::flow::{InboundOutcome, Flow};
+use crate::telemetry::flow::{Flow, InboundOutcome};
 use crate::telemetry::grpc_status::GrpcStatusTracker;
 use crate::telemetry::metrics::{RequestRecord, Side};
-use crate::telemetry::response_tracker::{ResponseTracker, HopInfo};
+use crate::telemetry::response_tracker::{HopInfo, ResponseTracker};
 use crate::upstream::external::AppConnection;
 use crate::worker::Worker;
 
@@ -73,7 +73,8 @@ impl InboundTrace {
     pub(super) fn start(
         proxy: &Worker, service: &ServiceName, fields: &mut Fields, gave: Option<TraceId>,
     ) -> Self {
-        let begin = || TraceContext::new_root(gave.unwrap_or_else(|| proxy.ids.trace()), &proxy.ids);
+        let begin =
+            || TraceContext::new_root(gave.unwrap_or_else(|| proxy.ids.trace()), &proxy.ids);
         let context = TraceContext::extract(fields).unwrap_or_else(begin);
         // The sampling rate for callers without an agent. Any snapshot will do, because it decides
         // nothing else.
@@ -88,13 +89,20 @@ impl InboundTrace {
 
 impl InboundRecorder<'_> {
     /// Records the outcome of the request.
-    pub(super) fn record(&mut self, outcome: &Result<Sent<AppConnection>, RequestError>) -> ResponseTelemetry {
+    pub(super) fn record(
+        &mut self, outcome: &Result<Sent<AppConnection>, RequestError>,
+    ) -> ResponseTelemetry {
         self.is_told = true;
         let now = Instant::now();
         let took = now.saturating_duration_since(self.began);
         let app = now.saturating_duration_since(self.sent);
         let (weight, ending) = self.count(outcome, took);
-        ResponseTelemetry { weight, followed: self.track_response(outcome, (took, app)), ending, app }
+        ResponseTelemetry {
+            weight,
+            followed: self.track_response(outcome, (took, app)),
+            ending,
+            app,
+        }
     }
 
     fn count(
@@ -136,14 +144,22 @@ impl InboundRecorder<'_> {
         let marks = if self.is_copy { RequestFlags::COPY } else { RequestFlags::default() };
         let weight = proxy.recorder.observe_with_flags(&record, marks);
         let InboundTrace(context, span) = self.traced;
-        proxy.recorder.record_exemplar(&record, span.map_or(context, |span| context.child_of(span)));
-        (weight, ending.map(|ending| ending.with_deferred_record(DeferredRecord::new(&proxy.recorder, &record, marks))))
+        proxy
+            .recorder
+            .record_exemplar(&record, span.map_or(context, |span| context.child_of(span)));
+        (
+            weight,
+            ending.map(|ending| {
+                ending.with_deferred_record(DeferredRecord::new(&proxy.recorder, &record, marks))
+            }),
+        )
     }
 
     /// Tracks the request to the end of its response if it is traced or slow. If the caller has an
     /// agent, that agent reports slow requests instead.
     fn track_response(
-        &self, outcome: &Result<Sent<AppConnection>, RequestError>, (head, app): (Duration, Duration),
+        &self, outcome: &Result<Sent<AppConnection>, RequestError>,
+        (head, app): (Duration, Duration),
     ) -> Option<Box<ResponseTracker>> {
         let Self { proxy, peer, service, asked, .. } = *self;
         let InboundTrace(context, span) = self.traced;
@@ -154,7 +170,8 @@ impl InboundRecorder<'_> {
             return None;
         }
         let refusal = outcome.as_ref().err();
-        let reason = self.decided.as_ref().ok().map(|decision| text::from_display(&decision.reason).into());
+        let reason =
+            self.decided.as_ref().ok().map(|decision| text::from_display(&decision.reason).into());
         let us = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
         let app_us = us(app);
         let agents_us = us(head).saturating_sub(app_us);

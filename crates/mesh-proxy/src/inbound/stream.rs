@@ -22,7 +22,7 @@ use crate::connection::tracker::{AuthzCheck, Registration};
 use crate::error::RequestError;
 use crate::tcp;
 use crate::tcp::tunnel::AppStream;
-use crate::telemetry::flow::{InboundOutcome, Flow};
+use crate::telemetry::flow::{Flow, InboundOutcome};
 use crate::telemetry::metrics::{RequestRecord, Side};
 use crate::upstream::external::AppConnection;
 use crate::worker::Worker;
@@ -52,7 +52,7 @@ impl Worker {
         match self.accept_inbound_tcp(peer, service, &target).await {
             Ok(taken) => match incoming.accept_tcp() {
                 Ok(stream) => self.spawn_inbound_relay(taken, stream),
-                Err(error) => tracing::debug!(%error, "stream ended before it was carried"),
+                Err(error) => tracing::debug!(%error, "stream ended before relaying started"),
             },
             Err(refusal) => incoming.responder.reset(refusal.link_code()),
         }
@@ -76,7 +76,8 @@ impl Worker {
                     registered.close.set_port(instance.address.port());
                     let announced = in_force.options.of(service).proxy_protocol.then_some(peer);
                     let app = connect(instance.address, announced).await;
-                    app.map(AppConnection::Plain).map_err(|why| RequestError::from_send_error(APPLICATION, &why))
+                    app.map(AppConnection::Plain)
+                        .map_err(|why| RequestError::from_send_error(APPLICATION, &why))
                 }
                 LocalTarget::Outside(outside, at) => {
                     Box::pin(self.dial_external(service, (outside, at))).await
@@ -95,14 +96,19 @@ impl Worker {
                 let flow = Flow::inbound(peer, service.as_str(), None, &answered, snapshot);
                 let weight = self.recorder.known.count_flow(&flow, began.elapsed());
                 let by = (reason.map(Reason::id).unwrap_or_default(), Some(weight));
-                let mut taken = self.new_app_stream((Raw::new(app), began), registered, (peer, service), by);
+                let mut taken =
+                    self.new_app_stream((Raw::new(app), began), registered, (peer, service), by);
                 taken.passage = Some(flow.verdict_and_wire());
                 Ok(taken)
             }
             Err(refusal) => {
                 let refused = Some(&refusal);
-                let answered =
-                    InboundOutcome { status: None, refusal: refused, reason: None, is_outside: false };
+                let answered = InboundOutcome {
+                    status: None,
+                    refusal: refused,
+                    reason: None,
+                    is_outside: false,
+                };
                 let flow = || Flow::inbound(peer, service.as_str(), None, &answered, snapshot);
                 let flow = (!refusal.is_not_sent()).then(flow);
                 self.recorder.observe(&RequestRecord {
@@ -120,7 +126,8 @@ impl Worker {
     /// its bytes.
     pub(super) fn new_app_stream(
         &self, (app, began): (Raw<AppConnection>, Instant), registered: Registration,
-        (peer, service): (&Peer, &ServiceName), (rule, weight): (String, Option<Arc<FlowCounters>>),
+        (peer, service): (&Peer, &ServiceName),
+        (rule, weight): (String, Option<Arc<FlowCounters>>),
     ) -> AppStream {
         let (peer, dst) = (Arc::clone(peer), service.clone());
         let open = self.recorder.count_open_stream(Side::Inbound, &peer.name, service.as_str());
@@ -136,7 +143,7 @@ impl Worker {
         let head = ResponseHead { status, fields };
         match responder.respond(&head, false) {
             Ok(sink) => self.spawn_inbound_relay(taken, LinkStream::new(sink, body)),
-            Err(error) => tracing::debug!(%error, "stream ended before it was carried"),
+            Err(error) => tracing::debug!(%error, "stream ended before relaying started"),
         }
     }
 
@@ -172,7 +179,8 @@ impl Worker {
             let taken = &mut taken;
             let weight = taken.weight.take();
             let (copied, ended) =
-                tcp::copy(caller, &mut taken.app, (INBOUND_IDLE_TIMEOUT.into(), weight), &close).await;
+                tcp::copy(caller, &mut taken.app, (INBOUND_IDLE_TIMEOUT.into(), weight), &close)
+                    .await;
             if ended != tcp::StreamEnd::Done {
                 taken.app.abort();
             }
@@ -181,7 +189,11 @@ impl Worker {
                 passage: taken.passage,
                 took: taken.began.elapsed(),
                 bytes: tcp::RelayedBytes::sizes(Some(copied)),
-                ..RequestRecord::new(Side::Inbound, (&taken.peer.name, taken.dst.as_str()), ended.as_str())
+                ..RequestRecord::new(
+                    Side::Inbound,
+                    (&taken.peer.name, taken.dst.as_str()),
+                    ended.as_str(),
+                )
             });
             ended
         }

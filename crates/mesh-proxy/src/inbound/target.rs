@@ -25,7 +25,8 @@ pub(crate) fn resolve_target<'a>(
 ) -> Result<LocalTarget<'a>, RequestError> {
     match snapshot.outside(service) {
         Some(outside) => Ok(LocalTarget::Outside(outside, &target.instance)),
-        None => pick_local_instance(snapshot, service, target).map(|instance| LocalTarget::Here(instance)),
+        None => pick_local_instance(snapshot, service, target)
+            .map(|instance| LocalTarget::Here(instance)),
     }
 }
 

@@ -8,7 +8,9 @@ use crate::log_throttle::Throttle;
 use crate::state::config_store::ActiveConfig;
 
 /// Sets the `Upgrade` header in `fields` to those of the `offered` protocols that `service` allows.
-pub(super) fn offer(fields: &mut Fields, offered: &str, service: &ServiceName, in_force: &ActiveConfig) {
+pub(super) fn offer(
+    fields: &mut Fields, offered: &str, service: &ServiceName, in_force: &ActiveConfig,
+) {
     static THROTTLE: Throttle = Throttle::new();
     let inspector = in_force.inspector(service);
     let offered =
@@ -28,7 +30,9 @@ pub(super) fn offer(fields: &mut Fields, offered: &str, service: &ServiceName, i
 
 /// Adds one `upgrade` field for each of the `offered` protocols, so that rules and routes match
 /// regardless of case and order. Each is spelled as listed in `options`, or else in lower case.
-pub(crate) fn normalize_upgrade_for_policy(fields: &mut Fields, offered: &str, options: &ProxyOptions) {
+pub(crate) fn normalize_upgrade_for_policy(
+    fields: &mut Fields, offered: &str, options: &ProxyOptions,
+) {
     fields.remove(name::UPGRADE);
     for protocol in offered.split(',').map(str::trim) {
         let listed = options.upgrades.iter().find(|listed| listed.eq_ignore_ascii_case(protocol));

@@ -57,8 +57,8 @@ where
 /// # Errors
 /// Fails if the listener cannot be shared between the workers.
 pub(crate) fn accept_at<F>(
-    workers: &[Arc<Worker>], at: Range<usize>, listener: &std::net::TcpListener, share: ConnectionSpread,
-    stop: &CancellationToken,
+    workers: &[Arc<Worker>], at: Range<usize>, listener: &std::net::TcpListener,
+    share: ConnectionSpread, stop: &CancellationToken,
     serve: impl Fn(Arc<Worker>, TcpStream, SocketAddr) -> F + Clone + Send + Sync + 'static,
 ) -> io::Result<()>
 where
@@ -141,7 +141,9 @@ impl AcceptLoop {
 
     /// Acquires a permit for one more connection. Clients that connect while there is none see an
     /// established connection, so this warning is the only sign of the problem.
-    async fn acquire_permit(&self, listener: &TcpListener) -> Result<OwnedSemaphorePermit, AcquireError> {
+    async fn acquire_permit(
+        &self, listener: &TcpListener,
+    ) -> Result<OwnedSemaphorePermit, AcquireError> {
         let taken: usize = self.open.iter().map(|open| open.load(Ordering::Relaxed)).sum();
         // Count open connections rather than permits, because each worker may hold one for its next
         // accept.
@@ -176,7 +178,9 @@ impl AcceptLoop {
         }
         let stream = match stream.into_std() {
             Ok(stream) => stream,
-            Err(error) => return tracing::warn!(%error, "a connection could not be handed over"),
+            Err(error) => {
+                return tracing::warn!(%error, "cannot move a connection to another worker");
+            }
         };
         let target = Arc::clone(&worker);
         worker.spawn_accepting(async move {
@@ -188,7 +192,9 @@ impl AcceptLoop {
                         drop(counted);
                     });
                 }
-                Err(error) => tracing::warn!(%error, "a connection could not be taken over"),
+                Err(error) => {
+                    tracing::warn!(%error, "cannot register a connection moved from another worker")
+                }
             }
         });
     }

@@ -72,12 +72,14 @@ pub(crate) async fn reconcile_listeners(
 
 /// Starts and stops listeners. Returns whether any port could not be bound.
 fn reconcile(
-    workers: &[Arc<Worker>], listeners: &Listeners, running: &mut BTreeMap<SocketAddr, RunningListener>,
+    workers: &[Arc<Worker>], listeners: &Listeners,
+    running: &mut BTreeMap<SocketAddr, RunningListener>,
     states: &watch::Sender<Vec<ListenerState>>,
 ) -> bool {
     let wanted = desired_listeners(&workers[0].load());
-    let is_as_wanted =
-        |address: &SocketAddr, running: &RunningListener| wanted.get(address) == Some(&running.upstream);
+    let is_as_wanted = |address: &SocketAddr, running: &RunningListener| {
+        wanted.get(address) == Some(&running.upstream)
+    };
     let (kept, other): (BTreeMap<_, _>, BTreeMap<_, _>) = std::mem::take(running)
         .into_iter()
         .partition(|(address, running)| is_as_wanted(address, running));

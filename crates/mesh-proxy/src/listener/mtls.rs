@@ -7,7 +7,7 @@ use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
 
-use handshake::{TlsAcceptorState, AuthenticatedPeer, InboundSession, HandshakeFailure};
+use handshake::{AuthenticatedPeer, HandshakeFailure, InboundSession, TlsAcceptorState};
 use mesh_core::identity::{self, CaRole};
 use mesh_core::name::ServiceName;
 use mesh_link::LinkServer;
@@ -18,7 +18,7 @@ use tokio_rustls::TlsAcceptor;
 
 use super::accept;
 use super::accept::ConnectionSpread;
-use crate::connection::peer::{Peer, VerifiedPeer, PeerTransport};
+use crate::connection::peer::{Peer, PeerTransport, VerifiedPeer};
 use crate::connection::tracker::{AuthzCheck, Registration};
 use crate::error::RequestError;
 use crate::inbound::{max_connection_age, metrics_endpoint, native_client};
@@ -88,7 +88,9 @@ async fn serve_connection(
         .filter(|(_, datacenter)| *datacenter == host.datacenter);
     // Boxed, so that no branch pays for the memory of the others.
     match (secured, asked, peer) {
-        (InboundSession::Plain(tls), _, Some(peer)) if name.as_deref() == Some(identity::MESH_NAME) => {
+        (InboundSession::Plain(tls), _, Some(peer))
+            if name.as_deref() == Some(identity::MESH_NAME) =>
+        {
             Box::pin(metrics_endpoint::serve(
                 proxy,
                 *tls,
@@ -106,7 +108,12 @@ async fn serve_connection(
             Box::pin(serve_link(proxy, tls, peer, service, registered)).await;
         }
         (_, None, _) | (_, _, None) => {
-            door.record_rejection(&proxy, from, HandshakeFailure::Name, &"not a name of this datacenter");
+            door.record_rejection(
+                &proxy,
+                from,
+                HandshakeFailure::Name,
+                &"not a name of this datacenter",
+            );
         }
     }
 }
@@ -155,6 +162,10 @@ async fn accept_streams(proxy: Arc<Worker>, server: LinkServer, peer: Peer, serv
             incoming.responder.reset(RequestError::Shed.link_code());
             continue;
         }
-        proxy.dispatch_stream(StreamJob { incoming, peer: Arc::clone(&peer), service: service.clone() });
+        proxy.dispatch_stream(StreamJob {
+            incoming,
+            peer: Arc::clone(&peer),
+            service: service.clone(),
+        });
     }
 }

@@ -26,7 +26,7 @@ use crate::attest::Caller;
 use crate::config::TransparentSettings;
 use crate::connection::tracker::{AuthzCheck, Registration};
 use crate::error::{ProxyError, RequestError};
-use crate::outbound::{ServeFuture, set_up_and_serve, serve_target};
+use crate::outbound::{ServeFuture, serve_target, set_up_and_serve};
 use crate::tcp;
 use crate::telemetry::metrics::{RequestRecord, Side};
 use crate::worker::Worker;
@@ -74,7 +74,9 @@ impl TransparentListener {
     ///
     /// # Errors
     /// Returns `ProxyError::Bind` if a port cannot be bound.
-    pub(crate) fn open(redirected: TransparentSettings, sockets: &Listeners) -> Result<Self, ProxyError> {
+    pub(crate) fn open(
+        redirected: TransparentSettings, sockets: &Listeners,
+    ) -> Result<Self, ProxyError> {
         let TransparentSettings { address, passes } = redirected;
         let ports = intercept::ports_from(address.port()).unwrap_or(Ports::USUAL);
         let mut listeners = Vec::with_capacity(2 * usize::from(intercept::PORTS));
@@ -90,7 +92,7 @@ impl TransparentListener {
                         return Err(ProxyError::Bind { address, purpose, key, source });
                     }
                     Err(error) => {
-                        tracing::info!(%error, "no redirected connections of IPv6");
+                        tracing::info!(%error, "cannot listen for redirected IPv6 connections");
                         break;
                     }
                 }
@@ -118,7 +120,9 @@ impl TransparentListener {
             let serve = move |proxy: Arc<Worker>, stream, _| {
                 let registered = proxy.connections.register(AuthzCheck::Opening);
                 let hall = Arc::clone(&hall);
-                set_up_and_serve(Box::pin(async move { hall.serve(proxy, stream, registered).await }))
+                set_up_and_serve(Box::pin(
+                    async move { hall.serve(proxy, stream, registered).await },
+                ))
             };
             // The kernel picks the first free port, which is almost always the very first.
             let at = match listener.local_addr()?.port() == self.first {
@@ -165,10 +169,12 @@ impl RejectReason {
             }
             Self::Own => "name the agent's user in intercept.toml: agent = \"mesh-agent\"",
             Self::Name => {
-                "names lead to port 80 of services of HTTP, and to the ports of their instances"
+                "a service's virtual IP only serves port 80 (for HTTP services) and the ports of its instances"
             }
             Self::Outside => "intercept_others is \"refuse\", and no known service is there",
-            Self::Crowded => "take less by `to` and `ports` in intercept.toml",
+            Self::Crowded => {
+                "too many passthrough connections; narrow `to` and `ports` in intercept.toml"
+            }
         }
     }
 }
@@ -219,7 +225,9 @@ fn original_destination(stream: &TcpStream) -> Option<SocketAddr> {
     (dialled != own).then_some(dialled)
 }
 
-fn refuse(proxy: &Worker, stream: &TcpStream, to: Option<SocketAddr>, why: RejectReason) -> ServeFuture {
+fn refuse(
+    proxy: &Worker, stream: &TcpStream, to: Option<SocketAddr>, why: RejectReason,
+) -> ServeFuture {
     proxy.recorder.metrics.caller_refused(why.as_str());
     let upstream = to.as_ref().map(|to| -> &dyn LogValue { to });
     proxy.recorder.access_log.record(&AccessRecord {

@@ -112,7 +112,7 @@ pub(crate) async fn reconcile_virtual_ips(
             if in_use.contains(port) {
                 *had = Instant::now();
             } else if had.elapsed() < FOREIGN_PORT_GRACE {
-                let whose = "whoever had it last, for five minutes";
+                let whose = "the program that used it last, for five minutes";
                 kept.entry(*port).or_insert_with(|| whose.to_owned());
             }
         }
@@ -143,7 +143,7 @@ async fn ports_in_use(own: BTreeSet<SocketAddrV4>) -> BTreeSet<u16> {
     match tokio::task::spawn_blocking(move || listening::ports(&own)).await {
         Ok(Ok(ports)) => ports,
         Ok(Err(error)) => {
-            tracing::warn!(%error, "cannot tell who listens on this host");
+            tracing::warn!(%error, "cannot list the listening sockets of this host");
             BTreeSet::new()
         }
         // The task panicked, which has already been logged.
@@ -152,7 +152,9 @@ async fn ports_in_use(own: BTreeSet<SocketAddrV4>) -> BTreeSet<u16> {
 }
 
 /// Publishes `next` and logs any new problems.
-fn publish_states(states: &watch::Sender<VirtualIpStates>, next: BTreeMap<ServiceName, VirtualIpState>) {
+fn publish_states(
+    states: &watch::Sender<VirtualIpStates>, next: BTreeMap<ServiceName, VirtualIpState>,
+) {
     states.send_if_modified(|states| {
         if **states == next {
             return false;
@@ -160,7 +162,7 @@ fn publish_states(states: &watch::Sender<VirtualIpStates>, next: BTreeMap<Servic
         for (service, state) in &next {
             let before = states.get(service).and_then(|state| state.problem.as_ref());
             if let Some(problem) = state.problem.as_ref().filter(|now| Some(*now) != before) {
-                tracing::warn!(%service, address = %state.address, "not all ports are open for calls by name: {problem}");
+                tracing::warn!(%service, address = %state.address, "not all ports are open on the service's virtual IP: {problem}");
             }
         }
         *states = Arc::new(next);
@@ -196,7 +198,9 @@ struct CachedPorts {
 
 impl PortCache {
     /// Returns the virtual IP and ports of each of `services` that exists.
-    fn addresses_of(&mut self, snapshot: &ProxySnapshot, services: &BTreeSet<ServiceName>) -> ServiceAddresses {
+    fn addresses_of(
+        &mut self, snapshot: &ProxySnapshot, services: &BTreeSet<ServiceName>,
+    ) -> ServiceAddresses {
         let mut before = std::mem::take(&mut self.0);
         for service in services {
             let (Some(endpoints), Some(routes)) =
@@ -299,7 +303,10 @@ impl VirtualIpListeners {
             }
             open.sort_unstable();
             let problem = (!problems.is_empty()).then(|| problems.join("; "));
-            states.insert(service.clone(), VirtualIpState { address: *address, ports: open, problem });
+            states.insert(
+                service.clone(),
+                VirtualIpState { address: *address, ports: open, problem },
+            );
         }
         states
     }
@@ -316,7 +323,8 @@ impl VirtualIpListeners {
         }
         self.taken.remove(&place.port());
         if self.running.len() >= NAMED_LISTENERS_MAX {
-            let many = format!("is one too many: {NAMED_LISTENERS_MAX} are open for names");
+            let many =
+                format!("exceeds the limit of {NAMED_LISTENERS_MAX} listeners on virtual IPs");
             return Err(format!("{many}; `names = true` in intercept.toml needs none"));
         }
         let socket = self.sockets.tcp(place.into());
@@ -352,7 +360,7 @@ fn describe_bind_error(why: &io::Error) -> String {
         io::ErrorKind::AddrInUse => {
             "is taken by a process of this host that listens on all addresses".to_owned()
         }
-        _ => format!("cannot be had: {why}"),
+        _ => format!("cannot be bound: {why}"),
     }
 }
 

@@ -37,12 +37,15 @@ impl AttemptLog {
 
     /// Returns the attempts that were retried, with times relative to `began`.
     pub(super) fn retried(&self, began: Instant) -> Vec<RetryEvent> {
-        let told =
-            |(at, outcome, AttemptedEndpoint(node, instance)): &(Instant, Outcome, AttemptedEndpoint)| RetryEvent {
-                after: at.saturating_duration_since(began),
-                reason: outcome.as_str(),
-                endpoint: (node.to_string(), instance.to_string()),
-            };
+        let told = |(at, outcome, AttemptedEndpoint(node, instance)): &(
+            Instant,
+            Outcome,
+            AttemptedEndpoint,
+        )| RetryEvent {
+            after: at.saturating_duration_since(began),
+            reason: outcome.as_str(),
+            endpoint: (node.to_string(), instance.to_string()),
+        };
         self.again.iter().map(told).collect()
     }
 
@@ -61,9 +64,11 @@ impl AttemptLog {
                 _ if !is_first => &mut stages.tries_us,
                 Some(RequestError::Connect(_)) => &mut stages.connect_us,
                 // No response arrived, and nothing else is known to have taken the time.
-                Some(RequestError::Timeout { .. } | RequestError::Broken(_) | RequestError::CallerGone) => {
-                    &mut stages.app_us
-                }
+                Some(
+                    RequestError::Timeout { .. }
+                    | RequestError::Broken(_)
+                    | RequestError::CallerGone,
+                ) => &mut stages.app_us,
                 Some(_) | None => &mut stages.agents_us,
             };
             *lost_to = left;
@@ -85,7 +90,8 @@ mod tests {
     use super::*;
 
     fn log_with_retries(count: usize) -> AttemptLog {
-        let upstream = || Some(AttemptedEndpoint("n1".parse().unwrap(), "orders-1".parse().unwrap()));
+        let upstream =
+            || Some(AttemptedEndpoint("n1".parse().unwrap(), "orders-1".parse().unwrap()));
         let waited = Duration::from_micros(10);
         let mut tries = AttemptLog { upstream: upstream(), waited, ..AttemptLog::default() };
         (0..count).for_each(|_| tries.record_retry(Outcome::Broken));
@@ -95,20 +101,28 @@ mod tests {
     #[test]
     fn stages_add_up_to_total_time() {
         let us = Duration::from_micros;
-        let times =
-            |connect, took, app| Some(AttemptTimings { connect: us(connect), took: us(took), app: us(app) });
+        let times = |connect, took, app| {
+            Some(AttemptTimings { connect: us(connect), took: us(took), app: us(app) })
+        };
         let timeout = RequestError::Timeout { what: "orders".to_owned(), ms: 1 };
         let connect = RequestError::Connect("orders".to_owned());
         for (name, count, times, refusal, want) in [
             ("answered", 0, times(20, 60, 50), None, [10, 0, 20, 20, 50, 0]),
-            ("answered at last", 2, times(20, 60, 50), None, [10, 10, 20, 10, 50, 0]),
-            ("who answers lies", 0, times(20, 60, 5_000), None, [10, 0, 20, 10, 60, 0]),
+            ("answered after retries", 2, times(20, 60, 50), None, [10, 10, 20, 10, 50, 0]),
+            (
+                "reported application time is too long",
+                0,
+                times(20, 60, 5_000),
+                None,
+                [10, 0, 20, 10, 60, 0],
+            ),
             ("clocks differ", 0, times(20, 900, 50), None, [10, 0, 20, 20, 50, 0]),
             ("too late", 0, None, Some(&timeout), [10, 0, 0, 0, 90, 0]),
             ("not reached", 0, None, Some(&connect), [10, 0, 90, 0, 0, 0]),
-            ("nor again", 1, None, Some(&connect), [10, 90, 0, 0, 0, 0]),
+            ("not reached after a retry", 1, None, Some(&connect), [10, 90, 0, 0, 0, 0]),
         ] {
-            let stages = log_with_retries(count).stages(us(100), times, refusal).all().map(|(_, us)| us);
+            let stages =
+                log_with_retries(count).stages(us(100), times, refusal).all().map(|(_, us)| us);
             assert_eq!(stages, want, "{name}");
             assert_eq!(stages.iter().sum::<u64>(), 100, "{name}");
         }

@@ -12,7 +12,7 @@ use mesh_http::message::Fields;
 use mesh_link::{Code, LinkClient, LinkError, LinkStream, Target, TcpOpen};
 use mesh_traffic::low_discrepancy::Draw;
 use mesh_traffic::retry;
-use mesh_traffic::retry::{Outcome, NOT_SENT_ATTEMPTS_MAX};
+use mesh_traffic::retry::{NOT_SENT_ATTEMPTS_MAX, Outcome};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::retry::permit_error;
@@ -23,7 +23,7 @@ use crate::outbound::exchange::FIRST_USES;
 use crate::outbound::send::UNREACHABLE_COOLDOWN;
 use crate::tcp::tunnel::UpstreamStream;
 use crate::telemetry::flags::RequestFlags;
-use crate::upstream::endpoints::{PickParams, InFlight, balance_of};
+use crate::upstream::endpoints::{InFlight, PickParams, balance_of};
 use crate::upstream::pool::LinkKey;
 use crate::upstream::resilience::Permit;
 use crate::worker::Worker;
@@ -123,12 +123,15 @@ pub(super) async fn connect(
 }
 
 /// Acquires a concurrency permit, if policy requires one, and connects.
-async fn connect_with_permit(proxy: &Arc<Worker>, source: &CallerIdentity, way: &TcpRouteDecision) -> Result<EstablishedStream, RequestError> {
+async fn connect_with_permit(
+    proxy: &Arc<Worker>, source: &CallerIdentity, way: &TcpRouteDecision,
+) -> Result<EstablishedStream, RequestError> {
     let Some(policy) = way.backend_resilience().filter(|policy| policy.circuit.is_some()) else {
         return connect_with_retries(proxy, source, way).await;
     };
     let guard = proxy.shared.resilience.get_or_create(&way.service);
-    let entered = Box::pin(guard.acquire(policy, Protocol::Tcp, Instant::now() + way.connect)).await;
+    let entered =
+        Box::pin(guard.acquire(policy, Protocol::Tcp, Instant::now() + way.connect)).await;
     let place = entered.map_err(|why| permit_error(why, &way.service))?;
     let mut connected = connect_with_retries(proxy, source, way).await;
     if let Some(mut place) = place {
@@ -156,10 +159,15 @@ fn outcome_of(refusal: Option<&RequestError>) -> Option<Outcome> {
 /// Returns whether the callee's policy rejected the connection, in which case every other endpoint
 /// would too.
 fn is_policy_rejection(refusal: &RequestError) -> bool {
-    matches!(refusal, RequestError::Denied { .. } | RequestError::Over(_) | RequestError::Limited(_))
+    matches!(
+        refusal,
+        RequestError::Denied { .. } | RequestError::Over(_) | RequestError::Limited(_)
+    )
 }
 
-async fn connect_with_retries(proxy: &Arc<Worker>, source: &CallerIdentity, way: &TcpRouteDecision) -> Result<EstablishedStream, RequestError> {
+async fn connect_with_retries(
+    proxy: &Arc<Worker>, source: &CallerIdentity, way: &TcpRouteDecision,
+) -> Result<EstablishedStream, RequestError> {
     let TcpRouteDecision { snapshot, service, subset, connect, .. } = way;
     let called = way.backend_routes();
     let outside = match called.and_then(|routes| routes.outside.as_deref()) {
@@ -187,8 +195,13 @@ async fn connect_with_retries(proxy: &Arc<Worker>, source: &CallerIdentity, way:
                 budget.earn(Retry::BUDGET_PERCENT);
             }
             let (number, all_refuse) = (number - 1, proxy.all_refusing(&choice));
-            let tried =
-                retry::RetryCandidate { number, outcome, is_whole: true, may_repeat: false, all_refuse };
+            let tried = retry::RetryCandidate {
+                number,
+                outcome,
+                is_whole: true,
+                may_repeat: false,
+                all_refuse,
+            };
             if !retry::retry_cost(policy, tried).is_some_and(|price| budget.pay(price)) {
                 break;
             }
@@ -205,8 +218,8 @@ async fn connect_with_retries(proxy: &Arc<Worker>, source: &CallerIdentity, way:
         if let Some(outcome) = unseen {
             proxy.shared.resilience.metrics.retried(service, outcome);
         }
-        let attempt =
-            outlier.map(|policy| proxy.shared.resilience.get_or_create(service).begin(endpoint, *policy));
+        let attempt = outlier
+            .map(|policy| proxy.shared.resilience.get_or_create(service).begin(endpoint, *policy));
         let flight = proxy.endpoints.begin(service, endpoint);
         let outcome = connect_to(proxy, source, way, endpoint, Instant::now() + *connect).await;
         let seen = outcome_of(outcome.as_ref().err().map(|(refusal, _)| refusal));
@@ -230,7 +243,9 @@ async fn connect_with_retries(proxy: &Arc<Worker>, source: &CallerIdentity, way:
                 if number > 0 {
                     marks.add(RequestFlags::RETRIED);
                 }
-                if outlier.is_some() && proxy.shared.resilience.get_or_create(service).has_ejections() {
+                if outlier.is_some()
+                    && proxy.shared.resilience.get_or_create(service).has_ejections()
+                {
                     marks.add(RequestFlags::EJECTED);
                 }
                 let (place, instead) = (None, None);
@@ -252,7 +267,8 @@ async fn connect_with_retries(proxy: &Arc<Worker>, source: &CallerIdentity, way:
 /// Connects to one endpoint. The error includes the attempt's outcome if another endpoint may be
 /// tried.
 async fn connect_to(
-    proxy: &Arc<Worker>, source: &CallerIdentity, way: &TcpRouteDecision, endpoint: &Endpoint, deadline: Instant,
+    proxy: &Arc<Worker>, source: &CallerIdentity, way: &TcpRouteDecision, endpoint: &Endpoint,
+    deadline: Instant,
 ) -> Result<UpstreamStream, (RequestError, Option<Outcome>)> {
     let TcpRouteDecision { snapshot, service: called, .. } = way;
     let target = Target { instance: endpoint.instance.to_string(), port: 0 };

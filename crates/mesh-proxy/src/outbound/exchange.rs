@@ -9,7 +9,7 @@ use mesh_core::access::HttpRequest;
 use mesh_core::inspect::{Forward, Inspector, path_of};
 use mesh_core::name::{InstanceId, NodeName, ServiceName, SubsetName};
 use mesh_core::resource::{HashKey, Protocol, Resilience, ServiceRoutes, is_forwarding_header};
-use mesh_core::route::{RouteSelection, RouteRequest, find};
+use mesh_core::route::{RouteRequest, RouteSelection, find};
 use mesh_core::snapshot::ProxySnapshot;
 use mesh_http::http1::offered_protocols;
 use mesh_http::message::{Body, Request, Response, name};
@@ -24,14 +24,19 @@ use tokio::time::Instant;
 use super::attempt_log::AttemptLog;
 use super::recorder::OutboundRecorder;
 use super::request_info::RequestInfo;
-use super::retry::{OutboundRequest, RetryableBody, ClientContext};
+use super::retry::{ClientContext, OutboundRequest, RetryableBody};
 use super::route_actions::{ActionOutcome, MatchedRouteActions};
 use super::sticky::SessionAffinity;
 use super::upload_timeout::read_whole;
-use super::{LocalConnection, CallerIdentity, TargetMode, backend_routes, fallback, caller_name, route_resilience, tunnel};
+use super::{
+    CallerIdentity, LocalConnection, TargetMode, backend_routes, caller_name, fallback,
+    route_resilience, tunnel,
+};
 use crate::body::ProxyBody;
 use crate::error::RequestError;
-use crate::http::normalize::{ValidatedTarget, Canonical, validate_request, host_of, protocol_mismatch, check_protocol};
+use crate::http::normalize::{
+    Canonical, ValidatedTarget, check_protocol, host_of, protocol_mismatch, validate_request,
+};
 use crate::http::{grpc, headers, normalize};
 use crate::inbound::normalize_upgrade_for_policy;
 use crate::state::config_store::Options;
@@ -94,13 +99,15 @@ impl NormalizedRequest {
     /// Rewrites or rejects anything that could make the application see something other than what
     /// `routes` matched on.
     fn prepare(
-        &mut self, source: &CallerIdentity, routes: &ServiceRoutes, options: &Options, body: &mut ProxyBody,
+        &mut self, source: &CallerIdentity, routes: &ServiceRoutes, options: &Options,
+        body: &mut ProxyBody,
     ) -> Result<(), RequestError> {
         let inspector = Inspector::new(None, Some(routes), options.of(&routes.service));
         if normalize::needs_spelling_check(&self.head.method, &self.canonical) {
             let headers = self.headers(|| inspector.trusts_proxy(&source.id));
             let request = self.request(source, &headers);
-            if normalize::check_spelling(&inspector, self.target(), &request)? == Forward::Canonical {
+            if normalize::check_spelling(&inspector, self.target(), &request)? == Forward::Canonical
+            {
                 self.head.path = Some(self.canonical.target(self.target()));
             }
         }
@@ -212,7 +219,8 @@ pub(super) async fn serve(
     let trail = RequestInfo::new(TraceContext::extract_or_new(&request.fields, &proxy.ids));
     let (sent, fate) = (request.body.length(), request.body.fate());
     let is_grpc = grpc::is_grpc_request(&request);
-    let mut told = OutboundRecorder { proxy, source, targets, trail, sent, began, is_grpc, is_told: false };
+    let mut told =
+        OutboundRecorder { proxy, source, targets, trail, sent, began, is_grpc, is_told: false };
     let is_shed = !proxy.shared.overload.accepts_requests();
     let outcome = match source {
         Ok(_) if is_shed => Err(RequestError::Shed),
@@ -256,14 +264,19 @@ pub(super) fn reject_request(
     let refusal = RequestError::Rejected(reject.clone());
     proxy.recorder.observe(&RequestRecord {
         refusal: Some(&refusal),
-        ..RequestRecord::new(Side::Outbound, (caller_name(source), "unknown"), refusal.status().as_str())
+        ..RequestRecord::new(
+            Side::Outbound,
+            (caller_name(source), "unknown"),
+            refusal.status().as_str(),
+        )
     });
     refusal.response()
 }
 
 async fn exchange(
-    local: &LocalConnection, source: &CallerIdentity, (mut request, interim): (Request<RecvBody>, &dyn Interim),
-    began: Instant, trail: &mut RequestInfo,
+    local: &LocalConnection, source: &CallerIdentity,
+    (mut request, interim): (Request<RecvBody>, &dyn Interim), began: Instant,
+    trail: &mut RequestInfo,
 ) -> Result<Response<ProxyBody>, RequestError> {
     let LocalConnection { proxy, targets, binding, .. } = local;
     trail.method = Some(request.method.clone());
@@ -288,16 +301,15 @@ async fn exchange(
         None => service_for_host(proxy, &host_of(asked.authority()))?,
     };
     let RequestHead { method, upgrade, fields, .. } = &mut asked.head;
-    *upgrade =
-        offered_protocols(method, version, fields, body.length()).map_err(RequestError::Rejected)?;
+    *upgrade = offered_protocols(method, version, fields, body.length())
+        .map_err(RequestError::Rejected)?;
     headers::from_caller(fields);
     headers::pass_expectation(fields, version, upgrade, interim);
     let bound = binding.mark(fields, &proxy.ids);
     if !upgrade.is_empty() {
-        proxy
-            .shared
-            .config
-            .read_options(|options| normalize_upgrade_for_policy(fields, upgrade, options.of(&service)));
+        proxy.shared.config.read_options(|options| {
+            normalize_upgrade_for_policy(fields, upgrade, options.of(&service))
+        });
     }
     let is_grpc = grpc::is_grpc_content_type(fields);
     let known = proxy.wait_for_routes(&service).await?;
@@ -342,9 +354,13 @@ async fn exchange(
         }
     }
     let on_its_way = (&mut asked.head, body);
-    let client =
-        ClientContext { interim, bound, grpc_timeout: grpc_timeout.map(|timeout| (began, timeout)) };
-    let sent = send_or_fall_back(proxy, source, (&plan, client), on_its_way, (found, tries, instead_of));
+    let client = ClientContext {
+        interim,
+        bound,
+        grpc_timeout: grpc_timeout.map(|timeout| (began, timeout)),
+    };
+    let sent =
+        send_or_fall_back(proxy, source, (&plan, client), on_its_way, (found, tries, instead_of));
     let response = sent.await?;
     Ok(match steer {
         Some(steer) => steer.apply_to_response(response),
@@ -354,7 +370,8 @@ async fn exchange(
 
 /// Sends the request according to `plan`, or uses the fallback that policy specifies.
 async fn send_or_fall_back(
-    proxy: &Arc<Worker>, source: &CallerIdentity, (plan, client): (&RouteDecision, ClientContext<'_>),
+    proxy: &Arc<Worker>, source: &CallerIdentity,
+    (plan, client): (&RouteDecision, ClientContext<'_>),
     (head, body): (&mut RequestHead, ProxyBody),
     (found, tries, instead_of): (
         &mut Option<ServiceName>,
@@ -386,7 +403,8 @@ async fn send_or_fall_back(
         }
         Err(refusal) if fallback::applies_to(&refusal) => {
             // Boxed, so that most requests do not carry this future's state.
-            let other = fallback::fallback_response(&call, &refusal, head, &mut cargo, (found, tries));
+            let other =
+                fallback::fallback_response(&call, &refusal, head, &mut cargo, (found, tries));
             let Some(response) = Box::pin(other).await else { return Err(refusal) };
             *instead_of = Some((plan.service.clone(), refusal));
             response
@@ -409,8 +427,8 @@ pub(super) fn service_for_host(proxy: &Worker, host: &str) -> Result<ServiceName
 /// for it and routes again.
 async fn route_request(
     proxy: &Arc<Worker>, source: &CallerIdentity, service: &ServiceName,
-    (mut snapshot, mut routes): (Arc<ProxySnapshot>, Arc<ServiceRoutes>), asked: &NormalizedRequest,
-    bound: Option<&BoundConnection>,
+    (mut snapshot, mut routes): (Arc<ProxySnapshot>, Arc<ServiceRoutes>),
+    asked: &NormalizedRequest, bound: Option<&BoundConnection>,
 ) -> Result<RouteDecision, RequestError> {
     // Hashing by caller does not affect traffic splits.
     let key = routes.balance.by.key().filter(|key| **key != HashKey::Caller);
@@ -437,7 +455,8 @@ async fn route_request(
 
 fn decide_route(
     proxy: &Worker, source: &CallerIdentity, service: &ServiceName,
-    (snapshot, routes): (Arc<ProxySnapshot>, &Arc<ServiceRoutes>), asked: &NormalizedRequest, draw: u64,
+    (snapshot, routes): (Arc<ProxySnapshot>, &Arc<ServiceRoutes>), asked: &NormalizedRequest,
+    draw: u64,
 ) -> Result<RouteDecision, RequestError> {
     let declared = routes.protocol.unwrap_or_default();
     if !declared.is_http() {
@@ -496,6 +515,9 @@ mod tests {
             fields: [("accept", "*/*"), ("x-real-ip", "10.0.0.1")].into_iter().collect(),
         };
         let want: [(&str, &[u8]); 2] = [("host", b"shop:80"), ("accept", b"*/*")];
-        assert_eq!(NormalizedRequest { head, canonical: Canonical::default() }.headers(|| false), want);
+        assert_eq!(
+            NormalizedRequest { head, canonical: Canonical::default() }.headers(|| false),
+            want
+        );
     }
 }

@@ -34,8 +34,8 @@ pub(super) fn applies_to(refusal: &RequestError) -> bool {
 /// Returns the fallback response for `refusal`, or `None` if policy has none. A fallback service
 /// never falls back itself.
 pub(super) async fn fallback_response(
-    call: &OutboundRequest<'_>, refusal: &RequestError, head: &mut RequestHead, cargo: &mut RetryableBody,
-    (found, tries): (&mut Option<ServiceName>, &mut AttemptLog),
+    call: &OutboundRequest<'_>, refusal: &RequestError, head: &mut RequestHead,
+    cargo: &mut RetryableBody, (found, tries): (&mut Option<ServiceName>, &mut AttemptLog),
 ) -> Option<Result<Response<ProxyBody>, RequestError>> {
     let OutboundRequest { proxy, source, plan, client, .. } = call;
     let is_grpc = grpc::is_grpc_content_type(&head.fields);
@@ -68,8 +68,15 @@ pub(super) async fn fallback_response(
 
 /// Adapts `plan` to the fallback service `other` and its settings.
 fn fallback_decision(
-    plan: &RouteDecision, other: &ServiceName, (snapshot, routes): (Arc<ProxySnapshot>, Arc<ServiceRoutes>),
+    plan: &RouteDecision, other: &ServiceName,
+    (snapshot, routes): (Arc<ProxySnapshot>, Arc<ServiceRoutes>),
 ) -> RouteDecision {
     let connect = Duration::from_millis(routes.connect_timeout_ms);
-    RouteDecision { is_own: true, snapshot, routes, connect, ..plan.with_backend(other.clone(), None) }
+    RouteDecision {
+        is_own: true,
+        snapshot,
+        routes,
+        connect,
+        ..plan.with_backend(other.clone(), None)
+    }
 }

@@ -19,7 +19,8 @@ use crate::worker::Worker;
 /// Returns a `Fault` error if the request is aborted, or a `Timeout` error if the delay uses up the
 /// timeout.
 pub(super) async fn inject_fault(
-    proxy: &Worker, source: &CallerIdentity, dst: &str, fault: &Fault, timeout: Duration, marks: &mut RequestFlags,
+    proxy: &Worker, source: &CallerIdentity, dst: &str, fault: &Fault, timeout: Duration,
+    marks: &mut RequestFlags,
 ) -> Result<(Duration, Option<Bandwidth>), RequestError> {
     let mut befalls = |mark| {
         marks.add(mark);

@@ -14,7 +14,7 @@ use tokio::time::{Instant, timeout};
 
 use super::CallerIdentity;
 use super::exchange::RouteDecision;
-use super::retry::{OutboundRequest, ClientContext, permit_error};
+use super::retry::{ClientContext, OutboundRequest, permit_error};
 use super::send::AttemptDeadline;
 use crate::body::ProxyBody;
 use crate::body::tee::{MirrorChunk, MirrorTee};
@@ -56,8 +56,8 @@ struct MirrorTask {
 /// Returns the body to use for the original request, and a handle that releases the copy when
 /// dropped.
 pub(super) fn start_mirror(
-    proxy: &Arc<Worker>, source: &CallerIdentity, (called, plan): (&ServiceName, &RouteDecision), mirror: &Mirror,
-    head: &RequestHead, body: ProxyBody,
+    proxy: &Arc<Worker>, source: &CallerIdentity, (called, plan): (&ServiceName, &RouteDecision),
+    mirror: &Mirror, head: &RequestHead, body: ProxyBody,
 ) -> (ProxyBody, Option<MirrorHold>) {
     let service = mirror.service.as_ref().unwrap_or(called);
     let Some(place) = proxy.route_state.try_acquire_mirror() else {
@@ -100,7 +100,7 @@ impl MirrorTask {
             Some(body) => match self.send(body).await {
                 Ok(()) => "answered",
                 Err(refusal) => {
-                    tracing::debug!(service = %self.plan.service, why = %refusal, "copy failed");
+                    tracing::debug!(service = %self.plan.service, why = %refusal, "mirrored request failed");
                     "failed"
                 }
             },

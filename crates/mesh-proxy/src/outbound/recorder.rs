@@ -80,11 +80,13 @@ impl OutboundRecorder<'_> {
             ..RequestRecord::new(Side::Outbound, (caller_name(source), dst), code.as_str())
         };
         proxy.recorder.observe_with_flags(&record, trail.marks);
-        let ending =
-            ending.map(|ending| ending.with_deferred_record(DeferredRecord::new(&proxy.recorder, &record, trail.marks)));
-        proxy
-            .recorder
-            .record_exemplar(&record, trail.span.map_or(trail.trace, |span| trail.trace.child_of(span)));
+        let ending = ending.map(|ending| {
+            ending.with_deferred_record(DeferredRecord::new(&proxy.recorder, &record, trail.marks))
+        });
+        proxy.recorder.record_exemplar(
+            &record,
+            trail.span.map_or(trail.trace, |span| trail.trace.child_of(span)),
+        );
         let times = (began, record.took);
         let followed = source
             .as_ref()
@@ -116,11 +118,16 @@ fn flow_of<'a>(
     let (service, status, refusal) = match (outcome, &trail.instead_of) {
         (_, Some((service, refusal))) => (Some(service), refusal.status(), Some(refusal)),
         // The callee's agent rejected a CONNECT tunnel, and has counted it.
-        (Err(RequestError::Denied { .. } | RequestError::Over(_) | RequestError::Limited(_)), None) => {
+        (
+            Err(RequestError::Denied { .. } | RequestError::Over(_) | RequestError::Limited(_)),
+            None,
+        ) => {
             return None;
         }
         (Err(refusal), None) => (service, refusal.status(), Some(refusal)),
-        (Ok(answer), None) if trail.marks.has(RequestFlags::ANSWERED) => (service, answer.status, None),
+        (Ok(answer), None) if trail.marks.has(RequestFlags::ANSWERED) => {
+            (service, answer.status, None)
+        }
         (Ok(_), None) => return None,
     };
     let dst = service.map_or("unknown", ServiceName::as_str);

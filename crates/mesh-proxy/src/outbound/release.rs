@@ -20,12 +20,19 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Tells every endpoint pinned to `bound`, a connection of `source`, to close its dedicated
 /// application connections.
-pub(super) async fn notify_endpoints(proxy: Arc<Worker>, source: CallerIdentity, bound: BoundConnection) {
+pub(super) async fn notify_endpoints(
+    proxy: Arc<Worker>, source: CallerIdentity, bound: BoundConnection,
+) {
     let (owner, host) = (bound.id, proxy.load().host.clone());
     for (service, endpoint) in bound.into_pinned() {
         let target = Target { instance: endpoint.instance.to_string(), ..Target::default() };
         if endpoint.node == host.node {
-            proxy.release_bound_connections(&source.id.to_string().into(), owner, &service, &target);
+            proxy.release_bound_connections(
+                &source.id.to_string().into(),
+                owner,
+                &service,
+                &target,
+            );
             continue;
         }
         let mut fields = Fields::new();
@@ -43,7 +50,7 @@ pub(super) async fn notify_endpoints(proxy: Arc<Worker>, source: CallerIdentity,
             answer.await.ok()
         };
         if !matches!(timeout(TIMEOUT, telling).await, Ok(Some(_))) {
-            tracing::debug!(%service, "an endpoint was not told that a client connection closed");
+            tracing::debug!(%service, "cannot notify an endpoint that a client connection closed");
         }
     }
 }

@@ -6,18 +6,18 @@ use std::time::Duration;
 use http::Method;
 use mesh_core::name::ServiceName;
 use mesh_http::message::Response;
-use mesh_telemetry::trace::{TraceContext, SpanId};
+use mesh_telemetry::trace::{SpanId, TraceContext};
 use tokio::time::Instant;
 
 use super::attempt_log::AttemptLog;
-use super::exchange::{NormalizedRequest, AttemptedEndpoint};
+use super::exchange::{AttemptedEndpoint, NormalizedRequest};
 use super::route_actions::MatchedRouteActions;
 use crate::body::{ProxyBody, body_may_take_long};
 use crate::error::RequestError;
 use crate::http::grpc;
 use crate::telemetry::flags::RequestFlags;
 use crate::telemetry::metrics::Side;
-use crate::telemetry::response_tracker::{ResponseTracker, HopInfo, RouteRef};
+use crate::telemetry::response_tracker::{HopInfo, ResponseTracker, RouteRef};
 use crate::worker::Worker;
 
 /// The facts about an outbound request that logs and traces need.

@@ -8,7 +8,7 @@ use futures_util::StreamExt;
 use futures_util::future::Either;
 use futures_util::stream::FuturesUnordered;
 use mesh_core::name::ServiceName;
-use mesh_core::resource::{Endpoint, Hedge, ExternalService, Resilience, Retry, ServiceEndpoints};
+use mesh_core::resource::{Endpoint, ExternalService, Hedge, Resilience, Retry, ServiceEndpoints};
 use mesh_http::message::{Body, Response};
 use mesh_http::{Interim, NoInterim};
 use mesh_link::RequestHead;
@@ -18,17 +18,17 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::CallerIdentity;
 use super::attempt_log::AttemptLog;
-use super::exchange::{RouteDecision, AttemptedEndpoint};
-use super::send::{FailedAttempt, AttemptDeadline, outcome_of};
+use super::exchange::{AttemptedEndpoint, RouteDecision};
+use super::send::{AttemptDeadline, FailedAttempt, outcome_of};
 use crate::body::{ProxyBody, Replay};
 use crate::error::RequestError;
 use crate::http::grpc::Pushback;
 use crate::http::{grpc, headers};
-use crate::tcp::{StreamTimeouts, ActivityCounter};
+use crate::tcp::{ActivityCounter, StreamTimeouts};
 use crate::telemetry::flags::RequestFlags;
 use crate::upstream::binding::BoundConnection;
 use crate::upstream::endpoints::PickParams;
-use crate::upstream::resilience::{OutlierAttempt, ServiceResilience, AcquireError, Permit};
+use crate::upstream::resilience::{AcquireError, OutlierAttempt, Permit, ServiceResilience};
 use crate::worker::Worker;
 
 /// Maximum bytes of a request that are buffered while searching for a reachable address.
@@ -101,7 +101,9 @@ impl RetryableBody {
 
     /// Returns whether the complete body can still be sent.
     pub(super) fn is_sendable(&self) -> bool {
-        self.whole.is_some() || self.is_empty || self.kept.as_ref().is_some_and(Replay::is_replayable)
+        self.whole.is_some()
+            || self.is_empty
+            || self.kept.as_ref().is_some_and(Replay::is_replayable)
     }
 
     /// Buffers up to `max` bytes of a body that has not been sent yet, unless policy has already
@@ -136,15 +138,16 @@ type AttemptResult<'e> = (&'e Endpoint, Result<Response<ProxyBody>, FailedAttemp
 
 impl<'a> OutboundRequest<'a> {
     pub(super) fn new(
-        proxy: &'a Arc<Worker>, source: &'a CallerIdentity, plan: &'a RouteDecision, key: Option<u64>,
-        client: ClientContext<'a>,
+        proxy: &'a Arc<Worker>, source: &'a CallerIdentity, plan: &'a RouteDecision,
+        key: Option<u64>, client: ClientContext<'a>,
     ) -> Self {
         let policy = plan.resilience();
         let guards = policy.retry.is_some() || policy.hedge.is_some();
         let watches = plan.backend_resilience().is_some_and(|service| {
             service.circuit.is_some() || service.outlier.is_some() || service.adaptive
         });
-        let guard = (guards || watches).then(|| proxy.shared.resilience.get_or_create(&plan.service));
+        let guard =
+            (guards || watches).then(|| proxy.shared.resilience.get_or_create(&plan.service));
         let deadline = Instant::now() + plan.timeout;
         Self { proxy, source, plan, key, client, guard, deadline }
     }
@@ -197,7 +200,10 @@ impl<'a> OutboundRequest<'a> {
         let (Some(guard), Some(policy)) = (&self.guard, self.plan.backend_resilience()) else {
             return Ok(None);
         };
-        guard.try_acquire(policy, self.plan.backend_routes().and_then(|of| of.protocol).unwrap_or_default())
+        guard.try_acquire(
+            policy,
+            self.plan.backend_routes().and_then(|of| of.protocol).unwrap_or_default(),
+        )
     }
 
     /// Returns the idle timeout and maximum duration that apply once the response has started.
@@ -229,7 +235,8 @@ impl<'a> OutboundRequest<'a> {
             Some(at) => Some(Box::pin(self.resolve_external_endpoints(at, cargo)).await?),
             None => None,
         };
-        let choice = PickParams::for_service(snapshot, (service, called), subset.as_ref(), self.key);
+        let choice =
+            PickParams::for_service(snapshot, (service, called), subset.as_ref(), self.key);
         let choice = &choice.ok_or_else(none)?.with_external(outside.as_ref());
         // Even without a retry policy, a request that never reached the application is retried.
         // Buffer its body if another endpoint could take it.
@@ -267,7 +274,8 @@ impl<'a> OutboundRequest<'a> {
                     tried.push(endpoint);
                     let first = tried.len();
                     let sending = self.send_hedge(head.clone(), endpoint, body, limit);
-                    let hedged = self.send_with_hedging(hedge, (head, cargo), sending, choice, &mut tried);
+                    let hedged =
+                        self.send_with_hedging(hedge, (head, cargo), sending, choice, &mut tried);
                     let sent = Box::pin(hedged).await;
                     if tried.len() > first {
                         tries.marks.add(RequestFlags::HEDGED);
@@ -279,10 +287,12 @@ impl<'a> OutboundRequest<'a> {
                     (endpoint, self.send_to(endpoint, head, body, limit).await)
                 }
             };
-            tries.upstream = Some(AttemptedEndpoint(endpoint.node.clone(), endpoint.instance.clone()));
+            tries.upstream =
+                Some(AttemptedEndpoint(endpoint.node.clone(), endpoint.instance.clone()));
             let pushback = sent.as_ref().ok().and_then(|response| grpc::pushback(&response.fields));
             let (outcome, wait) = match sent {
-                Ok(response) => match self.retryable_outcome(&response, choice, (&tried, endpoint)) {
+                Ok(response) => match self.retryable_outcome(&response, choice, (&tried, endpoint))
+                {
                     Some(fault) => {
                         let wait = headers::retry_after(&response);
                         bad = Some(response);
@@ -305,8 +315,9 @@ impl<'a> OutboundRequest<'a> {
                 None => None,
             };
             let others = (choice, tried.as_slice(), wait);
-            let again =
-                |why| Some((why, self.next_backoff(why, number, (head, cargo), others, asked_pause)?));
+            let again = |why| {
+                Some((why, self.next_backoff(why, number, (head, cargo), others, asked_pause)?))
+            };
             let Some((outcome, pause)) = outcome.and_then(again) else { break };
             self.proxy.shared.resilience.metrics.retried(service, outcome);
             tries.record_retry(outcome);
@@ -342,7 +353,7 @@ impl<'a> OutboundRequest<'a> {
         let finding = self.proxy.resolve_external(snapshot, service, outside);
         timeout_at(self.deadline, finding).await.unwrap_or_else(|_| {
             let ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
-            Err(RequestError::Timeout { what: format!("the name of {service}"), ms })
+            Err(RequestError::Timeout { what: format!("the DNS resolver for {service}"), ms })
         })
     }
 
@@ -362,7 +373,9 @@ impl<'a> OutboundRequest<'a> {
 
     /// Applies the idle timeout and maximum duration to the response body, using the activity
     /// counter `moved`.
-    fn apply_body_timeouts(&self, response: Response<ProxyBody>, moved: Option<ActivityCounter>) -> Response<ProxyBody> {
+    fn apply_body_timeouts(
+        &self, response: Response<ProxyBody>, moved: Option<ActivityCounter>,
+    ) -> Response<ProxyBody> {
         match moved.filter(|_| self.plan.resilience().is_bounded()) {
             Some(moved) => response.map(|body| body.with_timeouts(moved, self.stream_timeouts())),
             None => response,
@@ -371,7 +384,9 @@ impl<'a> OutboundRequest<'a> {
 
     /// Picks an endpoint that is not in `tried`. With a retry policy, reuses a tried one if no
     /// other is left.
-    fn pick<'e>(&self, choice: &PickParams<'e>, tried: &mut Vec<&'e Endpoint>) -> Option<&'e Endpoint> {
+    fn pick<'e>(
+        &self, choice: &PickParams<'e>, tried: &mut Vec<&'e Endpoint>,
+    ) -> Option<&'e Endpoint> {
         if let Some(pinned) =
             self.client.bound.filter(|_| tried.is_empty()).and_then(|bound| bound.endpoint(choice))
         {
@@ -458,7 +473,8 @@ impl<'a> OutboundRequest<'a> {
     /// are cancelled.
     async fn send_with_hedging<'e>(
         &self, hedge: Hedge, (head, cargo): (&RequestHead, &RetryableBody),
-        first: impl Future<Output = AttemptResult<'e>>, choice: &PickParams<'e>, tried: &mut Vec<&'e Endpoint>,
+        first: impl Future<Output = AttemptResult<'e>>, choice: &PickParams<'e>,
+        tried: &mut Vec<&'e Endpoint>,
     ) -> AttemptResult<'e> {
         let (mut under_way, mut places) = (FuturesUnordered::new(), Vec::new());
         under_way.push(Either::Left(first));
@@ -500,7 +516,8 @@ impl<'a> OutboundRequest<'a> {
 
     /// Sends one of several concurrent attempts of the same request.
     async fn send_hedge<'e>(
-        &self, mut head: RequestHead, endpoint: &'e Endpoint, body: ProxyBody, limit: AttemptDeadline,
+        &self, mut head: RequestHead, endpoint: &'e Endpoint, body: ProxyBody,
+        limit: AttemptDeadline,
     ) -> AttemptResult<'e> {
         endpoint.instance.as_str().clone_into(&mut head.target.instance);
         (endpoint, self.send_to(endpoint, &head, body, limit).await)

@@ -10,8 +10,8 @@ use mesh_core::access::HttpRequest;
 use mesh_core::inspect::{path_of, visible_path};
 use mesh_core::path::{self, Escapes};
 use mesh_core::resource::{
-    Bandwidth, CompiledRoute, Cors, FieldChanges, DirectResponse, Respond, Rewrite, ServiceRoutes,
-    RouteActions, preflight,
+    Bandwidth, CompiledRoute, Cors, DirectResponse, FieldChanges, Respond, Rewrite, RouteActions,
+    ServiceRoutes, preflight,
 };
 use mesh_core::route::RouteSelection;
 use mesh_http::message::{FieldError, Fields, Response, Target, name};
@@ -102,18 +102,22 @@ impl MatchedRouteActions {
         let RouteActions { answer, rewrite, headers, mirror, cors: _, fault: _ } = &route.steering;
         if let Some(answer) = answer {
             marks.add(RequestFlags::ANSWERED);
-            return Ok(ActionOutcome::Answered(self.apply_to_response(local_response(answer, asked)?)));
+            return Ok(ActionOutcome::Answered(
+                self.apply_to_response(local_response(answer, asked)?),
+            ));
         }
         if let Some(rewrite) = rewrite {
             marks.add(RequestFlags::REWRITTEN);
             apply_rewrite(rewrite, route, asked)?;
         }
-        apply_header_changes(&mut asked.head.fields, &headers.request).map_err(|why| route_action_error(&why))?;
+        apply_header_changes(&mut asked.head.fields, &headers.request)
+            .map_err(|why| route_action_error(&why))?;
         let mirror = mirror.as_ref().filter(|_| asked.head.upgrade.is_empty());
         let draw = || proxy.route_state.draw(Draw::Mirror);
         if let Some(mirror) = mirror.filter(|mirror| mirror.percent.takes(draw())) {
             marks.add(RequestFlags::MIRRORED);
-            let copied = mirror::start_mirror(proxy, source, (called, plan), mirror, &asked.head, body);
+            let copied =
+                mirror::start_mirror(proxy, source, (called, plan), mirror, &asked.head, body);
             (body, self.under_way) = copied;
         }
         Ok(ActionOutcome::Goes(body))
@@ -131,13 +135,17 @@ impl MatchedRouteActions {
     }
 
     /// Applies the actions that affect the response.
-    pub(super) fn apply_to_response(&self, mut response: Response<ProxyBody>) -> Response<ProxyBody> {
+    pub(super) fn apply_to_response(
+        &self, mut response: Response<ProxyBody>,
+    ) -> Response<ProxyBody> {
         if let Some(held) = self.held {
             response = response.map(|body| body.with_bandwidth_limit(held));
         }
         if let Some(route) = self.route() {
-            if let Err(error) = apply_header_changes(&mut response.fields, &route.steering.headers.response) {
-                tracing::debug!(%error, "header of an answer was not changed as policy says");
+            if let Err(error) =
+                apply_header_changes(&mut response.fields, &route.steering.headers.response)
+            {
+                tracing::debug!(%error, "cannot apply the route's header changes to the response");
             }
             self.set_cors_headers(&mut response.fields, false);
         }
@@ -155,23 +163,26 @@ impl MatchedRouteActions {
         fields.retain(|name, _| !name.starts_with(b"access-control-"));
         for (name, value) in cors.fields(self.origin.as_deref(), preflight) {
             if let Err(error) = fields.append(name.as_bytes(), value.as_bytes()) {
-                tracing::debug!(%error, name, "answer does not speak of its origin");
+                tracing::debug!(%error, name, "cannot add a CORS header to the response");
             }
         }
     }
 }
 
 fn route_action_error(why: &dyn std::fmt::Display) -> RequestError {
-    RequestError::BadRequest(format!("what its route makes of it: {why}"))
+    RequestError::BadRequest(format!("the route's changes make the request invalid: {why}"))
 }
 
-fn apply_rewrite(rewrite: &Rewrite, route: &CompiledRoute, asked: &mut NormalizedRequest) -> Result<(), RequestError> {
-    let path = rewrite.path(&route.matches.path, asked.path()).map_err(|why| route_action_error(&why))?;
+fn apply_rewrite(
+    rewrite: &Rewrite, route: &CompiledRoute, asked: &mut NormalizedRequest,
+) -> Result<(), RequestError> {
+    let path =
+        rewrite.path(&route.matches.path, asked.path()).map_err(|why| route_action_error(&why))?;
     if let Some(path) = path.filter(|_| asked.target() != "*") {
         // The unchanged part of the path keeps its spelling, if that does not change the result.
         let spliced = rewrite.splice(&route.matches.path, path_of(asked.target()));
-        let target =
-            spliced.filter(|spliced| visible_path(spliced) == path).unwrap_or(path) + asked.query_suffix();
+        let target = spliced.filter(|spliced| visible_path(spliced) == path).unwrap_or(path)
+            + asked.query_suffix();
         asked.canonical.set_target(&target);
         asked.head.path = Some(target);
     }
@@ -198,7 +209,9 @@ pub fn fuzz_change(fields: &mut Fields, changes: &FieldChanges) -> bool {
 }
 
 /// Builds a route's redirect or direct response.
-fn local_response(answer: &DirectResponse, asked: &NormalizedRequest) -> Result<Response<ProxyBody>, RequestError> {
+fn local_response(
+    answer: &DirectResponse, asked: &NormalizedRequest,
+) -> Result<Response<ProxyBody>, RequestError> {
     match answer {
         DirectResponse::Redirect(redirect) => {
             let mut response = Response::new(status(redirect.status)?, ProxyBody::empty());

@@ -17,13 +17,15 @@ use tokio::time::Instant;
 use super::downgrade;
 use super::exchange::RouteDecision;
 use super::retry::OutboundRequest;
-use super::upload_timeout::{ContinueObserver, TimeoutCause, PAUSED_TOO_LONG, Upload, within_deadline};
+use super::upload_timeout::{
+    ContinueObserver, PAUSED_TOO_LONG, TimeoutCause, Upload, within_deadline,
+};
 use crate::body::ProxyBody;
 use crate::error::{ERROR_HEADER, RequestError};
 use crate::http::{grpc, headers};
 use crate::inbound;
-use crate::inbound::{InboundResponse, InboundContext};
-use crate::tcp::tunnel::{UpstreamStream, UpgradedStream};
+use crate::inbound::{InboundContext, InboundResponse};
+use crate::tcp::tunnel::{UpgradedStream, UpstreamStream};
 use crate::upstream::endpoints::InFlight;
 use crate::upstream::pool::LinkKey;
 
@@ -120,7 +122,11 @@ impl OutboundRequest<'_> {
         };
         let sent = sent.unwrap_or_else(|late| {
             if late == TimeoutCause::Client {
-                return Err(FailedAttempt::new(RequestError::Rejected(PAUSED_TOO_LONG), None, None));
+                return Err(FailedAttempt::new(
+                    RequestError::Rejected(PAUSED_TOO_LONG),
+                    None,
+                    None,
+                ));
             }
             let ms = u64::try_from(limit.allowed.as_millis()).unwrap_or(u64::MAX);
             let refusal = RequestError::Timeout { what: self.plan.service.to_string(), ms };
@@ -193,15 +199,20 @@ impl OutboundRequest<'_> {
         let end = body.is_end();
         // A request that `handle_inbound` rejects never reached the application. It can be retried
         // if it has no body.
-        let keep =
-            |refusal| FailedAttempt::new(refusal, Some(Outcome::Unseen), end.then(ProxyBody::empty));
+        let keep = |refusal| {
+            FailedAttempt::new(refusal, Some(Outcome::Unseen), end.then(ProxyBody::empty))
+        };
         let RouteDecision { snapshot, service, .. } = self.plan;
-        let peer = self.proxy.check_local_certificates(self.source, service, snapshot).map_err(keep)?;
+        let peer =
+            self.proxy.check_local_certificates(self.source, service, snapshot).map_err(keep)?;
         // Cloned, because another attempt may need the head again.
         let path = message::Target::path(head.path.clone().unwrap_or_default());
         let mut request = Request::new(head.method.clone(), path, body);
         request.fields = head.fields.clone();
-        let canonical = inbound::validate_link_request(&mut request, head.authority.as_deref().unwrap_or_default());
+        let canonical = inbound::validate_link_request(
+            &mut request,
+            head.authority.as_deref().unwrap_or_default(),
+        );
         let canonical = canonical.map_err(|refusal| FailedAttempt::new(refusal, None, None))?;
         let (target, upgrade, interim) = (&head.target, &*head.upgrade, &headers::FromApp(interim));
         let arrival = InboundContext { peer: &peer, service, target, upgrade, interim, link: None };
@@ -243,7 +254,8 @@ impl OutboundRequest<'_> {
         &self, key: &LinkKey, (head, interim): (&RequestHead, &dyn Interim), mut body: ProxyBody,
         flight: &InFlight,
     ) -> Result<Response<ProxyBody>, FailedAttempt> {
-        let link = match self.proxy.links.get_link(key, &self.source.svid, self.plan.connect).await {
+        let link = match self.proxy.links.get_link(key, &self.source.svid, self.plan.connect).await
+        {
             Ok((link, waited)) => {
                 if waited {
                     flight.link_ready();
@@ -270,8 +282,10 @@ impl OutboundRequest<'_> {
             // Boxed, because it is only needed for the first requests on a link and for older
             // agents.
             let adapting = Box::pin(downgrade::adapt(&link, head, interim));
-            adapted =
-                adapting.await.map_err(|refusal| FailedAttempt::new(refusal, None, None))?.map(Box::new);
+            adapted = adapting
+                .await
+                .map_err(|refusal| FailedAttempt::new(refusal, None, None))?
+                .map(Box::new);
         }
         let head = adapted.as_deref().unwrap_or(head);
         let (end, offers_upgrade) = (body.is_end(), !head.upgrade.is_empty());
@@ -294,7 +308,7 @@ impl OutboundRequest<'_> {
             // stream.
             let mut sending = Box::pin(async move {
                 if let Err(error) = sink.send_body(body).await {
-                    tracing::debug!(%error, "request was not sent to its end");
+                    tracing::debug!(%error, "request was not sent completely");
                 }
             });
             // Most bodies have already arrived and need no task of their own.
@@ -332,7 +346,7 @@ impl OutboundRequest<'_> {
             }
             (_, sink) => {
                 if let Some(Err(error)) = sink.map(BodySink::finish) {
-                    tracing::debug!(%error, "stream ended with its answer");
+                    tracing::debug!(%error, "stream ended with its response");
                 }
                 if bodiless { ProxyBody::empty() } else { ProxyBody::from_link(body, &head.fields) }
             }
@@ -343,14 +357,20 @@ impl OutboundRequest<'_> {
     fn upgraded_body(&self, carried: UpstreamStream) -> ProxyBody {
         let lasting = self.stream_timeouts();
         let service = self.plan.service.clone();
-        ProxyBody::switched(UpgradedStream { carried, service, lasting, bandwidth: None, place: None })
+        ProxyBody::switched(UpgradedStream {
+            carried,
+            service,
+            lasting,
+            bandwidth: None,
+            place: None,
+        })
     }
 
     fn link_error(&self, why: &LinkError) -> RequestError {
-        tracing::debug!(service = %self.plan.service, %why, "call failed on the link");
+        tracing::debug!(service = %self.plan.service, %why, "request failed on the link");
         if let LinkError::HeadTooLarge { .. } | LinkError::TooManyHeaders { .. } = why {
             RequestError::Rejected(Reject::too_large(
-                "headers are larger than the agent of the called service takes",
+                "headers are larger than the agent of the called service accepts",
             ))
         } else if why.unprocessed() {
             RequestError::Connect(self.plan.service.to_string())

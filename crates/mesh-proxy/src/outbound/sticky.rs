@@ -58,7 +58,7 @@ impl SessionAffinity {
         if let Some(cookie) = &self.cookie
             && let Err(error) = answer.append(SET_COOKIE, cookie.as_bytes())
         {
-            tracing::debug!(%error, "no place for a session's cookie");
+            tracing::debug!(%error, "cannot add the session affinity cookie to the response");
         }
     }
 }

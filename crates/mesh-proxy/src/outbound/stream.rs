@@ -14,11 +14,11 @@ use super::connect::{self, EstablishedStream};
 use super::fault::inject_connection_fault;
 use super::{CallerIdentity, caller_name};
 use crate::connection::close_signal::CloseSignal;
-use crate::connection::peer::{Peer, VerifiedPeer, PeerTransport, short_name};
+use crate::connection::peer::{Peer, PeerTransport, VerifiedPeer, short_name};
 use crate::error::RequestError;
 use crate::tcp;
 use crate::tcp::throttle::ThrottledIo;
-pub(crate) use crate::tcp::tunnel::{UpstreamStream, UpgradedStream};
+pub(crate) use crate::tcp::tunnel::{UpgradedStream, UpstreamStream};
 use crate::tcp::{RelayedBytes, StreamEnd, StreamTimeouts};
 use crate::telemetry::flags::RequestFlags;
 use crate::telemetry::flow::Flow;
@@ -51,8 +51,8 @@ pub(super) async fn relay_upgraded(
 /// Serves one TCP connection to `service`, or closes it if it is rejected.
 pub(super) async fn serve(
     proxy: &Arc<Worker>, caller: TcpStream, source: Result<CallerIdentity, RequestError>,
-    mut service: ServiceName, routes: Result<(Arc<ProxySnapshot>, Arc<ServiceRoutes>), RequestError>,
-    close: &CloseSignal,
+    mut service: ServiceName,
+    routes: Result<(Arc<ProxySnapshot>, Arc<ServiceRoutes>), RequestError>, close: &CloseSignal,
 ) {
     let began = Instant::now();
     let src = caller_name(&source).to_owned();
@@ -78,7 +78,7 @@ pub(super) async fn serve(
             marks.add(connected.marks);
             service = instead.unwrap_or(service);
             let _open = proxy.recorder.count_open_stream(Side::Outbound, &src, service.as_str());
-            tracing::debug!(dst = %service, endpoint, "connection carried");
+            tracing::debug!(dst = %service, endpoint, "relaying connection");
             let (ended, copied) = match bandwidth {
                 None => relay(proxy, caller, carried, (lasting, close)).await,
                 Some(rate) => {
@@ -105,7 +105,8 @@ pub(super) async fn serve(
 }
 
 fn relay<T: Transport>(
-    proxy: &Arc<Worker>, caller: T, carried: UpstreamStream, (lasting, close): (StreamTimeouts, &CloseSignal),
+    proxy: &Arc<Worker>, caller: T, carried: UpstreamStream,
+    (lasting, close): (StreamTimeouts, &CloseSignal),
 ) -> impl Future<Output = (&'static str, Option<RelayedBytes>)> {
     // This is not an `async fn`, because that would store its arguments twice.
     let (mut caller, moved) = tcp::counted(caller);
@@ -133,7 +134,9 @@ fn relay<T: Transport>(
 impl Worker {
     /// Checks that the caller's certificate has not expired, is not revoked, and is still the one
     /// of its service.
-    pub(super) fn check_caller_certificate(&self, source: &CallerIdentity) -> Result<(), RequestError> {
+    pub(super) fn check_caller_certificate(
+        &self, source: &CallerIdentity,
+    ) -> Result<(), RequestError> {
         self.check_identity_held(source)?;
         let svid = source.svid.current();
         let revoked =
@@ -207,8 +210,10 @@ mod tests {
         // This is what each hop holds for an idle connection. It must include no buffer and no
         // per-request state.
         type Far = (Box<UpgradedStream>, Option<InFlight>);
-        let there = size_of_five::<&Arc<Worker>, Caller, Far, String, &CloseSignal, _>(relay_upgraded);
-        let here = size::<&Arc<Worker>, tcp::tunnel::AppStream, &mut LinkStream, _>(Worker::relay_inbound);
+        let there =
+            size_of_five::<&Arc<Worker>, Caller, Far, String, &CloseSignal, _>(relay_upgraded);
+        let here =
+            size::<&Arc<Worker>, tcp::tunnel::AppStream, &mut LinkStream, _>(Worker::relay_inbound);
         println!("measured: {there} bytes at the caller's agent, {here} at the callee's");
         assert!(there <= 2 << 10, "at the caller's agent it takes {there} bytes");
         assert!(here <= 2 << 10, "at the callee's agent it takes {here} bytes");

@@ -27,14 +27,14 @@ use crate::worker::Worker;
 /// Connects to the service that `request` names, and stores that service in `found` once it is
 /// known.
 pub(super) async fn open(
-    proxy: &Arc<Worker>, source: &CallerIdentity, targets: &TargetMode, request: &Request<RecvBody>,
-    (found, marks): (&mut Option<ServiceName>, &mut RequestFlags),
+    proxy: &Arc<Worker>, source: &CallerIdentity, targets: &TargetMode,
+    request: &Request<RecvBody>, (found, marks): (&mut Option<ServiceName>, &mut RequestFlags),
 ) -> Result<Response<ProxyBody>, RequestError> {
     let host = normalize::connect_target_host(request)?;
     let service = match targets {
         TargetMode::ByHost => service_for_host(proxy, &host)?,
         TargetMode::One(_) => {
-            let why = "CONNECT is served by the listener that routes by Host alone";
+            let why = "CONNECT is only supported on the listener that routes by Host";
             return Err(RequestError::BadRequest(why.to_owned()));
         }
     };

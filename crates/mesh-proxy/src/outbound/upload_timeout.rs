@@ -64,7 +64,8 @@ pub(super) async fn within_deadline<T>(
         if let Ok(sent) = timeout_at(look.map_or(by, |look| look.min(by)), sending.as_mut()).await {
             return Ok(sent);
         }
-        let Upload { moved, idle, expects_continue } = upload.as_ref().ok_or(TimeoutCause::Endpoint)?;
+        let Upload { moved, idle, expects_continue } =
+            upload.as_ref().ok_or(TimeoutCause::Endpoint)?;
         let (now, count) = (Instant::now(), moved.get());
         let has_moved = std::mem::replace(&mut before, count) != count;
         let paused_since =
@@ -83,7 +84,9 @@ pub(super) async fn within_deadline<T>(
 }
 
 /// Reads the whole, short body of an upgrade request. The client may pause for up to `idle`.
-pub(super) async fn read_whole(mut body: ProxyBody, idle: Duration) -> Result<ProxyBody, RequestError> {
+pub(super) async fn read_whole(
+    mut body: ProxyBody, idle: Duration,
+) -> Result<ProxyBody, RequestError> {
     let mut whole = Vec::new();
     loop {
         let next = timeout(idle, poll_fn(|cx| body.poll_part(cx))).await;
@@ -143,7 +146,12 @@ mod tests {
             let upload = Upload { moved, idle: Duration::from_secs(idle), expects_continue };
             let never = std::pin::pin!(std::future::pending::<()>());
             assert_eq!(
-                within_deadline(never, AttemptDeadline::new(began + allowed, allowed), Some(upload)).await,
+                within_deadline(
+                    never,
+                    AttemptDeadline::new(began + allowed, allowed),
+                    Some(upload)
+                )
+                .await,
                 Err(late)
             );
             assert!(seconds.contains(&began.elapsed().as_secs()), "{idle}: {:?}", began.elapsed());
@@ -152,11 +160,15 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn response_timeout_starts_after_upload() {
-        assert_eq!(simulate_request(3, true, 5).await, (8, true), "within its time at all");
-        assert_eq!(simulate_request(60, true, 5).await, (65, true), "while it moves");
-        assert_eq!(simulate_request(60, true, 11).await, (70, false), "but not for ever after");
-        assert_eq!(simulate_request(0, false, 0).await, (10, false), "nothing moves");
+        assert_eq!(simulate_request(3, true, 5).await, (8, true), "within the original timeout");
+        assert_eq!(simulate_request(60, true, 5).await, (65, true), "the upload makes progress");
+        assert_eq!(
+            simulate_request(60, true, 11).await,
+            (70, false),
+            "the timeout applies after the upload"
+        );
+        assert_eq!(simulate_request(0, false, 0).await, (10, false), "no progress");
         let (ended, in_time) = simulate_request(25, false, 0).await;
-        assert!(!in_time && (35..=45).contains(&ended), "it stands still: {ended}");
+        assert!(!in_time && (35..=45).contains(&ended), "the upload stalls: {ended}");
     }
 }

@@ -51,7 +51,8 @@ impl ProxyHandle {
             workers[0].shared.close_idle.cancel();
             let calls_end = async {
                 sleep(CLOSING - rest).await;
-                let passing = || workers.iter().map(|worker| worker.connections.open_without_links()).sum();
+                let passing =
+                    || workers.iter().map(|worker| worker.connections.open_without_links()).sum();
                 while workers[0].recorder.metrics.open_streams() < passing() {
                     sleep(DRAIN_POLL_INTERVAL).await;
                 }
@@ -75,7 +76,8 @@ impl ProxyHandle {
             // The order matters: accepted connections must be registered first, and local callers
             // still need the links.
             first.shared.accepting.wait().await;
-            join_all(workers.iter().map(|worker| worker.connections.wait_for_local_callers())).await;
+            join_all(workers.iter().map(|worker| worker.connections.wait_for_local_callers()))
+                .await;
             workers.iter().for_each(|worker| worker.links.close_gracefully());
             join_all(workers.iter().map(|worker| worker.connections.wait_until_empty())).await;
         };
@@ -85,11 +87,11 @@ impl ProxyHandle {
         };
         if !drained {
             let open: usize = workers.iter().map(|worker| worker.connections.open()).sum();
-            tracing::warn!(open, "drain time is over, closing the rest");
+            tracing::warn!(open, "drain timeout expired, closing the remaining connections");
         }
         let stop = move || threads.into_iter().for_each(thread::WorkerThread::stop);
         if let Err(error) = tokio::task::spawn_blocking(stop).await {
-            tracing::error!(%error, "a worker did not end well");
+            tracing::error!(%error, "a proxy worker did not shut down cleanly");
         }
     }
 }

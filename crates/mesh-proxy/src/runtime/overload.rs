@@ -27,7 +27,8 @@ pub(crate) async fn monitor_overload(workers: Arc<[Arc<Worker>]>) {
     let (mut steps, mut were_open) = (0, 0);
     let (began, mut rest) = (Instant::now(), IdleTrim::default());
     loop {
-        let open: usize = workers.iter().map(|worker| worker.connections.open_without_links()).sum();
+        let open: usize =
+            workers.iter().map(|worker| worker.connections.open_without_links()).sum();
         steps += 1;
         if shed.is_due(steps, open.saturating_sub(were_open)) {
             shed = shed.step(resource_usage(&limits), open);
@@ -35,7 +36,7 @@ pub(crate) async fn monitor_overload(workers: Arc<[Arc<Worker>]>) {
         }
         let takes = shed.takes(open);
         if gate.set_level(takes) {
-            tracing::warn!(?takes, open, "load of this agent changed what it takes");
+            tracing::warn!(?takes, open, "overload protection changed the admission level");
         }
         rest = rest.step(clocks(began));
         if rest.is_due() {
@@ -57,7 +58,9 @@ fn resource_usage(memory_limits: &[PathBuf]) -> Vec<ResourceUsage> {
     let limit = |resource| getrlimit(resource).current.unwrap_or(u64::MAX);
     uses.extend(open_files().map(|now| ResourceUsage { now, max: limit(Resource::Nofile) }));
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
-    uses.extend(status_bytes(&status, "VmSize:").map(|now| ResourceUsage { now, max: limit(Resource::As) }));
+    uses.extend(
+        status_bytes(&status, "VmSize:").map(|now| ResourceUsage { now, max: limit(Resource::As) }),
+    );
     let number = |path: &PathBuf| fs::read_to_string(path).ok()?.trim().parse::<u64>().ok();
     let max = memory_limits.iter().filter_map(number).min().unwrap_or(u64::MAX);
     // Only anonymous memory counts, because file-backed pages can be reclaimed.

@@ -57,7 +57,7 @@ pub enum BatchRejected {
         held: u64,
     },
     /// A delta is based on a different revision than the agent has.
-    #[error("changes of {service} are to its endpoints of revision {found}, expected {held}")]
+    #[error("endpoint delta for {service} is based on revision {found}, expected {held}")]
     OtherBase {
         /// The service that the endpoints belong to.
         service: ServiceName,
@@ -170,7 +170,10 @@ impl ConfigStore {
 
     /// Replaces the options, for example with those cached on disk alongside the snapshot.
     pub fn set_options(&self, options: &Arc<Options>) {
-        self.replace(|now| ActiveConfig { snapshot: now.snapshot.clone(), options: options.clone() });
+        self.replace(|now| ActiveConfig {
+            snapshot: now.snapshot.clone(),
+            options: options.clone(),
+        });
     }
 
     /// Activates `next` unless its revision is older, and returns whether it did. At the same
@@ -181,7 +184,10 @@ impl ConfigStore {
             return false;
         }
         let snapshot = Arc::new(next);
-        self.replace(|now| ActiveConfig { snapshot: snapshot.clone(), options: now.options.clone() });
+        self.replace(|now| ActiveConfig {
+            snapshot: snapshot.clone(),
+            options: now.options.clone(),
+        });
         true
     }
 
@@ -200,7 +206,8 @@ impl ConfigStore {
             // enough.
             let mut next = next.unwrap_or_else(|| ProxySnapshot::clone(now));
             next.retain(|key| wanted.contains(key));
-            let changed = Some(options.with_batch_applied(batch, &next)).filter(|after| after != &**options);
+            let changed =
+                Some(options.with_batch_applied(batch, &next)).filter(|after| after != &**options);
             let options = changed.map_or_else(|| Arc::clone(options), Arc::new);
             ActiveConfig { snapshot: Arc::new(next), options }
         });
@@ -444,7 +451,10 @@ mod tests {
         let with = |index, delta| MeshBatch { deltas: vec![delta], ..batch(1, index, false, &[]) };
         let at = |index| Revision::new(1, index);
         let early = live.publish_mesh(&with(4, delta(at(3), 4, "i-1")), &wanted);
-        assert!(matches!(early, Err(BatchRejected::OtherBase { held: Revision::ZERO, .. })), "{early:?}");
+        assert!(
+            matches!(early, Err(BatchRejected::OtherBase { held: Revision::ZERO, .. })),
+            "{early:?}"
+        );
         live.publish_mesh(&batch(1, 5, true, &["a"]), &wanted).unwrap();
         live.publish_mesh(&with(6, delta(at(5), 6, "i-1")), &wanted).unwrap();
         live.publish_mesh(&with(8, delta(at(6), 8, "i-2")), &wanted).unwrap();
@@ -452,7 +462,7 @@ mod tests {
         assert_eq!(before.endpoints["a"].endpoints, [endpoint("i-1"), endpoint("i-2")]);
         let other = live.publish_mesh(&with(9, delta(at(6), 9, "i-3")), &wanted);
         assert!(matches!(other, Err(BatchRejected::OtherBase { .. })), "{other:?}");
-        assert_eq!(*live.load(), *before, "nothing of it is in force");
+        assert_eq!(*live.load(), *before, "no part of the batch is applied");
         // A host file dropped the service, and the server does not know that yet.
         let none = BTreeSet::new();
         live.publish_mesh(&with(9, delta(at(8), 9, "i-3")), &none).unwrap();

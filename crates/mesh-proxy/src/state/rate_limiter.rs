@@ -17,7 +17,7 @@ use mesh_core::quota::{Demand, WHOLE};
 use mesh_core::resource::{CompiledLimit, LimitId, LimitScope, OnLoss};
 use mesh_core::snapshot::ProxySnapshot;
 use mesh_core::stream::{Demands1, Shares1};
-use mesh_traffic::token_bucket::{Buckets, BucketEmpty, BucketConfig};
+use mesh_traffic::token_bucket::{BucketConfig, BucketEmpty, Buckets};
 
 /// How long to wait for the response to a report before sending another, in nanoseconds.
 const REPORT_WAIT_NS: u64 = 2_000_000_000;
@@ -107,7 +107,8 @@ impl Limiter {
         let counted = self.state_for(&limit.id);
         let mut counted = lock(&counted);
         counted.calls = counted.calls.saturating_add(1);
-        let whole = BucketConfig { per_second: limit.rate.per_second(), burst: f64::from(limit.burst) };
+        let whole =
+            BucketConfig { per_second: limit.rate.per_second(), burst: f64::from(limit.burst) };
         let pace = match local_quota(limit.scope, counted.share, (now, counted.lost_ns), hosts) {
             LocalQuota::Of(part) => whole.part(part),
             LocalQuota::Unlimited => return Ok(LimitGrant { key, left: whole.burst, pace: whole }),
@@ -350,9 +351,13 @@ mod tests {
             shares: BTreeMap::from([(shared.id.clone(), part)]),
         };
         limiter.apply_quotas(&answer(first.number, WHOLE));
-        assert_eq!(passing(&limiter, &shared, 2), 2, "a later report is under way");
+        assert_eq!(passing(&limiter, &shared, 2), 2, "a later report is in flight");
         limiter.apply_quotas(&answer(second.number, 0));
-        assert_eq!(passing(&limiter, &shared, 3), 2, "others have not given back yet");
+        assert_eq!(
+            passing(&limiter, &shared, 3),
+            2,
+            "other hosts have not released their quota yet"
+        );
         let third = limiter.report(&snapshot).unwrap();
         limiter.apply_quotas(&answer(third.number, WHOLE / 2));
         assert_eq!(passing(&limiter, &shared, 4), 5, "half of the burst");
@@ -378,7 +383,7 @@ mod tests {
             assert_eq!(passing(&limiter, &shared, 2), 2, "a quarter of the burst");
             answer(60_000, BTreeMap::from([(shared.id.clone(), WHOLE)]));
             answer(60_000, none.clone());
-            assert_eq!(passing(&limiter, &shared, 3), 10, "its lease has not ended");
+            assert_eq!(passing(&limiter, &shared, 3), 10, "its lease has not expired");
         }
     }
 

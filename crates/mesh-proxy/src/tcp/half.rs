@@ -13,7 +13,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio_util::io::poll_read_buf;
 
-use super::{CountedIo, ByteCount};
+use super::{ByteCount, CountedIo};
 
 /// One end of a relay. A link stream passes buffers in and out without copying.
 pub(crate) trait RelayEnd: AsyncRead + AsyncWrite + Unpin {
@@ -32,7 +32,9 @@ pub(crate) trait RelayEnd: AsyncRead + AsyncWrite + Unpin {
     }
 
     /// Writes some of the non-empty `parts`, and returns the number of bytes written.
-    fn poll_write_parts(&mut self, cx: &mut Context<'_>, parts: &mut Slices) -> Poll<io::Result<usize>> {
+    fn poll_write_parts(
+        &mut self, cx: &mut Context<'_>, parts: &mut Slices,
+    ) -> Poll<io::Result<usize>> {
         let (slices, count) = parts.first();
         let slices = slices.get(..count).unwrap_or_default();
         let len = ready!(poll_write_slices(self, cx, slices))?;

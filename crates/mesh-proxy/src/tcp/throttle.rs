@@ -58,7 +58,11 @@ pub(crate) struct ThrottledIo<T> {
 
 impl<T> ThrottledIo<T> {
     pub(crate) fn new(io: T, bandwidth: Bandwidth) -> Self {
-        Self { io, read: BandwidthThrottle::new(bandwidth), write: BandwidthThrottle::new(bandwidth) }
+        Self {
+            io,
+            read: BandwidthThrottle::new(bandwidth),
+            write: BandwidthThrottle::new(bandwidth),
+        }
     }
 }
 

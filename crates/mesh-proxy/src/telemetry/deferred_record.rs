@@ -12,7 +12,7 @@ use mesh_telemetry::trace::TraceId;
 use super::Recorder;
 use super::flags::RequestFlags;
 use super::flow::Flow;
-use super::metrics::{RequestRecord, LazyTemplate};
+use super::metrics::{LazyTemplate, RequestRecord};
 use crate::error::RequestError;
 
 /// The record of a gRPC call that is waiting for its status. It needs two allocations: one for
@@ -53,7 +53,9 @@ impl DeferredRecord {
             route: record.route.map(|route| append_display(&mut texts, route)),
             why: record.refusal.map(|why| append_display(&mut texts, why)),
             rule: record.rule.map(|rule| append_text(&mut texts, |to| rule.append_to(to))),
-            upstream: record.upstream.map(|upstream| append_text(&mut texts, |to| upstream.append_to(to))),
+            upstream: record
+                .upstream
+                .map(|upstream| append_text(&mut texts, |to| upstream.append_to(to))),
             texts,
             flags: record.refusal.map(RequestError::code),
             passage: record.flow.as_ref().map(Flow::verdict_and_wire),

@@ -139,8 +139,11 @@ fn counter_series(labels: impl fmt::Display) -> String {
 }
 
 fn bucket_series(bound: f64, labels: impl fmt::Display) -> String {
-    let bound =
-        if bound.is_finite() { text::from_display(format_args!("{bound:?}")) } else { "+Inf".to_owned() };
+    let bound = if bound.is_finite() {
+        text::from_display(format_args!("{bound:?}"))
+    } else {
+        "+Inf".to_owned()
+    };
     text::from_display(format_args!("{LATENCY}_bucket{{le=\"{bound}\",{labels}}} "))
 }
 

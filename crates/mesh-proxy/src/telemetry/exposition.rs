@@ -3,7 +3,7 @@
 use std::fmt;
 use std::sync::Arc;
 
-use mesh_net::metrics::{MetricsResponse, MetricsEncodeError};
+use mesh_net::metrics::{MetricsEncodeError, MetricsResponse};
 use tokio::sync::Semaphore;
 
 /// Maximum concurrent metrics scrapes from other hosts.
@@ -17,17 +17,20 @@ pub struct MetricsRenderer {
     pub(crate) turns: Arc<Semaphore>,
 }
 
-pub(crate) type RenderFn = dyn Fn(&str) -> Result<MetricsResponse, MetricsEncodeError> + Send + Sync;
+pub(crate) type RenderFn =
+    dyn Fn(&str) -> Result<MetricsResponse, MetricsEncodeError> + Send + Sync;
 
 impl MetricsRenderer {
     /// Creates a renderer. `make` receives the value of the `Accept` header.
-    pub fn new(make: impl Fn(&str) -> Result<MetricsResponse, MetricsEncodeError> + Send + Sync + 'static) -> Self {
+    pub fn new(
+        make: impl Fn(&str) -> Result<MetricsResponse, MetricsEncodeError> + Send + Sync + 'static,
+    ) -> Self {
         Self { make: Arc::new(make), turns: Arc::new(Semaphore::new(PAGES_AT_ONCE)) }
     }
 }
 
 impl fmt::Debug for MetricsRenderer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("MakePage")
+        f.write_str("MetricsRenderer")
     }
 }

@@ -119,8 +119,12 @@ impl RouteActionMetrics {
     pub(crate) fn register(registry: &mut Registry) -> Self {
         let metrics = Self::default();
         let m = metrics.clone();
-        registry.register("mesh_faults", "Calls that failed or were slowed on purpose", m.faults);
-        registry.register("mesh_mirrors", "Copies of calls, by what became of them", m.mirrors);
+        registry.register(
+            "mesh_faults",
+            "Requests aborted, delayed or throttled by fault injection",
+            m.faults,
+        );
+        registry.register("mesh_mirrors", "Mirrored requests, by outcome", m.mirrors);
         metrics
     }
 

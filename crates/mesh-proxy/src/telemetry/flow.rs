@@ -15,7 +15,7 @@ use mesh_core::flow::{Class, Verdict, Wire, template};
 use mesh_core::resource::RuleKind;
 use mesh_core::snapshot::ProxySnapshot;
 use mesh_http::message::Part;
-use mesh_telemetry::flow_table::{FlowSample, FlowTable, FlowCounters};
+use mesh_telemetry::flow_table::{FlowCounters, FlowSample, FlowTable};
 
 use crate::connection::peer::VerifiedPeer;
 use crate::connection::tracker::InboundRequest;

@@ -13,7 +13,9 @@ use prometheus_client::registry::Registry;
 use super::deferred_record::DeferredRecord;
 use super::metrics::{BoundedFamily, CallerLabels, OTHER, Side};
 use crate::error::BodyError;
-use crate::http::grpc::{CANCELLED, UNAVAILABLE, UNKNOWN, is_grpc_response, status_name, status_in};
+use crate::http::grpc::{
+    CANCELLED, UNAVAILABLE, UNKNOWN, is_grpc_response, status_in, status_name,
+};
 use crate::telemetry::metrics::cache::KNOWN_CALLS_MAX;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -70,7 +72,7 @@ impl GrpcMetrics {
     pub(crate) fn register(registry: &mut Registry) -> Self {
         let metrics = Self::default();
         let calls = metrics.calls.clone();
-        registry.register("mesh_grpc_answers", "Answers to gRPC calls, by how they ended", calls);
+        registry.register("mesh_grpc_answers", "gRPC responses, by final status", calls);
         metrics
     }
 
@@ -84,12 +86,18 @@ impl GrpcMetrics {
         // A client that leaves before the end has cancelled the call.
         let usual = if answer.body.is_end() { UNKNOWN } else { CANCELLED };
         let status = status_in(&answer.fields).unwrap_or(usual);
-        Some(GrpcStatusTracker { of: self.pair(side.as_str(), src, dst), status, held: None, within: None })
+        Some(GrpcStatusTracker {
+            of: self.pair(side.as_str(), src, dst),
+            status,
+            held: None,
+            within: None,
+        })
     }
 
     fn pair(&self, side: &'static str, src: &str, dst: &str) -> Arc<GrpcPairCounters> {
         let hash = self.hasher.hash_one((side, src, dst));
-        let is = |pair: &Arc<GrpcPairCounters>| pair.side == side && pair.src == src && pair.dst == dst;
+        let is =
+            |pair: &Arc<GrpcPairCounters>| pair.side == side && pair.src == src && pair.dst == dst;
         let known = self.known.read().unwrap_or_else(PoisonError::into_inner);
         if let Some(pair) = known.find(hash, is) {
             return Arc::clone(pair);
@@ -101,7 +109,9 @@ impl GrpcMetrics {
         if known.len() >= KNOWN_CALLS_MAX {
             known.clear();
         }
-        let again = |pair: &Arc<GrpcPairCounters>| self.hasher.hash_one((pair.side, &*pair.src, &*pair.dst));
+        let again = |pair: &Arc<GrpcPairCounters>| {
+            self.hasher.hash_one((pair.side, &*pair.src, &*pair.dst))
+        };
         // Another worker may have inserted the same pair. That is harmless, because both use the
         // same counters.
         known.insert_unique(hash, Arc::clone(&pair), again);

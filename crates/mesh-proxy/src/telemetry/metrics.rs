@@ -8,8 +8,8 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cache::RequestLabelsRef;
 pub(crate) use cache::MetricCache;
+use cache::RequestLabelsRef;
 use mesh_core::access::{Decision, Reason};
 use mesh_core::flow::{Class, Verdict, Wire, template};
 use mesh_telemetry::access_log::{AccessRecord, ByteCounts, LogValue};
@@ -134,16 +134,24 @@ impl ProxyMetrics {
         registry.register("mesh_connections_open", "TCP connections open now", m.open);
         registry.register(
             "mesh_request_duration_seconds",
-            "Time to the head of the answer",
+            "Time until the response headers",
             m.latency,
         );
-        registry.register("mesh_denied", "Calls denied, by deciding rule", m.denied);
+        registry.register(
+            "mesh_denied",
+            "Requests and connections denied, by deciding rule",
+            m.denied,
+        );
         registry.register(
             "mesh_audited",
-            "Calls an audited rule would have decided otherwise",
+            "Requests and connections that an audit-mode rule would have decided differently",
             m.audited,
         );
-        registry.register("mesh_limited", "Calls refused for being over a limit", m.limited);
+        registry.register(
+            "mesh_limited",
+            "Requests and connections rejected by a rate limit",
+            m.limited,
+        );
         registry.register(
             "mesh_callers_refused",
             "Local connections whose caller may not use the port",
@@ -326,7 +334,9 @@ impl Recorder {
 
     /// Like `observe`, with the flags of the policy actions that were applied. Returns the counters
     /// for the remaining bytes, if this side counts the flow.
-    pub(crate) fn observe_with_flags(&self, record: &RequestRecord<'_>, marks: RequestFlags) -> Option<Arc<FlowCounters>> {
+    pub(crate) fn observe_with_flags(
+        &self, record: &RequestRecord<'_>, marks: RequestFlags,
+    ) -> Option<Arc<FlowCounters>> {
         let (marks, flags) = (marks.non_empty(), record.refusal.map(RequestError::code));
         let templated = |(_, path)| LazyTemplate { recorder: self, dst: record.dst, path };
         let templated = record.request.map(templated);

@@ -13,7 +13,7 @@ use mesh_core::name::{NodeName, ServiceName};
 use mesh_core::query::{SlowCall, Stages};
 use mesh_http::message::{Fields, Part};
 use mesh_net::clock;
-use mesh_telemetry::trace::{TraceContext, SpanParams, RetryEvent, Span, SpanId, text};
+use mesh_telemetry::trace::{RetryEvent, Span, SpanId, SpanParams, TraceContext, text};
 use smol_str::SmolStr;
 use tokio::time::Instant;
 
@@ -169,11 +169,15 @@ impl ResponseTracker {
     fn error(&self) -> Option<(String, String)> {
         let hop = &self.hop;
         if self.broke_off {
-            return Some(("broken".to_owned(), "the answer broke off".to_owned()));
+            return Some(("broken".to_owned(), "the response was aborted".to_owned()));
         }
         let is_server = hop.side == Side::Inbound;
-        let why =
-            || hop.refusal.as_ref().map(|why| truncate_text(&why.to_string()).to_owned()).unwrap_or_default();
+        let why = || {
+            hop.refusal
+                .as_ref()
+                .map(|why| truncate_text(&why.to_string()).to_owned())
+                .unwrap_or_default()
+        };
         if let Some(status) = self.grpc {
             let is_fault = status != 0 && (!is_server || grpc::is_server_error(status));
             return is_fault.then(|| (grpc::status_name(status).to_owned(), why()));
@@ -249,7 +253,10 @@ impl HopInfo {
             // The URL names the service, as `server.address` does, not the local port that the
             // application dialled. The target of `OPTIONS *` is not part of a URL.
             let path = if self.path.starts_with('/') { truncate_text(&self.path) } else { "" };
-            span.add_string("url.full", &text::from_display(format_args!("http://{}{path}", self.dst)));
+            span.add_string(
+                "url.full",
+                &text::from_display(format_args!("http://{}{path}", self.dst)),
+            );
             span.add_int("server.port", 80);
             span.add_string("url.template", kind);
         }
@@ -260,7 +267,10 @@ impl HopInfo {
     fn add_mesh_attributes(&self, span: &mut Span) {
         let endpoint = self.endpoint.as_ref().map(|(node, id)| (node.as_str(), id.as_str()));
         let (node, instance) = endpoint.unzip();
-        let (route, marks) = (self.route.as_ref().map(text::from_display), self.marks.non_empty().map(text::from_display));
+        let (route, marks) = (
+            self.route.as_ref().map(text::from_display),
+            self.marks.non_empty().map(text::from_display),
+        );
         let texts = [
             ("mesh.src", Some(&*self.src)),
             ("mesh.dst", Some(self.dst.as_str())),

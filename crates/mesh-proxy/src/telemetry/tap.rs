@@ -168,7 +168,7 @@ mod tests {
         assert_eq!(looking.take(), TappedCalls::default());
         drop(looking);
         taps.offer(&record("orders", "/"));
-        assert_eq!(second.take().left_out, 9, "another one still looks");
+        assert_eq!(second.take().left_out, 9, "the other tap is still open");
         drop(second);
         let mut slow = record("orders", "/slow");
         slow.took = Duration::from_millis(300);
@@ -180,6 +180,6 @@ mod tests {
         let caught = picky.take();
         assert_eq!((caught.calls.len(), caught.left_out), (1, 0), "one among many");
         drop(picky);
-        assert!(!taps.open.load(Ordering::Relaxed), "a call costs nothing again");
+        assert!(!taps.open.load(Ordering::Relaxed), "requests cost nothing again");
     }
 }

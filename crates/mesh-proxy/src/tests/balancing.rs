@@ -13,7 +13,9 @@ use super::world::*;
 
 /// Gives service `name` on n2 one instance for each entry of `all`. After the entry's delay, each
 /// responds with the entry's prefix and its own number.
-async fn spawn_instances(world: &World, name: &str, all: &[(Duration, &'static str)]) -> JoinSet<()> {
+async fn spawn_instances(
+    world: &World, name: &str, all: &[(Duration, &'static str)],
+) -> JoinSet<()> {
     let (mut apps, mut addresses) = (JoinSet::new(), Vec::new());
     for (number, (wait, head)) in all.iter().copied().enumerate() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -94,7 +96,9 @@ async fn slow_instance_gets_under_a_tenth_of_its_share() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn instance_that_sends_retry_after_is_avoided() {
     let world = World::new().await;
-    let _apps = spawn_instances(&world, "orders", &[(Duration::ZERO, OK), (Duration::ZERO, RETRY_LATER)]).await;
+    let _apps =
+        spawn_instances(&world, "orders", &[(Duration::ZERO, OK), (Duration::ZERO, RETRY_LATER)])
+            .await;
     balance(&world, "orders", Balancer::RoundRobin);
     let mut client = Client::open(world.to_orders).await;
     let mut refused = 0;

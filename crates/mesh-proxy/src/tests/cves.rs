@@ -11,7 +11,7 @@ use mesh_core::policy::{HeaderMatch, HttpMatch, PathMatch, Source};
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
 
-use super::paths::{RequestProbe, change_snapshot, expected_lines, exact_path};
+use super::paths::{RequestProbe, change_snapshot, exact_path, expected_lines};
 use super::world::{Client, World, service};
 use crate::config::LocalCallers;
 
@@ -39,9 +39,10 @@ fn text(bytes: &[u8]) -> String {
 /// Creates a mesh that allows everything except paths under `/admin`.
 async fn without_admin(name: &str) -> RequestProbe {
     let witness = RequestProbe::new(name, LocalCallers::Deny).await;
-    witness.set_rules(&[("allow", Source::Any, &[]), ("deny", Source::Any, &[path_prefix("/admin")])]);
+    witness
+        .set_rules(&[("allow", Source::Any, &[]), ("deny", Source::Any, &[path_prefix("/admin")])]);
     let judged = witness.send_raw(&get("/public")).await;
-    assert_eq!((judged.status, judged.seen.len()), (200, 1), "what is not denied passes");
+    assert_eq!((judged.status, judged.seen.len()), (200, 1), "a path that is not denied passes");
     witness
 }
 
@@ -71,8 +72,12 @@ async fn cve_2021_31920_other_spellings_of_a_path() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cve_2021_39156_fragments() {
     let witness = without_admin("39156").await;
-    assert_blocked(&witness, &[400], &["/admin#", "/admin#x", "/public#/../admin", "/#", "/public?#"])
-        .await;
+    assert_blocked(
+        &witness,
+        &[400],
+        &["/admin#", "/admin#x", "/public#/../admin", "/#", "/public?#"],
+    )
+    .await;
     witness.stop().await;
 }
 
@@ -311,7 +316,7 @@ async fn cve_2020_16844_denies_apply_to_tcp() {
         let mut stream = TcpStream::connect(world.to_db).await.unwrap();
         let mut greeting = [0; 6];
         let read = tokio::time::timeout(Duration::from_secs(5), stream.read_exact(&mut greeting));
-        read.await.expect("an end in time").is_ok()
+        read.await.expect("timed out").is_ok()
     };
     assert!(greeted().await);
     let web = Source::Service { service: service("web"), dc: None };

@@ -64,7 +64,9 @@ async fn https_server(ca: &TestCa, tasks: &mut JoinSet<()>) -> SocketAddr {
 }
 
 /// Makes `name` an external service at `hosts` for callers on n1, and allows `web` to call it.
-pub(super) fn make_external(world: &World, name: &str, hosts: &[SocketAddr], tls: Option<ExternalTls>) {
+pub(super) fn make_external(
+    world: &World, name: &str, hosts: &[SocketAddr], tls: Option<ExternalTls>,
+) {
     swap(&world.n1, |snapshot| {
         let protocol = snapshot.routes[&service(name)].protocol.unwrap();
         access(&world.ca, snapshot, name, protocol, &["web"]);
@@ -110,7 +112,7 @@ async fn external_requests_are_authorized_verified_and_rate_limited() {
     let (count, asked) = first.split_once('\n').unwrap();
     assert!(asked.starts_with("GET /v1?a=b HTTP/1.1\r\n"), "{asked}");
     assert!(asked.contains(&format!("host: api.example.com:{}\r\n", host.port())), "{asked}");
-    assert!(!asked.contains("mesh"), "it is told of the mesh: {asked}");
+    assert!(!asked.contains("mesh"), "the external host sees mesh headers: {asked}");
     let second = client.get("/").await.unwrap().1;
     assert_eq!(second.split_once('\n').unwrap().0, count, "the connection is kept");
 
@@ -155,7 +157,7 @@ async fn external_service_can_use_grpc() {
     let answer = client.send_request(http2_requests::grpc("/a.B/C", sent.clone())).await.unwrap();
     let seen = |name: &str| answer.headers().get(name).map(|value| value.to_str().unwrap());
     assert_eq!((seen("seen-te"), seen("seen-scheme")), (Some("trailers"), Some("https")));
-    assert_eq!(seen("seen-caller"), None, "it is told of the mesh");
+    assert_eq!(seen("seen-caller"), None, "the external host sees mesh headers");
     let body = http_body_util::BodyExt::collect(answer.into_body()).await.unwrap();
     assert_eq!(body.trailers().unwrap()["grpc-status"], "0");
     assert_eq!(body.to_bytes(), sent);
@@ -188,7 +190,7 @@ async fn external_connection_closes_when_denied() {
     };
     assert_eq!(&greeting, b"hello\n");
     let mut second = TcpStream::connect(world.to_db).await.unwrap();
-    assert!(second.read_exact(&mut greeting).await.is_err(), "there is no place for another");
+    assert!(second.read_exact(&mut greeting).await.is_err(), "the connection limit is reached");
     swap(&world.n1, |snapshot| {
         let routes = Arc::make_mut(snapshot.routes.get_mut(&service("db")).unwrap());
         routes.outside.as_mut().unwrap().access.rules.clear();

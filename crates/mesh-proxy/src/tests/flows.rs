@@ -177,7 +177,7 @@ async fn abandoned_request_is_counted_as_failed() {
         assert_eq!(key.outcome(), mesh_core::flow::Outcome::Failed);
     }
     let want = "mesh_requests_total{side=\"inbound\",src=\"web\",dst=\"orders\",code=\"499\",flags=\"caller_gone\"} 1";
-    super::world::until("the callee's side knows", || {
+    super::world::until("the callee's side counts the request", || {
         let mut page = String::new();
         prometheus_client::encoding::text::encode(&mut page, &world.n2.registry).unwrap();
         page.contains(want)

@@ -11,7 +11,7 @@ use tokio::task::JoinSet;
 
 use super::http2_requests::{Http2World, client, grpc, h2_app};
 use super::paths::take_lines;
-use super::rate_limits::{limit, add_limit};
+use super::rate_limits::{add_limit, limit};
 use super::route_actions::apply_routes;
 use super::world::*;
 
@@ -43,12 +43,12 @@ async fn grpc_status_in_trailers_trips_breaker_and_ejects() {
     let view = || peers.world.n1.handle.viewer().view();
     let circuit_is = |state| view().circuits.iter().any(|one| one.state == state);
     with(Resilience { circuit: Some(Box::new(circuit)), ..Resilience::default() });
-    assert!(circuit_is(CircuitState::Closed), "before anybody called");
+    assert!(circuit_is(CircuitState::Closed), "before the first call");
     for _ in 0..3 {
         assert_eq!(call("/broken").await, "14");
     }
     until("the circuit opens", || circuit_is(CircuitState::Open)).await;
-    assert_eq!(call("/fine").await, "14", "nobody is asked");
+    assert_eq!(call("/fine").await, "14", "the circuit is open");
 
     with(Resilience { outlier: Some(Box::new(outlier)), ..Resilience::default() });
     assert!(view().circuits.is_empty(), "nothing is counted any more");
@@ -57,11 +57,13 @@ async fn grpc_status_in_trailers_trips_breaker_and_ejects() {
         assert_eq!(call("/broken").await, "14");
     }
     let left_out = || view().endpoints.iter().any(|one| one.ejected_ms.is_some());
-    until("the endpoint is left out", left_out).await;
+    until("the endpoint is ejected", left_out).await;
 
     for (agent, side) in [(&peers.world.n1, "outbound"), (&peers.world.n2, "inbound")] {
-        until(side, || has_grpc_count(agent, side, "UNAVAILABLE", 6) && has_grpc_count(agent, side, "OK", 1))
-            .await;
+        until(side, || {
+            has_grpc_count(agent, side, "UNAVAILABLE", 6) && has_grpc_count(agent, side, "OK", 1)
+        })
+        .await;
     }
     drop(tasks);
     peers.stop().await;
@@ -85,7 +87,10 @@ async fn limits_routes_and_fallbacks_return_grpc_statuses() {
     assert!(why.is_some_and(|why| why.starts_with("mesh: over limit.feed/api")));
 
     let route = "[service.feed]\nprotocol = \"grpc\"\n[[service.feed.route]]\n";
-    apply_routes(&peers.world, &format!("{route}respond = {{ grpc = 5, message = \"moved to news\" }}"));
+    apply_routes(
+        &peers.world,
+        &format!("{route}respond = {{ grpc = 5, message = \"moved to news\" }}"),
+    );
     let words = |code: &str, why: &str| (Some(code.to_owned()), Some(why.to_owned()));
     assert_eq!(call().await, words("5", "moved to news"));
 

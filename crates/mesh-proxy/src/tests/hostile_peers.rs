@@ -56,7 +56,7 @@ pub(super) async fn status(
         sink.finish()?;
     }
     let answer = tokio::time::timeout(Duration::from_secs(5), answer).await;
-    Ok(answer.expect("an answer in time")?.0.status.as_u16())
+    Ok(answer.expect("timed out waiting for the response")?.0.status.as_u16())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

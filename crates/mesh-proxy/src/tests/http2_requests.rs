@@ -286,7 +286,7 @@ async fn drain_closes_http2_connections_after_their_requests() {
     sender.send_data(Bytes::from_static(b"late")).await.unwrap();
     drop(sender);
     let body = answer.into_body().collect().await.unwrap();
-    assert_eq!(body.to_bytes(), "late", "what was under way is finished");
+    assert_eq!(body.to_bytes(), "late", "the request in flight completes");
     drop(pages);
     // The full drain timeout is 2 s.
     let stopped = tokio::time::timeout(Duration::from_millis(1_600), stopping).await;
@@ -312,7 +312,11 @@ async fn http2_and_grpc_spans_have_parents() {
         assert_eq!(server.span.parent_span_id, caller.span.span_id, "{name}");
         for read in [server, caller] {
             assert_eq!((&*read.span.name, &read.span.status), (name, &None));
-            assert_eq!(read.attribute("rpc.response.status_code") == "OK", name == "a.B/C", "{read:?}");
+            assert_eq!(
+                read.attribute("rpc.response.status_code") == "OK",
+                name == "a.B/C",
+                "{read:?}"
+            );
         }
     }
     drop(tasks);

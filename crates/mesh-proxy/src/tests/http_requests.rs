@@ -153,10 +153,10 @@ async fn invalid_application_responses_are_not_forwarded() {
     for port in [world.to_orders, world.to_local] {
         let mut client = Client::open(port).await;
         let (head, _) = client.get("/101").await.unwrap();
-        assert!(head.starts_with("HTTP/1.1 502"), "an upgrade nobody asked for: {head}");
+        assert!(head.starts_with("HTTP/1.1 502"), "an upgrade that was not requested: {head}");
         let (head, body) = client.get("/old").await.unwrap();
         assert!(head.starts_with("HTTP/1.1 200") && body == "hi", "{head} {body}");
-        assert!(!head.contains("mesh-error"), "only the proxy says so: {head}");
+        assert!(!head.contains("mesh-error"), "only the proxy may set this header: {head}");
     }
     world.stop().await;
 }

@@ -12,5 +12,5 @@ fn idle_connection_state_stays_small() {
     // per-request state.
     let size = size(outbound::serve_http);
     println!("measured: {size} bytes");
-    assert!(size <= 1_200, "a local connection at rest takes {size} bytes");
+    assert!(size <= 1_200, "an idle local connection takes {size} bytes");
 }

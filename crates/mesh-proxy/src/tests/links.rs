@@ -46,7 +46,10 @@ async fn until(what: &str, is: impl Fn() -> bool) {
             sleep(Duration::from_millis(5)).await;
         }
     };
-    assert!(timeout(Duration::from_secs(15), waiting).await.is_ok(), "not in time: {what}");
+    assert!(
+        timeout(Duration::from_secs(15), waiting).await.is_ok(),
+        "timed out waiting for: {what}"
+    );
 }
 
 /// Waits until all declared links (web and batch to orders, web to db) are open and no more are
@@ -128,10 +131,13 @@ async fn no_request_fails_during_certificate_renewal() {
     assert!(successors >= 3, "{successors} successors");
     // Half a second is enough for a handshake, unless the machine is very busy.
     let waited = links_opened(&world.n1, "call") - called;
-    assert!(waited <= successors / 2, "{waited} handshakes for calls, {successors} ahead of them");
+    assert!(
+        waited <= successors / 2,
+        "{waited} handshakes that requests waited for, {successors} replacements"
+    );
     // batch sends no requests but still has a link, one per certificate lifetime.
     let anew = links_opened(&world.n1, "ahead") - ahead;
-    assert!((1..=5).contains(&anew), "{anew} links for who calls nobody");
+    assert!((1..=5).contains(&anew), "{anew} links for a caller without traffic");
     world.stop().await;
 }
 
@@ -143,7 +149,10 @@ async fn connection_closes_when_certificates_expire_and_no_new_one_opens() {
     let mut lasting = connect_to_db(&world).await;
     assert!(echoes(&mut lasting).await);
     let ended = timeout(Duration::from_secs(15), lasting.read(&mut [0; 1])).await;
-    assert!(matches!(ended, Ok(Ok(0) | Err(_))), "it outlives them: {ended:?}");
+    assert!(
+        matches!(ended, Ok(Ok(0) | Err(_))),
+        "the connection outlived its certificates: {ended:?}"
+    );
     // Certificate validity has a resolution of one second, and includes the last second.
     assert!(began.elapsed() > Duration::from_secs(4), "cut after {:?}", began.elapsed());
     tokio::time::sleep_until(made_at + Duration::from_secs(7)).await;
@@ -194,7 +203,7 @@ async fn server_drains_old_link_and_lets_its_streams_finish() {
     let mut stream = link.open_tcp(open.clone()).unwrap();
     let mut greeting = [0; 6];
     timeout(Duration::from_secs(5), stream.read_exact(&mut greeting)).await.unwrap().unwrap();
-    timeout(Duration::from_secs(5), link.draining()).await.expect("told of the end");
+    timeout(Duration::from_secs(5), link.draining()).await.expect("the server drains the link");
     assert!(link.open_tcp(open).is_err_and(|why| why.unprocessed()));
     sleep(Duration::from_millis(500)).await;
     stream.write_all(b"late").await.unwrap();
@@ -218,7 +227,7 @@ async fn first_requests_to_declared_upstream_find_a_link() {
         let (head, _) = Client::open(world.to_orders).await.get("/").await.unwrap();
         assert!(head.starts_with("HTTP/1.1 200"), "{head}");
     }
-    assert_eq!(total_links_opened(&world.n1), before, "a link was made by or for a call");
+    assert_eq!(total_links_opened(&world.n1), before, "a request caused a link to be opened");
     world.stop().await;
 }
 
@@ -230,7 +239,7 @@ async fn new_service_is_prewarmed_once_it_has_a_certificate() {
     let here = free_port().await;
     swap(&world.n1, |next| hosted(next, "late", here, &[("orders", port)]));
     sleep(Duration::from_millis(700)).await;
-    assert_eq!(total_links_opened(&world.n1), before, "it has nothing to show");
+    assert_eq!(total_links_opened(&world.n1), before, "it has no certificate yet");
     world.n1.identities.put(&service("late"), world.ca.svid(&world.ca.service_id("late")));
     until("its link", || total_links_opened(&world.n1) == before + 1).await;
     world.stop().await;
@@ -244,13 +253,21 @@ async fn only_declared_upstreams_keep_an_idle_link() {
     until("one link each", || open(&world.n1) == 3).await;
     let before = total_links_opened(&world.n1);
     sleep(Duration::from_millis(1_500)).await;
-    assert_eq!((total_links_opened(&world.n1), open(&world.n1)), (before, 3), "long after they idled out");
+    assert_eq!(
+        (total_links_opened(&world.n1), open(&world.n1)),
+        (before, 3),
+        "long after they idled out"
+    );
     // Removing batch also removes its declared upstream.
     swap(&world.n1, |next| drop(next.hosted.remove("batch-1")));
     until("the link of batch closes", || open(&world.n1) == 2).await;
     swap(&world.n1, |_| {});
     sleep(Duration::from_millis(700)).await;
-    assert_eq!((total_links_opened(&world.n1), open(&world.n1)), (before, 2), "made for nobody");
+    assert_eq!(
+        (total_links_opened(&world.n1), open(&world.n1)),
+        (before, 2),
+        "a link was opened without a caller"
+    );
     let (head, _) = Client::open(world.to_orders).await.get("/").await.unwrap();
     assert!(head.starts_with("HTTP/1.1 200"), "{head}");
     assert_eq!(total_links_opened(&world.n1), before, "the call found one");
@@ -286,6 +303,6 @@ async fn bulk_stream_causes_a_second_link_and_no_third() {
     writing.abort();
     reading.abort();
     drop(others);
-    until("one a declared service is left", || open(&world.n1) == 3).await;
+    until("one link per declared upstream remains", || open(&world.n1) == 3).await;
     world.stop().await;
 }

@@ -109,7 +109,7 @@ async fn drain_finishes_started_request_and_then_ends() {
     let n1 = world.n1;
     n1.shutdown.cancel();
     let stopping = tokio::spawn(n1.handle.stopped());
-    assert!(unused.ends().await, "an idle connection is let go");
+    assert!(unused.ends().await, "an idle connection is closed");
     client.send("ers\r\n\r\n").await;
     let answer = client.until("\n\n").await;
     assert!(answer.starts_with("HTTP/1.1 200"), "the call needed a new link: {answer}");

@@ -225,7 +225,7 @@ async fn native_clients_of_drained_service_are_closed_gracefully() {
     }
     for driver in [h2_driver, h1_driver, resting_driver] {
         let ended = tokio::time::timeout(Duration::from_secs(10), driver).await;
-        assert!(ended.unwrap().unwrap().is_ok(), "a connection ends as if something were wrong");
+        assert!(ended.unwrap().unwrap().is_ok(), "a connection ended with an error");
     }
     // A client that connects despite the drain is served.
     for (alpn, version) in [(&[b"h2".as_slice()][..], Version::HTTP_2), (&[], Version::HTTP_11)] {
@@ -246,7 +246,7 @@ async fn native_client_may_pause_longer_than_an_agent() {
         while let Ok((mut stream, _)) = listener.accept().await {
             let mut head = [0; 4096];
             if let Ok(1..) = stream.read(&mut head).await {
-                let head = format!("HTTP/1.1 200 OK\r\ncontent-length: {MUCH}\r\n\r\n");
+                let head = format!("HTTP/1.1 200 OK\r\ncontent-length: {LARGE_BODY_BYTES}\r\n\r\n");
                 stream.write_all(head.as_bytes()).await.unwrap();
                 let _cut_off = stream.write_all(&vec![b'x'; LARGE_BODY_BYTES]).await;
             }
@@ -260,7 +260,11 @@ async fn native_client_may_pause_longer_than_an_agent() {
     tokio::time::sleep(UNACKNOWLEDGED_MAX + Duration::from_secs(2)).await;
     let mut rest = Vec::new();
     let read = tls.read_to_end(&mut rest).await;
-    assert!(read.is_ok() && rest.len() >= LARGE_BODY_BYTES - first.len(), "{read:?}: {} bytes", rest.len());
+    assert!(
+        read.is_ok() && rest.len() >= LARGE_BODY_BYTES - first.len(),
+        "{read:?}: {} bytes",
+        rest.len()
+    );
     serving.abort();
     world.stop().await;
 }

@@ -20,7 +20,11 @@ async fn listener() -> TcpListener {
 }
 
 async fn accepted(listener: &TcpListener) -> TcpStream {
-    timeout(Duration::from_secs(5), listener.accept()).await.expect("a call in time").unwrap().0
+    timeout(Duration::from_secs(5), listener.accept())
+        .await
+        .expect("timed out waiting for a connection")
+        .unwrap()
+        .0
 }
 
 fn without_endpoints(of: &'static str) -> impl FnOnce(&mut ProxySnapshot) {
@@ -54,7 +58,7 @@ async fn request_retries_with_its_original_snapshot() {
     let answer = client.until("\n\n").await;
     assert!(answer.starts_with("HTTP/1.1 200") && answer.contains("orders\nGET /held"), "{answer}");
     let (head, _) = client.get("/next").await.unwrap();
-    assert!(head.starts_with("HTTP/1.1 503"), "the next goes by the new one: {head}");
+    assert!(head.starts_with("HTTP/1.1 503"), "the next request uses the new snapshot: {head}");
     world.stop().await;
 }
 
@@ -74,7 +78,7 @@ async fn connection_retries_with_its_original_snapshot() {
     assert_eq!(&greeting, b"hello\n");
     let mut next = TcpStream::connect(world.to_db).await.unwrap();
     let read = timeout(Duration::from_secs(5), next.read(&mut greeting)).await.unwrap();
-    assert!(matches!(read, Ok(0) | Err(_)), "the next goes by the new one: {read:?}");
+    assert!(matches!(read, Ok(0) | Err(_)), "the next connection uses the new snapshot: {read:?}");
     world.stop().await;
 }
 
@@ -91,7 +95,7 @@ async fn read_until(stream: &mut TcpStream, end: &str) -> String {
     while !seen.ends_with(end) {
         let mut buffer = [0; 4096];
         let read = timeout(Duration::from_secs(5), stream.read(&mut buffer)).await;
-        let len = read.expect("more in time").unwrap();
+        let len = read.expect("timed out waiting for data").unwrap();
         assert!(len > 0, "it ended with {seen:?}");
         seen.push_str(std::str::from_utf8(&buffer[..len]).unwrap());
     }
@@ -190,7 +194,9 @@ async fn request_that_waited_for_backend_is_routed_again() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    timeout(Duration::from_secs(5), asked).await.expect("the call waits for what is not known");
+    timeout(Duration::from_secs(5), asked)
+        .await
+        .expect("the request waits for the unknown backend");
     // Between routing and picking, `later` becomes known but is no longer the route's backend.
     swap(&world.n1, |next| {
         routes(&world.ca, next, "later", Protocol::Http);

@@ -9,11 +9,11 @@ use mesh_core::policy::{HttpMatch, Mode, Origin, PathMatch, Protocol, RouteMatch
 use mesh_core::resource::{Backend, CompiledRoute, CompiledRule, ServiceEndpoints};
 use mesh_core::snapshot::ProxySnapshot;
 use mesh_telemetry::access_log::AccessLog;
-use mesh_telemetry::access_log::testing::{CapturedLog, CapturedLine};
+use mesh_telemetry::access_log::testing::{CapturedLine, CapturedLog};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use super::recorder::{Recorder, RecordedRequest};
+use super::recorder::{RecordedRequest, Recorder};
 use super::world::{
     Agent, Client, World, access, endpoint, free_port, hosted, routes, service, swap,
 };
@@ -197,7 +197,7 @@ async fn send(port: SocketAddr, bytes: &[u8]) -> u16 {
     };
     let within = std::time::Duration::from_secs(5);
     let answered = tokio::time::timeout(within, exchange).await;
-    answered.unwrap_or_else(|_| panic!("no answer to {:?}", String::from_utf8_lossy(bytes)))
+    answered.unwrap_or_else(|_| panic!("no response to {:?}", String::from_utf8_lossy(bytes)))
 }
 
 /// The access log shared by all tests. It keeps services named `far-*` or `near-*`, and paths that
@@ -281,7 +281,8 @@ async fn routing_rules_and_log_see_the_canonical_path() {
         );
         assert_eq!(judged.logged, expected_lines(want), "{path:?}");
         // A deny rule for the canonical path stops the request.
-        witness.set_rules(&[("allow", Source::Any, &[]), ("deny", Source::Any, &[exact_path(want)])]);
+        witness
+            .set_rules(&[("allow", Source::Any, &[]), ("deny", Source::Any, &[exact_path(want)])]);
         let judged = witness.send_raw(request.as_bytes()).await;
         assert_eq!((judged.status, judged.seen.len()), (403, 0), "{path:?}");
         assert_eq!(judged.logged, expected_lines(want), "{path:?}");

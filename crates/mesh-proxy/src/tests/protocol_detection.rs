@@ -28,7 +28,7 @@ const FIRST: [&[u8]; 7] = [
 async fn read(stream: &mut TcpStream, len: usize) -> Vec<u8> {
     let mut bytes = vec![0; len];
     let reading = timeout(Duration::from_secs(10), stream.read_exact(&mut bytes));
-    reading.await.expect("bytes in time").expect("bytes");
+    reading.await.expect("timed out waiting for data").expect("bytes");
     bytes
 }
 
@@ -36,7 +36,7 @@ async fn read(stream: &mut TcpStream, len: usize) -> Vec<u8> {
 async fn read_rest(stream: &mut TcpStream) -> Vec<u8> {
     let mut bytes = Vec::new();
     let reading = timeout(Duration::from_secs(10), stream.read_to_end(&mut bytes));
-    drop(reading.await.expect("an end in time"));
+    drop(reading.await.expect("timed out waiting for the close"));
     bytes
 }
 

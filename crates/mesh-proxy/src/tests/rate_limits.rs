@@ -69,7 +69,10 @@ async fn request_over_limit_gets_429_with_retry_after() {
     let (head, body) = client.get("/told-limited").await.unwrap();
     assert!(head.starts_with("HTTP/1.1 429"), "{head}");
     let is_flagged = |line: &CapturedLine| line["side"] == "inbound" && line["flags"] == "limited";
-    until("its line says so", || take_lines("path", "/told-limited").iter().any(is_flagged)).await;
+    until("the log line has the flag", || {
+        take_lines("path", "/told-limited").iter().any(is_flagged)
+    })
+    .await;
     assert_eq!(header(&head, "mesh-error"), Some("limited"));
     assert_eq!(header(&head, "mesh-rule"), Some("limit.orders/api"));
     assert_eq!(header(&head, "retry-after"), Some("3600"));
@@ -124,7 +127,7 @@ async fn request_that_reaches_no_application_is_refunded() {
     for _ in 0..3 {
         assert!(client.get("/").await.unwrap().0.starts_with("HTTP/1.1 502"));
         let mut stream = TcpStream::connect(world.to_db).await.unwrap();
-        assert!(stream.read_u8().await.is_err(), "nobody is there");
+        assert!(stream.read_u8().await.is_err(), "nothing listens there");
     }
     for (name, address) in ["orders", "db"].into_iter().zip(before) {
         swap(&world.n2, |next| hosted(next, name, address, &[]));

@@ -43,7 +43,9 @@ impl Recorder {
     /// Returns the requests seen since the last call, in order.
     pub(super) fn take(&self) -> Vec<RecordedRequest> {
         let seen = std::mem::take(&mut *self.seen.lock().unwrap());
-        seen.into_iter().map(|one| one.expect("the application saw no request")).collect()
+        seen.into_iter()
+            .map(|one| one.expect("the application received an invalid request"))
+            .collect()
     }
 }
 

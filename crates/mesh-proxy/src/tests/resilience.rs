@@ -85,16 +85,18 @@ async fn request_is_only_retried_where_policy_allows() {
         ("an answer", AppBehavior::Answer(503), &usual, GET.to_owned(), 2),
         ("a reset", AppBehavior::Close, &usual, GET.to_owned(), 2),
         ("other answers", AppBehavior::Answer(404), &usual, GET.to_owned(), 1),
-        ("told to wait", AppBehavior::Wait(503), &usual, GET.to_owned(), 1),
+        ("Retry-After", AppBehavior::Wait(503), &usual, GET.to_owned(), 1),
         ("no retries", AppBehavior::Answer(503), &off, GET.to_owned(), 1),
         ("a POST after an answer", AppBehavior::Answer(503), &usual, post(0), 1),
         ("a POST after a reset", AppBehavior::Close, &usual, post(9), 1),
-        ("a POST that may be", AppBehavior::Close, &unsafe_methods, post(9), 2),
-        ("a body that is kept", AppBehavior::Answer(503), &usual, put_of(60 << 10), 2),
-        ("a body that is not", AppBehavior::Answer(503), &usual, put_of(70 << 10), 1),
+        ("a POST that policy allows to repeat", AppBehavior::Close, &unsafe_methods, post(9), 2),
+        ("a body within the replay limit", AppBehavior::Answer(503), &usual, put_of(60 << 10), 2),
+        ("a body over the replay limit", AppBehavior::Answer(503), &usual, put_of(70 << 10), 1),
     ];
     for (name, first, retry, request, want) in cases {
-        let app = App::new(move |number| if number == 0 { first } else { AppBehavior::Answer(200) }).await;
+        let app =
+            App::new(move |number| if number == 0 { first } else { AppBehavior::Answer(200) })
+                .await;
         deploy(&world, &[&app], &with_retry(retry.clone()));
         let status = status(&world, &request).await;
         assert_eq!(app.requests(), want, "{name}: {status}");
@@ -120,7 +122,7 @@ async fn retry_storm_stays_within_budget() {
         app.requests() - before
     };
     let left = || world.n1.handle.viewer().view().retries[0].left;
-    assert_eq!(left(), 10, "what a quiet service has saved up");
+    assert_eq!(left(), 10, "the initial budget");
     assert_eq!((sent_for(5).await, left()), (15, 0));
     assert_eq!(sent_for(300).await, 360, "1.2 times from then on");
     world.stop().await;
@@ -141,7 +143,8 @@ async fn retry_is_skipped_if_backoff_exceeds_deadline() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn slow_attempt_is_retried_on_another_endpoint() {
     let world = World::new().await;
-    let (slow, fast) = (App::new(|_| AppBehavior::Hang).await, App::new(|_| AppBehavior::Answer(200)).await);
+    let (slow, fast) =
+        (App::new(|_| AppBehavior::Hang).await, App::new(|_| AppBehavior::Answer(200)).await);
     let policy =
         Resilience { per_try_timeout_ms: Some(100), ..with_retry(retrying(&[RetryOn::Timeout])) };
     deploy(&world, &[&slow, &fast], &policy);
@@ -157,7 +160,8 @@ async fn slow_attempt_is_retried_on_another_endpoint() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn first_good_hedged_response_wins_and_cancels_the_rest() {
     let world = World::new().await;
-    let (slow, fast) = (App::new(|_| AppBehavior::Hang).await, App::new(|_| AppBehavior::Answer(200)).await);
+    let (slow, fast) =
+        (App::new(|_| AppBehavior::Hang).await, App::new(|_| AppBehavior::Answer(200)).await);
     let hedge = Some(Hedge { after_ms: 50, max: 1 });
     deploy(&world, &[&slow, &fast], &Resilience { hedge, ..Resilience::default() });
     for _ in 0..8 {
@@ -177,7 +181,8 @@ async fn first_good_hedged_response_wins_and_cancels_the_rest() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn hedged_request_includes_fully_received_body() {
     let world = World::new().await;
-    let (slow, fast) = (App::new(|_| AppBehavior::Hang).await, App::new(|_| AppBehavior::Answer(200)).await);
+    let (slow, fast) =
+        (App::new(|_| AppBehavior::Hang).await, App::new(|_| AppBehavior::Answer(200)).await);
     let hedge = Some(Hedge { after_ms: 50, max: 1 });
     let retry = Retry { unsafe_methods: true, ..retrying(&[]) };
     deploy(&world, &[&slow, &fast], &Resilience { hedge, ..with_retry(retry) });
@@ -212,7 +217,7 @@ async fn concurrency_limit_is_exact_across_workers() {
         assert!(head.starts_with("HTTP/1.1 503") && head.contains("circuit_full"), "{head}");
         refused += 1;
     }
-    until("the others are under way", || app.requests() == 5).await;
+    until("the others are in flight", || app.requests() == 5).await;
     deploy(&world, &[&app], &with_circuit(Circuit { fallback: Some(busy), ..circuit.clone() }));
     let (head, body) = Client::open(world.to_orders).await.ask(GET).await.unwrap();
     assert!(head.starts_with("HTTP/1.1 429") && head.contains("x-why: busy"), "{head}");
@@ -273,8 +278,10 @@ async fn missing_endpoints_do_not_open_the_circuit() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn failing_endpoint_is_ejected() {
     let world = World::new().await;
-    let (bad, good) =
-        (App::new(|_| AppBehavior::Answer(500)).await, App::new(|_| AppBehavior::Answer(200)).await);
+    let (bad, good) = (
+        App::new(|_| AppBehavior::Answer(500)).await,
+        App::new(|_| AppBehavior::Answer(200)).await,
+    );
     let outlier = Outlier { consecutive_5xx: 2, eject_ms: 60_000, ..Outlier::default() };
     deploy(
         &world,
@@ -312,7 +319,8 @@ async fn failing_endpoint_is_ejected() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn endpoint_with_truncated_responses_is_ejected() {
     let world = World::new().await;
-    let (bad, good) = (App::new(|_| AppBehavior::Cut).await, App::new(|_| AppBehavior::Answer(200)).await);
+    let (bad, good) =
+        (App::new(|_| AppBehavior::Cut).await, App::new(|_| AppBehavior::Answer(200)).await);
     let outlier = Outlier { consecutive_local: 2, eject_ms: 60_000, ..Outlier::default() };
     let policy = Resilience { outlier: Some(Box::new(outlier)), ..Resilience::default() };
     deploy(&world, &[&bad, &good], &policy);
@@ -331,7 +339,7 @@ async fn endpoint_with_truncated_responses_is_ejected() {
         // A truncated response must never look complete.
         let is_half = head.contains("content-length: 8") && body.len() < 8;
         assert!(is_half || head.contains("content-length: 0"), "{seen}");
-        assert!(tokio::time::Instant::now() < ends, "{} answers broke off", bad.requests());
+        assert!(tokio::time::Instant::now() < ends, "{} responses were truncated", bad.requests());
     }
     let before = bad.requests();
     for _ in 0..20 {
@@ -357,7 +365,7 @@ async fn withdrawn_responses_do_not_eject_the_endpoint() {
     }
     world.deny("orders");
     for client in &mut clients {
-        assert!(client.ends().await, "its answer may not go on");
+        assert!(client.ends().await, "its response must be aborted");
     }
     tokio::time::sleep(4 * RESILIENCE_INTERVAL).await;
     let seen = world.n1.handle.viewer().view().endpoints;
@@ -368,8 +376,10 @@ async fn withdrawn_responses_do_not_eject_the_endpoint() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn external_addresses_are_retried_and_ejected_like_endpoints() {
     let world = World::new().await;
-    let (bad, good) =
-        (App::new(|_| AppBehavior::Answer(500)).await, App::new(|_| AppBehavior::Answer(200)).await);
+    let (bad, good) = (
+        App::new(|_| AppBehavior::Answer(500)).await,
+        App::new(|_| AppBehavior::Answer(200)).await,
+    );
     let nobody = free_port().await;
     let outlier = Outlier { consecutive_5xx: 2, eject_ms: 60_000, ..Outlier::default() };
     let with = |resilience: Resilience| {
@@ -444,11 +454,11 @@ async fn tcp_connections_are_limited_and_time_out_when_idle() {
     // An earlier connection may still be closing.
     let mut first = connected().await;
     let mut second = Client::open(world.to_db).await;
-    assert_eq!(second.until("hello\n").await, "", "there is no place");
-    assert!(first.ends().await, "nothing moved on it");
+    assert_eq!(second.until("hello\n").await, "", "the connection limit is reached");
+    assert!(first.ends().await, "it was idle");
     let again =
         async { while Client::open(world.to_db).await.until("hello\n").await != "hello\n" {} };
-    tokio::time::timeout(Duration::from_secs(10), again).await.expect("its place is free");
+    tokio::time::timeout(Duration::from_secs(10), again).await.expect("its permit is released");
     world.stop().await;
 }
 
@@ -464,17 +474,21 @@ async fn overloaded_agent_sheds_and_recovers() {
         let (head, _) = client.get("/").await.unwrap();
         if head.starts_with("HTTP/1.1 503") {
             assert!(head.contains("x-mesh-shed: 1") && head.contains("mesh-error: shed"), "{head}");
-            assert!(client.ends().await, "fewer connections are less load");
+            assert!(client.ends().await, "closing connections reduces load");
             break;
         }
         assert!(tokio::time::Instant::now() < ends, "{head}");
     }
-    until("it has room", || world.n1.handle.workers[0].shared.overload.accepts_requests()).await;
+    until("it accepts requests again", || {
+        world.n1.handle.workers[0].shared.overload.accepts_requests()
+    })
+    .await;
     assert_eq!(status(&world, GET).await, 200);
     // Open links do not prevent recovery either.
     let workers = &world.n2.handle.workers;
-    let passing = || workers.iter().map(|worker| worker.connections.open_without_links()).sum::<usize>();
+    let passing =
+        || workers.iter().map(|worker| worker.connections.open_without_links()).sum::<usize>();
     until("only links are left", || passing() == 0).await;
-    assert!(workers.iter().any(|worker| worker.connections.open() > 0), "there are none");
+    assert!(workers.iter().any(|worker| worker.connections.open() > 0), "no link is open");
     world.stop().await;
 }

@@ -98,7 +98,7 @@ headers = { response = { set = { x-why = "moved" } } }
         let (head, body) = client.get(path).await.unwrap();
         assert!(head.starts_with(&format!("HTTP/1.1 {status}")), "{path}: {head}");
         assert!(format!("{head}\r\n").contains(field) && body == want, "{path}: {head} {body}");
-        assert!(!head.contains("mesh-error"), "{path}: it is no refusal: {head}");
+        assert!(!head.contains("mesh-error"), "{path}: it is not a proxy error: {head}");
     }
     let (head, body) = client.get("/other").await.unwrap();
     assert!(head.starts_with("HTTP/1.1 200") && body.contains("GET /other "), "{head} {body}");
@@ -219,7 +219,7 @@ cors = { origins = ["https://shop.example"], methods = ["PUT"], headers = ["x-a"
     }
     let no = ask("OPTIONS", "https://evil.example").await;
     assert!(no.starts_with("HTTP/1.1 204") && !no.contains("access-control"), "{no}");
-    assert_eq!(app.take(), [], "the application is not asked");
+    assert_eq!(app.take(), [], "preflight requests do not reach the application");
     let put = ask("PUT", "https://shop.example").await;
     assert!(put.starts_with("HTTP/1.1 200") && put.contains("allow-origin: https://shop"), "{put}");
     let other = ask("PUT", "https://evil.example").await;

@@ -8,7 +8,7 @@ use prometheus_client::registry::Registry;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use super::recorder::{Recorder, RecordedRequest};
+use super::recorder::{RecordedRequest, Recorder};
 use super::world::{Client, World, hosted};
 
 /// The last request on each connection.
@@ -51,7 +51,11 @@ impl SmugglingFixture {
             let mut seen = recorder.take();
             let ok = statuses.iter().filter(|status| **status == 200).count();
             assert_eq!(ok, seen.len(), "answered and seen: {bytes:?}: {statuses:?} {seen:?}");
-            assert_eq!(inbound_ok_count(registry) - before, seen.len(), "logged and seen: {bytes:?}");
+            assert_eq!(
+                inbound_ok_count(registry) - before,
+                seen.len(),
+                "logged and seen: {bytes:?}"
+            );
             assert!(seen.iter().all(|one| !one.line.contains("smuggled")), "{bytes:?}: {seen:?}");
             seen.retain(|one| one.line != "GET /end HTTP/1.1");
             verdicts.push((statuses, seen));
@@ -86,7 +90,7 @@ async fn send(port: std::net::SocketAddr, bytes: &str) -> Vec<u16> {
     stream.write_all(&raw).await.unwrap();
     let mut answers = Vec::new();
     let reading = tokio::time::timeout(Duration::from_secs(5), stream.read_to_end(&mut answers));
-    reading.await.unwrap_or_else(|_| panic!("no end after {bytes:?}")).unwrap();
+    reading.await.unwrap_or_else(|_| panic!("the connection stayed open after {bytes:?}")).unwrap();
     let text = String::from_utf8(answers).unwrap();
     let (mut rest, mut statuses) = (text.as_str(), Vec::new());
     while !rest.is_empty() {
@@ -94,7 +98,7 @@ async fn send(port: std::net::SocketAddr, bytes: &str) -> Vec<u16> {
         statuses.push(head[9..12].parse().unwrap());
         let length = head.lines().find_map(|line| line.strip_prefix("content-length: "));
         let length =
-            length.unwrap_or_else(|| panic!("an answer of no length to {bytes:?}: {text:?}"));
+            length.unwrap_or_else(|| panic!("a response without a length to {bytes:?}: {text:?}"));
         rest = &body[length.parse().unwrap()..];
     }
     statuses
@@ -285,7 +289,7 @@ async fn ambiguous_request_lines_and_hosts_are_rejected() {
     }
     let many = format!("GET /a HTTP/1.1\r\n{host}\r\n").repeat(5);
     let (statuses, seen) = recorded.send_raw(&many).await;
-    assert_eq!((statuses, seen.len()), (vec![200; 6], 5), "requests that come ahead");
+    assert_eq!((statuses, seen.len()), (vec![200; 6], 5), "pipelined requests");
     let bodies = "GET /a HTTP/1.1\r\nHost: orders\r\nContent-Length: 2\r\n\r\nhi";
     let (_, seen) = recorded.send_raw(bodies).await;
     assert_eq!(seen[0].body, b"hi", "a GET keeps its body");

@@ -42,7 +42,7 @@ async fn denial_resets_open_connection_and_rejects_new_ones() {
     world.deny("db");
     let mut rest = [0; 8];
     let ended = timeout(Duration::from_secs(10), stream.read(&mut rest)).await;
-    let reset = "a plain close would say that this is all there was";
+    let reset = "an orderly close would suggest that the data was complete";
     assert!(matches!(ended, Ok(Err(_))), "{reset}: {ended:?}");
     let mut again = TcpStream::connect(world.to_db).await.unwrap();
     let ended = timeout(Duration::from_secs(5), again.read(&mut rest)).await;
@@ -124,13 +124,13 @@ async fn fallback_service_takes_connections_over_the_limit() {
             }
         }
     });
-    let first = first.await.expect("there is a place");
-    assert_eq!(&greeting(&world).await.1, b"spare\n", "all places are taken");
+    let first = first.await.expect("a permit is available");
+    assert_eq!(&greeting(&world).await.1, b"spare\n", "all permits are taken");
     drop(first);
     swap(&world.n1, |next| {
         Arc::make_mut(next.endpoints.get_mut(&service("db")).unwrap()).endpoints.clear();
     });
-    assert_eq!(&greeting(&world).await.1, b"spare\n", "nobody is there");
+    assert_eq!(&greeting(&world).await.1, b"spare\n", "db has no endpoints");
     app.abort();
     world.stop().await;
 }
@@ -164,7 +164,7 @@ async fn endpoint_that_refuses_connections_is_ejected() {
             connect_to_db(&world).await; // Each connection is retried on the other endpoint.
         }
     };
-    timeout(Duration::from_secs(20), left_out).await.expect("it is left out");
+    timeout(Duration::from_secs(20), left_out).await.expect("it is ejected");
     assert!(!is_out("db-1"));
     world.stop().await;
 }

@@ -105,7 +105,8 @@ impl InboundPort {
     /// Asserts that a valid client is served, and that the application has seen no other request.
     fn assert_only_valid_client_served(&self) {
         let mut client = self.client(true, &[b"http/1.1"]);
-        let (_, answer) = self.handshake_and_get(&mut client, |stream, hello| stream.write_all(hello).unwrap());
+        let (_, answer) =
+            self.handshake_and_get(&mut client, |stream, hello| stream.write_all(hello).unwrap());
         assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
         let seen: Vec<String> = self.orders.take().into_iter().map(|one| one.line).collect();
         assert_eq!(seen, ["GET /good HTTP/1.1"]);
@@ -317,8 +318,8 @@ async fn second_handshake_is_rejected() {
     for (name, bytes) in [("a hello", again), ("plain HTTP", plain)] {
         let mut client = port.client(true, &[b"http/1.1"]);
         let failed = block_in_place(|| {
-            let (mut stream, answer) =
-                port.handshake_and_get(&mut client, |stream, hello| stream.write_all(hello).unwrap());
+            let (mut stream, answer) = port
+                .handshake_and_get(&mut client, |stream, hello| stream.write_all(hello).unwrap());
             assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
             let began = Instant::now();
             stream.write_all(&bytes).unwrap();

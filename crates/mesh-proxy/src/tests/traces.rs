@@ -60,9 +60,15 @@ async fn each_hop_of_a_traced_request_is_a_span() {
     assert_eq!((caller.span.kind(), server.span.kind()), (SpanKind::Client, SpanKind::Server));
     assert_eq!((&*caller.service, &*server.service), ("web", "orders"));
     assert_eq!((&*caller.span.name, &*server.span.name), ("GET /items/*", "GET /items/*"));
-    assert_eq!([caller.attribute("mesh.node"), caller.attribute("mesh.instance")], ["n2", "orders-1"]);
+    assert_eq!(
+        [caller.attribute("mesh.node"), caller.attribute("mesh.instance")],
+        ["n2", "orders-1"]
+    );
     assert_eq!(server.attribute("mesh.rule"), "allow.orders/callers");
-    assert_eq!([server.attribute("url.scheme"), server.attribute("url.path")], ["http", "/items/17"]);
+    assert_eq!(
+        [server.attribute("url.scheme"), server.attribute("url.path")],
+        ["http", "/items/17"]
+    );
     let url = ["url.full", "server.address", "server.port"].map(|key| caller.attribute(key));
     assert_eq!(url, ["http://orders/items/17", "orders", "80"]);
     assert!(caller.took_ns() >= server.took_ns(), "{caller:?} {server:?}");
@@ -72,7 +78,7 @@ async fn each_hop_of_a_traced_request_is_a_span() {
     client.ask(&request).await.unwrap();
     let (server, caller) = (span(&mut world.n2).await, span(&mut world.n1).await);
     assert_eq!([server.attribute("mesh.flags"), caller.attribute("error.type")], ["denied", "403"]);
-    assert!(server.span.status.is_none(), "its callee is not to blame: {server:?}");
+    assert!(server.span.status.is_none(), "a denial is not a server error: {server:?}");
     world.stop().await;
 }
 

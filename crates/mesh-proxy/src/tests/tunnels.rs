@@ -12,7 +12,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
 
 use super::paths::take_lines;
-use super::rate_limits::{limit, add_limit};
+use super::rate_limits::{add_limit, limit};
 use super::route_actions::apply_routes;
 use super::world::*;
 use crate::config::LocalCallers;
@@ -58,14 +58,14 @@ async fn send_connect(to: SocketAddr, bytes: &[u8]) -> (String, TcpStream) {
             head.push(stream.read_u8().await.unwrap());
         }
     };
-    timeout(Duration::from_secs(10), reading).await.expect("an answer in time");
+    timeout(Duration::from_secs(10), reading).await.expect("timed out waiting for the response");
     (String::from_utf8(head).unwrap(), stream)
 }
 
 async fn read_rest(mut stream: TcpStream) -> Vec<u8> {
     let mut bytes = Vec::new();
     let reading = timeout(Duration::from_secs(10), stream.read_to_end(&mut bytes));
-    drop(reading.await.expect("an end in time"));
+    drop(reading.await.expect("timed out waiting for the close"));
     bytes
 }
 
@@ -116,7 +116,8 @@ async fn connect_is_authorized_by_callee_and_denied_by_default() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rate_limited_connect_does_not_open_the_circuit() {
     let (world, http) = world().await;
-    let connect = async || send_connect(http, b"CONNECT db:1 HTTP/1.1\r\nHost: db:1\r\n\r\n").await.0;
+    let connect =
+        async || send_connect(http, b"CONNECT db:1 HTTP/1.1\r\nHost: db:1\r\n\r\n").await.0;
     swap(&world.n1, |next| {
         let circuit = Circuit { open_percent: 1, open_calls: 1, ..Circuit::default() };
         let routes = Arc::make_mut(next.routes.get_mut(&service("db")).unwrap());
@@ -193,13 +194,13 @@ async fn connect_to_anything_else_is_rejected() {
         assert!(head.starts_with(&format!("HTTP/1.1 {want} ")), "{request:?}: {head}");
         assert!(head.contains("connection: close"), "{request:?}: {head}");
         let body = String::from_utf8(read_rest(stream).await).unwrap();
-        assert!(!body.contains("HTTP/1.1 "), "one answer to {request:?}: {body}");
+        assert!(!body.contains("HTTP/1.1 "), "expected only one response to {request:?}: {body}");
     }
     // An explicit port only leads to its own service.
     let request = "CONNECT db:1 HTTP/1.1\r\nHost: db:1\r\n\r\n";
     let (head, _) = send_connect(world.to_orders, request.as_bytes()).await;
     assert!(head.starts_with("HTTP/1.1 400"), "{head}");
     let accepted = timeout(Duration::from_millis(100), outside.accept()).await;
-    assert!(accepted.is_err(), "nobody came from outside the mesh's names");
+    assert!(accepted.is_err(), "an address outside the mesh was dialed");
     world.stop().await;
 }

@@ -21,7 +21,7 @@ const UPGRADE_HEADERS: &str = "Host: orders\r\nConnection: keep-alive, Upgrade\r
                    Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n\r\n";
 
 fn upgrade_request(path: &str) -> String {
-    format!("GET {path} HTTP/1.1\r\n{ASK}")
+    format!("GET {path} HTTP/1.1\r\n{UPGRADE_HEADERS}")
 }
 
 /// A caller's connection.
@@ -106,7 +106,10 @@ async fn a_websocket_passes_and_no_early_byte_is_lost_or_parsed() {
         // The bytes that follow the head in the same packet look like a request, but are not one.
         let early = "GET /smuggled HTTP/1.1\r\nHost: orders\r\n\r\n";
         caller
-            .send(upgrade_request("/early/./x?q=1").replace("Key:", "Key: k\r\nX-Mesh-Caller:") + early)
+            .send(
+                upgrade_request("/early/./x?q=1").replace("Key:", "Key: k\r\nX-Mesh-Caller:")
+                    + early,
+            )
             .await;
         let head = caller.head().await;
         let want = "HTTP/1.1 101 Switching Protocols\r\nsec-websocket-accept: s3pPLMBiTxaQ9k\r\n\
@@ -139,7 +142,9 @@ async fn declined_upgrade_is_a_normal_response_and_http_continues() {
             [("/401", "401", "who?"), ("/426", "426", "13"), ("/200", "200", "hello, plain")]
         {
             // A second request is pipelined before the client knows that the upgrade was declined.
-            caller.send(upgrade_request(path) + "GET /plain HTTP/1.1\r\nHost: orders\r\n\r\n").await;
+            caller
+                .send(upgrade_request(path) + "GET /plain HTTP/1.1\r\nHost: orders\r\n\r\n")
+                .await;
             let (head, found) = caller.response().await;
             assert!(head.starts_with(&format!("HTTP/1.1 {status} ")), "{head}");
             assert!(!head.contains("connection: "), "{head}");
@@ -213,7 +218,9 @@ async fn non_websocket_upgrade_requests_are_plain_http() {
         }
         for framing in ["Content-Length: 2", "Transfer-Encoding: chunked"] {
             let mut caller = Caller::open(port).await;
-            caller.send(upgrade_request("/echo").replace("Sec-", &format!("{framing}\r\nSec-"))).await;
+            caller
+                .send(upgrade_request("/echo").replace("Sec-", &format!("{framing}\r\nSec-")))
+                .await;
             let (head, body) = caller.response().await;
             assert!(
                 head.starts_with("HTTP/1.1 400 ") && body.contains("body"),
@@ -227,7 +234,7 @@ async fn non_websocket_upgrade_requests_are_plain_http() {
         let mut caller = Caller::open(port).await;
         caller.send(upgrade_request("/echo").replace("Sec-", "Content-Length: 0\r\nSec-")).await;
         assert!(caller.head().await.starts_with("HTTP/1.1 101 "));
-        assert_eq!(apps.take().len(), 1, "of what was refused the application saw nothing");
+        assert_eq!(apps.take().len(), 1, "the application saw none of the rejected requests");
     }
     world.stop().await;
 }

@@ -104,7 +104,7 @@ async fn upload_continues_after_the_response_starts() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
         let rest = client.until("600000").await;
-        assert!(rest.ends_with("600000"), "the application did not hear all: {rest}");
+        assert!(rest.ends_with("600000"), "the application did not receive the whole body: {rest}");
     }
     world.stop().await;
 }
@@ -130,7 +130,7 @@ async fn caller_that_never_reads_is_closed_with_its_app_connection() {
         };
         let taken_mib = tokio::time::timeout(Duration::from_secs(30), answer).await.unwrap();
         // No more than the kernel buffers of three connections.
-        assert!(taken_mib < 128, "{taken_mib} MiB were taken for nobody");
+        assert!(taken_mib < 128, "{taken_mib} MiB were buffered for a caller that does not read");
     }
     world.stop().await;
 }

@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use super::world::{Client, World, free_port, service, swap};
 use crate::config::LocalCallers;
 use crate::listener::virtual_ip::{VirtualIpStates, reconcile_virtual_ips};
-use crate::{VirtualIpState, VirtualIpSettings};
+use crate::{VirtualIpSettings, VirtualIpState};
 
 const SOON: Duration = Duration::from_secs(10);
 
@@ -40,11 +40,18 @@ impl VirtualIpFixture {
             others: others.clone(),
             redirected: None,
         };
-        workers[0].spawn(reconcile_virtual_ips(workers.clone(), Listeners::default(), named, sender));
+        workers[0].spawn(reconcile_virtual_ips(
+            workers.clone(),
+            Listeners::default(),
+            named,
+            sender,
+        ));
         Self { names, states, others }
     }
 
-    async fn until(&mut self, name: &str, is_so: impl Fn(&VirtualIpState) -> bool) -> VirtualIpState {
+    async fn until(
+        &mut self, name: &str, is_so: impl Fn(&VirtualIpState) -> bool,
+    ) -> VirtualIpState {
         let name = service(name);
         let found = self.states.wait_for(|states| states.get(&name).is_some_and(&is_so));
         let found = tokio::time::timeout(SOON, found).await.expect("in time").unwrap();
@@ -83,7 +90,7 @@ async fn virtual_ip_caller_is_attested_and_proxied() {
         head.starts_with("HTTP/1.1 200") && body.starts_with("orders\nGET /x"),
         "{head} {body}"
     );
-    assert!(body.contains("/node/n1"), "the application is told who calls: {body}");
+    assert!(body.contains("/node/n1"), "the application learns the caller: {body}");
 
     let state = followed.until("db", |state| !state.ports.is_empty()).await;
     assert_eq!(
@@ -99,7 +106,7 @@ async fn virtual_ip_caller_is_attested_and_proxied() {
     let gone = followed.states.wait_for(|states| !states.contains_key("orders"));
     drop(tokio::time::timeout(SOON, gone).await.expect("in time").unwrap());
     let closed = async { while TcpStream::connect(("127.65.0.1", http)).await.is_ok() {} };
-    tokio::time::timeout(SOON, closed).await.expect("nobody calls it by name any more");
+    tokio::time::timeout(SOON, closed).await.expect("the listener closes once the name is unused");
     world.stop().await;
 }
 
@@ -127,7 +134,7 @@ async fn local_instance_port_stays_free_for_wildcard_bind() {
     let _alone = TcpListener::bind(own).await.unwrap();
     followed.names.send_modify(|_| {});
     let state = followed.until("db", |state| state.problem.is_none()).await;
-    assert_eq!(state.ports, [own.port()], "neither is in the other's way");
+    assert_eq!(state.ports, [own.port()], "the two listeners do not conflict");
     assert!(followed.others.borrow().is_empty());
     world.stop().await;
 }
@@ -141,7 +148,10 @@ async fn foreign_port_stays_free_after_restart() {
     let mut followed = VirtualIpFixture::with_foreign_ports(&world, &["db"], [port].into());
     let state = followed.until("db", |state| state.problem.is_some()).await;
     let why = state.problem.unwrap();
-    assert!(state.ports.is_empty() && why.contains("left to whoever had it last"), "{why}");
+    assert!(
+        state.ports.is_empty() && why.contains("left to the program that used it last"),
+        "{why}"
+    );
     let _late = TcpListener::bind(("0.0.0.0", port)).await.expect("it can start");
     world.stop().await;
 }

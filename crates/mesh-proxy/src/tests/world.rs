@@ -173,7 +173,7 @@ pub(super) async fn listening(port: SocketAddr) -> TcpStream {
 /// Waits for the next span that `agent` records.
 pub(super) async fn span(agent: &mut Agent) -> DecodedSpan {
     let span = tokio::time::timeout(Duration::from_secs(5), agent.spans.recv()).await;
-    DecodedSpan::of(&span.expect("a span in time").unwrap())
+    DecodedSpan::of(&span.expect("timed out waiting for a span").unwrap())
 }
 
 /// Publishes a changed snapshot on `agent`.
@@ -406,7 +406,8 @@ impl Client {
         let mut buffer = [0; 4096];
         loop {
             let len = tokio::time::timeout(Duration::from_secs(5), self.0.read(&mut buffer)).await;
-            let len = len.expect("an answer in time").ok().filter(|len| *len > 0)?;
+            let len =
+                len.expect("timed out waiting for the response").ok().filter(|len| *len > 0)?;
             seen.extend_from_slice(&buffer[..len]);
             let text = String::from_utf8_lossy(&seen).into_owned();
             let Some((head, body)) = text.split_once("\r\n\r\n") else { continue };
@@ -430,7 +431,7 @@ impl Client {
         let mut buffer = [0; 4096];
         while !String::from_utf8_lossy(&seen).ends_with(end) {
             let len = tokio::time::timeout(Duration::from_secs(5), self.0.read(&mut buffer)).await;
-            match len.expect("something in time") {
+            match len.expect("timed out waiting for data") {
                 Ok(len @ 1..) => seen.extend_from_slice(&buffer[..len]),
                 Ok(0) | Err(_) => break,
             }

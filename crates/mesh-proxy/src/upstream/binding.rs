@@ -44,7 +44,9 @@ impl Binding {
     /// connection.
     pub(crate) fn mark(&self, fields: &mut Fields, ids: &IdGenerator) -> Option<&BoundConnection> {
         if authenticates_connection(fields) {
-            self.0.get_or_init(|| Box::new(BoundConnection { id: ids.unique(), pinned: Mutex::default() }));
+            self.0.get_or_init(|| {
+                Box::new(BoundConnection { id: ids.unique(), pinned: Mutex::default() })
+            });
         }
         let bound = self.0.get()?;
         fields.set(CONNECTION_ID, format!("{:x}", bound.id).as_bytes());

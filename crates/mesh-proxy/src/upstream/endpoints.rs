@@ -11,10 +11,10 @@ use std::sync::{Arc, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
 pub(crate) use group::HashTableCache;
-use group::{PickContext, EndpointGroup};
+use group::{EndpointGroup, PickContext};
 use hashbrown::{Equivalent, HashMap};
 use load::EndpointLoad;
-pub(crate) use load::{InFlight, AttemptTimings};
+pub(crate) use load::{AttemptTimings, InFlight};
 use mesh_core::hash::GOLDEN;
 use mesh_core::name::{InstanceId, NodeName, ServiceName, SubsetName, ZoneName};
 use mesh_core::resource::{Balance, Endpoint, ServiceEndpoints, ServiceRoutes};
@@ -123,7 +123,9 @@ pub(crate) struct LoadBalancer {
 }
 
 impl LoadBalancer {
-    pub(crate) fn new(zone: Option<ZoneName>, tables: Arc<HashTableCache>, metrics: ResilienceMetrics) -> Self {
+    pub(crate) fn new(
+        zone: Option<ZoneName>, tables: Arc<HashTableCache>, metrics: ResilienceMetrics,
+    ) -> Self {
         let started = Instant::now();
         // Seed each process differently. With ASLR, the address of a local variable varies between
         // processes.
@@ -178,7 +180,8 @@ impl LoadBalancer {
             let near = (!tried.is_empty()).then(|| group.count_in_local_zone(&pool));
             if !tried.is_empty() {
                 let those = |wanted: &dyn Fn(&Endpoint) -> bool| -> Vec<u32> {
-                    let is_wanted = |at: &u32| all.get(group.endpoint_index(*at)).is_some_and(wanted);
+                    let is_wanted =
+                        |at: &u32| all.get(group.endpoint_index(*at)).is_some_and(wanted);
                     pool.iter().copied().filter(is_wanted).collect()
                 };
                 // Prefer another host, because the failure may be the host's and not the
@@ -203,10 +206,12 @@ impl LoadBalancer {
     pub(crate) fn all_refusing(&self, choice: &PickParams<'_>, ejected: IsEjected<'_>) -> bool {
         let now_ns = self.now_ns();
         let group = self.group(choice, now_ns);
-        let is_out = |at| choice.endpoints.endpoints.get(group.endpoint_index(at)).is_some_and(ejected);
+        let is_out =
+            |at| choice.endpoints.endpoints.get(group.endpoint_index(at)).is_some_and(ejected);
         let refuses = |at| group.load(at).is_some_and(|load| load.is_refusing(now_ns));
         group.tiers(choice.balance.panic_percent).into_iter().all(|tier| {
-            let panics = choice.is_panic_mode(tier.iter().filter(|at| !is_out(**at)).count(), tier.len());
+            let panics =
+                choice.is_panic_mode(tier.iter().filter(|at| !is_out(**at)).count(), tier.len());
             tier.iter().all(|&at| refuses(at) || (!panics && is_out(at)))
         })
     }
@@ -228,7 +233,9 @@ impl LoadBalancer {
 
     /// Returns the number of requests in flight on `endpoint` and its current latency estimate in
     /// nanoseconds, or `None` if it has not been used yet.
-    pub(crate) fn load_stats(&self, service: &ServiceName, endpoint: &Endpoint) -> Option<(u32, f64)> {
+    pub(crate) fn load_stats(
+        &self, service: &ServiceName, endpoint: &Endpoint,
+    ) -> Option<(u32, f64)> {
         let known = EndpointKeyRef(service, &endpoint.node, &endpoint.instance);
         let loads = self.loads.read().unwrap_or_else(PoisonError::into_inner);
         loads.get(&known).map(|load| load.stats(self.now_ns()))
@@ -253,7 +260,9 @@ impl LoadBalancer {
     }
 
     /// Returns the remaining milliseconds of the backoff that `endpoint` requested.
-    pub(crate) fn backoff_remaining_ms(&self, service: &ServiceName, endpoint: &Endpoint) -> Option<u64> {
+    pub(crate) fn backoff_remaining_ms(
+        &self, service: &ServiceName, endpoint: &Endpoint,
+    ) -> Option<u64> {
         let known = EndpointKeyRef(service, &endpoint.node, &endpoint.instance);
         let loads = self.loads.read().unwrap_or_else(PoisonError::into_inner);
         loads.get(&known)?.backoff_remaining_ns(self.now_ns()).map(|left| left.div_ceil(1_000_000))
@@ -322,7 +331,8 @@ impl LoadBalancer {
         drop(loads);
         let key = (service.clone(), endpoint.node.clone(), endpoint.instance.clone());
         let mut loads = self.loads.write().unwrap_or_else(PoisonError::into_inner);
-        let new = || Arc::new(EndpointLoad::new(self.now_ns(), self.metrics.aborted_responses(service)));
+        let new =
+            || Arc::new(EndpointLoad::new(self.now_ns(), self.metrics.aborted_responses(service)));
         Arc::clone(loads.entry(key).or_insert_with(new))
     }
 

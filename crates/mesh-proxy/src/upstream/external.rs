@@ -12,7 +12,7 @@ use std::task::{Context, Poll};
 
 use hashbrown::HashMap;
 use mesh_core::name::ServiceName;
-use mesh_core::resource::{ExternalService, ExternalHost, ExternalTls};
+use mesh_core::resource::{ExternalHost, ExternalService, ExternalTls};
 use mesh_core::snapshot::ProxySnapshot;
 use mesh_http::{PoolKey, Transport, http1, http2};
 pub(crate) use resolver::{CacheLookup, ExternalResolver};
@@ -47,7 +47,8 @@ impl ExternalClients {
         &self, service: &ServiceName, outside: &ExternalService, runtime: &Handle,
     ) -> Arc<ExternalPools> {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let same = |known: &&Arc<ExternalPools>| known.hosts == outside.hosts && known.tls == outside.tls;
+        let same =
+            |known: &&Arc<ExternalPools>| known.hosts == outside.hosts && known.tls == outside.tls;
         if let Some(known) = all.get(service).filter(same) {
             return Arc::clone(known);
         }

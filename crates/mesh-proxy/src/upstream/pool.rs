@@ -162,7 +162,8 @@ impl WorkerLinks {
 
     /// Borrows a link from another worker, or waits for a new one.
     async fn borrow_or_open_link(
-        self: &Arc<Self>, key: &LinkKey, svid: &Arc<SvidSource>, slot: &Arc<LinkSlot>, within: Duration,
+        self: &Arc<Self>, key: &LinkKey, svid: &Arc<SvidSource>, slot: &Arc<LinkSlot>,
+        within: Duration,
     ) -> Result<LinkClient, RequestError> {
         let (host, here) = (&self.host, &self.here);
         let found = host.borrow(*here, key);
@@ -181,7 +182,8 @@ impl WorkerLinks {
             let pool = Arc::clone(self);
             let (key, svid, slot) = (key.clone(), Arc::clone(svid), Arc::clone(slot));
             async move {
-                let making = ConnectParams { key: &key, svid: &svid, slot: &slot, why: OpenReason::Call };
+                let making =
+                    ConnectParams { key: &key, svid: &svid, slot: &slot, why: OpenReason::Call };
                 pool.connect_link(making).await.map(|kept| kept.link.clone())
             }
         };
@@ -194,8 +196,8 @@ impl WorkerLinks {
     /// Opens a link in the background, unless an attempt is in progress or has just failed. The
     /// permit `place` is held meanwhile.
     fn open_link_in_background(
-        self: &Arc<Self>, key: &LinkKey, svid: &Arc<SvidSource>, slot: &Arc<LinkSlot>, why: OpenReason,
-        place: Option<OwnedSemaphorePermit>,
+        self: &Arc<Self>, key: &LinkKey, svid: &Arc<SvidSource>, slot: &Arc<LinkSlot>,
+        why: OpenReason, place: Option<OwnedSemaphorePermit>,
     ) {
         let host = &self.host;
         if !slot.try_start_opening(host.now()) {
@@ -207,7 +209,8 @@ impl WorkerLinks {
             let making = async {
                 let _turn = slot.connecting.lock().await;
                 // A request may have opened one in the meantime.
-                let enough = if matches!(why, OpenReason::Beside(_)) { LINKS_PER_KEY_MAX } else { 1 };
+                let enough =
+                    if matches!(why, OpenReason::Beside(_)) { LINKS_PER_KEY_MAX } else { 1 };
                 if slot.fresh_links() >= enough {
                     return true;
                 }

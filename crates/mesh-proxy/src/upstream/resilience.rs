@@ -115,7 +115,9 @@ impl ResilienceRegistry {
     pub(crate) fn is_ejected(&self, service: &ServiceName, endpoint: &Endpoint) -> bool {
         let services = self.services.read().unwrap_or_else(PoisonError::into_inner);
         let guard = services.get(service);
-        guard.and_then(|guard| guard.endpoint_stats(endpoint)).is_some_and(|watched| watched.is_ejected())
+        guard
+            .and_then(|guard| guard.endpoint_stats(endpoint))
+            .is_some_and(|watched| watched.is_ejected())
     }
 
     /// Returns the remaining milliseconds and the reason of an endpoint's ejection.

@@ -84,7 +84,7 @@ fn leftovers_are_removed_unless_the_log_is_locked() {
     fs::create_dir_all(&left).unwrap();
     let held = Wal::lock_dir(&RealVfs, &log).unwrap();
     remove_leftovers(dir.path(), &RealVfs).unwrap();
-    assert!(left.exists(), "it may be under way");
+    assert!(left.exists(), "another process may be writing it");
     drop(held);
     remove_leftovers(dir.path(), &RealVfs).unwrap();
     assert!(!left.exists());
@@ -123,7 +123,7 @@ fn file_above_backup_limit_is_read_back() {
     File::create(&path).unwrap().set_len(bytes).unwrap();
     let entry = FileEntry { name: STATE.to_owned(), bytes, sha256: String::new() };
     let error = read_checked(&path, &entry).unwrap_err().to_string();
-    assert!(error.ends_with("its SHA-256 does not match"), "it was cut: {error}");
+    assert!(error.ends_with("its SHA-256 does not match"), "the read was truncated: {error}");
 }
 
 #[test]

@@ -38,6 +38,10 @@ mod tests {
         let bodies: Vec<Vec<u8>> = lens.zip(0..).map(|(len, byte)| vec![byte; len]).collect();
         let kept: Vec<Bytes> = bodies.iter().map(|body| chunks.alloc_copy(body)).collect();
         assert_eq!(kept, bodies);
-        assert_eq!(kept[0].as_ptr_range().end, kept[2].as_ptr(), "a large one lies elsewhere");
+        assert_eq!(
+            kept[0].as_ptr_range().end,
+            kept[2].as_ptr(),
+            "a large body is allocated separately"
+        );
     }
 }

@@ -65,7 +65,7 @@ mod tests {
             (recent.get(5, &first), recent.get(6, &second)),
             (Some(&"first"), Some(&"second"))
         );
-        assert_eq!(recent.get(6, &first), None, "equal, and another");
+        assert_eq!(recent.get(6, &first), None, "equal bytes in another allocation");
         assert_eq!((recent.get(4, &first), recent.get(7, &second)), (None, None));
         let other = body(3);
         recent.put(6, &other, "of another leader");

@@ -65,14 +65,15 @@ fn assert_all_hold(world: &TestCluster, acknowledged: &[usize]) {
 /// partitions the leader exactly as the snapshot arrives.
 #[tokio::test(flavor = "multi_thread")]
 async fn snapshot_under_load_survives_leader_partition() {
-    let world = TestCluster::with_voters(3, Options { checkpoint_every: 20, ..Options::default() }).await;
+    let world =
+        TestCluster::with_voters(3, Options { checkpoint_every: 20, ..Options::default() }).await;
     let follower = world.follower().await;
     let writers = Writers::start(&world);
     for round in 0..2 {
         world.cut(follower, true);
         let last = || world.nodes[&follower].metrics().last_log;
         let others = || world.nodes.values().filter(|node| node.id() != follower);
-        until("the others' logs are past it", || {
+        until("the other logs are purged past the follower", || {
             others().all(|node| node.metrics().purged > last())
         })
         .await;
@@ -154,7 +155,9 @@ impl TestCluster {
 async fn random_membership_changes_lose_no_writes() {
     for seed in 1..=2 {
         let mut draw = SplitMix64(seed);
-        let mut world = TestCluster::with_voters(3, Options { checkpoint_every: 50, ..Options::default() }).await;
+        let mut world =
+            TestCluster::with_voters(3, Options { checkpoint_every: 50, ..Options::default() })
+                .await;
         let mut writers = Writers::start(&world);
         let (mut members, mut last_id): (BTreeSet<u64>, u64) = ([1, 2, 3].into(), 3);
         for _ in 0..8 {
@@ -186,7 +189,7 @@ async fn random_membership_changes_lose_no_writes() {
                     tokio::time::sleep(Duration::from_millis(1500)).await;
                     world.cut(id, false);
                     // Removing another server would be rejected while this one is considered dead.
-                    until("it is heard again", || {
+                    until("the server responds again", || {
                         let answers = |node: &Node| {
                             let all = node.members();
                             all.iter().all(|m| m.heard.is_some_and(|h| h.as_millis() < 500))

@@ -25,7 +25,9 @@ async fn writes_resume_soon_after_the_leader_stops() {
     let leader = world.leader().await;
     let failed = world.nodes[&leader].failed();
     world.halt(leader).await;
-    tokio::time::timeout(Duration::from_secs(10), failed).await.expect("it says that it ended");
+    tokio::time::timeout(Duration::from_secs(10), failed)
+        .await
+        .expect("the node reports that it stopped");
     let (_, some) = world.nodes.first_key_value().unwrap();
     let since = Instant::now();
     some.propose(admin(), numbered(1)).await.unwrap();
@@ -83,7 +85,7 @@ async fn leadership_transfers_to_the_named_server() {
     }
     world.leader().await;
     let error = world.nodes[&1].transfer(Some(name(9))).await.unwrap_err();
-    assert!(error.contains("no member"), "{error}");
+    assert!(error.contains("not a member"), "{error}");
     world.nodes[&2].propose(admin(), numbered(1)).await.unwrap();
     world.end().await;
 }
@@ -114,7 +116,7 @@ async fn killed_leader_does_not_resume_its_term() {
         world.boot(*id, Start::Resume).await.unwrap();
     }
     let next = world.leader().await;
-    assert_ne!(next, leader, "it lacks what was acknowledged");
+    assert_ne!(next, leader, "the old leader lacks an acknowledged write");
     assert!(world.nodes[&next].metrics().term > term);
     world.nodes[&leader].propose(admin(), numbered(3)).await.unwrap();
     world.converge().await;

@@ -35,7 +35,7 @@ impl TestCluster {
         }
         let end = Instant::now() + Duration::from_secs(10);
         while world.leader().await != 1 {
-            assert!(Instant::now() < end, "the first does not lead");
+            assert!(Instant::now() < end, "server 1 did not become leader");
             // Another leader may have been elected in the meantime.
             let _moved = world.nodes[&1].transfer(Some(name(1))).await;
         }
@@ -69,7 +69,7 @@ impl TestCluster {
 
 async fn halted(failed: impl Future<Output = NodeFailed>) -> String {
     let failed = tokio::time::timeout(Duration::from_secs(10), failed).await;
-    match failed.expect("it must not go on") {
+    match failed.expect("the server must halt") {
         NodeFailed::Halted(why) => why,
         other => panic!("{other:?}"),
     }
@@ -120,7 +120,7 @@ async fn unsupported_level_halts_server_until_upgrade() {
         Ok(failed) => halted(failed).await,
         Err(error) => describe(&error),
     };
-    assert!(why.contains("speaks 1: install the release"), "a level in force is for good: {why}");
+    assert!(why.contains("supports 1: install the release"), "an active level is permanent: {why}");
     world.reboot(2, 2).await.unwrap();
     world.leader().await;
     world.converge().await;
@@ -138,7 +138,7 @@ async fn unsupported_entry_never_enters_the_log() {
     assert!(matches!(refused, ProposeError::Rejected(_)), "in the log, and rejected: {refused}");
     world.cut(3, false);
     let why = halted(failed).await;
-    assert!(why.contains("is of feature level 2"), "{why}");
+    assert!(why.contains("requires feature level 2"), "{why}");
     let _ended = world.nodes.remove(&3).unwrap().shutdown().await;
     let wal = world.machines[&3].dir.path().join("raft/wal");
     let wal = Wal::open(&wal, world.options.wal.clone()).unwrap();
@@ -148,7 +148,7 @@ async fn unsupported_entry_never_enters_the_log() {
             EntryPayload::Normal(Request(command)) => command.kind.level() == 1,
             EntryPayload::Blank | EntryPayload::Membership(_) => true,
         };
-        assert!(known, "entry {index} was written down");
+        assert!(known, "entry {index} was written to the log");
     }
     wal.close().unwrap();
     world.reboot(3, 2).await.unwrap();

@@ -13,7 +13,8 @@ async fn late_joiner_catches_up_from_snapshot() {
     write_past(&world.nodes[&leader], 30, 120).await;
     world.join(3).await;
     let latecomer = &world.nodes[&3];
-    until("it has it all", || (0..120).all(|number| holds(latecomer, number))).await;
+    until("the new server has all writes", || (0..120).all(|number| holds(latecomer, number)))
+        .await;
     assert!(latecomer.metrics().checkpoint > Some(30), "{:?}", latecomer.metrics());
     world.converge().await;
     world.halt(3).await;
@@ -66,9 +67,12 @@ async fn interrupted_promotion_is_completed() {
     world.cut(2, false);
     world.boot(1, Start::Resume).await.unwrap();
     let leader = &world.nodes[&1];
-    until("it leads, half-way", || leader.is_leader() && leader.metrics().joint).await;
+    until("the server leads with a joint configuration", || {
+        leader.is_leader() && leader.metrics().joint
+    })
+    .await;
     leader.settle().await.unwrap();
-    until("the change is ended", || !leader.metrics().joint).await;
+    until("the change is complete", || !leader.metrics().joint).await;
     assert!(leader.members().iter().all(|member| member.voter), "{:?}", leader.members());
     world.end().await;
 }

@@ -66,7 +66,7 @@ async fn only_members_are_accepted() {
     // A server that is newer than this server's state may only use Raft's own RPCs.
     let newcomer = caller(&world, &server("s9"), |me, _| me.id = 9);
     let error = call(&newcomer).await.unwrap_err().to_string();
-    assert!(error.contains("no member"), "{error}");
+    assert!(error.contains("not a member"), "{error}");
     let error = post(&newcomer, "/raft/vote").await.unwrap_err().to_string();
     assert!(error.contains("MessagePack"), "{error}");
 
@@ -117,7 +117,7 @@ async fn certificate_from_revoked_issuer_is_rejected() {
     let denied = world.ca.bundle_without(Revoked::Key(issuer));
     world.nodes[&1].trust().update(&denied).unwrap();
     let error = call(&forged).await.unwrap_err().to_string();
-    assert!(error.contains("who signed the certificate"), "{error}");
+    assert!(error.contains("the issuer of the certificate"), "{error}");
     world.end().await;
 }
 

@@ -22,7 +22,7 @@ async fn leader_without_quorum_steps_down() {
     let since = Instant::now();
     others().for_each(|id| world.cut(*id, true));
     for node in world.nodes.values() {
-        until("nobody is taken for the leader", || knows_no_leader(node)).await;
+        until("no leader is recognized", || knows_no_leader(node)).await;
     }
     assert!(since.elapsed() < STEP_DOWN_MAX, "{:?}", since.elapsed());
     let read = lone.linearizable(Duration::from_secs(1)).await;
@@ -47,7 +47,7 @@ async fn a_write_without_a_leader_waits_and_does_not_spin() {
     let leader = world.leader().await;
     let lone = world.nodes[&leader].clone();
     world.nodes.keys().filter(|id| **id != leader).for_each(|id| world.cut(*id, true));
-    until("nobody is taken for the leader", || knows_no_leader(&lone)).await;
+    until("no leader is recognized", || knows_no_leader(&lone)).await;
     let mut write = std::pin::pin!(lone.propose_within(admin(), numbered(1), LIMIT));
     let mut polls = 0;
     let told = std::future::poll_fn(|cx| {
@@ -56,7 +56,7 @@ async fn a_write_without_a_leader_waits_and_does_not_spin() {
     });
     assert!(matches!(told.await, Err(ProposeError::NoLeader(_))));
     let most = LIMIT.as_millis() / cluster::RETRY_PAUSE.as_millis() * 4;
-    assert!(polls <= most, "it looked {polls} times within {LIMIT:?}");
+    assert!(polls <= most, "polled {polls} times within {LIMIT:?}");
     world.end().await;
 }
 
@@ -69,13 +69,16 @@ async fn follower_does_not_recognize_leader_without_quorum() {
     lost.iter().for_each(|id| world.cut(*id, true));
     let pair = [&world.nodes[&leader], &world.nodes[follower]];
     for node in pair {
-        until("nobody is taken for the leader", || knows_no_leader(node)).await;
+        until("no leader is recognized", || knows_no_leader(node)).await;
     }
     // The leader keeps contacting its follower, with pauses of three seconds. Cover one active
     // period and one pause.
     let end = Instant::now() + Duration::from_secs(7);
     while Instant::now() < end {
-        assert!(pair.into_iter().all(knows_no_leader), "the follower believes a heartbeat");
+        assert!(
+            pair.into_iter().all(knows_no_leader),
+            "a heartbeat made the follower recognize the leader"
+        );
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     lost.iter().for_each(|id| world.cut(*id, false));

@@ -31,7 +31,8 @@ impl TestCluster {
 
 /// Returns a stopped cluster of three servers with forty writes.
 async fn stopped_cluster() -> TestCluster {
-    let mut world = TestCluster::with_voters(3, Options { checkpoint_every: 15, ..Options::default() }).await;
+    let mut world =
+        TestCluster::with_voters(3, Options { checkpoint_every: 15, ..Options::default() }).await;
     for number in 0..40 {
         world.nodes[&1].propose(admin(), numbered(number)).await.unwrap();
     }
@@ -80,10 +81,15 @@ async fn recovered_server_keeps_its_data_and_excludes_the_others() {
     // but are not part of the new one.
     world.boot(1, Start::Resume).await.unwrap();
     world.boot(3, Start::Resume).await.unwrap();
-    until("they lead the old mesh on", || [1, 3].iter().any(|id| world.nodes[id].is_leader()))
-        .await;
+    until("the old cluster elects a leader", || {
+        [1, 3].iter().any(|id| world.nodes[id].is_leader())
+    })
+    .await;
     tokio::time::sleep(Duration::from_secs(2)).await;
-    assert!(alone.is_leader() && alone.state().revision == written, "it listened to them");
+    assert!(
+        alone.is_leader() && alone.state().revision == written,
+        "the recovered server followed the old cluster"
+    );
     assert!(!holds(&world.nodes[&1], 100));
     for id in [1, 3] {
         world.halt(id).await;
@@ -121,7 +127,10 @@ async fn crash_during_recovery_leaves_old_or_new_cluster() {
     drop(recovery);
     world.boot(2, Start::Resume).await.unwrap();
     world.boot(3, Start::Resume).await.unwrap();
-    until("two of three lead on", || [2, 3].iter().any(|id| world.nodes[id].is_leader())).await;
+    until("the remaining two elect a leader", || {
+        [2, 3].iter().any(|id| world.nodes[id].is_leader())
+    })
+    .await;
     assert_eq!(world.nodes[&2].state().revision, before);
     world.end().await;
 }

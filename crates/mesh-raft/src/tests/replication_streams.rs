@@ -60,8 +60,8 @@ async fn only_members_are_accepted_on_a_stream() {
     let mut good = ReplicationStream::new(member(&world));
     assert_accepted(&mut good).await;
     for (peer, why) in [
-        (caller(&world, &server("s0"), |me, _| me.id = 0), "is no member"),
-        (caller(&world, &server("s2"), |me, _| me.id = 1), "is no member"),
+        (caller(&world, &server("s0"), |me, _| me.id = 0), "is not a member"),
+        (caller(&world, &server("s2"), |me, _| me.id = 1), "is not a member"),
         (caller(&world, &server("s1"), |_, to| *to = 2), "with id 1, not 2"),
     ] {
         let found = rejection_reason(&mut ReplicationStream::new(peer)).await;
@@ -84,7 +84,8 @@ async fn stream_reconnects_after_renewal_and_peer_restart() {
     let old = world.ca.svid(&id);
     let denied = world.ca.bundle_without(Revoked::Serial(old.serial.clone()));
     let source = SvidSource::new(old);
-    let mut lane = ReplicationStream::new(caller(&world, &id, |me, _| me.identity = Arc::clone(&source)));
+    let mut lane =
+        ReplicationStream::new(caller(&world, &id, |me, _| me.identity = Arc::clone(&source)));
     assert_accepted(&mut lane).await;
     source.swap(world.ca.svid(&id));
     world.nodes[&1].trust().update(&denied).unwrap();
@@ -144,7 +145,8 @@ async fn protocol_version_1_is_stable() {
 #[tokio::test(flavor = "multi_thread")]
 async fn members_with_and_without_streams_interoperate() {
     let mut world = TestCluster::new(Options { without_lane: true, ..Options::default() }).await;
-    let answer = ReplicationStream::new(member(&world)).append(&message(), Instant::now() + LIMIT).await;
+    let answer =
+        ReplicationStream::new(member(&world)).append(&message(), Instant::now() + LIMIT).await;
     assert!(matches!(answer, Ok(None)), "{answer:?}");
     world.options = Options::default();
     let world = world.grown(3).await;

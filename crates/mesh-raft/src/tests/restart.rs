@@ -97,7 +97,7 @@ async fn large_entries_do_not_stay_in_the_log() {
     let live = |node: &Node| node.metrics().log_bytes;
     let written = 160 * ENTRY;
     for (id, node) in &world.nodes {
-        until("the log is cut", || live(node) <= written / 2).await;
+        until("the log is purged", || live(node) <= written / 2).await;
         assert!(node.metrics().purged.is_some(), "server {id}");
     }
     world.converge().await;

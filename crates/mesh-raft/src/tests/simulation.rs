@@ -32,16 +32,13 @@ use invariants::Ledger;
 use net::Net;
 pub(crate) use net::Port;
 pub(crate) use runtime::Host;
-#[allow(
-    unreachable_pub,
-    reason = "the type of the log's configuration, which is public, names it"
-)]
+#[allow(unreachable_pub, reason = "the public Raft type configuration refers to this type")]
 pub use runtime::Runtime;
 use tokio::time::{sleep, sleep_until};
 
 use super::*;
 use crate::wal::Vfs;
-use crate::wal::sim::{FaultTarget, WriterPacing, Rng, SimDisk};
+use crate::wal::sim::{FaultTarget, Rng, SimDisk, WriterPacing};
 
 /// How long faults are injected, in simulated time.
 const STORM: Duration = Duration::from_secs(15);
@@ -189,9 +186,11 @@ fn recovery_delay(options: &Options) -> Duration {
 }
 
 /// Runs a cluster through the faults of `seed`.
-async fn run_with_faults(seed: u64, servers: u64, options: Options, lab: Arc<Lab>) -> Result<Run, String> {
+async fn run_with_faults(
+    seed: u64, servers: u64, options: Options, lab: Arc<Lab>,
+) -> Result<Run, String> {
     let mut world = TestCluster::simulated(servers, options.clone(), Arc::clone(&lab)).await;
-    lab.note("all run".to_owned());
+    lab.note("all servers are running".to_owned());
     let (clients, stop) = (Arc::<Clients>::default(), Arc::<AtomicBool>::default());
     let mut tasks = tokio::task::JoinSet::new();
     for client in 0..4 {
@@ -205,7 +204,7 @@ async fn run_with_faults(seed: u64, servers: u64, options: Options, lab: Arc<Lab
     let watched = Arc::clone(&lab);
     let watch = tokio::spawn(async move { watched.watch().await });
     faults::inject_faults(&mut world, &mut Rng(seed), STORM).await;
-    lab.note("all is mended".to_owned());
+    lab.note("all faults are repaired".to_owned());
     let settled = Instant::now() + recovery_delay(&options);
     world.leader().await;
     watch.abort();
@@ -279,7 +278,10 @@ fn sweep(servers: u64, seeds: RangeInclusive<u64>) {
     println!("measured: {seeds:?} of {servers} servers in {:?}, {all:?}", since.elapsed());
     assert!(failed.is_empty(), "seeds {failed:?} failed, see above");
     let least = seeds.count() * ANSWERS_MIN;
-    assert!(seeds_from_env().is_some() || all.answers >= least, "too few answers, expected {least}");
+    assert!(
+        seeds_from_env().is_some() || all.answers >= least,
+        "too few responses, expected {least}"
+    );
     assert!(seeds_from_env().is_some() || all.behind > 0, "no server was ever behind the agent");
 }
 
@@ -300,7 +302,7 @@ fn simulation_detects_leader_that_resumes_its_term() {
     // The first of these seeds usually finds it, as does about one in ten of the others.
     let mut seeds = seeds_from_env().unwrap_or(10..=200);
     let found = seeds.find_map(|seed| simulate(seed, 3, &options).err());
-    println!("{}", found.expect("it was not found"));
+    println!("{}", found.expect("the bug was not detected"));
 }
 
 /// Seed 3 with five servers reaches this case if the final reads are issued too early.

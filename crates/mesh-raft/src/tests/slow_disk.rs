@@ -95,8 +95,8 @@ async fn one_slow_disk_does_not_delay_writes() {
     assert!(written.is_ok(), "{written:?}");
     tokio::time::sleep(Duration::from_secs(2)).await;
     slow(leader, 0);
-    until("it is whole again", || world.nodes.values().all(|node| holds(node, 300))).await;
-    assert_eq!(world.nodes[&leader].metrics().term, term, "an election for a slow disk");
+    until("all servers have the write", || world.nodes.values().all(|node| holds(node, 300))).await;
+    assert_eq!(world.nodes[&leader].metrics().term, term, "a slow disk caused an election");
     world.converge().await;
     world.end().await;
 }

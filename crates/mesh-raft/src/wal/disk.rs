@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use super::image::{Image, LogMetadata};
 use super::record::Record;
-use super::segment::{self, SegmentScan, Segment};
+use super::segment::{self, Segment, SegmentScan};
 use super::vfs::{Vfs, VfsFile};
 use super::{Options, WalError};
 

@@ -144,7 +144,7 @@ mod tests {
         assert!(image.check_next(7).is_ok(), "an empty log starts anywhere");
         image.apply(&purge(4));
         image.apply(&purge(2));
-        assert_eq!(image.kept.purged_index(), Some(4), "a purge never goes back");
+        assert_eq!(image.kept.purged_index(), Some(4), "the purge position never regresses");
         assert!(image.check_next(5).is_ok());
         assert!(matches!(image.check_next(6), Err(WalError::Hole { found: 6, expected: 5 })));
         image.apply(&entry(5));

@@ -63,13 +63,14 @@ const BATCH: u8 = 6;
 impl Record {
     /// Returns the encoded size in bytes.
     pub(super) fn len(&self) -> usize {
-        RECORD_HEADER_LEN + match self {
-            Self::Vote(body) => body.len(),
-            Self::Entry { body, .. } => 8 + body.len(),
-            Self::Committed(None) | Self::TruncateAfter(None) => 0,
-            Self::Committed(Some(mark)) | Self::Purge(mark) => 8 + mark.body.len(),
-            Self::TruncateAfter(Some(_)) | Self::Batch(_) => 8,
-        }
+        RECORD_HEADER_LEN
+            + match self {
+                Self::Vote(body) => body.len(),
+                Self::Entry { body, .. } => 8 + body.len(),
+                Self::Committed(None) | Self::TruncateAfter(None) => 0,
+                Self::Committed(Some(mark)) | Self::Purge(mark) => 8 + mark.body.len(),
+                Self::TruncateAfter(Some(_)) | Self::Batch(_) => 8,
+            }
     }
 
     /// Rejects a record larger than `RECORD_MAX`. Called before the record is queued.
@@ -89,7 +90,9 @@ impl Record {
             Self::Vote(body) => write_payload(out, VOTE, None, body),
             Self::Entry { index, body } => write_payload(out, ENTRY, Some(*index), body),
             Self::Committed(None) => write_payload(out, COMMITTED, None, &[]),
-            Self::Committed(Some(mark)) => write_payload(out, COMMITTED, Some(mark.index), &mark.body),
+            Self::Committed(Some(mark)) => {
+                write_payload(out, COMMITTED, Some(mark.index), &mark.body)
+            }
             Self::TruncateAfter(index) => write_payload(out, TRUNCATE, *index, &[]),
             Self::Purge(mark) => write_payload(out, PURGE, Some(mark.index), &mark.body),
             Self::Batch(number) => write_payload(out, BATCH, Some(*number), &[]),
@@ -99,17 +102,19 @@ impl Record {
     }
 
     /// Decodes the record at offset `at` of a segment. Also returns the offset of the next record.
-    pub(super) fn decode(bytes: &[u8], at: usize, segment: u64) -> Result<(Self, usize), RecordDamage> {
+    pub(super) fn decode(
+        bytes: &[u8], at: usize, segment: u64,
+    ) -> Result<(Self, usize), RecordDamage> {
         let rest = bytes.get(at..).unwrap_or_default();
         let (Some(len), Some(sum)) = (read_u32(rest, 0), read_u32(rest, 4)) else {
-            return Err(RecordDamage::Frame("the bytes end inside a record's head"));
+            return Err(RecordDamage::Frame("the data ends inside a record header"));
         };
         let size = len as usize;
         if size == 0 || size > RECORD_MAX {
             return Err(RecordDamage::Frame("a record has an impossible length"));
         }
         let Some(payload) = rest.get(8..8 + size) else {
-            return Err(RecordDamage::Frame("the bytes end inside a record"));
+            return Err(RecordDamage::Frame("the data ends inside a record"));
         };
         if checksum(segment, at as u64, len, payload) != sum {
             return Err(RecordDamage::Frame("a record's checksum is wrong"));
@@ -125,13 +130,15 @@ impl Record {
             (VOTE, _, _) => Ok(Self::Vote(Bytes::copy_from_slice(body))),
             (ENTRY, Some(index), _) => Ok(Self::Entry { index, body: rest() }),
             (COMMITTED, None, 0) => Ok(Self::Committed(None)),
-            (COMMITTED, Some(index), _) => Ok(Self::Committed(Some(LogPosition { index, body: rest() }))),
+            (COMMITTED, Some(index), _) => {
+                Ok(Self::Committed(Some(LogPosition { index, body: rest() })))
+            }
             (TRUNCATE, index, 0 | 8) => Ok(Self::TruncateAfter(index)),
             (PURGE, Some(index), _) => Ok(Self::Purge(LogPosition { index, body: rest() })),
             (BATCH, Some(number), 8) => Ok(Self::Batch(number)),
-            (kind, _, len) => {
-                Err(RecordDamage::Body(format!("stands a record of type {kind} with {len} bytes")))
-            }
+            (kind, _, len) => Err(RecordDamage::Body(format!(
+                "a record has an invalid type or size (type {kind}, {len} bytes)"
+            ))),
         }
     }
 }
@@ -221,16 +228,25 @@ mod tests {
         let mut bytes = Vec::new();
         Record::Vote(Bytes::from_static(b"term 5")).encode(1, 0, &mut bytes);
         assert!(Record::decode(&bytes, 0, 1).is_ok());
-        assert!(matches!(Record::decode(&bytes, 0, 2), Err(RecordDamage::Frame(_))), "other segment");
+        assert!(
+            matches!(Record::decode(&bytes, 0, 2), Err(RecordDamage::Frame(_))),
+            "other segment"
+        );
         let moved = [&[0; 8], bytes.as_slice()].concat();
-        assert!(matches!(Record::decode(&moved, 8, 1), Err(RecordDamage::Frame(_))), "other offset");
+        assert!(
+            matches!(Record::decode(&moved, 8, 1), Err(RecordDamage::Frame(_))),
+            "other offset"
+        );
         for bit in 0..bytes.len() * 8 {
             let mut bad = bytes.clone();
             bad[bit / 8] ^= 1 << (bit % 8);
             assert!(matches!(Record::decode(&bad, 0, 1), Err(RecordDamage::Frame(_))), "bit {bit}");
         }
         for cut in 0..bytes.len() {
-            assert!(matches!(Record::decode(&bytes[..cut], 0, 1), Err(RecordDamage::Frame(_))), "{cut}");
+            assert!(
+                matches!(Record::decode(&bytes[..cut], 0, 1), Err(RecordDamage::Frame(_))),
+                "{cut}"
+            );
         }
     }
 

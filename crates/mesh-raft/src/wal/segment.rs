@@ -8,7 +8,7 @@ use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 
 use super::WalError;
-use super::record::{RecordDamage, Record, find_batch};
+use super::record::{Record, RecordDamage, find_batch};
 
 /// The segment format version. Any other version is rejected.
 const VERSION: u16 = 1;
@@ -75,8 +75,13 @@ pub(super) fn scan(
     path: &Path, bytes: &[u8], number: u64, mut each: impl FnMut(Record) -> ControlFlow<String>,
 ) -> Result<SegmentScan, WalError> {
     let first_batch = read_header(path, bytes, number)?;
-    let mut scan =
-        SegmentScan { end: SEGMENT_HEADER_LEN, first_batch, next_batch: first_batch, sealed: true, torn: None };
+    let mut scan = SegmentScan {
+        end: SEGMENT_HEADER_LEN,
+        first_batch,
+        next_batch: first_batch,
+        sealed: true,
+        torn: None,
+    };
     while scan.end < bytes.len() {
         let at = scan.end;
         let corrupt = |what: String| WalError::corrupt(path, at as u64, what);
@@ -96,7 +101,7 @@ pub(super) fn scan(
             Err(RecordDamage::Body(what)) => return Err(corrupt(what)),
             Err(RecordDamage::Frame(what)) => {
                 if let Some(later) = find_batch(bytes, at + 1, number) {
-                    let text = format!("{what}, yet a later batch stands at byte {later}");
+                    let text = format!("{what}, but a later batch starts at byte {later}");
                     return Err(corrupt(text));
                 }
                 return Ok(SegmentScan { torn: Some(what), ..scan });

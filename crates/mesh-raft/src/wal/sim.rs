@@ -217,7 +217,7 @@ impl Mount {
 }
 
 fn stale_handle_error() -> io::Error {
-    io::Error::other("the machine lost power since")
+    io::Error::other("stale handle: the machine or process has restarted")
 }
 
 impl DiskState {

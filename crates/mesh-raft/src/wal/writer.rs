@@ -235,7 +235,8 @@ impl State {
             bytes <= batch_bytes
         });
         let count = fitting.count();
-        let batch: Vec<PendingWrite> = self.pending.drain(..count.clamp(1, self.pending.len())).collect();
+        let batch: Vec<PendingWrite> =
+            self.pending.drain(..count.clamp(1, self.pending.len())).collect();
         self.urgent -= batch.iter().filter(|op| op.is_urgent()).count();
         if self.pending.iter().all(PendingWrite::is_urgent) {
             self.due = None;

@@ -4,7 +4,7 @@ use std::net::{TcpListener, TcpStream};
 
 use rustix::net::sockopt::socket_cookie;
 
-use super::wire::{SocketQuery, SOCKET_LEN, parse_list};
+use super::wire::{SOCKET_LEN, SocketQuery, parse_list};
 use super::*;
 
 fn connect(at: &str) -> Option<(TcpListener, TcpStream, TcpStream)> {
@@ -31,7 +31,7 @@ fn a_connected_client_is_found_with_its_owner() {
         println!("{at}: cgroup {:?}", seen.cgroup_id);
         assert_eq!(seen.cookie, socket_cookie(&client).unwrap(), "{at}");
         let again = diag.lookup(from, to).unwrap().unwrap();
-        assert_eq!(again, seen, "{at}: a second look sees the same socket");
+        assert_eq!(again, seen, "{at}: a second lookup finds the same socket");
         let ours = diag.lookup(to, from).unwrap().unwrap();
         assert_eq!(ours.cookie, socket_cookie(&accepted).unwrap(), "{at}: the other end");
     }
@@ -81,7 +81,11 @@ fn all_sockets_are_listed_with_both_ends() {
         let (from, to) = (client.local_addr().unwrap(), accepted.local_addr().unwrap());
         let open = diag.list(TcpState::ESTABLISHED).unwrap();
         let seen = open.iter().find(|one| (one.local, one.remote) == (from, to)).unwrap();
-        assert_eq!(Some(seen.info), diag.lookup(from, to).unwrap(), "{at}: the same as one alone");
+        assert_eq!(
+            Some(seen.info),
+            diag.lookup(from, to).unwrap(),
+            "{at}: the list agrees with a lookup"
+        );
         assert!(open.iter().all(|one| one.info.state == TcpState::ESTABLISHED));
         let here = listener.local_addr().unwrap();
         let listening = diag.list(TcpState::LISTEN).unwrap();
@@ -101,7 +105,7 @@ fn lookup_is_cheap() {
     }
     let each = start.elapsed() / 1_000;
     println!("a lookup takes {each:?}");
-    assert!(each < Duration::from_millis(5), "{each:?}: orders of magnitude over the usual");
+    assert!(each < Duration::from_millis(5), "{each:?}: orders of magnitude slower than usual");
 }
 
 /// Builds a valid kernel response, with a cgroup ID after another attribute.
@@ -144,10 +148,19 @@ fn responses_are_parsed_exactly() {
         cookie: if cfg!(target_endian = "little") { 0x1_0000_0002 } else { 0x2_0000_0001 },
         cgroup_id: Some(4242),
     });
-    let other = SocketQuery::new("127.0.0.1:4097".parse().unwrap(), "127.0.0.2:8192".parse().unwrap());
+    let other =
+        SocketQuery::new("127.0.0.1:4097".parse().unwrap(), "127.0.0.2:8192".parse().unwrap());
     assert_eq!(parse(&sample_response(7), 7, &sample_query()).unwrap(), found);
-    assert_eq!(parse(&sample_response(7), 8, &sample_query()).unwrap(), Reply::NotOurs, "an earlier answer");
-    assert_eq!(parse(&sample_response(7), 7, &other.unwrap()).unwrap(), Reply::Missing, "another socket");
+    assert_eq!(
+        parse(&sample_response(7), 8, &sample_query()).unwrap(),
+        Reply::NotOurs,
+        "a response to an earlier request"
+    );
+    assert_eq!(
+        parse(&sample_response(7), 7, &other.unwrap()).unwrap(),
+        Reply::Missing,
+        "another socket"
+    );
     assert_eq!(parse(&[], 7, &sample_query()).unwrap(), Reply::NotOurs);
     let both = [sample_response(6), sample_response(7)].concat();
     assert_eq!(parse(&both, 7, &sample_query()).unwrap(), found, "two messages in a datagram");

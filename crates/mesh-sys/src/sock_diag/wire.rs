@@ -207,7 +207,7 @@ fn field<const N: usize>(bytes: &[u8], at: usize) -> Result<[u8; N], DiagError> 
         .get(at..)
         .and_then(|tail| tail.first_chunk())
         .copied()
-        .ok_or(DiagError::Malformed("short"))
+        .ok_or(DiagError::Malformed("truncated"))
 }
 
 fn aligned(len: usize) -> usize {

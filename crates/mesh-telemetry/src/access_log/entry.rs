@@ -12,7 +12,9 @@ use tokio::time::Instant;
 
 use super::format::{is_plain, put, put_short};
 use super::json::{JsonLine, truncate_value};
-use super::limits::{RECENT_BYTES_MAX, RETAINED_BYTES_MAX, QUEUE_BYTES_MAX, QUEUE_MAX, TEXT_BYTES_MAX};
+use super::limits::{
+    QUEUE_BYTES_MAX, QUEUE_MAX, RECENT_BYTES_MAX, RETAINED_BYTES_MAX, TEXT_BYTES_MAX,
+};
 use crate::trace::TraceId;
 
 /// A completed request or connection, borrowed from the proxy.
@@ -284,7 +286,9 @@ impl<'a> QueuedEntry<'a> {
 
     fn resolve(self, held: StoredValue) -> EntryValue<'a> {
         match held {
-            StoredValue::Text(from, to) => EntryValue::Text(self.texts.get(from..to).unwrap_or_default()),
+            StoredValue::Text(from, to) => {
+                EntryValue::Text(self.texts.get(from..to).unwrap_or_default())
+            }
             StoredValue::Number(number) => EntryValue::Number(number),
         }
     }
@@ -341,7 +345,9 @@ impl AttributeVisitor for EntryBatch {
         let Self { texts, values, .. } = self;
         let from = texts.len();
         match seen {
-            RawValue::Number(number) => return values.push((attribute, StoredValue::Number(number))),
+            RawValue::Number(number) => {
+                return values.push((attribute, StoredValue::Number(number)));
+            }
             RawValue::Name(text) | RawValue::Text(text) => texts.push_str(text),
             RawValue::Shown(shown) => put(texts, format_args!("{shown}")),
             RawValue::Told(told) => told.append_to(texts),

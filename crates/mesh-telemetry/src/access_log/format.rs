@@ -7,7 +7,7 @@ use std::str::FromStr;
 use mesh_core::attribute::{Attribute, Kind};
 use mesh_core::time::TimestampFormatter;
 
-use super::entry::{QueuedEntry, EntryValue};
+use super::entry::{EntryValue, QueuedEntry};
 use super::json::JsonLine;
 
 /// The format of an access log line.
@@ -29,7 +29,8 @@ pub enum TemplatePart {
 }
 
 /// The attributes in the default human-readable format.
-const DEFAULT_ATTRIBUTES: [&str; 9] = ["side", "src", "dst", "method", "path", "code", "took", "flags", "rule"];
+const DEFAULT_ATTRIBUTES: [&str; 9] =
+    ["side", "src", "dst", "method", "path", "code", "took", "flags", "rule"];
 
 impl LineFormat {
     /// Returns the default human-readable format.
@@ -50,7 +51,8 @@ impl LineFormat {
     pub(super) fn write(&self, entry: QueuedEntry<'_>, line: &mut String) {
         match self {
             Self::Json => {
-                let mut json = JsonLine::begin((entry.at, &mut TimestampFormatter::default()), line);
+                let mut json =
+                    JsonLine::begin((entry.at, &mut TimestampFormatter::default()), line);
                 entry.attributes().for_each(|(attribute, known)| json.put(attribute, known.into()));
                 json.end();
             }
@@ -62,7 +64,9 @@ impl LineFormat {
                         TemplatePart::Of(attribute) => match entry.get(*attribute) {
                             None => line.push('-'),
                             Some(EntryValue::Text(text)) => escape(text, line),
-                            Some(EntryValue::Number(number)) => write_number(*attribute, number, line),
+                            Some(EntryValue::Number(number)) => {
+                                write_number(*attribute, number, line)
+                            }
                         },
                     }
                 }
@@ -186,7 +190,9 @@ impl FromStr for LineFormat {
         }
         if let Some(at) = text.find(char::is_control) {
             let column = column(text, at);
-            return Err(format!("column {column}: a control character, expected one line of text"));
+            return Err(format!(
+                "column {column}: unexpected control character, expected one line of text"
+            ));
         }
         let (mut parts, mut rest) = (Vec::new(), text);
         while let Some((before, after)) = rest.split_once('%') {
@@ -201,7 +207,7 @@ impl FromStr for LineFormat {
             let Some((name, after)) = name else {
                 let column = column(text, at - 1);
                 return Err(format!(
-                    "column {column}: %, expected such as %{{src}}, or %% for one"
+                    "column {column}: stray %, expected a placeholder such as %{{src}}, or %% for a literal %"
                 ));
             };
             let named = Attribute::named(name);
@@ -212,7 +218,7 @@ impl FromStr for LineFormat {
         push_literal(&mut parts, rest);
         match parts.iter().any(|part| matches!(part, TemplatePart::Of(_))) {
             true => Ok(Self::Template(parts)),
-            false => Err("it names no attribute, expected such as %{src}".to_owned()),
+            false => Err("the template has no placeholder, expected one such as %{src}".to_owned()),
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use mesh_core::name::NodeName;
 
-use super::entry::{EntryBatch, QueuedEntry, EntryValue};
+use super::entry::{EntryBatch, EntryValue, QueuedEntry};
 use super::format::{LineFormat, escape, key, put};
 
 /// The framing around each line.
@@ -165,7 +165,9 @@ impl Frames {
         match &self.ends {
             FrameEnds::At(ends) => ends.partition_point(|end| *end <= self.written),
             FrameEnds::Lines(count) if self.is_done() => *count,
-            FrameEnds::Lines(_) => self.written_bytes().iter().filter(|byte| is_newline(byte)).count(),
+            FrameEnds::Lines(_) => {
+                self.written_bytes().iter().filter(|byte| is_newline(byte)).count()
+            }
         }
     }
 
@@ -178,8 +180,12 @@ impl Frames {
     /// or connection.
     pub(super) fn rewind_partial(&mut self) {
         let end = match &self.ends {
-            FrameEnds::At(ends) => self.lines_written().checked_sub(1).and_then(|last| ends.get(last)).copied(),
-            FrameEnds::Lines(_) => self.written_bytes().iter().rposition(is_newline).map(|found| found + 1),
+            FrameEnds::At(ends) => {
+                self.lines_written().checked_sub(1).and_then(|last| ends.get(last)).copied()
+            }
+            FrameEnds::Lines(_) => {
+                self.written_bytes().iter().rposition(is_newline).map(|found| found + 1)
+            }
         };
         self.written = end.unwrap_or(0);
     }
@@ -215,6 +221,6 @@ mod tests {
         frames.advance(4);
         assert!(frames.is_done() && frames.current_frame().is_empty());
         frames.rewind_partial();
-        assert!(frames.is_done() && frames.lines_written() == 2, "all of them are whole");
+        assert!(frames.is_done() && frames.lines_written() == 2, "all frames are fully written");
     }
 }

@@ -3,7 +3,7 @@
 use mesh_core::attribute::Attribute;
 use mesh_core::time::{TimestampFormatter, UnixMillis};
 
-use super::entry::{RawValue, AttributeVisitor, is_verbatim};
+use super::entry::{AttributeVisitor, RawValue, is_verbatim};
 use super::format::{escape, is_plain, put, put_number, put_short};
 use super::limits::TEXT_BYTES_MAX;
 
@@ -46,7 +46,9 @@ const fn key_prefix(attribute: Attribute) -> &'static str {
 
 impl<'l> JsonLine<'l> {
     /// Starts a line with the timestamp `at`, formatted by `clock`.
-    pub(super) fn begin((at, clock): (UnixMillis, &mut TimestampFormatter), line: &'l mut String) -> Self {
+    pub(super) fn begin(
+        (at, clock): (UnixMillis, &mut TimestampFormatter), line: &'l mut String,
+    ) -> Self {
         line.push_str("{\"time\":\"");
         clock.write(at, line);
         line.push('"');
@@ -73,11 +75,17 @@ impl<'l> JsonLine<'l> {
             }
             RawValue::Name("") => {}
             RawValue::Name(name) => self.put_verbatim(attribute, |line| line.push_str(name)),
-            RawValue::Text(text) if is_verbatim(text) => self.put_verbatim(attribute, |line| put_short(line, text)),
-            RawValue::Told(told) if told.is_verbatim() => self.put_verbatim(attribute, |line| told.append_to(line)),
+            RawValue::Text(text) if is_verbatim(text) => {
+                self.put_verbatim(attribute, |line| put_short(line, text))
+            }
+            RawValue::Told(told) if told.is_verbatim() => {
+                self.put_verbatim(attribute, |line| told.append_to(line))
+            }
             RawValue::Text(text) => self.put_escaped(attribute, &|line| line.push_str(text)),
             RawValue::Told(told) => self.put_escaped(attribute, &|line| told.append_to(line)),
-            RawValue::Shown(shown) => self.put_escaped(attribute, &|line| put(line, format_args!("{shown}"))),
+            RawValue::Shown(shown) => {
+                self.put_escaped(attribute, &|line| put(line, format_args!("{shown}")))
+            }
         }
     }
 

@@ -31,14 +31,15 @@ impl AccessMetrics {
     /// Creates the counters and registers them in `registry`.
     pub fn register(registry: &mut Registry) -> Self {
         let metrics = Self::default();
-        let help = "Lines of the access log, by sink and what became of them";
+        let help = "Access log lines, by sink and outcome";
         registry.register("mesh_access_log_lines", help, metrics.lines.clone());
         metrics
     }
 
     pub(super) fn for_sink(&self, sink: &str) -> SinkCounters {
-        let of =
-            |outcome| self.lines.get_or_create(&SinkLabels { sink: sink.to_owned(), outcome }).clone();
+        let of = |outcome| {
+            self.lines.get_or_create(&SinkLabels { sink: sink.to_owned(), outcome }).clone()
+        };
         SinkCounters {
             written: of("written"),
             over_rate: of("over_rate"),

@@ -10,11 +10,13 @@ use opentelemetry_proto::tonic::logs::v1::{LogRecord, ResourceLogs, ScopeLogs, S
 use opentelemetry_proto::tonic::resource::v1::Resource;
 use prost::Message;
 
-use super::entry::{QueuedEntry, EntryValue};
+use super::entry::{EntryValue, QueuedEntry};
 use super::format::{LineFormat, key};
 
 /// Encodes an export request for `entries` from `node`. Each record's body is a line in `format`.
-pub(super) fn request(node: &NodeName, format: &LineFormat, entries: &[QueuedEntry<'_>]) -> Vec<u8> {
+pub(super) fn request(
+    node: &NodeName, format: &LineFormat, entries: &[QueuedEntry<'_>],
+) -> Vec<u8> {
     let attributes = vec![
         key_value("service.name", EntryValue::Text("mesh-agent")),
         key_value("host.name", EntryValue::Text(node.as_str())),
@@ -87,7 +89,7 @@ mod tests {
     use mesh_core::time::UnixMillis;
 
     use super::*;
-    use crate::access_log::entry::{EntryBatch, AccessRecord, QueueMode};
+    use crate::access_log::entry::{AccessRecord, EntryBatch, QueueMode};
     use crate::access_log::testing::sample_record;
     use crate::trace::TraceId;
 

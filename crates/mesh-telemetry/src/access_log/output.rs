@@ -16,7 +16,9 @@ use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use super::frames::Frames;
-use super::limits::{CACHED_BYTES, CHUNK_BYTES, CHUNKED_BYTES_MAX, CHUNKED_DURATION_MAX, SEND_TIMEOUT};
+use super::limits::{
+    CACHED_BYTES, CHUNK_BYTES, CHUNKED_BYTES_MAX, CHUNKED_DURATION_MAX, SEND_TIMEOUT,
+};
 
 /// A destination, which may or may not be open.
 #[derive(Debug)]
@@ -97,7 +99,7 @@ async fn with_send_timeout<T>(work: impl Future<Output = io::Result<T>>) -> io::
 }
 
 async fn dial_udp(host: &str) -> io::Result<UdpSocket> {
-    let mut last = io::Error::new(ErrorKind::NotFound, "the name has no address");
+    let mut last = io::Error::new(ErrorKind::NotFound, "the host name resolved to no addresses");
     for address in lookup_host(host).await? {
         let any = if address.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
         let dialled = async {
@@ -157,7 +159,8 @@ impl LogFile {
             if gives_way {
                 thread::yield_now();
             }
-            match file.write(if gives_way { frames.chunk(CHUNK_BYTES) } else { frames.unwritten() }) {
+            match file.write(if gives_way { frames.chunk(CHUNK_BYTES) } else { frames.unwritten() })
+            {
                 Ok(written) => frames.advance(written),
                 Err(why) if why.kind() == ErrorKind::Interrupted => {}
                 Err(why) => {
@@ -237,7 +240,11 @@ mod tests {
         let mut batch = EntryBatch::default();
         (0..1_000).for_each(|at| batch.push(UnixMillis(at), &sample_record("/"), QueueMode::Line));
         batch.flush_recent();
-        let framer = Framer { format: LineFormat::Json, wrap: LineFraming::Line, node: "n".parse().unwrap() };
+        let framer = Framer {
+            format: LineFormat::Json,
+            wrap: LineFraming::Line,
+            node: "n".parse().unwrap(),
+        };
         let mut frames = framer.frames(&mut batch);
         let (all, line) = (frames.unwritten().to_vec(), frames.current_frame().len());
         let piece = frames.chunk(CHUNK_BYTES);

@@ -6,7 +6,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use mesh_core::time::UnixMillis;
 use tokio::sync::Notify;
 
-use super::entry::{EntryBatch, AccessRecord, QueueMode};
+use super::entry::{AccessRecord, EntryBatch, QueueMode};
 
 /// A bounded queue of access log records. A worker holds the lock while it copies one record, and
 /// the writer while it swaps out the whole batch.
@@ -98,7 +98,10 @@ mod tests {
         let mut ripe = Box::pin(queue.wait_for_flush_threshold());
         let mut count = 0;
         while (&mut ripe).now_or_never().is_none() {
-            assert!(queue.put(UnixMillis(0), &sample_record("/")), "full, and nobody was told");
+            assert!(
+                queue.put(UnixMillis(0), &sample_record("/")),
+                "the queue filled up without waking the writer"
+            );
             count += 1;
         }
         assert!((1_000..=QUEUE_MAX / 4).contains(&count), "{count}");

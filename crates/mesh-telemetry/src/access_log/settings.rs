@@ -47,10 +47,15 @@ pub enum SinkTarget {
 
 /// The keys of a sink's table.
 pub const KEYS: [Key; 4] = [
-    Key::new("to", Kind::Text, "\"journal\"", "Where its lines go"),
-    Key::new("when", Kind::Text, "\"status >= 500 or took > 250ms\"", "Which calls it gets"),
-    Key::new("format", Kind::Text, "\"json\"", "How a line looks: json or a template"),
-    Key::new("rate", Kind::Number, "1000", "Lines a second at most"),
+    Key::new("to", Kind::Text, "\"journal\"", "Destination of the log lines"),
+    Key::new(
+        "when",
+        Kind::Text,
+        "\"status >= 500 or took > 250ms\"",
+        "Filter that selects the requests to log",
+    ),
+    Key::new("format", Kind::Text, "\"json\"", "Line format: json or a template"),
+    Key::new("rate", Kind::Number, "1000", "Maximum lines per second"),
 ];
 
 impl SinkConfig {
@@ -124,7 +129,9 @@ pub fn read(reader: &mut Reader<'_>, collector: Option<&Collector>) -> Option<Ve
     sinks.into_iter().collect()
 }
 
-fn read_sink(reader: &mut Reader<'_>, table: &NamedTable, collector: Option<&Collector>) -> Option<SinkConfig> {
+fn read_sink(
+    reader: &mut Reader<'_>, table: &NamedTable, collector: Option<&Collector>,
+) -> Option<SinkConfig> {
     let name = table.name();
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_".contains(c);
     if name.is_empty() || name.len() > NAME_BYTES_MAX || !name.chars().all(is_plain) {
@@ -133,7 +140,9 @@ fn read_sink(reader: &mut Reader<'_>, table: &NamedTable, collector: Option<&Col
         return reader.refuse_in(table, None, message);
     }
     let Some(to) = table.text("to") else {
-        let message = format!("access_log.{name} has no `to`, expected such as to = \"journal\"");
+        let message = format!(
+            "access_log.{name} has no `to`, expected a destination such as to = \"journal\""
+        );
         return reader.refuse_in(table, None, message);
     };
     let found = match (to, collector) {
@@ -158,7 +167,7 @@ fn read_sink(reader: &mut Reader<'_>, table: &NamedTable, collector: Option<&Col
     };
     let format = match table.text("format").map(str::parse::<LineFormat>).transpose() {
         Ok(Some(_)) if to == SinkTarget::Log => {
-            let message = "format cannot be set for \"log\", expected log_format, which is that of all its lines";
+            let message = "format cannot be set for \"log\"; use log_format, which applies to the agent's whole log";
             return reader.refuse_in(table, Some("format"), message.to_owned());
         }
         Ok(format) => format,

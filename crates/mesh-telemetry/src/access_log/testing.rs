@@ -9,7 +9,7 @@ use std::time::Duration;
 use mesh_core::attribute::Attribute;
 use prometheus_client::registry::Registry;
 
-use super::entry::{EntryBatch, AccessRecord, QueuedEntry, EntryValue, ByteCounts};
+use super::entry::{AccessRecord, ByteCounts, EntryBatch, EntryValue, QueuedEntry};
 use super::queue::SinkQueue;
 use super::{AccessLog, AccessMetrics, SinkHandle};
 

@@ -85,9 +85,9 @@ async fn dead_or_slow_sink_does_not_block() {
             longest = longest.max(began.elapsed());
             calls += 1;
         }
-        until("the good one keeps up", || log.counts(0).written.get() == 400 * round).await;
+        until("the healthy sink keeps up", || log.counts(0).written.get() == 400 * round).await;
     }
-    println!("measured: {calls} calls, the longest left its line in {longest:?}");
+    println!("measured: {calls} requests, the slowest enqueued its line in {longest:?}");
     assert!(longest < Duration::from_secs(4), "{longest:?}");
     assert_eq!((lines(&good).len() as u64, log.counts(0).dropped()), (calls, 0));
     for dead in 1..6 {
@@ -105,11 +105,11 @@ async fn dead_or_slow_sink_does_not_block() {
             })
             .count()
     });
-    until("the pipe takes lines again", || log.counts(1).written.get() > before + 1_000).await;
+    until("the pipe accepts lines again", || log.counts(1).written.get() > before + 1_000).await;
     assert_eq!(read.join().unwrap(), 2_000);
     let began = Instant::now();
     log.end().await;
-    assert!(began.elapsed() < Duration::from_secs(5), "the end waits for nobody");
+    assert!(began.elapsed() < Duration::from_secs(5), "shutdown must not wait for stalled sinks");
 }
 
 #[tokio::test]
@@ -118,11 +118,11 @@ async fn rotated_file_is_reopened() {
     let (path, moved) = (home.path().join("access.log"), home.path().join("access.log.1"));
     let log = RunningLog::start(&[sink("file", SinkTarget::File(path.clone()))]);
     log.log.record(&sample_record("/one"));
-    until("it is written", || lines(&path).len() == 1).await;
+    until("the line is written", || lines(&path).len() == 1).await;
     assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o640);
     fs::rename(&path, &moved).unwrap();
     log.log.record(&sample_record("/two"));
-    until("there is another", || lines(&path).len() == 1).await;
+    until("a new file is created", || lines(&path).len() == 1).await;
     // This is what logrotate's `copytruncate` does.
     fs::File::options().write(true).open(&path).unwrap().set_len(0).unwrap();
     log.log.record(&sample_record("/three"));

@@ -16,11 +16,12 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
-use super::entry::{EntryBatch, QueuedEntry, QueueMode};
+use super::entry::{EntryBatch, QueueMode, QueuedEntry};
 use super::format::LineFormat;
 use super::frames::{Framer, Frames, LineFraming};
 use super::limits::{
-    FLUSH_TIMEOUT, BATCH_DELAY, FILE_BATCH_DELAY, RETRY_DELAY, FULL_PIPE_RETRY_DELAY, RECORDS_MAX, DROP_WARNING_INTERVAL,
+    BATCH_DELAY, DROP_WARNING_INTERVAL, FILE_BATCH_DELAY, FLUSH_TIMEOUT, FULL_PIPE_RETRY_DELAY,
+    RECORDS_MAX, RETRY_DELAY,
 };
 use super::metrics::SinkCounters;
 use super::otlp;
@@ -75,7 +76,9 @@ impl SinkDelivery {
     /// Returns the form in which this sink needs its records to be queued.
     fn queue_mode(&self) -> QueueMode {
         match self {
-            Self::Framed(Framer { format: LineFormat::Json, wrap: LineFraming::Line, .. }, _) => QueueMode::Line,
+            Self::Framed(Framer { format: LineFormat::Json, wrap: LineFraming::Line, .. }, _) => {
+                QueueMode::Line
+            }
             Self::Framed(Framer { format, .. }, _) | Self::Records(_, format, _)
                 if format.references(Attribute::Template) =>
             {
@@ -100,17 +103,33 @@ impl SinkWriter {
         let json = || LineFormat::Json;
         let way = match &sink.to {
             SinkTarget::Log => SinkDelivery::Log,
-            SinkTarget::Journal => {
-                way(LineFraming::Journal, LineFormat::default_text, SinkOutput::Local(JOURNAL.into(), None))
+            SinkTarget::Journal => way(
+                LineFraming::Journal,
+                LineFormat::default_text,
+                SinkOutput::Local(JOURNAL.into(), None),
+            ),
+            SinkTarget::File(path) => {
+                way(LineFraming::Line, json, SinkOutput::File(LogFile::new(path.clone())))
             }
-            SinkTarget::File(path) => way(LineFraming::Line, json, SinkOutput::File(LogFile::new(path.clone()))),
-            SinkTarget::Syslog => way(LineFraming::SyslogLocal, json, SinkOutput::Local(SYSLOG.into(), None)),
-            SinkTarget::Local(path) => way(LineFraming::SyslogLocal, json, SinkOutput::Local(path.clone(), None)),
-            SinkTarget::Udp(host) => way(LineFraming::Syslog, json, SinkOutput::Udp(host.clone(), None)),
-            SinkTarget::Tcp(host) => way(LineFraming::SyslogStream, json, SinkOutput::Tcp(host.clone(), None)),
+            SinkTarget::Syslog => {
+                way(LineFraming::SyslogLocal, json, SinkOutput::Local(SYSLOG.into(), None))
+            }
+            SinkTarget::Local(path) => {
+                way(LineFraming::SyslogLocal, json, SinkOutput::Local(path.clone(), None))
+            }
+            SinkTarget::Udp(host) => {
+                way(LineFraming::Syslog, json, SinkOutput::Udp(host.clone(), None))
+            }
+            SinkTarget::Tcp(host) => {
+                way(LineFraming::SyslogStream, json, SinkOutput::Tcp(host.clone(), None))
+            }
             SinkTarget::Otlp(collector) => {
                 let format = sink.format.clone().unwrap_or_else(LineFormat::default_text);
-                SinkDelivery::Records(node.clone(), format, Box::new(Exporter::new(collector.clone())))
+                SinkDelivery::Records(
+                    node.clone(),
+                    format,
+                    Box::new(Exporter::new(collector.clone())),
+                )
             }
         };
         let (sink, next) = (sink.name.clone(), Instant::now());
@@ -142,7 +161,8 @@ impl SinkWriter {
 
     /// Waits for more lines to accumulate, so that busy workers do not wake this task for each one.
     async fn wait_for_batch(&self, stop: &CancellationToken) {
-        let is_file = matches!(&self.way, SinkDelivery::Framed(_, output) if output.is_regular_file());
+        let is_file =
+            matches!(&self.way, SinkDelivery::Framed(_, output) if output.is_regular_file());
         // All branches are cancel safe.
         tokio::select! {
             () = sleep(if is_file { FILE_BATCH_DELAY } else { BATCH_DELAY }) => {}
@@ -270,7 +290,7 @@ impl DropReporter {
             over_rate = over_rate.get(),
             queue_full = queue_full.get(),
             refused = refused.get(),
-            "a sink of the access log does not take every line"
+            "access log sink is failing or dropping lines"
         );
         self.told = dropped;
         self.next = Instant::now() + DROP_WARNING_INTERVAL;

@@ -268,7 +268,7 @@ mod tests {
             ("sampled", format!("00-{TRACE}-{SPAN}-01"), Some("01")),
             ("not sampled", format!("00-{TRACE}-{SPAN}-00"), Some("00")),
             ("random", format!("00-{TRACE}-{SPAN}-03"), Some("03")),
-            ("flags of nobody go", format!("00-{TRACE}-{SPAN}-fd"), Some("01")),
+            ("unknown flags are cleared", format!("00-{TRACE}-{SPAN}-fd"), Some("01")),
             ("a later version", format!("cc-{TRACE}-{SPAN}-01"), Some("01")),
             ("a later version has more", format!("cc-{TRACE}-{SPAN}-01-what"), Some("01")),
             ("but behind a dash", format!("cc-{TRACE}-{SPAN}-01.what"), None),
@@ -285,7 +285,8 @@ mod tests {
         ];
         for (name, text, flags) in cases {
             let read = TraceContext::parse(text.as_bytes());
-            let again = read.map(|context| String::from_utf8(context.to_header().to_vec()).unwrap());
+            let again =
+                read.map(|context| String::from_utf8(context.to_header().to_vec()).unwrap());
             let wanted = flags.map(|flags| format!("00-{TRACE}-{SPAN}-{flags}"));
             assert_eq!(again, wanted, "{name}");
         }
@@ -329,7 +330,7 @@ mod tests {
         let members =
             |count: usize| (0..count).map(|n| format!("k{n}=v")).collect::<Vec<_>>().join(",");
         let cases = [
-            ("so many", members(32), true),
+            ("the maximum number", members(32), true),
             ("too many", members(33), false),
             ("a long value", format!("a={}", "v".repeat(256)), true),
             ("a longer one", format!("a={}", "v".repeat(257)), false),

@@ -24,7 +24,10 @@ pub(super) fn request(node: &NodeName, spans: &[Span]) -> Vec<u8> {
     let mut request = Vec::new();
     for (service, spans) in services {
         let service = String::from_utf8_lossy(service);
-        let attributes = vec![string_attribute("service.name", &service), string_attribute("host.name", node.as_str())];
+        let attributes = vec![
+            string_attribute("service.name", &service),
+            string_attribute("host.name", node.as_str()),
+        ];
         let resource = Some(Resource { attributes, ..Resource::default() });
         let mut of_service = ResourceSpans { resource, ..ResourceSpans::default() }.encode_to_vec();
         append(SCOPE_SPANS, &spans, &mut of_service);

@@ -91,7 +91,8 @@ impl SlowRequests {
         }
         if minute.pairs.len() < PAIRS_MAX {
             let (src, dst) = (src.to_owned(), dst.to_owned());
-            let again = |pair: &SlowestOfPair| self.hasher.hash_one((pair.src.as_str(), pair.dst.as_str()));
+            let again =
+                |pair: &SlowestOfPair| self.hasher.hash_one((pair.src.as_str(), pair.dst.as_str()));
             minute.pairs.insert_unique(hash, SlowestOfPair { src, dst, calls: vec![call] }, again);
         }
     }

@@ -12,7 +12,7 @@ use prost::Message;
 use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint};
 
 use super::encode::string_attribute;
-use super::{TraceContext, SpanId};
+use super::{SpanId, TraceContext};
 
 /// One recorded hop of a request.
 #[derive(Clone, Debug)]
@@ -234,7 +234,8 @@ mod tests {
         let ids = IdGenerator::default();
         let (context, id) = (TraceContext::extract_or_new(&Fields::default(), &ids), ids.span());
         let took = Duration::ZERO;
-        let extent = SpanParams { context, id, is_server: false, service: "web", began_ns: 7, took };
+        let extent =
+            SpanParams { context, id, is_server: false, service: "web", began_ns: 7, took };
         let span = DecodedSpan::of(&Span::new(&extent)).span;
         assert_eq!((span.parent_span_id.len(), span.flags & 1), (0, 1));
     }
@@ -260,7 +261,10 @@ mod tests {
         numbers.into_iter().for_each(|(key, number)| span.add_int(key, number));
 
         let read = DecodedSpan::of(&span);
-        assert_eq!(numbers.map(|(key, _)| read.attribute(key)), ["0", "200", &i64::MAX.to_string()]);
+        assert_eq!(
+            numbers.map(|(key, _)| read.attribute(key)),
+            ["0", "200", &i64::MAX.to_string()]
+        );
         let mut found = read.span;
         found.attributes.truncate(texts.len());
         let endpoint =

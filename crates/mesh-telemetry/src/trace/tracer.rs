@@ -13,7 +13,7 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::{TraceContext, IdGenerator, Span, SpanId, encode};
+use super::{IdGenerator, Span, SpanId, TraceContext, encode};
 use crate::per_second_limit::PerSecondLimit;
 
 /// Maximum spans per second that are recorded because the caller set the sampled flag.
@@ -68,7 +68,7 @@ impl Tracer {
     ) -> (Arc<Self>, Option<SpanExporter>) {
         let Some(collector) = collector else { return (Self::off(), None) };
         let metrics = SpanMetrics::default();
-        registry.register("mesh_spans", "Spans, by what became of them", metrics.0.clone());
+        registry.register("mesh_spans", "Spans, by outcome", metrics.0.clone());
         let (to, spans) = mpsc::channel(WAITING_MAX);
         let outgoing = SpanExporter { spans, collector, metrics: metrics.clone() };
         let (spans, asked) = (Some(to), PerSecondLimit::new(ASKED_PER_SECOND_MAX));
@@ -156,8 +156,8 @@ mod tests {
         for (name, flags, share, is_recorded) in [
             ("a caller that records", Some("01"), None, true),
             ("one that does not", Some("00"), all, false),
-            ("nobody, and policy wants all", None, all, true),
-            ("nobody, and policy wants none", None, None, false),
+            ("no parent, and policy samples all", None, all, true),
+            ("no parent, and policy samples none", None, None, false),
         ] {
             let context = context(flags, &ids);
             assert_eq!(tracer.begin(context, &ids, || share).is_some(), is_recorded, "{name}");
@@ -179,7 +179,8 @@ mod tests {
         let (ids, (tracer, spans)) = (IdGenerator::default(), Tracer::kept());
         let context = context(Some("01"), &ids);
         let (id, took) = (ids.span(), Duration::ZERO);
-        let extent = SpanParams { context, id, is_server: false, service: "web", began_ns: 0, took };
+        let extent =
+            SpanParams { context, id, is_server: false, service: "web", began_ns: 0, took };
         let span = Span::new(&extent);
         for _ in 0..WAITING_MAX + 7 {
             tracer.record_span(span.clone());

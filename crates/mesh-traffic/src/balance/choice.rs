@@ -72,7 +72,11 @@ pub fn cheaper_by_share(
     let others = len as u64 - 1;
     let Some(step) = draw.checked_rem(others) else { return Some(first) };
     let second = ((first as u64 + 1 + step) % len as u64) as usize;
-    Some(if cost(second).total() * SIGNIFICANT_RATIO < cost(first).total() { second } else { first })
+    Some(if cost(second).total() * SIGNIFICANT_RATIO < cost(first).total() {
+        second
+    } else {
+        first
+    })
 }
 
 /// Returns the candidate at `point` in `[0, 1)`, when all are laid out side by side with widths
@@ -123,8 +127,8 @@ mod tests {
         for (name, a, b, want) in [
             ("as much at both", (1.9, 0.0), (1.0, 0.0), false),
             ("as much, and one is slow", (2.1, 0.0), (1.0, 0.0), true),
-            ("one rests", (1.0, 1.0), (1.9, 0.0), true),
-            ("one rests, but is slow", (1.0, 1.0), (2.1, 0.0), false),
+            ("one is idle", (1.0, 1.0), (1.9, 0.0), true),
+            ("one is idle, but slow", (1.0, 1.0), (2.1, 0.0), false),
             ("one more or less", (1.0, 9.0), (1.0, 8.0), true),
         ] {
             assert_eq!(cost(b).is_cheaper_than(cost(a)), want, "{name}");

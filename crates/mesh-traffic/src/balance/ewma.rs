@@ -101,7 +101,10 @@ mod tests {
         assert!(failed.decayed(5 * SECOND) > 100_000_000.0);
         assert!(failed.decayed(17 * SECOND) < 2_000_000.0);
         let back = failed.observe(1_000_000, 17 * SECOND);
-        assert!(back.decayed(17 * SECOND) < 2_000_000.0, "it is not blamed again for being well");
+        assert!(
+            back.decayed(17 * SECOND) < 2_000_000.0,
+            "a success does not bring the old peak back"
+        );
     }
 
     #[test]

@@ -7,7 +7,7 @@
 //! which makes shares exact but moves other slots too: docs/internals/decisions/0021-maglev.md.
 
 use super::split_mix;
-use super::table::{TableMember, Table};
+use super::table::{Table, TableMember};
 use crate::balance::MEMBERS_MAX;
 
 /// The number of slots in a table, each of two bytes. It is prime, so that every step size visits

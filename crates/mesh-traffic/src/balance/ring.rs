@@ -6,7 +6,7 @@
 //! more even; Maglev's are more even still.
 
 use super::split_mix;
-use super::table::{TableMember, Table};
+use super::table::{Table, TableMember};
 use crate::balance::MEMBERS_MAX;
 
 /// Maximum number of points in a ring, at ten bytes each. Beyond it each endpoint gets fewer, but

@@ -82,7 +82,7 @@ pub(super) mod tests {
                 if usual == Some(3) {
                     taken[now.unwrap()] += 1;
                 } else {
-                    assert_eq!(now, usual, "a key moved for another's sake");
+                    assert_eq!(now, usual, "a key of a ready member moved");
                 }
             }
             let others = taken.iter().enumerate().filter(|(at, _)| *at != 3);

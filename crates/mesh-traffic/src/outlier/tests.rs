@@ -9,7 +9,9 @@ fn policy() -> Outlier {
 }
 
 /// Runs one step for one endpoint of a service that has four.
-fn step_once(policy: &Outlier, record: OutlierRecord, now_ms: u64, seen: IntervalStats) -> OutlierRecord {
+fn step_once(
+    policy: &Outlier, record: OutlierRecord, now_ms: u64, seen: IntervalStats,
+) -> OutlierRecord {
     let mut all = [(record, seen)];
     step(policy, now_ms, 4, &mut all);
     all[0].0
@@ -34,10 +36,10 @@ fn each_threshold_ejects_when_reached() {
         ("one fewer", policy(), IntervalStats { server_errors: 4, ..NO_TRAFFIC }, false),
         ("switched off", off, IntervalStats { server_errors: 99, ..NO_TRAFFIC }, false),
         ("gateway errors", policy(), IntervalStats { gateway_errors: 3, ..NO_TRAFFIC }, true),
-        ("no answers", policy(), IntervalStats { unanswered: 3, ..NO_TRAFFIC }, true),
+        ("no responses", policy(), IntervalStats { unanswered: 3, ..NO_TRAFFIC }, true),
         ("below its rate", rate, IntervalStats { calls: 10, good: 7, ..NO_TRAFFIC }, true),
         ("at its rate", rate, IntervalStats { calls: 10, good: 8, ..NO_TRAFFIC }, false),
-        ("too few calls", rate, IntervalStats { calls: 9, good: 0, ..NO_TRAFFIC }, false),
+        ("too few requests", rate, IntervalStats { calls: 9, good: 0, ..NO_TRAFFIC }, false),
         ("no rate", policy(), IntervalStats { calls: 1_000, good: 0, ..NO_TRAFFIC }, false),
     ];
     for (name, policy, seen, ejected) in cases {
@@ -80,7 +82,10 @@ fn ejection_time_grows_and_one_probe_restores() {
 
 #[test]
 fn abandoned_probe_is_repeated() {
-    let record = OutlierRecord { standing: EjectionState::Trial { until_ms: 50 }, ..OutlierRecord::default() };
+    let record = OutlierRecord {
+        standing: EjectionState::Trial { until_ms: 50 },
+        ..OutlierRecord::default()
+    };
     assert_eq!(step_once(&policy(), record, 49, NO_TRAFFIC), record);
     let again = EjectionState::Trial { until_ms: 10_050 };
     assert_eq!(step_once(&policy(), record, 50, NO_TRAFFIC).standing(), again);
@@ -140,7 +145,7 @@ proptest! {
             }
             step(&policy, now, usable, &mut all);
             let out = all.iter().filter(|(record, _)| record.standing() != EjectionState::In).count();
-            prop_assert!(out <= most, "{} of {} are out", out, usable);
+            prop_assert!(out <= most, "{} of {} are ejected", out, usable);
         }
         prop_assert!(all.iter().all(|(record, _)| record.standing() == EjectionState::In));
     }

@@ -52,7 +52,7 @@ pub(super) fn warnings(state: &MeshState, files: &[PolicyFile]) -> Vec<String> {
     let strange = |name: ReferencedName<'_>| match name {
         ReferencedName::Service(name) => {
             let is_known = declared.contains(name) || state.instances(name).next().is_some();
-            (!is_known).then(|| format!("service {name}, which nobody registered"))
+            (!is_known).then(|| format!("service {name}, which is not registered"))
         }
         ReferencedName::Node(name) => {
             let is_known = state.nodes.contains_key(name);
@@ -102,7 +102,9 @@ fn referenced_names(object: &PolicyObject) -> BTreeSet<ReferencedName<'_>> {
             rule.from.iter().flat_map(names_in_source).chain([called]).collect()
         }
         PolicyObject::Limit(limit) => BTreeSet::from([ReferencedName::Service(&limit.id.service)]),
-        PolicyObject::Options(one) => one.options.trusted_proxies.iter().flat_map(names_in_source).collect(),
+        PolicyObject::Options(one) => {
+            one.options.trusted_proxies.iter().flat_map(names_in_source).collect()
+        }
         PolicyObject::External(_) => BTreeSet::new(),
     }
 }
@@ -114,7 +116,8 @@ fn names_in_source(source: &Source) -> impl Iterator<Item = ReferencedName<'_>> 
         Source::Node(node) => (None, None, Some(node)),
         Source::Any | Source::Spiffe(_) => (None, None, None),
     };
-    let place = dc.map(ReferencedName::Datacenter).into_iter().chain(node.map(ReferencedName::Node));
+    let place =
+        dc.map(ReferencedName::Datacenter).into_iter().chain(node.map(ReferencedName::Node));
     service.map(ReferencedName::Service).into_iter().chain(place)
 }
 

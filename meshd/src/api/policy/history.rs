@@ -9,7 +9,10 @@ use mesh_core::limits::POLICY_VERSIONS_PAGE_MAX;
 use mesh_core::state::{MeshState, PolicyTexts, undo};
 
 use super::diff::diff;
-use super::{PolicyChange, MESSAGE_BYTES_MAX, apply_response, latest_state, parse, propose_version, apply_change};
+use super::{
+    MESSAGE_BYTES_MAX, PolicyChange, apply_change, apply_response, latest_state, parse,
+    propose_version,
+};
 use crate::api::HandlerResponse;
 use crate::api::error::Failure;
 use crate::api::nodes::check_text;

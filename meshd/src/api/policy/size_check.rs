@@ -15,7 +15,9 @@ use crate::api::error::{Failure, FailureKind};
 /// Rejects a change that makes the routes or access resource of a service too large for a message.
 /// A resource that was already too large is allowed if it does not grow, so that it can be shrunk
 /// in steps.
-pub(super) fn check(state: &MeshState, change: &PolicyChange, by: &Principal) -> Result<(), Failure> {
+pub(super) fn check(
+    state: &MeshState, change: &PolicyChange, by: &Principal,
+) -> Result<(), Failure> {
     let apply = ApplyPolicy1 {
         expected: None,
         files: change.files.clone(),
@@ -34,11 +36,12 @@ pub(super) fn check(state: &MeshState, change: &PolicyChange, by: &Principal) ->
     for (service, _) in services.filter(|(_, entry)| entry.modified == next.revision) {
         for key in [ResourceKey::Routes(service.clone()), ResourceKey::Access(service.clone())] {
             let Some(body) = encoded_resource(&next, &key)? else { continue };
-            if stream::encode_resource_frame(&body).is_err() && grows(encoded_resource(state, &key)?, &body) {
+            if stream::encode_resource_frame(&body).is_err()
+                && grows(encoded_resource(state, &key)?, &body)
+            {
                 let (found, max) = (body.len(), STREAM_MESSAGE_BYTES_MAX);
                 let text = format!(
-                    "what policy says of service {service} has {found} bytes for an agent, expected \
-                     less than {max}: give it fewer rules, sources or routes"
+                    "the compiled policy of service {service} has {found} bytes, expected less than {max}: use fewer rules, sources or routes"
                 );
                 return Err(Failure::new(FailureKind::TooLarge, "too_large", text));
             }
@@ -97,7 +100,7 @@ mod tests {
         assert!(refused.message.contains("service web has"), "{refused:?}");
         // Write an oversized policy directly, as a state that predates the limit may contain.
         world.apply_ok(&admin(), files((0..6).map(some).collect(), &[]));
-        assert_eq!(put(&world.state, 0..0, &["5.toml"]), Ok(()), "a step towards the bound");
-        assert!(put(&world.state, 6..7, &[]).is_err(), "and none away from it");
+        assert_eq!(put(&world.state, 0..0, &["5.toml"]), Ok(()), "shrinking is allowed");
+        assert!(put(&world.state, 6..7, &[]).is_err(), "growing is not allowed");
     }
 }

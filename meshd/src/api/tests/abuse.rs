@@ -69,7 +69,7 @@ async fn anonymous_clients_cannot_exhaust_connections() {
     drop(strangers);
     let free =
         async || world.client().build().unwrap().bundle(ReadOptions::default()).await.is_ok();
-    until("others have their places", free).await;
+    until("connection slots are free again", free).await;
     world.stop().await;
 }
 
@@ -130,7 +130,10 @@ async fn a_removed_node_gets_no_certificate() {
     node.register(&["web"]).await.unwrap();
     world.admin.remove_node(&"web-7".parse().unwrap()).await.unwrap();
     world.enrol("web-7", &["web"]).await.register(&["web"]).await.unwrap();
-    assert!(node.client.issue(&ask).await.is_err(), "by the name of its successor");
+    assert!(
+        node.client.issue(&ask).await.is_err(),
+        "the old key must not act for the new node of the same name"
+    );
     world.stop().await;
 }
 
@@ -149,7 +152,7 @@ async fn malicious_backup_is_rejected() {
     let log = Arc::make_mut(history.audit.as_mut().unwrap());
     Arc::make_mut(log.entries.get_mut(&1).unwrap()).by = "token:other".to_owned();
     let cases = [
-        ("a history written anew", history),
+        ("a rewritten history", history),
         ("all epochs", MeshState { revision: Revision::new(u64::MAX, 1), ..state.clone() }),
         ("the end of time", MeshState { clock: UnixMillis(u64::MAX), ..state.clone() }),
         ("no version left", versions),
@@ -167,7 +170,7 @@ async fn malicious_backup_is_rejected() {
         let refused = world.admin.restore_snapshot(bytes.into()).await.unwrap_err();
         assert!(refused.has_code("restore"), "{case}: {refused}");
         let log = refused.to_string().contains("its audit log is no chain: entry 1 was changed");
-        assert_eq!(log, case == "a history written anew", "{refused}");
+        assert_eq!(log, case == "a rewritten history", "{refused}");
     }
     world.enrol("web-7", &["web"]).await;
     world.stop().await;
@@ -188,7 +191,7 @@ async fn restored_mesh_is_trusted_by_old_clients() {
     let world = TestServer::start(dir, settings).await;
     world.admin.restore_snapshot(backup.into()).await.unwrap();
     let old = || world.client().trust(Trust::Pem(ca_pem.clone())).build().unwrap();
-    until("agents of the lost mesh believe it", async || {
+    until("agents of the lost mesh trust the server", async || {
         old().bundle(ReadOptions::default()).await.is_ok()
     })
     .await;

@@ -57,7 +57,8 @@ async fn audit_entry_records_caller_and_request() {
 async fn audit_entry_has_the_response_request_id() {
     let world = TestServer::new().await;
     let token = std::fs::read_to_string(world.dir.path().join("admin.token")).unwrap();
-    let shown = TestCredentials { token: Some(token.trim().to_owned()), ..TestCredentials::default() };
+    let shown =
+        TestCredentials { token: Some(token.trim().to_owned()), ..TestCredentials::default() };
     let body = r#"{"what":{"Serial":"0a0b"},"reason":"lost"}"#;
     let (status, headers, _) = raw_request(&world, &shown, "POST", "/v1/revocations", body).await;
     assert_eq!(status, StatusCode::OK);
@@ -66,7 +67,8 @@ async fn audit_entry_has_the_response_request_id() {
     assert_eq!((entry.what.as_str(), entry.request), ("revoke", Some(id)));
     // A rejected request changes nothing and appears only in the server's own log.
     let count = log(&world.admin).await.head.number;
-    let (status, ..) = raw_request(&world, &TestCredentials::default(), "POST", "/v1/revocations", body).await;
+    let (status, ..) =
+        raw_request(&world, &TestCredentials::default(), "POST", "/v1/revocations", body).await;
     assert_eq!(status, StatusCode::UNAUTHORIZED);
     assert_eq!(log(&world.admin).await.head.number, count);
     world.stop().await;
@@ -79,7 +81,8 @@ async fn audit_log_supports_paging_and_blocking_queries() {
         world.node_token(&[name]).await;
     }
     let token = std::fs::read_to_string(world.dir.path().join("admin.token")).unwrap();
-    let shown = TestCredentials { token: Some(token.trim().to_owned()), ..TestCredentials::default() };
+    let shown =
+        TestCredentials { token: Some(token.trim().to_owned()), ..TestCredentials::default() };
     let page = async |query: &str| {
         let path = format!("/v1/audit?{query}");
         let (status, _, body) = raw_request(&world, &shown, "GET", &path, "").await;
@@ -93,7 +96,8 @@ async fn audit_log_supports_paging_and_blocking_queries() {
     assert_eq!(page("after=4").await, [0; 0]);
     assert_eq!(page("after=18446744073709551615").await, [0; 0]);
     for query in ["limit=0", "limit=1001", "after=-1", "after=x", "since=1"] {
-        let (status, ..) = raw_request(&world, &shown, "GET", &format!("/v1/audit?{query}"), "").await;
+        let (status, ..) =
+            raw_request(&world, &shown, "GET", &format!("/v1/audit?{query}"), "").await;
         assert_eq!(status, StatusCode::BAD_REQUEST, "{query}");
     }
     let seen = world.admin.audit(0, AuditScope::Admins, ReadOptions::default()).await.unwrap();

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use mesh_core::api::{
-    CaStatus, CaStepAction, CaStepRequest, ImportRequest, IssueRequest, RenewRequest, RotateRequest,
-    RotationInfo,
+    CaStatus, CaStepAction, CaStepRequest, ImportRequest, IssueRequest, RenewRequest,
+    RotateRequest, RotationInfo,
 };
 use mesh_core::identity::{CaRole, SpiffeId};
 use mesh_core::rotation::Scope;
@@ -56,7 +56,7 @@ async fn rotation_lists_pending_nodes_and_can_be_forced() {
     let RotationInfo { phase, waiting, other, .. } = staged.rotation.clone().unwrap();
     assert_eq!((phase.as_str(), waiting.len()), ("staged", 1));
     assert_eq!(waiting[0].node.as_str(), "web-7");
-    assert!(waiting[0].why.contains("has heard nothing of it"), "{}", waiting[0].why);
+    assert!(waiting[0].why.contains("has not reported to the leader"), "{}", waiting[0].why);
     assert_eq!(staged.anchor, before.anchor, "the old one signs");
     let again = world
         .admin
@@ -234,7 +234,10 @@ async fn compromise_during_rotation_replaces_both_cas() {
         assert_eq!(denied.len(), 2 * CaRole::ALL.len(), "{middle}: the issuers of both");
         let first = denied.iter().filter(|one| one.reason.starts_with("rotation 1 ended")).count();
         let want = if middle == "active" { CaRole::ALL.len() } else { 0 };
-        assert_eq!(first, want, "{middle}: those who sign no more, before they are forgotten");
+        assert_eq!(
+            first, want,
+            "{middle}: retired issuers are revoked before the state drops them"
+        );
         let old = peer_identity(Some(&node.svid.current().chain)).unwrap().unwrap();
         let is_denied = |key| denied.iter().any(|one| one.what == Revoked::Key(key));
         assert!(old.beside.into_iter().any(is_denied), "{middle}");

@@ -183,7 +183,7 @@ async fn certificate_requires_the_recorded_key() {
     };
     let who = |peer: &PeerIdentity, now| principal_from_certificate(&state, peer, UnixMillis(now));
     assert_eq!(who(&good, 999), Principal::Server(server.name.clone()));
-    assert_eq!(who(&good, 1_001), Principal::Anonymous, "ended during the connection");
+    assert_eq!(who(&good, 1_001), Principal::Anonymous, "expired during the connection");
     let other_key = PeerIdentity { key: mesh_core::catalog::KeyHash([0; 32]), ..good.clone() };
     assert_eq!(who(&other_key, 999), Principal::Anonymous);
     let elsewhere = SpiffeId::server(domain, &"dc2".parse().unwrap(), &server.name);

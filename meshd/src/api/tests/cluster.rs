@@ -58,7 +58,9 @@ pub(super) async fn add_server_at_level(
 }
 
 /// Joins another server to the cluster without starting it.
-pub(super) async fn join_without_starting(first: &TestServer, dir: &Path, config: &Config, level: u32) {
+pub(super) async fn join_without_starting(
+    first: &TestServer, dir: &Path, config: &Config, level: u32,
+) {
     let name = &config.name;
     let token = first.token(TokenPurpose::Server { name: Some(name.clone()) }).await;
     let token_file = dir.join("join.token");

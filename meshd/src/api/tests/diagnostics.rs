@@ -5,9 +5,11 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use mesh_core::api::{ProxyView, TapLine, TapRequest, TapEvent, TokenPurpose};
+use mesh_core::api::{ProxyView, TapEvent, TapLine, TapRequest, TokenPurpose};
 use mesh_core::audit::AuditScope;
-use mesh_core::query::{QueryV1, ResponsePart, AgentQuery, TapFilter, TappedCall, TappedCalls, QueryResponseV1};
+use mesh_core::query::{
+    AgentQuery, QueryResponseV1, QueryV1, ResponsePart, TapFilter, TappedCall, TappedCalls,
+};
 use mesh_core::revision::Revision;
 use mesh_core::stream::{AgentHello1, ToAgent, ToServer};
 use mesh_core::time::UnixMillis;
@@ -18,7 +20,7 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 use super::cluster::until;
-use super::forward::{caught_up, stop_both, leader_and_follower, error_parts};
+use super::forward::{caught_up, error_parts, leader_and_follower, stop_both};
 use super::world::TestServer;
 
 const LIMIT: Duration = Duration::from_secs(30);
@@ -82,7 +84,13 @@ impl FakeAgent {
                     ToAgent::Ask(QueryV1 { id, question: AgentQuery::Tap(_), .. }) => {
                         open.fetch_add(1, Ordering::Relaxed);
                         let some = TappedCalls { calls: vec![tapped_call(&name)], left_out: 3 };
-                        (id, vec![ResponsePart::Calls(TappedCalls::default()), ResponsePart::Calls(some)])
+                        (
+                            id,
+                            vec![
+                                ResponsePart::Calls(TappedCalls::default()),
+                                ResponsePart::Calls(some),
+                            ],
+                        )
                     }
                     ToAgent::Ask(QueryV1 { id, .. }) => {
                         let bytes = serde_json::to_vec(&view(&name)).unwrap();
@@ -115,7 +123,7 @@ async fn agent_is_queried_through_any_server() {
     let (db, away) = ("db-1".parse().unwrap(), "db-2".parse().unwrap());
     for world in [&leader, &follower] {
         let client = world.admin.clone();
-        until("an answer", LIMIT, async || client.node_proxy(&db).await.is_ok()).await;
+        until("a response", LIMIT, async || client.node_proxy(&db).await.is_ok()).await;
         assert_eq!(client.node_proxy(&db).await.unwrap(), view("db-1"));
         let (status, code, text) = error_parts(client.node_proxy(&away).await);
         assert_eq!((status, code.as_str()), (503, "agent_away"), "{text}");
@@ -126,7 +134,8 @@ async fn agent_is_queried_through_any_server() {
     let ids = agent.asked.lock().unwrap().clone();
     assert!(ids.windows(2).all(|pair| pair[0] < pair[1]), "no id is used twice: {ids:?}");
     agent.task.abort();
-    until("it is away", LIMIT, async || leader.admin.node_proxy(&db).await.is_err()).await;
+    until("the agent is unreachable", LIMIT, async || leader.admin.node_proxy(&db).await.is_err())
+        .await;
     stop_both(leader, follower).await;
 }
 
@@ -147,7 +156,8 @@ async fn lines(tapped: &mut TapStream, count: usize) -> Vec<TapLine> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tap_is_audited_and_stops_when_client_leaves() {
     let (leader, follower) = leader_and_follower().await;
-    let agents = [FakeAgent::start(&leader, "db-1").await, FakeAgent::start(&follower, "db-2").await];
+    let agents =
+        [FakeAgent::start(&leader, "db-1").await, FakeAgent::start(&follower, "db-2").await];
     caught_up(&follower).await;
     let mut tapped = follower.admin.tap(&tap_request("orders")).await.unwrap();
     let told = lines(&mut tapped, 6).await;
@@ -165,7 +175,7 @@ async fn tap_is_audited_and_stops_when_client_leaves() {
     assert_eq!((entry.what.as_str(), entry.target.as_str()), ("tap", "orders"));
     assert!(entry.after.ends_with("for 60 s at most, on db-1,db-2"), "{}", entry.after);
     drop(tapped);
-    until("nobody looks any more", LIMIT, async || looking() == [0, 0]).await;
+    until("all taps are closed", LIMIT, async || looking() == [0, 0]).await;
     agents.iter().for_each(|agent| agent.task.abort());
     stop_both(leader, follower).await;
 }
@@ -193,7 +203,8 @@ async fn tap_requires_write_permission_on_the_service() {
     let operator = client(role("orders")).await;
     let mut tapped = operator.tap(&tap_request("orders")).await.unwrap();
     assert_eq!(lines(&mut tapped, 1).await[0].told, TapEvent::Begun);
-    let log = world.admin.audit(0, AuditScope::Operators, ReadOptions::default()).await.unwrap().value;
+    let log =
+        world.admin.audit(0, AuditScope::Operators, ReadOptions::default()).await.unwrap().value;
     assert!(log.entries.iter().any(|entry| entry.what == "tap"), "{log:?}");
     let bad = [
         TapRequest { seconds: 0, ..tap_request("orders") },
@@ -214,7 +225,10 @@ async fn tap_requires_write_permission_on_the_service() {
         }
     };
     assert_eq!((crowded.0, crowded.1.as_str(), open.len()), (429, "too_many_questions", 7));
-    assert!(world.admin.node_proxy(&"db-1".parse().unwrap()).await.is_ok(), "others may ask");
+    assert!(
+        world.admin.node_proxy(&"db-1".parse().unwrap()).await.is_ok(),
+        "other callers can still query"
+    );
     drop((open, tapped));
     agent.task.abort();
     world.stop().await;

@@ -246,7 +246,7 @@ async fn stream_sends_only_resources_the_agent_may_see() {
         }
     };
     timeout(Duration::from_secs(5), ended).await.unwrap();
-    assert!(node.client.stream(hello).await.is_err(), "a revoked node comes in");
+    assert!(node.client.stream(hello).await.is_err(), "a revoked node was accepted");
     world.stop().await;
 }
 

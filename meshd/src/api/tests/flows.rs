@@ -12,7 +12,7 @@ use mesh_net::client::{Client, StreamReceiver, StreamSender};
 use mesh_net::clock;
 use serde::Serialize;
 
-use super::cluster::{start_first_server, add_server, until, voters};
+use super::cluster::{add_server, start_first_server, until, voters};
 use super::world::TestServer;
 use crate::api::schema::{body, check};
 use crate::flows::tests::{flow, sums};
@@ -47,7 +47,7 @@ async fn send_report((sender, receiver): &mut (StreamSender, StreamReceiver), re
         while !matches!(receiver.recv().await.unwrap(), Some(ToAgent::FlowsTaken(t)) if t == want) {
         }
     };
-    tokio::time::timeout(LIMIT, answered).await.expect("the report is kept");
+    tokio::time::timeout(LIMIT, answered).await.expect("the report is acknowledged");
 }
 
 async fn calls(client: &Client) -> u64 {
@@ -69,7 +69,11 @@ async fn every_server_has_each_report_once() {
     let mut at_two = stream(&node.client).await;
     send_report(&mut at_two, report(1, at)).await;
     for server in [&one, &two, &three] {
-        assert_eq!(calls(&server.admin).await, 5, "what a node does not host it cannot speak of");
+        assert_eq!(
+            calls(&server.admin).await,
+            5,
+            "a node cannot report on services that it does not host"
+        );
     }
     drop(at_two);
 
@@ -84,7 +88,7 @@ async fn every_server_has_each_report_once() {
 
     // A server that joins later receives the earlier flows.
     let four = add_server(&one, "ctl-4").await;
-    until("the fourth knows all", LIMIT, async || calls(&four.admin).await == 10).await;
+    until("the fourth server has all flows", LIMIT, async || calls(&four.admin).await == 10).await;
     four.stop().await;
 
     // A server that is down does not delay acknowledgements.
@@ -116,7 +120,7 @@ async fn flows_survive_restart_and_are_filtered_by_role() {
     let edge = &edges.edges[0];
     assert_eq!((&*edge.src, edge.traffic.calls, edge.series.len()), ("web", 5, 1));
     assert_matches_schema("EdgesAnswer", &edges);
-    assert!(world.admin.edges(MINUTE, None, true).await.is_err(), "a series is of one service");
+    assert!(world.admin.edges(MINUTE, None, true).await.is_err(), "a series requires a service");
     assert_eq!(world.admin.flows(MINUTE, None, true).await.unwrap().value.flows.len(), 0);
 
     for (glob, want) in [("web", 5), ("ord*", 5), ("pay*", 0)] {

@@ -16,7 +16,7 @@ use mesh_net::client::{ClientError, ReadOptions};
 use mesh_net::token::{JoinToken, Secret};
 use mesh_raft::ProposeError;
 
-use super::cluster::{start_first_server, add_server, until, voters};
+use super::cluster::{add_server, start_first_server, until, voters};
 use super::world::{TestNode, TestServer, spec};
 
 const ORDERS: &str = "[service.orders]\nprotocol = \"http\"\n";
@@ -48,8 +48,8 @@ pub(super) async fn stop_both(leader: TestServer, follower: TestServer) {
 pub(super) fn error_parts<T>(refused: Result<T, ClientError>) -> (u16, String, String) {
     match refused {
         Err(ClientError::Api { status, error }) => (status, error.code, error.message),
-        Err(other) => panic!("expected a refusal, found {other}"),
-        Ok(_) => panic!("expected a refusal"),
+        Err(other) => panic!("expected an API error, found {other}"),
+        Ok(_) => panic!("expected an API error"),
     }
 }
 

@@ -52,6 +52,9 @@ async fn invalid_handshakes_are_closed_in_time() {
         let is_alert = matches!(said[..], [21, 3, _, 0, 2, 2, _]);
         assert!(is_alert || (said.is_empty() && !is_told), "{name}: {said:?}");
     }
-    assert!(world.admin.bundle(ReadOptions::default()).await.is_ok(), "it serves the good");
+    assert!(
+        world.admin.bundle(ReadOptions::default()).await.is_ok(),
+        "valid clients are still served"
+    );
     world.stop().await;
 }

@@ -72,7 +72,7 @@ async fn login_certificate_has_the_role_of_its_token() {
     let tokens = alice.client.tokens(ReadOptions::default()).await.unwrap_err();
     assert!(tokens.has_code("forbidden"), "{tokens}");
     let again = log_in(&world, &alice.client, "alice").await.err().unwrap();
-    assert!(again.has_code("forbidden"), "a certificate would never end: {again}");
+    assert!(again.has_code("forbidden"), "a login could be extended forever: {again}");
     let by = async |what: &str| {
         let log = world
             .admin

@@ -28,7 +28,7 @@ async fn operators_drain_prune_and_accept_losses() {
     assert!(admin.drain_node(&name, &long).await.unwrap_err().has_code("invalid"));
     assert_eq!(admin.accept_loss().await.unwrap().nodes, []);
     let hours = |hours: u64| PruneRequest { silent_seconds: hours * 3600, dry_run: false };
-    assert_eq!(admin.prune_nodes(&hours(25)).await.unwrap().nodes, [], "it lives");
+    assert_eq!(admin.prune_nodes(&hours(25)).await.unwrap().nodes, [], "the node is alive");
     let early = admin.prune_nodes(&hours(24)).await.unwrap_err();
     assert!(early.to_string().contains("expected at least 90000"), "{early}");
     world.stop().await;

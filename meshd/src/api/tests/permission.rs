@@ -55,7 +55,7 @@ fn principal(caller: &str) -> Principal {
         "expired" => Principal::ExpiredNode(node()),
         "service" => Principal::Service("web".parse().unwrap()),
         "server" => Principal::Server("ctl-1".parse().unwrap()),
-        other => panic!("{other} is no caller"),
+        other => panic!("unknown caller {other}"),
     }
 }
 
@@ -117,10 +117,13 @@ fn rights() -> BTreeMap<String, Vec<String>> {
 #[test]
 fn permission_table_matches_committed_file() {
     let (now, was) = (table(), committed());
-    assert!(now == was, "who may do what changed; if that is meant, write the table anew:\n{now}");
+    assert!(
+        now == was,
+        "the permissions changed; if that is intended, regenerate the table with MESH_GOLDEN=write:\n{now}"
+    );
     assert_eq!(rights().len(), ROUTES.len());
     let public = ROUTES.iter().filter(|route| route.permission == Permission::Public).count();
-    assert_eq!(public, 5, "a new public route needs a look at what it gives away");
+    assert_eq!(public, 5, "review what a new public route exposes before changing this count");
 }
 
 /// Returns a node certificate that expired a few minutes ago.
@@ -142,17 +145,25 @@ async fn callers(world: &TestServer) -> Vec<(&'static str, TestCredentials)> {
     let leaf = node.client.issue(&request).await.unwrap();
     let service = Svid::from_pem(&leaf.chain_pem, &key).unwrap();
     let alice = log_in(world, &world.admin, "alice").await.unwrap().svid;
-    let by_identity =
-        |svid: Svid| TestCredentials { identity: Some(SvidSource::new(svid)), ..TestCredentials::default() };
+    let by_identity = |svid: Svid| TestCredentials {
+        identity: Some(SvidSource::new(svid)),
+        ..TestCredentials::default()
+    };
     let mut all = vec![
         ("anonymous", TestCredentials::default()),
-        ("node", TestCredentials { identity: Some(node.svid.clone()), ..TestCredentials::default() }),
+        (
+            "node",
+            TestCredentials { identity: Some(node.svid.clone()), ..TestCredentials::default() },
+        ),
         ("login", TestCredentials { identity: Some(alice), ..TestCredentials::default() }),
         ("expired", by_identity(expired_svid(world, &node))),
         ("service", by_identity(service)),
         (
             "server",
-            TestCredentials { identity: Some(world.server.credentials.svid.clone()), ..TestCredentials::default() },
+            TestCredentials {
+                identity: Some(world.server.credentials.svid.clone()),
+                ..TestCredentials::default()
+            },
         ),
     ];
     let roles = [
@@ -170,7 +181,9 @@ async fn callers(world: &TestServer) -> Vec<(&'static str, TestCredentials)> {
 
 /// Calls the route with a nonexistent name in its path and an invalid body. Authorization runs
 /// before either is looked at.
-async fn try_route(world: &TestServer, shown: &TestCredentials, route: &RouteSpec) -> (StatusCode, Vec<u8>) {
+async fn try_route(
+    world: &TestServer, shown: &TestCredentials, route: &RouteSpec,
+) -> (StatusCode, Vec<u8>) {
     let part = |part: &'static str| if part.starts_with('{') { "nothing" } else { part };
     let path: Vec<&str> = route.path.split('/').map(part).collect();
     let body = match route.request {

@@ -8,7 +8,7 @@ use axum::http::{Request, Response};
 use mesh_core::api::{ApiError, LEADER_HEADER, ServerStatus};
 use tower::ServiceExt;
 
-use super::cluster::{start_first_server, add_server, until, voters};
+use super::cluster::{add_server, start_first_server, until, voters};
 use super::world::TestServer;
 use crate::api::{Peer, router};
 
@@ -38,7 +38,7 @@ async fn server_without_quorum_serves_only_stale_reads() {
     let one = start_first_server().await;
     let two = add_server(&one, "ctl-2").await;
     until("two voters", limit, async || voters(&one).await == 2).await;
-    until("one leads", limit, async || status(&one).await.role == "leader").await;
+    until("a leader is elected", limit, async || status(&one).await.role == "leader").await;
     let paths = ["/v1/nodes", "/v1/services", "/v1/agents", "/v1/policy"];
     for path in paths {
         let answer = get(&one, path).await;
@@ -52,7 +52,7 @@ async fn server_without_quorum_serves_only_stale_reads() {
     };
     let cut_off = async {
         two.stop().await;
-        until("it leads no more", limit, async || status(&one).await.role != "leader").await;
+        until("the server steps down", limit, async || status(&one).await.role != "leader").await;
     };
     let (waited, ()) = tokio::join!(waiting, cut_off);
     assert_eq!(waited, (503, "no_leader".to_owned()), "a query that waited");

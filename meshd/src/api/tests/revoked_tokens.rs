@@ -30,7 +30,9 @@ async fn delete_token(node: Node, id: TokenId) {
     node.propose(by, CommandKind::DeleteToken1(id)).await.unwrap();
 }
 
-async fn request_status(world: &TestServer, token: &str, method: &str, path: &str, body: Body) -> StatusCode {
+async fn request_status(
+    world: &TestServer, token: &str, method: &str, path: &str, body: Body,
+) -> StatusCode {
     let shown = format!("Bearer {token}");
     let request = Request::builder().method(method).uri(path).header(header::AUTHORIZATION, shown);
     let request = request.body(body).unwrap();
@@ -48,7 +50,8 @@ async fn token_deleted_during_body_cannot_create_token() {
         delete_token(node, id).await;
         Ok::<_, Infallible>(text)
     });
-    let status = request_status(&world, &token, "POST", "/v1/tokens", Body::from_stream(body)).await;
+    let status =
+        request_status(&world, &token, "POST", "/v1/tokens", Body::from_stream(body)).await;
     assert_eq!(status, StatusCode::UNAUTHORIZED);
     world.stop().await;
 }

@@ -2,7 +2,7 @@
 
 use mesh_core::api::{
     ApplyRequest, ConfirmRequest, CreateTokenRequest, LoginRequest, RevokeRequest, RollbackRequest,
-    TapLine, TapRequest, TapEvent, TokenPurpose,
+    TapEvent, TapLine, TapRequest, TokenPurpose,
 };
 use mesh_core::audit::AuditScope;
 use mesh_core::catalog::NodePolicy;
@@ -67,16 +67,28 @@ async fn responses_match_their_schemas() {
     assert_matches_schema("Ready", &admin.ready().await.unwrap());
     assert_matches_schema("BundleAnswer", &admin.bundle(read()).await.unwrap().value);
     assert_matches_schema("Vec<ServerInfo>", &admin.servers(read()).await.unwrap().value);
-    assert_matches_schema("AuditAnswer", &admin.audit(0, AuditScope::Admins, read()).await.unwrap().value);
+    assert_matches_schema(
+        "AuditAnswer",
+        &admin.audit(0, AuditScope::Admins, read()).await.unwrap().value,
+    );
     assert_matches_schema("Vec<TokenInfo>", &admin.tokens(read()).await.unwrap().value);
     assert_matches_schema("Vec<Node>", &admin.nodes(read()).await.unwrap().value);
     assert_matches_schema("NodeAnswer", &admin.node(&name, read()).await.unwrap().value);
     assert_matches_schema("Vec<ServiceSummary>", &admin.services(read()).await.unwrap().value);
     assert_matches_schema("ServiceAnswer", &admin.service(&service, read()).await.unwrap().value);
-    assert_matches_schema("Vec<InstanceHealth>", &admin.health(&service, false, read()).await.unwrap().value);
+    assert_matches_schema(
+        "Vec<InstanceHealth>",
+        &admin.health(&service, false, read()).await.unwrap().value,
+    );
     assert_matches_schema("PolicyList", &admin.policy(read()).await.unwrap().value);
-    assert_matches_schema("PolicyText", &admin.policy_object("service.orders", read()).await.unwrap().value);
-    assert_matches_schema("Vec<AgentStatus>", &admin.agents(ReadOptions::default()).await.unwrap().value);
+    assert_matches_schema(
+        "PolicyText",
+        &admin.policy_object("service.orders", read()).await.unwrap().value,
+    );
+    assert_matches_schema(
+        "Vec<AgentStatus>",
+        &admin.agents(ReadOptions::default()).await.unwrap().value,
+    );
     for method in ["GET", "PUT"] {
         let (method, path) = (method.to_owned(), "/".to_owned());
         let query = WhyQuery {
@@ -142,7 +154,10 @@ fn requests_match_their_schemas() {
     ];
     for purpose in purposes {
         let note = String::new();
-        assert_matches_schema("CreateTokenRequest", &CreateTokenRequest { purpose, ttl_seconds: 1, note });
+        assert_matches_schema(
+            "CreateTokenRequest",
+            &CreateTokenRequest { purpose, ttl_seconds: 1, note },
+        );
     }
     let whats =
         [Revoked::Serial("1f".to_owned()), Revoked::Key(mesh_core::catalog::KeyHash([0; 32]))];

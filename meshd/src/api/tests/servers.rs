@@ -20,7 +20,10 @@ use mesh_net::token::{JoinToken, Secret};
 use mesh_net::{clock, csr};
 use mesh_raft::{Clock, decode_backup, inspect};
 
-use super::cluster::{start_first_server, add_server, add_server_at_level, join_without_starting, member_config, until, voters};
+use super::cluster::{
+    add_server, add_server_at_level, join_without_starting, member_config, start_first_server,
+    until, voters,
+};
 use super::world::{TestServer, init_options};
 use crate::bootstrap::init::{InitOptions, init};
 use crate::bootstrap::rescue::admin_token;
@@ -73,7 +76,8 @@ async fn servers_report_peer_health_and_removal_keeps_quorum() {
         all.len() == 3 && all.iter().all(well)
     };
     for world in [&a, &b, &c] {
-        until("all are well, by any server's word", LIMIT, async || all_well(world).await).await;
+        until("every server reports all servers healthy", LIMIT, async || all_well(world).await)
+            .await;
     }
     let status = b.admin.status().await.unwrap().value;
     let autopilot = status.autopilot.unwrap();
@@ -84,19 +88,28 @@ async fn servers_report_peer_health_and_removal_keeps_quorum() {
     let to = TransferRequest { to: Some("ctl-1".parse().unwrap()) };
     a.admin.transfer(&to).await.unwrap();
     let dir = c.stop_keeping().await;
-    until("its silence shows", LIMIT, async || {
-        server_info(&b, "ctl-3").await.health.is_some_and(|health| !health.well && health.silent_ms > 5_000)
+    until("ctl-3 is reported unreachable", LIMIT, async || {
+        server_info(&b, "ctl-3")
+            .await
+            .health
+            .is_some_and(|health| !health.well && health.silent_ms > 5_000)
     })
     .await;
     let refused = b.admin.remove_server(&"ctl-2".parse().unwrap()).await.unwrap_err();
     assert!(refused.has_code("not_done"), "{refused}");
     let text = refused.to_string();
-    assert!(text.contains("2 voters, of which 1 would answer and 2 must: ctl-3"), "{text}");
+    assert!(
+        text.contains("2 voters, of which 1 would respond but a quorum needs 2: ctl-3"),
+        "{text}"
+    );
     let to = TransferRequest { to: Some("ctl-3".parse().unwrap()) };
     let refused = a.admin.transfer(&to).await.unwrap_err().to_string();
-    assert!(refused.contains("ctl-3 does not answer"), "{refused}");
+    assert!(refused.contains("ctl-3 does not respond"), "{refused}");
     let refused = join_as(&a, "ctl-2").await.unwrap_err();
-    assert!(refused.has_code("exists") && refused.to_string().contains("answers"), "{refused}");
+    assert!(
+        refused.has_code("exists") && refused.to_string().contains("is responding"),
+        "{refused}"
+    );
     b.admin.remove_server(&"ctl-3".parse().unwrap()).await.unwrap();
     assert_eq!((voters(&a).await, list(&a).await.len()), (2, 2));
     let log = a.admin.audit(0, AuditScope::Admins, ReadOptions::consistent()).await.unwrap().value;
@@ -125,20 +138,23 @@ async fn upgrade_raises_level_and_server_with_lost_disk_rejoins() {
     let (b, c) = (join("ctl-2", 2).await, join("ctl-3", 2).await);
     until("three voters", LIMIT, async || voters(&a).await == 3).await;
     assert_eq!(
-        (server_info(&a, "ctl-1").await.feature_level, server_info(&a, "ctl-2").await.feature_level),
+        (
+            server_info(&a, "ctl-1").await.feature_level,
+            server_info(&a, "ctl-2").await.feature_level
+        ),
         (1, 2)
     );
     drop(c.stop_keeping().await);
-    until("its silence shows", LIMIT, async || {
+    until("ctl-3 is reported unreachable", LIMIT, async || {
         server_info(&a, "ctl-3").await.health.is_some_and(|health| !health.well)
     })
     .await;
     let early = join_as(&b, "ctl-3").await.unwrap_err();
-    assert!(early.has_code("exists"), "the level in force is 1: {early}");
+    assert!(early.has_code("exists"), "the active feature level is 1: {early}");
     assert_eq!(b.admin.status().await.unwrap().value.feature_level, 1);
     let enforce = SetAccessRequest { mode: AccessMode::Enforce, dry_run: true };
     let early = b.admin.set_access(&enforce).await.unwrap_err();
-    assert!(early.has_code("feature_level"), "before anybody is asked to confirm it: {early}");
+    assert!(early.has_code("feature_level"), "the dry run must already fail: {early}");
 
     let dir = a.stop_keeping().await;
     let a = TestServer::start_at(dir, config, 2).await;
@@ -149,7 +165,7 @@ async fn upgrade_raises_level_and_server_with_lost_disk_rejoins() {
     .await;
     // The server has lost its disk, including its key and its vote.
     let before = server_info(&a, "ctl-3").await;
-    until("its silence shows", LIMIT, async || {
+    until("ctl-3 is reported unreachable", LIMIT, async || {
         server_info(&a, "ctl-3").await.health.is_some_and(|health| health.silent_ms > 5_000)
     })
     .await;
@@ -190,8 +206,9 @@ async fn automatic_backups_are_written_and_reported() {
     let options = InitOptions { config: config.clone(), ..init_options(dir.path()) };
     init(options).await.unwrap();
     let world = TestServer::start(dir, config.clone()).await;
-    let told = async |world: &TestServer| world.admin.status().await.unwrap().value.backups.unwrap();
-    until("the first", LIMIT, async || told(&world).await.last.is_some()).await;
+    let told =
+        async |world: &TestServer| world.admin.status().await.unwrap().value.backups.unwrap();
+    until("the first backup", LIMIT, async || told(&world).await.last.is_some()).await;
     let info = told(&world).await;
     let last = info.last.unwrap();
     assert_eq!((info.every_seconds, info.keep, info.error), (3600, 2, None));
@@ -213,7 +230,7 @@ async fn automatic_backups_are_written_and_reported() {
     // After a restart, the server waits until the next backup is due.
     let dir = world.stop_keeping().await;
     let world = TestServer::start(dir, config).await;
-    until("it tells of it", LIMIT, async || told(&world).await.last.is_some()).await;
+    until("the last backup is reported", LIMIT, async || told(&world).await.last.is_some()).await;
     tokio::time::sleep(Duration::from_millis(500)).await;
     assert_eq!(told(&world).await.last.unwrap().file, last.file);
     assert_eq!(std::fs::read_dir(&folder).unwrap().count(), 1);
@@ -238,11 +255,11 @@ async fn server_down_during_rotation_rejoins() {
     let before = ca().await.anchor;
     let scope = Scope::Root;
     let begun = a.admin.rotate_ca(&RotateRequest { scope, compromised: false }).await.unwrap();
-    until("the new anchor signs", LIMIT, async || ca().await.anchor != before).await;
+    until("the new root CA is active", LIMIT, async || ca().await.anchor != before).await;
     let force = CaStepRequest { number: begun.number, step: CaStepAction::Force };
     a.admin.step_ca(&force).await.unwrap();
     assert_eq!((ca().await.rotation, ca().await.former.len()), (None, 1));
-    until("the others show it", LIMIT, async || {
+    until("the other servers present the new root", LIMIT, async || {
         let anchor = a.server.node.state().mesh.as_ref().unwrap().ca.root.clone();
         let shows = |world: &TestServer| {
             world
@@ -259,14 +276,14 @@ async fn server_down_during_rotation_rejoins() {
     .await;
     let c = TestServer::start(dir, config).await;
     let anchor = a.server.node.state().mesh.as_ref().unwrap().ca.root.clone();
-    until("it is one of them again", LIMIT, async || {
+    until("ctl-3 has caught up and presents the new root", LIMIT, async || {
         let state = c.server.node.state();
         let shows =
             c.server.credentials.svid.current().chain.iter().any(|cert| cert.as_ref() == anchor.0);
         state.mesh.as_ref().is_some_and(|mesh| mesh.ca.root == anchor) && shows
     })
     .await;
-    until("the leader says so", LIMIT, async || {
+    until("the leader reports ctl-3 healthy", LIMIT, async || {
         server_info(&a, "ctl-3").await.health.is_some_and(|health| health.well)
     })
     .await;
@@ -284,7 +301,9 @@ async fn server_with_clock_skew_is_reported_and_signs_nothing() {
     until("two voters", LIMIT, async || voters(&a).await == 2).await;
     let to = TransferRequest { to: Some("ctl-1".parse().unwrap()) };
     a.admin.transfer(&to).await.unwrap();
-    let off = async |name: &str| server_info(&a, name).await.health.and_then(|health| health.clock_off_ms);
+    let off = async |name: &str| {
+        server_info(&a, name).await.health.and_then(|health| health.clock_off_ms)
+    };
     until("both clocks are known", LIMIT, async || {
         off("ctl-1").await == Some(0) && off("ctl-2").await.is_some_and(|ms| ms.abs() < 30_000)
     })
@@ -300,7 +319,7 @@ async fn server_with_clock_skew_is_reported_and_signs_nothing() {
     let token = a.node_token(&["web"]).await;
     let refused = b.enrol_with(&token, "web-7").await.err().unwrap();
     assert!(refused.has_code("clock_off"), "{refused}");
-    assert!(refused.to_string().contains("s ahead, so that it issues"), "{refused}");
+    assert!(refused.to_string().contains("s ahead, so it issues"), "{refused}");
     a.enrol_with(&token, "web-7").await.unwrap();
     b.stop().await;
     a.stop().await;
@@ -334,7 +353,7 @@ async fn root_on_server_host_can_always_create_admin_token() {
         text.trim().parse().unwrap()
     };
     world.admin.delete_token(&own.id).await.unwrap();
-    assert!(world.admin.tokens(ReadOptions::default()).await.is_err(), "nobody is admin now");
+    assert!(world.admin.tokens(ReadOptions::default()).await.is_err(), "no admin token is left");
     let mut config = super::world::config(world.dir.path());
     config.api = world.address.parse().unwrap();
     let made = admin_token(&config, Duration::from_secs(3600)).await.unwrap();
@@ -362,7 +381,7 @@ async fn data_directory_mode_is_tightened_by_init_and_start() {
     std::fs::create_dir(&data).unwrap();
     set(0o755).unwrap();
     assert!(start(config.clone(), Deps::default()).await.is_err());
-    assert_eq!(mode(), 0o755, "it holds no server, and is left alone");
+    assert_eq!(mode(), 0o755, "a directory without server data is left unchanged");
     init(options).await.unwrap();
     assert_eq!(mode(), 0o700, "after init");
     set(0o750).unwrap();
@@ -380,12 +399,13 @@ async fn diverged_server_is_reported_and_counted() {
     let c = add_server_at_level(&a, dir, config.clone(), FEATURE_LEVEL).await;
     until("three voters", LIMIT, async || voters(&a).await == 3).await;
     a.enrol("web-7", &["web"]).await;
-    let same = async |name: &str| server_info(&a, name).await.health.and_then(|health| health.same_state);
+    let same =
+        async |name: &str| server_info(&a, name).await.health.and_then(|health| health.same_state);
     let parted = || a.server.metrics.parted.get() + b.server.metrics.parted.get();
     until("it has the same state", LIMIT, async || same("ctl-3").await == Some(true)).await;
     assert_eq!(parted(), 0);
     let c = c.restart_tampered(config, "web-7").await;
-    until("it alone is found out", LIMIT, async || {
+    until("only ctl-3 is reported as diverged", LIMIT, async || {
         same("ctl-3").await == Some(false) && same("ctl-2").await == Some(true) && parted() == 1
     })
     .await;
@@ -411,13 +431,19 @@ async fn leader_rotates_intermediates_at_half_lifetime() {
     tokio::time::sleep(2 * ROTATE_EVERY).await;
     assert_eq!(rotations(), 0, "they are not due");
     days.store(184, Ordering::SeqCst);
-    until("others sign", LIMIT, async || ca().intermediates != before.intermediates).await;
+    until("new intermediates are active", LIMIT, async || {
+        ca().intermediates != before.intermediates
+    })
+    .await;
     let after = ca();
     assert_eq!(after.root, before.root);
     for (role, old) in &before.intermediates {
         assert_ne!(after.intermediates[role].cert, old.cert, "{role:?}");
     }
-    assert!(state().rotation().is_some(), "leaves of the old ones are still good");
+    assert!(
+        state().rotation().is_some(),
+        "leaf certificates of the old intermediates are still valid"
+    );
     days.store(186, Ordering::SeqCst);
     until("the old ones are retired", LIMIT, async || state().rotation().is_none()).await;
     tokio::time::sleep(2 * ROTATE_EVERY).await;

@@ -90,7 +90,9 @@ impl CallingAgent {
     }
 }
 
-async fn receive_updates(sender: StreamSender, mut receiver: StreamReceiver, held: Arc<Mutex<ReceivedEndpoints>>) {
+async fn receive_updates(
+    sender: StreamSender, mut receiver: StreamReceiver, held: Arc<Mutex<ReceivedEndpoints>>,
+) {
     let (mut revision, mut missing) = (Revision::ZERO, 0);
     while let Ok(Some(message)) = receiver.recv().await {
         match message {
@@ -169,11 +171,15 @@ async fn restarting_agent_keeps_traffic_if_it_has_the_only_instances() {
         timeout(LIMIT, left).await.unwrap();
     };
     leave(&node).await;
-    assert_eq!(caller.held.lock().unwrap().count(EndpointState::Healthy), 2, "it is waited for");
+    assert_eq!(
+        caller.held.lock().unwrap().count(EndpointState::Healthy),
+        2,
+        "callers wait for the agent to return"
+    );
 
     let other = world.enrol("db-2", &["orders"]).await;
     register_instances(&other, "orders", 1).await;
-    caller.until("a stand-in", |held| held.count(EndpointState::Healthy) == 3).await;
+    caller.until("another instance", |held| held.count(EndpointState::Healthy) == 3).await;
     leave(&node).await;
     caller.until("both drain", |held| held.count(EndpointState::Draining) == 2).await;
     caller.task.abort();
@@ -206,7 +212,11 @@ async fn drain_is_confirmed_once_callers_know() {
     sender.send(&health(0..1, Health::Draining)).await.unwrap();
     let drained = timeout(LIMIT, answered()).await.unwrap();
     assert_eq!(drained, Drained1 { number: 1, known: true });
-    assert_eq!(caller.held.lock().unwrap().count(EndpointState::Draining), 1, "it is known");
+    assert_eq!(
+        caller.held.lock().unwrap().count(EndpointState::Draining),
+        1,
+        "the caller already knows"
+    );
     // An instance that is in service is never confirmed as drained, however often the agent asks.
     sender.send(&health(0..1, Health::Passing)).await.unwrap();
     caller.until("it is back", |held| held.count(EndpointState::Healthy) == 3).await;
@@ -233,7 +243,7 @@ async fn flapping_instances_cost_at_most_four_entries_per_second() {
         sleep(Duration::from_millis(100)).await;
     }
     sender.send(&health(0..1, Health::Critical)).await.unwrap();
-    caller.until("the last word", |held| held.count(EndpointState::Healthy) == 199).await;
+    caller.until("the final health report", |held| held.count(EndpointState::Healthy) == 199).await;
     let (entries, seconds) = (index() - before, began.elapsed().as_secs_f64());
     // A host's last-seen time adds one more entry every ten seconds.
     assert!(entries as f64 <= seconds * 4.2 + 3.0, "{entries} entries in {seconds} s");
@@ -280,16 +290,18 @@ async fn stalled_agent_does_not_delay_others() {
         let agents = world.admin.agents(ReadOptions::default()).await.unwrap().value;
         agents.iter().any(|agent| agent.node.as_str() == "slow-1" && agent.connected)
     };
-    until("it is given up", LIMIT, async || !connected().await).await;
+    until("the stalled stream is closed", LIMIT, async || !connected().await).await;
     let waited = timeout(LIMIT, body.collect()).await.unwrap().unwrap().to_bytes().len();
-    assert!(waited <= 256 << 10, "{waited} bytes waited for it");
+    assert!(waited <= 256 << 10, "{waited} bytes were queued for it");
     caller.task.abort();
     world.stop().await;
 }
 
 /// Opens a stream, following redirects until a server sends its hello. Also returns how often the
 /// agent was redirected and how often it got no response.
-async fn connect_with_retries(node: Arc<TestNode>, hello: AgentHello1) -> ([u64; 2], StreamSender, StreamReceiver) {
+async fn connect_with_retries(
+    node: Arc<TestNode>, hello: AgentHello1,
+) -> ([u64; 2], StreamSender, StreamReceiver) {
     let [mut sent_away, mut unheard] = [0; 2];
     loop {
         // The client may time out on a busy server, and then retries.
@@ -332,7 +344,7 @@ async fn thundering_herd_is_eventually_admitted() {
             herd.spawn(connect_with_retries(Arc::new(one), hello));
         }
     }
-    let all = timeout(2 * LIMIT, herd.join_all()).await.expect("all are in");
+    let all = timeout(2 * LIMIT, herd.join_all()).await.expect("all agents are connected");
     assert_eq!(all.len(), nodes * streams as usize);
     let sum = |which: usize| all.iter().map(|(counts, ..)| counts[which]).sum::<u64>();
     let (sent_away, unheard) = (sum(0), sum(1));
@@ -341,7 +353,7 @@ async fn thundering_herd_is_eventually_admitted() {
     let refused = world.server.metrics.streams_refused.get();
     assert!(
         (sent_away..=sent_away + unheard).contains(&refused),
-        "{refused}: {sent_away} heard it"
+        "{refused} refused, {sent_away} redirects received"
     );
     let agents = world.admin.agents(ReadOptions::default()).await.unwrap().value;
     assert!(agents.len() == nodes && agents.iter().all(|agent| agent.connected));

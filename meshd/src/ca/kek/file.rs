@@ -198,7 +198,9 @@ fn check_access(path: &Path, keeper: SecretFileKind, access: &Access) -> Result<
         return refuse(format!("owned by uid {owner}"), "this process's user or root to own it");
     }
     match keeper {
-        SecretFileKind::File if mode & 0o177 != 0 => refuse(format!("mode {mode:04o}"), "0600 or 0400"),
+        SecretFileKind::File if mode & 0o177 != 0 => {
+            refuse(format!("mode {mode:04o}"), "0600 or 0400")
+        }
         SecretFileKind::Credential if mode & 0o337 != 0 => {
             refuse(format!("mode {mode:04o}"), "0400 or 0440, as systemd makes it")
         }
@@ -261,7 +263,12 @@ mod tests {
             ("credential", SecretFileKind::Credential, Access { mode: 0o400, ..ours }, true),
             ("by ACL", SecretFileKind::Credential, Access { mode: 0o440, owner: 0, ..ours }, true),
             ("world", SecretFileKind::Credential, Access { mode: 0o444, owner: 0, ..ours }, false),
-            ("another's", SecretFileKind::Credential, Access { mode: 0o400, owner: 8, ..ours }, false),
+            (
+                "another's",
+                SecretFileKind::Credential,
+                Access { mode: 0o400, owner: 8, ..ours },
+                false,
+            ),
         ];
         for (name, keeper, access, want) in cases {
             let got = check_access(Path::new("kek"), keeper, &access);
@@ -273,7 +280,11 @@ mod tests {
     fn key_encoding_round_trips() {
         let key = Kek::from_bytes(&[0xa7; 32]).unwrap();
         let text = key.encode_unsealed();
-        assert_eq!((text.len(), text.capacity()), (FILE_LEN, FILE_LEN), "it never grew");
+        assert_eq!(
+            (text.len(), text.capacity()),
+            (FILE_LEN, FILE_LEN),
+            "the buffer was never reallocated"
+        );
         assert_eq!(parse(&text).unwrap().bytes(), key.bytes());
     }
 

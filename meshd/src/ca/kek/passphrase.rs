@@ -121,7 +121,7 @@ pub(super) fn is_sealed(text: &[u8]) -> bool {
 
 fn head(cost: Cost, salt: &[u8]) -> String {
     let Cost { memory_kib, passes, lanes } = cost;
-    format!("{FORM} argon2id {memory_kib} {passes} {lanes} {}", hex::encode(salt))
+    format!("{FORMAT_ID} argon2id {memory_kib} {passes} {lanes} {}", hex::encode(salt))
 }
 
 fn cipher(passphrase: &Passphrase, cost: Cost, salt: &[u8]) -> Option<LessSafeKey> {

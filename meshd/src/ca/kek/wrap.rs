@@ -33,7 +33,7 @@ pub struct WrapKey {
 #[non_exhaustive]
 pub enum WrapError {
     /// The input is not hex of the expected length.
-    #[error("{what} has {found} characters or others than 0-9 a-f, expected {expected} hex digits")]
+    #[error("{what} ({found} characters) is malformed, expected {expected} hex digits (0-9 a-f)")]
     Form {
         /// `wrap key` or `wrapped key`.
         what: &'static str,

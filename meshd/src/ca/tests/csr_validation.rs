@@ -49,7 +49,10 @@ fn supported_key_types_are_accepted() {
         assert_eq!(cert.public_key().raw, key.spki(), "{kind:?}");
     }
     assert!(CsrKey::from_pem(include_str!("requests/sha384.pem")).is_ok(), "P-256 with SHA-384");
-    assert!(CsrKey::from_pem(&mesh_net::csr::generate().unwrap().1).is_ok(), "our own agents'");
+    assert!(
+        CsrKey::from_pem(&mesh_net::csr::generate().unwrap().1).is_ok(),
+        "a request from the mesh's own agent"
+    );
 }
 
 #[test]

@@ -170,9 +170,12 @@ fn all_hosts_trust_each_other_throughout_a_rotation() {
     let (new, old) = (life.host(&web, now()), life.host(&ctl, now()));
     assert_eq!(new.source.current().chain.len(), 2);
     assert!(verifies(&life.trust(), &new) && verifies(&life.trust(), &hosts[3]));
-    assert!(!verifies(&life.trust(), &hosts[1]), "the old CA counts no more");
-    assert!(verifies(&cut_off.trust, &old), "servers are believed by who knows the old one");
-    assert!(!verifies(&cut_off.trust, &new), "and they alone");
+    assert!(!verifies(&life.trust(), &hosts[1]), "the old CA is no longer trusted");
+    assert!(
+        verifies(&cut_off.trust, &old),
+        "a host that only knows the old root still trusts servers"
+    );
+    assert!(!verifies(&cut_off.trust, &new), "it trusts nothing else from the new CA");
 }
 
 #[test]
@@ -197,7 +200,10 @@ fn host_offline_during_rotations_can_only_renew() {
     assert_eq!(api_handshake(&renewed, &server), Ok(false));
     life.apply(CommandKind::StepCa1(StepCa1 { number: 1, step: CaStep::Forget }));
     let server = life.host(&ctl, now());
-    assert!(api_handshake(&off, &server).is_err(), "after its grace it is a stranger");
+    assert!(
+        api_handshake(&off, &server).is_err(),
+        "after the grace period it is no longer trusted"
+    );
     let later = life.host(&web, now());
     assert_eq!(api_handshake(&later, &server), Ok(false));
 }
@@ -226,7 +232,10 @@ fn server_offline_during_rotations_is_recognized_by_key() {
     assert!(raft_handshake(&live, &stranger).is_err() && raft_handshake(&stranger, &live).is_err());
     life.state.servers.clear();
     let live = life.host(&one, now());
-    assert!(raft_handshake(&live, &off).is_err() && raft_handshake(&off, &live).is_err(), "it was removed meanwhile");
+    assert!(
+        raft_handshake(&live, &off).is_err() && raft_handshake(&off, &live).is_err(),
+        "it was removed meanwhile"
+    );
 }
 
 #[test]
@@ -244,10 +253,14 @@ fn compromised_ca_certificates_work_only_for_recorded_keys() {
         assert_eq!(verifies(&live.trust, old), on_record, "{:?}", old.source.current().id);
         let chain = &old.source.current().chain;
         let peer = mesh_net::tls::peer_identity(Some(chain)).unwrap().unwrap();
-        assert!(live.trust.is_revoked(&peer), "an open connection of {} stays", peer.id);
+        assert!(live.trust.is_revoked(&peer), "an open connection of {} would stay open", peer.id);
         assert!(!live.trust.is_named(&peer.id, &peer.key, &peer.serial));
     }
-    assert_eq!(api_handshake(&node, &live), Ok(true), "it gets a new one by its key, and nothing else");
+    assert_eq!(
+        api_handshake(&node, &live),
+        Ok(true),
+        "the node can only renew, using its recorded key"
+    );
     assert!(api_handshake(&web, &live).is_err());
     assert_eq!((raft_handshake(&live, &off), raft_handshake(&off, &live)), (Ok(()), Ok(())));
     let new = life.host(&life.mesh.service("web"), now());
@@ -267,7 +280,7 @@ fn retired_issuers_can_be_revoked_before_their_root() {
         Stage::new(&life.state, &life.mesh.kek, life.at).unwrap().issuers_before().unwrap()
     };
     life.stage(|stage| stage.root());
-    assert!(before(&life).is_empty(), "the next CA may come to sign");
+    assert!(before(&life).is_empty(), "the next CA may still become active");
     life.activate();
     let keys = before(&life);
     assert_eq!(keys.len(), CaRole::ALL.len());
@@ -277,8 +290,16 @@ fn retired_issuers_can_be_revoked_before_their_root() {
     }
     let live = life.host(&one, now());
     assert!(api_handshake(&web, &live).is_err());
-    assert_eq!(api_handshake(&node, &live), Ok(true), "it gets a new one by its key, and nothing else");
-    assert_eq!((raft_handshake(&live, &off), raft_handshake(&off, &live)), (Ok(()), Ok(())), "it is on record");
+    assert_eq!(
+        api_handshake(&node, &live),
+        Ok(true),
+        "the node can only renew, using its recorded key"
+    );
+    assert_eq!(
+        (raft_handshake(&live, &off), raft_handshake(&off, &live)),
+        (Ok(()), Ok(())),
+        "the server's key is recorded"
+    );
 }
 
 #[test]
@@ -292,7 +313,9 @@ fn token_pin_from_before_rotation_still_works() {
     let to = to.unwrap();
     assert!(run_handshake(pinned_client_config(pin, &[]).unwrap(), to.clone()).is_ok());
     let new = mesh_net::hash::sha256(&life.issuer().root().0);
-    assert!(new != pin && run_handshake(pinned_client_config(new, &[]).unwrap(), to.clone()).is_ok());
+    assert!(
+        new != pin && run_handshake(pinned_client_config(new, &[]).unwrap(), to.clone()).is_ok()
+    );
     assert!(run_handshake(pinned_client_config([7; 32], &[]).unwrap(), to).is_err());
 }
 

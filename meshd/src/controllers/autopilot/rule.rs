@@ -113,7 +113,9 @@ impl HealthHistory {
 }
 
 /// Records the observations made at `now` and returns the change to make, if any.
-pub(crate) fn next_change(memory: &mut HealthHistory, now: u64, seen: &[ObservedServer], rules: &Rules) -> Option<AutopilotChange> {
+pub(crate) fn next_change(
+    memory: &mut HealthHistory, now: u64, seen: &[ObservedServer], rules: &Rules,
+) -> Option<AutopilotChange> {
     memory.update(now, seen);
     let step = ChangePlanner { memory, now, seen, rules };
     if !QuorumCount::of(&step.votes(), None).has_quorum() {
@@ -146,7 +148,8 @@ impl ChangePlanner<'_> {
 
     /// A member without a record can never return under its ID.
     fn expel(&self) -> Option<AutopilotChange> {
-        let strangers = self.seen.iter().filter(|one| !one.on_record && one.part != MemberRole::Outside);
+        let strangers =
+            self.seen.iter().filter(|one| !one.on_record && one.part != MemberRole::Outside);
         strangers.map(|one| one.id).find(|id| self.can_do_without(*id)).map(AutopilotChange::Expel)
     }
 
@@ -164,7 +167,9 @@ impl ChangePlanner<'_> {
             }
             MemberRole::Learner | MemberRole::Outside => true,
         };
-        dead.filter(enough).min_by_key(|one| one.id).map(|one| AutopilotChange::Remove(one.name.clone()))
+        dead.filter(enough)
+            .min_by_key(|one| one.id)
+            .map(|one| AutopilotChange::Remove(one.name.clone()))
     }
 
     fn can_do_without(&self, id: u64) -> bool {

@@ -19,7 +19,9 @@ use mesh_raft::{Member, Node, is_listening};
 use serde::{Deserialize, Serialize};
 use tokio::time::{MissedTickBehavior, timeout};
 
-use super::rule::{AutopilotChange, HealthRecord, HealthHistory, MemberRole, Rules, ObservedServer, next_change};
+use super::rule::{
+    AutopilotChange, HealthHistory, HealthRecord, MemberRole, ObservedServer, Rules, next_change,
+};
 use crate::clock_skew::{self, ClockSkew};
 use crate::controllers::feature_level;
 use crate::metrics::Metrics;
@@ -122,11 +124,11 @@ async fn run_once(autopilot: &Autopilot, memory: &mut HealthHistory, began: Inst
         return settle(autopilot).await;
     }
     let Some(change) = change else { return };
-    tracing::info!(?change, "autopilot changes who takes part");
+    tracing::info!(?change, "autopilot is changing the membership");
     match timeout(CHANGE_MAX, apply_change(autopilot, &change)).await {
-        Ok(Ok(())) => tracing::info!(?change, "it is done"),
-        Ok(Err(why)) => tracing::warn!(?change, why, "it was not done"),
-        Err(_) => tracing::warn!(?change, "it is not done yet"),
+        Ok(Ok(())) => tracing::info!(?change, "the membership change is complete"),
+        Ok(Err(why)) => tracing::warn!(?change, why, "the membership change failed"),
+        Err(_) => tracing::warn!(?change, "the membership change has not completed yet"),
     }
 }
 
@@ -134,9 +136,9 @@ async fn run_once(autopilot: &Autopilot, memory: &mut HealthHistory, began: Inst
 /// leader. The next change would also complete it, but may not happen for months.
 async fn settle(autopilot: &Autopilot) {
     match timeout(CHANGE_MAX, autopilot.node.settle()).await {
-        Ok(Ok(())) => tracing::info!("autopilot ended a change of who votes that was cut off"),
-        Ok(Err(why)) => tracing::warn!(why, "a change of who votes was cut off, and is not ended"),
-        Err(_) => tracing::warn!("a change of who votes was cut off, and is not ended yet"),
+        Ok(Ok(())) => tracing::info!("autopilot completed an interrupted membership change"),
+        Ok(Err(why)) => tracing::warn!(why, "cannot complete an interrupted membership change"),
+        Err(_) => tracing::warn!("an interrupted membership change has not completed yet"),
     }
 }
 
@@ -191,14 +193,16 @@ async fn apply_change(autopilot: &Autopilot, change: &AutopilotChange) -> Result
         AutopilotChange::Promote(id) => autopilot.node.promote(*id).await,
         AutopilotChange::Admit(name) => match record(name) {
             Some(record) => autopilot.node.admit(record).await,
-            None => Err("it is enrolled no more".to_owned()),
+            None => Err("the server is no longer enrolled".to_owned()),
         },
     }
 }
 
 /// Stores the observations for the API and other servers, including whether each server has the
 /// leader's state.
-async fn publish_health(autopilot: &Autopilot, memory: &HealthHistory, now: u64, seen: &[ObservedServer]) {
+async fn publish_health(
+    autopilot: &Autopilot, memory: &HealthHistory, now: u64, seen: &[ObservedServer],
+) {
     let healths = seen.iter().filter_map(|one| Some((one, memory.of(one.id)?)));
     let healths = healths.map(async |(one, health)| {
         let HealthRecord { well, since_ms, heard_at_ms } = health;
@@ -206,7 +210,8 @@ async fn publish_health(autopilot: &Autopilot, memory: &HealthHistory, now: u64,
         let told = if asked { probe_server(autopilot, one).await } else { ProbeResult::default() };
         // Under load, a server may report an index in the middle of one of our batches, which
         // cannot be compared. That must not clear an earlier mismatch.
-        let before = autopilot.view.lock_healths().get(&one.id).and_then(|health| health.same_state);
+        let before =
+            autopilot.view.lock_healths().get(&one.id).and_then(|health| health.same_state);
         let health = ServerHealth {
             well,
             for_ms: now.saturating_sub(since_ms),
@@ -225,7 +230,8 @@ async fn publish_health(autopilot: &Autopilot, memory: &HealthHistory, now: u64,
         healths.entry(id).and_modify(|health| health.clock_off_ms = Some(off));
     }
     // A clock that was only compared with itself proves nothing, unless this is the only member.
-    let alone = seen.iter().all(|one| one.id == autopilot.node.id() || one.part == MemberRole::Outside);
+    let alone =
+        seen.iter().all(|one| one.id == autopilot.node.id() || one.part == MemberRole::Outside);
     if alone || ahead.len() > 1 {
         record_clock_skew(
             autopilot,
@@ -249,7 +255,7 @@ async fn probe_server(autopilot: &Autopilot, one: &ObservedServer) -> ProbeResul
     let Some(StateDigest { index, hash, at }) = mark else { return ProbeResult::default() };
     let same_state = autopilot.node.hash_at(index).map(|ours| ours == hash);
     if same_state == Some(false) {
-        tracing::error!(server = %one.name, index, "its state is not this leader's after that entry");
+        tracing::error!(server = %one.name, index, "the server's state differs from the leader's at this log index");
     }
     ProbeResult { same_state, ahead_ms: Some(clock_skew::certain_offset_ms(at, asked, answered)) }
 }
@@ -262,9 +268,12 @@ fn record_clock_skew(autopilot: &Autopilot, off_ms: Option<i64>) {
     autopilot.metrics.set_clock_skew(off_ms);
     match (before, autopilot.clock_skew.excessive_ms()) {
         (None, Some(off_ms)) => {
-            tracing::error!(off_ms, "this host's clock is off: this server issues no certificates");
+            tracing::error!(
+                off_ms,
+                "this host's clock is skewed: this server issues no certificates"
+            );
         }
-        (Some(_), None) => tracing::info!(off_ms, "this host's clock is right again"),
+        (Some(_), None) => tracing::info!(off_ms, "this host's clock is correct again"),
         (None, None) | (Some(_), Some(_)) => {}
     }
 }
@@ -277,7 +286,8 @@ pub(crate) async fn view(autopilot: &Autopilot) -> BTreeMap<u64, ServerHealth> {
     }
     let Some(leader) = autopilot.node.leader() else { return BTreeMap::new() };
     let answer = autopilot.node.call(&leader, HEALTH, Bytes::new(), CALL_MAX).await;
-    let healths = answer.ok().and_then(|answer| msgpack::from_slice::<HealthResponse>(&answer).ok());
+    let healths =
+        answer.ok().and_then(|answer| msgpack::from_slice::<HealthResponse>(&answer).ok());
     healths.map_or_else(BTreeMap::new, |HealthResponse(all)| all)
 }
 

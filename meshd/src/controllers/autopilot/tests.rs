@@ -6,7 +6,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use mesh_core::name::ServerName;
 use mesh_raft::majority::majority;
 
-use super::rule::{BEHIND_MAX, AutopilotChange, HealthHistory, MemberRole, Rules, SILENT_MS_MAX, ObservedServer, next_change};
+use super::rule::{
+    AutopilotChange, BEHIND_MAX, HealthHistory, MemberRole, ObservedServer, Rules, SILENT_MS_MAX,
+    next_change,
+};
 
 const RULES: Rules = Rules { dead_after_ms: Some(60_000), stable_after_ms: 10_000, voters_min: 3 };
 
@@ -60,12 +63,12 @@ fn servers_are_admitted_promoted_expelled_and_removed() {
     let cases: Vec<Case> = vec![
         ("all is well", three(), None),
         (
-            "a newcomer, at the second look",
+            "a new server, on the second observation",
             with(&[seen(4, Outside)]),
             Some((1, AutopilotChange::Admit(name(4)))),
         ),
         ("one that does not answer", with(&[never]), None),
-        ("one that speaks too little", with(&[old(Outside)]), None),
+        ("a server below the feature level", with(&[old(Outside)]), None),
         (
             "a follower, once it is stable",
             with(&[seen(4, Learner)]),
@@ -83,7 +86,11 @@ fn servers_are_admitted_promoted_expelled_and_removed() {
         ("a namesake waits", vec![voter(1), voter(2), voter(3), renamed], None),
         ("a dead one of four", with(&[dead(4)]), Some((0, AutopilotChange::Remove(name(4))))),
         ("a dead one of three stays", vec![voter(1), voter(2), dead(3)], None),
-        ("two dead of five", with(&[dead(4), dead(5)]), Some((0, AutopilotChange::Remove(name(4))))),
+        (
+            "two dead of five",
+            with(&[dead(4), dead(5)]),
+            Some((0, AutopilotChange::Remove(name(4)))),
+        ),
         (
             "three dead of five: nothing can be done",
             vec![voter(1), voter(2), dead(3), dead(4), dead(5)],
@@ -114,11 +121,19 @@ fn server_that_never_started_is_removed_eventually() {
     let never = ObservedServer { heard_ms: None, ..seen(4, MemberRole::Outside) };
     let all = [voter(1), voter(2), voter(3), never];
     let made = changes_over(&all, 61);
-    assert_eq!(made.first(), Some(&(60, AutopilotChange::Remove(name(4)))), "since it was seen first");
+    assert_eq!(
+        made.first(),
+        Some(&(60, AutopilotChange::Remove(name(4)))),
+        "since it was seen first"
+    );
     let off = Rules { dead_after_ms: None, ..RULES };
     let mut memory = HealthHistory::default();
     for second in 0..200 {
-        assert_eq!(next_change(&mut memory, second * 1000, &all, &off), None, "it was told not to");
+        assert_eq!(
+            next_change(&mut memory, second * 1000, &all, &off),
+            None,
+            "removal is disabled"
+        );
     }
 }
 
@@ -167,7 +182,15 @@ impl Simulation {
     fn new(seed: u64) -> Self {
         let (hosts, members) = (BTreeMap::from([(1, (1, true))]), [(1, (1, true, Some(0)))].into());
         let memory = HealthHistory::default();
-        Self { draw: SplitMix64(seed), now: 1_000_000, hosts, last_id: 1, members, memory, made: [0; 4] }
+        Self {
+            draw: SplitMix64(seed),
+            now: 1_000_000,
+            hosts,
+            last_id: 1,
+            members,
+            memory,
+            made: [0; 4],
+        }
     }
 
     fn up(&self, id: u64) -> bool {
@@ -222,12 +245,13 @@ impl Simulation {
                 *heard = Some(now);
             }
         }
-        let member = |(id, (host, votes, heard)): (&u64, &(u64, bool, Option<u64>))| ObservedServer {
-            name: name(*host),
-            on_record: self.hosts.get(host).is_some_and(|(on_record, _)| on_record == id),
-            heard_ms: heard.map(|heard| now - heard),
-            ..seen(*id, if *votes { MemberRole::Voter } else { MemberRole::Learner })
-        };
+        let member =
+            |(id, (host, votes, heard)): (&u64, &(u64, bool, Option<u64>))| ObservedServer {
+                name: name(*host),
+                on_record: self.hosts.get(host).is_some_and(|(on_record, _)| on_record == id),
+                heard_ms: heard.map(|heard| now - heard),
+                ..seen(*id, if *votes { MemberRole::Voter } else { MemberRole::Learner })
+            };
         let outside = self.hosts.iter().filter(|(_, (id, _))| !self.members.contains_key(id));
         let outside = outside.map(|(host, (id, up))| ObservedServer {
             name: name(*host),
@@ -257,7 +281,7 @@ impl Simulation {
             AutopilotChange::Remove(server) => {
                 let one = seen.iter().find(|one| one.on_record && one.name == *server).unwrap();
                 let health = self.memory.of(one.id).unwrap();
-                assert!(self.now - health.heard_at_ms >= 60_000, "{one:?} lived lately");
+                assert!(self.now - health.heard_at_ms >= 60_000, "{one:?} responded recently");
                 let left = self.voters().len() - usize::from(one.part == MemberRole::Voter);
                 assert!(
                     one.part != MemberRole::Voter || left >= RULES.voters_min,

@@ -38,9 +38,9 @@ async fn change_wakes_only_affected_streams() {
     }
     streams[0].follow(names(&["mail"]));
     all.announce(at(6), &Touched::Services(names(&["web", "orders"])));
-    assert_eq!(woken(&streams), [1], "what it follows no more");
+    assert_eq!(woken(&streams), [1], "a removed subscription wakes nothing");
     drop(streams);
-    assert!(all.is_empty() && all.lock().by_service.is_empty(), "nothing stays of them");
+    assert!(all.is_empty() && all.lock().by_service.is_empty(), "dropped streams leave no entries");
 }
 
 /// Such an agent is sent nothing, not even missing resources, until the server catches up.
@@ -54,13 +54,13 @@ async fn agent_ahead_of_server_is_woken_by_any_change() {
     assert_eq!(woken(&streams), [0]);
     all.announce(at(7), &nobodys);
     streams[0].record_examined(at(6), at(1));
-    assert_eq!(woken(&streams), [0], "also by one that came while it looked");
+    assert_eq!(woken(&streams), [0], "also by a change announced while it read the state");
     streams[0].record_examined(at(7), at(1));
     all.announce(at(8), &nobodys);
     drop(woken(&streams));
     streams[0].record_examined(at(8), at(1));
     all.announce(at(9), &nobodys);
-    assert!(woken(&streams).is_empty(), "it is ahead no more");
+    assert!(woken(&streams).is_empty(), "the agent is no longer ahead");
 }
 
 #[tokio::test(start_paused = true)]
@@ -73,7 +73,7 @@ async fn unaffected_streams_are_reminded_round_robin() {
     assert!(woken(&streams).is_empty(), "all have it");
     all.announce(at(2), &Touched::Services(names(&[])));
     all.remind(9, Instant::now());
-    assert!(woken(&streams).is_empty(), "all heard of something a moment ago");
+    assert!(woken(&streams).is_empty(), "all streams had a batch recently");
     streams[1].sent(at(2), Instant::now());
     // Streams that fail to send must not starve the others.
     for want in [[0, 2], [3, 4], [0, 2]] {
@@ -89,20 +89,20 @@ async fn revision_is_applied_once_all_affected_agents_ack() {
         tokio::time::sleep(ACK_POLL_EVERY).await;
         all.all_have_applied(at(index))
     };
-    assert!(know(9).await, "nobody is here");
+    assert!(know(9).await, "there are no streams");
     let stream = all.register(Revision::ZERO);
     stream.follow(names(&["orders"]));
     all.announce(at(9), &Touched::Services(names(&[])));
-    assert!(!know(9).await, "its stream has not looked yet");
+    assert!(!know(9).await, "the stream has not read the state yet");
     stream.record_examined(at(9), at(5));
     assert!(!know(9).await, "it lacks a change");
     stream.acked(at(5));
-    assert!(know(9).await && !know(10).await, "what came after concerns it not");
+    assert!(know(9).await && !know(10).await, "later changes do not affect the stream");
     all.announce(at(10), &Touched::Services(names(&["mail"])));
-    assert!(know(10).await, "nor does this, for which it was never woken");
+    assert!(know(10).await, "nor does this one, which never woke it");
     all.announce(at(11), &Touched::Services(names(&["orders"])));
     all.announce(at(12), &Touched::Services(names(&["mail"])));
-    assert!(!know(11).await, "it was woken, and has not looked");
+    assert!(!know(11).await, "the stream was woken but has not read the state");
     stream.record_examined(at(11), at(11));
     assert!(!know(11).await, "it has not acknowledged");
     stream.acked(at(11));

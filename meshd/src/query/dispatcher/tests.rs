@@ -43,7 +43,10 @@ async fn newest_process_is_queried_and_only_its_parts_count() {
     let mut answer = desk.send_query(&node("a"), &AgentQuery::Proxy, TIME).unwrap().unwrap();
     let id = next_query_id(&mut newest).await;
     desk.deliver_part(&node("b"), QueryResponseV1 { id, part: ResponsePart::Piece(vec![6]) });
-    desk.deliver_part(&node("a"), QueryResponseV1 { id: id + 1, part: ResponsePart::Piece(vec![6]) });
+    desk.deliver_part(
+        &node("a"),
+        QueryResponseV1 { id: id + 1, part: ResponsePart::Piece(vec![6]) },
+    );
     desk.deliver_part(&node("a"), QueryResponseV1 { id, part: ResponsePart::Piece(vec![1]) });
     desk.deliver_part(&node("a"), QueryResponseV1 { id, part: ResponsePart::End });
     desk.deliver_part(&node("a"), QueryResponseV1 { id, part: ResponsePart::Piece(vec![2]) });
@@ -87,7 +90,7 @@ async fn slow_caller_never_blocks_the_agent() {
         assert_eq!(answer.next().await, calls(2, 1));
     }
     desk.deliver_part(&node("a"), QueryResponseV1 { id, part: calls(1, 0) });
-    assert_eq!(answer.next().await, calls(1, 15), "what was not read is counted");
+    assert_eq!(answer.next().await, calls(1, 15), "dropped calls are counted");
 }
 
 #[test]
@@ -107,7 +110,7 @@ fn queries_are_limited_per_agent_and_per_caller() {
     let others: Vec<_> = (1..QUERIES_MAX / QUERIES_EACH_MAX)
         .map(|other| turns(&format!("n-{other}"), QUERIES_EACH_MAX))
         .collect();
-    assert!(desk.acquire_permit(&by("n-99".to_owned())).is_err(), "all together");
+    assert!(desk.acquire_permit(&by("n-99".to_owned())).is_err(), "the total limit");
     drop((first, others));
     assert!(desk.lock().turns.is_empty());
 }

@@ -23,7 +23,7 @@ fuzz_target!(|data: &[u8]| -> Corpus {
         same(seen, wanted);
     }
     if ends && wanted.iter().all(is_plain) {
-        assert_eq!(seen.len(), wanted.len(), "not let through: {wanted:?}");
+        assert_eq!(seen.len(), wanted.len(), "not accepted: {wanted:?}");
         assert!(seen.iter().all(|seen| seen.admitted.is_some()), "{seen:?}");
     }
     Corpus::Keep
@@ -62,8 +62,8 @@ fn assert_same_normalization(admitted: &Admitted, wanted: &second::Request) {
     let given = hosts.first().map(|host| std::str::from_utf8(host).expect("an ASCII host"));
     let named = authority.or(given).expect("a host");
     assert!(given.is_none_or(|given| given.eq_ignore_ascii_case(named)), "{wanted:?}");
-    let (name, port) =
-        host::canonical(named.strip_suffix(':').unwrap_or(named)).expect("a host that is refused");
+    let (name, port) = host::canonical(named.strip_suffix(':').unwrap_or(named))
+        .expect("the reference rejects this host");
     assert_eq!(admitted.host, name);
     let port = port.map_or(String::new(), |port| format!(":{port}"));
     assert_eq!(admitted.authority, format!("{name}{port}"));

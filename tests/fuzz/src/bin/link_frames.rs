@@ -116,7 +116,9 @@ impl LinkFixture {
             3 => self.read(),
             4 => self.send(),
             5 => drop(
-                self.connection.open(&open_request(), argument & 1 == 0).map(|id| self.streams.push(id)),
+                self.connection
+                    .open(&open_request(), argument & 1 == 0)
+                    .map(|id| self.streams.push(id)),
             ),
             6 => {
                 let head = match argument {
@@ -144,7 +146,7 @@ impl LinkFixture {
     fn feed(&mut self, bytes: &[u8]) {
         let over = self.connection.error().is_some();
         let taken = self.connection.input(self.now, bytes);
-        assert!(!over || taken.is_err(), "a link that is over takes nothing");
+        assert!(!over || taken.is_err(), "a failed link accepts no input");
         assert_eq!(taken.is_err(), self.connection.error().is_some());
         if over {
             return;
@@ -174,7 +176,8 @@ impl LinkFixture {
     fn read(&mut self) {
         for id in self.streams.clone() {
             while let Poll::Ready(Ok(_)) = self.connection.poll_head(id, &noop_context()) {}
-            while let Poll::Ready(Some(Ok(chunk))) = self.connection.poll_chunk(id, &noop_context()) {
+            while let Poll::Ready(Some(Ok(chunk))) = self.connection.poll_chunk(id, &noop_context())
+            {
                 if let Chunk::Data(data) = chunk {
                     assert!(!data.is_empty());
                     self.read += data.len();
@@ -197,7 +200,7 @@ impl LinkFixture {
         self.connection.output(&mut out);
         let mut bytes = &out[..];
         while let Some(frame) = self.peer.next(&mut bytes, &Settings::CEILING).expect("sound") {
-            assert!(frame != Frame::Ignored, "nothing is sent that means nothing");
+            assert!(frame != Frame::Ignored, "the link never sends a frame that the peer ignores");
             match frame {
                 Frame::Window { stream: 0, credit } => self.credited += u64::from(credit),
                 Frame::Reset { .. } | Frame::GoAway { .. } => self.dropped = true,
@@ -217,7 +220,10 @@ impl LinkFixture {
         let window = u64::from(self.limits.settings().connection_window);
         let (most, room) = (window + self.credited, u64::from(self.limits.unread_max));
         assert!(self.received <= most, "{} bytes, {most} allowed", self.received);
-        assert!(self.dropped || most <= self.read as u64 + room, "more credit than there is room");
+        assert!(
+            self.dropped || most <= self.read as u64 + room,
+            "the credit exceeds the buffer limit"
+        );
     }
 
     fn check(&self) {
@@ -244,7 +250,7 @@ impl LinkFixture {
             self.connection.release_send(id);
         }
         self.connection.refuse_all();
-        assert_eq!(self.connection.active(), 0, "a stream that nobody holds");
+        assert_eq!(self.connection.active(), 0, "a stream was leaked");
         self.send();
     }
 }
@@ -269,7 +275,7 @@ fn assert_split_independent(bytes: &[u8], step: usize) {
     assert_eq!(whole, read(step % 13 + 1));
     for frame in whole.0 {
         let mut out = BytesMut::new();
-        frame.encode(&mut out, &Settings::CEILING).expect("what is taken can be sent");
+        frame.encode(&mut out, &Settings::CEILING).expect("a decoded frame can be encoded");
         let again = Decoder::default().next(&mut &out[..], &Settings::CEILING);
         assert_eq!(again, Ok(Some(frame)));
     }

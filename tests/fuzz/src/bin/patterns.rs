@@ -18,7 +18,7 @@ libfuzzer_sys::fuzz_target!(|data: &[u8]| {
     };
     assert!(text.len() <= PATTERN_BYTES_MAX);
     let value = rest.strip_prefix(b"\n").unwrap_or_default();
-    let got = pattern.decides(value).expect("what is taken can be told");
+    let got = pattern.decides(value).expect("an accepted pattern can be evaluated");
     if value.len() <= TEXT_MAX
         && let Some(want) = all(text, value)
     {

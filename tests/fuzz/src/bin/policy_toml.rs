@@ -28,7 +28,7 @@ libfuzzer_sys::fuzz_target!(|data: &[u8]| {
         Err(problems) => return refused(&problems),
     };
     let printed = text::print(&file.objects);
-    let again = text::parse("policy.toml", &printed).expect("what was printed is read");
+    let again = text::parse("policy.toml", &printed).expect("printed policy parses");
     assert_eq!(text::print(&again.objects), printed, "printing is stable");
     let problems = text::check(std::slice::from_ref(&file));
     if problems.is_empty() {

@@ -7,7 +7,7 @@ use mesh_agent::message::{Fields, is_value};
 use mesh_core::compile;
 use mesh_core::path::{canonical, host_and_port};
 use mesh_core::policy::PathMatch;
-use mesh_core::resource::{CompiledRoute, FieldChanges, DirectResponse};
+use mesh_core::resource::{CompiledRoute, DirectResponse, FieldChanges};
 use mesh_fuzz::request::FuzzRequest;
 use mesh_fuzz::{matching, policy_state, request};
 
@@ -93,7 +93,7 @@ fn check_header_changes(changes: &FieldChanges, asked: &FuzzRequest<'_>) {
         fields.pairs().map(|(name, value)| (name.to_owned(), value.to_vec())).collect()
     };
     let before = pairs(&fields);
-    assert!(Fuzzing::change(&mut fields, changes), "what policy names can be sent");
+    assert!(Fuzzing::change(&mut fields, changes), "headers from policy are valid");
     let after = pairs(&fields);
     let set: Vec<_> = changes.set.iter().map(|field| field.name()).collect();
     let removed: Vec<_> = changes.remove.iter().map(|name| name.as_str()).collect();

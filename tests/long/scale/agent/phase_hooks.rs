@@ -12,7 +12,7 @@ use mesh_net::client::{StreamReceiver, StreamSender};
 use mesh_net::stream::encode;
 use tokio::time::sleep;
 
-use super::{Agent, Plan, FailureReason, send, spec};
+use super::{Agent, FailureReason, Plan, send, spec};
 
 /// A health change that an agent has not received yet.
 #[derive(Clone, Debug)]
@@ -28,7 +28,9 @@ impl Agent {
 
     /// Returns how many endpoints of the first service of `host` this agent sees on that host in
     /// `state`.
-    pub(in crate::long::scale) fn count_endpoints(&self, host: &Plan, state: EndpointState) -> usize {
+    pub(in crate::long::scale) fn count_endpoints(
+        &self, host: &Plan, state: EndpointState,
+    ) -> usize {
         let now = self.live.load();
         let Some(of) = now.endpoints.get(&host.service) else { return 0 };
         of.endpoints.iter().filter(|one| one.node == host.node && one.state == state).count()
@@ -45,7 +47,9 @@ impl Agent {
     ///
     /// # Errors
     /// Fails if the registration fails.
-    pub(in crate::long::scale) async fn set_instance_count(&self, count: usize) -> Result<(), FailureReason> {
+    pub(in crate::long::scale) async fn set_instance_count(
+        &self, count: usize,
+    ) -> Result<(), FailureReason> {
         self.instances.store(count, Ordering::Relaxed);
         self.try_register().await
     }

@@ -55,7 +55,7 @@ fn protocol_violations_are_recorded() {
     let (fell, refused) = faults(&late);
     assert!(fell[0].contains("fell from 1.5 to 1.4") && !refused, "{fell:?}");
     let (_, refused) = faults(&batch(3, "s-1", healthy));
-    assert!(refused, "an older batch is put in force");
+    assert!(refused, "an older batch was applied");
 }
 
 #[test]

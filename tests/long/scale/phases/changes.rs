@@ -12,7 +12,7 @@ use tokio::time::sleep;
 
 use super::{Applied, CHANGE_MAX, Phases};
 use crate::long::scale::agent::Agent;
-use crate::long::scale::fleet::{acknowledged, wait_for_all, service};
+use crate::long::scale::fleet::{acknowledged, service, wait_for_all};
 use crate::long::scale::stats::latency_summary;
 
 /// The interval between two health changes.
@@ -119,7 +119,7 @@ impl Phases<'_> {
             (own.state == state).then_some(all.revision)
         };
         let end = self.deadline_within(CHANGE_MAX);
-        let what = format!("heard that {} is {state:?}", changed.plan.node);
+        let what = format!("learned that {} is {state:?}", changed.plan.node);
         let revisions = wait_for_all(&told, end, &what, revision).await?;
         let revision = revisions.into_iter().min().unwrap_or(Revision::ZERO);
         let acks = acknowledged(&told, revision, end).await?;

@@ -25,10 +25,11 @@ impl Phases<'_> {
     pub(super) async fn agents_agree(&mut self) -> Result<(), String> {
         self.fleet.forget_acks();
         let applied = self.apply_rules(0..self.options.services).await?;
-        acknowledged(&self.fleet.agents, applied.revision, self.deadline_within(CHANGE_MAX)).await?;
+        acknowledged(&self.fleet.agents, applied.revision, self.deadline_within(CHANGE_MAX))
+            .await?;
         let lacking = self.fleet.agents.iter().filter(|agent| !self.is_up_to_date(agent)).count();
         if lacking > 0 {
-            self.failures.push(format!("{lacking} agents hold what they were not told to"));
+            self.failures.push(format!("{lacking} agents have missing or outdated resources"));
         }
         self.endpoints_agree().await?;
         self.wait_for_all_synced().await
@@ -81,7 +82,7 @@ impl Phases<'_> {
             }
             if Instant::now() >= end {
                 return Err(format!(
-                    "servers take {synced} agents for in sync and {alive} for alive, of {all}"
+                    "servers report {synced} agents in sync and {alive} alive, of {all}"
                 ));
             }
             tokio::time::sleep(POLL_INTERVAL).await;

@@ -13,7 +13,7 @@ use tokio::time::sleep;
 use super::{CHANGE_MAX, Phases};
 use crate::long::scale::agent::Agent;
 use crate::long::scale::fleet::wait_for_all;
-use crate::long::scale::stats::{millis, round, latency_summary};
+use crate::long::scale::stats::{latency_summary, millis, round};
 
 /// The number of instances of one service on one host.
 const CROWD: usize = 200;
@@ -70,7 +70,7 @@ impl Phases<'_> {
     pub(super) async fn one_reads_nothing(&mut self) -> Result<(), String> {
         let mut crowd = self.add_crowd().await?;
         let other = crowd.told.iter().position(|agent| !Arc::ptr_eq(agent, &crowd.host));
-        let slow = crowd.told.remove(other.ok_or("the phase `slow` takes two agents")?);
+        let slow = crowd.told.remove(other.ok_or("the phase `slow` needs two agents")?);
         let began = Instant::now();
         slow.set_stalled(Some(ResourceKey::Endpoints(crowd.host.plan.service.clone())));
         let others = self.change_until_disconnected(&crowd, &slow).await?;
@@ -100,7 +100,8 @@ impl Phases<'_> {
     async fn change_until_disconnected(
         &self, crowd: &Crowd, slow: &Agent,
     ) -> Result<Vec<Duration>, String> {
-        let (end, node, mut times) = (self.deadline_within(CHANGE_MAX), &slow.plan.node, Vec::new());
+        let (end, node, mut times) =
+            (self.deadline_within(CHANGE_MAX), &slow.plan.node, Vec::new());
         while Instant::now() < end {
             let health = [Health::Critical, Health::Passing][times.len() % 2];
             times.push(self.set_crowd_health(crowd, health).await?);
@@ -111,7 +112,7 @@ impl Phases<'_> {
                 return Ok(times);
             }
         }
-        Err(format!("{node} reads nothing, and was not given up"))
+        Err(format!("{node} reads nothing, but was not disconnected"))
     }
 
     async fn add_crowd(&self) -> Result<Crowd, String> {
@@ -147,7 +148,7 @@ impl Phases<'_> {
         &self, crowd: &Crowd, state: EndpointState, count: usize,
     ) -> Result<(), String> {
         let host = &crowd.host.plan;
-        let what = format!("heard that {count} instances on {} are {state:?}", host.node);
+        let what = format!("learned that {count} instances on {} are {state:?}", host.node);
         let holds = |agent: &Agent| (agent.count_endpoints(host, state) == count).then_some(());
         wait_for_all(&crowd.told, self.deadline_within(CHANGE_MAX), &what, holds).await.map(drop)
     }

@@ -11,7 +11,7 @@ use tokio::time::{sleep, sleep_until};
 use super::{CHANGE_MAX, Phases, cpu_between};
 use crate::long::scale::agent::{Agent, PendingChange};
 use crate::long::scale::fleet::wait_for_all;
-use crate::long::scale::stats::{round, latency_summary};
+use crate::long::scale::stats::{latency_summary, round};
 
 /// How many seconds each rate lasts, if there are enough agents.
 const SECONDS: usize = 5;
@@ -64,7 +64,7 @@ impl Phases<'_> {
             let mut seen = agent.seen();
             seen.awaited.is_empty().then(|| std::mem::take(&mut seen.delays))
         };
-        let what = format!("heard of every change at {rate} a second");
+        let what = format!("received every change at {rate} per second");
         let delays = wait_for_all(agents, self.deadline_within(CHANGE_MAX), &what, delays).await?;
         let cpu = cpu_between(&before, &self.usage());
         Ok(json!({

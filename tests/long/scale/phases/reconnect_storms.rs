@@ -7,7 +7,7 @@ use serde_json::json;
 use super::{CHANGE_MAX, Phases, cpu_between};
 use crate::long::scale::agent::Agent;
 use crate::long::scale::fleet::{acknowledged, wait_for_all};
-use crate::long::scale::stats::{millis, latency_summary};
+use crate::long::scale::stats::{latency_summary, millis};
 
 /// How long agents may take to reconnect. It exceeds their maximum backoff.
 const RECONNECT_AFTER_CRASH_MAX: Duration = Duration::from_secs(90);
@@ -33,7 +33,7 @@ impl Phases<'_> {
         let after = self.term();
         if term != after {
             self.failures.push(format!(
-                "a leader was elected as all agents came back: term {after:?} after {term:?}"
+                "a leader was elected while all agents reconnected: term {after:?} after {term:?}"
             ));
         }
         let figure = json!({
@@ -127,7 +127,9 @@ impl Phases<'_> {
             let seen = agent.seen();
             seen.greeted.filter(|_| seen.server.is_some() && seen.registered)
         };
-        let back = wait_for_all(&self.fleet.agents, self.deadline_within(longest), "come back", greeted).await?;
+        let back =
+            wait_for_all(&self.fleet.agents, self.deadline_within(longest), "reconnected", greeted)
+                .await?;
         let after = |at: Instant| at.checked_duration_since(killed);
         Ok(back.into_iter().filter_map(after).collect())
     }

@@ -101,7 +101,8 @@ pub(crate) fn http2(port: u16, stop: &AtomicBool) -> ClientLog {
     let mut stream = connect(port).unwrap();
     stream.set_read_timeout(Some(Duration::from_millis(20))).unwrap();
     stream.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").unwrap();
-    let mut client = Http2 { stream, seen: ClientLog::default(), open: Vec::new(), bytes: Vec::new() };
+    let mut client =
+        Http2 { stream, seen: ClientLog::default(), open: Vec::new(), bytes: Vec::new() };
     let mut next = Instant::now();
     let mut number = 1;
     loop {
@@ -245,7 +246,7 @@ fn run_echo_loop(mut stream: TcpStream, stop: &AtomicBool, say: &[u8], hear: &[u
         let (began, mut heard) = (Instant::now(), vec![0; hear.len()]);
         let there = stream.write_all(say).and_then(|()| stream.read_exact(&mut heard));
         let failed = there.err().map(|why| why.to_string());
-        let failed = failed.or_else(|| (heard != hear).then(|| format!("heard {heard:?}")));
+        let failed = failed.or_else(|| (heard != hear).then(|| format!("received {heard:?}")));
         if failed.is_some() {
             seen.ended = Some(Instant::now());
         }

@@ -23,7 +23,7 @@ pub(super) fn assert_metrics_documented(mesh: &Mesh) {
             seen += 1;
         }
     }
-    assert!(seen > 60, "{seen} metrics are few");
+    assert!(seen > 60, "only {seen} metrics were found");
 }
 
 /// Checks that `query` uses only documented metrics and labels. With `or vector(0)`, even a wrong

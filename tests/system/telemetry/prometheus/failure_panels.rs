@@ -8,7 +8,7 @@ use mesh_tests::eventually;
 use mesh_tests::faulty_apps::{App, AppBehavior};
 use mesh_tests::http::Connection;
 
-use super::{MORE_FILES, POLICY, SOON, MonitoredMesh};
+use super::{MORE_FILES, MonitoredMesh, POLICY, SOON};
 
 const GRPC: &str = "[[service.orders.route]]\nrespond = { grpc = 14 }\n";
 const CIRCUIT: &str = "[service.orders.circuit]\nopen_at = \"50%\"\nopen_calls = 5\n";
@@ -27,7 +27,7 @@ pub(super) fn check_failure_panels(world: &MonitoredMesh) {
         fs::write(mesh.agent(host).dir.join("services.d/more.toml"), file).unwrap();
     }
     mesh.apply("mesh.toml", &(POLICY.replace("\"http\"", "\"grpc\"") + GRPC));
-    eventually("an answer of gRPC is counted", SOON, || {
+    eventually("a gRPC response is counted", SOON, || {
         let fields = [("content-type", "application/grpc")];
         let call = || Connection::open(local(9001), "orders")?.send("POST", "/a.B/C", &fields, "");
         mesh.net.host("front").run(call).ok()?;

@@ -120,7 +120,7 @@ fn each_fault_raises_its_alerts_and_no_other() {
     let named = |line: &str| Some(line.trim().strip_prefix("- alert: ")?.to_owned());
     let all: BTreeSet<String> = rules.lines().filter_map(named).collect();
     let tried = FAULTS.iter().flat_map(|(.., alerts)| *alerts).map(|alert| (*alert).to_owned());
-    assert_eq!(tried.collect::<BTreeSet<_>>(), all, "every alert is tried");
+    assert_eq!(tried.collect::<BTreeSet<_>>(), all, "every alert is tested");
 }
 
 /// For each alert: a series, its value during a healthy hour, its value afterwards, the alert, and

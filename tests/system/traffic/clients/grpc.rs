@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use mesh_tests::cluster::path;
 use mesh_tests::net::Host;
-use mesh_tests::process::{Process, CommandOutput, output};
+use mesh_tests::process::{CommandOutput, Process, output};
 use mesh_tests::{Needs, has, python};
 
 use super::{APP, BATCH, CALLED, Pair, retry_until_success};
@@ -101,5 +101,5 @@ fn official_grpc_client_and_server_work() {
         assert!(denied.stdout.contains("deny.app/no-secrets"), "{who}: {denied:?}");
     }
     let said = server.output();
-    assert!(said.is_empty(), "the application complains: {said}");
+    assert!(said.is_empty(), "the application logged errors: {said}");
 }

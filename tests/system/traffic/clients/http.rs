@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use mesh_tests::backends::local;
 use mesh_tests::cluster::path;
-use mesh_tests::process::{Process, CommandOutput, output, run};
+use mesh_tests::process::{CommandOutput, Process, output, run};
 use mesh_tests::{Needs, eventually, has};
 
 use super::{APP, BATCH, CALLED, Pair, retry_until_success};

@@ -8,7 +8,7 @@ use std::time::Duration;
 use mesh_tests::backends::redis;
 use mesh_tests::cluster::path;
 use mesh_tests::net::Host;
-use mesh_tests::process::{Process, CommandOutput, output};
+use mesh_tests::process::{CommandOutput, Process, output};
 use mesh_tests::{Needs, has};
 
 use super::{APP, CALLED, Pair, retry_until_success};

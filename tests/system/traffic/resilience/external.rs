@@ -29,12 +29,12 @@ fn external_address_dies_under_load_without_failures() {
     sleep(Duration::from_secs(2));
     let seen = load.stop();
     assert!(seen.failed.is_empty(), "{} failed: {:?}", seen.failed.len(), seen.failed.first());
-    assert!(seen.ok >= 50, "only {} calls", seen.ok);
+    assert!(seen.ok >= 50, "only {} requests", seen.ok);
 
     let ran = scene.mesh.agent("front").local_cli(None, &["proxy", "endpoints"]).good();
     for address in ["127.0.0.1:8081", "127.0.0.1:8082"] {
         assert!(ran.stdout.contains(address), "{}", ran.stdout);
     }
     let why = scene.mesh.cli(&["why", "web", "orders", "GET", "/load"]).good();
-    assert!(why.stdout.contains("outside of the mesh"), "{}", why.stdout);
+    assert!(why.stdout.contains("external, authorized by"), "{}", why.stdout);
 }

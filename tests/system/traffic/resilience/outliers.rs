@@ -54,7 +54,7 @@ fn failing_hanging_and_resetting_instances_are_ejected() {
     apps.remove(&2);
     let hangs = App::start(&scene.back, port(2), AppBehavior::Hang);
     let seen = load_until_ejected(&scene, &hangs);
-    assert!(seen.failed.is_empty(), "what takes too long is tried elsewhere: {:?}", seen.failed);
+    assert!(seen.failed.is_empty(), "timeouts are retried on another endpoint: {:?}", seen.failed);
     assert!(hangs.asked() >= 3);
 
     apps.remove(&3);
@@ -62,11 +62,11 @@ fn failing_hanging_and_resetting_instances_are_ejected() {
     let seen = load_until_ejected(&scene, &cuts);
     let is_answer = |what: &str| what.starts_with(|c: char| c.is_ascii_digit());
     let taken = seen.failed.iter().find(|(_, what)| is_answer(what));
-    assert_eq!(taken, None, "half an answer is no answer, and never another");
+    assert_eq!(taken, None, "a truncated response must not be delivered or replaced");
     assert!(!seen.failed.is_empty());
 
     let ran = scene.mesh.agent("front").local_cli(None, &["proxy", "endpoints"]).good();
-    let out = ran.stdout.lines().filter(|line| line.contains("left out")).count();
+    let out = ran.stdout.lines().filter(|line| line.contains("ejected")).count();
     assert_eq!(out, 3, "{}", ran.stdout);
 }
 
@@ -74,14 +74,18 @@ fn failing_hanging_and_resetting_instances_are_ejected() {
 fn load_until_ejected(scene: &Scenario, app: &App) -> LoadResults {
     let load = scene.load(RATE, 10);
     let seen = || (app.asked(), load.seen().failed.len());
-    eventually("it is left out, and nobody notices it any more", Duration::from_secs(60), || {
-        let before = seen();
-        sleep(Duration::from_secs(2));
-        (before.0 > 0 && seen() == before).then_some(())
-    });
+    eventually(
+        "the instance is ejected and failures have stopped",
+        Duration::from_secs(60),
+        || {
+            let before = seen();
+            sleep(Duration::from_secs(2));
+            (before.0 > 0 && seen() == before).then_some(())
+        },
+    );
     let (asked, seen) = (app.asked(), load.stop());
     println!(
-        "measured: {asked} of {} calls went there, {} failed, the slowest took {:?}",
+        "measured: {asked} of {} requests went there, {} failed, the slowest took {:?}",
         seen.ok,
         seen.failed.len(),
         seen.slowest

@@ -31,7 +31,7 @@ fn agent_sheds_load_at_process_limits_and_survives() {
     let pid = scene.mesh.agent("front").process.as_ref().unwrap().pid();
     let files = fs::read_dir(format!("/proc/{pid}/fd")).unwrap().count();
     let memory = address_space(pid);
-    println!("measured: at rest {files} files and {} MiB", memory >> 20);
+    println!("measured: when idle, {files} files and {} MiB", memory >> 20);
     for (limit, at_rest) in [("as", memory + (16 << 20)), ("nofile", files as u64 + 100)] {
         let set = |to: &str| {
             let mut command = scene.front.command("prlimit");
@@ -42,7 +42,7 @@ fn agent_sheds_load_at_process_limits_and_survives() {
         let seen = scene.front.run(flood);
         println!("measured: {limit} of {at_rest}: {seen:?}");
         assert!(seen.shed, "{limit}: {seen:?}");
-        eventually("newcomers are served again", Duration::from_secs(20), || {
+        eventually("new clients are served again", Duration::from_secs(20), || {
             let answer = scene.front.run(|| http::get(local(WEB_ORDERS), "orders", "/")).ok()?;
             (answer.status == 200).then_some(())
         });
@@ -53,7 +53,7 @@ fn agent_sheds_load_at_process_limits_and_survives() {
         }
     }
     let log = fs::read_to_string(scene.mesh.agent("front").dir.join("log")).unwrap();
-    assert!(log.contains("load of this agent changed what it takes"), "{log}");
+    assert!(log.contains("overload protection changed the admission level"), "{log}");
     assert!(!log.contains("panicked"), "{log}");
 }
 

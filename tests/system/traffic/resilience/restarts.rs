@@ -39,21 +39,21 @@ fn three_of_five_instances_die_under_load_without_failures() {
     for number in [3, 5, 1] {
         apps.insert(number, start(number));
         let before = request_count(&scene, number);
-        eventually("it gets calls again", Duration::from_secs(30), || {
+        eventually("the instance gets requests again", Duration::from_secs(30), || {
             (request_count(&scene, number) > before).then_some(())
         });
     }
     let seen = load.stop();
     let shown: Vec<_> = seen.failed.iter().take(5).collect();
     assert!(seen.failed.is_empty(), "{} of {} failed: {shown:?}", seen.failed.len(), seen.ok);
-    assert!(seen.ok >= u64::from(RATE), "only {} calls", seen.ok);
-    println!("measured: {} calls, the slowest took {:?}", seen.ok, seen.slowest);
+    assert!(seen.ok >= u64::from(RATE), "only {} requests", seen.ok);
+    println!("measured: {} requests, the slowest took {:?}", seen.ok, seen.slowest);
 
     let why = scene.mesh.cli(&["why", "web", "orders", "GET", "/load"]);
-    assert!(why.stdout.contains("holds     retry = { attempts = 3"), "{}", why.stdout);
+    assert!(why.stdout.contains("applies   retry = { attempts = 3"), "{}", why.stdout);
 
     apps.clear();
-    eventually("the fallback answers", Duration::from_secs(60), || {
+    eventually("the fallback response is returned", Duration::from_secs(60), || {
         let answer = scene.front.run(|| http::get(local(WEB_ORDERS), "orders", "/")).ok()?;
         (answer.status == 503 && answer.body == "closed for today").then_some(())
     });

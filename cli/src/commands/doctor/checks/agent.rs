@@ -1,6 +1,6 @@
 //! Checks for the local agent: whether it is running, and the status that it reports.
 
-use mesh_agent::status::{Validity, Status};
+use mesh_agent::status::{Status, Validity};
 use mesh_core::limits::LEAF_LATE_PART;
 use mesh_core::time::UnixMillis;
 use mesh_net::open_files;
@@ -17,8 +17,8 @@ pub(crate) fn check_agent(agent: &AgentFacts, version: &str, now: UnixMillis) ->
     match &agent.answer {
         AgentProbe::Silent => findings.fail(
             "process",
-            format!("no agent answers at {}", agent.socket),
-            "systemctl enable --now mesh-agent; journalctl -u mesh-agent says why it ended",
+            format!("no agent responds at {}", agent.socket),
+            "systemctl enable --now mesh-agent; journalctl -u mesh-agent shows why it exited",
         ),
         AgentProbe::Hidden(why) => findings.skip("process", why),
         AgentProbe::Status(status) => {
@@ -33,7 +33,9 @@ pub(crate) fn check_agent(agent: &AgentFacts, version: &str, now: UnixMillis) ->
     for (instance, unit) in &agent.idle_units {
         findings.warn(
             "units",
-            format!("{instance} is of unit {unit}, which does not run here: nobody calls as it"),
+            format!(
+                "{instance} belongs to unit {unit}, which is not running, so no caller matches it"
+            ),
             format!("systemctl status '{unit}': is it stopped, or does it have another name?"),
         );
     }
@@ -49,16 +51,18 @@ pub(crate) fn check_agent(agent: &AgentFacts, version: &str, now: UnixMillis) ->
 
 fn check_process(findings: &mut Findings, status: &Status, version: &str) {
     match status.ready() {
-        Ok(()) => findings.ok("process", format!("node {} serves", status.node)),
-        Err(why) => findings.fail("process", why, "journalctl -u mesh-agent says more"),
+        Ok(()) => findings.ok("process", format!("node {} is serving", status.node)),
+        Err(why) => findings.fail("process", why, "see journalctl -u mesh-agent"),
     }
     let revision = status.revision;
     if status.stale_since.is_some() {
         let why = status.stream_error.as_deref().unwrap_or("it has just started");
         findings.warn(
             "config",
-            format!("no server confirms it, the agent goes on with revision {revision}: {why}"),
-            "are the servers there? `mesh doctor cluster` where you have a token",
+            format!(
+                "not confirmed by any server; the agent keeps using revision {revision}: {why}"
+            ),
+            "check that the servers are up: run `mesh doctor cluster` on a host with a token",
         );
     } else {
         findings.ok("config", format!("revision {revision}, confirmed by a server"));
@@ -66,7 +70,7 @@ fn check_process(findings: &mut Findings, status: &Status, version: &str) {
     if status.version != version {
         findings.warn(
             "version",
-            format!("the agent is {}, this program {version}", status.version),
+            format!("the agent is version {}, but this CLI is {version}", status.version),
             "systemctl restart mesh-agent, if it was upgraded",
         );
     }
@@ -77,21 +81,22 @@ fn check_certificates(findings: &mut Findings, status: &Status, now: UnixMillis)
     for (id, Validity { begins, ends }) in &status.leaves {
         let when = relative(*ends, now);
         if *ends <= now {
-            let how = "the agent renews it once a server answers; its log says why it could not";
-            findings.fail("certificates", format!("that of {id} ended {when}"), how);
+            let how =
+                "the agent renews it once a server responds; its log shows why renewal failed";
+            findings.fail("certificates", format!("the certificate of {id} expired {when}"), how);
         } else if ends.since(now) < ends.since(*begins) / LEAF_LATE_PART {
-            let how = "it should have been renewed long ago: the agent's log says why it was not";
-            findings.warn("certificates", format!("that of {id} ends {when}"), how);
+            let how = "renewal is overdue: the agent's log shows why it failed";
+            findings.warn("certificates", format!("the certificate of {id} expires {when}"), how);
         } else {
             good += 1;
         }
     }
     for (service, why) in &status.identity_errors {
-        let how = "may the node host it? `mesh node show` says so, `mesh node policy` changes it";
-        findings.fail("certificates", format!("none for {service}: {why}"), how);
+        let how = "check that the node may host it with `mesh node show`; change that with `mesh node policy`";
+        findings.fail("certificates", format!("no certificate for {service}: {why}"), how);
     }
     if good > 0 {
-        findings.ok("certificates", format!("{good} are good"));
+        findings.ok("certificates", format!("{good} valid"));
     }
 }
 
@@ -114,19 +119,27 @@ fn check_services(findings: &mut Findings, status: &Status) {
         findings.fail(
             "services",
             format!("{instance} cannot call {} at {at}: {why}", line.service),
-            format!("stop what has the port (ss -ltnp 'sport = :{}' names it)", at.port()),
+            format!(
+                "stop the process that uses the port (find it with ss -ltnp 'sport = :{}')",
+                at.port()
+            ),
         );
     }
     for (instance, line) in &status.instances {
         for (check, said) in &line.failing {
             let found = format!("{instance} fails {check}: {said}");
-            findings.warn("services", found, "callers go elsewhere; its own log says more");
+            findings.warn(
+                "services",
+                found,
+                "callers use other instances; see the application's log",
+            );
         }
     }
     for port in &status.exposed {
         let (instance, at) = (&port.instance, port.address);
-        let found = format!("{instance} answers at {at} without the agent, so no rule protects it");
-        findings.fail("exposed ports", found, "let it listen on 127.0.0.1");
+        let found =
+            format!("{instance} is reachable at {at} without the agent, so no rule protects it");
+        findings.fail("exposed ports", found, "make it listen on 127.0.0.1");
     }
 }
 
@@ -138,28 +151,33 @@ fn unreachable_peers(places: &[(String, Observed<()>)]) -> Vec<String> {
 
 fn check_other_agents(findings: &mut Findings, agent: &AgentFacts) {
     let (all, lost) = (agent.others.len(), unreachable_peers(&agent.others));
-    let how = "does mesh-agent run there, and does the firewall let this host to its port?";
+    let how = "check that mesh-agent is running there and that the firewall allows this host to reach its port";
     match lost.len() {
         0 if all == 0 => {}
-        0 => findings.ok("other agents", format!("{all} of {all} are reached")),
+        0 => findings.ok("other agents", format!("{all} of {all} are reachable")),
         _ => findings.fail("other agents", lost.join("; "), how),
     }
 }
 
 fn check_servers(findings: &mut Findings, agent: &AgentFacts) {
     let lost = unreachable_peers(&agent.servers);
-    let (all, how) = (agent.servers.len(), "does meshd run there, and is its port open from here?");
+    let (all, how) = (
+        agent.servers.len(),
+        "check that meshd is running there and that its port is reachable from this host",
+    );
     match lost.len() {
-        0 => findings.ok("servers", format!("{all} of {all} are reached")),
+        0 => findings.ok("servers", format!("{all} of {all} are reachable")),
         many if many == all => findings.fail("servers", lost.join("; "), how),
         _ => findings.warn("servers", lost.join("; "), how),
     }
 }
 
 fn check_open_files(findings: &mut Findings, agent: &AgentFacts) {
-    let Some(files) = findings.value_or_skip("open files", &agent.open_files).copied() else { return };
+    let Some(files) = findings.value_or_skip("open files", &agent.open_files).copied() else {
+        return;
+    };
     let room = open_files::connections(agent.connections, files);
-    let found = format!("{files} may be open, good for {room} connections of a listener");
+    let found = format!("the limit is {files}, enough for {room} connections per listener");
     if room >= agent.connections {
         return findings.ok("open files", found);
     }

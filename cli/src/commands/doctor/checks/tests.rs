@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use mesh_agent::host::HostProblem;
-use mesh_agent::status::{StatusRegistry, InstanceLine, Validity, ListenerLine, Status};
+use mesh_agent::status::{InstanceLine, ListenerLine, Status, StatusRegistry, Validity};
 use mesh_core::catalog::Health;
 use mesh_core::revision::Revision;
 use mesh_core::stream::ExposedPort;
@@ -42,7 +42,13 @@ fn host_checks_cover_clock_and_kernel() {
     let cases = [
         ("well", Ok(true), Ok(true), Ok(4096), "ok clock, ok callers, ok backlog"),
         ("loose", Ok(false), Ok(false), Ok(1023), "warn clock, warn callers, warn backlog"),
-        ("blind", unavailable(), unavailable(), unavailable(), "skip clock, fail callers, skip backlog"),
+        (
+            "blind",
+            unavailable(),
+            unavailable(),
+            unavailable(),
+            "skip clock, fail callers, skip backlog",
+        ),
     ];
     for (name, clock_kept, tells_units, backlog, want) in cases {
         let found = check_host(&HostFacts { clock_kept, tells_units, backlog });
@@ -127,10 +133,14 @@ fn each_agent_problem_produces_one_finding() {
         ("no config", |s| s.revision = Revision::ZERO, "fail process"),
         ("stale", |s| s.stale_since = Some(UnixMillis(7)), "warn config"),
         ("another version", |s| s.version = "0.0.9".to_owned(), "warn version"),
-        ("an old certificate", |s| set_certificate_expiry(s, 0), "fail certificates"),
-        ("one that ends soon", |s| set_certificate_expiry(s, 6 * HOUR - 1), "warn certificates"),
+        ("an expired certificate", |s| set_certificate_expiry(s, 0), "fail certificates"),
         (
-            "none",
+            "a certificate that expires soon",
+            |s| set_certificate_expiry(s, 6 * HOUR - 1),
+            "warn certificates",
+        ),
+        (
+            "no certificate",
             |s| drop(s.identity_errors.insert("db".to_owned(), "no".to_owned())),
             "fail certificates",
         ),
@@ -203,7 +213,7 @@ fn stopped_agent_is_distinguished_from_inaccessible_agent() {
     let found = check_agent(&down, "0.1.0", NOW);
     let want = "fail process, fail host files, fail ports, ok servers, ok disk";
     assert_eq!(verdicts(&found), want);
-    assert!(found[2].found.contains("another process has 127.0.0.1:7443"), "{found:?}");
+    assert!(found[2].found.contains("another process is listening on 127.0.0.1:7443"), "{found:?}");
     let mut hidden = running_agent(status());
     (hidden.answer, hidden.others) = (AgentProbe::Hidden("you may not".to_owned()), vec![]);
     hidden.open_files = unavailable();
@@ -228,14 +238,18 @@ fn dns_checks_cover_agent_and_system_resolver() {
         nameservers: vec!["127.0.0.53".to_owned()],
     };
     let other = DnsFacts { resolved: Ok(vec![[10, 0, 0, 1].into()]), ..well.clone() };
-    let plain = DnsFacts { resolved: unavailable(), nameservers: vec!["10.0.0.2".to_owned()], ..well.clone() };
+    let plain = DnsFacts {
+        resolved: unavailable(),
+        nameservers: vec!["10.0.0.2".to_owned()],
+        ..well.clone()
+    };
     let cases = [
         ("well", well.clone(), "ok agent, ok resolver", ""),
         ("off", DnsFacts { listener: None, ..well.clone() }, "skip agent", ""),
         ("silent", DnsFacts { answers: unavailable(), ..well.clone() }, "fail agent", "mesh-agent"),
         ("no names", DnsFacts { known: None, ..well }, "ok agent, skip resolver", ""),
         ("elsewhere", other, "ok agent, fail resolver", "resolvectl domain mesh0 '~mesh'"),
-        ("not asked", plain, "ok agent, fail resolver", "/etc/resolv.conf names 10.0.0.2"),
+        ("not asked", plain, "ok agent, fail resolver", "/etc/resolv.conf lists 10.0.0.2"),
     ];
     for (name, names_, want, fix) in cases {
         let found = check_dns(&names_, true);
@@ -250,7 +264,8 @@ fn dns_checks_cover_agent_and_system_resolver() {
 
 #[test]
 fn redirect_ports_must_have_a_listener() {
-    let rules = |ports: &[(u16, bool)]| Ok(InterceptionFacts { ports: ports.to_vec(), lost: false });
+    let rules =
+        |ports: &[(u16, bool)]| Ok(InterceptionFacts { ports: ports.to_vec(), lost: false });
     let lost = check_interception(&Ok(InterceptionFacts { ports: Vec::new(), lost: true }));
     assert_eq!(verdicts(&lost), "fail rules");
     assert_eq!(verdicts(&check_interception(&rules(&[(15001, true)]))), "ok rules");
@@ -264,10 +279,16 @@ fn cluster_checks_cover_status_versions_and_clock() {
     let all = |versions: &[&str]| {
         versions.iter().map(|one| ((*one).to_owned(), vec!["ctl-1".to_owned()])).collect()
     };
-    let problem = |text: &str| problems::Problem::new(text, "mend it");
+    let problem = |text: &str| problems::Problem::new(text, "fix it");
     let mesh = |problems: &[&str], versions: &[&str], ahead_ms| {
         let problems = problems.iter().map(|text| problem(text)).collect();
-        Ok(ClusterFacts { quorum: Vec::new(), problems, servers: 3, versions: all(versions), ahead_ms })
+        Ok(ClusterFacts {
+            quorum: Vec::new(),
+            problems,
+            servers: 3,
+            versions: all(versions),
+            ahead_ms,
+        })
     };
     let cases = [
         ("well", mesh(&[], &["1"], Some(4_000)), "ok quorum, ok status, ok versions, ok clock"),

@@ -25,14 +25,14 @@ async fn is_clock_synchronized() -> Observed<bool> {
     let asked = query("timedatectl", &["show", "--property=NTPSynchronized", "--value"]).await;
     match asked {
         Ok(said) if said.good => Ok(said.out.trim() == "yes"),
-        Ok(said) => Err(format!("timedatectl does not say: {}", first_line(&said.err))),
-        Err(why) => Err(format!("timedatectl does not say: {why}")),
+        Ok(said) => Err(format!("timedatectl failed: {}", first_line(&said.err))),
+        Err(why) => Err(format!("cannot run timedatectl: {why}")),
     }
 }
 
 fn read_number(path: &str) -> Observed<u64> {
     let text = std::fs::read_to_string(path).map_err(|why| format!("cannot read {path}: {why}"))?;
-    text.trim().parse().map_err(|_| format!("{path} says {:?}", text.trim()))
+    text.trim().parse().map_err(|_| format!("unexpected value in {path}: {:?}", text.trim()))
 }
 
 /// Collects facts about the rules that redirect connections. Returns `None` if there are none.
@@ -41,7 +41,7 @@ pub(crate) async fn interception() -> Option<Observed<InterceptionFacts>> {
         Ok(said) => said,
         // If nft is not installed, the table cannot have been created.
         Err(why) if why.kind() == io::ErrorKind::NotFound => return None,
-        Err(why) => return Some(Err(format!("nft does not say: {why}"))),
+        Err(why) => return Some(Err(format!("cannot run nft: {why}"))),
     };
     if !said.good {
         let why = said.err.trim();

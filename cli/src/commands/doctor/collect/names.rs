@@ -13,7 +13,7 @@ use tokio::time::timeout;
 use super::CONNECT;
 use crate::agent_socket::{self, AgentRequest};
 use crate::commands::doctor::dns::{DnsResponse, encode_query, parse_response};
-use crate::commands::doctor::facts::{Observed, DnsFacts};
+use crate::commands::doctor::facts::{DnsFacts, Observed};
 
 const RESOLVE: Duration = Duration::from_secs(6);
 /// Maximum number of names queried to find one that resolves.
@@ -37,9 +37,9 @@ async fn probe_resolvers(
 ) -> DnsFacts {
     let mut names = DnsFacts {
         listener,
-        answers: Err("it is off".to_owned()),
+        answers: Err("it is disabled".to_owned()),
         known: None,
-        resolved: Err("nobody was asked".to_owned()),
+        resolved: Err("not queried".to_owned()),
         nameservers,
         zone,
     };
@@ -81,11 +81,13 @@ async fn query_dns(to: SocketAddr, name: &str) -> Observed<DnsResponse> {
         Ok::<_, std::io::Error>(parse_response(QUERY_ID, &bytes))
     };
     match timeout(CONNECT, asked).await {
-        Ok(Ok(Some(DnsResponse { code: REFUSED, .. }))) => Err(format!("it refuses {name}")),
+        Ok(Ok(Some(DnsResponse { code: REFUSED, .. }))) => {
+            Err(format!("it responded with REFUSED for {name}"))
+        }
         Ok(Ok(Some(reply))) => Ok(reply),
-        Ok(Ok(None)) => Err("its answer is not understood".to_owned()),
+        Ok(Ok(None)) => Err("its response is malformed".to_owned()),
         Ok(Err(why)) => Err(why.to_string()),
-        Err(_) => Err(format!("no answer within {CONNECT:?}")),
+        Err(_) => Err(format!("no response within {CONNECT:?}")),
     }
 }
 
@@ -94,7 +96,7 @@ async fn resolve(name: &str) -> Observed<Vec<IpAddr>> {
     match timeout(RESOLVE, lookup_host((name, 0))).await {
         Ok(Ok(found)) => Ok(found.map(|address| address.ip()).collect()),
         Ok(Err(why)) => Err(why.to_string()),
-        Err(_) => Err(format!("no answer within {RESOLVE:?}")),
+        Err(_) => Err(format!("no response within {RESOLVE:?}")),
     }
 }
 

@@ -226,7 +226,7 @@ mod tests {
         ] {
             assert_eq!(has_short_stop_timeout(&of(line), "1min 30s\n"), want, "{line}");
         }
-        assert!(has_short_stop_timeout(&of(""), "10s\n"), "a host where all units stop in haste");
+        assert!(has_short_stop_timeout(&of(""), "10s\n"), "the host's default timeout is short");
         assert!(!has_short_stop_timeout(&of("TimeoutStopSec=90"), "10s\n"));
         let hasty = AdoptedUnit { is_hasty: true, ..nginx(&[]) };
         let text = drop_in(&hasty, &["nginx".parse().unwrap()]);

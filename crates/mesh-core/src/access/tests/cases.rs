@@ -117,9 +117,9 @@ fn lookalike_names_are_rejected() {
     // Neither policies nor identities accept a Cyrillic e, a dot or a full-width letter in a name.
     for other in ["w\u{0435}b", "we.b", "\u{ff57}eb", "Web", "web\u{200b}"] {
         let toml = format!("[[allow.orders]]\nfrom = [\"{other}\"]\n");
-        assert!(text::parse("a.toml", &toml).is_err(), "policy took {other:?}");
+        assert!(text::parse("a.toml", &toml).is_err(), "the policy accepted {other:?}");
         let id = format!("spiffe://td.mesh.internal/ns/default/dc/dc1/svc/{other}");
-        assert!(id.parse::<SpiffeId>().is_err(), "an identity took {other:?}");
+        assert!(id.parse::<SpiffeId>().is_err(), "the SPIFFE ID parser accepted {other:?}");
     }
 }
 
@@ -186,11 +186,18 @@ fn host_port_does_not_bypass_deny() {
         assert_eq!(allowed(&deny), !refuses, "deny of {wanted} with {host}");
         let header = HeaderMatch::new("host", wanted).unwrap();
         let request = get("/", &headers).unwrap();
-        assert_eq!(any_header_value_matches(&header, &request), takes, "route of {wanted} with {host}");
+        assert_eq!(
+            any_header_value_matches(&header, &request),
+            takes,
+            "route of {wanted} with {host}"
+        );
     }
     let other = HeaderMatch::new("x-host", "admin.shop").unwrap();
     let headers = [("x-host", &b"admin.shop:80"[..])];
-    assert!(!any_header_value_matches(&other, &get("/", &headers).unwrap()), "another header has no port");
+    assert!(
+        !any_header_value_matches(&other, &get("/", &headers).unwrap()),
+        "only Host has its port stripped"
+    );
 }
 
 #[test]

@@ -112,7 +112,9 @@ struct TestRequest {
 }
 
 impl TestRequest {
-    fn check_against(&self, access: &ServiceAccess, check: impl Fn(&ServiceAccess, &AccessRequest<'_>)) {
+    fn check_against(
+        &self, access: &ServiceAccess, check: impl Fn(&ServiceAccess, &AccessRequest<'_>),
+    ) {
         let http = self.http.as_ref();
         let http = http.map(|(method, path, headers)| HttpRequest { method, path, headers });
         check(access, &AccessRequest { caller: &self.caller, http });
@@ -126,7 +128,8 @@ fn any_request() -> impl Strategy<Value = TestRequest> {
         prop::sample::select(&PATHS[..]),
         prop::collection::vec(header, 0..4),
     );
-    (caller(), prop::option::weighted(0.8, http)).prop_map(|(caller, http)| TestRequest { caller, http })
+    (caller(), prop::option::weighted(0.8, http))
+        .prop_map(|(caller, http)| TestRequest { caller, http })
 }
 
 proptest! {

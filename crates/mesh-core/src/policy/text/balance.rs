@@ -5,7 +5,7 @@ use std::fmt;
 use toml::de::DeValue;
 
 use crate::policy::{Balance, Balancer, HashKey, Locality};
-use crate::tomltext::{Keys, Table, Value, TomlReader, format_duration, inline, string};
+use crate::tomltext::{Keys, Table, TomlReader, Value, format_duration, inline, string};
 
 const BALANCE: Keys = Keys { known: &["by", "key", "slow_start", "panic", "locality"], later: &[] };
 const KEY: Keys = Keys { known: &["header", "cookie", "ttl"], later: &["query"] };
@@ -59,7 +59,7 @@ pub(super) fn balance(walk: &mut TomlReader<'_>, value: &Value<'_>) -> Balance {
     if let Some(value) = table.get("key")
         && by.key().is_none()
     {
-        let message = "key is given, but only by = \"ring_hash\" and \"maglev\" look at it";
+        let message = "key is given, but only by = \"ring_hash\" and \"maglev\" use it";
         walk.error(value.span(), message.to_owned());
     }
     let slow_start = SLOW_START_MS_MIN..=SLOW_START_MS_MAX;
@@ -117,7 +117,8 @@ fn ttl(walk: &mut TomlReader<'_>, table: &Table<'_, '_>) -> Option<u64> {
 }
 
 fn name(
-    walk: &mut TomlReader<'_>, what: &str, value: &Value<'_>, expected: &str, good: impl Fn(u8) -> bool,
+    walk: &mut TomlReader<'_>, what: &str, value: &Value<'_>, expected: &str,
+    good: impl Fn(u8) -> bool,
 ) -> Option<String> {
     let text = walk.string(what, value, expected)?;
     let fits = (1..=NAME_BYTES_MAX).contains(&text.len()) && text.bytes().all(good);
@@ -130,7 +131,7 @@ fn locality(walk: &mut TomlReader<'_>, value: &Value<'_>) -> Option<Locality> {
     match table.get("prefer") {
         Some(prefer) => walk.choice("prefer", prefer, &[("zone", ())])?,
         None => {
-            let message = "locality prefers nothing, expected such as prefer = \"zone\"";
+            let message = "locality has no prefer, expected such as prefer = \"zone\"";
             walk.missing(table.span.clone(), message.to_owned());
         }
     }

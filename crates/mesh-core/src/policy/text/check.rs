@@ -10,9 +10,9 @@ use crate::limits::{
 };
 use crate::name::{ServiceName, SubsetName};
 use crate::policy::{
-    External, Fallback, HeaderChanges, HeaderMatch, Limit, Origin, DirectResponse, PathMatch,
-    PolicyFile, PolicyObject, Protocol, QueryMatch, Resilience, Respond, Route, RouteMatch, Rule,
-    RuleKind, ServiceOptions, ServicePolicy, RouteActions, Target, ValueMatch,
+    DirectResponse, External, Fallback, HeaderChanges, HeaderMatch, Limit, Origin, PathMatch,
+    PolicyFile, PolicyObject, Protocol, QueryMatch, Resilience, Respond, Route, RouteActions,
+    RouteMatch, Rule, RuleKind, ServiceOptions, ServicePolicy, Target, ValueMatch,
 };
 
 /// Validates `files` as a whole: IDs, protocols, subsets and limits.
@@ -173,8 +173,10 @@ impl<'a> Checker<'a> {
 
     /// Checks that a limit that inspects requests is for an HTTP service.
     fn limit(&mut self, file: usize, limit: &Limit) {
-        if let Some(why) = limit.needs_http().then(|| self.non_http_reason(&limit.id.service)).flatten() {
-            let message = format!("{} looks at requests, but {why}", limit.id);
+        if let Some(why) =
+            limit.needs_http().then(|| self.non_http_reason(&limit.id.service)).flatten()
+        {
+            let message = format!("{} inspects requests, but {why}", limit.id);
             self.error(file, limit.origin.line, message);
         }
     }
@@ -223,7 +225,7 @@ impl<'a> Checker<'a> {
                 ("headers", *headers != HeaderChanges::default()),
                 ("cors", cors.is_some()),
                 ("mirror", mirror.is_some()),
-                ("fault, which connections take from the service itself", fault.is_some()),
+                ("fault (for TCP, set it on the service instead)", fault.is_some()),
             ];
             let given = for_http.into_iter().filter(|(_, given)| *given);
             if let Some(why) = self.non_http_reason(&policy.service) {
@@ -240,8 +242,7 @@ impl<'a> Checker<'a> {
                 None => route.steering.cors.is_none(),
             };
             if !is_readable && policy.protocol == Some(Protocol::Grpc) {
-                let message = "redirect, cors and a respond without grpc mean nothing to clients of \
-                               gRPC, expected such as respond = { grpc = 5 }";
+                let message = "gRPC clients cannot use redirect, cors or a respond without grpc, expected such as respond = { grpc = 5 }";
                 self.error(file, route.origin.line, message.to_owned());
             }
         }
@@ -256,8 +257,7 @@ impl<'a> Checker<'a> {
             let stays = route.to.iter().any(|to| to.service.as_ref().is_none_or(|to| to == name));
             if stays && route.steering.rewrite.as_ref().is_some_and(|to| to.host.is_some()) {
                 let message = format!(
-                    "route has rewrite.host, but external.{name} ({at}) is asked for by the name \
-                     of the host that is connected to, expected no rewrite.host"
+                    "route has rewrite.host, but external.{name} ({at}) always uses the name of the host that it connects to: remove rewrite.host"
                 );
                 self.error(file, route.origin.line, message);
             }
@@ -332,9 +332,9 @@ impl<'a> Checker<'a> {
     fn protocol_mismatch(&self, service: &ServiceName, to: &ServiceName) -> Option<String> {
         match (self.non_http_reason(service), self.non_http_reason(to)) {
             (None, Some(why)) => Some(format!("route sends requests to {to}, but {why}")),
-            (Some(_), None) => {
-                Some(format!("route sends connections to {to}, which takes requests only"))
-            }
+            (Some(_), None) => Some(format!(
+                "route sends TCP connections to {to}, which accepts only HTTP requests"
+            )),
             (None, None) | (Some(_), Some(_)) => None,
         }
     }
@@ -348,7 +348,10 @@ impl<'a> Checker<'a> {
         let for_http = [
             ("concurrency = \"adaptive\"", *adaptive),
             ("trace", policy.trace.is_some()),
-            ("circuit.fallback with an answer", matches!(fallback, Some(Fallback::Answer(_)))),
+            (
+                "circuit.fallback with a fixed response",
+                matches!(fallback, Some(Fallback::Answer(_))),
+            ),
         ];
         let line = policy.origin.line;
         let opaque = self.non_http_reason(name);
@@ -363,8 +366,7 @@ impl<'a> Checker<'a> {
             && matches!(fallback, Some(Fallback::Answer(answer)) if is_opaque(answer))
         {
             let message = format!(
-                "service.{name} falls back to an answer, which clients of gRPC cannot read, \
-                 expected fallback = {{ grpc = 14 }} or {{ service = \"...\" }}"
+                "service.{name} falls back to an HTTP response, which gRPC clients cannot read, expected fallback = {{ grpc = 14 }} or {{ service = \"...\" }}"
             );
             self.error(file, line, message);
         }
@@ -435,10 +437,10 @@ fn patterns(object: &PolicyObject) -> usize {
 fn duplicate_message(object: &PolicyObject, id: &str, first: &Origin) -> String {
     match object {
         PolicyObject::Rule(rule) if !rule.named => {
-            format!("the same rule stands twice, first at {first} (its id is {id})")
+            format!("the same rule appears twice, first at {first} (its id is {id})")
         }
         PolicyObject::Limit(limit) if !limit.named => {
-            format!("the same limit stands twice, first at {first} (its id is {id})")
+            format!("the same limit appears twice, first at {first} (its id is {id})")
         }
         PolicyObject::Rule(_)
         | PolicyObject::Service(_)

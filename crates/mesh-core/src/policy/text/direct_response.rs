@@ -3,7 +3,7 @@
 use super::route_action::{fields, print_fields};
 use crate::limits::RESPOND_BODY_BYTES_MAX;
 use crate::policy::Respond;
-use crate::tomltext::{Table, Value, TomlReader, string};
+use crate::tomltext::{Table, TomlReader, Value, string};
 
 /// Parses `{ status, body, headers }` or `{ grpc, message, headers }`. The caller has already
 /// checked the keys of `table`.
@@ -14,12 +14,13 @@ pub(super) fn read(walk: &mut TomlReader<'_>, table: &Table<'_, '_>) -> Respond 
     if let Some(message) = table.get("message") {
         walk.error(
             message.span(),
-            "message is for clients of gRPC, expected grpc as well, or body".to_owned(),
+            "message applies only to gRPC responses, expected grpc as well, or body instead"
+                .to_owned(),
         );
     }
     let given = table.get("status");
     let status = given.and_then(|value| status(walk, value)).unwrap_or(503);
-    let body = table.get("body").and_then(|value| walk.string("body", value, "a text"));
+    let body = table.get("body").and_then(|value| walk.string("body", value, "a string"));
     let body = body.unwrap_or_default().to_owned();
     if body.len() > RESPOND_BODY_BYTES_MAX {
         let found = body.len();
@@ -29,7 +30,7 @@ pub(super) fn read(walk: &mut TomlReader<'_>, table: &Table<'_, '_>) -> Respond 
     let headers = table.get("headers").map(|value| fields(walk, "headers", value));
     if matches!(status, 204 | 205 | 304) && !body.is_empty() {
         let span = given.map_or(table.span.clone(), Value::span);
-        walk.error(span, format!("an answer {status} has no body"));
+        walk.error(span, format!("a {status} response cannot have a body"));
     }
     Respond { status, body, headers: headers.unwrap_or_default() }
 }
@@ -38,13 +39,13 @@ fn grpc(walk: &mut TomlReader<'_>, table: &Table<'_, '_>, code: &Value<'_>) -> R
     for key in ["status", "body"] {
         if let Some(value) = table.get(key) {
             let message =
-                format!("an answer with grpc has no {key}, expected grpc, message, headers");
+                format!("a gRPC response cannot have {key}, expected grpc, message, headers");
             walk.error(value.span(), message);
         }
     }
     let code = walk.integer("grpc", code, 0..=16).and_then(|code| u8::try_from(code).ok());
     let given = table.get("message");
-    let expected = "a text of visible ASCII without '%'";
+    let expected = "a string of visible ASCII without '%'";
     let message = given.and_then(|value| {
         let text = walk.string("message", value, expected)?;
         let plain = |byte: u8| (b' '..=b'~').contains(&byte) && byte != b'%';

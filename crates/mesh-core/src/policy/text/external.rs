@@ -5,14 +5,16 @@ use crate::limits::OUTSIDE_HOSTS_MAX;
 use crate::name::ServiceName;
 use crate::path::canonical_host;
 use crate::policy::{External, ExternalTls, PolicyObject};
-use crate::tomltext::{Keys, Table, Value, TomlReader};
+use crate::tomltext::{Keys, Table, TomlReader, Value};
 
 const EXTERNAL: Keys = Keys { known: &["hosts", "tls"], later: &["cert", "key", "proxy"] };
 const TLS: Keys = Keys { known: &["name", "ca"], later: &["cert", "key"] };
 const HOSTS: &str = "a list such as [\"api.example.com:443\"]";
 
 /// Parses the tables under `external`.
-pub(super) fn externals(walk: &mut TomlReader<'_>, value: &Value<'_>, found: &mut Vec<PositionedObject>) {
+pub(super) fn externals(
+    walk: &mut TomlReader<'_>, value: &Value<'_>, found: &mut Vec<PositionedObject>,
+) {
     let expected = "a table for each service outside the mesh, written [external.NAME]";
     let Some(services) = walk.table("external", value, expected) else { return };
     for (name, span, value) in services.iter() {
@@ -32,7 +34,7 @@ fn external(
     let hosts = match table.get("hosts") {
         Some(value) => {
             let items = walk.array("hosts", value, HOSTS, OUTSIDE_HOSTS_MAX).unwrap_or_default();
-            let one = "a text such as \"api.example.com:443\"";
+            let one = "a string such as \"api.example.com:443\"";
             items.iter().filter_map(|item| walk.parsed("host", item, one)).collect()
         }
         None => {

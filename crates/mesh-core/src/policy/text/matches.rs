@@ -8,7 +8,7 @@ use crate::policy::{
     HeaderMatch, HttpMatch, InvalidMatch, Method, PathMatch, Pattern, QueryMatch, RouteMatch,
     ValueMatch,
 };
-use crate::tomltext::{Keys, Table, Value, TomlReader};
+use crate::tomltext::{Keys, Table, TomlReader, Value};
 
 const MATCH: Keys = Keys {
     known: &["methods", "path", "path_prefix", "path_regex", "header"],
@@ -24,7 +24,9 @@ const EXPECTED: &str = "a table such as { path_prefix = \"/v2\" }";
 
 /// Parses `{ methods, path | path_prefix | path_regex, header }`. Returns `None` if the value is
 /// not a table.
-pub(super) fn read_match(walk: &mut TomlReader<'_>, what: &str, value: &Value<'_>) -> Option<HttpMatch> {
+pub(super) fn read_match(
+    walk: &mut TomlReader<'_>, what: &str, value: &Value<'_>,
+) -> Option<HttpMatch> {
     let table = walk.table(what, value, EXPECTED)?;
     walk.keys(&table, &MATCH);
     Some(request(walk, &table))
@@ -53,7 +55,10 @@ fn methods(walk: &mut TomlReader<'_>, value: &Value<'_>) -> Vec<Method> {
     let Some(items) = walk.array("methods", value, expected, MATCH_PARTS_MAX) else {
         return Vec::new();
     };
-    items.iter().filter_map(|item| walk.parsed("method", item, "a text such as \"GET\"")).collect()
+    items
+        .iter()
+        .filter_map(|item| walk.parsed("method", item, "a string such as \"GET\""))
+        .collect()
 }
 
 fn path(walk: &mut TomlReader<'_>, table: &Table<'_, '_>) -> PathMatch {
@@ -71,7 +76,7 @@ fn path(walk: &mut TomlReader<'_>, table: &Table<'_, '_>) -> PathMatch {
             walk.error(value.span(), message);
             break;
         }
-        let text = walk.string(key, value, "a text such as \"/v2\"");
+        let text = walk.string(key, value, "a string such as \"/v2\"");
         let path = text.and_then(|text| walk.accept(value.span(), read(text)));
         found = Some((key, path.unwrap_or_default()));
     }
@@ -102,7 +107,7 @@ fn pairs<T>(
 /// Parses a value matcher: a string for an exact match, or a table.
 fn value_match(walk: &mut TomlReader<'_>, what: &str, value: &Value<'_>) -> Option<ValueMatch> {
     let DeValue::Table(_) = value.get_ref() else {
-        let expected = "a text, or a table such as { prefix = \"a\" }";
+        let expected = "a string, or a table such as { prefix = \"a\" }";
         return walk.string(what, value, expected).map(ValueMatch::exact);
     };
     let table = walk.table(what, value, "a table")?;
@@ -116,7 +121,7 @@ fn value_match(walk: &mut TomlReader<'_>, what: &str, value: &Value<'_>) -> Opti
     let (present, ignore_case) = (flag("present"), flag("ignore_case").unwrap_or(false));
     let mut text = |key| {
         let value = table.get(key)?;
-        walk.string(key, value, "a text").map(|text| (text.to_owned(), value.span()))
+        walk.string(key, value, "a string").map(|text| (text.to_owned(), value.span()))
     };
     match (present, text("exact"), text("prefix"), text("regex")) {
         (Some(_), None, None, None) if !ignore_case => Some(ValueMatch::Present),

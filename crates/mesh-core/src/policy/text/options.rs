@@ -4,7 +4,7 @@ use super::print::print_sources;
 use super::rule::sources_of;
 use crate::path::Spellings;
 use crate::policy::{ProxyOptions, is_http_upgrade, is_upgrade_protocol};
-use crate::tomltext::{Table, Value, TomlReader, list, string};
+use crate::tomltext::{Table, TomlReader, Value, list, string};
 
 const UPGRADES_MAX: usize = 64;
 const UPGRADE_BYTES_MAX: usize = 64;
@@ -68,7 +68,8 @@ fn upgrades(walk: &mut TomlReader<'_>, value: &Value<'_>) -> Vec<String> {
 }
 
 fn path_allows(
-    walk: &mut TomlReader<'_>, value: &Value<'_>, spellings: &mut Spellings, options: &mut ProxyOptions,
+    walk: &mut TomlReader<'_>, value: &Value<'_>, spellings: &mut Spellings,
+    options: &mut ProxyOptions,
 ) {
     let expected = "a list of \";\" and of escapes such as \"%2F\"";
     for item in walk.array("path_allows", value, expected, PATH_ALLOWS_MAX).unwrap_or_default() {

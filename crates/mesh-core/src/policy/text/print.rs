@@ -4,8 +4,8 @@ use super::route_action::{print_fault, print_steering};
 use super::{options, resilience};
 use crate::path::Spellings;
 use crate::policy::{
-    AccessMode, Balance, External, HeaderMatch, HttpMatch, Limit, LimitScope, Method, Mode, OnLoss,
-    ExternalTls, PathMatch, PolicyObject, ProxyOptions, Route, RouteMatch, Rule, ServicePolicy,
+    AccessMode, Balance, External, ExternalTls, HeaderMatch, HttpMatch, Limit, LimitScope, Method,
+    Mode, OnLoss, PathMatch, PolicyObject, ProxyOptions, Route, RouteMatch, Rule, ServicePolicy,
     Source, Target, ValueMatch,
 };
 use crate::tomltext::{format_duration, inline, key, list, string};

@@ -2,11 +2,11 @@
 
 use super::PositionedObject;
 use super::print::print_limit;
-use super::rule::{http, hashed_name, placeholder_name};
+use super::rule::{hashed_name, http, placeholder_name};
 use crate::limits::{LIMIT_KEYS_MAX, LIMITS_PER_SERVICE_MAX, RATE_COUNT_MAX};
 use crate::name::{RuleName, ServiceName};
 use crate::policy::{Limit, LimitId, LimitKey, LimitScope, OnLoss, PolicyObject, Rate};
-use crate::tomltext::{Keys, Table, Value, TomlReader};
+use crate::tomltext::{Keys, Table, TomlReader, Value};
 
 const LIMIT: Keys = Keys {
     known: &["name", "rate", "burst", "scope", "on_loss", "key", "http"],
@@ -16,10 +16,12 @@ const SCOPES: [(&str, LimitScope); 2] =
     [("host", LimitScope::Host), ("mesh", LimitScope::Mesh(OnLoss::Share))];
 const ON_LOSS_MODES: [(&str, OnLoss); 3] =
     [("share", OnLoss::Share), ("open", OnLoss::Open), ("closed", OnLoss::Closed)];
-const RATE: &str = "a text such as \"100/s\", \"30/m\" or \"5/h\"";
+const RATE: &str = "a string such as \"100/s\", \"30/m\" or \"5/h\"";
 
 /// Parses the tables under `limit`.
-pub(super) fn limits(walk: &mut TomlReader<'_>, value: &Value<'_>, found: &mut Vec<PositionedObject>) {
+pub(super) fn limits(
+    walk: &mut TomlReader<'_>, value: &Value<'_>, found: &mut Vec<PositionedObject>,
+) {
     let expected = "limits for each service, each written [[limit.NAME]]";
     let Some(services) = walk.table("limit", value, expected) else { return };
     for (name, span, value) in services.iter() {
@@ -83,6 +85,6 @@ fn keys(walk: &mut TomlReader<'_>, value: &Value<'_>) -> Vec<LimitKey> {
     let Some(items) = walk.array("key", value, expected, LIMIT_KEYS_MAX) else {
         return Vec::new();
     };
-    let one = "a text such as \"identity\" or \"header:x-user\"";
+    let one = "a string such as \"identity\" or \"header:x-user\"";
     items.iter().filter_map(|item| walk.parsed("key", item, one)).collect()
 }

@@ -7,7 +7,7 @@ use super::direct_response;
 use super::service::{STREAM_TIMEOUT_MS_MAX, TIMEOUT_MS_MAX, timeout};
 use crate::limits::{HEDGES_MAX, MATCH_PARTS_MAX, REPLAY_KIB_MAX, RETRIES_MAX};
 use crate::policy::{Circuit, Fallback, Hedge, Outlier, Resilience, Retry, RetryOn};
-use crate::tomltext::{Keys, Table, Value, TomlReader, format_duration, inline, list, string};
+use crate::tomltext::{Keys, Table, TomlReader, Value, format_duration, inline, list, string};
 
 const RETRY: Keys = Keys {
     known: &["attempts", "on", "backoff", "max_backoff", "budget", "unsafe_methods", "replay"],
@@ -121,8 +121,7 @@ fn retry(walk: &mut TomlReader<'_>, value: &Value<'_>) -> Option<Retry> {
     };
     let grpc = |on: &RetryOn| matches!(on, RetryOn::Grpc(_));
     if !retry.unsafe_methods && retry.on.iter().any(grpc) {
-        let message = "retry.on names a status of gRPC, whose calls are all POST, \
-                       expected unsafe_methods = true beside it";
+        let message = "retry.on has a gRPC status, but gRPC calls are always POST: also set unsafe_methods = true";
         walk.error(value.span(), message.to_owned());
     }
     Some(retry)
@@ -135,7 +134,7 @@ fn conditions(walk: &mut TomlReader<'_>, value: &Value<'_>) -> BTreeSet<RetryOn>
 }
 
 fn condition(walk: &mut TomlReader<'_>, value: &Value<'_>) -> Option<RetryOn> {
-    let text = walk.string("on", value, "a text such as \"reset\" or \"503\"")?;
+    let text = walk.string("on", value, "a string such as \"reset\" or \"503\"")?;
     if let Ok(status @ 400..=599) = text.parse() {
         return Some(RetryOn::Status(status));
     }
@@ -207,7 +206,7 @@ fn fallback(walk: &mut TomlReader<'_>, value: &Value<'_>) -> Option<Fallback> {
     walk.keys(&table, &FALLBACK);
     if let Some(service) = table.get("service") {
         if table.entries.len() > 1 {
-            let message = "fallback has a service and an answer, expected one of them";
+            let message = "fallback has both a service and a fixed response, expected one of them";
             walk.error(value.span(), message.to_owned());
         }
         return walk.parsed("service", service, "a service's name").map(Fallback::Service);

@@ -11,10 +11,11 @@ use super::rule::sources;
 use crate::limits::{FAULT_DELAY_MS_MAX, MATCH_PARTS_MAX};
 use crate::path::{canonical, host_and_port};
 use crate::policy::{
-    Abort, Cors, Delay, Fault, Field, FieldChanges, HeaderChanges, Mirror, DirectResponse, PathMatch,
-    Percent, Redirect, Respond, Rewrite, Scheme, RouteActions, Throttle, header_name, origin,
+    Abort, Cors, Delay, DirectResponse, Fault, Field, FieldChanges, HeaderChanges, Mirror,
+    PathMatch, Percent, Redirect, Respond, Rewrite, RouteActions, Scheme, Throttle, header_name,
+    origin,
 };
-use crate::tomltext::{Keys, Table, Value, TomlReader};
+use crate::tomltext::{Keys, Table, TomlReader, Value};
 
 const REDIRECT: Keys = Keys { known: &["scheme", "host", "path", "status"], later: &[] };
 const RESPOND: Keys = Keys { known: &["status", "body", "grpc", "message", "headers"], later: &[] };
@@ -36,12 +37,14 @@ const REDIRECTS: [u32; 5] = [301, 302, 303, 307, 308];
 const MAX_AGE_MS_MAX: u64 = 24 * 3_600_000;
 
 /// Parses the actions of the route in `table`, whose path match is `matched`.
-pub(super) fn read(walk: &mut TomlReader<'_>, table: &Table<'_, '_>, matched: &PathMatch) -> RouteActions {
+pub(super) fn read(
+    walk: &mut TomlReader<'_>, table: &Table<'_, '_>, matched: &PathMatch,
+) -> RouteActions {
     let answer = direct_response(walk, table);
     if has_direct_response(table) {
         for key in ["to", "rewrite", "mirror"] {
             if let Some(value) = table.get(key) {
-                let message = format!("{key} is given, but the route answers by itself");
+                let message = format!("{key} cannot be combined with redirect or respond");
                 walk.error(value.span(), message);
             }
         }
@@ -89,7 +92,7 @@ fn redirect(walk: &mut TomlReader<'_>, value: &Value<'_>) -> Option<Redirect> {
         }
     });
     if !["scheme", "host", "path"].iter().any(|key| table.get(key).is_some()) {
-        let message = "redirect names no other place, expected scheme, host or path";
+        let message = "redirect has no target, expected scheme, host or path";
         walk.missing(table.span, message.to_owned());
     }
     let status = status.flatten().and_then(|status| u16::try_from(status).ok());
@@ -108,7 +111,7 @@ fn respond(walk: &mut TomlReader<'_>, value: &Value<'_>) -> Option<Respond> {
 
 /// Parses a canonical host with an optional port.
 fn host(walk: &mut TomlReader<'_>, value: &Value<'_>) -> Option<String> {
-    let text = walk.string("host", value, "a text such as \"new.example\"")?;
+    let text = walk.string("host", value, "a string such as \"new.example\"")?;
     let (name, port) = walk.accept(value.span(), host_and_port(text))?;
     let canonical = match port {
         Some(port) => format!("{name}:{port}"),
@@ -121,7 +124,7 @@ fn host(walk: &mut TomlReader<'_>, value: &Value<'_>) -> Option<String> {
 }
 
 fn path(walk: &mut TomlReader<'_>, what: &str, value: &Value<'_>) -> Option<String> {
-    let text = walk.string(what, value, "a text such as \"/v2\"")?;
+    let text = walk.string(what, value, "a string such as \"/v2\"")?;
     let canonical = walk.accept(value.span(), canonical(text))?;
     if canonical != text {
         return walk.mismatch(what, value, &format!("its canonical form {canonical:?}"));
@@ -133,8 +136,8 @@ fn rewrite(walk: &mut TomlReader<'_>, value: &Value<'_>, matched: &PathMatch) ->
     let table = walk.table("rewrite", value, "a table such as { path_prefix = \"/\" }")?;
     walk.keys(&table, &REWRITE);
     if let (Some(value), PathMatch::Regex(_)) = (table.get("path_prefix"), matched) {
-        let message = "path_prefix takes the place of what the match names, which is no prefix but a \
-                       path_regex";
+        let message =
+            "rewrite.path_prefix replaces the matched prefix, so it cannot be used with path_regex";
         walk.error(value.span(), message.to_owned());
     }
     let path_prefix = table.get("path_prefix").and_then(|v| path(walk, "path_prefix", v));
@@ -177,7 +180,7 @@ pub(super) fn fields(walk: &mut TomlReader<'_>, what: &str, value: &Value<'_>) -
     }
     let mut fields = Vec::with_capacity(found);
     for (name, span, value) in table.iter() {
-        if let Some(text) = walk.string(&format!("header {name:?}"), value, "a text") {
+        if let Some(text) = walk.string(&format!("header {name:?}"), value, "a string") {
             fields.extend(walk.accept(span, Field::new(name, text)));
         }
     }
@@ -188,8 +191,8 @@ pub(super) fn fields(walk: &mut TomlReader<'_>, what: &str, value: &Value<'_>) -
 fn parsed_list<T: std::str::FromStr<Err: std::fmt::Display>>(
     walk: &mut TomlReader<'_>, what: &str, value: &Value<'_>,
 ) -> Vec<T> {
-    let items = walk.array(what, value, "a list of texts", MATCH_PARTS_MAX).unwrap_or_default();
-    items.iter().filter_map(|item| walk.parsed(what, item, "a text")).collect()
+    let items = walk.array(what, value, "a list of strings", MATCH_PARTS_MAX).unwrap_or_default();
+    items.iter().filter_map(|item| walk.parsed(what, item, "a string")).collect()
 }
 
 fn cors(walk: &mut TomlReader<'_>, value: &Value<'_>) -> Option<Cors> {
@@ -203,7 +206,7 @@ fn cors(walk: &mut TomlReader<'_>, value: &Value<'_>) -> Option<Cors> {
     let items = walk.array("origins", given, "a list of origins, or [\"*\"]", MATCH_PARTS_MAX);
     let mut origins = Vec::new();
     for item in items.unwrap_or_default() {
-        if let Some(text) = walk.string("origin", item, "a text") {
+        if let Some(text) = walk.string("origin", item, "a string") {
             origins.extend(walk.accept(item.span(), origin(text)));
         }
     }
@@ -219,8 +222,9 @@ fn cors(walk: &mut TomlReader<'_>, value: &Value<'_>) -> Option<Cors> {
     let lists = [("origins", &origins), ("headers", &headers), ("expose", &expose)];
     for (key, _) in lists.iter().filter(|(_, all)| credentials && all.iter().any(|one| one == "*"))
     {
-        let message =
-            format!("{key} has \"*\", which means nothing to browsers where credentials = true");
+        let message = format!(
+            "{key} has \"*\", which browsers do not treat as a wildcard when credentials = true"
+        );
         walk.error(table.get(key).map_or(table.span.clone(), Value::span), message);
     }
     let methods = table.get("methods").map(|value| parsed_list(walk, "methods", value));
@@ -237,7 +241,7 @@ fn names(walk: &mut TomlReader<'_>, what: &str, value: &Value<'_>) -> Vec<String
     let items = walk.array(what, value, "a list of names, or [\"*\"]", MATCH_PARTS_MAX);
     let mut names = Vec::new();
     for item in items.unwrap_or_default() {
-        match walk.string(what, item, "a text") {
+        match walk.string(what, item, "a string") {
             Some("*") => names.push("*".to_owned()),
             Some(name) => names.extend(walk.accept(item.span(), header_name(name))),
             None => {}
@@ -311,7 +315,7 @@ fn delay(walk: &mut TomlReader<'_>, value: &Value<'_>) -> Option<Delay> {
 
 /// Parses a rate, or `{ rate, percent }`.
 fn throttle(walk: &mut TomlReader<'_>, value: &Value<'_>) -> Option<Throttle> {
-    let expected = "a text such as \"64KiB/s\"";
+    let expected = "a string such as \"64KiB/s\"";
     if !matches!(value.get_ref(), DeValue::Table(_)) {
         let rate = walk.parsed("bandwidth", value, expected)?;
         return Some(Throttle { rate, percent: Percent::ALL });

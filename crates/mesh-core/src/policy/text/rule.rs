@@ -7,7 +7,7 @@ use crate::hash::fnv1a;
 use crate::limits::{HTTP_MATCHES_PER_RULE_MAX, RULES_PER_SERVICE_MAX, SOURCES_PER_RULE_MAX};
 use crate::name::{RuleName, ServiceName};
 use crate::policy::{HttpMatch, Mode, PolicyObject, Rule, RuleId, RuleKind, Source};
-use crate::tomltext::{Keys, Table, Value, TomlReader};
+use crate::tomltext::{Keys, Table, TomlReader, Value};
 
 const RULE: Keys = Keys {
     known: &["name", "from", "http", "mode"],
@@ -17,7 +17,9 @@ const MODES: [(&str, Mode); 2] = [("enforce", Mode::Enforce), ("audit", Mode::Au
 const FROM: &str = "at least one caller such as \"web\", \"web@dc2\", \"node:web-7\" or \"*\"";
 
 /// Parses the tables under `allow` or `deny`.
-pub(super) fn rules(walk: &mut TomlReader<'_>, key: &str, value: &Value<'_>, found: &mut Vec<PositionedObject>) {
+pub(super) fn rules(
+    walk: &mut TomlReader<'_>, key: &str, value: &Value<'_>, found: &mut Vec<PositionedObject>,
+) {
     let kind = if key == RuleKind::Deny.as_str() { RuleKind::Deny } else { RuleKind::Allow };
     let expected = format!("rules for each service, each written [[{key}.NAME]]");
     let Some(services) = walk.table(key, value, &expected) else { return };

@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use super::balance::balance;
 use super::matches::read_route_match;
-use super::route_action::{has_direct_response, fault};
+use super::route_action::{fault, has_direct_response};
 use super::{PositionedObject, options, resilience, route_action};
 use crate::limits::{ROUTES_PER_SERVICE_MAX, SUBSETS_PER_SERVICE_MAX, TARGETS_PER_ROUTE_MAX};
 use crate::name::{ServiceName, SubsetName};
@@ -14,7 +14,7 @@ use crate::policy::{
     AccessMode, Percent, PolicyObject, Protocol, ProxyOptions, Route, ServiceOptions,
     ServicePolicy, Subset, Target,
 };
-use crate::tomltext::{Keys, Table, Value, TomlReader};
+use crate::tomltext::{Keys, Table, TomlReader, Value};
 
 const SERVICE: Keys = Keys {
     known: &[
@@ -84,7 +84,9 @@ const CONNECT_TIMEOUT_MS_MAX: u64 = 60_000;
 const WEIGHT_MAX: u32 = 1_000_000;
 
 /// Parses the tables under `service`.
-pub(super) fn services(walk: &mut TomlReader<'_>, value: &Value<'_>, found: &mut Vec<PositionedObject>) {
+pub(super) fn services(
+    walk: &mut TomlReader<'_>, value: &Value<'_>, found: &mut Vec<PositionedObject>,
+) {
     let expected = "a table for each service, written [service.NAME]";
     let Some(services) = walk.table("service", value, expected) else { return };
     for (name, span, value) in services.iter() {
@@ -103,7 +105,8 @@ pub(super) fn services(walk: &mut TomlReader<'_>, value: &Value<'_>, found: &mut
 }
 
 fn service(
-    walk: &mut TomlReader<'_>, table: &Table<'_, '_>, name: Option<ServiceName>, path_allows: Spellings,
+    walk: &mut TomlReader<'_>, table: &Table<'_, '_>, name: Option<ServiceName>,
+    path_allows: Spellings,
 ) -> Option<ServicePolicy> {
     walk.keys(table, &SERVICE);
     let protocol = table.get("protocol").and_then(|v| walk.choice("protocol", v, &PROTOCOLS));
@@ -135,7 +138,7 @@ fn service(
 /// Parses `trace`, a string from `0%` to `100%`.
 fn trace_percent(walk: &mut TomlReader<'_>, value: &Value<'_>) -> Option<Percent> {
     let text = value.get_ref().as_str().and_then(|text| text.strip_suffix('%'));
-    let expected = "a text from \"0%\" to \"100%\" such as \"5%\"";
+    let expected = "a string from \"0%\" to \"100%\" such as \"5%\"";
     let share = text.and_then(|text| text.parse().ok());
     share.or_else(|| walk.mismatch("trace", value, expected))
 }

@@ -7,8 +7,8 @@ mod route_action;
 
 use super::*;
 use crate::policy::{
-    Balance, Balancer, HashKey, Limit, LimitKey, LimitScope, Locality, Mode, OnLoss, Origin,
-    ExternalTls, PathMatch, Protocol, Rule, RuleKind, Source,
+    Balance, Balancer, ExternalTls, HashKey, Limit, LimitKey, LimitScope, Locality, Mode, OnLoss,
+    Origin, PathMatch, Protocol, Rule, RuleKind, Source,
 };
 
 /// A file with every key.

@@ -46,9 +46,13 @@ fn delta_holds_only_the_change_and_needs_its_base() {
     let delta = EndpointsDelta::between(&before, &after).unwrap();
     assert_eq!((delta.changed.len(), delta.removed.len()), (1, 0));
     assert_eq!(delta.apply(&before), Some(after.clone()));
-    assert_eq!(delta.apply(&after), None, "of another revision");
+    assert_eq!(delta.apply(&after), None, "the base is of another revision");
     let other = ServiceEndpoints { service: name("orders"), ..before.clone() };
-    assert_eq!(delta.apply(&other), None, "of another service");
+    assert_eq!(delta.apply(&other), None, "the base is of another service");
     let none = ServiceEndpoints { endpoints: Vec::new(), ..before };
-    assert_eq!(EndpointsDelta::between(&none, &after), None, "the whole says as much");
+    assert_eq!(
+        EndpointsDelta::between(&none, &after),
+        None,
+        "the delta would be no smaller than the full list"
+    );
 }

@@ -291,7 +291,7 @@ impl Sim {
         for host in self.hosts.iter().filter(|host| host.on && host.reaches_servers) {
             let gone = self.world.state.nodes[&name::<NodeName>(&host.node)].liveness;
             let told = host.roots.contains(root) || gone == Liveness::Gone || forced;
-            assert!(told, "{} was not told of {root:?}", host.node);
+            assert!(told, "{} does not trust {root:?}", host.node);
         }
     }
 
@@ -310,7 +310,7 @@ impl Sim {
             let judged = |host: &Host| !self.was_wrong || host.heard == self.now;
             if lives(&one) && lives(&other) && judged(one) && judged(other) {
                 let ok = verifies(&one.roots, &other.leaf.root, &other.leaf.crosses);
-                assert!(ok, "{one:?} refuses {other:?} at {}", self.now);
+                assert!(ok, "{one:?} rejects {other:?} at {}", self.now);
             }
         }
     }

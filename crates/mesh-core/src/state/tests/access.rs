@@ -22,13 +22,17 @@ fn mode_change_needs_admin_and_level_3_and_is_audited() {
     assert_eq!(world.state.level(), 2);
     world.apply_ok(&admin(), with_request_id(enforce()));
     assert_eq!(world.state.mesh.as_ref().unwrap().access, AccessMode::Enforce);
-    assert_eq!(world.state.level(), 3, "a release before cannot read it");
+    assert_eq!(world.state.level(), 3, "older releases cannot read the state");
     let log = world.state.audit_log(AuditScope::Admins).unwrap().clone();
     let (_, said) = log.entries.get_max().unwrap();
     let texts = [&said.what, &said.target, &said.before, &said.after].map(String::as_str);
     assert_eq!(texts, ["set_access", "mesh", "audit", "enforce"]);
     world.apply_ok(&admin(), enforce());
-    assert_eq!(world.state.audit_log(AuditScope::Admins), Some(&log), "nothing new is no change");
+    assert_eq!(
+        world.state.audit_log(AuditScope::Admins),
+        Some(&log),
+        "setting the same mode adds no audit entry"
+    );
 }
 
 #[test]

@@ -24,16 +24,24 @@ fn service_gets_and_keeps_its_own_address() {
     world.policy("a.toml", "[external.mail]\nhosts = [\"mail.example.com:25\"]\n");
     let (web, mail) = (address(&world, "web"), address(&world, "mail"));
     assert_eq!(web, Some(Ipv4Addr::new(127, 64, 0, 1)));
-    assert_eq!(mail, Some(Ipv4Addr::new(127, 64, 0, 2)), "by policy alone");
+    assert_eq!(
+        mail,
+        Some(Ipv4Addr::new(127, 64, 0, 2)),
+        "a service with only policy gets an address"
+    );
     world.host("n-1", "i-2", "web", &[]);
     assert_eq!(address(&world, "web"), web, "another instance changes nothing");
 
     world.apply_ok(&agent("n-1"), sync("n-1", vec![], &["i-1", "i-2"]));
     assert_eq!(address(&world, "web"), None, "there is no such service");
     world.host("n-1", "i-3", "orders", &[]);
-    assert_eq!(address(&world, "orders"), Some(Ipv4Addr::new(127, 64, 0, 3)), "nobody's before");
+    assert_eq!(
+        address(&world, "orders"),
+        Some(Ipv4Addr::new(127, 64, 0, 3)),
+        "addresses are not reused"
+    );
     world.host("n-1", "i-1", "web", &[]);
-    assert_eq!(address(&world, "web"), web, "applications may still hold on to it");
+    assert_eq!(address(&world, "web"), web, "applications may have cached the address");
 }
 
 #[test]
@@ -42,7 +50,7 @@ fn existing_services_get_addresses_when_level_rises() {
     world.node("n-1", &["*"], 1);
     world.host("n-1", "i-1", "web", &[]);
     assert_eq!(address(&world, "web"), None);
-    assert_eq!(world.state.level(), 1, "a release before can read it");
+    assert_eq!(world.state.level(), 1, "older releases can read the state");
     world.level(2);
     assert!(address(&world, "web").is_some());
     assert_eq!(world.state.level(), 2);
@@ -68,5 +76,9 @@ fn addresses_are_not_reused_after_restore() {
     let next = sync("n-1", vec![spec("i-9", "billing", &[])], &[]);
     alone.apply(2, &crate::command::Command { at: START, by: agent("n-1"), kind: next });
     let billing = alone.address_of(&name("billing"));
-    assert_eq!(billing, Some(Ipv4Addr::new(127, 64, 16, 2)), "past all that others may have given");
+    assert_eq!(
+        billing,
+        Some(Ipv4Addr::new(127, 64, 16, 2)),
+        "addresses that may have been allocated are skipped"
+    );
 }

@@ -52,7 +52,11 @@ fn both_roots_are_trusted_until_old_one_retires() {
     assert!(world.state.trust_modified > staged);
     assert_eq!(roots(&world), [anchor(1)]);
     assert_eq!(world.state.crosses(), []);
-    assert_eq!(world.state.crosses_of_servers(), [cross, anchor(0)], "for hosts that were off");
+    assert_eq!(
+        world.state.crosses_of_servers(),
+        [cross, anchor(0)],
+        "kept for hosts that were offline"
+    );
     assert_eq!(world.state.rotation(), None);
     world.apply_ok(&server(), step(1, CaStep::Forget));
     assert_eq!(world.state.crosses_of_servers(), []);
@@ -68,7 +72,7 @@ fn every_retired_root_cross_signs_the_newest() {
     assert_eq!(world.state.crosses_of_servers(), want);
     let third = stage(&world.state, Scope::Root, 3);
     let third = rejection_message(&mut world, third);
-    assert!(third.contains("2 former anchors are still shown"), "{third}");
+    assert!(third.contains("2 retired roots are still in their grace period"), "{third}");
     world.apply_ok(&server(), step(1, CaStep::Forget));
     rotate(&mut world, 3);
     assert_eq!(world.state.former_anchors().len(), 2);
@@ -113,7 +117,7 @@ fn aborted_rotation_leaves_only_its_number() {
     let known = world.state.trust_modified;
     world.apply_ok(&admin(), step(1, CaStep::Abort));
     assert_eq!(roots(&world), before);
-    assert!(world.state.trust_modified > known, "agents are told");
+    assert!(world.state.trust_modified > known, "agents get the new bundle");
     assert_eq!(world.state.former_anchors(), []);
     world.apply_ok(&admin(), stage(&world.state, Scope::Root, 2));
     assert_eq!(world.state.rotation().unwrap().number, 2);
@@ -127,7 +131,7 @@ fn compromised_ca_is_replaced_immediately() {
     let known = world.state.trust_modified;
     let kind = stage_compromised(&world.state, 3, &[key(71), key(72)]);
     world.apply_ok(&admin(), kind);
-    assert_eq!(roots(&world), [anchor(3)], "nobody is told of another");
+    assert_eq!(roots(&world), [anchor(3)], "only the new root is trusted");
     assert_eq!(world.state.mesh.as_ref().unwrap().ca.root, anchor(3));
     assert_eq!((world.state.rotation(), world.state.trust_modified > known), (None, true));
     let denied = |with| world.state.revoked.iter().any(|one| one.what == Revoked::Key(key(with)));
@@ -149,7 +153,7 @@ fn compromised_ca_is_replaced_immediately() {
     };
     below.compromised = vec![key(74)];
     let refused = rejection_message(&mut world, CommandKind::StageCa1(below));
-    assert!(refused.contains("by a new anchor only"), "{refused}");
+    assert!(refused.contains("by rotating the root"), "{refused}");
 }
 
 #[test]
@@ -168,7 +172,9 @@ fn intermediates_rotate_without_a_change_of_trust() {
     world.apply_ok(&admin(), stage(&world.state, Scope::Root, 1));
     assert_eq!(world.state.rotation().unwrap().number, 2);
     let busy = stage(&world.state, Scope::Intermediates, 0);
-    assert!(rejection_message(&mut world, busy).starts_with("the CA: rotation 2 is staged: wait, or"));
+    assert!(
+        rejection_message(&mut world, busy).starts_with("the CA: rotation 2 is staged: wait, or")
+    );
 }
 
 #[test]
@@ -179,13 +185,23 @@ fn invalid_staged_ca_is_rejected() {
     };
     type Change = fn(&mut StageCa1);
     let cases: [(&str, Scope, Change, &str); 8] = [
-        ("number", Scope::Root, |s| s.number = 2, "rotation 2 was asked for, the next one is 1"),
-        ("same root", Scope::Root, |s| s.next.root = anchor(0), "is one that the mesh has or had"),
-        ("no cross", Scope::Root, |s| s.crosses.clear(), "is not signed by"),
+        (
+            "number",
+            Scope::Root,
+            |s| s.number = 2,
+            "rotation 2 was requested, but the next one is 1",
+        ),
+        (
+            "same root",
+            Scope::Root,
+            |s| s.next.root = anchor(0),
+            "is the same as a current or retired root",
+        ),
+        ("no cross", Scope::Root, |s| s.crosses.clear(), "is not cross-signed by"),
         ("two crosses", Scope::Root, |s| s.crosses.push(cross(1, anchor(7))), "would be 2"),
         ("role", Scope::Root, |s| drop(s.next.intermediates.pop_first()), "for servers"),
         ("size", Scope::Root, |s| s.next.root = CertDer(vec![1; 20_000]), "would be 20000"),
-        ("root", Scope::Intermediates, |s| s.next.root = anchor(3), "with the anchor in force"),
+        ("root", Scope::Intermediates, |s| s.next.root = anchor(3), "must keep the active root"),
         ("kept", Scope::Intermediates, |s| s.next = authority(0, 0), "for servers"),
     ];
     for (name, scope, change, want) in cases {
@@ -211,7 +227,7 @@ fn csr_is_consumed_by_root_with_its_key() {
     world.apply_ok(&admin(), request_anchor());
     let kept = |world: &World| world.state.ca.as_ref().unwrap().request.is_some();
     world.apply_ok(&admin(), stage(&world.state, Scope::Root, 1));
-    assert!(kept(&world), "the anchor has a key of its own");
+    assert!(kept(&world), "the staged root has a different key");
     world.apply_ok(&admin(), step(1, CaStep::Abort));
     world.apply_ok(&admin(), stage(&world.state, Scope::Root, 9));
     assert!(!kept(&world));
@@ -228,7 +244,7 @@ fn restore_keeps_current_ca() {
     assert_eq!(world.state.mesh, mesh);
     assert_eq!(roots(&world), [anchor(1), anchor(2)]);
     let rotation = world.state.rotation().unwrap();
-    assert!(rotation.staged_in > staged, "agents acknowledge anew in the new epoch");
+    assert!(rotation.staged_in > staged, "agents must acknowledge again in the new epoch");
     assert_eq!(rotation.staged_in, world.state.revision);
     // A recreated mesh has a different CA, and gets the lost mesh's CA from the backup.
     let saved = world.state.clone();

@@ -84,12 +84,17 @@ fn operator_versions_merge_instead_of_evicting_others() {
     let (state, first) = (&world.state, 4 + limits::POLICY_VERSIONS_MAX as u64);
     assert_eq!(state.policy.versions.len(), limits::POLICY_VERSIONS_MAX);
     for version in 0..=4 {
-        assert_eq!(texts_of_version(state, version), texts_of_version(&world_with_history().state, version), "v{version}");
+        assert_eq!(
+            texts_of_version(state, version),
+            texts_of_version(&world_with_history().state, version),
+            "v{version}"
+        );
     }
-    assert_eq!(texts_of_version(state, 5), None, "a step of theirs that is one with the next");
+    assert_eq!(texts_of_version(state, 5), None, "this operator version was merged into the next");
     let admins = &state.policy.versions[&(first + 1)];
     assert_eq!((admins.by.as_str(), admins.since), ("token:root", first));
-    let names = |version| texts_of_version(state, version).unwrap().into_iter().map(|(name, _)| name);
+    let names =
+        |version| texts_of_version(state, version).unwrap().into_iter().map(|(name, _)| name);
     assert_eq!(names(first).collect::<Vec<_>>(), ["b.toml", "c.toml", "pay.toml"]);
     assert!(texts_of_version(state, first).unwrap().contains(&("b.toml", "# 3\n")));
 }
@@ -123,7 +128,11 @@ fn restore_creates_a_version() {
     world.apply_ok(&admin(), restore(2, &backup));
     assert_eq!(world.state.policy.version, 6);
     assert_eq!(texts_of_version(&world.state, 6), texts_of_version(&backup, 4));
-    assert_eq!(texts_of_version(&world.state, 5).unwrap().len(), 3, "what the restore undid is known");
+    assert_eq!(
+        texts_of_version(&world.state, 5).unwrap().len(),
+        3,
+        "the version that the restore replaced is kept"
+    );
     assert_eq!(texts_of_version(&world.state, 1), texts_of_version(&backup, 1));
     // A mesh that was lost and recreated.
     let mut anew = World::blank();
@@ -132,7 +141,11 @@ fn restore_creates_a_version() {
     anew.level(2);
     anew.apply_ok(&admin(), restore(3, &backup));
     for version in 0..=4 {
-        assert_eq!(texts_of_version(&anew.state, version), texts_of_version(&backup, version), "v{version}");
+        assert_eq!(
+            texts_of_version(&anew.state, version),
+            texts_of_version(&backup, version),
+            "v{version}"
+        );
     }
 }
 

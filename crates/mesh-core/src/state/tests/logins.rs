@@ -49,7 +49,11 @@ fn login_is_limited_to_its_tokens_role_and_lifetime() {
     );
     let long = Login { expires_at: UnixMillis(u64::MAX), ..own };
     world.apply_ok(&token_principal("a"), CommandKind::LogIn1(long));
-    assert_eq!(world.state.logins["01"].expires_at, START.plus(HOUR), "the end of the token");
+    assert_eq!(
+        world.state.logins["01"].expires_at,
+        START.plus(HOUR),
+        "the login expires with its token"
+    );
     let root = Login { expires_at: UnixMillis(u64::MAX), ..login_of_root() };
     world.apply_ok(&admin(), CommandKind::LogIn1(root));
     assert_eq!(world.state.logins["07"].expires_at, START.plus(limits::LOGIN_MS_MAX));
@@ -64,12 +68,12 @@ fn a_name_belongs_to_one_token_at_a_time() {
     let mut world = with_tokens();
     log_in(&mut world, "a", "alice", 1);
     log_in(&mut world, "a", "alice", 2);
-    assert_eq!(world.state.logins.len(), 2, "two machines of one person");
+    assert_eq!(world.state.logins.len(), 2, "one operator can log in from two machines");
     let why = rejected(log_in(&mut world, "b", "alice", 3));
     assert_eq!(why, exists("a login by another token as operator", "alice"));
     assert_eq!(rejected(log_in(&mut world, "a", "alice", 2)), exists("certificate", "02"));
     world.apply_ok(&admin(), CommandKind::DeleteToken1(name("a")));
-    assert!(world.state.logins.is_empty(), "a deleted token takes its certificates along");
+    assert!(world.state.logins.is_empty(), "deleting a token ends its logins");
     log_in(&mut world, "b", "alice", 3);
     assert_eq!(world.state.logins.len(), 1);
 }
@@ -110,7 +114,7 @@ fn leader_clock_ahead_does_not_expire_tokens() {
     log_in(&mut world, "a", "alice", 1);
     assert_eq!(world.state.logins["01"].expires_at, START.plus(HOUR));
     world.apply_ok(&Principal::Anonymous, CommandKind::EnrolNode1(enrol("n", "web-1", 1)));
-    assert_eq!(world.state.clock, START.plus(2 * HOUR), "for the order it never falls");
+    assert_eq!(world.state.clock, START.plus(2 * HOUR), "the state's clock never goes backwards");
 }
 
 #[test]

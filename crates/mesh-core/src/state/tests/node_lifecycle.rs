@@ -31,7 +31,11 @@ fn drained_node_gets_no_traffic_until_undrained() {
     assert_eq!(world.state.services.get("web").unwrap().modified, world.state.revision);
     let drained = world.state.revision;
     world.apply_ok(&admin(), drain("n-1", Some("a disk")));
-    assert_eq!(world.state.services.get("web").unwrap().modified, drained, "nothing new");
+    assert_eq!(
+        world.state.services.get("web").unwrap().modified,
+        drained,
+        "a repeated drain changes nothing"
+    );
     // A health report from its agent does not end the drain.
     world.apply_ok(&agent("n-1"), set_health("n-1", &[("a", crate::catalog::Health::Passing)]));
     assert_eq!(states(&world), [Draining, Healthy]);
@@ -65,9 +69,9 @@ fn only_long_unreachable_nodes_are_pruned() {
     world.apply_ok(&server(), forget(&["n-1"], UnixMillis(began.0 - 1), true));
     assert_eq!(left(&world), (2, 2), "it was seen later");
     world.apply_ok(&server(), forget(&["n-1", "n-2", "n-9"], began, false));
-    assert_eq!(left(&world), (2, 1), "what it hosts, and not what lives");
+    assert_eq!(left(&world), (2, 1), "only the gone node's instances are removed");
     world.apply_ok(&server(), forget(&["n-1", "n-2"], began, true));
     assert_eq!(left(&world), (1, 1));
-    assert!(world.state.revoked.is_empty(), "its key may join anew");
+    assert!(world.state.revoked.is_empty(), "its key may join again");
     assert_eq!(world.invariant_violation(), None);
 }

@@ -131,7 +131,11 @@ fn health_changes_known_instances() {
     assert_eq!(instance.modified, world.state.revision);
     let changed = world.state.services.get("web").unwrap().modified;
     world.apply_ok(&server(), set_health("n-1", &[("a", Health::Critical)]));
-    assert_eq!(world.state.services.get("web").unwrap().modified, changed, "nothing new");
+    assert_eq!(
+        world.state.services.get("web").unwrap().modified,
+        changed,
+        "a repeated update changes nothing"
+    );
     let why = rejected(world.apply(&agent("n-9"), set_health("n-9", &[])));
     assert_eq!(why, not_found("node", "n-9"));
     let mut change = health(Health::Passing);
@@ -156,7 +160,11 @@ fn liveness_marks_the_services_of_the_node() {
     assert_eq!(world.state.services.get("orders").unwrap().modified, orders);
     let gone = world.state.revision;
     world.apply_ok(&server(), set_liveness("n-1", Liveness::Gone));
-    assert_eq!(world.state.services.get("web").unwrap().modified, gone, "nothing new");
+    assert_eq!(
+        world.state.services.get("web").unwrap().modified,
+        gone,
+        "a repeated update changes nothing"
+    );
     world.apply_ok(&server(), set_liveness("n-9", Liveness::Gone));
     assert!(!world.state.nodes.contains_key("n-9"));
     let seen = |at: u64| {
@@ -180,7 +188,11 @@ fn addresses_change_endpoints() {
     let changed = world.state.revision;
     assert_eq!(world.state.services.get("web").unwrap().modified, changed);
     world.apply_ok(&agent("n-1"), set(7443));
-    assert_eq!(world.state.services.get("web").unwrap().modified, changed, "nothing new");
+    assert_eq!(
+        world.state.services.get("web").unwrap().modified,
+        changed,
+        "a repeated update changes nothing"
+    );
 }
 
 #[test]
@@ -210,7 +222,11 @@ fn removing_node_revokes_its_certificates() {
         let named = world.state.revoked.iter().any(|entry| entry.what == all);
         assert_eq!(named, level > 1);
     }
-    assert_eq!(crate::trust::serials_of(&key(0)), "4000000000000000*", "never a zero in front");
+    assert_eq!(
+        crate::trust::serials_of(&key(0)),
+        "4000000000000000*",
+        "a serial never has a leading zero"
+    );
     assert_eq!(crate::trust::serials_of(&key(0xff)), "7fffffffffffffff*", "always positive");
     assert_eq!(crate::trust::serial_prefix("7fffffffffffffff*"), Some("7fffffffffffffff"));
     for other in ["7fffffffffffffff", "7f*", "*", "7fffffffffffffff0*"] {

@@ -48,7 +48,7 @@ fn any_leader_rolls_back_unconfirmed_version() {
     assert_eq!(world.state.overdue(until), None);
     assert_eq!(world.state.policy.versions[&3].message, "v2 was not confirmed in time");
     // Two successive leaders propose the same rollback.
-    assert_eq!(rejected(world.apply(&server(), kind)), not_found("policy on trial", "v2"));
+    assert_eq!(rejected(world.apply(&server(), kind)), not_found("pending policy version", "v2"));
 }
 
 #[test]
@@ -56,7 +56,10 @@ fn confirmed_version_stays() {
     let mut world = world_with_pending_version();
     let before = texts(&world);
     assert!(matches!(rejected(world.apply(&server(), end(2, true))), Rejected::Forbidden { .. }));
-    assert_eq!(rejected(world.apply(&admin(), end(1, true))), not_found("policy on trial", "v1"));
+    assert_eq!(
+        rejected(world.apply(&admin(), end(1, true))),
+        not_found("pending policy version", "v1")
+    );
     world.apply_ok(&admin(), end(2, true));
     assert_eq!((texts(&world), world.state.policy.version), (before, 2));
     assert_eq!(world.state.overdue(UnixMillis(u64::MAX)), None);
@@ -68,7 +71,7 @@ fn pending_version_blocks_other_applies() {
     let why = rejected(world.apply(&admin(), files(vec![file("d.toml", "")], &[])));
     assert_eq!(why, Rejected::OnTrial { version: 2, until: START.plus(60_000) });
     world.apply_ok(&admin(), end(2, false));
-    assert_eq!(world.state.policy.version, 3, "taken back before its time");
+    assert_eq!(world.state.policy.version, 3, "rolled back before the deadline");
     world.apply_ok(&admin(), files(vec![file("d.toml", "")], &[]));
 }
 
@@ -102,7 +105,11 @@ fn restore_rolls_back_pending_version() {
     let before = texts(&world);
     world.apply_ok(&admin(), restore(2, &backup));
     assert_eq!(world.state.overdue(UnixMillis(u64::MAX)), None);
-    assert_eq!((texts(&world), world.invariant_violation()), (before, None), "nobody confirmed it");
+    assert_eq!(
+        (texts(&world), world.invariant_violation()),
+        (before, None),
+        "the version was never confirmed"
+    );
     let restored = world.state.texts_at(4).unwrap().into_iter();
     let restored: Vec<_> = restored.map(|(a, b)| (a.to_owned(), b.to_owned())).collect();
     assert_eq!((restored, world.state.policy.version), (on_trial, 5));

@@ -31,7 +31,7 @@ fn only_effective_applies_create_versions() {
     assert_eq!(version(world.apply(&admin(), files(vec![], &["b.toml"]))), 4);
     let orders = world.state.policy.services.get("orders").unwrap();
     assert!(orders.rules.is_empty());
-    assert_eq!(orders.modified, world.state.revision, "the removal is told");
+    assert_eq!(orders.modified, world.state.revision, "the removal updates the revision");
     assert_eq!(version(world.apply(&admin(), files(vec![], &[]))), 4);
     assert_eq!(world.invariant_violation(), None);
 }

@@ -83,7 +83,7 @@ proptest! {
                 let mut found = Objects::default();
                 mixed.changes(&MeshState::default(), &mut found);
                 let same = found == objects && mixed.husk() == after.husk();
-                assert_eq!(same, mixed == *after, "something is in no object and in no husk");
+                assert_eq!(same, mixed == *after, "a field is in neither the reported objects nor the husk");
             }
         });
         let mut whole = Objects::default();
@@ -103,7 +103,7 @@ proptest! {
                     let (old, new) = (crate::compile::resource(before, &key), crate::compile::resource(after, &key));
                     let (was, is) = (crate::compile::modified(before, &key), crate::compile::modified(after, &key));
                     assert!(was <= is, "{key:?} fell from {was} to {is}");
-                    assert!(old == new || was < is, "{key:?} changed and stays at {is}");
+                    assert!(old == new || was < is, "{key:?} changed but its revision stayed at {is}");
                     assert!(is <= after.revision);
                     let is_named = match crate::compile::touched(before, after) {
                         Touched::All => true,
@@ -173,7 +173,11 @@ impl ChangeVisitor for Objects {
     ) {
         let bytes = |value: &V| rmp_serde::to_vec_named(value).unwrap();
         let key = (map, rmp_serde::to_vec_named(&key).unwrap());
-        assert_eq!(self.0.remove(&key), before.as_ref().map(bytes), "{key:?} was another");
+        assert_eq!(
+            self.0.remove(&key),
+            before.as_ref().map(bytes),
+            "{key:?} had a different old value"
+        );
         self.0.extend(after.as_ref().map(|after| (key, bytes(after))));
     }
 }
@@ -197,7 +201,10 @@ fn in_place_sync_matches_sync_on_copy() {
             }
         }
     }
-    assert!(changed > 100 && same > 10, "{changed} and {same} were made in place");
+    assert!(
+        changed > 100 && same > 10,
+        "only {changed} changing and {same} no-op syncs were applied in place"
+    );
 }
 
 /// The generated logs must reach most outcomes, or the properties would prove little.

@@ -129,7 +129,11 @@ fn empty_services_are_evicted_for_new_ones() {
     let held =
         ["a", "b"].map(|service| world.state.services.contains_key(&name::<ServiceName>(service)));
     assert_eq!(held, [true, true]);
-    assert_eq!(world.state.services_forgotten, Some(Revision::new(1, 1)), "the oldest go first");
+    assert_eq!(
+        world.state.services_forgotten,
+        Some(Revision::new(1, 1)),
+        "the oldest are evicted first"
+    );
     assert!(before <= crate::compile::modified(&world.state, &key));
     assert_eq!(world.invariant_violation(), None);
 }
@@ -163,7 +167,7 @@ fn services_without_policy_are_evicted_for_new_ones() {
         assert_eq!(
             world.state.services_forgotten,
             Some(Revision::new(1, 1)),
-            "the oldest go first"
+            "the oldest are evicted first"
         );
         assert!(before <= crate::compile::modified(&world.state, &key));
         assert_eq!(world.invariant_violation(), None);

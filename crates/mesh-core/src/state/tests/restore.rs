@@ -11,14 +11,17 @@ fn restore_needs_higher_epoch_and_same_trust_domain() {
     let mut world = World::new();
     let backup = world.state.clone();
     let blank = restore_error(&mut world, 2, &MeshState::default());
-    assert_eq!(blank, "the backup cannot be restored: it holds no initialised mesh");
+    assert_eq!(blank, "the backup cannot be restored: it contains no initialised mesh");
     assert!(restore_error(&mut world, 1, &backup).ends_with("epoch 1 is not above 1"));
     let newer = MeshState { revision: Revision::new(7, 1), ..backup.clone() };
     assert!(restore_error(&mut world, 7, &newer).ends_with("epoch 7 is not above 7"));
     let mut other = backup.clone();
     let mesh = Arc::make_mut(other.mesh.as_mut().unwrap());
     mesh.trust_domain = name("other.internal");
-    assert!(restore_error(&mut world, 2, &other).ends_with("is other.internal, expected td.mesh.internal"));
+    assert!(
+        restore_error(&mut world, 2, &other)
+            .ends_with("is other.internal, expected td.mesh.internal")
+    );
 }
 
 #[test]
@@ -35,7 +38,10 @@ fn restore_raises_epoch_and_marks_everything_changed() {
     let now = world.state.revision;
     assert_eq!(now, Revision::new(5, world.index));
     assert!(now > before);
-    assert_eq!(world.state.policy.version, 3, "above both");
+    assert_eq!(
+        world.state.policy.version, 3,
+        "the version is above both the backup's and the current one"
+    );
     for service in ["web", "orders"] {
         for key in [
             crate::resource::ResourceKey::Access(name(service)),
@@ -150,9 +156,12 @@ fn restore_into_recreated_mesh_brings_backup_tokens() {
     world.apply_ok(&server(), init(AccessMode::Enforce));
     let own = world.state.tokens.get("root").cloned();
     world.apply_ok(&admin(), restore(2, &lost.state));
-    assert!(world.state.server_id_last > 1000, "its servers of after the backup are strangers");
+    assert!(
+        world.state.server_id_last > 1000,
+        "IDs of servers that joined after the backup are skipped"
+    );
     assert!(world.state.tokens.contains_key("kept"));
-    assert_eq!(world.state.tokens.get("root").cloned(), own, "the operator's stays");
+    assert_eq!(world.state.tokens.get("root").cloned(), own, "the current admin token is kept");
 }
 
 #[test]
@@ -171,7 +180,7 @@ fn server_ids_are_not_reused_after_restore() {
     assert_eq!(enrol(&mut world, "s-2", "ctl-2", 2), 2);
     world.apply_ok(&admin(), CommandKind::RemoveServer1(name("ctl-2")));
     world.apply_ok(&admin(), restore(2, &backup));
-    assert_eq!(world.state.servers.len(), 1, "who the servers are stays");
+    assert_eq!(world.state.servers.len(), 1, "the current servers are kept");
     assert_eq!(enrol(&mut world, "s-3", "ctl-2", 3), 3);
 }
 
@@ -192,11 +201,11 @@ fn backup_with_huge_counters_is_rejected() {
     let mut world = World::new();
     let mut versions = world.state.clone();
     versions.policy.version = u64::MAX;
-    assert!(restore_error(&mut world, 2, &versions).contains("it counts up to"));
+    assert!(restore_error(&mut world, 2, &versions).contains("it has a counter of"));
     let ids = MeshState { server_id_last: u64::MAX, ..world.state.clone() };
-    assert!(restore_error(&mut world, 2, &ids).contains("it counts up to"));
+    assert!(restore_error(&mut world, 2, &ids).contains("it has a counter of"));
     let backup = world.state.clone();
-    assert!(restore_error(&mut world, u64::MAX, &backup).contains("it counts up to"));
+    assert!(restore_error(&mut world, u64::MAX, &backup).contains("it has a counter of"));
     world.level(2);
     world.node("n-1", &["*"], 1);
     world.host("n-1", "i", "web", &[]);
@@ -211,7 +220,7 @@ fn backup_with_huge_counters_is_rejected() {
     for (which, spoil) in spoils.into_iter().enumerate() {
         let mut spoilt = backup.clone();
         spoil(&mut spoilt);
-        assert!(restore_error(&mut world, 2, &spoilt).contains("it counts up to"), "{which}");
+        assert!(restore_error(&mut world, 2, &spoilt).contains("it has a counter of"), "{which}");
     }
     world.apply_ok(&admin(), restore(2, &backup));
 }
@@ -257,7 +266,7 @@ fn new_server_recovers_lost_mesh_under_unused_id() {
     assert!(denied(Revoked::Key(lost.key)) && !denied(Revoked::Key(me.key)));
     let alone = state.recovered(&name("ctl-1"), 7, 1).unwrap();
     assert_eq!(alone.servers.len(), 1);
-    assert!(alone.server_id_last > me.id, "the next one has an id of its own");
+    assert!(alone.server_id_last > me.id, "the next server gets a new ID");
 }
 
 fn server_join_token(id: &str) -> Token {

@@ -166,7 +166,11 @@ fn server_with_lost_disk_rejoins_under_new_id() {
         world.apply(&Principal::Anonymous, replace_server(enrol, id))
     };
     let early = rejected(replace("own", 4, 2));
-    assert_eq!(early, Rejected::FeatureLevel { now: 1, found: 2 }, "one server may not know it");
+    assert_eq!(
+        early,
+        Rejected::FeatureLevel { now: 1, found: 2 },
+        "a server may not support the command"
+    );
     for server in ["ctl-1", "ctl-2"] {
         world.apply_ok(&Principal::Server(name(server)), set_server_level(server, 2));
     }
@@ -181,10 +185,18 @@ fn server_with_lost_disk_rejoins_under_new_id() {
         assert!(matches!(&error, Rejected::TokenScope { .. }), "{token}: {error}");
         assert!(error.to_string().contains(wrong), "{token}: {error}");
     }
-    assert_eq!(rejected(replace("own", 4, 1)), exists("server", "ctl-2"), "another was replaced");
+    assert_eq!(
+        rejected(replace("own", 4, 1)),
+        exists("server", "ctl-2"),
+        "the ID to replace is wrong"
+    );
     assert!(matches!(replace("own", 4, 2), Outcome::Server { id: 3, .. }));
     assert!(matches!(replace("own", 4, 2), Outcome::Server { id: 3, .. }), "repeated");
-    assert_eq!(rejected(replace("late", 5, 2)), exists("server", "ctl-2"), "it was replaced since");
+    assert_eq!(
+        rejected(replace("late", 5, 2)),
+        exists("server", "ctl-2"),
+        "the server has already been replaced"
+    );
     assert_eq!(rejected(replace("own", 5, 3)), Rejected::TokenUsed(START));
     let denied = rejected(replace("late", 2, 3));
     assert!(

@@ -56,7 +56,9 @@ where
     B: Body,
     IO: Transport,
 {
-    pub(super) fn new(state: Box<ConnState<IO>>, call: InFlightRequest<B, IO>, reply: &ParsedResponse) -> Self {
+    pub(super) fn new(
+        state: Box<ConnState<IO>>, call: InFlightRequest<B, IO>, reply: &ParsedResponse,
+    ) -> Self {
         let is_early = call.key.owner.is_some() && !call.upload.writer.ended && reply.keep_alive;
         Self {
             _reserved: is_early.then(|| call.client.0.reserve(&call.key)),
@@ -101,7 +103,7 @@ where
         let Self { state, call, .. } = self;
         let sent = call.upload.poll(state, cx);
         if let Poll::Ready(Err(why)) = &sent {
-            tracing::debug!(%why, "request was not sent to its end");
+            tracing::debug!(%why, "request body was not sent completely");
             call.upload.broken = true;
         }
         if call.upload.broken { Poll::Ready(()) } else { sent.map(drop) }
@@ -173,7 +175,8 @@ where
         Some(Box::pin(async move {
             // While the response lasts, the timeouts of the exchange apply.
             let mut before = None;
-            while timeout(LATE_UPLOAD_PAUSE, poll_fn(|cx| self.poll_upload_task(cx))).await.is_err() {
+            while timeout(LATE_UPLOAD_PAUSE, poll_fn(|cx| self.poll_upload_task(cx))).await.is_err()
+            {
                 let mut slot = self.lock();
                 let now = slot.as_ref().filter(|download| download.state.is_read());
                 let now = now.map(|download| download.call.upload.parts);

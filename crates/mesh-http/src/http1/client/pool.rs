@@ -106,7 +106,9 @@ impl<IO: Transport> IdlePool<IO> {
 
     /// Adds a connection to the pool. `announced` is the application's keep-alive timeout, if it
     /// sent one.
-    pub(super) fn put(&self, key: PoolKey, mut state: Box<ConnState<IO>>, announced: Option<Duration>) {
+    pub(super) fn put(
+        &self, key: PoolKey, mut state: Box<ConnState<IO>>, announced: Option<Duration>,
+    ) {
         if !state.is_idle() {
             return;
         }
@@ -156,10 +158,17 @@ mod tests {
         let key = PoolKey { address: ([127, 0, 0, 1], 80).into(), caller: None, owner: None };
         for (case @ (announced, idle, can_retry), is_reused) in cases {
             let (pool, (ours, _theirs)) = (IdlePool::default(), duplex(64));
-            pool.put(key.clone(), Box::new(ConnState::new(ours)), announced.map(Duration::from_secs));
+            pool.put(
+                key.clone(),
+                Box::new(ConnState::new(ours)),
+                announced.map(Duration::from_secs),
+            );
             advance(Duration::from_millis(idle)).await;
             assert_eq!(pool.take(&key, can_retry).is_some(), is_reused, "{case:?}");
-            assert!(pool.lock()[&key].is_empty(), "{case:?}: it is used or closed");
+            assert!(
+                pool.lock()[&key].is_empty(),
+                "{case:?}: the connection must be reused or closed"
+            );
         }
     }
 }

@@ -31,7 +31,7 @@ impl Fixture {
         async move {
             within(client.send(address, request)).await.map(|sent| match sent {
                 Sent::Answered(answer) => answer,
-                Sent::Switched(_) => panic!("nobody asked for it"),
+                Sent::Switched(_) => panic!("no upgrade was requested"),
             })
         }
     }
@@ -191,8 +191,10 @@ async fn request_with_partly_sent_body_is_not_retried() {
 #[tokio::test]
 async fn response_during_upload_ends_request_and_connection() {
     let world = Fixture::new().await;
-    let (answer, mut app) =
-        tokio::join!(world.send("POST", Fields::new(), TestBody::open()), world.accept_and_respond(OK));
+    let (answer, mut app) = tokio::join!(
+        world.send("POST", Fields::new(), TestBody::open()),
+        world.accept_and_respond(OK)
+    );
     assert_eq!(text(answer).await, "200 ok");
     assert_eq!(within(app.read(&mut [0; 8])).await.unwrap(), 0, "the rest of it never comes");
     world.assert_new_connection().await;

@@ -57,7 +57,7 @@ async fn pipelined_input_is_limited() {
     let mut taken = 0;
     while let Ok(wrote) = timeout(Duration::from_millis(200), io.write(&[b'x'; 1024])).await {
         taken += wrote.unwrap();
-        assert!(taken < 1 << 20, "it takes whatever comes");
+        assert!(taken < 1 << 20, "the server buffers without limit");
     }
     assert!((PIPELINED_MAX..PIPELINED_MAX + (12 << 10)).contains(&taken), "{taken}");
 }

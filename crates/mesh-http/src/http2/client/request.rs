@@ -11,7 +11,7 @@ use super::head_of;
 use crate::body::{BodyError, RecvSource};
 use crate::framing::normalize_length;
 use crate::http1::SendError;
-use crate::http2::body::{UploadError, StreamUpload};
+use crate::http2::body::{StreamUpload, UploadError};
 use crate::http2::conn::{H2Conn, H2State};
 use crate::http2::error::H2ErrorCode;
 use crate::http2::stream::StreamGone;
@@ -80,7 +80,8 @@ where
     ) -> StreamAttempt<B> {
         let opened = StreamGuard { conn, id };
         let answered = poll_fn(|cx| {
-            if let Poll::Ready(Err(UploadError::Body(why))) = self.upload.poll(&opened.conn, id, cx) {
+            if let Poll::Ready(Err(UploadError::Body(why))) = self.upload.poll(&opened.conn, id, cx)
+            {
                 return Poll::Ready(Err(UploadError::Body(why)));
             }
             let mut heads = Vec::new();
@@ -96,13 +97,21 @@ where
             }
             Err(UploadError::Gone(StreamGone::Unseen)) => StreamAttempt::Lost,
             // A pooled connection may turn out to be closed.
-            Err(UploadError::Gone(StreamGone::Closed)) if self.repeatable => StreamAttempt::Unseen(Box::new(self)),
-            Err(UploadError::Gone(StreamGone::Malformed(why))) => StreamAttempt::Failed(SendError::Answer(why)),
-            Err(UploadError::Gone(StreamGone::Reset(_) | StreamGone::Closed)) => StreamAttempt::Failed(SendError::Closed),
+            Err(UploadError::Gone(StreamGone::Closed)) if self.repeatable => {
+                StreamAttempt::Unseen(Box::new(self))
+            }
+            Err(UploadError::Gone(StreamGone::Malformed(why))) => {
+                StreamAttempt::Failed(SendError::Answer(why))
+            }
+            Err(UploadError::Gone(StreamGone::Reset(_) | StreamGone::Closed)) => {
+                StreamAttempt::Failed(SendError::Closed)
+            }
         }
     }
 
-    fn into_response(self, opened: StreamGuard, head: Response<()>, ended: bool) -> Response<RecvBody> {
+    fn into_response(
+        self, opened: StreamGuard, head: Response<()>, ended: bool,
+    ) -> Response<RecvBody> {
         head.map(|()| {
             if ended {
                 // Any unsent part of the request is no longer needed.
@@ -178,7 +187,7 @@ fn poll_rest<B: Body>(
     upload: &mut StreamUpload<B>, conn: &H2Conn, id: u32, cx: &mut Context<'_>,
 ) -> Poll<()> {
     if let Err(UploadError::Body(why)) = ready!(upload.poll(conn, id, cx)) {
-        tracing::debug!(%why, "request was not sent to its end");
+        tracing::debug!(%why, "request body was not sent completely");
         conn.with(|state| state.cancel(id));
     }
     Poll::Ready(())

@@ -6,15 +6,15 @@ use bytes::{Bytes, BytesMut};
 use http::StatusCode;
 use tokio::time::Instant;
 
-use super::{IncomingRequest, PartialHeaderBlock, Role, H2State, protocol};
+use super::{H2State, IncomingRequest, PartialHeaderBlock, Role, protocol};
 use crate::HEAD_BYTES_MAX;
 use crate::body::BodyError;
-use crate::http2::error::{H2ErrorCode, H2Error};
+use crate::http2::error::{H2Error, H2ErrorCode};
 use crate::http2::head::HeadError;
-use crate::http2::stream::{ExpectedBlock, StreamGone, H2Stream, store_waker, wake};
+use crate::http2::stream::{ExpectedBlock, H2Stream, StreamGone, store_waker, wake};
 use crate::http2::{frame, head};
 use crate::limits::{
-    HEADER_FRAME_AVERAGE_MIN, CONNECTION_WINDOW, INTERIM_WAITING_MAX, LATE_DATA_MIN, RAPID_RESET,
+    CONNECTION_WINDOW, HEADER_FRAME_AVERAGE_MIN, INTERIM_WAITING_MAX, LATE_DATA_MIN, RAPID_RESET,
     STREAM_WINDOW,
 };
 use crate::message::{Part, Response};
@@ -25,7 +25,7 @@ impl H2State {
         fault: Option<&'static str>,
     ) -> Result<(), H2Error> {
         if stream.is_multiple_of(2) {
-            return Err(protocol("a stream has an even number"));
+            return Err(protocol("stream id is even"));
         }
         if end_headers {
             return self.on_header_block(stream, bytes, end_stream, fault);
@@ -39,17 +39,19 @@ impl H2State {
         &mut self, stream: u32, bytes: &[u8], end_headers: bool,
     ) -> Result<(), H2Error> {
         let Some(block) = self.block.as_mut().filter(|block| block.stream == stream) else {
-            return Err(protocol("a block of fields is continued on another stream"));
+            return Err(protocol("CONTINUATION is on the wrong stream"));
         };
         block.frames += 1;
         block.bytes.extend_from_slice(bytes);
         // CVE-2024-30255: a block that will be discarded for its size must still end.
         let max_bytes = 2 * self.accepts.header_bytes;
         if block.frames > max_bytes / HEADER_FRAME_AVERAGE_MIN || block.bytes.len() > max_bytes {
-            return Err(H2Error::connection(H2ErrorCode::Calm, "a block of fields is too large"));
+            return Err(H2Error::connection(H2ErrorCode::Calm, "header block is too large"));
         }
         match self.block.take_if(|_| end_headers) {
-            Some(block) => self.on_header_block(stream, &block.bytes, block.end_stream, block.fault),
+            Some(block) => {
+                self.on_header_block(stream, &block.bytes, block.end_stream, block.fault)
+            }
             None => Ok(()),
         }
     }
@@ -80,16 +82,22 @@ impl H2State {
             return on_reset_stream(stream);
         }
         if stream.incoming.ended {
-            return Err(H2Error::stream(id, H2ErrorCode::StreamClosed, "fields follow the end of a stream"));
+            return Err(H2Error::stream(
+                id,
+                H2ErrorCode::StreamClosed,
+                "HEADERS after the end of the stream",
+            ));
         }
         match stream.expects {
-            ExpectedBlock::Head { bodiless } => on_response_headers(id, stream, block, end, bodiless),
+            ExpectedBlock::Head { bodiless } => {
+                on_response_headers(id, stream, block, end, bodiless)
+            }
             ExpectedBlock::Trailers if !end => {
-                Err(H2Error::stream(id, H2ErrorCode::Protocol, "trailers are not the end of their stream"))
+                Err(H2Error::stream(id, H2ErrorCode::Protocol, "trailers do not end the stream"))
             }
             ExpectedBlock::Trailers => {
-                let trailers =
-                    head::trailers(block).map_err(|why| H2Error::stream(id, H2ErrorCode::Protocol, why))?;
+                let trailers = head::trailers(block)
+                    .map_err(|why| H2Error::stream(id, H2ErrorCode::Protocol, why))?;
                 check_length(id, stream)?;
                 stream.incoming.trailers = trailers;
                 stream.incoming.ended = true;
@@ -117,7 +125,9 @@ impl H2State {
                 (IncomingRequest::Request { head: Box::new(head), ended: end }, declared)
             }
             Err(HeadError::Refused(reject)) => (IncomingRequest::Refused(reject), None),
-            Err(HeadError::Malformed(why)) => return Err(H2Error::stream(id, H2ErrorCode::Protocol, why)),
+            Err(HeadError::Malformed(why)) => {
+                return Err(H2Error::stream(id, H2ErrorCode::Protocol, why));
+            }
         };
         let window = i64::from(self.peer_window);
         let mut stream = H2Stream::new(window, declared, end, ExpectedBlock::Trailers);
@@ -131,7 +141,7 @@ impl H2State {
     /// Handles a frame on a closed stream. `data` is its flow-controlled size, or 0 for headers.
     fn on_ended(&mut self, id: u32, data: u32) -> Result<(), H2Error> {
         if self.is_idle(id) {
-            return Err(protocol("a frame is on a stream that was not opened"));
+            return Err(protocol("frame on a stream that was never opened"));
         }
         // A client opened every stream up to the last, so one that it does not remember is closed.
         let late = self.is_late(id) || self.role == Role::Client || id <= self.forgotten;
@@ -141,10 +151,11 @@ impl H2State {
             None if late && data >= LATE_DATA_MIN => Ok(()),
             Some(true) => self.budget.charge_frame(),
             None if late => self.budget.charge_frame(),
-            Some(false) => {
-                Err(H2Error::connection(H2ErrorCode::StreamClosed, "a frame follows the end of its stream"))
-            }
-            None => Err(protocol("a stream's number is lower than one before")),
+            Some(false) => Err(H2Error::connection(
+                H2ErrorCode::StreamClosed,
+                "a frame follows the end of its stream",
+            )),
+            None => Err(protocol("stream id is lower than a previous one")),
         }
     }
 
@@ -182,7 +193,7 @@ impl H2State {
     /// Handles RST_STREAM from the peer.
     pub(super) fn reset_by_peer(&mut self, id: u32, code: H2ErrorCode) -> Result<(), H2Error> {
         if self.is_idle(id) {
-            return Err(protocol("a stream is reset that was not opened"));
+            return Err(protocol("RST_STREAM on a stream that was never opened"));
         }
         let Some(stream) = self.streams.get_mut(&id).filter(|stream| stream.gone.is_none()) else {
             return self.budget.charge_frame();
@@ -267,11 +278,11 @@ fn take_data(
         return fault(H2ErrorCode::StreamClosed, "data follows the end of its stream");
     }
     if matches!(stream.expects, ExpectedBlock::Head { .. }) {
-        return fault(H2ErrorCode::Protocol, "data comes before the answer's head");
+        return fault(H2ErrorCode::Protocol, "DATA before the response headers");
     }
     incoming.window -= i64::from(flow);
     if incoming.window < 0 {
-        return fault(H2ErrorCode::FlowControl, "data is over the stream's window");
+        return fault(H2ErrorCode::FlowControl, "DATA exceeds the stream's flow-control window");
     }
     if let Some(left) = &mut incoming.declared {
         match left.checked_sub(data.len() as u64) {

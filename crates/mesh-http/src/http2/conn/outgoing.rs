@@ -7,12 +7,13 @@ use http::StatusCode;
 use tokio::time::Instant;
 
 use super::{ConnEnd, H2State};
-use crate::http2::error::{H2ErrorCode, H2Error};
+use crate::http2::error::{H2Error, H2ErrorCode};
 use crate::http2::frame::WINDOW_LIMIT;
-use crate::http2::stream::{ExpectedBlock, StreamGone, H2Stream, Streams, store_waker, wake};
+use crate::http2::stream::{ExpectedBlock, H2Stream, StreamGone, Streams, store_waker, wake};
 use crate::http2::{frame, head};
 use crate::limits::{
-    FRAME_MAX, CONTROL_PENDING_MAX, PAUSED_MAX, STREAM_SHARE_BYTES, COALESCED_FRAME_BYTES_MAX, WINDOW_PROGRESS_MIN, WINDOW_STALL,
+    COALESCED_FRAME_BYTES_MAX, CONTROL_PENDING_MAX, FRAME_MAX, PAUSED_MAX, STREAM_SHARE_BYTES,
+    WINDOW_PROGRESS_MIN, WINDOW_STALL,
 };
 use crate::message::{Fields, Response};
 
@@ -42,7 +43,9 @@ impl H2State {
     ///
     /// # Errors
     /// Fails if the stream is gone.
-    pub(crate) fn respond(&mut self, id: u32, head: &Response<()>, end: bool) -> Result<(), StreamGone> {
+    pub(crate) fn respond(
+        &mut self, id: u32, head: &Response<()>, end: bool,
+    ) -> Result<(), StreamGone> {
         let fields = |out: &mut BytesMut| head::put_response(out, head.status, &head.fields);
         self.put_fields(id, end, fields)?;
         if let Some(stream) = self.streams.get_mut(&id) {
@@ -175,25 +178,36 @@ impl H2State {
         if id == 0 {
             self.send_window += i64::from(increment);
             return if increment == 0 {
-                Err(super::protocol("a window grows by nothing"))
+                Err(super::protocol("WINDOW_UPDATE increment is zero"))
             } else if self.send_window > limit {
-                Err(H2Error::connection(H2ErrorCode::FlowControl, "a window is over 2^31-1"))
+                Err(H2Error::connection(
+                    H2ErrorCode::FlowControl,
+                    "flow-control window exceeds 2^31-1",
+                ))
             } else {
                 Ok(())
             };
         }
         if self.is_idle(id) {
-            return Err(super::protocol("a window is of a stream that was not opened"));
+            return Err(super::protocol("WINDOW_UPDATE on a stream that was never opened"));
         }
         let Some(stream) = self.streams.get_mut(&id).filter(|stream| stream.gone.is_none()) else {
             return Ok(());
         };
         stream.window += i64::from(increment);
         if increment == 0 {
-            return Err(H2Error::stream(id, H2ErrorCode::Protocol, "a window grows by nothing"));
+            return Err(H2Error::stream(
+                id,
+                H2ErrorCode::Protocol,
+                "WINDOW_UPDATE increment is zero",
+            ));
         }
         if stream.window > limit {
-            return Err(H2Error::stream(id, H2ErrorCode::FlowControl, "a window is over 2^31-1"));
+            return Err(H2Error::stream(
+                id,
+                H2ErrorCode::FlowControl,
+                "flow-control window exceeds 2^31-1",
+            ));
         }
         wake(&mut stream.sender);
         Ok(())
@@ -275,7 +289,9 @@ impl H2State {
 }
 
 /// Returns a stream that can still be sent on.
-fn alive(streams: &mut Streams, over: Option<ConnEnd>, id: u32) -> Result<&mut H2Stream, StreamGone> {
+fn alive(
+    streams: &mut Streams, over: Option<ConnEnd>, id: u32,
+) -> Result<&mut H2Stream, StreamGone> {
     match streams.get_mut(&id) {
         None => Err(StreamGone::Closed),
         Some(H2Stream { gone: Some(gone), .. }) => Err(*gone),

@@ -1,16 +1,16 @@
 //! Closes an HTTP/2 connection, either immediately or gracefully with GOAWAY.
 
-use super::{DRAIN_PING, GoAwayState, PrefaceState, ConnEnd, Role, H2State};
-use crate::http2::error::{H2ErrorCode, H2Error};
+use super::{ConnEnd, DRAIN_PING, GoAwayState, H2State, PrefaceState, Role};
+use crate::http2::error::{H2Error, H2ErrorCode};
 use crate::http2::frame;
 use crate::http2::frame::WINDOW_LIMIT;
 use crate::http2::output::FrameOutput;
-use crate::http2::stream::{StreamGone, H2Stream};
+use crate::http2::stream::{H2Stream, StreamGone};
 
 impl H2State {
     /// Closes the connection because of the peer's error.
     pub(crate) fn fail(&mut self, code: H2ErrorCode, why: &'static str) {
-        tracing::debug!(why, "connection ended for what came on it");
+        tracing::debug!(why, "closing HTTP/2 connection after a peer error");
         let last = if self.role == Role::Server { self.last } else { 0 };
         self.out.put(|out| frame::put_goaway(out, last, code, why));
         self.end(
@@ -21,7 +21,10 @@ impl H2State {
 
     /// Ends the connection because the peer disconnected or stopped reading.
     pub(crate) fn peer_disconnected(&mut self) {
-        self.end(if self.has_no_streams() { ConnEnd::Left } else { ConnEnd::Gone }, StreamGone::Closed);
+        self.end(
+            if self.has_no_streams() { ConnEnd::Left } else { ConnEnd::Gone },
+            StreamGone::Closed,
+        );
         self.out = FrameOutput::default();
     }
 
@@ -76,7 +79,7 @@ impl H2State {
         if self.role == Role::Server {
             return Ok(());
         }
-        tracing::debug!(?code, "application asks for no more streams");
+        tracing::debug!(?code, "application sent GOAWAY");
         self.going = GoAwayState::Told;
         for (id, stream) in &mut self.streams {
             if *id > last && stream.gone.is_none() {

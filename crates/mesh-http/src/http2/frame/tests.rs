@@ -56,7 +56,10 @@ fn every_frame_type_is_parsed() {
         ),
         (raw(2, 0, 5, &[128, 0, 0, 3, 0]), Frame::Priority { stream: 5, depends_on: 3 }),
         (raw(3, 0, 5, &[0, 0, 0, 8]), Frame::Reset { stream: 5, code: H2ErrorCode::Cancel }),
-        (raw(3, 0, 5, &[9, 0, 0, 8]), Frame::Reset { stream: 5, code: H2ErrorCode::Other(0x0900_0008) }),
+        (
+            raw(3, 0, 5, &[9, 0, 0, 8]),
+            Frame::Reset { stream: 5, code: H2ErrorCode::Other(0x0900_0008) },
+        ),
         (raw(4, 0, 0, &[0, 4, 0, 0, 1, 0, 0, 99, 0, 0, 0, 1, 0, 4, 0, 0, 2, 0]), {
             Frame::Settings(Settings { window: Some(512), ..Settings::default() })
         }),

@@ -146,7 +146,7 @@ fn unsupported_requests_get_error_status() {
         (longer, 400),
     ] {
         let Err(HeadError::Refused(reject)) = request(read(&pairs)) else {
-            panic!("{pairs:?} is taken");
+            panic!("{pairs:?} was accepted");
         };
         assert_eq!(reject.status.as_u16(), status, "{}", reject.why);
     }

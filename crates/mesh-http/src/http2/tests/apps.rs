@@ -13,7 +13,7 @@ use tokio::time::timeout;
 use super::raw::{block, data_of, frame_of};
 use super::*;
 use crate::http1::SendError;
-use crate::http2::conn::{H2Conn, ConnEnd, Role};
+use crate::http2::conn::{ConnEnd, H2Conn, Role};
 use crate::http2::error::H2ErrorCode;
 use crate::http2::frame::PREFACE;
 use crate::limits::{APP_CONNECTIONS_MAX, CLOSED_STREAMS_MAX};
@@ -134,7 +134,8 @@ async fn bodies_and_trailers_work_both_ways_on_one_connection() {
     let (own, _, _) = own_app().await;
     let client = client();
     for app in [hyper, own, hyper] {
-        let response = send(&client, app, post("/echo", VariedBody::new(LARGE, Some(trailers())))).await;
+        let response =
+            send(&client, app, post("/echo", VariedBody::new(LARGE, Some(trailers())))).await;
         let (len, fields) = collect(response.unwrap()).await;
         assert_eq!((len, fields), (LARGE, Some([("grpc-status", "0")].into_iter().collect())));
         let response = send(&client, app, post("/echo", TestBody::empty())).await.unwrap();
@@ -162,10 +163,13 @@ async fn connections_are_added_when_stream_limit_is_reached() {
     assert_eq!(connections.load(Ordering::SeqCst), 3);
 
     let (app, connections) = hyper_app(1).await;
-    let asks = (0..40).map(|_| {
-        let client = &client;
-        async move { collect(send(client, app, post("/echo", TestBody::empty())).await.unwrap()).await }
-    });
+    let asks =
+        (0..40).map(|_| {
+            let client = &client;
+            async move {
+                collect(send(client, app, post("/echo", TestBody::empty())).await.unwrap()).await
+            }
+        });
     futures_util::future::join_all(asks).await;
     let count = connections.load(Ordering::SeqCst);
     assert!((1..=APP_CONNECTIONS_MAX).contains(&count), "{count}");
@@ -176,8 +180,10 @@ async fn abandoned_streams_are_reset() {
     let (address, app, _) = own_app().await;
     let client = client();
     let response = send(&client, address, post("/endless", TestBody::empty())).await.unwrap();
-    let never =
-        timeout(Duration::from_millis(100), client.send(address, post("/never", TestBody::empty())));
+    let never = timeout(
+        Duration::from_millis(100),
+        client.send(address, post("/never", TestBody::empty())),
+    );
     assert!(never.await.is_err());
     eventually("the call ends", || app.running() == 0).await;
     drop(response);
@@ -186,9 +192,9 @@ async fn abandoned_streams_are_reset() {
     let response = send(&client, address, post("/large", TestBody::empty())).await.unwrap();
     assert_eq!(collect(response).await, (LARGE, None));
     assert_eq!(collect(slow).await, (LARGE, None));
-    let request = post("/never", TestBody::stream([data("abc")]).broken("it broke off"));
+    let request = post("/never", TestBody::stream([data("abc")]).broken("body aborted"));
     let why = send(&client, address, request).await.unwrap_err();
-    assert!(matches!(why, SendError::Request(why) if why == "it broke off"));
+    assert!(matches!(why, SendError::Request(why) if why == "body aborted"));
     eventually("the call ends", || app.running() == 0).await;
 }
 
@@ -200,7 +206,8 @@ async fn upload_continues_without_response_being_read() {
     // The second path responds completely and wants no more of the request.
     for (path, len) in [("/echo", 3), ("/early", 2)] {
         let (give, body) = tokio::sync::oneshot::channel();
-        let response = send(&client, address, post(path, testing::DelayedBody::new(body))).await.unwrap();
+        let response =
+            send(&client, address, post(path, testing::DelayedBody::new(body))).await.unwrap();
         let uploading = tokio::spawn(response.body.uploading().expect("the request goes on"));
         tokio::time::sleep(Duration::from_millis(20)).await;
         give.send(Bytes::from("abc")).unwrap();
@@ -268,9 +275,13 @@ async fn slow_handshake_is_shared_by_later_request() {
     let address = "127.0.0.1:1".parse().unwrap();
     let client = client();
     let send = || client.send_by(address, post("/early", TestBody::empty()), &connect);
-    assert!(timeout(Duration::from_secs(1), send()).await.is_err(), "it gives up");
+    assert!(timeout(Duration::from_secs(1), send()).await.is_err(), "the request times out");
     assert_eq!(send().await.unwrap().status, StatusCode::OK);
-    assert_eq!(connections.load(Ordering::SeqCst), 1, "the next call waits for the same one");
+    assert_eq!(
+        connections.load(Ordering::SeqCst),
+        1,
+        "the next request waits for the same connection"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -286,10 +297,13 @@ async fn hung_application_is_not_redialled() {
     let client = client();
     let send = || client.send_by(address, post("/a", TestBody::empty()), &connect);
     for _ in 0..3 {
-        assert!(timeout(Duration::from_secs(1), send()).await.is_err(), "it gives up");
+        assert!(timeout(Duration::from_secs(1), send()).await.is_err(), "the request times out");
     }
     let why = send().await.unwrap_err();
-    assert!(matches!(why, SendError::Connect { .. }), "who waits to the end hears of it: {why:?}");
+    assert!(
+        matches!(why, SendError::Connect { .. }),
+        "the request that waits out the handshake gets the error: {why:?}"
+    );
     assert_eq!(connections.load(Ordering::SeqCst), 1);
 }
 
@@ -420,7 +434,8 @@ async fn connections_close_after_client_is_dropped() {
             count.fetch_add(1, Ordering::SeqCst);
         });
     });
-    let response = send(&client, address, post("/echo", VariedBody::new(LARGE, None))).await.unwrap();
+    let response =
+        send(&client, address, post("/echo", VariedBody::new(LARGE, None))).await.unwrap();
     drop(client);
     assert_eq!(collect(response).await, (LARGE, None));
     eventually("the connection ends", || ended.load(Ordering::SeqCst) == 1).await;

@@ -30,9 +30,9 @@ async fn slow_client_gets_all_responses_during_drain() {
     // Input sent meanwhile must be read, or the kernel would respond with a reset.
     for _ in 0..5 {
         tokio::time::sleep(LINGER / 2).await;
-        io.write_all(&frame_of(8, 0, 0, &[0, 0, 4, 0])).await.expect("somebody reads it");
+        io.write_all(&frame_of(8, 0, 0, &[0, 0, 4, 0])).await.expect("the server still reads");
     }
     tokio::time::sleep(LINGER * 2).await;
-    assert!(server.is_finished(), "it waits for ever");
+    assert!(server.is_finished(), "the server must stop lingering");
     assert_eq!(server.await.unwrap(), Served::Done);
 }

@@ -6,7 +6,8 @@ use super::*;
 use crate::http2::error::H2ErrorCode;
 use crate::http2::frame::PREFACE;
 use crate::limits::{
-    HEAD_BYTES_MAX, CONTROL_FRAMES_PER_SECOND, CONTROL_FRAMES_BURST, CONTROL_PENDING_MAX, RESETS_MAX, STREAMS_MAX,
+    CONTROL_FRAMES_BURST, CONTROL_FRAMES_PER_SECOND, CONTROL_PENDING_MAX, HEAD_BYTES_MAX,
+    RESETS_MAX, STREAMS_MAX,
 };
 use crate::testing::FUTURE_CACHE;
 
@@ -87,7 +88,8 @@ async fn h2_excess_streams_are_refused_and_many_are_a_flood() {
     assert_eq!(client.app.begun.load(Ordering::SeqCst), STREAMS_MAX);
     client.send(&reset_of(1)).await;
     client.assert_works(most * 2 + 3).await;
-    assert_flood_is_stopped("streams", b"", |round| head_of(round * 2 + 1, "GET", "/never", true)).await;
+    assert_flood_is_stopped("streams", b"", |round| head_of(round * 2 + 1, "GET", "/never", true))
+        .await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -110,12 +112,16 @@ async fn h2_control_frame_floods_are_stopped() {
     assert_flood_is_stopped("pings", b"", |_| frame_of(6, 0, 0, &[0; 8])).await;
     assert_flood_is_stopped("settings", b"", |_| frame_of(4, 0, 0, &[0, 4, 0, 0, 0, 1])).await;
     assert_flood_is_stopped("acknowledgements", b"", |_| frame_of(4, 1, 0, b"")).await;
-    assert_flood_is_stopped("priorities", b"", |round| frame_of(2, 0, round * 2 + 1, &[0, 0, 0, 0, 1])).await;
+    assert_flood_is_stopped("priorities", b"", |round| {
+        frame_of(2, 0, round * 2 + 1, &[0, 0, 0, 0, 1])
+    })
+    .await;
     assert_flood_is_stopped("windows", b"", |_| frame_of(8, 0, 0, &[0, 0, 0, 1])).await;
     assert_flood_is_stopped("unknown frames", b"", |_| frame_of(99, 0, 0, b"")).await;
     assert_flood_is_stopped("goaways", b"", |_| frame_of(7, 0, 0, &[0; 8])).await;
     let begin = head_of(1, "POST", "/early", false);
-    assert_flood_is_stopped("data after an early answer", &begin, |_| data_of(1, b"x", false)).await;
+    assert_flood_is_stopped("data after an early answer", &begin, |_| data_of(1, b"x", false))
+        .await;
 }
 
 /// A legitimate client is never mistaken for a flood.
@@ -141,7 +147,10 @@ async fn active_clients_may_ping_and_cancel() {
     }
     client.send(&data_of(6_001, b"", true)).await;
     assert_eq!(client.message().await, ReceivedFrame::Head(6_001, 200, false));
-    assert_eq!(client.message().await, ReceivedFrame::Data(6_001, b"POST /count 20000".to_vec(), true));
+    assert_eq!(
+        client.message().await,
+        ReceivedFrame::Data(6_001, b"POST /count 20000".to_vec(), true)
+    );
 }
 
 #[tokio::test]
@@ -155,13 +164,19 @@ async fn cve_2026_47774_heads_are_counted_as_decoded() {
     client.send(&frame_of(1, 5, 1, &bomb)).await;
     assert_eq!(client.next().await, ReceivedFrame::Head(1, 431, false));
     // Cookie fields are limited by size, not by count.
-    assert_eq!(client.next().await, ReceivedFrame::Data(1, Reject::HEAD_TOO_LARGE.why.into(), true));
+    assert_eq!(
+        client.next().await,
+        ReceivedFrame::Data(1, Reject::HEAD_TOO_LARGE.why.into(), true)
+    );
     // Even a few references exceed the size limit, and the table stays usable.
     let mut few = request("GET", "/never", &[]);
     few.extend([0x80 | 62; 17]);
     client.send(&frame_of(1, 5, 3, &few)).await;
     assert_eq!(client.next().await, ReceivedFrame::Head(3, 431, false));
-    assert_eq!(client.next().await, ReceivedFrame::Data(3, Reject::HEAD_TOO_LARGE.why.into(), true));
+    assert_eq!(
+        client.next().await,
+        ReceivedFrame::Data(3, Reject::HEAD_TOO_LARGE.why.into(), true)
+    );
     client.assert_works(5).await;
     assert_eq!(client.app.begun.load(Ordering::SeqCst), 1);
 }
@@ -175,7 +190,10 @@ async fn cve_2026_73550_hosts_are_counted_as_decoded() {
         |more: usize| [request("GET", "/never", &[]), host.clone(), vec![0x80 | 62; more]].concat();
     client.send(&frame_of(1, 5, 1, &many(8192))).await;
     assert_eq!(client.next().await, ReceivedFrame::Head(1, 431, false));
-    assert_eq!(client.next().await, ReceivedFrame::Data(1, b"more than 900 header fields".to_vec(), true));
+    assert_eq!(
+        client.next().await,
+        ReceivedFrame::Data(1, b"more than 900 header fields".to_vec(), true)
+    );
     client.send(&frame_of(1, 5, 3, &many(1))).await;
     assert_eq!(client.next().await, ReceivedFrame::Reset(3, H2ErrorCode::Protocol));
     client.assert_works(5).await;
@@ -195,7 +213,10 @@ async fn large_headers_are_rejected() {
         client.send(&frame_of(9, if at + 1 == frames.len() { 4 } else { 0 }, 1, frame)).await;
     }
     assert_eq!(client.next().await, ReceivedFrame::Head(1, 431, false));
-    assert_eq!(client.next().await, ReceivedFrame::Data(1, Reject::HEAD_TOO_LARGE.why.into(), true));
+    assert_eq!(
+        client.next().await,
+        ReceivedFrame::Data(1, Reject::HEAD_TOO_LARGE.why.into(), true)
+    );
     client.assert_works(3).await;
 }
 
@@ -225,8 +246,11 @@ async fn requests_are_cancelled_on_client_disconnect() {
 
 #[tokio::test]
 async fn slow_headers_and_idle_connections_time_out() {
-    let config =
-        Config { rest: Duration::from_secs(5), head: Duration::from_millis(200), places: &FUTURE_CACHE };
+    let config = Config {
+        rest: Duration::from_secs(5),
+        head: Duration::from_millis(200),
+        places: &FUTURE_CACHE,
+    };
     let half = frame_of(1, 1, 1, &request("GET", "/a", &[]));
     for (what, sent) in [("block", &half[..]), ("frame", &half[..20]), ("header", &half[..4])] {
         let mut client = Client::with(config, &[]).await;
@@ -242,8 +266,11 @@ async fn slow_headers_and_idle_connections_time_out() {
         assert_eq!(seen.last(), Some(&ReceivedFrame::GoAway(0, H2ErrorCode::Calm)));
         assert_eq!(served, Served::Refused);
     }
-    let config =
-        Config { rest: Duration::from_millis(200), head: Duration::from_secs(5), places: &FUTURE_CACHE };
+    let config = Config {
+        rest: Duration::from_millis(200),
+        head: Duration::from_secs(5),
+        places: &FUTURE_CACHE,
+    };
     assert_eq!(Client::silent(config).rest().await, (Vec::new(), Served::Done));
     let mut client = Client::with(config, &[]).await;
     client.assert_works(1).await;
@@ -251,14 +278,21 @@ async fn slow_headers_and_idle_connections_time_out() {
     client.send(&head_of(3, "GET", "/never", true)).await;
     tokio::time::sleep(Duration::from_millis(400)).await;
     client.send(&reset_of(3)).await;
-    assert_eq!(client.rest().await, (vec![ReceivedFrame::GoAway(3, H2ErrorCode::No)], Served::Done));
+    assert_eq!(
+        client.rest().await,
+        (vec![ReceivedFrame::GoAway(3, H2ErrorCode::No)], Served::Done)
+    );
 }
 
 /// A client that grants no window loses that response, but not the connection.
 #[tokio::test(start_paused = true)]
 async fn h2_response_without_window_is_reset() {
     let mut client = Client::with(
-        Config { rest: Duration::from_secs(500), head: Duration::from_secs(5), places: &FUTURE_CACHE },
+        Config {
+            rest: Duration::from_secs(500),
+            head: Duration::from_secs(5),
+            places: &FUTURE_CACHE,
+        },
         &[(4, 0)],
     )
     .await;
@@ -278,8 +312,11 @@ async fn h2_response_without_window_is_reset() {
 /// streams.
 #[tokio::test(start_paused = true)]
 async fn consumed_response_may_pause_for_long() {
-    let config =
-        Config { rest: Duration::from_secs(9_000), head: Duration::from_secs(5), places: &FUTURE_CACHE };
+    let config = Config {
+        rest: Duration::from_secs(9_000),
+        head: Duration::from_secs(5),
+        places: &FUTURE_CACHE,
+    };
     let mut client = Client::with(config, &[]).await;
     client.send(&head_of(1, "GET", "/large", true)).await;
     let mut taken = 0;
@@ -343,7 +380,8 @@ async fn drain_accepts_only_requests_in_transit() {
     client.send(&data_of(1, b"hi", true)).await;
     let app = Arc::clone(&client.app);
     let (seen, served) = client.rest().await;
-    let want = [ReceivedFrame::Head(1, 200, false), ReceivedFrame::Data(1, b"POST /a 2".to_vec(), true)];
+    let want =
+        [ReceivedFrame::Head(1, 200, false), ReceivedFrame::Data(1, b"POST /a 2".to_vec(), true)];
     assert_eq!((seen.as_slice(), served), (&want[..], Served::Done));
     assert_eq!(app.seen(), ["GET /on-its-way", "POST /a"]);
 

@@ -94,7 +94,7 @@ fn rate(ours: bool, path: &str, requests: u32) -> f64 {
 }
 
 #[test]
-#[ignore = "measures, and needs h2load"]
+#[ignore = "benchmark; requires h2load"]
 fn requests_per_second_of_cpu() {
     for (path, requests) in [("/0", 400_000), ("/1024", 200_000), ("/100000", 10_000)] {
         for round in 0..3 {

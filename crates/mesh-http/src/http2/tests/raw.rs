@@ -110,7 +110,9 @@ impl Client {
             Frame::Headers { stream, block, end_stream, end_headers: true, .. } => {
                 self.fields(stream, block, end_stream)
             }
-            Frame::Data { stream, data, end, .. } => ReceivedFrame::Data(stream, data.to_vec(), end),
+            Frame::Data { stream, data, end, .. } => {
+                ReceivedFrame::Data(stream, data.to_vec(), end)
+            }
             Frame::Reset { stream, code } => ReceivedFrame::Reset(stream, code),
             Frame::GoAway { last, code } => ReceivedFrame::GoAway(last, code),
             Frame::WindowUpdate { stream, increment } => ReceivedFrame::Window(stream, increment),

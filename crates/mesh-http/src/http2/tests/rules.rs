@@ -59,7 +59,11 @@ async fn trailers_end_stream_and_broken_responses_reset_it() {
         if !data.is_empty() {
             assert_eq!(client.next().await, ReceivedFrame::Data(stream, data.into(), false));
         }
-        assert_eq!(client.next().await, ReceivedFrame::Reset(stream, H2ErrorCode::Internal), "{path}");
+        assert_eq!(
+            client.next().await,
+            ReceivedFrame::Reset(stream, H2ErrorCode::Internal),
+            "{path}"
+        );
     }
     client.assert_works(9).await;
 }
@@ -108,7 +112,7 @@ async fn unsupported_request_gets_error_response() {
     let connect = block(&[(":method", "CONNECT"), (":authority", "db:1")]);
     client.send(&frame_of(1, 4, 1, &connect)).await;
     assert_eq!(client.next().await, ReceivedFrame::Head(1, 501, false));
-    let why = b"CONNECT is not served here".to_vec();
+    let why = b"CONNECT is not supported over HTTP/2".to_vec();
     assert_eq!(client.next().await, ReceivedFrame::Data(1, why, true));
     assert_eq!(client.next().await, ReceivedFrame::Reset(1, H2ErrorCode::No));
     client.assert_works(3).await;
@@ -259,7 +263,10 @@ async fn h2_connection_errors_send_goaway() {
         let app = Arc::clone(&client.app);
         let (seen, served) = client.rest().await;
         let last = seen.last();
-        assert!(matches!(last, Some(ReceivedFrame::GoAway(_, found)) if *found == code), "{what}: {seen:?}");
+        assert!(
+            matches!(last, Some(ReceivedFrame::GoAway(_, found)) if *found == code),
+            "{what}: {seen:?}"
+        );
         assert_eq!((served, app.running()), (Served::Refused, 0), "{what}");
         assert!(!app.seen().iter().any(|line| line.ends_with("/a")), "{what}");
     }

@@ -11,9 +11,9 @@ fn check_history(lines: &[Line]) -> Result<(), Violation> {
         match what {
             Ok(ask) => {
                 let before = waiting.insert(*client, record.ask(0, *ask));
-                assert!(before.is_none(), "client {client} asks twice");
+                assert!(before.is_none(), "client {client} has two pending operations");
             }
-            Err(told) => record.answer(waiting.remove(client).expect("it asked"), *told),
+            Err(told) => record.answer(waiting.remove(client).expect("a pending operation"), *told),
         }
     }
     record.judge()
@@ -44,7 +44,7 @@ fn linearizable_histories_are_accepted() {
     let cases: Vec<(&str, Vec<Line>)> = vec![
         ("one after another", [read(1, None), write(1, 1), read(2, Some(1))].concat()),
         (
-            "a read beside a write sees either",
+            "a read concurrent with a write sees either value",
             [
                 vec![invoke(1, Operation::Write(1))],
                 read(2, None).to_vec(),
@@ -54,9 +54,13 @@ fn linearizable_histories_are_accepted() {
             .concat(),
         ),
         (
-            "two writes at once have either order",
+            "concurrent writes take either order",
             [
-                vec![invoke(1, Operation::Write(1)), invoke(2, Operation::Write(2)), respond(1, OperationResult::Done)],
+                vec![
+                    invoke(1, Operation::Write(1)),
+                    invoke(2, Operation::Write(2)),
+                    respond(1, OperationResult::Done),
+                ],
                 vec![respond(2, OperationResult::Done)],
                 read(3, Some(1)).to_vec(),
             ]
@@ -72,7 +76,8 @@ fn linearizable_histories_are_accepted() {
         ),
         (
             "an unknown write never happens",
-            [vec![invoke(1, Operation::Write(1))], [write(2, 2), read(2, Some(2))].concat()].concat(),
+            [vec![invoke(1, Operation::Write(1))], [write(2, 2), read(2, Some(2))].concat()]
+                .concat(),
         ),
         (
             "one of two swaps",
@@ -96,7 +101,7 @@ fn non_linearizable_histories_are_rejected() {
         ("a stale read", [write(1, 1), write(1, 2), read(2, Some(1))].concat()),
         ("an acknowledged write is lost", [write(1, 1), read(2, None)].concat()),
         (
-            "a read that goes back, beside the write",
+            "reads go backwards during a write",
             [
                 vec![invoke(1, Operation::Write(1))],
                 [read(2, Some(1)), read(3, None)].concat(),
@@ -106,10 +111,14 @@ fn non_linearizable_histories_are_rejected() {
         ),
         ("a value from nowhere", read(1, Some(7)).to_vec()),
         (
-            "both swaps went by the same value",
-            [swap(1, None, 1, OperationResult::Done), swap(2, None, 2, OperationResult::Done)].concat(),
+            "two swaps succeeded from the same value",
+            [swap(1, None, 1, OperationResult::Done), swap(2, None, 2, OperationResult::Done)]
+                .concat(),
         ),
-        ("a refused write happened", [swap(1, None, 1, OperationResult::Refused), read(1, Some(1))].concat()),
+        (
+            "a refused write happened",
+            [swap(1, None, 1, OperationResult::Refused), read(1, Some(1))].concat(),
+        ),
         (
             "an unknown write happens twice",
             [
@@ -119,7 +128,7 @@ fn non_linearizable_histories_are_rejected() {
             .concat(),
         ),
         (
-            "an unknown write happens before it was asked for",
+            "an unknown write happens before its invocation",
             [read(2, Some(1)).to_vec(), vec![invoke(1, Operation::Write(1))]].concat(),
         ),
     ];
@@ -128,7 +137,7 @@ fn non_linearizable_histories_are_rejected() {
         assert!(wrong.is_err(), "case: {case}");
     }
     let wrong = check_history(&[write(1, 1), read(2, None)].concat()).unwrap_err();
-    let want = "register 0: Read was answered by Holds(None), possible were [Some(1)]";
+    let want = "register 0: Read returned Holds(None), but the possible values were [Some(1)]";
     assert_eq!(wrong.to_string(), want);
 }
 
@@ -176,10 +185,14 @@ fn simulated(seed: u64, stale: u64) -> History {
             }
             Client::Asked(asked, ask) => {
                 let (told, to) = match ask {
-                    Operation::Read if draw.below(100) < stale => (OperationResult::Holds(before), holds),
+                    Operation::Read if draw.below(100) < stale => {
+                        (OperationResult::Holds(before), holds)
+                    }
                     Operation::Read => (OperationResult::Holds(holds), holds),
                     Operation::Write(to) => (OperationResult::Done, Some(to)),
-                    Operation::Swap { from, to } if from == holds => (OperationResult::Done, Some(to)),
+                    Operation::Swap { from, to } if from == holds => {
+                        (OperationResult::Done, Some(to))
+                    }
                     Operation::Swap { .. } => (OperationResult::Refused, holds),
                 };
                 if to != holds {

@@ -62,7 +62,7 @@ impl HelloReader {
 
 impl BadHello {
     fn too_large() -> Self {
-        let error = rustls::Error::General("no hello within its bound".to_owned());
+        let error = rustls::Error::General("ClientHello exceeds the size limit".to_owned());
         Self { why: HandshakeFailure::TooLarge, error, alert: alert(DECODE_ERROR) }
     }
 }

@@ -164,7 +164,12 @@ impl TlsAcceptorState {
         match timeout_at(deadline, Box::pin(self.finish_handshake(stream, accepted, read))).await {
             Ok(Ok(entered)) => Some(entered),
             Ok(Err((error, io))) => {
-                self.record_rejection(proxy, from, HandshakeFailure::from_io_error(&error), &tls::describe(&error));
+                self.record_rejection(
+                    proxy,
+                    from,
+                    HandshakeFailure::from_io_error(&error),
+                    &tls::describe(&error),
+                );
                 // The alert, if any, has already been written.
                 close_with_alert(io, &[]).await;
                 None
@@ -199,7 +204,10 @@ impl TlsAcceptorState {
             drop(read);
             let start = StartHandshake::from_parts(accepted, ReadAhead::new(stream));
             let session = Box::new(start.into_stream(config).into_fallible().await?);
-            (tls::peer_identity(session.get_ref().1.peer_certificates()), InboundSession::Plain(session))
+            (
+                tls::peer_identity(session.get_ref().1.peer_certificates()),
+                InboundSession::Plain(session),
+            )
         };
         Ok(AuthenticatedPeer { secured, name, peer: peer.ok().flatten() })
     }
@@ -212,7 +220,7 @@ impl TlsAcceptorState {
         tracing::debug!(%from, why = why.as_str(), %error, "handshake refused");
         let mut said = self.said.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(refused) = said.count(Instant::now()) {
-            tracing::info!(refused, last = %from, why = why.as_str(), %error, "handshakes of others refused; metric mesh_handshakes_refused counts them");
+            tracing::info!(refused, last = %from, why = why.as_str(), %error, "inbound TLS handshakes refused; see the metric mesh_handshakes_refused");
         }
     }
 }

@@ -140,12 +140,14 @@ mod tests {
             found.map(|service| service.to_string())
         };
         let (healthy, gone) = (EndpointState::Healthy, EndpointState::Gone);
-        let first = snapshot_with(&[("db", "10.0.0.5", 5432, healthy), ("old", "10.0.0.6", 80, gone)]);
+        let first =
+            snapshot_with(&[("db", "10.0.0.5", 5432, healthy), ("old", "10.0.0.6", 80, gone)]);
         assert_eq!(at(&first, "10.0.0.5:5432").as_deref(), Some("db"));
-        assert_eq!(at(&first, "10.0.0.5:7443"), None, "the agent's own port is nobody's");
+        assert_eq!(at(&first, "10.0.0.5:7443"), None, "the agent's own port belongs to no service");
         assert_eq!(at(&first, "10.0.0.6:80").as_deref(), Some("old"), "though it is gone");
-        let moved = snapshot_with(&[("new", "10.0.0.6", 80, healthy), ("a-old", "10.0.0.6", 80, gone)]);
-        assert_eq!(at(&moved, "10.0.0.6:80").as_deref(), Some("new"), "who is there now");
+        let moved =
+            snapshot_with(&[("new", "10.0.0.6", 80, healthy), ("a-old", "10.0.0.6", 80, gone)]);
+        assert_eq!(at(&moved, "10.0.0.6:80").as_deref(), Some("new"), "the usable instance wins");
         assert_eq!(at(&moved, "10.0.0.5:5432"), None, "the snapshot is another one");
     }
 }

@@ -58,7 +58,9 @@ mod tests {
         assert!(found.contains(&port(&four)));
         assert!(six.iter().all(|six| found.contains(&port(six))));
         assert!(!found.contains(&stream.local_addr().unwrap().port()));
-        let SocketAddr::V4(own) = four.local_addr().unwrap() else { panic!("of IPv4") };
+        let SocketAddr::V4(own) = four.local_addr().unwrap() else {
+            panic!("expected an IPv4 address")
+        };
         assert!(!ports(&BTreeSet::from([own])).unwrap().contains(&own.port()), "it is our own");
     }
 }

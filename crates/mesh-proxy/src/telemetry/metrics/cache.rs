@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use hashbrown::{DefaultHashBuilder, HashTable};
 use mesh_core::flow::Flows;
-use mesh_telemetry::flow_table::{FlowTable, FlowCounters};
+use mesh_telemetry::flow_table::{FlowCounters, FlowTable};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 
-use super::{RequestLabels, PairLabels, ProxyMetrics, Side, status_label};
+use super::{PairLabels, ProxyMetrics, RequestLabels, Side, status_label};
 use crate::telemetry::flow::Flow;
 
 /// Maximum number of metric handles that a worker caches. Beyond it, they are looked up again.
@@ -73,7 +73,8 @@ impl MetricCache {
             calls.clear();
         }
         let counted = RequestHandles { call, count, latency, line: line.clone() };
-        let again = |known: &RequestHandles| self.hasher.hash_one(RequestLabelsRef::of(&known.call));
+        let again =
+            |known: &RequestHandles| self.hasher.hash_one(RequestLabelsRef::of(&known.call));
         calls.insert_unique(hash, counted, again);
         (weight, line)
     }
@@ -85,22 +86,28 @@ impl MetricCache {
     }
 
     /// Returns the gauge of open connections from `src` to `dst`.
-    pub(super) fn open_gauge(&self, metrics: &ProxyMetrics, side: Side, src: &str, dst: &str) -> Gauge {
+    pub(super) fn open_gauge(
+        &self, metrics: &ProxyMetrics, side: Side, src: &str, dst: &str,
+    ) -> Gauge {
         let side = side.as_str();
         let call = RequestLabelsRef { side, src, dst, code: "", flags: "" };
-        let make = || metrics.open.get(PairLabels { side, src: src.to_owned(), dst: dst.to_owned() });
+        let make =
+            || metrics.open.get(PairLabels { side, src: src.to_owned(), dst: dst.to_owned() });
         self.get_or_insert(&mut self.lock().open, &call, make).clone()
     }
 
     /// Returns the entry of `table` for `call`, creating it with `make` if necessary.
     fn get_or_insert<'t, M>(
-        &self, table: &'t mut HashTable<(RequestLabels, M)>, call: &RequestLabelsRef<'_>, make: impl FnOnce() -> M,
+        &self, table: &'t mut HashTable<(RequestLabels, M)>, call: &RequestLabelsRef<'_>,
+        make: impl FnOnce() -> M,
     ) -> &'t M {
         if table.len() >= KNOWN_CALLS_MAX {
             table.clear();
         }
-        let again = |(known, _): &(RequestLabels, M)| self.hasher.hash_one(RequestLabelsRef::of(known));
-        let entry = table.entry(self.hasher.hash_one(call), |(known, _)| call.matches(known), again);
+        let again =
+            |(known, _): &(RequestLabels, M)| self.hasher.hash_one(RequestLabelsRef::of(known));
+        let entry =
+            table.entry(self.hasher.hash_one(call), |(known, _)| call.matches(known), again);
         &entry.or_insert_with(|| (call.to_labels(), make())).into_mut().1
     }
 
@@ -153,6 +160,12 @@ impl<'a> RequestLabelsRef<'a> {
 
     fn to_labels(self) -> RequestLabels {
         let Self { side, src, dst, code, flags } = self;
-        RequestLabels { side, src: src.to_owned(), dst: dst.to_owned(), code: code.to_owned(), flags }
+        RequestLabels {
+            side,
+            src: src.to_owned(),
+            dst: dst.to_owned(),
+            code: code.to_owned(),
+            flags,
+        }
     }
 }

@@ -9,7 +9,7 @@ use prometheus_client::encoding::{EncodeMetric, MetricEncoder};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::family::Family;
 
-use super::{RequestLabels, RuleLabels, PairLabels};
+use super::{PairLabels, RequestLabels, RuleLabels};
 
 /// Maximum number of series per metric family, as documented in docs/reference/metrics.md.
 const SERIES_MAX: usize = 10_000;
@@ -103,14 +103,15 @@ mod tests {
     use prometheus_client::registry::Registry;
 
     use super::*;
-    use crate::telemetry::metrics::{RequestLabelsRef, MetricCache, ProxyMetrics};
+    use crate::telemetry::metrics::{MetricCache, ProxyMetrics, RequestLabelsRef};
 
     #[test]
     fn callers_beyond_series_limit_share_overflow_series() {
         let (mut registry, known) = (Registry::default(), MetricCache::default());
         let metrics = ProxyMetrics::register(&mut registry);
         for src in (0..SERIES_MAX + 7).map(|at| format!("node:n{at}")) {
-            let call = RequestLabelsRef { side: "inbound", src: &src, dst: "db", code: "200", flags: "" };
+            let call =
+                RequestLabelsRef { side: "inbound", src: &src, dst: "db", code: "200", flags: "" };
             known.count_request(&metrics, &call, (Duration::ZERO, None), || None);
             metrics.limited(&src, "db", "limit.db/all");
         }

@@ -8,10 +8,11 @@ fn unregistered_status_codes_are_grouped_by_class() {
     let (mut registry, known) = (Registry::default(), MetricCache::default());
     let metrics = ProxyMetrics::register(&mut registry);
     for code in (100..1000).map(|code| code.to_string()) {
-        let call = RequestLabelsRef { side: "inbound", src: "web", dst: "db", code: &code, flags: "" };
+        let call =
+            RequestLabelsRef { side: "inbound", src: "web", dst: "db", code: &code, flags: "" };
         let took = (Duration::ZERO, None);
         let (_, line) = known.count_request(&metrics, &call, took, || Some(code.as_str().into()));
-        assert_eq!(line.as_deref(), Some(code.as_str()), "logs have it as it came");
+        assert_eq!(line.as_deref(), Some(code.as_str()), "logs keep the original code");
     }
     let mut page = String::new();
     prometheus_client::encoding::text::encode(&mut page, &registry).unwrap();
@@ -34,7 +35,8 @@ fn default_log_filter_matches_server_errors() {
 fn connection_counts_survive_cache_eviction() {
     let (mut registry, known) = (Registry::default(), MetricCache::default());
     let metrics = ProxyMetrics::register(&mut registry);
-    let call = RequestLabelsRef { side: "inbound", src: "web", dst: "db", code: "closed", flags: "" };
+    let call =
+        RequestLabelsRef { side: "inbound", src: "web", dst: "db", code: "closed", flags: "" };
     known.count_connection(&metrics, &call);
     known.count_connection(&metrics, &RequestLabelsRef { flags: "denied", ..call });
     for src in (0..cache::KNOWN_CALLS_MAX).map(|n| format!("caller-{n}")) {

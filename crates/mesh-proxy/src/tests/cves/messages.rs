@@ -132,7 +132,8 @@ async fn cve_2026_47774_cookies_count_as_headers() {
     let witness = RequestProbe::new("47774", LocalCallers::Deny).await;
     witness.set_rules(&[("allow", Source::Any, &[])]);
     for (cookies, want) in [(50, 200), (900, 431)] {
-        let judged = witness.send_raw(&get_with_headers("Cookie: a=b\r\n".repeat(cookies).as_bytes())).await;
+        let judged =
+            witness.send_raw(&get_with_headers("Cookie: a=b\r\n".repeat(cookies).as_bytes())).await;
         assert_eq!((judged.status, judged.seen.len()), (want, usize::from(want == 200)));
     }
     witness.stop().await;
@@ -144,7 +145,8 @@ async fn cve_2026_73550_duplicate_hosts_are_counted_and_rejected() {
     let witness = RequestProbe::new("73550", LocalCallers::Deny).await;
     witness.set_rules(&[("allow", Source::Any, &[])]);
     for (more, want) in [(0, 200), (1, 400), (50, 400), (900, 431)] {
-        let judged = witness.send_raw(&get_with_headers("Host: orders\r\n".repeat(more).as_bytes())).await;
+        let judged =
+            witness.send_raw(&get_with_headers("Host: orders\r\n".repeat(more).as_bytes())).await;
         let seen = usize::from(want == 200);
         assert_eq!((judged.status, judged.seen.len()), (want, seen), "{more} more");
     }

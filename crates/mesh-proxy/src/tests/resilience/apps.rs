@@ -80,7 +80,9 @@ impl App {
     }
 }
 
-async fn serve(mut stream: TcpStream, counts: &Counts, does: &(dyn Fn(usize) -> AppBehavior + Sync)) {
+async fn serve(
+    mut stream: TcpStream, counts: &Counts, does: &(dyn Fn(usize) -> AppBehavior + Sync),
+) {
     while let Some(len) = read_request(&mut stream).await {
         counts.bodies.lock().unwrap().push(len);
         let number = counts.requests.fetch_add(1, Ordering::SeqCst);

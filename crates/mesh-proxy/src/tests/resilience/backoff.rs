@@ -10,7 +10,8 @@ use super::*;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn hanging_instance_is_avoided_even_if_callers_give_up_first() {
     let world = World::new().await;
-    let (hangs, good) = (App::new(|_| AppBehavior::Hang).await, App::new(|_| AppBehavior::Answer(200)).await);
+    let (hangs, good) =
+        (App::new(|_| AppBehavior::Hang).await, App::new(|_| AppBehavior::Answer(200)).await);
     deploy(&world, &[&hangs, &good], &Resilience::default());
     let mut late = 0;
     for _ in 0..60 {
@@ -24,7 +25,9 @@ async fn hanging_instance_is_avoided_even_if_callers_give_up_first() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn retry_honors_retry_after() {
     let world = World::new().await;
-    let app = App::new(|at| if at == 0 { AppBehavior::Soon(503) } else { AppBehavior::Answer(200) }).await;
+    let app =
+        App::new(|at| if at == 0 { AppBehavior::Soon(503) } else { AppBehavior::Answer(200) })
+            .await;
     let retry = Retry { max_backoff_ms: 2_000, ..retrying(&[RetryOn::ServerError]) };
     deploy(&world, &[&app], &with_retry(retry));
     let began = Instant::now();

@@ -13,7 +13,10 @@ async fn stop_first(world: &World) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unsent_request_is_retried_elsewhere_with_its_body() {
     let world = World::new().await;
-    let apps = [App::new(|_| AppBehavior::Answer(200)).await, App::new(|_| AppBehavior::Answer(200)).await];
+    let apps = [
+        App::new(|_| AppBehavior::Answer(200)).await,
+        App::new(|_| AppBehavior::Answer(200)).await,
+    ];
     deploy(&world, &apps.each_ref(), &Resilience::default());
     stop_first(&world).await;
     swap(&world.n1, |next| {
@@ -53,7 +56,10 @@ async fn single_endpoint_is_tried_once_and_fallback_response_needs_no_body() {
 async fn retries_only_use_budget_once_all_endpoints_refuse() {
     const CALLS: u64 = 300;
     let world = World::new().await;
-    let apps = [App::new(|_| AppBehavior::Answer(200)).await, App::new(|_| AppBehavior::Answer(200)).await];
+    let apps = [
+        App::new(|_| AppBehavior::Answer(200)).await,
+        App::new(|_| AppBehavior::Answer(200)).await,
+    ];
     deploy(&world, &apps.each_ref(), &Resilience::default());
     stop_first(&world).await;
     swap(&world.n1, |next| {
@@ -70,7 +76,7 @@ async fn retries_only_use_budget_once_all_endpoints_refuse() {
         assert_eq!(status(&world, GET).await, 200);
     }
     let before = retries();
-    assert!(before >= 40, "{before} are no more than the budget gives");
+    assert!(before >= 40, "{before} retries are no more than the budget allows");
     swap(&world.n2, |next| {
         let nobody = next.hosted["orders-1"].address;
         Arc::make_mut(next.hosted.get_mut("orders-2").unwrap()).address = nobody;

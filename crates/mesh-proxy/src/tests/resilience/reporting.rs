@@ -21,7 +21,8 @@ async fn resilience_actions_are_counted_and_logged() {
     wait_for_mark("retried").await;
     assert!(counted("mesh_retries_total{dst=\"orders\",reason=\"status\"} 1"));
 
-    let (slow, good) = (App::new(|_| AppBehavior::Hang).await, App::new(|_| AppBehavior::Answer(200)).await);
+    let (slow, good) =
+        (App::new(|_| AppBehavior::Hang).await, App::new(|_| AppBehavior::Answer(200)).await);
     let hedge = Some(Hedge { after_ms: 20, max: 1 });
     deploy(&world, &[&slow, &good], &Resilience { hedge, ..Resilience::default() });
     while slow.requests() == 0 {
@@ -42,7 +43,7 @@ async fn resilience_actions_are_counted_and_logged() {
         // Drain the log, because this may take thousands of requests and its capacity is limited.
         take_lines("path", "/told-any");
     }
-    until("one is out", || counted("mesh_endpoints_ejected{dst=\"orders\"} 1")).await;
+    until("one endpoint is ejected", || counted("mesh_endpoints_ejected{dst=\"orders\"} 1")).await;
     assert_eq!(ask("ejected").await, 200);
     wait_for_mark("ejected").await;
 
@@ -53,7 +54,7 @@ async fn resilience_actions_are_counted_and_logged() {
     for _ in 0..2 {
         assert_eq!(ask("any").await, 500);
     }
-    until("it is left alone", || counted("mesh_circuit_open{dst=\"orders\"} 1")).await;
+    until("the circuit is open", || counted("mesh_circuit_open{dst=\"orders\"} 1")).await;
     assert_eq!(ask("fallback").await, 200);
     wait_for_mark("fallback").await;
     assert!(counted("mesh_fallbacks_total{dst=\"orders\",reason=\"circuit_open\"} 1"));

@@ -34,7 +34,10 @@ async fn slow_upload_succeeds_and_stalled_upload_times_out() {
         client.send(&part).await;
     }
     let seen = client.until("\r\n\r\n").await;
-    assert!(seen.starts_with("HTTP/1.1 200"), "four times its timeout, and it moved: {seen}");
+    assert!(
+        seen.starts_with("HTTP/1.1 200"),
+        "the upload took four times the timeout but made progress: {seen}"
+    );
     assert_eq!(app.bodies(), [parts * PART]);
 
     change_routes(&world, |routes| routes.resilience.idle_timeout_ms = Some(600));
@@ -49,7 +52,8 @@ async fn slow_upload_succeeds_and_stalled_upload_times_out() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn hanging_endpoint_is_ejected_despite_short_caller_deadline() {
     let world = World::new().await;
-    let (hung, good) = (App::new(|_| AppBehavior::Hang).await, App::new(|_| AppBehavior::Answer(200)).await);
+    let (hung, good) =
+        (App::new(|_| AppBehavior::Hang).await, App::new(|_| AppBehavior::Answer(200)).await);
     let outlier = Outlier { consecutive_local: 2, eject_ms: 60_000, ..Outlier::default() };
     let outlier = Some(Box::new(outlier));
     let policy = Resilience { outlier, per_try_timeout_ms: Some(300), ..Resilience::default() };

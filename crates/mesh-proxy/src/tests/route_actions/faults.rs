@@ -76,7 +76,10 @@ async fn bandwidth_limit_applies_to_both_bodies() {
 async fn throttled_upload_does_not_time_out_while_it_progresses() {
     let world = World::new().await;
     let fault = "fault = { bandwidth = \"256KiB/s\" }";
-    apply_routes(&world, &format!("[[service.orders.route]]\nto = [{{}}]\ntimeout = \"2s\"\n{fault}"));
+    apply_routes(
+        &world,
+        &format!("[[service.orders.route]]\nto = [{{}}]\ntimeout = \"2s\"\n{fault}"),
+    );
     // This takes three seconds at that rate.
     let sent = "x".repeat(768 << 10);
     let request = format!(

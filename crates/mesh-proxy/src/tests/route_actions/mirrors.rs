@@ -43,7 +43,8 @@ async fn mirrored_request_matches_the_original_and_is_marked() {
     for (name, value) in [("x-mesh-mirror", "1"), ("x-a", "1"), ("host", "orders")] {
         assert_eq!(post.fields[name], value);
     }
-    let marked = |seen: &crate::tests::recorder::RecordedRequest| seen.fields.contains_key("x-mesh-mirror");
+    let marked =
+        |seen: &crate::tests::recorder::RecordedRequest| seen.fields.contains_key("x-mesh-mirror");
     let called_with = called.take();
     assert!(called_with.len() == 2 && !called_with.iter().any(marked), "{called_with:?}");
     // The body is too large to mirror, but the original request still succeeds.
@@ -109,7 +110,9 @@ async fn unresponsive_mirror_does_not_delay_requests() {
     // Alternate the measurements, because the machine is busy with other tests.
     let mut both = [Vec::new(), Vec::new()];
     for _ in 0..3 {
-        for (at, route) in ["[[service.orders.route]]\nto = [{}]", MIRROR_ROUTE].into_iter().enumerate() {
+        for (at, route) in
+            ["[[service.orders.route]]\nto = [{}]", MIRROR_ROUTE].into_iter().enumerate()
+        {
             apply_routes(&world, route);
             both[at].push(median().await);
         }

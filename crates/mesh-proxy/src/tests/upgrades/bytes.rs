@@ -75,7 +75,10 @@ async fn reset_is_relayed_in_each_direction() {
         let mut caller = Caller::upgraded(port, "/resets").await;
         caller.send("x").await;
         let ended = caller.rest().await;
-        assert!(ended.is_err(), "a plain close would say that this is all there was: {ended:?}");
+        assert!(
+            ended.is_err(),
+            "an orderly close would suggest that the data was complete: {ended:?}"
+        );
 
         let mut caller = Caller::upgraded(port, "/listens").await;
         caller.send("some").await;
@@ -97,7 +100,7 @@ async fn data_before_a_reset_is_delivered() {
         let mut said = [0; 8];
         within(caller.0.read_exact(&mut said)).await.unwrap();
         assert_eq!(&said, b"too much");
-        assert!(caller.rest().await.is_err(), "it broke off, and nobody says so");
+        assert!(caller.rest().await.is_err(), "the reset was not relayed");
     }
     world.stop().await;
 }

@@ -9,7 +9,7 @@ use prometheus_client::registry::Registry;
 use tokio::time::{Instant, sleep};
 
 use super::app::Apps;
-use super::{Caller, upgrade_request, remote_and_local_ports, within};
+use super::{Caller, remote_and_local_ports, upgrade_request, within};
 use crate::tests::world::{Agent, World, access, service};
 
 /// Sums the metrics in `registry` whose lines contain all of `parts`.
@@ -56,7 +56,10 @@ async fn only_newly_denied_connections_are_reset() {
     let (mut first, mut second) =
         (Caller::upgraded(over_link, "/echo").await, Caller::upgraded(here, "/echo").await);
     world.deny("orders");
-    assert!(first.rest().await.is_err(), "a plain close would say that this is all there was");
+    assert!(
+        first.rest().await.is_err(),
+        "an orderly close would suggest that the data was complete"
+    );
     second.echoes("not meant").await;
     let mut next = (*world.n1.live.load()).clone();
     next.revision.index += 1;

@@ -8,7 +8,7 @@ use mesh_core::name::ZoneName;
 use mesh_core::resource::{Balance, Balancer, Endpoint, EndpointState, ServiceEndpoints};
 use mesh_traffic::balance::choice::Cost;
 use mesh_traffic::balance::slow_start::ramp;
-use mesh_traffic::balance::table::{TableMember, Table};
+use mesh_traffic::balance::table::{Table, TableMember};
 use mesh_traffic::balance::{choice, hash, locality, maglev, ring, split_mix, unit};
 
 use super::PickParams;
@@ -70,8 +70,8 @@ pub(super) struct PickContext<'a> {
 
 impl EndpointGroup {
     pub(super) fn new(
-        choice: &PickParams<'_>, zone: Option<&ZoneName>, load: impl Fn(&Endpoint) -> Arc<EndpointLoad>,
-        now_ns: u64,
+        choice: &PickParams<'_>, zone: Option<&ZoneName>,
+        load: impl Fn(&Endpoint) -> Arc<EndpointLoad>, now_ns: u64,
     ) -> Self {
         let in_subset =
             |e: &Endpoint| choice.subset.is_none_or(|subset| e.subsets.contains(subset));
@@ -82,7 +82,13 @@ impl EndpointGroup {
             let load = load(endpoint);
             let since_ns = load.set_usable(endpoint.state.usable(), now_ns);
             let is_near = zone.is_some() && endpoint.zone.as_ref() == zone;
-            members.push(GroupMember { place, weight: endpoint.weight, near: is_near, since_ns, load });
+            members.push(GroupMember {
+                place,
+                weight: endpoint.weight,
+                near: is_near,
+                since_ns,
+                load,
+            });
             match endpoint.state {
                 EndpointState::Healthy => tiers[0].push(number),
                 EndpointState::Suspect => tiers[1].push(number),
@@ -163,14 +169,18 @@ impl EndpointGroup {
     }
 
     /// Chooses a member of `pool`, in which members of the local zone must come first.
-    pub(super) fn choose(&self, pool: &[u32], asked: &PickContext<'_>, tables: &HashTableCache) -> Option<u32> {
+    pub(super) fn choose(
+        &self, pool: &[u32], asked: &PickContext<'_>, tables: &HashTableCache,
+    ) -> Option<u32> {
         let pool = self.select_zone(pool, asked);
         let window_ns = self.window_ns(asked.balance, asked.now_ns);
         let ramps = window_ns > 0;
-        let ramp = |member: &GroupMember| ramp(asked.now_ns.saturating_sub(member.since_ns), window_ns);
+        let ramp =
+            |member: &GroupMember| ramp(asked.now_ns.saturating_sub(member.since_ns), window_ns);
         let member = |index: usize| self.members.get(*pool.get(index)? as usize);
         if let Some(table) = self.table(&asked.balance.by, tables) {
-            let most = if ramps { max_of(pool.len(), |i| member(i).map_or(0.0, ramp)) } else { 1.0 };
+            let most =
+                if ramps { max_of(pool.len(), |i| member(i).map_or(0.0, ramp)) } else { 1.0 };
             return self.choose_by_key(&table, pool, asked, |member| ramp(member) / most);
         }
         let due = |index: usize| member(index).map_or(0.0, |m| f64::from(m.weight) * ramp(m));
@@ -247,7 +257,8 @@ impl EndpointGroup {
     /// Returns the member of `pool` that the hash key prefers. During slow start, a new member only
     /// receives a growing fraction of its keys.
     fn choose_by_key(
-        &self, table: &Table, pool: &[u32], asked: &PickContext<'_>, share: impl Fn(&GroupMember) -> f64,
+        &self, table: &Table, pool: &[u32], asked: &PickContext<'_>,
+        share: impl Fn(&GroupMember) -> f64,
     ) -> Option<u32> {
         let key = asked.key.unwrap_or(asked.draw);
         let ready = |at: usize| {
@@ -294,8 +305,11 @@ pub(crate) struct HashTableCache(Mutex<HashMap<u64, Weak<Table>>>);
 
 impl HashTableCache {
     /// Returns the table that `make` builds from `members`. `kind` distinguishes the table types.
-    fn get(&self, kind: u64, make: fn(&[TableMember]) -> Table, members: &[TableMember]) -> Arc<Table> {
-        let step = |id, one: &TableMember| split_mix(split_mix(id ^ one.hash) ^ u64::from(one.weight));
+    fn get(
+        &self, kind: u64, make: fn(&[TableMember]) -> Table, members: &[TableMember],
+    ) -> Arc<Table> {
+        let step =
+            |id, one: &TableMember| split_mix(split_mix(id ^ one.hash) ^ u64::from(one.weight));
         let id = members.iter().fold(kind, step);
         let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(table) = known.get(&id).and_then(Weak::upgrade) {

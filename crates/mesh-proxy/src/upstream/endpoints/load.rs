@@ -58,7 +58,8 @@ impl EndpointLoad {
 
     /// Records whether the endpoint is usable, and returns when it became usable.
     pub(super) fn set_usable(&self, usable: bool, now_ns: u64) -> u64 {
-        let before = self.state.swap(if usable { STATE_USABLE } else { STATE_UNUSABLE }, Ordering::Relaxed);
+        let before =
+            self.state.swap(if usable { STATE_USABLE } else { STATE_UNUSABLE }, Ordering::Relaxed);
         if usable && before != STATE_USABLE {
             self.since_ns.store(now_ns, Ordering::Relaxed);
         }

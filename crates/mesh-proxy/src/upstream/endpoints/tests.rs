@@ -117,7 +117,8 @@ fn least_request_prefers_fewer_requests_in_flight() {
     let (endpoints, balance) = (endpoints(), balance_by(Balancer::LeastRequest));
     let all = service_endpoints(healthy(&["a", "b"]));
     let begin = |at: usize| endpoints.begin(&all.service, &all.endpoints[at]);
-    let of_a = || picks(&endpoints, &pick_params(&all, &balance), None).get("a").copied().unwrap_or(0);
+    let of_a =
+        || picks(&endpoints, &pick_params(&all, &balance), None).get("a").copied().unwrap_or(0);
     let at_a = [begin(0), begin(0), begin(0)];
     assert_eq!(of_a(), 0, "three against none");
     let _at_b = begin(1);
@@ -145,7 +146,7 @@ fn weights_hold_within_one_percent_over_10_000_calls() {
     let endpoints = endpoints();
     let choice = pick_params(&even, &balance);
     let turns: Vec<_> = (0..6).map(|_| endpoints.pick(&choice, &[], None).unwrap()).collect();
-    assert_eq!(turns[..3], turns[3..], "equals take turns");
+    assert_eq!(turns[..3], turns[3..], "equal weights alternate");
 }
 
 #[test]
@@ -175,7 +176,7 @@ fn ejected_external_address_is_avoided_while_another_remains() {
     for (out, want) in [("a", "bcd"), ("abc", "d"), ("abcd", "abcd")] {
         let ejected = |e: &Endpoint| out.contains(e.instance.as_str());
         let picks = picks(&endpoints(), &choice, Some(&ejected));
-        assert_eq!(picks.into_keys().collect::<String>(), want, "{out} are out");
+        assert_eq!(picks.into_keys().collect::<String>(), want, "{out} are ejected");
     }
 }
 
@@ -188,13 +189,18 @@ fn key_maps_to_same_external_address_on_all_hosts() {
             some.iter_mut().for_each(|one| one.node = node.parse().unwrap());
             let (endpoints, all) = (endpoints(), service_endpoints(some));
             let pick = |key| {
-                let choice = PickParams { is_outside, key: Some(key), ..pick_params(&all, &balance) };
+                let choice =
+                    PickParams { is_outside, key: Some(key), ..pick_params(&all, &balance) };
                 endpoints.pick(&choice, &[], None).unwrap().instance.clone()
             };
             (0..200).map(split_mix).map(pick).collect::<Vec<_>>()
         };
         assert_eq!(from("n1", true), from("n2", true), "{balance}");
-        assert_ne!(from("n1", false), from("n2", false), "{balance}: these are others");
+        assert_ne!(
+            from("n1", false),
+            from("n2", false),
+            "{balance}: these are different endpoints"
+        );
     }
 }
 
@@ -215,8 +221,10 @@ fn endpoint_requested_backoff_is_honored_and_capped() {
 
 #[test]
 fn local_zone_is_preferred_and_spills_proportionally() {
-    let balance =
-        Balance { locality: Some(Locality { spill_percent: 70 }), ..balance_by(Balancer::RoundRobin) };
+    let balance = Balance {
+        locality: Some(Locality { spill_percent: 70 }),
+        ..balance_by(Balancer::RoundRobin)
+    };
     // There are four local endpoints, of which `usable` are healthy, and two remote ones.
     let near_of_all = |usable: usize, balance: &Balance| {
         let mut some = healthy(&["far-1", "far-2", "near-1", "near-2", "near-3", "near-4"]);
@@ -240,20 +248,23 @@ fn local_zone_is_preferred_and_spills_proportionally() {
 
 #[test]
 fn retry_stays_in_zone_with_enough_endpoints() {
-    let balance =
-        Balance { locality: Some(Locality { spill_percent: 70 }), ..balance_by(Balancer::RoundRobin) };
+    let balance = Balance {
+        locality: Some(Locality { spill_percent: 70 }),
+        ..balance_by(Balancer::RoundRobin)
+    };
     let in_zone = |instance, zone: &str| {
         let zone = Some(zone.parse().unwrap());
         Endpoint { zone, ..endpoint(instance, EndpointState::Healthy) }
     };
-    let all = service_endpoints(vec![in_zone("a", "near"), in_zone("b", "near"), in_zone("c", "far")]);
+    let all =
+        service_endpoints(vec![in_zone("a", "near"), in_zone("b", "near"), in_zone("c", "far")]);
     let (endpoints, choice) = (endpoints(), pick_params(&all, &balance));
     let pick = |tried: &[&Endpoint]| endpoints.pick(&choice, tried, None).unwrap().instance.clone();
     let [a, b] = [&all.endpoints[0], &all.endpoints[1]];
     for _ in 0..1_000 {
         assert_eq!(pick(&[a]).as_str(), "b");
     }
-    assert_eq!(pick(&[a, b]).as_str(), "c", "where none is left the others are asked");
+    assert_eq!(pick(&[a, b]).as_str(), "c", "another zone is used once the local one is exhausted");
 }
 
 #[test]
@@ -281,7 +292,8 @@ fn slow_start_ramps_up_hash_keys() {
     let key = HashKey::Caller;
     for by in [Balancer::RingHash(key.clone()), Balancer::Maglev(key)] {
         let balance = Balance { by, slow_start_ms: Some(30_000), ..Balance::USUAL };
-        let (before, after) = (service_endpoints(healthy(&["a", "b"])), service_endpoints(healthy(&["a", "b", "c"])));
+        let (before, after) =
+            (service_endpoints(healthy(&["a", "b"])), service_endpoints(healthy(&["a", "b", "c"])));
         let endpoints = endpoints();
         let load = |endpoint: &Endpoint| endpoints.load(&"orders".parse().unwrap(), endpoint);
         EndpointGroup::new(&pick_params(&before, &balance), None, load, 0);
@@ -292,7 +304,8 @@ fn slow_start_ramps_up_hash_keys() {
             let picked = (0..10_000_u64).filter(|key| {
                 let (balance, key, panics) = (&balance, Some(split_mix(*key)), false);
                 let now_ns = came + after * SECOND;
-                let asked = PickContext { balance, key, draw: 0, point: 0.0, now_ns, panics, near: None };
+                let asked =
+                    PickContext { balance, key, draw: 0, point: 0.0, now_ns, panics, near: None };
                 group.choose(group.tiers(50)[0], &asked, &tables) == Some(2)
             });
             picked.count() as f64
@@ -313,7 +326,8 @@ fn slow_start_ramps_up_traffic_share() {
     let load = |endpoint: &Endpoint| endpoints.load(&"orders".parse().unwrap(), endpoint);
     for by in [Balancer::Ewma, Balancer::RoundRobin, Balancer::Random, Balancer::LeastRequest] {
         let balance = Balance { by, slow_start_ms: Some(30_000), ..Balance::USUAL };
-        let (before, after) = (service_endpoints(healthy(&["a", "b"])), service_endpoints(healthy(&["a", "b", "c"])));
+        let (before, after) =
+            (service_endpoints(healthy(&["a", "b"])), service_endpoints(healthy(&["a", "b", "c"])));
         endpoints.reconcile(&crate::testing::empty());
         EndpointGroup::new(&pick_params(&before, &balance), None, load, 0);
         let came = 100 * SECOND;
@@ -330,8 +344,9 @@ fn slow_start_ramps_up_traffic_share() {
             picked.count() as f64 / 10_000.0
         };
         for (after, ramp) in [(0, 0.1), (15, 0.5), (27, 0.9)] {
-            let part = |since_ns| group.slow_start_factor(since_ns, &balance, came + after * SECOND);
-            assert_eq!((part(0), part(came)), (1.0, ramp), "as people are told");
+            let part =
+                |since_ns| group.slow_start_factor(since_ns, &balance, came + after * SECOND);
+            assert_eq!((part(0), part(came)), (1.0, ramp), "the reported factor");
             let (got, want) = (share_at(came + after * SECOND), ramp / (2.0 + ramp));
             assert!((got - want).abs() < 0.03, "{balance} after {after} s: {got}, expected {want}");
         }
@@ -342,7 +357,8 @@ fn slow_start_ramps_up_traffic_share() {
 fn slow_start_factor_is_reported() {
     let endpoints = endpoints();
     let slow = Balance { slow_start_ms: Some(3_600_000), ..Balance::USUAL };
-    let (before, after) = (service_endpoints(healthy(&["a", "b"])), service_endpoints(healthy(&["a", "b", "c"])));
+    let (before, after) =
+        (service_endpoints(healthy(&["a", "b"])), service_endpoints(healthy(&["a", "b", "c"])));
     let part = |at: usize, balance: &Balance| {
         endpoints.slow_start_factor(&after.service, &after.endpoints[at], balance)
     };
@@ -355,8 +371,8 @@ fn slow_start_factor_is_reported() {
 #[test]
 fn hash_table_is_shared_by_workers_and_freed_with_last_user() {
     let tables: Arc<HashTableCache> = Arc::default();
-    let workers =
-        [(); 2].map(|()| LoadBalancer::new(None, Arc::clone(&tables), ResilienceMetrics::default()));
+    let workers = [(); 2]
+        .map(|()| LoadBalancer::new(None, Arc::clone(&tables), ResilienceMetrics::default()));
     let balance = balance_by(Balancer::Maglev(HashKey::Caller));
     let mut all = healthy(&["a", "b", "c"]);
     let first = service_endpoints(all.clone());
@@ -371,7 +387,7 @@ fn hash_table_is_shared_by_workers_and_freed_with_last_user() {
         assert_eq!(pick(&workers[1], &first), usual, "all agree");
         let now = pick(&workers[0], &second);
         assert!(now == usual || usual == "b", "only the keys of b move");
-        assert_eq!(tables.held(), 1, "how they fare does not matter");
+        assert_eq!(tables.held(), 1, "health does not affect the table");
     }
     workers[0].reconcile(&crate::testing::empty());
     workers[1].prune(Duration::from_secs(3600), &crate::testing::empty());

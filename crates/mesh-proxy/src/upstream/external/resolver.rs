@@ -156,7 +156,7 @@ impl ExternalResolver {
             let addresses = looked.unwrap_or_else(|why| {
                 // Keep the previous addresses, because nothing indicates that they are wrong.
                 let last = before.map(|found| found.addresses_of(host)).unwrap_or_default();
-                tracing::warn!(%service, %host, %why, known = last.len(), "name not looked up");
+                tracing::warn!(%service, %host, %why, known = last.len(), "cannot resolve an external host");
                 error = Some(io::Error::new(why.kind(), format!("{host}: {why}")));
                 last
             });
@@ -199,7 +199,9 @@ impl ExternalResolver {
     }
 
     /// Returns the last result for `service` and `hosts`, however old.
-    fn last_result(&self, service: &ServiceName, hosts: &[ExternalHost]) -> Option<Arc<ServiceEndpoints>> {
+    fn last_result(
+        &self, service: &ServiceName, hosts: &[ExternalHost],
+    ) -> Option<Arc<ServiceEndpoints>> {
         let all = self.lock();
         let found = all.get(service).filter(|found| found.hosts == hosts)?;
         Some(Arc::clone(&found.endpoints))
@@ -231,7 +233,9 @@ type LookupGuard = OwnedMutexGuard<()>;
 
 /// Resolves `name`. The system resolver cannot be interrupted and blocks a thread while it waits,
 /// so a lookup keeps its permit even after it has been abandoned.
-async fn resolve_host(name: String, port: u16, held: Arc<LookupGuard>) -> io::Result<Vec<SocketAddr>> {
+async fn resolve_host(
+    name: String, port: u16, held: Arc<LookupGuard>,
+) -> io::Result<Vec<SocketAddr>> {
     static LOOKUP_PERMITS: Semaphore = Semaphore::const_new(LOOK_UPS_MAX);
     let place = LOOKUP_PERMITS.acquire().await;
     let looking = tokio::task::spawn_blocking(move || {
@@ -249,7 +253,9 @@ async fn resolve_host(name: String, port: u16, held: Arc<LookupGuard>) -> io::Re
 
 /// Returns the addresses in `all` that this host `reaches`. If it reaches none, returns all of
 /// them, because that may change before the next lookup.
-fn prefer_reachable(all: Vec<SocketAddr>, reaches: impl Fn(&SocketAddr) -> bool) -> Vec<SocketAddr> {
+fn prefer_reachable(
+    all: Vec<SocketAddr>, reaches: impl Fn(&SocketAddr) -> bool,
+) -> Vec<SocketAddr> {
     let some: Vec<SocketAddr> = all.iter().copied().filter(reaches).collect();
     if some.is_empty() { all } else { some }
 }
@@ -361,7 +367,10 @@ mod tests {
         };
         age(Duration::from_secs(1));
         assert!(matches!(names.cached(&service, &here), CacheLookup::Lately(_)));
-        assert!(matches!(names.cached(&service, &here), CacheLookup::Now(_)), "another does");
+        assert!(
+            matches!(names.cached(&service, &here), CacheLookup::Now(_)),
+            "another caller is refreshing it"
+        );
         age(RESOLVE_INTERVAL * 2);
         assert!(matches!(names.cached(&service, &here), CacheLookup::Not));
         let again = names.look_up(&service, &here, &node).await.unwrap();
@@ -416,7 +425,13 @@ mod tests {
         assert_eq!(addresses(&found), ["192-0-2-7-25 192.0.2.7:25"]);
         let moved = Ok(vec!["192.0.2.8:25".parse().unwrap()]);
         names.store_results(&service, &gone, &node, vec![moved]).unwrap();
-        let CacheLookup::Now(now) = names.cached(&service, &gone) else { panic!("it was just looked up") };
-        assert_eq!(addresses(&now), ["192-0-2-8-25 192.0.2.8:25"], "where it leads now counts");
+        let CacheLookup::Now(now) = names.cached(&service, &gone) else {
+            panic!("it was just looked up")
+        };
+        assert_eq!(
+            addresses(&now),
+            ["192-0-2-8-25 192.0.2.8:25"],
+            "the new address replaces the old one"
+        );
     }
 }

@@ -67,7 +67,8 @@ impl ExternalTrust {
             let read = self.read.lock().unwrap_or_else(PoisonError::into_inner);
             read.get(&key).cloned()
         };
-        if let Some((_, config)) = known.filter(|(at, _)| at.elapsed() < CA_BUNDLE_RELOAD_INTERVAL) {
+        if let Some((_, config)) = known.filter(|(at, _)| at.elapsed() < CA_BUNDLE_RELOAD_INTERVAL)
+        {
             return Ok(config);
         }
         let wrong = |why: &dyn std::fmt::Display| {
@@ -80,7 +81,7 @@ impl ExternalTrust {
         // A system bundle may contain a few certificates that cannot be parsed.
         roots.add_parsable_certificates(CertificateDer::pem_slice_iter(&pem).flatten());
         if roots.is_empty() {
-            return Err(wrong(&"none is there"));
+            return Err(wrong(&"no usable certificate found"));
         }
         let builder = ClientConfig::builder_with_provider(mesh_net::tls::provider());
         let builder = builder.with_safe_default_protocol_versions().map_err(|why| wrong(&why))?;

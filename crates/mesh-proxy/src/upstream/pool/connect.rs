@@ -13,9 +13,9 @@ use tokio::net::TcpStream;
 
 use super::lifetime::{LinkLifetime, LinkStage};
 use super::metrics::{OpenReason, RetireReason};
-use super::slots::{LinkPool, PooledLink, LinkSlot};
-use super::{LinkKey, WorkerLinks, jitter, configure_link_socket};
-use crate::connection::peer::{VerifiedPeer, PeerTransport};
+use super::slots::{LinkPool, LinkSlot, PooledLink};
+use super::{LinkKey, WorkerLinks, configure_link_socket, jitter};
+use crate::connection::peer::{PeerTransport, VerifiedPeer};
 use crate::connection::tracker::AuthzCheck;
 use crate::error::RequestError;
 
@@ -33,17 +33,20 @@ pub(super) struct ConnectParams<'a> {
 
 impl WorkerLinks {
     /// Opens a link and adds it to the pool. The caller must apply a timeout. Cancel safe.
-    pub(super) async fn connect_link(self: &Arc<Self>, making: ConnectParams<'_>) -> Result<Arc<PooledLink>, RequestError> {
+    pub(super) async fn connect_link(
+        self: &Arc<Self>, making: ConnectParams<'_>,
+    ) -> Result<Arc<PooledLink>, RequestError> {
         let ConnectParams { key, svid, slot, why } = making;
         let failed = |why: String| {
             tracing::debug!(peer = %key.address, destination = %key.destination, why, "link failed");
             RequestError::Connect(format!("{}: {why}", key.address))
         };
         let host = &self.host;
-        let place = host.acquire_permit().await.ok_or_else(|| failed("too many links".to_owned()))?;
+        let place =
+            host.acquire_permit().await.ok_or_else(|| failed("too many links".to_owned()))?;
         let now = mesh_net::clock::now();
         let Some((dc, service)) = key.destination.as_service() else {
-            return Err(failed("the destination is no service".to_owned()));
+            return Err(failed("the destination is not a service".to_owned()));
         };
         let sni = identity::server_name(&key.destination.trust_domain, dc, service);
         let sni = ServerName::try_from(sni).map_err(|why| failed(why.to_string()))?;
@@ -62,7 +65,7 @@ impl WorkerLinks {
         let shaken = shaken.map_err(|why| failed(tls::describe(&why)))?;
         let peer = tls::peer_identity(shaken.chain.as_deref())
             .map_err(|why| failed(why.to_string()))?
-            .ok_or_else(|| failed("it showed no certificate".to_owned()))?;
+            .ok_or_else(|| failed("it presented no certificate".to_owned()))?;
         let end = peer.not_after.min(shown_until);
         let life = LinkLifetime::new(Role::Client, now, end, self.limits.age, jitter());
         let peer = VerifiedPeer::new(peer, PeerTransport::Link);

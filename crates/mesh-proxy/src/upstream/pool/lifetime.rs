@@ -144,9 +144,10 @@ mod tests {
     fn a_client_drains_before_its_server_whatever_the_draws() {
         for left in [2_000, 60_000, HOUR, 24 * HOUR, 30 * 24 * HOUR] {
             for draws in [(0, 999), (0, 0), (999, 999), (500, 999)] {
-                let (replace, client, end) = lifetime_offsets(Role::Client, left, 6 * HOUR, draws.0);
+                let (replace, client, end) =
+                    lifetime_offsets(Role::Client, left, 6 * HOUR, draws.0);
                 let (_, server, _) = lifetime_offsets(Role::Server, left, 6 * HOUR, draws.1);
-                assert!(replace < client, "{left} {draws:?}: a successor takes a moment");
+                assert!(replace < client, "{left} {draws:?}: opening a replacement takes time");
                 assert!(client < server && server < end, "{left} {draws:?}: {client} {server}");
             }
         }
@@ -155,17 +156,23 @@ mod tests {
     #[test]
     fn check_interval_is_capped_to_notice_clock_steps() {
         for role in [Role::Client, Role::Server] {
-            let life = LinkLifetime::new(role, NOW, NOW.plus(24 * HOUR), Duration::from_secs(6 * 3600), 0);
+            let life =
+                LinkLifetime::new(role, NOW, NOW.plus(24 * HOUR), Duration::from_secs(6 * 3600), 0);
             for hours in [0, 3, 6, 23] {
                 let now = NOW.plus(hours * HOUR);
-                assert_eq!(life.until_next_check(now), LINK_CHECK_INTERVAL, "{role:?} after {hours} h");
+                assert_eq!(
+                    life.until_next_check(now),
+                    LINK_CHECK_INTERVAL,
+                    "{role:?} after {hours} h"
+                );
             }
         }
     }
 
     #[test]
     fn stages_follow_each_other() {
-        let life = LinkLifetime::new(Role::Client, NOW, NOW.plus(10_000), Duration::from_secs(60), 0);
+        let life =
+            LinkLifetime::new(Role::Client, NOW, NOW.plus(10_000), Duration::from_secs(60), 0);
         let cases = [
             (0, LinkStage::Serving, 7_000),
             (6_999, LinkStage::Serving, 1),

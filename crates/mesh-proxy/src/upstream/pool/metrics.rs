@@ -58,9 +58,13 @@ impl LinkMetrics {
     pub(crate) fn register(registry: &mut Registry) -> Self {
         let metrics = Self::default();
         let m = metrics.clone();
-        registry.register("mesh_links_open", "Links made from here that are open", m.open);
-        registry.register("mesh_links_made", "Links made, by why", m.made);
-        registry.register("mesh_links_retired", "Links that take no new calls, by why", m.retired);
+        registry.register("mesh_links_open", "Open links that this agent initiated", m.open);
+        registry.register("mesh_links_made", "Links opened, by reason", m.made);
+        registry.register(
+            "mesh_links_retired",
+            "Links that stopped accepting new requests, by reason",
+            m.retired,
+        );
         metrics
     }
 

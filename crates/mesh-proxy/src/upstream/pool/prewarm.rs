@@ -65,7 +65,8 @@ struct PlannedLink {
 /// Replacements come first and do not count against the limit. After that, every service gets one
 /// agent before any gets a second, most recently used first, until there are `most` links in total.
 fn plan(
-    wanted: &[WarmTarget], present: &[SlotStatus], known: &HashSet<LinkKey>, lately: Duration, most: usize,
+    wanted: &[WarmTarget], present: &[SlotStatus], known: &HashSet<LinkKey>, lately: Duration,
+    most: usize,
 ) -> Vec<PlannedLink> {
     let is_lately = |used: Option<Duration>| used.is_some_and(|ago| ago < lately);
     let mut by_key: BTreeMap<&LinkKey, Vec<&SlotStatus>> = BTreeMap::new();
@@ -73,7 +74,8 @@ fn plan(
         by_key.entry(&entry.key).or_default().push(entry);
     }
     let leads_somewhere = |key: &LinkKey| {
-        let of = |want: &&WarmTarget| want.source == key.source && want.destination == key.destination;
+        let of =
+            |want: &&WarmTarget| want.source == key.source && want.destination == key.destination;
         wanted.iter().filter(of).any(|want| want.agents.contains(&key.address))
     };
     let ages = |entry: &&SlotStatus| entry.open > 0 && entry.open == entry.aging && !entry.waits;
@@ -147,7 +149,8 @@ async fn keep_warm(pools: &[Arc<WorkerLinks>], live: &ConfigStore) {
                 spread = false;
             }
             let Ok(place) = Arc::clone(&places).acquire_owned().await else { return };
-            let why = if make.replaces.is_some() { OpenReason::Successor } else { OpenReason::Ahead };
+            let why =
+                if make.replaces.is_some() { OpenReason::Successor } else { OpenReason::Ahead };
             let at = make.replaces.unwrap_or_else(|| home_worker(&make.key, pools.len()));
             let slot = host.slot(at, &make.key);
             pools[at].open_link_in_background(&make.key, &svid, &slot, why, Some(place));
@@ -183,7 +186,9 @@ fn update_known_keys(known: &mut HashSet<LinkKey>, wanted: &[WarmTarget], presen
 
 /// Returns the declared upstreams of local services, the backends of their routes, and the services
 /// called within `lately`.
-fn warm_targets(snapshot: &ProxySnapshot, present: &[SlotStatus], lately: Duration) -> Vec<WarmTarget> {
+fn warm_targets(
+    snapshot: &ProxySnapshot, present: &[SlotStatus], lately: Duration,
+) -> Vec<WarmTarget> {
     // The values are whether the pair is declared, and the time since it was last called.
     let mut pairs: BTreeMap<(SpiffeId, ServiceName), (bool, Option<Duration>)> = BTreeMap::new();
     for instance in snapshot.hosted.values() {
@@ -216,7 +221,13 @@ fn warm_targets(snapshot: &ProxySnapshot, present: &[SlotStatus], lately: Durati
         });
         let agents: BTreeSet<SocketAddr> = usable.map(|endpoint| endpoint.address).collect();
         let destination = snapshot.host.service_id(&service);
-        Some(WarmTarget { source, destination, declared, used, agents: agents.into_iter().collect() })
+        Some(WarmTarget {
+            source,
+            destination,
+            declared,
+            used,
+            agents: agents.into_iter().collect(),
+        })
     };
     pairs.into_iter().filter_map(agents).collect()
 }

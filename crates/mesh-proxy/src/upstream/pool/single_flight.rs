@@ -100,7 +100,7 @@ mod tests {
             assert!(is_linked || began < network.back, "{:?} after it", began - network.back);
         }
         let begun = network.begun.load(Ordering::Relaxed);
-        assert_eq!(begun, 3, "one at a time, each with all of its time");
+        assert_eq!(begun, 3, "one attempt at a time, each with its full timeout");
     }
 
     #[tokio::test(start_paused = true)]

@@ -232,7 +232,9 @@ impl LinkPool {
     }
 
     /// Adds a new link as the least preferred one, and retires the links that it replaces.
-    pub(super) fn insert(&self, slot: &LinkSlot, link: LinkClient, place: &LinkPermit) -> Arc<PooledLink> {
+    pub(super) fn insert(
+        &self, slot: &LinkSlot, link: LinkClient, place: &LinkPermit,
+    ) -> Arc<PooledLink> {
         let (used, aging) = (AtomicU64::new(self.now()), AtomicBool::new(false));
         let kept = Arc::new(PooledLink { link, used, aging, place: Arc::downgrade(place) });
         let mut state = slot.state();
@@ -243,7 +245,7 @@ impl LinkPool {
         state.kept = fresh;
         // If there is another link, the new one is the second choice.
         state.kept.push(Arc::clone(&kept));
-        debug_assert!(state.kept.len() <= LINKS_PER_KEY_MAX, "no third link is made");
+        debug_assert!(state.kept.len() <= LINKS_PER_KEY_MAX, "a key never has more than two links");
         drop(state);
         for kept in old {
             kept.link.close_gracefully();

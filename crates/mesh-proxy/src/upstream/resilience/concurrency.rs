@@ -165,7 +165,8 @@ impl ServiceResilience {
         &self, resilience: &Resilience, protocol: Protocol,
     ) -> Option<(u32, u32)> {
         let circuit = circuit_settings(resilience)?;
-        let ConcurrencyLimit { all, awaited } = self.places.limit(&circuit, protocol, resilience.adaptive);
+        let ConcurrencyLimit { all, awaited } =
+            self.places.limit(&circuit, protocol, resilience.adaptive);
         let (now, most) = match awaited.filter(|awaited| *awaited < all) {
             Some(awaited) => (&self.places.awaited, awaited),
             None => (&self.places.taken, all),
@@ -223,7 +224,9 @@ impl ConcurrencyLimiter {
         if self.gate.load(Ordering::Relaxed) == CIRCUIT_CLOSED {
             return Some(false);
         }
-        let less = |left: u32| if left == CIRCUIT_CLOSED { Some(CIRCUIT_CLOSED) } else { left.checked_sub(1) };
+        let less = |left: u32| {
+            if left == CIRCUIT_CLOSED { Some(CIRCUIT_CLOSED) } else { left.checked_sub(1) }
+        };
         let before = self.gate.fetch_update(Ordering::Relaxed, Ordering::Relaxed, less).ok()?;
         Some(before != CIRCUIT_CLOSED)
     }

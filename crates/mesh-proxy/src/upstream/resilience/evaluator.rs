@@ -12,7 +12,7 @@ use mesh_traffic::breaker::State;
 use mesh_traffic::outlier::{EjectionState, step};
 use tokio::time::sleep;
 
-use super::{ServiceResilience, ResilienceRegistry, InstanceKeyRef, EvaluatorState};
+use super::{EvaluatorState, InstanceKeyRef, ResilienceRegistry, ServiceResilience};
 use crate::state::config_store::ConfigStore;
 use crate::upstream::resilience::RESILIENCE_INTERVAL;
 
@@ -75,7 +75,9 @@ impl ResilienceRegistry {
         self.out.store(out, Ordering::Relaxed);
     }
 
-    fn evaluate_circuit(&self, service: &ServiceName, guard: &ServiceResilience, circuit: &Circuit, now_ms: u64) {
+    fn evaluate_circuit(
+        &self, service: &ServiceName, guard: &ServiceResilience, circuit: &Circuit, now_ms: u64,
+    ) {
         let (calls, probes, sample) = guard.take_counts();
         let mut learned = guard.learned.lock().unwrap_or_else(PoisonError::into_inner);
         learned.add(sample, now_ms);
@@ -84,7 +86,7 @@ impl ResilienceRegistry {
         *breaker = breaker.step(circuit, now_ms, calls, probes);
         let state = breaker.state();
         if state != before {
-            tracing::info!(%service, ?state, "circuit changed");
+            tracing::info!(%service, ?state, "circuit breaker state changed");
             self.metrics.set_circuit_open(service, state != State::Closed);
         }
         // While half open, the gate holds the number of remaining probes and must not be reset.
@@ -96,8 +98,8 @@ impl ResilienceRegistry {
     /// Evaluates outlier detection for `service` and returns the number of ejected or probing
     /// endpoints. Endpoints that are not `usable` are forgotten, and start afresh when they return.
     fn evaluate_outliers(
-        &self, service: &ServiceName, guard: &ServiceResilience, policy: Outlier, usable: &[&Endpoint],
-        now_ms: u64,
+        &self, service: &ServiceName, guard: &ServiceResilience, policy: Outlier,
+        usable: &[&Endpoint], now_ms: u64,
     ) -> usize {
         let all = guard.endpoints.read().unwrap_or_else(PoisonError::into_inner);
         if all.is_empty() {
@@ -106,7 +108,9 @@ impl ResilienceRegistry {
         let known = all.len();
         let watched: Vec<_> = usable
             .iter()
-            .filter_map(|endpoint| all.get_key_value(&InstanceKeyRef(&endpoint.node, &endpoint.instance)))
+            .filter_map(|endpoint| {
+                all.get_key_value(&InstanceKeyRef(&endpoint.node, &endpoint.instance))
+            })
             .map(|(key, watched)| (key.clone(), Arc::clone(watched)))
             .collect();
         drop(all);
@@ -115,7 +119,7 @@ impl ResilienceRegistry {
         let mut out = 0;
         for (((node, instance), watched), (record, _)) in watched.iter().zip(seen) {
             if watched.apply(record) {
-                tracing::warn!(%service, %node, %instance, "endpoint fails and is left out");
+                tracing::warn!(%service, %node, %instance, "failing endpoint ejected");
                 self.metrics.ejected(service);
             }
             out += usize::from(record.standing() != EjectionState::In);

@@ -36,13 +36,25 @@ impl ResilienceMetrics {
     pub(crate) fn register(registry: &mut Registry) -> Self {
         let metrics = Self::default();
         let m = metrics.clone();
-        registry.register("mesh_retries", "Tries after the first, by what failed", m.retries);
-        registry.register("mesh_hedges", "Calls sent beside one that was slow", m.hedges);
-        registry.register("mesh_fallbacks", "Answers given instead of a refusal", m.fallbacks);
-        registry.register("mesh_ejections", "Endpoints left out because they fail", m.ejections);
-        registry.register("mesh_endpoints_ejected", "Endpoints left out now", m.ejected);
-        registry.register("mesh_circuit_open", "1 while a service is left alone", m.circuits);
-        let help = "Answers of HTTP that broke off after they began";
+        registry.register("mesh_retries", "Retries, by the failure that caused them", m.retries);
+        registry.register(
+            "mesh_hedges",
+            "Hedged requests sent because the first attempt was slow",
+            m.hedges,
+        );
+        registry.register(
+            "mesh_fallbacks",
+            "Fallback responses returned instead of a proxy error",
+            m.fallbacks,
+        );
+        registry.register("mesh_ejections", "Ejections of failing endpoints", m.ejections);
+        registry.register("mesh_endpoints_ejected", "Endpoints currently ejected", m.ejected);
+        registry.register(
+            "mesh_circuit_open",
+            "1 while the circuit breaker of a service is open or half open",
+            m.circuits,
+        );
+        let help = "HTTP responses that were aborted after they started";
         registry.register("mesh_answers_broken", help, m.broken);
         metrics
     }

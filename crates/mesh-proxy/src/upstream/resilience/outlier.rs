@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicU8, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use mesh_core::resource::Outlier;
-use mesh_traffic::outlier::{EjectionReason, OutlierRecord, IntervalStats, EjectionState};
+use mesh_traffic::outlier::{EjectionReason, EjectionState, IntervalStats, OutlierRecord};
 use mesh_traffic::retry::Outcome;
 use tokio::sync::Notify;
 
@@ -133,14 +133,17 @@ pub(crate) struct OutlierAttempt {
 impl OutlierAttempt {
     pub(super) fn new(watched: Arc<EndpointStats>, policy: Outlier, seen: Arc<Notify>) -> Self {
         let relaxed = Ordering::Relaxed;
-        let is_trial = watched.standing.compare_exchange(PROBING, EJECTED, relaxed, relaxed).is_ok();
+        let is_trial =
+            watched.standing.compare_exchange(PROBING, EJECTED, relaxed, relaxed).is_ok();
         Self { watched, policy, is_trial, seen }
     }
 
     /// Records the outcome when the response starts, or when it is clear that none will. After a
     /// successful start, returns an observer for the rest of the response.
     pub(crate) fn finish(self, outcome: Outcome) -> Option<ResponseObserver> {
-        let rest = outcome.is_good().then(|| ResponseObserver(Some(ObserverState::Judged(Arc::clone(&self.watched)))));
+        let rest = outcome
+            .is_good()
+            .then(|| ResponseObserver(Some(ObserverState::Judged(Arc::clone(&self.watched)))));
         self.count(outcome);
         rest
     }

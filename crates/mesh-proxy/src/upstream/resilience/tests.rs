@@ -73,8 +73,11 @@ const GOOD: Outcome = Outcome::Answered(200, None);
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn limit_is_exact_across_workers() {
     let guard = guards().get_or_create(&orders());
-    let policy =
-        Arc::new(with_circuit(Circuit { max_requests: 7, max_pending: 1_000, ..Circuit::default() }));
+    let policy = Arc::new(with_circuit(Circuit {
+        max_requests: 7,
+        max_pending: 1_000,
+        ..Circuit::default()
+    }));
     let (now, most) = (Arc::new(AtomicU32::new(0)), Arc::new(AtomicU32::new(0)));
     let mut calls = tokio::task::JoinSet::new();
     for _ in 0..400 {
@@ -111,10 +114,10 @@ async fn requests_beyond_pending_limit_are_rejected() {
     assert_eq!(
         enter(Duration::from_millis(5)).await.unwrap_err(),
         AcquireError::Full,
-        "it waits so long"
+        "the wait times out"
     );
     let none = guard.acquire(&Resilience::default(), Protocol::Http, Instant::now()).await;
-    assert!(none.unwrap().is_none(), "nobody counts without policy");
+    assert!(none.unwrap().is_none(), "no limit applies without a policy");
 }
 
 #[tokio::test]
@@ -166,10 +169,14 @@ async fn an_open_circuit_lets_probes_through_and_closes_after_them() {
     tokio::time::sleep(Duration::from_millis(25)).await;
     guards.evaluate(&snapshot);
     let mut probes = [enter().await.unwrap().unwrap(), enter().await.unwrap().unwrap()];
-    assert_eq!(enter().await.unwrap_err(), AcquireError::Open, "more than its probes");
+    assert_eq!(enter().await.unwrap_err(), AcquireError::Open, "only the probes pass");
     probes.iter_mut().for_each(|probe| probe.record_outcome(GOOD));
     guards.evaluate(&snapshot);
-    assert_eq!(enter().await.unwrap_err(), AcquireError::Open, "an answer that began may break off");
+    assert_eq!(
+        enter().await.unwrap_err(),
+        AcquireError::Open,
+        "a response that has started may still be aborted"
+    );
     probes[0].record_outcome(Outcome::Broken);
     drop(probes);
     guards.evaluate(&snapshot);
@@ -186,8 +193,12 @@ async fn an_open_circuit_lets_probes_through_and_closes_after_them() {
 async fn pending_request_is_rejected_when_circuit_opens() {
     let guards = guards();
     let guard = guards.get_or_create(&orders());
-    let policy =
-        with_circuit(Circuit { max_requests: 1, open_percent: 60, open_calls: 1, ..Circuit::default() });
+    let policy = with_circuit(Circuit {
+        max_requests: 1,
+        open_percent: 60,
+        open_calls: 1,
+        ..Circuit::default()
+    });
     let enter = || guard.acquire(&policy, Protocol::Http, Instant::now() + SOON);
     let mut first = enter().await.unwrap().unwrap();
     assert_eq!(guard.try_acquire(&policy, Protocol::Http).unwrap_err(), AcquireError::Full);
@@ -223,7 +234,7 @@ async fn failing_endpoint_is_ejected_until_probe_succeeds() {
     assert!(guards.is_ejected(&orders(), &a) && !guards.is_ejected(&orders(), &b));
     tokio::time::sleep(Duration::from_millis(25)).await;
     guards.evaluate(&snapshot);
-    assert!(!guards.is_ejected(&orders(), &a), "it takes one call");
+    assert!(!guards.is_ejected(&orders(), &a), "it accepts one probe");
     let trial = guard.begin(&a, outlier);
     assert!(guards.is_ejected(&orders(), &a), "and no second one");
     trial.finish(GOOD);
@@ -237,7 +248,8 @@ async fn grpc_status_counts_equally_in_headers_and_trailers() {
     let guards = guards();
     let outlier = Outlier { consecutive_5xx: 4, ..Outlier::default() };
     let policy = Resilience { outlier: Some(Box::new(outlier)), ..Resilience::default() };
-    let (snapshot, guard, a) = (snapshot(policy, &["a", "b"]), guards.get_or_create(&orders()), endpoint("a"));
+    let (snapshot, guard, a) =
+        (snapshot(policy, &["a", "b"]), guards.get_or_create(&orders()), endpoint("a"));
     let internal = Outcome::Answered(200, Some(13));
     let open = || guard.begin(&a, outlier).defer().unwrap();
     let is_out = |first: Option<Outcome>| {

@@ -42,7 +42,12 @@ fn checkpoint_matches_golden_files() {
             fs::write(golden.join(&file), &bytes).unwrap();
         }
         let kept = fs::read(golden.join(&file)).unwrap();
-        assert!(bytes == kept, "{file} is not what it was: {} bytes, {}", bytes.len(), kept.len());
+        assert!(
+            bytes == kept,
+            "{file} differs from the golden file: {} bytes, expected {}",
+            bytes.len(),
+            kept.len()
+        );
     }
     let found = read(&golden).unwrap();
     assert_eq!(found.meta, sample.meta);
@@ -50,5 +55,5 @@ fn checkpoint_matches_golden_files() {
     let policy = &found.state.policy;
     let fields =
         [found.state.nodes.is_empty(), policy.services.is_empty(), policy.versions.is_empty()];
-    assert_eq!(fields, [false; 3], "the sample says something");
+    assert_eq!(fields, [false; 3], "the sample must not be empty");
 }

@@ -1,7 +1,7 @@
 //! A simulated agent that moves between servers with its cached config. A server that is behind
 //! must not roll the agent back, and no other server may omit anything.
 
-use mesh_core::batch_plan::{HeldRevisions, BatchPlan, plan};
+use mesh_core::batch_plan::{BatchPlan, HeldRevisions, plan};
 use mesh_core::compile;
 use mesh_core::name::ServiceName;
 use mesh_core::resource::ResourceKey;

@@ -5,7 +5,7 @@ use std::sync::Mutex;
 use mesh_core::command::{ApplyPolicy1, Rejected};
 use mesh_core::name::ServiceName;
 use mesh_core::policy::text::parse;
-use mesh_net::testing::linearizability::{Operation, History, OperationResult, Value};
+use mesh_net::testing::linearizability::{History, Operation, OperationResult, Value};
 use tokio::time::{sleep, timeout};
 
 use super::*;
@@ -55,8 +55,11 @@ impl Clients {
             let value = text.map(|text| text.lines().next().unwrap().parse().unwrap());
             Ok((value, state.policy.version))
         });
-        let read = timeout(CLIENT_TIMEOUT, read).await.unwrap_or_else(|_| Err("silence".to_owned()));
-        let told = read.as_ref().map_or(OperationResult::Nothing, |(value, _)| OperationResult::Holds(*value));
+        let read =
+            timeout(CLIENT_TIMEOUT, read).await.unwrap_or_else(|_| Err("silence".to_owned()));
+        let told = read
+            .as_ref()
+            .map_or(OperationResult::Nothing, |(value, _)| OperationResult::Holds(*value));
         self.record.answer(asked, told);
         read
     }
@@ -94,7 +97,7 @@ impl Clients {
     pub(super) async fn read_all(&self, server: &Server) -> Result<(), String> {
         for key in 0..REGISTERS as usize {
             let read = self.read(server, key).await;
-            read.map_err(|why| format!("{} answers no read in the end: {why}", server.0.name()))?;
+            read.map_err(|why| format!("{} fails the final read: {why}", server.0.name()))?;
         }
         Ok(())
     }
@@ -129,7 +132,9 @@ async fn propose((node, host): &Server, kind: CommandKind) -> OperationResult {
     match timeout(CLIENT_TIMEOUT, write).await {
         Ok(Ok(_)) => OperationResult::Done,
         Ok(Err(ProposeError::Rejected(Rejected::Conflict { .. }))) => OperationResult::Refused,
-        Ok(Err(ProposeError::NoLeader(_) | ProposeError::Unavailable(_))) => OperationResult::Refused,
+        Ok(Err(ProposeError::NoLeader(_) | ProposeError::Unavailable(_))) => {
+            OperationResult::Refused
+        }
         Ok(Err(ProposeError::Unknown(_))) | Err(_) => OperationResult::Nothing,
         Ok(Err(error)) => panic!("{error}"),
     }

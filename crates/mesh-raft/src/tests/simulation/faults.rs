@@ -57,7 +57,7 @@ async fn start_fault(world: &mut TestCluster, rng: &mut Rng) -> Option<Fault> {
     let one = victim(world, rng)?;
     let lab = world.lab.clone()?;
     let kind = rng.draw(13);
-    lab.note(format!("{} of s{one}", FAULT_NAMES[kind as usize]));
+    lab.note(format!("{} (s{one})", FAULT_NAMES[kind as usize]));
     Some(match kind {
         0 | 1 => {
             lab.kill(world, one, (kind == 1).then_some(&mut *rng));
@@ -92,7 +92,8 @@ async fn start_fault(world: &mut TestCluster, rng: &mut Rng) -> Option<Fault> {
             Fault::Slow(one)
         }
         11 => {
-            let fault = [(FaultTarget::Sync, EIO), (FaultTarget::Write, ENOSPC)][rng.draw(2) as usize];
+            let fault =
+                [(FaultTarget::Sync, EIO), (FaultTarget::Write, ENOSPC)][rng.draw(2) as usize];
             lab.fail(one, fault);
             Fault::Failing(one)
         }
@@ -125,19 +126,19 @@ fn links_to_cut(kind: u64, one: u64, others: &[u64]) -> Vec<(u64, u64)> {
 
 /// The names of the faults, by kind.
 const FAULT_NAMES: [&str; 13] = [
-    "the death",
-    "a power cut",
-    "the death of all beside that",
-    "a pause",
-    "the isolation",
-    "the silence",
-    "the deafness",
-    "one way cut",
-    "a split around that",
-    "bad weather for all beside that",
-    "a slow disk",
-    "a failing disk",
-    "the election",
+    "crash",
+    "power cut",
+    "crash of all servers",
+    "pause",
+    "isolation",
+    "outbound partition",
+    "inbound partition",
+    "one link cut",
+    "bridged partition",
+    "loss and delay on all links",
+    "slow disk",
+    "failing disk",
+    "leadership transfer",
 ];
 
 async fn repair(world: &mut TestCluster, fault: Fault) {

@@ -61,7 +61,9 @@ impl Ledger {
     }
 
     /// Records a Raft response, which may grant a vote.
-    pub(super) fn record_response(&self, from: u64, to: u64, path: &str, sent: &[u8], answer: &[u8]) {
+    pub(super) fn record_response(
+        &self, from: u64, to: u64, path: &str, sent: &[u8], answer: &[u8],
+    ) {
         if path == wire::VOTE {
             let VoteRequest::<TypeConfig> { vote, .. } = decode(sent).unwrap();
             let VoteResponse::<TypeConfig> { vote_granted, .. } = decode(answer).unwrap();
@@ -80,7 +82,10 @@ impl Ledger {
             let now = node.in_force();
             if now.state.revision < last {
                 let found = now.state.revision;
-                self.record_violation(format!("{} went from revision {last} to {found}", node.name()));
+                self.record_violation(format!(
+                    "{} went from revision {last} to {found}",
+                    node.name()
+                ));
             }
             let between = (index + 1..now.index).filter_map(|at| Some((at, node.hash_at(at)?)));
             for (at, hash) in between.chain([(now.index, now.hash)]) {

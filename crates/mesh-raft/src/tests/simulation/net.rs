@@ -168,7 +168,8 @@ impl Port {
     {
         let (net, from) = (Arc::clone(&self.net), self.id);
         let end = |id| net.state().ends.get(&id).filter(|end| !end.host.is_dead()).cloned();
-        let (me, there) = (end(from).ok_or("it is starting")?, end(to).ok_or("nobody listens")?);
+        let (me, there) =
+            (end(from).ok_or("it is starting")?, end(to).ok_or("nothing is listening")?);
         Ok(async move {
             net.travel(from, to).await;
             let (head, body) = request.into_parts();

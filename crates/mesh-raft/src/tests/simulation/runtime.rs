@@ -105,10 +105,10 @@ impl Host {
 
 /// The simulation's implementation of `AsyncRuntime`.
 #[derive(Debug)]
-#[allow(unreachable_pub, reason = "the type of the log's configuration, which is public, names it")]
+#[allow(unreachable_pub, reason = "the public Raft type configuration refers to this type")]
 pub struct Runtime(Tokio);
 
-#[allow(deprecated, reason = "openraft's default; its new place is a crate of its own")]
+#[allow(deprecated, reason = "openraft's default runtime, which has moved to a separate crate")]
 type Tokio = openraft::impls::TokioRuntime;
 
 impl AsyncRuntime for Runtime {
@@ -174,7 +174,7 @@ impl AsyncRuntime for Runtime {
 
 /// This thread's seeded random number generator.
 #[derive(Clone, Copy, Debug)]
-#[allow(unreachable_pub, reason = "as for the runtime")]
+#[allow(unreachable_pub, reason = "the simulation's runtime refers to this type")]
 pub struct SeededRng;
 
 impl TryRng for SeededRng {

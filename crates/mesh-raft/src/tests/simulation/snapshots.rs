@@ -10,7 +10,7 @@ async fn write_past_follower(world: &TestCluster, follower: u64, mut number: usi
     let has = || world.nodes[&follower].metrics().last_log;
     while !others().all(|node| node.metrics().purged > has()) {
         number += 1;
-        assert!(number < 2_000, "no log was cut");
+        assert!(number < 2_000, "no log was purged");
         others().next().unwrap().propose(admin(), numbered(number)).await.unwrap();
     }
     number
@@ -27,7 +27,7 @@ async fn interrupt_snapshots(lab: &Arc<Lab>) {
         last = write_past_follower(&world, follower, last).await;
         lab.net.interrupt_next_snapshot();
         world.cut(follower, false);
-        until("it has all", || holds(&world.nodes[&follower], last)).await;
+        until("the follower has all writes", || holds(&world.nodes[&follower], last)).await;
         let Snapshots { lost, taken, .. } = lab.net.snapshots();
         assert!(lost == round && taken >= round, "round {round}: {lost} lost, {taken} taken");
         lab.net.heal();

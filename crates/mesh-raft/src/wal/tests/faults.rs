@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::{DEADLINE, done_channel, body, ignore_result, mark, small_segments};
+use super::{DEADLINE, body, done_channel, ignore_result, mark, small_segments};
 use crate::wal::sim::{FaultTarget, SimDisk};
 use crate::wal::{LogPosition, Options, Wal, WalError};
 
@@ -107,7 +107,7 @@ fn lone_commit_index_is_written_after_delay_or_on_close() {
     let before = sim.syncs();
     wal.save_committed(Some(mark(3))).unwrap();
     std::thread::sleep(Duration::from_millis(50));
-    assert_eq!(sim.syncs(), before, "it waits for company");
+    assert_eq!(sim.syncs(), before, "the commit index waits to share a sync");
     wal.close().unwrap();
     let wal = open(&sim, slow).unwrap();
     assert_eq!(wal.state().unwrap().committed, Some(mark(3)), "close writes it");
@@ -121,9 +121,24 @@ fn lone_commit_index_is_written_after_delay_or_on_close() {
 #[test]
 fn first_error_stops_log_without_retry() {
     let cases: &[(&str, FaultTarget, i32, &str)] = &[
-        ("full disk", FaultTarget::Write, ENOSPC, "cannot append to \"/w/0000000000000001.wal\": No space"),
-        ("failed write", FaultTarget::Write, EIO, "cannot append to \"/w/0000000000000001.wal\": Input"),
-        ("failed sync", FaultTarget::Sync, EIO, "cannot sync \"/w/0000000000000001.wal\": Input/output"),
+        (
+            "full disk",
+            FaultTarget::Write,
+            ENOSPC,
+            "cannot append to \"/w/0000000000000001.wal\": No space",
+        ),
+        (
+            "failed write",
+            FaultTarget::Write,
+            EIO,
+            "cannot append to \"/w/0000000000000001.wal\": Input",
+        ),
+        (
+            "failed sync",
+            FaultTarget::Sync,
+            EIO,
+            "cannot sync \"/w/0000000000000001.wal\": Input/output",
+        ),
     ];
     for (name, on, errno, want) in cases {
         let sim = SimDisk::default();
@@ -134,18 +149,22 @@ fn first_error_stops_log_without_retry() {
         let error = wal.append_blocking(vec![(2, body("lost"))]).unwrap_err();
         assert!(error_chain(&error).starts_with(want), "{name}: {}", error_chain(&error));
         let told = failed.borrow().clone().map(|error| error.to_string());
-        assert_eq!(told, Some(error.to_string()), "{name}: told before the answer");
+        assert_eq!(
+            told,
+            Some(error.to_string()),
+            "{name}: the failure is published before the callback runs"
+        );
         let syncs = sim.syncs();
         let again = wal.save_vote_blocking(body("v")).unwrap_err();
         assert_eq!(again.to_string(), error.to_string(), "{name}");
         assert!(wal.read(.., usize::MAX).is_err() && wal.state().is_err(), "{name}: no reads");
         assert_eq!(wal.close().unwrap_err().to_string(), error.to_string(), "{name}");
-        assert_eq!(sim.syncs(), syncs, "{name}: nothing is tried again");
+        assert_eq!(sim.syncs(), syncs, "{name}: nothing is retried");
         drop(wal);
         sim.process_restart();
         let wal = open(&sim, small_segments()).unwrap();
         let (index, _) = wal.read(.., usize::MAX).unwrap()[0].clone();
-        assert_eq!(index, 1, "{name}: with space again it starts");
+        assert_eq!(index, 1, "{name}: the log reopens once the fault is gone");
         wal.append_blocking(vec![(wal.state().unwrap().last.unwrap().index + 1, body("x"))])
             .unwrap();
     }

@@ -70,7 +70,7 @@ fn purge_removes_leading_segments_and_keeps_vote() {
     assert!(after < before && after >= 2, "{before} -> {after}");
     let wal = open(dir.path()).unwrap();
     let state = wal.state().unwrap();
-    assert_eq!(state.vote, Some(body("term 3")), "its segment is gone, it is not");
+    assert_eq!(state.vote, Some(body("term 3")), "the vote survives the removal of its segment");
     assert_eq!((state.purged, state.first), (Some(mark(50)), Some(51)));
 }
 

@@ -156,7 +156,13 @@ fn data_recovered_after_failed_sync_survives_power_loss() {
 
 #[test]
 fn log_reopens_after_any_failed_operation() {
-    let faults = [FaultTarget::Write, FaultTarget::Sync, FaultTarget::SyncDir, FaultTarget::Rename, FaultTarget::Remove];
+    let faults = [
+        FaultTarget::Write,
+        FaultTarget::Sync,
+        FaultTarget::SyncDir,
+        FaultTarget::Rename,
+        FaultTarget::Remove,
+    ];
     for seed in 0..SEEDS {
         let mut world = PowerLossSim::new(seed);
         for fault in faults {

@@ -5,7 +5,7 @@ use mesh_core::time::UnixMillis;
 use proptest::prelude::*;
 
 use super::*;
-use crate::access_log::entry::{EntryBatch, AccessRecord, QueueMode, ByteCounts};
+use crate::access_log::entry::{AccessRecord, ByteCounts, EntryBatch, QueueMode};
 use crate::access_log::frames::{Framer, LineFraming};
 use crate::access_log::testing::sample_record;
 
@@ -62,7 +62,8 @@ fn derived_attributes_appear_only_in_templates() {
         upstream: Some(&"db-1/orders-1"),
         ..sample_record("/")
     };
-    let passed = AccessRecord { code: "done", upstream: Some(&"10.0.0.7:80"), ..sample_record("/") };
+    let passed =
+        AccessRecord { code: "done", upstream: Some(&"10.0.0.7:80"), ..sample_record("/") };
     let format: LineFormat = "%{grpc} %{class} %{verdict} %{wire} %{instance}".parse().unwrap();
     for (call, want) in [(call, "INTERNAL 2xx audited host orders-1"), (passed, "- tcp - - -")] {
         let mut batch = EntryBatch::default();
@@ -78,11 +79,14 @@ fn derived_attributes_appear_only_in_templates() {
 fn template_errors_give_column_and_suggestion() {
     let cases = [
         ("%{src} %{stauts}", "column 10: unknown attribute \"stauts\", expected \"status\""),
-        ("ü %src", "column 3: %, expected such as %{src}, or %% for one"),
-        ("%{src", "column 1: %, expected such as"),
-        ("%{src}\n", "column 7: a control character, expected one line"),
-        ("jsn", "it names no attribute, expected such as %{src}"),
-        ("", "it names no attribute"),
+        (
+            "ü %src",
+            "column 3: stray %, expected a placeholder such as %{src}, or %% for a literal %",
+        ),
+        ("%{src", "column 1: stray %, expected a placeholder such as"),
+        ("%{src}\n", "column 7: unexpected control character, expected one line"),
+        ("jsn", "the template has no placeholder, expected one such as %{src}"),
+        ("", "the template has no placeholder"),
     ];
     for (text, want) in cases {
         let error = text.parse::<LineFormat>().unwrap_err();
@@ -100,7 +104,11 @@ fn cached_prefix_produces_same_line() {
     let written = call.format_common();
     let mut batch = EntryBatch::default();
     for common in [None, Some(written.as_str())] {
-        batch.push(UnixMillis(1_795_366_861_042), &AccessRecord { common, ..call }, QueueMode::Line);
+        batch.push(
+            UnixMillis(1_795_366_861_042),
+            &AccessRecord { common, ..call },
+            QueueMode::Line,
+        );
         batch.flush_recent();
     }
     let (text, count) = batch.take_lines().unwrap();
@@ -134,8 +142,13 @@ fn client_input_cannot_end_line_or_field() {
     assert_eq!(direct_json_line(HOSTILE, HOSTILE), line(&LineFormat::Json, &entry) + "\n");
     let template: LineFormat = "\"%{path}\" %{why}".parse().unwrap();
     for format in [LineFormat::Json, template] {
-        for wrap in [LineFraming::Line, LineFraming::SyslogLocal, LineFraming::Syslog, LineFraming::SyslogStream, LineFraming::Journal]
-        {
+        for wrap in [
+            LineFraming::Line,
+            LineFraming::SyslogLocal,
+            LineFraming::Syslog,
+            LineFraming::SyslogStream,
+            LineFraming::Journal,
+        ] {
             let framer = Framer { format: format.clone(), wrap, node: "web-7".parse().unwrap() };
             let is_line = format == LineFormat::Json && wrap == LineFraming::Line;
             let keeps = if is_line { QueueMode::Line } else { QueueMode::Values };
@@ -151,7 +164,9 @@ fn client_input_cannot_end_line_or_field() {
                 LineFraming::SyslogLocal | LineFraming::Syslog | LineFraming::SyslogStream => {
                     assert_eq!(ends, 0, "{text}")
                 }
-                LineFraming::Journal => assert!(fields && text.contains("\nMESH_DST=orders\n"), "{text}"),
+                LineFraming::Journal => {
+                    assert!(fields && text.contains("\nMESH_DST=orders\n"), "{text}")
+                }
             }
             let hidden = text.chars().find(|c| is_hidden(*c) && *c != '\n');
             assert_eq!(hidden, None, "{text:?}");

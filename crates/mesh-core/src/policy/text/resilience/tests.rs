@@ -101,7 +101,7 @@ fn errors_describe_the_problem() {
         ),
         (
             "retry = { on = [\"unavailable\"] }",
-            "retry.on names a status of gRPC, whose calls are all POST, expected unsafe_methods",
+            "retry.on has a gRPC status, but gRPC calls are always POST: also set unsafe_methods",
         ),
         ("hedge = {}", "hedge has no after, expected such as \"50ms\""),
         ("outlier = { eject = \"2h\" }", "eject is \"2h\", expected 1ms to 1h"),
@@ -109,13 +109,16 @@ fn errors_describe_the_problem() {
         ("circuit = { open = 1 }", "unknown key \"open\""),
         (
             "circuit = { fallback = { service = \"b\", status = 200 } }",
-            "fallback has a service and an answer, expected one of them",
+            "fallback has both a service and a fixed response, expected one of them",
         ),
         (
             "circuit = { fallback = { headers = { content-length = \"1\" } } }",
-            "header \"content-length\" may not be changed: it says how the message is sent",
+            "header \"content-length\" may not be changed: it controls how the message is framed or sent",
         ),
-        ("circuit = { fallback = { status = 204, body = \"x\" } }", "an answer 204 has no body"),
+        (
+            "circuit = { fallback = { status = 204, body = \"x\" } }",
+            "a 204 response cannot have a body",
+        ),
         ("concurrency = \"much\"", "concurrency is \"much\", expected \"adaptive\" or \"fixed\""),
     ];
     for (text, want) in cases {

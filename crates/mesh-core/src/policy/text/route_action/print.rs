@@ -3,7 +3,7 @@
 use crate::policy::text::direct_response;
 use crate::policy::text::print::print_sources;
 use crate::policy::{
-    Abort, Cors, Delay, Fault, Field, FieldChanges, HeaderChanges, Method, Mirror, DirectResponse,
+    Abort, Cors, Delay, DirectResponse, Fault, Field, FieldChanges, HeaderChanges, Method, Mirror,
     Percent, Redirect, Rewrite, RouteActions, Throttle,
 };
 use crate::tomltext::{format_duration, inline, list, string};
@@ -16,7 +16,9 @@ pub(crate) fn print_steering(steering: &RouteActions) -> Pairs {
     let mut pairs = Pairs::new();
     match answer {
         None => {}
-        Some(DirectResponse::Redirect(redirect)) => pairs.push(("redirect", print_redirect(redirect))),
+        Some(DirectResponse::Redirect(redirect)) => {
+            pairs.push(("redirect", print_redirect(redirect)))
+        }
         Some(DirectResponse::Respond(respond)) => {
             pairs.push(("respond", inline(direct_response::print(respond))))
         }

@@ -24,7 +24,7 @@ fn ids_are_unique_across_files() {
     assert_eq!(got[0], "a.toml:5:1: allow.a/r is declared twice, first at a.toml:2");
     assert_eq!(got[1], "b.toml:2:1: service.a is declared twice, first at a.toml:1");
     assert!(got[2].starts_with(
-        "b.toml:5:1: the same rule stands twice, first at b.toml:3 (its id is deny.a/h-"
+        "b.toml:5:1: the same rule appears twice, first at b.toml:3 (its id is deny.a/h-"
     ));
     assert_eq!(got.len(), 3);
     let other = "[[deny.a]]\nname = \"r\"\nfrom = [\"b\"]";
@@ -76,13 +76,14 @@ fn request_limits_need_http_protocol() {
     }
     for looks in ["http = [{}]", "key = [\"route\"]", "key = [\"identity\", \"header:x\"]"] {
         let why = format!("service.a declares no protocol and is opaque tcp, {tail}");
-        let want = format!("x:1:1: limit.a/r looks at requests, but {why}");
+        let want = format!("x:1:1: limit.a/r inspects requests, but {why}");
         assert_eq!(check_messages(&[("x", &limit(looks))]), [want], "{looks}");
         let http = "[service.a]\nprotocol = \"http\"";
         assert_eq!(check_messages(&[("x", &limit(looks)), ("y", http)]), [""; 0]);
     }
-    let twice = check_messages(&[("x", "[[limit.a]]\nrate = \"1/s\"\n[[limit.a]]\nrate = \"1/s\"")]);
-    assert!(twice[0].starts_with("x:3:1: the same limit stands twice, first at x:1"), "{twice:?}");
+    let twice =
+        check_messages(&[("x", "[[limit.a]]\nrate = \"1/s\"\n[[limit.a]]\nrate = \"1/s\"")]);
+    assert!(twice[0].starts_with("x:3:1: the same limit appears twice, first at x:1"), "{twice:?}");
     let names = |from: usize, n: usize| -> String {
         let one = |i| format!("[[limit.a]]\nname = \"r{i}\"\nrate = \"1/s\"\n");
         (from..from + n).map(one).collect()
@@ -97,12 +98,20 @@ fn other_services_cannot_route_to_external_service() {
     let outside = "[external.a]\nhosts = [\"a.example:1\"]\n[service.a]\nprotocol = \"http\"\n";
     assert_eq!(check_messages(&[("x", outside)]), [""; 0]);
     for protocol in ["tcp", "http2", "grpc"] {
-        assert_eq!(check_messages(&[("x", &outside.replace("http", protocol))]), [""; 0], "{protocol}");
+        assert_eq!(
+            check_messages(&[("x", &outside.replace("http", protocol))]),
+            [""; 0],
+            "{protocol}"
+        );
     }
     let own = "retry = { attempts = 1 }\noutlier = {}\n[[service.a.route]]\nto = [{}]\n";
     assert_eq!(check_messages(&[("x", &format!("{outside}{own}"))]), [""; 0]);
     let limit = "[[limit.a]]\nname = \"r\"\nrate = \"1/s\"\nscope = \"mesh\"\n";
-    assert_eq!(check_messages(&[("x", outside), ("y", limit)]), [""; 0], "its callers share it");
+    assert_eq!(
+        check_messages(&[("x", outside), ("y", limit)]),
+        [""; 0],
+        "the callers of an external service share its limit"
+    );
     let route =
         "[service.b]\nprotocol = \"http\"\n[[service.b.route]]\nto = [{ service = \"a\" }]\n";
     let want = "y:3:1: route sends requests to a, but external.a (x:1) is outside of the mesh, \
@@ -119,8 +128,8 @@ fn external_host_rewrite_is_rejected_only_when_proposed() {
     let files = [outside, rewritten];
     let found = check_proposed(&files)[0].to_string();
     assert!(found.starts_with("y:3:1: route has rewrite.host, but external.a (x:1)"), "{found}");
-    assert_eq!(check_proposed(&files[1..]), [], "of the mesh");
-    assert_eq!(check(&files), [], "what is in a log applies as it did");
+    assert_eq!(check_proposed(&files[1..]), [], "a mesh service may rewrite the host");
+    assert_eq!(check(&files), [], "policy that is already in the log still applies");
 }
 
 #[test]
@@ -143,7 +152,11 @@ fn route_targets_must_exist() {
             "route sends requests to c, but service.c declares no protocol and is opaque tcp, expected protocol = \"http\", \"http2\" or \"grpc\"",
         ),
     ] {
-        assert_eq!(check_messages(&[("x", &to(text)), ("y", b)]), [format!("x:5:1: {want}")], "{text}");
+        assert_eq!(
+            check_messages(&[("x", &to(text)), ("y", b)]),
+            [format!("x:5:1: {want}")],
+            "{text}"
+        );
     }
 }
 
@@ -151,7 +164,10 @@ fn route_targets_must_exist() {
 fn http_only_settings_need_http_protocol() {
     let of = |protocol: &str, keys: &str| {
         let b = "[service.b]\nprotocol = \"http\"\n";
-        check_messages(&[("x", &format!("[service.a]\nprotocol = \"{protocol}\"\n{keys}")), ("y", b)])
+        check_messages(&[
+            ("x", &format!("[service.a]\nprotocol = \"{protocol}\"\n{keys}")),
+            ("y", b),
+        ])
     };
     let fall = |to: &str| format!("circuit = {{ fallback = {{ {to} }} }}");
     for keys in ["hedge = { after = \"1s\" }", "retry = { on = [\"503\"] }", &fall("status = 503")]
@@ -215,6 +231,6 @@ fn tcp_routes_need_tcp_targets() {
         ("[service.new]\nprotocol = \"tcp\"\n", "[service.web]\nprotocol = \"http\"\n");
     let files = |to: &str| check_messages(&[("db", &split(to)), ("new", new), ("web", web)]);
     assert_eq!(files("{ service = \"new\", weight = 9 }"), [""; 0]);
-    let refused = "db:2:1: route sends connections to web, which takes requests only";
+    let refused = "db:2:1: route sends TCP connections to web, which accepts only HTTP requests";
     assert_eq!(files("{ service = \"web\" }"), [refused]);
 }

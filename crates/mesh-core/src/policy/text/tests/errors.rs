@@ -46,7 +46,7 @@ const CASES: &[(&str, &str)] = &[
     // Limits.
     (
         "[[limit.a]]\nburst = 1",
-        "1:1: limit.a has no rate, expected a text such as \"100/s\", \"30/m\" or \"5/h\"",
+        "1:1: limit.a has no rate, expected a string such as \"100/s\", \"30/m\" or \"5/h\"",
     ),
     (
         "[[limit.a]]\nrate = \"100\"",
@@ -152,7 +152,7 @@ const CASES: &[(&str, &str)] = &[
     ),
     (
         "[service.a]\nbalance = { by = \"random\", key = \"caller\" }",
-        "2:34: key is given, but only by = \"ring_hash\" and \"maglev\" look at it",
+        "2:34: key is given, but only by = \"ring_hash\" and \"maglev\" use it",
     ),
     (
         "[service.a]\nbalance = { by = \"maglev\", key = { header = \"X-User\" } }",
@@ -180,7 +180,7 @@ const CASES: &[(&str, &str)] = &[
     ),
     (
         "[service.a]\nbalance = { locality = { spill = \"70%\" } }",
-        "2:24: locality prefers nothing, expected such as prefer = \"zone\"",
+        "2:24: locality has no prefer, expected such as prefer = \"zone\"",
     ),
     (
         "[service.a]\nbalance = { locality = { prefer = \"zone\", spill = \"0%\" } }",
@@ -437,11 +437,14 @@ fn limits_are_enforced() {
     };
     assert!(parse("a", &callers(limits::SOURCES_PER_RULE_MAX)).is_ok());
     assert!(
-        first_error(&callers(limits::SOURCES_PER_RULE_MAX + 1)).starts_with("2:8: from has 1025 values")
+        first_error(&callers(limits::SOURCES_PER_RULE_MAX + 1))
+            .starts_with("2:8: from has 1025 values")
     );
     let routes = |n: usize| "[[service.a.route]]\nto = [{}]\n".repeat(n);
     assert!(parse("a", &routes(limits::ROUTES_PER_SERVICE_MAX)).is_ok());
-    assert!(first_error(&routes(limits::ROUTES_PER_SERVICE_MAX + 1)).contains("expected at most 256"));
+    assert!(
+        first_error(&routes(limits::ROUTES_PER_SERVICE_MAX + 1)).contains("expected at most 256")
+    );
     let meta = |n: usize| {
         let pairs: Vec<String> = (0..n).map(|i| format!("k{i} = \"v\"")).collect();
         format!("[service.a.subset.b]\nmeta = {{ {} }}", pairs.join(","))
@@ -450,5 +453,7 @@ fn limits_are_enforced() {
     assert!(first_error(&meta(limits::META_KEYS_MAX + 1)).starts_with("2:8: meta has 65 keys"));
     let rules = |n: usize| "[[deny.a]]\nfrom = [\"*\"]\n".repeat(n);
     assert!(parse("a", &rules(limits::RULES_PER_SERVICE_MAX)).is_ok());
-    assert!(first_error(&rules(limits::RULES_PER_SERVICE_MAX + 1)).contains("expected at most 1024"));
+    assert!(
+        first_error(&rules(limits::RULES_PER_SERVICE_MAX + 1)).contains("expected at most 1024")
+    );
 }

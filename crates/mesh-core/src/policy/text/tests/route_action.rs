@@ -4,8 +4,8 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::policy::{
-    Abort, Cors, Delay, Fault, Field, FieldChanges, HeaderChanges, Mirror, DirectResponse, Percent,
-    Redirect, Respond, Rewrite, Scheme, RouteActions, Throttle,
+    Abort, Cors, Delay, DirectResponse, Fault, Field, FieldChanges, HeaderChanges, Mirror, Percent,
+    Redirect, Respond, Rewrite, RouteActions, Scheme, Throttle,
 };
 
 /// A file with every key, in printed form.
@@ -60,12 +60,12 @@ fn objects_round_trip_through_msgpack_and_json() {
 
 /// Pairs of route keys and the expected error.
 const CASES: &[(&str, &str)] = &[
-    ("to = [{}]\nredirect = { path = \"/x\" }", "to is given, but the route answers by itself"),
+    ("to = [{}]\nredirect = { path = \"/x\" }", "to cannot be combined with redirect or respond"),
     (
         "redirect = { path = \"/x\" }\nrespond = { status = 404 }",
         "redirect and respond are both given, expected one of them",
     ),
-    ("redirect = {}", "redirect names no other place, expected scheme, host or path"),
+    ("redirect = {}", "redirect has no target, expected scheme, host or path"),
     (
         "redirect = { path = \"/x\", status = 304 }",
         "status is 304, expected 301, 302, 303, 307 or 308",
@@ -78,19 +78,19 @@ const CASES: &[(&str, &str)] = &[
     ("redirect = { host = \"a b\" }", "host \"a b\" is not a DNS name or an IP address"),
     ("respond = { body = \"x\" }", "respond has no status, expected such as 404"),
     ("respond = { status = 100 }", "status is 100, expected a number from 200 to 599"),
-    ("respond = { status = 204, body = \"x\" }", "an answer 204 has no body"),
+    ("respond = { status = 204, body = \"x\" }", "a 204 response cannot have a body"),
     (
         "respond = { status = 200, headers = { content-length = \"1\" } }",
-        "header \"content-length\" may not be changed: it says how the message is sent",
+        "header \"content-length\" may not be changed: it controls how the message is framed or sent",
     ),
     ("to = [{}]\nrewrite = {}", "rewrite is empty, expected path_prefix or host"),
     (
         "to = [{}]\nmatch = { path_regex = \"/a.*\" }\nrewrite = { path_prefix = \"/b\" }",
-        "path_prefix takes the place of what the match names, which is no prefix but a path_regex",
+        "rewrite.path_prefix replaces the matched prefix, so it cannot be used with path_regex",
     ),
     (
         "to = [{}]\nheaders = { request = { remove = [\"x-forwarded-for\"] } }",
-        "header \"x-forwarded-for\" may not be changed: it says who calls",
+        "header \"x-forwarded-for\" may not be changed: it identifies the caller",
     ),
     (
         "to = [{}]\nheaders = { response = { set = { x-a = \"\\r\\nb: c\" } } }",
@@ -98,7 +98,7 @@ const CASES: &[(&str, &str)] = &[
     ),
     (
         "to = [{}]\ncors = { origins = [\"*\"], credentials = true }",
-        "origins has \"*\", which means nothing to browsers where credentials = true",
+        "origins has \"*\", which browsers do not treat as a wildcard when credentials = true",
     ),
     (
         "to = [{}]\ncors = { origins = [\"https://a/\"] }",
@@ -127,10 +127,7 @@ const CASES: &[(&str, &str)] = &[
         "to = [{}]\nfault = { bandwidth = \"64KB\" }",
         "bandwidth is \"64KB\", expected 1 or more such as \"64KiB/s\" or \"1MiB/s\"",
     ),
-    (
-        "to = [{}]\nmatch = { path_regex = \"(\" }",
-        "\"(\" is no pattern that is taken here: unclosed group",
-    ),
+    ("to = [{}]\nmatch = { path_regex = \"(\" }", "invalid regex \"(\": unclosed group"),
     (
         "to = [{}]\nmatch = { header = { a = { exact = \"1\", prefix = \"2\" } } }",
         "header \"a\" needs one of present, exact, prefix and regex",
@@ -183,13 +180,10 @@ fn settings_unsupported_by_protocol_are_rejected() {
     let rewrites = format!("{route}rewrite = {{ path_prefix = \"/v2\" }}");
     let answers = "[service.a]\nprotocol = \"grpc\"\ncircuit = { fallback = { status = 503 } }";
     for (text, want) in [
-        (
-            &*slow,
-            "service.a has a route with fault, which connections take from the service itself, but",
-        ),
+        (&*slow, "service.a has a route with fault (for TCP, set it on the service instead), but"),
         (&*rewrites, "service.a has a route with rewrite, but service.a declares no protocol"),
-        (answers, "service.a falls back to an answer, which clients of gRPC cannot read"),
-        (grpc, "redirect, cors and a respond without grpc mean nothing to clients of gRPC"),
+        (answers, "service.a falls back to an HTTP response, which gRPC clients cannot read"),
+        (grpc, "gRPC clients cannot use redirect, cors or a respond without grpc"),
         (tcp, "fault of service.a has a status, but service.a declares no protocol"),
     ] {
         let found = check(&[parse("a", text).unwrap()]);
@@ -208,11 +202,11 @@ fn response_is_either_http_or_grpc() {
         parse("a", &format!("{route}respond = {{ {keys} }}"))
     };
     for (keys, want) in [
-        ("grpc = 5, status = 200", "an answer with grpc has no status"),
-        ("grpc = 5, body = \"x\"", "an answer with grpc has no body"),
+        ("grpc = 5, status = 200", "a gRPC response cannot have status"),
+        ("grpc = 5, body = \"x\"", "a gRPC response cannot have body"),
         ("grpc = 17", "grpc is 17, expected"),
-        ("grpc = 5, message = \"50%\"", "message is \"50%\", expected a text of visible ASCII"),
-        ("status = 404, message = \"x\"", "message is for clients of gRPC"),
+        ("grpc = 5, message = \"50%\"", "message is \"50%\", expected a string of visible ASCII"),
+        ("status = 404, message = \"x\"", "message applies only to gRPC responses"),
     ] {
         let wrong = respond(keys).unwrap_err();
         assert!(wrong.len() == 1 && wrong[0].message.starts_with(want), "{keys}: {wrong:?}");

@@ -52,11 +52,7 @@ impl SimStream {
     pub(super) fn got(&mut self, id: u32, side: usize, data: &[u8]) {
         for part in data.chunks(PERIOD) {
             let want = pattern(id, side, self.got[side], part.len());
-            assert!(
-                part == want,
-                "stream {id} side {side}: bytes of another at {}",
-                self.got[side]
-            );
+            assert!(part == want, "stream {id} side {side}: wrong bytes at {}", self.got[side]);
             self.got[side] += part.len();
         }
         assert!(self.got[side] <= self.sent[side], "stream {id} got more than was sent");

@@ -32,7 +32,9 @@ fn want(destination: &str, used: Option<u64>, agents: &[u8]) -> WarmTarget {
 
 /// Creates the status of a key with `open` links, of which `aging` are due for replacement, last
 /// `used` that many seconds ago.
-fn slot_status(key: LinkKey, worker: usize, (open, aging): (usize, usize), used: Option<u64>) -> SlotStatus {
+fn slot_status(
+    key: LinkKey, worker: usize, (open, aging): (usize, usize), used: Option<u64>,
+) -> SlotStatus {
     SlotStatus { key, worker, open, aging, used: used.map(Duration::from_secs), waits: false }
 }
 
@@ -60,7 +62,7 @@ fn links_are_only_prewarmed_where_requests_are_expected() {
         ("nowhere yet", vec![want("orders", None, &[])], vec![], false, 9, vec![]),
         ("it is there", declared(), at(1, 0, None), true, 9, vec![]),
         (
-            "under way, or just failed",
+            "in progress, or just failed",
             declared(),
             vec![waiting(key("orders", 1))],
             false,
@@ -100,14 +102,16 @@ fn recently_used_services_come_first_and_agents_are_interleaved() {
         want("used", Some(90), &[3]),
         want("busy", Some(1), &[4, 5, 6]),
     ];
-    let makes = |most, present: &[SlotStatus]| plan(&wanted, present, &HashSet::new(), recent_window(), most);
+    let makes = |most, present: &[SlotStatus]| {
+        plan(&wanted, present, &HashSet::new(), recent_window(), most)
+    };
     let all =
         [("busy", 4), ("used", 3), ("declared", 1), ("busy", 5), ("declared", 2), ("busy", 6)];
     let all = all.map(|(name, at)| prewarm(name, at));
     assert_eq!(makes(9, &[]), all);
     assert_eq!(makes(4, &[]), all[..4], "up to the cap");
     let other = slot_status(key("other", 9), 0, (2, 0), Some(1));
-    assert_eq!(makes(4, &[other]), all[..2], "which counts what is there");
+    assert_eq!(makes(4, &[other]), all[..2], "existing links count against the cap");
 }
 
 #[test]

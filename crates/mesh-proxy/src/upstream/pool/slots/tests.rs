@@ -32,7 +32,8 @@ impl PoolFixture {
     }
 
     async fn add_link(&mut self, worker: usize, at: u8) -> (Arc<LinkSlot>, Arc<PooledLink>) {
-        let place = timeout(Duration::from_secs(5), self.host.acquire_permit()).await.unwrap().unwrap();
+        let place =
+            timeout(Duration::from_secs(5), self.host.acquire_permit()).await.unwrap().unwrap();
         let (near, far): (DuplexStream, DuplexStream) = tokio::io::duplex(1 << 16);
         let (client, driver) = mesh_link::client(BufReader::new(near), Config::default());
         let (server, other) = mesh_link::server(BufReader::new(far), Config::default());
@@ -69,7 +70,7 @@ async fn full_pool_evicts_least_recently_used_idle_link() {
     let is_open = |at: usize| links[at].1.link.is_open();
     assert!(is_open(0), "it is in use, though it is the oldest");
     assert!(is_open(1) && is_open(3) && fifth.link.is_open());
-    assert!(!is_open(2), "the idle one that was used first of all");
+    assert!(!is_open(2), "the least recently used idle link");
     drop(busy);
 }
 
@@ -79,7 +80,7 @@ async fn pool_of_busy_links_blocks_until_one_is_idle() {
     let (one, two) = (world.add_link(0, 0).await, world.add_link(0, 1).await);
     let busy = [open_stream(&one.1), open_stream(&two.1)];
     let full = timeout(Duration::from_millis(50), world.host.acquire_permit()).await;
-    assert!(full.is_err(), "a third place");
+    assert!(full.is_err(), "no third permit");
     assert!(one.1.link.is_open() && two.1.link.is_open());
     drop(busy);
     world.add_link(0, 2).await;
@@ -97,7 +98,7 @@ async fn concurrent_cold_keys_evict_only_what_they_need() {
     let places = timeout(Duration::from_secs(5), asking).await.unwrap();
     assert_eq!((places.iter().flatten().count(), open()), (16, 48));
     let more = timeout(Duration::from_secs(5), world.host.acquire_permit()).await.unwrap();
-    assert!(more.is_some(), "what has left is not waited for");
+    assert!(more.is_some(), "links that have already closed are not waited for");
     assert_eq!(open(), 44, "a sixteenth of all at once");
 }
 
@@ -110,8 +111,9 @@ async fn waiting_request_evicts_link_that_becomes_idle() {
         tokio::time::sleep(Duration::from_millis(10)).await;
         drop(busy);
     };
-    let (place, ()) = tokio::join!(timeout(Duration::from_secs(5), world.host.acquire_permit()), rests);
-    assert!(place.is_ok_and(|place| place.is_some()), "both links rest");
+    let (place, ()) =
+        tokio::join!(timeout(Duration::from_secs(5), world.host.acquire_permit()), rests);
+    assert!(place.is_ok_and(|place| place.is_some()), "both links are idle");
     assert_eq!([one, two].iter().filter(|kept| kept.link.is_open()).count(), 1);
 }
 
@@ -122,12 +124,14 @@ async fn worker_borrows_links_until_threshold() {
     let slot = world.host.slot(1, &key(0));
     assert!(matches!(slot.find(world.host.now()), LinkLookup::Nothing));
     for at in 1..=BORROWED_MAX {
-        let LinkLookup::Link(link) = world.host.borrow(1, &key(0)) else { panic!("none to borrow") };
+        let LinkLookup::Link(link) = world.host.borrow(1, &key(0)) else {
+            panic!("none to borrow")
+        };
         assert!(link.is_open());
         assert_eq!(slot.record_borrow(world.host.now()), at == BORROWED_MAX, "call {at}");
     }
     let later = world.host.now() + u64::try_from(BORROWED_WITHIN.as_millis()).unwrap();
-    assert!(!slot.record_borrow(later), "calls now and then do not add up");
+    assert!(!slot.record_borrow(later), "occasional requests do not add up");
     world.host.retire(&world.host.slot(0, &key(0)), &kept, RetireReason::Idle);
     assert!(matches!(world.host.borrow(1, &key(0)), LinkLookup::Nothing));
 }
