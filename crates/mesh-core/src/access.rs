@@ -7,13 +7,12 @@
 
 mod path_variants;
 
-#[doc(hidden)]
-pub use crate::compat::access_aliases::*;
 use path_variants::PathCover;
 use serde::{Deserialize, Serialize};
 
 use crate::identity::{SpiffeId, TrustDomain};
-use crate::policy::HttpRequest;
+#[doc(hidden)]
+pub use crate::policy::HttpRequest;
 use crate::policy::{
     AccessMode, HeaderMatch, HttpMatch, Mode, Origin, RuleId, RuleKind, Source, ValueMatch,
 };

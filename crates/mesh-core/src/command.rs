@@ -7,14 +7,13 @@
 
 mod outcome;
 
-#[doc(hidden)]
-pub use crate::compat::command_aliases::*;
 use std::collections::BTreeMap;
 
 pub use outcome::{Outcome, Rejected};
 use serde::{Deserialize, Serialize};
 
-use crate::catalog::HealthChange;
+#[doc(hidden)]
+pub use crate::catalog::HealthChange;
 use crate::catalog::{InstanceSpec, KeyHash, Liveness, NodePolicy};
 use crate::identity::TrustDomain;
 use crate::name::{Datacenter, InstanceId, NodeName, RequestId, ServerName, TokenId, ZoneName};

@@ -13,10 +13,6 @@ pub mod share {
     pub use crate::quota::{Demand, QuotaAllocator as Division, WHOLE};
 }
 
-/// Re-exported by `crate::access`.
-pub(crate) mod access_aliases {
-    pub use crate::policy::HttpRequest;
-}
 
 /// Re-exported by `crate::api`.
 pub(crate) mod api_aliases {
@@ -49,10 +45,6 @@ pub(crate) mod catalog_aliases {
     pub use crate::catalog::OutOfServiceReason as Out;
 }
 
-/// Re-exported by `crate::command`.
-pub(crate) mod command_aliases {
-    pub use crate::catalog::HealthChange;
-}
 
 /// Re-exported by `crate::intercept`.
 pub(crate) mod intercept_aliases {

@@ -119,7 +119,7 @@ macro_rules! names {
 
         impl<'de> Deserialize<'de> for $name {
             fn deserialize<D: serde::Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-                from.deserialize_str(Parsed(PhantomData))
+                from.deserialize_str(NameVisitor(PhantomData))
             }
         }
 

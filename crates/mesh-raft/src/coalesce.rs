@@ -86,7 +86,7 @@ mod tests {
             self.entry > self.commit
         }
 
-        fn forget_commit(&mut self) {
+        fn clear_commit(&mut self) {
             self.commit = None;
         }
     }

@@ -148,7 +148,7 @@ impl Message for AppendEntriesRequest<TypeConfig> {
         self.entries.last().is_some_and(|last| Some(last.log_id) > self.leader_commit)
     }
 
-    fn forget_commit(&mut self) {
+    fn clear_commit(&mut self) {
         self.leader_commit = None;
     }
 }

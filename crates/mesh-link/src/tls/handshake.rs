@@ -147,7 +147,7 @@ trait HandshakeSide {
 
 macro_rules! side {
     ($connection:ty, $data:ty) => {
-        impl Side for $connection {
+        impl HandshakeSide for $connection {
             type Data = $data;
 
             fn process<'c, 'i>(
@@ -160,9 +160,9 @@ macro_rules! side {
                 self
             }
 
-            fn into_records(self) -> Result<Records, Error> {
+            fn into_records(self) -> Result<RecordLayer, Error> {
                 let (secrets, schedule) = self.dangerous_into_kernel_connection()?;
-                Records::new(secrets, schedule)
+                RecordLayer::new(secrets, schedule)
             }
         }
     };

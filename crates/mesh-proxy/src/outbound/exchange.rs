@@ -129,11 +129,11 @@ impl NormalizedRequest {
 pub(super) struct AttemptedEndpoint(pub(super) NodeName, pub(super) InstanceId);
 
 impl LogValue for AttemptedEndpoint {
-    fn tell(&self, line: &mut String) {
+    fn append_to(&self, line: &mut String) {
         [self.0.as_str(), "/", self.1.as_str()].into_iter().for_each(|part| put_short(line, part));
     }
 
-    fn is_name(&self) -> bool {
+    fn is_verbatim(&self) -> bool {
         true
     }
 }

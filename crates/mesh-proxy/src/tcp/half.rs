@@ -50,7 +50,7 @@ impl<T: Transport> RelayEnd for CountedIo<T> {}
 impl RelayEnd for tokio::io::DuplexStream {}
 
 impl RelayEnd for LinkStream {
-    fn appetite(&self) -> usize {
+    fn preferred_write_size(&self) -> usize {
         LinkStream::appetite(self)
     }
 
@@ -60,13 +60,13 @@ impl RelayEnd for LinkStream {
         Some(self.poll_into(cx, parts))
     }
 
-    fn poll_take(&mut self, cx: &mut Context<'_>, parts: &mut Slices) -> Poll<io::Result<usize>> {
+    fn poll_write_parts(&mut self, cx: &mut Context<'_>, parts: &mut Slices) -> Poll<io::Result<usize>> {
         self.poll_from(cx, parts)
     }
 }
 
 impl<T: RelayEnd> RelayEnd for &mut T {
-    fn appetite(&self) -> usize {
+    fn preferred_write_size(&self) -> usize {
         T::preferred_write_size(self)
     }
 
@@ -76,7 +76,7 @@ impl<T: RelayEnd> RelayEnd for &mut T {
         T::poll_parts(self, cx, parts)
     }
 
-    fn poll_take(&mut self, cx: &mut Context<'_>, parts: &mut Slices) -> Poll<io::Result<usize>> {
+    fn poll_write_parts(&mut self, cx: &mut Context<'_>, parts: &mut Slices) -> Poll<io::Result<usize>> {
         T::poll_write_parts(self, cx, parts)
     }
 }

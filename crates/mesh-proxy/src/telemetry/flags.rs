@@ -97,13 +97,13 @@ struct MirrorLabels {
 }
 
 impl CallerLabels for FaultLabels {
-    fn of_others(self) -> Self {
+    fn into_overflow(self) -> Self {
         Self { src: OTHER.to_owned(), ..self }
     }
 }
 
 impl CallerLabels for MirrorLabels {
-    fn of_others(self) -> Self {
+    fn into_overflow(self) -> Self {
         Self { src: OTHER.to_owned(), ..self }
     }
 }

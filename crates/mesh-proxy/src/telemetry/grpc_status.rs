@@ -28,7 +28,7 @@ struct GrpcLabels {
 }
 
 impl CallerLabels for GrpcLabels {
-    fn of_others(self) -> Self {
+    fn into_overflow(self) -> Self {
         Self { src: OTHER.to_owned(), ..self }
     }
 }

@@ -61,24 +61,24 @@ pub trait LogValue: fmt::Display {
 }
 
 impl LogValue for Reason {
-    fn tell(&self, line: &mut String) {
+    fn append_to(&self, line: &mut String) {
         match self {
             Self::Rule(rule) => rule.id.parts().into_iter().for_each(|part| put_short(line, part)),
             Self::NoRule | Self::AuditOnly => put(line, format_args!("{self}")),
         }
     }
 
-    fn is_name(&self) -> bool {
+    fn is_verbatim(&self) -> bool {
         matches!(self, Self::Rule(_))
     }
 }
 
 impl LogValue for String {
-    fn tell(&self, line: &mut String) {
+    fn append_to(&self, line: &mut String) {
         put_short(line, self);
     }
 
-    fn is_name(&self) -> bool {
+    fn is_verbatim(&self) -> bool {
         is_verbatim(self)
     }
 }
@@ -341,7 +341,7 @@ struct EntryIndex {
 
 /// Stores the attribute as a value.
 impl AttributeVisitor for EntryBatch {
-    fn take(&mut self, attribute: Attribute, seen: RawValue<'_>) {
+    fn visit(&mut self, attribute: Attribute, seen: RawValue<'_>) {
         let Self { texts, values, .. } = self;
         let from = texts.len();
         match seen {
@@ -399,19 +399,19 @@ impl EntryBatch {
     fn push_values(&mut self, call: &AccessRecord<'_>, keeps: QueueMode) {
         call.visit_common(self);
         call.visit_specific(self);
-        self.take(Attribute::Caller, RawValue::Name(caller(call.src)));
+        self.visit(Attribute::Caller, RawValue::Name(caller(call.src)));
         if let Some(template) = call.template.filter(|_| keeps == QueueMode::Template) {
-            self.take(Attribute::Template, RawValue::Shown(template));
+            self.visit(Attribute::Template, RawValue::Shown(template));
         }
         if let Some(status) = call.status() {
-            self.take(Attribute::Status, RawValue::Number(status));
+            self.visit(Attribute::Status, RawValue::Number(status));
         }
         if keeps == QueueMode::Values {
             return;
         }
         for attribute in QueueMode::DERIVED {
             if let Some(Value::Text(text)) = call.get(attribute) {
-                self.take(attribute, RawValue::Text(&text));
+                self.visit(attribute, RawValue::Text(&text));
             }
         }
     }

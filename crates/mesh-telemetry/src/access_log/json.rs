@@ -126,7 +126,7 @@ impl<'l> JsonLine<'l> {
 
 impl AttributeVisitor for JsonLine<'_> {
     #[inline(always)]
-    fn take(&mut self, attribute: Attribute, seen: RawValue<'_>) {
+    fn visit(&mut self, attribute: Attribute, seen: RawValue<'_>) {
         self.put(attribute, seen);
     }
 }

@@ -79,19 +79,19 @@ where
 }
 
 impl CallerLabels for RequestLabels {
-    fn of_others(self) -> Self {
+    fn into_overflow(self) -> Self {
         Self { src: OTHER.to_owned(), ..self }
     }
 }
 
 impl CallerLabels for PairLabels {
-    fn of_others(self) -> Self {
+    fn into_overflow(self) -> Self {
         Self { src: OTHER.to_owned(), ..self }
     }
 }
 
 impl CallerLabels for RuleLabels {
-    fn of_others(self) -> Self {
+    fn into_overflow(self) -> Self {
         Self { src: OTHER.to_owned(), rule: OTHER.to_owned(), ..self }
     }
 }
