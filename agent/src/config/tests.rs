@@ -93,7 +93,7 @@ fn errors_include_location() {
         ),
         (
             "servers = [\"a:1\"]\ninbound = 7443",
-            "agent.toml:2:11: inbound has another type, expected a string such as",
+            "agent.toml:2:11: inbound has the wrong type, expected a string such as",
         ),
         (
             "servers = [\"a:1\"]\nhttp = \"0.0.0.0:80\"",
@@ -108,7 +108,7 @@ fn errors_include_location() {
             "agent.toml:2:18: dns_left_ports is \"0\", expected ports from 1 to 65535 such as",
         ),
         ("servers = [\"a\"]", "agent.toml:1:11: server is \"a\", expected host:port"),
-        ("servers = []", "agent.toml:1:11: servers has another type"),
+        ("servers = []", "agent.toml:1:11: servers has the wrong type"),
         ("servers = [\"a:1\"]\nnode = \"A\"", "agent.toml:2:8: node name \"A\" has 'A' at byte 0"),
         (
             "servers = [\"a:1\"]\ndata_dir = \"x\"",
@@ -181,7 +181,7 @@ fn each_access_log_table_is_a_sink() {
         ("to = \"syslog\"\nrate = 0", "agent.toml:4:8: rate is 0, expected a number from 1"),
         (
             "to = \"syslog\"\nrate = \"1\"",
-            "agent.toml:4:8: rate has another type, expected a number",
+            "agent.toml:4:8: rate has the wrong type, expected a number",
         ),
         ("to = \"udp://log-1\"", "agent.toml:3:6: to is \"udp://log-1\", expected"),
     ];

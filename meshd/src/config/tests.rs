@@ -53,7 +53,7 @@ fn feature_level_must_be_supported() {
 fn errors_name_the_file_position() {
     let cases = [
         ("data_dri = \"/x\"", "meshd.toml:1:1: unknown key \"data_dri\", expected \"data_dir\""),
-        ("\napi = 7300", "meshd.toml:2:7: api has another type, expected a string"),
+        ("\napi = 7300", "meshd.toml:2:7: api has the wrong type, expected a string"),
         ("api = \"x\"", "meshd.toml:1:7: api is \"x\", expected an address and port"),
         ("data_dir = \"x\"", "expected an absolute path"),
         ("lease = \"4s\"", "lease is 4s, expected at least twice the heartbeat 3s"),

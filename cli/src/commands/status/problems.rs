@@ -63,7 +63,7 @@ pub(super) fn all(said: &StatusInputs, now: UnixMillis) -> Vec<Problem> {
         found.extend(agent.report.exposed.iter().map(|port| exposed(agent, port, instances)));
         found.extend(agent.report.warnings.iter().map(|text| {
             let text = format!("{}: {}", agent.node, sanitize(text));
-            Problem::new(text, "mend it there: docs/reference/service-files.md has every key")
+            Problem::new(text, "fix it there: docs/reference/service-files.md has every key")
         }));
     }
     for node in nodes.iter().filter(|node| !agents.iter().any(|agent| agent.node == node.name)) {

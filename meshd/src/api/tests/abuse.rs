@@ -169,7 +169,9 @@ async fn malicious_backup_is_rejected() {
         let bytes = encode_backup(&state, clock::now()).unwrap();
         let refused = world.admin.restore_snapshot(bytes.into()).await.unwrap_err();
         assert!(refused.has_code("restore"), "{case}: {refused}");
-        let log = refused.to_string().contains("its audit log is no chain: entry 1 was changed");
+        let log = refused
+            .to_string()
+            .contains("its audit log's hash chain is broken: entry 1 was changed");
         assert_eq!(log, case == "a rewritten history", "{refused}");
     }
     world.enrol("web-7", &["web"]).await;

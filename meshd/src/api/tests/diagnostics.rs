@@ -127,7 +127,7 @@ async fn agent_is_queried_through_any_server() {
         assert_eq!(client.node_proxy(&db).await.unwrap(), view("db-1"));
         let (status, code, text) = error_parts(client.node_proxy(&away).await);
         assert_eq!((status, code.as_str()), (503, "agent_away"), "{text}");
-        assert!(text.contains("heard last at 2"), "{text}");
+        assert!(text.contains("last seen at 2"), "{text}");
         let unknown = error_parts(client.node_proxy(&"nobody".parse().unwrap()).await);
         assert_eq!((unknown.0, unknown.1.as_str()), (404, "not_found"));
     }

@@ -188,4 +188,4 @@ fn check_open_files(findings: &mut Findings, agent: &AgentFacts) {
     );
 }
 
-const HOST_FILE_FIX: &str = "mend it: docs/reference/service-files.md has every key";
+const HOST_FILE_FIX: &str = "fix it: docs/reference/service-files.md has every key";
