@@ -247,7 +247,7 @@ impl Soak {
         let rounds = usize::try_from(ahead.as_secs() / HALF_LIFE_S).unwrap_or(usize::MAX);
         let mut figures = serde_json::Map::new();
         for series in &self.series {
-            let said = "certificate is in force";
+            let said = "certificate issued";
             let server = "renewed this server's certificate";
             let found =
                 self.world.logged(&series.name, said) + self.world.logged(&series.name, server);

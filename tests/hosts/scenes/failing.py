@@ -26,7 +26,7 @@ def without_servers(fleet: Fleet) -> None:
         said = fleet.sh(host, "systemctl show -P StatusText mesh-agent").strip()
         expect("stale" in said, f"{host} says {said!r}, expected stale")
         said = fleet.mesh("status 2>&1 || true", host)
-        expect(f"{host}, is stale" in said, f"mesh status says {said!r}, expected stale")
+        expect(f"{host}, has been stale" in said, f"mesh status says {said!r}, expected stale")
     with fleet.calls_go_on():
         fleet.lab("up", *SERVERS, timeout=400)
         fleet.well(90)

@@ -202,7 +202,7 @@ def adopted(fleet: Fleet) -> None:
     for name, words in adopt.items():
         fleet.sh("app-2", f"mesh service adopt {name} {words}")
         again = fleet.sh("app-2", f"mesh service adopt {name} {words} 2>&1 || true")
-        expect("is of the mesh already" in again, f"adopted twice: {again}")
+        expect("is already in the mesh" in again, f"adopted twice: {again}")
         stops = fleet.sh("app-2", f"systemctl show -P ExecStop {name}")
         expect("service drain" in stops, f"systemd does not drain {name}: {stops}")
     fleet.well()

@@ -36,7 +36,7 @@ def once_more(fleet: Fleet) -> None:
     told = (fleet.home / "upgrade.yml.log").read_text()
     failed = [host for host, count in said.items() if count["failed"]]
     expect(set(said) == {"ctl-1", "app-2"} and failed == ["app-2"], f"went over {sorted(said)} and failed on {failed}: {told[-3000:]}")
-    expect("this one goes on" in told, f"the reason is not told: {told[-3000:]}")
+    expect("this process keeps serving" in told, f"the reason is not told: {told[-3000:]}")
     changed = [host for host, count in said.items() if count["changed"] and host not in failed]
     expect(not changed, f"changed {changed}")
 

@@ -86,8 +86,10 @@ fn servers_can_be_added_listed_transferred_to_and_removed() {
         silent.is_some_and(|ms| ms > 5_000).then_some(())
     });
     let refused = mesh.cli(&["server", "remove", "ctl-1"]);
-    refused.bad(1, "2 voters, of which 1 would answer and 2 must: ctl-3 does not; start what");
-    mesh.cli(&["server", "transfer", "--to", "ctl-3"]).bad(1, "ctl-3 does not answer");
+    let expected =
+        "2 voters, of which 1 would respond but a quorum needs 2: ctl-3 does not respond; start";
+    refused.bad(1, expected);
+    mesh.cli(&["server", "transfer", "--to", "ctl-3"]).bad(1, "ctl-3 does not respond");
     let text = mesh.cli(&["server", "list"]).good().stdout;
     assert!(text.contains("unreachable for"), "{text}");
     mesh.cli(&["server", "remove", "ctl-3"]).good();

@@ -194,7 +194,7 @@ fn every_check_kind_tracks_application_health() {
     wait_for_health(&mesh, "back", "told", "passing");
     let lasted = wait_for_health(&mesh, "back", "told", "critical");
     println!("measured: a TTL update of 10 s lasted another {lasted:?}");
-    service(&mesh, "back", &["pass", "rpc"]).bad(1, "rpc has no check that is told");
+    service(&mesh, "back", &["pass", "rpc"]).bad(1, "rpc has no TTL check");
     stopped_unit_is_critical_within_a_second(&mesh);
 }
 
