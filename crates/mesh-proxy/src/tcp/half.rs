@@ -121,7 +121,7 @@ impl RelayHalf {
                 RelayStage::Copying => {
                     let come = match from.poll_parts(cx, &mut self.rest) {
                         Some(come) => come?,
-                        None if self.frames > 0 => self.poll_read_heap(cx, from, to.appetite())?,
+                        None if self.frames > 0 => self.poll_read_heap(cx, from, to.preferred_write_size())?,
                         None => self.poll_read_stack(cx, from, to, bytes)?,
                     };
                     match come {
@@ -151,7 +151,7 @@ impl RelayHalf {
             }
             let come = match from.poll_parts(cx, &mut self.rest) {
                 Some(come) => come,
-                None => self.poll_read_heap(cx, from, to.appetite()),
+                None => self.poll_read_heap(cx, from, to.preferred_write_size()),
             };
             if !matches!(come, Poll::Ready(Ok(1..))) {
                 return Pin::new(&mut *to).poll_flush(cx).map(drop);
