@@ -1,6 +1,6 @@
 //! The admin listener, which serves readiness, metrics, config and status to this host only.
 
-pub(crate) mod socket;
+pub mod socket;
 
 use std::convert::Infallible;
 use std::net::SocketAddr;

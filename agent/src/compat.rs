@@ -181,7 +181,7 @@ pub mod traffic {
 
 /// Re-exported by `crate::config`.
 pub(crate) mod config_aliases {
-    pub use crate::config::SinkConfig as Sink;
+    pub use crate::config::{SettingProblem as Wrong, SinkConfig as Sink};
 }
 
 /// Re-exported by `crate::control::cache`.

@@ -3,8 +3,6 @@
 //!
 //! Every setting has one entry in `SETTINGS`.
 
-#[doc(hidden)]
-pub use crate::compat::config_aliases::*;
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -21,6 +19,9 @@ use mesh_net::token::JOIN_TOKEN_FILE;
 pub use mesh_proxy::config::LocalCallers;
 use mesh_telemetry::access_log;
 pub use mesh_telemetry::access_log::SinkConfig;
+
+#[doc(hidden)]
+pub use crate::compat::config_aliases::*;
 
 /// The default timeout for exporting one batch.
 const COLLECTOR_WITHIN: Duration = Duration::from_secs(10);

@@ -16,9 +16,9 @@ pub mod session;
 pub(crate) mod stream;
 pub mod subscriptions;
 
-#[doc(hidden)]
-pub use crate::compat::control_aliases::*;
 pub(crate) use drains::DrainTracker;
 pub(crate) use queries::QueryContext;
 
 pub(crate) use crate::api_clients::ApiClients;
+#[doc(hidden)]
+pub use crate::compat::control_aliases::*;

@@ -9,8 +9,6 @@ mod schedule;
 mod state;
 mod store;
 
-#[doc(hidden)]
-pub use crate::compat::health_aliases::*;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -28,6 +26,8 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
+#[doc(hidden)]
+pub use crate::compat::health_aliases::*;
 use crate::registry::{DeclaredInstance, HostState};
 
 /// Maximum number of queued probe outcomes.

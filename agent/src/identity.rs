@@ -10,8 +10,6 @@ mod renew;
 mod revalidate;
 mod store;
 
-#[doc(hidden)]
-pub use crate::compat::identity_aliases::*;
 pub use enrol::{EnrolError, Join, credential, load_or_enrol};
 pub(crate) use manager::{CertManager, restore, run};
 use mesh_core::identity::SpiffeId;
@@ -25,6 +23,9 @@ pub use renew::{InvertedValidity, renew_at};
 use serde::Serialize;
 pub(crate) use store::private_dir;
 pub use store::{Enrolled, IdentityStore, StoreError};
+
+#[doc(hidden)]
+pub use crate::compat::identity_aliases::*;
 
 /// A service's identity in PEM, for a program that does its own TLS. It does not implement `Debug`,
 /// because it holds a key.

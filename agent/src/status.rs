@@ -3,8 +3,6 @@
 //! The state is ephemeral. Each component updates its own fields, and the admin listener and the
 //! agent socket read them.
 
-#[doc(hidden)]
-pub use crate::compat::status_aliases::*;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
@@ -19,6 +17,8 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
+#[doc(hidden)]
+pub use crate::compat::status_aliases::*;
 use crate::registry::HostProblem;
 
 /// The agent's state, as shown to operators.

@@ -246,7 +246,7 @@ mod tests {
     #[tokio::test]
     async fn rejections_and_malformed_responses_are_errors() {
         let (got, _) = query_mock_agent("{\"ok\":false,\"error\":\"port is taken\"}\n").await;
-        assert_eq!(got.unwrap_err().read_output().as_deref(), Some("error: port is taken"));
+        assert_eq!(got.unwrap_err().text().as_deref(), Some("error: port is taken"));
         for answer in ["", "{\"ok\":true", "[]\n", "{\"ok\":true,\"result\":7}\n"] {
             let (got, _) = query_mock_agent(answer).await;
             assert_eq!(got.unwrap_err().exit() as u8, 3, "{answer:?}");

@@ -75,7 +75,7 @@ impl CliError {
     }
 
     /// Returns the text for standard error, or `None` if there is nothing to print.
-    pub fn read_output(&self) -> Option<String> {
+    pub fn text(&self) -> Option<String> {
         match self {
             Self::No => None,
             // A closed pipe, as with `| head`, is not worth reporting.
@@ -165,7 +165,7 @@ mod tests {
         assert_eq!(error.exit(), Exit::Unavailable);
         let want = "error: cannot reach any server: ctl-1:7300: connection refused
   hint: check that meshd is running there, or choose other servers with --addr or MESH_ADDR";
-        assert_eq!(error.read_output().as_deref(), Some(want));
+        assert_eq!(error.text().as_deref(), Some(want));
     }
 
     #[test]
@@ -180,7 +180,7 @@ mod tests {
 
     #[test]
     fn rejected_token_error_has_a_hint() {
-        let text = api(401).read_output().unwrap_or_default();
+        let text = api(401).text().unwrap_or_default();
         assert!(
             text.starts_with("error: the token is unknown (denied)\n  hint: pass a token with")
         );
@@ -189,8 +189,8 @@ mod tests {
 
     #[test]
     fn reported_errors_and_broken_pipes_print_nothing() {
-        assert_eq!(CliError::No.read_output(), None);
+        assert_eq!(CliError::No.text(), None);
         let gone = std::io::Error::from(std::io::ErrorKind::BrokenPipe);
-        assert_eq!(CliError::Output(gone).read_output(), None);
+        assert_eq!(CliError::Output(gone).text(), None);
     }
 }

@@ -59,7 +59,7 @@ mod tests {
 
         let error = run_args(&["lint", &bad, "--settings", &settings]).await.unwrap_err();
         assert_eq!(
-            (error.exit(), error.read_output()),
+            (error.exit(), error.text()),
             (Exit::No, None),
             "lint has already printed the problem"
         );

@@ -21,7 +21,7 @@ fn main() -> ExitCode {
     match runtime.block_on(mesh_cli::run(cli)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            if let Some(text) = error.read_output() {
+            if let Some(text) = error.text() {
                 note(&text);
             }
             ExitCode::from(error.exit() as u8)

@@ -46,3 +46,8 @@ pub mod tokens {
         NewToken, NoRandomness, create, is_secret_of, is_valid, secret_hash,
     };
 }
+
+/// Re-exported by `crate::config`.
+pub(crate) mod config_aliases {
+    pub use crate::config::SettingProblem as Wrong;
+}

@@ -18,6 +18,8 @@ use mesh_net::telemetry::LogFormat;
 use mesh_raft::Timing;
 
 use crate::ca::LEAF_LIFETIME;
+#[doc(hidden)]
+pub use crate::compat::config_aliases::*;
 
 /// The server configuration, fixed for the lifetime of the process.
 #[derive(Clone, Debug, PartialEq, Eq)]

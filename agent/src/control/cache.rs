@@ -3,8 +3,6 @@
 //!
 //! Writes alternate between two files. If the newer one is corrupt, the older one is used.
 
-#[doc(hidden)]
-pub use crate::compat::control_cache_aliases::*;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,6 +14,9 @@ use mesh_proxy::state::config_store::{ConfigStore, Options};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
+
+#[doc(hidden)]
+pub use crate::compat::control_cache_aliases::*;
 
 const CACHE_BYTES_MAX: u64 = 256 << 20;
 const WRITE_PAUSE: Duration = Duration::from_secs(1);

@@ -1,12 +1,13 @@
 //! Validates the order of a server's messages on one stream and assembles them into events. Pure.
 
-#[doc(hidden)]
-pub use crate::compat::control_session_aliases::*;
 use mesh_core::flow::FlowsTaken1;
 use mesh_core::limits::SUBSCRIPTIONS_MAX;
 use mesh_core::query::QueryV1;
 use mesh_core::stream::{Batch1, Drained1, Left1, Redirect1, ServerHello1, Shares1, ToAgent};
 use mesh_proxy::state::config_store::MeshBatch;
+
+#[doc(hidden)]
+pub use crate::compat::control_session_aliases::*;
 
 /// Maximum number of resources in a batch: three per service, plus the trust bundle.
 const RESOURCES_MAX: u32 = 3 * SUBSCRIPTIONS_MAX as u32 + 1;

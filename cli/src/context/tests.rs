@@ -49,7 +49,7 @@ fn missing_token_error_has_a_hint() {
     let (_dir, path) = settings("");
     let error = context(&["--settings", &path]).unwrap().client().unwrap_err();
     assert_eq!(error.exit() as u8, 2);
-    let text = error.read_output().unwrap();
+    let text = error.text().unwrap();
     assert!(
         text.starts_with("error: no API token\n  hint: pass a token with --token-file"),
         "{text}"

@@ -327,7 +327,7 @@ mod tests {
         assert!(text.starts_with(&start), "{text}");
         let error = CliError::Files(checked.wrong);
         assert_eq!(error.exit() as u8, 1);
-        let text = error.read_output().unwrap();
+        let text = error.text().unwrap();
         assert!(text.ends_with("error: 1 error in 1 file; nothing was changed"), "{text}");
     }
 

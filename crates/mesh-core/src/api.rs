@@ -13,8 +13,6 @@ mod routes;
 mod server;
 mod services;
 
-#[doc(hidden)]
-pub use crate::compat::api_aliases::*;
 pub use auth::*;
 pub use ca::*;
 pub use certificates::*;
@@ -29,6 +27,8 @@ use serde::{Deserialize, Serialize};
 pub use server::*;
 pub use services::*;
 
+#[doc(hidden)]
+pub use crate::compat::api_aliases::*;
 use crate::revision::Revision;
 
 /// Response header with the revision of the state that the request read or wrote.

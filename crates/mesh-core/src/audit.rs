@@ -5,8 +5,6 @@
 //! retained so that the rest can still be verified. An entry's hash that was saved elsewhere proves
 //! that nothing up to that entry has been rewritten.
 
-#[doc(hidden)]
-pub use crate::compat::audit_aliases::*;
 use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
@@ -15,6 +13,8 @@ use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 
 use crate::catalog::KeyHash;
+#[doc(hidden)]
+pub use crate::compat::audit_aliases::*;
 use crate::hash::sha256;
 use crate::limits::{AUDIT_ENTRIES_MAX, AUDIT_TEXT_BYTES_MAX};
 use crate::name::RequestId;

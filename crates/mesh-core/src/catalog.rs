@@ -5,8 +5,6 @@
 
 mod maintenance;
 
-#[doc(hidden)]
-pub use crate::compat::catalog_aliases::*;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::net::IpAddr;
@@ -15,6 +13,8 @@ use std::str::FromStr;
 pub use maintenance::{DRAINED, MAINTENANCE, OutOfServiceReason};
 use serde::{Deserialize, Serialize};
 
+#[doc(hidden)]
+pub use crate::compat::catalog_aliases::*;
 use crate::limits;
 use crate::name::{InstanceId, NodeName, ServiceName, ZoneName};
 use crate::policy::Meta;

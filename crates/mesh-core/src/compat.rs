@@ -13,7 +13,6 @@ pub mod share {
     pub use crate::quota::{Demand, QuotaAllocator as Division, WHOLE};
 }
 
-
 /// Re-exported by `crate::api`.
 pub(crate) mod api_aliases {
     pub use crate::api::{
@@ -44,7 +43,6 @@ pub(crate) mod audit_aliases {
 pub(crate) mod catalog_aliases {
     pub use crate::catalog::OutOfServiceReason as Out;
 }
-
 
 /// Re-exported by `crate::intercept`.
 pub(crate) mod intercept_aliases {

@@ -9,8 +9,6 @@ mod nftables;
 mod rules;
 mod text;
 
-#[doc(hidden)]
-pub use crate::compat::intercept_aliases::*;
 use std::collections::{BTreeMap, BTreeSet};
 
 pub use cidr::{InvalidNet, InvalidPorts, Net, Ports};
@@ -18,6 +16,8 @@ pub use nftables::{TABLE, register_unit_script, unit_set, units_of};
 pub use rules::{Caller, Verdict};
 pub use text::parse;
 
+#[doc(hidden)]
+pub use crate::compat::intercept_aliases::*;
 use crate::name::ServiceName;
 use crate::unit::UnitPath;
 

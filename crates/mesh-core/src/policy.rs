@@ -23,8 +23,6 @@ mod unused_settings;
 
 pub mod text;
 
-#[doc(hidden)]
-pub use crate::compat::policy_aliases::*;
 pub use balance::{Balance, Balancer, HashKey, Locality};
 pub(crate) use cors::origin;
 pub use cors::{Cors, InvalidOrigin, preflight};
@@ -50,6 +48,8 @@ pub(crate) use stripped_headers::strip_reason;
 pub use stripped_headers::{is_forwarding_header, stripped_header_warnings};
 pub use unused_settings::unused;
 
+#[doc(hidden)]
+pub use crate::compat::policy_aliases::*;
 use crate::name::ServiceName;
 pub use crate::tomltext::{Meta, Origin};
 

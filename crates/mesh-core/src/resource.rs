@@ -5,13 +5,13 @@
 
 mod delta;
 
-#[doc(hidden)]
-pub use crate::compat::resource_aliases::*;
 use std::net::{Ipv4Addr, SocketAddr};
 
 pub use delta::EndpointsDelta;
 use serde::{Deserialize, Serialize};
 
+#[doc(hidden)]
+pub use crate::compat::resource_aliases::*;
 use crate::identity::SpiffeId;
 use crate::name::{InstanceId, NodeName, ServiceName, SubsetName, ZoneName};
 use crate::path::Spellings;

@@ -17,10 +17,10 @@
 //! Each transition is one command, so a new leader continues where the previous one stopped. A
 //! rotation of only the intermediates has the same phases, without the steps that concern roots.
 
-#[doc(hidden)]
-pub use crate::compat::rotation_aliases::*;
 use serde::{Deserialize, Serialize};
 
+#[doc(hidden)]
+pub use crate::compat::rotation_aliases::*;
 use crate::name::NodeName;
 use crate::revision::Revision;
 use crate::time::UnixMillis;

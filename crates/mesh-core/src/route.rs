@@ -1,10 +1,10 @@
 //! Route selection. Routes are tried in order, and the first match wins.
 
-#[doc(hidden)]
-pub use crate::compat::route_aliases::*;
 use serde::{Deserialize, Serialize};
 
 use crate::access::{any_header_value_matches, is_caller};
+#[doc(hidden)]
+pub use crate::compat::route_aliases::*;
 use crate::identity::SpiffeId;
 use crate::policy::{Fault, HttpRequest, Origin, Resilience, RouteActions, RouteMatch, preflight};
 use crate::resource::{Backend, CompiledRoute, ServiceRoutes};

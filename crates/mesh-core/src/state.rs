@@ -19,8 +19,6 @@ mod recover;
 mod register;
 mod trust;
 
-#[doc(hidden)]
-pub use crate::compat::state_aliases::*;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -30,6 +28,8 @@ pub use history::{PolicyTexts, undo};
 use imbl::OrdMap;
 
 use crate::catalog::{Instance, ServiceGlob};
+#[doc(hidden)]
+pub use crate::compat::state_aliases::*;
 use crate::identity::SpiffeId;
 use crate::name::{InstanceId, NodeName, ServiceName};
 pub use crate::replicated::{

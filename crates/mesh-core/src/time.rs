@@ -1,10 +1,11 @@
 //! Timestamps as plain data. This crate never reads a clock.
 
-#[doc(hidden)]
-pub use crate::compat::time_aliases::*;
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
+
+#[doc(hidden)]
+pub use crate::compat::time_aliases::*;
 
 /// Milliseconds since the Unix epoch, as stamped by the proposing server.
 #[derive(

@@ -3,12 +3,12 @@
 mod normalize;
 mod route_actions;
 
-#[doc(hidden)]
-pub use crate::compat::why_aliases::*;
 use normalize::NormalizedRequest;
 use serde::{Deserialize, Serialize};
 
 use crate::access::{self, AccessRequest, Decision, RuleRef, counts, decide};
+#[doc(hidden)]
+pub use crate::compat::why_aliases::*;
 use crate::compile;
 use crate::identity::SpiffeId;
 use crate::inspect::{Forward, Inspector, path_of};

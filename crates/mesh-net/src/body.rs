@@ -1,12 +1,13 @@
 //! Reads complete HTTP bodies and detects truncation.
 
-#[doc(hidden)]
-pub use crate::compat::body_aliases::*;
 use std::error::Error;
 
 use bytes::Bytes;
 use http_body_util::{BodyExt, Limited};
 use hyper::body::Body;
+
+#[doc(hidden)]
+pub use crate::compat::body_aliases::*;
 
 /// The error for a body that does not have its declared length.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]

@@ -32,8 +32,6 @@ mod shared;
 mod tap;
 mod watch;
 
-#[doc(hidden)]
-pub use crate::compat::client_aliases::*;
 pub use builder::{ClientBuilder, Trust};
 pub use duplex::{StreamReceiver, StreamSender};
 pub use error::{ClientError, ErrorKind};
@@ -41,6 +39,8 @@ pub use request::{Client, Consistency, ReadOptions, Response, Wait};
 pub use tap::TapStream;
 pub use watch::Watch;
 
+#[doc(hidden)]
+pub use crate::compat::client_aliases::*;
 pub use crate::limits::client::{
     ADDRESSES_MAX, ANSWER_BYTES_MAX, CALL_TIMEOUT, CONNECT_TIMEOUT, SNAPSHOT_BYTES_MAX,
 };

@@ -1,7 +1,5 @@
 //! Prometheus exposition for a daemon: format negotiation, encoding and process metrics.
 
-#[doc(hidden)]
-pub use crate::compat::metrics_aliases::*;
 use std::fmt::{self, Write as _};
 use std::fs;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -18,6 +16,8 @@ use prometheus_client::registry::Registry;
 use rustix::process::{Resource, getrlimit};
 use rustix::time::{ClockId, clock_gettime};
 
+#[doc(hidden)]
+pub use crate::compat::metrics_aliases::*;
 use crate::limits::metrics::NATIVE_BUCKETS_MAX;
 
 /// An encoded metrics response.

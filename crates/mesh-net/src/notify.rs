@@ -1,7 +1,5 @@
 //! Sends notifications to systemd (`sd_notify`). Does nothing without `NOTIFY_SOCKET`.
 
-#[doc(hidden)]
-pub use crate::compat::notify_aliases::*;
 use std::ffi::OsStr;
 use std::io;
 use std::os::fd::BorrowedFd;
@@ -12,6 +10,8 @@ use std::time::Duration;
 
 use sd_notify::NotifyState;
 
+#[doc(hidden)]
+pub use crate::compat::notify_aliases::*;
 use crate::limits::notify::{ONE_SHOT_TIMEOUT, REPEATED_TIMEOUT};
 
 /// Notifies systemd that the daemon is ready.

@@ -5,8 +5,6 @@
 
 mod read;
 
-#[doc(hidden)]
-pub use crate::compat::settings_aliases::*;
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::fmt;
@@ -16,6 +14,9 @@ use mesh_core::hostfile::Diagnostic;
 pub use read::{Reader, duration, host_label, is_host_port, within};
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
+
+#[doc(hidden)]
+pub use crate::compat::settings_aliases::*;
 
 /// A setting's type in the file. Flags are always strings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

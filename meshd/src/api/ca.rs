@@ -8,7 +8,8 @@ use mesh_core::api::{
 };
 use mesh_core::command::{CaStep, CommandKind, Rejected, StageCa1, StepCa1};
 use mesh_core::revision::Revision;
-use mesh_core::rotation::{MissingNodes, Phase, Rotation, Scope, waiting};
+use mesh_core::rotation::{MissingNodes, Phase, Rotation, Scope};
+use mesh_core::rotation_plan::waiting;
 use mesh_core::state::MeshState;
 use mesh_core::trust::{Revocation, Revoked};
 use mesh_net::clock;

@@ -6,7 +6,7 @@ use aws_lc_rs::rand;
 use mesh_core::catalog::KeyHash;
 use mesh_core::identity::{CaRole, SpiffeId, TrustDomain};
 use mesh_core::name::Datacenter;
-use mesh_core::rotation::CaValidity;
+use mesh_core::rotation_plan::CaValidity;
 use mesh_core::time::UnixMillis;
 use mesh_core::trust::{CertAuthority, CertDer, Intermediate, SERIAL_TAG_LEN, serial_tag};
 use mesh_net::hash;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use mesh_core::catalog::KeyHash;
 use mesh_core::identity::{CaRole, MESH_NAME, SERVER_NAMES, SpiffeId, Subject, TrustDomain};
-use mesh_core::rotation::CaValidity;
+use mesh_core::rotation_plan::CaValidity;
 use mesh_core::state::{Mesh, MeshState};
 use mesh_core::time::UnixMillis;
 use mesh_core::trust::{CertAuthority, CertDer, Intermediate};

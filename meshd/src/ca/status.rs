@@ -9,9 +9,8 @@ use mesh_core::api::{
 use mesh_core::catalog::Liveness;
 use mesh_core::limits::{CA_MISSING_MAX, LEAF_LATE_PART};
 use mesh_core::name::NodeName;
-use mesh_core::rotation::{
-    CaValidity, MissingNodes, Phase, Rotation, RotationTimings, WaitReason, waiting,
-};
+use mesh_core::rotation::{MissingNodes, Phase, Rotation};
+use mesh_core::rotation_plan::{CaValidity, RotationTimings, WaitReason, waiting};
 use mesh_core::state::{Mesh, MeshState};
 use mesh_core::time::UnixMillis;
 use mesh_core::trust::CertDer;

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use mesh_core::command::CommandKind;
-use mesh_core::rotation::{RotationAction, next, waiting};
+use mesh_core::rotation_plan::{RotationAction, next, waiting};
 use mesh_core::state::MeshState;
 use mesh_core::trust::Principal;
 use mesh_net::tasks::Stop;

@@ -12,7 +12,6 @@ use bytes::Bytes;
 use mesh_core::limits::{LIMITS_PER_REPORT_MAX, SHARE_LEASE_MS};
 use mesh_core::name::NodeName;
 use mesh_core::policy::{LimitId, LimitScope};
-use mesh_core::quota::QuotaAllocator;
 use mesh_core::state::MeshState;
 use mesh_core::stream::{Demands1, Shares1};
 use mesh_net::msgpack;
@@ -50,7 +49,7 @@ struct QuotaTable {
     since: Tick,
     /// The policy version that `limits` was last checked against.
     policy: u64,
-    limits: BTreeMap<LimitId, QuotaAllocator>,
+    limits: BTreeMap<LimitId, mesh_core::quota::QuotaAllocator>,
 }
 
 /// Obtains quotas from the leader for a report from `node`, which is connected to this server.

@@ -111,7 +111,7 @@ pub(super) fn heartbeat_bodies(mut agents: Vec<AgentReport>) -> Result<Vec<Bytes
             return Ok(bodies);
         }
         let rest = first.split_off(first.len() / 2);
-        bodies.extend(self::heartbeat_bodies(first)?);
+        bodies.extend(heartbeat_bodies(first)?);
         agents = rest;
     }
 }

@@ -10,10 +10,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::StatusCode;
-use mesh_agent::edge::http1::{Config, FutureCache};
-use mesh_agent::edge::{RecvBody, Reject, Service, Transport};
 use mesh_agent::fuzzing::{Admitted, Fuzzing};
-use mesh_agent::message::{Body, Part, Request, Response};
+use mesh_http::http1::{Config, FutureCache};
+use mesh_http::message::{Body, Part, Request, Response};
+use mesh_http::{RecvBody, Reject, Service, Transport};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::runtime::Runtime;
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use mesh_agent::Deps;
 use mesh_agent::config::Config;
-use mesh_agent::handover::Handover;
+use mesh_agent::hot_restart::Handover;
 use mesh_core::api::{CreateTokenRequest, TokenPurpose};
 use mesh_core::catalog::NodePolicy;
 use mesh_net::client::Client;

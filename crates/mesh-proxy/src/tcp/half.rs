@@ -60,7 +60,9 @@ impl RelayEnd for LinkStream {
         Some(self.poll_into(cx, parts))
     }
 
-    fn poll_write_parts(&mut self, cx: &mut Context<'_>, parts: &mut Slices) -> Poll<io::Result<usize>> {
+    fn poll_write_parts(
+        &mut self, cx: &mut Context<'_>, parts: &mut Slices,
+    ) -> Poll<io::Result<usize>> {
         self.poll_from(cx, parts)
     }
 }
@@ -76,7 +78,9 @@ impl<T: RelayEnd> RelayEnd for &mut T {
         T::poll_parts(self, cx, parts)
     }
 
-    fn poll_write_parts(&mut self, cx: &mut Context<'_>, parts: &mut Slices) -> Poll<io::Result<usize>> {
+    fn poll_write_parts(
+        &mut self, cx: &mut Context<'_>, parts: &mut Slices,
+    ) -> Poll<io::Result<usize>> {
         T::poll_write_parts(self, cx, parts)
     }
 }
@@ -121,7 +125,9 @@ impl RelayHalf {
                 RelayStage::Copying => {
                     let come = match from.poll_parts(cx, &mut self.rest) {
                         Some(come) => come?,
-                        None if self.frames > 0 => self.poll_read_heap(cx, from, to.preferred_write_size())?,
+                        None if self.frames > 0 => {
+                            self.poll_read_heap(cx, from, to.preferred_write_size())?
+                        }
                         None => self.poll_read_stack(cx, from, to, bytes)?,
                     };
                     match come {

@@ -128,7 +128,7 @@ impl WorkerLinks {
     pub(crate) async fn enforce_link_lifetime(&self, link: &LinkServer, left: Duration) {
         let now = mesh_net::clock::now();
         let end = now.plus(u64::try_from(left.as_millis()).unwrap_or(u64::MAX));
-        let life = LinkLifetime::new(Role::Server, now, end, self.limits.age, jitter());
+        let life = LinkLifetime::new(Role::Server, now, end, self.limits.age, random_u64());
         loop {
             let now = mesh_net::clock::now();
             match life.stage(now) {
@@ -254,6 +254,6 @@ pub(crate) fn remaining(end: UnixMillis) -> Duration {
 }
 
 /// Returns a random number for jitter. It is not suitable for secrets.
-fn jitter() -> u64 {
+fn random_u64() -> u64 {
     RandomState::new().hash_one(())
 }

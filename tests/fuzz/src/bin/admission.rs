@@ -4,10 +4,10 @@
 #![no_main]
 
 use libfuzzer_sys::{Corpus, fuzz_target};
-use mesh_agent::edge::http1;
 use mesh_agent::fuzzing::Admitted;
 use mesh_fuzz::server::{App, RecordedRequest, WAITS, Wire, run};
 use mesh_fuzz::{host, http1 as second, path};
+use mesh_http::http1;
 use tokio_util::sync::CancellationToken;
 
 // The first byte sets the read size for the rest.
@@ -22,7 +22,7 @@ fuzz_target!(|data: &[u8]| -> Corpus {
     for (seen, wanted) in seen.iter().zip(&wanted) {
         same(seen, wanted);
     }
-    if ends && wanted.iter().all(is_plain) {
+    if ends && wanted.iter().all(must_be_accepted) {
         assert_eq!(seen.len(), wanted.len(), "not accepted: {wanted:?}");
         assert!(seen.iter().all(|seen| seen.admitted.is_some()), "{seen:?}");
     }

@@ -3,8 +3,8 @@
 #![no_main]
 
 use libfuzzer_sys::{Corpus, fuzz_target};
-use mesh_agent::edge::http2;
 use mesh_fuzz::server::{App, RecordedRequest, WAITS, Wire, run};
+use mesh_http::http2;
 use tokio_util::sync::CancellationToken;
 
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
@@ -19,9 +19,9 @@ fuzz_target!(|data: &[u8]| -> Corpus {
     run(http2::serve(wire, &app, &WAITS, &CancellationToken::new()));
     let seen = app.seen();
     for seen in &seen {
-        sound(seen, bytes.len());
+        assert_well_formed_request(seen, bytes.len());
     }
-    frames(&sent.lock().expect("no panic"));
+    assert_well_formed_frames(&sent.lock().expect("no panic"));
     Corpus::Keep
 });
 

@@ -9,22 +9,22 @@ use std::time::Instant;
 use bytes::{Buf, Bytes, BytesMut};
 use http::{Method, StatusCode};
 use libfuzzer_sys::fuzz_target;
-use mesh_agent::link::{
+use mesh_http::message::Fields;
+use mesh_link::{
     Chunk, Code, Connection, Decoder, Frame, HEADER, Limits, Open, RequestHead, ResponseHead, Role,
     Settings, Target,
 };
-use mesh_agent::message::Fields;
 
 // The first byte selects the role and the limits. The rest is a list of steps, each an opcode with
 // its arguments.
 fuzz_target!(|data: &[u8]| {
     let Some((first, mut steps)) = data.split_first() else { return };
-    let mut world = World::new(*first);
+    let mut world = LinkFixture::new(*first);
     while steps.has_remaining() {
         world.step(&mut steps);
         world.check();
     }
-    decoded_alike(&world.fed, usize::from(*first));
+    assert_split_independent(&world.fed, usize::from(*first));
     world.drain();
 });
 

@@ -20,7 +20,7 @@ libfuzzer_sys::fuzz_target!(|data: &[u8]| {
     let value = rest.strip_prefix(b"\n").unwrap_or_default();
     let got = pattern.decides(value).expect("an accepted pattern can be evaluated");
     if value.len() <= TEXT_MAX
-        && let Some(want) = all(text, value)
+        && let Some(want) = is_full_match(text, value)
     {
         assert_eq!(got, want, "{text:?} on {value:?}");
     }

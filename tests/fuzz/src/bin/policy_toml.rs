@@ -32,7 +32,7 @@ libfuzzer_sys::fuzz_target!(|data: &[u8]| {
     assert_eq!(text::print(&again.objects), printed, "printing is stable");
     let problems = text::check(std::slice::from_ref(&file));
     if problems.is_empty() {
-        compiles(file);
+        assert_compiles(file);
     } else {
         refused(&problems);
     }

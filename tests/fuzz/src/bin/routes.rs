@@ -14,10 +14,10 @@ libfuzzer_sys::fuzz_target!(|data: &[u8]| {
     for object in &file.objects {
         let routes = compile::routes(&state, object.service()).expect("a mesh");
         let got = match find(&routes, Some(&asked.request(&web))) {
-            Found::Route(route) => Some(route.index),
-            Found::Default => None,
+            RouteSelection::Route(route) => Some(route.index),
+            RouteSelection::Default => None,
         };
-        let want = routes.routes.iter().find(|route| matching::takes(route, &asked));
+        let want = routes.routes.iter().find(|route| matching::route_matches(route, &asked));
         assert_eq!(got, want.map(|route| route.index), "{asked:?} of {}", routes.service);
     }
 });

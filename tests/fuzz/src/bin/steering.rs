@@ -3,13 +3,13 @@
 #![no_main]
 
 use mesh_agent::fuzzing::Fuzzing;
-use mesh_agent::message::{Fields, is_value};
 use mesh_core::compile;
 use mesh_core::path::{canonical, host_and_port};
 use mesh_core::policy::PathMatch;
 use mesh_core::resource::{CompiledRoute, DirectResponse, FieldChanges};
 use mesh_fuzz::request::FuzzRequest;
 use mesh_fuzz::{matching, policy_state, request};
+use mesh_http::message::{Fields, is_value};
 
 /// Some of the headers that policy must not change.
 const PROTECTED_HEADERS: [&str; 6] = [
@@ -27,12 +27,12 @@ libfuzzer_sys::fuzz_target!(|data: &[u8]| {
     for object in &file.objects {
         let routes = compile::routes(&state, object.service()).expect("a mesh");
         for route in &routes.routes {
-            redirects(route, &asked);
-            if matching::takes(route, &asked) {
-                rewrites(route, &asked);
+            check_redirect(route, &asked);
+            if matching::route_matches(route, &asked) {
+                check_rewrite(route, &asked);
             }
-            changes(&route.steering.headers.request, &asked);
-            changes(&route.steering.headers.response, &asked);
+            check_header_changes(&route.steering.headers.request, &asked);
+            check_header_changes(&route.steering.headers.response, &asked);
             let origin = asked.headers.iter().find(|(name, _)| *name == "origin");
             for preflight in [false, true] {
                 let cors = route.steering.cors.iter();

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use mesh_agent::host::HostProblem;
+use mesh_agent::registry::HostProblem;
 use mesh_agent::status::{InstanceLine, ListenerLine, Status, StatusRegistry, Validity};
 use mesh_core::catalog::Health;
 use mesh_core::revision::Revision;

@@ -14,7 +14,7 @@ use tokio::net::TcpStream;
 use super::lifetime::{LinkLifetime, LinkStage};
 use super::metrics::{OpenReason, RetireReason};
 use super::slots::{LinkPool, LinkSlot, PooledLink};
-use super::{LinkKey, WorkerLinks, configure_link_socket, jitter};
+use super::{LinkKey, WorkerLinks, configure_link_socket, random_u64};
 use crate::connection::peer::{PeerTransport, VerifiedPeer};
 use crate::connection::tracker::AuthzCheck;
 use crate::error::RequestError;
@@ -67,7 +67,7 @@ impl WorkerLinks {
             .map_err(|why| failed(why.to_string()))?
             .ok_or_else(|| failed("it presented no certificate".to_owned()))?;
         let end = peer.not_after.min(shown_until);
-        let life = LinkLifetime::new(Role::Client, now, end, self.limits.age, jitter());
+        let life = LinkLifetime::new(Role::Client, now, end, self.limits.age, random_u64());
         let peer = VerifiedPeer::new(peer, PeerTransport::Link);
         let registered = self.connections.register(AuthzCheck::Link(Arc::clone(&peer)));
         // Check after registering, so that any later revocation closes the link.

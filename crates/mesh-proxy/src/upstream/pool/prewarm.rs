@@ -20,7 +20,7 @@ use tokio::sync::Semaphore;
 
 use super::metrics::OpenReason;
 use super::slots::SlotStatus;
-use super::{LinkKey, WorkerLinks, jitter};
+use super::{LinkKey, WorkerLinks, random_u64};
 use crate::state::config_store::ConfigStore;
 use crate::upstream::pool::slots::{WARM_RETRY, WARM_RETRY_MAX};
 
@@ -145,7 +145,7 @@ async fn keep_warm(pools: &[Arc<WorkerLinks>], live: &ConfigStore) {
                 continue;
             };
             if spread && make.replaces.is_none() {
-                tokio::time::sleep(jitter(WARM_SPREAD, jitter())).await;
+                tokio::time::sleep(jitter(WARM_SPREAD, random_u64())).await;
                 spread = false;
             }
             let Ok(place) = Arc::clone(&places).acquire_owned().await else { return };
@@ -154,7 +154,7 @@ async fn keep_warm(pools: &[Arc<WorkerLinks>], live: &ConfigStore) {
             let at = make.replaces.unwrap_or_else(|| home_worker(&make.key, pools.len()));
             let slot = host.slot(at, &make.key);
             pools[at].open_link_in_background(&make.key, &svid, &slot, why, Some(place));
-            tokio::time::sleep(WARM_PAUSE + jitter(WARM_PAUSE, jitter())).await;
+            tokio::time::sleep(WARM_PAUSE + jitter(WARM_PAUSE, random_u64())).await;
         }
         tokio::select! {
             changed = changed.changed() => {
