@@ -126,19 +126,19 @@ impl Chaos {
         let begin = |fault| faults::begin(&mut self.world, fault);
         let broken: Vec<_> = step.faults.into_iter().map(begin).collect();
         sleep(step.lasts);
-        let mending = self.world.elapsed();
+        let repair_start = self.world.elapsed();
         for one in &broken {
             self.failures.extend(one.repair(&mut self.world));
         }
-        let mended = self.world.elapsed();
+        let repair_end = self.world.elapsed();
         for one in &broken {
-            one.add_failure_windows(&mut self.windows, mending, mended, alone);
+            one.add_failure_windows(&mut self.windows, repair_start, repair_end, alone);
         }
         let converged = self.converges(&names);
         self.steps.push(json!({
             "at_s": from.as_secs_f64(),
             "faults": names,
-            "lasted_s": (mending - from).as_secs_f64(),
+            "lasted_s": (repair_start - from).as_secs_f64(),
             "clean_after_ms": converged.map(|time| time.as_millis() as u64),
         }));
         sleep(step.rest);

@@ -354,7 +354,7 @@ mod tests {
         fs::write(folder.join("mesh-ctl-1-notes.snap"), "by hand").unwrap();
         fs::write(folder.join(".mesh-ctl-1-20260101T000000Z-1.1.snap.7-0.tmp"), "half").unwrap();
         let others = folder.join(".mesh-ctl-1-b-20260101T000000Z-1.1.snap.7-0.tmp");
-        fs::write(&others, "half, and under way").unwrap();
+        fs::write(&others, "a partial backup").unwrap();
         for index in 1..=5 {
             let at = UnixMillis(1_795_366_861_000 + index * 60_000);
             let done = store_backup(&settings, &own, at, &bytes(index)).unwrap();

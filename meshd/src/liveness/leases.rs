@@ -198,8 +198,8 @@ fn next_liveness(
 }
 
 fn is_mass_failure(rules: Rules, now: Moment, leases: &Leases, state: &MeshState) -> bool {
-    let lately = leases.gone.iter().filter(|at| now.tick.since(**at) < rules.ttl).count();
-    let (mut known, mut silent) = (lately, lately);
+    let recently_gone = leases.gone.iter().filter(|at| now.tick.since(**at) < rules.ttl).count();
+    let (mut known, mut silent) = (recently_gone, recently_gone);
     for node in state.nodes.values() {
         let is_silent = match node.liveness {
             Liveness::Gone => continue,

@@ -131,10 +131,10 @@ impl ActiveFault {
     }
 
     /// Adds the windows in which this fault may cause failed requests. The repair lasted from
-    /// `mending` to `now`. If the fault is the only one (`alone`), it must be detected within a
+    /// `repair_start` to `now`. If the fault is the only one (`alone`), it must be detected within a
     /// grace period, after which traffic goes elsewhere.
     pub(super) fn add_failure_windows(
-        &self, windows: &mut Windows, mending: Duration, now: Duration, alone: bool,
+        &self, windows: &mut Windows, repair_start: Duration, now: Duration, alone: bool,
     ) {
         let grace = match &self.fault {
             Fault::KillServers(_)
@@ -145,17 +145,17 @@ impl ActiveFault {
             | Fault::FillDisk
             | Fault::BadLink { .. } => return,
             // All client traffic goes through this agent.
-            Fault::KillAgent(FRONT) => mending,
+            Fault::KillAgent(FRONT) => repair_start,
             Fault::KillAgent(_) | Fault::PauseAgent(_) | Fault::CutAgent(_) if alone => LEASE_GRACE,
             Fault::KillBackend { .. } if alone => CHECK_GRACE,
             Fault::KillAgent(_)
             | Fault::PauseAgent(_)
             | Fault::CutAgent(_)
-            | Fault::KillBackend { .. } => mending,
+            | Fault::KillBackend { .. } => repair_start,
         };
-        let noticed = (self.from + grace).min(mending);
+        let noticed = (self.from + grace).min(repair_start);
         windows.add(self.from, noticed, self.fault.to_string());
-        windows.add(mending, now + REPAIR_GRACE, format!("{}, repaired", self.fault));
+        windows.add(repair_start, now + REPAIR_GRACE, format!("{}, repaired", self.fault));
     }
 }
 

@@ -27,7 +27,7 @@ fn host_gets_traffic_soon_after_link_returns() {
     world.mesh.net.link("back", false);
     sleep(OUTAGE);
     world.mesh.net.link("back", true);
-    let mended = Instant::now();
+    let repaired = Instant::now();
     drop(before.stop());
     let answers = || {
         let answer = world.front().run(|| http::get(local(WEB_ORDERS), "orders", "/"));
@@ -38,7 +38,7 @@ fn host_gets_traffic_soon_after_link_returns() {
         back.is_some(),
         "no request succeeded within {RECOVERY_MAX:?} after the link came back"
     );
-    let took = mended.elapsed();
+    let took = repaired.elapsed();
     let after = calls();
     sleep(Duration::from_secs(15));
     let seen = after.stop();

@@ -65,12 +65,12 @@ proptest! {
             // Rewrite the rest of the log with valid hashes, as an informed attacker would.
             _ => {
                 bad.truncate(at);
-                let mut anew = AuditLog { dropped: log.dropped, head: bad.last().map_or(log.dropped, AuditEntry::mark), entries: OrdMap::new() };
+                let mut rewritten = AuditLog { dropped: log.dropped, head: bad.last().map_or(log.dropped, AuditEntry::mark), entries: OrdMap::new() };
                 for number in bad.len() as u64 + 1..=len {
-                    anew.push(test_actor(number), EntryBody { what: "revoke", ..EntryBody::default() });
+                    rewritten.push(test_actor(number), EntryBody { what: "revoke", ..EntryBody::default() });
                 }
-                bad.extend(entries(&anew));
-                prop_assert_eq!(verify(log.dropped, &bad, anew.head), Ok(()), "the rewritten chain is consistent in itself");
+                bad.extend(entries(&rewritten));
+                prop_assert_eq!(verify(log.dropped, &bad, rewritten.head), Ok(()), "the rewritten chain is consistent in itself");
             }
         }
         if bad != entries(&log) {

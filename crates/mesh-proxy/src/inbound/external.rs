@@ -30,7 +30,7 @@ impl Worker {
     ) -> Result<Arc<ServiceEndpoints>, RequestError> {
         match self.shared.resolver.cached(service, &outside.hosts) {
             CacheLookup::Now(endpoints) => Ok(endpoints),
-            CacheLookup::Lately(endpoints) => {
+            CacheLookup::Stale(endpoints) => {
                 let (proxy, service, hosts) =
                     (Arc::clone(self), service.clone(), outside.hosts.clone());
                 let node = snapshot.host.node.clone();

@@ -22,14 +22,14 @@ pub(super) async fn inject_fault(
     proxy: &Worker, source: &CallerIdentity, dst: &str, fault: &Fault, timeout: Duration,
     marks: &mut RequestFlags,
 ) -> Result<(Duration, Option<Bandwidth>), RequestError> {
-    let mut befalls = |mark| {
+    let mut record = |mark| {
         marks.add(mark);
         proxy.recorder.metrics.steering().fault(&source.name, dst, mark);
     };
     let draw = || proxy.route_state.draw(Draw::Throttle);
     let held = fault.bandwidth.filter(|throttle| throttle.percent.takes(draw()));
     if held.is_some() {
-        befalls(RequestFlags::BANDWIDTH);
+        record(RequestFlags::BANDWIDTH);
     }
     let delay =
         fault.delay.filter(|delay| delay.percent.takes(proxy.route_state.draw(Draw::Delay)));
@@ -37,7 +37,7 @@ pub(super) async fn inject_fault(
         fault.abort.filter(|abort| abort.percent.takes(proxy.route_state.draw(Draw::Abort)));
     let mut left = timeout;
     if let Some(delay) = delay {
-        befalls(RequestFlags::DELAY);
+        record(RequestFlags::DELAY);
         let delay = Duration::from_millis(delay.time_ms);
         sleep(delay.min(timeout)).await;
         left = timeout.saturating_sub(delay);
@@ -49,7 +49,7 @@ pub(super) async fn inject_fault(
     match abort {
         None => Ok((left, held.map(|throttle| throttle.rate))),
         Some(abort) => {
-            befalls(RequestFlags::ABORT);
+            record(RequestFlags::ABORT);
             Err(RequestError::Fault { status: abort.status(), grpc: abort.grpc() })
         }
     }

@@ -136,8 +136,8 @@ async fn no_request_fails_during_certificate_renewal() {
         "{waited} handshakes that requests waited for, {successors} replacements"
     );
     // batch sends no requests but still has a link, one per certificate lifetime.
-    let anew = links_opened(&world.n1, "ahead") - ahead;
-    assert!((1..=5).contains(&anew), "{anew} links for a caller without traffic");
+    let reopened = links_opened(&world.n1, "ahead") - ahead;
+    assert!((1..=5).contains(&reopened), "{reopened} links for a caller without traffic");
     world.stop().await;
 }
 

@@ -248,13 +248,13 @@ fn restore_keeps_current_ca() {
     assert_eq!(rotation.staged_in, world.state.revision);
     // A recreated mesh has a different CA, and gets the lost mesh's CA from the backup.
     let saved = world.state.clone();
-    let mut anew = World::blank();
-    anew.at = START.plus(1);
-    anew.apply_ok(&server(), init(AccessMode::Enforce));
-    anew.level(2);
-    anew.apply_ok(&admin(), restore(9, &saved));
-    assert_eq!(roots(&anew), [anchor(1), anchor(2)]);
-    assert_eq!(anew.state.former_anchors(), saved.former_anchors());
+    let mut fresh = World::blank();
+    fresh.at = START.plus(1);
+    fresh.apply_ok(&server(), init(AccessMode::Enforce));
+    fresh.level(2);
+    fresh.apply_ok(&admin(), restore(9, &saved));
+    assert_eq!(roots(&fresh), [anchor(1), anchor(2)]);
+    assert_eq!(fresh.state.former_anchors(), saved.former_anchors());
 }
 
 #[test]

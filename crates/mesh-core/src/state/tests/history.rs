@@ -135,14 +135,14 @@ fn restore_creates_a_version() {
     );
     assert_eq!(texts_of_version(&world.state, 1), texts_of_version(&backup, 1));
     // A mesh that was lost and recreated.
-    let mut anew = World::blank();
-    anew.at = START.plus(1);
-    anew.apply_ok(&server(), init(AccessMode::Enforce));
-    anew.level(2);
-    anew.apply_ok(&admin(), restore(3, &backup));
+    let mut fresh = World::blank();
+    fresh.at = START.plus(1);
+    fresh.apply_ok(&server(), init(AccessMode::Enforce));
+    fresh.level(2);
+    fresh.apply_ok(&admin(), restore(3, &backup));
     for version in 0..=4 {
         assert_eq!(
-            texts_of_version(&anew.state, version),
+            texts_of_version(&fresh.state, version),
             texts_of_version(&backup, version),
             "v{version}"
         );

@@ -70,7 +70,7 @@ pub(crate) enum CacheLookup {
     /// The cached addresses are fresh.
     Now(Arc<ServiceEndpoints>),
     /// The cached addresses have just expired. The caller may use them and must start a refresh.
-    Lately(Arc<ServiceEndpoints>),
+    Stale(Arc<ServiceEndpoints>),
     /// Nothing is cached, or it expired long ago.
     Not,
 }
@@ -85,7 +85,7 @@ impl ExternalResolver {
             Some(found) if now < found.until + RESOLVE_INTERVAL => {
                 // Extend the entry, so that one caller refreshes it while the others keep using it.
                 found.until = now + RESOLVE_TIMEOUT;
-                CacheLookup::Lately(Arc::clone(&found.endpoints))
+                CacheLookup::Stale(Arc::clone(&found.endpoints))
             }
             Some(_) | None => CacheLookup::Not,
         }
@@ -366,7 +366,7 @@ mod tests {
             names.lock().values_mut().for_each(|found| found.until = Instant::now() - by);
         };
         age(Duration::from_secs(1));
-        assert!(matches!(names.cached(&service, &here), CacheLookup::Lately(_)));
+        assert!(matches!(names.cached(&service, &here), CacheLookup::Stale(_)));
         assert!(
             matches!(names.cached(&service, &here), CacheLookup::Now(_)),
             "another caller is refreshing it"

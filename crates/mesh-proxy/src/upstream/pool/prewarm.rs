@@ -59,16 +59,16 @@ struct PlannedLink {
 }
 
 /// Returns the links to open, in order. `known` holds the keys that have had a link before. Those
-/// are only reopened if a request used them within `lately` or if a declared service has no link
+/// are only reopened if a request used them within `recent_window` or if a declared service has no link
 /// left, so that a link that was closed for being idle stays closed.
 ///
 /// Replacements come first and do not count against the limit. After that, every service gets one
 /// agent before any gets a second, most recently used first, until there are `most` links in total.
 fn plan(
-    wanted: &[WarmTarget], present: &[SlotStatus], known: &HashSet<LinkKey>, lately: Duration,
+    wanted: &[WarmTarget], present: &[SlotStatus], known: &HashSet<LinkKey>, recent_window: Duration,
     most: usize,
 ) -> Vec<PlannedLink> {
-    let is_lately = |used: Option<Duration>| used.is_some_and(|ago| ago < lately);
+    let is_recent = |used: Option<Duration>| used.is_some_and(|ago| ago < recent_window);
     let mut by_key: BTreeMap<&LinkKey, Vec<&SlotStatus>> = BTreeMap::new();
     for entry in present {
         by_key.entry(&entry.key).or_default().push(entry);
@@ -82,7 +82,7 @@ fn plan(
     let mut makes: Vec<PlannedLink> = present
         .iter()
         .filter(ages)
-        .filter(|entry| is_lately(entry.used) && leads_somewhere(&entry.key))
+        .filter(|entry| is_recent(entry.used) && leads_somewhere(&entry.key))
         .map(|entry| PlannedLink { key: entry.key.clone(), replaces: Some(entry.worker) })
         .collect();
 
@@ -102,7 +102,7 @@ fn plan(
             let entries = by_key.get(&key).map(Vec::as_slice).unwrap_or_default();
             let is_there = entries.iter().any(|entry| entry.open > 0 || entry.waits);
             let used = entries.iter().filter_map(|entry| entry.used).min();
-            if is_there || (known.contains(&key) && !is_lately(used) && !is_owed) {
+            if is_there || (known.contains(&key) && !is_recent(used) && !is_owed) {
                 continue;
             }
             if room == 0 {
@@ -127,19 +127,19 @@ pub(crate) async fn run_prewarmer(pools: Vec<Arc<WorkerLinks>>, live: Arc<Config
 
 async fn keep_warm(pools: &[Arc<WorkerLinks>], live: &ConfigStore) {
     let (first, host) = (&pools[0], &pools[0].host);
-    let lately = first.limits.idle;
+    let recent_window = first.limits.idle;
     let places = Arc::new(Semaphore::new(WARM_AT_ONCE));
     let mut changed = live.changed();
     let (mut known, mut spread, mut retry) = (HashSet::new(), true, WARM_RETRY);
     loop {
         let present = host.slot_statuses();
-        let wanted = warm_targets(&live.load(), &present, lately);
+        let wanted = warm_targets(&live.load(), &present, recent_window);
         let most = WARM_MAX.min(first.limits.max / 2);
         update_known_keys(&mut known, &wanted, &present);
         let declared = wanted.iter().filter(|want| want.declared).take(most);
         host.set_declared(declared.map(|w| (w.source.clone(), w.destination.clone())).collect());
         let mut unmet = present.iter().any(needs_retry);
-        for make in plan(&wanted, &present, &known, lately, most) {
+        for make in plan(&wanted, &present, &known, recent_window, most) {
             let Some(svid) = first.certificate_of(&make.key.source) else {
                 unmet = true; // Its certificate has not been issued yet.
                 continue;
@@ -185,9 +185,9 @@ fn update_known_keys(known: &mut HashSet<LinkKey>, wanted: &[WarmTarget], presen
 }
 
 /// Returns the declared upstreams of local services, the backends of their routes, and the services
-/// called within `lately`.
+/// called within `recent_window`.
 fn warm_targets(
-    snapshot: &ProxySnapshot, present: &[SlotStatus], lately: Duration,
+    snapshot: &ProxySnapshot, present: &[SlotStatus], recent_window: Duration,
 ) -> Vec<WarmTarget> {
     // The values are whether the pair is declared, and the time since it was last called.
     let mut pairs: BTreeMap<(SpiffeId, ServiceName), (bool, Option<Duration>)> = BTreeMap::new();
@@ -208,7 +208,7 @@ fn warm_targets(
         else {
             continue;
         };
-        if used < lately {
+        if used < recent_window {
             let pair = (entry.key.source.clone(), service.clone());
             let (_, last) = pairs.entry(pair).or_default();
             *last = Some(last.map_or(used, |last| last.min(used)));
