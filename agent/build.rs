@@ -20,8 +20,8 @@ fn main() {
 
 /// Returns whether `rustc` ships with lld. A distribution's build may not.
 fn has_lld(rustc: &str) -> bool {
-    let Ok(said) = Command::new(rustc).args(["--print", "target-libdir"]).output() else {
+    let Ok(output) = Command::new(rustc).args(["--print", "target-libdir"]).output() else {
         return false;
     };
-    Path::new(String::from_utf8_lossy(&said.stdout).trim()).join("../bin/gcc-ld/ld.lld").exists()
+    Path::new(String::from_utf8_lossy(&output.stdout).trim()).join("../bin/gcc-ld/ld.lld").exists()
 }

@@ -35,8 +35,8 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// The state from which admin requests and remote queries are served.
 pub(crate) struct Admin {
-    pub(crate) live: Arc<ConfigStore>,
-    pub(crate) board: Arc<StatusRegistry>,
+    pub(crate) config_store: Arc<ConfigStore>,
+    pub(crate) status_registry: Arc<StatusRegistry>,
     pub(crate) metrics: ControlMetrics,
     pub(crate) registry: Mutex<Registry>,
     /// Trace exemplars for the registry's request metrics.
@@ -57,7 +57,7 @@ pub(crate) async fn serve(listener: TcpListener, admin: Arc<Admin>, shutdown: Ca
                 Ok((stream, _)) => {
                     connections.spawn(serve_connection(stream, admin.clone()));
                 }
-                Err(why) => {
+                Err(error) => {
                     tracing::warn!("cannot accept on the admin listener: {why}");
                     tokio::time::sleep(ACCEPT_PAUSE).await;
                 }
@@ -68,22 +68,22 @@ pub(crate) async fn serve(listener: TcpListener, admin: Arc<Admin>, shutdown: Ca
 }
 
 async fn serve_connection(stream: TcpStream, admin: Arc<Admin>) {
-    let answer = service_fn(|request: Request<Incoming>| {
+    let service = service_fn(|request: Request<Incoming>| {
         let (admin, request) = (admin.clone(), request.map(drop));
         // Use the blocking pool: merging many applications' metrics takes a while, and this runtime
         // also serves DNS.
-        let made = tokio::task::spawn_blocking(move || admin.respond(&request));
+        let response = tokio::task::spawn_blocking(move || admin.respond(&request));
         async move {
-            let failed = |why| text(StatusCode::INTERNAL_SERVER_ERROR, format!("{why}\n"));
-            Ok::<_, Infallible>(made.await.unwrap_or_else(failed))
+            let failed = |reason| text(StatusCode::INTERNAL_SERVER_ERROR, format!("{why}\n"));
+            Ok::<_, Infallible>(response.await.unwrap_or_else(failed))
         }
     });
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(HEAD)
         .max_buf_size(HEAD_BYTES_MAX)
-        .serve_connection(TokioIo::new(stream), answer);
-    if let Ok(Err(why)) = timeout(CONNECTION, connection).await {
+        .serve_connection(TokioIo::new(stream), service);
+    if let Ok(Err(reason)) = timeout(CONNECTION, connection).await {
         tracing::debug!("admin connection: {why}");
     }
 }
@@ -93,20 +93,20 @@ impl Admin {
         if !is_local(request.headers()) {
             // This prevents DNS rebinding, in which a web page gets its own name resolved to
             // loopback.
-            let why = "the Host header must be localhost or a loopback address\n";
-            return text(StatusCode::MISDIRECTED_REQUEST, why.to_owned());
+            let error = "the Host header must be localhost or a loopback address\n";
+            return text(StatusCode::MISDIRECTED_REQUEST, error.to_owned());
         }
         if request.method() != Method::GET && request.method() != Method::HEAD {
             return text(StatusCode::METHOD_NOT_ALLOWED, "expected GET\n".to_owned());
         }
         match request.uri().path() {
-            "/ready" => match self.board.status().ready() {
+            "/ready" => match self.status_registry.status().ready() {
                 Ok(()) => text(StatusCode::OK, "ready\n".to_owned()),
-                Err(why) => text(StatusCode::SERVICE_UNAVAILABLE, format!("{why}\n")),
+                Err(error) => text(StatusCode::SERVICE_UNAVAILABLE, format!("{why}\n")),
             },
             "/metrics" => self.metrics(request.headers()),
-            "/status" => json(&self.board.status()),
-            "/config" => json(&*self.live.load()),
+            "/status" => json(&self.status_registry.status()),
+            "/config" => json(&*self.config_store.load()),
             _ => {
                 let known = "expected /ready, /metrics, /status or /config\n";
                 text(StatusCode::NOT_FOUND, known.to_owned())
@@ -118,7 +118,7 @@ impl Admin {
         let accept = headers.get(header::ACCEPT).and_then(|value| value.to_str().ok());
         match self.render_metrics(accept.unwrap_or_default()) {
             Ok(page) => with_type(StatusCode::OK, page.kind, page.body),
-            Err(why) => text(StatusCode::INTERNAL_SERVER_ERROR, format!("{why}\n")),
+            Err(error) => text(StatusCode::INTERNAL_SERVER_ERROR, format!("{why}\n")),
         }
     }
 
@@ -132,7 +132,7 @@ impl Admin {
         let format = Format::negotiate(accept, Format::Text);
         // Serialize scrapes, because each one rewrites the status gauges before encoding.
         let registry = self.registry.lock().unwrap_or_else(PoisonError::into_inner);
-        self.metrics.show(&self.board.status());
+        self.metrics.show(&self.status_registry.status());
         let mut page = metrics::encode(&registry, format)?;
         drop(registry);
         page.body = match format {
@@ -165,7 +165,7 @@ fn is_local(headers: &HeaderMap) -> bool {
 fn json(value: &impl serde::Serialize) -> Response<Full<Bytes>> {
     match serde_json::to_string_pretty(value) {
         Ok(body) => with_type(StatusCode::OK, "application/json", body + "\n"),
-        Err(why) => text(StatusCode::INTERNAL_SERVER_ERROR, format!("{why}\n")),
+        Err(error) => text(StatusCode::INTERNAL_SERVER_ERROR, format!("{why}\n")),
     }
 }
 
@@ -174,12 +174,12 @@ fn text(status: StatusCode, body: String) -> Response<Full<Bytes>> {
 }
 
 fn with_type(
-    status: StatusCode, kind: &'static str, body: impl Into<Bytes>,
+    status: StatusCode, content_type: &'static str, body: impl Into<Bytes>,
 ) -> Response<Full<Bytes>> {
     let mut response = Response::new(Full::new(body.into()));
     *response.status_mut() = status;
     let headers = response.headers_mut();
-    headers.insert(header::CONTENT_TYPE, header::HeaderValue::from_static(kind));
+    headers.insert(header::CONTENT_TYPE, header::HeaderValue::from_static(content_type));
     headers.insert(header::X_CONTENT_TYPE_OPTIONS, header::HeaderValue::from_static("nosniff"));
     response
 }
@@ -198,8 +198,8 @@ mod tests {
     fn admin() -> Admin {
         let mut registry = Registry::default();
         Admin {
-            live: ConfigStore::new(empty()),
-            board: Arc::new(StatusRegistry::new("web-7".parse().unwrap(), 1, UnixMillis(1))),
+            config_store: ConfigStore::new(empty()),
+            status_registry: Arc::new(StatusRegistry::new("web-7".parse().unwrap(), 1, UnixMillis(1))),
             metrics: ControlMetrics::register(&mut registry),
             registry: registry.into(),
             exemplars: Arc::default(),
@@ -218,10 +218,10 @@ mod tests {
     #[tokio::test]
     async fn ready_follows_agent_status() {
         let admin = admin();
-        let (status, why) = get(&admin, "/ready").await;
+        let (status, reason) = get(&admin, "/ready").await;
         assert_eq!(status, StatusCode::SERVICE_UNAVAILABLE);
-        assert!(why.starts_with("no active config"), "{why}");
-        admin.board.update(|status| {
+        assert!(reason.starts_with("no active config"), "{why}");
+        admin.status_registry.update(|status| {
             status.revision = Revision::new(1, 1);
             status.listening = true;
         });

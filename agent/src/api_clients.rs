@@ -22,11 +22,11 @@ pub(crate) struct ApiClients {
 }
 
 impl ApiClients {
-    /// Creates a client for the `configured` servers plus the previously discovered ones in `told`.
+    /// Creates a client for the `configured` servers plus the previously discovered ones in `discovered`.
     pub(crate) fn new(
-        identity: Arc<SvidSource>, trust: Arc<TrustStore>, configured: Vec<String>, told: &[String],
+        identity: Arc<SvidSource>, trust: Arc<TrustStore>, configured: Vec<String>, discovered: &[String],
     ) -> Result<Self, ClientError> {
-        let addresses = merged(&configured, told);
+        let addresses = merged(&configured, discovered);
         let client = build(&addresses, &identity, &trust)?;
         Ok(Self {
             current: ArcSwap::from_pointee(client),
@@ -55,7 +55,7 @@ impl ApiClients {
                 self.current.store(Arc::new(client));
                 self.renewed.send_modify(|count| *count += 1);
             }
-            Err(why) => {
+            Err(error) => {
                 tracing::error!("cannot rebuild the API client after certificate renewal: {why}")
             }
         }
@@ -81,7 +81,7 @@ impl ApiClients {
             Ok(()) => {
                 *self.addresses.lock().unwrap_or_else(PoisonError::into_inner) = next;
             }
-            Err(why) => tracing::warn!("ignoring the advertised server list: {why}"),
+            Err(error) => tracing::warn!("ignoring the advertised server list: {why}"),
         }
     }
 }
@@ -99,9 +99,9 @@ fn build(
     Ok(client)
 }
 
-fn merged(configured: &[String], told: &[String]) -> Vec<String> {
+fn merged(configured: &[String], discovered: &[String]) -> Vec<String> {
     let mut all = configured.to_vec();
-    all.extend(told.iter().filter(|server| !configured.contains(server)).cloned());
+    all.extend(discovered.iter().filter(|server| !configured.contains(server)).cloned());
     all.truncate(ADDRESSES_MAX);
     all
 }

@@ -47,9 +47,9 @@ const SCRAPE_AGE_MAX: Duration = Duration::from_secs(120);
 #[derive(Debug)]
 pub(crate) struct AppMetrics {
     node: String,
-    told: ArcSwap<BTreeMap<InstanceId, Arc<ScrapeResult>>>,
+    results: ArcSwap<BTreeMap<InstanceId, Arc<ScrapeResult>>>,
     /// Counts scrapes of the agent. A change triggers the next fetch.
-    read: watch::Sender<u64>,
+    agent_scrapes: watch::Sender<u64>,
     /// The agent's own `process_*` metrics. Applications use the same names, so these are merged
     /// like an application's.
     process: Registry,
@@ -59,7 +59,7 @@ pub(crate) struct AppMetrics {
 #[derive(Debug)]
 struct ScrapeResult {
     service: String,
-    at: Instant,
+    scraped_at: Instant,
     /// The parsed metrics, or the reason why they are omitted.
     page: Result<Exposition, String>,
 }
@@ -77,7 +77,7 @@ impl AppMetrics {
     pub(crate) fn new(node: String) -> Arc<Self> {
         let mut process = Registry::default();
         register_process(&mut process);
-        Arc::new(Self { node, told: ArcSwap::default(), read: watch::Sender::new(0), process })
+        Arc::new(Self { node, results: ArcSwap::default(), agent_scrapes: watch::Sender::new(0), process })
     }
 
     /// Appends the metrics of the applications and of this process to `body`, an exposition in
@@ -87,15 +87,15 @@ impl AppMetrics {
         text::encode(&mut process, &self.process)?;
         let process = parse::page(&process).map_err(|_| fmt::Error)?;
         let fresh = self.fresh();
-        let owner = |(instance, told): &(InstanceId, Arc<ScrapeResult>)| {
+        let owner = |(instance, result): &(InstanceId, Arc<ScrapeResult>)| {
             // Names of services, instances and nodes need no escaping.
-            let labels = self.owner_labels(instance.as_str(), told);
+            let labels = self.owner_labels(instance.as_str(), result);
             labels.map(|(key, value)| format!("{key}=\"{value}\"")).join(",")
         };
         let owners: Vec<String> = fresh.iter().map(owner).collect();
         let mut pages = vec![("", &process)];
-        for (owner, (_, told)) in owners.iter().zip(&fresh) {
-            pages.extend(told.page.iter().map(|page| (owner.as_str(), page)));
+        for (owner, (_, result)) in owners.iter().zip(&fresh) {
+            pages.extend(result.page.iter().map(|page| (owner.as_str(), page)));
         }
         let end = if format == Format::Protobuf { "" } else { EOF };
         body.truncate(body.len().saturating_sub(end.len()));
@@ -108,49 +108,49 @@ impl AppMetrics {
 
     /// Returns the results that are recent enough to expose.
     fn fresh(&self) -> Vec<(InstanceId, Arc<ScrapeResult>)> {
-        let told = self.told.load();
-        let fresh = told.iter().filter(|(_, told)| told.at.elapsed() < SCRAPE_AGE_MAX);
-        fresh.map(|(instance, told)| (instance.clone(), Arc::clone(told))).collect()
+        let results = self.results.load();
+        let fresh = results.iter().filter(|(_, results)| results.scraped_at.elapsed() < SCRAPE_AGE_MAX);
+        fresh.map(|(instance, results)| (instance.clone(), Arc::clone(results))).collect()
     }
 
-    fn store_result(&self, source: &ScrapeTarget, page: Result<Exposition, String>) {
-        let before = self.told.load().get(&source.instance).cloned();
+    fn store_result(&self, target: &ScrapeTarget, page: Result<Exposition, String>) {
+        let before = self.results.load().get(&target.instance).cloned();
         let duplicates =
             |page: &Result<Exposition, _>| page.as_ref().map_or(0, |page| page.duplicates);
-        if duplicates(&page) > 0 && before.as_ref().is_none_or(|told| duplicates(&told.page) == 0) {
+        if duplicates(&page) > 0 && before.as_ref().is_none_or(|previous| duplicates(&previous.page) == 0) {
             tracing::warn!(
-                instance = %source.instance,
+                instance = %target.instance,
                 duplicates = duplicates(&page),
                 "the application's metrics repeat a series; only its first value is exposed"
             );
         }
-        let is_new = |why: &String| before.is_none_or(|told| told.page.as_ref().err() != Some(why));
-        if let Err(why) = page.as_ref()
-            && is_new(why)
+        let is_new = |error: &String| before.is_none_or(|previous| previous.page.as_ref().err() != Some(error));
+        if let Err(error) = page.as_ref()
+            && is_new(error)
         {
-            tracing::warn!(instance = %source.instance, "omitting the application's metrics: {why}");
+            tracing::warn!(instance = %target.instance, "omitting the application's metrics: {why}");
         }
-        let service = source.service.clone();
-        let told = Arc::new(ScrapeResult { service, at: Instant::now(), page });
-        self.told.rcu(|all| {
+        let service = target.service.clone();
+        let previous = Arc::new(ScrapeResult { service, scraped_at: Instant::now(), page });
+        self.results.rcu(|all| {
             let mut all = BTreeMap::clone(all);
-            all.insert(source.instance.clone(), Arc::clone(&told));
+            all.insert(target.instance.clone(), Arc::clone(&previous));
             all
         });
     }
 
     fn owner_labels<'a>(
-        &'a self, instance: &'a str, told: &'a ScrapeResult,
+        &'a self, instance: &'a str, result: &'a ScrapeResult,
     ) -> [(&'a str, &'a str); 3] {
-        [("service", &told.service), ("instance", instance), ("node", &self.node)]
+        [("service", &result.service), ("instance", instance), ("node", &self.node)]
     }
 
-    fn retain_targets(&self, sources: &[ScrapeTarget]) {
-        let is_there = |id: &InstanceId| sources.iter().any(|source| source.instance == *id);
-        if !self.told.load().keys().all(is_there) {
-            self.told.rcu(|all| {
+    fn retain_targets(&self, targets: &[ScrapeTarget]) {
+        let is_target = |id: &InstanceId| targets.iter().any(|target| target.instance == *id);
+        if !self.results.load().keys().all(is_target) {
+            self.results.rcu(|all| {
                 let mut all = BTreeMap::clone(all);
-                all.retain(|id, _| is_there(id));
+                all.retain(|id, _| is_target(id));
                 all
             });
         }
@@ -162,58 +162,58 @@ impl AppMetrics {
 pub(crate) async fn run(
     apps: Arc<AppMetrics>, host: watch::Receiver<Arc<HostState>>, stop: CancellationToken,
 ) {
-    let mut read = apps.read.subscribe();
-    let mut asking: JoinSet<(ScrapeTarget, Result<Exposition, String>)> = JoinSet::new();
+    let mut agent_scrapes = apps.agent_scrapes.subscribe();
+    let mut scrapes: JoinSet<(ScrapeTarget, Result<Exposition, String>)> = JoinSet::new();
     // When each application was last scraped, and which scrapes are in flight.
-    let mut asked: BTreeMap<InstanceId, Instant> = BTreeMap::new();
-    let mut busy: BTreeSet<InstanceId> = BTreeSet::new();
+    let mut last_scraped: BTreeMap<InstanceId, Instant> = BTreeMap::new();
+    let mut in_flight: BTreeSet<InstanceId> = BTreeSet::new();
     loop {
         // All branches are cancel safe.
         tokio::select! {
             () = stop.cancelled() => break,
-            Some(done) = asking.join_next() => {
+            Some(done) = scrapes.join_next() => {
                 // An error means that the task panicked, which is already logged. That application
                 // is not scraped again.
-                let Ok((source, page)) = done else { continue };
-                busy.remove(&source.instance);
-                apps.store_result(&source, page);
+                let Ok((target, page)) = done else { continue };
+                in_flight.remove(&target.instance);
+                apps.store_result(&target, page);
             }
-            changed = read.changed() => {
+            changed = agent_scrapes.changed() => {
                 if changed.is_err() {
                     break;
                 }
-                let sources = scrape_targets(&host.borrow());
-                apps.retain_targets(&sources);
-                asked.retain(|id, _| sources.iter().any(|source| source.instance == *id));
-                for source in sources {
-                    let last = asked.get(&source.instance);
+                let targets = scrape_targets(&host.borrow());
+                apps.retain_targets(&targets);
+                last_scraped.retain(|id, _| targets.iter().any(|target| target.instance == *id));
+                for target in targets {
+                    let last = last_scraped.get(&target.instance);
                     let is_early = last.is_some_and(|last| last.elapsed() < SCRAPE_INTERVAL_MIN);
-                    if is_early || !busy.insert(source.instance.clone()) {
+                    if is_early || !in_flight.insert(target.instance.clone()) {
                         continue;
                     }
-                    asked.insert(source.instance.clone(), Instant::now());
-                    asking.spawn(scrape(source));
+                    last_scraped.insert(target.instance.clone(), Instant::now());
+                    scrapes.spawn(scrape(target));
                 }
             }
         }
     }
-    asking.shutdown().await;
+    scrapes.shutdown().await;
 }
 
-async fn scrape(source: ScrapeTarget) -> (ScrapeTarget, Result<Exposition, String>) {
-    let asking = async {
-        let text = fetch::get(source.address, &source.path).await?;
+async fn scrape(target: ScrapeTarget) -> (ScrapeTarget, Result<Exposition, String>) {
+    let request = async {
+        let text = fetch::get(target.address, &target.path).await?;
         parse::page(&text)
     };
-    let page = timeout(SCRAPE_TIMEOUT, asking).await;
+    let page = timeout(SCRAPE_TIMEOUT, request).await;
     let page = page.unwrap_or_else(|_| Err(format!("no response within {SCRAPE_TIMEOUT:?}")));
-    (source, page)
+    (target, page)
 }
 
 /// Returns the instances that expose metrics. If there are too many, the first ones by name are
 /// used.
 fn scrape_targets(host: &HostState) -> Vec<ScrapeTarget> {
-    let source = |(id, declared): (&InstanceId, &Arc<crate::registry::DeclaredInstance>)| {
+    let target = |(id, declared): (&InstanceId, &Arc<crate::registry::DeclaredInstance>)| {
         let metrics = declared.file.metrics.as_ref()?;
         Some(ScrapeTarget {
             instance: id.clone(),
@@ -222,22 +222,22 @@ fn scrape_targets(host: &HostState) -> Vec<ScrapeTarget> {
             path: metrics.path.clone(),
         })
     };
-    host.instances.iter().filter_map(source).take(APPS_MAX).collect()
+    host.instances.iter().filter_map(target).take(APPS_MAX).collect()
 }
 
 /// Reports `mesh_app_up`, and triggers the next fetch.
 impl Collector for AppMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        self.read.send_modify(|count| *count += 1);
+        self.agent_scrapes.send_modify(|count| *count += 1);
         let fresh = self.fresh();
         if fresh.is_empty() {
             return Ok(());
         }
         let help = "Whether the last scrape of an application's metrics succeeded";
-        let mut of = encoder.encode_descriptor("mesh_app_up", help, None, MetricType::Gauge)?;
-        for (instance, told) in &fresh {
-            let labels = self.owner_labels(instance.as_str(), told);
-            of.encode_family(&labels)?.encode_gauge(&i64::from(told.page.is_ok()))?;
+        let mut metric_encoder = encoder.encode_descriptor("mesh_app_up", help, None, MetricType::Gauge)?;
+        for (instance, result) in &fresh {
+            let labels = self.owner_labels(instance.as_str(), result);
+            metric_encoder.encode_family(&labels)?.encode_gauge(&i64::from(result.page.is_ok()))?;
         }
         Ok(())
     }

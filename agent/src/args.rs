@@ -61,11 +61,11 @@ pub fn command() -> Command {
 /// exit.
 pub fn read(args: impl IntoIterator<Item = OsString>, host: &str) -> Result<Config, ArgsError> {
     let matches = command().try_get_matches_from(args)?;
-    let asked = matches.get_one::<String>("config");
-    let path = PathBuf::from(asked.map_or(CONFIG_FILE, String::as_str));
+    let explicit_path = matches.get_one::<String>("config");
+    let path = PathBuf::from(explicit_path.map_or(CONFIG_FILE, String::as_str));
     let text = match std::fs::read_to_string(&path) {
         Ok(text) => text,
-        Err(why) if why.kind() == std::io::ErrorKind::NotFound && asked.is_none() => String::new(),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound && explicit_path.is_none() => String::new(),
         Err(source) => return Err(ArgsError::File { path, source }),
     };
     let mut settings = Config::settings(&path.display().to_string(), &text)?;

@@ -27,8 +27,8 @@ pub fn wait_before(attempt: u32, jitter_permille: u32) -> Duration {
 /// jitter, capped at `RECONNECT_MS_MAX`.
 pub fn server_requested_delay(pause_ms: u64, jitter_permille: u32) -> Duration {
     let pause = pause_ms.min(RECONNECT_MS_MAX);
-    let chance = pause * u64::from(jitter_permille) / 1000;
-    Duration::from_millis((pause + chance).min(RECONNECT_MS_MAX))
+    let jitter = pause * u64::from(jitter_permille) / 1000;
+    Duration::from_millis((pause + jitter).min(RECONNECT_MS_MAX))
 }
 
 /// A random number from 0 to 1000.

@@ -329,15 +329,15 @@ impl ConfigReader<'_> {
         let bind = "a loopback address and port, or \"\" for none, such as";
         config.dns = self.0.value("dns", bind, loopback).unwrap_or(config.dns);
         config.dns_consul = self.0.value("dns_consul", bind, loopback).unwrap_or_default();
-        let all = "ports from 1 to 65535 such as";
-        config.dns_left_ports = self.0.value("dns_left_ports", all, ports).unwrap_or_default();
+        let expected_ports = "ports from 1 to 65535 such as";
+        config.dns_left_ports = self.0.value("dns_left_ports", expected_ports, ports).unwrap_or_default();
         config.zone = self.0.parsed("zone", "the name of a zone such as");
         config.ca_bundle = self.0.path("ca_bundle").unwrap_or(config.ca_bundle);
         config.cgroup_root = self.0.path("cgroup_root");
-        let some = "a number from 1 to 64 such as";
+        let expected_workers = "a number from 1 to 64 such as";
         config.workers = self
             .0
-            .value("workers", some, |t| settings::within(t, 1..=WORKERS_MAX))
+            .value("workers", expected_workers, |t| settings::within(t, 1..=WORKERS_MAX))
             .unwrap_or(config.workers);
         config.limits = self.limits();
         config.otlp = self.collector(&config.ca_bundle);
@@ -370,10 +370,10 @@ impl ConfigReader<'_> {
         let url = |text: &str| Collector::is_url(text).then(|| text.to_owned());
         let url = self.0.value("otlp.url", "an http or https URL such as", url);
         let headers = self.0.path("otlp.headers_file");
-        let some = "a duration from \"100ms\" to \"60s\" such as";
-        let within = Duration::from_millis(100)..=Duration::from_secs(60);
-        let time = |text: &str| settings::duration(text, within.clone());
-        let timeout = self.0.value("otlp.timeout", some, time).unwrap_or(COLLECTOR_WITHIN);
+        let expected = "a duration from \"100ms\" to \"60s\" such as";
+        let range = Duration::from_millis(100)..=Duration::from_secs(60);
+        let parse_timeout = |text: &str| settings::duration(text, range.clone());
+        let timeout = self.0.value("otlp.timeout", expected, parse_timeout).unwrap_or(COLLECTOR_WITHIN);
         Some(Collector { url: url?, headers, ca_bundle: ca_bundle.to_owned(), timeout })
     }
 
@@ -386,25 +386,25 @@ impl ConfigReader<'_> {
             "refuse" => Some(InterceptOthers::Refuse),
             _ => None,
         };
-        let which = "\"pass\" or \"refuse\" such as";
+        let expected = "\"pass\" or \"refuse\" such as";
         config.intercept_others =
-            self.0.value("intercept_others", which, others).unwrap_or_default();
+            self.0.value("intercept_others", expected, others).unwrap_or_default();
     }
 
     fn limits(&mut self) -> Limits {
-        let usual = Limits::default();
-        let many = "a number from 16 to 1000000 such as";
+        let defaults = Limits::default();
+        let expected_count = "a number from 16 to 1000000 such as";
         let connections =
-            self.0.value("limits.connections", many, |t| settings::within(t, 16..=1_000_000));
-        let time = "a duration from \"0s\" to \"300s\" such as";
-        let drain = self.0.value("limits.drain", time, seconds);
-        let time = "a duration from \"0s\" to \"6h\" such as";
-        let hours = |text: &str| settings::duration(text, Duration::ZERO..=HANDOVER_MAX);
-        let handover = self.0.value("limits.handover", time, hours);
+            self.0.value("limits.connections", expected_count, |t| settings::within(t, 16..=1_000_000));
+        let expected_duration = "a duration from \"0s\" to \"300s\" such as";
+        let drain = self.0.value("limits.drain", expected_duration, seconds);
+        let expected_duration = "a duration from \"0s\" to \"6h\" such as";
+        let parse_handover = |text: &str| settings::duration(text, Duration::ZERO..=HANDOVER_MAX);
+        let handover = self.0.value("limits.handover", expected_duration, parse_handover);
         Limits {
-            connections: connections.unwrap_or(usual.connections),
-            drain: drain.unwrap_or(usual.drain),
-            handover: handover.unwrap_or(usual.handover),
+            connections: connections.unwrap_or(defaults.connections),
+            drain: drain.unwrap_or(defaults.drain),
+            handover: handover.unwrap_or(defaults.handover),
         }
     }
 }

@@ -45,12 +45,12 @@ use crate::status::StatusRegistry;
 
 /// The dependencies and settings of the DNS server.
 pub(crate) struct Dns {
-    pub(crate) live: Arc<ConfigStore>,
+    pub(crate) config_store: Arc<ConfigStore>,
     pub(crate) names: Arc<NameTracker>,
     /// The proxy's listeners for each name.
     pub(crate) states: watch::Receiver<VirtualIpStates>,
     pub(crate) host: watch::Receiver<Arc<HostState>>,
-    pub(crate) board: Arc<StatusRegistry>,
+    pub(crate) status_registry: Arc<StatusRegistry>,
     pub(crate) metrics: ControlMetrics,
     /// The mesh's zone, such as `mesh`.
     pub(crate) zone: String,
@@ -64,56 +64,56 @@ pub(crate) struct Dns {
 
 /// Serves DNS until `shutdown`.
 pub(crate) async fn run(dns: Dns, shutdown: CancellationToken) {
-    let Dns { live, names, states, host, board, metrics, zone, mesh, consul, sockets } = dns;
-    let (turn, first_use) = (AtomicU64::new(0), FIRST_USE_TIMEOUT);
-    let patience = Semaphore::new(FIRST_USES_MAX);
-    let known = names.clone();
+    let Dns { config_store, names, states, host, status_registry, metrics, zone, mesh, consul, sockets } = dns;
+    let (shuffle_counter, first_use_timeout) = (AtomicU64::new(0), FIRST_USE_TIMEOUT);
+    let first_use_permits = Semaphore::new(FIRST_USES_MAX);
+    let tracker = names.clone();
     let forwarder = Forwarder::default();
-    let desk =
-        QueryHandler { live, names: known, states, metrics, turn, first_use, patience, forwarder };
-    let desk = Arc::new(desk);
+    let handler =
+        QueryHandler { config_store, names: tracker, states, metrics, shuffle_counter, first_use_timeout, first_use_permits, forwarder };
+    let handler = Arc::new(handler);
     let mut watcher = mesh.and_then(UpstreamWatcher::new);
     // Load the upstream servers first, because early queries would otherwise be refused.
     if let Some(watcher) = &mut watcher {
-        watcher.reload(&desk.forwarder).await;
+        watcher.reload(&handler.forwarder).await;
     }
     let reloading = async {
         let Some(mut watcher) = watcher else { return };
         loop {
             tokio::time::sleep(RESOLV_CONF_INTERVAL).await;
-            watcher.reload(&desk.forwarder).await;
+            watcher.reload(&handler.forwarder).await;
         }
     };
-    let tell = |key: &'static str| {
-        let board = board.clone();
-        move |why: Option<String>| {
-            if let Some(why) = &why {
+    let error_reporter = |key: &'static str| {
+        let status_registry = status_registry.clone();
+        move |reason: Option<String>| {
+            if let Some(reason) = &reason {
                 tracing::warn!("{why}; is another process on it? change {key} in agent.toml");
             }
-            board.update(|status| match why {
-                Some(why) => drop(status.dns_errors.insert(key.to_owned(), why)),
+            status_registry.update(|status| match reason {
+                Some(reason) => drop(status.dns_errors.insert(key.to_owned(), reason)),
                 None => drop(status.dns_errors.remove(key)),
             });
         }
     };
     let zone = Zone::Mesh(zone.split('.').map(str::to_owned).collect());
-    let of_mesh = mesh.map(|at| server::serve(desk.clone(), zone, (at, &sockets), tell("dns")));
-    let of_consul = consul
-        .map(|at| server::serve(desk.clone(), Zone::Consul, (at, &sockets), tell("dns_consul")));
-    let answered = CancellationToken::new();
+    let mesh_server = mesh.map(|address| server::serve(handler.clone(), zone, (address, &sockets), error_reporter("dns")));
+    let consul_server = consul
+        .map(|address| server::serve(handler.clone(), Zone::Consul, (address, &sockets), error_reporter("dns_consul")));
+    let stopped = CancellationToken::new();
     let serving = async {
         let all = async {
-            let (mesh, consul) = (OptionFuture::from(of_mesh), OptionFuture::from(of_consul));
+            let (mesh, consul) = (OptionFuture::from(mesh_server), OptionFuture::from(consul_server));
             tokio::join!(mesh, consul, reloading);
             // Reached only if neither listener is configured.
             std::future::pending::<()>().await;
         };
         let _: Option<()> = shutdown.run_until_cancelled(all).await;
-        answered.cancel();
+        stopped.cancel();
     };
     // The name tracker outlives the last response, so that the next process inherits every name
     // that was looked up.
-    tokio::join!(serving, names::run_name_tracker(names, host, answered.clone()));
+    tokio::join!(serving, names::run_name_tracker(names, host, stopped.clone()));
 }
 
 #[cfg(test)]

@@ -33,18 +33,18 @@ pub(crate) async fn run(
     let mut ticks = interval(REPORT_EVERY);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
-        let ends = shutdown.run_until_cancelled(ticks.tick()).await.is_none();
+        let stopping = shutdown.run_until_cancelled(ticks.tick()).await.is_none();
         let (flows, now, outbox) = (sum(collect()), clock(), Arc::clone(&outbox));
-        let kept = tokio::task::spawn_blocking(move || {
+        let stored = tokio::task::spawn_blocking(move || {
             outbox.add(flows, now);
-            if ends {
+            if stopping {
                 outbox.end();
             }
         });
-        if let Err(error) = kept.await {
+        if let Err(error) = stored.await {
             tracing::error!(%error, "recent flow counts were lost");
         }
-        if ends {
+        if stopping {
             return;
         }
     }

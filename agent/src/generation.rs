@@ -12,18 +12,18 @@ pub(crate) fn next(data_dir: &Path) -> u64 {
     let path = data_dir.join("generation");
     let last = match files::read_checked(&path, 8) {
         Ok(bytes) => bytes.try_into().map(u64::from_be_bytes).unwrap_or_default(),
-        Err(why) if why.is_not_found() => 0,
-        Err(why) => {
+        Err(error) if error.is_not_found() => 0,
+        Err(error) => {
             tracing::warn!(
                 "cannot read the generation counter, starting from the clock: {}",
-                Chain(&why)
+                Chain(&error)
             );
             0
         }
     };
     let next = last.saturating_add(1).max(mesh_net::clock::now().0);
-    if let Err(why) = files::write_checked(&path, &next.to_be_bytes()) {
-        tracing::warn!("cannot save the generation counter: {}", Chain(&why));
+    if let Err(error) = files::write_checked(&path, &next.to_be_bytes()) {
+        tracing::warn!("cannot save the generation counter: {}", Chain(&error));
     }
     next
 }

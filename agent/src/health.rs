@@ -62,12 +62,12 @@ pub struct HealthUpdate {
 /// Returns the health of the instances in `host` before their first probe, restored from before the
 /// restart.
 pub fn initial(host: &HostState, store: &HealthStore) -> Report {
-    let kept = store.load();
+    let stored = store.load();
     let change = |(id, declared): (&InstanceId, &Arc<DeclaredInstance>)| {
-        let known = kept.get(id);
+        let known = stored.get(id);
         let status = |(name, _): (String, &CheckFile)| {
-            let held = known.and_then(|known| known.get(&name)).cloned();
-            let state = held.map_or(CheckState::Unknown, CheckState::Restored);
+            let previous = known.and_then(|known| known.get(&name)).cloned();
+            let state = previous.map_or(CheckState::Unknown, CheckState::Restored);
             (name, state.status())
         };
         let checks = with_names(&declared.file.checks).into_iter().map(status).collect();
@@ -91,10 +91,10 @@ pub async fn run(
     mut sources: Sources, report: watch::Sender<Arc<Report>>, store: HealthStore,
     shutdown: CancellationToken,
 ) {
-    let mut words = Arc::clone(&sources.words).lock_owned().await;
+    let mut updates = Arc::clone(&sources.words).lock_owned().await;
     let (results, mut outcomes) = mpsc::channel(OUTCOMES_MAX);
     let mut checker = Checker::new(store.load(), results, sources.cgroups.map(Arc::new));
-    checker.restored_said = store.load_ttl_times();
+    checker.restored_ttl_times = store.load_ttl_times();
     checker.reconcile(&sources.host.borrow_and_update().clone());
     checker.publish(&report);
     let mut saved = (report.borrow().clone(), checker.ttl_update_times());
@@ -112,15 +112,15 @@ pub async fn run(
                 Err(_) => break,
             },
             Some(outcome) = outcomes.recv() => checker.record_outcome(outcome),
-            Some(word) = words.recv() => checker.handle_update(word),
+            Some(update) = updates.recv() => checker.handle_update(update),
             Some(_) = checker.tasks.join_next() => {}
             Some(_) = saving.join_next() => {}
             _ = save.tick(), if saving.is_empty() => {
-                let now = (report.borrow().clone(), checker.ttl_update_times());
-                if now != saved {
-                    let news = (now.0 != saved.0).then(|| now.0.clone());
-                    save_on_disk(&mut saving, &store, news, now.1.clone());
-                    saved = now;
+                let current = (report.borrow().clone(), checker.ttl_update_times());
+                if current != saved {
+                    let new_report = (current.0 != saved.0).then(|| current.0.clone());
+                    save_on_disk(&mut saving, &store, new_report, current.1.clone());
+                    saved = current;
                 }
             }
         }
@@ -138,14 +138,14 @@ pub async fn run(
 /// Saves the report, if there is a new one, and then the TTL update times, on the blocking pool.
 fn save_on_disk(
     saving: &mut JoinSet<()>, store: &HealthStore, report: Option<Arc<Report>>,
-    said: TtlUpdateTimes,
+    ttl_times: TtlUpdateTimes,
 ) {
     let store = store.clone();
     saving.spawn_blocking(move || {
         if let Some(report) = report {
             store.save(&report);
         }
-        store.save_ttl_times(&said);
+        store.save_ttl_times(&ttl_times);
     });
 }
 

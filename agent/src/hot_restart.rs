@@ -61,19 +61,19 @@ type InFlightCounter = Arc<dyn Fn(&ServiceName, u16) -> u64 + Send + Sync>;
 /// Counts in-flight requests to this host's services, in this process and the previous one.
 #[derive(Clone)]
 pub(crate) struct InFlightCounts {
-    pub(crate) here: InFlightCounter,
-    pub(crate) before: Option<Arc<Predecessor>>,
+    pub(crate) local: InFlightCounter,
+    pub(crate) predecessor: Option<Arc<Predecessor>>,
 }
 
 impl InFlightCounts {
     /// Returns the number of in-flight requests to the instance of `service` on `port`. Waits at
     /// most one second. A process that does not respond counts as having one.
     pub(crate) async fn calls(&self, service: &ServiceName, port: u16) -> u64 {
-        let before = match &self.before {
-            Some(before) => before.calls(service, port).await,
+        let inherited = match &self.predecessor {
+            Some(inherited) => inherited.calls(service, port).await,
             None => 0,
         };
-        before.saturating_add((self.here)(service, port))
+        inherited.saturating_add((self.local)(service, port))
     }
 }
 

@@ -45,15 +45,15 @@ pub(crate) struct ExportedIdentity {
 pub(crate) fn export_identity(
     store: &IdentityStore, identities: &Identities, service: &ServiceName,
 ) -> Result<ExportedIdentity, String> {
-    let none = || {
+    let missing = || {
         format!("{service} has no certificate here, expected a service that a host file declares")
     };
-    let held = identities.service(service).ok_or_else(none)?.current();
-    let kept = store.svid(service).map_err(|why| Chain(&why).to_string())?.ok_or_else(none)?;
+    let svid = identities.service(service).ok_or_else(missing)?.current();
+    let stored = store.svid(service).map_err(|error| Chain(&error).to_string())?.ok_or_else(missing)?;
     Ok(ExportedIdentity {
-        identity_pem: kept.chain_pem + &pem::encode("PRIVATE KEY", &kept.key_der),
+        identity_pem: stored.chain_pem + &pem::encode("PRIVATE KEY", &stored.key_der),
         roots_pem: pem::certificates(&identities.trust().bundle().roots),
-        expires_at: held.not_after,
+        expires_at: svid.not_after,
     })
 }
 

@@ -20,7 +20,7 @@ fn main() -> ExitCode {
         Role::Agent => (Listeners::of_service(), None),
         Role::Successor => match Predecessor::on_stdin() {
             Ok(predecessor) => (Listeners::of_successor(), Some(predecessor)),
-            Err(why) => {
+            Err(error) => {
                 eprintln!(
                     "mesh-agent: hot restart failed: cannot connect to the previous process: {why}"
                 );
@@ -29,10 +29,10 @@ fn main() -> ExitCode {
         },
     };
     let launch = hot_restart::launch();
-    let refuse = |why: &(dyn std::error::Error + 'static)| {
-        eprintln!("mesh-agent: {}", Chain(why));
+    let refuse = |error: &(dyn std::error::Error + 'static)| {
+        eprintln!("mesh-agent: {}", Chain(error));
         if let Some(predecessor) = &predecessor {
-            predecessor.refuse(why);
+            predecessor.refuse(error);
         }
         ExitCode::from(EXIT_CONFIG)
     };
@@ -40,14 +40,14 @@ fn main() -> ExitCode {
     let config = match args::read(std::env::args_os(), &host) {
         Ok(config) => config,
         Err(ArgsError::Usage(usage)) => usage.exit(),
-        Err(why) => return refuse(&why),
+        Err(error) => return refuse(&error),
     };
-    if let Err(why) = telemetry::init_at(config.log_format, &config.log) {
-        return refuse(&why);
+    if let Err(error) = telemetry::init_at(config.log_format, &config.log) {
+        return refuse(&error);
     }
     let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
         Ok(runtime) => runtime,
-        Err(why) => {
+        Err(error) => {
             tracing::error!("cannot start the runtime: {why}");
             return ExitCode::FAILURE;
         }
@@ -55,10 +55,10 @@ fn main() -> ExitCode {
     let handover = Handover { listeners, launch, asked: Arc::default() };
     match runtime.block_on(serve(config, handover, predecessor)) {
         Ok(()) => ExitCode::SUCCESS,
-        Err(why) => {
-            tracing::error!("{}", Chain(&why));
-            match why {
-                RunError::Enrol(why) if why.wants_token() => ExitCode::from(EXIT_CONFIG),
+        Err(error) => {
+            tracing::error!("{}", Chain(&error));
+            match error {
+                RunError::Enrol(error) if error.wants_token() => ExitCode::from(EXIT_CONFIG),
                 _ => ExitCode::FAILURE,
             }
         }
@@ -73,7 +73,7 @@ async fn serve(
     config: Config, handover: Handover, predecessor: Option<Predecessor>,
 ) -> Result<(), RunError> {
     let shutdown = CancellationToken::new();
-    let asked = Arc::clone(&handover.asked);
+    let reload_requested = Arc::clone(&handover.asked);
     let deps = Deps {
         clock: Arc::new(mesh_net::clock::now),
         registry: Registry::default(),
@@ -83,17 +83,17 @@ async fn serve(
     };
     let agent = mesh_agent::run(config, deps);
     tokio::pin!(agent);
-    let reloads = forward_reload_signals(&asked);
+    let reloads = forward_reload_signals(&reload_requested);
     tokio::pin!(reloads);
     // Both selects are cancel safe: the first two futures are pinned and resume where they were.
     tokio::select! {
-        ended = &mut agent => return ended,
+        result = &mut agent => return result,
         never = &mut reloads => match never {},
         () = wait_for_stop_signal() => tracing::info!("stopping"),
     }
     shutdown.cancel();
     tokio::select! {
-        ended = &mut agent => return ended,
+        result = &mut agent => return result,
         never = &mut reloads => match never {},
         () = wait_for_signal(SignalKind::interrupt()) => tracing::info!("stopping immediately"),
     }
@@ -107,17 +107,17 @@ async fn wait_for_stop_signal() {
     }
 }
 
-async fn forward_reload_signals(asked: &Notify) -> std::convert::Infallible {
+async fn forward_reload_signals(reload_requested: &Notify) -> std::convert::Infallible {
     loop {
         wait_for_signal(SignalKind::hangup()).await;
-        asked.notify_one();
+        reload_requested.notify_one();
     }
 }
 
 async fn wait_for_signal(kind: SignalKind) {
     match signal(kind) {
         Ok(mut signal) => drop(signal.recv().await),
-        Err(why) => {
+        Err(error) => {
             tracing::error!("cannot listen for signals: {why}");
             std::future::pending::<()>().await;
         }

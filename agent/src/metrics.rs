@@ -109,10 +109,10 @@ impl ControlMetrics {
         self.stale_since.set(status.stale_since.map_or(0.0, |at| seconds(at.0)));
         self.epoch.set(i64::try_from(status.revision.epoch).unwrap_or(i64::MAX));
         self.index.set(i64::try_from(status.revision.index).unwrap_or(i64::MAX));
-        let first = status.leaves.values().map(|life| life.ends.0).min().unwrap_or_default();
+        let first = status.leaves.values().map(|validity| validity.ends.0).min().unwrap_or_default();
         self.leaf_expiry.set(seconds(first));
-        let late = |life: &Validity| life.ends.0 - life.ends.since(life.begins) / LEAF_LATE_PART;
-        self.leaf_late.set(seconds(status.leaves.values().map(late).min().unwrap_or_default()));
+        let overdue_at = |validity: &Validity| validity.ends.0 - validity.ends.since(validity.begins) / LEAF_LATE_PART;
+        self.leaf_late.set(seconds(status.leaves.values().map(overdue_at).min().unwrap_or_default()));
         self.refused.set(count(status.refused.len()));
         self.problems.set(count(status.problems.len()));
         self.exposed.set(count(status.exposed.len()));
@@ -120,8 +120,8 @@ impl ControlMetrics {
         for line in status.instances.values() {
             for health in ["passing", "critical", "draining"] {
                 let labels = InstanceLabels { service: line.service.to_string(), health };
-                let is_so = i64::from(line.health.as_str() == health);
-                self.instances.get_or_create(&labels).inc_by(is_so);
+                let matches = i64::from(line.health.as_str() == health);
+                self.instances.get_or_create(&labels).inc_by(matches);
             }
         }
     }

@@ -38,9 +38,9 @@ const USERS_AT_ONCE: usize = 16;
 
 /// The dependencies of the task that publishes the host's local state.
 pub(crate) struct LocalPublisher {
-    pub(crate) live: Arc<ConfigStore>,
+    pub(crate) config_store: Arc<ConfigStore>,
     pub(crate) callers: Arc<Callers>,
-    pub(crate) board: Arc<StatusRegistry>,
+    pub(crate) status_registry: Arc<StatusRegistry>,
     pub(crate) host: watch::Receiver<Arc<HostState>>,
     pub(crate) health: watch::Receiver<Arc<Report>>,
     pub(crate) exposed: watch::Receiver<Vec<ExposedPort>>,
@@ -63,39 +63,39 @@ struct ResolvedUser {
     /// The uid, or `None` if there is no such user.
     uid: Option<Uid>,
     /// Why the latest lookup failed.
-    wrong: Option<String>,
+    error: Option<String>,
     /// When lookups started failing, for a user that may exist.
-    missing: Option<Instant>,
+    missing_since: Option<Instant>,
 }
 
 impl AttestationState {
     /// Returns the delay until users are resolved again. A user that has been missing for a long
     /// time no longer causes fast retries.
     fn next_lookup_delay(&self) -> Duration {
-        let is_missed =
-            |user: &ResolvedUser| user.missing.is_some_and(|since| since.elapsed() < MISSING_MAX);
-        if self.users.values().any(is_missed) { USER_RETRY_INTERVAL } else { USER_LOOKUP_INTERVAL }
+        let is_recently_missing =
+            |user: &ResolvedUser| user.missing_since.is_some_and(|since| since.elapsed() < MISSING_MAX);
+        if self.users.values().any(is_recently_missing) { USER_RETRY_INTERVAL } else { USER_LOOKUP_INTERVAL }
     }
 }
 
 /// Keeps the local part of the snapshot, the caller rules and the status in sync with the host's
 /// declarations, until `shutdown`.
 pub(crate) async fn run(
-    mut local: LocalPublisher, mut known: AttestationState, shutdown: CancellationToken,
+    mut publisher: LocalPublisher, mut attestation: AttestationState, shutdown: CancellationToken,
 ) {
     let work = async {
         loop {
-            local.publish();
+            publisher.publish();
             // A uid can change, and a directory server can recover.
-            local.update_caller_rules(&mut known).await;
+            publisher.update_caller_rules(&mut attestation).await;
             // Cancel safe: no branch consumes anything.
-            let gone = tokio::select! {
-                changed = local.host.changed() => changed.is_err(),
-                changed = local.health.changed() => changed.is_err(),
-                changed = local.exposed.changed() => changed.is_err(),
-                () = sleep(known.next_lookup_delay()) => false,
+            let closed = tokio::select! {
+                changed = publisher.host.changed() => changed.is_err(),
+                changed = publisher.health.changed() => changed.is_err(),
+                changed = publisher.exposed.changed() => changed.is_err(),
+                () = sleep(attestation.next_lookup_delay()) => false,
             };
-            if gone {
+            if closed {
                 return;
             }
         }
@@ -109,30 +109,30 @@ impl LocalPublisher {
         let host = self.host.borrow_and_update().clone();
         let health = self.health.borrow_and_update().clone();
         let exposed = self.exposed.borrow_and_update().clone();
-        self.live.publish_local(&hosted(&host, &health));
-        self.board.update(|status| {
+        self.config_store.publish_local(&hosted(&host, &health));
+        self.status_registry.update(|status| {
             status.instances = lines(&host, &health);
             status.exposed = exposed;
         });
     }
 
     /// Resolves users and applies the rules that identify callers.
-    pub(crate) async fn update_caller_rules(&mut self, known: &mut AttestationState) {
+    pub(crate) async fn update_caller_rules(&mut self, attestation: &mut AttestationState) {
         let host = self.host.borrow().clone();
-        known.users = resolve_users(&host, &known.users).await;
-        let (rules, mut problems) = rules(&host, &known.users);
-        if rules != known.rules {
+        attestation.users = resolve_users(&host, &attestation.users).await;
+        let (rules, mut problems) = rules(&host, &attestation.users);
+        if rules != attestation.rules {
             self.callers.set_rules(rules.clone());
-            known.rules = rules;
+            attestation.rules = rules;
         }
         problems.splice(0..0, host.problems.iter().cloned());
-        self.board.update(|status| status.problems = problems);
+        self.status_registry.update(|status| status.problems = problems);
     }
 }
 
 /// Returns the instances of `host` as the proxy sees them. Pure.
 pub(crate) fn hosted(host: &HostState, health: &Report) -> Hosted {
-    let recognised: BTreeSet<&ServiceName> = host
+    let attested: BTreeSet<&ServiceName> = host
         .instances
         .values()
         .filter(|declared| declared.file.unit.is_some() || declared.file.user.is_some())
@@ -152,7 +152,7 @@ pub(crate) fn hosted(host: &HostState, health: &Report) -> Hosted {
             service: file.service.clone(),
             address: declared.address(),
             health: health_of(health, id),
-            exclusive: recognised.contains(&file.service),
+            exclusive: attested.contains(&file.service),
             upstreams: listeners.collect(),
             dials: dials.collect(),
         };
@@ -164,8 +164,8 @@ pub(crate) fn hosted(host: &HostState, health: &Report) -> Hosted {
 fn lines(host: &HostState, health: &Report) -> BTreeMap<InstanceId, InstanceLine> {
     let line = |(id, declared): (&InstanceId, &Arc<DeclaredInstance>)| {
         let checks = health.get(id).map(|change| &change.checks).into_iter().flatten();
-        let of_people = |name: &str| [MAINTENANCE, DRAINED].contains(&name);
-        let failing = checks.filter(|(name, status)| !status.passing && !of_people(name));
+        let is_manual = |name: &str| [MAINTENANCE, DRAINED].contains(&name);
+        let failing = checks.filter(|(name, status)| !status.passing && !is_manual(name));
         let line = InstanceLine {
             service: declared.file.service.clone(),
             address: declared.address(),
@@ -186,18 +186,18 @@ fn health_of(health: &Report, id: &InstanceId) -> Health {
 ///
 /// Lookups run concurrently, because an unresponsive directory server costs seconds for each.
 async fn resolve_users(host: &HostState, before: &Users) -> Users {
-    let named = host.instances.values().filter_map(|declared| declared.file.user.clone());
-    let named: BTreeSet<String> = named.collect();
-    let asked: Vec<_> = named.into_iter().map(resolve_user).collect();
-    let found: Vec<_> = stream::iter(asked).buffer_unordered(USERS_AT_ONCE).collect().await;
+    let names = host.instances.values().filter_map(|declared| declared.file.user.clone());
+    let names: BTreeSet<String> = names.collect();
+    let lookups: Vec<_> = names.into_iter().map(resolve_user).collect();
+    let found: Vec<_> = stream::iter(lookups).buffer_unordered(USERS_AT_ONCE).collect().await;
     let (mut users, now) = (Users::new(), Instant::now());
     for (name, found) in found {
-        let mut known = before.get(&name).cloned().unwrap_or_default();
+        let mut previous = before.get(&name).cloned().unwrap_or_default();
         if found.is_err() {
             // A deleted user's uid may have been reassigned.
-            known.uid = known.uid.filter(|uid| !is_local_uid(*uid));
+            previous.uid = previous.uid.filter(|uid| !is_local_uid(*uid));
         }
-        users.insert(name, merge_lookup(found, &known, now));
+        users.insert(name, merge_lookup(found, &previous, now));
     }
     users
 }
@@ -220,28 +220,28 @@ async fn resolve_user(name: String) -> (String, Result<u32, UserError>) {
 fn merge_lookup(
     found: Result<u32, UserError>, before: &ResolvedUser, now: Instant,
 ) -> ResolvedUser {
-    let why = match found {
+    let error = match found {
         Ok(uid) => return ResolvedUser { uid: Some(Uid::Known(uid)), ..ResolvedUser::default() },
-        Err(why) => why,
+        Err(error) => error,
     };
-    let since = before.missing.unwrap_or(now);
-    let (uid, missing) = match why {
+    let since = before.missing_since.unwrap_or(now);
+    let (uid, missing_since) = match error {
         UserError::Name(_) => (None, None),
         UserError::Missing(_) => {
-            let is_kept = |uid: &Uid| *uid != Uid::Unknown && now < since + MISSING_MAX;
-            (before.uid.filter(is_kept), Some(since))
+            let is_retained = |uid: &Uid| *uid != Uid::Unknown && now < since + MISSING_MAX;
+            (before.uid.filter(is_retained), Some(since))
         }
         // The lookup itself failed.
         _ => (Some(before.uid.unwrap_or(Uid::Unknown)), Some(since)),
     };
-    let meanwhile = match uid {
+    let suffix = match uid {
         Some(Uid::Known(uid)) => format!("; keeping the previous uid {uid}"),
         Some(Uid::Unknown) => {
             "; until the user is resolved, callers that might be this user are denied".to_owned()
         }
         None => String::new(),
     };
-    ResolvedUser { uid, wrong: Some(format!("{}{meanwhile}", Chain(&why))), missing }
+    ResolvedUser { uid, error: Some(format!("{}{meanwhile}", Chain(&error))), missing_since }
 }
 
 /// Returns the rules that identify the processes of the host's services, and any problems. Pure.
@@ -251,8 +251,8 @@ fn merge_lookup(
 fn rules(host: &HostState, users: &Users) -> (Vec<CallerRule>, Vec<HostProblem>) {
     let (mut rules, mut problems) = (Vec::new(), Vec::new());
     for declared in host.instances.values() {
-        let (rule, wrong) = rule(declared, users);
-        if let Some(why) = wrong {
+        let (rule, error) = rule(declared, users);
+        if let Some(reason) = error {
             let message = format!("instance.{}: {why}", declared.file.id);
             problems.push(HostProblem { file: declared.source.display().to_string(), message });
         }
@@ -269,14 +269,14 @@ fn rule(declared: &DeclaredInstance, users: &Users) -> (Option<CallerRule>, Opti
     let (file, service) = (&declared.file, declared.file.service.clone());
     let unit = match file.unit.as_deref().map(str::parse::<UnitPath>).transpose() {
         Ok(unit) => unit,
-        Err(why) => return (None, Some(Chain(&why).to_string())),
+        Err(cause) => return (None, Some(Chain(&cause).to_string())),
     };
     let Some(name) = &file.user else {
         let by_unit = |unit| CallerRule { service, unit: Some(unit), uid: None };
         return (unit.map(by_unit), None);
     };
-    let ResolvedUser { uid, wrong, .. } = users.get(name).cloned().unwrap_or_default();
-    (uid.map(|uid| CallerRule { service, unit, uid: Some(uid) }), wrong)
+    let ResolvedUser { uid, error, .. } = users.get(name).cloned().unwrap_or_default();
+    (uid.map(|uid| CallerRule { service, unit, uid: Some(uid) }), error)
 }
 
 #[cfg(test)]
@@ -324,7 +324,7 @@ mod tests {
         let name = || "shop".to_owned();
         let late = || UserError::Getent { name: name(), source: ErrorKind::TimedOut.into() };
         let unread = UserError::Passwd { path: "/x".into(), source: ErrorKind::Other.into() };
-        let gone = || UserError::Missing(name());
+        let closed = || UserError::Missing(name());
         let (minute, long) = (Duration::from_secs(60), MISSING_MAX);
         let cases = [
             ("found", Ok(8), minute, Some(Uid::Known(7)), Some(Uid::Known(8))),
@@ -332,17 +332,17 @@ mod tests {
             ("no list", Err(unread), long, Some(Uid::Known(7)), Some(Uid::Known(7))),
             ("late at first", Err(late()), minute, None, Some(Uid::Unknown)),
             ("late again", Err(late()), minute, Some(Uid::Unknown), Some(Uid::Unknown)),
-            ("directory down", Err(gone()), minute, Some(Uid::Known(7)), Some(Uid::Known(7))),
-            ("gone", Err(gone()), long, Some(Uid::Known(7)), None),
-            ("never there", Err(gone()), minute, None, None),
-            ("never known", Err(gone()), minute, Some(Uid::Unknown), None),
+            ("directory down", Err(closed()), minute, Some(Uid::Known(7)), Some(Uid::Known(7))),
+            ("gone", Err(closed()), long, Some(Uid::Known(7)), None),
+            ("never there", Err(closed()), minute, None, None),
+            ("never known", Err(closed()), minute, Some(Uid::Unknown), None),
         ];
         let since = Instant::now();
         for (case, found, after, uid, want) in cases {
             let is_found = found.is_ok();
-            let before = ResolvedUser { uid, missing: Some(since), ..ResolvedUser::default() };
+            let before = ResolvedUser { uid, missing_since: Some(since), ..ResolvedUser::default() };
             let user = merge_lookup(found, &before, since + after);
-            assert_eq!(user.missing, (!is_found).then_some(since), "{case}");
+            assert_eq!(user.missing_since, (!is_found).then_some(since), "{case}");
             let users = Users::from([(name(), user)]);
             let (rules, problems) = rules(&host, &users);
             assert_eq!(rules.first().and_then(|rule| rule.uid), want, "{case}");

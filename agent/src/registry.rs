@@ -156,35 +156,35 @@ pub async fn run(
             }
         };
         let task = tokio::task::spawn_blocking(move || {
-            let replied = command.map(|command| loader.execute(command));
-            let found = loader.scan();
-            (loader, found, replied)
+            let pending_reply = command.map(|command| loader.execute(command));
+            let scanned = loader.scan();
+            (loader, scanned, pending_reply)
         });
-        let Ok((back, found, replied)) = task.await else {
+        let Ok((returned_loader, scanned, pending_reply)) = task.await else {
             tracing::error!(
                 "reading services.d panicked; changes to the host's services are no longer applied"
             );
             shutdown.cancelled().await;
             return None;
         };
-        loader = back;
-        publish(&state, found);
-        if let Some(reply) = replied {
+        loader = returned_loader;
+        publish(&state, scanned);
+        if let Some(reply) = pending_reply {
             // Reply only after publishing, so that the requester sees its change.
             reply.send();
         }
     }
 }
 
-fn publish(state: &watch::Sender<Arc<HostState>>, found: HostState) {
-    state.send_if_modified(|held| {
-        if **held == found {
+fn publish(state: &watch::Sender<Arc<HostState>>, scanned: HostState) {
+    state.send_if_modified(|current| {
+        if **current == scanned {
             return false;
         }
-        for problem in found.problems.iter().filter(|problem| !held.problems.contains(problem)) {
+        for problem in scanned.problems.iter().filter(|problem| !current.problems.contains(problem)) {
             tracing::error!(file = %problem.file, "host file: {}", problem.message);
         }
-        *held = Arc::new(found);
+        *current = Arc::new(scanned);
         true
     });
 }

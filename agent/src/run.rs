@@ -63,21 +63,21 @@ pub struct Deps {
 /// # Errors
 /// Returns `RunError` if the agent cannot start or one of its components fails.
 pub async fn run(config: Config, mut deps: Deps) -> Result<(), RunError> {
-    let before = deps.predecessor.take().map(Arc::new);
-    let ended = start(config, deps, before.as_ref()).await;
-    if let (Err(why), Some(before)) = (&ended, &before) {
-        before.refuse(why);
+    let predecessor = deps.predecessor.take().map(Arc::new);
+    let result = start(config, deps, predecessor.as_ref()).await;
+    if let (Err(reason), Some(predecessor)) = (&result, &predecessor) {
+        predecessor.refuse(reason);
     }
-    ended
+    result
 }
 
 async fn start(
-    config: Config, deps: Deps, before: Option<&Arc<Predecessor>>,
+    config: Config, deps: Deps, predecessor: Option<&Arc<Predecessor>>,
 ) -> Result<(), RunError> {
     let Deps { clock, registry, shutdown, handover, predecessor: _ } = deps;
-    let lock = match before {
+    let lock = match predecessor {
         None => lock(&config.data_dir)?,
-        Some(before) => take_over(&config, &handover.listeners, before).await?,
+        Some(predecessor) => take_over(&config, &handover.listeners, predecessor).await?,
     };
     let store = IdentityStore::open(&config.data_dir)?;
     let address = first_address(&config, &store)?;
@@ -96,10 +96,10 @@ async fn start(
     };
     let (enrolled, svid) = joined?;
     let generation = generation::next(&config.data_dir);
-    let board = StatusRegistry::new(config.node.clone(), generation, clock());
-    let parts = AgentParts::new(config, enrolled, svid, store, Arc::new(board), clock)?;
+    let status_registry = StatusRegistry::new(config.node.clone(), generation, clock());
+    let parts = AgentParts::new(config, enrolled, svid, store, Arc::new(status_registry), clock)?;
     let running = RunningAgent::start(parts, address, registry, &handover.listeners).await?;
-    running.serve(&ProcessContext { handover, before, lock, shutdown }).await
+    running.serve(&ProcessContext { handover, predecessor, lock, shutdown }).await
 }
 
 /// The state shared by an agent's tasks.
@@ -109,16 +109,16 @@ struct AgentParts {
     store: IdentityStore,
     identities: Arc<Identities>,
     clients: Arc<ApiClients>,
-    live: Arc<ConfigStore>,
+    config_store: Arc<ConfigStore>,
     limiter: Arc<Limiter>,
     outbox: Arc<Outbox>,
     /// Connections that bypass this agent, on their way to the outbox.
-    plain: Arc<PlaintextFlows>,
+    plaintext_flows: Arc<PlaintextFlows>,
     /// The cache and its snapshot, until the task that writes the cache takes them.
     cache: Mutex<Option<(Cache, Arc<ProxySnapshot>)>>,
     callers: Arc<Callers>,
     names: Arc<NameTracker>,
-    board: Arc<StatusRegistry>,
+    status_registry: Arc<StatusRegistry>,
     clock: Clock,
 }
 
@@ -136,17 +136,17 @@ struct TaskChannels {
 impl AgentParts {
     fn new(
         config: Config, enrolled: Enrolled, svid: Svid, store: IdentityStore,
-        board: Arc<StatusRegistry>, clock: Clock,
+        status_registry: Arc<StatusRegistry>, clock: Clock,
     ) -> Result<Self, RunError> {
-        let (cache, found) = Cache::open(&config.data_dir, &enrolled.host);
-        tracing::info!("{}", found.note);
-        let snapshot = match found.snapshot {
+        let (cache, cached) = Cache::open(&config.data_dir, &enrolled.host);
+        tracing::info!("{}", cached.note);
+        let snapshot = match cached.snapshot {
             Some(snapshot) => snapshot,
             None => first_snapshot(&enrolled)?,
         };
         let trust = TrustStore::new(&snapshot.bundle).map_err(RunError::Trust)?;
-        board.update(|status| {
-            status.cache = found.note;
+        status_registry.update(|status| {
+            status.cache = cached.note;
             status.revision = snapshot.revision;
         });
         let node = SvidSource::new(svid);
@@ -154,68 +154,68 @@ impl AgentParts {
         let clients = ApiClients::new(node.clone(), trust.clone(), servers, &enrolled.servers)
             .map_err(RunError::Client)?;
         let callers = Callers::new(config.cgroup_root.clone(), Vec::new())?;
-        let live = ConfigStore::kept(snapshot);
-        live.set_options(cache.options());
+        let config_store = ConfigStore::kept(snapshot);
+        config_store.set_options(cache.options());
         Ok(Self {
             identities: Arc::new(Identities::new(node, trust)),
             clients: Arc::new(clients),
-            limiter: Limiter::new(board.status().generation),
+            limiter: Limiter::new(status_registry.status().generation),
             outbox: Outbox::open(
                 &config.data_dir.join("flows"),
-                board.status().generation,
+                status_registry.status().generation,
                 clock(),
             ),
-            plain: Arc::default(),
-            cache: Mutex::new(Some((cache, live.load()))),
-            live,
+            plaintext_flows: Arc::default(),
+            cache: Mutex::new(Some((cache, config_store.load()))),
+            config_store,
             callers: Arc::new(callers),
             names: Arc::new(NameTracker::open(&config.data_dir)),
             config,
             enrolled,
             store,
-            board,
+            status_registry,
             clock,
         })
     }
 
     /// Restores the certificates that the previous process had.
-    fn restore(&self, cells: &TaskChannels) {
-        let (services, now) = (cells.host.borrow().services(), (self.clock)());
+    fn restore(&self, channels: &TaskChannels) {
+        let (services, now) = (channels.host.borrow().services(), (self.clock)());
         identity::restore(&self.store, &self.enrolled.host, &self.identities, &services, now);
     }
 
-    fn local(&self, cells: &TaskChannels) -> LocalPublisher {
+    fn local(&self, channels: &TaskChannels) -> LocalPublisher {
         LocalPublisher {
-            live: self.live.clone(),
+            config_store: self.config_store.clone(),
             callers: self.callers.clone(),
-            board: self.board.clone(),
-            host: cells.host.subscribe(),
-            health: cells.health.subscribe(),
-            exposed: cells.exposed.subscribe(),
+            status_registry: self.status_registry.clone(),
+            host: channels.host.subscribe(),
+            health: channels.health.subscribe(),
+            exposed: channels.exposed.subscribe(),
         }
     }
 
     fn proxy(
         &self, (metrics, access_log, tracer): (ProxyMetrics, Arc<AccessLog>, Arc<Tracer>),
-        page: MetricsRenderer, shutdown: CancellationToken, listeners: Listeners,
+        renderer: MetricsRenderer, shutdown: CancellationToken, listeners: Listeners,
     ) -> ProxyDeps {
         let limits = &self.config.limits;
-        let left = &self.config.dns_left_ports;
-        let named = || VirtualIpSettings {
+        let reserved_ports = &self.config.dns_left_ports;
+        let vip_settings = || VirtualIpSettings {
             services: self.names.all(),
-            left: left.clone(),
+            left: reserved_ports.clone(),
             others: self.names.foreign_ports(),
             redirected: self.config.intercept.map(|address| address.port()),
         };
         ProxyDeps {
-            live: self.live.clone(),
+            live: self.config_store.clone(),
             identities: self.identities.clone(),
             callers: self.callers.clone(),
             limiter: self.limiter.clone(),
             metrics,
             access_log,
             tracer,
-            page,
+            page: renderer,
             local_callers: self.config.local_callers,
             inbound: self.config.inbound,
             http: self.config.http,
@@ -223,7 +223,7 @@ impl AgentParts {
                 address,
                 passes: self.config.intercept_others == InterceptOthers::Pass,
             }),
-            named: self.config.dns.map(|_| named()),
+            named: self.config.dns.map(|_| vip_settings()),
             dns_zone: self.config.dns_zone.clone(),
             zone: self.config.zone.clone(),
             ca_bundle: self.config.ca_bundle.clone(),

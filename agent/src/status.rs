@@ -143,15 +143,15 @@ impl Status {
     /// cannot get one at present.
     pub fn is_settled(&self) -> bool {
         // While a server is connected, the next attempt may succeed.
-        let alone = self.server.is_none();
-        let cannot = |id: &InstanceId, service: &ServiceName| {
+        let disconnected = self.server.is_none();
+        let is_blocked = |id: &InstanceId, service: &ServiceName| {
             let failed = || self.identity_errors.contains_key(&format!("service {service}"));
-            self.refused.contains_key(id) || (alone && failed())
+            self.refused.contains_key(id) || (disconnected && failed())
         };
         let (mut instances, certified) = (self.instances.iter(), self.certified());
         self.ready().is_ok()
             && instances
-                .all(|(id, of)| certified.contains(of.service.as_str()) || cannot(id, &of.service))
+                .all(|(id, instance)| certified.contains(instance.service.as_str()) || is_blocked(id, &instance.service))
     }
 
     /// Returns the local services that have no certificate.
@@ -171,7 +171,7 @@ impl Status {
     /// Returns a message for operators that explains why it is not.
     pub fn ready(&self) -> Result<(), String> {
         if self.revision == Revision::ZERO {
-            let why = self.stream_error.as_deref().unwrap_or("no server has responded yet");
+            let reason = self.stream_error.as_deref().unwrap_or("no server has responded yet");
             return Err(format!("no active config: {why}"));
         }
         if !self.listening {
@@ -205,10 +205,10 @@ impl StatusRegistry {
         });
     }
 
-    /// Waits until `Status::is_settled` holds, for at most `within`.
-    pub(crate) async fn wait_until_settled(&self, within: Duration) {
+    /// Waits until `Status::is_settled` holds, for at most `limit`.
+    pub(crate) async fn wait_until_settled(&self, limit: Duration) {
         let mut changed = self.changed();
-        drop(timeout(within, changed.wait_for(Status::is_settled)).await);
+        drop(timeout(limit, changed.wait_for(Status::is_settled)).await);
     }
 
     /// Returns a receiver that is notified of changes.
@@ -226,10 +226,10 @@ mod tests {
     #[test]
     fn ready_needs_a_config_and_listeners() {
         let board = StatusRegistry::new("web-7".parse().unwrap(), 1, UnixMillis(5));
-        let why = |board: &StatusRegistry| board.status().ready().unwrap_err();
-        assert_eq!(why(&board), "no active config: no server has responded yet");
+        let reason = |board: &StatusRegistry| board.status().ready().unwrap_err();
+        assert_eq!(reason(&board), "no active config: no server has responded yet");
         board.update(|status| status.revision = Revision::new(1, 1));
-        assert_eq!(why(&board), "listeners are not open");
+        assert_eq!(reason(&board), "listeners are not open");
         board.update(|status| status.listening = true);
         assert_eq!(board.status().ready(), Ok(()));
     }
@@ -256,10 +256,10 @@ mod tests {
         let id = "spiffe://a.mesh/ns/default/dc/dc1/svc/web".to_owned();
         let life = Validity { begins: UnixMillis(1), ends: UnixMillis(9) };
         board.update(|status| status.leaves = BTreeMap::from([(id, life)]));
-        let (mail, why) = ("service mail".to_owned(), "no server".to_owned());
-        board.update(|status| drop(status.identity_errors.insert(mail, why.clone())));
+        let (mail, reason) = ("service mail".to_owned(), "no server".to_owned());
+        board.update(|status| drop(status.identity_errors.insert(mail, reason.clone())));
         assert!(!board.status().is_settled(), "old may still get one");
-        board.update(|status| drop(status.refused.insert("old-1".parse().unwrap(), why)));
+        board.update(|status| drop(status.refused.insert("old-1".parse().unwrap(), reason)));
         assert!(board.status().is_settled());
         board.update(|status| status.server = Some("ctl-1:7300".to_owned()));
         assert!(!board.status().is_settled(), "mail is retried");

@@ -155,22 +155,22 @@ pub(crate) async fn query_agent<T: DeserializeOwned>(
 ) -> Result<T, CliError> {
     let line = match timeout(DEADLINE, exchange(socket, request)).await {
         Ok(Ok(line)) => line,
-        Ok(Err(why)) => return Err(connect_error(socket, &why)),
+        Ok(Err(reason)) => return Err(connect_error(socket, &reason)),
         Err(_) => {
             let socket = socket.display();
             let text = format!("the agent at {socket} did not respond within {DEADLINE:?}");
             return Err(CliError::Unavailable(text));
         }
     };
-    let broken = |why| {
+    let invalid_response = |reason| {
         let socket = socket.display();
         CliError::Unavailable(format!("invalid response from the agent at {socket}: {why}"))
     };
-    let answer: AgentResponse = serde_json::from_slice(&line).map_err(broken)?;
-    if !answer.ok {
-        return Err(CliError::Refused(answer.error));
+    let response: AgentResponse = serde_json::from_slice(&line).map_err(invalid_response)?;
+    if !response.ok {
+        return Err(CliError::Refused(response.error));
     }
-    serde_json::from_value(answer.result).map_err(broken)
+    serde_json::from_value(response.result).map_err(invalid_response)
 }
 
 /// Returns the ID of the process that listens on `socket`, from the kernel's peer credentials.
@@ -178,8 +178,8 @@ pub(crate) async fn query_agent<T: DeserializeOwned>(
 /// # Errors
 /// Returns the reason if the ID cannot be determined.
 pub(crate) async fn pid(socket: &Path) -> Result<i32, String> {
-    let stream = UnixStream::connect(socket).await.map_err(|why| why.to_string())?;
-    let peer = stream.peer_cred().map_err(|why| why.to_string())?;
+    let stream = UnixStream::connect(socket).await.map_err(|error| error.to_string())?;
+    let peer = stream.peer_cred().map_err(|error| error.to_string())?;
     peer.pid().ok_or_else(|| "the kernel did not report the process ID".to_owned())
 }
 
@@ -189,18 +189,18 @@ async fn exchange(socket: &Path, request: &AgentRequest) -> io::Result<Vec<u8>> 
     let mut stream = UnixStream::connect(socket).await?;
     match stream.write_all(&bytes).await {
         // An agent that rejects this client sends an error and closes, possibly before the write.
-        Err(why) if why.kind() != io::ErrorKind::BrokenPipe => return Err(why),
+        Err(error) if error.kind() != io::ErrorKind::BrokenPipe => return Err(error),
         Ok(()) | Err(_) => {}
     }
     let mut line = Vec::new();
-    let mut answer = BufReader::new(stream.take(RESPONSE_BYTES_MAX));
-    answer.read_until(b'\n', &mut line).await?;
+    let mut reader = BufReader::new(stream.take(RESPONSE_BYTES_MAX));
+    reader.read_until(b'\n', &mut line).await?;
     if line.last() == Some(&b'\n') { Ok(line) } else { Err(io::ErrorKind::UnexpectedEof.into()) }
 }
 
-fn connect_error(socket: &Path, why: &io::Error) -> CliError {
-    let at = socket.display();
-    match why.kind() {
+fn connect_error(socket: &Path, error: &io::Error) -> CliError {
+    let path = socket.display();
+    match error.kind() {
         io::ErrorKind::PermissionDenied => CliError::Refused(format!(
             "permission denied for {at}: run this as root or as a member of the group mesh"
         )),

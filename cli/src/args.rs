@@ -203,17 +203,17 @@ Examples:
 ///
 /// # Errors
 /// The exit code: 2 after printing a usage error, or 0 after printing the help or the version.
-pub fn parse(words: impl IntoIterator<Item = OsString>) -> Result<Cli, u8> {
+pub fn parse(args: impl IntoIterator<Item = OsString>) -> Result<Cli, u8> {
     let read = || {
-        let matches = help::format(Cli::command()).try_get_matches_from(words)?;
+        let matches = help::format(Cli::command()).try_get_matches_from(args)?;
         let mut cli = Cli::from_arg_matches(&matches)?;
         prefer_flag(&matches, &mut cli.global);
         Ok(cli)
     };
-    read().map_err(|shown: clap::Error| {
+    read().map_err(|error: clap::Error| {
         // A failure to print cannot be reported anywhere.
-        let _ = shown.print();
-        u8::try_from(shown.exit_code()).unwrap_or(2)
+        let _ = error.print();
+        u8::try_from(error.exit_code()).unwrap_or(2)
     })
 }
 

@@ -56,7 +56,7 @@ use crate::error::CliError;
 
 /// Prints that a write was committed, with its revision.
 fn print_committed(
-    context: &Context, written: mesh_core::api::WriteResponse, what: &str,
+    context: &Context, response: mesh_core::api::WriteResponse, message: &str,
 ) -> Result<(), CliError> {
-    context.output.show(&written, || format!("{what} (revision {})", written.revision))
+    context.output.show(&response, || format!("{what} (revision {})", response.revision))
 }

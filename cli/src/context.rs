@@ -51,7 +51,7 @@ struct Settings {
 /// How the client authenticates to servers, and how it verifies them.
 #[derive(Clone, Debug)]
 pub struct Credentials {
-    proof: ClientAuth,
+    auth: ClientAuth,
     trust: Trust,
     timeout: Duration,
 }
@@ -70,7 +70,7 @@ impl Credentials {
     /// Returns a `CliError` if an address or the trust configuration is invalid.
     pub fn client(&self, addresses: Vec<String>) -> Result<Client, CliError> {
         let builder = ClientBuilder::new(addresses).trust(self.trust.clone());
-        let builder = match &self.proof {
+        let builder = match &self.auth {
             ClientAuth::Token(token) => builder.token(token.clone()),
             ClientAuth::Login(identity) => builder.identity(Arc::clone(identity)),
         };
@@ -79,7 +79,7 @@ impl Credentials {
 
     /// Returns these credentials with a different token.
     pub fn with_token(&self, token: Secret) -> Self {
-        Self { proof: ClientAuth::Token(token), ..self.clone() }
+        Self { auth: ClientAuth::Token(token), ..self.clone() }
     }
 }
 
@@ -90,15 +90,15 @@ impl Context {
     /// `CliError::Usage` if the file does not parse, or was specified explicitly and cannot be
     /// read.
     pub fn new(args: GlobalArgs) -> Result<Self, CliError> {
-        let (path, asked) = match &args.settings {
+        let (path, explicit) = match &args.settings {
             Some(path) => (path.clone(), true),
             None => (PathBuf::from(SETTINGS_FILE), false),
         };
         let settings = match std::fs::read_to_string(&path) {
             Ok(text) => parse_settings(&path, &text)?,
             // The default file may be missing or unreadable for this user. Then only flags apply.
-            Err(_) if !asked => Settings::default(),
-            Err(why) => {
+            Err(_) if !explicit => Settings::default(),
+            Err(error) => {
                 return Err(CliError::Usage(format!("cannot read {}: {why}", path.display())));
             }
         };
@@ -123,9 +123,9 @@ impl Context {
         let path = self.login_path().ok().filter(|_| !self.has_token());
         let login = path.map(|path| Login::read(&path, clock::now())).transpose()?.flatten();
         let Some(login) = login else { return self.by_token() };
-        let proof = ClientAuth::Login(login.identity()?);
+        let auth = ClientAuth::Login(login.identity()?);
         let trust = self.cacert()?.unwrap_or(Trust::Pem(login.roots_pem));
-        Ok(Credentials { proof, trust, timeout: self.args.timeout })
+        Ok(Credentials { auth, trust, timeout: self.args.timeout })
     }
 
     /// Returns token credentials, ignoring any saved login.
@@ -135,7 +135,7 @@ impl Context {
     pub fn by_token(&self) -> Result<Credentials, CliError> {
         let (token, pin) = self.api_token()?;
         let trust = self.cacert()?.unwrap_or(Trust::Pin(pin));
-        Ok(Credentials { proof: ClientAuth::Token(token), trust, timeout: self.args.timeout })
+        Ok(Credentials { auth: ClientAuth::Token(token), trust, timeout: self.args.timeout })
     }
 
     /// Returns the path of the certificate saved by `mesh login`.
@@ -201,7 +201,7 @@ impl Context {
     /// # Errors
     /// `CliError::Usage` if there is none, or it is of another kind.
     pub fn join_token(&self, kind: TokenKind) -> Result<JoinToken, CliError> {
-        let how = create_command(kind);
+        let command = create_command(kind);
         let hint = format!(
             "pass one with --token-file FILE (- for standard input); an admin can create it with `{how}`"
         );
@@ -239,7 +239,7 @@ impl Context {
 }
 
 fn parse_settings(path: &Path, text: &str) -> Result<Settings, CliError> {
-    toml::from_str(text).map_err(|why| CliError::Usage(format!("{}: {why}", path.display())))
+    toml::from_str(text).map_err(|error| CliError::Usage(format!("{}: {why}", path.display())))
 }
 
 fn parse_token(secret: &Secret) -> Result<JoinToken, CliError> {
@@ -247,7 +247,7 @@ fn parse_token(secret: &Secret) -> Result<JoinToken, CliError> {
     if text.is_empty() {
         return Err(CliError::Usage("the token given is empty".to_owned()));
     }
-    text.parse().map_err(|why| CliError::Usage(format!("the token given is invalid: {why}")))
+    text.parse().map_err(|error| CliError::Usage(format!("the token given is invalid: {why}")))
 }
 
 fn wrong_kind(found: TokenKind, expected: TokenKind) -> CliError {
@@ -256,7 +256,7 @@ fn wrong_kind(found: TokenKind, expected: TokenKind) -> CliError {
         TokenKind::JoinServer => "a join token for a server",
         TokenKind::Api => "an API token",
     };
-    let (found, wanted, how) = (name(found), name(expected), create_command(expected));
+    let (found, wanted, command) = (name(found), name(expected), create_command(expected));
     CliError::Usage(format!(
         "the token given is {found}, expected {wanted}\n  hint: an admin can create one with `{how}`"
     ))
@@ -279,8 +279,8 @@ fn read_token(path: &Path, hint: &str) -> Result<Secret, CliError> {
             .map(Secret::new)
             .map_err(|_| CliError::Usage("the token is not valid UTF-8".into()));
     }
-    Secret::from_file(path).map_err(|why| {
-        let why = mesh_net::telemetry::Chain(&why).to_string();
+    Secret::from_file(path).map_err(|error| {
+        let error = mesh_net::telemetry::Chain(&error).to_string();
         CliError::Usage(format!("no token: {why}\n  hint: {hint}"))
     })
 }

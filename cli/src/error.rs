@@ -53,15 +53,15 @@ pub enum CliError {
 }
 
 impl From<SocketsError> for CliError {
-    fn from(why: SocketsError) -> Self {
-        Self::Refused(format!("cannot determine the owners of sockets: {}", Chain(&why)))
+    fn from(error: SocketsError) -> Self {
+        Self::Refused(format!("cannot determine the owners of sockets: {}", Chain(&error)))
     }
 }
 
 impl CliError {
     /// Creates an error for a failed `action` on `path`.
-    pub fn file(action: &'static str, path: &Path, why: impl std::fmt::Display) -> Self {
-        Self::File { action, path: path.to_owned(), why: why.to_string() }
+    pub fn file(action: &'static str, path: &Path, reason: impl std::fmt::Display) -> Self {
+        Self::File { action, path: path.to_owned(), why: reason.to_string() }
     }
 
     /// Returns the exit code.
@@ -79,8 +79,8 @@ impl CliError {
         match self {
             Self::No => None,
             // A closed pipe, as with `| head`, is not worth reporting.
-            Self::Output(why) if why.kind() == std::io::ErrorKind::BrokenPipe => None,
-            Self::Files(found) => Some(format!("{}\n{}", self, summary(found))),
+            Self::Output(reason) if reason.kind() == std::io::ErrorKind::BrokenPipe => None,
+            Self::Files(diagnostics) => Some(format!("{}\n{}", self, summary(diagnostics))),
             Self::Usage(_)
             | Self::Refused(_)
             | Self::Unavailable(_)
@@ -128,21 +128,21 @@ impl From<ClientError> for CliError {
 /// The hint that explains how to get an API token.
 pub(crate) const TOKEN_HINT: &str = "pass a token with --token-file, MESH_TOKEN_FILE or MESH_TOKEN; `mesh init` wrote the initial one on the first server (/etc/mesh/admin.token), and `mesh token create` creates more";
 
-fn format_diagnostics(found: &[Diagnostic]) -> String {
-    let texts: Vec<String> = found.iter().map(ToString::to_string).collect();
+fn format_diagnostics(diagnostics: &[Diagnostic]) -> String {
+    let texts: Vec<String> = diagnostics.iter().map(ToString::to_string).collect();
     texts.join("\n")
 }
 
-fn summary(found: &[Diagnostic]) -> String {
-    let mut files: Vec<&str> = found.iter().map(|one| one.file.as_str()).collect();
+fn summary(diagnostics: &[Diagnostic]) -> String {
+    let mut files: Vec<&str> = diagnostics.iter().map(|one| one.file.as_str()).collect();
     files.sort_unstable();
     files.dedup();
-    let errors = count(found.len(), "error");
+    let errors = count(diagnostics.len(), "error");
     format!("error: {errors} in {}; nothing was changed", count(files.len(), "file"))
 }
 
 /// Formats a count with a noun, such as `1 file` or `2 files`.
-pub(crate) fn count(number: usize, thing: &str) -> String {
+pub(crate) fn count(number: usize, noun: &str) -> String {
     if number == 1 { format!("1 {thing}") } else { format!("{number} {thing}s") }
 }
 

@@ -36,7 +36,7 @@ pub(crate) struct DesiredRules {
     /// The relevant settings from `agent.toml`.
     pub(crate) agent: AgentSettings,
     /// Addresses that map to a service although no instance listens there.
-    pub(crate) dials: BTreeMap<SocketAddr, ServiceName>,
+    pub(crate) upstream_addresses: BTreeMap<SocketAddr, ServiceName>,
 }
 
 /// The interception settings found in the host files.
@@ -44,8 +44,8 @@ pub(crate) struct DesiredRules {
 struct HostFiles {
     /// The plaintext mode of each port whose instances set one. If instances share a port, the
     /// stricter mode applies.
-    doors: BTreeMap<u16, ServicePort>,
-    dials: BTreeMap<SocketAddr, ServiceName>,
+    service_ports: BTreeMap<u16, ServicePort>,
+    upstream_addresses: BTreeMap<SocketAddr, ServiceName>,
 }
 
 impl DesiredRules {
@@ -54,15 +54,15 @@ impl DesiredRules {
     /// # Errors
     /// Returns a `CliError` if a file is unreadable or invalid, or names a user that does not
     /// exist.
-    pub(crate) async fn read(places: &Places) -> Result<Self, CliError> {
-        let path = places.etc.join("intercept.toml");
+    pub(crate) async fn read(paths: &Places) -> Result<Self, CliError> {
+        let path = paths.etc.join("intercept.toml");
         let text = read_text(&path)?.unwrap_or_default();
         let settings =
             intercept::parse(&path.display().to_string(), &text).map_err(CliError::Files)?;
-        let agent = AgentSettings::read(&places.etc)?;
-        let HostFiles { doors, dials } = HostFiles::read(&agent.services_dir)?;
-        let table = table(settings, &agent, doors).await?;
-        Ok(Self { table, agent, dials })
+        let agent = AgentSettings::read(&paths.etc)?;
+        let HostFiles { service_ports, upstream_addresses } = HostFiles::read(&agent.services_dir)?;
+        let table = table(settings, &agent, service_ports).await?;
+        Ok(Self { table, agent, upstream_addresses })
     }
 
     /// Returns whether any connections are redirected.
@@ -72,29 +72,29 @@ impl DesiredRules {
 }
 
 async fn table(
-    settings: Settings, agent: &AgentSettings, doors: BTreeMap<u16, ServicePort>,
+    settings: Settings, agent: &AgentSettings, service_ports: BTreeMap<u16, ServicePort>,
 ) -> Result<Table, CliError> {
     let mut users = BTreeSet::new();
     for name in &settings.users {
         users.insert(uid_of(name).await?);
     }
-    let takes = settings.names || !users.is_empty() || !settings.units.is_empty();
-    let own = match (&settings.agent, takes) {
+    let redirects = settings.names || !users.is_empty() || !settings.units.is_empty();
+    let agent_uid = match (&settings.agent, redirects) {
         (Some(name), _) => uid_of(name).await?,
-        (None, true) => uid_of(AGENT_USER).await.map_err(|why| {
+        (None, true) => uid_of(AGENT_USER).await.map_err(|error| {
             let hint = "set the agent's user in intercept.toml: agent = \"root\"";
             CliError::Refused(format!("{why}, and the agent's own connections must be exempt from redirection\n  hint: {hint}"))
         })?,
         // Nothing is redirected, so no user needs an exemption.
         (None, false) => 0,
     };
-    if takes && users.contains(&own) {
+    if redirects && users.contains(&agent_uid) {
         let text = "`users` includes the agent's own user, whose connections would be redirected in an endless loop";
         return Err(CliError::Refused(text.to_owned()));
     }
-    let agent_ports = match agent.taking {
+    let agent_ports = match agent.intercept_ports {
         Some(ports) => ports,
-        None if takes => {
+        None if redirects => {
             let hint = "set intercept = \"127.0.0.1:15001\" there, and restart the agent";
             let text = format!("agent.toml turns interception off\n  hint: {hint}");
             return Err(CliError::Refused(text));
@@ -102,52 +102,52 @@ async fn table(
         None => Ports::USUAL,
     };
     Ok(Table {
-        agent: own,
+        agent: agent_uid,
         agent_ports,
         own: agent.ports.clone(),
-        open: agent.own.clone(),
+        open: agent.local_ports.clone(),
         users,
         units: settings.units.into_iter().collect(),
         reach: settings.reach,
         names: settings.names,
-        doors,
+        doors: service_ports,
         except_from: settings.except_from,
     })
 }
 
 impl HostFiles {
     fn read(services_dir: &Path) -> Result<Self, CliError> {
-        let wrong = |why| CliError::file("read", services_dir, why);
-        let mut all = Self::default();
+        let read_error = |error| CliError::file("read", services_dir, error);
+        let mut files = Self::default();
         let entries = match std::fs::read_dir(services_dir) {
             Ok(entries) => entries,
-            Err(why) if why.kind() == std::io::ErrorKind::NotFound => return Ok(all),
-            Err(why) => return Err(wrong(why)),
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(files),
+            Err(error) => return Err(read_error(error)),
         };
         for entry in entries {
-            let path = entry.map_err(wrong)?.path();
+            let path = entry.map_err(read_error)?.path();
             let name = path.file_name().unwrap_or_default().as_encoded_bytes();
             if name.starts_with(b".") || !name.ends_with(b".toml") {
                 continue;
             }
             let Some(text) = read_text(&path)? else { continue };
             let found = hostfile::parse(&path.display().to_string(), &text);
-            found.map_err(CliError::Files)?.into_iter().for_each(|instance| all.add(instance));
+            found.map_err(CliError::Files)?.into_iter().for_each(|instance| files.add(instance));
         }
-        Ok(all)
+        Ok(files)
     }
 
     fn add(&mut self, instance: InstanceFile) {
         for upstream in instance.upstreams {
             if let Some(at) = upstream.at {
-                self.dials.entry(at).or_insert(upstream.service);
+                self.upstream_addresses.entry(at).or_insert(upstream.service);
             }
         }
         let Some(mode) = instance.plaintext else { return };
-        let door = ServicePort { service: instance.service, mode };
-        let held = self.doors.entry(instance.port).or_insert_with(|| door.clone());
-        if held.mode < door.mode {
-            *held = door;
+        let service_port = ServicePort { service: instance.service, mode };
+        let existing = self.service_ports.entry(instance.port).or_insert_with(|| service_port.clone());
+        if existing.mode < service_port.mode {
+            *existing = service_port;
         }
     }
 }
@@ -156,9 +156,9 @@ impl HostFiles {
 fn read_text(path: &Path) -> Result<Option<String>, CliError> {
     let bytes = match mesh_net::files::read_bounded(path, POLICY_FILE_BYTES_MAX as u64) {
         Ok(bytes) => bytes,
-        Err(why) if why.is_not_found() => return Ok(None),
-        Err(why) => {
-            return Err(CliError::Refused(mesh_net::telemetry::Chain(&why).to_string()));
+        Err(error) if error.is_not_found() => return Ok(None),
+        Err(error) => {
+            return Err(CliError::Refused(mesh_net::telemetry::Chain(&error).to_string()));
         }
     };
     let text = String::from_utf8(bytes);
@@ -170,8 +170,8 @@ pub(crate) async fn uid_of(name: &str) -> Result<u32, CliError> {
     if let Ok(uid) = name.parse() {
         return Ok(uid);
     }
-    let ran = subprocess::run("id", &["-u", "--", name], None).await?;
-    let uid = ran.out.trim().parse().ok().filter(|_| ran.good);
+    let output = subprocess::run("id", &["-u", "--", name], None).await?;
+    let uid = output.stdout.trim().parse().ok().filter(|_| output.success);
     uid.ok_or_else(|| CliError::Refused(format!("user {name:?} does not exist on this host")))
 }
 
@@ -205,8 +205,8 @@ pub(crate) mod tests {
         for (name, text) in files {
             std::fs::write(dir.path().join(name), text).unwrap();
         }
-        let places = Places { etc: dir.path().to_owned(), state: dir.path().join("state") };
-        DesiredRules::read(&places).await
+        let paths = Places { etc: dir.path().to_owned(), state: dir.path().join("state") };
+        DesiredRules::read(&paths).await
     }
 
     #[tokio::test]
@@ -223,8 +223,8 @@ pub(crate) mod tests {
         let DesiredRules { table, .. } = read(&files).await.unwrap();
         assert_eq!((table.agent, Some(table.agent_ports)), (0, ports_from(16001)));
         assert_eq!(table.users, BTreeSet::from([1000]));
-        let door = ServicePort { service: "b".parse().unwrap(), mode: Plaintext::Strict };
-        assert_eq!(table.doors, BTreeMap::from([(80, door)]), "the stricter mode applies");
+        let service_port = ServicePort { service: "b".parse().unwrap(), mode: Plaintext::Strict };
+        assert_eq!(table.doors, BTreeMap::from([(80, service_port)]), "the stricter mode applies");
         assert!(read(&[]).await.unwrap().table.is_empty(), "no files means no rules");
     }
 

@@ -13,7 +13,7 @@ fn main() -> ExitCode {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     let runtime = match runtime {
         Ok(runtime) => runtime,
-        Err(why) => {
+        Err(cause) => {
             note(&format!("error: cannot start: {why}"));
             return ExitCode::FAILURE;
         }

@@ -61,7 +61,7 @@ impl Output {
         match self.format {
             Format::Table => text().map_or(Ok(()), |text| line(&text)),
             Format::Json => {
-                line(&serde_json::to_string(value).map_err(|why| CliError::Output(why.into()))?)
+                line(&serde_json::to_string(value).map_err(|error| CliError::Output(error.into()))?)
             }
         }
     }
@@ -82,7 +82,7 @@ pub fn note(text: &str) {
 }
 
 fn json<T: Serialize + ?Sized>(value: &T) -> Result<String, CliError> {
-    serde_json::to_string_pretty(value).map_err(|why| CliError::Output(why.into()))
+    serde_json::to_string_pretty(value).map_err(|error| CliError::Output(error.into()))
 }
 
 /// Formats a borderless table whose columns are two spaces apart.

@@ -68,7 +68,7 @@ pub(crate) struct Peer {
 /// A handler's successful result.
 struct HandlerResponse {
     body: Body,
-    content: &'static str,
+    content_type: &'static str,
     /// The revision of the state that was read or written.
     revision: Option<Revision>,
 }
@@ -77,12 +77,12 @@ impl HandlerResponse {
     /// Creates a JSON response.
     fn json<T: Serialize>(value: &T, revision: Revision) -> Result<Self, Failure> {
         let body = serde_json::to_vec(value).map_err(|error| Failure::internal(&error))?;
-        Ok(Self { body: body.into(), content: JSON, revision: Some(revision) })
+        Ok(Self { body: body.into(), content_type: JSON, revision: Some(revision) })
     }
 
     /// Creates a response with the given body and content type.
-    fn of(body: impl Into<Body>, content: &'static str, revision: Option<Revision>) -> Self {
-        Self { body: body.into(), content, revision }
+    fn of(body: impl Into<Body>, content_type: &'static str, revision: Option<Revision>) -> Self {
+        Self { body: body.into(), content_type, revision }
     }
 }
 
@@ -101,14 +101,14 @@ pub(crate) fn router(server: &Arc<Server>) -> Router {
     let (missing, wrong) = (Arc::clone(server), Arc::clone(server));
     router
         .fallback(move |request: Request<Body>| {
-            let what = format!("no route {}", request.uri().path());
-            let failure = Failure::new(FailureKind::NotFound, "no_route", what);
+            let message = format!("no route {}", request.uri().path());
+            let failure = Failure::new(FailureKind::NotFound, "no_route", message);
             std::future::ready(build_response(&missing, &request_id(), Err(failure)))
         })
         .method_not_allowed_fallback(move |request: Request<Body>| {
-            let what =
+            let message =
                 format!("method {} is not allowed on {}", request.method(), request.uri().path());
-            let failure = Failure::new(FailureKind::Method, "wrong_method", what);
+            let failure = Failure::new(FailureKind::MethodNotAllowed, "wrong_method", message);
             std::future::ready(build_response(&wrong, &request_id(), Err(failure)))
         })
 }
@@ -128,16 +128,16 @@ fn add_route(
 async fn handle_request(
     server: Arc<Server>, spec: &'static RouteSpec, request: Request<Body>,
 ) -> Response<Body> {
-    let (id, began) = (request_id(), Instant::now());
-    let answered = serve_route(&server, spec, request, &id).await;
-    let waits = spec.watch || spec.id == RouteId::Stream;
-    if !waits {
-        server.metrics.observe_duration(began.elapsed().as_secs_f64());
+    let (id, started_at) = (request_id(), Instant::now());
+    let result = serve_route(&server, spec, request, &id).await;
+    let is_long_lived = spec.watch || spec.id == RouteId::Stream;
+    if !is_long_lived {
+        server.metrics.observe_duration(started_at.elapsed().as_secs_f64());
     }
-    if let Err(failure) = &answered {
+    if let Err(failure) = &result {
         failure.log(spec, &id);
     }
-    let response = build_response(&server, &id, answered);
+    let response = build_response(&server, &id, result);
     server.metrics.count_response(spec.id, response.status().as_u16());
     response
 }
@@ -149,38 +149,38 @@ async fn serve_route(
     let peer = head.extensions.get::<Peer>();
     let address = request::address_of(peer);
     let authorization = head.headers.get(header::AUTHORIZATION);
-    let by = match auth::authenticate(server, authorization, peer) {
-        Ok(by) => by,
-        Err(refused) => {
+    let principal = match auth::authenticate(server, authorization, peer) {
+        Ok(principal) => principal,
+        Err(denial) => {
             // Failed authentications count against the anonymous rate limit, to slow down token
             // guessing.
             server.rate_limits.take_request(&Principal::Anonymous, address)?;
-            return Err(refused);
+            return Err(denial);
         }
     };
-    server.rate_limits.take_request(&by, address)?;
-    if !permits(&by, spec.permission) {
-        let refused = auth::access_denied(&by, spec.permission);
-        let why = format!("{} {}: {}", spec.method, spec.path, refused.message);
-        server.events.record_denial(&by, &why);
+    server.rate_limits.take_request(&principal, address)?;
+    if !permits(&principal, spec.permission) {
+        let denial = auth::access_denied(&principal, spec.permission);
+        let reason = format!("{} {}: {}", spec.method, spec.path, denial.message);
+        server.events.record_denial(&principal, &reason);
         if spec.permission == Permission::Tap {
-            diagnostics::audit_tap_denial(server, by, id, refused.message.clone()).await;
+            diagnostics::audit_tap_denial(server, principal, id, denial.message.clone()).await;
         }
-        return Err(refused);
+        return Err(denial);
     }
-    let (mut call, stream) = ApiRequest::read(server, spec, by, id.clone(), &head, body).await?;
+    let (mut api_request, stream) = ApiRequest::read(server, spec, principal, id.clone(), &head, body).await?;
     // Reading the body may take minutes. A caller that was revoked meanwhile must not be able to
     // create a new token with this request.
-    call.by = auth::reauthenticate(&call)?;
-    dispatch::dispatch(call, stream).await
+    api_request.principal = auth::reauthenticate(&api_request)?;
+    dispatch::dispatch(api_request, stream).await
 }
 
 fn build_response(
-    server: &Server, id: &RequestId, answered: Result<HandlerResponse, Failure>,
+    server: &Server, id: &RequestId, result: Result<HandlerResponse, Failure>,
 ) -> Response<Body> {
-    let retry_after = answered.as_ref().err().and_then(|failure| failure.retry_after);
-    let (status, answer) = match answered {
-        Ok(answer) => (StatusCode::OK, answer),
+    let retry_after = result.as_ref().err().and_then(|failure| failure.retry_after);
+    let (status, handler_response) = match result {
+        Ok(handler_response) => (StatusCode::OK, handler_response),
         Err(failure) => {
             let error = ApiError {
                 code: failure.code.to_owned(),
@@ -192,19 +192,19 @@ fn build_response(
             (failure.kind.status(), HandlerResponse::of(body, JSON, None))
         }
     };
-    let mut response = Response::new(answer.body);
+    let mut response = Response::new(handler_response.body);
     *response.status_mut() = status;
     let headers = response.headers_mut();
-    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(answer.content));
+    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(handler_response.content_type));
     headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
     if let Some(seconds) = retry_after {
         headers.insert(header::RETRY_AFTER, HeaderValue::from(seconds));
     }
-    let known = if server.node.leader().is_some() { "true" } else { "false" };
-    headers.insert(LEADER_HEADER, HeaderValue::from_static(known));
+    let has_leader = if server.node.leader().is_some() { "true" } else { "false" };
+    headers.insert(LEADER_HEADER, HeaderValue::from_static(has_leader));
     let texts = [
         (REQUEST_ID_HEADER, Some(id.to_string())),
-        (REVISION_HEADER, answer.revision.map(|revision| revision.to_string())),
+        (REVISION_HEADER, handler_response.revision.map(|revision| revision.to_string())),
     ];
     for (name, text) in texts {
         // Both values are ASCII.

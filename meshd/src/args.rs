@@ -140,7 +140,7 @@ pub fn read(args: impl IntoIterator<Item = OsString>, host: &str) -> Result<Acti
 
 fn init_options(matches: &ArgMatches, host: &str) -> Result<InitOptions, ArgsError> {
     let config = settings(matches, host)?;
-    let flag = |flag, why: String| ArgsError::Flag { flag, why };
+    let flag = |flag, reason: String| ArgsError::Flag { flag, why: reason };
     let trust_domain = matches.get_one::<String>("trust-domain");
     let trust_domain = trust_domain.map(|text| text.parse()).transpose();
     let access = match string_value(matches, "access").as_str() {
@@ -149,8 +149,8 @@ fn init_options(matches: &ArgMatches, host: &str) -> Result<InitOptions, ArgsErr
     };
     let datacenter = string_value(matches, "datacenter").parse();
     let days = string_value(matches, "token-days");
-    let life = days.parse().ok().filter(|days| (1..=TOKEN_DAYS_MAX).contains(days));
-    let life = life.ok_or_else(|| {
+    let token_days = days.parse().ok().filter(|days| (1..=TOKEN_DAYS_MAX).contains(days));
+    let token_days = token_days.ok_or_else(|| {
         flag("token-days", format!("it is {days:?}, expected 1 to {TOKEN_DAYS_MAX}"))
     })?;
     Ok(InitOptions {
@@ -159,7 +159,7 @@ fn init_options(matches: &ArgMatches, host: &str) -> Result<InitOptions, ArgsErr
         datacenter: datacenter.map_err(|e| flag("datacenter", format!("{e}")))?,
         access,
         token_out: PathBuf::from(string_value(matches, "token-out")),
-        token_life: Duration::from_secs(life * 86_400),
+        token_life: Duration::from_secs(token_days * 86_400),
         level: FEATURE_LEVEL,
     })
 }
@@ -170,11 +170,11 @@ fn string_value(matches: &ArgMatches, name: &str) -> String {
 
 /// Loads the settings. The default file may be missing, but a file named by `--config` must exist.
 fn settings(matches: &ArgMatches, host: &str) -> Result<Config, ArgsError> {
-    let asked = matches.get_one::<String>("config");
-    let path = PathBuf::from(asked.map_or(CONFIG_FILE, String::as_str));
+    let explicit_path = matches.get_one::<String>("config");
+    let path = PathBuf::from(explicit_path.map_or(CONFIG_FILE, String::as_str));
     let text = match std::fs::read_to_string(&path) {
         Ok(text) => text,
-        Err(why) if why.kind() == std::io::ErrorKind::NotFound && asked.is_none() => String::new(),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound && explicit_path.is_none() => String::new(),
         Err(source) => return Err(ArgsError::File { path, source }),
     };
     let mut settings = Config::settings(&path.display().to_string(), &text)?;

@@ -33,8 +33,8 @@ pub enum ListenError {
 /// # Errors
 /// [`ListenError::Bind`].
 pub(crate) async fn bind(
-    what: &'static str, address: SocketAddr,
+    port_name: &'static str, address: SocketAddr,
 ) -> Result<TcpListener, ListenError> {
-    let failed = |source| ListenError::Bind { what, address, source };
+    let failed = |source| ListenError::Bind { what: port_name, address, source };
     TcpListener::bind(address).await.map_err(failed)
 }

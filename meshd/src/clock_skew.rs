@@ -19,8 +19,8 @@ pub(crate) struct ClockSkew {
 
 impl ClockSkew {
     /// Records the skew that the leader reported.
-    pub(crate) fn record(&self, off_ms: i64) {
-        self.ms.store(off_ms, Ordering::Relaxed);
+    pub(crate) fn record(&self, skew_ms: i64) {
+        self.ms.store(skew_ms, Ordering::Relaxed);
         self.compared.store(true, Ordering::Relaxed);
     }
 
@@ -37,7 +37,7 @@ impl ClockSkew {
 
     /// Returns the skew if it exceeds what the mesh tolerates.
     pub(crate) fn excessive_ms(&self) -> Option<i64> {
-        Some(self.ms()).filter(|off| off.unsigned_abs() > CLOCK_OFF_MS_MAX)
+        Some(self.ms()).filter(|skew_ms| skew_ms.unsigned_abs() > CLOCK_OFF_MS_MAX)
     }
 
     /// Returns the time on the other servers' clocks when this server's clock reads `now`.
@@ -46,24 +46,24 @@ impl ClockSkew {
     }
 }
 
-/// Returns how far ahead a clock is that read `at` at some point between `asked` and `answered`.
+/// Returns how far ahead a clock is that read `at` at some point between `sent_at` and `received_at`.
 /// Only the part that is certain counts, however long the response took.
-pub(crate) fn certain_offset_ms(at: UnixMillis, asked: UnixMillis, answered: UnixMillis) -> i64 {
+pub(crate) fn certain_offset_ms(at: UnixMillis, sent_at: UnixMillis, received_at: UnixMillis) -> i64 {
     let signed = |ms: u64| i64::try_from(ms).unwrap_or(i64::MAX);
-    signed(at.since(answered)) - signed(asked.since(at))
+    signed(at.since(received_at)) - signed(sent_at.since(at))
 }
 
 /// Computes the skew of each clock from its offset to the leader's clock, by Raft ID.
 ///
 /// The leader's clock is the reference unless a majority disagrees with it. Otherwise a leader with
 /// a wrong clock would be the only server left that signs.
-pub(crate) fn skews_from_offsets(ahead: &BTreeMap<u64, i64>) -> BTreeMap<u64, i64> {
-    let mut sorted: Vec<i64> = ahead.values().copied().collect();
+pub(crate) fn skews_from_offsets(offsets: &BTreeMap<u64, i64>) -> BTreeMap<u64, i64> {
+    let mut sorted: Vec<i64> = offsets.values().copied().collect();
     sorted.sort_unstable();
     let middle = [sorted.len().saturating_sub(1) / 2, sorted.len() / 2];
     let middle = middle.iter().filter_map(|at| sorted.get(*at)).min_by_key(|ms| ms.unsigned_abs());
-    let right = middle.copied().unwrap_or(0);
-    ahead.iter().map(|(id, ms)| (*id, ms.saturating_sub(right))).collect()
+    let reference = middle.copied().unwrap_or(0);
+    offsets.iter().map(|(id, ms)| (*id, ms.saturating_sub(reference))).collect()
 }
 
 #[cfg(test)]
@@ -85,18 +85,18 @@ mod tests {
             ("two of four", &[0, 0, hour, hour], &[0, 0, hour, hour]),
             ("nobody", &[], &[]),
         ];
-        for (name, ahead, want) in cases {
-            let ahead = (1..).zip(ahead.iter().copied()).collect();
-            let found: Vec<i64> = skews_from_offsets(&ahead).into_values().collect();
+        for (name, offsets, want) in cases {
+            let offsets = (1..).zip(offsets.iter().copied()).collect();
+            let found: Vec<i64> = skews_from_offsets(&offsets).into_values().collect();
             assert_eq!(found, *want, "{name}");
         }
     }
 
     #[test]
     fn slow_response_is_not_clock_skew() {
-        let (asked, answered) = (UnixMillis(10_000), UnixMillis(50_000));
+        let (sent_at, received_at) = (UnixMillis(10_000), UnixMillis(50_000));
         for (at, want) in [(10_000, 0), (50_000, 0), (9_000, -1_000), (50_001, 1), (0, -10_000)] {
-            assert_eq!(certain_offset_ms(UnixMillis(at), asked, answered), want, "{at}");
+            assert_eq!(certain_offset_ms(UnixMillis(at), sent_at, received_at), want, "{at}");
         }
     }
 

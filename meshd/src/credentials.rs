@@ -29,7 +29,7 @@ pub(crate) struct Credentials {
     pub(crate) kek: Kek,
     /// The server's own certificate.
     pub(crate) svid: Arc<SvidSource>,
-    pub(crate) disk: DataDir,
+    pub(crate) data_dir: DataDir,
     pub(crate) clock_skew: Arc<ClockSkew>,
     pub(crate) issuer: IssuerCell,
 }
@@ -39,26 +39,26 @@ pub(crate) struct Credentials {
 pub(crate) struct IssuerCell(Mutex<Option<CachedIssuer>>);
 
 struct CachedIssuer {
-    of: CaVersion,
+    version: CaVersion,
     issuer: Arc<Issuer>,
 }
 
 /// Identifies the CA of a state, in order to detect changes.
 struct CaVersion {
     mesh: Option<Arc<Mesh>>,
-    life: Option<Arc<CaHistory>>,
+    history: Option<Arc<CaHistory>>,
 }
 
 impl CaVersion {
     fn of(state: &MeshState) -> Self {
-        Self { mesh: state.mesh.clone(), life: state.ca.clone() }
+        Self { mesh: state.mesh.clone(), history: state.ca.clone() }
     }
 
     fn is_current_in(&self, state: &MeshState) -> bool {
         fn same<T>(one: Option<&Arc<T>>, other: Option<&Arc<T>>) -> bool {
             one.map(Arc::as_ptr) == other.map(Arc::as_ptr)
         }
-        same(self.mesh.as_ref(), state.mesh.as_ref()) && same(self.life.as_ref(), state.ca.as_ref())
+        same(self.mesh.as_ref(), state.mesh.as_ref()) && same(self.history.as_ref(), state.ca.as_ref())
     }
 }
 
@@ -81,11 +81,11 @@ impl Credentials {
     pub(crate) fn issuer(&self, state: &MeshState) -> Result<Arc<Issuer>, IssuerError> {
         let mesh = state.mesh.as_ref().ok_or(IssuerError::NotInitialised)?;
         let mut cell = self.issuer.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(opened) = cell.as_ref().filter(|opened| opened.of.is_current_in(state)) {
-            return Ok(Arc::clone(&opened.issuer));
+        if let Some(cached) = cell.as_ref().filter(|cached| cached.version.is_current_in(state)) {
+            return Ok(Arc::clone(&cached.issuer));
         }
         let issuer = Arc::new(Issuer::of_mesh(mesh, state, &self.kek)?);
-        *cell = Some(CachedIssuer { of: CaVersion::of(state), issuer: Arc::clone(&issuer) });
+        *cell = Some(CachedIssuer { version: CaVersion::of(state), issuer: Arc::clone(&issuer) });
         Ok(issuer)
     }
 }
@@ -108,33 +108,33 @@ pub(crate) fn former_roots(state: &MeshState) -> Vec<CertDer> {
 
 /// Applies each new trust bundle and deny list and saves the roots to disk, until `stop`.
 pub(crate) async fn follow_trust(
-    node: Node, disk: DataDir, mut stop: Stop,
+    node: Node, data_dir: DataDir, mut stop: Stop,
 ) -> Result<(), Infallible> {
-    let (mut changed, mut urgent) = (node.changed(), node.trust_changed());
-    let mut known = None;
+    let (mut changed, mut trust_changed) = (node.changed(), node.trust_changed());
+    let mut applied = None;
     loop {
         changed.borrow_and_update();
-        urgent.borrow_and_update();
+        trust_changed.borrow_and_update();
         let state = node.state();
         let former = former_roots(&state);
         let servers: Vec<_> = state.servers.values().map(|record| record.key).collect();
-        let now = Some((state.trust_modified, former.len(), servers.clone()));
-        if known != now
+        let current = Some((state.trust_modified, former.len(), servers.clone()));
+        if applied != current
             && let Some(bundle) = state.bundle()
         {
-            known = now;
+            applied = current;
             if let Err(error) = node.trust().update_with(&bundle, &former, &servers) {
                 let error = mesh_net::telemetry::Chain(&error);
                 tracing::error!(%error, "cannot apply the trust bundle");
             }
-            let (disk, roots) = (disk.clone(), pem::certificates(&bundle.roots));
-            write_in_background(move || disk.write_roots(&roots)).await;
+            let (data_dir, roots) = (data_dir.clone(), pem::certificates(&bundle.roots));
+            write_in_background(move || data_dir.write_roots(&roots)).await;
         }
         // All branches are cancel safe.
         tokio::select! {
             () = stop.requested() => return Ok(()),
             // Revocations must take effect immediately.
-            Ok(()) = urgent.changed() => {}
+            Ok(()) = trust_changed.changed() => {}
             changed = next_change(&mut changed) => if changed.is_err() {
                 return Ok(());
             }
@@ -158,9 +158,9 @@ pub(crate) async fn renew_own_certificate(
         }
         // Wait for a different CA: if the renewal failed, retrying at once with the same CA would
         // fail too.
-        let known = CaVersion::of(&state);
+        let version = CaVersion::of(&state);
         let ca_changed = async {
-            while known.is_current_in(&credentials.node.state()) {
+            while version.is_current_in(&credentials.node.state()) {
                 next_change(&mut changed).await?;
             }
             Ok::<_, RecvError>(())
@@ -180,14 +180,14 @@ pub(crate) async fn renew_own_certificate(
 /// cross-certificates that hosts which were offline need to verify it.
 fn has_current_chain(svid: &Svid, state: &MeshState) -> bool {
     let Some(mesh) = &state.mesh else { return true };
-    let shows = |want: &CertDer| svid.chain.iter().any(|cert| cert.as_ref() == want.0.as_slice());
-    shows(&mesh.ca.root) && state.crosses_of_servers().iter().all(shows)
+    let is_in_chain = |want: &CertDer| svid.chain.iter().any(|cert| cert.as_ref() == want.0.as_slice());
+    is_in_chain(&mesh.ca.root) && state.crosses_of_servers().iter().all(is_in_chain)
 }
 
 /// Makes one attempt to renew the certificate. Failures are logged and retried later.
 pub(crate) async fn renew(credentials: &Credentials) {
-    let Credentials { svid, disk, .. } = credentials;
-    let key = match disk.key() {
+    let Credentials { svid, data_dir, .. } = credentials;
+    let key = match data_dir.key() {
         Ok(key) => key,
         Err(error) => return tracing::error!(%error, "cannot read this server's key"),
     };
@@ -195,10 +195,10 @@ pub(crate) async fn renew(credentials: &Credentials) {
         Ok((renewed, chain)) => {
             tracing::info!(until = %renewed.not_after, "renewed this server's certificate");
             svid.swap(renewed);
-            let disk = disk.clone();
-            write_in_background(move || disk.write_chain(&chain)).await;
+            let data_dir = data_dir.clone();
+            write_in_background(move || data_dir.write_chain(&chain)).await;
         }
-        Err(why) => tracing::error!(why, "cannot renew this server's certificate"),
+        Err(cause) => tracing::error!(why = cause, "cannot renew this server's certificate"),
     }
 }
 

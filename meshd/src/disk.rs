@@ -145,21 +145,21 @@ impl DataDir {
             return Ok(()); // A non-root user has written the files under its own ID.
         }
         let owner = fs::metadata(&self.0).map_err(failed(&self.0))?;
-        let below = |path: &Path| -> Result<Vec<PathBuf>, DiskError> {
+        let list_dir = |path: &Path| -> Result<Vec<PathBuf>, DiskError> {
             let entries = fs::read_dir(path).map_err(failed(path))?;
             entries.map(|entry| Ok(entry.map_err(failed(path))?.path())).collect()
         };
         // The directory itself may be a symlink or a separate file system.
-        let mut left = below(&self.0)?;
-        left.retain(|path| !path.ends_with("lost+found"));
-        while let Some(path) = left.pop() {
+        let mut pending = list_dir(&self.0)?;
+        pending.retain(|path| !path.ends_with("lost+found"));
+        while let Some(path) = pending.pop() {
             let meta = fs::symlink_metadata(&path).map_err(failed(&path))?;
             if (meta.uid(), meta.gid()) != (owner.uid(), owner.gid()) {
                 let (uid, gid) = (Some(owner.uid()), Some(owner.gid()));
                 std::os::unix::fs::lchown(&path, uid, gid).map_err(failed(&path))?;
             }
             if meta.is_dir() {
-                left.extend(below(&path)?);
+                pending.extend(list_dir(&path)?);
             }
         }
         Ok(())
@@ -195,9 +195,9 @@ impl DataDir {
     }
 
     /// Writes this server's identity, as the last step of init and join. Blocks the thread.
-    pub(crate) fn write_membership(&self, me: &ServerIdentity) -> Result<(), DiskError> {
+    pub(crate) fn write_membership(&self, identity: &ServerIdentity) -> Result<(), DiskError> {
         let path = self.0.join(MEMBERSHIP);
-        let text = serde_json::to_vec_pretty(me)
+        let text = serde_json::to_vec_pretty(identity)
             .map_err(|e| DiskError::Damaged { path: path.clone(), why: e.to_string() })?;
         files::write_atomic(&path, &text)?;
         self.chown_to_owner()
@@ -233,9 +233,9 @@ impl DataDir {
     }
 
     /// Reads the last known trust bundle. It has no deny list, because that is in the state.
-    pub(crate) fn trust(&self, me: &ServerIdentity) -> Result<Arc<TrustStore>, DiskError> {
+    pub(crate) fn trust(&self, identity: &ServerIdentity) -> Result<Arc<TrustStore>, DiskError> {
         let roots = tls::roots_from_pem(&self.text(ROOTS)?).map_err(|source| self.tls(source))?;
-        let trust_domain = me.trust_domain.clone();
+        let trust_domain = identity.trust_domain.clone();
         let bundle = Bundle { trust_domain, roots, revoked: Vec::new() };
         TrustStore::new(&bundle).map_err(|source| self.tls(source))
     }
@@ -270,14 +270,14 @@ mod tests {
         assert!(matches!(disk.membership(), Err(DiskError::NotSetUp(_))));
         disk.create().unwrap();
         disk.create().unwrap();
-        let me = ServerIdentity {
+        let identity = ServerIdentity {
             id: 1,
             name: "ctl-1".parse().unwrap(),
             trust_domain: "td".parse().unwrap(),
             datacenter: "dc1".parse().unwrap(),
         };
-        disk.write_membership(&me).unwrap();
-        assert_eq!(disk.membership().unwrap(), me);
+        disk.write_membership(&identity).unwrap();
+        assert_eq!(disk.membership().unwrap(), identity);
         assert!(matches!(disk.create(), Err(DiskError::NotEmpty(_))));
         fs::write(root.path().join("meshd/server.json"), b"{").unwrap();
         assert!(matches!(disk.membership(), Err(DiskError::Damaged { .. })));

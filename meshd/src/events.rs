@@ -38,9 +38,9 @@ const LEADER_POLL_EVERY: Duration = Duration::from_millis(500);
 /// The most recent events.
 #[derive(Debug)]
 pub(crate) struct Events {
-    me: ServerName,
+    server_name: ServerName,
     since: UnixMillis,
-    kept: Mutex<EventBuffer>,
+    buffer: Mutex<EventBuffer>,
 }
 
 #[derive(Debug, Default)]
@@ -49,111 +49,111 @@ struct EventBuffer {
     last: u64,
     events: VecDeque<StateEvent>,
     /// The times of recently recorded certificate rejections.
-    refused: VecDeque<UnixMillis>,
+    certificate_rejections: VecDeque<UnixMillis>,
     /// The times of recently recorded permission denials.
-    denied: VecDeque<UnixMillis>,
+    access_denials: VecDeque<UnixMillis>,
     /// The principals that were denied a tap, and when that was written to the audit log.
     tap_denials: VecDeque<(UnixMillis, String)>,
     /// The last known leader and its term.
-    led: Option<(ServerName, u64)>,
+    leader: Option<(ServerName, u64)>,
 }
 
 impl Events {
-    pub(crate) fn new(me: ServerName) -> Self {
-        Self { me, since: clock::now(), kept: Mutex::default() }
+    pub(crate) fn new(server_name: ServerName) -> Self {
+        Self { server_name, since: clock::now(), buffer: Mutex::default() }
     }
 
     /// Returns at most `max` events after the one numbered `after`. If `after` is 0, returns the
     /// newest ones.
     pub(crate) fn after(&self, after: u64, max: usize) -> EventsResponse {
-        let kept = self.lock();
-        let oldest = kept.last - kept.events.len() as u64;
+        let buffer = self.lock();
+        let oldest = buffer.last - buffer.events.len() as u64;
         let skipped = usize::try_from(after.saturating_sub(oldest)).unwrap_or(usize::MAX);
         let skipped = match after {
-            0 => kept.events.len().saturating_sub(max),
+            0 => buffer.events.len().saturating_sub(max),
             _ => skipped,
         };
-        let events = kept.events.iter().skip(skipped).take(max);
-        let events: Vec<Event> = events.map(|happened| truncate_event(happened.event())).collect();
-        let read = skipped.min(kept.events.len()) + events.len();
+        let events = buffer.events.iter().skip(skipped).take(max);
+        let events: Vec<Event> = events.map(|entry| truncate_event(entry.event())).collect();
+        let read = skipped.min(buffer.events.len()) + events.len();
         let last = oldest + read as u64;
-        EventsResponse { server: self.me.clone(), since: self.since, last, events }
+        EventsResponse { server: self.server_name.clone(), since: self.since, last, events }
     }
 
     /// Records that the API rejected a certificate. This is rate-limited, so that unauthenticated
     /// peers cannot push out other events.
-    pub(crate) fn record_certificate_rejection(&self, address: SocketAddr, why: &str) {
-        let (now, mut kept) = (clock::now(), self.lock());
-        if allow_event(&mut kept.refused, now) {
+    pub(crate) fn record_certificate_rejection(&self, address: SocketAddr, reason: &str) {
+        let (now, mut buffer) = (clock::now(), self.lock());
+        if allow_event(&mut buffer.certificate_rejections, now) {
             let subject = address.ip().to_string();
-            kept.push(self.local_event(now, "certificate_refused", subject, why.to_owned()));
+            buffer.push(self.local_event(now, "certificate_refused", subject, reason.to_owned()));
         }
     }
 
     /// Records that an authenticated caller was denied. This is rate-limited too.
-    pub(crate) fn record_denial(&self, by: &Principal, why: &str) {
-        let (now, mut kept) = (clock::now(), self.lock());
-        if *by != Principal::Anonymous && allow_event(&mut kept.denied, now) {
-            kept.push(self.local_event(now, "access_denied", by.to_string(), why.to_owned()));
+    pub(crate) fn record_denial(&self, principal: &Principal, reason: &str) {
+        let (now, mut buffer) = (clock::now(), self.lock());
+        if *principal != Principal::Anonymous && allow_event(&mut buffer.access_denials, now) {
+            buffer.push(self.local_event(now, "access_denied", principal.to_string(), reason.to_owned()));
         }
     }
 
-    /// Returns whether a denied tap by `by` should be written to the audit log. This is
+    /// Returns whether a denied tap by `principal` should be written to the audit log. This is
     /// rate-limited per principal, so that no caller can push out the entries of others.
-    pub(crate) fn should_audit_tap_denial(&self, by: &Principal) -> bool {
-        let (now, mut kept) = (clock::now(), self.lock());
-        let (tap_denials, by) = (&mut kept.tap_denials, by.to_string());
+    pub(crate) fn should_audit_tap_denial(&self, principal: &Principal) -> bool {
+        let (now, mut buffer) = (clock::now(), self.lock());
+        let (tap_denials, principal) = (&mut buffer.tap_denials, principal.to_string());
         while tap_denials.front().is_some_and(|(at, _)| now.since(*at) > TAP_DENIAL_EVERY_MS) {
             tap_denials.pop_front();
         }
         let is_new = tap_denials.len() < TAP_DENIALS_MAX
-            && tap_denials.iter().all(|(_, known)| *known != by);
-        tap_denials.extend(is_new.then_some((now, by)));
+            && tap_denials.iter().all(|(_, known)| *known != principal);
+        tap_denials.extend(is_new.then_some((now, principal)));
         is_new
     }
 
     /// Records that the leader has changed, or that there is none.
     fn record_leader(&self, leader: Option<&ServerName>, term: u64) {
         let now = clock::now();
-        let mut kept = self.lock();
+        let mut buffer = self.lock();
         let event = match leader {
             Some(leader) => {
                 let next = Some((leader.clone(), term));
-                let what = if kept.led == next { "leader_back" } else { "leader" };
-                kept.led = next;
-                self.local_event(now, what, leader.to_string(), format!("term {term}"))
+                let kind = if buffer.leader == next { "leader_back" } else { "leader" };
+                buffer.leader = next;
+                self.local_event(now, kind, leader.to_string(), format!("term {term}"))
             }
             // A starting server has to learn of a leader before it can lose one.
-            None if kept.led.is_none() => return,
+            None if buffer.leader.is_none() => return,
             None => {
                 let text =
                     "writes are unavailable on this server; traffic is not affected".to_owned();
                 self.local_event(now, "no_leader", "mesh".to_owned(), text)
             }
         };
-        kept.push(event);
+        buffer.push(event);
     }
 
     /// Creates an event that only this server observed.
-    fn local_event(&self, at: UnixMillis, what: &str, subject: String, text: String) -> Event {
-        let by = format!("server:{}", self.me);
-        Event { at, revision: None, what: what.to_owned(), subject, by, text }
+    fn local_event(&self, at: UnixMillis, kind: &str, subject: String, text: String) -> Event {
+        let by = format!("server:{}", self.server_name);
+        Event { at, revision: None, what: kind.to_owned(), subject, by, text }
     }
 
     fn lock(&self) -> MutexGuard<'_, EventBuffer> {
-        self.kept.lock().unwrap_or_else(PoisonError::into_inner)
+        self.buffer.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// Returns whether another event may be recorded at `now`, given the recent ones in `told`, and
+/// Returns whether another event may be recorded at `now`, given the recent ones in `recent`, and
 /// counts it if so.
-fn allow_event(told: &mut VecDeque<UnixMillis>, now: UnixMillis) -> bool {
-    while told.front().is_some_and(|at| now.since(*at) > REFUSED_EVERY_MS) {
-        told.pop_front();
+fn allow_event(recent: &mut VecDeque<UnixMillis>, now: UnixMillis) -> bool {
+    while recent.front().is_some_and(|at| now.since(*at) > REFUSED_EVERY_MS) {
+        recent.pop_front();
     }
-    let some = told.len() < REFUSED_MAX;
-    told.extend(some.then_some(now));
-    some
+    let allowed = recent.len() < REFUSED_MAX;
+    recent.extend(allowed.then_some(now));
+    allowed
 }
 
 /// Truncates the strings of `event` to `TEXT_BYTES_MAX`.
@@ -169,8 +169,8 @@ fn truncate_event(mut event: Event) -> Event {
 }
 
 impl EventBuffer {
-    fn push(&mut self, happened: impl Into<StateEvent>) {
-        let event = match happened.into() {
+    fn push(&mut self, entry: impl Into<StateEvent>) {
+        let event = match entry.into() {
             StateEvent::Seen(event) => truncate_event(*event).into(),
             audited @ StateEvent::Audited(_) => audited,
         };
@@ -185,20 +185,20 @@ impl EventBuffer {
 /// Records events until `stop`.
 pub(crate) async fn run(log: Arc<Events>, node: Node, mut stop: Stop) -> Result<(), Infallible> {
     let mut changed = node.changed();
-    let (mut known, mut led) = (Arc::new(MeshState::default()), None);
+    let (mut previous, mut last_leader) = (Arc::new(MeshState::default()), None);
     loop {
         changed.borrow_and_update();
         let state = node.state();
-        let events = state.events_since(&known);
-        known = state;
+        let events = state.events_since(&previous);
+        previous = state;
         let leader = node.leader();
         {
-            let mut kept = log.lock();
-            events.into_iter().for_each(|event| kept.push(event));
+            let mut buffer = log.lock();
+            events.into_iter().for_each(|event| buffer.push(event));
         }
-        if led.as_ref() != Some(&leader) {
+        if last_leader.as_ref() != Some(&leader) {
             log.record_leader(leader.as_ref(), node.metrics().term);
-            led = Some(leader);
+            last_leader = Some(leader);
         }
         // All branches are cancel safe.
         tokio::select! {
@@ -247,9 +247,9 @@ mod tests {
         {
             events.record_leader(leader, term);
         }
-        let told = events.after(0, 9).events;
-        let told: Vec<_> = told.iter().map(|event| event.what.as_str()).collect();
-        assert_eq!(told, ["leader", "no_leader", "leader_back", "leader"]);
+        let recent = events.after(0, 9).events;
+        let recent: Vec<_> = recent.iter().map(|event| event.what.as_str()).collect();
+        assert_eq!(recent, ["leader", "no_leader", "leader_back", "leader"]);
     }
 
     #[test]

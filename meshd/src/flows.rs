@@ -61,31 +61,31 @@ pub(crate) const CALL: &str = "flows";
 /// The flows that a server knows. State kind: *ephemeral*, although they are persisted.
 #[derive(Debug)]
 pub(crate) struct Flows {
-    kept: Mutex<FlowTable>,
-    given: bootstrap::BootstrapSnapshot,
+    table: Mutex<FlowTable>,
+    snapshot: bootstrap::BootstrapSnapshot,
     /// The start time of this process.
-    began: UnixMillis,
+    started_at: UnixMillis,
     /// Whether the data on disk has been loaded, so that no report can be counted twice.
     ready: watch::Sender<bool>,
     /// The last ticket issued.
-    taken: watch::Sender<u64>,
+    issued: watch::Sender<u64>,
     /// The last ticket whose report is on disk.
     saved: watch::Sender<u64>,
     /// The last ticket whose report every reachable server has.
-    settled: watch::Sender<u64>,
+    durable: watch::Sender<u64>,
 }
 
 impl Flows {
     /// Creates an empty instance.
     pub(crate) fn new() -> Self {
         Self {
-            kept: Mutex::default(),
-            given: bootstrap::BootstrapSnapshot::default(),
-            began: clock::now(),
+            table: Mutex::default(),
+            snapshot: bootstrap::BootstrapSnapshot::default(),
+            started_at: clock::now(),
             ready: watch::Sender::new(false),
-            taken: watch::Sender::new(0),
+            issued: watch::Sender::new(0),
             saved: watch::Sender::new(0),
-            settled: watch::Sender::new(0),
+            durable: watch::Sender::new(0),
         }
     }
 
@@ -100,7 +100,7 @@ impl Flows {
     ) -> Result<Vec<FlowsTaken1>, String> {
         wait_for_value(&self.ready, |ready| *ready).await;
         let now = clock::now();
-        let mut taken = Vec::with_capacity(reports.len());
+        let mut acks = Vec::with_capacity(reports.len());
         for mut report in reports {
             if !report.is_sound() {
                 return Err("a flow report exceeds its limits".to_owned());
@@ -110,18 +110,18 @@ impl Flows {
             if packed.len() > REPLICATE_BYTES_MAX {
                 return Err("a flow report is too large to replicate".to_owned());
             }
-            let mut kept = self.lock();
-            kept.count_report(node, &report, now);
+            let mut table = self.lock();
+            table.count_report(node, &report, now);
             // Replicate duplicates too, because the server that first replicated the report may
             // have lost it since.
-            kept.enqueue_for_peers(packed);
-            taken.push(FlowsTaken1 { process: report.process, number: report.number });
+            table.enqueue_for_peers(packed);
+            acks.push(FlowsTaken1 { process: report.process, number: report.number });
         }
         let ticket = self.lock().ticket;
-        self.taken.send_replace(ticket);
+        self.issued.send_replace(ticket);
         self.update_settled();
-        wait_for_value(&self.settled, |settled| *settled >= ticket).await;
-        Ok(taken)
+        wait_for_value(&self.durable, |settled| *settled >= ticket).await;
+        Ok(acks)
     }
 
     /// Counts reports that another server replicated, and returns once they are on disk.
@@ -129,7 +129,7 @@ impl Flows {
     /// # Errors
     /// A message for the other server's log.
     pub(crate) async fn ingest_from_peer(&self, body: &[u8]) -> Result<Bytes, String> {
-        let told = async {
+        let ingest = async {
             wait_for_value(&self.ready, |ready| *ready).await;
             let now = clock::now();
             for report in aggregate::split_parts(body).ok_or("the message is truncated")? {
@@ -144,7 +144,7 @@ impl Flows {
             wait_for_value(&self.saved, |saved| *saved >= ticket).await;
             Ok(Bytes::new())
         };
-        timeout(SAVED_MAX, told).await.map_err(|_| format!("not on disk within {SAVED_MAX:?}"))?
+        timeout(SAVED_MAX, ingest).await.map_err(|_| format!("not on disk within {SAVED_MAX:?}"))?
     }
 
     /// Notes that `other` is about to bootstrap its flows from a peer.
@@ -155,22 +155,22 @@ impl Flows {
     /// Publishes the highest ticket that is both on disk and replicated.
     fn update_settled(&self) {
         let settled = self.lock().replicated_ticket().min(*self.saved.borrow());
-        self.settled.send_if_modified(|before| {
-            let more = settled > *before;
+        self.durable.send_if_modified(|before| {
+            let advanced = settled > *before;
             *before = settled.max(*before);
-            more
+            advanced
         });
     }
 
     fn lock(&self) -> MutexGuard<'_, FlowTable> {
-        self.kept.lock().unwrap_or_else(PoisonError::into_inner)
+        self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// Waits for a value that satisfies `is_it`. Cancel safe.
-async fn wait_for_value<T>(cell: &watch::Sender<T>, is_it: impl FnMut(&T) -> bool) {
+/// Waits for a value that satisfies `predicate`. Cancel safe.
+async fn wait_for_value<T>(cell: &watch::Sender<T>, predicate: impl FnMut(&T) -> bool) {
     // The channel cannot close, because its sender is borrowed.
-    let _ = cell.subscribe().wait_for(is_it).await;
+    let _ = cell.subscribe().wait_for(predicate).await;
 }
 
 /// Returns whether the agent of `node` may report this flow. An agent only sees traffic to and from
@@ -186,8 +186,8 @@ fn may_report(state: &MeshState, node: &NodeName, key: &FlowKey) -> bool {
     };
     // A source that is unknown, or too rare to be listed separately, is not an identity that the
     // agent could impersonate.
-    let nobody = |name: &str| matches!(name, "unknown" | mesh_core::flow::OTHER);
-    hosts(&key.dst) || hosts(&key.src) || nobody(&key.src)
+    let is_unidentified = |name: &str| matches!(name, "unknown" | mesh_core::flow::OTHER);
+    hosts(&key.dst) || hosts(&key.src) || is_unidentified(&key.src)
 }
 
 /// Persists flows and replicates them to the other servers, until `stop`.
@@ -199,27 +199,27 @@ pub(crate) async fn run(
         store = load_or_bootstrap(&flows, &node, &dir) => store,
         () = stop.requested() => return Ok(()),
     };
-    let mut telling = ReplicationTasks::default();
+    let mut replication = ReplicationTasks::default();
     // Do this first, or reports that arrive now would not be queued for the other servers.
-    telling.sync_peers(&flows, &node);
+    replication.sync_peers(&flows, &node);
     flows.ready.send_replace(true);
     let mut ticks = interval(SAVE_EVERY);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         // Both branches are cancel safe.
-        let stops = tokio::select! {
+        let stopping = tokio::select! {
             _ = ticks.tick() => false,
             () = stop.requested() => true,
         };
         save(&flows, &mut store, &dir).await;
-        let known = flows.lock().ring.len();
-        metrics.flows.set(i64::try_from(known).unwrap_or(i64::MAX));
-        if stops {
+        let count = flows.lock().ring.len();
+        metrics.flows.set(i64::try_from(count).unwrap_or(i64::MAX));
+        if stopping {
             break;
         }
-        telling.sync_peers(&flows, &node);
+        replication.sync_peers(&flows, &node);
     }
-    drop(telling);
+    drop(replication);
     if let Some(store) = store {
         store.close().await;
     }
@@ -229,47 +229,47 @@ pub(crate) async fn run(
 /// Loads the flows from disk, or else bootstraps them from another server. Returns `None` if there
 /// is no writable store.
 async fn load_or_bootstrap(flows: &Flows, node: &Node, dir: &Path) -> Option<Store> {
-    let (mut store, mut kept) = load(dir).await;
-    if kept.is_new() {
+    let (mut store, mut table) = load(dir).await;
+    if table.is_new() {
         // A server that has just joined does not know the other servers yet.
         let mut changed = node.changed();
         let joined = changed.wait_for(|_| node.state().mesh.is_some());
         let _: Result<_, _> = timeout(JOINED_MAX, joined).await;
-        if let Some(known) = bootstrap::bootstrap_from_peers(node, &other_servers(node)).await {
-            kept = known;
-            write_all(kept.all(), &mut store).await;
+        if let Some(copied) = bootstrap::bootstrap_from_peers(node, &other_servers(node)).await {
+            table = copied;
+            write_all(table.all(), &mut store).await;
         }
     }
-    kept.begin(clock::now());
-    *flows.lock() = kept;
+    table.begin(clock::now());
+    *flows.lock() = table;
     store
 }
 
 /// Loads the flows from disk. The store is `None` if the disk is not writable.
 async fn load(dir: &Path) -> (Option<Store>, FlowTable) {
-    let why = match Store::open(dir).await {
+    let error = match Store::open(dir).await {
         Ok((store, pairs)) => match FlowTable::load(&pairs) {
-            Some(kept) => return (Some(store), kept),
+            Some(table) => return (Some(store), table),
             None => {
                 store.close().await;
                 StoreError::Damaged
             }
         },
-        Err(why) => why,
+        Err(error) => error,
     };
-    (recreate_store(dir, &why).await, FlowTable::default())
+    (recreate_store(dir, &error).await, FlowTable::default())
 }
 
 /// Replaces an unusable store with an empty one.
-async fn recreate_store(dir: &Path, why: &StoreError) -> Option<Store> {
-    let found = Chain(why).to_string();
+async fn recreate_store(dir: &Path, cause: &StoreError) -> Option<Store> {
+    let found = Chain(cause).to_string();
     tracing::warn!(why = found, dir = %dir.display(), "the flow store on disk is unusable and is being recreated");
     let aside = dir.to_owned();
     let aside = tokio::task::spawn_blocking(move || store::set_aside(&aside)).await;
     let opened = match aside {
         Ok(Ok(())) => Store::open(dir).await.map(|(store, _)| store),
         Ok(Err(error)) => Err(error),
-        Err(_) => Err(StoreError::Ended),
+        Err(_) => Err(StoreError::ThreadExited),
     };
     let failed = |error: StoreError| {
         let error = Chain(&error);
@@ -281,8 +281,8 @@ async fn recreate_store(dir: &Path, why: &StoreError) -> Option<Store> {
 /// Writes the changes. If the store fails, it is recreated from memory, at most once per call.
 async fn save(flows: &Flows, store: &mut Option<Store>, dir: &Path) {
     let (changes, ticket) = {
-        let mut kept = flows.lock();
-        (kept.changes(clock::now()), kept.ticket)
+        let mut table = flows.lock();
+        (table.changes(clock::now()), table.ticket)
     };
     let writes = match changes {
         Ok(writes) => writes,
@@ -294,9 +294,9 @@ async fn save(flows: &Flows, store: &mut Option<Store>, dir: &Path) {
     if let Some(open) = store.take_if(|_| !writes.is_empty()) {
         match open.save(writes).await {
             Ok(()) => *store = Some(open),
-            Err(why) => {
+            Err(cause) => {
                 open.close().await;
-                *store = recreate_store(dir, &why).await;
+                *store = recreate_store(dir, &cause).await;
                 let all = flows.lock().all();
                 write_all(all, store).await;
             }
@@ -328,18 +328,18 @@ fn other_servers(node: &Node) -> BTreeSet<ServerName> {
 #[derive(Default)]
 struct ReplicationTasks {
     tasks: JoinSet<()>,
-    others: Vec<(ServerName, AbortHandle)>,
+    peers: Vec<(ServerName, AbortHandle)>,
 }
 
 impl ReplicationTasks {
     /// Starts and stops tasks to match the current set of peers.
     fn sync_peers(&mut self, flows: &Arc<Flows>, node: &Node) {
         let names = other_servers(node);
-        if self.others.len() == names.len() && self.others.iter().all(|(n, _)| names.contains(n)) {
+        if self.peers.len() == names.len() && self.peers.iter().all(|(n, _)| names.contains(n)) {
             return;
         }
         flows.lock().set_peers(&names);
-        self.others.retain(|(name, task)| {
+        self.peers.retain(|(name, task)| {
             let stays = names.contains(name);
             if !stays {
                 task.abort();
@@ -347,10 +347,10 @@ impl ReplicationTasks {
             stays
         });
         for name in names {
-            if !self.others.iter().any(|(known, _)| *known == name) {
+            if !self.peers.iter().any(|(known, _)| *known == name) {
                 let task =
                     self.tasks.spawn(replicate_to(Arc::clone(flows), node.clone(), name.clone()));
-                self.others.push((name, task));
+                self.peers.push((name, task));
             }
         }
         while self.tasks.try_join_next().is_some() {}
@@ -359,21 +359,21 @@ impl ReplicationTasks {
 
 /// Sends `other` the reports that it does not have yet. Runs until aborted.
 async fn replicate_to(flows: Arc<Flows>, node: Node, other: ServerName) {
-    let mut taken = flows.taken.subscribe();
+    let mut issued = flows.issued.subscribe();
     loop {
-        taken.borrow_and_update();
-        let untold = flows.lock().next_batch_for(&other);
-        let Some((ticket, body)) = untold else {
-            if taken.changed().await.is_err() {
+        issued.borrow_and_update();
+        let batch = flows.lock().next_batch_for(&other);
+        let Some((ticket, body)) = batch else {
+            if issued.changed().await.is_err() {
                 return;
             }
             continue;
         };
-        let told = node.call(&other, CALL, body, REPLICATE_TIMEOUT).await;
-        flows.lock().record_replication(&other, told.is_ok().then_some(ticket));
+        let result = node.call(&other, CALL, body, REPLICATE_TIMEOUT).await;
+        flows.lock().record_replication(&other, result.is_ok().then_some(ticket));
         flows.update_settled();
-        if let Err(why) = told {
-            tracing::debug!(%other, %why, "cannot replicate flows to a server");
+        if let Err(error) = result {
+            tracing::debug!(%other, why = %error, "cannot replicate flows to a server");
             sleep(REPLICATE_RETRY_AFTER).await;
         }
     }

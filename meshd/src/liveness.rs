@@ -33,7 +33,7 @@ pub(crate) struct LivenessTracker {
     /// Status reported by agents. Ephemeral.
     pub(crate) agents: Arc<Agents>,
     /// The distribution of agents over the servers. Ephemeral.
-    pub(crate) balance: Rebalancer,
+    pub(crate) rebalancer: Rebalancer,
     /// The lease settings.
     pub(crate) rules: Rules,
     /// How long a node may miss heartbeats before the leader deregisters its instances, in

@@ -53,13 +53,13 @@ async fn run_action(action: Action) -> ExitCode {
             }
         },
         Action::Init(options) => match meshd::bootstrap::init::init(options).await {
-            Ok(made) => {
-                println!("mesh {} is initialised", made.trust_domain);
-                println!("CA      sha256:{} ({})", made.ca_sha256, made.ca_file.display());
+            Ok(created) => {
+                println!("mesh {} is initialised", created.trust_domain);
+                println!("CA      sha256:{} ({})", created.ca_sha256, created.ca_file.display());
                 println!(
                     "token   {} (admin, keep it safe; it expires on {}, renew it with `mesh token renew`)",
-                    made.token_file.display(),
-                    made.token_ends
+                    created.token_file.display(),
+                    created.token_ends
                 );
                 println!("next    systemctl enable --now meshd");
                 ExitCode::SUCCESS
@@ -83,7 +83,7 @@ async fn serve(config: meshd::Config) -> Result<(), RunError> {
     let shutdown = CancellationToken::new();
     let listeners = Listeners::of_service();
     let deps = Deps { shutdown: shutdown.clone(), notify: true, listeners, ..Deps::default() };
-    let watched = async move {
+    let signals = async move {
         match (signal(SignalKind::terminate()), signal(SignalKind::interrupt())) {
             (Ok(mut terminate), Ok(mut interrupt)) => {
                 // Both are cancel safe.
@@ -101,8 +101,8 @@ async fn serve(config: meshd::Config) -> Result<(), RunError> {
     };
     // Neither the signal future nor the watchdog future ever completes.
     tokio::select! {
-        ended = meshd::run(config, deps) => ended,
-        () = watched => Ok(()),
+        result = meshd::run(config, deps) => result,
+        () = signals => Ok(()),
         () = ping_watchdog() => Ok(()),
     }
 }

@@ -24,7 +24,7 @@ pub(crate) struct Metrics {
     /// Agents that were asked to reconnect later because too many connected at once.
     pub(crate) streams_refused: Counter,
     /// Agents that were redirected to another server.
-    streams_moved: Counter,
+    streams_redirected: Counter,
     /// Seconds from the commit of a change to an agent's acknowledgement of it.
     pub(crate) propagation: Histogram,
     /// Batches sent to agents.
@@ -42,15 +42,15 @@ pub(crate) struct Metrics {
     /// The number of flow totals in memory.
     pub(crate) flows: Gauge,
     /// Servers whose state differs from the leader's at the same log index. Set by the leader.
-    pub(crate) parted: Gauge,
+    pub(crate) diverged_servers: Gauge,
     issued: Family<RoleLabels, Counter>,
-    ca_ends: Family<CertificateLabels, Gauge>,
+    certificate_expiry: Family<CertificateLabels, Gauge>,
     ca_phase: Gauge,
     ca_waiting: Gauge,
-    clock_off: Gauge<f64, AtomicU64>,
-    admin_token_end: Gauge,
+    clock_skew: Gauge<f64, AtomicU64>,
+    admin_token_expiry: Gauge,
     /// Agent certificates whose renewal is long overdue. Set by the leader.
-    pub(crate) leaves_late: Gauge,
+    pub(crate) overdue_certificates: Gauge,
     leader: Gauge,
     applied: Gauge,
     term: Gauge,
@@ -88,7 +88,7 @@ impl Metrics {
             request_seconds: histogram(exponential_buckets(0.000_5, 2.0, 16)),
             streams: Gauge::default(),
             streams_refused: Counter::default(),
-            streams_moved: Counter::default(),
+            streams_redirected: Counter::default(),
             propagation: histogram(exponential_buckets(0.001, 2.0, 16)),
             batches: Counter::default(),
             nacks: Counter::default(),
@@ -98,14 +98,14 @@ impl Metrics {
             backup_bytes: Gauge::default(),
             backups_failed: Counter::default(),
             flows: Gauge::default(),
-            parted: Gauge::default(),
+            diverged_servers: Gauge::default(),
             issued: Family::default(),
-            ca_ends: Family::default(),
+            certificate_expiry: Family::default(),
             ca_phase: Gauge::default(),
             ca_waiting: Gauge::default(),
-            clock_off: Gauge::default(),
-            admin_token_end: Gauge::default(),
-            leaves_late: Gauge::default(),
+            clock_skew: Gauge::default(),
+            admin_token_expiry: Gauge::default(),
+            overdue_certificates: Gauge::default(),
             leader: Gauge::default(),
             applied: Gauge::default(),
             term: Gauge::default(),
@@ -118,7 +118,7 @@ impl Metrics {
             request_seconds,
             streams,
             streams_refused,
-            streams_moved,
+            streams_redirected,
             propagation,
             batches,
             nacks,
@@ -128,14 +128,14 @@ impl Metrics {
             backup_bytes,
             backups_failed,
             flows,
-            parted,
+            diverged_servers,
             issued,
-            ca_ends,
+            certificate_expiry,
             ca_phase,
             ca_waiting,
-            clock_off,
-            admin_token_end,
-            leaves_late,
+            clock_skew,
+            admin_token_expiry,
+            overdue_certificates,
             leader,
             applied,
             term,
@@ -158,7 +158,7 @@ impl Metrics {
         registry.register(
             "meshd_streams_moved",
             "Agents redirected to another server",
-            streams_moved,
+            streams_redirected,
         );
         registry.register(
             "mesh_config_propagation_seconds",
@@ -188,13 +188,13 @@ impl Metrics {
         registry.register(
             "meshd_servers_parted",
             "Servers whose state differs from the leader's at the same log index",
-            parted,
+            diverged_servers,
         );
         registry.register("meshd_certificates_issued", "Leaf certificates issued, by role", issued);
         registry.register(
             "meshd_certificate_end_timestamp_seconds",
             "Certificate expiry in Unix time: the CA's root, the intermediate of each role, and this server's own",
-            ca_ends,
+            certificate_expiry,
         );
         registry.register(
             "meshd_ca_rotation_phase",
@@ -209,17 +209,17 @@ impl Metrics {
         registry.register(
             "meshd_clock_off_seconds",
             "Clock skew of this host as measured by the leader; above 30 no certificates are issued",
-            clock_off,
+            clock_skew,
         );
         registry.register(
             "meshd_admin_token_end_timestamp_seconds",
             "Expiry of the last admin token in Unix time; 0 if none is left",
-            admin_token_end,
+            admin_token_expiry,
         );
         registry.register(
             "meshd_certificates_late",
             "Agent certificates whose renewal is long overdue, as reported by the leader",
-            leaves_late,
+            overdue_certificates,
         );
         registry.register("meshd_raft_leader", "1 if this server is the leader", leader);
         registry.register("meshd_raft_applied_index", "Last log index applied", applied);
@@ -246,8 +246,8 @@ impl Metrics {
     }
 
     /// Counts an agent that was redirected to another server or asked to reconnect later.
-    pub(crate) fn redirected(&self, elsewhere: bool) {
-        if elsewhere { &self.streams_moved } else { &self.streams_refused }.inc();
+    pub(crate) fn redirected(&self, to_other_server: bool) {
+        if to_other_server { &self.streams_redirected } else { &self.streams_refused }.inc();
     }
 
     /// Counts one completed request.
@@ -266,21 +266,21 @@ impl Metrics {
         self.issued.get_or_create(&RoleLabels { role: role.as_str() }).inc();
     }
 
-    /// Sets the expiry time of the certificate `what`.
-    pub(crate) fn set_certificate_expiry(&self, what: &'static str, end: UnixMillis) {
-        let seconds = i64::try_from(end.0 / 1000).unwrap_or(i64::MAX);
-        self.ca_ends.get_or_create(&CertificateLabels { certificate: what }).set(seconds);
+    /// Sets the expiry time of the certificate `certificate`.
+    pub(crate) fn set_certificate_expiry(&self, certificate: &'static str, expires_at: UnixMillis) {
+        let seconds = i64::try_from(expires_at.0 / 1000).unwrap_or(i64::MAX);
+        self.certificate_expiry.get_or_create(&CertificateLabels { certificate }).set(seconds);
     }
 
     /// Sets this host's clock skew. Positive means ahead.
-    pub(crate) fn set_clock_skew(&self, off_ms: i64) {
-        self.clock_off.set(off_ms as f64 / 1000.0);
+    pub(crate) fn set_clock_skew(&self, skew_ms: i64) {
+        self.clock_skew.set(skew_ms as f64 / 1000.0);
     }
 
     /// Sets the expiry time of the last admin token.
-    pub(crate) fn set_admin_token_expiry(&self, end: Option<UnixMillis>) {
-        let seconds = end.map_or(0, |end| i64::try_from(end.0 / 1000).unwrap_or(i64::MAX));
-        self.admin_token_end.set(seconds);
+    pub(crate) fn set_admin_token_expiry(&self, expires_at: Option<UnixMillis>) {
+        let seconds = expires_at.map_or(0, |expires_at| i64::try_from(expires_at.0 / 1000).unwrap_or(i64::MAX));
+        self.admin_token_expiry.set(seconds);
     }
 
     /// Sets the rotation phase and the number of nodes that the rotation is waiting for.

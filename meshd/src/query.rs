@@ -46,16 +46,16 @@ pub(crate) struct QueryRouter {
 pub(crate) enum QueryError {
     /// No reachable server has a stream from that agent.
     #[error("its agent is unreachable: it has no stream to any server{}", format_unreachable(.0))]
-    Away(Vec<ServerName>),
+    Unreachable(Vec<ServerName>),
     /// Too many queries are already pending.
     #[error("{0}")]
-    Crowded(String),
+    TooManyPending(String),
     /// The agent rejected the query, or disconnected before it finished responding.
     #[error("the query to its agent failed: {0}")]
     Failed(String),
     /// The query timed out.
     #[error("its agent did not respond within {0:?}")]
-    Late(Duration),
+    Timeout(Duration),
 }
 
 /// Formats the servers that could not say whether they hold the stream.
@@ -74,11 +74,11 @@ fn format_unreachable(servers: &[ServerName]) -> String {
 /// `QueryError::Away` and `QueryError::Crowded`. Errors from the agent itself arrive as response
 /// parts.
 pub(crate) async fn query_agent(
-    router: &Arc<QueryRouter>, node: &NodeName, question: AgentQuery, time: Duration,
+    router: &Arc<QueryRouter>, node: &NodeName, query: AgentQuery, time_limit: Duration,
 ) -> Result<AgentResponse, QueryError> {
-    match router.dispatcher.send_query(node, &question, time)? {
-        Some(answer) => Ok(answer),
-        None => forward::forward_query(router, node, question, time).await,
+    match router.dispatcher.send_query(node, &query, time_limit)? {
+        Some(response) => Ok(response),
+        None => forward::forward_query(router, node, query, time_limit).await,
     }
 }
 
@@ -87,13 +87,13 @@ pub(crate) async fn query_agent(
 /// # Errors
 /// Any `QueryError`.
 pub(crate) async fn fetch_document(
-    router: &Arc<QueryRouter>, node: &NodeName, question: AgentQuery,
+    router: &Arc<QueryRouter>, node: &NodeName, query: AgentQuery,
 ) -> Result<Bytes, QueryError> {
-    let whole = async {
-        let mut answer = query_agent(router, node, question, DOCUMENT_MAX).await?;
+    let collect = async {
+        let mut response = query_agent(router, node, query, DOCUMENT_MAX).await?;
         let mut bytes = BytesMut::new();
         loop {
-            match answer.next().await {
+            match response.next().await {
                 ResponsePart::Piece(piece) if bytes.len() + piece.len() <= ANSWER_BYTES_MAX => {
                     bytes.extend_from_slice(&piece);
                 }
@@ -103,9 +103,9 @@ pub(crate) async fn fetch_document(
                     ));
                 }
                 ResponsePart::End => return Ok(bytes.freeze()),
-                ResponsePart::Failed(why) => return Err(QueryError::Failed(why)),
+                ResponsePart::Failed(reason) => return Err(QueryError::Failed(reason)),
             }
         }
     };
-    timeout(DOCUMENT_MAX, whole).await.unwrap_or(Err(QueryError::Late(DOCUMENT_MAX)))
+    timeout(DOCUMENT_MAX, collect).await.unwrap_or(Err(QueryError::Timeout(DOCUMENT_MAX)))
 }

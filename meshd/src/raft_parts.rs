@@ -13,7 +13,7 @@ use crate::disk::DataDir;
 
 /// Builds the inputs of the Raft node.
 pub(crate) fn parts(
-    config: &Config, disk: &DataDir, identity: ServerIdentity, listener: TcpListener,
+    config: &Config, data_dir: &DataDir, identity: ServerIdentity, listener: TcpListener,
     svid: &Arc<SvidSource>, trust: &Arc<TrustStore>,
 ) -> Parts {
     let options = Options {
@@ -23,7 +23,7 @@ pub(crate) fn parts(
         ..Options::default()
     };
     Parts {
-        dir: disk.raft(),
+        dir: data_dir.raft(),
         identity,
         raft_address: config.raft_address.clone(),
         api_address: config.api_address.clone(),

@@ -39,8 +39,8 @@ impl AppHandler for PeerRpcHandler {
             if name == autopilot::MARK {
                 return autopilot::mark(&targets.node);
             }
-            if let Some(answer) = query::handle_query_rpc(&targets.queries, name, &body).await {
-                return answer;
+            if let Some(response) = query::handle_query_rpc(&targets.queries, name, &body).await {
+                return response;
             }
             if name == acks::KNOW {
                 return write(

@@ -99,10 +99,10 @@ pub struct Running {
 /// # Errors
 /// `RunError`, in which case nothing is left running.
 pub async fn start(config: Config, deps: Deps) -> Result<Running, RunError> {
-    let disk = DataDir::new(&config.data_dir);
-    let (me, svid, trust, kek) = {
-        let (disk, config) = (disk.clone(), config.clone());
-        tokio::task::spawn_blocking(move || read_disk(&disk, &config)).await??
+    let data_dir = DataDir::new(&config.data_dir);
+    let (identity, svid, trust, kek) = {
+        let (data_dir, config) = (data_dir.clone(), config.clone());
+        tokio::task::spawn_blocking(move || read_disk(&data_dir, &config)).await??
     };
     let raft_listener = bind("raft", config.raft).await.map_err(Box::new)?;
     let connections = open_files::connections(config.limits.connections, open_files::raise());
@@ -110,12 +110,12 @@ pub async fn start(config: Config, deps: Deps) -> Result<Running, RunError> {
     let listener = listener.await.map_err(Box::new)?;
     let api = listener.address().unwrap_or(config.api);
     // `Start::Join` resumes if the server is already a member, and otherwise waits for the leader.
-    let mut parts = parts(&config, &disk, me, raft_listener, &svid, &trust);
+    let mut parts = parts(&config, &data_dir, identity, raft_listener, &svid, &trust);
     parts.options.level = deps.level;
     parts.clock = Arc::clone(&deps.clock);
     let node = Node::open(Start::Join, parts).await.map_err(Box::new)?;
-    let is_ended = (deps.clock)() > svid.current().not_after;
-    if is_ended && matches!(node.is_initialised().await, Ok(false)) {
+    let is_expired = (deps.clock)() > svid.current().not_after;
+    if is_expired && matches!(node.is_initialised().await, Ok(false)) {
         // The leader would reject the TLS handshake, and this server has no CA with which to renew.
         let _ = node.shutdown().await;
         return Err(RunError::NeverTakenIn(config.data_dir));
@@ -125,7 +125,7 @@ pub async fn start(config: Config, deps: Deps) -> Result<Running, RunError> {
         node,
         kek,
         svid: Arc::clone(&svid),
-        disk,
+        data_dir,
         clock_skew: Arc::default(),
         issuer: IssuerCell::default(),
     };
@@ -184,8 +184,8 @@ impl Running {
         if server.node.is_leader() && server.node.members().iter().filter(|m| m.voter).count() > 1 {
             // Transfer while this server is still serving, so that no write fails for lack of a
             // leader.
-            let handed = tokio::time::timeout(HAND_OVER_MAX, server.node.transfer(None)).await;
-            if !matches!(handed, Ok(Ok(()))) {
+            let transferred = tokio::time::timeout(HAND_OVER_MAX, server.node.transfer(None)).await;
+            if !matches!(transferred, Ok(Ok(()))) {
                 tracing::warn!("leadership transfer failed");
             }
         }
@@ -215,7 +215,7 @@ impl Running {
 fn check_addresses(node: &Node, config: &Config) {
     let state = node.state();
     let record = state.servers.get(node.name()).filter(|record| record.id == node.id());
-    if let Some(why) = record.and_then(|record| address_mismatch(record, config)) {
+    if let Some(reason) = record.and_then(|record| address_mismatch(record, config)) {
         tracing::error!("{why}");
     }
 }
@@ -227,29 +227,29 @@ fn address_mismatch(record: &ServerRecord, config: &Config) -> Option<String> {
         ("raft_address", &config.raft_address, &record.raft_address),
         ("api_address", &config.api_address, &record.api_address),
     ];
-    let differ = pairs.into_iter().filter(|(_, set, known)| set != known);
-    let differ =
-        differ.map(|(key, set, known)| format!("{key} is {set}, but the mesh has {known}"));
-    let differ: Vec<String> = differ.collect();
+    let mismatches = pairs.into_iter().filter(|(_, configured, recorded)| configured != recorded);
+    let mismatches =
+        mismatches.map(|(key, configured, recorded)| format!("{key} is {set}, but the mesh has {known}"));
+    let mismatches: Vec<String> = mismatches.collect();
     let name = &record.name;
-    (!differ.is_empty()).then(|| {
+    (!mismatches.is_empty()).then(|| {
         format!(
             "{}: if only this server has moved, run `mesh server add {name}` and join again; if most servers have moved, run `mesh server recover` on one of them",
-            differ.join(", ")
+            mismatches.join(", ")
         )
     })
 }
 
 type StoredIdentity = (ServerIdentity, Arc<SvidSource>, Arc<TrustStore>, Kek);
 
-fn read_disk(disk: &DataDir, config: &Config) -> Result<StoredIdentity, RunError> {
-    let me = disk.membership()?;
+fn read_disk(data_dir: &DataDir, config: &Config) -> Result<StoredIdentity, RunError> {
+    let identity = data_dir.membership()?;
     // Change permissions only after that check: a directory without a server in it may belong to
     // something else.
-    disk.make_private()?;
-    let svid = disk.svid(&disk.key()?)?;
-    let trust = disk.trust(&me)?;
-    Ok((me, svid, trust, load_kek(config).map_err(Box::new)?))
+    data_dir.make_private()?;
+    let svid = data_dir.svid(&data_dir.key()?)?;
+    let trust = data_dir.trust(&identity)?;
+    Ok((identity, svid, trust, load_kek(config).map_err(Box::new)?))
 }
 
 fn assemble(config: &Config, deps: &Deps, credentials: Credentials) -> Arc<Server> {
@@ -265,7 +265,7 @@ fn assemble(config: &Config, deps: &Deps, credentials: Credentials) -> Arc<Serve
     let liveness = Arc::new(LivenessTracker {
         node: node.clone(),
         agents: Arc::new(Agents::new(node.name().clone())),
-        balance: Rebalancer::default(),
+        rebalancer: Rebalancer::default(),
         rules: Rules { heartbeat: millis(config.heartbeat), ttl: millis(config.lease) },
         forget_after: config.forget_after.map(millis),
         clock_skew: Arc::clone(&clock_skew),
@@ -348,7 +348,7 @@ fn rpc_targets(server: &Server) -> Arc<RpcTargets> {
 
 fn spawn_tasks(server: &Arc<Server>, listener: Listener) -> Tasks<Infallible> {
     let (node, metrics) = (|| server.node.clone(), || server.metrics.clone());
-    let disk = &server.credentials.disk;
+    let data_dir = &server.credentials.data_dir;
     let ca = Arc::new(CaController {
         node: node(),
         credentials: Arc::clone(&server.credentials),
@@ -360,9 +360,9 @@ fn spawn_tasks(server: &Arc<Server>, listener: Listener) -> Tasks<Infallible> {
     let on_lead = move || quota::record_leadership(&quota);
     let (flows, credentials) = (Arc::clone(&server.flows), Arc::clone(&server.credentials));
     let mut tasks = Tasks::new();
-    tasks.spawn("flows", flows::run(flows, node(), metrics(), disk.flows(), tasks.stop_signal()));
+    tasks.spawn("flows", flows::run(flows, node(), metrics(), data_dir.flows(), tasks.stop_signal()));
     tasks.spawn("api", api::serve(Arc::clone(server), listener, tasks.stop_signal()));
-    tasks.spawn("trust", credentials::follow_trust(node(), disk.clone(), tasks.stop_signal()));
+    tasks.spawn("trust", credentials::follow_trust(node(), data_dir.clone(), tasks.stop_signal()));
     tasks
         .spawn("certificate", credentials::renew_own_certificate(credentials, tasks.stop_signal()));
     tasks.spawn("ca", ca_rotation::run(ca, tasks.stop_signal()));

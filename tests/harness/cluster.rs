@@ -275,7 +275,7 @@ impl Mesh {
     /// If it prints none.
     pub fn json(&self, args: &[&str]) -> Value {
         let ran = self.cli(&[args, &["-o", "json"]].concat());
-        serde_json::from_str(&ran.stdout).unwrap_or_else(|why| panic!("{args:?}: {why}: {ran:?}"))
+        serde_json::from_str(&ran.stdout).unwrap_or_else(|error| panic!("{args:?}: {why}: {ran:?}"))
     }
 
     /// Applies `text` as the policy file `name`.

@@ -178,13 +178,13 @@ impl Dial<'_> {
         match read {
             Ok(0) => Outcome::Refused("closed".to_owned()),
             Ok(_) => Outcome::Open,
-            Err(why) if matches!(why.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => {
+            Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => {
                 match session.conn.is_handshaking() {
                     true => Outcome::Refused("no handshake".to_owned()),
                     false => Outcome::Open,
                 }
             }
-            Err(why) => Outcome::Refused(why.to_string()),
+            Err(error) => Outcome::Refused(error.to_string()),
         }
     }
 

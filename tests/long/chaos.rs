@@ -169,8 +169,8 @@ impl Chaos {
                 self.slowest = self.slowest.max(time);
                 Some(time)
             }
-            Err(why) => {
-                self.world.say(&why);
+            Err(error) => {
+                self.world.say(&error);
                 self.failures.push(format!("at {at:.1} s, after {after}: {why}"));
                 None
             }
@@ -187,7 +187,7 @@ impl Chaos {
                 last = ledgers.iter().flat_map(|ledger| ledger.differs(&found)).collect();
                 last.is_empty().then_some(())
             });
-            self.failures.extend(last.iter().take(20).map(|why| format!("{when}: {why}")));
+            self.failures.extend(last.iter().take(20).map(|reason| format!("{when}: {why}")));
         };
         differs(policy, &|| policy_ids(&operator.json(&["get", "--consistent"])));
         differs(services, &|| {

@@ -87,7 +87,7 @@ pub fn run(options: &Options) -> Outcome {
     if back.is_none() {
         let counted: Vec<u64> = names.iter().map(|name| open_connections(&world, name)).collect();
         let after = files(&series);
-        let why =
+        let reason =
             format!("files: {before:?} before, {after:?} after; {counted:?} open TCP connections");
         failures.push(format!("connections were leaked: {why}"));
     }

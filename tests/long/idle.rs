@@ -121,8 +121,8 @@ impl Idle {
         let used = self.sample_agents();
         drop(open);
         if failed + lost > 0 {
-            let why = format!("round {round}, {}: {failed} not opened, {lost} lost", kind.name);
-            self.failures.push(why);
+            let reason = format!("round {round}, {}: {failed} not opened, {lost} lost", kind.name);
+            self.failures.push(reason);
         }
         let gone = self.wait_for_files_closed(round, kind, &before);
         let after = self.wait_for_memory_released(round, kind, [&before, &resting]);
@@ -165,8 +165,8 @@ impl Idle {
         });
         if back.is_none() {
             let files = [0, 1].map(|at| (before[at].fds, last[at].fds));
-            let why = format!("round {round}, {}: files stay open: {files:?}", kind.name);
-            self.failures.push(why);
+            let reason = format!("round {round}, {}: files stay open: {files:?}", kind.name);
+            self.failures.push(reason);
         }
         back
     }

@@ -31,7 +31,7 @@ fn main() -> ExitCode {
     let form = Args::parse(words).and_then(|args| LongTest::new(&name, args));
     match form {
         Ok(form) => form.run(),
-        Err(why) => {
+        Err(error) => {
             eprintln!("{why}\n{USAGE}");
             ExitCode::from(2)
         }
@@ -88,7 +88,7 @@ impl LongTest {
         let began = Began::now();
         let (name, out, at) = (self.name.clone(), self.out.clone(), began.clone());
         // Even after a panic, write the result and leave no process or namespace behind.
-        cleanup::on_panic(move |why| {
+        cleanup::on_panic(move |reason| {
             let failures = vec![format!("aborted: {why}")];
             let outcome = Outcome { failures, ..Outcome::default() };
             drop(report::write(&out, &name, &at, &outcome));

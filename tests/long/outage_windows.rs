@@ -14,13 +14,13 @@ pub struct Windows(Vec<Window>);
 struct Window {
     from: Duration,
     to: Duration,
-    why: String,
+    reason: String,
 }
 
 impl Windows {
     /// Requests may fail from `from` to `to`.
-    pub fn add(&mut self, from: Duration, to: Duration, why: String) {
-        self.0.push(Window { from, to, why });
+    pub fn add(&mut self, from: Duration, to: Duration, reason: String) {
+        self.0.push(Window { from, to, reason });
     }
 
     /// Returns the number of failed requests that were in flight during a window.
@@ -48,7 +48,7 @@ impl Windows {
             json!({
                 "from_s": window.from.as_secs_f64(),
                 "to_s": window.to.as_secs_f64(),
-                "why": window.why,
+                "why": window.reason,
             })
         });
         Value::Array(all.collect())

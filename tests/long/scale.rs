@@ -136,12 +136,12 @@ impl Options {
 }
 
 fn rate(text: &str) -> Result<usize, String> {
-    let found = text.parse::<usize>().map_err(|why| format!("--rates {text:?}: {why}"))?;
+    let found = text.parse::<usize>().map_err(|error| format!("--rates {text:?}: {why}"))?;
     within("rates", found, 1, 10_000)
 }
 
 fn phase(name: &str) -> Result<Phase, String> {
-    serde_json::from_value(json!(name)).map_err(|why| format!("--phases: {why}"))
+    serde_json::from_value(json!(name)).map_err(|error| format!("--phases: {why}"))
 }
 
 fn within(name: &str, found: usize, least: usize, most: usize) -> Result<usize, String> {
@@ -165,8 +165,8 @@ pub fn run(options: &Options) -> Outcome {
         let failures = vec!["not measured: it needs root, ip, nsenter and curl".to_owned()];
         return Outcome { parameters, failures, ..Outcome::default() };
     }
-    if let Err(why) = check_open_file_limit(options.agents) {
-        return Outcome { parameters, failures: vec![why], ..Outcome::default() };
+    if let Err(error) = check_open_file_limit(options.agents) {
+        return Outcome { parameters, failures: vec![error], ..Outcome::default() };
     }
     let began = Instant::now();
     let servers = &SERVERS[..options.servers];
@@ -205,8 +205,8 @@ fn measure(mesh: &mut Mesh, options: &Options, end: Instant) -> (Map<String, Val
         let runtime = runtime.worker_threads(2).enable_all().build().expect("a runtime");
         runtime.block_on(async {
             let mut phases = Phases::new(mesh, options, end);
-            if let Err(why) = phases.run().await {
-                phases.failures.push(why);
+            if let Err(error) = phases.run().await {
+                phases.failures.push(error);
             }
             phases.verdict();
             (std::mem::take(&mut phases.figures), std::mem::take(&mut phases.failures))

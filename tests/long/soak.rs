@@ -205,8 +205,8 @@ impl Soak {
 
     fn evaluate(mut self, options: &Options, seen: &TrafficResults) -> Outcome {
         self.world.say("the load ends");
-        if let Err(why) = self.world.converges(Duration::from_secs(60)) {
-            self.failures.push(why);
+        if let Err(error) = self.world.converges(Duration::from_secs(60)) {
+            self.failures.push(error);
         }
         self.failures.extend(self.windows.unexplained(&seen.failed));
         let wrong = self.world.wrong_lines();

@@ -37,7 +37,7 @@ fn banned_crates_and_versions_are_not_in_the_graph() {
     let deny: toml::Table = fs::read_to_string(root().join("deny.toml")).unwrap().parse().unwrap();
     let locked = locked();
     for ban in deny["bans"]["deny"].as_array().unwrap() {
-        let (spec, why) = (ban["crate"].as_str().unwrap(), ban["reason"].as_str().unwrap());
+        let (spec, reason) = (ban["crate"].as_str().unwrap(), ban["reason"].as_str().unwrap());
         let found = locked.iter().find(|(name, version)| means(spec, name, *version));
         assert_eq!(found, None, "deny.toml bans {spec}: {why}");
     }

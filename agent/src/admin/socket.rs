@@ -162,8 +162,8 @@ pub struct SocketError {
 /// # Errors
 /// Returns `SocketError` if the path is in use or cannot be created.
 pub fn bind(path: &Path, listeners: &Listeners) -> Result<Listening<StdListener>, SocketError> {
-    let wrong = |source| SocketError { path: path.to_owned(), source };
-    listeners.unix(path, || create_listener(path)).map_err(wrong)
+    let to_error = |source| SocketError { path: path.to_owned(), source };
+    listeners.unix(path, || create_listener(path)).map_err(to_error)
 }
 
 fn create_listener(path: &Path) -> io::Result<StdListener> {
@@ -179,7 +179,7 @@ fn create_listener(path: &Path) -> io::Result<StdListener> {
     let listener = StdListener::bind(path)?;
     if let Some(gid) = accounts::group_id(GROUP) {
         // Only root may change the group. Otherwise the socket keeps the agent's own group.
-        if let Err(why) = std::os::unix::fs::chown(path, None, Some(gid)) {
+        if let Err(error) = std::os::unix::fs::chown(path, None, Some(gid)) {
             tracing::warn!(path = %path.display(), "cannot change the socket's group to {GROUP}: {why}");
         }
     }
@@ -194,15 +194,15 @@ type ExportIdentityFn = dyn Fn(&ServiceName) -> Result<ExportedIdentity, String>
 pub(crate) struct SocketService {
     pub(crate) commands: mpsc::Sender<HostCommand>,
     pub(crate) host: watch::Receiver<Arc<HostState>>,
-    pub(crate) board: Arc<StatusRegistry>,
-    pub(crate) words: mpsc::Sender<HealthUpdate>,
+    pub(crate) status_registry: Arc<StatusRegistry>,
+    pub(crate) health_updates: mpsc::Sender<HealthUpdate>,
     pub(crate) drains: DrainTracker,
     pub(crate) proxy: Box<dyn Fn() -> ProxyView + Send + Sync>,
     pub(crate) handover: Handover,
     /// Counts in-flight requests to this host's services.
-    pub(crate) carried: InFlightCounts,
+    pub(crate) in_flight: InFlightCounts,
     /// Counts connections that bypassed the agent.
-    pub(crate) plain: Arc<PlaintextFlows>,
+    pub(crate) plaintext_flows: Arc<PlaintextFlows>,
     pub(crate) identity: Box<ExportIdentityFn>,
 }
 
@@ -223,7 +223,7 @@ pub(crate) async fn serve(
                 Ok((stream, _)) => {
                     connections.spawn(serve_connection(stream, service.clone(), owner));
                 }
-                Err(why) => {
+                Err(error) => {
                     tracing::warn!("cannot accept on the agent's socket: {why}");
                     tokio::time::sleep(SOCKET_ACCEPT_PAUSE).await;
                 }
@@ -236,7 +236,7 @@ pub(crate) async fn serve(
 async fn serve_connection(mut stream: UnixStream, service: Arc<SocketService>, owner: SocketOwner) {
     let allowed = stream
         .peer_cred()
-        .map_err(|why| format!("cannot get the peer's credentials: {why}"))
+        .map_err(|cause| format!("cannot get the peer's credentials: {why}"))
         .map(|cred| PeerCredentials { uid: cred.uid(), gid: cred.gid() })
         .and_then(|peer| peer::authorize(peer, owner, accounts::is_member).map(|()| peer));
     let peer = match allowed {
@@ -258,16 +258,16 @@ async fn serve_connection(mut stream: UnixStream, service: Arc<SocketService>, o
                 return;
             }
         };
-        let answer = match request {
+        let result = match request {
             Ok(Request::Certificate { .. }) if peer.uid != 0 && peer.uid != owner.uid => {
                 Err("only root may read a private key".to_owned())
             }
             Ok(request) => timeout(SOCKET_RESPONSE_TIMEOUT, service.handle_request(request))
                 .await
                 .unwrap_or_else(|_| Err(format!("timed out after {SOCKET_RESPONSE_TIMEOUT:?}"))),
-            Err(why) => Err(format!("invalid request: {why}")),
+            Err(cause) => Err(format!("invalid request: {why}")),
         };
-        if send(&mut write, &SocketResponse::of(answer)).await.is_err() {
+        if send(&mut write, &SocketResponse::of(result)).await.is_err() {
             return;
         }
     }
@@ -278,7 +278,7 @@ async fn read_line(lines: &mut (impl AsyncBufRead + Unpin)) -> Result<Option<Vec
     let mut line = Vec::new();
     let mut bounded = (&mut *lines).take(LINE_BYTES_MAX + 1);
     let read = bounded.read_until(b'\n', &mut line).await;
-    match read.map_err(|why| format!("cannot read the request: {why}"))? {
+    match read.map_err(|error| format!("cannot read the request: {why}"))? {
         0 => Ok(None),
         n if n as u64 > LINE_BYTES_MAX => {
             Err(format!("request is longer than {LINE_BYTES_MAX} bytes"))
@@ -287,8 +287,8 @@ async fn read_line(lines: &mut (impl AsyncBufRead + Unpin)) -> Result<Option<Vec
     }
 }
 
-async fn send(stream: &mut (impl AsyncWrite + Unpin), answer: &SocketResponse) -> io::Result<()> {
-    let mut line = serde_json::to_vec(answer)?;
+async fn send(stream: &mut (impl AsyncWrite + Unpin), response: &SocketResponse) -> io::Result<()> {
+    let mut line = serde_json::to_vec(response)?;
     line.push(b'\n');
     timeout(SOCKET_RESPONSE_TIMEOUT, stream.write_all(&line))
         .await
@@ -300,18 +300,18 @@ impl SocketService {
         match request {
             Request::ServiceAdd { file, name } => self.add(file, name).await,
             Request::ServiceRemove { name } => {
-                let (reply, answer) = oneshot::channel();
-                self.run_command(HostCommand::Remove { instance: name, reply }, answer).await?;
+                let (reply, reply_rx) = oneshot::channel();
+                self.run_command(HostCommand::Remove { instance: name, reply }, reply_rx).await?;
                 Ok(serde_json::Value::Null)
             }
             Request::Services => self.services(),
-            Request::Status => serde_json::to_value(self.board.status()).map_err(|e| e.to_string()),
+            Request::Status => serde_json::to_value(self.status_registry.status()).map_err(|e| e.to_string()),
             Request::Proxy => serde_json::to_value((self.proxy)()).map_err(|e| e.to_string()),
             Request::Reload => {
                 if self.handover.launch.is_none() {
                     return Err(HandoverError::Alone.to_string());
                 }
-                self.board.update(|status| status.reload_error = None);
+                self.status_registry.update(|status| status.reload_error = None);
                 self.handover.asked.notify_one();
                 Ok(serde_json::Value::Null)
             }
@@ -324,11 +324,11 @@ impl SocketService {
             }
             Request::ServiceDrained { name } => self.drained(&name).await,
             Request::Certificate { service } => {
-                let shown = (self.identity)(&service)?;
-                serde_json::to_value(shown).map_err(|why| why.to_string())
+                let exported = (self.identity)(&service)?;
+                serde_json::to_value(exported).map_err(|error| error.to_string())
             }
             Request::PlainCalls(report) => {
-                self.plain.add(&self.host.borrow(), &report);
+                self.plaintext_flows.add(&self.host.borrow(), &report);
                 Ok(serde_json::Value::Null)
             }
         }
@@ -345,17 +345,17 @@ impl SocketService {
                 return Err(format!("request declares {names:?}, expected {name} alone"));
             }
         }
-        let (reply, answer) = oneshot::channel();
-        let added = self.run_command(HostCommand::Add { text, reply }, answer).await?;
-        serde_json::to_value(added).map_err(|why| why.to_string())
+        let (reply, reply_rx) = oneshot::channel();
+        let added = self.run_command(HostCommand::Add { text, reply }, reply_rx).await?;
+        serde_json::to_value(added).map_err(|error| error.to_string())
     }
 
     async fn run_command<T>(
-        &self, command: HostCommand, answer: oneshot::Receiver<Result<T, String>>,
+        &self, command: HostCommand, reply_rx: oneshot::Receiver<Result<T, String>>,
     ) -> Result<T, String> {
         let stopping = || "the agent is stopping".to_owned();
         self.commands.send(command).await.map_err(|_| stopping())?;
-        answer.await.map_err(|_| stopping())?
+        reply_rx.await.map_err(|_| stopping())?
     }
 
     fn services(&self) -> Result<serde_json::Value, String> {
@@ -365,7 +365,7 @@ impl SocketService {
             problems: Vec<HostProblem>,
         }
         let host = self.host.borrow().clone();
-        let health = self.board.status().instances;
+        let health = self.status_registry.status().instances;
         let services = host.instances.iter().map(|(id, declared)| ServiceLine {
             instance: id.clone(),
             service: declared.file.service.to_string(),
@@ -375,7 +375,7 @@ impl SocketService {
             out: declared.out.reason(),
         });
         let (services, problems) = (services.collect(), host.problems.clone());
-        serde_json::to_value(Services { services, problems }).map_err(|why| why.to_string())
+        serde_json::to_value(Services { services, problems }).map_err(|error| error.to_string())
     }
 }
 

@@ -17,24 +17,24 @@ const HEAD_BYTES_MAX: usize = 64 << 10;
 ///
 /// Cancel safe: the connection closes when the future is dropped.
 pub(super) async fn get(address: SocketAddr, path: &str) -> Result<String, String> {
-    let failed = |why: &dyn std::fmt::Display| format!("cannot scrape {address}{path}: {why}");
-    let stream = TcpStream::connect(address).await.map_err(|why| failed(&why))?;
+    let failed = |error: &dyn std::fmt::Display| format!("cannot scrape {address}{path}: {why}");
+    let stream = TcpStream::connect(address).await.map_err(|error| failed(&error))?;
     let client = http1::Builder::new().max_buf_size(HEAD_BYTES_MAX).handshake(TokioIo::new(stream));
-    let (mut sender, connection) = client.await.map_err(|why| failed(&why))?;
+    let (mut sender, connection) = client.await.map_err(|error| failed(&error))?;
     let request = Request::get(path)
         .header(header::HOST, address.to_string())
         .header(header::ACCEPT, "text/plain;version=0.0.4,application/openmetrics-text;q=0.5")
         .header(header::CONNECTION, "close")
         .body(Empty::<Bytes>::new())
-        .map_err(|why| failed(&why))?;
+        .map_err(|error| failed(&error))?;
     let exchange = async {
-        let response = sender.send_request(request).await.map_err(|why| failed(&why))?;
+        let response = sender.send_request(request).await.map_err(|error| failed(&error))?;
         if !response.status().is_success() {
             return Err(failed(&response.status()));
         }
         let body = Limited::new(response.into_body(), PAGE_BYTES_MAX).collect().await;
-        let body = body.map_err(|why| failed(&why))?.to_bytes();
-        String::from_utf8(body.into()).map_err(|why| failed(&why))
+        let body = body.map_err(|error| failed(&error))?.to_bytes();
+        String::from_utf8(body.into()).map_err(|error| failed(&error))
     };
     tokio::pin!(exchange);
     // The connection closes once the response is read. Both futures are polled here, so that
@@ -43,7 +43,7 @@ pub(super) async fn get(address: SocketAddr, path: &str) -> Result<String, Strin
         page = &mut exchange => page,
         ended = connection => match ended {
             Ok(()) => exchange.await,
-            Err(why) => Err(failed(&why)),
+            Err(error) => Err(failed(&error)),
         },
     }
 }

@@ -78,13 +78,13 @@ const RESERVED_LABELS: [&str; 8] =
 pub(super) fn page(text: &str) -> Result<Exposition, String> {
     let (types, helps) = (metadata(text, "TYPE"), metadata(text, "HELP"));
     let (mut page, mut count) = (Exposition::default(), 0);
-    for (at, line) in text.lines().enumerate() {
+    for (index, line) in text.lines().enumerate() {
         let line = line.trim();
         if line.is_empty() || line.starts_with('#') {
             continue;
         }
-        let wrong = |why: &str| format!("line {} of the metrics {why}", at + 1);
-        let (name, labels, value) = sample(line).map_err(wrong)?;
+        let line_error = |reason: &str| format!("line {} of the metrics {why}", index + 1);
+        let (name, labels, value) = sample(line).map_err(line_error)?;
         if is_reserved(name) {
             continue;
         }
@@ -154,8 +154,8 @@ type LabelMap<'a> = BTreeMap<String, &'a str>;
 
 /// Returns whether `name` is reserved for the metrics of the mesh or Prometheus.
 fn is_reserved(name: &str) -> bool {
-    let begins = ["mesh_", "meshd_", "mesh:", "scrape_"];
-    begins.iter().any(|begin| name.starts_with(begin))
+    let prefixes = ["mesh_", "meshd_", "mesh:", "scrape_"];
+    prefixes.iter().any(|prefix| name.starts_with(prefix))
         || ["up", "ALERTS", "ALERTS_FOR_STATE"].contains(&name)
 }
 
@@ -193,36 +193,36 @@ fn read_labels(mut rest: &str) -> Result<(LabelMap<'_>, &str), &'static str> {
             return Ok((labels, rest));
         }
         let end = rest.find(|c: char| !is_name_char(c)).ok_or("has an unterminated label set")?;
-        let (key, behind) = rest.split_at(end);
+        let (key, after) = rest.split_at(end);
         if key.is_empty()
             || key.len() > NAME_BYTES_MAX
             || key.starts_with(|c: char| c.is_ascii_digit())
         {
             return Err("has a label without a name");
         }
-        let value = behind.trim_start().strip_prefix('=').map(str::trim_start);
+        let value = after.trim_start().strip_prefix('=').map(str::trim_start);
         let value = value.and_then(|value| value.strip_prefix('"'));
         let value = value.ok_or("has a label without a value")?;
-        let (value, behind) = value.split_at(value_end(value)?);
+        let (value, after) = value.split_at(value_end(value)?);
         let is_ours = RESERVED_LABELS.contains(&key) || key.starts_with("__");
         let key = if is_ours { format!("exported_{key}") } else { key.to_owned() };
         if labels.len() >= LABELS_MAX || labels.insert(key, value).is_some() {
             return Err("has a duplicate label or too many labels");
         }
-        rest = behind.strip_prefix('"').unwrap_or_default();
+        rest = after.strip_prefix('"').unwrap_or_default();
     }
 }
 
 /// Returns the offset of the quote that terminates `value`.
 fn value_end(value: &str) -> Result<usize, &'static str> {
     let mut escaped = false;
-    for (at, c) in value.char_indices() {
+    for (offset, c) in value.char_indices() {
         match (escaped, c) {
             (_, '\0') => return Err("has a label value containing NUL"),
             (true, '\\' | '"' | 'n') => escaped = false,
             (true, _) => return Err("has an invalid escape sequence"),
             (false, '\\') => escaped = true,
-            (false, '"') => return Ok(at),
+            (false, '"') => return Ok(offset),
             (false, _) => {}
         }
     }
@@ -235,8 +235,8 @@ pub(super) fn labels(text: &str) -> impl Iterator<Item = (&str, &str)> {
     std::iter::from_fn(move || {
         let (key, value) = rest.split_once("=\"")?;
         let end = value_end(value).ok()?;
-        let (value, behind) = value.split_at(end);
-        rest = behind.get(1..)?.trim_start_matches(',');
+        let (value, after) = value.split_at(end);
+        rest = after.get(1..)?.trim_start_matches(',');
         Some((key, value))
     })
 }
@@ -343,8 +343,8 @@ mod tests {
             (&many, "more than"),
         ];
         for (text, want) in cases {
-            let why = page(text).unwrap_err();
-            assert!(why.contains(want), "{why}");
+            let reason = page(text).unwrap_err();
+            assert!(reason.contains(want), "{why}");
         }
     }
 

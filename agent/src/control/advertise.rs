@@ -23,7 +23,7 @@ const ADDRESS_BYTES_MAX: u64 = 64;
 /// The address, port and zone that this agent advertises to the servers.
 #[derive(Clone, Debug)]
 pub(crate) struct AdvertiseAddress {
-    finder: AddressDetector,
+    detector: AddressDetector,
     /// The most recently detected address, or `None` while it is unknown.
     address: watch::Sender<Option<IpAddr>>,
     port: u16,
@@ -35,7 +35,7 @@ impl AdvertiseAddress {
     /// is detected.
     pub(crate) fn new(config: &Config, address: Option<IpAddr>, port: u16) -> Self {
         let address = watch::Sender::new(address);
-        Self { finder: AddressDetector::new(config), address, port, zone: config.zone.clone() }
+        Self { detector: AddressDetector::new(config), address, port, zone: config.zone.clone() }
     }
 
     /// Returns a receiver that is notified when the address changes.
@@ -45,18 +45,18 @@ impl AdvertiseAddress {
 
     /// Returns the address to report to the servers, or `None` while it is unknown.
     ///
-    /// Detection runs until it succeeds once, which `is_found` records, and again whenever the host
+    /// Detection runs until it succeeds once, which `is_detected` records, and again whenever the host
     /// loses the address. A working address is retained even if DNS changes later.
-    pub(crate) async fn refresh(&self, is_found: &mut bool) -> Option<AddressRequest> {
+    pub(crate) async fn refresh(&self, is_detected: &mut bool) -> Option<AddressRequest> {
         let before = *self.address.borrow();
         let mut address = before;
-        if !*is_found || !before.is_some_and(is_local_address) {
-            let finder = self.finder.clone();
-            let finding = tokio::task::spawn_blocking(move || finder.detect_and_cache());
+        if !*is_detected || !before.is_some_and(is_local_address) {
+            let detector = self.detector.clone();
+            let detection = tokio::task::spawn_blocking(move || detector.detect_and_cache());
             // An error is a timeout, or a panic that is already logged.
-            let found = timeout(FIND_WITHIN, finding).await.ok().and_then(Result::ok).flatten();
-            *is_found = found.is_some();
-            address = found.or_else(|| self.finder.guess(before));
+            let found = timeout(FIND_WITHIN, detection).await.ok().and_then(Result::ok).flatten();
+            *is_detected = found.is_some();
+            address = found.or_else(|| self.detector.guess(before));
         }
         if address != before {
             tracing::info!(?before, ?address, "this host's advertise address changed");
@@ -70,7 +70,7 @@ impl AdvertiseAddress {
 #[derive(Clone, Debug)]
 pub(crate) struct AddressDetector {
     /// The configured address, which disables detection.
-    fixed: Option<IpAddr>,
+    configured: Option<IpAddr>,
     inbound: SocketAddr,
     servers: Vec<String>,
     path: PathBuf,
@@ -78,9 +78,9 @@ pub(crate) struct AddressDetector {
 
 impl AddressDetector {
     pub(crate) fn new(config: &Config) -> Self {
-        let listens = Some(config.inbound.ip()).filter(|address| !address.is_unspecified());
+        let listen_ip = Some(config.inbound.ip()).filter(|address| !address.is_unspecified());
         Self {
-            fixed: config.address.or(listens),
+            configured: config.address.or(listen_ip),
             inbound: config.inbound,
             servers: config.servers.clone(),
             path: config.data_dir.join("address"),
@@ -93,7 +93,7 @@ impl AddressDetector {
     /// # Errors
     /// Lists each server with the reason why it yielded no address.
     pub(crate) fn find(&self) -> Result<IpAddr, Vec<String>> {
-        if let Some(address) = self.fixed {
+        if let Some(address) = self.configured {
             return Ok(address);
         }
         let (mut tried, mut resolved) = (Vec::new(), false);
@@ -102,11 +102,11 @@ impl AddressDetector {
                 Ok(Some(address)) => return Ok(address),
                 Ok(None) => {
                     resolved = true;
-                    let why =
+                    let error =
                         "only reachable over loopback, or only over IPv6 while inbound is IPv4";
                     tried.push(format!("{server}: {why}"));
                 }
-                Err(why) => tried.push(format!("{server}: {why}")),
+                Err(error) => tried.push(format!("{server}: {why}")),
             }
         }
         // The server names resolve to this host, so fall back to the default route's source
@@ -120,14 +120,14 @@ impl AddressDetector {
     /// Returns `None` if no address is known, because a guess could overwrite a correct address
     /// that the servers already have.
     pub(crate) fn guess(&self, known: Option<IpAddr>) -> Option<IpAddr> {
-        let near = |known| {
+        let validate = |known| {
             if is_local_address(known) {
                 known
             } else {
                 self.default_route_address().unwrap_or(known)
             }
         };
-        self.fixed.or_else(|| known.map(near))
+        self.configured.or_else(|| known.map(validate))
     }
 
     /// Returns the address cached on disk, possibly by an earlier process.
@@ -152,18 +152,18 @@ impl AddressDetector {
     }
 
     fn store_cached(&self, address: IpAddr) {
-        if self.fixed.is_some() || self.load_cached() == Some(address) {
+        if self.configured.is_some() || self.load_cached() == Some(address) {
             return;
         }
-        if let Err(why) = files::write_checked(&self.path, address.to_string().as_bytes()) {
-            tracing::warn!("cannot save this host's address: {}", Chain(&why));
+        if let Err(error) = files::write_checked(&self.path, address.to_string().as_bytes()) {
+            tracing::warn!("cannot save this host's address: {}", Chain(&error));
         }
     }
 
     fn default_route_address(&self) -> Option<IpAddr> {
         DEFAULT_ROUTE_PROBES
             .iter()
-            .find_map(|nobody| address_towards(nobody, self.inbound).ok().flatten())
+            .find_map(|probe| address_towards(probe, self.inbound).ok().flatten())
     }
 }
 
@@ -174,18 +174,18 @@ impl AddressDetector {
 /// name to 127.0.1.1, and IPv6 addresses often come first.
 fn address_towards(server: &str, inbound: SocketAddr) -> io::Result<Option<IpAddr>> {
     // An explicit loopback server address means that the whole mesh runs on this host.
-    let alone = server.parse::<SocketAddr>().is_ok_and(|server| server.ip().is_loopback());
-    let serves = |target: &SocketAddr| target.is_ipv4() || inbound.is_ipv6();
-    let mut failed = None;
-    for target in server.to_socket_addrs()?.filter(serves) {
+    let is_single_host = server.parse::<SocketAddr>().is_ok_and(|server| server.ip().is_loopback());
+    let is_usable = |target: &SocketAddr| target.is_ipv4() || inbound.is_ipv6();
+    let mut last_error = None;
+    for target in server.to_socket_addrs()?.filter(is_usable) {
         match source_towards(target) {
             Ok(address) if address.is_unspecified() => {}
-            Ok(address) if address.is_loopback() && !alone => {}
+            Ok(address) if address.is_loopback() && !is_single_host => {}
             Ok(address) => return Ok(Some(address)),
-            Err(why) => failed = Some(why),
+            Err(error) => last_error = Some(error),
         }
     }
-    failed.map_or(Ok(None), Err)
+    last_error.map_or(Ok(None), Err)
 }
 
 /// Returns whether `address` belongs to this host, in which case it is its own source address.
@@ -245,16 +245,16 @@ mod tests {
     fn address_is_cached_for_start_without_dns() {
         let dir = tempfile::tempdir().unwrap();
         let mut config = config(&["ctl-1:port"], dir.path().to_owned());
-        let finder = AddressDetector::new(&config);
-        assert_eq!((finder.load_cached(), finder.guess(None)), (None, None));
-        finder.store_cached(LOOPBACK);
-        assert_eq!(finder.guess(finder.load_cached()), Some(LOOPBACK));
-        finder.store_cached("::1".parse().unwrap());
-        assert_eq!(finder.load_cached(), None, "inbound is IPv4");
+        let detector = AddressDetector::new(&config);
+        assert_eq!((detector.load_cached(), detector.guess(None)), (None, None));
+        detector.store_cached(LOOPBACK);
+        assert_eq!(detector.guess(detector.load_cached()), Some(LOOPBACK));
+        detector.store_cached("::1".parse().unwrap());
+        assert_eq!(detector.load_cached(), None, "inbound is IPv4");
         config.address = Some(GONE);
-        let finder = AddressDetector::new(&config);
-        assert_eq!((finder.find(), finder.guess(Some(LOOPBACK))), (Ok(GONE), Some(GONE)));
-        finder.store_cached(GONE);
+        let detector = AddressDetector::new(&config);
+        assert_eq!((detector.find(), detector.guess(Some(LOOPBACK))), (Ok(GONE), Some(GONE)));
+        detector.store_cached(GONE);
         config.address = None;
         assert_eq!(
             AddressDetector::new(&config).load_cached(),
@@ -268,9 +268,9 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let place =
             AdvertiseAddress::new(&config(&["ctl-1:port"], dir.path().to_owned()), None, 7443);
-        let mut is_found = false;
-        assert_eq!(place.refresh(&mut is_found).await, None);
-        assert!(!is_found, "detection must be retried");
+        let mut is_detected = false;
+        assert_eq!(place.refresh(&mut is_detected).await, None);
+        assert!(!is_detected, "detection must be retried");
     }
 
     #[tokio::test]
@@ -278,13 +278,13 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let config = config(&["127.0.0.1:7300"], dir.path().to_owned());
         let mut place = AdvertiseAddress::new(&config, Some(GONE), 7443);
-        let (seen, mut is_found) = (place.address(), true);
-        let told = place.refresh(&mut is_found).await.unwrap();
+        let (seen, mut is_detected) = (place.address(), true);
+        let told = place.refresh(&mut is_detected).await.unwrap();
         assert_eq!((told.address, told.port, *seen.borrow()), (LOOPBACK, 7443, Some(LOOPBACK)));
         assert_eq!(AddressDetector::new(&config).load_cached(), Some(LOOPBACK));
         // The address is detected and still local, so no name is resolved.
-        place.finder.servers.clear();
-        assert_eq!(place.refresh(&mut is_found).await, Some(told));
-        assert!(is_found);
+        place.detector.servers.clear();
+        assert_eq!(place.refresh(&mut is_detected).await, Some(told));
+        assert!(is_detected);
     }
 }

@@ -68,23 +68,23 @@ impl Cache {
     /// `host`. Blocks on disk I/O.
     pub fn open(data_dir: &Path, host: &HostIdentity) -> (Self, CacheLoad) {
         let dir = data_dir.join("cache");
-        let (mut written, mut bad) = (Vec::new(), Vec::new());
+        let (mut cache_files, mut errors) = (Vec::new(), Vec::new());
         for slot in 0..2 {
             match CacheFile::read(slot_path(&dir, slot)) {
-                Ok(found) => written.extend(found),
-                Err(why) => bad.push(why),
+                Ok(found) => cache_files.extend(found),
+                Err(error) => errors.push(error),
             }
         }
         // Decode the older file only if needed, because the memory used for decoding would stay
         // with the process.
-        written.sort_by_key(|one| one.sequence);
-        let decoded = |one: CacheFile| one.decode(host).map_err(|why| bad.push(why)).ok();
-        let newest = written.into_iter().rev().find_map(decoded);
-        let next = newest.as_ref().map_or(0, |kept| kept.sequence + 1);
-        let (snapshot, options) = newest.map(|kept| (kept.snapshot, kept.options)).unzip();
+        cache_files.sort_by_key(|file| file.sequence);
+        let decoded = |file: CacheFile| file.decode(host).map_err(|error| errors.push(error)).ok();
+        let newest = cache_files.into_iter().rev().find_map(decoded);
+        let next = newest.as_ref().map_or(0, |record| record.sequence + 1);
+        let (snapshot, options) = newest.map(|record| (record.snapshot, record.options)).unzip();
         let options = Arc::new(options.unwrap_or_default());
-        let note = describe_load(snapshot.as_ref(), &bad);
-        if !bad.is_empty() {
+        let note = describe_load(snapshot.as_ref(), &errors);
+        if !errors.is_empty() {
             tracing::error!("{note}");
         }
         // The next write must not overwrite the only valid file.
@@ -102,42 +102,42 @@ impl Cache {
     /// Returns a human-readable reason.
     pub fn write(&mut self, snapshot: &ProxySnapshot) -> Result<(), String> {
         std::fs::create_dir_all(&self.dir)
-            .map_err(|why| format!("cannot create {}: {why}", self.dir.display()))?;
+            .map_err(|error| format!("cannot create {}: {why}", self.dir.display()))?;
         let mut buffer = Vec::with_capacity(MAPPED_BYTES);
-        let kept = CacheRecordRef { sequence: self.next, snapshot, options: &self.options };
+        let record = CacheRecordRef { sequence: self.next, snapshot, options: &self.options };
         let bytes =
-            msgpack::to_buffer(&mut buffer, &kept).map_err(|why| Chain(&why).to_string())?;
+            msgpack::to_buffer(&mut buffer, &record).map_err(|error| Chain(&error).to_string())?;
         files::write_checked(&slot_path(&self.dir, self.next % 2), bytes)
-            .map_err(|why| Chain(&why).to_string())?;
+            .map_err(|error| Chain(&error).to_string())?;
         self.next += 1;
         Ok(())
     }
 }
 
-/// Persists the config that servers send to `live`, at most once per second, until `shutdown`.
-/// `kept` is the snapshot that is already on disk or not worth saving.
+/// Persists the config that servers send to `config_store`, at most once per second, until `shutdown`.
+/// `persisted` is the snapshot that is already on disk or not worth saving.
 pub async fn run(
-    mut cache: Cache, live: Arc<ConfigStore>, mut kept: Arc<ProxySnapshot>,
+    mut cache: Cache, config_store: Arc<ConfigStore>, mut persisted: Arc<ProxySnapshot>,
     shutdown: CancellationToken,
 ) {
-    let mut changed = live.changed();
+    let mut changed = config_store.changed();
     loop {
         // Check before reading the config, so that the last update is not missed.
         let stopping = shutdown.is_cancelled();
-        let in_force = live.load_active();
-        let (now, options) = (Arc::clone(&in_force.snapshot), Arc::clone(&in_force.options));
-        drop(in_force);
-        if !live.hopes() && (!same_resources(&kept, &now) || cache.options != options) {
+        let active = config_store.load_active();
+        let (current, options) = (Arc::clone(&active.snapshot), Arc::clone(&active.options));
+        drop(active);
+        if !config_store.hopes() && (!same_resources(&persisted, &current) || cache.options != options) {
             if std::mem::replace(&mut cache.options, options) != cache.options {
                 // Both files: an older agent that rejects one must not fall back to the other.
-                cache = write(cache, now.clone()).await;
+                cache = write(cache, current.clone()).await;
             }
-            cache = write(cache, now.clone()).await;
-            kept = now;
+            cache = write(cache, current.clone()).await;
+            persisted = current;
             let _ = shutdown.run_until_cancelled(tokio::time::sleep(WRITE_PAUSE)).await;
-        } else if !live.hopes() {
+        } else if !config_store.hopes() {
             // The contents are equal, so drop the old snapshot to avoid holding two in memory.
-            kept = now;
+            persisted = current;
         }
         if stopping {
             return;
@@ -145,7 +145,7 @@ pub async fn run(
         // Cancel safe: neither branch consumes anything.
         tokio::select! {
             () = shutdown.cancelled() => {}
-            gone = changed.changed() => if gone.is_err() { return },
+            result = changed.changed() => if result.is_err() { return },
         }
     }
 }
@@ -155,9 +155,9 @@ pub async fn run(
 async fn write(cache: Cache, snapshot: Arc<ProxySnapshot>) -> Cache {
     let mut writer = cache.clone();
     let written = tokio::task::spawn_blocking(move || writer.write(&snapshot).map(|()| writer));
-    match written.await.map_err(|why| why.to_string()) {
+    match written.await.map_err(|error| error.to_string()) {
         Ok(Ok(writer)) => writer,
-        Ok(Err(why)) | Err(why) => {
+        Ok(Err(error)) | Err(error) => {
             tracing::error!("cannot save the config to disk: {why}");
             cache
         }
@@ -196,39 +196,39 @@ impl CacheFile {
         }
         let bytes = match files::read_checked(&path, CACHE_BYTES_MAX) {
             Ok(bytes) => bytes,
-            Err(why) if why.is_not_found() => return Ok(None),
-            Err(why) => return Err(Chain(&why).to_string()),
+            Err(error) if error.is_not_found() => return Ok(None),
+            Err(error) => return Err(Chain(&error).to_string()),
         };
         let Head { sequence } = decode(&path, &bytes)?;
         Ok(Some(Self { path, bytes, sequence }))
     }
 
     fn decode(self, host: &HostIdentity) -> Result<CacheRecord, String> {
-        let kept: CacheRecord = decode(&self.path, &self.bytes)?;
-        let found = &kept.snapshot.host;
+        let record: CacheRecord = decode(&self.path, &self.bytes)?;
+        let found = &record.snapshot.host;
         if found != host {
             let (found, expected) = (found.node_id(), host.node_id());
             return Err(format!("{} belongs to {found}, expected {expected}", self.path.display()));
         }
-        Ok(kept)
+        Ok(record)
     }
 }
 
 fn decode<T: DeserializeOwned>(path: &Path, bytes: &[u8]) -> Result<T, String> {
-    msgpack::from_slice(bytes).map_err(|why| format!("{}: {}", path.display(), Chain(&why)))
+    msgpack::from_slice(bytes).map_err(|error| format!("{}: {}", path.display(), Chain(&error)))
 }
 
-fn describe_load(snapshot: Option<&ProxySnapshot>, bad: &[String]) -> String {
-    match (snapshot.map(|snapshot| snapshot.revision), bad) {
+fn describe_load(snapshot: Option<&ProxySnapshot>, errors: &[String]) -> String {
+    match (snapshot.map(|snapshot| snapshot.revision), errors) {
         (Some(revision), []) => format!("serving revision {revision} from disk"),
-        (Some(revision), bad) => {
+        (Some(revision), errors) => {
             format!(
                 "serving revision {revision} from disk, the other cache file is unusable: {}",
-                bad.join("; ")
+                errors.join("; ")
             )
         }
         (None, []) => "nothing on disk yet".to_owned(),
-        (None, bad) => format!("starting without a config: {}", bad.join("; ")),
+        (None, errors) => format!("starting without a config: {}", errors.join("; ")),
     }
 }
 
@@ -307,14 +307,14 @@ mod tests {
     async fn received_config_is_persisted() {
         let dir = tempfile::tempdir().unwrap();
         let (cache, _) = Cache::open(dir.path(), &empty().host);
-        let live = ConfigStore::new(empty());
+        let config_store = ConfigStore::new(empty());
         let shutdown = CancellationToken::new();
-        let task = tokio::spawn(run(cache, live.clone(), live.load(), shutdown.clone()));
+        let task = tokio::spawn(run(cache, config_store.clone(), config_store.load(), shutdown.clone()));
         let revision = Revision::new(1, 7);
         let resources = vec![endpoints("db", revision)];
         let wanted = BTreeSet::from([ResourceKey::Endpoints("db".parse().unwrap())]);
         let batch = MeshBatch { revision, full: true, resources, deltas: vec![] };
-        live.publish_mesh(&batch, &wanted).unwrap();
+        config_store.publish_mesh(&batch, &wanted).unwrap();
         shutdown.cancel();
         tokio::time::timeout(Duration::from_secs(5), task).await.unwrap().unwrap();
         let (_, found) = Cache::open(dir.path(), &empty().host);

@@ -12,15 +12,15 @@ use crate::registry::HostState;
 #[derive(Clone, Debug)]
 pub(crate) struct DrainTracker {
     /// The sequence number of the latest request.
-    asked: watch::Sender<u64>,
+    requested: watch::Sender<u64>,
     /// The latest response, which also covers all earlier requests.
-    answered: watch::Sender<Drained1>,
+    latest_response: watch::Sender<Drained1>,
 }
 
 impl Default for DrainTracker {
     fn default() -> Self {
         let none = Drained1 { number: 0, known: false };
-        Self { asked: watch::Sender::new(0), answered: watch::Sender::new(none) }
+        Self { requested: watch::Sender::new(0), latest_response: watch::Sender::new(none) }
     }
 }
 
@@ -28,26 +28,26 @@ impl DrainTracker {
     /// Returns whether all callers know that the instances currently out of service accept no new
     /// requests. Waits for a server's response, so the caller must apply a timeout. Cancel safe.
     pub(crate) async fn wait_for_confirmation(&self) -> bool {
-        let mut answered = self.answered.subscribe();
+        let mut latest_response = self.latest_response.subscribe();
         let mut number = 0;
-        self.asked.send_modify(|asked| {
-            *asked += 1;
-            number = *asked;
+        self.requested.send_modify(|requested| {
+            *requested += 1;
+            number = *requested;
         });
-        let answer = answered.wait_for(|answer| answer.number >= number).await;
+        let response = latest_response.wait_for(|response| response.number >= number).await;
         // The channel lives as long as `self`.
-        answer.is_ok_and(|answer| answer.known)
+        response.is_ok_and(|response| response.known)
     }
 
     /// Returns a receiver that is notified of new requests.
     pub(super) fn watch_requests(&self) -> watch::Receiver<u64> {
-        self.asked.subscribe()
+        self.requested.subscribe()
     }
 
     /// Returns the request to send to a server, or `None` if all requests have a response.
     pub(super) fn pending_request(&self, host: &HostState) -> Option<Drain1> {
-        let number = *self.asked.borrow();
-        if number <= self.answered.borrow().number {
+        let number = *self.requested.borrow();
+        if number <= self.latest_response.borrow().number {
             return None;
         }
         let out = host.instances.iter().filter(|(_, declared)| !declared.out.is_none());
@@ -56,11 +56,11 @@ impl DrainTracker {
     }
 
     /// Records a server's response. A stale response is ignored.
-    pub(super) fn record_response(&self, answer: Drained1) {
-        self.answered.send_if_modified(|held| {
-            let newer = answer.number > held.number;
+    pub(super) fn record_response(&self, response: Drained1) {
+        self.latest_response.send_if_modified(|current| {
+            let newer = response.number > current.number;
             if newer {
-                *held = answer;
+                *current = response;
             }
             newer
         });
@@ -84,7 +84,7 @@ mod tests {
         let out = Arc::make_mut(state.instances.get_mut("a").unwrap());
         out.out.drained = Some(String::new());
         let answering = async {
-            drains.watch_requests().wait_for(|asked| *asked == 2).await.unwrap();
+            drains.watch_requests().wait_for(|requested| *requested == 2).await.unwrap();
             let question = drains.pending_request(&state).unwrap();
             assert_eq!(question, Drain1 { number: 2, instances: vec!["a".parse().unwrap()] });
             drains.record_response(Drained1 { number: 2, known: true });

@@ -40,49 +40,49 @@ pub(crate) struct QueryContext {
 /// The in-flight queries of one stream. They are cancelled when the stream ends. State kind:
 /// *ephemeral*.
 pub(super) struct ActiveQueries {
-    answers: Arc<QueryContext>,
+    context: Arc<QueryContext>,
     tasks: JoinSet<()>,
-    under_way: BTreeMap<u64, AbortHandle>,
+    in_flight: BTreeMap<u64, AbortHandle>,
     parts: mpsc::Receiver<QueryResponseV1>,
-    to: mpsc::Sender<QueryResponseV1>,
+    parts_tx: mpsc::Sender<QueryResponseV1>,
 }
 
 /// Sends the response to one query.
 struct QueryResponder {
     id: u64,
-    to: mpsc::Sender<QueryResponseV1>,
+    parts_tx: mpsc::Sender<QueryResponseV1>,
 }
 
 impl ActiveQueries {
-    pub(super) fn new(answers: Arc<QueryContext>) -> Self {
-        let (to, parts) = mpsc::channel(PARTS_WAIT);
-        Self { answers, tasks: JoinSet::new(), under_way: BTreeMap::new(), parts, to }
+    pub(super) fn new(context: Arc<QueryContext>) -> Self {
+        let (parts_tx, parts) = mpsc::channel(PARTS_WAIT);
+        Self { context, tasks: JoinSet::new(), in_flight: BTreeMap::new(), parts, parts_tx }
     }
 
     /// Starts handling a query in a background task.
-    pub(super) fn start_query(&mut self, ask: QueryV1) {
-        let QueryV1 { id, question, time_ms } = ask;
-        if self.under_way.len() >= QUESTIONS_PER_NODE_MAX {
-            let why = format!(
+    pub(super) fn start_query(&mut self, query: QueryV1) {
+        let QueryV1 { id, question, time_ms } = query;
+        if self.in_flight.len() >= QUESTIONS_PER_NODE_MAX {
+            let reason = format!(
                 "the agent is already handling {QUESTIONS_PER_NODE_MAX} queries; try again later"
             );
             // If the channel is full too, the requester gets no response.
-            let _ = self.to.try_send(QueryResponseV1 { id, part: ResponsePart::Failed(why) });
+            let _ = self.parts_tx.try_send(QueryResponseV1 { id, part: ResponsePart::Failed(reason) });
             return;
         }
-        let teller = QueryResponder { id, to: self.to.clone() };
+        let responder = QueryResponder { id, parts_tx: self.parts_tx.clone() };
         let limit = Duration::from_millis(time_ms).min(Duration::from_secs(TAP_SECONDS_MAX));
-        let answers = Arc::clone(&self.answers);
+        let context = Arc::clone(&self.context);
         let handle = self.tasks.spawn(async move {
             // The requester has given up by the time this expires.
-            let _ = timeout(limit + GRACE, answers.handle_query(question, limit, &teller)).await;
+            let _ = timeout(limit + GRACE, context.handle_query(question, limit, &responder)).await;
         });
-        self.under_way.insert(id, handle);
+        self.in_flight.insert(id, handle);
     }
 
     /// Cancels a query whose requester is no longer waiting.
     pub(super) fn cancel_query(&mut self, id: u64) {
-        if let Some(handle) = self.under_way.remove(&id) {
+        if let Some(handle) = self.in_flight.remove(&id) {
             handle.abort();
         }
     }
@@ -92,9 +92,9 @@ impl ActiveQueries {
         loop {
             // Both branches are cancel safe.
             tokio::select! {
-                Some(told) = self.parts.recv() => return told,
+                Some(response) = self.parts.recv() => return response,
                 Some(_) = self.tasks.join_next() => {
-                    self.under_way.retain(|_, handle| !handle.is_finished());
+                    self.in_flight.retain(|_, handle| !handle.is_finished());
                 }
             }
         }
@@ -102,18 +102,18 @@ impl ActiveQueries {
 }
 
 impl QueryContext {
-    async fn handle_query(&self, question: AgentQuery, limit: Duration, teller: &QueryResponder) {
+    async fn handle_query(&self, question: AgentQuery, limit: Duration, responder: &QueryResponder) {
         match question {
-            AgentQuery::Proxy => teller.send_json(&self.viewer.view()).await,
+            AgentQuery::Proxy => responder.send_json(&self.viewer.view()).await,
             AgentQuery::Sockets => match tokio::task::spawn_blocking(sockets).await {
-                Ok(Ok(sockets)) => teller.send_json(&sockets).await,
-                Ok(Err(why)) => teller.send_part(ResponsePart::Failed(why)).await,
+                Ok(Ok(sockets)) => responder.send_json(&sockets).await,
+                Ok(Err(reason)) => responder.send_part(ResponsePart::Failed(reason)).await,
                 // The task panicked, which is already logged.
                 Err(_) => {}
             },
-            AgentQuery::Report => teller.send_json(&self.report().report()).await,
-            AgentQuery::Slow(filter) => teller.send_json(&self.viewer.slow(&filter)).await,
-            AgentQuery::Tap(filter) => self.tap(filter, limit, teller).await,
+            AgentQuery::Report => responder.send_json(&self.report().report()).await,
+            AgentQuery::Slow(filter) => responder.send_json(&self.viewer.slow(&filter)).await,
+            AgentQuery::Tap(filter) => self.tap(filter, limit, responder).await,
         }
     }
 
@@ -121,8 +121,8 @@ impl QueryContext {
     fn report(&self) -> Files {
         let mut files = Files::new(env!("CARGO_PKG_VERSION"));
         files.text("settings.txt", &self.settings);
-        files.json("status.json", &self.admin.board.status());
-        files.json("config.json", &*self.admin.live.load());
+        files.json("status.json", &self.admin.status_registry.status());
+        files.json("config.json", &*self.admin.config_store.load());
         files.json("proxy.json", &self.viewer.view());
         let metrics = self
             .admin
@@ -134,31 +134,31 @@ impl QueryContext {
     }
 
     /// Streams tapped requests until `limit` has elapsed.
-    async fn tap(&self, filter: TapFilter, limit: Duration, teller: &QueryResponder) {
-        let (looking, end) = (self.viewer.taps().open(filter), Instant::now() + limit);
+    async fn tap(&self, filter: TapFilter, limit: Duration, responder: &QueryResponder) {
+        let (tap, end) = (self.viewer.taps().open(filter), Instant::now() + limit);
         // The first, empty message confirms that the tap is active.
-        teller.send_part(ResponsePart::Calls(looking.take())).await;
+        responder.send_part(ResponsePart::Calls(tap.take())).await;
         while Instant::now() < end {
             tokio::time::sleep(TAP_EVERY).await;
-            let caught = looking.take();
-            if !caught.calls.is_empty() {
-                teller.send_part(ResponsePart::Calls(caught)).await;
+            let captured = tap.take();
+            if !captured.calls.is_empty() {
+                responder.send_part(ResponsePart::Calls(captured)).await;
             }
         }
-        teller.send_part(ResponsePart::End).await;
+        responder.send_part(ResponsePart::End).await;
     }
 }
 
 /// Lists the host's sockets. Blocks the thread.
 fn sockets() -> Result<HostSockets, String> {
-    let looked = SocketLister::open().and_then(|mut sockets| sockets.all());
-    looked.map_err(|why| Chain(&why).to_string())
+    let listed = SocketLister::open().and_then(|mut sockets| sockets.all());
+    listed.map_err(|error| Chain(&error).to_string())
 }
 
 impl QueryResponder {
     async fn send_part(&self, part: ResponsePart) {
         // A failure means that the stream has ended, which also aborts this task.
-        let _ = self.to.send(QueryResponseV1 { id: self.id, part }).await;
+        let _ = self.parts_tx.send(QueryResponseV1 { id: self.id, part }).await;
     }
 
     /// Sends `value` as JSON, in chunks.
@@ -167,14 +167,14 @@ impl QueryResponder {
             Ok(bytes) if bytes.len() <= ANSWER_BYTES_MAX => bytes,
             Ok(bytes) => {
                 let found = bytes.len();
-                let why =
+                let error =
                     format!("the response has {found} bytes, expected at most {ANSWER_BYTES_MAX}");
-                return self.send_part(ResponsePart::Failed(why)).await;
+                return self.send_part(ResponsePart::Failed(error)).await;
             }
-            Err(why) => return self.send_part(ResponsePart::Failed(why.to_string())).await,
+            Err(error) => return self.send_part(ResponsePart::Failed(error.to_string())).await,
         };
-        for piece in bytes.chunks(ANSWER_PIECE_BYTES_MAX) {
-            self.send_part(ResponsePart::Piece(piece.to_vec())).await;
+        for chunk in bytes.chunks(ANSWER_PIECE_BYTES_MAX) {
+            self.send_part(ResponsePart::Piece(chunk.to_vec())).await;
         }
         self.send_part(ResponsePart::End).await;
     }

@@ -96,10 +96,10 @@ pub(crate) struct Registrar {
     pub(crate) connected: watch::Receiver<u64>,
     /// Counts registrations that changed something.
     pub(crate) registered: watch::Sender<u64>,
-    pub(crate) board: Arc<StatusRegistry>,
+    pub(crate) status_registry: Arc<StatusRegistry>,
     /// The advertise address. It is sent once per process, after a restore, and whenever it
     /// changes.
-    pub(crate) place: AdvertiseAddress,
+    pub(crate) advertise: AdvertiseAddress,
 }
 
 /// The state that the registrar carries between rounds.
@@ -108,15 +108,15 @@ struct SyncProgress {
     /// The instances that the servers have, or `None` until they are fetched.
     acked: Option<Specs>,
     /// When the instances were last fetched.
-    asked: Option<Instant>,
+    fetched_at: Option<Instant>,
     /// The last address sent and the epoch at that time. A restore may since have brought back an
     /// older address.
-    address_told: Option<(u64, AddressRequest)>,
+    last_sent_address: Option<(u64, AddressRequest)>,
     /// Whether the address was detected rather than guessed.
-    address_found: bool,
+    address_detected: bool,
     /// Whether a request with an unknown outcome may have registered something.
-    unsure: bool,
-    refused: BTreeMap<InstanceId, RejectedInstance>,
+    outcome_unknown: bool,
+    rejected: BTreeMap<InstanceId, RejectedInstance>,
     attempt: u32,
 }
 
@@ -125,7 +125,7 @@ struct SyncProgress {
 struct RejectedInstance {
     spec: InstanceSpec,
     retry_at: Instant,
-    why: String,
+    reason: String,
     /// Whether the node policy forbids this node to host the service.
     by_policy: bool,
 }
@@ -140,15 +140,15 @@ pub(crate) async fn run(mut registrar: Registrar, shutdown: CancellationToken) {
                 registrar.sync_once(&mut progress).await;
             }
             let wait = match progress.attempt {
-                0 if progress.refused.is_empty() => REGISTER_RECHECK,
+                0 if progress.rejected.is_empty() => REGISTER_RECHECK,
                 0 => RETRY_REFUSED,
                 attempt => backoff::wait_before(attempt, backoff::random_permille()),
             };
             // Cancel safe: no branch consumes anything.
             tokio::select! {
                 () = tokio::time::sleep(wait) => {
-                    let asked = progress.asked.filter(|asked| asked.elapsed() < REGISTER_RECHECK);
-                    progress.acked = progress.acked.take().filter(|_| asked.is_some());
+                    let fetched_at = progress.fetched_at.filter(|fetched_at| fetched_at.elapsed() < REGISTER_RECHECK);
+                    progress.acked = progress.acked.take().filter(|_| fetched_at.is_some());
                 }
                 changed = registrar.host.changed() => if changed.is_err() { return },
                 changed = registrar.connected.changed() => {
@@ -167,24 +167,24 @@ impl Registrar {
     async fn sync_once(&mut self, progress: &mut SyncProgress) {
         let host = self.host.borrow_and_update().clone();
         let desired = desired(&host, &self.health.borrow().clone());
-        progress.refused.retain(|id, refusal| {
-            desired.get(id).is_some_and(|spec| same_registration(spec, &refusal.spec))
+        progress.rejected.retain(|id, rejection| {
+            desired.get(id).is_some_and(|spec| same_registration(spec, &rejection.spec))
         });
         let result = self.reconcile(progress, desired).await;
-        if let Err(why) = &result {
+        if let Err(error) = &result {
             progress.attempt = progress.attempt.saturating_add(1);
             if progress.attempt == 1 {
-                tracing::warn!("cannot register this host's instances: {}", Chain(why));
+                tracing::warn!("cannot register this host's instances: {}", Chain(error));
             }
         } else {
             progress.attempt = 0;
         }
-        self.board.update(|status| {
-            status.register_error = result.err().map(|why| Chain(&why).to_string());
-            let refused = progress.refused.iter();
+        self.status_registry.update(|status| {
+            status.register_error = result.err().map(|error| Chain(&error).to_string());
+            let rejected = progress.rejected.iter();
             status.refused =
-                refused.map(|(id, refusal)| (id.clone(), refusal.why.clone())).collect();
-            status.barred = forbidden_services(&progress.refused, &host);
+                rejected.map(|(id, rejection)| (id.clone(), rejection.reason.clone())).collect();
+            status.barred = forbidden_services(&progress.rejected, &host);
         });
     }
 
@@ -196,9 +196,9 @@ impl Registrar {
             None => self.fetch_registered(progress, &desired).await?,
         };
         let now = Instant::now();
-        let waits = |refusal: &RejectedInstance| refusal.retry_at > now;
+        let is_backing_off = |rejection: &RejectedInstance| rejection.retry_at > now;
         // A rejected instance stays as the servers have it, which may be an older version.
-        for (id, _) in progress.refused.iter().filter(|(_, refusal)| waits(refusal)) {
+        for (id, _) in progress.rejected.iter().filter(|(_, rejection)| is_backing_off(rejection)) {
             match acked.get(id) {
                 Some(known) => drop(desired.insert(id.clone(), known.clone())),
                 None => drop(desired.remove(id)),
@@ -207,7 +207,7 @@ impl Registrar {
         let request = diff(&desired, &acked);
         let sent = self.send(progress, &mut acked, request).await;
         // After an unknown outcome, fetch the registered instances again.
-        progress.unsure = sent.is_err();
+        progress.outcome_unknown = sent.is_err();
         progress.acked = sent.is_ok().then_some(acked);
         sent
     }
@@ -221,18 +221,18 @@ impl Registrar {
         let own = client.own_instances(ReadOptions::consistent()).await?;
         let epoch = own.revision.epoch;
         // While the address is unknown, the servers keep using the previous one.
-        if let Some(address) = self.place.refresh(&mut progress.address_found).await {
+        if let Some(address) = self.advertise.refresh(&mut progress.address_detected).await {
             let next = Some((epoch, address.clone()));
-            if progress.address_told != next {
+            if progress.last_sent_address != next {
                 client.set_address(&address).await?;
-                progress.address_told = next;
+                progress.last_sent_address = next;
             }
         }
-        progress.asked = Some(Instant::now());
+        progress.fetched_at = Some(Instant::now());
         let known = own.value.into_iter().map(|known| (known.spec.id.clone(), known.spec));
         let acked: Specs = known.collect();
         // Servers ignore health that was reported before the instance was registered.
-        if std::mem::take(&mut progress.unsure) || is_health_stale(desired, &acked) {
+        if std::mem::take(&mut progress.outcome_unknown) || is_health_stale(desired, &acked) {
             self.registered.send_modify(|count| *count += 1);
         }
         Ok(acked)
@@ -248,19 +248,19 @@ impl Registrar {
         }
         match self.sync(acked, &request).await {
             Ok(()) => {
-                request.upsert.iter().for_each(|spec| drop(progress.refused.remove(&spec.id)));
+                request.upsert.iter().for_each(|spec| drop(progress.rejected.remove(&spec.id)));
                 return Ok(());
             }
-            Err(why) if is_rejection(&why) => {}
-            Err(why) => return Err(why),
+            Err(error) if is_rejection(&error) => {}
+            Err(error) => return Err(error),
         }
         for part in split(request) {
             match self.sync(acked, &part).await {
                 Ok(()) => {
-                    part.upsert.iter().for_each(|spec| drop(progress.refused.remove(&spec.id)))
+                    part.upsert.iter().for_each(|spec| drop(progress.rejected.remove(&spec.id)))
                 }
-                Err(why) if is_rejection(&why) => record_rejection(progress, &part, &why),
-                Err(why) => return Err(why),
+                Err(error) if is_rejection(&error) => record_rejection(progress, &part, &error),
+                Err(error) => return Err(error),
             }
         }
         Ok(())
@@ -275,19 +275,19 @@ impl Registrar {
     }
 }
 
-fn record_rejection(progress: &mut SyncProgress, part: &SyncRequest, why: &ClientError) {
+fn record_rejection(progress: &mut SyncProgress, part: &SyncRequest, reason: &ClientError) {
     let Some(spec) = part.upsert.first() else {
-        tracing::warn!("cannot deregister instances: {}", Chain(why));
+        tracing::warn!("cannot deregister instances: {}", Chain(reason));
         return;
     };
-    let by_policy = why.has_code("node_policy");
-    let why = Chain(why).to_string();
-    if progress.refused.get(&spec.id).is_none_or(|known| known.why != why) {
+    let by_policy = reason.has_code("node_policy");
+    let reason = Chain(reason).to_string();
+    if progress.rejected.get(&spec.id).is_none_or(|known| known.reason != reason) {
         tracing::error!(instance = %spec.id, service = %spec.service, "registration refused: {why}");
     }
     let retry_at = Instant::now() + RETRY_REFUSED;
-    let refusal = RejectedInstance { spec: spec.clone(), retry_at, why, by_policy };
-    progress.refused.insert(spec.id.clone(), refusal);
+    let rejection = RejectedInstance { spec: spec.clone(), retry_at, reason, by_policy };
+    progress.rejected.insert(spec.id.clone(), rejection);
 }
 
 /// Returns the services that the node policy forbids on `host`. Pure.
@@ -295,13 +295,13 @@ fn record_rejection(progress: &mut SyncProgress, part: &SyncRequest, why: &Clien
 /// A service is excluded if any of its instances was not rejected by the policy, because the policy
 /// may have changed since the other rejections.
 fn forbidden_services(
-    refused: &BTreeMap<InstanceId, RejectedInstance>, host: &HostState,
+    rejected: &BTreeMap<InstanceId, RejectedInstance>, host: &HostState,
 ) -> BTreeSet<ServiceName> {
-    let is_barred = |id: &InstanceId| refused.get(id).is_some_and(|refusal| refusal.by_policy);
+    let is_forbidden = |id: &InstanceId| rejected.get(id).is_some_and(|rejection| rejection.by_policy);
     // Use the service name that was rejected, because the host file may have changed since.
-    let by_policy = refused.values().filter(|refusal| refusal.by_policy);
-    let mut services: BTreeSet<_> = by_policy.map(|refusal| refusal.spec.service.clone()).collect();
-    for (_, declared) in host.instances.iter().filter(|(id, _)| !is_barred(id)) {
+    let by_policy = rejected.values().filter(|rejection| rejection.by_policy);
+    let mut services: BTreeSet<_> = by_policy.map(|rejection| rejection.spec.service.clone()).collect();
+    for (_, declared) in host.instances.iter().filter(|(id, _)| !is_forbidden(id)) {
         services.remove(&declared.file.service);
     }
     services
@@ -313,17 +313,17 @@ fn split(request: SyncRequest) -> Vec<SyncRequest> {
     if !request.remove.is_empty() {
         parts.push(SyncRequest { upsert: Vec::new(), remove: request.remove });
     }
-    let alone = |spec| SyncRequest { upsert: vec![spec], remove: Vec::new() };
-    parts.extend(request.upsert.into_iter().map(alone));
+    let single = |spec| SyncRequest { upsert: vec![spec], remove: Vec::new() };
+    parts.extend(request.upsert.into_iter().map(single));
     parts
 }
 
 /// Returns whether the error is a definite rejection, which a retry of the same request would get
 /// again.
-fn is_rejection(why: &ClientError) -> bool {
-    match why.kind() {
+fn is_rejection(error: &ClientError) -> bool {
+    match error.kind() {
         ErrorKind::Invalid | ErrorKind::Forbidden | ErrorKind::Conflict | ErrorKind::NotFound => {
-            why.api().is_some()
+            error.api().is_some()
         }
         ErrorKind::Unavailable | ErrorKind::Unknown => false,
     }

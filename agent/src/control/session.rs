@@ -15,7 +15,7 @@ const RESOURCES_MAX: u32 = 3 * SUBSCRIPTIONS_MAX as u32 + 1;
 /// Assembles a server's messages into events.
 #[derive(Debug, Default)]
 pub struct Session {
-    greeted: bool,
+    hello_received: bool,
     /// The incomplete batch and the number of resources still missing.
     pending: Option<(MeshBatch, u32)>,
 }
@@ -80,29 +80,29 @@ impl Session {
     /// Returns `ProtocolError`, after which the caller must close the stream.
     pub fn take(&mut self, message: ToAgent) -> Result<Option<SessionEvent>, ProtocolError> {
         match message {
-            ToAgent::Hello(_) if self.greeted => Err(ProtocolError::SecondHello),
+            ToAgent::Hello(_) if self.hello_received => Err(ProtocolError::SecondHello),
             ToAgent::Hello(hello) => {
-                self.greeted = true;
+                self.hello_received = true;
                 Ok(Some(SessionEvent::Hello(hello)))
             }
             // A server that is shutting down may send this at any time.
             ToAgent::Goodbye(goodbye) => Ok(Some(SessionEvent::Goodbye(goodbye.reason))),
-            ToAgent::Batch(_) if !self.greeted => Err(ProtocolError::BeforeHello("a batch")),
-            ToAgent::Servers(_) if !self.greeted => Err(ProtocolError::BeforeHello("its servers")),
-            ToAgent::Servers(told) => Ok(Some(SessionEvent::Servers(told.servers))),
-            ToAgent::Shares(_) if !self.greeted => Err(ProtocolError::BeforeHello("shares")),
+            ToAgent::Batch(_) if !self.hello_received => Err(ProtocolError::BeforeHello("a batch")),
+            ToAgent::Servers(_) if !self.hello_received => Err(ProtocolError::BeforeHello("its servers")),
+            ToAgent::Servers(update) => Ok(Some(SessionEvent::Servers(update.servers))),
+            ToAgent::Shares(_) if !self.hello_received => Err(ProtocolError::BeforeHello("shares")),
             ToAgent::Shares(shares) => Ok(Some(SessionEvent::Shares(shares))),
-            ToAgent::FlowsTaken(_) if !self.greeted => Err(ProtocolError::BeforeHello("flows")),
-            ToAgent::FlowsTaken(taken) => Ok(Some(SessionEvent::FlowsTaken(taken))),
+            ToAgent::FlowsTaken(_) if !self.hello_received => Err(ProtocolError::BeforeHello("flows")),
+            ToAgent::FlowsTaken(ack) => Ok(Some(SessionEvent::FlowsTaken(ack))),
             ToAgent::Redirect(redirect) => Ok(Some(SessionEvent::Redirect(redirect))),
-            ToAgent::Left(_) if !self.greeted => {
+            ToAgent::Left(_) if !self.hello_received => {
                 Err(ProtocolError::BeforeHello("a leave confirmation"))
             }
             ToAgent::Left(left) => Ok(Some(SessionEvent::Left(left))),
-            ToAgent::Ask(_) if !self.greeted => Err(ProtocolError::BeforeHello("a query")),
-            ToAgent::Ask(ask) => Ok(Some(SessionEvent::Ask(ask))),
-            ToAgent::Unask(unask) => Ok(Some(SessionEvent::Unask(unask.id))),
-            ToAgent::Drained(_) if !self.greeted => {
+            ToAgent::Ask(_) if !self.hello_received => Err(ProtocolError::BeforeHello("a query")),
+            ToAgent::Ask(query) => Ok(Some(SessionEvent::Ask(query))),
+            ToAgent::Unask(cancel) => Ok(Some(SessionEvent::Unask(cancel.id))),
+            ToAgent::Drained(_) if !self.hello_received => {
                 Err(ProtocolError::BeforeHello("a drain confirmation"))
             }
             ToAgent::Drained(drained) => Ok(Some(SessionEvent::Drained(drained))),
@@ -204,8 +204,8 @@ mod tests {
         let empty = run(vec![hello(), batch(0)]);
         assert!(matches!(empty, Ok(Some(SessionEvent::Batch(b))) if b.resources.is_empty()));
         assert!(matches!(run(vec![hello(), batch(2), resource()]), Ok(None)));
-        let told = run(vec![hello(), batch(0), servers()]);
-        assert!(matches!(told, Ok(Some(SessionEvent::Servers(all))) if all == ["ctl-2:7300"]));
+        let update = run(vec![hello(), batch(0), servers()]);
+        assert!(matches!(update, Ok(Some(SessionEvent::Servers(all))) if all == ["ctl-2:7300"]));
         let again = run(vec![hello(), batch(0), batch(1), resource()]);
         assert!(matches!(again, Ok(Some(SessionEvent::Batch(_)))));
     }

@@ -43,7 +43,7 @@ const HEARTBEAT_INTERVAL_MAX: Duration = Duration::from_secs(60);
 
 /// The dependencies and state of the stream task.
 pub(crate) struct ControlStream {
-    pub(crate) live: Arc<ConfigStore>,
+    pub(crate) config_store: Arc<ConfigStore>,
     pub(crate) limiter: Arc<Limiter>,
     pub(crate) outbox: Arc<Outbox>,
     pub(crate) identities: Arc<Identities>,
@@ -52,7 +52,7 @@ pub(crate) struct ControlStream {
     pub(crate) reports: StatusReports,
     /// Counts streams on which a server sent its hello.
     pub(crate) connected: watch::Sender<u64>,
-    pub(crate) board: Arc<StatusRegistry>,
+    pub(crate) status_registry: Arc<StatusRegistry>,
     pub(crate) metrics: ControlMetrics,
     pub(crate) clock: Clock,
     /// Increases with each agent process.
@@ -63,18 +63,18 @@ pub(crate) struct ControlStream {
     pub(crate) drains: DrainTracker,
     /// Set when a delta did not match the version held here, so that the next stream requests all
     /// resources again.
-    pub(crate) distrusts: bool,
+    pub(crate) needs_full_sync: bool,
     /// The state from which remote queries are served.
-    pub(crate) answers: Arc<QueryContext>,
+    pub(crate) query_context: Arc<QueryContext>,
 }
 
 /// Lets a stopping agent withdraw its instances from load balancing. Clones share the state.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LeaveSignal {
     /// Cancelled when the shutdown should be announced.
-    asked: CancellationToken,
+    requested: CancellationToken,
     /// Whether another agent process is expected to start.
-    returns: Arc<AtomicBool>,
+    is_restart: Arc<AtomicBool>,
     /// Cancelled when the announcement is confirmed or cannot be sent.
     done: CancellationToken,
     /// Cancelled when another process reports for the host. This one then only receives config.
@@ -88,11 +88,11 @@ impl LeaveSignal {
     }
 
     /// Asks the servers to steer callers away, and returns once the callers know or after
-    /// `LEAVE_MAX`. If the agent `returns` immediately, this only applies to services that have
+    /// `LEAVE_MAX`. If the agent `is_restart` immediately, this only applies to services that have
     /// other endpoints.
-    pub(crate) async fn announce_shutdown(&self, returns: bool) {
-        self.returns.store(returns, Ordering::Relaxed);
-        self.asked.cancel();
+    pub(crate) async fn announce_shutdown(&self, is_restart: bool) {
+        self.is_restart.store(is_restart, Ordering::Relaxed);
+        self.requested.cancel();
         if timeout(LEAVE_MAX, self.done.cancelled()).await.is_err() {
             tracing::warn!(
                 "shutdown was not confirmed in time; callers may still send requests to this host"
@@ -113,9 +113,9 @@ enum DisconnectReason {
     #[error("server ends the stream: {0}")]
     Goodbye(String),
     #[error("{0} timed out after {1:?}")]
-    Late(&'static str, Duration),
+    Timeout(&'static str, Duration),
     #[error("config batch rejected, reconnecting: {0}")]
-    Refused(ApplyError),
+    Rejected(ApplyError),
     /// Not an error: the agent should connect to another server, or later.
     #[error("server asks to connect again: {}", .0.reason)]
     Redirect(Redirect1),
@@ -125,19 +125,19 @@ enum DisconnectReason {
 }
 
 /// Maintains a stream to one of the servers until `shutdown`.
-pub(crate) async fn run(mut streamer: ControlStream, shutdown: CancellationToken) {
+pub(crate) async fn run(mut control: ControlStream, shutdown: CancellationToken) {
     let mut attempt: u32 = 0;
-    let mut renewed = streamer.clients.renewed();
+    let mut renewed = control.clients.renewed();
     let work = async {
         loop {
-            let streams = *streamer.connected.borrow();
-            let ended = match streamer.run_stream(&mut renewed).await {
-                Err(ended) => ended,
+            let streams = *control.connected.borrow();
+            let reason = match control.run_stream(&mut renewed).await {
+                Err(reason) => reason,
                 Ok(never) => match never {},
             };
-            streamer.on_disconnected(&ended);
-            let greeted = *streamer.connected.borrow() > streams;
-            let Some(wait) = streamer.wait_after(&ended, greeted, &mut attempt) else { continue };
+            control.on_disconnected(&reason);
+            let hello_received = *control.connected.borrow() > streams;
+            let Some(wait) = control.wait_after(&reason, hello_received, &mut attempt) else { continue };
             // Cancel safe: neither branch consumes anything.
             tokio::select! {
                 () = tokio::time::sleep(wait) => {}
@@ -154,28 +154,28 @@ struct OpenStream {
     receiver: StreamReceiver,
     session: Session,
     /// The subscriptions that the server knows about.
-    told: BTreeSet<ResourceKey>,
+    subscriptions: BTreeSet<ResourceKey>,
     /// Whether the shutdown was announced, after which no health is reported.
     leaving: bool,
     heartbeat: Interval,
-    answering: ActiveQueries,
+    queries: ActiveQueries,
 }
 
 impl ControlStream {
-    /// Returns the delay before reconnecting after `ended`, or `None` to reconnect immediately.
+    /// Returns the delay before reconnecting after `reason`, or `None` to reconnect immediately.
     fn wait_after(
-        &self, ended: &DisconnectReason, greeted: bool, attempt: &mut u32,
+        &self, reason: &DisconnectReason, hello_received: bool, attempt: &mut u32,
     ) -> Option<Duration> {
         let client = self.clients.current();
-        match ended {
+        match reason {
             DisconnectReason::Renewed => return None,
             DisconnectReason::Redirect(Redirect1 { server: Some(server), pause_ms: 0, .. })
-                if greeted =>
+                if hello_received =>
             {
                 client.prefer(server);
                 return None;
             }
-            DisconnectReason::Redirect(Redirect1 { pause_ms, .. }) if !greeted => {
+            DisconnectReason::Redirect(Redirect1 { pause_ms, .. }) if !hello_received => {
                 return Some(backoff::server_requested_delay(
                     *pause_ms,
                     backoff::random_permille(),
@@ -186,11 +186,11 @@ impl ControlStream {
             | DisconnectReason::Protocol(_)
             | DisconnectReason::Closed
             | DisconnectReason::Goodbye(_)
-            | DisconnectReason::Late(..)
-            | DisconnectReason::Refused(_)
+            | DisconnectReason::Timeout(..)
+            | DisconnectReason::Rejected(_)
             | DisconnectReason::Redirect(_) => client.prefer_next(),
         }
-        *attempt = next_attempt(ended, greeted, *attempt);
+        *attempt = next_attempt(reason, hello_received, *attempt);
         Some(backoff::wait_before(*attempt, backoff::random_permille()))
     }
 
@@ -199,55 +199,55 @@ impl ControlStream {
         &mut self, renewed: &mut watch::Receiver<u64>,
     ) -> Result<std::convert::Infallible, DisconnectReason> {
         renewed.mark_unchanged();
-        let mut open = self.open().await?;
-        let mut wanted_changed = self.live.wanted_changed();
+        let mut stream = self.open().await?;
+        let mut wanted_changed = self.config_store.wanted_changed();
         self.reports.start();
         self.limiter.start();
         self.outbox.start();
-        let mut questions = self.drains.watch_requests();
+        let mut drain_requests = self.drains.watch_requests();
         // The previous stream may have ended before a response arrived.
-        questions.mark_changed();
+        drain_requests.mark_changed();
         let mut demands = every(REPORT_EVERY);
         loop {
-            let speaks = !self.leaving.replaced.is_cancelled();
+            let is_active = !self.leaving.replaced.is_cancelled();
             // Cancel safe: `recv` retains partial input, and the other branches consume nothing.
             tokio::select! {
-                () = self.leaving.replaced.cancelled(), if speaks => {}
-                message = open.receiver.recv() => {
+                () = self.leaving.replaced.cancelled(), if is_active => {}
+                message = stream.receiver.recv() => {
                     let message = message?.ok_or(DisconnectReason::Closed)?;
-                    if let Some(event) = open.session.take(message)? {
-                        self.handle(&mut open, event).await?;
+                    if let Some(event) = stream.session.take(message)? {
+                        self.handle(&mut stream, event).await?;
                     }
                 }
-                _ = open.heartbeat.tick() => {
-                    let beat = self.reports.heartbeat(self.live.load().revision, &self.identities);
-                    open.send(ToServer::Heartbeat(beat)).await?;
+                _ = stream.heartbeat.tick() => {
+                    let beat = self.reports.heartbeat(self.config_store.load().revision, &self.identities);
+                    stream.send(ToServer::Heartbeat(beat)).await?;
                 }
-                _ = demands.tick(), if speaks => {
-                    if let Some(report) = self.limiter.report(&self.live.load()) {
-                        open.send(ToServer::Demands(report)).await?;
+                _ = demands.tick(), if is_active => {
+                    if let Some(report) = self.limiter.report(&self.config_store.load()) {
+                        stream.send(ToServer::Demands(report)).await?;
                     }
                 }
-                told = open.answering.next() => open.send(ToServer::Told(told)).await?,
-                report = self.outbox.next() => open.send(ToServer::Flows(report)).await?,
-                () = self.leaving.asked.cancelled(), if !open.leaving => {
-                    open.leaving = true;
-                    let returns = self.leaving.returns.load(Ordering::Relaxed);
-                    open.send(ToServer::Leave(Leave1 { returns })).await?;
+                response = stream.queries.next() => stream.send(ToServer::Told(response)).await?,
+                report = self.outbox.next() => stream.send(ToServer::Flows(report)).await?,
+                () = self.leaving.requested.cancelled(), if !stream.leaving => {
+                    stream.leaving = true;
+                    let is_restart = self.leaving.is_restart.load(Ordering::Relaxed);
+                    stream.send(ToServer::Leave(Leave1 { returns: is_restart })).await?;
                 }
-                () = self.reports.changed(), if speaks && !open.leaving => open.send_health(&mut self.reports).await?,
-                Ok(()) = questions.changed(), if !open.leaving => {
-                    let question = self.drains.pending_request(&self.host.borrow());
-                    if let Some(question) = question {
-                        open.send_health(&mut self.reports).await?;
-                        open.send(ToServer::Drain(question)).await?;
+                () = self.reports.changed(), if is_active && !stream.leaving => stream.send_health(&mut self.reports).await?,
+                Ok(()) = drain_requests.changed(), if !stream.leaving => {
+                    let request = self.drains.pending_request(&self.host.borrow());
+                    if let Some(request) = request {
+                        stream.send_health(&mut self.reports).await?;
+                        stream.send(ToServer::Drain(request)).await?;
                     }
                 }
                 changed = self.host.changed() => match changed {
-                    Ok(()) => self.subscribe(&mut open).await?,
+                    Ok(()) => self.subscribe(&mut stream).await?,
                     Err(_) => return Err(DisconnectReason::Closed),
                 },
-                _ = wanted_changed.changed() => self.subscribe(&mut open).await?,
+                _ = wanted_changed.changed() => self.subscribe(&mut stream).await?,
                 _ = renewed.changed() => return Err(DisconnectReason::Renewed),
             }
         }
@@ -262,7 +262,7 @@ impl ControlStream {
             timeout(STREAM_OPEN, client.stream_at(Some(mesh_core::command::FEATURE_LEVEL), hello))
                 .await;
         let (sender, mut receiver) =
-            opened.map_err(|_| DisconnectReason::Late("opening the stream", STREAM_OPEN))??;
+            opened.map_err(|_| DisconnectReason::Timeout("opening the stream", STREAM_OPEN))??;
         let mut session = Session::default();
         let greeting = async {
             let message = receiver.recv().await?.ok_or(DisconnectReason::Closed)?;
@@ -270,7 +270,7 @@ impl ControlStream {
         };
         let event = timeout(STREAM_GREETING, greeting).await;
         let event =
-            event.map_err(|_| DisconnectReason::Late("the server's hello", STREAM_GREETING))??;
+            event.map_err(|_| DisconnectReason::Timeout("the server's hello", STREAM_GREETING))??;
         let hello = match event {
             Some(SessionEvent::Hello(hello)) => hello,
             Some(SessionEvent::Goodbye(reason)) => return Err(DisconnectReason::Goodbye(reason)),
@@ -292,45 +292,45 @@ impl ControlStream {
         };
         let heartbeat = heartbeat(&hello);
         self.on_connected(receiver.server().to_owned(), &hello);
-        self.distrusts = false;
-        let (told, answering) = (wanted, ActiveQueries::new(Arc::clone(&self.answers)));
-        Ok(OpenStream { sender, receiver, session, told, leaving: false, heartbeat, answering })
+        self.needs_full_sync = false;
+        let (subscriptions, queries) = (wanted, ActiveQueries::new(Arc::clone(&self.query_context)));
+        Ok(OpenStream { sender, receiver, session, subscriptions, leaving: false, heartbeat, queries })
     }
 
     fn hello(&self, wanted: &BTreeSet<ResourceKey>) -> AgentHello1 {
-        let now = self.live.load();
-        let held = now.held();
+        let snapshot = self.config_store.load();
+        let held = snapshot.held();
         let revision = |key: &ResourceKey| match held.get(key) {
-            Some(revision) if !self.distrusts => *revision,
+            Some(revision) if !self.needs_full_sync => *revision,
             Some(_) | None => Revision::ZERO,
         };
         AgentHello1 {
-            node: now.host.node.clone(),
+            node: snapshot.host.node.clone(),
             generation: self.generation,
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            applied: now.revision,
+            applied: snapshot.revision,
             subscriptions: wanted.iter().map(|key| (key.clone(), revision(key))).collect(),
         }
     }
 
     fn wanted(&self) -> BTreeSet<ResourceKey> {
         let declared = self.host.borrow().wanted();
-        subscriptions::wanted(&declared, &self.live.wanted(), &self.live.load())
+        subscriptions::wanted(&declared, &self.config_store.wanted(), &self.config_store.load())
     }
 
     /// Sends any subscription changes to the server.
-    async fn subscribe(&mut self, open: &mut OpenStream) -> Result<(), DisconnectReason> {
+    async fn subscribe(&mut self, stream: &mut OpenStream) -> Result<(), DisconnectReason> {
         self.host.mark_unchanged();
         let wanted = self.wanted();
-        if let Some(change) = subscriptions::change(&open.told, &wanted) {
-            open.send(ToServer::Subscribe(change)).await?;
-            open.told = wanted;
+        if let Some(change) = subscriptions::change(&stream.subscriptions, &wanted) {
+            stream.send(ToServer::Subscribe(change)).await?;
+            stream.subscriptions = wanted;
         }
         Ok(())
     }
 
     async fn handle(
-        &mut self, open: &mut OpenStream, event: SessionEvent,
+        &mut self, stream: &mut OpenStream, event: SessionEvent,
     ) -> Result<(), DisconnectReason> {
         match event {
             // The session rejects a second hello.
@@ -354,53 +354,53 @@ impl ControlStream {
                 self.limiter.apply_quotas(&shares);
                 Ok(())
             }
-            SessionEvent::Ask(ask) => {
-                open.answering.start_query(ask);
+            SessionEvent::Ask(query) => {
+                stream.queries.start_query(query);
                 Ok(())
             }
             SessionEvent::Unask(id) => {
-                open.answering.cancel_query(id);
+                stream.queries.cancel_query(id);
                 Ok(())
             }
-            SessionEvent::FlowsTaken(taken) => {
-                self.outbox.acknowledge(taken);
+            SessionEvent::FlowsTaken(ack) => {
+                self.outbox.acknowledge(ack);
                 Ok(())
             }
-            SessionEvent::Batch(batch) => self.apply(open, batch).await,
+            SessionEvent::Batch(batch) => self.apply(stream, batch).await,
         }
     }
 
     /// Applies `batch` and acknowledges it. On failure, sends a NACK and keeps the active config.
     async fn apply(
-        &mut self, open: &mut OpenStream, batch: MeshBatch,
+        &mut self, stream: &mut OpenStream, batch: MeshBatch,
     ) -> Result<(), DisconnectReason> {
-        let (before, revision) = (self.live.load().revision, batch.revision);
+        let (before, revision) = (self.config_store.load().revision, batch.revision);
         let applied = self.try_apply(&batch);
         let outcome = if applied.is_ok() { "applied" } else { "refused" };
         self.metrics.batches.get_or_create(&OutcomeLabels { outcome }).inc();
         let error = match applied {
             Ok(()) => {
-                self.board.update(|status| status.revision = revision);
-                open.send(ToServer::Ack(Ack1 { revision })).await?;
+                self.status_registry.update(|status| status.revision = revision);
+                stream.send(ToServer::Ack(Ack1 { revision })).await?;
                 if is_restored(before, revision) {
                     // After a restore, the servers only know this host's state as of the backup.
                     self.reports.start();
                     self.connected.send_modify(|count| *count += 1);
                 }
                 // New routes may lead to services that are not subscribed yet.
-                return self.subscribe(open).await;
+                return self.subscribe(stream).await;
             }
             Err(error) => error,
         };
         tracing::error!(%revision, "cannot apply config batch: {error}");
-        open.send(ToServer::Nack(Nack1 { revision, error: error.to_string() })).await?;
-        self.distrusts |= matches!(error, ApplyError::Refused(BatchRejected::OtherBase { .. }));
-        if error.needs_reconnect() { Err(DisconnectReason::Refused(error)) } else { Ok(()) }
+        stream.send(ToServer::Nack(Nack1 { revision, error: error.to_string() })).await?;
+        self.needs_full_sync |= matches!(error, ApplyError::Rejected(BatchRejected::OtherBase { .. }));
+        if error.needs_reconnect() { Err(DisconnectReason::Rejected(error)) } else { Ok(()) }
     }
 
     fn try_apply(&self, batch: &MeshBatch) -> Result<(), ApplyError> {
         let wanted = self.wanted();
-        self.live.accepts(batch, &wanted)?;
+        self.config_store.accepts(batch, &wanted)?;
         let bundle = batch.resources.iter().find_map(|resource| match resource {
             Resource::Bundle(bundle) => Some(bundle),
             _ => None,
@@ -411,17 +411,17 @@ impl ControlStream {
             self.identities
                 .trust()
                 .update(bundle)
-                .map_err(|why| ApplyError::Trust(Chain(&why).to_string()))?;
+                .map_err(|error| ApplyError::Trust(Chain(&error).to_string()))?;
         }
-        Ok(self.live.publish_mesh(batch, &wanted)?)
+        Ok(self.config_store.publish_mesh(batch, &wanted)?)
     }
 
     fn on_connected(&mut self, address: String, hello: &ServerHello1) {
         tracing::info!(server = %hello.server, %address, revision = %hello.revision, "stream is open");
-        self.live.confirm();
+        self.config_store.confirm();
         self.clients.set_discovered(&hello.servers);
         self.metrics.streams.inc();
-        self.board.update(|status| {
+        self.status_registry.update(|status| {
             status.server = Some(address);
             status.stale_since = None;
             status.stream_error = None;
@@ -429,23 +429,23 @@ impl ControlStream {
         self.connected.send_modify(|count| *count += 1);
     }
 
-    fn on_disconnected(&self, ended: &DisconnectReason) {
-        if self.leaving.asked.is_cancelled() {
+    fn on_disconnected(&self, reason: &DisconnectReason) {
+        if self.leaving.requested.is_cancelled() {
             // No server can be notified in time.
             self.leaving.done.cancel();
         }
         let now = (self.clock)();
-        let why = Chain(ended).to_string();
-        let first = self.board.status().stream_error.as_ref() != Some(&why);
-        match ended {
+        let cause = Chain(reason).to_string();
+        let first = self.status_registry.status().stream_error.as_ref() != Some(&cause);
+        match reason {
             DisconnectReason::Renewed | DisconnectReason::Redirect(_) => tracing::debug!("{why}"),
             _ if first => tracing::warn!("stream is not open: {why}"),
             _ => tracing::debug!("stream is not open: {why}"),
         }
-        self.board.update(|status| {
+        self.status_registry.update(|status| {
             status.server = None;
             status.stale_since.get_or_insert(now);
-            status.stream_error = Some(why);
+            status.stream_error = Some(cause);
         });
     }
 }
@@ -454,7 +454,7 @@ impl ControlStream {
 #[derive(Debug, thiserror::Error)]
 enum ApplyError {
     #[error(transparent)]
-    Refused(#[from] BatchRejected),
+    Rejected(#[from] BatchRejected),
     #[error("bundle cannot be used: {0}")]
     Trust(String),
 }
@@ -464,8 +464,8 @@ impl ApplyError {
     /// delivered, and only resends them after the hello on a new stream.
     fn needs_reconnect(&self) -> bool {
         match self {
-            Self::Refused(BatchRejected::Older { .. }) => false,
-            Self::Refused(BatchRejected::EpochNotFull { .. } | BatchRejected::OtherBase { .. })
+            Self::Rejected(BatchRejected::Older { .. }) => false,
+            Self::Rejected(BatchRejected::EpochNotFull { .. } | BatchRejected::OtherBase { .. })
             | Self::Trust(_) => true,
         }
     }
@@ -482,20 +482,20 @@ impl OpenStream {
 
     async fn send(&mut self, message: ToServer) -> Result<(), DisconnectReason> {
         let sent = timeout(STREAM_SEND, self.sender.send(&message)).await;
-        Ok(sent.map_err(|_| DisconnectReason::Late("sending", STREAM_SEND))??)
+        Ok(sent.map_err(|_| DisconnectReason::Timeout("sending", STREAM_SEND))??)
     }
 }
 
 /// Returns the number of the next connection attempt. The count resets if the server sent its
 /// hello, unless a batch was rejected, because that may happen again.
-fn next_attempt(ended: &DisconnectReason, greeted: bool, attempt: u32) -> u32 {
-    let was_well = greeted && !matches!(ended, DisconnectReason::Refused(_));
-    if was_well { 1 } else { attempt.saturating_add(1) }
+fn next_attempt(reason: &DisconnectReason, hello_received: bool, attempt: u32) -> u32 {
+    let was_healthy = hello_received && !matches!(reason, DisconnectReason::Rejected(_));
+    if was_healthy { 1 } else { attempt.saturating_add(1) }
 }
 
-/// Returns whether a backup was restored between the previously active revision, if any, and `now`.
-fn is_restored(before: Revision, now: Revision) -> bool {
-    before != Revision::ZERO && now.epoch > before.epoch
+/// Returns whether a backup was restored between the previously active revision, if any, and `current`.
+fn is_restored(before: Revision, current: Revision) -> bool {
+    before != Revision::ZERO && current.epoch > before.epoch
 }
 
 fn heartbeat(hello: &ServerHello1) -> Interval {
@@ -505,8 +505,8 @@ fn heartbeat(hello: &ServerHello1) -> Interval {
     )
 }
 
-fn every(time: Duration) -> Interval {
-    let mut ticks = tokio::time::interval_at(Instant::now(), time);
+fn every(period: Duration) -> Interval {
+    let mut ticks = tokio::time::interval_at(Instant::now(), period);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     ticks
 }

@@ -13,7 +13,7 @@ use mesh_core::stream::Subscribe1;
 ///
 /// The result has at most `SUBSCRIPTIONS_MAX` entries, and declared resources take priority.
 pub fn wanted(
-    declared: &[ResourceKey], first_use: &BTreeSet<ServiceName>, held: &ProxySnapshot,
+    declared: &[ResourceKey], first_use: &BTreeSet<ServiceName>, snapshot: &ProxySnapshot,
 ) -> BTreeSet<ResourceKey> {
     let mut keys: BTreeSet<ResourceKey> =
         declared.iter().take(SUBSCRIPTIONS_MAX).cloned().collect();
@@ -34,14 +34,14 @@ pub fn wanted(
             ResourceKey::Bundle | ResourceKey::Endpoints(_) | ResourceKey::Access(_) => None,
         })
         .collect();
-    for routes in called.iter().filter_map(|service| held.routes.get(service)) {
-        let led = routes.routes.iter().flat_map(|route| route.leads_to());
+    for routes in called.iter().filter_map(|service| snapshot.routes.get(service)) {
+        let targets = routes.routes.iter().flat_map(|route| route.leads_to());
         let circuit = routes.resilience.circuit.as_ref();
         let fallback = match circuit.and_then(|circuit| circuit.fallback.as_ref()) {
             Some(Fallback::Service(other)) => Some(other),
             Some(Fallback::Answer(_)) | None => None,
         };
-        for service in led.chain(fallback) {
+        for service in targets.chain(fallback) {
             // The target's own routes are not followed, but they carry its load balancing and
             // resilience settings.
             let both = [ResourceKey::Routes, ResourceKey::Endpoints];
@@ -55,11 +55,11 @@ pub fn wanted(
     keys
 }
 
-/// Returns the message that changes the subscriptions from `told` to `wanted`, or `None` if they
+/// Returns the message that changes the subscriptions from `current` to `wanted`, or `None` if they
 /// are equal.
-pub fn change(told: &BTreeSet<ResourceKey>, wanted: &BTreeSet<ResourceKey>) -> Option<Subscribe1> {
-    let add: Vec<ResourceKey> = wanted.difference(told).cloned().collect();
-    let remove: Vec<ResourceKey> = told.difference(wanted).cloned().collect();
+pub fn change(current: &BTreeSet<ResourceKey>, wanted: &BTreeSet<ResourceKey>) -> Option<Subscribe1> {
+    let add: Vec<ResourceKey> = wanted.difference(current).cloned().collect();
+    let remove: Vec<ResourceKey> = current.difference(wanted).cloned().collect();
     (!add.is_empty() || !remove.is_empty()).then_some(Subscribe1 { add, remove })
 }
 
@@ -119,26 +119,26 @@ mod tests {
     #[test]
     fn route_targets_are_subscribed() {
         let declared = [ResourceKey::Bundle, ResourceKey::Routes(name("orders"))];
-        let mut held = empty();
+        let mut snapshot = empty();
         let first_use = BTreeSet::from([name("mail")]);
-        let before = wanted(&declared, &first_use, &held);
+        let before = wanted(&declared, &first_use, &snapshot);
         assert!(before.contains(&ResourceKey::Endpoints(name("mail"))));
         assert!(!before.contains(&ResourceKey::Endpoints(name("legacy"))));
-        held.routes.insert(name("orders"), Arc::new(routes_to("orders", "legacy")));
+        snapshot.routes.insert(name("orders"), Arc::new(routes_to("orders", "legacy")));
         let circuit =
             Circuit { fallback: Some(Fallback::Service(name("spare"))), ..Circuit::default() };
         let mut mail = routes_to("mail", "mail");
         mail.resilience.circuit = Some(Box::new(circuit));
-        held.routes.insert(name("mail"), Arc::new(mail));
-        let after = wanted(&declared, &first_use, &held);
+        snapshot.routes.insert(name("mail"), Arc::new(mail));
+        let after = wanted(&declared, &first_use, &snapshot);
         assert!(after.contains(&ResourceKey::Endpoints(name("spare"))));
-        held.routes.remove(&name("mail"));
-        let after = wanted(&declared, &first_use, &held);
+        snapshot.routes.remove(&name("mail"));
+        let after = wanted(&declared, &first_use, &snapshot);
         assert!(after.contains(&ResourceKey::Endpoints(name("legacy"))));
-        let told = change(&before, &after).unwrap();
+        let current = change(&before, &after).unwrap();
         let legacy = [ResourceKey::Routes, ResourceKey::Endpoints].map(|key| key(name("legacy")));
-        assert_eq!(told.add, legacy);
-        assert_eq!(told.remove, []);
+        assert_eq!(current.add, legacy);
+        assert_eq!(current.remove, []);
         assert_eq!(change(&after, &after), None);
     }
 

@@ -27,22 +27,22 @@ pub(super) enum ConsulName {
     /// `service.consul`: it has no records, but names below it do (RFC 8020).
     EmptyNonTerminal,
     /// A name that cannot exist in this zone.
-    Nothing,
+    Invalid,
     /// A name of another zone.
-    Elsewhere,
+    OutOfZone,
 }
 
-/// Classifies `labels`. `here` is the local datacenter.
-pub(super) fn parse_name(labels: &[String], here: &str) -> ConsulName {
+/// Classifies `labels`. `local_dc` is the local datacenter.
+pub(super) fn parse_name(labels: &[String], local_dc: &str) -> ConsulName {
     let mut words: Vec<&str> = labels.iter().map(String::as_str).collect();
     if words.pop() != Some(ZONE) {
-        return ConsulName::Elsewhere;
+        return ConsulName::OutOfZone;
     }
-    if words == [here] {
+    if words == [local_dc] {
         return ConsulName::EmptyNonTerminal;
     }
     if let [.., kind, dc] = words[..]
-        && dc == here
+        && dc == local_dc
         && (matches!(kind, "service" | "node" | "addr") || kind.starts_with('_'))
     {
         words.pop();
@@ -66,7 +66,7 @@ pub(super) fn parse_name(labels: &[String], here: &str) -> ConsulName {
         [hex, "addr"] => address(hex).map(ConsulName::Address),
         _ => None,
     };
-    found.unwrap_or(ConsulName::Nothing)
+    found.unwrap_or(ConsulName::Invalid)
 }
 
 fn service(name: &str, tag: Option<&str>) -> Option<ConsulName> {
@@ -85,38 +85,38 @@ fn address(hex: &str) -> Option<IpAddr> {
     }
 }
 
-/// Builds the reply to a query for this zone from `snapshot`. `draw` seeds the shuffle.
+/// Builds the reply to a query for this zone from `snapshot`. `seed` seeds the shuffle.
 pub(super) fn reply(
-    query: &Query<'_>, asked: &ConsulName, snapshot: &ProxySnapshot, draw: u64,
+    query: &Query<'_>, name: &ConsulName, snapshot: &ProxySnapshot, seed: u64,
 ) -> Reply {
     let serial = snapshot.revision.index as u32;
-    let none = |code| Reply { code, authority: Some(soa(ZONE, serial)), ..Reply::default() };
+    let negative = |code| Reply { code, authority: Some(soa(ZONE, serial)), ..Reply::default() };
     let addresses = |all: Vec<IpAddr>| {
         let mut answers: Vec<_> = all.iter().map(|ip| record(query.name(), *ip)).collect();
         answers.retain(|record| matches_query_type(query.kind, record));
         if answers.is_empty() {
-            return none(ResponseCode::Good);
+            return negative(ResponseCode::NoError);
         }
-        Reply { answers, is_some_enough: true, ..Reply::default() }
+        Reply { answers, allow_partial: true, ..Reply::default() }
     };
-    match asked {
-        ConsulName::Elsewhere => {
+    match name {
+        ConsulName::OutOfZone => {
             Reply::without(ResponseCode::Refused, "this listener only serves the consul zone")
         }
         ConsulName::Zone if matches!(query.kind, kind::SOA | kind::ANY) => {
             Reply { answers: vec![soa(ZONE, serial)], ..Reply::default() }
         }
-        ConsulName::Zone | ConsulName::EmptyNonTerminal => none(ResponseCode::Good),
-        ConsulName::Nothing => none(ResponseCode::NoName),
+        ConsulName::Zone | ConsulName::EmptyNonTerminal => negative(ResponseCode::NoError),
+        ConsulName::Invalid => negative(ResponseCode::NxDomain),
         ConsulName::Address(ip) => addresses(vec![*ip]),
         ConsulName::Node(node) => match address_of(snapshot, node) {
             Some(ip) => addresses(vec![ip]),
-            None => none(ResponseCode::NoName),
+            None => negative(ResponseCode::NxDomain),
         },
         ConsulName::Service(service, subset) => {
-            let healthy = healthy(snapshot, service, subset.as_ref(), draw);
+            let healthy = healthy(snapshot, service, subset.as_ref(), seed);
             if healthy.is_empty() {
-                return none(ResponseCode::NoName);
+                return negative(ResponseCode::NxDomain);
             }
             if query.kind == kind::SRV {
                 return srv_reply(query, &healthy, snapshot.host.datacenter.as_str());
@@ -130,31 +130,31 @@ pub(super) fn reply(
 
 /// Returns the endpoints of `service` that accept requests, shuffled.
 fn healthy<'a>(
-    snapshot: &'a ProxySnapshot, service: &ServiceName, subset: Option<&SubsetName>, draw: u64,
+    snapshot: &'a ProxySnapshot, service: &ServiceName, subset: Option<&SubsetName>, seed: u64,
 ) -> Vec<&'a Endpoint> {
-    let all = snapshot.endpoints.get(service).map_or(&[][..], |of| &of.endpoints);
-    let is_meant = |one: &&Endpoint| subset.is_none_or(|subset| one.subsets.contains(subset));
-    let takes_calls = |one: &&Endpoint| match one.state {
+    let all = snapshot.endpoints.get(service).map_or(&[][..], |entry| &entry.endpoints);
+    let in_subset = |endpoint: &&Endpoint| subset.is_none_or(|subset| endpoint.subsets.contains(subset));
+    let is_available = |endpoint: &&Endpoint| match endpoint.state {
         EndpointState::Healthy | EndpointState::Suspect => true,
         EndpointState::Critical | EndpointState::Draining | EndpointState::Gone => false,
     };
     let mut found: Vec<(u64, &Endpoint)> = (0..)
-        .zip(all.iter().filter(is_meant).filter(takes_calls))
-        .map(|(number, one)| (split_mix(draw ^ split_mix(number)), one))
+        .zip(all.iter().filter(in_subset).filter(is_available))
+        .map(|(number, endpoint)| (split_mix(seed ^ split_mix(number)), endpoint))
         .collect();
-    let place = |(place, _): &(u64, &Endpoint)| *place;
+    let sort_key = |(sort_key, _): &(u64, &Endpoint)| *sort_key;
     if found.len() > INSTANCES_MAX {
         // Select first, so that only the retained endpoints need sorting.
-        found.select_nth_unstable_by_key(INSTANCES_MAX, place);
+        found.select_nth_unstable_by_key(INSTANCES_MAX, sort_key);
         found.truncate(INSTANCES_MAX);
     }
-    found.sort_unstable_by_key(place);
-    found.into_iter().map(|(_, one)| one).collect()
+    found.sort_unstable_by_key(sort_key);
+    found.into_iter().map(|(_, endpoint)| endpoint).collect()
 }
 
 /// Builds SRV records, with their targets' addresses in the additional section.
 fn srv_reply(query: &Query<'_>, healthy: &[&Endpoint], dc: &str) -> Reply {
-    let mut beside: BTreeMap<String, IpAddr> = BTreeMap::new();
+    let mut additional: BTreeMap<String, IpAddr> = BTreeMap::new();
     let mut answers = Vec::with_capacity(healthy.len());
     for endpoint in healthy {
         let ip = endpoint.address.ip();
@@ -163,13 +163,13 @@ fn srv_reply(query: &Query<'_>, healthy: &[&Endpoint], dc: &str) -> Reply {
             IpAddr::V6(ip) => format!("{:032x}", ip.to_bits()),
         };
         let target = format!("{hex}.addr.{dc}.{ZONE}");
-        beside.insert(target.clone(), ip);
+        additional.insert(target.clone(), ip);
         let weight = u16::try_from(endpoint.weight).unwrap_or(u16::MAX);
-        let data = RecordData::Place { weight, port: endpoint.port, target };
+        let data = RecordData::Srv { weight, port: endpoint.port, target };
         answers.push(Record { name: query.name(), ttl: 0, data });
     }
-    let beside = beside.into_iter().map(|(name, ip)| record(name, ip)).collect();
-    Reply { answers, beside, is_some_enough: true, ..Reply::default() }
+    let additional = additional.into_iter().map(|(name, ip)| record(name, ip)).collect();
+    Reply { answers, additional, allow_partial: true, ..Reply::default() }
 }
 
 /// Builds an address record. The TTL is 0, as in Consul, because instances change often.
@@ -177,18 +177,18 @@ fn record(name: String, ip: IpAddr) -> Record {
     Record { name, ttl: 0, data: RecordData::Address(ip) }
 }
 
-fn matches_query_type(asked: u16, record: &Record) -> bool {
+fn matches_query_type(query_type: u16, record: &Record) -> bool {
     match record.data {
-        RecordData::Address(IpAddr::V4(_)) => matches!(asked, kind::A | kind::ANY),
-        RecordData::Address(IpAddr::V6(_)) => matches!(asked, kind::AAAA | kind::ANY),
-        RecordData::Place { .. } | RecordData::Authority { .. } => false,
+        RecordData::Address(IpAddr::V4(_)) => matches!(query_type, kind::A | kind::ANY),
+        RecordData::Address(IpAddr::V6(_)) => matches!(query_type, kind::AAAA | kind::ANY),
+        RecordData::Srv { .. } | RecordData::Soa { .. } => false,
     }
 }
 
 /// Returns the address of `node`, if the snapshot has an endpoint on it.
 fn address_of(snapshot: &ProxySnapshot, node: &NodeName) -> Option<IpAddr> {
-    let all = snapshot.endpoints.values().flat_map(|of| &of.endpoints);
-    all.into_iter().find(|one| one.node == *node).map(|one| one.address.ip())
+    let all = snapshot.endpoints.values().flat_map(|entry| &entry.endpoints);
+    all.into_iter().find(|endpoint| endpoint.node == *node).map(|endpoint| endpoint.address.ip())
 }
 
 /// Consul's zone.

@@ -169,5 +169,5 @@ fn responds_to(message: &[u8], id: [u8; 2], question: &[u8]) -> bool {
 /// Whether `response` is NOERROR or NXDOMAIN. After any other code the next server may do better.
 fn is_usable(response: &[u8]) -> bool {
     let code = response.get(3).map(|flags| u16::from(flags & 0x0f));
-    code == Some(ResponseCode::Good.number()) || code == Some(ResponseCode::NoName.number())
+    code == Some(ResponseCode::NoError.number()) || code == Some(ResponseCode::NxDomain.number())
 }

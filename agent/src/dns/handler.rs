@@ -31,18 +31,18 @@ pub(super) enum Zone {
 /// Handles DNS queries.
 #[derive(Debug)]
 pub(super) struct QueryHandler {
-    pub(super) live: Arc<ConfigStore>,
+    pub(super) config_store: Arc<ConfigStore>,
     pub(super) names: Arc<NameTracker>,
     /// The proxy's listeners for each name.
     pub(super) states: watch::Receiver<VirtualIpStates>,
     pub(super) metrics: ControlMetrics,
     /// A response counter that seeds the shuffle.
-    pub(super) turn: AtomicU64,
+    pub(super) shuffle_counter: AtomicU64,
     /// The timeout for the first lookup of a name.
-    pub(super) first_use: Duration,
+    pub(super) first_use_timeout: Duration,
     /// Limits concurrent first lookups. The limit is below that for queries, so that lookups of
     /// unknown names cannot starve the others.
-    pub(super) patience: Semaphore,
+    pub(super) first_use_permits: Semaphore,
     pub(super) forwarder: Forwarder,
 }
 
@@ -51,11 +51,11 @@ impl QueryHandler {
     pub(super) async fn resolve(
         &self, zone: &Zone, bytes: &[u8], transport: Transport, client: IpAddr,
     ) -> Option<Vec<u8>> {
-        let (Zone::Mesh(own), true) = (zone, self.forwarder.serves(client)) else {
+        let (Zone::Mesh(own_zone), true) = (zone, self.forwarder.serves(client)) else {
             return self.answer(zone, bytes, transport).await;
         };
         let is_foreign =
-            |query: &Query<'_>| !query.labels.ends_with(own) && !mesh::is_refused(query);
+            |query: &Query<'_>| !query.labels.ends_with(own_zone) && !mesh::is_refused(query);
         let mut answer = match read(bytes).ok().filter(is_foreign) {
             Some(query) => match self.forwarder.forward(bytes, query.question, transport).await {
                 Ok(response) => {
@@ -64,7 +64,7 @@ impl QueryHandler {
                 }
                 Err(error) => self.encode(
                     &query,
-                    &Reply::without(ResponseCode::Failed, error.to_string()),
+                    &Reply::without(ResponseCode::ServFail, error.to_string()),
                     transport,
                 ),
             },
@@ -82,17 +82,17 @@ impl QueryHandler {
     ) -> Option<Vec<u8>> {
         match read(bytes) {
             Ok(query) => Some(self.encode(&query, &self.reply(zone, &query).await, transport)),
-            Err(unread) => {
-                let (answer, code) = unread.answer()?;
+            Err(error) => {
+                let (response, code) = error.answer()?;
                 self.count(code.as_str());
-                Some(answer)
+                Some(response)
             }
         }
     }
 
     /// Logs, counts and encodes one of the agent's own replies.
     fn encode(&self, query: &Query<'_>, reply: &Reply, transport: Transport) -> Vec<u8> {
-        if let Some(why) = &reply.why {
+        if let Some(reason) = &reply.extended_error {
             let (name, kind) = (query.name(), query.kind);
             tracing::debug!(name, kind, code = reply.code.as_str(), "not resolved: {why}");
         }
@@ -113,28 +113,28 @@ impl QueryHandler {
         }
         match zone {
             Zone::Mesh(zone) => {
-                let asked = mesh::parse_name(&query.labels, zone);
-                let found = match &asked {
+                let name = mesh::parse_name(&query.labels, zone);
+                let found = match &name {
                     mesh::MeshName::Service(service)
                     | mesh::MeshName::Ports(service)
                     | mesh::MeshName::EmptyNonTerminal(service) => self.find(service).await,
-                    mesh::MeshName::Zone | mesh::MeshName::Nothing | mesh::MeshName::Elsewhere => {
-                        ServiceLookup::Nobody
+                    mesh::MeshName::Zone | mesh::MeshName::Invalid | mesh::MeshName::OutOfZone => {
+                        ServiceLookup::NotFound
                     }
                 };
-                let serial = self.live.load().revision.index as u32;
-                mesh::reply(query, &asked, found, (zone, serial))
+                let serial = self.config_store.load().revision.index as u32;
+                mesh::reply(query, &name, found, (zone, serial))
             }
             Zone::Consul => {
-                let asked =
-                    consul::parse_name(&query.labels, self.live.load().host.datacenter.as_str());
-                if let consul::ConsulName::Service(service, _) = &asked
-                    && let Err(why) = self.wait_for_service(service).await
+                let name =
+                    consul::parse_name(&query.labels, self.config_store.load().host.datacenter.as_str());
+                if let consul::ConsulName::Service(service, _) = &name
+                    && let Err(error) = self.wait_for_service(service).await
                 {
-                    return Reply::without(ResponseCode::Failed, why);
+                    return Reply::without(ResponseCode::ServFail, error);
                 }
-                let draw = self.turn.fetch_add(1, Ordering::Relaxed);
-                consul::reply(query, &asked, &self.live.load(), draw)
+                let seed = self.shuffle_counter.fetch_add(1, Ordering::Relaxed);
+                consul::reply(query, &name, &self.config_store.load(), seed)
             }
         }
     }
@@ -146,62 +146,62 @@ impl QueryHandler {
         let mut states = self.states.clone();
         let snapshot = match self.wait_for_service(service).await {
             Ok(snapshot) => snapshot,
-            Err(why) => return ServiceLookup::Unsure(why),
+            Err(error) => return ServiceLookup::Unavailable(error),
         };
-        let is_there = |name: &ServiceName| address(&snapshot, name).is_some();
-        if !is_there(service) {
-            return ServiceLookup::Nobody;
+        let exists = |name: &ServiceName| address(&snapshot, name).is_some();
+        if !exists(service) {
+            return ServiceLookup::NotFound;
         }
-        if !self.names.record_lookup(service, is_there) {
-            return ServiceLookup::Unsure(
+        if !self.names.record_lookup(service, exists) {
+            return ServiceLookup::Unavailable(
                 "too many service names have been looked up on this host".to_owned(),
             );
         }
         // Subscribe even if the host already has the service for another reason, which may go away.
-        self.live.want(service);
+        self.config_store.want(service);
         if let Some(state) = states.borrow().get(service) {
             return lookup_result(state);
         }
-        let listens = async {
+        let listening = async {
             let states = states.wait_for(|states| states.contains_key(service)).await;
             states.ok()?.get(service).map(lookup_result)
         };
-        let late = || format!("no listener for {service} yet");
-        self.wait(listens, late).await.unwrap_or_else(ServiceLookup::Unsure)
+        let timeout_message = || format!("no listener for {service} yet");
+        self.wait(listening, timeout_message).await.unwrap_or_else(ServiceLookup::Unavailable)
     }
 
-    /// Waits for `arrives` during a first lookup, subject to the concurrency limit and timeout.
+    /// Waits for `ready` during a first lookup, subject to the concurrency limit and timeout.
     async fn wait<T>(
-        &self, arrives: impl Future<Output = Option<T>>, late: impl FnOnce() -> String,
+        &self, ready: impl Future<Output = Option<T>>, timeout_message: impl FnOnce() -> String,
     ) -> Result<T, String> {
-        let Ok(_place) = self.patience.try_acquire() else {
+        let Ok(_permit) = self.first_use_permits.try_acquire() else {
             return Err("too many concurrent first-time lookups".to_owned());
         };
-        let arrived = tokio::time::timeout(self.first_use, arrives).await;
-        arrived.ok().flatten().ok_or_else(late)
+        let result = tokio::time::timeout(self.first_use_timeout, ready).await;
+        result.ok().flatten().ok_or_else(timeout_message)
     }
 
     /// Returns the current snapshot once it contains the servers' result for `service`, even if
     /// that is that no such service exists.
     async fn wait_for_service(&self, service: &ServiceName) -> Result<Arc<ProxySnapshot>, String> {
-        let mut changed = self.live.changed();
-        let snapshot = self.live.load();
+        let mut changed = self.config_store.changed();
+        let snapshot = self.config_store.load();
         if snapshot.endpoints.contains_key(service) {
             return Ok(snapshot);
         }
-        if !self.live.want(service) {
+        if !self.config_store.want(service) {
             return Err("too many services have been requested on this host".to_owned());
         }
-        let arrives = async {
+        let ready = async {
             while changed.changed().await.is_ok() {
-                let snapshot = self.live.load();
+                let snapshot = self.config_store.load();
                 if snapshot.endpoints.contains_key(service) {
                     return Some(snapshot);
                 }
             }
             None
         };
-        self.wait(arrives, || {
+        self.wait(ready, || {
             format!("timed out waiting for a server to send the config of {service}")
         })
         .await
@@ -216,13 +216,13 @@ fn address(snapshot: &ProxySnapshot, service: &ServiceName) -> Option<std::net::
 /// listens on all addresses could be mistaken for the service.
 fn lookup_result(state: &VirtualIpState) -> ServiceLookup {
     if state.ports.is_empty() {
-        let why = state
+        let reason = state
             .problem
             .clone()
             .unwrap_or_else(|| "no instance of the service has a port".to_owned());
-        return ServiceLookup::Unsure(why);
+        return ServiceLookup::Unavailable(reason);
     }
-    ServiceLookup::At(state.address, state.ports.clone())
+    ServiceLookup::Found(state.address, state.ports.clone())
 }
 
 #[cfg(feature = "fuzzing")]

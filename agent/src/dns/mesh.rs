@@ -20,35 +20,35 @@ pub(super) enum MeshName {
     /// The zone itself.
     Zone,
     /// A name that cannot belong to a service.
-    Nothing,
+    Invalid,
     /// A name of another zone.
-    Elsewhere,
+    OutOfZone,
 }
 
 /// The result of looking up a service on this host.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum ServiceLookup {
     /// The service's virtual IP and the ports open on it.
-    At(Ipv4Addr, Vec<u16>),
+    Found(Ipv4Addr, Vec<u16>),
     /// There is no such service.
-    Nobody,
+    NotFound,
     /// The service is undetermined or unreachable from this host, for the given reason.
-    Unsure(String),
+    Unavailable(String),
 }
 
 /// Classifies `labels` relative to `zone`.
 pub(super) fn parse_name(labels: &[String], zone: &[String]) -> MeshName {
-    let Some(inside) = labels.strip_suffix(zone) else { return MeshName::Elsewhere };
+    let Some(inside) = labels.strip_suffix(zone) else { return MeshName::OutOfZone };
     match inside {
         [] => MeshName::Zone,
-        [name] => name.parse().map_or(MeshName::Nothing, MeshName::Service),
+        [name] => name.parse().map_or(MeshName::Invalid, MeshName::Service),
         [transport, name] if transport == "_tcp" => {
-            name.parse().map_or(MeshName::Nothing, MeshName::EmptyNonTerminal)
+            name.parse().map_or(MeshName::Invalid, MeshName::EmptyNonTerminal)
         }
         [protocol, transport, name] if is_protocol(protocol) && transport == "_tcp" => {
-            name.parse().map_or(MeshName::Nothing, MeshName::Ports)
+            name.parse().map_or(MeshName::Invalid, MeshName::Ports)
         }
-        _ => MeshName::Nothing,
+        _ => MeshName::Invalid,
     }
 }
 
@@ -67,50 +67,50 @@ pub(super) fn is_refused(query: &Query<'_>) -> bool {
 
 /// Builds the reply to a query for `zone`. `serial` is the SOA serial number.
 pub(super) fn reply(
-    query: &Query<'_>, asked: &MeshName, found: ServiceLookup, (zone, serial): (&[String], u32),
+    query: &Query<'_>, mesh_name: &MeshName, lookup: ServiceLookup, (zone, serial): (&[String], u32),
 ) -> Reply {
     let soa = || soa(&zone.join("."), serial);
-    let nothing = || Reply { authority: Some(soa()), ..Reply::default() };
-    let no_name = |why: &str| Reply {
+    let no_data = || Reply { authority: Some(soa()), ..Reply::default() };
+    let nx_domain = |reason: &str| Reply {
         authority: Some(soa()),
-        ..Reply::without(ResponseCode::NoName, format!("{}: {why}", query.name()))
+        ..Reply::without(ResponseCode::NxDomain, format!("{}: {why}", query.name()))
     };
-    let service = match asked {
-        MeshName::Elsewhere => {
-            let why = format!("this listener only serves the {} zone", zone.join("."));
-            return Reply::without(ResponseCode::Refused, why);
+    let service = match mesh_name {
+        MeshName::OutOfZone => {
+            let reason = format!("this listener only serves the {} zone", zone.join("."));
+            return Reply::without(ResponseCode::Refused, reason);
         }
         MeshName::Zone if matches!(query.kind, kind::SOA | kind::ANY) => {
             return Reply { answers: vec![soa()], ..Reply::default() };
         }
-        MeshName::Zone => return nothing(),
-        MeshName::Nothing => return no_name("no service can have this name"),
+        MeshName::Zone => return no_data(),
+        MeshName::Invalid => return nx_domain("no service can have this name"),
         MeshName::Service(service)
         | MeshName::Ports(service)
         | MeshName::EmptyNonTerminal(service) => service,
     };
-    let (address, ports) = match found {
-        ServiceLookup::At(address, ports) => (address, ports),
-        ServiceLookup::Nobody => return no_name("the mesh has no such service"),
-        ServiceLookup::Unsure(why) => return Reply::without(ResponseCode::Failed, why),
+    let (address, ports) = match lookup {
+        ServiceLookup::Found(address, ports) => (address, ports),
+        ServiceLookup::NotFound => return nx_domain("the mesh has no such service"),
+        ServiceLookup::Unavailable(reason) => return Reply::without(ResponseCode::ServFail, reason),
     };
     let target = format!("{service}.{}", zone.join("."));
-    let of = |name: String, data| Record { name, ttl: RECORD_TTL_SECONDS, data };
-    let address = || of(target.clone(), RecordData::Address(address.into()));
+    let record = |name: String, data| Record { name, ttl: RECORD_TTL_SECONDS, data };
+    let address = || record(target.clone(), RecordData::Address(address.into()));
     // ANY gets one set of records (RFC 8482 §4.1).
-    match (query.kind, asked) {
+    match (query.kind, mesh_name) {
         (kind::A | kind::ANY, MeshName::Service(_)) => {
             Reply { answers: vec![address()], ..Reply::default() }
         }
         (kind::SRV | kind::ANY, MeshName::Service(_) | MeshName::Ports(_)) => {
-            let place = |port| {
-                of(query.name(), RecordData::Place { weight: 1, port, target: target.clone() })
+            let srv_record = |port| {
+                record(query.name(), RecordData::Srv { weight: 1, port, target: target.clone() })
             };
-            let answers = ports.into_iter().map(place).collect();
-            Reply { answers, beside: vec![address()], ..Reply::default() }
+            let answers = ports.into_iter().map(srv_record).collect();
+            Reply { answers, additional: vec![address()], ..Reply::default() }
         }
         // AAAA, TXT and other types: the name exists but has no such records.
-        _ => nothing(),
+        _ => no_data(),
     }
 }
 
@@ -119,6 +119,6 @@ pub(super) fn soa(zone: &str, serial: u32) -> Record {
     Record {
         name: zone.to_owned(),
         ttl: NEGATIVE_TTL_SECONDS,
-        data: RecordData::Authority { serial },
+        data: RecordData::Soa { serial },
     }
 }

@@ -29,43 +29,43 @@ pub(super) const IN: u16 = 1;
 pub(crate) enum ResponseCode {
     /// NOERROR, possibly without any records.
     #[default]
-    Good,
+    NoError,
     /// FORMERR: the query is malformed or ambiguous.
-    Malformed,
+    FormErr,
     /// SERVFAIL: the result cannot be determined at the moment.
-    Failed,
+    ServFail,
     /// NXDOMAIN: the name does not exist.
-    NoName,
+    NxDomain,
     /// NOTIMP: the opcode is not supported.
-    Unsupported,
+    NotImp,
     /// REFUSED: this server does not handle the query.
     Refused,
     /// BADVERS: the client uses a later EDNS version.
-    Version,
+    BadVers,
 }
 
 impl ResponseCode {
     /// Returns the wire value. Above 15, the upper bits go in the OPT record.
     pub(super) fn number(self) -> u16 {
         match self {
-            Self::Good => 0,
-            Self::Malformed => 1,
-            Self::Failed => 2,
-            Self::NoName => 3,
-            Self::Unsupported => 4,
+            Self::NoError => 0,
+            Self::FormErr => 1,
+            Self::ServFail => 2,
+            Self::NxDomain => 3,
+            Self::NotImp => 4,
             Self::Refused => 5,
-            Self::Version => 16,
+            Self::BadVers => 16,
         }
     }
 
     /// Returns the stable name used in metrics.
     pub(super) fn as_str(self) -> &'static str {
         match self {
-            Self::Good => "answered",
-            Self::Malformed | Self::Version => "malformed",
-            Self::Failed => "failed",
-            Self::NoName => "no_name",
-            Self::Unsupported | Self::Refused => "refused",
+            Self::NoError => "answered",
+            Self::FormErr | Self::BadVers => "malformed",
+            Self::ServFail => "failed",
+            Self::NxDomain => "no_name",
+            Self::NotImp | Self::Refused => "refused",
         }
     }
 }
@@ -88,7 +88,7 @@ pub(super) struct QueryHeader {
 /// A well-formed query.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Query<'a> {
-    pub(super) head: QueryHeader,
+    pub(super) header: QueryHeader,
     /// The name, type and class exactly as sent. Clients may use the name's letter case to detect
     /// forged responses.
     pub(super) question: &'a [u8],
@@ -106,19 +106,19 @@ pub(crate) struct Query<'a> {
 pub(crate) enum QueryParseError {
     /// The message is not a query and gets no response, because responding to a response could loop
     /// forever.
-    Silence,
+    NotQuery,
     /// The query is invalid and gets an error response.
-    Wrong(QueryHeader, ResponseCode),
+    Invalid(QueryHeader, ResponseCode),
 }
 
 impl QueryParseError {
     /// Returns the error response, if any. It is never larger than the query.
     pub(super) fn answer(self) -> Option<(Vec<u8>, ResponseCode)> {
         match self {
-            Self::Silence => None,
-            Self::Wrong(head, code) => {
-                let mut writer = ResponseWriter::new(head, &[], code);
-                if code == ResponseCode::Version {
+            Self::NotQuery => None,
+            Self::Invalid(header, code) => {
+                let mut writer = ResponseWriter::new(header, &[], code);
+                if code == ResponseCode::BadVers {
                     writer.edns(code, None);
                 }
                 Some((writer.finish(), code))
@@ -141,13 +141,13 @@ pub(crate) struct Record {
 pub(crate) enum RecordData {
     Address(IpAddr),
     /// An SRV record (RFC 2782).
-    Place {
+    Srv {
         weight: u16,
         port: u16,
         target: String,
     },
     /// An SOA record. Its TTL is also the negative caching TTL (RFC 2308).
-    Authority {
+    Soa {
         serial: u32,
     },
 }
@@ -160,18 +160,18 @@ pub(crate) struct Reply {
     /// The zone's SOA record, in negative responses.
     pub(super) authority: Option<Record>,
     /// The additional section.
-    pub(super) beside: Vec<Record>,
+    pub(super) additional: Vec<Record>,
     /// A human-readable Extended DNS Error (RFC 8914).
-    pub(super) why: Option<String>,
+    pub(super) extended_error: Option<String>,
     /// Whether a subset of the records is acceptable, so that the TC bit is not set and the client
     /// need not retry over TCP.
-    pub(super) is_some_enough: bool,
+    pub(super) allow_partial: bool,
 }
 
 impl Reply {
     /// Creates a reply with an error code and no records.
-    pub(super) fn without(code: ResponseCode, why: impl Into<String>) -> Self {
-        Self { code, why: Some(why.into()), ..Self::default() }
+    pub(super) fn without(code: ResponseCode, reason: impl Into<String>) -> Self {
+        Self { code, extended_error: Some(reason.into()), ..Self::default() }
     }
 }
 
@@ -180,24 +180,24 @@ impl Reply {
 /// # Errors
 /// Fails if the message is not a query, or is malformed or ambiguous.
 pub(crate) fn read(bytes: &[u8]) -> Result<Query<'_>, QueryParseError> {
-    let Some((head, rest)) = bytes.split_first_chunk::<12>() else {
-        return Err(QueryParseError::Silence);
+    let Some((header, rest)) = bytes.split_first_chunk::<12>() else {
+        return Err(QueryParseError::NotQuery);
     };
-    let [id0, id1, flags, _, questions @ .., more0, more1] = *head;
+    let [id0, id1, flags, _, questions @ .., more0, more1] = *header;
     if flags & IS_RESPONSE != 0 {
-        return Err(QueryParseError::Silence);
+        return Err(QueryParseError::NotQuery);
     }
-    let head = QueryHeader { id: [id0, id1], flags: flags & (OPCODE | RECURSION) };
+    let header = QueryHeader { id: [id0, id1], flags: flags & (OPCODE | RECURSION) };
     if flags & OPCODE != 0 {
-        return Err(QueryParseError::Wrong(head, ResponseCode::Unsupported));
+        return Err(QueryParseError::Invalid(header, ResponseCode::NotImp));
     }
     // A query has one question and no answer or authority records.
     let is_question = questions == [0, 1, 0, 0, 0, 0] && flags & TRUNCATED == 0;
-    let more = u16::from_be_bytes([more0, more1]);
-    let query = is_question.then(|| QueryCursor(rest).query(head, more)).flatten();
-    match query.ok_or(QueryParseError::Wrong(head, ResponseCode::Malformed))? {
+    let additional_count = u16::from_be_bytes([more0, more1]);
+    let query = is_question.then(|| QueryCursor(rest).query(header, additional_count)).flatten();
+    match query.ok_or(QueryParseError::Invalid(header, ResponseCode::FormErr))? {
         (query, 0) => Ok(query),
-        (_, _later) => Err(QueryParseError::Wrong(head, ResponseCode::Version)),
+        (_, _version) => Err(QueryParseError::Invalid(header, ResponseCode::BadVers)),
     }
 }
 
@@ -206,21 +206,21 @@ pub(crate) fn read(bytes: &[u8]) -> Result<Query<'_>, QueryParseError> {
 struct QueryCursor<'a>(&'a [u8]);
 
 impl<'a> QueryCursor<'a> {
-    /// Parses the question and `more` additional records. Returns the query and its EDNS version.
-    fn query(mut self, head: QueryHeader, more: u16) -> Option<(Query<'a>, u8)> {
+    /// Parses the question and `additional_count` additional records. Returns the query and its EDNS version.
+    fn query(mut self, header: QueryHeader, additional_count: u16) -> Option<(Query<'a>, u8)> {
         let from = self.0;
         let labels = self.name()?;
         let (kind, class) = (self.u16()?, self.u16()?);
         let question = from.get(..from.len() - self.0.len())?;
         let mut opt = None;
-        for _ in 0..more {
+        for _ in 0..additional_count {
             // Only a single OPT record is allowed. A signature or any other record is rejected.
             if opt.replace(self.opt()?).is_some() {
                 return None;
             }
         }
         let (edns, version) = opt.map_or((None, 0), |(size, version)| (Some(size), version));
-        self.0.is_empty().then_some((Query { head, question, labels, kind, class, edns }, version))
+        self.0.is_empty().then_some((Query { header, question, labels, kind, class, edns }, version))
     }
 
     /// Parses an uncompressed name of at most 255 bytes on the wire.
@@ -278,19 +278,19 @@ impl Query<'_> {
 
     /// Encodes `reply` as the response to this query.
     pub(super) fn answer(&self, reply: &Reply, transport: Transport) -> Vec<u8> {
-        let room = match transport {
+        let max_bytes = match transport {
             Transport::Tcp => TCP_BYTES_MAX,
             Transport::Udp => {
-                let takes = self.edns.map_or(PLAIN_BYTES_MAX, usize::from);
-                takes.clamp(PLAIN_BYTES_MAX, UDP_BYTES_MAX)
+                let advertised = self.edns.map_or(PLAIN_BYTES_MAX, usize::from);
+                advertised.clamp(PLAIN_BYTES_MAX, UDP_BYTES_MAX)
             }
         };
-        let mut writer = ResponseWriter::new(self.head, self.question, reply.code);
+        let mut writer = ResponseWriter::new(self.header, self.question, reply.code);
         writer.register_question(&self.labels);
         if self.edns.is_some() {
-            writer.edns(reply.code, reply.why.as_deref());
+            writer.edns(reply.code, reply.extended_error.as_deref());
         }
-        writer.records(reply, room);
+        writer.records(reply, max_bytes);
         writer.finish()
     }
 }

@@ -22,12 +22,12 @@ use crate::registry::HostState;
 /// The services that are addressed by name. Ephemeral, except for the part stored on disk.
 #[derive(Debug)]
 pub(crate) struct NameTracker {
-    known: Mutex<NameSets>,
+    sets: Mutex<NameSets>,
     all: watch::Sender<BTreeSet<ServiceName>>,
-    others: watch::Sender<BTreeSet<u16>>,
+    foreign_ports: watch::Sender<BTreeSet<u16>>,
     path: PathBuf,
     /// The state that was on disk at startup.
-    was_kept: StoredNames,
+    initial: StoredNames,
 }
 
 /// The state stored on disk.
@@ -49,26 +49,26 @@ impl NameTracker {
     /// file is treated as empty. Blocks on disk I/O.
     pub(crate) fn open(data_dir: &Path) -> Self {
         let path = data_dir.join("names");
-        let was_kept = read(&path);
-        let StoredNames { looked_up, others } = was_kept.clone();
+        let initial = read(&path);
+        let StoredNames { looked_up, others: foreign_ports } = initial.clone();
         let all = watch::Sender::new(looked_up.clone());
-        let known = Mutex::new(NameSets { declared: BTreeSet::new(), looked_up });
-        Self { known, all, others: watch::Sender::new(others), path, was_kept }
+        let sets = Mutex::new(NameSets { declared: BTreeSet::new(), looked_up });
+        Self { sets, all, foreign_ports: watch::Sender::new(foreign_ports), path, initial }
     }
 
     /// Merges in the names that another process resolved since this one started, and returns all
     /// looked-up names. Blocks on disk I/O.
     pub(crate) fn take_over(&self) -> BTreeSet<ServiceName> {
         let StoredNames { looked_up, .. } = read(&self.path);
-        self.change(|known| {
-            known.looked_up.extend(looked_up);
-            known.looked_up.clone()
+        self.change(|sets| {
+            sets.looked_up.extend(looked_up);
+            sets.looked_up.clone()
         })
     }
 
     /// Returns the virtual IP ports that other programs use.
     pub(crate) fn foreign_ports(&self) -> watch::Sender<BTreeSet<u16>> {
-        self.others.clone()
+        self.foreign_ports.clone()
     }
 
     /// Returns a receiver of all names in use.
@@ -78,7 +78,7 @@ impl NameTracker {
 
     /// Returns the names that were looked up.
     pub(crate) fn looked_up(&self) -> BTreeSet<ServiceName> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner).looked_up.clone()
+        self.sets.lock().unwrap_or_else(PoisonError::into_inner).looked_up.clone()
     }
 
     /// Sets the declared names to the upstreams of `host` that have no port.
@@ -86,33 +86,33 @@ impl NameTracker {
         let upstreams = host.instances.values().flat_map(|declared| &declared.file.upstreams);
         let by_name = upstreams.filter(|upstream| upstream.listen.is_none());
         let declared = by_name.map(|upstream| upstream.service.clone()).collect();
-        self.change(|known| known.declared = declared);
+        self.change(|sets| sets.declared = declared);
     }
 
-    /// Records that `service` was looked up. At the limit, names for which `is_there` is false are
+    /// Records that `service` was looked up. At the limit, names for which `exists` is false are
     /// evicted first. Returns `false` if there is still no capacity.
     pub(super) fn record_lookup(
-        &self, service: &ServiceName, is_there: impl Fn(&ServiceName) -> bool,
+        &self, service: &ServiceName, exists: impl Fn(&ServiceName) -> bool,
     ) -> bool {
-        if self.known.lock().unwrap_or_else(PoisonError::into_inner).looked_up.contains(service) {
+        if self.sets.lock().unwrap_or_else(PoisonError::into_inner).looked_up.contains(service) {
             return true;
         }
-        self.change(|known| {
-            if known.looked_up.len() >= LOOKED_UP_MAX {
-                known.looked_up.retain(is_there);
+        self.change(|sets| {
+            if sets.looked_up.len() >= LOOKED_UP_MAX {
+                sets.looked_up.retain(exists);
             }
-            let has_room = known.looked_up.len() < LOOKED_UP_MAX;
+            let has_room = sets.looked_up.len() < LOOKED_UP_MAX;
             if has_room {
-                known.looked_up.insert(service.clone());
+                sets.looked_up.insert(service.clone());
             }
             has_room
         })
     }
 
     fn change<T>(&self, change: impl FnOnce(&mut NameSets) -> T) -> T {
-        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
-        let changed = change(&mut known);
-        let next = &known.declared | &known.looked_up;
+        let mut sets = self.sets.lock().unwrap_or_else(PoisonError::into_inner);
+        let changed = change(&mut sets);
+        let next = &sets.declared | &sets.looked_up;
         self.all.send_if_modified(|all| {
             let is_new = *all != next;
             *all = next;
@@ -122,16 +122,16 @@ impl NameTracker {
     }
 
     fn to_stored(&self) -> StoredNames {
-        StoredNames { looked_up: self.looked_up(), others: self.others.borrow().clone() }
+        StoredNames { looked_up: self.looked_up(), others: self.foreign_ports.borrow().clone() }
     }
 
     /// Writes the state to one small file. Blocks on disk I/O.
-    fn save(&self, kept: &StoredNames) {
-        let bytes = msgpack::to_vec(kept).map_err(|why| Chain(&why).to_string());
+    fn save(&self, stored: &StoredNames) {
+        let bytes = msgpack::to_vec(stored).map_err(|error| Chain(&error).to_string());
         let saved = bytes.and_then(|bytes| {
-            files::write_checked(&self.path, &bytes).map_err(|why| Chain(&why).to_string())
+            files::write_checked(&self.path, &bytes).map_err(|error| Chain(&error).to_string())
         });
-        if let Err(why) = saved {
+        if let Err(error) = saved {
             tracing::warn!("cannot save the looked-up DNS names: {why}");
         }
     }
@@ -139,12 +139,12 @@ impl NameTracker {
 
 /// Reads the stored state. A corrupt file is treated as empty.
 fn read(path: &Path) -> StoredNames {
-    let kept = match files::read_checked(path, FILE_BYTES_MAX) {
-        Ok(bytes) => msgpack::from_slice(&bytes).map_err(|why| Chain(&why).to_string()),
-        Err(why) if why.is_not_found() => Ok(StoredNames::default()),
-        Err(why) => Err(Chain(&why).to_string()),
+    let stored = match files::read_checked(path, FILE_BYTES_MAX) {
+        Ok(bytes) => msgpack::from_slice(&bytes).map_err(|error| Chain(&error).to_string()),
+        Err(error) if error.is_not_found() => Ok(StoredNames::default()),
+        Err(error) => Err(Chain(&error).to_string()),
     };
-    kept.unwrap_or_else(|why| {
+    stored.unwrap_or_else(|error| {
         tracing::warn!("cannot load the looked-up DNS names, starting without them: {why}");
         StoredNames::default()
     })
@@ -155,32 +155,32 @@ fn read(path: &Path) -> StoredNames {
 pub(super) async fn run_name_tracker(
     names: Arc<NameTracker>, mut host: watch::Receiver<Arc<HostState>>, stop: CancellationToken,
 ) {
-    let (mut all, mut others) = (names.all(), names.others.subscribe());
-    let mut saved = names.was_kept.clone();
+    let (mut all, mut foreign_ports) = (names.all(), names.foreign_ports.subscribe());
+    let mut saved = names.initial.clone();
     loop {
         let is_last = stop.is_cancelled();
         let declared = host.borrow_and_update().clone();
         names.declare(&declared);
         all.mark_unchanged();
-        others.mark_unchanged();
-        let now = names.to_stored();
-        if now != saved {
-            let (names, kept) = (names.clone(), now.clone());
+        foreign_ports.mark_unchanged();
+        let current = names.to_stored();
+        if current != saved {
+            let (names, stored) = (names.clone(), current.clone());
             // A panic is already logged, and only loses this write.
-            let _ = tokio::task::spawn_blocking(move || names.save(&kept)).await;
-            saved = now;
+            let _ = tokio::task::spawn_blocking(move || names.save(&stored)).await;
+            saved = current;
         }
         if is_last {
             return;
         }
         // Cancel safe: no branch consumes anything.
-        let gone = tokio::select! {
+        let closed = tokio::select! {
             changed = host.changed() => changed.is_err(),
             changed = all.changed() => changed.is_err(),
-            changed = others.changed() => changed.is_err(),
+            changed = foreign_ports.changed() => changed.is_err(),
             () = stop.cancelled() => false,
         };
-        if gone {
+        if closed {
             return;
         }
     }

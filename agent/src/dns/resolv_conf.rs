@@ -16,7 +16,7 @@ use super::limits::{RESOLV_CONF_BYTES_MAX, UPSTREAM_SERVERS_MAX};
 /// Keeps a `Forwarder`'s upstreams in sync with the files. Ephemeral.
 #[derive(Debug)]
 pub(super) struct UpstreamWatcher {
-    own: IpAddr,
+    own_ip: IpAddr,
     /// The outcome of the last reload, so that only changes are logged.
     last: Result<Upstreams, String>,
 }
@@ -31,14 +31,14 @@ pub(super) struct Upstreams {
 impl UpstreamWatcher {
     /// `None` unless `listener` is on port 53: resolv.conf cannot name another port.
     pub(super) fn new(listener: SocketAddr) -> Option<Self> {
-        let own = listener.ip().to_canonical();
-        (listener.port() == PORT).then(|| Self { own, last: Ok(Upstreams::default()) })
+        let own_ip = listener.ip().to_canonical();
+        (listener.port() == PORT).then(|| Self { own_ip, last: Ok(Upstreams::default()) })
     }
 
     /// Reads the files again. If one cannot be read, the upstreams stay as they are.
     pub(super) async fn reload(&mut self, forwarder: &Forwarder) {
-        let own = self.own;
-        let loading = tokio::task::spawn_blocking(move || load(own));
+        let own_ip = self.own_ip;
+        let loading = tokio::task::spawn_blocking(move || load(own_ip));
         // A panic there has already been logged.
         let Ok(loaded) = loading.await else { return };
         let loaded = loaded.map_err(|error| Chain(&error).to_string());
@@ -58,18 +58,18 @@ impl UpstreamWatcher {
 }
 
 /// Reads both files and selects the upstreams. Blocks on disk I/O.
-fn load(own: IpAddr) -> Result<Upstreams, FileError> {
+fn load(own_ip: IpAddr) -> Result<Upstreams, FileError> {
     let read = |path: &str| match files::read_bounded(Path::new(path), RESOLV_CONF_BYTES_MAX) {
         Ok(bytes) => Ok(Some(String::from_utf8_lossy(&bytes).into_owned())),
         Err(error) if error.is_not_found() => Ok(None),
         Err(error) => Err(error),
     };
-    Ok(select(own, &read(HOST_FILE)?.unwrap_or_default(), read(UPSTREAM_FILE)?.as_deref()))
+    Ok(select(own_ip, &read(HOST_FILE)?.unwrap_or_default(), read(UPSTREAM_FILE)?.as_deref()))
 }
 
-/// The upstreams of an agent at `own`, given the texts of [`HOST_FILE`] and [`UPSTREAM_FILE`].
-pub(super) fn select(own: IpAddr, host_file: &str, upstream_file: Option<&str>) -> Upstreams {
-    let is_own = |server: SocketAddr| server.ip() == own;
+/// The upstreams of an agent at `own_ip`, given the texts of [`HOST_FILE`] and [`UPSTREAM_FILE`].
+pub(super) fn select(own_ip: IpAddr, host_file: &str, upstream_file: Option<&str>) -> Upstreams {
+    let is_own = |server: SocketAddr| server.ip() == own_ip;
     let (path, text) = match upstream_file {
         Some(text) => (UPSTREAM_FILE, text),
         None if nameservers(host_file).filter_map(address).any(is_own) => (HOST_FILE, host_file),

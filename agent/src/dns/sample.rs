@@ -29,13 +29,13 @@ pub(super) fn handler() -> QueryHandler {
         state("db", 2, &[], Some("port 5432 is left to pg-1")),
     ]));
     QueryHandler {
-        live: ConfigStore::new(snapshot()),
+        config_store: ConfigStore::new(snapshot()),
         names: Arc::new(NameTracker::open(Path::new("/nowhere"))),
         states: watch::Sender::new(states).subscribe(),
         metrics: Default::default(),
-        turn: AtomicU64::new(0),
-        first_use: Duration::ZERO,
-        patience: Semaphore::new(FIRST_USES_MAX),
+        shuffle_counter: AtomicU64::new(0),
+        first_use_timeout: Duration::ZERO,
+        first_use_permits: Semaphore::new(FIRST_USES_MAX),
         forwarder: Default::default(),
     }
 }
@@ -46,9 +46,9 @@ pub(super) fn zone() -> Zone {
 }
 
 fn state(
-    service: &str, last: u8, ports: &[u16], problem: Option<&str>,
+    service: &str, last_octet: u8, ports: &[u16], problem: Option<&str>,
 ) -> (ServiceName, VirtualIpState) {
-    let (address, ports) = ([127, 64, 0, last].into(), ports.to_vec());
+    let (address, ports) = ([127, 64, 0, last_octet].into(), ports.to_vec());
     (
         service.parse().unwrap(),
         VirtualIpState { address, ports, problem: problem.map(str::to_owned) },
@@ -71,16 +71,16 @@ fn snapshot() -> ProxySnapshot {
         endpoint("orders-3", 3, 8080, "v2", EndpointState::Critical),
     ];
     let db = vec![endpoint("pg-1", 1, 5432, "v1", EndpointState::Suspect)];
-    for (name, last, endpoints) in [("orders", 1, orders), ("db", 2, db), ("ghost", 0, vec![])] {
+    for (name, last_octet, endpoints) in [("orders", 1, orders), ("db", 2, db), ("ghost", 0, vec![])] {
         let service: ServiceName = name.parse().unwrap();
-        let address = (last > 0).then(|| [127, 64, 0, last].into());
-        let of = ServiceEndpoints {
+        let address = (last_octet > 0).then(|| [127, 64, 0, last_octet].into());
+        let entry = ServiceEndpoints {
             service: service.clone(),
             revision: snapshot.revision,
             endpoints,
             address,
         };
-        snapshot.endpoints.insert(service, Arc::new(of));
+        snapshot.endpoints.insert(service, Arc::new(entry));
     }
     snapshot
 }

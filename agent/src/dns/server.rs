@@ -17,29 +17,29 @@ use super::limits::{
 };
 use super::message::Transport;
 
-/// Serves `zone` on `address`. A failed bind is retried indefinitely. `tell` is called with each
+/// Serves `zone` on `address`. A failed bind is retried indefinitely. `report_error` is called with each
 /// new bind error, and with `None` on success.
 pub(super) async fn serve(
-    desk: Arc<QueryHandler>, zone: Zone, (address, sockets): (SocketAddr, &Listeners),
-    tell: impl Fn(Option<String>),
+    handler: Arc<QueryHandler>, zone: Zone, (address, sockets): (SocketAddr, &Listeners),
+    report_error: impl Fn(Option<String>),
 ) -> Infallible {
-    let mut told = None;
+    let mut last_error = None;
     let (_held, udp, tcp) = loop {
-        let why = match bind(address, sockets) {
+        let error = match bind(address, sockets) {
             Ok(all) => break all,
-            Err(why) => Some(format!("cannot listen on {address} for DNS: {why}")),
+            Err(error) => Some(format!("cannot listen on {address} for DNS: {why}")),
         };
-        if why != told {
-            tell(why.clone());
-            told = why;
+        if error != last_error {
+            report_error(error.clone());
+            last_error = error;
         }
         sleep(REBIND_PAUSE).await;
     };
-    tell(None);
+    report_error(None);
     tracing::info!(%address, ?zone, "DNS server is listening");
     let zone = Arc::new(zone);
-    let streams = serve_tcp(desk.clone(), zone.clone(), tcp);
-    tokio::join!(serve_udp(desk, zone, udp), streams).0
+    let streams = serve_tcp(handler.clone(), zone.clone(), tcp);
+    tokio::join!(serve_udp(handler, zone, udp), streams).0
 }
 
 type HeldSockets = (Listening<StdUdp>, Listening<StdTcp>);
@@ -55,15 +55,15 @@ fn bind(
     Ok(((udp, tcp), datagrams, streams))
 }
 
-async fn serve_udp(desk: Arc<QueryHandler>, zone: Arc<Zone>, socket: UdpSocket) -> Infallible {
+async fn serve_udp(handler: Arc<QueryHandler>, zone: Arc<Zone>, socket: UdpSocket) -> Infallible {
     let socket = Arc::new(socket);
-    let mut waiting = JoinSet::new();
+    let mut in_flight = JoinSet::new();
     let mut buffer = vec![0; QUERY_BYTES_MAX];
     loop {
         // Cancel safe: each takes one datagram, one task, or nothing.
         let received = tokio::select! {
             received = socket.recv_from(&mut buffer) => received,
-            Some(_) = waiting.join_next() => continue,
+            Some(_) = in_flight.join_next() => continue,
         };
         let (len, from) = match received {
             Ok(received) => received,
@@ -74,14 +74,14 @@ async fn serve_udp(desk: Arc<QueryHandler>, zone: Arc<Zone>, socket: UdpSocket) 
             }
         };
         // Drop the query when overloaded. The client will retry.
-        let (Some(bytes), true) = (buffer.get(..len), waiting.len() < WAITING_MAX) else {
+        let (Some(bytes), true) = (buffer.get(..len), in_flight.len() < WAITING_MAX) else {
             continue;
         };
-        let (desk, zone, socket) = (desk.clone(), zone.clone(), socket.clone());
+        let (handler, zone, socket) = (handler.clone(), zone.clone(), socket.clone());
         let query = bytes.to_vec();
-        waiting.spawn(async move {
-            if let Some(answer) = desk.resolve(&zone, &query, Transport::Udp, from.ip()).await
-                && let Err(error) = socket.send_to(&answer, from).await
+        in_flight.spawn(async move {
+            if let Some(response) = handler.resolve(&zone, &query, Transport::Udp, from.ip()).await
+                && let Err(error) = socket.send_to(&response, from).await
             {
                 tracing::debug!(%error, %from, "cannot send a DNS response");
             }
@@ -89,19 +89,19 @@ async fn serve_udp(desk: Arc<QueryHandler>, zone: Arc<Zone>, socket: UdpSocket) 
     }
 }
 
-async fn serve_tcp(desk: Arc<QueryHandler>, zone: Arc<Zone>, listener: TcpListener) -> Infallible {
-    let mut open = JoinSet::new();
+async fn serve_tcp(handler: Arc<QueryHandler>, zone: Arc<Zone>, listener: TcpListener) -> Infallible {
+    let mut connections = JoinSet::new();
     loop {
         // Cancel safe: each branch takes one connection, one task, or nothing.
         let accepted = tokio::select! {
-            accepted = listener.accept(), if open.len() < CONNECTIONS_MAX => accepted,
-            Some(_) = open.join_next() => continue,
+            accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => accepted,
+            Some(_) = connections.join_next() => continue,
         };
         match accepted {
             Ok((stream, from)) => {
-                let (desk, zone) = (desk.clone(), zone.clone());
-                open.spawn(async move {
-                    if let Err(error) = serve_connection(&desk, &zone, stream, from.ip()).await {
+                let (handler, zone) = (handler.clone(), zone.clone());
+                connections.spawn(async move {
+                    if let Err(error) = serve_connection(&handler, &zone, stream, from.ip()).await {
                         tracing::debug!(%error, "DNS connection closed");
                     }
                 });
@@ -117,7 +117,7 @@ async fn serve_tcp(desk: Arc<QueryHandler>, zone: Arc<Zone>, listener: TcpListen
 /// Serves length-prefixed queries one at a time (RFC 7766), until the client closes, goes idle or
 /// sends something other than a query.
 async fn serve_connection(
-    desk: &QueryHandler, zone: &Zone, mut stream: TcpStream, client: IpAddr,
+    handler: &QueryHandler, zone: &Zone, mut stream: TcpStream, client: IpAddr,
 ) -> io::Result<()> {
     let mut query = Vec::new();
     loop {
@@ -128,10 +128,10 @@ async fn serve_connection(
             Ok::<_, io::Error>(len)
         };
         let len = timeout(TCP_IDLE_TIMEOUT, reading).await??;
-        let answer = desk.resolve(zone, &query, Transport::Tcp, client).await;
-        let Some(answer) = answer.filter(|_| len <= QUERY_BYTES_MAX) else { return Ok(()) };
-        let mut message = (answer.len() as u16).to_be_bytes().to_vec();
-        message.extend(answer);
+        let response = handler.resolve(zone, &query, Transport::Tcp, client).await;
+        let Some(response) = response.filter(|_| len <= QUERY_BYTES_MAX) else { return Ok(()) };
+        let mut message = (response.len() as u16).to_be_bytes().to_vec();
+        message.extend(response);
         timeout(TCP_IDLE_TIMEOUT, stream.write_all(&message)).await??;
     }
 }

@@ -111,7 +111,7 @@ async fn service_names_resolve_to_virtual_ips() {
 #[tokio::test]
 async fn edns_clients_get_extended_error() {
     let (desk, zone) = (sample::handler(), sample::zone());
-    for (name, code, why) in [
+    for (name, code, reason) in [
         ("ghost.mesh", 3, "ghost.mesh: the mesh has no such service"),
         ("db.mesh", 2, "port 5432 is left to pg-1"),
         ("example.com", 5, "this listener only serves the mesh zone"),
@@ -208,7 +208,7 @@ async fn consul_records_are_shuffled() {
 async fn first_lookup_waits_for_listener() {
     let (states, watched) = watch::channel(VirtualIpStates::default());
     let first_use = Duration::from_secs(5);
-    let desk = Arc::new(QueryHandler { states: watched, first_use, ..sample::handler() });
+    let desk = Arc::new(QueryHandler { states: watched, first_use_timeout: first_use, ..sample::handler() });
     let orders: ServiceName = "orders".parse().unwrap();
     let mut names = desk.names.all();
     let asking = {
@@ -220,7 +220,7 @@ async fn first_lookup_waits_for_listener() {
     // Act as the proxy, which learns of the name and starts listening.
     names.wait_for(|names| names.contains(&orders)).await.unwrap();
     assert!(
-        desk.live.wanted().contains(&orders),
+        desk.config_store.wanted().contains(&orders),
         "the service stays subscribed while its name is in use"
     );
     assert!(!asking.is_finished());

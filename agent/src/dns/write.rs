@@ -13,32 +13,32 @@ use super::message::{
 pub(super) struct ResponseWriter {
     bytes: Vec<u8>,
     /// The offsets of names that compression pointers may refer to.
-    known: BTreeMap<String, u16>,
+    name_offsets: BTreeMap<String, u16>,
     /// The record counts of the answer, authority and additional sections.
     counts: [u16; 3],
     /// The OPT record, which comes last and always has space reserved.
     opt: Vec<u8>,
-    is_cut: bool,
+    is_truncated: bool,
 }
 
 impl ResponseWriter {
     /// Starts a response to `question`, which may be empty.
-    pub(super) fn new(head: QueryHeader, question: &[u8], code: ResponseCode) -> Self {
-        let ours = match code {
-            ResponseCode::Good | ResponseCode::NoName => AUTHORITATIVE,
-            ResponseCode::Malformed
-            | ResponseCode::Failed
-            | ResponseCode::Unsupported
+    pub(super) fn new(header: QueryHeader, question: &[u8], code: ResponseCode) -> Self {
+        let authoritative = match code {
+            ResponseCode::NoError | ResponseCode::NxDomain => AUTHORITATIVE,
+            ResponseCode::FormErr
+            | ResponseCode::ServFail
+            | ResponseCode::NotImp
             | ResponseCode::Refused
-            | ResponseCode::Version => 0,
+            | ResponseCode::BadVers => 0,
         };
         let [_, low] = code.number().to_be_bytes();
-        let [id0, id1] = head.id;
+        let [id0, id1] = header.id;
         let questions = u8::from(!question.is_empty());
-        let flags = IS_RESPONSE | head.flags | ours;
+        let flags = IS_RESPONSE | header.flags | authoritative;
         let mut bytes = vec![id0, id1, flags, low & 0x0f, 0, questions, 0, 0, 0, 0, 0, 0];
         bytes.extend_from_slice(question);
-        Self { bytes, known: BTreeMap::new(), counts: [0; 3], opt: Vec::new(), is_cut: false }
+        Self { bytes, name_offsets: BTreeMap::new(), counts: [0; 3], opt: Vec::new(), is_truncated: false }
     }
 
     /// Registers the suffixes of the question's name as compression targets.
@@ -46,22 +46,22 @@ impl ResponseWriter {
         if labels.iter().any(|label| label.contains('.')) {
             return; // In dotted notation this would be a different name.
         }
-        let mut at = HEAD_LEN;
+        let mut offset = HEAD_LEN;
         for (index, label) in labels.iter().enumerate() {
             let rest = labels.get(index..).unwrap_or_default();
-            self.known.insert(rest.join("."), at);
+            self.name_offsets.insert(rest.join("."), offset);
             // Each character stands for one byte.
-            at += 1 + label.chars().count() as u16;
+            offset += 1 + label.chars().count() as u16;
         }
     }
 
-    /// Adds an EDNS(0) OPT record, with `why` as an Extended DNS Error.
-    pub(super) fn edns(&mut self, code: ResponseCode, why: Option<&str>) {
-        let option = why.map_or(Vec::new(), |why| {
-            let why: String = why.chars().take(WHY_CHARS_MAX).collect();
-            let len = 2 + why.len() as u16;
+    /// Adds an EDNS(0) OPT record, with `extended_error` as an Extended DNS Error.
+    pub(super) fn edns(&mut self, code: ResponseCode, extended_error: Option<&str>) {
+        let option = extended_error.map_or(Vec::new(), |extended_error| {
+            let extended_error: String = extended_error.chars().take(WHY_CHARS_MAX).collect();
+            let len = 2 + extended_error.len() as u16;
             let words = [EXTENDED_ERROR, len, OTHER_ERROR].map(u16::to_be_bytes);
-            [words.as_flattened(), why.as_bytes()].concat()
+            [words.as_flattened(), extended_error.as_bytes()].concat()
         });
         let upper = (code.number() >> 4) as u8;
         self.opt.push(0);
@@ -71,18 +71,18 @@ impl ResponseWriter {
         self.opt.extend(option);
     }
 
-    /// Writes as many of `reply`'s records as fit in `room` bytes.
-    pub(super) fn records(&mut self, reply: &Reply, room: usize) {
-        let room = room.saturating_sub(self.opt.len());
-        let written = reply.answers.iter().take_while(|record| self.record(0, record, room));
+    /// Writes as many of `reply`'s records as fit in `max_bytes` bytes.
+    pub(super) fn records(&mut self, reply: &Reply, max_bytes: usize) {
+        let max_bytes = max_bytes.saturating_sub(self.opt.len());
+        let written = reply.answers.iter().take_while(|record| self.record(0, record, max_bytes));
         let written = written.count();
         if written < reply.answers.len() {
-            self.is_cut = !(reply.is_some_enough && written > 0);
+            self.is_truncated = !(reply.allow_partial && written > 0);
             return;
         }
-        if reply.authority.iter().all(|record| self.record(1, record, room)) {
+        if reply.authority.iter().all(|record| self.record(1, record, max_bytes)) {
             // Omitting additional records does not require the TC bit (RFC 2181 §9).
-            let _all = reply.beside.iter().all(|record| self.record(2, record, room));
+            let _all = reply.additional.iter().all(|record| self.record(2, record, max_bytes));
         }
     }
 
@@ -93,25 +93,25 @@ impl ResponseWriter {
             self.bytes.append(&mut self.opt);
         }
         let counts = self.counts.map(u16::to_be_bytes);
-        if let Some(place) = self.bytes.get_mut(6..12) {
-            place.copy_from_slice(counts.as_flattened());
+        if let Some(field) = self.bytes.get_mut(6..12) {
+            field.copy_from_slice(counts.as_flattened());
         }
-        if let (true, Some(flags)) = (self.is_cut, self.bytes.get_mut(2)) {
+        if let (true, Some(flags)) = (self.is_truncated, self.bytes.get_mut(2)) {
             *flags |= TRUNCATED;
         }
         self.bytes
     }
 
     /// Writes one record into `section`. Writes nothing and returns `false` if the message would
-    /// exceed `room`.
-    fn record(&mut self, section: usize, record: &Record, room: usize) -> bool {
+    /// exceed `max_bytes`.
+    fn record(&mut self, section: usize, record: &Record, max_bytes: usize) -> bool {
         let before = self.bytes.len();
         self.name(&record.name);
         let kind = match &record.data {
             RecordData::Address(IpAddr::V4(_)) => kind::A,
             RecordData::Address(IpAddr::V6(_)) => kind::AAAA,
-            RecordData::Place { .. } => kind::SRV,
-            RecordData::Authority { .. } => kind::SOA,
+            RecordData::Srv { .. } => kind::SRV,
+            RecordData::Soa { .. } => kind::SOA,
         };
         self.words(&[kind, IN]);
         self.bytes.extend(record.ttl.to_be_bytes());
@@ -119,12 +119,12 @@ impl ResponseWriter {
         self.words(&[0]);
         self.data(record);
         let len = (self.bytes.len() - len_at - 2) as u16;
-        if let Some(place) = self.bytes.get_mut(len_at..len_at + 2) {
-            place.copy_from_slice(&len.to_be_bytes());
+        if let Some(field) = self.bytes.get_mut(len_at..len_at + 2) {
+            field.copy_from_slice(&len.to_be_bytes());
         }
-        if self.bytes.len() > room {
+        if self.bytes.len() > max_bytes {
             self.bytes.truncate(before);
-            self.known.retain(|_, at| usize::from(*at) < before);
+            self.name_offsets.retain(|_, offset| usize::from(*offset) < before);
             return false;
         }
         if let Some(count) = self.counts.get_mut(section) {
@@ -137,13 +137,13 @@ impl ResponseWriter {
         match &record.data {
             RecordData::Address(IpAddr::V4(ip)) => self.bytes.extend(ip.octets()),
             RecordData::Address(IpAddr::V6(ip)) => self.bytes.extend(ip.octets()),
-            RecordData::Place { weight, port, target } => {
+            RecordData::Srv { weight, port, target } => {
                 // All targets have the same priority.
                 self.words(&[1, *weight, *port]);
                 // The target must not be compressed (RFC 2782), but other names may point to it.
                 self.labels(target, false);
             }
-            RecordData::Authority { serial } => {
+            RecordData::Soa { serial } => {
                 // The primary server (MNAME) and the responsible mailbox (RNAME).
                 self.name(&record.name);
                 self.name(&record.name);
@@ -157,14 +157,14 @@ impl ResponseWriter {
         self.labels(name, true);
     }
 
-    fn labels(&mut self, name: &str, may_point: bool) {
+    fn labels(&mut self, name: &str, compress: bool) {
         let mut rest = name;
         while !rest.is_empty() {
-            match self.known.get(rest) {
-                Some(at) if may_point => return self.words(&[POINTER | *at]),
+            match self.name_offsets.get(rest) {
+                Some(offset) if compress => return self.words(&[POINTER | *offset]),
                 Some(_) => {}
                 None => match u16::try_from(self.bytes.len()) {
-                    Ok(at) if at < POINTERS_END => drop(self.known.insert(rest.to_owned(), at)),
+                    Ok(offset) if offset < POINTERS_END => drop(self.name_offsets.insert(rest.to_owned(), offset)),
                     Ok(_) | Err(_) => {}
                 },
             }

@@ -40,10 +40,10 @@ const REPORT_BYTES_MAX: u64 = 4 << 20;
 pub(crate) struct Outbox {
     dir: PathBuf,
     /// `None` if the watermark file cannot be written.
-    mark: Option<Watermark>,
-    kept: Mutex<OutboxState>,
+    watermark: Option<Watermark>,
+    state: Mutex<OutboxState>,
     /// Notified when there may be a report to send.
-    news: Notify,
+    notify: Notify,
 }
 
 #[derive(Debug, Default)]
@@ -55,9 +55,9 @@ struct OutboxState {
     /// Gaps to include in the next report.
     gaps: Vec<Gap>,
     /// Reports whose files can be deleted.
-    done: Vec<FlowsTaken1>,
+    to_delete: Vec<FlowsTaken1>,
     /// Other processes that may still be counting, whose reports are not adopted yet.
-    others: BTreeSet<u64>,
+    other_processes: BTreeSet<u64>,
 }
 
 #[derive(Debug)]
@@ -66,21 +66,21 @@ struct PendingReport {
     /// Whether the report was sent on the current stream.
     is_sent: bool,
     /// Whether the report was sent on any stream, after which it must not change.
-    is_fixed: bool,
+    is_frozen: bool,
 }
 
 impl Outbox {
     /// Opens the outbox and adopts the reports that earlier processes left in `dir`. Blocks on disk
     /// I/O.
     pub(crate) fn open(dir: &Path, process: u64, now: UnixMillis) -> Arc<Self> {
-        let made = fs::create_dir_all(dir);
-        let mut others = processes_in(dir);
-        others.remove(&process);
-        let mark = made.and_then(|()| Watermark::set(dir, process, now)).inspect_err(|error| {
+        let created = fs::create_dir_all(dir);
+        let mut other_processes = processes_in(dir);
+        other_processes.remove(&process);
+        let watermark = created.and_then(|()| Watermark::set(dir, process, now)).inspect_err(|error| {
             tracing::warn!(%error, dir = %dir.display(), "cannot write flow reports to disk; keeping them in memory only");
         });
-        let kept = Mutex::new(OutboxState { process, others, ..OutboxState::default() });
-        let outbox = Self { dir: dir.to_owned(), mark: mark.ok(), kept, news: Notify::new() };
+        let state = Mutex::new(OutboxState { process, other_processes, ..OutboxState::default() });
+        let outbox = Self { dir: dir.to_owned(), watermark: watermark.ok(), state, notify: Notify::new() };
         outbox.take_over(now);
         Arc::new(outbox)
     }
@@ -88,62 +88,62 @@ impl Outbox {
     /// Adds the flows counted up to `now`. Blocks on disk I/O.
     pub(crate) fn add(&self, flows: Vec<(FlowKey, Sums)>, now: UnixMillis) {
         self.take_over(now);
-        let (added, done) = {
-            let mut kept = self.lock();
-            let added = kept.add(flows, now);
-            kept.enforce_limits();
-            (added, std::mem::take(&mut kept.done))
+        let (added, to_delete) = {
+            let mut state = self.lock();
+            let added = state.add(flows, now);
+            state.enforce_limits();
+            (added, std::mem::take(&mut state.to_delete))
         };
         let written = added.map_or(Ok(()), |report| self.write(&report));
         let marked =
-            written.and_then(|()| self.mark.as_ref().map_or(Ok(()), |mark| mark.advance_to(now)));
+            written.and_then(|()| self.watermark.as_ref().map_or(Ok(()), |watermark| watermark.advance_to(now)));
         if let Err(error) = marked {
             tracing::debug!(%error, "cannot write the flow report to disk; keeping it in memory only");
         }
-        for taken in done {
+        for ack in to_delete {
             // If removal fails, the report is sent again and the servers ignore the duplicate.
-            let _ = fs::remove_file(self.file(taken.process, taken.number));
+            let _ = fs::remove_file(self.file(ack.process, ack.number));
         }
-        self.news.notify_one();
+        self.notify.notify_one();
     }
 
     /// Records a clean exit, so that no gap is reported after it. Blocks on disk I/O.
     pub(crate) fn end(&self) {
-        if let Some(mark) = &self.mark {
-            mark.remove();
+        if let Some(watermark) = &self.watermark {
+            watermark.remove();
         }
     }
 
     /// Adopts the reports of processes that have exited. Blocks on disk I/O.
     fn take_over(&self, now: UnixMillis) {
-        let others = std::mem::take(&mut self.lock().others);
-        let (mut counting, mut gaps, mut left) = (BTreeSet::new(), Vec::new(), Vec::new());
-        for process in others {
+        let other_processes = std::mem::take(&mut self.lock().other_processes);
+        let (mut running, mut gaps, mut adopted) = (BTreeSet::new(), Vec::new(), Vec::new());
+        for process in other_processes {
             match watermark::process_state(&self.dir, process) {
-                ProcessState::Counts => {
-                    counting.insert(process);
+                ProcessState::Running => {
+                    running.insert(process);
                     continue;
                 }
-                ProcessState::Ended => {}
+                ProcessState::Exited => {}
                 ProcessState::Killed(from) => gaps.push(Gap { from, to: now.max(from) }),
             }
-            left.extend(read_reports(process, &self.dir));
+            adopted.extend(read_reports(process, &self.dir));
             watermark::forget(&self.dir, process);
             let _ = fs::remove_file(temp_path(&self.dir, process));
         }
-        let mut kept = self.lock();
-        kept.others = counting;
-        kept.record_gaps(gaps.into_iter());
-        for report in left.into_iter().rev() {
-            let entry = PendingReport { report: report.into(), is_sent: false, is_fixed: true };
-            kept.reports.push_front(entry);
+        let mut state = self.lock();
+        state.other_processes = running;
+        state.record_gaps(gaps.into_iter());
+        for report in adopted.into_iter().rev() {
+            let entry = PendingReport { report: report.into(), is_sent: false, is_frozen: true };
+            state.reports.push_front(entry);
         }
     }
 
     /// Marks all reports as unsent, for a new stream.
     pub(crate) fn start(&self) {
         self.lock().reports.iter_mut().for_each(|entry| entry.is_sent = false);
-        self.news.notify_one();
+        self.notify.notify_one();
     }
 
     /// Waits for the next report to send and marks it as sent. There must be only one consumer.
@@ -153,31 +153,31 @@ impl Outbox {
             if let Some(report) = self.lock().next() {
                 return (*report).clone();
             }
-            self.news.notified().await;
+            self.notify.notified().await;
         }
     }
 
     /// Removes a report that the servers have stored durably.
-    pub(crate) fn acknowledge(&self, taken: FlowsTaken1) {
-        let mut kept = self.lock();
-        let is_it = |entry: &PendingReport| {
-            (entry.report.process, entry.report.number) == (taken.process, taken.number)
+    pub(crate) fn acknowledge(&self, ack: FlowsTaken1) {
+        let mut state = self.lock();
+        let is_acked = |entry: &PendingReport| {
+            (entry.report.process, entry.report.number) == (ack.process, ack.number)
         };
-        if let Some(at) = kept.reports.iter().position(is_it) {
-            kept.reports.remove(at);
-            kept.done.push(taken);
+        if let Some(index) = state.reports.iter().position(is_acked) {
+            state.reports.remove(index);
+            state.to_delete.push(ack);
         }
-        drop(kept);
-        self.news.notify_one();
+        drop(state);
+        self.notify.notify_one();
     }
 
     /// Replaces the report's file. There is no fsync, because it must survive a restart but not a
     /// power loss.
     fn write(&self, report: &FlowReport1) -> io::Result<()> {
         let bytes = msgpack::to_vec(report).map_err(io::Error::other)?;
-        let beside = temp_path(&self.dir, report.process);
-        fs::write(&beside, bytes)?;
-        fs::rename(beside, self.file(report.process, report.number))
+        let temp_file = temp_path(&self.dir, report.process);
+        fs::write(&temp_file, bytes)?;
+        fs::rename(temp_file, self.file(report.process, report.number))
     }
 
     fn file(&self, process: u64, number: u64) -> PathBuf {
@@ -185,7 +185,7 @@ impl Outbox {
     }
 
     fn lock(&self) -> MutexGuard<'_, OutboxState> {
-        self.kept.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -197,7 +197,7 @@ impl OutboxState {
             return None;
         }
         let minute = |at: UnixMillis| at.0 / 60_000;
-        let last = self.reports.back_mut().filter(|last| !last.is_fixed);
+        let last = self.reports.back_mut().filter(|last| !last.is_frozen);
         if let Some(last) = last.filter(|last| minute(last.report.at) == minute(now)) {
             let report = Arc::make_mut(&mut last.report);
             let all = std::mem::take(&mut report.flows).into_iter().chain(flows);
@@ -213,7 +213,7 @@ impl OutboxState {
         self.number += 1;
         let (process, number, gaps) = (self.process, self.number, std::mem::take(&mut self.gaps));
         let report = Arc::new(FlowReport1 { process, number, at: now, flows, gaps });
-        let entry = PendingReport { report: Arc::clone(&report), is_sent: false, is_fixed: false };
+        let entry = PendingReport { report: Arc::clone(&report), is_sent: false, is_frozen: false };
         self.reports.push_back(entry);
         Some(report)
     }
@@ -224,7 +224,7 @@ impl OutboxState {
         while self.reports.len() > PENDING_REPORTS_MAX || flows > PENDING_FLOWS_MAX {
             let Some(PendingReport { report, .. }) = self.reports.pop_front() else { return };
             flows -= report.flows.len();
-            self.done.push(FlowsTaken1 { process: report.process, number: report.number });
+            self.to_delete.push(FlowsTaken1 { process: report.process, number: report.number });
             let lost = Gap { from: report.at, to: report.at.plus(60_000) };
             self.record_gaps(report.gaps.iter().copied().chain([lost]));
         }
@@ -249,7 +249,7 @@ impl OutboxState {
             return None;
         }
         let entry = self.reports.iter_mut().find(|entry| !entry.is_sent)?;
-        (entry.is_sent, entry.is_fixed) = (true, true);
+        (entry.is_sent, entry.is_frozen) = (true, true);
         Some(Arc::clone(&entry.report))
     }
 }
@@ -263,10 +263,10 @@ fn processes_in(dir: &Path) -> BTreeSet<u64> {
 
 /// Returns the readable reports of `process` in `dir`, in order.
 fn read_reports(process: u64, dir: &Path) -> Vec<FlowReport1> {
-    let start = format!("{process}-");
-    let is_its = |name: &str| name.starts_with(&start) && name.ends_with(REPORT_SUFFIX);
+    let prefix = format!("{process}-");
+    let is_report = |name: &str| name.starts_with(&prefix) && name.ends_with(REPORT_SUFFIX);
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
-    let files = entries.filter(|entry| is_its(&entry.file_name().to_string_lossy()));
+    let files = entries.filter(|entry| is_report(&entry.file_name().to_string_lossy()));
     let read = |path: PathBuf| {
         let report = files::read_bounded(&path, REPORT_BYTES_MAX).ok();
         let report = report.and_then(|bytes| msgpack::from_slice::<FlowReport1>(&bytes).ok());

@@ -38,8 +38,8 @@ impl PlaintextFlows {
         }
         let mut calls: Vec<&PlainCall> = report.calls.iter().collect();
         calls.sort_unstable_by_key(|call| Reverse(call.connections));
-        for (at, PlainCall { from, port, connections }) in calls.into_iter().enumerate() {
-            let src = if at < PLAIN_SOURCES_MAX { from.to_string() } else { OTHER.to_owned() };
+        for (rank, PlainCall { from, port, connections }) in calls.into_iter().enumerate() {
+            let src = if rank < PLAIN_SOURCES_MAX { from.to_string() } else { OTHER.to_owned() };
             add(src, *port, *connections);
         }
         fold(&mut flows, FLOWS_PER_REPORT_MAX);

@@ -34,9 +34,9 @@ pub(super) struct Checker {
     results: mpsc::Sender<ProbeOutcome>,
     restored: BTreeMap<InstanceId, BTreeMap<String, CheckStatus>>,
     /// The TTL update times that belong to `restored`.
-    pub(super) restored_said: TtlUpdateTimes,
+    pub(super) restored_ttl_times: TtlUpdateTimes,
     permits: Arc<Semaphore>,
-    cgroups: Option<Arc<PathBuf>>,
+    cgroup_root: Option<Arc<PathBuf>>,
     next_run: u64,
 }
 
@@ -44,7 +44,7 @@ pub(super) struct InstanceChecks {
     declared: Arc<DeclaredInstance>,
     pub(super) checks: Vec<TrackedCheck>,
     /// The invocation of the instance's unit that the check results apply to.
-    unit_run: Option<u64>,
+    invocation_id: Option<u64>,
 }
 
 pub(super) struct TrackedCheck {
@@ -52,7 +52,7 @@ pub(super) struct TrackedCheck {
     check: CheckFile,
     state: CheckState,
     /// For a TTL check, the time of the last update.
-    said: Option<UnixMillis>,
+    updated_at: Option<UnixMillis>,
     /// Distinguishes this task's outcomes from those of an earlier task.
     pub(super) run: u64,
     task: AbortHandle,
@@ -64,12 +64,12 @@ type LastResult = (CheckStatus, Option<UnixMillis>);
 impl Checker {
     pub(super) fn new(
         restored: BTreeMap<InstanceId, BTreeMap<String, CheckStatus>>,
-        results: mpsc::Sender<ProbeOutcome>, cgroups: Option<Arc<PathBuf>>,
+        results: mpsc::Sender<ProbeOutcome>, cgroup_root: Option<Arc<PathBuf>>,
     ) -> Self {
         let permits = Arc::new(Semaphore::new(PROBES_MAX));
         let (instances, tasks) = (BTreeMap::new(), JoinSet::new());
-        let restored_said = TtlUpdateTimes::new();
-        Self { instances, tasks, results, restored, restored_said, permits, cgroups, next_run: 0 }
+        let restored_ttl_times = TtlUpdateTimes::new();
+        Self { instances, tasks, results, restored, restored_ttl_times, permits, cgroup_root, next_run: 0 }
     }
 
     /// Starts and stops checks so that exactly those in `host` run.
@@ -80,66 +80,66 @@ impl Checker {
             self.stop(&id);
         }
         for (id, declared) in &host.instances {
-            let same = |held: &InstanceChecks| same_checks(&held.declared, declared);
-            if let Some(held) = self.instances.get_mut(id).filter(|held| same(held)) {
-                let is_back = !held.declared.out.is_none() && declared.out.is_none();
-                held.declared = declared.clone();
-                if is_back && !self.is_same_invocation(id) {
+            let same = |entry: &InstanceChecks| same_checks(&entry.declared, declared);
+            if let Some(entry) = self.instances.get_mut(id).filter(|entry| same(entry)) {
+                let is_back_in_service = !entry.declared.out.is_none() && declared.out.is_none();
+                entry.declared = declared.clone();
+                if is_back_in_service && !self.is_same_invocation(id) {
                     self.restart_probes(id);
                 }
                 continue;
             }
-            let known = self.stop(id);
-            self.start(id, declared, &known);
+            let last_results = self.stop(id);
+            self.start(id, declared, &last_results);
         }
         self.restored.clear();
-        self.restored_said.clear();
+        self.restored_ttl_times.clear();
     }
 
     /// Stops the checks of `id` and returns their last results, by name.
     fn stop(&mut self, id: &InstanceId) -> BTreeMap<String, LastResult> {
-        let Some(held) = self.instances.remove(id) else {
-            let known = self.restored.remove(id).unwrap_or_default();
-            let mut said = self.restored_said.remove(id).unwrap_or_default();
-            let known = known.into_iter().map(|(name, status)| {
-                let said = said.remove(&name);
-                (name, (status, said))
+        let Some(entry) = self.instances.remove(id) else {
+            let last_results = self.restored.remove(id).unwrap_or_default();
+            let mut updated_at = self.restored_ttl_times.remove(id).unwrap_or_default();
+            let last_results = last_results.into_iter().map(|(name, status)| {
+                let updated_at = updated_at.remove(&name);
+                (name, (status, updated_at))
             });
-            return known.collect();
+            return last_results.collect();
         };
-        held.checks.iter().for_each(|watch| watch.task.abort());
-        let decided = held.checks.into_iter().filter(|w| w.state != CheckState::Unknown);
-        decided.map(|watch| (watch.name, (watch.state.status(), watch.said))).collect()
+        entry.checks.iter().for_each(|tracked| tracked.task.abort());
+        let decided = entry.checks.into_iter().filter(|w| w.state != CheckState::Unknown);
+        decided.map(|tracked| (tracked.name, (tracked.state.status(), tracked.updated_at))).collect()
     }
 
     fn start(
         &mut self, id: &InstanceId, declared: &Arc<DeclaredInstance>,
-        known: &BTreeMap<String, LastResult>,
+        last_results: &BTreeMap<String, LastResult>,
     ) {
         let mut checks = Vec::with_capacity(declared.file.checks.len());
         for (name, check) in with_names(&declared.file.checks) {
-            let (state, said) = match known.get(&name) {
-                Some((status, said)) => (CheckState::Restored(status.clone()), *said),
+            let (state, updated_at) = match last_results.get(&name) {
+                Some((status, updated_at)) => (CheckState::Restored(status.clone()), *updated_at),
                 None => (CheckState::Unknown, None),
             };
-            let begin = said
-                .map_or(ScheduleStart::Now, |said| ScheduleStart::Said(age(said, clock::now())));
-            let (run, task) = self.schedule(id, declared, check, begin);
-            checks.push(TrackedCheck { name, check: check.clone(), state, said, run, task });
+            let start = updated_at
+                .map_or(ScheduleStart::Now, |updated_at| ScheduleStart::TtlAge(age(updated_at, clock::now())));
+            let (run, task) = self.schedule(id, declared, check, start);
+            checks.push(TrackedCheck { name, check: check.clone(), state, updated_at, run, task });
         }
-        let unit_run = self.target(declared).invocation_id();
+        let invocation_id = self.target(declared).invocation_id();
         let declared = declared.clone();
-        self.instances.insert(id.clone(), InstanceChecks { declared, checks, unit_run });
+        self.instances.insert(id.clone(), InstanceChecks { declared, checks, invocation_id });
     }
 
     fn target(&self, declared: &Arc<DeclaredInstance>) -> ProbeTarget {
-        ProbeTarget { declared: declared.clone(), cgroups: self.cgroups.clone() }
+        ProbeTarget { declared: declared.clone(), cgroup_root: self.cgroup_root.clone() }
     }
 
     /// Spawns the task for a check. Returns its run number and abort handle.
     fn schedule(
         &mut self, id: &InstanceId, declared: &Arc<DeclaredInstance>, check: &CheckFile,
-        begin: ScheduleStart,
+        start: ScheduleStart,
     ) -> (u64, AbortHandle) {
         self.next_run += 1;
         let schedule = CheckSchedule {
@@ -147,7 +147,7 @@ impl Checker {
             run: self.next_run,
             check: check.clone(),
             target: self.target(declared),
-            begin,
+            start,
             permits: self.permits.clone(),
             results: self.results.clone(),
         };
@@ -155,58 +155,58 @@ impl Checker {
     }
 
     /// Applies a TTL update and sends the reply. The requester may be gone.
-    pub(super) fn handle_update(&mut self, word: HealthUpdate) {
-        let taken = word.instances.iter().try_for_each(|id| self.apply_ttl_update(id, &word.tried));
-        drop(word.reply.send(taken));
+    pub(super) fn handle_update(&mut self, update: HealthUpdate) {
+        let result = update.instances.iter().try_for_each(|id| self.apply_ttl_update(id, &update.tried));
+        drop(update.reply.send(result));
     }
 
     /// Applies a TTL update to `id` and restarts its expiry timer.
-    fn apply_ttl_update(&mut self, id: &InstanceId, tried: &ProbeResult) -> Result<(), String> {
-        let Some(held) = self.instances.get(id) else {
+    fn apply_ttl_update(&mut self, id: &InstanceId, result: &ProbeResult) -> Result<(), String> {
+        let Some(entry) = self.instances.get(id) else {
             return Err(format!("{id} is no longer declared"));
         };
-        let declared = held.declared.clone();
-        let by_word =
-            |(_, watch): &(usize, &TrackedCheck)| matches!(watch.check.kind, CheckKind::Ttl(_));
-        let checks = held.checks.iter().enumerate().filter(by_word);
-        let checks: Vec<_> = checks.map(|(at, watch)| (at, watch.check.clone())).collect();
+        let declared = entry.declared.clone();
+        let is_ttl =
+            |(_, tracked): &(usize, &TrackedCheck)| matches!(tracked.check.kind, CheckKind::Ttl(_));
+        let checks = entry.checks.iter().enumerate().filter(is_ttl);
+        let checks: Vec<_> = checks.map(|(index, tracked)| (index, tracked.check.clone())).collect();
         if checks.is_empty() {
             return Err(format!(
                 "{id} has no TTL check, expected [[instance.{id}.check]] with ttl = \"30s\""
             ));
         }
-        for (at, check) in checks {
+        for (index, check) in checks {
             let (run, task) = self.schedule(id, &declared, &check, ScheduleStart::Now);
-            let held = self.instances.get_mut(id).and_then(|held| held.checks.get_mut(at));
-            let Some(watch) = held else { continue };
-            watch.task.abort();
+            let entry = self.instances.get_mut(id).and_then(|entry| entry.checks.get_mut(index));
+            let Some(tracked) = entry else { continue };
+            tracked.task.abort();
             // An update takes effect immediately, and its output is shown unchanged.
-            watch.state = CheckState::Unknown.after(tried, 1, 1);
-            watch.said = Some(clock::now());
-            (watch.run, watch.task) = (run, task);
+            tracked.state = CheckState::Unknown.after(result, 1, 1);
+            tracked.updated_at = Some(clock::now());
+            (tracked.run, tracked.task) = (run, task);
         }
         Ok(())
     }
 
     pub(super) fn record_outcome(&mut self, outcome: ProbeOutcome) {
-        let Some(held) = self.instances.get_mut(&outcome.instance) else { return };
-        let Some(watch) = held.checks.iter_mut().find(|watch| watch.run == outcome.run) else {
+        let Some(entry) = self.instances.get_mut(&outcome.instance) else { return };
+        let Some(tracked) = entry.checks.iter_mut().find(|tracked| tracked.run == outcome.run) else {
             return;
         };
-        let before = watch.state.status().passing;
-        let state = std::mem::take(&mut watch.state);
-        watch.state = state.after(&outcome.tried, watch.check.rise, watch.check.fall);
-        let after = watch.state.status();
+        let before = tracked.state.status().passing;
+        let state = std::mem::take(&mut tracked.state);
+        tracked.state = state.after(&outcome.result, tracked.check.rise, tracked.check.fall);
+        let after = tracked.state.status();
         if before != after.passing {
-            let (instance, check) = (&outcome.instance, &watch.name);
+            let (instance, check) = (&outcome.instance, &tracked.name);
             let (passing, output) = (after.passing, &after.output);
             tracing::info!(%instance, %check, passing, %output, "check changed");
         }
         // The unit may restart in the same cgroup.
-        if !outcome.tried.good && matches!(watch.check.kind, CheckKind::Unit) {
-            held.unit_run = None;
+        if !outcome.result.good && matches!(tracked.check.kind, CheckKind::Unit) {
+            entry.invocation_id = None;
         }
-        if outcome.began && !self.is_same_invocation(&outcome.instance) {
+        if outcome.unit_started && !self.is_same_invocation(&outcome.instance) {
             self.restart_probes(&outcome.instance);
         }
     }
@@ -214,44 +214,44 @@ impl Checker {
     /// Returns whether the unit of `id` is still in the invocation that its checks were run
     /// against, and records the current one.
     fn is_same_invocation(&mut self, id: &InstanceId) -> bool {
-        let Some(declared) = self.instances.get(id).map(|held| held.declared.clone()) else {
+        let Some(declared) = self.instances.get(id).map(|entry| entry.declared.clone()) else {
             return false;
         };
-        let run = self.target(&declared).invocation_id();
-        let Some(held) = self.instances.get_mut(id) else { return false };
-        let before = std::mem::replace(&mut held.unit_run, run);
-        run.is_some() && before == run
+        let invocation_id = self.target(&declared).invocation_id();
+        let Some(entry) = self.instances.get_mut(id) else { return false };
+        let before = std::mem::replace(&mut entry.invocation_id, invocation_id);
+        invocation_id.is_some() && before == invocation_id
     }
 
     /// Marks `id` as possibly just started. It stays out of service until its checks pass again,
     /// regardless of earlier results.
     fn restart_probes(&mut self, id: &InstanceId) {
-        let Some(held) = self.instances.get(id) else { return };
-        let declared = held.declared.clone();
-        let tried = |watch: &TrackedCheck| match watch.check.kind {
+        let Some(entry) = self.instances.get(id) else { return };
+        let declared = entry.declared.clone();
+        let is_probed = |tracked: &TrackedCheck| match tracked.check.kind {
             CheckKind::Http(_) | CheckKind::Tcp | CheckKind::Exec(_) | CheckKind::Grpc(_) => true,
             CheckKind::Ttl(_) | CheckKind::Unit | CheckKind::Alias(_) => false,
         };
-        let checks = held.checks.iter().enumerate().filter(|(_, watch)| tried(watch));
-        let checks: Vec<_> = checks.map(|(at, watch)| (at, watch.check.clone())).collect();
-        for (at, check) in checks {
+        let checks = entry.checks.iter().enumerate().filter(|(_, tracked)| is_probed(tracked));
+        let checks: Vec<_> = checks.map(|(index, tracked)| (index, tracked.check.clone())).collect();
+        for (index, check) in checks {
             let (run, task) = self.schedule(id, &declared, &check, ScheduleStart::Started);
-            let held = self.instances.get_mut(id).and_then(|held| held.checks.get_mut(at));
-            let Some(watch) = held else { continue };
-            watch.task.abort();
+            let entry = self.instances.get_mut(id).and_then(|entry| entry.checks.get_mut(index));
+            let Some(tracked) = entry else { continue };
+            tracked.task.abort();
             let output = "the instance has just started and is not responding yet".to_owned();
-            watch.state = CheckState::Restored(CheckStatus { passing: false, output });
-            (watch.run, watch.task) = (run, task);
+            tracked.state = CheckState::Restored(CheckStatus { passing: false, output });
+            (tracked.run, tracked.task) = (run, task);
         }
     }
 
     pub(super) fn publish(&self, report: &watch::Sender<Arc<Report>>) {
-        let now: Report =
-            self.instances.iter().map(|(id, held)| (id.clone(), self.report(held))).collect();
-        report.send_if_modified(|held| {
-            let changed = **held != now;
+        let current: Report =
+            self.instances.iter().map(|(id, published)| (id.clone(), self.report(published))).collect();
+        report.send_if_modified(|published| {
+            let changed = **published != current;
             if changed {
-                *held = Arc::new(now);
+                *published = Arc::new(current);
             }
             changed
         });
@@ -259,56 +259,56 @@ impl Checker {
 
     /// Returns the time of each TTL check's last update.
     pub(super) fn ttl_update_times(&self) -> TtlUpdateTimes {
-        let times = |held: &InstanceChecks| -> BTreeMap<String, UnixMillis> {
-            let told =
-                held.checks.iter().filter_map(|watch| Some((watch.name.clone(), watch.said?)));
-            told.collect()
+        let times = |entry: &InstanceChecks| -> BTreeMap<String, UnixMillis> {
+            let entries =
+                entry.checks.iter().filter_map(|tracked| Some((tracked.name.clone(), tracked.updated_at?)));
+            entries.collect()
         };
-        let all = self.instances.iter().map(|(id, held)| (id.clone(), times(held)));
+        let all = self.instances.iter().map(|(id, entry)| (id.clone(), times(entry)));
         all.filter(|(_, times)| !times.is_empty()).collect()
     }
 
-    pub(super) fn report(&self, held: &InstanceChecks) -> HealthChange {
-        let status = |watch: &TrackedCheck| match &watch.check.kind {
+    pub(super) fn report(&self, entry: &InstanceChecks) -> HealthChange {
+        let status = |tracked: &TrackedCheck| match &tracked.check.kind {
             CheckKind::Alias(other) => self.alias_status(other),
             CheckKind::Http(_)
             | CheckKind::Tcp
             | CheckKind::Exec(_)
             | CheckKind::Grpc(_)
             | CheckKind::Ttl(_)
-            | CheckKind::Unit => watch.state.status(),
+            | CheckKind::Unit => tracked.state.status(),
         };
-        let checks = held.checks.iter().map(|watch| (watch.name.clone(), status(watch)));
-        combined_health(&held.declared, checks.collect())
+        let checks = entry.checks.iter().map(|tracked| (tracked.name.clone(), status(tracked)));
+        combined_health(&entry.declared, checks.collect())
     }
 
     /// Returns the status of `other` by its own checks, ignoring maintenance and drain.
     fn alias_status(&self, other: &InstanceId) -> CheckStatus {
-        let fails = |why: &str| {
+        let fails = |reason: &str| {
             let output = clip(&format!("{other} {why}"));
             CheckStatus { passing: false, output }
         };
-        let Some(held) = self.instances.get(other) else {
+        let Some(entry) = self.instances.get(other) else {
             return fails("is not an instance on this host");
         };
         // Aliases of aliases could form a cycle.
-        if held.checks.iter().any(|watch| matches!(watch.check.kind, CheckKind::Alias(_))) {
+        if entry.checks.iter().any(|tracked| matches!(tracked.check.kind, CheckKind::Alias(_))) {
             return fails("is an alias itself: name the instance that it follows");
         }
-        match held.checks.iter().map(|watch| watch.state.status()).find(|status| !status.passing) {
+        match entry.checks.iter().map(|tracked| tracked.state.status()).find(|status| !status.passing) {
             Some(status) => fails(&format!("fails: {}", status.output)),
             None => CheckStatus { passing: true, output: format!("{other} passes") },
         }
     }
 }
 
-/// Returns how long ago `said` was. The clock may have been set back slightly since. A time further
+/// Returns how long ago `updated_at` was. The clock may have been set back slightly since. A time further
 /// in the future is meaningless and counts as long ago.
-pub(super) fn age(said: UnixMillis, now: UnixMillis) -> Duration {
-    if said.since(now) > AHEAD_MS_MAX {
+pub(super) fn age(updated_at: UnixMillis, now: UnixMillis) -> Duration {
+    if updated_at.since(now) > AHEAD_MS_MAX {
         return Duration::MAX;
     }
-    Duration::from_millis(now.since(said))
+    Duration::from_millis(now.since(updated_at))
 }
 
 /// Returns whether both declarations result in the same probes.
@@ -328,8 +328,8 @@ pub(super) fn with_names(checks: &[CheckFile]) -> Vec<(String, &CheckFile)> {
         let base: String = match &check.kind {
             CheckKind::Http(path) => format!("http:{path}"),
             CheckKind::Tcp => "tcp".to_owned(),
-            CheckKind::Exec(words) => {
-                format!("exec:{}", words.first().map_or("", String::as_str))
+            CheckKind::Exec(argv) => {
+                format!("exec:{}", argv.first().map_or("", String::as_str))
             }
             CheckKind::Grpc(service) if service.is_empty() => "grpc".to_owned(),
             CheckKind::Grpc(service) => format!("grpc:{service}"),

@@ -25,7 +25,7 @@ pub(super) struct ProbeTarget {
     /// The instance.
     pub(super) declared: Arc<DeclaredInstance>,
     /// The cgroup v2 mount point, if there is one.
-    pub(super) cgroups: Option<Arc<PathBuf>>,
+    pub(super) cgroup_root: Option<Arc<PathBuf>>,
 }
 
 impl ProbeTarget {
@@ -33,7 +33,7 @@ impl ProbeTarget {
     ///
     /// This is deliberately synchronous, because reading cgroupfs takes microseconds.
     pub(super) fn invocation_id(&self) -> Option<u64> {
-        let root = self.cgroups.as_ref().map(|root| root.as_path());
+        let root = self.cgroup_root.as_ref().map(|root| root.as_path());
         unit::invocation_id(root, self.declared.file.unit.as_deref())
     }
 }
@@ -48,12 +48,12 @@ pub(super) async fn probe(check: &CheckFile, target: &ProbeTarget) -> ProbeResul
         CheckKind::Http(path) => with_timeout(limit, http::get(address, path)).await,
         CheckKind::Tcp => with_timeout(limit, connect(address)).await,
         CheckKind::Grpc(service) => with_timeout(limit, grpc::check(address, service)).await,
-        CheckKind::Exec(words) => match target.declared.exec {
-            Exec::Allowed => exec::run(words, limit, file.user.as_deref()).await,
+        CheckKind::Exec(argv) => match target.declared.exec {
+            Exec::Allowed => exec::run(argv, limit, file.user.as_deref()).await,
             Exec::Refused => Err(EXEC_REFUSED.to_owned()),
         },
         CheckKind::Unit => {
-            let root = target.cgroups.as_ref().map(|root| root.as_path());
+            let root = target.cgroup_root.as_ref().map(|root| root.as_path());
             unit::check_running(root, file.unit.as_deref())
         }
         // These checks are not probed. Their status comes from elsewhere.
@@ -76,7 +76,7 @@ async fn with_timeout(
 async fn connect(address: SocketAddr) -> Result<String, String> {
     match TcpStream::connect(address).await {
         Ok(_) => Ok(format!("{address} accepts connections")),
-        Err(why) => Err(format!("cannot connect to {address}: {why}")),
+        Err(error) => Err(format!("cannot connect to {address}: {why}")),
     }
 }
 

@@ -29,10 +29,10 @@ pub(super) struct ProbeOutcome {
     pub(super) instance: InstanceId,
     /// Distinguishes this schedule's outcomes from those of an earlier one.
     pub(super) run: u64,
-    pub(super) tried: ProbeResult,
+    pub(super) result: ProbeResult,
     /// Whether the instance's unit has started since the last outcome, which makes the other
     /// checks' results stale.
-    pub(super) began: bool,
+    pub(super) unit_started: bool,
 }
 
 /// The situation in which a schedule starts.
@@ -43,7 +43,7 @@ pub(super) enum ScheduleStart {
     /// The unit has just started and may take a while to respond.
     Started,
     /// A TTL update arrived this long ago.
-    Said(Duration),
+    TtlAge(Duration),
 }
 
 /// The task of one check. It is stopped by aborting it.
@@ -52,7 +52,7 @@ pub(super) struct CheckSchedule {
     pub(super) run: u64,
     pub(super) check: CheckFile,
     pub(super) target: ProbeTarget,
-    pub(super) begin: ScheduleStart,
+    pub(super) start: ScheduleStart,
     /// Limits the number of concurrent probes.
     pub(super) permits: Arc<Semaphore>,
     pub(super) results: mpsc::Sender<ProbeOutcome>,
@@ -76,13 +76,13 @@ impl CheckSchedule {
     }
 
     async fn probe_periodically(&self) -> Result<(), CheckerGone> {
-        let starts = self.begin == ScheduleStart::Started;
-        if starts {
+        let just_started = self.start == ScheduleStart::Started;
+        if just_started {
             self.probe_until_started().await?;
         }
-        for number in u64::from(starts).. {
-            let tried = self.run_probe(number).await?;
-            self.send_outcome(tried, false).await?;
+        for number in u64::from(just_started).. {
+            let result = self.run_probe(number).await?;
+            self.send_outcome(result, false).await?;
         }
         Ok(())
     }
@@ -91,9 +91,9 @@ impl CheckSchedule {
     /// first result takes effect immediately.
     async fn probe_until_started(&self) -> Result<(), CheckerGone> {
         for number in 0..START_PROBES_MAX {
-            let tried = self.probe_after((START_PAUSE * number).min(START_PAUSE_MAX)).await?;
-            if tried.good || number + 1 == START_PROBES_MAX {
-                return self.send_outcome(tried, false).await;
+            let result = self.probe_after((START_PAUSE * number).min(START_PAUSE_MAX)).await?;
+            if result.good || number + 1 == START_PROBES_MAX {
+                return self.send_outcome(result, false).await;
             }
         }
         Ok(())
@@ -113,8 +113,8 @@ impl CheckSchedule {
     /// Fails the check once the TTL expires. An update replaces this schedule with a new one.
     async fn expire_ttl(&self, ms: u64) -> Result<(), CheckerGone> {
         let ttl = Duration::from_millis(ms);
-        let age = match self.begin {
-            ScheduleStart::Said(age) => age,
+        let age = match self.start {
+            ScheduleStart::TtlAge(age) => age,
             ScheduleStart::Now | ScheduleStart::Started => Duration::ZERO,
         };
         sleep(ttl.saturating_sub(age)).await;
@@ -126,23 +126,23 @@ impl CheckSchedule {
     async fn watch_unit(&self) -> Result<(), CheckerGone> {
         let (mut last, mut last_run) = (None, None);
         loop {
-            let tried = probe(&self.check, &self.target).await;
+            let result = probe(&self.check, &self.target).await;
             // Read this after the probe. Otherwise a unit that starts between the two would pass
             // with stale results.
             let run = self.target.invocation_id();
             // A unit seen for the first time may have been running for a long time.
-            let began = run.is_some() && last_run.is_some_and(|last| last != run);
+            let unit_started = run.is_some() && last_run.is_some_and(|last| last != run);
             last_run = Some(run);
-            if began || last.as_ref() != Some(&tried) {
-                last = Some(tried.clone());
-                self.send_outcome(tried, began).await?;
+            if unit_started || last.as_ref() != Some(&result) {
+                last = Some(result.clone());
+                self.send_outcome(result, unit_started).await?;
             }
             sleep(UNIT_EVERY).await;
         }
     }
 
-    async fn send_outcome(&self, tried: ProbeResult, began: bool) -> Result<(), CheckerGone> {
-        let outcome = ProbeOutcome { instance: self.instance.clone(), run: self.run, tried, began };
+    async fn send_outcome(&self, result: ProbeResult, unit_started: bool) -> Result<(), CheckerGone> {
+        let outcome = ProbeOutcome { instance: self.instance.clone(), run: self.run, result, unit_started };
         self.results.send(outcome).await.map_err(|_| CheckerGone)
     }
 }

@@ -21,7 +21,7 @@ pub enum CheckState {
         /// The current status.
         status: CheckStatus,
         /// The number of consecutive probes with the opposite result.
-        against: u32,
+        opposite_streak: u32,
     },
 }
 
@@ -40,19 +40,19 @@ impl CheckState {
     /// The first probe takes effect immediately. After that, the status changes after `rise`
     /// consecutive passes or `fall` consecutive failures.
     #[must_use]
-    pub fn after(self, tried: &ProbeResult, rise: u32, fall: u32) -> Self {
-        let decided = || Self::Known { status: status(tried), against: 0 };
-        let (held, against) = match self {
+    pub fn after(self, result: &ProbeResult, rise: u32, fall: u32) -> Self {
+        let decided = || Self::Known { status: status(result), opposite_streak: 0 };
+        let (current, opposite_streak) = match self {
             Self::Unknown | Self::Restored(_) => return decided(),
-            Self::Known { status, against } => (status, against),
+            Self::Known { status, opposite_streak } => (status, opposite_streak),
         };
-        if held.passing == tried.good {
-            return Self::Known { status: held, against: 0 };
+        if current.passing == result.good {
+            return Self::Known { status: current, opposite_streak: 0 };
         }
-        let needed = if tried.good { rise } else { fall };
-        match against.saturating_add(1) {
-            enough if enough >= needed => decided(),
-            against => Self::Known { status: held, against },
+        let needed = if result.good { rise } else { fall };
+        match opposite_streak.saturating_add(1) {
+            streak if streak >= needed => decided(),
+            opposite_streak => Self::Known { status: current, opposite_streak },
         }
     }
 
@@ -90,8 +90,8 @@ pub(super) fn wait_before(check: &CheckFile, number: u64, jitter_permille: u32) 
     Duration::from_millis(ms)
 }
 
-fn status(tried: &ProbeResult) -> CheckStatus {
-    CheckStatus { passing: tried.good, output: clip(&tried.output) }
+fn status(result: &ProbeResult) -> CheckStatus {
+    CheckStatus { passing: result.good, output: clip(&result.output) }
 }
 
 /// Returns `text` on one line, truncated to the size that a report allows.
@@ -115,8 +115,8 @@ mod tests {
 
     use super::*;
 
-    fn tried(good: bool) -> ProbeResult {
-        ProbeResult { good, output: if good { "up" } else { "down" }.to_owned() }
+    fn tried(passed: bool) -> ProbeResult {
+        ProbeResult { good: passed, output: if passed { "up" } else { "down" }.to_owned() }
     }
 
     /// Returns the status after each probe in `tries`, with `+` for passing and `-` for failing.

@@ -23,13 +23,13 @@ pub(super) type TtlUpdateTimes = BTreeMap<InstanceId, BTreeMap<String, UnixMilli
 #[derive(Clone, Debug)]
 pub struct HealthStore {
     path: PathBuf,
-    said: PathBuf,
+    ttl_path: PathBuf,
 }
 
 impl HealthStore {
     /// Creates the store in `data_dir`.
     pub fn new(data_dir: &Path) -> Self {
-        Self { path: data_dir.join("health"), said: data_dir.join("health-said") }
+        Self { path: data_dir.join("health"), ttl_path: data_dir.join("health-said") }
     }
 
     /// Returns the previous process's results, or none if the file is missing or corrupt.
@@ -40,11 +40,11 @@ impl HealthStore {
     /// Returns the stored TTL update times, or none if the results file is newer. An older agent
     /// release does not write the times, so they would be stale after it has run.
     pub(super) fn load_ttl_times(&self) -> TtlUpdateTimes {
-        let modified = |path: &Path| path.metadata().and_then(|found| found.modified()).ok();
-        if modified(&self.said) < modified(&self.path) {
+        let modified = |path: &Path| path.metadata().and_then(|metadata| metadata.modified()).ok();
+        if modified(&self.ttl_path) < modified(&self.path) {
             return TtlUpdateTimes::new();
         }
-        read(&self.said)
+        read(&self.ttl_path)
     }
 
     /// Saves the results in `report` to one small file. Blocks on disk I/O.
@@ -56,9 +56,9 @@ impl HealthStore {
 
     /// Saves `said` if it has changed. Most hosts have no TTL checks. Call this after `save`, which
     /// makes the stored times look stale.
-    pub(super) fn save_ttl_times(&self, said: &TtlUpdateTimes) {
-        if self.load_ttl_times() != *said {
-            write(&self.said, said);
+    pub(super) fn save_ttl_times(&self, times: &TtlUpdateTimes) {
+        if self.load_ttl_times() != *times {
+            write(&self.ttl_path, times);
         }
     }
 }
@@ -66,22 +66,22 @@ impl HealthStore {
 fn read<T: DeserializeOwned + Default>(path: &Path) -> T {
     let bytes = match files::read_checked(path, FILE_BYTES_MAX) {
         Ok(bytes) => bytes,
-        Err(why) if why.is_not_found() => return T::default(),
-        Err(why) => {
-            tracing::warn!("ignoring the saved health state: {}", Chain(&why));
+        Err(error) if error.is_not_found() => return T::default(),
+        Err(error) => {
+            tracing::warn!("ignoring the saved health state: {}", Chain(&error));
             return T::default();
         }
     };
     msgpack::from_slice(&bytes)
-        .inspect_err(|why| tracing::warn!("ignoring the saved health state: {}", Chain(why)))
+        .inspect_err(|error| tracing::warn!("ignoring the saved health state: {}", Chain(error)))
         .unwrap_or_default()
 }
 
-fn write(path: &Path, kept: &impl Serialize) {
-    let saved = msgpack::to_vec(kept).map_err(|why| Chain(&why).to_string()).and_then(|bytes| {
-        files::write_checked(path, &bytes).map_err(|why| Chain(&why).to_string())
+fn write(path: &Path, value: &impl Serialize) {
+    let saved = msgpack::to_vec(value).map_err(|error| Chain(&error).to_string()).and_then(|bytes| {
+        files::write_checked(path, &bytes).map_err(|error| Chain(&error).to_string())
     });
-    if let Err(why) = saved {
+    if let Err(error) = saved {
         tracing::warn!("cannot save the health state: {why}");
     }
 }

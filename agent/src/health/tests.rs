@@ -123,11 +123,11 @@ async fn restored_results_last_until_first_probe() {
     checker.record_outcome(ProbeOutcome {
         instance: id("a"),
         run: run + 1,
-        tried: tried.clone(),
-        began: false,
+        result: tried.clone(),
+        unit_started: false,
     });
     assert_eq!(health(&checker), Health::Passing, "an outcome of another run is ignored");
-    checker.record_outcome(ProbeOutcome { instance: id("a"), run, tried, began: false });
+    checker.record_outcome(ProbeOutcome { instance: id("a"), run, result: tried, unit_started: false });
     assert_eq!(health(&checker), Health::Critical);
 }
 
@@ -214,12 +214,12 @@ async fn restart_or_edit_does_not_extend_ttl() {
     let hour_ago = UnixMillis(mesh_net::clock::now().0 - 3_600_000);
     let (results, mut outcomes) = mpsc::channel(8);
     let mut checker = Checker::new(restored, results, None);
-    checker.restored_said =
+    checker.restored_ttl_times =
         BTreeMap::from([(id("a"), BTreeMap::from([("ttl".to_owned(), hour_ago)]))]);
     checker.reconcile(&host(&text(1)));
     for port in [2, 3] {
         let outcome = timeout(Duration::from_secs(10), outcomes.recv()).await.unwrap().unwrap();
-        assert_eq!(outcome.tried.output, "TTL expired: no update for 3600s");
+        assert_eq!(outcome.result.output, "TTL expired: no update for 3600s");
         checker.reconcile(&host(&text(port)));
     }
 }
@@ -406,7 +406,7 @@ async fn undrained_instance_is_probed_first_if_its_unit_restarted() {
     // The first result takes effect, and the restart is already known by then.
     let outcome = outcomes.recv().await.unwrap();
     let good = ProbeResult { good: true, output: "up".to_owned() };
-    checker.record_outcome(ProbeOutcome { tried: good, began: true, ..outcome });
+    checker.record_outcome(ProbeOutcome { result: good, unit_started: true, ..outcome });
     assert_eq!(health(&checker), Health::Passing);
 }
 

@@ -37,21 +37,21 @@ pub fn role() -> Role {
 /// Call this at startup. An upgrade may later replace the binary at that path, and the replacement
 /// is the one to start.
 pub fn launch() -> Option<Launch> {
-    let mut words = env::args_os();
-    let named = words.next().map(PathBuf::from).filter(|program| program.is_absolute());
-    let program = named.or_else(|| env::current_exe().ok()).filter(|_| notify::is_enabled())?;
-    let words: Vec<OsString> = words.collect();
-    Some(Arc::new(move |wire: OwnedFd| {
+    let mut args = env::args_os();
+    let argv0 = args.next().map(PathBuf::from).filter(|program| program.is_absolute());
+    let program = argv0.or_else(|| env::current_exe().ok()).filter(|_| notify::is_enabled())?;
+    let args: Vec<OsString> = args.collect();
+    Some(Arc::new(move |socket: OwnedFd| {
         let mut command = tokio::process::Command::new(&program);
-        command.args(&words).env(ROLE, LAUNCHER).stdin(wire).kill_on_drop(true);
+        command.args(&args).env(ROLE, LAUNCHER).stdin(socket).kill_on_drop(true);
         // These variables apply only to the current process.
         for name in ["LISTEN_PID", "LISTEN_FDS", "LISTEN_FDNAMES", "WATCHDOG_PID"] {
             command.env_remove(name);
         }
         Box::pin(async move {
-            let ended = command.status().await?;
+            let status = command.status().await?;
             let failed = || std::io::Error::other(format!("the launcher failed with {ended}"));
-            if ended.success() { Ok(()) } else { Err(failed()) }
+            if status.success() { Ok(()) } else { Err(failed()) }
         })
     }))
 }
@@ -59,12 +59,12 @@ pub fn launch() -> Option<Launch> {
 /// Starts the successor and lets systemd adopt it. The launcher exits right away, because systemd
 /// only monitors its own children.
 pub fn spawn_successor() -> ExitCode {
-    let mut words = env::args_os();
+    let mut args = env::args_os();
     // The program path as `launch` passed it.
-    let mut command = Command::new(words.next().unwrap_or_default());
-    match command.args(words).env(ROLE, SUCCESSOR).stdin(Stdio::inherit()).spawn() {
-        Ok(_left_alone) => ExitCode::SUCCESS,
-        Err(why) => {
+    let mut command = Command::new(args.next().unwrap_or_default());
+    match command.args(args).env(ROLE, SUCCESSOR).stdin(Stdio::inherit()).spawn() {
+        Ok(_child) => ExitCode::SUCCESS,
+        Err(error) => {
             eprintln!("mesh-agent: cannot start the new process: {why}");
             ExitCode::FAILURE
         }

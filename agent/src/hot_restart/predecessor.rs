@@ -29,16 +29,16 @@ const CALLS_WITHIN: Duration = Duration::from_secs(1);
 /// A handle to the process that this one takes over from.
 #[derive(Debug)]
 pub struct Predecessor {
-    wire: RestartSocket,
+    socket: RestartSocket,
     /// The number of the last query. The lock is held during a query, because all queries share one
     /// socket.
-    asked: Mutex<u64>,
+    last_query: Mutex<u64>,
 }
 
 impl Predecessor {
     /// Creates a handle from the socket that the old process passed to this one.
-    pub fn new(wire: OwnedFd) -> Self {
-        Self { wire: RestartSocket::new(wire), asked: Mutex::default() }
+    pub fn new(socket: OwnedFd) -> Self {
+        Self { socket: RestartSocket::new(socket), last_query: Mutex::default() }
     }
 
     /// Creates a handle from the socket passed as standard input. That stays open, so that the old
@@ -51,8 +51,8 @@ impl Predecessor {
     }
 
     /// Reports why this process cannot take over. The old process keeps running.
-    pub fn refuse(&self, why: &(dyn Error + 'static)) {
-        if let Err(error) = self.wire.send(&refused(&Chain(why).to_string()), &[]) {
+    pub fn refuse(&self, reason: &(dyn Error + 'static)) {
+        if let Err(error) = self.socket.send(&refused(&Chain(reason).to_string()), &[]) {
             tracing::debug!("cannot notify the old process: {error}");
         }
     }
@@ -61,40 +61,40 @@ impl Predecessor {
     /// turn and only two may run at a time.
     pub(crate) fn hurry_drain(&self) {
         // An error means that the process has already exited.
-        let _gone = self.wire.send(&RestartMessage::Over, &[]);
+        let _gone = self.socket.send(&RestartMessage::Over, &[]);
     }
 
     /// Returns the number of requests to the instance of `service` on `port` that the old process
     /// and its own predecessor still have in flight. Returns 0 once it has exited, and 1 if it does
     /// not respond in time.
     pub(crate) async fn calls(&self, service: &ServiceName, port: u16) -> u64 {
-        let asking = async {
-            let mut asked = self.asked.lock().await;
-            *asked += 1;
-            let number = *asked;
-            let question = RestartMessage::Calls { number, service: service.clone(), port };
-            if let Err(why) = self.wire.send(&question, &[]) {
-                return u64::from(!is_peer_gone(&why));
+        let query = async {
+            let mut last_query = self.last_query.lock().await;
+            *last_query += 1;
+            let number = *last_query;
+            let request = RestartMessage::Calls { number, service: service.clone(), port };
+            if let Err(error) = self.socket.send(&request, &[]) {
+                return u64::from(!is_peer_gone(&error));
             }
             loop {
-                match self.wire.recv().await {
-                    Ok((RestartMessage::Carries { number: of, calls }, _)) if of == number => {
+                match self.socket.recv().await {
+                    Ok((RestartMessage::Carries { number: response_number, calls }, _)) if response_number == number => {
                         return calls;
                     }
                     // A late response, or a message from a later release.
                     Ok(_) => {}
-                    Err(why) if is_peer_gone(&why) => return 0,
-                    Err(why) if why.kind() == io::ErrorKind::InvalidData => {}
+                    Err(error) if is_peer_gone(&error) => return 0,
+                    Err(error) if error.kind() == io::ErrorKind::InvalidData => {}
                     Err(_) => return 1,
                 }
             }
         };
-        timeout(CALLS_WITHIN, asking).await.unwrap_or(1)
+        timeout(CALLS_WITHIN, query).await.unwrap_or(1)
     }
 
     /// Resolves once the old process has exited. Cancel safe.
     pub(crate) async fn ended(&self) {
-        self.wire.wait_for_peer_exit().await;
+        self.socket.wait_for_peer_exit().await;
     }
 
     /// Receives the old process's listening sockets.
@@ -135,22 +135,22 @@ impl Predecessor {
     }
 
     async fn round_trip(
-        &self, message: &RestartMessage, within: Duration,
+        &self, message: &RestartMessage, limit: Duration,
     ) -> Result<ReceivedMessage, HandoverError> {
-        self.wire.send(message, &[]).map_err(HandoverError::Wire)?;
-        self.recv(within).await
+        self.socket.send(message, &[]).map_err(HandoverError::Wire)?;
+        self.recv(limit).await
     }
 
-    async fn recv(&self, within: Duration) -> Result<ReceivedMessage, HandoverError> {
-        let heard = timeout(within, self.wire.recv()).await;
-        heard.map_err(|_| HandoverError::Late(within))?.map_err(HandoverError::Wire)
+    async fn recv(&self, limit: Duration) -> Result<ReceivedMessage, HandoverError> {
+        let received = timeout(limit, self.socket.recv()).await;
+        received.map_err(|_| HandoverError::Late(limit))?.map_err(HandoverError::Wire)
     }
 }
 
 /// Returns whether the error means that the other process has exited.
-fn is_peer_gone(why: &io::Error) -> bool {
+fn is_peer_gone(error: &io::Error) -> bool {
     use io::ErrorKind::{BrokenPipe, ConnectionReset, NotConnected, UnexpectedEof};
-    matches!(why.kind(), BrokenPipe | ConnectionReset | NotConnected | UnexpectedEof)
+    matches!(error.kind(), BrokenPipe | ConnectionReset | NotConnected | UnexpectedEof)
 }
 
 type ReceivedMessage = (RestartMessage, Vec<OwnedFd>);

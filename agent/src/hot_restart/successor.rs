@@ -31,7 +31,7 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(5);
 /// A handle to the process that takes over from this one.
 #[derive(Debug)]
 pub(crate) struct Successor {
-    wire: RestartSocket,
+    socket: RestartSocket,
     pid: u32,
 }
 
@@ -39,9 +39,9 @@ pub(crate) struct Successor {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum DrainCutoff {
     /// The new process is about to hand over in turn.
-    Pressed,
+    NextRestart,
     /// The new process has exited.
-    Ended,
+    SuccessorExited,
 }
 
 impl Successor {
@@ -53,7 +53,7 @@ impl Successor {
     /// anything.
     pub(crate) async fn start(handover: &Handover) -> Result<Self, HandoverError> {
         let launch = handover.launch.as_ref().ok_or(HandoverError::Alone)?;
-        let (wire, other) = RestartSocket::pair().map_err(HandoverError::Wire)?;
+        let (socket, other) = RestartSocket::pair().map_err(HandoverError::Wire)?;
         let launched = timeout(LAUNCHED_WITHIN, launch(other)).await;
         let launched = launched.map_err(|_| HandoverError::Late(LAUNCHED_WITHIN))?;
         launched.map_err(HandoverError::Launch)?;
@@ -61,17 +61,17 @@ impl Successor {
         // opened or closed while it was starting.
         handover.settle().await;
         let sockets = handover.listeners.copies();
-        match sockets.and_then(|all| send_sockets(&wire, &all)) {
+        match sockets.and_then(|all| send_sockets(&socket, &all)) {
             // The new process has exited, and its last message has the reason.
-            Err(why)
+            Err(reason)
                 if matches!(
-                    why.kind(),
+                    reason.kind(),
                     io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset
                 ) => {}
-            given => given.map_err(HandoverError::Wire)?,
+            result => result.map_err(HandoverError::Wire)?,
         }
-        match recv_within(&wire, PREPARED_WITHIN).await? {
-            RestartMessage::Prepared { pid } => Ok(Self { wire, pid }),
+        match recv_within(&socket, PREPARED_WITHIN).await? {
+            RestartMessage::Prepared { pid } => Ok(Self { socket, pid }),
             other => Err(unexpected(&other)),
         }
     }
@@ -82,25 +82,25 @@ impl Successor {
     /// # Errors
     /// Returns `HandoverError`. The new process has then exited, and this one may write again.
     pub(crate) async fn transfer_lock(&self, lock: &File) -> Result<(), HandoverError> {
-        let said = self.wire.send(&RestartMessage::Take, &[lock.as_fd()]);
-        let served = match said {
-            Ok(()) => recv_within(&self.wire, SERVING_WITHIN).await,
-            Err(why) => Err(HandoverError::Wire(why)),
+        let sent = self.socket.send(&RestartMessage::Take, &[lock.as_fd()]);
+        let response = match sent {
+            Ok(()) => recv_within(&self.socket, SERVING_WITHIN).await,
+            Err(cause) => Err(HandoverError::Wire(cause)),
         };
-        let failed = match served {
+        let error = match response {
             Ok(RestartMessage::Serving) => return Ok(()),
             Ok(other) => unexpected(&other),
-            Err(why) => why,
+            Err(cause) => cause,
         };
         self.terminate().await;
-        Err(failed)
+        Err(error)
     }
 
     /// Makes the new process the service's main process. This one must have sent all of its systemd
     /// notifications.
     pub(crate) fn promote(&self) {
         notify::main_pid(self.pid);
-        if let Err(why) = self.wire.send(&RestartMessage::Lead, &[]) {
+        if let Err(error) = self.socket.send(&RestartMessage::Lead, &[]) {
             tracing::warn!("the new process has already exited: {why}");
         }
     }
@@ -112,19 +112,19 @@ impl Successor {
 
     /// Resolves once this process must exit. Until then, responds to the new process's queries
     /// about in-flight requests.
-    pub(crate) async fn wait_for_cutoff(&self, carried: &InFlightCounts) -> DrainCutoff {
+    pub(crate) async fn wait_for_cutoff(&self, in_flight: &InFlightCounts) -> DrainCutoff {
         loop {
-            match self.wire.recv().await {
-                Ok((RestartMessage::Over, _)) => return DrainCutoff::Pressed,
+            match self.socket.recv().await {
+                Ok((RestartMessage::Over, _)) => return DrainCutoff::NextRestart,
                 Ok((RestartMessage::Calls { number, service, port }, _)) => {
-                    let calls = carried.calls(&service, port).await;
+                    let calls = in_flight.calls(&service, port).await;
                     // Without a response, the new process assumes that requests are in flight.
-                    let _ = self.wire.send(&RestartMessage::Carries { number, calls }, &[]);
+                    let _ = self.socket.send(&RestartMessage::Carries { number, calls }, &[]);
                 }
                 Ok(_) => {}
                 // A later release may send unknown messages.
-                Err(why) if why.kind() == io::ErrorKind::InvalidData => {}
-                Err(_) => return DrainCutoff::Ended,
+                Err(error) if error.kind() == io::ErrorKind::InvalidData => {}
+                Err(_) => return DrainCutoff::SuccessorExited,
             }
         }
     }
@@ -132,40 +132,40 @@ impl Successor {
     /// Kills the new process unless it exits on its own, because two processes must never write at
     /// once.
     async fn terminate(&self) {
-        if timeout(EXIT_TIMEOUT, self.wire.wait_for_peer_exit()).await.is_ok() {
+        if timeout(EXIT_TIMEOUT, self.socket.wait_for_peer_exit()).await.is_ok() {
             return;
         }
         // The process still holds its end of the socket, so the pid has not been reused.
         let pid = i32::try_from(self.pid).ok().and_then(Pid::from_raw);
         if let Some(pid) = pid.filter(|_| self.pid != std::process::id())
-            && let Err(why) = kill_process(pid, Signal::KILL)
+            && let Err(error) = kill_process(pid, Signal::KILL)
         {
             tracing::warn!("cannot kill the new process: {why}");
         }
-        if timeout(KILL_TIMEOUT, self.wire.wait_for_peer_exit()).await.is_err() {
+        if timeout(KILL_TIMEOUT, self.socket.wait_for_peer_exit()).await.is_err() {
             tracing::error!(pid = self.pid, "the new process did not exit after SIGKILL");
         }
     }
 }
 
-fn send_sockets(wire: &RestartSocket, sockets: &[OwnedFd]) -> io::Result<()> {
+fn send_sockets(socket: &RestartSocket, sockets: &[OwnedFd]) -> io::Result<()> {
     let borrowed: Vec<_> = sockets.iter().map(AsFd::as_fd).collect();
     for part in borrowed.chunks(FDS_MAX) {
-        wire.send(&RestartMessage::Sockets { more: true }, part)?;
+        socket.send(&RestartMessage::Sockets { more: true }, part)?;
     }
-    wire.send(&RestartMessage::Sockets { more: false }, &[])
+    socket.send(&RestartMessage::Sockets { more: false }, &[])
 }
 
 async fn recv_within(
-    wire: &RestartSocket, within: Duration,
+    socket: &RestartSocket, limit: Duration,
 ) -> Result<RestartMessage, HandoverError> {
-    match timeout(within, wire.recv()).await {
-        Err(_) => Err(HandoverError::Late(within)),
-        Ok(Ok((RestartMessage::Refused { why }, _))) => Err(HandoverError::Refused(why)),
+    match timeout(limit, socket.recv()).await {
+        Err(_) => Err(HandoverError::Late(limit)),
+        Ok(Ok((RestartMessage::Refused { why: reason }, _))) => Err(HandoverError::Refused(reason)),
         Ok(Ok((message, _))) => Ok(message),
-        Ok(Err(why)) => Err(match why.kind() {
+        Ok(Err(reason)) => Err(match reason.kind() {
             io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset => HandoverError::Ended,
-            _ => HandoverError::Wire(why),
+            _ => HandoverError::Wire(reason),
         }),
     }
 }
@@ -212,20 +212,20 @@ mod tests {
     /// next one two.
     #[tokio::test]
     async fn in_flight_counts_include_old_processes_until_they_exit() {
-        let carried = |calls: u64, before| {
+        let in_flight = |calls: u64, before| {
             let here = Arc::new(move |_: &_, port| if port == 8080 { calls } else { 0 });
-            InFlightCounts { here, before }
+            InFlightCounts { local: here, predecessor: before }
         };
         let process = |calls, before| {
-            let (wire, other) = RestartSocket::pair().unwrap();
-            let old = Successor { wire, pid: 0 };
-            let carried = carried(calls, before);
-            let task = tokio::spawn(async move { old.wait_for_cutoff(&carried).await });
+            let (socket, other) = RestartSocket::pair().unwrap();
+            let old = Successor { socket, pid: 0 };
+            let in_flight = in_flight(calls, before);
+            let task = tokio::spawn(async move { old.wait_for_cutoff(&in_flight).await });
             (Arc::new(Predecessor::new(other)), task)
         };
         let (oldest, first) = process(4, None);
         let (older, second) = process(2, Some(oldest));
-        let newest = carried(1, Some(older));
+        let newest = in_flight(1, Some(older));
         let orders = "orders".parse().unwrap();
         assert_eq!(newest.calls(&orders, 8080).await, 7);
         assert_eq!(newest.calls(&orders, 80).await, 0, "they go to another port");

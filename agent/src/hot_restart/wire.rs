@@ -78,7 +78,7 @@ impl RestartSocket {
         let mut buffer = vec![0; MESSAGE_BYTES_MAX];
         let receive = || match recv_fds(&end, &mut buffer) {
             // The peer exited with unread input. Its earlier messages can still be read.
-            Err(why) if why.kind() == io::ErrorKind::ConnectionReset => recv_fds(&end, &mut buffer),
+            Err(error) if error.kind() == io::ErrorKind::ConnectionReset => recv_fds(&end, &mut buffer),
             received => received,
         };
         let Received { len, fds } = end.async_io(Interest::READABLE, receive).await?;
@@ -90,17 +90,17 @@ impl RestartSocket {
 
     /// Resolves once the other process has exited. Cancel safe.
     pub(super) async fn wait_for_peer_exit(&self) {
-        let goes_on = |heard: &io::Result<_>| {
+        let is_alive = |received: &io::Result<_>| {
             // A later release may send unknown messages.
-            !matches!(heard, Err(why) if why.kind() != io::ErrorKind::InvalidData)
+            !matches!(received, Err(error) if error.kind() != io::ErrorKind::InvalidData)
         };
-        while goes_on(&self.recv().await) {}
+        while is_alive(&self.recv().await) {}
     }
 }
 
 /// Builds a `Refused` message, truncating `why` to fit.
-pub(super) fn refused(why: &str) -> RestartMessage {
-    RestartMessage::Refused { why: why.chars().take(WHY_CHARS_MAX).collect() }
+pub(super) fn refused(reason: &str) -> RestartMessage {
+    RestartMessage::Refused { why: reason.chars().take(WHY_CHARS_MAX).collect() }
 }
 
 #[cfg(test)]
@@ -122,8 +122,8 @@ mod tests {
         one.send(&said[1], &[file.as_fd()]).unwrap();
         one.send(&said[2], &[]).unwrap();
         for (message, fds) in said.iter().zip([0, 1, 0]) {
-            let heard = other.recv().await.unwrap();
-            assert_eq!((&heard.0, heard.1.len()), (message, fds));
+            let received = other.recv().await.unwrap();
+            assert_eq!((&received.0, received.1.len()), (message, fds));
         }
         drop(one);
         assert_eq!(other.recv().await.unwrap_err().kind(), io::ErrorKind::UnexpectedEof);
@@ -143,8 +143,8 @@ mod tests {
 
     #[test]
     fn unknown_fields_are_ignored() {
-        let heard =
+        let received =
             serde_json::from_str::<RestartMessage>(r#"{"prepared":{"pid":7,"version":"9"}}"#);
-        assert_eq!(heard.unwrap(), RestartMessage::Prepared { pid: 7 });
+        assert_eq!(received.unwrap(), RestartMessage::Prepared { pid: 7 });
     }
 }

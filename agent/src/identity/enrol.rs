@@ -140,12 +140,12 @@ pub async fn load_or_enrol(
     Ok((enrolled, svid))
 }
 
-fn rejection_error(node: &NodeName, why: ClientError) -> EnrolError {
-    match &why {
+fn rejection_error(node: &NodeName, cause: ClientError) -> EnrolError {
+    match &cause {
         ClientError::Api { error, .. } if error.code == "exists" => {
-            EnrolError::Known { node: node.clone(), source: why.into() }
+            EnrolError::Known { node: node.clone(), source: cause.into() }
         }
-        _ => EnrolError::Refused(why),
+        _ => EnrolError::Refused(cause),
     }
 }
 
@@ -153,41 +153,41 @@ async fn enrol_with_retries(
     client: &Client, request: &EnrolRequest, servers: &[String],
 ) -> Result<Enrolled, EnrolError> {
     let mut attempt = 0;
-    let answer = loop {
+    let response = loop {
         match client.enrol(request).await {
-            Ok(answer) => break answer,
-            Err(why) => match why.kind() {
+            Ok(response) => break response,
+            Err(error) => match error.kind() {
                 ErrorKind::Unavailable | ErrorKind::Unknown => {
                     attempt += 1;
                     let wait = backoff::wait_before(attempt, backoff::random_permille());
-                    tracing::warn!("cannot join the mesh yet: {}", Chain(&why));
-                    mesh_net::notify::status(&format!("joining the mesh: {}", Chain(&why)));
+                    tracing::warn!("cannot join the mesh yet: {}", Chain(&error));
+                    mesh_net::notify::status(&format!("joining the mesh: {}", Chain(&error)));
                     tokio::time::sleep(wait).await;
                 }
                 ErrorKind::Invalid
                 | ErrorKind::Forbidden
                 | ErrorKind::NotFound
-                | ErrorKind::Conflict => return Err(rejection_error(&request.node, why)),
+                | ErrorKind::Conflict => return Err(rejection_error(&request.node, error)),
             },
         }
     };
     let host = HostIdentity {
-        trust_domain: answer.trust_domain,
-        datacenter: answer.datacenter,
+        trust_domain: response.trust_domain,
+        datacenter: response.datacenter,
         node: request.node.clone(),
     };
-    let servers = if answer.servers.is_empty() { servers.to_vec() } else { answer.servers };
-    let (chain_pem, roots_pem) = (answer.chain_pem, answer.roots_pem);
+    let servers = if response.servers.is_empty() { servers.to_vec() } else { response.servers };
+    let (chain_pem, roots_pem) = (response.chain_pem, response.roots_pem);
     Ok(Enrolled { host, chain_pem, roots_pem, servers })
 }
 
 fn read_token(path: &Path) -> Result<JoinToken, EnrolError> {
-    let secret = Secret::from_file(path).map_err(|why| match why.is_not_found() {
+    let secret = Secret::from_file(path).map_err(|error| match error.is_not_found() {
         true => EnrolError::NoToken,
-        false => EnrolError::TokenFile(why),
+        false => EnrolError::TokenFile(error),
     })?;
-    let wrong = |why| EnrolError::Token(path.to_owned(), why);
-    let token = JoinToken::from_str(secret.reveal()).map_err(wrong)?;
+    let invalid = |error| EnrolError::Token(path.to_owned(), error);
+    let token = JoinToken::from_str(secret.reveal()).map_err(invalid)?;
     match token.kind {
         TokenKind::JoinNode => Ok(token),
         TokenKind::JoinServer | TokenKind::Api => Err(EnrolError::TokenKind(path.to_owned())),
@@ -198,7 +198,7 @@ fn read_token(path: &Path) -> Result<JoinToken, EnrolError> {
 /// `CREDENTIALS_DIRECTORY`. Returns `None` if it is missing or contains the unit's placeholder
 /// `none`.
 pub fn credential(directory: Option<OsString>) -> Option<PathBuf> {
-    let path = PathBuf::from(directory.filter(|one| !one.is_empty())?).join("join-token");
+    let path = PathBuf::from(directory.filter(|dir| !dir.is_empty())?).join("join-token");
     let text = files::read_bounded(&path, TOKEN_BYTES_MAX).ok()?;
     (text.trim_ascii() != b"none").then_some(path)
 }
@@ -216,7 +216,7 @@ fn node_key(store: &IdentityStore) -> Result<Vec<u8>, EnrolError> {
 /// Deletes the used token. Failure is harmless, because the token cannot be used again.
 fn delete_token(path: Option<&Path>) {
     let Some(path) = path else { return };
-    if let Err(why) = std::fs::remove_file(path) {
+    if let Err(error) = std::fs::remove_file(path) {
         tracing::debug!(path = %path.display(), "cannot delete the used join token: {why}");
     }
 }
@@ -240,8 +240,8 @@ mod tests {
         assert_eq!(given(), None);
         std::fs::write(dir.path().join("join-token"), "no token").unwrap();
         let path = given().unwrap();
-        let why = read_token(&path).unwrap_err();
-        assert!(why.wants_token(), "{why}");
-        assert!(why.to_string().ends_with("join-token does not contain a join token"), "{why}");
+        let reason = read_token(&path).unwrap_err();
+        assert!(reason.wants_token(), "{why}");
+        assert!(reason.to_string().ends_with("join-token does not contain a join token"), "{why}");
     }
 }

@@ -45,8 +45,8 @@ pub(crate) struct CertManager {
     /// Changes when instances were registered, after which their services can get certificates.
     pub(crate) registered: watch::Receiver<u64>,
     /// Changes with the active config, and therefore with the trust bundle.
-    pub(crate) live: watch::Receiver<u64>,
-    pub(crate) board: Arc<StatusRegistry>,
+    pub(crate) config_changes: watch::Receiver<u64>,
+    pub(crate) status_registry: Arc<StatusRegistry>,
     pub(crate) clock: Clock,
 }
 
@@ -62,42 +62,42 @@ enum CertOwner {
 struct RenewalSlot {
     due: UnixMillis,
     /// Whether `due` comes from a backoff delay rather than from the certificate's validity.
-    paused: bool,
+    in_backoff: bool,
     /// Failures since the last success.
     attempt: u32,
     /// When the service lost its last local instance.
-    unused: Option<UnixMillis>,
+    unused_since: Option<UnixMillis>,
 }
 
 /// Keeps all certificates renewed until `shutdown`. A request in flight at that point is dropped,
 /// which at worst wastes one certificate.
-pub(crate) async fn run(mut keeper: CertManager, shutdown: CancellationToken) {
-    let (mut slots, mut checked) = (BTreeMap::new(), None);
-    let node = keeper.identities.node().current();
+pub(crate) async fn run(mut manager: CertManager, shutdown: CancellationToken) {
+    let (mut slots, mut checked_bundle) = (BTreeMap::new(), None);
+    let node = manager.identities.node().current();
     slots.insert(CertOwner::Node, RenewalSlot::after(&node));
-    for service in keeper.identities.services() {
-        let held = keeper.identities.service(&service);
+    for service in manager.identities.services() {
+        let source = manager.identities.service(&service);
         slots.extend(
-            held.map(|held| (CertOwner::Service(service), RenewalSlot::after(&held.current()))),
+            source.map(|source| (CertOwner::Service(service), RenewalSlot::after(&source.current()))),
         );
     }
-    keeper.publish_status();
+    manager.publish_status();
     let stopped = shutdown.clone();
     let work = async {
         loop {
-            let now = (keeper.clock)();
-            let forbidden = keeper.board.status().barred;
-            let mut services = keeper.host.borrow_and_update().services();
+            let now = (manager.clock)();
+            let forbidden = manager.status_registry.status().barred;
+            let mut services = manager.host.borrow_and_update().services();
             services.retain(|service| !forbidden.contains(service));
             sync_slots(&mut slots, &services, now);
             cap_delays(&mut slots, now);
-            keeper.remove_unused(&mut slots, &forbidden, now);
-            keeper.revalidate(&mut slots, &mut checked, now);
+            manager.remove_unused(&mut slots, &forbidden, now);
+            manager.revalidate(&mut slots, &mut checked_bundle, now);
             let due: Vec<CertOwner> =
                 slots.iter().filter(|(_, slot)| slot.due <= now).map(|(o, _)| o.clone()).collect();
-            keeper.renew_due(&mut slots, due).await;
-            keeper.publish_status();
-            keeper.wait(&mut slots, &forbidden).await;
+            manager.renew_due(&mut slots, due).await;
+            manager.publish_status();
+            manager.wait(&mut slots, &forbidden).await;
         }
     };
     let _: Option<()> = stopped.run_until_cancelled(work).await;
@@ -110,8 +110,8 @@ pub(crate) fn restore(
     now: UnixMillis,
 ) {
     let read = |service: &ServiceName| -> Result<Option<Svid>, Box<dyn std::error::Error>> {
-        let Some(kept) = store.svid(service)? else { return Ok(None) };
-        let svid = Svid::from_kept(&kept.chain_pem, &kept.key_der)?;
+        let Some(stored) = store.svid(service)? else { return Ok(None) };
+        let svid = Svid::from_kept(&stored.chain_pem, &stored.key_der)?;
         Ok(Some(check_identity(svid, &host.service_id(service))?))
     };
     identities.set_initial(services.iter().filter_map(|service| {
@@ -119,8 +119,8 @@ pub(crate) fn restore(
             Ok(Some(svid)) if svid.not_after > now => return Some((service.clone(), svid)),
             Ok(Some(_)) => tracing::info!(%service, "stored certificate has expired"),
             Ok(None) => {}
-            Err(why) => {
-                tracing::warn!(%service, "ignoring the stored certificate: {}", Chain(&*why));
+            Err(error) => {
+                tracing::warn!(%service, "ignoring the stored certificate: {}", Chain(&*error));
             }
         }
         None
@@ -129,7 +129,7 @@ pub(crate) fn restore(
 
 impl RenewalSlot {
     fn new(due: UnixMillis) -> Self {
-        Self { due, paused: false, attempt: 0, unused: None }
+        Self { due, in_backoff: false, attempt: 0, unused_since: None }
     }
 
     /// Returns the schedule for an existing certificate.
@@ -150,7 +150,7 @@ impl RenewalSlot {
     }
 
     fn pause_until(&mut self, due: UnixMillis) {
-        (self.due, self.paused) = (due, true);
+        (self.due, self.in_backoff) = (due, true);
     }
 }
 
@@ -162,12 +162,12 @@ fn sync_slots(
     for service in services {
         let slot =
             slots.entry(CertOwner::Service(service.clone())).or_insert(RenewalSlot::new(now));
-        slot.unused = None;
+        slot.unused_since = None;
     }
     for (owner, slot) in slots.iter_mut() {
         match owner {
             CertOwner::Service(service) if services.binary_search(service).is_err() => {
-                slot.unused.get_or_insert(now);
+                slot.unused_since.get_or_insert(now);
                 slot.due = UnixMillis(u64::MAX);
             }
             CertOwner::Service(_) if slot.due == UnixMillis(u64::MAX) => slot.due = now,
@@ -179,7 +179,7 @@ fn sync_slots(
 /// Caps every backoff delay at the maximum, because the clock may have been ahead when it began and
 /// set back since.
 fn cap_delays(slots: &mut BTreeMap<CertOwner, RenewalSlot>, now: UnixMillis) {
-    for slot in slots.values_mut().filter(|slot| slot.paused && slot.unused.is_none()) {
+    for slot in slots.values_mut().filter(|slot| slot.in_backoff && slot.unused_since.is_none()) {
         slot.due = slot.due.min(now.plus(RECONNECT_MS_MAX));
     }
 }
@@ -194,7 +194,7 @@ impl CertManager {
     ) {
         slots.retain(|owner, slot| {
             let CertOwner::Service(service) = owner else { return true };
-            let is_recent = slot.unused.is_none_or(|since| now.since(since) < UNUSED_GRACE_MS);
+            let is_recent = slot.unused_since.is_none_or(|since| now.since(since) < UNUSED_GRACE_MS);
             let keep = is_recent && !forbidden.contains(service);
             if !keep {
                 self.identities.remove(service);
@@ -207,32 +207,32 @@ impl CertManager {
     /// Schedules the replacement of certificates that are no longer valid, whenever the trust
     /// bundle has changed.
     fn revalidate(
-        &mut self, slots: &mut BTreeMap<CertOwner, RenewalSlot>, checked: &mut Option<Arc<Bundle>>,
+        &mut self, slots: &mut BTreeMap<CertOwner, RenewalSlot>, checked_bundle: &mut Option<Arc<Bundle>>,
         now: UnixMillis,
     ) {
-        self.live.mark_unchanged();
+        self.config_changes.mark_unchanged();
         let (trust, bundle) = (self.identities.trust(), self.identities.trust().bundle());
-        if checked.as_ref().is_some_and(|known| Arc::ptr_eq(known, &bundle)) {
+        if checked_bundle.as_ref().is_some_and(|known| Arc::ptr_eq(known, &bundle)) {
             return;
         }
-        *checked = Some(bundle);
-        let mut standings = CertChecker::new(&trust, now);
-        for (owner, slot) in slots.iter_mut().filter(|(_, slot)| slot.unused.is_none()) {
+        *checked_bundle = Some(bundle);
+        let mut checker = CertChecker::new(&trust, now);
+        for (owner, slot) in slots.iter_mut().filter(|(_, slot)| slot.unused_since.is_none()) {
             let source = match owner {
                 CertOwner::Node => Some(self.identities.node()),
                 CertOwner::Service(service) => self.identities.service(service),
             };
             let Some(svid) = source.map(|source| source.current()) else { continue };
-            let wait = match standings.action_for(&svid) {
+            let wait = match checker.action_for(&svid) {
                 CertAction::Keep => continue,
-                CertAction::Lost => {
-                    let (name, why) = (owner.name(), NODE_CERT_REVOKED.to_owned());
-                    self.board.update(|status| drop(status.identity_errors.insert(name, why)));
+                CertAction::Unrenewable => {
+                    let (name, reason) = (owner.name(), NODE_CERT_REVOKED.to_owned());
+                    self.status_registry.update(|status| drop(status.identity_errors.insert(name, reason)));
                     continue;
                 }
-                CertAction::Denied => 0,
+                CertAction::ReplaceNow => 0,
                 // Add jitter, because every host does this at the same time.
-                CertAction::Foreign => {
+                CertAction::ReplaceSoon => {
                     u64::from(backoff::random_permille()) * FOREIGN_MS_MAX / 1000
                 }
             };
@@ -251,9 +251,9 @@ impl CertManager {
             let Err(IssueFailure { reached: false, .. }) = self.attempt(slots, &owner).await else {
                 continue;
             };
-            let again = slots.get(&owner).map(|slot| slot.due).unwrap_or_default();
+            let retry_at = slots.get(&owner).map(|slot| slot.due).unwrap_or_default();
             for other in due.by_ref() {
-                slots.entry(other).and_modify(|slot| slot.pause_until(again));
+                slots.entry(other).and_modify(|slot| slot.pause_until(retry_at));
             }
         }
     }
@@ -271,7 +271,7 @@ impl CertManager {
             Ok(svid) => {
                 *slot = RenewalSlot::renewed(&svid, (self.clock)());
                 tracing::info!(id = %svid.id, until = %svid.not_after, "certificate issued");
-                self.board.update(|status| drop(status.identity_errors.remove(&name)));
+                self.status_registry.update(|status| drop(status.identity_errors.remove(&name)));
                 Ok(())
             }
             Err(failure) => {
@@ -279,11 +279,11 @@ impl CertManager {
                 let wait = backoff::wait_before(slot.attempt, backoff::random_permille());
                 let wait = u64::try_from(wait.as_millis()).unwrap_or(u64::MAX);
                 slot.pause_until((self.clock)().plus(wait));
-                let why = failure.why.clone();
+                let reason = failure.reason.clone();
                 if slot.attempt == 1 {
                     tracing::warn!(of = %name, "cannot obtain or renew certificate: {why}");
                 }
-                self.board.update(|status| drop(status.identity_errors.insert(name, why)));
+                self.status_registry.update(|status| drop(status.identity_errors.insert(name, reason)));
                 Err(failure)
             }
         }
@@ -297,10 +297,10 @@ impl CertManager {
         let csr_pem = csr::csr_for(&key)?;
         // Renewal uses its own client, because a connection opened with an expired certificate
         // stays bound to it.
-        let answer = self.clients.fresh()?.renew(&RenewRequest { csr_pem }).await?;
-        let svid = parse_leaf(&answer.chain_pem, &key, &self.enrolled.host.node_id())?;
-        self.enrolled.chain_pem = answer.chain_pem;
-        self.enrolled.roots_pem = answer.roots_pem;
+        let response = self.clients.fresh()?.renew(&RenewRequest { csr_pem }).await?;
+        let svid = parse_leaf(&response.chain_pem, &key, &self.enrolled.host.node_id())?;
+        self.enrolled.chain_pem = response.chain_pem;
+        self.enrolled.roots_pem = response.roots_pem;
         self.enrolled.servers = self.clients.addresses();
         let (store, enrolled) = (self.store.clone(), self.enrolled.clone());
         self.identities.node().swap(svid);
@@ -312,12 +312,12 @@ impl CertManager {
     async fn issue(&self, service: &ServiceName) -> Result<Arc<Svid>, IssueFailure> {
         let (key, csr_pem) = csr::generate()?;
         let request = IssueRequest { service: service.clone(), csr_pem };
-        let answer = self.clients.current().issue(&request).await?;
-        let svid = parse_leaf(&answer.chain_pem, &key, &self.enrolled.host.service_id(service))?;
-        let kept = StoredSvid { chain_pem: answer.chain_pem, key_der: key.to_vec() };
+        let response = self.clients.current().issue(&request).await?;
+        let svid = parse_leaf(&response.chain_pem, &key, &self.enrolled.host.service_id(service))?;
+        let stored = StoredSvid { chain_pem: response.chain_pem, key_der: key.to_vec() };
         let (store, name) = (self.store.clone(), service.clone());
         self.identities.put(service, svid);
-        save_to_disk(move || store.put_svid(&name, &kept)).await;
+        save_to_disk(move || store.put_svid(&name, &stored)).await;
         let source = self.identities.service(service);
         source.map(|s| s.current()).ok_or_else(|| IssueFailure::local("the identity was removed"))
     }
@@ -330,8 +330,8 @@ impl CertManager {
         let next = slots.values().map(|slot| slot.due.since(now)).min().unwrap_or(u64::MAX);
         // Wake up periodically, because the wall clock may jump.
         let next = Duration::from_millis(next).clamp(WAKE_INTERVAL_MIN, WAKE_INTERVAL_MAX);
-        let mut board = self.board.changed();
-        let policy = async { drop(board.wait_for(|status| status.barred != *forbidden).await) };
+        let mut status_changes = self.status_registry.changed();
+        let policy = async { drop(status_changes.wait_for(|status| status.barred != *forbidden).await) };
         // Cancel safe: no branch consumes anything. A closed channel means that the agent is
         // stopping.
         tokio::select! {
@@ -340,7 +340,7 @@ impl CertManager {
             changed = self.host.changed() => if changed.is_err() {
                 std::future::pending::<()>().await;
             },
-            changed = self.live.changed() => if changed.is_err() {
+            changed = self.config_changes.changed() => if changed.is_err() {
                 std::future::pending::<()>().await;
             },
             changed = self.registered.changed() => {
@@ -351,7 +351,7 @@ impl CertManager {
                     CertOwner::Service(service) => self.identities.service(service).is_none(),
                     CertOwner::Node => false,
                 };
-                for (_, slot) in slots.iter_mut().filter(|(o, s)| missing(o) && s.unused.is_none()) {
+                for (_, slot) in slots.iter_mut().filter(|(o, s)| missing(o) && s.unused_since.is_none()) {
                     slot.due = now;
                 }
             }
@@ -361,7 +361,7 @@ impl CertManager {
     fn publish_status(&self) {
         let leaves = self.identities.leaves();
         let names = self.identities_wanted();
-        self.board.update(|status| {
+        self.status_registry.update(|status| {
             status.leaves = leaves;
             status.identity_errors.retain(|name, _| names.contains(name));
         });
@@ -382,14 +382,14 @@ const NODE_CERT_REVOKED: &str =
 
 /// Why a certificate could not be obtained.
 struct IssueFailure {
-    why: String,
+    reason: String,
     /// `false` only if the failure was that no server could be reached.
     reached: bool,
 }
 
 impl IssueFailure {
-    fn local(why: &str) -> Self {
-        Self { why: why.to_owned(), reached: true }
+    fn local(reason: &str) -> Self {
+        Self { reason: reason.to_owned(), reached: true }
     }
 }
 
@@ -398,7 +398,7 @@ impl<E: std::error::Error + 'static> From<E> for IssueFailure {
         let error: &(dyn std::error::Error + 'static) = &error;
         let client = error.downcast_ref::<ClientError>();
         let reached = client.is_none_or(|client| client.api().is_some());
-        Self { why: Chain(error).to_string(), reached }
+        Self { reason: Chain(error).to_string(), reached }
     }
 }
 
@@ -406,10 +406,10 @@ impl<E: std::error::Error + 'static> From<E> for IssueFailure {
 /// that a full disk does not cut the host off: the next start uses the last saved certificate and
 /// renews it.
 async fn save_to_disk(write: impl FnOnce() -> Result<(), StoreError> + Send + 'static) {
-    let why = match tokio::task::spawn_blocking(write).await {
+    let error = match tokio::task::spawn_blocking(write).await {
         Ok(Ok(())) => return,
-        Ok(Err(why)) => Chain(&why).to_string(),
-        Err(why) => Chain(&why).to_string(),
+        Ok(Err(error)) => Chain(&error).to_string(),
+        Err(error) => Chain(&error).to_string(),
     };
     tracing::warn!("certificate is active but could not be saved to disk: {why}");
 }
@@ -443,10 +443,10 @@ mod tests {
         sync_slots(&mut slots, &[], UnixMillis(30));
         sync_slots(&mut slots, &[], UnixMillis(40));
         let gone = slots[&owner("web")];
-        assert_eq!((gone.unused, gone.due), (Some(UnixMillis(30)), UnixMillis(u64::MAX)));
+        assert_eq!((gone.unused_since, gone.due), (Some(UnixMillis(30)), UnixMillis(u64::MAX)));
         sync_slots(&mut slots, &[service("web")], UnixMillis(50));
         let back = slots[&owner("web")];
-        assert_eq!((back.unused, back.due), (None, UnixMillis(50)), "looked at again");
+        assert_eq!((back.unused_since, back.due), (None, UnixMillis(50)), "looked at again");
         assert_eq!(slots[&CertOwner::Node].due, UnixMillis(9_000));
     }
 
@@ -470,9 +470,9 @@ mod tests {
         let ca = mesh_net::testing::TestCa::new("td.example");
         let (svid, now) = (ca.svid(&ca.service_id("web")), mesh_net::clock::now());
         let slot = RenewalSlot::renewed(&svid, now);
-        assert!(slot.due > now.plus(3_600_000) && !slot.paused, "{slot:?}");
+        assert!(slot.due > now.plus(3_600_000) && !slot.in_backoff, "{slot:?}");
         let ahead = svid.not_after;
         let slot = RenewalSlot::renewed(&svid, ahead);
-        assert!(slot.due == ahead.plus(RECONNECT_MS_MAX) && slot.paused, "{slot:?}");
+        assert!(slot.due == ahead.plus(RECONNECT_MS_MAX) && slot.in_backoff, "{slot:?}");
     }
 }

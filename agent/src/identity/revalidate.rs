@@ -12,12 +12,12 @@ pub(super) enum CertAction {
     /// Keep it until it is due, because it is valid or a replacement would be no better.
     Keep,
     /// Replace it immediately, because only its serial number is revoked.
-    Denied,
+    ReplaceNow,
     /// Replace it soon, because it no longer chains to a trusted root CA.
-    Foreign,
+    ReplaceSoon,
     /// It cannot be replaced, because it is the node certificate that authenticates renewal
     /// requests.
-    Lost,
+    Unrenewable,
 }
 
 /// Checks a host's certificates against `trust` at one point in time.
@@ -26,35 +26,35 @@ pub(super) struct CertChecker<'a> {
     now: UnixMillis,
     /// The issuer chains that are already verified. A thousand services may share one, and
     /// verifying each would stall the agent for half a second.
-    vouched: Vec<Vec<CertificateDer<'static>>>,
+    verified_issuers: Vec<Vec<CertificateDer<'static>>>,
 }
 
 impl<'a> CertChecker<'a> {
     pub(super) fn new(trust: &'a TrustStore, now: UnixMillis) -> Self {
-        Self { trust, now, vouched: Vec::new() }
+        Self { trust, now, verified_issuers: Vec::new() }
     }
 
     /// Decides what to do with `svid`. An expired certificate is renewed anyway, and one whose
     /// identity or key is revoked would be revoked again, so both are kept.
     pub(super) fn action_for(&mut self, svid: &Svid) -> CertAction {
         let issuers = svid.chain.get(1..).unwrap_or_default();
-        let is_named = self.trust.is_named(&svid.id, &svid.key_hash, &svid.serial);
-        if !is_named && self.vouched.iter().any(|known| known == issuers) {
+        let is_listed = self.trust.is_named(&svid.id, &svid.key_hash, &svid.serial);
+        if !is_listed && self.verified_issuers.iter().any(|known| known == issuers) {
             return CertAction::Keep;
         }
         match self.trust.verify(&svid.chain, self.now) {
             Ok(_) => {
-                self.vouched.push(issuers.to_vec());
+                self.verified_issuers.push(issuers.to_vec());
                 CertAction::Keep
             }
-            Err(why) => action_after_error(svid, &why, self.trust),
+            Err(error) => action_after_error(svid, &error, self.trust),
         }
     }
 }
 
-fn action_after_error(svid: &Svid, why: &TlsError, trust: &TrustStore) -> CertAction {
-    match why {
-        TlsError::Chain { .. } => CertAction::Foreign,
+fn action_after_error(svid: &Svid, error: &TlsError, trust: &TrustStore) -> CertAction {
+    match error {
+        TlsError::Chain { .. } => CertAction::ReplaceSoon,
         TlsError::Revoked { .. } => {
             let bundle = trust.bundle();
             let denies = |what: &Revoked| match what {
@@ -65,7 +65,7 @@ fn action_after_error(svid: &Svid, why: &TlsError, trust: &TrustStore) -> CertAc
                 Revoked::Identity(id) => (false, *id == svid.id),
                 Revoked::Key(key) => (false, *key == svid.key_hash),
             };
-            let by: Vec<bool> = bundle
+            let by_serial: Vec<bool> = bundle
                 .revoked
                 .iter()
                 .map(|denied| denies(&denied.what))
@@ -73,11 +73,11 @@ fn action_after_error(svid: &Svid, why: &TlsError, trust: &TrustStore) -> CertAc
                 .map(|(serial, _)| serial)
                 .collect();
             let is_node = matches!(svid.id.subject, Subject::Node { .. });
-            match by.is_empty() {
+            match by_serial.is_empty() {
                 // The issuer is revoked. A registered node still renews with its key.
                 true => CertAction::Keep,
-                false if is_node => CertAction::Lost,
-                false if by.iter().all(|serial| *serial) => CertAction::Denied,
+                false if is_node => CertAction::Unrenewable,
+                false if by_serial.iter().all(|serial| *serial) => CertAction::ReplaceNow,
                 false => CertAction::Keep,
             }
         }
@@ -115,9 +115,9 @@ mod tests {
         let found = [good, denied, foreign, alike].map(|svid| standings.action_for(&svid));
         assert_eq!(
             found,
-            [CertAction::Keep, CertAction::Denied, CertAction::Foreign, CertAction::Keep]
+            [CertAction::Keep, CertAction::ReplaceNow, CertAction::ReplaceSoon, CertAction::Keep]
         );
-        assert_eq!(standings.vouched.len(), 1);
+        assert_eq!(standings.verified_issuers.len(), 1);
     }
 
     #[test]
@@ -130,11 +130,11 @@ mod tests {
         let cases: [(&str, &TestCa, Vec<Revoked>, CertAction); 7] = [
             ("node", &ca, vec![node], CertAction::Keep),
             ("well", &ca, vec![], CertAction::Keep),
-            ("serial", &ca, vec![serial()], CertAction::Denied),
+            ("serial", &ca, vec![serial()], CertAction::ReplaceNow),
             ("identity", &ca, vec![id], CertAction::Keep),
             ("key", &ca, vec![key, serial()], CertAction::Keep),
             ("another", &ca, vec![Revoked::Serial("0a".to_owned())], CertAction::Keep),
-            ("another CA", &other, vec![], CertAction::Foreign),
+            ("another CA", &other, vec![], CertAction::ReplaceSoon),
         ];
         for (name, ca, denied, want) in cases {
             let entry = |what| Revocation { what, at: UnixMillis(0), reason: String::new() };
@@ -145,7 +145,7 @@ mod tests {
         let node = ca.svid(&ca.node_id("web-7"));
         for what in [Revoked::Serial(node.serial.clone()), Revoked::Key(node.key_hash)] {
             let trust = TrustStore::new(&ca.bundle_without(what)).unwrap();
-            assert_eq!(action(&node, &trust, now()), CertAction::Lost);
+            assert_eq!(action(&node, &trust, now()), CertAction::Unrenewable);
         }
         let late = now().plus(48 * 3_600_000);
         assert_eq!(

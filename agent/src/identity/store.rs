@@ -106,16 +106,16 @@ impl IdentityStore {
     }
 
     pub(super) fn put_svid(
-        &self, service: &ServiceName, kept: &StoredSvid,
+        &self, service: &ServiceName, stored: &StoredSvid,
     ) -> Result<(), StoreError> {
-        self.put(&self.svid_path(service), kept)
+        self.put(&self.svid_path(service), stored)
     }
 
     /// Deletes the key and certificate of `service`.
     pub(super) fn remove_svid(&self, service: &ServiceName) {
         let path = self.svid_path(service);
         match fs::remove_file(&path) {
-            Err(why) if why.kind() != io::ErrorKind::NotFound => {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => {
                 tracing::warn!(path = %path.display(), "cannot remove a key no longer used: {why}");
             }
             Ok(()) | Err(_) => {}
@@ -155,8 +155,8 @@ pub(crate) fn private_dir(dir: &Path) -> io::Result<()> {
 fn if_exists(read: Result<Vec<u8>, FileError>) -> Result<Option<Vec<u8>>, StoreError> {
     match read {
         Ok(bytes) => Ok(Some(bytes)),
-        Err(why) if why.is_not_found() => Ok(None),
-        Err(why) => Err(why.into()),
+        Err(error) if error.is_not_found() => Ok(None),
+        Err(error) => Err(error.into()),
     }
 }
 
@@ -181,9 +181,9 @@ mod tests {
         assert_eq!((mode("keys"), mode("keys/node.key")), (0o700, 0o600));
 
         let web: ServiceName = "web".parse().unwrap();
-        let kept = StoredSvid { chain_pem: "pem".to_owned(), key_der: vec![1, 2] };
-        store.put_svid(&web, &kept).unwrap();
-        assert!(store.svid(&web).unwrap() == Some(kept));
+        let stored = StoredSvid { chain_pem: "pem".to_owned(), key_der: vec![1, 2] };
+        store.put_svid(&web, &stored).unwrap();
+        assert!(store.svid(&web).unwrap() == Some(stored));
         store.remove_svid(&web);
         assert!(store.svid(&web).unwrap().is_none());
         store.remove_svid(&web);

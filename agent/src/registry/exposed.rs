@@ -46,11 +46,11 @@ pub fn plan(host: &HostState, advertised: IpAddr) -> ExposurePlan {
             list.push(port(address));
             continue;
         }
-        let outside = SocketAddr::new(advertised, address.port());
-        let other = host.instances.values().any(|other| other.address() == outside);
+        let external = SocketAddr::new(advertised, address.port());
+        let other = host.instances.values().any(|other| other.address() == external);
         // If another instance has that address, a probe would reach that one.
         if !advertised.is_loopback() && !other {
-            plan.to_try.push(port(outside));
+            plan.to_try.push(port(external));
         }
     }
     plan
@@ -69,14 +69,14 @@ pub async fn run(
         let address = *advertised.borrow_and_update();
         let plan = plan(&state, address.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST)));
         let Some(found) = shutdown.run_until_cancelled(probe_ports(plan)).await else { return };
-        exposed.send_if_modified(|held| {
-            let changed = *held != found;
-            for port in found.iter().filter(|port| !held.contains(port)) {
+        exposed.send_if_modified(|current| {
+            let changed = *current != found;
+            for port in found.iter().filter(|port| !current.contains(port)) {
                 let (instance, address) = (&port.instance, port.address);
                 tracing::warn!(%instance, %address, "port is reachable without going through the agent");
             }
             if changed {
-                held.clone_from(&found);
+                current.clone_from(&found);
             }
             changed
         });

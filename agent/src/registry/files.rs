@@ -29,15 +29,15 @@ pub struct Loader {
     services_dir: PathBuf,
     /// The directory for declarations added over the socket.
     socket_dir: PathBuf,
-    kept: LastGoodFiles,
-    out: OutOfServiceStore,
-    held: BTreeMap<PathBuf, LoadedFile>,
+    last_good: LastGoodFiles,
+    out_of_service: OutOfServiceStore,
+    loaded: BTreeMap<PathBuf, LoadedFile>,
 }
 
 #[derive(Clone, Debug)]
 struct LoadedFile {
     stamp: Option<FileStamp>,
-    good: Vec<InstanceFile>,
+    instances: Vec<InstanceFile>,
     exec: Exec,
     problems: Vec<HostProblem>,
 }
@@ -56,8 +56,8 @@ impl DeferredReply {
     pub(super) fn send(self) {
         // The requester may be gone.
         match self {
-            Self::Added(to, answer) => drop(to.send(answer)),
-            Self::Removed(to, answer) => drop(to.send(answer)),
+            Self::Added(reply, result) => drop(reply.send(result)),
+            Self::Removed(reply, result) => drop(reply.send(result)),
         }
     }
 }
@@ -67,15 +67,15 @@ impl Loader {
     /// added over the socket.
     pub fn new(services_dir: &Path, data_dir: &Path) -> Self {
         let socket_dir = data_dir.join("services");
-        let (services_dir, kept) = (services_dir.to_owned(), LastGoodFiles::new(data_dir));
-        let out = OutOfServiceStore::open(data_dir);
-        Self { services_dir, socket_dir, kept, out, held: BTreeMap::new() }
+        let (services_dir, last_good) = (services_dir.to_owned(), LastGoodFiles::new(data_dir));
+        let out_of_service = OutOfServiceStore::open(data_dir);
+        Self { services_dir, socket_dir, last_good, out_of_service, loaded: BTreeMap::new() }
     }
 
     /// Sets the cgroup v2 mount point, which is used to detect that a drained unit has restarted.
     #[must_use]
     pub fn with_cgroups(mut self, root: Option<&Path>) -> Self {
-        self.out.cgroups = root.map(Path::to_owned);
+        self.out_of_service.cgroup_root = root.map(Path::to_owned);
         self
     }
 
@@ -92,21 +92,21 @@ impl Loader {
             match list(&dir) {
                 Ok(found) => {
                     if dir == self.services_dir {
-                        self.kept.retain(&found);
+                        self.last_good.retain(&found);
                     }
                     paths.extend(found);
                 }
                 // Nothing has been added over the socket yet.
-                Err(why) if why.kind() == io::ErrorKind::NotFound && dir == self.socket_dir => {}
-                Err(why) => {
+                Err(error) if error.kind() == io::ErrorKind::NotFound && dir == self.socket_dir => {}
+                Err(error) => {
                     problems.push(problem(&dir, format!("cannot list: {why}")));
-                    if why.kind() != io::ErrorKind::NotFound {
+                    if error.kind() != io::ErrorKind::NotFound {
                         paths.extend(self.last_known_files(&dir));
                     }
                 }
             }
         }
-        self.held.retain(|path, _| paths.contains(path));
+        self.loaded.retain(|path, _| paths.contains(path));
         for path in paths.iter().take(FILES_MAX) {
             self.load(path);
         }
@@ -120,65 +120,65 @@ impl Loader {
     /// Returns the files that were in `dir` when it was last listed successfully. Right after
     /// startup, this uses the previous process's copies.
     fn last_known_files(&self, dir: &Path) -> Vec<PathBuf> {
-        let held: Vec<PathBuf> =
-            self.held.keys().filter(|path| path.starts_with(dir)).cloned().collect();
-        if held.is_empty() && dir == self.services_dir { self.kept.paths(dir) } else { held }
+        let loaded: Vec<PathBuf> =
+            self.loaded.keys().filter(|path| path.starts_with(dir)).cloned().collect();
+        if loaded.is_empty() && dir == self.services_dir { self.last_good.paths(dir) } else { loaded }
     }
 
     fn load(&mut self, path: &Path) {
-        let old = self.held.get(path);
-        let read = read(path, old.and_then(|held| held.stamp));
-        let ours = path.starts_with(&self.services_dir);
-        let kept = || match old {
-            Some(held) => held.good.clone(),
+        let old = self.loaded.get(path);
+        let read = read(path, old.and_then(|loaded| loaded.stamp));
+        let in_services_dir = path.starts_with(&self.services_dir);
+        let last_valid = || match old {
+            Some(loaded) => loaded.instances.clone(),
             // The agent has just started.
-            None if ours => self.kept.get(path).unwrap_or_default(),
+            None if in_services_dir => self.last_good.get(path).unwrap_or_default(),
             None => Vec::new(),
         };
-        let held = match read {
+        let loaded = match read {
             Ok(None) => return,
-            Ok(Some((stamp, exec, bytes))) => match parse(path, &bytes, kept) {
-                Ok(good) => {
-                    if ours {
-                        self.kept.put(path, &bytes);
+            Ok(Some((stamp, exec, bytes))) => match parse(path, &bytes, last_valid) {
+                Ok(instances) => {
+                    if in_services_dir {
+                        self.last_good.put(path, &bytes);
                     }
-                    LoadedFile { stamp: Some(stamp), good, exec, problems: Vec::new() }
+                    LoadedFile { stamp: Some(stamp), instances, exec, problems: Vec::new() }
                 }
                 Err(problems) => {
                     // The retained contents keep the privileges that they were read with.
-                    let exec = old.map_or(exec, |held| held.exec);
-                    LoadedFile { stamp: Some(stamp), good: kept(), exec, problems }
+                    let exec = old.map_or(exec, |loaded| loaded.exec);
+                    LoadedFile { stamp: Some(stamp), instances: last_valid(), exec, problems }
                 }
             },
-            Err(why) => {
+            Err(error) => {
                 let problems = vec![problem(path, format!("cannot read: {why}"))];
-                let exec = old.map_or(Exec::Refused, |held| held.exec);
-                LoadedFile { stamp: None, good: kept(), exec, problems }
+                let exec = old.map_or(Exec::Refused, |loaded| loaded.exec);
+                LoadedFile { stamp: None, instances: last_valid(), exec, problems }
             }
         };
-        self.held.insert(path.to_owned(), held);
+        self.loaded.insert(path.to_owned(), loaded);
     }
 
     /// Merges all files. On a conflict, the first file wins.
     fn merge_files(&self, paths: &[PathBuf], problems: Vec<HostProblem>) -> HostState {
         let mut state = HostState { problems, ..HostState::default() };
         let mut listens: BTreeMap<SocketAddr, InstanceId> = BTreeMap::new();
-        for (path, held) in paths.iter().filter_map(|path| Some((path, self.held.get(path)?))) {
-            state.problems.extend(held.problems.iter().cloned());
-            for file in &held.good {
-                if let Some(wrong) = find_conflict(&state, path, file) {
-                    state.problems.push(wrong);
+        for (path, loaded) in paths.iter().filter_map(|path| Some((path, self.loaded.get(path)?))) {
+            state.problems.extend(loaded.problems.iter().cloned());
+            for file in &loaded.instances {
+                if let Some(conflict) = find_conflict(&state, path, file) {
+                    state.problems.push(conflict);
                     continue;
                 }
                 let mut file = file.clone();
                 state.problems.extend(take_listens(&mut listens, path, &mut file));
-                if held.exec == Exec::Refused && runs_commands(&file) {
+                if loaded.exec == Exec::Refused && runs_commands(&file) {
                     let message =
                         format!("instance.{}: {}", file.id, crate::registry::EXEC_REFUSED);
                     state.problems.push(problem(path, message));
                 }
-                let (source, out) = (path.clone(), self.out.of(&file));
-                let declared = DeclaredInstance { source, exec: held.exec, out, file };
+                let (source, out_of_service) = (path.clone(), self.out_of_service.of(&file));
+                let declared = DeclaredInstance { source, exec: loaded.exec, out: out_of_service, file };
                 state.instances.insert(declared.file.id.clone(), Arc::new(declared));
             }
         }
@@ -195,14 +195,14 @@ impl Loader {
             }
             HostCommand::Change { name, change, reply } => {
                 let state = self.scan();
-                DeferredReply::Added(reply, self.out.change(&state, &name, &change))
+                DeferredReply::Added(reply, self.out_of_service.change(&state, &name, &change))
             }
         }
     }
 
     fn add(&mut self, text: &str) -> Result<Vec<InstanceId>, String> {
-        let files = hostfile::parse("request", text).map_err(|found| {
-            found.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n")
+        let files = hostfile::parse("request", text).map_err(|diagnostics| {
+            diagnostics.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n")
         })?;
         if files.is_empty() {
             return Err("request declares no instance, expected [instance.NAME]".to_owned());
@@ -215,11 +215,11 @@ impl Loader {
         if state.instances.len() + new > INSTANCES_PER_NODE_MAX {
             return Err(format!("a host can have at most {INSTANCES_PER_NODE_MAX} instances"));
         }
-        fs::create_dir_all(&self.socket_dir).map_err(|why| self.cannot_write(&why))?;
+        fs::create_dir_all(&self.socket_dir).map_err(|error| self.cannot_write(&error))?;
         for file in &files {
             let text = hostfile::print(std::slice::from_ref(file));
             mesh_net::files::write_atomic(&self.socket_file(&file.id), text.as_bytes())
-                .map_err(|why| format!("cannot save instance.{}: {}", file.id, Chain(&why)))?;
+                .map_err(|error| format!("cannot save instance.{}: {}", file.id, Chain(&error)))?;
         }
         Ok(files.into_iter().map(|file| file.id).collect())
     }
@@ -229,8 +229,8 @@ impl Loader {
             return Err(format!("instance.{}: {}", file.id, crate::registry::EXEC_REFUSED));
         }
         match state.instances.get(&file.id) {
-            Some(held) if held.source != self.socket_file(&file.id) => {
-                let source = held.source.display();
+            Some(existing) if existing.source != self.socket_file(&file.id) => {
+                let source = existing.source.display();
                 Err(format!("instance.{} is declared in {source}, expected a new name", file.id))
             }
             Some(_) | None => Ok(()),
@@ -240,17 +240,17 @@ impl Loader {
     fn remove(&mut self, instance: &InstanceId) -> Result<(), String> {
         match fs::remove_file(self.socket_file(instance)) {
             Ok(()) => Ok(()),
-            Err(why) if why.kind() == io::ErrorKind::NotFound => {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 let state = self.scan();
                 Err(match state.instances.get(instance) {
-                    Some(held) => format!(
+                    Some(existing) => format!(
                         "instance.{instance} is declared in {}: remove it there",
-                        held.source.display()
+                        existing.source.display()
                     ),
                     None => format!("instance.{instance} is not declared on this host"),
                 })
             }
-            Err(why) => Err(self.cannot_write(&why)),
+            Err(error) => Err(self.cannot_write(&error)),
         }
     }
 
@@ -258,7 +258,7 @@ impl Loader {
         self.socket_dir.join(format!("socket-{instance}.toml"))
     }
 
-    fn cannot_write(&self, why: &io::Error) -> String {
+    fn cannot_write(&self, error: &io::Error) -> String {
         format!("cannot write {}: {why}", self.socket_dir.display())
     }
 }
@@ -322,7 +322,7 @@ fn parse(
         return Err(vec![problem(path, message)]);
     }
     let read = hostfile::parse_bytes(&path.display().to_string(), bytes);
-    read.map_err(|found| found.iter().map(|d| problem(path, d.to_string())).collect())
+    read.map_err(|diagnostics| diagnostics.iter().map(|d| problem(path, d.to_string())).collect())
 }
 
 /// Lists the host files in `dir` by name. Hidden files, which editors create, are skipped.

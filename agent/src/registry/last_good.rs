@@ -22,13 +22,13 @@ impl LastGoodFiles {
     /// Stores `bytes` as the last valid contents of `path`.
     pub(super) fn put(&self, path: &Path, bytes: &[u8]) {
         let Some(copy) = self.copy_of(path) else { return };
-        if read_checked(&copy, POLICY_FILE_BYTES_MAX as u64).is_ok_and(|held| held == bytes) {
+        if read_checked(&copy, POLICY_FILE_BYTES_MAX as u64).is_ok_and(|stored| stored == bytes) {
             return;
         }
-        if let Err(why) = fs::create_dir_all(&self.0) {
-            tracing::warn!(dir = %self.0.display(), %why, "cannot save the last valid copy of a host file");
-        } else if let Err(why) = write_checked(&copy, bytes) {
-            tracing::warn!(why = %Chain(&why), "cannot save the last valid copy of a host file");
+        if let Err(error) = fs::create_dir_all(&self.0) {
+            tracing::warn!(dir = %self.0.display(), why = %error, "cannot save the last valid copy of a host file");
+        } else if let Err(error) = write_checked(&copy, bytes) {
+            tracing::warn!(why = %Chain(&error), "cannot save the last valid copy of a host file");
         }
     }
 
@@ -53,13 +53,13 @@ impl LastGoodFiles {
     pub(super) fn retain(&self, paths: &[PathBuf]) {
         let entries = match fs::read_dir(&self.0) {
             Ok(entries) => entries,
-            Err(why) if why.kind() == io::ErrorKind::NotFound => return,
-            Err(why) => return tracing::warn!(dir = %self.0.display(), %why, "cannot list"),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return,
+            Err(error) => return tracing::warn!(dir = %self.0.display(), why = %error, "cannot list"),
         };
         for copy in entries.flatten().map(|entry| entry.path()) {
-            let is_there = paths.iter().any(|path| path.file_name() == copy.file_name());
-            if !is_there && let Err(why) = fs::remove_file(&copy) {
-                tracing::warn!(file = %copy.display(), %why, "cannot delete the copy of a removed host file");
+            let exists = paths.iter().any(|path| path.file_name() == copy.file_name());
+            if !exists && let Err(error) = fs::remove_file(&copy) {
+                tracing::warn!(file = %copy.display(), why = %error, "cannot delete the copy of a removed host file");
             }
         }
     }

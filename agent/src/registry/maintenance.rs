@@ -35,11 +35,11 @@ pub enum OutOfServiceChange {
 #[derive(Debug)]
 pub(super) struct OutOfServiceStore {
     path: PathBuf,
-    held: BTreeMap<InstanceId, OutOfServiceRecord>,
+    records: BTreeMap<InstanceId, OutOfServiceRecord>,
     /// The cgroup v2 mount point, if there is one.
-    pub(super) cgroups: Option<PathBuf>,
+    pub(super) cgroup_root: Option<PathBuf>,
     /// The kernel's boot id, if available.
-    boot: Option<String>,
+    boot_id: Option<String>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -57,34 +57,34 @@ impl OutOfServiceStore {
     pub(super) fn open(data_dir: &Path) -> Self {
         let path = data_dir.join("out-of-service");
         let read = files::read_checked(&path, OUT_BYTES_MAX);
-        let unusable = |why: String| {
+        let unusable = |error: String| {
             tracing::error!(
                 "cannot load the maintenance and drain state, so all instances return to service: {why}"
             )
         };
-        let held = match read {
+        let records = match read {
             Ok(bytes) => msgpack::from_slice(&bytes)
-                .inspect_err(|why| unusable(Chain(why).to_string()))
+                .inspect_err(|error| unusable(Chain(error).to_string()))
                 .unwrap_or_default(),
-            Err(why) if why.is_not_found() => BTreeMap::new(),
-            Err(why) => {
-                unusable(Chain(&why).to_string());
+            Err(error) if error.is_not_found() => BTreeMap::new(),
+            Err(error) => {
+                unusable(Chain(&error).to_string());
                 BTreeMap::new()
             }
         };
-        let boot = std::fs::read_to_string(BOOT_ID).ok().map(|id| id.trim().to_owned());
-        Self { path, held, cgroups: None, boot }
+        let boot_id = std::fs::read_to_string(BOOT_ID).ok().map(|id| id.trim().to_owned());
+        Self { path, records, cgroup_root: None, boot_id }
     }
 
     /// Returns why the instance that `file` declares is out of service.
     pub(super) fn of(&self, file: &InstanceFile) -> OutOfServiceReason {
-        let Some(OutOfServiceRecord { out, run, boot }) = self.held.get(&file.id) else {
+        let Some(OutOfServiceRecord { out, run, boot }) = self.records.get(&file.id) else {
             return OutOfServiceReason::default();
         };
         let mut out = out.clone();
-        let now = self.invocation_id(file);
-        let is_other_boot = boot.is_some() && self.boot.is_some() && *boot != self.boot;
-        if run.is_some() && now.is_some() && (now != *run || is_other_boot) {
+        let current_run = self.invocation_id(file);
+        let is_other_boot = boot.is_some() && self.boot_id.is_some() && *boot != self.boot_id;
+        if run.is_some() && current_run.is_some() && (current_run != *run || is_other_boot) {
             out.drained = None;
         }
         out
@@ -93,8 +93,8 @@ impl OutOfServiceStore {
     /// Returns the cgroup id of the instance's unit, which changes on every start within a boot.
     fn invocation_id(&self, file: &InstanceFile) -> Option<u64> {
         let unit: UnitPath = file.unit.as_deref()?.parse().ok()?;
-        let cgroup = self.cgroups.as_ref()?.join(unit.as_str().trim_start_matches('/'));
-        std::fs::metadata(cgroup).ok().map(|found| found.ino())
+        let cgroup = self.cgroup_root.as_ref()?.join(unit.as_str().trim_start_matches('/'));
+        std::fs::metadata(cgroup).ok().map(|metadata| metadata.ino())
     }
 
     /// Applies `change` to the instance `name`, or to all instances of the service `name`, and
@@ -108,29 +108,29 @@ impl OutOfServiceStore {
         {
             return Err(format!("reason has {len} bytes, expected at most {OUT_REASON_BYTES_MAX}"));
         }
-        let meant = state.meant(name)?;
-        let mut next = self.held.clone();
+        let matched = state.meant(name)?;
+        let mut next = self.records.clone();
         // Forget instances that are no longer declared.
         next.retain(|id, _| state.instances.contains_key(id));
-        for id in &meant {
-            let held = next.entry(id.clone()).or_default();
+        for id in &matched {
+            let record = next.entry(id.clone()).or_default();
             match change {
-                OutOfServiceChange::Maintenance(reason) => held.out.maintenance.clone_from(reason),
+                OutOfServiceChange::Maintenance(reason) => record.out.maintenance.clone_from(reason),
                 OutOfServiceChange::Drain(reason) => {
-                    held.out.drained.clone_from(reason);
-                    held.run =
-                        state.instances.get(id).and_then(|one| self.invocation_id(&one.file));
-                    held.boot.clone_from(&self.boot);
+                    record.out.drained.clone_from(reason);
+                    record.run =
+                        state.instances.get(id).and_then(|declared| self.invocation_id(&declared.file));
+                    record.boot.clone_from(&self.boot_id);
                 }
             }
         }
-        next.retain(|_, held| !held.out.is_none());
-        if next != self.held {
-            let bytes = msgpack::to_vec(&next).map_err(|why| Chain(&why).to_string())?;
-            files::write_checked(&self.path, &bytes).map_err(|why| Chain(&why).to_string())?;
-            self.held = next;
+        next.retain(|_, record| !record.out.is_none());
+        if next != self.records {
+            let bytes = msgpack::to_vec(&next).map_err(|error| Chain(&error).to_string())?;
+            files::write_checked(&self.path, &bytes).map_err(|error| Chain(&error).to_string())?;
+            self.records = next;
         }
-        Ok(meant)
+        Ok(matched)
     }
 }
 
@@ -145,9 +145,9 @@ impl HostState {
         }
         let of_service =
             self.instances.values().filter(|one| one.file.service.as_str() == name.as_str());
-        let meant: Vec<InstanceId> = of_service.map(|declared| declared.file.id.clone()).collect();
-        if !meant.is_empty() {
-            return Ok(meant);
+        let matched: Vec<InstanceId> = of_service.map(|declared| declared.file.id.clone()).collect();
+        if !matched.is_empty() {
+            return Ok(matched);
         }
         let known: Vec<&str> = self.instances.keys().map(InstanceId::as_str).collect();
         let known = if known.is_empty() { "none".to_owned() } else { known.join(", ") };
@@ -177,25 +177,25 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let state = host(FILES);
         let mut store = OutOfServiceStore::open(dir.path());
-        let why = |text: &str| Some(text.to_owned());
+        let reason = |text: &str| Some(text.to_owned());
         let both = store
-            .change(&state, &id("web"), &OutOfServiceChange::Maintenance(why("a disk")))
+            .change(&state, &id("web"), &OutOfServiceChange::Maintenance(reason("a disk")))
             .unwrap();
         assert_eq!(both, [id("web-1"), id("web-2")], "all of the service");
-        store.change(&state, &id("web-1"), &OutOfServiceChange::Drain(why(""))).unwrap();
+        store.change(&state, &id("web-1"), &OutOfServiceChange::Drain(reason(""))).unwrap();
 
         let mut store = OutOfServiceStore::open(dir.path());
-        let out = OutOfServiceReason { maintenance: why("a disk"), drained: why("") };
+        let out = OutOfServiceReason { maintenance: reason("a disk"), drained: reason("") };
         let of = |store: &OutOfServiceStore, name: &str| store.of(&state.instances[&id(name)].file);
         assert_eq!((of(&store, "web-1"), of(&store, "db")), (out, OutOfServiceReason::default()));
         store.change(&state, &id("web-1"), &OutOfServiceChange::Drain(None)).unwrap();
         assert_eq!(
             of(&store, "web-1").maintenance,
-            why("a disk"),
+            reason("a disk"),
             "maintenance is independent of draining"
         );
         store.change(&state, &id("web"), &OutOfServiceChange::Maintenance(None)).unwrap();
-        assert!(store.held.is_empty() && OutOfServiceStore::open(dir.path()).held.is_empty());
+        assert!(store.records.is_empty() && OutOfServiceStore::open(dir.path()).records.is_empty());
     }
 
     #[test]
@@ -206,19 +206,19 @@ mod tests {
         let cgroup = dir.path().join("system.slice/web.service");
         std::fs::create_dir_all(&cgroup).unwrap();
         let mut store = OutOfServiceStore::open(dir.path());
-        store.cgroups = Some(dir.path().to_owned());
+        store.cgroup_root = Some(dir.path().to_owned());
         let out = |store: &OutOfServiceStore| store.of(&state.instances[&id("web")].file);
-        let why = Some("it stops".to_owned());
-        store.change(&state, &id("web"), &OutOfServiceChange::Drain(why.clone())).unwrap();
-        store.change(&state, &id("web"), &OutOfServiceChange::Maintenance(why.clone())).unwrap();
-        assert_eq!(out(&store).drained, why, "the run that is about to end");
+        let reason = Some("it stops".to_owned());
+        store.change(&state, &id("web"), &OutOfServiceChange::Drain(reason.clone())).unwrap();
+        store.change(&state, &id("web"), &OutOfServiceChange::Maintenance(reason.clone())).unwrap();
+        assert_eq!(out(&store).drained, reason, "the run that is about to end");
         // Rename instead of removing, so that the next cgroup cannot reuse the inode number.
         std::fs::rename(&cgroup, dir.path().join("other")).unwrap();
-        assert_eq!(out(&store).drained, why, "it does not run");
+        assert_eq!(out(&store).drained, reason, "it does not run");
         std::fs::create_dir(&cgroup).unwrap();
         assert_eq!(
             out(&store),
-            OutOfServiceReason { maintenance: why, drained: None },
+            OutOfServiceReason { maintenance: reason, drained: None },
             "a new run"
         );
     }
@@ -228,7 +228,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let state = host("[instance.web]\nservice = \"web\"\nport = 1\nunit = \"web.service\"\n");
         let cgroup = dir.path().join("system.slice/web.service");
-        let why = Some("the host stops".to_owned());
+        let reason = Some("the host stops".to_owned());
         // The boot id at the drain, the boot id at the check, and whether the instance is still
         // drained.
         let cases =
@@ -236,13 +236,13 @@ mod tests {
         for (before, after, stays) in cases {
             let open = |boot: Option<&str>| {
                 let mut store = OutOfServiceStore::open(dir.path());
-                store.cgroups = Some(dir.path().to_owned());
-                store.boot = boot.map(str::to_owned);
+                store.cgroup_root = Some(dir.path().to_owned());
+                store.boot_id = boot.map(str::to_owned);
                 store
             };
             std::fs::create_dir_all(&cgroup).unwrap();
             open(before)
-                .change(&state, &id("web"), &OutOfServiceChange::Drain(why.clone()))
+                .change(&state, &id("web"), &OutOfServiceChange::Drain(reason.clone()))
                 .unwrap();
             // The cgroup has the same id as before.
             let out = open(after).of(&state.instances[&id("web")].file);
@@ -262,6 +262,6 @@ mod tests {
             store.change(&host(FILES), &id("db"), &long).unwrap_err().contains("expected at most")
         );
         std::fs::write(dir.path().join("out-of-service"), "damaged").unwrap();
-        assert!(OutOfServiceStore::open(dir.path()).held.is_empty());
+        assert!(OutOfServiceStore::open(dir.path()).records.is_empty());
     }
 }

@@ -208,20 +208,20 @@ fn start(host: &Host) -> Running {
     let proxy = Box::new(|| unreachable!("no test requests the proxy state"));
     let (words, _) = mpsc::channel(1);
     let here = Arc::new(|_: &_, port| u64::from(port == 8080));
-    let carried = crate::hot_restart::InFlightCounts { here, before: None };
+    let carried = crate::hot_restart::InFlightCounts { local: here, predecessor: None };
     let (host, drains) = (state.subscribe(), crate::control::DrainTracker::default());
     let (handover, plain) = (Handover::default(), Arc::default());
     let identity = Box::new(|service: &_| Err(format!("{service} has none")));
     let service = SocketService {
         commands,
         host,
-        board,
-        words,
+        status_registry: board,
+        health_updates: words,
         drains,
         proxy,
-        carried,
+        in_flight: carried,
         handover,
-        plain,
+        plaintext_flows: plain,
         identity,
     };
     let seen = state.subscribe();

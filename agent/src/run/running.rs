@@ -46,7 +46,7 @@ const UNCLAIMED: Duration = Duration::from_secs(10);
 pub(super) struct ProcessContext<'a> {
     pub(super) handover: Handover,
     /// The process that this one takes over from.
-    pub(super) before: Option<&'a Arc<Predecessor>>,
+    pub(super) predecessor: Option<&'a Arc<Predecessor>>,
     /// The lock that the writer of the data directory holds.
     pub(super) lock: File,
     pub(super) shutdown: CancellationToken,
@@ -55,27 +55,27 @@ pub(super) struct ProcessContext<'a> {
 /// A running agent.
 pub(super) struct RunningAgent {
     parts: AgentParts,
-    cells: TaskChannels,
+    channels: TaskChannels,
     files: HostFileHandles,
     /// The address that other agents dial.
-    place: AdvertiseAddress,
+    advertise: AdvertiseAddress,
     proxy: ProxyHandle,
     stop_proxy: CancellationToken,
     /// Tasks that run until the last request has finished.
-    lasting: TaskGroup,
+    proxy_tasks: TaskGroup,
     /// Tasks that write to the data directory and represent the host to the servers. Only one
     /// process runs them at a time.
-    writing: TaskGroup,
+    writer_tasks: TaskGroup,
     /// Tasks that respond to operators and systemd. Only the main process runs them.
-    facing: TaskGroup,
+    admin_tasks: TaskGroup,
     /// The state for the admin tasks, held until this becomes the main process.
-    face: Option<AdminState>,
+    admin_state: Option<AdminState>,
 }
 
 /// The reason an agent stops serving.
 enum StopReason {
     /// It was asked to stop.
-    Asked,
+    Requested,
     /// One of its components failed.
     Failed(RunError),
     /// Another process has taken over.
@@ -98,57 +98,57 @@ impl RunningAgent {
         let proxy_metrics = ProxyMetrics::register(&mut registry);
         let (tracer, spans) = Tracer::new(parts.config.otlp.clone(), &mut registry);
         let mut loader = parts.loader();
-        let found = loader.scan();
+        let host = loader.scan();
         let store = HealthStore::new(&parts.config.data_dir);
-        let cells = TaskChannels::new(health::initial(&found, &store), found);
-        let doors = AuxListeners::open(&parts.config, listeners)?;
+        let channels = TaskChannels::new(health::initial(&host, &store), host);
+        let aux_listeners = AuxListeners::open(&parts.config, listeners)?;
         // Apply the host's own config before the first connection is accepted.
-        let mut local = parts.local(&cells);
-        local.publish();
-        let mut recognised = AttestationState::default();
-        local.update_caller_rules(&mut recognised).await;
-        parts.restore(&cells);
+        let mut publisher = parts.local(&channels);
+        publisher.publish();
+        let mut attestation = AttestationState::default();
+        publisher.update_caller_rules(&mut attestation).await;
+        parts.restore(&channels);
         let stop_proxy = CancellationToken::new();
         let (sinks, node) = (&parts.config.access_log, &parts.enrolled.host.node);
         let (access_log, writers) =
             AccessLog::open(sinks, node, &AccessMetrics::register(&mut registry));
         let exemplars = proxy_metrics.exemplars();
-        let seen = (proxy_metrics, access_log, tracer);
+        let telemetry = (proxy_metrics, access_log, tracer);
         let apps = AppMetrics::new(parts.config.node.to_string());
         registry.register_collector(Box::new(apps.clone()));
         let admin = Arc::new(Admin {
-            live: parts.live.clone(),
-            board: parts.board.clone(),
+            config_store: parts.config_store.clone(),
+            status_registry: parts.status_registry.clone(),
             metrics: metrics.clone(),
             registry: registry.into(),
             exemplars,
             apps: apps.clone(),
         });
-        let shown = admin.clone();
-        let page = MetricsRenderer::new(move |accept| shown.render_metrics(accept));
-        let deps = parts.proxy(seen, page, stop_proxy.clone(), listeners.clone());
+        let metrics_source = admin.clone();
+        let renderer = MetricsRenderer::new(move |accept| metrics_source.render_metrics(accept));
+        let deps = parts.proxy(telemetry, renderer, stop_proxy.clone(), listeners.clone());
         let proxy = mesh_proxy::start(deps).await?;
-        parts.board.update(|status| status.listening = true);
+        parts.status_registry.update(|status| status.listening = true);
 
-        let place = AdvertiseAddress::new(&parts.config, address, proxy.inbound().port());
+        let advertise = AdvertiseAddress::new(&parts.config, address, proxy.inbound().port());
         let files = HostFileHandles::new(loader);
-        let names = parts.dns(&proxy, &cells, &metrics, listeners.clone());
+        let dns = parts.dns(&proxy, &channels, &metrics, listeners.clone());
         let settings = format!("{:#?}\n", parts.config);
-        let answers = QueryContext { admin: admin.clone(), viewer: proxy.viewer(), settings };
+        let query_context = QueryContext { admin: admin.clone(), viewer: proxy.viewer(), settings };
         Ok(Self {
-            lasting: parts.spawn_proxy_support(
-                (local, recognised),
-                &cells,
-                answers,
+            proxy_tasks: parts.spawn_proxy_support(
+                (publisher, attestation),
+                &channels,
+                query_context,
                 (writers, spans),
             ),
-            face: Some(AdminState { doors, viewer: proxy.viewer(), names, admin, apps }),
-            facing: TaskGroup::default(),
-            writing: parts.spawn_writers(&cells, &files, &place),
+            admin_state: Some(AdminState { aux_listeners, viewer: proxy.viewer(), dns_server: dns, admin, apps }),
+            admin_tasks: TaskGroup::default(),
+            writer_tasks: parts.spawn_writers(&channels, &files, &advertise),
             parts,
-            cells,
+            channels,
             files,
-            place,
+            advertise,
             proxy,
             stop_proxy,
         })
@@ -156,13 +156,13 @@ impl RunningAgent {
 
     /// Serves until the agent has to stop, and then shuts down gracefully.
     pub(super) async fn serve(mut self, process: &ProcessContext<'_>) -> Result<(), RunError> {
-        let end = match self.become_main(process).await {
+        let reason = match self.become_main(process).await {
             Ok(()) => self.wait(process).await,
-            Err(why) => StopReason::Failed(why),
+            Err(error) => StopReason::Failed(error),
         };
-        match end {
-            StopReason::Asked => self.stop(process).await,
-            StopReason::Failed(why) => self.stop(process).await.and(Err(why)),
+        match reason {
+            StopReason::Requested => self.stop(process).await,
+            StopReason::Failed(error) => self.stop(process).await.and(Err(error)),
             StopReason::Replaced(successor) => self.retire(&successor, process).await,
         }
     }
@@ -170,48 +170,48 @@ impl RunningAgent {
     /// Becomes the main process, either immediately or by replacing the previous one, which serves
     /// until then.
     async fn become_main(&mut self, process: &ProcessContext<'_>) -> Result<(), RunError> {
-        let ProcessContext { handover, before, .. } = process;
-        if let Some(before) = before {
-            self.parts.board.wait_until_settled(SETTLED_WITHIN).await;
-            self.parts.board.status().ready().map_err(RunError::NotReady)?;
-            before.serving().await?;
+        let ProcessContext { handover, predecessor, .. } = process;
+        if let Some(predecessor) = predecessor {
+            self.parts.status_registry.wait_until_settled(SETTLED_WITHIN).await;
+            self.parts.status_registry.status().ready().map_err(RunError::NotReady)?;
+            predecessor.serving().await?;
             handover.listeners.lead();
         }
         handover.settle().await;
-        if before.is_some() {
+        if predecessor.is_some() {
             self.parts.take_names().await;
         }
-        if let Some(face) = self.face.take() {
-            let carried = in_flight_counts(&self.proxy, *before);
-            self.facing =
-                self.parts.spawn_admin(&self.cells, &self.files, face, (handover, carried))?;
+        if let Some(admin_state) = self.admin_state.take() {
+            let in_flight = in_flight_counts(&self.proxy, *predecessor);
+            self.admin_tasks =
+                self.parts.spawn_admin(&self.channels, &self.files, admin_state, (handover, in_flight))?;
         }
         Ok(())
     }
 
     async fn wait(&mut self, process: &ProcessContext<'_>) -> StopReason {
         let ProcessContext { handover, shutdown, .. } = process;
-        let began = Instant::now();
+        let started_at = Instant::now();
         loop {
             // Cancel safe: `failure` loses no failure, and the other branches consume nothing.
             tokio::select! {
-                () = shutdown.cancelled() => return StopReason::Asked,
-                failure = self.lasting.tasks.failure() => return failure.into(),
-                failure = self.writing.tasks.failure() => return failure.into(),
-                failure = self.facing.tasks.failure() => return failure.into(),
+                () = shutdown.cancelled() => return StopReason::Requested,
+                failure = self.proxy_tasks.tasks.failure() => return failure.into(),
+                failure = self.writer_tasks.tasks.failure() => return failure.into(),
+                failure = self.admin_tasks.tasks.failure() => return failure.into(),
                 () = sleep(STATUS_EVERY) => {
-                    publish_listeners(&self.parts.board, &self.proxy);
-                    if began.elapsed() >= UNCLAIMED {
+                    publish_listeners(&self.parts.status_registry, &self.proxy);
+                    if started_at.elapsed() >= UNCLAIMED {
                         handover.listeners.close_unclaimed();
                     }
                     handover.settle().await;
                 }
                 () = handover.asked.notified() => match self.hand_over(process).await {
                     Ok(successor) => return StopReason::Replaced(successor),
-                    Err(why) => {
-                        let why = Chain(&why).to_string();
+                    Err(error) => {
+                        let error = Chain(&error).to_string();
                         tracing::error!("hot restart failed, this process keeps serving: {why}");
-                        self.parts.board.update(|status| status.reload_error = Some(why));
+                        self.parts.status_registry.update(|status| status.reload_error = Some(error));
                     }
                 }
             }
@@ -224,20 +224,20 @@ impl RunningAgent {
     ) -> Result<Successor, HandoverError> {
         let ProcessContext { handover, lock, shutdown, .. } = process;
         tracing::info!("starting a hot restart");
-        self.parts.board.status().ready().map_err(HandoverError::NotReady)?;
+        self.parts.status_registry.status().ready().map_err(HandoverError::NotReady)?;
         // If this is dropped, the new process has not written anything yet, and exits.
         let starting = shutdown.run_until_cancelled(Successor::start(handover));
         let successor = starting.await.ok_or(HandoverError::Stopping)??;
-        if let Err(why) = mem::take(&mut self.writing).shut_down().await {
-            tracing::warn!("{}", Chain(&why));
+        if let Err(error) = mem::take(&mut self.writer_tasks).shut_down().await {
+            tracing::warn!("{}", Chain(&error));
         }
-        let taken = successor.transfer_lock(lock).await;
-        if taken.is_err() {
-            self.writing = self.parts.spawn_writers(&self.cells, &self.files, &self.place);
+        let transferred = successor.transfer_lock(lock).await;
+        if transferred.is_err() {
+            self.writer_tasks = self.parts.spawn_writers(&self.channels, &self.files, &self.advertise);
             // The new process may have reported something else to the servers.
-            self.cells.registered.send_modify(|count| *count += 1);
+            self.channels.registered.send_modify(|count| *count += 1);
         }
-        taken.map(|()| successor)
+        transferred.map(|()| successor)
     }
 
     /// Lets open connections continue for as long as allowed, while the new process serves new
@@ -245,15 +245,15 @@ impl RunningAgent {
     async fn retire(
         mut self, successor: &Successor, process: &ProcessContext<'_>,
     ) -> Result<(), RunError> {
-        let ProcessContext { handover, before, shutdown, .. } = process;
-        if let Some(before) = before {
-            before.hurry_drain();
+        let ProcessContext { handover, predecessor, shutdown, .. } = process;
+        if let Some(predecessor) = predecessor {
+            predecessor.hurry_drain();
         }
         handover.listeners.hand_over();
-        self.cells.leaving.hand_over();
+        self.channels.leaving.hand_over();
         // systemd only listens to one process, so this one sends no more notifications.
-        if let Err(why) = mem::take(&mut self.facing).shut_down().await {
-            tracing::warn!("{}", Chain(&why));
+        if let Err(error) = mem::take(&mut self.admin_tasks).shut_down().await {
+            tracing::warn!("{}", Chain(&error));
         }
         successor.promote();
         let limits = self.parts.config.limits;
@@ -264,85 +264,85 @@ impl RunningAgent {
             "the new process is serving; this one drains its open connections"
         );
         self.files.discard_pending();
-        self.writing = self.parts.spawn_file_watcher(&self.cells, &self.files);
-        let carried = in_flight_counts(&self.proxy, *before);
-        let pressed = async {
+        self.writer_tasks = self.parts.spawn_file_watcher(&self.channels, &self.files);
+        let in_flight = in_flight_counts(&self.proxy, *predecessor);
+        let cutoff = async {
             tokio::select! {
-                over = successor.wait_for_cutoff(&carried) => if over == DrainCutoff::Ended {
+                reason = successor.wait_for_cutoff(&in_flight) => if reason == DrainCutoff::SuccessorExited {
                     // No process serves new connections until this one has exited too.
                     return;
                 },
                 () = shutdown.cancelled() => {}
             }
             // Keep reporting the requests in flight to the new process.
-            let asked = async {
-                while successor.wait_for_cutoff(&carried).await == DrainCutoff::Pressed {}
+            let report_in_flight = async {
+                while successor.wait_for_cutoff(&in_flight).await == DrainCutoff::NextRestart {}
             };
-            let _late = timeout(limits.drain, asked).await;
+            let _timed_out = timeout(limits.drain, report_in_flight).await;
         };
-        let over = async {
+        let reason = async {
             tokio::select! {
                 () = sleep(longest) => {}
-                () = pressed => {}
+                () = cutoff => {}
             }
         };
         self.stop_proxy.cancel();
-        self.proxy.drained(over).await;
-        tasks::shut_down_all([self.lasting, self.writing]).await
+        self.proxy.drained(reason).await;
+        tasks::shut_down_all([self.proxy_tasks, self.writer_tasks]).await
     }
 
     /// Drains the proxy while the control-plane tasks still support it, and then stops those.
     async fn stop(self, process: &ProcessContext<'_>) -> Result<(), RunError> {
-        let ProcessContext { handover, before, .. } = process;
-        let leads = self.face.is_none();
-        if leads {
+        let ProcessContext { handover, predecessor, .. } = process;
+        let is_main = self.admin_state.is_none();
+        if is_main {
             notify::stopping();
             handover.settle().await;
         }
         // Keep the listeners open for the next process.
         handover.listeners.leave();
-        if leads && self.parts.board.status().server.is_some() {
-            self.cells.leaving.announce_shutdown(handover.listeners.outlive()).await;
+        if is_main && self.parts.status_registry.status().server.is_some() {
+            self.channels.leaving.announce_shutdown(handover.listeners.outlive()).await;
         }
         if handover.listeners.outlive() {
             // Keep serving until the last moment, so that clients only wait briefly for the next
             // process.
-            let lasts = self.parts.config.limits.drain.saturating_sub(CLOSING);
-            let rests = async {
+            let drain_timeout = self.parts.config.limits.drain.saturating_sub(CLOSING);
+            let idle = async {
                 // The next process only starts after both have exited, so the previous one gets the
                 // same time to drain.
-                if let Some(before) = before {
-                    before.ended().await;
+                if let Some(predecessor) = predecessor {
+                    predecessor.ended().await;
                 }
                 self.proxy.rests().await;
             };
-            let _late = timeout(lasts, rests).await;
+            let _timed_out = timeout(drain_timeout, idle).await;
             self.stop_proxy.cancel();
             self.proxy.closed().await;
-            if let Some(before) = before {
+            if let Some(predecessor) = predecessor {
                 // The previous process exits with this one, so give its connections the full drain
                 // time.
-                let _late = timeout(CLOSING, before.ended()).await;
+                let _timed_out = timeout(CLOSING, predecessor.ended()).await;
             }
         } else {
             self.stop_proxy.cancel();
             self.proxy.stopped().await;
         }
-        tasks::shut_down_all([self.lasting, self.writing, self.facing]).await
+        tasks::shut_down_all([self.proxy_tasks, self.writer_tasks, self.admin_tasks]).await
     }
 }
 
 /// Returns the counters of requests in flight to this host's services, including those in the
 /// previous process.
-fn in_flight_counts(proxy: &ProxyHandle, before: Option<&Arc<Predecessor>>) -> InFlightCounts {
+fn in_flight_counts(proxy: &ProxyHandle, predecessor: Option<&Arc<Predecessor>>) -> InFlightCounts {
     let viewer = proxy.viewer();
-    let here = Arc::new(move |service: &ServiceName, port| viewer.serving(service, port));
-    InFlightCounts { here, before: before.cloned() }
+    let local = Arc::new(move |service: &ServiceName, port| viewer.serving(service, port));
+    InFlightCounts { local, predecessor: predecessor.cloned() }
 }
 
 /// Publishes the state of the explicit ports and virtual IP listeners, including those that could
 /// not be bound.
-fn publish_listeners(board: &StatusRegistry, proxy: &ProxyHandle) {
+fn publish_listeners(status_registry: &StatusRegistry, proxy: &ProxyHandle) {
     let line = |state: ListenerState| {
         let ListenerState { address, instance, service, error } = state;
         ListenerLine { address, instance, service, error }
@@ -353,7 +353,7 @@ fn publish_listeners(board: &StatusRegistry, proxy: &ProxyHandle) {
         let VirtualIpState { address, ports, problem } = state.clone();
         (service.clone(), NameLine { address, ports, problem })
     };
-    board.update(|status| {
+    status_registry.update(|status| {
         status.listeners = listeners;
         status.names = names.iter().map(name).collect();
     });

@@ -28,33 +28,33 @@ pub(super) fn first_snapshot(enrolled: &Enrolled) -> Result<ProxySnapshot, RunEr
 
 /// Locks the data directory, which only one process may write to at a time.
 pub(super) fn lock(data_dir: &Path) -> Result<File, RunError> {
-    let wrong = |source| RunError::DataDir { path: data_dir.to_owned(), source };
-    identity::private_dir(data_dir).map_err(wrong)?;
-    let file = File::create(data_dir.join("lock")).map_err(wrong)?;
+    let to_error = |source| RunError::DataDir { path: data_dir.to_owned(), source };
+    identity::private_dir(data_dir).map_err(to_error)?;
+    let file = File::create(data_dir.join("lock")).map_err(to_error)?;
     match file.try_lock() {
         Ok(()) => Ok(file),
         Err(std::fs::TryLockError::WouldBlock) => {
             Err(RunError::InUse { path: data_dir.to_owned() })
         }
-        Err(std::fs::TryLockError::Error(source)) => Err(wrong(source)),
+        Err(std::fs::TryLockError::Error(source)) => Err(to_error(source)),
     }
 }
 
-/// Shows the previous process `before` that this one can take over, without writing anything. Then
+/// Shows the previous process `predecessor` that this one can take over, without writing anything. Then
 /// takes the data directory once that process has stopped writing to it.
 pub(super) async fn take_over(
-    config: &Config, listeners: &Listeners, before: &Predecessor,
+    config: &Config, listeners: &Listeners, predecessor: &Predecessor,
 ) -> Result<File, RunError> {
-    listeners.adopt(before.sockets().await?);
+    listeners.adopt(predecessor.sockets().await?);
     match lock(&config.data_dir) {
         // The previous process holds the lock, as expected.
         Err(RunError::InUse { .. }) => {}
-        Err(why) => return Err(why),
+        Err(error) => return Err(error),
         Ok(_) => return Err(RunError::OtherDataDir { path: config.data_dir.clone() }),
     }
     let enrolled = IdentityStore::open(&config.data_dir)?.enrolled()?;
     enrolled.ok_or(EnrolError::NoToken)?;
-    Ok(before.prepared().await?)
+    Ok(predecessor.prepared().await?)
 }
 
 /// Returns the address that other agents should dial, as far as it can be determined at startup.
@@ -64,9 +64,9 @@ pub(super) async fn take_over(
 pub(super) fn first_address(
     config: &Config, store: &IdentityStore,
 ) -> Result<Option<IpAddr>, RunError> {
-    let finder = AddressDetector::new(config);
+    let detector = AddressDetector::new(config);
     if matches!(store.enrolled(), Ok(None)) || matches!(store.node_key(), Ok(None)) {
-        return finder.find().map(Some).map_err(|tried| RunError::Address { tried });
+        return detector.find().map(Some).map_err(|tried| RunError::Address { tried });
     }
-    Ok(finder.guess(finder.load_cached()))
+    Ok(detector.guess(detector.load_cached()))
 }

@@ -77,8 +77,8 @@ impl TaskGroup {
 
 /// Stops all `groups` concurrently.
 pub(super) async fn shut_down_all<const N: usize>(groups: [TaskGroup; N]) -> Result<(), RunError> {
-    let ended = join_all(groups.map(TaskGroup::shut_down)).await;
-    Ok(ended.into_iter().collect::<Result<(), _>>()?)
+    let results = join_all(groups.map(TaskGroup::shut_down)).await;
+    Ok(results.into_iter().collect::<Result<(), _>>()?)
 }
 
 /// The listeners that do not belong to the proxy.
@@ -102,9 +102,9 @@ impl AuxListeners {
 
 /// The state that admin requests are served from.
 pub(super) struct AdminState {
-    pub(super) doors: AuxListeners,
+    pub(super) aux_listeners: AuxListeners,
     pub(super) viewer: Viewer,
-    pub(super) names: Dns,
+    pub(super) dns_server: Dns,
     pub(super) admin: Arc<Admin>,
     pub(super) apps: Arc<AppMetrics>,
 }
@@ -114,26 +114,26 @@ pub(super) struct AdminState {
 pub(super) struct HostFileHandles {
     commands: mpsc::Sender<HostCommand>,
     /// The task that reads the files holds both this receiver and the loader.
-    asked: Arc<tokio::sync::Mutex<mpsc::Receiver<HostCommand>>>,
+    commands_rx: Arc<tokio::sync::Mutex<mpsc::Receiver<HostCommand>>>,
     loader: Arc<Mutex<Option<Loader>>>,
     /// Health updates for instances with a `ttl` check.
-    words: mpsc::Sender<HealthUpdate>,
-    told: Arc<tokio::sync::Mutex<mpsc::Receiver<HealthUpdate>>>,
+    health_updates: mpsc::Sender<HealthUpdate>,
+    health_updates_rx: Arc<tokio::sync::Mutex<mpsc::Receiver<HealthUpdate>>>,
 }
 
 impl HostFileHandles {
     pub(super) fn new(loader: Loader) -> Self {
-        let (commands, asked) = mpsc::channel(COMMANDS_MAX);
-        let (words, told) = mpsc::channel(TTL_UPDATES_MAX);
-        let (asked, told) = (tokio::sync::Mutex::new(asked), tokio::sync::Mutex::new(told));
+        let (commands, commands_rx) = mpsc::channel(COMMANDS_MAX);
+        let (health_updates, health_updates_rx) = mpsc::channel(TTL_UPDATES_MAX);
+        let (commands_rx, health_updates_rx) = (tokio::sync::Mutex::new(commands_rx), tokio::sync::Mutex::new(health_updates_rx));
         let loader = Arc::new(Mutex::new(Some(loader)));
-        Self { commands, asked: Arc::new(asked), loader, words, told: Arc::new(told) }
+        Self { commands, commands_rx: Arc::new(commands_rx), loader, health_updates, health_updates_rx: Arc::new(health_updates_rx) }
     }
 
     /// Discards pending commands, because another process now writes to the data directory.
     pub(super) fn discard_pending(&self) {
-        if let Ok(mut asked) = self.asked.try_lock() {
-            while asked.try_recv().is_ok() {}
+        if let Ok(mut commands_rx) = self.commands_rx.try_lock() {
+            while commands_rx.try_recv().is_ok() {}
         }
     }
 }
@@ -142,36 +142,36 @@ impl AgentParts {
     /// Spawns the tasks that the proxy needs for as long as any request is open. They supply the
     /// host's declarations and the servers' config.
     pub(super) fn spawn_proxy_support(
-        &self, (local, recognised): (LocalPublisher, AttestationState), cells: &TaskChannels,
-        answers: QueryContext, (writers, spans): (Vec<SinkWriter>, Option<SpanExporter>),
+        &self, (local, attestation): (LocalPublisher, AttestationState), channels: &TaskChannels,
+        query_context: QueryContext, (writers, spans): (Vec<SinkWriter>, Option<SpanExporter>),
     ) -> TaskGroup {
-        let registered = cells.registered.subscribe();
-        let viewer = answers.viewer.clone();
-        let (health, exposed) = (cells.health.subscribe(), cells.exposed.subscribe());
-        let streamer = ControlStream {
-            live: self.live.clone(),
+        let registered = channels.registered.subscribe();
+        let viewer = query_context.viewer.clone();
+        let (health, exposed) = (channels.health.subscribe(), channels.exposed.subscribe());
+        let control = ControlStream {
+            config_store: self.config_store.clone(),
             limiter: self.limiter.clone(),
             outbox: self.outbox.clone(),
             identities: self.identities.clone(),
             clients: self.clients.clone(),
-            host: cells.host.subscribe(),
-            reports: StatusReports::new(health, registered, exposed, cells.host.subscribe()),
-            connected: cells.connected.clone(),
-            board: self.board.clone(),
-            metrics: answers.admin.metrics.clone(),
+            host: channels.host.subscribe(),
+            reports: StatusReports::new(health, registered, exposed, channels.host.subscribe()),
+            connected: channels.connected.clone(),
+            status_registry: self.status_registry.clone(),
+            metrics: query_context.admin.metrics.clone(),
             clock: self.clock.clone(),
-            generation: self.board.status().generation,
-            leaving: cells.leaving.clone(),
-            drains: cells.drains.clone(),
-            distrusts: false,
-            answers: Arc::new(answers),
+            generation: self.status_registry.status().generation,
+            leaving: channels.leaving.clone(),
+            drains: channels.drains.clone(),
+            needs_full_sync: false,
+            query_context: Arc::new(query_context),
         };
         let mut group = TaskGroup::default();
         let (counts, outbox, clock) = (viewer, self.outbox.clone(), self.clock.clone());
-        let plain = self.plain.clone();
+        let plaintext_flows = self.plaintext_flows.clone();
         let collect = move || {
             let mut all = counts.take_flows();
-            all.push(plain.take());
+            all.push(plaintext_flows.take());
             all
         };
         group.spawn("flows", |stop| flows::run(collect, outbox, clock, stop));
@@ -180,69 +180,69 @@ impl AgentParts {
             let node = self.config.node.clone();
             group.spawn("spans", |stop| spans.run(node, stop));
         }
-        group.spawn("local", |stop| reconcile::run(local, recognised, stop));
-        group.spawn("stream", |stop| stream::run(streamer, stop));
+        group.spawn("local", |stop| reconcile::run(local, attestation, stop));
+        group.spawn("stream", |stop| stream::run(control, stop));
         group
     }
 
     /// Spawns the tasks that write to the data directory and represent the host to the servers.
     pub(super) fn spawn_writers(
-        &self, cells: &TaskChannels, files: &HostFileHandles, place: &AdvertiseAddress,
+        &self, channels: &TaskChannels, files: &HostFileHandles, advertise: &AdvertiseAddress,
     ) -> TaskGroup {
-        let (host, health) = (cells.host.subscribe(), cells.health.subscribe());
+        let (host, health) = (channels.host.subscribe(), channels.health.subscribe());
         let registrar = Registrar {
             clients: self.clients.clone(),
             host: host.clone(),
             health,
-            connected: cells.connected.subscribe(),
-            registered: cells.registered.clone(),
-            board: self.board.clone(),
-            place: place.clone(),
+            connected: channels.connected.subscribe(),
+            registered: channels.registered.clone(),
+            status_registry: self.status_registry.clone(),
+            advertise: advertise.clone(),
         };
         // Reload it, because the certificate may have been renewed since startup.
         let enrolled = self.store.enrolled().ok().flatten();
-        let keeper = CertManager {
+        let cert_manager = CertManager {
             identities: self.identities.clone(),
             store: self.store.clone(),
             enrolled: enrolled.unwrap_or_else(|| self.enrolled.clone()),
             clients: self.clients.clone(),
             host: host.clone(),
-            registered: cells.registered.subscribe(),
-            live: self.live.changed(),
-            board: self.board.clone(),
+            registered: channels.registered.subscribe(),
+            config_changes: self.config_store.changed(),
+            status_registry: self.status_registry.clone(),
             clock: self.clock.clone(),
         };
-        let (address, found) = (place.address(), cells.exposed.clone());
-        let (cache, kept) = self.open_cache();
+        let (address, exposed_tx) = (advertise.address(), channels.exposed.clone());
+        let (cache, persisted) = self.open_cache();
         let store = HealthStore::new(&self.config.data_dir);
-        let report = cells.health.clone();
-        let mut group = self.spawn_file_watcher(cells, files);
-        let cgroups = self.callers.cgroup_root().map(Path::to_owned);
-        let sources = Sources { host: host.clone(), words: files.told.clone(), cgroups };
+        let report = channels.health.clone();
+        let mut group = self.spawn_file_watcher(channels, files);
+        let cgroup_root = self.callers.cgroup_root().map(Path::to_owned);
+        let sources = Sources { host: host.clone(), words: files.health_updates_rx.clone(), cgroups: cgroup_root };
         group.spawn("health", |stop| health::run(sources, report, store, stop));
-        group.spawn("exposed", |stop| exposed::run(host, address, found, stop));
-        group.spawn("cache", |stop| cache::run(cache, self.live.clone(), kept, stop));
-        group.spawn("identity", |stop| identity::run(keeper, stop));
+        group.spawn("exposed", |stop| exposed::run(host, address, exposed_tx, stop));
+        group.spawn("cache", |stop| cache::run(cache, self.config_store.clone(), persisted, stop));
+        group.spawn("identity", |stop| identity::run(cert_manager, stop));
         group.spawn("register", |stop| register::run(registrar, stop));
         group
     }
 
     /// Builds the DNS server for service names.
     pub(super) fn dns(
-        &self, proxy: &ProxyHandle, cells: &TaskChannels, metrics: &ControlMetrics,
+        &self, proxy: &ProxyHandle, channels: &TaskChannels, metrics: &ControlMetrics,
         sockets: Listeners,
     ) -> Dns {
         // Subscribe before the first request to the servers, because applications may have cached
         // these names' addresses.
         for service in self.names.looked_up().iter().filter(|_| self.config.dns.is_some()) {
-            self.live.want(service);
+            self.config_store.want(service);
         }
         Dns {
-            live: self.live.clone(),
+            config_store: self.config_store.clone(),
             names: self.names.clone(),
             states: proxy.names(),
-            host: cells.host.subscribe(),
-            board: self.board.clone(),
+            host: channels.host.subscribe(),
+            status_registry: self.status_registry.clone(),
             metrics: metrics.clone(),
             zone: self.config.dns_zone.clone(),
             mesh: self.config.dns,
@@ -257,7 +257,7 @@ impl AgentParts {
         let taken = tokio::task::spawn_blocking(move || names.take_over()).await;
         // A panic in that task has already been logged.
         for service in taken.iter().flatten().filter(|_| self.config.dns.is_some()) {
-            self.live.want(service);
+            self.config_store.want(service);
         }
     }
 
@@ -269,16 +269,16 @@ impl AgentParts {
 
     /// Spawns the task that watches the host's files.
     pub(super) fn spawn_file_watcher(
-        &self, cells: &TaskChannels, files: &HostFileHandles,
+        &self, channels: &TaskChannels, files: &HostFileHandles,
     ) -> TaskGroup {
-        let left = lock(&files.loader).take();
+        let idle_loader = lock(&files.loader).take();
         // There is no loader left if the disk was so slow that the previous task was aborted.
-        let loader = left.unwrap_or_else(|| self.loader());
-        let (files, state) = (files.clone(), cells.host.clone());
+        let loader = idle_loader.unwrap_or_else(|| self.loader());
+        let (files, state) = (files.clone(), channels.host.clone());
         let mut group = TaskGroup::default();
         group.spawn("host", |stop| async move {
-            let left = registry::run(loader, state, files.asked.clone(), stop).await;
-            *lock(&files.loader) = left;
+            let idle_loader = registry::run(loader, state, files.commands_rx.clone(), stop).await;
+            *lock(&files.loader) = idle_loader;
         });
         group
     }
@@ -288,25 +288,25 @@ impl AgentParts {
     /// # Errors
     /// Fails if a listener cannot be registered with the runtime.
     pub(super) fn spawn_admin(
-        &self, cells: &TaskChannels, files: &HostFileHandles, face: AdminState,
-        (handover, carried): (&Handover, InFlightCounts),
+        &self, channels: &TaskChannels, files: &HostFileHandles, admin_state: AdminState,
+        (handover, in_flight): (&Handover, InFlightCounts),
     ) -> Result<TaskGroup, RunError> {
-        let AdminState { doors: AuxListeners { socket, admin: door }, viewer, names, admin, apps } =
-            face;
+        let AdminState { aux_listeners: AuxListeners { socket, admin: admin_listener }, viewer, dns_server, admin, apps } =
+            admin_state;
         let (mut group, workers) = (TaskGroup::default(), viewer.clone());
-        if let Some(held) = socket {
-            let listener = held.try_clone().and_then(UnixListener::from_std);
+        if let Some(listening) = socket {
+            let listener = listening.try_clone().and_then(UnixListener::from_std);
             let listener = listener.map_err(RunError::Accept)?;
             let (store, identities) = (self.store.clone(), self.identities.clone());
             let service = admin::socket::SocketService {
                 commands: files.commands.clone(),
-                host: cells.host.subscribe(),
-                board: self.board.clone(),
-                words: files.words.clone(),
-                drains: cells.drains.clone(),
+                host: channels.host.subscribe(),
+                status_registry: self.status_registry.clone(),
+                health_updates: files.health_updates.clone(),
+                drains: channels.drains.clone(),
                 proxy: Box::new(move || viewer.view()),
-                carried,
-                plain: self.plain.clone(),
+                in_flight,
+                plaintext_flows: self.plaintext_flows.clone(),
                 handover: handover.clone(),
                 identity: Box::new(move |service| {
                     identity::export_identity(&store, &identities, service)
@@ -314,28 +314,28 @@ impl AgentParts {
             };
             group.spawn("socket", |stop| async move {
                 admin::socket::serve(listener, service, stop).await;
-                drop(held);
+                drop(listening);
             });
         }
-        if let Some(held) = door {
-            let listener = held.try_clone().and_then(TcpListener::from_std);
+        if let Some(listening) = admin_listener {
+            let listener = listening.try_clone().and_then(TcpListener::from_std);
             let listener = listener.map_err(RunError::Accept)?;
             group.spawn("admin", |stop| async move {
                 admin::serve(listener, admin, stop).await;
-                drop(held);
+                drop(listening);
             });
         }
-        group.spawn("dns", |stop| dns::run(names, stop));
-        group.spawn("apps", |stop| app_metrics::run(apps, cells.host.subscribe(), stop));
-        let board = self.board.clone();
-        group.spawn("ready", |stop| notify_systemd(board, stop));
+        group.spawn("dns", |stop| dns::run(dns_server, stop));
+        group.spawn("apps", |stop| app_metrics::run(apps, channels.host.subscribe(), stop));
+        let status_registry = self.status_registry.clone();
+        group.spawn("ready", |stop| notify_systemd(status_registry, stop));
         group.spawn("watchdog", |stop| async move {
             // Feeding the watchdog shows that this runtime and those of the workers are making
             // progress.
-            let fed = mesh_net::notify::watchdog(|| {
+            let watchdog = mesh_net::notify::watchdog(|| {
                 workers.clone().workers_respond(WORKER_STALL_TIMEOUT)
             });
-            let _ = stop.run_until_cancelled(fed).await;
+            let _ = stop.run_until_cancelled(watchdog).await;
         });
         Ok(group)
     }
@@ -345,8 +345,8 @@ impl AgentParts {
         let first = lock(&self.cache).take();
         first.unwrap_or_else(|| {
             // Another process may have written to it in the meantime.
-            let (cache, found) = Cache::open(&self.config.data_dir, &self.enrolled.host);
-            (cache, found.snapshot.map_or_else(|| self.live.load(), Arc::new))
+            let (cache, cached) = Cache::open(&self.config.data_dir, &self.enrolled.host);
+            (cache, cached.snapshot.map_or_else(|| self.config_store.load(), Arc::new))
         })
     }
 }

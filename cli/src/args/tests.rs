@@ -191,7 +191,7 @@ fn invalid_command_lines_exit_with_2() {
     ];
     for words in bad {
         let got = parsed(words);
-        assert_eq!(got.err().map(|why| why.exit_code()), Some(2), "{words}");
+        assert_eq!(got.err().map(|reason| reason.exit_code()), Some(2), "{words}");
     }
 }
 
@@ -284,7 +284,7 @@ fn commands_in_the_manual_parse() {
         for words in shell_lines(&text).flat_map(commands).filter(|words| words[0] == "mesh") {
             count += 1;
             // `--help` and `--version` are errors with exit code 0.
-            if let Some(why) = Cli::try_parse_from(&words).err().filter(|why| why.exit_code() != 0)
+            if let Some(reason) = Cli::try_parse_from(&words).err().filter(|reason| reason.exit_code() != 0)
             {
                 failures.push(format!("{}: {words:?}: {why}", page.display()));
             }

@@ -51,9 +51,9 @@ pub(crate) async fn run(context: &Context, args: AccessArgs) -> Result<(), CliEr
             return context.output.show(&value, || access(mode));
         }
     };
-    let now = client.set_access(&SetAccessRequest { mode, dry_run: true }).await?;
-    if now.mode != mode {
-        let change = access_change(mode, &now.without_allow);
+    let current = client.set_access(&SetAccessRequest { mode, dry_run: true }).await?;
+    if current.mode != mode {
+        let change = access_change(mode, &current.without_allow);
         match args.yes {
             true => note(&change),
             false => confirm(&change, "not changed")?,

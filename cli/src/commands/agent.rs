@@ -82,11 +82,11 @@ async fn certificate(context: &Context, args: AgentCertificateArgs) -> Result<()
     {
         let path = out.join(name);
         let written = files::write_for_group(&path, text.as_bytes());
-        written.map_err(|why| CliError::file("write", &path, Chain(&why)))?;
+        written.map_err(|error| CliError::file("write", &path, Chain(&error)))?;
     }
     let value = serde_json::json!({ "folder": out, "expires_at": identity.expires_at });
     context.output.show(&value, || {
-        let ends = relative(identity.expires_at, now());
+        let expires = relative(identity.expires_at, now());
         format!("wrote the certificate of {service} to {}; it expires {ends}", out.display())
     })
 }
@@ -99,14 +99,14 @@ async fn reload(context: &Context, args: AgentReloadArgs) -> Result<(), CliError
     let deadline = Instant::now() + args.limit;
     loop {
         sleep(RELOAD_POLL).await;
-        let seen = query_agent::<AgentProcess>(socket, &AgentRequest::Status).await;
-        match seen {
-            Ok(now) if now.generation > before.generation => {
-                return context.output.show(&now, || {
-                    format!("the agent was reloaded and runs version {}", now.version)
+        let status = query_agent::<AgentProcess>(socket, &AgentRequest::Status).await;
+        match status {
+            Ok(process) if process.generation > before.generation => {
+                return context.output.show(&process, || {
+                    format!("the agent was reloaded and runs version {}", process.version)
                 });
             }
-            Ok(AgentProcess { reload_error: Some(why), .. }) => {
+            Ok(AgentProcess { reload_error: Some(error), .. }) => {
                 return Err(CliError::Refused(format!(
                     "{why}\n  the old agent process keeps running; see `journalctl -u mesh-agent` for details"
                 )));
@@ -117,7 +117,7 @@ async fn reload(context: &Context, args: AgentReloadArgs) -> Result<(), CliError
                 let text = format!("no new agent process took over within {:?}", args.limit);
                 return Err(CliError::Refused(text));
             }
-            Err(why) => return Err(why),
+            Err(error) => return Err(error),
         }
     }
 }

@@ -54,8 +54,8 @@ pub(crate) async fn run(context: &Context, args: ApplyArgs) -> Result<(), CliErr
     let paths: Vec<PathBuf> = args.paths.into_iter().chain(args.file).collect();
     let files = collect(&paths)?;
     let checked = check_policy(&files);
-    if !checked.wrong.is_empty() {
-        return Err(CliError::Files(checked.wrong));
+    if !checked.errors.is_empty() {
+        return Err(CliError::Files(checked.errors));
     }
     let client = context.client()?;
     let texts = checked.policy.into_iter().map(|file| (file.name, file.text));
@@ -67,49 +67,49 @@ pub(crate) async fn run(context: &Context, args: ApplyArgs) -> Result<(), CliErr
         message: args.message,
         confirm_seconds: args.confirm.map(|time| time.as_secs()),
     };
-    let answer = client.apply_policy(&request).await.map_err(|why| apply_error(why, &files))?;
-    show(context, &answer, args.dry_run)
+    let response = client.apply_policy(&request).await.map_err(|error| apply_error(error, &files))?;
+    show(context, &response, args.dry_run)
 }
 
 /// Converts a failed apply into an error whose diagnostics use the local paths of `files`.
-fn apply_error(why: ClientError, files: &[InputFile]) -> CliError {
-    match why.api().filter(|error| error.code == "policy_invalid") {
+fn apply_error(cause: ClientError, files: &[InputFile]) -> CliError {
+    match cause.api().filter(|error| error.code == "policy_invalid") {
         Some(error) => {
-            let found = with_local_paths(&error.message, files);
+            let diagnostics = with_local_paths(&error.message, files);
             CliError::Refused(format!("the policy has errors; nothing was changed\n{found}"))
         }
-        None => why.into(),
+        None => cause.into(),
     }
 }
 
 pub(super) fn show(
-    context: &Context, answer: &ApplyResponse, dry_run: bool,
+    context: &Context, response: &ApplyResponse, dry_run: bool,
 ) -> Result<(), CliError> {
-    context.output.show(answer, || applied(answer, dry_run))
+    context.output.show(response, || applied(response, dry_run))
 }
 
 /// Formats the changes that an apply or delete made, or would make.
-pub(super) fn applied(answer: &ApplyResponse, dry_run: bool) -> String {
+pub(super) fn applied(response: &ApplyResponse, dry_run: bool) -> String {
     let mut lines: Vec<String> = Vec::new();
-    let marks = [("+", &answer.added), ("~", &answer.changed), ("-", &answer.removed)];
+    let marks = [("+", &response.added), ("~", &response.changed), ("-", &response.removed)];
     for (mark, ids) in marks {
         lines.extend(ids.iter().map(|id| format!("  {mark} {}", sanitize(id))));
     }
-    let version = answer.version;
+    let version = response.version;
     lines.insert(
         0,
         match (lines.is_empty(), dry_run) {
             (true, _) => format!("nothing changes: policy v{version} is active"),
             (false, true) => format!("would change policy v{version}:"),
             (false, false) => {
-                format!("policy v{version} is active (revision {}):", answer.revision)
+                format!("policy v{version} is active (revision {}):", response.revision)
             }
         },
     );
-    lines.extend(answer.confirm_until.map(|until| {
+    lines.extend(response.confirm_until.map(|until| {
         format!("it will be rolled back at {until} unless it is confirmed: mesh confirm v{version}")
     }));
-    lines.extend(answer.warnings.iter().map(|text| format!("warning: {}", sanitize(text))));
+    lines.extend(response.warnings.iter().map(|text| format!("warning: {}", sanitize(text))));
     lines.join("\n")
 }
 

@@ -28,9 +28,9 @@ pub struct ConfirmArgs {
 /// Confirms the version that is pending confirmation, or rolls it back.
 pub(crate) async fn run(context: &Context, args: ConfirmArgs) -> Result<(), CliError> {
     let request = ConfirmRequest { version: args.number, keep: !args.undo };
-    let answer = context.client()?.confirm_policy(&request).await?;
-    context.output.show(&answer, || match args.undo {
-        true => apply::applied(&answer, false),
-        false => format!("policy v{} is confirmed", answer.version),
+    let response = context.client()?.confirm_policy(&request).await?;
+    context.output.show(&response, || match args.undo {
+        true => apply::applied(&response, false),
+        false => format!("policy v{} is confirmed", response.version),
     })
 }

@@ -26,6 +26,6 @@ pub struct DeleteArgs {
 /// Deletes objects or files from the active policy.
 pub(crate) async fn run(context: &Context, args: DeleteArgs) -> Result<(), CliError> {
     let request = DeleteRequest { expected: args.if_version, ids: args.ids };
-    let answer = context.client()?.delete_policy(&request).await?;
-    show(context, &answer, false)
+    let response = context.client()?.delete_policy(&request).await?;
+    show(context, &response, false)
 }

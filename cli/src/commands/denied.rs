@@ -30,19 +30,19 @@ pub struct DeniedArgs {
 }
 
 pub(crate) async fn run(context: &Context, args: DeniedArgs) -> Result<(), CliError> {
-    let answer = context.client()?.flows(args.since, args.service.as_ref(), true).await?.value;
-    context.output.show(&answer, || render(&answer))
+    let response = context.client()?.flows(args.since, args.service.as_ref(), true).await?.value;
+    context.output.show(&response, || render(&response))
 }
 
 /// Formats the denied traffic and what denied it.
-fn render(answer: &FlowsResponse) -> String {
-    let window = &answer.window;
-    if answer.flows.is_empty() {
+fn render(response: &FlowsResponse) -> String {
+    let window = &response.window;
+    if response.flows.is_empty() {
         return format!("nothing was refused in {}{}", span(window), notes(window));
     }
-    let rows = answer.flows.iter().map(|one| {
-        let flow = &one.flow;
-        let (calls, request) = (one.sums.calls.to_string(), request(flow));
+    let rows = response.flows.iter().map(|entry| {
+        let flow = &entry.flow;
+        let (calls, request) = (entry.sums.calls.to_string(), request(flow));
         vec![calls, flow.src.clone(), flow.dst.clone(), request, denial_reason(flow)]
     });
     let table = table(&["CALLS", "FROM", "TO", "REQUEST", "REFUSED BY"], rows);

@@ -81,21 +81,21 @@ fn file_diff(change: &ChangedFile, from: u64, to: u64) -> String {
     out.push(format!("+++ {}", head(to, &change.after)));
     let [before, after] = [&change.before, &change.after].map(Option::as_deref);
     let all = lines_diff(before.unwrap_or_default(), after.unwrap_or_default());
-    let changed = |at: usize| !matches!(all[at], DiffLine::Same(_));
-    let mut left_out = false;
-    for (at, line) in all.iter().enumerate() {
-        let around = at.saturating_sub(CONTEXT_LINES)..(at + CONTEXT_LINES + 1).min(all.len());
+    let changed = |index: usize| !matches!(all[index], DiffLine::Same(_));
+    let mut skipped = false;
+    for (index, line) in all.iter().enumerate() {
+        let around = index.saturating_sub(CONTEXT_LINES)..(index + CONTEXT_LINES + 1).min(all.len());
         if !around.into_iter().any(changed) {
-            left_out = true;
+            skipped = true;
             continue;
         }
-        if std::mem::take(&mut left_out) {
+        if std::mem::take(&mut skipped) {
             out.push("@@".to_owned());
         }
         out.push(match line {
             DiffLine::Same(text) => format!(" {}", sanitize(text)),
-            DiffLine::Gone(text) => format!("-{}", sanitize(text)),
-            DiffLine::New(text) => format!("+{}", sanitize(text)),
+            DiffLine::Removed(text) => format!("-{}", sanitize(text)),
+            DiffLine::Added(text) => format!("+{}", sanitize(text)),
         });
     }
     out.join("\n")

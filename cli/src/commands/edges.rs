@@ -29,17 +29,17 @@ pub struct EdgesArgs {
 }
 
 pub(crate) async fn run(context: &Context, args: EdgesArgs) -> Result<(), CliError> {
-    let answer = context.client()?.edges(args.since, args.service.as_ref(), false).await?.value;
-    context.output.show(&answer, || render(&answer))
+    let response = context.client()?.edges(args.since, args.service.as_ref(), false).await?.value;
+    context.output.show(&response, || render(&response))
 }
 
 /// Formats the service graph's edges, busiest first.
-fn render(answer: &EdgesResponse) -> String {
-    let window = &answer.window;
-    if answer.edges.iter().all(|edge| edge.traffic.is_none()) {
+fn render(response: &EdgesResponse) -> String {
+    let window = &response.window;
+    if response.edges.iter().all(|edge| edge.traffic.is_none()) {
         return format!("no traffic in {}{}", span(window), notes(window));
     }
-    format!("{}{}", table_of(answer.edges.iter(), window), notes(window))
+    format!("{}{}", table_of(response.edges.iter(), window), notes(window))
 }
 
 pub(super) fn table_of<'a>(edges: impl Iterator<Item = &'a Edge>, window: &Window) -> String {

@@ -46,7 +46,7 @@ pub(crate) async fn run(context: &Context, args: GetArgs) -> Result<(), CliError
 }
 
 fn parse<T: std::str::FromStr<Err: std::fmt::Display>>(name: &str) -> Result<T, CliError> {
-    name.parse().map_err(|why| CliError::Usage(format!("{why}")))
+    name.parse().map_err(|error| CliError::Usage(format!("{why}")))
 }
 
 async fn list_objects(context: &Context) -> Result<(), CliError> {
@@ -64,12 +64,12 @@ fn objects(list: &PolicyList) -> String {
     if list.objects.is_empty() {
         return "no policy yet: write some and run `mesh apply DIR`".to_owned();
     }
-    let rows = list.objects.iter().map(|one| {
+    let rows = list.objects.iter().map(|entry| {
         vec![
-            one.id.clone(),
-            one.origin.to_string(),
-            format!("v{}", one.version),
-            one.summary.clone(),
+            entry.id.clone(),
+            entry.origin.to_string(),
+            format!("v{}", entry.version),
+            entry.summary.clone(),
         ]
     });
     let rows = table(&["ID", "AT", "VERSION", "SUMMARY"], rows);

@@ -51,10 +51,10 @@ pub struct InitArgs {
 
 /// Creates a new mesh with this host as its first server.
 pub(crate) async fn run(context: &Context, args: InitArgs) -> Result<(), CliError> {
-    let planned = ServerSetup::new(&args.server)?;
-    let api_address = planned.config.api_address.clone();
+    let setup = ServerSetup::new(&args.server)?;
+    let api_address = setup.config.api_address.clone();
     let options = InitOptions {
-        config: planned.config.clone(),
+        config: setup.config.clone(),
         trust_domain: args.trust_domain,
         datacenter: args.datacenter,
         access: match args.access {
@@ -68,28 +68,28 @@ pub(crate) async fn run(context: &Context, args: InitArgs) -> Result<(), CliErro
         )?),
         level: FEATURE_LEVEL,
     };
-    make_parents(&planned.config, &[&args.token_out, &args.server.config])?;
-    let made = meshd::bootstrap::init::init(options).await.map_err(|why| refused_error(&why))?;
-    planned.write()?;
+    make_parents(&setup.config, &[&args.token_out, &args.server.config])?;
+    let created = meshd::bootstrap::init::init(options).await.map_err(|error| refused_error(&error))?;
+    setup.write()?;
     let settings = write_cli_settings(&args.token_out, &api_address)?;
     let value = serde_json::json!({
-        "server": planned.config.name,
-        "trust_domain": made.trust_domain,
-        "ca_sha256": made.ca_sha256,
-        "ca_file": made.ca_file,
+        "server": setup.config.name,
+        "trust_domain": created.trust_domain,
+        "ca_sha256": created.ca_sha256,
+        "ca_file": created.ca_file,
         "config": args.server.config,
-        "token_file": made.token_file,
-        "token_ends": made.token_ends,
+        "token_file": created.token_file,
+        "token_ends": created.token_ends,
         "settings": settings,
     });
     context.output.show(&value, || {
         format!(
             "{} is the first server of {}\nadmin token: {}, valid until {}; renew it with `mesh token renew`\nCA: {}\nnext: systemctl enable --now meshd\nthen: mesh status{}",
-            planned.config.name,
-            made.trust_domain,
-            made.token_file.display(),
-            made.token_ends,
-            made.ca_file.display(),
+            setup.config.name,
+            created.trust_domain,
+            created.token_file.display(),
+            created.token_ends,
+            created.ca_file.display(),
             settings_flag(settings.as_deref()),
         )
     })

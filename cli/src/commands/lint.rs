@@ -24,22 +24,22 @@ struct LintReport<'a> {
 /// Checks files without a server.
 pub(crate) fn run(context: &Context, paths: &[PathBuf]) -> Result<(), CliError> {
     let checked = check_any(&collect(paths)?);
-    let linted = LintReport {
-        ok: checked.wrong.is_empty(),
+    let report = LintReport {
+        ok: checked.errors.is_empty(),
         policy_files: checked.policy.len(),
         objects: checked.policy.iter().map(|file| file.objects.len()).sum(),
         host_files: checked.host_files,
         instances: checked.instances,
-        wrong: &checked.wrong,
+        wrong: &checked.errors,
         warnings: &checked.warnings,
     };
-    let ok = linted.ok;
-    context.output.show(&linted, || format_lint_result(&checked, linted.objects))?;
+    let ok = report.ok;
+    context.output.show(&report, || format_lint_result(&checked, report.objects))?;
     if ok { Ok(()) } else { Err(CliError::No) }
 }
 
 fn format_lint_result(checked: &CheckedFiles, objects: usize) -> String {
-    if checked.wrong.is_empty() {
+    if checked.errors.is_empty() {
         let policy = count(checked.policy.len(), "policy file");
         let host = count(checked.host_files, "host file");
         let (objects, instances) = (count(objects, "object"), count(checked.instances, "instance"));
@@ -47,7 +47,7 @@ fn format_lint_result(checked: &CheckedFiles, objects: usize) -> String {
         lines.extend(checked.warnings.iter().map(|text| format!("warning: {}", sanitize(text))));
         return lines.join("\n");
     }
-    let mut lines: Vec<String> = checked.wrong.iter().map(ToString::to_string).collect();
-    lines.push(count(checked.wrong.len(), "error"));
+    let mut lines: Vec<String> = checked.errors.iter().map(ToString::to_string).collect();
+    lines.push(count(checked.errors.len(), "error"));
     lines.join("\n")
 }

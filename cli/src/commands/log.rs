@@ -23,9 +23,9 @@ pub struct LogArgs {
 
 /// Lists policy versions, newest first.
 pub(crate) async fn run(context: &Context, args: LogArgs) -> Result<(), CliError> {
-    let (client, most) = (context.client()?, args.limit);
+    let (client, limit) = (context.client()?, args.limit);
     let mut log = client.policy_versions(u64::MAX, context.read()).await?.value;
-    while let Some(last) = log.versions.last().filter(|_| log.versions.len() < most) {
+    while let Some(last) = log.versions.last().filter(|_| log.versions.len() < limit) {
         let older: PolicyHistory =
             client.policy_versions(last.version, context.read()).await?.value;
         if older.versions.is_empty() {
@@ -33,7 +33,7 @@ pub(crate) async fn run(context: &Context, args: LogArgs) -> Result<(), CliError
         }
         log.versions.extend(older.versions);
     }
-    log.versions.truncate(most);
+    log.versions.truncate(limit);
     context.output.show(&log, || render(&log, now()))
 }
 
@@ -42,12 +42,12 @@ fn render(log: &PolicyHistory, now: UnixMillis) -> String {
     if log.versions.is_empty() {
         return format!("policy v{} is active; no history is available", log.version);
     }
-    let rows = log.versions.iter().map(|one| {
-        let version = match one.since + 1 {
-            first if first < one.version => format!("v{first}..v{}", one.version),
-            _ => format!("v{}", one.version),
+    let rows = log.versions.iter().map(|info| {
+        let version = match info.since + 1 {
+            first if first < info.version => format!("v{first}..v{}", info.version),
+            _ => format!("v{}", info.version),
         };
-        vec![version, relative(one.at, now), one.by.clone(), files(one), sanitize(&one.message)]
+        vec![version, relative(info.at, now), info.by.clone(), files(info), sanitize(&info.message)]
     });
     let rows = table(&["VERSION", "WHEN", "BY", "FILES", "MESSAGE"], rows);
     let trial = log.confirm_until.map(|until| {
@@ -58,8 +58,8 @@ fn render(log: &PolicyHistory, now: UnixMillis) -> String {
 }
 
 /// Formats a version's changes as `+added.toml ~changed.toml -removed.toml`.
-fn files(one: &VersionInfo) -> String {
-    let marks = [("+", &one.added), ("~", &one.changed), ("-", &one.removed)];
+fn files(info: &VersionInfo) -> String {
+    let marks = [("+", &info.added), ("~", &info.changed), ("-", &info.removed)];
     let all = marks.iter().flat_map(|(mark, names)| {
         names.iter().map(move |name| format!("{mark}{}", sanitize(name)))
     });
@@ -79,7 +79,7 @@ mod tests {
 
     #[test]
     fn log_shows_author_time_and_files() {
-        let one = VersionInfo {
+        let info = VersionInfo {
             version: 13,
             since: 12,
             at: UnixMillis(NOW.0 - 120_000),
@@ -91,7 +91,7 @@ mod tests {
             removed: vec!["e".to_owned()],
         };
         let until = Some(UnixMillis(NOW.0 + 300_000));
-        let mut all = PolicyHistory { version: 13, confirm_until: until, versions: vec![one] };
+        let mut all = PolicyHistory { version: 13, confirm_until: until, versions: vec![info] };
         let want =
             "VERSION  WHEN    BY                          FILES                        MESSAGE
 v13      2m ago  operator:alice (token:t-1)  +a.toml ~b ~c ~d and 1 more  web reads orders

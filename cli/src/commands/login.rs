@@ -44,16 +44,16 @@ pub(crate) async fn run(context: &Context, args: LoginArgs) -> Result<(), CliErr
     if !LOGIN_SECONDS.contains(&ttl_seconds) {
         return Err(CliError::Usage(format!("--ttl is {ttl_seconds} s, expected 1m to 24h")));
     }
-    let (key, csr_pem) = csr::generate().map_err(|why| CliError::Refused(why.to_string()))?;
+    let (key, csr_pem) = csr::generate().map_err(|error| CliError::Refused(error.to_string()))?;
     let client = context.by_token()?.client(context.addresses())?;
-    let answer = client.login(&LoginRequest { operator, ttl_seconds, csr_pem }).await?;
-    let login = Login::new(answer, &key);
+    let response = client.login(&LoginRequest { operator, ttl_seconds, csr_pem }).await?;
+    let login = Login::new(response, &key);
     login.write(&path)?;
     let value = serde_json::json!({
         "id": login.id, "expires_at": login.expires_at, "file": path,
     });
     context.output.show(&value, || {
-        let (id, ends, path) = (&login.id, relative(login.expires_at, now()), path.display());
+        let (id, expires, path) = (&login.id, relative(login.expires_at, now()), path.display());
         format!(
             "logged in as {id}; expires {ends}\nthe key is stored in {path}; no token is needed until then"
         )
@@ -63,7 +63,7 @@ pub(crate) async fn run(context: &Context, args: LoginArgs) -> Result<(), CliErr
 /// Returns `$USER` as an operator name, if it is a valid one.
 fn default_operator_name() -> Result<OperatorName, CliError> {
     let user = std::env::var("USER").unwrap_or_default().to_lowercase();
-    user.parse().map_err(|why| CliError::Usage(format!("{why}\n  hint: choose a name with --name")))
+    user.parse().map_err(|error| CliError::Usage(format!("{why}\n  hint: choose a name with --name")))
 }
 
 /// Returns the path of the saved login if it was obtained with `token`, because revoking the token

@@ -12,18 +12,18 @@ use crate::util::time::relative;
 
 /// Lists the valid operator certificates.
 pub(crate) async fn run(context: &Context) -> Result<(), CliError> {
-    let all = context.client()?.logins(context.read()).await?.value;
-    context.output.show(&all, || render(&all, now()))
+    let logins = context.client()?.logins(context.read()).await?.value;
+    context.output.show(&logins, || render(&logins, now()))
 }
 
 /// Formats the list of logins.
-fn render(all: &[LoginInfo], now: UnixMillis) -> String {
-    if all.is_empty() {
+fn render(logins: &[LoginInfo], now: UnixMillis) -> String {
+    if logins.is_empty() {
         return "no operator is logged in".to_owned();
     }
-    let rows = all.iter().map(|one| {
-        let (name, token) = (one.operator.to_string(), one.token.to_string());
-        vec![name, role(&one.role), token, relative(one.expires_at, now), one.serial.clone()]
+    let rows = logins.iter().map(|login| {
+        let (name, token) = (login.operator.to_string(), login.token.to_string());
+        vec![name, role(&login.role), token, relative(login.expires_at, now), login.serial.clone()]
     });
     table(&["OPERATOR", "MAY ACT AS", "TOKEN", "EXPIRES", "SERIAL"], rows)
 }
@@ -39,7 +39,7 @@ mod tests {
 
     #[test]
     fn logins_show_operator_role_and_expiry() {
-        let one = LoginInfo {
+        let login = LoginInfo {
             operator: "alice".parse().unwrap(),
             role: Role::Operator { services: vec!["pay-*".parse().unwrap()] },
             token: "t-1".parse().unwrap(),
@@ -50,7 +50,7 @@ mod tests {
         let want = "\
 OPERATOR  MAY ACT AS         TOKEN  EXPIRES  SERIAL
 alice     operator of pay-*  t-1    in 1h    0a1b";
-        assert_eq!(render(&[one], NOW), want);
+        assert_eq!(render(&[login], NOW), want);
         assert_eq!(render(&[], NOW), "no operator is logged in");
     }
 }

@@ -8,10 +8,10 @@ use crate::output::note;
 /// Writes a man page for every command and daemon into `dir`, and a sample settings file for each
 /// daemon.
 pub(crate) fn run(dir: &Path, root: clap::Command) -> Result<(), CliError> {
-    std::fs::create_dir_all(dir).map_err(|why| CliError::file("create", dir, why))?;
+    std::fs::create_dir_all(dir).map_err(|error| CliError::file("create", dir, error))?;
     clap_mangen::generate_to(root, dir)
         .and_then(|()| daemons(dir))
-        .map_err(|why| CliError::file("write man pages to", dir, why))?;
+        .map_err(|error| CliError::file("write man pages to", dir, error))?;
     note(&format!("wrote man pages to {}; read one with: man -l {0}/mesh.1", dir.display()));
     Ok(())
 }

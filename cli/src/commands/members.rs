@@ -20,8 +20,8 @@ pub(crate) async fn run(context: &Context) -> Result<(), CliError> {
 }
 
 /// Formats the servers, followed by the nodes.
-fn render(all: &[ServerInfo], hosts: &[Node], now: UnixMillis) -> String {
-    format!("{}\n\n{}", servers(all), nodes(hosts, now))
+fn render(server_list: &[ServerInfo], node_list: &[Node], now: UnixMillis) -> String {
+    format!("{}\n\n{}", servers(server_list), nodes(node_list, now))
 }
 
 #[cfg(test)]

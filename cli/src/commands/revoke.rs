@@ -71,12 +71,12 @@ pub(crate) async fn run(context: &Context, args: RevokeArgs) -> Result<(), CliEr
         }
     };
     // The serial may belong to a node's own certificate, which it needs in order to renew.
-    let more = match what {
+    let caveat = match what {
         Revoked::Serial(_) => "; if that is a node's own certificate, the node must re-enroll",
         Revoked::Identity(_) | Revoked::Key(_) => "",
     };
-    let answer = client.revoke(&RevokeRequest { what, reason }).await?;
-    print_committed(context, answer, &format!("{name} is revoked{more}"))
+    let response = client.revoke(&RevokeRequest { what, reason }).await?;
+    print_committed(context, response, &format!("{name} is revoked{more}"))
 }
 
 /// Normalizes a serial number to lower-case hex without separators or leading zero bytes.

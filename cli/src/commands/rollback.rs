@@ -45,6 +45,6 @@ pub(crate) async fn run(context: &Context, args: RollbackArgs) -> Result<(), Cli
         message: args.message,
         confirm_seconds: args.confirm.map(|time| time.as_secs()),
     };
-    let answer = context.client()?.rollback_policy(&request).await?;
-    context.output.show(&answer, || apply::applied(&answer, args.dry_run))
+    let response = context.client()?.rollback_policy(&request).await?;
+    context.output.show(&response, || apply::applied(&response, args.dry_run))
 }

@@ -54,18 +54,18 @@ fn endpoint(instance: &str, state: EndpointState) -> Endpoint {
 
 /// A CA with one intermediate, in a rotation that is waiting for a node.
 pub(super) fn ca() -> CaStatus {
-    let cert = |what: &str, print: &str, ends: u64| CertInfo {
+    let cert = |what: &str, fingerprint: &str, days_left: u64| CertInfo {
         what: what.to_owned(),
-        fingerprint: print.repeat(2),
+        fingerprint: fingerprint.repeat(2),
         key: "00".to_owned(),
         serial: "01".to_owned(),
         subject: if what == "root" { "CN=root".to_owned() } else { format!("CN={what}") },
         issuer: "CN=root".to_owned(),
         not_before: ago(24 * HOUR),
-        not_after: NOW.plus(ends * 24 * HOUR),
+        not_after: NOW.plus(days_left * 24 * HOUR),
     };
     let away = MissingNodes { nodes: vec!["db-1".parse().unwrap()], count: 2 };
-    let why = "it has applied 1.38, and 1.42 adds the root CA".to_owned();
+    let reason = "it has applied 1.38, and 1.42 adds the root CA".to_owned();
     let rotation = RotationInfo {
         number: 3,
         scope: Scope::Root,
@@ -74,7 +74,7 @@ pub(super) fn ca() -> CaStatus {
         staged_at: ago(HOUR),
         since: ago(HOUR),
         other: cert("root", "c2", 3650),
-        waiting: vec![WaitingNode { node: "web-7".parse().unwrap(), why }],
+        waiting: vec![WaitingNode { node: "web-7".parse().unwrap(), why: reason }],
         waiting_count: 1,
         until: None,
         missing: away.clone(),
@@ -101,7 +101,7 @@ pub(super) fn why(path: &str) -> (WhyQuery, WhyResponse) {
     let http = WhyHttp { method: "GET".into(), path: path.to_owned(), headers: vec![] };
     let query = WhyQuery { from: WhyCaller::Service(web), to: orders.clone(), http: Some(http) };
     let backend = |subset: Option<&str>, weight| {
-        let (state, why) = match subset {
+        let (state, reason) = match subset {
             Some(_) => (EndpointState::Healthy, "not in subset v2: its meta does not match"),
             None => (EndpointState::Critical, EndpointState::Critical.reason()),
         };
@@ -134,7 +134,7 @@ pub(super) fn why(path: &str) -> (WhyQuery, WhyResponse) {
                 WhyEndpoint {
                     endpoint: endpoint("orders-1", state),
                     usable: false,
-                    why: why.into(),
+                    why: reason.into(),
                 },
                 WhyEndpoint { endpoint: usable, usable: true, why: "healthy".into() },
             ],
@@ -142,7 +142,7 @@ pub(super) fn why(path: &str) -> (WhyQuery, WhyResponse) {
             tls: None,
         }
     };
-    let answer = WhyResponse {
+    let response = WhyResponse {
         revision: Revision::new(1, 42),
         version: 4,
         caller: id("svc/web"),
@@ -167,7 +167,7 @@ pub(super) fn why(path: &str) -> (WhyQuery, WhyResponse) {
         backends: vec![backend(Some("v2"), 10), backend(None, 90)],
         notes: vec![],
     };
-    (query, answer)
+    (query, response)
 }
 
 pub(super) fn id(tail: &str) -> mesh_core::identity::SpiffeId {
@@ -386,19 +386,19 @@ pub(super) fn audit() -> AuditResponse {
     let hash = KeyHash([7; 32]);
     let dropped = ChainPosition { number: 7, hash };
     let mut log = AuditLog { dropped, head: dropped, ..AuditLog::default() };
-    let said = |what, target: &str, before: &str, after: &str| {
+    let body = |what, target: &str, before: &str, after: &str| {
         let (target, before, after) = (target.to_owned(), before.to_owned(), after.to_owned());
         EntryBody { what, target, before, after }
     };
-    let asker = |ago, by: &str, request: Option<&str>| Actor {
+    let actor = |ago, by: &str, request: Option<&str>| Actor {
         at: UnixMillis(NOW.0 - ago),
         revision: Revision::new(1, 9),
         by: by.to_owned(),
         request: request.map(|id| id.parse().unwrap()),
     };
-    let first = asker(3_600_000, "token:k3v9", Some("00aa11bb22cc33dd"));
-    log.push(first, said("set_node_policy", "web-7", "may host web", "may host *"));
-    log.push(asker(0, "server:ctl-1", None), said("remove_server", "ctl-3", "id 3", ""));
+    let first = actor(3_600_000, "token:k3v9", Some("00aa11bb22cc33dd"));
+    log.push(first, body("set_node_policy", "web-7", "may host web", "may host *"));
+    log.push(actor(0, "server:ctl-1", None), body("remove_server", "ctl-3", "id 3", ""));
     let entries = log.entries.values().map(|entry| AuditEntry::clone(entry)).collect();
     AuditResponse { dropped, head: log.head, entries, revision: Revision::new(1, 9) }
 }
@@ -408,14 +408,14 @@ pub(super) fn server_with_health(health: Option<ServerHealth>) -> ServerInfo {
 }
 
 fn traffic(calls: u64, failed: u64, denied: u64) -> Traffic {
-    let mut took = [0; Latency::BUCKETS];
-    took[Latency::bucket(1_200)] = u32::try_from(calls - denied).unwrap();
+    let mut buckets = [0; Latency::BUCKETS];
+    buckets[Latency::bucket(1_200)] = u32::try_from(calls - denied).unwrap();
     Traffic {
         calls,
         failed,
         denied,
         received: calls * 1_000,
-        latency: Latency::of(&took),
+        latency: Latency::of(&buckets),
         wires: if calls > denied { [(Wire::Mtls, calls - denied)].into() } else { [].into() },
         ..Traffic::default()
     }

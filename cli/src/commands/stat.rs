@@ -31,43 +31,43 @@ pub struct StatArgs {
 }
 
 pub(crate) async fn run(context: &Context, args: StatArgs) -> Result<(), CliError> {
-    let answer = context.client()?.edges(args.since, Some(&args.service), true).await?.value;
-    context.output.show(&answer, || render(&args.service, &answer))
+    let response = context.client()?.edges(args.since, Some(&args.service), true).await?.value;
+    context.output.show(&response, || render(&args.service, &response))
 }
 
 /// Formats one service's traffic over time, with its callers and upstreams.
-fn render(service: &ServiceName, answer: &EdgesResponse) -> String {
-    let window = &answer.window;
-    let calls_it = |edge: &&Edge| edge.dst == service.as_str();
-    let edges = answer.edges.iter().filter(|edge| !edge.traffic.is_none());
-    let (callers, called): (Vec<&Edge>, Vec<&Edge>) = edges.partition(calls_it);
+fn render(service: &ServiceName, response: &EdgesResponse) -> String {
+    let window = &response.window;
+    let is_inbound = |edge: &&Edge| edge.dst == service.as_str();
+    let edges = response.edges.iter().filter(|edge| !edge.traffic.is_none());
+    let (callers, upstreams): (Vec<&Edge>, Vec<&Edge>) = edges.partition(is_inbound);
     let mut out = format!("{service}, {}\n", span(window));
     if callers.is_empty() {
         out.push_str("\nno inbound traffic");
     } else {
-        out.push_str(&stats_with_sparklines(&callers, answer));
+        out.push_str(&stats_with_sparklines(&callers, response));
         out.push_str(&format!(
             "\n\ncalled by\n{}",
             indented(&table_of(callers.into_iter(), window))
         ));
     }
-    if !called.is_empty() {
-        let table = table_of(called.into_iter(), window);
+    if !upstreams.is_empty() {
+        let table = table_of(upstreams.into_iter(), window);
         out.push_str(&format!("\n\nand calls\n{}", indented(&table)));
     }
     out + &notes(window)
 }
 
 /// Formats the statistics of the inbound traffic, each with a sparkline.
-fn stats_with_sparklines(callers: &[&Edge], answer: &EdgesResponse) -> String {
-    let (from, to, step) = (answer.window.from.0, answer.window.to.0, answer.step_ms.max(1));
+fn stats_with_sparklines(callers: &[&Edge], response: &EdgesResponse) -> String {
+    let (from, to, step) = (response.window.from.0, response.window.to.0, response.step_ms.max(1));
     // The first step also includes a few seconds that precede it.
     let from = from.checked_next_multiple_of(step).unwrap_or(from);
-    let mut all = Traffic::default();
+    let mut total = Traffic::default();
     let steps = usize::try_from((to.saturating_sub(from) / step) + 1).unwrap_or(1);
     let mut series = vec![Traffic::default(); steps];
     for edge in callers {
-        all.add(&edge.traffic);
+        total.add(&edge.traffic);
         for point in &edge.series {
             let at = usize::try_from(point.at.0.saturating_sub(from) / step).unwrap_or(usize::MAX);
             if let Some(sum) = series.get_mut(at) {
@@ -75,19 +75,19 @@ fn stats_with_sparklines(callers: &[&Edge], answer: &EdgesResponse) -> String {
             }
         }
     }
-    let ms = answer.window.known_ms();
-    let refused = all.denied + all.limited;
+    let ms = response.window.known_ms();
+    let refused = total.denied + total.limited;
     let bars = |value: &dyn Fn(&Traffic) -> f64| {
         sparkline(&series.iter().map(value).collect::<Vec<f64>>(), BARS)
     };
     let p99 = |one: &Traffic| one.latency.percentile(99).unwrap_or(0) as f64;
     let rows = [
-        ("calls", rate(all.calls, ms), bars(&|one| one.calls as f64)),
-        ("failed", percent(all.failed, all.calls), bars(&|one| one.failed as f64)),
-        ("refused", percent(refused, all.calls), bars(&|one| (one.denied + one.limited) as f64)),
-        ("p99", percentile(&all.latency, 99), bars(&p99)),
-        ("in", bytes(all.sent, ms), bars(&|one| per_second(one.sent, step))),
-        ("out", bytes(all.received, ms), bars(&|one| per_second(one.received, step))),
+        ("calls", rate(total.calls, ms), bars(&|one| one.calls as f64)),
+        ("failed", percent(total.failed, total.calls), bars(&|one| one.failed as f64)),
+        ("refused", percent(refused, total.calls), bars(&|one| (one.denied + one.limited) as f64)),
+        ("p99", percentile(&total.latency, 99), bars(&p99)),
+        ("in", bytes(total.sent, ms), bars(&|one| per_second(one.sent, step))),
+        ("out", bytes(total.received, ms), bars(&|one| per_second(one.received, step))),
     ];
     let rows = rows.map(|(name, value, bars)| format!("\n{name:<8} {value:>9}  {bars}"));
     rows.concat()

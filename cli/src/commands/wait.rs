@@ -39,23 +39,23 @@ pub(crate) async fn run(context: &Context, args: WaitArgs) -> Result<(), CliErro
         Some(revision) => revision,
         None => client.status().await?.value.revision,
     };
-    let until = Instant::now() + args.limit;
-    let mut said = String::new();
+    let deadline = Instant::now() + args.limit;
+    let mut last_text = String::new();
     loop {
-        let waiting = poll_wait_state(&client, wanted).await?;
-        let text = waiting.text(wanted);
-        if let WaitState::Agents { connected, names } = &waiting
+        let state = poll_wait_state(&client, wanted).await?;
+        let text = state.text(wanted);
+        if let WaitState::Agents { connected, names } = &state
             && names.is_empty()
         {
             let value = serde_json::json!({ "revision": wanted, "agents": connected });
             return context.output.show(&value, || text);
         }
-        if Instant::now() >= until {
+        if Instant::now() >= deadline {
             return Err(CliError::Refused(format!("{text}, after {:?}", args.limit)));
         }
-        if said != text {
+        if last_text != text {
             note(&text);
-            said = text;
+            last_text = text;
         }
         sleep(STATUS_POLL).await;
     }
@@ -64,7 +64,7 @@ pub(crate) async fn run(context: &Context, args: WaitArgs) -> Result<(), CliErro
 /// What `mesh wait` is still waiting for.
 enum WaitState {
     /// The queried server is itself still at this older revision.
-    Server { name: ServerName, at: Revision },
+    Server { name: ServerName, revision: Revision },
     /// The connected agents that are behind. `names` is empty when the wait is over.
     Agents { connected: usize, names: Vec<String> },
 }
@@ -72,7 +72,7 @@ enum WaitState {
 impl WaitState {
     fn text(&self, wanted: Revision) -> String {
         let (connected, names) = match self {
-            Self::Server { name, at } => {
+            Self::Server { name, revision } => {
                 return format!("server {name} is at revision {at}, not yet at {wanted}");
             }
             Self::Agents { connected: 0, .. } => {
@@ -85,7 +85,7 @@ impl WaitState {
         }
         let shown: Vec<&str> = names.iter().map(String::as_str).take(NAMES_SHOWN).collect();
         let more = if names.len() > NAMES_SHOWN { ", ..." } else { "" };
-        let (still, shown) = (names.len(), shown.join(", "));
+        let (behind, shown) = (names.len(), shown.join(", "));
         format!("{still} of {connected} not at revision {wanted}: {shown}{more}")
     }
 }
@@ -93,7 +93,7 @@ impl WaitState {
 async fn poll_wait_state(client: &Client, wanted: Revision) -> Result<WaitState, CliError> {
     let status = client.status().await?.value;
     if status.revision < wanted {
-        return Ok(WaitState::Server { name: status.server, at: status.revision });
+        return Ok(WaitState::Server { name: status.server, revision: status.revision });
     }
     let agents = client.agents(ReadOptions::default()).await?.value;
     let connected = agents.iter().filter(|agent| agent.connected);
@@ -121,15 +121,15 @@ mod tests {
             connected,
             names: names.iter().map(|name| (*name).to_owned()).collect(),
         };
-        let behind = WaitState::Server { name: "ctl-1".parse().unwrap(), at: revision(7) };
+        let behind = WaitState::Server { name: "ctl-1".parse().unwrap(), revision: revision(7) };
         let cases = [
             (behind, "server ctl-1 is at revision 1.7, not yet at 1.9"),
             (agents(0, &[]), "the servers have revision 1.9; no agent is connected"),
             (agents(2, &[]), "2 connected agents at revision 1.9 or past it"),
             (agents(1, &["web-1"]), "1 of 1 connected agent not at revision 1.9: web-1"),
         ];
-        for (waiting, want) in cases {
-            assert_eq!(waiting.text(revision(9)), want);
+        for (state, want) in cases {
+            assert_eq!(state.text(revision(9)), want);
         }
     }
 

@@ -36,8 +36,8 @@ pub(crate) struct Login {
 
 impl Login {
     /// Creates a login from an issued certificate and its key.
-    pub(crate) fn new(answer: LeafResponse, key: &[u8]) -> Self {
-        let LeafResponse { id, chain_pem, roots_pem, expires_at } = answer;
+    pub(crate) fn new(response: LeafResponse, key: &[u8]) -> Self {
+        let LeafResponse { id, chain_pem, roots_pem, expires_at } = response;
         Self { id, expires_at, chain_pem, roots_pem, key: hex::encode(key) }
     }
 
@@ -47,26 +47,26 @@ impl Login {
     /// `CliError::Usage` if other users can read the file, it is malformed, or the certificate has
     /// expired at `now`.
     pub(crate) fn read(path: &Path, now: UnixMillis) -> Result<Option<Self>, CliError> {
-        let wrong =
-            |why: String| CliError::Usage(format!("{}: {why}\n  hint: {HINT}", path.display()));
+        let invalid =
+            |error: String| CliError::Usage(format!("{}: {why}\n  hint: {HINT}", path.display()));
         let mode = match path.metadata() {
-            Err(why) if why.kind() == std::io::ErrorKind::NotFound => return Ok(None),
-            found => found.map_err(|why| wrong(why.to_string()))?.permissions().mode(),
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
+            found => found.map_err(|error| invalid(error.to_string()))?.permissions().mode(),
         };
         if mode & 0o077 != 0 {
-            return Err(wrong(format!(
+            return Err(invalid(format!(
                 "its mode is {:o}, expected 600: it holds a key",
                 mode & 0o777
             )));
         }
         let bytes = files::read_bounded(path, LOGIN_BYTES_MAX);
-        let bytes = bytes.map_err(|why| wrong(Chain(&why).to_string()))?;
+        let bytes = bytes.map_err(|error| invalid(Chain(&error).to_string()))?;
         let login: Self = serde_json::from_slice(&bytes)
             // The parser's error might quote the key.
-            .map_err(|_| wrong("it was not written by `mesh login`".to_owned()))?;
+            .map_err(|_| invalid("it was not written by `mesh login`".to_owned()))?;
         if login.expires_at <= now {
-            let ended = relative(login.expires_at, now);
-            return Err(wrong(format!("the certificate of {} expired {ended}", login.id)));
+            let expired = relative(login.expires_at, now);
+            return Err(invalid(format!("the certificate of {} expired {ended}", login.id)));
         }
         Ok(Some(login))
     }
@@ -77,12 +77,12 @@ impl Login {
     /// `CliError::File` if it cannot be written.
     pub(crate) fn write(&self, path: &Path) -> Result<(), CliError> {
         if let Some(dir) = path.parent().filter(|dir| !dir.as_os_str().is_empty()) {
-            let made = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir);
-            made.map_err(|why| CliError::file("create", dir, why))?;
+            let created = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir);
+            created.map_err(|error| CliError::file("create", dir, error))?;
         }
         let text =
-            serde_json::to_vec_pretty(self).map_err(|why| CliError::file("write", path, why))?;
-        files::write_atomic(path, &text).map_err(|why| CliError::file("write", path, Chain(&why)))
+            serde_json::to_vec_pretty(self).map_err(|error| CliError::file("write", path, error))?;
+        files::write_atomic(path, &text).map_err(|error| CliError::file("write", path, Chain(&error)))
     }
 
     /// Returns the client identity to present to servers.
@@ -90,11 +90,11 @@ impl Login {
     /// # Errors
     /// `CliError::Usage` if the certificate and key are invalid or do not match.
     pub(crate) fn identity(&self) -> Result<Arc<SvidSource>, CliError> {
-        let wrong = |why: String| CliError::Usage(format!("invalid login: {why}\n  hint: {HINT}"));
+        let invalid = |error: String| CliError::Usage(format!("invalid login: {why}\n  hint: {HINT}"));
         let key =
-            hex::decode(&self.key).map_err(|_| wrong("its key is not valid hex".to_owned()))?;
+            hex::decode(&self.key).map_err(|_| invalid("its key is not valid hex".to_owned()))?;
         let svid = Svid::from_pem(&self.chain_pem, &key);
-        Ok(SvidSource::new(svid.map_err(|why| wrong(Chain(&why).to_string()))?))
+        Ok(SvidSource::new(svid.map_err(|error| invalid(Chain(&error).to_string()))?))
     }
 }
 
@@ -115,13 +115,13 @@ mod tests {
     use super::*;
 
     fn login() -> Login {
-        let answer = LeafResponse {
+        let response = LeafResponse {
             id: "spiffe://td/operator/alice".parse().unwrap(),
             chain_pem: "chain".to_owned(),
             roots_pem: "roots".to_owned(),
             expires_at: UnixMillis(10_000),
         };
-        Login::new(answer, &[1, 2, 3])
+        Login::new(response, &[1, 2, 3])
     }
 
     #[test]
@@ -134,11 +134,11 @@ mod tests {
         assert_eq!((mode(&path), mode(path.parent().unwrap())), (0o600, 0o700));
         let found = Login::read(&path, UnixMillis(9_999)).unwrap().unwrap();
         assert_eq!((found.id.to_string(), found.key), (login().id.to_string(), login().key));
-        let why = |now| Login::read(&path, UnixMillis(now)).err().unwrap().to_string();
-        assert!(why(10_000).contains("spiffe://td/operator/alice expired"), "{}", why(10_000));
-        assert!(why(10_000).contains("mesh logout"));
+        let reason = |now| Login::read(&path, UnixMillis(now)).err().unwrap().to_string();
+        assert!(reason(10_000).contains("spiffe://td/operator/alice expired"), "{}", reason(10_000));
+        assert!(reason(10_000).contains("mesh logout"));
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o640)).unwrap();
-        assert!(why(0).contains("its mode is 640, expected 600"), "{}", why(0));
+        assert!(reason(0).contains("its mode is 640, expected 600"), "{}", reason(0));
     }
 
     #[test]
@@ -146,7 +146,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("login.json");
         files::write_atomic(&path, b"{\"key\": \"hunter2\", \"x\": 1}").unwrap();
-        let why = Login::read(&path, UnixMillis(0)).err().unwrap().to_string();
-        assert!(why.contains("not written by `mesh login`") && !why.contains("hunter2"), "{why}");
+        let reason = Login::read(&path, UnixMillis(0)).err().unwrap().to_string();
+        assert!(reason.contains("not written by `mesh login`") && !reason.contains("hunter2"), "{why}");
     }
 }

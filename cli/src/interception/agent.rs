@@ -20,10 +20,10 @@ pub(crate) struct AgentSettings {
     pub(crate) ports: BTreeSet<u16>,
     /// The subset of `ports` that belongs to this host, excluding ports used only by remote
     /// servers.
-    pub(crate) own: BTreeSet<u16>,
+    pub(crate) local_ports: BTreeSet<u16>,
     /// The ports on which the agent accepts redirected connections, unless interception is
     /// disabled.
-    pub(crate) taking: Option<Ports>,
+    pub(crate) intercept_ports: Option<Ports>,
     /// The server addresses.
     pub(crate) servers: Vec<String>,
     /// The directory of host files.
@@ -44,16 +44,16 @@ impl AgentSettings {
         let table = |name: &str| -> Result<toml::Table, CliError> {
             let path = etc.join(name);
             let text = read_text(&path)?.unwrap_or_default();
-            text.parse().map_err(|why| CliError::file("parse", &path, why))
+            text.parse().map_err(|error| CliError::file("parse", &path, error))
         };
         Ok(Self::from_tables(&table("agent.toml")?, &table("meshd.toml")?, etc))
     }
 
     fn from_tables(table: &toml::Table, server: &toml::Table, etc: &Path) -> Self {
         let text = |key: &str| table.get(key).and_then(toml::Value::as_str);
-        let address = |key: &str, usual: u16| match text(key) {
+        let address = |key: &str, default_port: u16| match text(key) {
             Some(text) => text.parse().ok(),
-            None => Some(SocketAddr::from(([127, 0, 0, 1], usual))),
+            None => Some(SocketAddr::from(([127, 0, 0, 1], default_port))),
         };
         let servers = table.get("servers").and_then(toml::Value::as_array);
         let servers: Vec<String> = servers
@@ -62,12 +62,12 @@ impl AgentSettings {
         let port = |text: &str| text.rsplit_once(':')?.1.parse::<u16>().ok();
         // Listen addresses and advertised addresses.
         let named = table.values().chain(server.values()).filter_map(toml::Value::as_str);
-        let own: BTreeSet<u16> = PORTS.into_iter().chain(named.filter_map(port)).collect();
-        let of_servers = servers.iter().filter_map(|text| port(text));
+        let local_ports: BTreeSet<u16> = PORTS.into_iter().chain(named.filter_map(port)).collect();
+        let server_ports = servers.iter().filter_map(|text| port(text));
         Self {
-            ports: own.iter().copied().chain(of_servers).collect(),
-            own,
-            taking: address("intercept", PORT).and_then(|at| intercept::ports_from(at.port())),
+            ports: local_ports.iter().copied().chain(server_ports).collect(),
+            local_ports,
+            intercept_ports: address("intercept", PORT).and_then(|at| intercept::ports_from(at.port())),
             services_dir: text("services_dir").map_or_else(|| etc.join("services.d"), Into::into),
             dns: address("dns", 5354),
             dns_zone: text("dns_zone").unwrap_or("mesh").to_owned(),
@@ -90,15 +90,15 @@ mod tests {
         let facts = AgentSettings::from_tables(&text, &none, Path::new("/etc/mesh"));
         let ports = [5354, 7300, 7301, 7302, 7380, 7443, 9300, 9443, 16001];
         assert_eq!(facts.ports.iter().copied().collect::<Vec<_>>(), ports);
-        assert_eq!((facts.taking, facts.dns), (intercept::ports_from(16001), None));
+        assert_eq!((facts.intercept_ports, facts.dns), (intercept::ports_from(16001), None));
         let server = "api = \"0.0.0.0:9300\"\nraft_address = \"ctl-1:9301\"\n".parse().unwrap();
         let both = AgentSettings::from_tables(&text, &server, Path::new("/etc/mesh"));
-        assert!(!facts.own.contains(&9300), "the port belongs to another host");
-        assert!(both.own.contains(&9300) && both.own.contains(&9301), "{:?}", both.own);
+        assert!(!facts.local_ports.contains(&9300), "the port belongs to another host");
+        assert!(both.local_ports.contains(&9300) && both.local_ports.contains(&9301), "{:?}", both.local_ports);
         assert_eq!(facts.services_dir, Path::new("/srv/mesh"));
-        let usual = AgentSettings::from_tables(&none, &none, Path::new("/etc/mesh"));
-        assert_eq!(usual.taking, intercept::ports_from(PORT));
-        assert_eq!(usual.dns, "127.0.0.1:5354".parse().ok());
-        assert_eq!(usual.services_dir, Path::new("/etc/mesh/services.d"));
+        let default_port = AgentSettings::from_tables(&none, &none, Path::new("/etc/mesh"));
+        assert_eq!(default_port.intercept_ports, intercept::ports_from(PORT));
+        assert_eq!(default_port.dns, "127.0.0.1:5354".parse().ok());
+        assert_eq!(default_port.services_dir, Path::new("/etc/mesh/services.d"));
     }
 }

@@ -22,16 +22,16 @@ type Counts = BTreeMap<(IpAddr, u16), u64>;
 /// Reports periodically until this executable is replaced on disk, so that systemd can start the
 /// new version.
 pub(crate) async fn count(socket: &Path) {
-    let (mut told, mut said) = (None, String::new());
+    let (mut reported, mut last_error) = (None, String::new());
     while !is_replaced() {
-        match report_connections(socket, told.as_ref()).await {
-            Ok(now) => (told, said) = (Some(now), String::new()),
+        match report_connections(socket, reported.as_ref()).await {
+            Ok(current) => (reported, last_error) = (Some(current), String::new()),
             // Unreported connections are included in the next report.
-            Err(why) => {
-                let why = format!("cannot report connections that bypass the agent: {why}");
-                if why != said {
-                    note(&why);
-                    said = why;
+            Err(error) => {
+                let error = format!("cannot report connections that bypass the agent: {why}");
+                if error != last_error {
+                    note(&error);
+                    last_error = error;
                 }
             }
         }
@@ -43,28 +43,28 @@ pub(crate) async fn count(socket: &Path) {
 /// may have reported them.
 async fn report_connections(socket: &Path, before: Option<&Counts>) -> Result<Counts, CliError> {
     let watched = watched_ports(&nft::listing().await?);
-    let mut now = Counts::new();
+    let mut current = Counts::new();
     if !watched.is_empty() {
-        for called in nft::callers(None).await? {
-            if let Ok(from) = called.from.parse() {
-                now.insert((from, called.port), called.connections);
+        for caller in nft::callers(None).await? {
+            if let Ok(from) = caller.from.parse() {
+                current.insert((from, caller.port), caller.connections);
             }
         }
     }
-    let calls = before.map(|before| connections_since(before, &now)).unwrap_or_default();
+    let calls = before.map(|before| connections_since(before, &current)).unwrap_or_default();
     if !watched.is_empty() {
         let _: serde_json::Value =
             query_agent(socket, &AgentRequest::PlainCalls { watched, calls }).await?;
     }
-    Ok(now)
+    Ok(current)
 }
 
 /// Returns the connections between two polls. A count that decreased has been reset, by a rule
 /// change or after a day.
-fn connections_since(before: &Counts, now: &Counts) -> Vec<PlaintextConnections> {
-    let more = now.iter().filter_map(|((from, port), count)| {
-        let told = before.get(&(*from, *port)).copied().unwrap_or(0);
-        let connections = if *count < told { *count } else { count - told };
+fn connections_since(before: &Counts, current: &Counts) -> Vec<PlaintextConnections> {
+    let more = current.iter().filter_map(|((from, port), count)| {
+        let previous = before.get(&(*from, *port)).copied().unwrap_or(0);
+        let connections = if *count < previous { *count } else { count - previous };
         (connections > 0).then_some(PlaintextConnections { from: *from, port: *port, connections })
     });
     more.collect()
@@ -94,8 +94,8 @@ mod tests {
                 .collect()
         };
         let before = counts(&[(1, 80, 5), (2, 80, 9), (3, 80, 4)]);
-        let now = counts(&[(1, 80, 7), (2, 80, 9), (3, 80, 1), (1, 81, 2)]);
-        let told = connections_since(&before, &now)
+        let current = counts(&[(1, 80, 7), (2, 80, 9), (3, 80, 1), (1, 81, 2)]);
+        let told = connections_since(&before, &current)
             .into_iter()
             .map(|call| (call.from, call.port, call.connections));
         let want = [([10, 0, 0, 1], 80, 2), ([10, 0, 0, 1], 81, 2), ([10, 0, 0, 3], 80, 1)];

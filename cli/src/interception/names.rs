@@ -17,7 +17,7 @@ const ADDRESS: &str = "192.0.0.8/32";
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum DnsSetup {
     /// systemd-resolved forwards mesh names to the agent.
-    Asked,
+    Forwarding,
     /// The host has no systemd-resolved, so the operator must configure its resolver.
     NoResolved,
     /// The agent's DNS server is disabled.
@@ -46,19 +46,19 @@ pub(crate) async fn up(agent: &AgentSettings) -> Result<DnsSetup, CliError> {
     ip(&["address", "replace", ADDRESS, "dev", INTERFACE]).await?;
     ip(&["link", "set", INTERFACE, "up"]).await?;
     let (dns, domain) = (dns.to_string(), format!("~{}", agent.dns_zone));
-    for words in [
+    for args in [
         ["dns", INTERFACE, &dns],
         ["domain", INTERFACE, &domain],
         ["default-route", INTERFACE, "false"],
     ] {
-        run_checked("resolvectl", &words).await?;
+        run_checked("resolvectl", &args).await?;
     }
     // The agent supports neither, so override the host-wide settings. Errors are ignored because
     // some builds lack these options.
-    for word in ["dnsovertls", "dnssec"] {
-        let _: Result<_, _> = run_checked("resolvectl", &[word, INTERFACE, "no"]).await;
+    for setting in ["dnsovertls", "dnssec"] {
+        let _: Result<_, _> = run_checked("resolvectl", &[setting, INTERFACE, "no"]).await;
     }
-    Ok(DnsSetup::Asked)
+    Ok(DnsSetup::Forwarding)
 }
 
 /// Deletes the interface, which also removes its systemd-resolved settings.
@@ -73,15 +73,15 @@ fn exists() -> bool {
     Path::new("/sys/class/net").join(INTERFACE).exists()
 }
 
-async fn ip(words: &[&str]) -> Result<(), CliError> {
-    run_checked("ip", words).await
+async fn ip(args: &[&str]) -> Result<(), CliError> {
+    run_checked("ip", args).await
 }
 
-async fn run_checked(program: &str, words: &[&str]) -> Result<(), CliError> {
-    let ran = subprocess::run(program, words, None).await?;
-    if ran.good {
+async fn run_checked(program: &str, args: &[&str]) -> Result<(), CliError> {
+    let output = subprocess::run(program, args, None).await?;
+    if output.success {
         return Ok(());
     }
-    let (words, why) = (words.join(" "), ran.err.trim());
+    let (args, reason) = (args.join(" "), output.stderr.trim());
     Err(CliError::Refused(format!("{program} {words}: {why}")))
 }

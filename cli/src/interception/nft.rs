@@ -15,12 +15,12 @@ use crate::util::subprocess::{self, CommandOutput};
 /// # Errors
 /// `CliError::Refused` if nftables cannot be queried.
 pub(crate) async fn listing() -> Result<String, CliError> {
-    let words = [&LIST[..], &TABLE.split(' ').collect::<Vec<_>>()].concat();
-    let ran = subprocess::run("nft", &words, None).await?;
-    match ran.good {
-        true => Ok(ran.out),
-        false if ran.err.contains("No such file or directory") => Ok(String::new()),
-        false => Err(refused(&ran)),
+    let args = [&LIST[..], &TABLE.split(' ').collect::<Vec<_>>()].concat();
+    let output = subprocess::run("nft", &args, None).await?;
+    match output.success {
+        true => Ok(output.stdout),
+        false if output.stderr.contains("No such file or directory") => Ok(String::new()),
+        false => Err(refused(&output)),
     }
 }
 
@@ -34,8 +34,8 @@ pub(crate) async fn dry_run(script: &str) -> Result<String, CliError> {
         return Ok(String::new());
     }
     let list = format!("nft -f - && nft {} {TABLE}", LIST.join(" "));
-    let ran = subprocess::run("unshare", &["--net", "sh", "-c", &list], Some(script)).await?;
-    if ran.good { Ok(ran.out) } else { Err(script_refused(&ran, script)) }
+    let output = subprocess::run("unshare", &["--net", "sh", "-c", &list], Some(script)).await?;
+    if output.success { Ok(output.stdout) } else { Err(script_refused(&output, script)) }
 }
 
 /// Applies `script` atomically, and adds the cgroups of the units that are running.
@@ -43,35 +43,35 @@ pub(crate) async fn dry_run(script: &str) -> Result<String, CliError> {
 /// # Errors
 /// `CliError::Refused`, in which case nothing has changed.
 pub(crate) async fn load(script: &str) -> Result<(), CliError> {
-    let put = async |text: String| subprocess::run("nft", &["-f", "-"], Some(&text)).await;
-    load_with(put, script, units::running).await
+    let run_script = async |text: String| subprocess::run("nft", &["-f", "-"], Some(&text)).await;
+    load_with(run_script, script, units::running).await
 }
 
-/// Implements `load`. `put` runs an nftables script, and `running` returns the running units of a
+/// Implements `load`. `run_script` runs an nftables script, and `running` returns the running units of a
 /// script.
 async fn load_with(
-    put: impl AsyncFn(String) -> Result<CommandOutput, CliError>, script: &str,
+    run_script: impl AsyncFn(String) -> Result<CommandOutput, CliError>, script: &str,
     running: impl Fn(&str) -> Vec<(UnitPath, String)>,
 ) -> Result<(), CliError> {
-    let joins: String = running(script).into_iter().map(|(_, join)| join).collect();
-    let all = put(format!("{script}{joins}")).await?;
-    if all.good {
+    let registrations: String = running(script).into_iter().map(|(_, registration)| registration).collect();
+    let combined = run_script(format!("{script}{joins}")).await?;
+    if combined.success {
         return Ok(());
     }
-    if joins.is_empty() {
-        return Err(script_refused(&all, script));
+    if registrations.is_empty() {
+        return Err(script_refused(&combined, script));
     }
     // A unit that has exited meanwhile has no cgroup, which makes nftables reject the whole script.
     // That must not prevent the rules from being applied.
-    let rules = put(script.to_owned()).await?;
-    if !rules.good {
+    let rules = run_script(script.to_owned()).await?;
+    if !rules.success {
         return Err(script_refused(&rules, script));
     }
-    for (unit, join) in running(script) {
-        let why = match put(join).await {
-            Ok(joined) if joined.good => continue,
-            Ok(joined) => joined.err.trim().to_owned(),
-            Err(why) => why.to_string(),
+    for (unit, registration) in running(script) {
+        let error = match run_script(registration).await {
+            Ok(output) if output.success => continue,
+            Ok(output) => output.stderr.trim().to_owned(),
+            Err(error) => error.to_string(),
         };
         note(&format!("connections of {unit} will not be redirected until it restarts: {why}"));
     }
@@ -88,23 +88,23 @@ pub(crate) async fn remove() -> Result<(), CliError> {
 
 /// Like `refused`, but adds the requirements of `units`, because nft reports a kernel that lacks
 /// them only as "Operation not supported" or "No such file or directory".
-fn script_refused(ran: &CommandOutput, script: &str) -> CliError {
-    if !script.contains("socket cgroupv2") || ran.err.contains("not permitted") {
-        return refused(ran);
+fn script_refused(output: &CommandOutput, script: &str) -> CliError {
+    if !script.contains("socket cgroupv2") || output.stderr.contains("not permitted") {
+        return refused(output);
     }
     CliError::Refused(format!(
         "{}\n  hint: `units` in intercept.toml needs Linux 5.13 or newer with CONFIG_NFT_SOCKET, and \
          nftables 0.9.9 or newer; without them, select the application by `users`",
-        refused(ran)
+        refused(output)
     ))
 }
 
-fn refused(ran: &CommandOutput) -> CliError {
-    let hint = match ran.err.contains("not permitted") {
+fn refused(output: &CommandOutput) -> CliError {
+    let hint = match output.stderr.contains("not permitted") {
         true => "\n  hint: run this as root",
         false => "",
     };
-    CliError::Refused(format!("nftables failed: {}{hint}", ran.err.trim()))
+    CliError::Refused(format!("nftables failed: {}{hint}", output.stderr.trim()))
 }
 
 /// A client that connected to a local port without going through the mesh.
@@ -132,12 +132,12 @@ pub(crate) struct PlaintextCaller {
 pub(crate) async fn callers(table: Option<&Table>) -> Result<Vec<PlaintextCaller>, CliError> {
     let mut all = Vec::new();
     for set in ["callers4", "callers6"] {
-        let words = ["-j", "list", "set", "inet", "mesh", set];
-        let ran = subprocess::run("nft", &words, None).await?;
-        match ran.good {
-            true => all.extend(read_callers(&ran.out, table)),
-            false if ran.err.contains("No such file or directory") => {}
-            false => return Err(refused(&ran)),
+        let args = ["-j", "list", "set", "inet", "mesh", set];
+        let output = subprocess::run("nft", &args, None).await?;
+        match output.success {
+            true => all.extend(read_callers(&output.stdout, table)),
+            false if output.stderr.contains("No such file or directory") => {}
+            false => return Err(refused(&output)),
         }
     }
     all.sort_by(|a, b| (b.connections, &a.from, a.port).cmp(&(a.connections, &b.from, b.port)));
@@ -189,23 +189,23 @@ struct Counter {
 fn read_callers(text: &str, table: Option<&Table>) -> Vec<PlaintextCaller> {
     let Ok(NftListing { nftables }) = serde_json::from_str(text) else { return Vec::new() };
     let sets = nftables.into_iter().filter_map(|item| item.set);
-    let called = sets.flat_map(|set| {
+    let callers = sets.flat_map(|set| {
         set.elem.into_iter().map(move |NftElementWrapper { elem }| (set.timeout, elem))
     });
-    let called = called.map(|(timeout, element)| {
+    let callers = callers.map(|(timeout, element)| {
         let (from, port) = element.val.concat;
-        let door = table.and_then(|table| table.door(port));
+        let service_port = table.and_then(|table| table.door(port));
         PlaintextCaller {
-            service: door.map(|door| door.service.to_string()),
-            mode: door.map(|door| door.mode.as_str().to_owned()),
+            service: service_port.map(|service_port| service_port.service.to_string()),
+            mode: service_port.map(|service_port| service_port.mode.as_str().to_owned()),
             connections: element.counter.map_or(0, |counter| counter.packets),
             seconds_ago: timeout.saturating_sub(element.expires),
             from,
             port,
         }
     });
-    let own = |from: &str| from.parse().is_ok_and(|ip: std::net::IpAddr| ip.is_loopback());
-    called.filter(|called| !own(&called.from)).collect()
+    let is_loopback = |from: &str| from.parse().is_ok_and(|ip: std::net::IpAddr| ip.is_loopback());
+    callers.filter(|callers| !is_loopback(&callers.from)).collect()
 }
 
 /// List stateless (`-s`) and terse (`-t`), because counters and set elements change on their own.
@@ -229,16 +229,16 @@ mod tests {
             vec![(gone, "join gone\n".to_owned()), (web, "join web\n".to_owned())]
         };
         let in_force = RefCell::new(Vec::new());
-        let put = async |text: String| {
+        let run_script = async |text: String| {
             let good = !text.contains("gone") && !text.contains("wrong");
             if good {
                 in_force.borrow_mut().push(text);
             }
-            Ok::<_, CliError>(CommandOutput { good, out: String::new(), err: String::new() })
+            Ok::<_, CliError>(CommandOutput { success: good, stdout: String::new(), stderr: String::new() })
         };
-        load_with(&put, "rules\n", running).await.unwrap();
+        load_with(&run_script, "rules\n", running).await.unwrap();
         assert_eq!(in_force.take(), ["rules\n", "join web\n"]);
-        assert!(load_with(&put, "wrong\n", running).await.is_err());
+        assert!(load_with(&run_script, "wrong\n", running).await.is_err());
         assert!(in_force.take().is_empty(), "units were added although the rules were rejected");
     }
 
@@ -250,10 +250,10 @@ mod tests {
             (by_unit, "Operation not permitted", false),
             ("meta skuid 4242 redirect to :15001", "Operation not supported", false),
         ] {
-            let put = async |_| {
-                Ok(CommandOutput { good: false, out: String::new(), err: err.to_owned() })
+            let run_script = async |_| {
+                Ok(CommandOutput { success: false, stdout: String::new(), stderr: err.to_owned() })
             };
-            let error = load_with(put, script, |_| Vec::new()).await.unwrap_err().to_string();
+            let error = load_with(run_script, script, |_| Vec::new()).await.unwrap_err().to_string();
             assert!(error.contains(err), "{error}");
             assert_eq!(error.contains("Linux 5.13"), has_hint, "{error}");
         }
@@ -267,8 +267,8 @@ mod tests {
                 "counter": {"packets": 3, "bytes": 180}}},
             {"elem": {"val": {"concat": ["127.0.0.1", 8080]}, "expires": 86399,
                 "counter": {"packets": 9, "bytes": 540}}}]}}]}"#;
-        let door = ServicePort { service: "orders".parse().unwrap(), mode: Plaintext::Audit };
-        let table = Table { doors: [(8080, door)].into(), ..table() };
+        let service_port = ServicePort { service: "orders".parse().unwrap(), mode: Plaintext::Audit };
+        let table = Table { doors: [(8080, service_port)].into(), ..table() };
         let want = PlaintextCaller {
             from: "10.0.0.9".to_owned(),
             port: 8080,

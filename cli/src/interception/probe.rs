@@ -25,54 +25,54 @@ const PROBED_USERS_MAX: usize = 8;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ProbeResult {
     /// A description of the target.
-    pub(crate) who: String,
+    pub(crate) target: String,
     /// Whether it responded.
-    pub(crate) good: bool,
+    pub(crate) reachable: bool,
     /// Whether the user requested this target, so that it must be reachable even if it was not
     /// before.
-    pub(crate) asked: bool,
+    pub(crate) requested: bool,
 }
 
 /// Returns the unreachable targets in `after` that were reachable `before` or were requested by the
 /// user.
 pub(crate) fn lost_targets(before: &[ProbeResult], after: &[ProbeResult]) -> Vec<String> {
-    let answered = |one: &ProbeResult| before.iter().any(|then| then.who == one.who && then.good);
-    let lost = after.iter().filter(|one| !one.good && (one.asked || answered(one)));
-    lost.map(|one| one.who.clone()).collect()
+    let was_reachable = |one: &ProbeResult| before.iter().any(|earlier| earlier.target == one.target && earlier.reachable);
+    let lost = after.iter().filter(|one| !one.reachable && (one.requested || was_reachable(one)));
+    lost.map(|one| one.target.clone()).collect()
 }
 
 /// Concurrently probes the servers, the default gateway and this host's SSH server. The requested
-/// addresses in `more` are probed as the users whose connections are redirected.
-pub(crate) async fn probe_all(wanted: &DesiredRules, more: &[SocketAddr]) -> Vec<ProbeResult> {
-    let DesiredRules { table, agent, dials: _ } = wanted;
+/// addresses in `extra_probes` are probed as the users whose connections are redirected.
+pub(crate) async fn probe_all(desired: &DesiredRules, extra_probes: &[SocketAddr]) -> Vec<ProbeResult> {
+    let DesiredRules { table, agent, upstream_addresses: _ } = desired;
     let servers = agent.servers.iter().map(|server| async move {
         ProbeResult {
-            who: format!("control server {server}"),
-            good: stays_connected(server).await,
-            asked: false,
+            target: format!("control server {server}"),
+            reachable: stays_connected(server).await,
+            requested: false,
         }
     });
     let routes = std::fs::read_to_string("/proc/net/route").unwrap_or_default();
     let gateway = async {
         let gateway = gateway(&routes)?.to_string();
-        let ran = subprocess::run("ping", &["-n", "-c", "1", "-W", "2", &gateway], None).await;
-        let good = ran.is_ok_and(|ran| ran.good);
-        Some(ProbeResult { who: format!("gateway {gateway}"), good, asked: false })
+        let output = subprocess::run("ping", &["-n", "-c", "1", "-W", "2", &gateway], None).await;
+        let reachable = output.is_ok_and(|output| output.success);
+        Some(ProbeResult { target: format!("gateway {gateway}"), reachable, requested: false })
     };
     let session = std::env::var("SSH_CONNECTION").unwrap_or_default();
     let ssh = async {
         let address = ssh_server(&session);
-        let good = sends_ssh_banner(address).await;
-        ProbeResult { who: format!("SSH server on {address}"), good, asked: false }
+        let reachable = sends_ssh_banner(address).await;
+        ProbeResult { target: format!("SSH server on {address}"), reachable, requested: false }
     };
     let users = table.users.iter().take(PROBED_USERS_MAX);
-    let asked = users.flat_map(|uid| more.iter().map(|address| probe_as_user(*uid, *address)));
-    let (mut seen, gateway, ssh, asked) =
-        tokio::join!(join_all(servers), gateway, ssh, join_all(asked));
-    seen.extend(gateway);
-    seen.extend(asked);
-    seen.push(ssh);
-    seen
+    let requested = users.flat_map(|uid| extra_probes.iter().map(|address| probe_as_user(*uid, *address)));
+    let (mut results, gateway, ssh, requested) =
+        tokio::join!(join_all(servers), gateway, ssh, join_all(requested));
+    results.extend(gateway);
+    results.extend(requested);
+    results.push(ssh);
+    results
 }
 
 /// Returns whether the agent is listening for redirected connections on `port`. It closes
@@ -82,7 +82,7 @@ pub(crate) async fn agent_is_listening(port: u16) -> bool {
     match timeout(PROBE, TcpStream::connect(address)).await {
         Ok(Ok(_)) => true,
         // The agent may close the connection before `connect` returns.
-        Ok(Err(why)) => why.kind() == ErrorKind::ConnectionReset,
+        Ok(Err(reason)) => reason.kind() == ErrorKind::ConnectionReset,
         Err(_) => false,
     }
 }
@@ -100,11 +100,11 @@ async fn probe_as_user(uid: u32, address: SocketAddr) -> ProbeResult {
     let address = address.to_string();
     let reached = async {
         let program = std::env::current_exe().ok()?;
-        let words = ["net", "knock", &address];
-        subprocess::run_as(Some(uid), program.to_str()?, &words, None).await.ok()
+        let args = ["net", "knock", &address];
+        subprocess::run_as(Some(uid), program.to_str()?, &args, None).await.ok()
     };
-    let good = reached.await.is_some_and(|ran| ran.good);
-    ProbeResult { who: format!("{address}, as user {uid}"), good, asked: true }
+    let reachable = reached.await.is_some_and(|output| output.success);
+    ProbeResult { target: format!("{address}, as user {uid}"), reachable, requested: true }
 }
 
 async fn sends_ssh_banner(address: SocketAddr) -> bool {
@@ -143,10 +143,10 @@ mod tests {
 
     #[test]
     fn previously_unreachable_target_is_lost_only_if_requested() {
-        let seen = |who: &str, good, asked| ProbeResult { who: who.to_owned(), good, asked };
-        let before = [seen("a", true, false), seen("b", false, false), seen("c", false, true)];
+        let results = |target: &str, reachable, requested| ProbeResult { target: target.to_owned(), reachable, requested };
+        let before = [results("a", true, false), results("b", false, false), results("c", false, true)];
         assert_eq!(lost_targets(&before, &before), ["c"]);
-        let after = [seen("a", false, false), seen("b", false, false), seen("c", true, true)];
+        let after = [results("a", false, false), results("b", false, false), results("c", true, true)];
         assert_eq!(lost_targets(&before, &after), ["a"]);
     }
 

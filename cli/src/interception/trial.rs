@@ -43,16 +43,16 @@ impl RulesStore {
     /// # Errors
     /// `CliError::File` if it cannot be written.
     pub(crate) async fn open(dir: &Path) -> Result<Self, CliError> {
-        let wrong = |why| CliError::file("write", dir, why);
-        std::fs::create_dir_all(dir).map_err(wrong)?;
-        let lock = File::create(dir.join("lock")).map_err(wrong)?;
-        let turn = async {
+        let write_error = |reason| CliError::file("write", dir, reason);
+        std::fs::create_dir_all(dir).map_err(write_error)?;
+        let lock = File::create(dir.join("lock")).map_err(write_error)?;
+        let acquire = async {
             while lock.try_lock().is_err() {
                 tokio::time::sleep(POLL).await;
             }
         };
-        if tokio::time::timeout(LOCK_TIMEOUT, turn).await.is_err() {
-            return Err(wrong(std::io::Error::other("another mesh intercept command is running")));
+        if tokio::time::timeout(LOCK_TIMEOUT, acquire).await.is_err() {
+            return Err(write_error(std::io::Error::other("another mesh intercept command is running")));
         }
         Ok(Self { dir: dir.to_owned(), _lock: Some(lock) })
     }
@@ -64,17 +64,17 @@ impl RulesStore {
     pub(crate) async fn begin(&self, script: &str, limit: Duration) -> Result<(), CliError> {
         let trial = format!("{}-{}", mesh_net::clock::now().0, std::process::id());
         write(&self.trial_path(), &format!("{MARK}{trial}\n{script}"))?;
-        let begun = async {
+        let applied = async {
             // Start the watchdog before applying the rules.
             self.start_watchdog(&trial, limit).await?;
             nft::load(script).await
         };
-        let begun = begun.await;
+        let applied = applied.await;
         // An earlier trial may still be active, and its watchdog no longer guards it.
-        if begun.is_err() && self.revert(None).await.is_err() {
+        if applied.is_err() && self.revert(None).await.is_err() {
             self.remove_trial_file()?;
         }
-        begun
+        applied
     }
 
     /// Confirms the pending rules. Returns whether there were any.
@@ -100,8 +100,8 @@ impl RulesStore {
     /// # Errors
     /// Returns a `CliError` if the rules cannot be restored.
     pub(crate) async fn revert(&self, trial: Option<&str>) -> Result<bool, CliError> {
-        let held = pending_trial(&self.dir)?;
-        if held.is_none() || (trial.is_some() && trial != held.as_deref()) {
+        let current = pending_trial(&self.dir)?;
+        if current.is_none() || (trial.is_some() && trial != current.as_deref()) {
             return Ok(false);
         }
         let confirmed = confirmed(&self.dir)?.unwrap_or_else(Table::removal);
@@ -138,28 +138,28 @@ impl RulesStore {
     /// Starts the watchdog that rolls back `trial` after `limit`, and waits until it is running.
     async fn start_watchdog(&self, trial: &str, limit: Duration) -> Result<(), CliError> {
         let program = std::env::current_exe();
-        let program = program.map_err(|why| CliError::file("find", Path::new("mesh"), why))?;
+        let program = program.map_err(|error| CliError::file("find", Path::new("mesh"), error))?;
         let (program, dir) = (program.display().to_string(), self.dir.display().to_string());
         let after = format!("{}ms", limit.as_millis());
-        let guard = [program.as_str(), "net", "guard", "--state", &dir, trial, &after];
+        let watchdog = [program.as_str(), "net", "guard", "--state", &dir, trial, &after];
         let unit = format!("--unit=mesh-intercept-{trial}");
-        let ran = if has_systemd() {
-            let words = [&["--quiet", "--collect", &unit, "--"][..], &guard[..]].concat();
-            subprocess::run("systemd-run", &words, None).await?
+        let output = if has_systemd() {
+            let args = [&["--quiet", "--collect", &unit, "--"][..], &watchdog[..]].concat();
+            subprocess::run("systemd-run", &args, None).await?
         } else {
             // Inherited output pipes would block the reader of this process's output.
-            let quiet = "exec setsid --fork \"$@\" </dev/null >/dev/null 2>&1";
-            subprocess::run("sh", &[&["-c", quiet, "sh"][..], &guard[..]].concat(), None).await?
+            let detach = "exec setsid --fork \"$@\" </dev/null >/dev/null 2>&1";
+            subprocess::run("sh", &[&["-c", detach, "sh"][..], &watchdog[..]].concat(), None).await?
         };
-        let stands = async {
-            while !read(&self.dir.join(GUARD)).is_ok_and(|held| held.as_deref() == Some(trial)) {
+        let started = async {
+            while !read(&self.dir.join(GUARD)).is_ok_and(|current| current.as_deref() == Some(trial)) {
                 tokio::time::sleep(POLL).await;
             }
         };
-        if ran.good && tokio::time::timeout(WATCHDOG_START, stands).await.is_ok() {
+        if output.success && tokio::time::timeout(WATCHDOG_START, started).await.is_ok() {
             return Ok(());
         }
-        let why = ran.err.trim();
+        let error = output.stderr.trim();
         Err(CliError::Refused(format!(
             "nothing was changed because the rollback watchdog did not start: {why}"
         )))
@@ -174,7 +174,7 @@ impl RulesStore {
 pub(crate) async fn run_watchdog(dir: &Path, trial: &str, after: Duration) -> Result<(), CliError> {
     write(&dir.join(GUARD), trial)?;
     // If the file is unreadable, this trial may still be pending.
-    let is_over = || pending_trial(dir).is_ok_and(|held| held.as_deref() != Some(trial));
+    let is_over = || pending_trial(dir).is_ok_and(|current| current.as_deref() != Some(trial));
     let over = async {
         while !is_over() {
             tokio::time::sleep(WATCHDOG_POLL).await;
@@ -183,15 +183,15 @@ pub(crate) async fn run_watchdog(dir: &Path, trial: &str, after: Duration) -> Re
     if tokio::time::timeout(after, over).await.is_ok() {
         return Ok(());
     }
-    let state = RulesStore::open(dir).await;
-    let state = state.unwrap_or_else(|_| RulesStore { dir: dir.to_owned(), _lock: None });
-    let mut reverted = state.revert(Some(trial)).await;
+    let store = RulesStore::open(dir).await;
+    let store = store.unwrap_or_else(|_| RulesStore { dir: dir.to_owned(), _lock: None });
+    let mut reverted = store.revert(Some(trial)).await;
     for _ in 0..ROLLBACK_RETRIES {
         if reverted.is_ok() {
             break;
         }
         tokio::time::sleep(WATCHDOG_POLL).await;
-        reverted = state.revert(Some(trial)).await;
+        reverted = store.revert(Some(trial)).await;
     }
     reverted.map(drop)
 }
@@ -219,26 +219,26 @@ pub(crate) fn confirmed(dir: &Path) -> Result<Option<String>, CliError> {
 pub(super) fn has_systemd() -> bool {
     let network = |pid: &str| std::fs::read_link(format!("/proc/{pid}/ns/net")).ok();
     // mesh-net.service is not allowed to inspect PID 1, but shares its network namespace.
-    let is_own = network("1").is_none_or(|first| network("self") == Some(first));
-    Path::new("/run/systemd/system").is_dir() && is_own
+    let same_namespace = network("1").is_none_or(|first| network("self") == Some(first));
+    Path::new("/run/systemd/system").is_dir() && same_namespace
 }
 
 fn read(path: &Path) -> Result<Option<String>, CliError> {
     match mesh_net::files::read_bounded(path, POLICY_FILE_BYTES_MAX as u64) {
         Ok(bytes) => Ok(Some(String::from_utf8_lossy(&bytes).into_owned())),
-        Err(why) if why.is_not_found() => Ok(None),
-        Err(why) => Err(CliError::Refused(Chain(&why).to_string())),
+        Err(error) if error.is_not_found() => Ok(None),
+        Err(error) => Err(CliError::Refused(Chain(&error).to_string())),
     }
 }
 
 fn write(path: &Path, text: &str) -> Result<(), CliError> {
-    write_atomic(path, text.as_bytes()).map_err(|why| CliError::Refused(Chain(&why).to_string()))
+    write_atomic(path, text.as_bytes()).map_err(|error| CliError::Refused(Chain(&error).to_string()))
 }
 
 fn remove(path: &Path) -> Result<(), CliError> {
     match std::fs::remove_file(path) {
-        Err(why) if why.kind() != std::io::ErrorKind::NotFound => {
-            Err(CliError::file("remove", path, why))
+        Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
+            Err(CliError::file("remove", path, error))
         }
         Ok(()) | Err(_) => Ok(()),
     }

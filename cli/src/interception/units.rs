@@ -19,13 +19,13 @@ const DROP_IN: &str = "50-mesh-intercept.conf";
 pub(super) fn running(script: &str) -> Vec<(UnitPath, String)> {
     let mounts = std::fs::read_to_string("/proc/self/mounts").unwrap_or_default();
     let Some(root) = cgroup_root(&mounts) else { return Vec::new() };
-    let joins = units_of(script).into_iter().filter_map(|unit| {
+    let registrations = units_of(script).into_iter().filter_map(|unit| {
         let path = format!("{root}{unit}");
-        let runs = Path::new(CGROUPS).join(path.trim_start_matches('/')).is_dir();
-        let told = register_unit_script(&unit, path.trim_start_matches('/'));
-        runs.then_some((unit, told))
+        let is_running = Path::new(CGROUPS).join(path.trim_start_matches('/')).is_dir();
+        let command = register_unit_script(&unit, path.trim_start_matches('/'));
+        is_running.then_some((unit, command))
     });
-    joins.collect()
+    registrations.collect()
 }
 
 /// Registers the cgroup of the starting `unit` with the active rules.
@@ -33,17 +33,17 @@ pub(super) fn running(script: &str) -> Vec<(UnitPath, String)> {
 /// # Errors
 /// `CliError::Refused` if it has no cgroup or no rule refers to it.
 pub(crate) async fn register_unit(unit: &UnitPath) -> Result<(), CliError> {
-    let joins = running(&format!("\t\tcomment \"{unit}\"\n"));
-    let Some((_, join)) = joins.first() else {
+    let registrations = running(&format!("\t\tcomment \"{unit}\"\n"));
+    let Some((_, command)) = registrations.first() else {
         return Err(CliError::Refused(format!("{unit} has no cgroup below {CGROUPS}")));
     };
-    let ran = subprocess::run("nft", &["-f", "-"], Some(join)).await?;
-    if ran.good {
+    let output = subprocess::run("nft", &["-f", "-"], Some(command)).await?;
+    if output.success {
         return Ok(());
     }
     Err(CliError::Refused(format!(
         "no rule redirects the connections of {unit}: {}",
-        ran.err.trim()
+        output.stderr.trim()
     )))
 }
 
@@ -64,7 +64,7 @@ fn cgroup_root(mounts: &str) -> Option<&str> {
 /// Returns a `CliError` if systemd's directory cannot be written.
 pub(crate) async fn sync_drop_ins(script: &str) -> Result<bool, CliError> {
     let program = std::env::current_exe();
-    let program = program.map_err(|why| CliError::file("find", Path::new("mesh"), why))?;
+    let program = program.map_err(|error| CliError::file("find", Path::new("mesh"), error))?;
     let wanted: Vec<(PathBuf, String)> = units_of(script)
         .iter()
         .filter_map(|unit| Some((drop_in(unit)?, drop_in_text(&program, unit))))
@@ -72,19 +72,19 @@ pub(crate) async fn sync_drop_ins(script: &str) -> Result<bool, CliError> {
     let mut changed = false;
     for path in installed_drop_ins()? {
         if !wanted.iter().any(|(wanted, _)| *wanted == path) {
-            std::fs::remove_file(&path).map_err(|why| CliError::file("remove", &path, why))?;
+            std::fs::remove_file(&path).map_err(|error| CliError::file("remove", &path, error))?;
             // The directory may contain other drop-ins.
             let _left = path.parent().map(std::fs::remove_dir);
             changed = true;
         }
     }
     for (path, text) in wanted {
-        if std::fs::read_to_string(&path).is_ok_and(|held| held == text) {
+        if std::fs::read_to_string(&path).is_ok_and(|existing| existing == text) {
             continue;
         }
-        let wrong = |why| CliError::file("write", &path, why);
-        path.parent().map_or(Ok(()), std::fs::create_dir_all).map_err(wrong)?;
-        std::fs::write(&path, text).map_err(wrong)?;
+        let write_error = |error| CliError::file("write", &path, error);
+        path.parent().map_or(Ok(()), std::fs::create_dir_all).map_err(write_error)?;
+        std::fs::write(&path, text).map_err(write_error)?;
         changed = true;
     }
     if changed {
@@ -96,7 +96,7 @@ pub(crate) async fn sync_drop_ins(script: &str) -> Result<bool, CliError> {
 /// Returns the paths of the installed drop-ins.
 fn installed_drop_ins() -> Result<Vec<PathBuf>, CliError> {
     let dir = Path::new(SYSTEMD);
-    let entries = std::fs::read_dir(dir).map_err(|why| CliError::file("read", dir, why))?;
+    let entries = std::fs::read_dir(dir).map_err(|error| CliError::file("read", dir, error))?;
     let paths = entries.filter_map(|entry| Some(entry.ok()?.path().join(DROP_IN)));
     Ok(paths.filter(|path| path.is_file()).collect())
 }

@@ -13,9 +13,9 @@ pub(crate) enum DiffLine<'a> {
     /// A line in both texts.
     Same(&'a str),
     /// A line only in the old text.
-    Gone(&'a str),
+    Removed(&'a str),
     /// A line only in the new text.
-    New(&'a str),
+    Added(&'a str),
 }
 
 /// Returns every line of both texts, in order. After [`SEARCH_TIMEOUT`] the result is still
@@ -28,8 +28,8 @@ pub(crate) fn diff<'a>(old: &'a str, new: &'a str) -> Vec<DiffLine<'a>> {
     changes
         .map(|change| match change.tag() {
             ChangeTag::Equal => DiffLine::Same(change.value()),
-            ChangeTag::Delete => DiffLine::Gone(change.value()),
-            ChangeTag::Insert => DiffLine::New(change.value()),
+            ChangeTag::Delete => DiffLine::Removed(change.value()),
+            ChangeTag::Insert => DiffLine::Added(change.value()),
         })
         .collect()
 }
@@ -41,8 +41,8 @@ mod tests {
     fn marks(old: &str, new: &str) -> String {
         let mark = |line: &DiffLine<'_>| match line {
             DiffLine::Same(text) => format!(" {text}"),
-            DiffLine::Gone(text) => format!("-{text}"),
-            DiffLine::New(text) => format!("+{text}"),
+            DiffLine::Removed(text) => format!("-{text}"),
+            DiffLine::Added(text) => format!("+{text}"),
         };
         diff(old, new).iter().map(mark).collect::<Vec<_>>().join("")
     }
@@ -71,13 +71,13 @@ mod tests {
         let of = |other: fn(&str) -> DiffLine<'_>| {
             let lines = all.iter().filter_map(|line| match line {
                 DiffLine::Same(text) => Some(*text),
-                DiffLine::Gone(text) | DiffLine::New(text) => {
+                DiffLine::Removed(text) | DiffLine::Added(text) => {
                     (*line == other(text)).then_some(*text)
                 }
             });
             lines.map(|line| format!("{line}\n")).collect::<String>()
         };
-        assert_eq!(of(|text| DiffLine::Gone(text)), old);
-        assert_eq!(of(|text| DiffLine::New(text)), new);
+        assert_eq!(of(|text| DiffLine::Removed(text)), old);
+        assert_eq!(of(|text| DiffLine::Added(text)), new);
     }
 }

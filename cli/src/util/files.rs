@@ -45,7 +45,7 @@ pub(crate) fn collect(paths: &[PathBuf]) -> Result<Vec<InputFile>, CliError> {
             }
             continue;
         }
-        let meta = std::fs::metadata(path).map_err(|why| CliError::file("read", path, why))?;
+        let meta = std::fs::metadata(path).map_err(|error| CliError::file("read", path, error))?;
         if meta.is_dir() {
             walk(&mut found, path, "", 0)?;
         } else {
@@ -71,8 +71,8 @@ pub(crate) fn collect(paths: &[PathBuf]) -> Result<Vec<InputFile>, CliError> {
 /// Returns a `CliError` if it cannot be read.
 pub(crate) fn read_config_or_empty(path: &Path) -> Result<String, CliError> {
     match std::fs::read_to_string(path) {
-        Err(why) if why.kind() == ErrorKind::NotFound => Ok(String::new()),
-        read => read.map_err(|why| CliError::file("read", path, why)),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(String::new()),
+        read => read.map_err(|error| CliError::file("read", path, error)),
     }
 }
 
@@ -112,8 +112,8 @@ fn split(bytes: Vec<u8>) -> Vec<InputFile> {
     };
     let mut files: Vec<InputFile> = Vec::new();
     for line in text.split_inclusive('\n') {
-        let begun = line.trim_end().strip_prefix(MARK).and_then(|line| line.strip_suffix(" <=="));
-        if let Some(name) = begun {
+        let separator_name = line.trim_end().strip_prefix(MARK).and_then(|line| line.strip_suffix(" <=="));
+        if let Some(name) = separator_name {
             let (name, path) = (name.to_owned(), path(name));
             files.push(InputFile { name, path, bytes: Vec::new() });
         } else if let Some(file) = files.last_mut() {
@@ -129,20 +129,20 @@ fn walk(
     if depth > DEPTH_MAX {
         return Err(CliError::file("read", dir, format!("more than {DEPTH_MAX} levels deep")));
     }
-    let wrong = |why| CliError::file("read", dir, why);
-    let entries = std::fs::read_dir(dir).map_err(wrong)?;
+    let read_error = |reason| CliError::file("read", dir, reason);
+    let entries = std::fs::read_dir(dir).map_err(read_error)?;
     for entry in entries {
-        let entry = entry.map_err(wrong)?;
-        let (path, kind) = (entry.path(), entry.file_type().map_err(wrong)?);
+        let entry = entry.map_err(read_error)?;
+        let (path, kind) = (entry.path(), entry.file_type().map_err(read_error)?);
         let name = entry.file_name().to_string_lossy().into_owned();
         if name.starts_with('.') {
             continue;
         }
-        let whole = format!("{prefix}{name}");
+        let relative_name = format!("{prefix}{name}");
         if kind.is_dir() {
             walk(found, &path, &format!("{whole}/"), depth + 1)?;
         } else if name.ends_with(".toml") && path.is_file() {
-            add(found, read(&path, whole)?)?;
+            add(found, read(&path, relative_name)?)?;
         }
     }
     Ok(())
@@ -151,9 +151,9 @@ fn walk(
 /// Reads up to one byte more than the size limit, so that the parser can report an oversized file.
 fn read(path: &Path, name: String) -> Result<InputFile, CliError> {
     let mut bytes = Vec::new();
-    let file = File::open(path).map_err(|why| CliError::file("read", path, why))?;
+    let file = File::open(path).map_err(|error| CliError::file("read", path, error))?;
     let mut file = file.take(POLICY_FILE_BYTES_MAX as u64 + 1);
-    file.read_to_end(&mut bytes).map_err(|why| CliError::file("read", path, why))?;
+    file.read_to_end(&mut bytes).map_err(|error| CliError::file("read", path, error))?;
     Ok(InputFile { name, path: path.to_owned(), bytes })
 }
 
@@ -182,7 +182,7 @@ pub(crate) struct CheckedFiles {
     /// The number of instances in the host files.
     pub(crate) instances: usize,
     /// The errors, ordered by file and line.
-    pub(crate) wrong: Vec<Diagnostic>,
+    pub(crate) errors: Vec<Diagnostic>,
     /// Warnings about settings that are valid but probably unintended.
     pub(crate) warnings: Vec<String>,
 }
@@ -198,13 +198,13 @@ pub(crate) fn check_policy(files: &[InputFile]) -> CheckedFiles {
 /// Replaces the mesh file name in each line's leading `name:line` location with the file's local
 /// path.
 pub(crate) fn with_local_paths(text: &str, files: &[InputFile]) -> String {
-    let placed = |line: &str, file: &InputFile| {
-        let place = line.strip_prefix(file.name.as_str())?.strip_prefix(':')?;
-        let is_place = place.starts_with(|c: char| c.is_ascii_digit());
-        is_place.then(|| format!("{}:{place}", file.path.display()))
+    let localize = |line: &str, file: &InputFile| {
+        let location = line.strip_prefix(file.name.as_str())?.strip_prefix(':')?;
+        let is_location = location.starts_with(|c: char| c.is_ascii_digit());
+        is_location.then(|| format!("{}:{place}", file.path.display()))
     };
     let lines = text.lines().map(|line| {
-        let found = files.iter().find_map(|file| placed(line, file));
+        let found = files.iter().find_map(|file| localize(line, file));
         found.unwrap_or_else(|| line.to_owned())
     });
     lines.collect::<Vec<_>>().join("\n")
@@ -222,7 +222,7 @@ pub(crate) fn check_any(files: &[InputFile]) -> CheckedFiles {
         checked.host_files += 1;
         match hostfile::parse_bytes(&file.path.display().to_string(), &file.bytes) {
             Ok(instances) => checked.instances += instances.len(),
-            Err(wrong) => checked.wrong.extend(wrong),
+            Err(errors) => checked.errors.extend(errors),
         }
     }
     check_across_files(files, &mut checked);
@@ -235,29 +235,29 @@ pub(crate) fn check_any(files: &[InputFile]) -> CheckedFiles {
 fn parse_policy(file: &InputFile, checked: &mut CheckedFiles) {
     match text::parse_bytes(&file.name, &file.bytes) {
         Ok(parsed) => checked.policy.push(parsed),
-        Err(wrong) => checked.wrong.extend(wrong.into_iter().map(|one| at_path(one, file))),
+        Err(errors) => checked.errors.extend(errors.into_iter().map(|diagnostic| at_path(diagnostic, file))),
     }
 }
 
 /// Runs the cross-file checks. They are skipped if any file has errors, because references into
 /// that file would all appear broken.
 fn check_across_files(files: &[InputFile], checked: &mut CheckedFiles) {
-    if !checked.wrong.is_empty() {
+    if !checked.errors.is_empty() {
         return;
     }
-    for one in text::check_proposed(&checked.policy) {
-        let file = files.iter().find(|file| file.name == one.file);
-        checked.wrong.push(match file {
-            Some(file) => at_path(one, file),
-            None => one,
+    for diagnostic in text::check_proposed(&checked.policy) {
+        let file = files.iter().find(|file| file.name == diagnostic.file);
+        checked.errors.push(match file {
+            Some(file) => at_path(diagnostic, file),
+            None => diagnostic,
         });
     }
 }
 
 /// Replaces the diagnostic's file name with the local path, so that users and editors can open it.
-fn at_path(mut one: Diagnostic, file: &InputFile) -> Diagnostic {
-    one.file = file.path.display().to_string();
-    one
+fn at_path(mut diagnostic: Diagnostic, file: &InputFile) -> Diagnostic {
+    diagnostic.file = file.path.display().to_string();
+    diagnostic
 }
 
 /// Returns whether the first table in the file is an instance. Also works on invalid TOML.
@@ -322,10 +322,10 @@ mod tests {
     fn errors_carry_the_path_line_and_column() {
         let dir = tree(&[("p/orders.toml", "[service.orders]\nprotocl = \"http\"\n")]);
         let checked = check_policy(&collect(&[dir.path().join("p")]).unwrap());
-        let text = checked.wrong[0].to_string();
+        let text = checked.errors[0].to_string();
         let start = format!("{}:2:1: ", dir.path().join("p/orders.toml").display());
         assert!(text.starts_with(&start), "{text}");
-        let error = CliError::Files(checked.wrong);
+        let error = CliError::Files(checked.errors);
         assert_eq!(error.exit() as u8, 1);
         let text = error.text().unwrap();
         assert!(text.ends_with("error: 1 error in 1 file; nothing was changed"), "{text}");
@@ -335,7 +335,7 @@ mod tests {
     fn oversized_file_is_reported_as_a_diagnostic() {
         let dir = tree(&[("big.toml", &"#".repeat(2 << 20))]);
         let checked = check_policy(&collect(&[dir.path().join("big.toml")]).unwrap());
-        let text = checked.wrong[0].to_string();
+        let text = checked.errors[0].to_string();
         assert!(text.contains("big.toml:1:1: file has more than 1048576 bytes"), "{text}");
     }
 
@@ -344,8 +344,8 @@ mod tests {
         let rule = "[[allow.orders]]\nfrom = [\"web\"]\nhttp = [{ methods = [\"GET\"] }]\n";
         let dir = tree(&[("rules.toml", rule)]);
         let files = collect(&[dir.path().to_owned()]).unwrap();
-        assert_eq!(check_policy(&files).wrong, []);
-        assert_eq!(check_any(&files).wrong.len(), 1, "lint only sees the files it is given");
+        assert_eq!(check_policy(&files).errors, []);
+        assert_eq!(check_any(&files).errors.len(), 1, "lint only sees the files it is given");
     }
 
     #[test]
@@ -412,10 +412,10 @@ mod tests {
             ),
         ]);
         let checked = check_any(&collect(&[dir.path().to_owned()]).unwrap());
-        assert!(checked.wrong.is_empty(), "{:?}", checked.wrong);
-        let place =
+        assert!(checked.errors.is_empty(), "{:?}", checked.errors);
+        let location =
             format!("{}:1: service.web uses header ", dir.path().join("policy.toml").display());
-        let is_warned = checked.warnings.len() == 1 && checked.warnings[0].starts_with(&place);
+        let is_warned = checked.warnings.len() == 1 && checked.warnings[0].starts_with(&location);
         assert!(is_warned, "{:?}", checked.warnings);
         assert_eq!((checked.policy.len(), checked.host_files, checked.instances), (1, 1, 1));
     }

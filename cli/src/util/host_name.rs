@@ -14,7 +14,7 @@ pub(crate) fn host_name<T: std::str::FromStr<Err: std::fmt::Display>>(
 ) -> Result<T, CliError> {
     let whole = raw_host_name();
     let short = whole.split('.').next().unwrap_or_default().to_lowercase();
-    short.parse().map_err(|why| {
+    short.parse().map_err(|error| {
         CliError::Usage(format!(
             "the host name is not a valid name: {why}\n  hint: choose one with {flag}"
         ))

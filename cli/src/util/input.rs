@@ -18,7 +18,7 @@ pub(crate) fn read_stdin(max: u64) -> Result<Vec<u8>, CliError> {
     let path = Path::new("standard input");
     let mut bytes = Vec::new();
     let mut input = std::io::stdin().lock().take(max.saturating_add(1));
-    input.read_to_end(&mut bytes).map_err(|why| CliError::file("read", path, why))?;
+    input.read_to_end(&mut bytes).map_err(|error| CliError::file("read", path, error))?;
     if bytes.len() as u64 > max {
         return Err(CliError::file("read", path, format!("more than {max} bytes")));
     }
@@ -32,7 +32,7 @@ pub(crate) fn read_text(path: &Path) -> Result<String, CliError> {
         read_stdin(max)?
     } else {
         files::read_bounded(path, max)
-            .map_err(|why| CliError::Refused(mesh_net::telemetry::Chain(&why).to_string()))?
+            .map_err(|error| CliError::Refused(mesh_net::telemetry::Chain(&error).to_string()))?
     };
     String::from_utf8(bytes).map_err(|_| CliError::file("read", path, "it is not UTF-8"))
 }

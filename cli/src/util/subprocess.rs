@@ -22,19 +22,19 @@ const QUERY_BYTES_MAX: u64 = 1 << 20;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct CommandOutput {
     /// Whether the exit code was 0.
-    pub(crate) good: bool,
+    pub(crate) success: bool,
     /// Standard output.
-    pub(crate) out: String,
+    pub(crate) stdout: String,
     /// Standard error.
-    pub(crate) err: String,
+    pub(crate) stderr: String,
 }
 
 /// Runs a program from the user's `PATH`, for callers that can do without it.
 ///
 /// # Errors
 /// If it cannot be started (`NotFound` if it is not installed), or exceeds [`TIMEOUT`].
-pub(crate) async fn query(program: &str, words: &[&str]) -> io::Result<CommandOutput> {
-    capture(Command::new(program).args(words), None, QUERY_BYTES_MAX).await
+pub(crate) async fn query(program: &str, args: &[&str]) -> io::Result<CommandOutput> {
+    capture(Command::new(program).args(args), None, QUERY_BYTES_MAX).await
 }
 
 /// Runs a required program with `input` on its standard input. The output is not truncated,
@@ -43,9 +43,9 @@ pub(crate) async fn query(program: &str, words: &[&str]) -> io::Result<CommandOu
 /// # Errors
 /// [`CliError::Refused`] if it is not installed, or exceeds [`TIMEOUT`].
 pub(crate) async fn run(
-    program: &str, words: &[&str], input: Option<&str>,
+    program: &str, args: &[&str], input: Option<&str>,
 ) -> Result<CommandOutput, CliError> {
-    run_as(None, program, words, input).await
+    run_as(None, program, args, input).await
 }
 
 /// Like [`run`], but as the user `uid`. Switching users requires root.
@@ -53,10 +53,10 @@ pub(crate) async fn run(
 /// # Errors
 /// As [`run`], and if that user may not execute the program.
 pub(crate) async fn run_as(
-    uid: Option<u32>, program: &str, words: &[&str], input: Option<&str>,
+    uid: Option<u32>, program: &str, args: &[&str], input: Option<&str>,
 ) -> Result<CommandOutput, CliError> {
-    let failed = |why: io::Error| {
-        let hint = match why.kind() {
+    let failed = |error: io::Error| {
+        let hint = match error.kind() {
             io::ErrorKind::NotFound => {
                 format!("\n  hint: install the package that provides {program}")
             }
@@ -68,7 +68,7 @@ pub(crate) async fn run_as(
     if let Some(uid) = uid {
         command.uid(uid);
     }
-    capture(command.args(words).env("PATH", path()), input, u64::MAX).await.map_err(failed)
+    capture(command.args(args).env("PATH", path()), input, u64::MAX).await.map_err(failed)
 }
 
 async fn capture(
@@ -81,21 +81,21 @@ async fn capture(
         .stderr(Stdio::piped())
         .kill_on_drop(true)
         .spawn()?;
-    let (stdin, out, err) = (child.stdin.take(), child.stdout.take(), child.stderr.take());
+    let (stdin, stdout, stderr) = (child.stdin.take(), child.stdout.take(), child.stderr.take());
     let write_input = async {
         if let (Some(mut stdin), Some(input)) = (stdin, input) {
             match stdin.write_all(input.as_bytes()).await {
                 // A program that stops reading early reports the reason itself.
-                Err(why) if why.kind() != io::ErrorKind::BrokenPipe => return Err(why),
+                Err(error) if error.kind() != io::ErrorKind::BrokenPipe => return Err(error),
                 Ok(()) | Err(_) => {}
             }
         }
         Ok(())
     };
     let finished = async {
-        let ((), out, err) =
-            tokio::try_join!(write_input, read_text(out, bytes_max), read_text(err, bytes_max))?;
-        Ok(CommandOutput { good: child.wait().await?.success(), out, err })
+        let ((), stdout, stderr) =
+            tokio::try_join!(write_input, read_text(stdout, bytes_max), read_text(stderr, bytes_max))?;
+        Ok(CommandOutput { success: child.wait().await?.success(), stdout, stderr })
     };
     timeout(TIMEOUT, finished).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
 }
@@ -124,10 +124,10 @@ mod tests {
     #[tokio::test]
     async fn stdin_stdout_and_stderr_are_connected() {
         let ran = run("sh", &["-c", "cat; echo b >&2; exit 3"], Some("a")).await.unwrap();
-        assert_eq!(ran, CommandOutput { good: false, out: "a".into(), err: "b\n".into() });
+        assert_eq!(ran, CommandOutput { success: false, stdout: "a".into(), stderr: "b\n".into() });
         // More input than a pipe can buffer, for a program that reads none of it.
         let ran = run("true", &[], Some(&"x".repeat(1 << 20))).await.unwrap();
-        assert!(ran.good);
+        assert!(ran.success);
         let missing = run("no-such-program-here", &[], None).await.unwrap_err();
         assert!(missing.to_string().contains("hint: install"), "{missing}");
     }
@@ -135,9 +135,9 @@ mod tests {
     #[tokio::test]
     async fn outputs_and_exit_status_are_captured() {
         let said = query("sh", &["-c", "echo a; echo b >&2; exit 3"]).await.unwrap();
-        assert_eq!(said, CommandOutput { good: false, out: "a\n".into(), err: "b\n".into() });
+        assert_eq!(said, CommandOutput { success: false, stdout: "a\n".into(), stderr: "b\n".into() });
         let long = query("sh", &["-c", "head -c 9000000 /dev/zero"]).await.unwrap();
-        assert_eq!(long.out.len() as u64, QUERY_BYTES_MAX);
+        assert_eq!(long.stdout.len() as u64, QUERY_BYTES_MAX);
         let missing = query("no-such-program-here", &[]).await.unwrap_err();
         assert_eq!(missing.kind(), io::ErrorKind::NotFound);
     }

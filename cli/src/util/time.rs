@@ -30,9 +30,9 @@ pub(crate) fn coarse(millis: u64) -> String {
 /// # Errors
 /// Returns a message with the input and the expected format.
 pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
-    let wrong = || format!("duration is {text:?}, expected such as 90s, 15m, 1h30m or 30d");
-    let total = mesh_core::time::parse_millis(text).ok_or_else(wrong)?;
-    if total == 0 { Err(wrong()) } else { Ok(Duration::from_millis(total)) }
+    let invalid = || format!("duration is {text:?}, expected such as 90s, 15m, 1h30m or 30d");
+    let total = mesh_core::time::parse_millis(text).ok_or_else(invalid)?;
+    if total == 0 { Err(invalid()) } else { Ok(Duration::from_millis(total)) }
 }
 
 #[cfg(test)]

@@ -108,17 +108,17 @@ pub fn decide(access: &ServiceAccess, request: &AccessRequest<'_>) -> Decision {
         })
     };
     let audited = |kind| matching(kind, Mode::Audit).map(RuleRef::from).collect();
-    let only_audits = access.mode == AccessMode::Audit;
+    let audit_only = access.mode == AccessMode::Audit;
     if let Some(deny) = matching(RuleKind::Deny, Mode::Enforce).next() {
         let reason = Reason::Rule(deny.into());
-        return Decision { allowed: only_audits, reason, audited: Vec::new() };
+        return Decision { allowed: audit_only, reason, audited: Vec::new() };
     }
     if let Some(allow) = matching(RuleKind::Allow, Mode::Enforce).next() {
         let reason = Reason::Rule(allow.into());
         return Decision { allowed: true, reason, audited: audited(RuleKind::Deny) };
     }
-    let reason = if only_audits { Reason::AuditOnly } else { Reason::NoRule };
-    Decision { allowed: only_audits, reason, audited: audited(RuleKind::Allow) }
+    let reason = if audit_only { Reason::AuditOnly } else { Reason::NoRule };
+    Decision { allowed: audit_only, reason, audited: audited(RuleKind::Allow) }
 }
 
 impl ServiceAccess {
@@ -127,7 +127,7 @@ impl ServiceAccess {
     pub fn looks_at_headers(&self) -> bool {
         let limited = self.limits.iter().flat_map(|limit| &limit.http);
         let http = self.rules.iter().flat_map(|rule| &rule.http).chain(limited);
-        http.into_iter().any(|wanted| !wanted.headers.is_empty())
+        http.into_iter().any(|matcher| !matcher.headers.is_empty())
     }
 }
 
@@ -140,8 +140,8 @@ fn rule_matches(
     access: &ServiceAccess, rule: &CompiledRule, request: &AccessRequest<'_>, cover: &PathCover,
 ) -> bool {
     let deny = rule.id.kind == RuleKind::Deny;
-    let is = |source| source_matches(&access.id.trust_domain, source, request.caller, deny);
-    let by_caller = rule.from.iter().any(is);
+    let is_match = |source| source_matches(&access.id.trust_domain, source, request.caller, deny);
+    let by_caller = rule.from.iter().any(is_match);
     by_caller && (rule.http.is_empty() || http_matches(rule, request, cover))
 }
 
@@ -151,7 +151,7 @@ fn http_matches(rule: &CompiledRule, request: &AccessRequest<'_>, cover: &PathCo
         // Requests on an opaque connection cannot be inspected, so a deny rule matches all of them.
         None => deny,
         Some(http) => {
-            rule.http.iter().any(|wanted| request_matches(wanted, http, deny.then_some(cover)))
+            rule.http.iter().any(|matcher| request_matches(matcher, http, deny.then_some(cover)))
         }
     }
 }
@@ -161,8 +161,8 @@ fn http_matches(rule: &CompiledRule, request: &AccessRequest<'_>, cover: &PathCo
 /// connections.
 pub fn counts(limit: &CompiledLimit, request: Option<&HttpRequest<'_>>) -> bool {
     let cover = PathCover::default();
-    let is = |http| limit.http.iter().any(|wanted| request_matches(wanted, http, Some(&cover)));
-    limit.http.is_empty() || request.is_none_or(is)
+    let is_match = |http| limit.http.iter().any(|matcher| request_matches(matcher, http, Some(&cover)));
+    limit.http.is_empty() || request.is_none_or(is_match)
 }
 
 /// Returns whether `caller` matches one of `from` in the mesh with `trust_domain`. An empty list
@@ -194,57 +194,57 @@ fn source_matches(
     }
 }
 
-/// Returns whether `request` matches `wanted`. Deny rules and rate limits pass a `cover`, so that
+/// Returns whether `request` matches `matcher`. Deny rules and rate limits pass a `cover`, so that
 /// they also match requests that an application could interpret as a match.
 fn request_matches(
-    wanted: &HttpMatch, request: &HttpRequest<'_>, cover: Option<&PathCover>,
+    matcher: &HttpMatch, request: &HttpRequest<'_>, cover: Option<&PathCover>,
 ) -> bool {
-    let method = wanted.methods.is_empty()
-        || wanted.methods.iter().any(|method| method.as_str() == request.method);
+    let method = matcher.methods.is_empty()
+        || matcher.methods.iter().any(|method| method.as_str() == request.method);
     let path = || match cover {
-        Some(cover) => cover.matches(&wanted.path, request.path),
-        None => wanted.path.matches(request.path),
+        Some(cover) => cover.matches(&matcher.path, request.path),
+        None => matcher.path.matches(request.path),
     };
     method
         && path()
-        && wanted.headers.iter().all(|header| header_matches(header, request, cover.is_some()))
+        && matcher.headers.iter().all(|header| header_matches(header, request, cover.is_some()))
 }
 
 /// Returns whether a header matches. For an allow rule, every header line must match. For a deny
 /// rule, any interpretation is enough: a single line, one item of a comma-separated list, all lines
 /// joined into one list (RFC 9110 §5.3 lets any hop join or split them), or a `Host` without its
 /// port.
-fn header_matches(wanted: &HeaderMatch, request: &HttpRequest<'_>, deny: bool) -> bool {
+fn header_matches(matcher: &HeaderMatch, request: &HttpRequest<'_>, deny: bool) -> bool {
     let lines: Vec<&[u8]> = request
         .headers
         .iter()
-        .filter(|(name, _)| *name == wanted.name)
+        .filter(|(name, _)| *name == matcher.name)
         .map(|(_, value)| *value)
         .collect();
     // Fail closed if the value cannot be evaluated.
-    let fits = |value: &[u8]| wanted.value.decides(value).unwrap_or(deny);
+    let is_match = |value: &[u8]| matcher.value.decides(value).unwrap_or(deny);
     if !deny {
-        return !lines.is_empty() && lines.iter().all(|line| fits(line));
+        return !lines.is_empty() && lines.iter().all(|line| is_match(line));
     }
-    let fits = |value: &[u8]| fits(value) || without_port(&wanted.name, value).is_some_and(fits);
+    let is_match = |value: &[u8]| is_match(value) || without_port(&matcher.name, value).is_some_and(is_match);
     let joined = lines.join(&b","[..]);
-    lines.iter().any(|line| fits(line))
-        || !lines.is_empty() && (items(&joined).any(fits) || list_matches(&wanted.value, &joined))
+    lines.iter().any(|line| is_match(line))
+        || !lines.is_empty() && (items(&joined).any(is_match) || list_matches(&matcher.value, &joined))
 }
 
-/// Returns whether the joined header lines match `wanted` as a list, ignoring whitespace around the
+/// Returns whether the joined header lines match `matcher` as a list, ignoring whitespace around the
 /// items.
-fn list_matches(wanted: &ValueMatch, joined: &[u8]) -> bool {
-    let tidy = |list: &[u8], by: &[u8]| items(list).collect::<Vec<_>>().join(by);
-    match wanted {
+fn list_matches(matcher: &ValueMatch, joined: &[u8]) -> bool {
+    let rejoin = |list: &[u8], separator: &[u8]| items(list).collect::<Vec<_>>().join(separator);
+    match matcher {
         ValueMatch::Present => true,
         ValueMatch::Exact { text, ignore_case } => {
-            let (found, text) = (tidy(joined, b","), tidy(text.as_bytes(), b","));
+            let (found, text) = (rejoin(joined, b","), rejoin(text.as_bytes(), b","));
             if *ignore_case { found.eq_ignore_ascii_case(&text) } else { found == text }
         }
         ValueMatch::Prefix { .. } | ValueMatch::Regex(_) => {
-            let fits = |by: &[u8]| wanted.decides(&tidy(joined, by)).unwrap_or(true);
-            fits(b",") || fits(b", ")
+            let is_match = |separator: &[u8]| matcher.decides(&rejoin(joined, separator)).unwrap_or(true);
+            is_match(b",") || is_match(b", ")
         }
     }
 }
@@ -269,10 +269,10 @@ fn without_port<'a>(name: &str, value: &'a [u8]) -> Option<&'a [u8]> {
 
 /// Returns whether a route's header condition matches. Any one value is enough, and `Host` matches
 /// with or without its port, because routing is not a security boundary.
-pub(crate) fn any_header_value_matches(wanted: &HeaderMatch, request: &HttpRequest<'_>) -> bool {
-    let fits = |value: &[u8]| wanted.value.decides(value).unwrap_or(false);
-    let fits = |value: &[u8]| fits(value) || without_port(&wanted.name, value).is_some_and(fits);
-    request.headers.iter().any(|(name, value)| *name == wanted.name && fits(value))
+pub(crate) fn any_header_value_matches(matcher: &HeaderMatch, request: &HttpRequest<'_>) -> bool {
+    let is_match = |value: &[u8]| matcher.value.decides(value).unwrap_or(false);
+    let is_match = |value: &[u8]| is_match(value) || without_port(&matcher.name, value).is_some_and(is_match);
+    request.headers.iter().any(|(name, value)| *name == matcher.name && is_match(value))
 }
 
 #[cfg(test)]

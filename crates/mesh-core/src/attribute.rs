@@ -218,10 +218,10 @@ impl Attribute {
         let found: String = name.chars().take(32).collect();
         let names = Self::ALL.map(Self::as_str);
         let distance = |known: &&str| strsim::damerau_levenshtein(&found, known);
-        let near = names.into_iter().min_by_key(distance);
-        let near = near.filter(|near| distance(near) <= (near.len() / 2).max(1));
-        let expected = match near {
-            Some(near) => format!("{near:?}"),
+        let closest = names.into_iter().min_by_key(distance);
+        let closest = closest.filter(|closest| distance(closest) <= (closest.len() / 2).max(1));
+        let expected = match closest {
+            Some(closest) => format!("{near:?}"),
             None => format!("one of {}", names.join(", ")),
         };
         Err(UnknownAttribute { found, expected })

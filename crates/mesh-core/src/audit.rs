@@ -70,7 +70,7 @@ impl FromStr for AuditScope {
     type Err = InvalidAuditScope;
 
     fn from_str(text: &str) -> Result<Self, InvalidAuditScope> {
-        let known = Self::ALL.into_iter().find(|of| of.as_str() == text);
+        let known = Self::ALL.into_iter().find(|scope| scope.as_str() == text);
         known.ok_or_else(|| InvalidAuditScope(text.to_owned()))
     }
 }
@@ -181,18 +181,18 @@ impl Default for AuditLog {
 
 impl AuditLog {
     /// Appends an entry, and drops the oldest one if the log is full.
-    pub fn push(&mut self, asker: Actor, said: EntryBody) {
-        let Actor { at, revision, by, request } = asker;
+    pub fn push(&mut self, actor: Actor, body: EntryBody) {
+        let Actor { at, revision, by, request } = actor;
         let mut entry = AuditEntry {
             number: self.head.number + 1,
             at,
             revision,
             by: truncate_text(by),
             request,
-            what: said.what.to_owned(),
-            target: truncate_text(said.target),
-            before: truncate_text(said.before),
-            after: truncate_text(said.after),
+            what: body.what.to_owned(),
+            target: truncate_text(body.target),
+            before: truncate_text(body.before),
+            after: truncate_text(body.after),
             previous: self.head.hash,
             hash: ChainPosition::BEGIN.hash,
         };
@@ -211,8 +211,8 @@ impl AuditLog {
     /// # Errors
     /// Returns the `ChainError` for the first invalid entry.
     pub fn verify(&self) -> Result<(), ChainError> {
-        let keys = self.entries.iter().find(|(number, entry)| **number != entry.number);
-        if let Some((expected, entry)) = keys {
+        let misplaced = self.entries.iter().find(|(number, entry)| **number != entry.number);
+        if let Some((expected, entry)) = misplaced {
             return Err(ChainError::Order { expected: *expected, found: entry.number });
         }
         verify(self.dropped, self.entries.values().map(Arc::as_ref), self.head)

@@ -51,34 +51,34 @@ pub fn plan(
     let resources: Vec<_> = held
         .iter()
         .filter(|(key, _)| is_visible_to(state, node, key))
-        .map(|(key, has)| (key, compile::modified(state, key), has))
-        .filter(|(_, modified, has)| full || modified > has)
+        .map(|(key, held_revision)| (key, compile::modified(state, key), held_revision))
+        .filter(|(_, modified, held_revision)| full || modified > held_revision)
         .map(|(key, modified, _)| (key.clone(), modified))
         .collect();
-    let nothing = resources.is_empty() && revision == cursor;
-    (!nothing).then_some(BatchPlan { revision, full, resources })
+    let up_to_date = resources.is_empty() && revision == cursor;
+    (!up_to_date).then_some(BatchPlan { revision, full, resources })
 }
 
 /// Returns the resources of `batch`, each with the agent's base revision from `held`.
 pub fn resource_updates(held: &HeldRevisions, batch: &BatchPlan) -> Vec<Piece> {
-    let piece = |(key, modified): &(ResourceKey, Revision)| {
+    let update = |(key, modified): &(ResourceKey, Revision)| {
         // A full batch replaces everything, so it has no base.
-        let has = held.get(key).filter(|_| !batch.full);
-        let base = has.copied().unwrap_or(Revision::ZERO);
+        let held_revision = held.get(key).filter(|_| !batch.full);
+        let base = held_revision.copied().unwrap_or(Revision::ZERO);
         Piece { key: key.clone(), modified: *modified, base }
     };
-    batch.resources.iter().map(piece).collect()
+    batch.resources.iter().map(update).collect()
 }
 
-/// Records in `held` that the agent is being sent `pieces`. If the batch is `full`, all other
+/// Records in `held` that the agent is being sent `updates`. If the batch is `full`, all other
 /// revisions are reset.
-pub fn mark_sent(held: &mut HeldRevisions, full: bool, pieces: &[Piece]) {
+pub fn mark_sent(held: &mut HeldRevisions, full: bool, updates: &[Piece]) {
     if full {
-        held.values_mut().for_each(|has| *has = Revision::ZERO);
+        held.values_mut().for_each(|held_revision| *held_revision = Revision::ZERO);
     }
-    for piece in pieces {
-        if let Some(has) = held.get_mut(&piece.key) {
-            *has = piece.modified;
+    for update in updates {
+        if let Some(held_revision) = held.get_mut(&update.key) {
+            *held_revision = update.modified;
         }
     }
 }
@@ -114,6 +114,6 @@ fn is_visible_to(state: &MeshState, node: &NodeName, key: &ResourceKey) -> bool 
             .services
             .get(service)
             .and_then(|entry| entry.instances.get(node))
-            .is_some_and(|of_node| !of_node.is_empty()),
+            .is_some_and(|instances| !instances.is_empty()),
     }
 }

@@ -95,21 +95,21 @@ impl TryFrom<String> for KeyHash {
 }
 
 impl KeyHash {
-    /// Calls `to` with the hex form. This avoids allocating, because hashes are serialized on every
+    /// Calls `f` with the hex form. This avoids allocating, because hashes are serialized on every
     /// change.
-    fn with_hex<T>(&self, to: impl FnOnce(&str) -> T) -> T {
+    fn with_hex<T>(&self, f: impl FnOnce(&str) -> T) -> T {
         const DIGITS: &[u8; 16] = b"0123456789abcdef";
         let mut text = [0; 64];
         for (pair, byte) in text.as_chunks_mut::<2>().0.iter_mut().zip(self.0) {
             *pair = [byte >> 4, byte & 15].map(|digit| DIGITS[usize::from(digit)]);
         }
-        to(str::from_utf8(&text).unwrap_or_default())
+        f(str::from_utf8(&text).unwrap_or_default())
     }
 }
 
 impl Serialize for KeyHash {
-    fn serialize<S: serde::Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        self.with_hex(|text| to.serialize_str(text))
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        self.with_hex(|text| serializer.serialize_str(text))
     }
 }
 

@@ -149,66 +149,66 @@ impl CommandKind {
             | Self::AcceptLoss1(_)
             | Self::ForgetNodes1(_) => 2,
             Self::SetAccess1 { .. } => 3,
-            Self::Asked1(asked) => asked.kind.level().max(2),
+            Self::Asked1(wrapper) => wrapper.kind.level().max(2),
         }
     }
 }
 
 /// Returns whether an authenticated principal may propose this kind of command. `apply` repeats the
 /// check on every replica, so that a bug in one API handler cannot bypass it.
-pub fn may_propose(by: &Principal, kind: &CommandKind) -> bool {
+pub fn may_propose(principal: &Principal, kind: &CommandKind) -> bool {
     use trust::Permission::{Admin, Public, Tokens, WritePolicy};
-    let own = |node: &NodeName| matches!(by, Principal::Node(n) if n == node);
-    let server = matches!(by, Principal::Server(_));
+    let is_own_node = |node: &NodeName| matches!(principal, Principal::Node(n) if n == node);
+    let is_server = matches!(principal, Principal::Server(_));
     match kind {
         CommandKind::InitMesh1(_)
         | CommandKind::SetLiveness1(_)
-        | CommandKind::SetFeatureLevel1(_) => server,
+        | CommandKind::SetFeatureLevel1(_) => is_server,
         CommandKind::SetServerLevel1(set) => {
-            matches!(by, Principal::Server(name) if *name == set.server)
+            matches!(principal, Principal::Server(name) if *name == set.server)
         }
         CommandKind::EnrolNode1(_)
         | CommandKind::EnrolServer1(_)
-        | CommandKind::ReplaceServer1(_) => trust::permits(by, Public),
-        CommandKind::CreateToken1(_) => trust::permits(by, Tokens),
+        | CommandKind::ReplaceServer1(_) => trust::permits(principal, Public),
+        CommandKind::CreateToken1(_) => trust::permits(principal, Tokens),
         CommandKind::DeleteToken1(_)
         | CommandKind::SetNodePolicy1 { .. }
         | CommandKind::RemoveNode1(_)
         | CommandKind::Revoke1(_)
-        | CommandKind::Restore1(_) => trust::permits(by, Admin),
+        | CommandKind::Restore1(_) => trust::permits(principal, Admin),
         CommandKind::DrainNode1(_)
         | CommandKind::AcceptLoss1(_)
-        | CommandKind::SetAccess1 { .. } => trust::permits(by, Admin),
+        | CommandKind::SetAccess1 { .. } => trust::permits(principal, Admin),
         CommandKind::RemoveServer1(_) | CommandKind::StageCa1(_) | CommandKind::ForgetNodes1(_) => {
-            server || trust::permits(by, Admin)
+            is_server || trust::permits(principal, Admin)
         }
         CommandKind::StepCa1(step) => match step.step {
             // An admin can force these steps instead of waiting.
-            CaStep::Acknowledge { .. } | CaStep::Retire => server || trust::permits(by, Admin),
-            CaStep::Activate | CaStep::Forget => server,
-            CaStep::Abort => trust::permits(by, Admin),
+            CaStep::Acknowledge { .. } | CaStep::Retire => is_server || trust::permits(principal, Admin),
+            CaStep::Activate | CaStep::Forget => is_server,
+            CaStep::Abort => trust::permits(principal, Admin),
         },
-        CommandKind::RequestAnchor1(_) => trust::permits(by, Admin),
+        CommandKind::RequestAnchor1(_) => trust::permits(principal, Admin),
         CommandKind::LogIn1(login) => {
-            trust::permits(by, trust::Permission::Login)
-                && matches!(by, Principal::Token { id, role }
+            trust::permits(principal, trust::Permission::Login)
+                && matches!(principal, Principal::Token { id, role }
                     if *id == login.token && *role == login.role)
         }
-        CommandKind::EndTrial1(_) => server || trust::permits(by, WritePolicy),
+        CommandKind::EndTrial1(_) => is_server || trust::permits(principal, WritePolicy),
         CommandKind::Tap1(tap) => {
-            trust::permits(by, trust::Permission::Tap) && trust::may_write(by, &tap.filter.service)
+            trust::permits(principal, trust::Permission::Tap) && trust::may_write(principal, &tap.filter.service)
         }
-        CommandKind::TapDenied1(_) => by.role().is_some(),
-        CommandKind::Asked1(asked) => match &asked.kind {
+        CommandKind::TapDenied1(_) => principal.role().is_some(),
+        CommandKind::Asked1(wrapper) => match &wrapper.kind {
             CommandKind::Asked1(_) => false,
-            kind => may_propose(by, kind),
+            kind => may_propose(principal, kind),
         },
-        CommandKind::SetNodeAddress1(set) => own(&set.node),
-        CommandKind::SyncInstances1(sync) => own(&sync.node),
-        CommandKind::SetHealth1(set) => own(&set.node) || server,
+        CommandKind::SetNodeAddress1(set) => is_own_node(&set.node),
+        CommandKind::SyncInstances1(sync) => is_own_node(&sync.node),
+        CommandKind::SetHealth1(set) => is_own_node(&set.node) || is_server,
         CommandKind::ApplyPolicy1(apply) => {
             let services = || apply.files.iter().flat_map(|f| &f.objects);
-            trust::permits(by, WritePolicy) && services().all(|o| trust::may_write(by, o.service()))
+            trust::permits(principal, WritePolicy) && services().all(|o| trust::may_write(principal, o.service()))
         }
     }
 }
@@ -516,7 +516,7 @@ impl CommandKind {
     /// Returns the inner command and its request ID, if it has one.
     pub fn asked(&self) -> (&Self, Option<&RequestId>) {
         match self {
-            Self::Asked1(asked) => (&asked.kind, Some(&asked.request)),
+            Self::Asked1(wrapper) => (&wrapper.kind, Some(&wrapper.request)),
             kind => (kind, None),
         }
     }

@@ -62,11 +62,11 @@ pub fn routes(state: &MeshState, service: &ServiceName) -> Option<ServiceRoutes>
     let entry = state.policy.services.get(service);
     let policy = entry.and_then(|entry| entry.service.as_ref());
     // gRPC clients set their own deadlines, and streams can be idle for a long time.
-    let usual = match policy.and_then(|p| p.protocol) {
+    let default_timeout_ms = match policy.and_then(|p| p.protocol) {
         Some(Protocol::Grpc) => GRPC_TIMEOUT_MS_DEFAULT,
         Some(Protocol::Tcp | Protocol::Http | Protocol::Http2) | None => TIMEOUT_MS_DEFAULT,
     };
-    let timeout_ms = policy.and_then(|p| p.timeout_ms).unwrap_or(usual);
+    let timeout_ms = policy.and_then(|p| p.timeout_ms).unwrap_or(default_timeout_ms);
     let resilience = policy.map(|p| p.resilience.clone()).unwrap_or_default();
     let routes = policy.map_or(&[][..], |p| &p.routes);
     let compiled = routes
@@ -81,7 +81,7 @@ pub fn routes(state: &MeshState, service: &ServiceName) -> Option<ServiceRoutes>
     let connect_timeout_ms =
         policy.and_then(|p| p.connect_timeout_ms).unwrap_or(CONNECT_TIMEOUT_MS_DEFAULT);
     let external = entry.and_then(|entry| entry.external.as_ref());
-    let outside = |(external, _): &(External, u64)| {
+    let compile_external = |(external, _): &(External, u64)| {
         Some(Box::new(ExternalService {
             hosts: external.hosts.clone(),
             tls: external.tls.clone(),
@@ -104,7 +104,7 @@ pub fn routes(state: &MeshState, service: &ServiceName) -> Option<ServiceRoutes>
         origin: policy.map(|p| p.origin.clone()),
         version: entry.map_or(0, |entry| entry.service_version),
         routes: compiled,
-        outside: external.and_then(outside),
+        outside: external.and_then(compile_external),
     })
 }
 
@@ -171,11 +171,11 @@ fn endpoint(
 }
 
 fn subsets_of(policy: &ServicePolicy, instance: &Instance) -> Vec<SubsetName> {
-    let holds = |(key, value): (&String, &String)| instance.spec.meta.get(key) == Some(value);
+    let has_meta = |(key, value): (&String, &String)| instance.spec.meta.get(key) == Some(value);
     policy
         .subsets
         .iter()
-        .filter(|(_, subset)| subset.meta.iter().all(holds))
+        .filter(|(_, subset)| subset.meta.iter().all(has_meta))
         .map(|(name, _)| name.clone())
         .collect()
 }

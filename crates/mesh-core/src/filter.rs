@@ -24,16 +24,16 @@ pub struct Filter(Expr);
 enum Expr {
     /// The attribute is present and not empty.
     Has(Attribute),
-    /// The string attribute matches the pattern, or does not if `is` is false.
+    /// The string attribute matches the pattern, or does not if `equals` is false.
     Text {
-        of: Attribute,
-        is: bool,
+        attribute: Attribute,
+        equals: bool,
         text: Pattern,
     },
     /// A numeric comparison.
     Number {
-        of: Attribute,
-        order: Comparison,
+        attribute: Attribute,
+        op: Comparison,
         number: u64,
     },
     Not(Box<Expr>),
@@ -52,12 +52,12 @@ struct Pattern {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Comparison {
-    Is,
-    IsNot,
-    Less,
-    AtMost,
-    More,
-    AtLeast,
+    Eq,
+    Ne,
+    Lt,
+    Le,
+    Gt,
+    Ge,
 }
 
 impl Filter {
@@ -66,20 +66,20 @@ impl Filter {
         self.0.evaluate(call)
     }
 
-    /// Returns the first attribute that the filter uses and for which `told` is false, or `None` if
+    /// Returns the first attribute that the filter uses and for which `is_available` is false, or `None` if
     /// all are available.
-    pub fn unanswerable(&self, told: fn(Attribute) -> bool) -> Option<Attribute> {
-        self.0.attributes().into_iter().find(|attribute| !told(*attribute))
+    pub fn unanswerable(&self, is_available: fn(Attribute) -> bool) -> Option<Attribute> {
+        self.0.attributes().into_iter().find(|attribute| !is_available(*attribute))
     }
 
     /// Creates a filter for requests that the mesh rejected or could not deliver, and for gRPC
     /// calls that ended with a server error.
     pub fn failed() -> Self {
-        let is = |name: &str| {
+        let grpc_status_is = |name: &str| {
             let text = Pattern { text: name.to_owned(), is_prefix: false };
-            Expr::Text { of: Attribute::Grpc, is: true, text }
+            Expr::Text { attribute: Attribute::Grpc, equals: true, text }
         };
-        let faults = Expr::Or(GRPC_FAULTS.map(is).into());
+        let faults = Expr::Or(GRPC_FAULTS.map(grpc_status_is).into());
         // Check for gRPC first, so that other requests need one lookup instead of one per status.
         let grpc = Expr::And(vec![Expr::Has(Attribute::Grpc), faults]);
         Self(Expr::Or(vec![Expr::Has(Attribute::Flags), grpc]))
@@ -90,33 +90,33 @@ impl Expr {
     /// Returns the attributes that the expression uses.
     fn attributes(&self) -> Vec<Attribute> {
         match self {
-            Self::Has(of) | Self::Text { of, .. } | Self::Number { of, .. } => vec![*of],
-            Self::Not(test) => test.attributes(),
-            Self::And(tests) | Self::Or(tests) => tests.iter().flat_map(Self::attributes).collect(),
+            Self::Has(attribute) | Self::Text { attribute, .. } | Self::Number { attribute, .. } => vec![*attribute],
+            Self::Not(expr) => expr.attributes(),
+            Self::And(operands) | Self::Or(operands) => operands.iter().flat_map(Self::attributes).collect(),
         }
     }
 
     fn evaluate(&self, call: &impl Call) -> bool {
         match self {
-            Self::Has(of) => match call.get(*of) {
+            Self::Has(attribute) => match call.get(*attribute) {
                 Some(Value::Text(text)) => !text.is_empty(),
                 Some(Value::Number(_)) => true,
                 None => false,
             },
-            Self::Text { of, is, text } => {
-                let found = match call.get(*of) {
+            Self::Text { attribute, equals, text } => {
+                let found = match call.get(*attribute) {
                     Some(Value::Text(found)) => text.matches_text(&found),
                     Some(Value::Number(_)) | None => false,
                 };
-                found == *is
+                found == *equals
             }
-            Self::Number { of, order, number } => match call.get(*of) {
-                Some(Value::Number(found)) => order.compare(found, *number),
-                Some(Value::Text(_)) | None => *order == Comparison::IsNot,
+            Self::Number { attribute, op, number } => match call.get(*attribute) {
+                Some(Value::Number(found)) => op.compare(found, *number),
+                Some(Value::Text(_)) | None => *op == Comparison::Ne,
             },
-            Self::Not(test) => !test.evaluate(call),
-            Self::And(tests) => tests.iter().all(|test| test.evaluate(call)),
-            Self::Or(tests) => tests.iter().any(|test| test.evaluate(call)),
+            Self::Not(expr) => !expr.evaluate(call),
+            Self::And(operands) => operands.iter().all(|expr| expr.evaluate(call)),
+            Self::Or(operands) => operands.iter().any(|expr| expr.evaluate(call)),
         }
     }
 
@@ -138,27 +138,27 @@ impl Pattern {
 
 impl Comparison {
     const ALL: [Self; 6] =
-        [Self::Is, Self::IsNot, Self::Less, Self::AtMost, Self::More, Self::AtLeast];
+        [Self::Eq, Self::Ne, Self::Lt, Self::Le, Self::Gt, Self::Ge];
 
     fn as_str(self) -> &'static str {
         match self {
-            Self::Is => "=",
-            Self::IsNot => "!=",
-            Self::Less => "<",
-            Self::AtMost => "<=",
-            Self::More => ">",
-            Self::AtLeast => ">=",
+            Self::Eq => "=",
+            Self::Ne => "!=",
+            Self::Lt => "<",
+            Self::Le => "<=",
+            Self::Gt => ">",
+            Self::Ge => ">=",
         }
     }
 
-    fn compare(self, found: u64, asked: u64) -> bool {
+    fn compare(self, found: u64, operand: u64) -> bool {
         match self {
-            Self::Is => found == asked,
-            Self::IsNot => found != asked,
-            Self::Less => found < asked,
-            Self::AtMost => found <= asked,
-            Self::More => found > asked,
-            Self::AtLeast => found >= asked,
+            Self::Eq => found == operand,
+            Self::Ne => found != operand,
+            Self::Lt => found < operand,
+            Self::Le => found <= operand,
+            Self::Gt => found > operand,
+            Self::Ge => found >= operand,
         }
     }
 }
@@ -195,24 +195,24 @@ impl fmt::Display for Filter {
 impl fmt::Display for Expr {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Has(of) => f.write_str(of.as_str()),
-            Self::Text { of, is, text } => {
-                let order = if *is { Comparison::Is } else { Comparison::IsNot };
-                write!(f, "{} {} {text}", of.as_str(), order.as_str())
+            Self::Has(attribute) => f.write_str(attribute.as_str()),
+            Self::Text { attribute, equals, text } => {
+                let op = if *equals { Comparison::Eq } else { Comparison::Ne };
+                write!(f, "{} {} {text}", attribute.as_str(), op.as_str())
             }
-            Self::Number { of, order, number } => {
-                write!(f, "{} {} ", of.as_str(), order.as_str())?;
-                match of.kind() {
+            Self::Number { attribute, op, number } => {
+                write!(f, "{} {} ", attribute.as_str(), op.as_str())?;
+                match attribute.kind() {
                     Kind::Span => write_duration(f, *number),
                     Kind::Number | Kind::Text | Kind::Moment => write!(f, "{number}"),
                 }
             }
-            Self::Not(test) => {
+            Self::Not(expr) => {
                 f.write_str("not ")?;
-                write_operand(f, test, 2)
+                write_operand(f, expr, 2)
             }
-            Self::And(tests) => write_joined(f, tests, " and ", 2),
-            Self::Or(tests) => write_joined(f, tests, " or ", 1),
+            Self::And(operands) => write_joined(f, operands, " and ", 2),
+            Self::Or(operands) => write_joined(f, operands, " or ", 1),
         }
     }
 }
@@ -224,17 +224,17 @@ impl fmt::Display for Pattern {
     }
 }
 
-fn write_joined(f: &mut fmt::Formatter<'_>, tests: &[Expr], word: &str, rank: u8) -> fmt::Result {
-    for (at, test) in tests.iter().enumerate() {
-        f.write_str(if at > 0 { word } else { "" })?;
-        write_operand(f, test, rank)?;
+fn write_joined(f: &mut fmt::Formatter<'_>, operands: &[Expr], separator: &str, min_precedence: u8) -> fmt::Result {
+    for (at, expr) in operands.iter().enumerate() {
+        f.write_str(if at > 0 { separator } else { "" })?;
+        write_operand(f, expr, min_precedence)?;
     }
     Ok(())
 }
 
-/// Writes `test`, in parentheses if its precedence is lower than `rank`.
-fn write_operand(f: &mut fmt::Formatter<'_>, test: &Expr, rank: u8) -> fmt::Result {
-    if test.precedence() < rank { write!(f, "({test})") } else { write!(f, "{test}") }
+/// Writes `test`, in parentheses if its precedence is lower than `min_precedence`.
+fn write_operand(f: &mut fmt::Formatter<'_>, expr: &Expr, min_precedence: u8) -> fmt::Result {
+    if expr.precedence() < min_precedence { write!(f, "({test})") } else { write!(f, "{test}") }
 }
 
 /// The gRPC statuses that indicate an error in the service rather than in the caller.
@@ -245,9 +245,9 @@ const GRPC_FAULTS: [&str; 6] =
 const UNITS: [(&str, u64); 4] = [("m", 60_000_000), ("s", 1_000_000), ("ms", 1_000), ("us", 1)];
 
 fn write_duration(f: &mut fmt::Formatter<'_>, micros: u64) -> fmt::Result {
-    let whole = |(_, each): &&(&str, u64)| micros.is_multiple_of(*each);
-    let (unit, each) = UNITS.iter().find(whole).unwrap_or(&("us", 1));
-    write!(f, "{}{unit}", micros / each)
+    let whole = |(_, unit_micros): &&(&str, u64)| micros.is_multiple_of(*unit_micros);
+    let (unit, unit_micros) = UNITS.iter().find(whole).unwrap_or(&("us", 1));
+    write!(f, "{}{unit}", micros / unit_micros)
 }
 
 #[cfg(test)]

@@ -245,18 +245,18 @@ pub fn fold(flows: &mut Flows, max: usize) {
     type Steps = [(fn(&FlowKey) -> bool, fn(&FlowKey) -> FlowKey); 2];
     let steps: Steps =
         [(|key| !key.has_path(), FlowKey::any_path), (|key| key.dst == OTHER, FlowKey::anybody)];
-    for (is_wide, wider) in steps {
+    for (is_folded, fold_key) in steps {
         if flows.len() <= max {
             return;
         }
         let excess = flows.len() - (max - max / 4);
-        let rare = flows.iter().filter(|(key, _)| !is_wide(key));
+        let rare = flows.iter().filter(|(key, _)| !is_folded(key));
         let mut rare: Vec<(u64, Arc<FlowKey>)> =
             rare.map(|(key, sums)| (sums.calls, Arc::clone(key))).collect();
         rare.sort_unstable();
         for (_, key) in rare.into_iter().take(excess) {
             if let Some(sums) = flows.remove(&key) {
-                flows.entry(Arc::new(wider(&key))).or_default().add(&sums);
+                flows.entry(Arc::new(fold_key(&key))).or_default().add(&sums);
             }
         }
     }

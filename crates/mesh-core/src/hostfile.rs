@@ -123,7 +123,7 @@ impl CheckKind {
     }
 }
 
-const TOP: Keys = Keys { known: &["instance"], later: &[] };
+const TOP: Keys = Keys { known: &["instance"], reserved: &[] };
 
 /// Parses the host file `name`.
 ///
@@ -143,17 +143,17 @@ pub fn parse_bytes(name: &str, bytes: &[u8]) -> Result<Vec<InstanceFile>, Vec<Di
     from_bytes(name, bytes, parse)
 }
 
-fn read(walk: &mut TomlReader<'_>, root: &Table<'_, '_>) -> Vec<InstanceFile> {
+fn read(reader: &mut TomlReader<'_>, root: &Table<'_, '_>) -> Vec<InstanceFile> {
     let mut instances = Vec::new();
     for (key, span, value) in root.iter() {
         match key {
-            "instance" => instances = instance::instances(walk, value),
+            "instance" => instances = instance::instances(reader, value),
             "service" | "allow" | "deny" | "limit" => {
                 let message = format!("{key} tables belong in policy, not in a host's file");
                 let hint = "move them to a policy file and run \"mesh apply\"";
-                walk.error_with_hint(span, message, Some(hint.to_owned()));
+                reader.error_with_hint(span, message, Some(hint.to_owned()));
             }
-            _ => walk.unknown(key, span, &TOP),
+            _ => reader.unknown(key, span, &TOP),
         }
     }
     instances

@@ -307,21 +307,21 @@ impl FromStr for SpiffeId {
         let trust_domain = domain
             .parse()
             .map_err(|source| InvalidSpiffeId::TrustDomain { text: text.to_owned(), source })?;
-        let name = |source| InvalidSpiffeId::Name { text: text.to_owned(), source };
+        let invalid_name = |source| InvalidSpiffeId::Name { text: text.to_owned(), source };
         let segments: Vec<&str> = path.split('/').collect();
         let subject = match segments[..] {
             ["ns", NAMESPACE, "dc", dc, "svc", service] => Subject::Service {
-                dc: dc.parse().map_err(name)?,
-                service: service.parse().map_err(name)?,
+                dc: dc.parse().map_err(invalid_name)?,
+                service: service.parse().map_err(invalid_name)?,
             },
             ["dc", dc, "node", node] => {
-                Subject::Node { dc: dc.parse().map_err(name)?, node: node.parse().map_err(name)? }
+                Subject::Node { dc: dc.parse().map_err(invalid_name)?, node: node.parse().map_err(invalid_name)? }
             }
             ["dc", dc, "server", server] => Subject::Server {
-                dc: dc.parse().map_err(name)?,
-                server: server.parse().map_err(name)?,
+                dc: dc.parse().map_err(invalid_name)?,
+                server: server.parse().map_err(invalid_name)?,
             },
-            ["operator", name_of] => Subject::Operator(name_of.parse().map_err(name)?),
+            ["operator", operator] => Subject::Operator(operator.parse().map_err(invalid_name)?),
             ["ca", role] => Subject::Ca(
                 CaRole::ALL.into_iter().find(|r| r.as_str() == role).ok_or_else(unknown)?,
             ),

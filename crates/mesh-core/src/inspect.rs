@@ -74,19 +74,19 @@ impl<'a> Inspector<'a> {
         let rewrites = |route: &CompiledRoute| {
             route.steering.rewrite.as_ref().is_some_and(|to| to.path_prefix.is_some())
         };
-        self.matches().any(|one| one.path != PathMatch::Any)
+        self.matches().any(|matcher| matcher.path != PathMatch::Any)
             || self.routes().any(|route| route.matches.path != PathMatch::Any || rewrites(route))
     }
 
     /// Whether a rule, limit or route matches on methods.
     pub fn inspects_methods(&self) -> bool {
-        self.matches().any(|one| !one.methods.is_empty())
+        self.matches().any(|matcher| !matcher.methods.is_empty())
             || self.routes().any(|route| !route.matches.methods.is_empty())
     }
 
     /// The request headers that policy matches on, counts by, balances by or changes.
     pub fn header_names(&self) -> impl Iterator<Item = &'a str> + use<'a> {
-        let matched = self.matches().flat_map(|one| &one.headers);
+        let matched = self.matches().flat_map(|matcher| &matcher.headers);
         let matched = matched.chain(self.routes().flat_map(|route| &route.matches.headers));
         let limits = self.access.into_iter().flat_map(|access| &access.limits);
         let counted = limits.flat_map(|limit| &limit.key).filter_map(|key| match key {
@@ -132,17 +132,17 @@ impl<'a> Inspector<'a> {
             .flat_map(|rule| &rule.http)
             .chain(access.limits.iter().flat_map(|limit| &limit.http));
         matches
-            .flat_map(|one| &one.headers)
+            .flat_map(|matcher| &matcher.headers)
             .any(|header| is_forwarding_header(header.name.as_bytes()))
     }
 
     /// Whether a request may upgrade to `protocol`, after which no rule sees what the caller sends.
     pub fn allows_upgrade(&self, protocol: &str) -> bool {
-        let is = |name: &str| name.eq_ignore_ascii_case(protocol);
+        let is_protocol = |name: &str| name.eq_ignore_ascii_case(protocol);
         let mut rules = self.access.into_iter().flat_map(|access| &access.rules);
         !is_http_upgrade(protocol)
-            && (is("websocket")
-                || self.options.upgrades.iter().any(|listed| is(listed))
+            && (is_protocol("websocket")
+                || self.options.upgrades.iter().any(|listed| is_protocol(listed))
                 || !rules.any(|rule| rule.mode == Mode::Enforce && !rule.http.is_empty()))
     }
 
@@ -186,15 +186,15 @@ impl<'a> Inspector<'a> {
     fn treats_alike(&self, request: &RouteRequest<'_>, path: &str) -> bool {
         let other = RouteRequest { http: HttpRequest { path, ..request.http }, ..*request };
         let same_access = |access: &ServiceAccess| {
-            let decision = |of: &RouteRequest<'_>| {
-                decide(access, &AccessRequest { caller: of.caller, http: Some(of.http) })
+            let decision = |candidate: &RouteRequest<'_>| {
+                decide(access, &AccessRequest { caller: candidate.caller, http: Some(candidate.http) })
             };
             let counted =
                 |limit| counts(limit, Some(&request.http)) == counts(limit, Some(&other.http));
             decision(request) == decision(&other) && access.limits.iter().all(counted)
         };
         self.access.is_none_or(same_access)
-            && self.routes.is_none_or(|all| find(all, Some(request)) == find(all, Some(&other)))
+            && self.routes.is_none_or(|routes| find(routes, Some(request)) == find(routes, Some(&other)))
     }
 
     fn matches(&self) -> impl Iterator<Item = &'a HttpMatch> + use<'a> {

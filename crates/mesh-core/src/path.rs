@@ -172,7 +172,7 @@ pub fn canonical_with<'a>(path: &'a str, allowed: &Escapes) -> Result<Cow<'a, st
     }
     let decoded = decode(path.as_bytes(), allowed)?;
     let is_encoded_twice = match reject_double_encoding(&decoded) {
-        Err(why) if !allowed.contains(b'%') => return Err(why),
+        Err(error) if !allowed.contains(b'%') => return Err(error),
         outcome => outcome.is_err(),
     };
     escapes::reject_hidden(&decoded, is_encoded_twice)?;
@@ -191,18 +191,18 @@ pub fn is_plain(path: &str) -> bool {
 /// The fast path for a path that starts with a slash. Returns true if nothing is escaped or needs
 /// escaping, and no segment is empty or starts with a dot. This holds for nearly all paths.
 fn is_surely_canonical(path: &[u8]) -> bool {
-    let mut before = b' ';
+    let mut previous = b' ';
     path.iter().all(|byte| {
-        let begins = before == b'/';
-        before = *byte;
-        BARE[usize::from(*byte)] && !(begins && matches!(byte, b'/' | b'.'))
+        let starts_segment = previous == b'/';
+        previous = *byte;
+        BARE[usize::from(*byte)] && !(starts_segment && matches!(byte, b'/' | b'.'))
     })
 }
 
 /// Normalises each byte and escape; the result is ASCII.
 fn decode(path: &[u8], allowed: &Escapes) -> Result<String, PathError> {
     let mut out = String::with_capacity(path.len());
-    let mut meaning = Vec::with_capacity(path.len());
+    let mut decoded_bytes = Vec::with_capacity(path.len());
     let mut at = 0;
     while let Some(&byte) = path.get(at) {
         if byte != b'%' {
@@ -214,7 +214,7 @@ fn decode(path: &[u8], allowed: &Escapes) -> Result<String, PathError> {
                 }
                 _ => push(&mut out, byte),
             }
-            meaning.push(byte);
+            decoded_bytes.push(byte);
             at += 1;
             continue;
         }
@@ -223,7 +223,7 @@ fn decode(path: &[u8], allowed: &Escapes) -> Result<String, PathError> {
         if found.is_ascii_control() || (is_delimiter && !allowed.contains(found)) {
             return Err(PathError::Escaped { found, at });
         }
-        meaning.push(found);
+        decoded_bytes.push(found);
         if found == b'/' {
             out.push_str("%2F")
         } else {
@@ -235,7 +235,7 @@ fn decode(path: &[u8], allowed: &Escapes) -> Result<String, PathError> {
         !chunk.valid().contains(char::is_control)
             && chunk.invalid().iter().all(|byte| allowed.contains(*byte))
     };
-    if meaning.utf8_chunks().all(is_text) { Ok(out) } else { Err(PathError::NotText) }
+    if decoded_bytes.utf8_chunks().all(is_text) { Ok(out) } else { Err(PathError::NotText) }
 }
 
 /// Appends the canonical spelling of `byte`.
@@ -295,9 +295,9 @@ fn reject_double_encoding(decoded: &str) -> Result<(), PathError> {
 /// Merges slashes and resolves dot segments of a path that starts with a slash.
 fn resolve(decoded: &str) -> Result<String, PathError> {
     let mut out = String::with_capacity(decoded.len());
-    let mut folder = true; // Whether the path so far ends in a slash.
+    let mut trailing_slash = true; // Whether the path so far ends in a slash.
     for segment in decoded.split('/') {
-        folder = matches!(segment, "" | "." | "..");
+        trailing_slash = matches!(segment, "" | "." | "..");
         match segment {
             "" | "." => {}
             ".." => {
@@ -310,7 +310,7 @@ fn resolve(decoded: &str) -> Result<String, PathError> {
             }
         }
     }
-    if folder {
+    if trailing_slash {
         out.push('/');
     }
     Ok(out)
@@ -367,10 +367,10 @@ pub fn host_and_port(host: &str) -> Result<(Cow<'_, str>, Option<NonZeroU16>), H
         return Err(HostError::UserInfo(host.to_owned()));
     }
     if let Some(rest) = host.strip_prefix('[') {
-        let wrong = || HostError::Address(host.to_owned());
-        let (address, port) = rest.split_once(']').ok_or_else(wrong)?;
+        let invalid = || HostError::Address(host.to_owned());
+        let (address, port) = rest.split_once(']').ok_or_else(invalid)?;
         let port = port_of(host, port)?;
-        let address: Ipv6Addr = address.parse().map_err(|_| wrong())?;
+        let address: Ipv6Addr = address.parse().map_err(|_| invalid())?;
         return Ok((Cow::Owned(format!("[{address}]")), port));
     }
     let (name, port) = host.split_at(host.find(':').unwrap_or(host.len()));
@@ -381,20 +381,20 @@ pub fn host_and_port(host: &str) -> Result<(Cow<'_, str>, Option<NonZeroU16>), H
 /// The fast path for hosts that are already canonical, as most are. Every label must start with a
 /// letter, so that the name cannot be mistaken for an address.
 fn is_canonical_name(host: &str) -> bool {
-    let mut before = b'.';
+    let mut previous = b'.';
     for byte in host.bytes() {
-        let is_in_place = match byte {
+        let is_valid = match byte {
             b'a'..=b'z' => true,
-            b'0'..=b'9' | b'-' => before != b'.',
-            b'.' => before != b'.' && before != b'-',
+            b'0'..=b'9' | b'-' => previous != b'.',
+            b'.' => previous != b'.' && previous != b'-',
             _ => false,
         };
-        if !is_in_place {
+        if !is_valid {
             return false;
         }
-        before = byte;
+        previous = byte;
     }
-    before != b'.' && before != b'-' && host.len() <= LABEL_LEN_MAX
+    previous != b'.' && previous != b'-' && host.len() <= LABEL_LEN_MAX
 }
 
 /// Parses `text`, which must be empty or a colon followed by a port.

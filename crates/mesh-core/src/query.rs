@@ -86,7 +86,7 @@ impl ResponsePart {
         match self {
             Self::Piece(bytes) => bytes.len() <= ANSWER_PIECE_BYTES_MAX,
             Self::Calls(calls) => calls.is_sound(),
-            Self::Failed(why) => why.len() <= ANSWER_PIECE_BYTES_MAX,
+            Self::Failed(reason) => reason.len() <= ANSWER_PIECE_BYTES_MAX,
             Self::End => true,
         }
     }

@@ -36,27 +36,27 @@ pub struct Demand {
 pub struct QuotaAllocator {
     holders: BTreeMap<NodeName, Holder>,
     /// The total demand of all holders.
-    calls: u64,
+    total_demand: u64,
     /// The sum of all shares, which never exceeds `WHOLE`.
-    given: u64,
+    allocated: u64,
     /// The number of holders that have less than their fair share because others have not released
     /// quota yet.
-    short: u64,
+    underserved_holders: u64,
     /// A lower bound on the next lease expiry.
-    next_end: u64,
+    next_expiry: u64,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Holder {
     /// The number of its latest report.
-    number: u64,
+    report_number: u64,
     /// The largest share that it may be using.
     share: u32,
-    short: bool,
+    underserved: bool,
     /// Its smoothed recent demand, in sixteenths of a request.
     calls: u64,
     /// When its lease expires, in milliseconds on the leader's clock.
-    until: u64,
+    expires_at: u64,
 }
 
 impl QuotaAllocator {
@@ -69,62 +69,62 @@ impl QuotaAllocator {
         &mut self, now: u64, node: &NodeName, (number, demand): (u64, Demand), grow: bool,
     ) -> Option<u32> {
         self.remove_expired(now);
-        let before = self.holders.get(node).copied();
-        if before.is_some_and(|before| !is_after(number, before.number)) {
+        let previous = self.holders.get(node).copied();
+        if previous.is_some_and(|previous| !is_after(number, previous.report_number)) {
             return None;
         }
         let calls = u64::from(demand.calls) * 16;
         // An exponential moving average with weight 1/4, so that noise barely moves the shares.
-        let calls = before.map_or(calls, |before| (before.calls * 3 + calls) / 4);
+        let calls = previous.map_or(calls, |previous| (previous.calls * 3 + calls) / 4);
         // An established leader knows all valid shares, so an unknown one expired in transit.
-        let most = before.map_or(if grow { 0 } else { WHOLE }, |before| before.share);
-        let (held, until) = (demand.share.min(most), now + SHARE_LEASE_MS);
-        self.insert_holder(node, Holder { number, share: held, short: false, calls, until });
-        let due = self.fair_share(calls);
+        let max_held = previous.map_or(if grow { 0 } else { WHOLE }, |previous| previous.share);
+        let (held, expires_at) = (demand.share.min(max_held), now + SHARE_LEASE_MS);
+        self.insert_holder(node, Holder { report_number: number, share: held, underserved: false, calls, expires_at });
+        let fair_share = self.fair_share(calls);
         // Keep a slight excess if no other host is short, because shares that keep moving are never
         // fully used.
-        let rests = self.short == 0 && due >= held - held / 8;
-        let kept = if rests { held } else { held.min(due) };
+        let keep_excess = self.underserved_holders == 0 && fair_share >= held - held / 8;
+        let retained = if keep_excess { held } else { held.min(fair_share) };
         if !grow {
-            return (held > 0).then_some(kept);
+            return (held > 0).then_some(retained);
         }
-        let free = u64::from(WHOLE).saturating_sub(self.given - u64::from(held));
-        let share = kept.max(due.min(u32::try_from(free).unwrap_or(WHOLE)));
-        let short = share < due - due / 8;
-        self.insert_holder(node, Holder { number, share: share.max(held), short, calls, until });
+        let free = u64::from(WHOLE).saturating_sub(self.allocated - u64::from(held));
+        let share = retained.max(fair_share.min(u32::try_from(free).unwrap_or(WHOLE)));
+        let underserved = share < fair_share - fair_share / 8;
+        self.insert_holder(node, Holder { report_number: number, share: share.max(held), underserved, calls, expires_at });
         Some(share)
     }
 
     fn insert_holder(&mut self, node: &NodeName, holder: Holder) {
-        self.next_end = self.next_end.min(holder.until);
-        self.calls += holder.calls;
-        self.given += u64::from(holder.share);
-        self.short += u64::from(holder.short);
-        let before = self.holders.insert(node.clone(), holder).unwrap_or_default();
-        self.calls -= before.calls;
-        self.given -= u64::from(before.share);
-        self.short -= u64::from(before.short);
+        self.next_expiry = self.next_expiry.min(holder.expires_at);
+        self.total_demand += holder.calls;
+        self.allocated += u64::from(holder.share);
+        self.underserved_holders += u64::from(holder.underserved);
+        let previous = self.holders.insert(node.clone(), holder).unwrap_or_default();
+        self.total_demand -= previous.calls;
+        self.allocated -= u64::from(previous.share);
+        self.underserved_holders -= u64::from(previous.underserved);
     }
 
     /// Removes holders whose leases have expired.
     fn remove_expired(&mut self, now: u64) {
-        if now < self.next_end {
+        if now < self.next_expiry {
             return;
         }
-        self.holders.retain(|_, holder| holder.until > now);
+        self.holders.retain(|_, holder| holder.expires_at > now);
         let all = || self.holders.values();
-        self.calls = all().map(|holder| holder.calls).sum();
-        self.given = all().map(|holder| u64::from(holder.share)).sum();
-        self.short = all().filter(|holder| holder.short).count() as u64;
-        self.next_end = all().map(|holder| holder.until).min().unwrap_or(u64::MAX);
+        self.total_demand = all().map(|holder| holder.calls).sum();
+        self.allocated = all().map(|holder| u64::from(holder.share)).sum();
+        self.underserved_holders = all().filter(|holder| holder.underserved).count() as u64;
+        self.next_expiry = all().map(|holder| holder.expires_at).min().unwrap_or(u64::MAX);
     }
 
     /// Returns the fair share of a host whose demand is `calls`.
     fn fair_share(&self, calls: u64) -> u32 {
         let hosts = self.holders.len().max(1) as u64;
-        let (by_calls, equally) =
-            if self.calls == 0 { (0, WHOLE) } else { (WHOLE - EQUAL_PART, EQUAL_PART) };
-        let part = u64::from(equally) / hosts + u64::from(by_calls) * calls / self.calls.max(1);
+        let (proportional_part, equal_part) =
+            if self.total_demand == 0 { (0, WHOLE) } else { (WHOLE - EQUAL_PART, EQUAL_PART) };
+        let part = u64::from(equal_part) / hosts + u64::from(proportional_part) * calls / self.total_demand.max(1);
         u32::try_from(part).unwrap_or(WHOLE).min(WHOLE)
     }
 }

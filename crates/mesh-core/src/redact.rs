@@ -53,18 +53,18 @@ pub fn is_secret(name: &str) -> bool {
 type Redaction = (Regex, &'static str);
 
 fn apply_redactions<'a>(text: &'a str, patterns: &[Redaction]) -> Cow<'a, str> {
-    patterns.iter().fold(Cow::Borrowed(text), |text, (pattern, instead)| {
+    patterns.iter().fold(Cow::Borrowed(text), |text, (pattern, replacement)| {
         if !pattern.is_match(&text) {
             return text;
         }
-        Cow::Owned(pattern.replace_all(&text, *instead).into_owned())
+        Cow::Owned(pattern.replace_all(&text, *replacement).into_owned())
     })
 }
 
 /// Compiles the patterns. One that failed to compile would leak secrets, so the tests check all of
 /// them.
 fn compile_patterns(patterns: &[(String, &'static str)]) -> Vec<Redaction> {
-    let compile = |(pattern, instead): &(String, _)| Some((Regex::new(pattern).ok()?, *instead));
+    let compile = |(pattern, replacement): &(String, _)| Some((Regex::new(pattern).ok()?, *replacement));
     patterns.iter().filter_map(compile).collect()
 }
 
@@ -91,19 +91,19 @@ fn named_secret_patterns() -> [(String, &'static str); 2] {
 /// could be a credential. Header names are kept.
 fn redact_headers(text: &str) -> Cow<'_, str> {
     static TOKEN: LazyLock<Option<Regex>> = LazyLock::new(|| Regex::new(&token_pattern()).ok());
-    let (mut scan, mut out, mut from) = (TomlScanner::default(), String::new(), 0);
+    let (mut scanner, mut out, mut copied_to) = (TomlScanner::default(), String::new(), 0);
     let pattern = TOKEN.iter().filter(|_| text.contains("header"));
     for token in pattern.flat_map(|pattern| pattern.find_iter(text)) {
-        if let Some(instead) = scan.replacement_for(token.as_str()) {
-            out.push_str(&text[from..token.start()]);
-            out.push_str(instead);
-            from = token.end();
+        if let Some(replacement) = scanner.replacement_for(token.as_str()) {
+            out.push_str(&text[copied_to..token.start()]);
+            out.push_str(replacement);
+            copied_to = token.end();
         }
     }
-    if from == 0 {
+    if copied_to == 0 {
         return Cow::Borrowed(text);
     }
-    out.push_str(&text[from..]);
+    out.push_str(&text[copied_to..]);
     Cow::Owned(out)
 }
 
@@ -117,9 +117,9 @@ fn token_pattern() -> String {
 /// Tracks the position in a policy file while it is tokenized.
 #[derive(Default)]
 struct TomlScanner {
-    /// The innermost table or array. `around` holds the enclosing ones.
-    at: NestingLevel,
-    around: Vec<NestingLevel>,
+    /// The innermost table or array. `enclosing` holds the enclosing ones.
+    current: NestingLevel,
+    enclosing: Vec<NestingLevel>,
     key: DottedKey,
 }
 
@@ -130,82 +130,82 @@ struct NestingLevel {
     /// Whether a value comes next rather than a key.
     in_value: bool,
     /// Whether the keys are header names, or matchers for a header value.
-    is_of_headers: bool,
+    in_headers: bool,
     /// Whether the next string is a header value.
-    hides: bool,
+    redact_value: bool,
     /// Whether the next table holds headers.
-    leads_there: bool,
+    headers_follow: bool,
 }
 
 /// The part of a dotted key, such as `headers.request.set`, that has been read so far.
 #[derive(Clone, Copy, Default)]
 struct DottedKey {
     /// Whether the last part is `header` or `headers`.
-    last: bool,
+    last_is_header: bool,
     /// Whether an earlier part is.
-    above: bool,
+    parent_is_header: bool,
     /// Whether another part follows.
-    goes_on: bool,
+    continues: bool,
 }
 
 impl TomlScanner {
     /// Consumes `token` and returns its replacement if it could reveal a header value.
     fn replacement_for(&mut self, token: &str) -> Option<&'static str> {
-        let NestingLevel { is_list, in_value, hides, .. } = self.at;
-        let is_text = token.len() > 1 && token.starts_with(['"', '\'']);
+        let NestingLevel { is_list, in_value, redact_value, .. } = self.current;
+        let is_string = token.len() > 1 && token.starts_with(['"', '\'']);
         let is_word = token.starts_with(|c: char| c.is_ascii_alphanumeric() || "_-".contains(c));
         match token {
-            "\n" if self.around.is_empty() => self.expect_key(),
+            "\n" if self.enclosing.is_empty() => self.expect_key(),
             "," if !is_list => self.expect_key(),
             "=" if !in_value => self.expect_value(),
             "{" | "[" if in_value => self.enter(token == "["),
-            "}" | "]" if !self.around.is_empty() => self.at = self.around.pop().unwrap_or_default(),
+            "}" | "]" if !self.enclosing.is_empty() => self.current = self.enclosing.pop().unwrap_or_default(),
             // This starts a table header.
-            "[" => self.at.is_of_headers = false,
+            "[" => self.current.in_headers = false,
             "]" => {
-                self.at.is_of_headers |= self.key.above || self.key.last;
+                self.current.in_headers |= self.key.parent_is_header || self.key.last_is_header;
                 self.key = DottedKey::default();
             }
-            "." => self.key.goes_on = true,
+            "." => self.key.continues = true,
             // A comment may contain a disabled setting or an old value.
             _ if token.starts_with('#') => {
                 return token.contains(['=', '"']).then_some("# (redacted)");
             }
-            _ if in_value => return (is_text && hides).then_some("\"(redacted)\""),
-            _ if is_text || is_word => self.key.add(token),
+            _ if in_value => return (is_string && redact_value).then_some("\"(redacted)\""),
+            _ if is_string || is_word => self.key.add(token),
             _ => {}
         }
         None
     }
 
     fn expect_key(&mut self) {
-        (self.at.in_value, self.at.hides, self.key) = (false, false, DottedKey::default());
+        (self.current.in_value, self.current.redact_value, self.key) = (false, false, DottedKey::default());
     }
 
     fn expect_value(&mut self) {
-        self.at.in_value = true;
-        self.at.hides = self.at.is_of_headers || self.key.above;
-        self.at.leads_there = self.at.hides || self.key.last;
+        self.current.in_value = true;
+        self.current.redact_value = self.current.in_headers || self.key.parent_is_header;
+        self.current.headers_follow = self.current.redact_value || self.key.last_is_header;
         self.key = DottedKey::default();
     }
 
     /// Enters a table or array. Strings in arrays are names, such as those of removed headers, and
     /// are kept.
     fn enter(&mut self, is_list: bool) {
-        let leads_there = self.at.leads_there;
-        let is_of_headers = leads_there;
+        let headers_follow = self.current.headers_follow;
+        let in_headers = headers_follow;
         let inner =
-            NestingLevel { is_list, in_value: is_list, is_of_headers, hides: false, leads_there };
-        self.around.push(std::mem::replace(&mut self.at, inner));
+            NestingLevel { is_list, in_value: is_list, in_headers, redact_value: false, headers_follow };
+        self.enclosing.push(std::mem::replace(&mut self.current, inner));
         self.key = DottedKey::default();
     }
 }
 
 impl DottedKey {
     fn add(&mut self, part: &str) {
-        self.above = self.goes_on && (self.above || self.last);
-        self.last = matches!(part.trim_matches(['"', '\'']), "header" | "headers");
-        self.goes_on = false;
+        self.parent_is_header = self.continues && (self.parent_is_header || self.last_is_header);
+        self.last_is_header = matches!(part.trim_matches(['"', '\'']), "header" | "headers");
+        self.continues = false;
     }
 }
 

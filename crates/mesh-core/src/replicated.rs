@@ -93,16 +93,16 @@ impl MeshState {
         if self.access_modified.is_some() {
             return 3;
         }
-        let of_policy = !self.policy.versions.is_empty() || self.policy.trial.is_some();
-        let of_audit = self.audit_logs().next().is_some();
-        let of_names = !self.logins.is_empty() || !self.addresses.is_empty();
-        let newer = self.ca.is_some() || of_audit || of_names;
-        if newer || of_policy { 2 } else { 1 }
+        let has_policy_history = !self.policy.versions.is_empty() || self.policy.trial.is_some();
+        let has_audit_log = self.audit_logs().next().is_some();
+        let has_logins_or_addresses = !self.logins.is_empty() || !self.addresses.is_empty();
+        let has_level_2_data = self.ca.is_some() || has_audit_log || has_logins_or_addresses;
+        if has_level_2_data || has_policy_history { 2 } else { 1 }
     }
 
     /// Returns the audit log for one kind of principal, or `None` if it has never been written.
-    pub fn audit_log(&self, of: AuditScope) -> Option<&Arc<AuditLog>> {
-        match of {
+    pub fn audit_log(&self, scope: AuditScope) -> Option<&Arc<AuditLog>> {
+        match scope {
             AuditScope::Admins => self.audit.as_ref(),
             AuditScope::Operators => self.audit_operators.as_ref(),
             AuditScope::Nodes => self.audit_nodes.as_ref(),
@@ -111,7 +111,7 @@ impl MeshState {
 
     /// Returns all audit logs that exist.
     pub(crate) fn audit_logs(&self) -> impl Iterator<Item = &Arc<AuditLog>> {
-        AuditScope::ALL.into_iter().filter_map(|of| self.audit_log(of))
+        AuditScope::ALL.into_iter().filter_map(|scope| self.audit_log(scope))
     }
 }
 

@@ -148,8 +148,8 @@ impl CompiledRoute {
     /// Returns every service that this route forwards or mirrors requests to.
     pub fn leads_to(&self) -> impl Iterator<Item = &ServiceName> {
         let mirror = self.steering.mirror.as_ref();
-        let copies = mirror.and_then(|mirror| mirror.service.as_ref());
-        self.backends.iter().map(|backend| &backend.service).chain(copies)
+        let mirror_service = mirror.and_then(|mirror| mirror.service.as_ref());
+        self.backends.iter().map(|backend| &backend.service).chain(mirror_service)
     }
 }
 

@@ -64,11 +64,11 @@ impl TryFrom<String> for Revision {
 impl Serialize for Revision {
     /// Serializes the display form without allocating, because nearly every object in the state has
     /// a revision.
-    fn serialize<S: serde::Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut text = [b'.'; 2 * 20 + 1];
         let dot = put_digits(self.index, &mut text) - 1;
         let begin = put_digits(self.epoch, &mut text[..dot]);
-        to.serialize_str(str::from_utf8(&text[begin..]).unwrap_or_default())
+        serializer.serialize_str(str::from_utf8(&text[begin..]).unwrap_or_default())
     }
 }
 

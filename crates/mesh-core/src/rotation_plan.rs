@@ -70,41 +70,41 @@ pub enum WaitReason {
 /// restarted leader continues correctly.
 pub fn next(
     state: &MeshState, agents: &[AgentStatus], intermediates: &[CaValidity], now: UnixMillis,
-    rules: RotationTimings,
+    timings: RotationTimings,
 ) -> Option<RotationAction> {
-    let none = CaHistory::default();
-    let life = state.ca.as_deref().unwrap_or(&none);
+    let empty = CaHistory::default();
+    let history = state.ca.as_deref().unwrap_or(&empty);
     let step = |number, step| {
         Some(RotationAction::Propose(CommandKind::StepCa1(StepCa1 { number, step })))
     };
-    if let Some(former) = life.former.iter().find(|f| now >= f.retired_at.plus(rules.grace)) {
-        return step(former.number, CaStep::Forget);
+    if let Some(retired) = history.former.iter().find(|f| now >= f.retired_at.plus(timings.grace)) {
+        return step(retired.number, CaStep::Forget);
     }
-    let Some(rotation) = &life.rotation else {
+    let Some(rotation) = &history.rotation else {
         return intermediates
             .iter()
-            .any(|life| due(*life, now))
+            .any(|history| due(*history, now))
             .then_some(RotationAction::RenewIntermediates);
     };
-    let waiting = waiting(state, rotation, agents, rules);
+    let waiting = waiting(state, rotation, agents, timings);
     if !waiting.on.is_empty() || waiting.until.is_some_and(|until| now < until) {
         return None;
     }
-    let what = match rotation.phase {
+    let next_step = match rotation.phase {
         Phase::Staged { .. } => CaStep::Acknowledge { missing: MissingNodes::of(&waiting.away) },
         Phase::Acknowledged { .. } => CaStep::Activate,
         Phase::Active { .. } => CaStep::Retire,
     };
-    step(rotation.number, what)
+    step(rotation.number, next_step)
 }
 
 /// Returns which nodes `rotation` is waiting for before its next step, and until when.
 pub fn waiting(
-    state: &MeshState, rotation: &Rotation, agents: &[AgentStatus], rules: RotationTimings,
+    state: &MeshState, rotation: &Rotation, agents: &[AgentStatus], timings: RotationTimings,
 ) -> Waiting {
     let mut waiting = Waiting::default();
     let agents: BTreeMap<_, _> = agents.iter().map(|agent| (&agent.node, agent)).collect();
-    let anchors = match rotation.scope {
+    let rotates_root = match rotation.scope {
         Scope::Root => true,
         Scope::Intermediates => false,
     };
@@ -113,25 +113,25 @@ pub fn waiting(
             Liveness::Gone => waiting.away.push(name.clone()),
             // A suspect node may still be serving traffic, so it must not be left behind.
             Liveness::Alive | Liveness::Suspect => {
-                let why = wait_reason(rotation, agents.get(name).copied(), anchors, rules);
-                waiting.on.extend(why.map(|why| (name.clone(), why)));
+                let reason = wait_reason(rotation, agents.get(name).copied(), rotates_root, timings);
+                waiting.on.extend(reason.map(|reason| (name.clone(), reason)));
             }
         }
     }
     if let Phase::Active { at, .. } = rotation.phase {
-        waiting.until = Some(at.plus(rules.leaf).plus(rules.skew));
+        waiting.until = Some(at.plus(timings.leaf).plus(timings.skew));
     }
     waiting
 }
 
 fn wait_reason(
-    rotation: &Rotation, agent: Option<&AgentStatus>, anchors: bool, rules: RotationTimings,
+    rotation: &Rotation, agent: Option<&AgentStatus>, rotates_root: bool, timings: RotationTimings,
 ) -> Option<WaitReason> {
     match rotation.phase {
-        Phase::Staged { .. } if anchors => {
+        Phase::Staged { .. } if rotates_root => {
             let Some(agent) = agent else { return Some(WaitReason::NotHeard) };
-            let has = agent.report.applied;
-            (has < rotation.staged_in).then_some(WaitReason::Behind(has))
+            let applied = agent.report.applied;
+            (applied < rotation.staged_in).then_some(WaitReason::Behind(applied))
         }
         Phase::Staged { .. } | Phase::Acknowledged { .. } => None,
         Phase::Active { at, .. } => {
@@ -140,20 +140,20 @@ fn wait_reason(
             // A leaf is valid for at most `leaf`, so one that expires later came from the new CA.
             // Agent reports are checked in addition to the time, because the leader's clock may be
             // ahead.
-            let old = leaves.values().filter(|end| **end <= at.plus(rules.leaf));
+            let old = leaves.values().filter(|end| **end <= at.plus(timings.leaf));
             // A leaf that is not renewed expires but is still reported. The agent's newest leaf
             // proves that it has expired, because that leaf was issued no earlier than `leaf`
             // before its own expiry.
             let newest = leaves.values().max().copied().unwrap_or_default();
-            let lasts = |end: &&UnixMillis| newest < end.plus(rules.leaf).plus(rules.skew);
-            old.filter(lasts).min().map(|end| WaitReason::OldLeaf(*end))
+            let may_be_valid = |end: &&UnixMillis| newest < end.plus(timings.leaf).plus(timings.skew);
+            old.filter(may_be_valid).min().map(|end| WaitReason::OldLeaf(*end))
         }
     }
 }
 
 /// Returns whether a CA certificate is due for renewal, which happens halfway through its lifetime.
-pub fn due(life: CaValidity, now: UnixMillis) -> bool {
-    now >= life.not_before.plus(life.not_after.since(life.not_before) / 2)
+pub fn due(validity: CaValidity, now: UnixMillis) -> bool {
+    now >= validity.not_before.plus(validity.not_after.since(validity.not_before) / 2)
 }
 
 #[cfg(test)]

@@ -47,11 +47,11 @@ pub struct RouteRef {
 pub fn find<'a>(
     routes: &'a ServiceRoutes, request: Option<&RouteRequest<'_>>,
 ) -> RouteSelection<'a> {
-    let taken = |route: &&CompiledRoute| match request {
+    let is_match = |route: &&CompiledRoute| match request {
         Some(request) => route_matches(routes, route, request),
         None => route.matches == RouteMatch::default(),
     };
-    let first = routes.routes.iter().find(taken);
+    let first = routes.routes.iter().find(is_match);
     first.map_or(RouteSelection::Default, RouteSelection::Route)
 }
 
@@ -59,15 +59,15 @@ pub fn find<'a>(
 fn route_matches(
     routes: &ServiceRoutes, route: &CompiledRoute, request: &RouteRequest<'_>,
 ) -> bool {
-    let (wanted, http) = (&route.matches, &request.http);
+    let (matcher, http) = (&route.matches, &request.http);
     // A CORS preflight is routed like the request that it asks about.
-    let asked = route.steering.cors.as_ref().and_then(|_| preflight(http));
-    let method = asked.unwrap_or(http.method);
-    (wanted.methods.is_empty() || wanted.methods.iter().any(|wanted| wanted.as_str() == method))
-        && wanted.path.matches(http.path)
-        && wanted.headers.iter().all(|header| any_header_value_matches(header, http))
-        && wanted.query.iter().all(|wanted| wanted.matches(request.query.unwrap_or_default()))
-        && is_caller(&wanted.from, &routes.id.trust_domain, request.caller)
+    let preflight_method = route.steering.cors.as_ref().and_then(|_| preflight(http));
+    let method = preflight_method.unwrap_or(http.method);
+    (matcher.methods.is_empty() || matcher.methods.iter().any(|matcher| matcher.as_str() == method))
+        && matcher.path.matches(http.path)
+        && matcher.headers.iter().all(|header| any_header_value_matches(header, http))
+        && matcher.query.iter().all(|matcher| matcher.matches(request.query.unwrap_or_default()))
+        && is_caller(&matcher.from, &routes.id.trust_domain, request.caller)
 }
 
 impl<'a> RouteSelection<'a> {
@@ -81,8 +81,8 @@ impl<'a> RouteSelection<'a> {
 
     /// Returns the fault to inject for `caller`: the route's own, or else the service's.
     pub fn fault(&self, routes: &'a ServiceRoutes, caller: &SpiffeId) -> Option<&'a Fault> {
-        let own = self.steering().and_then(|steering| steering.fault.as_ref());
-        let fault = own.or(routes.fault.as_ref());
+        let route_fault = self.steering().and_then(|steering| steering.fault.as_ref());
+        let fault = route_fault.or(routes.fault.as_ref());
         fault.filter(|fault| is_caller(&fault.from, &routes.id.trust_domain, caller))
     }
 

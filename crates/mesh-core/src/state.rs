@@ -56,14 +56,14 @@ impl MeshState {
             .get(service)
             .into_iter()
             .flat_map(|entry| entry.instances.iter())
-            .flat_map(|(_, of_node)| of_node.iter().map(|(_, instance)| instance))
+            .flat_map(|(_, instances)| instances.iter().map(|(_, instance)| instance))
     }
 
     /// Returns the instances on `node`.
     pub fn instances_on<'a>(
         &'a self, node: &'a NodeName,
     ) -> impl Iterator<Item = &'a Arc<Instance>> {
-        self.hosted_on(node).into_iter().flat_map(|(_, here)| here.values())
+        self.hosted_on(node).into_iter().flat_map(|(_, instances)| instances.values())
     }
 
     /// Returns the instances on `node`, grouped by service and sorted.
@@ -71,7 +71,7 @@ impl MeshState {
     /// A node hosts only what its node policy allows. If that policy has no wildcards, only the
     /// listed services are looked up instead of scanning all of them.
     fn hosted_on(&self, node: &NodeName) -> Vec<(&ServiceName, &NodeInstances)> {
-        let globs = self.nodes.get(node).map(|known| &known.policy.services);
+        let globs = self.nodes.get(node).map(|record| &record.policy.services);
         let named: Option<BTreeSet<&str>> =
             globs.and_then(|globs| globs.iter().map(ServiceGlob::exact_name).collect());
         let services: &mut dyn Iterator<Item = _> = match &named {
@@ -87,11 +87,11 @@ impl MeshState {
         &'a self, node: &NodeName, ids: &BTreeSet<&InstanceId>,
     ) -> Vec<&'a Arc<Instance>> {
         let mut found = Vec::new();
-        for (_, here) in self.hosted_on(node) {
-            if ids.len() < here.len() {
-                found.extend(ids.iter().filter_map(|id| here.get(*id)));
+        for (_, instances) in self.hosted_on(node) {
+            if ids.len() < instances.len() {
+                found.extend(ids.iter().filter_map(|id| instances.get(*id)));
             } else {
-                found.extend(here.values().filter(|known| ids.contains(&known.spec.id)));
+                found.extend(instances.values().filter(|instance| ids.contains(&instance.spec.id)));
             }
         }
         found
@@ -130,9 +130,9 @@ impl MeshState {
     pub fn service_names(&self) -> Vec<ServiceName> {
         // An empty entry only records its last change and does not count as a service.
         let registered = self.services.iter().filter(|(_, entry)| !entry.instances.is_empty());
-        let spoken_of = self.policy.services.iter().filter(|(_, entry)| entry.has_policy());
+        let with_policy = self.policy.services.iter().filter(|(_, entry)| entry.has_policy());
         let mut names: Vec<_> = registered.map(|(name, _)| name.clone()).collect();
-        names.extend(spoken_of.map(|(name, _)| name.clone()));
+        names.extend(with_policy.map(|(name, _)| name.clone()));
         names.sort();
         names.dedup();
         names

@@ -82,25 +82,25 @@ pub fn join_node(node: Option<&str>, globs: &[&str]) -> TokenGrant {
     TokenGrant::JoinNode { node: node.map(name), policy: node_policy(globs) }
 }
 
-pub fn enrol(token: &str, node: &str, with: u8) -> EnrolNode1 {
+pub fn enrol(token: &str, node: &str, key_byte: u8) -> EnrolNode1 {
     EnrolNode1 {
         token: name(token),
         secret: key(9),
         node: name(node),
-        key: key(with),
-        address: IpAddr::V4(Ipv4Addr::new(10, 0, 0, with)),
+        key: key(key_byte),
+        address: IpAddr::V4(Ipv4Addr::new(10, 0, 0, key_byte)),
         port: 7443,
     }
 }
 
-pub fn enrol_server(token: &str, server: &str, with: u8) -> EnrolServer1 {
+pub fn enrol_server(token: &str, server: &str, key_byte: u8) -> EnrolServer1 {
     EnrolServer1 {
         token: name(token),
         secret: key(9),
         name: name(server),
         api_address: format!("10.0.1.{with}:7300"),
         raft_address: format!("10.0.1.{with}:7301"),
-        key: key(with),
+        key: key(key_byte),
         feature_level: 1,
     }
 }
@@ -157,13 +157,13 @@ pub fn with_confirmation(apply: CommandKind, confirm_ms: u64) -> CommandKind {
     CommandKind::ApplyPolicy1(ApplyPolicy1 { confirm_ms: Some(confirm_ms), ..apply })
 }
 
-/// Returns a one-hour admin login for `operator`, obtained with `token`, for the key `with`.
-pub fn login(token: &str, operator: &str, with: u8) -> Login {
+/// Returns a one-hour admin login for `operator`, obtained with `token`, for the key `key_byte`.
+pub fn login(token: &str, operator: &str, key_byte: u8) -> Login {
     Login {
         operator: name(operator),
         token: name(token),
         role: Role::Admin,
-        key: key(with),
+        key: key(key_byte),
         serial: format!("{with:02x}"),
         at: START,
         expires_at: START.plus(3_600_000),
@@ -269,13 +269,13 @@ impl World {
     }
 
     /// Enrolls `node` with its own token.
-    pub fn node(&mut self, node: &str, globs: &[&str], with: u8) {
+    pub fn node(&mut self, node: &str, globs: &[&str], key_byte: u8) {
         let id = format!("t-{node}");
         self.apply_ok(
             &admin(),
             CommandKind::CreateToken1(token(&id, join_node(Some(node), globs))),
         );
-        self.apply_ok(&Principal::Anonymous, CommandKind::EnrolNode1(enrol(&id, node, with)));
+        self.apply_ok(&Principal::Anonymous, CommandKind::EnrolNode1(enrol(&id, node, key_byte)));
     }
 
     /// Registers an instance.
@@ -298,20 +298,20 @@ impl World {
 pub fn invariant_violation(state: &MeshState) -> Option<String> {
     let mut ids = std::collections::BTreeSet::new();
     for (service, entry) in &state.services {
-        for (node, of_node) in &entry.instances {
+        for (node, node_instances) in &entry.instances {
             let Some(host) = state.nodes.get(node) else {
                 return Some(format!("{service} has instances on {node}, which is no node"));
             };
-            if !host.policy.allows(service) || of_node.is_empty() {
+            if !host.policy.allows(service) || node_instances.is_empty() {
                 return Some(format!("{node} may not host {service}, or holds an empty entry"));
             }
-            for (id, instance) in of_node {
-                let right = instance.spec.id == *id
+            for (id, instance) in node_instances {
+                let is_consistent = instance.spec.id == *id
                     && instance.spec.service == *service
                     && instance.node == *node
                     && instance.modified <= entry.modified
                     && instance.modified <= host.modified;
-                if !right || !ids.insert((node, id)) {
+                if !is_consistent || !ids.insert((node, id)) {
                     return Some(format!("{instance:?} is indexed wrongly"));
                 }
             }
@@ -324,13 +324,13 @@ pub fn invariant_violation(state: &MeshState) -> Option<String> {
 }
 
 fn policy_invariant_violation(state: &MeshState) -> Option<String> {
-    let mut said: BTreeMap<&ServiceName, Vec<(String, u64)>> = BTreeMap::new();
-    for (file_name, in_force) in &state.policy.files {
-        if in_force.file.name != *file_name || in_force.version > state.policy.version {
+    let mut in_files: BTreeMap<&ServiceName, Vec<(String, u64)>> = BTreeMap::new();
+    for (file_name, active_file) in &state.policy.files {
+        if active_file.file.name != *file_name || active_file.version > state.policy.version {
             return Some(format!("file {file_name} is indexed wrongly"));
         }
-        for object in &in_force.file.objects {
-            said.entry(object.service()).or_default().push((object.id(), in_force.version));
+        for object in &active_file.file.objects {
+            in_files.entry(object.service()).or_default().push((object.id(), active_file.version));
         }
     }
     for (service, entry) in &state.policy.services {
@@ -342,15 +342,15 @@ fn policy_invariant_violation(state: &MeshState) -> Option<String> {
         let external =
             external.map(|(one, version)| (format!("external.{}", one.service), *version));
         let declared = policy.into_iter().chain(external);
-        let mut held: Vec<_> = declared.chain(rules).chain(limits).collect();
-        let mut want = said.remove(service).unwrap_or_default();
-        held.sort();
-        want.sort();
-        if held != want || entry.modified > state.revision {
+        let mut indexed: Vec<_> = declared.chain(rules).chain(limits).collect();
+        let mut expected = in_files.remove(service).unwrap_or_default();
+        indexed.sort();
+        expected.sort();
+        if indexed != expected || entry.modified > state.revision {
             return Some(format!("policy of {service} is {held:?}, files say {want:?}"));
         }
     }
-    said.keys().next().map(|service| format!("policy of {service} is not indexed"))
+    in_files.keys().next().map(|service| format!("policy of {service} is not indexed"))
 }
 
 pub fn drain(node: &str, reason: Option<&str>) -> CommandKind {

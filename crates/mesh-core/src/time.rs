@@ -86,7 +86,7 @@ const SECOND_LEN: usize = "0000-00-00T00:00:00.".len();
 fn up_to_fraction(seconds: u64) -> String {
     let (days, rest) = (seconds / 86_400, seconds % 86_400);
     let (year, month, day) = civil(days);
-    let mut all = *b"0000-00-00T00:00:00.";
+    let mut buffer = *b"0000-00-00T00:00:00.";
     let parts = [
         (0..4, year.min(9999)),
         (5..7, month),
@@ -95,13 +95,13 @@ fn up_to_fraction(seconds: u64) -> String {
         (14..16, rest / 60 % 60),
         (17..19, rest % 60),
     ];
-    for (place, mut number) in parts {
-        for digit in all[place].iter_mut().rev() {
+    for (range, mut number) in parts {
+        for digit in buffer[range].iter_mut().rev() {
             *digit = b'0' + (number % 10) as u8;
             number /= 10;
         }
     }
-    String::from_utf8_lossy(&all).into_owned()
+    String::from_utf8_lossy(&buffer).into_owned()
 }
 
 /// Converts days since 1970-01-01 to a proleptic Gregorian date, using 400-year eras that start in

@@ -26,11 +26,11 @@ pub(crate) fn from_bytes<T>(
 ) -> Result<T, Vec<Diagnostic>> {
     let start = String::from_utf8_lossy(bytes.get(..200).unwrap_or(bytes));
     walk::precheck_file(file, &start, bytes.len())?;
-    let wrong = match std::str::from_utf8(bytes) {
+    let error = match std::str::from_utf8(bytes) {
         Ok(text) => return read(file, text),
-        Err(wrong) => wrong,
+        Err(error) => error,
     };
-    let at = wrong.valid_up_to();
+    let at = error.valid_up_to();
     let byte = bytes.get(at).copied().unwrap_or_default();
     // Lossy decoding keeps the offsets of everything before the first invalid byte.
     let end = bytes.len().min(at.saturating_add(256));

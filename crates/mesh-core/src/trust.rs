@@ -378,9 +378,9 @@ pub const SCRAPER: &str = "prometheus";
 /// Returns whether `principal` has `permission`. Anything not listed is denied.
 pub fn permits(principal: &Principal, permission: Permission) -> bool {
     use Permission as P;
-    let writer = |role: &Role| matches!(role, Role::Admin | Role::Operator { .. });
-    let by_token = matches!(principal, Principal::Token { role, .. } if writer(role));
-    let logs_in = permission == P::Login && by_token;
+    let can_write = |role: &Role| matches!(role, Role::Admin | Role::Operator { .. });
+    let is_write_token = matches!(principal, Principal::Token { role, .. } if can_write(role));
+    let may_log_in = permission == P::Login && is_write_token;
     let granted: &[P] = match principal {
         Principal::Service(name) if name.as_str() == SCRAPER => &[P::Public, P::Metrics],
         Principal::Anonymous | Principal::Service(_) => &[P::Public],
@@ -396,7 +396,7 @@ pub fn permits(principal: &Principal, permission: Permission) -> bool {
             Role::Metrics => &[P::Public, P::Metrics],
         },
     };
-    logs_in || granted.contains(&permission)
+    may_log_in || granted.contains(&permission)
 }
 
 /// Returns whether `principal` may write the policy of `service` and tap it.

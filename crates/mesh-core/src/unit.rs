@@ -126,15 +126,15 @@ fn parse_name(text: &str) -> Result<String, InvalidUnit> {
     if let Some(found) = text.chars().find(|&c| !allowed(c)) {
         return Err(InvalidUnit::Char { text: text.to_owned(), found });
     }
-    let none = || InvalidUnit::Kind { text: text.to_owned() };
+    let invalid_kind = || InvalidUnit::Kind { text: text.to_owned() };
     if let Some(stem) = text.strip_suffix(".slice") {
-        return slice_path(stem).ok_or_else(none);
+        return slice_path(stem).ok_or_else(invalid_kind);
     }
     let stem = text.strip_suffix(".service").or_else(|| text.strip_suffix(".scope"));
-    let stem = stem.filter(|stem| !stem.is_empty()).ok_or_else(none)?;
+    let stem = stem.filter(|stem| !stem.is_empty()).ok_or_else(invalid_kind)?;
     match stem.split_once('@') {
         None => Ok(format!("/system.slice/{}", cgroup_name(text))),
-        Some(("", _)) => Err(none()),
+        Some(("", _)) => Err(invalid_kind()),
         Some((_, "")) => Err(InvalidUnit::Template { text: text.to_owned() }),
         Some((prefix, _)) => {
             let slice = escape(prefix);
@@ -147,8 +147,8 @@ fn parse_name(text: &str) -> Result<String, InvalidUnit> {
 fn slice_path(stem: &str) -> Option<String> {
     let ends = stem.match_indices('-').map(|(at, _)| at).chain([stem.len()]);
     let outer: Vec<String> = ends.map(|end| format!("{}.slice", &stem[..end])).collect();
-    let is_whole = stem.split('-').all(|part| !part.is_empty());
-    is_whole.then(|| outer.iter().map(|name| format!("/{}", cgroup_name(name))).collect())
+    let is_valid = stem.split('-').all(|part| !part.is_empty());
+    is_valid.then(|| outer.iter().map(|name| format!("/{}", cgroup_name(name))).collect())
 }
 
 /// Escapes a template's prefix for use in its slice name, where `-` would mean nesting
@@ -168,8 +168,8 @@ fn escape(prefix: &str) -> String {
 /// Returns a unit's directory name. It gets a `_` prefix if it could be confused with one of the
 /// kernel's files.
 fn cgroup_name(unit: &str) -> Cow<'_, str> {
-    let kernels = unit.split_once('.').is_some_and(|(first, _)| CONTROLLERS.contains(&first));
-    if kernels || unit.starts_with(['_', '.']) {
+    let is_controller_name = unit.split_once('.').is_some_and(|(first, _)| CONTROLLERS.contains(&first));
+    if is_controller_name || unit.starts_with(['_', '.']) {
         Cow::Owned(format!("_{unit}"))
     } else {
         Cow::Borrowed(unit)

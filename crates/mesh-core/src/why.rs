@@ -225,29 +225,29 @@ pub fn why(state: &MeshState, query: &WhyQuery) -> Result<WhyResponse, WhyError>
     };
     let routes = compile::routes(state, &query.to).ok_or(WhyError::NotInitialised)?;
     let is_http = routes.protocol.is_some_and(Protocol::is_http);
-    let asked = query.http.as_ref().filter(|_| is_http);
-    let at_caller = Inspector::new(None, Some(&routes), options(state, &query.to));
-    let is_trusted_proxy = at_caller.trusts_proxy(&caller);
-    let asked = asked.map(|http| NormalizedRequest::of(http, &query.to, is_trusted_proxy));
-    let headers = asked.as_ref().map(|asked| pairs(&asked.headers)).unwrap_or_default();
-    let request = asked.as_ref().map(|asked| RouteRequest {
+    let normalized = query.http.as_ref().filter(|_| is_http);
+    let caller_inspector = Inspector::new(None, Some(&routes), options(state, &query.to));
+    let is_trusted_proxy = caller_inspector.trusts_proxy(&caller);
+    let normalized = normalized.map(|http| NormalizedRequest::of(http, &query.to, is_trusted_proxy));
+    let headers = normalized.as_ref().map(|normalized| pairs(&normalized.headers)).unwrap_or_default();
+    let request = normalized.as_ref().map(|normalized| RouteRequest {
         caller: &caller,
-        http: HttpRequest { method: asked.method, path: &asked.path, headers: &headers },
-        query: asked.query,
+        http: HttpRequest { method: normalized.method, path: &normalized.path, headers: &headers },
+        query: normalized.query,
     });
-    let found = find(&routes, request.as_ref());
-    let steered = request
-        .map(|request| route_actions::apply_route_actions(&found, &routes, &request))
+    let selection = find(&routes, request.as_ref());
+    let routed = request
+        .map(|request| route_actions::apply_route_actions(&selection, &routes, &request))
         .transpose()?;
-    let headers = steered.as_ref().map(|steered| pairs(&steered.headers)).unwrap_or_default();
-    let http = asked.as_ref().zip(steered.as_ref()).map(|(asked, steered)| HttpRequest {
-        method: asked.method,
-        path: &steered.path,
+    let headers = routed.as_ref().map(|routed| pairs(&routed.headers)).unwrap_or_default();
+    let http = normalized.as_ref().zip(routed.as_ref()).map(|(normalized, routed)| HttpRequest {
+        method: normalized.method,
+        path: &routed.path,
         headers: &headers,
     });
-    let asking = AccessRequest { caller: &caller, http };
-    let targets = match found {
-        _ if steered.as_ref().is_some_and(|steered| steered.answered) => Vec::new(),
+    let access_request = AccessRequest { caller: &caller, http };
+    let targets = match selection {
+        _ if routed.as_ref().is_some_and(|routed| routed.responds_directly) => Vec::new(),
         RouteSelection::Route(route) => route
             .backends
             .iter()
@@ -257,18 +257,18 @@ pub fn why(state: &MeshState, query: &WhyQuery) -> Result<WhyResponse, WhyError>
     };
     let backends: Vec<WhyBackend> = targets
         .into_iter()
-        .map(|target| backend(state, target, &asking))
+        .map(|target| backend(state, target, &access_request))
         .collect::<Option<_>>()
         .ok_or(WhyError::NotInitialised)?;
     let forwarding = match (&query.http, &request) {
         (Some(sent), Some(request)) => {
-            let rewritten = steered.as_ref().filter(|steered| steered.path != request.http.path);
-            let at_callee = RouteRequest { http: asking.http.unwrap_or(request.http), ..*request };
-            let target = match at_caller.forward(&sent.path, request)? {
+            let rewritten = routed.as_ref().filter(|routed| routed.path != request.http.path);
+            let callee_request = RouteRequest { http: access_request.http.unwrap_or(request.http), ..*request };
+            let target = match caller_inspector.forward(&sent.path, request)? {
                 Forward::Original if rewritten.is_none() => &sent.path,
-                Forward::Original | Forward::Canonical => at_callee.http.path,
+                Forward::Original | Forward::Canonical => callee_request.http.path,
             };
-            let forward = forwarded(state, &backends, target, &at_callee)?;
+            let forward = forwarded(state, &backends, target, &callee_request)?;
             let is_respelled = path_of(&sent.path) != request.http.path && rewritten.is_none();
             is_respelled.then(|| match forward {
                 Forward::Original if target == sent.path => "the application gets the path as sent",
@@ -277,44 +277,44 @@ pub fn why(state: &MeshState, query: &WhyQuery) -> Result<WhyResponse, WhyError>
         }
         (None, _) | (_, None) => None,
     };
-    let of_call = Resilience {
+    let request_resilience = Resilience {
         outlier: None,
         circuit: None,
         adaptive: false,
-        ..found.resilience(&routes).clone()
+        ..selection.resilience(&routes).clone()
     };
-    let goes_on = found.steering().filter(|_| !backends.is_empty());
-    let mirror = goes_on.and_then(|steering| steering.mirror.as_ref());
-    let copied =
-        mirror.and_then(|mirror| route_actions::describe_mirror(state, &query.to, mirror, &asking));
+    let forwarded_actions = selection.steering().filter(|_| !backends.is_empty());
+    let mirror = forwarded_actions.and_then(|actions| actions.mirror.as_ref());
+    let mirror_step =
+        mirror.and_then(|mirror| route_actions::describe_mirror(state, &query.to, mirror, &access_request));
     let fault = || {
-        found
+        selection
             .fault(&routes, &caller)
             .map(|fault| route_actions::describe_fault(fault, routes.protocol))
     };
-    let (path_after, mut steps) = match steered {
-        Some(steered) => (Some(steered.path), steered.steps),
+    let (path_after, mut steps) = match routed {
+        Some(routed) => (Some(routed.path), routed.steps),
         None => (None, fault().into_iter().collect()),
     };
-    steps.extend(copied);
+    steps.extend(mirror_step);
     let mut notes = notes(state, query, &caller, &routes);
-    notes.extend(asked.as_ref().and_then(|asked| asked.note(state, &routes, &found, &backends)));
+    notes.extend(normalized.as_ref().and_then(|normalized| normalized.note(state, &routes, &selection, &backends)));
     notes.extend(forwarding.map(str::to_owned));
-    let reached = |b: &WhyBackend| b.decision.allowed && b.is_there();
+    let is_reachable = |b: &WhyBackend| b.decision.allowed && b.is_there();
     Ok(WhyResponse {
         revision: state.revision,
         version: state.policy.version,
         allowed: !is_denied(state, &caller)
-            && backends.iter().filter(|b| b.weight > 0).all(reached),
+            && backends.iter().filter(|b| b.weight > 0).all(is_reachable),
         protocol: routes.protocol,
-        path_before: asked.map(|asked| asked.before.to_owned()),
+        path_before: normalized.map(|normalized| normalized.raw_path.to_owned()),
         path_after,
-        route: found.reference(&routes),
+        route: selection.reference(&routes),
         steps,
         resilience: WhyResilience {
-            timeout_ms: found.timeout_ms(&routes),
+            timeout_ms: selection.timeout_ms(&routes),
             connect_timeout_ms: routes.connect_timeout_ms,
-            policy: of_call,
+            policy: request_resilience,
         },
         caller,
         backends,
@@ -324,7 +324,7 @@ pub fn why(state: &MeshState, query: &WhyQuery) -> Result<WhyResponse, WhyError>
 
 fn options<'a>(state: &'a MeshState, service: &ServiceName) -> &'a ProxyOptions {
     static DEFAULT: ProxyOptions = ProxyOptions::DEFAULT;
-    state.options(service).map_or(&DEFAULT, |one| &one.options)
+    state.options(service).map_or(&DEFAULT, |service_options| &service_options.options)
 }
 
 /// Returns which spelling of `target` the backends' agents forward. It is the original only if all
@@ -349,21 +349,21 @@ fn pairs(headers: &[(String, Vec<u8>)]) -> Vec<(&str, &[u8])> {
 
 fn backend(
     state: &MeshState, (service, subset, weight): (ServiceName, Option<SubsetName>, u32),
-    asking: &AccessRequest<'_>,
+    access_request: &AccessRequest<'_>,
 ) -> Option<WhyBackend> {
     let rules = compile::access(state, &service)?;
     let routes = compile::routes(state, &service)?;
     let (outside, tls) =
         routes.outside.map_or_else(Default::default, |outside| (outside.hosts, outside.tls));
-    let decision = decide(&rules, asking);
+    let decision = decide(&rules, access_request);
     let endpoints = compile::endpoints(state, &service)
         .endpoints
         .into_iter()
         .map(|endpoint| explain_endpoint(endpoint, subset.as_ref()))
         .collect();
-    let losers = non_deciding_rules(&rules, asking, &decision);
-    let counting = rules.limits.iter().filter(|limit| counts(limit, asking.http.as_ref()));
-    let limits = counting.map(WhyLimit::from).collect();
+    let losers = non_deciding_rules(&rules, access_request, &decision);
+    let applicable = rules.limits.iter().filter(|limit| counts(limit, access_request.http.as_ref()));
+    let limits = applicable.map(WhyLimit::from).collect();
     let Resilience { outlier, circuit, adaptive, .. } = routes.resilience;
     Some(WhyBackend {
         service,
@@ -383,18 +383,18 @@ fn backend(
 fn explain_endpoint(endpoint: Endpoint, subset: Option<&SubsetName>) -> WhyEndpoint {
     match subset.filter(|subset| !endpoint.subsets.contains(subset)) {
         Some(subset) => {
-            let why = format!("not in subset {subset}: its meta does not match");
-            WhyEndpoint { endpoint, usable: false, why }
+            let reason = format!("not in subset {subset}: its meta does not match");
+            WhyEndpoint { endpoint, usable: false, why: reason }
         }
         None => {
-            let why = endpoint.state.reason().to_owned();
-            WhyEndpoint { usable: endpoint.state.usable(), endpoint, why }
+            let reason = endpoint.state.reason().to_owned();
+            WhyEndpoint { usable: endpoint.state.usable(), endpoint, why: reason }
         }
     }
 }
 
 fn non_deciding_rules(
-    rules: &ServiceAccess, asking: &AccessRequest<'_>, decision: &Decision,
+    rules: &ServiceAccess, access_request: &AccessRequest<'_>, decision: &Decision,
 ) -> Vec<NonDecidingRule> {
     let decided = |rule: &CompiledRule| match &decision.reason {
         access::Reason::Rule(winner) => winner.id == rule.id,
@@ -406,21 +406,21 @@ fn non_deciding_rules(
         .filter(|rule| !decided(rule))
         .map(|rule| NonDecidingRule {
             rule: rule.into(),
-            why: non_deciding_reason(rules, rule, asking),
+            why: non_deciding_reason(rules, rule, access_request),
         })
         .collect()
 }
 
 fn non_deciding_reason(
-    rules: &ServiceAccess, rule: &CompiledRule, asking: &AccessRequest<'_>,
+    rules: &ServiceAccess, rule: &CompiledRule, access_request: &AccessRequest<'_>,
 ) -> String {
     let caller_only = CompiledRule { http: Vec::new(), ..rule.clone() };
-    if !access::matches(rules, &caller_only, asking) {
+    if !access::matches(rules, &caller_only, access_request) {
         let from: Vec<_> = rule.from.iter().map(ToString::to_string).collect();
         return format!("the caller is not in from = [{}]", from.join(", "));
     }
-    if !access::matches(rules, rule, asking) {
-        return match asking.http {
+    if !access::matches(rules, rule, access_request) {
+        return match access_request.http {
             Some(_) => "the caller matches, but the request matches nothing in http".to_owned(),
             None => "it has http matches and the connection is opaque".to_owned(),
         };
@@ -462,7 +462,7 @@ fn notes(
     if let Some((_, name)) = caller.as_service().filter(|(_, name)| *name != to && absent(name)) {
         notes.push(format!("no instance of {name} is registered"));
     }
-    if let Some(share) = routes.trace {
+    if let Some(percent) = routes.trace {
         notes.push(format!("{share}% of the traces that start with such requests are sampled"));
     }
     if is_denied(state, caller) {
@@ -473,7 +473,7 @@ fn notes(
 
 /// Returns whether the deny list revokes the identity `caller`.
 fn is_denied(state: &MeshState, caller: &SpiffeId) -> bool {
-    state.revoked.iter().any(|denied| matches!(&denied.what, Revoked::Identity(id) if id == caller))
+    state.revoked.iter().any(|revocation| matches!(&revocation.what, Revoked::Identity(id) if id == caller))
 }
 
 #[cfg(test)]

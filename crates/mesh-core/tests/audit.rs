@@ -45,10 +45,10 @@ fn world_with_all_commands() -> World {
     world.apply_ok(&admin(), with_request_id(CommandKind::LogIn1(login("root", "alice", 8))));
     world.apply_ok(&admin(), with_request_id(tap("orders")));
     world.apply_ok(&operator(&["*"]), with_request_id(tap("web")));
-    let why = "the role viewer lacks the permission Tap".to_owned();
+    let reason = "the role viewer lacks the permission Tap".to_owned();
     world.apply_ok(
         &operator(&["web"]),
-        with_request_id(CommandKind::TapDenied1(TapDenied1 { why })),
+        with_request_id(CommandKind::TapDenied1(TapDenied1 { why: reason })),
     );
     let identity = name("spiffe://td.mesh.internal/dc/dc1/node/n-9");
     for what in

@@ -29,40 +29,40 @@ pub enum DetectedProtocol {
 pub async fn detect_protocol<IO: Transport>(
     mut io: IO, config: &Config<'_>, closing: &CancellationToken,
 ) -> Option<(DetectedProtocol, Raw<IO>)> {
-    let mut early = BytesMut::new();
+    let mut buffered = BytesMut::new();
     loop {
-        let limit = if early.is_empty() { config.rest } else { config.head };
-        let reading = timeout(limit, poll_fn(|cx| poll_more(&mut io, &mut early, cx)));
-        let more = tokio::select! {
+        let limit = if buffered.is_empty() { config.idle_timeout } else { config.head_timeout };
+        let reading = timeout(limit, poll_fn(|cx| poll_more(&mut io, &mut buffered, cx)));
+        let result = tokio::select! {
             biased;
-            more = reading => more,
+            result = reading => result,
             () = closing.cancelled() => return None,
         };
-        if !matches!(more, Ok(Ok(1..))) {
+        if !matches!(result, Ok(Ok(1..))) {
             return None;
         }
-        if let Some(spoken) = classify(&early) {
-            return Some((spoken, Raw::with_buffered(io, early)));
+        if let Some(protocol) = classify(&buffered) {
+            return Some((protocol, Raw::with_buffered(io, buffered)));
         }
     }
 }
 
 /// Reads once and returns the number of bytes.
 fn poll_more<IO: Transport>(
-    io: &mut IO, early: &mut BytesMut, cx: &mut std::task::Context<'_>,
+    io: &mut IO, buffered: &mut BytesMut, cx: &mut std::task::Context<'_>,
 ) -> Poll<std::io::Result<usize>> {
     // Read on the stack, so that an idle client costs no buffer.
-    let mut space = [const { MaybeUninit::uninit() }; HEAD_READ_SIZE];
-    let mut read = ReadBuf::uninit(&mut space);
+    let mut storage = [const { MaybeUninit::uninit() }; HEAD_READ_SIZE];
+    let mut read = ReadBuf::uninit(&mut storage);
     ready!(Pin::new(io).poll_read(cx, &mut read))?;
-    early.extend_from_slice(read.filled());
+    buffered.extend_from_slice(read.filled());
     Poll::Ready(Ok(read.filled().len()))
 }
 
-/// Returns `None` while `first` could still be the start of the preface.
-fn classify(first: &[u8]) -> Option<DetectedProtocol> {
-    let len = first.len().min(PREFACE.len());
-    match (first.get(..len) == PREFACE.get(..len), len == PREFACE.len()) {
+/// Returns `None` while `prefix` could still be the start of the preface.
+fn classify(prefix: &[u8]) -> Option<DetectedProtocol> {
+    let len = prefix.len().min(PREFACE.len());
+    match (prefix.get(..len) == PREFACE.get(..len), len == PREFACE.len()) {
         (false, _) => Some(DetectedProtocol::Http1),
         (true, true) => Some(DetectedProtocol::Http2),
         (true, false) => None,
@@ -83,9 +83,9 @@ mod tests {
     use crate::testing::FUTURE_CACHE;
 
     const CONFIG: Config<'_> = Config {
-        rest: Duration::from_secs(5),
-        head: Duration::from_secs(1),
-        places: &FUTURE_CACHE,
+        idle_timeout: Duration::from_secs(5),
+        head_timeout: Duration::from_secs(1),
+        future_cache: &FUTURE_CACHE,
     };
 
     #[tokio::test]

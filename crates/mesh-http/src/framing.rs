@@ -77,12 +77,12 @@ pub(crate) fn is_canonical_number(digits: &[u8]) -> bool {
 /// not a number. Returns the length.
 pub(crate) fn normalize_length(fields: &mut Fields) -> Option<u64> {
     let mut declared = fields.get_all(name::CONTENT_LENGTH);
-    let (first, again) = (declared.next(), declared.next().is_some());
+    let (first, is_repeated) = (declared.next(), declared.next().is_some());
     drop(declared);
-    let plain = first.is_some_and(is_canonical_number) && !again;
+    let is_canonical = first.is_some_and(is_canonical_number) && !is_repeated;
     let length = first.and_then(parse_length);
     match length {
-        Some(_) if plain => {}
+        Some(_) if is_canonical => {}
         Some(length) => fields.set_number(name::CONTENT_LENGTH, length),
         None => fields.remove(name::CONTENT_LENGTH),
     }
@@ -149,7 +149,7 @@ mod tests {
         ];
         for (fields, want) in cases {
             let all = fields.iter().copied().collect();
-            let got = of_request(Version::HTTP_11, &all).map_err(|why| why.status.as_u16());
+            let got = of_request(Version::HTTP_11, &all).map_err(|error| error.status.as_u16());
             assert_eq!(got, *want, "{fields:?}");
         }
         let chunked = [(CODING, "chunked")].into_iter().collect();

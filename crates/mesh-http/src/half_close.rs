@@ -12,8 +12,8 @@ pub(crate) fn peer_holds_socket(stream: &TcpStream) -> Option<bool> {
     // A connection that was reset has no peer address.
     let Ok(client) = stream.peer_addr() else { return Some(false) };
     let redirected = original_dst(stream).ok().flatten();
-    let dialled = redirected.or_else(|| stream.local_addr().ok())?;
-    match Diag::open().ok()?.lookup(client, dialled).ok()? {
+    let destination = redirected.or_else(|| stream.local_addr().ok())?;
+    match Diag::open().ok()?.lookup(client, destination).ok()? {
         Some(socket) => Some(socket.inode != 0),
         None => client.ip().is_loopback().then_some(false),
     }

@@ -104,12 +104,12 @@ pub struct Reject {
 }
 
 impl Reject {
-    pub const fn bad(why: &'static str) -> Self {
-        Self { status: StatusCode::BAD_REQUEST, why }
+    pub const fn bad(reason: &'static str) -> Self {
+        Self { status: StatusCode::BAD_REQUEST, why: reason }
     }
 
-    pub const fn too_large(why: &'static str) -> Self {
-        Self { status: StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, why }
+    pub const fn too_large(reason: &'static str) -> Self {
+        Self { status: StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, why: reason }
     }
 
     pub const HEAD_TOO_LARGE: Self =
@@ -136,13 +136,13 @@ pub trait Transport: AsyncRead + AsyncWrite + Send + Unpin + 'static {
 /// Writes `slices`. A single slice uses send(2), which avoids the generic file overhead of
 /// writev(2).
 pub fn poll_write_slices<W: AsyncWrite + Unpin + ?Sized>(
-    to: &mut W, cx: &mut Context<'_>, slices: &[IoSlice<'_>],
+    writer: &mut W, cx: &mut Context<'_>, slices: &[IoSlice<'_>],
 ) -> Poll<io::Result<usize>> {
     match slices {
         [first, rest @ ..] if rest.iter().all(|slice| slice.is_empty()) => {
-            Pin::new(to).poll_write(cx, first)
+            Pin::new(writer).poll_write(cx, first)
         }
-        _ => Pin::new(to).poll_write_vectored(cx, slices),
+        _ => Pin::new(writer).poll_write_vectored(cx, slices),
     }
 }
 

@@ -48,8 +48,8 @@ impl TestBody {
     }
 
     /// Makes the body fail after its parts.
-    pub fn broken(mut self, why: &'static str) -> Self {
-        self.parts.push_back(Err(why));
+    pub fn broken(mut self, reason: &'static str) -> Self {
+        self.parts.push_back(Err(reason));
         self
     }
 }
@@ -82,8 +82,8 @@ impl Body for TestBody {
 pub struct DelayedBody(Option<oneshot::Receiver<Bytes>>);
 
 impl DelayedBody {
-    pub fn new(given: oneshot::Receiver<Bytes>) -> Self {
-        Self(Some(given))
+    pub fn new(receiver: oneshot::Receiver<Bytes>) -> Self {
+        Self(Some(receiver))
     }
 }
 
@@ -91,8 +91,8 @@ impl Body for DelayedBody {
     type Error = &'static str;
 
     fn poll_part(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Part, &'static str>>> {
-        let Some(given) = &mut self.0 else { return Poll::Ready(None) };
-        let data = ready!(Pin::new(given).poll(cx));
+        let Some(receiver) = &mut self.0 else { return Poll::Ready(None) };
+        let data = ready!(Pin::new(receiver).poll(cx));
         self.0 = None;
         Poll::Ready(Some(data.map(Part::Data).map_err(|_| "it was never given")))
     }
@@ -108,19 +108,19 @@ impl Body for DelayedBody {
 
 /// A test application's response body: either the echoed request body or its own.
 pub enum AppBody {
-    Came(RecvBody),
-    Made(TestBody),
+    Echo(RecvBody),
+    Generated(TestBody),
 }
 
 impl From<RecvBody> for AppBody {
     fn from(body: RecvBody) -> Self {
-        Self::Came(body)
+        Self::Echo(body)
     }
 }
 
 impl From<TestBody> for AppBody {
     fn from(body: TestBody) -> Self {
-        Self::Made(body)
+        Self::Generated(body)
     }
 }
 
@@ -129,22 +129,22 @@ impl Body for AppBody {
 
     fn poll_part(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Part, String>>> {
         match self {
-            Self::Came(body) => body.poll_part(cx).map_err(|why| why.to_string()),
-            Self::Made(body) => body.poll_part(cx).map_err(str::to_owned),
+            Self::Echo(body) => body.poll_part(cx).map_err(|error| error.to_string()),
+            Self::Generated(body) => body.poll_part(cx).map_err(str::to_owned),
         }
     }
 
     fn is_end(&self) -> bool {
         match self {
-            Self::Came(body) => body.is_end(),
-            Self::Made(body) => body.is_end(),
+            Self::Echo(body) => body.is_end(),
+            Self::Generated(body) => body.is_end(),
         }
     }
 
     fn length(&self) -> Option<u64> {
         match self {
-            Self::Came(body) => body.length(),
-            Self::Made(body) => body.length(),
+            Self::Echo(body) => body.length(),
+            Self::Generated(body) => body.length(),
         }
     }
 }
@@ -158,15 +158,15 @@ pub struct CollectedBody {
 
 /// Reads `body` to its end.
 pub async fn collect<B: Body>(mut body: B) -> Result<CollectedBody, B::Error> {
-    let mut whole = CollectedBody::default();
+    let mut collected = CollectedBody::default();
     while let Some(part) = poll_fn(|cx| body.poll_part(cx)).await {
-        assert!(whole.trailers.is_none(), "a part follows trailers");
+        assert!(collected.trailers.is_none(), "a part follows trailers");
         match part? {
-            Part::Data(data) => whole.data.extend_from_slice(&data),
-            Part::Trailers(fields) => whole.trailers = Some(fields),
+            Part::Data(data) => collected.data.extend_from_slice(&data),
+            Part::Trailers(fields) => collected.trailers = Some(fields),
         }
     }
-    Ok(whole)
+    Ok(collected)
 }
 
 /// The allocation budget for connections in tests.

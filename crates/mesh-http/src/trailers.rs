@@ -19,9 +19,9 @@ pub(crate) fn of_request(trailers: Fields) -> Option<Fields> {
     without(trailers, |name| is_reserved(name) || controls_request(name))
 }
 
-fn without(mut trailers: Fields, drops: impl Fn(&[u8]) -> bool) -> Option<Fields> {
-    trailers.retain(|name, _| !drops(alias_of(name).as_deref().unwrap_or(name)));
-    Some(trailers).filter(|passed| !passed.is_empty())
+fn without(mut trailers: Fields, should_drop: impl Fn(&[u8]) -> bool) -> Option<Fields> {
+    trailers.retain(|name, _| !should_drop(alias_of(name).as_deref().unwrap_or(name)));
+    Some(trailers).filter(|remaining| !remaining.is_empty())
 }
 
 fn is_reserved(name: &[u8]) -> bool {

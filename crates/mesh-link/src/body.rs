@@ -99,8 +99,8 @@ impl BodySink {
     /// Fails if the stream has ended.
     pub async fn send(&mut self, mut data: Bytes) -> Result<(), LinkError> {
         while !data.is_empty() {
-            let room = poll_fn(|cx| self.poll_room(cx)).await?;
-            let part = data.split_to(room.min(data.len()));
+            let capacity = poll_fn(|cx| self.poll_room(cx)).await?;
+            let part = data.split_to(capacity.min(data.len()));
             self.queue(part, false)?;
         }
         Ok(())

@@ -63,12 +63,12 @@ pub struct Load {
 pub struct Connection {
     role: Role,
     limits: Limits,
-    ours: Settings,
+    local_settings: Settings,
     /// The peer's settings, or the minimum values until they arrive.
-    theirs: Settings,
-    greeted: bool,
+    peer_settings: Settings,
+    has_peer_settings: bool,
     /// Tasks waiting for the peer's SETTINGS.
-    greeting: Vec<Waker>,
+    settings_waiters: Vec<Waker>,
     decoder: Decoder,
     /// The streams are boxed, so that the capacity that a busy link's table retains between bursts
     /// is small.
@@ -81,11 +81,11 @@ pub struct Connection {
     control: BytesMut,
     /// The positions of the OPEN frames in `control`, in order, so that a stream cancelled before
     /// sending can be removed.
-    opens: Vec<(u32, Range<usize>)>,
+    pending_opens: Vec<(u32, Range<usize>)>,
     /// The highest id assigned (client) or seen (server).
-    last: u32,
+    last_stream_id: u32,
     /// The highest id whose OPEN was sent or received.
-    opened: u32,
+    last_opened_id: u32,
     active: u32,
     send_window: u32,
     recv_window: u32,
@@ -93,30 +93,30 @@ pub struct Connection {
     backlog: VecDeque<(u32, Open)>,
     acceptor: Option<Waker>,
     /// The task waiting for the link to start draining.
-    retiring: Option<Waker>,
+    drain_waiter: Option<Waker>,
     /// The number of open bulk streams.
     bulk: u32,
     /// When the bulk streams were last rechecked.
-    calmed: Option<Instant>,
+    bulk_checked_at: Option<Instant>,
     /// The total size of the open streams' request heads.
-    heads: usize,
-    quiet: LinkFloodGuard,
+    head_bytes: usize,
+    flood_guard: LinkFloodGuard,
     /// Counts streams that the peer cancelled right after opening them.
-    rapid: LinkFloodGuard,
+    rapid_reset_guard: LinkFloodGuard,
     pings: VecDeque<u64>,
     next_ping: u64,
     drain: LinkDrain,
     /// The id in the peer's GOAWAY. The peer does not process streams above it.
-    peer_last: Option<u32>,
-    over: Option<LinkError>,
+    peer_goaway_id: Option<u32>,
+    error: Option<LinkError>,
 }
 
 /// The progress of this side's graceful shutdown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum LinkDrain {
-    No,
+    Open,
     /// The client was asked to open no more streams. The reply to this PING proves that it knows.
-    Noticed(u64),
+    Announced(u64),
     /// Streams above this id are dropped.
     Final(u32),
 }
@@ -124,41 +124,41 @@ enum LinkDrain {
 impl Connection {
     /// Creates a link with its SETTINGS queued.
     pub fn new(role: Role, limits: Limits) -> Self {
-        let ours = limits.settings();
+        let local_settings = limits.settings();
         let mut connection = Self {
             role,
             limits,
-            ours,
-            theirs: Settings::FLOOR,
-            greeted: false,
-            greeting: Vec::new(),
+            local_settings,
+            peer_settings: Settings::FLOOR,
+            has_peer_settings: false,
+            settings_waiters: Vec::new(),
             decoder: Decoder::default(),
             streams: HashMap::new(),
             ready: VecDeque::new(),
             stalled: Vec::new(),
             control: BytesMut::new(),
-            opens: Vec::new(),
-            last: 0,
-            opened: 0,
+            pending_opens: Vec::new(),
+            last_stream_id: 0,
+            last_opened_id: 0,
             active: 0,
             send_window: Settings::FLOOR.connection_window,
-            recv_window: ours.connection_window,
+            recv_window: local_settings.connection_window,
             unread: 0,
             backlog: VecDeque::new(),
             acceptor: None,
-            retiring: None,
+            drain_waiter: None,
             bulk: 0,
-            calmed: None,
-            heads: 0,
-            quiet: LinkFloodGuard::default(),
-            rapid: LinkFloodGuard::default(),
+            bulk_checked_at: None,
+            head_bytes: 0,
+            flood_guard: LinkFloodGuard::default(),
+            rapid_reset_guard: LinkFloodGuard::default(),
             pings: VecDeque::new(),
             next_ping: 1,
-            drain: LinkDrain::No,
-            peer_last: None,
-            over: None,
+            drain: LinkDrain::Open,
+            peer_goaway_id: None,
+            error: None,
         };
-        connection.control(&Frame::Settings(ours));
+        connection.control(&Frame::Settings(local_settings));
         connection
     }
 
@@ -168,12 +168,12 @@ impl Connection {
     /// Fails on a protocol violation or an error GOAWAY. The link is then over: send whatever
     /// `output` still produces, and close it.
     pub fn input(&mut self, now: Instant, mut bytes: &[u8]) -> Result<(), LinkError> {
-        if let Some(error) = &self.over {
+        if let Some(error) = &self.error {
             return Err(error.clone());
         }
         self.recheck_bulk(now);
         loop {
-            let step = match self.decoder.next(&mut bytes, &self.ours) {
+            let step = match self.decoder.next(&mut bytes, &self.local_settings) {
                 Ok(None) => return Ok(()),
                 Ok(Some(frame)) => self.handle_frame(now, frame),
                 Err(error) => Err(error),
@@ -191,22 +191,22 @@ impl Connection {
     /// which case it can be retried elsewhere. The peer gets a GOAWAY with the error's code, unless
     /// it sent one itself.
     pub fn end(&mut self, error: LinkError) {
-        if self.over.is_some() {
+        if self.error.is_some() {
             return;
         }
         // These streams may be retried elsewhere, so the peer must never see them.
-        while let Some((_, place)) = self.opens.pop() {
-            self.remove_control_bytes(place);
+        while let Some((_, range)) = self.pending_opens.pop() {
+            self.remove_control_bytes(range);
         }
         if !matches!(error, LinkError::GoneAway(_)) {
-            let last = if self.role == Role::Server { self.opened } else { 0 };
+            let last = if self.role == Role::Server { self.last_opened_id } else { 0 };
             self.control(&Frame::GoAway { last, code: error.code() });
         }
-        self.over = Some(error.clone());
+        self.error = Some(error.clone());
         let open: Vec<u32> =
             self.streams.iter().filter(|(_, s)| s.active).map(|(id, _)| *id).collect();
         for id in open {
-            let unsent = self.role == Role::Client && id > self.opened;
+            let unsent = self.role == Role::Client && id > self.last_opened_id;
             self.close_stream(id, if unsent { &LinkError::Draining } else { &error });
         }
         self.ready.clear();
@@ -218,7 +218,7 @@ impl Connection {
 
     /// Starts a graceful shutdown: no new streams are accepted, and open ones finish.
     pub fn shutdown(&mut self) {
-        if self.drain != LinkDrain::No || self.over.is_some() {
+        if self.drain != LinkDrain::Open || self.error.is_some() {
             return;
         }
         match self.role {
@@ -228,7 +228,7 @@ impl Connection {
             }
             Role::Server => {
                 self.control(&Frame::GoAway { last: u32::MAX, code: Code::DONE });
-                self.drain = LinkDrain::Noticed(self.push_ping());
+                self.drain = LinkDrain::Announced(self.push_ping());
             }
         }
         self.wake_drain_waiter();
@@ -236,7 +236,7 @@ impl Connection {
 
     /// Sends a PING, unless too many are already unacknowledged.
     pub fn ping(&mut self) {
-        if self.over.is_none() && self.pings.len() < PINGS_MAX {
+        if self.error.is_none() && self.pings.len() < PINGS_MAX {
             self.push_ping();
         }
     }
@@ -253,32 +253,32 @@ impl Connection {
 
     /// Returns whether the peer's SETTINGS have arrived.
     pub fn greeted(&self) -> bool {
-        self.greeted
+        self.has_peer_settings
     }
 
     /// Returns whether the peer has announced minor version 1 or later.
     pub fn is_extended(&self) -> bool {
-        self.theirs.is_extended()
+        self.peer_settings.is_extended()
     }
 
     /// Ready once the peer's SETTINGS have arrived or the link has ended.
     pub(crate) fn poll_peer_settings(&mut self, cx: &Context<'_>) -> Poll<()> {
-        if self.greeted || self.over.is_some() {
+        if self.has_peer_settings || self.error.is_some() {
             return Poll::Ready(());
         }
-        if !self.greeting.iter().any(|waker| waker.will_wake(cx.waker())) {
-            self.greeting.push(cx.waker().clone());
+        if !self.settings_waiters.iter().any(|waker| waker.will_wake(cx.waker())) {
+            self.settings_waiters.push(cx.waker().clone());
         }
         Poll::Pending
     }
 
     fn wake_settings_waiters(&mut self) {
-        std::mem::take(&mut self.greeting).into_iter().for_each(Waker::wake);
+        std::mem::take(&mut self.settings_waiters).into_iter().for_each(Waker::wake);
     }
 
     /// Returns whether the link accepts no new streams.
     pub fn draining(&self) -> bool {
-        self.drain != LinkDrain::No || self.peer_last.is_some() || self.over.is_some()
+        self.drain != LinkDrain::Open || self.peer_goaway_id.is_some() || self.error.is_some()
     }
 
     /// Ready once the link accepts no new streams, whichever side decided that. Only one task may
@@ -287,16 +287,16 @@ impl Connection {
         if self.draining() {
             return Poll::Ready(());
         }
-        self.retiring = Some(cx.waker().clone());
+        self.drain_waiter = Some(cx.waker().clone());
         Poll::Pending
     }
 
     /// Returns the link's load.
     pub fn load(&self) -> Load {
-        let max = self.theirs.streams_max;
-        let by_heads = self.heads as u64 * u64::from(max) / HEADS_MAX as u64;
+        let max = self.peer_settings.streams_max;
+        let by_heads = self.head_bytes as u64 * u64::from(max) / HEADS_MAX as u64;
         Load {
-            open: !self.draining() && self.last < u32::MAX - 1,
+            open: !self.draining() && self.last_stream_id < u32::MAX - 1,
             streams: self.active.max(u32::try_from(by_heads).unwrap_or(max)),
             streams_max: max,
             bulk: self.bulk,
@@ -305,23 +305,23 @@ impl Connection {
 
     /// Returns whether only closing is left to do, because the link has drained or failed.
     pub fn finished(&self) -> bool {
-        let retired = match self.drain {
+        let is_drained = match self.drain {
             LinkDrain::Final(_) => true,
-            LinkDrain::No | LinkDrain::Noticed(_) => self.peer_last.is_some(),
+            LinkDrain::Open | LinkDrain::Announced(_) => self.peer_goaway_id.is_some(),
         };
-        self.over.is_some() || (retired && self.active == 0)
+        self.error.is_some() || (is_drained && self.active == 0)
     }
 
     /// Returns the link's error, if it failed.
     pub fn error(&self) -> Option<&LinkError> {
-        self.over.as_ref()
+        self.error.as_ref()
     }
 
     /// Polls for the next stream that the peer opened. Yields `None` once the link has ended.
     pub fn poll_accept(&mut self, cx: &Context<'_>) -> Poll<Option<(u32, Open)>> {
         while let Some((id, open)) = self.backlog.pop_front() {
             let Some(stream) = self.streams.get_mut(&id) else { continue };
-            if stream.failed.is_none() {
+            if stream.error.is_none() {
                 return Poll::Ready(Some((id, open)));
             }
             self.forget(id); // The stream was cancelled before it was accepted.
@@ -349,15 +349,15 @@ impl Connection {
         if stream.is_finished() {
             return;
         }
-        if let Ok(at) = self.opens.binary_search_by_key(&id, |(open, _)| *open) {
-            let (_, place) = self.opens.remove(at);
-            for (_, later) in self.opens.iter_mut().skip(at) {
-                *later = later.start - place.len()..later.end - place.len();
+        if let Ok(at) = self.pending_opens.binary_search_by_key(&id, |(open, _)| *open) {
+            let (_, range) = self.pending_opens.remove(at);
+            for (_, later_range) in self.pending_opens.iter_mut().skip(at) {
+                *later_range = later_range.start - range.len()..later_range.end - range.len();
             }
-            self.remove_control_bytes(place);
-        } else if id <= self.opened && self.over.is_none() {
+            self.remove_control_bytes(range);
+        } else if id <= self.last_opened_id && self.error.is_none() {
             self.control(&Frame::Reset { stream: id, code });
-            self.quiet.earn(4); // Allow for frames in transit to the closed stream.
+            self.flood_guard.earn(4); // Allow for frames in transit to the closed stream.
         }
         self.close_stream(id, &LinkError::Ended(code));
     }
@@ -369,7 +369,7 @@ impl Connection {
         if stream.send.tail == SendTail::Open {
             let code = match self.role {
                 Role::Client => Code::CANCELLED,
-                Role::Server if stream.send.headed => Code::BROKEN,
+                Role::Server if stream.send.head_sent => Code::BROKEN,
                 Role::Server => Code::INTERNAL,
             };
             self.break_off(id, code);
@@ -397,16 +397,16 @@ impl Connection {
     /// longer wanted, adjusts the counts, and removes a stream that has no handles.
     fn update_stream(&mut self, id: u32) {
         let Some(stream) = self.streams.get(&id) else { return };
-        let answered = stream.send.tail == SendTail::Sent && stream.failed.is_none();
-        if self.role == Role::Server && answered && stream.recv.released && !stream.recv.ended {
+        let response_sent = stream.send.tail == SendTail::Sent && stream.error.is_none();
+        if self.role == Role::Server && response_sent && stream.recv.released && !stream.recv.ended {
             self.reset(id, Code::DONE);
         }
         let Some(stream) = self.streams.get_mut(&id) else { return };
         if stream.active && stream.is_finished() {
             stream.active = false;
             self.active -= 1;
-            self.heads -= stream.head_size;
-            if std::mem::take(&mut stream.burst).bulk {
+            self.head_bytes -= stream.head_size;
+            if std::mem::take(&mut stream.bulk_detector).is_bulk {
                 self.bulk -= 1;
             }
             if self.finished() {
@@ -432,24 +432,24 @@ impl Connection {
     pub fn rest(&mut self) {
         self.shrink_tables(0);
         if self.control.is_empty() {
-            (self.control, self.opens) = (BytesMut::new(), Vec::new());
+            (self.control, self.pending_opens) = (BytesMut::new(), Vec::new());
         }
     }
 
-    /// Frees empty tables whose capacity exceeds `keep`. Smaller ones are retained, because a busy
+    /// Frees empty tables whose capacity exceeds `max_capacity`. Smaller ones are retained, because a busy
     /// link will soon have new streams.
-    fn shrink_tables(&mut self, keep: usize) {
+    fn shrink_tables(&mut self, max_capacity: usize) {
         if !self.streams.is_empty() {
             return;
         }
         let tables = [self.streams.capacity(), self.ready.capacity(), self.stalled.capacity()];
-        if tables.iter().any(|room| *room > keep) {
+        if tables.iter().any(|capacity| *capacity > max_capacity) {
             // The streams that these ids refer to are gone.
             self.streams = HashMap::new();
             self.ready = VecDeque::new();
             self.stalled = Vec::new();
         }
-        if self.backlog.is_empty() && self.backlog.capacity() > keep {
+        if self.backlog.is_empty() && self.backlog.capacity() > max_capacity {
             self.backlog = VecDeque::new();
         }
     }
@@ -464,15 +464,15 @@ impl Connection {
         if stream.is_finished() {
             return;
         }
-        stream.failed = Some(error.clone());
+        stream.error = Some(error.clone());
         stream.send.clear();
         let mut dropped = 0;
-        let stays = match error {
+        let keep_readable = match error {
             LinkError::Ended(_) => false,
             LinkError::Reset(Code::BROKEN) => stream.raw || stream.recv.heads.is_empty(),
             _ => stream.raw,
         };
-        if !stream.recv.ended && !stays {
+        if !stream.recv.ended && !keep_readable {
             dropped = stream.recv.data.clear();
             stream.recv.heads = Fifo::default();
         }
@@ -484,14 +484,14 @@ impl Connection {
     /// Queues a control frame, which is sent before any stream data. Control frames always fit the
     /// peer's limits.
     fn control(&mut self, frame: &Frame) {
-        let encoded = frame.encode(&mut self.control, &self.theirs);
+        let encoded = frame.encode(&mut self.control, &self.peer_settings);
         debug_assert!(encoded.is_ok(), "control frames fit every peer");
     }
 
     /// Removes a byte range from `control`.
-    fn remove_control_bytes(&mut self, place: Range<usize>) {
-        let rest = self.control.len() - place.len();
-        self.control.copy_within(place.end.., place.start);
+    fn remove_control_bytes(&mut self, range: Range<usize>) {
+        let rest = self.control.len() - range.len();
+        self.control.copy_within(range.end.., range.start);
         self.control.truncate(rest);
     }
 
@@ -515,7 +515,7 @@ impl Connection {
     }
 
     fn wake_drain_waiter(&mut self) {
-        if let Some(waker) = self.retiring.take() {
+        if let Some(waker) = self.drain_waiter.take() {
             waker.wake();
         }
     }

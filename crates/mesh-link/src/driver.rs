@@ -64,7 +64,7 @@ pub fn server<IO>(io: IO, config: Config) -> (LinkServer, Driver<IO>) {
 
 fn start<IO>(io: IO, role: Role, config: Config) -> (Arc<SharedLink>, Driver<IO>) {
     let connection = Connection::new(role, config.limits);
-    let state = Mutex::new(LockedState { connection, driver: None });
+    let state = Mutex::new(LockedState { connection, driver_waker: None });
     let shared = Arc::new(SharedLink { state });
     let driver = Driver {
         io,
@@ -72,13 +72,13 @@ fn start<IO>(io: IO, role: Role, config: Config) -> (Arc<SharedLink>, Driver<IO>
         config,
         out: Slices::default(),
         yielded: false,
-        choked: false,
+        read_paused: false,
         unflushed: false,
         closing: false,
-        retired: false,
-        thrown: None,
+        drained: false,
+        discarded_bytes: None,
         outcome: Ok(()),
-        clock: None,
+        timers: None,
     };
     (shared, driver)
 }
@@ -92,7 +92,7 @@ pub struct SharedLink {
 #[derive(Debug)]
 struct LockedState {
     connection: Connection,
-    driver: Option<Waker>,
+    driver_waker: Option<Waker>,
 }
 
 impl SharedLink {
@@ -101,7 +101,7 @@ impl SharedLink {
         let mut state = self.lock();
         let result = work(&mut state.connection);
         let due = state.connection.has_output() || state.connection.finished();
-        if due && let Some(driver) = state.driver.take() {
+        if due && let Some(driver) = state.driver_waker.take() {
             driver.wake();
         }
         result
@@ -127,33 +127,33 @@ pub struct Driver<IO> {
     out: Slices,
     yielded: bool,
     /// Reading is paused because too much output is pending.
-    choked: bool,
+    read_paused: bool,
     unflushed: bool,
     closing: bool,
     /// The link drained gracefully, with no streams in flight.
-    retired: bool,
+    drained: bool,
     /// Set once the sending side is shut down: the number of input bytes discarded since.
-    thrown: Option<usize>,
+    discarded_bytes: Option<usize>,
     outcome: Result<(), LinkError>,
-    clock: Option<LinkTimers>,
+    timers: Option<LinkTimers>,
 }
 
 /// The deadlines of a link, driven by a single timer.
 #[derive(Debug)]
 struct LinkTimers {
-    started: Instant,
+    started_at: Instant,
     /// When the last byte was received.
-    heard: Instant,
+    last_read_at: Instant,
     /// When the outstanding PING was first noticed.
-    asked: Option<Instant>,
+    ping_sent_at: Option<Instant>,
     /// When the transport stopped accepting pending output.
-    stuck: Option<Instant>,
+    write_blocked_since: Option<Instant>,
     /// When the transport last accepted output after being full, which shows that the peer is
     /// reading.
-    freed: Option<Instant>,
-    closing: Option<Instant>,
+    write_resumed_at: Option<Instant>,
+    closing_since: Option<Instant>,
     /// A PING was queued that the driver has not seen.
-    pinged: bool,
+    ping_queued: bool,
     timer: Pin<Box<Sleep>>,
 }
 
@@ -162,7 +162,7 @@ impl<IO: AsyncBufRead + AsyncWrite + Unpin> Future for Driver<IO> {
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let this = self.get_mut();
-        if this.thrown.is_some() {
+        if this.discarded_bytes.is_some() {
             return this.poll_linger(cx);
         }
         if !this.closing {
@@ -172,15 +172,15 @@ impl<IO: AsyncBufRead + AsyncWrite + Unpin> Future for Driver<IO> {
             }
         }
         let wrote = this.poll_write(cx);
-        if this.choked && !this.shared.lock().connection.is_choked() {
-            this.choked = false;
+        if this.read_paused && !this.shared.lock().connection.is_choked() {
+            this.read_paused = false;
             cx.waker().wake_by_ref();
         }
         if wrote.is_ready() && this.finished() {
-            this.retired |= !this.closing;
+            this.drained |= !this.closing;
             this.closing = true;
             match Pin::new(&mut this.io).poll_shutdown(cx) {
-                Poll::Ready(Ok(())) if this.retired => return this.poll_linger(cx),
+                Poll::Ready(Ok(())) if this.drained => return this.poll_linger(cx),
                 Poll::Ready(Ok(()) | Err(_)) => return Poll::Ready(this.outcome.clone()),
                 Poll::Pending => {}
             }
@@ -192,28 +192,28 @@ impl<IO: AsyncBufRead + AsyncWrite + Unpin> Future for Driver<IO> {
 impl<IO: AsyncBufRead + AsyncWrite + Unpin> Driver<IO> {
     /// Feeds available input to the connection, up to a limit per poll.
     fn poll_read(&mut self, cx: &mut Context<'_>) {
-        let mut taken = 0;
-        while taken < READ_PER_TURN {
+        let mut bytes_read = 0;
+        while bytes_read < READ_PER_TURN {
             if self.shared.lock().connection.is_choked() {
-                self.choked = true;
+                self.read_paused = true;
                 return;
             }
-            let took = match Pin::new(&mut self.io).poll_fill_buf(cx) {
+            let consumed = match Pin::new(&mut self.io).poll_fill_buf(cx) {
                 Poll::Pending => return,
                 Poll::Ready(Ok([])) => return self.peer_left(),
                 Poll::Ready(Ok(bytes)) => {
                     let now = Instant::now();
-                    if let Some(clock) = &mut self.clock {
-                        clock.heard = now;
+                    if let Some(timers) = &mut self.timers {
+                        timers.last_read_at = now;
                     }
                     let connection = &mut self.shared.lock().connection;
-                    let (len, taking) = (bytes.len(), connection.input(now.into_std(), bytes));
-                    taken += len;
-                    taking.map(|()| len)
+                    let (len, result) = (bytes.len(), connection.input(now.into_std(), bytes));
+                    bytes_read += len;
+                    result.map(|()| len)
                 }
                 Poll::Ready(Err(error)) => return self.fail(LinkError::Io(error.kind())),
             };
-            match took {
+            match consumed {
                 Ok(len) => Pin::new(&mut self.io).consume(len),
                 Err(error) => {
                     self.outcome = Err(error);
@@ -242,9 +242,9 @@ impl<IO: AsyncBufRead + AsyncWrite + Unpin> Driver<IO> {
     /// Yields once, so that other tasks can add their frames before the write.
     fn poll_turn(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let mut state = self.shared.lock();
-        match &state.driver {
+        match &state.driver_waker {
             Some(waker) if waker.will_wake(cx.waker()) => {}
-            _ => state.driver = Some(cx.waker().clone()),
+            _ => state.driver_waker = Some(cx.waker().clone()),
         }
         if state.connection.has_output() && !self.yielded && !self.closing {
             self.yielded = true;
@@ -304,18 +304,18 @@ impl<IO: AsyncBufRead + AsyncWrite + Unpin> Driver<IO> {
     }
 
     fn mark_write_blocked(&mut self) -> Poll<()> {
-        if let Some(clock) = &mut self.clock {
-            clock.stuck.get_or_insert_with(Instant::now);
+        if let Some(timers) = &mut self.timers {
+            timers.write_blocked_since.get_or_insert_with(Instant::now);
         }
         Poll::Pending
     }
 
     /// Records that the transport accepted output.
     fn mark_write_progress(&mut self) {
-        if let Some(clock) = &mut self.clock
-            && clock.stuck.take().is_some()
+        if let Some(timers) = &mut self.timers
+            && timers.write_blocked_since.take().is_some()
         {
-            clock.freed = Some(Instant::now());
+            timers.write_resumed_at = Some(Instant::now());
         }
     }
 
@@ -327,17 +327,17 @@ impl<IO: AsyncBufRead + AsyncWrite + Unpin> Driver<IO> {
     /// too. On a closed socket the kernel would respond with a reset and drop the unsent end of the
     /// last bodies.
     fn poll_linger(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), LinkError>> {
-        let thrown = self.thrown.get_or_insert(0);
-        while *thrown < LINGER_BYTES_MAX {
+        let discarded_bytes = self.discarded_bytes.get_or_insert(0);
+        while *discarded_bytes < LINGER_BYTES_MAX {
             let len = match Pin::new(&mut self.io).poll_fill_buf(cx) {
                 Poll::Pending => return self.poll_clock(cx),
                 Poll::Ready(Ok([]) | Err(_)) => break,
                 Poll::Ready(Ok(bytes)) => bytes.len(),
             };
             Pin::new(&mut self.io).consume(len);
-            *thrown += len.max(LINGER_READ_COST_MIN);
-            if let Some(clock) = &mut self.clock {
-                clock.closing = None;
+            *discarded_bytes += len.max(LINGER_READ_COST_MIN);
+            if let Some(timers) = &mut self.timers {
+                timers.closing_since = None;
             }
         }
         Poll::Ready(self.outcome.clone())
@@ -346,25 +346,25 @@ impl<IO: AsyncBufRead + AsyncWrite + Unpin> Driver<IO> {
     /// Checks the deadlines and waits for the next.
     fn poll_clock(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), LinkError>> {
         let (shared, config, closing) = (&self.shared, &self.config, self.closing);
-        let clock = self.clock.get_or_insert_with(LinkTimers::new);
+        let timers = self.timers.get_or_insert_with(LinkTimers::new);
         loop {
             let now = Instant::now();
             let next = {
                 let connection = &mut shared.lock().connection;
-                clock.check(now, config, connection, closing)
+                timers.check(now, config, connection, closing)
             };
             match next {
                 Ok(next) => {
-                    if next < clock.timer.deadline() || clock.timer.is_elapsed() {
-                        clock.timer.as_mut().reset(next);
+                    if next < timers.timer.deadline() || timers.timer.is_elapsed() {
+                        timers.timer.as_mut().reset(next);
                     }
-                    if std::mem::take(&mut clock.pinged) {
+                    if std::mem::take(&mut timers.ping_queued) {
                         if self.out.is_empty() {
                             self.out = Slices::default(); // An idle link holds no buffer.
                         }
                         cx.waker().wake_by_ref();
                     }
-                    ready!(clock.timer.as_mut().poll(cx));
+                    ready!(timers.timer.as_mut().poll(cx));
                 }
                 Err(_) if closing => return Poll::Ready(self.outcome.clone()),
                 Err(error) => {
@@ -382,13 +382,13 @@ impl LinkTimers {
         let now = Instant::now();
         let timer = Box::pin(tokio::time::sleep_until(now));
         Self {
-            started: now,
-            heard: now,
-            asked: None,
-            stuck: None,
-            freed: None,
-            closing: None,
-            pinged: false,
+            started_at: now,
+            last_read_at: now,
+            ping_sent_at: None,
+            write_blocked_since: None,
+            write_resumed_at: None,
+            closing_since: None,
+            ping_queued: false,
             timer,
         }
     }
@@ -398,41 +398,41 @@ impl LinkTimers {
         &mut self, now: Instant, config: &Config, connection: &mut Connection, closing: bool,
     ) -> Result<Instant, LinkError> {
         if closing {
-            let since = *self.closing.get_or_insert(now);
+            let since = *self.closing_since.get_or_insert(now);
             return check_deadline(now, since + config.write_timeout.min(CLOSE_TIMEOUT), "close");
         }
         let mut next = now + IDLE_WAKE_INTERVAL;
         if !connection.greeted() {
-            next = next.min(check_deadline(now, self.started + config.hello_timeout, "hello")?);
+            next = next.min(check_deadline(now, self.started_at + config.hello_timeout, "hello")?);
         }
-        if let Some(stuck) = self.stuck {
-            next = next.min(check_deadline(now, stuck + config.write_timeout, "write")?);
+        if let Some(write_blocked_since) = self.write_blocked_since {
+            next = next.min(check_deadline(now, write_blocked_since + config.write_timeout, "write")?);
         }
         if let Some(keepalive) = config.keepalive.filter(|_| connection.greeted()) {
-            if now >= self.heard + keepalive && !connection.awaits_pong() {
+            if now >= self.last_read_at + keepalive && !connection.awaits_pong() {
                 connection.rest();
                 connection.ping();
-                self.pinged = true;
+                self.ping_queued = true;
             }
-            next = next.min((self.heard + keepalive).max(now + config.pong_timeout / 4));
+            next = next.min((self.last_read_at + keepalive).max(now + config.pong_timeout / 4));
         }
         if connection.awaits_pong() {
-            let asked = *self.asked.get_or_insert(now);
-            let mut pong = asked.max(self.heard) + config.pong_timeout;
-            if let Some(freed) = self.freed {
+            let ping_sent_at = *self.ping_sent_at.get_or_insert(now);
+            let mut pong_deadline = ping_sent_at.max(self.last_read_at) + config.pong_timeout;
+            if let Some(write_resumed_at) = self.write_resumed_at {
                 // On a slow path the PING takes long, because it is queued behind all earlier data.
-                pong = pong.max(freed + config.write_timeout);
+                pong_deadline = pong_deadline.max(write_resumed_at + config.write_timeout);
             }
-            next = next.min(check_deadline(now, pong, "pong")?);
+            next = next.min(check_deadline(now, pong_deadline, "pong")?);
         } else {
-            self.asked = None;
+            self.ping_sent_at = None;
         }
         Ok(next)
     }
 }
 
-fn check_deadline(now: Instant, at: Instant, what: &'static str) -> Result<Instant, LinkError> {
-    if now >= at { Err(LinkError::TooSlow(what)) } else { Ok(at) }
+fn check_deadline(now: Instant, deadline: Instant, what: &'static str) -> Result<Instant, LinkError> {
+    if now >= deadline { Err(LinkError::TooSlow(what)) } else { Ok(deadline) }
 }
 
 #[cfg(test)]

@@ -66,11 +66,11 @@ pub(crate) fn put_header(out: &mut BytesMut, kind: u8, end: bool, stream: u32, l
     out.extend_from_slice(&[high, low, kind, if end { END } else { 0 }, a, b, c, d]);
 }
 
-/// Appends a frame with `block`, after as many PREFIX frames as a peer with settings `to` needs.
+/// Appends a frame with `block`, after as many PREFIX frames as a peer with settings `peer_settings` needs.
 pub(crate) fn put_block(
-    out: &mut BytesMut, (kind, end, stream): (u8, bool, u32), mut block: &[u8], to: &Settings,
+    out: &mut BytesMut, (kind, end, stream): (u8, bool, u32), mut block: &[u8], peer_settings: &Settings,
 ) {
-    while let Some((prefix, rest @ [_, ..])) = block.split_at_checked(to.head_max as usize) {
+    while let Some((prefix, rest @ [_, ..])) = block.split_at_checked(peer_settings.head_max as usize) {
         put(out, PREFIX, false, stream, prefix);
         block = rest;
     }
@@ -80,52 +80,52 @@ pub(crate) fn put_block(
 /// Like `put_block` for the block that `payload` appends, usually in place. Writes nothing on
 /// failure.
 pub(crate) fn put_with(
-    out: &mut BytesMut, (kind, end, stream): (u8, bool, u32), to: &Settings,
+    out: &mut BytesMut, (kind, end, stream): (u8, bool, u32), peer_settings: &Settings,
     payload: impl FnOnce(&mut BytesMut) -> Result<(), LinkError>,
 ) -> Result<(), LinkError> {
     let begin = out.len();
     put_header(out, kind, end, stream, 0);
-    if let Err(why) = payload(out) {
+    if let Err(error) = payload(out) {
         out.truncate(begin);
-        return Err(why);
+        return Err(error);
     }
     let len = out.len() - begin - HEADER;
-    if len > to.head_max as usize {
+    if len > peer_settings.head_max as usize {
         let block = out.get(begin + HEADER..).unwrap_or_default().to_vec();
         out.truncate(begin);
-        put_block(out, (kind, end, stream), &block, to);
-    } else if let Some(place) = out.get_mut(begin..begin + 2) {
-        place.copy_from_slice(&u16::try_from(len).unwrap_or(u16::MAX).to_be_bytes());
+        put_block(out, (kind, end, stream), &block, peer_settings);
+    } else if let Some(len_field) = out.get_mut(begin..begin + 2) {
+        len_field.copy_from_slice(&u16::try_from(len).unwrap_or(u16::MAX).to_be_bytes());
     }
     Ok(())
 }
 
 impl Frame {
-    /// Appends the frame, encoded for a peer with the settings `to`.
+    /// Appends the frame, encoded for a peer with the settings `peer_settings`.
     ///
     /// # Errors
     /// Fails if that peer would reject it.
-    pub fn encode(&self, out: &mut BytesMut, to: &Settings) -> Result<(), LinkError> {
+    pub fn encode(&self, out: &mut BytesMut, peer_settings: &Settings) -> Result<(), LinkError> {
         match self {
             Self::Settings(settings) => {
                 put_header(out, SETTINGS, false, 0, Settings::LEN);
                 settings.encode(out);
             }
             Self::Open { stream, end, open } => {
-                put_with(out, (OPEN, *end, *stream), to, |out| Opening::from(open).put(out, to))?;
+                put_with(out, (OPEN, *end, *stream), peer_settings, |out| Opening::from(open).put(out, peer_settings))?;
             }
             Self::Head { stream, end, head } => {
-                put_with(out, (HEAD, *end, *stream), to, |out| head.put(out, to))?;
+                put_with(out, (HEAD, *end, *stream), peer_settings, |out| head.put(out, peer_settings))?;
             }
             Self::Data { stream, end, data } => {
-                let (found, max) = (data.len(), to.data_max as usize);
+                let (found, max) = (data.len(), peer_settings.data_max as usize);
                 if found > max {
                     return Err(LinkError::Oversized { kind: DATA, found, max });
                 }
                 put(out, DATA, *end, *stream, data);
             }
             Self::Trailers { stream, trailers } => {
-                put_block(out, (TRAILERS, true, *stream), &encode_trailers(trailers, to)?, to);
+                put_block(out, (TRAILERS, true, *stream), &encode_trailers(trailers, peer_settings)?, peer_settings);
             }
             Self::Reset { stream, code } => {
                 put(out, RESET, false, *stream, &code.0.to_be_bytes());
@@ -146,14 +146,14 @@ impl Frame {
     }
 
     /// Reads a payload of the length and kind that `header` announced.
-    fn decode(header: Header, payload: &[u8], ours: &Settings) -> Result<Self, LinkError> {
+    fn decode(header: Header, payload: &[u8], local_settings: &Settings) -> Result<Self, LinkError> {
         let (stream, end) = (header.stream, header.flags & END != 0);
         Ok(match header.kind {
             SETTINGS => Self::Settings(Settings::decode(payload)?),
-            OPEN => Self::Open { stream, end, open: Open::decode(payload, ours)? },
-            HEAD => Self::Head { stream, end, head: ResponseHead::decode(payload, ours)? },
+            OPEN => Self::Open { stream, end, open: Open::decode(payload, local_settings)? },
+            HEAD => Self::Head { stream, end, head: ResponseHead::decode(payload, local_settings)? },
             DATA => Self::Data { stream, end, data: Bytes::copy_from_slice(payload) },
-            TRAILERS => Self::Trailers { stream, trailers: decode_trailers(payload, ours)? },
+            TRAILERS => Self::Trailers { stream, trailers: decode_trailers(payload, local_settings)? },
             RESET => Self::Reset { stream, code: Code(read_u32(payload)) },
             WINDOW => Self::Window { stream, credit: read_u32(payload) },
             PING => Self::Ping(read_u64(payload)),
@@ -191,16 +191,16 @@ struct Header {
 
 impl Header {
     /// Parses a header, and rejects an invalid frame before its payload is buffered.
-    fn parse(bytes: [u8; HEADER], ours: &Settings) -> Result<Self, LinkError> {
+    fn parse(bytes: [u8; HEADER], local_settings: &Settings) -> Result<Self, LinkError> {
         let [a, b, kind, flags, stream @ ..] = bytes;
         let len = usize::from(u16::from_be_bytes([a, b]));
         let header = Self { len, kind, flags, stream: u32::from_be_bytes(stream) };
-        header.check_length(ours)?;
+        header.check_length(local_settings)?;
         header.check_stream()?;
         Ok(header)
     }
 
-    fn check_length(self, ours: &Settings) -> Result<(), LinkError> {
+    fn check_length(self, local_settings: &Settings) -> Result<(), LinkError> {
         let Self { len, kind, .. } = self;
         let at_most = |max| {
             if len <= max { Ok(()) } else { Err(LinkError::Oversized { kind, found: len, max }) }
@@ -210,24 +210,24 @@ impl Header {
         };
         match kind {
             SETTINGS => at_most(ENTRIES_MAX * ENTRY),
-            OPEN | HEAD | TRAILERS => at_most(ours.head_max as usize),
-            PREFIX if ours.is_extended() => exactly(ours.head_max as usize, "head_max"),
-            DATA => at_most(ours.data_max as usize),
+            OPEN | HEAD | TRAILERS => at_most(local_settings.head_max as usize),
+            PREFIX if local_settings.is_extended() => exactly(local_settings.head_max as usize, "head_max"),
+            DATA => at_most(local_settings.data_max as usize),
             RESET | WINDOW => exactly(4, "4"),
             PING | PONG | GOAWAY => exactly(8, "8"),
-            IGNORABLE.. => at_most(ours.data_max as usize),
+            IGNORABLE.. => at_most(local_settings.data_max as usize),
             _ => Err(LinkError::UnknownKind { found: kind }),
         }
     }
 
     fn check_stream(self) -> Result<(), LinkError> {
         let Self { len, kind, flags, stream } = self;
-        let own = match kind {
+        let allowed_flags = match kind {
             OPEN | HEAD | DATA | TRAILERS => END,
             IGNORABLE.. => u8::MAX,
             _ => 0,
         };
-        if flags & !own != 0 || (kind == TRAILERS && flags != END) {
+        if flags & !allowed_flags != 0 || (kind == TRAILERS && flags != END) {
             return Err(LinkError::Flags { kind, found: flags });
         }
         if kind == DATA && len == 0 && flags & END == 0 {
@@ -258,9 +258,9 @@ impl Decoder {
     ///
     /// # Errors
     /// Fails as soon as a frame is known to be invalid. The decoder must not be used after that.
-    pub fn next(&mut self, input: &mut &[u8], ours: &Settings) -> Result<Option<Frame>, LinkError> {
+    pub fn next(&mut self, input: &mut &[u8], local_settings: &Settings) -> Result<Option<Frame>, LinkError> {
         loop {
-            match self.step(input, ours)? {
+            match self.step(input, local_settings)? {
                 None if !input.is_empty() => {}
                 frame => return Ok(frame),
             }
@@ -268,15 +268,15 @@ impl Decoder {
     }
 
     /// Like `next`, but also returns `None` after a PREFIX frame.
-    fn step(&mut self, input: &mut &[u8], ours: &Settings) -> Result<Option<Frame>, LinkError> {
+    fn step(&mut self, input: &mut &[u8], local_settings: &Settings) -> Result<Option<Frame>, LinkError> {
         if !self.partial.is_empty() {
-            return self.resume(input, ours);
+            return self.resume(input, local_settings);
         }
         let Some((bytes, rest)) = input.split_first_chunk::<HEADER>() else {
             self.keep(input);
             return Ok(None);
         };
-        let header = Header::parse(*bytes, ours)?;
+        let header = Header::parse(*bytes, local_settings)?;
         if rest.len() < header.len {
             self.partial.reserve(HEADER + header.len);
             self.keep(input);
@@ -284,30 +284,30 @@ impl Decoder {
         }
         let (payload, rest) = rest.split_at(header.len);
         *input = rest;
-        self.decode(header, payload, ours)
+        self.decode(header, payload, local_settings)
     }
 
     #[inline]
     fn decode(
-        &mut self, header: Header, payload: &[u8], ours: &Settings,
+        &mut self, header: Header, payload: &[u8], local_settings: &Settings,
     ) -> Result<Option<Frame>, LinkError> {
         if header.kind == PREFIX || self.prefix.is_some() {
-            return self.join(header, payload, ours);
+            return self.join(header, payload, local_settings);
         }
-        Frame::decode(header, payload, ours).map(Some)
+        Frame::decode(header, payload, local_settings).map(Some)
     }
 
     /// Adds a frame to a block that spans several frames.
     #[cold]
     fn join(
-        &mut self, header: Header, payload: &[u8], ours: &Settings,
+        &mut self, header: Header, payload: &[u8], local_settings: &Settings,
     ) -> Result<Option<Frame>, LinkError> {
         let Header { kind, stream, .. } = header;
-        let (first, mut block) = self.prefix.take().map_or((stream, Vec::new()), |begun| *begun);
+        let (first, mut block) = self.prefix.take().map_or((stream, Vec::new()), |prefix| *prefix);
         if stream != first || !matches!(kind, PREFIX | OPEN | HEAD | TRAILERS) {
             return Err(LinkError::State { kind, stream });
         }
-        let (found, max) = (block.len() + payload.len(), ours.block_max());
+        let (found, max) = (block.len() + payload.len(), local_settings.block_max());
         if found > max {
             return Err(LinkError::Oversized { kind, found, max });
         }
@@ -316,7 +316,7 @@ impl Decoder {
             self.prefix = Some(Box::new((stream, block)));
             return Ok(None);
         }
-        Frame::decode(header, &block, ours).map(Some)
+        Frame::decode(header, &block, local_settings).map(Some)
     }
 
     /// Returns the buffer's capacity in bytes.
@@ -325,23 +325,23 @@ impl Decoder {
         self.partial.capacity()
     }
 
-    fn resume(&mut self, input: &mut &[u8], ours: &Settings) -> Result<Option<Frame>, LinkError> {
+    fn resume(&mut self, input: &mut &[u8], local_settings: &Settings) -> Result<Option<Frame>, LinkError> {
         if !self.fill(input, HEADER) {
             return Ok(None);
         }
         let Some((bytes, _)) = self.partial.split_first_chunk::<HEADER>() else {
             return Ok(None);
         };
-        let header = Header::parse(*bytes, ours)?;
+        let header = Header::parse(*bytes, local_settings)?;
         if !self.fill(input, HEADER + header.len) {
             return Ok(None);
         }
-        let whole = std::mem::take(&mut self.partial); // Taking the buffer releases its memory.
+        let frame_bytes = std::mem::take(&mut self.partial); // Taking the buffer releases its memory.
         if header.kind == DATA && self.prefix.is_none() {
             let (stream, end) = (header.stream, header.flags & END != 0);
-            return Ok(Some(Frame::Data { stream, end, data: whole.freeze().split_off(HEADER) }));
+            return Ok(Some(Frame::Data { stream, end, data: frame_bytes.freeze().split_off(HEADER) }));
         }
-        self.decode(header, &whole[HEADER..], ours)
+        self.decode(header, &frame_bytes[HEADER..], local_settings)
     }
 
     /// Moves input until `partial` has `want` bytes. Returns whether it does.

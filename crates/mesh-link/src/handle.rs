@@ -297,14 +297,14 @@ impl ResponseFuture {
 }
 
 impl ResponseFuture {
-    /// Like polling the future, but passes each interim head to `inform`.
+    /// Like polling the future, but passes each interim head to `on_interim`.
     pub fn poll_final(
-        &mut self, cx: &Context<'_>, mut inform: impl FnMut(ResponseHead),
+        &mut self, cx: &Context<'_>, mut on_interim: impl FnMut(ResponseHead),
     ) -> Poll<Result<(ResponseHead, LinkBody), LinkError>> {
         loop {
             let head = std::task::ready!(self.poll_head(cx))?;
             if head.informational() {
-                inform(head);
+                on_interim(head);
                 continue;
             }
             let half = self.0.take().ok_or(ALREADY_RESPONDED)?;

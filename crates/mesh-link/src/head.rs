@@ -113,15 +113,15 @@ impl Open {
     }
 
     /// Reads the payload of an OPEN frame of at most `ours.head_max` bytes.
-    pub fn decode(payload: &[u8], ours: &Settings) -> Result<Self, LinkError> {
+    pub fn decode(payload: &[u8], local_settings: &Settings) -> Result<Self, LinkError> {
         let mut reader = PayloadReader(payload);
         let kind = reader.u8()?;
         let target = Target::decode(&mut reader)?;
         let open = match kind {
-            HTTP => Self::Http(decode_request(&mut reader, target, ours)?),
+            HTTP => Self::Http(decode_request(&mut reader, target, local_settings)?),
             TCP => Self::Tcp(TcpOpen {
                 target,
-                fields: get_fields(&mut reader, Section::Request, ours)?,
+                fields: get_fields(&mut reader, Section::Request, local_settings)?,
             }),
             _ => return Err(LinkError::Malformed("stream kind is neither http nor tcp")),
         };
@@ -133,9 +133,9 @@ impl Opening<'_> {
     /// Appends the payload of the OPEN frame.
     ///
     /// # Errors
-    /// Returns `BadHead`, `HeadTooLarge` or `TooManyHeaders` if a peer with the settings `to` would
+    /// Returns `BadHead`, `HeadTooLarge` or `TooManyHeaders` if a peer with the settings `peer_settings` would
     /// reject it. Part of the payload may have been written.
-    pub(crate) fn put(self, out: &mut BytesMut, to: &Settings) -> Result<(), LinkError> {
+    pub(crate) fn put(self, out: &mut BytesMut, peer_settings: &Settings) -> Result<(), LinkError> {
         let begin = out.len();
         let fields = match self {
             Self::Http(head) => {
@@ -145,7 +145,7 @@ impl Opening<'_> {
                 put_long(out, head.path.as_deref().unwrap_or_default().as_bytes())?;
                 put_long(out, head.authority.as_deref().unwrap_or_default().as_bytes())?;
                 put_short(out, head.upgrade.as_bytes())?;
-                head.check(to).map_err(LinkError::BadHead)?;
+                head.check(peer_settings).map_err(LinkError::BadHead)?;
                 &head.fields
             }
             Self::Tcp(open) => {
@@ -154,8 +154,8 @@ impl Opening<'_> {
                 &open.fields
             }
         };
-        put_fields(out, fields, Section::Request, to)?;
-        check_block_size(out, begin, to)
+        put_fields(out, fields, Section::Request, peer_settings)?;
+        check_block_size(out, begin, peer_settings)
     }
 }
 
@@ -179,34 +179,34 @@ impl ResponseHead {
     ///
     /// # Errors
     /// Same as `Opening::put`.
-    pub fn put(&self, out: &mut BytesMut, to: &Settings) -> Result<(), LinkError> {
+    pub fn put(&self, out: &mut BytesMut, peer_settings: &Settings) -> Result<(), LinkError> {
         let begin = out.len();
         out.put_u16(self.status.as_u16());
-        put_fields(out, &self.fields, Section::Response, to)?;
-        check_block_size(out, begin, to)
+        put_fields(out, &self.fields, Section::Response, peer_settings)?;
+        check_block_size(out, begin, peer_settings)
     }
 
-    pub fn decode(payload: &[u8], ours: &Settings) -> Result<Self, LinkError> {
+    pub fn decode(payload: &[u8], local_settings: &Settings) -> Result<Self, LinkError> {
         let mut reader = PayloadReader(payload);
         let status = StatusCode::from_u16(reader.u16()?)
             .map_err(|_| LinkError::Malformed("status is not 100 to 999"))?;
-        let fields = get_fields(&mut reader, Section::Response, ours)?;
+        let fields = get_fields(&mut reader, Section::Response, local_settings)?;
         reader.end().map(|()| Self { status, fields })
     }
 }
 
 /// Encodes the payload of a TRAILERS frame.
-pub(crate) fn encode_trailers(trailers: &Fields, to: &Settings) -> Result<Bytes, LinkError> {
+pub(crate) fn encode_trailers(trailers: &Fields, peer_settings: &Settings) -> Result<Bytes, LinkError> {
     let mut out = BytesMut::with_capacity(128);
-    put_fields(&mut out, trailers, Section::Trailers, to)?;
-    check_block_size(&out, 0, to)?;
+    put_fields(&mut out, trailers, Section::Trailers, peer_settings)?;
+    check_block_size(&out, 0, peer_settings)?;
     Ok(out.freeze())
 }
 
 /// Reads the payload of a TRAILERS frame.
-pub(crate) fn decode_trailers(payload: &[u8], ours: &Settings) -> Result<Fields, LinkError> {
+pub(crate) fn decode_trailers(payload: &[u8], local_settings: &Settings) -> Result<Fields, LinkError> {
     let mut reader = PayloadReader(payload);
-    let trailers = get_fields(&mut reader, Section::Trailers, ours)?;
+    let trailers = get_fields(&mut reader, Section::Trailers, local_settings)?;
     reader.end().map(|()| trailers)
 }
 
@@ -237,16 +237,16 @@ impl RequestHead {
 }
 
 fn decode_request(
-    reader: &mut PayloadReader<'_>, target: Target, ours: &Settings,
+    reader: &mut PayloadReader<'_>, target: Target, local_settings: &Settings,
 ) -> Result<RequestHead, LinkError> {
     let method = Method::from_bytes(reader.short()?)
         .map_err(|_| LinkError::Malformed("method is not a token"))?;
     let path = Some(reader.long_text()?).filter(|text| !text.is_empty());
     let authority = Some(reader.long_text()?).filter(|text| !text.is_empty());
     let upgrade = reader.short_text()?;
-    let fields = get_fields(reader, Section::Request, ours)?;
+    let fields = get_fields(reader, Section::Request, local_settings)?;
     let head = RequestHead { target, method, path, authority, upgrade, fields };
-    head.check(ours).map_err(LinkError::Malformed)?;
+    head.check(local_settings).map_err(LinkError::Malformed)?;
     Ok(head)
 }
 
@@ -278,17 +278,17 @@ enum Section {
 }
 
 fn put_fields(
-    out: &mut BytesMut, fields: &Fields, section: Section, to: &Settings,
+    out: &mut BytesMut, fields: &Fields, section: Section, peer_settings: &Settings,
 ) -> Result<(), LinkError> {
-    let (found, max) = (fields.len(), to.headers_max as usize);
+    let (found, max) = (fields.len(), peer_settings.headers_max as usize);
     let count = u16::try_from(found).ok().filter(|_| found <= max);
     out.put_u16(count.ok_or(LinkError::TooManyHeaders { found, max })?);
     for (name, value) in fields {
-        check_field(name, value, section, to).map_err(LinkError::BadHead)?;
+        check_field(name, value, section, peer_settings).map_err(LinkError::BadHead)?;
     }
     check_length(fields).map_err(LinkError::BadHead)?;
     out.put_slice(fields.block());
-    if let Some(style) = fields.style().filter(|_| to.is_extended()) {
+    if let Some(style) = fields.style().filter(|_| peer_settings.is_extended()) {
         let names = Some(&style.names).filter(|names| !names.is_empty());
         for (tag, value) in [(REASON, style.reason.as_ref()), (NAMES, names)] {
             let Some(value) = value else { continue };
@@ -322,9 +322,9 @@ fn get_extensions(reader: &mut PayloadReader<'_>, fields: &mut Fields) -> Result
 }
 
 fn get_fields(
-    reader: &mut PayloadReader<'_>, section: Section, ours: &Settings,
+    reader: &mut PayloadReader<'_>, section: Section, local_settings: &Settings,
 ) -> Result<Fields, LinkError> {
-    let (count, max) = (reader.u16()?, ours.headers_max as usize);
+    let (count, max) = (reader.u16()?, local_settings.headers_max as usize);
     let found = usize::from(count);
     if found > max {
         return Err(LinkError::TooManyHeaders { found, max });
@@ -342,13 +342,13 @@ fn get_fields(
         if !is_value(value) {
             return Err(LinkError::Malformed("field value has control bytes"));
         }
-        check_field(name, value, section, ours).map_err(LinkError::Malformed)?;
+        check_field(name, value, section, local_settings).map_err(LinkError::Malformed)?;
         reader.0 = rest;
     }
     let block = block.get(..block.len() - reader.0.len()).unwrap_or_default();
     let mut fields = Fields::from_block(block, count);
     check_length(&fields).map_err(LinkError::Malformed)?;
-    if ours.is_extended() {
+    if local_settings.is_extended() {
         get_extensions(reader, &mut fields)?;
     }
     Ok(fields)
@@ -397,8 +397,8 @@ fn check_length(fields: &Fields) -> Result<(), &'static str> {
     Ok(())
 }
 
-fn check_block_size(out: &BytesMut, begin: usize, to: &Settings) -> Result<(), LinkError> {
-    let (found, max) = (out.len() - begin, to.block_max());
+fn check_block_size(out: &BytesMut, begin: usize, peer_settings: &Settings) -> Result<(), LinkError> {
+    let (found, max) = (out.len() - begin, peer_settings.block_max());
     if found > max {
         return Err(LinkError::HeadTooLarge { found, max });
     }

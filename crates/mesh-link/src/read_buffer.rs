@@ -18,15 +18,15 @@ use crate::limits::{AHEAD_SIZE, LARGE_READ_MIN};
 pub struct ReadAhead<IO> {
     io: IO,
     /// Bytes that were read but not consumed yet.
-    rest: BytesMut,
+    buffered: BytesMut,
     /// Whether the last read was large. The next one then goes directly into the heap buffer.
-    much: bool,
+    last_read_large: bool,
 }
 
 impl<IO> ReadAhead<IO> {
     /// Wraps `io`. All further reads must go through the wrapper.
     pub fn new(io: IO) -> Self {
-        Self { io, rest: BytesMut::new(), much: false }
+        Self { io, buffered: BytesMut::new(), last_read_large: false }
     }
 
     /// Returns the underlying transport.
@@ -40,30 +40,30 @@ impl<IO: AsyncRead + Unpin> AsyncRead for ReadAhead<IO> {
         self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        if this.rest.is_empty() && this.much {
-            this.rest.reserve(AHEAD_SIZE);
-            let read = poll_read_buf(Pin::new(&mut this.io), cx, &mut this.rest);
+        if this.buffered.is_empty() && this.last_read_large {
+            this.buffered.reserve(AHEAD_SIZE);
+            let read = poll_read_buf(Pin::new(&mut this.io), cx, &mut this.buffered);
             if !matches!(read, Poll::Ready(Ok(1..))) {
-                this.rest = BytesMut::new();
+                this.buffered = BytesMut::new();
                 return read.map_ok(drop);
             }
-            this.much = this.rest.len() >= LARGE_READ_MIN;
+            this.last_read_large = this.buffered.len() >= LARGE_READ_MIN;
         }
-        if this.rest.is_empty() {
+        if this.buffered.is_empty() {
             let mut space = [const { MaybeUninit::uninit() }; AHEAD_SIZE];
             let mut read = ReadBuf::uninit(&mut space);
             ready!(Pin::new(&mut this.io).poll_read(cx, &mut read))?;
-            this.much = read.filled().len() >= LARGE_READ_MIN;
-            let (now, rest) = read.filled().split_at(read.filled().len().min(buf.remaining()));
-            buf.put_slice(now);
-            this.rest.extend_from_slice(rest);
+            this.last_read_large = read.filled().len() >= LARGE_READ_MIN;
+            let (head, rest) = read.filled().split_at(read.filled().len().min(buf.remaining()));
+            buf.put_slice(head);
+            this.buffered.extend_from_slice(rest);
             return Poll::Ready(Ok(()));
         }
-        let len = this.rest.len().min(buf.remaining());
-        buf.put_slice(&this.rest[..len]);
-        this.rest.advance(len);
-        if this.rest.is_empty() {
-            this.rest = BytesMut::new();
+        let len = this.buffered.len().min(buf.remaining());
+        buf.put_slice(&this.buffered[..len]);
+        this.buffered.advance(len);
+        if this.buffered.is_empty() {
+            this.buffered = BytesMut::new();
         }
         Poll::Ready(Ok(()))
     }
@@ -128,6 +128,6 @@ mod tests {
             seen.extend_from_slice(&part[..len]);
         }
         assert!(seen == sent, "{} bytes of {}", seen.len(), sent.len());
-        assert_eq!(ahead.rest.capacity(), 0, "no buffer is held at EOF");
+        assert_eq!(ahead.buffered.capacity(), 0, "no buffer is held at EOF");
     }
 }

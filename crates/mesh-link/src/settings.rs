@@ -65,12 +65,12 @@ impl Settings {
 
     /// Clamps every value to the range that the protocol allows.
     pub(crate) fn clamped(self) -> Self {
-        let mut pairs = self.pairs();
+        let mut values = self.pairs();
         let bounds = Self::FLOOR.pairs().into_iter().zip(Self::CEILING.pairs());
-        for (value, (floor, ceiling)) in pairs.iter_mut().zip(bounds) {
+        for (value, (floor, ceiling)) in values.iter_mut().zip(bounds) {
             *value = (*value).clamp(floor, ceiling);
         }
-        Self::from_pairs(pairs)
+        Self::from_pairs(values)
     }
 
     /// Appends the payload: one (id u16, value u32) entry per setting, with ids ascending from 1.
@@ -91,7 +91,7 @@ impl Settings {
             return Err(LinkError::Malformed("settings are not 0 to 32 entries of 6 bytes"));
         }
         let (floor, ceiling) = (Self::FLOOR.pairs(), Self::CEILING.pairs());
-        let mut pairs = floor;
+        let mut values = floor;
         let mut last = 0;
         for &[a, b, value @ ..] in entries {
             let (id, value) = (u16::from_be_bytes([a, b]), u32::from_be_bytes(value));
@@ -100,14 +100,14 @@ impl Settings {
             }
             last = id;
             let at = usize::from(id) - 1;
-            let Some(slot) = pairs.get_mut(at) else { continue };
+            let Some(slot) = values.get_mut(at) else { continue };
             if !(floor[at]..=ceiling[at]).contains(&value) {
                 let (min, max) = (floor[at], ceiling[at]);
                 return Err(LinkError::Setting { id, found: value, min, max });
             }
             *slot = value;
         }
-        Ok(Self::from_pairs(pairs))
+        Ok(Self::from_pairs(values))
     }
 
     fn pairs(&self) -> [u32; 7] {
@@ -122,9 +122,9 @@ impl Settings {
         ]
     }
 
-    fn from_pairs(pairs: [u32; 7]) -> Self {
+    fn from_pairs(values: [u32; 7]) -> Self {
         let [minor, stream_window, connection_window, data_max, head_max, headers_max, streams_max] =
-            pairs;
+            values;
         Self {
             minor,
             stream_window,

@@ -20,24 +20,24 @@ pub(crate) struct Stream {
     /// The size of the stream's OPEN in bytes.
     pub(crate) head_size: usize,
     /// The number of interim heads so far.
-    pub(crate) informed: u8,
+    pub(crate) interim_count: u8,
     pub(crate) send: StreamSendState,
     pub(crate) recv: StreamRecvState,
     /// Set if the stream ended in any way other than an END from both sides.
-    pub(crate) failed: Option<LinkError>,
+    pub(crate) error: Option<LinkError>,
     /// Whether the stream counts as open between the two sides.
     pub(crate) active: bool,
-    pub(crate) burst: BulkDetector,
+    pub(crate) bulk_detector: BulkDetector,
 }
 
 /// Measures a stream's throughput in both directions, to detect bulk streams.
 #[derive(Debug, Default)]
 pub(crate) struct BulkDetector {
-    since: Option<Instant>,
+    interval_start: Option<Instant>,
     /// Bytes transferred in the current interval.
     bytes: u32,
     /// Whether the stream transfers enough to delay other streams on its transport.
-    pub(crate) bulk: bool,
+    pub(crate) is_bulk: bool,
 }
 
 /// The sending half of a stream.
@@ -50,9 +50,9 @@ pub(crate) struct StreamSendState {
     /// The send credit granted by the peer.
     pub(crate) window: u32,
     /// A final head was queued, so the body may follow. A client's OPEN counts as one.
-    pub(crate) headed: bool,
+    pub(crate) head_sent: bool,
     /// The stream is in one of the connection's send queues.
-    pub(crate) listed: bool,
+    pub(crate) scheduled: bool,
     pub(crate) released: bool,
     pub(crate) waker: Option<Waker>,
 }
@@ -77,16 +77,16 @@ pub(crate) enum SendTail {
 pub(crate) struct StreamRecvState {
     pub(crate) heads: Fifo<ResponseHead>,
     /// A final head arrived, so the body may follow. On a server, OPEN counts as one.
-    pub(crate) headed: bool,
+    pub(crate) head_received: bool,
     pub(crate) data: RecvBuffer,
     pub(crate) trailers: Option<Fields>,
     pub(crate) ended: bool,
     /// The peer's remaining credit.
     pub(crate) window: u32,
     /// The size to which the window is replenished.
-    pub(crate) target: u32,
+    pub(crate) target_window: u32,
     /// The reader has found the buffer empty since credit was last granted.
-    pub(crate) hungry: bool,
+    pub(crate) reader_starved: bool,
     pub(crate) released: bool,
     pub(crate) waker: Option<Waker>,
 }
@@ -98,38 +98,38 @@ impl Stream {
             raw: tcp,
             opened_at: None,
             head_size: 0,
-            informed: 0,
+            interim_count: 0,
             send: StreamSendState {
                 data: Fifo::default(),
                 queued: 0,
                 tail: SendTail::Open,
                 window: send_window,
-                headed: false,
-                listed: false,
+                head_sent: false,
+                scheduled: false,
                 released: false,
                 waker: None,
             },
             recv: StreamRecvState {
                 heads: Fifo::default(),
-                headed: false,
+                head_received: false,
                 data: RecvBuffer::default(),
                 trailers: None,
                 ended: false,
                 window: recv_window,
-                target: recv_window,
-                hungry: false,
+                target_window: recv_window,
+                reader_starved: false,
                 released: false,
                 waker: None,
             },
-            failed: None,
+            error: None,
             active: true,
-            burst: BulkDetector::default(),
+            bulk_detector: BulkDetector::default(),
         }
     }
 
     /// Returns whether the stream has failed or both sides have sent END.
     pub(crate) fn is_finished(&self) -> bool {
-        self.failed.is_some() || (self.recv.ended && self.send.tail == SendTail::Sent)
+        self.error.is_some() || (self.recv.ended && self.send.tail == SendTail::Sent)
     }
 
     /// Returns whether the stream is finished and both local handles are released.
@@ -146,16 +146,16 @@ impl Stream {
 impl BulkDetector {
     /// Records transferred bytes and returns the change in the number of bulk streams.
     pub(crate) fn count(&mut self, now: Instant, bytes: u32) -> i32 {
-        let was = self.bulk;
-        let age = self.since.map(|since| now.saturating_duration_since(since));
+        let was_bulk = self.is_bulk;
+        let age = self.interval_start.map(|since| now.saturating_duration_since(since));
         if age.is_none_or(|age| age >= BULK_SPAN) {
             // The previous interval still counts if it has only just ended.
-            self.bulk &= self.bytes >= BULK_BYTES && age.is_some_and(|age| age < BULK_SPAN * 2);
-            (self.since, self.bytes) = (Some(now), 0);
+            self.is_bulk &= self.bytes >= BULK_BYTES && age.is_some_and(|age| age < BULK_SPAN * 2);
+            (self.interval_start, self.bytes) = (Some(now), 0);
         }
         self.bytes = self.bytes.saturating_add(bytes);
-        self.bulk |= self.bytes >= BULK_BYTES;
-        i32::from(self.bulk) - i32::from(was)
+        self.is_bulk |= self.bytes >= BULK_BYTES;
+        i32::from(self.is_bulk) - i32::from(was_bulk)
     }
 }
 
@@ -236,15 +236,15 @@ impl StreamRecvState {
         }
     }
 
-    /// Returns the credit to grant for a window of `target` bytes, once it is large enough to
+    /// Returns the credit to grant for a window of `target_window` bytes, once it is large enough to
     /// justify a frame.
-    pub(crate) fn credit_due(&self, target: u32) -> Option<u32> {
+    pub(crate) fn credit_due(&self, target_window: u32) -> Option<u32> {
         if self.ended {
             return None;
         }
         let unread = u32::try_from(self.data.len()).unwrap_or(u32::MAX);
-        let due = target.saturating_sub(self.window.saturating_add(unread));
-        (due > 0 && due >= target / 2).then_some(due)
+        let due = target_window.saturating_sub(self.window.saturating_add(unread));
+        (due > 0 && due >= target_window / 2).then_some(due)
     }
 }
 
@@ -267,8 +267,8 @@ pub(crate) struct RecvBuffer {
 impl RecvBuffer {
     pub(crate) fn push(&mut self, chunk: Bytes) {
         self.len += chunk.len();
-        let gather = chunk.len() < COALESCE_BELOW && !(self.is_only_chunk(&chunk));
-        if gather {
+        let coalesce = chunk.len() < COALESCE_BELOW && !(self.is_only_chunk(&chunk));
+        if coalesce {
             self.tail.extend_from_slice(&chunk);
             if self.tail.len() < COALESCED_SIZE {
                 return;
@@ -278,7 +278,7 @@ impl RecvBuffer {
             let tail = std::mem::take(&mut self.tail).freeze();
             self.chunks.push_back(tail);
         }
-        if !gather && !chunk.is_empty() {
+        if !coalesce && !chunk.is_empty() {
             self.chunks.push_back(chunk);
         }
     }
@@ -339,10 +339,10 @@ mod tests {
         ];
         let began = Instant::now();
         for (name, moves) in cases {
-            let (mut burst, mut count) = (BulkDetector::default(), 0);
+            let (mut bulk_detector, mut count) = (BulkDetector::default(), 0);
             for (after, bytes, want) in moves {
-                count += burst.count(began + Duration::from_millis(*after), *bytes);
-                assert_eq!(burst.bulk, *want, "{name}, after {after} ms");
+                count += bulk_detector.count(began + Duration::from_millis(*after), *bytes);
+                assert_eq!(bulk_detector.is_bulk, *want, "{name}, after {after} ms");
                 assert_eq!(
                     count,
                     i32::from(*want),

@@ -21,14 +21,14 @@ pub struct LinkStream {
     sink: BodySink,
     body: LinkBody,
     /// Data taken from the body but not yet read.
-    rest: Bytes,
-    shut: bool,
+    buffered: Bytes,
+    write_closed: bool,
 }
 
 impl LinkStream {
     /// Creates a stream from the two halves of an exchange that was answered with status 101.
     pub fn new(sink: BodySink, body: LinkBody) -> Self {
-        Self { sink, body, rest: Bytes::new(), shut: false }
+        Self { sink, body, buffered: Bytes::new(), write_closed: false }
     }
 
     /// Waits on the client until the instance has accepted the connection. Call it at most once. It
@@ -58,9 +58,9 @@ impl LinkStream {
     pub fn poll_into(
         &mut self, cx: &mut Context<'_>, parts: &mut Slices,
     ) -> Poll<io::Result<usize>> {
-        let rest = std::mem::take(&mut self.rest);
-        if !rest.is_empty() {
-            parts.give(rest);
+        let buffered = std::mem::take(&mut self.buffered);
+        if !buffered.is_empty() {
+            parts.give(buffered);
         }
         while parts.size() < TAKEN_SIZE || parts.size() < self.sink.batch_max() {
             match self.body.poll_chunk(cx) {
@@ -80,8 +80,8 @@ impl LinkStream {
     pub fn poll_from(
         &mut self, cx: &mut Context<'_>, parts: &mut Slices,
     ) -> Poll<io::Result<usize>> {
-        let room = ready!(self.sink.poll_room(cx)).map_err(to_io)?;
-        let Some(part) = parts.pop(room) else { return Poll::Ready(Ok(0)) };
+        let capacity = ready!(self.sink.poll_room(cx)).map_err(to_io)?;
+        let Some(part) = parts.pop(capacity) else { return Poll::Ready(Ok(0)) };
         let len = part.len();
         self.sink.queue(part, false).map_err(to_io)?;
         Poll::Ready(Ok(len))
@@ -93,12 +93,12 @@ impl LinkStream {
     }
 
     fn copy_buffered(&mut self, buf: &mut ReadBuf<'_>) {
-        let len = self.rest.len().min(buf.remaining());
-        buf.put_slice(&self.rest[..len]);
-        self.rest.advance(len);
-        if self.rest.is_empty() {
+        let len = self.buffered.len().min(buf.remaining());
+        buf.put_slice(&self.buffered[..len]);
+        self.buffered.advance(len);
+        if self.buffered.is_empty() {
             // Release the underlying buffer, because the next data may not arrive for a long time.
-            self.rest = Bytes::new();
+            self.buffered = Bytes::new();
         }
     }
 }
@@ -108,9 +108,9 @@ impl AsyncRead for LinkStream {
         self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        if this.rest.is_empty() {
+        if this.buffered.is_empty() {
             match ready!(this.body.poll_chunk(cx)) {
-                Some(Ok(Chunk::Data(data))) => this.rest = data,
+                Some(Ok(Chunk::Data(data))) => this.buffered = data,
                 Some(Ok(Chunk::Trailers(_))) | None => return Poll::Ready(Ok(())),
                 Some(Err(error)) => return Poll::Ready(Err(to_io(error))),
             }
@@ -120,7 +120,7 @@ impl AsyncRead for LinkStream {
         while buf.remaining() > 0
             && let Poll::Ready(Some(Ok(Chunk::Data(data)))) = this.body.poll_chunk(cx)
         {
-            this.rest = data;
+            this.buffered = data;
             this.copy_buffered(buf);
         }
         Poll::Ready(Ok(()))
@@ -134,8 +134,8 @@ impl AsyncWrite for LinkStream {
         if buf.is_empty() {
             return Poll::Ready(Ok(0));
         }
-        let room = ready!(self.sink.poll_room(cx)).map_err(to_io)?;
-        let len = room.min(buf.len());
+        let capacity = ready!(self.sink.poll_room(cx)).map_err(to_io)?;
+        let len = capacity.min(buf.len());
         self.sink.queue(Bytes::copy_from_slice(&buf[..len]), false).map_err(to_io)?;
         Poll::Ready(Ok(len))
     }
@@ -146,9 +146,9 @@ impl AsyncWrite for LinkStream {
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, _cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if !self.shut {
+        if !self.write_closed {
             self.sink.end().map_err(to_io)?;
-            self.shut = true;
+            self.write_closed = true;
         }
         Poll::Ready(Ok(()))
     }

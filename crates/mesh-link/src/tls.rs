@@ -32,16 +32,16 @@ pub struct Session<IO> {
     input: Vec<u8>,
     next: usize,
     /// The range of unconsumed plaintext in `input`.
-    plain: Range<usize>,
+    plaintext: Range<usize>,
     /// Encrypted records, of which the transport has accepted `written` bytes.
     output: Vec<u8>,
     written: usize,
     /// The maximum number of bytes to encrypt in the next write.
-    batch: usize,
+    batch_size: usize,
     /// Set once reading has ended, because the peer closed the session or violated the protocol.
     ended: Option<Result<(), rustls::Error>>,
     /// Writing has ended, because the final alert was encrypted or encryption failed.
-    shut: bool,
+    write_closed: bool,
 }
 
 thread_local! {
@@ -51,10 +51,10 @@ thread_local! {
 
 impl<IO> Session<IO> {
     /// Creates a session from a completed handshake on `io`.
-    pub fn new(io: IO, shaken: HandshakeOutput) -> Self {
-        let HandshakeOutput { records, rest: input, .. } = shaken;
-        let (plain, output, batch, ended) = (0..0, Vec::new(), BATCH_SIZE, None);
-        Self { io, records, input, next: 0, plain, output, written: 0, batch, ended, shut: false }
+    pub fn new(io: IO, handshake: HandshakeOutput) -> Self {
+        let HandshakeOutput { records, buffered: input, .. } = handshake;
+        let (plaintext, output, batch_size, ended) = (0..0, Vec::new(), BATCH_SIZE, None);
+        Self { io, records, input, next: 0, plaintext, output, written: 0, batch_size, ended, write_closed: false }
     }
 }
 
@@ -83,26 +83,26 @@ impl<IO: AsyncRead + Unpin> Session<IO> {
 impl<IO: AsyncRead + Unpin> AsyncBufRead for Session<IO> {
     fn poll_fill_buf(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<&[u8]>> {
         let this = self.get_mut();
-        while this.plain.is_empty() {
+        while this.plaintext.is_empty() {
             if let Some(ended) = this.ended.clone() {
                 return Poll::Ready(ended.map(|()| &[][..]).map_err(to_io));
             }
             let at = this.next;
             match this.records.open(&mut this.input[at..]) {
                 Ok(DecryptOutcome::Incomplete) => ready!(this.poll_read_more(cx))?,
-                Ok(DecryptOutcome::Record { plain, len }) => {
-                    (this.plain, this.next) = (at + plain.start..at + plain.end, at + len);
+                Ok(DecryptOutcome::Record { plaintext: plain, len }) => {
+                    (this.plaintext, this.next) = (at + plain.start..at + plain.end, at + len);
                 }
                 Ok(DecryptOutcome::Closed) => this.ended = Some(Ok(())),
                 Err(error) => this.ended = Some(Err(error)),
             }
         }
-        Poll::Ready(Ok(&this.input[this.plain.clone()]))
+        Poll::Ready(Ok(&this.input[this.plaintext.clone()]))
     }
 
     fn consume(self: Pin<&mut Self>, len: usize) {
-        let plain = &mut self.get_mut().plain;
-        plain.start += len.min(plain.len());
+        let plaintext = &mut self.get_mut().plaintext;
+        plaintext.start += len.min(plaintext.len());
     }
 }
 
@@ -110,9 +110,9 @@ impl<IO: AsyncRead + Unpin> AsyncRead for Session<IO> {
     fn poll_read(
         mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let plain = ready!(self.as_mut().poll_fill_buf(cx))?;
-        let len = plain.len().min(buf.remaining());
-        buf.put_slice(&plain[..len]);
+        let plaintext = ready!(self.as_mut().poll_fill_buf(cx))?;
+        let len = plaintext.len().min(buf.remaining());
+        buf.put_slice(&plaintext[..len]);
         self.consume(len);
         Poll::Ready(Ok(()))
     }
@@ -141,7 +141,7 @@ impl<IO: AsyncWrite + Unpin> Session<IO> {
         &mut self, seal: impl FnOnce(&mut RecordLayer, &mut Vec<u8>) -> Result<T, rustls::Error>,
     ) -> io::Result<T> {
         let mut output = take_spare_buffer();
-        let sealed = seal(&mut self.records, &mut output).inspect_err(|_| self.shut = true);
+        let sealed = seal(&mut self.records, &mut output).inspect_err(|_| self.write_closed = true);
         let sealed = sealed.map_err(to_io)?;
         self.output = output;
         Ok(sealed)
@@ -160,15 +160,15 @@ impl<IO: AsyncWrite + Unpin> AsyncWrite for Session<IO> {
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
         // RFC 8446 §6.2: no data may follow a fatal error, whichever side detected it.
-        if this.shut || matches!(this.ended, Some(Err(_))) {
+        if this.write_closed || matches!(this.ended, Some(Err(_))) {
             return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
         }
         ready!(this.poll_output(cx))?;
-        let batch = this.batch;
-        let taken = this.fill_output(|records, output| records.seal(bufs, batch, output))?;
+        let batch_size = this.batch_size;
+        let consumed = this.fill_output(|records, output| records.seal(bufs, batch_size, output))?;
         // Output that the transport cannot accept yet stays buffered until the next write or flush.
-        this.batch = if this.poll_output(cx)?.is_ready() { BATCH_SIZE } else { SLOW_BATCH_SIZE };
-        Poll::Ready(Ok(taken))
+        this.batch_size = if this.poll_output(cx)?.is_ready() { BATCH_SIZE } else { SLOW_BATCH_SIZE };
+        Poll::Ready(Ok(consumed))
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -184,9 +184,9 @@ impl<IO: AsyncWrite + Unpin> AsyncWrite for Session<IO> {
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         ready!(this.poll_output(cx))?;
-        if !mem::replace(&mut this.shut, true) {
-            let why = this.ended.clone().and_then(Result::err);
-            this.fill_output(|records, output| records.close(why.as_ref(), output))?;
+        if !mem::replace(&mut this.write_closed, true) {
+            let reason = this.ended.clone().and_then(Result::err);
+            this.fill_output(|records, output| records.close(reason.as_ref(), output))?;
             ready!(this.poll_output(cx))?;
         }
         Pin::new(&mut this.io).poll_shutdown(cx)

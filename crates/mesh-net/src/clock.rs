@@ -27,9 +27,9 @@ pub fn of(instant: Instant) -> UnixMillis {
         static LAST_READING: Cell<Option<(Instant, u64)>> = const { Cell::new(None) };
     }
     let since = |(then, ns): (Instant, u64)| {
-        let passed =
-            instant.checked_duration_since(then).filter(|passed| *passed < READING_CACHED_FOR)?;
-        Some(ns.saturating_add(passed.subsec_nanos().into()))
+        let elapsed =
+            instant.checked_duration_since(then).filter(|elapsed| *elapsed < READING_CACHED_FOR)?;
+        Some(ns.saturating_add(elapsed.subsec_nanos().into()))
     };
     let ns = LAST_READING.get().and_then(since).unwrap_or_else(|| {
         let (before, ns) = (Instant::now(), now_ns());

@@ -128,8 +128,8 @@ pub fn read_checked_key(path: &Path, max: u64) -> Result<Vec<u8>, FileError> {
 }
 
 fn check_private(path: &Path) -> Result<(), FileError> {
-    let failed = |source| FileError::Io { action: "stat", path: path.to_owned(), source };
-    let mode = fs::metadata(path).map_err(failed)?.permissions().mode() & 0o777;
+    let io_error = |source| FileError::Io { action: "stat", path: path.to_owned(), source };
+    let mode = fs::metadata(path).map_err(io_error)?.permissions().mode() & 0o777;
     if mode & 0o077 == 0 { Ok(()) } else { Err(FileError::Exposed { path: path.to_owned(), mode }) }
 }
 
@@ -138,12 +138,12 @@ fn check_private(path: &Path) -> Result<(), FileError> {
 /// # Errors
 /// `FileError::TooLarge` or `FileError::Io`.
 pub fn read_bounded(path: &Path, max: u64) -> Result<Vec<u8>, FileError> {
-    let failed = |source| FileError::Io { action: "read", path: path.to_owned(), source };
-    let file = File::open(path).map_err(failed)?;
+    let io_error = |source| FileError::Io { action: "read", path: path.to_owned(), source };
+    let file = File::open(path).map_err(io_error)?;
     // The size is only a hint: the file may grow, and kernel pseudo-files do not report theirs.
     let size = file.metadata().map_or(0, |found| found.len()).min(max);
     let mut bytes = Vec::with_capacity(usize::try_from(size).unwrap_or(0));
-    file.take(max.saturating_add(1)).read_to_end(&mut bytes).map_err(failed)?;
+    file.take(max.saturating_add(1)).read_to_end(&mut bytes).map_err(io_error)?;
     if bytes.len() as u64 > max {
         return Err(FileError::TooLarge { path: path.to_owned(), max });
     }
@@ -151,17 +151,17 @@ pub fn read_bounded(path: &Path, max: u64) -> Result<Vec<u8>, FileError> {
 }
 
 fn write_parts(path: &Path, mode: u32, parts: &[&[u8]]) -> Result<(), FileError> {
-    let failed = |source| FileError::Io { action: "write", path: path.to_owned(), source };
+    let io_error = |source| FileError::Io { action: "write", path: path.to_owned(), source };
     let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
     let parent = parent.unwrap_or(Path::new("."));
-    let beside = temp_path(path, parent);
-    let written = write_new(&beside, mode, parts).and_then(|()| fs::rename(&beside, path));
+    let temp = temp_path(path, parent);
+    let written = write_new(&temp, mode, parts).and_then(|()| fs::rename(&temp, path));
     if let Err(source) = written {
         // Ignore a cleanup failure, so that the original error is reported.
-        let _ = fs::remove_file(&beside);
-        return Err(failed(source));
+        let _ = fs::remove_file(&temp);
+        return Err(io_error(source));
     }
-    File::open(parent).and_then(|dir| dir.sync_all()).map_err(failed)
+    File::open(parent).and_then(|dir| dir.sync_all()).map_err(io_error)
 }
 
 fn write_new(path: &Path, mode: u32, parts: &[&[u8]]) -> io::Result<()> {
@@ -209,9 +209,9 @@ mod tests {
         assert_eq!(read_checked_key(&path, 10).unwrap(), b"key");
         for mode in [0o640, 0o604, 0o660] {
             fs::set_permissions(&path, fs::Permissions::from_mode(mode)).unwrap();
-            let why = read_checked_key(&path, 10).unwrap_err();
+            let reason = read_checked_key(&path, 10).unwrap_err();
             assert!(
-                matches!(why, FileError::Exposed { mode: found, .. } if found == mode),
+                matches!(reason, FileError::Exposed { mode: found, .. } if found == mode),
                 "{why}"
             );
             assert!(matches!(read_key(&path, 99), Err(FileError::Exposed { .. })));

@@ -30,7 +30,7 @@ pub(crate) struct Journal {
     /// The syslog identifier (`journalctl -t`).
     program: String,
     /// Whether the last send timed out.
-    hangs: AtomicBool,
+    stalled: AtomicBool,
 }
 
 impl Journal {
@@ -48,7 +48,7 @@ impl Journal {
         let socket = UnixDatagram::unbound()?;
         socket.connect(path)?;
         socket.set_write_timeout(Some(SEND_WITHIN))?;
-        Ok(Self { socket, program, hangs: AtomicBool::new(false) })
+        Ok(Self { socket, program, stalled: AtomicBool::new(false) })
     }
 
     /// Sends a line. If the journal does not accept it, falls back to standard error, which also
@@ -61,12 +61,12 @@ impl Journal {
             "PRIORITY={}\nSYSLOG_IDENTIFIER={program}\nMESH_TARGET={target}\nMESSAGE={level:>5} {target}: {text}\n{fields}",
             priority(level)
         );
-        let waits = match self.hangs.load(Ordering::Relaxed) {
+        let wait_flags = match self.stalled.load(Ordering::Relaxed) {
             true => SendFlags::DONTWAIT,
             false => SendFlags::empty(),
         };
-        let sent = send(&self.socket, frame.as_bytes(), SendFlags::NOSIGNAL | waits);
-        self.hangs.store(sent == Err(Errno::AGAIN), Ordering::Relaxed);
+        let sent = send(&self.socket, frame.as_bytes(), SendFlags::NOSIGNAL | wait_flags);
+        self.stalled.store(sent == Err(Errno::AGAIN), Ordering::Relaxed);
         if sent.is_err() {
             // If this fails too, the most recent lines are still kept in memory.
             let line = format!("<{}>{level:>5} {target}: {text}\n", priority(level));
@@ -94,8 +94,8 @@ impl io::Write for Stderr {
 }
 
 /// Sends `line` without blocking. If the buffer is full, drops the line and reports success.
-fn send_or_drop(to: impl AsFd, line: &[u8]) -> Result<usize, Errno> {
-    match send(to, line, SendFlags::NOSIGNAL | SendFlags::DONTWAIT) {
+fn send_or_drop(socket: impl AsFd, line: &[u8]) -> Result<usize, Errno> {
+    match send(socket, line, SendFlags::NOSIGNAL | SendFlags::DONTWAIT) {
         Err(Errno::AGAIN) => Ok(line.len()),
         sent => sent,
     }

@@ -35,13 +35,13 @@ pub struct Listeners(Arc<Mutex<ListenersState>>);
 
 #[derive(Debug, Default)]
 struct ListenersState {
-    keeper: FdStore,
+    fd_store: FdStore,
     /// Sockets inherited from the previous process and not yet claimed.
-    given: BTreeMap<ListenAddress, OwnedFd>,
+    inherited: BTreeMap<ListenAddress, OwnedFd>,
     /// Duplicates of the sockets in use, so that they can be handed over.
     open: BTreeMap<ListenAddress, OwnedFd>,
     /// The sockets that systemd stores.
-    kept: BTreeSet<ListenAddress>,
+    stored: BTreeSet<ListenAddress>,
 }
 
 /// Where copies of the sockets are stored for the next process.
@@ -49,13 +49,13 @@ struct ListenersState {
 enum FdStore {
     /// They are not stored.
     #[default]
-    Nobody,
+    Disabled,
     /// In systemd, once this process becomes the service's main process.
-    Later,
+    Deferred,
     /// In systemd.
-    Manager,
+    Systemd,
     /// In systemd, but this process is exiting and sends no more updates.
-    Left,
+    Exiting,
 }
 
 /// A socket's listen address, which identifies it.
@@ -76,8 +76,8 @@ pub struct Listening<S> {
 
 #[derive(Debug)]
 struct Claim {
-    place: ListenAddress,
-    of: Listeners,
+    listen_address: ListenAddress,
+    listeners: Listeners,
 }
 
 impl<S> Deref for Listening<S> {
@@ -90,9 +90,9 @@ impl<S> Deref for Listening<S> {
 
 impl Drop for Claim {
     fn drop(&mut self) {
-        let mut state = self.of.lock();
-        if state.keeper != FdStore::Left {
-            state.open.remove(&self.place);
+        let mut state = self.listeners.lock();
+        if state.fd_store != FdStore::Exiting {
+            state.open.remove(&self.listen_address);
         }
     }
 }
@@ -103,7 +103,7 @@ impl Listeners {
     pub fn of_service() -> Self {
         let listeners = Self::default();
         if notify::is_enabled() {
-            listeners.lock().keeper = FdStore::Manager;
+            listeners.lock().fd_store = FdStore::Systemd;
             listeners.adopt(mesh_sys::inherited::take(passed_fd_count()));
         }
         listeners
@@ -113,7 +113,7 @@ impl Listeners {
     /// through `adopt`.
     pub fn of_successor() -> Self {
         let listeners = Self::default();
-        listeners.lock().keeper = FdStore::Later;
+        listeners.lock().fd_store = FdStore::Deferred;
         listeners
     }
 
@@ -122,9 +122,9 @@ impl Listeners {
         let mut state = self.lock();
         for socket in sockets {
             match ListenAddress::of(&socket) {
-                Some(place) => {
-                    state.kept.insert(place.clone());
-                    state.given.insert(place, socket);
+                Some(listen_address) => {
+                    state.stored.insert(listen_address.clone());
+                    state.inherited.insert(listen_address, socket);
                 }
                 None => tracing::warn!("closing an inherited socket that is not listening"),
             }
@@ -167,12 +167,12 @@ impl Listeners {
     pub fn unix(
         &self, path: &Path, make: impl Fn() -> io::Result<UnixListener>,
     ) -> io::Result<Listening<UnixListener>> {
-        let place = ListenAddress::Unix(path.to_owned());
+        let listen_address = ListenAddress::Unix(path.to_owned());
         if !path.exists() {
             // The file was removed, so no client could connect to the inherited socket.
-            self.lock().close_inherited(&place);
+            self.lock().close_inherited(&listen_address);
         }
-        self.listen(place, || {
+        self.listen(listen_address, || {
             let socket = make()?;
             socket.set_nonblocking(true)?;
             Ok(socket.into())
@@ -180,32 +180,32 @@ impl Listeners {
     }
 
     fn listen<S: From<OwnedFd>>(
-        &self, place: ListenAddress, make: impl Fn() -> io::Result<OwnedFd>,
+        &self, listen_address: ListenAddress, make: impl Fn() -> io::Result<OwnedFd>,
     ) -> io::Result<Listening<S>> {
         let mut state = self.lock();
-        let socket = match state.given.remove(&place) {
+        let socket = match state.inherited.remove(&listen_address) {
             Some(socket) => socket,
             None => match make() {
-                Err(why)
-                    if why.kind() == io::ErrorKind::AddrInUse
-                        && state.close_conflicting(&place) =>
+                Err(reason)
+                    if reason.kind() == io::ErrorKind::AddrInUse
+                        && state.close_conflicting(&listen_address) =>
                 {
                     retry_until_free(make)?
                 }
-                made => made?,
+                result => result?,
             },
         };
         // A port chosen by the kernel differs on the next start, so it is not stored.
-        if state.keeper != FdStore::Nobody && !place.is_any_port() {
-            state.open.insert(place.clone(), socket.try_clone()?);
+        if state.fd_store != FdStore::Disabled && !listen_address.is_any_port() {
+            state.open.insert(listen_address.clone(), socket.try_clone()?);
         }
-        let of = self.clone();
-        Ok(Listening { socket: socket.into(), _claim: Claim { place, of } })
+        let listeners = self.clone();
+        Ok(Listening { socket: socket.into(), _claim: Claim { listen_address, listeners } })
     }
 
     /// Returns whether the sockets stay open after this process exits.
     pub fn outlive(&self) -> bool {
-        self.lock().keeper != FdStore::Nobody
+        self.lock().fd_store != FdStore::Disabled
     }
 
     /// Duplicates all sockets for a successor.
@@ -214,14 +214,14 @@ impl Listeners {
     /// Fails if the process is out of file descriptors.
     pub fn copies(&self) -> io::Result<Vec<OwnedFd>> {
         let state = self.lock();
-        state.open.values().chain(state.given.values()).map(OwnedFd::try_clone).collect()
+        state.open.values().chain(state.inherited.values()).map(OwnedFd::try_clone).collect()
     }
 
     /// Returns whether systemd's store matches the open sockets.
     pub fn is_settled(&self) -> bool {
         let state = self.lock();
-        state.keeper != FdStore::Manager
-            || (state.open.keys().all(|place| state.kept.contains(place))
+        state.fd_store != FdStore::Systemd
+            || (state.open.keys().all(|listen_address| state.stored.contains(listen_address))
                 && state.gone().next().is_none())
     }
 
@@ -230,28 +230,28 @@ impl Listeners {
     /// not reading.
     pub fn settle(&self) {
         let (new, old) = self.lock().pending_store_changes();
-        for (place, socket) in new {
-            match notify::store_fd(&place.name(), socket.as_fd()) {
-                Ok(()) => drop(self.lock().kept.insert(place)),
+        for (listen_address, socket) in new {
+            match notify::store_fd(&listen_address.name(), socket.as_fd()) {
+                Ok(()) => drop(self.lock().stored.insert(listen_address)),
                 Err(error) => {
                     tracing::warn!(%error, "cannot store a socket in systemd");
                     return;
                 }
             }
         }
-        for place in old {
-            if notify::remove_fd(&place.name()).is_err() {
+        for listen_address in old {
+            if notify::remove_fd(&listen_address.name()).is_err() {
                 return;
             }
-            self.lock().kept.remove(&place);
+            self.lock().stored.remove(&listen_address);
         }
     }
 
     /// Closes the inherited sockets that this process does not use.
     pub fn close_unclaimed(&self) {
-        for place in std::mem::take(&mut self.lock().given).into_keys() {
+        for listen_address in std::mem::take(&mut self.lock().inherited).into_keys() {
             tracing::info!(
-                socket = place.name(),
+                socket = listen_address.name(),
                 "closed an inherited socket that is no longer used"
             );
         }
@@ -261,8 +261,8 @@ impl Listeners {
     /// accepts.
     pub fn lead(&self) {
         let mut state = self.lock();
-        if state.keeper == FdStore::Later {
-            state.keeper = FdStore::Manager;
+        if state.fd_store == FdStore::Deferred {
+            state.fd_store = FdStore::Systemd;
         }
     }
 
@@ -270,8 +270,8 @@ impl Listeners {
     /// one.
     pub fn leave(&self) {
         let mut state = self.lock();
-        if state.keeper != FdStore::Nobody {
-            state.keeper = FdStore::Left;
+        if state.fd_store != FdStore::Disabled {
+            state.fd_store = FdStore::Exiting;
         }
     }
 
@@ -280,9 +280,9 @@ impl Listeners {
     pub fn hand_over(&self) {
         self.leave();
         let mut state = self.lock();
-        let handed = (std::mem::take(&mut state.open), std::mem::take(&mut state.given));
+        let sockets = (std::mem::take(&mut state.open), std::mem::take(&mut state.inherited));
         drop(state);
-        drop(handed);
+        drop(sockets);
     }
 
     fn lock(&self) -> MutexGuard<'_, ListenersState> {
@@ -293,37 +293,37 @@ impl Listeners {
 impl ListenersState {
     /// Returns the sockets to add to systemd's store, and those to remove from it.
     fn pending_store_changes(&self) -> (Vec<(ListenAddress, OwnedFd)>, Vec<ListenAddress>) {
-        if self.keeper != FdStore::Manager {
+        if self.fd_store != FdStore::Systemd {
             return (Vec::new(), Vec::new());
         }
-        let new = self.open.iter().filter(|(place, _)| !self.kept.contains(place));
+        let new = self.open.iter().filter(|(listen_address, _)| !self.stored.contains(listen_address));
         let copy =
-            |(place, fd): (&ListenAddress, &OwnedFd)| Some((place.clone(), fd.try_clone().ok()?));
+            |(listen_address, fd): (&ListenAddress, &OwnedFd)| Some((listen_address.clone(), fd.try_clone().ok()?));
         (new.filter_map(copy).collect(), self.gone().cloned().collect())
     }
 
     /// Returns the stored sockets that are no longer open.
     fn gone(&self) -> impl Iterator<Item = &ListenAddress> {
         let is_open =
-            |place: &ListenAddress| self.open.contains_key(place) || self.given.contains_key(place);
-        self.kept.iter().filter(move |place| !is_open(place))
+            |listen_address: &ListenAddress| self.open.contains_key(listen_address) || self.inherited.contains_key(listen_address);
+        self.stored.iter().filter(move |listen_address| !is_open(listen_address))
     }
 
-    /// Closes the inherited sockets that conflict with `place` on the same port. Returns whether
+    /// Closes the inherited sockets that conflict with `listen_address` on the same port. Returns whether
     /// there were any.
-    fn close_conflicting(&mut self, place: &ListenAddress) -> bool {
-        let others = self.given.keys().filter(|other| other.conflicts_with(place));
+    fn close_conflicting(&mut self, listen_address: &ListenAddress) -> bool {
+        let others = self.inherited.keys().filter(|other| other.conflicts_with(listen_address));
         let others: Vec<ListenAddress> = others.cloned().collect();
         others.iter().for_each(|other| self.close_inherited(other));
         !others.is_empty()
     }
 
-    /// Closes the inherited socket at `place`, and removes systemd's copy, which would otherwise
+    /// Closes the inherited socket at `listen_address`, and removes systemd's copy, which would otherwise
     /// keep listening.
-    fn close_inherited(&mut self, place: &ListenAddress) {
-        let had = self.given.remove(place).is_some();
-        if had && self.keeper == FdStore::Manager && notify::remove_fd(&place.name()).is_ok() {
-            self.kept.remove(place);
+    fn close_inherited(&mut self, listen_address: &ListenAddress) {
+        let was_inherited = self.inherited.remove(listen_address).is_some();
+        if was_inherited && self.fd_store == FdStore::Systemd && notify::remove_fd(&listen_address.name()).is_ok() {
+            self.stored.remove(listen_address);
         }
     }
 }
@@ -354,8 +354,8 @@ impl ListenAddress {
             Self::Udp(address) => format!("udp-{address}"),
             Self::Unix(path) => format!("unix-{}", path.display()),
         };
-        let fits = |c: char| if c.is_ascii_graphic() && c != ':' { c } else { '_' };
-        text.chars().map(fits).take(NAME_BYTES_MAX).collect()
+        let sanitize = |c: char| if c.is_ascii_graphic() && c != ':' { c } else { '_' };
+        text.chars().map(sanitize).take(NAME_BYTES_MAX).collect()
     }
 
     fn is_any_port(&self) -> bool {
@@ -376,13 +376,13 @@ impl ListenAddress {
 /// Retries `make` until the address is free, because systemd closes its copies shortly after being
 /// notified.
 fn retry_until_free(make: impl Fn() -> io::Result<OwnedFd>) -> io::Result<OwnedFd> {
-    let until = Instant::now() + FREE_WITHIN;
+    let deadline = Instant::now() + FREE_WITHIN;
     loop {
         match make() {
-            Err(why) if why.kind() == io::ErrorKind::AddrInUse && Instant::now() < until => {
+            Err(error) if error.kind() == io::ErrorKind::AddrInUse && Instant::now() < deadline => {
                 std::thread::sleep(FREE_POLL);
             }
-            made => return made,
+            result => return result,
         }
     }
 }

@@ -47,19 +47,19 @@ impl LogBuffer {
     fn push(&self, at: UnixMillis, line: &[u8]) {
         let line = String::from_utf8_lossy(&line[..line.len().min(LINE_BYTES_MAX)]);
         let line = line.trim_end().to_owned();
-        let mut kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        kept.bytes += line.len();
-        kept.lines.push_back((at, line));
-        while kept.bytes > LINES_BYTES_MAX
-            && let Some((_, oldest)) = kept.lines.pop_front()
+        let mut buffer = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        buffer.bytes += line.len();
+        buffer.lines.push_back((at, line));
+        while buffer.bytes > LINES_BYTES_MAX
+            && let Some((_, oldest)) = buffer.lines.pop_front()
         {
-            kept.bytes -= oldest.len();
+            buffer.bytes -= oldest.len();
         }
     }
 
     fn text(&self) -> String {
-        let kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        kept.lines.iter().map(|(at, line)| format!("{at} {line}\n")).collect()
+        let buffer = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        buffer.lines.iter().map(|(at, line)| format!("{at} {line}\n")).collect()
     }
 }
 
@@ -77,8 +77,8 @@ impl MakeWriter<'_> for MakeBufferWriter {
         BufferWriter(&LOG)
     }
 
-    fn make_writer_for(&self, of: &Metadata<'_>) -> BufferWriter {
-        BufferWriter(if of.target() == ACCESS_TARGET { &ACCESS } else { &LOG })
+    fn make_writer_for(&self, metadata: &Metadata<'_>) -> BufferWriter {
+        BufferWriter(if metadata.target() == ACCESS_TARGET { &ACCESS } else { &LOG })
     }
 }
 

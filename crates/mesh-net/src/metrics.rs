@@ -190,13 +190,13 @@ impl Collector for ProcessCollector {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
         let help = "Total CPU time used";
         let counter = ConstCounter::new(processor_seconds());
-        let of = encoder.encode_descriptor(
+        let metric_encoder = encoder.encode_descriptor(
             "process_cpu_seconds",
             help,
             None,
             EncodeMetric::metric_type(&counter),
         )?;
-        counter.encode(of)?;
+        counter.encode(metric_encoder)?;
         let started = self.started.as_secs_f64();
         gauge(
             &mut encoder,
@@ -207,9 +207,9 @@ impl Collector for ProcessCollector {
         let files = fs::read_dir("/proc/self/fd").map_or(0, Iterator::count);
         let files = i64::try_from(files).unwrap_or(i64::MAX);
         gauge(&mut encoder, "process_open_fds", "Number of open file descriptors", files)?;
-        let most = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
-        let most = i64::try_from(most).unwrap_or(i64::MAX);
-        gauge(&mut encoder, "process_max_fds", "Maximum number of open file descriptors", most)?;
+        let max_fds = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+        let max_fds = i64::try_from(max_fds).unwrap_or(i64::MAX);
+        gauge(&mut encoder, "process_max_fds", "Maximum number of open file descriptors", max_fds)?;
         let memory = fs::read_to_string("/proc/self/status").unwrap_or_default();
         let memory = resident_bytes(&memory).unwrap_or_default();
         gauge(&mut encoder, "process_resident_memory_bytes", "Resident memory size", memory)
@@ -220,8 +220,8 @@ fn gauge<T: EncodeGaugeValue + Copy>(
     encoder: &mut DescriptorEncoder<'_>, name: &str, help: &str, value: T,
 ) -> fmt::Result {
     let gauge = ConstGauge::new(value);
-    let of = encoder.encode_descriptor(name, help, None, EncodeMetric::metric_type(&gauge))?;
-    gauge.encode(of)
+    let metric_encoder = encoder.encode_descriptor(name, help, None, EncodeMetric::metric_type(&gauge))?;
+    gauge.encode(metric_encoder)
 }
 
 fn processor_seconds() -> f64 {

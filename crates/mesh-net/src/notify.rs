@@ -61,8 +61,8 @@ pub fn remove_fd(name: &str) -> io::Result<()> {
 }
 
 fn send_checked(lines: &str, sockets: &[BorrowedFd<'_>]) -> io::Result<()> {
-    let place = std::env::var_os("NOTIFY_SOCKET");
-    place.map_or(Ok(()), |place| send_datagram(&place, lines, sockets, ONE_SHOT_TIMEOUT))
+    let socket_path = std::env::var_os("NOTIFY_SOCKET");
+    socket_path.map_or(Ok(()), |socket_path| send_datagram(&socket_path, lines, sockets, ONE_SHOT_TIMEOUT))
 }
 
 /// Shows `text` in `systemctl status`, as one line.
@@ -88,34 +88,34 @@ pub async fn watchdog<F: Future<Output = bool>>(healthy: impl Fn() -> F) {
 }
 
 /// Sends a notification. Failures are only logged, because systemd has its own timeouts.
-fn send(state: &[NotifyState<'_>], patience: Duration) {
-    let Some(place) = std::env::var_os("NOTIFY_SOCKET") else { return };
+fn send(state: &[NotifyState<'_>], timeout: Duration) {
+    let Some(socket_path) = std::env::var_os("NOTIFY_SOCKET") else { return };
     let lines: String = state.iter().map(|one| format!("{one}\n")).collect();
-    match send_datagram(&place, &lines, &[], patience) {
+    match send_datagram(&socket_path, &lines, &[], timeout) {
         Ok(()) => {}
-        Err(error) if error.kind() == io::ErrorKind::WouldBlock && patience == REPEATED_TIMEOUT => {
+        Err(error) if error.kind() == io::ErrorKind::WouldBlock && timeout == REPEATED_TIMEOUT => {
             tracing::debug!("systemd is not reading notifications");
         }
         Err(error) => tracing::warn!(%error, "cannot notify systemd"),
     }
 }
 
-/// Sends `lines` and copies of `sockets` to the socket at `place`, which is abstract if it begins
+/// Sends `lines` and copies of `sockets` to the socket at `socket_path`, which is abstract if it begins
 /// with `@`.
 ///
 /// If systemd stops reading, its socket fills up and a plain send would block a shared thread
-/// forever. This waits for at most `patience`.
+/// forever. This waits for at most `timeout`.
 fn send_datagram(
-    place: &OsStr, lines: &str, sockets: &[BorrowedFd<'_>], patience: Duration,
+    socket_path: &OsStr, lines: &str, sockets: &[BorrowedFd<'_>], timeout: Duration,
 ) -> io::Result<()> {
-    let address = match place.as_bytes().strip_prefix(b"@") {
+    let address = match socket_path.as_bytes().strip_prefix(b"@") {
         Some(name) => SocketAddr::from_abstract_name(name)?,
-        None => SocketAddr::from_pathname(place)?,
+        None => SocketAddr::from_pathname(socket_path)?,
     };
     let socket = UnixDatagram::unbound()?;
-    match patience {
+    match timeout {
         Duration::ZERO => socket.set_nonblocking(true)?,
-        patience => socket.set_write_timeout(Some(patience))?,
+        timeout => socket.set_write_timeout(Some(timeout))?,
     }
     socket.connect_addr(&address)?;
     mesh_sys::fd_pass::send_fds(&socket, lines.as_bytes(), sockets).map(drop)
@@ -132,29 +132,29 @@ mod tests {
     #[test]
     fn notifications_arrive_and_a_full_socket_does_not_block() {
         let home = tempfile::tempdir().unwrap();
-        let place = home.path().join("notify");
-        let socket = UnixDatagram::bind(&place).unwrap();
+        let socket_path = home.path().join("notify");
+        let socket = UnixDatagram::bind(&socket_path).unwrap();
         let (say, heard) = mpsc::channel();
         // Use a separate thread, so that blocking forever fails the test.
         std::thread::spawn(move || {
             let status = |number| {
                 send_datagram(
-                    place.as_os_str(),
+                    socket_path.as_os_str(),
                     &format!("STATUS={number}\n"),
                     &[],
                     REPEATED_TIMEOUT,
                 )
             };
             let told =
-                (0..).find_map(|number| status(number).err().map(|why| (number, why.kind())));
+                (0..).find_map(|number| status(number).err().map(|error| (number, error.kind())));
             let once =
-                send_datagram(place.as_os_str(), "STOPPING=1\n", &[], Duration::from_millis(50));
-            say.send((told, once.map_err(|why| why.kind())))
+                send_datagram(socket_path.as_os_str(), "STOPPING=1\n", &[], Duration::from_millis(50));
+            say.send((told, once.map_err(|error| error.kind())))
         });
         let (told, once) =
             heard.recv_timeout(Duration::from_secs(20)).expect("the sender is blocked");
-        let (told, why) = told.unwrap();
-        assert_eq!((why, once), (io::ErrorKind::WouldBlock, Err(io::ErrorKind::WouldBlock)));
+        let (told, error) = told.unwrap();
+        assert_eq!((error, once), (io::ErrorKind::WouldBlock, Err(io::ErrorKind::WouldBlock)));
         assert!(told > 0, "no notification was sent");
         let mut buffer = [0; 64];
         for number in 0..told {

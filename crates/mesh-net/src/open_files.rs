@@ -18,8 +18,8 @@ pub fn raise() -> u64 {
 /// Limits `wanted` connections to what `files` descriptors allow: four fifths of them, at two per
 /// connection (downstream and upstream), but at least 16.
 pub fn connections(wanted: usize, files: u64) -> usize {
-    let room = usize::try_from(files / 5 * 4 / 2).unwrap_or(usize::MAX);
-    wanted.min(room.max(16))
+    let max_connections = usize::try_from(files / 5 * 4 / 2).unwrap_or(usize::MAX);
+    wanted.min(max_connections.max(16))
 }
 
 #[cfg(test)]

@@ -108,7 +108,7 @@ impl OtlpError {
 /// Fills a batch from `items`. It polls periodically, because a wakeup per item would cost more
 /// than the item itself and take that time from request handling on the same core.
 async fn fill_batch<T>(items: &mut mpsc::Receiver<T>, batch: &mut Vec<T>) {
-    let until = Instant::now() + BATCH_WAIT;
+    let deadline = Instant::now() + BATCH_WAIT;
     loop {
         while batch.len() < BATCH_MAX {
             match items.try_recv() {
@@ -117,7 +117,7 @@ async fn fill_batch<T>(items: &mut mpsc::Receiver<T>, batch: &mut Vec<T>) {
                 Err(TryRecvError::Disconnected) => return,
             }
         }
-        if batch.len() >= BATCH_MAX || Instant::now() >= until {
+        if batch.len() >= BATCH_MAX || Instant::now() >= deadline {
             return;
         }
         sleep(POLL_EVERY).await;
@@ -130,26 +130,26 @@ pub struct Exporter {
     collector: Collector,
     client: OnceCell<reqwest::Client>,
     /// When a partial success was last logged.
-    warned: Mutex<Option<Instant>>,
+    warned_at: Mutex<Option<Instant>>,
 }
 
 impl Exporter {
     /// Creates an exporter for `collector`. No file is read and no connection is opened until there
     /// is something to send.
     pub fn new(collector: Collector) -> Self {
-        Self { collector, client: OnceCell::new(), warned: Mutex::new(None) }
+        Self { collector, client: OnceCell::new(), warned_at: Mutex::new(None) }
     }
 
     /// Exports `items` to `path` in batches, until `stop` completes or all senders are dropped.
-    /// `encode` builds the export request, and `lost` is called with the number of items that were
+    /// `encode` builds the export request, and `on_dropped` is called with the number of items that were
     /// not delivered.
     pub async fn run<T>(
         &self, path: &str, mut items: mpsc::Receiver<T>, encode: impl Fn(Vec<T>) -> Vec<u8>,
-        lost: impl Fn(usize), stop: impl Future<Output = ()>,
+        on_dropped: impl Fn(usize), stop: impl Future<Output = ()>,
     ) {
-        let (mut batch, mut leaving) = (Vec::new(), None);
+        let (mut batch, mut in_flight) = (Vec::new(), None);
         tokio::select! {
-            () = self.export_loop(path, (&mut items, &mut batch, &mut leaving), &encode, &lost) => return,
+            () = self.export_loop(path, (&mut items, &mut batch, &mut in_flight), &encode, &on_dropped) => return,
             () = stop => {}
         }
         // Flush the remaining items with a single attempt and a short deadline.
@@ -157,43 +157,43 @@ impl Exporter {
             batch.push(item);
         }
         let rest = (!batch.is_empty()).then(|| (batch.len(), Bytes::from(encode(batch))));
-        let by = Instant::now() + FINAL_FLUSH_TIMEOUT;
-        for (count, body) in leaving.into_iter().chain(rest) {
-            match timeout_at(by, self.send(path, body)).await {
+        let deadline = Instant::now() + FINAL_FLUSH_TIMEOUT;
+        for (count, body) in in_flight.into_iter().chain(rest) {
+            match timeout_at(deadline, self.send(path, body)).await {
                 Ok(Ok(0)) => {}
-                Ok(Ok(rejected)) => lost(rejected.min(count)),
-                Ok(Err(_)) | Err(_) => lost(count),
+                Ok(Ok(rejected)) => on_dropped(rejected.min(count)),
+                Ok(Err(_)) | Err(_) => on_dropped(count),
             }
         }
     }
 
     async fn export_loop<T>(
         &self, path: &str,
-        (items, batch, leaving): (&mut mpsc::Receiver<T>, &mut Vec<T>, &mut Option<(usize, Bytes)>),
-        encode: &impl Fn(Vec<T>) -> Vec<u8>, lost: &impl Fn(usize),
+        (items, batch, in_flight): (&mut mpsc::Receiver<T>, &mut Vec<T>, &mut Option<(usize, Bytes)>),
+        encode: &impl Fn(Vec<T>) -> Vec<u8>, on_dropped: &impl Fn(usize),
     ) {
-        let mut is_well = true;
+        let mut is_healthy = true;
         while let Some(first) = items.recv().await {
             batch.push(first);
             fill_batch(items, batch).await;
             let count = batch.len();
             let body = Bytes::from(encode(mem::take(batch)));
-            *leaving = Some((count, body.clone()));
+            *in_flight = Some((count, body.clone()));
             let sent = self.export(path, body).await;
-            *leaving = None;
+            *in_flight = None;
             match &sent {
-                Ok(_) if is_well => {}
+                Ok(_) if is_healthy => {}
                 Ok(_) => tracing::info!(path, "the collector is accepting telemetry again"),
-                Err(_) if !is_well => lost(count),
-                Err(why) => {
-                    tracing::warn!(path, error = %Chain(why), "telemetry export failed, dropping data");
-                    lost(count);
+                Err(_) if !is_healthy => on_dropped(count),
+                Err(error) => {
+                    tracing::warn!(path, error = %Chain(error), "telemetry export failed, dropping data");
+                    on_dropped(count);
                 }
             }
             if let Ok(rejected @ 1..) = sent {
-                lost(rejected.min(count));
+                on_dropped(rejected.min(count));
             }
-            is_well = sent.is_ok();
+            is_healthy = sent.is_ok();
         }
     }
 
@@ -211,13 +211,13 @@ impl Exporter {
     /// # Errors
     /// Returns the `OtlpError` of the last attempt.
     pub async fn export(&self, path: &str, body: Bytes) -> Result<usize, OtlpError> {
-        let mut pause = PAUSE;
+        let mut backoff = PAUSE;
         for _ in 1..TRIES {
             match self.send(path, body.clone()).await {
-                Err(why) if why.may_pass() => {
-                    let asked = if let OtlpError::Refused { wait, .. } = why { wait } else { None };
-                    sleep(retry_delay(pause, asked, random_fraction())).await;
-                    pause *= 2;
+                Err(error) if error.may_pass() => {
+                    let retry_after = if let OtlpError::Refused { wait, .. } = error { wait } else { None };
+                    sleep(retry_delay(backoff, retry_after, random_fraction())).await;
+                    backoff *= 2;
                 }
                 outcome => return outcome,
             }
@@ -236,14 +236,14 @@ impl Exporter {
             .headers(headers.unwrap_or_default())
             .header(CONTENT_TYPE, "application/x-protobuf")
             .body(body);
-        let mut answer = request.send().await.map_err(OtlpError::Unanswered)?;
-        let status = answer.status();
+        let mut response = request.send().await.map_err(OtlpError::Unanswered)?;
+        let status = response.status();
         if !status.is_success() {
-            let wait = response::retry_after(answer.headers(), SystemTime::now());
+            let wait = response::retry_after(response.headers(), SystemTime::now());
             return Err(OtlpError::Refused { status, wait });
         }
         let mut body = Vec::new();
-        while let Some(part) = answer.chunk().await.map_err(OtlpError::Unanswered)? {
+        while let Some(part) = response.chunk().await.map_err(OtlpError::Unanswered)? {
             if body.len() + part.len() > ANSWER_BYTES_MAX {
                 break;
             }
@@ -256,12 +256,12 @@ impl Exporter {
 
     /// Logs a partial success, at most once per `WARN_EVERY`.
     fn warn(&self, path: &str, partial: &PartialSuccess) {
-        let mut warned = self.warned.lock().unwrap_or_else(PoisonError::into_inner);
-        if warned.is_some_and(|at| at.elapsed() < WARN_EVERY) {
+        let mut warned_at = self.warned_at.lock().unwrap_or_else(PoisonError::into_inner);
+        if warned_at.is_some_and(|at| at.elapsed() < WARN_EVERY) {
             return;
         }
-        *warned = Some(Instant::now());
-        drop(warned);
+        *warned_at = Some(Instant::now());
+        drop(warned_at);
         let (rejected, reason) = (partial.rejected(), partial.reason());
         match rejected {
             0 => tracing::warn!(path, reason, "the collector accepted a batch with a warning"),
@@ -270,10 +270,10 @@ impl Exporter {
     }
 }
 
-/// The delay before a retry: 0.5 to 1.5 times `backoff`, and no less than the collector `asked` for.
+/// The delay before a retry: 0.5 to 1.5 times `backoff`, and no less than the collector `retry_after` for.
 /// `jitter`, from 0 to 1, is added to that as well, or all agents would return at the same instant.
-fn retry_delay(backoff: Duration, asked: Option<Duration>, jitter: f64) -> Duration {
-    asked.unwrap_or_default().min(PAUSE_MAX).max(backoff / 2) + backoff.mul_f64(jitter)
+fn retry_delay(backoff: Duration, retry_after: Option<Duration>, jitter: f64) -> Duration {
+    retry_after.unwrap_or_default().min(PAUSE_MAX).max(backoff / 2) + backoff.mul_f64(jitter)
 }
 
 /// A random number from 0 to 1.
@@ -316,11 +316,11 @@ fn headers(path: &Path) -> Result<HeaderMap, OtlpError> {
         if text.is_empty() || text.starts_with(b"#") {
             continue;
         }
-        let wrong = || OtlpError::Header { path: path.to_owned(), line };
-        let at = text.iter().position(|byte| *byte == b':').ok_or_else(wrong)?;
+        let invalid_header = || OtlpError::Header { path: path.to_owned(), line };
+        let at = text.iter().position(|byte| *byte == b':').ok_or_else(invalid_header)?;
         let (name, value) = (text[..at].trim_ascii(), text[at + 1..].trim_ascii());
-        let name = HeaderName::from_bytes(name).map_err(|_| wrong())?;
-        let mut value = HeaderValue::from_bytes(value).map_err(|_| wrong())?;
+        let name = HeaderName::from_bytes(name).map_err(|_| invalid_header())?;
+        let mut value = HeaderValue::from_bytes(value).map_err(|_| invalid_header())?;
         value.set_sensitive(true);
         headers.append(name, value);
     }

@@ -34,7 +34,7 @@ impl Files {
     pub fn json(&mut self, name: &str, value: &impl Serialize) {
         match json(value) {
             Ok(text) => self.put(name, &text),
-            Err(why) => self.put(name, &format!("cannot serialize this file: {why}")),
+            Err(error) => self.put(name, &format!("cannot serialize this file: {why}")),
         }
     }
 
@@ -67,24 +67,24 @@ pub fn json(value: &impl Serialize) -> Result<String, serde_json::Error> {
 
 /// Redacts the strings in `value` whose names suggest a secret, or all of them if `all` is set.
 fn redact_strings(value: &mut Value, all: bool) {
-    let is_named = |name: Option<&Value>| name.and_then(Value::as_str).is_some_and(is_secret);
+    let has_secret_name = |name: Option<&Value>| name.and_then(Value::as_str).is_some_and(is_secret);
     match value {
         Value::String(text) if all => REDACTED.clone_into(text),
         Value::Array(items) => {
             // A header as a `[name, value]` pair.
-            let of_secret = items.len() == 2 && is_named(items.first());
+            let is_secret_header = items.len() == 2 && has_secret_name(items.first());
             let items = items.iter_mut().enumerate();
-            items.for_each(|(at, item)| redact_strings(item, all || (of_secret && at == 1)));
+            items.for_each(|(at, item)| redact_strings(item, all || (is_secret_header && at == 1)));
         }
         Value::Object(fields) => {
             // A header as an object with `name` and `value`.
-            let of_secret = is_named(fields.get("name"));
+            let is_secret_header = has_secret_name(fields.get("name"));
             for (name, field) in fields {
                 if name == "headers" {
                     redact_header_values(field);
                 }
-                let own = field.is_string() && is_secret(name);
-                redact_strings(field, all || own || (of_secret && name == "value"));
+                let is_secret_field = field.is_string() && is_secret(name);
+                redact_strings(field, all || is_secret_field || (is_secret_header && name == "value"));
             }
         }
         Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => {}

@@ -78,17 +78,17 @@ impl Table {
     /// Tables come last, as TOML requires.
     pub fn sample(&self) -> String {
         let mut text = String::new();
-        let (inside, plain): (Vec<&Key>, Vec<&Key>) =
+        let (nested, top_level): (Vec<&Key>, Vec<&Key>) =
             self.keys.iter().partition(|key| key.name.contains('.'));
-        for key in plain {
+        for key in top_level {
             text.push_str(&format!("\n# {}\n#{} = {}\n", key.help, key.name, key.example));
         }
-        let mut open = "";
-        for key in inside {
+        let mut current_section = "";
+        for key in nested {
             let (section, name) = key.name.split_once('.').unwrap_or(("", key.name));
-            if section != open {
+            if section != current_section {
                 text.push_str(&format!("\n#[{section}]\n"));
-                open = section;
+                current_section = section;
             }
             text.push_str(&format!("# {}\n#{name} = {}\n", key.help, key.example));
         }
@@ -123,7 +123,7 @@ pub struct Settings {
     table: &'static Table,
     name: String,
     text: String,
-    given: BTreeMap<&'static str, RawValue>,
+    values: BTreeMap<&'static str, RawValue>,
     tables: BTreeMap<&'static str, Vec<NamedTable>>,
 }
 
@@ -132,7 +132,7 @@ pub struct Settings {
 pub struct NamedTable {
     name: String,
     span: Range<usize>,
-    given: BTreeMap<&'static str, RawValue>,
+    values: BTreeMap<&'static str, RawValue>,
 }
 
 impl NamedTable {
@@ -143,7 +143,7 @@ impl NamedTable {
 
     /// Returns the raw value of `key`.
     pub fn text(&self, key: &str) -> Option<&str> {
-        self.given.get(key).map(|given| given.text.as_str())
+        self.values.get(key).map(|raw| raw.text.as_str())
     }
 }
 
@@ -163,16 +163,16 @@ impl Settings {
     /// Returns the first syntax error, or else all unknown keys and values of the wrong type.
     pub fn parse(table: &'static Table, name: &str, text: &str) -> Result<Self, SettingsError> {
         let (name, text) = (name.to_owned(), text.to_owned());
-        let (given, tables) = (BTreeMap::new(), BTreeMap::new());
-        let mut settings = Self { table, name, text, given, tables };
+        let (values, tables) = (BTreeMap::new(), BTreeMap::new());
+        let mut settings = Self { table, name, text, values, tables };
         let text = settings.text.clone();
         let root = DeTable::parse(&text).map_err(|error| {
             let span = error.span().unwrap_or(text.len()..text.len());
             SettingsError(vec![settings.at(span, error.message().to_owned())])
         })?;
-        let mut wrong = Vec::new();
-        settings.read_table("", root.get_ref(), &mut wrong);
-        if wrong.is_empty() { Ok(settings) } else { Err(SettingsError(wrong)) }
+        let mut problems = Vec::new();
+        settings.read_table("", root.get_ref(), &mut problems);
+        if problems.is_empty() { Ok(settings) } else { Err(SettingsError(problems)) }
     }
 
     /// Sets `key` from a flag, overriding the file. Unknown keys are ignored, because callers take
@@ -180,52 +180,52 @@ impl Settings {
     pub fn set(&mut self, key: &str, text: String) {
         if let Some(key) = self.table.find(key) {
             self.tables.remove(key.name);
-            self.given.insert(key.name, RawValue { text, span: None });
+            self.values.insert(key.name, RawValue { text, span: None });
         }
     }
 
     /// Returns a setting's raw value. Lists are joined with commas.
     pub fn text(&self, key: &str) -> Option<&str> {
-        self.given.get(key).map(|given| given.text.as_str())
+        self.values.get(key).map(|raw| raw.text.as_str())
     }
 
     /// Creates an error for a setting, pointing to where it was set.
     fn problem_for(&self, key: &Key, message: String) -> SettingProblem {
-        match self.given.get(key.name).and_then(|given| given.span.clone()) {
+        match self.values.get(key.name).and_then(|raw| raw.span.clone()) {
             Some(span) => self.at(span, message),
             None => SettingProblem::InFlag { flag: key.flag(), env: self.table.env(key), message },
         }
     }
 
-    fn read_table(&mut self, prefix: &str, table: &DeTable<'_>, wrong: &mut Vec<SettingProblem>) {
+    fn read_table(&mut self, prefix: &str, table: &DeTable<'_>, problems: &mut Vec<SettingProblem>) {
         for (key, value) in table {
             let name = format!("{prefix}{}", key.get_ref());
             if let (DeValue::Table(inner), true) = (value.get_ref(), self.table.is_section(&name)) {
-                self.read_table(&format!("{name}."), inner, wrong);
+                self.read_table(&format!("{name}."), inner, problems);
                 continue;
             }
             let Some(known) = self.table.find(&name) else {
-                wrong.push(self.at(key.span(), unknown_key_message(self.table.keys, &name)));
+                problems.push(self.at(key.span(), unknown_key_message(self.table.keys, &name)));
                 continue;
             };
             if let (Kind::TextOrTables(keys), DeValue::Table(all)) = (known.kind, value.get_ref()) {
                 let tables =
-                    all.iter().map(|(key, value)| self.read_named_table(keys, key, value, wrong));
+                    all.iter().map(|(key, value)| self.read_named_table(keys, key, value, problems));
                 let tables = tables.collect();
                 self.tables.insert(known.name, tables);
-            } else if let Some(given) = self.raw_value(known, value, wrong) {
-                self.given.insert(known.name, given);
+            } else if let Some(raw) = self.raw_value(known, value, problems) {
+                self.values.insert(known.name, raw);
             }
         }
     }
 
     /// Converts `value` to the raw value of the key `known`, or records a type mismatch.
     fn raw_value(
-        &self, known: &Key, value: &Value<'_>, wrong: &mut Vec<SettingProblem>,
+        &self, known: &Key, value: &Value<'_>, problems: &mut Vec<SettingProblem>,
     ) -> Option<RawValue> {
         let text = as_text(known.kind, value);
         if text.is_none() {
-            wrong.push(self.at(value.span(), mismatch(known)));
+            problems.push(self.at(value.span(), mismatch(known)));
         }
         text.map(|text| RawValue { text, span: Some(value.span()) })
     }
@@ -233,29 +233,29 @@ impl Settings {
     /// Parses one named table that may contain `keys`.
     fn read_named_table(
         &self, keys: &'static [Key], name: &Spanned<Cow<'_, str>>, value: &Value<'_>,
-        wrong: &mut Vec<SettingProblem>,
+        problems: &mut Vec<SettingProblem>,
     ) -> NamedTable {
         let (span, name) = (name.span(), name.get_ref().to_string());
-        let mut given = BTreeMap::new();
+        let mut values = BTreeMap::new();
         if let DeValue::Table(table) = value.get_ref() {
             for (key, value) in table {
                 match keys.iter().find(|known| *known.name == **key.get_ref()) {
                     None => {
-                        wrong.push(self.at(key.span(), unknown_key_message(keys, key.get_ref())))
+                        problems.push(self.at(key.span(), unknown_key_message(keys, key.get_ref())))
                     }
                     Some(known) => {
-                        given.extend(
-                            self.raw_value(known, value, wrong).map(|own| (known.name, own)),
+                        values.extend(
+                            self.raw_value(known, value, problems).map(|raw| (known.name, raw)),
                         );
                     }
                 }
             }
         } else {
-            wrong.push(
+            problems.push(
                 self.at(value.span(), format!("{name} has the wrong type, expected a table")),
             );
         }
-        NamedTable { name, span, given }
+        NamedTable { name, span, values }
     }
 
     fn at(&self, span: Range<usize>, message: String) -> SettingProblem {
@@ -318,6 +318,6 @@ impl fmt::Display for SettingProblem {
     }
 }
 
-fn lines(wrong: &[SettingProblem]) -> String {
-    wrong.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n")
+fn lines(problems: &[SettingProblem]) -> String {
+    problems.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n")
 }

@@ -53,10 +53,10 @@ const RESOURCE: Kind = Kind { kind: 3, version: 1 };
 /// `FrameError::Length` if it exceeds the message size limit.
 pub fn encode<M: Message>(message: &M) -> Result<Bytes, FrameError> {
     let kind = message.kind_of();
-    let body = message.write().map_err(|why| FrameError::Body {
+    let body = message.write().map_err(|error| FrameError::Body {
         kind: kind.kind,
         version: kind.version,
-        why,
+        why: error,
     })?;
     frame(kind, &body)
 }

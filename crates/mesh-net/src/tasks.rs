@@ -104,8 +104,8 @@ impl<E: std::error::Error + Send + 'static> Tasks<E> {
     pub async fn failure(&mut self) -> TaskError<E> {
         loop {
             match self.set.join_next_with_id().await {
-                Some(ended) => {
-                    if let Some(error) = self.record_exit(ended) {
+                Some(result) => {
+                    if let Some(error) = self.record_exit(result) {
                         return error;
                     }
                 }
@@ -114,33 +114,33 @@ impl<E: std::error::Error + Send + 'static> Tasks<E> {
         }
     }
 
-    /// Signals all tasks to stop, waits for up to `within`, and then aborts the rest.
+    /// Signals all tasks to stop, waits for up to `timeout`, and then aborts the rest.
     ///
     /// # Errors
     /// Returns the first failure, or else `TaskError::Slow` if any task had to be aborted.
-    pub async fn stop(mut self, within: Duration) -> Result<(), TaskError<E>> {
+    pub async fn stop(mut self, timeout: Duration) -> Result<(), TaskError<E>> {
         self.stop.send_replace(true);
-        let mut first = None;
-        let deadline = tokio::time::Instant::now() + within;
-        while let Ok(Some(ended)) =
+        let mut first_error = None;
+        let deadline = tokio::time::Instant::now() + timeout;
+        while let Ok(Some(result)) =
             tokio::time::timeout_at(deadline, self.set.join_next_with_id()).await
         {
-            let error = self.record_exit(ended);
-            first = first.or(error);
+            let error = self.record_exit(result);
+            first_error = first_error.or(error);
         }
         let mut names: Vec<_> = self.names.values().copied().collect();
         names.sort_unstable();
         self.set.shutdown().await;
-        let slow = (!names.is_empty()).then_some(TaskError::Slow { names, within });
-        first.or(slow).map_or(Ok(()), Err)
+        let slow = (!names.is_empty()).then_some(TaskError::Slow { names, within: timeout });
+        first_error.or(slow).map_or(Ok(()), Err)
     }
 
     fn record_exit(
-        &mut self, ended: Result<(Id, Result<(), E>), JoinError>,
+        &mut self, result: Result<(Id, Result<(), E>), JoinError>,
     ) -> Option<TaskError<E>> {
-        let id = ended.as_ref().map_or_else(JoinError::id, |(id, _)| *id);
+        let id = result.as_ref().map_or_else(JoinError::id, |(id, _)| *id);
         let name = self.names.remove(&id).unwrap_or("unknown");
-        match ended {
+        match result {
             Ok((_, Ok(()))) => None,
             Ok((_, Err(source))) => Some(TaskError::Failed { name, source }),
             Err(error) if error.is_cancelled() => None,

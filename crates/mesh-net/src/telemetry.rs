@@ -91,12 +91,12 @@ pub fn init_at(format: LogFormat, level: &str) -> Result<(), TelemetryError> {
     if to_journal && format == LogFormat::Text {
         // If the journal's socket is unavailable, lines still reach it through standard error.
         if let Ok(journal) = Journal::open() {
-            let kept = tracing_subscriber::fmt::layer()
+            let buffer_layer = tracing_subscriber::fmt::layer()
                 .with_writer(MakeBufferWriter)
                 .with_ansi(false)
                 .without_time();
-            let all = tracing_subscriber::registry().with(filter).with(journal).with(kept);
-            return all.try_init().map_err(TelemetryError::Init);
+            let subscriber = tracing_subscriber::registry().with(filter).with(journal).with(buffer_layer);
+            return subscriber.try_init().map_err(TelemetryError::Init);
         }
     }
     let lines = tracing_subscriber::fmt()
@@ -119,9 +119,9 @@ pub fn init_at(format: LogFormat, level: &str) -> Result<(), TelemetryError> {
 
 /// Returns whether `output` is connected to the journal (`JOURNAL_STREAM` in systemd.exec(5)).
 fn is_journal(output: impl AsFd) -> bool {
-    let told = std::env::var("JOURNAL_STREAM").unwrap_or_default();
+    let journal_stream = std::env::var("JOURNAL_STREAM").unwrap_or_default();
     let found = rustix::fs::fstat(output).map(|stat| format!("{}:{}", stat.st_dev, stat.st_ino));
-    found.is_ok_and(|found| found == told)
+    found.is_ok_and(|found| found == journal_stream)
 }
 
 /// Prefixes each line with its priority (sd-daemon(3)), so that `journalctl -p warning` can filter

@@ -202,11 +202,11 @@ fn authority(name: &str, id: Option<&SpiffeId>) -> CertificateParams {
     let now = OffsetDateTime::now_utc();
     (params.not_before, params.not_after) = (now - LIFE, now + LIFE);
     params.serial_number = Some(serial());
-    let below = match id {
+    let constraints = match id {
         Some(_) => BasicConstraints::Constrained(0),
         None => BasicConstraints::Unconstrained,
     };
-    params.is_ca = IsCa::Ca(below);
+    params.is_ca = IsCa::Ca(constraints);
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     params.subject_alt_names = id.map(|id| uri_name(&id.to_string())).into_iter().collect();
     params

@@ -44,9 +44,9 @@ pub fn provider() -> Arc<CryptoProvider> {
 /// Prefers AES-128-GCM, which is as strong as the signatures in use and cheaper than AES-256.
 fn ordered() -> CryptoProvider {
     let mut provider = rustls::crypto::aws_lc_rs::default_provider();
-    let later =
+    let is_not_preferred =
         |suite: &SupportedCipherSuite| suite.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256;
-    provider.cipher_suites.sort_by_key(later);
+    provider.cipher_suites.sort_by_key(is_not_preferred);
     provider
 }
 

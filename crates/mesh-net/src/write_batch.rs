@@ -15,30 +15,30 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 #[derive(Debug)]
 pub struct CoalescingStream<T> {
     stream: T,
-    turn: WritePhase,
+    phase: WritePhase,
 }
 
 /// What has happened since the last write was flushed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum WritePhase {
-    Nothing,
-    Waited,
+    Idle,
+    Yielded,
     Wrote,
 }
 
 impl<T> CoalescingStream<T> {
     /// Wraps `stream`.
     pub fn new(stream: T) -> Self {
-        Self { stream, turn: WritePhase::Nothing }
+        Self { stream, phase: WritePhase::Idle }
     }
 
     /// Yields once, so that ready tasks run first. No timer is involved.
     fn poll_turn(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        if self.turn != WritePhase::Nothing {
-            self.turn = WritePhase::Wrote;
+        if self.phase != WritePhase::Idle {
+            self.phase = WritePhase::Wrote;
             return Poll::Ready(());
         }
-        self.turn = WritePhase::Waited;
+        self.phase = WritePhase::Yielded;
         pin!(tokio::task::yield_now()).poll(cx)
     }
 }
@@ -73,8 +73,8 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for CoalescingStream<T> {
         ready!(Pin::new(&mut self.stream).poll_flush(cx))?;
         // Only reset after a write, or a writer that flushes before each write would never make
         // progress.
-        if self.turn == WritePhase::Wrote {
-            self.turn = WritePhase::Nothing;
+        if self.phase == WritePhase::Wrote {
+            self.phase = WritePhase::Idle;
         }
         Poll::Ready(Ok(()))
     }

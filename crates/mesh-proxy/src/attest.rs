@@ -29,11 +29,11 @@ pub use users::{GETENT_TIMEOUT, UserError, uid_of};
 /// The state is ephemeral, except for the rules, which come from the registrations.
 #[derive(Debug)]
 pub struct Callers {
-    kernel: SockDiagPool,
+    sock_diag: SockDiagPool,
     cgroup_root: Option<PathBuf>,
     /// The rules and the index of their units. They are swapped together, because an index only
     /// covers the units in its rules.
-    known: ArcSwap<RuleIndex>,
+    rule_index: ArcSwap<RuleIndex>,
 }
 
 #[derive(Debug)]
@@ -76,14 +76,14 @@ impl Callers {
             Some(root) if cgroups::is_cgroup2(&root).map_err(CallersError::Mounts)? => Some(root),
             Some(root) => return Err(CallersError::NotCgroup2 { root }),
         };
-        let kernel = SockDiagPool::open().map_err(CallersError::Kernel)?;
-        let known = ArcSwap::from_pointee(RuleIndex::new(cgroup_root.as_ref(), rules));
-        Ok(Self { kernel, cgroup_root, known })
+        let sock_diag = SockDiagPool::open().map_err(CallersError::Kernel)?;
+        let rule_index = ArcSwap::from_pointee(RuleIndex::new(cgroup_root.as_ref(), rules));
+        Ok(Self { sock_diag, cgroup_root, rule_index })
     }
 
     /// Applies `rules` to all connections that are identified after this call.
     pub fn set_rules(&self, rules: Vec<CallerRule>) {
-        self.known.store(Arc::new(RuleIndex::new(self.cgroup_root.as_ref(), rules)));
+        self.rule_index.store(Arc::new(RuleIndex::new(self.cgroup_root.as_ref(), rules)));
     }
 
     /// Returns the cgroup v2 mount point, if there is one.
@@ -107,32 +107,32 @@ impl Callers {
         self.identify(accepted.as_fd(), None)
     }
 
-    /// Like `identify_inline`, for a redirected connection whose original destination is `dialled`.
-    pub fn identify_redirected_inline(&self, accepted: impl AsFd, dialled: SocketAddr) -> Caller {
-        self.identify(accepted.as_fd(), Some(dialled))
+    /// Like `identify_inline`, for a redirected connection whose original destination is `original_dst`.
+    pub fn identify_redirected_inline(&self, accepted: impl AsFd, original_dst: SocketAddr) -> Caller {
+        self.identify(accepted.as_fd(), Some(original_dst))
     }
 
-    fn identify(&self, accepted: BorrowedFd<'_>, dialled: Option<SocketAddr>) -> Caller {
-        let owner = match self.kernel.owner(accepted, dialled) {
+    fn identify(&self, accepted: BorrowedFd<'_>, original_dst: Option<SocketAddr>) -> Caller {
+        let owner = match self.sock_diag.owner(accepted, original_dst) {
             Ok(owner) => owner,
             Err(reason) => return Caller::Unknown { reason },
         };
-        let known = self.known.load();
-        let found = known.find(owner.cgroup_id);
-        let place = match &found {
+        let rule_index = self.rule_index.load();
+        let found = rule_index.find(owner.cgroup_id);
+        let cgroup = match &found {
             Some(CgroupLookup::At(path)) => CallerCgroup::At(path),
             Some(CgroupLookup::Elsewhere) => CallerCgroup::Elsewhere,
             Some(CgroupLookup::Unresolved) => CallerCgroup::Unresolved,
             None => CallerCgroup::Unavailable,
         };
-        resolve(AttestedCaller { uid: owner.uid, place }, &known.rules)
+        resolve(AttestedCaller { uid: owner.uid, cgroup }, &rule_index.rules)
     }
 }
 
 impl RuleIndex {
     fn new(cgroup_root: Option<&PathBuf>, rules: Vec<CallerRule>) -> Self {
-        let named = rules.iter().filter_map(|rule| rule.unit.clone()).collect();
-        let index = cgroup_root.map(|root| CgroupIndex::new(root.clone(), named, Instant::now()));
+        let units = rules.iter().filter_map(|rule| rule.unit.clone()).collect();
+        let index = cgroup_root.map(|root| CgroupIndex::new(root.clone(), units, Instant::now()));
         Self { rules, units: index.map(Mutex::new) }
     }
 

@@ -36,7 +36,7 @@ pub(crate) enum RequestError {
     CallerNoService(u32),
     /// The port belongs to another service.
     #[error("this port belongs to service {0}")]
-    PortOfOther(String),
+    PortOfOtherService(String),
     /// The callee's access rules deny the request.
     #[error("denied by {rule}: {caller} may not call {service}")]
     Denied {
@@ -48,11 +48,11 @@ pub(crate) enum RequestError {
         service: String,
     },
     /// The request exceeds one of the service's rate limits.
-    #[error("over {} ({}), try again in {} s", .0.limit, .0.rate, .0.seconds)]
-    Over(Box<RateLimitExceeded>),
+    #[error("over {} ({}), try again in {} s", .0.limit, .0.rate, .0.retry_after_secs)]
+    RateLimited(Box<RateLimitExceeded>),
     /// The callee's agent rejected a connection because of a rate limit, without further detail.
     #[error("rate limit of {0} exceeded")]
-    Limited(String),
+    ConnectionRateLimited(String),
     /// Policy, revocation or identity changed while the request was in flight.
     #[error("access to {0} was withdrawn while the request was in flight")]
     Withdrawn(String),
@@ -89,7 +89,7 @@ pub(crate) enum RequestError {
     Connect(String),
     /// The exchange failed after the request was sent, for this reason.
     #[error("{0}")]
-    Broken(String),
+    ExchangeFailed(String),
     /// The request timed out.
     #[error("{what} did not answer within {ms} ms")]
     Timeout {
@@ -126,14 +126,14 @@ pub(crate) struct RateLimitExceeded {
     /// The allowed rate.
     pub(crate) rate: String,
     /// The number of seconds to wait before retrying.
-    pub(crate) seconds: u64,
+    pub(crate) retry_after_secs: u64,
     /// The same information as response headers.
-    pub(crate) standing: RateLimitStatus,
+    pub(crate) status: RateLimitStatus,
 }
 
 /// Logs that a response from `who` was rejected. This is a warning, because only the operator can
 /// fix the cause.
-pub(crate) fn log_rejected_response(who: &str, why: &str) {
+pub(crate) fn log_rejected_response(upstream: &str, reason: &str) {
     static THROTTLE: Throttle = Throttle::new();
     if THROTTLE.allows() {
         tracing::warn!("rejected a response of {who}: {why}");
@@ -142,29 +142,29 @@ pub(crate) fn log_rejected_response(who: &str, why: &str) {
 
 impl RequestError {
     /// Returns the error for `who` closing the connection instead of responding.
-    pub(crate) fn closed_before_response(who: &str) -> Self {
-        Self::Broken(format!("{who} closed the connection before sending response headers"))
+    pub(crate) fn closed_before_response(upstream: &str) -> Self {
+        Self::ExchangeFailed(format!("{who} closed the connection before sending response headers"))
     }
 
     /// Logs and returns the error for a response from `who` that the proxy does not forward.
-    pub(crate) fn rejected_response(who: &str, why: &str) -> Self {
-        log_rejected_response(who, why);
-        Self::Broken(format!("rejected the response of {who}: {why}"))
+    pub(crate) fn rejected_response(upstream: &str, reason: &str) -> Self {
+        log_rejected_response(upstream, reason);
+        Self::ExchangeFailed(format!("rejected the response of {who}: {why}"))
     }
 
     /// Converts the `error` of an exchange with `who`, an application or an external service.
-    pub(crate) fn from_send_error(who: &str, error: &SendError) -> Self {
+    pub(crate) fn from_send_error(upstream: &str, error: &SendError) -> Self {
         tracing::debug!(%error, "exchange with {who} failed");
         match error {
             SendError::Connect { address, source } => {
                 Self::Connect(format!("{who} on {address}: {source}"))
             }
-            SendError::Closed => Self::closed_before_response(who),
-            SendError::Request(why) => {
-                Self::Broken(format!("the request to {who} was cut short: {why}"))
+            SendError::Closed => Self::closed_before_response(upstream),
+            SendError::Request(reason) => {
+                Self::ExchangeFailed(format!("the request to {who} was cut short: {why}"))
             }
-            SendError::Answer(why) => Self::rejected_response(who, why),
-            other => Self::Broken(format!("the request to {who} failed: {other}")),
+            SendError::Answer(reason) => Self::rejected_response(upstream, reason),
+            other => Self::ExchangeFailed(format!("the request to {who} failed: {other}")),
         }
     }
 
@@ -174,9 +174,9 @@ impl RequestError {
             Self::BadRequest(_) | Self::Rejected(_) => "bad_request",
             Self::CallerUnknown(_) => "caller_unknown",
             Self::CallerNoService(_) => "caller_no_service",
-            Self::PortOfOther(_) => "port_of_other",
+            Self::PortOfOtherService(_) => "port_of_other",
             Self::Denied { .. } => "denied",
-            Self::Over(_) | Self::Limited(_) => "limited",
+            Self::RateLimited(_) | Self::ConnectionRateLimited(_) => "limited",
             Self::Withdrawn(_) => "withdrawn",
             Self::NoService(..) => "no_service",
             Self::NoRoutes(_) => "no_routes",
@@ -186,7 +186,7 @@ impl RequestError {
             Self::Shed => "shed",
             Self::Protocol { .. } => "protocol",
             Self::Connect(_) => "connect",
-            Self::Broken(_) => "broken",
+            Self::ExchangeFailed(_) => "broken",
             Self::Timeout { .. } => "timeout",
             Self::NoIdentity(_) => "no_identity",
             Self::CallerGone => CALLER_GONE,
@@ -213,10 +213,10 @@ impl RequestError {
             Self::Rejected(reject) => reject.status,
             Self::CallerUnknown(_)
             | Self::CallerNoService(_)
-            | Self::PortOfOther(_)
+            | Self::PortOfOtherService(_)
             | Self::Denied { .. }
             | Self::Withdrawn(_) => StatusCode::FORBIDDEN,
-            Self::Over(_) | Self::Limited(_) => StatusCode::TOO_MANY_REQUESTS,
+            Self::RateLimited(_) | Self::ConnectionRateLimited(_) => StatusCode::TOO_MANY_REQUESTS,
             Self::NoService(..) => StatusCode::NOT_FOUND,
             Self::NoRoutes(_)
             | Self::NoEndpoint(_)
@@ -225,7 +225,7 @@ impl RequestError {
             | Self::Shed
             | Self::NoIdentity(_)
             | Self::NotHosted(_) => StatusCode::SERVICE_UNAVAILABLE,
-            Self::Protocol { .. } | Self::Connect(_) | Self::Broken(_) => StatusCode::BAD_GATEWAY,
+            Self::Protocol { .. } | Self::Connect(_) | Self::ExchangeFailed(_) => StatusCode::BAD_GATEWAY,
             Self::Timeout { .. } => StatusCode::GATEWAY_TIMEOUT,
             // 499 is not registered, but nginx and later proxies use it for this case.
             Self::CallerGone => StatusCode::from_u16(499).unwrap_or(StatusCode::BAD_REQUEST),
@@ -239,7 +239,7 @@ impl RequestError {
     pub(crate) fn link_code(&self) -> Code {
         match self {
             Self::Denied { .. } | Self::Withdrawn(_) | Self::Protocol { .. } => Code::DENIED,
-            Self::Over(_) | Self::Limited(_) => Code::LIMITED,
+            Self::RateLimited(_) | Self::ConnectionRateLimited(_) => Code::LIMITED,
             Self::NotHosted(_) | Self::NoEndpoint(_) => Code::REFUSED,
             Self::Shed => Code::OVERLOADED,
             Self::Timeout { .. } => Code::TIMEOUT,
@@ -247,13 +247,13 @@ impl RequestError {
             | Self::Rejected(_)
             | Self::CallerUnknown(_)
             | Self::CallerNoService(_)
-            | Self::PortOfOther(_)
+            | Self::PortOfOtherService(_)
             | Self::NoService(..)
             | Self::NoRoutes(_)
             | Self::CircuitOpen(_)
             | Self::CircuitFull(_)
             | Self::Connect(_)
-            | Self::Broken(_)
+            | Self::ExchangeFailed(_)
             | Self::NoIdentity(_)
             | Self::CallerGone
             | Self::Fault { .. } => Code::UNAVAILABLE,
@@ -301,19 +301,19 @@ pub(crate) enum BodyError {
     Withdrawn,
     /// The request has been retried on another connection.
     #[error("request was retried on another connection")]
-    SentAgain,
+    Retried,
     /// The idle timeout expired.
     #[error("idle timeout expired")]
-    Idle,
+    IdleTimeout,
     /// The maximum duration was exceeded.
     #[error("maximum request duration exceeded")]
-    Over,
+    MaxDuration,
 }
 
 impl BodyError {
     pub(crate) fn from_app(error: mesh_http::BodyError) -> Self {
-        if let mesh_http::BodyError::Malformed(why) = error {
-            log_rejected_response("an application", why);
+        if let mesh_http::BodyError::Malformed(reason) = error {
+            log_rejected_response("an application", reason);
         }
         Self::App(error)
     }

@@ -25,5 +25,5 @@ pub struct Hello {
     /// The protocols offered.
     pub protocols: Option<Vec<Vec<u8>>>,
     /// The number of bytes consumed until the ClientHello was complete.
-    pub taken: usize,
+    pub consumed: usize,
 }

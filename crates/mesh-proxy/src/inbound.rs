@@ -83,10 +83,10 @@ pub(crate) struct InboundContext<'a> {
 
 /// Determines which application connections an authorized request may use, and how.
 pub(crate) struct AppSendParams<'a> {
-    arrival: &'a InboundContext<'a>,
+    context: &'a InboundContext<'a>,
     options: &'a ProxyOptions,
     /// The id of the client connection that the request is bound to.
-    owner: Option<u128>,
+    connection_id: Option<u128>,
     single_use: bool,
 }
 
@@ -95,13 +95,13 @@ impl AppSendParams<'_> {
         Upstream {
             key: PoolKey {
                 address,
-                caller: Some(Arc::clone(&self.arrival.peer.uri)),
-                owner: self.owner,
+                caller: Some(Arc::clone(&self.context.peer.uri)),
+                owner: self.connection_id,
             },
             single_use: self.single_use,
             max_header_bytes: self.options.max_header_bytes(),
             preserve_case: self.options.preserve_header_case,
-            interim: self.arrival.interim,
+            interim: self.context.interim,
         }
     }
 }
@@ -111,7 +111,7 @@ pub(crate) enum InboundResponse {
     /// A regular HTTP response.
     Http(Response<ProxyBody>),
     /// The application upgraded the connection with a 101 response.
-    Switched(Response<AppStream>),
+    Upgraded(Response<AppStream>),
 }
 
 impl Worker {
@@ -128,125 +128,125 @@ impl Worker {
     /// `Err` means that the application definitely never saw the request, so it may be retried
     /// elsewhere.
     pub(crate) async fn handle_inbound(
-        self: &Arc<Self>, arrival: &InboundContext<'_>, mut request: Request<ProxyBody>,
+        self: &Arc<Self>, context: &InboundContext<'_>, mut request: Request<ProxyBody>,
         canonical: Canonical,
     ) -> Result<InboundResponse, RequestError> {
-        let began = Instant::now();
-        let InboundContext { peer, service, target, .. } = *arrival;
+        let started_at = Instant::now();
+        let InboundContext { peer, service, target, .. } = *context;
         let trusts_proxy =
             || self.shared.config.load_active().inspector(service).trusts_proxy(peer.id());
-        let said = headers::to_app(&mut request.fields, &peer.uri, trusts_proxy);
-        if !arrival.upgrade.is_empty() {
+        let annotations = headers::to_app(&mut request.fields, &peer.uri, trusts_proxy);
+        if !context.upgrade.is_empty() {
             upgrade::offer(
                 &mut request.fields,
-                arrival.upgrade,
+                context.upgrade,
                 service,
                 &self.shared.config.load_active(),
             );
         }
-        let traced = InboundTrace::start(self, service, &mut request.fields, said.trace);
-        let asked = Arc::new(self.build_policy_view(arrival, &request, canonical));
-        let declared = || declared_length(&asked.fields);
+        let trace = InboundTrace::start(self, service, &mut request.fields, annotations.trace);
+        let policy_view = Arc::new(self.build_policy_view(context, &request, canonical));
+        let declared = || declared_length(&policy_view.fields);
         let size = if request.body.is_end() { Some(0) } else { declared() };
         if size != Some(0) {
-            request.body = request.body.with_byte_counter(ByteCounter::Request(Arc::clone(&asked)));
+            request.body = request.body.with_byte_counter(ByteCounter::Request(Arc::clone(&policy_view)));
         }
-        let (of, wanted) = (service.clone(), Arc::clone(&asked));
-        let check = AuthzCheck::Http { peer: Arc::clone(peer), service: of, asked: wanted };
-        let (registered, in_force) = self.register_and_load(check);
-        let snapshot = &*in_force.snapshot;
+        let (service_name, tracked_view) = (service.clone(), Arc::clone(&policy_view));
+        let check = AuthzCheck::Http { peer: Arc::clone(peer), service: service_name, request: tracked_view };
+        let (registration, config) = self.register_and_load(check);
+        let snapshot = &*config.snapshot;
         let access = snapshot.rules(service);
-        let decided = align_with_policy_view(arrival, &in_force, &asked, &mut request)
-            .and_then(|()| self.authorize(access, peer, service, Some(&asked)));
-        let counted = decided.as_ref().map_err(Clone::clone).and_then(|_| {
-            let place = resolve_target(snapshot, service, target)?;
-            Ok((place, self.charge_rate_limits((snapshot, access), peer, Some(&asked))?))
+        let authz_result = align_with_policy_view(context, &config, &policy_view, &mut request)
+            .and_then(|()| self.authorize(access, peer, service, Some(&policy_view)));
+        let admission = authz_result.as_ref().map_err(Clone::clone).and_then(|_| {
+            let destination = resolve_target(snapshot, service, target)?;
+            Ok((destination, self.charge_rate_limits((snapshot, access), peer, Some(&policy_view))?))
         });
-        let mut told = InboundRecorder {
-            proxy: self,
+        let mut recorder = InboundRecorder {
+            worker: self,
             peer,
             service,
             instance: &target.instance,
-            asked: &asked,
+            policy_view: &policy_view,
             snapshot,
-            decided: &decided,
+            authz_result: &authz_result,
             size,
-            is_copy: said.is_copy,
-            is_outside: matches!(counted, Ok((LocalTarget::Outside(..), _))),
-            began,
-            sent: Instant::now(),
-            traced,
-            is_told: false,
+            is_mirror: annotations.is_mirror,
+            is_external: matches!(admission, Ok((LocalTarget::External(..), _))),
+            started_at,
+            sent_at: Instant::now(),
+            trace,
+            is_recorded: false,
         };
-        let (outcome, standing) = match counted {
-            Err(refusal) => (Err(refusal), None),
-            Ok((place, standing)) => {
+        let (outcome, rate_limit) = match admission {
+            Err(error) => (Err(error), None),
+            Ok((destination, rate_limit)) => {
                 let declared = access.and_then(|access| access.protocol).unwrap_or_default();
                 // There is no client connection id if the caller's agent is older, or if a route
                 // sets `Authorization`.
                 let single_use =
-                    said.connection.is_none() && authenticates_connection(&request.fields);
-                let owner = said.connection.or_else(|| single_use.then(|| self.ids.unique()));
-                let sending = AppSendParams {
-                    arrival,
-                    options: in_force.options.of(service),
-                    owner,
+                    annotations.connection.is_none() && authenticates_connection(&request.fields);
+                let connection_id = annotations.connection.or_else(|| single_use.then(|| self.ids.unique()));
+                let params = AppSendParams {
+                    context,
+                    options: config.options.of(service),
+                    connection_id,
                     single_use,
                 };
                 (
-                    self.forward_to_app(place, &sending, declared, request, &registered).await,
-                    standing,
+                    self.forward_to_app(destination, &params, declared, request, &registration).await,
+                    rate_limit,
                 )
             }
         };
-        let ResponseTelemetry { weight, followed, ending, app } = told.record(&outcome);
-        drop(told);
+        let ResponseTelemetry { flow_counters, tracker, grpc_status, app_time } = recorder.record(&outcome);
+        drop(recorder);
         match outcome {
             Ok(Sent::Answered(response)) => {
-                if let Some(rest) = response.body.uploading() {
-                    self.finish_upload(rest, registered.duplicate());
+                if let Some(upload) = response.body.uploading() {
+                    self.finish_upload(upload, registration.duplicate());
                 }
-                let mut response = wrap_app_response(response, registered, weight.zip(Some(asked)));
-                if peer.way != PeerTransport::Plain {
-                    headers::set_app_time(&mut response.fields, app);
+                let mut response = wrap_app_response(response, registration, flow_counters.zip(Some(policy_view)));
+                if peer.transport != PeerTransport::Native {
+                    headers::set_app_time(&mut response.fields, app_time);
                 }
                 response =
-                    response.map(|body| body.with_tracker(followed).with_grpc_status(ending));
-                standing
+                    response.map(|body| body.with_tracker(tracker).with_grpc_status(grpc_status));
+                rate_limit
                     .iter()
-                    .for_each(|standing| standing.add_rate_limit_headers(&mut response.fields));
+                    .for_each(|rate_limit| rate_limit.add_rate_limit_headers(&mut response.fields));
                 Ok(InboundResponse::Http(response))
             }
             Ok(Sent::Switched(response)) => {
-                let rule = decided.map(|decision| decision.reason.id()).unwrap_or_default();
-                let by = (rule, weight);
-                let taken = |app| {
-                    self.new_app_stream((app, Instant::now()), registered, (peer, service), by)
+                let rule = authz_result.map(|decision| decision.reason.id()).unwrap_or_default();
+                let accounting = (rule, flow_counters);
+                let into_stream = |app_time| {
+                    self.new_app_stream((app_time, Instant::now()), registration, (peer, service), accounting)
                 };
-                let mut response = response.map(taken);
+                let mut response = response.map(into_stream);
                 headers::switching_from_app(&mut response.fields);
-                Ok(InboundResponse::Switched(response))
+                Ok(InboundResponse::Upgraded(response))
             }
             Err(
-                refusal @ (RequestError::NotHosted(_)
+                error @ (RequestError::NotHosted(_)
                 | RequestError::NoEndpoint(_)
                 | RequestError::Connect(_)),
             ) => {
-                if standing.is_some() {
-                    self.refund_rate_limits((snapshot, access), peer, Some(&asked));
+                if rate_limit.is_some() {
+                    self.refund_rate_limits((snapshot, access), peer, Some(&policy_view));
                 }
-                Err(refusal)
+                Err(error)
             }
-            Err(refusal) => {
-                let is_grpc = grpc::is_grpc_content_type(&asked.fields);
-                Ok(InboundResponse::Http(refusal.response_to(is_grpc)))
+            Err(error) => {
+                let is_grpc = grpc::is_grpc_content_type(&policy_view.fields);
+                Ok(InboundResponse::Http(error.response_to(is_grpc)))
             }
         }
     }
 
     /// Builds the view of `request` that access rules and rate limits match on.
     fn build_policy_view(
-        &self, arrival: &InboundContext<'_>, request: &Request<ProxyBody>, canonical: Canonical,
+        &self, context: &InboundContext<'_>, request: &Request<ProxyBody>, canonical: Canonical,
     ) -> InboundRequest {
         let mut fields = request.fields.clone();
         if let Some(authority) = canonical.authority() {
@@ -256,7 +256,7 @@ impl Worker {
             request.fields.get(name::UPGRADE).and_then(|all| str::from_utf8(all).ok())
         {
             self.shared.config.read_options(|all| {
-                normalize_upgrade_for_policy(&mut fields, offered, all.of(arrival.service))
+                normalize_upgrade_for_policy(&mut fields, offered, all.of(context.service))
             });
         }
         InboundRequest {
@@ -265,62 +265,62 @@ impl Worker {
             canonical,
             is_normalized: AtomicBool::new(false),
             fields,
-            sent: AtomicU64::new(0),
+            sent_bytes: AtomicU64::new(0),
         }
     }
 
-    /// Sends the `rest` of a request body after the response has started, for as long as the
+    /// Sends the `upload` of a request body after the response has started, for as long as the
     /// request stays authorized.
-    fn finish_upload(&self, rest: Uploading, registered: Registration) {
+    fn finish_upload(&self, upload: Uploading, registration: Registration) {
         self.spawn(async move {
             tokio::select! {
-                () = rest => {}
-                () = registered.close.closed() => {}
+                () = upload => {}
+                () = registration.close.closed() => {}
             }
-            drop(registered);
+            drop(registration);
         });
     }
 
-    /// Forwards an authorized request to `place`, and aborts it if it loses its authorization.
+    /// Forwards an authorized request to `destination`, and aborts it if it loses its authorization.
     async fn forward_to_app(
-        self: &Arc<Self>, place: LocalTarget<'_>, sending: &AppSendParams<'_>, declared: Protocol,
-        mut request: Request<ProxyBody>, registered: &Registration,
+        self: &Arc<Self>, destination: LocalTarget<'_>, params: &AppSendParams<'_>, declared: Protocol,
+        mut request: Request<ProxyBody>, registration: &Registration,
     ) -> Result<Sent<AppConnection>, RequestError> {
-        let service = sending.arrival.service;
+        let service = params.context.service;
         let is_http2 = matches!(declared, Protocol::Http2 | Protocol::Grpc);
         if is_http2 {
             grpc::set_te_trailers(&mut request.fields);
         } else {
             headers::declare_hop_by_hop(&mut request.fields);
         }
-        let address = match place {
-            LocalTarget::Here(instance) => instance.address,
-            LocalTarget::Outside(outside, at) => {
+        let address = match destination {
+            LocalTarget::Instance(instance) => instance.address,
+            LocalTarget::External(external, address_name) => {
                 // Boxed, so that other requests do not carry this future's state.
-                let mut asking =
-                    Box::pin(self.forward_to_external(service, (outside, at), sending, request));
-                return while_allowed(registered, service, asking.as_mut()).await;
+                let mut future =
+                    Box::pin(self.forward_to_external(service, (external, address_name), params, request));
+                return while_allowed(registration, service, future.as_mut()).await;
             }
         };
-        registered.close.set_port(address.port());
-        let asking = pin!(async {
+        registration.close.set_port(address.port());
+        let future = pin!(async {
             let sent = if is_http2 {
                 let connect = move || Box::pin(http1::connect(address)) as http2::Connecting<'_, _>;
                 self.h2_apps
-                    .send_to(sending.upstream_for(address), request, &connect)
+                    .send_to(params.upstream_for(address), request, &connect)
                     .await
                     .map(Sent::Answered)
             } else {
                 let apps =
-                    if sending.owner.is_some() { &self.shared.bound_apps } else { &self.apps };
-                apps.send_to(sending.upstream_for(address), request, async move || {
+                    if params.connection_id.is_some() { &self.shared.bound_apps } else { &self.apps };
+                apps.send_to(params.upstream_for(address), request, async move || {
                     http1::connect(address).await
                 })
                 .await
             };
-            sent.map_err(|why| RequestError::from_send_error(APPLICATION, &why))
+            sent.map_err(|error| RequestError::from_send_error(APPLICATION, &error))
         });
-        while_allowed(registered, service, asking).await.map(|sent| sent.over(AppConnection::Plain))
+        while_allowed(registration, service, future).await.map(|sent| sent.over(AppConnection::Plain))
     }
 
     /// Allows or denies a request or connection according to `access`, the rules of `service`. This
@@ -328,13 +328,13 @@ impl Worker {
     /// everything is rejected.
     fn authorize(
         &self, access: Option<&ServiceAccess>, peer: &Peer, service: &ServiceName,
-        asked: Option<&InboundRequest>,
+        policy_view: Option<&InboundRequest>,
     ) -> Result<Decision, RequestError> {
         let access = access.ok_or_else(|| RequestError::NotHosted(service.to_string()))?;
         let declared = access.protocol.unwrap_or_default();
-        match asked {
-            Some(asked) => {
-                check_protocol(service, declared, grpc::is_grpc_content_type(&asked.fields))?
+        match policy_view {
+            Some(policy_view) => {
+                check_protocol(service, declared, grpc::is_grpc_content_type(&policy_view.fields))?
             }
             None if declared.is_http() => return Err(protocol_mismatch(service, declared, "tcp")),
             None => {}
@@ -343,8 +343,8 @@ impl Worker {
             let (rule, caller) = ("revoked".to_owned(), peer.uri.to_string());
             return Err(RequestError::Denied { rule, caller, service: service.to_string() });
         }
-        let headers = asked.filter(|_| access.looks_at_headers()).map(InboundRequest::headers);
-        let http = asked.map(|asked| asked.request(headers.as_deref().unwrap_or_default()));
+        let headers = policy_view.filter(|_| access.looks_at_headers()).map(InboundRequest::headers);
+        let http = policy_view.map(|policy_view| policy_view.request(headers.as_deref().unwrap_or_default()));
         let decision = decide(access, &AccessRequest { caller: peer.id(), http });
         self.recorder.metrics.record_decision(&peer.name, service.as_str(), &decision);
         if decision.allowed {
@@ -355,30 +355,30 @@ impl Worker {
     }
 }
 
-/// Awaits `asking` for as long as the request stays authorized. The future is passed pinned,
+/// Awaits `future` for as long as the request stays authorized. The future is passed pinned,
 /// because passing it by value would store it twice and copy all of the request's state.
 async fn while_allowed<T>(
-    registered: &Registration, service: &ServiceName,
-    asking: Pin<&mut impl Future<Output = Result<T, RequestError>>>,
+    registration: &Registration, service: &ServiceName,
+    future: Pin<&mut impl Future<Output = Result<T, RequestError>>>,
 ) -> Result<T, RequestError> {
-    let answer = tokio::select! {
+    let result = tokio::select! {
         biased;
-        () = registered.close.closed() => return Err(RequestError::Withdrawn(service.to_string())),
-        answer = timeout(INBOUND_IDLE_TIMEOUT, asking) => answer,
+        () = registration.close.closed() => return Err(RequestError::Withdrawn(service.to_string())),
+        result = timeout(INBOUND_IDLE_TIMEOUT, future) => result,
     };
     let ms = u64::try_from(INBOUND_IDLE_TIMEOUT.as_millis()).unwrap_or(u64::MAX);
-    answer.map_err(|_| RequestError::Timeout { what: APPLICATION.to_owned(), ms })?
+    result.map_err(|_| RequestError::Timeout { what: APPLICATION.to_owned(), ms })?
 }
 
 /// Rewrites or rejects anything in `request` that could make the application see something other
-/// than `asked`, which is what policy saw.
+/// than `policy_view`, which is what policy saw.
 fn align_with_policy_view(
-    arrival: &InboundContext<'_>, in_force: &ActiveConfig, asked: &InboundRequest,
+    context: &InboundContext<'_>, config: &ActiveConfig, policy_view: &InboundRequest,
     request: &mut Request<ProxyBody>,
 ) -> Result<(), RequestError> {
-    let InboundContext { peer, service, .. } = *arrival;
+    let InboundContext { peer, service, .. } = *context;
     let Request { target, fields, body, .. } = request;
-    let options = || in_force.options.of(service);
+    let options = || config.options.of(service);
     let size = fields.block().len() + target.path_and_query.len();
     if size > HEAD_BYTES_MIN && size > options().max_header_bytes() + ADDED_HEADER_BYTES {
         return Err(RequestError::Rejected(Reject::HEAD_TOO_LARGE));
@@ -386,23 +386,23 @@ fn align_with_policy_view(
     if fields.style().is_some() && !options().preserve_header_case {
         fields.clear_style();
     }
-    let Some(access) = in_force.snapshot.rules(service) else { return Ok(()) };
-    let names_headers = access.looks_at_headers() || !access.limits.is_empty();
-    if !names_headers && arrival.upgrade.is_empty() && !asked.needs_spelling_check() {
+    let Some(access) = config.snapshot.rules(service) else { return Ok(()) };
+    let inspects_headers = access.looks_at_headers() || !access.limits.is_empty();
+    if !inspects_headers && context.upgrade.is_empty() && !policy_view.needs_spelling_check() {
         return Ok(());
     }
-    let inspector = in_force.inspector(service);
-    if !asked.may_upgrade(&inspector) {
+    let inspector = config.inspector(service);
+    if !policy_view.may_upgrade(&inspector) {
         return Err(RequestError::Withdrawn(service.to_string()));
     }
-    if asked.check_spelling(&inspector, peer.id())? == Forward::Canonical {
-        asked.is_normalized.store(true, Ordering::Relaxed);
-        target.path_and_query = asked.canonical.target(&target.path_and_query);
+    if policy_view.check_spelling(&inspector, peer.id())? == Forward::Canonical {
+        policy_view.is_normalized.store(true, Ordering::Relaxed);
+        target.path_and_query = policy_view.canonical.target(&target.path_and_query);
     }
-    if names_headers {
+    if inspects_headers {
         if inspector.restricts_by_forwarding_header()
             && inspector.trusts_proxy(peer.id())
-            && arrival.link.is_some_and(|link| !link.is_extended())
+            && context.link.is_some_and(|link| !link.is_extended())
         {
             let rule = "trusted_proxies (the caller's agent drops forwarding headers; upgrade it)"
                 .to_owned();
@@ -413,7 +413,7 @@ fn align_with_policy_view(
             });
         }
         if let Some(host) =
-            asked.canonical.authority().filter(|_| inspector.inspects_header(b"host"))
+            policy_view.canonical.authority().filter(|_| inspector.inspects_header(b"host"))
         {
             fields.set(name::HOST, host.as_bytes());
         }
@@ -422,18 +422,18 @@ fn align_with_policy_view(
     Ok(())
 }
 
-/// Prepares the application's response for the next hop. `weight` counts the remaining bytes of the
+/// Prepares the application's response for the next hop. `flow_counters` counts the remaining bytes of the
 /// exchange.
 fn wrap_app_response(
-    response: Response<RecvBody>, registered: Registration,
-    weight: Option<(Arc<FlowCounters>, Arc<InboundRequest>)>,
+    response: Response<RecvBody>, registration: Registration,
+    flow_counters: Option<(Arc<FlowCounters>, Arc<InboundRequest>)>,
 ) -> Response<ProxyBody> {
-    let mut response = response.map(|body| ProxyBody::from_app(body).while_allowed(registered));
-    if let Some((weight, asked)) = weight {
+    let mut response = response.map(|body| ProxyBody::from_app(body).while_allowed(registration));
+    if let Some((flow_counters, policy_view)) = flow_counters {
         if response.body.is_end() && grpc::has_failed(&response.fields) {
-            weight.fail();
+            flow_counters.fail();
         }
-        response = response.map(|body| body.with_byte_counter(ByteCounter::Answer(weight, asked)));
+        response = response.map(|body| body.with_byte_counter(ByteCounter::Response(flow_counters, policy_view)));
     }
     headers::from_app(&mut response.fields);
     response
@@ -446,25 +446,25 @@ fn wrap_app_response(
 pub(crate) fn drop_policy_aliases(
     fields: &mut Fields, body: &mut ProxyBody, inspector: &Inspector<'_>, is_grpc: bool,
 ) {
-    let named: Vec<&[u8]> = inspector.header_names().map(str::as_bytes).collect();
-    if named.is_empty() {
+    let policy_headers: Vec<&[u8]> = inspector.header_names().map(str::as_bytes).collect();
+    if policy_headers.is_empty() {
         return;
     }
     let hyphenated = |name: &[u8]| alias_of(name).unwrap_or_else(|| name.to_vec());
-    let screened: Vec<Vec<u8>> = named.iter().map(|name| hyphenated(name)).collect();
+    let hyphenated_names: Vec<Vec<u8>> = policy_headers.iter().map(|name| hyphenated(name)).collect();
     if !is_grpc {
-        fields.retain(|name, _| named.contains(&name) || !headers::is_any_of(&screened, name));
+        fields.retain(|name, _| policy_headers.contains(&name) || !headers::is_any_of(&hyphenated_names, name));
     }
     if !body.is_end() {
-        body.drop_trailers(screened);
+        body.drop_trailers(hyphenated_names);
     }
 }
 
 /// Returns how long a connection from `peer` to `service` may last, which is until either
 /// certificate expires.
 pub(crate) fn max_connection_age(
-    proxy: &Worker, peer: &PeerIdentity, service: &ServiceName,
+    worker: &Worker, peer: &PeerIdentity, service: &ServiceName,
 ) -> Duration {
-    let own_end = proxy.shared.identities.service(service).map(|source| source.current().not_after);
-    pool::remaining(own_end.map_or(peer.not_after, |end| end.min(peer.not_after)))
+    let own_expiry = worker.shared.identities.service(service).map(|source| source.current().not_after);
+    pool::remaining(own_expiry.map_or(peer.not_after, |end| end.min(peer.not_after)))
 }

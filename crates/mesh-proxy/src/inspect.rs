@@ -47,8 +47,8 @@ impl Viewer {
     /// Returns the proxy's current state.
     pub fn view(&self) -> ProxyView {
         let snapshot = self.0[0].load();
-        let outside = self.0[0].shared.resolver.all();
-        let endpoints = snapshot.endpoints.values().chain(&outside);
+        let external = self.0[0].shared.resolver.all();
+        let endpoints = snapshot.endpoints.values().chain(&external);
         let endpoints = endpoints
             .flat_map(|of| {
                 let balance = balance_of(snapshot.routes.get(&of.service).map(|routes| &**routes));
@@ -84,9 +84,9 @@ impl Viewer {
 
     /// Returns the remaining retry budget, if the service has a retry or hedging policy.
     fn retries(&self, routes: &ServiceRoutes) -> Option<RetryBudgetStatus> {
-        let of_routes = routes.routes.iter().map(|route| &route.resilience);
-        let mut all = of_routes.chain([&routes.resilience]);
-        if !all.any(|policy| policy.retry.is_some() || policy.hedge.is_some()) {
+        let route_policies = routes.routes.iter().map(|route| &route.resilience);
+        let mut policies = route_policies.chain([&routes.resilience]);
+        if !policies.any(|policy| policy.retry.is_some() || policy.hedge.is_some()) {
             return None;
         }
         let service = routes.service.clone();
@@ -96,7 +96,7 @@ impl Viewer {
 
     /// Returns the flows that each worker has counted since the last call.
     pub fn take_flows(&self) -> Vec<Flows> {
-        self.0.iter().map(|worker| worker.recorder.known.take_flows()).collect()
+        self.0.iter().map(|worker| worker.recorder.cache.take_flows()).collect()
     }
 
     /// Returns the slowest recent requests that match `filter`, slowest first.
@@ -104,9 +104,9 @@ impl Viewer {
         let wanted = |call: &SlowCall| filter.matches(call);
         // Read the current window first. In the other order, a request that moves to the past
         // window in between would be missed; this way it is at worst found twice.
-        let now = self.0.iter().flat_map(|worker| worker.recorder.slow.matching(wanted));
-        let mut calls: Vec<SlowCall> = now.collect();
-        calls.extend(self.0[0].recorder.slow.past().matching(wanted));
+        let current = self.0.iter().flat_map(|worker| worker.recorder.slow_requests.matching(wanted));
+        let mut calls: Vec<SlowCall> = current.collect();
+        calls.extend(self.0[0].recorder.slow_requests.past().matching(wanted));
         slowest(calls, SLOW_CALLS_MAX)
     }
 
@@ -118,10 +118,10 @@ impl Viewer {
     fn endpoint_status(
         &self, service: &ServiceName, endpoint: &Endpoint, balance: &Balance,
     ) -> EndpointStatus {
-        let seen =
-            self.0.iter().filter_map(|worker| worker.endpoints.load_stats(service, endpoint));
+        let stats =
+            self.0.iter().filter_map(|worker| worker.balancer.load_stats(service, endpoint));
         let (mut in_flight, mut latency_us) = (0, None);
-        for (outstanding, latency_ns) in seen {
+        for (outstanding, latency_ns) in stats {
             in_flight += u64::from(outstanding);
             latency_us = latency_us.max(Some((latency_ns / 1000.0) as u64));
         }
@@ -129,17 +129,17 @@ impl Viewer {
             self.0[0].shared.resilience.ejection(service, endpoint).unzip();
         let mut ejected_for = fault.flatten().map(|fault| fault.to_string());
         if ejected_ms.is_none() {
-            let later =
-                |worker: &Arc<Worker>| worker.endpoints.backoff_remaining_ms(service, endpoint);
-            ejected_ms = self.0.iter().filter_map(later).max();
+            let backoff_ms =
+                |worker: &Arc<Worker>| worker.balancer.backoff_remaining_ms(service, endpoint);
+            ejected_ms = self.0.iter().filter_map(backoff_ms).max();
             ejected_for = ejected_ms.map(|_| "Retry-After, or out of reach".to_owned());
         }
-        let parts = self
+        let factors = self
             .0
             .iter()
-            .map(|worker| worker.endpoints.slow_start_factor(service, endpoint, balance));
+            .map(|worker| worker.balancer.slow_start_factor(service, endpoint, balance));
         // Round up, because an endpoint that gets requests has a non-zero weight.
-        let weight_now = (f64::from(endpoint.weight) * parts.fold(1.0, f64::min)).ceil() as u32;
+        let weight_now = (f64::from(endpoint.weight) * factors.fold(1.0, f64::min)).ceil() as u32;
         EndpointStatus {
             service: service.clone(),
             endpoint: endpoint.clone(),

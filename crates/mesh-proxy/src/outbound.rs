@@ -66,7 +66,7 @@ impl CallerIdentity {
 #[derive(Clone, Debug)]
 pub(crate) enum TargetMode {
     /// Always this service, regardless of the Host header.
-    One(ServiceName),
+    Fixed(ServiceName),
     /// The service that the Host header names.
     ByHost,
 }
@@ -76,57 +76,57 @@ pub(crate) struct ServeFuture(pub(crate) Pin<Box<dyn Future<Output = ()> + Send>
 
 /// Runs the setup future and then the future that it returns, so that a long-lived connection does
 /// not keep the setup state in memory.
-pub(crate) async fn set_up_and_serve(opening: Pin<Box<impl Future<Output = ServeFuture>>>) {
-    opening.await.0.await;
+pub(crate) async fn set_up_and_serve(setup: Pin<Box<impl Future<Output = ServeFuture>>>) {
+    setup.await.0.await;
 }
 
 pub(crate) fn serve_by_host(
-    proxy: Arc<Worker>, stream: TcpStream, registered: Registration,
+    worker: Arc<Worker>, stream: TcpStream, registration: Registration,
 ) -> impl Future<Output = ()> + Send {
     set_up_and_serve(Box::pin(async move {
-        let source = proxy.identify(&stream, None);
-        ServeFuture(Box::pin(serve_http(proxy, stream, source, TargetMode::ByHost, registered)))
+        let source = worker.identify(&stream, None);
+        ServeFuture(Box::pin(serve_http(worker, stream, source, TargetMode::ByHost, registration)))
     }))
 }
 
 /// Serves one connection on an explicit port.
 pub(crate) fn serve_explicit(
-    proxy: Arc<Worker>, stream: TcpStream, upstream: Arc<ExplicitUpstream>,
-    registered: Registration,
+    worker: Arc<Worker>, stream: TcpStream, upstream: Arc<ExplicitUpstream>,
+    registration: Registration,
 ) -> impl Future<Output = ()> + Send {
     set_up_and_serve(Box::pin(async move {
-        let source = proxy.identify(&stream, Some(&upstream));
-        serve_target(proxy, stream, source, upstream.target.clone(), registered).await
+        let source = worker.identify(&stream, Some(&upstream));
+        serve_target(worker, stream, source, upstream.target.clone(), registration).await
     }))
 }
 
 /// Serves one connection to the virtual IP of `target`.
 pub(crate) fn serve_virtual_ip(
-    proxy: Arc<Worker>, stream: TcpStream, target: ServiceName, registered: Registration,
+    worker: Arc<Worker>, stream: TcpStream, target: ServiceName, registration: Registration,
 ) -> impl Future<Output = ()> + Send {
     set_up_and_serve(Box::pin(async move {
-        let source = proxy.identify(&stream, None);
-        serve_target(proxy, stream, source, target, registered).await
+        let source = worker.identify(&stream, None);
+        serve_target(worker, stream, source, target, registration).await
     }))
 }
 
 /// Serves one connection for `target`, using that service's protocol.
 pub(crate) async fn serve_target(
-    proxy: Arc<Worker>, stream: TcpStream, source: Result<CallerIdentity, RequestError>,
-    target: ServiceName, registered: Registration,
+    worker: Arc<Worker>, stream: TcpStream, source: Result<CallerIdentity, RequestError>,
+    target: ServiceName, registration: Registration,
 ) -> ServeFuture {
-    let routes = proxy.wait_for_routes(&target).await;
+    let routes = worker.wait_for_routes(&target).await;
     let is_http =
         routes.as_ref().is_ok_and(|(_, routes)| routes.protocol.is_some_and(|p| p.is_http()));
     if is_http {
-        let targets = TargetMode::One(target);
-        return ServeFuture(Box::pin(serve_http(proxy, stream, source, targets, registered)));
+        let target_mode = TargetMode::Fixed(target);
+        return ServeFuture(Box::pin(serve_http(worker, stream, source, target_mode, registration)));
     }
-    registered.set_check(local_caller_check(&source));
+    registration.set_check(local_caller_check(&source));
     ServeFuture(Box::pin(async move {
-        let close = &registered.close;
+        let close = &registration.close;
         // Boxed, because an `async fn` stores its arguments twice.
-        Box::pin(stream::serve(&proxy, stream, source, target, routes, close)).await;
+        Box::pin(stream::serve(&worker, stream, source, target, routes, close)).await;
     }))
 }
 
@@ -139,35 +139,35 @@ fn local_caller_check(source: &Result<CallerIdentity, RequestError>) -> AuthzChe
 /// Serves a local HTTP connection. This is not an `async fn`, because that would store its
 /// arguments twice.
 pub(crate) fn serve_http(
-    proxy: Arc<Worker>, stream: TcpStream, source: Result<CallerIdentity, RequestError>,
-    targets: TargetMode, registered: Registration,
+    worker: Arc<Worker>, stream: TcpStream, source: Result<CallerIdentity, RequestError>,
+    target_mode: TargetMode, registration: Registration,
 ) -> impl Future<Output = ()> + Send {
-    registered.set_check(local_caller_check(&source));
+    registration.set_check(local_caller_check(&source));
     if let Err(error) = stream.set_nodelay(true) {
         // The peer has already disconnected, which the first read reports too.
         tracing::debug!(%error, "local connection ended at once");
     }
-    let (stream, moved) = tcp::counted(stream);
-    let service = LocalConnection { proxy, source, targets, binding: Binding::default() };
+    let (stream, activity) = tcp::counted(stream);
+    let service = LocalConnection { worker, source, target_mode, binding: Binding::default() };
     async move {
         let serving = async {
-            let Worker { shared, future_cache: places, .. } = &*service.proxy;
-            let (parting, limits) = (&shared.close_idle, &shared.limits);
-            let config = http1::Config { rest: limits.rest, head: limits.head, places };
+            let Worker { shared, future_cache: places, .. } = &*service.worker;
+            let (close_idle, limits) = (&shared.close_idle, &shared.limits);
+            let config = http1::Config { idle_timeout: limits.rest, head_timeout: limits.head, future_cache: places };
             // Boxed, so that an idle connection does not keep this state.
-            let (spoken, stream) = Box::pin(detect_protocol(stream, &config, parting)).await?;
+            let (protocol, stream) = Box::pin(detect_protocol(stream, &config, close_idle)).await?;
             // During shutdown, requests in flight finish and the client reconnects elsewhere.
             // HTTP/1.1 can only signal this in a response, so the proxy waits for a client that has
             // not had one yet.
-            Some(match spoken {
-                DetectedProtocol::Http1 => http1::serve(stream, &service, &config, parting).await,
+            Some(match protocol {
+                DetectedProtocol::Http1 => http1::serve(stream, &service, &config, close_idle).await,
                 // Boxed, so that HTTP/1.1 connections do not carry this future's state.
                 DetectedProtocol::Http2 => {
                     let served = Box::pin(http2::serve(
                         stream,
                         &service,
                         &config,
-                        &service.proxy.shared.closing,
+                        &service.worker.shared.closing,
                     ));
                     http1::Outcome::Ended(served.await)
                 }
@@ -175,14 +175,14 @@ pub(crate) fn serve_http(
         };
         let outcome = tokio::select! {
             outcome = serving => outcome,
-            () = registered.close.closed() => None,
-            () = moved.stalled(service.proxy.shared.limits.idle) => None,
+            () = registration.close.closed() => None,
+            () = activity.stalled(service.worker.shared.limits.idle) => None,
         };
         match outcome {
             Some(http1::Outcome::Switched(caller, body)) => match body.into_switched() {
-                Some(far) => {
-                    let (src, close) = (caller_name(&service.source).to_owned(), &registered.close);
-                    Box::pin(stream::relay_upgraded(&service.proxy, caller, far, src, close)).await;
+                Some(upgraded) => {
+                    let (src, close) = (caller_name(&service.source).to_owned(), &registration.close);
+                    Box::pin(stream::relay_upgraded(&service.worker, caller, upgraded, src, close)).await;
                 }
                 None => debug_assert!(false, "only an upgrade response switches protocols"),
             },
@@ -218,17 +218,17 @@ fn backend_routes<'a>(
 
 /// Handles the requests of one local connection.
 struct LocalConnection {
-    proxy: Arc<Worker>,
+    worker: Arc<Worker>,
     source: Result<CallerIdentity, RequestError>,
-    targets: TargetMode,
+    target_mode: TargetMode,
     binding: Binding,
 }
 
 impl LocalConnection {
     /// Returns the highest value of `limit` among the services that this connection may call.
     fn highest(&self, limit: fn(&ProxyOptions) -> usize) -> usize {
-        self.proxy.shared.config.read_options(|options| match &self.targets {
-            TargetMode::One(service) => limit(options.of(service)),
+        self.worker.shared.config.read_options(|options| match &self.target_mode {
+            TargetMode::Fixed(service) => limit(options.of(service)),
             TargetMode::ByHost => {
                 options.all().map(limit).fold(limit(&ProxyOptions::DEFAULT), usize::max)
             }
@@ -239,8 +239,8 @@ impl LocalConnection {
 impl Drop for LocalConnection {
     fn drop(&mut self) {
         if let (Some(bound), Ok(source)) = (self.binding.take(), &self.source) {
-            self.proxy.spawn(release::notify_endpoints(
-                Arc::clone(&self.proxy),
+            self.worker.spawn(release::notify_endpoints(
+                Arc::clone(&self.worker),
                 source.clone(),
                 *bound,
             ));
@@ -271,14 +271,14 @@ impl Service for LocalConnection {
 
     fn preserves_header_case(&self) -> bool {
         // A route may lead to any service. The agent of one that does not preserve case ignores it.
-        self.proxy
+        self.worker
             .shared
             .config
             .read_options(|options| options.all().any(|one| one.preserve_header_case))
     }
 
     fn refuse(&self, reject: &Reject) -> Response<ProxyBody> {
-        exchange::reject_request(&self.proxy, &self.source, reject)
+        exchange::reject_request(&self.worker, &self.source, reject)
     }
 
     fn refuse_called(&self, reject: &Reject) -> Response<ProxyBody> {
@@ -309,8 +309,8 @@ impl Worker {
     pub(crate) fn count_if_rejected(
         &self, identified: Result<CallerIdentity, RequestError>,
     ) -> Result<CallerIdentity, RequestError> {
-        if let Err(refusal) = &identified {
-            self.recorder.metrics.caller_refused(refusal.code());
+        if let Err(error) = &identified {
+            self.recorder.metrics.caller_refused(error.code());
         }
         identified
     }
@@ -325,13 +325,13 @@ impl Worker {
             Caller::Other { uid } => match (owner, self.shared.local_callers) {
                 (None, LocalCallers::Node) => None,
                 (None, LocalCallers::Deny) => return Err(RequestError::CallerNoService(uid)),
-                (Some(owner), _) => return Err(RequestError::PortOfOther(owner.to_string())),
+                (Some(owner), _) => return Err(RequestError::PortOfOtherService(owner.to_string())),
             },
             Caller::Unknown { reason } => return Err(RequestError::CallerUnknown(reason.as_str())),
         };
         match (service, owner) {
             (Some(service), Some(owner)) if service != *owner => {
-                Err(RequestError::PortOfOther(owner.to_string()))
+                Err(RequestError::PortOfOtherService(owner.to_string()))
             }
             (Some(service), _) => self.identity_of_service(&service),
             (None, _) => {
@@ -353,13 +353,13 @@ impl Worker {
         &self, service: &ServiceName,
     ) -> Result<(Arc<ProxySnapshot>, Arc<ServiceRoutes>), RequestError> {
         let unknown = || RequestError::NoRoutes(service.to_string());
-        let found = |snapshot: Arc<ProxySnapshot>| {
+        let lookup = |snapshot: Arc<ProxySnapshot>| {
             let routes = snapshot.routes.get(service).cloned();
             // A request needs both routes and endpoints.
-            let whole = routes.filter(|_| snapshot.endpoints.contains_key(service));
-            whole.map(|routes| (snapshot, routes))
+            let complete = routes.filter(|_| snapshot.endpoints.contains_key(service));
+            complete.map(|routes| (snapshot, routes))
         };
-        if let Some(both) = found(self.load()) {
+        if let Some(both) = lookup(self.load()) {
             return Ok(both);
         }
         // Subscribe to changes before requesting the service and before checking again.
@@ -369,7 +369,7 @@ impl Worker {
         }
         let arrives = async {
             loop {
-                if let Some(both) = found(self.load()) {
+                if let Some(both) = lookup(self.load()) {
                     return Some(both);
                 }
                 changed.changed().await.ok()?;

@@ -90,9 +90,9 @@ pub struct ProxyDeps {
 pub struct ProxyHandle {
     pub workers: Arc<[Arc<Worker>]>,
     threads: Vec<WorkerThread>,
-    pub states: tokio::sync::watch::Receiver<Vec<ListenerState>>,
+    pub listener_states: tokio::sync::watch::Receiver<Vec<ListenerState>>,
     /// The listeners whose addresses come from the settings.
-    pub fixed: Vec<Listening<TcpListener>>,
+    pub fixed_listeners: Vec<Listening<TcpListener>>,
     pub names: tokio::sync::watch::Receiver<VirtualIpStates>,
     inbound: SocketAddr,
     http: Option<SocketAddr>,
@@ -111,8 +111,8 @@ pub async fn start(deps: ProxyDeps) -> Result<ProxyHandle, ProxyError> {
     };
     let inbound = open(deps.inbound, "connections from other agents", "inbound")?;
     let http = deps.http.map(|address| open(address, "local HTTP requests", "http")).transpose()?;
-    let door = |redirected| transparent::TransparentListener::open(redirected, &deps.listeners);
-    let redirected = deps.redirected.map(door).transpose()?;
+    let open_transparent = |transparent_listener| transparent::TransparentListener::open(transparent_listener, &deps.listeners);
+    let transparent_listener = deps.redirected.map(open_transparent).transpose()?;
     let acceptor = mtls::acceptor(&deps.identities).map_err(ProxyError::Tls)?;
     let inbound_address = inbound.local_addr().unwrap_or(deps.inbound);
     let http_address = http.as_ref().and_then(|http| http.local_addr().ok());
@@ -121,20 +121,20 @@ pub async fn start(deps: ProxyDeps) -> Result<ProxyHandle, ProxyError> {
     if let Some(http) = &http {
         by_host::serve_http_listener(&workers, http).map_err(ProxyError::Worker)?;
     }
-    let mut fixed: Vec<_> = [inbound].into_iter().chain(http).collect();
-    if let Some(door) = redirected {
-        fixed.extend(door.serve(&workers).map_err(ProxyError::Worker)?);
+    let mut fixed_listeners: Vec<_> = [inbound].into_iter().chain(http).collect();
+    if let Some(open_transparent) = transparent_listener {
+        fixed_listeners.extend(open_transparent.serve(&workers).map_err(ProxyError::Worker)?);
     }
-    let (sender, states) = tokio::sync::watch::channel(Vec::new());
+    let (sender, listener_states) = tokio::sync::watch::channel(Vec::new());
     let first = &workers[0];
     let ports = explicit::reconcile_listeners(Arc::clone(&workers), deps.listeners.clone(), sender);
     first.spawn_accepting(ports);
-    let (sender, names) = tokio::sync::watch::channel(VirtualIpStates::default());
-    if let Some(named) = deps.named {
+    let (sender, virtual_ip_states) = tokio::sync::watch::channel(VirtualIpStates::default());
+    if let Some(settings) = deps.named {
         first.spawn_accepting(virtual_ip::reconcile_virtual_ips(
             Arc::clone(&workers),
             deps.listeners,
-            named,
+            settings,
             sender,
         ));
     }
@@ -144,7 +144,7 @@ pub async fn start(deps: ProxyDeps) -> Result<ProxyHandle, ProxyError> {
     first.spawn(resilience::run_evaluator(Arc::clone(&first.shared.resilience), deps.live));
     first.spawn(overload::monitor_overload(Arc::clone(&workers)));
     let (inbound, http) = (inbound_address, http_address);
-    Ok(ProxyHandle { workers, threads, states, names, fixed, inbound, http })
+    Ok(ProxyHandle { workers, threads, listener_states, names: virtual_ip_states, fixed_listeners, inbound, http })
 }
 
 impl ProxyHandle {
@@ -160,7 +160,7 @@ impl ProxyHandle {
 
     /// Returns the state of each explicit port: bound, or the reason it is not.
     pub fn listeners(&self) -> Vec<ListenerState> {
-        self.states.borrow().clone()
+        self.listener_states.borrow().clone()
     }
 
     /// Returns a receiver for the state of the virtual IP listeners.
@@ -206,17 +206,17 @@ fn start_workers(deps: &ProxyDeps) -> std::io::Result<(Workers, Vec<WorkerThread
         threads.push(thread);
         let connections = ConnectionTracker::new();
         let recorder = Recorder {
-            live: Arc::clone(&deps.live),
+            config: Arc::clone(&deps.live),
             metrics: deps.metrics.clone(),
             access_log: Arc::clone(&deps.access_log),
             tracer: Arc::clone(&deps.tracer),
             taps: Arc::clone(&taps),
-            known: MetricCache::default(),
-            slow: SlowRequests::new(&slow_history),
+            cache: MetricCache::default(),
+            slow_requests: SlowRequests::new(&slow_history),
         };
         let links = WorkerLinks {
-            host: Arc::clone(&host_links),
-            here: index,
+            pool: Arc::clone(&host_links),
+            worker: index,
             identities: Arc::clone(&deps.identities),
             connections: Arc::clone(&connections),
             limits: deps.limits.links,
@@ -230,7 +230,7 @@ fn start_workers(deps: &ProxyDeps) -> std::io::Result<(Workers, Vec<WorkerThread
             recorder: Arc::new(recorder),
             links: Arc::new(links),
             connections,
-            endpoints: LoadBalancer::new(
+            balancer: LoadBalancer::new(
                 deps.zone.clone(),
                 Arc::clone(&tables),
                 deps.metrics.resilience(),

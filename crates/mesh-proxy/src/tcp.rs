@@ -52,20 +52,20 @@ pub(crate) struct StreamTimeouts {
     /// The maximum time without traffic in either direction.
     pub(crate) idle: Duration,
     /// The maximum total duration, or `None` for no limit.
-    whole: Option<Duration>,
+    max_duration: Option<Duration>,
 }
 
 impl StreamTimeouts {
-    /// Reads the timeouts from `policy`. `usual` is the idle timeout if policy sets none.
-    pub(crate) fn from_policy(policy: &Resilience, usual: Duration) -> Self {
-        let idle = policy.idle_timeout_ms.map_or(usual, Duration::from_millis);
-        Self { idle, whole: policy.stream_timeout_ms.map(Duration::from_millis) }
+    /// Reads the timeouts from `policy`. `default_idle` is the idle timeout if policy sets none.
+    pub(crate) fn from_policy(policy: &Resilience, default_idle: Duration) -> Self {
+        let idle = policy.idle_timeout_ms.map_or(default_idle, Duration::from_millis);
+        Self { idle, max_duration: policy.stream_timeout_ms.map(Duration::from_millis) }
     }
 }
 
 impl From<Duration> for StreamTimeouts {
     fn from(idle: Duration) -> Self {
-        Self { idle, whole: None }
+        Self { idle, max_duration: None }
     }
 }
 
@@ -79,7 +79,7 @@ pub(crate) enum StreamEnd {
     /// The idle timeout expired.
     Idle,
     /// The maximum duration was exceeded.
-    Over,
+    MaxDuration,
     /// Policy or shutdown closed it.
     Closed,
 }
@@ -91,16 +91,16 @@ impl StreamEnd {
             Self::Done => "done",
             Self::Broken => "broken",
             Self::Idle => "idle",
-            Self::Over => "over",
+            Self::MaxDuration => "over",
             Self::Closed => "closed",
         }
     }
 }
 
 /// Relays between `caller` and `callee`, with half-close, until both finish or a timeout expires.
-/// Bytes are added to `weight` as they pass.
+/// Bytes are added to `flow_counters` as they pass.
 pub(crate) fn copy<A, B>(
-    mut caller: A, mut callee: B, (lasting, weight): (StreamTimeouts, Option<Arc<FlowCounters>>),
+    mut caller: A, mut callee: B, (timeouts, flow_counters): (StreamTimeouts, Option<Arc<FlowCounters>>),
     close: &CloseSignal,
 ) -> impl Future<Output = (RelayedBytes, StreamEnd)>
 where
@@ -110,70 +110,70 @@ where
     // This and the functions below are not `async fn`, because that would store their arguments
     // twice.
     let (sent, received) = (ByteCount::default(), ByteCount::default());
-    let (mut there, mut back) = (RelayHalf::new(), RelayHalf::new());
-    let (mut turn, mut weighed) = (false, (0, 0));
+    let (mut forward, mut backward) = (RelayHalf::new(), RelayHalf::new());
+    let (mut forward_first, mut reported) = (false, (0, 0));
     async move {
-        let mut weigh = || {
-            let (before, now) = (weighed, (sent.get(), received.get()));
-            if let Some(weight) = &weight {
-                weight.add(now.0 - before.0, now.1 - before.1);
+        let mut report_bytes = || {
+            let (before, now) = (reported, (sent.get(), received.get()));
+            if let Some(flow_counters) = &flow_counters {
+                flow_counters.add(now.0 - before.0, now.1 - before.1);
             }
-            weighed = now;
+            reported = now;
         };
         let both = async {
             let copying = poll_fn(|cx| {
                 // Alternate the order, or a direction that always has data would starve the other.
-                turn = !turn;
+                forward_first = !forward_first;
                 let mut done = true;
-                for is_there in [turn, !turn] {
-                    let polled = if is_there {
-                        there.poll(cx, &mut caller, &mut callee, &sent)
+                for is_forward in [forward_first, !forward_first] {
+                    let polled = if is_forward {
+                        forward.poll(cx, &mut caller, &mut callee, &sent)
                     } else {
-                        back.poll(cx, &mut callee, &mut caller, &received)
+                        backward.poll(cx, &mut callee, &mut caller, &received)
                     };
                     match polled {
-                        Poll::Ready(Err(error)) => return Poll::Ready(Err((is_there, error))),
+                        Poll::Ready(Err(error)) => return Poll::Ready(Err((is_forward, error))),
                         other => done &= other.is_ready(),
                     }
                 }
-                weigh();
+                report_bytes();
                 if done { Poll::Ready(Ok(())) } else { Poll::Pending }
             });
-            let Err((is_there, error)) = copying.await else { return Ok(()) };
+            let Err((is_forward, error)) = copying.await else { return Ok(()) };
             // Data that has already arrived in the other direction may explain the failure. Yield
             // first, because reads rely on the event loop's last readiness report, which may
             // predate that data.
             yield_now().await;
-            let left = poll_fn(|cx| match is_there {
-                true => back.poll_drain(cx, &mut callee, &mut caller, &received),
-                false => there.poll_drain(cx, &mut caller, &mut callee, &sent),
+            let drain = poll_fn(|cx| match is_forward {
+                true => backward.poll_drain(cx, &mut callee, &mut caller, &received),
+                false => forward.poll_drain(cx, &mut caller, &mut callee, &sent),
             });
             // Boxed, because most connections never need this timer. It is needed because a peer
             // that does not read may itself be waiting to be read.
-            let _late = Box::pin(timeout(ABORT_FLUSH_TIMEOUT, left)).await;
+            let _result = Box::pin(timeout(ABORT_FLUSH_TIMEOUT, drain)).await;
             Err(error)
         };
         let ended = tokio::select! {
             done = both => done.map_or_else(broken, |()| StreamEnd::Done),
-            ended = wait_for_timeout(&sent, &received, lasting) => ended,
+            ended = wait_for_timeout(&sent, &received, timeouts) => ended,
             () = close.closed() => StreamEnd::Closed,
         };
-        weigh();
+        report_bytes();
         (RelayedBytes { sent: sent.get(), received: received.get() }, ended)
     }
 }
 
 /// Wraps a transport to count its bytes, and returns it with the counter.
 pub(crate) fn counted<T>(io: T) -> (CountedIo<T>, ActivityCounter) {
-    let moved = ActivityCounter::default();
-    (CountedIo { io, moved: moved.clone() }, moved)
+    let activity = ActivityCounter::default();
+    (CountedIo { io, activity: activity.clone() }, activity)
 }
 
 /// A transport that counts the bytes passing through it.
 #[derive(Debug)]
 pub(crate) struct CountedIo<T> {
     io: T,
-    moved: ActivityCounter,
+    activity: ActivityCounter,
 }
 
 /// Counts activity in either direction, as bytes or message parts.
@@ -184,15 +184,15 @@ pub(crate) struct ActivityCounter(Arc<ActivityState>);
 struct ActivityState {
     count: ByteCount,
     /// When the request body finished.
-    sent: OnceLock<Instant>,
+    sent_at: OnceLock<Instant>,
     /// Whether the proxy is waiting for the client to send more of the request body.
     awaits_client: AtomicBool,
 }
 
 impl ActivityCounter {
     /// Adds to the count.
-    pub(crate) fn add(&self, more: usize) {
-        self.0.count.add(more);
+    pub(crate) fn add(&self, amount: usize) {
+        self.0.count.add(amount);
     }
 
     /// Returns the count.
@@ -202,7 +202,7 @@ impl ActivityCounter {
 
     /// Records that the request body has finished.
     pub(crate) fn mark_sent(&self) {
-        self.0.sent.get_or_init(Instant::now);
+        self.0.sent_at.get_or_init(Instant::now);
     }
 
     /// Records whether the proxy is waiting for the client to send more of the request body.
@@ -216,7 +216,7 @@ impl ActivityCounter {
 
     /// Returns when the request body finished.
     pub(crate) fn sent_at(&self) -> Option<Instant> {
-        self.0.sent.get().copied()
+        self.0.sent_at.get().copied()
     }
 
     /// Completes after at least `idle`, and at most twice that, without activity.
@@ -226,8 +226,8 @@ impl ActivityCounter {
 
     /// Completes when a timeout expires. The idle timeout may take up to twice its duration to be
     /// detected.
-    pub(crate) fn timed_out(&self, lasting: StreamTimeouts) -> impl Future<Output = StreamEnd> {
-        wait_for_timeout(&self.0.count, &self.0.count, lasting)
+    pub(crate) fn timed_out(&self, timeouts: StreamTimeouts) -> impl Future<Output = StreamEnd> {
+        wait_for_timeout(&self.0.count, &self.0.count, timeouts)
     }
 }
 
@@ -248,7 +248,7 @@ impl<T: AsyncRead + Unpin> AsyncRead for CountedIo<T> {
         let this = self.get_mut();
         let before = buf.filled().len();
         let read = Pin::new(&mut this.io).poll_read(cx, buf);
-        this.moved.add(buf.filled().len() - before);
+        this.activity.add(buf.filled().len() - before);
         read
     }
 }
@@ -260,7 +260,7 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for CountedIo<T> {
         let this = self.get_mut();
         let wrote = Pin::new(&mut this.io).poll_write(cx, buf);
         if let Poll::Ready(Ok(len)) = &wrote {
-            this.moved.add(*len);
+            this.activity.add(*len);
         }
         wrote
     }
@@ -279,7 +279,7 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for CountedIo<T> {
         let this = self.get_mut();
         let wrote = Pin::new(&mut this.io).poll_write_vectored(cx, bufs);
         if let Poll::Ready(Ok(len)) = &wrote {
-            this.moved.add(*len);
+            this.activity.add(*len);
         }
         wrote
     }
@@ -310,13 +310,13 @@ impl ByteCount {
 
 /// Completes when the idle timeout or the maximum duration expires.
 async fn wait_for_timeout(
-    sent: &ByteCount, received: &ByteCount, StreamTimeouts { idle, whole }: StreamTimeouts,
+    sent: &ByteCount, received: &ByteCount, StreamTimeouts { idle, max_duration }: StreamTimeouts,
 ) -> StreamEnd {
     let stalled = stalled(sent, received, idle);
-    match whole {
+    match max_duration {
         None => stalled.await,
-        Some(whole) => {
-            return timeout(whole, stalled).await.map_or(StreamEnd::Over, |()| StreamEnd::Idle);
+        Some(max_duration) => {
+            return timeout(max_duration, stalled).await.map_or(StreamEnd::MaxDuration, |()| StreamEnd::Idle);
         }
     }
     StreamEnd::Idle
@@ -379,8 +379,8 @@ mod tests {
                 app.write_all(&[b'x'; 100]).await.unwrap();
             }
             let close = CloseSignal::default();
-            let lasting = (Duration::from_secs(5).into(), None);
-            let (copied, ended) = copy(caller, callee, lasting, &close).await;
+            let timeouts = (Duration::from_secs(5).into(), None);
+            let (copied, ended) = copy(caller, callee, timeouts, &close).await;
             assert_eq!((copied.received, ended), (9, StreamEnd::Broken));
             let mut said = Vec::new();
             app.read_to_end(&mut said).await.unwrap();
@@ -402,7 +402,7 @@ mod tests {
     async fn idle_timeout_detects_stalls_but_not_slow_traffic() {
         let idle = Duration::from_secs(5);
         let (mut client, io) = tokio::io::duplex(64);
-        let (mut io, moved) = counted(io);
+        let (mut io, activity) = counted(io);
         let dripping = async {
             for _ in 0..10 {
                 sleep(idle * 4 / 5).await;
@@ -412,14 +412,14 @@ mod tests {
         };
         tokio::select! {
             () = dripping => {}
-            _ = moved.timed_out(idle.into()) => panic!("the connection was not idle"),
+            _ = activity.timed_out(idle.into()) => panic!("the connection was not idle"),
         }
         // A peer that does not read counts as idle, because a blocked write makes no progress.
         let writing = async { drop(io.write_all(&[0; 100]).await) };
         let began = Instant::now();
         tokio::select! {
             () = writing => panic!("the write should block"),
-            _ = moved.timed_out(idle.into()) => {}
+            _ = activity.timed_out(idle.into()) => {}
         }
         assert!(began.elapsed() <= idle * 2);
     }
@@ -438,7 +438,7 @@ mod tests {
         let (mut app, caller) = tokio::io::duplex(64);
         let (callee, mut server) = tokio::io::duplex(64);
         let (close, began) = (CloseSignal::default(), Instant::now());
-        let (idle, whole) = (Duration::from_secs(5), Some(Duration::from_secs(12)));
+        let (idle, max_duration) = (Duration::from_secs(5), Some(Duration::from_secs(12)));
         let talking = async {
             loop {
                 sleep(Duration::from_secs(1)).await;
@@ -447,10 +447,10 @@ mod tests {
             }
         };
         let (copied, ended) = tokio::select! {
-            ended = copy(caller, callee, (StreamTimeouts { idle, whole }, None), &close) => ended,
+            ended = copy(caller, callee, (StreamTimeouts { idle, max_duration }, None), &close) => ended,
             () = talking => panic!("the loop never ends"),
         };
-        assert_eq!((ended, began.elapsed().as_secs()), (StreamEnd::Over, 12));
+        assert_eq!((ended, began.elapsed().as_secs()), (StreamEnd::MaxDuration, 12));
         assert!((11..=12).contains(&copied.sent), "{copied:?}");
     }
 }

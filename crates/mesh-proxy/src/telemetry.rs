@@ -26,11 +26,11 @@ use crate::state::config_store::ConfigStore;
 #[derive(Debug)]
 pub(crate) struct Recorder {
     /// Supplies the routes from which path templates are made.
-    pub(crate) live: Arc<ConfigStore>,
+    pub(crate) config: Arc<ConfigStore>,
     pub(crate) metrics: ProxyMetrics,
     pub(crate) access_log: Arc<AccessLog>,
     pub(crate) tracer: Arc<Tracer>,
     pub(crate) taps: Arc<Taps>,
-    pub(crate) known: MetricCache,
-    pub(crate) slow: SlowRequests,
+    pub(crate) cache: MetricCache,
+    pub(crate) slow_requests: SlowRequests,
 }

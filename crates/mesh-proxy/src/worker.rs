@@ -68,7 +68,7 @@ pub struct Worker {
     pub(crate) recorder: Arc<Recorder>,
     pub(crate) links: Arc<WorkerLinks>,
     pub(crate) connections: Arc<ConnectionTracker>,
-    pub(crate) endpoints: LoadBalancer,
+    pub(crate) balancer: LoadBalancer,
     pub(crate) route_state: RouteState,
     pub(crate) ids: IdGenerator,
     /// HTTP/1.1 connections to local applications.
@@ -105,24 +105,24 @@ impl Worker {
 
     /// Picks an endpoint that is not in `tried`, avoiding ejected ones if possible.
     pub(crate) fn pick<'a>(
-        &self, choice: &PickParams<'a>, tried: &[&Endpoint],
+        &self, params: &PickParams<'a>, tried: &[&Endpoint],
     ) -> Option<&'a Endpoint> {
         let ejected = |endpoint: &Endpoint| {
-            self.shared.resilience.is_ejected(&choice.endpoints.service, endpoint)
+            self.shared.resilience.is_ejected(&params.endpoints.service, endpoint)
         };
         let ejected: IsEjected<'_> = &ejected;
         // Skip the ejection lookups while no endpoint is ejected.
-        self.endpoints.pick(
-            choice,
+        self.balancer.pick(
+            params,
             tried,
             self.shared.resilience.has_ejections().then_some(ejected),
         )
     }
 
-    /// Returns whether no endpoint in `choice` can be expected to accept a request.
-    pub(crate) fn all_refusing(&self, choice: &PickParams<'_>) -> bool {
-        let service = &choice.endpoints.service;
-        self.endpoints
-            .all_refusing(choice, &|endpoint| self.shared.resilience.is_ejected(service, endpoint))
+    /// Returns whether no endpoint in `params` can be expected to accept a request.
+    pub(crate) fn all_refusing(&self, params: &PickParams<'_>) -> bool {
+        let service = &params.endpoints.service;
+        self.balancer
+            .all_refusing(params, &|endpoint| self.shared.resilience.is_ejected(service, endpoint))
     }
 }

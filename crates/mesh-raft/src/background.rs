@@ -12,10 +12,10 @@ const CHECKPOINT_NICE: i32 = 10;
 /// thread cannot raise its priority again (setpriority(2); on Linux the priority is per thread). If
 /// no thread can be started, the work runs on the calling thread.
 pub(crate) fn run<T: Send>(work: impl Fn() -> T + Sync) -> T {
-    let nicely = || {
-        let me = Some(rustix::thread::gettid());
-        let lowered = getpriority_process(me)
-            .and_then(|nice| setpriority_process(me, nice.max(CHECKPOINT_NICE)));
+    let low_priority_work = || {
+        let thread_id = Some(rustix::thread::gettid());
+        let lowered = getpriority_process(thread_id)
+            .and_then(|nice| setpriority_process(thread_id, nice.max(CHECKPOINT_NICE)));
         if let Err(error) = lowered {
             tracing::debug!(%error, "cannot lower the priority of the checkpoint thread");
         }
@@ -23,8 +23,8 @@ pub(crate) fn run<T: Send>(work: impl Fn() -> T + Sync) -> T {
     };
     thread::scope(|scope| {
         let thread = thread::Builder::new().name("checkpoint".to_owned());
-        match thread.spawn_scoped(scope, nicely) {
-            Ok(thread) => thread.join().unwrap_or_else(|why| panic::resume_unwind(why)),
+        match thread.spawn_scoped(scope, low_priority_work) {
+            Ok(thread) => thread.join().unwrap_or_else(|cause| panic::resume_unwind(cause)),
             Err(_) => work(),
         }
     })

@@ -173,11 +173,11 @@ fn open(bytes: &[u8]) -> Result<(Header, MeshState), BackupError> {
     let state: MeshState = codec::decode(body).map_err(|source| content("state", source))?;
     let canonical = codec::encode(&state).map_err(|source| content("state", source))?;
     let trust_domain = state.mesh.as_ref().map(|mesh| &mesh.trust_domain);
-    let fits = header.state_hash == codec::sha256(&[body])
+    let is_consistent = header.state_hash == codec::sha256(&[body])
         && canonical == body
         && header.revision == state.revision
         && header.trust_domain.as_ref() == trust_domain;
-    if fits { Ok((header, state)) } else { Err(BackupError::Inconsistent) }
+    if is_consistent { Ok((header, state)) } else { Err(BackupError::Inconsistent) }
 }
 
 /// Verifies the lengths and the hash, and returns the encoded header and state.
@@ -186,15 +186,15 @@ fn split(bytes: &[u8]) -> Result<(&[u8], &[u8]), BackupError> {
     if bytes.len() > RESTORE_BYTES_MAX {
         return Err(too_large(bytes.len()));
     }
-    let cut = |expected: u64| BackupError::Length { found, expected };
+    let length_error = |expected: u64| BackupError::Length { found, expected };
     let (header, rest) = split_header(bytes)?;
     let so_far = (FRAMING_BYTES + header.len()) as u64;
-    let (len, rest) = rest.split_first_chunk::<8>().ok_or_else(|| cut(so_far))?;
+    let (len, rest) = rest.split_first_chunk::<8>().ok_or_else(|| length_error(so_far))?;
     let body_len = u64::from_be_bytes(*len);
     let expected = so_far.saturating_add(body_len);
-    let (body, hash) = split_at(rest, body_len).ok_or_else(|| cut(expected))?;
+    let (body, hash) = split_at(rest, body_len).ok_or_else(|| length_error(expected))?;
     if expected != found {
-        return Err(cut(expected));
+        return Err(length_error(expected));
     }
     let whole = &bytes[..bytes.len() - hash.len()];
     if codec::sha256(&[whole]) != hash {
@@ -205,18 +205,18 @@ fn split(bytes: &[u8]) -> Result<(&[u8], &[u8]), BackupError> {
 
 /// Returns the encoded header and the bytes after it.
 fn split_header(bytes: &[u8]) -> Result<(&[u8], &[u8]), BackupError> {
-    let cut = |expected: u64| BackupError::Length { found: bytes.len() as u64, expected };
+    let length_error = |expected: u64| BackupError::Length { found: bytes.len() as u64, expected };
     let rest = bytes.strip_prefix(MAGIC).ok_or_else(|| {
-        if MAGIC.starts_with(bytes) { cut(FRAMING_BYTES as u64) } else { BackupError::Magic }
+        if MAGIC.starts_with(bytes) { length_error(FRAMING_BYTES as u64) } else { BackupError::Magic }
     })?;
-    let (version, rest) = rest.split_first_chunk::<2>().ok_or_else(|| cut(FRAMING_BYTES as u64))?;
+    let (version, rest) = rest.split_first_chunk::<2>().ok_or_else(|| length_error(FRAMING_BYTES as u64))?;
     let version = u16::from_be_bytes(*version);
     if version != VERSION {
         return Err(BackupError::Version { found: version, expected: VERSION });
     }
-    let (len, rest) = rest.split_first_chunk::<4>().ok_or_else(|| cut(FRAMING_BYTES as u64))?;
+    let (len, rest) = rest.split_first_chunk::<4>().ok_or_else(|| length_error(FRAMING_BYTES as u64))?;
     let header_len = u64::from(u32::from_be_bytes(*len));
-    split_at(rest, header_len).ok_or_else(|| cut(FRAMING_BYTES as u64 + header_len))
+    split_at(rest, header_len).ok_or_else(|| length_error(FRAMING_BYTES as u64 + header_len))
 }
 
 fn split_at(bytes: &[u8], at: u64) -> Option<(&[u8], &[u8])> {

@@ -131,9 +131,9 @@ pub(crate) fn write(root: &Path, checkpoint: &Checkpoint) -> Result<(), Checkpoi
         set_aside(&path)?;
     }
     remove(&tmp)?;
-    let made = write_new(root, &tmp, checkpoint)
+    let result = write_new(root, &tmp, checkpoint)
         .and_then(|()| fs::rename(&tmp, &path).map_err(|e| failed("rename", &tmp, e)));
-    if let Err(error) = made {
+    if let Err(error) = result {
         // On a full disk, the log needs this space. Report the original error, not this one.
         let _ = remove(&tmp);
         return Err(error);
@@ -169,8 +169,8 @@ fn write_new(root: &Path, dir: &Path, checkpoint: &Checkpoint) -> Result<(), Che
 /// # Errors
 /// `CheckpointError::Io` if they cannot be removed.
 pub(crate) fn remove_leftovers(dir: &Path, disk: &dyn Vfs) -> Result<(), CheckpointError> {
-    let (root, held) = (dir.join(DIR), Wal::lock_dir(disk, &dir.join(LOG)));
-    if held.is_ok() && root.exists() { list(&root).map(drop) } else { Ok(()) }
+    let (root, lock) = (dir.join(DIR), Wal::lock_dir(disk, &dir.join(LOG)));
+    if lock.is_ok() && root.exists() { list(&root).map(drop) } else { Ok(()) }
 }
 
 /// Returns the newest valid checkpoint below `root` that the log continues from, if any. `purged`
@@ -228,7 +228,7 @@ fn read(path: &Path) -> Result<Checkpoint, CheckpointError> {
         let file = path.join(file_name(path, entry)?);
         let bytes = read_checked(&file, entry)?;
         segments::join(&mut state, &entry.name, &bytes).map_err(|error| match error {
-            JoinError::Stray => corrupt(&file, error.to_string()),
+            JoinError::Orphaned => corrupt(&file, error.to_string()),
             JoinError::Content(source) => CheckpointError::Content { path: file, source },
         })?;
     }
@@ -262,16 +262,16 @@ fn write_files(
     root: &Path, dir: &Path, state: &MeshState,
 ) -> Result<Vec<FileEntry>, CheckpointError> {
     let older = scan(root)?.0.into_iter().map(|(_, _, path)| path).nth(CHECKPOINTS_KEPT - 1);
-    let known = older.as_ref().and_then(|path| read_manifest(path).ok());
-    let known = known.map_or_else(Vec::new, |manifest| manifest.files);
+    let older_files = older.as_ref().and_then(|path| read_manifest(path).ok());
+    let older_files = older_files.map_or_else(Vec::new, |manifest| manifest.files);
     let content = |source| CheckpointError::Content { path: dir.to_owned(), source };
     let (rest, segments) = segments::split(state).map_err(content)?;
     let mut files = vec![write_state(dir, &rest)?];
     for (name, bytes) in segments {
         let sha256 = hex::encode(codec::sha256(&[&bytes]));
         let entry = FileEntry { bytes: bytes.len() as u64, sha256, name };
-        let there = older.as_ref().filter(|_| known.contains(&entry));
-        if !there.is_some_and(|older| reuse_segment(older, dir, &entry)) {
+        let reuse_from = older.as_ref().filter(|_| older_files.contains(&entry));
+        if !reuse_from.is_some_and(|older| reuse_segment(older, dir, &entry)) {
             write_synced(&dir.join(&entry.name), &bytes)?;
         }
         files.push(entry);
@@ -328,20 +328,20 @@ fn read_manifest(dir: &Path) -> Result<Manifest, CheckpointError> {
     let bytes = read_bounded(&path, MANIFEST_BYTES_MAX)?;
     let text = String::from_utf8(bytes).map_err(|_| corrupt(&path, "not text"))?;
     let body_len = text.find('\n').ok_or_else(|| corrupt(&path, "it is truncated"))? + 1;
-    let (body, seal) = text.split_at(body_len);
-    if seal != format!("sha256 {}\n", hex::encode(codec::sha256(&[body.as_bytes()]))) {
+    let (body, checksum_line) = text.split_at(body_len);
+    if checksum_line != format!("sha256 {}\n", hex::encode(codec::sha256(&[body.as_bytes()]))) {
         return Err(corrupt(&path, "its SHA-256 does not match"));
     }
     #[derive(Deserialize)]
     struct Format {
         format: u32,
     }
-    let what = |e: serde_json::Error| corrupt(&path, e.to_string());
-    let Format { format } = serde_json::from_str(body).map_err(what)?;
+    let to_corrupt = |e: serde_json::Error| corrupt(&path, e.to_string());
+    let Format { format } = serde_json::from_str(body).map_err(to_corrupt)?;
     if format != FORMAT {
         return Err(CheckpointError::Version { path, found: format, expected: FORMAT });
     }
-    serde_json::from_str(body).map_err(what)
+    serde_json::from_str(body).map_err(to_corrupt)
 }
 
 /// Reads a file and verifies it against the manifest. The manifest is the only size limit, because
@@ -460,8 +460,8 @@ fn failed(op: &'static str, path: &Path, source: io::Error) -> CheckpointError {
     CheckpointError::Io { op, path: path.to_owned(), source }
 }
 
-fn corrupt(path: &Path, what: impl Into<String>) -> CheckpointError {
-    CheckpointError::Corrupt { path: path.to_owned(), what: what.into() }
+fn corrupt(path: &Path, reason: impl Into<String>) -> CheckpointError {
+    CheckpointError::Corrupt { path: path.to_owned(), what: reason.into() }
 }
 
 /// A writer that counts and hashes the bytes on their way to the file.

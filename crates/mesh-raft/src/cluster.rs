@@ -88,26 +88,26 @@ pub type Clock = Arc<dyn Fn() -> UnixMillis + Send + Sync>;
 enum Leader {
     Me,
     Other(Arc<Peer>),
-    Nobody,
+    Unknown,
 }
 
 impl Cluster {
     /// Implements `Node::propose_within`.
     pub(crate) async fn propose(
-        &self, by: Principal, kind: CommandKind, limit: Duration,
+        &self, principal: Principal, kind: CommandKind, limit: Duration,
     ) -> Result<Outcome, ProposeError> {
-        let end = Instant::now() + limit;
-        let mut last = ProposeError::NoLeader(limit);
-        let mut command = Arc::new(Command { at: UnixMillis::default(), by, kind });
-        while Instant::now() < end {
-            let left = end.saturating_duration_since(Instant::now());
+        let deadline = Instant::now() + limit;
+        let mut last_error = ProposeError::NoLeader(limit);
+        let mut command = Arc::new(Command { at: UnixMillis::default(), by: principal, kind });
+        while Instant::now() < deadline {
+            let remaining = deadline.saturating_duration_since(Instant::now());
             let reply = match self.leader() {
-                Leader::Me => self.write(&mut command, left).await,
+                Leader::Me => self.write(&mut command, remaining).await,
                 Leader::Other(peer) => {
-                    let timeout_ms = millis(left);
-                    let Command { by, kind, .. } = Command::clone(&command);
-                    let body = Propose { by, kind, timeout_ms };
-                    match call_peer(&peer, wire::PROPOSE, &body, left).await {
+                    let timeout_ms = millis(remaining);
+                    let Command { by: principal, kind, .. } = Command::clone(&command);
+                    let body = Propose { by: principal, kind, timeout_ms };
+                    match call_peer(&peer, wire::PROPOSE, &body, remaining).await {
                         Ok(reply) => reply,
                         Err(error) if error.was_not_done() => {
                             ProposeReply::Unavailable(error.to_string())
@@ -115,25 +115,25 @@ impl Cluster {
                         Err(error) => ProposeReply::Unknown(error.to_string()),
                     }
                 }
-                Leader::Nobody => ProposeReply::NotLeader,
+                Leader::Unknown => ProposeReply::NotLeader,
             };
             match reply {
-                ProposeReply::Done(Outcome::Rejected(why)) => return Err(why.into()),
+                ProposeReply::Done(Outcome::Rejected(reason)) => return Err(reason.into()),
                 ProposeReply::Done(outcome) => return Ok(outcome),
-                ProposeReply::Unknown(why) => return Err(ProposeError::Unknown(why)),
-                ProposeReply::Unavailable(why) => last = ProposeError::Unavailable(why),
+                ProposeReply::Unknown(reason) => return Err(ProposeError::Unknown(reason)),
+                ProposeReply::Unavailable(reason) => last_error = ProposeError::Unavailable(reason),
                 ProposeReply::NotLeader => {}
             }
-            self.pause(end).await;
+            self.pause(deadline).await;
         }
-        Err(last)
+        Err(last_error)
     }
 
     /// Writes as the leader. Never forwards, so that requests cannot loop.
     pub(crate) async fn propose_here(
-        &self, by: Principal, kind: CommandKind, limit: Duration,
+        &self, principal: Principal, kind: CommandKind, limit: Duration,
     ) -> ProposeReply {
-        self.write(&mut Arc::new(Command { at: UnixMillis::default(), by, kind }), limit).await
+        self.write(&mut Arc::new(Command { at: UnixMillis::default(), by: principal, kind }), limit).await
     }
 
     /// Timestamps `command` and appends it to the log.
@@ -167,30 +167,30 @@ impl Cluster {
 
     /// Implements `Node::linearizable`.
     pub(crate) async fn linearizable(&self, limit: Duration) -> Result<(), ReadError> {
-        let end = Instant::now() + limit;
+        let deadline = Instant::now() + limit;
         let index = loop {
-            let left = end.saturating_duration_since(Instant::now());
-            if left.is_zero() {
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            if remaining.is_zero() {
                 return Err(ReadError::NoLeader(limit));
             }
             let reply = match self.leader() {
-                Leader::Me => self.read_index_here(left).await,
+                Leader::Me => self.read_index_here(remaining).await,
                 Leader::Other(peer) => {
-                    let body = ReadIndex { timeout_ms: millis(left) };
-                    let reply = call_peer(&peer, wire::READ_INDEX, &body, left).await;
+                    let body = ReadIndex { timeout_ms: millis(remaining) };
+                    let reply = call_peer(&peer, wire::READ_INDEX, &body, remaining).await;
                     reply.unwrap_or_else(|error| ReadReply::Failed(error.to_string()))
                 }
-                Leader::Nobody => ReadReply::NotLeader,
+                Leader::Unknown => ReadReply::NotLeader,
             };
             match reply {
                 ReadReply::Index(index) => break index,
-                ReadReply::Failed(why) => tracing::debug!(why, "no read index"),
+                ReadReply::Failed(reason) => tracing::debug!(why = reason, "no read index"),
                 ReadReply::NotLeader => {}
             }
-            self.pause(end).await;
+            self.pause(deadline).await;
         };
-        let left = end.saturating_duration_since(Instant::now());
-        let applied = self.raft.wait(Some(left)).applied_index_at_least(Some(index), "read").await;
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        let applied = self.raft.wait(Some(remaining)).applied_index_at_least(Some(index), "read").await;
         applied.map(drop).map_err(|_| ReadError::Behind(limit))
     }
 
@@ -211,31 +211,31 @@ impl Cluster {
     pub(crate) async fn change(
         &self, change: MembershipChange, limit: Duration,
     ) -> Result<(), String> {
-        let end = Instant::now() + limit;
-        let mut last = format!("no leader within {limit:?}");
-        while Instant::now() < end {
-            let left = end.saturating_duration_since(Instant::now());
+        let deadline = Instant::now() + limit;
+        let mut last_error = format!("no leader within {limit:?}");
+        while Instant::now() < deadline {
+            let remaining = deadline.saturating_duration_since(Instant::now());
             let reply = match self.leader() {
-                Leader::Me => timeout(left, self.change_here(change.clone()))
+                Leader::Me => timeout(remaining, self.change_here(change.clone()))
                     .await
                     .unwrap_or_else(|_| ChangeReply::Failed(format!("not done in {limit:?}"))),
-                Leader::Other(peer) => match call_peer(&peer, wire::MEMBERS, &change, left).await {
+                Leader::Other(peer) => match call_peer(&peer, wire::MEMBERS, &change, remaining).await {
                     Ok(reply) => reply,
                     Err(error) if error.was_not_done() => {
-                        last = error.to_string();
+                        last_error = error.to_string();
                         ChangeReply::NotLeader
                     }
                     Err(error) => ChangeReply::Failed(error.to_string()),
                 },
-                Leader::Nobody => ChangeReply::NotLeader,
+                Leader::Unknown => ChangeReply::NotLeader,
             };
             match reply {
                 ChangeReply::Done => return Ok(()),
-                ChangeReply::Failed(why) => return Err(why),
-                ChangeReply::NotLeader => self.pause(end).await,
+                ChangeReply::Failed(reason) => return Err(reason),
+                ChangeReply::NotLeader => self.pause(deadline).await,
             }
         }
-        Err(last)
+        Err(last_error)
     }
 
     /// Queues a change for the single task that makes membership changes.
@@ -257,8 +257,8 @@ impl Cluster {
     ) -> Result<Bytes, CallError> {
         let found = self.nodes().into_iter().find(|(_, node)| node.name == *to);
         let Some((id, node)) = found else {
-            let why = "it is not a member of the cluster".to_owned();
-            return Err(CallError::Unreachable { peer: to.clone(), why });
+            let reason = "it is not a member of the cluster".to_owned();
+            return Err(CallError::Unreachable { peer: to.clone(), why: reason });
         };
         let route = format!("{}{name}", wire::CALL);
         self.peers.get(id, &node).call(&route, body, wire::CALL_BYTES_MAX, limit).await
@@ -288,21 +288,21 @@ impl Cluster {
         match self.leader_node() {
             Some((id, _)) if id == self.peers.me().id => Leader::Me,
             Some((id, node)) => Leader::Other(self.peers.get(id, &node)),
-            None => Leader::Nobody,
+            None => Leader::Unknown,
         }
     }
 
     /// Waits briefly for a change in the cluster's state.
-    async fn pause(&self, end: Instant) {
+    async fn pause(&self, deadline: Instant) {
         let mut metrics = self.raft.server_metrics();
         // A new receiver treats the current value as unseen. Mark it as seen, or this would never
         // wait.
         drop(metrics.borrow_and_update());
-        let moment = end.min(Instant::now() + RETRY_PAUSE);
+        let wake_at = deadline.min(Instant::now() + RETRY_PAUSE);
         // Cancel safe. An error means that Raft has stopped, which the next attempt reports more
         // clearly.
-        if !matches!(timeout_at(moment, metrics.changed()).await, Ok(Ok(()))) {
-            sleep_until(moment).await;
+        if !matches!(timeout_at(wake_at, metrics.changed()).await, Ok(Ok(()))) {
+            sleep_until(wake_at).await;
         }
     }
 }
@@ -327,8 +327,8 @@ async fn call_peer<A: Serialize, B: DeserializeOwned>(
     let peer_name = || peer.name().clone();
     let body = codec::encode(message)
         .map_err(|e| CallError::Unreachable { peer: peer_name(), why: e.to_string() })?;
-    let answer = peer.call(route, body.into(), wire::META_BYTES_MAX, limit).await?;
-    codec::decode(&answer).map_err(|e| CallError::Lost { peer: peer_name(), why: describe(&e) })
+    let response = peer.call(route, body.into(), wire::META_BYTES_MAX, limit).await?;
+    codec::decode(&response).map_err(|e| CallError::Lost { peer: peer_name(), why: describe(&e) })
 }
 
 /// Headroom for the envelope around a command in a log entry and in a request.

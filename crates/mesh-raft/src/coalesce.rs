@@ -37,28 +37,28 @@ pub(crate) fn coalesce<T: Message>(
     messages: impl Stream<Item = T> + Unpin,
 ) -> impl Stream<Item = T> {
     let start = (messages.fuse(), 0_u32, Instant::now());
-    stream::unfold(start, |(mut messages, close, due)| async move {
-        let asked = Instant::now();
+    stream::unfold(start, |(mut messages, streak, commit_due)| async move {
+        let wait_started = Instant::now();
         let mut message = messages.next().await?;
-        let mut close = if asked.elapsed() < BUSY_GAP { close.saturating_add(1) } else { 0 };
-        if close >= BUSY_MESSAGES {
+        let mut streak = if wait_started.elapsed() < BUSY_GAP { streak.saturating_add(1) } else { 0 };
+        if streak >= BUSY_MESSAGES {
             // Wait from now at the earliest, because the last round trip may have used up the
             // interval.
-            let end = due.max(Instant::now()) + COMMIT_WAIT;
-            while message.is_bare() && close > 0 {
+            let deadline = commit_due.max(Instant::now()) + COMMIT_WAIT;
+            while message.is_bare() && streak > 0 {
                 // Cancel safe, because the stream keeps its own progress.
-                match timeout_at(end, messages.next()).await {
+                match timeout_at(deadline, messages.next()).await {
                     Ok(Some(next)) => message = next,
                     // The next write may be waiting for exactly this commit.
-                    Ok(None) | Err(_) => close = 0,
+                    Ok(None) | Err(_) => streak = 0,
                 }
             }
-            if message.awaits_commit() && Instant::now() < due {
+            if message.awaits_commit() && Instant::now() < commit_due {
                 message.clear_commit();
-                return Some((message, (messages, close, due)));
+                return Some((message, (messages, streak, commit_due)));
             }
         }
-        Some((message, (messages, close, Instant::now() + COMMITS_APART)))
+        Some((message, (messages, streak, Instant::now() + COMMITS_APART)))
     })
 }
 
@@ -111,8 +111,8 @@ mod tests {
             *said
         });
         let messages = coalesce(Box::pin(messages.chain(stream::pending())));
-        let end = tokio::time::sleep(Duration::from_secs(60));
-        messages.map(|said| (began.elapsed(), said)).take_until(end).collect().await
+        let deadline = tokio::time::sleep(Duration::from_secs(60));
+        messages.map(|said| (began.elapsed(), said)).take_until(deadline).collect().await
     }
 
     #[tokio::test(start_paused = true)]

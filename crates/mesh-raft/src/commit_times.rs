@@ -18,21 +18,21 @@ pub(crate) struct Commits(Mutex<VecDeque<(u64, Instant)>>);
 impl Commits {
     /// Records that all entries up to `index` were committed at `at`. The first report wins.
     pub(crate) fn note(&self, index: u64, at: Instant) {
-        let mut kept = self.lock();
-        if kept.back().is_some_and(|(last, _)| *last >= index) {
+        let mut commits = self.lock();
+        if commits.back().is_some_and(|(last, _)| *last >= index) {
             return;
         }
-        if kept.len() == COMMITS_KEPT {
-            kept.pop_front();
+        if commits.len() == COMMITS_KEPT {
+            commits.pop_front();
         }
-        kept.push_back((index, at));
+        commits.push_back((index, at));
     }
 
     /// Returns when the entry `index` was committed. For an entry older than all records, returns
     /// the oldest time.
     pub(crate) fn at(&self, index: u64) -> Option<Instant> {
-        let kept = self.lock();
-        kept.get(kept.partition_point(|(up_to, _)| *up_to < index)).map(|(_, at)| *at)
+        let commits = self.lock();
+        commits.get(commits.partition_point(|(up_to, _)| *up_to < index)).map(|(_, at)| *at)
     }
 
     fn lock(&self) -> MutexGuard<'_, VecDeque<(u64, Instant)>> {
@@ -43,11 +43,11 @@ impl Commits {
 /// The commit index that one follower was last sent.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum CommitProgress {
-    Nothing,
+    NoneSent,
     /// The follower was sent all commits so far, up to this entry.
-    All(u64),
+    UpToDate(u64),
     /// The follower was sent commits up to this entry, and `coalesce` held back later ones.
-    Only(u64),
+    HeldBack(u64),
 }
 
 impl CommitProgress {
@@ -55,14 +55,14 @@ impl CommitProgress {
     /// send with it. If several commits were held back, that is the first one, so that their delay
     /// is measured too.
     pub(crate) fn next(&mut self, commit: Option<u64>) -> Option<u64> {
-        let (told, timed) = match (*self, commit) {
-            (Self::Nothing, None) => (Self::Nothing, None),
-            (Self::All(last) | Self::Only(last), None) => (Self::Only(last), None),
-            (Self::Nothing | Self::All(_), Some(now)) => (Self::All(now), Some(now)),
-            (Self::Only(last), Some(now)) => (Self::All(now), Some(now.min(last + 1))),
+        let (progress, timed_index) = match (*self, commit) {
+            (Self::NoneSent, None) => (Self::NoneSent, None),
+            (Self::UpToDate(last) | Self::HeldBack(last), None) => (Self::HeldBack(last), None),
+            (Self::NoneSent | Self::UpToDate(_), Some(now)) => (Self::UpToDate(now), Some(now)),
+            (Self::HeldBack(last), Some(now)) => (Self::UpToDate(now), Some(now.min(last + 1))),
         };
-        *self = told;
-        timed
+        *self = progress;
+        timed_index
     }
 }
 
@@ -74,11 +74,11 @@ mod tests {
 
     #[test]
     fn delayed_commits_are_timed_by_the_first() {
-        let mut told = CommitProgress::Nothing;
+        let mut progress = CommitProgress::NoneSent;
         // A new leader knows of no commits at first.
         let said = [None, Some(90), Some(95), None, None, Some(99), None, Some(99)];
-        let timed = [None, Some(90), Some(95), None, None, Some(96), None, Some(99)];
-        assert_eq!(said.map(|commit| told.next(commit)), timed);
+        let timed_index = [None, Some(90), Some(95), None, None, Some(96), None, Some(99)];
+        assert_eq!(said.map(|commit| progress.next(commit)), timed_index);
     }
 
     #[test]

@@ -22,7 +22,7 @@ const COMPACT_EVERY: Duration = Duration::from_secs(1);
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct LogSizes {
     /// The total size of all entries in bytes.
-    live: usize,
+    live_bytes: usize,
     /// The size of the entries after the newest checkpoint.
     since_checkpoint: usize,
     /// The last entry that was purged.
@@ -48,7 +48,7 @@ struct CompactionPlan {
 fn plan_compaction(sizes: &LogSizes, (every, bytes): (u64, usize)) -> CompactionPlan {
     let older = sizes.checkpoints.get(CHECKPOINTS_KEPT - 1).copied();
     let spare = sizes.checkpoints.first().and_then(|at| at.checked_sub(every.saturating_mul(2)));
-    let upto = if sizes.live >= bytes.saturating_mul(2) { older } else { older.min(spare) };
+    let upto = if sizes.live_bytes >= bytes.saturating_mul(2) { older } else { older.min(spare) };
     CompactionPlan {
         checkpoint: sizes.since_checkpoint >= bytes,
         purge: upto.filter(|upto| Some(*upto) > sizes.purged),
@@ -62,14 +62,14 @@ pub(crate) async fn run(
     let bounds = (options.checkpoint_every, options.checkpoint_bytes);
     let mut checkpointed = cluster.published.checkpointed();
     let work = async {
-        let mut look = tokio::time::interval(COMPACT_EVERY);
-        look.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut ticker = tokio::time::interval(COMPACT_EVERY);
+        ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             // Both branches are cancel safe.
             let is_new = tokio::select! {
                 biased;
                 Ok(()) = checkpointed.changed() => true,
-                _ = look.tick() => false,
+                _ = ticker.tick() => false,
             };
             if let Err(error) = compact_once(&cluster, &wal, &root, bounds, is_new).await {
                 // A failure of the log or of Raft is reported where it makes the server exit.
@@ -95,7 +95,7 @@ async fn compact_once(
         let since_checkpoint = wal.bytes_after(newest)?;
         let checkpoints = checkpoint::indices(&root).map_err(io::Error::other)?;
         let purged = purged.map(|mark| mark.index);
-        Ok(LogSizes { live, since_checkpoint, purged, checkpoints })
+        Ok(LogSizes { live_bytes: live, since_checkpoint, purged, checkpoints })
     };
     let sizes = tokio::task::spawn_blocking(measure).await.map_err(io::Error::other)??;
     let CompactionPlan { checkpoint, purge } = plan_compaction(&sizes, (every, bytes));
@@ -145,7 +145,7 @@ mod tests {
         ];
         for (name, live, since_checkpoint, purged, checkpoints, expected) in cases {
             let sizes = LogSizes {
-                live: *live,
+                live_bytes: *live,
                 since_checkpoint: *since_checkpoint,
                 purged: *purged,
                 checkpoints: checkpoints.to_vec(),

@@ -20,7 +20,7 @@ pub(crate) struct Quorum {
     /// How long one acknowledgement by a majority stays valid.
     lease: Duration,
     metrics: OnceLock<WatchReceiverOf<TypeConfig, RaftMetrics<TypeConfig>>>,
-    told: Mutex<Option<QuorumReport>>,
+    report: Mutex<Option<QuorumReport>>,
 }
 
 /// The quorum status that a leader last reported to this server.
@@ -28,13 +28,13 @@ pub(crate) struct Quorum {
 struct QuorumReport {
     leader: u64,
     /// When a majority last acknowledged that leader.
-    backed: Instant,
+    acked_at: Instant,
 }
 
 impl Quorum {
     /// Creates a tracker that knows no leader until `Quorum::follow` is called.
     pub(crate) fn new(lease: Duration) -> Self {
-        Self { lease, metrics: OnceLock::new(), told: Mutex::default() }
+        Self { lease, metrics: OnceLock::new(), report: Mutex::default() }
     }
 
     /// Returns how long one acknowledgement by a majority stays valid.
@@ -57,11 +57,11 @@ impl Quorum {
     /// Records that `leader` reported, in a message received at `at`, an acknowledgement by a
     /// majority `age` ago.
     pub(crate) fn record_report(&self, leader: u64, at: Instant, age: Duration) {
-        let Some(backed) = at.checked_sub(age) else { return };
-        let mut told = self.told.lock().unwrap_or_else(PoisonError::into_inner);
-        let newer = told.is_none_or(|told| told.leader != leader || told.backed < backed);
+        let Some(acked_at) = at.checked_sub(age) else { return };
+        let mut report = self.report.lock().unwrap_or_else(PoisonError::into_inner);
+        let newer = report.is_none_or(|report| report.leader != leader || report.acked_at < acked_at);
         if newer {
-            *told = Some(QuorumReport { leader, backed });
+            *report = Some(QuorumReport { leader, acked_at });
         }
     }
 
@@ -72,8 +72,8 @@ impl Quorum {
         let age = if leader == metrics.id {
             own_age(&metrics)
         } else {
-            let told = *self.told.lock().unwrap_or_else(PoisonError::into_inner);
-            told.filter(|told| told.leader == leader).map(|told| told.backed.elapsed())
+            let report = *self.report.lock().unwrap_or_else(PoisonError::into_inner);
+            report.filter(|report| report.leader == leader).map(|report| report.acked_at.elapsed())
         };
         age.is_some_and(|age| age < self.lease).then_some(leader)
     }

@@ -34,15 +34,15 @@ const REPLICATE_BYTES: usize = 1 << 20;
 #[derive(Clone, Debug)]
 pub struct LogStore {
     wal: Wal,
-    recent: Arc<Mutex<EntryCache<EntryOf<TypeConfig>>>>,
-    chunks: EntryArena,
+    cache: Arc<Mutex<EntryCache<EntryOf<TypeConfig>>>>,
+    arena: EntryArena,
     pub(crate) commits: Arc<Commits>,
 }
 
 impl LogStore {
     /// Creates a store over an open log.
     pub fn new(wal: Wal) -> Self {
-        Self { wal, recent: Arc::default(), chunks: EntryArena::default(), commits: Arc::default() }
+        Self { wal, cache: Arc::default(), arena: EntryArena::default(), commits: Arc::default() }
     }
 
     /// Returns a channel that becomes `Some` when the log fails, after which the server must exit.
@@ -60,14 +60,14 @@ impl LogStore {
     ) -> io::Result<Vec<EntryOf<TypeConfig>>> {
         let found = self.wal.read(range, max_bytes)?;
         let entry = |(index, body): &(u64, Bytes)| {
-            let known = self.recent().get(*index, body).cloned();
-            known.map_or_else(|| decode_entry(*index, body), Ok)
+            let cached = self.recent().get(*index, body).cloned();
+            cached.map_or_else(|| decode_entry(*index, body), Ok)
         };
         found.iter().map(entry).collect()
     }
 
     fn recent(&self) -> MutexGuard<'_, EntryCache<EntryOf<TypeConfig>>> {
-        self.recent.lock().unwrap_or_else(PoisonError::into_inner)
+        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -98,7 +98,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>, io::Error> {
         let state = self.wal.state()?;
-        let last_purged_log_id = state.purged.map(|mark| decode_mark("the purge", &mark));
+        let last_purged_log_id = state.purged.map(|position| decode_mark("the purge", &position));
         let last_purged_log_id = last_purged_log_id.transpose()?;
         let last_log_id = match state.last {
             Some(last) => Some(decode_entry(last.index, &last.body)?.log_id()),
@@ -134,13 +134,13 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         if let Some(committed) = committed {
             self.commits.note(committed.index(), Instant::now());
         }
-        let mark = committed.map(|log_id| encode_mark(&log_id)).transpose()?;
-        Ok(self.wal.save_committed(mark)?)
+        let position = committed.map(|log_id| encode_mark(&log_id)).transpose()?;
+        Ok(self.wal.save_committed(position)?)
     }
 
     async fn read_committed(&mut self) -> Result<Option<LogIdOf<TypeConfig>>, io::Error> {
-        let mark = self.wal.state()?.committed;
-        mark.map(|mark| decode_mark("the commit index", &mark)).transpose()
+        let position = self.wal.state()?.committed;
+        position.map(|position| decode_mark("the commit index", &position)).transpose()
     }
 
     async fn append<I>(
@@ -154,7 +154,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let entries = entries.into_iter().map(|entry| {
             let body =
                 mesh_net::msgpack::to_buffer(&mut buffer, &entry).map_err(io::Error::other)?;
-            let (index, body) = (entry.index(), self.chunks.alloc_copy(body));
+            let (index, body) = (entry.index(), self.arena.alloc_copy(body));
             // The leader applies the original entry and its followers the decoded one, so they must
             // be equal.
             debug_assert!(decode_entry(index, &body).is_ok_and(|decoded| decoded == entry));
@@ -166,12 +166,12 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let done = move |outcome: Result<(), WalError>| {
             callback.io_completed(outcome.map_err(io::Error::from));
         };
-        let has_company = entries.len() > 1 || self.wal.is_busy();
+        let is_batching = entries.len() > 1 || self.wal.is_busy();
         self.wal.append(entries, Box::new(done))?;
         // Each caller wakes openraft's task, which would run next and append that caller's entry
         // alone. Yielding lets all ready callers share one sync. A lone caller would only be
         // delayed.
-        if has_company {
+        if is_batching {
             tokio::task::yield_now().await;
         }
         Ok(())
@@ -199,9 +199,9 @@ fn encode_mark(log_id: &LogIdOf<TypeConfig>) -> io::Result<LogPosition> {
     Ok(LogPosition { index: log_id.index(), body: encode(log_id)? })
 }
 
-fn decode_mark(what: &str, mark: &LogPosition) -> io::Result<LogIdOf<TypeConfig>> {
-    let log_id: LogIdOf<TypeConfig> = decode(what, &mark.body)?;
-    same_index(mark.index, log_id.index()).map(|()| log_id)
+fn decode_mark(what: &str, position: &LogPosition) -> io::Result<LogIdOf<TypeConfig>> {
+    let log_id: LogIdOf<TypeConfig> = decode(what, &position.body)?;
+    same_index(position.index, log_id.index()).map(|()| log_id)
 }
 
 fn decode_entry(index: u64, body: &[u8]) -> io::Result<EntryOf<TypeConfig>> {

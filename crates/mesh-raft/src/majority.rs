@@ -4,7 +4,7 @@
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct VoterStatus {
     pub id: u64,
-    pub answers: bool,
+    pub is_responsive: bool,
 }
 
 /// Returns the quorum size for `voters` voters.
@@ -16,22 +16,22 @@ pub fn majority(voters: usize) -> usize {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct QuorumCount {
     pub voters: usize,
-    pub answer: usize,
+    pub responsive: usize,
     pub needed: usize,
 }
 
 impl QuorumCount {
-    /// Counts `votes`, excluding the voter `without`.
-    pub fn of(votes: &[VoterStatus], without: Option<u64>) -> Self {
-        let left = || votes.iter().filter(|vote| Some(vote.id) != without);
-        let voters = left().count();
-        let answer = left().filter(|vote| vote.answers).count();
-        Self { voters, answer, needed: majority(voters) }
+    /// Counts `statuses`, excluding the voter `without`.
+    pub fn of(statuses: &[VoterStatus], without: Option<u64>) -> Self {
+        let remaining = || statuses.iter().filter(|voter| Some(voter.id) != without);
+        let voters = remaining().count();
+        let responsive = remaining().filter(|voter| voter.is_responsive).count();
+        Self { voters, responsive, needed: majority(voters) }
     }
 
     /// Returns whether the responding voters form a quorum.
     pub fn has_quorum(self) -> bool {
-        self.voters > 0 && self.answer >= self.needed
+        self.voters > 0 && self.responsive >= self.needed
     }
 }
 
@@ -57,10 +57,10 @@ mod tests {
             (&[true, true, true, false, false], Some(5), true),
             (&[true, true, true, true, false], Some(1), true),
         ];
-        for (answers, without, enough) in cases {
-            let votes =
-                (1..).zip(*answers).map(|(id, answers)| VoterStatus { id, answers: *answers });
-            let count = QuorumCount::of(&votes.collect::<Vec<_>>(), *without);
+        for (is_responsive, without, enough) in cases {
+            let statuses =
+                (1..).zip(*is_responsive).map(|(id, is_responsive)| VoterStatus { id, is_responsive: *is_responsive });
+            let count = QuorumCount::of(&statuses.collect::<Vec<_>>(), *without);
             assert_eq!(count.has_quorum(), *enough, "{answers:?} without {without:?}: {count:?}");
         }
     }

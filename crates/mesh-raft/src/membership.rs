@@ -38,18 +38,18 @@ pub(crate) async fn run(
     // error.
     let work = async {
         while let Some((change, reply)) = changes.recv().await {
-            let done =
+            let result =
                 timeout(MEMBERS_CHANGE_MAX, apply_change(&cluster, change, transfer_max)).await;
-            let done = done.unwrap_or_else(|_| Err(ChangeError::Failed(format!(
+            let result = result.unwrap_or_else(|_| Err(ChangeError::Failed(format!(
                 "not done within {MEMBERS_CHANGE_MAX:?}: is the server up, and its Raft port reachable?"
             ))));
-            let answer = match done {
+            let response = match result {
                 Ok(()) => ChangeReply::Done,
                 Err(ChangeError::NotLeader) => ChangeReply::NotLeader,
-                Err(ChangeError::Failed(why)) => ChangeReply::Failed(why),
+                Err(ChangeError::Failed(reason)) => ChangeReply::Failed(reason),
             };
             // The caller may have given up.
-            let _ = reply.send(answer);
+            let _ = reply.send(response);
         }
     };
     stop.run_until_cancelled(work).await;
@@ -84,13 +84,13 @@ async fn admit(cluster: &Cluster, record: ServerRecord) -> Result<(), ChangeErro
     let ServerRecord { name, id, api_address, raft_address, .. } = record;
     let node = ServerNode { name, raft_address, api_address };
     let membership = metrics(cluster).membership_config;
-    let namesake = membership.nodes().find(|(other, n)| n.name == node.name && **other != id);
-    if let Some((other, _)) = namesake {
+    let same_name = membership.nodes().find(|(other, n)| n.name == node.name && **other != id);
+    if let Some((other, _)) = same_name {
         let text = format!("server {} is a member with id {other}: remove it first", node.name);
         return Err(ChangeError::Failed(text));
     }
     match membership.get_node(&id) {
-        Some(known) if *known == node => return Ok(()),
+        Some(existing) if *existing == node => return Ok(()),
         Some(_) => {
             let moved = ChangeMembers::SetNodes(BTreeMap::from([(id, node)]));
             return commit(cluster, moved, true).await;
@@ -102,17 +102,17 @@ async fn admit(cluster: &Cluster, record: ServerRecord) -> Result<(), ChangeErro
 
 /// Removes a member from the membership if the remaining voters can form a quorum.
 async fn expel(cluster: &Cluster, id: u64, transfer_max: Duration) -> Result<(), ChangeError> {
-    let now = metrics(cluster);
-    let Some(node) = now.membership_config.get_node(&id) else { return Ok(()) };
-    let voters: BTreeSet<u64> = now.membership_config.voter_ids().collect();
+    let current = metrics(cluster);
+    let Some(node) = current.membership_config.get_node(&id) else { return Ok(()) };
+    let voters: BTreeSet<u64> = current.membership_config.voter_ids().collect();
     let change = BTreeSet::from([id]);
     if !voters.contains(&id) {
         commit(cluster, ChangeMembers::RemoveNodes(change), false).await?;
         return settle(cluster).await;
     }
-    let votes = votes(&now, cluster.quorum.lease() * 2);
-    check_removal(&votes, id, &node.name, |id| name_of(&now, id)).map_err(ChangeError::Failed)?;
-    if id == now.id {
+    let statuses = votes(&current, cluster.quorum.lease() * 2);
+    check_removal(&statuses, id, &node.name, |id| name_of(&current, id)).map_err(ChangeError::Failed)?;
+    if id == current.id {
         transfer(cluster, None, transfer_max).await?;
         return Err(ChangeError::NotLeader);
     }
@@ -125,8 +125,8 @@ async fn remove(
     cluster: &Cluster, removal: Removal, transfer_max: Duration,
 ) -> Result<(), ChangeError> {
     let Removal { server, by, request } = removal;
-    let now = metrics(cluster);
-    let found = now.membership_config.nodes().find(|(_, node)| node.name == server);
+    let current = metrics(cluster);
+    let found = current.membership_config.nodes().find(|(_, node)| node.name == server);
     if let Some((id, _)) = found {
         expel(cluster, *id, transfer_max).await?;
     }
@@ -139,47 +139,47 @@ async fn remove(
         ProposeReply::Done(Outcome::Rejected(
             Rejected::NotFound { .. } | Rejected::NotInitialised,
         )) if found.is_some() => Ok(()),
-        ProposeReply::Done(Outcome::Rejected(why)) => Err(ChangeError::Failed(why.to_string())),
+        ProposeReply::Done(Outcome::Rejected(reason)) => Err(ChangeError::Failed(reason.to_string())),
         ProposeReply::Done(_) => Ok(()),
         ProposeReply::NotLeader => Err(ChangeError::NotLeader),
-        ProposeReply::Unavailable(why) | ProposeReply::Unknown(why) => {
-            Err(ChangeError::Failed(why))
+        ProposeReply::Unavailable(reason) | ProposeReply::Unknown(reason) => {
+            Err(ChangeError::Failed(reason))
         }
     }
 }
 
 /// Returns the voters, each with whether it responded within `within`.
-fn votes(now: &RaftMetrics<TypeConfig>, within: Duration) -> Vec<VoterStatus> {
-    let vote = |id| {
-        let heard = now.heartbeat.as_ref().and_then(|all| all.get(&id).copied().flatten());
-        let answers = id == now.id || heard.is_some_and(|heard| heard.elapsed() < within);
-        VoterStatus { id, answers }
+fn votes(current: &RaftMetrics<TypeConfig>, within: Duration) -> Vec<VoterStatus> {
+    let voter = |id| {
+        let last_heartbeat = current.heartbeat.as_ref().and_then(|all| all.get(&id).copied().flatten());
+        let is_responsive = id == current.id || last_heartbeat.is_some_and(|last_heartbeat| last_heartbeat.elapsed() < within);
+        VoterStatus { id, is_responsive }
     };
-    now.membership_config.voter_ids().map(vote).collect()
+    current.membership_config.voter_ids().map(voter).collect()
 }
 
 /// Rejects the removal of a voter if the remaining ones could not commit writes. The error says
 /// what to do.
 fn check_removal(
-    votes: &[VoterStatus], id: u64, name: &ServerName, name_of: impl Fn(u64) -> String,
+    statuses: &[VoterStatus], id: u64, name: &ServerName, name_of: impl Fn(u64) -> String,
 ) -> Result<(), String> {
-    let QuorumCount { voters, answer, needed } = QuorumCount::of(votes, Some(id));
+    let QuorumCount { voters, responsive, needed } = QuorumCount::of(statuses, Some(id));
     if voters == 0 {
         return Err(format!("server {name} is the only voter, and cannot be removed"));
     }
-    if answer >= needed {
+    if responsive >= needed {
         return Ok(());
     }
-    let silent = votes.iter().filter(|vote| !vote.answers && vote.id != id);
-    let silent: Vec<String> = silent.map(|vote| name_of(vote.id)).collect();
-    let (verb, silent) = (if silent.len() == 1 { "does" } else { "do" }, silent.join(", "));
+    let unresponsive = statuses.iter().filter(|voter| !voter.is_responsive && voter.id != id);
+    let unresponsive: Vec<String> = unresponsive.map(|voter| name_of(voter.id)).collect();
+    let (verb, unresponsive) = (if unresponsive.len() == 1 { "does" } else { "do" }, unresponsive.join(", "));
     Err(format!(
         "without server {name} there would be {voters} voters, of which {answer} would respond but a quorum needs {needed}: {silent} {verb} not respond; start the unreachable servers, remove them first, or add a server (`mesh server add`)"
     ))
 }
 
-fn name_of(now: &RaftMetrics<TypeConfig>, id: u64) -> String {
-    let node = now.membership_config.get_node(&id);
+fn name_of(current: &RaftMetrics<TypeConfig>, id: u64) -> String {
+    let node = current.membership_config.get_node(&id);
     node.map_or_else(|| id.to_string(), |node| node.name.to_string())
 }
 
@@ -188,22 +188,22 @@ fn name_of(now: &RaftMetrics<TypeConfig>, id: u64) -> String {
 pub(crate) async fn hand_over(
     cluster: &Cluster, to: Option<&ServerName>, limit: Duration,
 ) -> Result<(), String> {
-    let now = metrics(cluster);
+    let current = metrics(cluster);
     let target = match to {
-        Some(name) => successor_named(&now, name, cluster.quorum.lease() * 2)?,
+        Some(name) => successor_named(&current, name, cluster.quorum.lease() * 2)?,
         None => {
             let matched =
-                |id: u64| now.replication.as_ref().and_then(|all| all.get(&id).copied().flatten());
-            let votes = votes(&now, cluster.quorum.lease() * 2);
-            successor(&votes, now.id, matched).ok_or("no other voter responds")?
+                |id: u64| current.replication.as_ref().and_then(|all| all.get(&id).copied().flatten());
+            let statuses = votes(&current, cluster.quorum.lease() * 2);
+            successor(&statuses, current.id, matched).ok_or("no other voter responds")?
         }
     };
-    if target == now.id {
+    if target == current.id {
         return Ok(());
     }
     cluster.raft.trigger().transfer_leader(target).await.map_err(|e| describe(&e))?;
-    let gone = |m: &RaftMetrics<TypeConfig>| m.current_leader.is_some_and(|id| id != m.id);
-    let waited = cluster.raft.wait(Some(limit)).metrics(gone, "hand over").await;
+    let has_moved = |m: &RaftMetrics<TypeConfig>| m.current_leader.is_some_and(|id| id != m.id);
+    let waited = cluster.raft.wait(Some(limit)).metrics(has_moved, "hand over").await;
     waited.map(drop).map_err(|_| format!("leadership did not move within {limit:?}"))
 }
 
@@ -214,13 +214,13 @@ async fn transfer(
 }
 
 fn successor_named(
-    now: &RaftMetrics<TypeConfig>, name: &ServerName, within: Duration,
+    current: &RaftMetrics<TypeConfig>, name: &ServerName, within: Duration,
 ) -> Result<u64, String> {
-    let membership = &now.membership_config;
+    let membership = &current.membership_config;
     let found = membership.nodes().find(|(_, node)| node.name == *name).map(|(id, _)| *id);
     let id = found.ok_or_else(|| format!("server {name} is not a member of the cluster"))?;
-    match votes(now, within).iter().find(|vote| vote.id == id) {
-        Some(VoterStatus { answers: true, .. }) => Ok(id),
+    match votes(current, within).iter().find(|voter| voter.id == id) {
+        Some(VoterStatus { is_responsive: true, .. }) => Ok(id),
         Some(_) => Err(format!(
             "server {name} does not respond: start it, or transfer leadership to another one"
         )),
@@ -231,9 +231,9 @@ fn successor_named(
 }
 
 /// Returns the responsive voter other than `me` that is most up to date according to `matched`.
-fn successor<T: Ord>(votes: &[VoterStatus], me: u64, matched: impl Fn(u64) -> T) -> Option<u64> {
-    let able = votes.iter().filter(|vote| vote.answers && vote.id != me);
-    able.map(|vote| vote.id).max_by_key(|id| matched(*id))
+fn successor<T: Ord>(statuses: &[VoterStatus], me: u64, matched: impl Fn(u64) -> T) -> Option<u64> {
+    let candidates = statuses.iter().filter(|voter| voter.is_responsive && voter.id != me);
+    candidates.map(|voter| voter.id).max_by_key(|id| matched(*id))
 }
 
 /// Makes one membership change and waits until it is committed.
@@ -253,9 +253,9 @@ async fn settle(cluster: &Cluster) -> Result<(), ChangeError> {
 
 /// Returns whether a joint configuration was left behind: its entry is committed and no other
 /// follows it. Until one does, a write needs a majority of both the old and the new voters.
-pub(crate) fn is_joint(now: &RaftMetrics<TypeConfig>) -> bool {
-    let committed = &now.committed_membership_config;
-    *committed == now.membership_config && committed.get_joint_config().len() > 1
+pub(crate) fn is_joint(current: &RaftMetrics<TypeConfig>) -> bool {
+    let committed = &current.committed_membership_config;
+    *committed == current.membership_config && committed.get_joint_config().len() > 1
 }
 
 fn change_error(error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> ChangeError {
@@ -275,11 +275,11 @@ mod tests {
 
     #[test]
     fn successor_is_the_most_up_to_date_responsive_voter() {
-        let votes = |answers: [bool; 3]| {
-            (1..).zip(answers).map(|(id, answers)| VoterStatus { id, answers }).collect::<Vec<_>>()
+        let votes = |is_responsive: [bool; 3]| {
+            (1..).zip(is_responsive).map(|(id, is_responsive)| VoterStatus { id, is_responsive }).collect::<Vec<_>>()
         };
         let to =
-            |answers, logs: [u64; 3]| successor(&votes(answers), 1, |id| logs[id as usize - 1]);
+            |is_responsive, logs: [u64; 3]| successor(&votes(is_responsive), 1, |id| logs[id as usize - 1]);
         assert_eq!(to([true, true, true], [9, 7, 9]), Some(3));
         assert_eq!(to([true, true, false], [9, 7, 9]), Some(2), "the other one is dead");
         assert_eq!(to([true, false, false], [9, 9, 9]), None);
@@ -288,11 +288,11 @@ mod tests {
     #[test]
     fn removal_that_loses_quorum_is_rejected_with_advice() {
         let name: ServerName = "ctl-1".parse().unwrap();
-        let votes = |answers: &[bool]| -> Vec<VoterStatus> {
-            (1..).zip(answers).map(|(id, answers)| VoterStatus { id, answers: *answers }).collect()
+        let votes = |is_responsive: &[bool]| -> Vec<VoterStatus> {
+            (1..).zip(is_responsive).map(|(id, is_responsive)| VoterStatus { id, is_responsive: *is_responsive }).collect()
         };
         let check =
-            |answers: &[bool]| check_removal(&votes(answers), 1, &name, |id| format!("ctl-{id}"));
+            |is_responsive: &[bool]| check_removal(&votes(is_responsive), 1, &name, |id| format!("ctl-{id}"));
         assert_eq!(check(&[true, true, true]), Ok(()));
         assert_eq!(check(&[false, true, true]), Ok(()));
         assert_eq!(check(&[true, true]), Ok(()));

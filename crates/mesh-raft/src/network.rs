@@ -40,7 +40,7 @@ pub(crate) struct NetworkFactory {
     commits: Arc<Commits>,
     /// The timeout of a message with entries. openraft's default of one heartbeat is less than a
     /// disk may need to sync, or a link to carry a large entry. Heartbeats use a separate client.
-    append_max: Duration,
+    append_timeout: Duration,
 }
 
 impl RaftNetworkFactory<TypeConfig> for NetworkFactory {
@@ -48,11 +48,11 @@ impl RaftNetworkFactory<TypeConfig> for NetworkFactory {
 
     async fn new_client(&mut self, target: u64, node: &ServerNode) -> Network {
         let peer = self.peers.get(target, node);
-        let lane = Some(ReplicationStream::new(Arc::clone(&peer)));
+        let stream = Some(ReplicationStream::new(Arc::clone(&peer)));
         // The simulation carries requests itself and has no sockets.
         #[cfg(test)]
-        let lane = lane.filter(|_| peer.me().port.is_none());
-        Network { lane, ..self.network(peer, Some(self.append_max)) }
+        let stream = stream.filter(|_| peer.me().port.is_none());
+        Network { stream, ..self.network(peer, Some(self.append_timeout)) }
     }
 
     async fn new_heartbeat_client(&mut self, target: u64, node: &ServerNode) -> Network {
@@ -67,21 +67,21 @@ impl RaftNetworkFactory<TypeConfig> for NetworkFactory {
 
 impl NetworkFactory {
     pub(crate) fn new(
-        peers: &Arc<Peers>, quorum: &Arc<Quorum>, commits: &Arc<Commits>, append_max: Duration,
+        peers: &Arc<Peers>, quorum: &Arc<Quorum>, commits: &Arc<Commits>, append_timeout: Duration,
     ) -> Self {
         let (peers, quorum, commits) = (Arc::clone(peers), Arc::clone(quorum), Arc::clone(commits));
-        Self { peers, quorum, commits, append_max }
+        Self { peers, quorum, commits, append_timeout }
     }
 
-    fn network(&self, peer: Arc<Peer>, append_max: Option<Duration>) -> Network {
+    fn network(&self, peer: Arc<Peer>, append_timeout: Option<Duration>) -> Network {
         let (quorum, commits) = (Arc::clone(&self.quorum), Arc::clone(&self.commits));
         Network {
             peer,
             quorum,
             commits,
-            append_max,
-            lane: None,
-            told: CommitProgress::Nothing,
+            append_timeout,
+            stream: None,
+            commit_progress: CommitProgress::NoneSent,
             snapshot_at: None,
         }
     }
@@ -92,10 +92,10 @@ pub(crate) struct Network {
     peer: Arc<Peer>,
     quorum: Arc<Quorum>,
     commits: Arc<Commits>,
-    append_max: Option<Duration>,
+    append_timeout: Option<Duration>,
     /// Only set on the client that sends entries.
-    lane: Option<ReplicationStream>,
-    told: CommitProgress,
+    stream: Option<ReplicationStream>,
+    commit_progress: CommitProgress,
     /// When the last snapshot transfer started.
     snapshot_at: Option<Instant>,
 }
@@ -113,9 +113,9 @@ impl Network {
     async fn send<B: DeserializeOwned>(
         &self, route: &str, body: Bytes, limit: Duration,
     ) -> Result<B, Unreachable<TypeConfig>> {
-        let answer = self.peer.call(route, body, wire::META_BYTES_MAX, limit).await;
-        let answer = answer.map_err(|e| Unreachable::new(&e))?;
-        codec::decode(&answer).map_err(|e| Unreachable::new(&e))
+        let response = self.peer.call(route, body, wire::META_BYTES_MAX, limit).await;
+        let response = response.map_err(|e| Unreachable::new(&e))?;
+        codec::decode(&response).map_err(|e| Unreachable::new(&e))
     }
 
     /// Sends a snapshot. Encoding one takes a pass over the whole state, and openraft retries five
@@ -165,22 +165,22 @@ impl RaftNetworkV2<TypeConfig> for Network {
     async fn append_entries(
         &mut self, rpc: AppendEntriesRequest<TypeConfig>, option: RPCOption,
     ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
-        let limit = self.append_max.unwrap_or(option.hard_ttl());
+        let limit = self.append_timeout.unwrap_or(option.hard_ttl());
         let quorum_ms = self.quorum.age().map(millis);
-        let committed = self.told.next(rpc.leader_commit.map(|last| last.index));
+        let committed = self.commit_progress.next(rpc.leader_commit.map(|last| last.index));
         let committed = committed.and_then(|index| self.commits.at(index));
         let commit_us = committed.and_then(|at| at.elapsed().as_micros().try_into().ok());
         let mut body = Vec::with_capacity((rpc.entries.len() + 1) * ENTRY_SIZE);
         mesh_net::msgpack::to_buffer(&mut body, &Append { quorum_ms, commit_us, rpc: &rpc })
             .map_err(|e| Unreachable::new(&e))?;
-        let end = Instant::now() + limit;
-        if let Some(lane) = &mut self.lane
-            && let Some(answer) = lane.append(&body, end).await.map_err(|e| Unreachable::new(&e))?
+        let deadline = Instant::now() + limit;
+        if let Some(stream) = &mut self.stream
+            && let Some(response) = stream.append(&body, deadline).await.map_err(|e| Unreachable::new(&e))?
         {
-            return Ok(answer);
+            return Ok(response);
         }
-        let left = end.saturating_duration_since(Instant::now());
-        Ok(self.send(wire::APPEND, body.into(), left).await?)
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        Ok(self.send(wire::APPEND, body.into(), remaining).await?)
     }
 
     fn stream_append<'s, S>(
@@ -211,7 +211,7 @@ impl RaftNetworkV2<TypeConfig> for Network {
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         // Both branches are cancel safe.
         tokio::select! {
-            answer = self.send_snapshot(vote, snapshot, option.hard_ttl()) => Ok(answer?),
+            response = self.send_snapshot(vote, snapshot, option.hard_ttl()) => Ok(response?),
             closed = cancel => Err(closed.into()),
         }
     }
@@ -270,7 +270,7 @@ mod tests {
             datacenter: ca.datacenter.clone(),
             identity: ca.source(&ca.server_id("s1")),
             trust: ca.trust(),
-            cut: Arc::default(),
+            partitioned: Arc::default(),
             port: None,
         };
         let second = Duration::from_secs(1);
@@ -278,7 +278,7 @@ mod tests {
             peers: Peers::new(me),
             quorum: Arc::new(Quorum::new(second)),
             commits: Arc::default(),
-            append_max: second,
+            append_timeout: second,
         }
     }
 
@@ -294,12 +294,12 @@ mod tests {
         let mut factory = factory();
         let identity = world.ca.source(&world.ca.server_id("s1"));
         let me = LocalPeer { identity, trust: world.ca.trust(), ..factory.peers.me().clone() };
-        (factory.peers, factory.append_max) = (Peers::new(me), Duration::from_secs(20));
+        (factory.peers, factory.append_timeout) = (Peers::new(me), Duration::from_secs(20));
         let (name, raft_address) = ("s1".parse().unwrap(), address.to_string());
         let mut network = factory.new_client(1, &ServerNode { name, raft_address, ..down() }).await;
-        let answer = network.append_entries(stale_append(), RPCOption::new(Duration::ZERO)).await;
-        assert!(matches!(answer, Ok(AppendEntriesResponse::HigherVote(_))), "{answer:?}");
-        network.lane.is_some_and(|lane| lane.is_open())
+        let response = network.append_entries(stale_append(), RPCOption::new(Duration::ZERO)).await;
+        assert!(matches!(response, Ok(AppendEntriesResponse::HigherVote(_))), "{answer:?}");
+        network.stream.is_some_and(|stream| stream.is_open())
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -324,7 +324,7 @@ mod tests {
         let mut builder = tokio::runtime::Builder::new_current_thread();
         let runtime = builder.enable_all().max_blocking_threads(1).build().unwrap();
         runtime.block_on(async {
-            let (end, ended) = mpsc::channel::<()>();
+            let (deadline, ended) = mpsc::channel::<()>();
             let thread = tokio::task::spawn_blocking(move || ended.recv());
             let mut network = factory().new_snapshot_client(2, &down()).await;
             let vote = Vote::from_leader_id(LeaderIdOf::<TypeConfig>::new(1, 1), true);
@@ -334,7 +334,7 @@ mod tests {
             let sent = network.full_snapshot(vote, snapshot, pending(), option);
             let sent = tokio::time::timeout(Duration::from_secs(30), sent).await.unwrap();
             assert!(matches!(sent, Err(StreamingError::Unreachable(_))), "{sent:?}");
-            drop(end);
+            drop(deadline);
             assert!(thread.await.unwrap().is_err());
         });
     }

@@ -78,7 +78,7 @@ impl Node {
             identity: parts.svid,
             trust: parts.trust,
             #[cfg(test)]
-            cut: parts.cut,
+            partitioned: parts.partitioned,
             #[cfg(test)]
             port: parts.port,
         };
@@ -86,15 +86,15 @@ impl Node {
         let raft_error = |e: &(dyn std::error::Error + 'static)| OpenError::Raft(describe(e));
         let config = parts.options.config(&me.trust_domain).map_err(|e| raft_error(&e))?;
         let peers = Peers::new(me);
-        let append_max = parts.options.timing.append_deadline();
+        let append_timeout = parts.options.timing.append_deadline();
         let quorum = Arc::new(Quorum::new(parts.options.timing.lease()));
         let (published, store) = (machine.published(), LogStore::new(wal.clone()));
         let commits = Arc::clone(&store.commits);
-        let factory = NetworkFactory::new(&peers, &quorum, &commits, append_max);
+        let factory = NetworkFactory::new(&peers, &quorum, &commits, append_timeout);
         let raft = openraft::Raft::new(id, config, factory, store, machine).await;
         let raft = raft.map_err(|e| raft_error(&e))?;
         quorum.follow(&raft);
-        let (changes, asked) = mpsc::channel(CHANGES_MAX);
+        let (changes, change_requests) = mpsc::channel(CHANGES_MAX);
         let (clock, level) = (parts.clock, parts.options.level);
         let cluster = Cluster { raft, published, peers, quorum, commits, clock, changes, level };
         let node = Self {
@@ -105,7 +105,7 @@ impl Node {
             stop: CancellationToken::new(),
             options: parts.options,
         };
-        node.spawn_tasks(parts.listener, acceptor, asked, parts.dir.join(checkpoint::DIR));
+        node.spawn_tasks(parts.listener, acceptor, change_requests, parts.dir.join(checkpoint::DIR));
         if start == Start::Init {
             let (raft_address, api_address) = (parts.raft_address, parts.api_address);
             let first = ServerNode { name, raft_address, api_address };
@@ -121,7 +121,7 @@ impl Node {
 
     fn spawn_tasks(
         &self, listener: TcpListener, acceptor: tokio_rustls::TlsAcceptor,
-        asked: mpsc::Receiver<membership::ChangeRequest>, checkpoints: PathBuf,
+        change_requests: mpsc::Receiver<membership::ChangeRequest>, checkpoints: PathBuf,
     ) {
         let service = Service { cluster: Arc::clone(&self.cluster), app: Arc::clone(&self.app) };
         let service = Arc::new(service);
@@ -132,7 +132,7 @@ impl Node {
         let serve = server::serve(listener, acceptor, service, self.stop.clone());
         let transfer_max = self.options.timing.transfer_deadline();
         let cluster = Arc::clone(&self.cluster);
-        let change = membership::run(cluster, asked, transfer_max, self.stop.clone());
+        let change = membership::run(cluster, change_requests, transfer_max, self.stop.clone());
         let (cluster, options) = (Arc::clone(&self.cluster), self.options.clone());
         let compact =
             compaction::run(cluster, self.wal.clone(), checkpoints, options, self.stop.clone());
@@ -215,21 +215,21 @@ impl Node {
     ///
     /// # Errors
     /// The errors of `Node::propose_within`.
-    pub async fn propose(&self, by: Principal, kind: CommandKind) -> Result<Outcome, ProposeError> {
-        self.propose_within(by, kind, PROPOSE_MAX).await
+    pub async fn propose(&self, principal: Principal, kind: CommandKind) -> Result<Outcome, ProposeError> {
+        self.propose_within(principal, kind, PROPOSE_MAX).await
     }
 
-    /// Proposes a command on behalf of `by`, forwarding it to the leader, which timestamps it.
+    /// Proposes a command on behalf of `principal`, forwarding it to the leader, which timestamps it.
     /// Waits up to `limit` for a leader. On the leader, `Node::state` includes the write when this
     /// returns.
     ///
     /// # Errors
     /// `ProposeError`. Only `Unknown` leaves open whether the write was or will be applied.
     pub async fn propose_within(
-        &self, by: Principal, kind: CommandKind, limit: Duration,
+        &self, principal: Principal, kind: CommandKind, limit: Duration,
     ) -> Result<Outcome, ProposeError> {
         check_size(&kind)?;
-        self.cluster.propose(by, kind, limit).await
+        self.cluster.propose(principal, kind, limit).await
     }
 
     /// Proposes a command only if this server is the leader, and never forwards it. Use this for
@@ -239,15 +239,15 @@ impl Node {
     /// The errors of `Node::propose_within`, and `NoLeader` immediately if another server is
     /// leader.
     pub async fn propose_as_leader(
-        &self, by: Principal, kind: CommandKind, limit: Duration,
+        &self, principal: Principal, kind: CommandKind, limit: Duration,
     ) -> Result<Outcome, ProposeError> {
         check_size(&kind)?;
-        match self.cluster.propose_here(by, kind, limit).await {
-            ProposeReply::Done(Outcome::Rejected(why)) => Err(why.into()),
+        match self.cluster.propose_here(principal, kind, limit).await {
+            ProposeReply::Done(Outcome::Rejected(reason)) => Err(reason.into()),
             ProposeReply::Done(outcome) => Ok(outcome),
             ProposeReply::NotLeader => Err(ProposeError::NoLeader(Duration::ZERO)),
-            ProposeReply::Unavailable(why) => Err(ProposeError::Unavailable(why)),
-            ProposeReply::Unknown(why) => Err(ProposeError::Unknown(why)),
+            ProposeReply::Unavailable(reason) => Err(ProposeError::Unavailable(reason)),
+            ProposeReply::Unknown(reason) => Err(ProposeError::Unknown(reason)),
         }
     }
 
@@ -282,9 +282,9 @@ impl Node {
             Some(all) => all.get(&id).copied().flatten().map(|log_id| log_id.index),
             None => None,
         };
-        let heard = |id| match &metrics.heartbeat {
+        let last_heard = |id| match &metrics.heartbeat {
             _ if id == metrics.id => Some(Duration::ZERO),
-            Some(all) => all.get(&id).copied().flatten().map(|heard| heard.elapsed()),
+            Some(all) => all.get(&id).copied().flatten().map(|last_heard| last_heard.elapsed()),
             None => None,
         };
         let member = |(id, node): (&u64, &ServerNode)| Member {
@@ -293,7 +293,7 @@ impl Node {
             voter: membership.voter_ids().any(|voter| voter == *id),
             leader: leader == Some(*id),
             matched: matched(*id),
-            heard: heard(*id),
+            heard: last_heard(*id),
         };
         membership.nodes().map(member).collect()
     }
@@ -337,9 +337,9 @@ impl Node {
     /// # Errors
     /// A human-readable reason.
     pub async fn remove_server(
-        &self, server: ServerName, by: Principal, request: Option<RequestId>,
+        &self, server: ServerName, principal: Principal, request: Option<RequestId>,
     ) -> Result<(), String> {
-        let removal = Removal { server, by, request };
+        let removal = Removal { server, by: principal, request };
         self.cluster.change(MembershipChange::Remove(removal), MEMBERS_MAX).await
     }
 
@@ -353,7 +353,7 @@ impl Node {
         match self.cluster.change_here(MembershipChange::Settle).await {
             ChangeReply::Done => Ok(()),
             ChangeReply::NotLeader => Err("this server is no longer the leader".to_owned()),
-            ChangeReply::Failed(why) => Err(why),
+            ChangeReply::Failed(reason) => Err(reason),
         }
     }
 
@@ -392,13 +392,13 @@ impl Node {
 
     /// Returns the current Raft metrics.
     pub fn metrics(&self) -> Metrics {
-        let leads = self.is_leader();
+        let is_leader = self.is_leader();
         let metrics = self.cluster.raft.metrics();
         let metrics = metrics.borrow_watched();
         Metrics {
             term: metrics.current_term,
             role: match metrics.state {
-                ServerState::Leader if leads => Role::Leader,
+                ServerState::Leader if is_leader => Role::Leader,
                 ServerState::Leader | ServerState::Candidate => Role::Candidate,
                 ServerState::Follower => Role::Follower,
                 ServerState::Learner => Role::Learner,
@@ -428,8 +428,8 @@ impl Node {
             loop {
                 // Check this first: Raft may have stopped because of the halt, and its error says
                 // less.
-                if let Some(why) = &*halted.borrow() {
-                    return NodeFailed::Halted(why.clone());
+                if let Some(reason) = &*halted.borrow() {
+                    return NodeFailed::Halted(reason.clone());
                 }
                 match &metrics.borrow_watched().running_state {
                     Err(fatal) => return NodeFailed::Raft(describe(fatal)),
@@ -457,8 +457,8 @@ impl Node {
     pub async fn shutdown(&self) -> Result<(), WalError> {
         if self.is_leader() && self.members().iter().filter(|member| member.voter).count() > 1 {
             let limit = self.options.timing.transfer_deadline();
-            if let Err(why) = membership::hand_over(&self.cluster, None, limit).await {
-                tracing::warn!(why, "leadership was not handed over");
+            if let Err(cause) = membership::hand_over(&self.cluster, None, limit).await {
+                tracing::warn!(why = cause, "leadership was not handed over");
             }
         }
         if let Err(error) = self.cluster.raft.shutdown().await {
@@ -515,7 +515,7 @@ fn open_disk(
     let wal = Wal::open_on(disk, &dir.join(LOG), options.wal.clone())?;
     let WalState { vote, purged, last, .. } = wal.state()?;
     identity.store_if_new(&dir, vote.is_none() && purged.is_none() && last.is_none())?;
-    let purged = purged.map(|mark| mark.index);
+    let purged = purged.map(|position| position.index);
     let machine = Machine::open(dir.join(checkpoint::DIR), purged, options.level)?;
     let found = machine.published().load().feature_level;
     LevelUnknown::check(options.level, found, &"the newest checkpoint")?;

@@ -63,7 +63,7 @@ pub struct Options {
     pub(crate) leader_restore: bool,
     /// Makes the Raft port behave like a release without replication streams.
     #[cfg(test)]
-    pub(crate) without_lane: bool,
+    pub(crate) without_replication_stream: bool,
 }
 
 impl Default for Options {
@@ -78,7 +78,7 @@ impl Default for Options {
             #[cfg(test)]
             leader_restore: false,
             #[cfg(test)]
-            without_lane: false,
+            without_replication_stream: false,
         }
     }
 }
@@ -88,7 +88,7 @@ impl Options {
     /// used.
     pub(crate) fn protocols(&self) -> &'static [&'static [u8]] {
         #[cfg(test)]
-        if self.without_lane {
+        if self.without_replication_stream {
             return &[peers::ALPN];
         }
         &[replication_stream::ALPN, peers::ALPN]

@@ -52,7 +52,7 @@ pub struct Parts {
     pub disk: Arc<dyn Vfs>,
     /// Partitions this server from the others, in tests.
     #[cfg(test)]
-    pub(crate) cut: Arc<std::sync::atomic::AtomicBool>,
+    pub(crate) partitioned: Arc<std::sync::atomic::AtomicBool>,
     /// This server's port in a simulated network.
     #[cfg(test)]
     pub(crate) port: Option<crate::tests::simulation::Port>,

@@ -47,7 +47,7 @@ pub(crate) struct LocalPeer {
     pub(crate) trust: Arc<TrustStore>,
     /// Partitions this server from the others, in tests.
     #[cfg(test)]
-    pub(crate) cut: Arc<std::sync::atomic::AtomicBool>,
+    pub(crate) partitioned: Arc<std::sync::atomic::AtomicBool>,
     /// Carries this server's RPCs instead of a real network, in simulations.
     #[cfg(test)]
     pub(crate) port: Option<crate::tests::simulation::Port>,
@@ -57,7 +57,7 @@ impl LocalPeer {
     /// Returns whether a test has partitioned this server.
     pub(crate) fn is_cut(&self) -> bool {
         #[cfg(test)]
-        return self.cut.load(std::sync::atomic::Ordering::Relaxed);
+        return self.partitioned.load(std::sync::atomic::Ordering::Relaxed);
         #[cfg(not(test))]
         false
     }
@@ -197,7 +197,7 @@ impl Peer {
         if self.me.port.is_some() {
             return Ok(());
         }
-        self.connection().await.map(drop).map_err(|why| self.unreachable(why))
+        self.connection().await.map(drop).map_err(|error| self.unreachable(error))
     }
 
     /// POSTs `body` and returns the response body of at most `max` bytes, within `limit`.
@@ -207,43 +207,43 @@ impl Peer {
     pub(crate) async fn call(
         &self, route: &str, body: Bytes, max: usize, limit: Duration,
     ) -> Result<Bytes, CallError> {
-        let end = Instant::now() + limit;
+        let deadline = Instant::now() + limit;
         if self.me.is_cut() {
             return Err(self.unreachable("cut off by a test"));
         }
         let request = self.request(route, body).map_err(|e| self.unreachable(e))?;
         #[cfg(test)]
         if let Some(port) = &self.me.port {
-            let carried = port.carry(self.id, request).map_err(|why| self.unreachable(why))?;
-            let answer = timeout_at(end, carried).await;
-            return answer.map_or_else(
+            let carried = port.carry(self.id, request).map_err(|error| self.unreachable(error))?;
+            let response = timeout_at(deadline, carried).await;
+            return response.map_or_else(
                 |_| Err(self.timed_out(limit)),
-                |answer| self.interpret_response(answer),
+                |response| self.interpret_response(response),
             );
         }
-        let connection = timeout_at(end, self.connection())
+        let connection = timeout_at(deadline, self.connection())
             .await
             .map_err(|_| self.unreachable(format!("no connection within {limit:?}")))?
-            .map_err(|why| self.unreachable(why))?;
+            .map_err(|error| self.unreachable(error))?;
         // A timeout keeps the connection, because the peer may only be slow. Keep-alives detect a
         // dead one.
-        let answer = timeout_at(end, exchange(&connection, request, max)).await;
-        let told = self.interpret_response(answer.map_err(|_| self.timed_out(limit))?);
-        if told.is_err() {
+        let response = timeout_at(deadline, exchange(&connection, request, max)).await;
+        let result = self.interpret_response(response.map_err(|_| self.timed_out(limit))?);
+        if result.is_err() {
             self.drop_connection(&connection);
         }
-        told
+        result
     }
 
     /// Converts an HTTP response to the result of the RPC.
     fn interpret_response(
-        &self, answer: Result<(StatusCode, Bytes), String>,
+        &self, response: Result<(StatusCode, Bytes), String>,
     ) -> Result<Bytes, CallError> {
-        match answer {
+        match response {
             Ok((StatusCode::OK, body)) => Ok(body),
             Ok((StatusCode::INTERNAL_SERVER_ERROR, body)) => Err(self.lost(error_text(&body))),
             Ok((_, body)) => Err(self.refused(&body)),
-            Err(why) => Err(self.lost(why)),
+            Err(error) => Err(self.lost(error)),
         }
     }
 
@@ -256,12 +256,12 @@ impl Peer {
         let mut state = self.state.subscribe();
         let mut waited = false;
         loop {
-            let now = state.borrow_and_update().clone();
-            match now {
+            let current = state.borrow_and_update().clone();
+            match current {
                 ConnectionState::Up(connection) if self.is_usable(&connection) => {
                     return Ok(connection);
                 }
-                ConnectionState::Down(Some(why)) if waited => return Err(why),
+                ConnectionState::Down(Some(reason)) if waited => return Err(reason),
                 ConnectionState::Connecting => {}
                 ConnectionState::Up(_) | ConnectionState::Down(_) => self.connect(),
             }
@@ -292,7 +292,7 @@ impl Peer {
         let attempt = async move {
             let next = match timeout(PEERS_CONNECT_MAX, dial(&me, &node)).await {
                 Ok(Ok(connection)) => ConnectionState::Up(Arc::new(connection)),
-                Ok(Err(why)) => ConnectionState::Down(Some(why)),
+                Ok(Err(reason)) => ConnectionState::Down(Some(reason)),
                 Err(_) => ConnectionState::Down(Some(format!(
                     "no connection within {PEERS_CONNECT_MAX:?}"
                 ))),
@@ -322,16 +322,16 @@ impl Peer {
             .body(Full::new(body))
     }
 
-    pub(crate) fn unreachable(&self, why: impl ToString) -> CallError {
-        CallError::Unreachable { peer: self.node.name.clone(), why: why.to_string() }
+    pub(crate) fn unreachable(&self, reason: impl ToString) -> CallError {
+        CallError::Unreachable { peer: self.node.name.clone(), why: reason.to_string() }
     }
 
-    pub(crate) fn refused(&self, why: &[u8]) -> CallError {
-        CallError::Refused { peer: self.node.name.clone(), why: error_text(why) }
+    pub(crate) fn refused(&self, reason: &[u8]) -> CallError {
+        CallError::Refused { peer: self.node.name.clone(), why: error_text(reason) }
     }
 
-    pub(crate) fn lost(&self, why: impl ToString) -> CallError {
-        CallError::Lost { peer: self.node.name.clone(), why: why.to_string() }
+    pub(crate) fn lost(&self, reason: impl ToString) -> CallError {
+        CallError::Lost { peer: self.node.name.clone(), why: reason.to_string() }
     }
 }
 

@@ -82,7 +82,7 @@ pub struct Recovery {
     me: ServerIdentity,
     wal: Wal,
     term: u64,
-    last: u64,
+    last_index: u64,
     committed: Option<u64>,
     voters: Vec<(u64, ServerNode)>,
     state: MeshState,
@@ -105,30 +105,30 @@ impl Recovery {
             None => (SnapshotMeta::default(), MeshState::default()),
         };
         LevelUnknown::check(level, state.feature_level, &"the newest checkpoint")?;
-        let mut folded = ReplayedLog {
+        let mut replayed = ReplayedLog {
             state,
             membership: meta.last_membership,
-            last: meta.last_log_id.map_or(0, |id| id.index),
+            last_index: meta.last_log_id.map_or(0, |id| id.index),
             term: meta.last_log_id.map_or(0, |id| checkpoint::term(&id)),
         };
-        for (index, body) in wal.read(folded.last + 1.., usize::MAX)? {
+        for (index, body) in wal.read(replayed.last_index + 1.., usize::MAX)? {
             let entry = codec::decode(&body);
-            folded.apply_entry(
+            replayed.apply_entry(
                 entry.map_err(|source| RecoverError::Entry { index, source })?,
                 level,
             )?;
         }
-        let ReplayedLog { state, membership, last, term } = folded;
+        let ReplayedLog { state, membership, last_index, term } = replayed;
         if state.mesh.is_none() {
             return Err(RecoverError::Empty);
         }
         let voted = vote.map(|vote| codec::decode::<Vote>(&vote)).transpose()?;
         let term = voted.map_or(0, |vote| vote.leader_id().term).max(term);
-        let votes = |id: u64| membership.voter_ids().any(|voter| voter == id);
-        let voters = membership.nodes().filter(|(id, _)| votes(**id));
+        let is_voter = |id: u64| membership.voter_ids().any(|voter| voter == id);
+        let voters = membership.nodes().filter(|(id, _)| is_voter(**id));
         let voters = voters.map(|(id, node)| (*id, node.clone())).collect();
-        let (dir, committed) = (dir.to_owned(), committed.map(|mark| mark.index));
-        Ok(Self { dir, me, wal, term, last, committed, voters, state })
+        let (dir, committed) = (dir.to_owned(), committed.map(|position| position.index));
+        Ok(Self { dir, me, wal, term, last_index, committed, voters, state })
     }
 
     /// Prepares the empty `dir` as `<data>/raft` of the new server `me`, for a cluster that starts
@@ -143,9 +143,9 @@ impl Recovery {
         me.check(dir, &RealVfs)?;
         let wal = Wal::open(&dir.join(LOG), Options::default())?;
         me.store_if_new(dir, true)?;
-        let (term, last, committed) = (0, 0, None);
+        let (term, last_index, committed) = (0, 0, None);
         let (dir, voters) = (dir.to_owned(), Vec::new());
-        Ok(Self { dir, me, wal, term, last, committed, voters, state })
+        Ok(Self { dir, me, wal, term, last_index, committed, voters, state })
     }
 
     /// Returns the state that recovery would continue with.
@@ -155,13 +155,13 @@ impl Recovery {
 
     /// Returns the index of the last entry on this disk.
     pub fn last(&self) -> u64 {
-        self.last
+        self.last_index
     }
 
     /// Returns the number of trailing entries that are not known to be committed. Each may have
     /// been reported to a client as either successful or failed.
     pub fn uncertain(&self) -> u64 {
-        self.last.saturating_sub(self.committed.unwrap_or(0))
+        self.last_index.saturating_sub(self.committed.unwrap_or(0))
     }
 
     /// Returns the latest term that this server knows.
@@ -186,7 +186,7 @@ impl Recovery {
     /// # Errors
     /// `RecoverError`, in which case nothing has changed except for a vote in a higher term.
     pub fn carry_out(self, epoch: u64, node: ServerNode) -> Result<Revision, RecoverError> {
-        let (term, index) = (self.term + 1, self.last + 1);
+        let (term, index) = (self.term + 1, self.last_index + 1);
         let mut state = self.state.recovered(&self.me.name, epoch, index)?;
         let record = state.servers.get_mut(&self.me.name).ok_or(RecoverError::Empty)?;
         let record = Arc::make_mut(record);
@@ -197,9 +197,9 @@ impl Recovery {
         // term.
         self.wal.save_vote_blocking(encode(&Vote::from_leader_id(leader, false))?)?;
         let log_id = LogId::new(leader.to_committed(), index);
-        let alone = vec![BTreeSet::from([self.me.id])];
+        let voters = vec![BTreeSet::from([self.me.id])];
         let nodes = BTreeMap::from([(self.me.id, node)]);
-        let membership = openraft::Membership::new(alone, nodes);
+        let membership = openraft::Membership::new(voters, nodes);
         let membership = membership.map_err(|e| RecoverError::Membership(e.to_string()))?;
         let meta = SnapshotMeta {
             last_log_id: Some(log_id),
@@ -210,9 +210,9 @@ impl Recovery {
         checkpoint::write(&self.dir.join(checkpoint::DIR), &checkpoint)?;
         // Recovery is complete from here on. A crash now leaves a log that ends before the
         // checkpoint, which the next start repairs.
-        let mark = LogPosition { index, body: encode(&log_id)? };
-        self.wal.purge(mark.clone())?;
-        self.wal.save_committed(Some(mark))?;
+        let position = LogPosition { index, body: encode(&log_id)? };
+        self.wal.purge(position.clone())?;
+        self.wal.save_committed(Some(position))?;
         self.wal.close()?;
         Ok(revision)
     }
@@ -222,7 +222,7 @@ impl Recovery {
 struct ReplayedLog {
     state: MeshState,
     membership: Membership,
-    last: u64,
+    last_index: u64,
     term: u64,
 }
 
@@ -241,7 +241,7 @@ impl ReplayedLog {
                 self.membership = Membership::new(Some(entry.log_id), membership);
             }
         }
-        (self.last, self.term) = (index, checkpoint::term(&entry.log_id));
+        (self.last_index, self.term) = (index, checkpoint::term(&entry.log_id));
         Ok(())
     }
 }

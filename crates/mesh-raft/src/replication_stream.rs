@@ -55,7 +55,7 @@ pub(crate) struct ReplicationStream {
     /// `None` during a call, so that a cancelled call leaves no partial frame behind.
     open: Option<Box<OpenStream>>,
     /// After a failed connect, the time before which no new attempt is made.
-    absent_until: Option<Instant>,
+    retry_at: Option<Instant>,
 }
 
 struct OpenStream {
@@ -68,27 +68,27 @@ struct OpenStream {
 impl ReplicationStream {
     /// Creates a stream that connects on first use.
     pub(crate) fn new(peer: Arc<Peer>) -> Self {
-        Self { peer, open: None, absent_until: None }
+        Self { peer, open: None, retry_at: None }
     }
 
-    /// Sends an encoded `wire::Append` and waits for the response until `end`. Returns `None` if no
+    /// Sends an encoded `wire::Append` and waits for the response until `deadline`. Returns `None` if no
     /// stream to the peer is available, in which case the caller uses HTTP/2. Cancel safe.
     ///
     /// # Errors
     /// `CallError`, after which the next call reconnects.
     pub(crate) async fn append(
-        &mut self, message: &[u8], end: Instant,
+        &mut self, message: &[u8], deadline: Instant,
     ) -> Result<Option<Appended>, CallError> {
         if self.peer.me().is_cut() {
             return Err(self.peer.unreachable("cut off by a test"));
         }
-        let limit = end.saturating_duration_since(Instant::now());
-        let answer = timeout_at(end, self.send(message, limit / 2)).await;
-        answer.map_err(|_| self.peer.timed_out(limit))?
+        let limit = deadline.saturating_duration_since(Instant::now());
+        let response = timeout_at(deadline, self.send(message, limit / 2)).await;
+        response.map_err(|_| self.peer.timed_out(limit))?
     }
 
     async fn send(
-        &mut self, message: &[u8], dial_max: Duration,
+        &mut self, message: &[u8], connect_timeout: Duration,
     ) -> Result<Option<Appended>, CallError> {
         let svid = self.peer.me().identity.current();
         // An idle stream is not read, so a restart of the peer is only noticed here. Retry on a new
@@ -98,7 +98,7 @@ impl ReplicationStream {
         {
             return self.handle_reply(open, reply).map(Some);
         }
-        let Some(mut open) = self.connect(dial_max).await? else { return Ok(None) };
+        let Some(mut open) = self.connect(connect_timeout).await? else { return Ok(None) };
         let reply = open.exchange(message).await.map_err(|e| self.peer.lost(describe(&e)))?;
         self.handle_reply(open, reply).map(Some)
     }
@@ -109,13 +109,13 @@ impl ReplicationStream {
                 self.open = Some(open);
                 Ok(appended)
             }
-            Reply::Refused(why) => Err(self.peer.refused(why.as_bytes())),
-            Reply::Failed(why) => Err(self.peer.lost(peers::error_text(why.as_bytes()))),
+            Reply::Refused(reason) => Err(self.peer.refused(reason.as_bytes())),
+            Reply::Failed(reason) => Err(self.peer.lost(peers::error_text(reason.as_bytes()))),
         }
     }
 
     async fn connect(&mut self, limit: Duration) -> Result<Option<Box<OpenStream>>, CallError> {
-        if self.absent_until.is_some_and(|until| Instant::now() < until) {
+        if self.retry_at.is_some_and(|until| Instant::now() < until) {
             return Ok(None);
         }
         // A peer that is down or paused gets one connection attempt at a time, not two.
@@ -125,9 +125,9 @@ impl ReplicationStream {
         // that connection too.
         let open = timeout(limit, dial(&self.peer)).await;
         let open = open.unwrap_or_else(|_| Err(format!("no connection within {limit:?}")));
-        let open = open.inspect_err(|why| {
-            tracing::info!(peer = %self.peer.name(), why, "no replication stream; sending entries over HTTP/2");
-            self.absent_until = Some(Instant::now() + REPLICATION_RETRY_AFTER);
+        let open = open.inspect_err(|error| {
+            tracing::info!(peer = %self.peer.name(), why = error, "no replication stream; sending entries over HTTP/2");
+            self.retry_at = Some(Instant::now() + REPLICATION_RETRY_AFTER);
         });
         Ok(open.ok())
     }
@@ -182,13 +182,13 @@ pub(crate) async fn serve(
         };
         let reply = match appended {
             Ok(appended) => Reply::Done(appended),
-            Err(RpcFailure::Not(_, why)) => Reply::Refused(why),
-            Err(RpcFailure::Failed(why)) => Reply::Failed(why),
+            Err(RpcFailure::Rejected(_, reason)) => Reply::Refused(reason),
+            Err(RpcFailure::Failed(reason)) => Reply::Failed(reason),
         };
         let encoded = codec::encode(&reply).map_err(io::Error::other)?;
         timeout(SERVICE_BODY_MAX, send(&mut stream, &encoded)).await??;
-        if let Reply::Refused(why) | Reply::Failed(why) = reply {
-            return Err(io::Error::other(why));
+        if let Reply::Refused(reason) | Reply::Failed(reason) = reply {
+            return Err(io::Error::other(reason));
         }
     }
 }

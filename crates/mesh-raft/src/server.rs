@@ -47,7 +47,7 @@ pub(crate) fn acceptor(me: &LocalPeer, protocols: &[&[u8]]) -> Result<TlsAccepto
 pub(crate) async fn serve(
     listener: TcpListener, acceptor: TlsAcceptor, service: Arc<Service>, stop: CancellationToken,
 ) {
-    let (room, mut turns) =
+    let (connection_permits, mut handshakes) =
         (Arc::new(Semaphore::new(SERVER_CONNECTIONS_MAX)), HandshakeLimiter::new());
     let mut connections = JoinSet::new();
     loop {
@@ -66,15 +66,15 @@ pub(crate) async fn serve(
                 continue;
             }
         };
-        let Some(turn) = turns.try_acquire(address.ip()) else {
+        let Some(handshake_permit) = handshakes.try_acquire(address.ip()) else {
             tracing::warn!(%address, "the Raft port has too many unfinished handshakes");
             continue;
         };
         let (acceptor, service) = (acceptor.clone(), Arc::clone(&service));
-        let room = Arc::clone(&room);
+        let connection_permits = Arc::clone(&connection_permits);
         connections.spawn(async move {
-            if let Err(why) = serve_raft_connection(stream, &acceptor, turn, &room, service).await {
-                tracing::debug!(%address, why, "a connection on the Raft port ended");
+            if let Err(cause) = serve_raft_connection(stream, &acceptor, handshake_permit, &connection_permits, service).await {
+                tracing::debug!(%address, why = cause, "a connection on the Raft port ended");
             }
         });
     }
@@ -84,8 +84,8 @@ pub(crate) async fn serve(
 /// Limits the handshakes in progress. Unauthenticated peers can start them too, so they do not
 /// count against the members' connection limit, and one address only gets a few of the slots.
 struct HandshakeLimiter {
-    all: Arc<Semaphore>,
-    each: BTreeMap<IpAddr, Arc<Semaphore>>,
+    total: Arc<Semaphore>,
+    per_address: BTreeMap<IpAddr, Arc<Semaphore>>,
 }
 
 /// Held until a handshake is done.
@@ -93,22 +93,22 @@ type HandshakePermit = (OwnedSemaphorePermit, OwnedSemaphorePermit);
 
 impl HandshakeLimiter {
     fn new() -> Self {
-        Self { all: Arc::new(Semaphore::new(SERVER_HANDSHAKES_MAX)), each: BTreeMap::new() }
+        Self { total: Arc::new(Semaphore::new(SERVER_HANDSHAKES_MAX)), per_address: BTreeMap::new() }
     }
 
     /// Returns a permit for `from`, unless the per-address or the total limit is reached.
     fn try_acquire(&mut self, from: IpAddr) -> Option<HandshakePermit> {
         // Only track addresses that have handshakes in progress.
-        self.each.retain(|_, own| own.available_permits() < SERVER_HANDSHAKES_EACH_MAX);
-        let few = || Arc::new(Semaphore::new(SERVER_HANDSHAKES_EACH_MAX));
-        let own = Arc::clone(self.each.entry(from).or_insert_with(few));
+        self.per_address.retain(|_, own| own.available_permits() < SERVER_HANDSHAKES_EACH_MAX);
+        let new_semaphore = || Arc::new(Semaphore::new(SERVER_HANDSHAKES_EACH_MAX));
+        let own = Arc::clone(self.per_address.entry(from).or_insert_with(new_semaphore));
         let own = own.try_acquire_owned().ok()?;
-        Some((own, Arc::clone(&self.all).try_acquire_owned().ok()?))
+        Some((own, Arc::clone(&self.total).try_acquire_owned().ok()?))
     }
 }
 
 async fn serve_raft_connection(
-    stream: TcpStream, acceptor: &TlsAcceptor, turn: HandshakePermit, room: &Semaphore,
+    stream: TcpStream, acceptor: &TlsAcceptor, handshake_permit: HandshakePermit, connection_permits: &Semaphore,
     service: Arc<Service>,
 ) -> Result<(), String> {
     stream.set_nodelay(true).map_err(|e| describe(&e))?;
@@ -117,8 +117,8 @@ async fn serve_raft_connection(
         .map_err(|_| format!("no handshake within {SERVER_HANDSHAKE_MAX:?}"))?
         .map_err(|e| describe(&e))?;
     let peer = identify(stream.get_ref().1)?;
-    drop(turn);
-    let Ok(_place) = room.try_acquire() else {
+    drop(handshake_permit);
+    let Ok(_permit) = connection_permits.try_acquire() else {
         tracing::warn!(max = SERVER_CONNECTIONS_MAX, "the Raft port has too many connections");
         return Ok(());
     };
@@ -127,7 +127,7 @@ async fn serve_raft_connection(
         replication_stream::keep_alive(tcp).map_err(|e| describe(&e))?;
         return replication_stream::serve(stream, &peer, &service).await.map_err(|e| describe(&e));
     }
-    let answer = service_fn(move |request: Request<Incoming>| {
+    let handler = service_fn(move |request: Request<Incoming>| {
         let (service, peer) = (Arc::clone(&service), Arc::clone(&peer));
         let request = request.map(BodyExt::boxed_unsync);
         async move { Ok::<_, std::convert::Infallible>(service.handle(&peer, request).await) }
@@ -140,7 +140,7 @@ async fn serve_raft_connection(
         .initial_connection_window_size(WINDOW)
         .max_concurrent_streams(SERVER_STREAMS_MAX)
         .max_header_list_size(HEADER_BYTES_MAX)
-        .serve_connection(TokioIo::new(stream), answer)
+        .serve_connection(TokioIo::new(stream), handler)
         .await
         .map_err(|e| describe(&e))
 }
@@ -157,12 +157,12 @@ mod tests {
     #[test]
     fn one_address_gets_few_handshake_slots() {
         let (idle, member) = (IpAddr::from([10, 0, 0, 9]), IpAddr::from([10, 0, 0, 2]));
-        let mut turns = HandshakeLimiter::new();
-        let held: Vec<HandshakePermit> = std::iter::from_fn(|| turns.try_acquire(idle)).collect();
+        let mut handshakes = HandshakeLimiter::new();
+        let held: Vec<HandshakePermit> = std::iter::from_fn(|| handshakes.try_acquire(idle)).collect();
         assert_eq!(held.len(), SERVER_HANDSHAKES_EACH_MAX);
-        assert!(turns.try_acquire(member).is_some());
+        assert!(handshakes.try_acquire(member).is_some());
         drop(held);
-        assert!(turns.try_acquire(idle).is_some(), "permits are released");
-        assert_eq!(turns.each.len(), 1, "addresses without handshakes are removed");
+        assert!(handshakes.try_acquire(idle).is_some(), "permits are released");
+        assert_eq!(handshakes.per_address.len(), 1, "addresses without handshakes are removed");
     }
 }

@@ -59,9 +59,9 @@ type Append = wire::Append<AppendEntriesRequest<TypeConfig>>;
 )]
 struct AppendUnreadable(#[source] CodecError);
 
-/// The reason why a request failed: `Not` before it had any effect, or `Failed` possibly after.
+/// The reason why a request failed: `Rejected` before it had any effect, or `Failed` possibly after.
 pub(crate) enum RpcFailure {
-    Not(StatusCode, String),
+    Rejected(StatusCode, String),
     Failed(String),
 }
 
@@ -71,8 +71,8 @@ impl Service {
     ) -> Response<Full<Bytes>> {
         let (status, body) = match self.route(peer, request).await {
             Ok(body) => (StatusCode::OK, body),
-            Err(RpcFailure::Not(status, why)) => (status, why.into()),
-            Err(RpcFailure::Failed(why)) => (StatusCode::INTERNAL_SERVER_ERROR, why.into()),
+            Err(RpcFailure::Rejected(status, reason)) => (status, reason.into()),
+            Err(RpcFailure::Failed(reason)) => (StatusCode::INTERNAL_SERVER_ERROR, reason.into()),
         };
         let mut response = Response::new(Full::new(body));
         *response.status_mut() = status;
@@ -84,7 +84,7 @@ impl Service {
     ) -> Result<Bytes, RpcFailure> {
         let (head, body) = request.into_parts();
         if head.method != Method::POST {
-            return Err(RpcFailure::Not(
+            return Err(RpcFailure::Rejected(
                 StatusCode::METHOD_NOT_ALLOWED,
                 "expected POST".to_owned(),
             ));
@@ -124,7 +124,7 @@ impl Service {
             }
             path => match path.strip_prefix(wire::CALL) {
                 Some(name) => self.call(from, name, body).await,
-                None => Err(RpcFailure::Not(StatusCode::NOT_FOUND, format!("no route {path:?}"))),
+                None => Err(RpcFailure::Rejected(StatusCode::NOT_FOUND, format!("no route {path:?}"))),
             },
         }
     }
@@ -140,8 +140,8 @@ impl Service {
         for entry in &append.rpc.entries {
             if let EntryPayload::Normal(Entry(command)) = &entry.payload {
                 let what = format_args!("entry {} of the leader", entry.log_id.index);
-                let known = LevelUnknown::check(self.cluster.level, command.kind.level(), &what);
-                known.map_err(|error| {
+                let supported = LevelUnknown::check(self.cluster.level, command.kind.level(), &what);
+                supported.map_err(|error| {
                     self.cluster.published.halt(&error);
                     bad_request(describe(&error))
                 })?;
@@ -161,29 +161,29 @@ impl Service {
         if let Some((last, committed)) = rpc.leader_commit.zip(committed) {
             self.cluster.commits.note(last.index, committed);
         }
-        let answer = self.cluster.raft.append_entries(rpc).await.map_err(failed)?;
-        let followed = !matches!(answer, AppendEntriesResponse::HigherVote(_));
+        let response = self.cluster.raft.append_entries(rpc).await.map_err(failed)?;
+        let followed = !matches!(response, AppendEntriesResponse::HigherVote(_));
         if let Some(age) = quorum_ms.filter(|_| followed) {
             self.cluster.quorum.record_report(leader, at, Duration::from_millis(age));
         }
-        Ok(answer)
+        Ok(response)
     }
 
     async fn call(&self, from: ServerName, name: &str, body: Body) -> Result<Bytes, RpcFailure> {
         let app = self.app.get().ok_or_else(|| {
-            RpcFailure::Not(StatusCode::SERVICE_UNAVAILABLE, "the server is starting".to_owned())
+            RpcFailure::Rejected(StatusCode::SERVICE_UNAVAILABLE, "the server is starting".to_owned())
         })?;
         let body = read_body(body, wire::CALL_BYTES_MAX).await?;
-        let answer = timeout(wire::FORWARD_MAX, app.call(from, name, body)).await;
-        let answer = answer.map_err(|_| RpcFailure::Failed("the RPC timed out".to_owned()))?;
-        answer.map_err(RpcFailure::Failed)
+        let response = timeout(wire::FORWARD_MAX, app.call(from, name, body)).await;
+        let response = response.map_err(|_| RpcFailure::Failed("the RPC timed out".to_owned()))?;
+        response.map_err(RpcFailure::Failed)
     }
 
     async fn snapshot(&self, mut body: Bytes) -> Result<Bytes, RpcFailure> {
-        let cut = || bad_request("the snapshot is truncated");
-        let len = usize::try_from(body.try_get_u32().map_err(|_| cut())?).map_err(|_| cut())?;
+        let truncated = || bad_request("the snapshot is truncated");
+        let len = usize::try_from(body.try_get_u32().map_err(|_| truncated())?).map_err(|_| truncated())?;
         if len > body.len() {
-            return Err(cut());
+            return Err(truncated());
         }
         let head = body.split_to(len);
         let SnapshotHead { vote, meta } =
@@ -204,7 +204,7 @@ impl Service {
         &self, peer: &PeerIdentity, caller: &Caller, is_raft: bool,
     ) -> Result<ServerName, RpcFailure> {
         let (me, &Caller { ref cluster, to, from }) = (self.cluster.peers.me(), caller);
-        let refuse = |why: String| RpcFailure::Not(StatusCode::FORBIDDEN, why);
+        let refuse = |reason: String| RpcFailure::Rejected(StatusCode::FORBIDDEN, reason);
         if me.is_cut() {
             return Err(refuse("cut off by a test".to_owned()));
         }
@@ -270,14 +270,14 @@ async fn read_body(body: Body, max: usize) -> Result<Bytes, RpcFailure> {
 async fn read<T: DeserializeOwned>(body: Body, max: usize) -> Result<T, RpcFailure> {
     let body = read_body(body, max).await?;
     codec::decode(&body).map_err(|error| {
-        let why = describe(&error);
-        tracing::error!(why, "a member sent a message that this release cannot read");
-        bad_request(why)
+        let reason = describe(&error);
+        tracing::error!(why = reason, "a member sent a message that this release cannot read");
+        bad_request(reason)
     })
 }
 
-fn write<T: Serialize>(answer: &T) -> Result<Bytes, RpcFailure> {
-    codec::encode(answer).map(Bytes::from).map_err(failed)
+fn write<T: Serialize>(response: &T) -> Result<Bytes, RpcFailure> {
+    codec::encode(response).map(Bytes::from).map_err(failed)
 }
 
 fn caller(headers: &HeaderMap) -> Result<Caller, RpcFailure> {
@@ -297,8 +297,8 @@ fn limit(timeout_ms: u64) -> Duration {
     Duration::from_millis(timeout_ms).min(wire::FORWARD_MAX)
 }
 
-fn bad_request(why: impl Into<String>) -> RpcFailure {
-    RpcFailure::Not(StatusCode::BAD_REQUEST, why.into())
+fn bad_request(reason: impl Into<String>) -> RpcFailure {
+    RpcFailure::Rejected(StatusCode::BAD_REQUEST, reason.into())
 }
 
 fn failed(error: impl std::error::Error + 'static) -> RpcFailure {

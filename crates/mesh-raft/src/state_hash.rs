@@ -23,16 +23,16 @@ pub(crate) struct StateHash([u64; 4]);
 impl StateHash {
     /// Computes the sum from scratch, with a pass over all of `state`.
     pub(crate) fn of(state: &MeshState) -> Self {
-        let mut fold = Self::default();
-        fold.advance(&MeshState::default(), state);
-        fold
+        let mut state_hash = Self::default();
+        state_hash.advance(&MeshState::default(), state);
+        state_hash
     }
 
     /// Updates the sum from `before`, which it must describe, to `after`.
     pub(crate) fn advance(&mut self, before: &MeshState, after: &MeshState) {
         after.changes(
             before,
-            &mut StateHashUpdater { fold: self, buffer: Vec::with_capacity(BUFFER_SIZE) },
+            &mut StateHashUpdater { state_hash: self, buffer: Vec::with_capacity(BUFFER_SIZE) },
         );
     }
 
@@ -42,17 +42,17 @@ impl StateHash {
         codec::sha256(&[encoded(&mut Vec::with_capacity(BUFFER_SIZE), &state.husk()), &lanes])
     }
 
-    fn add(&mut self, hash: [u8; 32], sign: fn(u64, u64) -> u64) {
+    fn add(&mut self, hash: [u8; 32], op: fn(u64, u64) -> u64) {
         let (lanes, _) = hash.as_chunks::<8>();
         for (sum, lane) in self.0.iter_mut().zip(lanes) {
-            *sum = sign(*sum, u64::from_be_bytes(*lane));
+            *sum = op(*sum, u64::from_be_bytes(*lane));
         }
     }
 }
 
 /// Applies changes to a `StateHash`, with a buffer for encoding each object.
 struct StateHashUpdater<'a> {
-    fold: &'a mut StateHash,
+    state_hash: &'a mut StateHash,
     buffer: Vec<u8>,
 }
 
@@ -65,10 +65,10 @@ impl ChangeVisitor for StateHashUpdater<'_> {
     ) {
         let mut hash = |value: &V| codec::sha256(&[encoded(&mut self.buffer, &(map, &key, value))]);
         if let Some(before) = &before {
-            self.fold.add(hash(before), u64::wrapping_sub);
+            self.state_hash.add(hash(before), u64::wrapping_sub);
         }
         if let Some(after) = &after {
-            self.fold.add(hash(after), u64::wrapping_add);
+            self.state_hash.add(hash(after), u64::wrapping_add);
         }
     }
 
@@ -78,10 +78,10 @@ impl ChangeVisitor for StateHashUpdater<'_> {
         &mut self, _: &'static str, _: u64, before: Option<&AuditEntry>, after: Option<&AuditEntry>,
     ) {
         if let Some(before) = before {
-            self.fold.add(before.hash.0, u64::wrapping_sub);
+            self.state_hash.add(before.hash.0, u64::wrapping_sub);
         }
         if let Some(after) = after {
-            self.fold.add(after.hash.0, u64::wrapping_add);
+            self.state_hash.add(after.hash.0, u64::wrapping_add);
         }
     }
 }

@@ -28,7 +28,7 @@ use crate::types::{LogId, Membership, Request, SnapshotMeta, TypeConfig};
 /// The current state. Readers never wait and only see complete batches.
 #[derive(Debug)]
 pub(crate) struct PublishedState {
-    in_force: ArcSwap<AppliedState>,
+    applied: ArcSwap<AppliedState>,
     revision: watch::Sender<Revision>,
     trust_modified: watch::Sender<Revision>,
     hashes: Mutex<HashHistory>,
@@ -36,7 +36,7 @@ pub(crate) struct PublishedState {
     checkpoint_bytes: watch::Sender<u64>,
     /// Held while a checkpoint is written, so that a build and an install do not overlap. The value
     /// is true once the node has stopped.
-    writing: Mutex<bool>,
+    write_lock: Mutex<bool>,
     /// Set while checkpoints are falling behind, so that they stop running at low priority.
     pub(crate) is_log_long: AtomicBool,
 }
@@ -54,12 +54,12 @@ pub struct AppliedState {
 
 impl PublishedState {
     pub(crate) fn load(&self) -> Arc<MeshState> {
-        Arc::clone(&self.in_force.load().state)
+        Arc::clone(&self.applied.load().state)
     }
 
     /// Returns the state with its position in the log and its hash.
     pub(crate) fn applied(&self) -> Arc<AppliedState> {
-        self.in_force.load_full()
+        self.applied.load_full()
     }
 
     pub(crate) fn changed(&self) -> watch::Receiver<Revision> {
@@ -72,12 +72,12 @@ impl PublishedState {
 
     /// Makes the server exit, because it has encountered something that it must not continue with.
     /// The first reason is kept.
-    pub(crate) fn halt(&self, why: &(dyn std::error::Error + 'static)) {
-        let why = describe(why);
-        tracing::error!(why, "this server is halting");
+    pub(crate) fn halt(&self, reason: &(dyn std::error::Error + 'static)) {
+        let reason = describe(reason);
+        tracing::error!(why = reason, "this server is halting");
         self.halt.send_if_modified(|halted| {
             let first = halted.is_none();
-            halted.get_or_insert(why);
+            halted.get_or_insert(reason);
             first
         });
     }
@@ -100,7 +100,7 @@ impl PublishedState {
     /// Waits for a checkpoint write in progress and prevents further builds. Called after Raft has
     /// stopped.
     pub(crate) fn close(&self) {
-        *self.writing.lock().unwrap_or_else(PoisonError::into_inner) = true;
+        *self.write_lock.lock().unwrap_or_else(PoisonError::into_inner) = true;
     }
 
     /// Returns the hashes of the most recent states, by the index of their last entry.
@@ -108,10 +108,10 @@ impl PublishedState {
         self.hashes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn publish(&self, in_force: AppliedState) {
-        let (now, trust) = (in_force.state.revision, in_force.state.trust_modified);
-        self.hashes().push(in_force.index, in_force.hash);
-        self.in_force.store(Arc::new(in_force));
+    fn publish(&self, applied: AppliedState) {
+        let (now, trust) = (applied.state.revision, applied.state.trust_modified);
+        self.hashes().push(applied.index, applied.hash);
+        self.applied.store(Arc::new(applied));
         self.trust_modified.send_if_modified(|known| std::mem::replace(known, trust) != trust);
         self.revision.send_if_modified(|revision| std::mem::replace(revision, now) != now);
     }
@@ -122,7 +122,7 @@ impl PublishedState {
 pub(crate) struct Machine {
     published: Arc<PublishedState>,
     state: Arc<MeshState>,
-    fold: StateHash,
+    state_hash: StateHash,
     last_applied: Option<LogId>,
     membership: Membership,
     store: CheckpointStore,
@@ -145,11 +145,11 @@ pub struct LevelUnknown {
 
 impl LevelUnknown {
     /// Rejects a level above `spoken`.
-    pub fn check(spoken: u32, found: u32, what: &dyn fmt::Display) -> Result<(), Self> {
-        if found <= spoken {
+    pub fn check(supported: u32, found: u32, what: &dyn fmt::Display) -> Result<(), Self> {
+        if found <= supported {
             return Ok(());
         }
-        Err(Self { what: what.to_string(), found, spoken })
+        Err(Self { what: what.to_string(), found, spoken: supported })
     }
 }
 
@@ -167,19 +167,19 @@ impl Machine {
             Some(found) => (found.meta.clone(), Arc::clone(&found.state)),
             None => (SnapshotMeta::default(), Arc::default()),
         };
-        let fold = StateHash::of(&state);
-        let (index, hash) = (meta.last_log_id.map_or(0, |last| last.index), fold.hash(&state));
+        let state_hash = StateHash::of(&state);
+        let (index, hash) = (meta.last_log_id.map_or(0, |last| last.index), state_hash.hash(&state));
         let mut hashes = HashHistory::default();
         hashes.push(index, hash);
-        let in_force = AppliedState { state: Arc::clone(&state), index, hash };
+        let applied = AppliedState { state: Arc::clone(&state), index, hash };
         let published = Arc::new(PublishedState {
-            in_force: ArcSwap::from_pointee(in_force),
+            applied: ArcSwap::from_pointee(applied),
             revision: watch::Sender::new(state.revision),
             trust_modified: watch::Sender::new(state.trust_modified),
             hashes: Mutex::new(hashes),
             halt: watch::Sender::new(None),
             checkpoint_bytes: watch::Sender::new(0),
-            writing: Mutex::new(false),
+            write_lock: Mutex::new(false),
             is_log_long: AtomicBool::new(false),
         });
         let store = CheckpointStore {
@@ -189,7 +189,7 @@ impl Machine {
         };
         store.update_size();
         let SnapshotMeta { last_log_id: last_applied, last_membership: membership } = meta;
-        Ok(Self { published, state, fold, last_applied, membership, store, level })
+        Ok(Self { published, state, state_hash, last_applied, membership, store, level })
     }
 
     pub(crate) fn published(&self) -> Arc<PublishedState> {
@@ -198,7 +198,7 @@ impl Machine {
 
     fn publish(&self) {
         let index = self.last_applied.map_or(0, |last| last.index);
-        let (state, hash) = (Arc::clone(&self.state), self.fold.hash(&self.state));
+        let (state, hash) = (Arc::clone(&self.state), self.state_hash.hash(&self.state));
         self.published.publish(AppliedState { state, index, hash });
     }
 
@@ -225,7 +225,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
         Strm: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
     {
         let mut next = MeshState::clone(&self.state);
-        let mut answers = Vec::new();
+        let mut responses = Vec::new();
         while let Some((entry, responder)) = entries.try_next().await? {
             let index = entry.log_id.index;
             let outcome = match &entry.payload {
@@ -244,15 +244,15 @@ impl RaftStateMachine<TypeConfig> for Machine {
                 }
             };
             self.last_applied = Some(entry.log_id);
-            answers.extend(responder.map(|responder| (responder, outcome)));
+            responses.extend(responder.map(|responder| (responder, outcome)));
         }
         // Update the hash once per batch, because intermediate states are never visible. Followers
         // usually end their batches where the leader did, and always do once writes pause, so there
         // are hashes to compare.
-        self.fold.advance(&self.state, &next);
+        self.state_hash.advance(&self.state, &next);
         self.state = Arc::new(next);
         self.publish();
-        for (responder, outcome) in answers {
+        for (responder, outcome) in responses {
             responder.send(outcome);
         }
         Ok(())
@@ -264,7 +264,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
             last_membership: self.membership.clone(),
         };
         let checkpoint = Checkpoint { meta, state: Arc::clone(&self.state) };
-        CheckpointBuilder { store: self.store.clone(), checkpoint, fold: self.fold }
+        CheckpointBuilder { store: self.store.clone(), checkpoint, state_hash: self.state_hash }
     }
 
     async fn install_snapshot(
@@ -272,10 +272,10 @@ impl RaftStateMachine<TypeConfig> for Machine {
     ) -> Result<(), io::Error> {
         self.check_level(state.feature_level, &"the state that the leader sent")?;
         let checkpoint = Checkpoint { meta: meta.clone(), state: Arc::clone(&state) };
-        let fold = self.store.clone().save(checkpoint, None).await?;
+        let state_hash = self.store.clone().save(checkpoint, None).await?;
         self.last_applied = meta.last_log_id;
         self.membership = meta.last_membership.clone();
-        (self.state, self.fold) = (state, fold);
+        (self.state, self.state_hash) = (state, state_hash);
         self.publish();
         Ok(())
     }
@@ -292,7 +292,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
 pub(crate) struct CheckpointBuilder {
     store: CheckpointStore,
     checkpoint: Checkpoint,
-    fold: StateHash,
+    state_hash: StateHash,
 }
 
 impl RaftSnapshotBuilder<TypeConfig> for CheckpointBuilder {
@@ -301,7 +301,7 @@ impl RaftSnapshotBuilder<TypeConfig> for CheckpointBuilder {
     async fn build_snapshot(
         &mut self,
     ) -> Result<SnapshotOf<TypeConfig, Self::SnapshotData>, io::Error> {
-        self.store.clone().save(self.checkpoint.clone(), Some(self.fold)).await?;
+        self.store.clone().save(self.checkpoint.clone(), Some(self.state_hash)).await?;
         Ok(into_snapshot(self.checkpoint.clone()))
     }
 }
@@ -318,21 +318,21 @@ struct CheckpointStore {
 
 impl CheckpointStore {
     /// Writes `checkpoint` unless a newer one exists, and returns the hash of its whole state. If
-    /// that differs from the incremental hash `kept`, nothing is written, because the log that the
+    /// that differs from the incremental hash `incremental`, nothing is written, because the log that the
     /// checkpoint replaces would then be purged.
-    async fn save(self, checkpoint: Checkpoint, kept: Option<StateHash>) -> io::Result<StateHash> {
+    async fn save(self, checkpoint: Checkpoint, incremental: Option<StateHash>) -> io::Result<StateHash> {
         // Entries wait for a checkpoint that is being installed, and the log grows while one is
         // being built.
-        let is_urgent = kept.is_none() || self.published.is_log_long.load(Ordering::Relaxed);
+        let is_urgent = incremental.is_none() || self.published.is_log_long.load(Ordering::Relaxed);
         let write = move || {
-            let whole = StateHash::of(&checkpoint.state);
-            if kept.is_some_and(|kept| kept != whole) {
+            let full_hash = StateHash::of(&checkpoint.state);
+            if incremental.is_some_and(|incremental| incremental != full_hash) {
                 self.published.halt(&CheckpointError::Parted);
                 return Err(CheckpointError::Parted);
             }
-            let stopped = self.published.writing.lock().unwrap_or_else(PoisonError::into_inner);
-            if *stopped && kept.is_some() {
-                return Ok(whole);
+            let stopped = self.published.write_lock.lock().unwrap_or_else(PoisonError::into_inner);
+            if *stopped && incremental.is_some() {
+                return Ok(full_hash);
             }
             let current = self.current().as_ref().and_then(|now| now.meta.last_log_id);
             if current <= checkpoint.meta.last_log_id {
@@ -341,7 +341,7 @@ impl CheckpointStore {
                 let _former = self.current().replace(checkpoint.clone());
                 self.update_size();
             }
-            Ok(whole)
+            Ok(full_hash)
         };
         let write = move || if is_urgent { write() } else { background::run(write) };
         let outcome = tokio::task::spawn_blocking(write).await.map_err(io::Error::other)?;
@@ -413,7 +413,7 @@ mod tests {
             halted
                 .borrow()
                 .as_ref()
-                .is_some_and(|why| why.contains("rebuilds the state from its log"))
+                .is_some_and(|reason| reason.contains("rebuilds the state from its log"))
         );
         assert_eq!(checkpoint::indices(root.path()).unwrap(), written);
     }

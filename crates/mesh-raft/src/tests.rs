@@ -198,7 +198,7 @@ impl TestCluster {
             clock: Arc::new(mesh_net::clock::now),
             options: self.options.clone(),
             disk,
-            cut: Arc::clone(&machine.cut),
+            partitioned: Arc::clone(&machine.cut),
             port: port.clone(),
         };
         let open = Node::open(start, parts);

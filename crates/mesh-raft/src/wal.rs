@@ -152,18 +152,18 @@ impl Wal {
     /// See `Wal::open`.
     pub fn open_on(vfs: Arc<dyn Vfs>, dir: &Path, options: Options) -> Result<Self, WalError> {
         #[cfg(test)]
-        let pace = vfs.pace();
+        let pacing = vfs.pace();
         let (disk, image) = Disk::open(vfs, dir, &options)?;
         let shared = Arc::new(Shared::new(options, image));
-        let theirs = Arc::clone(&shared);
+        let writer_shared = Arc::clone(&shared);
         #[cfg(test)]
-        if let Some(pace) = pace {
-            pace.start(theirs, disk);
+        if let Some(pacing) = pacing {
+            pacing.start(writer_shared, disk);
             return Ok(Self { inner: Arc::new(WriterHandle { shared, thread: Mutex::new(None) }) });
         }
         let thread = std::thread::Builder::new()
             .name("wal-writer".to_owned())
-            .spawn(move || writer::run(&theirs, disk))
+            .spawn(move || writer::run(&writer_shared, disk))
             .map_err(|error| WalError::io("start a writer for", dir, error))?;
         Ok(Self { inner: Arc::new(WriterHandle { shared, thread: Mutex::new(Some(thread)) }) })
     }
@@ -229,17 +229,17 @@ impl Wal {
         Ok(())
     }
 
-    /// Removes the entries up to and including `mark`, which may be past the last entry. Does
+    /// Removes the entries up to and including `position`, which may be past the last entry. Does
     /// nothing if they are already purged.
     ///
     /// # Errors
     /// `WalError::TooLarge`, or the error that stopped the log.
-    pub fn purge(&self, mark: LogPosition) -> Result<(), WalError> {
+    pub fn purge(&self, position: LogPosition) -> Result<(), WalError> {
         let state = self.shared().lock()?;
-        if state.image.kept.purged_index() >= Some(mark.index) {
+        if state.image.metadata.purged_index() >= Some(position.index) {
             return Ok(());
         }
-        let record = Record::Purge(mark);
+        let record = Record::Purge(position);
         record.check_len()?;
         self.submit(state, record, None);
         Ok(())
@@ -249,8 +249,8 @@ impl Wal {
     ///
     /// # Errors
     /// `WalError::TooLarge`, or the error that stopped the log.
-    pub fn save_committed(&self, mark: Option<LogPosition>) -> Result<(), WalError> {
-        let record = Record::Committed(mark);
+    pub fn save_committed(&self, position: Option<LogPosition>) -> Result<(), WalError> {
+        let record = Record::Committed(position);
         record.check_len()?;
         self.submit(self.shared().lock()?, record, None);
         Ok(())
@@ -300,9 +300,9 @@ impl Wal {
         let image = &state.image;
         let last = image.entries.last_key_value();
         Ok(WalState {
-            vote: image.kept.vote.clone(),
-            committed: image.kept.committed.clone(),
-            purged: image.kept.purged.clone(),
+            vote: image.metadata.vote.clone(),
+            committed: image.metadata.committed.clone(),
+            purged: image.metadata.purged.clone(),
             first: image.entries.keys().next().copied(),
             last: last.map(|(index, body)| LogPosition { index: *index, body: body.clone() }),
             live_bytes: image.live_bytes,
@@ -394,8 +394,8 @@ impl WriterHandle {
     fn join(&self) {
         self.shared.close();
         let thread = self.thread.lock().unwrap_or_else(PoisonError::into_inner).take();
-        let here = std::thread::current().id();
-        if let Some(thread) = thread.filter(|thread| thread.thread().id() != here) {
+        let current_thread = std::thread::current().id();
+        if let Some(thread) = thread.filter(|thread| thread.thread().id() != current_thread) {
             // A panic in the writer has already been reported through `failed`.
             let _ = thread.join();
         }

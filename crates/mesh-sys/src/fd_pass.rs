@@ -70,14 +70,14 @@ pub fn recv_fds(socket: impl AsFd, buffer: &mut [u8]) -> io::Result<Received> {
         .flatten()
         .collect();
     if message.flags.contains(ReturnFlags::CTRUNC) || fds.len() > FDS_MAX {
-        let why = format!("message has more than {FDS_MAX} descriptors");
-        return Err(io::Error::new(io::ErrorKind::InvalidData, why));
+        let reason = format!("message has more than {FDS_MAX} descriptors");
+        return Err(io::Error::new(io::ErrorKind::InvalidData, reason));
     }
     Ok(Received { len: message.bytes, fds })
 }
 
-fn invalid(why: String) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidInput, why)
+fn invalid(reason: String) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidInput, reason)
 }
 
 #[cfg(test)]

@@ -16,13 +16,13 @@ use rustix::net::{getsockname, sockopt};
 /// # Errors
 /// Fails if `connected` is not a TCP/IP socket or its connection is already gone.
 pub fn original_dst(connected: impl AsFd) -> io::Result<Option<SocketAddr>> {
-    let own = SocketAddr::try_from(getsockname(&connected)?).map_err(io::Error::from)?;
-    let answer = if own.ip().to_canonical().is_ipv4() {
+    let local = SocketAddr::try_from(getsockname(&connected)?).map_err(io::Error::from)?;
+    let result = if local.ip().to_canonical().is_ipv4() {
         sockopt::ip_original_dst(&connected).map(SocketAddr::V4)
     } else {
         sockopt::ipv6_original_dst(&connected).map(SocketAddr::V6)
     };
-    match answer {
+    match result {
         Ok(addr) => Ok(Some(addr)),
         // No entry for this connection, or no connection tracking in this kernel.
         Err(Errno::NOENT | Errno::NOPROTOOPT | Errno::OPNOTSUPP) => Ok(None),
@@ -46,11 +46,11 @@ mod tests {
                 println!("skipped {at}: this machine has no such address");
                 continue;
             };
-            let own = listener.local_addr().unwrap();
-            let _client = TcpStream::connect(own).unwrap();
+            let local = listener.local_addr().unwrap();
+            let _client = TcpStream::connect(local).unwrap();
             let (accepted, _) = listener.accept().unwrap();
             let seen = original_dst(&accepted).unwrap();
-            assert!(seen.is_none_or(|seen| seen == own), "{at}: {seen:?}");
+            assert!(seen.is_none_or(|seen| seen == local), "{at}: {seen:?}");
         }
     }
 

@@ -120,19 +120,19 @@ impl Diag {
     pub fn lookup(
         &mut self, local: SocketAddr, remote: SocketAddr,
     ) -> Result<Option<SocketInfo>, DiagError> {
-        let question =
+        let query =
             wire::SocketQuery::new(local, remote).ok_or(DiagError::Families { local, remote })?;
         self.sequence = self.sequence.wrapping_add(1);
-        self.send_request(&request(&question, self.sequence))?;
-        self.read_response(&question)
+        self.send_request(&request(&query, self.sequence))?;
+        self.read_response(&query)
     }
 
-    fn read_response(&self, question: &wire::SocketQuery) -> Result<Option<SocketInfo>, DiagError> {
+    fn read_response(&self, query: &wire::SocketQuery) -> Result<Option<SocketInfo>, DiagError> {
         let deadline = Instant::now() + ANSWER_TIMEOUT;
         let mut buffer = [0; RESPONSE_LEN_MAX];
         for _ in 0..DATAGRAMS_MAX {
             let datagram = self.receive(&mut buffer)?;
-            match datagram.map(|bytes| parse(bytes, self.sequence, question)).transpose()? {
+            match datagram.map(|bytes| parse(bytes, self.sequence, query)).transpose()? {
                 Some(Reply::Found(info)) => return Ok(Some(info)),
                 Some(Reply::Missing) => return Ok(None),
                 Some(Reply::NotOurs) | None if Instant::now() < deadline => {}

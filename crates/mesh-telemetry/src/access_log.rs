@@ -35,17 +35,17 @@ use crate::per_second_limit::PerSecondLimit;
 #[derive(Debug)]
 pub struct AccessLog {
     node: NodeName,
-    doors: Vec<SinkHandle>,
+    sinks: Vec<SinkHandle>,
 }
 
 /// The sending side of one sink.
 #[derive(Debug)]
 struct SinkHandle {
     /// The sink's filter. `None` matches every request.
-    when: Option<Filter>,
+    filter: Option<Filter>,
     rate: Option<PerSecondLimit>,
     queue: Arc<SinkQueue>,
-    counts: SinkCounters,
+    counters: SinkCounters,
 }
 
 impl AccessLog {
@@ -54,13 +54,13 @@ impl AccessLog {
         sinks: &[SinkConfig], node: &NodeName, metrics: &AccessMetrics,
     ) -> (Arc<Self>, Vec<SinkWriter>) {
         let open = |sink: &SinkConfig| {
-            let counts = metrics.for_sink(&sink.name);
-            let writer = SinkWriter::new(sink, node, counts.clone());
-            let (when, rate) = (sink.when.clone(), sink.rate.map(PerSecondLimit::new));
-            (SinkHandle { when, rate, queue: writer.queue(), counts }, writer)
+            let counters = metrics.for_sink(&sink.name);
+            let writer = SinkWriter::new(sink, node, counters.clone());
+            let (filter, rate) = (sink.when.clone(), sink.rate.map(PerSecondLimit::new));
+            (SinkHandle { filter, rate, queue: writer.queue(), counters }, writer)
         };
-        let (doors, writers) = sinks.iter().map(open).unzip();
-        (Arc::new(Self { node: node.clone(), doors }), writers)
+        let (handles, writers) = sinks.iter().map(open).unzip();
+        (Arc::new(Self { node: node.clone(), sinks: handles }), writers)
     }
 
     /// Returns the host's name.
@@ -70,21 +70,21 @@ impl AccessLog {
 
     /// Returns whether any sink is configured.
     pub fn is_enabled(&self) -> bool {
-        !self.doors.is_empty()
+        !self.sinks.is_empty()
     }
 
-    /// Returns the JSON prefix shared by all requests like `seen`, if any sink queues JSON lines.
+    /// Returns the JSON prefix shared by all requests like `record`, if any sink queues JSON lines.
     /// The caller caches the prefix and passes it in with each request.
-    pub fn common_prefix(&self, seen: &AccessRecord<'_>) -> Option<Arc<str>> {
-        let is_wanted = self.doors.iter().any(|door| door.queue.mode() == QueueMode::Line);
-        is_wanted.then(|| seen.format_common().into())
+    pub fn common_prefix(&self, record: &AccessRecord<'_>) -> Option<Arc<str>> {
+        let is_wanted = self.sinks.iter().any(|sink| sink.queue.mode() == QueueMode::Line);
+        is_wanted.then(|| record.format_common().into())
     }
 
     /// Logs a completed request.
-    pub fn record(&self, seen: &AccessRecord<'_>) {
-        for door in &self.doors {
-            if door.when.as_ref().is_none_or(|when| when.matches(seen)) {
-                door.enqueue(seen);
+    pub fn record(&self, record: &AccessRecord<'_>) {
+        for sink in &self.sinks {
+            if sink.filter.as_ref().is_none_or(|filter| filter.matches(record)) {
+                sink.enqueue(record);
             }
         }
     }
@@ -93,12 +93,12 @@ impl AccessLog {
 impl SinkHandle {
     /// Enqueues the record, or counts it as dropped if the sink is over its rate or its queue is
     /// full.
-    fn enqueue(&self, seen: &AccessRecord<'_>) {
-        let at = seen.at.map_or_else(clock::now, |at| clock::of(at.into_std()));
+    fn enqueue(&self, record: &AccessRecord<'_>) {
+        let at = record.at.map_or_else(clock::now, |at| clock::of(at.into_std()));
         if self.rate.as_ref().is_some_and(|rate| !rate.try_acquire(at.0 / 1000)) {
-            self.counts.over_rate.inc();
-        } else if !self.queue.put(at, seen) {
-            self.counts.queue_full.inc();
+            self.counters.over_rate.inc();
+        } else if !self.queue.put(at, record) {
+            self.counters.queue_full.inc();
         }
     }
 }

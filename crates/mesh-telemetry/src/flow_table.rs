@@ -69,118 +69,118 @@ pub struct FlowTable {
     entries: HashTable<FlowEntry>,
     hasher: DefaultHashBuilder,
     /// A reusable buffer for the key of the current flow.
-    name: String,
+    key: String,
     /// Counts that were moved out of `entries`.
-    rest: Flows,
+    drained: Flows,
     /// The number of entries at which unreferenced ones are evicted.
-    full: usize,
+    evict_threshold: usize,
 }
 
 #[derive(Debug)]
 struct FlowEntry {
     /// The key, as written by `write_key_prefix` and followed by the path.
-    name: Box<str>,
+    key: Box<str>,
     calls: u64,
-    took: [u32; Latency::BUCKETS],
+    latency_buckets: [u32; Latency::BUCKETS],
     /// Shared with bodies and connections that are still open.
-    weight: Arc<FlowCounters>,
+    counters: Arc<FlowCounters>,
 }
 
 impl FlowTable {
-    /// Counts a request with the duration `took`, and returns the counters for the rest of it. If
+    /// Counts a request with the duration `duration`, and returns the counters for the rest of it. If
     /// the raw path is not a known flow, `template` is called to append the path's template.
     pub fn count(
-        &mut self, call: &FlowSample<'_>, took: Duration, template: impl FnOnce(&str, &mut String),
+        &mut self, sample: &FlowSample<'_>, duration: Duration, template: impl FnOnce(&str, &mut String),
     ) -> Arc<FlowCounters> {
-        let bucket = Latency::bucket(u64::try_from(took.as_micros()).unwrap_or(u64::MAX));
-        let path_at = self.write_key_prefix(call);
-        let path = call.request.map_or("", |(_, path)| path);
+        let bucket = Latency::bucket(u64::try_from(duration.as_micros()).unwrap_or(u64::MAX));
+        let path_at = self.write_key_prefix(sample);
+        let path = sample.request.map_or("", |(_, path)| path);
         if path.len() <= FLOW_PATH_BYTES_MAX {
-            self.name.push_str(path);
-            if let Some(weight) = self.add(bucket) {
-                return weight;
+            self.key.push_str(path);
+            if let Some(counters) = self.add(bucket) {
+                return counters;
             }
         }
         if !path.is_empty() {
-            self.name.truncate(path_at);
-            template(path, &mut self.name);
-            if let Some(weight) = self.add(bucket) {
-                return weight;
+            self.key.truncate(path_at);
+            template(path, &mut self.key);
+            if let Some(counters) = self.add(bucket) {
+                return counters;
             }
         }
         self.insert(bucket)
     }
 
     /// Writes the flow key up to the path, and returns its length.
-    fn write_key_prefix(&mut self, call: &FlowSample<'_>) -> usize {
-        let name = &mut self.name;
-        name.clear();
-        for kind in [call.verdict as u8, call.class as u8, call.wire as u8] {
-            name.push(char::from(b'a' + kind));
+    fn write_key_prefix(&mut self, sample: &FlowSample<'_>) -> usize {
+        let key = &mut self.key;
+        key.clear();
+        for kind in [sample.verdict as u8, sample.class as u8, sample.wire as u8] {
+            key.push(char::from(b'a' + kind));
         }
-        let method = call.request.map_or("", |(method, _)| method);
+        let method = sample.request.map_or("", |(method, _)| method);
         let method = if method.len() > METHOD_BYTES_MAX { OTHER } else { method };
-        for text in [call.src, call.dst, method, call.flags] {
-            name.push_str(text);
-            name.push(SEPARATOR);
+        for text in [sample.src, sample.dst, method, sample.flags] {
+            key.push_str(text);
+            key.push(SEPARATOR);
         }
-        if let Some(rule) = call.rule {
+        if let Some(rule) = sample.rule {
             // Writing to a `String` cannot fail.
-            let _ = write!(name, "{rule}");
+            let _ = write!(key, "{rule}");
         }
-        name.push(SEPARATOR);
-        name.len()
+        key.push(SEPARATOR);
+        key.len()
     }
 
     /// Counts a request for the current key, if that flow exists.
     fn add(&mut self, bucket: usize) -> Option<Arc<FlowCounters>> {
-        let hash = self.hasher.hash_one(self.name.as_str());
-        let entry = self.entries.find_mut(hash, |entry| *entry.name == *self.name)?;
+        let hash = self.hasher.hash_one(self.key.as_str());
+        let entry = self.entries.find_mut(hash, |entry| *entry.key == *self.key)?;
         entry.count(bucket);
-        Some(Arc::clone(&entry.weight))
+        Some(Arc::clone(&entry.counters))
     }
 
     /// Inserts the flow for the current key and counts its first request.
     fn insert(&mut self, bucket: usize) -> Arc<FlowCounters> {
-        if self.entries.len() >= self.full.max(KNOWN_MAX) {
+        if self.entries.len() >= self.evict_threshold.max(KNOWN_MAX) {
             self.drain(false);
             // Referenced entries stay, so raise the threshold to avoid draining for every new flow.
-            self.full = 2 * self.entries.len();
+            self.evict_threshold = 2 * self.entries.len();
         }
-        let weight = Arc::<FlowCounters>::default();
-        let (name, took) = (self.name.as_str().into(), [0; Latency::BUCKETS]);
-        let mut entry = FlowEntry { name, calls: 0, took, weight: Arc::clone(&weight) };
+        let counters = Arc::<FlowCounters>::default();
+        let (key, latency_buckets) = (self.key.as_str().into(), [0; Latency::BUCKETS]);
+        let mut entry = FlowEntry { key, calls: 0, latency_buckets, counters: Arc::clone(&counters) };
         entry.count(bucket);
-        let hash = self.hasher.hash_one(self.name.as_str());
-        let again = |entry: &FlowEntry| self.hasher.hash_one(&*entry.name);
-        self.entries.insert_unique(hash, entry, again);
-        weight
+        let hash = self.hasher.hash_one(self.key.as_str());
+        let rehash = |entry: &FlowEntry| self.hasher.hash_one(&*entry.key);
+        self.entries.insert_unique(hash, entry, rehash);
+        counters
     }
 
     /// Takes the counts since the previous call.
     pub fn take(&mut self) -> Flows {
         self.drain(true);
-        self.full = 0;
-        std::mem::take(&mut self.rest)
+        self.evict_threshold = 0;
+        std::mem::take(&mut self.drained)
     }
 
-    /// Moves all counts to `rest` and removes unreferenced entries. If `keeps` is set, entries that
+    /// Moves all counts to `drained` and removes unreferenced entries. If `keep_active` is set, entries that
     /// had requests are retained. Otherwise the table is full, and the paths of the rarer half are
     /// merged.
-    fn drain(&mut self, keeps: bool) {
-        let rare = if keeps { 0 } else { self.median() };
-        let rest = &mut self.rest;
+    fn drain(&mut self, keep_active: bool) {
+        let rare = if keep_active { 0 } else { self.median() };
+        let drained = &mut self.drained;
         self.entries.retain(|entry| {
             let sums = entry.take();
             let had_calls = sums.calls > 0;
             if had_calls || sums.failed > 0 || sums.sent > 0 || sums.received > 0 {
-                let flow = flow_of(&entry.name);
-                let flow = if sums.calls > rare || keeps { flow } else { flow.any_path() };
-                rest.entry(Arc::new(flow)).or_default().add(&sums);
+                let flow = flow_of(&entry.key);
+                let flow = if sums.calls > rare || keep_active { flow } else { flow.any_path() };
+                drained.entry(Arc::new(flow)).or_default().add(&sums);
             }
-            keeps && had_calls || Arc::strong_count(&entry.weight) > 1
+            keep_active && had_calls || Arc::strong_count(&entry.counters) > 1
         });
-        fold(rest, FLOWS_PER_REPORT_MAX);
+        fold(drained, FLOWS_PER_REPORT_MAX);
     }
 
     /// Returns the median request count of the entries.
@@ -194,7 +194,7 @@ impl FlowTable {
 impl FlowEntry {
     fn count(&mut self, bucket: usize) {
         self.calls += 1;
-        if let Some(count) = self.took.get_mut(bucket) {
+        if let Some(count) = self.latency_buckets.get_mut(bucket) {
             *count = count.saturating_add(1);
         }
     }
@@ -202,23 +202,23 @@ impl FlowEntry {
     fn take(&mut self) -> Sums {
         let sums = Sums {
             calls: std::mem::take(&mut self.calls),
-            failed: self.weight.failed.swap(0, Ordering::Relaxed),
-            sent: self.weight.sent.swap(0, Ordering::Relaxed),
-            received: self.weight.received.swap(0, Ordering::Relaxed),
-            latency: Latency::of(&self.took),
+            failed: self.counters.failed.swap(0, Ordering::Relaxed),
+            sent: self.counters.sent.swap(0, Ordering::Relaxed),
+            received: self.counters.received.swap(0, Ordering::Relaxed),
+            latency: Latency::of(&self.latency_buckets),
         };
-        self.took = [0; Latency::BUCKETS];
+        self.latency_buckets = [0; Latency::BUCKETS];
         sums
     }
 }
 
 /// Parses a key back into its flow.
-fn flow_of(name: &str) -> FlowKey {
-    fn kind<T: Copy>(all: &[T], byte: Option<u8>, or: T) -> T {
+fn flow_of(key: &str) -> FlowKey {
+    fn kind<T: Copy>(all: &[T], byte: Option<u8>, default: T) -> T {
         let at = byte.and_then(|byte| byte.checked_sub(b'a')).map(usize::from);
-        at.and_then(|at| all.get(at).copied()).unwrap_or(or)
+        at.and_then(|at| all.get(at).copied()).unwrap_or(default)
     }
-    let (kinds, rest) = name.split_at_checked(3).unwrap_or_default();
+    let (kinds, rest) = key.split_at_checked(3).unwrap_or_default();
     let mut kinds = kinds.bytes();
     let mut texts = rest.splitn(6, SEPARATOR).map(str::to_owned);
     let mut text = || texts.next().unwrap_or_default();
@@ -318,9 +318,9 @@ mod tests {
             // Use letters, so that no template merges the paths.
             let name: String =
                 format!("{number:06}").bytes().map(|b| char::from(b - b'0' + b'a')).collect();
-            let weight = count(&mut table, &format!("/{name}"));
+            let counters = count(&mut table, &format!("/{name}"));
             if number % 1_000 == 0 {
-                held.push(weight);
+                held.push(counters);
             }
             if number % 8 == 0 {
                 count(&mut table, "/often");

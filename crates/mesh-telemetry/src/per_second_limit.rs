@@ -5,28 +5,28 @@ use std::sync::atomic::{AtomicU64, Ordering};
 /// Allows a fixed number of events per second.
 #[derive(Debug)]
 pub(crate) struct PerSecondLimit {
-    most: u32,
+    max: u32,
     /// The current second in the upper 32 bits, and its count in the lower 32.
-    seen: AtomicU64,
+    state: AtomicU64,
 }
 
 impl PerSecondLimit {
-    pub(crate) fn new(most: u32) -> Self {
-        Self { most, seen: AtomicU64::new(0) }
+    pub(crate) fn new(max: u32) -> Self {
+        Self { max, state: AtomicU64::new(0) }
     }
 
     /// Returns whether another event is allowed in `second`, and counts it if so. Any clock may be
     /// used.
     pub(crate) fn try_acquire(&self, second: u64) -> bool {
         let second = second & u64::from(u32::MAX);
-        let next = |seen: u64| {
-            let (known, count) = (seen >> 32, seen & u64::from(u32::MAX));
-            match known == second {
-                true => (count < u64::from(self.most)).then(|| seen + 1),
+        let next = |state: u64| {
+            let (current_second, count) = (state >> 32, state & u64::from(u32::MAX));
+            match current_second == second {
+                true => (count < u64::from(self.max)).then(|| state + 1),
                 false => Some(second << 32 | 1),
             }
         };
-        self.seen.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next).is_ok()
+        self.state.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next).is_ok()
     }
 }
 

@@ -77,36 +77,36 @@ impl Breaker {
             State::Closed => {
                 let next = self.with_counts(now_ms, calls);
                 let Calls { failed, .. } = next.calls;
-                let all = next.calls.all();
-                let bad =
-                    u64::from(failed) * 100 >= u64::from(policy.open_percent) * u64::from(all);
-                if all >= policy.open_calls && bad { begin(State::Open { until_ms }) } else { next }
+                let total = next.calls.all();
+                let over_threshold =
+                    u64::from(failed) * 100 >= u64::from(policy.open_percent) * u64::from(total);
+                if total >= policy.open_calls && over_threshold { begin(State::Open { until_ms }) } else { next }
             }
-            State::Open { until_ms: over } if now_ms >= over => {
+            State::Open { until_ms: deadline_ms } if now_ms >= deadline_ms => {
                 let calls = Calls { lasting: probes.lasting, ..Calls::default() };
                 Self { calls, ..begin(State::HalfOpen { until_ms }) }
             }
             State::Open { .. } => self,
-            State::HalfOpen { until_ms: over } => {
-                let seen = Calls {
+            State::HalfOpen { until_ms: deadline_ms } => {
+                let totals = Calls {
                     good: self.calls.good.saturating_add(probes.good),
                     failed: self.calls.failed.saturating_add(probes.failed),
                     ..self.calls
                 };
-                let lasting = probes.lasting.saturating_sub(seen.lasting);
+                let in_progress = probes.lasting.saturating_sub(totals.lasting);
                 // A long-running probe counts as a success, but only once it finishes or the round
                 // is over.
-                let well = seen.good.saturating_add(if now_ms >= over { lasting } else { 0 });
-                if seen.failed > 0 {
+                let successes = totals.good.saturating_add(if now_ms >= deadline_ms { in_progress } else { 0 });
+                if totals.failed > 0 {
                     begin(State::Open { until_ms })
-                } else if well >= policy.probes {
+                } else if successes >= policy.probes {
                     begin(State::Closed)
-                } else if now_ms >= over {
+                } else if now_ms >= deadline_ms {
                     // A rarely called service may get fewer probes per round, so successes
                     // accumulate across rounds.
-                    Self { calls: seen, ..begin(State::HalfOpen { until_ms }) }
+                    Self { calls: totals, ..begin(State::HalfOpen { until_ms }) }
                 } else {
-                    Self { calls: seen, ..self }
+                    Self { calls: totals, ..self }
                 }
             }
         }
@@ -114,9 +114,9 @@ impl Breaker {
 
     /// Adds `more` to the current window, or starts a new window with them.
     fn with_counts(self, now_ms: u64, more: Calls) -> Self {
-        let over = now_ms.saturating_sub(self.since_ms) >= BREAKER_WINDOW_MS;
+        let window_expired = now_ms.saturating_sub(self.since_ms) >= BREAKER_WINDOW_MS;
         let (before, since_ms) =
-            if over { (Calls::default(), now_ms) } else { (self.calls, self.since_ms) };
+            if window_expired { (Calls::default(), now_ms) } else { (self.calls, self.since_ms) };
         let calls = Calls {
             good: before.good.saturating_add(more.good).saturating_sub(more.spoiled),
             failed: before.failed.saturating_add(more.failed).saturating_add(more.spoiled),
@@ -159,14 +159,14 @@ mod tests {
     fn long_running_probes_eventually_close_the_circuit() {
         let open = Breaker::default().step(&policy(), 0, calls(0, 10), NONE);
         let half = open.step(&policy(), 1_000, NONE, NONE);
-        let lasting = Calls { lasting: 2, ..NONE };
-        let waits = half.step(&policy(), 1_999, NONE, lasting);
+        let in_progress = Calls { lasting: 2, ..NONE };
+        let waits = half.step(&policy(), 1_999, NONE, in_progress);
         assert_eq!(waits.state(), half.state(), "they may still be aborted");
-        assert_eq!(waits.step(&policy(), 2_000, NONE, lasting).state(), State::Closed);
+        assert_eq!(waits.step(&policy(), 2_000, NONE, in_progress).state(), State::Closed);
         // Probes left over from an earlier outage say nothing about this one.
-        let half = open.step(&policy(), 1_000, NONE, lasting);
+        let half = open.step(&policy(), 1_000, NONE, in_progress);
         let again =
-            half.step(&policy(), 2_000, NONE, lasting).step(&policy(), 3_000, NONE, lasting);
+            half.step(&policy(), 2_000, NONE, in_progress).step(&policy(), 3_000, NONE, in_progress);
         assert_eq!(again.state(), State::HalfOpen { until_ms: 4_000 });
         let more = Calls { lasting: 4, ..NONE };
         assert_eq!(again.step(&policy(), 4_000, NONE, more).state(), State::Closed);
@@ -181,8 +181,8 @@ mod tests {
             ("all", calls(0, 10), true),
             ("none", calls(100, 0), false),
         ];
-        for (name, seen, opens) in cases {
-            let breaker = Breaker::default().step(&policy(), 5, seen, NONE);
+        for (name, totals, opens) in cases {
+            let breaker = Breaker::default().step(&policy(), 5, totals, NONE);
             let want = if opens { State::Open { until_ms: 1_005 } } else { State::Closed };
             assert_eq!(breaker.state(), want, "{name}");
         }
@@ -222,7 +222,7 @@ mod tests {
 
     #[test]
     fn rarely_called_service_eventually_closes_the_circuit() {
-        let lasting = Calls { lasting: 1, ..NONE };
+        let in_progress = Calls { lasting: 1, ..NONE };
         // Each case is the probe results per round, and whether the circuit is closed after the
         // last.
         let cases: [(&str, &[Calls], bool); 5] = [
@@ -230,7 +230,7 @@ mod tests {
             ("one a round", &[calls(1, 0), calls(1, 0)], true),
             ("with idle rounds", &[calls(1, 0), NONE, NONE, calls(1, 0)], true),
             ("a failure", &[calls(1, 0), calls(0, 1)], false),
-            ("one that lasts, however long", &[lasting, lasting, lasting], false),
+            ("one that lasts, however long", &[in_progress, in_progress, in_progress], false),
         ];
         for (name, rounds, closes) in cases {
             let open = Breaker::default().step(&policy(), 0, calls(0, 10), NONE);

@@ -16,17 +16,17 @@ const ADAPTIVE_CONCURRENCY_MAX: u32 = 10_000;
 pub struct AdaptiveLimit {
     limit: f64,
     /// The baseline latency in microseconds, or 0 until it is known.
-    usual_us: f64,
+    baseline_us: f64,
     /// Steps since the baseline was last remeasured.
     steps: u32,
-    /// Samples accumulated since the last baseline update, over `seen_in` steps.
-    seen: Sample,
-    seen_in: u32,
+    /// Samples accumulated since the last baseline update, over `accumulated_steps` steps.
+    accumulated: Sample,
+    accumulated_steps: u32,
 }
 
 impl Default for AdaptiveLimit {
     fn default() -> Self {
-        Self { limit: INITIAL_LIMIT, usual_us: 0.0, steps: 0, seen: Sample::default(), seen_in: 0 }
+        Self { limit: INITIAL_LIMIT, baseline_us: 0.0, steps: 0, accumulated: Sample::default(), accumulated_steps: 0 }
     }
 }
 
@@ -64,9 +64,9 @@ impl Sample {
 impl AdaptiveLimit {
     /// Returns the maximum number of concurrent requests.
     pub fn get(&self) -> u32 {
-        let now = if self.steps >= REMEASURE_AFTER_STEPS { self.limit / 2.0 } else { self.limit };
+        let effective = if self.steps >= REMEASURE_AFTER_STEPS { self.limit / 2.0 } else { self.limit };
         // The value is clamped, so the cast cannot overflow.
-        clamp_limit(now) as u32
+        clamp_limit(effective) as u32
     }
 
     /// Returns the limit updated with the sample since the last step.
@@ -83,9 +83,9 @@ impl AdaptiveLimit {
         if next.steps == 0 || next.steps > REMEASURE_AFTER_STEPS {
             return next;
         }
-        let now_us = sample.mean_us();
-        let usual_us = if next.usual_us == 0.0 { next.seen.mean_us() } else { next.usual_us };
-        let gradient = (usual_us * TOLERANCE / now_us).clamp(0.5, 1.0);
+        let mean_us = sample.mean_us();
+        let baseline_us = if next.baseline_us == 0.0 { next.accumulated.mean_us() } else { next.baseline_us };
+        let gradient = (baseline_us * TOLERANCE / mean_us).clamp(0.5, 1.0);
         // An underused limit is no evidence that the service can sustain more.
         let unused = f64::from(sample.in_flight) * 2.0 < self.limit && gradient == 1.0;
         let change = self.limit * (gradient - 1.0) + self.limit.sqrt();
@@ -97,22 +97,22 @@ impl AdaptiveLimit {
     /// fast.
     fn update_baseline(self, sample: Sample) -> Self {
         let steps = self.steps + 1;
-        let next = Self { steps, seen: Sample::default(), seen_in: 0, ..self };
+        let next = Self { steps, accumulated: Sample::default(), accumulated_steps: 0, ..self };
         if steps > REMEASURE_AFTER_STEPS && steps < REMEASURE_AFTER_STEPS + REMEASURE_STEPS_MIN {
             // Let the existing queue drain first.
             return next;
         }
-        let (seen, seen_in) = (self.seen.and(sample), self.seen_in + 1);
-        if seen.answers < BASELINE_RESPONSES && seen_in < BASELINE_STEPS {
-            return Self { seen, seen_in, ..next };
+        let (accumulated, accumulated_steps) = (self.accumulated.and(sample), self.accumulated_steps + 1);
+        if accumulated.answers < BASELINE_RESPONSES && accumulated_steps < BASELINE_STEPS {
+            return Self { accumulated, accumulated_steps, ..next };
         }
-        let now_us = seen.mean_us();
+        let mean_us = accumulated.mean_us();
         if steps > REMEASURE_AFTER_STEPS {
-            return Self { usual_us: now_us, steps: 0, ..next };
+            return Self { baseline_us: mean_us, steps: 0, ..next };
         }
         // A lower latency becomes the baseline immediately.
-        let usual_us = if self.usual_us == 0.0 { now_us } else { now_us.min(self.usual_us) };
-        Self { usual_us, ..next }
+        let baseline_us = if self.baseline_us == 0.0 { mean_us } else { mean_us.min(self.baseline_us) };
+        Self { baseline_us, ..next }
     }
 }
 
@@ -153,8 +153,8 @@ mod tests {
         let each = |_| {
             let in_flight = limit.get();
             let waits = f64::from(in_flight) / f64::from(capacity);
-            let took_us = (10_000.0 * waits.max(1.0)) as u64;
-            let sample = Sample { answers: 10, took_us: took_us * 10, late: 0, in_flight };
+            let latency_us = (10_000.0 * waits.max(1.0)) as u64;
+            let sample = Sample { answers: 10, took_us: latency_us * 10, late: 0, in_flight };
             limit = limit.step(sample);
             limit.get()
         };
@@ -179,8 +179,8 @@ mod tests {
         let sample = Sample { answers: 1, took_us: 1_000, late: 0, in_flight: 1 };
         let calm = (0..1_000).fold(AdaptiveLimit::default(), |limit, _| limit.step(sample));
         assert_eq!(calm.get(), AdaptiveLimit::default().get());
-        let late = calm.step(Sample { late: 1, ..sample });
-        assert!(late.get() < calm.get());
+        let timeouts = calm.step(Sample { late: 1, ..sample });
+        assert!(timeouts.get() < calm.get());
         let seldom = calm.step(Sample { answers: 100, took_us: 100_000, late: 1, in_flight: 1 });
         assert_eq!(seldom.get(), calm.get(), "a 1% timeout rate does not indicate overload");
     }
@@ -208,8 +208,8 @@ mod tests {
             samples in prop::collection::vec((0..9_u32, 0..u64::MAX / 2, 0..3_u32, 0..99_999_u32), 0..300)
         ) {
             let mut limit = AdaptiveLimit::default();
-            for (answers, took_us, late, in_flight) in samples {
-                limit = limit.step(Sample { answers, took_us, late, in_flight });
+            for (responses, latency_us, timeouts, in_flight) in samples {
+                limit = limit.step(Sample { answers: responses, took_us: latency_us, late: timeouts, in_flight });
                 prop_assert!((ADAPTIVE_CONCURRENCY_MIN..=ADAPTIVE_CONCURRENCY_MAX).contains(&limit.get()));
             }
         }

@@ -27,7 +27,7 @@ pub struct Clocks {
 pub struct IdleTrim {
     last: Clocks,
     /// When the process was last busy.
-    busy: Option<Duration>,
+    last_busy: Option<Duration>,
     not_before: Duration,
 }
 
@@ -35,14 +35,14 @@ impl IdleTrim {
     /// Returns the state updated with a new clock reading.
     #[must_use]
     pub fn step(self, now: Clocks) -> Self {
-        let ran = now.cpu.saturating_sub(self.last.cpu);
-        let is_busy = ran > now.wall.saturating_sub(self.last.wall) / IDLE_CPU_DIVISOR;
-        Self { last: now, busy: if is_busy { Some(now.wall) } else { self.busy }, ..self }
+        let cpu_used = now.cpu.saturating_sub(self.last.cpu);
+        let is_busy = cpu_used > now.wall.saturating_sub(self.last.wall) / IDLE_CPU_DIVISOR;
+        Self { last: now, last_busy: if is_busy { Some(now.wall) } else { self.last_busy }, ..self }
     }
 
     /// Returns whether memory should be trimmed now.
     pub fn is_due(&self) -> bool {
-        self.busy.is_some_and(|busy| self.last.wall >= self.not_before.max(busy + IDLE_AFTER))
+        self.last_busy.is_some_and(|last_busy| self.last.wall >= self.not_before.max(last_busy + IDLE_AFTER))
     }
 
     /// Records a trim that ran from the last reading until `now`. Trimming stalls requests, so the
@@ -52,7 +52,7 @@ impl IdleTrim {
         let took = now.cpu.saturating_sub(self.last.cpu);
         Self {
             last: now,
-            busy: None,
+            last_busy: None,
             not_before: now.wall + TRIM_INTERVAL_MIN.max(took * TRIM_PART),
         }
     }

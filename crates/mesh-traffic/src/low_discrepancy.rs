@@ -20,10 +20,10 @@ pub enum Draw {
     Split,
 }
 
-/// Returns the draw for request number `turn`, spread over the whole `u64` range.
-pub fn low_discrepancy_draw(turn: u64, of: Draw) -> u64 {
+/// Returns the draw for request number `sequence`, spread over the whole `u64` range.
+pub fn low_discrepancy_draw(sequence: u64, kind: Draw) -> u64 {
     // 2^64 times 1/g, 1/g² and 1/g³, where g⁴ = g + 1.
-    turn.wrapping_mul(match of {
+    sequence.wrapping_mul(match kind {
         Draw::Abort => 0xd1b5_4a32_d192_ed03,
         Draw::Delay => 0xabc9_8388_fb8f_ac02,
         Draw::Mirror => 0x8cb9_2ba7_2f3d_8dd7,
@@ -42,9 +42,9 @@ mod tests {
 
     const ALL: [Draw; 5] = [Draw::Abort, Draw::Delay, Draw::Throttle, Draw::Mirror, Draw::Split];
 
-    fn count_selected(percent: &str, of: Draw, turns: impl Iterator<Item = u64>) -> i64 {
+    fn count_selected(percent: &str, kind: Draw, turns: impl Iterator<Item = u64>) -> i64 {
         let percent: Percent = percent.parse().unwrap();
-        i64::try_from(turns.filter(|turn| percent.takes(low_discrepancy_draw(*turn, of))).count())
+        i64::try_from(turns.filter(|sequence| percent.takes(low_discrepancy_draw(*sequence, kind))).count())
             .unwrap()
     }
 
@@ -55,8 +55,8 @@ mod tests {
         for (start, step) in [(0, 1), (1 << 40, 1), (u64::MAX - 5_000, 1), (17, 2), (3, 7)] {
             let turns = || (0..10_000).map(|n: u64| n.wrapping_mul(step).wrapping_add(start));
             for (percent, want) in [("1", 100), ("10", 1_000), ("33.3", 3_330), ("50", 5_000)] {
-                for of in ALL {
-                    let got = count_selected(percent, of, turns());
+                for kind in ALL {
+                    let got = count_selected(percent, kind, turns());
                     // The tolerance is 1% of the share, but at least 10.
                     let off = (got - want).abs();
                     assert!(off <= (want / 100).max(10), "{percent} % of {of:?}: {got}, by {step}");
@@ -70,9 +70,9 @@ mod tests {
         let half: Percent = "50".parse().unwrap();
         let pairs = (0..ALL.len()).flat_map(|b| (0..b).map(move |a| (ALL[a], ALL[b])));
         for (a, b) in pairs {
-            let both = |turn: &u64| {
-                half.takes(low_discrepancy_draw(*turn, a))
-                    && half.takes(low_discrepancy_draw(*turn, b))
+            let both = |sequence: &u64| {
+                half.takes(low_discrepancy_draw(*sequence, a))
+                    && half.takes(low_discrepancy_draw(*sequence, b))
             };
             let both = (0..10_000).filter(both).count();
             assert!((2_400..=2_600).contains(&both), "{a:?} and {b:?}: {both}");

@@ -7,7 +7,7 @@ use mesh_core::resource::Outlier;
 /// The outlier detection state of one endpoint. Not persisted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct OutlierRecord {
-    standing: EjectionState,
+    state: EjectionState,
     /// The number of recent ejections.
     ejections: u32,
     /// When the endpoint last changed state or the current interval began.
@@ -16,7 +16,7 @@ pub struct OutlierRecord {
     calls: u32,
     good: u32,
     /// Why the endpoint is ejected.
-    fault: Option<EjectionReason>,
+    reason: Option<EjectionReason>,
 }
 
 /// The reason an endpoint was ejected.
@@ -90,12 +90,12 @@ pub struct IntervalStats {
 impl OutlierRecord {
     /// Returns the endpoint's ejection state.
     pub fn standing(&self) -> EjectionState {
-        self.standing
+        self.state
     }
 
     /// Returns why the endpoint is ejected, if it is.
     pub fn fault(&self) -> Option<EjectionReason> {
-        self.fault
+        self.reason
     }
 }
 
@@ -104,35 +104,35 @@ impl OutlierRecord {
 pub fn step(
     policy: &Outlier, now_ms: u64, usable: usize, endpoints: &mut [(OutlierRecord, IntervalStats)],
 ) {
-    let is_out =
-        |(record, _): &(OutlierRecord, IntervalStats)| record.standing != EjectionState::In;
-    let mut out = endpoints.iter().filter(|endpoint| is_out(endpoint)).count();
+    let is_ejected =
+        |(record, _): &(OutlierRecord, IntervalStats)| record.state != EjectionState::In;
+    let mut ejected_count = endpoints.iter().filter(|endpoint| is_ejected(endpoint)).count();
     // In a small service the percentage can round down to zero, which would prevent any ejection.
-    let least = usize::from(policy.max_ejected_percent > 0 && usable > 1);
-    let most = (usable * policy.max_ejected_percent as usize / 100).max(least);
-    for (record, seen) in endpoints {
-        *record = match record.standing {
+    let min_allowed = usize::from(policy.max_ejected_percent > 0 && usable > 1);
+    let max_ejected = (usable * policy.max_ejected_percent as usize / 100).max(min_allowed);
+    for (record, stats) in endpoints {
+        *record = match record.state {
             EjectionState::In => {
-                let next = record.with_stats(policy, now_ms, seen);
-                match next.ejection_reason(policy, seen).filter(|_| out < most) {
-                    Some(fault) => {
-                        out += 1;
-                        OutlierRecord { fault: Some(fault), ..next.ejected(policy, now_ms) }
+                let next = record.with_stats(policy, now_ms, stats);
+                match next.ejection_reason(policy, stats).filter(|_| ejected_count < max_ejected) {
+                    Some(reason) => {
+                        ejected_count += 1;
+                        OutlierRecord { reason: Some(reason), ..next.ejected(policy, now_ms) }
                     }
                     None => next.decay_ejections(policy, now_ms),
                 }
             }
             EjectionState::Out { until_ms } if now_ms < until_ms => *record,
             EjectionState::Out { .. } => record.start_probe(policy, now_ms),
-            EjectionState::Trial { until_ms } => match seen.trial {
+            EjectionState::Trial { until_ms } => match stats.trial {
                 Some(true) => {
-                    out -= 1;
+                    ejected_count -= 1;
                     OutlierRecord {
-                        standing: EjectionState::In,
+                        state: EjectionState::In,
                         since_ms: now_ms,
                         calls: 0,
                         good: 0,
-                        fault: None,
+                        reason: None,
                         ..*record
                     }
                 }
@@ -145,31 +145,31 @@ pub fn step(
 }
 
 impl OutlierRecord {
-    fn with_stats(self, policy: &Outlier, now_ms: u64, seen: &IntervalStats) -> Self {
-        let over = now_ms.saturating_sub(self.since_ms) >= policy.interval_ms;
+    fn with_stats(self, policy: &Outlier, now_ms: u64, stats: &IntervalStats) -> Self {
+        let interval_ended = now_ms.saturating_sub(self.since_ms) >= policy.interval_ms;
         // The last requests of an interval count toward that interval.
-        let fresh = over && self.calls >= policy.success_calls;
+        let fresh = interval_ended && self.calls >= policy.success_calls;
         let (calls, good) = if fresh { (0, 0) } else { (self.calls, self.good) };
-        let good = good.saturating_add(seen.good);
+        let good = good.saturating_add(stats.good);
         // Late failures of requests from an earlier interval count as requests of this one.
         let calls =
-            calls.saturating_add(seen.calls).saturating_add(seen.spoiled.saturating_sub(good));
-        let good = good.saturating_sub(seen.spoiled);
+            calls.saturating_add(stats.calls).saturating_add(stats.spoiled.saturating_sub(good));
+        let good = good.saturating_sub(stats.spoiled);
         Self { calls, good, ..self }
     }
 
-    fn ejection_reason(&self, policy: &Outlier, seen: &IntervalStats) -> Option<EjectionReason> {
+    fn ejection_reason(&self, policy: &Outlier, stats: &IntervalStats) -> Option<EjectionReason> {
         let reached = |found: u32, limit: u32| limit > 0 && found >= limit;
         let Self { good, calls, .. } = *self;
-        let few = u64::from(good) * 100 < u64::from(policy.success_percent) * u64::from(calls);
-        if reached(seen.server_errors, policy.consecutive_5xx) {
-            Some(EjectionReason::ServerErrors(seen.server_errors))
-        } else if reached(seen.gateway_errors, policy.consecutive_gateway) {
-            Some(EjectionReason::GatewayErrors(seen.gateway_errors))
-        } else if reached(seen.unanswered, policy.consecutive_local) {
-            Some(EjectionReason::Unanswered(seen.unanswered))
+        let low_success_rate = u64::from(good) * 100 < u64::from(policy.success_percent) * u64::from(calls);
+        if reached(stats.server_errors, policy.consecutive_5xx) {
+            Some(EjectionReason::ServerErrors(stats.server_errors))
+        } else if reached(stats.gateway_errors, policy.consecutive_gateway) {
+            Some(EjectionReason::GatewayErrors(stats.gateway_errors))
+        } else if reached(stats.unanswered, policy.consecutive_local) {
+            Some(EjectionReason::Unanswered(stats.unanswered))
         } else {
-            (calls >= policy.success_calls && few)
+            (calls >= policy.success_calls && low_success_rate)
                 .then_some(EjectionReason::FewGood { good, calls })
         }
     }
@@ -177,14 +177,14 @@ impl OutlierRecord {
     /// Ejects the endpoint, for longer with each ejection.
     fn ejected(self, policy: &Outlier, now_ms: u64) -> Self {
         let ejections = self.ejections.saturating_add(1);
-        let out_ms = policy.eject_ms.saturating_mul(u64::from(ejections)).min(policy.max_eject_ms);
-        let standing = EjectionState::Out { until_ms: now_ms.saturating_add(out_ms) };
-        Self { standing, ejections, since_ms: now_ms, calls: 0, good: 0, ..self }
+        let ejection_ms = policy.eject_ms.saturating_mul(u64::from(ejections)).min(policy.max_eject_ms);
+        let state = EjectionState::Out { until_ms: now_ms.saturating_add(ejection_ms) };
+        Self { state, ejections, since_ms: now_ms, calls: 0, good: 0, ..self }
     }
 
     fn start_probe(self, policy: &Outlier, now_ms: u64) -> Self {
         let until_ms = now_ms.saturating_add(policy.interval_ms);
-        Self { standing: EjectionState::Trial { until_ms }, ..self }
+        Self { state: EjectionState::Trial { until_ms }, ..self }
     }
 
     /// Decrements the ejection count for each interval that the endpoint stays active.

@@ -40,18 +40,18 @@ pub enum AdmissionLevel {
 /// An estimate of how many connections the process can sustain. Not persisted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LoadShedder {
-    most: usize,
+    cap: usize,
     /// Peak usage of the scarcest resource since the cap was set, in thousandths.
-    used: u64,
+    usage_permille: u64,
     /// The number of connections that the process has sustained before.
-    borne: usize,
+    sustained: usize,
     /// Steps since the cap last changed.
     steps: u32,
 }
 
 impl Default for LoadShedder {
     fn default() -> Self {
-        Self { most: usize::MAX, used: 0, borne: 0, steps: 0 }
+        Self { cap: usize::MAX, usage_permille: 0, sustained: 0, steps: 0 }
     }
 }
 
@@ -59,60 +59,60 @@ impl LoadShedder {
     /// Returns the state updated with the current resource usage. `open` counts only client
     /// connections, because only those close when their requests are rejected.
     #[must_use]
-    pub fn step(self, uses: impl IntoIterator<Item = ResourceUsage>, open: usize) -> Self {
-        let used = uses.into_iter().map(permille).max().unwrap_or(0);
-        if used < SHED_ACCEPT_PERMILLE {
-            return Self { most: usize::MAX, used, borne: self.borne.max(open), steps: 0 };
+    pub fn step(self, usages: impl IntoIterator<Item = ResourceUsage>, open: usize) -> Self {
+        let usage_permille = usages.into_iter().map(permille).max().unwrap_or(0);
+        if usage_permille < SHED_ACCEPT_PERMILLE {
+            return Self { cap: usize::MAX, usage_permille, sustained: self.sustained.max(open), steps: 0 };
         }
-        if self.most != usize::MAX && used <= self.used {
-            return self.relax_cap(used, open);
+        if self.cap != usize::MAX && usage_permille <= self.usage_permille {
+            return self.relax_cap(usage_permille, open);
         }
         // At the limit, the existing connections keep using more, so the cap must drop below their
         // number.
-        let now = open.min(self.most);
-        let most = if used < SHED_CALLS_PERMILLE { now } else { now - now / 8 };
-        let most = most.max(SHED_CONNECTIONS_LEAST);
+        let current = open.min(self.cap);
+        let cap = if usage_permille < SHED_CALLS_PERMILLE { current } else { current - current / 8 };
+        let cap = cap.max(SHED_CONNECTIONS_LEAST);
         // A low connection count in a quiet period says nothing about peak capacity.
-        let borne = if now >= self.borne / 2 { most } else { self.borne };
-        Self { most, used, borne, steps: 0 }
+        let sustained = if current >= self.sustained / 2 { cap } else { self.sustained };
+        Self { cap, usage_permille, sustained, steps: 0 }
     }
 
     /// Handles a step in which usage did not grow. Raises the cap once per second if it has been
     /// reached.
-    fn relax_cap(self, used: u64, open: usize) -> Self {
+    fn relax_cap(self, usage_permille: u64, open: usize) -> Self {
         let steps = self.steps.saturating_add(1);
-        if steps < RELAX_AFTER_STEPS || open < self.most {
+        if steps < RELAX_AFTER_STEPS || open < self.cap {
             return Self { steps, ..self };
         }
         // Close to the limit, the earlier capacity may no longer be fully available.
-        let left = 1_000_u64.saturating_sub(used).min(HEADROOM_PERMILLE);
-        let borne = self.borne * left as usize / HEADROOM_PERMILLE as usize;
-        let more = if self.most < borne {
-            (borne - self.most).min(self.most / 8)
-        } else if used < PROBE_BELOW_PERMILLE {
+        let headroom = 1_000_u64.saturating_sub(usage_permille).min(HEADROOM_PERMILLE);
+        let sustained = self.sustained * headroom as usize / HEADROOM_PERMILLE as usize;
+        let increase = if self.cap < sustained {
+            (sustained - self.cap).min(self.cap / 8)
+        } else if usage_permille < PROBE_BELOW_PERMILLE {
             // This exceeds the known capacity, so grow slowly enough to detect overload in time.
-            (self.most / 64).max(1)
+            (self.cap / 64).max(1)
         } else {
             0
         };
-        let most = self.most + more;
-        Self { most, borne: self.borne.max(most), steps: 0, ..self }
+        let cap = self.cap + increase;
+        Self { cap, sustained: self.sustained.max(cap), steps: 0, ..self }
     }
 
     /// Returns whether to measure resource usage again, `steps` after the last measurement and with
-    /// `more` additional connections. A measurement costs as much as a request, so the interval
+    /// `new_connections` additional connections. A measurement costs as much as a request, so the interval
     /// grows with the headroom: any growth that is detected in time near the limit is also detected
     /// in time far from it.
-    pub fn is_due(&self, steps: u64, more: usize) -> bool {
-        let room = 1_000_u64.saturating_sub(self.used);
-        more >= SHED_CONNECTIONS_LEAST || steps >= room / (1_000 - SHED_ACCEPT_PERMILLE)
+    pub fn is_due(&self, steps: u64, new_connections: usize) -> bool {
+        let headroom = 1_000_u64.saturating_sub(self.usage_permille);
+        new_connections >= SHED_CONNECTIONS_LEAST || steps >= headroom / (1_000 - SHED_ACCEPT_PERMILLE)
     }
 
     /// Returns what is accepted while `open` connections are open.
     pub fn takes(&self, open: usize) -> AdmissionLevel {
-        if open < self.most {
+        if open < self.cap {
             AdmissionLevel::All
-        } else if open == self.most || self.used < SHED_CALLS_PERMILLE {
+        } else if open == self.cap || self.usage_permille < SHED_CALLS_PERMILLE {
             AdmissionLevel::Calls
         } else {
             AdmissionLevel::Nothing
@@ -153,8 +153,8 @@ mod tests {
             ("a few new connections", 0, 15, 6),
             ("many new connections", 0, 16, 1),
         ];
-        for (name, used, more, want) in cases {
-            let shed = LoadShedder::default().step(usage(used), 100);
+        for (name, usage_permille, more, want) in cases {
+            let shed = LoadShedder::default().step(usage(usage_permille), 100);
             assert_eq!((1..100).find(|steps| shed.is_due(*steps, more)), Some(want), "{name}");
         }
     }
@@ -168,8 +168,8 @@ mod tests {
             ("at the limit", 920, 100, AdmissionLevel::Nothing),
             ("a minimum is always served", 999, 16, AdmissionLevel::Calls),
         ];
-        for (name, used, open, want) in cases {
-            assert_eq!(LoadShedder::default().step(usage(used), open).takes(open), want, "{name}");
+        for (name, usage_permille, open, want) in cases {
+            assert_eq!(LoadShedder::default().step(usage(usage_permille), open).takes(open), want, "{name}");
         }
         assert_eq!(LoadShedder::default().step([], 100).takes(100), AdmissionLevel::All);
     }
@@ -177,8 +177,8 @@ mod tests {
     #[test]
     fn retained_memory_does_not_block_new_clients() {
         let mut shed = LoadShedder::default();
-        for used in [930, 950, 960] {
-            shed = shed.step(usage(used), 1_000);
+        for usage_permille in [930, 950, 960] {
+            shed = shed.step(usage(usage_permille), 1_000);
         }
         assert_eq!(shed.takes(1_000), AdmissionLevel::Nothing);
         // The clients have disconnected, but the memory is still allocated.

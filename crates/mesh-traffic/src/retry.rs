@@ -73,16 +73,16 @@ pub enum BudgetCost {
     One,
 }
 
-/// Returns the cost of retrying after `tried`, or `None` if it must not be retried. Without a
+/// Returns the cost of retrying after `attempt`, or `None` if it must not be retried. Without a
 /// `policy`, only requests that never reached the application are retried.
-pub fn retry_cost(policy: Option<&Retry>, tried: RetryCandidate) -> Option<BudgetCost> {
-    let RetryCandidate { number, outcome, is_whole, may_repeat, all_refuse } = tried;
-    let is_unseen = matches!(outcome, Outcome::Unseen | Outcome::Crowded);
-    let most = policy.map_or(NOT_SENT_ATTEMPTS_MAX - 1, |policy| policy.attempts);
-    let is_wanted = policy.map_or(is_unseen, |policy| is_retryable(policy, outcome));
-    let may = number < most && is_whole && is_wanted && (is_unseen || may_repeat);
-    let is_free = outcome == Outcome::Unseen && number == 0 && !all_refuse;
-    may.then_some(if is_free { BudgetCost::Nothing } else { BudgetCost::One })
+pub fn retry_cost(policy: Option<&Retry>, attempt: RetryCandidate) -> Option<BudgetCost> {
+    let RetryCandidate { number, outcome, is_whole: is_replayable, may_repeat: is_repeatable, all_refuse: all_refusing } = attempt;
+    let is_not_sent = matches!(outcome, Outcome::Unseen | Outcome::Crowded);
+    let max_retries = policy.map_or(NOT_SENT_ATTEMPTS_MAX - 1, |policy| policy.attempts);
+    let is_wanted = policy.map_or(is_not_sent, |policy| is_retryable(policy, outcome));
+    let allowed = number < max_retries && is_replayable && is_wanted && (is_not_sent || is_repeatable);
+    let is_free = outcome == Outcome::Unseen && number == 0 && !all_refusing;
+    allowed.then_some(if is_free { BudgetCost::Nothing } else { BudgetCost::One })
 }
 
 /// Returns whether `outcome` matches the retry conditions of `policy`.
@@ -214,14 +214,14 @@ mod tests {
             ("policy does not match", Some(&policy), 0, Broken, None),
         ];
         for (name, policy, number, outcome, want) in cases {
-            let tried = RetryCandidate {
+            let attempt = RetryCandidate {
                 number,
                 outcome,
                 is_whole: true,
                 may_repeat: true,
                 all_refuse: false,
             };
-            assert_eq!(retry_cost(policy, tried), want, "case: {name}");
+            assert_eq!(retry_cost(policy, attempt), want, "case: {name}");
         }
     }
 
@@ -229,18 +229,18 @@ mod tests {
         #[test]
         fn unsafe_requests_are_never_retried(
             outcome in outcomes(), number in 0..12_u32, attempts in 0..10_u32,
-            is_whole: bool, may_repeat: bool, has_policy: bool,
+            is_replayable: bool, is_repeatable: bool, has_policy: bool,
         ) {
             let on = BTreeSet::from([RetryOn::Reset, RetryOn::Timeout, RetryOn::ServerError]);
             let policy = Retry { on, attempts, ..Retry::default() };
-            let tried = RetryCandidate { number, outcome, is_whole, may_repeat, all_refuse: false };
-            let price = retry_cost(has_policy.then_some(&policy), tried);
+            let attempt = RetryCandidate { number, outcome, is_whole: is_replayable, may_repeat: is_repeatable, all_refuse: false };
+            let price = retry_cost(has_policy.then_some(&policy), attempt);
             if price.is_some() {
-                let most = if has_policy { attempts } else { NOT_SENT_ATTEMPTS_MAX - 1 };
-                prop_assert!(is_whole, "the body cannot be replayed");
-                prop_assert!(number < most);
-                let is_unseen = matches!(outcome, Outcome::Unseen | Outcome::Crowded);
-                prop_assert!(is_unseen || may_repeat, "the application may have processed the request");
+                let max_retries = if has_policy { attempts } else { NOT_SENT_ATTEMPTS_MAX - 1 };
+                prop_assert!(is_replayable, "the body cannot be replayed");
+                prop_assert!(number < max_retries);
+                let is_not_sent = matches!(outcome, Outcome::Unseen | Outcome::Crowded);
+                prop_assert!(is_not_sent || is_repeatable, "the application may have processed the request");
             }
             if price == Some(BudgetCost::Nothing) {
                 prop_assert!(number == 0 && outcome == Outcome::Unseen);

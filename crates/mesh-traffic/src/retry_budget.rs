@@ -24,21 +24,21 @@ impl Default for RetryBudget {
 impl RetryBudget {
     /// Deposits `percent` hundredths of a retry. Called once per original request, not for retries.
     pub fn earn(&self, percent: u32) {
-        let more =
-            |left: u32| Some(left.saturating_add(percent).min(SAVED_RETRIES_MAX * RETRY_COST));
-        let _ = self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, more);
+        let deposit =
+            |balance: u32| Some(balance.saturating_add(percent).min(SAVED_RETRIES_MAX * RETRY_COST));
+        let _ = self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, deposit);
     }
 
     /// Withdraws one retry. Returns `false` if the balance is too low.
     pub fn spend(&self) -> bool {
-        let less = |left: u32| left.checked_sub(RETRY_COST);
-        self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, less).is_ok()
+        let withdraw = |balance: u32| balance.checked_sub(RETRY_COST);
+        self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, withdraw).is_ok()
     }
 
     /// Withdraws the cost of a retry. Returns `false` if the balance is too low, so that a service
     /// whose endpoints all refuse connections does not get three times the load.
-    pub fn pay(&self, price: BudgetCost) -> bool {
-        price == BudgetCost::Nothing || self.spend()
+    pub fn pay(&self, cost: BudgetCost) -> bool {
+        cost == BudgetCost::Nothing || self.spend()
     }
 
     /// Returns the number of whole retries left.
@@ -75,7 +75,7 @@ mod tests {
     fn refusing_endpoints_get_twenty_percent_more_load() {
         for (outcome, all_refuse) in [(Outcome::Unseen, true), (Outcome::Crowded, false)] {
             let budget = RetryBudget::default();
-            let more = |number: u32| {
+            let deposit = |number: u32| {
                 let tried = RetryCandidate {
                     number,
                     outcome,
@@ -83,11 +83,11 @@ mod tests {
                     may_repeat: false,
                     all_refuse,
                 };
-                retry_cost(None, tried).is_some_and(|price| budget.pay(price))
+                retry_cost(None, tried).is_some_and(|cost| budget.pay(cost))
             };
             let call = |_| {
                 budget.earn(Retry::BUDGET_PERCENT);
-                1 + (0..2).take_while(|number| more(*number)).count() as u32
+                1 + (0..2).take_while(|number| deposit(*number)).count() as u32
             };
             let sent: u32 = (0..10_000).map(call).sum();
             let bound = 11_990..=12_000 + SAVED_RETRIES_MAX;

@@ -27,8 +27,8 @@ pub struct BucketConfig {
 impl BucketConfig {
     /// Scales the rate and burst by `part`, from 0 to 1. The burst stays at least one token.
     #[must_use]
-    pub fn part(self, part: f64) -> Self {
-        Self { per_second: self.per_second * part, burst: (self.burst * part).max(1.0) }
+    pub fn part(self, fraction: f64) -> Self {
+        Self { per_second: self.per_second * fraction, burst: (self.burst * fraction).max(1.0) }
     }
 
     /// Returns the seconds until a bucket that holds `tokens` gains its next whole token, or 0 if
@@ -42,7 +42,7 @@ impl BucketConfig {
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Bucket {
     tokens: f64,
-    at_ns: u64,
+    updated_ns: u64,
 }
 
 /// The error returned when a bucket has no token.
@@ -53,22 +53,22 @@ pub struct BucketEmpty {
 }
 
 impl Bucket {
-    fn full(pace: BucketConfig, now_ns: u64) -> Self {
-        Self { tokens: pace.burst, at_ns: now_ns }
+    fn full(config: BucketConfig, now_ns: u64) -> Self {
+        Self { tokens: config.burst, updated_ns: now_ns }
     }
 
-    fn refilled(self, pace: BucketConfig, now_ns: u64) -> Self {
-        let seconds = now_ns.saturating_sub(self.at_ns) as f64 / 1e9;
-        let tokens = (self.tokens + seconds * pace.per_second).min(pace.burst);
-        Self { tokens, at_ns: now_ns.max(self.at_ns) }
+    fn refilled(self, config: BucketConfig, now_ns: u64) -> Self {
+        let seconds = now_ns.saturating_sub(self.updated_ns) as f64 / 1e9;
+        let tokens = (self.tokens + seconds * config.per_second).min(config.burst);
+        Self { tokens, updated_ns: now_ns.max(self.updated_ns) }
     }
 
     /// Takes a token and returns the number left.
-    fn take(&mut self, pace: BucketConfig, now_ns: u64) -> Result<f64, BucketEmpty> {
-        *self = self.refilled(pace, now_ns);
+    fn take(&mut self, config: BucketConfig, now_ns: u64) -> Result<f64, BucketEmpty> {
+        *self = self.refilled(config, now_ns);
         // Allow for rounding errors in the sum of fractional tokens.
         if self.tokens + 1e-9 < 1.0 {
-            let wait = (1.0 - self.tokens) / pace.per_second;
+            let wait = (1.0 - self.tokens) / config.per_second;
             return Err(BucketEmpty { wait: wait.min(WAIT_MAX_S) });
         }
         self.tokens = (self.tokens - 1.0).max(0.0);
@@ -89,8 +89,8 @@ impl Buckets {
     ///
     /// # Errors
     /// Returns `BucketEmpty`, with the time to wait, if no token is available.
-    pub fn take(&mut self, key: u64, pace: BucketConfig, now_ns: u64) -> Result<f64, BucketEmpty> {
-        self.bucket(key, pace, now_ns).take(pace, now_ns)
+    pub fn take(&mut self, key: u64, config: BucketConfig, now_ns: u64) -> Result<f64, BucketEmpty> {
+        self.bucket(key, config, now_ns).take(config, now_ns)
     }
 
     /// Refunds an unused token that was obtained from `take`.
@@ -111,9 +111,9 @@ impl Buckets {
         self.by_key.is_empty()
     }
 
-    fn bucket(&mut self, key: u64, pace: BucketConfig, now_ns: u64) -> &mut Bucket {
-        let full = Bucket::full(pace, now_ns);
-        if !self.by_key.contains_key(&key) && !self.has_room(pace, now_ns) {
+    fn bucket(&mut self, key: u64, config: BucketConfig, now_ns: u64) -> &mut Bucket {
+        let full = Bucket::full(config, now_ns);
+        if !self.by_key.contains_key(&key) && !self.has_room(config, now_ns) {
             return self.shared.get_or_insert(full);
         }
         self.by_key.entry(key).or_insert(full)
@@ -121,10 +121,10 @@ impl Buckets {
 
     /// Returns whether another key can be tracked. When the table is full, periodically evicts
     /// buckets that have refilled.
-    fn has_room(&mut self, pace: BucketConfig, now_ns: u64) -> bool {
+    fn has_room(&mut self, config: BucketConfig, now_ns: u64) -> bool {
         let is_due = |swept: u64| now_ns.saturating_sub(swept) >= SWEEP_EVERY_NS;
         if self.by_key.len() >= KEYS_PER_LIMIT_MAX && self.swept_ns.is_none_or(is_due) {
-            self.by_key.retain(|_, bucket| bucket.refilled(pace, now_ns).tokens < pace.burst);
+            self.by_key.retain(|_, bucket| bucket.refilled(config, now_ns).tokens < config.burst);
             self.swept_ns = Some(now_ns);
         }
         self.by_key.len() < KEYS_PER_LIMIT_MAX
@@ -181,10 +181,10 @@ mod tests {
                 &[(500, true), (0, false), (599, false), (600, true)],
             ),
         ];
-        for (case, pace, calls) in cases {
+        for (case, config, calls) in cases {
             let mut buckets = Buckets::default();
             for (at, passes) in *calls {
-                let taken = buckets.take(0, *pace, at * MS);
+                let taken = buckets.take(0, *config, at * MS);
                 assert_eq!(taken.is_ok(), *passes, "{case}, at {at} ms: {taken:?}");
             }
         }
@@ -200,14 +200,14 @@ mod tests {
     #[test]
     fn empty_bucket_reports_time_to_wait() {
         let mut buckets = Buckets::default();
-        let pace = bucket_config(4.0, 1.0);
-        assert_eq!(buckets.take(0, pace, 0), Ok(0.0));
-        assert_eq!(buckets.take(0, pace, 50 * MS), Err(BucketEmpty { wait: 0.2 }));
-        assert!(buckets.take(0, pace, 250 * MS).is_ok());
-        let never = buckets.take(0, BucketConfig { per_second: 0.0, ..pace }, 250 * MS);
+        let config = bucket_config(4.0, 1.0);
+        assert_eq!(buckets.take(0, config, 0), Ok(0.0));
+        assert_eq!(buckets.take(0, config, 50 * MS), Err(BucketEmpty { wait: 0.2 }));
+        assert!(buckets.take(0, config, 250 * MS).is_ok());
+        let never = buckets.take(0, BucketConfig { per_second: 0.0, ..config }, 250 * MS);
         assert_eq!(never, Err(BucketEmpty { wait: WAIT_MAX_S }));
         buckets.give_back(0);
-        assert!(buckets.take(0, pace, 250 * MS).is_ok(), "the refunded token is available");
+        assert!(buckets.take(0, config, 250 * MS).is_ok(), "the refunded token is available");
     }
 
     #[test]
@@ -219,17 +219,17 @@ mod tests {
     #[test]
     fn key_flood_is_bounded_and_resets_no_bucket() {
         let mut buckets = Buckets::default();
-        let pace = bucket_config(0.01, 2.0);
-        let busy = |buckets: &mut Buckets, now| buckets.take(7, pace, now).is_ok();
+        let config = bucket_config(0.01, 2.0);
+        let busy = |buckets: &mut Buckets, now| buckets.take(7, config, now).is_ok();
         assert!(busy(&mut buckets, 0) && busy(&mut buckets, 0) && !busy(&mut buckets, 0));
         let made_up = 3 * KEYS_PER_LIMIT_MAX as u64;
-        let passed = (100..100 + made_up).filter(|key| buckets.take(*key, pace, *key).is_ok());
+        let passed = (100..100 + made_up).filter(|key| buckets.take(*key, config, *key).is_ok());
         // One request per tracked key, plus the burst of the shared bucket.
         assert_eq!(passed.count(), KEYS_PER_LIMIT_MAX - 1 + 2);
         assert_eq!(buckets.len(), KEYS_PER_LIMIT_MAX);
         assert!(!busy(&mut buckets, MS), "the exhausted bucket was not evicted");
         // Buckets are evicted once they have refilled.
-        assert!(buckets.take(1, pace, 1_000_000 * MS).is_ok());
+        assert!(buckets.take(1, config, 1_000_000 * MS).is_ok());
         assert_eq!(buckets.len(), 1);
     }
 

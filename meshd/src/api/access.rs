@@ -9,10 +9,10 @@ use super::node_lifecycle::NODES_FRESH_MAX;
 use super::read::mesh;
 use super::request::ApiRequest;
 
-pub(super) async fn set(call: &ApiRequest) -> Result<HandlerResponse, Failure> {
-    let SetAccessRequest { mode, dry_run } = call.json()?;
-    call.server.node.linearizable(NODES_FRESH_MAX).await?;
-    let state = call.server.node.state();
+pub(super) async fn set(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
+    let SetAccessRequest { mode, dry_run } = request.json()?;
+    request.server.node.linearizable(NODES_FRESH_MAX).await?;
+    let state = request.server.node.state();
     let kind = CommandKind::SetAccess1 { mode };
     // A dry run fails too, so that the user is not asked to confirm an impossible change.
     if state.feature_level < kind.level() {
@@ -26,7 +26,7 @@ pub(super) async fn set(call: &ApiRequest) -> Result<HandlerResponse, Failure> {
     let (mode, revision) = if dry_run {
         (mesh(&state)?.access, state.revision)
     } else {
-        (mode, call.propose(kind).await?.revision()?)
+        (mode, request.propose(kind).await?.revision()?)
     };
     HandlerResponse::json(&SetAccessResponse { mode, without_allow, revision }, revision)
 }

@@ -19,21 +19,21 @@ const ANONYMOUS_WATCHES_MAX: usize = 256;
 /// The API rate limits of one server. State kind: *ephemeral*.
 #[derive(Debug)]
 pub(crate) struct Budgets {
-    begin: Instant,
+    started_at: Instant,
     guesses: Mutex<MinuteCounters<IpAddr>>,
     issues: Mutex<MinuteCounters<String>>,
     /// Limits blocking queries from unauthenticated clients, so that they cannot use up the slots
     /// of all clients.
-    pub(super) strangers: Semaphore,
+    pub(super) anonymous_watches: Semaphore,
 }
 
 impl Budgets {
     pub(crate) fn new() -> Self {
         Self {
-            begin: Instant::now(),
+            started_at: Instant::now(),
             guesses: Mutex::new(MinuteCounters::new(GUESSES_MAX, GUESSES_TOTAL_MAX)),
             issues: Mutex::new(MinuteCounters::new(ISSUES_MAX, usize::MAX)),
-            strangers: Semaphore::new(ANONYMOUS_WATCHES_MAX),
+            anonymous_watches: Semaphore::new(ANONYMOUS_WATCHES_MAX),
         }
     }
 
@@ -80,29 +80,29 @@ impl Budgets {
     /// # Errors
     /// 429 above sixty per minute plus one per instance, because a starting host needs all of its
     /// certificates at once.
-    pub(super) fn take_issue(&self, who: &str, hosted: usize) -> Result<(), Failure> {
+    pub(super) fn take_issue(&self, subject: &str, hosted: usize) -> Result<(), Failure> {
         let (now, mut issues) = (self.minute(), lock(&self.issues));
         issues.roll(now);
-        if !issues.is_below_limit(who, hosted) {
+        if !issues.is_below_limit(subject, hosted) {
             let max = ISSUES_MAX + hosted;
             let text = format!("{who} asked for over {max} certificates in a minute");
             return Err(self.retry_next_minute(Failure::new(
-                FailureKind::TooMany,
+                FailureKind::TooManyRequests,
                 "too_many_certificates",
                 text,
             )));
         }
-        issues.count(who.to_owned());
+        issues.count(subject.to_owned());
         Ok(())
     }
 
     /// Sets the retry delay of `failure` to the start of the next minute.
     fn retry_next_minute(&self, failure: Failure) -> Failure {
-        failure.retry_after(60 - self.begin.elapsed().as_secs() % 60)
+        failure.retry_after(60 - self.started_at.elapsed().as_secs() % 60)
     }
 
     fn minute(&self) -> u64 {
-        self.begin.elapsed().as_secs() / 60
+        self.started_at.elapsed().as_secs() / 60
     }
 }
 
@@ -113,13 +113,13 @@ struct MinuteCounters<K> {
     minute: u64,
     counts: HashMap<K, usize>,
     total: usize,
-    each_max: usize,
+    per_key_max: usize,
     total_max: usize,
 }
 
 impl<K: Eq + Hash> MinuteCounters<K> {
-    fn new(each_max: usize, total_max: usize) -> Self {
-        Self { minute: 0, counts: HashMap::new(), total: 0, each_max, total_max }
+    fn new(per_key_max: usize, total_max: usize) -> Self {
+        Self { minute: 0, counts: HashMap::new(), total: 0, per_key_max, total_max }
     }
 
     fn roll(&mut self, minute: u64) {
@@ -134,7 +134,7 @@ impl<K: Eq + Hash> MinuteCounters<K> {
     where
         K: Borrow<Q>,
     {
-        self.counts.get(key).copied().unwrap_or(0) < self.each_max + extra
+        self.counts.get(key).copied().unwrap_or(0) < self.per_key_max + extra
     }
 
     fn count(&mut self, key: K) {
@@ -152,7 +152,7 @@ impl<K: Eq + Hash> MinuteCounters<K> {
 
 fn too_many_attempts() -> Failure {
     let text = "too many failed attempts with join tokens: wait a minute";
-    Failure::new(FailureKind::TooMany, "too_many_attempts", text)
+    Failure::new(FailureKind::TooManyRequests, "too_many_attempts", text)
 }
 
 /// Returns the rate-limit key of an address. IPv6 addresses are reduced to their /64, because one

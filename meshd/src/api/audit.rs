@@ -27,5 +27,5 @@ pub(super) fn modified(state: &MeshState, query: &Query) -> Revision {
 }
 
 fn log<'a>(state: &'a MeshState, query: &Query) -> Option<&'a Arc<AuditLog>> {
-    state.audit_log(query.of)
+    state.audit_log(query.scope)
 }

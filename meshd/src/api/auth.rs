@@ -40,10 +40,10 @@ pub(super) fn authenticate(
     // Identities that are recorded in the state are recognized by their key, so they can renew even
     // if their issuer was revoked. Services have no such record, so a service certificate from a
     // revoked issuer may be forged.
-    let denied = |one: &PeerIdentity| match one.id.subject {
-        Subject::Service { .. } => server.node.trust().is_revoked(one),
+    let denied = |certificate: &PeerIdentity| match certificate.id.subject {
+        Subject::Service { .. } => server.node.trust().is_revoked(certificate),
         Subject::Server { .. } | Subject::Node { .. } | Subject::Operator(_) | Subject::Ca(_) => {
-            server.node.trust().is_named(&one.id, &one.key, &one.serial)
+            server.node.trust().is_named(&certificate.id, &certificate.key, &certificate.serial)
         }
     };
     let valid = identity.filter(|identity| !denied(identity));
@@ -56,11 +56,11 @@ pub(super) fn authenticate(
 ///
 /// # Errors
 /// The errors of `authenticate` and `access_denied`.
-pub(super) fn reauthenticate(call: &ApiRequest) -> Result<Principal, Failure> {
-    let by = authenticate(&call.server, call.authorization.as_ref(), call.peer.as_ref())?;
-    match permits(&by, call.spec.permission) {
-        true => Ok(by),
-        false => Err(access_denied(&by, call.spec.permission)),
+pub(super) fn reauthenticate(request: &ApiRequest) -> Result<Principal, Failure> {
+    let principal = authenticate(&request.server, request.authorization.as_ref(), request.peer.as_ref())?;
+    match permits(&principal, request.spec.permission) {
+        true => Ok(principal),
+        false => Err(access_denied(&principal, request.spec.permission)),
     }
 }
 
@@ -71,17 +71,17 @@ fn parse_bearer(value: &str) -> Option<&str> {
 }
 
 fn principal_from_token(state: &MeshState, text: &str, now: UnixMillis) -> Option<Principal> {
-    let shown: JoinToken = text.parse().ok()?;
-    if shown.kind != TokenKind::Api {
+    let presented: JoinToken = text.parse().ok()?;
+    if presented.kind != TokenKind::Api {
         return None;
     }
-    let known = state.tokens.get(&shown.id)?;
-    if !tokens::is_valid(known, &shown.secret_hash(), now) {
+    let record = state.tokens.get(&presented.id)?;
+    if !tokens::is_valid(record, &presented.secret_hash(), now) {
         return None;
     }
-    match &known.grant {
+    match &record.grant {
         TokenGrant::Api { role } => {
-            Some(Principal::Token { id: known.id.clone(), role: role.clone() })
+            Some(Principal::Token { id: record.id.clone(), role: role.clone() })
         }
         TokenGrant::JoinNode { .. } | TokenGrant::JoinServer { .. } => None,
     }
@@ -139,8 +139,8 @@ fn principal_from_login(
 }
 
 /// Returns the error for a principal that lacks `permission`.
-pub(super) fn access_denied(by: &Principal, permission: Permission) -> Failure {
-    match by {
+pub(super) fn access_denied(principal: &Principal, permission: Permission) -> Failure {
+    match principal {
         Principal::Anonymous => {
             let text = "no valid certificate or token: pass a token from `mesh token create`, or use one to log in (`mesh login`)";
             Failure::new(FailureKind::Unauthenticated, "unauthenticated", text)

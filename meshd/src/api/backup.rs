@@ -19,57 +19,57 @@ const BACKUP_FRESH_MAX: Duration = Duration::from_secs(5);
 /// that recovers alone uses the seconds since the mesh was created as its epoch.
 const EPOCHS_AHEAD_MAX: u64 = 10_000_000_000;
 
-pub(super) async fn save(call: &ApiRequest) -> Result<HandlerResponse, Failure> {
+pub(super) async fn save(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
     // A backup must contain every write that was acknowledged before it was requested.
-    call.server.node.linearizable(BACKUP_FRESH_MAX).await?;
-    let revision = call.server.node.state().revision;
-    let bytes = call.server.node.checkpoint_bytes().await?;
+    request.server.node.linearizable(BACKUP_FRESH_MAX).await?;
+    let revision = request.server.node.state().revision;
+    let bytes = request.server.node.checkpoint_bytes().await?;
     Ok(HandlerResponse::of(bytes, BINARY, Some(revision)))
 }
 
 /// Restores a backup. The new epoch is higher than any that this mesh, the backup or an agent has
 /// seen, so that agents treat the restored state as newer than their own.
-pub(super) async fn restore(call: &ApiRequest) -> Result<HandlerResponse, Failure> {
-    let bytes = call.bytes();
-    let server = Arc::clone(&call.server);
+pub(super) async fn restore(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
+    let bytes = request.bytes();
+    let server = Arc::clone(&request.server);
     let read = move || {
         let backup = decode_backup(&bytes)?;
         check_restorable(&server, &backup).map_err(unusable_backup)?;
         Ok::<_, Failure>(backup)
     };
     let mut backup = tokio::task::spawn_blocking(read).await??;
-    let agents = liveness::all_agents(&call.server.liveness).await;
-    let agents = agents.map_err(|why| Failure::new(FailureKind::Unavailable, "no_leader", why))?;
-    let known = call.server.node.state().revision.epoch.max(backup.revision.epoch);
+    let agents = liveness::all_agents(&request.server.liveness).await;
+    let agents = agents.map_err(|error| Failure::new(FailureKind::Unavailable, "no_leader", error))?;
+    let known_epoch = request.server.node.state().revision.epoch.max(backup.revision.epoch);
     // Ignore implausibly high epochs, so that a report from one agent cannot exhaust the epoch
     // range.
     let reported = agents.iter().map(|agent| agent.report.applied.epoch);
-    let credible = reported.filter(|epoch| epoch.saturating_sub(known) <= EPOCHS_AHEAD_MAX);
-    let epoch = credible.max().unwrap_or(0).max(known).saturating_add(1);
-    tracing::warn!(by = %call.by, backup = %backup.revision, epoch, "restoring a backup");
-    let born = |state: &MeshState| state.mesh.as_ref().map(|mesh| mesh.created_at);
-    if born(&backup) == born(&call.server.node.state()) {
+    let credible = reported.filter(|epoch| epoch.saturating_sub(known_epoch) <= EPOCHS_AHEAD_MAX);
+    let epoch = credible.max().unwrap_or(0).max(known_epoch).saturating_add(1);
+    tracing::warn!(by = %request.principal, backup = %backup.revision, epoch, "restoring a backup");
+    let created_at = |state: &MeshState| state.mesh.as_ref().map(|mesh| mesh.created_at);
+    if created_at(&backup) == created_at(&request.server.node.state()) {
         // The mesh keeps its own history, and one log entry cannot hold both the state and the
         // history.
         backup.strip_history();
     }
     let restore = Restore1 { epoch, state: Box::new(backup) };
     let kind = CommandKind::Restore1(restore);
-    let revision = call.propose(kind).await.map_err(restore_error)?.revision()?;
+    let revision = request.propose(kind).await.map_err(restore_error)?.revision()?;
     HandlerResponse::json(&WriteResponse { revision }, revision)
 }
 
 /// Checks that this mesh can run on `backup`, which may come from another mesh.
 fn check_restorable(server: &Server, backup: &MeshState) -> Result<(), String> {
-    let (now, found) = (server.node.state().revision.epoch, backup.revision.epoch);
-    if found.saturating_sub(now) > EPOCHS_AHEAD_MAX {
+    let (current_epoch, backup_epoch) = (server.node.state().revision.epoch, backup.revision.epoch);
+    if backup_epoch.saturating_sub(current_epoch) > EPOCHS_AHEAD_MAX {
         return Err(format!("its epoch {found} is too far ahead of this mesh's epoch {now}"));
     }
     restore::validate_backup(backup, &server.credentials.kek)
 }
 
-fn unusable_backup(why: String) -> Failure {
-    Rejected::Restore(why).into()
+fn unusable_backup(reason: String) -> Failure {
+    Rejected::Restore(reason).into()
 }
 
 /// Converts a failed restore proposal to an API error. A backup that is too large for the log can

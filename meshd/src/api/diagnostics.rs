@@ -29,40 +29,40 @@ const SLOW_SINCE: Duration = Duration::from_secs(900);
 /// How long such a denial waits for the log write.
 const TAP_DENIAL_WITHIN: Duration = Duration::from_secs(1);
 
-/// Forwards `question` to the agent of the node named in the path.
+/// Forwards `agent_query` to the agent of the node named in the path.
 pub(super) async fn node(
-    call: &ApiRequest, question: AgentQuery,
+    request: &ApiRequest, agent_query: AgentQuery,
 ) -> Result<HandlerResponse, Failure> {
-    let (node, state): (NodeName, _) = (call.name()?, call.server.node.state());
+    let (node, state): (NodeName, _) = (request.name()?, request.server.node.state());
     check_node(&state, &node)?;
-    let _turn = call
+    let _permit = request
         .server
         .queries
         .dispatcher
-        .acquire_permit(&call.by)
-        .map_err(|why| query_failure(&state, &node, &why))?;
-    let answer = query::fetch_document(&call.server.queries, &node, question).await;
-    let bytes = answer.map_err(|why| query_failure(&state, &node, &why))?;
+        .acquire_permit(&request.principal)
+        .map_err(|error| query_failure(&state, &node, &error))?;
+    let response = query::fetch_document(&request.server.queries, &node, agent_query).await;
+    let bytes = response.map_err(|error| query_failure(&state, &node, &error))?;
     Ok(HandlerResponse::of(bytes, JSON, None))
 }
 
 /// Returns this server's diagnostic report.
-pub(super) async fn report(call: &ApiRequest) -> Result<HandlerResponse, Failure> {
+pub(super) async fn report(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
     let mut files = Files::new(env!("CARGO_PKG_VERSION"));
-    files.text("settings.txt", &call.server.config_dump);
-    files.json("status.json", &read::server_status(call)?);
-    files.text("metrics.txt", &String::from_utf8_lossy(&metrics_page(call, "")?.body));
-    HandlerResponse::json(&files.report(), call.server.node.state().revision)
+    files.text("settings.txt", &request.server.config_dump);
+    files.json("status.json", &read::server_status(request)?);
+    files.text("metrics.txt", &String::from_utf8_lossy(&metrics_page(request, "")?.body));
+    HandlerResponse::json(&files.report(), request.server.node.state().revision)
 }
 
 /// Streams a service's requests as they complete. The tap is recorded in the audit log before any
 /// request is shown.
-pub(super) async fn tap(call: &ApiRequest) -> Result<HandlerResponse, Failure> {
-    let TapRequest { filter, nodes, seconds } = call.json()?;
-    if !may_write(&call.by, &filter.service) {
-        let text = format!("{} may not look at calls of service {}", call.by, filter.service);
-        call.server.events.record_denial(&call.by, &text);
-        audit_tap_denial(&call.server, call.by.clone(), &call.id, text.clone()).await;
+pub(super) async fn tap(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
+    let TapRequest { filter, nodes, seconds } = request.json()?;
+    if !may_write(&request.principal, &filter.service) {
+        let text = format!("{} may not look at calls of service {}", request.principal, filter.service);
+        request.server.events.record_denial(&request.principal, &text);
+        audit_tap_denial(&request.server, request.principal.clone(), &request.id, text.clone()).await;
         return Err(Failure::new(FailureKind::Forbidden, "forbidden", text));
     }
     check_filter(&filter)?;
@@ -70,49 +70,49 @@ pub(super) async fn tap(call: &ApiRequest) -> Result<HandlerResponse, Failure> {
         let text = format!("seconds is {seconds}, expected 1 to {TAP_SECONDS_MAX}");
         return Err(Failure::field("seconds", text));
     }
-    let state = call.server.node.state();
+    let state = request.server.node.state();
     let nodes = nodes_to_tap(&state, &filter, nodes)?;
-    let turn = call.server.queries.dispatcher.acquire_permit(&call.by);
-    let turn =
-        turn.map_err(|why| Failure::new(FailureKind::TooMany, TOO_MANY_QUERIES, why.to_string()))?;
+    let permit = request.server.queries.dispatcher.acquire_permit(&request.principal);
+    let permit =
+        permit.map_err(|error| Failure::new(FailureKind::TooManyRequests, TOO_MANY_QUERIES, error.to_string()))?;
     // The audit entry has no field for the `when` condition. Omitting it can only overstate what
     // was tapped.
-    let noted = TapFilter { when: None, ..filter.clone() };
-    let noted = Tap1 { filter: noted, nodes: nodes.clone(), seconds };
-    let revision = call.propose(CommandKind::Tap1(Box::new(noted))).await?.revision()?;
+    let audited = TapFilter { when: None, ..filter.clone() };
+    let audited = Tap1 { filter: audited, nodes: nodes.clone(), seconds };
+    let revision = request.propose(CommandKind::Tap1(Box::new(audited))).await?.revision()?;
     let time = Duration::from_secs(seconds);
-    let lines = query::start_tap(&call.server.queries, Tap { filter, nodes, time, turn });
+    let lines = query::start_tap(&request.server.queries, Tap { filter, nodes, duration: time, permit });
     Ok(HandlerResponse::of(Body::new(lines), LINES, Some(revision)))
 }
 
 /// Returns the slowest recent requests, as reported by the agents that sent them.
-pub(super) async fn slow(call: &ApiRequest) -> Result<HandlerResponse, Failure> {
-    let state = call.server.node.state();
-    let turn = call.server.queries.dispatcher.acquire_permit(&call.by);
-    let _turn =
-        turn.map_err(|why| Failure::new(FailureKind::TooMany, TOO_MANY_QUERIES, why.to_string()))?;
-    let since = call.query.since.unwrap_or(SLOW_SINCE);
+pub(super) async fn slow(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
+    let state = request.server.node.state();
+    let permit = request.server.queries.dispatcher.acquire_permit(&request.principal);
+    let _permit =
+        permit.map_err(|error| Failure::new(FailureKind::TooManyRequests, TOO_MANY_QUERIES, error.to_string()))?;
+    let since = request.query.since.unwrap_or(SLOW_SINCE);
     let since = u64::try_from(since.as_millis()).unwrap_or(u64::MAX);
     let since = UnixMillis(clock::now().0.saturating_sub(since));
-    let filter = SlowFilter { service: call.query.service.clone(), since };
-    let there = state.nodes.iter().filter(|(_, node)| node.liveness != Liveness::Gone);
-    let nodes = there.map(|(name, _)| name.clone()).take(SLOW_NODES_MAX).collect();
-    let shows = |seen: &SlowCall| flows::may_see(&call.by, [&seen.src, &seen.dst]);
-    let answer = query::slow(&call.server.queries, nodes, filter, shows).await;
-    HandlerResponse::json(&answer, state.revision)
+    let filter = SlowFilter { service: request.query.service.clone(), since };
+    let present = state.nodes.iter().filter(|(_, node)| node.liveness != Liveness::Gone);
+    let nodes = present.map(|(name, _)| name.clone()).take(SLOW_NODES_MAX).collect();
+    let is_visible = |slow_call: &SlowCall| flows::may_see(&request.principal, [&slow_call.src, &slow_call.dst]);
+    let response = query::slow(&request.server.queries, nodes, filter, is_visible).await;
+    HandlerResponse::json(&response, state.revision)
 }
 
-/// Records in the audit log that a tap by `by` was denied, and `why`.
+/// Records in the audit log that a tap by `principal` was denied, and `reason`.
 pub(super) async fn audit_tap_denial(
-    server: &Arc<Server>, by: Principal, id: &RequestId, why: String,
+    server: &Arc<Server>, principal: Principal, id: &RequestId, reason: String,
 ) {
-    let is_told = by.role().is_some() && server.node.state().feature_level >= REQUEST_ID_LEVEL;
-    if !is_told || !server.events.should_audit_tap_denial(&by) {
+    let is_auditable = principal.role().is_some() && server.node.state().feature_level >= REQUEST_ID_LEVEL;
+    if !is_auditable || !server.events.should_audit_tap_denial(&principal) {
         return;
     }
-    let kind = CommandKind::TapDenied1(TapDenied1 { why });
-    let asked = CommandKind::Asked1(Box::new(Asked1 { request: id.clone(), kind }));
-    if let Err(error) = server.node.propose_within(by, asked, TAP_DENIAL_WITHIN).await {
+    let kind = CommandKind::TapDenied1(TapDenied1 { why: reason });
+    let command = CommandKind::Asked1(Box::new(Asked1 { request: id.clone(), kind }));
+    if let Err(error) = server.node.propose_within(principal, command, TAP_DENIAL_WITHIN).await {
         // The tap is denied regardless.
         tracing::warn!(%error, "cannot record a denied tap in the audit log");
     }
@@ -123,8 +123,8 @@ fn check_filter(filter: &TapFilter) -> Result<(), Failure> {
         let text = "to and from are mutually exclusive, expected only one of them";
         return Err(Failure::field("to", text));
     }
-    let untold = filter.when.as_ref().and_then(|when| when.unanswerable(TappedCall::tells));
-    if let Some(attribute) = untold {
+    let unsupported = filter.when.as_ref().and_then(|when| when.unanswerable(TappedCall::tells));
+    if let Some(attribute) = unsupported {
         let all = Attribute::ALL.iter().filter(|one| TappedCall::tells(**one));
         let all: Vec<&str> = all.map(|one| one.as_str()).collect();
         let text = format!(
@@ -147,15 +147,15 @@ fn check_filter(filter: &TapFilter) -> Result<(), Failure> {
 
 /// Returns the nodes to tap: those requested, or else those that run the service.
 fn nodes_to_tap(
-    state: &MeshState, filter: &TapFilter, asked: Vec<NodeName>,
+    state: &MeshState, filter: &TapFilter, requested: Vec<NodeName>,
 ) -> Result<Vec<NodeName>, Failure> {
-    if asked.len() > TAP_NODES_MAX {
-        let text = format!("nodes has {}, expected at most {TAP_NODES_MAX}", asked.len());
+    if requested.len() > TAP_NODES_MAX {
+        let text = format!("nodes has {}, expected at most {TAP_NODES_MAX}", requested.len());
         return Err(Failure::field("nodes", text));
     }
-    asked.iter().try_for_each(|node| check_node(state, node))?;
-    if !asked.is_empty() {
-        return Ok(asked);
+    requested.iter().try_for_each(|node| check_node(state, node))?;
+    if !requested.is_empty() {
+        return Ok(requested);
     }
     let service = &filter.service;
     let known = state.services.get(service).filter(|of| !of.instances.is_empty());
@@ -176,17 +176,17 @@ fn check_node(state: &MeshState, node: &NodeName) -> Result<(), Failure> {
 
 /// Converts a failed query of `node` into an API error. For a disconnected agent, adds when it was
 /// last seen.
-fn query_failure(state: &MeshState, node: &NodeName, why: &QueryError) -> Failure {
-    let (kind, code) = match why {
-        QueryError::Away(_) => (FailureKind::Unavailable, "agent_away"),
-        QueryError::Crowded(_) => (FailureKind::TooMany, TOO_MANY_QUERIES),
-        QueryError::Failed(_) | QueryError::Late(_) => (FailureKind::Unavailable, "no_answer"),
+fn query_failure(state: &MeshState, node: &NodeName, error: &QueryError) -> Failure {
+    let (kind, code) = match error {
+        QueryError::Unreachable(_) => (FailureKind::Unavailable, "agent_away"),
+        QueryError::TooManyPending(_) => (FailureKind::TooManyRequests, TOO_MANY_QUERIES),
+        QueryError::Failed(_) | QueryError::Timeout(_) => (FailureKind::Unavailable, "no_answer"),
     };
-    let heard = state.nodes.get(node).map(|known| {
+    let last_seen_note = state.nodes.get(node).map(|known| {
         let (at, ago) = (known.last_seen, clock::now().since(known.last_seen) / 1000);
         format!("; it was last seen at {at}, {ago} s ago")
     });
-    let heard = heard.filter(|_| matches!(why, QueryError::Away(_))).unwrap_or_default();
+    let last_seen_note = last_seen_note.filter(|_| matches!(error, QueryError::Unreachable(_))).unwrap_or_default();
     Failure::new(kind, code, format!("node {node}: {why}{heard}"))
 }
 

@@ -16,16 +16,16 @@ use super::{
 use crate::distribution::{self, Caller};
 
 pub(super) async fn dispatch(
-    call: ApiRequest, stream: Option<Body>,
+    request: ApiRequest, stream: Option<Body>,
 ) -> Result<HandlerResponse, Failure> {
-    match call.spec.id {
-        RouteId::Ready => read::ready(&call),
+    match request.spec.id {
+        RouteId::Ready => read::ready(&request),
         RouteId::OpenApi => Ok(HandlerResponse::of(openapi::text(), JSON, None)),
-        RouteId::Metrics => metrics(&call),
-        RouteId::Scrape => scrape::targets(&call),
-        RouteId::Status => read::status(&call),
-        RouteId::Agents => read::agents(&call).await,
-        RouteId::Why => read::why(&call),
+        RouteId::Metrics => metrics(&request),
+        RouteId::Scrape => scrape::targets(&request),
+        RouteId::Status => read::status(&request),
+        RouteId::Agents => read::agents(&request).await,
+        RouteId::Why => read::why(&request),
         RouteId::Bundle
         | RouteId::Servers
         | RouteId::Tokens
@@ -40,71 +40,71 @@ pub(super) async fn dispatch(
         | RouteId::Policy
         | RouteId::PolicyObject
         | RouteId::PolicyVersions
-        | RouteId::PolicyVersion => read::blocking_read(&call).await,
-        RouteId::JoinServer => servers::join(&call).await,
-        RouteId::TransferLeader => servers::transfer(&call).await,
-        RouteId::RemoveServer => servers::remove(&call).await,
-        RouteId::CreateToken => tokens::create(&call).await,
-        RouteId::DeleteToken => tokens::delete(&call).await,
-        RouteId::Login => logins::login(&call).await,
-        RouteId::Enrol => enrol::enrol(&call).await,
-        RouteId::Renew => enrol::renew(&call),
-        RouteId::Issue => enrol::issue(&call).await,
-        RouteId::Stream => open_stream(call, stream),
-        RouteId::SyncInstances => nodes::sync(&call).await,
-        RouteId::SetAddress => nodes::set_address(&call).await,
-        RouteId::SetNodePolicy => nodes::set_policy(&call).await,
-        RouteId::RemoveNode => nodes::remove(&call).await,
-        RouteId::DrainNode => node_lifecycle::drain(&call).await,
-        RouteId::AcceptLoss => node_lifecycle::accept_loss(&call).await,
-        RouteId::PruneNodes => node_lifecycle::prune(&call).await,
-        RouteId::Revoke => nodes::revoke(&call).await,
-        RouteId::ApplyPolicy => policy::apply(&call).await,
-        RouteId::DeletePolicy => policy::delete(&call).await,
-        RouteId::ConfirmPolicy => policy::confirm(&call).await,
-        RouteId::RollbackPolicy => policy::rollback(&call).await,
-        RouteId::SetAccess => access::set(&call).await,
-        RouteId::Ca => ca::status(&call).await,
-        RouteId::RotateCa => ca::rotate(&call).await,
-        RouteId::StepCa => ca::step(&call).await,
-        RouteId::CaCsr => ca::csr(&call).await,
-        RouteId::ImportCa => ca::import(&call).await,
-        RouteId::Flows => flows::flows(&call),
-        RouteId::Edges => flows::edges(&call),
-        RouteId::SaveSnapshot => backup::save(&call).await,
-        RouteId::RestoreSnapshot => backup::restore(&call).await,
-        RouteId::NodeProxy => diagnostics::node(&call, AgentQuery::Proxy).await,
-        RouteId::NodeSockets => diagnostics::node(&call, AgentQuery::Sockets).await,
-        RouteId::NodeReport => diagnostics::node(&call, AgentQuery::Report).await,
-        RouteId::Report => diagnostics::report(&call).await,
-        RouteId::Slow => diagnostics::slow(&call).await,
-        RouteId::Tap => diagnostics::tap(&call).await,
-        RouteId::Events => read::events(&call),
+        | RouteId::PolicyVersion => read::blocking_read(&request).await,
+        RouteId::JoinServer => servers::join(&request).await,
+        RouteId::TransferLeader => servers::transfer(&request).await,
+        RouteId::RemoveServer => servers::remove(&request).await,
+        RouteId::CreateToken => tokens::create(&request).await,
+        RouteId::DeleteToken => tokens::delete(&request).await,
+        RouteId::Login => logins::login(&request).await,
+        RouteId::Enrol => enrol::enrol(&request).await,
+        RouteId::Renew => enrol::renew(&request),
+        RouteId::Issue => enrol::issue(&request).await,
+        RouteId::Stream => open_stream(request, stream),
+        RouteId::SyncInstances => nodes::sync(&request).await,
+        RouteId::SetAddress => nodes::set_address(&request).await,
+        RouteId::SetNodePolicy => nodes::set_policy(&request).await,
+        RouteId::RemoveNode => nodes::remove(&request).await,
+        RouteId::DrainNode => node_lifecycle::drain(&request).await,
+        RouteId::AcceptLoss => node_lifecycle::accept_loss(&request).await,
+        RouteId::PruneNodes => node_lifecycle::prune(&request).await,
+        RouteId::Revoke => nodes::revoke(&request).await,
+        RouteId::ApplyPolicy => policy::apply(&request).await,
+        RouteId::DeletePolicy => policy::delete(&request).await,
+        RouteId::ConfirmPolicy => policy::confirm(&request).await,
+        RouteId::RollbackPolicy => policy::rollback(&request).await,
+        RouteId::SetAccess => access::set(&request).await,
+        RouteId::Ca => ca::status(&request).await,
+        RouteId::RotateCa => ca::rotate(&request).await,
+        RouteId::StepCa => ca::step(&request).await,
+        RouteId::CaCsr => ca::csr(&request).await,
+        RouteId::ImportCa => ca::import(&request).await,
+        RouteId::Flows => flows::flows(&request),
+        RouteId::Edges => flows::edges(&request),
+        RouteId::SaveSnapshot => backup::save(&request).await,
+        RouteId::RestoreSnapshot => backup::restore(&request).await,
+        RouteId::NodeProxy => diagnostics::node(&request, AgentQuery::Proxy).await,
+        RouteId::NodeSockets => diagnostics::node(&request, AgentQuery::Sockets).await,
+        RouteId::NodeReport => diagnostics::node(&request, AgentQuery::Report).await,
+        RouteId::Report => diagnostics::report(&request).await,
+        RouteId::Slow => diagnostics::slow(&request).await,
+        RouteId::Tap => diagnostics::tap(&request).await,
+        RouteId::Events => read::events(&request),
     }
 }
 
-fn metrics(call: &ApiRequest) -> Result<HandlerResponse, Failure> {
-    let MetricsResponse { kind, body } = metrics_page(call, &call.accept)?;
+fn metrics(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
+    let MetricsResponse { kind, body } = metrics_page(request, &request.accept)?;
     Ok(HandlerResponse::of(body, kind, None))
 }
 
 /// Renders this server's metrics in the format that `accept` prefers.
-pub(super) fn metrics_page(call: &ApiRequest, accept: &str) -> Result<MetricsResponse, Failure> {
-    let (server, node) = (&call.server, &call.server.node);
+pub(super) fn metrics_page(request: &ApiRequest, accept: &str) -> Result<MetricsResponse, Failure> {
+    let (server, node) = (&request.server, &request.server.node);
     server.metrics.raft(&node.metrics(), node.leader().is_some());
     server.metrics.nodes(node.state().nodes.values().map(|node| node.liveness));
     let registry = server.registry.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
     mesh_net::metrics::page(&registry, accept).map_err(|error| Failure::internal(&error))
 }
 
-fn open_stream(call: ApiRequest, stream: Option<Body>) -> Result<HandlerResponse, Failure> {
+fn open_stream(request: ApiRequest, stream: Option<Body>) -> Result<HandlerResponse, Failure> {
     use futures_util::TryStreamExt;
-    if call.version != Version::HTTP_2 {
-        let text = format!("the stream was opened over {:?}, expected HTTP/2", call.version);
+    if request.version != Version::HTTP_2 {
+        let text = format!("the stream was opened over {:?}, expected HTTP/2", request.version);
         return Err(Failure::new(FailureKind::Invalid, "http2_required", text));
     }
-    let node = nodes::calling_node(&call)?;
-    let peer = call.peer.and_then(|peer| peer.identity);
+    let node = nodes::calling_node(&request)?;
+    let peer = request.peer.and_then(|peer| peer.identity);
     let (Some(peer), Some(body)) = (peer, stream) else {
         return Err(Failure::new(
             FailureKind::Unauthenticated,
@@ -114,8 +114,8 @@ fn open_stream(call: ApiRequest, stream: Option<Body>) -> Result<HandlerResponse
     };
     let incoming = body.into_data_stream().map_err(|error| error.to_string());
     let outgoing = distribution::open(
-        &call.server.distributor,
-        Caller { node, peer, level: call.agent_level },
+        &request.server.distributor,
+        Caller { node, peer, level: request.agent_level },
         incoming,
     );
     Ok(HandlerResponse::of(Body::new(outgoing), BINARY, None))

@@ -28,26 +28,26 @@ use crate::credentials::roots_pem;
 
 const ENROL_FRESH_MAX: Duration = Duration::from_secs(5);
 
-pub(super) async fn enrol(call: &ApiRequest) -> Result<HandlerResponse, Failure> {
-    let EnrolRequest { token, secret, node, address, port, csr_pem } = call.json()?;
+pub(super) async fn enrol(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
+    let EnrolRequest { token, secret, node, address, port, csr_pem } = request.json()?;
     check_address(address, port)?;
     let key = CsrKey::from_pem(&csr_pem)?;
-    check_clock(call)?;
+    check_clock(request)?;
     let by_secret = |secret| {
         let (token, node, key) = (token.clone(), node.clone(), key.hash());
         CommandKind::EnrolNode1(EnrolNode1 { token, secret, node, key, address, port })
     };
-    let revision = use_token(call, &token, &secret, by_secret).await?.revision()?;
-    catch_up(call, revision).await;
-    let state = call.server.node.state();
+    let revision = use_token(request, &token, &secret, by_secret).await?.revision()?;
+    catch_up(request, revision).await;
+    let state = request.server.node.state();
     let id = state.node_id(&node).ok_or_else(Failure::not_initialised)?;
     // Rate-limit this, because the holder of a used token can request a certificate any number of
     // times.
-    call.server.attempt_limits.take_issue(&format!("node {node}"), 0)?;
-    let leaf = sign(call, &state, &id, &key)?;
+    request.server.attempt_limits.take_issue(&format!("node {node}"), 0)?;
+    let leaf = sign(request, &state, &id, &key)?;
     let mesh = mesh(&state)?;
     tracing::info!(%node, serial = leaf.serial, "a node enrolled");
-    let answer = EnrolResponse {
+    let response = EnrolResponse {
         chain_pem: leaf.pem(),
         roots_pem: roots_pem(&state),
         trust_domain: mesh.trust_domain.clone(),
@@ -55,65 +55,65 @@ pub(super) async fn enrol(call: &ApiRequest) -> Result<HandlerResponse, Failure>
         servers: state.servers.values().map(|record| record.api_address.clone()).collect(),
         revision,
     };
-    HandlerResponse::json(&answer, revision)
+    HandlerResponse::json(&response, revision)
 }
 
-pub(super) fn renew(call: &ApiRequest) -> Result<HandlerResponse, Failure> {
-    let RenewRequest { csr_pem } = call.json()?;
-    let node = match &call.by {
+pub(super) fn renew(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
+    let RenewRequest { csr_pem } = request.json()?;
+    let node = match &request.principal {
         Principal::Node(node) | Principal::ExpiredNode(node) => node,
         Principal::Anonymous
         | Principal::Server(_)
         | Principal::Service(_)
         | Principal::Token { .. }
         | Principal::Operator { .. } => {
-            let text = format!("{} has no node certificate to renew", call.by);
+            let text = format!("{} has no node certificate to renew", request.principal);
             return Err(Failure::new(FailureKind::Forbidden, "forbidden", text));
         }
     };
     let key = CsrKey::from_pem(&csr_pem)?;
-    let state = call.server.node.state();
-    let known = state.nodes.get(node).ok_or_else(|| Failure::not_found("node", node))?;
-    if known.key != key.hash() {
+    let state = request.server.node.state();
+    let node_record = state.nodes.get(node).ok_or_else(|| Failure::not_found("node", node))?;
+    if node_record.key != key.hash() {
         let text = format!("the key differs from the one that node {node} enrolled with");
         return Err(Failure::field("csr_pem", text));
     }
-    call.server
+    request.server
         .attempt_limits
-        .take_issue(&format!("node {node}"), renewal_allowance(call, &state, node))?;
+        .take_issue(&format!("node {node}"), renewal_allowance(request, &state, node))?;
     let id = state.node_id(node).ok_or_else(Failure::not_initialised)?;
-    let leaf = sign(call, &state, &id, &key)?;
+    let leaf = sign(request, &state, &id, &key)?;
     tracing::info!(%node, serial = leaf.serial, "a node renewed its certificate");
     leaf_response(&state, &leaf)
 }
 
-pub(super) async fn issue(call: &ApiRequest) -> Result<HandlerResponse, Failure> {
-    let IssueRequest { service, csr_pem } = call.json()?;
-    let node = calling_node(call)?;
+pub(super) async fn issue(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
+    let IssueRequest { service, csr_pem } = request.json()?;
+    let node = calling_node(request)?;
     // Use the latest state. A partitioned server must not certify something that has since been
     // removed, and a lagging server must not reject something that was just registered.
-    call.server.node.linearizable(ENROL_FRESH_MAX).await?;
-    let state = call.server.node.state();
-    let known = state.nodes.get(&node).ok_or_else(|| Failure::not_found("node", &node))?;
-    if known.key != caller_key(call)? {
+    request.server.node.linearizable(ENROL_FRESH_MAX).await?;
+    let state = request.server.node.state();
+    let node_record = state.nodes.get(&node).ok_or_else(|| Failure::not_found("node", &node))?;
+    if node_record.key != caller_key(request)? {
         let text = format!("node {node} is not enrolled with the key of this certificate");
         return Err(Failure::new(FailureKind::Forbidden, "forbidden", text));
     }
-    let hosts = state.services.get(&service).is_some_and(|of| of.instances.contains_key(&node));
-    if !hosts {
+    let hosts_service = state.services.get(&service).is_some_and(|of| of.instances.contains_key(&node));
+    if !hosts_service {
         let text = format!("node {node} has registered no instance of service {service}");
         return Err(Failure::new(FailureKind::Forbidden, "not_registered", text));
     }
-    if !known.policy.allows(&service) {
+    if !node_record.policy.allows(&service) {
         let text = format!("the node policy of {node} does not allow service {service}");
         return Err(Failure::new(FailureKind::Forbidden, "node_policy", text));
     }
     let key = CsrKey::from_pem(&csr_pem)?;
-    call.server
+    request.server
         .attempt_limits
-        .take_issue(&format!("node {node}"), renewal_allowance(call, &state, &node))?;
+        .take_issue(&format!("node {node}"), renewal_allowance(request, &state, &node))?;
     let id = state.service_id(&service).ok_or_else(Failure::not_initialised)?;
-    let leaf = sign_for_holder(call, &state, Some(&known.key), (&id, &key))?;
+    let leaf = sign_for_holder(request, &state, Some(&node_record.key), (&id, &key))?;
     tracing::info!(%node, %service, serial = leaf.serial, "issued a certificate");
     leaf_response(&state, &leaf)
 }
@@ -121,20 +121,20 @@ pub(super) async fn issue(call: &ApiRequest) -> Result<HandlerResponse, Failure>
 /// Rejects a client that does not present the secret of token `id`. Expiry, use count and scope are
 /// checked when the token is used.
 pub(super) async fn check_token(
-    call: &ApiRequest, id: &TokenId, secret: &str,
+    request: &ApiRequest, id: &TokenId, secret: &str,
 ) -> Result<(), Failure> {
-    let (node, budgets, address) = (&call.server.node, &call.server.attempt_limits, call.address());
+    let (node, limits, address) = (&request.server.node, &request.server.attempt_limits, request.address());
     let secret = tokens::secret_hash(secret);
-    let is_right = || secret.is_some_and(|s| tokens::is_secret_of(&node.state(), id, &s));
-    if is_right() {
-        return budgets.check_not_locked_out(address);
+    let is_valid = || secret.is_some_and(|s| tokens::is_secret_of(&node.state(), id, &s));
+    if is_valid() {
+        return limits.check_not_locked_out(address);
     }
-    budgets.take_guess(address)?;
+    limits.take_guess(address)?;
     // A token that was just created may not have reached this server yet.
     node.linearizable(ENROL_FRESH_MAX).await?;
-    match is_right() {
+    match is_valid() {
         true => {
-            budgets.refund_guess(address);
+            limits.refund_guess(address);
             Ok(())
         }
         false => Err(Rejected::TokenInvalid.into()),
@@ -144,19 +144,19 @@ pub(super) async fn check_token(
 /// Consumes the join token `id` with the command that `kind` builds from the hash of the presented
 /// secret. A rejected token or a malformed secret counts as a failed attempt.
 pub(super) async fn use_token(
-    call: &ApiRequest, id: &TokenId, secret: &str, kind: impl FnOnce(KeyHash) -> CommandKind,
+    request: &ApiRequest, id: &TokenId, secret: &str, kind: impl FnOnce(KeyHash) -> CommandKind,
 ) -> Result<Outcome, Failure> {
-    let (budgets, address) = (&call.server.attempt_limits, call.address());
+    let (limits, address) = (&request.server.attempt_limits, request.address());
     let Some(secret) = tokens::secret_hash(secret) else {
-        budgets.take_guess(address)?;
+        limits.take_guess(address)?;
         return Err(Rejected::TokenInvalid.into());
     };
-    let is_right = tokens::is_secret_of(&call.server.node.state(), id, &secret);
-    match is_right {
-        true => budgets.check_not_locked_out(address)?,
-        false => budgets.take_guess(address)?,
+    let is_valid = tokens::is_secret_of(&request.server.node.state(), id, &secret);
+    match is_valid {
+        true => limits.check_not_locked_out(address)?,
+        false => limits.take_guess(address)?,
     }
-    let outcome = call.propose_by(Principal::Anonymous, kind(secret)).await;
+    let outcome = request.propose_by(Principal::Anonymous, kind(secret)).await;
     let refused = matches!(
         &outcome,
         Err(ProposeError::Rejected(
@@ -166,11 +166,11 @@ pub(super) async fn use_token(
                 | Rejected::TokenScope { .. },
         ))
     );
-    match (is_right, refused) {
+    match (is_valid, refused) {
         // Count the failure afterwards. If the limit is already reached, the client is locked out
         // anyway.
-        (true, true) => drop(budgets.take_guess(address)),
-        (false, false) => budgets.refund_guess(address),
+        (true, true) => drop(limits.take_guess(address)),
+        (false, false) => limits.refund_guess(address),
         (true, false) | (false, true) => {}
     }
     Ok(outcome?)
@@ -179,8 +179,8 @@ pub(super) async fn use_token(
 /// Waits until this server, which may be a follower, has applied `revision`, because the client
 /// that it just admitted will be back shortly. A timeout is not reported here; later requests
 /// reveal it.
-pub(super) async fn catch_up(call: &ApiRequest, revision: Revision) {
-    let mut changed = call.server.node.changed();
+pub(super) async fn catch_up(request: &ApiRequest, revision: Revision) {
+    let mut changed = request.server.node.changed();
     // Cancel safe. A timeout or a shutdown shows up in later requests.
     let _ = timeout(ENROL_FRESH_MAX, changed.wait_for(|now| *now >= revision)).await;
 }
@@ -188,15 +188,15 @@ pub(super) async fn catch_up(call: &ApiRequest, revision: Revision) {
 /// Returns how many extra certificates `node` may request per minute for its instances: one per
 /// instance at startup, plus renewals, which start after a quarter of the lifetime if the lifetime
 /// is short.
-fn renewal_allowance(call: &ApiRequest, state: &MeshState, node: &NodeName) -> usize {
-    let life = call.server.leaf_ttl.as_secs().max(1);
-    let each = 1 + usize::try_from(240_u64.div_ceil(life)).unwrap_or(usize::MAX);
-    state.instances_on(node).count().saturating_mul(each)
+fn renewal_allowance(request: &ApiRequest, state: &MeshState, node: &NodeName) -> usize {
+    let lifetime = request.server.leaf_ttl.as_secs().max(1);
+    let per_instance = 1 + usize::try_from(240_u64.div_ceil(lifetime)).unwrap_or(usize::MAX);
+    state.instances_on(node).count().saturating_mul(per_instance)
 }
 
 /// Returns the key of the caller's certificate.
-fn caller_key(call: &ApiRequest) -> Result<KeyHash, Failure> {
-    let identity = call.peer.as_ref().and_then(|peer| peer.identity.as_ref());
+fn caller_key(request: &ApiRequest) -> Result<KeyHash, Failure> {
+    let identity = request.peer.as_ref().and_then(|peer| peer.identity.as_ref());
     identity.map(|identity| identity.key).ok_or_else(|| {
         Failure::new(FailureKind::Unauthenticated, "unauthenticated", "no certificate")
     })
@@ -204,47 +204,47 @@ fn caller_key(call: &ApiRequest) -> Result<KeyHash, Failure> {
 
 /// Refuses to sign while this host's clock is skewed, because peers would see the certificate as
 /// not yet valid or as expired.
-pub(super) fn check_clock(call: &ApiRequest) -> Result<(), Failure> {
-    let Some(off_ms) = call.server.clock_skew.excessive_ms() else { return Ok(()) };
-    let (seconds, how) =
-        (off_ms.unsigned_abs() / 1000, if off_ms > 0 { "ahead" } else { "behind" });
+pub(super) fn check_clock(request: &ApiRequest) -> Result<(), Failure> {
+    let Some(skew_ms) = request.server.clock_skew.excessive_ms() else { return Ok(()) };
+    let (seconds, direction) =
+        (skew_ms.unsigned_abs() / 1000, if skew_ms > 0 { "ahead" } else { "behind" });
     let text = format!(
         "the clock of server {} is {seconds} s {how}, so it issues no certificates: correct the clock, and use another server in the meantime",
-        call.server.node.name()
+        request.server.node.name()
     );
     Err(Failure::new(FailureKind::Unavailable, "clock_off", text))
 }
 
 /// Signs a leaf certificate for `id` and `key`.
 pub(super) fn sign(
-    call: &ApiRequest, state: &MeshState, id: &SpiffeId, key: &CsrKey,
+    request: &ApiRequest, state: &MeshState, id: &SpiffeId, key: &CsrKey,
 ) -> Result<Leaf, Failure> {
     let holder = (id.issuer_role() == Some(CaRole::Node)).then(|| key.hash());
-    sign_for_holder(call, state, holder.as_ref(), (id, key))
+    sign_for_holder(request, state, holder.as_ref(), (id, key))
 }
 
 /// Signs a leaf certificate for an identity on the node that enrolled with the key `holder`.
 fn sign_for_holder(
-    call: &ApiRequest, state: &MeshState, holder: Option<&KeyHash>, (id, key): (&SpiffeId, &CsrKey),
+    request: &ApiRequest, state: &MeshState, holder: Option<&KeyHash>, (id, key): (&SpiffeId, &CsrKey),
 ) -> Result<Leaf, Failure> {
-    check_clock(call)?;
-    let issuer = call.server.credentials.issuer(state)?;
+    check_clock(request)?;
+    let issuer = request.server.credentials.issuer(state)?;
     let role = id.issuer_role();
     // A joining server may be started much later, and checks its own certificate only occasionally.
-    let life = if role == Some(CaRole::Server) { LEAF_LIFETIME } else { call.server.leaf_ttl };
-    let leaf = issuer.issue_on(holder, id, key, (life, clock::now()))?;
+    let lifetime = if role == Some(CaRole::Server) { LEAF_LIFETIME } else { request.server.leaf_ttl };
+    let leaf = issuer.issue_on(holder, id, key, (lifetime, clock::now()))?;
     if let Some(role) = role {
-        call.server.metrics.issued(role);
+        request.server.metrics.issued(role);
     }
     Ok(leaf)
 }
 
 pub(super) fn leaf_response(state: &MeshState, leaf: &Leaf) -> Result<HandlerResponse, Failure> {
-    let answer = LeafResponse {
+    let response = LeafResponse {
         id: leaf.id.clone(),
         chain_pem: leaf.pem(),
         roots_pem: roots_pem(state),
         expires_at: leaf.not_after,
     };
-    HandlerResponse::json(&answer, state.revision)
+    HandlerResponse::json(&response, state.revision)
 }

@@ -21,19 +21,19 @@ pub(super) enum FailureKind {
     /// The resource does not exist.
     NotFound,
     /// The path does not support this method.
-    Method,
+    MethodNotAllowed,
     /// The request body did not arrive in time.
-    Slow,
+    RequestTimeout,
     /// The request conflicts with the current state.
     Conflict,
     /// The request exceeds a size limit.
     TooLarge,
     /// The caller exceeded a rate limit.
-    TooMany,
+    TooManyRequests,
     /// The request had no effect and can be retried later.
     Unavailable,
     /// The request may have taken effect. The caller should read the state before retrying.
-    Unknown,
+    OutcomeUnknown,
     /// An internal server error.
     Internal,
 }
@@ -45,13 +45,13 @@ impl FailureKind {
             Self::Unauthenticated => StatusCode::UNAUTHORIZED,
             Self::Forbidden => StatusCode::FORBIDDEN,
             Self::NotFound => StatusCode::NOT_FOUND,
-            Self::Method => StatusCode::METHOD_NOT_ALLOWED,
-            Self::Slow => StatusCode::REQUEST_TIMEOUT,
+            Self::MethodNotAllowed => StatusCode::METHOD_NOT_ALLOWED,
+            Self::RequestTimeout => StatusCode::REQUEST_TIMEOUT,
             Self::Conflict => StatusCode::CONFLICT,
             Self::TooLarge => StatusCode::PAYLOAD_TOO_LARGE,
-            Self::TooMany => StatusCode::TOO_MANY_REQUESTS,
+            Self::TooManyRequests => StatusCode::TOO_MANY_REQUESTS,
             Self::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
-            Self::Unknown => StatusCode::GATEWAY_TIMEOUT,
+            Self::OutcomeUnknown => StatusCode::GATEWAY_TIMEOUT,
             Self::Internal => StatusCode::INTERNAL_SERVER_ERROR,
         }
     }
@@ -87,9 +87,9 @@ impl Failure {
         Self { field, ..Self::new(FailureKind::Invalid, "invalid", message) }
     }
 
-    pub(super) fn not_found(what: &str, name: impl std::fmt::Display) -> Self {
+    pub(super) fn not_found(resource: &str, name: impl std::fmt::Display) -> Self {
         let mut text = format!("{what} \"{name}\" does not exist");
-        if matches!(what, "node" | "server" | "service") {
+        if matches!(resource, "node" | "server" | "service") {
             text.push_str(&format!(": `mesh {what}s` lists all"));
         }
         Self::new(FailureKind::NotFound, "not_found", text)
@@ -108,25 +108,25 @@ impl Failure {
     }
 
     pub(super) fn log(&self, spec: &RouteSpec, request_id: &RequestId) {
-        let Self { kind, code, message: why, field: _, retry_after: _ } = self;
+        let Self { kind, code, message: reason, field: _, retry_after: _ } = self;
         let (route, request_id) = (spec.path, request_id.as_str());
         match kind {
-            FailureKind::Unknown | FailureKind::Internal => {
-                tracing::error!(route, request_id, code, why, "a request failed");
+            FailureKind::OutcomeUnknown | FailureKind::Internal => {
+                tracing::error!(route, request_id, code, why = reason, "a request failed");
             }
             FailureKind::Unauthenticated
             | FailureKind::Forbidden
-            | FailureKind::TooMany
+            | FailureKind::TooManyRequests
             | FailureKind::Unavailable => {
-                tracing::info!(route, request_id, code, why, "a request was refused");
+                tracing::info!(route, request_id, code, why = reason, "a request was refused");
             }
             FailureKind::Invalid
             | FailureKind::NotFound
-            | FailureKind::Method
-            | FailureKind::Slow
+            | FailureKind::MethodNotAllowed
+            | FailureKind::RequestTimeout
             | FailureKind::Conflict
             | FailureKind::TooLarge => {
-                tracing::debug!(route, request_id, code, why, "a request was refused");
+                tracing::debug!(route, request_id, code, why = reason, "a request was refused");
             }
         }
     }
@@ -139,17 +139,17 @@ impl From<ProposeError> for Failure {
                 (FailureKind::Unavailable, "no_leader")
             }
             ProposeError::TooLarge { .. } => (FailureKind::TooLarge, "too_large"),
-            ProposeError::Rejected(why) => return why.into(),
-            // `Unknown`, and the safe assumption for any variant added later.
-            _ => (FailureKind::Unknown, "outcome_unknown"),
+            ProposeError::Rejected(reason) => return reason.into(),
+            // `OutcomeUnknown`, and the safe assumption for any variant added later.
+            _ => (FailureKind::OutcomeUnknown, "outcome_unknown"),
         };
         Self::new(kind, code, error.to_string())
     }
 }
 
 impl From<Rejected> for Failure {
-    fn from(why: Rejected) -> Self {
-        let (kind, code) = match &why {
+    fn from(rejection: Rejected) -> Self {
+        let (kind, code) = match &rejection {
             Rejected::Initialised(_) => (FailureKind::Conflict, "initialised"),
             Rejected::NotInitialised => (FailureKind::Unavailable, "not_initialised"),
             Rejected::NotFound { .. } => (FailureKind::NotFound, "not_found"),
@@ -171,7 +171,7 @@ impl From<Rejected> for Failure {
                 (FailureKind::Conflict, "feature_level")
             }
         };
-        Self::new(kind, code, why.to_string())
+        Self::new(kind, code, rejection.to_string())
     }
 }
 

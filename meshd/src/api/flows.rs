@@ -17,22 +17,22 @@ use crate::flows::FlowQuery;
 /// The default look-back period of a flow query.
 const FLOWS_SINCE: Duration = Duration::from_secs(300);
 
-pub(super) fn flows(call: &ApiRequest) -> Result<HandlerResponse, Failure> {
+pub(super) fn flows(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
     let refused = |key: &FlowKey| matches!(key.verdict, Verdict::Denied | Verdict::Limited);
-    let wanted = |key: &FlowKey| !call.query.denied || refused(key);
-    let asked = build_flow_query(call, |key| wanted(key) && is_visible(call, key));
-    let flows = run_blocking(|| call.server.flows.flows(&asked, clock::now()));
-    HandlerResponse::json(&flows, call.server.node.state().revision)
+    let wanted = |key: &FlowKey| !request.query.denied || refused(key);
+    let query = build_flow_query(request, |key| wanted(key) && is_visible(request, key));
+    let flows = run_blocking(|| request.server.flows.flows(&query, clock::now()));
+    HandlerResponse::json(&flows, request.server.node.state().revision)
 }
 
-pub(super) fn edges(call: &ApiRequest) -> Result<HandlerResponse, Failure> {
-    if call.query.series && call.query.service.is_none() {
+pub(super) fn edges(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
+    if request.query.series && request.query.service.is_none() {
         let text = "a series requires one service: add ?service=NAME";
         return Err(Failure::field("service", text));
     }
-    let asked = build_flow_query(call, |key| is_visible(call, key));
-    let edges = run_blocking(|| call.server.flows.edges(&asked, clock::now()));
-    HandlerResponse::json(&edges, call.server.node.state().revision)
+    let query = build_flow_query(request, |key| is_visible(request, key));
+    let edges = run_blocking(|| request.server.flows.edges(&query, clock::now()));
+    HandlerResponse::json(&edges, request.server.node.state().revision)
 }
 
 /// Runs slow work without blocking other tasks, because this server may be the Raft leader.
@@ -43,22 +43,22 @@ fn run_blocking<T>(work: impl FnOnce() -> T) -> T {
     }
 }
 
-fn build_flow_query<F: Fn(&FlowKey) -> bool>(call: &ApiRequest, shows: F) -> FlowQuery<F> {
-    let since: Duration = call.query.since.unwrap_or(FLOWS_SINCE);
+fn build_flow_query<F: Fn(&FlowKey) -> bool>(request: &ApiRequest, filter: F) -> FlowQuery<F> {
+    let since: Duration = request.query.since.unwrap_or(FLOWS_SINCE);
     let since_ms = u64::try_from(since.as_millis()).unwrap_or(u64::MAX);
-    FlowQuery { since_ms, shows, series: call.query.series }
+    FlowQuery { since_ms, filter, series: request.query.series }
 }
 
 /// Returns whether a flow involves the requested service and the caller may see it.
-fn is_visible(call: &ApiRequest, key: &FlowKey) -> bool {
+fn is_visible(request: &ApiRequest, key: &FlowKey) -> bool {
     let ends = [&key.src, &key.dst];
-    let asked = call.query.service.as_ref();
-    asked.is_none_or(|service| ends.contains(&&service.to_string())) && may_see(&call.by, ends)
+    let requested = request.query.service.as_ref();
+    requested.is_none_or(|service| ends.contains(&&service.to_string())) && may_see(&request.principal, ends)
 }
 
-/// Returns whether `by` may see traffic between the two `ends`.
-pub(super) fn may_see(by: &Principal, ends: [&String; 2]) -> bool {
-    let Some(Role::Operator { services }) = by.role() else { return true };
+/// Returns whether `principal` may see traffic between the two `ends`.
+pub(super) fn may_see(principal: &Principal, ends: [&String; 2]) -> bool {
+    let Some(Role::Operator { services }) = principal.role() else { return true };
     let own = |name: &String| {
         let service = name.parse::<ServiceName>();
         service.is_ok_and(|service| services.iter().any(|glob| glob.matches(&service)))

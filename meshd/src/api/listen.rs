@@ -55,7 +55,7 @@ pub(crate) struct Listener {
     listener: TcpListener,
     /// Dropped together with `listener`. Clients that connect while this server restarts wait in
     /// the backlog.
-    held: Listening<StdListener>,
+    registered: Listening<StdListener>,
     acceptor: TlsAcceptor,
     connections_max: usize,
 }
@@ -73,9 +73,9 @@ impl Listener {
         let identity = Resolver::One(Arc::clone(identity));
         let config = server_config(identity, Arc::clone(trust), auth, &[H2, HTTP1])?;
         let failed = |source| ListenError::Bind { what: "api", address, source };
-        let held = listeners.tcp(address).map_err(failed)?;
-        let listener = held.try_clone().and_then(TcpListener::from_std).map_err(failed)?;
-        Ok(Self { listener, held, acceptor: TlsAcceptor::from(config), connections_max })
+        let registered = listeners.tcp(address).map_err(failed)?;
+        let listener = registered.try_clone().and_then(TcpListener::from_std).map_err(failed)?;
+        Ok(Self { listener, registered, acceptor: TlsAcceptor::from(config), connections_max })
     }
 
     /// Returns the local address of the listener.
@@ -88,8 +88,8 @@ impl Listener {
 pub(crate) async fn serve(
     server: Arc<Server>, listener: Listener, mut stop: Stop,
 ) -> Result<(), Infallible> {
-    let Listener { listener, held, acceptor, connections_max } = listener;
-    let room = Arc::new(Semaphore::new(connections_max));
+    let Listener { listener, registered, acceptor, connections_max } = listener;
+    let connection_permits = Arc::new(Semaphore::new(connections_max));
     let draining = CancellationToken::new();
     let shared = Arc::new(ListenerShared {
         server: Arc::clone(&server),
@@ -116,7 +116,7 @@ pub(crate) async fn serve(
                 continue;
             }
         };
-        let Ok(permit) = Arc::clone(&room).try_acquire_owned() else {
+        let Ok(permit) = Arc::clone(&connection_permits).try_acquire_owned() else {
             server.metrics.connections_refused.inc();
             continue;
         };
@@ -124,13 +124,13 @@ pub(crate) async fn serve(
         gauge.inc();
         connections.spawn(async move {
             let _permit = permit;
-            if let Err(why) = serve_api_connection(stream, address, &shared).await {
-                tracing::debug!(%address, why, "a connection to the API ended");
+            if let Err(cause) = serve_api_connection(stream, address, &shared).await {
+                tracing::debug!(%address, why = cause, "a connection to the API ended");
             }
             gauge.dec();
         });
     }
-    drop((listener, held));
+    drop((listener, registered));
     draining.cancel();
     let drained = async { while connections.join_next().await.is_some() {} };
     if timeout(DRAIN_MAX, drained).await.is_err() {
@@ -157,54 +157,54 @@ async fn serve_api_connection(
 ) -> Result<(), String> {
     let ListenerShared { server, acceptor, handshakes, unauthenticated, routes, draining } = shared;
     stream.set_nodelay(true).map_err(|e| describe(&e))?;
-    let refused = |why: &str| server.events.record_certificate_rejection(address, why);
-    let stream = tls_handshake(stream, acceptor, handshakes, refused).await?;
+    let on_rejected = |reason: &str| server.events.record_certificate_rejection(address, reason);
+    let stream = tls_handshake(stream, acceptor, handshakes, on_rejected).await?;
     let identity = server.node.trust().peer(stream.get_ref().1.peer_certificates());
     let identity = identity.map_err(|e| describe(&e))?;
     let denied = identity
         .as_ref()
         .filter(|one| server.node.trust().is_named(&one.id, &one.key, &one.serial));
     if let Some(denied) = denied {
-        refused(&format!("the certificate of {} is on the deny list", denied.id));
+        on_rejected(&format!("the certificate of {} is on the deny list", denied.id));
     }
-    let is_known = identity.is_some();
-    let _place = match unauthenticated.try_acquire() {
-        _ if is_known => None,
-        Ok(place) => Some(place),
+    let is_authenticated = identity.is_some();
+    let _permit = match unauthenticated.try_acquire() {
+        _ if is_authenticated => None,
+        Ok(permit) => Some(permit),
         Err(_) => {
             server.metrics.connections_refused.inc();
             return Err("too many connections without a certificate".to_owned());
         }
     };
     let peer = Peer { address, identity };
-    let asked = AtomicUsize::new(0);
+    let request_count = AtomicUsize::new(0);
     let builder = connection_builder(&stream);
-    let answer = service_fn(|request: Request<Incoming>| {
-        asked.fetch_add(1, Ordering::Relaxed);
+    let service = service_fn(|request: Request<Incoming>| {
+        request_count.fetch_add(1, Ordering::Relaxed);
         let mut request = request.map(Body::new);
         request.extensions_mut().insert(peer.clone());
         routes.clone().oneshot(request)
     });
-    let connection = builder.serve_connection(TokioIo::new(CoalescingStream::new(stream)), answer);
+    let connection = builder.serve_connection(TokioIo::new(CoalescingStream::new(stream)), service);
     tokio::pin!(connection);
     // After the signal the connection is polled further, not dropped.
     tokio::select! {
         ended = connection.as_mut() => return ended.map_err(|e| describe(&*e)),
         () = draining.cancelled() => {}
-        () = wait_until_idle(&asked), if !is_known => {}
+        () = wait_until_idle(&request_count), if !is_authenticated => {}
     }
     // In-flight requests run to completion.
     connection.as_mut().graceful_shutdown();
     connection.await.map_err(|e| describe(&*e))
 }
 
-/// Waits until the request counter `asked` has not changed for `ANONYMOUS_IDLE_MAX`. This is needed
+/// Waits until the request counter `request_count` has not changed for `ANONYMOUS_IDLE_MAX`. This is needed
 /// because pings alone also keep a connection open.
-async fn wait_until_idle(asked: &AtomicUsize) {
+async fn wait_until_idle(request_count: &AtomicUsize) {
     let mut before = 0;
     loop {
         sleep(ANONYMOUS_IDLE_MAX).await;
-        let now = asked.load(Ordering::Relaxed);
+        let now = request_count.load(Ordering::Relaxed);
         if now == before {
             return;
         }
@@ -213,30 +213,30 @@ async fn wait_until_idle(asked: &AtomicUsize) {
 }
 
 /// Performs the TLS handshake once a permit is available. Concurrency is limited so that each
-/// handshake finishes quickly; if all started at once, all might time out and be retried. `refused`
+/// handshake finishes quickly; if all started at once, all might time out and be retried. `on_rejected`
 /// is called for an invalid certificate.
 async fn tls_handshake(
-    stream: TcpStream, acceptor: &TlsAcceptor, handshakes: &Semaphore, refused: impl Fn(&str),
+    stream: TcpStream, acceptor: &TlsAcceptor, handshakes: &Semaphore, on_rejected: impl Fn(&str),
 ) -> Result<TlsStream<TcpStream>, String> {
-    let turn = timeout(HANDSHAKE_WAIT_MAX, handshakes.acquire()).await;
-    let turn = turn.map_err(|_| format!("no handshake slot within {HANDSHAKE_WAIT_MAX:?}"))?;
+    let permit = timeout(HANDSHAKE_WAIT_MAX, handshakes.acquire()).await;
+    let permit = permit.map_err(|_| format!("no handshake slot within {HANDSHAKE_WAIT_MAX:?}"))?;
     let handshake = timeout(HANDSHAKE_MAX, acceptor.accept(stream));
     tokio::pin!(handshake);
     // A slow client gives up its permit, so that it does not hold up other handshakes.
-    let counted = timeout(HANDSHAKE_COUNTED, handshake.as_mut()).await;
-    drop(turn);
-    let done = match counted {
+    let early_result = timeout(HANDSHAKE_COUNTED, handshake.as_mut()).await;
+    drop(permit);
+    let done = match early_result {
         Ok(done) => done,
         Err(_) => handshake.await,
     };
     let done = done.map_err(|_| format!("no handshake within {HANDSHAKE_MAX:?}"))?;
     done.map_err(|error| {
-        let why = describe(&error);
+        let reason = describe(&error);
         let tls = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
         if matches!(tls, Some(rustls::Error::InvalidCertificate(_))) {
-            refused(&why);
+            on_rejected(&reason);
         }
-        why
+        reason
     })
 }
 

@@ -26,45 +26,45 @@ const LOGIN_SECONDS_MIN: u64 = 60;
 
 /// Issues an operator certificate. It is signed first and becomes usable once the login is
 /// recorded.
-pub(super) async fn login(call: &ApiRequest) -> Result<HandlerResponse, Failure> {
-    check_clock(call)?;
-    let LoginRequest { operator, ttl_seconds, csr_pem } = call.json()?;
-    let most = LOGIN_MS_MAX / 1000;
-    if !(LOGIN_SECONDS_MIN..=most).contains(&ttl_seconds) {
+pub(super) async fn login(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
+    check_clock(request)?;
+    let LoginRequest { operator, ttl_seconds, csr_pem } = request.json()?;
+    let max_seconds = LOGIN_MS_MAX / 1000;
+    if !(LOGIN_SECONDS_MIN..=max_seconds).contains(&ttl_seconds) {
         let text = format!("ttl_seconds is {ttl_seconds}, expected {LOGIN_SECONDS_MIN} to {most}");
         return Err(Failure::field("ttl_seconds", text));
     }
-    let Principal::Token { id: token, role } = &call.by else {
-        return Err(access_denied(&call.by, call.spec.permission));
+    let Principal::Token { id: token, role } = &request.principal else {
+        return Err(access_denied(&request.principal, request.spec.permission));
     };
     let key = CsrKey::from_pem(&csr_pem)?;
-    call.server.attempt_limits.take_issue(&format!("token {token}"), 0)?;
-    let (state, now) = (call.server.node.state(), clock::now());
+    request.server.attempt_limits.take_issue(&format!("token {token}"), 0)?;
+    let (state, now) = (request.server.node.state(), clock::now());
     let id = SpiffeId::operator(&mesh(&state)?.trust_domain, &operator);
-    let life = login_lifetime(&state, token, ttl_seconds * 1000, now);
-    let leaf = call.server.credentials.issuer(&state)?.issue(&id, &key, life, now)?;
-    call.server.metrics.issued(CaRole::Operator);
+    let lifetime = login_lifetime(&state, token, ttl_seconds * 1000, now);
+    let leaf = request.server.credentials.issuer(&state)?.issue(&id, &key, lifetime, now)?;
+    request.server.metrics.issued(CaRole::Operator);
     let Leaf { serial, key, not_after: expires_at, .. } = leaf.clone();
     let (token, role) = (token.clone(), role.clone());
     let login = Login { operator, token, role, key, serial, at: now, expires_at };
-    let revision = call.propose(CommandKind::LogIn1(login)).await?.revision()?;
-    catch_up(call, revision).await;
-    tracing::info!(%id, by = %call.by, serial = leaf.serial, "an operator logged in");
+    let revision = request.propose(CommandKind::LogIn1(login)).await?.revision()?;
+    catch_up(request, revision).await;
+    tracing::info!(%id, by = %request.principal, serial = leaf.serial, "an operator logged in");
     leaf_response(&state, &leaf)
 }
 
 /// Returns the requested lifetime, capped at the remaining lifetime of the token.
-fn login_lifetime(state: &MeshState, token: &TokenId, asked_ms: u64, now: UnixMillis) -> Duration {
+fn login_lifetime(state: &MeshState, token: &TokenId, requested_ms: u64, now: UnixMillis) -> Duration {
     let end = state.tokens.get(token).map(|token| token.expires_at);
-    let left = end.map_or(asked_ms, |end| end.since(now).min(asked_ms));
+    let lifetime_ms = end.map_or(requested_ms, |end| end.since(now).min(requested_ms));
     // A token that is about to expire yields a certificate and a login record with the same short
     // lifetime.
-    Duration::from_millis(left.max(1000))
+    Duration::from_millis(lifetime_ms.max(1000))
 }
 
 pub(super) fn list(state: &MeshState) -> Vec<LoginInfo> {
     let now = clock::now();
-    let count = state.logins.values().filter(|login| login.expires_at > now);
+    let active = state.logins.values().filter(|login| login.expires_at > now);
     let info = |login: &std::sync::Arc<Login>| LoginInfo {
         operator: login.operator.clone(),
         role: login.role.clone(),
@@ -73,5 +73,5 @@ pub(super) fn list(state: &MeshState) -> Vec<LoginInfo> {
         at: login.at,
         expires_at: login.expires_at,
     };
-    count.map(info).collect()
+    active.map(info).collect()
 }

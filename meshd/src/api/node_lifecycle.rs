@@ -19,34 +19,34 @@ use crate::liveness::FORGET_BATCH;
 
 pub(super) const NODES_FRESH_MAX: Duration = Duration::from_secs(5);
 
-pub(super) async fn drain(call: &ApiRequest) -> Result<HandlerResponse, Failure> {
-    let DrainRequest { drained, reason } = call.json()?;
+pub(super) async fn drain(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
+    let DrainRequest { drained, reason } = request.json()?;
     check_text("reason", &reason, REASON_BYTES_MAX)?;
-    let drain = DrainNode1 { node: call.name()?, reason: drained.then_some(reason) };
-    write(call, CommandKind::DrainNode1(drain)).await
+    let drain = DrainNode1 { node: request.name()?, reason: drained.then_some(reason) };
+    write(request, CommandKind::DrainNode1(drain)).await
 }
 
-pub(super) async fn accept_loss(call: &ApiRequest) -> Result<HandlerResponse, Failure> {
-    call.server.node.linearizable(NODES_FRESH_MAX).await?;
-    let state = call.server.node.state();
+pub(super) async fn accept_loss(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
+    request.server.node.linearizable(NODES_FRESH_MAX).await?;
+    let state = request.server.node.state();
     let nodes = nodes_matching(&state, |node| node.liveness == Liveness::Suspect);
-    propose_in_batches(call, &state, nodes, |nodes| CommandKind::AcceptLoss1(AcceptLoss1 { nodes }))
+    propose_in_batches(request, &state, nodes, |nodes| CommandKind::AcceptLoss1(AcceptLoss1 { nodes }))
         .await
 }
 
-pub(super) async fn prune(call: &ApiRequest) -> Result<HandlerResponse, Failure> {
-    let PruneRequest { silent_seconds, dry_run } = call.json()?;
-    let least = FORGET_LEAST_MS / 1000;
-    if silent_seconds < least {
+pub(super) async fn prune(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
+    let PruneRequest { silent_seconds, dry_run } = request.json()?;
+    let min_seconds = FORGET_LEAST_MS / 1000;
+    if silent_seconds < min_seconds {
         let text = format!(
             "silent_seconds is {silent_seconds}, expected at least {least}: until then a node still holds valid certificates; `mesh node remove` revokes them"
         );
         return Err(Failure::field("silent_seconds", text));
     }
-    call.server.node.linearizable(NODES_FRESH_MAX).await?;
-    let state = call.server.node.state();
-    let silent = silent_seconds.saturating_mul(1000);
-    let seen_until = UnixMillis(clock::now().0.saturating_sub(silent));
+    request.server.node.linearizable(NODES_FRESH_MAX).await?;
+    let state = request.server.node.state();
+    let silent_ms = silent_seconds.saturating_mul(1000);
+    let seen_until = UnixMillis(clock::now().0.saturating_sub(silent_ms));
     let is_old = |node: &Node| node.liveness == Liveness::Gone && node.last_seen <= seen_until;
     let nodes = nodes_matching(&state, is_old);
     if dry_run {
@@ -56,22 +56,22 @@ pub(super) async fn prune(call: &ApiRequest) -> Result<HandlerResponse, Failure>
         );
     }
     let kind = |nodes| ForgetNodes1 { nodes, seen_until, enrolment: true };
-    propose_in_batches(call, &state, nodes, |nodes| CommandKind::ForgetNodes1(kind(nodes))).await
+    propose_in_batches(request, &state, nodes, |nodes| CommandKind::ForgetNodes1(kind(nodes))).await
 }
 
-fn nodes_matching(state: &MeshState, are: impl Fn(&Node) -> bool) -> Vec<NodeName> {
-    state.nodes.values().filter(|node| are(node)).map(|node| node.name.clone()).collect()
+fn nodes_matching(state: &MeshState, predicate: impl Fn(&Node) -> bool) -> Vec<NodeName> {
+    state.nodes.values().filter(|node| predicate(node)).map(|node| node.name.clone()).collect()
 }
 
 /// Proposes the command in batches of nodes, and writes nothing if there are none. A request that
 /// is interrupted between batches must be repeated.
 async fn propose_in_batches(
-    call: &ApiRequest, state: &MeshState, nodes: Vec<NodeName>,
+    request: &ApiRequest, state: &MeshState, nodes: Vec<NodeName>,
     kind: impl Fn(Vec<NodeName>) -> CommandKind,
 ) -> Result<HandlerResponse, Failure> {
     let mut revision = state.revision;
     for batch in nodes.chunks(FORGET_BATCH) {
-        revision = call.propose(kind(batch.to_vec())).await?.revision()?;
+        revision = request.propose(kind(batch.to_vec())).await?.revision()?;
     }
     HandlerResponse::json(&NodesWriteResponse { nodes, revision }, revision)
 }

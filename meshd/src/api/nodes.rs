@@ -25,16 +25,16 @@ const SERIAL_CHARS_MAX: usize = 62;
 
 /// Proposes `kind` on behalf of the caller.
 pub(super) async fn write(
-    call: &ApiRequest, kind: CommandKind,
+    request: &ApiRequest, kind: CommandKind,
 ) -> Result<HandlerResponse, Failure> {
-    let outcome = call.propose(kind).await?;
+    let outcome = request.propose(kind).await?;
     let revision = outcome.revision()?;
     HandlerResponse::json(&WriteResponse { revision }, revision)
 }
 
 /// Returns the name of the calling node.
-pub(super) fn calling_node(call: &ApiRequest) -> Result<NodeName, Failure> {
-    match &call.by {
+pub(super) fn calling_node(request: &ApiRequest) -> Result<NodeName, Failure> {
+    match &request.principal {
         Principal::Node(node) => Ok(node.clone()),
         Principal::Anonymous
         | Principal::Server(_)
@@ -44,14 +44,14 @@ pub(super) fn calling_node(call: &ApiRequest) -> Result<NodeName, Failure> {
         | Principal::Operator { .. } => Err(Failure::new(
             FailureKind::Forbidden,
             "forbidden",
-            format!("{} is not a node", call.by),
+            format!("{} is not a node", request.principal),
         )),
     }
 }
 
-pub(super) async fn sync(call: &ApiRequest) -> Result<HandlerResponse, Failure> {
-    let node = calling_node(call)?;
-    let SyncRequest { upsert, remove } = call.json()?;
+pub(super) async fn sync(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
+    let node = calling_node(request)?;
+    let SyncRequest { upsert, remove } = request.json()?;
     for (field, found) in [("upsert", upsert.len()), ("remove", remove.len())] {
         if found > INSTANCES_PER_NODE_MAX {
             let text = format!("{field} has {found}, expected at most {INSTANCES_PER_NODE_MAX}");
@@ -59,18 +59,18 @@ pub(super) async fn sync(call: &ApiRequest) -> Result<HandlerResponse, Failure> 
         }
     }
     let sync = SyncInstances1 { node: node.clone(), upsert, remove };
-    let names = {
-        let state = call.server.node.state();
+    let new_services = {
+        let state = request.server.node.state();
         check_node_size(&state, &sync)?;
         count_new_services(&state, &sync.upsert)
     };
-    let rates = &call.server.rate_limits;
-    rates.take_names(&node, names)?;
-    let written = write(call, CommandKind::SyncInstances1(sync)).await;
-    if written.is_err() {
-        rates.refund_names(&node, names);
+    let rate_limits = &request.server.rate_limits;
+    rate_limits.take_names(&node, new_services)?;
+    let result = write(request, CommandKind::SyncInstances1(sync)).await;
+    if result.is_err() {
+        rate_limits.refund_names(&node, new_services);
     }
-    written
+    result
 }
 
 /// Counts the services in `upsert` that the state has never seen. The state keeps an address for
@@ -93,18 +93,18 @@ fn check_node_size(state: &MeshState, sync: &SyncInstances1) -> Result<(), Failu
     }
     let changed: BTreeSet<&InstanceId> = upsert.iter().map(|spec| &spec.id).chain(remove).collect();
     let replaced = state.instances_named(node, &changed);
-    let (gone, new) =
+    let (replaced_bytes, upsert_bytes) =
         (encoded_size(replaced.iter().map(|instance| &instance.spec))?, encoded_size(upsert)?);
     // Removals do not count here, because several in-flight requests may each remove the same
     // instance.
-    if let ([was], [is]) = (&replaced[..], &upsert[..])
-        && was.spec.id == is.id
-        && new <= gone
+    if let ([before], [after]) = (&replaced[..], &upsert[..])
+        && before.spec.id == after.id
+        && upsert_bytes <= replaced_bytes
     {
         return Ok(());
     }
-    let found = encoded_size(state.instances_on(node).map(|instance| &instance.spec))? - gone + new;
-    if found <= NODE_BYTES_MAX {
+    let total_bytes = encoded_size(state.instances_on(node).map(|instance| &instance.spec))? - replaced_bytes + upsert_bytes;
+    if total_bytes <= NODE_BYTES_MAX {
         return Ok(());
     }
     let text = format!(
@@ -116,32 +116,32 @@ fn check_node_size(state: &MeshState, sync: &SyncInstances1) -> Result<(), Failu
 
 /// Returns the encoded size of `specs` in the state.
 fn encoded_size<'a>(specs: impl IntoIterator<Item = &'a InstanceSpec>) -> Result<usize, Failure> {
-    let each = specs.into_iter().map(msgpack::len);
-    each.sum::<Result<_, _>>().map_err(|error| Failure::internal(&error))
+    let sizes = specs.into_iter().map(msgpack::len);
+    sizes.sum::<Result<_, _>>().map_err(|error| Failure::internal(&error))
 }
 
-pub(super) async fn set_address(call: &ApiRequest) -> Result<HandlerResponse, Failure> {
-    let node = calling_node(call)?;
-    let AddressRequest { address, port, zone } = call.json()?;
+pub(super) async fn set_address(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
+    let node = calling_node(request)?;
+    let AddressRequest { address, port, zone } = request.json()?;
     check_address(address, port)?;
-    write(call, CommandKind::SetNodeAddress1(SetNodeAddress1 { node, address, port, zone })).await
+    write(request, CommandKind::SetNodeAddress1(SetNodeAddress1 { node, address, port, zone })).await
 }
 
-pub(super) async fn set_policy(call: &ApiRequest) -> Result<HandlerResponse, Failure> {
-    let (node, policy): (NodeName, NodePolicy) = (call.name()?, call.json()?);
-    write(call, CommandKind::SetNodePolicy1 { node, policy }).await
+pub(super) async fn set_policy(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
+    let (node, policy): (NodeName, NodePolicy) = (request.name()?, request.json()?);
+    write(request, CommandKind::SetNodePolicy1 { node, policy }).await
 }
 
-pub(super) async fn remove(call: &ApiRequest) -> Result<HandlerResponse, Failure> {
-    write(call, CommandKind::RemoveNode1(call.name()?)).await
+pub(super) async fn remove(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
+    write(request, CommandKind::RemoveNode1(request.name()?)).await
 }
 
-pub(super) async fn revoke(call: &ApiRequest) -> Result<HandlerResponse, Failure> {
-    let RevokeRequest { what, reason } = call.json()?;
+pub(super) async fn revoke(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
+    let RevokeRequest { what, reason } = request.json()?;
     check_text("reason", &reason, REASON_BYTES_MAX)?;
     let what = normalize_serial(what)?;
     let revocation = Revocation { what, at: clock::now(), reason };
-    write(call, CommandKind::Revoke1(revocation)).await
+    write(request, CommandKind::Revoke1(revocation)).await
 }
 
 /// Normalizes a serial number to the form that verifiers use. They compare strings, so any other
@@ -152,20 +152,20 @@ fn normalize_serial(what: Revoked) -> Result<Revoked, Failure> {
     if serial_prefix(&text).is_some_and(|digits| hex::decode(digits).is_ok()) {
         return Ok(Revoked::Serial(text));
     }
-    let wrong = || {
+    let invalid = || {
         let text = "serial is not 1 to 20 bytes in hex, such as \"0a1b2c\" or \"0A:1B:2C\"";
         Failure::field("what", text)
     };
     if text.len() > SERIAL_CHARS_MAX {
-        return Err(wrong());
+        return Err(invalid());
     }
     let digits: String = text.chars().filter(|c| *c != ':').collect();
     let digits = if digits.len() % 2 == 1 { format!("0{digits}") } else { digits };
-    let bytes = hex::decode(digits).map_err(|_| wrong())?;
+    let bytes = hex::decode(digits).map_err(|_| invalid())?;
     let zeros = bytes.iter().take_while(|byte| **byte == 0).count();
     match bytes.len() - zeros {
         1..=20 => Ok(Revoked::Serial(hex::encode(&bytes[zeros..]))),
-        _ => Err(wrong()),
+        _ => Err(invalid()),
     }
 }
 

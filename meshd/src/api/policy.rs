@@ -41,37 +41,37 @@ struct PolicyChange {
     warnings: Vec<String>,
 }
 
-pub(super) async fn apply(call: &ApiRequest) -> Result<HandlerResponse, Failure> {
-    let request: ApplyRequest = call.json()?;
+pub(super) async fn apply(api_request: &ApiRequest) -> Result<HandlerResponse, Failure> {
+    let request: ApplyRequest = api_request.json()?;
     check_text("message", &request.message, MESSAGE_BYTES_MAX)?;
     check_sizes(&request.files)?;
-    let how = (request.dry_run, request.confirm_seconds);
-    let known = OnceLock::new();
-    apply_with_retries(call, request.expected, how, move |state| {
-        change_from_request(&request, state, &known)
+    let options = (request.dry_run, request.confirm_seconds);
+    let initial_files = OnceLock::new();
+    apply_with_retries(api_request, request.expected, options, move |state| {
+        change_from_request(&request, state, &initial_files)
     })
     .await
 }
 
-pub(super) async fn delete(call: &ApiRequest) -> Result<HandlerResponse, Failure> {
-    let DeleteRequest { expected, ids } = call.json()?;
+pub(super) async fn delete(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
+    let DeleteRequest { expected, ids } = request.json()?;
     let change = move |state: &MeshState| removal_change(state, expected, &ids);
-    apply_with_retries(call, expected, (false, None), change).await
+    apply_with_retries(request, expected, (false, None), change).await
 }
 
 /// Runs `apply_change` against the latest state. If another write got in first, the change is
 /// recomputed from the new state, unless the caller expects a specific version.
 async fn apply_with_retries(
-    call: &ApiRequest, expected: Option<u64>, how: (bool, Option<u64>),
+    request: &ApiRequest, expected: Option<u64>, options: (bool, Option<u64>),
     change: impl Fn(&MeshState) -> Result<PolicyChange, Failure> + Send + Sync + 'static,
 ) -> Result<HandlerResponse, Failure> {
-    let (change, end) = (Arc::new(change), Instant::now() + POLICY_FRESH_MAX);
+    let (change, deadline) = (Arc::new(change), Instant::now() + POLICY_FRESH_MAX);
     loop {
-        let (state, change) = (latest_state(call).await?, Arc::clone(&change));
-        let done = apply_change(call, state, how, move |state| change(state)).await;
-        let is_late = matches!(&done, Err(failure) if failure.code == "conflict");
-        if !is_late || expected.is_some() || Instant::now() > end {
-            return done;
+        let (state, change) = (latest_state(request).await?, Arc::clone(&change));
+        let result = apply_change(request, state, options, move |state| change(state)).await;
+        let is_conflict = matches!(&result, Err(failure) if failure.code == "conflict");
+        if !is_conflict || expected.is_some() || Instant::now() > deadline {
+            return result;
         }
     }
 }
@@ -79,52 +79,52 @@ async fn apply_with_retries(
 /// Computes the change from `state`, validates it, and applies it unless this is a dry run. If
 /// `confirm_seconds` is set, the change must be confirmed within that time.
 async fn apply_change(
-    call: &ApiRequest, state: Arc<MeshState>, (dry_run, confirm_seconds): (bool, Option<u64>),
+    request: &ApiRequest, state: Arc<MeshState>, (dry_run, confirm_seconds): (bool, Option<u64>),
     change: impl FnOnce(&MeshState) -> Result<PolicyChange, Failure> + Send + 'static,
 ) -> Result<HandlerResponse, Failure> {
-    let most = CONFIRM_MS_MAX / 1000;
-    if let Some(found) = confirm_seconds.filter(|seconds| !(1..=most).contains(seconds)) {
+    let max_seconds = CONFIRM_MS_MAX / 1000;
+    if let Some(found) = confirm_seconds.filter(|seconds| !(1..=max_seconds).contains(seconds)) {
         let text = format!("confirm_seconds is {found}, expected 1 to {most}");
         return Err(Failure::field("confirm_seconds", text));
     }
-    let (by, of_task) = (call.by.clone(), Arc::clone(&state));
-    let make = move || {
-        let change = change(&of_task)?;
-        let diff = validate_change(&of_task, &change, &by)?;
-        size_check::check(&of_task, &change, &by)?;
+    let (principal, task_state) = (request.principal.clone(), Arc::clone(&state));
+    let prepare = move || {
+        let change = change(&task_state)?;
+        let diff = validate_change(&task_state, &change, &principal)?;
+        size_check::check(&task_state, &change, &principal)?;
         Ok::<_, Failure>((change, diff))
     };
-    let (change, diff) = tokio::task::spawn_blocking(make).await??;
+    let (change, diff) = tokio::task::spawn_blocking(prepare).await??;
     if dry_run {
         return apply_response((state.policy.version, state.revision), diff, change.warnings, None);
     }
-    write_change(call, change, diff, confirm_seconds).await
+    write_change(request, change, diff, confirm_seconds).await
 }
 
 /// Returns the state including all writes so far, so that the diff in the response is accurate.
-async fn latest_state(call: &ApiRequest) -> Result<Arc<MeshState>, Failure> {
-    call.server.node.linearizable(POLICY_FRESH_MAX).await?;
-    Ok(call.server.node.state())
+async fn latest_state(request: &ApiRequest) -> Result<Arc<MeshState>, Failure> {
+    request.server.node.linearizable(POLICY_FRESH_MAX).await?;
+    Ok(request.server.node.state())
 }
 
 async fn write_change(
-    call: &ApiRequest, change: PolicyChange, diff: Diff, confirm_seconds: Option<u64>,
+    request: &ApiRequest, change: PolicyChange, diff: Diff, confirm_seconds: Option<u64>,
 ) -> Result<HandlerResponse, Failure> {
     let PolicyChange { expected, files, remove, message, warnings } = change;
     let confirm_ms = confirm_seconds.map(|seconds| seconds * 1000);
     let apply = ApplyPolicy1 { expected, files, remove, message, confirm_ms };
-    let now = propose_version(call, CommandKind::ApplyPolicy1(apply)).await?;
-    catch_up(call, now.1).await;
-    let state = call.server.node.state();
-    let trial = state.policy.trial.as_ref().filter(|trial| trial.version == now.0);
-    apply_response(now, diff, warnings, trial.map(|trial| trial.until))
+    let applied = propose_version(request, CommandKind::ApplyPolicy1(apply)).await?;
+    catch_up(request, applied.1).await;
+    let state = request.server.node.state();
+    let trial = state.policy.trial.as_ref().filter(|trial| trial.version == applied.0);
+    apply_response(applied, diff, warnings, trial.map(|trial| trial.until))
 }
 
 /// Proposes `kind`, which creates a policy version. Returns the version and its state revision.
-async fn propose_version(call: &ApiRequest, kind: CommandKind) -> Result<(u64, Revision), Failure> {
-    match call.propose(kind).await? {
+async fn propose_version(request: &ApiRequest, kind: CommandKind) -> Result<(u64, Revision), Failure> {
+    match request.propose(kind).await? {
         Outcome::Policy { revision, version } => {
-            tracing::info!(version, by = %call.by, "policy was applied");
+            tracing::info!(version, by = %request.principal, "policy was applied");
             Ok((version, revision))
         }
         Outcome::Done(_) | Outcome::Server { .. } | Outcome::Rejected(_) => {
@@ -138,9 +138,9 @@ fn apply_response(
     confirm_until: Option<UnixMillis>,
 ) -> Result<HandlerResponse, Failure> {
     let Diff { added, changed, removed } = diff;
-    let answer =
+    let response =
         ApplyResponse { version, revision, added, changed, removed, warnings, confirm_until };
-    HandlerResponse::json(&answer, revision)
+    HandlerResponse::json(&response, revision)
 }
 
 fn check_sizes(files: &[(String, String)]) -> Result<(), Failure> {
@@ -174,16 +174,16 @@ fn is_file_name(name: &str) -> bool {
 }
 
 /// Returns the change that applies the files of `request`. Only files that existed on the first
-/// attempt (`known`) are pruned, so files that others add in the meantime stay.
+/// attempt (`initial_files`) are pruned, so files that others add in the meantime stay.
 fn change_from_request(
-    request: &ApplyRequest, state: &MeshState, known: &OnceLock<BTreeSet<String>>,
+    request: &ApplyRequest, state: &MeshState, initial_files: &OnceLock<BTreeSet<String>>,
 ) -> Result<PolicyChange, Failure> {
     let ApplyRequest { expected, files, prune, message, dry_run: _, confirm_seconds: _ } = request;
     let parsed = parse(files)?;
     let given = |name: &String| files.iter().any(|(given, _)| given == name);
-    let known = known.get_or_init(|| state.policy.files.keys().cloned().collect());
-    let in_force = state.policy.files.keys().filter(|name| known.contains(*name));
-    let remove: Vec<String> = in_force.filter(|name| *prune && !given(name)).cloned().collect();
+    let initial_files = initial_files.get_or_init(|| state.policy.files.keys().cloned().collect());
+    let prunable = state.policy.files.keys().filter(|name| initial_files.contains(*name));
+    let remove: Vec<String> = prunable.filter(|name| *prune && !given(name)).cloned().collect();
     let mut warnings =
         moved_file_warnings(state, &parsed, |name| !given(name) && !remove.contains(name));
     warnings.extend(diff::warnings(state, &parsed));
@@ -200,25 +200,25 @@ fn moved_file_warnings(
     state: &MeshState, files: &[PolicyFile], stays: impl Fn(&String) -> bool,
 ) -> Vec<String> {
     let is_new = |file: &&PolicyFile| !state.policy.files.contains_key(&file.name);
-    let of_one = |file: &PolicyFile| {
+    let file_warnings = |file: &PolicyFile| {
         let new = &file.name;
         let same = state.policy.files.iter().filter(|&(name, old)| {
             let is_same = is_path_suffix(new, name) || is_path_suffix(name, new);
             is_same && shares_service(file, &old.file) && stays(name)
         });
-        let told = same.map(|(name, _)| {
+        let messages = same.map(|(name, _)| {
             format!(
                 "{new} is new, and {name}, which is about the same services, stays active next to it: if they are the same file applied from two directories, run `mesh delete {name}`"
             )
         });
-        told.collect::<Vec<String>>()
+        messages.collect::<Vec<String>>()
     };
-    files.iter().filter(is_new).flat_map(of_one).take(DIFF_WARNINGS_MAX).collect()
+    files.iter().filter(is_new).flat_map(file_warnings).take(DIFF_WARNINGS_MAX).collect()
 }
 
-/// Returns whether the path `whole` ends with the path `end` and has directories before it.
-fn is_path_suffix(end: &str, whole: &str) -> bool {
-    whole.strip_suffix(end).is_some_and(|folders| folders.ends_with('/'))
+/// Returns whether the path `path` ends with the path `suffix` and has directories before it.
+fn is_path_suffix(suffix: &str, path: &str) -> bool {
+    path.strip_suffix(suffix).is_some_and(|folders| folders.ends_with('/'))
 }
 
 /// Returns whether both files concern a common service. A file that is empty may previously have
@@ -230,33 +230,33 @@ fn shares_service(new: &PolicyFile, old: &PolicyFile) -> bool {
 
 /// Parses the files and reports the errors in all of them at once.
 fn parse(files: &[(String, String)]) -> Result<Vec<PolicyFile>, Failure> {
-    let (mut parsed, mut wrong): (Vec<PolicyFile>, Vec<Diagnostic>) = Default::default();
+    let (mut parsed, mut errors): (Vec<PolicyFile>, Vec<Diagnostic>) = Default::default();
     for (name, source) in files {
         match text::parse(name, source) {
             Ok(file) => parsed.push(file),
-            Err(diagnostics) => wrong.extend(diagnostics),
+            Err(diagnostics) => errors.extend(diagnostics),
         }
     }
-    reject_diagnostics(&wrong)?;
+    reject_diagnostics(&errors)?;
     Ok(parsed)
 }
 
-fn reject_diagnostics(wrong: &[Diagnostic]) -> Result<(), Failure> {
-    if wrong.is_empty() {
+fn reject_diagnostics(errors: &[Diagnostic]) -> Result<(), Failure> {
+    if errors.is_empty() {
         return Ok(());
     }
-    let texts: Vec<String> = wrong.iter().take(DIAGNOSTICS_MAX).map(ToString::to_string).collect();
+    let texts: Vec<String> = errors.iter().take(DIAGNOSTICS_MAX).map(ToString::to_string).collect();
     Err(Failure::new(FailureKind::Invalid, "policy_invalid", texts.join("\n")))
 }
 
 /// Validates the resulting policy set, and checks that the caller may write everything that
 /// changes.
 fn validate_change(
-    state: &MeshState, change: &PolicyChange, by: &Principal,
+    state: &MeshState, change: &PolicyChange, principal: &Principal,
 ) -> Result<Diff, Failure> {
-    let now = state.policy.version;
-    if let Some(expected) = change.expected.filter(|expected| *expected != now) {
-        return Err(mesh_core::command::Rejected::Conflict { now, expected }.into());
+    let current_version = state.policy.version;
+    if let Some(expected) = change.expected.filter(|expected| *expected != current_version) {
+        return Err(mesh_core::command::Rejected::Conflict { now: current_version, expected }.into());
     }
     check_level(state, &change.files)?;
     let before: BTreeMap<&str, &PolicyFile> =
@@ -272,12 +272,12 @@ fn validate_change(
         }
         after.insert(&file.name, file);
     }
-    let whole: Vec<PolicyFile> = after.values().map(|file| PolicyFile::clone(file)).collect();
-    reject_diagnostics(&text::check_proposed(&whole))?;
+    let all_files: Vec<PolicyFile> = after.values().map(|file| PolicyFile::clone(file)).collect();
+    reject_diagnostics(&text::check_proposed(&all_files))?;
     let touched = change.files.iter().chain(
         change.remove.iter().chain(names).filter_map(|name| before.get(name.as_str()).copied()),
     );
-    let foreign = touched.flat_map(|file| &file.objects).find(|o| !may_write(by, o.service()));
+    let foreign = touched.flat_map(|file| &file.objects).find(|o| !may_write(principal, o.service()));
     if let Some(object) = foreign {
         let text = format!("{by} may not write policy about service {}", object.service());
         return Err(Failure::new(FailureKind::Forbidden, "forbidden", text));
@@ -287,8 +287,8 @@ fn validate_change(
 
 /// Rejects keys that some servers do not support yet.
 fn check_level(state: &MeshState, files: &[PolicyFile]) -> Result<(), Failure> {
-    let (now, needed) = (state.feature_level, ProxyOptions::LEVEL);
-    for object in files.iter().flat_map(|file| &file.objects).filter(|_| now < needed) {
+    let (current_level, needed) = (state.feature_level, ProxyOptions::LEVEL);
+    for object in files.iter().flat_map(|file| &file.objects).filter(|_| current_level < needed) {
         if let PolicyObject::Options(one) = object {
             let (origin, keys) = (&one.origin, text::option_keys(&one.options).join(", "));
             let text = format!(
@@ -307,13 +307,13 @@ fn removal_change(
 ) -> Result<PolicyChange, Failure> {
     let (mut files, mut remove, mut warnings) = (Vec::new(), Vec::new(), Vec::new());
     let mut missing: Vec<&String> = ids.iter().collect();
-    for (name, in_force) in &state.policy.files {
+    for (name, applied) in &state.policy.files {
         if ids.contains(name) {
             missing.retain(|id| *id != name);
             remove.push(name.clone());
             continue;
         }
-        let objects = &in_force.file.objects;
+        let objects = &applied.file.objects;
         missing.retain(|id| !objects.iter().any(|object| object.id() == **id));
         let is_removed = |object: &PolicyObject| {
             // A service's options are keys of its table, so they are removed with it.
@@ -321,17 +321,17 @@ fn removal_change(
             ids.contains(&object.id())
                 || (is_options && ids.contains(&format!("service.{}", object.service())))
         };
-        let kept: Vec<_> = objects.iter().filter(|object| !is_removed(object)).cloned().collect();
-        if kept.len() == objects.len() {
+        let remaining: Vec<_> = objects.iter().filter(|object| !is_removed(object)).cloned().collect();
+        if remaining.len() == objects.len() {
             continue;
         }
-        if kept.is_empty() {
+        if remaining.is_empty() {
             remove.push(name.clone());
             continue;
         }
         // Object positions change with the text, so parse it again.
-        let file = text::parse(name, &text::print(&kept)).map_err(|wrong| {
-            let why = wrong.first().map_or_else(String::new, ToString::to_string);
+        let file = text::parse(name, &text::print(&remaining)).map_err(|errors| {
+            let reason = errors.first().map_or_else(String::new, ToString::to_string);
             Failure::new(
                 FailureKind::Internal,
                 "internal",
@@ -413,9 +413,9 @@ mod tests {
         let declared = |name: &str| format!("[service.{name}]\n");
         let mut state = MeshState::default();
         let request = apply_request("a", &declared("a"), true);
-        let known = OnceLock::new();
+        let initial_files = OnceLock::new();
         let removed =
-            |state: &MeshState| change_from_request(&request, state, &known).ok().unwrap().remove;
+            |state: &MeshState| change_from_request(&request, state, &initial_files).ok().unwrap().remove;
         for name in ["a", "b", "d"] {
             add_file(&mut state, name, &declared(name));
         }

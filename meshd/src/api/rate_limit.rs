@@ -30,21 +30,21 @@ pub(super) const WATCH_RETRY_SECONDS: u64 = 5;
 /// The key that identifies a caller: a principal, or the network of an unauthenticated client.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 enum CallerKey {
-    Known(String),
+    Principal(String),
     Network(IpAddr),
 }
 
 impl CallerKey {
-    fn of(by: &Principal, address: IpAddr) -> Self {
-        match by {
+    fn of(principal: &Principal, address: IpAddr) -> Self {
+        match principal {
             Principal::Anonymous => Self::Network(canonical(address)),
             Principal::Server(_)
             | Principal::Node(_)
             | Principal::ExpiredNode(_)
-            | Principal::Service(_) => Self::Known(by.to_string()),
+            | Principal::Service(_) => Self::Principal(principal.to_string()),
             // All logins made with one token share that token's limit.
             Principal::Token { id: token, .. } | Principal::Operator { token, .. } => {
-                Self::Known(format!("token:{token}"))
+                Self::Principal(format!("token:{token}"))
             }
         }
     }
@@ -53,7 +53,7 @@ impl CallerKey {
 /// The recent API usage of every caller on this server. State kind: *ephemeral*.
 #[derive(Debug)]
 pub(crate) struct CallerRateLimits {
-    begin: Instant,
+    started_at: Instant,
     requests: Mutex<RequestRateLimiter>,
     names: Mutex<NewNameRateLimiter>,
     watches: Mutex<HashMap<CallerKey, usize>>,
@@ -63,7 +63,7 @@ pub(crate) struct CallerRateLimits {
 /// caller without an entry has made no recent requests.
 #[derive(Debug, Default)]
 struct RequestRateLimiter {
-    over: HashMap<CallerKey, Duration>,
+    arrival_times: HashMap<CallerKey, Duration>,
     /// The number of entries at which idle callers are swept.
     sweep_at: usize,
 }
@@ -76,7 +76,7 @@ struct NewNameRateLimiter(HashMap<NodeName, Duration>);
 impl CallerRateLimits {
     pub(crate) fn new() -> Self {
         let (requests, names, watches) = Default::default();
-        Self { begin: Instant::now(), requests, names, watches }
+        Self { started_at: Instant::now(), requests, names, watches }
     }
 
     /// Counts a request from `by` at `address`.
@@ -84,19 +84,19 @@ impl CallerRateLimits {
     /// # Errors
     /// 429 with a retry delay, above a burst of `REQUESTS_AT_ONCE` and then one per
     /// `REQUEST_EVERY`.
-    pub(super) fn take_request(&self, by: &Principal, address: IpAddr) -> Result<(), Failure> {
-        let now = self.begin.elapsed();
-        lock(&self.requests).take(CallerKey::of(by, address), now).map_err(|wait| {
+    pub(super) fn take_request(&self, principal: &Principal, address: IpAddr) -> Result<(), Failure> {
+        let now = self.started_at.elapsed();
+        lock(&self.requests).take(CallerKey::of(principal, address), now).map_err(|wait| {
             let text = format!("{by} is sending too many requests: wait {} s", seconds(wait));
-            Failure::new(FailureKind::TooMany, "too_many_requests", text).retry_after(seconds(wait))
+            Failure::new(FailureKind::TooManyRequests, "too_many_requests", text).retry_after(seconds(wait))
         })
     }
 
-    /// Acts as if `by` had used up its request allowance for the next `time`.
+    /// Acts as if `principal` had used up its request allowance for the next `duration`.
     #[cfg(test)]
-    pub(super) fn exhaust(&self, by: &Principal, address: IpAddr, time: Duration) {
-        let over = self.begin.elapsed() + REQUEST_EVERY * REQUESTS_AT_ONCE + time;
-        lock(&self.requests).over.insert(CallerKey::of(by, address), over);
+    pub(super) fn exhaust(&self, principal: &Principal, address: IpAddr, duration: Duration) {
+        let arrival_time = self.started_at.elapsed() + REQUEST_EVERY * REQUESTS_AT_ONCE + duration;
+        lock(&self.requests).arrival_times.insert(CallerKey::of(principal, address), arrival_time);
     }
 
     /// Counts `count` new service names that `node` registers.
@@ -104,7 +104,7 @@ impl CallerRateLimits {
     /// # Errors
     /// 409 with a retry delay, above a burst of `NAMES_AT_ONCE` and then one per `NAME_EVERY`.
     pub(super) fn take_names(&self, node: &NodeName, count: u32) -> Result<(), Failure> {
-        let now = self.begin.elapsed();
+        let now = self.started_at.elapsed();
         lock(&self.names).take(node, count, now).map_err(|wait| {
             let text = format!(
                 "node {node} is registering new service names too fast ({count} in this request): wait {} s, or reuse existing names",
@@ -119,43 +119,43 @@ impl CallerRateLimits {
         lock(&self.names).refund(node, count);
     }
 
-    /// Reserves a blocking query slot for `by` until the returned permit is dropped.
+    /// Reserves a blocking query slot for `principal` until the returned permit is dropped.
     ///
     /// # Errors
     /// 429 while `WATCHES_EACH_MAX` of its queries are waiting.
     pub(super) fn acquire_watch(
-        &self, by: &Principal, address: IpAddr,
+        &self, principal: &Principal, address: IpAddr,
     ) -> Result<WatchPermit<'_>, Failure> {
-        let who = CallerKey::of(by, address);
+        let caller = CallerKey::of(principal, address);
         let mut watches = lock(&self.watches);
-        let count = watches.entry(who.clone()).or_default();
+        let count = watches.entry(caller.clone()).or_default();
         if *count >= WATCHES_EACH_MAX {
             let text = format!("{by} has {WATCHES_EACH_MAX} blocking queries waiting already");
-            let failure = Failure::new(FailureKind::TooMany, "too_many_watches", text);
+            let failure = Failure::new(FailureKind::TooManyRequests, "too_many_watches", text);
             return Err(failure.retry_after(WATCH_RETRY_SECONDS));
         }
         *count += 1;
-        Ok(WatchPermit { rates: self, who })
+        Ok(WatchPermit { limits: self, caller })
     }
 }
 
 impl RequestRateLimiter {
-    /// Counts a request from `who` at `now`, or returns how long it has to wait.
-    fn take(&mut self, who: CallerKey, now: Duration) -> Result<(), Duration> {
-        if self.over.len() >= self.sweep_at {
-            self.over.retain(|_, over| *over > now);
-            self.sweep_at = (2 * self.over.len()).clamp(1024, CALLERS_MAX);
+    /// Counts a request from `caller` at `now`, or returns how long it has to wait.
+    fn take(&mut self, caller: CallerKey, now: Duration) -> Result<(), Duration> {
+        if self.arrival_times.len() >= self.sweep_at {
+            self.arrival_times.retain(|_, arrival_time| *arrival_time > now);
+            self.sweep_at = (2 * self.arrival_times.len()).clamp(1024, CALLERS_MAX);
         }
-        let known = self.over.get(&who).copied();
-        if known.is_none() && self.over.len() >= CALLERS_MAX {
+        let previous = self.arrival_times.get(&caller).copied();
+        if previous.is_none() && self.arrival_times.len() >= CALLERS_MAX {
             return Err(REQUEST_EVERY);
         }
-        let over = known.unwrap_or(now).max(now) + REQUEST_EVERY;
-        let ahead = REQUEST_EVERY * REQUESTS_AT_ONCE;
-        if over > now + ahead {
-            return Err(over - now - ahead);
+        let arrival_time = previous.unwrap_or(now).max(now) + REQUEST_EVERY;
+        let burst_window = REQUEST_EVERY * REQUESTS_AT_ONCE;
+        if arrival_time > now + burst_window {
+            return Err(arrival_time - now - burst_window);
         }
-        self.over.insert(who, over);
+        self.arrival_times.insert(caller, arrival_time);
         Ok(())
     }
 }
@@ -167,20 +167,20 @@ impl NewNameRateLimiter {
             return Ok(());
         }
         if self.0.len() >= NODES_MAX {
-            self.0.retain(|_, over| *over > now);
+            self.0.retain(|_, arrival_time| *arrival_time > now);
         }
-        let over = self.0.get(node).copied().unwrap_or(now).max(now) + NAME_EVERY * count;
-        let ahead = NAME_EVERY * NAMES_AT_ONCE;
-        if over > now + ahead {
-            return Err(over - now - ahead);
+        let arrival_time = self.0.get(node).copied().unwrap_or(now).max(now) + NAME_EVERY * count;
+        let burst_window = NAME_EVERY * NAMES_AT_ONCE;
+        if arrival_time > now + burst_window {
+            return Err(arrival_time - now - burst_window);
         }
-        self.0.insert(node.clone(), over);
+        self.0.insert(node.clone(), arrival_time);
         Ok(())
     }
 
     fn refund(&mut self, node: &NodeName, count: u32) {
-        if let Some(over) = self.0.get_mut(node) {
-            *over = over.saturating_sub(NAME_EVERY * count);
+        if let Some(arrival_time) = self.0.get_mut(node) {
+            *arrival_time = arrival_time.saturating_sub(NAME_EVERY * count);
         }
     }
 }
@@ -188,17 +188,17 @@ impl NewNameRateLimiter {
 /// A permit for one waiting blocking query.
 #[derive(Debug)]
 pub(super) struct WatchPermit<'a> {
-    rates: &'a CallerRateLimits,
-    who: CallerKey,
+    limits: &'a CallerRateLimits,
+    caller: CallerKey,
 }
 
 impl Drop for WatchPermit<'_> {
     fn drop(&mut self) {
-        let mut watches = lock(&self.rates.watches);
-        if let Some(count) = watches.get_mut(&self.who) {
+        let mut watches = lock(&self.limits.watches);
+        if let Some(count) = watches.get_mut(&self.caller) {
             *count -= 1;
             if *count == 0 {
-                watches.remove(&self.who);
+                watches.remove(&self.caller);
             }
         }
     }
@@ -222,7 +222,7 @@ mod tests {
     use super::*;
 
     fn node(name: &str) -> CallerKey {
-        CallerKey::Known(format!("node:{name}"))
+        CallerKey::Principal(format!("node:{name}"))
     }
 
     #[test]
@@ -252,7 +252,7 @@ mod tests {
         assert_eq!(requests.take(node("0"), now), Ok(()), "known callers are still served");
         let later = now + Duration::from_secs(3600);
         assert_eq!(requests.take(node("one-more"), later), Ok(()));
-        assert_eq!(requests.over.len(), 1);
+        assert_eq!(requests.arrival_times.len(), 1);
     }
 
     #[test]
@@ -272,18 +272,18 @@ mod tests {
 
     #[test]
     fn blocking_queries_are_counted_by_caller() {
-        let rates = CallerRateLimits::new();
-        let (by, home) = (Principal::Node("web-7".parse().unwrap()), [10, 0, 0, 1].into());
+        let limits = CallerRateLimits::new();
+        let (principal, home) = (Principal::Node("web-7".parse().unwrap()), [10, 0, 0, 1].into());
         let mut all: Vec<_> =
-            (0..WATCHES_EACH_MAX).map(|_| rates.acquire_watch(&by, home).unwrap()).collect();
-        let refused = rates.acquire_watch(&by, home).unwrap_err();
-        assert_eq!((refused.kind, refused.code), (FailureKind::TooMany, "too_many_watches"));
+            (0..WATCHES_EACH_MAX).map(|_| limits.acquire_watch(&principal, home).unwrap()).collect();
+        let refused = limits.acquire_watch(&principal, home).unwrap_err();
+        assert_eq!((refused.kind, refused.code), (FailureKind::TooManyRequests, "too_many_watches"));
         assert!(refused.retry_after.is_some());
-        assert!(rates.acquire_watch(&Principal::Anonymous, home).is_ok());
+        assert!(limits.acquire_watch(&Principal::Anonymous, home).is_ok());
         all.pop();
-        assert!(rates.acquire_watch(&by, home).is_ok());
+        assert!(limits.acquire_watch(&principal, home).is_ok());
         all.clear();
-        assert!(lock(&rates.watches).is_empty());
+        assert!(lock(&limits.watches).is_empty());
     }
 
     #[test]
@@ -297,7 +297,7 @@ mod tests {
 
     #[test]
     fn anonymous_callers_are_keyed_by_network() {
-        let of = |by: &Principal, text: &str| CallerKey::of(by, text.parse().unwrap());
+        let of = |principal: &Principal, text: &str| CallerKey::of(principal, text.parse().unwrap());
         let stranger = Principal::Anonymous;
         assert_eq!(of(&stranger, "2001:db8::1"), of(&stranger, "2001:db8::2"));
         assert_ne!(of(&stranger, "10.0.0.1"), of(&stranger, "10.0.0.2"));

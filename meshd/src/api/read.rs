@@ -37,32 +37,32 @@ const WAIT_DEFAULT: Duration = Duration::from_secs(60);
 const PAGE_MAX: usize = 1_000;
 
 /// Handles a route that supports blocking queries.
-pub(super) async fn blocking_read(call: &ApiRequest) -> Result<HandlerResponse, Failure> {
-    check_freshness(call).await?;
-    if let Some(index) = call.query.index {
-        wait_for_change(call, index).await?;
-        auth::reauthenticate(call)?;
-        check_leader(call)?;
+pub(super) async fn blocking_read(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
+    check_freshness(request).await?;
+    if let Some(index) = request.query.index {
+        wait_for_change(request, index).await?;
+        auth::reauthenticate(request)?;
+        check_leader(request)?;
     }
-    let state = call.server.node.state();
-    if call.spec.id == RouteId::Servers {
-        let healths = autopilot::view(&call.server.autopilot).await;
-        return HandlerResponse::json(&servers(call, &state, &healths), state.revision);
+    let state = request.server.node.state();
+    if request.spec.id == RouteId::Servers {
+        let healths = autopilot::view(&request.server.autopilot).await;
+        return HandlerResponse::json(&servers(request, &state, &healths), state.revision);
     }
-    render(call, &state)
+    render(request, &state)
 }
 
 /// Ensures that this server's state is as fresh as the request demands.
-async fn check_freshness(call: &ApiRequest) -> Result<(), Failure> {
-    if call.query.consistent {
-        return Ok(call.server.node.linearizable(CONSISTENT_MAX).await?);
+async fn check_freshness(request: &ApiRequest) -> Result<(), Failure> {
+    if request.query.consistent {
+        return Ok(request.server.node.linearizable(CONSISTENT_MAX).await?);
     }
-    check_leader(call)
+    check_leader(request)
 }
 
 /// Fails while this server knows no leader, unless the request allows `stale` reads.
-fn check_leader(call: &ApiRequest) -> Result<(), Failure> {
-    if call.query.stale || call.server.node.leader().is_some() {
+fn check_leader(request: &ApiRequest) -> Result<(), Failure> {
+    if request.query.stale || request.server.node.leader().is_some() {
         return Ok(());
     }
     let text = "this server knows no leader: try another, or read with ?stale";
@@ -73,39 +73,39 @@ fn check_leader(call: &ApiRequest) -> Result<(), Failure> {
 ///
 /// Returns immediately if `index` is from another epoch, because a restore invalidates earlier
 /// revisions.
-async fn wait_for_change(call: &ApiRequest, index: Revision) -> Result<(), Failure> {
-    let node = &call.server.node;
-    let _own = call.server.rate_limits.acquire_watch(&call.by, call.address())?;
+async fn wait_for_change(request: &ApiRequest, index: Revision) -> Result<(), Failure> {
+    let node = &request.server.node;
+    let _caller_permit = request.server.rate_limits.acquire_watch(&request.principal, request.address())?;
     let text = "too many blocking queries wait on this server";
-    let room = match &call.by {
+    let permits = match &request.principal {
         Principal::Anonymous | Principal::Service(_) | Principal::ExpiredNode(_) => {
-            &call.server.attempt_limits.strangers
+            &request.server.attempt_limits.anonymous_watches
         }
         Principal::Server(_)
         | Principal::Node(_)
         | Principal::Token { .. }
-        | Principal::Operator { .. } => &call.server.blocking_queries,
+        | Principal::Operator { .. } => &request.server.blocking_queries,
     };
-    let _permit = room.try_acquire().map_err(|_| {
-        Failure::new(FailureKind::TooMany, "too_many_watches", text)
+    let _permit = permits.try_acquire().map_err(|_| {
+        Failure::new(FailureKind::TooManyRequests, "too_many_watches", text)
             .retry_after(WATCH_RETRY_SECONDS)
     })?;
-    let wait = call.query.wait.unwrap_or(WAIT_DEFAULT);
-    let end = Instant::now() + wait + jitter(wait);
+    let wait = request.query.wait.unwrap_or(WAIT_DEFAULT);
+    let deadline = Instant::now() + wait + jitter(wait);
     let mut changed = node.changed();
     loop {
         changed.borrow_and_update();
         let state = node.state();
         let other_epoch = state.revision.epoch != index.epoch;
-        if other_epoch || modified(call, &state) > index {
+        if other_epoch || modified(request, &state) > index {
             return Ok(());
         }
         // Both branches are cancel safe.
         tokio::select! {
-            news = timeout_at(end, changed.changed()) => if !matches!(news, Ok(Ok(()))) {
+            result = timeout_at(deadline, changed.changed()) => if !matches!(result, Ok(Ok(()))) {
                 return Ok(());
             },
-            () = call.server.stop.cancelled() => return Ok(()),
+            () = request.server.stop.cancelled() => return Ok(()),
         }
     }
 }
@@ -114,70 +114,70 @@ async fn wait_for_change(call: &ApiRequest, index: Revision) -> Result<(), Failu
 /// together.
 fn jitter(wait: Duration) -> Duration {
     let mut byte = [0];
-    let drawn = aws_lc_rs::rand::fill(&mut byte).map_or(0, |()| u32::from(byte[0]));
-    wait / 16 * drawn / 255
+    let random = aws_lc_rs::rand::fill(&mut byte).map_or(0, |()| u32::from(byte[0]));
+    wait / 16 * random / 255
 }
 
 /// Returns the revision of the last change to the requested data, or the state's revision if that
 /// is not tracked.
-fn modified(call: &ApiRequest, state: &MeshState) -> Revision {
-    let of_policy = || {
+fn modified(request: &ApiRequest, state: &MeshState) -> Revision {
+    let policy_modified = || {
         let services = state.policy.services.values().map(|entry| entry.modified).max();
         // Include versions that changed no service or removed one.
         let version = state.policy.versions.get_max().map(|(_, version)| version.revision);
         services.max(version).unwrap_or(Revision::ZERO)
     };
-    let of_service = |name: ServiceName| {
+    let service_modified = |name: ServiceName| {
         let routes = compile::modified(state, &ResourceKey::Routes(name.clone()));
         routes.max(compile::modified(state, &ResourceKey::Endpoints(name)))
     };
-    match call.spec.id {
+    match request.spec.id {
         RouteId::Bundle => state.trust_modified,
-        RouteId::Audit => audit::modified(state, &call.query),
-        RouteId::Service | RouteId::Health => call.name().map_or(state.revision, of_service),
-        RouteId::Policy | RouteId::PolicyObject | RouteId::PolicyVersion => of_policy(),
+        RouteId::Audit => audit::modified(state, &request.query),
+        RouteId::Service | RouteId::Health => request.name().map_or(state.revision, service_modified),
+        RouteId::Policy | RouteId::PolicyObject | RouteId::PolicyVersion => policy_modified(),
         // The version list shows whether the last version is pending confirmation, which can end
         // without a new version.
         _ => state.revision,
     }
 }
 
-fn render(call: &ApiRequest, state: &MeshState) -> Result<HandlerResponse, Failure> {
-    let at = state.revision;
-    match call.spec.id {
-        RouteId::Bundle => HandlerResponse::json(&bundle(state)?, at),
-        RouteId::Tokens => HandlerResponse::json(&tokens::list(state), at),
-        RouteId::Logins => HandlerResponse::json(&logins::list(state), at),
-        RouteId::PolicyVersions => HandlerResponse::json(&policies::page(state, &call.query), at),
-        RouteId::PolicyVersion => HandlerResponse::json(&policies::texts(state, call.name()?)?, at),
-        RouteId::Audit => HandlerResponse::json(&audit::page(state, &call.query), at),
+fn render(request: &ApiRequest, state: &MeshState) -> Result<HandlerResponse, Failure> {
+    let revision = state.revision;
+    match request.spec.id {
+        RouteId::Bundle => HandlerResponse::json(&bundle(state)?, revision),
+        RouteId::Tokens => HandlerResponse::json(&tokens::list(state), revision),
+        RouteId::Logins => HandlerResponse::json(&logins::list(state), revision),
+        RouteId::PolicyVersions => HandlerResponse::json(&policies::page(state, &request.query), revision),
+        RouteId::PolicyVersion => HandlerResponse::json(&policies::texts(state, request.name()?)?, revision),
+        RouteId::Audit => HandlerResponse::json(&audit::page(state, &request.query), revision),
         RouteId::OwnInstances => {
-            HandlerResponse::json(&instances_on(state, &nodes::calling_node(call)?), at)
+            HandlerResponse::json(&instances_on(state, &nodes::calling_node(request)?), revision)
         }
         RouteId::Nodes => {
             let all: Vec<&Node> = state.nodes.values().map(Arc::as_ref).collect();
-            HandlerResponse::json(&all, at)
+            HandlerResponse::json(&all, revision)
         }
         RouteId::Node => {
-            let name: NodeName = call.name()?;
+            let name: NodeName = request.name()?;
             let node = state.nodes.get(&name).ok_or_else(|| Failure::not_found("node", &name))?;
             let (node, instances) = (Node::clone(node), instances_on(state, &name));
-            HandlerResponse::json(&NodeResponse { node, instances }, at)
+            HandlerResponse::json(&NodeResponse { node, instances }, revision)
         }
         RouteId::Services => {
             let names = state.service_names();
             let all: Vec<_> = names.iter().map(|name| summary(state, name)).collect();
-            HandlerResponse::json(&all, at)
+            HandlerResponse::json(&all, revision)
         }
-        RouteId::Service => HandlerResponse::json(&service(state, &call.name()?)?, at),
+        RouteId::Service => HandlerResponse::json(&service(state, &request.name()?)?, revision),
         RouteId::Health => {
-            HandlerResponse::json(&health(state, &call.name()?, call.query.passing), at)
+            HandlerResponse::json(&health(state, &request.name()?, request.query.passing), revision)
         }
-        RouteId::Policy => HandlerResponse::json(&policy(state), at),
+        RouteId::Policy => HandlerResponse::json(&policy(state), revision),
         RouteId::PolicyObject => {
-            let id = call.query.id.as_deref();
+            let id = request.query.id.as_deref();
             let id = id.ok_or_else(|| Failure::field("id", "id is missing, expected ?id=..."))?;
-            HandlerResponse::json(&policy_object(state, id)?, at)
+            HandlerResponse::json(&policy_object(state, id)?, revision)
         }
         other => {
             let text = format!("route {other:?} is not a blocking read");
@@ -186,29 +186,29 @@ fn render(call: &ApiRequest, state: &MeshState) -> Result<HandlerResponse, Failu
     }
 }
 
-pub(super) fn ready(call: &ApiRequest) -> Result<HandlerResponse, Failure> {
-    let (node, state) = (&call.server.node, call.server.node.state());
+pub(super) fn ready(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
+    let (node, state) = (&request.server.node, request.server.node.state());
     let reason = match (state.mesh.is_some(), node.leader().is_some()) {
         (false, _) => Some("the state has not arrived yet"),
         (true, false) => Some("no leader is known"),
         (true, true) => None,
     };
-    let answer = Ready { ready: reason.is_none(), reason: reason.map(str::to_owned) };
-    if answer.ready {
-        return HandlerResponse::json(&answer, state.revision);
+    let response = Ready { ready: reason.is_none(), reason: reason.map(str::to_owned) };
+    if response.ready {
+        return HandlerResponse::json(&response, state.revision);
     }
-    Err(Failure::new(FailureKind::Unavailable, "not_ready", answer.reason.unwrap_or_default()))
+    Err(Failure::new(FailureKind::Unavailable, "not_ready", response.reason.unwrap_or_default()))
 }
 
-pub(super) fn status(call: &ApiRequest) -> Result<HandlerResponse, Failure> {
-    let status = server_status(call)?;
+pub(super) fn status(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
+    let status = server_status(request)?;
     HandlerResponse::json(&status, status.revision)
 }
 
 /// Returns the status of this server.
-pub(super) fn server_status(call: &ApiRequest) -> Result<ServerStatus, Failure> {
-    let (node, in_force) = (&call.server.node, call.server.node.in_force());
-    let state = &in_force.state;
+pub(super) fn server_status(request: &ApiRequest) -> Result<ServerStatus, Failure> {
+    let (node, applied) = (&request.server.node, request.server.node.in_force());
+    let state = &applied.state;
     let mesh = mesh(state)?;
     let raft = node.metrics();
     let role = match raft.role {
@@ -228,8 +228,8 @@ pub(super) fn server_status(call: &ApiRequest) -> Result<ServerStatus, Failure> 
         term: raft.term,
         role: role.to_owned(),
         revision: state.revision,
-        applied_index: in_force.index,
-        state_hash: hex::encode(in_force.hash),
+        applied_index: applied.index,
+        state_hash: hex::encode(applied.hash),
         trust_domain: mesh.trust_domain.clone(),
         datacenter: mesh.datacenter.clone(),
         access: mesh.access,
@@ -239,9 +239,9 @@ pub(super) fn server_status(call: &ApiRequest) -> Result<ServerStatus, Failure> 
         nodes: state.nodes.len() as u64,
         services: state.service_names().len() as u64,
         instances: instances.map(|of_node| of_node.len() as u64).sum(),
-        certificate_ends: Some(call.server.credentials.svid.current().not_after),
-        autopilot: Some(autopilot_info(&call.server.autopilot.rules)),
-        backups: call.server.backups.as_deref().map(Backups::info),
+        certificate_ends: Some(request.server.credentials.svid.current().not_after),
+        autopilot: Some(autopilot_info(&request.server.autopilot.rules)),
+        backups: request.server.backups.as_deref().map(Backups::info),
         warnings,
     })
 }
@@ -254,30 +254,30 @@ fn autopilot_info(rules: &autopilot::Rules) -> AutopilotInfo {
     }
 }
 
-pub(super) fn events(call: &ApiRequest) -> Result<HandlerResponse, Failure> {
-    let max = call.query.limit.and_then(|limit| usize::try_from(limit).ok());
+pub(super) fn events(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
+    let max = request.query.limit.and_then(|limit| usize::try_from(limit).ok());
     let max = max.map_or(PAGE_MAX, |max| max.min(PAGE_MAX));
-    let events = call.server.events.after(call.query.after.unwrap_or(0), max);
-    HandlerResponse::json(&events, call.server.node.state().revision)
+    let events = request.server.events.after(request.query.after.unwrap_or(0), max);
+    HandlerResponse::json(&events, request.server.node.state().revision)
 }
 
-pub(super) async fn agents(call: &ApiRequest) -> Result<HandlerResponse, Failure> {
-    let agents = if call.query.stale {
-        Ok(call.server.liveness.agents.all())
+pub(super) async fn agents(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
+    let agents = if request.query.stale {
+        Ok(request.server.liveness.agents.all())
     } else {
-        liveness::all_agents(&call.server.liveness).await
+        liveness::all_agents(&request.server.liveness).await
     };
-    let agents = agents.map_err(|why| Failure::new(FailureKind::Unavailable, "no_leader", why))?;
-    HandlerResponse::json(&agents, call.server.node.state().revision)
+    let agents = agents.map_err(|error| Failure::new(FailureKind::Unavailable, "no_leader", error))?;
+    HandlerResponse::json(&agents, request.server.node.state().revision)
 }
 
-pub(super) fn why(call: &ApiRequest) -> Result<HandlerResponse, Failure> {
-    let (query, state) = (call.json::<WhyQuery>()?, call.server.node.state());
-    let answer = why::why(&state, &query).map_err(|error| match error {
+pub(super) fn why(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
+    let (query, state) = (request.json::<WhyQuery>()?, request.server.node.state());
+    let response = why::why(&state, &query).map_err(|error| match error {
         WhyError::NotInitialised => Failure::not_initialised(),
         WhyError::Path(_) => Failure::field("http.path", error.to_string()),
     })?;
-    HandlerResponse::json(&answer, state.revision)
+    HandlerResponse::json(&response, state.revision)
 }
 
 pub(super) fn mesh(state: &MeshState) -> Result<&Mesh, Failure> {
@@ -299,9 +299,9 @@ fn bundle(state: &MeshState) -> Result<BundleResponse, Failure> {
 /// Returns the recorded servers, with this server's view of the membership and the leader's view of
 /// their health.
 pub(super) fn servers(
-    call: &ApiRequest, state: &MeshState, healths: &BTreeMap<u64, ServerHealth>,
+    request: &ApiRequest, state: &MeshState, healths: &BTreeMap<u64, ServerHealth>,
 ) -> Vec<ServerInfo> {
-    let members = call.server.node.members();
+    let members = request.server.node.members();
     let info = |record: &Arc<mesh_core::command::ServerRecord>| {
         let member = members.iter().find(|member| member.id == record.id);
         ServerInfo {
@@ -324,14 +324,14 @@ fn instances_on(state: &MeshState, node: &NodeName) -> Vec<Instance> {
 
 fn summary(state: &MeshState, name: &ServiceName) -> ServiceSummary {
     let policy = state.policy.services.get(name);
-    let own = policy.and_then(|entry| entry.service.as_ref());
+    let service_policy = policy.and_then(|entry| entry.service.as_ref());
     let endpoints = compile::endpoints(state, name).endpoints;
     let mesh_access = state.mesh.as_ref().map_or(AccessMode::Enforce, |mesh| mesh.access);
     let routes = compile::modified(state, &ResourceKey::Routes(name.clone()));
     ServiceSummary {
         service: name.clone(),
-        protocol: own.and_then(|own| own.protocol),
-        access: own.and_then(|own| own.access).unwrap_or(mesh_access),
+        protocol: service_policy.and_then(|service_policy| service_policy.protocol),
+        access: service_policy.and_then(|service_policy| service_policy.access).unwrap_or(mesh_access),
         healthy: endpoints.iter().filter(|endpoint| endpoint.state.usable()).count() as u64,
         instances: endpoints.len() as u64,
         rules: policy.map_or(0, |entry| entry.rules.len() as u64),
@@ -354,12 +354,12 @@ fn service(state: &MeshState, name: &ServiceName) -> Result<ServiceResponse, Fai
         return Err(Failure::not_found("service", name));
     }
     let objects: Vec<PolicyObject> = state.policy.services.get(name).map_or_else(Vec::new, |p| {
-        let own = p.service.iter().cloned().map(PolicyObject::Service);
+        let service_policy = p.service.iter().cloned().map(PolicyObject::Service);
         let rules = p.rules.iter().map(|(rule, _)| PolicyObject::Rule(rule.clone()));
         let limits = p.limits.iter().map(|(limit, _)| PolicyObject::Limit(limit.clone()));
         let external = p.external.iter().map(|(one, _)| PolicyObject::External(one.clone()));
         let options = state.options(name).cloned().map(PolicyObject::Options);
-        own.chain(options).chain(external).chain(rules).chain(limits).collect()
+        service_policy.chain(options).chain(external).chain(rules).chain(limits).collect()
     });
     Ok(ServiceResponse {
         summary: summary(state, name),
@@ -374,13 +374,13 @@ fn health(state: &MeshState, name: &ServiceName, passing: bool) -> Vec<InstanceH
     // Both are sorted by node and instance. The endpoints only lack the instances whose node is
     // unknown.
     let mut endpoints = compile::endpoints(state, name).endpoints.into_iter().peekable();
-    let of = |instance: &Arc<Instance>| {
+    let to_health = |instance: &Arc<Instance>| {
         let same = |e: &Endpoint| e.node == instance.node && e.instance == instance.spec.id;
         let endpoint = endpoints.next_if(same)?;
         let shown = !passing || endpoint.state.usable();
         shown.then(|| InstanceHealth { instance: Instance::clone(instance), endpoint })
     };
-    state.instances(name).filter_map(of).collect()
+    state.instances(name).filter_map(to_health).collect()
 }
 
 fn policy(state: &MeshState) -> PolicyList {
@@ -388,11 +388,11 @@ fn policy(state: &MeshState) -> PolicyList {
         .policy
         .files
         .values()
-        .flat_map(|in_force| {
-            in_force.file.objects.iter().map(|object| PolicyEntry {
+        .flat_map(|applied| {
+            applied.file.objects.iter().map(|object| PolicyEntry {
                 id: object.id(),
                 origin: object.origin().clone(),
-                version: in_force.version,
+                version: applied.version,
                 summary: summarize_object(object),
             })
         })
@@ -422,7 +422,7 @@ fn summarize_object(object: &PolicyObject) -> String {
             format!("outside, at {}", hosts.join(", "))
         }
         PolicyObject::Limit(limit) => {
-            let over = match limit.scope {
+            let scope = match limit.scope {
                 LimitScope::Host => "each host",
                 LimitScope::Mesh(_) => "the mesh",
             };
@@ -432,7 +432,7 @@ fn summarize_object(object: &PolicyObject) -> String {
 }
 
 fn policy_object(state: &MeshState, id: &str) -> Result<PolicyText, Failure> {
-    let objects = state.policy.files.values().flat_map(|in_force| &in_force.file.objects);
+    let objects = state.policy.files.values().flat_map(|applied| &applied.file.objects);
     let found = objects.into_iter().find(|object| object.id() == id);
     let object = found.ok_or_else(|| Failure::not_found("policy object", id))?;
     // A service's options are written in its table.

@@ -36,7 +36,7 @@ const RESTORE_WAIT: Duration = Duration::from_secs(120);
 pub(super) struct ApiRequest {
     pub(super) server: Arc<Server>,
     pub(super) spec: &'static RouteSpec,
-    pub(super) by: Principal,
+    pub(super) principal: Principal,
     /// The request ID, which appears in the response and in the log.
     pub(super) id: RequestId,
     pub(super) peer: Option<Peer>,
@@ -49,7 +49,7 @@ pub(super) struct ApiRequest {
     pub(super) agent_level: u32,
     pub(super) query: Query,
     /// The value of the `{name}` path parameter.
-    segment: Option<String>,
+    path_param: Option<String>,
     body: Bytes,
 }
 
@@ -73,7 +73,7 @@ pub(super) struct Query {
     /// Return audit log entries after this one.
     pub(super) after: Option<u64>,
     /// The audit log to read.
-    pub(super) of: AuditScope,
+    pub(super) scope: AuditScope,
     /// The maximum number of results.
     pub(super) limit: Option<u64>,
     /// How far back to look.
@@ -89,7 +89,7 @@ pub(super) struct Query {
 impl ApiRequest {
     /// Reads the whole request. The body of a streaming route is returned unread.
     pub(super) async fn read(
-        server: &Arc<Server>, spec: &'static RouteSpec, by: Principal, id: RequestId, head: &Parts,
+        server: &Arc<Server>, spec: &'static RouteSpec, principal: Principal, id: RequestId, head: &Parts,
         body: Body,
     ) -> Result<(Self, Option<Body>), Failure> {
         let query = Query::read(spec, &head.uri)?;
@@ -101,17 +101,17 @@ impl ApiRequest {
             }
         };
         let (server, version) = (Arc::clone(server), head.version);
-        let segment = path_parameter(spec.path, head.uri.path());
+        let path_param = path_parameter(spec.path, head.uri.path());
         let peer = head.extensions.get::<Peer>().cloned();
         let authorization = head.headers.get(header::AUTHORIZATION).cloned();
         let accept = head.headers.get(header::ACCEPT).and_then(|value| value.to_str().ok());
         let accept = accept.unwrap_or_default().to_owned();
         let level = head.headers.get(mesh_core::stream::LEVEL_HEADER);
         let agent_level = level.and_then(|level| level.to_str().ok()?.parse().ok()).unwrap_or(0);
-        let call = Self {
+        let request = Self {
             server,
             spec,
-            by,
+            principal,
             id,
             peer,
             authorization,
@@ -119,10 +119,10 @@ impl ApiRequest {
             accept,
             agent_level,
             query,
-            segment,
+            path_param,
             body,
         };
-        Ok((call, stream))
+        Ok((request, stream))
     }
 
     /// Writes `kind` on behalf of the caller.
@@ -130,21 +130,21 @@ impl ApiRequest {
     /// # Errors
     /// As [`Node::propose`](mesh_raft::Node::propose).
     pub(super) async fn propose(&self, kind: CommandKind) -> Result<Outcome, ProposeError> {
-        self.propose_by(self.by.clone(), kind).await
+        self.propose_by(self.principal.clone(), kind).await
     }
 
-    /// Writes `kind` on behalf of `by`, with this request's id where every server reads that.
+    /// Writes `kind` on behalf of `principal`, with this request's id where every server reads that.
     ///
     /// # Errors
     /// As [`Node::propose`](mesh_raft::Node::propose).
     pub(super) async fn propose_by(
-        &self, by: Principal, kind: CommandKind,
+        &self, principal: Principal, kind: CommandKind,
     ) -> Result<Outcome, ProposeError> {
         let kind = match self.id() {
             Some(request) => CommandKind::Asked1(Box::new(Asked1 { request, kind })),
             None => kind,
         };
-        self.server.node.propose(by, kind).await
+        self.server.node.propose(principal, kind).await
     }
 
     /// Returns this request's ID if all servers can read it from the log.
@@ -176,7 +176,7 @@ impl ApiRequest {
         T: std::str::FromStr,
         T::Err: std::fmt::Display,
     {
-        let text = self.segment.as_deref().unwrap_or("");
+        let text = self.path_param.as_deref().unwrap_or("");
         text.parse().map_err(|error| Failure::field("path", format!("{error}")))
     }
 }
@@ -188,50 +188,50 @@ impl Query {
         let mut query = Self::default();
         for (name, value) in pairs {
             if !allowed_parameters(spec).contains(&name.as_str()) {
-                let known = allowed_parameters(spec).join(", ");
+                let allowed = allowed_parameters(spec).join(", ");
                 let text = format!("unknown parameter {name:?}, expected one of: {known}");
                 return Err(Failure::field(&name, text));
             }
-            let wrong = |expected: &str| {
+            let invalid = |expected: &str| {
                 Failure::field(&name, format!("{name} is {value:?}, expected {expected}"))
             };
             match name.as_str() {
                 "index" => {
-                    let index = value.parse().map_err(|_| wrong("EPOCH.INDEX such as 1.42"))?;
+                    let index = value.parse().map_err(|_| invalid("EPOCH.INDEX such as 1.42"))?;
                     query.index = Some(index);
                 }
                 "wait" => {
                     let wait =
-                        parse_wait(&value).ok_or_else(|| wrong("at most 600s, such as 30s"))?;
+                        parse_wait(&value).ok_or_else(|| invalid("at most 600s, such as 30s"))?;
                     query.wait = Some(wait);
                 }
                 "id" => query.id = Some(value),
                 "since" => {
                     let since =
-                        parse_since(&value).ok_or_else(|| wrong("at most 6h, such as 5m"))?;
+                        parse_since(&value).ok_or_else(|| invalid("at most 6h, such as 5m"))?;
                     query.since = Some(since);
                 }
                 "service" => {
-                    let service = value.parse().map_err(|_| wrong("the name of a service"))?;
+                    let service = value.parse().map_err(|_| invalid("the name of a service"))?;
                     query.service = Some(service);
                 }
                 "before" => {
-                    let before = value.parse().map_err(|_| wrong("a version such as 12"))?;
+                    let before = value.parse().map_err(|_| invalid("a version such as 12"))?;
                     query.before = Some(before);
                 }
                 "after" => {
-                    let after = value.parse().map_err(|_| wrong("the number of an entry"))?;
+                    let after = value.parse().map_err(|_| invalid("the number of an entry"))?;
                     query.after = Some(after);
                 }
                 "of" => {
-                    query.of = value.parse().map_err(|_| wrong("admins, operators or nodes"))?;
+                    query.scope = value.parse().map_err(|_| invalid("admins, operators or nodes"))?;
                 }
                 "limit" => {
                     let limit = value.parse().ok().filter(|n| (1..=AUDIT_PAGE_MAX).contains(n));
-                    query.limit = Some(limit.ok_or_else(|| wrong("1 to 1000"))?);
+                    query.limit = Some(limit.ok_or_else(|| invalid("1 to 1000"))?);
                 }
                 flag => {
-                    let on = parse_flag(&value).ok_or_else(|| wrong("true or false"))?;
+                    let on = parse_flag(&value).ok_or_else(|| invalid("true or false"))?;
                     match flag {
                         "stale" => query.stale = on,
                         "consistent" => query.consistent = on,
@@ -252,25 +252,25 @@ impl Query {
 
 /// Returns the query parameters that a route accepts.
 pub(super) fn allowed_parameters(spec: &RouteSpec) -> Vec<&'static str> {
-    let mut known = match spec.watch {
+    let mut allowed = match spec.watch {
         true => vec!["index", "wait", "stale", "consistent"],
         false => Vec::new(),
     };
-    known.extend((spec.id == RouteId::Agents).then_some("stale"));
-    known.extend((spec.id == RouteId::Health).then_some("passing"));
+    allowed.extend((spec.id == RouteId::Agents).then_some("stale"));
+    allowed.extend((spec.id == RouteId::Health).then_some("passing"));
     let audit: &[&str] = &["after", "limit", "of"];
-    known.extend(if spec.id == RouteId::Audit { audit } else { &[] });
+    allowed.extend(if spec.id == RouteId::Audit { audit } else { &[] });
     let events: &[&str] = &["after", "limit"];
-    known.extend(if spec.id == RouteId::Events { events } else { &[] });
+    allowed.extend(if spec.id == RouteId::Events { events } else { &[] });
     let versions = (spec.id == RouteId::PolicyVersions).then_some(["before", "limit"]);
-    known.extend(versions.into_iter().flatten());
-    known.extend((spec.id == RouteId::PolicyObject).then_some("id"));
+    allowed.extend(versions.into_iter().flatten());
+    allowed.extend((spec.id == RouteId::PolicyObject).then_some("id"));
     let flows = matches!(spec.id, RouteId::Flows | RouteId::Edges | RouteId::Slow);
     let flows = flows.then_some(["since", "service"]);
-    known.extend(flows.into_iter().flatten());
-    known.extend((spec.id == RouteId::Flows).then_some("denied"));
-    known.extend((spec.id == RouteId::Edges).then_some("series"));
-    known
+    allowed.extend(flows.into_iter().flatten());
+    allowed.extend((spec.id == RouteId::Flows).then_some("denied"));
+    allowed.extend((spec.id == RouteId::Edges).then_some("series"));
+    allowed
 }
 
 /// Returns the peer's IP address, or the unspecified address if the request did not come over a
@@ -337,7 +337,7 @@ async fn read_body(id: RouteId, body: Body) -> Result<Bytes, Failure> {
     let limit = if id == RouteId::RestoreSnapshot { RESTORE_WAIT } else { BODY_WAIT };
     let collected = timeout(limit, read_whole(body, max)).await.map_err(|_| {
         Failure::new(
-            FailureKind::Slow,
+            FailureKind::RequestTimeout,
             "slow_body",
             format!("the request body did not arrive within {limit:?}"),
         )

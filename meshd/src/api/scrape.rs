@@ -10,8 +10,8 @@ use super::HandlerResponse;
 use super::error::Failure;
 use super::request::ApiRequest;
 
-pub(super) fn targets(call: &ApiRequest) -> Result<HandlerResponse, Failure> {
-    let state = call.server.node.state();
+pub(super) fn targets(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
+    let state = request.server.node.state();
     HandlerResponse::json(&groups(&state), state.revision)
 }
 

@@ -19,11 +19,11 @@ use crate::controllers::autopilot;
 use crate::controllers::autopilot::rule::SILENT_MS_MAX;
 use crate::credentials::roots_pem;
 
-pub(super) async fn join(call: &ApiRequest) -> Result<HandlerResponse, Failure> {
-    let request: JoinServerRequest = call.json()?;
+pub(super) async fn join(api_request: &ApiRequest) -> Result<HandlerResponse, Failure> {
+    let request: JoinServerRequest = api_request.json()?;
     // This route is unauthenticated, so do no work and reveal nothing until the token is verified.
-    check_token(call, &request.token, &request.secret).await?;
-    check_clock(call)?;
+    check_token(api_request, &request.token, &request.secret).await?;
+    check_clock(api_request)?;
     let JoinServerRequest { token, secret, name, api_address, raft_address, .. } = &request;
     for (field, address) in [("api_address", api_address), ("raft_address", raft_address)] {
         if !is_host_port(address) {
@@ -31,7 +31,7 @@ pub(super) async fn join(call: &ApiRequest) -> Result<HandlerResponse, Failure> 
             return Err(Failure::field(field, text));
         }
     }
-    let level = call.server.node.state().feature_level;
+    let level = api_request.server.node.state().feature_level;
     if request.feature_level < level {
         let found = request.feature_level;
         let text = format!("feature level is {found}, expected {level} or more: upgrade first");
@@ -39,9 +39,9 @@ pub(super) async fn join(call: &ApiRequest) -> Result<HandlerResponse, Failure> 
     }
     let key = CsrKey::from_pem(&request.csr_pem)?;
     // Do this before consuming the token, so that a bad key does not waste it.
-    let wrapped_kek = call.server.credentials.kek.wrap(&request.wrap_key);
+    let wrapped_kek = api_request.server.credentials.kek.wrap(&request.wrap_key);
     let wrapped_kek = wrapped_kek.map_err(|e| Failure::field("wrap_key", e.to_string()))?;
-    let replaces = replaced_server_id(call, name, &key.hash()).await?;
+    let replaces = replaced_server_id(api_request, name, &key.hash()).await?;
     let by_secret = |secret| {
         let enrol = EnrolServer1 {
             token: token.clone(),
@@ -57,7 +57,7 @@ pub(super) async fn join(call: &ApiRequest) -> Result<HandlerResponse, Failure> 
             None => CommandKind::EnrolServer1(enrol),
         }
     };
-    let (revision, id) = match use_token(call, token, secret, by_secret).await? {
+    let (revision, id) = match use_token(api_request, token, secret, by_secret).await? {
         Outcome::Server { revision, id } => (revision, id),
         Outcome::Done(_) | Outcome::Policy { .. } | Outcome::Rejected(_) => {
             return Err(Failure::new(
@@ -67,47 +67,47 @@ pub(super) async fn join(call: &ApiRequest) -> Result<HandlerResponse, Failure> 
             ));
         }
     };
-    catch_up(call, revision).await;
-    let state = call.server.node.state();
+    catch_up(api_request, revision).await;
+    let state = api_request.server.node.state();
     let mesh = mesh(&state)?;
     let identity = SpiffeId::server(&mesh.trust_domain, &mesh.datacenter, name);
-    call.server.attempt_limits.take_issue(&format!("server {name}"), 0)?;
-    let leaf = sign(call, &state, &identity, &key)?;
+    api_request.server.attempt_limits.take_issue(&format!("server {name}"), 0)?;
+    let leaf = sign(api_request, &state, &identity, &key)?;
     tracing::info!(server = %name, id, serial = leaf.serial, "a server enrolled");
-    let answer = JoinServerResponse {
+    let response = JoinServerResponse {
         id,
-        chain_pem: call.server.credentials.issuer(&state)?.pem_with_root(&leaf),
+        chain_pem: api_request.server.credentials.issuer(&state)?.pem_with_root(&leaf),
         roots_pem: roots_pem(&state),
         trust_domain: mesh.trust_domain.clone(),
         datacenter: mesh.datacenter.clone(),
         wrapped_kek,
-        servers: servers(call, &state, &BTreeMap::new()),
+        servers: servers(api_request, &state, &BTreeMap::new()),
         revision,
     };
-    HandlerResponse::json(&answer, revision)
+    HandlerResponse::json(&response, revision)
 }
 
 /// Returns the Raft ID of the server whose name the joining server takes over. A server that lost
 /// its disk comes back with a new key. A server that still responds has lost nothing, even if it is
 /// behind or runs an older release.
 async fn replaced_server_id(
-    call: &ApiRequest, name: &ServerName, key: &KeyHash,
+    request: &ApiRequest, name: &ServerName, key: &KeyHash,
 ) -> Result<Option<u64>, Failure> {
-    let state = call.server.node.state();
-    let known = state.servers.get(name).filter(|known| known.key != *key);
-    let Some(known) = known.filter(|_| state.feature_level >= REPLACE_SERVER_LEVEL) else {
+    let state = request.server.node.state();
+    let existing = state.servers.get(name).filter(|existing| existing.key != *key);
+    let Some(existing) = existing.filter(|_| state.feature_level >= REPLACE_SERVER_LEVEL) else {
         return Ok(None);
     };
-    let silent_ms = match *name == *call.server.node.name() {
+    let silent_ms = match *name == *request.server.node.name() {
         true => Some(0),
-        false => autopilot::view(&call.server.autopilot)
+        false => autopilot::view(&request.server.autopilot)
             .await
-            .get(&known.id)
+            .get(&existing.id)
             .map(|health| health.silent_ms),
     };
     check_replaceable(name, silent_ms)?;
-    tracing::warn!(server = %name, id = known.id, "a new server replaces this one");
-    Ok(Some(known.id))
+    tracing::warn!(server = %name, id = existing.id, "a new server replaces this one");
+    Ok(Some(existing.id))
 }
 
 /// Refuses to replace a server that still responds or whose status is unknown.
@@ -132,30 +132,30 @@ fn check_replaceable(name: &ServerName, silent_ms: Option<u64>) -> Result<(), Fa
 /// The feature level that introduced `ReplaceServer1`.
 const REPLACE_SERVER_LEVEL: u32 = 2;
 
-pub(super) async fn transfer(call: &ApiRequest) -> Result<HandlerResponse, Failure> {
-    let TransferRequest { to } = call.json()?;
-    call.server.node.transfer(to).await.map_err(not_done_error)?;
-    write_response(call)
+pub(super) async fn transfer(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
+    let TransferRequest { to } = request.json()?;
+    request.server.node.transfer(to).await.map_err(not_done_error)?;
+    write_response(request)
 }
 
-pub(super) async fn remove(call: &ApiRequest) -> Result<HandlerResponse, Failure> {
-    let name: ServerName = call.name()?;
-    if !call.server.node.state().servers.contains_key(&name) {
+pub(super) async fn remove(api_request: &ApiRequest) -> Result<HandlerResponse, Failure> {
+    let name: ServerName = api_request.name()?;
+    if !api_request.server.node.state().servers.contains_key(&name) {
         return Err(Failure::not_found("server", &name));
     }
-    let (by, request) = (call.by.clone(), call.id());
-    call.server.node.remove_server(name.clone(), by, request).await.map_err(not_done_error)?;
-    tracing::info!(server = %name, by = %call.by, "a server was removed");
-    write_response(call)
+    let (by, request) = (api_request.principal.clone(), api_request.id());
+    api_request.server.node.remove_server(name.clone(), by, request).await.map_err(not_done_error)?;
+    tracing::info!(server = %name, by = %api_request.principal, "a server was removed");
+    write_response(api_request)
 }
 
-fn write_response(call: &ApiRequest) -> Result<HandlerResponse, Failure> {
-    let revision = call.server.node.state().revision;
+fn write_response(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
+    let revision = request.server.node.state().revision;
     HandlerResponse::json(&WriteResponse { revision }, revision)
 }
 
-fn not_done_error(why: String) -> Failure {
-    Failure::new(FailureKind::Conflict, "not_done", why)
+fn not_done_error(reason: String) -> Failure {
+    Failure::new(FailureKind::Conflict, "not_done", reason)
 }
 
 #[cfg(test)]

@@ -18,27 +18,27 @@ use crate::auth::tokens::{self, NewToken};
 
 const NOTE_BYTES_MAX: usize = 256;
 
-pub(super) async fn create(call: &ApiRequest) -> Result<HandlerResponse, Failure> {
-    let CreateTokenRequest { purpose, ttl_seconds, note } = call.json()?;
+pub(super) async fn create(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
+    let CreateTokenRequest { purpose, ttl_seconds, note } = request.json()?;
     check_text("note", &note, NOTE_BYTES_MAX)?;
     if !(1..=TOKEN_SECONDS_MAX).contains(&ttl_seconds) {
         let text = format!("ttl_seconds is {ttl_seconds}, expected 1 to {TOKEN_SECONDS_MAX}");
         return Err(Failure::field("ttl_seconds", text));
     }
-    let state = call.server.node.state();
+    let state = request.server.node.state();
     let root = &mesh(&state)?.ca.root;
-    let life = (clock::now(), Duration::from_secs(ttl_seconds));
-    let made = tokens::create(grant(purpose), life, note, root);
-    let NewToken { record, bearer } = made.map_err(|error| Failure::internal(&error))?;
+    let validity = (clock::now(), Duration::from_secs(ttl_seconds));
+    let created = tokens::create(grant(purpose), validity, note, root);
+    let NewToken { record, bearer } = created.map_err(|error| Failure::internal(&error))?;
     let (id, expires_at) = (record.id.clone(), record.expires_at);
     let kind = CommandKind::CreateToken1(record);
-    let revision = call.propose(kind).await?.revision()?;
+    let revision = request.propose(kind).await?.revision()?;
     let token = bearer.to_text().to_string();
     HandlerResponse::json(&CreateTokenResponse { id, token, expires_at, revision }, revision)
 }
 
-pub(super) async fn delete(call: &ApiRequest) -> Result<HandlerResponse, Failure> {
-    write(call, CommandKind::DeleteToken1(call.name()?)).await
+pub(super) async fn delete(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
+    write(request, CommandKind::DeleteToken1(request.name()?)).await
 }
 
 pub(super) fn list(state: &MeshState) -> Vec<TokenInfo> {

@@ -23,26 +23,26 @@ pub(crate) fn last_admin_expiry(state: &MeshState, now: UnixMillis) -> Option<Un
 /// Returns warnings about tokens that expire soon, each with a remedy.
 pub(crate) fn warnings(state: &MeshState, now: UnixMillis) -> Vec<String> {
     let mut soon = state.tokens.values().filter_map(|token| warning(state, token, now));
-    let mut said: Vec<String> = soon.by_ref().take(WARNINGS_MAX).collect();
+    let mut messages: Vec<String> = soon.by_ref().take(WARNINGS_MAX).collect();
     let more = soon.count();
     if more > 0 {
-        said.push(format!("{more} more tokens expire soon: `mesh token list`"));
+        messages.push(format!("{more} more tokens expire soon: `mesh token list`"));
     }
     if state.mesh.is_some() && last_admin_expiry(state, now).is_none() {
-        said.push(
+        messages.push(
             "no admin token is left: run `mesh token rescue` as root on a server's host to create one"
                 .to_owned(),
         );
     }
-    said
+    messages
 }
 
 fn expires_soon(token: &Token, now: UnixMillis) -> bool {
-    let (life, left) = (token.expires_at.since(token.made_at), token.expires_at.since(now));
+    let (lifetime_ms, remaining_ms) = (token.expires_at.since(token.made_at), token.expires_at.since(now));
     role(token).is_some()
-        && life >= LONG_LIVED_MS
-        && left > 0
-        && left <= life / 1000 * WARN_PERMILLE
+        && lifetime_ms >= LONG_LIVED_MS
+        && remaining_ms > 0
+        && remaining_ms <= lifetime_ms / 1000 * WARN_PERMILLE
 }
 
 /// Returns when servers stop presenting the retired root CA that `token` may be pinned to, if the
@@ -58,7 +58,7 @@ fn pinned_root_deadline(state: &MeshState, token: &Token, now: UnixMillis) -> Op
 
 fn warning(state: &MeshState, token: &Token, now: UnixMillis) -> Option<String> {
     let Token { id, note, expires_at, .. } = token;
-    let what = match pinned_root_deadline(state, token, now) {
+    let problem = match pinned_root_deadline(state, token, now) {
         Some(until) => {
             format!("may be pinned to a retired root CA, in which case it works only until {until}")
         }
@@ -66,7 +66,7 @@ fn warning(state: &MeshState, token: &Token, now: UnixMillis) -> Option<String> 
         None => return None,
     };
     let note = if note.is_empty() { String::new() } else { format!(" ({note})") };
-    let todo = match role(token) {
+    let remedy = match role(token) {
         Some(Role::Admin) => "its holder can replace it with `mesh token renew`",
         _ => "create another with `mesh token create`",
     };
@@ -121,12 +121,12 @@ mod tests {
             token("view", api(Role::Viewer), 365),
             token("join", TokenGrant::JoinServer { server: None }, 90),
         ]);
-        let said = |days: u64| warnings(&state, MADE.plus(days * DAY)).join("\n");
-        assert_eq!((said(0), said(80)), (String::new(), String::new()));
+        let messages = |days: u64| warnings(&state, MADE.plus(days * DAY)).join("\n");
+        assert_eq!((messages(0), messages(80)), (String::new(), String::new()));
         let soon = "the token admin (for pay) expires on 2027-04-15T08:00:00Z: its holder can replace it with `mesh token renew`";
-        assert_eq!(said(81), soon);
-        assert_eq!(said(90), "", "an expired token gets an error instead of a warning");
-        assert!(said(330).starts_with("the token view (for pay) expires on"), "{}", said(330));
+        assert_eq!(messages(81), soon);
+        assert_eq!(messages(90), "", "an expired token gets an error instead of a warning");
+        assert!(messages(330).starts_with("the token view (for pay) expires on"), "{}", messages(330));
         assert_eq!(last_admin_expiry(&state, MADE), Some(MADE.plus(90 * DAY)));
         assert_eq!(last_admin_expiry(&state, MADE.plus(90 * DAY)), None);
     }
@@ -159,8 +159,8 @@ mod tests {
     fn number_of_warnings_is_limited() {
         let grant = || TokenGrant::Api { role: Role::Viewer };
         let many = (0..WARNINGS_MAX + 3).map(|number| token(&format!("t{number}"), grant(), 10));
-        let said = warnings(&state(many), MADE.plus(10 * DAY - 1));
-        assert_eq!(said.len(), WARNINGS_MAX + 1);
-        assert_eq!(said[WARNINGS_MAX], "3 more tokens expire soon: `mesh token list`");
+        let messages = warnings(&state(many), MADE.plus(10 * DAY - 1));
+        assert_eq!(messages.len(), WARNINGS_MAX + 1);
+        assert_eq!(messages[WARNINGS_MAX], "3 more tokens expire soon: `mesh token list`");
     }
 }

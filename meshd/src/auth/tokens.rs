@@ -36,20 +36,20 @@ pub struct NewToken {
     pub bearer: JoinToken,
 }
 
-/// Creates a token for `grant` that is valid from `made_at` for `life` and is pinned to the CA
+/// Creates a token for `grant` that is valid from `made_at` for `ttl` and is pinned to the CA
 /// `root`.
 ///
 /// # Errors
 /// `NoRandomness`.
 pub fn create(
-    grant: TokenGrant, (made_at, life): (UnixMillis, Duration), note: String, root: &CertDer,
+    grant: TokenGrant, (made_at, ttl): (UnixMillis, Duration), note: String, root: &CertDer,
 ) -> Result<NewToken, NoRandomness> {
     let mut secret = Zeroizing::new([0; 32]);
     rand::fill(&mut *secret).map_err(|_| NoRandomness)?;
     let kind = kind(&grant);
     let bearer = JoinToken { kind, id: random_id()?, secret: *secret, ca: hash::sha256(&root.0) };
     let id = bearer.id.clone();
-    let expires_at = made_at.plus(u64::try_from(life.as_millis()).unwrap_or(u64::MAX));
+    let expires_at = made_at.plus(u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX));
     let secret = bearer.secret_hash();
     let record = Token { id, secret, grant, made_at, expires_at, used: None, note };
     Ok(NewToken { record, bearer })
@@ -62,18 +62,18 @@ pub fn secret_hash(secret_hex: &str) -> Option<KeyHash> {
     Some(hash::key_hash(&*secret))
 }
 
-/// Returns whether `shown` is the hash of the token's secret and the token has not expired at
+/// Returns whether `presented` is the hash of the token's secret and the token has not expired at
 /// `now`.
-pub fn is_valid(token: &Token, shown: &KeyHash, now: UnixMillis) -> bool {
+pub fn is_valid(token: &Token, presented: &KeyHash, now: UnixMillis) -> bool {
     // Evaluate both conditions, so that timing does not reveal which one failed.
-    let same = hash::equal(&token.secret.0, &shown.0);
+    let same = hash::equal(&token.secret.0, &presented.0);
     same & (now < token.expires_at)
 }
 
-/// Returns whether `shown` is the hash of the secret of token `id`, even if that token is expired
+/// Returns whether `presented` is the hash of the secret of token `id`, even if that token is expired
 /// or used.
-pub fn is_secret_of(state: &MeshState, id: &TokenId, shown: &KeyHash) -> bool {
-    state.tokens.get(id).is_some_and(|token| hash::equal(&token.secret.0, &shown.0))
+pub fn is_secret_of(state: &MeshState, id: &TokenId, presented: &KeyHash) -> bool {
+    state.tokens.get(id).is_some_and(|token| hash::equal(&token.secret.0, &presented.0))
 }
 
 /// Returns the token kind for `grant`.
@@ -104,8 +104,8 @@ mod tests {
 
     fn new(grant: TokenGrant) -> NewToken {
         let root = CertDer(vec![1, 2, 3]);
-        let life = (UnixMillis(40), Duration::from_millis(60));
-        create(grant, life, "for tests".to_owned(), &root).unwrap()
+        let ttl = (UnixMillis(40), Duration::from_millis(60));
+        create(grant, ttl, "for tests".to_owned(), &root).unwrap()
     }
 
     #[test]
@@ -144,8 +144,8 @@ mod tests {
     fn secrets_are_never_shown() {
         let token = new(TokenGrant::Api { role: Role::Admin });
         let secret = token.bearer.secret_hex();
-        let shown = format!("{token:?} {:?}", token.record);
-        assert!(!shown.contains(secret.as_str()), "{shown}");
+        let presented = format!("{token:?} {:?}", token.record);
+        assert!(!presented.contains(secret.as_str()), "{shown}");
         assert!(!serde_json::to_string(&token.record).unwrap().contains(secret.as_str()));
     }
 

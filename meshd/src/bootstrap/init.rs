@@ -112,18 +112,18 @@ pub enum InitError {
 /// # Errors
 /// `InitError` if any step fails.
 pub async fn init(options: InitOptions) -> Result<InitAnswer, InitError> {
-    let made = {
+    let prepared = {
         let options = options.clone();
         tokio::task::spawn_blocking(move || prepare_mesh(&options)).await??
     };
-    let PreparedMesh { disk, identity, server_key, ca } = &made;
+    let PreparedMesh { data_dir, identity, server_key, ca } = &prepared;
     let NewToken { record, bearer } = tokens::create(
         TokenGrant::Api { role: Role::Admin },
         (clock::now(), options.token_life),
         "the first admin token".to_owned(),
         &ca.root,
     )?;
-    let (config, token_ends) = (&options.config, record.expires_at);
+    let (config, token_expires_at) = (&options.config, record.expires_at);
     let server = ServerRecord {
         name: identity.name.clone(),
         id: identity.id,
@@ -140,13 +140,13 @@ pub async fn init(options: InitOptions) -> Result<InitAnswer, InitError> {
         token: record,
         server,
     }));
-    commit(&options, disk, identity, command).await?;
+    commit(&options, data_dir, identity, command).await?;
     let (ca_file, token_file) = (ca_file(&options.token_out), options.token_out.clone());
-    let answer = InitAnswer {
+    let result = InitAnswer {
         trust_domain: identity.trust_domain.clone(),
         ca_sha256: hash::key_hash(&ca.root.0),
         token_file: token_file.clone(),
-        token_ends,
+        token_ends: token_expires_at,
         ca_file: ca_file.clone(),
     };
     let (text, root) = (bearer.to_text(), pem::certificates([&ca.root]));
@@ -156,16 +156,16 @@ pub async fn init(options: InitOptions) -> Result<InitAnswer, InitError> {
         DataDir::world_readable(&ca_file)?;
         files::write_atomic(&token_file, format!("{}\n", text.as_str()).as_bytes())?;
         // Write this last, because it allows the server to start.
-        made.disk.write_membership(&made.identity)?;
+        prepared.data_dir.write_membership(&prepared.identity)?;
         Ok::<_, InitError>(())
     };
     tokio::task::spawn_blocking(write).await??;
-    Ok(answer)
+    Ok(result)
 }
 
 /// Everything that is prepared before the first command is proposed.
 struct PreparedMesh {
-    disk: DataDir,
+    data_dir: DataDir,
     identity: ServerIdentity,
     server_key: KeyHash,
     ca: CertAuthority,
@@ -178,8 +178,8 @@ fn prepare_mesh(options: &InitOptions) -> Result<PreparedMesh, InitError> {
             return Err(InitError::Exists(path.clone()));
         }
     }
-    let disk = DataDir::new(&config.data_dir);
-    disk.create()?;
+    let data_dir = DataDir::new(&config.data_dir);
+    data_dir.create()?;
     let kek = make_kek(config).map_err(Box::new)?;
     let trust_domain = match &options.trust_domain {
         Some(given) => given.clone(),
@@ -197,8 +197,8 @@ fn prepare_mesh(options: &InitOptions) -> Result<PreparedMesh, InitError> {
     let leaf = issuer.issue(&id, &request, LEAF_LIFETIME, now);
     let leaf = leaf.map_err(|e| InitError::Leaf(mesh_net::tls::describe(&e)))?;
     let roots = pem::certificates([&ca.root]);
-    disk.write_identity(&key, &issuer.pem_with_root(&leaf), &roots)?;
-    Ok(PreparedMesh { disk, identity, server_key: request.hash(), ca })
+    data_dir.write_identity(&key, &issuer.pem_with_root(&leaf), &roots)?;
+    Ok(PreparedMesh { data_dir, identity, server_key: request.hash(), ca })
 }
 
 /// Loads the key-encryption key, or creates it if there is none.
@@ -221,16 +221,16 @@ fn random_trust_domain() -> Result<TrustDomain, InitError> {
 
 /// Runs a single-node cluster just long enough to commit the first command.
 async fn commit(
-    options: &InitOptions, disk: &DataDir, identity: &ServerIdentity, command: CommandKind,
+    options: &InitOptions, data_dir: &DataDir, identity: &ServerIdentity, command: CommandKind,
 ) -> Result<(), InitError> {
     let config = &options.config;
     let (svid, trust) = {
-        let (disk, identity) = (disk.clone(), identity.clone());
-        let read = move || Ok::<_, DiskError>((disk.svid(&disk.key()?)?, disk.trust(&identity)?));
+        let (data_dir, identity) = (data_dir.clone(), identity.clone());
+        let read = move || Ok::<_, DiskError>((data_dir.svid(&data_dir.key()?)?, data_dir.trust(&identity)?));
         tokio::task::spawn_blocking(read).await??
     };
     let listener = bind("raft", config.raft).await.map_err(Box::new)?;
-    let mut parts = parts(config, disk, identity.clone(), listener, &svid, &trust);
+    let mut parts = parts(config, data_dir, identity.clone(), listener, &svid, &trust);
     parts.options.level = options.level;
     let node = Node::open(Start::Init, parts).await.map_err(Box::new)?;
     let by = Principal::Server(identity.name.clone());

@@ -98,10 +98,10 @@ pub enum JoinError {
 /// `JoinError`. Once sent, the token is used up, except for a repeat of this same request.
 pub async fn join(options: JoinOptions) -> Result<JoinAnswer, JoinError> {
     let JoinOptions { config, token_file, server, level } = options;
-    let disk = DataDir::new(&config.data_dir);
+    let data_dir = DataDir::new(&config.data_dir);
     let token = {
-        let (disk, config) = (disk.clone(), config.clone());
-        tokio::task::spawn_blocking(move || prepare(&disk, &config, token_file)).await??
+        let (data_dir, config) = (data_dir.clone(), config.clone());
+        tokio::task::spawn_blocking(move || prepare(&data_dir, &config, token_file)).await??
     };
     let wrap_key = WrapKey::generate()?;
     let (key, csr_pem) = csr::generate()?;
@@ -117,20 +117,20 @@ pub async fn join(options: JoinOptions) -> Result<JoinAnswer, JoinError> {
     };
     let client = ClientBuilder::new([server]).trust(Trust::Pin(token.ca)).build();
     let client = client.map_err(Box::new)?;
-    let answer = client.join_server(&request).await.map_err(Box::new)?;
-    check_roots(&answer, &token)?;
-    let kek = wrap_key.unwrap(&answer.wrapped_kek)?;
-    tokio::task::spawn_blocking(move || store_identity(&disk, &config, &key, &kek, answer)).await?
+    let response = client.join_server(&request).await.map_err(Box::new)?;
+    check_roots(&response, &token)?;
+    let kek = wrap_key.unwrap(&response.wrapped_kek)?;
+    tokio::task::spawn_blocking(move || store_identity(&data_dir, &config, &key, &kek, response)).await?
 }
 
 /// Creates the data directory and reads the token.
-fn prepare(disk: &DataDir, config: &Config, path: PathBuf) -> Result<JoinToken, JoinError> {
+fn prepare(data_dir: &DataDir, config: &Config, path: PathBuf) -> Result<JoinToken, JoinError> {
     let text = Secret::from_file(&path)?;
     let token: JoinToken =
         text.reveal().parse().map_err(|source| JoinError::Token { path, source })?;
     let found = match token.kind {
         TokenKind::JoinServer => {
-            disk.create()?;
+            data_dir.create()?;
             return Ok(token);
         }
         TokenKind::JoinNode => "enrolling a node",
@@ -142,23 +142,23 @@ fn prepare(disk: &DataDir, config: &Config, path: PathBuf) -> Result<JoinToken, 
 /// Checks that the pinned root, against which the TLS chain was verified, is among the roots to
 /// trust from now on. It may instead appear in the chain as a retired root, because the token may
 /// predate the last rotation.
-fn check_roots(answer: &JoinServerResponse, token: &JoinToken) -> Result<(), JoinError> {
-    let roots = roots_from_pem(&answer.roots_pem).map_err(Box::new)?;
-    let shown = roots_from_pem(&answer.chain_pem).map_err(Box::new)?;
-    let mut known = roots.iter().chain(&shown);
+fn check_roots(response: &JoinServerResponse, token: &JoinToken) -> Result<(), JoinError> {
+    let roots = roots_from_pem(&response.roots_pem).map_err(Box::new)?;
+    let chain = roots_from_pem(&response.chain_pem).map_err(Box::new)?;
+    let mut known = roots.iter().chain(&chain);
     let pinned = known.any(|cert| hash::equal(&hash::sha256(&cert.0), &token.ca));
     if pinned { Ok(()) } else { Err(JoinError::OtherCa) }
 }
 
 fn store_identity(
-    disk: &DataDir, config: &Config, key: &[u8], kek: &Kek, answer: JoinServerResponse,
+    data_dir: &DataDir, config: &Config, key: &[u8], kek: &Kek, response: JoinServerResponse,
 ) -> Result<JoinAnswer, JoinError> {
     store_kek(config, kek).map_err(Box::new)?;
-    disk.write_identity(key, &answer.chain_pem, &answer.roots_pem)?;
-    let JoinServerResponse { id, trust_domain, datacenter, servers, .. } = answer;
+    data_dir.write_identity(key, &response.chain_pem, &response.roots_pem)?;
+    let JoinServerResponse { id, trust_domain, datacenter, servers, .. } = response;
     let name = config.name.clone();
     let identity = ServerIdentity { id, name, trust_domain: trust_domain.clone(), datacenter };
-    disk.write_membership(&identity)?;
+    data_dir.write_membership(&identity)?;
     let servers = servers.into_iter().map(|server| server.name.to_string()).collect();
     Ok(JoinAnswer { trust_domain, id, servers })
 }

@@ -20,7 +20,7 @@ pub(crate) const DIAL_MAX: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub struct RecoveryPlan {
     recovery: Recovery,
-    disk: DataDir,
+    data_dir: DataDir,
     /// This server's addresses after recovery. They come from its configuration, because it may
     /// have moved.
     node: ServerNode,
@@ -63,15 +63,15 @@ pub enum PlanError {
 /// # Errors
 /// `PlanError`, including when a majority is reachable. Nothing is changed.
 pub async fn plan(config: &Config) -> Result<RecoveryPlan, PlanError> {
-    let disk = DataDir::new(&config.data_dir);
-    let of_task = disk.clone();
+    let data_dir = DataDir::new(&config.data_dir);
+    let task_dir = data_dir.clone();
     let open = move || {
-        let disk = of_task;
-        let me = disk.membership()?;
-        let server = me.name.clone();
-        let recovery = Recovery::open(&disk.raft(), me, FEATURE_LEVEL).map_err(Box::new);
+        let data_dir = task_dir;
+        let identity = data_dir.membership()?;
+        let server = identity.name.clone();
+        let recovery = Recovery::open(&data_dir.raft(), identity, FEATURE_LEVEL).map_err(Box::new);
         // Opening the log also writes files.
-        disk.chown_to_owner()?;
+        data_dir.chown_to_owner()?;
         Ok::<_, PlanError>((server, recovery?))
     };
     let (server, recovery) = tokio::task::spawn_blocking(open).await??;
@@ -79,19 +79,19 @@ pub async fn plan(config: &Config) -> Result<RecoveryPlan, PlanError> {
         .others()
         .map(async |node| (node.name.clone(), is_listening(&node.raft_address, DIAL_MAX).await));
     let others = futures_util::future::join_all(dials).await;
-    let answer = others.iter().filter(|(_, answers)| *answers).map(|(name, _)| name);
-    let answer: Vec<String> =
-        std::iter::once(&server).chain(answer).map(ToString::to_string).collect();
+    let reachable = others.iter().filter(|(_, is_reachable)| *is_reachable).map(|(name, _)| name);
+    let reachable: Vec<String> =
+        std::iter::once(&server).chain(reachable).map(ToString::to_string).collect();
     let (voters, needed) = (recovery.voters(), majority(recovery.voters()));
-    if voters > 1 && answer.len() >= needed {
-        return Err(PlanError::Majority { answer, needed, voters });
+    if voters > 1 && reachable.len() >= needed {
+        return Err(PlanError::Majority { answer: reachable, needed, voters });
     }
     let node = ServerNode {
         name: server.clone(),
         raft_address: config.raft_address.clone(),
         api_address: config.api_address.clone(),
     };
-    Ok(RecoveryPlan { recovery, disk, node, server, others })
+    Ok(RecoveryPlan { recovery, data_dir, node, server, others })
 }
 
 impl RecoveryPlan {
@@ -99,7 +99,7 @@ impl RecoveryPlan {
     pub fn text(&self) -> String {
         let state = self.recovery.state();
         let (last, uncertain) = (self.recovery.last(), self.recovery.uncertain());
-        let others = self.others.iter().map(|(name, answers)| match answers {
+        let others = self.others.iter().map(|(name, is_reachable)| match is_reachable {
             true => format!("{name} (reachable)"),
             false => format!("{name} (unreachable)"),
         });
@@ -118,9 +118,9 @@ impl RecoveryPlan {
         )
     }
 
-    fn epoch(&self, asked: Option<u64>) -> u64 {
-        let least = first_unused_epoch(self.recovery.state(), clock::now());
-        asked.unwrap_or(least).max(least)
+    fn epoch(&self, requested: Option<u64>) -> u64 {
+        let min_epoch = first_unused_epoch(self.recovery.state(), clock::now());
+        requested.unwrap_or(min_epoch).max(min_epoch)
     }
 
     /// Makes this server the only member, in an epoch that is higher than its current one and at
@@ -130,10 +130,10 @@ impl RecoveryPlan {
     /// `PlanError`, in which case nothing has changed.
     pub async fn carry_out(self, epoch: Option<u64>) -> Result<Revision, PlanError> {
         let epoch = self.epoch(epoch);
-        let Self { recovery, disk, node, .. } = self;
+        let Self { recovery, data_dir, node, .. } = self;
         let work = move || {
             let done = recovery.carry_out(epoch, node).map_err(Box::new);
-            disk.chown_to_owner()?;
+            data_dir.chown_to_owner()?;
             Ok::<_, PlanError>(done?)
         };
         tokio::task::spawn_blocking(work).await?
@@ -144,8 +144,8 @@ impl RecoveryPlan {
 /// not enough, because another server may have been recovered without this one's knowledge. The age
 /// of the mesh in seconds is used instead, since it has grown since any earlier recovery.
 pub(crate) fn first_unused_epoch(state: &MeshState, now: UnixMillis) -> u64 {
-    let made = state.mesh.as_ref().map_or(now, |mesh| mesh.created_at);
-    (now.since(made) / 1000).max(state.revision.epoch + 1)
+    let created_at = state.mesh.as_ref().map_or(now, |mesh| mesh.created_at);
+    (now.since(created_at) / 1000).max(state.revision.epoch + 1)
 }
 
 #[cfg(test)]
@@ -162,7 +162,7 @@ mod tests {
 
     #[test]
     fn recoveries_never_share_an_epoch() {
-        let made = UnixMillis(1_800_000_000_000);
+        let created_at = UnixMillis(1_800_000_000_000);
         let mesh = Mesh {
             trust_domain: "td".parse().unwrap(),
             datacenter: "dc1".parse().unwrap(),
@@ -172,7 +172,7 @@ mod tests {
                 root_key: SealedKey(vec![2]),
                 intermediates: Default::default(),
             },
-            created_at: made,
+            created_at,
         };
         let mesh = Some(Arc::new(mesh));
         let state = |epoch| MeshState {
@@ -181,10 +181,10 @@ mod tests {
             ..MeshState::default()
         };
         // ctl-2 is recovered and then lost. ctl-3 is recovered later without knowing about that.
-        let first = first_unused_epoch(&state(1), made.plus(86_400_000));
-        let second = first_unused_epoch(&state(1), made.plus(86_460_000));
+        let first = first_unused_epoch(&state(1), created_at.plus(86_400_000));
+        let second = first_unused_epoch(&state(1), created_at.plus(86_460_000));
         assert!(first > 1 && second > first, "{first}, {second}");
-        assert_eq!(first_unused_epoch(&state(9), made.plus(3_000)), 10, "always above its own");
+        assert_eq!(first_unused_epoch(&state(9), created_at.plus(3_000)), 10, "always above its own");
         assert_eq!(first_unused_epoch(&state(9), UnixMillis(0)), 10, "a clock that is wrong");
     }
 }

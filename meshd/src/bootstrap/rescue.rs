@@ -35,37 +35,37 @@ pub enum RescueError {
     Thread(#[from] tokio::task::JoinError),
 }
 
-/// Asks the local server described by `config` for an admin token with lifetime `life`.
+/// Asks the local server described by `config` for an admin token with lifetime `ttl`.
 ///
 /// # Errors
 /// `RescueError`.
 pub async fn admin_token(
-    config: &Config, life: Duration,
+    config: &Config, ttl: Duration,
 ) -> Result<CreateTokenResponse, RescueError> {
-    let disk = DataDir::new(&config.data_dir);
+    let data_dir = DataDir::new(&config.data_dir);
     let read = move || {
-        let me = disk.membership()?;
-        Ok::<_, DiskError>((disk.svid(&disk.key()?)?, disk.trust(&me)?))
+        let identity = data_dir.membership()?;
+        Ok::<_, DiskError>((data_dir.svid(&data_dir.key()?)?, data_dir.trust(&identity)?))
     };
     let (svid, trust) = tokio::task::spawn_blocking(read).await??;
     let client = ClientBuilder::new([connect_address(config.api).to_string()]);
     let client = client.trust(Trust::Store(trust)).identity(svid).build().map_err(Box::new)?;
     let request = CreateTokenRequest {
         purpose: TokenPurpose::Api { role: Role::Admin },
-        ttl_seconds: life.as_secs(),
+        ttl_seconds: ttl.as_secs(),
         note: format!("by root on {}", config.name),
     };
     // Right after the server has started, there may be no leader yet.
-    let until = Instant::now() + LEADER_WITHIN;
+    let deadline = Instant::now() + LEADER_WITHIN;
     loop {
         match client.create_token(&request).await {
             // Retry only if the server responded. Otherwise it is not running.
-            Err(why @ ClientError::Api { .. })
-                if why.kind() == ErrorKind::Unavailable && Instant::now() < until =>
+            Err(reason @ ClientError::Api { .. })
+                if reason.kind() == ErrorKind::Unavailable && Instant::now() < deadline =>
             {
                 tokio::time::sleep(LEADER_RETRY_AFTER).await;
             }
-            made => return Ok(made.map_err(Box::new)?),
+            result => return Ok(result.map_err(Box::new)?),
         }
     }
 }

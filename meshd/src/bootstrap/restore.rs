@@ -74,12 +74,12 @@ pub(crate) fn validate_backup(backup: &MeshState, kek: &Kek) -> Result<(), Strin
     let (Some(mesh), Some(bundle)) = (&backup.mesh, backup.bundle()) else {
         return Err("it holds no initialised mesh".to_owned());
     };
-    backup.verify_audit().map_err(|why| format!("its audit log's hash chain is broken: {why}"))?;
+    backup.verify_audit().map_err(|cause| format!("its audit log's hash chain is broken: {why}"))?;
     // If the backup was made during a rotation, check the second CA too.
     let other = backup.rotation().map(|rotation| rotation.other());
     for ca in other.into_iter().chain([&mesh.ca]) {
         Issuer::open(&mesh.trust_domain, ca, kek).map_err(|error| {
-            let why = describe(&error);
+            let cause = describe(&error);
             format!("its CA cannot be decrypted with this server's key-encryption key: {why}")
         })?;
     }
@@ -108,8 +108,8 @@ pub async fn plan(config: &Config, bytes: Vec<u8>) -> Result<RestorePlan, Restor
     };
     let plan = tokio::task::spawn_blocking(read).await??;
     let dials = plan.backup.servers.values().map(async |server| {
-        let answers = is_listening(&server.raft_address, DIAL_MAX).await;
-        answers.then(|| server.name.to_string())
+        let is_reachable = is_listening(&server.raft_address, DIAL_MAX).await;
+        is_reachable.then(|| server.name.to_string())
     });
     let alive: Vec<String> =
         futures_util::future::join_all(dials).await.into_iter().flatten().collect();
@@ -145,11 +145,11 @@ impl RestorePlan {
 
     fn write(self, epoch: Option<u64>) -> Result<Revision, RestoreError> {
         let Self { config, backup, kek } = self;
-        let disk = DataDir::new(&config.data_dir);
-        disk.create()?;
-        let unfit = || RestoreError::Unfit("it holds no initialised mesh".to_owned());
-        let mesh = Arc::clone(backup.mesh.as_ref().ok_or_else(unfit)?);
-        let key = create_identity(&config, &backup, &disk, &kek)?;
+        let data_dir = DataDir::new(&config.data_dir);
+        data_dir.create()?;
+        let not_initialised = || RestoreError::Unfit("it holds no initialised mesh".to_owned());
+        let mesh = Arc::clone(backup.mesh.as_ref().ok_or_else(not_initialised)?);
+        let key = create_identity(&config, &backup, &data_dir, &kek)?;
         let state = backup.with_newcomer(ServerRecord {
             name: config.name.clone(),
             id: 0,
@@ -158,41 +158,41 @@ impl RestorePlan {
             key,
             feature_level: config.feature_level.max(backup.feature_level),
         })?;
-        let me = ServerIdentity {
+        let identity = ServerIdentity {
             id: state.server_id_last,
             name: config.name,
             trust_domain: mesh.trust_domain.clone(),
             datacenter: mesh.datacenter.clone(),
         };
         let node = ServerNode {
-            name: me.name.clone(),
+            name: identity.name.clone(),
             raft_address: config.raft_address,
             api_address: config.api_address,
         };
         let epoch = epoch.unwrap_or(0).max(first_unused_epoch(&state, clock::now()));
-        let recovery = Recovery::anew(&disk.raft(), me.clone(), state).map_err(Box::new)?;
+        let recovery = Recovery::anew(&data_dir.raft(), identity.clone(), state).map_err(Box::new)?;
         let revision = recovery.carry_out(epoch, node).map_err(Box::new)?;
         // Write this last, because it allows the server to start.
-        disk.write_membership(&me)?;
+        data_dir.write_membership(&identity)?;
         Ok(revision)
     }
 }
 
 /// Creates this server's key and certificate, and returns the key's hash.
 fn create_identity(
-    config: &Config, backup: &MeshState, disk: &DataDir, kek: &Kek,
+    config: &Config, backup: &MeshState, data_dir: &DataDir, kek: &Kek,
 ) -> Result<KeyHash, RestoreError> {
-    let leaf = |why: &dyn std::fmt::Display| RestoreError::Leaf(why.to_string());
+    let leaf_error = |error: &dyn std::fmt::Display| RestoreError::Leaf(error.to_string());
     let (Some(mesh), Some(bundle)) = (&backup.mesh, backup.bundle()) else {
-        return Err(leaf(&"the backup has no CA"));
+        return Err(leaf_error(&"the backup has no CA"));
     };
-    let issuer = Issuer::open(&mesh.trust_domain, &mesh.ca, kek).map_err(|why| leaf(&why))?;
-    let (key, request) = csr::generate().map_err(|why| leaf(&why))?;
-    let request = CsrKey::from_pem(&request).map_err(|why| leaf(&why))?;
+    let issuer = Issuer::open(&mesh.trust_domain, &mesh.ca, kek).map_err(|error| leaf_error(&error))?;
+    let (key, request) = csr::generate().map_err(|error| leaf_error(&error))?;
+    let request = CsrKey::from_pem(&request).map_err(|error| leaf_error(&error))?;
     let id = SpiffeId::server(&mesh.trust_domain, &mesh.datacenter, &config.name);
-    let made = issuer.issue(&id, &request, LEAF_LIFETIME, clock::now());
-    let made = made.map_err(|why| leaf(&describe(&why)))?;
+    let cert = issuer.issue(&id, &request, LEAF_LIFETIME, clock::now());
+    let cert = cert.map_err(|error| leaf_error(&describe(&error)))?;
     let roots = pem::certificates(&bundle.roots);
-    disk.write_identity(&key, &issuer.pem_with_root(&made), &roots)?;
+    data_dir.write_identity(&key, &issuer.pem_with_root(&cert), &roots)?;
     Ok(request.hash())
 }

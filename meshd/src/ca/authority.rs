@@ -90,13 +90,13 @@ pub enum CaError {
 pub fn create(
     trust_domain: &TrustDomain, datacenter: &Datacenter, kek: &Kek, now: UnixMillis,
 ) -> Result<CertAuthority, CaError> {
-    let of = CaParams { trust_domain, datacenter, kek, now };
+    let ca = CaParams { trust_domain, datacenter, kek, now };
     let key = CaKey::generate(Curve::P384)?;
-    let sealed = key.seal(kek, &of.name(None))?;
-    let mut params = of.root_params()?;
+    let sealed = key.seal(kek, &ca.name(None))?;
+    let mut params = ca.root_params()?;
     set_validity(&mut params, now, now.plus(ROOT_LIFE_MS))?;
     let root = CertDer(params.self_signed(&key)?.der().to_vec());
-    let intermediates = of.intermediates(&root, key)?;
+    let intermediates = ca.intermediates(&root, key)?;
     Ok(CertAuthority { root, root_key: sealed, intermediates })
 }
 
@@ -124,34 +124,34 @@ impl CaParams<'_> {
     pub(super) fn intermediates(
         &self, root: &CertDer, key: CaKey,
     ) -> Result<BTreeMap<CaRole, Intermediate>, CaError> {
-        let end = self
+        let not_after = self
             .now
             .plus(INTERMEDIATE_LIFE_MS)
             .min(cert_validity(root, &self.name(None))?.not_after);
         let der = CertificateDer::from(root.0.as_slice());
         let issuer = rcgen::Issuer::from_ca_cert_der(&der, key)?;
-        let one = |role: CaRole| {
+        let create_intermediate = |role: CaRole| {
             let key = CaKey::generate(Curve::P256)?;
-            let common = format!("mesh {} CA", role.as_str());
+            let common_name = format!("mesh {} CA", role.as_str());
             let uri = SpiffeId::ca(self.trust_domain, role).to_string();
-            let mut params = ca_params(&common, self.datacenter, &uri, 0)?;
-            set_validity(&mut params, self.now, end)?;
+            let mut params = ca_params(&common_name, self.datacenter, &uri, 0)?;
+            set_validity(&mut params, self.now, not_after)?;
             params.use_authority_key_identifier_extension = true;
             let cert = CertDer(params.signed_by(&key, &issuer)?.der().to_vec());
             let key = key.seal(self.kek, &self.name(Some(role)))?;
             Ok((role, Intermediate { cert, key }))
         };
-        CaRole::ALL.into_iter().map(one).collect()
+        CaRole::ALL.into_iter().map(create_intermediate).collect()
     }
 
-    /// Creates a cross-certificate for `root`, whose key is `key`, signed by the root `by`.
+    /// Creates a cross-certificate for `root`, whose key is `key`, signed by the root `signer`.
     pub(super) fn cross_sign(
-        &self, root: &CertDer, key: &CaKey, by: &CertDer, by_key: CaKey,
+        &self, root: &CertDer, key: &CaKey, signer: &CertDer, signer_key: CaKey,
     ) -> Result<CertDer, CaError> {
         let name = self.name(None);
-        let malformed = |why| CaError::Certificate { name: name.clone(), why };
+        let malformed = |reason| CaError::Certificate { name: name.clone(), why: reason };
         let (_, cert) =
-            X509Certificate::from_der(&root.0).map_err(|why| malformed(why.to_string()))?;
+            X509Certificate::from_der(&root.0).map_err(|reason| malformed(reason.to_string()))?;
         // Copy the subject and key identifier from the root, so that path building finds either
         // certificate.
         let subject = subject::subject(&cert);
@@ -167,10 +167,10 @@ impl CaParams<'_> {
         let uri = Ia5String::try_from(format!("spiffe://{}", self.trust_domain))?;
         params.subject_alt_names = vec![SanType::URI(uri)];
         params.use_authority_key_identifier_extension = true;
-        let end = cert_validity(root, &name)?.not_after;
-        set_validity(&mut params, self.now, end.min(self.now.plus(CROSS_LIFE_MS)))?;
-        let der = CertificateDer::from(by.0.as_slice());
-        let issuer = rcgen::Issuer::from_ca_cert_der(&der, by_key)?;
+        let not_after = cert_validity(root, &name)?.not_after;
+        set_validity(&mut params, self.now, not_after.min(self.now.plus(CROSS_LIFE_MS)))?;
+        let der = CertificateDer::from(signer.0.as_slice());
+        let issuer = rcgen::Issuer::from_ca_cert_der(&der, signer_key)?;
         Ok(CertDer(params.signed_by(key, &issuer)?.der().to_vec()))
     }
 }
@@ -178,7 +178,7 @@ impl CaParams<'_> {
 /// Returns the validity period of the certificate for `name`.
 pub(super) fn cert_validity(cert: &CertDer, name: &KeyName) -> Result<CaValidity, CaError> {
     let (_, cert) = X509Certificate::from_der(&cert.0)
-        .map_err(|why| CaError::Certificate { name: name.clone(), why: why.to_string() })?;
+        .map_err(|error| CaError::Certificate { name: name.clone(), why: error.to_string() })?;
     let millis = |seconds: i64| UnixMillis(u64::try_from(seconds).unwrap_or(0) * 1000);
     let validity = cert.validity();
     Ok(CaValidity {
@@ -191,7 +191,7 @@ pub(super) fn cert_validity(cert: &CertDer, name: &KeyName) -> Result<CaValidity
 /// list uses.
 pub(super) fn key_hash(cert: &CertDer, name: &KeyName) -> Result<KeyHash, CaError> {
     let (_, cert) = X509Certificate::from_der(&cert.0)
-        .map_err(|why| CaError::Certificate { name: name.clone(), why: why.to_string() })?;
+        .map_err(|error| CaError::Certificate { name: name.clone(), why: error.to_string() })?;
     Ok(hash::key_hash(cert.public_key().raw))
 }
 
@@ -200,11 +200,11 @@ pub(super) fn key_hash(cert: &CertDer, name: &KeyName) -> Result<KeyHash, CaErro
 /// The subject contains the serial, so that no two CA certificates share a subject. Verifiers try
 /// every root with a matching subject and give up after a few.
 fn ca_params(
-    common: &str, datacenter: &Datacenter, uri: &str, path_len: u8,
+    common_name: &str, datacenter: &Datacenter, uri: &str, path_len: u8,
 ) -> Result<CertificateParams, CaError> {
     let serial = random_serial()?;
     let mut subject = DistinguishedName::new();
-    subject.push(DnType::CommonName, common);
+    subject.push(DnType::CommonName, common_name);
     subject.push(DnType::OrganizationalUnitName, datacenter.as_str());
     let printable = PrintableString::try_from(hex::encode(serial))?;
     let serial_type = DnType::CustomDnType(NAME_SERIAL.to_vec());

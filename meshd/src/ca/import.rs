@@ -65,7 +65,7 @@ pub(super) fn anchor(pem: &str, key: &CaKey, now: UnixMillis) -> Result<CertDer,
     let certs: Vec<CertificateDer<'_>> = CertificateDer::pem_slice_iter(pem.as_bytes())
         .take(IMPORT_CERTS_MAX + 1)
         .collect::<Result<_, _>>()
-        .map_err(|why| ImportError::Pem(why.to_string()))?;
+        .map_err(|error| ImportError::Pem(error.to_string()))?;
     let found = certs.len();
     if found == 0 || found > IMPORT_CERTS_MAX {
         return Err(ImportError::Pem(format!("{found} certificates")));
@@ -78,7 +78,7 @@ pub(super) fn anchor(pem: &str, key: &CaKey, now: UnixMillis) -> Result<CertDer,
     };
     let der = certs.iter().find(is_ours).ok_or(ImportError::OtherKey { found })?;
     let (_, cert) =
-        X509Certificate::from_der(der).map_err(|why| ImportError::Pem(why.to_string()))?;
+        X509Certificate::from_der(der).map_err(|error| ImportError::Pem(error.to_string()))?;
     check_profile(&cert, der.len())?;
     check_validity(&cert, now)?;
     Ok(CertDer(der.to_vec()))
@@ -86,7 +86,7 @@ pub(super) fn anchor(pem: &str, key: &CaKey, now: UnixMillis) -> Result<CertDer,
 
 fn check_profile(cert: &X509Certificate<'_>, bytes: usize) -> Result<(), ImportError> {
     let refuse = |found: String, expected| Err(ImportError::Profile { found, expected });
-    let malformed = |why: x509_parser::error::X509Error| ImportError::Pem(why.to_string());
+    let malformed = |error: x509_parser::error::X509Error| ImportError::Pem(error.to_string());
     if bytes > CERT_BYTES_MAX {
         return refuse(format!("has {bytes} bytes"), "at most 16384");
     }

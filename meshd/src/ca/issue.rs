@@ -119,9 +119,9 @@ impl Issuer {
         trust_domain: &TrustDomain, ca: &CertAuthority, kek: &Kek,
     ) -> Result<Self, CaError> {
         let open = |role: CaRole| {
-            let found = ca.intermediates.get(&role).ok_or(CaError::NoIntermediate(role))?;
+            let intermediate = ca.intermediates.get(&role).ok_or(CaError::NoIntermediate(role))?;
             let name = KeyName { trust_domain: trust_domain.clone(), role: Some(role) };
-            Ok((role, RoleIssuer::open(found, name, kek)?))
+            Ok((role, RoleIssuer::open(intermediate, name, kek)?))
         };
         let roles = CaRole::ALL.into_iter().map(open).collect::<Result<_, CaError>>()?;
         let (trust_domain, root) = (trust_domain.clone(), ca.root.clone());
@@ -147,8 +147,8 @@ impl Issuer {
     pub fn issue(
         &self, id: &SpiffeId, key: &CsrKey, lifetime: Duration, now: UnixMillis,
     ) -> Result<Leaf, IssueError> {
-        let own = key.hash();
-        let holder = (id.issuer_role() == Some(CaRole::Node)).then_some(&own);
+        let key_hash = key.hash();
+        let holder = (id.issuer_role() == Some(CaRole::Node)).then_some(&key_hash);
         self.issue_on(holder, id, key, (lifetime, now))
     }
 
@@ -191,8 +191,8 @@ impl Issuer {
     /// Returns the chain of `leaf` followed by the root, as PEM. Servers present this for joining
     /// hosts that only know the root's hash, and for hosts that know a previous root.
     pub fn pem_with_root(&self, leaf: &Leaf) -> String {
-        let own = leaf.chain.iter().take(2);
-        pem::certificates(own.chain(&self.chains.servers).chain([&self.root]))
+        let leaf_and_intermediate = leaf.chain.iter().take(2);
+        pem::certificates(leaf_and_intermediate.chain(&self.chains.servers).chain([&self.root]))
     }
 
     fn role_for(&self, id: &SpiffeId) -> Result<&RoleIssuer, IssueError> {
@@ -217,13 +217,13 @@ impl fmt::Debug for Issuer {
 }
 
 impl RoleIssuer {
-    fn open(found: &Intermediate, name: KeyName, kek: &Kek) -> Result<Self, CaError> {
-        let CaValidity { not_before, not_after } = cert_validity(&found.cert, &name)?;
-        let key = CaKey::open_for(kek, &name, &found.key, &found.cert)?;
-        let der = CertificateDer::from(found.cert.0.as_slice());
+    fn open(intermediate: &Intermediate, name: KeyName, kek: &Kek) -> Result<Self, CaError> {
+        let CaValidity { not_before, not_after } = cert_validity(&intermediate.cert, &name)?;
+        let key = CaKey::open_for(kek, &name, &intermediate.key, &intermediate.cert)?;
+        let der = CertificateDer::from(intermediate.cert.0.as_slice());
         let issuer = rcgen::Issuer::from_ca_cert_der(&der, key)
             .map_err(|error| CaError::Certificate { name, why: error.to_string() })?;
-        Ok(Self { cert: found.cert.clone(), issuer, not_before, not_after })
+        Ok(Self { cert: intermediate.cert.clone(), issuer, not_before, not_after })
     }
 
     /// Returns the validity period of a leaf for `id` issued at `now`. It is clamped to this
@@ -238,15 +238,15 @@ impl RoleIssuer {
         if now < not_before || now >= not_after {
             return Err(IssueError::IssuerValidity { id: id.clone(), not_before, not_after, now });
         }
-        let whole = |at: UnixMillis| UnixMillis(at.0 / 1000 * 1000);
-        let life = u64::try_from(lifetime.as_millis()).unwrap_or(u64::MAX);
+        let truncate_to_seconds = |at: UnixMillis| UnixMillis(at.0 / 1000 * 1000);
+        let lifetime_ms = u64::try_from(lifetime.as_millis()).unwrap_or(u64::MAX);
         // These certificates are renewed at 40% of their total validity, so backdate them by at
         // most a quarter of the lifetime.
         let is_renewed = matches!(id.issuer_role(), Some(CaRole::Node | CaRole::Service));
-        let back = if is_renewed { BACKDATE_MS.min(life / 4) } else { BACKDATE_MS };
-        let begin = now.0.saturating_sub(back);
-        let begin = whole(UnixMillis(begin)).max(not_before);
-        let end = whole(now.plus(life)).min(not_after);
+        let backdate_ms = if is_renewed { BACKDATE_MS.min(lifetime_ms / 4) } else { BACKDATE_MS };
+        let begin = now.0.saturating_sub(backdate_ms);
+        let begin = truncate_to_seconds(UnixMillis(begin)).max(not_before);
+        let end = truncate_to_seconds(now.plus(lifetime_ms)).min(not_after);
         Ok((begin, end))
     }
 }

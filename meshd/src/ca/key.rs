@@ -79,7 +79,7 @@ impl CaKey {
     ) -> Result<Self, CaError> {
         let key = Self::open(kek, name, sealed)?;
         let (_, parsed) = X509Certificate::from_der(&cert.0)
-            .map_err(|why| CaError::Certificate { name: name.clone(), why: why.to_string() })?;
+            .map_err(|error| CaError::Certificate { name: name.clone(), why: error.to_string() })?;
         match parsed.public_key().raw == key.subject_public_key_info() {
             true => Ok(key),
             false => Err(CaError::KeyMismatch(name.clone())),

@@ -106,11 +106,11 @@ pub fn open(
     }
     let (nonce, body) = rest.split_first_chunk::<NONCE_LEN>().ok_or_else(length)?;
     let mut body = Zeroizing::new(body.to_vec());
-    let plain = cipher(kek, name)?
+    let plain_len = cipher(kek, name)?
         .open_in_place(Nonce::assume_unique_for_key(*nonce), aad(name), &mut body)
         .map_err(|_| SealError::Kek(name.clone()))?
         .len();
-    body.truncate(plain);
+    body.truncate(plain_len);
     Ok(body)
 }
 

@@ -71,7 +71,7 @@ impl From<IssueError> for StageError {
 pub struct Stage<'a> {
     mesh: &'a Mesh,
     state: &'a MeshState,
-    of: CaParams<'a>,
+    params: CaParams<'a>,
 }
 
 impl<'a> Stage<'a> {
@@ -82,7 +82,7 @@ impl<'a> Stage<'a> {
     pub fn new(state: &'a MeshState, kek: &'a Kek, now: UnixMillis) -> Result<Self, StageError> {
         let mesh = state.mesh.as_deref().ok_or(StageError::NotInitialised)?;
         let (trust_domain, datacenter) = (&mesh.trust_domain, &mesh.datacenter);
-        Ok(Self { mesh, state, of: CaParams { trust_domain, datacenter, kek, now } })
+        Ok(Self { mesh, state, params: CaParams { trust_domain, datacenter, kek, now } })
     }
 
     /// Prepares a rotation to a new self-signed root.
@@ -90,21 +90,21 @@ impl<'a> Stage<'a> {
     /// # Errors
     /// `StageError` if the new CA cannot be created or does not verify.
     pub fn root(self) -> Result<StageCa1, StageError> {
-        let CaParams { trust_domain, datacenter, kek, now } = self.of;
+        let CaParams { trust_domain, datacenter, kek, now } = self.params;
         self.rotation_to(authority::create(trust_domain, datacenter, kek, now)?)
     }
 
     /// Like `root`, for a CA whose keys may be compromised. The command lists the current issuers
-    /// for revocation, and also the issuers in `before`, from a rotation that has just ended,
+    /// for revocation, and also the issuers in `previous_issuers`, from a rotation that has just ended,
     /// unless they are already revoked.
     ///
     /// # Errors
     /// The errors of `Stage::root`.
-    pub fn replacement(self, before: Vec<KeyHash>) -> Result<StageCa1, StageError> {
+    pub fn replacement(self, previous_issuers: Vec<KeyHash>) -> Result<StageCa1, StageError> {
         let is_denied =
             |key: &KeyHash| self.state.revoked.iter().any(|known| known.what == Revoked::Key(*key));
         let mut compromised = self.issuers()?;
-        compromised.extend(before.into_iter().filter(|key| !is_denied(key)));
+        compromised.extend(previous_issuers.into_iter().filter(|key| !is_denied(key)));
         compromised.sort();
         compromised.dedup();
         Ok(StageCa1 { compromised, ..self.root()? })
@@ -136,8 +136,8 @@ impl<'a> Stage<'a> {
     /// The errors of `Stage::root`.
     pub fn intermediates(self) -> Result<StageCa1, StageError> {
         let CertAuthority { root, root_key, .. } = self.mesh.ca.clone();
-        let key = CaKey::open_for(self.of.kek, &self.of.name(None), &root_key, &root)?;
-        let intermediates = self.of.intermediates(&root, key)?;
+        let key = CaKey::open_for(self.params.kek, &self.params.name(None), &root_key, &root)?;
+        let intermediates = self.params.intermediates(&root, key)?;
         let next = CertAuthority { root, root_key, intermediates };
         self.check(&next, &[])?;
         let (number, scope) = (self.next_rotation_number(), Scope::Intermediates);
@@ -150,12 +150,12 @@ impl<'a> Stage<'a> {
     /// `StageError::Ca` if the key or the request cannot be created.
     pub fn request(self) -> Result<AnchorRequest1, StageError> {
         let key = CaKey::generate(Curve::P384)?;
-        let mut params = self.of.root_params()?;
+        let mut params = self.params.root_params()?;
         // The signer chooses the certificate's serial. The serial in the subject stays.
         params.serial_number = None;
         let csr_pem = params.serialize_request(&key).and_then(|csr| csr.pem());
         let csr_pem = csr_pem.map_err(CaError::Sign)?;
-        let key = key.seal(self.of.kek, &self.of.name(None))?;
+        let key = key.seal(self.params.kek, &self.params.name(None))?;
         Ok(AnchorRequest1 { key, csr_pem })
     }
 
@@ -166,12 +166,12 @@ impl<'a> Stage<'a> {
     /// `StageError` if no request is pending, the certificate is unsuitable, or the new CA does not
     /// verify.
     pub fn import(self, pem: &str) -> Result<StageCa1, StageError> {
-        let life = self.state.ca.as_deref();
-        let request = life.and_then(|life| life.request.as_ref()).ok_or(StageError::NoRequest)?;
+        let history = self.state.ca.as_deref();
+        let request = history.and_then(|history| history.request.as_ref()).ok_or(StageError::NoRequest)?;
         let AnchorRequest { key: root_key, .. } = request.clone();
-        let key = CaKey::open(self.of.kek, &self.of.name(None), &root_key)?;
-        let root = import::anchor(pem, &key, self.of.now)?;
-        let intermediates = self.of.intermediates(&root, key)?;
+        let key = CaKey::open(self.params.kek, &self.params.name(None), &root_key)?;
+        let root = import::anchor(pem, &key, self.params.now)?;
+        let intermediates = self.params.intermediates(&root, key)?;
         self.rotation_to(CertAuthority { root, root_key, intermediates })
     }
 
@@ -179,30 +179,30 @@ impl<'a> Stage<'a> {
     fn keys<'b>(
         self, cas: impl IntoIterator<Item = &'b CertAuthority>,
     ) -> Result<Vec<KeyHash>, StageError> {
-        let key = |(role, one): (&CaRole, &Intermediate)| {
-            authority::key_hash(&one.cert, &self.of.name(Some(*role)))
+        let key = |(role, intermediate): (&CaRole, &Intermediate)| {
+            authority::key_hash(&intermediate.cert, &self.params.name(Some(*role)))
         };
         let issuers = cas.into_iter().flat_map(|ca| &ca.intermediates);
         Ok(issuers.map(key).collect::<Result<_, _>>()?)
     }
 
     fn next_rotation_number(self) -> u64 {
-        self.state.ca.as_ref().map_or(0, |life| life.rotations) + 1
+        self.state.ca.as_ref().map_or(0, |history| history.rotations) + 1
     }
 
     /// Prepares the rotation to `next`, which every older root cross-signs.
     fn rotation_to(self, next: CertAuthority) -> Result<StageCa1, StageError> {
-        let name = self.of.name(None);
-        let ours = (&self.mesh.ca.root, &self.mesh.ca.root_key);
+        let name = self.params.name(None);
+        let current = (&self.mesh.ca.root, &self.mesh.ca.root_key);
         let former = self.state.former_anchors().iter().map(|f| (&f.root, &f.root_key));
         let cross = |(root, sealed): (&CertDer, _)| {
-            let key = CaKey::open_for(self.of.kek, &name, &next.root_key, &next.root)?;
-            let by_key = CaKey::open_for(self.of.kek, &name, sealed, root)?;
-            let cert = self.of.cross_sign(&next.root, &key, root, by_key)?;
+            let key = CaKey::open_for(self.params.kek, &name, &next.root_key, &next.root)?;
+            let signer_key = CaKey::open_for(self.params.kek, &name, sealed, root)?;
+            let cert = self.params.cross_sign(&next.root, &key, root, signer_key)?;
             Ok(CrossCert { issuer: root.clone(), cert })
         };
         let crosses: Vec<_> =
-            [ours].into_iter().chain(former).map(cross).collect::<Result<_, CaError>>()?;
+            [current].into_iter().chain(former).map(cross).collect::<Result<_, CaError>>()?;
         self.check(&next, &crosses)?;
         let (number, scope, compromised) = (self.next_rotation_number(), Scope::Root, Vec::new());
         Ok(StageCa1 { number, scope, next, crosses, compromised })
@@ -211,11 +211,11 @@ impl<'a> Stage<'a> {
     /// Checks that leaf certificates of `next` verify on hosts that know its root, and on hosts
     /// that only know an earlier root.
     fn check(self, next: &CertAuthority, crosses: &[CrossCert]) -> Result<(), StageError> {
-        let issuer = Issuer::open(self.of.trust_domain, next, self.of.kek)?;
+        let issuer = Issuer::open(self.params.trust_domain, next, self.params.kek)?;
         for role in CaRole::ALL {
             let chain = self.issue_test_chain(&issuer, role)?;
-            let at = "hosts that know its root";
-            self.verify(&chain, &[], &next.root, at)?;
+            let hosts = "hosts that know its root";
+            self.verify(&chain, &[], &next.root, hosts)?;
             for CrossCert { issuer, cert } in crosses {
                 self.verify(
                     &chain,
@@ -230,7 +230,7 @@ impl<'a> Stage<'a> {
 
     /// Issues a test certificate for `role` with a throwaway key, and returns its chain.
     fn issue_test_chain(self, issuer: &Issuer, role: CaRole) -> Result<Vec<CertDer>, StageError> {
-        let CaParams { trust_domain, datacenter, now, .. } = self.of;
+        let CaParams { trust_domain, datacenter, now, .. } = self.params;
         let subject = match role {
             CaRole::Server => format!("dc/{datacenter}/server/trial"),
             CaRole::Node => format!("dc/{datacenter}/node/trial"),
@@ -245,15 +245,15 @@ impl<'a> Stage<'a> {
     }
 
     fn verify(
-        self, chain: &[CertDer], more: &[CertDer], root: &CertDer, at: &'static str,
+        self, chain: &[CertDer], crosses: &[CertDer], root: &CertDer, hosts: &'static str,
     ) -> Result<(), StageError> {
-        let trust_domain = self.of.trust_domain.clone();
+        let trust_domain = self.params.trust_domain.clone();
         let bundle = Bundle { trust_domain, roots: vec![root.clone()], revoked: Vec::new() };
-        let chain = chain.iter().chain(more).map(|cert| CertificateDer::from(cert.0.as_slice()));
+        let chain = chain.iter().chain(crosses).map(|cert| CertificateDer::from(cert.0.as_slice()));
         let chain: Vec<_> = chain.collect();
         TrustStore::new(&bundle)
-            .and_then(|trust| trust.verify(&chain, self.of.now))
+            .and_then(|trust| trust.verify(&chain, self.params.now))
             .map(drop)
-            .map_err(|source| StageError::Trial { at, source: Box::new(source) })
+            .map_err(|source| StageError::Trial { at: hosts, source: Box::new(source) })
     }
 }

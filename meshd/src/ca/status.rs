@@ -38,11 +38,11 @@ pub(crate) fn rules() -> RotationTimings {
 
 /// Returns the validity periods of the active intermediates.
 pub(crate) fn intermediates(mesh: &Mesh) -> Result<Vec<CaValidity>, CaError> {
-    let of = |(role, one): (&_, &mesh_core::trust::Intermediate)| {
+    let validity_of = |(role, intermediate): (&_, &mesh_core::trust::Intermediate)| {
         let name = KeyName { trust_domain: mesh.trust_domain.clone(), role: Some(*role) };
-        cert_validity(&one.cert, &name)
+        cert_validity(&intermediate.cert, &name)
     };
-    mesh.ca.intermediates.iter().map(of).collect()
+    mesh.ca.intermediates.iter().map(validity_of).collect()
 }
 
 /// Returns the validity periods of the active certificates by name: the root, and the intermediate
@@ -56,34 +56,34 @@ pub(crate) fn validity_periods(mesh: &Mesh) -> Result<Vec<(&'static str, CaValid
 
 /// Returns warnings about certificates that expire soon, with the action to take.
 pub(crate) fn warnings(mesh: &Mesh, now: UnixMillis) -> Vec<String> {
-    let ends = match validity_periods(mesh) {
-        Ok(ends) => ends,
+    let periods = match validity_periods(mesh) {
+        Ok(periods) => periods,
         Err(error) => return vec![mesh_net::tls::describe(&error)],
     };
-    let warning = |(what, life): (&str, CaValidity)| {
-        let permille = match what {
+    let warning = |(role, validity): (&str, CaValidity)| {
+        let permille = match role {
             "root" => ROOT_WARN_PERMILLE,
             _ => INTERMEDIATE_WARN_PERMILLE,
         };
-        let left = life.not_after.since(now);
-        if left > life.not_after.since(life.not_before) / 1000 * permille {
+        let remaining_ms = validity.not_after.since(now);
+        if remaining_ms > validity.not_after.since(validity.not_before) / 1000 * permille {
             return None;
         }
-        let verb = if left == 0 { "expired" } else { "expires" };
-        let todo = match what {
+        let verb = if remaining_ms == 0 { "expired" } else { "expires" };
+        let remedy = match role {
             "root" => "rotate it with `mesh ca rotate`",
             _ => {
                 "it should have been replaced automatically: see the leader's log, or run `mesh ca rotate --intermediates`"
             }
         };
-        let name = if what == "root" {
+        let name = if role == "root" {
             "the root certificate".to_owned()
         } else {
             format!("the intermediate for {what}s")
         };
-        Some(format!("{name} of the CA {verb} on {}: {todo}", life.not_after))
+        Some(format!("{name} of the CA {verb} on {}: {todo}", validity.not_after))
     };
-    ends.into_iter().filter_map(warning).collect()
+    periods.into_iter().filter_map(warning).collect()
 }
 
 /// The agent certificates whose renewal is long overdue.
@@ -95,13 +95,13 @@ pub(crate) struct OverdueCertificates {
     first: Option<(NodeName, String)>,
 }
 
-/// Finds overdue certificates in the reports of `agents`, given the certificate lifetime `life`. An
+/// Finds overdue certificates in the reports of `agents`, given the certificate lifetime `leaf_ttl`. An
 /// agent that is switched off sends no new reports, so it is counted until its certificates have
 /// expired.
 pub(crate) fn overdue_certificates(
-    agents: &[AgentStatus], life: Duration, now: UnixMillis,
+    agents: &[AgentStatus], leaf_ttl: Duration, now: UnixMillis,
 ) -> OverdueCertificates {
-    let late_ms = u64::try_from(life.as_millis()).unwrap_or(u64::MAX) / LEAF_LATE_PART;
+    let late_ms = u64::try_from(leaf_ttl.as_millis()).unwrap_or(u64::MAX) / LEAF_LATE_PART;
     let leaves = agents
         .iter()
         .flat_map(|agent| agent.report.leaves.iter().map(|(id, end)| (&agent.node, id, *end)));
@@ -121,86 +121,86 @@ impl OverdueCertificates {
     }
 }
 
-/// Builds the CA status response. `agents` are the agents that the leader knows, and `life` is the
+/// Builds the CA status response. `agents` are the agents that the leader knows, and `leaf_ttl` is the
 /// lifetime of their certificates.
 pub(crate) fn status(
-    state: &MeshState, mesh: &Mesh, agents: &[AgentStatus], life: Duration, now: UnixMillis,
+    state: &MeshState, mesh: &Mesh, agents: &[AgentStatus], leaf_ttl: Duration, now: UnixMillis,
 ) -> Result<CaStatus, String> {
     let rules = rules();
     let roles = mesh.ca.intermediates.iter();
     let intermediates =
-        roles.map(|(role, one)| info(role.as_str(), &one.cert)).collect::<Result<_, _>>()?;
+        roles.map(|(role, intermediate)| info(role.as_str(), &intermediate.cert)).collect::<Result<_, _>>()?;
     let former = state.former_anchors().iter().map(|former| {
         let (anchor, until) = (info("root", &former.root)?, former.retired_at.plus(rules.grace));
         Ok(RetiredRootInfo { anchor, number: former.number, retired_at: former.retired_at, until })
     });
-    let kept = state.ca.as_deref();
-    let request = kept.and_then(|kept| kept.request.as_ref());
-    let away: Vec<NodeName> = state
+    let history = state.ca.as_deref();
+    let request = history.and_then(|history| history.request.as_ref());
+    let gone: Vec<NodeName> = state
         .nodes
         .values()
         .filter(|node| node.liveness == Liveness::Gone)
         .map(|node| node.name.clone())
         .collect();
-    let rotation = state.rotation().map(|of| rotation(state, of, agents, rules)).transpose()?;
+    let rotation = state.rotation().map(|current| rotation(state, current, agents, rules)).transpose()?;
     Ok(CaStatus {
         anchor: info("root", &mesh.ca.root)?,
         intermediates,
-        rotations: kept.map_or(0, |kept| kept.rotations),
+        rotations: history.map_or(0, |history| history.rotations),
         rotation,
         former: former.collect::<Result<_, String>>()?,
         request: request
             .map(|request| RequestInfo { csr_pem: request.csr_pem.clone(), at: request.at }),
-        live: (state.nodes.len() - away.len()) as u64,
-        away: MissingNodes::of(&away),
+        live: (state.nodes.len() - gone.len()) as u64,
+        away: MissingNodes::of(&gone),
         warnings: warnings(mesh, now),
         leaf_seconds: rules.leaf / 1000,
-        agent_leaf_seconds: Some(life.as_secs()),
+        agent_leaf_seconds: Some(leaf_ttl.as_secs()),
         grace_seconds: rules.grace / 1000,
     })
 }
 
 fn rotation(
-    state: &MeshState, of: &Rotation, agents: &[AgentStatus], rules: RotationTimings,
+    state: &MeshState, rotation: &Rotation, agents: &[AgentStatus], rules: RotationTimings,
 ) -> Result<RotationInfo, String> {
-    let found = waiting(state, of, agents, rules);
-    let (since, missing) = match &of.phase {
-        Phase::Staged { .. } => (of.staged_at, MissingNodes::of(&found.away)),
+    let blockers = waiting(state, rotation, agents, rules);
+    let (since, missing) = match &rotation.phase {
+        Phase::Staged { .. } => (rotation.staged_at, MissingNodes::of(&blockers.away)),
         Phase::Acknowledged { at, missing, .. } | Phase::Active { at, missing, .. } => {
             (*at, missing.clone())
         }
     };
-    let named = found.on.iter().take(CA_MISSING_MAX);
+    let named = blockers.on.iter().take(CA_MISSING_MAX);
     Ok(RotationInfo {
-        number: of.number,
-        scope: of.scope,
-        phase: of.phase.as_str().to_owned(),
-        by: of.by.clone(),
-        staged_at: of.staged_at,
+        number: rotation.number,
+        scope: rotation.scope,
+        phase: rotation.phase.as_str().to_owned(),
+        by: rotation.by.clone(),
+        staged_at: rotation.staged_at,
         since,
-        other: info("root", &of.other().root)?,
-        waiting: named.map(|(node, why)| waiting_for(of, node, *why)).collect(),
-        waiting_count: found.on.len() as u64,
-        until: found.until,
+        other: info("root", &rotation.other().root)?,
+        waiting: named.map(|(node, reason)| waiting_for(rotation, node, *reason)).collect(),
+        waiting_count: blockers.on.len() as u64,
+        until: blockers.until,
         missing,
     })
 }
 
-fn waiting_for(of: &Rotation, node: &NodeName, why: WaitReason) -> WaitingNode {
-    let why = match why {
+fn waiting_for(rotation: &Rotation, node: &NodeName, reason: WaitReason) -> WaitingNode {
+    let reason = match reason {
         WaitReason::NotHeard => "it is alive, but has not reported to the leader yet".to_owned(),
-        WaitReason::Behind(has) => {
-            format!("it has applied revision {has}, but the new root was added in {}", of.staged_in)
+        WaitReason::Behind(applied) => {
+            format!("it has applied revision {has}, but the new root was added in {}", rotation.staged_in)
         }
         WaitReason::OldLeaf(end) => {
             format!("it holds a certificate from the previous CA until {end}")
         }
     };
-    WaitingNode { node: node.clone(), why }
+    WaitingNode { node: node.clone(), why: reason }
 }
 
 fn info(what: &str, cert: &CertDer) -> Result<CertInfo, String> {
-    let (_, parsed) = X509Certificate::from_der(&cert.0).map_err(|why| why.to_string())?;
+    let (_, parsed) = X509Certificate::from_der(&cert.0).map_err(|error| error.to_string())?;
     let millis = |seconds: i64| UnixMillis(u64::try_from(seconds).unwrap_or(0) * 1000);
     let serial = parsed.raw_serial();
     let zeros = serial.iter().take_while(|byte| **byte == 0).count();
@@ -274,14 +274,14 @@ mod tests {
         assert_eq!(overdue_certificates(&well, LEAF_LIFETIME, now), OverdueCertificates::default());
         assert_eq!(overdue_certificates(&well, LEAF_LIFETIME, now).text(), None);
         let some = [agent("a", &[12, 6]), agent("b", &[5, 4]), agent("c", &[1])];
-        let found = overdue_certificates(&some, LEAF_LIFETIME, now);
-        assert_eq!((found.count, found.first.clone().unwrap().0.as_str()), (3, "b"));
+        let blockers = overdue_certificates(&some, LEAF_LIFETIME, now);
+        assert_eq!((blockers.count, blockers.first.clone().unwrap().0.as_str()), (3, "b"));
         assert_eq!(
             overdue_certificates(&some, LEAF_LIFETIME / 6, now),
             OverdueCertificates::default(),
             "with a lifetime of four hours"
         );
-        assert!(found.text().unwrap().starts_with("3 agent certificates expire within hours"));
+        assert!(blockers.text().unwrap().starts_with("3 agent certificates expire within hours"));
     }
 
     const HOUR: u64 = 3_600_000;

@@ -97,67 +97,67 @@ impl Reader<'_> {
     }
 
     fn feature_level(&mut self) -> Option<u32> {
-        let spoken = "a level from 1 to that of this release, such as";
-        self.0.value("feature_level", spoken, |text| {
+        let expected = "a level from 1 to that of this release, such as";
+        self.0.value("feature_level", expected, |text| {
             text.parse::<u32>().ok().filter(|level| (1..=FEATURE_LEVEL).contains(level))
         })
     }
 
     fn leaf_ttl(&mut self) -> Option<Duration> {
-        let life = "a time from \"20s\" to \"24h\" such as";
-        self.0.value("leaf_ttl", life, |text| {
+        let expected = "a time from \"20s\" to \"24h\" such as";
+        self.0.value("leaf_ttl", expected, |text| {
             settings::duration(text, LEAF_LIFETIME_MIN..=LEAF_LIFETIME)
         })
     }
 
     fn forget_after(&mut self) -> Option<Option<Duration>> {
-        let silent = "a time from \"25h\" to \"90d\", or \"off\", such as";
-        let least = Duration::from_millis(FORGET_LEAST_MS);
-        self.0.value("forget_after", silent, |text| match text {
+        let expected = "a time from \"25h\" to \"90d\", or \"off\", such as";
+        let min = Duration::from_millis(FORGET_LEAST_MS);
+        self.0.value("forget_after", expected, |text| match text {
             "off" => Some(None),
-            text => settings::duration(text, least..=*DAYS.end()).map(Some),
+            text => settings::duration(text, min..=*DAYS.end()).map(Some),
         })
     }
 
     fn backups(&mut self) -> Option<Backups> {
-        let folder = self.0.path("backup.folder");
+        let directory = self.0.path("backup.folder");
         let time = "a time from \"10s\" to \"90d\" such as";
-        let every = self.0.value("backup.every", time, |text| settings::duration(text, DAYS));
-        let some = "a number from 1 to 10000 such as";
-        let keep = self.0.value("backup.keep", some, |t| within(t, 1, 10_000));
-        let every = every.unwrap_or(Duration::from_secs(24 * 3600));
-        folder.map(|folder| Backups { folder, every, keep: keep.unwrap_or(7) })
+        let interval = self.0.value("backup.every", time, |text| settings::duration(text, DAYS));
+        let expected_keep = "a number from 1 to 10000 such as";
+        let keep = self.0.value("backup.keep", expected_keep, |t| within(t, 1, 10_000));
+        let interval = interval.unwrap_or(Duration::from_secs(24 * 3600));
+        directory.map(|directory| Backups { folder: directory, every: interval, keep: keep.unwrap_or(7) })
     }
 
     fn autopilot(&mut self) -> Autopilot {
-        let usual = Autopilot::default();
-        let dead = "a time from \"10s\" to \"90d\", or \"off\", such as";
-        let dead_after = self.0.value("autopilot.dead_after", dead, |text| match text {
+        let defaults = Autopilot::default();
+        let expected_dead_after = "a time from \"10s\" to \"90d\", or \"off\", such as";
+        let dead_after = self.0.value("autopilot.dead_after", expected_dead_after, |text| match text {
             "off" => Some(None),
             text => settings::duration(text, DAYS).map(Some),
         });
-        let stable = "a time from \"0s\" to \"10m\" such as";
-        let stable_after = self.0.value("autopilot.stable_after", stable, |text| {
+        let expected_stable_after = "a time from \"0s\" to \"10m\" such as";
+        let stable_after = self.0.value("autopilot.stable_after", expected_stable_after, |text| {
             settings::duration(text, Duration::ZERO..=Duration::from_secs(600))
         });
-        let few = "a number from 1 to 9 such as";
-        let voters_min = self.0.value("autopilot.voters_min", few, |t| within(t, 1, 9));
+        let expected_voters = "a number from 1 to 9 such as";
+        let voters_min = self.0.value("autopilot.voters_min", expected_voters, |t| within(t, 1, 9));
         Autopilot {
-            dead_after: dead_after.unwrap_or(usual.dead_after),
-            stable_after: stable_after.unwrap_or(usual.stable_after),
-            voters_min: voters_min.unwrap_or(usual.voters_min),
+            dead_after: dead_after.unwrap_or(defaults.dead_after),
+            stable_after: stable_after.unwrap_or(defaults.stable_after),
+            voters_min: voters_min.unwrap_or(defaults.voters_min),
         }
     }
 
     fn limits(&mut self) -> Limits {
-        let usual = Limits::default();
-        let many = "a number from 16 to 1000000 such as";
-        let connections = self.0.value("limits.connections", many, |t| within(t, 16, 1_000_000));
-        let some = "a number from 1 to 1000000 such as";
-        let watches = self.0.value("limits.watches", some, |t| within(t, 1, 1_000_000));
+        let defaults = Limits::default();
+        let expected_connections = "a number from 16 to 1000000 such as";
+        let connections = self.0.value("limits.connections", expected_connections, |t| within(t, 16, 1_000_000));
+        let expected_watches = "a number from 1 to 1000000 such as";
+        let watches = self.0.value("limits.watches", expected_watches, |t| within(t, 1, 1_000_000));
         Limits {
-            connections: connections.unwrap_or(usual.connections),
-            watches: watches.unwrap_or(usual.watches),
+            connections: connections.unwrap_or(defaults.connections),
+            watches: watches.unwrap_or(defaults.watches),
         }
     }
 }
@@ -170,8 +170,8 @@ fn profile(text: &str) -> Option<Timing> {
     }
 }
 
-fn within(text: &str, least: usize, most: usize) -> Option<usize> {
-    settings::within(text, least..=most)
+fn within(text: &str, min: usize, max: usize) -> Option<usize> {
+    settings::within(text, min..=max)
 }
 
 fn duration(text: &str) -> Option<Duration> {

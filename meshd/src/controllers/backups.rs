@@ -43,14 +43,14 @@ enum ScheduledBackupError {
     #[error(transparent)]
     File(#[from] FileError),
     #[error("cannot {op} {}", path.display())]
-    Folder {
+    Directory {
         op: &'static str,
         path: PathBuf,
         #[source]
         source: io::Error,
     },
     #[error("the data read back from {} differs from what was written: the disk may be faulty", .0.display())]
-    Differs(PathBuf),
+    ReadBackMismatch(PathBuf),
     #[error("the backup write was aborted")]
     Thread(#[from] tokio::task::JoinError),
 }
@@ -58,7 +58,7 @@ enum ScheduledBackupError {
 /// The settings and status of this server's scheduled backups.
 pub(crate) struct Backups {
     settings: Settings,
-    said: Mutex<BackupStatus>,
+    status: Mutex<BackupStatus>,
 }
 
 #[derive(Default)]
@@ -69,24 +69,24 @@ struct BackupStatus {
 
 impl Backups {
     pub(crate) fn new(settings: Settings) -> Self {
-        Self { settings, said: Mutex::default() }
+        Self { settings, status: Mutex::default() }
     }
 
     /// Returns the backup status that `mesh status` shows.
     pub(crate) fn info(&self) -> BackupInfo {
-        let Settings { folder, every, keep } = &self.settings;
-        let said = self.lock_status();
+        let Settings { folder: directory, every: interval, keep } = &self.settings;
+        let status = self.lock_status();
         BackupInfo {
-            folder: folder.display().to_string(),
-            every_seconds: every.as_secs(),
+            folder: directory.display().to_string(),
+            every_seconds: interval.as_secs(),
             keep: *keep as u64,
-            last: said.last.clone(),
-            error: said.error.clone(),
+            last: status.last.clone(),
+            error: status.error.clone(),
         }
     }
 
     fn lock_status(&self) -> MutexGuard<'_, BackupStatus> {
-        self.said.lock().unwrap_or_else(PoisonError::into_inner)
+        self.status.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -125,13 +125,13 @@ pub(crate) async fn run(
             retry = retry.saturating_sub(ROLLBACK_CHECK_EVERY);
             continue;
         }
-        let made = tokio::select! {
+        let result = tokio::select! {
             // An interrupted backup only leaves a temporary file, whose name marks it as not a
             // backup.
             () = stop.requested() => return Ok(()),
-            made = make_backup(&node, &settings) => made,
+            result = make_backup(&node, &settings) => result,
         };
-        retry = match made {
+        retry = match result {
             Ok(done) => {
                 tracing::info!(file = done.file, bytes = done.bytes, "made a backup");
                 metrics.backed_up(done.at, done.bytes);
@@ -154,38 +154,38 @@ pub(crate) async fn run(
 async fn time_until_due(
     backups: &Backups, server: &ServerName, mesh: Option<Arc<Mesh>>,
 ) -> Duration {
-    let (folder, server, now) = (backups.settings.folder.clone(), server.clone(), clock::now());
-    let newest = move || newest(&folder, &server, mesh.as_deref(), now);
+    let (directory, server, now) = (backups.settings.folder.clone(), server.clone(), clock::now());
+    let newest = move || newest(&directory, &server, mesh.as_deref(), now);
     let newest = tokio::task::spawn_blocking(newest).await.ok().flatten();
-    let mut said = backups.lock_status();
+    let mut status = backups.lock_status();
     // A backup written by this process counts by this host's clock. The directory's timestamps may
     // come from another host's clock, which would make the next backup due immediately and push out
     // all retained ones.
-    let own = said.last.as_ref().map(|last| last.at).filter(|at| *at <= now);
-    let at = newest.as_ref().map(|newest| newest.at).max(own);
+    let last_written_at = status.last.as_ref().map(|last| last.at).filter(|at| *at <= now);
+    let at = newest.as_ref().map(|newest| newest.at).max(last_written_at);
     // A backup written by an earlier process counts too.
-    said.last = said.last.take().or(newest);
+    status.last = status.last.take().or(newest);
     due(now, at, backups.settings.every)
 }
 
-fn due(now: UnixMillis, newest: Option<UnixMillis>, every: Duration) -> Duration {
+fn due(now: UnixMillis, newest: Option<UnixMillis>, interval: Duration) -> Duration {
     let Some(newest) = newest else { return Duration::ZERO };
-    every.saturating_sub(Duration::from_millis(now.since(newest)))
+    interval.saturating_sub(Duration::from_millis(now.since(newest)))
 }
 
-/// Returns the newest backup of `server` in `folder` that was written no later than `now`. A backup
+/// Returns the newest backup of `server` in `directory` that was written no later than `now`. A backup
 /// from the future comes from a wrong clock and says nothing about when the next one is due.
 fn newest(
-    folder: &Path, server: &ServerName, mesh: Option<&Mesh>, now: UnixMillis,
+    directory: &Path, server: &ServerName, mesh: Option<&Mesh>, now: UnixMillis,
 ) -> Option<BackupDone> {
-    let lying = list(folder, server, mesh).ok()?.into_iter().filter_map(|path| {
+    let existing = list(directory, server, mesh).ok()?.into_iter().filter_map(|path| {
         let meta = fs::metadata(&path).ok()?;
         let since = meta.modified().ok()?.duration_since(std::time::UNIX_EPOCH).ok()?;
         let at = UnixMillis(u64::try_from(since.as_millis()).ok()?);
         let file = path.display().to_string();
         Some(BackupDone { at, file, bytes: meta.len(), revision: None })
     });
-    lying.filter(|done| done.at <= now).max_by_key(|done| done.at)
+    existing.filter(|done| done.at <= now).max_by_key(|done| done.at)
 }
 
 async fn make_backup(node: &Node, settings: &Settings) -> Result<BackupDone, ScheduledBackupError> {
@@ -201,26 +201,26 @@ async fn make_backup(node: &Node, settings: &Settings) -> Result<BackupDone, Sch
 fn store_backup(
     settings: &Settings, server: &ServerName, at: UnixMillis, bytes: &[u8],
 ) -> Result<BackupDone, ScheduledBackupError> {
-    let folder = &settings.folder;
+    let directory = &settings.folder;
     let failed = |op, path: &Path| {
         let path = path.to_owned();
-        move |source| ScheduledBackupError::Folder { op, path, source }
+        move |source| ScheduledBackupError::Directory { op, path, source }
     };
-    let mut made = fs::DirBuilder::new();
-    made.recursive(true).mode(0o700).create(folder).map_err(failed("make", folder))?;
-    remove_temp_files(folder, server).map_err(failed("clear", folder))?;
+    let mut builder = fs::DirBuilder::new();
+    builder.recursive(true).mode(0o700).create(directory).map_err(failed("make", directory))?;
+    remove_temp_files(directory, server).map_err(failed("clear", directory))?;
     let state = decode_backup(bytes)?;
-    let path = folder.join(file_name(server, at, state.revision));
+    let path = directory.join(file_name(server, at, state.revision));
     files::write_atomic(&path, bytes)?;
     if files::read_bounded(&path, RESTORE_BYTES_MAX as u64)? != bytes {
         // A corrupt backup must not push out good ones.
         fs::remove_file(&path).map_err(failed("remove", &path))?;
-        return Err(ScheduledBackupError::Differs(path));
+        return Err(ScheduledBackupError::ReadBackMismatch(path));
     }
-    let mut others = list(folder, server, state.mesh.as_deref()).map_err(failed("read", folder))?;
+    let mut others = list(directory, server, state.mesh.as_deref()).map_err(failed("read", directory))?;
     others.retain(|other| *other != path);
-    let spare = (others.len() + 1).saturating_sub(settings.keep);
-    for old in others.iter().take(spare) {
+    let excess = (others.len() + 1).saturating_sub(settings.keep);
+    for old in others.iter().take(excess) {
         fs::remove_file(old).map_err(failed("remove", old))?;
     }
     let file = path.display().to_string();
@@ -237,11 +237,11 @@ fn prefix(server: &ServerName) -> String {
     format!("mesh-{server}-")
 }
 
-/// Lists the backups of `server` in `folder`, oldest first by revision, because revisions only
+/// Lists the backups of `server` in `directory`, oldest first by revision, because revisions only
 /// increase and clocks may not. Other files are ignored, as are backups of a mesh other than
 /// `mesh`, whose revisions are unrelated.
-fn list(folder: &Path, server: &ServerName, mesh: Option<&Mesh>) -> io::Result<Vec<PathBuf>> {
-    let found = files_by_revision(folder, |name| revision_of(name, server))?;
+fn list(directory: &Path, server: &ServerName, mesh: Option<&Mesh>) -> io::Result<Vec<PathBuf>> {
+    let found = files_by_revision(directory, |name| revision_of(name, server))?;
     let all = found.into_iter().map(|(_, path)| path);
     Ok(all.filter(|path| mesh.is_none_or(|mesh| belongs_to_mesh(path, mesh))).collect())
 }
@@ -261,12 +261,12 @@ fn belongs_to_mesh(path: &Path, mesh: &Mesh) -> bool {
 }
 
 /// Removes temporary files left by a crash.
-fn remove_temp_files(folder: &Path, server: &ServerName) -> io::Result<()> {
-    let half = |name: &str| {
+fn remove_temp_files(directory: &Path, server: &ServerName) -> io::Result<()> {
+    let temp_file_revision = |name: &str| {
         let (name, rest) = name.strip_prefix('.')?.split_once(SUFFIX)?;
         rest.ends_with(".tmp").then(|| revision_of(&format!("{name}{SUFFIX}"), server))?
     };
-    files_by_revision(folder, half)?.iter().try_for_each(|(_, path)| fs::remove_file(path))
+    files_by_revision(directory, temp_file_revision)?.iter().try_for_each(|(_, path)| fs::remove_file(path))
 }
 
 /// Parses the revision from the file name of a backup of `server`. Backups of `ctl-1-b` do not
@@ -278,12 +278,12 @@ fn revision_of(name: &str, server: &ServerName) -> Option<Revision> {
 }
 
 fn files_by_revision(
-    folder: &Path, wanted: impl Fn(&str) -> Option<Revision>,
+    directory: &Path, parse_revision: impl Fn(&str) -> Option<Revision>,
 ) -> io::Result<Vec<(Revision, PathBuf)>> {
     let mut found = Vec::new();
-    for entry in fs::read_dir(folder)? {
+    for entry in fs::read_dir(directory)? {
         let entry = entry?;
-        let revision = entry.file_name().to_str().and_then(&wanted);
+        let revision = entry.file_name().to_str().and_then(&parse_revision);
         found.extend(revision.map(|revision| (revision, entry.path())));
     }
     found.sort();
@@ -334,37 +334,37 @@ mod tests {
 
     #[test]
     fn large_state_warns_before_backup_limit() {
-        let half = RESTORE_BYTES_MAX as u64 / 2;
-        assert_eq!(warning(half), None);
-        let said = warning(half + 1).unwrap();
-        assert!(said.starts_with("the last checkpoint has 128 MiB: beyond 256 MiB"), "{said}");
+        let temp_file_revision = RESTORE_BYTES_MAX as u64 / 2;
+        assert_eq!(warning(temp_file_revision), None);
+        let status = warning(temp_file_revision + 1).unwrap();
+        assert!(status.starts_with("the last checkpoint has 128 MiB: beyond 256 MiB"), "{said}");
     }
 
     #[test]
     fn retention_deletes_only_own_old_backups() {
         let home = tempfile::tempdir().unwrap();
-        let folder = home.path().join("deep/backups");
-        let every = Duration::from_secs(60);
-        let settings = Settings { folder: folder.clone(), every, keep: 3 };
-        let (own, other) = ("ctl-1".parse().unwrap(), "ctl-1-b".parse().unwrap());
+        let directory = home.path().join("deep/backups");
+        let interval = Duration::from_secs(60);
+        let settings = Settings { folder: directory.clone(), every: interval, keep: 3 };
+        let (last_written_at, other) = ("ctl-1".parse().unwrap(), "ctl-1-b".parse().unwrap());
         for index in 1..=5 {
             let at = UnixMillis(1_795_366_861_000 + index * 60_000);
             store_backup(&settings, &other, at, &bytes(index)).unwrap();
         }
-        fs::write(folder.join("mesh-ctl-1-notes.snap"), "by hand").unwrap();
-        fs::write(folder.join(".mesh-ctl-1-20260101T000000Z-1.1.snap.7-0.tmp"), "half").unwrap();
-        let others = folder.join(".mesh-ctl-1-b-20260101T000000Z-1.1.snap.7-0.tmp");
+        fs::write(directory.join("mesh-ctl-1-notes.snap"), "by hand").unwrap();
+        fs::write(directory.join(".mesh-ctl-1-20260101T000000Z-1.1.snap.7-0.tmp"), "half").unwrap();
+        let others = directory.join(".mesh-ctl-1-b-20260101T000000Z-1.1.snap.7-0.tmp");
         fs::write(&others, "a partial backup").unwrap();
         for index in 1..=5 {
             let at = UnixMillis(1_795_366_861_000 + index * 60_000);
-            let done = store_backup(&settings, &own, at, &bytes(index)).unwrap();
+            let done = store_backup(&settings, &last_written_at, at, &bytes(index)).unwrap();
             assert_eq!(done.revision, Some(Revision::new(1, index)));
             let mode = fs::metadata(&done.file).unwrap().permissions().mode();
             assert_eq!(mode & 0o777, 0o600, "the backup is readable by other users");
         }
-        assert_eq!(fs::metadata(&folder).unwrap().permissions().mode() & 0o777, 0o700);
+        assert_eq!(fs::metadata(&directory).unwrap().permissions().mode() & 0o777, 0o700);
         let names = |server| -> Vec<String> {
-            let all = list(&folder, server, None).unwrap();
+            let all = list(&directory, server, None).unwrap();
             all.iter().map(|path| path.file_name().unwrap().to_str().unwrap().to_owned()).collect()
         };
         let want = [
@@ -372,22 +372,22 @@ mod tests {
             "mesh-ctl-1-20261122T170501Z-1.4.snap",
             "mesh-ctl-1-20261122T170601Z-1.5.snap",
         ];
-        assert_eq!(names(&own), want);
+        assert_eq!(names(&last_written_at), want);
         assert_eq!(names(&other).len(), 3);
-        let newest = list(&folder, &own, None).unwrap().pop().unwrap();
+        let newest = list(&directory, &last_written_at, None).unwrap().pop().unwrap();
         assert_eq!(decode_backup(&fs::read(newest).unwrap()).unwrap(), state(5));
-        assert!(folder.join("mesh-ctl-1-notes.snap").exists(), "it is no backup of ours");
+        assert!(directory.join("mesh-ctl-1-notes.snap").exists(), "it is no backup of ours");
         assert!(others.exists(), "it is another server's");
-        assert_eq!(fs::read_dir(&folder).unwrap().count(), 8, "a temporary file was left behind");
+        assert_eq!(fs::read_dir(&directory).unwrap().count(), 8, "a temporary file was left behind");
     }
 
     /// A recreated mesh starts with low revisions and may have the same name as the previous one.
     #[test]
     fn backups_of_previous_mesh_are_kept_and_not_counted() {
         let home = tempfile::tempdir().unwrap();
-        let (folder, server) = (home.path().to_owned(), "ctl-1".parse().unwrap());
-        let every = Duration::from_secs(60);
-        let settings = Settings { folder: folder.clone(), every, keep: 2 };
+        let (directory, server) = (home.path().to_owned(), "ctl-1".parse().unwrap());
+        let interval = Duration::from_secs(60);
+        let settings = Settings { folder: directory.clone(), every: interval, keep: 2 };
         let made = |domain: &str, began: u64, index: u64, at: u64| {
             let mut state = World::new().state;
             let mesh = Arc::make_mut(state.mesh.as_mut().unwrap());
@@ -399,13 +399,13 @@ mod tests {
         };
         let (renamed, _) = made("old.example", 1_000, 900, 10_000);
         let (former, _) = made("corp.example", 1_000, 800, 20_000);
-        let damaged = folder.join("mesh-ctl-1-20260101T000000Z-1.1.snap");
+        let damaged = directory.join("mesh-ctl-1-20260101T000000Z-1.1.snap");
         fs::write(&damaged, "no backup").unwrap();
         let last: Vec<_> = (1..=4)
             .map(|index| made("corp.example", 30_000, index, 30_000 + index * 1_000))
             .collect();
         let (_, mesh) = &last[3];
-        let kept = list(&folder, &server, mesh.as_deref()).unwrap();
+        let kept = list(&directory, &server, mesh.as_deref()).unwrap();
         assert_eq!(kept, [PathBuf::from(&last[2].0), PathBuf::from(&last[3].0)]);
         assert!(Path::new(&renamed).exists() && Path::new(&former).exists());
         assert!(!damaged.exists(), "a damaged backup must be deleted eventually");
@@ -415,19 +415,19 @@ mod tests {
     #[test]
     fn future_dated_backup_does_not_delay_the_next() {
         let home = tempfile::tempdir().unwrap();
-        let (folder, server) = (home.path().to_owned(), "ctl-1".parse().unwrap());
-        let every = Duration::from_secs(3600);
-        let settings = Settings { folder: folder.clone(), every, keep: 1 };
+        let (directory, server) = (home.path().to_owned(), "ctl-1".parse().unwrap());
+        let interval = Duration::from_secs(3600);
+        let settings = Settings { folder: directory.clone(), every: interval, keep: 1 };
         let now = clock::now();
         let years = Duration::from_secs(3 * 365 * 86_400);
         let ahead = store_backup(&settings, &server, now.plus(years.as_millis() as u64), &bytes(1))
             .unwrap();
         let written = std::time::SystemTime::now() + years;
         fs::File::open(&ahead.file).unwrap().set_modified(written).unwrap();
-        let wait = |now| due(now, newest(&folder, &server, None, now).map(|done| done.at), every);
+        let wait = |now| due(now, newest(&directory, &server, None, now).map(|done| done.at), interval);
         assert_eq!(wait(now), Duration::ZERO, "the next is due");
         let made = store_backup(&settings, &server, now, &bytes(2)).unwrap();
-        assert_eq!(list(&folder, &server, None).unwrap(), [PathBuf::from(made.file)]);
+        assert_eq!(list(&directory, &server, None).unwrap(), [PathBuf::from(made.file)]);
         assert!(wait(clock::now().plus(1000)) > Duration::from_secs(3500), "and then not at once");
     }
 
@@ -438,8 +438,8 @@ mod tests {
         let day = Duration::from_secs(86_400);
         for by_folder in [std::time::SystemTime::now() - day, std::time::SystemTime::now() + day] {
             let home = tempfile::tempdir().unwrap();
-            let every = Duration::from_secs(3600);
-            let settings = Settings { folder: home.path().to_owned(), every, keep: 7 };
+            let interval = Duration::from_secs(3600);
+            let settings = Settings { folder: home.path().to_owned(), every: interval, keep: 7 };
             let server = "ctl-1".parse().unwrap();
             let made = store_backup(&settings, &server, clock::now(), &bytes(1)).unwrap();
             fs::File::open(&made.file).unwrap().set_modified(by_folder).unwrap();
@@ -455,8 +455,8 @@ mod tests {
         let home = tempfile::tempdir().unwrap();
         let file = home.path().join("file");
         fs::write(&file, "x").unwrap();
-        let every = Duration::from_secs(60);
-        let settings = Settings { folder: file.join("backups"), every, keep: 3 };
+        let interval = Duration::from_secs(60);
+        let settings = Settings { folder: file.join("backups"), every: interval, keep: 3 };
         let server = "ctl-1".parse().unwrap();
         let error = store_backup(&settings, &server, UnixMillis(0), &bytes(1)).unwrap_err();
         assert!(error.to_string().contains("file/backups"), "{error}");

@@ -48,7 +48,7 @@ pub(crate) struct CaController {
 pub(crate) async fn run(controller: Arc<CaController>, mut stop: Stop) -> Result<(), Infallible> {
     let mut ticks = tokio::time::interval(ROTATE_EVERY);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut spoke = RotationThrottle::default();
+    let mut throttle = RotationThrottle::default();
     loop {
         // Both branches are cancel safe.
         tokio::select! {
@@ -58,7 +58,7 @@ pub(crate) async fn run(controller: Arc<CaController>, mut stop: Stop) -> Result
         // If a step is interrupted, the next leader derives it again.
         tokio::select! {
             () = stop.requested() => return Ok(()),
-            () = run_once(&controller, &mut spoke) => {}
+            () = run_once(&controller, &mut throttle) => {}
         }
     }
 }
@@ -66,28 +66,28 @@ pub(crate) async fn run(controller: Arc<CaController>, mut stop: Stop) -> Result
 /// When things were last checked, logged or attempted, so that they are not repeated immediately.
 #[derive(Debug, Default)]
 struct RotationThrottle {
-    looked: Option<Instant>,
-    warned: Option<(Instant, Vec<String>)>,
-    failed: Option<Instant>,
+    checked_at: Option<Instant>,
+    last_warnings: Option<(Instant, Vec<String>)>,
+    failed_at: Option<Instant>,
 }
 
-async fn run_once(controller: &Arc<CaController>, spoke: &mut RotationThrottle) {
+async fn run_once(controller: &Arc<CaController>, throttle: &mut RotationThrottle) {
     let state = controller.node.state();
     let Some(mesh) = state.mesh.as_deref() else { return };
     update_metrics(controller, &state);
     let now = controller.node.now();
     controller.metrics.set_admin_token_expiry(token_expiry::last_admin_expiry(&state, now));
     if !controller.node.is_leader() {
-        controller.metrics.leaves_late.set(0);
+        controller.metrics.overdue_certificates.set(0);
         return;
     }
-    if spoke.looked.is_none_or(|at| at.elapsed() >= CERT_CHECK_EVERY) {
-        spoke.looked = Some(Instant::now());
-        let late = status::overdue_certificates(&controller.agents.all(), controller.leaf_ttl, now);
-        controller.metrics.leaves_late.set(i64::try_from(late.count).unwrap_or(i64::MAX));
+    if throttle.checked_at.is_none_or(|at| at.elapsed() >= CERT_CHECK_EVERY) {
+        throttle.checked_at = Some(Instant::now());
+        let overdue = status::overdue_certificates(&controller.agents.all(), controller.leaf_ttl, now);
+        controller.metrics.overdue_certificates.set(i64::try_from(overdue.count).unwrap_or(i64::MAX));
         let all =
             status::warnings(mesh, now).into_iter().chain(token_expiry::warnings(&state, now));
-        spoke.warn(all.chain(late.text()).collect());
+        throttle.warn(all.chain(overdue.text()).collect());
     }
     if state.feature_level < LEVEL {
         return;
@@ -98,7 +98,7 @@ async fn run_once(controller: &Arc<CaController>, spoke: &mut RotationThrottle) 
     match next(&state, &agents, &intermediates, now, rules()) {
         None => {}
         Some(RotationAction::Propose(kind)) => propose(controller, kind).await,
-        Some(RotationAction::RenewIntermediates) => renew(controller, &state, spoke).await,
+        Some(RotationAction::RenewIntermediates) => renew(controller, &state, throttle).await,
     }
 }
 
@@ -120,25 +120,25 @@ async fn propose(controller: &CaController, kind: CommandKind) {
 
 /// Stages new intermediates. After a failure, waits a while before trying again.
 async fn renew(
-    controller: &Arc<CaController>, state: &Arc<MeshState>, spoke: &mut RotationThrottle,
+    controller: &Arc<CaController>, state: &Arc<MeshState>, throttle: &mut RotationThrottle,
 ) {
-    if spoke.failed.is_some_and(|at| at.elapsed() < RENEW_RETRY_AFTER) {
+    if throttle.failed_at.is_some_and(|at| at.elapsed() < RENEW_RETRY_AFTER) {
         return;
     }
-    let (of_task, state) = (Arc::clone(controller), Arc::clone(state));
-    let made = tokio::task::spawn_blocking(move || {
-        Stage::new(&state, &of_task.credentials.kek, of_task.node.now())?.intermediates()
+    let (task_controller, state) = (Arc::clone(controller), Arc::clone(state));
+    let staged = tokio::task::spawn_blocking(move || {
+        Stage::new(&state, &task_controller.credentials.kek, task_controller.node.now())?.intermediates()
     });
-    let made: Result<_, StageError> = match made.await {
-        Ok(made) => made,
+    let staged: Result<_, StageError> = match staged.await {
+        Ok(staged) => staged,
         Err(error) => {
             return tracing::error!(%error, "the task that creates intermediates was aborted");
         }
     };
-    match made {
+    match staged {
         Ok(stage) => propose(controller, CommandKind::StageCa1(Box::new(stage))).await,
         Err(error) => {
-            spoke.failed = Some(Instant::now());
+            throttle.failed_at = Some(Instant::now());
             tracing::error!(error = %describe(&error), "the intermediates cannot be replaced");
         }
     }
@@ -150,30 +150,30 @@ fn update_metrics(controller: &CaController, state: &MeshState) {
     controller
         .metrics
         .set_certificate_expiry("own", controller.credentials.svid.current().not_after);
-    if let Ok(ends) = status::validity_periods(mesh) {
-        ends.iter().for_each(|(what, life)| {
-            controller.metrics.set_certificate_expiry(what, life.not_after)
+    if let Ok(periods) = status::validity_periods(mesh) {
+        periods.iter().for_each(|(what, validity)| {
+            controller.metrics.set_certificate_expiry(what, validity.not_after)
         });
     }
     let rotation = state.rotation();
     let phase = rotation.map(|rotation| rotation.phase.as_str());
-    let waits = rotation
+    let waiting_nodes = rotation
         .filter(|_| controller.node.is_leader())
         .map_or(0, |rotation| waiting(state, rotation, &controller.agents.all(), rules()).on.len());
-    controller.metrics.ca_rotation(phase, waits);
+    controller.metrics.ca_rotation(phase, waiting_nodes);
 }
 
 impl RotationThrottle {
     /// Logs `warnings` when they change, and periodically while they persist.
     fn warn(&mut self, warnings: Vec<String>) {
-        let known = self.warned.as_ref();
-        if known.is_some_and(|(at, known)| *known == warnings && at.elapsed() < WARN_EVERY) {
+        let previous = self.last_warnings.as_ref();
+        if previous.is_some_and(|(at, previous)| *previous == warnings && at.elapsed() < WARN_EVERY) {
             return;
         }
         for warning in &warnings {
             tracing::warn!(warning, "a certificate or token expires soon");
         }
-        self.warned = Some((Instant::now(), warnings));
+        self.last_warnings = Some((Instant::now(), warnings));
     }
 }
 

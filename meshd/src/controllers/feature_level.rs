@@ -8,28 +8,28 @@ use mesh_core::state::MeshState;
 use mesh_core::trust::Principal;
 use mesh_raft::Node;
 
-/// Returns the command that server `me`, which announces `level`, should propose now. Pure.
+/// Returns the command that server `own_name`, which announces `level`, should propose now. Pure.
 fn next_command(
-    state: &MeshState, me: &ServerName, level: u32, leader: bool,
+    state: &MeshState, own_name: &ServerName, level: u32, is_leader: bool,
 ) -> Option<CommandKind> {
-    let record = state.servers.get(me)?;
+    let record = state.servers.get(own_name)?;
     // The setting can hold the level but never lower it. A release that supports less than the
     // active level has already halted.
     let level = level.max(state.feature_level);
     if record.feature_level != level {
-        let server = me.clone();
+        let server = own_name.clone();
         return Some(CommandKind::SetServerLevel1(SetServerLevel1 { server, level }));
     }
-    let spoken = state.servers.values().map(|server| server.feature_level).min()?;
-    let raise = leader && spoken > state.feature_level;
-    raise.then_some(CommandKind::SetFeatureLevel1(spoken))
+    let supported = state.servers.values().map(|server| server.feature_level).min()?;
+    let raise = is_leader && supported > state.feature_level;
+    raise.then_some(CommandKind::SetFeatureLevel1(supported))
 }
 
 /// Proposes the next feature-level command, if there is one. A failure is retried in the next
 /// round.
 pub(crate) async fn announce_level(node: &Node, level: u32) {
-    let leader = node.is_leader();
-    let Some(kind) = next_command(&node.state(), node.name(), level, leader) else {
+    let is_leader = node.is_leader();
+    let Some(kind) = next_command(&node.state(), node.name(), level, is_leader) else {
         return;
     };
     let by = Principal::Server(node.name().clone());
@@ -68,9 +68,9 @@ mod tests {
 
     #[test]
     fn level_rises_once_all_servers_support_it() {
-        let me: ServerName = "a".parse().unwrap();
+        let own_name: ServerName = "a".parse().unwrap();
         let own = |level| {
-            let server = me.clone();
+            let server = own_name.clone();
             Some(CommandKind::SetServerLevel1(SetServerLevel1 { server, level }))
         };
         let cases = [
@@ -90,8 +90,8 @@ mod tests {
             ("held below the active level", state(2, &[("a", 3), ("b", 3)]), 1, true, own(2)),
             ("not in the records yet", state(1, &[("b", 1)]), 1, true, None),
         ];
-        for (name, state, level, leader, want) in cases {
-            assert_eq!(next_command(&state, &me, level, leader), want, "case: {name}");
+        for (name, state, level, is_leader, want) in cases {
+            assert_eq!(next_command(&state, &own_name, level, is_leader), want, "case: {name}");
         }
     }
 }

@@ -48,7 +48,7 @@ struct QuotaTable {
     term: u64,
     since: Tick,
     /// The policy version that `limits` was last checked against.
-    policy: u64,
+    policy_version: u64,
     limits: BTreeMap<LimitId, mesh_core::quota::QuotaAllocator>,
 }
 
@@ -63,11 +63,11 @@ pub(crate) async fn request_quotas(
         return Ok(allocate_quotas(quota, node, &demands));
     }
     let leader = quota.node.leader().ok_or("no leader is known")?;
-    let told = ForwardedDemands { node: node.clone(), demands };
-    let body = msgpack::to_vec(&told).map_err(|error| error.to_string())?;
-    let answer = quota.node.call(&leader, CALL, body.into(), CALL_MAX).await;
-    let answer = answer.map_err(|error| error.to_string())?;
-    msgpack::from_slice(&answer).map_err(|error| error.to_string())
+    let request = ForwardedDemands { node: node.clone(), demands };
+    let body = msgpack::to_vec(&request).map_err(|error| error.to_string())?;
+    let response = quota.node.call(&leader, CALL, body.into(), CALL_MAX).await;
+    let response = response.map_err(|error| error.to_string())?;
+    msgpack::from_slice(&response).map_err(|error| error.to_string())
 }
 
 /// Handles a demand report that another server forwarded to the leader.
@@ -118,13 +118,13 @@ impl QuotaTable {
     fn allocate(
         &mut self, state: &MeshState, node: &NodeName, now: Tick, demands: &Demands1,
     ) -> Shares1 {
-        if self.policy != state.policy.version {
-            self.policy = state.policy.version;
+        if self.policy_version != state.policy.version {
+            self.policy_version = state.policy.version;
             self.limits.retain(|id, _| is_global_limit(state, id));
         }
-        let grow = now.since(self.since) >= SHARE_LEASE_MS;
+        let may_grow = now.since(self.since) >= SHARE_LEASE_MS;
         // Requests to external services are counted on the calling host.
-        let counts = |id: &LimitId| {
+        let is_enforced_here = |id: &LimitId| {
             let service = state.services.get(&id.service);
             let policy = state.policy.services.get(&id.service);
             is_global_limit(state, id)
@@ -133,9 +133,9 @@ impl QuotaTable {
         };
         let mut shares = BTreeMap::new();
         let limits = demands.limits.iter().take(LIMITS_PER_REPORT_MAX);
-        for (id, demand) in limits.filter(|(id, _)| counts(id)) {
-            let division = self.limits.entry(id.clone()).or_default();
-            let share = division.answer(now.0, node, (demands.number, *demand), grow);
+        for (id, demand) in limits.filter(|(id, _)| is_enforced_here(id)) {
+            let allocator = self.limits.entry(id.clone()).or_default();
+            let share = allocator.answer(now.0, node, (demands.number, *demand), may_grow);
             shares.extend(share.map(|share| (id.clone(), share)));
         }
         Shares1 { number: demands.number, lease_ms: SHARE_LEASE_MS, shares }
@@ -177,10 +177,10 @@ mod tests {
             let node: NodeName = name(node);
             table.enter_term(term, Tick(at));
             let demands = Demands1 { number, limits };
-            let answer = table.allocate(&world.state, &node, Tick(at), &demands);
-            assert!(answer.shares.keys().all(|id| *id == all), "{answer:?}");
+            let response = table.allocate(&world.state, &node, Tick(at), &demands);
+            assert!(response.shares.keys().all(|id| *id == all), "{answer:?}");
             assert!(table.limits.len() <= 1);
-            answer.shares.get(&all).copied()
+            response.shares.get(&all).copied()
         };
         let ready = SHARE_LEASE_MS;
         assert_eq!(ask(&world, "n-1", 1, 0, 1, 0), None, "other nodes may hold the whole quota");
@@ -219,7 +219,7 @@ mod tests {
         for at in [0, SHARE_LEASE_MS] {
             table.enter_term(1, Tick(at));
         }
-        let answer = table.allocate(&world.state, &node, Tick(SHARE_LEASE_MS), &demands);
-        assert_eq!(answer.shares, BTreeMap::from([(all, WHOLE)]));
+        let response = table.allocate(&world.state, &node, Tick(SHARE_LEASE_MS), &demands);
+        assert_eq!(response.shares, BTreeMap::from([(all, WHOLE)]));
     }
 }

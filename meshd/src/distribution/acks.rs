@@ -28,14 +28,14 @@ pub(super) async fn wait_for_all_acks(distributor: &Distributor, revision: Revis
     let others = state.servers.values().filter(|record| record.name != *distributor.node.name());
     let others = others
         .map(async |record| (record.id, remote_acks(distributor, &record.name, revision).await));
-    let (here, others, healths) = tokio::join!(
+    let (local_acked, others, healths) = tokio::join!(
         wait_for_local_acks(distributor, revision),
         join_all(others),
         autopilot::view(&distributor.autopilot)
     );
-    here && others.into_iter().all(|(id, answer)| {
+    local_acked && others.into_iter().all(|(id, response)| {
         let silent_ms = healths.get(&id).map(|health| health.silent_ms);
-        counts_as_acked(answer, silent_ms, distributor.liveness.rules)
+        counts_as_acked(response, silent_ms, distributor.liveness.rules)
     })
 }
 
@@ -45,28 +45,28 @@ async fn remote_acks(
     distributor: &Distributor, name: &ServerName, revision: Revision,
 ) -> Option<bool> {
     let body = msgpack::to_vec(&revision).ok()?;
-    let answer = distributor.node.call(name, KNOW, body.into(), ACK_WAIT_MAX * 2).await;
-    decode_rpc(&answer.ok()?).ok()
+    let response = distributor.node.call(name, KNOW, body.into(), ACK_WAIT_MAX * 2).await;
+    decode_rpc(&response.ok()?).ok()
 }
 
-/// Returns whether all agents of a server are up to date, either according to its `answer` or
+/// Returns whether all agents of a server are up to date, either according to its `response` or
 /// because it has no agents left.
 ///
 /// A server that the leader has not heard from for a lease plus the longest reconnect delay has
 /// lost or redirected its agents, and they are checked on their new servers. An agent that reaches
 /// no other server stays there and cannot be updated, so there is no point in waiting for it.
-fn counts_as_acked(answer: Option<bool>, silent_ms: Option<u64>, rules: Rules) -> bool {
-    let is_left = || silent_ms.is_some_and(|silent| silent >= rules.ttl + RECONNECT_MS_MAX);
-    answer.unwrap_or_else(is_left)
+fn counts_as_acked(response: Option<bool>, silent_ms: Option<u64>, rules: Rules) -> bool {
+    let has_no_agents = || silent_ms.is_some_and(|silent| silent >= rules.ttl + RECONNECT_MS_MAX);
+    response.unwrap_or_else(has_no_agents)
 }
 
 pub(crate) async fn wait_for_local_acks(distributor: &Distributor, revision: Revision) -> bool {
-    let look = async {
+    let poll = async {
         while !distributor.subscribers.all_have_applied(revision) {
             tokio::time::sleep(ACK_POLL_EVERY).await;
         }
     };
-    timeout(ACK_WAIT_MAX, look).await.is_ok()
+    timeout(ACK_WAIT_MAX, poll).await.is_ok()
 }
 
 #[cfg(test)]
@@ -86,8 +86,8 @@ mod tests {
             ("they are elsewhere", None, Some(lost), true),
             ("its health is unknown", None, None, false),
         ];
-        for (case, answer, silent_ms, want) in cases {
-            assert_eq!(counts_as_acked(answer, silent_ms, RULES), want, "case: {case}");
+        for (case, response, silent_ms, want) in cases {
+            assert_eq!(counts_as_acked(response, silent_ms, RULES), want, "case: {case}");
         }
     }
 }

@@ -14,27 +14,27 @@ const PAUSE_MAX: Duration = Duration::from_millis(2_500);
 /// A rate limiter for new agent streams. Ephemeral state.
 #[derive(Debug)]
 pub(crate) struct AdmissionLimiter {
-    begin: Instant,
-    times: Mutex<AdmissionSchedule>,
+    started_at: Instant,
+    schedule: Mutex<AdmissionSchedule>,
 }
 
 #[derive(Debug, Default)]
 struct AdmissionSchedule {
-    over: Duration,
+    arrival_time: Duration,
     /// The retry time most recently assigned to a rejected agent.
-    given: Duration,
+    last_retry_at: Duration,
 }
 
 impl AdmissionLimiter {
     pub(crate) fn new() -> Self {
-        Self { begin: Instant::now(), times: Mutex::default() }
+        Self { started_at: Instant::now(), schedule: Mutex::default() }
     }
 
-    /// Uses up the limit, so that no stream is admitted for `time`.
+    /// Uses up the limit, so that no stream is admitted for `duration`.
     #[cfg(test)]
-    pub(crate) fn exhaust(&self, time: Duration) {
-        let over = self.begin.elapsed() + time + OPEN_EVERY * OPEN_AT_ONCE;
-        self.times.lock().unwrap_or_else(PoisonError::into_inner).over = over;
+    pub(crate) fn exhaust(&self, duration: Duration) {
+        let arrival_time = self.started_at.elapsed() + duration + OPEN_EVERY * OPEN_AT_ONCE;
+        self.schedule.lock().unwrap_or_else(PoisonError::into_inner).arrival_time = arrival_time;
     }
 
     /// Admits one agent.
@@ -42,21 +42,21 @@ impl AdmissionLimiter {
     /// # Errors
     /// Returns how long the agent should wait before it retries.
     pub(super) fn try_admit(&self) -> Result<(), Duration> {
-        let now = self.begin.elapsed();
-        self.times.lock().unwrap_or_else(PoisonError::into_inner).try_admit(now)
+        let now = self.started_at.elapsed();
+        self.schedule.lock().unwrap_or_else(PoisonError::into_inner).try_admit(now)
     }
 }
 
 impl AdmissionSchedule {
     fn try_admit(&mut self, now: Duration) -> Result<(), Duration> {
-        let over = self.over.max(now) + OPEN_EVERY;
-        if over <= now + OPEN_EVERY * OPEN_AT_ONCE {
-            self.over = over;
+        let arrival_time = self.arrival_time.max(now) + OPEN_EVERY;
+        if arrival_time <= now + OPEN_EVERY * OPEN_AT_ONCE {
+            self.arrival_time = arrival_time;
             return Ok(());
         }
         // Give each rejected agent its own retry time, at most `PAUSE_MAX` ahead.
-        self.given = (self.given.max(now) + OPEN_EVERY).min(now + PAUSE_MAX);
-        Err((self.given - now).max(PAUSE_LEAST))
+        self.last_retry_at = (self.last_retry_at.max(now) + OPEN_EVERY).min(now + PAUSE_MAX);
+        Err((self.last_retry_at - now).max(PAUSE_LEAST))
     }
 }
 
@@ -67,7 +67,7 @@ mod tests {
     /// All agents connect at once and obey the retry delay, each with its own jitter.
     #[test]
     fn herd_is_admitted_at_configured_rate_without_starvation() {
-        let mut times = AdmissionSchedule::default();
+        let mut schedule = AdmissionSchedule::default();
         let herd = 4_000_u32;
         let mut coming: Vec<(Duration, u32)> = (0..herd).map(|one| (Duration::ZERO, one)).collect();
         let (mut entered, mut tries) = (Vec::new(), 0);
@@ -75,7 +75,7 @@ mod tests {
             coming.sort();
             let (now, one) = coming.remove(0);
             tries += 1;
-            match times.try_admit(now) {
+            match schedule.try_admit(now) {
                 Ok(()) => entered.push(now),
                 Err(pause) => {
                     assert!((PAUSE_LEAST..=PAUSE_MAX).contains(&pause), "{pause:?}");

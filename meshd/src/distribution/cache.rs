@@ -23,7 +23,7 @@ pub(crate) struct ResourceCache(Mutex<CachedFrames>);
 
 #[derive(Debug, Default)]
 struct CachedFrames {
-    made: HashMap<ResourceKey, RevisionFrames>,
+    entries: HashMap<ResourceKey, RevisionFrames>,
     bytes: usize,
 }
 
@@ -33,12 +33,12 @@ struct CachedFrames {
 #[derive(Debug, Default)]
 struct RevisionFrames {
     modified: Revision,
-    from: Vec<(Revision, Option<Bytes>)>,
+    by_base: Vec<(Revision, Option<Bytes>)>,
 }
 
 impl RevisionFrames {
     fn bytes(&self) -> usize {
-        self.from.iter().filter_map(|(_, frame)| Some(frame.as_ref()?.len())).sum()
+        self.by_base.iter().filter_map(|(_, frame)| Some(frame.as_ref()?.len())).sum()
     }
 }
 
@@ -56,9 +56,9 @@ impl ResourceCache {
     /// Like `frame`, but returns a delta if the agent has an earlier revision and a delta is
     /// available.
     pub(super) fn delta_or_full_frame(
-        &self, state: &MeshState, history: &StateHistory, piece: &Piece,
+        &self, state: &MeshState, history: &StateHistory, update: &Piece,
     ) -> Option<Bytes> {
-        let Piece { key, modified, base } = piece;
+        let Piece { key, modified, base } = update;
         let before = Some(*base).filter(|base| *base != Revision::ZERO && base < modified);
         let before = before.and_then(|base| history.state_at(key, base));
         let delta = before.and_then(|before| {
@@ -69,35 +69,35 @@ impl ResourceCache {
 
     fn get_or_build(
         &self, key: &ResourceKey, (modified, base): (Revision, Revision),
-        make: impl FnOnce() -> Option<Bytes>,
+        build: impl FnOnce() -> Option<Bytes>,
     ) -> Option<Bytes> {
         let mut cached = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let known = cached.made.get(key);
-        if known.is_some_and(|made| made.modified > modified) {
+        let existing = cached.entries.get(key);
+        if existing.is_some_and(|frames| frames.modified > modified) {
             // This agent is behind the others, so bypass the cache.
             drop(cached);
-            return make();
+            return build();
         }
-        let same = known.filter(|made| made.modified == modified);
-        let found = same.and_then(|made| made.from.iter().find(|(from, _)| *from == base));
+        let same = existing.filter(|frames| frames.modified == modified);
+        let found = same.and_then(|frames| frames.by_base.iter().find(|(from, _)| *from == base));
         if let Some((_, frame)) = found {
             return frame.clone();
         }
-        let is_known = same.is_some();
-        let frame = make();
+        let is_current = same.is_some();
+        let frame = build();
         let size = frame.as_ref().map_or(0, Bytes::len);
-        if cached.made.len() >= CACHE_FRAMES_MAX || cached.bytes + size > CACHE_BYTES_MAX {
+        if cached.entries.len() >= CACHE_FRAMES_MAX || cached.bytes + size > CACHE_BYTES_MAX {
             // This is rare, and entries in use are rebuilt on the next change.
             *cached = CachedFrames::default();
         }
-        let CachedFrames { made, bytes } = &mut *cached;
-        let entry = made.entry(key.clone()).or_default();
-        if !is_known {
+        let CachedFrames { entries: frames, bytes } = &mut *cached;
+        let entry = frames.entry(key.clone()).or_default();
+        if !is_current {
             *bytes -= entry.bytes();
-            *entry = RevisionFrames { modified, from: Vec::new() };
+            *entry = RevisionFrames { modified, by_base: Vec::new() };
         }
         entry.modified = modified;
-        entry.from.push((base, frame.clone()));
+        entry.by_base.push((base, frame.clone()));
         *bytes += size;
         frame
     }
@@ -108,7 +108,7 @@ fn build_frame(state: &MeshState, key: &ResourceKey) -> Option<Bytes> {
     let frame = msgpack::to_vec(&resource)
         .map_err(|error| error.to_string())
         .and_then(|body| stream::encode_resource_frame(&body).map_err(|error| error.to_string()));
-    frame.map_err(|why| tracing::error!(?key, why, "a resource cannot be sent to agents")).ok()
+    frame.map_err(|cause| tracing::error!(?key, why = cause, "a resource cannot be sent to agents")).ok()
 }
 
 /// Builds a delta frame. Only endpoints have deltas, because only they are numerous and change

@@ -29,18 +29,18 @@ impl AgentStream<'_> {
         if self.leaving.is_cancelled() {
             return Ok(());
         }
-        let (all, mut health) = (report.changes.len(), lock(&self.health));
-        let sound = report.changes.into_iter().filter(|(_, change)| is_within_limits(change));
-        let taken: BTreeMap<_, _> = sound.collect();
-        if taken.len() < all {
-            let (node, dropped) = (&self.caller.node, all - taken.len());
+        let (total, mut health) = (report.changes.len(), lock(&self.health));
+        let valid = report.changes.into_iter().filter(|(_, change)| is_within_limits(change));
+        let accepted: BTreeMap<_, _> = valid.collect();
+        if accepted.len() < total {
+            let (node, dropped) = (&self.caller.node, total - accepted.len());
             tracing::warn!(%node, dropped, "dropped health reports that exceed the size limits");
         }
-        health.extend(taken);
+        health.extend(accepted);
         if health.len() > INSTANCES_PER_NODE_MAX {
             return Err(format!("health of over {INSTANCES_PER_NODE_MAX} instances"));
         }
-        self.unwell.notify_one();
+        self.health_changed.notify_one();
         Ok(())
     }
 
@@ -50,7 +50,7 @@ impl AgentStream<'_> {
         while !self.leaving.is_cancelled() {
             // Cancel safe, both.
             tokio::select! {
-                () = self.unwell.notified() => {}
+                () = self.health_changed.notified() => {}
                 () = self.leaving.cancelled() => break,
             }
             let changes = std::mem::take(&mut *lock(&self.health));
@@ -61,14 +61,14 @@ impl AgentStream<'_> {
             let pause = tokio::time::sleep(HEALTH_EVERY);
             let _ = self.leaving.run_until_cancelled(pause).await;
         }
-        let known = match self.withdraw().await {
+        let all_acked = match self.withdraw().await {
             Ok(revision) => acks::wait_for_all_acks(self.distributor, revision).await,
-            Err(why) => {
-                tracing::warn!(node = %self.caller.node, %why, "cannot mark a stopping node's instances as draining");
+            Err(error) => {
+                tracing::warn!(node = %self.caller.node, why = %error, "cannot mark a stopping node's instances as draining");
                 false
             }
         };
-        *lock(&self.left) = Some(Left1 { known });
+        *lock(&self.leave_response) = Some(Left1 { known: all_acked });
         self.subscription.wake();
         std::future::pending().await
     }
@@ -88,7 +88,7 @@ impl AgentStream<'_> {
                     // Changes that arrived in the meantime are newer.
                     health.entry(instance).or_insert(change);
                 }
-                self.unwell.notify_one();
+                self.health_changed.notify_one();
             }
         }
     }
@@ -97,14 +97,14 @@ impl AgentStream<'_> {
     /// is only restarting, this applies only to services with a healthy endpoint on another node.
     async fn withdraw(&self) -> Result<Revision, ProposeError> {
         let (state, node) = (self.distributor.node.state(), &self.caller.node);
-        let returns = self.returns.load(Ordering::Relaxed);
-        let mut stand_ins = BTreeMap::new();
-        let leaves = |instance: &&Arc<Instance>| {
+        let restarting = self.restarting.load(Ordering::Relaxed);
+        let mut has_replacement = BTreeMap::new();
+        let should_drain = |instance: &&Arc<Instance>| {
             let service = &instance.spec.service;
-            let look = || has_healthy_endpoint_elsewhere(&state, node, service);
-            !returns || *stand_ins.entry(service.clone()).or_insert_with(look)
+            let check = || has_healthy_endpoint_elsewhere(&state, node, service);
+            !restarting || *has_replacement.entry(service.clone()).or_insert_with(check)
         };
-        let draining = state.instances_on(node).filter(leaves).map(|instance| {
+        let draining = state.instances_on(node).filter(should_drain).map(|instance| {
             let checks = instance.spec.checks.clone();
             (instance.spec.id.clone(), HealthChange { health: Health::Draining, checks })
         });
@@ -130,7 +130,7 @@ fn has_healthy_endpoint_elsewhere(
     state: &MeshState, node: &NodeName, service: &ServiceName,
 ) -> bool {
     let endpoints = compile::endpoints(state, service).endpoints;
-    endpoints.iter().any(|one| one.node != *node && one.state == EndpointState::Healthy)
+    endpoints.iter().any(|endpoint| endpoint.node != *node && endpoint.state == EndpointState::Healthy)
 }
 
 /// Returns whether `change` is within the limits on an instance's checks.

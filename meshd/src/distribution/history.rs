@@ -19,8 +19,8 @@ pub(crate) struct StateHistory(Mutex<VecDeque<Arc<MeshState>>>);
 impl StateHistory {
     /// Records a state that a stream is about to be served from.
     pub(super) fn record(&self, state: &Arc<MeshState>) {
-        let mut kept = self.lock();
-        if let Some(newest) = kept.back() {
+        let mut states = self.lock();
+        if let Some(newest) = states.back() {
             if newest.revision >= state.revision {
                 return;
             }
@@ -28,19 +28,19 @@ impl StateHistory {
             // them.
             let same_policy = newest.policy.version == state.policy.version;
             if !same_policy || newest.revision.epoch != state.revision.epoch {
-                kept.clear();
+                states.clear();
             }
         }
-        if kept.len() >= HISTORY_MAX {
-            kept.pop_front();
+        if states.len() >= HISTORY_MAX {
+            states.pop_front();
         }
-        kept.push_back(Arc::clone(state));
+        states.push_back(Arc::clone(state));
     }
 
     /// Returns a retained state in which `key` was last changed at `revision`.
     pub(super) fn state_at(&self, key: &ResourceKey, revision: Revision) -> Option<Arc<MeshState>> {
-        let kept = self.lock();
-        kept.iter().rev().find(|state| compile::modified(state, key) == revision).cloned()
+        let states = self.lock();
+        states.iter().rev().find(|state| compile::modified(state, key) == revision).cloned()
     }
 
     fn lock(&self) -> MutexGuard<'_, VecDeque<Arc<MeshState>>> {

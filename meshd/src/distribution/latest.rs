@@ -8,19 +8,19 @@ use tokio::sync::Notify;
 #[derive(Debug)]
 pub(super) struct LatestValue<T> {
     value: Mutex<Option<T>>,
-    put: Notify,
+    notify: Notify,
 }
 
 impl<T> Default for LatestValue<T> {
     fn default() -> Self {
-        Self { value: Mutex::new(None), put: Notify::new() }
+        Self { value: Mutex::new(None), notify: Notify::new() }
     }
 }
 
 impl<T> LatestValue<T> {
     pub(super) fn put(&self, value: T) {
         *self.value.lock().unwrap_or_else(PoisonError::into_inner) = Some(value);
-        self.put.notify_one();
+        self.notify.notify_one();
     }
 
     /// Waits for a value and takes it. Supports a single consumer. Cancel safe.
@@ -29,7 +29,7 @@ impl<T> LatestValue<T> {
             let value = self.value.lock().unwrap_or_else(PoisonError::into_inner).take();
             match value {
                 Some(value) => return value,
-                None => self.put.notified().await,
+                None => self.notify.notified().await,
             }
         }
     }

@@ -19,7 +19,7 @@ const REMIND_EVERY: Duration = Duration::from_millis(50);
 /// Runs until `stop`.
 pub(crate) async fn run(distributor: Arc<Distributor>, mut stop: Stop) -> Result<(), Infallible> {
     let mut changed = distributor.node.changed();
-    let mut known = Arc::new(MeshState::default());
+    let mut previous = Arc::new(MeshState::default());
     let mut ticks = interval(REMIND_EVERY);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     changed.mark_changed();
@@ -29,16 +29,16 @@ pub(crate) async fn run(distributor: Arc<Distributor>, mut stop: Stop) -> Result
             () = stop.requested() => return Ok(()),
             _ = ticks.tick() => distributor.subscribers.remind(REMINDED_MAX, Instant::now()),
             changed = changed.changed() => match changed {
-                Ok(()) => known = notify_subscribers(&distributor, &known),
+                Ok(()) => previous = notify_subscribers(&distributor, &previous),
                 Err(_) => return Ok(()),
             },
         }
     }
 }
 
-/// Notifies subscribers of the changes since `known`, and returns the state that they were notified
+/// Notifies subscribers of the changes since `previous`, and returns the state that they were notified
 /// of.
-fn notify_subscribers(distributor: &Distributor, known: &MeshState) -> Arc<MeshState> {
+fn notify_subscribers(distributor: &Distributor, previous: &MeshState) -> Arc<MeshState> {
     let state = distributor.node.state();
     // Skip the comparison if there are no streams. `Touched::All` wakes any stream that has just
     // connected.
@@ -46,7 +46,7 @@ fn notify_subscribers(distributor: &Distributor, known: &MeshState) -> Arc<MeshS
         Touched::All
     } else {
         distributor.history.record(&state);
-        affected_resources(known, &state)
+        affected_resources(previous, &state)
     };
     distributor.subscribers.announce(state.revision, &touched);
     state

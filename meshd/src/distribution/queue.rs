@@ -8,23 +8,23 @@ use tokio::sync::Notify;
 #[derive(Debug)]
 pub(super) struct Queue<T> {
     items: Mutex<Vec<T>>,
-    put: Notify,
+    notify: Notify,
 }
 
 impl<T> Default for Queue<T> {
     fn default() -> Self {
-        Self { items: Mutex::default(), put: Notify::new() }
+        Self { items: Mutex::default(), notify: Notify::new() }
     }
 }
 
 impl<T> Queue<T> {
     /// Adds items and returns the new queue length.
-    pub(super) fn put(&self, more: impl IntoIterator<Item = T>) -> usize {
+    pub(super) fn put(&self, new_items: impl IntoIterator<Item = T>) -> usize {
         let mut items = self.items.lock().unwrap_or_else(PoisonError::into_inner);
-        items.extend(more);
+        items.extend(new_items);
         let waiting = items.len();
         drop(items);
-        self.put.notify_one();
+        self.notify.notify_one();
         waiting
     }
 
@@ -36,7 +36,7 @@ impl<T> Queue<T> {
             if !items.is_empty() {
                 return items;
             }
-            self.put.notified().await;
+            self.notify.notified().await;
         }
     }
 }

@@ -78,14 +78,14 @@ pub(crate) fn open(
     distributor: &Arc<Distributor>, caller: Caller, incoming: impl Incoming,
 ) -> Channel<Bytes, Infallible> {
     let (sender, body) = Channel::new(CHUNKS_MAX);
-    let of_task = Arc::clone(distributor);
+    let task_distributor = Arc::clone(distributor);
     distributor.streams.spawn(async move {
-        let distributor = of_task;
+        let distributor = task_distributor;
         distributor.metrics.streams.inc();
-        let mut out = MessageWriter::new(sender);
-        let ended = run(&distributor, &caller, incoming, &mut out).await;
+        let mut writer = MessageWriter::new(sender);
+        let result = run(&distributor, &caller, incoming, &mut writer).await;
         distributor.metrics.streams.dec();
-        let last = match ended {
+        let last = match result {
             Ok(()) => return,
             Err(CloseReason::Goodbye(reason)) => {
                 tracing::info!(node = %caller.node, reason, "an agent's stream ended");
@@ -98,7 +98,7 @@ pub(crate) fn open(
             }
         };
         // The agent may be gone already.
-        let _ = timeout(GOODBYE_MAX, out.message(&last)).await;
+        let _ = timeout(GOODBYE_MAX, writer.message(&last)).await;
     });
     body
 }
@@ -106,7 +106,7 @@ pub(crate) fn open(
 /// Runs the stream. Returns `Ok` if the agent closed it, or the reason why this server does.
 async fn run(
     distributor: &Arc<Distributor>, caller: &Caller, incoming: impl Incoming,
-    out: &mut MessageWriter,
+    writer: &mut MessageWriter,
 ) -> Result<(), CloseReason> {
     let mut reader = MessageReader::new(incoming);
     let first = timeout(HELLO_MAX, reader.next()).await;
@@ -121,21 +121,21 @@ async fn run(
         let pause_ms = u64::try_from(pause.as_millis()).unwrap_or(u64::MAX);
         return Err(CloseReason::Redirect(Redirect1 { reason, server: None, pause_ms }));
     }
-    let link = AgentStream::new(distributor, caller, &hello)?;
+    let stream = AgentStream::new(distributor, caller, &hello)?;
     tracing::info!(node = %caller.node, generation = hello.generation, "an agent opened its stream");
     // Cancelling a branch drops its pending work, as closing the stream would anyway.
-    let ended = tokio::select! {
-        ended = link.read(&mut reader) => ended.map_err(CloseReason::from),
-        ended = link.write(out) => ended,
-        ended = link.report_health() => ended.map_err(CloseReason::from),
-        ended = link.serve_quotas() => ended.map_err(CloseReason::from),
-        ended = link.store_flows() => ended.map_err(CloseReason::from),
-        ended = link.serve_drains() => ended.map_err(CloseReason::from),
-        ended = link.supervise() => ended,
+    let result = tokio::select! {
+        result = stream.read(&mut reader) => result.map_err(CloseReason::from),
+        result = stream.write(writer) => result,
+        result = stream.report_health() => result.map_err(CloseReason::from),
+        result = stream.serve_quotas() => result.map_err(CloseReason::from),
+        result = stream.store_flows() => result.map_err(CloseReason::from),
+        result = stream.serve_drains() => result.map_err(CloseReason::from),
+        result = stream.supervise() => result,
         () = distributor.stop.cancelled() => Err("this server is stopping".to_owned().into()),
     };
-    distributor.liveness.agents.unregister_stream(&caller.node, link.opened);
-    ended
+    distributor.liveness.agents.unregister_stream(&caller.node, stream.id);
+    result
 }
 
 fn check_node(caller: &Caller, hello: &AgentHello1) -> Result<(), String> {
@@ -152,26 +152,26 @@ pub(super) struct AgentStream<'a> {
     pub(super) caller: &'a Caller,
     /// Identifies the agent's process.
     generation: u64,
-    opened: AgentStreamId,
+    id: AgentStreamId,
     cursor: Revision,
-    held: Mutex<HeldRevisions>,
+    held_revisions: Mutex<HeldRevisions>,
     /// Unacknowledged batches, each with the time at which its change was committed.
-    sent: Mutex<VecDeque<(Revision, Instant)>>,
+    unacked: Mutex<VecDeque<(Revision, Instant)>>,
     pub(super) subscription: Subscription,
     pub(super) health: Mutex<BTreeMap<InstanceId, HealthChange>>,
-    pub(super) unwell: Notify,
+    pub(super) health_changed: Notify,
     /// Cancelled when the agent announces that it is shutting down.
     pub(super) leaving: CancellationToken,
     /// Whether the agent is restarting and will be back immediately.
-    pub(super) returns: AtomicBool,
+    pub(super) restarting: AtomicBool,
     /// The response to the shutdown announcement, until it is sent.
-    pub(super) left: Mutex<Option<Left1>>,
+    pub(super) leave_response: Mutex<Option<Left1>>,
     demands: LatestValue<Demands1>,
     shares: LatestValue<Shares1>,
     /// Flow reports waiting to be stored.
     flows: Queue<FlowReport1>,
     /// Acknowledgements of stored flow reports, waiting to be sent.
-    kept: Queue<FlowsTaken1>,
+    flow_acks: Queue<FlowsTaken1>,
     /// The latest drain request. `drained` holds the response.
     pub(super) drains: LatestValue<Drain1>,
     pub(super) drained: LatestValue<Drained1>,
@@ -190,22 +190,22 @@ impl<'a> AgentStream<'a> {
             distributor,
             caller,
             generation: hello.generation,
-            opened: distributor.liveness.agents.register_stream(hello)?,
+            id: distributor.liveness.agents.register_stream(hello)?,
             cursor: hello.applied,
-            held: Mutex::new(held),
-            sent: Mutex::default(),
+            held_revisions: Mutex::new(held),
+            unacked: Mutex::default(),
             subscription,
             health: Mutex::default(),
-            unwell: Notify::new(),
+            health_changed: Notify::new(),
             demands: LatestValue::default(),
             shares: LatestValue::default(),
             flows: Queue::default(),
-            kept: Queue::default(),
+            flow_acks: Queue::default(),
             drains: LatestValue::default(),
             drained: LatestValue::default(),
             leaving: CancellationToken::new(),
-            returns: AtomicBool::new(false),
-            left: Mutex::default(),
+            restarting: AtomicBool::new(false),
+            leave_response: Mutex::default(),
         })
     }
 
@@ -215,7 +215,7 @@ impl<'a> AgentStream<'a> {
             match message {
                 ToServer::Hello(_) => return Err("a second hello".to_owned()),
                 ToServer::Subscribe(subscribe) => {
-                    let mut held = lock(&self.held);
+                    let mut held = lock(&self.held_revisions);
                     subscribe.remove.iter().for_each(|key| {
                         held.remove(key);
                     });
@@ -225,20 +225,20 @@ impl<'a> AgentStream<'a> {
                     self.subscription.wake();
                 }
                 ToServer::Ack(ack) => {
-                    agents.record_ack(node, self.opened, ack.revision);
+                    agents.record_ack(node, self.id, ack.revision);
                     self.subscription.acked(ack.revision);
                     self.observe_propagation(ack.revision);
                 }
                 ToServer::Nack(nack) => {
                     tracing::warn!(%node, revision = %nack.revision, "an agent rejected a batch");
                     self.distributor.metrics.nacks.inc();
-                    agents.record_nack(node, self.opened, nack.revision, &nack.error);
+                    agents.record_nack(node, self.id, nack.revision, &nack.error);
                 }
                 ToServer::Leave(leave) => {
-                    self.returns.store(leave.returns, Ordering::Relaxed);
+                    self.restarting.store(leave.returns, Ordering::Relaxed);
                     self.leaving.cancel();
                 }
-                ToServer::Heartbeat(report) => agents.record_heartbeat(node, self.opened, report),
+                ToServer::Heartbeat(report) => agents.record_heartbeat(node, self.id, report),
                 ToServer::Demands(demands) => self.demands.put(demands),
                 ToServer::Flows(report) => {
                     if self.flows.put([report]) > WAITING_MAX {
@@ -246,26 +246,26 @@ impl<'a> AgentStream<'a> {
                     }
                 }
                 ToServer::Health(report) => self.accept_health(report)?,
-                ToServer::Told(told) => self.distributor.queries.deliver_part(node, told),
+                ToServer::Told(response) => self.distributor.queries.deliver_part(node, response),
                 ToServer::Drain(drain) => self.accept_drain(drain)?,
             }
         }
         Ok(())
     }
 
-    async fn write(&self, out: &mut MessageWriter) -> Result<(), CloseReason> {
+    async fn write(&self, writer: &mut MessageWriter) -> Result<(), CloseReason> {
         let node = &self.distributor.node;
         let mut cursor = self.cursor;
         let mut last_batch: Option<Instant> = None;
         let hello = self.hello(&node.state());
-        let mut told = hello.servers.clone();
-        out.message(&ToAgent::Hello(hello)).await?;
-        let mut line = self.distributor.queries.open(&self.caller.node, self.generation);
-        let elsewhere = async {
+        let mut sent_servers = hello.servers.clone();
+        writer.message(&ToAgent::Hello(hello)).await?;
+        let mut queries = self.distributor.queries.open(&self.caller.node, self.generation);
+        let rebalance = async {
             let redirect = self
                 .distributor
                 .liveness
-                .balance
+                .rebalancer
                 .wait_for_redirect(self.distributor.liveness.rules)
                 .await;
             if self.leaving.is_cancelled() {
@@ -275,32 +275,32 @@ impl<'a> AgentStream<'a> {
             }
             redirect
         };
-        tokio::pin!(elsewhere);
+        tokio::pin!(rebalance);
         let mut has_caught_up = false;
         loop {
             let state = node.state();
             // A server that is behind the agent may not know of the options yet.
             if !has_caught_up {
-                options::resend(&state, &mut lock(&self.held));
+                options::resend(&state, &mut lock(&self.held_revisions));
                 has_caught_up = state.revision >= self.cursor;
             }
             self.check_caller(&state)?;
             self.distributor.history.record(&state);
             let servers = addresses(&state);
-            if servers != told {
-                told.clone_from(&servers);
-                out.message(&ToAgent::Servers(Servers1 { servers })).await?;
+            if servers != sent_servers {
+                sent_servers.clone_from(&servers);
+                writer.message(&ToAgent::Servers(Servers1 { servers })).await?;
             }
-            let left = lock(&self.left).take();
-            if let Some(left) = left {
-                out.message(&ToAgent::Left(left)).await?;
+            let leave_response = lock(&self.leave_response).take();
+            if let Some(leave_response) = leave_response {
+                writer.message(&ToAgent::Left(leave_response)).await?;
             }
             if let Some(batch) = self.plan_batch(&state, cursor) {
-                let pieces = self.sendable_updates(&state, &batch);
+                let updates = self.sendable_updates(&state, &batch);
                 let idle = last_batch.is_none_or(|at| at.elapsed() >= EMPTY_EVERY);
-                let is_news = batch.revision > cursor && idle;
-                if batch.full || !pieces.is_empty() || is_news {
-                    self.send(out, &state, &batch, &pieces).await?;
+                let notify_revision = batch.revision > cursor && idle;
+                if batch.full || !updates.is_empty() || notify_revision {
+                    self.send(writer, &state, &batch, &updates).await?;
                     let now = Instant::now();
                     self.subscription.sent(batch.revision, now);
                     (cursor, last_batch) = (batch.revision, Some(now));
@@ -308,46 +308,46 @@ impl<'a> AgentStream<'a> {
             }
             // Do not keep the state alive during what may be a long wait.
             drop(state);
-            let rest = async {
+            let until = async {
                 // All branches are cancel safe, or pinned.
                 tokio::select! {
                     () = self.subscription.wait_for_change() => Ok(()),
-                    redirect = &mut elsewhere => Err(CloseReason::Redirect(redirect)),
+                    redirect = &mut rebalance => Err(CloseReason::Redirect(redirect)),
                 }
             };
-            self.send_side_messages(out, &mut line, rest).await?;
+            self.send_side_messages(writer, &mut queries, until).await?;
         }
     }
 
     /// Plans the batch from `cursor` to `state`, and records the stream's progress.
     fn plan_batch(&self, state: &MeshState, cursor: Revision) -> Option<BatchPlan> {
-        let (node, held) = (&self.caller.node, lock(&self.held));
+        let (node, held) = (&self.caller.node, lock(&self.held_revisions));
         let newest = latest_relevant_revision(state, node, &held);
-        self.distributor.liveness.agents.set_wanted(node, self.opened, newest);
+        self.distributor.liveness.agents.set_wanted(node, self.id, newest);
         self.subscription.record_examined(state.revision, newest);
         plan(state, node, &held, cursor)
     }
 
     /// Sends quotas, queries, flow acknowledgements and drain responses as they arrive, until
-    /// `rest` completes.
+    /// `until` completes.
     async fn send_side_messages(
-        &self, out: &mut MessageWriter, line: &mut QueryChannel,
-        rest: impl Future<Output = Result<(), CloseReason>>,
+        &self, writer: &mut MessageWriter, queries: &mut QueryChannel,
+        until: impl Future<Output = Result<(), CloseReason>>,
     ) -> Result<(), CloseReason> {
-        tokio::pin!(rest);
+        tokio::pin!(until);
         loop {
             // All branches are cancel safe, or pinned.
             tokio::select! {
-                ended = &mut rest => return ended,
-                shares = self.shares.take() => out.message(&ToAgent::Shares(shares)).await?,
-                question = line.next() => out.message(&question).await?,
-                kept = self.kept.take() => {
-                    for taken in kept {
-                        out.message(&ToAgent::FlowsTaken(taken)).await?;
+                result = &mut until => return result,
+                shares = self.shares.take() => writer.message(&ToAgent::Shares(shares)).await?,
+                query = queries.next() => writer.message(&query).await?,
+                acks = self.flow_acks.take() => {
+                    for ack in acks {
+                        writer.message(&ToAgent::FlowsTaken(ack)).await?;
                     }
                 }
                 drained = self.drained.take() => {
-                    out.message(&ToAgent::Drained(drained)).await?;
+                    writer.message(&ToAgent::Drained(drained)).await?;
                 }
             }
         }
@@ -360,8 +360,8 @@ impl<'a> AgentStream<'a> {
             match quota::request_quotas(&self.distributor.quota, &self.caller.node, demands).await {
                 Ok(shares) => self.shares.put(shares),
                 // The agent keeps its current quotas and reports again.
-                Err(why) => {
-                    tracing::debug!(node = %self.caller.node, why, "cannot get rate limit quotas")
+                Err(error) => {
+                    tracing::debug!(node = %self.caller.node, why = error, "cannot get rate limit quotas")
                 }
             }
         }
@@ -373,30 +373,30 @@ impl<'a> AgentStream<'a> {
         loop {
             let reports = self.flows.take().await;
             let state = self.distributor.node.state();
-            self.kept.put(flows.ingest_from_agent(&state, node, reports).await?);
+            self.flow_acks.put(flows.ingest_from_agent(&state, node, reports).await?);
         }
     }
 
     async fn send(
-        &self, out: &mut MessageWriter, state: &MeshState, batch: &BatchPlan, pieces: &[Piece],
+        &self, writer: &mut MessageWriter, state: &MeshState, batch: &BatchPlan, updates: &[Piece],
     ) -> Result<(), String> {
-        mark_sent(&mut lock(&self.held), batch.full, pieces);
-        self.start_propagation_timer(batch, pieces);
+        mark_sent(&mut lock(&self.held_revisions), batch.full, updates);
+        self.start_propagation_timer(batch, updates);
         let level = self.caller.level;
         let extra: Vec<_> =
-            pieces.iter().filter_map(|piece| options::to_send(state, &piece.key, level)).collect();
-        let resources = u32::try_from(pieces.len() + extra.len()).unwrap_or(u32::MAX);
+            updates.iter().filter_map(|update| options::to_send(state, &update.key, level)).collect();
+        let resources = u32::try_from(updates.len() + extra.len()).unwrap_or(u32::MAX);
         let head = Batch1 { revision: batch.revision, full: batch.full, resources };
-        out.message(&ToAgent::Batch(head)).await?;
-        for piece in pieces {
+        writer.message(&ToAgent::Batch(head)).await?;
+        for update in updates {
             // Build one frame at a time, so that a slow agent does not pin the others in memory.
-            let frame = self.frame(state, piece);
-            let frame = frame.ok_or_else(|| format!("cannot encode {:?}", piece.key))?;
-            out.bytes(frame).await?;
+            let frame = self.frame(state, update);
+            let frame = frame.ok_or_else(|| format!("cannot encode {:?}", update.key))?;
+            writer.bytes(frame).await?;
         }
         for options in extra {
             let resource = Resource::Options(Box::new(options.clone()));
-            out.message(&ToAgent::Resource(resource)).await?;
+            writer.message(&ToAgent::Resource(resource)).await?;
         }
         self.distributor.metrics.batches.inc();
         Ok(())
@@ -405,28 +405,28 @@ impl<'a> AgentStream<'a> {
     /// Returns the resources to send, each with the agent's base revision. A resource too large for
     /// a message is skipped and stays pending, because its next version may be smaller.
     fn sendable_updates(&self, state: &MeshState, batch: &BatchPlan) -> Vec<Piece> {
-        let mut pieces = resource_updates(&lock(&self.held), batch);
-        pieces.retain(|piece| self.frame(state, piece).is_some());
-        pieces
+        let mut updates = resource_updates(&lock(&self.held_revisions), batch);
+        updates.retain(|update| self.frame(state, update).is_some());
+        updates
     }
 
-    fn frame(&self, state: &MeshState, piece: &Piece) -> Option<Bytes> {
-        match options::denial(state, &piece.key, self.caller.level) {
+    fn frame(&self, state: &MeshState, update: &Piece) -> Option<Bytes> {
+        match options::denial(state, &update.key, self.caller.level) {
             Some(denial) => mesh_net::stream::encode(&ToAgent::Resource(denial)).ok(),
             None => {
-                self.distributor.cache.delta_or_full_frame(state, &self.distributor.history, piece)
+                self.distributor.cache.delta_or_full_frame(state, &self.distributor.history, update)
             }
         }
     }
 
     /// Starts measuring propagation latency from the commit of the change. Resources that are
     /// merely new to this agent do not count.
-    fn start_propagation_timer(&self, batch: &BatchPlan, pieces: &[Piece]) {
-        let changes = pieces.iter().filter(|piece| piece.base != Revision::ZERO);
-        let first = changes.map(|piece| piece.modified).min();
+    fn start_propagation_timer(&self, batch: &BatchPlan, updates: &[Piece]) {
+        let changes = updates.iter().filter(|update| update.base != Revision::ZERO);
+        let first = changes.map(|update| update.modified).min();
         let committed = first.and_then(|first| self.distributor.node.committed_at(first.index));
         let Some(since) = committed else { return };
-        let mut sent = lock(&self.sent);
+        let mut sent = lock(&self.unacked);
         if sent.len() >= UNACKED_MAX {
             sent.pop_front();
         }
@@ -436,7 +436,7 @@ impl<'a> AgentStream<'a> {
     /// Records the propagation latency of the batches up to `revision`, which the agent has
     /// applied.
     fn observe_propagation(&self, revision: Revision) {
-        let mut sent = lock(&self.sent);
+        let mut sent = lock(&self.unacked);
         while let Some((_, since)) = sent.front().copied().filter(|(sent, _)| *sent <= revision) {
             self.distributor.metrics.propagation.observe(since.elapsed().as_secs_f64());
             sent.pop_front();
@@ -446,13 +446,13 @@ impl<'a> AgentStream<'a> {
     /// Returns when the agent is no longer authorized or should be redirected, even if it is not
     /// reading.
     async fn supervise(&self) -> Result<(), CloseReason> {
-        let (distributor, node, began) = (self.distributor, &self.distributor.node, Instant::now());
+        let (distributor, node, started_at) = (self.distributor, &self.distributor.node, Instant::now());
         loop {
             self.check_caller(&node.state())?;
             let redirect = distributor
                 .liveness
-                .balance
-                .leader_unreachable_redirect(distributor.liveness.rules, began.elapsed());
+                .rebalancer
+                .leader_unreachable_redirect(distributor.liveness.rules, started_at.elapsed());
             // Do not redirect an agent that is shutting down.
             if let Some(redirect) = redirect.filter(|_| !self.leaving.is_cancelled()) {
                 return Err(CloseReason::Redirect(redirect));
@@ -475,7 +475,7 @@ impl<'a> AgentStream<'a> {
     fn check_caller(&self, state: &MeshState) -> Result<(), String> {
         let Caller { node, peer, .. } = self.caller;
         match state.nodes.get(node) {
-            Some(known) if known.key == peer.key => {}
+            Some(record) if record.key == peer.key => {}
             Some(_) | None => return Err(format!("node {node} is not enrolled with this key")),
         }
         if self.distributor.node.trust().is_named(&peer.id, &peer.key, &peer.serial) {

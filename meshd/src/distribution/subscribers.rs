@@ -24,9 +24,9 @@ pub(crate) struct Subscribers(Arc<Mutex<SubscriberTable>>);
 /// A stream's registration in `Subscribers`, removed on drop.
 #[derive(Debug)]
 pub(super) struct Subscription {
-    all: Subscribers,
+    subscribers: Subscribers,
     number: u64,
-    news: Arc<Notify>,
+    notify: Arc<Notify>,
 }
 
 #[derive(Debug, Default)]
@@ -37,23 +37,23 @@ struct SubscriberTable {
     /// waiting for.
     ahead: BTreeSet<u64>,
     /// The most recently assigned stream number.
-    last: u64,
+    last_number: u64,
     /// The revision up to which every affected stream has been woken.
     announced: Revision,
     /// The stream number at which `Subscribers::remind` resumes.
-    turn: u64,
+    remind_cursor: u64,
     /// The cached result of `Subscribers::all_have_applied`, and when it was computed.
-    known: Option<(Instant, Revision)>,
+    applied_cache: Option<(Instant, Revision)>,
 }
 
 #[derive(Debug)]
 struct Subscriber {
-    news: Arc<Notify>,
+    notify: Arc<Notify>,
     services: BTreeSet<ServiceName>,
     /// The last revision that the stream was woken for.
     woken: Revision,
     /// The revision of the last state that the stream examined.
-    looked: Revision,
+    examined: Revision,
     /// The latest revision in that state that changed one of the agent's subscriptions.
     wanted: Revision,
     /// The revision of the last batch, and when it was sent.
@@ -66,20 +66,20 @@ impl Subscribers {
     /// Registers a stream whose agent has applied revision `applied`.
     pub(super) fn register(&self, applied: Revision) -> Subscription {
         let mut table = self.lock();
-        table.last += 1;
-        let (number, news) = (table.last, Arc::new(Notify::new()));
+        table.last_number += 1;
+        let (number, notify) = (table.last_number, Arc::new(Notify::new()));
         let subscriber = Subscriber {
-            news: Arc::clone(&news),
+            notify: Arc::clone(&notify),
             services: BTreeSet::new(),
             // The new stream has not examined this revision yet.
             woken: table.announced,
-            looked: Revision::ZERO,
+            examined: Revision::ZERO,
             wanted: Revision::ZERO,
             sent: (applied, Instant::now()),
             acked: applied,
         };
         table.streams.insert(number, subscriber);
-        Subscription { all: self.clone(), number, news }
+        Subscription { subscribers: self.clone(), number, notify }
     }
 
     /// Returns whether there are no streams.
@@ -94,7 +94,7 @@ impl Subscribers {
         *announced = revision;
         let wake = |subscriber: &mut Subscriber| {
             subscriber.woken = revision;
-            subscriber.news.notify_one();
+            subscriber.notify.notify_one();
         };
         for number in std::mem::take(ahead) {
             streams.get_mut(&number).map(wake);
@@ -113,14 +113,14 @@ impl Subscribers {
     /// have had no batch for `EMPTY_EVERY`.
     pub(super) fn remind(&self, max: usize, now: Instant) {
         let mut table = self.lock();
-        let SubscriberTable { streams, announced, turn, .. } = &mut *table;
+        let SubscriberTable { streams, announced, remind_cursor, .. } = &mut *table;
         let is_due = |(revision, at): (Revision, Instant)| {
             revision < *announced && now.saturating_duration_since(at) >= EMPTY_EVERY
         };
-        let in_turn = streams.range(*turn..).chain(streams.range(..*turn));
-        for (number, subscriber) in in_turn.filter(|(_, one)| is_due(one.sent)).take(max) {
-            subscriber.news.notify_one();
-            *turn = number + 1;
+        let round_robin = streams.range(*remind_cursor..).chain(streams.range(..*remind_cursor));
+        for (number, subscriber) in round_robin.filter(|(_, one)| is_due(one.sent)).take(max) {
+            subscriber.notify.notify_one();
+            *remind_cursor = number + 1;
         }
     }
 
@@ -128,12 +128,12 @@ impl Subscribers {
     /// `revision`. The result is computed at most once per `KNOW_LOOK`.
     pub(crate) fn all_have_applied(&self, revision: Revision) -> bool {
         let mut table = self.lock();
-        if let Some((_, known)) = table.known.filter(|(at, _)| at.elapsed() < ACK_POLL_EVERY) {
-            return known >= revision;
+        if let Some((_, applied)) = table.applied_cache.filter(|(at, _)| at.elapsed() < ACK_POLL_EVERY) {
+            return applied >= revision;
         }
-        let known = table.streams.values().map(|one| one.applied_through(table.announced)).min();
-        table.known = known.map(|known| (Instant::now(), known));
-        known.is_none_or(|known| known >= revision)
+        let applied = table.streams.values().map(|one| one.applied_through(table.announced)).min();
+        table.applied_cache = applied.map(|applied| (Instant::now(), applied));
+        applied.is_none_or(|applied| applied >= revision)
     }
 
     fn lock(&self) -> MutexGuard<'_, SubscriberTable> {
@@ -144,28 +144,28 @@ impl Subscribers {
 impl Subscription {
     /// Waits until there may be something to send. Supports a single waiter. Cancel safe.
     pub(super) async fn wait_for_change(&self) {
-        self.news.notified().await;
+        self.notify.notified().await;
     }
 
     /// Signals that there may be something to send.
     pub(super) fn wake(&self) {
-        self.news.notify_one();
+        self.notify.notify_one();
     }
 
     /// Replaces the set of services whose changes wake this stream. The caller must read the state
     /// afterwards, so that it misses no change.
     pub(super) fn follow(&self, services: BTreeSet<ServiceName>) {
-        self.all.lock().follow(self.number, services);
+        self.subscribers.lock().follow(self.number, services);
     }
 
     /// Records that the stream examined the state at `revision`, where its subscriptions last
     /// changed at `wanted`.
     pub(super) fn record_examined(&self, revision: Revision, wanted: Revision) {
-        let mut table = self.all.lock();
+        let mut table = self.subscribers.lock();
         let SubscriberTable { streams, ahead, announced, .. } = &mut *table;
-        let Some(own) = streams.get_mut(&self.number) else { return };
-        (own.looked, own.wanted) = (revision, wanted);
-        if revision < own.sent.0 {
+        let Some(subscriber) = streams.get_mut(&self.number) else { return };
+        (subscriber.examined, subscriber.wanted) = (revision, wanted);
+        if revision < subscriber.sent.0 {
             ahead.insert(self.number);
             if revision < *announced {
                 // The awaited revision may have been announced in the meantime.
@@ -176,22 +176,22 @@ impl Subscription {
 
     /// Records that a batch at `revision` was sent.
     pub(super) fn sent(&self, revision: Revision, at: Instant) {
-        self.change(|own| own.sent = (revision, at));
+        self.change(|subscriber| subscriber.sent = (revision, at));
     }
 
     /// Records that the agent has applied `revision`.
     pub(super) fn acked(&self, revision: Revision) {
-        self.change(|own| own.acked = revision);
+        self.change(|subscriber| subscriber.acked = revision);
     }
 
     fn change(&self, change: impl FnOnce(&mut Subscriber)) {
-        self.all.lock().streams.get_mut(&self.number).map(change);
+        self.subscribers.lock().streams.get_mut(&self.number).map(change);
     }
 }
 
 impl Drop for Subscription {
     fn drop(&mut self) {
-        let mut table = self.all.lock();
+        let mut table = self.subscribers.lock();
         table.follow(self.number, BTreeSet::new());
         table.streams.remove(&self.number);
         table.ahead.remove(&self.number);
@@ -201,11 +201,11 @@ impl Drop for Subscription {
 impl SubscriberTable {
     fn follow(&mut self, number: u64, services: BTreeSet<ServiceName>) {
         let Some(subscriber) = self.streams.get_mut(&number) else { return };
-        for gone in subscriber.services.difference(&services) {
-            let Some(numbers) = self.by_service.get_mut(gone) else { continue };
+        for removed in subscriber.services.difference(&services) {
+            let Some(numbers) = self.by_service.get_mut(removed) else { continue };
             numbers.remove(&number);
             if numbers.is_empty() {
-                self.by_service.remove(gone);
+                self.by_service.remove(removed);
             }
         }
         for new in services.difference(&subscriber.services) {
@@ -221,8 +221,8 @@ impl Subscriber {
         if self.acked < self.wanted {
             return self.acked;
         }
-        let is_current = self.looked != Revision::ZERO && self.looked >= self.woken;
-        if is_current { self.looked.max(announced) } else { self.looked }
+        let is_current = self.examined != Revision::ZERO && self.examined >= self.woken;
+        if is_current { self.examined.max(announced) } else { self.examined }
     }
 }
 

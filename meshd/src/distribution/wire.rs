@@ -54,12 +54,12 @@ impl<I: Incoming> MessageReader<I> {
 pub(super) struct MessageWriter {
     sender: Sender<Bytes, Infallible>,
     /// How long the agent may go without reading.
-    stuck_max: Duration,
+    write_timeout: Duration,
 }
 
 impl MessageWriter {
     pub(super) fn new(sender: Sender<Bytes, Infallible>) -> Self {
-        Self { sender, stuck_max: STUCK_MAX }
+        Self { sender, write_timeout: STUCK_MAX }
     }
 
     pub(super) async fn message(&mut self, message: &ToAgent) -> Result<(), String> {
@@ -70,10 +70,10 @@ impl MessageWriter {
     pub(super) async fn bytes(&mut self, mut bytes: Bytes) -> Result<(), String> {
         while !bytes.is_empty() {
             let chunk = bytes.split_to(bytes.len().min(CHUNK_BYTES));
-            match timeout(self.stuck_max, self.sender.send_data(chunk)).await {
+            match timeout(self.write_timeout, self.sender.send_data(chunk)).await {
                 Ok(Ok(())) => {}
                 Ok(Err(_)) => return Err("the agent closed the stream".to_owned()),
-                Err(_) => return Err(format!("the agent read nothing for {:?}", self.stuck_max)),
+                Err(_) => return Err(format!("the agent read nothing for {:?}", self.write_timeout)),
             }
         }
         Ok(())
@@ -99,17 +99,17 @@ mod tests {
                 sleep(Duration::from_secs(frame.into_data().unwrap().len() as u64)).await;
             }
         });
-        let stuck_max = Duration::from_millis(300);
-        let mut out = MessageWriter { sender, stuck_max };
+        let write_timeout = Duration::from_millis(300);
+        let mut out = MessageWriter { sender, write_timeout };
         let mut taken = 0;
         let ended = loop {
             match out.bytes(Bytes::from_static(&[7; 10_000])).await {
                 Ok(()) => taken += 10_000,
-                Err(why) => break why,
+                Err(error) => break error,
             }
         };
         assert!(ended.contains("read nothing"), "{ended}");
-        assert!(began.elapsed() < 20 * stuck_max, "{:?}", began.elapsed());
+        assert!(began.elapsed() < 20 * write_timeout, "{:?}", began.elapsed());
         // The chunk being read, plus the buffered chunks.
         assert!(taken <= (CHUNKS_MAX + 1) * CHUNK_BYTES, "{taken} bytes wait");
         const { assert!(CHUNKS_MAX * CHUNK_BYTES <= 256 << 10) };

@@ -25,7 +25,7 @@ const REPLICATION_QUEUE_BYTES_MAX: usize = 32 << 20;
 #[derive(Clone, Debug, Default)]
 pub(super) struct FlowTable {
     pub(super) ring: FlowRing,
-    seen: ReportDedup,
+    dedup: ReportDedup,
     pub(super) gaps: BTreeSet<NodeGap>,
     gaps_changed: BTreeSet<NodeGap>,
     /// The time from which flows are known. 0 until `begin` is called.
@@ -37,35 +37,35 @@ pub(super) struct FlowTable {
     /// one.
     pub(super) ticket: u64,
     /// The encoded reports from agents that are queued for the other servers, each with its ticket.
-    untold: VecDeque<(u64, Bytes)>,
-    untold_bytes: usize,
-    others: BTreeMap<ServerName, PeerProgress>,
+    replication_queue: VecDeque<(u64, Bytes)>,
+    replication_queue_bytes: usize,
+    peers: BTreeMap<ServerName, PeerProgress>,
 }
 
 /// The replication progress of one peer server.
 #[derive(Clone, Copy, Debug)]
 struct PeerProgress {
     /// The last ticket that the peer has received.
-    told: u64,
+    acked_ticket: u64,
     /// Whether the last replication RPC succeeded.
-    well: bool,
+    reachable: bool,
 }
 
 impl FlowTable {
     /// Creates a table from stored records. Returns `None` if one of `pairs` cannot be decoded.
     pub(super) fn load(pairs: &[(Vec<u8>, Vec<u8>)]) -> Option<Self> {
-        let mut kept = Self::default();
+        let mut table = Self::default();
         for (name, value) in pairs {
             match records::read(name, value)? {
-                Record::Since(at) => kept.since = at,
-                Record::Flow(slot, key, sums) => kept.ring.restore(slot, &key, &sums),
-                Record::Seen(process, numbers) => kept.seen.restore(process, numbers),
+                Record::Since(at) => table.since = at,
+                Record::Flow(slot, key, sums) => table.ring.restore(slot, &key, &sums),
+                Record::Seen(process, numbers) => table.dedup.restore(process, numbers),
                 Record::Gap(gap) => {
-                    kept.gaps.insert(gap);
+                    table.gaps.insert(gap);
                 }
             }
         }
-        Some(kept)
+        Some(table)
     }
 
     /// Marks flows as known from `now` on, unless a start time is already set.
@@ -78,7 +78,7 @@ impl FlowTable {
     /// Counts a report from `node`, unless it was counted before.
     pub(super) fn count_report(&mut self, node: &NodeName, report: &FlowReport1, now: UnixMillis) {
         self.ticket += 1;
-        if !self.seen.enter(&(node.clone(), report.process), report.number, now) {
+        if !self.dedup.enter(&(node.clone(), report.process), report.number, now) {
             return;
         }
         self.ring.add(report.at, now, &report.flows);
@@ -96,14 +96,14 @@ impl FlowTable {
     /// Returns the store writes for everything that changed since the last call.
     pub(super) fn changes(&mut self, now: UnixMillis) -> Result<Vec<StoreWrite>, PackError> {
         self.ring.expire(now);
-        self.seen.expire(now);
+        self.dedup.expire(now);
         let old = |gap: &NodeGap| now.since(gap.gap.to) >= EDGES_MS_MAX;
         self.gaps_changed.extend(self.gaps.iter().filter(|gap| old(gap)).cloned());
         self.gaps.retain(|gap| !old(gap));
         let changes = self.ring.changes();
         let dropped = changes.dropped.into_iter().map(|slot| Ok(records::slot_dropped(slot)));
         let put = changes.put.iter().map(|(slot, key, sums)| records::flow(*slot, key, sums));
-        let seen = self.seen.changes();
+        let seen = self.dedup.changes();
         let seen = seen.iter().map(|(process, numbers)| records::seen(process, numbers.as_ref()));
         let gaps = std::mem::take(&mut self.gaps_changed);
         let gaps = gaps.iter().map(|gap| records::gap(gap, self.gaps.contains(gap)));
@@ -114,7 +114,7 @@ impl FlowTable {
     /// Returns the store writes for the entire table.
     pub(super) fn all(&self) -> Result<Vec<StoreWrite>, PackError> {
         let flows = self.ring.all().map(|(slot, key, sums)| records::flow(slot, key, sums));
-        let seen = self.seen.all().map(|(process, numbers)| records::seen(process, Some(numbers)));
+        let seen = self.dedup.all().map(|(process, numbers)| records::seen(process, Some(numbers)));
         let gaps = self.gaps.iter().map(|gap| records::gap(gap, true));
         flows.chain(seen).chain(gaps).chain([records::since(self.since)]).collect()
     }
@@ -126,23 +126,23 @@ impl FlowTable {
 
     /// Queues `report`, the most recent one, for the other servers.
     pub(super) fn enqueue_for_peers(&mut self, report: Vec<u8>) {
-        if self.others.is_empty() {
+        if self.peers.is_empty() {
             return;
         }
-        self.untold_bytes += report.len();
-        self.untold.push_back((self.ticket, report.into()));
-        while self.untold_bytes > REPLICATION_QUEUE_BYTES_MAX {
-            let Some((_, first)) = self.untold.pop_front() else { break };
-            self.untold_bytes -= first.len();
+        self.replication_queue_bytes += report.len();
+        self.replication_queue.push_back((self.ticket, report.into()));
+        while self.replication_queue_bytes > REPLICATION_QUEUE_BYTES_MAX {
+            let Some((_, first)) = self.replication_queue.pop_front() else { break };
+            self.replication_queue_bytes -= first.len();
         }
     }
 
     /// Sets the current peer servers.
-    pub(super) fn set_peers(&mut self, others: &BTreeSet<ServerName>) {
-        self.others.retain(|name, _| others.contains(name));
-        for name in others {
+    pub(super) fn set_peers(&mut self, peers: &BTreeSet<ServerName>) {
+        self.peers.retain(|name, _| peers.contains(name));
+        for name in peers {
             // A new peer also receives what is already queued, which does no harm.
-            self.others.entry(name.clone()).or_insert(PeerProgress { told: 0, well: true });
+            self.peers.entry(name.clone()).or_insert(PeerProgress { acked_ticket: 0, reachable: true });
         }
         self.drop_replicated();
     }
@@ -151,15 +151,15 @@ impl FlowTable {
     /// listed as a server yet.
     pub(super) fn expect_bootstrap(&mut self, name: &ServerName) {
         // Agents do not have to wait for this peer.
-        self.others.entry(name.clone()).or_insert(PeerProgress { told: 0, well: false });
+        self.peers.entry(name.clone()).or_insert(PeerProgress { acked_ticket: 0, reachable: false });
     }
 
-    /// Returns the next message for `other`, up to the message size limit, and the last ticket in
+    /// Returns the next message for `peer`, up to the message size limit, and the last ticket in
     /// it.
-    pub(super) fn next_batch_for(&self, other: &ServerName) -> Option<(u64, Bytes)> {
-        let told = self.others.get(other)?.told;
+    pub(super) fn next_batch_for(&self, peer: &ServerName) -> Option<(u64, Bytes)> {
+        let acked_ticket = self.peers.get(peer)?.acked_ticket;
         let (mut last, mut body) = (None, BytesMut::new());
-        for (ticket, report) in self.untold.iter().filter(|(ticket, _)| *ticket > told) {
+        for (ticket, report) in self.replication_queue.iter().filter(|(ticket, _)| *ticket > acked_ticket) {
             if !body.is_empty() && body.len() + report.len() > REPLICATE_BYTES_MAX {
                 break;
             }
@@ -169,32 +169,32 @@ impl FlowTable {
         last.map(|last| (last, body.freeze()))
     }
 
-    /// Records that `other` has received everything up to a ticket, or did not respond if `told` is
+    /// Records that `peer` has received everything up to a ticket, or did not respond if `acked_ticket` is
     /// `None`.
-    pub(super) fn record_replication(&mut self, other: &ServerName, told: Option<u64>) {
-        if let Some(other) = self.others.get_mut(other) {
-            other.well = told.is_some();
-            other.told = other.told.max(told.unwrap_or(0));
+    pub(super) fn record_replication(&mut self, peer: &ServerName, acked_ticket: Option<u64>) {
+        if let Some(peer) = self.peers.get_mut(peer) {
+            peer.reachable = acked_ticket.is_some();
+            peer.acked_ticket = peer.acked_ticket.max(acked_ticket.unwrap_or(0));
         }
         self.drop_replicated();
     }
 
     fn drop_replicated(&mut self) {
-        let by_all = self.others.values().map(|other| other.told).min().unwrap_or(u64::MAX);
-        while self.untold.front().is_some_and(|(ticket, _)| *ticket <= by_all) {
-            let first = self.untold.pop_front();
-            self.untold_bytes -= first.map_or(0, |(_, report)| report.len());
+        let acked_by_all = self.peers.values().map(|peer| peer.acked_ticket).min().unwrap_or(u64::MAX);
+        while self.replication_queue.front().is_some_and(|(ticket, _)| *ticket <= acked_by_all) {
+            let first = self.replication_queue.pop_front();
+            self.replication_queue_bytes -= first.map_or(0, |(_, report)| report.len());
         }
     }
 
     /// Returns the ticket up to which all reachable peers have received the reports.
     pub(super) fn replicated_ticket(&self) -> u64 {
-        let well = self.others.values().filter(|other| other.well);
-        let next = |other: &PeerProgress| {
-            let next = self.untold.iter().find(|(ticket, _)| *ticket > other.told);
+        let reachable = self.peers.values().filter(|peer| peer.reachable);
+        let next = |peer: &PeerProgress| {
+            let next = self.replication_queue.iter().find(|(ticket, _)| *ticket > peer.acked_ticket);
             next.map_or(u64::MAX, |(ticket, _)| ticket - 1)
         };
-        well.map(next).min().unwrap_or(u64::MAX)
+        reachable.map(next).min().unwrap_or(u64::MAX)
     }
 }
 

@@ -63,27 +63,27 @@ impl Flows {
     /// # Errors
     /// A message for the other server's log.
     pub(crate) fn serve_bootstrap_page(&self, body: &[u8]) -> Result<Bytes, String> {
-        let ask = PageRequest::read(body).ok_or("malformed request for flows")?;
+        let request = PageRequest::read(body).ok_or("malformed request for flows")?;
         if !*self.ready.borrow() {
             return Err("this server has not loaded its flows yet".to_owned());
         }
-        let mut given = self.given.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if ask.copy == 0 {
+        let mut snapshot = self.snapshot.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if request.copy == 0 {
             // Encode from a clone, because agents' reports wait for the lock.
-            let kept = self.lock().clone();
-            let all = kept.all().map_err(|error| error.to_string())?;
+            let table = self.lock().clone();
+            let all = table.all().map_err(|error| error.to_string())?;
             let pair = |write| match write {
                 StoreWrite::Put(name, value) => Some((name, value)),
                 StoreWrite::Drop(_) => None,
             };
-            let number = given.as_ref().map_or(0, |(number, _)| *number) + 1;
-            *given = Some((number, Arc::new(all.into_iter().filter_map(pair).collect())));
+            let number = snapshot.as_ref().map_or(0, |(number, _)| *number) + 1;
+            *snapshot = Some((number, Arc::new(all.into_iter().filter_map(pair).collect())));
         }
-        let copy = given.as_ref().filter(|(number, _)| ask.copy == 0 || *number == ask.copy);
+        let copy = snapshot.as_ref().filter(|(number, _)| request.copy == 0 || *number == request.copy);
         let (number, pairs) = copy.ok_or("another server has requested a newer copy")?;
         let mut page = BytesMut::new();
         page.put_u64(*number);
-        let from = usize::try_from(ask.from).unwrap_or(usize::MAX);
+        let from = usize::try_from(request.from).unwrap_or(usize::MAX);
         for (name, value) in pairs.iter().skip(from) {
             if page.len() > REPLICATE_BYTES_MAX {
                 break;
@@ -95,31 +95,31 @@ impl Flows {
     }
 }
 
-/// Copies all flows from one of `others`. They are tried in order, and repeatedly for up to
+/// Copies all flows from one of `peers`. They are tried in order, and repeatedly for up to
 /// `BOOTSTRAP_MAX`, because a server that has just started may not reach them yet.
 pub(super) async fn bootstrap_from_peers(
-    node: &Node, others: &BTreeSet<ServerName>,
+    node: &Node, peers: &BTreeSet<ServerName>,
 ) -> Option<FlowTable> {
-    let end = Instant::now() + BOOTSTRAP_MAX;
-    let mut unaware = others.clone();
-    while !others.is_empty() && Instant::now() < end {
+    let deadline = Instant::now() + BOOTSTRAP_MAX;
+    let mut unnotified = peers.clone();
+    while !peers.is_empty() && Instant::now() < deadline {
         // Announce first, or reports that arrive between the copy and the peers' discovery of this
         // server would be lost here.
-        let soon = unaware.iter().map(async |other| {
-            let told = node.call(other, SOON, Bytes::new(), REPLICATE_TIMEOUT).await;
-            told.is_ok().then(|| other.clone())
+        let announcements = unnotified.iter().map(async |other| {
+            let result = node.call(other, SOON, Bytes::new(), REPLICATE_TIMEOUT).await;
+            result.is_ok().then(|| other.clone())
         });
-        let aware: Vec<ServerName> = join_all(soon).await.into_iter().flatten().collect();
-        unaware.retain(|other| !aware.contains(other));
-        for other in others {
+        let notified: Vec<ServerName> = join_all(announcements).await.into_iter().flatten().collect();
+        unnotified.retain(|other| !notified.contains(other));
+        for other in peers {
             match copy_from(node, other).await {
-                Ok(kept) => {
-                    let flows = kept.ring.len();
+                Ok(table) => {
+                    let flows = table.ring.len();
                     tracing::info!(%other, flows, "copied the flows from another server");
-                    return Some(kept);
+                    return Some(table);
                 }
-                Err(why) => {
-                    tracing::debug!(%other, why, "cannot copy the flows from another server")
+                Err(error) => {
+                    tracing::debug!(%other, why = error, "cannot copy the flows from another server")
                 }
             }
         }
@@ -129,11 +129,11 @@ pub(super) async fn bootstrap_from_peers(
 }
 
 async fn copy_from(node: &Node, other: &ServerName) -> Result<FlowTable, String> {
-    let (mut ask, mut pairs) = (PageRequest::default(), Pairs::new());
+    let (mut request, mut pairs) = (PageRequest::default(), Pairs::new());
     loop {
-        let page = node.call(other, CALL, ask.write(), REPLICATE_TIMEOUT).await;
+        let page = node.call(other, CALL, request.write(), REPLICATE_TIMEOUT).await;
         let mut page = page.map_err(|error| error.to_string())?;
-        ask.copy = page.try_get_u64().map_err(|_| "the page is truncated")?;
+        request.copy = page.try_get_u64().map_err(|_| "the page is truncated")?;
         let records = split_parts(&page).ok_or("the page is truncated")?;
         if records.is_empty() {
             return FlowTable::load(&pairs).ok_or_else(|| "a record cannot be read".to_owned());
@@ -146,6 +146,6 @@ async fn copy_from(node: &Node, other: &ServerName) -> Result<FlowTable, String>
         if pairs.len() > COPY_MAX {
             return Err(format!("it has over {COPY_MAX} records"));
         }
-        ask.from = pairs.len() as u64;
+        request.from = pairs.len() as u64;
     }
 }

@@ -20,7 +20,7 @@ pub(crate) struct FlowQuery<F> {
     /// How far back to look, in milliseconds.
     pub(crate) since_ms: u64,
     /// A filter that selects the flows to include.
-    pub(crate) shows: F,
+    pub(crate) filter: F,
     /// Whether to return a time series for each edge.
     pub(crate) series: bool,
 }
@@ -28,17 +28,17 @@ pub(crate) struct FlowQuery<F> {
 impl Flows {
     /// Returns the totals per flow, for at most the last hour.
     pub(crate) fn flows(
-        &self, asked: &FlowQuery<impl Fn(&FlowKey) -> bool>, now: UnixMillis,
+        &self, query: &FlowQuery<impl Fn(&FlowKey) -> bool>, now: UnixMillis,
     ) -> FlowsResponse {
-        let kept = self.lock();
-        let from = UnixMillis(now.0.saturating_sub(asked.since_ms.min(FLOWS_MS_MAX)));
-        let (grain, slots) = kept.ring.since(from, now, self.began, true);
-        let window = window(&kept, grain, from, now);
+        let table = self.lock();
+        let from = UnixMillis(now.0.saturating_sub(query.since_ms.min(FLOWS_MS_MAX)));
+        let (resolution, slots) = table.ring.since(from, now, self.started_at, true);
+        let window = window(&table, resolution, from, now);
         // Release the lock early, because agents' reports wait for it.
-        drop(kept);
+        drop(table);
         let mut all = flow::Flows::new();
         for (key, sums) in slots.iter().flat_map(|(_, flows)| &**flows) {
-            if (asked.shows)(key) {
+            if (query.filter)(key) {
                 all.entry(Arc::clone(key)).or_default().add(sums);
             }
         }
@@ -53,16 +53,16 @@ impl Flows {
 
     /// Returns the service-graph edges, for at most the last six hours.
     pub(crate) fn edges(
-        &self, asked: &FlowQuery<impl Fn(&FlowKey) -> bool>, now: UnixMillis,
+        &self, query: &FlowQuery<impl Fn(&FlowKey) -> bool>, now: UnixMillis,
     ) -> EdgesResponse {
-        let kept = self.lock();
-        let from = UnixMillis(now.0.saturating_sub(asked.since_ms.min(EDGES_MS_MAX)));
-        let (grain, slots) = kept.ring.since(from, now, self.began, false);
-        let window = window(&kept, grain, from, now);
-        drop(kept);
+        let table = self.lock();
+        let from = UnixMillis(now.0.saturating_sub(query.since_ms.min(EDGES_MS_MAX)));
+        let (resolution, slots) = table.ring.since(from, now, self.started_at, false);
+        let window = window(&table, resolution, from, now);
+        drop(table);
         let mut all: BTreeMap<(&str, &str), Edge> = BTreeMap::new();
         for (at, flows) in &slots {
-            for (key, sums) in flows.iter().filter(|(key, _)| (asked.shows)(key)) {
+            for (key, sums) in flows.iter().filter(|(key, _)| (query.filter)(key)) {
                 let edge = all.entry((&key.src, &key.dst)).or_insert_with(|| Edge {
                     src: key.src.clone(),
                     dst: key.dst.clone(),
@@ -70,7 +70,7 @@ impl Flows {
                     series: Vec::new(),
                 });
                 edge.traffic.count(key, sums);
-                if !asked.series {
+                if !query.series {
                     continue;
                 }
                 if edge.series.last().is_none_or(|last| last.at != *at) {
@@ -82,22 +82,22 @@ impl Flows {
             }
         }
         let edges = all.into_values().collect();
-        EdgesResponse { window, step_ms: grain.step_ms(), edges }
+        EdgesResponse { window, step_ms: resolution.step_ms(), edges }
     }
 }
 
-fn window(kept: &FlowTable, grain: Resolution, from: UnixMillis, now: UnixMillis) -> Window {
+fn window(table: &FlowTable, resolution: Resolution, from: UnixMillis, now: UnixMillis) -> Window {
     // The slot in which the window starts is counted in full.
-    let from = UnixMillis(from.0 - from.0 % grain.step_ms());
+    let from = UnixMillis(from.0 - from.0 % resolution.step_ms());
     // The slot's first reports cover the time since the previous reports. Include that time, or
     // every rate would look too high.
-    let before = kept.ring.newest_before(grain, from);
+    let before = table.ring.newest_before(resolution, from);
     let from = before.filter(|at| from.since(*at) < REPORTED_MS).unwrap_or(from);
     // The most recent traffic has not been reported yet. Exclude that time, or every rate would
     // look too low.
-    let to = kept.newest.clamp(UnixMillis(now.0.saturating_sub(REPORTED_MS)), now).max(from);
-    let gaps = kept.gaps.iter().filter(|gap| gap.gap.to > from).cloned().collect();
-    Window { from, to, known_since: kept.since, gaps }
+    let to = table.newest.clamp(UnixMillis(now.0.saturating_sub(REPORTED_MS)), now).max(from);
+    let gaps = table.gaps.iter().filter(|gap| gap.gap.to > from).cloned().collect();
+    Window { from, to, known_since: table.since, gaps }
 }
 
 #[cfg(test)]
@@ -110,19 +110,19 @@ mod tests {
     #[test]
     fn steady_rate_is_exact_for_any_report_phase() {
         for phase_ms in [0, 1, 1_000, 2_500, 4_999] {
-            let (mut kept, mut at) =
+            let (mut table, mut at) =
                 (FlowTable::default(), UnixMillis(1_800_000_000_000 + phase_ms));
             for number in 1..=12 {
                 at.0 += 5_000;
                 let flows = vec![(flow("web", "/"), sums(500))];
                 let report = FlowReport1 { number, at, flows, ..FlowReport1::default() };
-                kept.count_report(&"n1".parse().unwrap(), &report, at);
+                table.count_report(&"n1".parse().unwrap(), &report, at);
             }
             let from = UnixMillis(at.0 - 20_000);
-            let (grain, slots) = kept.ring.since(from, at, UnixMillis(0), true);
+            let (resolution, slots) = table.ring.since(from, at, UnixMillis(0), true);
             let all = slots.iter().flat_map(|(_, flows)| flows.values());
             let calls: u64 = all.map(|sums| sums.calls).sum();
-            assert_eq!(window(&kept, grain, from, at).known_ms(), calls * 10, "{phase_ms}");
+            assert_eq!(window(&table, resolution, from, at).known_ms(), calls * 10, "{phase_ms}");
         }
     }
 }

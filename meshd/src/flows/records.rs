@@ -63,9 +63,9 @@ pub(super) fn seen(
     })
 }
 
-pub(super) fn gap(gap: &NodeGap, is_kept: bool) -> Result<StoreWrite, PackError> {
+pub(super) fn gap(gap: &NodeGap, exists: bool) -> Result<StoreWrite, PackError> {
     let name = record_key(GAP, gap)?;
-    Ok(if is_kept { StoreWrite::Put(name, Vec::new()) } else { StoreWrite::Drop(name) })
+    Ok(if exists { StoreWrite::Put(name, Vec::new()) } else { StoreWrite::Drop(name) })
 }
 
 /// Builds a record key. No MessagePack value is a prefix of another, so deleting by prefix only
@@ -76,8 +76,8 @@ fn record_key(kind: u8, value: &impl Serialize) -> Result<Vec<u8>, PackError> {
     Ok(name)
 }
 
-fn slot_prefix((grain, slot): Slot) -> Vec<u8> {
-    let mut name = vec![FLOW, grain as u8];
+fn slot_prefix((resolution, slot): Slot) -> Vec<u8> {
+    let mut name = vec![FLOW, resolution as u8];
     name.extend(slot.to_be_bytes());
     name
 }
@@ -88,11 +88,11 @@ pub(super) fn read(name: &[u8], value: &[u8]) -> Option<Record> {
     match *kind {
         SINCE => msgpack::from_slice(value).ok().map(Record::Since),
         FLOW => {
-            let (grain, rest) = rest.split_first()?;
-            let grain = Resolution::ALL.into_iter().find(|known| *known as u8 == *grain)?;
+            let (resolution, rest) = rest.split_first()?;
+            let resolution = Resolution::ALL.into_iter().find(|known| *known as u8 == *resolution)?;
             let (slot, key) = rest.split_first_chunk()?;
             let (key, sums) = (msgpack::from_slice(key).ok()?, msgpack::from_slice(value).ok()?);
-            Some(Record::Flow((grain, u64::from_be_bytes(*slot)), key, sums))
+            Some(Record::Flow((resolution, u64::from_be_bytes(*slot)), key, sums))
         }
         SEEN => {
             Some(Record::Seen(msgpack::from_slice(rest).ok()?, msgpack::from_slice(value).ok()?))
@@ -112,7 +112,7 @@ mod tests {
 
     #[test]
     fn records_round_trip() {
-        let (slot, sums) = ((Resolution::Hour, 29_922_781), tests::sums(7));
+        let (slot, sums) = ((Resolution::OneMinute, 29_922_781), tests::sums(7));
         let key = Arc::new(tests::flow("web", "/a"));
         let process: Process = ("web-7".parse().unwrap(), 3);
         let missing = NodeGap {

@@ -31,31 +31,31 @@ const REPORT_PART: usize = 8;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Resolution {
     /// Ten seconds. This tier is not persisted.
-    Now = 0,
+    TenSeconds = 0,
     /// One minute.
-    Hour = 1,
+    OneMinute = 1,
     /// Five minutes, with edges only.
-    Day = 2,
+    FiveMinutes = 2,
 }
 
 impl Resolution {
-    pub(super) const ALL: [Self; 3] = [Self::Now, Self::Hour, Self::Day];
+    pub(super) const ALL: [Self; 3] = [Self::TenSeconds, Self::OneMinute, Self::FiveMinutes];
 
     /// Returns the length of one slot.
     pub(super) fn step_ms(self) -> u64 {
         match self {
-            Self::Now => 10_000,
-            Self::Hour => 60_000,
-            Self::Day => 300_000,
+            Self::TenSeconds => 10_000,
+            Self::OneMinute => 60_000,
+            Self::FiveMinutes => 300_000,
         }
     }
 
     /// Returns the retention of the tier, which drops whole slots only.
     fn span_ms(self) -> u64 {
         match self {
-            Self::Now => NOW_MS,
-            Self::Hour => FLOWS_MS_MAX,
-            Self::Day => EDGES_MS_MAX,
+            Self::TenSeconds => NOW_MS,
+            Self::OneMinute => FLOWS_MS_MAX,
+            Self::FiveMinutes => EDGES_MS_MAX,
         }
     }
 }
@@ -107,13 +107,13 @@ impl SlotData {
         if self.flows.contains_key(key) || (key.has_path() && self.paths < paths_max) {
             return None;
         }
-        let wider = key.any_path();
+        let coarser = key.any_path();
         let edges = self.flows.len() - self.paths;
         // The last entry is reserved for the catch-all flow.
-        if !self.flows.contains_key(&wider) && edges + 1 >= EDGES_PER_SLOT_MAX {
+        if !self.flows.contains_key(&coarser) && edges + 1 >= EDGES_PER_SLOT_MAX {
             return Some(key.anybody());
         }
-        (wider != *key).then_some(wider)
+        (coarser != *key).then_some(coarser)
     }
 
     fn add(&mut self, key: Arc<FlowKey>, sums: &Sums) {
@@ -137,23 +137,23 @@ impl FlowRing {
             .collect();
         // If not all paths fit, the rarest ones are merged.
         flows.sort_by_key(|(.., sums)| Reverse(sums.calls));
-        for grain in Resolution::ALL {
-            let slot = (grain, at.0 / grain.step_ms());
+        for resolution in Resolution::ALL {
+            let slot = (resolution, at.0 / resolution.step_ms());
             if is_expired(slot, now) {
                 continue;
             }
-            let called = self.slots.entry(slot).or_default();
-            called.newest = called.newest.max(at);
-            let paths_max = called.paths_max();
-            for (whole, edge, sums) in &flows {
-                let key = if grain == Resolution::Day { edge } else { whole };
-                let place = match called.overflow_key(key, paths_max) {
-                    Some(wider) => intern(&mut self.keys, &wider),
+            let data = self.slots.entry(slot).or_default();
+            data.newest = data.newest.max(at);
+            let paths_max = data.paths_max();
+            for (full_key, edge, sums) in &flows {
+                let key = if resolution == Resolution::FiveMinutes { edge } else { full_key };
+                let counted_key = match data.overflow_key(key, paths_max) {
+                    Some(coarser) => intern(&mut self.keys, &coarser),
                     None => Arc::clone(key),
                 };
-                called.add(Arc::clone(&place), sums);
-                if grain != Resolution::Now {
-                    self.changed.insert((slot, place));
+                data.add(Arc::clone(&counted_key), sums);
+                if resolution != Resolution::TenSeconds {
+                    self.changed.insert((slot, counted_key));
                 }
             }
         }
@@ -167,14 +167,14 @@ impl FlowRing {
 
     /// Drops expired slots.
     pub(super) fn expire(&mut self, now: UnixMillis) {
-        let over: Vec<Slot> =
+        let expired: Vec<Slot> =
             self.slots.keys().filter(|slot| is_expired(**slot, now)).copied().collect();
-        if over.is_empty() {
+        if expired.is_empty() {
             return;
         }
-        for slot in over {
+        for slot in expired {
             self.slots.remove(&slot);
-            if slot.0 != Resolution::Now {
+            if slot.0 != Resolution::TenSeconds {
                 self.dropped.push(slot);
             }
         }
@@ -196,39 +196,39 @@ impl FlowRing {
 
     /// Returns all totals that belong on disk.
     pub(super) fn all(&self) -> impl Iterator<Item = (Slot, &Arc<FlowKey>, &Sums)> {
-        let kept = self.slots.iter().filter(|((grain, _), _)| *grain != Resolution::Now);
-        kept.flat_map(|(slot, called)| called.flows.iter().map(|(key, sums)| (*slot, key, sums)))
+        let persisted = self.slots.iter().filter(|((resolution, _), _)| *resolution != Resolution::TenSeconds);
+        persisted.flat_map(|(slot, data)| data.flows.iter().map(|(key, sums)| (*slot, key, sums)))
     }
 
     /// Returns the finest tier that has complete data back to `from`, and its slots from then on.
     ///
-    /// `whole_since` is the time from which the finest tier is complete, because that tier is not
+    /// `complete_since` is the time from which the finest tier is complete, because that tier is not
     /// persisted.
     pub(super) fn since(
-        &self, from: UnixMillis, now: UnixMillis, whole_since: UnixMillis, flows: bool,
+        &self, from: UnixMillis, now: UnixMillis, complete_since: UnixMillis, needs_paths: bool,
     ) -> (Resolution, Vec<(UnixMillis, Arc<Flows>)>) {
-        let reaches = |grain: &Resolution| {
-            now.since(from) <= grain.span_ms() && (*grain != Resolution::Now || whole_since <= from)
+        let covers = |resolution: &Resolution| {
+            now.since(from) <= resolution.span_ms() && (*resolution != Resolution::TenSeconds || complete_since <= from)
         };
-        let coarsest = if flows { Resolution::Hour } else { Resolution::Day };
-        let grain = Resolution::ALL.into_iter().find(reaches).unwrap_or(coarsest).min(coarsest);
-        let (step, first) = (grain.step_ms(), from.0 / grain.step_ms());
-        let slots = self.slots.range((grain, first)..=(grain, u64::MAX));
-        let at = |((_, slot), called): (&Slot, &SlotData)| {
-            (UnixMillis(slot * step), Arc::clone(&called.flows))
+        let coarsest = if needs_paths { Resolution::OneMinute } else { Resolution::FiveMinutes };
+        let resolution = Resolution::ALL.into_iter().find(covers).unwrap_or(coarsest).min(coarsest);
+        let (step, first) = (resolution.step_ms(), from.0 / resolution.step_ms());
+        let slots = self.slots.range((resolution, first)..=(resolution, u64::MAX));
+        let at = |((_, slot), data): (&Slot, &SlotData)| {
+            (UnixMillis(slot * step), Arc::clone(&data.flows))
         };
-        (grain, slots.map(at).collect())
+        (resolution, slots.map(at).collect())
     }
 
     /// Returns the time of the last report in the slot before the one that contains `at`.
-    pub(super) fn newest_before(&self, grain: Resolution, at: UnixMillis) -> Option<UnixMillis> {
-        let before = (at.0 / grain.step_ms()).checked_sub(1)?;
-        Some(self.slots.get(&(grain, before))?.newest)
+    pub(super) fn newest_before(&self, resolution: Resolution, at: UnixMillis) -> Option<UnixMillis> {
+        let before = (at.0 / resolution.step_ms()).checked_sub(1)?;
+        Some(self.slots.get(&(resolution, before))?.newest)
     }
 
     /// Returns the number of totals in memory.
     pub(super) fn len(&self) -> usize {
-        self.slots.values().map(|called| called.flows.len()).sum()
+        self.slots.values().map(|data| data.flows.len()).sum()
     }
 }
 
@@ -243,9 +243,9 @@ fn intern(keys: &mut BTreeSet<Arc<FlowKey>>, key: &FlowKey) -> Arc<FlowKey> {
 }
 
 /// Returns whether a slot is older than its tier's retention.
-fn is_expired((grain, slot): Slot, now: UnixMillis) -> bool {
-    let end = (slot + 1).saturating_mul(grain.step_ms());
-    now.0.saturating_sub(end) >= grain.span_ms()
+fn is_expired((resolution, slot): Slot, now: UnixMillis) -> bool {
+    let end = (slot + 1).saturating_mul(resolution.step_ms());
+    now.0.saturating_sub(end) >= resolution.span_ms()
 }
 
 #[cfg(test)]
@@ -268,8 +268,8 @@ mod tests {
     }
 
     fn calls(ring: &FlowRing, back_ms: u64, flows: bool) -> (Resolution, u64) {
-        let (grain, slots) = ring.since(ago(back_ms), NOW, UnixMillis(0), flows);
-        (grain, slots.iter().flat_map(|(_, flows)| flows.values()).map(|sums| sums.calls).sum())
+        let (resolution, slots) = ring.since(ago(back_ms), NOW, UnixMillis(0), flows);
+        (resolution, slots.iter().flat_map(|(_, flows)| flows.values()).map(|sums| sums.calls).sum())
     }
 
     #[test]
@@ -278,12 +278,12 @@ mod tests {
         for minutes in [0, 1, 30, 59, 120, 350, 400] {
             ring.add(ago(minutes * 60_000), NOW, &[calls_of("web", "/a", 1)]);
         }
-        assert_eq!(calls(&ring, 60_000, true), (Resolution::Now, 2));
-        assert_eq!(calls(&ring, 3_600_000, true), (Resolution::Hour, 4));
-        assert_eq!(calls(&ring, 6 * 3_600_000, false), (Resolution::Day, 6));
+        assert_eq!(calls(&ring, 60_000, true), (Resolution::TenSeconds, 2));
+        assert_eq!(calls(&ring, 3_600_000, true), (Resolution::OneMinute, 4));
+        assert_eq!(calls(&ring, 6 * 3_600_000, false), (Resolution::FiveMinutes, 6));
         assert_eq!(
             calls(&ring, 6 * 3_600_000, true),
-            (Resolution::Hour, 4),
+            (Resolution::OneMinute, 4),
             "no further than an hour"
         );
         let before = ring.len();
@@ -298,9 +298,9 @@ mod tests {
     fn finest_tier_is_used_only_when_complete() {
         let mut ring = FlowRing::default();
         ring.add(ago(30_000), NOW, &[calls_of("web", "/a", 1)]);
-        let grain = |whole_since| ring.since(ago(60_000), NOW, whole_since, true).0;
-        assert_eq!(grain(ago(60_000)), Resolution::Now);
-        assert_eq!(grain(ago(59_000)), Resolution::Hour, "the server restarted within the window");
+        let resolution = |complete_since| ring.since(ago(60_000), NOW, complete_since, true).0;
+        assert_eq!(resolution(ago(60_000)), Resolution::TenSeconds);
+        assert_eq!(resolution(ago(59_000)), Resolution::OneMinute, "the server restarted within the window");
     }
 
     #[test]
@@ -320,10 +320,10 @@ mod tests {
 
     /// Returns whether every slot is within its limits and has a correct path count.
     fn holds_invariants(ring: &FlowRing) -> bool {
-        ring.slots.values().all(|called| {
-            let paths = called.flows.keys().filter(|key| key.has_path()).count();
-            let edges = called.flows.len() - paths;
-            paths == called.paths && paths <= PATHS_PER_SLOT_MAX && edges <= EDGES_PER_SLOT_MAX
+        ring.slots.values().all(|data| {
+            let paths = data.flows.keys().filter(|key| key.has_path()).count();
+            let edges = data.flows.len() - paths;
+            paths == data.paths && paths <= PATHS_PER_SLOT_MAX && edges <= EDGES_PER_SLOT_MAX
         })
     }
 
@@ -339,21 +339,21 @@ mod tests {
         }
         assert!(holds_invariants(&ring));
         let full =
-            |called: &SlotData| called.flows.len() == PATHS_PER_SLOT_MAX + EDGES_PER_SLOT_MAX;
-        assert_eq!(ring.slots.values().filter(|called| full(called)).count(), 2);
-        assert_eq!(calls(&ring, 1_800_000, true), (Resolution::Hour, paths + callers));
-        assert_eq!(calls(&ring, 6 * 3_600_000, false), (Resolution::Day, paths + callers));
+            |data: &SlotData| data.flows.len() == PATHS_PER_SLOT_MAX + EDGES_PER_SLOT_MAX;
+        assert_eq!(ring.slots.values().filter(|data| full(data)).count(), 2);
+        assert_eq!(calls(&ring, 1_800_000, true), (Resolution::OneMinute, paths + callers));
+        assert_eq!(calls(&ring, 6 * 3_600_000, false), (Resolution::FiveMinutes, paths + callers));
     }
 
     #[test]
     fn paths_are_kept_until_slot_is_half_full() {
         let half = PATHS_PER_SLOT_MAX / 2;
-        for (reported, kept) in [(half, half), (half + 1, half), (2 * half, half)] {
+        for (reported, persisted) in [(half, half), (half + 1, half), (2 * half, half)] {
             let mut ring = FlowRing::default();
             let all: Vec<_> = (0..reported).map(|n| calls_of("web", &format!("/{n}"), 1)).collect();
             ring.add(NOW, NOW, &all);
-            let paths: Vec<usize> = ring.slots.values().map(|called| called.paths).collect();
-            assert_eq!(paths, [kept, kept, 0], "{reported} were reported");
+            let paths: Vec<usize> = ring.slots.values().map(|data| data.paths).collect();
+            assert_eq!(paths, [persisted, persisted, 0], "{reported} were reported");
         }
     }
 

@@ -34,7 +34,7 @@ const CACHE_BYTES: u64 = 8 << 20;
 /// An open flow store.
 #[derive(Debug)]
 pub(super) struct Store {
-    work: mpsc::SyncSender<WriteJob>,
+    jobs: mpsc::SyncSender<WriteJob>,
     /// Resolves when the files have been closed.
     closed: oneshot::Receiver<()>,
 }
@@ -69,9 +69,9 @@ pub(super) enum StoreError {
     #[error("this server crashed {0} times while opening it")]
     Crashed(u32),
     #[error("it did not respond within {0:?}")]
-    Slow(Duration),
+    Timeout(Duration),
     #[error("its thread has exited")]
-    Ended,
+    ThreadExited,
     #[error("it has {0} bytes, expected at most {DISK_BYTES_MAX}")]
     TooLarge(u64),
 }
@@ -82,19 +82,19 @@ impl Store {
     /// # Errors
     /// `StoreError`, after which the caller should move `dir` away with `set_aside`.
     pub(super) async fn open(dir: &Path) -> Result<(Self, Pairs), StoreError> {
-        let ((work, taken), (opened, pairs)) = (mpsc::sync_channel(1), oneshot::channel());
-        let (held, closed) = oneshot::channel();
-        let of_thread = dir.to_owned();
+        let ((jobs, receiver), (opened, pairs)) = (mpsc::sync_channel(1), oneshot::channel());
+        let (closed_tx, closed) = oneshot::channel();
+        let thread_dir = dir.to_owned();
         let serving = move || {
-            serve(&of_thread, opened, &taken);
+            serve(&thread_dir, opened, &receiver);
             // The files are closed only at this point.
-            drop(held);
+            drop(closed_tx);
         };
         let started = std::thread::Builder::new().name("flows".to_owned()).spawn(serving);
         let failed = |source| StoreError::Io { action: "open", path: dir.to_owned(), source };
         started.map_err(failed)?;
-        let pairs = timeout(OPEN_MAX, pairs).await.map_err(|_| StoreError::Slow(OPEN_MAX))?;
-        Ok((Self { work, closed }, pairs.map_err(|_| StoreError::Ended)??))
+        let pairs = timeout(OPEN_MAX, pairs).await.map_err(|_| StoreError::Timeout(OPEN_MAX))?;
+        Ok((Self { jobs, closed }, pairs.map_err(|_| StoreError::ThreadExited)??))
     }
 
     /// Writes `writes` atomically. They are on disk when this returns.
@@ -103,14 +103,14 @@ impl Store {
     /// `StoreError`, after which the store accepts no more writes.
     pub(super) async fn save(&self, writes: Vec<StoreWrite>) -> Result<(), StoreError> {
         let (done, saved) = oneshot::channel();
-        self.work.try_send(WriteJob { writes, done }).map_err(|_| StoreError::Ended)?;
-        let saved = timeout(SAVE_MAX, saved).await.map_err(|_| StoreError::Slow(SAVE_MAX))?;
-        saved.map_err(|_| StoreError::Ended)?
+        self.jobs.try_send(WriteJob { writes, done }).map_err(|_| StoreError::ThreadExited)?;
+        let saved = timeout(SAVE_MAX, saved).await.map_err(|_| StoreError::Timeout(SAVE_MAX))?;
+        saved.map_err(|_| StoreError::ThreadExited)?
     }
 
     /// Closes the files, so that they can be opened again.
     pub(super) async fn close(self) {
-        drop(self.work);
+        drop(self.jobs);
         if timeout(CLOSE_MAX, self.closed).await.is_err() {
             tracing::warn!("the flow store is slow to close");
         }
@@ -131,7 +131,7 @@ pub(super) fn set_aside(dir: &Path) -> Result<(), StoreError> {
 
 /// The store thread: opens the database, then writes until the `Store` is dropped.
 fn serve(
-    dir: &Path, opened: oneshot::Sender<Result<Pairs, StoreError>>, work: &mpsc::Receiver<WriteJob>,
+    dir: &Path, opened: oneshot::Sender<Result<Pairs, StoreError>>, jobs: &mpsc::Receiver<WriteJob>,
 ) {
     let db = match open(dir) {
         Ok((db, pairs)) => {
@@ -143,7 +143,7 @@ fn serve(
         // The caller may have timed out, in which case the error is dropped.
         Err(error) => return drop(opened.send(Err(error))),
     };
-    while let Ok(WriteJob { writes, done }) = work.recv() {
+    while let Ok(WriteJob { writes, done }) = jobs.recv() {
         let saved = save(&db, dir, writes);
         let failed = saved.is_err();
         let _ = done.send(saved);
@@ -156,12 +156,12 @@ fn serve(
 fn open(dir: &Path) -> Result<(sled::Db, Pairs), StoreError> {
     let failed = |action| move |source| StoreError::Io { action, path: dir.to_owned(), source };
     fs::create_dir_all(dir).map_err(failed("create"))?;
-    let mark = dir.join("opening");
-    let tried = fs::read_to_string(&mark).ok().and_then(|text| text.parse().ok()).unwrap_or(0);
-    if tried >= OPENINGS_MAX {
-        return Err(StoreError::Crashed(tried));
+    let marker = dir.join("opening");
+    let attempts = fs::read_to_string(&marker).ok().and_then(|text| text.parse().ok()).unwrap_or(0);
+    if attempts >= OPENINGS_MAX {
+        return Err(StoreError::Crashed(attempts));
     }
-    fs::write(&mark, (tried + 1).to_string()).map_err(failed("write"))?;
+    fs::write(&marker, (attempts + 1).to_string()).map_err(failed("write"))?;
     let db = match open_db(dir) {
         Err(StoreError::Sled { source: sled::Error::Corruption { .. }, .. }) => {
             // sled has two kinds of files, and can rebuild its snapshots from the other kind.
@@ -176,7 +176,7 @@ fn open(dir: &Path) -> Result<(sled::Db, Pairs), StoreError> {
         Ok((name.to_vec(), value))
     });
     let pairs = pairs.collect::<Result<Pairs, StoreError>>()?;
-    fs::remove_file(&mark).map_err(failed("remove the marker file of"))?;
+    fs::remove_file(&marker).map_err(failed("remove the marker file of"))?;
     File::open(dir).and_then(|dir| dir.sync_all()).map_err(failed("sync"))?;
     Ok((db, pairs))
 }
@@ -184,15 +184,15 @@ fn open(dir: &Path) -> Result<(sled::Db, Pairs), StoreError> {
 fn open_db(dir: &Path) -> Result<sled::Db, StoreError> {
     let config = sled::Config::new().path(dir.join(SLED_DIR)).mode(sled::Mode::LowSpace);
     let config = config.cache_capacity(CACHE_BYTES).flush_every_ms(None);
-    let mut tried = 0;
+    let mut attempts = 0;
     loop {
         match config.open() {
             // sled's own threads may hold the files for a moment after they were closed.
-            Err(sled::Error::Io(_)) if tried < LOCK_TRIES => std::thread::sleep(LOCK_PAUSE),
+            Err(sled::Error::Io(_)) if attempts < LOCK_TRIES => std::thread::sleep(LOCK_PAUSE),
             Err(source) => return Err(StoreError::Sled { action: "open its files", source }),
             Ok(db) => return Ok(db),
         }
-        tried += 1;
+        attempts += 1;
     }
 }
 
@@ -211,8 +211,8 @@ fn save(db: &sled::Db, dir: &Path, writes: Vec<StoreWrite>) -> Result<(), StoreE
     let mut batch = sled::Batch::default();
     for write in writes {
         match write {
-            StoreWrite::Drop(begin) => {
-                for name in db.scan_prefix(begin).keys() {
+            StoreWrite::Drop(prefix) => {
+                for name in db.scan_prefix(prefix).keys() {
                     batch.remove(name.map_err(failed)?);
                 }
             }

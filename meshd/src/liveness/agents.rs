@@ -32,21 +32,21 @@ const BEGIN_MS: u64 = 3_600_000;
 /// The status of all known agents. After pruning, it has at most one entry per node in the state.
 #[derive(Debug)]
 pub(crate) struct Agents {
-    begin: Instant,
-    me: ServerName,
+    started_at: Instant,
+    server_name: ServerName,
     table: Mutex<AgentTable>,
 }
 
 #[derive(Debug, Default)]
 struct AgentTable {
     entries: BTreeMap<NodeName, AgentEntry>,
-    streams: u64,
+    last_stream_id: u64,
 }
 
 #[derive(Debug)]
 struct AgentEntry {
     status: AgentStatus,
-    heard: Tick,
+    last_heartbeat: Tick,
     /// The node's open streams on this server, by stream number.
     streams: BTreeMap<u64, Process>,
     /// Whether the entry has changes that were not yet reported to the leader.
@@ -63,18 +63,18 @@ struct Process {
 impl AgentEntry {
     /// Returns the status for updating if stream `number` is authoritative for the node, meaning
     /// that it is open and belongs to the newest known process. The status then names this server,
-    /// `me`.
-    fn authoritative_status(&mut self, number: u64, me: &ServerName) -> Option<&mut AgentStatus> {
+    /// `server_name`.
+    fn authoritative_status(&mut self, number: u64, server_name: &ServerName) -> Option<&mut AgentStatus> {
         let rank = |(number, process): (&u64, &Process)| (process.generation, *number);
         let newest = self.streams.iter().map(rank).max();
         let process = self.streams.get(&number)?;
-        let elsewhere = self.status.connected && self.status.server.as_ref() != Some(me);
+        let elsewhere = self.status.connected && self.status.server.as_ref() != Some(server_name);
         let newer_elsewhere = elsewhere && self.status.generation > process.generation;
         if newest != Some((process.generation, number)) || newer_elsewhere {
             return None;
         }
         let status = &mut self.status;
-        (status.connected, status.server) = (true, Some(me.clone()));
+        (status.connected, status.server) = (true, Some(server_name.clone()));
         (status.generation, status.version) = (process.generation, process.version.clone());
         Some(status)
     }
@@ -95,13 +95,13 @@ pub(crate) struct AgentReport {
 pub(crate) struct AgentStreamId(u64);
 
 impl Agents {
-    pub(crate) fn new(me: ServerName) -> Self {
-        Self { begin: Instant::now(), me, table: Mutex::default() }
+    pub(crate) fn new(server_name: ServerName) -> Self {
+        Self { started_at: Instant::now(), server_name, table: Mutex::default() }
     }
 
     /// Returns the current time on this table's clock.
     pub(crate) fn now(&self) -> Tick {
-        Tick(BEGIN_MS + u64::try_from(self.begin.elapsed().as_millis()).unwrap_or(0))
+        Tick(BEGIN_MS + u64::try_from(self.started_at.elapsed().as_millis()).unwrap_or(0))
     }
 
     /// Registers a new agent stream. The newest stream of the newest process is authoritative for
@@ -113,11 +113,11 @@ impl Agents {
     pub(crate) fn register_stream(&self, hello: &AgentHello1) -> Result<AgentStreamId, String> {
         let now = self.now();
         let mut table = self.lock();
-        table.streams += 1;
-        let number = table.streams;
+        table.last_stream_id += 1;
+        let number = table.last_stream_id;
         let new = || AgentEntry {
             status: self.first_status(hello),
-            heard: now,
+            last_heartbeat: now,
             streams: BTreeMap::new(),
             changed: true,
         };
@@ -128,8 +128,8 @@ impl Agents {
         }
         let process = Process { generation: hello.generation, version: clip(&hello.version) };
         entry.streams.insert(number, process);
-        (entry.heard, entry.changed) = (now, true);
-        if let Some(status) = entry.authoritative_status(number, &self.me) {
+        (entry.last_heartbeat, entry.changed) = (now, true);
+        if let Some(status) = entry.authoritative_status(number, &self.server_name) {
             *status = self.first_status(hello);
         }
         Ok(AgentStreamId(number))
@@ -139,7 +139,7 @@ impl Agents {
         AgentStatus {
             node: hello.node.clone(),
             connected: true,
-            server: Some(self.me.clone()),
+            server: Some(self.server_name.clone()),
             generation: hello.generation,
             version: clip(&hello.version),
             seen: UnixMillis::default(),
@@ -155,15 +155,15 @@ impl Agents {
         let mut table = self.lock();
         let new = || AgentEntry {
             status: AgentStatus { connected: false, ..self.first_status(hello) },
-            heard: now,
+            last_heartbeat: now,
             streams: BTreeMap::new(),
             changed: true,
         };
         let entry = table.entries.entry(hello.node.clone()).or_insert_with(new);
         if entry.streams.is_empty() {
-            (entry.status.connected, entry.status.server) = (false, Some(self.me.clone()));
+            (entry.status.connected, entry.status.server) = (false, Some(self.server_name.clone()));
         }
-        (entry.heard, entry.changed) = (now, true);
+        (entry.last_heartbeat, entry.changed) = (now, true);
     }
 
     /// Unregisters a stream. The node stays connected if it has another one.
@@ -171,7 +171,7 @@ impl Agents {
         let mut table = self.lock();
         let Some(entry) = table.entries.get_mut(node) else { return };
         let was_open = entry.streams.remove(&stream.0).is_some();
-        if was_open && entry.streams.is_empty() && entry.status.server.as_ref() == Some(&self.me) {
+        if was_open && entry.streams.is_empty() && entry.status.server.as_ref() == Some(&self.server_name) {
             entry.status.connected = false;
             entry.changed = true;
         }
@@ -187,10 +187,10 @@ impl Agents {
         let Some(entry) = entry.filter(|entry| entry.streams.contains_key(&stream.0)) else {
             return;
         };
-        if let Some(status) = entry.authoritative_status(stream.0, &self.me) {
+        if let Some(status) = entry.authoritative_status(stream.0, &self.server_name) {
             status.report = truncate_report(report);
         }
-        (entry.heard, entry.changed) = (now, true);
+        (entry.last_heartbeat, entry.changed) = (now, true);
     }
 
     /// Records that the agent has applied `revision`.
@@ -203,10 +203,10 @@ impl Agents {
 
     /// Records that the agent rejected `revision`.
     pub(crate) fn record_nack(
-        &self, node: &NodeName, stream: AgentStreamId, revision: Revision, why: &str,
+        &self, node: &NodeName, stream: AgentStreamId, revision: Revision, reason: &str,
     ) {
         self.change(node, stream, |status| {
-            status.error = Some(format!("{revision}: {}", clip(why)));
+            status.error = Some(format!("{revision}: {}", clip(reason)));
         });
     }
 
@@ -214,7 +214,7 @@ impl Agents {
     pub(crate) fn set_wanted(&self, node: &NodeName, stream: AgentStreamId, revision: Revision) {
         let mut table = self.lock();
         let Some(entry) = table.entries.get_mut(node) else { return };
-        if let Some(status) = entry.authoritative_status(stream.0, &self.me)
+        if let Some(status) = entry.authoritative_status(stream.0, &self.server_name)
             && status.wanted != revision
         {
             (status.wanted, entry.changed) = (revision, true);
@@ -236,14 +236,14 @@ impl Agents {
     pub(crate) fn take_changes(&self, max: usize) -> Vec<AgentReport> {
         let (now, wall) = (self.now(), clock::now());
         let mut table = self.lock();
-        let ours = |entry: &AgentEntry| entry.status.server.as_ref() == Some(&self.me);
+        let ours = |entry: &AgentEntry| entry.status.server.as_ref() == Some(&self.server_name);
         let changed = table.entries.values_mut().filter(|e| e.changed && ours(e));
         changed
             .take(max)
             .map(|entry| {
                 entry.changed = false;
-                let status = seen_at(&entry.status, now.since(entry.heard), wall);
-                AgentReport { status, age_ms: now.since(entry.heard) }
+                let status = seen_at(&entry.status, now.since(entry.last_heartbeat), wall);
+                AgentReport { status, age_ms: now.since(entry.last_heartbeat) }
             })
             .collect()
     }
@@ -261,20 +261,20 @@ impl Agents {
         let mut table = self.lock();
         for AgentReport { mut status, age_ms } in reports {
             status.report = truncate_report(status.report);
-            let heard = Tick(now.0.saturating_sub(age_ms));
-            let Some(known) = table.entries.get_mut(&status.node) else {
-                let entry = AgentEntry { heard, streams: BTreeMap::new(), changed: false, status };
+            let last_heartbeat = Tick(now.0.saturating_sub(age_ms));
+            let Some(existing) = table.entries.get_mut(&status.node) else {
+                let entry = AgentEntry { last_heartbeat, streams: BTreeMap::new(), changed: false, status };
                 table.entries.insert(entry.status.node.clone(), entry);
                 continue;
             };
-            if heard < known.heard && known.status.server != status.server {
+            if last_heartbeat < existing.last_heartbeat && existing.status.server != status.server {
                 continue;
             }
-            let here = !known.streams.is_empty() && known.status.server.as_ref() == Some(&self.me);
-            known.heard = if here { known.heard.max(heard) } else { heard };
-            let newest = known.status.generation;
-            if !here || (status.connected && status.generation > newest) {
-                (known.status, known.changed) = (status, false);
+            let is_local = !existing.streams.is_empty() && existing.status.server.as_ref() == Some(&self.server_name);
+            existing.last_heartbeat = if is_local { existing.last_heartbeat.max(last_heartbeat) } else { last_heartbeat };
+            let newest = existing.status.generation;
+            if !is_local || (status.connected && status.generation > newest) {
+                (existing.status, existing.changed) = (status, false);
             }
         }
     }
@@ -283,7 +283,7 @@ impl Agents {
     /// milliseconds. A server that has died cannot report that itself.
     pub(crate) fn expire_remote(&self, now: Tick, ttl: u64) {
         for entry in self.lock().entries.values_mut() {
-            if entry.streams.is_empty() && now.since(entry.heard) >= ttl {
+            if entry.streams.is_empty() && now.since(entry.last_heartbeat) >= ttl {
                 entry.status.connected = false;
             }
         }
@@ -291,7 +291,7 @@ impl Agents {
 
     /// Returns the time of each node's last heartbeat.
     pub(crate) fn last_heartbeats(&self) -> BTreeMap<NodeName, Tick> {
-        self.lock().entries.iter().map(|(name, entry)| (name.clone(), entry.heard)).collect()
+        self.lock().entries.iter().map(|(name, entry)| (name.clone(), entry.last_heartbeat)).collect()
     }
 
     /// Returns all agents that this server knows.
@@ -308,7 +308,7 @@ impl Agents {
             .entries
             .range::<NodeName, _>((from, std::ops::Bound::Unbounded))
             .take(max)
-            .map(|(_, entry)| seen_at(&entry.status, now.since(entry.heard), wall))
+            .map(|(_, entry)| seen_at(&entry.status, now.since(entry.last_heartbeat), wall))
             .collect()
     }
 
@@ -322,7 +322,7 @@ impl Agents {
     ) {
         let mut table = self.lock();
         let Some(entry) = table.entries.get_mut(node) else { return };
-        if let Some(status) = entry.authoritative_status(stream.0, &self.me) {
+        if let Some(status) = entry.authoritative_status(stream.0, &self.server_name) {
             change(status);
             entry.changed = true;
         }

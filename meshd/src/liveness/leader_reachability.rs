@@ -28,17 +28,17 @@ pub(super) struct LeaderReachability(Mutex<ProbeHistory>);
 #[derive(Debug, Default)]
 struct ProbeHistory {
     /// When this server last reached a leader, or was the leader.
-    heard: Tick,
+    last_contact: Tick,
     /// A server that knew a leader in the last probe.
-    place: Option<String>,
+    target: Option<String>,
     /// Whether the previous probe also found such a server.
-    again: bool,
+    confirmed: bool,
 }
 
 impl LeaderReachability {
     /// Records that this server reached the leader, or is the leader.
     pub(super) fn record_contact(&self, now: Tick) {
-        *self.lock() = ProbeHistory { heard: now, ..ProbeHistory::default() };
+        *self.lock() = ProbeHistory { last_contact: now, ..ProbeHistory::default() };
     }
 
     /// Returns the API address of the server to redirect agents to, if they should leave.
@@ -52,15 +52,15 @@ impl LeaderReachability {
 }
 
 impl ProbeHistory {
-    fn record_probe(&mut self, place: Option<String>) {
-        self.again = self.place.is_some() && place.is_some();
-        self.place = place;
+    fn record_probe(&mut self, target: Option<String>) {
+        self.confirmed = self.target.is_some() && target.is_some();
+        self.target = target;
     }
 
     /// Requires two consecutive probes, because after an election another server may simply learn
     /// of the leader a moment earlier.
     fn redirect_target(&self) -> Option<&String> {
-        self.place.as_ref().filter(|_| self.again)
+        self.target.as_ref().filter(|_| self.confirmed)
     }
 }
 
@@ -73,24 +73,24 @@ pub(super) fn redirect_after_ms(rules: Rules) -> u64 {
 /// Probes for a server to redirect agents to, if the leader has been unreachable for long enough. A
 /// known `leader` may be dead, or unreachable only on its Raft port.
 pub(super) async fn probe_for_leader(tracker: &LivenessTracker, leader: Option<&ServerName>) {
-    let reach = &tracker.balance.reach;
-    let heard = reach.lock().heard;
-    if tracker.agents.now().since(heard) < redirect_after_ms(tracker.rules) {
+    let reachability = &tracker.rebalancer.reachability;
+    let last_contact = reachability.lock().last_contact;
+    if tracker.agents.now().since(last_contact) < redirect_after_ms(tracker.rules) {
         return;
     }
     let state = tracker.node.state();
-    let asked = state.servers.values().filter(|record| match leader {
+    let candidates = state.servers.values().filter(|record| match leader {
         Some(leader) => record.name == *leader,
         None => record.name != *tracker.node.name(),
     });
-    let asked: Vec<String> = asked.map(|record| record.api_address.clone()).collect();
-    let place = first_ready_server(tracker, asked).await;
-    reach.lock().record_probe(place);
+    let candidates: Vec<String> = candidates.map(|record| record.api_address.clone()).collect();
+    let target = first_ready_server(tracker, candidates).await;
+    reachability.lock().record_probe(target);
 }
 
-/// Returns the first API address in `asked` whose server knows a leader.
-async fn first_ready_server(tracker: &LivenessTracker, asked: Vec<String>) -> Option<String> {
-    let client = ClientBuilder::new(asked).trust(Trust::Store(Arc::clone(tracker.node.trust())));
+/// Returns the first API address in `candidates` whose server knows a leader.
+async fn first_ready_server(tracker: &LivenessTracker, candidates: Vec<String>) -> Option<String> {
+    let client = ClientBuilder::new(candidates).trust(Trust::Store(Arc::clone(tracker.node.trust())));
     let client = client.connect_timeout(READY_MAX / 2).call_timeout(READY_MAX).build().ok()?;
     client.ready().await.ok()?;
     Some(client.preferred())
@@ -105,23 +105,23 @@ mod tests {
 
     #[test]
     fn redirect_requires_two_successful_probes() {
-        let reach = LeaderReachability::default();
-        let place = || Some("ctl-2:7300".to_owned());
+        let reachability = LeaderReachability::default();
+        let target = || Some("ctl-2:7300".to_owned());
         for (found, want) in [
-            (place(), None),
+            (target(), None),
             (None, None),
-            (place(), None),
-            (place(), place()),
-            (place(), place()),
+            (target(), None),
+            (target(), target()),
+            (target(), target()),
             (None, None),
         ] {
-            reach.lock().record_probe(found);
-            assert_eq!(reach.redirect_target(), want);
+            reachability.lock().record_probe(found);
+            assert_eq!(reachability.redirect_target(), want);
         }
-        (0..2).for_each(|_| reach.lock().record_probe(place()));
-        reach.record_contact(Tick(5));
+        (0..2).for_each(|_| reachability.lock().record_probe(target()));
+        reachability.record_contact(Tick(5));
         assert_eq!(
-            (reach.redirect_target(), reach.lock().heard),
+            (reachability.redirect_target(), reachability.lock().last_contact),
             (None, Tick(5)),
             "the leader is reachable again"
         );
@@ -129,11 +129,11 @@ mod tests {
 
     #[test]
     fn new_stream_is_not_redirected_immediately() {
-        let (balance, place) = (Rebalancer::default(), Some("ctl-2:7300".to_owned()));
-        (0..2).for_each(|_| balance.reach.lock().record_probe(place.clone()));
+        let (balance, target) = (Rebalancer::default(), Some("ctl-2:7300".to_owned()));
+        (0..2).for_each(|_| balance.reachability.lock().record_probe(target.clone()));
         let rules = Rules { heartbeat: 3_000, ttl: 10_000 };
         let sent = |ms| balance.leader_unreachable_redirect(rules, Duration::from_millis(ms));
         assert_eq!(sent(1_999), None);
-        assert_eq!(sent(2_000).and_then(|redirect| redirect.server), place);
+        assert_eq!(sent(2_000).and_then(|redirect| redirect.server), target);
     }
 }

@@ -46,17 +46,17 @@ pub(crate) struct Leases {
     /// When this server became leader. Every node gets one full lease from this point.
     pub(crate) since: Tick,
     /// The latest last-seen time that earlier leaders recorded for any node.
-    newest: UnixMillis,
+    newest_last_seen: UnixMillis,
     /// The time of each node's last heartbeat.
-    pub(crate) heard: BTreeMap<NodeName, Tick>,
+    pub(crate) last_heartbeats: BTreeMap<NodeName, Tick>,
     /// The times of recent lease expiries.
-    gone: Vec<Tick>,
+    recent_expiries: Vec<Tick>,
     /// When each suspect node became suspect.
-    suspect: BTreeMap<NodeName, Tick>,
+    suspect_since: BTreeMap<NodeName, Tick>,
     /// When last-seen times were last written.
-    seen_at: Option<Tick>,
+    last_seen_written_at: Option<Tick>,
     /// When the leader last checked for nodes to remove.
-    pub(super) looked_at: Option<Tick>,
+    pub(super) reap_checked_at: Option<Tick>,
 }
 
 impl Leases {
@@ -68,11 +68,11 @@ impl Leases {
     /// Like `new`, but takes into account what earlier leaders wrote to `state`.
     pub(crate) fn from_state(now: Moment, state: &MeshState) -> Self {
         // A node's enrollment does not show that the leader was receiving heartbeats at that time.
-        let heard = state.nodes.values().filter(|node| node.last_seen > node.enrolled_at);
+        let with_heartbeat = state.nodes.values().filter(|node| node.last_seen > node.enrolled_at);
         // Any later time was written by a wrong clock.
         let latest = now.wall.plus(CLOCK_OFF_MS_MAX);
-        let newest = heard.map(|node| node.last_seen).filter(|seen| *seen <= latest).max();
-        Self { newest: newest.unwrap_or_default(), ..Self::new(now.tick) }
+        let newest = with_heartbeat.map(|node| node.last_seen).filter(|seen| *seen <= latest).max();
+        Self { newest_last_seen: newest.unwrap_or_default(), ..Self::new(now.tick) }
     }
 
     /// Records the changes that were committed at `now`.
@@ -80,38 +80,38 @@ impl Leases {
         for (node, liveness) in &set.nodes {
             match liveness {
                 Liveness::Alive => {
-                    self.suspect.remove(node);
+                    self.suspect_since.remove(node);
                 }
                 Liveness::Suspect => {
-                    self.suspect.entry(node.clone()).or_insert(now);
+                    self.suspect_since.entry(node.clone()).or_insert(now);
                 }
                 Liveness::Gone => {
-                    self.suspect.remove(node);
-                    self.gone.push(now);
+                    self.suspect_since.remove(node);
+                    self.recent_expiries.push(now);
                 }
             }
         }
         if !set.seen.is_empty() {
-            self.seen_at = Some(now);
+            self.last_seen_written_at = Some(now);
         }
-        self.gone.retain(|at| now.since(*at) < GONE_KEPT_MS);
+        self.recent_expiries.retain(|at| now.since(*at) < GONE_KEPT_MS);
     }
 
     fn last(&self, node: &Node) -> Option<Tick> {
-        self.heard.get(&node.name).copied()
+        self.last_heartbeats.get(&node.name).copied()
     }
 
     /// Returns how long, according to the state, earlier leaders saw heartbeats from other nodes
     /// but not from this one.
     fn missed(&self, node: &Node) -> u64 {
-        self.newest.since(node.last_seen)
+        self.newest_last_seen.since(node.last_seen)
     }
 
     /// Returns how long the node has been suspect under this leader. Earlier time does not count,
     /// because the state cannot distinguish a silent node from a period when no server was
     /// listening.
     fn suspect_for(&self, now: Tick, node: &Node) -> u64 {
-        now.since(self.suspect.get(&node.name).copied().unwrap_or(self.since))
+        now.since(self.suspect_since.get(&node.name).copied().unwrap_or(self.since))
     }
 
     /// Returns the time by which all agents that were reconnecting from a dead server have reached
@@ -140,12 +140,12 @@ fn reconnect_window_ms(rules: Rules) -> u64 {
 pub(crate) fn liveness_changes(
     rules: Rules, now: Moment, leases: &Leases, state: &MeshState,
 ) -> Option<SetLiveness1> {
-    let guarded = is_mass_failure(rules, now, leases, state);
+    let mass_failure = is_mass_failure(rules, now, leases, state);
     let nodes: BTreeMap<NodeName, Liveness> = state
         .nodes
         .values()
         .filter_map(|node| {
-            Some((node.name.clone(), next_liveness(rules, now, leases, node, guarded)?))
+            Some((node.name.clone(), next_liveness(rules, now, leases, node, mass_failure)?))
         })
         .collect();
     // Write the other nodes' times with any change, so that the newest recorded time does not run
@@ -165,22 +165,22 @@ pub(crate) fn liveness_changes(
 
 /// Last-seen times are written periodically, and once as soon as the reconnect window has passed.
 fn is_seen_due(rules: Rules, now: Moment, leases: &Leases) -> bool {
-    let all_heard = leases.reconnect_deadline(rules);
-    leases.seen_at.is_none_or(|at| at < all_heard || now.tick.since(at) >= SEEN_MS)
+    let deadline = leases.reconnect_deadline(rules);
+    leases.last_seen_written_at.is_none_or(|at| at < deadline || now.tick.since(at) >= SEEN_MS)
 }
 
-/// Returns the last-seen time to write for a heartbeat at `heard`.
+/// Returns the last-seen time to write for a heartbeat at `heartbeat_at`.
 ///
 /// During the reconnect window it is capped at the newest recorded time. Otherwise nodes that are
 /// still reconnecting would appear to have been missing since then.
-fn last_seen_time(rules: Rules, now: Moment, leases: &Leases, heard: Tick) -> UnixMillis {
-    let seen = UnixMillis(now.wall.0.saturating_sub(now.tick.since(heard)));
-    if now.tick < leases.reconnect_deadline(rules) { seen.min(leases.newest) } else { seen }
+fn last_seen_time(rules: Rules, now: Moment, leases: &Leases, heartbeat_at: Tick) -> UnixMillis {
+    let seen = UnixMillis(now.wall.0.saturating_sub(now.tick.since(heartbeat_at)));
+    if now.tick < leases.reconnect_deadline(rules) { seen.min(leases.newest_last_seen) } else { seen }
 }
 
 /// Returns the new liveness of `node`, if it changes.
 fn next_liveness(
-    rules: Rules, now: Moment, leases: &Leases, node: &Node, guarded: bool,
+    rules: Rules, now: Moment, leases: &Leases, node: &Node, mass_failure: bool,
 ) -> Option<Liveness> {
     if is_fresh(rules, now, leases, node) {
         return (node.liveness != Liveness::Alive).then_some(Liveness::Alive);
@@ -193,13 +193,13 @@ fn next_liveness(
         Liveness::Suspect => {
             (leases.suspect_for(now.tick, node) >= SUSPECT_MS).then_some(Liveness::Gone)
         }
-        Liveness::Alive => Some(if guarded { Liveness::Suspect } else { Liveness::Gone }),
+        Liveness::Alive => Some(if mass_failure { Liveness::Suspect } else { Liveness::Gone }),
     }
 }
 
 fn is_mass_failure(rules: Rules, now: Moment, leases: &Leases, state: &MeshState) -> bool {
-    let recently_gone = leases.gone.iter().filter(|at| now.tick.since(**at) < rules.ttl).count();
-    let (mut known, mut silent) = (recently_gone, recently_gone);
+    let recently_gone = leases.recent_expiries.iter().filter(|at| now.tick.since(**at) < rules.ttl).count();
+    let (mut total, mut silent) = (recently_gone, recently_gone);
     for node in state.nodes.values() {
         let is_silent = match node.liveness {
             Liveness::Gone => continue,
@@ -208,14 +208,14 @@ fn is_mass_failure(rules: Rules, now: Moment, leases: &Leases, state: &MeshState
             // one.
             Liveness::Alive => silence(rules, now, leases, node) >= rules.heartbeat * 2,
         };
-        known += 1;
+        total += 1;
         silent += usize::from(is_silent);
     }
-    known >= GUARD_NODES_MIN && silent * 100 >= known * GUARD_PERCENT
+    total >= GUARD_NODES_MIN && silent * 100 >= total * GUARD_PERCENT
 }
 
 fn is_fresh(rules: Rules, now: Moment, leases: &Leases, node: &Node) -> bool {
-    leases.last(node).is_some_and(|heard| now.tick.since(heard) < rules.ttl)
+    leases.last(node).is_some_and(|heartbeat_at| now.tick.since(heartbeat_at) < rules.ttl)
 }
 
 /// Returns how long the node may go without a heartbeat. A node that this leader has not heard from
@@ -224,7 +224,7 @@ fn is_fresh(rules: Rules, now: Moment, leases: &Leases, node: &Node) -> bool {
 /// That is ruled out if an earlier leader, after its own reconnect window, had missed the node for
 /// longer than a lease plus the largest possible difference between two tolerated clocks.
 fn allowed_silence_ms(rules: Rules, leases: &Leases, node: &Node) -> u64 {
-    let is_heard = leases.last(node).is_some_and(|heard| heard >= leases.since);
+    let is_heard = leases.last(node).is_some_and(|heartbeat_at| heartbeat_at >= leases.since);
     let was_missed = leases.missed(node) >= rules.ttl + 2 * CLOCK_OFF_MS_MAX;
     match (is_heard, was_missed) {
         (true, _) => rules.ttl,
@@ -237,13 +237,13 @@ fn allowed_silence_ms(rules: Rules, leases: &Leases, node: &Node) -> u64 {
 /// leader, and the node's enrollment.
 fn silence(rules: Rules, now: Moment, leases: &Leases, node: &Node) -> u64 {
     match leases.last(node) {
-        Some(heard) => now.tick.since(heard.max(leases.since)),
+        Some(heartbeat_at) => now.tick.since(heartbeat_at.max(leases.since)),
         None => {
-            let lead = now.tick.since(leases.since);
+            let leader_for_ms = now.tick.since(leases.since);
             // An enrollment time in the future came from a wrong clock and must not keep the node
             // alive until then.
-            let is_odd = node.enrolled_at.since(now.wall) > rules.ttl;
-            if is_odd { lead } else { lead.min(now.wall.since(node.enrolled_at)) }
+            let is_in_future = node.enrolled_at.since(now.wall) > rules.ttl;
+            if is_in_future { leader_for_ms } else { leader_for_ms.min(now.wall.since(node.enrolled_at)) }
         }
     }
 }

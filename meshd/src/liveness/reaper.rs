@@ -23,20 +23,20 @@ pub(super) async fn reap_nodes(tracker: &LivenessTracker, leases: &mut Leases, n
     if !tracker.clock_skew.is_verified() {
         return; // With a clock that is ahead, every node would look long gone.
     }
-    let waits = |at| now.tick.since(at) < FORGET_EVERY_MS;
-    if leases.looked_at.is_some_and(waits) {
+    let is_recent = |at| now.tick.since(at) < FORGET_EVERY_MS;
+    if leases.reap_checked_at.is_some_and(is_recent) {
         return;
     }
-    leases.looked_at = Some(now.tick);
-    for forget in due_removals(&tracker.node.state(), now.wall, tracker.forget_after) {
-        let (count, enrolment) = (forget.nodes.len(), forget.enrolment);
+    leases.reap_checked_at = Some(now.tick);
+    for removal in due_removals(&tracker.node.state(), now.wall, tracker.forget_after) {
+        let (count, enrolment) = (removal.nodes.len(), removal.enrolment);
         tracing::info!(
             count,
             enrolment,
             "removing nodes that have been unreachable for a long time"
         );
         let by = Principal::Server(tracker.node.name().clone());
-        let kind = CommandKind::ForgetNodes1(forget);
+        let kind = CommandKind::ForgetNodes1(removal);
         if let Err(error) = tracker.node.propose_as_leader(by, kind, PROPOSE_MAX).await {
             tracing::warn!(%error, "cannot remove unreachable nodes; will retry");
         }
@@ -49,17 +49,17 @@ fn due_removals(state: &MeshState, now: UnixMillis, after: Option<u64>) -> Vec<F
     let (Some(after), true) = (after, state.feature_level >= LEVEL) else { return Vec::new() };
     let hosting: BTreeSet<_> =
         state.services.values().flat_map(|entry| entry.instances.keys()).collect();
-    let old = |silent: u64, also: &dyn Fn(&Node) -> bool, enrolment: bool| {
-        let seen_until = UnixMillis(now.0.saturating_sub(silent));
+    let old = |silent_ms: u64, filter: &dyn Fn(&Node) -> bool, enrolment: bool| {
+        let seen_until = UnixMillis(now.0.saturating_sub(silent_ms));
         let old = state.nodes.values().filter(|node| {
-            node.liveness == Liveness::Gone && node.last_seen <= seen_until && also(node)
+            node.liveness == Liveness::Gone && node.last_seen <= seen_until && filter(node)
         });
         let nodes: Vec<_> = old.map(|node| node.name.clone()).take(FORGET_BATCH).collect();
         (!nodes.is_empty()).then_some(ForgetNodes1 { nodes, seen_until, enrolment })
     };
-    let hosted = old(after, &|node| hosting.contains(&node.name), false);
-    let ended = old(OFFLINE_GRACE_MS + FORGET_LEAST_MS, &|_| true, true);
-    hosted.into_iter().chain(ended).collect()
+    let instance_removal = old(after, &|node| hosting.contains(&node.name), false);
+    let node_removal = old(OFFLINE_GRACE_MS + FORGET_LEAST_MS, &|_| true, true);
+    instance_removal.into_iter().chain(node_removal).collect()
 }
 
 /// The feature level that introduced the removal of nodes.
@@ -83,7 +83,7 @@ mod tests {
         state.services.insert("web".parse().unwrap(), std::sync::Arc::new(hosts));
         let at = |state: &MeshState, days: u64, after: Option<u64>| {
             let found = due_removals(state, UnixMillis(WALL + days * DAY), after);
-            let shown = found.into_iter().map(|forget| (forget.nodes, forget.enrolment));
+            let shown = found.into_iter().map(|removal| (removal.nodes, removal.enrolment));
             shown.collect::<Vec<_>>()
         };
         assert_eq!(at(&state, 2, Some(3 * DAY)), []);

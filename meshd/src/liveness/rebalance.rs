@@ -33,30 +33,30 @@ pub(super) type AgentCounts = BTreeMap<ServerName, usize>;
 #[derive(Debug, Default)]
 pub(crate) struct Rebalancer {
     /// On the leader: when each server started reporting its agents, and when it last reported.
-    telling: Mutex<BTreeMap<ServerName, (Tick, Tick)>>,
+    reporting: Mutex<BTreeMap<ServerName, (Tick, Tick)>>,
     moves: Mutex<Moves>,
-    asked: Notify,
+    redirect_requested: Notify,
     /// Whether the leader is reachable from this server, and so whether agents can stay here.
-    pub(super) reach: LeaderReachability,
+    pub(super) reachability: LeaderReachability,
 }
 
 /// The state of agent redirects in progress.
 #[derive(Debug, Default)]
 struct Moves {
     /// The target addresses of pending redirects, one per agent.
-    places: Vec<String>,
+    targets: Vec<String>,
     /// The target server, its agent count at the time, and the number of agents to move.
-    asked: Option<(ServerName, usize, usize)>,
+    last_plan: Option<(ServerName, usize, usize)>,
     /// Servers to which agents were redirected but where none has appeared: since when, and the
     /// agent count at the time.
-    unseen: BTreeMap<ServerName, (Tick, usize)>,
+    unconfirmed: BTreeMap<ServerName, (Tick, usize)>,
 }
 
 impl Rebalancer {
     /// Records that a server has reported its agents.
     pub(super) fn record_report(&self, server: ServerName, now: Tick) {
-        let mut telling = lock(&self.telling);
-        let (since, last) = telling.entry(server).or_insert((now, now));
+        let mut reporting = lock(&self.reporting);
+        let (since, last) = reporting.entry(server).or_insert((now, now));
         if now.since(*last) > PAUSE_MAX_MS {
             *since = now;
         }
@@ -66,25 +66,25 @@ impl Rebalancer {
     /// Returns the agent counts per server. Called on the leader.
     pub(super) fn agent_counts(&self, tracker: &LivenessTracker, now: Tick) -> AgentCounts {
         let settled = tracker.rules.ttl * SETTLED_LEASES;
-        let mut telling = lock(&self.telling);
-        telling.retain(|_, (_, last)| now.since(*last) <= PAUSE_MAX_MS);
-        let there = telling.iter().filter(|(_, (since, _))| now.since(*since) >= settled);
+        let mut reporting = lock(&self.reporting);
+        reporting.retain(|_, (_, last)| now.since(*last) <= PAUSE_MAX_MS);
+        let stable = reporting.iter().filter(|(_, (since, _))| now.since(*since) >= settled);
         let counts = tracker.agents.by_server();
         let count = |name: &ServerName| (name.clone(), counts.get(name).copied().unwrap_or(0));
-        there.map(|(name, _)| count(name)).chain([count(tracker.node.name())]).collect()
+        stable.map(|(name, _)| count(name)).chain([count(tracker.node.name())]).collect()
     }
 
     /// Redirects a few of this server's agents to a server that has fewer.
-    pub(super) fn rebalance(&self, tracker: &LivenessTracker, spread: &AgentCounts) {
+    pub(super) fn rebalance(&self, tracker: &LivenessTracker, counts: &AgentCounts) {
         let state = tracker.node.state();
         let mut moves = lock(&self.moves);
-        let spread = moves.reachable_counts(spread, tracker.agents.now());
-        let go = plan_moves(&spread, tracker.node.name());
-        let Some((to, count)) = go else { return };
+        let counts = moves.reachable_counts(counts, tracker.agents.now());
+        let plan = plan_moves(&counts, tracker.node.name());
+        let Some((to, count)) = plan else { return };
         let Some(record) = state.servers.get(&to) else { return };
-        moves.places.resize(count, record.api_address.clone());
-        moves.asked = Some((to.clone(), spread.get(&to).copied().unwrap_or(0), count));
-        (0..count).for_each(|_| self.asked.notify_one());
+        moves.targets.resize(count, record.api_address.clone());
+        moves.last_plan = Some((to.clone(), counts.get(&to).copied().unwrap_or(0), count));
+        (0..count).for_each(|_| self.redirect_requested.notify_one());
     }
 
     /// Waits until the calling stream is chosen for rebalancing. Only long-lived streams are
@@ -92,64 +92,64 @@ impl Rebalancer {
     pub(crate) async fn wait_for_redirect(&self, rules: Rules) -> Redirect1 {
         tokio::time::sleep(Duration::from_millis(rules.ttl * SETTLED_LEASES)).await;
         loop {
-            self.asked.notified().await;
-            let Some(place) = lock(&self.moves).places.pop() else { continue };
+            self.redirect_requested.notified().await;
+            let Some(target) = lock(&self.moves).targets.pop() else { continue };
             let reason = "another server has fewer agents".to_owned();
-            return Redirect1 { reason, server: Some(place), pause_ms: 0 };
+            return Redirect1 { reason, server: Some(target), pause_ms: 0 };
         }
     }
 
-    /// Returns a redirect for an agent whose stream has been open for `time`, if this server cannot
+    /// Returns a redirect for an agent whose stream has been open for `stream_age`, if this server cannot
     /// reach the leader.
     ///
     /// An agent that has just connected is left alone for a moment, because it may not reach any
     /// other server and would keep coming back.
     pub(crate) fn leader_unreachable_redirect(
-        &self, rules: Rules, time: Duration,
+        &self, rules: Rules, stream_age: Duration,
     ) -> Option<Redirect1> {
-        if time < Duration::from_millis(redirect_after_ms(rules)) {
+        if stream_age < Duration::from_millis(redirect_after_ms(rules)) {
             return None;
         }
         let reason = "this server cannot reach the leader".to_owned();
-        Some(Redirect1 { reason, server: Some(self.reach.redirect_target()?), pause_ms: 0 })
+        Some(Redirect1 { reason, server: Some(self.reachability.redirect_target()?), pause_ms: 0 })
     }
 }
 
 impl Moves {
-    /// Finishes the previous round, and returns `spread` without the servers that redirected agents
+    /// Finishes the previous round, and returns `counts` without the servers that redirected agents
     /// failed to reach.
-    fn reachable_counts(&mut self, spread: &AgentCounts, now: Tick) -> AgentCounts {
+    fn reachable_counts(&mut self, counts: &AgentCounts, now: Tick) -> AgentCounts {
         // Redirects that no agent picked up are stale.
-        let left = std::mem::take(&mut self.places).len();
-        if let Some((to, had, count)) = self.asked.take()
-            && left < count
+        let unclaimed = std::mem::take(&mut self.targets).len();
+        if let Some((to, previous_count, count)) = self.last_plan.take()
+            && unclaimed < count
         {
-            self.unseen.entry(to).or_insert((now, had));
+            self.unconfirmed.entry(to).or_insert((now, previous_count));
         }
-        self.unseen.retain(|name, (since, had)| {
-            let shown = spread.get(name).is_none_or(|count| *count > *had);
-            !shown && now.since(*since) < AVOIDED_MS
+        self.unconfirmed.retain(|name, (since, previous_count)| {
+            let arrived = counts.get(name).is_none_or(|count| *count > *previous_count);
+            !arrived && now.since(*since) < AVOIDED_MS
         });
         let avoided = |name: &ServerName| {
-            self.unseen.get(name).is_some_and(|(since, _)| now.since(*since) >= ARRIVAL_WAIT_MS)
+            self.unconfirmed.get(name).is_some_and(|(since, _)| now.since(*since) >= ARRIVAL_WAIT_MS)
         };
-        let near = spread.iter().filter(|(name, _)| !avoided(name));
-        near.map(|(name, count)| (name.clone(), *count)).collect()
+        let reachable = counts.iter().filter(|(name, _)| !avoided(name));
+        reachable.map(|(name, count)| (name.clone(), *count)).collect()
     }
 }
 
-/// Returns where and how many agents of `me` should move now, or `None` if it does not have too
+/// Returns where and how many agents of `own_name` should move now, or `None` if it does not have too
 /// many. Pure.
-fn plan_moves(spread: &AgentCounts, me: &ServerName) -> Option<(ServerName, usize)> {
-    let own = *spread.get(me)?;
-    let mean = spread.values().sum::<usize>().div_ceil(spread.len());
+fn plan_moves(counts: &AgentCounts, own_name: &ServerName) -> Option<(ServerName, usize)> {
+    let own = *counts.get(own_name)?;
+    let mean = counts.values().sum::<usize>().div_ceil(counts.len());
     let slack = SLACK_LEAST.max(mean * SLACK_PERCENT / 100);
-    let (least, fewest) = spread.iter().min_by_key(|(_, count)| **count)?;
+    let (target, fewest) = counts.iter().min_by_key(|(_, count)| **count)?;
     if own <= mean + slack || *fewest >= mean {
         return None;
     }
-    let few = own.div_ceil(REDIRECT_SHARE);
-    Some((least.clone(), few.min(own - mean).min(mean - fewest)))
+    let max_per_round = own.div_ceil(REDIRECT_SHARE);
+    Some((target.clone(), max_per_round.min(own - mean).min(mean - fewest)))
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -206,8 +206,8 @@ mod tests {
             let (after, moved, _) = settle(counts);
             let slack = SLACK_LEAST.max(fair * SLACK_PERCENT / 100) + fair / 50 + 1;
             // The server with the fewest may lack the combined slack of all the others.
-            let least = fair.saturating_sub(slack * (counts.len() - 1));
-            let even = after.iter().all(|count| (least..=fair + slack).contains(count));
+            let target = fair.saturating_sub(slack * (counts.len() - 1));
+            let even = after.iter().all(|count| (target..=fair + slack).contains(count));
             assert!(even, "{counts:?}: {after:?}");
             let lacking: usize = counts.iter().map(|count| fair.saturating_sub(*count)).sum();
             assert!(moved <= lacking + lacking / 10 + 2, "{counts:?}: {moved} moved");
@@ -232,13 +232,13 @@ mod tests {
     fn unreachable_target_is_avoided() {
         let (mut moves, all) = (Moves::default(), spread(&[100, 100, 0]));
         let far: ServerName = "ctl-2".parse().unwrap();
-        let mut turn = |at: u64, spread: &AgentCounts, went: bool| {
-            let near = moves.reachable_counts(spread, Tick(at)).contains_key(&far);
-            if near {
-                moves.places = if went { vec![] } else { vec!["ctl-2:7300".to_owned()] };
-                moves.asked = Some((far.clone(), spread[&far], 1));
+        let mut turn = |at: u64, counts: &AgentCounts, went: bool| {
+            let reachable = moves.reachable_counts(counts, Tick(at)).contains_key(&far);
+            if reachable {
+                moves.targets = if went { vec![] } else { vec!["ctl-2:7300".to_owned()] };
+                moves.last_plan = Some((far.clone(), counts[&far], 1));
             }
-            near
+            reachable
         };
         assert!(
             turn(0, &all, false) && turn(ARRIVAL_WAIT_MS, &all, true),
@@ -268,8 +268,8 @@ mod tests {
         let second = balance.wait_for_redirect(rules);
         tokio::pin!(second);
         assert!(tokio::time::timeout(moment, &mut second).await.is_err());
-        lock(&balance.moves).places = vec!["ctl-2:7300".to_owned()];
-        balance.asked.notify_one();
+        lock(&balance.moves).targets = vec!["ctl-2:7300".to_owned()];
+        balance.redirect_requested.notify_one();
         assert!(
             tokio::time::timeout(moment, &mut second).await.is_err(),
             "only one agent is redirected"

@@ -49,8 +49,8 @@ pub(crate) fn serve_heartbeats(
     let Heartbeats { agents } = decode_rpc(body)?;
     tracker.agents.merge(agents);
     let now = tracker.agents.now();
-    tracker.balance.record_report(from, now);
-    write(&tracker.balance.agent_counts(tracker, now))
+    tracker.rebalancer.record_report(from, now);
+    write(&tracker.rebalancer.agent_counts(tracker, now))
 }
 
 /// Handles [`AGENTS`] on the leader.
@@ -76,9 +76,9 @@ pub(crate) async fn all_agents(tracker: &LivenessTracker) -> Result<Vec<AgentSta
     loop {
         let after = AgentsAfter { after: all.last().map(|status| status.node.clone()) };
         let body = msgpack::to_vec(&after).map_err(|error| error.to_string())?;
-        let answer = tracker.node.call(&leader, AGENTS, body.into(), CALL_MAX).await;
-        let answer = answer.map_err(|error: CallError| error.to_string())?;
-        let page: Vec<AgentStatus> = decode_rpc(&answer)?;
+        let response = tracker.node.call(&leader, AGENTS, body.into(), CALL_MAX).await;
+        let response = response.map_err(|error: CallError| error.to_string())?;
+        let page: Vec<AgentStatus> = decode_rpc(&response)?;
         if page.is_empty() || all.len() > mesh_core::limits::NODES_MAX {
             return Ok(all);
         }

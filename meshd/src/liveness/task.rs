@@ -57,10 +57,10 @@ pub(crate) async fn run(
             tracker.agents.mark_all_changed();
             (known_leader, leases) = (leader.clone(), None);
         }
-        let turn = async {
+        let round = async {
             match leader {
                 Some(leader) if leader == *tracker.node.name() => {
-                    tracker.balance.reach.record_contact(now);
+                    tracker.rebalancer.reachability.record_contact(now);
                     on_lead();
                     let leases = leases.get_or_insert_with(|| initial_leases(&tracker));
                     leader_round(&tracker, leases).await;
@@ -72,7 +72,7 @@ pub(crate) async fn run(
         // An interrupted round writes either nothing or what the next round would write anyway.
         tokio::select! {
             () = stop.requested() => return Ok(()),
-            () = turn => {}
+            () = round => {}
         }
     }
 }
@@ -93,10 +93,10 @@ async fn leader_round(tracker: &LivenessTracker, leases: &mut Leases) {
     if state.mesh.is_none() {
         return;
     }
-    leases.heard = tracker.agents.last_heartbeats();
+    leases.last_heartbeats = tracker.agents.last_heartbeats();
     let now = Moment { tick: tracker.agents.now(), wall: clock::now() };
     tracker.agents.expire_remote(now.tick, rules.ttl);
-    tracker.balance.rebalance(tracker, &tracker.balance.agent_counts(tracker, now.tick));
+    tracker.rebalancer.rebalance(tracker, &tracker.rebalancer.agent_counts(tracker, now.tick));
     reaper::reap_nodes(tracker, leases, now).await;
     let Some(set) = liveness_changes(rules, now, leases, &state) else { return };
     for (node, liveness) in &set.nodes {
@@ -127,13 +127,13 @@ async fn report_to_leader(tracker: &LivenessTracker, leader: &ServerName) {
     loop {
         let agents = tracker.agents.take_changes(SEEN_BATCH);
         let last = agents.len() < SEEN_BATCH;
-        if let Err(why) = send(tracker, leader, agents).await {
-            tracing::debug!(why, %leader, "cannot report heartbeats to the leader");
+        if let Err(error) = send(tracker, leader, agents).await {
+            tracing::debug!(why = error, %leader, "cannot report heartbeats to the leader");
             tracker.agents.mark_all_changed();
             return leader_reachability::probe_for_leader(tracker, Some(leader)).await;
         }
         if last {
-            return tracker.balance.reach.record_contact(tracker.agents.now());
+            return tracker.rebalancer.reachability.record_contact(tracker.agents.now());
         }
     }
 }
@@ -142,9 +142,9 @@ async fn send(
     tracker: &LivenessTracker, leader: &ServerName, agents: Vec<AgentReport>,
 ) -> Result<(), String> {
     for body in heartbeat_bodies(agents)? {
-        let sent = tracker.node.call(leader, HEARTBEATS, body, SEEN_CALL_MAX).await;
-        let spread: AgentCounts = decode_rpc(&sent.map_err(|error| error.to_string())?)?;
-        tracker.balance.rebalance(tracker, &spread);
+        let response = tracker.node.call(leader, HEARTBEATS, body, SEEN_CALL_MAX).await;
+        let counts: AgentCounts = decode_rpc(&response.map_err(|error| error.to_string())?)?;
+        tracker.rebalancer.rebalance(tracker, &counts);
     }
     Ok(())
 }

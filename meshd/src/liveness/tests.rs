@@ -85,7 +85,7 @@ fn liveness_follows_heartbeats() {
     for (case, liveness, heard, now, want) in cases {
         let state = with(state(1), 0, *liveness);
         let mut leases = Leases::new(Tick(0));
-        leases.heard.extend(heard.map(|heard| (name(0), Tick(heard))));
+        leases.last_heartbeats.extend(heard.map(|heard| (name(0), Tick(heard))));
         let got = at(*now, &leases, &state).nodes.get(&name(0)).copied();
         assert_eq!(got, *want, "case: {case}");
     }
@@ -106,7 +106,7 @@ fn silence(count: usize, silent: usize, now: u64) -> BTreeMap<NodeName, Liveness
     let mut leases = Leases::new(Tick(0));
     for index in 0..count {
         let heard = if index < silent { 0 } else { now };
-        leases.heard.insert(name(index), Tick(heard));
+        leases.last_heartbeats.insert(name(index), Tick(heard));
     }
     at(now, &leases, &state(count)).nodes
 }
@@ -132,7 +132,7 @@ fn failures_within_one_lease_count_together() {
     let mut leases = Leases::new(Tick(0));
     for index in 0..20 {
         let heard = if index < 10 { index as u64 * 300 } else { 10_000 };
-        leases.heard.insert(name(index), Tick(heard));
+        leases.last_heartbeats.insert(name(index), Tick(heard));
     }
     let set = at(10_000, &leases, &state(20));
     assert_eq!(set.nodes, BTreeMap::from([(name(0), Liveness::Suspect)]));
@@ -142,17 +142,17 @@ fn failures_within_one_lease_count_together() {
 fn last_seen_is_coarse() {
     let mut leases = Leases::new(Tick(0));
     let mut state = state(2);
-    leases.heard.insert(name(0), Tick(9_999));
+    leases.last_heartbeats.insert(name(0), Tick(9_999));
     assert!(at(9_999, &leases, &state).seen.is_empty(), "less than ten seconds");
-    leases.heard.insert(name(0), Tick(10_000));
-    leases.heard.insert(name(1), Tick(9_000));
+    leases.last_heartbeats.insert(name(0), Tick(10_000));
+    leases.last_heartbeats.insert(name(1), Tick(9_000));
     let set = at(10_000, &leases, &state);
     assert_eq!(set.seen, BTreeMap::from([(name(0), UnixMillis(WALL + 10_000))]));
     leases.committed(&set, Tick(10_000));
     apply(&mut state, &set);
-    leases.heard.insert(name(1), Tick(11_000));
+    leases.last_heartbeats.insert(name(1), Tick(11_000));
     assert!(at(11_000, &leases, &state).seen.is_empty(), "not every second");
-    leases.heard.extend([(name(0), Tick(15_000)), (name(1), Tick(20_000))]);
+    leases.last_heartbeats.extend([(name(0), Tick(15_000)), (name(1), Tick(20_000))]);
     assert_eq!(at(20_000, &leases, &state).seen.len(), 1);
 }
 
@@ -409,7 +409,7 @@ impl Simulation {
         let knows = |index: usize| led >= 2_000 || index % 3 == self.leader;
         let heard = (0..self.next.len()).filter(|index| knows(*index));
         let of_each = heard.filter_map(|at| Some((self.names[at].clone(), self.heard[at]?)));
-        self.leases.heard = of_each.collect();
+        self.leases.last_heartbeats = of_each.collect();
         let Some(set) = liveness_changes(RULES, self.time(), &self.leases, &self.state) else {
             return;
         };

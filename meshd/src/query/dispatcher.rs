@@ -29,11 +29,11 @@ pub(crate) struct QueryDispatcher(Mutex<DispatcherState>);
 #[derive(Debug, Default)]
 struct DispatcherState {
     /// The last ID assigned to a stream or a query.
-    last: u64,
-    lines: BTreeMap<StreamKey, mpsc::Sender<ToAgent>>,
-    asked: BTreeMap<u64, PendingQuery>,
+    last_id: u64,
+    streams: BTreeMap<StreamKey, mpsc::Sender<ToAgent>>,
+    pending: BTreeMap<u64, PendingQuery>,
     /// The number of pending queries per principal.
-    turns: BTreeMap<String, usize>,
+    permits: BTreeMap<String, usize>,
 }
 
 /// Identifies a stream by its node, the generation of the agent process, and its ID.
@@ -41,18 +41,18 @@ type StreamKey = (NodeName, u64, u64);
 
 #[derive(Debug)]
 struct PendingQuery {
-    line: StreamKey,
-    to: mpsc::Sender<ResponsePart>,
+    stream: StreamKey,
+    sender: mpsc::Sender<ResponsePart>,
     /// The number of tapped calls dropped because the caller was not reading.
-    left_out: u64,
+    dropped: u64,
 }
 
 /// The query channel of one agent stream. When it is dropped, its pending queries fail.
 #[derive(Debug)]
 pub(crate) struct QueryChannel {
-    desk: Arc<QueryDispatcher>,
+    dispatcher: Arc<QueryDispatcher>,
     key: StreamKey,
-    questions: mpsc::Receiver<ToAgent>,
+    queries: mpsc::Receiver<ToAgent>,
 }
 
 /// The response parts from an agent. Dropping it cancels the query at the agent.
@@ -60,30 +60,30 @@ pub(crate) struct QueryChannel {
 pub(crate) struct AgentResponse {
     parts: mpsc::Receiver<ResponsePart>,
     /// Set if the query was sent from this server.
-    _wait: Option<CancelOnDrop>,
+    _cancel: Option<CancelOnDrop>,
 }
 
 #[derive(Debug)]
 struct CancelOnDrop {
-    desk: Arc<QueryDispatcher>,
+    dispatcher: Arc<QueryDispatcher>,
     id: u64,
 }
 
 /// A permit for one pending query, released on drop.
 #[derive(Debug)]
 pub(crate) struct QueryPermit {
-    desk: Arc<QueryDispatcher>,
-    by: String,
+    dispatcher: Arc<QueryDispatcher>,
+    principal: String,
 }
 
 impl QueryDispatcher {
     /// Registers a stream that an agent has opened.
     pub(crate) fn open(self: &Arc<Self>, node: &NodeName, generation: u64) -> QueryChannel {
-        let (to, questions) = mpsc::channel(QUERY_QUEUE_MAX);
+        let (sender, queries) = mpsc::channel(QUERY_QUEUE_MAX);
         let mut table = self.lock();
         let key = (node.clone(), generation, table.next_id());
-        table.lines.insert(key.clone(), to);
-        QueryChannel { desk: Arc::clone(self), key, questions }
+        table.streams.insert(key.clone(), sender);
+        QueryChannel { dispatcher: Arc::clone(self), key, queries }
     }
 
     /// Sends a query to the newest process of a node's agent. Returns `None` if the agent has no
@@ -92,83 +92,83 @@ impl QueryDispatcher {
     /// # Errors
     /// `QueryError::Crowded` if the agent has too many pending queries or reads too slowly.
     pub(super) fn send_query(
-        self: &Arc<Self>, node: &NodeName, question: &AgentQuery, time: Duration,
+        self: &Arc<Self>, node: &NodeName, query: &AgentQuery, time_limit: Duration,
     ) -> Result<Option<AgentResponse>, QueryError> {
         let mut table = self.lock();
         let all = (node.clone(), 0, 0)..=(node.clone(), u64::MAX, u64::MAX);
-        let newest = table.lines.range(all).next_back();
-        let Some((line, agent)) = newest.map(|(key, to)| (key.clone(), to.clone())) else {
+        let newest = table.streams.range(all).next_back();
+        let Some((stream, agent)) = newest.map(|(key, sender)| (key.clone(), sender.clone())) else {
             return Ok(None);
         };
-        let asked = table.asked.values().filter(|asked| asked.line.0 == *node).count();
-        if asked >= QUESTIONS_PER_NODE_MAX {
+        let pending = table.pending.values().filter(|pending| pending.stream.0 == *node).count();
+        if pending >= QUESTIONS_PER_NODE_MAX {
             let text =
                 format!("{asked} queries to the agent of {node} are pending: try again later");
-            return Err(QueryError::Crowded(text));
+            return Err(QueryError::TooManyPending(text));
         }
         let id = table.next_id();
-        let time_ms = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-        let ask = ToAgent::Ask(QueryV1 { id, question: question.clone(), time_ms });
-        agent.try_send(ask).map_err(|_| {
-            QueryError::Crowded(format!("the agent of {node} reads too slowly: try again later"))
+        let time_ms = u64::try_from(time_limit.as_millis()).unwrap_or(u64::MAX);
+        let message = ToAgent::Ask(QueryV1 { id, question: query.clone(), time_ms });
+        agent.try_send(message).map_err(|_| {
+            QueryError::TooManyPending(format!("the agent of {node} reads too slowly: try again later"))
         })?;
-        let (to, parts) = mpsc::channel(PARTS_MAX);
-        table.asked.insert(id, PendingQuery { line, to, left_out: 0 });
-        Ok(Some(AgentResponse { parts, _wait: Some(CancelOnDrop { desk: Arc::clone(self), id }) }))
+        let (sender, parts) = mpsc::channel(PARTS_MAX);
+        table.pending.insert(id, PendingQuery { stream, sender, dropped: 0 });
+        Ok(Some(AgentResponse { parts, _cancel: Some(CancelOnDrop { dispatcher: Arc::clone(self), id }) }))
     }
 
     /// Delivers a response part from the agent of `node`. This never waits for the caller, because
     /// the agent's stream also carries other messages.
-    pub(crate) fn deliver_part(&self, node: &NodeName, told: QueryResponseV1) {
+    pub(crate) fn deliver_part(&self, node: &NodeName, response: QueryResponseV1) {
         let mut table = self.lock();
         // Ignore queries that were cancelled or that were sent to another agent.
-        let asked = table.asked.get_mut(&told.id).filter(|asked| asked.line.0 == *node);
-        let Some(asked) = asked else { return };
-        let mut part = match told.part {
+        let pending = table.pending.get_mut(&response.id).filter(|pending| pending.stream.0 == *node);
+        let Some(pending) = pending else { return };
+        let mut part = match response.part {
             part if !part.is_sound() => {
                 ResponsePart::Failed("it sent an oversized response part".to_owned())
             }
             // Strip control characters, because the text is printed on an operator's terminal.
-            ResponsePart::Failed(why) => ResponsePart::Failed(why.replace(char::is_control, " ")),
+            ResponsePart::Failed(reason) => ResponsePart::Failed(reason.replace(char::is_control, " ")),
             part => part,
         };
         if let ResponsePart::Calls(calls) = &mut part {
-            calls.left_out += asked.left_out;
+            calls.left_out += pending.dropped;
         }
         let is_last = part.is_last();
-        match asked.to.try_send(part) {
-            Ok(()) => asked.left_out = 0,
+        match pending.sender.try_send(part) {
+            Ok(()) => pending.dropped = 0,
             Err(mpsc::error::TrySendError::Full(ResponsePart::Calls(calls))) => {
-                asked.left_out = calls.left_out + calls.calls.len() as u64;
+                pending.dropped = calls.left_out + calls.calls.len() as u64;
                 return;
             }
             // The caller sees the channel close without a final part.
-            Err(_) => drop(table.asked.remove(&told.id)),
+            Err(_) => drop(table.pending.remove(&response.id)),
         }
         if is_last {
-            table.asked.remove(&told.id);
+            table.pending.remove(&response.id);
         }
     }
 
-    /// Acquires a permit for one more query by `by`.
+    /// Acquires a permit for one more query by `principal`.
     ///
     /// # Errors
     /// `QueryError::Crowded` if that principal, or all principals together, have too many pending
     /// queries.
     pub(crate) fn acquire_permit(
-        self: &Arc<Self>, by: &Principal,
+        self: &Arc<Self>, principal: &Principal,
     ) -> Result<QueryPermit, QueryError> {
-        let by = by.to_string();
+        let principal = principal.to_string();
         let mut table = self.lock();
-        let all: usize = table.turns.values().sum();
-        let own = table.turns.get(&by).copied().unwrap_or(0);
+        let all: usize = table.permits.values().sum();
+        let own = table.permits.get(&principal).copied().unwrap_or(0);
         if own >= QUERIES_EACH_MAX || all >= QUERIES_MAX {
             let text =
                 format!("{own} queries of {by} are pending, and {all} in total: try again later");
-            return Err(QueryError::Crowded(text));
+            return Err(QueryError::TooManyPending(text));
         }
-        table.turns.insert(by.clone(), own + 1);
-        Ok(QueryPermit { desk: Arc::clone(self), by })
+        table.permits.insert(principal.clone(), own + 1);
+        Ok(QueryPermit { dispatcher: Arc::clone(self), principal })
     }
 
     fn lock(&self) -> MutexGuard<'_, DispatcherState> {
@@ -178,16 +178,16 @@ impl QueryDispatcher {
 
 impl DispatcherState {
     fn next_id(&mut self) -> u64 {
-        self.last += 1;
-        self.last
+        self.last_id += 1;
+        self.last_id
     }
 }
 
 impl QueryChannel {
     /// Returns the next query to send to the agent. Cancel safe.
     pub(crate) async fn next(&mut self) -> ToAgent {
-        match self.questions.recv().await {
-            Some(question) => question,
+        match self.queries.recv().await {
+            Some(query) => query,
             // Unreachable in practice: the dispatcher holds the sender until this channel is
             // dropped.
             None => std::future::pending().await,
@@ -197,16 +197,16 @@ impl QueryChannel {
 
 impl Drop for QueryChannel {
     fn drop(&mut self) {
-        let mut table = self.desk.lock();
-        table.lines.remove(&self.key);
-        table.asked.retain(|_, asked| asked.line != self.key);
+        let mut table = self.dispatcher.lock();
+        table.streams.remove(&self.key);
+        table.pending.retain(|_, pending| pending.stream != self.key);
     }
 }
 
 impl AgentResponse {
     /// Creates a response whose parts come from another server.
     pub(super) fn from_parts(parts: mpsc::Receiver<ResponsePart>) -> Self {
-        Self { parts, _wait: None }
+        Self { parts, _cancel: None }
     }
 
     /// Returns the next part. Cancel safe.
@@ -223,9 +223,9 @@ impl AgentResponse {
 
 impl Drop for CancelOnDrop {
     fn drop(&mut self) {
-        let mut table = self.desk.lock();
-        let Some(asked) = table.asked.remove(&self.id) else { return };
-        if let Some(agent) = table.lines.get(&asked.line) {
+        let mut table = self.dispatcher.lock();
+        let Some(pending) = table.pending.remove(&self.id) else { return };
+        if let Some(agent) = table.streams.get(&pending.stream) {
             // If the queue is full, the query ends by its own timeout.
             let _ = agent.try_send(ToAgent::Unask(CancelQueryV1 { id: self.id }));
         }
@@ -234,10 +234,10 @@ impl Drop for CancelOnDrop {
 
 impl Drop for QueryPermit {
     fn drop(&mut self) {
-        let mut table = self.desk.lock();
-        match table.turns.get_mut(&self.by) {
+        let mut table = self.dispatcher.lock();
+        match table.permits.get_mut(&self.principal) {
             Some(own) if *own > 1 => *own -= 1,
-            _ => drop(table.turns.remove(&self.by)),
+            _ => drop(table.permits.remove(&self.principal)),
         }
     }
 }

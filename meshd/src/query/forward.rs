@@ -54,8 +54,8 @@ pub(crate) struct ForwardedResponses(Mutex<ForwardedTable>);
 
 #[derive(Debug, Default)]
 struct ForwardedTable {
-    last: u64,
-    answers: BTreeMap<u64, mpsc::Sender<oneshot::Sender<Vec<ResponsePart>>>>,
+    last_id: u64,
+    responses: BTreeMap<u64, mpsc::Sender<oneshot::Sender<Vec<ResponsePart>>>>,
 }
 
 /// Handles the RPC `name` from another server. Returns `None` if it is not a query RPC.
@@ -66,13 +66,13 @@ pub(crate) async fn handle_query_rpc(
     router: &Arc<QueryRouter>, name: &str, body: &[u8],
 ) -> Option<Result<Bytes, String>> {
     match name {
-        ASK => Some(decode_rpc(body).and_then(|asked| write(&start_forwarded(router, asked)))),
+        ASK => Some(decode_rpc(body).and_then(|request| write(&start_forwarded(router, request)))),
         MORE => match decode_rpc(body) {
             Ok(id) => Some(write(&fetch_more(router, id).await)),
-            Err(why) => Some(Err(why)),
+            Err(error) => Some(Err(error)),
         },
         DONE => Some(decode_rpc(body).and_then(|id: u64| {
-            router.forwarded.lock().answers.remove(&id);
+            router.forwarded.lock().responses.remove(&id);
             write(&())
         })),
         _ => None,
@@ -80,50 +80,50 @@ pub(crate) async fn handle_query_rpc(
 }
 
 fn start_forwarded(
-    router: &Arc<QueryRouter>, asked: ForwardedQuery,
+    router: &Arc<QueryRouter>, request: ForwardedQuery,
 ) -> Result<Option<u64>, String> {
-    let ForwardedQuery { node, question, time_ms } = asked;
-    let answer = router.dispatcher.send_query(&node, &question, Duration::from_millis(time_ms));
-    let answer = answer.map_err(|why| why.to_string())?;
-    Ok(answer.map(|answer| hold_response(router, answer)))
+    let ForwardedQuery { node, question, time_ms } = request;
+    let response = router.dispatcher.send_query(&node, &question, Duration::from_millis(time_ms));
+    let response = response.map_err(|error| error.to_string())?;
+    Ok(response.map(|response| hold_response(router, response)))
 }
 
-/// Keeps `answer` until it has been fetched completely or is not polled for a while.
-fn hold_response(router: &Arc<QueryRouter>, mut answer: AgentResponse) -> u64 {
-    let (to, mut asks) = mpsc::channel::<oneshot::Sender<Vec<ResponsePart>>>(1);
+/// Keeps `response` until it has been fetched completely or is not polled for a while.
+fn hold_response(router: &Arc<QueryRouter>, mut response: AgentResponse) -> u64 {
+    let (to, mut fetches) = mpsc::channel::<oneshot::Sender<Vec<ResponsePart>>>(1);
     let id = {
-        let mut held = router.forwarded.lock();
-        held.last += 1;
-        let id = held.last;
-        held.answers.insert(id, to);
+        let mut table = router.forwarded.lock();
+        table.last_id += 1;
+        let id = table.last_id;
+        table.responses.insert(id, to);
         id
     };
-    let of_task = Arc::clone(router);
+    let task_router = Arc::clone(router);
     router.tasks.spawn(async move {
-        let hand_out = async {
-            while let Ok(Some(to)) = timeout(FETCH_IDLE_MAX, asks.recv()).await {
-                let parts = next_parts(&mut answer).await;
-                let is_over = parts.last().is_some_and(ResponsePart::is_last);
-                if to.send(parts).is_err() || is_over {
+        let serve_fetches = async {
+            while let Ok(Some(to)) = timeout(FETCH_IDLE_MAX, fetches.recv()).await {
+                let parts = next_parts(&mut response).await;
+                let is_complete = parts.last().is_some_and(ResponsePart::is_last);
+                if to.send(parts).is_err() || is_complete {
                     return;
                 }
             }
         };
         // On shutdown, a pending fetch learns that no more parts will come.
-        let _ = of_task.stop.run_until_cancelled(hand_out).await;
-        of_task.forwarded.lock().answers.remove(&id);
+        let _ = task_router.stop.run_until_cancelled(serve_fetches).await;
+        task_router.forwarded.lock().responses.remove(&id);
     });
     id
 }
 
 /// Returns the parts that have arrived, or waits for the next one. Returns none if nothing arrives
 /// in time.
-async fn next_parts(answer: &mut AgentResponse) -> Vec<ResponsePart> {
-    let Ok(first) = timeout(MORE_WAIT, answer.next()).await else { return Vec::new() };
+async fn next_parts(response: &mut AgentResponse) -> Vec<ResponsePart> {
+    let Ok(first) = timeout(MORE_WAIT, response.next()).await else { return Vec::new() };
     let mut parts = vec![first];
     while parts.len() < MORE_PARTS
         && !parts.last().is_some_and(ResponsePart::is_last)
-        && let Some(part) = answer.try_next()
+        && let Some(part) = response.try_next()
     {
         parts.push(part);
     }
@@ -132,9 +132,9 @@ async fn next_parts(answer: &mut AgentResponse) -> Vec<ResponsePart> {
 
 async fn fetch_more(router: &QueryRouter, id: u64) -> Vec<ResponsePart> {
     let gone = || vec![ResponsePart::Failed("its stream ended".to_owned())];
-    let Some(answer) = router.forwarded.lock().answers.get(&id).cloned() else { return gone() };
+    let Some(response) = router.forwarded.lock().responses.get(&id).cloned() else { return gone() };
     let (to, parts) = oneshot::channel();
-    match answer.send(to).await {
+    match response.send(to).await {
         Ok(()) => parts.await.unwrap_or_else(|_| gone()),
         Err(_) => gone(),
     }
@@ -146,44 +146,44 @@ async fn fetch_more(router: &QueryRouter, id: u64) -> Vec<ResponsePart> {
 /// # Errors
 /// `QueryError::Away` if none does, or `QueryError::Crowded`.
 pub(super) async fn forward_query(
-    router: &Arc<QueryRouter>, node: &NodeName, question: AgentQuery, time: Duration,
+    router: &Arc<QueryRouter>, node: &NodeName, question: AgentQuery, time_limit: Duration,
 ) -> Result<AgentResponse, QueryError> {
-    let time_ms = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-    let asked = ForwardedQuery { node: node.clone(), question, time_ms };
-    let body = write(&asked).map_err(QueryError::Failed)?;
+    let time_ms = u64::try_from(time_limit.as_millis()).unwrap_or(u64::MAX);
+    let request = ForwardedQuery { node: node.clone(), question, time_ms };
+    let body = write(&request).map_err(QueryError::Failed)?;
     let state = router.node.state();
     let others = state.servers.keys().filter(|name| **name != *router.node.name());
     let calls = others.map(async |name| (name, call(router, name, ASK, body.clone()).await));
     let mut calls: FuturesUnordered<_> = calls.collect();
-    let mut unheard = Vec::new();
+    let mut unreachable = Vec::new();
     while let Some((name, found)) = calls.next().await {
         match found {
             Ok(Ok(Some(id))) => return Ok(fetch(router, name.clone(), id)),
             Ok(Ok(None)) => {}
-            Ok(Err(why)) => return Err(QueryError::Crowded(why)),
-            Err(why) => {
-                tracing::debug!(server = %name, why, "cannot forward a query to a server");
-                unheard.push(name.clone());
+            Ok(Err(error)) => return Err(QueryError::TooManyPending(error)),
+            Err(error) => {
+                tracing::debug!(server = %name, why = error, "cannot forward a query to a server");
+                unreachable.push(name.clone());
             }
         }
     }
-    Err(QueryError::Away(unheard))
+    Err(QueryError::Unreachable(unreachable))
 }
 
 /// Polls the response parts from the server that holds them, for as long as the caller is waiting.
 fn fetch(router: &Arc<QueryRouter>, holder: ServerName, id: u64) -> AgentResponse {
-    let (to, parts) = mpsc::channel(PARTS_AHEAD);
-    let of_task = Arc::clone(router);
+    let (sender, parts) = mpsc::channel(PARTS_AHEAD);
+    let task_router = Arc::clone(router);
     router.tasks.spawn(async move {
-        let router = of_task;
+        let router = task_router;
         let Ok(body) = write(&id) else { return };
         // Cancellation may lose parts, but only when no caller is waiting for them.
-        let is_over = tokio::select! {
-            is_over = relay_parts(&router, &holder, &body, &to) => is_over,
-            () = to.closed() => false,
+        let is_complete = tokio::select! {
+            is_complete = relay_parts(&router, &holder, &body, &sender) => is_complete,
+            () = sender.closed() => false,
             () = router.stop.cancelled() => true,
         };
-        if !is_over {
+        if !is_complete {
             // If this RPC is lost, the other server drops the response after its idle timeout.
             let _: Result<(), String> = call(&router, &holder, DONE, body).await;
         }
@@ -191,18 +191,18 @@ fn fetch(router: &Arc<QueryRouter>, holder: ServerName, id: u64) -> AgentRespons
     AgentResponse::from_parts(parts)
 }
 
-/// Relays parts to `to`. Returns true if the response is complete, and false if the caller went
+/// Relays parts to `sender`. Returns true if the response is complete, and false if the caller went
 /// away.
 async fn relay_parts(
-    router: &QueryRouter, holder: &ServerName, body: &Bytes, to: &mpsc::Sender<ResponsePart>,
+    router: &QueryRouter, holder: &ServerName, body: &Bytes, sender: &mpsc::Sender<ResponsePart>,
 ) -> bool {
     loop {
         let parts = call(router, holder, MORE, body.clone()).await;
         let failed =
-            |why| vec![ResponsePart::Failed(format!("server {holder} is unreachable: {why}"))];
+            |reason| vec![ResponsePart::Failed(format!("server {holder} is unreachable: {why}"))];
         for part in parts.unwrap_or_else(failed) {
             let is_last = part.is_last();
-            if to.send(part).await.is_err() || is_last {
+            if sender.send(part).await.is_err() || is_last {
                 return is_last;
             }
         }
@@ -210,10 +210,10 @@ async fn relay_parts(
 }
 
 async fn call<T: DeserializeOwned>(
-    router: &QueryRouter, to: &ServerName, name: &str, body: Bytes,
+    router: &QueryRouter, server: &ServerName, name: &str, body: Bytes,
 ) -> Result<T, String> {
-    let answer = router.node.call(to, name, body, CALL_MAX).await;
-    decode_rpc(&answer.map_err(|error| error.to_string())?)
+    let response = router.node.call(server, name, body, CALL_MAX).await;
+    decode_rpc(&response.map_err(|error| error.to_string())?)
 }
 
 impl ForwardedResponses {

@@ -19,33 +19,33 @@ const SLOW_BYTES_MAX: usize = 256 << 10;
 const HOSTS_AT_ONCE: usize = 64;
 const ALL_MAX: Duration = Duration::from_secs(7);
 
-/// Queries the agents of `nodes` and keeps the requests that `shows` permits. Agents that do not
+/// Queries the agents of `nodes` and keeps the requests that `is_visible` permits. Agents that do not
 /// respond in time are listed as missing.
 pub(crate) async fn slow(
     router: &Arc<QueryRouter>, nodes: Vec<NodeName>, filter: SlowFilter,
-    shows: impl Fn(&SlowCall) -> bool,
+    is_visible: impl Fn(&SlowCall) -> bool,
 ) -> SlowResponse {
-    let asked = nodes.len() as u64;
+    let queried = nodes.len() as u64;
     let mut missing: BTreeSet<NodeName> = nodes.iter().cloned().collect();
     let mut calls = Vec::new();
-    let each = |node: NodeName| {
-        let question = AgentQuery::Slow(filter.clone());
+    let query_node = |node: NodeName| {
+        let query = AgentQuery::Slow(filter.clone());
         async move {
-            let answer = fetch_document(router, &node, question).await.ok();
-            let answer = answer.filter(|bytes| bytes.len() <= SLOW_BYTES_MAX);
-            (node, answer.and_then(|bytes| serde_json::from_slice::<Vec<SlowCall>>(&bytes).ok()))
+            let response = fetch_document(router, &node, query).await.ok();
+            let response = response.filter(|bytes| bytes.len() <= SLOW_BYTES_MAX);
+            (node, response.and_then(|bytes| serde_json::from_slice::<Vec<SlowCall>>(&bytes).ok()))
         }
     };
-    let mut answers = stream::iter(nodes.into_iter().map(each)).buffer_unordered(HOSTS_AT_ONCE);
+    let mut responses = stream::iter(nodes.into_iter().map(query_node)).buffer_unordered(HOSTS_AT_ONCE);
     let gathering = async {
-        while let Some((node, answer)) = answers.next().await {
-            let Some(found) = answer else { continue };
+        while let Some((node, response)) = responses.next().await {
+            let Some(found) = response else { continue };
             missing.remove(&node);
-            calls.extend(found.into_iter().take(SLOW_CALLS_MAX).filter(&shows));
+            calls.extend(found.into_iter().take(SLOW_CALLS_MAX).filter(&is_visible));
             calls = slowest(std::mem::take(&mut calls), SLOW_CALLS_MAX);
         }
     };
     // On timeout, return what has arrived so far.
     let _ = timeout(ALL_MAX, gathering).await;
-    SlowResponse { calls, asked, missing: missing.into_iter().collect() }
+    SlowResponse { calls, asked: queried, missing: missing.into_iter().collect() }
 }

@@ -30,33 +30,33 @@ pub(crate) struct Tap {
     pub(crate) filter: TapFilter,
     pub(crate) nodes: Vec<NodeName>,
     /// How long the tap runs.
-    pub(crate) time: Duration,
+    pub(crate) duration: Duration,
     /// The caller's query permit, held while the tap runs.
-    pub(crate) turn: QueryPermit,
+    pub(crate) permit: QueryPermit,
 }
 
 /// Starts a tap. It ends when its time is up or the client stops reading.
 pub(crate) fn start_tap(router: &Arc<QueryRouter>, tap: Tap) -> Channel<Bytes, Infallible> {
     let (sender, body) = Channel::new(LINES_AHEAD);
-    let of_task = Arc::clone(router);
+    let task_router = Arc::clone(router);
     router.tasks.spawn(async move {
-        let stop = of_task.stop.clone();
-        let _ = stop.run_until_cancelled(merge_hosts(of_task, tap, sender)).await;
+        let stop = task_router.stop.clone();
+        let _ = stop.run_until_cancelled(merge_hosts(task_router, tap, sender)).await;
     });
     body
 }
 
 async fn merge_hosts(router: Arc<QueryRouter>, tap: Tap, mut sender: Sender<Bytes, Infallible>) {
-    let Tap { filter, nodes, time, turn: _turn } = tap;
-    let (to, mut lines) = mpsc::channel(LINES_AHEAD);
-    let end = Instant::now() + time;
+    let Tap { filter, nodes, duration, permit: _permit } = tap;
+    let (lines_tx, mut lines) = mpsc::channel(LINES_AHEAD);
+    let deadline = Instant::now() + duration;
     // Dropping the set aborts the tasks, which cancels their queries at the agents.
     let mut hosts = JoinSet::new();
     for node in nodes {
-        let host = HostTap { router: Arc::clone(&router), node, to: to.clone() };
-        hosts.spawn(host.follow(filter.clone(), end));
+        let host = HostTap { router: Arc::clone(&router), node, lines_tx: lines_tx.clone() };
+        hosts.spawn(host.follow(filter.clone(), deadline));
     }
-    drop(to);
+    drop(lines_tx);
     loop {
         let bytes = match timeout(TAP_KEEP_ALIVE_EVERY, lines.recv()).await {
             Ok(Some(line)) => encode_line(&line),
@@ -80,31 +80,31 @@ fn encode_line(line: &TapLine) -> Bytes {
 struct HostTap {
     router: Arc<QueryRouter>,
     node: NodeName,
-    to: mpsc::Sender<TapLine>,
+    lines_tx: mpsc::Sender<TapLine>,
 }
 
 impl HostTap {
-    /// Relays the host's requests until `end`. If the agent disconnects, the query is repeated
+    /// Relays the host's requests until `deadline`. If the agent disconnects, the query is repeated
     /// until it is back.
-    async fn follow(self, filter: TapFilter, end: Instant) {
-        let mut said = None;
-        while let Some(left) = end.checked_duration_since(Instant::now()) {
-            let question = AgentQuery::Tap(filter.clone());
-            let why = match query_agent(&self.router, &self.node, question, left).await {
-                Err(why) => why.to_string(),
-                Ok(mut answer) => {
+    async fn follow(self, filter: TapFilter, deadline: Instant) {
+        let mut last_error = None;
+        while let Some(remaining) = deadline.checked_duration_since(Instant::now()) {
+            let query = AgentQuery::Tap(filter.clone());
+            let error = match query_agent(&self.router, &self.node, query, remaining).await {
+                Err(error) => error.to_string(),
+                Ok(mut response) => {
                     let mut begun = false;
                     loop {
-                        match answer.next().await {
+                        match response.next().await {
                             ResponsePart::Calls(calls) => {
                                 if !begun {
-                                    (begun, said) = (true, None);
+                                    (begun, last_error) = (true, None);
                                     self.emit(TapEvent::Begun).await;
                                 }
                                 self.emit_calls(calls).await;
                             }
                             ResponsePart::End => return,
-                            ResponsePart::Failed(why) => break why,
+                            ResponsePart::Failed(error) => break error,
                             ResponsePart::Piece(_) => {
                                 break "it sent an unexpected response".to_owned();
                             }
@@ -112,9 +112,9 @@ impl HostTap {
                     }
                 }
             };
-            if said.as_ref() != Some(&why) {
-                self.emit(TapEvent::Missing(why.clone())).await;
-                said = Some(why);
+            if last_error.as_ref() != Some(&error) {
+                self.emit(TapEvent::Missing(error.clone())).await;
+                last_error = Some(error);
             }
             sleep(TAP_RETRY_AFTER).await;
         }
@@ -130,8 +130,8 @@ impl HostTap {
         }
     }
 
-    async fn emit(&self, told: TapEvent) {
+    async fn emit(&self, event: TapEvent) {
         // A failure means that the tap has ended, so this task is about to end too.
-        let _ = self.to.send(TapLine { node: self.node.clone(), told }).await;
+        let _ = self.lines_tx.send(TapLine { node: self.node.clone(), told: event }).await;
     }
 }

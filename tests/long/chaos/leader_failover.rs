@@ -28,7 +28,7 @@ pub(super) fn run(options: &Options) -> Outcome {
             let next = Instant::now() + plan.leader_kill_interval();
             match chaos.kill_leader(times.len()) {
                 Ok(time) => times.push(time),
-                Err(why) => chaos.failures.push(why),
+                Err(error) => chaos.failures.push(error),
             }
             sleep(next.saturating_duration_since(Instant::now()));
         }
@@ -56,7 +56,7 @@ impl Chaos {
         self.world.mesh.server_mut(&leader).start();
         let at = self.world.elapsed().as_secs_f64();
         self.world.say(&format!("{leader} was killed; a write succeeded after {written:?}"));
-        written.map_err(|why| {
+        written.map_err(|error| {
             format!("no write succeeded by {at:.1} s after {leader} was killed: {why}")
         })
     }
@@ -92,8 +92,8 @@ impl Writer {
             loop {
                 match client.apply_policy(&request).await {
                     Ok(_) => return Ok(killed.elapsed()),
-                    Err(why) if killed.elapsed() > RECOVERY_TIMEOUT => {
-                        return Err(Chain(&why).to_string());
+                    Err(error) if killed.elapsed() > RECOVERY_TIMEOUT => {
+                        return Err(Chain(&error).to_string());
                     }
                     Err(_) => tokio::time::sleep(TRY_EVERY).await,
                 }

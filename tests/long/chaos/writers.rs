@@ -189,7 +189,7 @@ impl Client {
             self.ledger.reads += 1;
             let (version, told) = (&list["version"], self.ledger.versions.last());
             let server = &other.servers[0];
-            let at = |why| {
+            let at = |reason| {
                 format!(
                     "writer {number} read version {version} from {server}, last acknowledged {told:?}: {why}"
                 )

@@ -112,13 +112,13 @@ enum StreamEnd {
 }
 
 impl From<FailureReason> for StreamEnd {
-    fn from(why: FailureReason) -> Self {
-        Self::Why(why)
+    fn from(reason: FailureReason) -> Self {
+        Self::Why(reason)
     }
 }
 
-fn chained(why: &(impl std::error::Error + 'static)) -> FailureReason {
-    Chain(why).to_string()
+fn chained(reason: &(impl std::error::Error + 'static)) -> FailureReason {
+    Chain(reason).to_string()
 }
 
 impl Agent {
@@ -127,18 +127,18 @@ impl Agent {
     /// # Errors
     /// Returns the cause. Unavailable servers are not retried.
     pub(super) async fn enrol(plan: Plan, token: &str) -> Result<Arc<Self>, FailureReason> {
-        let token = JoinToken::from_str(token).map_err(|why| chained(&why))?;
-        let (key, csr_pem) = csr::generate().map_err(|why| chained(&why))?;
+        let token = JoinToken::from_str(token).map_err(|error| chained(&error))?;
+        let (key, csr_pem) = csr::generate().map_err(|error| chained(&error))?;
         let pinned = ClientBuilder::new(plan.servers.clone()).trust(Trust::Pin(token.ca));
-        let pinned = pinned.build().map_err(|why| chained(&why))?;
+        let pinned = pinned.build().map_err(|error| chained(&error))?;
         let AddressRequest { address, port, .. } = plan.address;
         let secret = token.secret_hex().to_string();
         let node = plan.node.clone();
         let request =
             EnrolRequest { token: token.id.clone(), secret, node, address, port, csr_pem };
-        let answer = pinned.enrol(&request).await.map_err(|why| chained(&why))?;
-        let svid = Svid::from_pem(&answer.chain_pem, &key).map_err(|why| chained(&why))?;
-        let roots = roots_from_pem(&answer.roots_pem).map_err(|why| chained(&why))?;
+        let answer = pinned.enrol(&request).await.map_err(|error| chained(&error))?;
+        let svid = Svid::from_pem(&answer.chain_pem, &key).map_err(|error| chained(&error))?;
+        let roots = roots_from_pem(&answer.roots_pem).map_err(|error| chained(&error))?;
         let host = HostIdentity {
             trust_domain: answer.trust_domain.clone(),
             datacenter: answer.datacenter,
@@ -153,13 +153,13 @@ impl Agent {
     fn new(
         plan: Plan, host: HostIdentity, bundle: Bundle, svid: Svid,
     ) -> Result<Arc<Self>, FailureReason> {
-        let trust = TrustStore::new(&bundle).map_err(|why| chained(&why))?;
+        let trust = TrustStore::new(&bundle).map_err(|error| chained(&error))?;
         let leaves = BTreeMap::from([(svid.id.to_string(), svid.not_after)]);
         let client = ClientBuilder::new(plan.servers.clone())
             .trust(Trust::Store(trust.clone()))
             .identity(SvidSource::new(svid))
             .build()
-            .map_err(|why| chained(&why))?;
+            .map_err(|error| chained(&error))?;
         let first = (&plan.service, plan.upstreams.as_slice());
         let others = plan.others.iter().map(|service| (service, &[][..]));
         let hosted = [first].into_iter().chain(others);
@@ -190,8 +190,8 @@ impl Agent {
     /// Drops the stream, so that the agent reconnects on a new connection.
     pub(super) fn lose_stream(&self) {
         // Applying a bundle, even an unchanged one, makes the client open new connections.
-        if let Err(why) = self.trust.update(&self.trust.bundle()) {
-            self.fault(chained(&why));
+        if let Err(error) = self.trust.update(&self.trust.bundle()) {
+            self.fault(chained(&error));
         }
         self.losses.send_modify(|count| *count += 1);
     }
@@ -239,8 +239,8 @@ impl Agent {
                     self.seen().redirects[0] += 1;
                     backoff::server_requested_delay(pause_ms, jitter)
                 }
-                StreamEnd::Why(why) => {
-                    self.seen().ends.push(why);
+                StreamEnd::Why(reason) => {
+                    self.seen().ends.push(reason);
                     self.client.prefer_next();
                     attempt = if greeted { 1 } else { attempt.saturating_add(1) };
                     backoff::wait_before(attempt, jitter)
@@ -254,7 +254,7 @@ impl Agent {
     async fn run_stream(&self) -> Result<std::convert::Infallible, StreamEnd> {
         let opened = timeout(OPEN, self.client.stream(self.hello())).await;
         let opened = opened.map_err(|_| "not opened in time".to_owned())?;
-        let (sender, mut receiver) = opened.map_err(|why| chained(&why))?;
+        let (sender, mut receiver) = opened.map_err(|error| chained(&error))?;
         let mut session = Session::default();
         let first = timeout(OPEN, self.next(&mut session, &mut receiver)).await;
         let hello = match first.map_err(|_| "not greeted in time".to_owned())?? {
@@ -327,10 +327,10 @@ impl Agent {
         &self, session: &mut Session, receiver: &mut StreamReceiver,
     ) -> Result<SessionEvent, FailureReason> {
         loop {
-            let message = receiver.recv().await.map_err(|why| chained(&why))?;
+            let message = receiver.recv().await.map_err(|error| chained(&error))?;
             let message = message.ok_or_else(|| "server ended the stream".to_owned())?;
-            let taken = session.take(message).inspect_err(|why| self.fault(why.to_string()));
-            if let Some(event) = taken.map_err(|why| why.to_string())? {
+            let taken = session.take(message).inspect_err(|error| self.fault(error.to_string()));
+            if let Some(event) = taken.map_err(|error| error.to_string())? {
                 return Ok(event);
             }
         }
@@ -341,9 +341,9 @@ impl Agent {
     async fn apply(&self, sender: &StreamSender, batch: &MeshBatch) -> Result<(), FailureReason> {
         self.inspect(batch);
         let revision = batch.revision;
-        if let Err(why) = self.live.publish_mesh(batch, &self.wanted) {
-            self.fault(why.to_string());
-            let error = why.to_string();
+        if let Err(cause) = self.live.publish_mesh(batch, &self.wanted) {
+            self.fault(cause.to_string());
+            let error = cause.to_string();
             return send(sender, ToServer::Nack(Nack1 { revision, error })).await;
         }
         self.time_awaited();
@@ -374,8 +374,8 @@ impl Agent {
         for resource in &batch.resources {
             match resource {
                 Resource::Bundle(bundle) => {
-                    if let Err(why) = self.trust.update(bundle) {
-                        self.fault(chained(&why));
+                    if let Err(error) = self.trust.update(bundle) {
+                        self.fault(chained(&error));
                     }
                 }
                 Resource::Endpoints(of) => self.count_lapsed(&of.endpoints),
@@ -400,7 +400,7 @@ impl Agent {
     /// obtains the service certificates.
     async fn register(&self) {
         let mut attempt = 0;
-        while let Err(why) = self.try_register().await {
+        while let Err(error) = self.try_register().await {
             attempt += 1;
             self.seen().ends.push(format!("registration: {why}"));
             tokio::time::sleep(backoff::wait_before(attempt, backoff::random_permille())).await;
@@ -412,23 +412,23 @@ impl Agent {
         // The node's own certificate comes from enrollment.
         let first = self.seen().leaves.len() < 2;
         if first {
-            self.client.set_address(&self.plan.address).await.map_err(|why| chained(&why))?;
+            self.client.set_address(&self.plan.address).await.map_err(|error| chained(&error))?;
         }
         let known = self.client.own_instances(ReadOptions::consistent()).await;
-        let known = known.map_err(|why| chained(&why))?.value;
+        let known = known.map_err(|error| chained(&error))?.value;
         let known: Specs = known.into_iter().map(|i| (i.spec.id.clone(), i.spec)).collect();
         let specs = self.specs();
         let request = diff(&specs, &known);
         if !request.upsert.is_empty() || !request.remove.is_empty() {
-            self.client.sync_instances(&request).await.map_err(|why| chained(&why))?;
+            self.client.sync_instances(&request).await.map_err(|error| chained(&error))?;
         }
         // There is one certificate per hosted service, plus the node's own.
         let certified = self.seen().leaves.len() - 1;
         for service in self.plan.hosted().skip(certified) {
-            let (key, csr_pem) = csr::generate().map_err(|why| chained(&why))?;
+            let (key, csr_pem) = csr::generate().map_err(|error| chained(&error))?;
             let request = IssueRequest { service: service.clone(), csr_pem };
-            let answer = self.client.issue(&request).await.map_err(|why| chained(&why))?;
-            let svid = Svid::from_pem(&answer.chain_pem, &key).map_err(|why| chained(&why))?;
+            let answer = self.client.issue(&request).await.map_err(|error| chained(&error))?;
+            let svid = Svid::from_pem(&answer.chain_pem, &key).map_err(|error| chained(&error))?;
             self.seen().leaves.insert(svid.id.to_string(), svid.not_after);
         }
         Ok(())
@@ -462,7 +462,7 @@ pub(super) fn address(ip: IpAddr) -> AddressRequest {
 
 async fn send(sender: &StreamSender, message: ToServer) -> Result<(), FailureReason> {
     let sent = timeout(SEND, sender.send(&message)).await;
-    sent.map_err(|_| "not sent in time".to_owned())?.map_err(|why| chained(&why))
+    sent.map_err(|_| "not sent in time".to_owned())?.map_err(|error| chained(&error))
 }
 
 /// The revision that a resource carries; the bundle carries none.

@@ -83,7 +83,7 @@ pub(super) async fn tokens(admin: &Client, plans: &[Plan]) -> Result<Vec<String>
                 answer => break answer,
             }
         };
-        answer.map(|answer| answer.token).map_err(|why| format!("no token: {}", Chain(&why)))
+        answer.map(|answer| answer.token).map_err(|cause| format!("no token: {}", Chain(&cause)))
     };
     let all = stream::iter(plans).map(token).buffered(TOKENS_AT_ONCE);
     all.collect::<Vec<_>>().await.into_iter().collect()
@@ -99,7 +99,7 @@ impl Fleet {
             let began = Instant::now();
             let node = plan.node.clone();
             let agent = Agent::enrol(plan, &token).await;
-            agent.map(|agent| (agent, began.elapsed())).map_err(|why| format!("{node}: {why}"))
+            agent.map(|agent| (agent, began.elapsed())).map_err(|error| format!("{node}: {why}"))
         };
         let joining = stream::iter(plans.into_iter().zip(tokens));
         let mut joining = std::pin::pin!(joining.map(enrol).buffer_unordered(JOINING_AT_ONCE));

@@ -193,7 +193,7 @@ impl<'a> Phases<'a> {
         };
         let sent = Instant::now();
         let answer = self.admin.apply_policy(&request).await;
-        let answer = answer.map_err(|why| format!("not applied: {}", Chain(&why)))?;
+        let answer = answer.map_err(|error| format!("not applied: {}", Chain(&error)))?;
         Ok(Applied { sent, answered: Instant::now(), revision: answer.revision })
     }
 

@@ -41,11 +41,11 @@ impl Http2Connections {
     pub(super) async fn send(
         &self, (client, count): (usize, usize), head: Builder, body: Vec<u8>,
     ) -> Result<Collected<Bytes>, String> {
-        let request = head.body(Full::from(body)).map_err(|why| why.to_string())?;
+        let request = head.body(Full::from(body)).map_err(|error| error.to_string())?;
         let mut sender = pick_round_robin(&self.senders, client, count).clone();
-        let answer = sender.send_request(request).await.map_err(|why| why.to_string())?;
+        let answer = sender.send_request(request).await.map_err(|error| error.to_string())?;
         let status = answer.status();
-        let body = answer.into_body().collect().await.map_err(|why| why.to_string())?;
+        let body = answer.into_body().collect().await.map_err(|error| error.to_string())?;
         if status == 200 { Ok(body) } else { Err(format!("{status}: {:?}", body.to_bytes())) }
     }
 }

@@ -85,7 +85,7 @@ async fn run_client(
         if began >= until {
             break;
         }
-        if let Err(why) = writer.write(client, count).await {
+        if let Err(error) = writer.write(client, count).await {
             if errors == 0 {
                 println!("client {client}: {why}");
             }

@@ -48,7 +48,7 @@ impl Writer for MeshWriter {
             ..instance(client)
         };
         let request = SyncRequest { upsert: vec![spec], remove: Vec::new() };
-        let body = serde_json::to_vec(&request).map_err(|why| why.to_string())?;
+        let body = serde_json::to_vec(&request).map_err(|error| error.to_string())?;
         let head = Request::put(&self.0).header("content-type", "application/json");
         self.1.send((client, count), head, body).await.map(drop)
     }

@@ -388,7 +388,7 @@ impl Units {
         let root = mount.join(format!("mesh-readme-{}.slice", std::process::id()));
         let made = Self { root };
         let units = ["web.service", "other.service"].map(|unit| made.unit(unit));
-        let Some(why) = units.iter().find_map(|unit| fs::create_dir_all(unit).err()) else {
+        let Some(reason) = units.iter().find_map(|unit| fs::create_dir_all(unit).err()) else {
             return Some(made);
         };
         let required = std::env::var("MESH_TESTS_REQUIRE").is_ok_and(|value| value == "all");

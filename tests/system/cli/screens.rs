@@ -133,8 +133,8 @@ fn with_denied_traffic(world: &World, work: impl FnOnce()) {
         });
         let ended = std::panic::catch_unwind(std::panic::AssertUnwindSafe(work));
         done.store(true, std::sync::atomic::Ordering::Relaxed);
-        if let Err(why) = ended {
-            std::panic::resume_unwind(why);
+        if let Err(error) = ended {
+            std::panic::resume_unwind(error);
         }
     });
 }

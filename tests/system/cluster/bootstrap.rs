@@ -104,8 +104,8 @@ fn commands_report_current_state(world: &World) {
     let allowed = mesh.json(&["why", "web", "orders", "GET", "/v2/../x"]);
     assert_eq!(allowed["allowed"], true, "{allowed:#}");
     assert_eq!(allowed["path_after"], "/x");
-    let why = mesh.cli(&["why", "web", "orders", "GET", "/x"]).good().stdout;
-    assert!(why.contains("allow.orders/callers") && why.contains("mesh.toml:4"), "{why}");
+    let reason = mesh.cli(&["why", "web", "orders", "GET", "/x"]).good().stdout;
+    assert!(reason.contains("allow.orders/callers") && reason.contains("mesh.toml:4"), "{why}");
     let denied = mesh.cli(&["why", "batch", "orders", "GET", "/x", "-o", "json"]);
     assert_eq!(denied.code, Some(1), "{denied:?}");
     let rule = mesh.cli(&["get", "allow.orders/callers"]).good().stdout;
@@ -152,8 +152,8 @@ fn instances_are_added_and_removed_locally(world: &World) {
 }
 
 fn usable(world: &World, instance: &str) -> Option<bool> {
-    let why = world.mesh.json(&["why", "web", "orders", "GET", "/x"]);
-    let endpoints = why["backends"][0]["endpoints"].as_array()?.clone();
+    let reason = world.mesh.json(&["why", "web", "orders", "GET", "/x"]);
+    let endpoints = reason["backends"][0]["endpoints"].as_array()?.clone();
     let found = endpoints.iter().find(|one| one["endpoint"]["instance"] == instance)?;
     found["usable"].as_bool()
 }

@@ -289,7 +289,7 @@ fn kill_fails_only_in_flight_requests(world: &mut World) {
         slowest.as_millis()
     );
     assert!(failed.len() <= CONNECTIONS as usize, "{failed:?}");
-    let refused = failed.iter().find(|(_, why)| why.contains("refused"));
+    let refused = failed.iter().find(|(_, reason)| reason.contains("refused"));
     assert!(refused.is_none(), "{refused:?}");
     assert!(*slowest < Duration::from_secs(15), "served after {slowest:?}");
 }

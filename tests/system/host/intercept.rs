@@ -278,7 +278,7 @@ fn ambiguous_callers_are_refused(world: &World) {
     let good = opened.iter().filter(|one| one.is_ok()).count();
     assert_eq!(good, usize::from(mesh_core::intercept::PORTS), "{opened:?}");
     let refused = opened.iter().filter_map(|one| one.as_ref().err());
-    let refused: Vec<_> = refused.map(|why| why.kind()).collect();
+    let refused: Vec<_> = refused.map(|reason| reason.kind()).collect();
     assert!(refused.iter().all(|kind| *kind == ErrorKind::ConnectionRefused), "{refused:?}");
     let metrics = world.mesh.agent("front").admin("/metrics");
     let unknown =

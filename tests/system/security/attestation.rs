@@ -230,15 +230,15 @@ impl Units {
             let [inside, other, alike] = paths.map(|path| root.join(path));
             let unit = format!("/{slice}/cron.service");
             for path in [&inside, &other, &alike] {
-                fs::create_dir_all(path).map_err(|why| format!("{}: {why}", path.display()))?;
+                fs::create_dir_all(path).map_err(|error| format!("{}: {why}", path.display()))?;
             }
             Ok(Self { root, unit, inside, other, alike })
         });
         let required = std::env::var("MESH_TESTS_REQUIRE").is_ok_and(|value| value == "all");
         match made {
             Ok(units) => Some(units),
-            Err(why) if required => panic!("no units: {why}"),
-            Err(why) => {
+            Err(error) if required => panic!("no units: {why}"),
+            Err(error) => {
                 println!("skipped: callers by unit: {why}");
                 None
             }

@@ -58,7 +58,7 @@ fn revoke_and_wait_for_close(world: &World, what: &str, args: &[&str], open: Tcp
     let ended = match (&open).read(&mut [0]) {
         Ok(0) => true,
         Ok(_) => panic!("{what}: unexpected data from redis"),
-        Err(why) => !matches!(why.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut),
+        Err(error) => !matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut),
     };
     let took = began.elapsed();
     assert!(ended, "{what}: the connection is open {took:?} after it was revoked");
@@ -69,7 +69,7 @@ fn revoke_and_wait_for_close(world: &World, what: &str, args: &[&str], open: Tcp
 }
 
 fn still_open(what: &str, open: TcpStream) -> TcpStream {
-    ping(&open).unwrap_or_else(|why| panic!("{what} ended: {why}"));
+    ping(&open).unwrap_or_else(|error| panic!("{what} ended: {why}"));
     open
 }
 

@@ -54,7 +54,7 @@ fn requests_leave_their_zone_only_when_necessary() {
         let answers = front.run(|| (0..40).map(|_| get()).collect::<Vec<_>>());
         let mut by = BTreeMap::new();
         for answer in answers {
-            let text = answer.map_or_else(|why| why.to_string(), |answer| answer.body);
+            let text = answer.map_or_else(|error| error.to_string(), |answer| answer.body);
             let who = ["near", "far"].into_iter().find(|name| text.contains(name));
             *by.entry(who.unwrap_or("nobody")).or_default() += 1;
         }

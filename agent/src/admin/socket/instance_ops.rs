@@ -31,15 +31,15 @@ impl SocketService {
         &self, name: &InstanceId, good: bool, output: String,
     ) -> Result<serde_json::Value, String> {
         let instances = self.host.borrow().meant(name)?;
-        let (reply, answer) = oneshot::channel();
-        let word = HealthUpdate {
+        let (reply, reply_rx) = oneshot::channel();
+        let update = HealthUpdate {
             instances: instances.clone(),
             tried: ProbeResult { good, output },
             reply,
         };
         let stopping = || "the agent is stopping".to_owned();
-        self.words.send(word).await.map_err(|_| stopping())?;
-        answer.await.map_err(|_| stopping())??;
+        self.health_updates.send(update).await.map_err(|_| stopping())?;
+        reply_rx.await.map_err(|_| stopping())??;
         json(&instances)
     }
 
@@ -47,26 +47,26 @@ impl SocketService {
     pub(super) async fn change(
         &self, name: InstanceId, change: OutOfServiceChange,
     ) -> Result<serde_json::Value, String> {
-        let (reply, answer) = oneshot::channel();
-        json(&self.run_command(HostCommand::Change { name, change, reply }, answer).await?)
+        let (reply, reply_rx) = oneshot::channel();
+        json(&self.run_command(HostCommand::Change { name, change, reply }, reply_rx).await?)
     }
 
     /// Reports the progress of draining `name`.
     pub(super) async fn drained(&self, name: &InstanceId) -> Result<serde_json::Value, String> {
         let host = self.host.borrow().clone();
-        let meant = host.meant(name)?;
+        let matched = host.meant(name)?;
         let in_service =
-            |id: &&InstanceId| host.instances.get(*id).is_some_and(|one| one.out.is_none());
-        if let Some(id) = meant.iter().find(in_service) {
+            |id: &&InstanceId| host.instances.get(*id).is_some_and(|instance| instance.out.is_none());
+        if let Some(id) = matched.iter().find(in_service) {
             return Err(format!("{id} is in service, expected it to be drained first"));
         }
-        let connected = self.board.status().server.is_some();
+        let connected = self.status_registry.status().server.is_some();
         let known = connected
             && timeout(DRAINED_WAIT, self.drains.wait_for_confirmation()).await.unwrap_or(false);
-        let meant = meant.iter().filter_map(|id| host.instances.get(id));
+        let matched = matched.iter().filter_map(|id| host.instances.get(id));
         let mut open: u64 = 0;
-        for one in meant {
-            let calls = self.carried.calls(&one.file.service, one.file.port).await;
+        for instance in matched {
+            let calls = self.in_flight.calls(&instance.file.service, instance.file.port).await;
             open = open.saturating_add(calls);
         }
         json(&DrainStatus { connected, known, open })
@@ -74,5 +74,5 @@ impl SocketService {
 }
 
 fn json(value: &impl Serialize) -> Result<serde_json::Value, String> {
-    serde_json::to_value(value).map_err(|why| why.to_string())
+    serde_json::to_value(value).map_err(|error| error.to_string())
 }

@@ -112,8 +112,8 @@ fn service_is_forbidden_only_if_policy_rejects_all_instances() {
     for (name, refused, want) in cases {
         let refusal = |(id, service, by_policy): &(&str, &str, bool)| {
             let spec = spec(id, service, 80, Health::Passing);
-            let (retry_at, why) = (Instant::now(), String::new());
-            (spec.id.clone(), RejectedInstance { spec, retry_at, why, by_policy: *by_policy })
+            let (retry_at, reason) = (Instant::now(), String::new());
+            (spec.id.clone(), RejectedInstance { spec, retry_at, reason, by_policy: *by_policy })
         };
         let found = forbidden_services(&refused.iter().map(refusal).collect(), &host);
         let found: Vec<&str> = found.iter().map(ServiceName::as_str).collect();

@@ -24,7 +24,7 @@ pub(crate) struct StatusReports {
     registered: watch::Receiver<u64>,
     exposed: watch::Receiver<Vec<ExposedPort>>,
     host: watch::Receiver<Arc<HostState>>,
-    told: Report,
+    reported: Report,
 }
 
 impl StatusReports {
@@ -32,12 +32,12 @@ impl StatusReports {
         health: watch::Receiver<Arc<Report>>, registered: watch::Receiver<u64>,
         exposed: watch::Receiver<Vec<ExposedPort>>, host: watch::Receiver<Arc<HostState>>,
     ) -> Self {
-        Self { health, registered, exposed, host, told: Report::new() }
+        Self { health, registered, exposed, host, reported: Report::new() }
     }
 
     /// Resets the state for a new stream, so that everything is reported again.
     pub(super) fn start(&mut self) {
-        self.told.clear();
+        self.reported.clear();
         self.health.mark_changed();
     }
 
@@ -47,7 +47,7 @@ impl StatusReports {
         let closed = tokio::select! {
             changed = self.health.changed() => changed.is_err(),
             changed = self.registered.changed() => {
-                self.told.clear();
+                self.reported.clear();
                 changed.is_err()
             }
         };
@@ -58,9 +58,9 @@ impl StatusReports {
 
     /// Returns the unreported health changes, in messages of limited size.
     pub(super) fn health(&mut self) -> Vec<HealthReport1> {
-        let now = self.health.borrow_and_update().clone();
-        let messages = changes(&self.told, &now);
-        self.told = Report::clone(&now);
+        let current = self.health.borrow_and_update().clone();
+        let messages = changes(&self.reported, &current);
+        self.reported = Report::clone(&current);
         messages
     }
 
@@ -78,9 +78,9 @@ impl StatusReports {
     }
 }
 
-/// Returns the entries of `now` that differ from `told`. Pure.
-fn changes(told: &Report, now: &Report) -> Vec<HealthReport1> {
-    let changed: Vec<_> = now.iter().filter(|(id, change)| told.get(*id) != Some(change)).collect();
+/// Returns the entries of `current` that differ from `reported`. Pure.
+fn changes(reported: &Report, current: &Report) -> Vec<HealthReport1> {
+    let changed: Vec<_> = current.iter().filter(|(id, change)| reported.get(*id) != Some(change)).collect();
     let message = |part: &[(&_, &_)]| {
         let changes: BTreeMap<_, _> =
             part.iter().map(|(id, change)| (Clone::clone(*id), Clone::clone(*change))).collect();
@@ -110,12 +110,12 @@ mod tests {
     #[test]
     fn only_changes_are_reported() {
         use Health::{Critical, Passing};
-        let told = report(&[(1, Passing), (2, Passing), (3, Passing)]);
-        let now = report(&[(1, Passing), (2, Critical), (4, Critical)]);
-        let messages = changes(&told, &now);
+        let reported = report(&[(1, Passing), (2, Passing), (3, Passing)]);
+        let current = report(&[(1, Passing), (2, Critical), (4, Critical)]);
+        let messages = changes(&reported, &current);
         assert_eq!(messages.len(), 1);
         assert_eq!(messages[0].changes, report(&[(2, Critical), (4, Critical)]));
-        assert_eq!(changes(&now, &now), []);
+        assert_eq!(changes(&current, &current), []);
     }
 
     #[test]

@@ -8,19 +8,19 @@ fn rejected_batch_forces_reconnect_unless_stale() {
     let other =
         BatchRejected::OtherBase { service: "db".parse().unwrap(), found: newer, held: older };
     let cases = [
-        (ApplyError::Refused(BatchRejected::Older { found: older, held: newer }), false),
-        (ApplyError::Refused(BatchRejected::EpochNotFull { found: newer, held: 0 }), true),
-        (ApplyError::Refused(other), true),
+        (ApplyError::Rejected(BatchRejected::Older { found: older, held: newer }), false),
+        (ApplyError::Rejected(BatchRejected::EpochNotFull { found: newer, held: 0 }), true),
+        (ApplyError::Rejected(other), true),
         (ApplyError::Trust("it is of another mesh".to_owned()), true),
     ];
-    for (why, want) in cases {
-        assert_eq!(why.needs_reconnect(), want, "{why}");
+    for (reason, want) in cases {
+        assert_eq!(reason.needs_reconnect(), want, "{why}");
     }
 }
 
 #[test]
 fn backoff_grows_until_stream_is_healthy() {
-    let refused = DisconnectReason::Refused(ApplyError::Trust(String::new()));
+    let refused = DisconnectReason::Rejected(ApplyError::Trust(String::new()));
     let cases = [
         (&DisconnectReason::Closed, true, 1),
         (&DisconnectReason::Closed, false, 6),

@@ -138,7 +138,7 @@ async fn dns_responses_get_no_response() {
     assert_eq!(code(&with(orders(), 2, 0x81)).await, None);
     let answer =
         sample::handler().answer(&sample::zone(), &orders(), Transport::Udp).await.unwrap();
-    assert_eq!(read(&answer), Err(QueryParseError::Silence));
+    assert_eq!(read(&answer), Err(QueryParseError::NotQuery));
 }
 
 /// Responses are larger than queries, so spoofed source addresses would allow amplification
@@ -179,7 +179,7 @@ async fn dns_largest_query_is_fast() {
 /// Returns a handler with a service whose instances do not fit in a datagram.
 fn handler_with_many_instances() -> QueryHandler {
     let desk = sample::handler();
-    let mut next = (*desk.live.load()).clone();
+    let mut next = (*desk.config_store.load()).clone();
     let orders = next.endpoints.get_mut("orders").unwrap();
     let mut of = (**orders).clone();
     of.endpoints = (0..=u16::MAX)
@@ -190,7 +190,7 @@ fn handler_with_many_instances() -> QueryHandler {
         })
         .collect();
     *orders = Arc::new(of);
-    assert!(desk.live.publish(next));
+    assert!(desk.config_store.publish(next));
     desk
 }
 
@@ -222,10 +222,10 @@ async fn dns_truncated_mesh_response_is_complete_over_tcp() {
     let name = "a".repeat(63);
     let service: ServiceName = name.parse().unwrap();
     let desk = sample::handler();
-    let mut next = (*desk.live.load()).clone();
+    let mut next = (*desk.config_store.load()).clone();
     let of = next.endpoints["orders"].clone();
     next.endpoints.insert(service.clone(), of);
-    assert!(desk.live.publish(next));
+    assert!(desk.config_store.publish(next));
     let state = VirtualIpState { address: [127, 64, 0, 9].into(), ports, problem: None };
     let states = watch::Sender::new(VirtualIpStates::new([(service, state)].into()));
     let desk = QueryHandler { states: states.subscribe(), ..desk };

@@ -67,7 +67,7 @@ fn record(bytes: &[u8], at: &mut usize) -> String {
     if kind == 41 {
         assert_eq!(owner, "", "OPT belongs to the root");
         // Skip the code and length of the single option, and the error's info code.
-        let why = String::from_utf8(bytes[end.min(data + 6)..end].to_vec()).unwrap();
+        let reason = String::from_utf8(bytes[end.min(data + 6)..end].to_vec()).unwrap();
         return format!("OPT code {} size {class} {why}", ttl >> 24);
     }
     assert_eq!(class, 1, "the class");

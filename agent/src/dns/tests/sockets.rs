@@ -24,8 +24,8 @@ async fn server_of(desk: QueryHandler, ip: [u8; 4]) -> (SocketAddr, tokio::task:
     let (told, mut tells) = mpsc::unbounded_channel();
     let desk = Arc::new(desk);
     let serving = tokio::spawn(async move {
-        serve(desk, sample::zone(), (address, &Listeners::default()), move |why| {
-            drop(told.send(why))
+        serve(desk, sample::zone(), (address, &Listeners::default()), move |reason| {
+            drop(told.send(reason))
         })
         .await;
     });
@@ -63,7 +63,7 @@ async fn udp_and_tcp_queries_are_served() {
 /// A query for an unknown name waits for the servers, which may be unreachable.
 #[tokio::test]
 async fn unknown_names_do_not_starve_known_ones() {
-    let desk = QueryHandler { first_use: Duration::from_secs(60), ..sample::handler() };
+    let desk = QueryHandler { first_use_timeout: Duration::from_secs(60), ..sample::handler() };
     let (address, _serving) = server_of(desk, [127, 78, 0, 4]).await;
     let unknown = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     unknown.connect(address).await.unwrap();
@@ -110,14 +110,14 @@ async fn bind_failure_is_reported_and_not_fatal() {
     let address = taken.local_addr().unwrap();
     let sockets = Listeners::default();
     let place = (address, &sockets);
-    let serving = serve(Arc::new(sample::handler()), sample::zone(), place, move |why| {
-        drop(told.send(why));
+    let serving = serve(Arc::new(sample::handler()), sample::zone(), place, move |reason| {
+        drop(told.send(reason));
     });
     tokio::select! {
         _ = serving => {}
-        why = tells.recv() => {
-            let why = why.unwrap().unwrap();
-            assert!(why.starts_with("cannot listen on 127.78.0.3:5354 for DNS: "), "{why}");
+        reason = tells.recv() => {
+            let reason = reason.unwrap().unwrap();
+            assert!(reason.starts_with("cannot listen on 127.78.0.3:5354 for DNS: "), "{why}");
         }
     }
 }

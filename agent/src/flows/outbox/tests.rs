@@ -187,7 +187,7 @@ proptest! {
         // A child process that another test is spawning can briefly inherit a watermark's lock.
         for _ in 0..1_000 {
             outbox.add(vec![], UnixMillis(now));
-            if outbox.lock().others.is_empty() {
+            if outbox.lock().other_processes.is_empty() {
                 break;
             }
             std::thread::sleep(Duration::from_millis(5));

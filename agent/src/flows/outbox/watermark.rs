@@ -19,8 +19,8 @@ pub(super) struct Watermark {
 /// The state of another agent process.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum ProcessState {
-    Counts,
-    Ended,
+    Running,
+    Exited,
     /// The process was killed, and its counts after this time are lost.
     Killed(UnixMillis),
 }
@@ -29,10 +29,10 @@ impl Watermark {
     /// Creates and locks the watermark of `process`, starting at `now`.
     pub(super) fn set(dir: &Path, process: u64, now: UnixMillis) -> io::Result<Self> {
         let path = path(dir, process);
-        let mark = Self { file: File::create(&path)?, path };
-        mark.file.try_lock()?;
-        mark.advance_to(now)?;
-        Ok(mark)
+        let watermark = Self { file: File::create(&path)?, path };
+        watermark.file.try_lock()?;
+        watermark.advance_to(now)?;
+        Ok(watermark)
     }
 
     /// Records that everything counted up to `now` is in reports.
@@ -50,13 +50,13 @@ impl Watermark {
 /// Returns the state of `process`.
 pub(super) fn process_state(dir: &Path, process: u64) -> ProcessState {
     let path = path(dir, process);
-    let Ok(file) = File::open(&path) else { return ProcessState::Ended };
+    let Ok(file) = File::open(&path) else { return ProcessState::Exited };
     if matches!(file.try_lock(), Err(TryLockError::WouldBlock)) {
-        return ProcessState::Counts;
+        return ProcessState::Running;
     }
     // Read by path, because the file may have been removed since it was opened.
-    let told = fs::read_to_string(&path).ok().and_then(|text| text.parse().ok());
-    told.map_or(ProcessState::Ended, |told| ProcessState::Killed(UnixMillis(told)))
+    let millis = fs::read_to_string(&path).ok().and_then(|text| text.parse().ok());
+    millis.map_or(ProcessState::Exited, |millis| ProcessState::Killed(UnixMillis(millis)))
 }
 
 /// Removes the watermark of a process that was killed.

@@ -20,17 +20,17 @@ const EXEC_REAP: Duration = Duration::from_secs(1);
 /// How long a command's remaining output is read after it has exited.
 const EXEC_OUTPUT_GRACE: Duration = Duration::from_millis(250);
 
-/// Runs `words` (the command and its arguments) for at most `limit`, as `user` if given. Exit code
+/// Runs `argv` (the command and its arguments) for at most `limit`, as `user` if given. Exit code
 /// 0 passes.
 pub(super) async fn run(
-    words: &[String], limit: Duration, user: Option<&str>,
+    argv: &[String], limit: Duration, user: Option<&str>,
 ) -> Result<String, String> {
-    let Some((command, arguments)) = words.split_first() else {
+    let Some((command, arguments)) = argv.split_first() else {
         return Err("no command".to_owned());
     };
-    let real = resolve_root_owned(Path::new(command));
+    let resolved = resolve_root_owned(Path::new(command));
     // Run the resolved path that was checked, even if a symlink changes meanwhile.
-    let mut prepared = Command::new(real.map_err(|why| format!("cannot run {command}: {why}"))?);
+    let mut prepared = Command::new(resolved.map_err(|error| format!("cannot run {command}: {why}"))?);
     prepared
         .arg0(command)
         .args(arguments)
@@ -50,18 +50,18 @@ pub(super) async fn run(
         // This also drops the agent's supplementary groups.
         prepared.uid(uid).gid(gid);
     }
-    let child = prepared.spawn().map_err(|why| format!("cannot run {command}: {why}"))?;
+    let child = prepared.spawn().map_err(|error| format!("cannot run {command}: {why}"))?;
     let mut group = ProcessGroup::of(child);
-    let ended = timeout(limit, group.finish()).await;
+    let result = timeout(limit, group.finish()).await;
     // Processes that the command left in its group must not outlive the probe.
     group.kill();
-    match ended {
+    match result {
         Ok(Ok(status)) => {
             // A process that left the group can keep the output open indefinitely.
             let _late = timeout(EXEC_OUTPUT_GRACE, group.output.read()).await;
-            interpret_exit(status, &group.output.start)
+            interpret_exit(status, &group.output.prefix)
         }
-        Ok(Err(why)) => Err(format!("cannot wait for {command}: {why}")),
+        Ok(Err(error)) => Err(format!("cannot wait for {command}: {why}")),
         Err(_) => {
             // Reap the killed process, which is quick after SIGKILL.
             let _ = timeout(EXEC_REAP, group.child.wait()).await;
@@ -72,25 +72,25 @@ pub(super) async fn run(
 
 /// Resolves `command` and checks that only root can modify the file and every directory above it.
 fn resolve_root_owned(command: &Path) -> Result<PathBuf, String> {
-    let real = std::fs::canonicalize(command).map_err(|why| why.to_string())?;
-    for part in real.ancestors() {
-        let meta = std::fs::metadata(part).map_err(|why| why.to_string())?;
+    let resolved = std::fs::canonicalize(command).map_err(|error| error.to_string())?;
+    for part in resolved.ancestors() {
+        let meta = std::fs::metadata(part).map_err(|error| error.to_string())?;
         if meta.uid() != 0 || meta.mode() & 0o022 != 0 {
             let part = part.display();
             return Err(format!("{part} is not owned and writable by root alone"));
         }
     }
-    Ok(real)
+    Ok(resolved)
 }
 
 /// Returns the uid and gid to run as, or `None` if the agent already is that user.
 async fn credentials_for(user: &str) -> Result<Option<(u32, u32)>, String> {
-    let uid = uid_of(user).await.map_err(|why| Chain(&why).to_string())?;
-    let own = geteuid();
-    if own.as_raw() == uid {
+    let uid = uid_of(user).await.map_err(|error| Chain(&error).to_string())?;
+    let euid = geteuid();
+    if euid.as_raw() == uid {
         return Ok(None);
     }
-    if !own.is_root() {
+    if !euid.is_root() {
         return Err(format!(
             "the check must run as the service's user {user}, which the agent may not become: use a `ttl` check, and run `mesh service pass` from the service's own timer"
         ));
@@ -99,11 +99,11 @@ async fn credentials_for(user: &str) -> Result<Option<(u32, u32)>, String> {
     gid.map(|gid| Some((uid, gid))).ok_or_else(|| format!("{user} has no group in /etc/passwd"))
 }
 
-fn interpret_exit(status: ExitStatus, said: &[u8]) -> Result<String, String> {
-    let said = String::from_utf8_lossy(said);
-    let said = said.trim();
+fn interpret_exit(status: ExitStatus, output: &[u8]) -> Result<String, String> {
+    let output = String::from_utf8_lossy(output);
+    let output = output.trim();
     if status.success() {
-        return Ok(said.to_owned());
+        return Ok(output.to_owned());
     }
     Err(format!("{status}: {said}").trim_end_matches([':', ' ']).to_owned())
 }
@@ -118,7 +118,7 @@ struct ProcessGroup {
 impl ProcessGroup {
     fn of(mut child: Child) -> Self {
         let id = child.id().and_then(|id| i32::try_from(id).ok()).and_then(Pid::from_raw);
-        let output = CapturedOutput { stdout: child.stdout.take(), start: Vec::new() };
+        let output = CapturedOutput { stdout: child.stdout.take(), prefix: Vec::new() };
         Self { child, id, output }
     }
 
@@ -151,7 +151,7 @@ struct CapturedOutput {
     /// `None` after EOF.
     stdout: Option<ChildStdout>,
     /// The first bytes. The rest is read and discarded, so that the command does not block.
-    start: Vec<u8>,
+    prefix: Vec<u8>,
 }
 
 impl CapturedOutput {
@@ -162,8 +162,8 @@ impl CapturedOutput {
             match stdout.read(&mut chunk).await {
                 Ok(0) | Err(_) => self.stdout = None,
                 Ok(n) => {
-                    let room = OUTPUT_BYTES_MAX.saturating_sub(self.start.len()).min(n);
-                    self.start.extend_from_slice(chunk.get(..room).unwrap_or_default());
+                    let room = OUTPUT_BYTES_MAX.saturating_sub(self.prefix.len()).min(n);
+                    self.prefix.extend_from_slice(chunk.get(..room).unwrap_or_default());
                 }
             }
         }

@@ -33,13 +33,13 @@ pub(super) async fn check(address: SocketAddr, service: &str) -> Result<String, 
     request.fields.set(name::CONTENT_TYPE, b"application/grpc");
     request.fields.set(name::TE, b"trailers");
     request.fields.set("user-agent", b"mesh-agent");
-    let response = client.send(address, request).await.map_err(|why| why.to_string())?;
+    let response = client.send(address, request).await.map_err(|error| error.to_string())?;
     if response.status != StatusCode::OK {
         return Err(format!("HTTP {}, expected a gRPC response", response.status));
     }
-    let (answer, trailers) = collect(response.body).await?;
+    let (message, trailers) = collect(response.body).await?;
     // A trailers-only response has its status in the headers.
-    interpret_response(&answer, trailers.as_ref().unwrap_or(&response.fields), service)
+    interpret_response(&message, trailers.as_ref().unwrap_or(&response.fields), service)
 }
 
 /// Encodes a length-prefixed `HealthCheckRequest`. `service` must be shorter than 16,384 bytes.
@@ -67,8 +67,8 @@ fn encode_request(service: &str) -> Bytes {
 async fn collect(mut body: RecvBody) -> Result<(Vec<u8>, Option<Fields>), String> {
     let mut data = Vec::new();
     while let Some(part) = poll_fn(|cx| body.poll_part(cx)).await {
-        match part.map_err(|why| why.to_string())? {
-            Part::Data(more) if data.len() + more.len() <= BODY_BYTES_MAX => data.extend(more),
+        match part.map_err(|error| error.to_string())? {
+            Part::Data(chunk) if data.len() + chunk.len() <= BODY_BYTES_MAX => data.extend(chunk),
             Part::Data(_) => return Err(format!("response exceeds {BODY_BYTES_MAX} bytes")),
             Part::Trailers(fields) => return Ok((data, Some(fields))),
         }
@@ -77,8 +77,8 @@ async fn collect(mut body: RecvBody) -> Result<(Vec<u8>, Option<Fields>), String
 }
 
 /// Interprets a response. Pure.
-fn interpret_response(answer: &[u8], status: &Fields, service: &str) -> Result<String, String> {
-    let what = if service.is_empty() { "the application" } else { service };
+fn interpret_response(message: &[u8], status: &Fields, service: &str) -> Result<String, String> {
+    let subject = if service.is_empty() { "the application" } else { service };
     match status.get("grpc-status") {
         Some(b"0") => {}
         Some(b"5") => return Err(format!("the application does not know {what}")),
@@ -86,14 +86,14 @@ fn interpret_response(answer: &[u8], status: &Fields, service: &str) -> Result<S
             return Err("the application has no grpc.health.v1.Health service".to_owned());
         }
         Some(code) => {
-            let said = status.get("grpc-message").unwrap_or_default();
-            let (code, said) = (String::from_utf8_lossy(code), String::from_utf8_lossy(said));
+            let error_message = status.get("grpc-message").unwrap_or_default();
+            let (code, error_message) = (String::from_utf8_lossy(code), String::from_utf8_lossy(error_message));
             return Err(format!("gRPC status {code}: {said}"));
         }
         None => return Err("response has no grpc-status".to_owned()),
     }
     // An uncompressed message: the prefix, then field 1 as a varint, which is omitted if it is 0.
-    match answer {
+    match message {
         [0, _, _, _, _, 0x08, 1, ..] => Ok(format!("{what} is serving")),
         [0, _, _, _, _, 0x08, 2, ..] => Err(format!("{what} is not serving")),
         [0, _, _, _, _, ..] => Err(format!("{what} has an unknown serving status")),
@@ -154,7 +154,7 @@ mod tests {
         for (name, answer, status, want) in cases {
             let status = status.iter().map(|status| ("grpc-status", *status)).collect();
             let got = interpret_response(answer, &status, "db");
-            assert_eq!(got.as_deref().map_err(|why| why.as_str()), *want, "case: {name}");
+            assert_eq!(got.as_deref().map_err(|error| error.as_str()), *want, "case: {name}");
         }
     }
 }

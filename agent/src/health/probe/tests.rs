@@ -14,7 +14,7 @@ fn target(address: SocketAddr, exec: Exec, more: &str) -> ProbeTarget {
     let file = mesh_core::hostfile::parse("a.toml", &text).unwrap().remove(0);
     let declared =
         DeclaredInstance { file, source: "a.toml".into(), exec, out: Default::default() };
-    ProbeTarget { declared: Arc::new(declared), cgroups: None }
+    ProbeTarget { declared: Arc::new(declared), cgroup_root: None }
 }
 
 fn check(kind: CheckKind, timeout_ms: u64) -> CheckFile {
@@ -130,8 +130,8 @@ async fn exec_requires_root_owned_command() {
     std::fs::write(&script, "#!/bin/sh\nexit 0\n").unwrap();
     std::fs::set_permissions(&script, std::fs::Permissions::from_mode(0o755)).unwrap();
     let refused = run(&[script.to_str().unwrap()], 5_000, Exec::Allowed).await;
-    let why = "is not owned and writable by root alone";
-    assert!(!refused.good && refused.output.contains(why), "others write to /tmp: {refused:?}");
+    let reason = "is not owned and writable by root alone";
+    assert!(!refused.good && refused.output.contains(reason), "others write to /tmp: {refused:?}");
 }
 
 #[tokio::test]

@@ -13,18 +13,18 @@ use mesh_net::telemetry::Chain;
 pub(super) fn check_running(root: Option<&Path>, unit: Option<&str>) -> Result<String, String> {
     let root = root.ok_or("cannot check the unit because no cgroup v2 tree is mounted")?;
     let unit = unit.ok_or("the instance names no unit")?;
-    let path: UnitPath = unit.parse().map_err(|why| Chain(&why).to_string())?;
+    let path: UnitPath = unit.parse().map_err(|error| Chain(&error).to_string())?;
     let events = root.join(path.as_str().trim_start_matches('/')).join("cgroup.events");
     match std::fs::read_to_string(&events) {
-        Ok(said) if said.lines().any(|line| line == "populated 1") => {
+        Ok(contents) if contents.lines().any(|line| line == "populated 1") => {
             Ok(format!("{unit} is running"))
         }
         Ok(_) => Err(format!("{unit} is not running")),
         // A stopped unit has no cgroup, and that of a unit that is stopping cannot be read.
-        Err(why) if why.kind() == io::ErrorKind::NotFound || why.raw_os_error() == Some(ENODEV) => {
+        Err(error) if error.kind() == io::ErrorKind::NotFound || error.raw_os_error() == Some(ENODEV) => {
             Err(format!("{unit} is not running"))
         }
-        Err(why) => Err(format!("cannot read {}: {why}", events.display())),
+        Err(error) => Err(format!("cannot read {}: {why}", events.display())),
     }
 }
 
@@ -34,7 +34,7 @@ pub(super) fn invocation_id(root: Option<&Path>, unit: Option<&str>) -> Option<u
     check_running(root, unit).ok()?;
     let path: UnitPath = unit?.parse().ok()?;
     let cgroup = root?.join(path.as_str().trim_start_matches('/'));
-    std::fs::metadata(cgroup).ok().map(|found| found.ino())
+    std::fs::metadata(cgroup).ok().map(|metadata| metadata.ino())
 }
 
 /// The errno(3) for reading a file of a cgroup that has been removed.

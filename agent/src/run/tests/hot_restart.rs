@@ -89,14 +89,14 @@ async fn failed_takeover_leaves_first_process_serving() {
     let mut renamed = config.clone();
     renamed.node = "web-8".parse().unwrap();
     // The first case fails before the data directory is handed over, and the second afterwards.
-    for (next, why) in [(elsewhere, "does not use the data directory"), (renamed, "node web-7")] {
+    for (next, reason) in [(elsewhere, "does not use the data directory"), (renamed, "node web-7")] {
         let (agent, successors) = replaceable(config.clone(), next);
         let serves = |status: &Status| status.server.is_some() && status.ready().is_ok();
         let before = agent.until("live stream", serves).await;
         reload(&agent).await;
         let status = agent.until("error", |status| status.reload_error.is_some()).await;
         assert_eq!(status.generation, before.generation);
-        assert!(status.reload_error.as_ref().unwrap().contains(why), "{status:?}");
+        assert!(status.reload_error.as_ref().unwrap().contains(reason), "{status:?}");
         let next = successors.ended.lock().unwrap().pop().unwrap();
         assert!(timeout(Duration::from_secs(5), next).await.unwrap().unwrap().is_err());
 

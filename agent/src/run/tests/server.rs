@@ -169,8 +169,8 @@ impl FakeServerState {
 
     fn enrol(&self, asked: &EnrolRequest) -> Response<Body> {
         let mut seen = self.seen.lock().unwrap();
-        if let Some(why) = &seen.token_error {
-            return error(StatusCode::FORBIDDEN, "token_used", why);
+        if let Some(reason) = &seen.token_error {
+            return error(StatusCode::FORBIDDEN, "token_used", reason);
         }
         seen.keys.insert(asked.csr_pem.clone());
         json(&EnrolResponse {

@@ -15,11 +15,11 @@ const OBSERVATIONS_MAX: usize = 10_000;
 #[derive(Debug, Default)]
 pub(super) struct Observations {
     /// Ports that have a listener.
-    taken: BTreeSet<u16>,
+    used_ports: BTreeSet<u16>,
     /// Units and the ports they listen on.
     listeners: BTreeSet<(String, u16)>,
     /// Units and the addresses they connect to.
-    calls: BTreeSet<(String, SocketAddr)>,
+    outbound: BTreeSet<(String, SocketAddr)>,
     /// Local ports and the remote addresses that connect to them.
     callers: BTreeSet<(u16, IpAddr)>,
 }
@@ -27,31 +27,31 @@ pub(super) struct Observations {
 impl Observations {
     /// Adds the listeners and connections from one poll.
     pub(super) fn add(&mut self, listening: &[OwnedSocket], connected: &[OwnedSocket]) {
-        let ports: BTreeSet<u16> = listening.iter().map(|one| one.local.port()).collect();
-        self.taken.extend(&ports);
-        for one in listening {
-            let Some(unit) = one.unit.as_deref().filter(|unit| is_application(unit)) else {
+        let ports: BTreeSet<u16> = listening.iter().map(|socket| socket.local.port()).collect();
+        self.used_ports.extend(&ports);
+        for socket in listening {
+            let Some(unit) = socket.unit.as_deref().filter(|unit| is_application(unit)) else {
                 continue;
             };
             if self.listeners.len() < OBSERVATIONS_MAX
-                && !EXCLUDED_PORTS.contains(&one.local.port())
+                && !EXCLUDED_PORTS.contains(&socket.local.port())
             {
-                self.listeners.insert((unit.to_owned(), one.local.port()));
+                self.listeners.insert((unit.to_owned(), socket.local.port()));
             }
         }
-        for one in connected {
+        for socket in connected {
             // A connection between two local processes appears once for each end.
-            if ports.contains(&one.local.port()) {
-                if one.local.ip() != one.remote.ip() && self.callers.len() < OBSERVATIONS_MAX {
-                    self.callers.insert((one.local.port(), one.remote.ip()));
+            if ports.contains(&socket.local.port()) {
+                if socket.local.ip() != socket.remote.ip() && self.callers.len() < OBSERVATIONS_MAX {
+                    self.callers.insert((socket.local.port(), socket.remote.ip()));
                 }
                 continue;
             }
-            let Some(unit) = one.unit.as_deref().filter(|unit| is_application(unit)) else {
+            let Some(unit) = socket.unit.as_deref().filter(|unit| is_application(unit)) else {
                 continue;
             };
-            if self.calls.len() < OBSERVATIONS_MAX && !EXCLUDED_PORTS.contains(&one.remote.port()) {
-                self.calls.insert((unit.to_owned(), one.remote));
+            if self.outbound.len() < OBSERVATIONS_MAX && !EXCLUDED_PORTS.contains(&socket.remote.port()) {
+                self.outbound.insert((unit.to_owned(), socket.remote));
             }
         }
     }
@@ -61,11 +61,11 @@ impl Observations {
 /// session.
 fn is_application(unit: &str) -> bool {
     let name = unit.rsplit('/').next().unwrap_or_default();
-    let others = ["ssh.service", "sshd.service", "meshd.service", "mesh-agent.service"];
+    let excluded = ["ssh.service", "sshd.service", "meshd.service", "mesh-agent.service"];
     name.ends_with(".service")
         && !name.starts_with("systemd-")
         && !name.starts_with("user@")
-        && !others.contains(&name)
+        && !excluded.contains(&name)
 }
 
 /// The contents of the proposed host file and policy file.
@@ -80,24 +80,24 @@ struct LocalService<'a> {
     unit: &'a str,
     /// Whether the service is already in the mesh, so that only its additional upstreams are
     /// proposed.
-    is_known: bool,
+    in_mesh: bool,
     port: Option<u16>,
     /// The names of the services it connects to.
-    calls: BTreeSet<String>,
+    callees: BTreeSet<String>,
 }
 
-/// Proposes files for the observed services that are not in the mesh yet. `own` holds this host's
+/// Proposes files for the observed services that are not in the mesh yet. `own_ips` holds this host's
 /// addresses, and `known` maps addresses to the mesh services that the servers know.
 pub(super) fn propose(
-    seen: &Observations, own: &BTreeSet<IpAddr>, known: &BTreeMap<SocketAddr, String>,
+    observed: &Observations, own_ips: &BTreeSet<IpAddr>, known: &BTreeMap<SocketAddr, String>,
 ) -> Proposal {
     let mut services: BTreeMap<String, LocalService<'_>> = BTreeMap::new();
     let mut by_port: BTreeMap<u16, String> = BTreeMap::new();
     // The service names of units that are already in the mesh.
     let mut members: BTreeMap<&str, String> = BTreeMap::new();
-    for (unit, port) in &seen.listeners {
-        let here = own.iter().find_map(|ip| known.get(&SocketAddr::new(*ip, *port)));
-        if let Some(member) = here {
+    for (unit, port) in &observed.listeners {
+        let existing = own_ips.iter().find_map(|ip| known.get(&SocketAddr::new(*ip, *port)));
+        if let Some(member) = existing {
             by_port.insert(*port, member.clone());
             members.entry(unit).or_insert_with(|| member.clone());
             continue;
@@ -107,16 +107,16 @@ pub(super) fn propose(
         let name = if services.contains_key(&first) { format!("{first}-{port}") } else { first };
         by_port.insert(*port, name.clone());
         let service =
-            LocalService { unit, is_known: false, port: Some(*port), calls: BTreeSet::new() };
+            LocalService { unit, in_mesh: false, port: Some(*port), callees: BTreeSet::new() };
         services.insert(name, service);
     }
     // A unit without a listener can only be recognized by its name.
-    let others = known.iter().filter(|(at, _)| own.contains(&at.ip()));
-    let others: BTreeSet<&String> = others.map(|(_, service)| service).collect();
-    let mut outside: BTreeMap<String, SocketAddr> = BTreeMap::new();
-    for (unit, to) in &seen.calls {
-        let here = to.ip().is_loopback() || own.contains(&to.ip());
-        let callee = match (here, by_port.get(&to.port()), known.get(to)) {
+    let local_services = known.iter().filter(|(address, _)| own_ips.contains(&address.ip()));
+    let local_services: BTreeSet<&String> = local_services.map(|(_, service)| service).collect();
+    let mut external: BTreeMap<String, SocketAddr> = BTreeMap::new();
+    for (unit, to) in &observed.outbound {
+        let existing = to.ip().is_loopback() || own_ips.contains(&to.ip());
+        let callee = match (existing, by_port.get(&to.port()), known.get(to)) {
             // The connection goes to a virtual IP, so it already uses the mesh.
             _ if Net::NAMES.contains(to.ip()) => continue,
             (true, Some(name), _) | (false, _, Some(name)) => name.clone(),
@@ -124,20 +124,20 @@ pub(super) fn propose(
             (true, None, _) => continue,
             (false, _, None) => {
                 let name = format!("at-{}-{}", to.ip(), to.port()).replace(['.', ':'], "-");
-                outside.insert(name.clone(), *to);
+                external.insert(name.clone(), *to);
                 name
             }
         };
         let member = members.get(unit.as_str()).cloned();
         let caller = member.clone().unwrap_or_else(|| service_name(unit));
-        let is_known = member.is_some() || others.contains(&caller);
+        let in_mesh = member.is_some() || local_services.contains(&caller);
         let caller = services.entry(caller);
-        let new = LocalService { unit, is_known, port: None, calls: BTreeSet::new() };
-        caller.or_insert(new).calls.insert(callee);
+        let new = LocalService { unit, in_mesh, port: None, callees: BTreeSet::new() };
+        caller.or_insert(new).callees.insert(callee);
     }
     Proposal {
-        host: render_host_file(&services, &seen.taken),
-        policy: render_policy_file(&services, &outside, seen, &by_port),
+        host: render_host_file(&services, &observed.used_ports),
+        policy: render_policy_file(&services, &external, observed, &by_port),
     }
 }
 
@@ -147,18 +147,18 @@ fn service_name(unit: &str) -> String {
 }
 
 fn render_host_file(
-    services: &BTreeMap<String, LocalService<'_>>, taken: &BTreeSet<u16>,
+    services: &BTreeMap<String, LocalService<'_>>, used_ports: &BTreeSet<u16>,
 ) -> String {
-    let mut free = (FIRST_PORT..=u16::MAX).filter(|port| !taken.contains(port));
+    let mut free = (FIRST_PORT..=u16::MAX).filter(|port| !used_ports.contains(port));
     let mut out =
         "# /etc/mesh/services.d/host.toml: the services observed on this host.\n".to_owned();
-    for (name, LocalService { unit, is_known, port, calls }) in services {
+    for (name, LocalService { unit, in_mesh, port, callees }) in services {
         let upstream = |callee: &String| {
             let port = free.next()?;
             Some(format!("    {{ service = \"{callee}\", listen = \"127.0.0.1:{port}\" }},\n"))
         };
-        let upstreams: String = calls.iter().filter_map(upstream).collect();
-        if *is_known {
+        let upstreams: String = callees.iter().filter_map(upstream).collect();
+        if *in_mesh {
             out += &format!("\n# {name} is already in the mesh. Add these to its upstreams:\n");
             upstreams.lines().for_each(|line| out += &format!("# {line}\n"));
             continue;
@@ -180,19 +180,19 @@ fn render_host_file(
 }
 
 fn render_policy_file(
-    services: &BTreeMap<String, LocalService<'_>>, outside: &BTreeMap<String, SocketAddr>,
-    seen: &Observations, by_port: &BTreeMap<u16, String>,
+    services: &BTreeMap<String, LocalService<'_>>, external: &BTreeMap<String, SocketAddr>,
+    observed: &Observations, by_port: &BTreeMap<u16, String>,
 ) -> String {
     let mut out =
         "# For `mesh apply`: allows only the connections that were observed.\n".to_owned();
-    for (name, at) in outside {
+    for (name, address) in external {
         out += &format!(
             "\n# External until its host joins the mesh.\n[external.{name}]\nhosts = [\"{at}\"]\n"
         );
     }
     let mut callers: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for (caller, service) in services {
-        for callee in &service.calls {
+        for callee in &service.callees {
             callers.entry(callee).or_default().push(caller);
         }
     }
@@ -200,15 +200,15 @@ fn render_policy_file(
         let from: Vec<String> = from.iter().map(|name| format!("\"{name}\"")).collect();
         out += &format!("\n[[allow.{callee}]]\nfrom = [{}]\n", from.join(", "));
     }
-    let others: Vec<String> = seen
+    let remote_callers: Vec<String> = observed
         .callers
         .iter()
         .filter_map(|(port, from)| Some(format!("#   {} from {from}\n", by_port.get(port)?)))
         .collect();
-    if !others.is_empty() {
+    if !remote_callers.is_empty() {
         out += &format!(
             "\n# Also called from other hosts: run `mesh adopt` there to identify the callers.\n{}",
-            others.concat()
+            remote_callers.concat()
         );
     }
     out
@@ -237,11 +237,11 @@ mod tests {
     }
 
     fn checked_proposal(listening: &[OwnedSocket], connected: &[OwnedSocket]) -> Proposal {
-        let mut seen = Observations::default();
-        seen.add(listening, connected);
-        seen.add(listening, connected);
+        let mut observed = Observations::default();
+        observed.add(listening, connected);
+        observed.add(listening, connected);
         let known = BTreeMap::from([("10.0.0.3:5432".parse().unwrap(), "sql".to_owned())]);
-        let proposal = propose(&seen, &BTreeSet::from(["10.0.0.7".parse().unwrap()]), &known);
+        let proposal = propose(&observed, &BTreeSet::from(["10.0.0.7".parse().unwrap()]), &known);
         let files = policy::text::parse("policy.toml", &proposal.policy).unwrap();
         assert_eq!(policy::text::check(&[files]), [], "{}", proposal.policy);
         let read = hostfile::parse("host.toml", &proposal.host);
@@ -320,7 +320,7 @@ from = [\"orders\"]
 
     #[test]
     fn known_services_are_not_declared_again() {
-        let mut seen = Observations::default();
+        let mut observed = Observations::default();
         let listening =
             [listener_of("nginx.service", "0.0.0.0:80"), listener_of("new.service", "0.0.0.0:90")];
         let connected = [
@@ -329,11 +329,11 @@ from = [\"orders\"]
             socket_of("new.service", "127.0.0.1:0", "127.0.0.1:80"),
             socket_of("shop.service", "127.0.0.1:0", "127.0.0.1:90"),
         ];
-        seen.add(&listening, &connected);
-        let at = |port| SocketAddr::from(([10, 0, 0, 7], port));
-        let known = [(at(80), "pages"), (at(8080), "shop")].map(|(at, name)| (at, name.to_owned()));
-        let own = BTreeSet::from([at(0).ip()]);
-        let Proposal { host, policy } = propose(&seen, &own, &known.into());
+        observed.add(&listening, &connected);
+        let address = |port| SocketAddr::from(([10, 0, 0, 7], port));
+        let known = [(address(80), "pages"), (address(8080), "shop")].map(|(address, name)| (address, name.to_owned()));
+        let own_ips = BTreeSet::from([address(0).ip()]);
+        let Proposal { host, policy } = propose(&observed, &own_ips, &known.into());
         let want = "[instance.new]
 service = \"new\"
 port = 90

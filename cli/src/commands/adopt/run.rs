@@ -26,43 +26,43 @@ const NODES_MAX: usize = 1_000;
 /// Observes the host's sockets, then writes or prints the proposal.
 pub(crate) async fn run(context: &Context, args: AdoptArgs) -> Result<(), CliError> {
     let known = known_services(context).await;
-    let mut looking = match &args.host {
-        Some(host) => SocketSource::Afar(host),
-        None => SocketSource::Here(SocketLister::open()?),
+    let mut source = match &args.host {
+        Some(host) => SocketSource::Remote(host),
+        None => SocketSource::Local(SocketLister::open()?),
     };
-    let until = Instant::now() + Duration::from_secs(60 * u64::from(args.minutes));
+    let deadline = Instant::now() + Duration::from_secs(60 * u64::from(args.minutes));
     if args.minutes > 0 {
         note(&format!("observing for {} min; nothing will be changed", args.minutes));
     }
-    let (mut seen, mut own, mut missed) =
+    let (mut observed, mut own_ips, mut warned) =
         (Observations::default(), BTreeSet::<IpAddr>::new(), false);
     loop {
-        match looking.list_sockets(context).await {
+        match source.list_sockets(context).await {
             Ok(HostSockets { listening, connected }) => {
-                own.extend(connected.iter().map(|one| one.local.ip()));
-                seen.add(&listening, &connected);
-                missed = false;
+                own_ips.extend(connected.iter().map(|socket| socket.local.ip()));
+                observed.add(&listening, &connected);
+                warned = false;
             }
             // The agent or its server may restart meanwhile. Keep what has been observed so far.
-            Err(why) if !own.is_empty() => {
-                if !std::mem::replace(&mut missed, true) {
+            Err(error) if !own_ips.is_empty() => {
+                if !std::mem::replace(&mut warned, true) {
                     note(&format!("cannot list sockets at the moment: {why}"));
                 }
             }
-            Err(why) => return Err(why),
+            Err(error) => return Err(error),
         }
-        if Instant::now() >= until {
+        if Instant::now() >= deadline {
             break;
         }
         sleep(POLL_INTERVAL).await;
     }
-    let Proposal { host, policy } = propose(&seen, &own, &known);
+    let Proposal { host, policy } = propose(&observed, &own_ips, &known);
     if !host.contains("[instance.") {
         let hint = if args.host.is_none() { "; run as root to see all units" } else { "" };
         note(&format!("found no systemd unit that listens or opens connections{hint}"));
     }
     if let Some(dir) = &args.out {
-        std::fs::create_dir_all(dir).map_err(|why| CliError::file("create", dir, why))?;
+        std::fs::create_dir_all(dir).map_err(|error| CliError::file("create", dir, error))?;
         write(&dir.join(HOST_FILE), &host)?;
         write(&dir.join(POLICY_FILE), &policy)?;
         let value = json!({ "host": dir.join(HOST_FILE), "policy": dir.join(POLICY_FILE) });
@@ -81,17 +81,17 @@ pub(crate) async fn run(context: &Context, args: AdoptArgs) -> Result<(), CliErr
 
 /// Where the socket list comes from.
 enum SocketSource<'a> {
-    Here(SocketLister),
+    Local(SocketLister),
     /// A remote host, whose agent is queried through the servers.
-    Afar(&'a NodeName),
+    Remote(&'a NodeName),
 }
 
 impl SocketSource<'_> {
     async fn list_sockets(&mut self, context: &Context) -> Result<HostSockets, CliError> {
         match self {
-            Self::Here(sockets) => Ok(sockets.all()?),
-            Self::Afar(host) => context.client()?.node_sockets(host).await.map_err(|why| {
-                match CliError::from(why) {
+            Self::Local(sockets) => Ok(sockets.all()?),
+            Self::Remote(host) => context.client()?.node_sockets(host).await.map_err(|error| {
+                match CliError::from(error) {
                     CliError::Refused(text) => CliError::Refused(format!(
                         "{text}\n  hint: if the host has no agent yet, run `mesh adopt` on the host itself"
                     )),
@@ -103,19 +103,19 @@ impl SocketSource<'_> {
 }
 
 fn write(path: &Path, text: &str) -> Result<(), CliError> {
-    std::fs::write(path, text).map_err(|why| CliError::file("write", path, why))
+    std::fs::write(path, text).map_err(|error| CliError::file("write", path, error))
 }
 
 /// Returns the mesh's services by address. The map is empty if no server or token is available.
 async fn known_services(context: &Context) -> BTreeMap<SocketAddr, String> {
     let mut known = BTreeMap::new();
     let Ok(client) = context.client() else { return known };
-    let nodes = client.nodes(context.read()).await.map(|answer| answer.value).unwrap_or_default();
+    let nodes = client.nodes(context.read()).await.map(|response| response.value).unwrap_or_default();
     for node in nodes.iter().take(NODES_MAX) {
-        let Ok(answer) = client.node(&node.name, context.read()).await else { continue };
-        for instance in answer.value.instances {
-            let at = SocketAddr::new(node.address, instance.spec.port);
-            known.insert(at, instance.spec.service.to_string());
+        let Ok(response) = client.node(&node.name, context.read()).await else { continue };
+        for instance in response.value.instances {
+            let address = SocketAddr::new(node.address, instance.spec.port);
+            known.insert(address, instance.spec.service.to_string());
         }
     }
     known

@@ -43,7 +43,7 @@ async fn check(context: &Context, args: &AuditVerifyArgs) -> Result<(), CliError
         None => fetch_log(context, args.of).await?,
     };
     verify_log(&log, args.expect)
-        .map_err(|why| CliError::Refused(format!("audit log verification failed: {why}")))?;
+        .map_err(|error| CliError::Refused(format!("audit log verification failed: {why}")))?;
     let AuditResponse { dropped, head, .. } = &log;
     let value = serde_json::json!({
         "ok": true, "dropped": dropped, "head": head, "entries": log.entries.len(),
@@ -53,7 +53,7 @@ async fn check(context: &Context, args: &AuditVerifyArgs) -> Result<(), CliError
 
 /// Verifies the hash chain of `log`, and that it still contains `expect` at the same position.
 fn verify_log(log: &AuditResponse, expect: Option<ChainPosition>) -> Result<(), String> {
-    verify(log.dropped, &log.entries, log.head).map_err(|why: ChainError| why.to_string())?;
+    verify(log.dropped, &log.entries, log.head).map_err(|error: ChainError| error.to_string())?;
     let Some(expect) = expect else { return Ok(()) };
     let entries = log.entries.iter().map(AuditEntry::mark);
     match entries.chain([log.dropped]).find(|mark| mark.number == expect.number) {
@@ -72,18 +72,18 @@ fn verify_log(log: &AuditResponse, expect: Option<ChainPosition>) -> Result<(), 
 
 fn read_exported_log(path: &Path) -> Result<AuditResponse, CliError> {
     let text = read_text(path)?;
-    serde_json::from_str(&text).map_err(|why| CliError::file("read", path, why))
+    serde_json::from_str(&text).map_err(|error| CliError::file("read", path, error))
 }
 
 /// Fetches the whole log page by page. Entries appended after the first page was read are ignored.
-async fn fetch_log(context: &Context, of: AuditScope) -> Result<AuditResponse, CliError> {
+async fn fetch_log(context: &Context, scope: AuditScope) -> Result<AuditResponse, CliError> {
     let client = context.client()?;
-    let mut log = client.audit(0, of, context.read()).await?.value;
+    let mut log = client.audit(0, scope, context.read()).await?.value;
     while let Some(last) = log.entries.last().map(|entry| entry.number) {
         if last >= log.head.number {
             break;
         }
-        let page = client.audit(last, of, context.read()).await?.value;
+        let page = client.audit(last, scope, context.read()).await?.value;
         if page.entries.is_empty() {
             break;
         }
@@ -137,8 +137,8 @@ mod tests {
             (mark(10, log.head), "the log ends at entry 9, but it previously contained entry 10"),
         ];
         for (expect, want) in cases {
-            let why = verify_log(&log, Some(expect)).unwrap_err();
-            assert!(why.contains(want), "{why}");
+            let reason = verify_log(&log, Some(expect)).unwrap_err();
+            assert!(reason.contains(want), "{why}");
         }
         let mut bad = audit();
         bad.entries[1].by = "token:other".to_owned();

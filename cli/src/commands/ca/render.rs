@@ -39,18 +39,18 @@ pub(super) fn ca(status: &CaStatus, now: UnixMillis) -> String {
 
 fn certificates(status: &CaStatus, now: UnixMillis) -> String {
     let row = |cert: &CertInfo, what: &str| {
-        let by = if cert.issuer == cert.subject { "itself" } else { cert.issuer.as_str() };
+        let signer = if cert.issuer == cert.subject { "itself" } else { cert.issuer.as_str() };
         vec![
             what.to_owned(),
             cert.not_after.to_string(),
             relative(cert.not_after, now),
-            by.to_owned(),
+            signer.to_owned(),
             cert.fingerprint.clone(),
         ]
     };
-    let own = status.anchor.issuer.as_str();
+    let root_issuer = status.anchor.issuer.as_str();
     let anchor = row(&status.anchor, "root CA");
-    let below = status.intermediates.iter().map(|cert| {
+    let intermediates = status.intermediates.iter().map(|cert| {
         let mut row = row(cert, &cert.what);
         if cert.issuer == status.anchor.subject {
             row[3] = "root CA".to_owned();
@@ -58,9 +58,9 @@ fn certificates(status: &CaStatus, now: UnixMillis) -> String {
         row
     });
     let former = status.former.iter().map(|former| row(&former.anchor, "retired root CA"));
-    let rows = [anchor].into_iter().chain(below).chain(former);
+    let rows = [anchor].into_iter().chain(intermediates).chain(former);
     let text = table(&["CERTIFICATE", "EXPIRES", "", "SIGNED BY", "SHA-256"], rows);
-    match own == status.anchor.subject {
+    match root_issuer == status.anchor.subject {
         true => text,
         false => {
             format!(
@@ -83,8 +83,8 @@ fn rotation_progress(status: &CaStatus, rotation: &RotationInfo, now: UnixMillis
     let waits =
         rotation.waiting.iter().map(|node| format!("  {}: {}", node.node, sanitize(&node.why)));
     if rotation.waiting_count > 0 {
-        let many = usize::try_from(rotation.waiting_count).unwrap_or(usize::MAX);
-        lines.push(format!("waiting for {}:", count(many, "node")));
+        let waiting_count = usize::try_from(rotation.waiting_count).unwrap_or(usize::MAX);
+        lines.push(format!("waiting for {}:", count(waiting_count, "node")));
         lines.extend(waits);
         if rotation.waiting_count > rotation.waiting.len() as u64 {
             lines.push("  ...".to_owned());
@@ -154,7 +154,7 @@ pub(super) fn plan(status: &CaStatus, scope: Scope, now: UnixMillis) -> String {
 /// Describes what replacing a compromised CA would do, and who is affected.
 pub(super) fn replacement(status: &CaStatus) -> String {
     let live = count(usize::try_from(status.live).unwrap_or(usize::MAX), "live node");
-    let away = match status.away.count {
+    let offline = match status.away.count {
         0 => "none".to_owned(),
         _ => names(&status.away),
     };

@@ -48,39 +48,39 @@ async fn rotate(context: &Context, args: CaRotateArgs) -> Result<(), CliError> {
             })
         }
         (_, Some(number), _) => {
-            let answer = client.step_ca(&step(number, CaStepAction::Force)).await?;
-            print_rotation(context, answer, "was forced to continue")
+            let response = client.step_ca(&step(number, CaStepAction::Force)).await?;
+            print_rotation(context, response, "was forced to continue")
         }
         (_, _, Some(number)) => {
-            let answer = client.step_ca(&step(number, CaStepAction::Abort)).await?;
-            print_rotation(context, answer, "was aborted")
+            let response = client.step_ca(&step(number, CaStepAction::Abort)).await?;
+            print_rotation(context, response, "was aborted")
         }
         (false, None, None) => {
             let compromised = args.compromised;
             if compromised {
-                let blast = render::replacement(&fetch_status(context).await?);
+                let impact = render::replacement(&fetch_status(context).await?);
                 match args.yes {
-                    true => note(&blast),
-                    false => confirm(&blast, "not replaced")?,
+                    true => note(&impact),
+                    false => confirm(&impact, "not replaced")?,
                 }
             }
-            let answer = client.rotate_ca(&RotateRequest { scope, compromised }).await?;
+            let response = client.rotate_ca(&RotateRequest { scope, compromised }).await?;
             let what = match compromised {
                 true => {
                     "has replaced the root CA; `mesh status` lists the nodes that have not reconnected yet"
                 }
                 false => "has started; follow its progress with `mesh ca status`",
             };
-            print_rotation(context, answer, what)
+            print_rotation(context, response, what)
         }
     }
 }
 
 async fn csr(context: &Context, out: Option<PathBuf>) -> Result<(), CliError> {
-    let answer = context.client()?.ca_csr().await?;
-    let Some(path) = out else { return line(&answer.csr_pem) };
-    std::fs::write(&path, &answer.csr_pem).map_err(|why| CliError::file("write", &path, why))?;
-    let value = serde_json::json!({ "file": path, "revision": answer.revision });
+    let response = context.client()?.ca_csr().await?;
+    let Some(path) = out else { return line(&response.csr_pem) };
+    std::fs::write(&path, &response.csr_pem).map_err(|error| CliError::file("write", &path, error))?;
+    let value = serde_json::json!({ "file": path, "revision": response.revision });
     context.output.show(&value, || {
         format!(
             "wrote the CSR to {}: have your CA sign it as a CA with path length 1 or more, then run `mesh ca import FILE`",
@@ -91,15 +91,15 @@ async fn csr(context: &Context, out: Option<PathBuf>) -> Result<(), CliError> {
 
 async fn import(context: &Context, path: &Path) -> Result<(), CliError> {
     let request = ImportRequest { cert_pem: read_text(path)? };
-    let answer = context.client()?.import_ca(&request).await?;
+    let response = context.client()?.import_ca(&request).await?;
     print_rotation(
         context,
-        answer,
+        response,
         "to the imported root CA has started; follow its progress with `mesh ca status`",
     )
 }
 
-fn print_rotation(context: &Context, answer: CaWriteResponse, what: &str) -> Result<(), CliError> {
-    let CaWriteResponse { number, revision } = answer;
-    context.output.show(&answer, || format!("rotation {number} {what} (revision {revision})"))
+fn print_rotation(context: &Context, response: CaWriteResponse, what: &str) -> Result<(), CliError> {
+    let CaWriteResponse { number, revision } = response;
+    context.output.show(&response, || format!("rotation {number} {what} (revision {revision})"))
 }

@@ -35,17 +35,17 @@ struct DebugBundle<W> {
 
 /// Collects everything that is available and reports what is missing.
 pub(crate) async fn run(context: &Context, args: DebugArgs) -> Result<(), CliError> {
-    let at = now();
-    let stamp: String = at.to_string().chars().filter(char::is_ascii_alphanumeric).collect();
+    let created_at = now();
+    let stamp: String = created_at.to_string().chars().filter(char::is_ascii_alphanumeric).collect();
     let folder = format!("mesh-debug-{stamp}");
     if args.out.as_deref().is_some_and(is_stdin) {
-        let archive = Archive::new(std::io::stdout(), folder, at);
+        let archive = Archive::new(std::io::stdout(), folder, created_at);
         let missing = collect(context, &args, archive).await?.1;
         missing.iter().for_each(|line| note(line));
         return Ok(());
     }
     let path = args.out.clone().unwrap_or_else(|| PathBuf::from(format!("{folder}.tar")));
-    let archive = Archive::new(BufWriter::new(create(&path)?), folder, at);
+    let archive = Archive::new(BufWriter::new(create(&path)?), folder, created_at);
     let (files, missing) = collect(context, &args, archive).await.inspect_err(|_| {
         // Ignore a cleanup failure, so that the original error is reported.
         let _ = std::fs::remove_file(&path);
@@ -60,78 +60,78 @@ pub(crate) async fn run(context: &Context, args: DebugArgs) -> Result<(), CliErr
 
 fn create(path: &Path) -> Result<File, CliError> {
     let opened = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path);
-    opened.map_err(|why| CliError::file("write", path, why))
+    opened.map_err(|error| CliError::file("write", path, error))
 }
 
 /// Fills the archive. Returns the number of files and the items that could not be collected.
 async fn collect(
     context: &Context, args: &DebugArgs, archive: Archive<impl Write>,
 ) -> Result<(usize, Vec<String>), CliError> {
-    let with = context.credentials()?;
-    let client = with.client(context.addresses())?;
-    let mut case = DebugBundle { archive, files: 0, missing: Vec::new() };
+    let credentials = context.credentials()?;
+    let client = credentials.client(context.addresses())?;
+    let mut bundle = DebugBundle { archive, files: 0, missing: Vec::new() };
     // Use stale reads, because they work without a leader, which is when this command matters most.
     let servers = client.servers(ReadOptions::stale()).await?.value;
-    case.json("mesh/servers.json", Ok(&servers))?;
-    add_cluster_state(&mut case, &client).await?;
+    bundle.json("mesh/servers.json", Ok(&servers))?;
+    add_cluster_state(&mut bundle, &client).await?;
     match EventSources::discover(context).await?.next().await {
-        Ok(events) => case.json("mesh/events.json", Ok(&events))?,
-        Err(why) => case.missing.push(format!("mesh/events.json: {why}")),
+        Ok(events) => bundle.json("mesh/events.json", Ok(&events))?,
+        Err(error) => bundle.missing.push(format!("mesh/events.json: {why}")),
     }
-    add_server_reports(&mut case, &with, &servers).await?;
+    add_server_reports(&mut bundle, &credentials, &servers).await?;
     for nodes in args.node.chunks(DEBUG_CONCURRENCY) {
         let reports = join_all(nodes.iter().map(|node| client.node_report(node))).await;
         for (node, report) in nodes.iter().zip(reports) {
-            case.report(&format!("nodes/{node}"), report)?;
+            bundle.report(&format!("nodes/{node}"), report)?;
         }
     }
-    let missing: String = case.missing.iter().map(|line| format!("{line}\n")).collect();
-    case.text("missing.txt", &missing)?;
-    let DebugBundle { archive, files, missing } = case;
+    let missing: String = bundle.missing.iter().map(|line| format!("{line}\n")).collect();
+    bundle.text("missing.txt", &missing)?;
+    let DebugBundle { archive, files, missing } = bundle;
     archive.finish().map_err(CliError::Output)?;
     Ok((files, missing))
 }
 
 /// Adds the cluster-wide state, which any server can provide.
 async fn add_cluster_state(
-    case: &mut DebugBundle<impl Write>, client: &Client,
+    bundle: &mut DebugBundle<impl Write>, client: &Client,
 ) -> Result<(), CliError> {
     let stale = ReadOptions::stale;
-    let status = client.status().await.map(|answer| answer.value);
+    let status = client.status().await.map(|response| response.value);
     let version = status.as_ref().map_or(0, |status| status.policy_version);
-    case.json("mesh/status.json", status)?;
-    case.json("mesh/agents.json", client.agents(stale()).await.map(|answer| answer.value))?;
-    case.json("mesh/nodes.json", client.nodes(stale()).await.map(|answer| answer.value))?;
-    case.json("mesh/services.json", client.services(stale()).await.map(|answer| answer.value))?;
-    case.json("mesh/ca.json", client.ca(ReadOptions::default()).await.map(|answer| answer.value))?;
+    bundle.json("mesh/status.json", status)?;
+    bundle.json("mesh/agents.json", client.agents(stale()).await.map(|response| response.value))?;
+    bundle.json("mesh/nodes.json", client.nodes(stale()).await.map(|response| response.value))?;
+    bundle.json("mesh/services.json", client.services(stale()).await.map(|response| response.value))?;
+    bundle.json("mesh/ca.json", client.ca(ReadOptions::default()).await.map(|response| response.value))?;
     let head = client
         .audit(u64::MAX - 1, AuditScope::Admins, stale())
         .await
-        .map(|answer| answer.value.head);
+        .map(|response| response.value.head);
     let from = head.map_or(0, |head| head.number.saturating_sub(AUDIT_PAGE_MAX));
     let audit = client.audit(from, AuditScope::Admins, stale()).await;
-    case.json("mesh/audit.json", audit.map(|answer| answer.value))?;
+    bundle.json("mesh/audit.json", audit.map(|response| response.value))?;
     if version == 0 {
         return Ok(());
     }
     match client.policy_version(version, stale()).await {
-        Ok(answer) => {
-            let texts = answer.value.files.iter().map(|(name, text)| format!("# {name}\n{text}\n"));
-            case.text("mesh/policy.toml", &redact(&texts.collect::<String>()))
+        Ok(response) => {
+            let texts = response.value.files.iter().map(|(name, text)| format!("# {name}\n{text}\n"));
+            bundle.text("mesh/policy.toml", &redact(&texts.collect::<String>()))
         }
-        Err(why) => case.json::<()>("mesh/policy.toml", Err(why)),
+        Err(error) => bundle.json::<()>("mesh/policy.toml", Err(error)),
     }
 }
 
 /// Adds each server's own report.
 async fn add_server_reports(
-    case: &mut DebugBundle<impl Write>, with: &Credentials, servers: &[ServerInfo],
+    bundle: &mut DebugBundle<impl Write>, credentials: &Credentials, servers: &[ServerInfo],
 ) -> Result<(), CliError> {
-    let clients = servers.iter().map(|info| with.client(vec![info.api_address.clone()]));
+    let clients = servers.iter().map(|info| credentials.client(vec![info.api_address.clone()]));
     let clients = clients.collect::<Result<Vec<_>, _>>()?;
     let reports = join_all(clients.iter().map(Client::report)).await;
     for (info, report) in servers.iter().zip(reports) {
-        case.report(&format!("servers/{}", info.name), report)?;
+        bundle.report(&format!("servers/{}", info.name), report)?;
     }
     Ok(())
 }
@@ -139,13 +139,13 @@ async fn add_server_reports(
 impl<W: Write> DebugBundle<W> {
     /// Adds a response as JSON, or records it as missing.
     fn json<T: Serialize>(
-        &mut self, name: &str, answer: Result<T, ClientError>,
+        &mut self, name: &str, response: Result<T, ClientError>,
     ) -> Result<(), CliError> {
-        let text = answer.map_err(|why| why.to_string());
-        let text = text.and_then(|value| report::json(&value).map_err(|why| why.to_string()));
+        let text = response.map_err(|error| error.to_string());
+        let text = text.and_then(|value| report::json(&value).map_err(|error| error.to_string()));
         match text {
             Ok(text) => self.text(name, &text),
-            Err(why) => {
+            Err(error) => {
                 self.missing.push(format!("{name}: {why}"));
                 Ok(())
             }
@@ -158,7 +158,7 @@ impl<W: Write> DebugBundle<W> {
     ) -> Result<(), CliError> {
         let report = match report {
             Ok(report) => report,
-            Err(why) => {
+            Err(error) => {
                 self.missing.push(format!("{folder}: {why}"));
                 return Ok(());
             }
@@ -180,8 +180,8 @@ impl<W: Write> DebugBundle<W> {
 /// Returns whether a file name supplied by a host is safe, so that it cannot escape its directory
 /// on extraction.
 fn is_safe_file_name(name: &str) -> bool {
-    let known = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b"._-".contains(&b);
-    !name.is_empty() && !name.starts_with('.') && name.len() <= 32 && name.bytes().all(known)
+    let is_allowed = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b"._-".contains(&b);
+    !name.is_empty() && !name.starts_with('.') && name.len() <= 32 && name.bytes().all(is_allowed)
 }
 
 #[cfg(test)]

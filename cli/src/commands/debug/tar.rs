@@ -7,15 +7,15 @@ use mesh_core::time::UnixMillis;
 /// Writes a tar archive. All files get the same modification time and are placed under one
 /// directory.
 pub(crate) struct Archive<W> {
-    to: W,
+    writer: W,
     folder: String,
-    at: UnixMillis,
+    mtime: UnixMillis,
 }
 
 impl<W: Write> Archive<W> {
     /// Creates an empty archive that unpacks to the directory `folder`.
-    pub(crate) fn new(to: W, folder: String, at: UnixMillis) -> Self {
-        Self { to, folder, at }
+    pub(crate) fn new(writer: W, folder: String, mtime: UnixMillis) -> Self {
+        Self { writer, folder, mtime }
     }
 
     /// Adds a file that only its owner can read.
@@ -24,10 +24,10 @@ impl<W: Write> Archive<W> {
     /// Fails if the write fails or the name is too long.
     pub(crate) fn file(&mut self, name: &str, bytes: &[u8]) -> io::Result<()> {
         let path = format!("{}/{name}", self.folder);
-        self.to.write_all(&header(&path, bytes.len() as u64, self.at)?)?;
-        self.to.write_all(bytes)?;
+        self.writer.write_all(&header(&path, bytes.len() as u64, self.mtime)?)?;
+        self.writer.write_all(bytes)?;
         let rest = bytes.len().next_multiple_of(BLOCK) - bytes.len();
-        self.to.write_all(&[0; BLOCK][..rest])
+        self.writer.write_all(&[0; BLOCK][..rest])
     }
 
     /// Writes the end-of-archive marker and returns the writer.
@@ -35,13 +35,13 @@ impl<W: Write> Archive<W> {
     /// # Errors
     /// Fails if the write fails.
     pub(crate) fn finish(mut self) -> io::Result<W> {
-        self.to.write_all(&[0; 2 * BLOCK])?;
-        self.to.flush()?;
-        Ok(self.to)
+        self.writer.write_all(&[0; 2 * BLOCK])?;
+        self.writer.flush()?;
+        Ok(self.writer)
     }
 }
 
-fn header(path: &str, size: u64, at: UnixMillis) -> io::Result<[u8; BLOCK]> {
+fn header(path: &str, size: u64, mtime: UnixMillis) -> io::Result<[u8; BLOCK]> {
     let mut block = [0; BLOCK];
     let fields: [(usize, usize, String); 9] = [
         (0, 100, path.to_owned()),
@@ -49,19 +49,19 @@ fn header(path: &str, size: u64, at: UnixMillis) -> io::Result<[u8; BLOCK]> {
         (108, 8, "0000000".to_owned()),
         (116, 8, "0000000".to_owned()),
         (124, 12, format!("{size:011o}")),
-        (136, 12, format!("{:011o}", at.0 / 1000)),
+        (136, 12, format!("{:011o}", mtime.0 / 1000)),
         // The checksum is computed with its own field filled with spaces.
         (148, 8, " ".repeat(8)),
         (156, 1, "0".to_owned()),
         (257, 8, "ustar\u{0}00".to_owned()),
     ];
     for (from, len, text) in fields {
-        let place = block.get_mut(from..from + len).and_then(|place| place.get_mut(..text.len()));
-        let place = place.ok_or_else(|| {
+        let field = block.get_mut(from..from + len).and_then(|field| field.get_mut(..text.len()));
+        let field = field.ok_or_else(|| {
             let text = format!("{text:?} has {} bytes, expected at most {len}", text.len());
             io::Error::new(io::ErrorKind::InvalidInput, text)
         })?;
-        place.copy_from_slice(text.as_bytes());
+        field.copy_from_slice(text.as_bytes());
     }
     let sum: u32 = block.iter().map(|byte| u32::from(*byte)).sum();
     let sum = format!("{sum:06o}\u{0} ");

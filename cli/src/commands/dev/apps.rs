@@ -32,14 +32,14 @@ pub(super) struct App {
     /// Its listen address.
     pub(super) listen: SocketAddr,
     /// The upstream listener that it calls before responding, if any.
-    pub(super) calls: Option<SocketAddr>,
+    pub(super) upstream: Option<SocketAddr>,
 }
 
 /// Binds the listener of `app` and returns a future that serves until `stop` is cancelled.
 pub(super) async fn bind(
     app: App, stop: CancellationToken,
 ) -> Result<impl Future<Output = ()>, CliError> {
-    let listener = TcpListener::bind(app.listen).await.map_err(|why| {
+    let listener = TcpListener::bind(app.listen).await.map_err(|error| {
         CliError::Unavailable(format!("cannot listen on {} for {}: {why}", app.listen, app.name))
     })?;
     Ok(serve(app, listener, stop))
@@ -62,14 +62,14 @@ async fn serve(app: App, listener: TcpListener, stop: CancellationToken) {
 }
 
 async fn serve_connection(app: App, stream: TcpStream) {
-    let answering = service_fn(|request| {
+    let service = service_fn(|request| {
         let app = &app;
         async move { Ok::<_, Infallible>(handle_request(app, request).await) }
     });
     let served = server::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(Duration::from_secs(30))
-        .serve_connection(TokioIo::new(stream), answering)
+        .serve_connection(TokioIo::new(stream), service)
         .await;
     if let Err(error) = served {
         tracing::debug!(app = app.name, %error, "connection ended");
@@ -83,7 +83,7 @@ async fn handle_request(app: &App, request: Request<Incoming>) -> Response<Full<
     let header = |name| request.headers().get(name).and_then(|value| value.to_str().ok());
     let caller = header("x-mesh-caller").unwrap_or("nobody");
     let mut text = format!("{} called by {caller}\n", app.name);
-    if let Some(address) = app.calls {
+    if let Some(address) = app.upstream {
         match get(address, "/", &[]).await {
             Ok((StatusCode::OK, body)) => text.push_str(&body),
             Ok((status, body)) => {
@@ -91,7 +91,7 @@ async fn handle_request(app: &App, request: Request<Incoming>) -> Response<Full<
                 *response.status_mut() = status;
                 return response;
             }
-            Err(why) => {
+            Err(error) => {
                 let mut response = Response::new(Full::from(format!("{text}{why}\n")));
                 *response.status_mut() = StatusCode::BAD_GATEWAY;
                 return response;
@@ -106,29 +106,29 @@ async fn handle_request(app: &App, request: Request<Incoming>) -> Response<Full<
 pub(super) async fn get(
     address: SocketAddr, path: &str, headers: &[(&'static str, &'static str)],
 ) -> Result<(StatusCode, String), String> {
-    let asking = async {
-        let stream = TcpStream::connect(address).await.map_err(|why| why.to_string())?;
+    let exchange = async {
+        let stream = TcpStream::connect(address).await.map_err(|error| error.to_string())?;
         let (mut sender, connection) =
-            client::handshake(TokioIo::new(stream)).await.map_err(|why| why.to_string())?;
+            client::handshake(TokioIo::new(stream)).await.map_err(|error| error.to_string())?;
         let mut request = Request::get(path).header("host", address.to_string());
         for (name, value) in headers {
             request = request.header(*name, *value);
         }
-        let request = request.body(Full::<Bytes>::default()).map_err(|why| why.to_string())?;
-        let answering = async {
-            let response = sender.send_request(request).await.map_err(|why| why.to_string())?;
+        let request = request.body(Full::<Bytes>::default()).map_err(|error| error.to_string())?;
+        let receive = async {
+            let response = sender.send_request(request).await.map_err(|error| error.to_string())?;
             let status = response.status();
             let body = Limited::new(response.into_body(), APPS_BODY_MAX).collect().await;
-            let body = body.map_err(|why| why.to_string())?.to_bytes();
+            let body = body.map_err(|error| error.to_string())?.to_bytes();
             Ok((status, String::from_utf8_lossy(&body).into_owned()))
         };
-        tokio::pin!(answering);
+        tokio::pin!(receive);
         tokio::select! {
-            answer = &mut answering => answer,
+            result = &mut receive => result,
             // The connection may close as soon as it has read the whole response.
-            _ = connection => answering.await,
+            _ = connection => receive.await,
         }
     };
-    let answer = tokio::time::timeout(Duration::from_secs(10), asking).await;
-    answer.unwrap_or_else(|_| Err(format!("{address} did not respond within 10 s")))
+    let result = tokio::time::timeout(Duration::from_secs(10), exchange).await;
+    result.unwrap_or_else(|_| Err(format!("{address} did not respond within 10 s")))
 }

@@ -18,42 +18,42 @@ const CHECK_WATCH: Duration = Duration::from_secs(3);
 
 /// Runs the steps in order and stops at the first failure.
 pub(super) async fn run(
-    client: &Client, servers: &mut Servers, counts: &TrafficStats,
+    client: &Client, servers: &mut Servers, stats: &TrafficStats,
 ) -> Result<(), CliError> {
     step("services are registered and healthy", wait_until_registered(client).await)?;
     step(
         "web calls orders through mTLS, both versions respond",
-        check_requests_succeed(counts).await,
+        check_requests_succeed(stats).await,
     )?;
-    step("batch is denied", check_batch_is_denied(counts).await)?;
+    step("batch is denied", check_batch_is_denied(stats).await)?;
     step("the servers report who calls whom", check_edges_are_reported(client).await)?;
-    step("requests continue without the leader", check_leader_loss(client, servers, counts).await)?;
+    step("requests continue without the leader", check_leader_loss(client, servers, stats).await)?;
     println!("ok: the mesh works");
     Ok(())
 }
 
 fn step(what: &str, outcome: Result<String, String>) -> Result<(), CliError> {
     match outcome {
-        Ok(seen) => {
+        Ok(summary) => {
             println!("ok    {what}: {seen}");
             Ok(())
         }
-        Err(why) => {
+        Err(error) => {
             println!("FAIL  {what}: {why}");
             Err(CliError::No)
         }
     }
 }
 
-/// Polls `look` every 50 ms until it succeeds. Returns its last error on timeout.
+/// Polls `probe` every 50 ms until it succeeds. Returns its last error on timeout.
 async fn poll_until_ok<T>(
-    within: Duration, mut look: impl AsyncFnMut() -> Result<T, String>,
+    limit: Duration, mut probe: impl AsyncFnMut() -> Result<T, String>,
 ) -> Result<T, String> {
-    let deadline = Instant::now() + within;
+    let deadline = Instant::now() + limit;
     loop {
-        match look().await {
+        match probe().await {
             Ok(found) => return Ok(found),
-            Err(why) if Instant::now() >= deadline => return Err(why),
+            Err(error) if Instant::now() >= deadline => return Err(error),
             Err(_) => tokio::time::sleep(Duration::from_millis(50)).await,
         }
     }
@@ -62,27 +62,27 @@ async fn poll_until_ok<T>(
 /// Waits until every sample instance is registered and healthy, and returns a summary.
 pub(super) async fn wait_until_registered(client: &Client) -> Result<String, String> {
     poll_until_ok(CHECK_STEP, async || {
-        let answer =
-            client.services(ReadOptions::default()).await.map_err(|why| why.to_string())?;
+        let response =
+            client.services(ReadOptions::default()).await.map_err(|error| error.to_string())?;
         let healthy = |name: &str| {
-            let found = answer.value.iter().find(|s| s.service.as_str() == name);
+            let found = response.value.iter().find(|s| s.service.as_str() == name);
             found.map_or(0, |summary| summary.healthy)
         };
         let (web, orders, payments) = (healthy("web"), healthy("orders"), healthy("payments"));
         if (web, orders, payments) == (1, 2, 1) {
-            return Ok(format!("{} services, 2 instances of orders", answer.value.len()));
+            return Ok(format!("{} services, 2 instances of orders", response.value.len()));
         }
         Err(format!("healthy: web {web}, orders {orders}, payments {payments}; expected 1, 2, 1"))
     })
     .await
 }
 
-async fn check_requests_succeed(counts: &TrafficStats) -> Result<String, String> {
+async fn check_requests_succeed(stats: &TrafficStats) -> Result<String, String> {
     poll_until_ok(CHECK_STEP, async || {
-        let seen = counts.read();
-        let count = seen.get(&("web", "orders")).ok_or("no response yet")?;
-        let of = |name: &str| count.by_instance.get(name).copied().unwrap_or(0);
-        let (v1, v2) = (of("orders-v1"), of("orders-v2"));
+        let pairs = stats.read();
+        let count = pairs.get(&("web", "orders")).ok_or("no response yet")?;
+        let responses_from = |name: &str| count.by_instance.get(name).copied().unwrap_or(0);
+        let (v1, v2) = (responses_from("orders-v1"), responses_from("orders-v2"));
         if count.ok >= 100 && v1 > v2 && v2 > 0 {
             return Ok(format!("{} responses, v1 {v1}, v2 {v2}", count.ok));
         }
@@ -92,10 +92,10 @@ async fn check_requests_succeed(counts: &TrafficStats) -> Result<String, String>
     .await
 }
 
-async fn check_batch_is_denied(counts: &TrafficStats) -> Result<String, String> {
+async fn check_batch_is_denied(stats: &TrafficStats) -> Result<String, String> {
     poll_until_ok(CHECK_STEP, async || {
-        let seen = counts.read();
-        let count = seen.get(&("batch", "orders")).ok_or("no response yet")?;
+        let pairs = stats.read();
+        let count = pairs.get(&("batch", "orders")).ok_or("no response yet")?;
         if count.ok > 0 {
             return Err(format!("{} requests from batch were allowed", count.ok));
         }
@@ -110,11 +110,11 @@ async fn check_batch_is_denied(counts: &TrafficStats) -> Result<String, String> 
 
 async fn check_edges_are_reported(client: &Client) -> Result<String, String> {
     poll_until_ok(CHECK_STEP, async || {
-        let asked = client.edges(Duration::from_secs(60), None, false).await;
-        let edges = asked.map_err(|why| why.to_string())?.value.edges;
-        let of = |src: &str| edges.iter().find(|edge| edge.src == src && edge.dst == "orders");
+        let response = client.edges(Duration::from_secs(60), None, false).await;
+        let edges = response.map_err(|error| error.to_string())?.value.edges;
+        let edge_from = |src: &str| edges.iter().find(|edge| edge.src == src && edge.dst == "orders");
         let (web, batch) =
-            of("web").zip(of("batch")).ok_or("no edges reported for web and batch yet")?;
+            edge_from("web").zip(edge_from("batch")).ok_or("no edges reported for web and batch yet")?;
         let (passed, denied) = (&web.traffic, &batch.traffic);
         if passed.denied > 0 || denied.denied != denied.calls {
             return Err(format!("from web {passed:?}, from batch {denied:?}"));
@@ -129,21 +129,21 @@ async fn check_edges_are_reported(client: &Client) -> Result<String, String> {
 }
 
 async fn check_leader_loss(
-    client: &Client, servers: &mut Servers, counts: &TrafficStats,
+    client: &Client, servers: &mut Servers, stats: &TrafficStats,
 ) -> Result<String, String> {
-    let before = counts.read().get(&("web", "orders")).cloned().unwrap_or_default();
+    let before = stats.read().get(&("web", "orders")).cloned().unwrap_or_default();
     let leader = servers.stop_leader(client).await?;
-    let lost = Instant::now();
-    let wrote = if servers.running() > 1 {
+    let stopped_at = Instant::now();
+    let write_summary = if servers.running() > 1 {
         poll_until_ok(CHECK_STEP, async || write(client).await).await?;
-        format!("writes resumed after {} ms", lost.elapsed().as_millis())
+        format!("writes resumed after {} ms", stopped_at.elapsed().as_millis())
     } else {
         "no server is left to write to".to_owned()
     };
-    tokio::time::sleep(CHECK_WATCH.saturating_sub(lost.elapsed())).await;
-    let after = counts.read().get(&("web", "orders")).cloned().unwrap_or_default();
-    let (more, failed) = (after.ok - before.ok, after.failed - before.failed);
-    if failed > 0 || after.denied > before.denied || more == 0 {
+    tokio::time::sleep(CHECK_WATCH.saturating_sub(stopped_at.elapsed())).await;
+    let after = stats.read().get(&("web", "orders")).cloned().unwrap_or_default();
+    let (passed, failed) = (after.ok - before.ok, after.failed - before.failed);
+    if failed > 0 || after.denied > before.denied || passed == 0 {
         let last = after.last_failure.as_deref().unwrap_or("none");
         return Err(format!("{more} requests passed, {failed} failed; last failure: {last}"));
     }
@@ -155,5 +155,5 @@ async fn write(client: &Client) -> Result<(), String> {
     let note = "mesh dev --check".to_owned();
     let request = CreateTokenRequest { purpose, ttl_seconds: 60, note };
     let client = client.with_timeout(Duration::from_secs(2));
-    client.create_token(&request).await.map(|_| ()).map_err(|why| why.to_string())
+    client.create_token(&request).await.map(|_| ()).map_err(|error| error.to_string())
 }

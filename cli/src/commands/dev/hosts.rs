@@ -33,11 +33,11 @@ pub(super) async fn start_apps(
     tasks: &mut JoinSet<Result<(), CliError>>,
 ) -> Result<(), CliError> {
     for app in host.apps {
-        let calls = app.upstreams.first().filter(|_| app.service == "orders");
+        let upstream = app.upstreams.first().filter(|_| app.service == "orders");
         let app = App {
             name: format!("{}-v{}", app.service, app.version),
             listen: block.port(app_octet(host), app.port),
-            calls: calls.map(|(_, port)| block.port(app_octet(host), *port)),
+            upstream: upstream.map(|(_, port)| block.port(app_octet(host), *port)),
         };
         let serving = apps::bind(app, stop.clone()).await?;
         tasks.spawn(async move {
@@ -50,10 +50,10 @@ pub(super) async fn start_apps(
 
 /// Creates a join token for `host` and starts its agent as a task in `tasks`.
 pub(super) async fn start_agent(
-    host: &SampleHost, block: &AddressBlock, place: &DevDir, client: &Client, servers: &[String],
+    host: &SampleHost, block: &AddressBlock, dev_dir: &DevDir, client: &Client, servers: &[String],
     stop: &CancellationToken, tasks: &mut JoinSet<Result<(), CliError>>,
 ) -> Result<(), CliError> {
-    let config = config(host, block, place, client, servers).await?;
+    let config = config(host, block, dev_dir, client, servers).await?;
     let node = host.node;
     let deps = Deps {
         clock: Arc::new(mesh_net::clock::now),
@@ -63,8 +63,8 @@ pub(super) async fn start_agent(
         predecessor: None,
     };
     tasks.spawn(async move {
-        mesh_agent::run(config, deps).await.map_err(|why| {
-            let why = mesh_net::telemetry::Chain(&why);
+        mesh_agent::run(config, deps).await.map_err(|error| {
+            let error = mesh_net::telemetry::Chain(&error);
             CliError::Refused(format!("agent {node} failed: {why}"))
         })
     });
@@ -72,23 +72,23 @@ pub(super) async fn start_agent(
 }
 
 async fn config(
-    host: &SampleHost, block: &AddressBlock, place: &DevDir, client: &Client, servers: &[String],
+    host: &SampleHost, block: &AddressBlock, dev_dir: &DevDir, client: &Client, servers: &[String],
 ) -> Result<Config, CliError> {
-    let invalid = |why: String| CliError::Refused(format!("sample host {}: {why}", host.node));
-    let node = host.node.parse().map_err(|why| invalid(format!("{why}")))?;
+    let invalid = |error: String| CliError::Refused(format!("sample host {}: {why}", host.node));
+    let node = host.node.parse().map_err(|error| invalid(format!("{why}")))?;
     let services: Result<_, _> = sample::services(host).iter().map(|name| name.parse()).collect();
-    let policy = NodePolicy { services: services.map_err(|why| invalid(format!("{why}")))? };
+    let policy = NodePolicy { services: services.map_err(|error| invalid(format!("{why}")))? };
     let purpose = TokenPurpose::Node { name: Some(node), policy };
     let note = format!("mesh dev, {}", host.node);
     let request = CreateTokenRequest { purpose, ttl_seconds: TOKEN_SECONDS, note };
-    let token = client.create_token(&request).await.map_err(|why| invalid(why.to_string()))?;
+    let token = client.create_token(&request).await.map_err(|error| invalid(error.to_string()))?;
     let folder = format!("hosts/{}", host.node);
-    let token_file = place.write(&format!("{folder}/join.token"), &token.token)?;
-    let user = std::fs::metadata(&token_file).map_err(|why| invalid(format!("{why}")))?.uid();
+    let token_file = dev_dir.write(&format!("{folder}/join.token"), &token.token)?;
+    let user = std::fs::metadata(&token_file).map_err(|error| invalid(format!("{why}")))?.uid();
     let file = sample::host_file(host, block.ip(app_octet(host)), user);
-    let services_file = place.write(&format!("{folder}/services.d/sample.toml"), &file)?;
-    let data_dir = place.dir.join(&folder).join("data");
-    let node = host.node.parse().map_err(|why| invalid(format!("{why}")))?;
+    let services_file = dev_dir.write(&format!("{folder}/services.d/sample.toml"), &file)?;
+    let data_dir = dev_dir.dir.join(&folder).join("data");
+    let node = host.node.parse().map_err(|error| invalid(format!("{why}")))?;
     let mut config = Config::new(node, servers.to_vec(), data_dir);
     // Many agents share this machine.
     config.workers = 1;
@@ -106,6 +106,6 @@ async fn config(
     // can serve them.
     let has_names = host.number == HOSTS[0].number;
     config.dns = has_names.then(|| block.port(host.number, DNS));
-    config.socket = Some(place.dir.join(&folder).join("agent.sock"));
+    config.socket = Some(dev_dir.dir.join(&folder).join("agent.sock"));
     Ok(config)
 }

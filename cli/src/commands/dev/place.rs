@@ -24,18 +24,18 @@ pub(super) const DNS: u16 = 5354;
 /// A `127.33.N.0/24` block, reserved against other dev meshes until this value is dropped.
 #[derive(Debug)]
 pub(super) struct AddressBlock {
-    third: u8,
-    _held: TcpListener,
+    third_octet: u8,
+    _reservation: TcpListener,
 }
 
 impl AddressBlock {
     /// Reserves the first free block.
     pub(super) fn take() -> Result<Self, CliError> {
-        for third in 0..=u8::MAX {
-            let address = Ipv4Addr::new(PREFIX.0, PREFIX.1, third, 254);
+        for third_octet in 0..=u8::MAX {
+            let address = Ipv4Addr::new(PREFIX.0, PREFIX.1, third_octet, 254);
             // A bound port marks the block as taken for other dev meshes.
-            if let Ok(held) = TcpListener::bind((address, API)) {
-                return Ok(Self { third, _held: held });
+            if let Ok(reservation) = TcpListener::bind((address, API)) {
+                return Ok(Self { third_octet, _reservation: reservation });
             }
         }
         Err(CliError::Unavailable(
@@ -45,7 +45,7 @@ impl AddressBlock {
 
     /// Returns the address of the host with this number.
     pub(super) fn ip(&self, host: u8) -> IpAddr {
-        IpAddr::V4(Ipv4Addr::new(PREFIX.0, PREFIX.1, self.third, host))
+        IpAddr::V4(Ipv4Addr::new(PREFIX.0, PREFIX.1, self.third_octet, host))
     }
 
     /// Returns the socket address for `port` on the host with this number.
@@ -60,39 +60,39 @@ impl AddressBlock {
 pub(super) struct DevDir {
     /// The directory.
     pub(super) dir: PathBuf,
-    kept: bool,
+    keep: bool,
 }
 
 impl DevDir {
     /// Uses `wanted`, which must be empty or not exist yet, or else creates a temporary directory.
     pub(super) fn take(wanted: Option<&PathBuf>) -> Result<Self, CliError> {
-        let (dir, kept) = match wanted {
+        let (dir, keep) = match wanted {
             Some(dir) => (dir.clone(), true),
             None => (std::env::temp_dir().join(format!("mesh-dev-{}", std::process::id())), false),
         };
-        std::fs::create_dir_all(&dir).map_err(|why| CliError::file("create", &dir, why))?;
+        std::fs::create_dir_all(&dir).map_err(|error| CliError::file("create", &dir, error))?;
         let mut content =
-            std::fs::read_dir(&dir).map_err(|why| CliError::file("read", &dir, why))?;
+            std::fs::read_dir(&dir).map_err(|error| CliError::file("read", &dir, error))?;
         if content.next().is_some() {
-            let why = "it is not empty; choose a new directory, or remove this one";
-            return Err(CliError::file("use", &dir, why));
+            let error = "it is not empty; choose a new directory, or remove this one";
+            return Err(CliError::file("use", &dir, error));
         }
-        Ok(Self { dir, kept })
+        Ok(Self { dir, keep })
     }
 
     /// Writes a file below the directory.
     pub(super) fn write(&self, name: &str, text: &str) -> Result<PathBuf, CliError> {
         let path = self.dir.join(name);
         let folder = path.parent().unwrap_or(&self.dir);
-        std::fs::create_dir_all(folder).map_err(|why| CliError::file("create", folder, why))?;
-        std::fs::write(&path, text).map_err(|why| CliError::file("write", &path, why))?;
+        std::fs::create_dir_all(folder).map_err(|error| CliError::file("create", folder, error))?;
+        std::fs::write(&path, text).map_err(|error| CliError::file("write", &path, error))?;
         Ok(path)
     }
 }
 
 impl Drop for DevDir {
     fn drop(&mut self) {
-        if !self.kept && std::fs::remove_dir_all(&self.dir).is_err() {
+        if !self.keep && std::fs::remove_dir_all(&self.dir).is_err() {
             tracing::warn!(dir = %self.dir.display(), "the directory could not be removed");
         }
     }

@@ -28,11 +28,11 @@ struct DevMesh {
     block: AddressBlock,
     servers: Servers,
     client: Client,
-    counts: TrafficStats,
+    stats: TrafficStats,
     /// Agents, applications and traffic.
     tasks: JoinSet<Result<(), CliError>>,
     stop: CancellationToken,
-    place: DevDir,
+    dev_dir: DevDir,
 }
 
 /// Runs the sample mesh until Ctrl-C, or checks that it works with `--check`.
@@ -40,44 +40,44 @@ struct DevMesh {
 /// # Errors
 /// Returns a `CliError` if a component fails or does not start, or if a check fails.
 pub(crate) async fn run(args: DevArgs) -> Result<(), CliError> {
-    let began = Instant::now();
-    let mut dev = DevMesh::start(&args, began).await?;
+    let started_at = Instant::now();
+    let mut dev = DevMesh::start(&args, started_at).await?;
     let wanted = if args.check { 3 } else { args.servers };
-    let grown = dev.servers.grow(wanted, &dev.block, &dev.place).await;
+    let grown = dev.servers.grow(wanted, &dev.block, &dev.dev_dir).await;
     let outcome = match grown {
         Ok(()) => {
             dev.client = dev.servers.client()?;
             if args.check { dev.check().await } else { dev.show(args.dir.is_some()).await }
         }
-        Err(why) => Err(why),
+        Err(error) => Err(error),
     };
     dev.shut_down().await;
     outcome
 }
 
 impl DevMesh {
-    async fn start(args: &DevArgs, began: Instant) -> Result<Self, CliError> {
-        let place = DevDir::take(args.dir.as_ref())?;
+    async fn start(args: &DevArgs, started_at: Instant) -> Result<Self, CliError> {
+        let dev_dir = DevDir::take(args.dir.as_ref())?;
         let block = AddressBlock::take()?;
-        print_progress(began, "starting a control server");
-        let servers = Servers::first(&block, &place).await?;
+        print_progress(started_at, "starting a control server");
+        let servers = Servers::first(&block, &dev_dir).await?;
         let client = servers.client()?;
         let mut dev = Self {
             block,
             servers,
             client,
-            counts: TrafficStats::default(),
+            stats: TrafficStats::default(),
             tasks: JoinSet::new(),
             stop: CancellationToken::new(),
-            place,
+            dev_dir,
         };
-        print_progress(began, "starting applications, and an agent on each of 4 hosts");
+        print_progress(started_at, "starting applications, and an agent on each of 4 hosts");
         dev.start_hosts().await?;
         dev.apply_policy().await?;
         // Requests sent before registration would find no endpoints and show up as failures in the
         // statistics.
         check::wait_until_registered(&dev.client).await.map_err(CliError::Unavailable)?;
-        dev.wait_for_first_responses(began).await?;
+        dev.wait_for_first_responses(started_at).await?;
         dev.start_traffic();
         Ok(dev)
     }
@@ -88,7 +88,7 @@ impl DevMesh {
             hosts::start_agent(
                 host,
                 &self.block,
-                &self.place,
+                &self.dev_dir,
                 &self.client,
                 &self.servers.addresses,
                 &self.stop,
@@ -101,7 +101,7 @@ impl DevMesh {
 
     async fn apply_policy(&self) -> Result<(), CliError> {
         for (name, text) in POLICY {
-            self.place.write(&format!("policy/{name}"), text)?;
+            self.dev_dir.write(&format!("policy/{name}"), text)?;
         }
         let request = ApplyRequest {
             expected: None,
@@ -111,30 +111,30 @@ impl DevMesh {
             message: "mesh dev".to_owned(),
             confirm_seconds: None,
         };
-        self.client.apply_policy(&request).await.map_err(|why| failed("policy", &why))?;
+        self.client.apply_policy(&request).await.map_err(|error| failed("policy", &error))?;
         Ok(())
     }
 
     fn start_traffic(&mut self) {
-        let inside = hosts::app_octet(&HOSTS[0]);
-        let port = |port| self.block.port(inside, port);
-        let calls = [
+        let octet = hosts::app_octet(&HOSTS[0]);
+        let port = |port| self.block.port(octet, port);
+        let source = [
             TrafficSource { from: "web", to: "orders", port: port(WEB_TO_ORDERS), rate: 50 },
             TrafficSource { from: "batch", to: "orders", port: port(BATCH_TO_ORDERS), rate: 5 },
         ];
-        for calls in calls {
-            let (counts, stop) = (self.counts.clone(), self.stop.clone());
+        for source in source {
+            let (stats, stop) = (self.stats.clone(), self.stop.clone());
             self.tasks.spawn(async move {
-                traffic::run(calls, counts, stop).await;
+                traffic::run(source, stats, stop).await;
                 Ok(())
             });
         }
     }
 
     /// Sends requests from web to orders until both versions have responded.
-    async fn wait_for_first_responses(&mut self, began: Instant) -> Result<(), CliError> {
+    async fn wait_for_first_responses(&mut self, started_at: Instant) -> Result<(), CliError> {
         let port = self.block.port(hosts::app_octet(&HOSTS[0]), WEB_TO_ORDERS);
-        let deadline = began + Duration::from_secs(30);
+        let deadline = started_at + Duration::from_secs(30);
         let canary = [("x-canary", "1")];
         for (headers, version, what) in [
             (&canary[..0], "orders-v1", "first request through mTLS"),
@@ -144,34 +144,34 @@ impl DevMesh {
                 let last = match apps::get(port, "/", headers).await {
                     Ok((StatusCode::OK, body)) if body.starts_with(version) => break,
                     Ok((status, body)) => format!("{status} {}", body.trim()),
-                    Err(why) => why,
+                    Err(error) => error,
                 };
-                if let Some(ended) = self.tasks.try_join_next() {
-                    return Err(unexpected_exit(ended));
+                if let Some(result) = self.tasks.try_join_next() {
+                    return Err(unexpected_exit(result));
                 }
                 if Instant::now() > deadline {
-                    let why = format!("no request succeeded within 30 s: {last}");
-                    return Err(CliError::Unavailable(why));
+                    let error = format!("no request succeeded within 30 s: {last}");
+                    return Err(CliError::Unavailable(error));
                 }
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
-            print_progress(began, &format!("{what} answered"));
+            print_progress(started_at, &format!("{what} answered"));
         }
         Ok(())
     }
 
     async fn check(&mut self) -> Result<(), CliError> {
-        check::run(&self.client, &mut self.servers, &self.counts).await
+        check::run(&self.client, &mut self.servers, &self.stats).await
     }
 
     /// Prints commands to try, then the traffic table every second until Ctrl-C.
-    async fn show(&mut self, kept: bool) -> Result<(), CliError> {
-        println!("{}", self.hints(kept));
+    async fn show(&mut self, keep: bool) -> Result<(), CliError> {
+        println!("{}", self.hints(keep));
         let redraw = std::io::stdout().is_terminal();
         let mut terminated =
-            signal(SignalKind::terminate()).map_err(|why| failed("signal", &why))?;
-        let mut before = self.counts.read();
-        let mut at = Instant::now();
+            signal(SignalKind::terminate()).map_err(|error| failed("signal", &error))?;
+        let mut before = self.stats.read();
+        let mut sampled_at = Instant::now();
         let mut ticks = tokio::time::interval(REFRESH);
         ticks.tick().await;
         let mut lines = 0;
@@ -180,11 +180,11 @@ impl DevMesh {
                 _ = ticks.tick() => {}
                 _ = tokio::signal::ctrl_c() => return stopping(),
                 _ = terminated.recv() => return stopping(),
-                Some(ended) = self.tasks.join_next() => return Err(unexpected_exit(ended)),
-                why = self.servers.failure() => return Err(why),
+                Some(result) = self.tasks.join_next() => return Err(unexpected_exit(result)),
+                error = self.servers.failure() => return Err(error),
             }
-            let now = self.counts.read();
-            let text = table::render(&before, &now, at.elapsed());
+            let now = self.stats.read();
+            let text = table::render(&before, &now, sampled_at.elapsed());
             if redraw && lines > 0 {
                 // Move the cursor up and overwrite the previous table.
                 print!("\x1b[{lines}A\x1b[J");
@@ -192,15 +192,15 @@ impl DevMesh {
             lines = text.lines().count();
             print!("{text}");
             before = now;
-            at = Instant::now();
+            sampled_at = Instant::now();
         }
     }
 
-    fn hints(&self, kept: bool) -> String {
+    fn hints(&self, keep: bool) -> String {
         let admin = self.block.port(HOSTS[0].number, ADMIN);
         let web = self.block.port(hosts::app_octet(&HOSTS[0]), WEB_TO_ORDERS);
-        let policy = self.place.dir.join("policy");
-        let gone = if kept { "" } else { " (removed on exit; use --keep DIR to keep it)" };
+        let policy = self.dev_dir.dir.join("policy");
+        let removal_note = if keep { "" } else { " (removed on exit; use --keep DIR to keep it)" };
         format!(
             "\nweb calls orders v1 and v2, which call payments; batch is denied.\n\
              Everything is in {dir}{gone}\n\n\
@@ -219,7 +219,7 @@ impl DevMesh {
              \x20 $EDITOR {policy}/orders.toml && mesh apply {policy}\n\
              \x20 curl http://{admin}/metrics               # of one agent\n\
              Ctrl-C stops it.\n",
-            dir = self.place.dir.display(),
+            dir = self.dev_dir.dir.display(),
             path = path_hint(),
             addr = self.servers.addresses.join(","),
             token = self.servers.token_file.display(),
@@ -230,7 +230,7 @@ impl DevMesh {
     }
 
     async fn shut_down(self) {
-        let Self { mut tasks, servers, stop, place, .. } = self;
+        let Self { mut tasks, servers, stop, dev_dir, .. } = self;
         stop.cancel();
         let ending = async { while tasks.join_next().await.is_some() {} };
         if tokio::time::timeout(STOP, ending).await.is_err() {
@@ -238,7 +238,7 @@ impl DevMesh {
         }
         tasks.shutdown().await;
         servers.stop().await;
-        drop(place);
+        drop(dev_dir);
     }
 }
 
@@ -259,14 +259,14 @@ fn stopping() -> Result<(), CliError> {
     Ok(())
 }
 
-fn print_progress(began: Instant, what: &str) {
-    println!("[{:>5.2} s] {what}", began.elapsed().as_secs_f64());
+fn print_progress(started_at: Instant, what: &str) {
+    println!("[{:>5.2} s] {what}", started_at.elapsed().as_secs_f64());
 }
 
-fn unexpected_exit(ended: Result<Result<(), CliError>, tokio::task::JoinError>) -> CliError {
-    match ended {
-        Ok(Err(why)) => why,
+fn unexpected_exit(result: Result<Result<(), CliError>, tokio::task::JoinError>) -> CliError {
+    match result {
+        Ok(Err(error)) => error,
         Ok(Ok(())) => CliError::Refused("a component of the mesh exited unexpectedly".to_owned()),
-        Err(why) => failed("a component of the mesh", &why),
+        Err(error) => failed("a component of the mesh", &error),
     }
 }

@@ -31,7 +31,7 @@ const SERVERS_STOP: Duration = Duration::from_secs(10);
 struct RunningServer {
     name: ServerName,
     runtime: Runtime,
-    serving: JoinHandle<Result<(), meshd::RunError>>,
+    task: JoinHandle<Result<(), meshd::RunError>>,
     shutdown: CancellationToken,
 }
 
@@ -48,43 +48,43 @@ pub(super) struct Servers {
 
 impl Servers {
     /// Initializes a mesh with one server.
-    pub(super) async fn first(block: &AddressBlock, place: &DevDir) -> Result<Self, CliError> {
-        let config = config(1, block, place)?;
-        let token_file = place.dir.join("admin.token");
+    pub(super) async fn first(block: &AddressBlock, dev_dir: &DevDir) -> Result<Self, CliError> {
+        let config = config(1, block, dev_dir)?;
+        let token_file = dev_dir.dir.join("admin.token");
         let options = InitOptions {
             config: config.clone(),
             trust_domain: None,
-            datacenter: "dc1".parse().map_err(|why| failed("datacenter", &why))?,
+            datacenter: "dc1".parse().map_err(|error| failed("datacenter", &error))?,
             access: AccessMode::Enforce,
             token_out: token_file,
             token_life: meshd::bootstrap::init::TOKEN_LIFE,
             level: FEATURE_LEVEL,
         };
-        let made = init(options).await.map_err(|why| failed("mesh init", &why))?;
+        let initialized = init(options).await.map_err(|error| failed("mesh init", &error))?;
         let address = config.api_address.clone();
-        let one = start(config).await?;
-        let (token_file, ca_file) = (made.token_file, made.ca_file);
-        Ok(Self { running: vec![one], addresses: vec![address], token_file, ca_file })
+        let server = start(config).await?;
+        let (token_file, ca_file) = (initialized.token_file, initialized.ca_file);
+        Ok(Self { running: vec![server], addresses: vec![address], token_file, ca_file })
     }
 
     /// Adds servers until there are `wanted`, waiting for each to become a voter before adding the
     /// next.
     pub(super) async fn grow(
-        &mut self, wanted: u8, block: &AddressBlock, place: &DevDir,
+        &mut self, wanted: u8, block: &AddressBlock, dev_dir: &DevDir,
     ) -> Result<(), CliError> {
         for number in 2..=wanted {
-            let config = config(number, block, place)?;
+            let config = config(number, block, dev_dir)?;
             let client = self.client()?;
             let purpose = TokenPurpose::Server { name: Some(config.name.clone()) };
             let note = "mesh dev".to_owned();
             let request = CreateTokenRequest { purpose, ttl_seconds: 600, note };
             let token =
-                client.create_token(&request).await.map_err(|why| failed("server token", &why))?;
-            let file = place.write(&format!("{}/join.token", config.name), &token.token)?;
+                client.create_token(&request).await.map_err(|error| failed("server token", &error))?;
+            let file = dev_dir.write(&format!("{}/join.token", config.name), &token.token)?;
             restrict(&file)?;
             let (server, level) = (self.addresses[0].clone(), FEATURE_LEVEL);
             let options = JoinOptions { config: config.clone(), token_file: file, server, level };
-            join(options).await.map_err(|why| failed("server join", &why))?;
+            join(options).await.map_err(|error| failed("server join", &error))?;
             let name = config.name.clone();
             self.addresses.push(config.api_address.clone());
             self.running.push(start(config).await?);
@@ -95,14 +95,14 @@ impl Servers {
 
     /// Creates a client with the admin token.
     pub(super) fn client(&self) -> Result<Client, CliError> {
-        let token = Secret::from_file(&self.token_file).map_err(|why| failed("token", &why))?;
+        let token = Secret::from_file(&self.token_file).map_err(|error| failed("token", &error))?;
         let pem = std::fs::read_to_string(&self.ca_file)
-            .map_err(|why| CliError::file("read", &self.ca_file, why))?;
+            .map_err(|error| CliError::file("read", &self.ca_file, error))?;
         ClientBuilder::new(self.addresses.clone())
             .trust(Trust::Pem(pem))
             .token(token)
             .build()
-            .map_err(|why| failed("client", &why))
+            .map_err(|error| failed("client", &error))
     }
 
     /// Returns the number of running servers.
@@ -112,22 +112,22 @@ impl Servers {
 
     /// Simulates a crash of the leader by stopping its runtime, and returns its name.
     pub(super) async fn stop_leader(&mut self, client: &Client) -> Result<ServerName, String> {
-        let status = client.status().await.map_err(|why| why.to_string())?;
+        let status = client.status().await.map_err(|error| error.to_string())?;
         let leader = status.value.leader.ok_or("no leader is known")?;
-        let at = self.running.iter().position(|one| one.name == leader);
-        let one = self.running.swap_remove(at.ok_or("the leader is not a server of this process")?);
-        one.runtime.shutdown_background();
+        let index = self.running.iter().position(|server| server.name == leader);
+        let server = self.running.swap_remove(index.ok_or("the leader is not a server of this process")?);
+        server.runtime.shutdown_background();
         Ok(leader)
     }
 
     /// Waits until a server exits unexpectedly, and returns the reason.
     pub(super) async fn failure(&mut self) -> CliError {
         loop {
-            for one in &mut self.running {
-                if one.serving.is_finished() {
-                    let name = one.name.clone();
-                    return match (&mut one.serving).await {
-                        Ok(Err(why)) => failed(&format!("server {name}"), &why),
+            for server in &mut self.running {
+                if server.task.is_finished() {
+                    let name = server.name.clone();
+                    return match (&mut server.task).await {
+                        Ok(Err(reason)) => failed(&format!("server {name}"), &reason),
                         Ok(Ok(())) | Err(_) => {
                             CliError::Refused(format!("server {name} exited unexpectedly"))
                         }
@@ -140,27 +140,27 @@ impl Servers {
 
     /// Stops the servers one at a time.
     pub(super) async fn stop(self) {
-        for one in self.running {
-            one.shutdown.cancel();
-            if tokio::time::timeout(SERVERS_STOP, one.serving).await.is_err() {
-                tracing::warn!(server = %one.name, "server did not stop in time");
+        for server in self.running {
+            server.shutdown.cancel();
+            if tokio::time::timeout(SERVERS_STOP, server.task).await.is_err() {
+                tracing::warn!(server = %server.name, "server did not stop in time");
             }
-            one.runtime.shutdown_background();
+            server.runtime.shutdown_background();
         }
     }
 }
 
-fn config(number: u8, block: &AddressBlock, place: &DevDir) -> Result<Config, CliError> {
+fn config(number: u8, block: &AddressBlock, dev_dir: &DevDir) -> Result<Config, CliError> {
     let name: ServerName =
-        format!("server-{number}").parse().map_err(|why| failed("server name", &why))?;
+        format!("server-{number}").parse().map_err(|error| failed("server name", &error))?;
     let (api, raft) = (block.port(number, API), block.port(number, RAFT));
-    let data_dir = place.dir.join(name.as_str()).join("data");
+    let data_dir = dev_dir.dir.join(name.as_str()).join("data");
     let mut config = Config::new(name.clone(), data_dir, &api.ip().to_string());
     config.api = api;
     config.api_address = api.to_string();
     config.raft = raft;
     config.raft_address = raft.to_string();
-    config.kek = KekSource::File(place.dir.join(name.as_str()).join("kek"));
+    config.kek = KekSource::File(dev_dir.dir.join(name.as_str()).join("kek"));
     // All servers share this process, so there is no need to wait for a new one to prove stable.
     config.autopilot.stable_after = Duration::ZERO;
     Ok(config)
@@ -173,23 +173,23 @@ async fn start(config: Config) -> Result<RunningServer, CliError> {
         .thread_name(name.as_str())
         .enable_all()
         .build()
-        .map_err(|why| failed("runtime", &why))?;
+        .map_err(|error| failed("runtime", &error))?;
     let shutdown = CancellationToken::new();
     let deps = Deps { shutdown: shutdown.clone(), ..Deps::default() };
     let started = runtime.spawn(meshd::start(config, deps)).await;
     let running: Running = started
-        .map_err(|why| failed("server", &why))?
-        .map_err(|why| failed(&format!("server {name}"), &why))?;
-    let serving = runtime.spawn(running.wait());
-    Ok(RunningServer { name, runtime, serving, shutdown })
+        .map_err(|error| failed("server", &error))?
+        .map_err(|error| failed(&format!("server {name}"), &error))?;
+    let task = runtime.spawn(running.wait());
+    Ok(RunningServer { name, runtime, task, shutdown })
 }
 
 async fn wait_for_voter(client: &Client, name: &ServerName) -> Result<(), CliError> {
     let joining = async {
         loop {
-            let answer = client.servers(ReadOptions::default()).await;
+            let response = client.servers(ReadOptions::default()).await;
             let votes = |server: &ServerInfo| server.name == *name && server.voter;
-            if answer.is_ok_and(|answer| answer.value.iter().any(votes)) {
+            if response.is_ok_and(|response| response.value.iter().any(votes)) {
                 return;
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
@@ -206,10 +206,10 @@ async fn wait_for_voter(client: &Client, name: &ServerName) -> Result<(), CliErr
 fn restrict(file: &std::path::Path) -> Result<(), CliError> {
     use std::os::unix::fs::PermissionsExt;
     let mode = std::fs::Permissions::from_mode(0o600);
-    std::fs::set_permissions(file, mode).map_err(|why| CliError::file("restrict", file, why))
+    std::fs::set_permissions(file, mode).map_err(|error| CliError::file("restrict", file, error))
 }
 
 /// Creates an error for the failure of `what`, including its chain of causes.
-pub(super) fn failed(what: &str, why: &(dyn std::error::Error + 'static)) -> CliError {
-    CliError::Refused(format!("{what}: {}", Chain(why)))
+pub(super) fn failed(what: &str, reason: &(dyn std::error::Error + 'static)) -> CliError {
+    CliError::Refused(format!("{what}: {}", Chain(reason)))
 }

@@ -59,17 +59,17 @@ impl TrafficStats {
     }
 
     fn add(
-        &self, calls: &TrafficSource, answer: Result<(StatusCode, String), String>, took: Duration,
+        &self, source: &TrafficSource, response: Result<(StatusCode, String), String>, latency: Duration,
     ) {
         let mut counts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let count = counts.entry((calls.from, calls.to)).or_default();
-        match answer {
+        let count = counts.entry((source.from, source.to)).or_default();
+        match response {
             Ok((StatusCode::OK, body)) => {
                 count.ok += 1;
                 if count.latencies.len() >= LATENCIES_MAX {
                     count.latencies.drain(..LATENCIES_MAX / 2);
                 }
-                count.latencies.push(took);
+                count.latencies.push(latency);
                 let instance = body.split(' ').next().unwrap_or_default().to_owned();
                 *count.by_instance.entry(instance).or_default() += 1;
             }
@@ -78,9 +78,9 @@ impl TrafficStats {
                 count.failed += 1;
                 count.last_failure = Some(format!("{status} {}", body.trim()));
             }
-            Err(why) => {
+            Err(error) => {
                 count.failed += 1;
-                count.last_failure = Some(why);
+                count.last_failure = Some(error);
             }
         }
     }
@@ -95,10 +95,10 @@ impl PairStats {
     }
 }
 
-/// Sends the requests described by `calls` until `stop` is cancelled.
-pub(super) async fn run(calls: TrafficSource, counts: TrafficStats, stop: CancellationToken) {
+/// Sends the requests described by `source` until `stop` is cancelled.
+pub(super) async fn run(source: TrafficSource, stats: TrafficStats, stop: CancellationToken) {
     let mut pending = JoinSet::new();
-    let mut ticks = tokio::time::interval(Duration::from_secs(1) / calls.rate.max(1));
+    let mut ticks = tokio::time::interval(Duration::from_secs(1) / source.rate.max(1));
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         tokio::select! {
@@ -107,14 +107,14 @@ pub(super) async fn run(calls: TrafficSource, counts: TrafficStats, stop: Cancel
         }
         while pending.try_join_next().is_some() {}
         if pending.len() >= TRAFFIC_PENDING_MAX {
-            counts.add(&calls, Err("too many requests in flight".to_owned()), Duration::ZERO);
+            stats.add(&source, Err("too many requests in flight".to_owned()), Duration::ZERO);
             continue;
         }
-        let counts = counts.clone();
+        let stats = stats.clone();
         pending.spawn(async move {
-            let began = Instant::now();
-            let answer = apps::get(calls.port, "/v2/list", &[]).await;
-            counts.add(&calls, answer, began.elapsed());
+            let started_at = Instant::now();
+            let response = apps::get(source.port, "/v2/list", &[]).await;
+            stats.add(&source, response, started_at.elapsed());
         });
     }
     pending.shutdown().await;

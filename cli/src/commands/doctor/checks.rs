@@ -85,16 +85,16 @@ impl Findings {
         self.add_finding(check, Verdict::Fail, found.into(), Some(fix.into()));
     }
 
-    fn skip(&mut self, check: &'static str, why: &str) {
-        self.add_finding(check, Verdict::Skip, why.to_owned(), None);
+    fn skip(&mut self, check: &'static str, reason: &str) {
+        self.add_finding(check, Verdict::Skip, reason.to_owned(), None);
     }
 
     /// Returns the fact if it was collected. Otherwise records the check as skipped, with the
     /// reason.
     fn value_or_skip<'a, T>(
-        &mut self, check: &'static str, look: &'a Observed<T>,
+        &mut self, check: &'static str, fact: &'a Observed<T>,
     ) -> Option<&'a T> {
-        look.as_ref().inspect_err(|why| self.skip(check, why)).ok()
+        fact.as_ref().inspect_err(|error| self.skip(check, error)).ok()
     }
 }
 
@@ -110,16 +110,16 @@ pub(super) fn not_configured(topic: Topic) -> Vec<Finding> {
 
 /// Returns the finding for a configuration file that does not parse, which prevents all further
 /// checks.
-pub(super) fn invalid_config(topic: Topic, why: &str) -> Vec<Finding> {
+pub(super) fn invalid_config(topic: Topic, reason: &str) -> Vec<Finding> {
     let mut findings = Findings::new(topic);
-    findings.fail("settings", why, "fix the file; docs/reference lists every key");
+    findings.fail("settings", reason, "fix the file; docs/reference lists every key");
     findings.all
 }
 
 /// Checks the host's clock and kernel.
 pub(super) fn check_host(host: &HostFacts) -> Vec<Finding> {
     let mut findings = Findings::new(Topic::Host);
-    match findings.value_or_skip("clock", &host.clock_kept) {
+    match findings.value_or_skip("clock", &host.clock_synchronized) {
         Some(true) => findings.ok("clock", "synchronized by a time service"),
         Some(false) => findings.warn(
             "clock",
@@ -128,28 +128,28 @@ pub(super) fn check_host(host: &HostFacts) -> Vec<Finding> {
         ),
         None => {}
     }
-    match &host.tells_units {
+    match &host.identifies_units {
         Ok(true) => findings.ok("callers", "the kernel can identify the user and unit of a caller"),
         Ok(false) => findings.warn(
             "callers",
             "cgroup v2 is not mounted, so `unit` in host files cannot match any caller",
             "boot with systemd.unified_cgroup_hierarchy=1, or identify services by `user`",
         ),
-        Err(why) => findings.fail(
+        Err(error) => findings.fail(
             "callers",
             format!("the kernel cannot identify callers: {why}"),
             "modprobe tcp_diag, or run a kernel with CONFIG_INET_TCP_DIAG",
         ),
     }
     match findings.value_or_skip("backlog", &host.backlog) {
-        Some(held) if *held < BACKLOG_MIN => findings.warn(
+        Some(backlog) if *backlog < BACKLOG_MIN => findings.warn(
             "backlog",
             format!("net.core.somaxconn is {held}: bursts of connections will be dropped"),
             format!(
                 "sysctl -w net.core.somaxconn=4096, and persist it in /etc/sysctl.d (at least {BACKLOG_MIN})"
             ),
         ),
-        Some(held) => findings.ok("backlog", format!("up to {held} connections can be queued")),
+        Some(backlog) => findings.ok("backlog", format!("up to {held} connections can be queued")),
         None => {}
     }
     findings.all
@@ -158,31 +158,31 @@ pub(super) fn check_host(host: &HostFacts) -> Vec<Finding> {
 /// Checks the local server.
 pub(super) fn check_server(server: &ServerFacts) -> Vec<Finding> {
     let mut findings = Findings::new(Topic::Server);
-    let runs = server.ports.iter().any(|port| port.answers);
-    if runs {
-        check_ports(&mut findings, &server.ports, runs);
+    let is_running = server.ports.iter().any(|port| port.listening);
+    if is_running {
+        check_ports(&mut findings, &server.ports, is_running);
     } else {
-        let how = "systemctl enable --now meshd; journalctl -u meshd shows why it exited";
-        findings.fail("process", "meshd is configured on this host but is not running", how);
+        let fix = "systemctl enable --now meshd; journalctl -u meshd shows why it exited";
+        findings.fail("process", "meshd is configured on this host but is not running", fix);
     }
     check_disk(&mut findings, &server.disk);
-    if let Some(took) = findings.value_or_skip("disk speed", &server.disk.sync).copied() {
-        let found = format!("syncing a write to disk takes {}", millis(took));
-        let how = "every write waits for this sync: mount a faster or dedicated disk at data_dir";
-        match took {
-            long if long >= SYNC_FAIL => findings.fail("disk speed", found, how),
-            slow if slow >= SYNC_WARN => findings.warn("disk speed", found, how),
+    if let Some(latency) = findings.value_or_skip("disk speed", &server.disk.sync).copied() {
+        let found = format!("syncing a write to disk takes {}", millis(latency));
+        let fix = "every write waits for this sync: mount a faster or dedicated disk at data_dir";
+        match latency {
+            long if long >= SYNC_FAIL => findings.fail("disk speed", found, fix),
+            slow if slow >= SYNC_WARN => findings.warn("disk speed", found, fix),
             _ => findings.ok("disk speed", found),
         }
     }
     findings.all
 }
 
-/// Checks a daemon's listeners. `runs` is whether the daemon is running.
-fn check_ports(findings: &mut Findings, ports: &[PortFacts], runs: bool) {
+/// Checks a daemon's listeners. `is_running` is whether the daemon is running.
+fn check_ports(findings: &mut Findings, ports: &[PortFacts], is_running: bool) {
     let mut good = Vec::new();
-    for PortFacts { key, address, answers } in ports {
-        match (runs, answers) {
+    for PortFacts { key, address, listening: answers } in ports {
+        match (is_running, answers) {
             (true, true) => good.push(format!("{key} {address}")),
             (true, false) => findings.fail(
                 "ports",
@@ -208,23 +208,23 @@ fn check_ports(findings: &mut Findings, ports: &[PortFacts], runs: bool) {
 fn check_disk(findings: &mut Findings, disk: &DiskFacts) {
     let Some(free) = findings.value_or_skip("disk", &disk.free).copied() else { return };
     let found = format!("{} MiB free in {}", free >> 20, disk.dir.display());
-    let how = "free up space, or mount a larger disk there";
+    let fix = "free up space, or mount a larger disk there";
     match free {
-        none if none < FREE_BYTES_FAIL => findings.fail("disk", found, how),
-        few if few < FREE_BYTES_WARN => findings.warn("disk", found, how),
+        none if none < FREE_BYTES_FAIL => findings.fail("disk", found, fix),
+        few if few < FREE_BYTES_WARN => findings.warn("disk", found, fix),
         _ => findings.ok("disk", found),
     }
 }
 
-/// Checks name resolution. If `asked`, the user selected this topic, so a resolver problem is a
+/// Checks name resolution. If `explicit`, the user selected this topic, so a resolver problem is a
 /// failure rather than a warning.
-pub(super) fn check_dns(names: &DnsFacts, asked: bool) -> Vec<Finding> {
+pub(super) fn check_dns(dns: &DnsFacts, explicit: bool) -> Vec<Finding> {
     let mut findings = Findings::new(Topic::Dns);
-    let Some(listener) = names.listener else {
+    let Some(listener) = dns.listener else {
         findings.skip("agent", "the agent's DNS server is disabled (`dns` in agent.toml)");
         return findings.all;
     };
-    if let Err(why) = &names.answers {
+    if let Err(error) = &dns.responds {
         findings.fail(
             "agent",
             format!("the agent's DNS server at {listener} does not respond: {why}"),
@@ -232,14 +232,14 @@ pub(super) fn check_dns(names: &DnsFacts, asked: bool) -> Vec<Finding> {
         );
         return findings.all;
     }
-    findings.ok("agent", format!("its DNS server responds at {listener} for .{}", names.zone));
-    let Some((name, address)) = &names.known else {
-        let why =
+    findings.ok("agent", format!("its DNS server responds at {listener} for .{}", dns.zone));
+    let Some((name, address)) = &dns.sample else {
+        let error =
             "no service name resolves on this host yet: declare an upstream and run this again";
-        findings.skip("resolver", why);
+        findings.skip("resolver", error);
         return findings.all;
     };
-    let found = match &names.resolved {
+    let found = match &dns.resolved {
         Ok(found) if found.contains(address) => {
             findings.ok("resolver", format!("the system resolver resolves {name} to {address}"));
             return findings.all;
@@ -248,27 +248,27 @@ pub(super) fn check_dns(names: &DnsFacts, asked: bool) -> Vec<Finding> {
             let found: Vec<String> = found.iter().map(ToString::to_string).collect();
             format!("{name} resolves to {} on this host, expected {address}", found.join(", "))
         }
-        Err(why) => format!("{name} does not resolve on this host ({why}), expected {address}"),
+        Err(error) => format!("{name} does not resolve on this host ({why}), expected {address}"),
     };
-    let fix = resolver_fix(names, listener);
-    match asked {
+    let fix = resolver_fix(dns, listener);
+    match explicit {
         true => findings.fail("resolver", found, fix),
         false => findings.warn("resolver", found, fix),
     }
     findings.all
 }
 
-fn resolver_fix(names: &DnsFacts, listener: std::net::SocketAddr) -> String {
-    let zone = &names.zone;
-    if names.nameservers.iter().any(|server| server == RESOLVED) {
+fn resolver_fix(dns: &DnsFacts, listener: std::net::SocketAddr) -> String {
+    let zone = &dns.zone;
+    if dns.nameservers.iter().any(|server| server == RESOLVED) {
         return format!(
             "systemctl enable --now mesh-names, or manually on a dedicated interface: resolvectl dns mesh0 {listener}; resolvectl domain mesh0 '~{zone}'"
         );
     }
-    let now = names.nameservers.join(", ");
+    let nameservers = dns.nameservers.join(", ");
     format!(
         "/etc/resolv.conf lists {}: have that server forward .{zone} to {listener}, or set dns = \"127.0.0.1:53\" in agent.toml and put `nameserver 127.0.0.1` first",
-        if now.is_empty() { "no server" } else { &now }
+        if nameservers.is_empty() { "no server" } else { &nameservers }
     )
 }
 
@@ -333,14 +333,14 @@ pub(super) fn check_cluster(cluster: &Observed<ClusterFacts>) -> Vec<Finding> {
             );
         }
     }
-    if let Some(ahead) = cluster.ahead_ms {
-        let how = if ahead < 0 { "behind" } else { "ahead of" };
-        let off =
+    if let Some(ahead) = cluster.clock_skew_ms {
+        let direction = if ahead < 0 { "behind" } else { "ahead of" };
+        let skew =
             format!("this host's clock is {} {how} the servers'", coarse(ahead.unsigned_abs()));
         match ahead.unsigned_abs() > CLOCK_SKEW_MS_MAX {
             true => findings.fail(
                 "clock",
-                off,
+                skew,
                 "fix time synchronization on the host whose clock is wrong",
             ),
             false => findings.ok("clock", "this host's clock agrees with the servers'"),

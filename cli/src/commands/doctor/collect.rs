@@ -48,27 +48,27 @@ const AGENTS_TRIED: usize = 32;
 /// Reads the agent's configuration the way the agent does. Returns `None` if there is none, or only
 /// the packaged default.
 pub(super) fn agent_config(path: &Path) -> Option<Observed<AgentConfig>> {
-    let words = config_args("mesh-agent", path).filter(|_| !is_as_packaged(path))?;
-    let read = mesh_agent::args::read(words, &raw_host_name());
-    Some(read.map_err(|why| Chain(&why).to_string()))
+    let args = config_args("mesh-agent", path).filter(|_| !is_as_packaged(path))?;
+    let read = mesh_agent::args::read(args, &raw_host_name());
+    Some(read.map_err(|error| Chain(&error).to_string()))
 }
 
 /// Reads the server's configuration the way the server does. Returns `None` if this host has no
 /// configuration or no server.
 pub(super) fn server_config(path: &Path) -> Option<Observed<ServerConfig>> {
-    let words = config_args("meshd", path)?;
+    let args = config_args("meshd", path)?;
     let is_empty = |dir: &Path| match std::fs::read_dir(dir) {
         Ok(mut entries) => entries.next().is_none(),
-        Err(why) => why.kind() == io::ErrorKind::NotFound,
+        Err(error) => error.kind() == io::ErrorKind::NotFound,
     };
-    Some(match meshd::args::read(words, &raw_host_name()) {
+    Some(match meshd::args::read(args, &raw_host_name()) {
         Ok(Action::Run(config)) if is_as_packaged(path) && is_empty(&config.data_dir) => {
             return None;
         }
         Ok(Action::Run(config)) => Ok(config),
         // These arguments cannot select any other action.
         Ok(Action::Init(_) | Action::Join(_)) => Err("unexpected init or join action".to_owned()),
-        Err(why) => Err(Chain(&why).to_string()),
+        Err(error) => Err(Chain(&error).to_string()),
     })
 }
 
@@ -78,31 +78,31 @@ fn is_as_packaged(settings: &Path) -> bool {
 
 /// Returns the command line that makes `daemon` read `path`, or `None` if the file does not exist.
 fn config_args(daemon: &str, path: &Path) -> Option<[OsString; 3]> {
-    let is_absent = |why: io::Error| why.kind() == io::ErrorKind::NotFound;
+    let is_absent = |error: io::Error| error.kind() == io::ErrorKind::NotFound;
     let absent = std::fs::metadata(path).is_err_and(is_absent);
     (!absent).then(|| [daemon.into(), "--config".into(), path.into()])
 }
 
 /// Collects facts about the local agent.
 pub(super) async fn agent(config: &AgentConfig) -> AgentFacts {
-    let (answer, open_files) = probe_agent(config).await;
-    let host_files = match &answer {
-        AgentProbe::Silent => host_files(&config.services_dir),
+    let (probe, open_files) = probe_agent(config).await;
+    let host_files = match &probe {
+        AgentProbe::NoResponse => host_files(&config.services_dir),
         // A running agent reports these problems itself, if its status is accessible.
-        AgentProbe::Status(_) | AgentProbe::Hidden(_) => Vec::new(),
+        AgentProbe::Status(_) | AgentProbe::Inaccessible(_) => Vec::new(),
     };
     let listeners =
         [("inbound", Some(config.inbound)), ("http", config.http), ("admin", config.admin)];
-    let listeners = listeners.into_iter().filter_map(|(key, at)| Some((key, at?)));
+    let listeners = listeners.into_iter().filter_map(|(key, addr)| Some((key, addr?)));
     AgentFacts {
         socket: config.socket.as_deref().unwrap_or(Path::new("(off)")).display().to_string(),
-        answer,
+        probe,
         open_files,
-        connections: config.limits.connections,
+        max_connections: config.limits.connections,
         ports: ports(listeners).await,
         servers: join_all(config.servers.iter().map(|server| probe_server(server))).await,
-        others: probe_other_agents(config).await,
-        host_files,
+        upstream_agents: probe_other_agents(config).await,
+        host_file_errors: host_files,
         idle_units: idle_units(config),
         disk: disk(&config.data_dir, false).await,
     }
@@ -114,26 +114,26 @@ async fn probe_other_agents(config: &AgentConfig) -> Vec<(String, Observed<()>)>
     let Some(socket) = config.socket.as_deref() else { return Vec::new() };
     let view: Result<ProxyView, _> = agent_socket::query_agent(socket, &AgentRequest::Proxy).await;
     let endpoints = view.map(|view| view.endpoints).unwrap_or_default().into_iter();
-    let elsewhere = endpoints
+    let remote = endpoints
         .map(|seen| seen.endpoint)
-        .filter(|one| one.node != config.node && one.state.usable());
-    let agents: BTreeMap<_, _> = elsewhere.map(|one| (one.node, one.address)).collect();
+        .filter(|endpoint| endpoint.node != config.node && endpoint.state.usable());
+    let agents: BTreeMap<_, _> = remote.map(|endpoint| (endpoint.node, endpoint.address)).collect();
     let tried = agents.into_iter().take(AGENTS_TRIED);
-    join_all(tried.map(async |(node, at)| (format!("{node} at {at}"), connect(at).await))).await
+    join_all(tried.map(async |(node, addr)| (format!("{node} at {at}"), connect(addr).await))).await
 }
 
 async fn probe_agent(config: &AgentConfig) -> (AgentProbe, Observed<u64>) {
     let Some(socket) = config.socket.as_deref() else {
-        let why = "the agent's socket is disabled (`socket` in agent.toml)".to_owned();
-        return (AgentProbe::Hidden(why.clone()), Err(why));
+        let error = "the agent's socket is disabled (`socket` in agent.toml)".to_owned();
+        return (AgentProbe::Inaccessible(error.clone()), Err(error));
     };
     match agent_socket::query_agent(socket, &AgentRequest::Status).await {
         Ok(status) => {
             let pid = agent_socket::pid(socket).await;
             (AgentProbe::Status(Box::new(status)), pid.and_then(open_files))
         }
-        Err(why) if why.exit() == Exit::Unavailable => (AgentProbe::Silent, Err(why.to_string())),
-        Err(why) => (AgentProbe::Hidden(why.to_string()), Err(why.to_string())),
+        Err(error) if error.exit() == Exit::Unavailable => (AgentProbe::NoResponse, Err(error.to_string())),
+        Err(error) => (AgentProbe::Inaccessible(error.to_string()), Err(error.to_string())),
     }
 }
 
@@ -141,7 +141,7 @@ async fn probe_agent(config: &AgentConfig) -> (AgentProbe, Observed<u64>) {
 fn open_files(pid: i32) -> Observed<u64> {
     let path = format!("/proc/{pid}/limits");
     let table =
-        std::fs::read_to_string(&path).map_err(|why| format!("cannot read {path}: {why}"))?;
+        std::fs::read_to_string(&path).map_err(|error| format!("cannot read {path}: {why}"))?;
     let line = table.lines().find_map(|line| line.strip_prefix("Max open files"));
     match line.and_then(|line| line.split_whitespace().next()) {
         Some("unlimited") => Ok(u64::MAX),
@@ -154,7 +154,7 @@ fn open_files(pid: i32) -> Observed<u64> {
 fn host_files(dir: &Path) -> Vec<String> {
     let entries = match std::fs::read_dir(dir) {
         Ok(entries) => entries,
-        Err(why) => return vec![format!("cannot list {}: {why}", dir.display())],
+        Err(error) => return vec![format!("cannot list {}: {why}", dir.display())],
     };
     let mut paths: Vec<_> = entries.flatten().map(|entry| entry.path()).collect();
     paths.retain(|path| path.extension().is_some_and(|end| end == "toml"));
@@ -166,7 +166,7 @@ fn host_files(dir: &Path) -> Vec<String> {
             .iter()
             .map(ToString::to_string)
             .collect(),
-        Err(why) => vec![Chain(&why).to_string()],
+        Err(error) => vec![Chain(&error).to_string()],
     };
     paths.iter().flat_map(check).collect()
 }
@@ -184,7 +184,7 @@ fn idle_units(config: &AgentConfig) -> Vec<(String, String)> {
     let texts = files.filter_map(|path| read_bounded(&path, POLICY_FILE_BYTES_MAX as u64).ok());
     let instances =
         texts.flat_map(|bytes| mesh_core::hostfile::parse_bytes("", &bytes).unwrap_or_default());
-    let units = instances.filter_map(|one| Some((one.id.to_string(), one.unit?)));
+    let units = instances.filter_map(|instance| Some((instance.id.to_string(), instance.unit?)));
     units.filter(|(_, unit)| !unit_has_processes(root, unit)).collect()
 }
 
@@ -192,8 +192,8 @@ fn idle_units(config: &AgentConfig) -> Vec<(String, String)> {
 fn unit_has_processes(root: &Path, unit: &str) -> bool {
     let Ok(path) = unit.parse::<UnitPath>() else { return false };
     let events = root.join(path.as_str().trim_start_matches('/')).join("cgroup.events");
-    let said = std::fs::read_to_string(events).unwrap_or_default();
-    said.lines().any(|line| line == "populated 1")
+    let contents = std::fs::read_to_string(events).unwrap_or_default();
+    contents.lines().any(|line| line == "populated 1")
 }
 
 /// Collects facts about the local server.
@@ -203,9 +203,9 @@ pub(super) async fn server(config: &ServerConfig) -> ServerFacts {
 }
 
 async fn ports(listeners: impl IntoIterator<Item = (&'static str, SocketAddr)>) -> Vec<PortFacts> {
-    let ports = listeners.into_iter().map(async |(key, at)| {
-        let address = local_address(at);
-        PortFacts { key, address, answers: connect(address).await.is_ok() }
+    let ports = listeners.into_iter().map(async |(key, addr)| {
+        let address = local_address(addr);
+        PortFacts { key, address, listening: connect(address).await.is_ok() }
     });
     join_all(ports).await
 }
@@ -229,28 +229,28 @@ async fn probe_server(server: &str) -> (String, Observed<()>) {
 async fn connect(to: impl tokio::net::ToSocketAddrs) -> Observed<()> {
     match timeout(CONNECT, TcpStream::connect(to)).await {
         Ok(Ok(_)) => Ok(()),
-        Ok(Err(why)) => Err(why.to_string()),
+        Ok(Err(reason)) => Err(reason.to_string()),
         Err(_) => Err(format!("no response within {CONNECT:?}")),
     }
 }
 
-/// Collects facts about the disk that holds `dir`. Measures write latency if `time` is set.
-async fn disk(dir: &Path, time: bool) -> DiskFacts {
+/// Collects facts about the disk that holds `dir`. Measures write latency if `measure_sync` is set.
+async fn disk(dir: &Path, measure_sync: bool) -> DiskFacts {
     let dir = dir.to_owned();
-    let shown = |why: io::Error| match why.kind() {
+    let describe = |error: io::Error| match error.kind() {
         io::ErrorKind::PermissionDenied => "run as root to inspect the data directory".to_owned(),
-        _ => why.to_string(),
+        _ => error.to_string(),
     };
-    let look = tokio::task::spawn_blocking(move || {
+    let task = tokio::task::spawn_blocking(move || {
         let free = statvfs(&dir).map(|found| found.f_bavail.saturating_mul(found.f_frsize));
-        let sync = if time { sync_time(&dir) } else { Ok(Duration::ZERO) };
-        let free = free.map_err(|why| shown(why.into()));
-        DiskFacts { free, sync: sync.map_err(shown), dir }
+        let sync = if measure_sync { sync_time(&dir) } else { Ok(Duration::ZERO) };
+        let free = free.map_err(|error| describe(error.into()));
+        DiskFacts { free, sync: sync.map_err(describe), dir }
     });
-    look.await.unwrap_or_else(|why| DiskFacts {
+    task.await.unwrap_or_else(|error| DiskFacts {
         dir: Path::new("").to_owned(),
-        free: Err(why.to_string()),
-        sync: Err(why.to_string()),
+        free: Err(error.to_string()),
+        sync: Err(error.to_string()),
     })
 }
 
@@ -259,31 +259,31 @@ async fn disk(dir: &Path, time: bool) -> DiskFacts {
 fn sync_time(dir: &Path) -> io::Result<Duration> {
     let flags = OFlags::TMPFILE | OFlags::WRONLY | OFlags::CLOEXEC;
     let mut file = File::from(openat(CWD, dir, flags, Mode::RUSR | Mode::WUSR)?);
-    let mut took = Vec::with_capacity(SYNC_SAMPLES);
+    let mut samples = Vec::with_capacity(SYNC_SAMPLES);
     for _ in 0..SYNC_SAMPLES {
-        let begun = Instant::now();
+        let started_at = Instant::now();
         file.write_all(&[0; 4096])?;
         file.sync_data()?;
-        took.push(begun.elapsed());
+        samples.push(started_at.elapsed());
     }
-    took.sort();
-    Ok(took.get(SYNC_SAMPLES / 2).copied().unwrap_or_default())
+    samples.sort();
+    Ok(samples.get(SYNC_SAMPLES / 2).copied().unwrap_or_default())
 }
 
 /// Collects the cluster's state from the servers, which requires credentials.
 pub(super) async fn cluster(context: &Context) -> Observed<ClusterFacts> {
     match status::run::health(context).await {
         Ok(health) => Ok(summary(health)),
-        Err(CliError::Usage(why)) => {
-            let first = why.lines().next().unwrap_or_default();
+        Err(CliError::Usage(error)) => {
+            let first = error.lines().next().unwrap_or_default();
             Err(format!("{first}: run this where `mesh status` works, or pass --token-file"))
         }
-        Err(why) => Ok(ClusterFacts {
+        Err(error) => Ok(ClusterFacts {
             quorum: Vec::new(),
-            problems: vec![Problem::new(why.to_string(), NO_STATUS_FIX)],
+            problems: vec![Problem::new(error.to_string(), NO_STATUS_FIX)],
             servers: 0,
             versions: Vec::new(),
-            ahead_ms: None,
+            clock_skew_ms: None,
         }),
     }
 }
@@ -291,7 +291,7 @@ pub(super) async fn cluster(context: &Context) -> Observed<ClusterFacts> {
 fn summary(health: MeshHealth) -> ClusterFacts {
     let mut versions: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for (name, status) in
-        health.servers.iter().filter_map(|one| Some((&one.info.name, one.status.as_ref()?)))
+        health.servers.iter().filter_map(|server| Some((&server.info.name, server.status.as_ref()?)))
     {
         versions.entry(status.version.clone()).or_default().push(name.to_string());
     }
@@ -310,7 +310,7 @@ fn summary(health: MeshHealth) -> ClusterFacts {
         problems,
         servers: health.servers.len(),
         versions: versions.into_iter().collect(),
-        ahead_ms: newest.and_then(ahead),
+        clock_skew_ms: newest.and_then(ahead),
     }
 }
 
@@ -331,8 +331,8 @@ mod tests {
         std::fs::write(&path, AgentConfig::sample()).unwrap();
         assert!(agent_config(&path).is_none());
         std::fs::write(&path, "servrs = [\"a:1\"]\n").unwrap();
-        let why = agent_config(&path).unwrap().unwrap_err();
-        assert!(why.contains("agent.toml:1:1") && why.contains("servrs"), "{why}");
+        let reason = agent_config(&path).unwrap().unwrap_err();
+        assert!(reason.contains("agent.toml:1:1") && reason.contains("servrs"), "{why}");
         std::fs::write(&path, "servers = [\"a:1\"]\nnode = \"web-7\"\n").unwrap();
         assert_eq!(agent_config(&path).unwrap().unwrap().node.as_str(), "web-7");
         let path = dir.path().join("meshd.toml");
@@ -353,9 +353,9 @@ mod tests {
         let port = open.local_addr().unwrap().port();
         let looked = ports([("api", open.local_addr().unwrap())]).await;
         assert_eq!(looked[0].address, ([127, 0, 0, 1], port).into());
-        assert!(looked[0].answers);
+        assert!(looked[0].listening);
         drop(open);
-        assert!(!ports([("api", looked[0].address)]).await[0].answers);
+        assert!(!ports([("api", looked[0].address)]).await[0].listening);
     }
 
     #[test]

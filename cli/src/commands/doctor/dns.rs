@@ -35,35 +35,35 @@ pub(super) fn parse_response(id: u16, bytes: &[u8]) -> Option<DnsResponse> {
         return None;
     }
     let (questions, answers) = (read_u16(bytes, 4)?, read_u16(bytes, 6)?);
-    let mut at = head.len();
+    let mut offset = head.len();
     for _ in 0..questions {
-        at = skip_name(bytes, at)? + 4;
+        offset = skip_name(bytes, offset)? + 4;
     }
     let mut addresses = Vec::new();
     for _ in 0..answers {
-        at = skip_name(bytes, at)?;
-        let (kind, len) = (read_u16(bytes, at)?, usize::from(read_u16(bytes, at + 8)?));
-        let data = bytes.get(at + 10..at + 10 + len)?;
+        offset = skip_name(bytes, offset)?;
+        let (kind, len) = (read_u16(bytes, offset)?, usize::from(read_u16(bytes, offset + 8)?));
+        let data = bytes.get(offset + 10..offset + 10 + len)?;
         if kind == u16::from(A) {
             addresses.extend(data.first_chunk::<4>().map(|four| Ipv4Addr::from(*four)));
         }
-        at += 10 + len;
+        offset += 10 + len;
     }
     Some(DnsResponse { code: head[3] & 0xf, addresses })
 }
 
-fn read_u16(bytes: &[u8], at: usize) -> Option<u16> {
-    bytes.get(at..)?.first_chunk().map(|two| u16::from_be_bytes(*two))
+fn read_u16(bytes: &[u8], offset: usize) -> Option<u16> {
+    bytes.get(offset..)?.first_chunk().map(|two| u16::from_be_bytes(*two))
 }
 
-/// Returns the offset after the name that starts at `at`. A compression pointer ends the name
+/// Returns the offset after the name that starts at `offset`. A compression pointer ends the name
 /// (§4.1.4) and is not followed.
-fn skip_name(bytes: &[u8], mut at: usize) -> Option<usize> {
+fn skip_name(bytes: &[u8], mut offset: usize) -> Option<usize> {
     loop {
-        match *bytes.get(at)? {
-            0 => return Some(at + 1),
-            len @ 1..=63 => at += 1 + usize::from(len),
-            0xc0.. => return Some(at + 2),
+        match *bytes.get(offset)? {
+            0 => return Some(offset + 1),
+            len @ 1..=63 => offset += 1 + usize::from(len),
+            0xc0.. => return Some(offset + 2),
             _ => return None,
         }
     }
@@ -117,10 +117,10 @@ mod tests {
         for len in 0..good.len() {
             assert_eq!(parse_response(7, &good[..len]), None, "{len} bytes");
         }
-        for at in 0..good.len() {
+        for offset in 0..good.len() {
             for value in [0, 1, 63, 64, 0xc0, 0xff] {
                 let mut bytes = good.clone();
-                bytes[at] = value;
+                bytes[offset] = value;
                 let _ = parse_response(7, &bytes);
             }
         }

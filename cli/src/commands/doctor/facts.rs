@@ -15,10 +15,10 @@ pub(super) type Observed<T> = Result<T, String>;
 #[derive(Clone, Debug)]
 pub(super) struct HostFacts {
     /// Whether a time service synchronizes the clock.
-    pub(super) clock_kept: Observed<bool>,
+    pub(super) clock_synchronized: Observed<bool>,
     /// Whether the kernel can identify a caller's systemd unit. An error means that it cannot even
     /// identify the user.
-    pub(super) tells_units: Observed<bool>,
+    pub(super) identifies_units: Observed<bool>,
     /// The kernel's maximum listen backlog.
     pub(super) backlog: Observed<u64>,
 }
@@ -29,21 +29,21 @@ pub(super) struct AgentFacts {
     /// The path of its admin socket, for messages.
     pub(super) socket: String,
     /// The result of querying its status.
-    pub(super) answer: AgentProbe,
+    pub(super) probe: AgentProbe,
     /// Instances whose systemd unit has no processes, each with the unit's name.
     pub(super) idle_units: Vec<(String, String)>,
     /// Its open file limit.
     pub(super) open_files: Observed<u64>,
     /// Its configured connection limit.
-    pub(super) connections: usize,
+    pub(super) max_connections: usize,
     /// Its listeners.
     pub(super) ports: Vec<PortFacts>,
     /// Its configured servers, each with the result of a connection attempt.
     pub(super) servers: Vec<(String, Observed<()>)>,
     /// The agents of this host's upstream services, each with the result of a connection attempt.
-    pub(super) others: Vec<(String, Observed<()>)>,
+    pub(super) upstream_agents: Vec<(String, Observed<()>)>,
     /// Problems in the host files. Only collected if the agent is not running to report them.
-    pub(super) host_files: Vec<String>,
+    pub(super) host_file_errors: Vec<String>,
     /// The disk that stores its keys.
     pub(super) disk: DiskFacts,
 }
@@ -54,9 +54,9 @@ pub(super) enum AgentProbe {
     /// The agent reported its status.
     Status(Box<Status>),
     /// No agent responded.
-    Silent,
+    NoResponse,
     /// The status is not accessible, for the given reason.
-    Hidden(String),
+    Inaccessible(String),
 }
 
 /// A listener.
@@ -67,7 +67,7 @@ pub(super) struct PortFacts {
     /// Its address, as reached from this host.
     pub(super) address: SocketAddr,
     /// Whether it accepts connections.
-    pub(super) answers: bool,
+    pub(super) listening: bool,
 }
 
 /// The disk that holds a data directory.
@@ -98,9 +98,9 @@ pub(super) struct DnsFacts {
     /// Its zone, such as `mesh`.
     pub(super) zone: String,
     /// Whether it responds to queries.
-    pub(super) answers: Observed<()>,
+    pub(super) responds: Observed<()>,
     /// A name that it resolves, and the resulting address.
-    pub(super) known: Option<(String, IpAddr)>,
+    pub(super) sample: Option<(String, IpAddr)>,
     /// The addresses that the system resolver returns for that name.
     pub(super) resolved: Observed<Vec<IpAddr>>,
     /// The nameservers of /etc/resolv.conf.
@@ -129,5 +129,5 @@ pub(super) struct ClusterFacts {
     pub(super) versions: Vec<(String, Vec<String>)>,
     /// How far this host's clock is ahead of the servers', in milliseconds, accurate to a few
     /// seconds. It is derived from agent heartbeats, so it is `None` if no agent is connected.
-    pub(super) ahead_ms: Option<i64>,
+    pub(super) clock_skew_ms: Option<i64>,
 }

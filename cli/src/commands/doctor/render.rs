@@ -16,19 +16,19 @@ pub(super) fn doctor(report: &Report) -> String {
             out.push_str(&format!("{:<34}→ {}\n", "", lines(fix)));
         }
     }
-    let many = |verdict| report.findings.iter().filter(|one| one.verdict == verdict).count();
-    let (fails, warns, skips) = (many(Verdict::Fail), many(Verdict::Warn), many(Verdict::Skip));
-    let mut last = match fails {
+    let count_of = |verdict| report.findings.iter().filter(|one| one.verdict == verdict).count();
+    let (fails, warns, skips) = (count_of(Verdict::Fail), count_of(Verdict::Warn), count_of(Verdict::Skip));
+    let mut summary = match fails {
         0 => format!("\n{} no failures", green("✓")),
         _ => format!("\n{} {}", red("×"), count(fails, "failure")),
     };
     if warns > 0 {
-        last.push_str(&format!(", {}", count(warns, "warning")));
+        summary.push_str(&format!(", {}", count(warns, "warning")));
     }
     if skips > 0 {
-        last.push_str(&format!(", {skips} skipped"));
+        summary.push_str(&format!(", {skips} skipped"));
     }
-    out + &last
+    out + &summary
 }
 
 fn mark(verdict: Verdict) -> String {

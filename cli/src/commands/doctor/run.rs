@@ -37,8 +37,8 @@ async fn run_checks(context: &Context, args: &DoctorArgs) -> Vec<Finding> {
     match collect::agent_config(&args.agent_config) {
         // This host does not have an agent configured.
         None => {}
-        Some(Err(why)) if wants(Topic::Agent) || wants(Topic::Dns) => {
-            findings.extend(checks::invalid_config(Topic::Agent, &why));
+        Some(Err(reason)) if wants(Topic::Agent) || wants(Topic::Dns) => {
+            findings.extend(checks::invalid_config(Topic::Agent, &reason));
         }
         Some(Err(_)) => {}
         Some(Ok(config)) => findings.extend(check_node(args, &config).await),
@@ -51,7 +51,7 @@ async fn run_checks(context: &Context, args: &DoctorArgs) -> Vec<Finding> {
     if wants(Topic::Server) {
         findings.extend(match collect::server_config(&args.server_config) {
             None => Vec::new(),
-            Some(Err(why)) => checks::invalid_config(Topic::Server, &why),
+            Some(Err(reason)) => checks::invalid_config(Topic::Server, &reason),
             Some(Ok(config)) => checks::check_server(&collect::server(&config).await),
         });
     }

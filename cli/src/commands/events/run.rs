@@ -28,9 +28,9 @@ const EVENTS_SEEN_MAX: usize = 50_000;
 pub(crate) async fn run(context: &Context, args: EventsArgs) -> Result<(), CliError> {
     let since = u64::try_from(args.since.as_millis()).unwrap_or(u64::MAX);
     let since = UnixMillis(now().0.saturating_sub(since));
-    let mut mesh = EventSources::discover(context).await?;
+    let mut sources = EventSources::discover(context).await?;
     loop {
-        for event in mesh.next().await?.iter().filter(|event| event.at >= since) {
+        for event in sources.next().await?.iter().filter(|event| event.at >= since) {
             context.output.line(event, || Some(render::event(event)))?;
         }
         if !args.follow {
@@ -43,16 +43,16 @@ pub(crate) async fn run(context: &Context, args: EventsArgs) -> Result<(), CliEr
 /// The servers polled for events, and the keys of the events already returned.
 pub(crate) struct EventSources {
     servers: Vec<EventSource>,
-    told: BTreeSet<EventKey>,
+    seen: BTreeSet<EventKey>,
 }
 
 struct EventSource {
     name: ServerName,
     client: Client,
     /// The cursor: when the server's event log began, and the number of the last event read.
-    read: (UnixMillis, u64),
+    cursor: (UnixMillis, u64),
     /// Whether a warning has been printed that this server is unreachable.
-    silent: bool,
+    unreachable: bool,
 }
 
 /// Identifies an event regardless of which server reports it.
@@ -64,15 +64,15 @@ impl EventSources {
     /// # Errors
     /// Returns a `CliError` if no server responds.
     pub(crate) async fn discover(context: &Context) -> Result<Self, CliError> {
-        let with = context.credentials()?;
-        let servers = with.client(context.addresses())?.servers(ReadOptions::stale()).await?.value;
-        let teller = |info: mesh_core::api::ServerInfo| {
-            let client = with.client(vec![info.api_address])?.with_timeout(STATUS_TIMEOUT);
-            let (read, silent) = ((UnixMillis(0), 0), false);
-            Ok::<_, CliError>(EventSource { name: info.name, client, read, silent })
+        let credentials = context.credentials()?;
+        let servers = credentials.client(context.addresses())?.servers(ReadOptions::stale()).await?.value;
+        let to_source = |info: mesh_core::api::ServerInfo| {
+            let client = credentials.client(vec![info.api_address])?.with_timeout(STATUS_TIMEOUT);
+            let (cursor, unreachable) = ((UnixMillis(0), 0), false);
+            Ok::<_, CliError>(EventSource { name: info.name, client, cursor, unreachable })
         };
-        let servers = servers.into_iter().map(teller).collect::<Result<_, _>>()?;
-        Ok(Self { servers, told: BTreeSet::new() })
+        let servers = servers.into_iter().map(to_source).collect::<Result<_, _>>()?;
+        Ok(Self { servers, seen: BTreeSet::new() })
     }
 
     /// Returns the new events, in order.
@@ -80,16 +80,16 @@ impl EventSources {
     /// # Errors
     /// `CliError::Unavailable` if no server responds.
     pub(crate) async fn next(&mut self) -> Result<Vec<Event>, CliError> {
-        let asked =
+        let responses =
             futures_util::future::join_all(self.servers.iter_mut().map(EventSource::next)).await;
-        if asked.iter().all(Option::is_none) {
+        if responses.iter().all(Option::is_none) {
             return Err(CliError::Unavailable("no server responded".to_owned()));
         }
-        let mut events: Vec<Event> = asked.into_iter().flatten().flatten().collect();
+        let mut events: Vec<Event> = responses.into_iter().flatten().flatten().collect();
         events.sort();
-        events.retain(|event| self.told.insert(event_key(event)));
-        while self.told.len() > EVENTS_SEEN_MAX {
-            self.told.pop_first();
+        events.retain(|event| self.seen.insert(event_key(event)));
+        while self.seen.len() > EVENTS_SEEN_MAX {
+            self.seen.pop_first();
         }
         Ok(events)
     }
@@ -98,22 +98,22 @@ impl EventSources {
 impl EventSource {
     /// Returns this server's new events, or `None` if it does not respond.
     async fn next(&mut self) -> Option<Vec<Event>> {
-        let (since, last) = self.read;
-        let mut answer = self.client.events(last).await;
-        if let Ok(found) = &answer
-            && found.since != since
+        let (since, last) = self.cursor;
+        let mut result = self.client.events(last).await;
+        if let Ok(response) = &result
+            && response.since != since
             && last != 0
         {
             // The server restarted, so its event numbers start over.
-            answer = self.client.events(0).await;
+            result = self.client.events(0).await;
         }
-        match answer {
-            Ok(found) => {
-                (self.read, self.silent) = ((found.since, found.last), false);
-                Some(found.events)
+        match result {
+            Ok(response) => {
+                (self.cursor, self.unreachable) = ((response.since, response.last), false);
+                Some(response.events)
             }
-            Err(why) => {
-                if !std::mem::replace(&mut self.silent, true) {
+            Err(error) => {
+                if !std::mem::replace(&mut self.unreachable, true) {
                     note(&format!("cannot fetch events from server {}: {why}", self.name));
                 }
                 None
@@ -124,13 +124,13 @@ impl EventSource {
 
 fn event_key(event: &Event) -> EventKey {
     let Event { at, revision, what, subject, by, text } = event;
-    let alone = match (revision, what.as_str()) {
+    let discriminator = match (revision, what.as_str()) {
         // A replicated event is identical on all servers except for its timestamp.
         (Some(_), _) => String::new(),
         (None, "leader") => text.clone(),
         (None, _) => format!("{by} {}", at.0),
     };
-    (*revision, what.clone(), subject.clone(), alone)
+    (*revision, what.clone(), subject.clone(), discriminator)
 }
 
 #[cfg(test)]

@@ -12,14 +12,14 @@ use crate::util::diff::{DiffLine, diff};
 use crate::util::time::coarse;
 
 /// Formats the lines that are added to or removed from the mesh's nftables table.
-pub(super) fn rules(what: &str, now: &str, then: &str) -> String {
-    let changed = diff(now, then).into_iter().filter_map(|line| match line {
+pub(super) fn rules(action: &str, current: &str, planned: &str) -> String {
+    let changed = diff(current, planned).into_iter().filter_map(|line| match line {
         DiffLine::Same(_) => None,
-        DiffLine::Gone(text) => Some(red(&format!("- {}", text.replace('\t', "  ")))),
-        DiffLine::New(text) => Some(green(&format!("+ {}", text.replace('\t', "  ")))),
+        DiffLine::Removed(text) => Some(red(&format!("- {}", text.replace('\t', "  ")))),
+        DiffLine::Added(text) => Some(green(&format!("+ {}", text.replace('\t', "  ")))),
     });
     let changed: Vec<String> = changed.collect();
-    match (changed.is_empty(), then.is_empty()) {
+    match (changed.is_empty(), planned.is_empty()) {
         (true, true) => "nothing changes: there are no rules, and none are configured\nrules come from users or units in intercept.toml, or from plaintext in a host file"
             .to_owned(),
         (true, false) => "nothing changes: the rules are already active".to_owned(),
@@ -30,20 +30,20 @@ pub(super) fn rules(what: &str, now: &str, then: &str) -> String {
 }
 
 /// Formats the output of `mesh intercept callers`.
-pub(super) fn plain_callers(called: &[PlaintextCaller]) -> String {
-    if called.is_empty() {
+pub(super) fn plain_callers(callers: &[PlaintextCaller]) -> String {
+    if callers.is_empty() {
         return "no connection has bypassed the mesh in the last day, or since the rules were applied\nonly services with `plaintext` in their host file are monitored"
             .to_owned();
     }
-    let rows = called.iter().map(|one| {
+    let rows = callers.iter().map(|caller| {
         let or = |text: &Option<String>| text.clone().unwrap_or_else(|| "-".to_owned());
         vec![
-            one.from.clone(),
-            or(&one.service),
-            one.port.to_string(),
-            or(&one.mode),
-            one.connections.to_string(),
-            format!("{} ago", coarse(one.seconds_ago.saturating_mul(1000))),
+            caller.from.clone(),
+            or(&caller.service),
+            caller.port.to_string(),
+            or(&caller.mode),
+            caller.connections.to_string(),
+            format!("{} ago", coarse(caller.seconds_ago.saturating_mul(1000))),
         ]
     });
     table(&["FROM", "SERVICE", "PORT", "MODE", "CONNECTIONS", "LAST"], rows)
@@ -55,37 +55,37 @@ pub(crate) struct AddressExplanation {
     /// The destination address.
     pub(crate) address: SocketAddr,
     /// Each group of callers, with the verdict for its connections.
-    pub(crate) whose: Vec<(String, Verdict)>,
+    pub(crate) verdicts: Vec<(String, Verdict)>,
     /// The services at the address according to the agent, or the error from querying it.
     pub(crate) services: Result<BTreeSet<String>, String>,
     /// How this host handles inbound plaintext connections to the same port.
-    pub(crate) door: Option<ServicePort>,
+    pub(crate) inbound: Option<ServicePort>,
 }
 
 impl AddressExplanation {
     /// Returns the JSON form.
     pub(crate) fn json(&self) -> Value {
-        let whose = self.whose.iter().map(
+        let verdicts = self.verdicts.iter().map(
             |(who, verdict)| json!({ "who": who, "taken": verdict.taken, "rule": verdict.why }),
         );
         json!({
             "address": self.address,
-            "whose": whose.collect::<Vec<_>>(),
+            "whose": verdicts.collect::<Vec<_>>(),
             "services": self.services.as_ref().ok(),
-            "plaintext": self.door.as_ref().map(|door| door.mode),
+            "plaintext": self.inbound.as_ref().map(|inbound| inbound.mode),
         })
     }
 }
 
 /// Formats the output of `mesh intercept explain`.
-pub(super) fn explained(explained: &AddressExplanation) -> String {
-    let AddressExplanation { address, whose, services, door } = explained;
-    let rows = whose.iter().map(|(who, verdict)| {
+pub(super) fn explained(explanation: &AddressExplanation) -> String {
+    let AddressExplanation { address, verdicts, services, inbound } = explanation;
+    let rows = verdicts.iter().map(|(who, verdict)| {
         let what = if verdict.taken { "redirected to the agent" } else { "connects directly" };
         vec![who.clone(), what.to_owned(), verdict.why.clone()]
     });
     let mut out = table(&["CALLER", "ACTION", "RULE"], rows);
-    let there = match services {
+    let destination = match services {
         Ok(all) if all.is_empty() => format!(
             "{address} is not a service that this host knows: redirected connections are passed through unchanged\na service becomes known once a local instance lists it under upstreams"
         ),
@@ -96,10 +96,10 @@ pub(super) fn explained(explained: &AddressExplanation) -> String {
                 names.join(", ")
             )
         }
-        Err(why) => format!("cannot determine the service at {address}: {why}"),
+        Err(error) => format!("cannot determine the service at {address}: {why}"),
     };
     out.push_str(&format!("\n\n{there}"));
-    if let Some(ServicePort { service, mode }) = door {
+    if let Some(ServicePort { service, mode }) = inbound {
         let mode = mode.as_str();
         out.push_str(&format!(
             "\nfor connections from other hosts, local port {} belongs to {service}, whose plaintext mode is {mode}",
@@ -129,24 +129,24 @@ mod tests {
 
     #[test]
     fn address_is_explained_by_rule_and_service() {
-        let verdict = |taken, why: &str| Verdict { taken, why: why.to_owned() };
-        let mut one = AddressExplanation {
+        let verdict = |taken, reason: &str| Verdict { taken, why: reason.to_owned() };
+        let mut caller = AddressExplanation {
             address: "10.0.0.5:5432".parse().unwrap(),
-            whose: vec![
+            verdicts: vec![
                 ("user 1000".to_owned(), verdict(true, "users")),
                 ("all others".to_owned(), verdict(false, "no rule matches")),
             ],
             services: Ok(["db".to_owned()].into()),
-            door: None,
+            inbound: None,
         };
         let want = "CALLER      ACTION                   RULE
 user 1000   redirected to the agent  users
 all others  connects directly        no rule matches
 
 10.0.0.5:5432 is service db: its rules apply to redirected connections";
-        assert_eq!(explained(&one), want);
-        one.services = Err("no agent".to_owned());
-        let said = explained(&one);
+        assert_eq!(explained(&caller), want);
+        caller.services = Err("no agent".to_owned());
+        let said = explained(&caller);
         assert!(
             said.ends_with("cannot determine the service at 10.0.0.5:5432: no agent"),
             "{said}"

@@ -23,14 +23,14 @@ const ROLLBACK_AFTER: Duration = Duration::from_secs(30);
 
 /// `mesh intercept`.
 pub(crate) async fn run(context: &Context, args: InterceptArgs) -> Result<(), CliError> {
-    let places = args.places;
+    let paths = args.places;
     match args.command {
-        InterceptCommand::Plan => plan(context, &places).await,
+        InterceptCommand::Plan => plan(context, &paths).await,
         InterceptCommand::Apply { confirm, probe } => {
-            apply(context, &places, confirm, &probe).await
+            apply(context, &paths, confirm, &probe).await
         }
         InterceptCommand::Confirm => {
-            match RulesStore::open(&places.state).await?.confirm_pending().await? {
+            match RulesStore::open(&paths.state).await?.confirm_pending().await? {
                 true => print_state(
                     context,
                     "kept",
@@ -45,15 +45,15 @@ pub(crate) async fn run(context: &Context, args: InterceptArgs) -> Result<(), Cl
                 }
             }
         }
-        InterceptCommand::Verify => verify(context, &places).await,
-        InterceptCommand::Explain(args) => explain(context, &places, args).await,
+        InterceptCommand::Verify => verify(context, &paths).await,
+        InterceptCommand::Explain(args) => explain(context, &paths, args).await,
         InterceptCommand::Callers => {
-            let wanted = DesiredRules::read(&places).await?;
-            let called = nft::callers(Some(&wanted.table)).await?;
-            context.output.show(&called, || render::plain_callers(&called))
+            let desired = DesiredRules::read(&paths).await?;
+            let callers = nft::callers(Some(&desired.table)).await?;
+            context.output.show(&callers, || render::plain_callers(&callers))
         }
         InterceptCommand::Undo => {
-            RulesStore::open(&places.state).await?.undo().await?;
+            RulesStore::open(&paths.state).await?.undo().await?;
             print_state(
                 context,
                 "gone",
@@ -63,62 +63,62 @@ pub(crate) async fn run(context: &Context, args: InterceptArgs) -> Result<(), Cl
     }
 }
 
-/// The current nftables listing (`now`) and the listing after a change (`then`).
+/// The current nftables listing (`current`) and the listing after a change (`planned`).
 struct RulesChange {
-    now: String,
-    then: String,
+    current: String,
+    planned: String,
 }
 
 impl RulesChange {
     async fn preview(script: &str) -> Result<Self, CliError> {
-        let then = nft::dry_run(script).await?;
-        Ok(Self { now: nft::listing().await?, then })
+        let planned = nft::dry_run(script).await?;
+        Ok(Self { current: nft::listing().await?, planned })
     }
 
     fn is_none(&self) -> bool {
-        self.now == self.then
+        self.current == self.planned
     }
 
-    fn show(&self, context: &Context, what: &str) -> Result<(), CliError> {
-        let value = serde_json::json!({ "now": self.now, "then": self.then });
-        context.output.show(&value, || render::rules(what, &self.now, &self.then))
+    fn show(&self, context: &Context, action: &str) -> Result<(), CliError> {
+        let value = serde_json::json!({ "now": self.current, "then": self.planned });
+        context.output.show(&value, || render::rules(action, &self.current, &self.planned))
     }
 }
 
-async fn plan(context: &Context, places: &Places) -> Result<(), CliError> {
-    let script = DesiredRules::read(places).await?.table.script();
+async fn plan(context: &Context, paths: &Places) -> Result<(), CliError> {
+    let script = DesiredRules::read(paths).await?.table.script();
     RulesChange::preview(&script).await?.show(context, "would change")
 }
 
 async fn apply(
-    context: &Context, places: &Places, confirm: Option<Duration>, more: &[SocketAddr],
+    context: &Context, paths: &Places, confirm: Option<Duration>, extra_probes: &[SocketAddr],
 ) -> Result<(), CliError> {
-    let wanted = DesiredRules::read(places).await?;
-    if !more.is_empty() && wanted.table.users.is_empty() {
+    let desired = DesiredRules::read(paths).await?;
+    if !extra_probes.is_empty() && desired.table.users.is_empty() {
         let text =
             "--probe tests addresses as the users listed in intercept.toml, but it lists none";
         return Err(CliError::Usage(text.to_owned()));
     }
-    let port = wanted.table.agent_ports.first();
-    if wanted.takes() && !probe::agent_is_listening(port).await {
+    let port = desired.table.agent_ports.first();
+    if desired.takes() && !probe::agent_is_listening(port).await {
         let hint = "start mesh-agent, or check `intercept` in agent.toml";
         let text = format!("nothing was changed: no agent listens on 127.0.0.1:{port}");
         return Err(CliError::Refused(format!("{text}\n  hint: {hint}")));
     }
-    let script = wanted.table.script();
+    let script = desired.table.script();
     let change = RulesChange::preview(&script).await?;
-    let before = probe::probe_all(&wanted, more).await;
+    let before = probe::probe_all(&desired, extra_probes).await;
     let limit = confirm.unwrap_or(ROLLBACK_AFTER);
-    RulesStore::open(&places.state).await?.begin(&script, limit).await?;
-    let lost = probe::lost_targets(&before, &probe::probe_all(&wanted, more).await);
+    RulesStore::open(&paths.state).await?.begin(&script, limit).await?;
+    let lost = probe::lost_targets(&before, &probe::probe_all(&desired, extra_probes).await);
     if !lost.is_empty() {
-        RulesStore::open(&places.state).await?.revert(None).await?;
+        RulesStore::open(&paths.state).await?.revert(None).await?;
         let lost = lost.join("; ");
         return Err(CliError::Refused(format!(
             "the rules were rolled back because they made these unreachable from this host: {lost}\n  hint: exclude them with `except` or `except_ports` in intercept.toml"
         )));
     }
-    if confirm.is_none() && !RulesStore::open(&places.state).await?.confirm_pending().await? {
+    if confirm.is_none() && !RulesStore::open(&paths.state).await?.confirm_pending().await? {
         let text = "the rules were rolled back because applying them took too long";
         return Err(CliError::Refused(text.to_owned()));
     }
@@ -131,31 +131,31 @@ async fn apply(
     Ok(())
 }
 
-async fn verify(context: &Context, places: &Places) -> Result<(), CliError> {
-    let confirmed = trial::confirmed(&places.state)?;
+async fn verify(context: &Context, paths: &Places) -> Result<(), CliError> {
+    let confirmed = trial::confirmed(&paths.state)?;
     let change = RulesChange::preview(&confirmed.clone().unwrap_or_default()).await?;
     if !change.is_none() {
         change.show(context, "differs from the confirmed rules; `mesh net up` would change")?;
         return Err(CliError::No);
     }
-    let wanted = DesiredRules::read(places).await?;
+    let desired = DesiredRules::read(paths).await?;
     let (state, text) = match confirmed {
         Some(_) => ("confirmed", "the active nftables rules match the confirmed rules"),
         None => ("none", "no rules were confirmed, and none are active"),
     };
-    if confirmed.unwrap_or_else(Table::removal) != wanted.table.script() {
+    if confirmed.unwrap_or_else(Table::removal) != desired.table.script() {
         note("the configuration files have changed since: see mesh intercept plan");
     }
     print_state(context, state, text)
 }
 
-async fn explain(context: &Context, places: &Places, args: ExplainArgs) -> Result<(), CliError> {
+async fn explain(context: &Context, paths: &Places, args: ExplainArgs) -> Result<(), CliError> {
     let ExplainArgs { address, user, unit, socket } = args;
-    let DesiredRules { table, dials, .. } = DesiredRules::read(places).await?;
+    let DesiredRules { table, upstream_addresses: dials, .. } = DesiredRules::read(paths).await?;
     let cgroup = unit.as_ref().map_or("/", |unit| unit.as_str());
-    let mut whose: Vec<(String, Verdict)> = Vec::new();
+    let mut verdicts: Vec<(String, Verdict)> = Vec::new();
     let mut add = |who: String, uid: u32, cgroup: &str| {
-        whose.push((who, table.taken(Caller { uid, cgroup }, address)));
+        verdicts.push((who, table.taken(Caller { uid, cgroup }, address)));
     };
     match &user {
         Some(name) => add(format!("user {name}"), uid_of(name).await?, cgroup),
@@ -172,12 +172,12 @@ async fn explain(context: &Context, places: &Places, args: ExplainArgs) -> Resul
         None => {
             let view: Result<ProxyView, CliError> =
                 query_agent(&socket.socket, &AgentRequest::Proxy).await;
-            view.map(|view| services_at(&view, address)).map_err(|why| why.to_string())
+            view.map(|view| services_at(&view, address)).map_err(|error| error.to_string())
         }
     };
-    let explained =
-        AddressExplanation { address, whose, services, door: table.door(address.port()).cloned() };
-    context.output.show(&explained.json(), || render::explained(&explained))
+    let explanation =
+        AddressExplanation { address, verdicts, services, inbound: table.door(address.port()).cloned() };
+    context.output.show(&explanation.json(), || render::explained(&explanation))
 }
 
 /// Returns the services that have an instance or a virtual IP at `address`.

@@ -30,8 +30,8 @@ pub(crate) fn run(context: &Context, args: JoinArgs) -> Result<(), CliError> {
     if args.config == Path::new(SETTINGS) {
         ensure_not_enrolled(Path::new(DATA_DIR), &node)?;
     }
-    let former = read_config_or_empty(&args.config)?;
-    if !sets_nothing(&former) && !args.force {
+    let existing = read_config_or_empty(&args.config)?;
+    if !sets_nothing(&existing) && !args.force {
         return Err(CliError::Refused(format!(
             "{} exists already\n  hint: --force overwrites the settings given on this command line and keeps the others",
             args.config.display()
@@ -41,10 +41,10 @@ pub(crate) fn run(context: &Context, args: JoinArgs) -> Result<(), CliError> {
     for path in [&args.token_out, &args.config] {
         make_parent(path)?;
     }
-    let failed = |why| CliError::Refused(root_hint(&Chain(&why).to_string()));
+    let failed = |reason| CliError::Refused(root_hint(&Chain(&reason).to_string()));
     write_atomic(&args.token_out, format!("{}\n", text.as_str()).as_bytes()).map_err(failed)?;
-    let others = retained_settings(&args, &former)?;
-    write_settings(&args.config, &(render_config(&args, &node) + &others))?;
+    let retained = retained_settings(&args, &existing)?;
+    write_settings(&args.config, &(render_config(&args, &node) + &retained))?;
     let value = serde_json::json!({ "node": node, "config": args.config });
     context.output.show(&value, || {
         format!(
@@ -95,22 +95,22 @@ fn render_config(args: &JoinArgs, node: &NodeName) -> String {
     lines.join("\n") + "\n"
 }
 
-/// Returns the part of the `former` configuration that the command line does not override. If it is
+/// Returns the part of the `existing` configuration that the command line does not override. If it is
 /// not valid TOML, saves it as a `.old` file and keeps nothing.
-fn retained_settings(args: &JoinArgs, former: &str) -> Result<String, CliError> {
+fn retained_settings(args: &JoinArgs, existing: &str) -> Result<String, CliError> {
     let mut given = vec!["node", "servers", "token_file"];
     given.extend(args.address.map(|_| "address"));
-    if let Some(others) = without_keys(former, &given) {
-        return Ok(others);
+    if let Some(retained) = without_keys(existing, &given) {
+        return Ok(retained);
     }
-    let mut aside = args.config.clone().into_os_string();
-    aside.push(".old");
-    let aside = PathBuf::from(aside);
-    write_settings(&aside, former)?;
+    let mut backup = args.config.clone().into_os_string();
+    backup.push(".old");
+    let backup = PathBuf::from(backup);
+    write_settings(&backup, existing)?;
     note(&format!(
         "{} was not valid TOML, so its settings were dropped; the old file is saved as {}",
         args.config.display(),
-        aside.display()
+        backup.display()
     ));
     Ok(String::new())
 }
@@ -120,27 +120,27 @@ fn retained_settings(args: &JoinArgs, former: &str) -> Result<String, CliError> 
 fn without_keys(text: &str, given: &[&str]) -> Option<String> {
     let parsed = DeTable::parse(text).ok()?;
     let found = given.iter().filter_map(|name| parsed.get_ref().get_key_value(*name));
-    let gone: Vec<Range<usize>> =
+    let removed: Vec<Range<usize>> =
         found.map(|(key, value)| key.span().start..value.span().end).collect();
     let mut end = 0;
     let stays = |line: &&str| {
         let start = end;
         end += line.len();
-        line.trim_end() != CONFIG_HEADER && gone.iter().all(|at| at.end <= start || end <= at.start)
+        line.trim_end() != CONFIG_HEADER && removed.iter().all(|at| at.end <= start || end <= at.start)
     };
     Some(text.split_inclusive('\n').filter(stays).collect())
 }
 
 /// Writes a configuration file with default permissions, because it holds no secret.
 fn write_settings(path: &Path, text: &str) -> Result<(), CliError> {
-    let wrong = |why| CliError::file("write", path, why);
-    let mut file = std::fs::File::create(path).map_err(wrong)?;
-    file.write_all(text.as_bytes()).and_then(|()| file.sync_all()).map_err(wrong)
+    let write_error = |reason| CliError::file("write", path, reason);
+    let mut file = std::fs::File::create(path).map_err(write_error)?;
+    file.write_all(text.as_bytes()).and_then(|()| file.sync_all()).map_err(write_error)
 }
 
 fn make_parent(path: &Path) -> Result<(), CliError> {
     let Some(parent) = path.parent() else { return Ok(()) };
-    std::fs::create_dir_all(parent).map_err(|why| {
+    std::fs::create_dir_all(parent).map_err(|error| {
         CliError::Refused(root_hint(&format!("cannot create {}: {why}", parent.display())))
     })
 }
@@ -211,8 +211,8 @@ mod tests {
         assert_eq!(std::fs::read_to_string(&config).unwrap(), want, "the address is preserved");
         std::fs::write(&config, "zone = rack-1\n").unwrap();
         run(dir.path(), TokenKind::JoinNode, &["--force"]).unwrap();
-        let aside = std::fs::read_to_string(dir.path().join("etc/agent.toml.old")).unwrap();
-        assert_eq!(aside, "zone = rack-1\n", "invalid TOML is saved");
+        let backup = std::fs::read_to_string(dir.path().join("etc/agent.toml.old")).unwrap();
+        assert_eq!(backup, "zone = rack-1\n", "invalid TOML is saved");
         // The packaged default file needs no --force, and its comments are kept below the new
         // settings.
         std::fs::write(&config, "\n# Control servers\n#servers = []\n").unwrap();
@@ -253,9 +253,9 @@ mod tests {
         ensure_not_enrolled(dir.path(), &node).unwrap();
         std::fs::create_dir(dir.path().join("identity")).unwrap();
         std::fs::write(dir.path().join("identity/node"), "").unwrap();
-        let why = ensure_not_enrolled(dir.path(), &node).unwrap_err().to_string();
+        let reason = ensure_not_enrolled(dir.path(), &node).unwrap_err().to_string();
         let empty = format!("rm -r {}/*", dir.path().display());
-        assert!(why.contains(&empty) && why.contains("mesh node remove web-7"), "{why}");
+        assert!(reason.contains(&empty) && reason.contains("mesh node remove web-7"), "{why}");
     }
 
     #[test]

@@ -49,12 +49,12 @@ async fn rules_up(state: &Path) -> Result<(), CliError> {
     // Roll back rules that are pending confirmation, including any left over from before a reboot.
     let reverted = match RulesStore::open(state).await {
         Ok(state) => state.revert(None).await,
-        Err(why) => Err(why),
+        Err(error) => Err(error),
     };
     match reverted {
         Ok(true) => line("the unconfirmed rules were rolled back")?,
         Ok(false) => {}
-        Err(why) => note(&format!("cannot roll back unconfirmed rules, if there are any: {why}")),
+        Err(error) => note(&format!("cannot roll back unconfirmed rules, if there are any: {why}")),
     }
     if let Some(script) = trial::confirmed(state)? {
         nft::load(&script).await?;
@@ -66,16 +66,16 @@ async fn rules_up(state: &Path) -> Result<(), CliError> {
 async fn names_up(etc: &Path) -> Result<(), CliError> {
     let names = match AgentSettings::read(etc) {
         Ok(agent) => names::up(&agent).await,
-        Err(why) => Err(why),
+        Err(error) => Err(error),
     };
     match names {
-        Ok(DnsSetup::Asked) => line("systemd-resolved forwards mesh names to the agent"),
+        Ok(DnsSetup::Forwarding) => line("systemd-resolved forwards mesh names to the agent"),
         Ok(DnsSetup::NoResolved) => {
             line("systemd-resolved is not available: DNS settings are unchanged")
         }
         Ok(DnsSetup::Off) => line("the agent does not serve DNS: `dns` is off in agent.toml"),
         // Do not fail the unit: the rules are already active, and stay so only while the unit does.
-        Err(why) => {
+        Err(error) => {
             note(&format!("DNS settings are unchanged: {why}"));
             Ok(())
         }

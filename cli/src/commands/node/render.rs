@@ -9,41 +9,41 @@ use crate::output::{sanitize, table};
 use crate::util::time::relative;
 
 /// Formats the list of nodes.
-pub(crate) fn nodes(all: &[Node], now: UnixMillis) -> String {
-    if all.is_empty() {
+pub(crate) fn nodes(nodes: &[Node], now: UnixMillis) -> String {
+    if nodes.is_empty() {
         return "no nodes yet: `mesh token create --node NAME --service SERVICE`, then `mesh join` on the host".to_owned();
     }
-    let rows = all.iter().map(|one| {
+    let rows = nodes.iter().map(|node| {
         vec![
-            one.name.to_string(),
-            state(one).to_owned(),
-            address(one),
-            relative(one.last_seen, now),
-            hosts(one),
+            node.name.to_string(),
+            state(node).to_owned(),
+            address(node),
+            relative(node.last_seen, now),
+            hosts(node),
         ]
     });
     table(&["NODE", "STATE", "AGENT", "SEEN", "MAY HOST"], rows)
 }
 
 /// Formats one node with its instances.
-pub(super) fn node(answer: &NodeResponse, now: UnixMillis) -> String {
-    let one = &answer.node;
+pub(super) fn node(response: &NodeResponse, now: UnixMillis) -> String {
+    let node = &response.node;
     let mut out = format!(
         "node      {}\nstate     {}, seen {}\nagent     {}\nmay host  {}\nenrolled  {} ({})\nkey       {}\n",
-        one.name,
-        state(one),
-        relative(one.last_seen, now),
-        address(one),
-        hosts(one),
-        one.enrolled_at,
-        relative(one.enrolled_at, now),
-        one.key,
+        node.name,
+        state(node),
+        relative(node.last_seen, now),
+        address(node),
+        hosts(node),
+        node.enrolled_at,
+        relative(node.enrolled_at, now),
+        node.key,
     );
-    if let Some(why) = &one.drained {
-        out = format!("{out}drained   receives no new requests: {}\n", sanitize(why));
+    if let Some(reason) = &node.drained {
+        out = format!("{out}drained   receives no new requests: {}\n", sanitize(reason));
     }
-    if !answer.instances.is_empty() {
-        out = format!("{out}\n{}", instances(&answer.instances));
+    if !response.instances.is_empty() {
+        out = format!("{out}\n{}", instances(&response.instances));
     }
     out
 }

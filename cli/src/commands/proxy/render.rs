@@ -118,8 +118,8 @@ pub(super) fn proxy_endpoints(view: &ProxyView) -> String {
     let rows = view.endpoints.iter().map(|one| {
         let EndpointStatus { service, endpoint, in_flight, latency_us, .. } = one;
         let EndpointStatus { weight_now, ejected_ms, ejected_for, .. } = one;
-        let why = ejected_for.as_deref().unwrap_or("it failed");
-        let left_out = |ms: &u64| format!("ejected for {} s: {why}", ms.div_ceil(1000));
+        let reason = ejected_for.as_deref().unwrap_or("it failed");
+        let ejected = |ms: &u64| format!("ejected for {} s: {why}", ms.div_ceil(1000));
         vec![
             service.to_string(),
             endpoint.instance.to_string(),
@@ -128,7 +128,7 @@ pub(super) fn proxy_endpoints(view: &ProxyView) -> String {
             weight(endpoint.weight, *weight_now),
             in_flight.to_string(),
             latency_us.map_or("-".to_owned(), |us| format!("{:.1} ms", us as f64 / 1000.0)),
-            ejected_ms.as_ref().map_or(endpoint.state.reason().to_owned(), left_out),
+            ejected_ms.as_ref().map_or(endpoint.state.reason().to_owned(), ejected),
         ]
     });
     table(
@@ -138,10 +138,10 @@ pub(super) fn proxy_endpoints(view: &ProxyView) -> String {
 }
 
 /// Formats an endpoint's weight, with its effective weight if that is lower.
-fn weight(whole: u32, now: Option<u32>) -> String {
-    match now.filter(|now| *now < whole) {
-        Some(now) => format!("{now} of {whole}"),
-        None => whole.to_string(),
+fn weight(configured: u32, effective: Option<u32>) -> String {
+    match effective.filter(|effective| *effective < configured) {
+        Some(effective) => format!("{now} of {whole}"),
+        None => configured.to_string(),
     }
 }
 

@@ -42,7 +42,7 @@ pub(crate) async fn run(context: &Context, command: ProxyCommand) -> Result<(), 
 
 async fn fetch_view(context: &Context, host: &ProxyHost) -> Result<ProxyView, CliError> {
     match &host.node {
-        Some(node) => context.client()?.node_proxy(node).await.map_err(|why| match why.into() {
+        Some(node) => context.client()?.node_proxy(node).await.map_err(|cause| match cause.into() {
             CliError::Refused(text) => CliError::Refused(format!(
                 "{text}\n  hint: the positional argument is a host; select a service with --to"
             )),
@@ -70,10 +70,10 @@ async fn fetch_view_for_service(
     context: &Context, args: &ProxyArgs,
 ) -> Result<ProxyView, CliError> {
     let view = fetch_view(context, &args.host).await?;
-    let mut known = view.routes.iter().map(|routes| &routes.service);
-    let mut at = view.endpoints.iter().map(|endpoint| &endpoint.service);
+    let mut routed = view.routes.iter().map(|routes| &routes.service);
+    let mut with_endpoints = view.endpoints.iter().map(|endpoint| &endpoint.service);
     match &args.to {
-        Some(service) if known.all(|one| one != service) && at.all(|one| one != service) => {
+        Some(service) if routed.all(|one| one != service) && with_endpoints.all(|one| one != service) => {
             let text = format!(
                 "{} does not know service {service}: none of its services has called it or declares it under upstreams",
                 view.node

@@ -13,21 +13,21 @@ use crate::error::CliError;
 /// Joins this host to a running cluster as a server.
 pub(super) async fn run(context: &Context, args: ServerJoinArgs) -> Result<(), CliError> {
     let token = context.join_token(TokenKind::JoinServer)?;
-    let planned = ServerSetup::new(&args.server)?;
+    let setup = ServerSetup::new(&args.server)?;
     let token_file = args.server.config.with_file_name("server-join.token");
-    make_parents(&planned.config, &[&token_file])?;
+    make_parents(&setup.config, &[&token_file])?;
     let text = token.to_text();
-    write_atomic(&token_file, text.as_bytes()).map_err(|why| refused_error(&why))?;
-    let config = planned.config.clone();
+    write_atomic(&token_file, text.as_bytes()).map_err(|error| refused_error(&error))?;
+    let config = setup.config.clone();
     let (server, level) = (args.member, FEATURE_LEVEL);
     let options = JoinOptions { config, token_file: token_file.clone(), server, level };
-    let joined = meshd::bootstrap::join::join(options).await.map_err(|why| refused_error(&why));
+    let joined = meshd::bootstrap::join::join(options).await.map_err(|error| refused_error(&error));
     // This copy is not needed whether or not the join succeeded. The operator can retry with the
     // original token.
     let _ = std::fs::remove_file(&token_file);
     let joined = joined?;
-    planned.write()?;
-    let name = &planned.config.name;
+    setup.write()?;
+    let name = &setup.config.name;
     let value = serde_json::json!({
         "server": name,
         "id": joined.id,

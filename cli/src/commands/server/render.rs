@@ -6,31 +6,31 @@ use crate::output::table;
 use crate::util::time::coarse;
 
 /// Formats the table of servers.
-pub(crate) fn servers(all: &[ServerInfo]) -> String {
-    let rows = all.iter().map(|one| {
+pub(crate) fn servers(servers: &[ServerInfo]) -> String {
+    let rows = servers.iter().map(|server| {
         vec![
-            one.name.to_string(),
-            role(one).to_owned(),
-            health(one.health.as_ref()),
-            one.id.to_string(),
-            one.feature_level.to_string(),
-            one.api_address.clone(),
-            one.raft_address.clone(),
+            server.name.to_string(),
+            role(server).to_owned(),
+            health(server.health.as_ref()),
+            server.id.to_string(),
+            server.feature_level.to_string(),
+            server.api_address.clone(),
+            server.raft_address.clone(),
         ]
     });
     table(&["SERVER", "ROLE", "HEALTH", "ID", "LEVEL", "API", "RAFT"], rows)
 }
 
 /// Formats the table of servers, followed by the autopilot settings.
-pub(super) fn list(all: &[ServerInfo], leader: Option<&ServerStatus>) -> String {
+pub(super) fn list(members: &[ServerInfo], leader: Option<&ServerStatus>) -> String {
     let autopilot = leader.and_then(|status| Some((status, status.autopilot.as_ref()?)));
     let autopilot =
         autopilot.map(|(status, rules)| format!("\n\n{}", autopilot_summary(status, rules)));
-    format!("{}{}", servers(all), autopilot.unwrap_or_default())
+    format!("{}{}", servers(members), autopilot.unwrap_or_default())
 }
 
-fn autopilot_summary(status: &ServerStatus, rules: &AutopilotInfo) -> String {
-    let AutopilotInfo { dead_after_seconds, stable_after_seconds, voters_min } = rules;
+fn autopilot_summary(status: &ServerStatus, autopilot: &AutopilotInfo) -> String {
+    let AutopilotInfo { dead_after_seconds, stable_after_seconds, voters_min } = autopilot;
     let dead = match dead_after_seconds {
         Some(seconds) => format!(
             "a server that is unreachable for {} is removed, as long as at least {voters_min} voters remain",

@@ -22,14 +22,14 @@ pub(crate) async fn run(context: &Context, command: ServerCommand) -> Result<(),
         ServerCommand::Join(args) => join::run(context, *args).await,
         ServerCommand::Recover(args) => recover::run(context, *args).await,
         ServerCommand::Remove { server } => {
-            let answer = context.client()?.remove_server(&server).await?;
-            print_committed(context, answer, &format!("{server} is no longer a member"))
+            let response = context.client()?.remove_server(&server).await?;
+            print_committed(context, response, &format!("{server} is no longer a member"))
         }
         ServerCommand::Transfer(args) => {
             let request = TransferRequest { to: args.to };
-            let answer = context.client()?.transfer(&request).await?;
+            let response = context.client()?.transfer(&request).await?;
             let to = request.to.map_or_else(|| "another server".to_owned(), |to| to.to_string());
-            print_committed(context, answer, &format!("transferring leadership to {to}"))
+            print_committed(context, response, &format!("transferring leadership to {to}"))
         }
     }
 }
@@ -38,33 +38,33 @@ pub(crate) async fn run(context: &Context, command: ServerCommand) -> Result<(),
 pub(crate) async fn list(context: &Context) -> Result<(), CliError> {
     let credentials = context.credentials()?;
     let client = credentials.client(context.addresses())?;
-    let all = client.servers(context.read()).await?.value;
-    let leader = all.iter().find(|server| server.leader);
+    let servers = client.servers(context.read()).await?.value;
+    let leader = servers.iter().find(|server| server.leader);
     // Only the leader's settings apply. The list is still useful without them.
     let status = match leader.map(|leader| credentials.client(vec![leader.api_address.clone()])) {
-        Some(Ok(own)) => own.status().await.ok().map(|answer| answer.value),
+        Some(Ok(leader_client)) => leader_client.status().await.ok().map(|response| response.value),
         Some(Err(_)) | None => None,
     };
-    context.output.show(&all, || render::list(&all, status.as_ref()))
+    context.output.show(&servers, || render::list(&servers, status.as_ref()))
 }
 
 /// Creates a join token. The new server then joins from its own host.
 async fn add(context: &Context, args: ServerAddArgs) -> Result<(), CliError> {
     let ServerAddArgs { server, ttl, out, wait } = args;
     let client = context.client()?;
-    let known = find(&client, &server).await?;
-    let answers = |known: &ServerInfo| {
-        known.health.as_ref().is_some_and(|health| health.silent_ms <= REPLACEABLE_AFTER_MS)
+    let existing = find(&client, &server).await?;
+    let is_responding = |existing: &ServerInfo| {
+        existing.health.as_ref().is_some_and(|health| health.silent_ms <= REPLACEABLE_AFTER_MS)
     };
-    match &known {
-        Some(known) if answers(known) => {
+    match &existing {
+        Some(existing) if is_responding(existing) => {
             return Err(CliError::Refused(format!(
                 "server {server} already exists and is responding; choose another name"
             )));
         }
-        Some(known) => note(&format!(
+        Some(existing) => note(&format!(
             "server {server} with id {} is not responding: the new server will replace it, and the old one's data and key will be rejected from then on",
-            known.id
+            existing.id
         )),
         None => {}
     }
@@ -82,14 +82,14 @@ async fn add(context: &Context, args: ServerAddArgs) -> Result<(), CliError> {
     };
     token::run::create(context, token).await?;
     let Some(limit) = wait else { return Ok(()) };
-    let (old, until) = (known.map(|known| known.id), Instant::now() + limit);
+    let (old, deadline) = (existing.map(|existing| existing.id), Instant::now() + limit);
     loop {
         let joined = find(&client, &server).await?.filter(|one| Some(one.id) != old);
         if let Some(joined) = joined.filter(|one| one.voter) {
             note(&format!("server {server} is a voter, with id {}", joined.id));
             return Ok(());
         }
-        if Instant::now() >= until {
+        if Instant::now() >= deadline {
             let text = format!("server {server} has not become a voter within {limit:?}");
             return Err(CliError::Refused(text));
         }
@@ -98,8 +98,8 @@ async fn add(context: &Context, args: ServerAddArgs) -> Result<(), CliError> {
 }
 
 async fn find(client: &Client, server: &ServerName) -> Result<Option<ServerInfo>, CliError> {
-    let all = client.servers(ReadOptions::default()).await?.value;
-    Ok(all.into_iter().find(|one| one.name == *server))
+    let servers = client.servers(ReadOptions::default()).await?.value;
+    Ok(servers.into_iter().find(|one| one.name == *server))
 }
 
 /// A server that has been unreachable for longer than this can be replaced. The servers use the

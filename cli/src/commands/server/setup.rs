@@ -17,21 +17,21 @@ use crate::util::host_name::host_name;
 #[derive(Debug)]
 pub(crate) struct ServerSetup {
     pub(crate) config: Config,
-    missing: Option<(PathBuf, String)>,
+    file_to_write: Option<(PathBuf, String)>,
 }
 
 impl ServerSetup {
     pub(crate) fn new(server: &ServerSettings) -> Result<Self, CliError> {
         let path = &server.config;
         let text = read_config_or_empty(path)?;
-        let there = !sets_nothing(&text);
-        let wrong = |why: &dyn std::fmt::Display| CliError::Usage(why.to_string());
+        let configured = !sets_nothing(&text);
+        let usage_error = |error: &dyn std::fmt::Display| CliError::Usage(error.to_string());
         let mut settings =
-            Config::settings(&path.display().to_string(), &text).map_err(|why| wrong(&why))?;
+            Config::settings(&path.display().to_string(), &text).map_err(|error| usage_error(&error))?;
         let mut lines =
             vec!["# Written by `mesh`; see `meshd --help` for every setting.".to_owned()];
         for (key, value) in flag_settings(server) {
-            if there && value.is_some() {
+            if configured && value.is_some() {
                 return Err(CliError::Usage(format!(
                     "{} exists, so --{} must be set in that file, not as a flag",
                     path.display(),
@@ -50,14 +50,14 @@ impl ServerSetup {
             (Some(name), Err(_)) => name.to_string(),
             (None, Err(_)) => String::new(),
         };
-        let config = Config::resolve(&settings, &host).map_err(|why| wrong(&why))?;
-        let missing = (!there).then(|| (path.clone(), lines.join("\n") + "\n" + &text));
-        Ok(Self { config, missing })
+        let config = Config::resolve(&settings, &host).map_err(|error| usage_error(&error))?;
+        let file_to_write = (!configured).then(|| (path.clone(), lines.join("\n") + "\n" + &text));
+        Ok(Self { config, file_to_write })
     }
 
     /// Writes the configuration file if there was none, so that meshd uses the same settings.
     pub(crate) fn write(&self) -> Result<(), CliError> {
-        match &self.missing {
+        match &self.file_to_write {
             Some((path, text)) => write_public(path, text),
             None => Ok(()),
         }
@@ -108,9 +108,9 @@ pub(crate) fn settings_flag(settings: Option<&Path>) -> String {
 /// Writes a file with default permissions, because it holds no secret.
 fn write_public(path: &Path, text: &str) -> Result<(), CliError> {
     make_parent(path)?;
-    let wrong = |why| CliError::file("write", path, why);
-    let mut file = std::fs::File::create(path).map_err(wrong)?;
-    file.write_all(text.as_bytes()).and_then(|()| file.sync_all()).map_err(wrong)
+    let write_error = |reason| CliError::file("write", path, reason);
+    let mut file = std::fs::File::create(path).map_err(write_error)?;
+    file.write_all(text.as_bytes()).and_then(|()| file.sync_all()).map_err(write_error)
 }
 
 /// Creates the parent directories of the output files before any irreversible step.
@@ -123,11 +123,11 @@ pub(crate) fn make_parents(config: &Config, paths: &[&Path]) -> Result<(), CliEr
 
 pub(crate) fn make_parent(path: &Path) -> Result<(), CliError> {
     let Some(parent) = path.parent() else { return Ok(()) };
-    std::fs::create_dir_all(parent).map_err(|why| CliError::file("create", parent, why))
+    std::fs::create_dir_all(parent).map_err(|error| CliError::file("create", parent, error))
 }
 
-pub(crate) fn refused_error(why: &(dyn std::error::Error + 'static)) -> CliError {
-    CliError::Refused(Chain(why).to_string())
+pub(crate) fn refused_error(reason: &(dyn std::error::Error + 'static)) -> CliError {
+    CliError::Refused(Chain(reason).to_string())
 }
 
 #[cfg(test)]

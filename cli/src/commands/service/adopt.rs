@@ -38,20 +38,20 @@ pub(super) async fn adopt(context: &Context, args: ServiceAdoptArgs) -> Result<(
         true => args.unit.clone(),
         false => format!("{}.service", args.unit),
     };
-    let (changes, former) = match args.undo {
+    let (changes, legacy) = match args.undo {
         true => (generated_files(&unit, &args)?, None),
         false => (plan(&unit, &args).await?, legacy_drop_in(&unit, &args)?),
     };
-    if !args.dry_run && (!changes.is_empty() || former.is_some()) {
+    if !args.dry_run && (!changes.is_empty() || legacy.is_some()) {
         changes.iter().try_for_each(|change| match args.undo {
             true => remove_generated_file(&change.path),
             false => write(change),
         })?;
-        if let Some(former) = &former {
-            remove_generated_file(former)?;
+        if let Some(legacy) = &legacy {
+            remove_generated_file(legacy)?;
         }
         let reloaded = subprocess::query("systemctl", &["daemon-reload"]).await;
-        if !reloaded.is_ok_and(|said| said.good) {
+        if !reloaded.is_ok_and(|output| output.success) {
             note("systemd has not loaded the change yet: run systemctl daemon-reload");
         }
     }
@@ -88,14 +88,14 @@ async fn plan(unit: &str, args: &ServiceAdoptArgs) -> Result<Vec<FileChange>, Cl
         &without_file(&cat, &drop_in_path),
         &drop_in_path_for(unit, args, FORMER_DROP_IN),
     );
-    let usual = systemctl(&["show", "--property=DefaultTimeoutStopUSec", "--value"]).await?;
+    let default_timeout = systemctl(&["show", "--property=DefaultTimeoutStopUSec", "--value"]).await?;
     let is_known = cgroup.parse::<UnitPath>().ok() == unit.parse::<UnitPath>().ok();
     let adopted = AdoptedUnit {
         unit: unit.to_owned(),
         key: if is_known { unit.to_owned() } else { cgroup.clone() },
-        mesh: own_path(),
-        stops: stop_commands(&files),
-        is_hasty: has_short_stop_timeout(&files, &usual),
+        mesh_path: own_path(),
+        exec_stop: stop_commands(&files),
+        short_stop_timeout: has_short_stop_timeout(&files, &default_timeout),
     };
     let mut changes = Vec::new();
     let declared = declared_instances(&args.services_dir, &[unit, &cgroup])?;
@@ -121,9 +121,9 @@ fn drop_in_path_for(unit: &str, args: &ServiceAdoptArgs, name: &str) -> PathBuf 
 fn legacy_drop_in(unit: &str, args: &ServiceAdoptArgs) -> Result<Option<PathBuf>, CliError> {
     let path = drop_in_path_for(unit, args, FORMER_DROP_IN);
     match std::fs::read_to_string(&path).map(|text| file_origin(&text, unit)) {
-        Ok(FileOrigin::Ours) => Ok(Some(path)),
-        Ok(FileOrigin::Changed) => Err(conflict_error(&path, unit)),
-        Ok(FileOrigin::Others) | Err(_) => Ok(None),
+        Ok(FileOrigin::Generated) => Ok(Some(path)),
+        Ok(FileOrigin::Modified) => Err(conflict_error(&path, unit)),
+        Ok(FileOrigin::Foreign) | Err(_) => Ok(None),
     }
 }
 
@@ -137,23 +137,23 @@ fn conflict_error(path: &Path, unit: &str) -> CliError {
 /// Returns the `changes` that have not been made yet, so that adoption is idempotent. Files that
 /// were written or edited by hand are never overwritten.
 fn pending_changes(changes: Vec<FileChange>, unit: &str) -> Result<Vec<FileChange>, CliError> {
-    let mut left = Vec::new();
+    let mut pending = Vec::new();
     for change in changes {
         match std::fs::read_to_string(&change.path) {
             Ok(text) if text == change.text => {}
-            Ok(text) if matches!(file_origin(&text, unit), FileOrigin::Ours) => left.push(change),
-            Err(why) if why.kind() == io::ErrorKind::NotFound => left.push(change),
+            Ok(text) if matches!(file_origin(&text, unit), FileOrigin::Generated) => pending.push(change),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => pending.push(change),
             Ok(_) | Err(_) => return Err(conflict_error(&change.path, unit)),
         }
     }
-    Ok(left)
+    Ok(pending)
 }
 
 /// Returns the cgroup of a running unit.
 async fn cgroup(unit: &str) -> Result<String, CliError> {
-    let shown = systemctl(&["show", "--property=LoadState,ControlGroup", "--", unit]).await?;
+    let output = systemctl(&["show", "--property=LoadState,ControlGroup", "--", unit]).await?;
     let property = |name: &str| {
-        let value = shown.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix('='));
+        let value = output.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix('='));
         value.unwrap_or_default().to_owned()
     };
     if property("LoadState") != "loaded" {
@@ -167,11 +167,11 @@ async fn cgroup(unit: &str) -> Result<String, CliError> {
     }
 }
 
-async fn systemctl(words: &[&str]) -> Result<String, CliError> {
-    match subprocess::query("systemctl", words).await {
-        Ok(said) if said.good => Ok(said.out),
-        Ok(said) => Err(CliError::Refused(format!("systemctl: {}", said.err.trim()))),
-        Err(why) => Err(CliError::Unavailable(format!("cannot run systemctl: {why}"))),
+async fn systemctl(args: &[&str]) -> Result<String, CliError> {
+    match subprocess::query("systemctl", args).await {
+        Ok(output) if output.success => Ok(output.stdout),
+        Ok(output) => Err(CliError::Refused(format!("systemctl: {}", output.stderr.trim()))),
+        Err(error) => Err(CliError::Unavailable(format!("cannot run systemctl: {why}"))),
     }
 }
 
@@ -214,15 +214,15 @@ fn check_matches_declaration(
 fn host_files(dir: &Path) -> Result<Vec<(PathBuf, String)>, CliError> {
     let entries = match std::fs::read_dir(dir) {
         Ok(entries) => entries,
-        Err(why) if why.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        Err(why) => return Err(CliError::file("list", dir, why)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        Err(error) => return Err(CliError::file("list", dir, error)),
     };
     let mut paths: Vec<PathBuf> = entries.flatten().map(|entry| entry.path()).collect();
     paths.retain(|path| path.extension().is_some_and(|end| end == "toml"));
     paths.sort();
     let read = |path: PathBuf| {
         let bytes = read_bounded(&path, POLICY_FILE_BYTES_MAX as u64);
-        let bytes = bytes.map_err(|why| CliError::Refused(Chain(&why).to_string()))?;
+        let bytes = bytes.map_err(|error| CliError::Refused(Chain(&error).to_string()))?;
         Ok((path, String::from_utf8_lossy(&bytes).into_owned()))
     };
     paths.into_iter().map(read).collect()
@@ -230,17 +230,17 @@ fn host_files(dir: &Path) -> Result<Vec<(PathBuf, String)>, CliError> {
 
 fn names(unit: &str, args: &ServiceAdoptArgs) -> Result<(InstanceId, ServiceName), CliError> {
     let name = name_of(unit);
-    let wrong = |why: String| {
+    let usage_error = |error: String| {
         CliError::Usage(format!(
             "cannot derive a service name from {unit}: {why}\n  hint: choose one with --service"
         ))
     };
     let service = match &args.service {
         Some(service) => service.clone(),
-        None => name.parse::<ServiceName>().map_err(|why| wrong(why.to_string()))?,
+        None => name.parse::<ServiceName>().map_err(|error| usage_error(error.to_string()))?,
     };
     let id = name.parse::<InstanceId>().or_else(|_| service.as_str().parse());
-    Ok((id.map_err(|why| wrong(why.to_string()))?, service))
+    Ok((id.map_err(|error| usage_error(error.to_string()))?, service))
 }
 
 /// Returns the port from `--port`, or else the only port that the unit listens on.
@@ -279,9 +279,9 @@ fn generated_files(unit: &str, args: &ServiceAdoptArgs) -> Result<Vec<FileChange
     let mut changes = Vec::new();
     for (path, text) in found {
         match file_origin(&text, unit) {
-            FileOrigin::Others => {}
-            FileOrigin::Ours => changes.push(FileChange { path, text }),
-            FileOrigin::Changed => {
+            FileOrigin::Foreign => {}
+            FileOrigin::Generated => changes.push(FileChange { path, text }),
+            FileOrigin::Modified => {
                 let path = path.display();
                 return Err(CliError::Refused(format!(
                     "{path} was changed since it was written for {unit}; nothing was removed\n  hint: save anything you need from it, then rm {path} and run this again"
@@ -299,16 +299,16 @@ fn generated_files(unit: &str, args: &ServiceAdoptArgs) -> Result<Vec<FileChange
 }
 
 fn write(change: &FileChange) -> Result<(), CliError> {
-    let wrong = |why| CliError::file("write", &change.path, why);
+    let write_error = |reason| CliError::file("write", &change.path, reason);
     if let Some(dir) = change.path.parent() {
-        std::fs::create_dir_all(dir).map_err(wrong)?;
+        std::fs::create_dir_all(dir).map_err(write_error)?;
     }
-    std::fs::write(&change.path, &change.text).map_err(wrong)
+    std::fs::write(&change.path, &change.text).map_err(write_error)
 }
 
 /// Removes a file, and its drop-in directory if that becomes empty.
 fn remove_generated_file(path: &Path) -> Result<(), CliError> {
-    std::fs::remove_file(path).map_err(|why| CliError::file("remove", path, why))?;
+    std::fs::remove_file(path).map_err(|error| CliError::file("remove", path, error))?;
     let is_drop_in = path.ends_with(DROP_IN) || path.ends_with(FORMER_DROP_IN);
     if let Some(dir) = path.parent().filter(|_| is_drop_in) {
         // This fails, harmlessly, if the directory contains other drop-ins.
@@ -380,9 +380,9 @@ mod tests {
         let adopted = AdoptedUnit {
             unit: "web.service".to_owned(),
             key: "web.service".to_owned(),
-            mesh: "/usr/bin/mesh".to_owned(),
-            stops: Vec::new(),
-            is_hasty: false,
+            mesh_path: "/usr/bin/mesh".to_owned(),
+            exec_stop: Vec::new(),
+            short_stop_timeout: false,
         };
         let (id, service) = names("web.service", &args).unwrap();
         let host = FileChange {
@@ -414,14 +414,14 @@ mod tests {
             pending_changes([&host, &drop_in].map(clone_change).into(), "web.service").unwrap(),
             []
         );
-        let newer = AdoptedUnit { mesh: "/opt/mesh".to_owned(), ..adopted };
+        let newer = AdoptedUnit { mesh_path: "/opt/mesh".to_owned(), ..adopted };
         let newer = FileChange {
             path: drop_in.path.clone(),
             text: templates::drop_in(&newer, std::slice::from_ref(&id)),
         };
-        let left = pending_changes(vec![clone_change(&host), clone_change(&newer)], "web.service")
+        let pending = pending_changes(vec![clone_change(&host), clone_change(&newer)], "web.service")
             .unwrap();
-        assert_eq!(left, [newer], "a generated file is updated");
+        assert_eq!(pending, [newer], "a generated file is updated");
         std::fs::write(&drop_in.path, "[Unit]\n").unwrap();
         let others =
             pending_changes(vec![clone_change(&drop_in)], "web.service").unwrap_err().to_string();
@@ -444,9 +444,9 @@ mod tests {
         let adopted = AdoptedUnit {
             unit: unit.to_owned(),
             key: unit.to_owned(),
-            mesh: "/usr/bin/mesh".to_owned(),
-            stops: Vec::new(),
-            is_hasty: false,
+            mesh_path: "/usr/bin/mesh".to_owned(),
+            exec_stop: Vec::new(),
+            short_stop_timeout: false,
         };
         let path = drop_in_path_for(unit, &args, FORMER_DROP_IN);
         let old = FileChange { path, text: drop_in(&adopted, &["web".parse().unwrap()]) };
@@ -465,7 +465,7 @@ mod tests {
         let args = args(dir.path());
         let text = format!("{}\n# no seal\n[instance.web]\n", header("web.service"));
         write(&FileChange { path: args.services_dir.join("web.toml"), text }).unwrap();
-        let why = generated_files("web.service", &args).unwrap_err().to_string();
-        assert!(why.contains("was changed since"), "{why}");
+        let reason = generated_files("web.service", &args).unwrap_err().to_string();
+        assert!(reason.contains("was changed since"), "{why}");
     }
 }

@@ -28,18 +28,18 @@ pub(super) enum HealthStatus {
 
 /// Reports an instance's health to the agent.
 pub(super) async fn report_health(
-    context: &Context, args: WordArgs, word: HealthStatus,
+    context: &Context, args: WordArgs, status: HealthStatus,
 ) -> Result<(), CliError> {
-    let (good, text) = match word {
+    let (passing, text) = match status {
         HealthStatus::Pass => (true, args.note),
         HealthStatus::Warn => (true, format!("warning: {}", args.note)),
         HealthStatus::Fail => (false, args.note),
     };
-    let request = AgentRequest::ServiceWord { name: args.name.to_string(), good, note: text };
-    let told: Vec<String> = query_agent(&args.socket.socket, &request).await?;
-    let state = if good { "passes" } else { "fails" };
-    let value = json!({ "instances": told, "passing": good });
-    context.output.show(&value, || format!("{} {state}", told.join(", ")))
+    let request = AgentRequest::ServiceWord { name: args.name.to_string(), good: passing, note: text };
+    let updated: Vec<String> = query_agent(&args.socket.socket, &request).await?;
+    let state = if passing { "passes" } else { "fails" };
+    let value = json!({ "instances": updated, "passing": passing });
+    context.output.show(&value, || format!("{} {state}", updated.join(", ")))
 }
 
 /// Turns maintenance mode on or off.
@@ -48,13 +48,13 @@ pub(super) async fn maintenance(context: &Context, args: MaintenanceArgs) -> Res
         Switch::On => Some(args.reason),
         Switch::Off => None,
     };
-    let out = reason.is_some();
+    let enabled = reason.is_some();
     let request = AgentRequest::ServiceMaintenance { name: args.name.to_string(), reason };
     let changed: Vec<String> = query_agent(&args.socket.socket, &request).await?;
-    let value = json!({ "instances": changed, "maintenance": out });
+    let value = json!({ "instances": changed, "maintenance": enabled });
     context.output.show(&value, || {
-        let all = changed.join(", ");
-        match out {
+        let names = changed.join(", ");
+        match enabled {
             true => {
                 format!("{all}: no new requests until `mesh service maintenance {} off`", args.name)
             }
@@ -76,13 +76,13 @@ pub(super) async fn undrain(
 /// Drains instances, so that callers use other endpoints. With `--wait`, returns when it is safe to
 /// stop them.
 pub(super) async fn drain(context: &Context, args: DrainArgs) -> Result<(), CliError> {
-    let until = Instant::now() + args.limit;
+    let deadline = Instant::now() + args.limit;
     let request =
         AgentRequest::ServiceDrain { name: args.name.to_string(), reason: Some(args.reason) };
     let changed: Vec<String> = query_agent(&args.socket.socket, &request).await?;
-    let all = changed.join(", ");
+    let names = changed.join(", ");
     if args.wait {
-        wait(&args.socket.socket, &args.name, until).await?;
+        wait(&args.socket.socket, &args.name, deadline).await?;
     }
     let value = json!({ "instances": changed, "drained": true, "safe": args.wait });
     context.output.show(&value, || match args.wait {
@@ -92,50 +92,50 @@ pub(super) async fn drain(context: &Context, args: DrainArgs) -> Result<(), CliE
 }
 
 /// Waits until `name` receives no more traffic.
-async fn wait(socket: &Path, name: &InstanceId, until: Instant) -> Result<(), CliError> {
-    let mut told = String::new();
-    let mut alone: Option<Instant> = None;
+async fn wait(socket: &Path, name: &InstanceId, deadline: Instant) -> Result<(), CliError> {
+    let mut last_blocker = String::new();
+    let mut disconnected_since: Option<Instant> = None;
     loop {
         let request = AgentRequest::ServiceDrained { name: name.to_string() };
-        let drained: DrainStatus = match query_agent(socket, &request).await {
+        let status: DrainStatus = match query_agent(socket, &request).await {
             // The agent may be in the middle of a hot restart.
-            Err(CliError::Unavailable(_)) if Instant::now() < until => {
+            Err(CliError::Unavailable(_)) if Instant::now() < deadline => {
                 sleep(DRAIN_POLL).await;
                 continue;
             }
-            answered => answered?,
+            result => result?,
         };
-        let Some(left) = drain_blocker(&drained) else { return Ok(()) };
+        let Some(blocker) = drain_blocker(&status) else { return Ok(()) };
         // Agents switch servers occasionally, so tolerate a short disconnect. Without a server the
         // callers cannot be notified and will only notice failures, so waiting longer is pointless.
-        alone = if drained.connected { None } else { alone.or_else(|| Some(Instant::now())) };
-        if alone.is_some_and(|since| since.elapsed() >= DRAIN_DISCONNECTED_MAX) {
+        disconnected_since = if status.connected { None } else { disconnected_since.or_else(|| Some(Instant::now())) };
+        if disconnected_since.is_some_and(|since| since.elapsed() >= DRAIN_DISCONNECTED_MAX) {
             return Err(CliError::Refused(format!("{name} is marked as draining, but {left}")));
         }
-        if Instant::now() >= until {
+        if Instant::now() >= deadline {
             return Err(CliError::Refused(format!(
                 "{name} is marked as draining, but the wait timed out: {left}"
             )));
         }
-        if told != left {
-            note(&left);
-            told = left;
+        if last_blocker != blocker {
+            note(&blocker);
+            last_blocker = blocker;
         }
         sleep(DRAIN_POLL).await;
     }
 }
 
 /// Returns why it is not yet safe to stop, or `None` if it is.
-fn drain_blocker(drained: &DrainStatus) -> Option<String> {
-    match drained {
+fn drain_blocker(status: &DrainStatus) -> Option<String> {
+    match status {
         DrainStatus { connected: false, .. } => Some(
             "no server is connected to notify its callers: they will switch endpoints once it fails"
                 .to_owned(),
         ),
         DrainStatus { known: false, .. } => Some("not all callers have been notified yet".to_owned()),
         DrainStatus { open: 0, .. } => None,
-        DrainStatus { open: many, .. } => {
-            let calls = count(usize::try_from(*many).unwrap_or(usize::MAX), "request");
+        DrainStatus { open: in_flight, .. } => {
+            let calls = count(usize::try_from(*in_flight).unwrap_or(usize::MAX), "request");
             Some(format!("{calls} still in flight"))
         }
     }

@@ -8,54 +8,54 @@ use crate::agent_socket::HostServices;
 use crate::output::{sanitize, table};
 
 /// Formats the list of services.
-pub(super) fn services(all: &[ServiceSummary]) -> String {
-    if all.is_empty() {
+pub(super) fn services(summaries: &[ServiceSummary]) -> String {
+    if summaries.is_empty() {
         return "no services yet: register one on its host with `mesh service add`".to_owned();
     }
-    let rows = all.iter().map(|one| {
+    let rows = summaries.iter().map(|summary| {
         vec![
-            one.service.to_string(),
-            protocol(one.protocol).to_owned(),
-            format!("{}/{}", one.healthy, one.instances),
-            one.access.as_str().to_owned(),
-            one.rules.to_string(),
-            one.modified.to_string(),
+            summary.service.to_string(),
+            protocol(summary.protocol).to_owned(),
+            format!("{}/{}", summary.healthy, summary.instances),
+            summary.access.as_str().to_owned(),
+            summary.rules.to_string(),
+            summary.modified.to_string(),
         ]
     });
     let services = table(&["SERVICE", "PROTOCOL", "HEALTHY", "ACCESS", "RULES", "MODIFIED"], rows);
-    let out: Vec<String> = all.iter().flat_map(out_of_service).collect();
+    let out: Vec<String> = summaries.iter().flat_map(out_of_service).collect();
     if out.is_empty() { services } else { format!("{services}\n\n{}", out.join("\n")) }
 }
 
 /// Returns a line for each out-of-service instance, with the reason and the command that restores
 /// it.
-pub(crate) fn out_of_service(one: &ServiceSummary) -> Vec<String> {
+pub(crate) fn out_of_service(summary: &ServiceSummary) -> Vec<String> {
     let line = |OutOfService { node, instance, reason }: &OutOfService| {
         let undo = match reason.starts_with(MAINTENANCE) {
             true => format!("mesh service maintenance {instance} off"),
             false => format!("mesh service undrain {instance}"),
         };
-        let (service, why) = (&one.service, sanitize(reason));
+        let (service, cause) = (&summary.service, sanitize(reason));
         format!("{node}: {instance} of {service} receives no new requests ({why}): `{undo}` there")
     };
-    one.out.iter().map(line).collect()
+    summary.out.iter().map(line).collect()
 }
 
 /// Formats one service with its instances and policy.
-pub(super) fn service(answer: &ServiceResponse) -> String {
-    let one = &answer.summary;
+pub(super) fn service(response: &ServiceResponse) -> String {
+    let summary = &response.summary;
     let mut out = format!(
         "service   {}\nidentity  {}\nprotocol  {}\naccess    {}\nhealthy   {} of {}\n",
-        one.service,
-        answer.id,
-        protocol(one.protocol),
-        one.access.as_str(),
-        one.healthy,
-        one.instances,
+        summary.service,
+        response.id,
+        protocol(summary.protocol),
+        summary.access.as_str(),
+        summary.healthy,
+        summary.instances,
     );
-    if !answer.endpoints.is_empty() {
-        let rows = answer.endpoints.iter().map(|endpoint| {
-            let registered = answer.instances.iter().find(|instance| {
+    if !response.endpoints.is_empty() {
+        let rows = response.endpoints.iter().map(|endpoint| {
+            let registered = response.instances.iter().find(|instance| {
                 instance.node == endpoint.node && instance.spec.id == endpoint.instance
             });
             vec![
@@ -69,15 +69,15 @@ pub(super) fn service(answer: &ServiceResponse) -> String {
         let endpoints = table(&["INSTANCE", "NODE", "AGENT", "META", "STATE"], rows);
         out = format!("{out}\n{endpoints}\n");
     }
-    match answer.policy.trim() {
+    match response.policy.trim() {
         "" => format!("{out}\nit has no policy, so all traffic is denied by default"),
         policy => format!("{out}\n{}", lines(policy)),
     }
 }
 
 /// Formats instances for `mesh node show`.
-pub(crate) fn instances(all: &[Instance]) -> String {
-    let rows = all.iter().map(|instance| {
+pub(crate) fn instances(instances: &[Instance]) -> String {
+    let rows = instances.iter().map(|instance| {
         let spec = &instance.spec;
         let upstreams: Vec<&str> = spec.upstreams.iter().map(|name| name.as_str()).collect();
         let failing = spec.checks.iter().filter(|(_, check)| !check.passing);
@@ -98,16 +98,16 @@ pub(crate) fn instances(all: &[Instance]) -> String {
 
 /// Formats this host's instances and the problems in its host files.
 pub(super) fn host_services(host: &HostServices) -> String {
-    let rows = host.services.iter().map(|one| {
+    let rows = host.services.iter().map(|entry| {
         vec![
-            one.instance.clone(),
-            one.service.clone(),
-            one.address.clone(),
-            match &one.out {
-                Some(why) => sanitize(why),
-                None => one.health.clone().unwrap_or_else(|| "unknown".to_owned()),
+            entry.instance.clone(),
+            entry.service.clone(),
+            entry.address.clone(),
+            match &entry.out {
+                Some(reason) => sanitize(reason),
+                None => entry.health.clone().unwrap_or_else(|| "unknown".to_owned()),
             },
-            one.source.clone(),
+            entry.source.clone(),
         ]
     });
     let mut out = match host.services.is_empty() {

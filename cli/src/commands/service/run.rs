@@ -50,8 +50,8 @@ pub(crate) async fn services(context: &Context) -> Result<(), CliError> {
 
 /// Shows one service.
 pub(crate) async fn show(context: &Context, service: &ServiceName) -> Result<(), CliError> {
-    let answer = context.client()?.service(service, context.read()).await?.value;
-    context.output.show(&answer, || render::service(&answer))
+    let response = context.client()?.service(service, context.read()).await?.value;
+    context.output.show(&response, || render::service(&response))
 }
 
 async fn list(context: &Context, socket: &SocketArgs) -> Result<(), CliError> {

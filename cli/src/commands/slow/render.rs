@@ -18,9 +18,9 @@ const MISSING_SHOWN: usize = 5;
 /// Formats the slowest requests within `since`, for `service` or for all services, and lists the
 /// hosts that did not respond.
 pub(super) fn slow(
-    answer: &SlowResponse, since: Duration, service: Option<&ServiceName>,
+    response: &SlowResponse, since: Duration, service: Option<&ServiceName>,
 ) -> String {
-    let SlowResponse { calls, asked, missing } = answer;
+    let SlowResponse { calls, asked, missing } = response;
     let mut out: Vec<String> = calls.iter().map(call).collect();
     if calls.is_empty() {
         let ms = u64::try_from(since.as_millis()).unwrap_or(u64::MAX);
@@ -42,7 +42,7 @@ fn call(call: &SlowCall) -> String {
     let (stage, us) = stages.longest();
     let stage = format!("{stage} {}", percent(us, *took_us));
     let what = format!("{src} -> {dst}  {code}  {method} {template}");
-    let place = match (&call.instance, &call.node) {
+    let endpoint = match (&call.instance, &call.node) {
         (Some(instance), Some(node)) => format!("{instance} on {node}"),
         (_, _) => "no endpoint".to_owned(),
     };
@@ -89,9 +89,9 @@ mod tests {
     #[test]
     fn slow_request_shows_its_longest_stage() {
         let app = Stages { connect_us: 40_000, app_us: 4_160_000, ..Stages::default() };
-        let place = Stages { place_us: 900_000, ..Stages::default() };
+        let endpoint = Stages { place_us: 900_000, ..Stages::default() };
         let long = format!("/{}", "x".repeat(90));
-        let calls = vec![one("/v2/items/*", app, Some("orders-1")), one(&long, place, None)];
+        let calls = vec![one("/v2/items/*", app, Some("orders-1")), one(&long, endpoint, None)];
         let missing = vec!["db-1".parse().unwrap()];
         let text = slow(&SlowResponse { calls, asked: 3, missing }, Duration::from_secs(900), None);
         let want = [

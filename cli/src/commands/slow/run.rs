@@ -6,7 +6,7 @@ use crate::context::Context;
 use crate::error::CliError;
 
 pub(crate) async fn run(context: &Context, args: SlowArgs) -> Result<(), CliError> {
-    let mut answer = context.client()?.slow(args.since, args.service.as_ref()).await?;
-    answer.calls.truncate(usize::try_from(args.count).unwrap_or(usize::MAX));
-    context.output.show(&answer, || render::slow(&answer, args.since, args.service.as_ref()))
+    let mut response = context.client()?.slow(args.since, args.service.as_ref()).await?;
+    response.calls.truncate(usize::try_from(args.count).unwrap_or(usize::MAX));
+    context.output.show(&response, || render::slow(&response, args.since, args.service.as_ref()))
 }

@@ -32,36 +32,36 @@ pub(crate) async fn run(context: &Context, command: SnapshotCommand) -> Result<(
 async fn save(context: &Context, path: &Path) -> Result<(), CliError> {
     let client = context.client()?;
     if is_stdin(path) {
-        let wrong = |why| CliError::file("write", path, why);
-        let stdout = std::io::stdout().as_fd().try_clone_to_owned().map_err(wrong)?;
+        let write_error = |reason| CliError::file("write", path, reason);
+        let stdout = std::io::stdout().as_fd().try_clone_to_owned().map_err(write_error)?;
         let mut stdout = tokio::fs::File::from_std(stdout.into());
         client.save_snapshot(&mut stdout).await?;
         return Ok(());
     }
-    let mut beside = path.as_os_str().to_owned();
-    beside.push(".part");
-    let beside = PathBuf::from(beside);
-    let saved = save_to(&client, &beside).await;
+    let mut temp_path = path.as_os_str().to_owned();
+    temp_path.push(".part");
+    let temp_path = PathBuf::from(temp_path);
+    let saved = save_to(&client, &temp_path).await;
     let renamed = saved.and_then(|bytes| {
-        let wrong = |why| CliError::file("write", path, why);
-        std::fs::rename(&beside, path).map_err(wrong).map(|()| bytes)
+        let write_error = |reason| CliError::file("write", path, reason);
+        std::fs::rename(&temp_path, path).map_err(write_error).map(|()| bytes)
     });
     let bytes = renamed.inspect_err(|_| {
         // Ignore a cleanup failure, so that the original error is reported.
-        let _ = std::fs::remove_file(&beside);
+        let _ = std::fs::remove_file(&temp_path);
     })?;
     let value = serde_json::json!({ "file": path, "bytes": bytes });
     context.output.show(&value, || format!("{} bytes saved to {}", bytes, path.display()))
 }
 
 async fn save_to(client: &mesh_net::client::Client, path: &Path) -> Result<u64, CliError> {
-    let wrong = |why| CliError::file("write", path, why);
+    let write_error = |reason| CliError::file("write", path, reason);
     let mut options = OpenOptions::new();
     options.write(true).create(true).truncate(true).mode(0o600);
-    let file = options.open(path).await.map_err(wrong)?;
-    let mut sink = ProgressWriter { file, bytes: 0, said: 0 };
+    let file = options.open(path).await.map_err(write_error)?;
+    let mut sink = ProgressWriter { file, bytes: 0, reported_bytes: 0 };
     let bytes = client.save_snapshot(&mut sink).await?;
-    sink.file.sync_all().await.map_err(wrong)?;
+    sink.file.sync_all().await.map_err(write_error)?;
     Ok(bytes)
 }
 
@@ -79,8 +79,8 @@ async fn restore(context: &Context, path: &Path, yes: bool) -> Result<(), CliErr
         )?;
     }
     note(&format!("sending {} bytes", bytes.len()));
-    let answer = client.restore_snapshot(bytes.into()).await?;
-    print_committed(context, answer, "restored in a new epoch; agents resync automatically")
+    let response = client.restore_snapshot(bytes.into()).await?;
+    print_committed(context, response, "restored in a new epoch; agents resync automatically")
 }
 
 pub(crate) fn read(path: &Path) -> Result<Vec<u8>, CliError> {
@@ -88,14 +88,14 @@ pub(crate) fn read(path: &Path) -> Result<Vec<u8>, CliError> {
     if is_stdin(path) {
         return read_stdin(max);
     }
-    files::read_bounded(path, max).map_err(|why| CliError::Refused(Chain(&why).to_string()))
+    files::read_bounded(path, max).map_err(|error| CliError::Refused(Chain(&error).to_string()))
 }
 
 /// A file writer that prints the progress of a long save.
 struct ProgressWriter {
     file: tokio::fs::File,
     bytes: u64,
-    said: u64,
+    reported_bytes: u64,
 }
 
 impl AsyncWrite for ProgressWriter {
@@ -105,8 +105,8 @@ impl AsyncWrite for ProgressWriter {
         let polled = std::pin::Pin::new(&mut self.file).poll_write(cx, buf);
         if let std::task::Poll::Ready(Ok(n)) = &polled {
             self.bytes += *n as u64;
-            if self.bytes - self.said >= PROGRESS_EVERY_BYTES {
-                self.said = self.bytes;
+            if self.bytes - self.reported_bytes >= PROGRESS_EVERY_BYTES {
+                self.reported_bytes = self.bytes;
                 note(&format!("{} MiB", self.bytes >> 20));
             }
         }
@@ -130,35 +130,35 @@ const PROGRESS_EVERY_BYTES: u64 = 16 << 20;
 
 fn inspect(context: &Context, path: &Path) -> Result<(), CliError> {
     let bytes = read(path)?;
-    let found = mesh_raft::inspect(&bytes)
-        .map_err(|why| CliError::Refused(format!("{}: {}", path.display(), Chain(&why))))?;
-    let header = &found.header;
+    let summary = mesh_raft::inspect(&bytes)
+        .map_err(|error| CliError::Refused(format!("{}: {}", path.display(), Chain(&error))))?;
+    let header = &summary.header;
     let value = serde_json::json!({
         "trust_domain": header.trust_domain,
         "made_at": header.made_at,
         "release": header.release,
         "revision": header.revision,
-        "state_hash": hex::encode(found.state_hash),
-        "bytes": found.bytes,
-        "servers": found.servers,
-        "nodes": found.nodes,
-        "services": found.services,
-        "policy_version": found.policy_version,
+        "state_hash": hex::encode(summary.state_hash),
+        "bytes": summary.bytes,
+        "servers": summary.servers,
+        "nodes": summary.nodes,
+        "services": summary.services,
+        "policy_version": summary.policy_version,
     });
     context.output.show(&value, || {
         let mesh = header.trust_domain.as_ref().map_or("none yet", |name| name.as_str());
         let age = relative(header.made_at, mesh_net::clock::now());
         format!(
             "backup    intact, {} bytes\nmesh      {mesh}\nmade      {} ({age}) by release {}\nrevision  {}\npolicy    v{}\nholds     {} servers, {} nodes, {} services\nhash      {}",
-            found.bytes,
+            summary.bytes,
             header.made_at,
             sanitize(&header.release),
             header.revision,
-            found.policy_version,
-            found.servers,
-            found.nodes,
-            found.services,
-            hex::encode(found.state_hash),
+            summary.policy_version,
+            summary.servers,
+            summary.nodes,
+            summary.services,
+            hex::encode(summary.state_hash),
         )
     })
 }

@@ -49,31 +49,31 @@ struct PlainCaller {
 impl Adoption {
     /// Returns whether there were no plaintext connections, and none could have gone uncounted.
     pub(crate) fn is_done(&self) -> bool {
-        let unseen = |ways: &TransportCounts| !ways.open.is_empty() && !ways.counted;
-        self.callers.is_empty() && !self.services.values().any(unseen)
+        let uncounted = |counts: &TransportCounts| !counts.open.is_empty() && !counts.counted;
+        self.callers.is_empty() && !self.services.values().any(uncounted)
     }
 }
 
 /// Builds the report from the data of the servers and agents.
 pub(super) fn build_adoption_report(
-    answer: &EdgesResponse, services: &[ServiceSummary], nodes: &[Node],
+    response: &EdgesResponse, services: &[ServiceSummary], nodes: &[Node],
     (agents, instances): (&[AgentStatus], &[Instance]),
 ) -> Adoption {
     let names = services.iter().map(|one| (one.service.clone(), TransportCounts::default()));
     let mut services: BTreeMap<ServiceName, TransportCounts> = names.collect();
     let mut callers = Vec::new();
-    for edge in &answer.edges {
+    for edge in &response.edges {
         let name = edge.dst.parse::<ServiceName>().ok();
-        let Some((service, ways)) =
-            name.and_then(|name| services.get_mut(&name).map(|ways| (name, ways)))
+        let Some((service, counts)) =
+            name.and_then(|name| services.get_mut(&name).map(|counts| (name, counts)))
         else {
             continue;
         };
         let of = |wire: Wire| edge.traffic.wires.get(&wire).copied();
-        ways.mtls += of(Wire::Mtls).unwrap_or(0);
-        ways.same_host += of(Wire::Host).unwrap_or(0);
+        counts.mtls += of(Wire::Mtls).unwrap_or(0);
+        counts.same_host += of(Wire::Host).unwrap_or(0);
         let Some(connections) = of(Wire::Plain) else { continue };
-        (ways.plain, ways.counted) = (ways.plain + connections, true);
+        (counts.plain, counts.counted) = (counts.plain + connections, true);
         if connections > 0 {
             let node = edge.src.parse::<IpAddr>().ok().and_then(|from| {
                 let node = nodes.iter().find(|node| node.address.to_canonical() == from);
@@ -86,11 +86,11 @@ pub(super) fn build_adoption_report(
     for (agent, port) in agents.iter().flat_map(|a| a.report.exposed.iter().map(move |p| (a, p))) {
         let own = |one: &&Instance| one.node == agent.node && one.spec.id == port.instance;
         let service = instances.iter().find(own).map(|one| &one.spec.service);
-        if let Some(ways) = service.and_then(|service| services.get_mut(service)) {
-            ways.open.insert(format!("{} {}", agent.node, port.address));
+        if let Some(counts) = service.and_then(|service| services.get_mut(service)) {
+            counts.open.insert(format!("{} {}", agent.node, port.address));
         }
     }
-    Adoption { window: answer.window.clone(), services, callers }
+    Adoption { window: response.window.clone(), services, callers }
 }
 
 /// Formats the adoption report.
@@ -99,16 +99,16 @@ pub(super) fn adoption(adoption: &Adoption) -> String {
     if services.is_empty() {
         return "the mesh has no services yet".to_owned();
     }
-    let rows = services.iter().map(|(service, ways)| {
-        let all = ways.mtls + ways.same_host + ways.plain;
-        let plain = match (ways.plain, ways.counted, ways.open.is_empty()) {
-            (1.., _, _) => percent(ways.plain, all),
+    let rows = services.iter().map(|(service, counts)| {
+        let total = counts.mtls + counts.same_host + counts.plain;
+        let plain = match (counts.plain, counts.counted, counts.open.is_empty()) {
+            (1.., _, _) => percent(counts.plain, total),
             (0, true, _) => "none".to_owned(),
             (0, false, true) => "closed".to_owned(),
             (0, false, false) => "not counted".to_owned(),
         };
-        let (mtls, host) = (percent(ways.mtls, all), percent(ways.same_host, all));
-        vec![service.to_string(), all.to_string(), mtls, host, plain]
+        let (mtls, host) = (percent(counts.mtls, total), percent(counts.same_host, total));
+        vec![service.to_string(), total.to_string(), mtls, host, plain]
     });
     let mut out = format!(
         "traffic by transport, {}\n{}",
@@ -123,8 +123,8 @@ pub(super) fn adoption(adoption: &Adoption) -> String {
         let rows = table(&["FROM", "HOST", "SERVICE", "CONNECTIONS"], rows);
         out.push_str(&format!("\n\nremaining plaintext clients\n{rows}"));
     }
-    for (service, ways) in services.iter().filter(|(_, ways)| !ways.counted) {
-        for place in &ways.open {
+    for (service, counts) in services.iter().filter(|(_, counts)| !counts.counted) {
+        for address in &counts.open {
             out.push_str(&format!(
                 "\n\n{service} is reachable without its agent on {place}, and connections there are not counted\n  hint: set plaintext = \"permissive\" in its host file, then run `mesh intercept apply` there"
             ));
@@ -152,7 +152,7 @@ mod tests {
     }
 
     fn report_for(edges: Vec<Edge>, names: &[&str]) -> (Adoption, String) {
-        let answer = EdgesResponse { edges, ..EdgesResponse::default() };
+        let response = EdgesResponse { edges, ..EdgesResponse::default() };
         let mut services = samples::services();
         let sample = services.remove(0);
         let services: Vec<ServiceSummary> = names
@@ -161,7 +161,7 @@ mod tests {
             .collect();
         // In the sample, db is reachable without its agent on db-1 at 10.0.0.3:5432.
         let StatusInputs { agents, instances, nodes, .. } = samples::status_inputs();
-        let adoption = build_adoption_report(&answer, &services, &nodes, (&agents, &instances));
+        let adoption = build_adoption_report(&response, &services, &nodes, (&agents, &instances));
         let text = super::adoption(&adoption);
         (adoption, text)
     }

@@ -27,8 +27,8 @@ pub(crate) struct Problem {
 }
 
 impl Problem {
-    pub(crate) fn new(found: impl Into<String>, fix: impl Into<String>) -> Self {
-        Self { found: found.into(), advice: String::new(), fix: fix.into() }
+    pub(crate) fn new(description: impl Into<String>, fix: impl Into<String>) -> Self {
+        Self { found: description.into(), advice: String::new(), fix: fix.into() }
     }
 
     /// Appends `advice` to the problem's line. Output that shows `fix` omits it.
@@ -50,42 +50,42 @@ impl Serialize for Problem {
 }
 
 /// Returns all problems in display order.
-pub(super) fn all(said: &StatusInputs, now: UnixMillis) -> Vec<Problem> {
-    let StatusInputs { status, servers, agents, nodes, instances, services: _, ca } = said;
-    let mut found = quorum_problems(status, servers);
-    found.extend(servers.iter().filter_map(unreachable_server));
-    found.extend(diverged_servers(servers));
-    found.extend(servers::problems(servers, now));
-    let life = ca.as_ref().and_then(|ca| ca.agent_leaf_seconds);
-    let life = life.map_or(DAY_MILLIS, |seconds| seconds.saturating_mul(1000));
+pub(super) fn all(inputs: &StatusInputs, now: UnixMillis) -> Vec<Problem> {
+    let StatusInputs { status, servers, agents, nodes, instances, services: _, ca } = inputs;
+    let mut problems = quorum_problems(status, servers);
+    problems.extend(servers.iter().filter_map(unreachable_server));
+    problems.extend(diverged_servers(servers));
+    problems.extend(servers::problems(servers, now));
+    let lifetime = ca.as_ref().and_then(|ca| ca.agent_leaf_seconds);
+    let lifetime = lifetime.map_or(DAY_MILLIS, |seconds| seconds.saturating_mul(1000));
     for agent in agents {
-        found.extend(agent_problems(agent, life / LEAF_LATE_PART, now));
-        found.extend(agent.report.exposed.iter().map(|port| exposed(agent, port, instances)));
-        found.extend(agent.report.warnings.iter().map(|text| {
+        problems.extend(agent_problems(agent, lifetime / LEAF_LATE_PART, now));
+        problems.extend(agent.report.exposed.iter().map(|port| exposed(agent, port, instances)));
+        problems.extend(agent.report.warnings.iter().map(|text| {
             let text = format!("{}: {}", agent.node, sanitize(text));
             Problem::new(text, "fix it there: docs/reference/service-files.md has every key")
         }));
     }
     for node in nodes.iter().filter(|node| !agents.iter().any(|agent| agent.node == node.name)) {
         let text = format!("{}: its agent has not connected to these servers", node.name);
-        found.push(Problem::new(text, "`systemctl enable --now mesh-agent` there"));
+        problems.push(Problem::new(text, "`systemctl enable --now mesh-agent` there"));
     }
-    found.extend(suspects(nodes));
-    found.extend(servers.iter().filter_map(|server| own_certificate(server, now)));
+    problems.extend(suspects(nodes));
+    problems.extend(servers.iter().filter_map(|server| own_certificate(server, now)));
     // These warnings from the servers already say what to do.
     let of_ca = ca.iter().flat_map(|ca| &ca.warnings);
-    found.extend(of_ca.map(|text| Problem::new(sanitize(text), SEE_CA)));
-    found.extend(status.warnings.iter().map(|text| Problem::new(sanitize(text), SEE_TOKENS)));
-    found
+    problems.extend(of_ca.map(|text| Problem::new(sanitize(text), SEE_CA)));
+    problems.extend(status.warnings.iter().map(|text| Problem::new(sanitize(text), SEE_TOKENS)));
+    problems
 }
 
 /// Returns the problems that prevent the servers from committing writes.
 pub(crate) fn quorum_problems(status: &ServerStatus, servers: &[QueriedServer]) -> Vec<Problem> {
-    let mut found = Vec::new();
+    let mut problems = Vec::new();
     if status.leader.is_none() {
         let how = "a majority of them must be running and able to reach each other";
         let text = format!("the servers have no leader, so writes are unavailable: {how}");
-        found.push(Problem::new(text, NO_QUORUM));
+        problems.push(Problem::new(text, NO_QUORUM));
     }
     let voters = servers.iter().filter(|server| server.info.voter);
     let (all, alive) = (voters.clone().count(), voters.filter(|one| one.status.is_some()).count());
@@ -93,13 +93,13 @@ pub(crate) fn quorum_problems(status: &ServerStatus, servers: &[QueriedServer]) 
         let text = format!(
             "{alive} of {all} voting servers respond, expected a majority: writes are unavailable, but traffic continues"
         );
-        found.push(Problem::new(text, NO_QUORUM));
+        problems.push(Problem::new(text, NO_QUORUM));
     }
-    found
+    problems
 }
 
 fn unreachable_server(server: &QueriedServer) -> Option<Problem> {
-    let why = sanitize(server.error.as_ref()?);
+    let reason = sanitize(server.error.as_ref()?);
     let (name, at) = (&server.info.name, sanitize(&server.info.api_address));
     Some(Problem::new(
         format!("{name}: no response from {at}: {why}"),
@@ -110,7 +110,7 @@ fn unreachable_server(server: &QueriedServer) -> Option<Problem> {
 /// Finds servers whose state hash differs from that of others at the same revision.
 fn diverged_servers(servers: &[QueriedServer]) -> Vec<Problem> {
     let known = servers.iter().filter_map(|one| Some((&one.info.name, one.status.as_ref()?)));
-    let alike = |status: &ServerStatus| {
+    let agreeing = |status: &ServerStatus| {
         let same = |other: &&ServerStatus| {
             other.revision == status.revision && other.state_hash == status.state_hash
         };
@@ -121,7 +121,7 @@ fn diverged_servers(servers: &[QueriedServer]) -> Vec<Problem> {
         let others = others.filter(|other| other.revision == status.revision);
         others.clone().any(|other| {
             // In a tie it is unknown which is right, so both are reported.
-            other.state_hash != status.state_hash && alike(other) >= alike(status)
+            other.state_hash != status.state_hash && agreeing(other) >= agreeing(status)
         })
     };
     let differing = known.clone().filter(differs).map(|(name, status)| {
@@ -135,10 +135,10 @@ fn diverged_servers(servers: &[QueriedServer]) -> Vec<Problem> {
 
 fn agent_problems(agent: &AgentStatus, late_ms: u64, now: UnixMillis) -> Vec<Problem> {
     let node = &agent.node;
-    let mut found = Vec::new();
+    let mut problems = Vec::new();
     if !agent.connected {
         let seen = relative(agent.seen, now);
-        found.push(Problem::new(
+        problems.push(Problem::new(
             format!("{node}: no connection, last seen {seen}; it keeps using its last config"),
             format!(
                 "`journalctl -u mesh-agent` there shows why; if the host is permanently gone: `mesh node remove {node}`"
@@ -147,13 +147,13 @@ fn agent_problems(agent: &AgentStatus, late_ms: u64, now: UnixMillis) -> Vec<Pro
     }
     if let Some(behind) = behind(agent) {
         let (has, wants) = (agent.report.applied, agent.wanted);
-        found.push(Problem::new(
+        problems.push(Problem::new(
             format!("{node}: {behind} (has {has}, wants {wants})"),
             "`mesh events` and that agent's log show what is delaying it",
         ));
     }
     if let Some(error) = &agent.error {
-        found.push(Problem::new(
+        problems.push(Problem::new(
             format!("{node}: it rejected its last config: {}", sanitize(error)),
             "upgrade that agent, or revert the change: `mesh rollback`",
         ));
@@ -163,15 +163,15 @@ fn agent_problems(agent: &AgentStatus, late_ms: u64, now: UnixMillis) -> Vec<Pro
         let fix = "`journalctl -u mesh-agent` there shows why it was not renewed";
         if *end <= now {
             let text = format!("{node}: the certificate of {id} expired {when}");
-            found.push(Problem::new(text, fix));
+            problems.push(Problem::new(text, fix));
         } else if end.since(now) < late_ms {
             let late = "renewal is overdue";
             let text = format!("{node}: the certificate of {id} expires {when}: {late}");
             let advice = "; the agent's log shows why";
-            found.push(Problem::new(text, fix).with_advice(advice));
+            problems.push(Problem::new(text, fix).with_advice(advice));
         }
     }
-    found
+    problems
 }
 
 /// Returns the problem for an exposed port. `instances` is used to look up its service.
@@ -189,9 +189,9 @@ fn exposed(agent: &AgentStatus, port: &ExposedPort, instances: &[Instance]) -> P
 /// Reports suspect nodes. Nodes that become unreachable together are not marked as gone
 /// immediately, because the fault may be on the servers' side.
 fn suspects(nodes: &[Node]) -> Option<Problem> {
-    let silent = nodes.iter().filter(|node| node.liveness == Liveness::Suspect).count();
-    (silent > 0).then(|| {
-        let silent = count(silent, "node");
+    let suspect = nodes.iter().filter(|node| node.liveness == Liveness::Suspect).count();
+    (suspect > 0).then(|| {
+        let suspect = count(suspect, "node");
         Problem::new(
             format!("{silent} lost contact along with many others and may still be running"),
             "if they are gone, run `mesh node accept-loss`; otherwise that happens automatically after ten minutes",
@@ -352,12 +352,12 @@ mod tests {
     #[test]
     fn each_kind_of_problem_has_a_fix() {
         for (harm, line, fix) in KINDS {
-            let mut said = samples::status_inputs();
-            said.agents.retain(|agent| agent.connected);
-            said.nodes.remove(0);
-            assert_eq!(all(&said, NOW), [], "the mesh starts out healthy");
-            harm(&mut said);
-            let found = all(&said, NOW);
+            let mut inputs = samples::status_inputs();
+            inputs.agents.retain(|agent| agent.connected);
+            inputs.nodes.remove(0);
+            assert_eq!(all(&inputs, NOW), [], "the mesh starts out healthy");
+            harm(&mut inputs);
+            let found = all(&inputs, NOW);
             let one = found.iter().find(|one| one.to_string().contains(line));
             let one = one.unwrap_or_else(|| panic!("no {line:?} in {found:#?}"));
             assert!(one.fix.contains(fix), "{one:?}");
@@ -375,12 +375,12 @@ mod tests {
     }
 
     /// Returns the first server's own status.
-    fn first_server_status(said: &mut StatusInputs) -> &mut ServerStatus {
-        said.servers[0].status.as_mut().unwrap()
+    fn first_server_status(inputs: &mut StatusInputs) -> &mut ServerStatus {
+        inputs.servers[0].status.as_mut().unwrap()
     }
 
-    fn set_leaf_expiry(said: &mut StatusInputs, end: UnixMillis) {
-        said.agents[0].report.leaves.values_mut().for_each(|leaf| *leaf = end);
+    fn set_leaf_expiry(inputs: &mut StatusInputs, end: UnixMillis) {
+        inputs.agents[0].report.leaves.values_mut().for_each(|leaf| *leaf = end);
     }
 
     /// Returns a backup status whose last backup is long overdue.

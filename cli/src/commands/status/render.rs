@@ -52,7 +52,7 @@ impl QueriedServer {
     pub(crate) fn new(info: ServerInfo, status: Result<ServerStatus, String>) -> Self {
         match status {
             Ok(status) => Self { info, status: Some(status), error: None },
-            Err(why) => Self { info, status: None, error: Some(why) },
+            Err(error) => Self { info, status: None, error: Some(error) },
         }
     }
 }
@@ -77,9 +77,9 @@ pub(crate) struct StatusInputs {
 }
 
 /// Evaluates the mesh's health. `now` determines which certificates have expired.
-pub(super) fn evaluate_health(said: StatusInputs, now: UnixMillis) -> MeshHealth {
-    let problems = problems::all(&said, now);
-    let StatusInputs { status, servers, agents, nodes, instances: _, services, ca } = said;
+pub(super) fn evaluate_health(inputs: StatusInputs, now: UnixMillis) -> MeshHealth {
+    let problems = problems::all(&inputs, now);
+    let StatusInputs { status, servers, agents, nodes, instances: _, services, ca } = inputs;
     let mut notes = notes(&status);
     notes.extend(ca.as_ref().and_then(|ca| ca.rotation.as_ref()).map(rotation));
     notes.extend(servers::notes(&status, &servers));
@@ -89,8 +89,8 @@ pub(super) fn evaluate_health(said: StatusInputs, now: UnixMillis) -> MeshHealth
 }
 
 fn drained(node: &Node) -> Option<String> {
-    let why = node.drained.as_ref()?;
-    let because = if why.is_empty() { String::new() } else { format!(" ({})", sanitize(why)) };
+    let reason = node.drained.as_ref()?;
+    let because = if reason.is_empty() { String::new() } else { format!(" ({})", sanitize(reason)) };
     Some(format!("{} receives no new requests{because}: `mesh node undrain {0}`", node.name))
 }
 
@@ -122,14 +122,14 @@ fn notes(status: &ServerStatus) -> Vec<String> {
 
 /// Describes how far an agent's config is behind, or returns `None` if it is current.
 pub(super) fn behind(agent: &AgentStatus) -> Option<String> {
-    let (has, wants) = (agent.report.applied, agent.wanted);
-    if has >= wants {
+    let (applied, wanted) = (agent.report.applied, agent.wanted);
+    if applied >= wanted {
         return None;
     }
-    Some(match (has, wants) {
+    Some(match (applied, wanted) {
         (Revision::ZERO, _) => "has no config yet".to_owned(),
-        (has, wants) if has.epoch == wants.epoch => {
-            format!("behind by {}", wants.index - has.index)
+        (applied, wanted) if applied.epoch == wanted.epoch => {
+            format!("behind by {}", wanted.index - applied.index)
         }
         (_, _) => "behind by a restore".to_owned(),
     })
@@ -147,26 +147,26 @@ pub(super) fn status(health: &MeshHealth, now: UnixMillis) -> String {
     } else {
         parts.push(agents(&health.agents, now));
     }
-    let mut last: Vec<String> = health.notes.iter().map(|note| format!("- {note}")).collect();
-    last.extend(health.problems.iter().map(|problem| format!("{} {problem}", red("×"))));
-    last.push(match health.problems.len() {
+    let mut footer: Vec<String> = health.notes.iter().map(|note| format!("- {note}")).collect();
+    footer.extend(health.problems.iter().map(|problem| format!("{} {problem}", red("×"))));
+    footer.push(match health.problems.len() {
         0 => format!("{} no problems found", green("✓")),
         many => count(many, "problem"),
     });
-    parts.push(last.join("\n"));
+    parts.push(footer.join("\n"));
     parts.join("\n\n")
 }
 
-fn servers(all: &[QueriedServer]) -> String {
-    let rows = all.iter().map(|server| {
-        let own = server.status.as_ref();
+fn servers(servers: &[QueriedServer]) -> String {
+    let rows = servers.iter().map(|server| {
+        let status = server.status.as_ref();
         vec![
             server.info.name.to_string(),
-            if own.is_some() { "live" } else { "no response" }.to_owned(),
+            if status.is_some() { "live" } else { "no response" }.to_owned(),
             role(&server.info).to_owned(),
-            own.map_or_else(|| "-".to_owned(), |own| own.revision.to_string()),
+            status.map_or_else(|| "-".to_owned(), |status| status.revision.to_string()),
             server.info.api_address.clone(),
-            own.map_or_else(|| "-".to_owned(), |own| own.version.clone()),
+            status.map_or_else(|| "-".to_owned(), |status| status.version.clone()),
         ]
     });
     table(&["SERVER", "STATE", "ROLE", "REVISION", "API", "VERSION"], rows)
@@ -189,12 +189,12 @@ fn head(status: &ServerStatus) -> String {
     )
 }
 
-fn number(number: u64, thing: &str) -> String {
-    count(usize::try_from(number).unwrap_or(usize::MAX), thing)
+fn number(number: u64, noun: &str) -> String {
+    count(usize::try_from(number).unwrap_or(usize::MAX), noun)
 }
 
-fn agents(all: &[AgentStatus], now: UnixMillis) -> String {
-    let rows = all.iter().map(|agent| {
+fn agents(agents: &[AgentStatus], now: UnixMillis) -> String {
+    let rows = agents.iter().map(|agent| {
         let exposed: Vec<String> =
             agent.report.exposed.iter().map(|port| port.address.to_string()).collect();
         vec![
@@ -267,26 +267,26 @@ web-7  live   synced       expires in 11h  4s ago  -              0.1.0
 
     #[test]
     fn expiring_certificates_are_problems_but_a_rotation_is_not() {
-        let mut said = StatusInputs { ca: Some(samples::ca()), ..samples::status_inputs() };
-        said.agents.retain(|agent| agent.connected);
-        said.nodes.remove(0);
-        let health = evaluate_health(said, NOW);
+        let mut inputs = StatusInputs { ca: Some(samples::ca()), ..samples::status_inputs() };
+        inputs.agents.retain(|agent| agent.connected);
+        inputs.nodes.remove(0);
+        let health = evaluate_health(inputs, NOW);
         assert_eq!(problem_lines(&health), ["the root CA expires"]);
         let want = "rotation 3 of the CA is staged and is waiting for web-7: see `mesh ca status`";
         assert_eq!(health.notes, [want]);
-        let mut said = StatusInputs { agents: vec![], nodes: vec![], ..samples::status_inputs() };
-        let status = said.servers[0].status.as_mut().unwrap();
+        let mut inputs = StatusInputs { agents: vec![], nodes: vec![], ..samples::status_inputs() };
+        let status = inputs.servers[0].status.as_mut().unwrap();
         status.certificate_ends = Some(NOW.plus(5 * 3_600_000));
-        let problems = problem_lines(&evaluate_health(said, NOW));
+        let problems = problem_lines(&evaluate_health(inputs, NOW));
         assert_eq!(problems.len(), 1, "{problems:?}");
         assert!(problems[0].contains("its own certificate expires in 5h"), "{problems:?}");
         for (hours, found) in [(5, 1), (7, 0)] {
-            let mut said = samples::status_inputs();
-            said.agents.retain(|agent| agent.connected);
-            said.nodes.remove(0);
+            let mut inputs = samples::status_inputs();
+            inputs.agents.retain(|agent| agent.connected);
+            inputs.nodes.remove(0);
             let end = NOW.plus(hours * 3_600_000);
-            said.agents[0].report.leaves.values_mut().for_each(|leaf| *leaf = end);
-            let problems = problem_lines(&evaluate_health(said, NOW));
+            inputs.agents[0].report.leaves.values_mut().for_each(|leaf| *leaf = end);
+            let problems = problem_lines(&evaluate_health(inputs, NOW));
             let soon = problems.iter().filter(|text| text.contains("renewal is overdue"));
             assert_eq!(soon.count() > 0, found > 0, "{hours} h: {problems:?}");
         }
@@ -294,31 +294,31 @@ web-7  live   synced       expires in 11h  4s ago  -              0.1.0
 
     #[test]
     fn audit_mode_note_explains_how_to_enforce() {
-        let mut said = samples::status_inputs();
+        let mut inputs = samples::status_inputs();
         assert!(evaluate_health(samples::status_inputs(), NOW).notes.is_empty());
-        said.status.access = AccessMode::Audit;
-        let notes = evaluate_health(said, NOW).notes;
+        inputs.status.access = AccessMode::Audit;
+        let notes = evaluate_health(inputs, NOW).notes;
         assert!(notes[0].contains("`mesh access enforce`"), "{notes:?}");
     }
 
     #[test]
     fn healthy_mesh_is_ok() {
-        let mut said = samples::status_inputs();
-        said.agents.retain(|agent| agent.connected);
-        said.nodes.remove(0);
-        let health = evaluate_health(said, NOW);
+        let mut inputs = samples::status_inputs();
+        inputs.agents.retain(|agent| agent.connected);
+        inputs.nodes.remove(0);
+        let health = evaluate_health(inputs, NOW);
         assert!(health.ok, "{:?}", health.problems);
         assert!(golden(&health).ends_with("\n\n✓ no problems found"));
     }
 
     #[test]
     fn suspect_and_drained_nodes_come_with_advice() {
-        let mut said = samples::status_inputs();
-        said.agents.retain(|agent| agent.connected);
-        said.nodes.remove(0);
-        said.nodes[0].liveness = Liveness::Suspect;
-        said.nodes[0].drained = Some("a disk".to_owned());
-        let health = evaluate_health(said, NOW);
+        let mut inputs = samples::status_inputs();
+        inputs.agents.retain(|agent| agent.connected);
+        inputs.nodes.remove(0);
+        inputs.nodes[0].liveness = Liveness::Suspect;
+        inputs.nodes[0].drained = Some("a disk".to_owned());
+        let health = evaluate_health(inputs, NOW);
         let problems = problem_lines(&health);
         assert_eq!(problems.len(), 1, "{problems:?}");
         assert!(problems[0].starts_with("1 node lost contact along with many others"));
@@ -329,9 +329,9 @@ web-7  live   synced       expires in 11h  4s ago  -              0.1.0
 
     #[test]
     fn missing_leader_agents_and_servers_are_problems() {
-        let mut said = StatusInputs { agents: vec![], ..samples::status_inputs() };
-        said.status.leader = None;
-        let health = evaluate_health(said, NOW);
+        let mut inputs = StatusInputs { agents: vec![], ..samples::status_inputs() };
+        inputs.status.leader = None;
+        let health = evaluate_health(inputs, NOW);
         let problems = problem_lines(&health);
         let found: Vec<&str> = problems.iter().filter_map(|text| text.split(':').next()).collect();
         assert_eq!(
@@ -341,9 +341,9 @@ web-7  live   synced       expires in 11h  4s ago  -              0.1.0
         let mut servers = samples::queried_servers();
         let first = servers.remove(0).info;
         servers.insert(0, QueriedServer::new(first, Err("refused".to_owned())));
-        let said =
+        let inputs =
             StatusInputs { servers, agents: vec![], nodes: vec![], ..samples::status_inputs() };
-        let health = evaluate_health(said, NOW);
+        let health = evaluate_health(inputs, NOW);
         let want = [
             "1 of 2 voting servers respond, expected a majority: writes are unavailable, but traffic continues",
             "ctl-1: no response from 10.0.0.1:7300: refused",

@@ -33,9 +33,9 @@ pub(crate) async fn run(context: &Context, args: StatusArgs) -> Result<(), CliEr
 async fn status(context: &Context, socket: &Path) -> Result<(), CliError> {
     let health = match health(context).await {
         Ok(health) => health,
-        Err(why) => {
+        Err(error) => {
             warn_if_agent_is_stale(socket).await;
-            return Err(why);
+            return Err(error);
         }
     };
     context.output.show(&health, || render::status(&health, now()))?;
@@ -80,7 +80,7 @@ async fn exposed_instances(
     for agent in agents.iter().filter(|agent| !agent.report.exposed.is_empty()) {
         // If the node has been removed meanwhile, its ports are reported without a service.
         let node = client.node(&agent.node, read).await;
-        instances.extend(node.map(|answer| answer.value.instances).unwrap_or_default());
+        instances.extend(node.map(|response| response.value.instances).unwrap_or_default());
     }
     instances
 }
@@ -91,31 +91,31 @@ pub(crate) async fn health(context: &Context) -> Result<MeshHealth, CliError> {
     let client = credentials.client(context.addresses())?;
     let status = client.status().await?.value;
     // Without a leader only stale reads work, and that is when the status matters most.
-    let (read, heard) = match status.leader {
+    let (read, live_read) = match status.leader {
         Some(_) => (context.read(), ReadOptions::default()),
         None => (ReadOptions::stale(), ReadOptions::stale()),
     };
     let servers = query_each_server(&credentials, client.servers(read).await?.value).await?;
-    let agents = client.agents(heard).await?.value;
+    let agents = client.agents(live_read).await?.value;
     let nodes = client.nodes(read).await?.value;
     let instances = exposed_instances(&client, &agents, read).await;
     let services = client.services(read).await?.value;
     // Older releases lack this route. The rest of the status is still useful.
-    let ca = client.ca(heard).await.ok().map(|answer| answer.value);
-    let said = StatusInputs { status, servers, agents, nodes, instances, services, ca };
-    Ok(render::evaluate_health(said, now()))
+    let ca = client.ca(live_read).await.ok().map(|response| response.value);
+    let inputs = StatusInputs { status, servers, agents, nodes, instances, services, ca };
+    Ok(render::evaluate_health(inputs, now()))
 }
 
 /// Queries all servers directly and concurrently, because one server's view of the others may be
 /// out of date.
 async fn query_each_server(
-    with: &Credentials, servers: Vec<ServerInfo>,
+    credentials: &Credentials, servers: Vec<ServerInfo>,
 ) -> Result<Vec<QueriedServer>, CliError> {
-    let asked = servers.into_iter().map(async |info| {
-        let own = with.client(vec![info.api_address.clone()])?.with_timeout(STATUS_TIMEOUT);
-        let status = own.status().await;
-        let status = status.map(|answer| answer.value).map_err(|why| why.to_string());
+    let queries = servers.into_iter().map(async |info| {
+        let client = credentials.client(vec![info.api_address.clone()])?.with_timeout(STATUS_TIMEOUT);
+        let status = client.status().await;
+        let status = status.map(|response| response.value).map_err(|error| error.to_string());
         Ok::<_, CliError>(QueriedServer::new(info, status))
     });
-    futures_util::future::try_join_all(asked).await
+    futures_util::future::try_join_all(queries).await
 }

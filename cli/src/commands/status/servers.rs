@@ -12,16 +12,16 @@ use crate::util::time::{coarse, relative};
 
 /// Returns the servers' problems other than being unreachable.
 pub(super) fn problems(servers: &[QueriedServer], now: UnixMillis) -> Vec<Problem> {
-    let apart = servers.iter().filter(|one| {
-        one.info.health.as_ref().is_some_and(|health| health.same_state == Some(false))
+    let mismatched = servers.iter().filter(|server| {
+        server.info.health.as_ref().is_some_and(|health| health.same_state == Some(false))
     });
-    let apart = apart
-        .map(|one| diverged(&one.info.name, "differs from the leader's at the same log entry"));
-    let backups = servers.iter().filter_map(|one| {
-        let backups = one.status.as_ref()?.backups.as_ref()?;
-        backup_problem(&one.info.name, backups, now)
+    let mismatched = mismatched
+        .map(|server| diverged(&server.info.name, "differs from the leader's at the same log entry"));
+    let backups = servers.iter().filter_map(|server| {
+        let backups = server.status.as_ref()?.backups.as_ref()?;
+        backup_problem(&server.info.name, backups, now)
     });
-    apart.chain(backups).chain(servers.iter().filter_map(clock)).collect()
+    mismatched.chain(backups).chain(servers.iter().filter_map(clock)).collect()
 }
 
 /// Returns the problem for a server whose state has diverged, as described by `how`. Such a server
@@ -36,9 +36,9 @@ pub(super) fn diverged(name: &ServerName, how: &str) -> Problem {
 
 /// Returns a problem if the server's clock skew exceeds what the mesh tolerates.
 fn clock(server: &QueriedServer) -> Option<Problem> {
-    let off = server.info.health.as_ref()?.clock_off_ms?;
-    (off.unsigned_abs() > CLOCK_OFF_MS_MAX).then(|| {
-        let (by, how) = (coarse(off.unsigned_abs()), if off > 0 { "ahead" } else { "behind" });
+    let skew_ms = server.info.health.as_ref()?.clock_off_ms?;
+    (skew_ms.unsigned_abs() > CLOCK_OFF_MS_MAX).then(|| {
+        let (by, how) = (coarse(skew_ms.unsigned_abs()), if skew_ms > 0 { "ahead" } else { "behind" });
         let text = format!(
             "{}: its clock is {by} {how}, and it issues no certificates until that is fixed",
             server.info.name
@@ -67,17 +67,17 @@ fn backup_problem(server: &ServerName, backups: &BackupInfo, now: UnixMillis) ->
 /// Returns informational notes about the servers.
 pub(super) fn notes(status: &ServerStatus, servers: &[QueriedServer]) -> Vec<String> {
     let mut notes = Vec::new();
-    for one in servers.iter().filter(|one| !one.info.voter) {
+    for server in servers.iter().filter(|server| !server.info.voter) {
         notes.push(format!(
             "{} is a learner and becomes a voter once it has caught up",
-            one.info.name
+            server.info.name
         ));
     }
-    let least = servers.iter().map(|one| one.info.feature_level).min().unwrap_or_default();
-    let most = servers.iter().map(|one| one.info.feature_level).max().unwrap_or_default();
-    if most > least {
-        let behind = servers.iter().filter(|one| one.info.feature_level < most);
-        let behind: Vec<&str> = behind.map(|one| one.info.name.as_str()).collect();
+    let min_level = servers.iter().map(|server| server.info.feature_level).min().unwrap_or_default();
+    let max_level = servers.iter().map(|server| server.info.feature_level).max().unwrap_or_default();
+    if max_level > min_level {
+        let behind = servers.iter().filter(|server| server.info.feature_level < max_level);
+        let behind: Vec<&str> = behind.map(|server| server.info.name.as_str()).collect();
         notes.push(format!(
             "feature level {} is active, but some servers support {most}: upgrade {}, or raise `feature_level` in meshd.toml there",
             status.feature_level,

@@ -12,14 +12,14 @@ pub(super) fn tap_line(line: &TapLine) -> Option<String> {
         TapEvent::Call(call) => return Some(sanitize(&request_line(node.as_str(), call))),
         TapEvent::Begun => return None,
         TapEvent::LeftOut(count) => format!("{node}: {count} more requests are not shown"),
-        TapEvent::Missing(why) => format!("{node}: its requests cannot be tapped: {why}"),
+        TapEvent::Missing(reason) => format!("{node}: its requests cannot be tapped: {why}"),
     };
     Some(sanitize(&text))
 }
 
 fn request_line(node: &str, call: &TappedCall) -> String {
     let TappedCall { at, side, src, dst, method, path, code, upstream, .. } = call;
-    let TappedCall { rule, flags, why, took_us, .. } = call;
+    let TappedCall { rule, flags, why: reason, took_us, .. } = call;
     let at = at.to_string();
     // Show only the UTC time of day, because a tap is too short for the date to matter.
     let at = at.split_once('T').map_or(at.as_str(), |(_, time)| time);
@@ -33,7 +33,7 @@ fn request_line(node: &str, call: &TappedCall) -> String {
         format!("{at}  {node:<12}  {side:<8}  {pair:<24}  {code:<7}  {took:>9}  {request}");
     let by = upstream.as_ref().map(|upstream| format!("at {upstream}"));
     let rule = rule.as_ref().map(|rule| format!("by {rule}"));
-    let refused = flags.as_ref().zip(why.as_ref()).map(|(flags, why)| format!("{flags}: {why}"));
+    let refused = flags.as_ref().zip(reason.as_ref()).map(|(flags, reason)| format!("{flags}: {why}"));
     let grpc = call.grpc.as_ref().map(|grpc| format!("grpc {grpc}"));
     for more in [grpc, by, rule, refused].into_iter().flatten() {
         line.push_str("  ");

@@ -9,10 +9,10 @@ use crate::output::table;
 use crate::util::time::relative;
 
 /// Formats the list of tokens.
-pub(super) fn tokens(all: &[TokenInfo], now: UnixMillis) -> String {
-    let rows = all.iter().map(|one| {
-        let used = one.used_at.map_or_else(|| "-".to_owned(), |at| relative(at, now));
-        vec![one.id.to_string(), purpose(&one.purpose), expires(one, now), used, one.note.clone()]
+pub(super) fn tokens(tokens: &[TokenInfo], now: UnixMillis) -> String {
+    let rows = tokens.iter().map(|token| {
+        let used = token.used_at.map_or_else(|| "-".to_owned(), |at| relative(at, now));
+        vec![token.id.to_string(), purpose(&token.purpose), expires(token, now), used, token.note.clone()]
     });
     table(&["ID", "FOR", "EXPIRES", "USED", "NOTE"], rows)
 }

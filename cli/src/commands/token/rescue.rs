@@ -11,18 +11,18 @@ use crate::error::CliError;
 /// Creates an admin token using the key of this host's server.
 pub(super) async fn run(context: &Context, args: TokenRescueArgs) -> Result<(), CliError> {
     checked_ttl_seconds("ttl", args.ttl)?;
-    let planned = ServerSetup::new(&args.server)?;
+    let setup = ServerSetup::new(&args.server)?;
     make_parent(&args.out)?;
-    let made = meshd::bootstrap::rescue::admin_token(&planned.config, args.ttl).await;
-    let made = made.map_err(|why| refused_error(&why))?;
-    save_token(&args.out, &made)?;
+    let created = meshd::bootstrap::rescue::admin_token(&setup.config, args.ttl).await;
+    let created = created.map_err(|error| refused_error(&error))?;
+    save_token(&args.out, &created)?;
     // `mesh init` writes `cli.toml` only on the first server, so write it here too, unless the
     // token goes to another directory.
     let settings = match args.out.parent() == args.server.config.parent() {
-        true => write_cli_settings(&args.out, &planned.config.api_address)?,
+        true => write_cli_settings(&args.out, &setup.config.api_address)?,
         false => None,
     };
-    let (id, expires_at) = (&made.id, made.expires_at);
+    let (id, expires_at) = (&created.id, created.expires_at);
     let value = serde_json::json!({
         "id": id,
         "expires_at": expires_at,

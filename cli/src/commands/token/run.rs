@@ -28,16 +28,16 @@ pub(crate) async fn run(context: &Context, command: TokenCommand) -> Result<(), 
         TokenCommand::Rescue(args) => rescue::run(context, *args).await,
         TokenCommand::List => list(context).await,
         TokenCommand::Delete { id } => {
-            let answer = context.client()?.delete_token(&id).await?;
-            print_committed(context, answer, &format!("token {id} is deleted"))
+            let response = context.client()?.delete_token(&id).await?;
+            print_committed(context, response, &format!("token {id} is deleted"))
         }
     }
 }
 
 /// Lists the tokens.
 pub(crate) async fn list(context: &Context) -> Result<(), CliError> {
-    let all = context.client()?.tokens(context.read()).await?.value;
-    context.output.show(&all, || render::tokens(&all, now()))
+    let tokens = context.client()?.tokens(context.read()).await?.value;
+    context.output.show(&tokens, || render::tokens(&tokens, now()))
 }
 
 pub(crate) async fn create(context: &Context, args: TokenCreateArgs) -> Result<(), CliError> {
@@ -50,18 +50,18 @@ pub(crate) async fn create(context: &Context, args: TokenCreateArgs) -> Result<(
     }
     let request = CreateTokenRequest { purpose, ttl_seconds, note: args.note };
     // Measure from before the request, so that a TTL of one hour is shown as one hour.
-    let asked = now();
-    let answer = context.client()?.create_token(&request).await?;
-    let expires = relative(answer.expires_at, asked);
-    note(&format!("token {}: {what}; expires {expires}", answer.id));
+    let requested_at = now();
+    let response = context.client()?.create_token(&request).await?;
+    let expires = relative(response.expires_at, requested_at);
+    note(&format!("token {}: {what}; expires {expires}", response.id));
     match &args.out {
         Some(path) => {
-            save_token(path, &answer)?;
+            save_token(path, &response)?;
             note(&format!("written to {}", path.display()));
-            let value = serde_json::json!({ "id": answer.id, "expires_at": answer.expires_at });
+            let value = serde_json::json!({ "id": response.id, "expires_at": response.expires_at });
             context.output.show(&value, String::new)?;
         }
-        None => context.output.show(&answer, || answer.token.clone())?,
+        None => context.output.show(&response, || response.token.clone())?,
     }
     advice.iter().for_each(|text| note(text));
     Ok(())
@@ -69,9 +69,9 @@ pub(crate) async fn create(context: &Context, args: TokenCreateArgs) -> Result<(
 
 /// Checks that a token TTL is in range and returns it in seconds.
 pub(crate) fn checked_ttl_seconds(flag: &str, ttl: Duration) -> Result<u64, CliError> {
-    let found = ttl.as_secs();
-    match found {
-        1..=TOKEN_SECONDS_MAX => Ok(found),
+    let seconds = ttl.as_secs();
+    match seconds {
+        1..=TOKEN_SECONDS_MAX => Ok(seconds),
         _ => Err(CliError::Usage(format!("--{flag} is {found} s, expected 1s to 365d"))),
     }
 }
@@ -87,15 +87,15 @@ async fn renew(context: &Context, args: TokenRenewArgs) -> Result<(), CliError> 
     check_output_path(&path)?;
     let credentials = context.credentials()?;
     let client = credentials.client(context.addresses())?;
-    let all = client.tokens(context.read()).await?.value;
-    let known = all.into_iter().find(|token| token.id == old);
-    let known = known.ok_or_else(|| CliError::Refused(format!("token {old} does not exist")))?;
+    let tokens = client.tokens(context.read()).await?.value;
+    let current = tokens.into_iter().find(|token| token.id == old);
+    let current = current.ok_or_else(|| CliError::Refused(format!("token {old} does not exist")))?;
     let login = login::login_file_for_token(context, &client, &old).await?;
-    let request = CreateTokenRequest { purpose: known.purpose, ttl_seconds, note: known.note };
+    let request = CreateTokenRequest { purpose: current.purpose, ttl_seconds, note: current.note };
     let next = client.create_token(&request).await?;
     save_token(&path, &next)?;
-    let by_next = credentials.with_token(Secret::new(next.token.clone()));
-    by_next.client(context.addresses())?.delete_token(&old).await?;
+    let new_credentials = credentials.with_token(Secret::new(next.token.clone()));
+    new_credentials.client(context.addresses())?.delete_token(&old).await?;
     if let Some(login) = login {
         logout::remove(&login)?;
         note(&format!(
@@ -115,23 +115,23 @@ async fn renew(context: &Context, args: TokenRenewArgs) -> Result<(), CliError> 
 
 /// Writes a newly created token to a file. The token already exists on the server, so the error
 /// explains how to delete it.
-pub(super) fn save_token(path: &Path, made: &CreateTokenResponse) -> Result<(), CliError> {
-    write_atomic(path, format!("{}\n", made.token).as_bytes()).map_err(|why| {
+pub(super) fn save_token(path: &Path, created: &CreateTokenResponse) -> Result<(), CliError> {
+    write_atomic(path, format!("{}\n", created.token).as_bytes()).map_err(|error| {
         CliError::Refused(format!(
             "{}; the token is lost\n  hint: delete it with `mesh token delete {}`",
-            Chain(&why),
-            made.id
+            Chain(&error),
+            created.id
         ))
     })
 }
 
 /// Checks the output path before the token is created, so that the token is not lost.
 fn check_output_path(path: &Path) -> Result<(), CliError> {
-    let wrong = |why: &str| Err(CliError::file("write", path, why));
+    let write_error = |reason: &str| Err(CliError::file("write", path, reason));
     let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
     match folder {
-        _ if path.is_dir() => wrong("it is a directory"),
-        Some(folder) if !folder.is_dir() => wrong("its directory does not exist"),
+        _ if path.is_dir() => write_error("it is a directory"),
+        Some(folder) if !folder.is_dir() => write_error("its directory does not exist"),
         Some(_) | None => Ok(()),
     }
 }
@@ -139,30 +139,30 @@ fn check_output_path(path: &Path) -> Result<(), CliError> {
 /// Determines the token's purpose from the flags.
 fn purpose(args: &TokenCreateArgs) -> Result<TokenPurpose, CliError> {
     let services = args.service.clone();
-    let extra = |what: &str| {
+    let reject_services = |what: &str| {
         let text = format!("--service is for node tokens and operators, not for {what}");
         if services.is_empty() { Ok(()) } else { Err(CliError::Usage(text)) }
     };
-    let missing = |what: &str| {
+    let require_services = |what: &str| {
         let text = format!("{what} needs --service: which services, such as web or 'batch-*'");
         if services.is_empty() { Err(CliError::Usage(text)) } else { Ok(services.clone()) }
     };
     let role = match args.role {
         None => None,
-        Some(RoleName::Operator) => Some(Role::Operator { services: missing("an operator")? }),
-        Some(RoleName::Admin) => extra("admins").map(|()| Some(Role::Admin))?,
-        Some(RoleName::Viewer) => extra("viewers").map(|()| Some(Role::Viewer))?,
-        Some(RoleName::Metrics) => extra("metrics").map(|()| Some(Role::Metrics))?,
+        Some(RoleName::Operator) => Some(Role::Operator { services: require_services("an operator")? }),
+        Some(RoleName::Admin) => reject_services("admins").map(|()| Some(Role::Admin))?,
+        Some(RoleName::Viewer) => reject_services("viewers").map(|()| Some(Role::Viewer))?,
+        Some(RoleName::Metrics) => reject_services("metrics").map(|()| Some(Role::Metrics))?,
     };
     if let Some(role) = role {
         return Ok(TokenPurpose::Api { role });
     }
     if args.server.is_some() || args.any_server {
-        extra("servers")?;
+        reject_services("servers")?;
         return Ok(TokenPurpose::Server { name: args.server.clone() });
     }
     if args.node.is_some() || args.any_node {
-        let policy = NodePolicy { services: missing("a node")? };
+        let policy = NodePolicy { services: require_services("a node")? };
         return Ok(TokenPurpose::Node { name: args.node.clone(), policy });
     }
     Err(CliError::Usage(
@@ -195,11 +195,11 @@ mod tests {
     use crate::args::{Cli, Command};
 
     fn purpose_from_flags(words: &str) -> Result<String, String> {
-        let all = ["mesh", "token", "create"].into_iter().chain(words.split_whitespace());
-        let cli = Cli::try_parse_from(all).map_err(|_| "usage".to_owned())?;
+        let tokens = ["mesh", "token", "create"].into_iter().chain(words.split_whitespace());
+        let cli = Cli::try_parse_from(tokens).map_err(|_| "usage".to_owned())?;
         match cli.command {
             Command::Token(TokenCommand::Create(args)) => {
-                purpose(&args).map(|p| render::purpose(&p)).map_err(|why| why.to_string())
+                purpose(&args).map(|p| render::purpose(&p)).map_err(|error| error.to_string())
             }
             other => panic!("{other:?}"),
         }
@@ -208,7 +208,7 @@ mod tests {
     #[test]
     fn output_path_is_checked_first() {
         let dir = tempfile::tempdir().unwrap();
-        let said = |path: &Path| check_output_path(path).map_err(|why| why.to_string());
+        let said = |path: &Path| check_output_path(path).map_err(|error| error.to_string());
         assert_eq!(said(&dir.path().join("new.token")), Ok(()));
         assert_eq!(said(Path::new("new.token")), Ok(()));
         let absent = said(&dir.path().join("none/new.token")).unwrap_err();

@@ -46,11 +46,11 @@ pub(super) struct Model {
     /// The filter is being typed.
     pub(super) is_typing: bool,
     /// Whether updates are paused.
-    pub(super) is_held: bool,
+    pub(super) is_paused: bool,
     /// The index of the selected row.
-    pub(super) at: usize,
+    pub(super) selected: usize,
     /// The drill-down stack. Only traffic that belongs to the last entry is shown.
-    pub(super) opened: Vec<DrillDown>,
+    pub(super) drill_downs: Vec<DrillDown>,
 }
 
 /// A row that the user drilled into, with the view and position to return to.
@@ -58,7 +58,7 @@ pub(super) struct Model {
 pub(super) struct DrillDown {
     pub(super) names: Vec<String>,
     view: View,
-    at: usize,
+    selected: usize,
 }
 
 /// One row of aggregated traffic.
@@ -147,17 +147,17 @@ impl Sort {
 
 impl Model {
     /// Returns the rows to show, in order.
-    pub(super) fn rows(&self, answer: &FlowsResponse) -> Vec<Row> {
-        let within = self.opened.last().map_or(&[][..], |opened| &opened.names);
-        let mut all: BTreeMap<Vec<String>, Traffic> = BTreeMap::new();
-        for one in &answer.flows {
+    pub(super) fn rows(&self, response: &FlowsResponse) -> Vec<Row> {
+        let prefix = self.drill_downs.last().map_or(&[][..], |drill_down| &drill_down.names);
+        let mut totals: BTreeMap<Vec<String>, Traffic> = BTreeMap::new();
+        for one in &response.flows {
             let names = self.view.names(&one.flow);
-            if View::Routes.names(&one.flow).starts_with(within) {
-                all.entry(names).or_default().count(&one.flow, &one.sums);
+            if View::Routes.names(&one.flow).starts_with(prefix) {
+                totals.entry(names).or_default().count(&one.flow, &one.sums);
             }
         }
         let mut rows: Vec<Row> =
-            all.into_iter().map(|(names, traffic)| Row { names, traffic }).collect();
+            totals.into_iter().map(|(names, traffic)| Row { names, traffic }).collect();
         rows.retain(|row| row.names.iter().any(|name| name.contains(&self.filter)));
         rows.sort_by(|a, b| self.sort.compare(a, b));
         if self.is_reversed {
@@ -168,7 +168,7 @@ impl Model {
 
     /// Clamps the selection to the number of rows.
     pub(super) fn clamp_selection(&mut self, rows: usize) {
-        self.at = self.at.min(rows.saturating_sub(1));
+        self.selected = self.selected.min(rows.saturating_sub(1));
     }
 
     /// Handles a key press. `rows` are the rows currently shown.
@@ -195,12 +195,12 @@ impl Model {
         }
         match key {
             KeyCode::Char('q') => return Next::Quit,
-            KeyCode::Up | KeyCode::Char('k') => self.at = self.at.saturating_sub(1),
-            KeyCode::Down | KeyCode::Char('j') => self.at += 1,
-            KeyCode::PageUp => self.at = self.at.saturating_sub(PAGE_ROWS),
-            KeyCode::PageDown => self.at += PAGE_ROWS,
-            KeyCode::Home => self.at = 0,
-            KeyCode::End => self.at = rows.len(),
+            KeyCode::Up | KeyCode::Char('k') => self.selected = self.selected.saturating_sub(1),
+            KeyCode::Down | KeyCode::Char('j') => self.selected += 1,
+            KeyCode::PageUp => self.selected = self.selected.saturating_sub(PAGE_ROWS),
+            KeyCode::PageDown => self.selected += PAGE_ROWS,
+            KeyCode::Home => self.selected = 0,
+            KeyCode::End => self.selected = rows.len(),
             KeyCode::Enter | KeyCode::Right => self.open(rows),
             KeyCode::Esc | KeyCode::Left | KeyCode::Backspace => self.close(),
             KeyCode::Tab => self.switch_view(self.view.next()),
@@ -211,7 +211,7 @@ impl Model {
             KeyCode::Char('/') => self.is_typing = true,
             KeyCode::Char('s') => self.sort = self.sort.next(),
             KeyCode::Char('r') => self.is_reversed = !self.is_reversed,
-            KeyCode::Char(' ') => self.is_held = !self.is_held,
+            KeyCode::Char(' ') => self.is_paused = !self.is_paused,
             _ => {}
         }
         Next::Draw
@@ -234,26 +234,26 @@ impl Model {
 
     /// Drills into the selected row.
     fn open(&mut self, rows: &[Row]) {
-        let Some(row) = rows.get(self.at) else { return };
+        let Some(row) = rows.get(self.selected) else { return };
         if self.view != View::Routes {
-            let (names, view, at) = (row.names.clone(), self.view, self.at);
-            self.opened.push(DrillDown { names, view, at });
-            (self.view, self.at) = (self.view.next(), 0);
+            let (names, view, selected) = (row.names.clone(), self.view, self.selected);
+            self.drill_downs.push(DrillDown { names, view, selected });
+            (self.view, self.selected) = (self.view.next(), 0);
             self.filter.clear();
         }
     }
 
     /// Leaves the last drill-down, or clears the filter if there is none.
     fn close(&mut self) {
-        match self.opened.pop() {
-            Some(DrillDown { view, at, .. }) => (self.view, self.at) = (view, at),
+        match self.drill_downs.pop() {
+            Some(DrillDown { view, selected, .. }) => (self.view, self.selected) = (view, selected),
             None => self.filter.clear(),
         }
     }
 
     fn switch_view(&mut self, view: View) {
-        self.opened.clear();
-        (self.view, self.at) = (view, 0);
+        self.drill_downs.clear();
+        (self.view, self.selected) = (view, 0);
     }
 }
 

@@ -62,7 +62,7 @@ impl Screen<'_> {
         let widths = name_widths(headers.len(), area.width);
         let header = table_row(headers, &widths, NUMBER_HEADERS.map(str::to_owned));
         let rows = self.rows.iter().enumerate().map(|(index, row)| {
-            let style = match index == self.model.at {
+            let style = match index == self.model.selected {
                 true => Style::new().reversed(),
                 false if row.traffic.failed * 100 > row.traffic.calls => self.alert_style(),
                 false => Style::new(),
@@ -76,7 +76,7 @@ impl Screen<'_> {
             .column_spacing(0)
             .highlight_symbol(SELECTED)
             .highlight_spacing(HighlightSpacing::Always);
-        let mut state = TableState::new().with_selected(self.model.at);
+        let mut state = TableState::new().with_selected(self.model.selected);
         frame.render_stateful_widget(table, area, &mut state);
     }
 
@@ -107,21 +107,21 @@ fn table_row(
     widgets::Row::new(names.chain(numbers.map(|number| Line::from(number).right_aligned())))
 }
 
-fn title(model: &Model, rows: &[Row], ms: u64) -> String {
-    let mut all = Traffic::default();
-    rows.iter().for_each(|row| all.add(&row.traffic));
+fn title(model: &Model, rows: &[Row], window_ms: u64) -> String {
+    let mut total = Traffic::default();
+    rows.iter().for_each(|row| total.add(&row.traffic));
     let within = match drill_down_names(model) {
         [] => String::new(),
         [dst] => format!(" of {dst}"),
         [dst, src, ..] => format!(" of {dst} by {src}"),
     };
-    let held = if model.is_held { "  HELD" } else { "" };
+    let paused = if model.is_paused { "  HELD" } else { "" };
     let filter = match (model.is_typing, model.filter.as_str()) {
         (false, "") => String::new(),
         (typing, filter) => format!("  /{filter}{}", if typing { "_" } else { "" }),
     };
-    let (view, sort, span) = (model.view.as_str(), model.sort.as_str(), coarse(ms));
-    let (rate, failed) = (rate(all.calls, ms), percent(all.failed, all.calls));
+    let (view, sort, span) = (model.view.as_str(), model.sort.as_str(), coarse(window_ms));
+    let (rate, failed) = (rate(total.calls, window_ms), percent(total.failed, total.calls));
     format!(
         "mesh top: {view}{within}, the last {span}  {rate}  failed {failed}  by {sort}{filter}{held}"
     )
@@ -129,13 +129,13 @@ fn title(model: &Model, rows: &[Row], ms: u64) -> String {
 
 /// Returns the names that were drilled into. All rows share them, so the rows omit them.
 fn drill_down_names(model: &Model) -> &[String] {
-    model.opened.last().map_or(&[], |opened| &opened.names)
+    model.drill_downs.last().map_or(&[], |drill_down| &drill_down.names)
 }
 
-fn numbers(traffic: &Traffic, ms: u64) -> [String; 5] {
+fn numbers(traffic: &Traffic, window_ms: u64) -> [String; 5] {
     let Traffic { calls, failed, denied, limited, latency, .. } = traffic;
     [
-        rate(*calls, ms),
+        rate(*calls, window_ms),
         percent(*failed, *calls),
         percent(denied + limited, *calls),
         percentile(latency, 50),

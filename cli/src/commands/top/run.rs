@@ -23,8 +23,8 @@ const REFRESH_MIN: Duration = Duration::from_millis(500);
 pub(crate) async fn run(context: &Context, args: TopArgs) -> Result<(), CliError> {
     let client = context.client()?;
     if context.output.format() == Format::Json {
-        let answer = client.flows(args.since, args.service.as_ref(), false).await?.value;
-        return context.output.show(&answer, String::new);
+        let response = client.flows(args.since, args.service.as_ref(), false).await?.value;
+        return context.output.show(&response, String::new);
     }
     if !std::io::stdin().is_terminal() || !std::io::stdout().is_terminal() {
         let text = "`mesh top` needs a terminal\n  hint: `mesh edges` prints the same data once";
@@ -35,7 +35,7 @@ pub(crate) async fn run(context: &Context, args: TopArgs) -> Result<(), CliError
 
 /// The latest response from the servers.
 struct LatestFlows {
-    answer: FlowsResponse,
+    response: FlowsResponse,
     /// The error from the last refresh, if it failed and the data is stale.
     error: Option<String>,
 }
@@ -45,23 +45,23 @@ struct LatestFlows {
 /// # Errors
 /// Fails if no server responds to the first request, or if standard input is not a terminal.
 async fn event_loop(client: &Client, args: TopArgs) -> Result<(), CliError> {
-    let ask = async |pause: Duration| {
+    let fetch = async |pause: Duration| {
         sleep(pause).await;
         client.flows(args.since, args.service.as_ref(), false).await
     };
-    let answer = ask(Duration::ZERO).await?.value;
-    let mut ended = signal(SignalKind::terminate()).map_err(CliError::Output)?;
-    let mut hung_up = signal(SignalKind::hangup()).map_err(CliError::Output)?;
+    let response = fetch(Duration::ZERO).await?.value;
+    let mut sigterm = signal(SignalKind::terminate()).map_err(CliError::Output)?;
+    let mut sighup = signal(SignalKind::hangup()).map_err(CliError::Output)?;
     let mut terminal = Terminal::enter().map_err(CliError::Output)?;
     let mut events = terminal::events().map_err(CliError::Output)?;
     let has_colors = std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
-    let every = args.every.max(REFRESH_MIN);
-    let (mut model, mut seen) = (Model::default(), LatestFlows { answer, error: None });
-    let mut asking = Box::pin(ask(every));
+    let interval = args.every.max(REFRESH_MIN);
+    let (mut model, mut latest) = (Model::default(), LatestFlows { response, error: None });
+    let mut refresh = Box::pin(fetch(interval));
     loop {
-        let rows = model.rows(&seen.answer);
+        let rows = model.rows(&latest.response);
         model.clamp_selection(rows.len());
-        let (window, error) = (&seen.answer.window, seen.error.as_deref());
+        let (window, error) = (&latest.response.window, latest.error.as_deref());
         let screen = Screen { model: &model, rows: &rows, window, error, has_colors };
         terminal.draw(|frame| screen.draw(frame)).map_err(CliError::Output)?;
         // All branches are cancel safe, or pinned.
@@ -71,22 +71,22 @@ async fn event_loop(client: &Client, args: TopArgs) -> Result<(), CliError> {
                 Some(_) => {}
                 None => return Ok(()),
             },
-            answer = &mut asking => {
-                asking = Box::pin(ask(every));
-                match answer {
-                    Ok(answer) if !model.is_held => {
-                        seen = LatestFlows { answer: answer.value, error: None };
+            response = &mut refresh => {
+                refresh = Box::pin(fetch(interval));
+                match response {
+                    Ok(response) if !model.is_paused => {
+                        latest = LatestFlows { response: response.value, error: None };
                     }
                     Ok(_) => {}
-                    Err(why) => seen.error = Some(error_summary(&why)),
+                    Err(cause) => latest.error = Some(error_summary(&cause)),
                 }
             }
-            _ = ended.recv() => return Ok(()),
-            _ = hung_up.recv() => return Ok(()),
+            _ = sigterm.recv() => return Ok(()),
+            _ = sighup.recv() => return Ok(()),
         }
     }
 }
 
-fn error_summary(why: &ClientError) -> String {
-    mesh_net::telemetry::Chain(why).to_string()
+fn error_summary(error: &ClientError) -> String {
+    mesh_net::telemetry::Chain(error).to_string()
 }

@@ -128,7 +128,7 @@ fn rows_drill_down_and_back() {
     assert!(lines[2].1.starts_with("> GET /v2/list "), "{lines:?}");
     assert_eq!(lines[3].0, Color::Red, "the row has failures");
     let (model, _) = press_keys("↓\r\u{1b}", (80, 24));
-    assert_eq!((model.at, model.opened.len()), (1, 0), "the selection is restored");
+    assert_eq!((model.selected, model.drill_downs.len()), (1, 0), "the selection is restored");
     let (_, lines) = press_keys("3", (80, 24));
     assert_eq!(texts(&lines).len(), 3 + 4);
 }
@@ -150,7 +150,7 @@ fn rows_are_sorted_and_filtered() {
     let (_, lines) = press_keys("/pay\r", (80, 24));
     assert_eq!(texts(&lines).len(), 3 + 1, "{lines:?}");
     let (model, _) = press_keys(" ", (80, 24));
-    assert!(model.is_held);
+    assert!(model.is_paused);
 }
 
 #[test]

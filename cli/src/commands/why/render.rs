@@ -9,70 +9,70 @@ use mesh_core::why::{WhyBackend, WhyLimit, WhyQuery, WhyResilience, WhyResponse}
 
 use crate::output::{sanitize, table};
 
-/// Formats the `answer` to `query`. The first word is the verdict: `ALLOWED`, `DENIED`, or
+/// Formats the `response` to `query`. The first word is the verdict: `ALLOWED`, `DENIED`, or
 /// `UNREACHABLE` if the rules allow the request but no endpoint is usable.
-pub(super) fn why(query: &WhyQuery, answer: &WhyResponse) -> String {
-    let mut out = verdict(query, answer);
+pub(super) fn why(query: &WhyQuery, response: &WhyResponse) -> String {
+    let mut out = verdict(query, response);
     let mut line = |text: String| {
         out.push('\n');
         out.push_str(&text);
     };
-    line(format!("caller    {}", answer.caller));
-    line(protocol(answer));
-    path(answer).into_iter().for_each(&mut line);
-    line(format!("route     {}", route(answer)));
-    for step in &answer.steps {
+    line(format!("caller    {}", response.caller));
+    line(protocol(response));
+    path(response).into_iter().for_each(&mut line);
+    line(format!("route     {}", route(response)));
+    for step in &response.steps {
         line(format!("step      {}", sanitize(step)));
     }
-    for text in resilience(answer) {
+    for text in resilience(response) {
         line(format!("applies   {}", sanitize(&text)));
     }
-    for note in &answer.notes {
+    for note in &response.notes {
         line(format!("note      {}", sanitize(note)));
     }
-    for backend in &answer.backends {
-        line(format!("\n{}", backend_text(backend, answer)));
+    for backend in &response.backends {
+        line(format!("\n{}", backend_text(backend, response)));
     }
     out
 }
 
 /// Returns the timeouts and resilience settings that apply, in policy syntax.
-fn resilience(answer: &WhyResponse) -> Vec<String> {
-    let WhyResilience { timeout_ms, connect_timeout_ms, policy } = &answer.resilience;
+fn resilience(response: &WhyResponse) -> Vec<String> {
+    let WhyResilience { timeout_ms, connect_timeout_ms, policy } = &response.resilience;
     let mut lines =
         vec![format!("timeout {timeout_ms} ms, connect_timeout {connect_timeout_ms} ms")];
     lines.extend(resilience_lines(policy));
     lines
 }
 
-fn verdict(query: &WhyQuery, answer: &WhyResponse) -> String {
-    let word = match (answer.allowed, denying_backend(answer)) {
+fn verdict(query: &WhyQuery, response: &WhyResponse) -> String {
+    let word = match (response.allowed, denying_backend(response)) {
         (true, _) => "ALLOWED",
         (false, Some(_)) => "DENIED",
         // No rule denies the request, but there is no usable endpoint.
         (false, None) => "UNREACHABLE",
     };
-    let from = answer.caller.as_service().map(|(_, name)| name.to_string());
-    let from = from.or_else(|| answer.caller.as_node().map(|name| format!("node:{name}")));
-    let from = from.unwrap_or_else(|| answer.caller.to_string());
-    let asked = query.http.as_ref().map(|http| format!(" {} {}", http.method, http.path));
-    let call = sanitize(&format!("{from} -> {}{}", query.to, asked.unwrap_or_default()));
-    format!("{word}  {call}  {}", reason(answer))
+    let from = response.caller.as_service().map(|(_, name)| name.to_string());
+    let from = from.or_else(|| response.caller.as_node().map(|name| format!("node:{name}")));
+    let from = from.unwrap_or_else(|| response.caller.to_string());
+    let request_line = query.http.as_ref().map(|http| format!(" {} {}", http.method, http.path));
+    let call = sanitize(&format!("{from} -> {}{}", query.to, request_line.unwrap_or_default()));
+    format!("{word}  {call}  {}", reason(response))
 }
 
 /// Returns the first backend that can be selected and that denies the request.
-fn denying_backend(answer: &WhyResponse) -> Option<&WhyBackend> {
-    answer.backends.iter().find(|b| b.weight > 0 && !b.decision.allowed)
+fn denying_backend(response: &WhyResponse) -> Option<&WhyBackend> {
+    response.backends.iter().find(|b| b.weight > 0 && !b.decision.allowed)
 }
 
 /// Returns the reason for the verdict as one phrase.
-fn reason(answer: &WhyResponse) -> String {
-    let chosen = || answer.backends.iter().filter(|b| b.weight > 0);
-    let decides = denying_backend(answer).or_else(|| chosen().next().filter(|_| answer.allowed));
-    if let Some(backend) = decides {
+fn reason(response: &WhyResponse) -> String {
+    let chosen = || response.backends.iter().filter(|b| b.weight > 0);
+    let deciding = denying_backend(response).or_else(|| chosen().next().filter(|_| response.allowed));
+    if let Some(backend) = deciding {
         return format!("by {}", decided_by(&backend.decision));
     }
-    if answer.allowed && answer.backends.is_empty() {
+    if response.allowed && response.backends.is_empty() {
         return "no rule is evaluated: the caller's agent responds directly".to_owned();
     }
     match chosen().find(|b| !b.is_there()) {
@@ -98,13 +98,13 @@ fn origin(origin: &Origin) -> String {
     sanitize(&origin.to_string())
 }
 
-fn protocol(answer: &WhyResponse) -> String {
-    let protocol = answer.protocol.map_or("undeclared, so opaque TCP", Protocol::as_str);
+fn protocol(response: &WhyResponse) -> String {
+    let protocol = response.protocol.map_or("undeclared, so opaque TCP", Protocol::as_str);
     format!("protocol  {protocol}")
 }
 
-fn path(answer: &WhyResponse) -> Option<String> {
-    let (before, after) = answer.path_before.as_deref().zip(answer.path_after.as_deref())?;
+fn path(response: &WhyResponse) -> Option<String> {
+    let (before, after) = response.path_before.as_deref().zip(response.path_after.as_deref())?;
     let (before, after) = (sanitize(before), sanitize(after));
     if before == after {
         return Some(format!("path      {after}"));
@@ -112,8 +112,8 @@ fn path(answer: &WhyResponse) -> Option<String> {
     Some(format!("path      {before} -> {after} (used for matching and forwarding)"))
 }
 
-fn route(answer: &WhyResponse) -> String {
-    let route = &answer.route;
+fn route(response: &WhyResponse) -> String {
+    let route = &response.route;
     match &route.origin {
         Some(at) => format!("{} at {}@v{}", route.id, origin(at), route.version),
         None => format!("{} (not set by policy)", route.id),
@@ -127,8 +127,8 @@ fn name(backend: &WhyBackend) -> String {
     }
 }
 
-fn backend_text(backend: &WhyBackend, answer: &WhyResponse) -> String {
-    let total: u64 = answer.backends.iter().map(|b| u64::from(b.weight)).sum();
+fn backend_text(backend: &WhyBackend, response: &WhyResponse) -> String {
+    let total: u64 = response.backends.iter().map(|b| u64::from(b.weight)).sum();
     let usable = backend.endpoints.iter().filter(|e| e.usable).count();
     let verdict = if backend.decision.allowed { "allowed" } else { "denied" };
     let mut out = format!(
@@ -145,9 +145,9 @@ fn backend_text(backend: &WhyBackend, answer: &WhyResponse) -> String {
         let at = origin(&rule.origin);
         push(&mut out, &format!("  audit   {} at {at}@v{} would {would}", rule.id, rule.version));
     }
-    for loser in &backend.losers {
-        let (rule, at) = (&loser.rule, origin(&loser.rule.origin));
-        let why = sanitize(&loser.why);
+    for other in &backend.losers {
+        let (rule, at) = (&other.rule, origin(&other.rule.origin));
+        let reason = sanitize(&other.why);
         push(&mut out, &format!("  other   {} at {at}@v{}: {why}", rule.id, rule.version));
     }
     push(&mut out, &format!("  balance {}", sanitize(&backend.balance)));
@@ -171,8 +171,8 @@ fn backend_text(backend: &WhyBackend, answer: &WhyResponse) -> String {
     out
 }
 
-fn tls(of: Option<&ExternalTls>) -> String {
-    let Some(ExternalTls { name, ca }) = of else {
+fn tls(config: Option<&ExternalTls>) -> String {
+    let Some(ExternalTls { name, ca }) = config else {
         return "none, plaintext".to_owned();
     };
     let name = name.as_deref().unwrap_or("its host");
@@ -182,14 +182,14 @@ fn tls(of: Option<&ExternalTls>) -> String {
 
 fn limit_line(limit: &WhyLimit) -> String {
     let WhyLimit { id, rate, burst, version, .. } = limit;
-    let over = match limit.scope {
+    let scope = match limit.scope {
         LimitScope::Host => "for each host".to_owned(),
         LimitScope::Mesh(on_loss) => {
             format!("mesh-wide, without servers: {}", on_loss.as_str())
         }
     };
     let key: Vec<String> = limit.key.iter().map(ToString::to_string).collect();
-    let apart = if key.is_empty() { String::new() } else { format!(" by {}", key.join(", ")) };
+    let keyed_by = if key.is_empty() { String::new() } else { format!(" by {}", key.join(", ")) };
     let at = origin(&limit.origin);
     format!("  limit   {id} at {at}@v{version}: {rate}, burst {burst}{apart}, {over}")
 }
@@ -226,7 +226,7 @@ mod tests {
 
     #[test]
     fn allowed_request_shows_rules_route_and_endpoints() {
-        let (query, answer) = samples::why("/v2/./x");
+        let (query, response) = samples::why("/v2/./x");
         let want = "ALLOWED  web -> orders GET /v2/./x  by allow.orders/readers at orders.toml:11@v3
 caller    spiffe://0123456789ab.mesh.internal/ns/default/dc/dc1/svc/web
 protocol  http
@@ -254,34 +254,34 @@ backend   orders (weight 90 of 100): allowed by allow.orders/readers at orders.t
     INSTANCE  NODE  AGENT          WEIGHT  ZONE    USABLE  WHY
     orders-1  db-1  10.0.0.3:7443  100     rack-1  no      critical: a check fails or has not passed yet
     orders-2  db-1  10.0.0.3:7443  100     rack-1  yes     healthy";
-        assert_eq!(why(&query, &answer), want);
+        assert_eq!(why(&query, &response), want);
     }
 
     #[test]
     fn denied_request_starts_with_the_verdict() {
-        let (mut query, mut answer) = samples::why("/v2/x");
-        answer.allowed = false;
-        for backend in &mut answer.backends {
+        let (mut query, mut response) = samples::why("/v2/x");
+        response.allowed = false;
+        for backend in &mut response.backends {
             backend.decision.allowed = false;
             backend.decision.reason = Reason::NoRule;
         }
-        let text = why(&query, &answer);
+        let text = why(&query, &response);
         let first = text.lines().next();
         assert_eq!(first, Some("DENIED  web -> orders GET /v2/x  by default: no allow matches"));
         query.http = None;
-        answer.path_before = None;
-        answer.path_after = None;
-        let text = why(&query, &answer);
+        response.path_before = None;
+        response.path_after = None;
+        let text = why(&query, &response);
         assert!(text.starts_with("DENIED  web -> orders  by default"), "{text}");
         assert!(!text.contains("path  "), "{text}");
     }
 
     #[test]
     fn direct_response_is_explained_by_its_steps() {
-        let (query, mut answer) = samples::why("/v2/x");
-        answer.backends.clear();
-        answer.steps = vec!["it is answered with 410".to_owned()];
-        let text = why(&query, &answer);
+        let (query, mut response) = samples::why("/v2/x");
+        response.backends.clear();
+        response.steps = vec!["it is answered with 410".to_owned()];
+        let text = why(&query, &response);
         let want = "ALLOWED  web -> orders GET /v2/x  no rule is evaluated: the caller's agent responds directly\n";
         assert!(
             text.starts_with(want) && text.contains("\nstep      it is answered with 410"),
@@ -291,10 +291,10 @@ backend   orders (weight 90 of 100): allowed by allow.orders/readers at orders.t
 
     #[test]
     fn allowed_without_endpoints_is_unreachable() {
-        let (query, mut answer) = samples::why("/v2/x");
-        answer.allowed = false;
-        answer.backends[1].endpoints.clear();
-        let text = why(&query, &answer);
+        let (query, mut response) = samples::why("/v2/x");
+        response.allowed = false;
+        response.backends[1].endpoints.clear();
+        let text = why(&query, &response);
         let want = "UNREACHABLE  web -> orders GET /v2/x  allowed by allow.orders/readers at \
                     orders.toml:11@v3, but orders has no usable endpoint\n";
         assert!(text.starts_with(want), "{text}");

@@ -16,9 +16,9 @@ pub(crate) async fn run(context: &Context, args: WhyArgs) -> Result<(), CliError
         WhyHttp { method: method.to_uppercase(), path, headers: args.header }
     });
     let query = WhyQuery { from: args.caller, to: args.service, http };
-    let answer = context.client()?.why(&query).await?.value;
-    context.output.show(&answer, || color_verdict(&render::why(&query, &answer)))?;
-    if answer.allowed { Ok(()) } else { Err(CliError::No) }
+    let response = context.client()?.why(&query).await?.value;
+    context.output.show(&response, || color_verdict(&render::why(&query, &response)))?;
+    if response.allowed { Ok(()) } else { Err(CliError::No) }
 }
 
 /// Colors the first word of `text` according to the verdict.

@@ -11,17 +11,17 @@ use crate::policy::PathMatch;
 pub(super) struct PathCover(OnceCell<Vec<String>>);
 
 impl PathCover {
-    /// Returns whether `wanted` covers the canonical `path`. `path` must be the same in every call.
-    pub(super) fn matches(&self, wanted: &PathMatch, path: &str) -> bool {
+    /// Returns whether `matcher` covers the canonical `path`. `path` must be the same in every call.
+    pub(super) fn matches(&self, matcher: &PathMatch, path: &str) -> bool {
         let others = || self.0.get_or_init(|| path::interpretations(path));
-        covers(wanted, path) || others().iter().any(|other| covers(wanted, other))
+        covers(matcher, path) || others().iter().any(|other| covers(matcher, other))
     }
 }
 
 /// Matches while ignoring a trailing slash and ASCII case, as the routers of Express and ASP.NET
 /// do.
-fn covers(wanted: &PathMatch, path: &str) -> bool {
-    match wanted {
+fn covers(matcher: &PathMatch, path: &str) -> bool {
+    match matcher {
         PathMatch::Any => true,
         PathMatch::Exact(exact) => stem(exact).eq_ignore_ascii_case(stem(path)),
         PathMatch::Prefix(prefix) => {

@@ -31,20 +31,20 @@ impl OutOfServiceReason {
     /// Returns a short description such as `maintenance: a disk`, or `None` if the instance is in
     /// service.
     pub fn reason(&self) -> Option<String> {
-        let said = |what: &str, why: &Option<String>| match why.as_deref()? {
+        let describe = |what: &str, reason: &Option<String>| match reason.as_deref()? {
             "" => Some(what.to_owned()),
-            why => Some(format!("{what}: {why}")),
+            reason => Some(format!("{what}: {why}")),
         };
-        said(MAINTENANCE, &self.maintenance).or_else(|| said(DRAINED, &self.drained))
+        describe(MAINTENANCE, &self.maintenance).or_else(|| describe(DRAINED, &self.drained))
     }
 
     /// Returns the instance's effective health, given the `health` from its checks. Each reason is
     /// added to `checks` as a failing check, so that other hosts can see it. A critical instance
     /// stays critical.
     pub fn cover(&self, health: Health, checks: &mut BTreeMap<String, CheckStatus>) -> Health {
-        for (name, why) in [(MAINTENANCE, &self.maintenance), (DRAINED, &self.drained)] {
-            if let Some(why) = why {
-                let status = CheckStatus { passing: false, output: why.clone() };
+        for (name, reason) in [(MAINTENANCE, &self.maintenance), (DRAINED, &self.drained)] {
+            if let Some(reason) = reason {
+                let status = CheckStatus { passing: false, output: reason.clone() };
                 checks.insert(name.to_owned(), status);
             }
         }
@@ -59,8 +59,8 @@ impl InstanceSpec {
     /// Returns why the instance is out of service, from the checks that `OutOfServiceReason::cover`
     /// added.
     pub fn out(&self) -> OutOfServiceReason {
-        let why = |name| self.checks.get(name).map(|status: &CheckStatus| status.output.clone());
-        OutOfServiceReason { maintenance: why(MAINTENANCE), drained: why(DRAINED) }
+        let reason = |name| self.checks.get(name).map(|status: &CheckStatus| status.output.clone());
+        OutOfServiceReason { maintenance: reason(MAINTENANCE), drained: reason(DRAINED) }
     }
 }
 

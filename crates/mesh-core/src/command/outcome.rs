@@ -42,7 +42,7 @@ impl Outcome {
             Self::Done(revision)
             | Self::Server { revision, .. }
             | Self::Policy { revision, .. } => Ok(revision),
-            Self::Rejected(why) => Err(why),
+            Self::Rejected(reason) => Err(reason),
         }
     }
 }

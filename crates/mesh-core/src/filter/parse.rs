@@ -22,24 +22,24 @@ pub struct FilterError {
 /// not  = "not" not | "(" or ")" | ATTRIBUTE [ ORDER VALUE ]
 /// ```
 pub(super) fn parse(text: &str) -> Result<Expr, FilterError> {
-    let mut reader = FilterParser { text, at: 0, depth: 0 };
+    let mut parser = FilterParser { text, offset: 0, depth: 0 };
     if text.len() > FILTER_BYTES_MAX {
         let found = text.len();
         return Err(
-            reader.error_here(format!("{found} bytes, expected {FILTER_BYTES_MAX} at most"))
+            parser.error_here(format!("{found} bytes, expected {FILTER_BYTES_MAX} at most"))
         );
     }
-    let test = reader.or()?;
-    match reader.peek() {
-        "" => Ok(test),
-        found => Err(reader.error_here(format!("{found:?}, expected \"and\", \"or\" or the end"))),
+    let expr = parser.or()?;
+    match parser.peek() {
+        "" => Ok(expr),
+        found => Err(parser.error_here(format!("{found:?}, expected \"and\", \"or\" or the end"))),
     }
 }
 
 struct FilterParser<'t> {
     text: &'t str,
     /// The number of bytes consumed.
-    at: usize,
+    offset: usize,
     depth: usize,
 }
 
@@ -57,24 +57,24 @@ impl<'t> FilterParser<'t> {
         join: fn(Vec<Expr>) -> Expr,
     ) -> Result<Expr, FilterError> {
         let first = part(self)?;
-        let mut more = Vec::new();
+        let mut operands = Vec::new();
         while self.consume_if(word) {
-            more.push(part(self)?);
+            operands.push(part(self)?);
         }
-        if more.is_empty() {
+        if operands.is_empty() {
             return Ok(first);
         }
-        more.insert(0, first);
-        Ok(join(more))
+        operands.insert(0, first);
+        Ok(join(operands))
     }
 
     fn not(&mut self) -> Result<Expr, FilterError> {
         self.depth += 1;
         if self.depth > FILTER_DEPTH_MAX {
-            let most = format!("expression is nested more than {FILTER_DEPTH_MAX} levels deep");
-            return Err(self.error_here(most));
+            let message = format!("expression is nested more than {FILTER_DEPTH_MAX} levels deep");
+            return Err(self.error_here(message));
         }
-        let test = if self.consume_if("not") {
+        let expr = if self.consume_if("not") {
             Expr::Not(Box::new(self.not()?))
         } else if self.consume_if("(") {
             let inner = self.or()?;
@@ -87,7 +87,7 @@ impl<'t> FilterParser<'t> {
             self.condition()?
         };
         self.depth -= 1;
-        Ok(test)
+        Ok(expr)
     }
 
     fn condition(&mut self) -> Result<Expr, FilterError> {
@@ -95,37 +95,37 @@ impl<'t> FilterParser<'t> {
         if !name.starts_with(|first: char| first.is_alphanumeric()) {
             return Err(self.error_here(format!("{name:?}, expected an attribute such as status")));
         }
-        let of = Attribute::named(name).map_err(|why| self.error_here(why.to_string()))?;
-        if of.kind() == Kind::Moment {
+        let attribute = Attribute::named(name).map_err(|error| self.error_here(error.to_string()))?;
+        if attribute.kind() == Kind::Moment {
             return Err(self.error_here(format!(
                 "{name} cannot be used in a filter, expected an attribute such as took"
             )));
         }
         self.consume(name);
         let found = self.peek();
-        let Some(order) = Comparison::ALL.into_iter().find(|order| order.as_str() == found) else {
+        let Some(op) = Comparison::ALL.into_iter().find(|op| op.as_str() == found) else {
             return match found {
-                "" | ")" | "and" | "or" => Ok(Expr::Has(of)),
+                "" | ")" | "and" | "or" => Ok(Expr::Has(attribute)),
                 _ => Err(self.error_here(format!("{found:?}, expected one of = != < <= > >="))),
             };
         };
-        let is = match order {
-            Comparison::Is => Some(true),
-            Comparison::IsNot => Some(false),
-            Comparison::Less | Comparison::AtMost | Comparison::More | Comparison::AtLeast => None,
+        let equals = match op {
+            Comparison::Eq => Some(true),
+            Comparison::Ne => Some(false),
+            Comparison::Lt | Comparison::Le | Comparison::Gt | Comparison::Ge => None,
         };
-        match (of.kind(), is) {
+        match (attribute.kind(), equals) {
             (Kind::Text, None) => {
                 Err(self
                     .error_here(format!("{found:?}, expected = or != because {name} is a string")))
             }
-            (Kind::Text, Some(is)) => {
+            (Kind::Text, Some(equals)) => {
                 self.consume(found);
-                Ok(Expr::Text { of, is, text: self.pattern()? })
+                Ok(Expr::Text { attribute, equals, text: self.pattern()? })
             }
             (Kind::Number | Kind::Span | Kind::Moment, _) => {
                 self.consume(found);
-                Ok(Expr::Number { of, order, number: self.number(of)? })
+                Ok(Expr::Number { attribute, op, number: self.number(attribute)? })
             }
         }
     }
@@ -155,15 +155,15 @@ impl<'t> FilterParser<'t> {
         Ok(Pattern { text, is_prefix })
     }
 
-    fn number(&mut self, of: Attribute) -> Result<u64, FilterError> {
+    fn number(&mut self, attribute: Attribute) -> Result<u64, FilterError> {
         let found = self.peek();
         let digits = found.trim_end_matches(|last: char| !last.is_ascii_digit());
         let (unit, number) = (&found[digits.len()..], digits.parse::<u64>().ok());
-        let (number, expected) = match of.kind() {
+        let (number, expected) = match attribute.kind() {
             Kind::Span => {
-                let each = UNITS.iter().find(|(known, _)| *known == unit);
+                let unit_micros = UNITS.iter().find(|(known, _)| *known == unit);
                 let micros =
-                    number.zip(each).and_then(|(count, (_, each))| count.checked_mul(*each));
+                    number.zip(unit_micros).and_then(|(count, (_, unit_micros))| count.checked_mul(*unit_micros));
                 (micros, "a duration such as 250ms or 2s")
             }
             Kind::Number | Kind::Text | Kind::Moment => {
@@ -180,9 +180,9 @@ impl<'t> FilterParser<'t> {
     /// Skips whitespace and returns the next word, quoted string or operator. Returns an empty
     /// string at the end.
     fn peek(&mut self) -> &'t str {
-        let rest = &self.text[self.at..];
+        let rest = &self.text[self.offset..];
         let next = rest.trim_start();
-        self.at += rest.len() - next.len();
+        self.offset += rest.len() - next.len();
         let is_word = |c: char| c.is_alphanumeric() || c == '_';
         let len = match next.chars().next() {
             None => 0,
@@ -196,7 +196,7 @@ impl<'t> FilterParser<'t> {
 
     /// Consumes the token that `peek` returned.
     fn consume(&mut self, found: &str) {
-        self.at += found.len();
+        self.offset += found.len();
     }
 
     fn consume_if(&mut self, word: &str) -> bool {
@@ -210,7 +210,7 @@ impl<'t> FilterParser<'t> {
     /// Creates an error at the column of the next token.
     fn error_here(&mut self, message: String) -> FilterError {
         self.peek();
-        FilterError { column: self.text[..self.at].chars().count() + 1, message }
+        FilterError { column: self.text[..self.offset].chars().count() + 1, message }
     }
 }
 
@@ -218,11 +218,11 @@ impl<'t> FilterParser<'t> {
 /// unterminated.
 fn quoted_len(text: &str) -> usize {
     let mut is_escaped = false;
-    for (at, character) in text.char_indices().skip(1) {
+    for (offset, character) in text.char_indices().skip(1) {
         match character {
             _ if is_escaped => is_escaped = false,
             '\\' => is_escaped = true,
-            '"' => return at + 1,
+            '"' => return offset + 1,
             _ => {}
         }
     }

@@ -11,23 +11,23 @@ use crate::resource::ServiceRoutes;
 /// like identifiers (numbers, IDs, hashes) become `*`.
 pub fn template(path: &str, routes: Option<&ServiceRoutes>, out: &mut String) {
     let begin = out.len();
-    let mut kept = 0;
+    let mut literal_len = 0;
     for route in routes.map_or(&[][..], |routes| &routes.routes) {
         match &route.matches.path {
             PathMatch::Any => {}
-            wanted if !wanted.matches(path) => {}
-            PathMatch::Exact(_) => kept = path.len(),
-            PathMatch::Prefix(prefix) => kept = prefix.trim_end_matches('/').len(),
+            matcher if !matcher.matches(path) => {}
+            PathMatch::Exact(_) => literal_len = path.len(),
+            PathMatch::Prefix(prefix) => literal_len = prefix.trim_end_matches('/').len(),
             PathMatch::Regex(pattern) => {
                 out.push_str(pattern.as_str());
                 return truncate_template(out, begin);
             }
         }
-        if kept > 0 {
+        if literal_len > 0 {
             break;
         }
     }
-    let (fixed, rest) = path.split_at_checked(kept).unwrap_or(("", path));
+    let (fixed, rest) = path.split_at_checked(literal_len).unwrap_or(("", path));
     out.push_str(fixed);
     for (number, segment) in rest.split('/').enumerate() {
         if number > 0 {

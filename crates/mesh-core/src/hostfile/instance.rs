@@ -29,12 +29,12 @@ const INSTANCE: Keys = Keys {
         "plaintext",
         "metrics",
     ],
-    later: &["drain", "ports", "protocol", "tags"],
+    reserved: &["drain", "ports", "protocol", "tags"],
 };
-const METRICS: Keys = Keys { known: &["port", "path"], later: &[] };
+const METRICS: Keys = Keys { known: &["port", "path"], reserved: &[] };
 pub(super) const METRICS_PATH: &str = "/metrics";
 const UPSTREAM: Keys =
-    Keys { known: &["service", "listen", "at"], later: &["datacenter", "dc", "subset"] };
+    Keys { known: &["service", "listen", "at"], reserved: &["datacenter", "dc", "subset"] };
 
 const UPSTREAM_TEXT: &str = "\"db\" or { service = \"db\", listen = \"127.0.0.1:9001\" }";
 const UNIT_TEXT: &str =
@@ -42,51 +42,51 @@ const UNIT_TEXT: &str =
 const USER_TEXT: &str = "a user's name such as \"web\"";
 
 /// Parses the tables under `instance`, in source order.
-pub(super) fn instances(walk: &mut TomlReader<'_>, value: &Value<'_>) -> Vec<InstanceFile> {
+pub(super) fn instances(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Vec<InstanceFile> {
     let expected = "a table for each instance, written [instance.NAME]";
-    let Some(tables) = walk.table("instance", value, expected) else { return Vec::new() };
+    let Some(tables) = reader.table("instance", value, expected) else { return Vec::new() };
     if tables.entries.len() > INSTANCES_PER_NODE_MAX {
         let found = tables.entries.len();
         let message =
             format!("file has {found} instances, expected at most {INSTANCES_PER_NODE_MAX}");
-        walk.error(tables.span.clone(), message);
+        reader.error(tables.span.clone(), message);
     }
     let mut ordered: Vec<_> = tables.iter().collect();
     ordered.sort_by_key(|(_, _, value)| value.span().start);
     let mut instances = Vec::with_capacity(ordered.len());
     let mut listens = ListenAddresses::default();
     for (name, span, value) in ordered {
-        let what = format!("instance.{name}");
-        let table = walk.table(&what, value, &format!("a table, written [{what}]"));
-        let id: Option<InstanceId> = walk.accept(span, name.parse());
+        let table_name = format!("instance.{name}");
+        let table = reader.table(&table_name, value, &format!("a table, written [{what}]"));
+        let id: Option<InstanceId> = reader.accept(span, name.parse());
         let Some(table) = table else { continue };
-        instances.extend(instance(walk, &what, &table, id, &mut listens));
+        instances.extend(instance(reader, &table_name, &table, id, &mut listens));
     }
     instances
 }
 
 fn instance(
-    walk: &mut TomlReader<'_>, what: &str, table: &Table<'_, '_>, id: Option<InstanceId>,
+    reader: &mut TomlReader<'_>, table_name: &str, table: &Table<'_, '_>, id: Option<InstanceId>,
     listens: &mut ListenAddresses,
 ) -> Option<InstanceFile> {
-    walk.keys(table, &INSTANCE);
-    let service: Option<ServiceName> = required(walk, what, table, "service", "\"web\"")
-        .and_then(|v| walk.parsed("service", v, "a service's name such as \"web\""));
-    let port = required(walk, what, table, "port", "8080")
-        .and_then(|v| walk.integer("port", v, 1..=u32::from(u16::MAX)))
+    reader.keys(table, &INSTANCE);
+    let service: Option<ServiceName> = required(reader, table_name, table, "service", "\"web\"")
+        .and_then(|v| reader.parsed("service", v, "a service's name such as \"web\""));
+    let port = required(reader, table_name, table, "port", "8080")
+        .and_then(|v| reader.integer("port", v, 1..=u32::from(u16::MAX)))
         .and_then(|port| u16::try_from(port).ok());
     let weight =
-        table.get("weight").and_then(|v| walk.integer("weight", v, 1..=INSTANCE_WEIGHT_MAX));
-    let address = table.get("address").and_then(|v| address(walk, v));
-    let unit = table.get("unit").and_then(|v| text(walk, "unit", v, UNIT_TEXT, is_unit));
-    let user = table.get("user").and_then(|v| text(walk, "user", v, USER_TEXT, is_user));
-    let meta = table.get("meta").map(|v| walk.meta(v)).unwrap_or_default();
-    let upstreams = table.get("upstreams").map(|v| upstreams(walk, v, listens));
-    let checks = table.get("check").map(|v| checks(walk, what, v)).unwrap_or_default();
+        table.get("weight").and_then(|v| reader.integer("weight", v, 1..=INSTANCE_WEIGHT_MAX));
+    let address = table.get("address").and_then(|v| address(reader, v));
+    let unit = table.get("unit").and_then(|v| text(reader, "unit", v, UNIT_TEXT, is_unit));
+    let user = table.get("user").and_then(|v| text(reader, "user", v, USER_TEXT, is_user));
+    let meta = table.get("meta").map(|v| reader.meta(v)).unwrap_or_default();
+    let upstreams = table.get("upstreams").map(|v| upstreams(reader, v, listens));
+    let checks = table.get("check").map(|v| checks(reader, table_name, v)).unwrap_or_default();
     let plaintext =
-        table.get("plaintext").and_then(|v| walk.choice("plaintext", v, &Plaintext::ALL));
-    let metrics = table.get("metrics").and_then(|v| metrics(walk, v));
-    validate_checks(walk, what, table, id.as_ref(), &checks);
+        table.get("plaintext").and_then(|v| reader.choice("plaintext", v, &Plaintext::ALL));
+    let metrics = table.get("metrics").and_then(|v| metrics(reader, v));
+    validate_checks(reader, table_name, table, id.as_ref(), &checks);
     let port = port?;
     Some(InstanceFile {
         id: id?,
@@ -99,28 +99,28 @@ fn instance(
         meta,
         upstreams: upstreams.unwrap_or_default(),
         checks,
-        origin: walk.origin(&table.span),
+        origin: reader.origin(&table.span),
         plaintext,
-        metrics: metrics.map(|(own, path)| MetricsFile { port: own.unwrap_or(port), path }),
+        metrics: metrics.map(|(metrics_port, path)| MetricsFile { port: metrics_port.unwrap_or(port), path }),
     })
 }
 
 /// Parses `metrics` into an optional port and a path.
-fn metrics(walk: &mut TomlReader<'_>, value: &Value<'_>) -> Option<(Option<u16>, String)> {
-    let table = walk.table("metrics", value, "such as { port = 9100, path = \"/metrics\" }")?;
-    walk.keys(&table, &METRICS);
-    let port = table.get("port").and_then(|v| walk.integer("port", v, 1..=u32::from(u16::MAX)));
-    let path = table.get("path").map(|v| path(walk, "path", v));
+fn metrics(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Option<(Option<u16>, String)> {
+    let table = reader.table("metrics", value, "such as { port = 9100, path = \"/metrics\" }")?;
+    reader.keys(&table, &METRICS);
+    let port = table.get("port").and_then(|v| reader.integer("port", v, 1..=u32::from(u16::MAX)));
+    let path = table.get("path").map(|v| path(reader, "path", v));
     let path = path.unwrap_or_else(|| Some(METRICS_PATH.to_owned()))?;
     Some((port.and_then(|port| u16::try_from(port).ok()), path))
 }
 
 /// Validates the checks against the rest of the instance.
 fn validate_checks(
-    walk: &mut TomlReader<'_>, what: &str, table: &Table<'_, '_>, id: Option<&InstanceId>,
+    reader: &mut TomlReader<'_>, table_name: &str, table: &Table<'_, '_>, id: Option<&InstanceId>,
     checks: &[CheckFile],
 ) {
-    let Some(place) = table.get("check").map(|value| value.span()) else { return };
+    let Some(span) = table.get("check").map(|value| value.span()) else { return };
     for check in checks {
         let message = match &check.kind {
             CheckKind::Unit if table.get("unit").is_none() => {
@@ -137,27 +137,27 @@ fn validate_checks(
             | CheckKind::Unit
             | CheckKind::Alias(_) => continue,
         };
-        walk.error(place.clone(), message);
+        reader.error(span.clone(), message);
     }
 }
 
 fn required<'a, 't>(
-    walk: &mut TomlReader<'_>, what: &str, table: &Table<'a, 't>, key: &str, example: &str,
+    reader: &mut TomlReader<'_>, table_name: &str, table: &Table<'a, 't>, key: &str, example: &str,
 ) -> Option<&'a Value<'t>> {
     let value = table.get(key);
     if value.is_none() {
         let message = format!("{what} has no {key}, expected such as {key} = {example}");
-        walk.missing(table.span.clone(), message);
+        reader.missing(table.span.clone(), message);
     }
     value
 }
 
-fn address(walk: &mut TomlReader<'_>, value: &Value<'_>) -> Option<IpAddr> {
+fn address(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Option<IpAddr> {
     let expected = "an address of this host such as \"127.0.0.1\"";
-    let text = walk.string("address", value, expected)?;
+    let text = reader.string("address", value, expected)?;
     match text.parse::<IpAddr>() {
         Ok(ip) if !ip.is_unspecified() && !ip.is_multicast() && !is_broadcast(ip) => Some(ip),
-        Ok(_) | Err(_) => walk.mismatch("address", value, expected),
+        Ok(_) | Err(_) => reader.mismatch("address", value, expected),
     }
 }
 
@@ -166,11 +166,11 @@ fn is_broadcast(ip: IpAddr) -> bool {
 }
 
 fn text(
-    walk: &mut TomlReader<'_>, what: &str, value: &Value<'_>, expected: &str,
-    good: impl Fn(&str) -> bool,
+    reader: &mut TomlReader<'_>, key: &str, value: &Value<'_>, expected: &str,
+    is_valid: impl Fn(&str) -> bool,
 ) -> Option<String> {
-    let text = walk.string(what, value, expected)?;
-    if good(text) { Some(text.to_owned()) } else { walk.mismatch(what, value, expected) }
+    let text = reader.string(key, value, expected)?;
+    if is_valid(text) { Some(text.to_owned()) } else { reader.mismatch(key, value, expected) }
 }
 
 /// Returns whether `text` is a unit name, or a path in which every part is a unit. Any other value
@@ -185,24 +185,24 @@ fn is_unit(text: &str) -> bool {
 struct ListenAddresses(BTreeMap<SocketAddr, u32>);
 
 fn upstreams(
-    walk: &mut TomlReader<'_>, value: &Value<'_>, listens: &mut ListenAddresses,
+    reader: &mut TomlReader<'_>, value: &Value<'_>, listens: &mut ListenAddresses,
 ) -> Vec<UpstreamFile> {
     let DeValue::Array(items) = value.get_ref() else {
         let expected = format!("a list of {UPSTREAM_TEXT}");
-        return walk.mismatch("upstreams", value, &expected).unwrap_or_default();
+        return reader.mismatch("upstreams", value, &expected).unwrap_or_default();
     };
     if items.len() > UPSTREAMS_MAX {
         let found = items.len();
         let message = format!("upstreams has {found} values, expected at most {UPSTREAMS_MAX}");
-        walk.error(value.span(), message);
+        reader.error(value.span(), message);
         return Vec::new();
     }
     let mut upstreams: Vec<UpstreamFile> = Vec::with_capacity(items.len());
     for item in items.iter() {
-        let Some(upstream) = upstream(walk, item, listens) else { continue };
+        let Some(upstream) = upstream(reader, item, listens) else { continue };
         if upstreams.iter().any(|other| other.service == upstream.service) {
             let message = format!("upstream {} is given twice", upstream.service);
-            walk.error(item.span(), message);
+            reader.error(item.span(), message);
         }
         upstreams.push(upstream);
     }
@@ -210,50 +210,50 @@ fn upstreams(
 }
 
 fn upstream(
-    walk: &mut TomlReader<'_>, value: &Value<'_>, listens: &mut ListenAddresses,
+    reader: &mut TomlReader<'_>, value: &Value<'_>, listens: &mut ListenAddresses,
 ) -> Option<UpstreamFile> {
     if let DeValue::String(name) = value.get_ref() {
-        let service = walk.accept(value.span(), name.parse())?;
+        let service = reader.accept(value.span(), name.parse())?;
         return Some(UpstreamFile { service, listen: None, at: None });
     }
-    let table = walk.table("upstream", value, UPSTREAM_TEXT)?;
-    walk.keys(&table, &UPSTREAM);
-    let service = required(walk, "upstream", &table, "service", "\"db\"")
-        .and_then(|v| walk.parsed("service", v, "a service's name such as \"db\""));
-    let listen = table.get("listen").and_then(|v| listen(walk, v, listens));
-    let at = table.get("at").and_then(|v| redirect_address(walk, v));
+    let table = reader.table("upstream", value, UPSTREAM_TEXT)?;
+    reader.keys(&table, &UPSTREAM);
+    let service = required(reader, "upstream", &table, "service", "\"db\"")
+        .and_then(|v| reader.parsed("service", v, "a service's name such as \"db\""));
+    let listen = table.get("listen").and_then(|v| listen(reader, v, listens));
+    let at = table.get("at").and_then(|v| redirect_address(reader, v));
     Some(UpstreamFile { service: service?, listen, at })
 }
 
-fn redirect_address(walk: &mut TomlReader<'_>, value: &Value<'_>) -> Option<SocketAddr> {
+fn redirect_address(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Option<SocketAddr> {
     let expected = "the address that the application dials such as \"10.0.0.5:5432\"";
-    let text = walk.string("at", value, expected)?;
+    let text = reader.string("at", value, expected)?;
     match text.parse::<SocketAddr>() {
         // Loopback traffic is never redirected.
         Ok(found) if !found.ip().is_loopback() && found.port() != 0 => {
             Some(SocketAddr::new(found.ip().to_canonical(), found.port()))
         }
-        Ok(_) | Err(_) => walk.mismatch("at", value, expected),
+        Ok(_) | Err(_) => reader.mismatch("at", value, expected),
     }
 }
 
 fn listen(
-    walk: &mut TomlReader<'_>, value: &Value<'_>, listens: &mut ListenAddresses,
+    reader: &mut TomlReader<'_>, value: &Value<'_>, listens: &mut ListenAddresses,
 ) -> Option<SocketAddr> {
     let expected = "a loopback address and port such as \"127.0.0.1:9001\"";
-    let text = walk.string("listen", value, expected)?;
+    let text = reader.string("listen", value, expected)?;
     let address = match text.parse::<SocketAddr>() {
         // Rebuild the address to drop any IPv6 scope ID.
         Ok(found) if found.ip().is_loopback() && found.port() != 0 => {
             SocketAddr::new(found.ip(), found.port())
         }
-        Ok(_) | Err(_) => return walk.mismatch("listen", value, expected),
+        Ok(_) | Err(_) => return reader.mismatch("listen", value, expected),
     };
     let span: Range<usize> = value.span();
-    let line = walk.origin(&span).line;
+    let line = reader.origin(&span).line;
     match listens.0.get(&address) {
         Some(first) => {
-            walk.error(
+            reader.error(
                 span,
                 format!("listen address {address} is used twice, first at line {first}"),
             );

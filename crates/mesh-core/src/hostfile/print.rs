@@ -83,8 +83,8 @@ fn print_check(lines: &mut Vec<String>, check: &CheckFile) {
     lines.extend(
         (interval_ms != INTERVAL_MS).then(|| format!("interval = {}", duration(interval_ms))),
     );
-    let usual = default_timeout(interval_ms);
-    lines.extend((timeout_ms != usual).then(|| format!("timeout = {}", duration(timeout_ms))));
+    let default_ms = default_timeout(interval_ms);
+    lines.extend((timeout_ms != default_ms).then(|| format!("timeout = {}", duration(timeout_ms))));
     lines.extend((rise != RISE).then(|| format!("rise = {rise}")));
     lines.extend((fall != FALL).then(|| format!("fall = {fall}")));
 }

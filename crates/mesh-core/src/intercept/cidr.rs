@@ -48,8 +48,8 @@ impl Net {
         all.sort();
         all.dedup();
         let within = |one: &Self, other: &Self| one != other && other.0.contains(&one.0);
-        let kept = all.iter().filter(|one| !all.iter().any(|other| within(one, other)));
-        kept.copied().collect()
+        let outermost = all.iter().filter(|one| !all.iter().any(|other| within(one, other)));
+        outermost.copied().collect()
     }
 
     /// Returns whether this is an IPv4 network.
@@ -137,8 +137,8 @@ impl Ports {
         let mut merged: Vec<Self> = Vec::new();
         for next in all {
             match merged.last_mut() {
-                Some(held) if next.first <= held.last.saturating_add(1) => {
-                    held.last = held.last.max(next.last);
+                Some(previous) if next.first <= previous.last.saturating_add(1) => {
+                    previous.last = previous.last.max(next.last);
                 }
                 Some(_) | None => merged.push(next),
             }

@@ -82,7 +82,7 @@ impl Table {
     /// source port. If the kernel rewrote that port, another process could own it and be mistaken
     /// for the caller, so such connections are rejected.
     fn agent_input_chain(&self) -> Vec<String> {
-        let changed = format!("tcp dport {} ct status snat", self.agent_ports);
+        let snat_match = format!("tcp dport {} ct status snat", self.agent_ports);
         vec![
             "type filter hook input priority 0; policy accept;".to_owned(),
             format!("{NOT_SYN} accept"),
@@ -92,31 +92,31 @@ impl Table {
     }
 
     fn inbound_chain(&self) -> Vec<String> {
-        let of = |mode: Option<Plaintext>| {
-            let doors = self.doors().filter(|(_, door)| mode.is_none_or(|mode| mode == door.mode));
-            set(doors.map(|(port, _)| port))
+        let ports_with_mode = |mode: Option<Plaintext>| {
+            let service_ports = self.doors().filter(|(_, service_port)| mode.is_none_or(|mode| mode == service_port.mode));
+            set(service_ports.map(|(port, _)| port))
         };
         let mut lines = vec![
             "type filter hook input priority 0; policy accept;".to_owned(),
             format!("{NOT_SYN} accept"),
         ];
         lines.extend(LOCAL_ACCEPT_RULES.map(ToOwned::to_owned));
-        if let Some(ports) = of(None) {
-            let count = |of: &str, set: &str| {
+        if let Some(ports) = ports_with_mode(None) {
+            let count = |ports_with_mode: &str, set: &str| {
                 format!("tcp dport {ports} update @{set} {{ {of} saddr . tcp dport counter }}")
             };
             lines.extend([count("ip", "callers4"), count("ip6", "callers6")]);
         }
         lines.extend(
             by_family(&self.except_from)
-                .map(|(of, nets)| format!("{of} saddr {nets} accept comment \"except_from\"")),
+                .map(|(ports_with_mode, nets)| format!("{of} saddr {nets} accept comment \"except_from\"")),
         );
-        let audited = self.doors().filter(|(_, door)| door.mode == Plaintext::Audit);
+        let audited = self.doors().filter(|(_, service_port)| service_port.mode == Plaintext::Audit);
         lines.extend(audited.map(|(port, ServicePort { service, .. })| {
-            let said = format!("mesh: {service} called in plain: ");
+            let log_prefix = format!("mesh: {service} called in plain: ");
             format!("tcp dport {port} limit rate 10/minute log prefix \"{said}\"")
         }));
-        if let Some(ports) = of(Some(Plaintext::Strict)) {
+        if let Some(ports) = ports_with_mode(Some(Plaintext::Strict)) {
             lines.push(format!("tcp dport {ports} reject with tcp reset"));
         }
         lines
@@ -151,8 +151,8 @@ fn chain(name: &str, lines: &[String]) -> String {
 }
 
 /// Renders a rule as nftables lines, one for each address family that it names.
-fn render_rule(rule: &Rule, to_agent: Ports) -> Vec<String> {
-    let who = match &rule.who {
+fn render_rule(rule: &Rule, agent_ports: Ports) -> Vec<String> {
+    let caller_match = match &rule.caller {
         CallerMatch::Everyone => String::new(),
         CallerMatch::Users(users) => format!("meta skuid {} ", set(users).unwrap_or_default()),
         CallerMatch::Unit(unit) => {
@@ -163,17 +163,17 @@ fn render_rule(rule: &Rule, to_agent: Ports) -> Vec<String> {
     let ports = match set(Ports::merged(&rule.ports)) {
         Some(ports) => format!("tcp dport {ports} "),
         // A redirect to a port requires a protocol match.
-        None if rule.taken => "meta l4proto tcp ".to_owned(),
+        None if rule.redirect => "meta l4proto tcp ".to_owned(),
         None => String::new(),
     };
-    let verdict = if rule.taken { format!("redirect to :{to_agent}") } else { "return".to_owned() };
+    let verdict = if rule.redirect { format!("redirect to :{to_agent}") } else { "return".to_owned() };
     let line = |to: String| {
-        format!("{who}{to}{ports}{verdict} comment \"{}\"", truncate_comment(&rule.why))
+        format!("{who}{to}{ports}{verdict} comment \"{}\"", truncate_comment(&rule.reason))
     };
     if rule.to.is_empty() {
         return vec![line(String::new())];
     }
-    by_family(&rule.to).map(|(of, nets)| line(format!("{of} daddr {nets} "))).collect()
+    by_family(&rule.to).map(|(family, nets)| line(format!("{of} daddr {nets} "))).collect()
 }
 
 /// Truncates `text` to fit an nftables comment, which is limited to 127 bytes.
@@ -185,8 +185,8 @@ fn truncate_comment(text: &str) -> &str {
 /// families are skipped.
 fn by_family(nets: &[Net]) -> impl Iterator<Item = (&'static str, String)> {
     let all = Net::merged(nets);
-    [("ip", true), ("ip6", false)].into_iter().filter_map(move |(of, is_ipv4)| {
-        Some((of, set(all.iter().filter(|net| net.is_ipv4() == is_ipv4))?))
+    [("ip", true), ("ip6", false)].into_iter().filter_map(move |(family, is_ipv4)| {
+        Some((family, set(all.iter().filter(|net| net.is_ipv4() == is_ipv4))?))
     })
 }
 

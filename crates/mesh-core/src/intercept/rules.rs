@@ -36,23 +36,23 @@ pub(super) enum CallerMatch {
 /// An interception rule. All of its conditions must match.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Rule {
-    pub(super) who: CallerMatch,
+    pub(super) caller: CallerMatch,
     /// The destination networks. Empty matches every address.
     pub(super) to: Vec<Net>,
     /// The destination ports. Empty matches every port.
     pub(super) ports: Vec<Ports>,
-    pub(super) taken: bool,
-    pub(super) why: String,
+    pub(super) redirect: bool,
+    pub(super) reason: String,
 }
 
 impl Rule {
     fn matches(&self, caller: Caller<'_>, to: SocketAddr) -> bool {
-        let who = match &self.who {
+        let caller_matches = match &self.caller {
             CallerMatch::Everyone => true,
             CallerMatch::Users(users) => users.contains(&caller.uid),
             CallerMatch::Unit(unit) => unit.holds(caller.cgroup),
         };
-        who && (self.to.is_empty() || self.to.iter().any(|net| net.contains(to.ip())))
+        caller_matches && (self.to.is_empty() || self.to.iter().any(|net| net.contains(to.ip())))
             && (self.ports.is_empty() || self.ports.iter().any(|one| one.contains(to.port())))
     }
 }
@@ -63,7 +63,7 @@ impl Table {
         let to = SocketAddr::new(to.ip().to_canonical(), to.port());
         let rule = self.rules().into_iter().find(|rule| rule.matches(caller, to));
         match rule {
-            Some(Rule { taken, why, .. }) => Verdict { taken, why },
+            Some(Rule { redirect: taken, reason, .. }) => Verdict { taken, why: reason },
             None => Verdict { taken: false, why: "no rule takes it".to_owned() },
         }
     }
@@ -71,49 +71,49 @@ impl Table {
     /// Returns the rules in order. All exemptions precede the redirects, except that the redirect
     /// for service virtual IPs comes right after SSH.
     pub(super) fn rules(&self) -> Vec<Rule> {
-        let spare = |to: Vec<Net>, ports: Vec<Ports>, why: &str| Rule {
-            who: CallerMatch::Everyone,
+        let exempt_rule = |to: Vec<Net>, ports: Vec<Ports>, reason: &str| Rule {
+            caller: CallerMatch::Everyone,
             to,
             ports,
-            taken: false,
-            why: why.to_owned(),
+            redirect: false,
+            reason: reason.to_owned(),
         };
-        let own = self.own.iter().filter_map(|port| Ports::one(*port)).chain([self.agent_ports]);
+        let mesh_ports = self.own.iter().filter_map(|port| Ports::one(*port)).chain([self.agent_ports]);
         let ssh = Ports::one(super::SSH_PORT).into_iter().collect();
-        let mut rules = vec![spare(Vec::new(), ssh, "ssh")];
+        let mut rules = vec![exempt_rule(Vec::new(), ssh, "ssh")];
         if self.names {
             // This includes the agent's own connections, because it makes one to probe whether the
             // rule is installed.
-            let names = spare(vec![Net::NAMES], Vec::new(), "names");
-            rules.push(Rule { taken: true, ..names });
+            let names = exempt_rule(vec![Net::NAMES], Vec::new(), "names");
+            rules.push(Rule { redirect: true, ..names });
         }
         rules.extend([
             Rule {
-                who: CallerMatch::Users(BTreeSet::from([self.agent])),
-                ..spare(Vec::new(), Vec::new(), "the agent's own")
+                caller: CallerMatch::Users(BTreeSet::from([self.agent])),
+                ..exempt_rule(Vec::new(), Vec::new(), "the agent's own")
             },
-            spare(Net::LOOPBACK.to_vec(), Vec::new(), "loopback"),
-            spare(Vec::new(), own.collect(), "the mesh itself"),
+            exempt_rule(Net::LOOPBACK.to_vec(), Vec::new(), "loopback"),
+            exempt_rule(Vec::new(), mesh_ports.collect(), "the mesh itself"),
         ]);
         if !self.reach.except.is_empty() {
-            rules.push(spare(self.reach.except.clone(), Vec::new(), "except"));
+            rules.push(exempt_rule(self.reach.except.clone(), Vec::new(), "except"));
         }
         if !self.reach.except_ports.is_empty() {
-            rules.push(spare(Vec::new(), self.reach.except_ports.clone(), "except_ports"));
+            rules.push(exempt_rule(Vec::new(), self.reach.except_ports.clone(), "except_ports"));
         }
-        let take = |who: CallerMatch, why: String| Rule {
-            who,
+        let redirect_rule = |caller: CallerMatch, reason: String| Rule {
+            caller,
             to: self.reach.to.clone(),
             ports: self.reach.ports.clone(),
-            taken: true,
-            why,
+            redirect: true,
+            reason,
         };
         if !self.users.is_empty() {
-            rules.push(take(CallerMatch::Users(self.users.clone()), "users".to_owned()));
+            rules.push(redirect_rule(CallerMatch::Users(self.users.clone()), "users".to_owned()));
         }
-        let of_unit =
-            |unit: &UnitPath| take(CallerMatch::Unit(unit.clone()), format!("unit {unit}"));
-        rules.extend(self.units.iter().map(of_unit));
+        let unit_rule =
+            |unit: &UnitPath| redirect_rule(CallerMatch::Unit(unit.clone()), format!("unit {unit}"));
+        rules.extend(self.units.iter().map(unit_rule));
         rules
     }
 }

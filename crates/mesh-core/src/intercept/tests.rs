@@ -211,11 +211,11 @@ fn first_matching_rule_decides() {
         (1000, "/", "127.0.0.1:5432", false, "loopback"),
         (991, "/system.slice/web.service", "10.1.2.3:5432", false, "the agent's own"),
     ];
-    for (uid, cgroup, to, taken, why) in cases {
+    for (uid, cgroup, to, taken, reason) in cases {
         let verdict = table.taken(Caller { uid, cgroup }, to.parse().unwrap());
         assert_eq!(
             verdict,
-            Verdict { taken, why: why.to_owned() },
+            Verdict { taken, why: reason.to_owned() },
             "user {uid} in {cgroup} to {to}"
         );
     }

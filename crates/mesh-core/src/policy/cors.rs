@@ -43,14 +43,14 @@ pub struct InvalidOrigin(String);
 pub(crate) fn origin(text: &str) -> Result<String, InvalidOrigin> {
     let is_origin = || {
         let (scheme, host) = text.split_once("://")?;
-        let usual = match scheme {
+        let default_port = match scheme {
             "http" => 80,
             "https" => 443,
             _ => return None,
         };
         let (name, port) = host_and_port(host).ok()?;
         let same = match port {
-            Some(port) => port.get() != usual && host == format!("{name}:{port}"),
+            Some(port) => port.get() != default_port && host == format!("{name}:{port}"),
             None => host == name,
         };
         same.then_some(())
@@ -69,8 +69,8 @@ impl Cors {
     /// is returned, which a browser treats as a denial.
     pub fn fields(&self, origin: Option<&[u8]>, preflight: bool) -> Vec<(&'static str, String)> {
         let mut fields = Vec::new();
-        let anybody = self.origins.iter().any(|allowed| allowed == "*");
-        let allowed = if anybody {
+        let any_origin = self.origins.iter().any(|allowed| allowed == "*");
+        let allowed = if any_origin {
             Some("*")
         } else {
             // The response depends on the origin, which caches need to know.

@@ -45,8 +45,8 @@ impl FromStr for ExternalHost {
     type Err = InvalidExternalHost;
 
     fn from_str(text: &str) -> Result<Self, InvalidExternalHost> {
-        let invalid = |why: String| InvalidExternalHost { found: text.to_owned(), why };
-        let (name, port) = host_and_port(text).map_err(|why| invalid(format!(" ({why})")))?;
+        let invalid = |error: String| InvalidExternalHost { found: text.to_owned(), why: error };
+        let (name, port) = host_and_port(text).map_err(|error| invalid(format!(" ({why})")))?;
         if name.contains('_') {
             // Requests may name such a host, but older servers would fail to decode it from the log
             // and halt.

@@ -75,8 +75,8 @@ enum WrittenThrottle {
 }
 
 impl From<WrittenThrottle> for Throttle {
-    fn from(written: WrittenThrottle) -> Self {
-        match written {
+    fn from(serialized: WrittenThrottle) -> Self {
+        match serialized {
             WrittenThrottle::All(rate) => Self { rate, percent: Percent::ALL },
             WrittenThrottle::Some(rate, percent) => Self { rate, percent },
         }
@@ -129,15 +129,15 @@ impl FromStr for Percent {
     /// Parses the decimal exactly, without going through floating point.
     fn from_str(text: &str) -> Result<Self, InvalidShare> {
         let parse = || {
-            let (whole, part) = text.split_once('.').unwrap_or((text, "0"));
+            let (whole, fraction) = text.split_once('.').unwrap_or((text, "0"));
             let digits = |text: &str| text.bytes().all(|byte| byte.is_ascii_digit());
-            let part = part.trim_end_matches('0');
-            if !digits(whole) || !digits(part) || part.len() > 4 {
+            let fraction = fraction.trim_end_matches('0');
+            if !digits(whole) || !digits(fraction) || fraction.len() > 4 {
                 return None;
             }
             let whole = whole.parse::<u32>().ok()?.checked_mul(MILLION / 100)?;
-            let part = format!("{part:0<4}").parse::<u32>().ok()?;
-            whole.checked_add(part).filter(|all| *all <= MILLION)
+            let fraction = format!("{part:0<4}").parse::<u32>().ok()?;
+            whole.checked_add(fraction).filter(|all| *all <= MILLION)
         };
         parse().map(Self).ok_or_else(|| InvalidShare::Percent(text.to_owned()))
     }
@@ -145,8 +145,8 @@ impl FromStr for Percent {
 
 impl fmt::Display for Percent {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (whole, part) = (self.0 / (MILLION / 100), self.0 % (MILLION / 100));
-        match part {
+        let (whole, fraction) = (self.0 / (MILLION / 100), self.0 % (MILLION / 100));
+        match fraction {
             0 => write!(f, "{whole}"),
             _ => write!(f, "{whole}.{}", format!("{part:04}").trim_end_matches('0')),
         }

@@ -54,7 +54,7 @@ impl FromStr for FieldName {
     fn from_str(name: &str) -> Result<Self, InvalidField> {
         let lower = header_name(name).map_err(|_| InvalidField::Name(name.to_owned()))?;
         match reserved_reason(name) {
-            Some(why) => Err(InvalidField::Reserved { name: lower, why }),
+            Some(reason) => Err(InvalidField::Reserved { name: lower, why: reason }),
             None => Ok(Self(lower)),
         }
     }
@@ -220,8 +220,8 @@ mod tests {
 
     #[test]
     fn deserialization_validates_fields() {
-        let read = |text: &str| serde_json::from_str::<Field>(text).map_err(|why| why.to_string());
+        let read = |text: &str| serde_json::from_str::<Field>(text).map_err(|error| error.to_string());
         assert_eq!(read("[\"x-a\",\"1\"]").map(|field| field.to_string()), Ok("x-a: 1".to_owned()));
-        assert!(read("[\"host\",\"1\"]").is_err_and(|why| why.contains("may not be changed")));
+        assert!(read("[\"host\",\"1\"]").is_err_and(|error| error.contains("may not be changed")));
     }
 }

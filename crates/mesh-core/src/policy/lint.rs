@@ -13,16 +13,16 @@ pub fn lint<'a>(
 ) -> impl Iterator<Item = String> {
     let behind_proxies: BTreeSet<_> = context
         .filter_map(|object| match object {
-            PolicyObject::Options(one) if !one.options.trusted_proxies.is_empty() => {
-                Some(&one.service)
+            PolicyObject::Options(service_options) if !service_options.options.trusted_proxies.is_empty() => {
+                Some(&service_options.service)
             }
             _ => None,
         })
         .collect();
     objects.flat_map(move |object| {
         let is_behind_proxy = behind_proxies.contains(object.service());
-        let arrives = move |name: &str| is_behind_proxy && is_forwarding_header(name.as_bytes());
-        stripped_header_warnings_except(object, arrives)
+        let is_forwarded = move |name: &str| is_behind_proxy && is_forwarding_header(name.as_bytes());
+        stripped_header_warnings_except(object, is_forwarded)
             .chain(unused(object))
             .chain(get_without_head(object))
             .chain(case_sensitive(object))
@@ -32,7 +32,7 @@ pub fn lint<'a>(
 /// Most frameworks run the GET handler for HEAD, and send its status and headers.
 fn get_without_head(object: &PolicyObject) -> Option<String> {
     let PolicyObject::Rule(rule) = object else { return None };
-    let lists = |one: &HttpMatch, method| one.methods.iter().any(|named| named.as_str() == method);
+    let lists = |matcher: &HttpMatch, method| matcher.methods.iter().any(|named| named.as_str() == method);
     let lets_head_pass = |get: &HttpMatch| {
         let same = |head: &HttpMatch| head.path == get.path && head.headers == get.headers;
         lists(get, "GET") && !rule.http.iter().any(|head| lists(head, "HEAD") && same(head))
@@ -49,13 +49,13 @@ fn get_without_head(object: &PolicyObject) -> Option<String> {
 /// A deny rule matches a path in any case, unless its regex requires capital letters.
 fn case_sensitive(object: &PolicyObject) -> Option<String> {
     let PolicyObject::Rule(rule) = object else { return None };
-    let has_capitals = |one: &HttpMatch| {
-        let PathMatch::Regex(pattern) = &one.path else { return false };
+    let has_capitals = |matcher: &HttpMatch| {
+        let PathMatch::Regex(pattern) = &matcher.path else { return false };
         let text = format!("  {}", pattern.as_str());
         // A letter after `\` names a class, and the two after `%` are the digits of an escape.
-        let is_literal = |three: &[u8]| !matches!(three, [_, b'\\' | b'%', _] | [b'%', _, _]);
+        let is_literal = |window: &[u8]| !matches!(window, [_, b'\\' | b'%', _] | [b'%', _, _]);
         let is_capital =
-            |three: &[u8]| three.last().is_some_and(u8::is_ascii_uppercase) && is_literal(three);
+            |window: &[u8]| window.last().is_some_and(u8::is_ascii_uppercase) && is_literal(window);
         !text.contains("(?i") && text.as_bytes().windows(3).any(is_capital)
     };
     (rule.id.kind == RuleKind::Deny && rule.http.iter().any(has_capitals)).then(|| {

@@ -159,7 +159,7 @@ fn canonical(path: &str) -> Result<String, InvalidMatch> {
             found: path.to_owned(),
             expected: format!("its canonical form {canonical:?}"),
         }),
-        Err(why) => Err(InvalidMatch::Path {
+        Err(error) => Err(InvalidMatch::Path {
             found: path.to_owned(),
             expected: format!("a canonical path ({why})"),
         }),

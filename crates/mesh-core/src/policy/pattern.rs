@@ -28,7 +28,7 @@ impl Pattern {
     /// # Errors
     /// Returns `InvalidMatch::Pattern` with the reason.
     pub fn new(text: &str) -> Result<Self, InvalidMatch> {
-        compile(text).map_err(|why| InvalidMatch::Pattern { found: text.to_owned(), why })?;
+        compile(text).map_err(|error| InvalidMatch::Pattern { found: text.to_owned(), why: error })?;
         Ok(Self::from(text.to_owned()))
     }
 
@@ -54,10 +54,10 @@ fn compile(text: &str) -> Result<Regex, String> {
     let build = |text: &str| {
         let mut builder = RegexBuilder::new(text);
         builder.unicode(false).size_limit(PATTERN_SIZE_MAX).dfa_size_limit(PATTERN_CACHE_BYTES_MAX);
-        builder.build().map_err(|why| {
+        builder.build().map_err(|error| {
             // The library's error spans several lines, and the last one holds the message.
-            let why = why.to_string();
-            let last = why.trim_end().lines().last().unwrap_or_default();
+            let error = error.to_string();
+            let last = error.trim_end().lines().last().unwrap_or_default();
             last.trim_start_matches("error: ").to_owned()
         })
     };
@@ -143,7 +143,7 @@ mod tests {
         ];
         for (text, want) in cases {
             match Pattern::new(text) {
-                Err(InvalidMatch::Pattern { why, .. }) => assert_eq!(why, want, "{text}"),
+                Err(InvalidMatch::Pattern { why: reason, .. }) => assert_eq!(reason, want, "{text}"),
                 other => panic!("{text}: {other:?}"),
             }
         }

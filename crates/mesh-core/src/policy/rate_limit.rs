@@ -88,8 +88,8 @@ impl FromStr for Rate {
 
     fn from_str(text: &str) -> Result<Self, InvalidLimit> {
         let parse = || {
-            let (count, time) = text.split_once('/')?;
-            let (_, seconds) = RATE_UNITS.iter().find(|(name, _)| *name == time)?;
+            let (count, unit) = text.split_once('/')?;
+            let (_, seconds) = RATE_UNITS.iter().find(|(name, _)| *name == unit)?;
             // The integer parser would accept `+1`.
             let digits = count.bytes().all(|byte| byte.is_ascii_digit());
             let count = count.parse().ok().filter(|_| digits)?;
@@ -102,8 +102,8 @@ impl FromStr for Rate {
 
 impl fmt::Display for Rate {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let time = RATE_UNITS.iter().find(|(_, seconds)| *seconds == self.seconds);
-        write!(f, "{}/{}", self.count, time.map_or("s", |(name, _)| name))
+        let unit = RATE_UNITS.iter().find(|(_, seconds)| *seconds == self.seconds);
+        write!(f, "{}/{}", self.count, unit.map_or("s", |(name, _)| name))
     }
 }
 
@@ -228,11 +228,11 @@ pub struct Limit {
 impl Limit {
     /// Returns whether the limit inspects requests, and so requires an HTTP service.
     pub fn needs_http(&self) -> bool {
-        let looks = |key: &LimitKey| match key {
+        let inspects_request = |key: &LimitKey| match key {
             LimitKey::Identity => false,
             LimitKey::Route | LimitKey::Header(_) => true,
         };
-        !self.http.is_empty() || self.key.iter().any(looks)
+        !self.http.is_empty() || self.key.iter().any(inspects_request)
     }
 }
 

@@ -47,10 +47,10 @@ impl Resilience {
     /// Returns the keys that apply only to HTTP requests, and whether each is set.
     pub(crate) fn http_only_keys(&self) -> [(&'static str, bool); 3] {
         let Self { per_try_timeout_ms, retry, hedge, .. } = self;
-        let sees = |on: &RetryOn| *on != RetryOn::Connect;
+        let is_http_only = |on: &RetryOn| *on != RetryOn::Connect;
         [
             ("per_try_timeout", per_try_timeout_ms.is_some()),
-            ("retry.on", retry.as_ref().is_some_and(|retry| retry.on.iter().any(sees))),
+            ("retry.on", retry.as_ref().is_some_and(|retry| retry.on.iter().any(is_http_only))),
             ("hedge", hedge.is_some()),
         ]
     }

@@ -122,13 +122,13 @@ impl Respond {
     ///
     /// # Errors
     /// Returns `InvalidField` if `message` is not a valid header value.
-    pub fn grpc(code: u8, message: &str, more: Vec<Field>) -> Result<Self, InvalidField> {
+    pub fn grpc(code: u8, message: &str, extra_headers: Vec<Field>) -> Result<Self, InvalidField> {
         let mut headers =
             vec![Field::new(CONTENT_TYPE, GRPC)?, Field::new(GRPC_STATUS, &code.to_string())?];
         if !message.is_empty() {
             headers.push(Field::new(GRPC_MESSAGE, message)?);
         }
-        headers.extend(more);
+        headers.extend(extra_headers);
         Ok(Self { status: 200, body: String::new(), headers })
     }
 
@@ -136,11 +136,11 @@ impl Respond {
     /// any other response.
     pub fn as_grpc(&self) -> Option<(u8, &str, &[Field])> {
         let named = |field: &Field, name| field.name() == name;
-        let [kind, code, rest @ ..] = self.headers.as_slice() else { return None };
+        let [content_type, code, rest @ ..] = self.headers.as_slice() else { return None };
         let is_grpc = self.status == 200
             && self.body.is_empty()
-            && named(kind, CONTENT_TYPE)
-            && kind.value() == GRPC
+            && named(content_type, CONTENT_TYPE)
+            && content_type.value() == GRPC
             && named(code, GRPC_STATUS);
         let code = code.value().parse().ok().filter(|_| is_grpc)?;
         match rest {

@@ -15,10 +15,10 @@ pub fn stripped_header_warnings(object: &PolicyObject) -> impl Iterator<Item = S
 
 /// Like `stripped_header_warnings`, but skips the headers that the service's options let through.
 pub(super) fn stripped_header_warnings_except(
-    object: &PolicyObject, arrives: impl Fn(&str) -> bool,
+    object: &PolicyObject, is_forwarded: impl Fn(&str) -> bool,
 ) -> impl Iterator<Item = String> {
     headers(object).into_iter().filter_map(move |(origin, name)| {
-        let why = strip_reason(name).filter(|_| !arrives(name))?;
+        let reason = strip_reason(name).filter(|_| !is_forwarded(name))?;
         Some(format!("{origin}: {} uses header {name}, {why}", object.id()))
     })
 }
@@ -76,7 +76,7 @@ fn headers(object: &PolicyObject) -> BTreeSet<(&Origin, &str)> {
 }
 
 fn matched_header_names(http: &[HttpMatch]) -> impl Iterator<Item = &str> {
-    http.iter().flat_map(|wanted| &wanted.headers).map(|header| header.name.as_str())
+    http.iter().flat_map(|matcher| &matcher.headers).map(|header| header.name.as_str())
 }
 
 fn without_agent_headers<'a>(

@@ -27,7 +27,7 @@ pub use crate::tomltext::Diagnostic;
 use crate::tomltext::{Keys, Table, TomlReader, from_bytes};
 
 const TOP: Keys =
-    Keys { known: &["service", "allow", "deny", "limit", "external"], later: &["defaults"] };
+    Keys { known: &["service", "allow", "deny", "limit", "external"], reserved: &["defaults"] };
 
 /// Parses the policy file `name`.
 ///
@@ -50,24 +50,24 @@ pub fn parse_bytes(name: &str, bytes: &[u8]) -> Result<PolicyFile, Vec<Diagnosti
 }
 
 /// Parses the objects of a file, in source order.
-fn objects(walk: &mut TomlReader<'_>, root: &Table<'_, '_>) -> Vec<PolicyObject> {
-    let mut found = Vec::new();
+fn objects(reader: &mut TomlReader<'_>, root: &Table<'_, '_>) -> Vec<PolicyObject> {
+    let mut parsed = Vec::new();
     for (key, span, value) in root.iter() {
         match key {
-            "service" => service::services(walk, value, &mut found),
-            "allow" | "deny" => rule::rules(walk, key, value, &mut found),
-            "external" => external::externals(walk, value, &mut found),
-            "limit" => rate_limit::limits(walk, value, &mut found),
+            "service" => service::services(reader, value, &mut parsed),
+            "allow" | "deny" => rule::rules(reader, key, value, &mut parsed),
+            "external" => external::externals(reader, value, &mut parsed),
+            "limit" => rate_limit::limits(reader, value, &mut parsed),
             "instance" => {
                 let message = "instance tables belong in a host's services.d file, not in policy";
                 let hint = "move them to a file in /etc/mesh/services.d on the host";
-                walk.error_with_hint(span, message.to_owned(), Some(hint.to_owned()));
+                reader.error_with_hint(span, message.to_owned(), Some(hint.to_owned()));
             }
-            _ => walk.unknown(key, span, &TOP),
+            _ => reader.unknown(key, span, &TOP),
         }
     }
-    found.sort_by_key(|(at, _)| *at);
-    found.into_iter().map(|(_, object)| object).collect()
+    parsed.sort_by_key(|(offset, _)| *offset);
+    parsed.into_iter().map(|(_, object)| object).collect()
 }
 
 /// An object with its byte offset in the file.

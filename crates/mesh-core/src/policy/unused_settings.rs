@@ -10,25 +10,25 @@ use crate::tomltext::format_duration;
 pub fn unused(object: &PolicyObject) -> Vec<String> {
     let PolicyObject::Service(policy) = object else { return Vec::new() };
     let is_http = policy.protocol.unwrap_or_default().is_http();
-    let mut found = Vec::new();
-    let mut look = |origin: &Origin, timeout_ms: Option<u64>, resilience: &Resilience| {
+    let mut warnings = Vec::new();
+    let mut check = |origin: &Origin, timeout_ms: Option<u64>, resilience: &Resilience| {
         let timeout = timeout_ms.filter(|_| !is_http).map(|_| TIMEOUT_ON_TCP.to_owned());
-        let said = timeout.into_iter().chain(capped_durations(resilience));
-        found.extend(said.map(|what| format!("{origin}: {} {what}", object.id())));
+        let messages = timeout.into_iter().chain(capped_durations(resilience));
+        warnings.extend(messages.map(|message| format!("{origin}: {} {what}", object.id())));
     };
-    look(&policy.origin, policy.timeout_ms, &policy.resilience);
+    check(&policy.origin, policy.timeout_ms, &policy.resilience);
     for route in &policy.routes {
-        look(&route.origin, route.timeout_ms, &route.resilience);
+        check(&route.origin, route.timeout_ms, &route.resilience);
     }
     // The same keys on the service itself are errors, which `check` reports.
     for route in policy.routes.iter().filter(|_| !is_http) {
         let given = route.resilience.http_only_keys().into_iter().filter(|(_, given)| *given);
         let (origin, id) = (&route.origin, object.id());
-        found.extend(
+        warnings.extend(
             given.map(|(key, _)| format!("{origin}: {id} has a route with {key}, {HTTP_ONLY}")),
         );
     }
-    found
+    warnings
 }
 
 /// Returns a warning for each duration that exceeds its own maximum.
@@ -39,9 +39,9 @@ fn capped_durations(resilience: &Resilience) -> impl Iterator<Item = String> {
         outlier.map(|outlier| ("eject", outlier.eject_ms, outlier.max_eject_ms)),
         retry.map(|retry| ("backoff", retry.backoff_ms, retry.max_backoff_ms)),
     ];
-    let above = times.into_iter().flatten().filter(|(_, given, most)| given > most);
-    above.map(|(key, given, most)| {
-        let (given, most) = (format_duration(given), format_duration(most));
+    let above = times.into_iter().flatten().filter(|(_, value, max)| value > max);
+    above.map(|(key, value, max)| {
+        let (value, max) = (format_duration(value), format_duration(max));
         format!("has {key} = \"{given}\", but max_{key} caps it at \"{most}\"")
     })
 }

@@ -81,8 +81,8 @@ impl Stages {
 
     /// Returns the longest stage. The earliest one wins a tie.
     pub fn longest(self) -> (&'static str, u64) {
-        let longer = |most: (&'static str, u64), next: (&'static str, u64)| {
-            if next.1 > most.1 { next } else { most }
+        let longer = |longest: (&'static str, u64), next: (&'static str, u64)| {
+            if next.1 > longest.1 { next } else { longest }
         };
         self.all().into_iter().fold(("place", 0), longer)
     }
@@ -91,9 +91,9 @@ impl Stages {
 impl SlowFilter {
     /// Returns whether `call` matches the filter.
     pub fn matches(&self, call: &SlowCall) -> bool {
-        let is_of =
-            |name: &ServiceName| [&call.src, &call.dst].iter().any(|of| *of == name.as_str());
-        call.at >= self.since && self.service.as_ref().is_none_or(is_of)
+        let involves =
+            |name: &ServiceName| [&call.src, &call.dst].iter().any(|service| *service == name.as_str());
+        call.at >= self.since && self.service.as_ref().is_none_or(involves)
     }
 }
 

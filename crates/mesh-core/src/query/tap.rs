@@ -61,18 +61,18 @@ impl TapFilter {
 
     /// Returns whether `call` matches the filter, apart from the `when` expression.
     pub fn matches(&self, call: &TapCandidate<'_>) -> bool {
-        let is = |asked: &Option<ServiceName>, found: &str| {
-            asked.as_ref().is_none_or(|asked| asked.as_str() == found)
+        let service_matches = |expected: &Option<ServiceName>, found: &str| {
+            expected.as_ref().is_none_or(|expected| expected.as_str() == found)
         };
-        let (own, concerns) = match call.inbound {
-            true => (call.dst, self.to.is_none() && is(&self.from, call.src)),
-            false => (call.src, self.from.is_none() && is(&self.to, call.dst)),
+        let (local_service, peer_matches) = match call.inbound {
+            true => (call.dst, self.to.is_none() && service_matches(&self.from, call.src)),
+            false => (call.src, self.from.is_none() && service_matches(&self.to, call.dst)),
         };
-        let request = |asked: &Option<String>, fits: fn(&str, (&str, &str)) -> bool| {
-            asked.as_ref().is_none_or(|asked| call.request.is_some_and(|found| fits(asked, found)))
+        let request = |expected: &Option<String>, predicate: fn(&str, (&str, &str)) -> bool| {
+            expected.as_ref().is_none_or(|expected| call.request.is_some_and(|found| predicate(expected, found)))
         };
-        own == self.service.as_str()
-            && concerns
+        local_service == self.service.as_str()
+            && peer_matches
             && self.status.is_none_or(|codes| codes.matches_code(call.code))
             && request(&self.path, |path, (_, found)| found.starts_with(path))
             && request(&self.method, |method, (found, _)| found.eq_ignore_ascii_case(method))
@@ -125,7 +125,7 @@ impl TapCodes {
     fn matches_code(self, code: &str) -> bool {
         let Some(found) = code.parse::<u16>().ok() else { return false };
         match self {
-            Self::One(one) => found == one,
+            Self::One(status) => found == status,
             Self::Class(class) => found / 100 == u16::from(class),
         }
     }
@@ -135,14 +135,14 @@ impl FromStr for TapCodes {
     type Err = InvalidCodes;
 
     fn from_str(text: &str) -> Result<Self, InvalidCodes> {
-        let wrong = || InvalidCodes(text.to_owned());
+        let invalid = || InvalidCodes(text.to_owned());
         let valid = |digits: &str, len: usize| {
             digits.len() == len && digits.starts_with(|c: char| ('1'..='5').contains(&c))
         };
         match text.strip_suffix("xx") {
-            Some(class) if valid(class, 1) => class.parse().map(Self::Class).map_err(|_| wrong()),
-            None if valid(text, 3) => text.parse().map(Self::One).map_err(|_| wrong()),
-            Some(_) | None => Err(wrong()),
+            Some(class) if valid(class, 1) => class.parse().map(Self::Class).map_err(|_| invalid()),
+            None if valid(text, 3) => text.parse().map(Self::One).map_err(|_| invalid()),
+            Some(_) | None => Err(invalid()),
         }
     }
 }
@@ -150,7 +150,7 @@ impl FromStr for TapCodes {
 impl fmt::Display for TapCodes {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::One(one) => write!(f, "{one}"),
+            Self::One(status) => write!(f, "{one}"),
             Self::Class(class) => write!(f, "{class}xx"),
         }
     }
@@ -250,9 +250,9 @@ impl TappedCall {
 
     fn is_within_limits(&self) -> bool {
         let Self { side, src, dst, method, path, template, route, code, upstream, .. } = self;
-        let Self { rule, flags, why, trace, marks, grpc, .. } = self;
-        let some = [method, path, template, route, upstream, rule, flags, why, trace, marks, grpc];
-        let all = some.into_iter().flatten().chain([side, src, dst, code]);
+        let Self { rule, flags, why: reason, trace, marks, grpc, .. } = self;
+        let optional = [method, path, template, route, upstream, rule, flags, reason, trace, marks, grpc];
+        let all = optional.into_iter().flatten().chain([side, src, dst, code]);
         all.into_iter().all(|text| text.len() <= TAPPED_PATH_BYTES_MAX)
     }
 }

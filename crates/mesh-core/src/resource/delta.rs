@@ -33,12 +33,12 @@ impl EndpointsDelta {
     pub fn between(base: &ServiceEndpoints, next: &ServiceEndpoints) -> Option<Self> {
         let (old, new) = (index_by_key(base), index_by_key(next));
         let is_new =
-            |(place, endpoint): &(&EndpointKey<'_>, &&Endpoint)| old.get(*place) != Some(*endpoint);
+            |(key, endpoint): &(&EndpointKey<'_>, &&Endpoint)| old.get(*key) != Some(*endpoint);
         let changed: Vec<_> =
             new.iter().filter(is_new).map(|(_, one)| Endpoint::clone(one)).collect();
         let removed: Vec<_> = old
             .keys()
-            .filter(|place| !new.contains_key(*place))
+            .filter(|key| !new.contains_key(*key))
             .map(|(node, instance)| (NodeName::clone(node), InstanceId::clone(instance)))
             .collect();
         let smaller = changed.len() + removed.len() < next.endpoints.len();
@@ -61,7 +61,7 @@ impl EndpointsDelta {
         for (node, instance) in &self.removed {
             all.remove(&(node, instance));
         }
-        all.extend(self.changed.iter().map(|one| (endpoint_key(one), one)));
+        all.extend(self.changed.iter().map(|endpoint| (endpoint_key(endpoint), endpoint)));
         Some(ServiceEndpoints {
             service: self.service.clone(),
             revision: self.revision,
@@ -78,8 +78,8 @@ fn endpoint_key(endpoint: &Endpoint) -> EndpointKey<'_> {
     (&endpoint.node, &endpoint.instance)
 }
 
-fn index_by_key(of: &ServiceEndpoints) -> BTreeMap<EndpointKey<'_>, &Endpoint> {
-    of.endpoints.iter().map(|one| (endpoint_key(one), one)).collect()
+fn index_by_key(endpoints: &ServiceEndpoints) -> BTreeMap<EndpointKey<'_>, &Endpoint> {
+    endpoints.endpoints.iter().map(|endpoint| (endpoint_key(endpoint), endpoint)).collect()
 }
 
 #[cfg(test)]

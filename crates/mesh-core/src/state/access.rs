@@ -17,16 +17,16 @@ impl MeshState {
         Ok(())
     }
 
-    /// Preserves the current mode (from `now`) when restoring a backup of the same mesh. A backup
+    /// Preserves the current mode (from `current`) when restoring a backup of the same mesh. A backup
     /// from before enforcement must not reopen access.
-    pub(super) fn preserve_access_mode(&mut self, now: &Self) {
-        if !self.is_same_mesh(now) {
+    pub(super) fn preserve_access_mode(&mut self, current: &Self) {
+        if !self.is_same_mesh(current) {
             return;
         }
-        if let (Some(ours), Some(theirs)) = (&now.mesh, &mut self.mesh) {
+        if let (Some(current_mesh), Some(restored_mesh)) = (&current.mesh, &mut self.mesh) {
             // The modes differ only after a change, which servers below feature level 3 never see.
-            Arc::make_mut(theirs).access = ours.access;
-            self.access_modified = self.access_modified.max(now.access_modified);
+            Arc::make_mut(restored_mesh).access = current_mesh.access;
+            self.access_modified = self.access_modified.max(current.access_modified);
         }
     }
 
@@ -37,8 +37,8 @@ impl MeshState {
         let mut names = self.service_names();
         names.retain(|name| {
             let Some(entry) = self.policy.services.get(name) else { return true };
-            let says = entry.service.as_ref().is_some_and(|own| own.access.is_some());
-            !says && !entry.rules.iter().any(|(rule, _)| grants(rule))
+            let sets_access = entry.service.as_ref().is_some_and(|policy| policy.access.is_some());
+            !sets_access && !entry.rules.iter().any(|(rule, _)| grants(rule))
         });
         names
     }

@@ -52,10 +52,10 @@ impl MeshState {
     }
 
     /// Adjusts the addresses of a restored state so that those already sent to hosts stay valid.
-    /// `ours` is the state before the restore.
-    pub(super) fn preserve_addresses(&mut self, ours: &Self) {
-        if ours.is_same_mesh(self) {
-            self.addresses = ours.addresses.clone();
+    /// `current` is the state before the restore.
+    pub(super) fn preserve_addresses(&mut self, current: &Self) {
+        if current.is_same_mesh(self) {
+            self.addresses = current.addresses.clone();
         } else {
             self.addresses.skip();
         }

@@ -18,8 +18,8 @@ impl MeshState {
     /// A rejected command changes nothing.
     pub fn apply(&mut self, index: u64, command: &Command) -> Outcome {
         let revision = Revision::new(self.revision.epoch.max(1), index);
-        if let Err(why) = self.check_admissible(command) {
-            return Outcome::Rejected(why);
+        if let Err(error) = self.check_admissible(command) {
+            return Outcome::Rejected(error);
         }
         if let (CommandKind::SyncInstances1(sync), _) = command.kind.asked()
             && self.can_sync_in_place(sync)
@@ -42,7 +42,7 @@ impl MeshState {
                 self.record_audit(before, command);
                 outcome
             }
-            Err(why) => Outcome::Rejected(why),
+            Err(error) => Outcome::Rejected(error),
         }
     }
 
@@ -128,31 +128,31 @@ impl MeshState {
 
     /// Restores a backup. The current servers and their used IDs are kept.
     fn restore(&mut self, by: &Principal, restore: &Restore1) -> Result<(), Rejected> {
-        let ours = self.mesh.as_ref().ok_or(Rejected::NotInitialised)?;
-        let refuse = |why: String| Err(Rejected::Restore(why));
-        let Some(theirs) = &restore.state.mesh else {
-            return refuse("it contains no initialised mesh".to_owned());
+        let current_mesh = self.mesh.as_ref().ok_or(Rejected::NotInitialised)?;
+        let reject = |reason: String| Err(Rejected::Restore(reason));
+        let Some(backup_mesh) = &restore.state.mesh else {
+            return reject("it contains no initialised mesh".to_owned());
         };
-        if ours.trust_domain != theirs.trust_domain {
-            let (found, expected) = (&theirs.trust_domain, &ours.trust_domain);
-            return refuse(format!("its trust domain is {found}, expected {expected}"));
+        if current_mesh.trust_domain != backup_mesh.trust_domain {
+            let (found, expected) = (&backup_mesh.trust_domain, &current_mesh.trust_domain);
+            return reject(format!("its trust domain is {found}, expected {expected}"));
         }
-        let seen = self.revision.epoch.max(restore.state.revision.epoch);
-        if restore.epoch <= seen {
-            return refuse(format!("epoch {} is not above {seen}", restore.epoch));
+        let max_epoch = self.revision.epoch.max(restore.state.revision.epoch);
+        if restore.epoch <= max_epoch {
+            return reject(format!("epoch {} is not above {seen}", restore.epoch));
         }
         // Reject values from which a counter could overflow.
         let counters = counters(&restore.state).into_iter().chain([restore.epoch]);
         if let Some(found) = counters.into_iter().find(|found| *found > COUNTER_MAX) {
-            return refuse(format!("it has a counter of {found}, expected at most {COUNTER_MAX}"));
+            return reject(format!("it has a counter of {found}, expected at most {COUNTER_MAX}"));
         }
         let mut next = (*restore.state).clone();
         next.revision = Revision::new(restore.epoch, self.revision.index);
         next.clock = self.clock.max(next.clock);
         next.feature_level = self.feature_level;
         next.servers = self.servers.clone();
-        let joined_since = if self.is_same_mesh(&next) { 0 } else { SERVER_IDS_SKIPPED };
-        next.server_id_last = self.server_id_last.max(next.server_id_last + joined_since);
+        let skipped_ids = if self.is_same_mesh(&next) { 0 } else { SERVER_IDS_SKIPPED };
+        next.server_id_last = self.server_id_last.max(next.server_id_last + skipped_ids);
         next.policy.version = next.policy.version.max(self.policy.version) + 1;
         next.tokens = self.tokens_after_restore(&next);
         // Keep the current revocations, because a backup must not restore access.
@@ -165,9 +165,9 @@ impl MeshState {
         next.preserve_addresses(self);
         next.preserve_versions(self, by);
         next.index_policy();
-        if let Some(trial) = next.policy.trial.take() {
+        if let Some(pending) = next.policy.trial.take() {
             // The version was never confirmed, so roll it back.
-            next.roll_back(&trial, by, &format!("v{} of the backup was on trial", trial.version));
+            next.roll_back(&pending, by, &format!("v{} of the backup was on trial", pending.version));
         }
         next.preserve_node_policies(self)?;
         next.touch_all();
@@ -178,8 +178,8 @@ impl MeshState {
     /// Returns whether `other` is a state of this same mesh, rather than of a mesh recreated with
     /// the same trust domain.
     pub(super) fn is_same_mesh(&self, other: &Self) -> bool {
-        let born = |state: &Self| state.mesh.as_ref().map(|mesh| mesh.created_at);
-        born(self) == born(other)
+        let created_at = |state: &Self| state.mesh.as_ref().map(|mesh| mesh.created_at);
+        created_at(self) == created_at(other)
     }
 
     /// Marks everything as changed at this revision, so that no agent keeps a resource from another
@@ -235,7 +235,7 @@ const COUNTER_MAX: u64 = u64::MAX / 2;
 
 /// Returns all incrementing counters in `state`.
 fn counters(state: &MeshState) -> Vec<u64> {
-    let rotations = state.ca.as_ref().map_or(0, |life| life.rotations);
+    let rotations = state.ca.as_ref().map_or(0, |history| history.rotations);
     let ends = state.audit_logs().flat_map(|log| [log.head.number, log.dropped.number]);
     ends.chain([state.policy.version, state.server_id_last, rotations]).collect()
 }

@@ -21,15 +21,15 @@ impl MeshState {
     /// a tap.
     pub(super) fn record_audit(&mut self, before: Self, command: &Command) {
         let (kind, _) = command.kind.asked();
-        let Some(said) = describe(&before, self, kind) else { return };
+        let Some(body) = describe(&before, self, kind) else { return };
         let changes_nothing = matches!(kind, CommandKind::Tap1(_) | CommandKind::TapDenied1(_));
         if changes_nothing || !self.equals_ignoring_time(before) {
-            self.append_audit(command, said);
+            self.append_audit(command, body);
         }
     }
 
-    /// Appends the entry `said` for `command` to the appropriate audit log.
-    pub(super) fn append_audit(&mut self, command: &Command, said: EntryBody) {
+    /// Appends the entry `body` for `command` to the appropriate audit log.
+    pub(super) fn append_audit(&mut self, command: &Command, body: EntryBody) {
         if self.feature_level < LEVEL {
             return;
         }
@@ -41,19 +41,19 @@ impl MeshState {
             CommandKind::ReplaceServer1(replace) => format!("token:{}", replace.enrol.token),
             _ => by.to_string(),
         };
-        let asker = self.actor(name, request.cloned());
-        let log = match kind {
+        let actor = self.actor(name, request.cloned());
+        let scope = match kind {
             // Viewers have no log of their own, and must not be able to evict the entries of
             // admins.
             CommandKind::TapDenied1(_) => AuditScope::Operators,
             _ => audit_scope_of(by),
         };
-        append(self.log_mut(log), asker, said);
+        append(self.log_mut(scope), actor, body);
     }
 
     /// Returns a mutable reference to one audit log.
-    pub fn log_mut(&mut self, of: AuditScope) -> &mut Option<Arc<AuditLog>> {
-        match of {
+    pub fn log_mut(&mut self, scope: AuditScope) -> &mut Option<Arc<AuditLog>> {
+        match scope {
             AuditScope::Admins => &mut self.audit,
             AuditScope::Operators => &mut self.audit_operators,
             AuditScope::Nodes => &mut self.audit_nodes,
@@ -61,12 +61,12 @@ impl MeshState {
     }
 
     /// Records that the server `me` recovered the cluster without the `lost` servers.
-    pub(super) fn record_recovery(&mut self, me: &ServerName, lost: &[ServerName]) {
+    pub(super) fn record_recovery(&mut self, server: &ServerName, lost: &[ServerName]) {
         if self.feature_level >= LEVEL {
-            let before = format!("servers {}", audit_format::list(lost.iter().chain([me])));
+            let before = format!("servers {}", audit_format::list(lost.iter().chain([server])));
             let after = format!("epoch {}, server {me} alone", self.revision.epoch);
-            let asker = self.actor(format!("server:{me}"), None);
-            append(&mut self.audit, asker, entry_body("recover", me, before, after));
+            let actor = self.actor(format!("server:{me}"), None);
+            append(&mut self.audit, actor, entry_body("recover", server, before, after));
         }
     }
 
@@ -76,12 +76,12 @@ impl MeshState {
 
     /// Preserves the audit logs across a restore, which never removes entries. A recreated mesh
     /// continues the logs of the lost one, and the restore's own entry records the heads of both.
-    pub(super) fn preserve_audit(&mut self, now: &Self) {
-        let same = self.is_same_mesh(now);
-        for of in AuditScope::ALL {
-            let log = self.log_mut(of);
+    pub(super) fn preserve_audit(&mut self, current: &Self) {
+        let same = self.is_same_mesh(current);
+        for scope in AuditScope::ALL {
+            let log = self.log_mut(scope);
             if same || log.is_none() {
-                *log = now.audit_log(of).cloned();
+                *log = current.audit_log(scope).cloned();
             }
         }
     }
@@ -90,8 +90,8 @@ impl MeshState {
     /// history, and the audit logs except for their heads.
     pub fn strip_history(&mut self) {
         self.policy.versions.clear();
-        for of in AuditScope::ALL {
-            if let Some(log) = self.log_mut(of) {
+        for scope in AuditScope::ALL {
+            if let Some(log) = self.log_mut(scope) {
                 // An empty chain that starts and ends at the head is still valid.
                 let end = log.head;
                 *log = Arc::new(AuditLog { dropped: end, head: end, ..AuditLog::default() });
@@ -129,8 +129,8 @@ fn audit_scope_of(by: &Principal) -> AuditScope {
     }
 }
 
-fn append(log: &mut Option<Arc<AuditLog>>, asker: Actor, said: EntryBody) {
-    Arc::make_mut(log.get_or_insert_default()).push(asker, said);
+fn append(log: &mut Option<Arc<AuditLog>>, actor: Actor, body: EntryBody) {
+    Arc::make_mut(log.get_or_insert_default()).push(actor, body);
 }
 
 /// Describes what `kind` did. Returns `None` for health and liveness updates, which are
@@ -152,8 +152,8 @@ fn describe(before: &MeshState, after: &MeshState, kind: &CommandKind) -> Option
             entry_body("create_token", &token.id, none(), audit_format::token(token))
         }
         CommandKind::DeleteToken1(id) => {
-            let was = before.tokens.get(id).map(|token| audit_format::token(token));
-            entry_body("delete_token", id, was.unwrap_or_default(), none())
+            let previous = before.tokens.get(id).map(|token| audit_format::token(token));
+            entry_body("delete_token", id, previous.unwrap_or_default(), none())
         }
         CommandKind::EnrolNode1(enrol) => {
             let text = |state: &MeshState| audit_format::node(state, &enrol.node);
@@ -187,15 +187,15 @@ fn describe(before: &MeshState, after: &MeshState, kind: &CommandKind) -> Option
             entry_body("drain_node", &drain.node, text(before), text(after))
         }
         CommandKind::AcceptLoss1(accept) => {
-            let is_new = |name: &&NodeName| before.nodes.get(*name) != after.nodes.get(*name);
-            let lost = audit_format::list(accept.nodes.iter().filter(is_new));
+            let is_changed = |name: &&NodeName| before.nodes.get(*name) != after.nodes.get(*name);
+            let lost = audit_format::list(accept.nodes.iter().filter(is_changed));
             entry_body("accept_loss", lost, "suspect".to_owned(), "gone".to_owned())
         }
         CommandKind::ForgetNodes1(forget) => {
-            let is_new = |name: &&NodeName| before.nodes.get(*name) != after.nodes.get(*name);
-            let old = audit_format::list(forget.nodes.iter().filter(is_new));
+            let is_changed = |name: &&NodeName| before.nodes.get(*name) != after.nodes.get(*name);
+            let removed = audit_format::list(forget.nodes.iter().filter(is_changed));
             let what = if forget.enrolment { "enrolled" } else { "registered" };
-            entry_body("forget_nodes", old, what.to_owned(), none())
+            entry_body("forget_nodes", removed, what.to_owned(), none())
         }
         CommandKind::SyncInstances1(sync) => audit_format::sync(
             sync,
@@ -257,7 +257,7 @@ fn describe(before: &MeshState, after: &MeshState, kind: &CommandKind) -> Option
 
 fn describe_restore(before: &MeshState, after: &MeshState, restore: &Restore1) -> EntryBody {
     let text = |state: &MeshState| {
-        let end = |of| state.audit_log(of).map_or(ChainPosition::BEGIN, |log| log.head);
+        let end = |scope| state.audit_log(scope).map_or(ChainPosition::BEGIN, |log| log.head);
         let (revision, version) = (state.revision, state.policy.version);
         let [log, operators, nodes] = AuditScope::ALL.map(end);
         format!(

@@ -14,9 +14,9 @@ use crate::name::{NodeName, ServerName};
 use crate::trust::{CertDer, Login, Revoked, Role, Token, TokenGrant};
 
 pub(super) fn entry_body(
-    what: &'static str, target: impl ToString, before: String, after: String,
+    action: &'static str, target: impl ToString, before: String, after: String,
 ) -> EntryBody {
-    EntryBody { what, target: target.to_string(), before, after }
+    EntryBody { what: action, target: target.to_string(), before, after }
 }
 
 /// Joins `items` as `a,b`, or returns `nothing` if there are none.
@@ -71,7 +71,7 @@ pub(super) fn access(state: &MeshState) -> String {
 /// Describes whether a node is drained.
 pub(super) fn drain_status(state: &MeshState, name: &NodeName) -> String {
     let drained = state.nodes.get(name).and_then(|node| node.drained.as_deref());
-    drained.map_or_else(|| "in service".to_owned(), |why| format!("drained, reason {why}"))
+    drained.map_or_else(|| "in service".to_owned(), |reason| format!("drained, reason {why}"))
 }
 
 pub(super) fn address(state: &MeshState, name: &NodeName) -> String {
@@ -81,17 +81,17 @@ pub(super) fn address(state: &MeshState, name: &NodeName) -> String {
 }
 
 pub(super) fn server(
-    what: &'static str, before: &MeshState, after: &MeshState, name: &ServerName,
+    action: &'static str, before: &MeshState, after: &MeshState, name: &ServerName,
 ) -> EntryBody {
     let text = |state: &MeshState| {
-        let known = state.servers.get(name);
-        known.map_or_else(String::new, |known| {
-            let (id, level, key) = (known.id, known.feature_level, known.key);
-            let (api, raft) = (&known.api_address, &known.raft_address);
+        let record = state.servers.get(name);
+        record.map_or_else(String::new, |record| {
+            let (id, level, key) = (record.id, record.feature_level, record.key);
+            let (api, raft) = (&record.api_address, &record.raft_address);
             format!("id {id}, key {key}, api {api}, raft {raft}, level {level}")
         })
     };
-    entry_body(what, name, text(before), text(after))
+    entry_body(action, name, text(before), text(after))
 }
 
 /// Returns the current state of the instances that `sync` refers to, sorted by name.
@@ -155,30 +155,30 @@ pub(super) fn policy(before: &MeshState, after: &MeshState, apply: &ApplyPolicy1
         "" => String::new(),
         message => format!(", message {message}"),
     };
-    let trial = after.policy.trial.as_ref();
-    let trial = trial.map_or_else(String::new, |trial| format!(", on trial until {}", trial.until));
+    let pending = after.policy.trial.as_ref();
+    let pending = pending.map_or_else(String::new, |pending| format!(", on trial until {}", pending.until));
     files("apply_policy", before, after, names, &format!("{trial}{message}"))
 }
 
 /// Describes the confirmation or rollback of a pending version.
 pub(super) fn trial(before: &MeshState, after: &MeshState, end: &EndTrial1) -> EntryBody {
-    let trial = before.policy.trial.as_ref();
+    let pending = before.policy.trial.as_ref();
     if end.keep {
         let until =
-            trial.map_or_else(String::new, |trial| format!("on trial until {}", trial.until));
+            pending.map_or_else(String::new, |pending| format!("on trial until {}", pending.until));
         return entry_body("confirm_policy", format!("v{}", end.version), until, "kept".to_owned());
     }
-    let names = trial.into_iter().flat_map(|trial| trial.replaced.keys());
+    let names = pending.into_iter().flat_map(|pending| pending.replaced.keys());
     files("take_back_policy", before, after, names, "")
 }
 
-/// Describes the files in `names` that changed, each with the hash of its text, and appends `more`.
+/// Describes the files in `names` that changed, each with the hash of its text, and appends `suffix`.
 fn files<'a>(
-    what: &'static str, before: &MeshState, after: &MeshState,
-    names: impl Iterator<Item = &'a String>, more: &str,
+    action: &'static str, before: &MeshState, after: &MeshState,
+    names: impl Iterator<Item = &'a String>, suffix: &str,
 ) -> EntryBody {
     let file = |state: &MeshState, name: &String| {
-        let text = state.policy.files.get(name).map(|in_force| &in_force.file.text);
+        let text = state.policy.files.get(name).map(|active_file| &active_file.file.text);
         text.map(|text| digest(text.as_bytes()))
     };
     let mut names: Vec<_> = names.filter(|name| file(before, name) != file(after, name)).collect();
@@ -188,11 +188,11 @@ fn files<'a>(
         format!("v{}: {}", state.policy.version, list(files))
     };
     let target = if names.is_empty() { "policy".to_owned() } else { list(&names) };
-    entry_body(what, target, text(before), text(after) + more)
+    entry_body(action, target, text(before), text(after) + suffix)
 }
 
-pub(super) fn denied(what: &Revoked) -> String {
-    match what {
+pub(super) fn denied(revoked: &Revoked) -> String {
+    match revoked {
         Revoked::Identity(id) => id.to_string(),
         Revoked::Key(key) => format!("key {key}"),
         Revoked::Serial(serial) => format!("serial {serial}"),
@@ -212,7 +212,7 @@ pub(super) fn staged(state: &MeshState, stage: &StageCa1) -> String {
     let (rotation, anchor) = (rotation(state), cert(&stage.next.root));
     match stage.compromised.len() {
         0 => format!("{rotation}, anchor {anchor}"),
-        many => format!("{rotation}, anchor {anchor} at once, {many} issuers denied"),
+        count => format!("{rotation}, anchor {anchor} at once, {many} issuers denied"),
     }
 }
 

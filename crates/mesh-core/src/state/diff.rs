@@ -32,37 +32,37 @@ pub trait ChangeVisitor {
 }
 
 impl MeshState {
-    /// Reports every object that differs from `before` to `to`. The remaining fields are in `husk`.
-    pub fn changes(&self, before: &Self, to: &mut impl ChangeVisitor) {
-        diff_single("mesh", before.mesh.as_ref(), self.mesh.as_ref(), to);
-        diff_single("ca", before.ca.as_ref(), self.ca.as_ref(), to);
-        diff_map("servers", &before.servers, &self.servers, to);
-        diff_map("nodes", &before.nodes, &self.nodes, to);
-        diff_map("tokens", &before.tokens, &self.tokens, to);
-        for of in AuditScope::ALL {
-            let name = match of {
+    /// Reports every object that differs from `before` to `visitor`. The remaining fields are in `husk`.
+    pub fn changes(&self, before: &Self, visitor: &mut impl ChangeVisitor) {
+        diff_single("mesh", before.mesh.as_ref(), self.mesh.as_ref(), visitor);
+        diff_single("ca", before.ca.as_ref(), self.ca.as_ref(), visitor);
+        diff_map("servers", &before.servers, &self.servers, visitor);
+        diff_map("nodes", &before.nodes, &self.nodes, visitor);
+        diff_map("tokens", &before.tokens, &self.tokens, visitor);
+        for scope in AuditScope::ALL {
+            let name = match scope {
                 AuditScope::Admins => "audit",
                 AuditScope::Operators => "audit_operators",
                 AuditScope::Nodes => "audit_nodes",
             };
-            let (old, new) = (entries(before.audit_log(of)), entries(self.audit_log(of)));
+            let (old, new) = (entries(before.audit_log(scope)), entries(self.audit_log(scope)));
             for (number, old, new) in old.diff(&new).map(sides) {
-                to.audited(name, *number, old.map(Arc::as_ref), new.map(Arc::as_ref));
+                visitor.audited(name, *number, old.map(Arc::as_ref), new.map(Arc::as_ref));
             }
         }
-        diff_map("files", &before.policy.files, &self.policy.files, to);
-        diff_map("policies", &before.policy.services, &self.policy.services, to);
-        diff_map("versions", &before.policy.versions, &self.policy.versions, to);
-        diff_map("trial", &replaced_files(before), &replaced_files(self), to);
-        diff_map("logins", &before.logins, &self.logins, to);
-        diff_map("addresses", &before.addresses.by_service, &self.addresses.by_service, to);
+        diff_map("files", &before.policy.files, &self.policy.files, visitor);
+        diff_map("policies", &before.policy.services, &self.policy.services, visitor);
+        diff_map("versions", &before.policy.versions, &self.policy.versions, visitor);
+        diff_map("trial", &replaced_files(before), &replaced_files(self), visitor);
+        diff_map("logins", &before.logins, &self.logins, visitor);
+        diff_map("addresses", &before.addresses.by_service, &self.addresses.by_service, visitor);
         for item in before.revoked.diff(&self.revoked) {
             match item {
-                ordset::DiffItem::Add(denied) => to.object("revoked", denied, None, Some(())),
-                ordset::DiffItem::Remove(denied) => to.object("revoked", denied, Some(()), None),
+                ordset::DiffItem::Add(revocation) => visitor.object("revoked", revocation, None, Some(())),
+                ordset::DiffItem::Remove(revocation) => visitor.object("revoked", revocation, Some(()), None),
             }
         }
-        let none = ServiceInstances::default();
+        let empty = ServiceInstances::default();
         for item in before.services.diff(&self.services) {
             let (name, old, new) = match item {
                 DiffItem::Add(name, new) => (name, None, Some(new)),
@@ -72,14 +72,14 @@ impl MeshState {
                 DiffItem::Remove(name, old) => (name, Some(old), None),
             };
             let modified = |entry: &ServiceInstances| entry.modified;
-            to.object::<_, Revision>(
+            visitor.object::<_, Revision>(
                 "services",
                 name,
                 old.map(|entry| modified(entry)),
                 new.map(|entry| modified(entry)),
             );
-            let (old, new) = (old.map_or(&none, |entry| entry), new.map_or(&none, |entry| entry));
-            diff_service(name, old, new, to);
+            let (old, new) = (old.map_or(&empty, |entry| entry), new.map_or(&empty, |entry| entry));
+            diff_service(name, old, new, visitor);
         }
     }
 
@@ -89,8 +89,8 @@ impl MeshState {
         &'a self, before: &'a Self,
     ) -> impl Iterator<Item = &'a ServiceName> {
         let registered = before.services.diff(&self.services).map(|item| sides(item).0);
-        let spoken_of = before.policy.services.diff(&self.policy.services);
-        registered.chain(spoken_of.map(|item| sides(item).0))
+        let policy_diff = before.policy.services.diff(&self.policy.services);
+        registered.chain(policy_diff.map(|item| sides(item).0))
     }
 
     /// Returns the small remainder of the state without the objects that `changes` reports.
@@ -104,7 +104,7 @@ impl MeshState {
             services: OrdMap::new(),
             policy: Policy {
                 version: self.policy.version,
-                trial: self.policy.trial.as_ref().map(|trial| Arc::new(trial.without_files())),
+                trial: self.policy.trial.as_ref().map(|pending| Arc::new(pending.without_files())),
                 ..Policy::default()
             },
             tokens: OrdMap::new(),
@@ -120,7 +120,7 @@ impl MeshState {
 }
 
 fn replaced_files(state: &MeshState) -> ReplacedFiles {
-    state.policy.trial.as_ref().map_or_else(OrdMap::new, |trial| trial.replaced.clone())
+    state.policy.trial.as_ref().map_or_else(OrdMap::new, |pending| pending.replaced.clone())
 }
 
 fn entries(log: Option<&Arc<AuditLog>>) -> OrdMap<u64, Arc<AuditEntry>> {
@@ -135,26 +135,26 @@ fn without_entries(log: &Arc<AuditLog>) -> Arc<AuditLog> {
 /// Reports the changes of one service: one object per instance, and one per node because a node may
 /// have no instances.
 fn diff_service(
-    name: &ServiceName, old: &ServiceInstances, new: &ServiceInstances, to: &mut impl ChangeVisitor,
+    name: &ServiceName, old: &ServiceInstances, new: &ServiceInstances, visitor: &mut impl ChangeVisitor,
 ) {
-    let none = OrdMap::new();
+    let empty = OrdMap::new();
     for item in old.instances.diff(&new.instances) {
         let (node, old, new) = match item {
             DiffItem::Add(node, new) => (node, None, Some(new)),
             DiffItem::Update { old: (node, old), new: (_, new) } => (node, Some(old), Some(new)),
             DiffItem::Remove(node, old) => (node, Some(old), None),
         };
-        to.object("hosts", (name, node), old.map(OrdMap::len), new.map(OrdMap::len));
-        for item in old.unwrap_or(&none).diff(new.unwrap_or(&none)) {
+        visitor.object("hosts", (name, node), old.map(OrdMap::len), new.map(OrdMap::len));
+        for item in old.unwrap_or(&empty).diff(new.unwrap_or(&empty)) {
             let (id, old, new) = sides(item);
-            to.object("instances", (name, node, id), old, new);
+            visitor.object("instances", (name, node, id), old, new);
         }
     }
 }
 
 /// Reports a change of a singleton object. Usually it is unchanged.
 fn diff_single<V: PartialEq + Serialize>(
-    name: &'static str, old: Option<&Arc<V>>, new: Option<&Arc<V>>, to: &mut impl ChangeVisitor,
+    name: &'static str, old: Option<&Arc<V>>, new: Option<&Arc<V>>, visitor: &mut impl ChangeVisitor,
 ) {
     let same = match (old, new) {
         (Some(old), Some(new)) => Arc::ptr_eq(old, new) || old == new,
@@ -162,16 +162,16 @@ fn diff_single<V: PartialEq + Serialize>(
         (Some(_), None) | (None, Some(_)) => false,
     };
     if !same {
-        to.object(name, (), old, new);
+        visitor.object(name, (), old, new);
     }
 }
 
 fn diff_map<K: Ord + Serialize, V: PartialEq + Serialize>(
-    name: &'static str, old: &OrdMap<K, V>, new: &OrdMap<K, V>, to: &mut impl ChangeVisitor,
+    name: &'static str, old: &OrdMap<K, V>, new: &OrdMap<K, V>, visitor: &mut impl ChangeVisitor,
 ) {
     for item in old.diff(new) {
         let (key, old, new) = sides(item);
-        to.object(name, key, old, new);
+        visitor.object(name, key, old, new);
     }
 }
 

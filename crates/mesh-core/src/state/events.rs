@@ -48,7 +48,7 @@ impl MeshState {
     pub fn events_since(&self, before: &Self) -> Vec<StateEvent> {
         let audited = AuditScope::ALL
             .into_iter()
-            .flat_map(|of| new_entries(before.audit_log(of), self.audit_log(of)));
+            .flat_map(|scope| new_entries(before.audit_log(scope), self.audit_log(scope)));
         let mut events: Vec<StateEvent> = audited.cloned().map(StateEvent::Audited).collect();
         for item in before.nodes.diff(&self.nodes) {
             if let DiffItem::Update { old: (_, old), new: (_, new) } = item

@@ -36,7 +36,7 @@ impl MeshState {
     /// Returns the active texts.
     pub fn texts(&self) -> PolicyTexts<'_> {
         let files = self.policy.files.iter();
-        files.map(|(name, in_force)| (name.as_str(), in_force.file.text.as_str())).collect()
+        files.map(|(name, active_file)| (name.as_str(), active_file.file.text.as_str())).collect()
     }
 
     /// Returns the texts of `version`, or `None` if that version is not in the history.
@@ -82,14 +82,14 @@ impl MeshState {
         }
     }
 
-    /// Preserves the history of `now` across a restore, and records the restore as a new version. A
+    /// Preserves the history of `current` across a restore, and records the restore as a new version. A
     /// recreated mesh continues the history of the lost one.
-    pub(super) fn preserve_versions(&mut self, now: &Self, by: &Principal) {
-        let born = |state: &Self| state.mesh.as_ref().map(|mesh| mesh.created_at);
-        let lost = born(self) != born(now) && !self.policy.versions.is_empty();
-        let before = if lost { self.policy.files.clone() } else { now.policy.files.clone() };
-        if !lost {
-            self.policy.versions.clone_from(&now.policy.versions);
+    pub(super) fn preserve_versions(&mut self, current: &Self, by: &Principal) {
+        let created_at = |state: &Self| state.mesh.as_ref().map(|mesh| mesh.created_at);
+        let is_recreated = created_at(self) != created_at(current) && !self.policy.versions.is_empty();
+        let before = if is_recreated { self.policy.files.clone() } else { current.policy.files.clone() };
+        if !is_recreated {
+            self.policy.versions.clone_from(&current.policy.versions);
         }
         self.record_version(&before, by, RESTORED);
     }
@@ -107,22 +107,22 @@ fn exceeded_measure(versions: &Versions) -> Option<fn(&PolicyVersion) -> usize> 
 
 /// Returns whether operators made more than half of the history.
 fn mostly_operators(versions: &Versions, size: fn(&PolicyVersion) -> usize) -> bool {
-    let all: usize = versions.values().map(|entry| size(entry)).sum();
-    let of_operators = versions.values().filter(|entry| entry.operators);
-    let of_operators: usize = of_operators.map(|entry| size(entry)).sum();
-    of_operators > all / 2
+    let total: usize = versions.values().map(|entry| size(entry)).sum();
+    let operator_total = versions.values().filter(|entry| entry.operators);
+    let operator_total: usize = operator_total.map(|entry| size(entry)).sum();
+    operator_total > total / 2
 }
 
 /// Merges the oldest two consecutive operator versions. Returns false if there is no such pair.
 fn merge_operator_versions(versions: &mut Versions) -> bool {
     let mut pairs = versions.iter().zip(versions.iter().skip(1));
-    let both = pairs.find(|((_, old), (_, new))| old.operators && new.operators);
-    let Some(((old, older), (new, newer))) = both else { return false };
-    let (old, new, mut one) = (*old, *new, PolicyVersion::clone(newer));
-    one.since = older.since;
-    one.replaced.extend(older.replaced.clone());
+    let pair = pairs.find(|((_, old), (_, new))| old.operators && new.operators);
+    let Some(((old, older), (new, newer))) = pair else { return false };
+    let (old, new, mut merged) = (*old, *new, PolicyVersion::clone(newer));
+    merged.since = older.since;
+    merged.replaced.extend(older.replaced.clone());
     versions.remove(&old);
-    versions.insert(new, Arc::new(one));
+    versions.insert(new, Arc::new(merged));
     true
 }
 
@@ -142,7 +142,7 @@ fn replaced_texts(
     before: &OrdMap<String, Arc<ActiveFile>>, after: &OrdMap<String, Arc<ActiveFile>>,
 ) -> BTreeMap<String, Option<String>> {
     let text = |files: &OrdMap<String, Arc<ActiveFile>>, name: &String| {
-        files.get(name).map(|in_force| in_force.file.text.clone())
+        files.get(name).map(|active_file| active_file.file.text.clone())
     };
     let names: BTreeSet<_> = before.keys().chain(after.keys()).collect();
     let changed = names.into_iter().filter(|name| match (before.get(*name), after.get(*name)) {

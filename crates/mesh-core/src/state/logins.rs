@@ -22,13 +22,13 @@ impl MeshState {
         if token.expires_at <= at {
             return Err(Rejected::TokenExpired(token.expires_at));
         }
-        let last = token.expires_at.min(at.plus(LOGIN_MS_MAX));
+        let max_expiry = token.expires_at.min(at.plus(LOGIN_MS_MAX));
         let id =
             self.mesh.as_ref().map(|mesh| SpiffeId::operator(&mesh.trust_domain, &login.operator));
         self.reject_if_revoked(&login.key, id.as_ref(), &format!("operator {}", login.operator))?;
         self.remove_logins(|login| login.expires_at <= at);
         self.check_login(login)?;
-        let login = Login { expires_at: login.expires_at.min(last), ..login.clone() };
+        let login = Login { expires_at: login.expires_at.min(max_expiry), ..login.clone() };
         self.logins.insert(login.serial.clone(), Arc::new(login));
         Ok(())
     }
@@ -40,13 +40,13 @@ impl MeshState {
             let (what, name) = ("certificate".to_owned(), login.serial.clone());
             return Err(Rejected::Exists { what, name });
         }
-        let mut others = self.logins.values().filter(|known| known.token != login.token);
-        if others.any(|known| known.operator == login.operator) {
+        let mut others = self.logins.values().filter(|existing| existing.token != login.token);
+        if others.any(|existing| existing.operator == login.operator) {
             let what = "a login by another token as operator".to_owned();
             return Err(Rejected::Exists { what, name: login.operator.to_string() });
         }
-        let own = self.logins.values().filter(|known| known.token == login.token).count();
-        at_most("number of logins by this token", own + 1, LOGINS_PER_TOKEN_MAX)?;
+        let token_logins = self.logins.values().filter(|existing| existing.token == login.token).count();
+        at_most("number of logins by this token", token_logins + 1, LOGINS_PER_TOKEN_MAX)?;
         at_most("number of logins", self.logins.len() + 1, LOGINS_MAX)
     }
 
@@ -55,10 +55,10 @@ impl MeshState {
         self.remove_logins(|login| login.token == *token);
     }
 
-    fn remove_logins(&mut self, ended: impl Fn(&Login) -> bool) {
-        let old = self.logins.iter().filter(|(_, login)| ended(login));
-        let old: Vec<_> = old.map(|(serial, _)| serial.clone()).collect();
-        for serial in &old {
+    fn remove_logins(&mut self, should_remove: impl Fn(&Login) -> bool) {
+        let serials = self.logins.iter().filter(|(_, login)| should_remove(login));
+        let serials: Vec<_> = serials.map(|(serial, _)| serial.clone()).collect();
+        for serial in &serials {
             self.logins.remove(serial);
         }
     }

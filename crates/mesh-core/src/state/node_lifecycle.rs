@@ -8,8 +8,8 @@ use crate::name::NodeName;
 
 impl MeshState {
     pub(super) fn drain_node(&mut self, drain: &DrainNode1) -> Result<(), Rejected> {
-        let known = self.nodes.get(&drain.node).map(|node| &node.drained);
-        if known == Some(&drain.reason) {
+        let current_reason = self.nodes.get(&drain.node).map(|node| &node.drained);
+        if current_reason == Some(&drain.reason) {
             return Ok(());
         }
         self.node_mut(&drain.node)?.drained.clone_from(&drain.reason);
@@ -30,13 +30,13 @@ impl MeshState {
     /// returns, but a removed enrollment is not. The key is not revoked, because all certificates
     /// based on it have expired.
     pub(super) fn forget_nodes(&mut self, forget: &ForgetNodes1) {
-        let is_old = |node: &Node| {
+        let is_stale = |node: &Node| {
             let silent = self.clock.since(node.last_seen) >= FORGET_LEAST_MS;
             node.liveness == Liveness::Gone && silent && node.last_seen <= forget.seen_until
         };
-        let old = |name: &&NodeName| self.nodes.get(*name).is_some_and(|node| is_old(node));
-        let old: Vec<NodeName> = forget.nodes.iter().filter(old).cloned().collect();
-        for name in &old {
+        let stale = |name: &&NodeName| self.nodes.get(*name).is_some_and(|node| is_stale(node));
+        let stale: Vec<NodeName> = forget.nodes.iter().filter(stale).cloned().collect();
+        for name in &stale {
             let hosted: Vec<_> = self
                 .instances_on(name)
                 .map(|instance| (instance.spec.service.clone(), instance.spec.id.clone()))

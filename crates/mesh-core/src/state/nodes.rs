@@ -14,28 +14,28 @@ use crate::trust::{Revocation, Revoked, TokenGrant, serials_of};
 
 impl MeshState {
     pub(super) fn enrol_node(
-        &mut self, enrol: &EnrolNode1, at: UnixMillis,
+        &mut self, enrol: &EnrolNode1, used_at: UnixMillis,
     ) -> Result<(), Rejected> {
-        let granted = self.use_token(&enrol.token, &enrol.secret, &enrol.key, at)?;
-        let found = format!("node {}", enrol.node);
-        let TokenGrant::JoinNode { node, policy } = granted.grant else {
-            return Err(wrong_scope("something else", found));
+        let consumed = self.use_token(&enrol.token, &enrol.secret, &enrol.key, used_at)?;
+        let subject = format!("node {}", enrol.node);
+        let TokenGrant::JoinNode { node, policy } = consumed.grant else {
+            return Err(wrong_scope("something else", subject));
         };
         if let Some(node) = node.filter(|node| *node != enrol.node) {
-            return Err(wrong_scope(format!("node {node}"), found));
+            return Err(wrong_scope(format!("node {node}"), subject));
         }
-        if let Some(known) = self.nodes.get(&enrol.node) {
+        if let Some(existing) = self.nodes.get(&enrol.node) {
             let (what, name) = ("node".to_owned(), enrol.node.to_string());
-            return if known.key == enrol.key {
-                self.reject_if_revoked(&enrol.key, self.node_id(&enrol.node).as_ref(), &found)
+            return if existing.key == enrol.key {
+                self.reject_if_revoked(&enrol.key, self.node_id(&enrol.node).as_ref(), &subject)
             } else {
                 Err(Rejected::Exists { what, name })
             };
         }
-        if let Some(at) = granted.used_before {
-            return Err(Rejected::TokenUsed(at));
+        if let Some(used_at) = consumed.used_before {
+            return Err(Rejected::TokenUsed(used_at));
         }
-        self.reject_if_revoked(&enrol.key, self.node_id(&enrol.node).as_ref(), &found)?;
+        self.reject_if_revoked(&enrol.key, self.node_id(&enrol.node).as_ref(), &subject)?;
         at_most("number of nodes", self.nodes.len() + 1, limits::NODES_MAX)?;
         let node = Node {
             name: enrol.node.clone(),
@@ -71,28 +71,28 @@ impl MeshState {
         &mut self, name: &NodeName, policy: &NodePolicy,
     ) -> Result<(), Rejected> {
         // Collect these first, because the lookup uses the node's current policy.
-        let barred: Vec<_> = self
+        let disallowed: Vec<_> = self
             .instances_on(name)
             .filter(|instance| !policy.allows(&instance.spec.service))
             .map(|instance| (instance.spec.service.clone(), instance.spec.id.clone()))
             .collect();
         self.node_mut(name)?.policy = policy.clone();
-        for (service, id) in barred {
+        for (service, id) in disallowed {
             self.remove_instance(name, &service, &id);
         }
         Ok(())
     }
 
-    /// Preserves the current node policies (from `ours`) across a restore, because a backup must
+    /// Preserves the current node policies (from `current`) across a restore, because a backup must
     /// not restore permissions that were removed.
-    pub(super) fn preserve_node_policies(&mut self, ours: &Self) -> Result<(), Rejected> {
-        if self.feature_level < KEEPS_POLICIES_LEVEL || !ours.is_same_mesh(self) {
+    pub(super) fn preserve_node_policies(&mut self, current: &Self) -> Result<(), Rejected> {
+        if self.feature_level < KEEPS_POLICIES_LEVEL || !current.is_same_mesh(self) {
             return Ok(());
         }
-        for (name, now) in &ours.nodes {
-            let then = self.nodes.get(name).filter(|then| then.key == now.key);
-            if then.is_some_and(|then| then.policy != now.policy) {
-                self.set_node_policy(name, &now.policy)?;
+        for (name, current_node) in &current.nodes {
+            let restored_node = self.nodes.get(name).filter(|restored_node| restored_node.key == current_node.key);
+            if restored_node.is_some_and(|restored_node| restored_node.policy != current_node.policy) {
+                self.set_node_policy(name, &current_node.policy)?;
             }
         }
         Ok(())
@@ -100,7 +100,7 @@ impl MeshState {
 
     pub(super) fn remove_node(&mut self, name: &NodeName) -> Result<(), Rejected> {
         let node = self.node(name)?;
-        let denied = Revocation {
+        let revocation = Revocation {
             what: Revoked::Key(node.key),
             at: self.clock,
             reason: format!("node {name} was removed"),
@@ -117,9 +117,9 @@ impl MeshState {
             // Also revoke the node's service certificates, which would otherwise stay valid for up
             // to a day.
             let what = Revoked::Serial(serials_of(&node.key));
-            self.revoke(&Revocation { what, ..denied.clone() })?;
+            self.revoke(&Revocation { what, ..revocation.clone() })?;
         }
-        self.revoke(&denied)
+        self.revoke(&revocation)
     }
 
     pub(super) fn set_health(&mut self, set: &SetHealth1) -> Result<(), Rejected> {
@@ -174,11 +174,11 @@ impl MeshState {
 
     pub(super) fn put_instance(&mut self, node: &NodeName, spec: &InstanceSpec) {
         let revision = self.revision;
-        let known = self
+        let existing = self
             .services
             .get(&spec.service)
-            .and_then(|entry| entry.instances.get(node).and_then(|of_node| of_node.get(&spec.id)));
-        if known.is_some_and(|instance| instance.spec == *spec) {
+            .and_then(|entry| entry.instances.get(node).and_then(|node_instances| node_instances.get(&spec.id)));
+        if existing.is_some_and(|instance| instance.spec == *spec) {
             return;
         }
         self.touch_node(node);
@@ -201,9 +201,9 @@ impl MeshState {
             return;
         };
         entry.modified = revision;
-        if let Some(of_node) = entry.instances.get_mut(node) {
-            of_node.remove(id);
-            if of_node.is_empty() {
+        if let Some(node_instances) = entry.instances.get_mut(node) {
+            node_instances.remove(id);
+            if node_instances.is_empty() {
                 entry.instances.remove(node);
             }
         }

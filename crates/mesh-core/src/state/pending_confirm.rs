@@ -22,14 +22,14 @@ impl PendingVersion {
 impl MeshState {
     /// Returns the rollback command if the pending version is overdue at `now`.
     pub fn overdue(&self, now: UnixMillis) -> Option<CommandKind> {
-        let trial = self.policy.trial.as_ref().filter(|trial| trial.until <= now)?;
-        Some(CommandKind::EndTrial1(EndTrial1 { version: trial.version, keep: false }))
+        let pending = self.policy.trial.as_ref().filter(|pending| pending.until <= now)?;
+        Some(CommandKind::EndTrial1(EndTrial1 { version: pending.version, keep: false }))
     }
 
     /// Rejects policy changes while a version is pending, because its rollback would undo them.
     pub(super) fn reject_if_pending(&self) -> Result<(), Rejected> {
-        self.policy.trial.as_ref().map_or(Ok(()), |trial| {
-            let (version, until) = (trial.version, trial.until);
+        self.policy.trial.as_ref().map_or(Ok(()), |pending| {
+            let (version, until) = (pending.version, pending.until);
             Err(Rejected::OnTrial { version, until })
         })
     }
@@ -52,33 +52,33 @@ impl MeshState {
     pub(super) fn finish_pending(
         &mut self, by: &Principal, end: &EndTrial1, at: UnixMillis,
     ) -> Result<Outcome, Rejected> {
-        let trial = self.policy.trial.take().filter(|trial| trial.version == end.version);
-        let trial = trial.ok_or_else(|| Rejected::NotFound {
+        let pending = self.policy.trial.take().filter(|pending| pending.version == end.version);
+        let pending = pending.ok_or_else(|| Rejected::NotFound {
             what: "pending policy version".to_owned(),
             name: format!("v{}", end.version),
         })?;
         match by {
-            Principal::Server(_) if end.keep || at < trial.until => {
+            Principal::Server(_) if end.keep || at < pending.until => {
                 return Err(Rejected::Forbidden { by: by.to_string() });
             }
             Principal::Server(_) => {}
-            _ => self.check_may_finish(by, &trial)?,
+            _ => self.check_may_finish(by, &pending)?,
         }
         if !end.keep {
-            let why = match by {
+            let reason = match by {
                 Principal::Server(_) => format!("v{} was not confirmed in time", end.version),
                 _ => format!("v{} was taken back", end.version),
             };
-            self.roll_back(&trial, by, &why);
+            self.roll_back(&pending, by, &reason);
         }
         Ok(Outcome::Policy { revision: self.revision, version: self.policy.version })
     }
 
     /// Checks that `by` may write every service that the pending version changed.
-    fn check_may_finish(&self, by: &Principal, trial: &PendingVersion) -> Result<(), Rejected> {
-        let now = trial.replaced.keys().filter_map(|name| self.policy.files.get(name));
-        let before = trial.replaced.values().flatten();
-        let mut objects = now.chain(before).flat_map(|in_force| &in_force.file.objects);
+    fn check_may_finish(&self, by: &Principal, pending: &PendingVersion) -> Result<(), Rejected> {
+        let current = pending.replaced.keys().filter_map(|name| self.policy.files.get(name));
+        let before = pending.replaced.values().flatten();
+        let mut objects = current.chain(before).flat_map(|active_file| &active_file.file.objects);
         match objects.find(|object| !may_write(by, object.service())) {
             Some(object) => {
                 Err(Rejected::Forbidden { by: format!("{by} (writing {})", object.id()) })
@@ -89,11 +89,11 @@ impl MeshState {
 
     /// Rolls back a pending version. The resulting files need no check, because they were checked
     /// when first applied and nothing else has changed since.
-    pub(super) fn roll_back(&mut self, trial: &PendingVersion, by: &Principal, why: &str) {
+    pub(super) fn roll_back(&mut self, pending: &PendingVersion, by: &Principal, reason: &str) {
         let files = self.policy.files.clone();
         self.policy.version += 1;
         let version = self.policy.version;
-        for (name, before) in &trial.replaced {
+        for (name, before) in &pending.replaced {
             match before {
                 Some(before) => {
                     let file = ActiveFile { file: before.file.clone(), version };
@@ -104,7 +104,7 @@ impl MeshState {
                 }
             }
         }
-        self.record_version(&files, by, why);
+        self.record_version(&files, by, reason);
         self.index_policy();
     }
 }

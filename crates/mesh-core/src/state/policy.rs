@@ -18,9 +18,9 @@ impl MeshState {
     pub(super) fn apply_policy(
         &mut self, by: &Principal, apply: &ApplyPolicy1, at: UnixMillis,
     ) -> Result<Outcome, Rejected> {
-        let now = self.policy.version;
-        if let Some(expected) = apply.expected.filter(|expected| *expected != now) {
-            return Err(Rejected::Conflict { now, expected });
+        let current_version = self.policy.version;
+        if let Some(expected) = apply.expected.filter(|expected| *expected != current_version) {
+            return Err(Rejected::Conflict { now: current_version, expected });
         }
         self.reject_if_pending()?;
         if let Some(name) = duplicate_file_name(&apply.files) {
@@ -36,24 +36,24 @@ impl MeshState {
             files.remove(name).ok_or_else(|| not_found("policy file", name))?;
         }
         for file in &apply.files {
-            let same = files.get(&file.name).is_some_and(|known| known.file == *file);
+            let same = files.get(&file.name).is_some_and(|existing| existing.file == *file);
             if !same {
-                let in_force = ActiveFile { file: file.clone(), version: now + 1 };
-                files.insert(file.name.clone(), Arc::new(in_force));
+                let active_file = ActiveFile { file: file.clone(), version: current_version + 1 };
+                files.insert(file.name.clone(), Arc::new(active_file));
             }
         }
         at_most("number of policy files", files.len(), limits::POLICY_FILES_MAX)?;
         let revision = self.revision;
         if files == self.policy.files {
-            return Ok(Outcome::Policy { revision, version: now });
+            return Ok(Outcome::Policy { revision, version: current_version });
         }
-        let parsed: Vec<_> = files.values().map(|in_force| &in_force.file).cloned().collect();
+        let parsed: Vec<_> = files.values().map(|active_file| &active_file.file).cloned().collect();
         let problems = text::check(&parsed);
         if !problems.is_empty() {
             return Err(Rejected::Policy(problems.iter().map(ToString::to_string).collect()));
         }
         let before = std::mem::replace(&mut self.policy.files, files);
-        self.policy.version = now + 1;
+        self.policy.version = current_version + 1;
         self.index_policy();
         let found = self.policy.services.len();
         at_most("number of services in policy", found, limits::SERVICES_MAX)?;
@@ -63,7 +63,7 @@ impl MeshState {
             at_most("time to confirm, in milliseconds,", found, limits::CONFIRM_MS_MAX as usize)?;
             self.begin_pending(&before, at.plus(confirm_ms));
         }
-        Ok(Outcome::Policy { revision, version: now + 1 })
+        Ok(Outcome::Policy { revision, version: current_version + 1 })
     }
 
     /// Returns the proxy options of `service`, if it sets any. They change only when the file with
@@ -84,36 +84,36 @@ impl MeshState {
     /// Rebuilds the per-service policy index, and marks the services whose policy changed.
     pub(super) fn index_policy(&mut self) {
         let mut next: BTreeMap<ServiceName, PolicyOfService> = BTreeMap::new();
-        for in_force in self.policy.files.values() {
-            for object in &in_force.file.objects {
+        for active_file in self.policy.files.values() {
+            for object in &active_file.file.objects {
                 let entry = next.entry(object.service().clone()).or_default();
                 match object {
                     PolicyObject::Service(policy) => {
                         entry.service = Some(policy.clone());
-                        entry.service_version = in_force.version;
+                        entry.service_version = active_file.version;
                     }
                     // Options are looked up in the service's file. See `MeshState::options`.
                     PolicyObject::Options(_) => {}
-                    PolicyObject::Rule(rule) => entry.rules.push((rule.clone(), in_force.version)),
+                    PolicyObject::Rule(rule) => entry.rules.push((rule.clone(), active_file.version)),
                     PolicyObject::External(external) => {
-                        entry.external = Some((external.clone(), in_force.version));
+                        entry.external = Some((external.clone(), active_file.version));
                     }
                     PolicyObject::Limit(limit) => {
-                        entry.limits.push((limit.clone(), in_force.version));
+                        entry.limits.push((limit.clone(), active_file.version));
                     }
                 }
             }
         }
-        let known: BTreeSet<_> = self.policy.services.keys().cloned().collect();
-        for name in known {
+        let existing: BTreeSet<_> = self.policy.services.keys().cloned().collect();
+        for name in existing {
             next.entry(name).or_default();
         }
         for (name, mut entry) in next {
             entry.rules.sort_by(|(a, _), (b, _)| a.id.cmp(&b.id));
             entry.limits.sort_by(|(a, _), (b, _)| a.id.cmp(&b.id));
-            let known = self.policy.services.get(&name);
-            entry.modified = known.map_or(self.revision, |known| known.modified);
-            if known.is_none_or(|known| **known != entry) {
+            let existing = self.policy.services.get(&name);
+            entry.modified = existing.map_or(self.revision, |existing| existing.modified);
+            if existing.is_none_or(|existing| **existing != entry) {
                 entry.modified = self.revision;
                 self.policy.services.insert(name, Arc::new(entry));
             }
@@ -127,14 +127,14 @@ impl MeshState {
     /// evicts extra entries, because each run scans all of them.
     fn evict_services_without_policy(&mut self) {
         const SPARE: usize = limits::SERVICES_MAX / 16;
-        let over = self.policy.services.len().saturating_sub(limits::SERVICES_MAX);
-        if over == 0 {
+        let excess = self.policy.services.len().saturating_sub(limits::SERVICES_MAX);
+        if excess == 0 {
             return;
         }
-        let silent = self.policy.services.iter().filter(|(_, entry)| !entry.has_policy());
-        let mut silent: Vec<_> = silent.map(|(name, e)| (e.modified, name.clone())).collect();
-        silent.sort();
-        for (modified, name) in silent.into_iter().take(over + SPARE) {
+        let without_policy = self.policy.services.iter().filter(|(_, entry)| !entry.has_policy());
+        let mut without_policy: Vec<_> = without_policy.map(|(name, e)| (e.modified, name.clone())).collect();
+        without_policy.sort();
+        for (modified, name) in without_policy.into_iter().take(excess + SPARE) {
             self.policy.services.remove(&name);
             self.services_forgotten = self.services_forgotten.max(Some(modified));
         }

@@ -11,17 +11,17 @@ use crate::revision::Revision;
 use crate::trust::{Revocation, Revoked};
 
 impl MeshState {
-    /// Returns this state with `me` added as a server under a new ID, for when all recorded servers
+    /// Returns this state with `this_server` added as a server under a new ID, for when all recorded servers
     /// are lost. If a lost server had the same name, its key is revoked.
     ///
     /// # Errors
     /// Returns `Rejected` if the deny list is full.
-    pub fn with_newcomer(&self, mut me: ServerRecord) -> Result<Self, Rejected> {
+    pub fn with_newcomer(&self, mut this_server: ServerRecord) -> Result<Self, Rejected> {
         let mut next = self.clone();
         next.server_id_last = next.server_id_last.saturating_add(SERVER_IDS_SKIPPED);
-        me.id = next.server_id_last;
-        let name = me.name.clone();
-        if let Some(lost) = next.servers.insert(name.clone(), Arc::new(me)) {
+        this_server.id = next.server_id_last;
+        let name = this_server.name.clone();
+        if let Some(lost) = next.servers.insert(name.clone(), Arc::new(this_server)) {
             next.revoke(&Revocation {
                 what: Revoked::Key(lost.key),
                 at: self.clock,
@@ -31,16 +31,16 @@ impl MeshState {
         Ok(next)
     }
 
-    /// Returns this state as the start of a cluster in which `me` is the only server, at `epoch`
+    /// Returns this state as the start of a cluster in which `this_server` is the only server, at `epoch`
     /// and log `index`. The other servers are removed and their keys revoked, so that they are not
     /// trusted if they return.
     ///
     /// # Errors
-    /// Returns `Rejected` if `me` is not a known server, or `epoch` is not higher than this
+    /// Returns `Rejected` if `this_server` is not a known server, or `epoch` is not higher than this
     /// state's.
-    pub fn recovered(&self, me: &ServerName, epoch: u64, index: u64) -> Result<Self, Rejected> {
-        if !self.servers.contains_key(me) {
-            return Err(not_found("server", me));
+    pub fn recovered(&self, this_server: &ServerName, epoch: u64, index: u64) -> Result<Self, Rejected> {
+        if !self.servers.contains_key(this_server) {
+            return Err(not_found("server", this_server));
         }
         if epoch <= self.revision.epoch {
             let text = format!("epoch {epoch} is not above {}", self.revision.epoch);
@@ -53,7 +53,7 @@ impl MeshState {
         // be mistaken for a newer leader.
         next.server_id_last = next.server_id_last.saturating_add(SERVER_IDS_SKIPPED);
         next.addresses.skip();
-        let lost: Vec<_> = self.servers.values().filter(|server| server.name != *me).collect();
+        let lost: Vec<_> = self.servers.values().filter(|server| server.name != *this_server).collect();
         let names: Vec<_> = lost.iter().map(|server| server.name.clone()).collect();
         for server in lost {
             next.servers.remove(&server.name);
@@ -63,7 +63,7 @@ impl MeshState {
                 reason: format!("server {} was given up when {me} went on alone", server.name),
             })?;
         }
-        next.record_recovery(me, &names);
+        next.record_recovery(this_server, &names);
         next.touch_all();
         // Unchanged catalog and policy resources must move to the new epoch too.
         next.nodes = std::mem::take(&mut next.nodes)

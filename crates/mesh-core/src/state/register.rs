@@ -67,13 +67,13 @@ impl MeshState {
     }
 
     fn write_sync(&mut self, sync: &SyncInstances1) {
-        let mut gone = Vec::new();
-        for (service, here) in self.hosted_on(&sync.node) {
+        let mut removed = Vec::new();
+        for (service, instances) in self.hosted_on(&sync.node) {
             let moved = sync.upsert.iter().filter(|spec| spec.service != *service);
-            let goes = moved.map(|spec| &spec.id).chain(&sync.remove);
-            gone.extend(goes.filter(|id| here.contains_key(*id)).map(|id| (service.clone(), id)));
+            let removed_ids = moved.map(|spec| &spec.id).chain(&sync.remove);
+            removed.extend(removed_ids.filter(|id| instances.contains_key(*id)).map(|id| (service.clone(), id)));
         }
-        for (service, id) in gone {
+        for (service, id) in removed {
             self.remove_instance(&sync.node, &service, id);
         }
         for spec in &sync.upsert {
@@ -82,21 +82,21 @@ impl MeshState {
     }
 
     fn hosted_count(&self, node: &NodeName) -> usize {
-        self.hosted_on(node).iter().map(|(_, here)| here.len()).sum()
+        self.hosted_on(node).iter().map(|(_, instances)| instances.len()).sum()
     }
 
     /// If there are too many services, evicts the oldest of those without instances. It evicts
     /// extra entries, because each run scans all of them.
     fn evict_empty_services(&mut self) {
         const SPARE: usize = limits::SERVICES_MAX / 16;
-        let over = self.services.len().saturating_sub(limits::SERVICES_MAX);
-        if over == 0 {
+        let excess = self.services.len().saturating_sub(limits::SERVICES_MAX);
+        if excess == 0 {
             return;
         }
         let empty = self.services.iter().filter(|(_, entry)| entry.instances.is_empty());
         let mut empty: Vec<_> = empty.map(|(name, entry)| (entry.modified, name.clone())).collect();
         empty.sort();
-        for (modified, name) in empty.into_iter().take(over + SPARE) {
+        for (modified, name) in empty.into_iter().take(excess + SPARE) {
             self.services.remove(&name);
             self.services_forgotten = self.services_forgotten.max(Some(modified));
         }

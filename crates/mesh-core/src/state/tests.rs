@@ -30,7 +30,7 @@ use crate::trust::{Principal, Revocation, Revoked, Token, TokenGrant};
 
 fn rejected(outcome: Outcome) -> Rejected {
     match outcome {
-        Outcome::Rejected(why) => why,
+        Outcome::Rejected(reason) => reason,
         done => panic!("not rejected: {done:?}"),
     }
 }

@@ -38,10 +38,10 @@ impl MeshState {
     /// report the expiry.
     fn remove_expired_tokens(&mut self, now: UnixMillis) {
         const KEPT_MS: u64 = 24 * 3600 * 1000;
-        let ended = |token: &Token| now > token.expires_at.plus(KEPT_MS);
-        let old: Vec<_> =
-            self.tokens.iter().filter(|(_, t)| ended(t)).map(|(id, _)| id.clone()).collect();
-        for id in &old {
+        let is_expired = |token: &Token| now > token.expires_at.plus(KEPT_MS);
+        let expired: Vec<_> =
+            self.tokens.iter().filter(|(_, t)| is_expired(t)).map(|(id, _)| id.clone()).collect();
+        for id in &expired {
             self.tokens.remove(id);
         }
     }
@@ -86,24 +86,24 @@ impl MeshState {
     pub(super) fn enrol_server(
         &mut self, enrol: &EnrolServer1, at: UnixMillis,
     ) -> Result<Outcome, Rejected> {
-        let granted = self.use_token(&enrol.token, &enrol.secret, &enrol.key, at)?;
-        let TokenGrant::JoinServer { server } = granted.grant else {
+        let consumed = self.use_token(&enrol.token, &enrol.secret, &enrol.key, at)?;
+        let TokenGrant::JoinServer { server } = consumed.grant else {
             return Err(wrong_scope("something else", format!("server {}", enrol.name)));
         };
         if let Some(server) = server.filter(|server| *server != enrol.name) {
             return Err(wrong_scope(format!("server {server}"), format!("server {}", enrol.name)));
         }
         let id = self.server_id(&enrol.name);
-        let found = format!("server {}", enrol.name);
-        if let Some(known) = self.servers.get(&enrol.name) {
-            if known.key != enrol.key {
+        let subject = format!("server {}", enrol.name);
+        if let Some(existing) = self.servers.get(&enrol.name) {
+            if existing.key != enrol.key {
                 let (what, name) = ("server".to_owned(), enrol.name.to_string());
                 return Err(Rejected::Exists { what, name });
             }
-            self.reject_if_revoked(&enrol.key, id.as_ref(), &found)?;
-            return Ok(Outcome::Server { revision: self.revision, id: known.id });
+            self.reject_if_revoked(&enrol.key, id.as_ref(), &subject)?;
+            return Ok(Outcome::Server { revision: self.revision, id: existing.id });
         }
-        if let Some(at) = granted.used_before {
+        if let Some(at) = consumed.used_before {
             return Err(Rejected::TokenUsed(at));
         }
         self.add_server(enrol)
@@ -116,35 +116,35 @@ impl MeshState {
         &mut self, replace: &ReplaceServer1, at: UnixMillis,
     ) -> Result<Outcome, Rejected> {
         let ReplaceServer1 { enrol, replaces } = replace;
-        let known = self.servers.get(&enrol.name).cloned();
-        let known = known.filter(|known| known.key != enrol.key);
-        let Some(known) = known else { return self.enrol_server(enrol, at) };
-        let granted = self.use_token(&enrol.token, &enrol.secret, &enrol.key, at)?;
-        let found = format!("server {}, which already exists", enrol.name);
-        match granted.grant {
+        let existing = self.servers.get(&enrol.name).cloned();
+        let existing = existing.filter(|existing| existing.key != enrol.key);
+        let Some(existing) = existing else { return self.enrol_server(enrol, at) };
+        let consumed = self.use_token(&enrol.token, &enrol.secret, &enrol.key, at)?;
+        let subject = format!("server {}, which already exists", enrol.name);
+        match consumed.grant {
             TokenGrant::JoinServer { server: Some(server) } if server == enrol.name => {}
             TokenGrant::JoinServer { server } => {
                 let any = || "a server with a new name".to_owned();
                 return Err(wrong_scope(
                     server.map_or_else(any, |name| format!("server {name}")),
-                    found,
+                    subject,
                 ));
             }
             TokenGrant::JoinNode { .. } | TokenGrant::Api { .. } => {
-                return Err(wrong_scope("something else", found));
+                return Err(wrong_scope("something else", subject));
             }
         }
-        if let Some(at) = granted.used_before {
+        if let Some(at) = consumed.used_before {
             return Err(Rejected::TokenUsed(at));
         }
-        if known.id != *replaces {
+        if existing.id != *replaces {
             let (what, name) = ("server".to_owned(), enrol.name.to_string());
             return Err(Rejected::Exists { what, name });
         }
         self.revoke(&Revocation {
-            what: Revoked::Key(known.key),
+            what: Revoked::Key(existing.key),
             at: self.clock,
-            reason: format!("server {} with id {} was replaced", known.name, known.id),
+            reason: format!("server {} with id {} was replaced", existing.name, existing.id),
         })?;
         self.add_server(enrol)
     }
@@ -185,7 +185,7 @@ impl MeshState {
     }
 
     pub(super) fn revoke(&mut self, revocation: &Revocation) -> Result<(), Rejected> {
-        if self.revoked.iter().any(|known| known.what == revocation.what) {
+        if self.revoked.iter().any(|existing| existing.what == revocation.what) {
             return Ok(());
         }
         if self.revoked.len() >= limits::REVOCATIONS_MAX {
@@ -209,27 +209,27 @@ impl MeshState {
     /// never dropped, because new certificates can be issued for them.
     fn drop_stale_revocations(&mut self) {
         const KEPT_MS: u64 = 120 * 24 * 3600 * 1000;
-        let known: BTreeSet<_> = self.nodes.values().map(|node| serials_of(&node.key)).collect();
-        let of_removed: BTreeSet<_> = self.revoked.iter().filter_map(removed_serials).collect();
-        let kept_ms = |what: &Revoked| match what {
+        let enrolled_serials: BTreeSet<_> = self.nodes.values().map(|node| serials_of(&node.key)).collect();
+        let removed_node_serials: BTreeSet<_> = self.revoked.iter().filter_map(removed_serials).collect();
+        let retention_ms = |what: &Revoked| match what {
             Revoked::Identity(_) => u64::MAX,
             Revoked::Key(key) => {
                 let serials = serials_of(key);
-                let gone = of_removed.contains(serials.as_str()) && !known.contains(&serials);
+                let gone = removed_node_serials.contains(serials.as_str()) && !enrolled_serials.contains(&serials);
                 if gone { limits::FORGET_LEAST_MS } else { KEPT_MS }
             }
             Revoked::Serial(serial) => {
-                let gone = of_removed.contains(serial.as_str()) && !known.contains(serial);
+                let gone = removed_node_serials.contains(serial.as_str()) && !enrolled_serials.contains(serial);
                 if gone { limits::FORGET_LEAST_MS } else { KEPT_MS }
             }
         };
-        let is_kept = |denied: &&Revocation| self.clock.since(denied.at) <= kept_ms(&denied.what);
+        let is_kept = |revocation: &&Revocation| self.clock.since(revocation.at) <= retention_ms(&revocation.what);
         self.revoked = self.revoked.iter().filter(is_kept).cloned().collect();
     }
 
     /// Rejects an enrollment whose key or identity is on the deny list.
     pub(super) fn reject_if_revoked(
-        &self, key: &KeyHash, id: Option<&SpiffeId>, found: &str,
+        &self, key: &KeyHash, id: Option<&SpiffeId>, subject: &str,
     ) -> Result<(), Rejected> {
         let denied = self.revoked.iter().find_map(|denied| match &denied.what {
             Revoked::Key(denied) => (denied == key).then_some("key"),
@@ -250,9 +250,9 @@ impl MeshState {
     }
 }
 
-/// Returns the serial pattern of `denied` if it covers all serials of one node.
-fn removed_serials(denied: &Revocation) -> Option<&str> {
-    match &denied.what {
+/// Returns the serial pattern of `revocation` if it covers all serials of one node.
+fn removed_serials(revocation: &Revocation) -> Option<&str> {
+    match &revocation.what {
         Revoked::Serial(serial) => serial_prefix(serial).map(|_| serial.as_str()),
         Revoked::Identity(_) | Revoked::Key(_) => None,
     }

@@ -28,8 +28,8 @@ impl TestRng {
         (z ^ (z >> 31)) % bound
     }
 
-    pub fn pick<'a, T: ?Sized>(&mut self, of: &[&'a T]) -> &'a T {
-        of[usize::try_from(self.below(of.len() as u64)).unwrap()]
+    pub fn pick<'a, T: ?Sized>(&mut self, items: &[&'a T]) -> &'a T {
+        items[usize::try_from(self.below(items.len() as u64)).unwrap()]
     }
 
     pub(super) fn byte(&mut self, bound: u64) -> u8 {
@@ -55,80 +55,80 @@ const TEXTS: [&str; 7] = [
 
 /// Returns a random command. Few names are used so that commands interact, and the principal is
 /// sometimes unauthorized.
-pub fn command(draw: &mut TestRng, state: &MeshState) -> Command {
-    let node = draw.pick(&NODES);
-    let by = match draw.below(8) {
+pub fn command(rng: &mut TestRng, state: &MeshState) -> Command {
+    let node = rng.pick(&NODES);
+    let by = match rng.below(8) {
         0 => Principal::Anonymous,
-        1 => operator(draw.pick(&GLOBS)),
+        1 => operator(rng.pick(&GLOBS)),
         2 => agent(node),
         _ => Principal::Server(name("ctl-1")),
     };
-    let (kind, right) = kind(draw, node, state);
-    let by = if draw.below(10) == 0 { by } else { right };
+    let (kind, authorized) = kind(rng, node, state);
+    let by = if rng.below(10) == 0 { by } else { authorized };
     let kind =
-        if state.feature_level >= 2 && draw.below(4) == 0 { with_request_id(kind) } else { kind };
-    Command { at: UnixMillis(START.0 + draw.below(3_620_000)), by, kind }
+        if state.feature_level >= 2 && rng.below(4) == 0 { with_request_id(kind) } else { kind };
+    Command { at: UnixMillis(START.0 + rng.below(3_620_000)), by, kind }
 }
 
-fn kind(draw: &mut TestRng, node: &str, state: &MeshState) -> (CommandKind, Principal) {
+fn kind(rng: &mut TestRng, node: &str, state: &MeshState) -> (CommandKind, Principal) {
     let anyone = Principal::Anonymous;
-    match draw.below(31) {
+    match rng.below(31) {
         0 => (init(AccessMode::Enforce), server()),
-        1 | 2 => (CommandKind::CreateToken1(any_token(draw, node)), admin()),
-        3 => (CommandKind::DeleteToken1(name(draw.pick(&TOKENS))), admin()),
+        1 | 2 => (CommandKind::CreateToken1(any_token(rng, node)), admin()),
+        3 => (CommandKind::DeleteToken1(name(rng.pick(&TOKENS))), admin()),
         4..=6 => {
-            let enrol = enrol(draw.pick(&TOKENS), node, draw.byte(4));
+            let enrol = enrol(rng.pick(&TOKENS), node, rng.byte(4));
             (CommandKind::EnrolNode1(enrol), anyone)
         }
         7 => {
             let enrol =
-                enrol_server(draw.pick(&TOKENS), draw.pick(&["ctl-2", "ctl-3"]), draw.byte(4));
-            match draw.below(3) {
-                0 => (replace_server(enrol, draw.below(4)), anyone),
+                enrol_server(rng.pick(&TOKENS), rng.pick(&["ctl-2", "ctl-3"]), rng.byte(4));
+            match rng.below(3) {
+                0 => (replace_server(enrol, rng.below(4)), anyone),
                 _ => (CommandKind::EnrolServer1(enrol), anyone),
             }
         }
-        8 => (CommandKind::RemoveServer1(name(draw.pick(&["ctl-2", "ctl-3"]))), admin()),
+        8 => (CommandKind::RemoveServer1(name(rng.pick(&["ctl-2", "ctl-3"]))), admin()),
         9 => {
-            let address = IpAddr::V4(Ipv4Addr::new(10, 0, 0, draw.byte(3)));
+            let address = IpAddr::V4(Ipv4Addr::new(10, 0, 0, rng.byte(3)));
             let set = SetNodeAddress1 { node: name(node), address, port: 7443, zone: None };
             (CommandKind::SetNodeAddress1(set), agent(node))
         }
         10 => {
-            let policy = node_policy(draw.pick(&GLOBS));
+            let policy = node_policy(rng.pick(&GLOBS));
             (CommandKind::SetNodePolicy1 { node: name(node), policy }, admin())
         }
-        11 if draw.below(2) == 0 => (any_fleet(draw, node), admin()),
+        11 if rng.below(2) == 0 => (any_fleet(rng, node), admin()),
         11 => (CommandKind::RemoveNode1(name(node)), admin()),
-        12..=15 => (any_sync(draw, node), agent(node)),
+        12..=15 => (any_sync(rng, node), agent(node)),
         16 | 17 => {
             let to = [Health::Passing, Health::Critical, Health::Draining];
-            let to = to[usize::from(draw.byte(3))];
-            (set_health(node, &[(draw.pick(&INSTANCES), to)]), agent(node))
+            let to = to[usize::from(rng.byte(3))];
+            (set_health(node, &[(rng.pick(&INSTANCES), to)]), agent(node))
         }
         18 => {
             let to = [Liveness::Alive, Liveness::Suspect, Liveness::Gone];
-            let to = to[usize::from(draw.byte(3))];
-            (any_liveness(draw, node, to), server())
+            let to = to[usize::from(rng.byte(3))];
+            (any_liveness(rng, node, to), server())
         }
-        19..=21 => (any_files(draw), admin()),
-        22 => (revoke(Revoked::Key(key(draw.byte(4)))), admin()),
-        23..=26 => any_ca(draw, state),
-        27 => (with_confirmation(any_files(draw), draw.below(3) * 60_000), admin()),
+        19..=21 => (any_files(rng), admin()),
+        22 => (revoke(Revoked::Key(key(rng.byte(4)))), admin()),
+        23..=26 => any_ca(rng, state),
+        27 => (with_confirmation(any_files(rng), rng.below(3) * 60_000), admin()),
         28 => {
-            let (version, keep) = (state.policy.version, draw.below(2) == 0);
-            let by = if draw.below(2) == 0 { admin() } else { server() };
+            let (version, keep) = (state.policy.version, rng.below(2) == 0);
+            let by = if rng.below(2) == 0 { admin() } else { server() };
             (CommandKind::EndTrial1(EndTrial1 { version, keep }), by)
         }
-        29 if draw.below(4) == 0 => (tap(draw.pick(&SERVICES)), admin()),
+        29 if rng.below(4) == 0 => (tap(rng.pick(&SERVICES)), admin()),
         29 => {
-            let login = login("root", draw.pick(&["alice", "bob"]), draw.byte(9));
+            let login = login("root", rng.pick(&["alice", "bob"]), rng.byte(9));
             (CommandKind::LogIn1(login), admin())
         }
-        _ => match draw.below(4) {
-            3 => (set_server_level("ctl-1", u32::from(draw.byte(3))), server()),
-            0 => (restore(draw.below(4), state), admin()),
-            1 => (CommandKind::SetFeatureLevel1(u32::from(draw.byte(3))), server()),
+        _ => match rng.below(4) {
+            3 => (set_server_level("ctl-1", u32::from(rng.byte(3))), server()),
+            0 => (restore(rng.below(4), state), admin()),
+            1 => (CommandKind::SetFeatureLevel1(u32::from(rng.byte(3))), server()),
             _ => (
                 sync(node, vec![spec("i-0", "web", &[]), spec("i-0", "orders", &[])], &[]),
                 agent(node),
@@ -137,43 +137,43 @@ fn kind(draw: &mut TestRng, node: &str, state: &MeshState) -> (CommandKind, Prin
     }
 }
 
-fn any_fleet(draw: &mut TestRng, node: &str) -> CommandKind {
-    match draw.below(4) {
+fn any_fleet(rng: &mut TestRng, node: &str) -> CommandKind {
+    match rng.below(4) {
         0 => drain(node, Some("a disk")),
         1 => drain(node, None),
         2 => CommandKind::AcceptLoss1(AcceptLoss1 { nodes: vec![name(node)] }),
-        _ => forget(&[node], START.plus(draw.below(4_000_000)), draw.below(2) == 0),
+        _ => forget(&[node], START.plus(rng.below(4_000_000)), rng.below(2) == 0),
     }
 }
 
-fn any_token(draw: &mut TestRng, node: &str) -> Token {
-    let grant = match draw.below(5) {
+fn any_token(rng: &mut TestRng, node: &str) -> Token {
+    let grant = match rng.below(5) {
         0 => TokenGrant::JoinServer { server: None },
         1 => TokenGrant::Api { role: Role::Viewer },
-        2 => join_node(None, draw.pick(&GLOBS)),
-        _ => join_node(Some(node), draw.pick(&GLOBS)),
+        2 => join_node(None, rng.pick(&GLOBS)),
+        _ => join_node(Some(node), rng.pick(&GLOBS)),
     };
-    token(draw.pick(&TOKENS), grant)
+    token(rng.pick(&TOKENS), grant)
 }
 
-fn any_sync(draw: &mut TestRng, node: &str) -> CommandKind {
-    let meta: &[(&str, &str)] = draw.pick(&[&[("v", "1")], &[("v", "2")]]);
-    let mut instance = spec(draw.pick(&INSTANCES), draw.pick(&SERVICES), meta);
-    instance.port = if draw.below(12) == 0 { 0 } else { 8080 };
-    instance.upstreams = vec![name(draw.pick(&SERVICES))];
-    let upsert = if draw.below(4) == 0 { Vec::new() } else { vec![instance] };
-    let remove: &[&str] = if draw.below(3) == 0 { &[draw.pick(&INSTANCES)] } else { &[] };
+fn any_sync(rng: &mut TestRng, node: &str) -> CommandKind {
+    let meta: &[(&str, &str)] = rng.pick(&[&[("v", "1")], &[("v", "2")]]);
+    let mut instance = spec(rng.pick(&INSTANCES), rng.pick(&SERVICES), meta);
+    instance.port = if rng.below(12) == 0 { 0 } else { 8080 };
+    instance.upstreams = vec![name(rng.pick(&SERVICES))];
+    let upsert = if rng.below(4) == 0 { Vec::new() } else { vec![instance] };
+    let remove: &[&str] = if rng.below(3) == 0 { &[rng.pick(&INSTANCES)] } else { &[] };
     sync(node, upsert, remove)
 }
 
-fn any_liveness(draw: &mut TestRng, node: &str, to: Liveness) -> CommandKind {
+fn any_liveness(rng: &mut TestRng, node: &str, to: Liveness) -> CommandKind {
     let nodes = BTreeMap::from([(name::<NodeName>(node), to)]);
-    let seen = BTreeMap::from([(name(node), UnixMillis(draw.below(START.0 * 2)))]);
+    let seen = BTreeMap::from([(name(node), UnixMillis(rng.below(START.0 * 2)))]);
     CommandKind::SetLiveness1(SetLiveness1 { nodes, seen })
 }
 
-fn any_files(draw: &mut TestRng) -> CommandKind {
-    let put = (0..draw.below(3)).map(|_| file(draw.pick(&FILES), draw.pick(&TEXTS))).collect();
-    let remove: &[&str] = if draw.below(4) == 0 { &[draw.pick(&FILES)] } else { &[] };
+fn any_files(rng: &mut TestRng) -> CommandKind {
+    let put = (0..rng.below(3)).map(|_| file(rng.pick(&FILES), rng.pick(&TEXTS))).collect();
+    let remove: &[&str] = if rng.below(4) == 0 { &[rng.pick(&FILES)] } else { &[] };
     files(put, remove)
 }

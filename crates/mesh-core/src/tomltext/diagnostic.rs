@@ -119,24 +119,24 @@ impl<'t> LineIndex<'t> {
         let line = self.line_at(span.start);
         let start = line.checked_sub(1).and_then(|at| self.starts.get(at)).copied().unwrap_or(0);
         let text = self.line(line);
-        let within = |at: usize| {
+        let column_of = |at: usize| {
             let bytes = at.saturating_sub(start).min(text.len());
             text.char_indices().take_while(|(at, _)| *at < bytes).count()
         };
-        let (from, to) = (within(span.start), within(span.end));
+        let (from, to) = (column_of(span.start), column_of(span.end));
         let chars = text.chars().count();
         let skip =
             if chars > EXCERPT_CHARS_MAX { from.saturating_sub(EXCERPT_CHARS_BEFORE) } else { 0 };
         let excerpt: String = text.chars().skip(skip).take(EXCERPT_CHARS_MAX).collect();
         let indent = from - skip;
-        let room = EXCERPT_CHARS_MAX.saturating_sub(indent);
+        let max_width = EXCERPT_CHARS_MAX.saturating_sub(indent);
         Diagnostic {
             file: self.file.to_owned(),
             line: to_u32(line),
             column: to_u32(from + 1),
             excerpt,
             indent: to_u32(indent),
-            width: to_u32(to.saturating_sub(from).clamp(1, room.max(1))),
+            width: to_u32(to.saturating_sub(from).clamp(1, max_width.max(1))),
             message: clip(message, MESSAGE_CHARS_MAX),
             hint: hint.map(|hint| clip(hint, MESSAGE_CHARS_MAX)),
         }

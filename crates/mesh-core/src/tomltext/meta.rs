@@ -16,7 +16,7 @@ impl TomlReader<'_> {
         let expected = "a table such as { version = \"2\" }";
         let Some(table) = self.table("meta", value, expected) else { return Meta::new() };
         if table.entries.len() > META_KEYS_MAX {
-            let found = table.entries.len();
+            let count = table.entries.len();
             let message = format!("meta has {found} keys, expected at most {META_KEYS_MAX}");
             self.error(table.span.clone(), message);
         }
@@ -34,7 +34,7 @@ impl TomlReader<'_> {
 
     fn meta_text(&mut self, what: &str, text: &str, span: Range<usize>) {
         if text.is_empty() || text.len() > META_BYTES_MAX {
-            let found = text.len();
+            let len = text.len();
             let message = format!("{what} has {found} bytes, expected 1 to {META_BYTES_MAX}");
             self.error(span, message);
         } else if text.contains(char::is_control) {

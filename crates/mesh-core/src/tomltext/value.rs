@@ -31,25 +31,25 @@ impl<'a, 't> Table<'a, 't> {
 }
 
 impl TomlReader<'_> {
-    /// Reads `value` as a table. `what` and `expected` are used in the error message.
+    /// Reads `value` as a table. `label` and `expected` are used in the error message.
     pub(crate) fn table<'a, 't>(
-        &mut self, what: &str, value: &'a Value<'t>, expected: &str,
+        &mut self, label: &str, value: &'a Value<'t>, expected: &str,
     ) -> Option<Table<'a, 't>> {
         match value.get_ref() {
             DeValue::Table(entries) => Some(Table { entries, span: value.span() }),
-            _ => self.mismatch(what, value, expected),
+            _ => self.mismatch(label, value, expected),
         }
     }
 
     /// Reads `value` as an array of 1 to `max` values.
     pub(crate) fn array<'a, 't>(
-        &mut self, what: &str, value: &'a Value<'t>, expected: &str, max: usize,
+        &mut self, label: &str, value: &'a Value<'t>, expected: &str, max: usize,
     ) -> Option<&'a [Value<'t>]> {
         let DeValue::Array(items) = value.get_ref() else {
-            return self.mismatch(what, value, expected);
+            return self.mismatch(label, value, expected);
         };
         if items.is_empty() {
-            return self.mismatch(what, value, expected);
+            return self.mismatch(label, value, expected);
         }
         if items.len() > max {
             let found = items.len();
@@ -61,19 +61,19 @@ impl TomlReader<'_> {
 
     /// Reads `value` as a string.
     pub(crate) fn string<'a>(
-        &mut self, what: &str, value: &'a Value<'_>, expected: &str,
+        &mut self, label: &str, value: &'a Value<'_>, expected: &str,
     ) -> Option<&'a str> {
         match value.get_ref() {
             DeValue::String(text) => Some(text.as_ref()),
-            _ => self.mismatch(what, value, expected),
+            _ => self.mismatch(label, value, expected),
         }
     }
 
     /// Reads `value` as a string and parses it as `T`. A parse error is reported as is.
     pub(crate) fn parsed<T: FromStr<Err: std::fmt::Display>>(
-        &mut self, what: &str, value: &Value<'_>, expected: &str,
+        &mut self, label: &str, value: &Value<'_>, expected: &str,
     ) -> Option<T> {
-        let text = self.string(what, value, expected)?;
+        let text = self.string(label, value, expected)?;
         self.accept(value.span(), text.parse())
     }
 
@@ -83,8 +83,8 @@ impl TomlReader<'_> {
     ) -> Option<T> {
         match result {
             Ok(value) => Some(value),
-            Err(why) => {
-                self.error(span, why.to_string());
+            Err(error) => {
+                self.error(span, error.to_string());
                 None
             }
         }
@@ -92,15 +92,15 @@ impl TomlReader<'_> {
 
     /// Reads `value` as one of `choices`.
     pub(crate) fn choice<T: Copy>(
-        &mut self, what: &str, value: &Value<'_>, choices: &[(&str, T)],
+        &mut self, label: &str, value: &Value<'_>, choices: &[(&str, T)],
     ) -> Option<T> {
         let names: Vec<&str> = choices.iter().map(|(name, _)| *name).collect();
         let expected = one_of(&names);
-        let text = self.string(what, value, &expected)?;
+        let text = self.string(label, value, &expected)?;
         if let Some((_, found)) = choices.iter().find(|(name, _)| *name == text) {
             return Some(*found);
         }
-        let hint = nearest(text, &names).map(|near| format!("did you mean {near:?}?"));
+        let hint = nearest(text, &names).map(|suggestion| format!("did you mean {near:?}?"));
         let message = format!("{what} is {}, expected {expected}", describe(value));
         self.error_with_hint(value.span(), message, hint);
         None
@@ -108,7 +108,7 @@ impl TomlReader<'_> {
 
     /// Reads `value` as an integer within `range`.
     pub(crate) fn integer(
-        &mut self, what: &str, value: &Value<'_>, range: RangeInclusive<u32>,
+        &mut self, label: &str, value: &Value<'_>, range: RangeInclusive<u32>,
     ) -> Option<u32> {
         let number = match value.get_ref() {
             DeValue::Integer(digits) => i64::from_str_radix(digits.as_str(), digits.radix()).ok(),
@@ -118,30 +118,30 @@ impl TomlReader<'_> {
             Some(number) if range.contains(&number) => Some(number),
             Some(_) | None => {
                 let expected = format!("a number from {} to {}", range.start(), range.end());
-                self.mismatch(what, value, &expected)
+                self.mismatch(label, value, &expected)
             }
         }
     }
 
     /// Reads `value` as a duration within `range`, in milliseconds.
     pub(crate) fn duration(
-        &mut self, what: &str, value: &Value<'_>, range: RangeInclusive<u64>,
+        &mut self, label: &str, value: &Value<'_>, range: RangeInclusive<u64>,
     ) -> Option<u64> {
         let expected = "a duration such as \"250ms\", \"2s\" or \"1m\"";
-        let text = self.string(what, value, expected)?;
+        let text = self.string(label, value, expected)?;
         let Some(ms) = parse_duration(text) else {
-            return self.mismatch(what, value, expected);
+            return self.mismatch(label, value, expected);
         };
         if range.contains(&ms) {
             return Some(ms);
         }
-        let (least, most) = (format_duration(*range.start()), format_duration(*range.end()));
-        self.mismatch(what, value, &format!("{least} to {most}"))
+        let (min, max) = (format_duration(*range.start()), format_duration(*range.end()));
+        self.mismatch(label, value, &format!("{least} to {most}"))
     }
 
     /// Reports that `what` is `value` rather than `expected`.
     pub(crate) fn mismatch<T>(
-        &mut self, what: &str, value: &Value<'_>, expected: &str,
+        &mut self, label: &str, value: &Value<'_>, expected: &str,
     ) -> Option<T> {
         let message = format!("{what} is {}, expected {expected}", describe(value));
         self.error(value.span(), message);

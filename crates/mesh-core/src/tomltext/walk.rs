@@ -15,7 +15,7 @@ pub(crate) struct Keys {
     /// The keys that this version supports.
     pub(crate) known: &'static [&'static str],
     /// Reserved keys that this version does not support.
-    pub(crate) later: &'static [&'static str],
+    pub(crate) reserved: &'static [&'static str],
 }
 
 /// A TOML document being read, with the errors found so far.
@@ -23,8 +23,8 @@ pub(crate) struct TomlReader<'t> {
     lines: LineIndex<'t>,
     text: &'t str,
     file: &'t str,
-    syntax: Vec<PendingDiagnostic>,
-    found: Vec<PendingDiagnostic>,
+    syntax_errors: Vec<PendingDiagnostic>,
+    errors: Vec<PendingDiagnostic>,
 }
 
 struct PendingDiagnostic {
@@ -51,7 +51,7 @@ impl<'t> TomlReader<'t> {
         let lines = LineIndex::new(file, text);
         errors.sort_by_key(|error| error.span().map_or(text.len(), |span| span.start));
         // Later errors are never shown, so skip explaining them.
-        let syntax = errors
+        let syntax_errors = errors
             .iter()
             .take(limits::DIAGNOSTICS_MAX)
             .map(|error| {
@@ -59,9 +59,9 @@ impl<'t> TomlReader<'t> {
                 PendingDiagnostic { span, message, hint: None }
             })
             .collect();
-        let mut walk = Self { lines, text, file, syntax, found: Vec::new() };
-        let value = read(&mut walk, &Table { entries: root.get_ref(), span: 0..0 });
-        let diagnostics = walk.finish();
+        let mut reader = Self { lines, text, file, syntax_errors, errors: Vec::new() };
+        let value = read(&mut reader, &Table { entries: root.get_ref(), span: 0..0 });
+        let diagnostics = reader.finish();
         if diagnostics.is_empty() { Ok(value) } else { Err(diagnostics) }
     }
 
@@ -74,14 +74,14 @@ impl<'t> TomlReader<'t> {
     pub(crate) fn error_with_hint(
         &mut self, span: Range<usize>, message: String, hint: Option<String>,
     ) {
-        if self.found.len() < PENDING_DIAGNOSTICS_MAX {
-            self.found.push(PendingDiagnostic { span, message, hint });
+        if self.errors.len() < PENDING_DIAGNOSTICS_MAX {
+            self.errors.push(PendingDiagnostic { span, message, hint });
         }
     }
 
     /// Reports a missing item, unless there were syntax errors that may have caused it.
     pub(crate) fn missing(&mut self, span: Range<usize>, message: String) {
-        if self.syntax.is_empty() {
+        if self.syntax_errors.is_empty() {
             self.error(span, message);
         }
     }
@@ -104,12 +104,12 @@ impl<'t> TomlReader<'t> {
 
     /// Reports an unknown or reserved `key`.
     pub(crate) fn unknown(&mut self, key: &str, span: Range<usize>, keys: &Keys) {
-        if keys.later.contains(&key) {
+        if keys.reserved.contains(&key) {
             let message = format!("{key:?} is not supported in this version");
             return self.error(span, message);
         }
         let expected = match nearest(key, keys.known) {
-            Some(near) => format!("{near:?}"),
+            Some(suggestion) => format!("{near:?}"),
             None => one_of(keys.known),
         };
         let hint = (!key.is_ascii())
@@ -118,25 +118,25 @@ impl<'t> TomlReader<'t> {
     }
 
     fn finish(self) -> Vec<Diagnostic> {
-        let line = |found: &PendingDiagnostic| self.lines.line_at(found.span.start);
-        let broken: BTreeSet<usize> = self.syntax.iter().map(line).collect();
+        let line = |diagnostic: &PendingDiagnostic| self.lines.line_at(diagnostic.span.start);
+        let broken_lines: BTreeSet<usize> = self.syntax_errors.iter().map(line).collect();
         // After a broken table header, keys would be attributed to the wrong table.
-        let headers = broken.iter().any(|at| self.lines.line(*at).trim_start().starts_with('['));
-        let mut all = self.syntax;
+        let has_broken_header = broken_lines.iter().any(|at| self.lines.line(*at).trim_start().starts_with('['));
+        let mut all = self.syntax_errors;
         let lines = &self.lines;
-        let sound = |found: &PendingDiagnostic| {
-            let invented = found.span.is_empty() && !broken.is_empty();
-            !invented && !broken.contains(&lines.line_at(found.span.start))
+        let is_reliable = |diagnostic: &PendingDiagnostic| {
+            let is_synthetic = diagnostic.span.is_empty() && !broken_lines.is_empty();
+            !is_synthetic && !broken_lines.contains(&lines.line_at(diagnostic.span.start))
         };
-        if !headers {
-            all.extend(self.found.into_iter().filter(sound));
+        if !has_broken_header {
+            all.extend(self.errors.into_iter().filter(is_reliable));
         }
-        all.sort_by_key(|found| found.span.start);
+        all.sort_by_key(|diagnostic| diagnostic.span.start);
         all.dedup_by(|a, b| a.span == b.span && a.message == b.message);
         all.truncate(limits::DIAGNOSTICS_MAX);
-        debug_assert!(all.iter().all(|found| found.span.end <= self.text.len()));
+        debug_assert!(all.iter().all(|diagnostic| diagnostic.span.end <= self.text.len()));
         all.into_iter()
-            .map(|found| lines.diagnostic(found.span, found.message, found.hint))
+            .map(|diagnostic| lines.diagnostic(diagnostic.span, diagnostic.message, diagnostic.hint))
             .collect()
     }
 }

@@ -16,7 +16,7 @@ pub(super) const HOST: &str = "host";
 /// A request after normalization.
 pub(super) struct NormalizedRequest<'a> {
     pub(super) method: &'a str,
-    pub(super) before: &'a str,
+    pub(super) raw_path: &'a str,
     pub(super) path: String,
     pub(super) query: Option<&'a str>,
     /// The headers, which always include the host.
@@ -28,7 +28,7 @@ pub(super) struct NormalizedRequest<'a> {
 impl<'a> NormalizedRequest<'a> {
     /// Normalizes `http` as a request to `service`. The host defaults to the service's name.
     pub(super) fn of(http: &'a WhyHttp, service: &ServiceName, is_trusted_proxy: bool) -> Self {
-        let (before, query) = match http.path.split_once('?') {
+        let (raw_path, query) = match http.path.split_once('?') {
             Some((path, query)) => (path, Some(query)),
             None => (http.path.as_str(), None),
         };
@@ -36,25 +36,25 @@ impl<'a> NormalizedRequest<'a> {
         let (hosts, others): (Vec<_>, Vec<_>) = given.partition(|(name, _)| name == HOST);
         let host = hosts.first().map_or_else(|| service.to_string(), |(_, host)| canonical(host));
         let is_trusted = |name: &str| is_trusted_proxy && is_forwarding_header(name.as_bytes());
-        let seen =
+        let forwarded_headers =
             others.into_iter().filter(|(name, _)| strip_reason(name).is_none() || is_trusted(name));
-        let seen = seen.map(|(name, value)| (name, value.as_bytes().to_vec()));
+        let forwarded_headers = forwarded_headers.map(|(name, value)| (name, value.as_bytes().to_vec()));
         Self {
             method: &http.method,
-            before,
-            path: visible_path(before).into_owned(),
+            raw_path,
+            path: visible_path(raw_path).into_owned(),
             query,
-            headers: std::iter::once((HOST.to_owned(), host.into_bytes())).chain(seen).collect(),
+            headers: std::iter::once((HOST.to_owned(), host.into_bytes())).chain(forwarded_headers).collect(),
             is_host_assumed: hosts.is_empty(),
         }
     }
 
     /// Returns a note about the assumed host, if none was given and the host affects the result.
     pub(super) fn note(
-        &self, state: &MeshState, routes: &ServiceRoutes, found: &RouteSelection<'_>,
-        to: &[WhyBackend],
+        &self, state: &MeshState, routes: &ServiceRoutes, selection: &RouteSelection<'_>,
+        backends: &[WhyBackend],
     ) -> Option<String> {
-        let matters = self.is_host_assumed && host_matters(state, routes, found, to);
+        let matters = self.is_host_assumed && host_matters(state, routes, selection, backends);
         matters.then(|| {
             let service = &routes.service;
             format!(
@@ -77,21 +77,21 @@ fn canonical(host: &str) -> String {
 /// Returns whether the host affects a route of the destination service, a redirect, or a rule or
 /// limit of a backend.
 fn host_matters(
-    state: &MeshState, routes: &ServiceRoutes, found: &RouteSelection<'_>, to: &[WhyBackend],
+    state: &MeshState, routes: &ServiceRoutes, selection: &RouteSelection<'_>, backends: &[WhyBackend],
 ) -> bool {
-    let is_named = |headers: &[HeaderMatch]| headers.iter().any(|header| header.name == HOST);
-    let decides = |access: ServiceAccess| {
-        let limited = access.limits.iter().flat_map(|limit| &limit.http);
-        let mut http = access.rules.iter().flat_map(|rule| &rule.http).chain(limited);
-        http.any(|wanted| is_named(&wanted.headers))
+    let matches_host = |headers: &[HeaderMatch]| headers.iter().any(|header| header.name == HOST);
+    let uses_host = |access: ServiceAccess| {
+        let limit_matches = access.limits.iter().flat_map(|limit| &limit.http);
+        let mut http = access.rules.iter().flat_map(|rule| &rule.http).chain(limit_matches);
+        http.any(|matcher| matches_host(&matcher.headers))
     };
-    let is_told = match found.steering().and_then(|steering| steering.answer.as_ref()) {
+    let redirect_uses_host = match selection.steering().and_then(|actions| actions.answer.as_ref()) {
         Some(DirectResponse::Redirect(Redirect { scheme, host, .. })) => {
             scheme.is_some() && host.is_none()
         }
         Some(DirectResponse::Respond(_)) | None => false,
     };
-    is_told
-        || routes.routes.iter().any(|route| is_named(&route.matches.headers))
-        || to.iter().filter_map(|to| compile::access(state, &to.service)).any(decides)
+    redirect_uses_host
+        || routes.routes.iter().any(|route| matches_host(&route.matches.headers))
+        || backends.iter().filter_map(|backends| compile::access(state, &backends.service)).any(uses_host)
 }

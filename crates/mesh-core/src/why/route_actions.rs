@@ -26,28 +26,28 @@ pub(super) struct RoutedRequest {
     /// The headers, with lowercase names.
     pub(super) headers: Vec<(String, Vec<u8>)>,
     /// Whether the agent responds directly instead of forwarding.
-    pub(super) answered: bool,
+    pub(super) responds_directly: bool,
     /// The actions, in the order in which they are applied.
     pub(super) steps: Vec<String>,
 }
 
-/// Applies the actions of the route `found` to `request`.
+/// Applies the actions of the route `selection` to `request`.
 pub(super) fn apply_route_actions(
-    found: &RouteSelection<'_>, routes: &ServiceRoutes, request: &RouteRequest<'_>,
+    selection: &RouteSelection<'_>, routes: &ServiceRoutes, request: &RouteRequest<'_>,
 ) -> Result<RoutedRequest, PathError> {
     let (path, headers) = (request.http.path.to_owned(), request.http.headers);
     let headers = headers.iter().map(|(name, value)| ((*name).to_owned(), value.to_vec()));
-    let mut steered =
-        RoutedRequest { path, headers: headers.collect(), answered: false, steps: Vec::new() };
-    if let Some(fault) = found.fault(routes, request.caller) {
-        steered.steps.push(describe_fault(fault, routes.protocol));
+    let mut routed =
+        RoutedRequest { path, headers: headers.collect(), responds_directly: false, steps: Vec::new() };
+    if let Some(fault) = selection.fault(routes, request.caller) {
+        routed.steps.push(describe_fault(fault, routes.protocol));
     }
-    if let RouteSelection::Route(route) = found {
-        steered.apply_route(route, request)?;
+    if let RouteSelection::Route(route) = selection {
+        routed.apply_route(route, request)?;
     }
     // The destination's agent adds the caller header before authorizing.
-    steered.headers.push((CALLER.to_owned(), request.caller.to_string().into_bytes()));
-    Ok(steered)
+    routed.headers.push((CALLER.to_owned(), request.caller.to_string().into_bytes()));
+    Ok(routed)
 }
 
 impl RoutedRequest {
@@ -56,12 +56,12 @@ impl RoutedRequest {
     ) -> Result<(), PathError> {
         let RouteActions { answer, rewrite, headers, cors, mirror: _, fault: _ } = &route.steering;
         if cors.is_some() && preflight(&request.http).is_some() {
-            self.answered = true;
+            self.responds_directly = true;
             self.steps.push("the agent responds to the CORS preflight".to_owned());
             return Ok(());
         }
         if let Some(answer) = answer {
-            self.answered = true;
+            self.responds_directly = true;
             self.steps.push(describe_direct_response(answer, request));
         }
         if let Some(rewrite) = rewrite {
@@ -109,13 +109,13 @@ pub(super) fn describe_fault(fault: &Fault, protocol: Option<Protocol>) -> Strin
     parts.extend(
         fault.delay.map(|delay| format!("{} % are delayed by {} ms", delay.percent, delay.time_ms)),
     );
-    let held = |Throttle { rate, percent }| format!("{percent} % are throttled to {rate}");
-    parts.extend(fault.bandwidth.map(held));
+    let describe_throttle = |Throttle { rate, percent }| format!("{percent} % are throttled to {rate}");
+    parts.extend(fault.bandwidth.map(describe_throttle));
     format!("fault injection: {}", parts.join(", "))
 }
 
-fn describe_direct_response(answer: &DirectResponse, request: &RouteRequest<'_>) -> String {
-    match answer {
+fn describe_direct_response(response: &DirectResponse, request: &RouteRequest<'_>) -> String {
+    match response {
         DirectResponse::Respond(Respond { status, .. }) => {
             format!("the agent responds with {status}")
         }
@@ -123,8 +123,8 @@ fn describe_direct_response(answer: &DirectResponse, request: &RouteRequest<'_>)
             let host = request.http.headers.iter().find(|(name, _)| *name == HOST);
             let host = host.map(|(_, host)| String::from_utf8_lossy(host)).unwrap_or_default();
             let query = request.query.map(|query| format!("?{query}")).unwrap_or_default();
-            let asked = format!("{}{query}", request.http.path);
-            format!("the agent redirects with {status} to {}", redirect.location(&host, &asked))
+            let path_and_query = format!("{}{query}", request.http.path);
+            format!("the agent redirects with {status} to {}", redirect.location(&host, &path_and_query))
         }
     }
 }
@@ -138,14 +138,14 @@ fn describe_header_changes(changes: &FieldChanges) -> String {
 
 /// Describes where mirrored requests go, and whether the rules of that service allow them.
 pub(super) fn describe_mirror(
-    state: &MeshState, called: &ServiceName, mirror: &Mirror, asking: &AccessRequest<'_>,
+    state: &MeshState, destination: &ServiceName, mirror: &Mirror, access_request: &AccessRequest<'_>,
 ) -> Option<String> {
-    let to = mirror.service.as_ref().unwrap_or(called);
-    let mut headers = asking.http.map(|http| http.headers.to_vec()).unwrap_or_default();
+    let to = mirror.service.as_ref().unwrap_or(destination);
+    let mut headers = access_request.http.map(|http| http.headers.to_vec()).unwrap_or_default();
     headers.push((MIRROR, b"1"));
-    let http = asking.http.map(|http| HttpRequest { headers: &headers, ..http });
-    let asking = AccessRequest { caller: asking.caller, http };
-    let decision = decide(&compile::access(state, to)?, &asking);
+    let http = access_request.http.map(|http| HttpRequest { headers: &headers, ..http });
+    let access_request = AccessRequest { caller: access_request.caller, http };
+    let decision = decide(&compile::access(state, to)?, &access_request);
     let subset = mirror.subset.as_ref().map(|subset| format!(" subset {subset}"));
     let verdict = if decision.allowed { "allowed" } else { "denied" };
     Some(format!(

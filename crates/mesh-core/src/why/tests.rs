@@ -1,4 +1,4 @@
-//! Tests of `why` on a small mesh.
+//! Tests of `reason` on a small mesh.
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use super::*;
@@ -206,7 +206,7 @@ fn unusable_endpoints_give_reason() {
             endpoints.map(|e| (e.endpoint.instance.to_string(), e.usable, e.why.clone())).collect();
         (answer.allowed, said)
     };
-    let said = |instance: &str, usable, why: &str| (instance.to_owned(), usable, why.to_owned());
+    let said = |instance: &str, usable, reason: &str| (instance.to_owned(), usable, reason.to_owned());
     let subset = said("orders-1", false, "not in subset v2: its meta does not match");
     let critical = said("orders-2", false, "critical: a check fails or has not passed yet");
     let (allowed, endpoints) = of(&world);

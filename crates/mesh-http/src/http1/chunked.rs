@@ -11,7 +11,7 @@ use crate::trailers;
 #[derive(Debug)]
 pub(super) struct ChunkedDecoder {
     state: DecoderState,
-    trailers: ParseOptions,
+    trailer_options: ParseOptions,
     /// Bytes of size lines in excess of what the amount of data justifies.
     excess: u64,
 }
@@ -34,7 +34,7 @@ enum DecoderState {
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum DecodeStep {
     /// More input is needed.
-    More,
+    NeedMore,
     /// Body data.
     Data(Bytes),
     /// The end of the body, with any trailers that may be forwarded.
@@ -42,8 +42,8 @@ pub(super) enum DecodeStep {
 }
 
 impl ChunkedDecoder {
-    pub(super) fn new(trailers: ParseOptions) -> Self {
-        Self { state: DecoderState::Size, trailers, excess: 0 }
+    pub(super) fn new(trailer_options: ParseOptions) -> Self {
+        Self { state: DecoderState::Size, trailer_options, excess: 0 }
     }
 
     /// Decodes the next piece of `input`.
@@ -54,23 +54,23 @@ impl ChunkedDecoder {
         loop {
             match self.state {
                 DecoderState::Size => match self.size(input)? {
-                    None => return Ok(DecodeStep::More),
+                    None => return Ok(DecodeStep::NeedMore),
                     Some(0) => self.state = DecoderState::Trailers(0),
                     Some(len) => self.state = DecoderState::Data(len),
                 },
-                DecoderState::Data(_) if input.is_empty() => return Ok(DecodeStep::More),
-                DecoderState::Data(left) => {
-                    let len = usize::try_from(left).unwrap_or(usize::MAX).min(input.len());
-                    let left = left - len as u64;
+                DecoderState::Data(_) if input.is_empty() => return Ok(DecodeStep::NeedMore),
+                DecoderState::Data(remaining) => {
+                    let len = usize::try_from(remaining).unwrap_or(usize::MAX).min(input.len());
+                    let remaining = remaining - len as u64;
                     self.state =
-                        if left == 0 { DecoderState::DataEnd } else { DecoderState::Data(left) };
+                        if remaining == 0 { DecoderState::DataEnd } else { DecoderState::Data(remaining) };
                     return Ok(DecodeStep::Data(input.split_to(len).freeze()));
                 }
                 DecoderState::DataEnd => match input.get(..2) {
                     None if input.first().is_some_and(|b| *b != b'\r') => {
                         return Err("a chunk is longer than its size");
                     }
-                    None => return Ok(DecodeStep::More),
+                    None => return Ok(DecodeStep::NeedMore),
                     Some(b"\r\n") => {
                         input.advance(2);
                         self.state = DecoderState::Size;
@@ -116,13 +116,13 @@ impl ChunkedDecoder {
             self.state = DecoderState::End;
             return Ok(DecodeStep::End(None));
         }
-        let ParseOptions { max_bytes, preserve_case } = self.trailers;
+        let ParseOptions { max_bytes, preserve_case } = self.trailer_options;
         let window = input.get(..max_bytes).unwrap_or(input);
         let end = head::end(window, searched);
         let Some(end) = end.map_err(|_| "a line of the trailers ends in LF without CR")? else {
             self.state = DecoderState::Trailers(window.len());
             let has_room = window.len() < max_bytes;
-            return if has_room { Ok(DecodeStep::More) } else { Err("trailers are too large") };
+            return if has_room { Ok(DecodeStep::NeedMore) } else { Err("trailers are too large") };
         };
         let trailers = forwarded(window.get(..end).unwrap_or_default(), preserve_case)?;
         input.advance(end);
@@ -144,8 +144,8 @@ fn forwarded(bytes: &[u8], preserve_case: bool) -> Result<Option<Fields>, &'stat
             return Err("trailers are not valid header fields");
         }
     };
-    let found = head::fields_of(fields, bytes.len(), preserve_case).map_err(|reject| reject.why)?;
-    Ok(trailers::forwarded(found))
+    let parsed = head::fields_of(fields, bytes.len(), preserve_case).map_err(|reject| reject.why)?;
+    Ok(trailers::forwarded(parsed))
 }
 
 #[cfg(test)]
@@ -168,11 +168,11 @@ mod tests {
             at = end;
             loop {
                 match chunked.step(&mut input)? {
-                    DecodeStep::More => break,
+                    DecodeStep::NeedMore => break,
                     DecodeStep::Data(part) => data.extend_from_slice(&part),
                     DecodeStep::End(trailers) => {
-                        let left = input.len() + bytes.len() - at;
-                        return Ok((data, trailers, left));
+                        let remaining = input.len() + bytes.len() - at;
+                        return Ok((data, trailers, remaining));
                     }
                 }
             }
@@ -183,10 +183,10 @@ mod tests {
     #[test]
     fn chunks_are_decoded() {
         let text = b"5\r\nhello\r\n0a;x=y\r\n, 12345678\r\n0\r\nX-Sum: 7\r\nHost: evil\r\n\r\nGET";
-        let (data, trailers, left) = read(text, &[]).unwrap();
+        let (data, trailers, remaining) = read(text, &[]).unwrap();
         assert_eq!(data, b"hello, 12345678");
         let trailers = trailers.unwrap();
-        assert_eq!((trailers.len(), trailers.get("x-sum"), left), (1, Some(&b"7"[..]), 3));
+        assert_eq!((trailers.len(), trailers.get("x-sum"), remaining), (1, Some(&b"7"[..]), 3));
         assert_eq!(read(b"0\r\n\r\n", &[]).unwrap(), (Vec::new(), None, 0));
     }
 
@@ -219,7 +219,7 @@ mod tests {
         for bytes in cases {
             let text = String::from_utf8_lossy(bytes);
             let got = read(bytes, &[]);
-            assert!(got.as_ref().is_err_and(|why| why != "incomplete"), "{text:?}: {got:?}");
+            assert!(got.as_ref().is_err_and(|reason| reason != "incomplete"), "{text:?}: {got:?}");
         }
     }
 
@@ -248,9 +248,9 @@ mod tests {
                 bytes.extend_from_slice(b"\r\n");
             }
             bytes.extend_from_slice(if trailer { b"0\r\nA: b\r\n\r\nrest" } else { b"0\r\n\r\nrest" });
-            let (data, trailers, left) = read(&bytes, &cuts).unwrap();
+            let (data, trailers, remaining) = read(&bytes, &cuts).unwrap();
             prop_assert_eq!(data, chunks.concat());
-            prop_assert_eq!((trailers.is_some(), left), (trailer, 4));
+            prop_assert_eq!((trailers.is_some(), remaining), (trailer, 4));
         }
 
         #[test]

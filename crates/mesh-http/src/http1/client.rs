@@ -72,11 +72,11 @@ impl<IO> Sent<IO> {
 }
 
 impl<IO: Transport> Sent<IO> {
-    /// Maps the transport of a switched connection with `change`.
-    pub fn over<T>(self, change: impl FnOnce(IO) -> T) -> Sent<T> {
+    /// Maps the transport of a switched connection with `map_io`.
+    pub fn over<T>(self, map_io: impl FnOnce(IO) -> T) -> Sent<T> {
         match self {
             Self::Answered(response) => Sent::Answered(response),
-            Self::Switched(response) => Sent::Switched(response.map(|raw| raw.map(change))),
+            Self::Switched(response) => Sent::Switched(response.map(|raw| raw.map(map_io))),
         }
     }
 }
@@ -156,35 +156,35 @@ impl<IO: Transport> Client<IO> {
     {
         let Upstream { key, single_use, max_header_bytes, preserve_case, interim } = upstream;
         let Request { method, target, mut fields, body, .. } = request;
-        let ending = frame(&method, &mut fields, &body);
-        let repeatable = body.is_end() && method.is_idempotent();
-        let mut call = InFlightRequest {
+        let framing = frame(&method, &mut fields, &body);
+        let retryable = body.is_end() && method.is_idempotent();
+        let mut in_flight = InFlightRequest {
             client: Arc::clone(self),
             key,
             single_use,
-            parsing: ParseOptions { max_bytes: max_header_bytes, preserve_case },
+            parse_options: ParseOptions { max_bytes: max_header_bytes, preserve_case },
             method,
             target: target.path_and_query,
             fields,
-            upload: Upload { body, writer: BodyWriter::new(ending, true), broken: false, parts: 0 },
+            upload: Upload { body, writer: BodyWriter::new(framing, true), write_failed: false, parts_read: 0 },
         };
         async move {
-            if call.key.owner.is_some() {
-                Box::pin(call.client.0.wait_for_upload(&call.key)).await;
+            if in_flight.key.owner.is_some() {
+                Box::pin(in_flight.client.0.wait_for_upload(&in_flight.key)).await;
             }
-            if let Some(state) = call.client.0.take(&call.key, repeatable) {
-                call = match call.exchange(state, interim).await {
-                    Err((SendError::Closed, Some(call)))
-                        if repeatable || call.is_body_untouched() =>
+            if let Some(state) = in_flight.client.0.take(&in_flight.key, retryable) {
+                in_flight = match in_flight.exchange(state, interim).await {
+                    Err((SendError::Closed, Some(in_flight)))
+                        if retryable || in_flight.is_body_untouched() =>
                     {
-                        call
+                        in_flight
                     }
-                    outcome => return outcome.map_err(|(why, _)| why),
+                    outcome => return outcome.map_err(|(reason, _)| reason),
                 };
             }
             // Boxed, because most requests find a pooled connection.
             let stream = Box::pin(connect()).await?;
-            call.exchange(Box::new(ConnState::new(stream)), interim).await.map_err(|(why, _)| why)
+            in_flight.exchange(Box::new(ConnState::new(stream)), interim).await.map_err(|(reason, _)| reason)
         }
     }
 
@@ -246,7 +246,7 @@ struct InFlightRequest<B, IO> {
     key: PoolKey,
     /// Whether the connection is closed after the response.
     single_use: bool,
-    parsing: ParseOptions,
+    parse_options: ParseOptions,
     method: Method,
     target: String,
     fields: Fields,
@@ -258,9 +258,9 @@ struct Upload<B> {
     body: B,
     writer: BodyWriter,
     /// The application stopped accepting the body. It may still respond.
-    broken: bool,
+    write_failed: bool,
     /// The number of parts read from the body.
-    parts: u64,
+    parts_read: u64,
 }
 
 impl<B, IO> InFlightRequest<B, IO>
@@ -271,7 +271,7 @@ where
     /// Returns whether the request has a body of which nothing was consumed, in which case the
     /// application cannot have acted on it.
     fn is_body_untouched(&self) -> bool {
-        self.upload.parts == 0 && !self.upload.writer.ended
+        self.upload.parts_read == 0 && !self.upload.writer.ended
     }
 
     /// Sends the request on `state` and waits for the response head. If the connection closes
@@ -280,23 +280,23 @@ where
         mut self, mut state: Box<ConnState<IO>>, interim: &dyn Interim,
     ) -> Result<Sent<IO>, (SendError, Option<Self>)> {
         // Reset this for a retry after a closed connection.
-        self.upload.broken = false;
+        self.upload.write_failed = false;
         put_head(state.output.buffer(), &self.method, &self.target, &self.fields);
-        let (mut looked, mut informed) = (0, false);
-        let replied = poll_fn(|cx| {
-            if let Poll::Ready(Err(why)) = self.upload.poll(&mut state, cx) {
-                return Poll::Ready(Err(SendError::Request(why)));
+        let (mut scanned, mut got_interim) = (0, false);
+        let response_head = poll_fn(|cx| {
+            if let Poll::Ready(Err(error)) = self.upload.poll(&mut state, cx) {
+                return Poll::Ready(Err(SendError::Request(error)));
             }
             loop {
-                match take_response_head(&mut state.input, &mut looked, &self.method, self.parsing)
+                match take_response_head(&mut state.input, &mut scanned, &self.method, self.parse_options)
                 {
-                    Err(why) => return Poll::Ready(Err(SendError::Answer(why))),
-                    Ok(Some(reply)) if is_interim(reply.status) => {
-                        (looked, informed) = (0, true);
-                        interim.send(reply.status, reply.fields);
+                    Err(error) => return Poll::Ready(Err(SendError::Answer(error))),
+                    Ok(Some(response)) if is_interim(response.status) => {
+                        (scanned, got_interim) = (0, true);
+                        interim.send(response.status, response.fields);
                         continue;
                     }
-                    Ok(Some(reply)) => return Poll::Ready(Ok(reply)),
+                    Ok(Some(response)) => return Poll::Ready(Ok(response)),
                     Ok(None) => {}
                 }
                 match ready!(state.poll_read(cx)) {
@@ -305,50 +305,50 @@ where
                 }
             }
         });
-        match replied.await {
-            Ok(reply) if reply.status == StatusCode::SWITCHING_PROTOCOLS => {
-                let switched = Box::pin(self.finish_upgrade(state, reply)).await;
-                switched.map(Sent::Switched).map_err(|why| (why, None))
+        match response_head.await {
+            Ok(response) if response.status == StatusCode::SWITCHING_PROTOCOLS => {
+                let switched = Box::pin(self.finish_upgrade(state, response)).await;
+                switched.map(Sent::Switched).map_err(|error| (error, None))
             }
-            Ok(reply) => Ok(Sent::Answered(self.into_response(state, reply))),
-            Err(SendError::Closed) if state.input.is_empty() && !informed => {
+            Ok(response) => Ok(Sent::Answered(self.into_response(state, response))),
+            Err(SendError::Closed) if state.input.is_empty() && !got_interim => {
                 Err((SendError::Closed, Some(self)))
             }
             Err(SendError::Closed) if !state.input.is_empty() => {
                 Err((SendError::Answer("the connection closed in the middle of the headers"), None))
             }
-            Err(why) => Err((why, None)),
+            Err(error) => Err((error, None)),
         }
     }
 
     /// Validates a 101 response against the request and returns the raw connection.
     async fn finish_upgrade(
-        mut self, mut state: Box<ConnState<IO>>, reply: ParsedResponse,
+        mut self, mut state: Box<ConnState<IO>>, response: ParsedResponse,
     ) -> Result<Response<Raw<IO>>, SendError> {
-        if !upgrade::is_accepted(&self.fields, &reply.fields) {
+        if !upgrade::is_accepted(&self.fields, &response.fields) {
             return Err(SendError::Answer(
                 "101 without `Connection: upgrade` and a protocol that the request offered",
             ));
         }
         // The new protocol begins after the request's body.
         let sent = poll_fn(|cx| match self.upload.poll(&mut state, cx) {
-            _ if self.upload.broken => Poll::Ready(Err(SendError::Closed)),
+            _ if self.upload.write_failed => Poll::Ready(Err(SendError::Closed)),
             sent => sent.map_err(SendError::Request),
         });
         sent.await?;
-        Ok(Response { status: reply.status, fields: reply.fields, body: state.into_raw() })
+        Ok(Response { status: response.status, fields: response.fields, body: state.into_raw() })
     }
 
     fn into_response(
-        self, mut state: Box<ConnState<IO>>, reply: ParsedResponse,
+        self, mut state: Box<ConnState<IO>>, response: ParsedResponse,
     ) -> Response<RecvBody> {
-        state.expect_body(reply.ending, self.parsing);
-        let length = match reply.ending {
+        state.expect_body(response.framing, self.parse_options);
+        let length = match response.framing {
             BodyFraming::Length(length) => Some(length),
             BodyFraming::None => Some(0),
             BodyFraming::Chunked | BodyFraming::Close => None,
         };
-        let mut download = Download::new(state, self, &reply);
+        let mut download = Download::new(state, self, &response);
         let body = match download.take_whole() {
             Some(whole) => {
                 download.finish_now();
@@ -356,7 +356,7 @@ where
             }
             None => RecvBody::new(Arc::new(ResponseSource::new(download)), 0, length),
         };
-        Response { status: reply.status, fields: reply.fields, body }
+        Response { status: response.status, fields: response.fields, body }
     }
 }
 
@@ -368,14 +368,14 @@ fn is_interim(status: StatusCode) -> bool {
 
 /// Takes a response head from the input, if it is complete.
 fn take_response_head(
-    input: &mut BytesMut, looked: &mut usize, method: &Method, parsing: ParseOptions,
+    input: &mut BytesMut, scanned: &mut usize, method: &Method, parse_options: ParseOptions,
 ) -> Result<Option<ParsedResponse>, &'static str> {
-    match head::end(input, *looked).map_err(|reject| reject.why)? {
-        Some(end) if end <= parsing.max_bytes => {
-            parse_response::parse(&input.split_to(end), method, parsing.preserve_case).map(Some)
+    match head::end(input, *scanned).map_err(|reject| reject.why)? {
+        Some(end) if end <= parse_options.max_bytes => {
+            parse_response::parse(&input.split_to(end), method, parse_options.preserve_case).map(Some)
         }
-        None if input.len() < parsing.max_bytes => {
-            *looked = input.len().saturating_sub(3);
+        None if input.len() < parse_options.max_bytes => {
+            *scanned = input.len().saturating_sub(3);
             Ok(None)
         }
         Some(_) | None => Err(Reject::HEAD_TOO_LARGE.why),
@@ -391,23 +391,23 @@ where
         &mut self, state: &mut ConnState<IO>, cx: &mut Context<'_>,
     ) -> Poll<Result<(), String>> {
         loop {
-            let mut waits = false;
-            while !self.broken && !self.writer.ended && !state.output.is_full() {
+            let mut body_pending = false;
+            while !self.write_failed && !self.writer.ended && !state.output.is_full() {
                 let Poll::Ready(part) = self.body.poll_part(cx) else {
-                    waits = true;
+                    body_pending = true;
                     break;
                 };
-                self.parts += 1;
+                self.parts_read += 1;
                 self.writer.put(&mut state.output, part)?;
             }
-            if self.broken {
+            if self.write_failed {
                 return Poll::Pending;
             }
             match ready!(state.poll_flush(cx)) {
                 // The application may have responded before it closed.
-                Err(_) => self.broken = true,
+                Err(_) => self.write_failed = true,
                 Ok(()) if self.writer.ended => return Poll::Ready(Ok(())),
-                Ok(()) if waits => return Poll::Pending,
+                Ok(()) if body_pending => return Poll::Pending,
                 Ok(()) => {}
             }
         }

@@ -37,23 +37,23 @@ pub(super) struct ConnState<IO> {
     pub(super) output: WriteBuffer,
     body: RemainingBody,
     /// Counts exchanges, so that the body of an earlier one cannot consume data of a later one.
-    turn: u64,
+    exchange_id: u64,
     /// `100 Continue` must be sent before waiting for the body.
-    continues: bool,
+    owes_continue: bool,
     /// The client holds its body back until it is sent `100 Continue`.
     awaits_continue: bool,
     /// Interim responses may be sent: the client speaks HTTP/1.1 and has no final response yet.
-    takes_interim: bool,
+    allows_interim: bool,
     /// The client announced that this request is its last.
     is_last: bool,
     /// The body's reader was dropped.
     is_abandoned: bool,
     /// When to check again that a client whose input has ended is still there.
-    half_closed: Option<Pin<Box<Sleep>>>,
+    half_close_timer: Option<Pin<Box<Sleep>>>,
     /// The task waiting for the body, which is woken when the exchange ends.
-    reader: Option<Waker>,
+    reader_waker: Option<Waker>,
     /// The task waiting for the client to disconnect, which is woken once the body is read.
-    watcher: Option<Waker>,
+    disconnect_waker: Option<Waker>,
 }
 
 /// The unread remainder of the current body.
@@ -72,16 +72,16 @@ enum RemainingBody {
 /// Pending output, in the order of the fields.
 #[derive(Debug, Default)]
 pub(super) struct WriteBuffer {
-    first: BytesMut,
+    prefix: BytesMut,
     /// Data that is written without copying.
     data: Bytes,
-    then: BytesMut,
+    suffix: BytesMut,
 }
 
 impl WriteBuffer {
     /// Returns the buffer to append to.
     pub(super) fn buffer(&mut self) -> &mut BytesMut {
-        if self.data.is_empty() { &mut self.first } else { &mut self.then }
+        if self.data.is_empty() { &mut self.prefix } else { &mut self.suffix }
     }
 
     /// Appends data, without copying if it is large. Once `is_full` is true, call this at most once
@@ -95,35 +95,35 @@ impl WriteBuffer {
     }
 
     /// Returns whether the caller must flush before adding more, which could otherwise overtake the
-    /// remainder of `then`.
+    /// remainder of `suffix`.
     pub(super) fn is_full(&self) -> bool {
-        !self.data.is_empty() || !self.then.is_empty() || self.first.len() >= COALESCED_BYTES_MAX
+        !self.data.is_empty() || !self.suffix.is_empty() || self.prefix.len() >= COALESCED_BYTES_MAX
     }
 
     fn slices(&self) -> [IoSlice<'_>; 3] {
-        [IoSlice::new(&self.first), IoSlice::new(&self.data), IoSlice::new(&self.then)]
+        [IoSlice::new(&self.prefix), IoSlice::new(&self.data), IoSlice::new(&self.suffix)]
     }
 
     fn advance(&mut self, mut len: usize) {
-        let first = len.min(self.first.len());
+        let prefix = len.min(self.prefix.len());
         // `advance` would reduce the capacity, so clear when possible.
-        if first == self.first.len() {
-            self.first.clear()
+        if prefix == self.prefix.len() {
+            self.prefix.clear()
         } else {
-            self.first.advance(first)
+            self.prefix.advance(prefix)
         }
-        len -= first;
+        len -= prefix;
         let data = len.min(self.data.len());
         self.data.advance(data);
         if self.data.is_empty() {
             // Release the buffer that the data was read into.
             self.data = Bytes::new();
         }
-        self.then.advance(len - data);
+        self.suffix.advance(len - data);
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.first.is_empty() && self.data.is_empty() && self.then.is_empty()
+        self.prefix.is_empty() && self.data.is_empty() && self.suffix.is_empty()
     }
 }
 
@@ -145,13 +145,13 @@ impl<IO: Transport> SharedConn<IO> {
 }
 
 impl<IO: Transport> RecvSource for SharedConn<IO> {
-    fn poll_part(&self, turn: u64, cx: &mut Context<'_>) -> Poll<Option<Result<Part, BodyError>>> {
+    fn poll_part(&self, exchange_id: u64, cx: &mut Context<'_>) -> Poll<Option<Result<Part, BodyError>>> {
         let mut state = self.lock();
-        if state.turn != turn {
+        if state.exchange_id != exchange_id {
             return Poll::Ready(Some(Err(BodyError::Incomplete)));
         }
         let Poll::Ready(part) = state.poll_body(cx) else {
-            store_waker(&mut state.reader, cx);
+            store_waker(&mut state.reader_waker, cx);
             return Poll::Pending;
         };
         state.awaits_continue = false;
@@ -159,27 +159,27 @@ impl<IO: Transport> RecvSource for SharedConn<IO> {
             state.body = RemainingBody::Failed(*error);
         }
         if !state.has_more_body() {
-            wake(&mut state.watcher);
+            wake(&mut state.disconnect_waker);
         }
         Poll::Ready(part)
     }
 
-    fn malformed(&self, turn: u64) -> Option<&'static str> {
+    fn malformed(&self, exchange_id: u64) -> Option<&'static str> {
         let state = self.lock();
-        state.malformed().filter(|_| state.turn == turn)
+        state.malformed().filter(|_| state.exchange_id == exchange_id)
     }
 
-    fn has_arrived(&self, turn: u64) -> bool {
+    fn has_arrived(&self, exchange_id: u64) -> bool {
         let state = self.lock();
         let buffered = state.input.len() as u64;
-        state.turn == turn && matches!(state.body, RemainingBody::Length(left) if left <= buffered)
+        state.exchange_id == exchange_id && matches!(state.body, RemainingBody::Length(left) if left <= buffered)
     }
 
-    fn abandon(&self, turn: u64) {
+    fn abandon(&self, exchange_id: u64) {
         let mut state = self.lock();
-        if state.turn == turn {
+        if state.exchange_id == exchange_id {
             state.is_abandoned = true;
-            wake(&mut state.watcher);
+            wake(&mut state.disconnect_waker);
         }
     }
 }
@@ -188,28 +188,28 @@ impl<IO: Transport> RecvSource for SharedConn<IO> {
 impl<IO: Transport> Interim for SharedConn<IO> {
     fn send(&self, status: StatusCode, fields: Fields) {
         let mut state = self.lock();
-        if state.takes_interim && !state.output.is_full() {
+        if state.allows_interim && !state.output.is_full() {
             encode_response::interim(state.output.buffer(), status, &fields);
             if status == StatusCode::CONTINUE {
-                (state.continues, state.awaits_continue) = (false, false);
+                (state.owes_continue, state.awaits_continue) = (false, false);
             }
         }
     }
 
     fn defer_continue(&self) {
-        self.lock().continues = false;
+        self.lock().owes_continue = false;
     }
 }
 
-fn store_waker(place: &mut Option<Waker>, cx: &Context<'_>) {
-    match place {
+fn store_waker(slot: &mut Option<Waker>, cx: &Context<'_>) {
+    match slot {
         Some(waker) => waker.clone_from(cx.waker()),
-        None => *place = Some(cx.waker().clone()),
+        None => *slot = Some(cx.waker().clone()),
     }
 }
 
-fn wake(place: &mut Option<Waker>) {
-    if let Some(waker) = place.take() {
+fn wake(slot: &mut Option<Waker>) {
+    if let Some(waker) = slot.take() {
         waker.wake();
     }
 }
@@ -221,24 +221,24 @@ impl<IO: Transport> ConnState<IO> {
             input: BytesMut::new(),
             output: WriteBuffer::default(),
             body: RemainingBody::Nothing,
-            turn: 0,
-            continues: false,
+            exchange_id: 0,
+            owes_continue: false,
             awaits_continue: false,
-            takes_interim: false,
+            allows_interim: false,
             is_last: false,
             is_abandoned: false,
-            half_closed: None,
-            reader: None,
-            watcher: None,
+            half_close_timer: None,
+            reader_waker: None,
+            disconnect_waker: None,
         }
     }
 
-    /// Starts receiving a body with the framing `ending`.
-    pub(super) fn expect_body(&mut self, ending: BodyFraming, trailers: ParseOptions) {
-        self.body = match ending {
+    /// Starts receiving a body with the framing `framing`.
+    pub(super) fn expect_body(&mut self, framing: BodyFraming, trailer_options: ParseOptions) {
+        self.body = match framing {
             BodyFraming::None | BodyFraming::Length(0) => RemainingBody::Nothing,
             BodyFraming::Length(length) => RemainingBody::Length(length),
-            BodyFraming::Chunked => RemainingBody::Chunked(Box::new(ChunkedDecoder::new(trailers))),
+            BodyFraming::Chunked => RemainingBody::Chunked(Box::new(ChunkedDecoder::new(trailer_options))),
             BodyFraming::Close => RemainingBody::Close,
         };
     }
@@ -256,7 +256,7 @@ impl<IO: Transport> ConnState<IO> {
     /// Returns the body's framing error, if any.
     pub(super) fn malformed(&self) -> Option<&'static str> {
         match self.body {
-            RemainingBody::Failed(BodyError::Malformed(why)) => Some(why),
+            RemainingBody::Failed(BodyError::Malformed(reason)) => Some(reason),
             _ => None,
         }
     }
@@ -268,32 +268,32 @@ impl<IO: Transport> ConnState<IO> {
 
     /// Begins the exchange for the request with `head`, and returns its number.
     pub(super) fn begin(
-        &mut self, head: &ParsedRequest, trailers: impl FnOnce() -> ParseOptions,
+        &mut self, head: &ParsedRequest, trailer_options: impl FnOnce() -> ParseOptions,
     ) -> u64 {
-        self.turn += 1;
-        self.continues = head.expects_continue && self.input.is_empty();
-        self.awaits_continue = self.continues;
-        self.takes_interim = head.version == Version::HTTP_11;
+        self.exchange_id += 1;
+        self.owes_continue = head.expects_continue && self.input.is_empty();
+        self.awaits_continue = self.owes_continue;
+        self.allows_interim = head.version == Version::HTTP_11;
         (self.is_last, self.is_abandoned) = (!head.keep_alive, false);
         self.body = match head.framing {
             Framing::None => RemainingBody::Nothing,
             Framing::Length(length) => RemainingBody::Length(length),
-            Framing::Chunked => RemainingBody::Chunked(Box::new(ChunkedDecoder::new(trailers()))),
+            Framing::Chunked => RemainingBody::Chunked(Box::new(ChunkedDecoder::new(trailer_options()))),
         };
-        self.turn
+        self.exchange_id
     }
 
     /// Ends the exchange, after which its body yields no more data. Returns whether the body was
     /// fully read.
     pub(super) fn finish(&mut self) -> bool {
-        self.turn += 1;
-        wake(&mut self.reader);
+        self.exchange_id += 1;
+        wake(&mut self.reader_waker);
         self.is_read()
     }
 
     /// Marks the final response as started, so that no interim response is sent any more.
     pub(super) fn start_response(&mut self) {
-        (self.continues, self.takes_interim) = (false, false);
+        (self.owes_continue, self.allows_interim) = (false, false);
     }
 
     /// Returns whether the client is still waiting for `100 Continue`, in which case it is unknown
@@ -307,7 +307,7 @@ impl<IO: Transport> ConnState<IO> {
         if self.is_abandoned || !self.has_more_body() {
             return Poll::Ready(());
         }
-        store_waker(&mut self.watcher, cx);
+        store_waker(&mut self.disconnect_waker, cx);
         Poll::Pending
     }
 
@@ -332,7 +332,7 @@ impl<IO: Transport> ConnState<IO> {
     /// While a body is still being read, its reader detects the disconnect.
     pub(super) fn poll_gone(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if self.has_more_body() {
-            store_waker(&mut self.watcher, cx);
+            store_waker(&mut self.disconnect_waker, cx);
             return Poll::Pending;
         }
         if matches!(self.body, RemainingBody::Failed(BodyError::Incomplete)) {
@@ -353,15 +353,15 @@ impl<IO: Transport> ConnState<IO> {
     #[cold]
     fn poll_fully_closed(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         loop {
-            if let Some(timer) = &mut self.half_closed {
+            if let Some(timer) = &mut self.half_close_timer {
                 ready!(timer.as_mut().poll(cx));
             }
             if !self.io.is_half_closed().unwrap_or(self.is_last) {
                 return Poll::Ready(());
             }
-            let is_first = self.half_closed.is_none();
+            let is_first = self.half_close_timer.is_none();
             let pause = if is_first { HALF_CLOSED_FIRST_CHECK } else { HALF_CLOSED_CHECK };
-            self.half_closed = Some(Box::pin(sleep(pause)));
+            self.half_close_timer = Some(Box::pin(sleep(pause)));
         }
     }
 
@@ -412,13 +412,13 @@ impl<IO: Transport> ConnState<IO> {
                 }
                 RemainingBody::Length(_) | RemainingBody::Close => {}
                 RemainingBody::Chunked(chunked) => match chunked.step(&mut self.input) {
-                    Ok(DecodeStep::More) => {}
+                    Ok(DecodeStep::NeedMore) => {}
                     Ok(DecodeStep::Data(data)) => return Poll::Ready(Some(Ok(Part::Data(data)))),
                     Ok(DecodeStep::End(trailers)) => {
                         self.body = RemainingBody::Nothing;
                         return Poll::Ready(trailers.map(|fields| Ok(Part::Trailers(fields))));
                     }
-                    Err(why) => return Poll::Ready(Some(Err(BodyError::Malformed(why)))),
+                    Err(cause) => return Poll::Ready(Some(Err(BodyError::Malformed(cause)))),
                 },
             }
             match (ready!(self.poll_more(cx)), &self.body) {
@@ -431,12 +431,12 @@ impl<IO: Transport> ConnState<IO> {
 
     /// Reads more of the body, after sending `100 Continue` if it is due.
     fn poll_more(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
-        if self.continues {
+        if self.owes_continue {
             if self.output.is_empty() {
                 self.output.buffer().extend_from_slice(b"HTTP/1.1 100 Continue\r\n\r\n");
             }
             match self.poll_flush(cx) {
-                Poll::Ready(Ok(())) => (self.continues, self.awaits_continue) = (false, false),
+                Poll::Ready(Ok(())) => (self.owes_continue, self.awaits_continue) = (false, false),
                 Poll::Ready(Err(error)) => return Poll::Ready(Err(error)),
                 // The remainder is written when the socket has capacity, or before the response.
                 Poll::Pending => {}

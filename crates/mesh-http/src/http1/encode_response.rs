@@ -44,57 +44,57 @@ impl RequestLine {
 /// Chooses the body framing and sets the headers to match. The application's own `Connection` and
 /// `Transfer-Encoding` headers are removed.
 pub(super) fn frame(
-    asked: &RequestLine, status: StatusCode, fields: &mut Fields, body: &impl Body,
+    request: &RequestLine, status: StatusCode, fields: &mut Fields, body: &impl Body,
 ) -> BodyFraming {
     fields.remove(name::TRANSFER_ENCODING);
     fields.remove(name::CONNECTION);
     let mut declared = fields.get_all(name::CONTENT_LENGTH);
     let (first, second) = (declared.next(), declared.next());
-    let plain = first.is_some_and(is_canonical_number);
+    let is_canonical = first.is_some_and(is_canonical_number);
     let length = first.filter(|_| second.is_none()).and_then(parse_length);
     drop(declared);
     if length.is_none() {
         fields.remove(name::CONTENT_LENGTH);
     }
     let bodiless = status == StatusCode::NO_CONTENT || status.is_informational();
-    if bodiless || asked.switches_protocol(status) {
+    if bodiless || request.switches_protocol(status) {
         fields.remove(name::CONTENT_LENGTH);
         return BodyFraming::None;
     }
-    if asked.method == Method::HEAD || status == StatusCode::NOT_MODIFIED {
+    if request.method == Method::HEAD || status == StatusCode::NOT_MODIFIED {
         return BodyFraming::None;
     }
-    let known = if body.is_end() { Some(0) } else { body.length() };
+    let known_length = if body.is_end() { Some(0) } else { body.length() };
     // HTTP/2 allows trailers after a declared length. HTTP/1.1 has them only with chunked encoding.
-    if known.is_none() && asked.version == Version::HTTP_11 && fields.contains(name::TRAILER) {
+    if known_length.is_none() && request.version == Version::HTTP_11 && fields.contains(name::TRAILER) {
         fields.remove(name::CONTENT_LENGTH);
         fields.set(name::TRANSFER_ENCODING, b"chunked");
         return BodyFraming::Chunked;
     }
-    if let Some(known) = length.or(known) {
-        if length.is_none() || !plain {
-            fields.set_number(name::CONTENT_LENGTH, known);
+    if let Some(known_length) = length.or(known_length) {
+        if length.is_none() || !is_canonical {
+            fields.set_number(name::CONTENT_LENGTH, known_length);
         }
-        return BodyFraming::Length(known);
+        return BodyFraming::Length(known_length);
     }
-    if asked.version == Version::HTTP_11 {
+    if request.version == Version::HTTP_11 {
         fields.set(name::TRANSFER_ENCODING, b"chunked");
         return BodyFraming::Chunked;
     }
     BodyFraming::Close
 }
 
-/// Writes a response head to `out`. `keep` specifies whether the connection stays open. After a 101
+/// Writes a response head to `out`. `keep_alive` specifies whether the connection stays open. After a 101
 /// it always does, with the new protocol.
 pub(super) fn head(
-    out: &mut BytesMut, asked: &RequestLine, status: StatusCode, fields: &Fields, keep: bool,
+    out: &mut BytesMut, request: &RequestLine, status: StatusCode, fields: &Fields, keep_alive: bool,
 ) {
     status_and_fields(out, status, fields);
     if status == StatusCode::SWITCHING_PROTOCOLS {
         out.put_slice(b"connection: upgrade\r\n\r\n");
         return;
     }
-    match (keep, asked.version) {
+    match (keep_alive, request.version) {
         (false, _) => out.put_slice(b"connection: close\r\n"),
         (true, Version::HTTP_10) => out.put_slice(b"connection: keep-alive\r\n"),
         (true, _) => {}
@@ -198,12 +198,12 @@ mod tests {
             (&connect, 200, &["9"], empty(), BodyFraming::None, None),
             (&connect, 403, &[], full(), BodyFraming::Length(3), Some("3")),
         ];
-        for (asked, status, lengths, body, want, shown) in cases {
+        for (request, status, lengths, body, want, shown) in cases {
             let lines = lengths.iter().map(|length| (name::CONTENT_LENGTH, *length));
             let coding = std::iter::once((name::TRANSFER_ENCODING, "gzip"));
             let mut fields: Fields = coding.chain(lines).collect();
             let status = StatusCode::from_u16(status).unwrap();
-            let got = frame(asked, status, &mut fields, &body);
+            let got = frame(request, status, &mut fields, &body);
             let length = fields.get(name::CONTENT_LENGTH).map(|v| str::from_utf8(v).unwrap());
             assert_eq!((got, length), (want, shown), "{status} {lengths:?}");
             let chunked = fields.get(name::TRANSFER_ENCODING).is_some();

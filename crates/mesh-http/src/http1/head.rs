@@ -99,7 +99,7 @@ fn parse_into<'b>(
     match request.parse_with_uninit_headers(bytes, slots) {
         Ok(httparse::Status::Complete(_)) => {}
         Ok(httparse::Status::Partial) => return Err(Reject::bad("request head is incomplete")),
-        Err(why) => return Err(malformed(why)),
+        Err(error) => return Err(malformed(error)),
     }
     let version = match request.version {
         Some(1) => Version::HTTP_11,
@@ -116,8 +116,8 @@ fn parse_into<'b>(
     Ok(ParsedRequest { method, target, version, fields, framing, keep_alive, expects_continue })
 }
 
-pub(super) fn malformed(why: httparse::Error) -> Reject {
-    match why {
+pub(super) fn malformed(error: httparse::Error) -> Reject {
+    match error {
         httparse::Error::TooManyHeaders => Reject::TOO_MANY_FIELDS,
         httparse::Error::Version => Reject {
             status: StatusCode::HTTP_VERSION_NOT_SUPPORTED,
@@ -169,7 +169,7 @@ pub(super) fn fields_of(
         if !is_value(field.value) {
             return Err(Reject::bad("a header's value has a control character"));
         }
-        fields.append(field.name.as_bytes(), field.value).map_err(|why| match why {
+        fields.append(field.name.as_bytes(), field.value).map_err(|error| match error {
             FieldError::Name => Reject::bad("a header's name has more than 255 bytes"),
             FieldError::Value => Reject::VALUE_TOO_LARGE,
             FieldError::Count => Reject::TOO_MANY_FIELDS,
@@ -180,14 +180,14 @@ pub(super) fn fields_of(
 
 /// Returns whether the connection persists after this message (RFC 9112 §9.3).
 pub(super) fn is_keep_alive(version: Version, fields: &Fields) -> bool {
-    let says = |option: &str| {
+    let has_option = |option: &str| {
         let values = fields.get_all(name::CONNECTION);
         let mut options = values.flat_map(|value| value.split(|b| *b == b','));
         options.any(|text| text.trim_ascii().eq_ignore_ascii_case(option.as_bytes()))
     };
     match version {
-        Version::HTTP_11 => !says("close"),
-        _ => says("keep-alive") && !says("close"),
+        Version::HTTP_11 => !has_option("close"),
+        _ => has_option("keep-alive") && !has_option("close"),
     }
 }
 
@@ -202,9 +202,9 @@ mod tests {
 
     fn read(text: &str) -> Result<ParsedRequest, u16> {
         let bytes = text.as_bytes();
-        let whole = end(bytes, 0).map_err(|why| why.status.as_u16())?;
+        let whole = end(bytes, 0).map_err(|error| error.status.as_u16())?;
         assert_eq!(whole, Some(bytes.len()), "{text:?}");
-        parse(bytes, false).map_err(|why| why.status.as_u16())
+        parse(bytes, false).map_err(|error| error.status.as_u16())
     }
 
     #[test]

@@ -37,7 +37,7 @@ pub(super) async fn close<IO: Transport>(conn: &SharedConn<IO>, linger: Linger) 
     // Ignore the result: a real failure shows up in the first read, and a repeated shutdown is
     // harmless.
     shut(conn).await;
-    let (time, pause, mut left) = match linger {
+    let (total_timeout, read_timeout, mut left) = match linger {
         Linger::Buffered => (LINGER, Duration::ZERO, LINGER_BYTES_MAX),
         Linger::Briefly => (LINGER, LINGER, LINGER_BYTES_MAX),
         Linger::Upload => (DISCARD_TIME, DISCARD_PAUSE, usize::MAX),
@@ -52,13 +52,13 @@ pub(super) async fn close<IO: Transport>(conn: &SharedConn<IO>, linger: Linger) 
                     read => read,
                 }
             });
-            match timeout(pause, read).await {
+            match timeout(read_timeout, read).await {
                 Ok(Ok(len @ 1..)) if len <= left => left -= len,
                 Ok(_) | Err(_) => return,
             }
         }
     };
-    if timeout(time, discarding).await.is_err() {
+    if timeout(total_timeout, discarding).await.is_err() {
         tracing::trace!("client kept sending after the last response");
     }
 }

@@ -16,7 +16,7 @@ pub(super) struct ParsedResponse {
     pub(super) status: StatusCode,
     pub(super) fields: Fields,
     /// Where the body ends.
-    pub(super) ending: BodyFraming,
+    pub(super) framing: BodyFraming,
     /// Whether the application keeps the connection.
     pub(super) keep_alive: bool,
 }
@@ -33,12 +33,12 @@ pub(super) fn parse(
     if status == StatusCode::SWITCHING_PROTOCOLS && version != Version::HTTP_11 {
         return Err("there is no 101 in HTTP/1.0");
     }
-    let ending = body_framing(method, status, version, &mut fields)?;
+    let framing = body_framing(method, status, version, &mut fields)?;
     let keep_alive = super::head::is_keep_alive(version, &fields)
-        && ending != BodyFraming::Close
+        && framing != BodyFraming::Close
         && status != StatusCode::SWITCHING_PROTOCOLS
         && !(status == StatusCode::NO_CONTENT && promises_body(&fields));
-    Ok(ParsedResponse { status, fields, ending, keep_alive })
+    Ok(ParsedResponse { status, fields, framing, keep_alive })
 }
 
 fn parse_into<'b>(
@@ -55,7 +55,7 @@ fn parse_into<'b>(
         Err(httparse::Error::HeaderName) => {
             return Err(Reject::bad("a header's name is not a valid token, or a header is folded"));
         }
-        Err(why) => return Err(malformed(why)),
+        Err(error) => return Err(malformed(error)),
     }
     let version = match response.version {
         Some(1) => Version::HTTP_11,
@@ -121,15 +121,15 @@ fn length(fields: &mut Fields) -> Result<Option<u64>, &'static str> {
     let mut values = fields.get_all(name::CONTENT_LENGTH);
     let Some(first) = values.next() else { return Ok(None) };
     let length = parse_length(first).ok_or("Content-Length is not a number")?;
-    let mut plain = is_canonical_number(first);
+    let mut is_canonical = is_canonical_number(first);
     for other in values {
         if parse_length(other) != Some(length) {
             return Err("Content-Length is given more than once");
         }
-        plain = false;
+        is_canonical = false;
     }
     // Rewrite the header so that it appears once, in canonical form.
-    if !plain {
+    if !is_canonical {
         fields.set_number(name::CONTENT_LENGTH, length);
     }
     Ok(Some(length))
@@ -186,11 +186,11 @@ mod tests {
         ];
         for (text, want) in cases {
             let got = parse(format!("HTTP/{text}\r\n").as_bytes(), &Method::GET, false);
-            let got = got.map(|reply| (reply.ending, reply.keep_alive)).ok();
+            let got = got.map(|reply| (reply.framing, reply.keep_alive)).ok();
             assert_eq!(got, *want, "{text:?}");
         }
         let head =
             parse(b"HTTP/1.1 200 OK\r\nContent-Length: 3\r\n\r\n", &Method::HEAD, false).unwrap();
-        assert_eq!(head.ending, BodyFraming::None);
+        assert_eq!(head.framing, BodyFraming::None);
     }
 }

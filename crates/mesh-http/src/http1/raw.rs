@@ -14,24 +14,24 @@ use crate::Transport;
 pub struct Raw<IO> {
     io: IO,
     /// Bytes that were read past the last head.
-    early: Bytes,
+    buffered: Bytes,
 }
 
 impl<IO: Transport> Raw<IO> {
     /// Wraps a connection from which nothing has been read.
     pub fn new(io: IO) -> Self {
-        Self { io, early: Bytes::new() }
+        Self { io, buffered: Bytes::new() }
     }
 
     /// Maps the transport with `change`.
     pub fn map<T>(self, change: impl FnOnce(IO) -> T) -> Raw<T> {
-        Raw { io: change(self.io), early: self.early }
+        Raw { io: change(self.io), buffered: self.buffered }
     }
 
-    pub fn with_buffered(io: IO, early: BytesMut) -> Self {
+    pub fn with_buffered(io: IO, buffered: BytesMut) -> Self {
         // An empty `Bytes` would keep its buffer alive.
-        let early = if early.is_empty() { Bytes::new() } else { early.freeze() };
-        Self { io, early }
+        let buffered = if buffered.is_empty() { Bytes::new() } else { buffered.freeze() };
+        Self { io, buffered }
     }
 }
 
@@ -50,14 +50,14 @@ impl<IO: Transport> AsyncRead for Raw<IO> {
         self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        if this.early.is_empty() {
+        if this.buffered.is_empty() {
             return Pin::new(&mut this.io).poll_read(cx, buf);
         }
-        let len = this.early.len().min(buf.remaining());
-        buf.put_slice(this.early.get(..len).unwrap_or_default());
-        this.early.advance(len);
-        if this.early.is_empty() {
-            this.early = Bytes::new();
+        let len = this.buffered.len().min(buf.remaining());
+        buf.put_slice(this.buffered.get(..len).unwrap_or_default());
+        this.buffered.advance(len);
+        if this.buffered.is_empty() {
+            this.buffered = Bytes::new();
         }
         Poll::Ready(Ok(()))
     }

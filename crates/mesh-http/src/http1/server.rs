@@ -30,11 +30,11 @@ use crate::{RecvBody, Reject, Service, Transport};
 #[derive(Clone, Copy, Debug)]
 pub struct Config<'a> {
     /// The idle timeout before a request.
-    pub rest: Duration,
+    pub idle_timeout: Duration,
     /// The timeout for a request head, measured from its first byte.
-    pub head: Duration,
+    pub head_timeout: Duration,
     /// The allocation budget shared with other connections.
-    pub places: &'a FutureCache,
+    pub future_cache: &'a FutureCache,
 }
 
 /// Limits how many connections retain the allocation of their last request for the next one. The
@@ -50,8 +50,8 @@ impl FutureCache {
 
     /// Reserves a slot until the result is dropped. Returns `None` at the limit.
     pub fn try_reserve(&self) -> Option<FutureCacheSlot<'_>> {
-        let kept = FutureCacheSlot(self);
-        (self.0.fetch_add(1, Ordering::Relaxed) < CACHED_FUTURES_MAX).then_some(kept)
+        let slot = FutureCacheSlot(self);
+        (self.0.fetch_add(1, Ordering::Relaxed) < CACHED_FUTURES_MAX).then_some(slot)
     }
 
     /// Returns the number of reserved slots.
@@ -99,16 +99,16 @@ enum NextEvent {
     Close,
 }
 
-/// Serves `io` until the client disconnects, `closing` is cancelled and the request in flight has
+/// Serves `io` until the client disconnects, `shutdown` is cancelled and the request in flight has
 /// finished, or the service responds with 101 or accepts a CONNECT.
 pub fn serve<IO: Transport, S: Service>(
-    io: IO, service: &S, config: &Config<'_>, closing: &CancellationToken,
+    io: IO, service: &S, config: &Config<'_>, shutdown: &CancellationToken,
 ) -> impl Future<Output = Outcome<IO, S::Body>> {
     // Created outside the async block, because an `async fn` would store its arguments twice.
     let conn = SharedConn::new(io);
     async move {
         let serving = ServingGuard(&conn);
-        let last = serve_requests(&conn, service, config, closing).await;
+        let last = serve_requests(&conn, service, config, shutdown).await;
         drop(serving);
         match last {
             LastExchange::Ended(served) => Outcome::Ended(served),
@@ -128,17 +128,17 @@ enum LastExchange<B> {
 }
 
 async fn serve_requests<IO: Transport, S: Service>(
-    conn: &Arc<SharedConn<IO>>, service: &S, config: &Config<'_>, closing: &CancellationToken,
+    conn: &Arc<SharedConn<IO>>, service: &S, config: &Config<'_>, shutdown: &CancellationToken,
 ) -> LastExchange<S::Body> {
     loop {
-        let head = match wait_for_head(conn, service, config, closing).await {
+        let head = match wait_for_head(conn, service, config, shutdown).await {
             NextEvent::Request(head) => head,
             // These futures are boxed so that they take no space while the connection is idle.
             last => {
                 return LastExchange::Ended(Box::pin(close_connection(conn, service, last)).await);
             }
         };
-        match Box::pin(serve_burst(conn, service, head, config, closing)).await {
+        match Box::pin(serve_burst(conn, service, head, config, shutdown)).await {
             Ok(AfterExchange::Next) => conn.lock().release_buffers(),
             Ok(AfterExchange::End(last)) => {
                 return LastExchange::Ended(Box::pin(close_connection(conn, service, last)).await);
@@ -146,8 +146,8 @@ async fn serve_requests<IO: Transport, S: Service>(
             Ok(AfterExchange::Switched(body)) => return LastExchange::Switched(body),
             Ok(AfterExchange::Close(linger)) => {
                 // A drain waits for nothing but an upload.
-                let is_hurried = linger == Linger::Briefly && closing.is_cancelled();
-                let linger = if is_hurried { Linger::Buffered } else { linger };
+                let is_draining = linger == Linger::Briefly && shutdown.is_cancelled();
+                let linger = if is_draining { Linger::Buffered } else { linger };
                 Box::pin(linger::close(conn, linger)).await;
                 return LastExchange::Ended(Served::Done);
             }
@@ -164,19 +164,19 @@ async fn serve_requests<IO: Transport, S: Service>(
 /// Serves back-to-back requests, starting with `head`. They share one allocation and one timer.
 async fn serve_burst<IO: Transport, S: Service>(
     conn: &Arc<SharedConn<IO>>, service: &S, mut head: ParsedRequest, config: &Config<'_>,
-    closing: &CancellationToken,
+    shutdown: &CancellationToken,
 ) -> Result<AfterExchange<S::Body>, Served> {
-    let look = RELEASE_MEMORY_AFTER.min(config.rest) / 2;
-    let (mut timer, mut closed) = (pin!(sleep(look)), pin!(closing.cancelled()));
-    let mut kept = None;
+    let tick = RELEASE_MEMORY_AFTER.min(config.idle_timeout) / 2;
+    let (mut timer, mut closed) = (pin!(sleep(tick)), pin!(shutdown.cancelled()));
+    let mut cache_slot = None;
     loop {
-        let after = exchange(conn, service, head, closing).await?;
-        kept = kept.or_else(|| config.places.try_reserve());
-        if kept.is_none() || !matches!(after, AfterExchange::Next) {
+        let after = exchange(conn, service, head, shutdown).await?;
+        cache_slot = cache_slot.or_else(|| config.future_cache.try_reserve());
+        if cache_slot.is_none() || !matches!(after, AfterExchange::Next) {
             return Ok(after);
         }
         let mut is_fresh = true;
-        let soon = poll_fn(|cx| {
+        let next_event = poll_fn(|cx| {
             if let Poll::Ready(next) = poll_whole(&mut conn.lock(), service, cx) {
                 return Poll::Ready(next);
             }
@@ -186,11 +186,11 @@ async fn serve_burst<IO: Transport, S: Service>(
                 if !mem::take(&mut is_fresh) {
                     return Poll::Ready(None);
                 }
-                timer.as_mut().reset(Instant::now() + look);
+                timer.as_mut().reset(Instant::now() + tick);
             }
             closed.as_mut().poll(cx).map(|()| None)
         });
-        match soon.await {
+        match next_event.await {
             Some(NextEvent::Request(next)) => head = next,
             Some(last) => return Ok(AfterExchange::End(last)),
             None => return Ok(AfterExchange::Next),
@@ -220,9 +220,9 @@ async fn close_connection<IO: Transport, S: Service>(
         shut(conn).await;
         return Served::Done;
     };
-    let told = respond(conn, &RequestLine::placeholder(), service.refuse(&reject), false).await;
+    let sent = respond(conn, &RequestLine::placeholder(), service.refuse(&reject), false).await;
     linger::close(conn, Linger::Briefly).await;
-    if told.is_ok() { Served::Refused } else { Served::Gone }
+    if sent.is_ok() { Served::Refused } else { Served::Gone }
 }
 
 /// A guard that ends the current exchange when serving stops, so that a task that is still reading
@@ -249,62 +249,62 @@ enum AfterExchange<B> {
 
 /// Serves one request.
 async fn exchange<IO: Transport, S: Service>(
-    conn: &Arc<SharedConn<IO>>, service: &S, head: ParsedRequest, closing: &CancellationToken,
+    conn: &Arc<SharedConn<IO>>, service: &S, head: ParsedRequest, shutdown: &CancellationToken,
 ) -> Result<AfterExchange<S::Body>, Served> {
-    let asked = RequestLine { method: head.method.clone(), version: head.version };
-    let turn = conn.lock().begin(&head, || ParseOptions {
+    let request_line = RequestLine { method: head.method.clone(), version: head.version };
+    let exchange_id = conn.lock().begin(&head, || ParseOptions {
         max_bytes: service.max_header_bytes(),
         preserve_case: head.fields.style().is_some(),
     });
     let body = match head.framing {
         Framing::None => RecvBody::empty(),
         Framing::Length(length) => {
-            RecvBody::new(Arc::<SharedConn<IO>>::clone(conn), turn, Some(length))
+            RecvBody::new(Arc::<SharedConn<IO>>::clone(conn), exchange_id, Some(length))
         }
-        Framing::Chunked => RecvBody::new(Arc::<SharedConn<IO>>::clone(conn), turn, None),
+        Framing::Chunked => RecvBody::new(Arc::<SharedConn<IO>>::clone(conn), exchange_id, None),
     };
     // RFC 9112 §9.6: nothing follows this request, not even the empty line that some clients send
     // after a body.
     let is_last = !head.keep_alive && body.is_end() && head.method != Method::CONNECT;
     let ParsedRequest { method, target, version, fields, keep_alive, .. } = head;
     let request = Request { method, target, version, fields, upgrade: None, body };
-    let answer = {
+    let response = {
         // Pin it first, because `select!` would copy all of its state.
         let call = pin!(service.call_with(request, &**conn));
         tokio::select! {
             biased;
-            answer = call => answer,
+            response = call => response,
             () = poll_fn(|cx| poll_waiting(conn, cx)) => return Err(Served::Gone),
         }
     };
-    if asked.switches_protocol(answer.status) {
-        return switch(conn, &asked, answer).await.map(AfterExchange::Switched);
+    if request_line.switches_protocol(response.status) {
+        return switch(conn, &request_line, response).await.map(AfterExchange::Switched);
     }
     let malformed = conn.lock().malformed();
     // A malformed body overrides the service's response.
-    let answer = malformed.map_or(answer, |why| service.refuse_called(&Reject::bad(why)));
-    let mut says = answer.fields.get_all(name::CONNECTION);
-    let closes = says.any(|value| value.eq_ignore_ascii_case(b"close"));
-    drop(says);
+    let response = malformed.map_or(response, |reason| service.refuse_called(&Reject::bad(reason)));
+    let mut connection_values = response.fields.get_all(name::CONNECTION);
+    let closes = connection_values.any(|value| value.eq_ignore_ascii_case(b"close"));
+    drop(connection_values);
     // The rest of the body will stay unread if no reader holds it. A client that is still waiting
     // for `100 Continue` may or may not send it, unless it has to for an authentication handshake
     // that needs this connection.
     let (unread, is_in_doubt) = {
         let state = conn.lock();
         let is_unwanted = malformed.is_some() || Arc::strong_count(conn) == 1;
-        let is_in_doubt = state.awaits_continue() && !continues_login(&answer.fields);
+        let is_in_doubt = state.awaits_continue() && !continues_login(&response.fields);
         (!state.is_read() && is_unwanted, !state.is_read() && is_in_doubt)
     };
     // Bytes after a rejected CONNECT may be meant for the tunnel.
-    let keep = keep_alive && !closes && !unread && !is_in_doubt && asked.method != Method::CONNECT;
-    let keep = keep && !closing.is_cancelled();
-    let kept = respond(conn, &asked, answer, keep).await?;
+    let reuse = keep_alive && !closes && !unread && !is_in_doubt && request_line.method != Method::CONNECT;
+    let reuse = reuse && !shutdown.is_cancelled();
+    let keep_alive_sent = respond(conn, &request_line, response, reuse).await?;
     let (is_read, has_input) = {
         let mut state = conn.lock();
         ((unread || state.is_read()).then(|| state.finish()), !state.input.is_empty())
     };
-    Ok(match (is_read, kept) {
-        (None, _) => Box::pin(after_early_response(conn, kept, closing)).await,
+    Ok(match (is_read, keep_alive_sent) {
+        (None, _) => Box::pin(after_early_response(conn, keep_alive_sent, shutdown)).await,
         (Some(true), true) => AfterExchange::Next,
         (Some(true), false) if is_last && !has_input => AfterExchange::End(NextEvent::Close),
         (Some(true), false) => AfterExchange::Close(Linger::Briefly),
@@ -335,15 +335,15 @@ fn poll_waiting<IO: Transport>(conn: &SharedConn<IO>, cx: &mut Context<'_>) -> P
 
 /// Ends an exchange whose response was complete while its request was still being forwarded.
 async fn after_early_response<IO: Transport, B>(
-    conn: &SharedConn<IO>, kept: bool, closing: &CancellationToken,
+    conn: &SharedConn<IO>, keep_alive: bool, shutdown: &CancellationToken,
 ) -> AfterExchange<B> {
-    if !kept {
+    if !keep_alive {
         // The client may be waiting for the end of the response.
         shut(conn).await;
     }
-    let is_draining = closing.run_until_cancelled(linger::finish_upload(conn)).await.is_none();
+    let is_draining = shutdown.run_until_cancelled(linger::finish_upload(conn)).await.is_none();
     match conn.lock().finish() {
-        true if kept => AfterExchange::Next,
+        true if keep_alive => AfterExchange::Next,
         false if is_draining => AfterExchange::Close(Linger::Upload),
         true | false => AfterExchange::Close(Linger::Briefly),
     }
@@ -351,14 +351,14 @@ async fn after_early_response<IO: Transport, B>(
 
 /// Writes the head of a response that switches protocols, and returns its body.
 async fn switch<IO: Transport, B: Body>(
-    conn: &SharedConn<IO>, asked: &RequestLine, answer: Response<B>,
+    conn: &SharedConn<IO>, request_line: &RequestLine, response: Response<B>,
 ) -> Result<B, Served> {
-    let Response { status, mut fields, body } = answer;
-    encode_response::frame(asked, status, &mut fields, &body);
+    let Response { status, mut fields, body } = response;
+    encode_response::frame(request_line, status, &mut fields, &body);
     {
         let mut state = conn.lock();
         state.start_response();
-        encode_response::head(state.output.buffer(), asked, status, &fields, true);
+        encode_response::head(state.output.buffer(), request_line, status, &fields, true);
     }
     let flushed = poll_fn(|cx| conn.lock().poll_flush(cx)).await;
     flushed.map(|()| body).map_err(|_| Served::Gone)
@@ -366,26 +366,26 @@ async fn switch<IO: Transport, B: Body>(
 
 /// Waits for the head of the next request.
 async fn wait_for_head<IO: Transport>(
-    conn: &SharedConn<IO>, service: &impl Service, config: &Config<'_>, closing: &CancellationToken,
+    conn: &SharedConn<IO>, service: &impl Service, config: &Config<'_>, shutdown: &CancellationToken,
 ) -> NextEvent {
-    let mut blank = false;
-    while is_awaiting_request(conn, &mut blank) {
-        let first = timeout(config.rest, poll_fn(|cx| conn.lock().poll_read(cx)));
+    let mut skipped_blank_line = false;
+    while is_awaiting_request(conn, &mut skipped_blank_line) {
+        let first = timeout(config.idle_timeout, poll_fn(|cx| conn.lock().poll_read(cx)));
         let first = tokio::select! {
             biased;
             first = first => first,
-            () = closing.cancelled() => return NextEvent::Close,
+            () = shutdown.cancelled() => return NextEvent::Close,
         };
         match first {
             Ok(Ok(1..)) => {}
             Ok(Ok(0) | Err(_)) | Err(_) => return NextEvent::Close,
         }
     }
-    let mut looked = 0;
-    let whole = poll_fn(|cx| {
+    let mut scanned = 0;
+    let read_head = poll_fn(|cx| {
         let mut state = conn.lock();
         loop {
-            if let Some(next) = take_head(&mut state, service, &mut looked) {
+            if let Some(next) = take_head(&mut state, service, &mut scanned) {
                 return Poll::Ready(next);
             }
             match ready!(state.poll_read(cx)) {
@@ -394,30 +394,30 @@ async fn wait_for_head<IO: Transport>(
             }
         }
     });
-    let slow = Reject {
+    let timed_out = Reject {
         status: StatusCode::REQUEST_TIMEOUT,
         why: "timed out reading the request headers",
     };
-    timeout(config.head, whole).await.unwrap_or(NextEvent::Refuse(slow))
+    timeout(config.head_timeout, read_head).await.unwrap_or(NextEvent::Refuse(timed_out))
 }
 
 /// Returns whether no byte of a request has arrived. One leading empty line is skipped, because
 /// some clients send it after a body (RFC 9112 §2.2).
-fn is_awaiting_request<IO: Transport>(conn: &SharedConn<IO>, blank: &mut bool) -> bool {
+fn is_awaiting_request<IO: Transport>(conn: &SharedConn<IO>, skipped_blank_line: &mut bool) -> bool {
     let mut state = conn.lock();
-    if !*blank && state.input.starts_with(b"\r\n") {
+    if !*skipped_blank_line && state.input.starts_with(b"\r\n") {
         state.input.advance(2);
-        *blank = true;
+        *skipped_blank_line = true;
     }
     state.input.is_empty()
 }
 
 /// Takes the head from the input, if it is complete.
 fn take_head<IO>(
-    state: &mut ConnState<IO>, service: &impl Service, looked: &mut usize,
+    state: &mut ConnState<IO>, service: &impl Service, scanned: &mut usize,
 ) -> Option<NextEvent> {
     let fits = |len: usize| len <= HEAD_BYTES_MIN || len <= service.max_header_bytes();
-    match head::end(&state.input, *looked) {
+    match head::end(&state.input, *scanned) {
         Err(reject) => Some(NextEvent::Refuse(reject)),
         Ok(Some(end)) if fits(end) => {
             let head = head::parse(&state.input[..end], service.preserves_header_case());
@@ -425,7 +425,7 @@ fn take_head<IO>(
             Some(head.map_or_else(NextEvent::Refuse, NextEvent::Request))
         }
         Ok(None) if fits(state.input.len() + 1) => {
-            *looked = state.input.len().saturating_sub(3);
+            *scanned = state.input.len().saturating_sub(3);
             None
         }
         Ok(Some(_) | None) => Some(NextEvent::Refuse(Reject::HEAD_TOO_LARGE)),
@@ -434,40 +434,40 @@ fn take_head<IO>(
 
 /// Writes a complete response. Returns whether the connection can be reused.
 async fn respond<IO: Transport, B>(
-    conn: &SharedConn<IO>, asked: &RequestLine, answer: Response<B>, keep: bool,
+    conn: &SharedConn<IO>, request_line: &RequestLine, response: Response<B>, keep_alive: bool,
 ) -> Result<bool, Served>
 where
     B: Body,
 {
-    let Response { status, mut fields, mut body } = answer;
-    let ending = encode_response::frame(asked, status, &mut fields, &body);
-    let keep = keep && ending != BodyFraming::Close;
+    let Response { status, mut fields, mut body } = response;
+    let framing = encode_response::frame(request_line, status, &mut fields, &body);
+    let keep_alive = keep_alive && framing != BodyFraming::Close;
     {
         let mut state = conn.lock();
         state.start_response();
-        encode_response::head(state.output.buffer(), asked, status, &fields, keep);
+        encode_response::head(state.output.buffer(), request_line, status, &fields, keep_alive);
     }
-    let mut writer = BodyWriter::new(ending, false);
+    let mut writer = BodyWriter::new(framing, false);
     poll_fn(|cx| {
         loop {
             // Do not hold the lock here, because the body may be read from this same connection.
-            let mut waits = false;
+            let mut body_pending = false;
             while !writer.ended && !conn.lock().output.is_full() {
                 let Poll::Ready(part) = body.poll_part(cx) else {
-                    waits = true;
+                    body_pending = true;
                     break;
                 };
-                if let Err(why) = writer.put(&mut conn.lock().output, part) {
-                    tracing::debug!(%why, "response was not sent completely");
+                if let Err(error) = writer.put(&mut conn.lock().output, part) {
+                    tracing::debug!(why = %error, "response was not sent completely");
                     return Poll::Ready(Err(Served::Aborted));
                 }
             }
             let flushed = ready!(conn.lock().poll_flush(cx));
             match flushed {
                 Err(_) => return Poll::Ready(Err(Served::Gone)),
-                Ok(()) if writer.ended => return Poll::Ready(Ok(keep)),
+                Ok(()) if writer.ended => return Poll::Ready(Ok(keep_alive)),
                 // The body may stall for a long time, so watch for a disconnect.
-                Ok(()) if waits => return conn.lock().poll_gone(cx).map(|()| Err(Served::Gone)),
+                Ok(()) if body_pending => return conn.lock().poll_gone(cx).map(|()| Err(Served::Gone)),
                 Ok(()) => {}
             }
         }

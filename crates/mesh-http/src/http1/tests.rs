@@ -64,7 +64,7 @@ impl App {
             _ => {
                 let body = match collect(body).await {
                     Ok(body) => body.data,
-                    Err(why) => format!("broken: {why}").into_bytes(),
+                    Err(error) => format!("broken: {why}").into_bytes(),
                 };
                 let text = format!("{line} {}", String::from_utf8_lossy(&body));
                 self.seen.lock().unwrap().push(text.clone());
@@ -93,7 +93,7 @@ fn serving<IO: Transport>(
 ) -> JoinHandle<Served> {
     let (service, config, stop) = (
         Arc::clone(app),
-        Config { rest: Duration::from_secs(5), head, places: &FUTURE_CACHE },
+        Config { idle_timeout: Duration::from_secs(5), head_timeout: head, future_cache: &FUTURE_CACHE },
         closing.clone(),
     );
     tokio::spawn(async move {
@@ -239,7 +239,7 @@ async fn rejected_head_closes_connection() {
 
 #[tokio::test]
 async fn malformed_body_is_an_error_not_eof() {
-    for (sent, why) in [
+    for (sent, reason) in [
         ("3\r\nabc\r\nzz\r\n", "a chunk's size is not a hexadecimal number"),
         ("3\r\nabcd\r\n0\r\n\r\n", "a chunk is longer than its size"),
     ] {
@@ -249,7 +249,7 @@ async fn malformed_body_is_an_error_not_eof() {
         client.send("GET /smuggled HTTP/1.1\r\n\r\n").await;
         let app = Arc::clone(&client.app);
         let (answer, _) = client.rest().await;
-        assert!(answer.starts_with("HTTP/1.1 400 ") && answer.ends_with(why), "{answer}");
+        assert!(answer.starts_with("HTTP/1.1 400 ") && answer.ends_with(reason), "{answer}");
         assert!(answer.contains("connection: close\r\n"), "{answer}");
         let seen = format!("POST /a broken: body is malformed: {why}");
         assert_eq!(*app.seen.lock().unwrap(), [seen]);

@@ -7,7 +7,7 @@ use crate::trailers;
 
 /// Encodes a body with the framing that its head declared.
 pub(super) struct BodyWriter {
-    ending: BodyFraming,
+    framing: BodyFraming,
     /// Whether this is a request body, for which fewer trailers are allowed.
     is_request: bool,
     /// Whether the body is complete.
@@ -15,11 +15,11 @@ pub(super) struct BodyWriter {
 }
 
 impl BodyWriter {
-    pub(super) fn new(ending: BodyFraming, is_request: bool) -> Self {
+    pub(super) fn new(framing: BodyFraming, is_request: bool) -> Self {
         Self {
-            ending,
+            framing,
             is_request,
-            ended: matches!(ending, BodyFraming::None | BodyFraming::Length(0)),
+            ended: matches!(framing, BodyFraming::None | BodyFraming::Length(0)),
         }
     }
 
@@ -32,10 +32,10 @@ impl BodyWriter {
     ) -> Result<(), String> {
         let part = match part {
             Some(Ok(part)) => part,
-            Some(Err(why)) => return Err(why.to_string()),
+            Some(Err(reason)) => return Err(reason.to_string()),
             None => {
                 self.ended = true;
-                return match self.ending {
+                return match self.framing {
                     BodyFraming::Length(1..) => Err("body is shorter than its length".to_owned()),
                     BodyFraming::Chunked => {
                         last_chunk(output.buffer(), None);
@@ -48,7 +48,7 @@ impl BodyWriter {
         let data = match part {
             Part::Data(data) => data,
             Part::Trailers(trailers) => {
-                if self.ending == BodyFraming::Chunked {
+                if self.framing == BodyFraming::Chunked {
                     let trailers = match self.is_request {
                         true => trailers::of_request(trailers),
                         false => trailers::forwarded(trailers),
@@ -62,7 +62,7 @@ impl BodyWriter {
         if data.is_empty() {
             return Ok(());
         }
-        match &mut self.ending {
+        match &mut self.framing {
             BodyFraming::Length(left) => {
                 let len = data.len() as u64;
                 *left = left.checked_sub(len).ok_or("body is longer than its length")?;

@@ -20,7 +20,7 @@ pub(super) struct StreamBodyReceiver {
     /// Whether the whole body was delivered. The stream may no longer exist.
     ended: AtomicBool,
     /// Set if the client expects `100 Continue`: whether it is owed before the body is waited for.
-    continues: Option<Arc<AtomicBool>>,
+    owes_continue: Option<Arc<AtomicBool>>,
 }
 
 /// Sends the interim responses of a stream.
@@ -28,7 +28,7 @@ pub(super) struct InterimSender<'a> {
     pub(super) conn: &'a H2Conn,
     pub(super) stream: u32,
     /// Shared with the stream's `StreamBodyReceiver`.
-    pub(super) continues: Option<Arc<AtomicBool>>,
+    pub(super) owes_continue: Option<Arc<AtomicBool>>,
 }
 
 impl Interim for InterimSender<'_> {
@@ -37,24 +37,24 @@ impl Interim for InterimSender<'_> {
     }
 
     fn defer_continue(&self) {
-        self.continues.iter().for_each(|owed| owed.store(false, Ordering::Relaxed));
+        self.owes_continue.iter().for_each(|owed| owed.store(false, Ordering::Relaxed));
     }
 }
 
 impl StreamBodyReceiver {
-    pub(super) fn new(conn: Arc<H2Conn>, stream: u32, continues: Option<Arc<AtomicBool>>) -> Self {
-        Self { conn, stream, ended: AtomicBool::new(false), continues }
+    pub(super) fn new(conn: Arc<H2Conn>, stream: u32, owes_continue: Option<Arc<AtomicBool>>) -> Self {
+        Self { conn, stream, ended: AtomicBool::new(false), owes_continue }
     }
 }
 
 impl RecvSource for StreamBodyReceiver {
-    fn poll_part(&self, _turn: u64, cx: &mut Context<'_>) -> Poll<Option<Result<Part, BodyError>>> {
+    fn poll_part(&self, _exchange_id: u64, cx: &mut Context<'_>) -> Poll<Option<Result<Part, BodyError>>> {
         if self.ended.load(Ordering::Relaxed) {
             return Poll::Ready(None);
         }
         let part = ready!(self.conn.with(|state| {
             let part = state.poll_body(self.stream, cx);
-            let owed = self.continues.as_ref();
+            let owed = self.owes_continue.as_ref();
             if owed.is_some_and(|owed| owed.swap(false, Ordering::Relaxed)) && part.is_pending() {
                 state.send_interim(self.stream, StatusCode::CONTINUE, &Fields::new());
             }
@@ -66,7 +66,7 @@ impl RecvSource for StreamBodyReceiver {
         Poll::Ready(part)
     }
 
-    fn malformed(&self, _turn: u64) -> Option<&'static str> {
+    fn malformed(&self, _exchange_id: u64) -> Option<&'static str> {
         self.conn.lock().malformed(self.stream)
     }
 }
@@ -83,12 +83,12 @@ impl Drop for StreamBodyReceiver {
 pub(super) struct StreamUpload<B> {
     body: B,
     /// The remaining bytes, if a length was declared.
-    left: Option<u64>,
+    remaining: Option<u64>,
     /// Data that is waiting for flow-control window.
     data: Bytes,
     state: UploadState,
     /// Whether the body has been polled.
-    pub(super) begun: bool,
+    pub(super) started: bool,
     /// Whether this is a request body, for which fewer trailers are allowed.
     is_request: bool,
 }
@@ -116,9 +116,9 @@ where
     B: Body,
 {
     /// Creates an upload. `ended` specifies that the headers already ended the stream.
-    pub(super) fn new(body: B, left: Option<u64>, ended: bool, is_request: bool) -> Self {
+    pub(super) fn new(body: B, remaining: Option<u64>, ended: bool, is_request: bool) -> Self {
         let state = if ended { UploadState::Done } else { UploadState::Open };
-        Self { body, left, data: Bytes::new(), state, begun: false, is_request }
+        Self { body, remaining, data: Bytes::new(), state, started: false, is_request }
     }
 
     pub(super) fn is_done(&self) -> bool {
@@ -139,7 +139,7 @@ where
                 }
                 continue;
             }
-            self.begun = true;
+            self.started = true;
             // Do not hold the lock here, because the body may be read from this same connection.
             match self.body.poll_part(cx) {
                 Poll::Ready(part) => {
@@ -167,12 +167,12 @@ where
         const SHORT: &str = "body is shorter than its length";
         let Some(part) = part.map_err(|error| error.to_string())? else {
             self.state = UploadState::Last;
-            return if self.left > Some(0) { Err(SHORT.to_owned()) } else { Ok(None) };
+            return if self.remaining > Some(0) { Err(SHORT.to_owned()) } else { Ok(None) };
         };
         let data = match part {
             Part::Data(data) => data,
             Part::Trailers(trailers) => {
-                if self.left > Some(0) {
+                if self.remaining > Some(0) {
                     return Err(SHORT.to_owned());
                 }
                 let trailers = match self.is_request {
@@ -185,14 +185,14 @@ where
                 return Ok(trailers);
             }
         };
-        if let Some(left) = &mut self.left {
+        if let Some(left) = &mut self.remaining {
             let rest = left.checked_sub(data.len() as u64);
             *left = rest.ok_or("body is longer than its length")?;
         }
         self.data = data;
         if self.body.is_end() {
             self.state = UploadState::Last;
-            return if self.left > Some(0) { Err(SHORT.to_owned()) } else { Ok(None) };
+            return if self.remaining > Some(0) { Err(SHORT.to_owned()) } else { Ok(None) };
         }
         Ok(None)
     }

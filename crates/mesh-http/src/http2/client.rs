@@ -55,16 +55,16 @@ struct AppPool {
     /// dialled repeatedly.
     connecting: tokio::sync::Mutex<Option<PendingHandshake>>,
     /// Notified when a stream or a connection slot becomes available.
-    freed: Arc<Notify>,
+    capacity_freed: Arc<Notify>,
     /// Counts failed connection attempts.
-    failed: AtomicU64,
+    connect_failures: AtomicU64,
 }
 
 /// A connection that is waiting for the application's initial SETTINGS.
 struct PendingHandshake {
     conn: Arc<H2Conn>,
     /// The handshake deadline, which all waiters share.
-    until: Instant,
+    deadline: Instant,
 }
 
 impl Client {
@@ -121,17 +121,17 @@ impl Client {
         IO: Transport,
     {
         let address = upstream.key.address;
-        let mut call = ClientRequest::new(request, self.is_secure);
-        let mut until = None;
+        let mut client_request = ClientRequest::new(request, self.is_secure);
+        let mut deadline = None;
         for _ in 0..APP_ATTEMPTS_MAX {
-            let at_once = self.app(&upstream.key).open(&mut call);
-            let stream = match at_once {
+            let open_stream = self.app(&upstream.key).open(&mut client_request);
+            let stream = match open_stream {
                 Some(stream) => stream,
                 None => {
-                    let until = *until.get_or_insert_with(|| Instant::now() + APP_STREAM_WAIT);
+                    let deadline = *deadline.get_or_insert_with(|| Instant::now() + APP_STREAM_WAIT);
                     // Boxed, because most requests find a free stream.
                     let opening =
-                        Box::pin(timeout_at(until, self.open(&upstream, &mut call, connect)));
+                        Box::pin(timeout_at(deadline, self.open(&upstream, &mut client_request, connect)));
                     opening.await.map_err(|_| {
                         not_sent(address, "timed out waiting for a free HTTP/2 stream")
                     })??
@@ -140,11 +140,11 @@ impl Client {
             if upstream.single_use {
                 self.close(&upstream.key);
             }
-            match call.await_response(stream, upstream.interim).await {
-                StreamAttempt::Answered(response) => return Ok(response),
-                StreamAttempt::Unseen(again) => call = *again,
-                StreamAttempt::Failed(why) => return Err(why),
-                StreamAttempt::Lost => return Err(not_sent(address, "it refused the request")),
+            match client_request.await_response(stream, upstream.interim).await {
+                StreamAttempt::Response(response) => return Ok(response),
+                StreamAttempt::Retryable(retry) => client_request = *retry,
+                StreamAttempt::Failed(error) => return Err(error),
+                StreamAttempt::NotRetryable => return Err(not_sent(address, "it refused the request")),
             }
         }
         Err(not_sent(address, "it refused the request repeatedly"))
@@ -164,45 +164,45 @@ impl Client {
 
     /// Opens a stream, on a new connection if necessary.
     async fn open<B, IO>(
-        &self, upstream: &Upstream<'_>, call: &mut ClientRequest<B>, connect: &Connect<'_, IO>,
+        &self, upstream: &Upstream<'_>, request: &mut ClientRequest<B>, connect: &Connect<'_, IO>,
     ) -> Result<(Arc<H2Conn>, u32), SendError>
     where
         B: Body + Send + 'static,
         IO: Transport,
     {
         let (app, address) = (self.app(&upstream.key), upstream.key.address);
-        let accepts =
+        let limits =
             LocalLimits { header_bytes: upstream.max_header_bytes, ..LocalLimits::default() };
         loop {
-            let freed = app.freed.notified();
-            let mut freed = std::pin::pin!(freed);
-            freed.as_mut().enable();
-            if let Some(stream) = app.open(call) {
+            let capacity_freed = app.capacity_freed.notified();
+            let mut capacity_freed = std::pin::pin!(capacity_freed);
+            capacity_freed.as_mut().enable();
+            if let Some(stream) = app.open(request) {
                 return Ok(stream);
             }
-            let failed = app.failed.load(Ordering::Relaxed);
-            let mut begun = app.connecting.lock().await;
+            let connect_failures = app.connect_failures.load(Ordering::Relaxed);
+            let mut pending = app.connecting.lock().await;
             // Another request may have connected meanwhile.
-            if let Some(stream) = app.open(call) {
+            if let Some(stream) = app.open(request) {
                 return Ok(stream);
             }
-            if app.failed.load(Ordering::Relaxed) != failed {
+            if app.connect_failures.load(Ordering::Relaxed) != connect_failures {
                 // Fail now, or every waiter would repeat the failed attempt in sequence.
                 return Err(not_sent(address, "a concurrent connection attempt failed"));
             }
             // A connection that closed while no request was waiting is no evidence about the next
             // one.
-            begun.take_if(|begun| !app.is_open(&begun.conn));
-            if begun.is_some() || app.has_room() {
-                let made = self.await_handshake(&mut begun, accepts, &app, connect).await;
-                if made.is_err() {
-                    app.failed.fetch_add(1, Ordering::Relaxed);
+            pending.take_if(|pending| !app.is_open(&pending.conn));
+            if pending.is_some() || app.has_room() {
+                let result = self.await_handshake(&mut pending, limits, &app, connect).await;
+                if result.is_err() {
+                    app.connect_failures.fetch_add(1, Ordering::Relaxed);
                     forget_if_unused(&self.apps, &app);
                 }
-                made?;
+                result?;
             } else {
-                drop(begun);
-                freed.await;
+                drop(pending);
+                capacity_freed.await;
             }
         }
     }
@@ -215,38 +215,38 @@ impl Client {
         Arc::clone(apps.entry(key.clone()).or_insert(Arc::new(AppPool::new(key.clone()))))
     }
 
-    /// Waits for the application's initial SETTINGS, on the pending connection in `begun` or on a
+    /// Waits for the application's initial SETTINGS, on the pending connection in `pending` or on a
     /// new one.
     async fn await_handshake<IO: Transport>(
-        &self, begun: &mut Option<PendingHandshake>, accepts: LocalLimits, app: &Arc<AppPool>,
+        &self, pending: &mut Option<PendingHandshake>, limits: LocalLimits, app: &Arc<AppPool>,
         connect: &Connect<'_, IO>,
     ) -> Result<(), SendError> {
-        let (conn, until) = match begun {
-            Some(PendingHandshake { conn, until }) => (Arc::clone(conn), *until),
+        let (conn, deadline) = match pending {
+            Some(PendingHandshake { conn, deadline }) => (Arc::clone(conn), *deadline),
             None => {
-                let conn = self.spawn_connection(connect().await?, accepts, app);
-                let until = Instant::now() + APP_HANDSHAKE_TIMEOUT;
-                *begun = Some(PendingHandshake { conn: Arc::clone(&conn), until });
-                (conn, until)
+                let conn = self.spawn_connection(connect().await?, limits, app);
+                let deadline = Instant::now() + APP_HANDSHAKE_TIMEOUT;
+                *pending = Some(PendingHandshake { conn: Arc::clone(&conn), deadline });
+                (conn, deadline)
             }
         };
-        let greeted = async {
+        let has_settings = async {
             loop {
-                let mut freed = std::pin::pin!(app.freed.notified());
-                freed.as_mut().enable();
-                let (greeted, over) = {
+                let mut capacity_freed = std::pin::pin!(app.capacity_freed.notified());
+                capacity_freed.as_mut().enable();
+                let (has_settings, has_ended) = {
                     let state = conn.lock();
                     (state.has_peer_settings(), state.over().is_some())
                 };
-                if greeted || over {
-                    return greeted;
+                if has_settings || has_ended {
+                    return has_settings;
                 }
-                freed.await;
+                capacity_freed.await;
             }
         };
-        let greeted = timeout_at(until, greeted).await.unwrap_or(false);
-        *begun = None;
-        if greeted {
+        let has_settings = timeout_at(deadline, has_settings).await.unwrap_or(false);
+        *pending = None;
+        if has_settings {
             return Ok(());
         }
         conn.with(super::conn::H2State::go_away);
@@ -255,19 +255,19 @@ impl Client {
 
     /// Spawns the task that drives a connection until it closes.
     fn spawn_connection(
-        &self, stream: impl Transport, accepts: LocalLimits, app: &Arc<AppPool>,
+        &self, stream: impl Transport, limits: LocalLimits, app: &Arc<AppPool>,
     ) -> Arc<H2Conn> {
-        let timing = ConnTimeouts { rest: APP_H2_IDLE_TIMEOUT, head: APP_HEADERS_TIMEOUT };
-        let mut pump = H2Driver::new(stream, Role::Client, timing, accepts);
-        let conn = Arc::clone(&pump.conn);
-        conn.lock().freed = Some(Arc::clone(&app.freed));
+        let timeouts = ConnTimeouts { idle: APP_H2_IDLE_TIMEOUT, head: APP_HEADERS_TIMEOUT };
+        let mut driver = H2Driver::new(stream, Role::Client, timeouts, limits);
+        let conn = Arc::clone(&driver.conn);
+        conn.lock().capacity_freed = Some(Arc::clone(&app.capacity_freed));
         app.lock().push(Arc::clone(&conn));
         let (apps, app, running) = (Arc::clone(&self.apps), Arc::clone(app), Arc::clone(&conn));
         (self.spawn)(Box::pin(async move {
-            let ended = poll_fn(|cx| pump.poll(cx, |_| {})).await;
+            let ended = poll_fn(|cx| driver.poll(cx, |_| {})).await;
             tracing::trace!(?ended, "connection to an application ended");
             app.lock().retain(|other| !Arc::ptr_eq(other, &running));
-            app.freed.notify_waiters();
+            app.capacity_freed.notify_waiters();
             forget_if_unused(&apps, &app);
         }));
         conn
@@ -303,8 +303,8 @@ impl AppPool {
             key,
             conns: Mutex::default(),
             connecting: tokio::sync::Mutex::default(),
-            freed: Arc::new(Notify::new()),
-            failed: AtomicU64::new(0),
+            capacity_freed: Arc::new(Notify::new()),
+            connect_failures: AtomicU64::new(0),
         }
     }
 
@@ -332,14 +332,14 @@ impl AppPool {
     }
 
     /// Opens a stream on the first connection that has capacity.
-    fn open<B>(&self, call: &mut ClientRequest<B>) -> Option<(Arc<H2Conn>, u32)>
+    fn open<B>(&self, request: &mut ClientRequest<B>) -> Option<(Arc<H2Conn>, u32)>
     where
         B: Body + Send + 'static,
     {
         let conns = self.lock();
         let opened = |conn: &Arc<H2Conn>| {
             let open =
-                |state: &mut super::conn::H2State| state.has_room().then(|| call.open(state));
+                |state: &mut super::conn::H2State| state.has_room().then(|| request.open(state));
             conn.with(open).map(|id| (Arc::clone(conn), id))
         };
         conns.iter().find_map(opened)
@@ -347,8 +347,8 @@ impl AppPool {
 }
 
 /// Returns the error for a request that the application never saw.
-fn not_sent(address: SocketAddr, why: &'static str) -> SendError {
-    let source = std::io::Error::new(std::io::ErrorKind::ConnectionRefused, why);
+fn not_sent(address: SocketAddr, reason: &'static str) -> SendError {
+    let source = std::io::Error::new(std::io::ErrorKind::ConnectionRefused, reason);
     SendError::Connect { address, source }
 }
 

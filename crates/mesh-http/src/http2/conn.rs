@@ -54,49 +54,49 @@ impl Default for LocalLimits {
 
 pub(super) struct H2State {
     role: Role,
-    accepts: LocalLimits,
+    limits: LocalLimits,
     /// Pending output.
     pub(super) out: FrameOutput,
     /// Whether any bytes were received or sent since the last check.
-    pub(super) moved: bool,
+    pub(super) had_traffic: bool,
     streams: Streams,
     /// The number of streams that have not been reset.
-    live: usize,
+    active_streams: usize,
     decoder: Decoder,
     /// The incomplete header block, if any.
     block: Option<PartialHeaderBlock>,
-    greeting: PrefaceState,
+    preface: PrefaceState,
     /// The id of the most recently opened stream.
-    last: u32,
+    last_stream_id: u32,
     /// The ids of recently closed streams. The top bit marks those closed by this side, on which
     /// frames may still arrive.
-    ended: VecDeque<u32>,
+    closed_streams: VecDeque<u32>,
     /// The highest id closed by this side that has been evicted from `ended`.
-    forgotten: u32,
+    max_evicted_id: u32,
     /// Requests that have not been handed to the service yet.
-    accepted: VecDeque<(u32, IncomingRequest)>,
+    pending_requests: VecDeque<(u32, IncomingRequest)>,
     /// Data bytes received since the last connection WINDOW_UPDATE.
-    came: u32,
+    unacked_bytes: u32,
     /// The connection's send window.
     send_window: i64,
     /// The peer's initial stream window and, below, its concurrent stream limit.
-    peer_window: u32,
-    peer_streams: usize,
+    peer_initial_window: u32,
+    peer_max_streams: usize,
     /// Streams that are waiting for send capacity, in order.
-    queue: VecDeque<u32>,
+    send_queue: VecDeque<u32>,
     /// The number of streams that were granted capacity and have not used it yet.
     granted: usize,
-    budget: FloodGuard,
-    going: GoAwayState,
-    over: Option<ConnEnd>,
+    flood_guard: FloodGuard,
+    goaway: GoAwayState,
+    close_reason: Option<ConnEnd>,
     /// The start time of the driver's current poll, read lazily because a clock read costs as much
     /// as a small frame.
-    turn: Option<Instant>,
+    poll_started_at: Option<Instant>,
     /// The driver's waker, which is used when there is output and the driver is not running.
-    driver: Option<Waker>,
-    driven: bool,
+    driver_waker: Option<Waker>,
+    driver_running: bool,
     /// Notified when a stream becomes available.
-    pub(super) freed: Option<Arc<tokio::sync::Notify>>,
+    pub(super) capacity_freed: Option<Arc<tokio::sync::Notify>>,
 }
 
 /// The progress of the preface and SETTINGS exchange.
@@ -111,24 +111,24 @@ enum PrefaceState {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum GoAwayState {
     /// New streams are accepted.
-    No,
+    Open,
     /// The first GOAWAY was sent, but new streams are still accepted.
     Announced,
     /// Only streams up to this id are accepted.
     After(u32),
     /// This side is a client and received GOAWAY.
-    Told,
+    Received,
 }
 
 /// How a connection ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ConnEnd {
     /// The peer violated the protocol or exceeded a limit.
-    Refused,
+    ProtocolError,
     /// The peer disconnected with streams in flight.
-    Gone,
+    Disconnected,
     /// The peer disconnected while the connection was idle.
-    Left,
+    DisconnectedIdle,
 }
 
 /// A received request.
@@ -150,7 +150,7 @@ struct PartialHeaderBlock {
     frames: usize,
     end_stream: bool,
     /// A stream error that is already known.
-    fault: Option<&'static str>,
+    stream_error: Option<&'static str>,
 }
 
 /// The payload of the PING that confirms that all requests sent before GOAWAY have arrived.
@@ -160,38 +160,38 @@ const DRAIN_PING: [u8; 8] = *b"drained?";
 const CLOSED_LOCALLY: u32 = 1 << 31;
 
 impl H2Conn {
-    pub(super) fn new(role: Role, accepts: LocalLimits) -> Arc<Self> {
+    pub(super) fn new(role: Role, limits: LocalLimits) -> Arc<Self> {
         let mut state = H2State {
             role,
-            accepts,
-            forgotten: 0,
+            limits,
+            max_evicted_id: 0,
             out: FrameOutput::default(),
-            moved: false,
+            had_traffic: false,
             streams: Streams::default(),
-            live: 0,
+            active_streams: 0,
             decoder: Decoder::new(),
             block: None,
-            greeting: if role == Role::Server {
+            preface: if role == Role::Server {
                 PrefaceState::Preface
             } else {
                 PrefaceState::Settings
             },
-            last: 0,
-            ended: VecDeque::new(),
-            accepted: VecDeque::new(),
-            came: 0,
+            last_stream_id: 0,
+            closed_streams: VecDeque::new(),
+            pending_requests: VecDeque::new(),
+            unacked_bytes: 0,
             send_window: i64::from(STREAM_WINDOW),
-            peer_window: STREAM_WINDOW,
-            peer_streams: APP_STREAMS_MAX,
-            queue: VecDeque::new(),
+            peer_initial_window: STREAM_WINDOW,
+            peer_max_streams: APP_STREAMS_MAX,
+            send_queue: VecDeque::new(),
             granted: 0,
-            budget: FloodGuard::default(),
-            going: GoAwayState::No,
-            over: None,
-            turn: None,
-            driver: None,
-            driven: false,
-            freed: None,
+            flood_guard: FloodGuard::default(),
+            goaway: GoAwayState::Open,
+            close_reason: None,
+            poll_started_at: None,
+            driver_waker: None,
+            driver_running: false,
+            capacity_freed: None,
         };
         if role == Role::Client {
             state.send_settings();
@@ -208,9 +208,9 @@ impl H2Conn {
     pub(super) fn with<T>(&self, work: impl FnOnce(&mut H2State) -> T) -> T {
         let mut state = self.lock();
         let result = work(&mut state);
-        let done = state.over.is_some() || (state.is_going_away() && state.has_no_streams());
-        if !state.driven && (!state.out.is_empty() || state.has_ready_waiters() || done) {
-            wake(&mut state.driver);
+        let done = state.close_reason.is_some() || (state.is_going_away() && state.has_no_streams());
+        if !state.driver_running && (!state.out.is_empty() || state.has_ready_waiters() || done) {
+            wake(&mut state.driver_waker);
         }
         result
     }
@@ -219,8 +219,8 @@ impl H2Conn {
 impl H2State {
     /// Sends this side's SETTINGS. A server does so after receiving the preface.
     fn send_settings(&mut self) {
-        let list = u32::try_from(self.accepts.header_bytes).unwrap_or_default();
-        let streams = u32::try_from(self.accepts.streams).unwrap_or_default();
+        let list = u32::try_from(self.limits.header_bytes).unwrap_or_default();
+        let streams = u32::try_from(self.limits.streams).unwrap_or_default();
         let (first, entries): (&[u8], _) = match self.role {
             Role::Server => (&[], [(3, streams), (6, list)]),
             Role::Client => (PREFACE, [(2, 0), (6, list)]),
@@ -234,61 +234,61 @@ impl H2State {
 
     /// Marks the driver as running, so that it need not be woken for new output.
     pub(super) fn enter(&mut self) {
-        self.driven = true;
-        self.turn = None;
+        self.driver_running = true;
+        self.poll_started_at = None;
     }
 
     /// Parks the driver unless there is output to write. Returns whether there is.
-    pub(super) fn leave(&mut self, cx: &Context<'_>, writes: bool) -> bool {
-        let due = writes && !self.out.is_empty();
+    pub(super) fn leave(&mut self, cx: &Context<'_>, can_write: bool) -> bool {
+        let due = can_write && !self.out.is_empty();
         if !due {
-            self.driven = false;
-            store_waker(&mut self.driver, cx);
+            self.driver_running = false;
+            store_waker(&mut self.driver_waker, cx);
         }
         due
     }
 
     /// Returns whether there are no streams.
     pub(super) fn has_no_streams(&self) -> bool {
-        self.streams.is_empty() && self.accepted.is_empty()
+        self.streams.is_empty() && self.pending_requests.is_empty()
     }
 
     /// Returns whether a header block, the initial SETTINGS or a non-DATA frame is incomplete.
-    /// `cut` is the partial next frame.
-    pub(super) fn awaits_head(&self, cut: &[u8]) -> bool {
-        let greets = self.greeting == PrefaceState::Settings && self.role == Role::Server;
-        let is_data = || Header::read(cut).is_some_and(|header| header.is_data());
-        self.block.is_some() || greets || (!cut.is_empty() && !is_data())
+    /// `partial_frame` is the partial next frame.
+    pub(super) fn awaits_head(&self, partial_frame: &[u8]) -> bool {
+        let awaits_settings = self.preface == PrefaceState::Settings && self.role == Role::Server;
+        let is_data = || Header::read(partial_frame).is_some_and(|header| header.is_data());
+        self.block.is_some() || awaits_settings || (!partial_frame.is_empty() && !is_data())
     }
 
     pub(super) fn over(&self) -> Option<ConnEnd> {
-        self.over
+        self.close_reason
     }
 
     /// Takes the next received request that has not been reset.
     pub(super) fn accept(&mut self) -> Option<(u32, IncomingRequest)> {
-        while let Some((id, accepted)) = self.accepted.pop_front() {
+        while let Some((id, request)) = self.pending_requests.pop_front() {
             if self.streams.get(&id).is_some_and(|stream| stream.gone.is_none()) {
-                return Some((id, accepted));
+                return Some((id, request));
             }
-            self.finish(id, H2ErrorCode::No);
+            self.finish(id, H2ErrorCode::NoError);
         }
         None
     }
 
     /// Processes all complete frames in `bytes` and returns the number of bytes consumed. If
-    /// `whole` owns the buffer, data may be shared without copying.
-    pub(super) fn receive(&mut self, bytes: &[u8], whole: Option<&Bytes>) -> usize {
-        self.moved = true;
+    /// `read_buffer` owns the buffer, data may be shared without copying.
+    pub(super) fn receive(&mut self, bytes: &[u8], read_buffer: Option<&Bytes>) -> usize {
+        self.had_traffic = true;
         let mut at = 0;
-        while self.over.is_none() {
+        while self.close_reason.is_none() {
             let rest = bytes.get(at..).unwrap_or_default();
-            match self.process_next(rest, whole) {
+            match self.process_next(rest, read_buffer) {
                 Ok(0) => return at,
                 Ok(len) => at += len,
-                Err((len, fault)) => {
+                Err((len, error)) => {
                     at += len;
-                    self.handle_error(fault);
+                    self.handle_error(error);
                 }
             }
         }
@@ -297,35 +297,35 @@ impl H2State {
 
     /// Processes one frame, or the preface, from `bytes`.
     fn process_next(
-        &mut self, bytes: &[u8], whole: Option<&Bytes>,
+        &mut self, bytes: &[u8], read_buffer: Option<&Bytes>,
     ) -> Result<usize, (usize, H2Error)> {
-        if self.greeting == PrefaceState::Preface {
-            let begun = PREFACE.get(..bytes.len()).unwrap_or(PREFACE);
-            if !bytes.starts_with(begun) {
+        if self.preface == PrefaceState::Preface {
+            let expected_prefix = PREFACE.get(..bytes.len()).unwrap_or(PREFACE);
+            if !bytes.starts_with(expected_prefix) {
                 return Err((0, protocol("connection does not begin with HTTP/2's preface")));
             }
-            if begun.len() < PREFACE.len() {
+            if expected_prefix.len() < PREFACE.len() {
                 return Ok(0);
             }
-            self.greeting = PrefaceState::Settings;
+            self.preface = PrefaceState::Settings;
             self.send_settings();
             return Ok(PREFACE.len());
         }
         let Some(header) = Header::read(bytes) else { return Ok(0) };
-        header.check().and_then(|()| self.check_order(&header)).map_err(|fault| (0, fault))?;
+        header.check().and_then(|()| self.check_order(&header)).map_err(|error| (0, error))?;
         let len = HEADER_LEN + header.len;
         let Some(payload) = bytes.get(HEADER_LEN..len) else { return Ok(0) };
-        let taken = header.parse(payload).and_then(|frame| self.handle_frame(frame, whole));
-        taken.map(|()| len).map_err(|fault| (len, fault))
+        let result = header.parse(payload).and_then(|frame| self.handle_frame(frame, read_buffer));
+        result.map(|()| len).map_err(|error| (len, error))
     }
 
     /// Checks from its header whether a frame is allowed at this point.
     fn check_order(&mut self, header: &Header) -> Result<(), H2Error> {
-        if self.greeting == PrefaceState::Settings {
+        if self.preface == PrefaceState::Settings {
             if !header.is_settings() {
                 return Err(protocol("the first frame is not SETTINGS"));
             }
-            self.greeting = PrefaceState::Done;
+            self.preface = PrefaceState::Done;
         }
         if self.block.is_some() != header.is_continuation() {
             return Err(protocol("CONTINUATION is missing or unexpected"));
@@ -333,64 +333,64 @@ impl H2State {
         Ok(())
     }
 
-    fn handle_frame(&mut self, frame: Frame<'_>, whole: Option<&Bytes>) -> Result<(), H2Error> {
+    fn handle_frame(&mut self, frame: Frame<'_>, read_buffer: Option<&Bytes>) -> Result<(), H2Error> {
         match frame {
-            Frame::Data { stream, data, flow, end } => self.data(stream, data, flow, end, whole),
+            Frame::Data { stream, data, flow_len: flow, end } => self.data(stream, data, flow, end, read_buffer),
             Frame::Headers { stream, block, end_stream, end_headers, depends_on } => {
-                let itself = depends_on == Some(stream);
-                let fault = itself.then_some("a stream depends on itself");
-                self.headers(stream, block, end_stream, end_headers, fault)
+                let depends_on_itself = depends_on == Some(stream);
+                let stream_error = depends_on_itself.then_some("a stream depends on itself");
+                self.headers(stream, block, end_stream, end_headers, stream_error)
             }
             Frame::Continuation { stream, block, end_headers } => {
                 self.continuation(stream, block, end_headers)
             }
             Frame::Priority { stream, depends_on } => {
-                self.budget.charge_frame()?;
+                self.flood_guard.charge_frame()?;
                 if stream == depends_on {
-                    let why = "a stream depends on itself";
-                    return Err(H2Error::stream(stream, H2ErrorCode::Protocol, why));
+                    let reason = "a stream depends on itself";
+                    return Err(H2Error::stream(stream, H2ErrorCode::Protocol, reason));
                 }
                 Ok(())
             }
             Frame::Reset { stream, code } => self.reset_by_peer(stream, code),
             Frame::Settings(settings) => self.settings(&settings),
-            Frame::SettingsAck | Frame::Unknown => self.budget.charge_frame(),
+            Frame::SettingsAck | Frame::Unknown => self.flood_guard.charge_frame(),
             Frame::Ping { ack: true, payload } => {
-                self.budget.charge_frame()?;
-                if payload == DRAIN_PING && self.going == GoAwayState::Announced {
+                self.flood_guard.charge_frame()?;
+                if payload == DRAIN_PING && self.goaway == GoAwayState::Announced {
                     self.go_away();
                 }
                 Ok(())
             }
             Frame::Ping { ack: false, payload } => {
-                self.budget.charge_frame()?;
+                self.flood_guard.charge_frame()?;
                 self.out.put(|out| frame::put_ping(out, payload, true));
                 Ok(())
             }
-            Frame::GoAway { last, code } => self.on_goaway(last, code),
+            Frame::GoAway { last_stream_id: last, code } => self.on_goaway(last, code),
             Frame::WindowUpdate { stream, increment } => {
-                self.budget.charge_frame()?;
+                self.flood_guard.charge_frame()?;
                 self.window_update(stream, increment)
             }
         }
     }
 
     fn settings(&mut self, settings: &Settings) -> Result<(), H2Error> {
-        self.budget.charge_frame()?;
-        if let Some(streams) = settings.streams {
-            self.peer_streams = usize::try_from(streams).unwrap_or(usize::MAX);
+        self.flood_guard.charge_frame()?;
+        if let Some(streams) = settings.max_concurrent_streams {
+            self.peer_max_streams = usize::try_from(streams).unwrap_or(usize::MAX);
         }
-        if let Some(window) = settings.window {
-            let change = i64::from(window) - i64::from(self.peer_window);
-            self.peer_window = window;
+        if let Some(window) = settings.initial_window_size {
+            let change = i64::from(window) - i64::from(self.peer_initial_window);
+            self.peer_initial_window = window;
             for stream in self.streams.values_mut() {
                 stream.window += change;
                 if stream.window > i64::from(WINDOW_LIMIT) {
-                    let why = "flow-control window exceeds 2^31-1";
-                    return Err(H2Error::connection(H2ErrorCode::FlowControl, why));
+                    let reason = "flow-control window exceeds 2^31-1";
+                    return Err(H2Error::connection(H2ErrorCode::FlowControl, reason));
                 }
                 if stream.window > 0 {
-                    wake(&mut stream.sender);
+                    wake(&mut stream.send_waker);
                 }
             }
         }
@@ -399,16 +399,16 @@ impl H2State {
         Ok(())
     }
 
-    /// Resets the stream or closes the connection, according to `fault`.
-    fn handle_error(&mut self, fault: H2Error) {
-        match fault {
-            H2Error::Connection { code, why } => self.fail(code, why),
-            H2Error::Stream { id, code, why } if self.is_idle(id) => self.fail(code, why),
-            H2Error::Stream { id, code, why } => {
-                tracing::debug!(stream = id, why, "resetting HTTP/2 stream after a peer error");
-                self.reset(id, code, StreamGone::Malformed(why));
-                if let Err(H2Error::Connection { code, why }) = self.budget.charge_stream_error() {
-                    self.fail(code, why);
+    /// Resets the stream or closes the connection, according to `error`.
+    fn handle_error(&mut self, error: H2Error) {
+        match error {
+            H2Error::Connection { code, reason } => self.fail(code, reason),
+            H2Error::Stream { id, code, reason } if self.is_idle(id) => self.fail(code, reason),
+            H2Error::Stream { id, code, reason } => {
+                tracing::debug!(stream = id, why = reason, "resetting HTTP/2 stream after a peer error");
+                self.reset(id, code, StreamGone::Malformed(reason));
+                if let Err(H2Error::Connection { code, reason }) = self.flood_guard.charge_stream_error() {
+                    self.fail(code, reason);
                 }
             }
         }
@@ -417,36 +417,36 @@ impl H2State {
     /// Returns whether a stream was never opened. One that arrived after GOAWAY counts as opened,
     /// although it was not accepted.
     fn is_idle(&self, id: u32) -> bool {
-        id.is_multiple_of(2) || (id > self.last && !self.is_late(id))
+        id.is_multiple_of(2) || (id > self.last_stream_id && !self.is_late(id))
     }
 
     fn is_late(&self, id: u32) -> bool {
-        self.role == Role::Server && id > self.last && matches!(self.going, GoAwayState::After(_))
+        self.role == Role::Server && id > self.last_stream_id && matches!(self.goaway, GoAwayState::After(_))
     }
 
     /// Returns whether a closed stream was closed by this side, or `None` if it was skipped or is
     /// no longer remembered.
     fn closed_locally(&self, id: u32) -> Option<bool> {
-        let ended = self.ended.iter().rev().find(|ended| *ended & !CLOSED_LOCALLY == id)?;
+        let ended = self.closed_streams.iter().rev().find(|ended| *ended & !CLOSED_LOCALLY == id)?;
         Some(ended & CLOSED_LOCALLY != 0)
     }
 
     /// Removes a stream.
-    pub(super) fn forget(&mut self, id: u32, by_us: bool) {
+    pub(super) fn forget(&mut self, id: u32, locally_closed: bool) {
         let Some(mut stream) = self.streams.remove(&id) else { return };
         if stream.gone.is_none() {
-            self.live -= 1;
+            self.active_streams -= 1;
         }
         if self.role == Role::Client {
             // Wake the task that is still sending the request.
-            wake(&mut stream.sender);
+            wake(&mut stream.send_waker);
         }
         self.granted -= usize::from(stream.granted);
         if stream.queued {
             // A stale queue entry would take the turn of a live stream.
-            self.queue.retain(|waits| *waits != id);
+            self.send_queue.retain(|queued_id| *queued_id != id);
         }
-        self.remember(id, by_us);
+        self.remember(id, locally_closed);
         self.notify_freed();
     }
 
@@ -460,46 +460,46 @@ impl H2State {
         self.out.release_memory();
         if self.has_no_streams() {
             self.streams = Streams::default();
-            (self.queue, self.accepted) = (VecDeque::new(), VecDeque::new());
+            (self.send_queue, self.pending_requests) = (VecDeque::new(), VecDeque::new());
         }
     }
 
     /// Returns whether any bytes were received or sent since the previous call.
     pub(super) fn take_moved(&mut self) -> bool {
-        std::mem::take(&mut self.moved)
+        std::mem::take(&mut self.had_traffic)
     }
 
-    fn remember(&mut self, id: u32, by_us: bool) {
-        if self.ended.len() >= CLOSED_STREAMS_MAX
+    fn remember(&mut self, id: u32, locally_closed: bool) {
+        if self.closed_streams.len() >= CLOSED_STREAMS_MAX
             && let Some(oldest) =
-                self.ended.pop_front().filter(|oldest| oldest & CLOSED_LOCALLY != 0)
+                self.closed_streams.pop_front().filter(|oldest| oldest & CLOSED_LOCALLY != 0)
         {
-            self.forgotten = self.forgotten.max(oldest & !CLOSED_LOCALLY);
+            self.max_evicted_id = self.max_evicted_id.max(oldest & !CLOSED_LOCALLY);
         }
-        self.ended.push_back(if by_us { id | CLOSED_LOCALLY } else { id });
+        self.closed_streams.push_back(if locally_closed { id | CLOSED_LOCALLY } else { id });
     }
 
     fn notify_freed(&self) {
-        if let Some(freed) = &self.freed {
-            freed.notify_waiters();
+        if let Some(capacity_freed) = &self.capacity_freed {
+            capacity_freed.notify_waiters();
         }
     }
 
     /// Returns whether the peer's initial SETTINGS have arrived.
     pub(super) fn has_peer_settings(&self) -> bool {
-        self.greeting == PrefaceState::Done
+        self.preface == PrefaceState::Done
     }
 
     /// Returns whether a client may open another stream.
     pub(super) fn has_room(&self) -> bool {
-        self.over.is_none()
+        self.close_reason.is_none()
             && self.has_peer_settings()
-            && self.going == GoAwayState::No
-            && self.live < self.peer_streams.min(APP_STREAMS_MAX)
-            && self.last < WINDOW_LIMIT - 2
+            && self.goaway == GoAwayState::Open
+            && self.active_streams < self.peer_max_streams.min(APP_STREAMS_MAX)
+            && self.last_stream_id < WINDOW_LIMIT - 2
     }
 }
 
-fn protocol(why: &'static str) -> H2Error {
-    H2Error::connection(H2ErrorCode::Protocol, why)
+fn protocol(reason: &'static str) -> H2Error {
+    H2Error::connection(H2ErrorCode::Protocol, reason)
 }

@@ -28,37 +28,37 @@ pub(super) struct H2Driver<IO> {
     input: BytesMut,
     /// The output that is being written.
     output: FrameOutput,
-    clock: ConnTimers,
+    timers: ConnTimers,
     /// Set once the sending side is shut down: the number of input bytes discarded since.
-    closing: Option<usize>,
+    discarded_bytes: Option<usize>,
 }
 
 /// How a connection ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum DriverExit {
     /// The connection had no streams in flight.
-    Resting,
+    Idle,
     /// The peer disconnected or stopped reading.
-    Gone,
+    Disconnected,
     /// The peer violated the protocol or exceeded a limit.
-    Refused,
+    ProtocolError,
 }
 
 impl<IO: Transport> H2Driver<IO> {
-    pub(super) fn new(io: IO, role: Role, timing: ConnTimeouts, accepts: LocalLimits) -> Self {
+    pub(super) fn new(io: IO, role: Role, timeouts: ConnTimeouts, limits: LocalLimits) -> Self {
         Self {
             io,
-            conn: H2Conn::new(role, accepts),
+            conn: H2Conn::new(role, limits),
             input: BytesMut::new(),
             output: FrameOutput::default(),
-            clock: ConnTimers::new(timing),
-            closing: None,
+            timers: ConnTimers::new(timeouts),
+            discarded_bytes: None,
         }
     }
 
     /// Starts a graceful shutdown. Requests that are already in transit are still accepted.
     pub(super) fn drain(&mut self) {
-        if self.clock.drain() {
+        if self.timers.drain() {
             self.conn.lock().announce();
         }
     }
@@ -74,7 +74,7 @@ impl<IO: Transport> H2Driver<IO> {
         if let Some(ended) = self.over() {
             return self.poll_close(cx).map(|()| ended);
         }
-        if self.clock.poll(&mut self.conn.lock(), &self.input, cx) {
+        if self.timers.poll(&mut self.conn.lock(), &self.input, cx) {
             cx.waker().wake_by_ref();
         }
         Poll::Pending
@@ -104,8 +104,8 @@ impl<IO: Transport> H2Driver<IO> {
     fn poll_read(&mut self, cx: &mut Context<'_>) -> bool {
         {
             let state = self.conn.lock();
-            let owed = self.output.len() + state.out.len();
-            if owed > CONTROL_PENDING_MAX || state.over().is_some() || self.closing.is_some() {
+            let pending_output = self.output.len() + state.out.len();
+            if pending_output > CONTROL_PENDING_MAX || state.over().is_some() || self.discarded_bytes.is_some() {
                 return false;
             }
         }
@@ -127,8 +127,8 @@ impl<IO: Transport> H2Driver<IO> {
         let mut read = ReadBuf::uninit(&mut space);
         ready!(Pin::new(&mut self.io).poll_read(cx, &mut read))?;
         let bytes = read.filled();
-        let taken = self.conn.lock().receive(bytes, None);
-        self.input.extend_from_slice(bytes.get(taken..).unwrap_or_default());
+        let consumed = self.conn.lock().receive(bytes, None);
+        self.input.extend_from_slice(bytes.get(consumed..).unwrap_or_default());
         Poll::Ready(Ok(bytes.len()))
     }
 
@@ -138,15 +138,15 @@ impl<IO: Transport> H2Driver<IO> {
             self.input.reserve(READ_SIZE);
         }
         let len = ready!(poll_read_buf(Pin::new(&mut self.io), cx, &mut self.input))?;
-        let whole = self.input.split().freeze();
-        let taken = self.conn.lock().receive(&whole, Some(&whole));
+        let read_buffer = self.input.split().freeze();
+        let consumed = self.conn.lock().receive(&read_buffer, Some(&read_buffer));
         // Reuse the buffer for the next read, unless body data still refers to it.
-        self.input = match whole.try_into_mut() {
-            Ok(mut whole) => {
-                whole.advance(taken);
-                whole
+        self.input = match read_buffer.try_into_mut() {
+            Ok(mut read_buffer) => {
+                read_buffer.advance(consumed);
+                read_buffer
             }
-            Err(whole) => BytesMut::from(whole.get(taken..).unwrap_or_default()),
+            Err(read_buffer) => BytesMut::from(read_buffer.get(consumed..).unwrap_or_default()),
         };
         if self.input.is_empty() {
             self.input = BytesMut::new();
@@ -161,7 +161,7 @@ impl<IO: Transport> H2Driver<IO> {
                 // Swap the buffers, so that the drained one is reused.
                 let mut state = self.conn.lock();
                 std::mem::swap(&mut self.output, &mut state.out);
-                state.moved |= !self.output.is_empty();
+                state.had_traffic |= !self.output.is_empty();
                 if self.output.is_empty() && self.output.holds_spare_memory() {
                     std::mem::swap(&mut self.output, &mut state.out);
                     self.output.release_memory();
@@ -174,11 +174,11 @@ impl<IO: Transport> H2Driver<IO> {
             let slices = slices.get(..count).unwrap_or_default();
             match poll_write_slices(&mut self.io, cx, slices) {
                 Poll::Ready(Ok(len @ 1..)) => {
-                    self.clock.mark_progress();
+                    self.timers.mark_progress();
                     self.output.advance(len);
                 }
                 Poll::Pending => {
-                    self.clock.mark_write_blocked();
+                    self.timers.mark_write_blocked();
                     return false;
                 }
                 Poll::Ready(Ok(_) | Err(_)) => {
@@ -194,10 +194,10 @@ impl<IO: Transport> H2Driver<IO> {
     fn over(&self) -> Option<DriverExit> {
         let state = self.conn.lock();
         match state.over() {
-            Some(ConnEnd::Refused) => Some(DriverExit::Refused),
-            Some(ConnEnd::Gone) => Some(DriverExit::Gone),
-            Some(ConnEnd::Left) => Some(DriverExit::Resting),
-            None if state.is_going_away() && state.has_no_streams() => Some(DriverExit::Resting),
+            Some(ConnEnd::ProtocolError) => Some(DriverExit::ProtocolError),
+            Some(ConnEnd::Disconnected) => Some(DriverExit::Disconnected),
+            Some(ConnEnd::DisconnectedIdle) => Some(DriverExit::Idle),
+            None if state.is_going_away() && state.has_no_streams() => Some(DriverExit::Idle),
             None => None,
         }
     }
@@ -206,27 +206,27 @@ impl<IO: Transport> H2Driver<IO> {
     /// Further input is discarded for a while, because closing immediately would make the kernel
     /// send a reset, and the last frames might be lost.
     fn poll_close(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        if matches!(self.conn.lock().over(), Some(ConnEnd::Gone | ConnEnd::Left)) {
+        if matches!(self.conn.lock().over(), Some(ConnEnd::Disconnected | ConnEnd::DisconnectedIdle)) {
             return Poll::Ready(());
         }
-        if self.closing.is_none() {
+        if self.discarded_bytes.is_none() {
             let is_written = self.output.is_empty();
             match is_written.then(|| Pin::new(&mut self.io).poll_shutdown(cx)) {
-                Some(Poll::Ready(Ok(()))) => self.closing = Some(0),
+                Some(Poll::Ready(Ok(()))) => self.discarded_bytes = Some(0),
                 Some(Poll::Ready(Err(_))) => return Poll::Ready(()),
-                Some(Poll::Pending) | None => return self.clock.poll_closing(WRITE_STALL, cx),
+                Some(Poll::Pending) | None => return self.timers.poll_closing(WRITE_STALL, cx),
             }
-            self.clock.mark_progress();
+            self.timers.mark_progress();
         }
         let mut space = [const { MaybeUninit::uninit() }; FRAMES_READ_SIZE];
         loop {
             let mut read = ReadBuf::uninit(&mut space);
-            let thrown = self.closing.get_or_insert(0);
+            let discarded = self.discarded_bytes.get_or_insert(0);
             match Pin::new(&mut self.io).poll_read(cx, &mut read) {
-                Poll::Pending => return self.clock.poll_closing(LINGER, cx),
-                Poll::Ready(Ok(())) if !read.filled().is_empty() && *thrown < LINGER_BYTES_MAX => {
-                    *thrown += read.filled().len().max(LINGER_READ_COST_MIN);
-                    self.clock.mark_progress();
+                Poll::Pending => return self.timers.poll_closing(LINGER, cx),
+                Poll::Ready(Ok(())) if !read.filled().is_empty() && *discarded < LINGER_BYTES_MAX => {
+                    *discarded += read.filled().len().max(LINGER_READ_COST_MIN);
+                    self.timers.mark_progress();
                 }
                 Poll::Ready(Ok(()) | Err(_)) => return Poll::Ready(()),
             }

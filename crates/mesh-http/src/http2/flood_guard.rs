@@ -18,17 +18,17 @@ pub(super) struct FloodGuard {
 
 #[derive(Debug)]
 struct FloodBucket {
-    left: u32,
-    most: u32,
-    a_second: u32,
+    tokens: u32,
+    capacity: u32,
+    per_second: u32,
     /// The time of the last refill.
-    since: Instant,
+    refilled_at: Instant,
 }
 
 impl Default for FloodGuard {
     fn default() -> Self {
-        let since = Instant::now();
-        let bucket = |most, a_second| FloodBucket { left: most, most, a_second, since };
+        let refilled_at = Instant::now();
+        let bucket = |capacity, per_second| FloodBucket { tokens: capacity, capacity, per_second, refilled_at };
         Self {
             frames: bucket(CONTROL_FRAMES_BURST, CONTROL_FRAMES_PER_SECOND),
             resets: bucket(RESETS_MAX, RESETS_PER_SECOND),
@@ -39,13 +39,13 @@ impl Default for FloodGuard {
 impl FloodGuard {
     /// Credits a sent or received frame that carries part of a message.
     pub(super) fn credit_message(&mut self) {
-        let left = self.frames.left.saturating_add(CONTROL_FRAMES_PER_MESSAGE_FRAME);
-        self.frames.left = left.min(self.frames.most);
+        let tokens = self.frames.tokens.saturating_add(CONTROL_FRAMES_PER_MESSAGE_FRAME);
+        self.frames.tokens = tokens.min(self.frames.capacity);
     }
 
     /// Credits a response.
     pub(super) fn credit_response(&mut self) {
-        self.resets.left = self.resets.most.min(self.resets.left + 1);
+        self.resets.tokens = self.resets.capacity.min(self.resets.tokens + 1);
     }
 
     /// Charges a received frame that carries no message.
@@ -53,8 +53,8 @@ impl FloodGuard {
     /// # Errors
     /// Fails if there were too many.
     pub(super) fn charge_frame(&mut self) -> Result<(), H2Error> {
-        let took = self.frames.take(1, Instant::now);
-        took.ok_or(H2Error::connection(H2ErrorCode::Calm, "too many frames without a message"))
+        let acquired = self.frames.take(1, Instant::now);
+        acquired.ok_or(H2Error::connection(H2ErrorCode::EnhanceYourCalm, "too many frames without a message"))
     }
 
     /// Charges a stream that the peer reset right after opening it, before the response.
@@ -74,9 +74,9 @@ impl FloodGuard {
     }
 
     fn charge_resets(&mut self, resets: u32) -> Result<(), H2Error> {
-        let took = self.resets.take(resets, Instant::now);
-        took.ok_or(H2Error::connection(
-            H2ErrorCode::Calm,
+        let acquired = self.resets.take(resets, Instant::now);
+        acquired.ok_or(H2Error::connection(
+            H2ErrorCode::EnhanceYourCalm,
             "too many streams were reset before their response",
         ))
     }
@@ -85,17 +85,17 @@ impl FloodGuard {
 impl FloodBucket {
     /// Takes `count` tokens. The clock is only read if there are not enough.
     fn take(&mut self, count: u32, now: impl Fn() -> Instant) -> Option<()> {
-        if self.left < count {
+        if self.tokens < count {
             let now = now();
-            let passed = now.duration_since(self.since).as_millis();
-            let earned = u32::try_from(passed * u128::from(self.a_second) / 1000);
-            let earned = earned.unwrap_or(u32::MAX);
-            if earned > 0 {
-                self.left = self.left.saturating_add(earned).min(self.most);
-                self.since = now;
+            let elapsed_ms = now.duration_since(self.refilled_at).as_millis();
+            let refill = u32::try_from(elapsed_ms * u128::from(self.per_second) / 1000);
+            let refill = refill.unwrap_or(u32::MAX);
+            if refill > 0 {
+                self.tokens = self.tokens.saturating_add(refill).min(self.capacity);
+                self.refilled_at = now;
             }
         }
-        self.left = self.left.checked_sub(count)?;
+        self.tokens = self.tokens.checked_sub(count)?;
         Some(())
     }
 }
@@ -135,7 +135,7 @@ mod tests {
     #[test]
     fn bucket_refills_over_time_up_to_capacity() {
         let start = Instant::now();
-        let mut bucket = FloodBucket { left: 1, most: 10, a_second: 5, since: start };
+        let mut bucket = FloodBucket { tokens: 1, capacity: 10, per_second: 5, refilled_at: start };
         assert_eq!([bucket.take(1, || start), bucket.take(1, || start)], [Some(()), None]);
         assert_eq!(bucket.take(1, || start + Duration::from_millis(100)), None);
         let later = start + Duration::from_millis(400);

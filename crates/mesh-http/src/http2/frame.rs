@@ -48,7 +48,7 @@ pub(super) enum Frame<'a> {
         stream: u32,
         data: &'a [u8],
         /// The flow-controlled size: the data and its padding.
-        flow: u32,
+        flow_len: u32,
         end: bool,
     },
     Headers {
@@ -74,7 +74,7 @@ pub(super) enum Frame<'a> {
         payload: [u8; 8],
     },
     GoAway {
-        last: u32,
+        last_stream_id: u32,
         code: H2ErrorCode,
     },
     WindowUpdate {
@@ -94,9 +94,9 @@ pub(super) enum Frame<'a> {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Settings {
     /// SETTINGS_MAX_CONCURRENT_STREAMS.
-    pub(super) streams: Option<u32>,
+    pub(super) max_concurrent_streams: Option<u32>,
     /// SETTINGS_INITIAL_WINDOW_SIZE.
-    pub(super) window: Option<u32>,
+    pub(super) initial_window_size: Option<u32>,
 }
 
 impl Header {
@@ -189,8 +189,8 @@ impl Header {
 
     fn data<'a>(&self, payload: &'a [u8]) -> Result<Frame<'a>, H2Error> {
         let data = self.unpadded(payload)?;
-        let flow = u32::try_from(payload.len()).map_err(|_| size("DATA is too large"))?;
-        Ok(Frame::Data { stream: self.stream, data, flow, end: self.has(END_STREAM) })
+        let flow_len = u32::try_from(payload.len()).map_err(|_| size("DATA is too large"))?;
+        Ok(Frame::Data { stream: self.stream, data, flow_len, end: self.has(END_STREAM) })
     }
 
     fn headers<'a>(&self, payload: &'a [u8]) -> Result<Frame<'a>, H2Error> {
@@ -214,8 +214,8 @@ impl Header {
 
     fn priority<'a>(&self, payload: &'a [u8]) -> Result<Frame<'a>, H2Error> {
         let fields = payload.first_chunk::<4>().filter(|_| payload.len() == 5);
-        let why = "PRIORITY payload is not 5 bytes";
-        let depends_on = fields.ok_or(H2Error::stream(self.stream, H2ErrorCode::FrameSize, why))?;
+        let reason = "PRIORITY payload is not 5 bytes";
+        let depends_on = fields.ok_or(H2Error::stream(self.stream, H2ErrorCode::FrameSize, reason))?;
         let depends_on = u32::from_be_bytes(*depends_on) & WINDOW_LIMIT;
         Ok(Frame::Priority { stream: self.stream, depends_on })
     }
@@ -253,12 +253,12 @@ impl Settings {
     fn take(&mut self, kind: u16, value: u32) -> Result<(), H2Error> {
         match kind {
             2 if value > 1 => return Err(protocol("SETTINGS_ENABLE_PUSH is neither 0 nor 1")),
-            3 => self.streams = Some(value),
+            3 => self.max_concurrent_streams = Some(value),
             4 if value > WINDOW_LIMIT => {
-                let why = "SETTINGS_INITIAL_WINDOW_SIZE is over 2^31-1";
-                return Err(H2Error::connection(H2ErrorCode::FlowControl, why));
+                let reason = "SETTINGS_INITIAL_WINDOW_SIZE is over 2^31-1";
+                return Err(H2Error::connection(H2ErrorCode::FlowControl, reason));
             }
-            4 => self.window = Some(value),
+            4 => self.initial_window_size = Some(value),
             5 if !(1 << 14..1 << 24).contains(&value) => {
                 return Err(protocol("SETTINGS_MAX_FRAME_SIZE is out of its range"));
             }
@@ -274,20 +274,20 @@ impl Settings {
 }
 
 fn goaway(payload: &[u8]) -> Option<Frame<'static>> {
-    let last = u32_of(payload.get(..4)?)? & WINDOW_LIMIT;
-    Some(Frame::GoAway { last, code: H2ErrorCode::from_number(u32_of(payload.get(4..8)?)?) })
+    let last_stream_id = u32_of(payload.get(..4)?)? & WINDOW_LIMIT;
+    Some(Frame::GoAway { last_stream_id, code: H2ErrorCode::from_number(u32_of(payload.get(4..8)?)?) })
 }
 
 fn u32_of(bytes: &[u8]) -> Option<u32> {
     bytes.try_into().ok().map(u32::from_be_bytes)
 }
 
-fn protocol(why: &'static str) -> H2Error {
-    H2Error::connection(H2ErrorCode::Protocol, why)
+fn protocol(reason: &'static str) -> H2Error {
+    H2Error::connection(H2ErrorCode::Protocol, reason)
 }
 
-fn size(why: &'static str) -> H2Error {
-    H2Error::connection(H2ErrorCode::FrameSize, why)
+fn size(reason: &'static str) -> H2Error {
+    H2Error::connection(H2ErrorCode::FrameSize, reason)
 }
 
 fn header(len: usize, kind: u8, flags: u8, stream: u32) -> [u8; HEADER_LEN] {
@@ -320,8 +320,8 @@ pub(super) fn end_headers(out: &mut BytesMut, at: usize, stream: u32, end: bool)
     let first = len.min(FRAME_MAX);
     let rest = (len > FRAME_MAX).then(|| out.split_off(at + HEADER_LEN + first));
     let flags = if end { END_STREAM } else { 0 } | if rest.is_none() { END_HEADERS } else { 0 };
-    if let Some(place) = out.get_mut(at..at + HEADER_LEN) {
-        place.copy_from_slice(&header(first, HEADERS, flags, stream));
+    if let Some(slot) = out.get_mut(at..at + HEADER_LEN) {
+        slot.copy_from_slice(&header(first, HEADERS, flags, stream));
     }
     let Some(mut rest) = rest else { return };
     while !rest.is_empty() {
@@ -355,12 +355,12 @@ pub(super) fn put_ping(out: &mut BytesMut, payload: [u8; 8], ack: bool) {
     out.put_slice(&payload);
 }
 
-/// Writes a GOAWAY frame with `why` as its debug data.
-pub(super) fn put_goaway(out: &mut BytesMut, last: u32, code: H2ErrorCode, why: &str) {
-    put_header(out, 8 + why.len(), GOAWAY, 0, 0);
-    out.put_u32(last);
+/// Writes a GOAWAY frame with `reason` as its debug data.
+pub(super) fn put_goaway(out: &mut BytesMut, last_stream_id: u32, code: H2ErrorCode, reason: &str) {
+    put_header(out, 8 + reason.len(), GOAWAY, 0, 0);
+    out.put_u32(last_stream_id);
     out.put_u32(code.number());
-    out.put_slice(why.as_bytes());
+    out.put_slice(reason.as_bytes());
 }
 
 pub(super) fn put_window_update(out: &mut BytesMut, stream: u32, increment: u32) {

@@ -17,37 +17,37 @@ pub(super) struct RequestFutures<'a, F> {
     running: FuturesUnordered<BoxedRequest<'a, F>>,
     /// The allocations of finished requests.
     spare: Vec<(Pin<Box<F>>, FutureCacheSlot<'a>)>,
-    places: &'a FutureCache,
+    future_cache: &'a FutureCache,
     /// Frees the spare allocations when none has been reused for a while.
     timer: Option<Pin<Box<Sleep>>>,
-    taken: bool,
+    spare_reused: bool,
 }
 
 impl<'a, F: Future<Output = ()>> RequestFutures<'a, F> {
-    /// Creates an empty set that retains allocations as far as `places` allows.
-    pub(super) fn new(places: &'a FutureCache) -> Self {
+    /// Creates an empty set that retains allocations as far as `future_cache` allows.
+    pub(super) fn new(future_cache: &'a FutureCache) -> Self {
         let (running, spare) = (FuturesUnordered::new(), Vec::new());
-        Self { running, spare, places, timer: None, taken: false }
+        Self { running, spare, future_cache, timer: None, spare_reused: false }
     }
 
     /// Adds a request future.
-    pub(super) fn push(&mut self, call: F) {
+    pub(super) fn push(&mut self, future: F) {
         let running = match self.spare.pop() {
-            Some((mut place, kept)) => {
-                place.set(call);
-                self.taken = true;
-                BoxedRequest { place: Some(place), kept: Some(kept) }
+            Some((mut allocation, cache_slot)) => {
+                allocation.set(future);
+                self.spare_reused = true;
+                BoxedRequest { allocation: Some(allocation), cache_slot: Some(cache_slot) }
             }
-            None => BoxedRequest { place: Some(Box::pin(call)), kept: None },
+            None => BoxedRequest { allocation: Some(Box::pin(future)), cache_slot: None },
         };
         self.running.push(running);
     }
 
     /// Polls all futures. Ready once there are no futures and no spare allocations.
     pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        while let Poll::Ready(Some(over)) = self.running.poll_next_unpin(cx) {
-            let BoxedRequest { place, kept } = over;
-            self.spare.extend(place.zip(kept.or_else(|| self.places.try_reserve())));
+        while let Poll::Ready(Some(finished)) = self.running.poll_next_unpin(cx) {
+            let BoxedRequest { allocation, cache_slot } = finished;
+            self.spare.extend(allocation.zip(cache_slot.or_else(|| self.future_cache.try_reserve())));
         }
         if !self.spare.is_empty() {
             ready!(self.poll_unused(cx));
@@ -62,7 +62,7 @@ impl<'a, F: Future<Output = ()>> RequestFutures<'a, F> {
         loop {
             ready!(timer.as_mut().poll(cx));
             timer.as_mut().reset(Instant::now() + RELEASE_MEMORY_AFTER);
-            if !std::mem::take(&mut self.taken) {
+            if !std::mem::take(&mut self.spare_reused) {
                 return Poll::Ready(());
             }
         }
@@ -71,8 +71,8 @@ impl<'a, F: Future<Output = ()>> RequestFutures<'a, F> {
 
 /// A request future that yields its allocation when it completes.
 struct BoxedRequest<'a, F> {
-    place: Option<Pin<Box<F>>>,
-    kept: Option<FutureCacheSlot<'a>>,
+    allocation: Option<Pin<Box<F>>>,
+    cache_slot: Option<FutureCacheSlot<'a>>,
 }
 
 impl<'a, F: Future<Output = ()>> Future for BoxedRequest<'a, F> {
@@ -80,10 +80,10 @@ impl<'a, F: Future<Output = ()>> Future for BoxedRequest<'a, F> {
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self> {
         let this = self.get_mut();
-        if let Some(call) = &mut this.place {
-            ready!(call.as_mut().poll(cx));
+        if let Some(future) = &mut this.allocation {
+            ready!(future.as_mut().poll(cx));
         }
-        Poll::Ready(BoxedRequest { place: this.place.take(), kept: this.kept.take() })
+        Poll::Ready(BoxedRequest { allocation: this.allocation.take(), cache_slot: this.cache_slot.take() })
     }
 }
 
@@ -97,30 +97,30 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn allocations_are_reused_and_freed() {
-        let places = FutureCache::new();
-        let mut calls = RequestFutures::new(&places);
+        let future_cache = FutureCache::new();
+        let mut calls = RequestFutures::new(&future_cache);
         for round in 0..10 {
             for _ in 0..5 {
                 calls.push(sleep(Duration::from_millis(1)));
             }
             poll_fn(|cx| {
-                let over = calls.poll(cx);
-                assert!(over.is_pending(), "spare allocations are retained");
+                let finished = calls.poll(cx);
+                assert!(finished.is_pending(), "spare allocations are retained");
                 if calls.running.is_empty() { Poll::Ready(()) } else { Poll::Pending }
             })
             .await;
-            assert_eq!((places.kept(), calls.spare.len()), (5, 5), "after round {round}");
+            assert_eq!((future_cache.kept(), calls.spare.len()), (5, 5), "after round {round}");
         }
         let began = Instant::now();
         poll_fn(|cx| calls.poll(cx)).await;
         assert!(began.elapsed() <= RELEASE_MEMORY_AFTER * 2);
-        assert_eq!((places.kept(), calls.spare.capacity()), (0, 0));
+        assert_eq!((future_cache.kept(), calls.spare.capacity()), (0, 0));
     }
 
     #[tokio::test(start_paused = true)]
     async fn spare_allocations_are_limited_and_freed_during_long_request() {
-        let places = FutureCache::new();
-        let mut calls = RequestFutures::new(&places);
+        let future_cache = FutureCache::new();
+        let mut calls = RequestFutures::new(&future_cache);
         let most = CACHED_FUTURES_MAX + 20;
         for at in 0..=most {
             let long = if at == 0 { RELEASE_MEMORY_AFTER * 5 } else { Duration::from_millis(1) };
@@ -136,6 +136,6 @@ mod tests {
         };
         until(1, CACHED_FUTURES_MAX).await;
         until(1, 0).await;
-        assert_eq!(places.kept(), 0);
+        assert_eq!(future_cache.kept(), 0);
     }
 }

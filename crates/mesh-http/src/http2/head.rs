@@ -28,7 +28,7 @@ pub(super) struct HeaderBlock {
     pseudo: [Option<(usize, usize)>; PSEUDO.len()],
     fields: Fields,
     /// The number of `cookie` fields.
-    crumbs: usize,
+    cookie_count: usize,
     /// The number of fields, with all cookies counted as one, and below their size by RFC 9113
     /// §6.5.2.
     count: usize,
@@ -63,22 +63,22 @@ pub(super) fn block(
     // Indexed fields expand when decoded, and the proxy adds headers.
     let fields = Fields::with_capacity(block.len() * 2 + FIELDS_ROOM);
     let values = Vec::with_capacity(PSEUDO_ROOM);
-    let mut whole = HeaderBlock { fields, values, max_size, ..HeaderBlock::default() };
-    decoder.decode(block, |name, value| whole.take(name, value))?;
-    Ok(whole)
+    let mut decoded = HeaderBlock { fields, values, max_size, ..HeaderBlock::default() };
+    decoder.decode(block, |name, value| decoded.take(name, value))?;
+    Ok(decoded)
 }
 
 impl HeaderBlock {
     fn take(&mut self, name: &[u8], value: &[u8]) {
         // Browsers send each cookie as a separate field, so only their size is limited.
-        let is_crumb = self.crumbs > 0 && name == name::COOKIE.as_bytes();
+        let is_crumb = self.cookie_count > 0 && name == name::COOKIE.as_bytes();
         self.count += usize::from(!is_crumb);
         self.size = self.size.saturating_add(name.len() + value.len() + 32);
         if self.count > HEADERS_MAX || self.size > self.max_size || self.malformed.is_some() {
             return;
         }
-        if let Err(why) = self.store_field(name, value) {
-            self.malformed = Some(why);
+        if let Err(reason) = self.store_field(name, value) {
+            self.malformed = Some(reason);
         }
     }
 
@@ -113,11 +113,11 @@ impl HeaderBlock {
         if !is_value(value) {
             return Err("a field's value has a control character");
         }
-        self.crumbs += usize::from(name == name::COOKIE.as_bytes());
+        self.cookie_count += usize::from(name == name::COOKIE.as_bytes());
         // RFC 9113 §8.2.1 forbids outer blanks, but gRPC libraries send them.
         let value = if has_blanks { value.trim_ascii() } else { value };
-        if let Err(why) = self.fields.append(name, value) {
-            self.too_long = Some(why);
+        if let Err(error) = self.fields.append(name, value) {
+            self.too_long = Some(error);
         }
         Ok(())
     }
@@ -130,15 +130,15 @@ impl HeaderBlock {
 
     /// Reports any error found while decoding. Otherwise joins the cookies.
     fn check(&mut self) -> Result<(), HeadError> {
-        if let Some(why) = self.malformed {
-            return Err(HeadError::Malformed(why));
+        if let Some(reason) = self.malformed {
+            return Err(HeadError::Malformed(reason));
         }
         let reject = match self.too_long {
             _ if self.count > HEADERS_MAX => Reject::TOO_MANY_FIELDS,
             _ if self.size > self.max_size => Reject::HEAD_TOO_LARGE,
             Some(FieldError::Name) => Reject::bad("a header's name has more than 255 bytes"),
             Some(FieldError::Value | FieldError::Count) => Reject::VALUE_TOO_LARGE,
-            None if self.crumbs > 1 => return self.join_cookies(),
+            None if self.cookie_count > 1 => return self.join_cookies(),
             None => return Ok(()),
         };
         Err(HeadError::Refused(reject))
@@ -147,9 +147,9 @@ impl HeaderBlock {
     /// Joins the `cookie` fields into one, as other HTTP versions require (RFC 9113 §8.2.3).
     fn join_cookies(&mut self) -> Result<(), HeadError> {
         let crumbs: Vec<&[u8]> = self.fields.get_all(name::COOKIE).collect();
-        let whole = crumbs.join(&b"; "[..]);
+        let cookie = crumbs.join(&b"; "[..]);
         self.fields.remove(name::COOKIE);
-        let joined = self.fields.append(name::COOKIE.as_bytes(), whole.trim_ascii());
+        let joined = self.fields.append(name::COOKIE.as_bytes(), cookie.trim_ascii());
         joined.map_err(|_| HeadError::Refused(Reject::VALUE_TOO_LARGE))
     }
 
@@ -171,8 +171,8 @@ fn is_connection_specific(name: &[u8]) -> bool {
     )
 }
 
-const fn malformed(why: &'static str) -> HeadError {
-    HeadError::Malformed(why)
+const fn malformed(reason: &'static str) -> HeadError {
+    HeadError::Malformed(reason)
 }
 
 /// Returns a request's head and its declared body length, if any.
@@ -188,8 +188,8 @@ pub(super) fn request(mut block: HeaderBlock) -> Result<(Request<()>, Option<u64
         return Err(malformed(":status is in a request"));
     }
     if method == Method::CONNECT {
-        let why = "CONNECT is not supported over HTTP/2";
-        return Err(HeadError::Refused(Reject { status: StatusCode::NOT_IMPLEMENTED, why }));
+        let reason = "CONNECT is not supported over HTTP/2";
+        return Err(HeadError::Refused(Reject { status: StatusCode::NOT_IMPLEMENTED, why: reason }));
     }
     if block.pseudo(PROTOCOL).is_some() {
         return Err(malformed(":protocol without CONNECT"));
@@ -290,7 +290,7 @@ pub(super) fn trailers(mut block: HeaderBlock) -> Result<Option<Fields>, &'stati
 
 fn why(error: HeadError) -> &'static str {
     match error {
-        HeadError::Malformed(why) => why,
+        HeadError::Malformed(reason) => reason,
         HeadError::Refused(reject) => reject.why,
     }
 }

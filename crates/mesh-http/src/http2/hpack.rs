@@ -27,15 +27,15 @@ impl Decoder {
         Self(inner)
     }
 
-    /// Calls `take` for every field of `block`, in order.
+    /// Calls `on_field` for every field of `block`, in order.
     ///
     /// # Errors
     /// Fails on an invalid block, after which this decoder is unusable.
     pub(super) fn decode(
-        &mut self, block: &[u8], mut take: impl FnMut(&[u8], &[u8]),
+        &mut self, block: &[u8], mut on_field: impl FnMut(&[u8], &[u8]),
     ) -> Result<(), &'static str> {
         let plain = plain(block)?;
-        let decoded = self.0.decode_with_cb(&plain, |name, value| take(&name, &value));
+        let decoded = self.0.decode_with_cb(&plain, |name, value| on_field(&name, &value));
         decoded.map_err(|_| "invalid HPACK table index")
     }
 }
@@ -46,46 +46,46 @@ struct BlockScanner<'a> {
     at: usize,
     /// The block with Huffman strings decoded, up to `copied`. It stays empty until the first such
     /// string.
-    plain: Vec<u8>,
+    decoded: Vec<u8>,
     copied: usize,
 }
 
 /// Validates `block` and returns it with all Huffman strings decoded.
 fn plain(block: &[u8]) -> Result<Cow<'_, [u8]>, &'static str> {
-    let mut reader = BlockScanner { block, at: 0, plain: Vec::new(), copied: 0 };
-    let (mut fields, mut resized) = (0, 0);
-    while let Some(&first) = block.get(reader.at) {
+    let mut scanner = BlockScanner { block, at: 0, decoded: Vec::new(), copied: 0 };
+    let (mut fields, mut size_updates) = (0, 0);
+    while let Some(&first) = block.get(scanner.at) {
         if first & 0xe0 == 0x20 {
-            resized += 1;
+            size_updates += 1;
             // RFC 7541 §4.2: a size update is allowed only at the start, and twice if the size
             // shrank in between.
-            if fields > 0 || resized > 2 {
+            if fields > 0 || size_updates > 2 {
                 return Err("HPACK table size update in the middle of a block");
             }
-            if reader.integer(5)? > TABLE_BYTES_MAX {
+            if scanner.integer(5)? > TABLE_BYTES_MAX {
                 return Err("HPACK table size exceeds the advertised limit");
             }
             continue;
         }
         fields += 1;
         if first & 0x80 != 0 {
-            reader.integer(7)?;
+            scanner.integer(7)?;
             continue;
         }
         let prefix = if first & 0x40 != 0 { 6 } else { 4 };
-        if reader.integer(prefix)? == 0 {
-            reader.string()?;
+        if scanner.integer(prefix)? == 0 {
+            scanner.string()?;
         }
-        reader.string()?;
+        scanner.string()?;
     }
-    if fields == 0 && resized > 0 {
+    if fields == 0 && size_updates > 0 {
         return Err("header block ends with an HPACK table size update");
     }
-    if reader.copied == 0 {
+    if scanner.copied == 0 {
         return Ok(Cow::Borrowed(block));
     }
-    reader.copy(block.len());
-    Ok(Cow::Owned(reader.plain))
+    scanner.copy(block.len());
+    Ok(Cow::Owned(scanner.decoded))
 }
 
 impl BlockScanner<'_> {
@@ -122,8 +122,8 @@ impl BlockScanner<'_> {
                 .get_huffman_decoded_with_max_length(STRING_BYTES_MAX)
                 .map_err(|_| "invalid Huffman-coded string")?;
             self.copy(begin);
-            put_integer(&mut self.plain, decoded.len(), 7, 0);
-            self.plain.extend_from_slice(&decoded);
+            put_integer(&mut self.decoded, decoded.len(), 7, 0);
+            self.decoded.extend_from_slice(&decoded);
             self.copied = self.at;
         }
         Ok(())
@@ -131,10 +131,10 @@ impl BlockScanner<'_> {
 
     /// Copies the unchanged input up to `end`.
     fn copy(&mut self, end: usize) {
-        if self.plain.is_empty() {
-            self.plain.reserve(self.block.len() * 2);
+        if self.decoded.is_empty() {
+            self.decoded.reserve(self.block.len() * 2);
         }
-        self.plain.extend_from_slice(self.block.get(self.copied..end).unwrap_or_default());
+        self.decoded.extend_from_slice(self.block.get(self.copied..end).unwrap_or_default());
     }
 }
 

@@ -20,65 +20,65 @@ use crate::http1::{Config, Served};
 use crate::message::{Body, Fields, Response, name};
 use crate::{RecvBody, Service, Transport};
 
-/// Serves `io` until the client disconnects, or `closing` is cancelled and the requests in flight
+/// Serves `io` until the client disconnects, or `shutdown` is cancelled and the requests in flight
 /// have finished.
 pub async fn serve<IO: Transport, S: Service>(
-    io: IO, service: &S, config: &Config<'_>, closing: &CancellationToken,
+    io: IO, service: &S, config: &Config<'_>, shutdown: &CancellationToken,
 ) -> Served {
-    let timing = ConnTimeouts { rest: config.rest, head: config.head };
-    let accepts =
+    let timeouts = ConnTimeouts { idle: config.idle_timeout, head: config.head_timeout };
+    let limits =
         LocalLimits { header_bytes: service.max_header_bytes(), streams: service.max_streams() };
-    let mut pump = H2Driver::new(io, Role::Server, timing, accepts);
-    let conn = Arc::clone(&pump.conn);
-    let mut calls = None;
-    let mut closed = pin!(closing.cancelled());
+    let mut driver = H2Driver::new(io, Role::Server, timeouts, limits);
+    let conn = Arc::clone(&driver.conn);
+    let mut requests = None;
+    let mut closed = pin!(shutdown.cancelled());
     let mut is_open = true;
     let ended = poll_fn(|cx| {
         if is_open && closed.as_mut().poll(cx).is_ready() {
             is_open = false;
-            pump.drain();
+            driver.drain();
         }
-        pump.poll(cx, |cx| {
+        driver.poll(cx, |cx| {
             loop {
                 let next = conn.lock().accept();
-                let Some((id, accepted)) = next else { break };
-                let calls = calls.get_or_insert_with(|| RequestFutures::new(config.places));
-                calls.push(exchange(&conn, service, id, accepted));
+                let Some((id, request)) = next else { break };
+                let requests = requests.get_or_insert_with(|| RequestFutures::new(config.future_cache));
+                requests.push(exchange(&conn, service, id, request));
             }
-            if calls.as_mut().is_some_and(|calls| calls.poll(cx).is_ready()) {
-                calls = None;
+            if requests.as_mut().is_some_and(|requests| requests.poll(cx).is_ready()) {
+                requests = None;
             }
         })
     });
     match ended.await {
-        DriverExit::Resting => Served::Done,
-        DriverExit::Gone => Served::Gone,
-        DriverExit::Refused => Served::Refused,
+        DriverExit::Idle => Served::Done,
+        DriverExit::Disconnected => Served::Gone,
+        DriverExit::ProtocolError => Served::Refused,
     }
 }
 
 /// Serves one request.
-async fn exchange<S: Service>(conn: &Arc<H2Conn>, service: &S, id: u32, accepted: IncomingRequest) {
-    let (method, answer) = match accepted {
+async fn exchange<S: Service>(conn: &Arc<H2Conn>, service: &S, id: u32, request: IncomingRequest) {
+    let (method, response) = match request {
         IncomingRequest::Refused(reject) => (Method::GET, Some(service.refuse(&reject))),
         IncomingRequest::Request { head, ended } => {
             let expects = head.fields.contains(name::EXPECT);
-            let continues = expects.then(|| Arc::new(AtomicBool::new(true)));
+            let owes_continue = expects.then(|| Arc::new(AtomicBool::new(true)));
             let body = if ended {
                 RecvBody::empty()
             } else {
-                let receiver = StreamBodyReceiver::new(Arc::clone(conn), id, continues.clone());
+                let receiver = StreamBodyReceiver::new(Arc::clone(conn), id, owes_continue.clone());
                 RecvBody::new(Arc::new(receiver), id.into(), None)
             };
             let method = head.method.clone();
-            let informer = InterimSender { conn, stream: id, continues };
-            let call = pin!(service.call_with(head.map(|()| body), &informer));
+            let interim = InterimSender { conn, stream: id, owes_continue };
+            let call = pin!(service.call_with(head.map(|()| body), &interim));
             (method, unless_gone(conn, id, call).await)
         }
     };
-    let code = match answer {
-        Some(answer) => respond(conn, id, &method, answer).await,
-        None => H2ErrorCode::No,
+    let code = match response {
+        Some(response) => respond(conn, id, &method, response).await,
+        None => H2ErrorCode::NoError,
     };
     conn.with(|state| state.finish(id, code));
 }
@@ -88,8 +88,8 @@ async fn unless_gone<F: Future>(
     conn: &H2Conn, id: u32, mut call: std::pin::Pin<&mut F>,
 ) -> Option<F::Output> {
     poll_fn(|cx| {
-        if let Poll::Ready(answer) = call.as_mut().poll(cx) {
-            return Poll::Ready(Some(answer));
+        if let Poll::Ready(response) = call.as_mut().poll(cx) {
+            return Poll::Ready(Some(response));
         }
         match conn.lock().watch(id, cx) {
             Ok(()) => Poll::Pending,
@@ -100,11 +100,11 @@ async fn unless_gone<F: Future>(
 }
 
 /// Sends a complete response. Returns the code to reset the stream with if it is still open.
-async fn respond<B>(conn: &H2Conn, id: u32, method: &Method, answer: Response<B>) -> H2ErrorCode
+async fn respond<B>(conn: &H2Conn, id: u32, method: &Method, response: Response<B>) -> H2ErrorCode
 where
     B: Body,
 {
-    let Response { status, mut fields, body } = answer;
+    let Response { status, mut fields, body } = response;
     if status.is_informational() {
         tracing::debug!(%status, "service returned an interim status as its final response");
         return H2ErrorCode::Internal;
@@ -114,13 +114,13 @@ where
     let ended = bodiless || (length == Some(0) && (body.is_end() || body.length() == Some(0)));
     let head = Response { status, fields, body: () };
     if conn.with(|state| state.respond(id, &head, ended)).is_err() {
-        return H2ErrorCode::No;
+        return H2ErrorCode::NoError;
     }
     let mut upload = StreamUpload::new(body, length, ended, false);
     match poll_fn(|cx| upload.poll(conn, id, cx)).await {
-        Ok(()) | Err(UploadError::Gone(_)) => H2ErrorCode::No,
-        Err(UploadError::Body(why)) => {
-            tracing::debug!(%why, "response was not sent completely");
+        Ok(()) | Err(UploadError::Gone(_)) => H2ErrorCode::NoError,
+        Err(UploadError::Body(reason)) => {
+            tracing::debug!(why = %reason, "response was not sent completely");
             H2ErrorCode::Internal
         }
     }
@@ -152,10 +152,10 @@ fn ending(
     {
         return ResponseFraming { length: None, bodiless: true };
     }
-    let known = if body.is_end() { Some(0) } else { body.length() };
+    let known_length = if body.is_end() { Some(0) } else { body.length() };
     // An empty body needs no length, because its headers end the stream.
-    if let (None, Some(known @ 1..)) = (length, known) {
-        fields.set_number(name::CONTENT_LENGTH, known);
+    if let (None, Some(known_length @ 1..)) = (length, known_length) {
+        fields.set_number(name::CONTENT_LENGTH, known_length);
     }
-    ResponseFraming { length: length.or(known), bodiless: false }
+    ResponseFraming { length: length.or(known_length), bodiless: false }
 }

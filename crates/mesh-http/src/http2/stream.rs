@@ -18,11 +18,11 @@ pub(super) struct H2Stream {
     /// The send window. It is negative if the peer reduced the initial window size.
     pub(super) window: i64,
     /// Whether the response headers are queued.
-    pub(super) answered: bool,
+    pub(super) response_started: bool,
     /// Whether END_STREAM is queued.
-    pub(super) sent: bool,
+    pub(super) send_ended: bool,
     /// The task waiting for send capacity, the response headers or the end of the stream.
-    pub(super) sender: Option<Waker>,
+    pub(super) send_waker: Option<Waker>,
     /// Whether the stream is in the queue for send capacity.
     pub(super) queued: bool,
     /// Whether the stream was granted its share of capacity and has not used it yet.
@@ -30,15 +30,15 @@ pub(super) struct H2Stream {
     /// The bytes that the stream may still queue while others are waiting.
     pub(super) share: usize,
     /// When the stream became blocked by flow control.
-    pub(super) stalled: Option<Instant>,
+    pub(super) stalled_since: Option<Instant>,
     /// The data bytes sent so far.
-    pub(super) given: usize,
+    pub(super) bytes_sent: usize,
     /// When the client opened the stream.
-    pub(super) opened: Option<Instant>,
+    pub(super) opened_at: Option<Instant>,
     /// Why the stream ended prematurely, if it did.
     pub(super) gone: Option<StreamGone>,
     /// Whether the peer reset the stream.
-    pub(super) by_peer: bool,
+    pub(super) reset_by_peer: bool,
     /// On a client, the response head until it is taken.
     pub(super) head: Option<Box<Response<()>>>,
     /// On a client, the interim responses until they are taken.
@@ -64,7 +64,7 @@ pub(super) enum StreamGone {
     /// The peer sent a malformed message.
     Malformed(&'static str),
     /// The peer definitely did not process the request.
-    Unseen,
+    Unprocessed,
     /// The connection ended.
     Closed,
 }
@@ -79,19 +79,19 @@ pub(super) struct RecvState {
     /// Whether END_STREAM has arrived.
     pub(super) ended: bool,
     /// Whether the body still has a reader.
-    pub(super) wanted: bool,
+    pub(super) has_reader: bool,
     /// The receive window.
     pub(super) window: i64,
     /// Bytes consumed since the last WINDOW_UPDATE.
-    pub(super) taken: u32,
+    pub(super) consumed: u32,
     /// The remaining data bytes, if a length was declared.
-    pub(super) declared: Option<u64>,
-    pub(super) reader: Option<Waker>,
+    pub(super) remaining_length: Option<u64>,
+    pub(super) reader_waker: Option<Waker>,
 }
 
 impl H2Stream {
     pub(super) fn new(
-        window: i64, declared: Option<u64>, ended: bool, expects: ExpectedBlock,
+        window: i64, remaining_length: Option<u64>, ended: bool, expects: ExpectedBlock,
     ) -> Self {
         Self {
             incoming: RecvState {
@@ -99,24 +99,24 @@ impl H2Stream {
                 tail: BytesMut::new(),
                 trailers: None,
                 ended,
-                wanted: true,
+                has_reader: true,
                 window: i64::from(STREAM_WINDOW),
-                taken: 0,
-                declared,
-                reader: None,
+                consumed: 0,
+                remaining_length,
+                reader_waker: None,
             },
             window,
-            answered: false,
-            sent: false,
-            sender: None,
+            response_started: false,
+            send_ended: false,
+            send_waker: None,
             queued: false,
             granted: false,
             share: STREAM_SHARE_BYTES,
-            stalled: None,
-            given: 0,
-            opened: None,
+            stalled_since: None,
+            bytes_sent: 0,
+            opened_at: None,
             gone: None,
-            by_peer: false,
+            reset_by_peer: false,
             head: None,
             interim: Vec::new(),
             expects,
@@ -127,20 +127,20 @@ impl H2Stream {
     pub(super) fn end(&mut self, gone: StreamGone) {
         self.gone.get_or_insert(gone);
         self.incoming.discard();
-        wake(&mut self.sender);
-        wake(&mut self.incoming.reader);
+        wake(&mut self.send_waker);
+        wake(&mut self.incoming.reader_waker);
     }
 }
 
 impl RecvState {
-    /// Appends data. Large data within `whole` is shared without copying.
-    pub(super) fn push(&mut self, data: &[u8], whole: Option<&Bytes>) {
-        match whole.filter(|_| data.len() >= ZERO_COPY_MIN) {
-            Some(whole) => {
+    /// Appends data. Large data within `read_buffer` is shared without copying.
+    pub(super) fn push(&mut self, data: &[u8], read_buffer: Option<&Bytes>) {
+        match read_buffer.filter(|_| data.len() >= ZERO_COPY_MIN) {
+            Some(read_buffer) => {
                 if !self.tail.is_empty() {
                     self.parts.push_back(self.tail.split().freeze());
                 }
-                self.parts.push_back(whole.slice_ref(data));
+                self.parts.push_back(read_buffer.slice_ref(data));
             }
             // Allocate the exact size, because usually nothing follows.
             None if self.tail.capacity() == 0 => self.tail = BytesMut::from(data),
@@ -165,16 +165,16 @@ impl RecvState {
 }
 
 /// Stores the current task's waker.
-pub(super) fn store_waker(place: &mut Option<Waker>, cx: &Context<'_>) {
-    match place {
+pub(super) fn store_waker(slot: &mut Option<Waker>, cx: &Context<'_>) {
+    match slot {
         Some(waker) => waker.clone_from(cx.waker()),
-        None => *place = Some(cx.waker().clone()),
+        None => *slot = Some(cx.waker().clone()),
     }
 }
 
 /// Wakes the stored task, if any.
-pub(super) fn wake(place: &mut Option<Waker>) {
-    if let Some(waker) = place.take() {
+pub(super) fn wake(slot: &mut Option<Waker>) {
+    if let Some(waker) = slot.take() {
         waker.wake();
     }
 }

@@ -15,7 +15,7 @@ use crate::limits::{DRAIN, RELEASE_MEMORY_AFTER, WINDOW_STALL, WRITE_STALL};
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ConnTimeouts {
     /// The idle timeout, while there are no streams.
-    pub(super) rest: Duration,
+    pub(super) idle: Duration,
     /// The timeout for completing a header block.
     pub(super) head: Duration,
 }
@@ -23,94 +23,94 @@ pub(super) struct ConnTimeouts {
 /// Tracks when each timed condition began, and drives all timeouts with a single timer.
 #[derive(Debug)]
 pub(super) struct ConnTimers {
-    timing: ConnTimeouts,
+    timeouts: ConnTimeouts,
     timer: Option<Pin<Box<Sleep>>>,
-    resting: Option<Instant>,
-    head: Option<Instant>,
+    idle_since: Option<Instant>,
+    head_started_at: Option<Instant>,
     /// When the transport stopped accepting pending output.
-    stuck: Option<Instant>,
-    draining: Option<Instant>,
-    closing: Option<Instant>,
+    write_blocked_since: Option<Instant>,
+    draining_since: Option<Instant>,
+    closing_since: Option<Instant>,
     /// When the streams were last checked for stalls.
-    looked: Option<Instant>,
+    stall_checked_at: Option<Instant>,
     /// When traffic stopped while spare memory was still held.
-    quiet: Option<Instant>,
+    quiet_since: Option<Instant>,
 }
 
 impl ConnTimers {
-    pub(super) fn new(timing: ConnTimeouts) -> Self {
+    pub(super) fn new(timeouts: ConnTimeouts) -> Self {
         Self {
-            timing,
+            timeouts,
             timer: None,
-            resting: None,
-            head: None,
-            stuck: None,
-            draining: None,
-            closing: None,
-            looked: None,
-            quiet: None,
+            idle_since: None,
+            head_started_at: None,
+            write_blocked_since: None,
+            draining_since: None,
+            closing_since: None,
+            stall_checked_at: None,
+            quiet_since: None,
         }
     }
 
     /// Starts draining the connection. Returns `false` if it was already draining.
     pub(super) fn drain(&mut self) -> bool {
-        let news = self.draining.is_none();
-        self.draining.get_or_insert_with(Instant::now);
-        news
+        let is_first = self.draining_since.is_none();
+        self.draining_since.get_or_insert_with(Instant::now);
+        is_first
     }
 
     /// Records that the transport is not accepting writes.
     pub(super) fn mark_write_blocked(&mut self) {
-        self.stuck.get_or_insert_with(Instant::now);
+        self.write_blocked_since.get_or_insert_with(Instant::now);
     }
 
     /// Records progress (a write, or discarded input), which restarts the write and close timeouts.
     pub(super) fn mark_progress(&mut self) {
-        (self.stuck, self.closing) = (None, None);
+        (self.write_blocked_since, self.closing_since) = (None, None);
     }
 
     /// Handles expired timeouts and arms the timer for the next one. Returns whether the caller
-    /// should poll again. `cut` is the partial next frame.
-    pub(super) fn poll(&mut self, state: &mut H2State, cut: &[u8], cx: &mut Context<'_>) -> bool {
+    /// should poll again. `partial_frame` is the partial next frame.
+    pub(super) fn poll(&mut self, state: &mut H2State, partial_frame: &[u8], cx: &mut Context<'_>) -> bool {
         let now = Instant::now();
-        track_since(&mut self.resting, state.has_no_streams(), now);
-        track_since(&mut self.head, state.awaits_head(cut), now);
-        track_since(&mut self.looked, !state.has_no_streams(), now);
+        track_since(&mut self.idle_since, state.has_no_streams(), now);
+        track_since(&mut self.head_started_at, state.awaits_head(partial_frame), now);
+        track_since(&mut self.stall_checked_at, !state.has_no_streams(), now);
         if state.take_moved() {
-            self.quiet = None;
+            self.quiet_since = None;
         }
-        track_since(&mut self.quiet, state.holds_spare_memory(), now);
+        track_since(&mut self.quiet_since, state.holds_spare_memory(), now);
         let due = |since: Option<Instant>, wait| since.is_some_and(|since| now >= since + wait);
-        if due(self.quiet, RELEASE_MEMORY_AFTER) {
+        if due(self.quiet_since, RELEASE_MEMORY_AFTER) {
             state.release_memory();
-            self.quiet = None;
+            self.quiet_since = None;
         }
-        if due(self.stuck, WRITE_STALL) {
+        if due(self.write_blocked_since, WRITE_STALL) {
             state.peer_disconnected();
             return true;
         }
-        if due(self.head, self.timing.head) {
-            state.fail(H2ErrorCode::Calm, "timed out reading headers");
+        if due(self.head_started_at, self.timeouts.head) {
+            state.fail(H2ErrorCode::EnhanceYourCalm, "timed out reading headers");
             return true;
         }
-        if due(self.looked, WINDOW_STALL / 2) {
-            self.looked = Some(now);
+        if due(self.stall_checked_at, WINDOW_STALL / 2) {
+            self.stall_checked_at = Some(now);
             state.end_stalled(now);
             return true;
         }
-        let is_over = due(self.resting, self.timing.rest) || due(self.draining, DRAIN);
-        if is_over && !state.is_going_away() {
+        let should_close = due(self.idle_since, self.timeouts.idle) || due(self.draining_since, DRAIN);
+        if should_close && !state.is_going_away() {
             state.go_away();
             return true;
         }
-        let draining = self.draining.filter(|_| !state.is_going_away());
+        let draining_since = self.draining_since.filter(|_| !state.is_going_away());
         let next = [
-            self.stuck.map(|since| since + WRITE_STALL),
-            self.head.map(|since| since + self.timing.head),
-            self.looked.map(|since| since + WINDOW_STALL / 2),
-            self.resting.map(|since| since + self.timing.rest),
-            self.quiet.map(|since| since + RELEASE_MEMORY_AFTER),
-            draining.map(|since| since + DRAIN),
+            self.write_blocked_since.map(|since| since + WRITE_STALL),
+            self.head_started_at.map(|since| since + self.timeouts.head),
+            self.stall_checked_at.map(|since| since + WINDOW_STALL / 2),
+            self.idle_since.map(|since| since + self.timeouts.idle),
+            self.quiet_since.map(|since| since + RELEASE_MEMORY_AFTER),
+            draining_since.map(|since| since + DRAIN),
         ];
         let next = next.into_iter().flatten().min();
         next.is_some_and(|next| self.poll_until(next, cx).is_ready())
@@ -118,28 +118,28 @@ impl ConnTimers {
 
     /// Ready once a closing connection has made no progress for `wait`.
     pub(super) fn poll_closing(&mut self, wait: Duration, cx: &mut Context<'_>) -> Poll<()> {
-        let until = *self.closing.get_or_insert_with(Instant::now) + wait;
-        while Instant::now() < until {
-            ready!(self.poll_until(until, cx));
+        let deadline = *self.closing_since.get_or_insert_with(Instant::now) + wait;
+        while Instant::now() < deadline {
+            ready!(self.poll_until(deadline, cx));
         }
         Poll::Ready(())
     }
 
-    /// Polls the timer for `at`. Ready if the deadlines need rechecking.
+    /// Polls the timer for `deadline`. Ready if the deadlines need rechecking.
     ///
     /// The timer is only ever moved earlier, because resetting it on every poll would cost more
     /// than an occasional spurious wakeup.
-    fn poll_until(&mut self, at: Instant, cx: &mut Context<'_>) -> Poll<()> {
-        let timer = self.timer.get_or_insert_with(|| Box::pin(sleep_until(at)));
-        if at < timer.deadline() || timer.is_elapsed() {
-            timer.as_mut().reset(at);
+    fn poll_until(&mut self, deadline: Instant, cx: &mut Context<'_>) -> Poll<()> {
+        let timer = self.timer.get_or_insert_with(|| Box::pin(sleep_until(deadline)));
+        if deadline < timer.deadline() || timer.is_elapsed() {
+            timer.as_mut().reset(deadline);
         }
         timer.as_mut().poll(cx)
     }
 }
 
-fn track_since(since: &mut Option<Instant>, is: bool, now: Instant) {
-    match (is, &since) {
+fn track_since(since: &mut Option<Instant>, condition: bool, now: Instant) {
+    match (condition, &since) {
         (false, Some(_)) => *since = None,
         (true, None) => *since = Some(now),
         (true, Some(_)) | (false, None) => {}

@@ -40,7 +40,7 @@ pub struct Fields {
     count: u16,
     /// A bitmap of the name lengths present. Most lookups are for absent names, and this lets them
     /// skip the scan.
-    lengths: u32,
+    name_lengths: u32,
     style: Option<Box<Style>>,
 }
 
@@ -65,21 +65,21 @@ pub enum FieldError {
 impl Fields {
     /// Creates an empty set of fields.
     pub const fn new() -> Self {
-        Self { block: Vec::new(), count: 0, lengths: 0, style: None }
+        Self { block: Vec::new(), count: 0, name_lengths: 0, style: None }
     }
 
     /// Creates an empty set of fields with capacity for `bytes` of encoded names and values.
     pub fn with_capacity(bytes: usize) -> Self {
-        Self { block: Vec::with_capacity(bytes), count: 0, lengths: 0, style: None }
+        Self { block: Vec::with_capacity(bytes), count: 0, name_lengths: 0, style: None }
     }
 
     /// Copies `count` encoded fields from `block`, which the caller must have validated. Reserves
     /// extra capacity for the headers that the proxy adds.
     pub fn from_block(block: &[u8], count: u16) -> Self {
-        let mut own = Vec::with_capacity(block.len() + PROXY_HEADERS_RESERVE_BYTES);
-        own.extend_from_slice(block);
+        let mut owned = Vec::with_capacity(block.len() + PROXY_HEADERS_RESERVE_BYTES);
+        owned.extend_from_slice(block);
         let lengths = Iter(block).fold(0, |lengths, (name, _)| lengths | length_bit(name));
-        Self { block: own, count, lengths, style: None }
+        Self { block: owned, count, name_lengths: lengths, style: None }
     }
 
     /// Returns the encoded fields.
@@ -127,7 +127,7 @@ impl Fields {
         let name_len = name_len.ok_or(FieldError::Name)?;
         let value_len = u16::try_from(value.len()).map_err(|_| FieldError::Value)?;
         self.count = self.count.checked_add(1).ok_or(FieldError::Count)?;
-        self.lengths |= length_bit(name);
+        self.name_lengths |= length_bit(name);
         self.block.reserve(name.len() + value.len() + 3);
         self.block.push(name_len);
         let begin = self.block.len();
@@ -143,17 +143,17 @@ impl Fields {
     /// Replaces all values of `name` with `value`. Intended for headers that the proxy generates,
     /// which are known to be short.
     pub fn set(&mut self, name: &'static str, value: &[u8]) {
-        let (mut from, mut place, mut count) = (0, 0..0, 0);
+        let (mut from, mut value_range, mut count) = (0, 0..0, 0);
         while self.may_contain(name)
             && let Some((found, old, rest)) = self.block.get(from..).and_then(split)
         {
             from = self.block.len() - rest.len();
             if found == name.as_bytes() {
                 count += 1;
-                place = from - old.len()..from;
+                value_range = from - old.len()..from;
             }
         }
-        match self.block.get_mut(place) {
+        match self.block.get_mut(value_range) {
             // Overwrite in place if there is a single value of the same length.
             Some(old) if count == 1 && old.len() == value.len() => {
                 return old.copy_from_slice(value);
@@ -203,13 +203,13 @@ impl Fields {
     /// Keeps only the fields for which `keep` returns `true`.
     pub fn retain(&mut self, mut keep: impl FnMut(&[u8], &[u8]) -> bool) {
         let (mut from, mut to, mut kept) = (0, 0, 0);
-        self.lengths = 0;
+        self.name_lengths = 0;
         while let Some(rest) = self.block.get(from..)
             && let Some((name, value, _)) = split(rest)
         {
             let len = name.len() + value.len() + 3;
             if keep(name, value) {
-                self.lengths |= length_bit(name);
+                self.name_lengths |= length_bit(name);
                 if from != to {
                     self.block.copy_within(from..from + len, to);
                 }
@@ -241,7 +241,7 @@ impl Fields {
 
     #[inline]
     fn may_contain(&self, name: &str) -> bool {
-        self.lengths & length_bit(name.as_bytes()) != 0
+        self.name_lengths & length_bit(name.as_bytes()) != 0
     }
 }
 
@@ -360,21 +360,21 @@ pub fn is_authority(text: &str) -> bool {
     !text.is_empty() && text.bytes().all(|byte| AUTHORITY_CHARS[usize::from(byte)])
 }
 
-/// Builds a lookup table that allows the bytes in `other`, digits, lower-case letters and, if
-/// `capitals` is set, upper-case letters.
-const fn char_table(other: &[u8], capitals: bool) -> [bool; 256] {
+/// Builds a lookup table that allows the bytes in `extra`, digits, lower-case letters and, if
+/// `allow_uppercase` is set, upper-case letters.
+const fn char_table(extra: &[u8], allow_uppercase: bool) -> [bool; 256] {
     let mut table = [false; 256];
     let mut at = 0;
     while at < table.len() {
         let byte = at as u8;
         table[at] = byte.is_ascii_digit()
             || byte.is_ascii_lowercase()
-            || (capitals && byte.is_ascii_uppercase());
+            || (allow_uppercase && byte.is_ascii_uppercase());
         at += 1;
     }
     at = 0;
-    while at < other.len() {
-        table[other[at] as usize] = true;
+    while at < extra.len() {
+        table[extra[at] as usize] = true;
         at += 1;
     }
     table

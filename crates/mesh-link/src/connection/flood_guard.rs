@@ -8,10 +8,10 @@ use crate::limits::EARNED_MAX;
 /// Counts frames that make no progress, beyond those that progress justifies.
 #[derive(Debug, Default)]
 pub(super) struct LinkFloodGuard {
-    since: Option<Instant>,
+    period_start: Option<Instant>,
     count: u32,
     /// The number of such frames that progress still justifies, such as WINDOWs for DATA sent.
-    earned: u32,
+    allowance: u32,
 }
 
 impl LinkFloodGuard {
@@ -19,13 +19,13 @@ impl LinkFloodGuard {
     pub(super) fn tick(
         &mut self, now: Instant, max: u32, period: Duration,
     ) -> Result<(), LinkError> {
-        let fresh = self.since.is_none_or(|since| now.duration_since(since) >= period);
-        if fresh {
-            self.since = Some(now);
+        let is_new_period = self.period_start.is_none_or(|since| now.duration_since(since) >= period);
+        if is_new_period {
+            self.period_start = Some(now);
             self.count = 0;
         }
-        if self.earned > 0 {
-            self.earned -= 1;
+        if self.allowance > 0 {
+            self.allowance -= 1;
             return Ok(());
         }
         self.count += 1;
@@ -37,6 +37,6 @@ impl LinkFloodGuard {
 
     /// Records progress, which justifies `frames` more such frames.
     pub(super) fn earn(&mut self, frames: u32) {
-        self.earned = (self.earned + frames).min(EARNED_MAX);
+        self.allowance = (self.allowance + frames).min(EARNED_MAX);
     }
 }

@@ -21,7 +21,7 @@ use crate::stream::Stream;
 
 impl Connection {
     pub(super) fn handle_frame(&mut self, now: Instant, frame: Frame) -> Result<(), LinkError> {
-        if !self.greeted && !matches!(frame, Frame::Settings(_)) {
+        if !self.has_peer_settings && !matches!(frame, Frame::Settings(_)) {
             return Err(LinkError::Malformed("first frame is not SETTINGS"));
         }
         match frame {
@@ -46,29 +46,29 @@ impl Connection {
     /// Periodically rechecks whether bulk streams still qualify, because an idle one receives no
     /// frame that would update it.
     pub(super) fn recheck_bulk(&mut self, now: Instant) {
-        let looked = |at| now.saturating_duration_since(at) < BULK_SPAN;
-        if self.bulk == 0 || self.calmed.is_some_and(looked) {
+        let is_recent = |at| now.saturating_duration_since(at) < BULK_SPAN;
+        if self.bulk == 0 || self.bulk_checked_at.is_some_and(is_recent) {
             return;
         }
-        self.calmed = Some(now);
-        for stream in self.streams.values_mut().filter(|stream| stream.burst.bulk) {
-            self.bulk = self.bulk.saturating_add_signed(stream.burst.count(now, 0));
+        self.bulk_checked_at = Some(now);
+        for stream in self.streams.values_mut().filter(|stream| stream.bulk_detector.is_bulk) {
+            self.bulk = self.bulk.saturating_add_signed(stream.bulk_detector.count(now, 0));
         }
     }
 
     fn on_settings(&mut self, settings: Settings) -> Result<(), LinkError> {
-        if self.greeted {
+        if self.has_peer_settings {
             return Err(LinkError::State { kind: SETTINGS, stream: 0 });
         }
-        self.greeted = true;
+        self.has_peer_settings = true;
         self.wake_settings_waiters();
         // Frames already sent were counted against the minimum settings, and no peer announces
         // less.
-        let more = settings.stream_window - self.theirs.stream_window;
-        self.send_window += settings.connection_window - self.theirs.connection_window;
-        self.theirs = settings;
+        let window_increase = settings.stream_window - self.peer_settings.stream_window;
+        self.send_window += settings.connection_window - self.peer_settings.connection_window;
+        self.peer_settings = settings;
         for stream in self.streams.values_mut() {
-            stream.send.window += more;
+            stream.send.window += window_increase;
         }
         let mut ids: Vec<u32> = self.streams.keys().copied().collect();
         ids.sort_unstable(); // OPENs are sent in order.
@@ -83,35 +83,35 @@ impl Connection {
         if self.role != Role::Server {
             return Err(LinkError::State { kind: OPEN, stream: id });
         }
-        if id <= self.opened || id == u32::MAX {
+        if id <= self.last_opened_id || id == u32::MAX {
             let expected = "an id above all before and below 4294967295";
             return Err(LinkError::StreamId { kind: OPEN, found: id, expected });
         }
-        self.opened = id;
+        self.last_opened_id = id;
         if matches!(self.drain, LinkDrain::Final(_)) {
             return Ok(()); // The final GOAWAY, which is in transit, tells the client.
         }
         let head_size = open.size();
         let full =
-            self.active >= self.ours.streams_max || self.backlog.len() >= self.limits.backlog_max;
+            self.active >= self.local_settings.streams_max || self.backlog.len() >= self.limits.backlog_max;
         if full {
             self.quiet(now)?;
         }
         // Exceeding the head budget is not a flood, because a client may track only the number of
         // streams.
-        if full || self.heads.saturating_add(head_size) > HEADS_MAX {
+        if full || self.head_bytes.saturating_add(head_size) > HEADS_MAX {
             self.control(&Frame::Reset { stream: id, code: Code::REFUSED });
             return Ok(());
         }
         let tcp = matches!(open, Open::Tcp(_));
-        let mut stream = Stream::new(tcp, self.theirs.stream_window, self.ours.stream_window);
+        let mut stream = Stream::new(tcp, self.peer_settings.stream_window, self.local_settings.stream_window);
         stream.opened_at = Some(now);
         stream.head_size = head_size;
-        stream.recv.headed = true;
+        stream.recv.head_received = true;
         stream.recv.ended = end;
         self.streams.insert(id, Box::new(stream));
         self.active += 1;
-        self.heads += head_size;
+        self.head_bytes += head_size;
         self.backlog.push_back((id, open));
         self.wake_acceptor();
         Ok(())
@@ -125,16 +125,16 @@ impl Connection {
         }
         // If both sides are extended, an application may send any number of interim responses, and
         // that must never end the link.
-        let is_counted = !(self.ours.is_extended() && self.theirs.is_extended());
+        let is_counted = !(self.local_settings.is_extended() && self.peer_settings.is_extended());
         if head.informational() && is_counted {
             self.quiet(now)?;
         } else if head.informational() {
-            self.quiet.earn(1);
+            self.flood_guard.earn(1);
         }
         let Some(stream) = self.receiving_stream(now, id, HEAD)? else { return Ok(()) };
-        let misplaced = stream.recv.headed
+        let misplaced = stream.recv.head_received
             || (head.informational()
-                && (end || (is_counted && stream.informed >= INTERIM_HEADS_MAX)))
+                && (end || (is_counted && stream.interim_count >= INTERIM_HEADS_MAX)))
             || (stream.tcp && head != ResponseHead::connected());
         if misplaced {
             return Err(LinkError::State { kind: HEAD, stream: id });
@@ -146,8 +146,8 @@ impl Connection {
         {
             return Ok(());
         }
-        stream.informed = stream.informed.saturating_add(head.informational().into());
-        stream.recv.headed = !head.informational();
+        stream.interim_count = stream.interim_count.saturating_add(head.informational().into());
+        stream.recv.head_received = !head.informational();
         stream.recv.ended = end;
         stream.raw |= head.status == StatusCode::SWITCHING_PROTOCOLS;
         stream.recv.heads.push_back(head);
@@ -162,20 +162,20 @@ impl Connection {
             self.credit_connection();
             return Ok(());
         };
-        if !stream.recv.headed {
+        if !stream.recv.head_received {
             return Err(LinkError::State { kind: DATA, stream: id });
         }
         spend(&mut stream.recv.window, id, &data)?;
         stream.recv.ended = end;
-        let bulk = stream.burst.count(now, len);
-        let kept = if stream.recv.released { 0 } else { len };
-        if kept > 0 {
+        let bulk_delta = stream.bulk_detector.count(now, len);
+        let buffered = if stream.recv.released { 0 } else { len };
+        if buffered > 0 {
             stream.recv.data.push(data);
         }
         stream.recv.wake();
-        self.unread += kept;
-        self.bulk = self.bulk.saturating_add_signed(bulk);
-        self.quiet.earn(1);
+        self.unread += buffered;
+        self.bulk = self.bulk.saturating_add_signed(bulk_delta);
+        self.flood_guard.earn(1);
         self.credit_connection();
         self.update_stream(id);
         Ok(())
@@ -184,12 +184,12 @@ impl Connection {
     fn on_trailers(&mut self, now: Instant, id: u32, trailers: Fields) -> Result<(), LinkError> {
         // Trailer bytes beyond the size that every agent accepts count against the head budget.
         let excess = trailers.size().saturating_sub(Settings::FLOOR.head_max as usize);
-        let has_room = excess == 0 || self.heads.saturating_add(excess) <= HEADS_MAX;
+        let fits = excess == 0 || self.head_bytes.saturating_add(excess) <= HEADS_MAX;
         let Some(stream) = self.receiving_stream(now, id, TRAILERS)? else { return Ok(()) };
-        if stream.tcp || !stream.recv.headed {
+        if stream.tcp || !stream.recv.head_received {
             return Err(LinkError::State { kind: TRAILERS, stream: id });
         }
-        if !has_room {
+        if !fits {
             self.reset(id, Code::BROKEN);
             return Ok(());
         }
@@ -200,20 +200,20 @@ impl Connection {
             stream.recv.trailers = Some(trailers);
         }
         stream.recv.wake();
-        self.heads += excess;
+        self.head_bytes += excess;
         self.update_stream(id);
         Ok(())
     }
 
     fn on_reset(&mut self, now: Instant, id: u32, code: Code) -> Result<(), LinkError> {
         self.check_opened(id, RESET)?;
-        let rapid = self.limits.rapid_reset;
-        let young = self
+        let rapid_reset = self.limits.rapid_reset;
+        let is_rapid_reset = self
             .streams
             .get(&id)
-            .is_none_or(|stream| stream.opened_at.is_some_and(|at| now.duration_since(at) < rapid));
-        if young {
-            self.rapid.tick(now, self.limits.resets_max, self.limits.quiet_period)?;
+            .is_none_or(|stream| stream.opened_at.is_some_and(|at| now.duration_since(at) < rapid_reset));
+        if is_rapid_reset {
+            self.rapid_reset_guard.tick(now, self.limits.resets_max, self.limits.quiet_period)?;
         }
         self.close_stream(id, &LinkError::Reset(code));
         Ok(())
@@ -230,8 +230,8 @@ impl Connection {
                 Some(stream) => {
                     if stream.active {
                         // The credit shows how much the reader consumed.
-                        let bulk = stream.burst.count(now, credit);
-                        self.bulk = self.bulk.saturating_add_signed(bulk);
+                        let bulk_delta = stream.bulk_detector.count(now, credit);
+                        self.bulk = self.bulk.saturating_add_signed(bulk_delta);
                     }
                     &mut stream.send.window
                 }
@@ -239,8 +239,8 @@ impl Connection {
                 None => return Ok(()),
             }
         };
-        let wider = window.checked_add(credit).filter(|&w| credit > 0 && w <= WINDOW_MAX);
-        *window = wider.ok_or(bad)?;
+        let new_window = window.checked_add(credit).filter(|&w| credit > 0 && w <= WINDOW_MAX);
+        *window = new_window.ok_or(bad)?;
         if id == 0 {
             self.unstall();
         } else {
@@ -253,8 +253,8 @@ impl Connection {
         if self.pings.pop_front() != Some(value) {
             return Err(LinkError::State { kind: PONG, stream: 0 });
         }
-        if self.drain == LinkDrain::Noticed(value) {
-            let last = self.opened;
+        if self.drain == LinkDrain::Announced(value) {
+            let last = self.last_opened_id;
             self.drain = LinkDrain::Final(last);
             self.control(&Frame::GoAway { last, code: Code::DONE });
             if self.finished() {
@@ -269,12 +269,12 @@ impl Connection {
             return Err(LinkError::GoneAway(code));
         }
         self.quiet(now)?;
-        let raised = self.peer_last.is_some_and(|before| last > before);
+        let raised = self.peer_goaway_id.is_some_and(|before| last > before);
         if raised || (self.role == Role::Server && last != 0) {
             let expected = "an id no higher than before, and 0 from a client";
             return Err(LinkError::StreamId { kind: GOAWAY, found: last, expected });
         }
-        self.peer_last = Some(last);
+        self.peer_goaway_id = Some(last);
         self.wake_drain_waiter();
         if self.role == Role::Client {
             let refused: Vec<u32> = self.streams.keys().copied().filter(|id| *id > last).collect();
@@ -298,10 +298,10 @@ impl Connection {
         if let Some(head) = stream.recv.heads.pop_front() {
             return Poll::Ready(Ok(head));
         }
-        if let Some(error) = &stream.failed {
+        if let Some(error) = &stream.error {
             return Poll::Ready(Err(error.clone()));
         }
-        if stream.recv.headed {
+        if stream.recv.head_received {
             return Poll::Ready(Err(LinkError::Misuse("the final head was taken")));
         }
         stream.recv.park(cx);
@@ -322,10 +322,10 @@ impl Connection {
             let trailers = stream.recv.trailers.take();
             return Poll::Ready(trailers.map(|trailers| Ok(Chunk::Trailers(trailers))));
         }
-        if let Some(error) = &stream.failed {
+        if let Some(error) = &stream.error {
             return Poll::Ready(Some(Err(error.clone())));
         }
-        stream.recv.hungry = true;
+        stream.recv.reader_starved = true;
         stream.recv.park(cx);
         Poll::Pending
     }
@@ -360,22 +360,22 @@ impl Connection {
     /// handles the other. Bulk streams share the unread budget, and under memory pressure each gets
     /// only the initial window.
     fn credit_stream(&mut self, id: u32) {
-        let pressing = UNREAD_PRESSURE_BYTES.min(self.limits.unread_max / 2);
-        let pressed = self.unread >= pressing;
+        let pressure_threshold = UNREAD_PRESSURE_BYTES.min(self.limits.unread_max / 2);
+        let under_pressure = self.unread >= pressure_threshold;
         let Some(stream) = self.streams.get_mut(&id) else { return };
         let recv = &mut stream.recv;
-        if stream.failed.is_some() || recv.credit_due(recv.target).is_none() {
+        if stream.error.is_some() || recv.credit_due(recv.target_window).is_none() {
             return;
         }
-        let initial = self.ours.stream_window;
-        let share = pressing / self.bulk.max(1);
-        let most = self.limits.stream_window_max.min(share).clamp(initial, WINDOW_MAX);
-        let keeps_up = std::mem::take(&mut recv.hungry);
-        if !pressed && (keeps_up || recv.target < WINDOW_FOR_ALL) {
-            recv.target = recv.target.saturating_mul(2);
+        let initial = self.local_settings.stream_window;
+        let share = pressure_threshold / self.bulk.max(1);
+        let max_window = self.limits.stream_window_max.min(share).clamp(initial, WINDOW_MAX);
+        let keeps_up = std::mem::take(&mut recv.reader_starved);
+        if !under_pressure && (keeps_up || recv.target_window < WINDOW_FOR_ALL) {
+            recv.target_window = recv.target_window.saturating_mul(2);
         }
-        recv.target = recv.target.min(most);
-        let target = if pressed { initial } else { recv.target };
+        recv.target_window = recv.target_window.min(max_window);
+        let target = if under_pressure { initial } else { recv.target_window };
         if let Some(credit) = recv.credit_due(target) {
             recv.window += credit;
             self.control(&Frame::Window { stream: id, credit });
@@ -385,14 +385,14 @@ impl Connection {
     /// Replenishes the connection window as bytes arrive, so that stalled readers block only
     /// themselves until their unread data reaches the memory limit.
     fn credit_connection(&mut self) {
-        if self.over.is_some() {
+        if self.error.is_some() {
             return;
         }
         let spare = self.limits.unread_max.saturating_sub(self.unread);
-        let target = self.ours.connection_window.min(spare);
+        let target = self.local_settings.connection_window.min(spare);
         let due = target.saturating_sub(self.recv_window);
-        let starved = self.recv_window < self.ours.data_max && due >= self.ours.data_max;
-        if due > 0 && (due >= self.ours.connection_window / 2 || starved) {
+        let starved = self.recv_window < self.local_settings.data_max && due >= self.local_settings.data_max;
+        if due > 0 && (due >= self.local_settings.connection_window / 2 || starved) {
             self.recv_window += due;
             self.control(&Frame::Window { stream: 0, credit: due });
         }
@@ -404,7 +404,7 @@ impl Connection {
         &mut self, now: Instant, id: u32, kind: u8,
     ) -> Result<Option<&mut Stream>, LinkError> {
         self.check_opened(id, kind)?;
-        let live = self.streams.get(&id).is_some_and(|stream| stream.failed.is_none());
+        let live = self.streams.get(&id).is_some_and(|stream| stream.error.is_none());
         if !live {
             if kind != DATA {
                 self.quiet(now)?; // DATA is limited by the connection window instead.
@@ -419,14 +419,14 @@ impl Connection {
     }
 
     fn check_opened(&self, id: u32, kind: u8) -> Result<(), LinkError> {
-        if id > self.opened {
+        if id > self.last_opened_id {
             return Err(LinkError::State { kind, stream: id });
         }
         Ok(())
     }
 
     fn quiet(&mut self, now: Instant) -> Result<(), LinkError> {
-        self.quiet.tick(now, self.limits.quiet_max, self.limits.quiet_period)
+        self.flood_guard.tick(now, self.limits.quiet_max, self.limits.quiet_period)
     }
 }
 

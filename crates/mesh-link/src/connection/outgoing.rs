@@ -26,27 +26,27 @@ impl Connection {
         if self.role != Role::Client {
             return Err(LinkError::Misuse("only the client opens streams"));
         }
-        if self.draining() || self.last == u32::MAX - 1 {
+        if self.draining() || self.last_stream_id == u32::MAX - 1 {
             return Err(LinkError::Draining);
         }
-        let max = self.theirs.streams_max;
+        let max = self.peer_settings.streams_max;
         if self.active >= max || self.is_control_backlogged() {
             return Err(LinkError::TooManyStreams { max });
         }
-        let (id, begin) = (self.last + 1, self.control.len());
-        put_with(&mut self.control, (OPEN, end, id), &self.theirs, |out| {
-            open.put(out, &self.theirs)
+        let (id, begin) = (self.last_stream_id + 1, self.control.len());
+        put_with(&mut self.control, (OPEN, end, id), &self.peer_settings, |out| {
+            open.put(out, &self.peer_settings)
         })?;
-        self.opens.push((id, begin..self.control.len()));
-        self.last = id;
+        self.pending_opens.push((id, begin..self.control.len()));
+        self.last_stream_id = id;
         let tcp = matches!(open, Opening::Tcp(_));
-        let mut stream = Stream::new(tcp, self.theirs.stream_window, self.ours.stream_window);
+        let mut stream = Stream::new(tcp, self.peer_settings.stream_window, self.local_settings.stream_window);
         stream.head_size = self.control.len() - begin;
-        stream.send.headed = true;
+        stream.send.head_sent = true;
         if end {
             stream.send.tail = SendTail::Sent;
         }
-        self.heads += stream.head_size;
+        self.head_bytes += stream.head_size;
         self.streams.insert(id, Box::new(stream));
         self.active += 1;
         Ok(id)
@@ -59,27 +59,27 @@ impl Connection {
     /// one.
     pub fn send_head(&mut self, id: u32, head: &ResponseHead, end: bool) -> Result<(), LinkError> {
         let server = self.role == Role::Server;
-        let (is_extended, owes) =
-            (self.ours.is_extended() && self.is_extended(), self.is_control_backlogged());
+        let (is_extended, is_backlogged) =
+            (self.local_settings.is_extended() && self.is_extended(), self.is_control_backlogged());
         let stream = self.sender(id)?;
-        if !server || stream.send.headed {
+        if !server || stream.send.head_sent {
             return Err(LinkError::Misuse("a response head is not allowed here"));
         }
         if stream.tcp && *head != ResponseHead::connected() {
             return Err(LinkError::Misuse("a TCP stream only accepts the connected head"));
         }
-        let informs = head.informational();
-        if informs && (owes || (!is_extended && stream.informed >= INTERIM_HEADS_MAX)) {
+        let is_interim = head.informational();
+        if is_interim && (is_backlogged || (!is_extended && stream.interim_count >= INTERIM_HEADS_MAX)) {
             return Err(LinkError::Misuse("too many interim responses"));
         }
-        let ends = end && !informs;
-        put_with(&mut self.control, (HEAD, ends, id), &self.theirs, |out| {
-            head.put(out, &self.theirs)
+        let ends = end && !is_interim;
+        put_with(&mut self.control, (HEAD, ends, id), &self.peer_settings, |out| {
+            head.put(out, &self.peer_settings)
         })?;
         let stream = self.sender(id)?;
-        stream.informed = stream.informed.saturating_add(informs.into());
+        stream.interim_count = stream.interim_count.saturating_add(is_interim.into());
         stream.raw |= head.status == StatusCode::SWITCHING_PROTOCOLS;
-        stream.send.headed = !informs;
+        stream.send.head_sent = !is_interim;
         if ends {
             stream.send.tail = SendTail::Sent;
             self.update_stream(id);
@@ -106,7 +106,7 @@ impl Connection {
     /// # Errors
     /// Fails like `send_data`, and if the peer would reject the trailers.
     pub fn send_trailers(&mut self, id: u32, trailers: &Fields) -> Result<(), LinkError> {
-        let payload = encode_trailers(trailers, &self.theirs)?;
+        let payload = encode_trailers(trailers, &self.peer_settings)?;
         let stream = self.body_sender(id)?;
         if stream.tcp {
             return Err(LinkError::Misuse("a TCP stream has no trailers"));
@@ -140,7 +140,7 @@ impl Connection {
                 stream.send.park(cx);
                 Poll::Pending
             }
-            room => Poll::Ready(Ok(room)),
+            capacity => Poll::Ready(Ok(capacity)),
         }
     }
 
@@ -164,7 +164,7 @@ impl Connection {
         let Some(stream) = self.streams.get_mut(&id) else {
             return Poll::Ready(LinkError::Misuse("stream is gone"));
         };
-        if let Some(error) = &stream.failed {
+        if let Some(error) = &stream.error {
             return Poll::Ready(error.clone());
         }
         stream.send.park(cx);
@@ -187,14 +187,14 @@ impl Connection {
             buffer.extend_from_slice(&self.control);
         }
         self.control.clear();
-        self.opens.clear();
+        self.pending_opens.clear();
         if self.role == Role::Client {
-            self.opened = self.last;
+            self.last_opened_id = self.last_stream_id;
         }
         // The batch is in addition to the control frames, or a steady flow of heads would starve
         // the bodies.
-        let full = out.size() + self.limits.write_batch;
-        while out.size() < full {
+        let batch_end = out.size() + self.limits.write_batch;
+        while out.size() < batch_end {
             let Some(id) = self.ready.pop_front() else { break };
             self.emit(id, out);
         }
@@ -206,15 +206,15 @@ impl Connection {
     /// Moves one frame of the stream to `out`.
     fn emit(&mut self, id: u32, out: &mut impl Output) {
         let Some(stream) = self.streams.get_mut(&id) else { return };
-        stream.send.listed = false;
-        if stream.failed.is_some() {
+        stream.send.scheduled = false;
+        if stream.error.is_some() {
             return;
         }
         if stream.send.data.is_empty() {
             if let SendTail::Reset(code) = stream.send.tail {
                 return self.reset(id, code);
             }
-            emit_tail(stream, id, out.buffer(), &self.theirs);
+            emit_tail(stream, id, out.buffer(), &self.peer_settings);
         } else if !self.emit_data(id, out) {
             return;
         }
@@ -227,11 +227,11 @@ impl Connection {
         let Some(stream) = self.streams.get_mut(&id) else { return false };
         let send = &mut stream.send;
         if self.send_window == 0 {
-            send.listed = true;
+            send.scheduled = true;
             self.stalled.push(id);
             return false;
         }
-        let credit = self.theirs.data_max.min(send.window).min(self.send_window);
+        let credit = self.peer_settings.data_max.min(send.window).min(self.send_window);
         let waiting = send.queued_payload_len();
         let len = waiting.min(credit as usize);
         let Ok(spent) = u32::try_from(len) else { return false };
@@ -249,17 +249,17 @@ impl Connection {
         if send.queued <= self.limits.send_queue / 2 {
             send.wake();
         }
-        self.quiet.earn(2); // Each DATA frame justifies one stream WINDOW and one connection WINDOW.
+        self.flood_guard.earn(2); // Each DATA frame justifies one stream WINDOW and one connection WINDOW.
         true
     }
 
     /// Adds the stream to the send queue if it has a frame that can be sent.
     pub(super) fn schedule(&mut self, id: u32) {
         let Some(stream) = self.streams.get_mut(&id) else { return };
-        if stream.send.listed || stream.failed.is_some() || !stream.send.sendable() {
+        if stream.send.scheduled || stream.error.is_some() || !stream.send.sendable() {
             return;
         }
-        stream.send.listed = true;
+        stream.send.scheduled = true;
         // The stream that used the last credit must not get ahead of those still queued.
         if self.send_window == 0 && stream.send.needs_credit() && self.ready.is_empty() {
             self.stalled.push(id);
@@ -278,7 +278,7 @@ impl Connection {
 
     fn sender(&mut self, id: u32) -> Result<&mut Stream, LinkError> {
         let stream = self.streams.get_mut(&id).ok_or(LinkError::Misuse("stream is gone"))?;
-        if let Some(error) = &stream.failed {
+        if let Some(error) = &stream.error {
             return Err(error.clone());
         }
         if stream.send.tail != SendTail::Open {
@@ -289,7 +289,7 @@ impl Connection {
 
     fn body_sender(&mut self, id: u32) -> Result<&mut Stream, LinkError> {
         let stream = self.sender(id)?;
-        if !stream.send.headed {
+        if !stream.send.head_sent {
             return Err(LinkError::Misuse("the head must be sent first"));
         }
         Ok(stream)
@@ -297,10 +297,10 @@ impl Connection {
 }
 
 /// Emits the end of a stream after its data, with or without trailers.
-fn emit_tail(stream: &mut Stream, id: u32, out: &mut BytesMut, to: &Settings) {
+fn emit_tail(stream: &mut Stream, id: u32, out: &mut BytesMut, peer_settings: &Settings) {
     match std::mem::replace(&mut stream.send.tail, SendTail::Sent) {
         SendTail::End => put_header(out, DATA, true, id, 0),
-        SendTail::Trailers(block) => put_block(out, (TRAILERS, true, id), &block, to),
-        kept @ (SendTail::Open | SendTail::Reset(_) | SendTail::Sent) => stream.send.tail = kept,
+        SendTail::Trailers(block) => put_block(out, (TRAILERS, true, id), &block, peer_settings),
+        unchanged @ (SendTail::Open | SendTail::Reset(_) | SendTail::Sent) => stream.send.tail = unchanged,
     }
 }

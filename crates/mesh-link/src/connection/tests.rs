@@ -398,7 +398,7 @@ fn pending_control_output_is_limited() {
     assert!(!pair.server.is_choked(), "output handed to the transport is no longer pending");
     // A client limits its pending heads too, and fails before sending anything.
     let refused = (0..100_000).find_map(|_| pair.client.open(&http(), true).err());
-    assert!(refused.is_some_and(|why| why.unprocessed()));
+    assert!(refused.is_some_and(|reason| reason.unprocessed()));
 }
 
 #[test]

@@ -19,8 +19,8 @@ pub fn records(wire: &[u8], step: usize) -> (Vec<u8>, bool) {
     let Ok(records) = RecordLayer::new(secrets, CountingSchedule(0)) else {
         return (Vec::new(), false);
     };
-    let shaken = HandshakeOutput { chain: None, records: Box::new(records), rest: Vec::new() };
-    let (mut session, mut data) = (Session::new(SteppedReader { wire, step }, shaken), Vec::new());
+    let handshake = HandshakeOutput { chain: None, records: Box::new(records), buffered: Vec::new() };
+    let (mut session, mut data) = (Session::new(SteppedReader { wire, step }, handshake), Vec::new());
     let ended = session.read_to_end(&mut data).now_or_never();
     (data, matches!(ended, Some(Ok(_))))
 }
@@ -53,8 +53,8 @@ impl AsyncRead for SteppedReader<'_> {
     fn poll_read(
         mut self: Pin<&mut Self>, _: &mut Context<'_>, buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let (now, rest) = self.wire.split_at(self.step.min(buf.remaining()).min(self.wire.len()));
-        buf.put_slice(now);
+        let (chunk, rest) = self.wire.split_at(self.step.min(buf.remaining()).min(self.wire.len()));
+        buf.put_slice(chunk);
         self.wire = rest;
         Poll::Ready(Ok(()))
     }

@@ -26,7 +26,7 @@ pub struct HandshakeOutput {
     pub chain: Option<Vec<CertificateDer<'static>>>,
     pub(super) records: Box<RecordLayer>,
     /// Bytes received after the handshake.
-    pub(super) rest: Vec<u8>,
+    pub(super) buffered: Vec<u8>,
 }
 
 /// Performs the client handshake with the server `name`. The caller must apply a timeout.
@@ -44,82 +44,82 @@ pub async fn connect(
     run_handshake(io, side, Vec::new()).await
 }
 
-/// Performs the server handshake. `read` holds all bytes already read from `io`. The caller must
+/// Performs the server handshake. `buffered` holds all bytes already read from `io`. The caller must
 /// apply a timeout.
 ///
 /// # Errors
 /// Same as `connect`.
 pub async fn accept(
-    io: &mut (impl AsyncRead + AsyncWrite + Unpin), config: Arc<ServerConfig>, read: Vec<u8>,
+    io: &mut (impl AsyncRead + AsyncWrite + Unpin), config: Arc<ServerConfig>, buffered: Vec<u8>,
 ) -> io::Result<HandshakeOutput> {
     let mut config = Arc::unwrap_or_clone(config);
     config.enable_secret_extraction = true;
-    run_handshake(io, UnbufferedServerConnection::new(Arc::new(config)).map_err(to_io)?, read).await
+    run_handshake(io, UnbufferedServerConnection::new(Arc::new(config)).map_err(to_io)?, buffered).await
 }
 
 async fn run_handshake(
-    io: &mut (impl AsyncRead + AsyncWrite + Unpin), mut side: impl HandshakeSide, mut rest: Vec<u8>,
+    io: &mut (impl AsyncRead + AsyncWrite + Unpin), mut side: impl HandshakeSide, mut buffered: Vec<u8>,
 ) -> io::Result<HandshakeOutput> {
-    let (mut given, mut all) = (Vec::new(), 0);
+    let (mut tls_input, mut total_bytes) = (Vec::new(), 0);
     loop {
         let mut out = Vec::new();
-        let stepped = step(&mut side, &mut given, &mut out);
+        let stepped = step(&mut side, &mut tls_input, &mut out);
         let written = io.write_all(&out).await;
         stepped.map_err(to_io).and(written)?;
         if !side.state().is_handshaking() {
             break;
         }
-        let len = next_record(io, &mut rest, HANDSHAKE_BYTES_MAX - all).await?;
-        all += len;
-        given.extend(rest.drain(..len));
+        let len = next_record(io, &mut buffered, HANDSHAKE_BYTES_MAX - total_bytes).await?;
+        total_bytes += len;
+        tls_input.extend(buffered.drain(..len));
     }
     if side.state().alpn_protocol() != Some(ALPN) {
         return Err(to_io(Error::NoApplicationProtocol));
     }
     let chain = side.state().peer_certificates().map(<[_]>::to_vec);
-    Ok(HandshakeOutput { chain, records: Box::new(side.into_records().map_err(to_io)?), rest })
+    Ok(HandshakeOutput { chain, records: Box::new(side.into_records().map_err(to_io)?), buffered })
 }
 
-/// Reads until `rest` starts with a complete record of at most `max` bytes, and returns that
+/// Reads until `buffered` starts with a complete record of at most `max` bytes, and returns that
 /// record's length.
 async fn next_record(
-    io: &mut (impl AsyncRead + Unpin), rest: &mut Vec<u8>, max: usize,
+    io: &mut (impl AsyncRead + Unpin), buffered: &mut Vec<u8>, max: usize,
 ) -> io::Result<usize> {
     loop {
-        match record::length(rest) {
+        match record::length(buffered) {
             Some(len) if len > max => {
                 return Err(to_io(InvalidMessage::HandshakePayloadTooLarge.into()));
             }
-            Some(len) if len <= rest.len() => return Ok(len),
-            Some(_) | None => rest.reserve(HANDSHAKE_READ_SIZE),
+            Some(len) if len <= buffered.len() => return Ok(len),
+            Some(_) | None => buffered.reserve(HANDSHAKE_READ_SIZE),
         }
-        if io.read_buf(rest).await? == 0 {
+        if io.read_buf(buffered).await? == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
     }
 }
 
-/// Runs rustls until it needs more input than `given`. Appends its output, including any alert, to
+/// Runs rustls until it needs more input than `tls_input`. Appends its output, including any alert, to
 /// `out`.
 fn step(
-    side: &mut impl HandshakeSide, given: &mut Vec<u8>, out: &mut Vec<u8>,
+    side: &mut impl HandshakeSide, tls_input: &mut Vec<u8>, out: &mut Vec<u8>,
 ) -> Result<(), Error> {
     let mut outcome = Ok(());
     while outcome.is_ok() || side.state().wants_write() {
-        let UnbufferedStatus { discard, state } = side.process(given);
-        let mut waits = false;
+        let UnbufferedStatus { discard, state } = side.process(tls_input);
+        let mut needs_input = false;
         match state {
             Ok(ConnectionState::EncodeTlsData(mut data)) => encode(&mut data, out)?,
             _ if outcome.is_err() => break,
             Ok(ConnectionState::TransmitTlsData(data)) => data.done(),
             Ok(ConnectionState::BlockedHandshake | ConnectionState::WriteTraffic(_)) => {
-                waits = true
+                needs_input = true
             }
             Ok(_) => outcome = Err(Error::HandshakeNotComplete),
             Err(error) => outcome = Err(error),
         }
-        given.drain(..discard.min(given.len()));
-        if waits {
+        tls_input.drain(..discard.min(tls_input.len()));
+        if needs_input {
             break;
         }
     }

@@ -15,11 +15,11 @@ pub(super) struct RecordLayer {
     sending: TrafficKey,
     receiving: TrafficKey,
     /// The number of records after which the sending key is updated.
-    pub(super) per_key: u64,
+    pub(super) records_per_key: u64,
     /// The peer has requested a key update.
     owes_update: bool,
     /// The number of consecutive records without application data.
-    fruitless: u32,
+    empty_records: u32,
 }
 
 /// The result of decrypting the first record of the input.
@@ -27,8 +27,8 @@ pub(super) struct RecordLayer {
 pub(super) enum DecryptOutcome {
     /// The input holds no complete record.
     Incomplete,
-    /// A record of `len` bytes, whose plaintext is at `plain` and may be empty.
-    Record { plain: Range<usize>, len: usize },
+    /// A record of `len` bytes, whose plaintext is at `plaintext` and may be empty.
+    Record { plaintext: Range<usize>, len: usize },
     /// The peer sent close_notify.
     Closed,
 }
@@ -67,9 +67,9 @@ impl RecordLayer {
             schedule: Box::new(schedule),
             sending: TrafficKey::new(secrets.tx)?,
             receiving: TrafficKey::new(secrets.rx)?,
-            per_key: RECORDS_PER_KEY,
+            records_per_key: RECORDS_PER_KEY,
             owes_update: false,
-            fruitless: 0,
+            empty_records: 0,
         })
     }
 
@@ -87,8 +87,8 @@ impl RecordLayer {
             (DATA, data) => data.len(),
             (ALERT, [_, CLOSE_NOTIFY]) => return Ok(DecryptOutcome::Closed),
             (ALERT, [_, alert]) => return Err(Error::AlertReceived((*alert).into())),
-            (HANDSHAKE, [KEY_UPDATE, 0, 0, 1, asks @ (0 | 1)]) => {
-                self.owes_update |= *asks == 1;
+            (HANDSHAKE, [KEY_UPDATE, 0, 0, 1, update_requested @ (0 | 1)]) => {
+                self.owes_update |= *update_requested == 1;
                 self.receiving = TrafficKey::new(self.schedule.next_receiving()?)?;
                 0
             }
@@ -100,11 +100,11 @@ impl RecordLayer {
                 ));
             }
         };
-        self.fruitless = if data == 0 { self.fruitless + 1 } else { 0 };
-        if self.fruitless > EMPTY_RECORDS_MAX {
+        self.empty_records = if data == 0 { self.empty_records + 1 } else { 0 };
+        if self.empty_records > EMPTY_RECORDS_MAX {
             return Err(unexpected("too many records without data"));
         }
-        Ok(DecryptOutcome::Record { plain: HEADER..HEADER + data, len })
+        Ok(DecryptOutcome::Record { plaintext: HEADER..HEADER + data, len })
     }
 
     /// Encrypts up to `max` bytes of `parts` and appends the records, all full except the last.
@@ -112,11 +112,11 @@ impl RecordLayer {
     pub(super) fn seal(
         &mut self, parts: &[IoSlice<'_>], max: usize, out: &mut Vec<u8>,
     ) -> Result<usize, Error> {
-        let all = parts.iter().map(|part| part.len()).sum::<usize>().min(max);
+        let total = parts.iter().map(|part| part.len()).sum::<usize>().min(max);
         let (mut parts, mut part) = (parts.iter(), &[][..]);
-        for from in (0..all).step_by(RECORD_PLAIN_MAX) {
+        for from in (0..total).step_by(RECORD_PLAIN_MAX) {
             self.update_if_due(out)?;
-            let mut left = RECORD_PLAIN_MAX.min(all - from);
+            let mut left = RECORD_PLAIN_MAX.min(total - from);
             self.sending.seal(DATA, out, |out| {
                 while left > part.len() {
                     out.extend_from_slice(part);
@@ -128,12 +128,12 @@ impl RecordLayer {
                 part = &part[left..];
             })?;
         }
-        Ok(all)
+        Ok(total)
     }
 
     /// Appends the final record: close_notify, or the alert for the peer's protocol error.
-    pub(super) fn close(&mut self, why: Option<&Error>, out: &mut Vec<u8>) -> Result<(), Error> {
-        let alert = match why {
+    pub(super) fn close(&mut self, reason: Option<&Error>, out: &mut Vec<u8>) -> Result<(), Error> {
+        let alert = match reason {
             None => [WARNING, CLOSE_NOTIFY],
             Some(Error::AlertReceived(_)) => return Ok(()),
             Some(Error::DecryptError) => [FATAL, AlertDescription::BadRecordMac.into()],
@@ -153,7 +153,7 @@ impl RecordLayer {
     /// Updates the sending key before the next data record (RFC 8446 §4.6.3), if the peer requested
     /// it or the key has reached its usage limit (§5.5).
     fn update_if_due(&mut self, out: &mut Vec<u8>) -> Result<(), Error> {
-        if std::mem::take(&mut self.owes_update) || self.sending.sequence >= self.per_key {
+        if std::mem::take(&mut self.owes_update) || self.sending.sequence >= self.records_per_key {
             self.put(HANDSHAKE, &[KEY_UPDATE, 0, 0, 1, 0], out)?;
             self.sending = TrafficKey::new(self.schedule.next_sending()?)?;
         }

@@ -102,7 +102,7 @@ async fn interoperates_with_rustls_server_for_all_ciphers_and_key_updates() {
         let theirs = TlsAcceptor::from(Arc::new(config)).accept(far);
         let (mut ours, mut theirs) =
             tokio::try_join!(dial(near, caller_tls_config(&ca, &ca)), theirs).unwrap();
-        ours.records.per_key = 3;
+        ours.records.records_per_key = 3;
         for len in SIZES {
             assert_transfers(&mut ours, &mut theirs, len).await;
             assert_transfers(&mut theirs, &mut ours, len).await;

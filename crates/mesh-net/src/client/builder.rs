@@ -111,11 +111,11 @@ pub(crate) fn check_addresses(addresses: Vec<String>) -> Result<Vec<String>, Cli
     }
     for address in &addresses {
         let authority: Option<http::uri::Authority> = address.parse().ok();
-        let whole = authority.is_some_and(|authority| {
-            let named = !authority.host().is_empty() && !address.contains('@');
-            named && authority.port_u16().is_some()
+        let is_valid = authority.is_some_and(|authority| {
+            let has_host = !authority.host().is_empty() && !address.contains('@');
+            has_host && authority.port_u16().is_some()
         });
-        if !whole {
+        if !is_valid {
             return Err(ClientError::Address { found: address.clone() });
         }
     }

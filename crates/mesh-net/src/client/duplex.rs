@@ -24,7 +24,7 @@ pub struct StreamSender {
 /// The receiving half of the agent stream.
 #[derive(Debug)]
 pub struct StreamReceiver {
-    reply: RawResponse,
+    response: RawResponse,
     reader: FrameReader<ToAgent>,
 }
 
@@ -55,13 +55,13 @@ impl Client {
             queue.recv().await.map(|frame: Bytes| (Ok::<_, Infallible>(frame), queue))
         });
         let path = super::routes::path(mesh_core::api::RouteId::Stream, "");
-        let reply = self.open(&path, level, || reqwest::Body::wrap_stream(body)).await?;
-        if reply.response.version() != http::Version::HTTP_2 {
-            let why = format!("it speaks {:?}, expected HTTP/2.0", reply.response.version());
-            return Err(ClientError::Malformed { address: reply.address, why });
+        let response = self.open(&path, level, || reqwest::Body::wrap_stream(body)).await?;
+        if response.response.version() != http::Version::HTTP_2 {
+            let reason = format!("it speaks {:?}, expected HTTP/2.0", response.response.version());
+            return Err(ClientError::Malformed { address: response.address, why: reason });
         }
-        sender.address.clone_from(&reply.address);
-        Ok((sender, StreamReceiver { reply, reader: FrameReader::new() }))
+        sender.address.clone_from(&response.address);
+        Ok((sender, StreamReceiver { response, reader: FrameReader::new() }))
     }
 }
 
@@ -88,7 +88,7 @@ impl StreamSender {
 impl StreamReceiver {
     /// Returns the server's address, as `host:port`.
     pub fn server(&self) -> &str {
-        &self.reply.address
+        &self.response.address
     }
 
     /// Returns the next message, or `None` if the server closed the stream.
@@ -101,18 +101,18 @@ impl StreamReceiver {
     pub async fn recv(&mut self) -> Result<Option<ToAgent>, ClientError> {
         loop {
             let message = self.reader.next().map_err(|error| ClientError::Malformed {
-                address: self.reply.address.clone(),
+                address: self.response.address.clone(),
                 why: error.to_string(),
             })?;
             if message.is_some() {
                 return Ok(message);
             }
-            match next_chunk(&mut self.reply).await? {
+            match next_chunk(&mut self.response).await? {
                 Some(chunk) => self.reader.push(chunk),
                 None if self.reader.is_empty() => return Ok(None),
                 None => {
-                    let why = "the stream closed in the middle of a message".to_owned();
-                    return Err(ClientError::Lost { address: self.reply.address.clone(), why });
+                    let reason = "the stream closed in the middle of a message".to_owned();
+                    return Err(ClientError::Lost { address: self.response.address.clone(), why: reason });
                 }
             }
         }

@@ -183,7 +183,7 @@ fn kind_of(status: u16) -> ErrorKind {
 /// the alert arrives. The server never reads that request.
 pub(crate) fn certificate_alert(error: &(dyn std::error::Error + 'static)) -> Option<String> {
     use rustls::AlertDescription as A;
-    let ours = [
+    let certificate_alerts = [
         A::BadCertificate,
         A::UnsupportedCertificate,
         A::CertificateRevoked,
@@ -201,8 +201,8 @@ pub(crate) fn certificate_alert(error: &(dyn std::error::Error + 'static)) -> Op
             None if error.is::<std::io::Error>() => error.to_string(),
             None => String::new(),
         };
-        let is = |alert: &&A| text == rustls::Error::AlertReceived(**alert).to_string();
-        if let Some(alert) = ours.iter().find(is) {
+        let matches_alert = |alert: &&A| text == rustls::Error::AlertReceived(**alert).to_string();
+        if let Some(alert) = certificate_alerts.iter().find(matches_alert) {
             return Some(format!("{alert:?}"));
         }
         next = error.source();

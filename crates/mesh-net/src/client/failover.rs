@@ -39,25 +39,25 @@ impl AttemptFailure {
 
 /// Classifies a transport error.
 pub(super) fn classify_transport_error(
-    error: &reqwest::Error, address: &str, safe: bool,
+    error: &reqwest::Error, address: &str, idempotent: bool,
 ) -> AttemptFailure {
-    let (address, why) = (address.to_owned(), Chain(error).to_string());
+    let (address, reason) = (address.to_owned(), Chain(error).to_string());
     if error.is_connect() || error.is_builder() {
-        return AttemptFailure::NotSent(ClientError::Lost { address, why });
+        return AttemptFailure::NotSent(ClientError::Lost { address, why: reason });
     }
-    if let Some(why) = certificate_alert(error) {
-        return AttemptFailure::Final(ClientError::Rejected { address, why });
+    if let Some(reason) = certificate_alert(error) {
+        return AttemptFailure::Final(ClientError::Rejected { address, why: reason });
     }
-    AttemptFailure::Lost(match safe {
-        true => ClientError::Lost { address, why },
-        false => ClientError::Unknown { address, why },
+    AttemptFailure::Lost(match idempotent {
+        true => ClientError::Lost { address, why: reason },
+        false => ClientError::Unknown { address, why: reason },
     })
 }
 
 /// Returns the error for a request that timed out.
-pub(super) fn timeout_error(address: &str, after: Duration, safe: bool) -> ClientError {
+pub(super) fn timeout_error(address: &str, after: Duration, idempotent: bool) -> ClientError {
     let address = address.to_owned();
-    match safe {
+    match idempotent {
         true => ClientError::Timeout { address, after },
         false => ClientError::Unknown { address, why: format!("timed out after {after:?}") },
     }
@@ -70,10 +70,10 @@ pub(super) fn unknown_outcome_error(error: ClientError, address: &str) -> Client
 
 /// Classifies a non-2xx response.
 pub(super) async fn classify_error_response(
-    reply: RawResponse, until: Instant, safe: bool,
+    response: RawResponse, deadline: Instant, idempotent: bool,
 ) -> AttemptFailure {
-    let status = reply.response.status();
-    let body = tokio::time::timeout_at(until, collect(reply, ANSWER_BYTES_MAX)).await;
+    let status = response.response.status();
+    let body = tokio::time::timeout_at(deadline, collect(response, ANSWER_BYTES_MAX)).await;
     let body = body.ok().and_then(Result::ok).unwrap_or_default();
     let error = serde_json::from_slice(&body).unwrap_or_else(|_| foreign_error(status, &body));
     let no_leader = status == StatusCode::SERVICE_UNAVAILABLE && error.code == NO_LEADER;
@@ -81,7 +81,7 @@ pub(super) async fn classify_error_response(
     match status {
         StatusCode::SERVICE_UNAVAILABLE if no_leader => AttemptFailure::NoLeader(error),
         // Another server may be able to serve a read.
-        StatusCode::SERVICE_UNAVAILABLE if safe => AttemptFailure::Lost(error),
+        StatusCode::SERVICE_UNAVAILABLE if idempotent => AttemptFailure::Lost(error),
         _ => AttemptFailure::Final(error),
     }
 }

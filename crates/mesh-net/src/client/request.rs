@@ -105,7 +105,7 @@ pub(super) struct ApiRequest {
     pub(super) query: Vec<(&'static str, String)>,
     pub(super) body: Option<(&'static str, Bytes)>,
     /// Whether the request is safe to retry.
-    pub(super) safe: bool,
+    pub(super) idempotent: bool,
     /// How long the server may block before responding.
     pub(super) wait: Duration,
 }
@@ -136,39 +136,39 @@ impl Client {
     pub fn set_addresses(&self, addresses: Vec<String>) -> Result<(), ClientError> {
         let addresses = check_addresses(addresses)?;
         // Keep the preferred server if it is still in the list.
-        let good = self.preferred();
-        let index = addresses.iter().position(|address| *address == good).unwrap_or(0);
+        let preferred = self.preferred();
+        let index = addresses.iter().position(|address| *address == preferred).unwrap_or(0);
         self.shared.addresses.store(Arc::new(addresses));
-        self.shared.good.store(index, Ordering::Relaxed);
+        self.shared.preferred.store(index, Ordering::Relaxed);
         Ok(())
     }
 
     /// Returns the server that is tried first, which is the last one that responded.
     pub fn preferred(&self) -> String {
         let addresses = self.shared.addresses.load();
-        let good = self.shared.good.load(Ordering::Relaxed) % addresses.len();
-        addresses[good].clone()
+        let preferred = self.shared.preferred.load(Ordering::Relaxed) % addresses.len();
+        addresses[preferred].clone()
     }
 
     /// Makes the next server the preferred one.
     pub fn prefer_next(&self) {
-        self.shared.good.fetch_add(1, Ordering::Relaxed);
+        self.shared.preferred.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Makes the server at `address` the preferred one, if it is in the list.
     pub fn prefer(&self, address: &str) {
         let addresses = self.shared.addresses.load();
         if let Some(index) = addresses.iter().position(|known| known == address) {
-            self.shared.good.store(index, Ordering::Relaxed);
+            self.shared.preferred.store(index, Ordering::Relaxed);
         }
     }
 
-    /// Sends `call` and decodes the JSON response.
+    /// Sends `request` and decodes the JSON response.
     pub(super) async fn read<T: DeserializeOwned>(
-        &self, call: ApiRequest,
+        &self, request: ApiRequest,
     ) -> Result<Response<T>, ClientError> {
-        let (headers, address, body) = self.bytes(call, ANSWER_BYTES_MAX).await?;
-        let malformed = |why: String| ClientError::Malformed { address: address.clone(), why };
+        let (headers, address, body) = self.bytes(request, ANSWER_BYTES_MAX).await?;
+        let malformed = |reason: String| ClientError::Malformed { address: address.clone(), why: reason };
         let value = serde_json::from_slice(&body).map_err(|e| malformed(e.to_string()))?;
         let revision = match headers.get(REVISION_HEADER).map(HeaderValue::to_str) {
             None => Revision::ZERO,
@@ -181,13 +181,13 @@ impl Client {
         Ok(Response { value, revision, known_leader })
     }
 
-    /// Sends `call` and reads the whole response body, up to `max` bytes.
+    /// Sends `request` and reads the whole response body, up to `max` bytes.
     pub(super) async fn bytes(
-        &self, call: ApiRequest, max: usize,
+        &self, request: ApiRequest, max: usize,
     ) -> Result<(HeaderMap, String, Bytes), ClientError> {
-        let deadline = Instant::now() + self.call_timeout + call.wait;
-        let safe = call.safe;
-        let mut reply = self.send(call, deadline).await?;
+        let deadline = Instant::now() + self.call_timeout + request.wait;
+        let idempotent = request.idempotent;
+        let mut reply = self.send(request, deadline).await?;
         let headers = std::mem::take(reply.response.headers_mut());
         let address = reply.address.clone();
         let collected = tokio::time::timeout_at(deadline, collect(reply, max)).await;
@@ -197,16 +197,16 @@ impl Client {
         });
         // The write got a 2xx status, so it was applied and only the response body is missing.
         let body = body
-            .map_err(|error| if safe { error } else { unknown_outcome_error(error, &address) })?;
+            .map_err(|error| if idempotent { error } else { unknown_outcome_error(error, &address) })?;
         Ok((headers, address, body))
     }
 
-    /// Sends `call` until a server responds with 2xx or it can no longer be retried.
+    /// Sends `request` until a server responds with 2xx or it can no longer be retried.
     pub(super) async fn send(
-        &self, call: ApiRequest, deadline: Instant,
+        &self, request: ApiRequest, deadline: Instant,
     ) -> Result<RawResponse, ClientError> {
         loop {
-            let error = match self.try_each_server(&call, deadline).await {
+            let error = match self.try_each_server(&request, deadline).await {
                 Ok(reply) => return Ok(reply),
                 Err(AttemptFailure::NoLeader(error)) => error,
                 Err(
@@ -226,29 +226,29 @@ impl Client {
 
     /// Tries each server at most once, starting with the preferred one.
     async fn try_each_server(
-        &self, call: &ApiRequest, deadline: Instant,
+        &self, request: &ApiRequest, deadline: Instant,
     ) -> Result<RawResponse, AttemptFailure> {
         let addresses = self.shared.addresses.load_full();
-        let first = self.shared.good.load(Ordering::Relaxed);
+        let first = self.shared.preferred.load(Ordering::Relaxed);
         let mut tried = Vec::new();
-        let mut worst = None;
+        let mut last_failure = None;
         for step in 0..addresses.len() {
             let index = (first + step) % addresses.len();
             let address = &addresses[index];
-            let until = attempt_deadline(call, deadline, addresses.len() - step);
-            match self.attempt(call, address, until).await {
+            let until = attempt_deadline(request, deadline, addresses.len() - step);
+            match self.attempt(request, address, until).await {
                 Ok(reply) => {
-                    self.shared.good.store(index, Ordering::Relaxed);
+                    self.shared.preferred.store(index, Ordering::Relaxed);
                     return Ok(reply);
                 }
                 Err(AttemptFailure::NotSent(error)) => {
                     tried.push(format!("{address}: {}", Chain(&error)))
                 }
-                Err(AttemptFailure::Lost(error)) if call.safe => {
-                    worst = Some(AttemptFailure::Lost(error))
+                Err(AttemptFailure::Lost(error)) if request.idempotent => {
+                    last_failure = Some(AttemptFailure::Lost(error))
                 }
                 Err(AttemptFailure::NoLeader(error)) => {
-                    worst = Some(AttemptFailure::NoLeader(error))
+                    last_failure = Some(AttemptFailure::NoLeader(error))
                 }
                 Err(other) => return Err(other),
             }
@@ -256,34 +256,34 @@ impl Client {
                 break;
             }
         }
-        Err(worst.unwrap_or(AttemptFailure::NotSent(ClientError::Unreachable { tried })))
+        Err(last_failure.unwrap_or(AttemptFailure::NotSent(ClientError::Unreachable { tried })))
     }
 
     /// Sends the request to one server.
     async fn attempt(
-        &self, call: &ApiRequest, address: &str, until: Instant,
+        &self, api_request: &ApiRequest, address: &str, deadline: Instant,
     ) -> Result<RawResponse, AttemptFailure> {
         let http = self.shared.http().map_err(AttemptFailure::Final)?;
-        let url = format!("https://{address}{}", call.path);
-        let mut request = http.client.request(call.method.clone(), url);
-        if !call.query.is_empty() {
-            request = request.query(&call.query);
+        let url = format!("https://{address}{}", api_request.path);
+        let mut request = http.client.request(api_request.method.clone(), url);
+        if !api_request.query.is_empty() {
+            request = request.query(&api_request.query);
         }
         if let Some(value) = &self.shared.authorization {
             request = request.header(header::AUTHORIZATION, value.clone());
         }
-        if let Some((content_type, body)) = &call.body {
+        if let Some((content_type, body)) = &api_request.body {
             request = request.header(header::CONTENT_TYPE, *content_type).body(body.clone());
         }
         let started = Instant::now();
-        let response = match tokio::time::timeout_at(until, request.send()).await {
+        let response = match tokio::time::timeout_at(deadline, request.send()).await {
             Ok(Ok(response)) => response,
-            Ok(Err(error)) => return Err(classify_transport_error(&error, address, call.safe)),
+            Ok(Err(error)) => return Err(classify_transport_error(&error, address, api_request.idempotent)),
             Err(_) => {
                 return Err(AttemptFailure::Lost(timeout_error(
                     address,
                     started.elapsed(),
-                    call.safe,
+                    api_request.idempotent,
                 )));
             }
         };
@@ -291,7 +291,7 @@ impl Client {
         if reply.response.status().is_success() {
             return Ok(reply);
         }
-        Err(classify_error_response(reply, until, call.safe).await)
+        Err(classify_error_response(reply, deadline, api_request.idempotent).await)
     }
 
     /// Opens the full-duplex request of the agent stream on the first server that is ready.
@@ -305,7 +305,7 @@ impl Client {
             path: "/v1/ready".to_owned(),
             query: Vec::new(),
             body: None,
-            safe: true,
+            idempotent: true,
             wait: Duration::ZERO,
         };
         let address = self.send(probe, deadline).await?.address;
@@ -333,14 +333,14 @@ impl Client {
     }
 }
 
-/// Returns the deadline for one server when `left` servers remain. A read that hangs must leave
+/// Returns the deadline for one server when `servers_left` servers remain. A read that hangs must leave
 /// time for the others, while writes and blocking queries get all the remaining time.
-fn attempt_deadline(call: &ApiRequest, deadline: Instant, left: usize) -> Instant {
-    if !call.safe || !call.wait.is_zero() {
+fn attempt_deadline(request: &ApiRequest, deadline: Instant, servers_left: usize) -> Instant {
+    if !request.idempotent || !request.wait.is_zero() {
         return deadline;
     }
     let now = Instant::now();
-    let parts = u32::try_from(left).unwrap_or(u32::MAX).max(1);
+    let parts = u32::try_from(servers_left).unwrap_or(u32::MAX).max(1);
     let part = (deadline - now.min(deadline)) / parts;
     deadline.min(now + part.max(READ_SHARE_MIN))
 }
@@ -361,10 +361,10 @@ pub(super) async fn collect(mut reply: RawResponse, max: usize) -> Result<Bytes,
 /// response.
 pub(super) async fn next_chunk(reply: &mut RawResponse) -> Result<Option<Bytes>, ClientError> {
     reply.response.chunk().await.map_err(|error| {
-        let (address, why) = (reply.address.clone(), Chain(&error).to_string());
+        let (address, reason) = (reply.address.clone(), Chain(&error).to_string());
         match certificate_alert(&error) {
-            Some(why) => ClientError::Rejected { address, why },
-            None => ClientError::Lost { address, why },
+            Some(reason) => ClientError::Rejected { address, why: reason },
+            None => ClientError::Lost { address, why: reason },
         }
     })
 }

@@ -205,8 +205,8 @@ impl Client {
     /// Returns a `ClientError`, whose `kind` indicates how to react.
     pub async fn why(&self, query: &WhyQuery) -> Result<Response<WhyResponse>, ClientError> {
         // The request is a POST but changes nothing, so it is safe to retry.
-        let call = ApiRequest { safe: true, ..call(RouteId::Why, "", Some(json(query)?)) };
-        self.read(call).await
+        let request = ApiRequest { idempotent: true, ..call(RouteId::Why, "", Some(json(query)?)) };
+        self.read(request).await
     }
 
     /// Returns the responding server's metrics as OpenMetrics text.
@@ -214,8 +214,8 @@ impl Client {
     /// # Errors
     /// Returns a `ClientError`, whose `kind` indicates how to react.
     pub async fn metrics(&self) -> Result<String, ClientError> {
-        let call = call(RouteId::Metrics, "", None);
-        let (_, address, body) = self.bytes(call, ANSWER_BYTES_MAX).await?;
+        let request = call(RouteId::Metrics, "", None);
+        let (_, address, body) = self.bytes(request, ANSWER_BYTES_MAX).await?;
         String::from_utf8(body.into())
             .map_err(|error| ClientError::Malformed { address, why: error.to_string() })
     }
@@ -231,18 +231,18 @@ impl Client {
         &self, sink: &mut (impl AsyncWrite + Unpin),
     ) -> Result<u64, ClientError> {
         let deadline = Instant::now() + self.call_timeout;
-        let mut reply = self.send(call(RouteId::SaveSnapshot, "", None), deadline).await?;
+        let mut response = self.send(call(RouteId::SaveSnapshot, "", None), deadline).await?;
         let mut written = 0;
         loop {
-            let next = tokio::time::timeout(self.call_timeout, next_chunk(&mut reply)).await;
+            let next = tokio::time::timeout(self.call_timeout, next_chunk(&mut response)).await;
             let next = next.unwrap_or_else(|_| {
-                let (address, after) = (reply.address.clone(), self.call_timeout);
+                let (address, after) = (response.address.clone(), self.call_timeout);
                 Err(ClientError::Timeout { address, after })
             })?;
             let Some(chunk) = next else { break };
             written += chunk.len();
             if written > SNAPSHOT_BYTES_MAX {
-                let (address, max) = (reply.address, SNAPSHOT_BYTES_MAX);
+                let (address, max) = (response.address, SNAPSHOT_BYTES_MAX);
                 return Err(ClientError::TooLarge { address, max });
             }
             sink.write_all(&chunk).await.map_err(ClientError::Sink)?;
@@ -305,7 +305,7 @@ pub(super) fn path(id: RouteId, segment: &str) -> String {
 pub(super) fn call(id: RouteId, segment: &str, body: Option<(&'static str, Bytes)>) -> ApiRequest {
     let method = Method::from_bytes(spec(id).method.as_bytes()).unwrap_or_default();
     let (safe, path) = (method == Method::GET, path(id, segment));
-    ApiRequest { method, path, query: Vec::new(), body, safe, wait: Duration::ZERO }
+    ApiRequest { method, path, query: Vec::new(), body, idempotent: safe, wait: Duration::ZERO }
 }
 
 pub(super) fn json(body: &impl Serialize) -> Result<(&'static str, Bytes), ClientError> {

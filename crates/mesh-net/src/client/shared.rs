@@ -17,7 +17,7 @@ use crate::tls::{Expected, Svid, SvidSource, TrustStore, client_config};
 pub(super) struct ClientShared {
     pub(super) addresses: ArcSwap<Vec<String>>,
     /// The index of the server that last responded.
-    pub(super) good: AtomicUsize,
+    pub(super) preferred: AtomicUsize,
     trust: Arc<TrustStore>,
     expected: Expected,
     identity: Option<Arc<SvidSource>>,
@@ -44,7 +44,7 @@ impl ClientShared {
         let http = make_http(&trust, &expected, identity.as_ref(), connect_timeout)?;
         Ok(Self {
             addresses: ArcSwap::from_pointee(addresses),
-            good: AtomicUsize::new(0),
+            preferred: AtomicUsize::new(0),
             trust,
             expected,
             identity,

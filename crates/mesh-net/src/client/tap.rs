@@ -12,7 +12,7 @@ use crate::limits::client::TAP_IDLE_TIMEOUT;
 /// A stream of tap events from the agents. Dropping it ends the tap.
 #[derive(Debug)]
 pub struct TapStream {
-    reply: RawResponse,
+    response: RawResponse,
     buffer: BytesMut,
 }
 
@@ -23,9 +23,9 @@ impl Client {
     /// Returns a `ClientError`, whose `kind` indicates how to react.
     pub async fn tap(&self, request: &TapRequest) -> Result<TapStream, ClientError> {
         // Safe to retry: a duplicate only adds a second audit log entry.
-        let call = ApiRequest { safe: true, ..call(RouteId::Tap, "", Some(json(request)?)) };
-        let reply = self.send(call, Instant::now() + self.call_timeout).await?;
-        Ok(TapStream { reply, buffer: BytesMut::new() })
+        let call = ApiRequest { idempotent: true, ..call(RouteId::Tap, "", Some(json(request)?)) };
+        let response = self.send(call, Instant::now() + self.call_timeout).await?;
+        Ok(TapStream { response, buffer: BytesMut::new() })
     }
 }
 
@@ -45,25 +45,25 @@ impl TapStream {
                 if !line.is_empty() {
                     return serde_json::from_slice(&line)
                         .map(Some)
-                        .map_err(|why| self.malformed(&why));
+                        .map_err(|error| self.malformed(&error));
                 }
             }
             if self.buffer.len() > ANSWER_BYTES_MAX {
                 return Err(self.malformed(&"a line exceeds the size limit"));
             }
-            let next = timeout(TAP_IDLE_TIMEOUT, next_chunk(&mut self.reply)).await;
-            let late = |_| {
-                let address = self.reply.address.clone();
+            let next = timeout(TAP_IDLE_TIMEOUT, next_chunk(&mut self.response)).await;
+            let timed_out = |_| {
+                let address = self.response.address.clone();
                 ClientError::Timeout { address, after: TAP_IDLE_TIMEOUT }
             };
-            match next.map_err(late)?? {
+            match next.map_err(timed_out)?? {
                 Some(chunk) => self.buffer.extend_from_slice(&chunk),
                 None => return Ok(None),
             }
         }
     }
 
-    fn malformed(&self, why: &dyn std::fmt::Display) -> ClientError {
-        ClientError::Malformed { address: self.reply.address.clone(), why: why.to_string() }
+    fn malformed(&self, reason: &dyn std::fmt::Display) -> ClientError {
+        ClientError::Malformed { address: self.response.address.clone(), why: reason.to_string() }
     }
 }

@@ -198,7 +198,7 @@ async fn response_size_is_limited() {
         path: "/v1/nodes".to_owned(),
         query: Vec::new(),
         body: None,
-        safe: true,
+        idempotent: true,
         wait: Duration::ZERO,
     };
     assert!(client.bytes(call(), 5_000).await.is_ok());

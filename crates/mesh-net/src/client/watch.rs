@@ -21,7 +21,7 @@ pub struct Watch<F> {
     read: F,
     consistency: Consistency,
     wait: Duration,
-    last: Revision,
+    last_revision: Revision,
     errors: u32,
 }
 
@@ -46,8 +46,8 @@ impl Client {
         F: FnMut(Client, ReadOptions) -> Fut,
         Fut: Future<Output = Result<Response<T>, ClientError>>,
     {
-        let (client, last) = (self.clone(), Revision::ZERO);
-        Watch { client, read, consistency, wait, last, errors: 0 }
+        let (client, last_revision) = (self.clone(), Revision::ZERO);
+        Watch { client, read, consistency, wait, last_revision, errors: 0 }
     }
 }
 
@@ -55,7 +55,7 @@ impl<F> Watch<F> {
     /// Returns the revision of the last response, or `Revision::ZERO` before the first one and
     /// after the revision went backwards.
     pub fn revision(&self) -> Revision {
-        self.last
+        self.last_revision
     }
 
     /// Waits for the next response whose revision differs from the previous one.
@@ -76,24 +76,24 @@ impl<F> Watch<F> {
         }
         loop {
             let wait =
-                (self.last > Revision::ZERO).then_some(Wait { index: self.last, wait: self.wait });
+                (self.last_revision > Revision::ZERO).then_some(Wait { index: self.last_revision, wait: self.wait });
             let options = ReadOptions { consistency: self.consistency, wait };
             let started = Instant::now();
-            let answer = match (self.read)(self.client.clone(), options).await {
-                Ok(answer) => answer,
+            let response = match (self.read)(self.client.clone(), options).await {
+                Ok(response) => response,
                 Err(error) => {
                     self.errors = self.errors.saturating_add(1);
                     return Err(error);
                 }
             };
             self.errors = 0;
-            if wait.is_some() && answer.revision == self.last {
+            if wait.is_some() && response.revision == self.last_revision {
                 tokio::time::sleep_until(started + POLL_PAUSE).await;
                 continue;
             }
-            let backwards = answer.revision < self.last;
-            self.last = if backwards { Revision::ZERO } else { answer.revision };
-            return Ok(answer);
+            let backwards = response.revision < self.last_revision;
+            self.last_revision = if backwards { Revision::ZERO } else { response.revision };
+            return Ok(response);
         }
     }
 

@@ -91,7 +91,7 @@ fn every_kind_of_socket_is_inherited() {
     let never = || -> io::Result<UnixListener> { Err(io::ErrorKind::Unsupported.into()) };
     let _unix = now.unix(&path, never).unwrap();
     let _all = (now.tcp(tcp).unwrap(), now.udp(udp).unwrap());
-    assert!(now.lock().given.is_empty());
+    assert!(now.lock().inherited.is_empty());
     UnixStream::connect(&path).unwrap();
 
     let sockets = hand_over_sockets(&now);

@@ -11,23 +11,23 @@ use super::{NamedTable, SettingProblem, Settings, SettingsError};
 #[derive(Debug)]
 pub struct Reader<'a> {
     settings: &'a Settings,
-    wrong: Vec<SettingProblem>,
+    problems: Vec<SettingProblem>,
 }
 
 impl<'a> Reader<'a> {
     /// Creates a reader for `settings`.
     pub fn new(settings: &'a Settings) -> Self {
-        Self { settings, wrong: Vec::new() }
+        Self { settings, problems: Vec::new() }
     }
 
-    /// Returns `found` if there were no problems.
+    /// Returns `value` if there were no problems.
     ///
     /// # Errors
     /// Returns all problems that were recorded.
-    pub fn finish<T>(self, found: Option<T>) -> Result<T, SettingsError> {
-        match found {
-            Some(found) if self.wrong.is_empty() => Ok(found),
-            Some(_) | None => Err(SettingsError(self.wrong)),
+    pub fn finish<T>(self, value: Option<T>) -> Result<T, SettingsError> {
+        match value {
+            Some(value) if self.problems.is_empty() => Ok(value),
+            Some(_) | None => Err(SettingsError(self.problems)),
         }
     }
 
@@ -67,7 +67,7 @@ impl<'a> Reader<'a> {
         if let Some(text) = self.settings.text(name) {
             return match text.parse() {
                 Ok(value) => Some(value),
-                Err(why) => self.refuse(name, format!("{why}")),
+                Err(error) => self.refuse(name, format!("{why}")),
             };
         }
         let found = host_label(host).parse().ok();
@@ -81,11 +81,11 @@ impl<'a> Reader<'a> {
 
     /// Records `message` as a problem with the setting `name`.
     pub fn refuse<T>(&mut self, name: &'static str, message: String) -> Option<T> {
-        let wrong = match self.settings.table.find(name) {
+        let problem = match self.settings.table.find(name) {
             Some(key) => self.settings.problem_for(key, message),
             None => SettingProblem::Missing(message),
         };
-        self.wrong.push(wrong);
+        self.problems.push(problem);
         None
     }
 
@@ -98,14 +98,14 @@ impl<'a> Reader<'a> {
     pub fn refuse_in<T>(
         &mut self, table: &NamedTable, key: Option<&str>, message: String,
     ) -> Option<T> {
-        let given = key.and_then(|key| table.given.get(key)).and_then(|given| given.span.clone());
-        self.wrong.push(self.settings.at(given.unwrap_or_else(|| table.span.clone()), message));
+        let given = key.and_then(|key| table.values.get(key)).and_then(|given| given.span.clone());
+        self.problems.push(self.settings.at(given.unwrap_or_else(|| table.span.clone()), message));
         None
     }
 
     /// Records that a required setting is missing.
     pub fn missing(&mut self, message: String) {
-        self.wrong.push(SettingProblem::Missing(message));
+        self.problems.push(SettingProblem::Missing(message));
     }
 }
 

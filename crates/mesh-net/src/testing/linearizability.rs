@@ -53,8 +53,8 @@ pub struct PendingOperation(usize);
 
 #[derive(Clone, Debug)]
 enum Event {
-    Ask { key: usize, ask: Operation },
-    Answer { of: usize, told: OperationResult },
+    Invoke { key: usize, operation: Operation },
+    Response { invocation: usize, result: OperationResult },
 }
 
 /// A response that no ordering of the operations can explain.
@@ -82,23 +82,23 @@ impl fmt::Display for Violation {
 
 impl History {
     /// Records an invocation. Call this before sending the operation.
-    pub fn ask(&self, key: usize, ask: Operation) -> PendingOperation {
+    pub fn ask(&self, key: usize, operation: Operation) -> PendingOperation {
         let mut events = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        events.push(Event::Ask { key, ask });
+        events.push(Event::Invoke { key, operation });
         PendingOperation(events.len() - 1)
     }
 
     /// Records a response. Call this after receiving it.
-    pub fn answer(&self, asked: PendingOperation, told: OperationResult) {
+    pub fn answer(&self, pending: PendingOperation, result: OperationResult) {
         let mut events = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        events.push(Event::Answer { of: asked.0, told });
+        events.push(Event::Response { invocation: pending.0, result });
     }
 
     /// Returns the number of operations with a conclusive response.
     pub fn answered(&self) -> usize {
         let events = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let tells = |event: &&Event| matches!(event, Event::Answer { told, .. } if *told != OperationResult::Nothing);
-        events.iter().filter(tells).count()
+        let is_conclusive = |event: &&Event| matches!(event, Event::Response { result, .. } if *result != OperationResult::Nothing);
+        events.iter().filter(is_conclusive).count()
     }
 
     /// Checks that the history of every register is linearizable.
@@ -110,12 +110,12 @@ impl History {
         let mut keys: BTreeMap<usize, Vec<Step>> = BTreeMap::new();
         for (index, event) in events.iter().enumerate() {
             match event {
-                Event::Ask { key, ask } => {
-                    keys.entry(*key).or_default().push(Step::Ask(index, *ask));
+                Event::Invoke { key, operation } => {
+                    keys.entry(*key).or_default().push(Step::Invoke(index, *operation));
                 }
-                Event::Answer { of, told } => {
-                    if let Some(Event::Ask { key, .. }) = events.get(*of) {
-                        keys.entry(*key).or_default().push(Step::Answer(*of, *told));
+                Event::Response { invocation, result } => {
+                    if let Some(Event::Invoke { key, .. }) = events.get(*invocation) {
+                        keys.entry(*key).or_default().push(Step::Response(*invocation, *result));
                     }
                 }
             }
@@ -127,57 +127,57 @@ impl History {
 /// An event in one register's history.
 #[derive(Clone, Copy, Debug)]
 enum Step {
-    Ask(usize, Operation),
-    Answer(usize, OperationResult),
+    Invoke(usize, Operation),
+    Response(usize, OperationResult),
 }
 
 /// One possible state: the register's value, and which pending operations have already taken
 /// effect.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Candidate {
-    holds: Value,
-    happened: BTreeSet<usize>,
+    value: Value,
+    applied: BTreeSet<usize>,
 }
 
 /// A pending operation and the outcome that it will eventually report.
 #[derive(Clone, Copy, Debug)]
 struct OpenOperation {
-    ask: Operation,
-    told: OperationResult,
+    operation: Operation,
+    result: OperationResult,
 }
 
 fn check_register(key: usize, steps: &[Step]) -> Result<(), Violation> {
-    let told: BTreeMap<usize, OperationResult> = steps
+    let outcome: BTreeMap<usize, OperationResult> = steps
         .iter()
         .filter_map(|step| match step {
-            Step::Answer(of, told) => Some((*of, *told)),
-            Step::Ask(..) => None,
+            Step::Response(invocation, outcome) => Some((*invocation, *outcome)),
+            Step::Invoke(..) => None,
         })
         .collect();
     let seen = observed_values(steps);
     let mut open: BTreeMap<usize, OpenOperation> = BTreeMap::new();
-    let mut pasts = BTreeSet::from([Candidate { holds: None, happened: BTreeSet::new() }]);
+    let mut candidates = BTreeSet::from([Candidate { value: None, applied: BTreeSet::new() }]);
     for step in steps {
         match *step {
-            Step::Ask(id, ask) => {
-                let told = told.get(&id).copied().unwrap_or(OperationResult::Nothing);
-                if matters(ask, told, &seen) {
-                    open.insert(id, OpenOperation { ask, told });
-                    pasts =
-                        pasts.into_iter().map(|past| apply_matching_reads(past, &open)).collect();
+            Step::Invoke(id, operation) => {
+                let outcome = outcome.get(&id).copied().unwrap_or(OperationResult::Nothing);
+                if matters(operation, outcome, &seen) {
+                    open.insert(id, OpenOperation { operation, result: outcome });
+                    candidates =
+                        candidates.into_iter().map(|candidate| apply_matching_reads(candidate, &open)).collect();
                 }
             }
-            Step::Answer(_, OperationResult::Nothing) => {}
-            Step::Answer(id, told) => {
-                let Some(OpenOperation { ask, .. }) = open.get(&id).copied() else { continue };
-                let next = linearize_through(&pasts, &open, id);
+            Step::Response(_, OperationResult::Nothing) => {}
+            Step::Response(id, outcome) => {
+                let Some(OpenOperation { operation, .. }) = open.get(&id).copied() else { continue };
+                let next = linearize_through(&candidates, &open, id);
                 if next.is_empty() {
-                    let possible: BTreeSet<Value> = pasts.iter().map(|past| past.holds).collect();
+                    let possible: BTreeSet<Value> = candidates.iter().map(|candidate| candidate.value).collect();
                     let possible = possible.into_iter().collect();
-                    return Err(Violation { key, ask, told, possible });
+                    return Err(Violation { key, ask: operation, told: outcome, possible });
                 }
                 open.remove(&id);
-                pasts = next;
+                candidates = next;
             }
         }
     }
@@ -187,9 +187,9 @@ fn check_register(key: usize, steps: &[Step]) -> Result<(), Violation> {
 /// Returns the values that were read, or that a swap expected.
 fn observed_values(steps: &[Step]) -> BTreeSet<Value> {
     let value = |step: &Step| match step {
-        Step::Answer(_, OperationResult::Holds(value)) => Some(*value),
-        Step::Ask(_, Operation::Swap { from, .. }) => Some(*from),
-        Step::Ask(..) | Step::Answer(..) => None,
+        Step::Response(_, OperationResult::Holds(value)) => Some(*value),
+        Step::Invoke(_, Operation::Swap { from, .. }) => Some(*from),
+        Step::Invoke(..) | Step::Response(..) => None,
     };
     steps.iter().filter_map(value).collect()
 }
@@ -197,8 +197,8 @@ fn observed_values(steps: &[Step]) -> BTreeSet<Value> {
 /// Returns whether an operation can affect the result. A rejected one never took effect, and one
 /// with an unknown outcome whose value was never observed can be assumed not to have. Omitting
 /// these keeps the search small.
-fn matters(ask: Operation, told: OperationResult, seen: &BTreeSet<Value>) -> bool {
-    match (told, ask) {
+fn matters(operation: Operation, result: OperationResult, seen: &BTreeSet<Value>) -> bool {
+    match (result, operation) {
         (OperationResult::Refused, _) | (OperationResult::Nothing, Operation::Read) => false,
         (OperationResult::Nothing, Operation::Write(to) | Operation::Swap { to, .. }) => {
             seen.contains(&Some(to))
@@ -207,47 +207,47 @@ fn matters(ask: Operation, told: OperationResult, seen: &BTreeSet<Value>) -> boo
     }
 }
 
-/// Returns the states reachable from `pasts` in which operation `id` has taken effect.
+/// Returns the states reachable from `candidates` in which operation `id` has taken effect.
 fn linearize_through(
-    pasts: &BTreeSet<Candidate>, open: &BTreeMap<usize, OpenOperation>, id: usize,
+    candidates: &BTreeSet<Candidate>, open: &BTreeMap<usize, OpenOperation>, id: usize,
 ) -> BTreeSet<Candidate> {
-    let (mut next, mut known) = (BTreeSet::new(), pasts.clone());
-    let mut left: Vec<Candidate> = pasts.iter().cloned().collect();
-    while let Some(mut past) = left.pop() {
-        if past.happened.remove(&id) {
-            next.insert(past);
+    let (mut next, mut visited) = (BTreeSet::new(), candidates.clone());
+    let mut to_visit: Vec<Candidate> = candidates.iter().cloned().collect();
+    while let Some(mut candidate) = to_visit.pop() {
+        if candidate.applied.remove(&id) {
+            next.insert(candidate);
             continue;
         }
-        for (other, one) in open.iter().filter(|(other, _)| !past.happened.contains(other)) {
-            let Some(holds) = written(past.holds, one.ask) else { continue };
-            let mut happened = past.happened.clone();
-            happened.insert(*other);
-            let after = apply_matching_reads(Candidate { holds: Some(holds), happened }, open);
-            if known.insert(after.clone()) {
-                left.push(after);
+        for (other, pending) in open.iter().filter(|(other, _)| !candidate.applied.contains(other)) {
+            let Some(value) = written(candidate.value, pending.operation) else { continue };
+            let mut applied = candidate.applied.clone();
+            applied.insert(*other);
+            let after = apply_matching_reads(Candidate { value: Some(value), applied }, open);
+            if visited.insert(after.clone()) {
+                to_visit.push(after);
             }
         }
     }
     next
 }
 
-/// Returns the value that `ask` writes to a register that holds `holds`, or `None` if it writes
+/// Returns the value that `operation` writes to a register that holds `value`, or `None` if it writes
 /// nothing.
-fn written(holds: Value, ask: Operation) -> Option<u64> {
-    match ask {
+fn written(value: Value, operation: Operation) -> Option<u64> {
+    match operation {
         Operation::Read => None,
         Operation::Write(to) => Some(to),
-        Operation::Swap { from, to } => (from == holds).then_some(to),
+        Operation::Swap { from, to } => (from == value).then_some(to),
     }
 }
 
 /// Linearizes every pending read that matches the current value. Reads change nothing, so delaying
 /// them would not allow any additional history.
-fn apply_matching_reads(mut past: Candidate, open: &BTreeMap<usize, OpenOperation>) -> Candidate {
-    let now = OperationResult::Holds(past.holds);
-    let fits = open.iter().filter(|(_, one)| one.ask == Operation::Read && one.told == now);
-    past.happened.extend(fits.map(|(id, _)| *id));
-    past
+fn apply_matching_reads(mut candidate: Candidate, open: &BTreeMap<usize, OpenOperation>) -> Candidate {
+    let read_result = OperationResult::Holds(candidate.value);
+    let matching = open.iter().filter(|(_, pending)| pending.operation == Operation::Read && pending.result == read_result);
+    candidate.applied.extend(matching.map(|(id, _)| *id));
+    candidate
 }
 
 #[cfg(test)]

@@ -194,8 +194,8 @@ pub fn describe(error: &(dyn std::error::Error + 'static)) -> String {
     let mut parts: Vec<String> = Vec::new();
     let mut next = Some(error);
     while let Some(error) = next {
-        if let Some(ours) = find_rustls_error(error).and_then(TlsError::cause) {
-            parts.push(describe(ours));
+        if let Some(tls_error) = find_rustls_error(error).and_then(TlsError::cause) {
+            parts.push(describe(tls_error));
             break;
         }
         let text = error.to_string();

@@ -140,21 +140,21 @@ fn check_constraints(cert: &X509Certificate<'_>, id: &SpiffeId) -> Result<(), Tl
 }
 
 fn check_key_usage(cert: &X509Certificate<'_>, id: &SpiffeId) -> Result<(), TlsError> {
-    let broken = |found: String, expected| {
+    let invalid = |found: String, expected| {
         Err(TlsError::KeyUsage { id: id.clone().into(), found, expected })
     };
     let Some(usage) = cert.key_usage().map_err(malformed)? else {
-        return broken("absent".to_owned(), "digitalSignature");
+        return invalid("absent".to_owned(), "digitalSignature");
     };
     let found = usage.value.to_string();
     if !usage.critical {
-        return broken(format!("{found}, not critical"), "a critical extension");
+        return invalid(format!("{found}, not critical"), "a critical extension");
     }
     if !usage.value.digital_signature() {
-        return broken(found, "digitalSignature");
+        return invalid(found, "digitalSignature");
     }
     if usage.value.key_cert_sign() || usage.value.crl_sign() {
-        return broken(found, "neither keyCertSign nor cRLSign");
+        return invalid(found, "neither keyCertSign nor cRLSign");
     }
     Ok(())
 }

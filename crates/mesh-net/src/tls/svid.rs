@@ -96,7 +96,7 @@ impl Svid {
 
     fn certified(&self) -> Option<Arc<CertifiedKey>> {
         let make = || {
-            let failed = |why: &TlsError| tracing::error!(id = %self.id, %why, "private key is not usable with its certificate");
+            let failed = |error: &TlsError| tracing::error!(id = %self.id, why = %error, "private key is not usable with its certificate");
             self.certify().inspect_err(failed).ok().map(Arc::new)
         };
         self.certified.get_or_init(make).clone()

@@ -25,7 +25,7 @@ pub(crate) struct PreparedBundle {
     pub(crate) bundle: Arc<Bundle>,
     pub(crate) anchors: Vec<TrustAnchor<'static>>,
     /// Retired root CAs, trusted only for nodes that are renewing and for `servers`.
-    pub(crate) former: Vec<TrustAnchor<'static>>,
+    pub(crate) retired_anchors: Vec<TrustAnchor<'static>>,
     /// The keys of the known servers.
     pub(crate) servers: HashSet<KeyHash>,
     identities: HashSet<SpiffeId>,
@@ -63,22 +63,22 @@ impl TrustStore {
     }
 
     /// Like `update`, with retired roots for hosts that were offline during a rotation. Listeners
-    /// that accept expired nodes also accept node certificates under a `former` root, and mark them
+    /// that accept expired nodes also accept node certificates under a `retired_roots` root, and mark them
     /// as expired. A server under such a root is accepted if its key is in `servers`.
     ///
     /// # Errors
     /// The same as `update`.
     pub fn update_with(
-        &self, bundle: &Bundle, former: &[CertDer], servers: &[KeyHash],
+        &self, bundle: &Bundle, retired_roots: &[CertDer], servers: &[KeyHash],
     ) -> Result<(), TlsError> {
-        let now = self.0.load();
-        if !now.bundle.roots.is_empty() && now.bundle.trust_domain != bundle.trust_domain {
-            let (found, expected) = (bundle.trust_domain.clone(), now.bundle.trust_domain.clone());
+        let current = self.0.load();
+        if !current.bundle.roots.is_empty() && current.bundle.trust_domain != bundle.trust_domain {
+            let (found, expected) = (bundle.trust_domain.clone(), current.bundle.trust_domain.clone());
             return Err(TlsError::BundleDomain { found, expected });
         }
         let mut trusted = PreparedBundle::new(bundle)?;
-        if !former.is_empty() {
-            trusted.former = anchors(former)?;
+        if !retired_roots.is_empty() {
+            trusted.retired_anchors = anchors(retired_roots)?;
             trusted.servers = servers.iter().copied().collect();
         }
         self.0.store(Arc::new(trusted));
@@ -113,7 +113,7 @@ impl TrustStore {
         &self, certs: Option<&[CertificateDer<'_>]>,
     ) -> Result<Option<PeerIdentity>, TlsError> {
         let mut peer = super::peer_identity(certs)?;
-        let rotated = !self.0.load().former.is_empty();
+        let rotated = !self.0.load().retired_anchors.is_empty();
         if let (Some(peer), Some(certs), true) = (&mut peer, certs, rotated) {
             peer.expired |= self.verify(certs, clock::now()).is_err();
         }
@@ -145,7 +145,7 @@ impl PreparedBundle {
         let mut trusted = Self {
             bundle: Arc::new(bundle.clone()),
             anchors,
-            former: Vec::new(),
+            retired_anchors: Vec::new(),
             servers: HashSet::new(),
             identities: HashSet::new(),
             keys: HashSet::new(),
@@ -196,7 +196,7 @@ pub(crate) fn anchors(roots: &[CertDer]) -> Result<Vec<TrustAnchor<'static>>, Tl
     }
     let parse = |(index, root): (usize, &CertDer)| {
         let der = CertificateDer::from(root.0.as_slice());
-        anchor(&der).map_err(|why| TlsError::Root { index, why: why.to_string() })
+        anchor(&der).map_err(|error| TlsError::Root { index, why: error.to_string() })
     };
     roots.iter().enumerate().map(parse).collect()
 }

@@ -21,7 +21,7 @@ use crate::hash;
 /// A peer's certificate chain, with the usage and time to verify it for.
 struct PresentedChain<'a> {
     leaf: &'a CertificateDer<'a>,
-    others: &'a [CertificateDer<'a>],
+    intermediates: &'a [CertificateDer<'a>],
     usage: KeyUsage,
     now: UnixTime,
     allow_expired: bool,
@@ -42,19 +42,19 @@ fn verify(
         return Err(TlsError::Revoked { id: leaf.id, by });
     }
     let deny = |issuer: &Issuer| trusted.key_or_serial(&issuer.key, &issuer.serial);
-    let Err(why) = verify_chain(&leaf, presented, &trusted.anchors, at, &deny) else {
-        return Ok(leaf.into_peer(expired, presented.others));
+    let Err(error) = verify_chain(&leaf, presented, &trusted.anchors, at, &deny) else {
+        return Ok(leaf.into_peer(expired, presented.intermediates));
     };
     // A host that was offline during a root rotation is recognized by its key, so its issuers may
     // be on the deny list by now. A node may only renew, and renewal compares its key with the one
     // it enrolled with. A server whose key is known is accepted as a server.
-    let renews = presented.allow_expired && leaf.role == CaRole::Node;
-    let serves = leaf.role == CaRole::Server && trusted.servers.contains(&leaf.key);
-    let former = || verify_chain(&leaf, presented, &trusted.former, at, &|_| None);
-    if (renews || serves) && former().is_ok() {
-        return Ok(leaf.into_peer(expired || renews, presented.others));
+    let is_renewing_node = presented.allow_expired && leaf.role == CaRole::Node;
+    let is_known_server = leaf.role == CaRole::Server && trusted.servers.contains(&leaf.key);
+    let verify_retired = || verify_chain(&leaf, presented, &trusted.retired_anchors, at, &|_| None);
+    if (is_renewing_node || is_known_server) && verify_retired().is_ok() {
+        return Ok(leaf.into_peer(expired || is_renewing_node, presented.intermediates));
     }
-    Err(why)
+    Err(error)
 }
 
 /// Verifies a chain outside of a handshake.
@@ -62,18 +62,18 @@ pub(super) fn chain(
     trusted: &PreparedBundle, certs: &[CertificateDer<'_>], now: UnixMillis,
 ) -> Result<PeerIdentity, TlsError> {
     let empty = || TlsError::Pem("no certificate found".to_owned());
-    let (leaf, others) = certs.split_first().ok_or_else(empty)?;
+    let (leaf, intermediates) = certs.split_first().ok_or_else(empty)?;
     let now = UnixTime::since_unix_epoch(Duration::from_millis(now.0));
     let usage = KeyUsage::server_auth();
-    verify(trusted, &PresentedChain { leaf, others, usage, now, allow_expired: false })
+    verify(trusted, &PresentedChain { leaf, intermediates, usage, now, allow_expired: false })
 }
 
 /// Verifies a server under the root whose SHA-256 is `pin`. The server must present that root,
 /// because a joining host knows nothing else about the mesh yet.
 fn verify_pinned(pin: [u8; 32], presented: &PresentedChain<'_>) -> Result<PeerIdentity, TlsError> {
-    let root = presented.others.iter().find(|cert| hash::equal(&hash::sha256(cert), &pin));
+    let root = presented.intermediates.iter().find(|cert| hash::equal(&hash::sha256(cert), &pin));
     let root = root.ok_or(TlsError::Pin { expected: KeyHash(pin) })?;
-    let root = anchor(root).map_err(|why| TlsError::Root { index: 0, why: why.to_string() })?;
+    let root = anchor(root).map_err(|error| TlsError::Root { index: 0, why: error.to_string() })?;
     verify_under_roots(&[root], presented)
 }
 
@@ -84,15 +84,15 @@ fn verify_under_roots(
     let leaf = bounded_leaf(presented)?;
     let (at, expired) = verification_time(&leaf, presented)?;
     verify_chain(&leaf, presented, roots, at, &|_| None)?;
-    Ok(leaf.into_peer(expired, presented.others))
+    Ok(leaf.into_peer(expired, presented.intermediates))
 }
 
 fn bounded_leaf(presented: &PresentedChain<'_>) -> Result<Leaf, TlsError> {
-    let found = presented.others.len() + 1;
+    let found = presented.intermediates.len() + 1;
     if found > CHAIN_CERTS_MAX {
         return Err(TlsError::ChainLength { found });
     }
-    if let Some(large) = presented.others.iter().find(|cert| cert.len() > CERT_BYTES_MAX) {
+    if let Some(large) = presented.intermediates.iter().find(|cert| cert.len() > CERT_BYTES_MAX) {
         return Err(TlsError::CertLength { found: large.len() });
     }
     Leaf::parse(presented.leaf)
@@ -144,7 +144,7 @@ fn verify_chain(
     let end_entity = EndEntityCert::try_from(presented.leaf).map_err(chain)?;
     let algorithms = super::provider().signature_verification_algorithms.all;
     let path = end_entity
-        .verify_for_usage(algorithms, anchors, presented.others, at, presented.usage, None, None)
+        .verify_for_usage(algorithms, anchors, presented.intermediates, at, presented.usage, None, None)
         .map_err(chain)?;
     verify_path(leaf, &path, deny)
 }
@@ -152,10 +152,10 @@ fn verify_chain(
 fn verify_path(
     leaf: &Leaf, path: &VerifiedPath<'_>, deny: &dyn Fn(&Issuer) -> Option<String>,
 ) -> Result<(), TlsError> {
-    let wrong =
+    let wrong_issuer =
         |found: String| TlsError::IssuerRole { id: leaf.id.clone(), found, expected: leaf.role };
     let expected = SpiffeId::ca(&leaf.id.trust_domain, leaf.role);
-    let mut above = 0;
+    let mut depth = 0;
     for cert in path.intermediate_certificates() {
         let der = cert.der();
         let cert = profile::parse(&der)?;
@@ -165,21 +165,21 @@ fn verify_path(
         if let Some(by) = deny(&issuer) {
             return Err(TlsError::Revoked { id: leaf.id.clone(), by: format!("issuer's {by}") });
         }
-        if above == 0 {
+        if depth == 0 {
             let [name] = names[..] else {
-                return Err(wrong(format!("a certificate with {} URI names", names.len())));
+                return Err(wrong_issuer(format!("a certificate with {} URI names", names.len())));
             };
             if name.parse().as_ref() != Ok(&expected) {
-                return Err(wrong(name.to_owned()));
+                return Err(wrong_issuer(name.to_owned()));
             }
         } else if let Some(name) = names.iter().find(|name| is_role(name)) {
             // A role intermediate must never issue sub-CAs, which could claim other roles.
-            return Err(wrong(format!("itself issued under {name}")));
+            return Err(wrong_issuer(format!("itself issued under {name}")));
         }
-        above += 1;
+        depth += 1;
     }
-    if above == 0 {
-        return Err(wrong("the root itself".to_owned()));
+    if depth == 0 {
+        return Err(wrong_issuer("the root itself".to_owned()));
     }
     Ok(())
 }
@@ -205,13 +205,13 @@ impl ServerVerifier {
             Expected::Roots(_) => verify_under_roots(&self.anchors, presented)?,
             Expected::Id(_) | Expected::AnyServer => verify(&self.trust.load(), presented)?,
         };
-        let (fits, expected) = match &self.expected {
+        let (is_expected, expected) = match &self.expected {
             Expected::Id(id) => (peer.id == *id, id.to_string()),
             Expected::AnyServer | Expected::Pin(_) | Expected::Roots(_) => {
                 (peer.id.as_server().is_some(), "a control server".to_owned())
             }
         };
-        if !fits {
+        if !is_expected {
             return Err(TlsError::Unexpected { found: peer.id, expected });
         }
         Ok(peer)
@@ -226,7 +226,7 @@ impl ServerCertVerifier for ServerVerifier {
     ) -> Result<ServerCertVerified, rustls::Error> {
         let presented = PresentedChain {
             leaf: end_entity,
-            others: intermediates,
+            intermediates,
             usage: KeyUsage::server_auth(),
             now,
             allow_expired: false,
@@ -288,7 +288,7 @@ impl ClientCertVerifier for ClientVerifier {
     ) -> Result<ClientCertVerified, rustls::Error> {
         let presented = PresentedChain {
             leaf: end_entity,
-            others: intermediates,
+            intermediates,
             usage: KeyUsage::client_auth(),
             now,
             allow_expired: self.allow_expired,

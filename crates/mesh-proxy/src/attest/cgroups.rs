@@ -36,7 +36,7 @@ pub(super) enum CgroupLookup {
 pub(super) struct CgroupIndex {
     root: PathBuf,
     units: Vec<UnitPath>,
-    known: HashMap<u64, Arc<str>>,
+    paths: HashMap<u64, Arc<str>>,
     elsewhere: HashSet<u64>,
     budget: ScanBudget,
     /// The maximum number of directories visited per unit, so that one unit cannot crowd out the
@@ -49,16 +49,16 @@ impl CgroupIndex {
     pub(super) fn new(root: PathBuf, mut units: Vec<UnitPath>, now: Instant) -> Self {
         units.sort();
         units.dedup();
-        let budget = ScanBudget { left: ScanBudget::FULL, at: now };
-        let (known, elsewhere) = (HashMap::new(), HashSet::new());
-        Self { root, units, known, elsewhere, budget, unit_max: UNIT_DIRECTORIES_MAX }
+        let budget = ScanBudget { tokens: ScanBudget::FULL, refilled_at: now };
+        let (paths, elsewhere) = (HashMap::new(), HashSet::new());
+        Self { root, units, paths, elsewhere, budget, unit_max: UNIT_DIRECTORIES_MAX }
     }
 
     /// Looks up the cgroup `id`, rescanning the units if it is unknown.
     ///
     /// The cgroup must exist before the call, because negative results are cached.
     pub(super) fn find(&mut self, id: u64, now: Instant) -> CgroupLookup {
-        if let Some(path) = self.known.get(&id) {
+        if let Some(path) = self.paths.get(&id) {
             return CgroupLookup::At(path.clone());
         }
         if self.units.is_empty() || self.elsewhere.contains(&id) {
@@ -68,7 +68,7 @@ impl CgroupIndex {
             return CgroupLookup::Unresolved;
         }
         let complete = self.refresh();
-        match self.known.get(&id) {
+        match self.paths.get(&id) {
             Some(path) => CgroupLookup::At(path.clone()),
             None if complete => {
                 if self.elsewhere.len() >= ELSEWHERE_MAX {
@@ -83,13 +83,13 @@ impl CgroupIndex {
 
     /// Rescans the units' cgroups. Returns whether the scan was complete.
     fn refresh(&mut self) -> bool {
-        let mut walk = CgroupScan { found: HashMap::new(), visited: 0, complete: true };
+        let mut scan = CgroupScan { found: HashMap::new(), visited: 0, complete: true };
         for unit in &self.units {
-            walk.scan_unit(&self.root, unit, self.unit_max);
+            scan.scan_unit(&self.root, unit, self.unit_max);
         }
-        self.budget.left -= i64::from(walk.visited.max(WALK_COST_MIN));
-        self.known = walk.found;
-        walk.complete
+        self.budget.tokens -= i64::from(scan.visited.max(WALK_COST_MIN));
+        self.paths = scan.found;
+        scan.complete
     }
 }
 
@@ -99,8 +99,8 @@ impl CgroupIndex {
 /// spends scanning.
 #[derive(Debug)]
 struct ScanBudget {
-    left: i64,
-    at: Instant,
+    tokens: i64,
+    refilled_at: Instant,
 }
 
 impl ScanBudget {
@@ -109,15 +109,15 @@ impl ScanBudget {
 
     /// Returns whether a scan may start. An overdraft must be repaid before the next scan.
     fn allows(&mut self, now: Instant) -> bool {
-        let millis = i64::try_from(now.saturating_duration_since(self.at).as_millis());
+        let millis = i64::try_from(now.saturating_duration_since(self.refilled_at).as_millis());
         let earned = millis.unwrap_or(i64::MAX).saturating_mul(Self::PER_SECOND) / 1_000;
         // Advance the clock only when tokens were earned, so that frequent calls do not lose
         // fractions.
         if earned > 0 {
-            self.left = self.left.saturating_add(earned).min(Self::FULL);
-            self.at = now;
+            self.tokens = self.tokens.saturating_add(earned).min(Self::FULL);
+            self.refilled_at = now;
         }
-        self.left > 0
+        self.tokens > 0
     }
 }
 
@@ -129,7 +129,7 @@ struct CgroupScan {
 
 impl CgroupScan {
     /// Visits the cgroup of `unit` and its descendants, breadth first.
-    fn scan_unit(&mut self, root: &Path, unit: &UnitPath, mut left: usize) {
+    fn scan_unit(&mut self, root: &Path, unit: &UnitPath, mut remaining: usize) {
         let top = root.join(unit.as_str().trim_start_matches('/'));
         let device = match fs::symlink_metadata(&top) {
             Ok(meta) if meta.is_dir() => {
@@ -149,13 +149,13 @@ impl CgroupScan {
                 }
             };
             for entry in entries {
-                if left == 0 || self.found.len() >= CGROUPS_KNOWN_MAX {
+                if remaining == 0 || self.found.len() >= CGROUPS_KNOWN_MAX {
                     self.complete = false;
                     return;
                 }
-                if let Some(below) = self.visit_child(entry, &path, device) {
-                    left -= 1;
-                    queue.push_back(below);
+                if let Some(child) = self.visit_child(entry, &path, device) {
+                    remaining -= 1;
+                    queue.push_back(child);
                 }
             }
         }
@@ -227,8 +227,8 @@ fn root_in(mountinfo: &str) -> Option<PathBuf> {
     mountinfo.lines().find_map(|line| {
         let (mount, source) = line.split_once(" - ")?;
         let mut fields = mount.split(' ').skip(3);
-        let (top, at) = (fields.next()?, fields.next()?);
-        (top == "/" && source.split(' ').next() == Some("cgroup2")).then(|| unescape(at).into())
+        let (mount_root, mount_point) = (fields.next()?, fields.next()?);
+        (mount_root == "/" && source.split(' ').next() == Some("cgroup2")).then(|| unescape(mount_point).into())
     })
 }
 
@@ -308,9 +308,9 @@ mod tests {
         let tree = Tree::new(&["system.slice/web.service"]);
         let mut index = tree.index(&["web.service"], now);
         assert_eq!(index.find(tree.id("system.slice"), now), CgroupLookup::Elsewhere);
-        let spent = index.budget.left;
+        let spent = index.budget.tokens;
         assert_eq!(index.find(tree.id("system.slice"), now), CgroupLookup::Elsewhere);
-        assert_eq!(index.budget.left, spent, "the second lookup must not rescan");
+        assert_eq!(index.budget.tokens, spent, "the second lookup must not rescan");
         let id = tree.make("system.slice/web.service/new");
         assert_eq!(index.find(id, now), at("/system.slice/web.service/new"));
     }
@@ -354,7 +354,7 @@ mod tests {
         let now = Instant::now();
         let mut index = CgroupIndex::new("/nowhere".into(), vec![], now);
         assert_eq!(index.find(1, now), CgroupLookup::Elsewhere);
-        assert_eq!(index.budget.left, ScanBudget::FULL);
+        assert_eq!(index.budget.tokens, ScanBudget::FULL);
     }
 
     #[test]

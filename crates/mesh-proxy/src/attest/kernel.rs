@@ -43,18 +43,18 @@ impl SockDiagPool {
     /// accepted socket, identified by its cookie, is still connected after the first lookup, and a
     /// second lookup finds the same client socket.
     pub(super) fn owner(
-        &self, accepted: BorrowedFd<'_>, dialled: Option<SocketAddr>,
+        &self, accepted: BorrowedFd<'_>, original_dst: Option<SocketAddr>,
     ) -> Result<SocketInfo, UnknownReason> {
         let ended = |_| UnknownReason::Ended;
         let cookie = socket_cookie(accepted).map_err(ended)?;
-        let here = address(getsockname(accepted).map(Some))?;
+        let local = address(getsockname(accepted).map(Some))?;
         let client = address(getpeername(accepted))?;
-        let ends = AcceptedConnection { cookie, here, client, dialled: dialled.unwrap_or(here) };
-        self.query(|diag| ends.owner(diag))
+        let connection = AcceptedConnection { cookie, local, client, original_dst: original_dst.unwrap_or(local) };
+        self.query(|diag| connection.owner(diag))
     }
 
     fn query<T>(
-        &self, question: impl FnOnce(&mut Diag) -> Result<Result<T, UnknownReason>, DiagError>,
+        &self, lookup: impl FnOnce(&mut Diag) -> Result<Result<T, UnknownReason>, DiagError>,
     ) -> Result<T, UnknownReason> {
         let failed = |error: &(dyn std::error::Error + 'static)| {
             tracing::warn!(error, "cannot identify the caller: sock_diag query failed");
@@ -67,45 +67,45 @@ impl SockDiagPool {
         };
         // Return the socket to the pool only on success, so that a late response is never matched
         // to a new query.
-        let answer = question(&mut diag).map_err(|error| failed(&error))?;
+        let result = lookup(&mut diag).map_err(|error| failed(&error))?;
         *slot = Some(diag);
-        answer
+        result
     }
 
     /// Returns an idle socket, or waits a few microseconds for one.
     fn socket(&self) -> MutexGuard<'_, Option<Diag>> {
         let start = self.next.fetch_add(1, Ordering::Relaxed);
-        let from = |at: usize| &self.sockets[(start.wrapping_add(at)) % self.sockets.len()];
+        let socket_at = |at: usize| &self.sockets[(start.wrapping_add(at)) % self.sockets.len()];
         for at in 0..self.sockets.len() {
-            match from(at).try_lock() {
+            match socket_at(at).try_lock() {
                 Ok(slot) => return slot,
                 Err(TryLockError::Poisoned(slot)) => return slot.into_inner(),
                 Err(TryLockError::WouldBlock) => {}
             }
         }
-        from(0).lock().unwrap_or_else(PoisonError::into_inner)
+        socket_at(0).lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// An accepted connection: the socket's cookie and the addresses of both ends.
 struct AcceptedConnection {
     cookie: u64,
-    here: SocketAddr,
+    local: SocketAddr,
     client: SocketAddr,
     /// The destination address as the client's socket sees it.
-    dialled: SocketAddr,
+    original_dst: SocketAddr,
 }
 
 impl AcceptedConnection {
     fn owner(&self, diag: &mut Diag) -> Result<Result<SocketInfo, UnknownReason>, DiagError> {
-        let Some(first) = live(diag.lookup(self.client, self.dialled)?) else {
+        let Some(first) = live(diag.lookup(self.client, self.original_dst)?) else {
             return Ok(Err(UnknownReason::Gone));
         };
-        match diag.lookup(self.here, self.client)? {
+        match diag.lookup(self.local, self.client)? {
             Some(own) if own.cookie == self.cookie && CAN_SEND.contains(&own.state) => {}
             Some(_) | None => return Ok(Err(UnknownReason::Ended)),
         }
-        Ok(match live(diag.lookup(self.client, self.dialled)?) {
+        Ok(match live(diag.lookup(self.client, self.original_dst)?) {
             // The client may have shut down its sending side between the two lookups.
             Some(second) if SocketInfo { state: first.state, ..second } == first => Ok(first),
             Some(_) => Err(UnknownReason::Changed),
@@ -147,12 +147,12 @@ mod tests {
     #[test]
     fn matching_addresses_with_wrong_cookie_are_rejected() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let here = listener.local_addr().unwrap();
-        let client = TcpStream::connect(here).unwrap();
+        let local = listener.local_addr().unwrap();
+        let client = TcpStream::connect(local).unwrap();
         let (accepted, from) = listener.accept().unwrap();
         let mut diag = Diag::open().unwrap();
         let mut owner = |cookie| {
-            let ends = AcceptedConnection { cookie, here, client: from, dialled: here };
+            let ends = AcceptedConnection { cookie, local, client: from, original_dst: local };
             ends.owner(&mut diag).unwrap().map(|found| found.cookie)
         };
         let cookie = socket_cookie(&accepted).unwrap();

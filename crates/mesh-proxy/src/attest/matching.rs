@@ -33,7 +33,7 @@ pub struct AttestedCaller<'a> {
     /// The user that created the socket.
     pub uid: u32,
     /// The cgroup of the process that created the socket.
-    pub place: CallerCgroup<'a>,
+    pub cgroup: CallerCgroup<'a>,
 }
 
 /// A caller's cgroup, as far as it can be determined.
@@ -117,20 +117,20 @@ impl UnknownReason {
     }
 }
 
-/// Returns the service of the most specific rule that matches `answer`.
+/// Returns the service of the most specific rule that matches `caller`.
 ///
 /// A deeper unit outranks its ancestors, any unit outranks none, and among equal units a rule with
 /// a user outranks one without. A tie between two services makes the caller unknown, so the order
 /// of `rules` never matters. If a rule might have matched but the unit or its user cannot be
 /// determined, the caller is unknown and does not fall through to a weaker rule.
-pub fn resolve(answer: AttestedCaller<'_>, rules: &[CallerRule]) -> Caller {
+pub fn resolve(caller: AttestedCaller<'_>, rules: &[CallerRule]) -> Caller {
     let unknown = |reason| Caller::Unknown { reason };
-    let of_user = |rule: &&CallerRule| match rule.uid {
-        Some(Uid::Known(uid)) => uid == answer.uid,
+    let matches_user = |rule: &&CallerRule| match rule.uid {
+        Some(Uid::Known(uid)) => uid == caller.uid,
         Some(Uid::Unknown) | None => true,
     };
-    let candidates = rules.iter().filter(of_user);
-    let cgroup = match answer.place {
+    let candidates = rules.iter().filter(matches_user);
+    let cgroup = match caller.cgroup {
         CallerCgroup::At(path) => Some(path),
         CallerCgroup::Elsewhere => None,
         CallerCgroup::Unavailable if candidates.clone().any(|rule| rule.unit.is_some()) => {
@@ -141,20 +141,20 @@ pub fn resolve(answer: AttestedCaller<'_>, rules: &[CallerRule]) -> Caller {
         }
         CallerCgroup::Unavailable | CallerCgroup::Unresolved => None,
     };
-    let is_unsure = |rule: &&CallerRule| rule.uid == Some(Uid::Unknown);
-    let sure = candidates.clone().filter(|rule| !is_unsure(rule));
-    let best = sure.fold(BestMatch::Nobody, |best, rule| match specificity(rule, cgroup) {
+    let is_unresolved = |rule: &&CallerRule| rule.uid == Some(Uid::Unknown);
+    let resolved = candidates.clone().filter(|rule| !is_unresolved(rule));
+    let best = resolved.fold(BestMatch::NoMatch, |best, rule| match specificity(rule, cgroup) {
         Some(rank) => best.or(rank, rule),
         None => best,
     });
-    let held = best.rank();
-    if candidates.filter(is_unsure).any(|rule| specificity(rule, cgroup) > held) {
+    let best_rank = best.rank();
+    if candidates.filter(is_unresolved).any(|rule| specificity(rule, cgroup) > best_rank) {
         return unknown(UnknownReason::NoUser);
     }
     match best {
-        BestMatch::Nobody => Caller::Other { uid: answer.uid },
+        BestMatch::NoMatch => Caller::Other { uid: caller.uid },
         BestMatch::One(_, rule) => Caller::Service(rule.service.clone()),
-        BestMatch::Several(_) => unknown(UnknownReason::Ambiguous),
+        BestMatch::Ambiguous(_) => unknown(UnknownReason::Ambiguous),
     }
 }
 
@@ -162,29 +162,29 @@ pub fn resolve(answer: AttestedCaller<'_>, rules: &[CallerRule]) -> Caller {
 type Rank = (usize, bool);
 
 enum BestMatch<'a> {
-    Nobody,
+    NoMatch,
     One(Rank, &'a CallerRule),
     /// Different services match equally well.
-    Several(Rank),
+    Ambiguous(Rank),
 }
 
 impl<'a> BestMatch<'a> {
     fn rank(&self) -> Option<Rank> {
         match self {
-            Self::Nobody => None,
-            Self::One(rank, _) | Self::Several(rank) => Some(*rank),
+            Self::NoMatch => None,
+            Self::One(rank, _) | Self::Ambiguous(rank) => Some(*rank),
         }
     }
 
     fn or(self, rank: Rank, rule: &'a CallerRule) -> Self {
-        let held = match self {
-            Self::Nobody => return Self::One(rank, rule),
-            Self::One(held, _) | Self::Several(held) => held,
+        let best_rank = match self {
+            Self::NoMatch => return Self::One(rank, rule),
+            Self::One(best_rank, _) | Self::Ambiguous(best_rank) => best_rank,
         };
-        match (rank.cmp(&held), self) {
+        match (rank.cmp(&best_rank), self) {
             (Ordering::Greater, _) => Self::One(rank, rule),
             (Ordering::Equal, Self::One(_, other)) if other.service != rule.service => {
-                Self::Several(rank)
+                Self::Ambiguous(rank)
             }
             (Ordering::Equal | Ordering::Less, best) => best,
         }
@@ -244,7 +244,7 @@ mod tests {
             ("nothing", "", OTHER),
         ];
         for (name, path, want) in cases {
-            let answer = AttestedCaller { uid: 7, place: CallerCgroup::At(path) };
+            let answer = AttestedCaller { uid: 7, cgroup: CallerCgroup::At(path) };
             assert_eq!(resolve(answer, &rules), want, "case: {name}");
         }
     }
@@ -281,7 +281,7 @@ mod tests {
             ("tie of three", WEB, vec![web(), rule("a", "web.service", None), web()], ambiguous),
         ];
         for (name, place, rules, want) in cases {
-            let answer = AttestedCaller { uid: 7, place };
+            let answer = AttestedCaller { uid: 7, cgroup: place };
             assert_eq!(resolve(answer, &rules), want, "case: {name}");
             let backwards: Vec<_> = rules.into_iter().rev().collect();
             assert_eq!(resolve(answer, &backwards), want, "case: {name}, backwards");
@@ -302,7 +302,7 @@ mod tests {
             ("a known unit", WEB, vec![shop(""), web()], service("web")),
         ];
         for (name, place, rules, want) in cases {
-            assert_eq!(resolve(AttestedCaller { uid: 7, place }, &rules), want, "case: {name}");
+            assert_eq!(resolve(AttestedCaller { uid: 7, cgroup: place }, &rules), want, "case: {name}");
         }
     }
 
@@ -321,7 +321,7 @@ mod tests {
             ("no rules", CallerCgroup::Unavailable, vec![], OTHER),
         ];
         for (name, place, rules, want) in cases {
-            assert_eq!(resolve(AttestedCaller { uid: 7, place }, &rules), want, "case: {name}");
+            assert_eq!(resolve(AttestedCaller { uid: 7, cgroup: place }, &rules), want, "case: {name}");
         }
     }
 }

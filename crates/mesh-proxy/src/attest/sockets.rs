@@ -68,16 +68,16 @@ impl SocketLister {
     pub fn look(&mut self, state: TcpState) -> Result<Vec<OwnedSocket>, SocketsError> {
         let listed = self.diag.list(state)?;
         let is_new = |id: &u64| !self.units.contains_key(id);
-        if listed.iter().filter_map(|one| one.info.cgroup_id).any(|id| is_new(&id)) {
+        if listed.iter().filter_map(|socket| socket.info.cgroup_id).any(|id| is_new(&id)) {
             self.units = units(&self.root);
             // Cache cgroups that no longer exist as well, so that they do not trigger more scans.
-            for id in listed.iter().filter_map(|one| one.info.cgroup_id) {
+            for id in listed.iter().filter_map(|socket| socket.info.cgroup_id) {
                 self.units.entry(id).or_default();
             }
         }
-        let owned = listed.iter().map(|one| {
-            let unit = one.info.cgroup_id.and_then(|id| self.units.get(&id).cloned().flatten());
-            OwnedSocket { unit, local: one.local, remote: one.remote }
+        let owned = listed.iter().map(|socket| {
+            let unit = socket.info.cgroup_id.and_then(|id| self.units.get(&id).cloned().flatten());
+            OwnedSocket { unit, local: socket.local, remote: socket.remote }
         });
         Ok(owned.collect())
     }
@@ -86,16 +86,16 @@ impl SocketLister {
 /// Deduplicates connections by dropping their ephemeral ports, of which a busy host has many
 /// thousands. Pure.
 fn summarize_sockets(listening: Vec<OwnedSocket>, connected: Vec<OwnedSocket>) -> HostSockets {
-    let ports: BTreeSet<u16> = listening.iter().map(|one| one.local.port()).collect();
+    let ports: BTreeSet<u16> = listening.iter().map(|socket| socket.local.port()).collect();
     let without_port = |address: SocketAddr| SocketAddr::new(address.ip(), 0);
-    let connected = connected.into_iter().map(|one| match ports.contains(&one.local.port()) {
-        true => OwnedSocket { remote: without_port(one.remote), ..one },
-        false => OwnedSocket { local: without_port(one.local), ..one },
+    let connected = connected.into_iter().map(|socket| match ports.contains(&socket.local.port()) {
+        true => OwnedSocket { remote: without_port(socket.remote), ..socket },
+        false => OwnedSocket { local: without_port(socket.local), ..socket },
     });
-    let once = |all: BTreeSet<OwnedSocket>| all.into_iter().take(SOCKETS_LISTED_MAX).collect();
+    let truncate = |all: BTreeSet<OwnedSocket>| all.into_iter().take(SOCKETS_LISTED_MAX).collect();
     HostSockets {
-        listening: once(listening.into_iter().collect()),
-        connected: once(connected.collect()),
+        listening: truncate(listening.into_iter().collect()),
+        connected: truncate(connected.collect()),
     }
 }
 
@@ -110,8 +110,8 @@ fn units(root: &Path) -> BTreeMap<u64, Option<String>> {
         for entry in std::fs::read_dir(&folder).into_iter().flatten().flatten() {
             let is_dir = entry.file_type().is_ok_and(|kind| kind.is_dir());
             if is_dir && found.len() + folders.len() < CGROUPS_SEEN_MAX {
-                let below = format!("{path}/{}", entry.file_name().to_string_lossy());
-                folders.push((entry.path(), below));
+                let child_path = format!("{path}/{}", entry.file_name().to_string_lossy());
+                folders.push((entry.path(), child_path));
             }
         }
     }
@@ -122,8 +122,8 @@ fn units(root: &Path) -> BTreeMap<u64, Option<String>> {
 /// owns the processes.
 fn unit_of(path: &str) -> Option<&str> {
     let ends = path.match_indices('/').map(|(at, _)| at).skip(1).chain([path.len()]);
-    let mut above = ends.filter_map(|end| path.get(..end));
-    above.find(|part| part.ends_with(".service") || part.ends_with(".scope"))
+    let mut prefixes = ends.filter_map(|end| path.get(..end));
+    prefixes.find(|part| part.ends_with(".service") || part.ends_with(".scope"))
 }
 
 #[cfg(test)]
@@ -155,22 +155,22 @@ mod tests {
 
     #[test]
     fn connections_are_deduplicated_without_ephemeral_ports() {
-        let one = |unit: &str, local: &str, remote: &str| OwnedSocket {
+        let socket = |unit: &str, local: &str, remote: &str| OwnedSocket {
             unit: Some(unit.to_owned()),
             local: local.parse().unwrap(),
             remote: remote.parse().unwrap(),
         };
-        let listening = vec![one("web", "0.0.0.0:80", "0.0.0.0:0")];
+        let listening = vec![socket("web", "0.0.0.0:80", "0.0.0.0:0")];
         let connected = vec![
-            one("web", "10.0.0.7:80", "10.0.0.8:50000"),
-            one("web", "10.0.0.7:80", "10.0.0.8:50001"),
-            one("web", "10.0.0.7:40000", "10.0.0.9:5432"),
-            one("web", "10.0.0.7:40001", "10.0.0.9:5432"),
+            socket("web", "10.0.0.7:80", "10.0.0.8:50000"),
+            socket("web", "10.0.0.7:80", "10.0.0.8:50001"),
+            socket("web", "10.0.0.7:40000", "10.0.0.9:5432"),
+            socket("web", "10.0.0.7:40001", "10.0.0.9:5432"),
         ];
         let told = summarize_sockets(listening.clone(), connected);
         assert_eq!(told.listening, listening);
         let want =
-            [one("web", "10.0.0.7:0", "10.0.0.9:5432"), one("web", "10.0.0.7:80", "10.0.0.8:0")];
+            [socket("web", "10.0.0.7:0", "10.0.0.9:5432"), socket("web", "10.0.0.7:80", "10.0.0.8:0")];
         assert_eq!(told.connected, want);
     }
 
@@ -178,12 +178,12 @@ mod tests {
     fn own_sockets_are_listed() {
         let mut sockets = match SocketLister::open() {
             Ok(sockets) => sockets,
-            Err(why) => return println!("skipped: {why}"),
+            Err(error) => return println!("skipped: {why}"),
         };
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let at = listener.local_addr().unwrap();
         let seen = sockets.look(TcpState::LISTEN).unwrap();
-        let own = seen.iter().find(|one| one.local == at).unwrap();
+        let own = seen.iter().find(|socket| socket.local == at).unwrap();
         println!("this test runs in {:?}", own.unit);
     }
 }

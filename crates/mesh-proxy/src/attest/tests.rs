@@ -225,7 +225,7 @@ fn a_redirected_caller_is_known_by_where_it_dialled() {
         .args(["--exact", name])
         .env(INSIDE, "1")
         .output();
-    let skip = |why: String| {
+    let skip = |reason: String| {
         let required = std::env::var("MESH_TESTS_REQUIRE").is_ok_and(|value| value == "all");
         assert!(!required, "{why}");
         println!("skipped: {why}");

@@ -108,9 +108,9 @@ async fn query_getent(name: &str) -> Result<u32, UserError> {
         };
         Ok((table, child.wait().await?))
     };
-    let late = |_| io::Error::from(io::ErrorKind::TimedOut);
-    let ended = timeout(GETENT_TIMEOUT, run).await.map_err(late).and_then(|ended| ended);
-    let (table, status) = ended.map_err(failed)?;
+    let timed_out = |_| io::Error::from(io::ErrorKind::TimedOut);
+    let result = timeout(GETENT_TIMEOUT, run).await.map_err(timed_out).and_then(|result| result);
+    let (table, status) = result.map_err(failed)?;
     match status.code() {
         // Require an exact name match, because name services may case-fold or alias names.
         Some(0) => find(&table, name).ok_or_else(|| UserError::Missing(name.to_owned())),
@@ -119,9 +119,9 @@ async fn query_getent(name: &str) -> Result<u32, UserError> {
     }
 }
 
-async fn read_at_most(from: impl AsyncRead + Unpin, bytes: u64) -> io::Result<String> {
+async fn read_at_most(reader: impl AsyncRead + Unpin, max_bytes: u64) -> io::Result<String> {
     let mut table = Vec::new();
-    from.take(bytes).read_to_end(&mut table).await?;
+    reader.take(max_bytes).read_to_end(&mut table).await?;
     // A comment field in another encoding must not hide every user.
     Ok(String::from_utf8_lossy(&table).into_owned())
 }

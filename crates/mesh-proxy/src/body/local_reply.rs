@@ -27,10 +27,10 @@ impl RequestError {
         }
         let rule = match self {
             Self::Denied { rule, .. } => Some(rule),
-            Self::Over(over) => {
-                response.fields.set_number("retry-after", over.seconds);
-                over.standing.add_rate_limit_headers(&mut response.fields);
-                Some(&over.limit)
+            Self::RateLimited(exceeded) => {
+                response.fields.set_number("retry-after", exceeded.retry_after_secs);
+                exceeded.status.add_rate_limit_headers(&mut response.fields);
+                Some(&exceeded.limit)
             }
             _ => None,
         };
@@ -42,11 +42,11 @@ impl RequestError {
 }
 
 /// Builds the trailers-only gRPC response for a proxy error.
-fn grpc_reply(refusal: &RequestError) -> Response<ProxyBody> {
-    let mut response = refusal.response().map(|_| ProxyBody::empty());
+fn grpc_reply(error: &RequestError) -> Response<ProxyBody> {
+    let mut response = error.response().map(|_| ProxyBody::empty());
     response.status = StatusCode::OK;
     response.fields.set(name::CONTENT_TYPE, b"application/grpc");
-    response.fields.set_number("grpc-status", grpc::status(refusal).into());
+    response.fields.set_number("grpc-status", grpc::status(error).into());
     response
         .fields
         .set("grpc-message", grpc::percent_encode(&format!("mesh: {refusal}")).as_bytes());

@@ -24,42 +24,42 @@ struct ReplayBuffer {
     /// The parts read so far. Cleared once they exceed the limit.
     parts: Vec<Part>,
     /// The remaining buffer capacity in bytes, or `None` once the body can no longer be replayed.
-    room: Option<usize>,
+    remaining: Option<usize>,
     /// The number of the only reader that may continue. Earlier readers have been abandoned.
-    current: u32,
+    current_reader: u32,
 }
 
 /// One reader of a buffered body.
 #[derive(Debug)]
 pub(super) struct ReplayReader {
-    kept: Arc<Mutex<ReplayBuffer>>,
+    buffer: Arc<Mutex<ReplayBuffer>>,
     number: u32,
     /// The number of parts that this reader has returned.
-    at: usize,
+    position: usize,
 }
 
 impl Replay {
     /// Buffers up to `max` bytes of `body`.
     pub(crate) fn new(body: ProxyBody, max: usize) -> Self {
-        let kept = ReplayBuffer { body, parts: Vec::new(), room: Some(max), current: 0 };
-        Self(Arc::new(Mutex::new(kept)))
+        let buffer = ReplayBuffer { body, parts: Vec::new(), remaining: Some(max), current_reader: 0 };
+        Self(Arc::new(Mutex::new(buffer)))
     }
 
     /// Returns whether the body can still be read from the start.
     pub(crate) fn is_replayable(&self) -> bool {
-        lock(&self.0).room.is_some()
+        lock(&self.0).remaining.is_some()
     }
 
     /// Returns the body from the start, if it is still replayable. This invalidates the previous
     /// reader.
     pub(crate) fn read(&self) -> Option<ProxyBody> {
-        let mut kept = lock(&self.0);
-        kept.room?;
-        kept.current += 1;
+        let mut buffer = lock(&self.0);
+        buffer.remaining?;
+        buffer.current_reader += 1;
         Some(ProxyBody::from_replay(ReplayReader {
-            kept: Arc::clone(&self.0),
-            number: kept.current,
-            at: 0,
+            buffer: Arc::clone(&self.0),
+            number: buffer.current_reader,
+            position: 0,
         }))
     }
 }
@@ -68,21 +68,21 @@ impl Replay {
     /// Returns a copy of the whole body without affecting the current reader, if the body has ended
     /// and is fully buffered.
     pub(crate) fn copy(&self) -> Option<ProxyBody> {
-        let kept = lock(&self.0);
-        kept.room.filter(|_| kept.body.is_end())?;
+        let buffer = lock(&self.0);
+        buffer.remaining.filter(|_| buffer.body.is_end())?;
         let data = |part: &Part| match part {
             Part::Data(data) => Some(data.clone()),
             Part::Trailers(_) => None,
         };
-        let all: Vec<Bytes> = kept.parts.iter().map(data).collect::<Option<_>>()?;
-        Some(ProxyBody::from_bytes(all.concat()))
+        let chunks: Vec<Bytes> = buffer.parts.iter().map(data).collect::<Option<_>>()?;
+        Some(ProxyBody::from_bytes(chunks.concat()))
     }
 }
 
 impl ReplayBuffer {
     fn buffer_part(&mut self, part: &Part) {
-        let Some(room) = self.room else { return };
-        let (part, takes) = match part {
+        let Some(remaining) = self.remaining else { return };
+        let (part, size) = match part {
             // Copy small parts, because they would otherwise pin the whole buffer that they were
             // read into.
             Part::Data(data) if data.len() <= REPLAY_COPIED => {
@@ -92,15 +92,15 @@ impl ReplayBuffer {
             Part::Data(data) => (part.clone(), data.len()),
             Part::Trailers(_) => (part.clone(), 0),
         };
-        self.room = room.checked_sub(takes);
-        match self.room {
+        self.remaining = remaining.checked_sub(size);
+        match self.remaining {
             Some(_) => self.parts.push(part),
             None => self.discard(),
         }
     }
 
     fn discard(&mut self) {
-        (self.room, self.parts) = (None, Vec::new());
+        (self.remaining, self.parts) = (None, Vec::new());
     }
 }
 
@@ -108,43 +108,43 @@ impl ReplayReader {
     pub(super) fn poll_part(
         &mut self, cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Part, BodyError>>> {
-        let mut kept = lock(&self.kept);
-        if kept.current != self.number {
-            return Poll::Ready(Some(Err(BodyError::SentAgain)));
+        let mut buffer = lock(&self.buffer);
+        if buffer.current_reader != self.number {
+            return Poll::Ready(Some(Err(BodyError::Retried)));
         }
-        if let Some(part) = kept.parts.get(self.at) {
-            self.at += 1;
+        if let Some(part) = buffer.parts.get(self.position) {
+            self.position += 1;
             return Poll::Ready(Some(Ok(part.clone())));
         }
-        let next = ready!(kept.body.poll_part(cx));
+        let next = ready!(buffer.body.poll_part(cx));
         match &next {
-            Some(Ok(part)) => kept.buffer_part(part),
+            Some(Ok(part)) => buffer.buffer_part(part),
             // After a failure, a body could look as if it had ended normally.
-            Some(Err(_)) => kept.discard(),
+            Some(Err(_)) => buffer.discard(),
             None => {}
         }
-        self.at = kept.parts.len();
+        self.position = buffer.parts.len();
         Poll::Ready(next)
     }
 
     pub(super) fn is_end(&self) -> bool {
-        let kept = lock(&self.kept);
-        kept.current == self.number && self.at >= kept.parts.len() && kept.body.is_end()
+        let buffer = lock(&self.buffer);
+        buffer.current_reader == self.number && self.position >= buffer.parts.len() && buffer.body.is_end()
     }
 
     pub(super) fn length(&self) -> Option<u64> {
-        let kept = lock(&self.kept);
-        let rest = kept.parts.get(self.at..).unwrap_or_default();
+        let buffer = lock(&self.buffer);
+        let rest = buffer.parts.get(self.position..).unwrap_or_default();
         let length = |part: &Part| match part {
             Part::Data(data) => data.len() as u64,
             Part::Trailers(_) => 0,
         };
-        Some(kept.body.length()? + rest.iter().map(length).sum::<u64>())
+        Some(buffer.body.length()? + rest.iter().map(length).sum::<u64>())
     }
 }
 
-fn lock(kept: &Mutex<ReplayBuffer>) -> MutexGuard<'_, ReplayBuffer> {
-    kept.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock(buffer: &Mutex<ReplayBuffer>) -> MutexGuard<'_, ReplayBuffer> {
+    buffer.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]
@@ -195,7 +195,7 @@ mod tests {
             !first.is_end(),
             "reporting the end here would make a truncated body look complete"
         );
-        assert!(matches!(read_all(&mut first).await, Err(BodyError::SentAgain)));
+        assert!(matches!(read_all(&mut first).await, Err(BodyError::Retried)));
         assert_eq!(read_all(&mut second).await.unwrap(), b"abc");
         assert!(!first.is_end());
     }
@@ -235,14 +235,14 @@ mod tests {
                 let part = Bytes::from(vec![at as u8; *len]);
                 read.extend_from_slice(&part);
                 lock(&replay.0).buffer_part(&Part::Data(part));
-                let kept = lock(&replay.0);
+                let buffer = lock(&replay.0);
                 let bytes = |part: &Part| match part {
                     Part::Data(data) => data.to_vec(),
                     Part::Trailers(_) => Vec::new(),
                 };
-                let all: Vec<u8> = kept.parts.iter().flat_map(bytes).collect();
-                let is_whole = kept.room.is_some();
-                drop(kept);
+                let all: Vec<u8> = buffer.parts.iter().flat_map(bytes).collect();
+                let is_whole = buffer.remaining.is_some();
+                drop(buffer);
                 prop_assert_eq!(replay.is_replayable(), is_whole);
                 prop_assert_eq!(replay.read().is_some(), is_whole);
                 prop_assert!(read.len() <= max || !is_whole);

@@ -9,7 +9,7 @@ use tokio::sync::mpsc;
 #[derive(Debug)]
 pub(crate) struct MirrorTee {
     pub(crate) parts: mpsc::Sender<MirrorChunk>,
-    pub(crate) left: usize,
+    pub(crate) remaining: usize,
 }
 
 #[derive(Debug)]
@@ -19,11 +19,11 @@ pub(crate) enum MirrorChunk {
 }
 
 impl MirrorTee {
-    /// Copies `part`, which is the last one if `ends` is set. Returns whether to continue copying.
-    pub(crate) fn copy(&mut self, part: Option<&Part>, ends: bool) -> bool {
+    /// Copies `part`, which is the last one if `is_end` is set. Returns whether to continue copying.
+    pub(crate) fn copy(&mut self, part: Option<&Part>, is_end: bool) -> bool {
         if let Some(Part::Data(data)) = part {
-            let Some(left) = self.left.checked_sub(data.len()) else { return false };
-            self.left = left;
+            let Some(remaining) = self.remaining.checked_sub(data.len()) else { return false };
+            self.remaining = remaining;
             // The last slot in the channel is reserved for the end marker.
             if self.parts.capacity() < 2
                 || self.parts.try_send(MirrorChunk::Data(data.clone())).is_err()
@@ -32,11 +32,11 @@ impl MirrorTee {
             }
         }
         let trailers = matches!(part, Some(Part::Trailers(_)));
-        let ends = ends || trailers || part.is_none();
-        if ends {
+        let is_end = is_end || trailers || part.is_none();
+        if is_end {
             // Ignore the error if the receiver is gone.
             drop(self.parts.try_send(MirrorChunk::End));
         }
-        !ends
+        !is_end
     }
 }

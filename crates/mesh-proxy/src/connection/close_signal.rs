@@ -20,7 +20,7 @@ pub(crate) struct CloseSignal(Arc<CloseState>);
 
 #[derive(Debug, Default)]
 struct CloseState {
-    said: AtomicBool,
+    closed: AtomicBool,
     /// The application port that the connection reached, or 0 if there is none yet.
     port: AtomicU16,
     waiter: AtomicWaker,
@@ -29,7 +29,7 @@ struct CloseState {
 impl CloseSignal {
     /// Signals the connection to close.
     pub(crate) fn close(&self) {
-        self.0.said.store(true, Ordering::Release);
+        self.0.closed.store(true, Ordering::Release);
         self.0.waiter.wake();
     }
 
@@ -59,7 +59,7 @@ impl CloseSignal {
     }
 
     pub(crate) fn is_closed(&self) -> bool {
-        self.0.said.load(Ordering::Acquire)
+        self.0.closed.load(Ordering::Acquire)
     }
 }
 

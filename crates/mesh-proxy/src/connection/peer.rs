@@ -15,13 +15,13 @@ pub(crate) enum PeerTransport {
     /// From this host.
     Host,
     /// Directly, with a mesh certificate and no agent.
-    Plain,
+    Native,
 }
 
 impl PeerTransport {
     pub(crate) fn wire(self) -> Wire {
         match self {
-            Self::Link | Self::Plain => Wire::Mtls,
+            Self::Link | Self::Native => Wire::Mtls,
             Self::Host => Wire::Host,
         }
     }
@@ -37,7 +37,7 @@ pub(crate) struct VerifiedPeer {
     /// Its SPIFFE ID as a string, for the application.
     pub(crate) uri: Arc<str>,
     /// How it connected.
-    pub(crate) way: PeerTransport,
+    pub(crate) transport: PeerTransport,
     /// Where it connected from, if it is on another host.
     pub(crate) address: Option<SocketAddr>,
 }
@@ -46,15 +46,15 @@ pub(crate) struct VerifiedPeer {
 pub(crate) type Peer = Arc<VerifiedPeer>;
 
 impl VerifiedPeer {
-    pub(crate) fn new(identity: PeerIdentity, way: PeerTransport) -> Peer {
-        Self::with_address(identity, way, None)
+    pub(crate) fn new(identity: PeerIdentity, transport: PeerTransport) -> Peer {
+        Self::with_address(identity, transport, None)
     }
 
     pub(crate) fn with_address(
-        identity: PeerIdentity, way: PeerTransport, address: Option<SocketAddr>,
+        identity: PeerIdentity, transport: PeerTransport, address: Option<SocketAddr>,
     ) -> Peer {
         let (name, uri) = (short_name(&identity.id), identity.id.to_string().into());
-        Arc::new(Self { identity, name, uri, way, address })
+        Arc::new(Self { identity, name, uri, transport, address })
     }
 
     /// Returns the caller's SPIFFE ID.

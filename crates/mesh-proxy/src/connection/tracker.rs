@@ -35,7 +35,7 @@ pub(crate) struct ConnectionTracker {
     links: AtomicUsize,
     idle: Notify,
     /// The inputs of the most recent check.
-    checked: Mutex<Option<AuthzInputs>>,
+    last_inputs: Mutex<Option<AuthzInputs>>,
 }
 
 /// What to re-check for an open connection.
@@ -59,7 +59,7 @@ pub(crate) enum AuthzCheck {
         /// The destination service.
         service: ServiceName,
         /// The request.
-        asked: Arc<InboundRequest>,
+        request: Arc<InboundRequest>,
     },
     /// A connection from a local caller that acts as this service, or as the node if `None`. The
     /// service must still be registered on this host. Everything else is decided by the callee's
@@ -86,7 +86,7 @@ pub(crate) struct InboundRequest {
     /// The headers, with the canonical host and one `upgrade` for each offered protocol.
     pub(crate) fields: Fields,
     /// The number of request body bytes forwarded so far.
-    pub(crate) sent: AtomicU64,
+    pub(crate) sent_bytes: AtomicU64,
 }
 
 #[derive(Debug)]
@@ -99,20 +99,20 @@ struct TrackedConnection {
 /// being reused, so they can be compared by pointer.
 #[derive(Debug)]
 struct AuthzInputs {
-    in_force: Arc<ActiveConfig>,
+    config: Arc<ActiveConfig>,
     trust: Arc<Bundle>,
 }
 
 impl AuthzInputs {
     /// Returns whether every input that `check` depends on is the same object as in `before`.
     fn unchanged_for(&self, before: &Self, check: &AuthzCheck) -> bool {
-        let trusts = Arc::ptr_eq(&self.trust, &before.trust);
-        let rules = |of: &Self, service| of.in_force.snapshot.rules(service).map(ptr::from_ref);
+        let same_trust = Arc::ptr_eq(&self.trust, &before.trust);
+        let rules = |inputs: &Self, service| inputs.config.snapshot.rules(service).map(ptr::from_ref);
         match check {
-            AuthzCheck::Link(_) => trusts,
+            AuthzCheck::Link(_) => same_trust,
             AuthzCheck::Tcp { service, .. } | AuthzCheck::Http { service, .. } => {
-                let same_options = Arc::ptr_eq(&self.in_force.options, &before.in_force.options);
-                trusts && same_options && rules(self, service) == rules(before, service)
+                let same_options = Arc::ptr_eq(&self.config.options, &before.config.options);
+                same_trust && same_options && rules(self, service) == rules(before, service)
             }
             // These are cheap to re-check.
             AuthzCheck::Opening | AuthzCheck::Local(_) => false,
@@ -136,7 +136,7 @@ impl ConnectionTracker {
             open: Mutex::default(),
             links: AtomicUsize::new(0),
             idle: Notify::new(),
-            checked: Mutex::default(),
+            last_inputs: Mutex::default(),
         })
     }
 
@@ -164,20 +164,20 @@ impl ConnectionTracker {
     /// Releases excess capacity in the connection table.
     pub(crate) fn shrink(&self) {
         let mut open = self.lock();
-        let room = open.len() * 2;
-        open.shrink_to(room);
+        let capacity = open.len() * 2;
+        open.shrink_to(capacity);
     }
 
     /// Returns the number of requests and connections that are using the local instance of
     /// `service` on `port`, or could still be sent there.
     pub(crate) fn in_flight_to(&self, service: &ServiceName, port: u16) -> usize {
-        let goes_there = |entry: &&TrackedConnection| match &entry.check {
-            AuthzCheck::Tcp { service: of, .. } | AuthzCheck::Http { service: of, .. } => {
-                of == service && [0, port].contains(&entry.close.port())
+        let targets_instance = |entry: &&TrackedConnection| match &entry.check {
+            AuthzCheck::Tcp { service: destination, .. } | AuthzCheck::Http { service: destination, .. } => {
+                destination == service && [0, port].contains(&entry.close.port())
             }
             AuthzCheck::Opening | AuthzCheck::Link(_) | AuthzCheck::Local(_) => false,
         };
-        self.lock().values().filter(goes_there).count()
+        self.lock().values().filter(targets_instance).count()
     }
 
     /// Waits until no connection is open. Cancel safe.
@@ -191,35 +191,35 @@ impl ConnectionTracker {
             .await;
     }
 
-    async fn wait_until_none(&self, counts: fn(&AuthzCheck) -> bool) {
+    async fn wait_until_none(&self, predicate: fn(&AuthzCheck) -> bool) {
         loop {
             // `Notified` receives every notification from the moment it is created.
             let changed = self.idle.notified();
-            if !self.lock().values().any(|entry| counts(&entry.check)) {
+            if !self.lock().values().any(|entry| predicate(&entry.check)) {
                 return;
             }
             changed.await;
         }
     }
 
-    /// Closes the connections that `in_force` and `trust` deny, and returns their number.
+    /// Closes the connections that `config` and `trust` deny, and returns their number.
     ///
     /// Most changes only affect endpoints, so a connection is skipped if its rules and the trust
     /// bundle are unchanged. This also holds for connections registered since the last check,
     /// because they were authorized against that check's inputs or newer ones.
-    pub(crate) fn recheck(&self, in_force: &Arc<ActiveConfig>, trust: &TrustStore) -> usize {
-        let now = AuthzInputs { in_force: Arc::clone(in_force), trust: trust.bundle() };
-        let mut checked = self.checked.lock().unwrap_or_else(PoisonError::into_inner);
-        let before = checked.take();
-        let stands = |check: &AuthzCheck| {
-            before.as_ref().is_some_and(|before| now.unchanged_for(before, check))
+    pub(crate) fn recheck(&self, config: &Arc<ActiveConfig>, trust: &TrustStore) -> usize {
+        let inputs = AuthzInputs { config: Arc::clone(config), trust: trust.bundle() };
+        let mut last_inputs = self.last_inputs.lock().unwrap_or_else(PoisonError::into_inner);
+        let before = last_inputs.take();
+        let is_unchanged = |check: &AuthzCheck| {
+            before.as_ref().is_some_and(|before| inputs.unchanged_for(before, check))
         };
         let open = self.lock();
-        let left = open.values().filter(|entry| !stands(&entry.check));
-        let denied = left.filter(|entry| is_denied(&entry.check, in_force, trust));
+        let changed = open.values().filter(|entry| !is_unchanged(&entry.check));
+        let denied = changed.filter(|entry| is_denied(&entry.check, config, trust));
         let closed = denied.inspect(|entry| entry.close.close()).count();
         drop(open);
-        *checked = Some(now);
+        *last_inputs = Some(inputs);
         closed
     }
 
@@ -234,19 +234,19 @@ impl ConnectionTracker {
     }
 }
 
-fn is_denied(check: &AuthzCheck, in_force: &ActiveConfig, trust: &TrustStore) -> bool {
+fn is_denied(check: &AuthzCheck, config: &ActiveConfig, trust: &TrustStore) -> bool {
     match check {
         AuthzCheck::Opening => false,
         AuthzCheck::Link(peer) => trust.is_revoked(&peer.identity),
         AuthzCheck::Tcp { peer, service } => {
-            trust.is_revoked(&peer.identity) || !allows(in_force, service, &peer.identity, None)
+            trust.is_revoked(&peer.identity) || !allows(config, service, &peer.identity, None)
         }
-        AuthzCheck::Http { peer, service, asked } => {
+        AuthzCheck::Http { peer, service, request } => {
             trust.is_revoked(&peer.identity)
-                || !allows(in_force, service, &peer.identity, Some(asked))
+                || !allows(config, service, &peer.identity, Some(request))
         }
         AuthzCheck::Local(Some(service)) => {
-            in_force.snapshot.instances_of(service).next().is_none()
+            config.snapshot.instances_of(service).next().is_none()
         }
         AuthzCheck::Local(None) => false,
     }
@@ -255,26 +255,26 @@ fn is_denied(check: &AuthzCheck, in_force: &ActiveConfig, trust: &TrustStore) ->
 /// Returns whether the active access policy still allows the request or connection. The protocol is
 /// re-checked too.
 fn allows(
-    in_force: &ActiveConfig, service: &ServiceName, peer: &PeerIdentity,
-    asked: Option<&InboundRequest>,
+    config: &ActiveConfig, service: &ServiceName, peer: &PeerIdentity,
+    request: Option<&InboundRequest>,
 ) -> bool {
-    let Some(access) = in_force.snapshot.rules(service) else { return false };
-    if access.protocol.unwrap_or_default().is_http() != asked.is_some() {
+    let Some(access) = config.snapshot.rules(service) else { return false };
+    if access.protocol.unwrap_or_default().is_http() != request.is_some() {
         return false;
     }
-    if let Some(asked) = asked {
+    if let Some(request) = request {
         // A route added since then is no reason to close anything.
-        let inspector = Inspector::new(Some(access), None, in_force.options.of(service));
+        let inspector = Inspector::new(Some(access), None, config.options.of(service));
         let is_as_sent =
-            |forward| forward == Forward::Original || asked.is_normalized.load(Ordering::Relaxed);
-        if !asked.check_spelling(&inspector, &peer.id).is_ok_and(is_as_sent)
-            || !asked.may_upgrade(&inspector)
+            |forward| forward == Forward::Original || request.is_normalized.load(Ordering::Relaxed);
+        if !request.check_spelling(&inspector, &peer.id).is_ok_and(is_as_sent)
+            || !request.may_upgrade(&inspector)
         {
             return false;
         }
     }
-    let headers = asked.map(InboundRequest::headers);
-    let http = asked.zip(headers.as_deref()).map(|(asked, headers)| asked.request(headers));
+    let headers = request.map(InboundRequest::headers);
+    let http = request.zip(headers.as_deref()).map(|(request, headers)| request.request(headers));
     decide(access, &AccessRequest { caller: &peer.id, http }).allowed
 }
 
@@ -410,7 +410,7 @@ mod tests {
         let rules = Arc::new(next);
         let (trust, denies) = (TrustStore::empty(), TrustStore::empty());
         let connections = ConnectionTracker::new();
-        let peer = VerifiedPeer::new(peer, PeerTransport::Plain);
+        let peer = VerifiedPeer::new(peer, PeerTransport::Native);
         let _open = connections.register(AuthzCheck::Tcp { peer, service });
         // No caller is allowed, so the result is 1 whenever the connection is re-checked.
         let cases = [
@@ -422,11 +422,11 @@ mod tests {
         ];
         let options = Arc::default();
         for (case, snapshot, trust, want) in cases {
-            let in_force = Arc::new(ActiveConfig {
+            let config = Arc::new(ActiveConfig {
                 snapshot: Arc::clone(snapshot),
                 options: Arc::clone(&options),
             });
-            assert_eq!(connections.recheck(&in_force, trust), want, "{case}");
+            assert_eq!(connections.recheck(&config, trust), want, "{case}");
         }
     }
 }

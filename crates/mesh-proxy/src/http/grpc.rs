@@ -54,20 +54,20 @@ pub(crate) fn deadline(fields: &Fields) -> Option<Duration> {
 /// Sets `grpc-timeout` to the time remaining until the client's `deadline`.
 pub(crate) fn set_deadline(fields: &mut Fields, deadline: Instant) {
     const AMOUNT_MAX: u128 = 99_999_999;
-    let left = deadline.saturating_duration_since(Instant::now()).as_micros().max(1);
+    let remaining = deadline.saturating_duration_since(Instant::now()).as_micros().max(1);
     let units = [('u', 1), ('m', 1_000), ('S', 1_000_000), ('M', 60_000_000), ('H', 3_600_000_000)];
-    if let Some((unit, micros)) = units.into_iter().find(|(_, micros)| left / micros <= AMOUNT_MAX)
+    if let Some((unit, micros)) = units.into_iter().find(|(_, micros)| remaining / micros <= AMOUNT_MAX)
     {
-        fields.set(TIMEOUT, format!("{}{unit}", left / micros).as_bytes());
+        fields.set(TIMEOUT, format!("{}{unit}", remaining / micros).as_bytes());
     }
 }
 
-/// Adds `more` to `grpc-previous-rpc-attempts`, on top of any retries that the client made itself
+/// Adds `attempts` to `grpc-previous-rpc-attempts`, on top of any retries that the client made itself
 /// (gRFC A6).
-pub(crate) fn add_attempts(fields: &mut Fields, more: u64) {
+pub(crate) fn add_attempts(fields: &mut Fields, attempts: u64) {
     let before =
         fields.get(PREVIOUS_ATTEMPTS).and_then(|text| str::from_utf8(text).ok()?.parse().ok());
-    fields.set_number(PREVIOUS_ATTEMPTS, more.saturating_add(before.unwrap_or(0)));
+    fields.set_number(PREVIOUS_ATTEMPTS, attempts.saturating_add(before.unwrap_or(0)));
 }
 
 /// A server's instruction about retrying a call (gRFC A6).
@@ -86,16 +86,16 @@ pub(crate) fn pushback(fields: &Fields) -> Option<Pushback> {
 }
 
 /// Maps a proxy error to a gRPC status code.
-pub(crate) fn status(refusal: &RequestError) -> u16 {
-    match refusal {
+pub(crate) fn status(error: &RequestError) -> u16 {
+    match error {
         RequestError::Timeout { .. } => DEADLINE_EXCEEDED,
         RequestError::Fault { grpc, .. } => *grpc,
         RequestError::CallerUnknown(_)
         | RequestError::CallerNoService(_)
-        | RequestError::PortOfOther(_)
+        | RequestError::PortOfOtherService(_)
         | RequestError::Denied { .. }
         | RequestError::Withdrawn(_) => PERMISSION_DENIED,
-        RequestError::Over(_) | RequestError::Limited(_) => RESOURCE_EXHAUSTED,
+        RequestError::RateLimited(_) | RequestError::ConnectionRateLimited(_) => RESOURCE_EXHAUSTED,
         RequestError::NoService(..) | RequestError::Protocol { .. } => UNIMPLEMENTED,
         RequestError::BadRequest(_) | RequestError::Rejected(_) => INTERNAL,
         RequestError::CallerGone => CANCELLED,
@@ -107,7 +107,7 @@ pub(crate) fn status(refusal: &RequestError) -> u16 {
         | RequestError::NoIdentity(_)
         | RequestError::NotHosted(_)
         | RequestError::Connect(_)
-        | RequestError::Broken(_) => UNAVAILABLE,
+        | RequestError::ExchangeFailed(_) => UNAVAILABLE,
     }
 }
 
@@ -117,15 +117,15 @@ pub(crate) fn status_in(fields: &Fields) -> Option<u16> {
     str::from_utf8(fields.get("grpc-status")?).ok()?.parse().ok()
 }
 
-/// Returns whether `answer` is a gRPC response. Any HTTP status other than 200 comes from an
+/// Returns whether `response` is a gRPC response. Any HTTP status other than 200 comes from an
 /// intermediary.
-pub(crate) fn is_grpc_response<B>(answer: &Response<B>) -> bool {
-    answer.status == StatusCode::OK && is_grpc_content_type(&answer.fields)
+pub(crate) fn is_grpc_response<B>(response: &Response<B>) -> bool {
+    response.status == StatusCode::OK && is_grpc_content_type(&response.fields)
 }
 
-/// Returns whether `answer` is a gRPC response whose status is still to come.
-pub(crate) fn is_status_pending<B>(answer: &Response<B>) -> bool {
-    is_grpc_response(answer) && status_in(&answer.fields).is_none()
+/// Returns whether `response` is a gRPC response whose status is still to come.
+pub(crate) fn is_status_pending<B>(response: &Response<B>) -> bool {
+    is_grpc_response(response) && status_in(&response.fields).is_none()
 }
 
 /// Returns the outcome that `trailers` report, or `None` if they have no gRPC status.
@@ -278,15 +278,15 @@ mod tests {
             caller: "spiffe://a/b".to_owned(),
             service: "ör%".to_owned(),
         };
-        let answer = denied.response_to(true);
-        assert_eq!(answer.status, 200);
-        let header = |name| str::from_utf8(answer.fields.get(name).unwrap()).unwrap();
+        let response = denied.response_to(true);
+        assert_eq!(response.status, 200);
+        let header = |name| str::from_utf8(response.fields.get(name).unwrap()).unwrap();
         assert_eq!(header("grpc-status"), "7");
         assert_eq!(header("mesh-error"), "denied");
         assert_eq!(
             header("grpc-message"),
             "mesh: denied by deny.orders/x: spiffe://a/b may not call %C3%B6r%25"
         );
-        assert!(answer.body.is_end());
+        assert!(response.body.is_end());
     }
 }

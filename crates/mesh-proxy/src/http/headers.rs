@@ -44,7 +44,7 @@ const RESERVED: &[u8] = b"x-mesh-";
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Annotations {
     /// Whether this is a mirrored request.
-    pub(crate) is_copy: bool,
+    pub(crate) is_mirror: bool,
     /// The value of the `CONNECTION_ID` header.
     pub(crate) connection: Option<u128>,
     /// The value of the `TRACE_ID` header.
@@ -52,8 +52,8 @@ pub(crate) struct Annotations {
 }
 
 /// Adds the application's processing time to a response.
-pub(crate) fn set_app_time(fields: &mut Fields, took: Duration) {
-    fields.set_number(APP_TIME, u64::try_from(took.as_micros()).unwrap_or(u64::MAX));
+pub(crate) fn set_app_time(fields: &mut Fields, duration: Duration) {
+    fields.set_number(APP_TIME, u64::try_from(duration.as_micros()).unwrap_or(u64::MAX));
 }
 
 /// Reads the application's processing time, in microseconds, from a response of the callee's agent.
@@ -64,19 +64,19 @@ pub(crate) fn app_time_us(fields: &Fields) -> Option<u64> {
 /// Prepares request headers for the link. Host is sent as the authority. Forwarding headers are
 /// kept, because the callee's agent decides which callers may set them.
 pub(crate) fn from_caller(fields: &mut Fields) {
-    let named = connection_options(fields);
+    let listed = connection_options(fields);
     // The only TE value that concerns the application is `trailers`, which describes what the
     // client accepts.
     let is_trailers = |token: &[u8]| token.trim_ascii().eq_ignore_ascii_case(b"trailers");
-    let takes_trailers = tokens(fields, name::TE).any(is_trailers);
+    let accepts_trailers = tokens(fields, name::TE).any(is_trailers);
     fields.retain(|name, _| {
-        let ends_here = is_hop_by_hop(name) || named.iter().any(|named| **named == *name);
-        (!ends_here || takes_trailers && name == b"te")
+        let is_per_hop = is_hop_by_hop(name) || listed.iter().any(|listed| **listed == *name);
+        (!is_per_hop || accepts_trailers && name == b"te")
             && name != b"host"
             && !name.starts_with(RESERVED)
             && !is_reserved_alias(name)
     });
-    if takes_trailers {
+    if accepts_trailers {
         fields.set(name::TE, b"trailers");
     }
 }
@@ -102,7 +102,7 @@ pub(crate) fn pass_expectation(
 pub(crate) fn to_app(
     fields: &mut Fields, caller: &str, trusts_proxy: impl Fn() -> bool,
 ) -> Annotations {
-    let (mut said, mut is_trusted) = (Annotations::default(), None);
+    let (mut annotations, mut is_trusted) = (Annotations::default(), None);
     fields.retain(|name, value| {
         if !name.starts_with(RESERVED) {
             let is_forged =
@@ -112,15 +112,15 @@ pub(crate) fn to_app(
                 && !is_reserved_alias(name);
         }
         if name == TRACE_ID.as_bytes() {
-            said.trace = TraceId::parse(value);
+            annotations.trace = TraceId::parse(value);
         } else if name == CONNECTION_ID.as_bytes() {
-            said.connection = connection_id(value);
+            annotations.connection = connection_id(value);
         }
-        said.is_copy |= name == MIRROR.as_bytes();
+        annotations.is_mirror |= name == MIRROR.as_bytes();
         name == MIRROR.as_bytes()
     });
     fields.set(CALLER, caller.as_bytes());
-    said
+    annotations
 }
 
 /// Parses the value of a `CONNECTION_ID` or `CONNECTION_CLOSED` header.
@@ -166,9 +166,9 @@ pub(crate) fn switching_to_client(fields: &mut Fields, offered: &str) {
 /// Prepares the headers of an application's response. The error headers that only a proxy may set
 /// are removed.
 pub(crate) fn from_app(fields: &mut Fields) {
-    let is_verdict =
+    let is_proxy_header =
         |name: &[u8]| name == ERROR_HEADER.as_bytes() || name == RULE_HEADER.as_bytes();
-    filter_response(fields, is_verdict);
+    filter_response(fields, is_proxy_header);
 }
 
 /// Passes the interim responses of an application to a client of this agent.
@@ -188,13 +188,13 @@ pub(crate) fn prepare_response(fields: &mut Fields) {
 
 /// Returns the application's `Retry-After`, if it is given in seconds (RFC 9110 §10.2.3). A proxy's
 /// `Retry-After` is ignored, because it concerns one caller and is no reason to keep others away.
-pub(crate) fn retry_after<B>(answer: &Response<B>) -> Option<Duration> {
+pub(crate) fn retry_after<B>(response: &Response<B>) -> Option<Duration> {
     let busy =
-        matches!(answer.status, StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE);
-    if !busy || answer.fields.contains(ERROR_HEADER) {
+        matches!(response.status, StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE);
+    if !busy || response.fields.contains(ERROR_HEADER) {
         return None;
     }
-    let value = str::from_utf8(answer.fields.get("retry-after")?).ok()?;
+    let value = str::from_utf8(response.fields.get("retry-after")?).ok()?;
     let digits = value.bytes().all(|byte| byte.is_ascii_digit());
     value.parse().ok().filter(|_| digits).map(Duration::from_secs)
 }
@@ -202,10 +202,10 @@ pub(crate) fn retry_after<B>(answer: &Response<B>) -> Option<Duration> {
 /// Removes the response headers that are never forwarded, and those for which `drops` returns
 /// `true`.
 fn filter_response(fields: &mut Fields, drops: impl Fn(&[u8]) -> bool) {
-    let named = connection_options(fields);
+    let listed = connection_options(fields);
     fields.retain(|name, _| {
         !is_hop_by_hop(name)
-            && !named.iter().any(|named| **named == *name)
+            && !listed.iter().any(|listed| **listed == *name)
             && !name.starts_with(RESERVED)
             && !drops(name)
     });
@@ -231,9 +231,9 @@ fn connection_options(fields: &Fields) -> Vec<Box<[u8]>> {
     let tokens =
         tokens(fields, name::CONNECTION).map(|token| token.trim_ascii().to_ascii_lowercase());
     // These are removed whether or not they are listed.
-    let usual = |token: &[u8]| matches!(token, b"" | b"keep-alive" | b"upgrade");
-    let kept = |token: &[u8]| matches!(token, b"host" | b"content-length");
-    tokens.filter(|token| !usual(token) && !kept(token)).map(Vec::into_boxed_slice).collect()
+    let is_implicit = |token: &[u8]| matches!(token, b"" | b"keep-alive" | b"upgrade");
+    let is_exempt = |token: &[u8]| matches!(token, b"host" | b"content-length");
+    tokens.filter(|token| !is_implicit(token) && !is_exempt(token)).map(Vec::into_boxed_slice).collect()
 }
 
 #[cfg(test)]
@@ -261,13 +261,13 @@ mod tests {
 
     #[test]
     fn application_cannot_set_proxy_error_headers() {
-        let said = [("mesh-error", "denied"), ("mesh-rule", "x"), ("x-mesh-a", "1")];
-        let mut headers = map(&said);
+        let annotations = [("mesh-error", "denied"), ("mesh-rule", "x"), ("x-mesh-a", "1")];
+        let mut headers = map(&annotations);
         from_app(&mut headers);
         assert_eq!(headers, map(&[]));
-        let mut headers = map(&said);
+        let mut headers = map(&annotations);
         prepare_response(&mut headers);
-        assert_eq!(headers, map(&said[..2]), "the callee's proxy can");
+        assert_eq!(headers, map(&annotations[..2]), "the callee's proxy can");
     }
 
     #[test]
@@ -282,11 +282,11 @@ mod tests {
             (503, "99999999999999999999", None),
         ];
         for (status, value, want) in cases {
-            let mut answer = Response::new(StatusCode::from_u16(status).unwrap(), ());
-            answer.fields = map(&[("retry-after", value)]);
-            assert_eq!(retry_after(&answer), want.map(Duration::from_secs), "{status} {value}");
-            answer.fields.set(ERROR_HEADER, b"limited");
-            assert_eq!(retry_after(&answer), None, "{status} {value} from a proxy");
+            let mut response = Response::new(StatusCode::from_u16(status).unwrap(), ());
+            response.fields = map(&[("retry-after", value)]);
+            assert_eq!(retry_after(&response), want.map(Duration::from_secs), "{status} {value}");
+            response.fields.set(ERROR_HEADER, b"limited");
+            assert_eq!(retry_after(&response), None, "{status} {value} from a proxy");
         }
     }
 

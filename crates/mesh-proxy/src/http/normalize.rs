@@ -47,7 +47,7 @@ impl Canonical {
         let bare =
             authority.strip_suffix(':').filter(|host| host.ends_with(']') || !host.contains(':'));
         let (host, port) = path::host_and_port(bare.unwrap_or(authority))
-            .map_err(|why| RequestError::BadRequest(format!("Host: {why}")))?;
+            .map_err(|error| RequestError::BadRequest(format!("Host: {why}")))?;
         let is_same = |rest: &str| matches!(rest.as_bytes(), [] | [b':', b'1'..=b'9', ..]);
         let authority = match port {
             _ if authority.strip_prefix(&*host).is_some_and(is_same) => None,
@@ -107,16 +107,16 @@ pub(crate) fn validate_request<B>(
         ));
     }
     check_request_line(method, &target.path_and_query)?;
-    let named = request_host(target.authority.as_deref(), *version, fields)?;
-    let is_usable = || is_authority(named) && Canonical::new("/", named).is_ok();
+    let host = request_host(target.authority.as_deref(), *version, fields)?;
+    let is_usable = || is_authority(host) && Canonical::new("/", host).is_ok();
     let authority = match service {
-        Some(service) if named.is_empty() || grpc::is_grpc_content_type(fields) && !is_usable() => {
+        Some(service) if host.is_empty() || grpc::is_grpc_content_type(fields) && !is_usable() => {
             service.as_str()
         }
-        None if named.is_empty() => {
+        None if host.is_empty() => {
             return Err(RequestError::BadRequest("Host is missing".to_owned()));
         }
-        Some(_) | None => named,
+        Some(_) | None => host,
     };
     let canonical = Canonical::new(&target.path_and_query, authority)?;
     let authority = authority.to_owned();
@@ -126,7 +126,7 @@ pub(crate) fn validate_request<B>(
 /// Rejects methods and targets that are never forwarded to any service.
 pub(crate) fn check_request_line(method: &Method, target: &str) -> Result<(), RequestError> {
     let name = method.as_str();
-    let why = if name.eq_ignore_ascii_case("CONNECT") {
+    let reason = if name.eq_ignore_ascii_case("CONNECT") {
         "CONNECT is not served here"
     } else if name.len() > METHOD_BYTES_MAX {
         "method has more than 32 characters"
@@ -138,7 +138,7 @@ pub(crate) fn check_request_line(method: &Method, target: &str) -> Result<(), Re
     } else {
         return Ok(());
     };
-    Err(RequestError::BadRequest(why.to_owned()))
+    Err(RequestError::BadRequest(reason.to_owned()))
 }
 
 /// Returns whether a request needs `check_spelling`. Almost no request does.
@@ -152,10 +152,10 @@ pub(crate) fn check_spelling(
     inspector: &Inspector<'_>, target: &str, request: &RouteRequest<'_>,
 ) -> Result<Forward, RequestError> {
     if !is_plain_method(request.http.method) && inspector.inspects_methods() {
-        let why = "method must be upper-case letters, because policy matches on methods";
-        return Err(RequestError::BadRequest(why.to_owned()));
+        let error = "method must be upper-case letters, because policy matches on methods";
+        return Err(RequestError::BadRequest(error.to_owned()));
     }
-    inspector.forward(target, request).map_err(|why| RequestError::BadRequest(why.to_string()))
+    inspector.forward(target, request).map_err(|error| RequestError::BadRequest(error.to_string()))
 }
 
 /// The host of a canonical `authority`, without its port.
@@ -169,7 +169,7 @@ pub(crate) fn host_of(authority: &str) -> Cow<'_, str> {
 /// because a service has only one port.
 pub(crate) fn connect_target_host<B>(request: &Request<B>) -> Result<String, RequestError> {
     let Request { target, version, fields, .. } = request;
-    let bad = |why: &str| RequestError::BadRequest(why.to_owned());
+    let bad = |error: &str| RequestError::BadRequest(error.to_owned());
     if fields.contains(name::CONTENT_LENGTH) || fields.contains(name::TRANSFER_ENCODING) {
         return Err(bad("CONNECT has a body"));
     }
@@ -178,7 +178,7 @@ pub(crate) fn connect_target_host<B>(request: &Request<B>) -> Result<String, Req
     match path::host_and_port(request_host(Some(target), *version, fields)?) {
         Ok((host, Some(_))) => Ok(host.into_owned()),
         Ok((_, None)) => Err(bad("CONNECT is not for HOST:PORT")),
-        Err(why) => Err(RequestError::BadRequest(format!("Host: {why}"))),
+        Err(error) => Err(RequestError::BadRequest(format!("Host: {why}"))),
     }
 }
 
@@ -192,7 +192,7 @@ pub(crate) fn is_plain_method(method: &str) -> bool {
 fn request_host<'a>(
     target: Option<&'a str>, version: Version, fields: &'a Fields,
 ) -> Result<&'a str, RequestError> {
-    let bad = |why: &str| RequestError::BadRequest(why.to_owned());
+    let bad = |reason: &str| RequestError::BadRequest(reason.to_owned());
     let mut hosts = fields.get_all(name::HOST);
     let (first, second) = (hosts.next(), hosts.next());
     if second.is_some() {
@@ -216,10 +216,10 @@ fn request_host<'a>(
 /// Returns the canonical form of a valid request, under a policy that matches on paths and methods.
 #[cfg(feature = "fuzzing")]
 pub fn fuzz_admit<B>(request: &Request<B>) -> Option<crate::fuzzing::Admitted> {
-    let mut taken = Request::new(request.method.clone(), request.target.clone(), ());
-    (taken.version, taken.fields) = (request.version, request.fields.clone());
+    let mut copy = Request::new(request.method.clone(), request.target.clone(), ());
+    (copy.version, copy.fields) = (request.version, request.fields.clone());
     let ValidatedTarget { target, authority, canonical } =
-        validate_request(&mut taken, None).ok()?;
+        validate_request(&mut copy, None).ok()?;
     path::canonical(path_of(&target)).ok().filter(|_| is_plain_method(request.method.as_str()))?;
     let authority = canonical.authority().map_or(authority, str::to_owned);
     Some(crate::fuzzing::Admitted {

@@ -9,18 +9,18 @@ impl Worker {
     /// Hands a stream to an idle task, or spawns a new one.
     pub(crate) fn dispatch_stream(self: &Arc<Self>, job: StreamJob) {
         match self.task_pool.take() {
-            Some(hand) => hand.notify(|orders| orders.job = Some(job)),
+            Some(task) => task.notify(|mailbox| mailbox.job = Some(job)),
             None => self.spawn(run_stream_task(Arc::clone(self), job)),
         }
     }
 }
 
-async fn run_stream_task(proxy: Arc<Worker>, first: StreamJob) {
-    proxy.serve_stream(first).await;
-    let hand = Arc::new(IdleTask::default());
-    while proxy.task_pool.put(&hand) {
-        match hand.next_job().await {
-            Some(job) => proxy.serve_stream(job).await,
+async fn run_stream_task(worker: Arc<Worker>, first: StreamJob) {
+    worker.serve_stream(first).await;
+    let task = Arc::new(IdleTask::default());
+    while worker.task_pool.put(&task) {
+        match task.next_job().await {
+            Some(job) => worker.serve_stream(job).await,
             None => return,
         }
     }

@@ -45,33 +45,33 @@ impl Worker {
         let Incoming { open, mut body, mut responder } = incoming;
         let Open::Http(head) = open else { return };
         if let Some(closed) = head.fields.get(headers::CONNECTION_CLOSED) {
-            if let Some(owner) = headers::connection_id(closed) {
-                self.release_bound_connections(&peer.uri, owner, service, &head.target);
+            if let Some(connection_id) = headers::connection_id(closed) {
+                self.release_bound_connections(&peer.uri, connection_id, service, &head.target);
             }
             return respond(responder, Response::new(StatusCode::NO_CONTENT, ProxyBody::empty()))
                 .await;
         }
         // After the body of an upgrade request, the stream stays open for the new protocol.
-        let (body, switched) = if head.upgrade.is_empty() {
+        let (body, upgraded_body) = if head.upgrade.is_empty() {
             (ProxyBody::from_link_request(body, &head.fields), None)
         } else {
             let read =
                 Box::pin(timeout(self.shared.limits.head, upgrade_body(&head, &mut body))).await;
-            let Ok(Some(whole)) = read else {
-                let why = "upgrade request has a body that is not allowed or does not match its declared length";
-                return respond(responder, RequestError::BadRequest(why.to_owned()).response())
+            let Ok(Some(bytes)) = read else {
+                let reason = "upgrade request has a body that is not allowed or does not match its declared length";
+                return respond(responder, RequestError::BadRequest(reason.to_owned()).response())
                     .await;
             };
-            (ProxyBody::from_bytes(whole), Some(body))
+            (ProxyBody::from_bytes(bytes), Some(body))
         };
         let RequestHead { target, method, path, authority, upgrade, fields } = head;
         let mut request =
             Request::new(method, message::Target::path(path.unwrap_or_default()), body);
         request.fields = fields;
-        let answer = match validate_link_request(&mut request, &authority.unwrap_or_default()) {
-            Err(refusal) => Ok(InboundResponse::Http(refusal.response())),
+        let result = match validate_link_request(&mut request, &authority.unwrap_or_default()) {
+            Err(error) => Ok(InboundResponse::Http(error.response())),
             Ok(canonical) => {
-                let arrival = InboundContext {
+                let context = InboundContext {
                     peer,
                     service,
                     target: &target,
@@ -80,17 +80,17 @@ impl Worker {
                     link: Some(&responder),
                 };
                 // Pin first, because `select!` would otherwise copy the future's whole state.
-                let answering = pin!(self.handle_inbound(&arrival, request, canonical));
+                let handling = pin!(self.handle_inbound(&context, request, canonical));
                 tokio::select! {
                     biased;
                     _ = poll_fn(|cx| responder.poll_cancelled(cx)) => return,
-                    answer = answering => answer,
+                    result = handling => result,
                 }
             }
         };
-        match answer {
+        match result {
             Ok(InboundResponse::Http(response)) => respond(responder, response).await,
-            Ok(InboundResponse::Switched(mut response)) => match switched {
+            Ok(InboundResponse::Upgraded(mut response)) => match upgraded_body {
                 Some(body) => {
                     adapt_for_older_agent(&mut response.fields, &responder);
                     self.relay_upgraded(responder, body, response);
@@ -98,7 +98,7 @@ impl Worker {
                 None => debug_assert!(false, "no upgrade was requested"),
             },
             // The application saw nothing, so the caller's agent may try another instance.
-            Err(refusal) => responder.reset(refusal.link_code()),
+            Err(error) => responder.reset(error.link_code()),
         }
     }
 }
@@ -123,12 +123,12 @@ async fn upgrade_body(head: &RequestHead, body: &mut LinkBody) -> Option<Vec<u8>
     {
         return None;
     }
-    let mut whole = Vec::new();
-    while (whole.len() as u64) < length {
+    let mut bytes = Vec::new();
+    while (bytes.len() as u64) < length {
         let Part::Data(data) = poll_fn(|cx| body.poll_part(cx)).await?.ok()? else { return None };
-        whole.extend_from_slice(&data);
+        bytes.extend_from_slice(&data);
     }
-    (whole.len() as u64 == length).then_some(whole)
+    (bytes.len() as u64 == length).then_some(bytes)
 }
 
 /// Removes from the `fields` of a response what an older agent would reject.
@@ -147,9 +147,9 @@ async fn respond(mut responder: Responder, response: Response<ProxyBody>) {
         Err(SendBodyError::Link(
             LinkError::HeadTooLarge { .. } | LinkError::TooManyHeaders { .. },
         )) => {
-            let why = "its headers are larger than the caller's agent accepts; upgrade that agent";
+            let reason = "its headers are larger than the caller's agent accepts; upgrade that agent";
             let Response { status, fields, body } =
-                RequestError::rejected_response(APPLICATION, why).response();
+                RequestError::rejected_response(APPLICATION, reason).response();
             // Boxed, because it is rare. If this fails too, the stream is reset.
             drop(Box::pin(responder.send(&ResponseHead { status, fields }, body)).await);
         }

@@ -26,54 +26,54 @@ impl Worker {
     /// Resolves the addresses of the external `service` as endpoints.
     pub(crate) async fn resolve_external(
         self: &Arc<Self>, snapshot: &ProxySnapshot, service: &ServiceName,
-        outside: &ExternalService,
+        external: &ExternalService,
     ) -> Result<Arc<ServiceEndpoints>, RequestError> {
-        match self.shared.resolver.cached(service, &outside.hosts) {
-            CacheLookup::Now(endpoints) => Ok(endpoints),
+        match self.shared.resolver.cached(service, &external.hosts) {
+            CacheLookup::Fresh(endpoints) => Ok(endpoints),
             CacheLookup::Stale(endpoints) => {
-                let (proxy, service, hosts) =
-                    (Arc::clone(self), service.clone(), outside.hosts.clone());
+                let (worker, service, hosts) =
+                    (Arc::clone(self), service.clone(), external.hosts.clone());
                 let node = snapshot.host.node.clone();
                 self.spawn(async move {
                     // `look_up` logs its own errors.
-                    drop(proxy.shared.resolver.look_up(&service, &hosts, &node).await);
+                    drop(worker.shared.resolver.look_up(&service, &hosts, &node).await);
                 });
                 Ok(endpoints)
             }
-            CacheLookup::Not => {
+            CacheLookup::Miss => {
                 let found = self
                     .shared
                     .resolver
-                    .look_up(service, &outside.hosts, &snapshot.host.node)
+                    .look_up(service, &external.hosts, &snapshot.host.node)
                     .await;
-                found.map_err(|why| unreachable(service, &why))
+                found.map_err(|error| unreachable(service, &error))
             }
         }
     }
 
     /// Sends an authorized request to an address of an external service.
     pub(crate) async fn forward_to_external(
-        &self, service: &ServiceName, (outside, instance): (&ExternalService, &str),
-        sending: &AppSendParams<'_>, mut request: Request<ProxyBody>,
+        &self, service: &ServiceName, (external, instance): (&ExternalService, &str),
+        params: &AppSendParams<'_>, mut request: Request<ProxyBody>,
     ) -> Result<Sent<AppConnection>, RequestError> {
         let (address, host) = self.external_address(service, instance)?;
-        let clients = self.external_clients.clients(service, outside, &self.runtime);
+        let clients = self.external_clients.clients(service, external, &self.runtime);
         // The external host must not learn the caller's identity, and expects its own name as Host.
         request.fields.remove(CALLER);
-        set_host(&mut request.fields, outside, &host);
+        set_host(&mut request.fields, external, &host);
         let host = &host;
         let connect = move || async move {
-            let connected = self.connect_external(outside, host, address).await;
+            let connected = self.connect_external(external, host, address).await;
             connected.map_err(|source| SendError::Connect { address, source })
         };
-        let sent = match outside.access.protocol.unwrap_or_default() {
+        let sent = match external.access.protocol.unwrap_or_default() {
             Protocol::Tcp | Protocol::Http => {
-                clients.http1.send_to(sending.upstream_for(address), request, connect).await
+                clients.http1.send_to(params.upstream_for(address), request, connect).await
             }
             Protocol::Http2 | Protocol::Grpc => {
                 let connect = move || Box::pin(connect()) as http2::Connecting<'_, AppConnection>;
                 let sent = Box::pin(clients.http2.send_to(
-                    sending.upstream_for(address),
+                    params.upstream_for(address),
                     request,
                     &connect,
                 ))
@@ -81,19 +81,19 @@ impl Worker {
                 sent.map(Sent::Answered)
             }
         };
-        sent.map_err(|why| match why {
+        sent.map_err(|error| match error {
             SendError::Connect { source, .. } => unreachable(service, &source),
-            why => RequestError::from_send_error(&format!("{service} outside of the mesh"), &why),
+            error => RequestError::from_send_error(&format!("{service} outside of the mesh"), &error),
         })
     }
 
     /// Connects to an address of an external service for an authorized caller.
     pub(crate) async fn dial_external(
-        &self, service: &ServiceName, (outside, instance): (&ExternalService, &str),
+        &self, service: &ServiceName, (external, instance): (&ExternalService, &str),
     ) -> Result<AppConnection, RequestError> {
         let (address, host) = self.external_address(service, instance)?;
-        let connected = self.connect_external(outside, &host, address).await;
-        connected.map_err(|why| unreachable(service, &why))
+        let connected = self.connect_external(external, &host, address).await;
+        connected.map_err(|error| unreachable(service, &error))
     }
 
     fn external_address(
@@ -109,13 +109,13 @@ impl Worker {
     }
 
     async fn connect_external(
-        &self, outside: &ExternalService, host: &ExternalHost, address: SocketAddr,
+        &self, external: &ExternalService, host: &ExternalHost, address: SocketAddr,
     ) -> io::Result<AppConnection> {
-        let protocol = outside.access.protocol.unwrap_or_default();
+        let protocol = external.access.protocol.unwrap_or_default();
         let connecting = async {
             let stream = TcpStream::connect(address).await?;
             stream.set_nodelay(true)?;
-            match &outside.tls {
+            match &external.tls {
                 None => Ok(AppConnection::Plain(stream)),
                 Some(tls) => self
                     .shared
@@ -125,31 +125,31 @@ impl Worker {
                     .map(AppConnection::Tls),
             }
         };
-        let connected = timeout(Duration::from_millis(outside.connect_timeout_ms), connecting);
+        let connected = timeout(Duration::from_millis(external.connect_timeout_ms), connecting);
         let connected = connected.await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
-        connected.map_err(|why| io::Error::new(why.kind(), format!("{host} at {address}: {why}")))
+        connected.map_err(|error| io::Error::new(error.kind(), format!("{host} at {address}: {why}")))
     }
 }
 
 /// Sets Host in `fields` to the TLS server name, or else to `host`. A Host that already matches
 /// keeps its spelling, because a signature may cover it.
-fn set_host(fields: &mut Fields, outside: &ExternalService, host: &ExternalHost) {
-    let name = outside.tls.as_ref().and_then(|tls| tls.name.as_deref()).unwrap_or(host.name());
+fn set_host(fields: &mut Fields, external: &ExternalService, host: &ExternalHost) {
+    let name = external.tls.as_ref().and_then(|tls| tls.name.as_deref()).unwrap_or(host.name());
     let name = if name.contains(':') { format!("[{name}]") } else { name.to_owned() };
-    let usual_port = if outside.tls.is_some() { 443 } else { 80 };
+    let default_port = if external.tls.is_some() { 443 } else { 80 };
     let sent = fields
         .get(name::HOST)
         .and_then(|sent| path::host_and_port(str::from_utf8(sent).ok()?).ok());
-    let is_right = sent.is_some_and(|(sent, port)| {
-        sent.eq_ignore_ascii_case(&name) && port.map_or(usual_port, u16::from) == host.port()
+    let already_matches = sent.is_some_and(|(sent, port)| {
+        sent.eq_ignore_ascii_case(&name) && port.map_or(default_port, u16::from) == host.port()
     });
-    if !is_right {
+    if !already_matches {
         let authority =
-            if host.port() == usual_port { name } else { format!("{name}:{}", host.port()) };
+            if host.port() == default_port { name } else { format!("{name}:{}", host.port()) };
         fields.set(name::HOST, authority.as_bytes());
     }
 }
 
-fn unreachable(service: &ServiceName, why: &io::Error) -> RequestError {
+fn unreachable(service: &ServiceName, error: &io::Error) -> RequestError {
     RequestError::Connect(format!("{service} outside of the mesh: {why}"))
 }

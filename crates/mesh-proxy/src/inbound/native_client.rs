@@ -36,36 +36,36 @@ use crate::worker::Worker;
 /// The signals that shut down a connection gracefully.
 pub(super) struct DrainSignals {
     /// Cancelled when the client should be told to reconnect.
-    told: CancellationToken,
+    closing: CancellationToken,
     /// Cancelled when an idle HTTP/1.1 client should no longer be waited for.
-    parting: CancellationToken,
+    close_idle: CancellationToken,
 }
 
 impl DrainSignals {
     /// Creates signals that fire when the agent shuts down.
-    pub(super) fn for_worker(proxy: &Worker) -> Self {
+    pub(super) fn for_worker(worker: &Worker) -> Self {
         Self {
-            told: proxy.shared.closing.child_token(),
-            parting: proxy.shared.close_idle.child_token(),
+            closing: worker.shared.closing.child_token(),
+            close_idle: worker.shared.close_idle.child_token(),
         }
     }
 
     /// Also fires the signals once `service` is drained on this host. Agents learn of a drain by
     /// other means. Never returns.
-    async fn fire_when_drained(&self, proxy: &Worker, service: &ServiceName) {
-        let mut changed = proxy.shared.config.changed();
-        if is_drained(&proxy.load(), service) {
+    async fn fire_when_drained(&self, worker: &Worker, service: &ServiceName) {
+        let mut changed = worker.shared.config.changed();
+        if is_drained(&worker.load(), service) {
             // A client that connects despite the drain is served first.
             sleep(IDLE_CLOSE_GRACE).await;
         }
-        while !is_drained(&proxy.load(), service) {
+        while !is_drained(&worker.load(), service) {
             if changed.changed().await.is_err() {
                 return std::future::pending().await;
             }
         }
-        self.told.cancel();
+        self.closing.cancel();
         sleep(IDLE_CLOSE_GRACE).await;
-        self.parting.cancel();
+        self.close_idle.cancel();
         std::future::pending().await
     }
 }
@@ -73,94 +73,94 @@ impl DrainSignals {
 /// Returns whether a local instance of `service` has been drained, by this host or by a server, and
 /// no other instance accepts new requests.
 fn is_drained(snapshot: &ProxySnapshot, service: &ServiceName) -> bool {
-    let known = snapshot.endpoints.get(service).into_iter().flat_map(|of| &of.endpoints);
+    let endpoints = snapshot.endpoints.get(service).into_iter().flat_map(|of| &of.endpoints);
     let drained =
-        known.filter(|one| one.node == snapshot.host.node && one.state == EndpointState::Draining);
+        endpoints.filter(|one| one.node == snapshot.host.node && one.state == EndpointState::Draining);
     let drained: BTreeSet<&InstanceId> = drained.map(|one| &one.instance).collect();
-    let leaves =
+    let is_draining =
         |one: &Arc<HostedInstance>| one.health == Health::Draining || drained.contains(&one.id);
-    let takes = |one: &Arc<HostedInstance>| one.health == Health::Passing && !leaves(one);
-    snapshot.instances_of(service).any(leaves) && !snapshot.instances_of(service).any(takes)
+    let is_serving = |one: &Arc<HostedInstance>| one.health == Health::Passing && !is_draining(one);
+    snapshot.instances_of(service).any(is_draining) && !snapshot.instances_of(service).any(is_serving)
 }
 
 /// Serves one connection until it closes, its peer is revoked, or either side's certificate
 /// expires.
 pub(crate) async fn serve(
-    proxy: Arc<Worker>, tls: TlsStream<ReadAhead<TcpStream>>, peer: Peer, service: ServiceName,
-    registered: Registration,
+    worker: Arc<Worker>, tls: TlsStream<ReadAhead<TcpStream>>, peer: Peer, service: ServiceName,
+    registration: Registration,
 ) {
-    registered.set_check(AuthzCheck::Link(Arc::clone(&peer)));
+    registration.set_check(AuthzCheck::Link(Arc::clone(&peer)));
     // Check after registering, so that any later revocation closes the connection.
-    if proxy.shared.identities.trust().is_revoked(&peer.identity) {
+    if worker.shared.identities.trust().is_revoked(&peer.identity) {
         return;
     }
-    let life = max_connection_age(&proxy, &peer.identity, &service);
-    let leaving = DrainSignals::for_worker(&proxy);
-    let (binding, switched) = Default::default();
-    let plain = NativeClient { proxy: &proxy, peer, service, leaving: &leaving, binding, switched };
+    let max_age = max_connection_age(&worker, &peer.identity, &service);
+    let drain = DrainSignals::for_worker(&worker);
+    let (binding, upgraded) = Default::default();
+    let handler = NativeClient { worker: &worker, peer, service, drain: &drain, binding, upgraded };
     let serving = async {
-        let Some(mut client) = serve_http(&proxy, tls, &plain, &leaving).await else { return };
-        let taken = plain.switched.lock().unwrap_or_else(PoisonError::into_inner).take();
-        if let Some(taken) = taken
-            && Box::pin(proxy.relay_inbound(*taken, &mut client)).await != tcp::StreamEnd::Done
+        let Some(mut client) = serve_http(&worker, tls, &handler, &drain).await else { return };
+        let app_stream = handler.upgraded.lock().unwrap_or_else(PoisonError::into_inner).take();
+        if let Some(app_stream) = app_stream
+            && Box::pin(worker.relay_inbound(*app_stream, &mut client)).await != tcp::StreamEnd::Done
         {
             client.abort();
         }
     };
     tokio::select! {
         () = serving => {}
-        () = registered.close.closed() => {}
-        () = sleep(life) => {}
-        () = leaving.fire_when_drained(&proxy, &plain.service) => {}
+        () = registration.close.closed() => {}
+        () = sleep(max_age) => {}
+        () = drain.fire_when_drained(&worker, &handler.service) => {}
     }
 }
 
 /// Serves HTTP/1.1 or HTTP/2 with `service` until the connection closes. Returns the connection if
 /// it was upgraded.
 pub(super) async fn serve_http<S: Service>(
-    proxy: &Arc<Worker>, tls: TlsStream<ReadAhead<TcpStream>>, service: &S, leaving: &DrainSignals,
+    worker: &Arc<Worker>, tls: TlsStream<ReadAhead<TcpStream>>, service: &S, drain: &DrainSignals,
 ) -> Option<impl tcp::RelayEnd + Transport + use<S>> {
-    let limits = &proxy.shared.limits;
-    let (tls, moved) = tcp::counted(tls);
-    let conversing = async {
+    let limits = &worker.shared.limits;
+    let (tls, activity) = tcp::counted(tls);
+    let serving = async {
         let config =
-            http1::Config { rest: limits.rest, head: limits.head, places: &proxy.future_cache };
-        let sniffing = Box::pin(detect_protocol(tls, &config, &leaving.parting));
-        let (spoken, tls) = sniffing.await?;
-        match spoken {
+            http1::Config { idle_timeout: limits.rest, head_timeout: limits.head, future_cache: &worker.future_cache };
+        let sniffing = Box::pin(detect_protocol(tls, &config, &drain.close_idle));
+        let (protocol, tls) = sniffing.await?;
+        match protocol {
             DetectedProtocol::Http1 => {
-                match http1::serve(tls, service, &config, &leaving.parting).await {
+                match http1::serve(tls, service, &config, &drain.close_idle).await {
                     http1::Outcome::Switched(client, _) => Some(client),
                     http1::Outcome::Ended(_) => None,
                 }
             }
             DetectedProtocol::Http2 => {
-                http2::serve(tls, service, &config, &leaving.told).await;
+                http2::serve(tls, service, &config, &drain.closing).await;
                 None
             }
         }
     };
     tokio::select! {
-        upgraded = conversing => upgraded,
-        () = moved.stalled(limits.idle) => None,
+        upgraded = serving => upgraded,
+        () = activity.stalled(limits.idle) => None,
     }
 }
 
 /// Handles the requests of one connection from a client without an agent.
 struct NativeClient<'a> {
-    proxy: &'a Arc<Worker>,
+    worker: &'a Arc<Worker>,
     peer: Peer,
     service: ServiceName,
-    leaving: &'a DrainSignals,
+    drain: &'a DrainSignals,
     binding: Binding,
     /// The application's end, once it has accepted an upgrade.
-    switched: Mutex<Option<Box<AppStream>>>,
+    upgraded: Mutex<Option<Box<AppStream>>>,
 }
 
 impl Drop for NativeClient<'_> {
     fn drop(&mut self) {
         if let Some(bound) = self.binding.take() {
-            self.proxy.release_bound_connections(
+            self.worker.release_bound_connections(
                 &self.peer.uri,
                 bound.id,
                 &self.service,
@@ -181,14 +181,14 @@ impl Service for NativeClient<'_> {
         &self, request: Request<RecvBody>, interim: &dyn Interim,
     ) -> Response<ProxyBody> {
         let is_grpc = grpc::is_grpc_request(&request);
-        let is_shed = !self.proxy.shared.overload.accepts_requests();
+        let is_shed = !self.worker.shared.overload.accepts_requests();
         let request =
             if is_shed { Err(RequestError::Shed) } else { self.normalize(request, interim) };
-        let answered = match request {
+        let result = match request {
             Ok((request, canonical, upgrade)) => {
                 let (peer, service, target) =
                     (&self.peer, &self.service, &mesh_link::Target::default());
-                let arrival = InboundContext {
+                let context = InboundContext {
                     peer,
                     service,
                     target,
@@ -196,24 +196,24 @@ impl Service for NativeClient<'_> {
                     interim: &headers::FromApp(interim),
                     link: None,
                 };
-                self.proxy.handle_inbound(&arrival, request, canonical).await
+                self.worker.handle_inbound(&context, request, canonical).await
             }
-            Err(refusal) => {
-                self.record_rejected(&refusal);
-                Err(refusal)
+            Err(error) => {
+                self.record_rejected(&error);
+                Err(error)
             }
         };
-        let mut response = match answered {
+        let mut response = match result {
             Ok(InboundResponse::Http(response)) => response,
-            Ok(InboundResponse::Switched(Response { status, mut fields, body })) => {
-                *self.switched.lock().unwrap_or_else(PoisonError::into_inner) =
+            Ok(InboundResponse::Upgraded(Response { status, mut fields, body })) => {
+                *self.upgraded.lock().unwrap_or_else(PoisonError::into_inner) =
                     Some(Box::new(body));
                 headers::switching_to_client(&mut fields, "");
                 return Response { status, fields, body: ProxyBody::empty() };
             }
-            Err(refusal) => refusal.response_to(is_grpc),
+            Err(error) => error.response_to(is_grpc),
         };
-        if is_shed || self.proxy.shared.overload.is_closing() || self.leaving.told.is_cancelled() {
+        if is_shed || self.worker.shared.overload.is_closing() || self.drain.closing.is_cancelled() {
             // Closing connections reduces load, and lets the client reconnect to whichever instance
             // is available then.
             response.fields.set(name::CONNECTION, b"close");
@@ -222,21 +222,21 @@ impl Service for NativeClient<'_> {
     }
 
     fn max_header_bytes(&self) -> usize {
-        self.proxy.shared.config.read_options(|all| all.of(&self.service).max_header_bytes())
+        self.worker.shared.config.read_options(|all| all.of(&self.service).max_header_bytes())
     }
 
     fn max_streams(&self) -> usize {
-        self.proxy.shared.config.read_options(|all| all.of(&self.service).max_streams())
+        self.worker.shared.config.read_options(|all| all.of(&self.service).max_streams())
     }
 
     fn preserves_header_case(&self) -> bool {
-        self.proxy.shared.config.read_options(|all| all.of(&self.service).preserve_header_case)
+        self.worker.shared.config.read_options(|all| all.of(&self.service).preserve_header_case)
     }
 
     fn refuse(&self, reject: &Reject) -> Response<ProxyBody> {
-        let refusal = RequestError::Rejected(reject.clone());
-        self.record_rejected(&refusal);
-        refusal.response()
+        let error = RequestError::Rejected(reject.clone());
+        self.record_rejected(&error);
+        error.response()
     }
 
     fn refuse_called(&self, reject: &Reject) -> Response<ProxyBody> {
@@ -247,13 +247,13 @@ impl Service for NativeClient<'_> {
 
 impl NativeClient<'_> {
     /// Counts and logs a request that was rejected before authorization.
-    fn record_rejected(&self, refusal: &RequestError) {
-        self.proxy.recorder.observe(&RequestRecord {
-            refusal: Some(refusal),
+    fn record_rejected(&self, error: &RequestError) {
+        self.worker.recorder.observe(&RequestRecord {
+            error: Some(error),
             ..RequestRecord::new(
                 Side::Inbound,
                 (&self.peer.name, self.service.as_str()),
-                refusal.status().as_str(),
+                error.status().as_str(),
             )
         });
     }
@@ -270,7 +270,7 @@ impl NativeClient<'_> {
             .map_err(RequestError::Rejected)?;
         headers::from_caller(fields);
         headers::pass_expectation(fields, *version, &upgrade, interim);
-        self.binding.mark(fields, &self.proxy.ids);
+        self.binding.mark(fields, &self.worker.ids);
         fields.set(name::HOST, authority.as_bytes());
         request.target = Target::path(target);
         Ok((request.map(ProxyBody::from_caller), canonical, upgrade))

@@ -18,14 +18,14 @@ use crate::state::rate_limiter::LimitGrant;
 use crate::worker::Worker;
 
 impl RateLimitStatus {
-    fn new(limit: &CompiledLimit, left: f64, seconds: f64) -> Self {
+    fn new(limit: &CompiledLimit, remaining: f64, seconds: f64) -> Self {
         let (name, rate) = (&limit.id.name, limit.rate);
         // Limit names contain nothing that needs escaping (RFC 9651 §3.3.3).
         Self {
             policy: format!("\"{name}\";q={};w={}", rate.count(), rate.seconds()),
             state: format!(
                 "\"{name}\";r={};t={}",
-                left as u64,
+                remaining as u64,
                 seconds.min(WAIT_MAX_S).ceil() as u64
             ),
         }
@@ -37,12 +37,12 @@ impl Worker {
     /// be within every limit that applies to it. Returns `None` if none applies.
     pub(super) fn charge_rate_limits(
         &self, (snapshot, access): (&ProxySnapshot, Option<&ServiceAccess>), peer: &Peer,
-        asked: Option<&InboundRequest>,
+        policy_view: Option<&InboundRequest>,
     ) -> Result<Option<RateLimitStatus>, RequestError> {
         match access {
             Some(access) if !access.limits.is_empty() => {
-                let call = RateLimitRequest { proxy: self, snapshot, peer, asked };
-                call.charge(access)
+                let request = RateLimitRequest { worker: self, snapshot, peer, policy_view };
+                request.charge(access)
             }
             Some(_) | None => Ok(None),
         }
@@ -54,62 +54,62 @@ impl Worker {
     /// be retried on another instance and charged there.
     pub(super) fn refund_rate_limits(
         &self, (snapshot, access): (&ProxySnapshot, Option<&ServiceAccess>), peer: &Peer,
-        asked: Option<&InboundRequest>,
+        policy_view: Option<&InboundRequest>,
     ) {
-        let call = RateLimitRequest { proxy: self, snapshot, peer, asked };
-        access.into_iter().for_each(|access| call.refund(access));
+        let request = RateLimitRequest { worker: self, snapshot, peer, policy_view };
+        access.into_iter().for_each(|access| request.refund(access));
     }
 }
 
 /// A request or connection to charge against rate limits.
 struct RateLimitRequest<'a> {
-    proxy: &'a Worker,
+    worker: &'a Worker,
     snapshot: &'a ProxySnapshot,
     peer: &'a Peer,
-    asked: Option<&'a InboundRequest>,
+    policy_view: Option<&'a InboundRequest>,
 }
 
 impl RateLimitRequest<'_> {
     fn charge(&self, access: &ServiceAccess) -> Result<Option<RateLimitStatus>, RequestError> {
-        let limiter = &self.proxy.shared.limiter;
-        let headers = self.asked.map(InboundRequest::headers).unwrap_or_default();
-        let http = self.asked.map(|asked| asked.request(&headers));
-        let mut taken: Vec<(&CompiledLimit, LimitGrant)> = Vec::with_capacity(access.limits.len());
+        let limiter = &self.worker.shared.limiter;
+        let headers = self.policy_view.map(InboundRequest::headers).unwrap_or_default();
+        let http = self.policy_view.map(|policy_view| policy_view.request(&headers));
+        let mut grants: Vec<(&CompiledLimit, LimitGrant)> = Vec::with_capacity(access.limits.len());
         for limit in access.limits.iter().filter(|limit| counts(limit, http.as_ref())) {
             let key = self.key(limit, http.as_ref());
             match limiter.take(limit, key, || self.host_count(&access.service)) {
-                Ok(counts) => taken.push((limit, counts)),
+                Ok(grant) => grants.push((limit, grant)),
                 Err(empty) => {
                     // The request is rejected, so refund the other limits.
-                    taken.iter().for_each(|(limit, counts)| limiter.refund(limit, counts.key));
+                    grants.iter().for_each(|(limit, grant)| limiter.refund(limit, grant.key));
                     return Err(self.exceeded(limit, empty));
                 }
             }
         }
-        let nearest = taken.iter().min_by(|(_, a), (_, b)| a.left.total_cmp(&b.left));
-        Ok(nearest.map(|(limit, LimitGrant { left, pace, .. })| {
-            RateLimitStatus::new(limit, *left, pace.until_next_token(*left))
+        let nearest = grants.iter().min_by(|(_, a), (_, b)| a.remaining.total_cmp(&b.remaining));
+        Ok(nearest.map(|(limit, LimitGrant { remaining, bucket_config: pace, .. })| {
+            RateLimitStatus::new(limit, *remaining, pace.until_next_token(*remaining))
         }))
     }
 
     fn refund(&self, access: &ServiceAccess) {
-        let headers = self.asked.map(InboundRequest::headers).unwrap_or_default();
-        let http = self.asked.map(|asked| asked.request(&headers));
+        let headers = self.policy_view.map(InboundRequest::headers).unwrap_or_default();
+        let http = self.policy_view.map(|policy_view| policy_view.request(&headers));
         for limit in access.limits.iter().filter(|limit| counts(limit, http.as_ref())) {
-            self.proxy.shared.limiter.refund(limit, self.key(limit, http.as_ref()));
+            self.worker.shared.limiter.refund(limit, self.key(limit, http.as_ref()));
         }
     }
 
     fn exceeded(&self, limit: &CompiledLimit, empty: BucketEmpty) -> RequestError {
         let (src, id) = (&self.peer.name, limit.id.to_string());
-        self.proxy.recorder.metrics.limited(src, limit.id.service.as_str(), &id);
-        let standing = RateLimitStatus::new(limit, 0.0, empty.wait);
+        self.worker.recorder.metrics.limited(src, limit.id.service.as_str(), &id);
+        let status = RateLimitStatus::new(limit, 0.0, empty.wait);
         let seconds = (empty.wait.ceil() as u64).max(1);
-        RequestError::Over(Box::new(RateLimitExceeded {
+        RequestError::RateLimited(Box::new(RateLimitExceeded {
             limit: id,
             rate: limit.rate.to_string(),
-            seconds,
-            standing,
+            retry_after_secs: seconds,
+            status,
         }))
     }
 
@@ -119,7 +119,7 @@ impl RateLimitRequest<'_> {
             [] => 0,
             keys => {
                 let parts = keys.iter().map(|key| self.key_part(&limit.id.service, key, http));
-                self.proxy.shared.limiter.key(parts.collect::<Vec<_>>())
+                self.worker.shared.limiter.key(parts.collect::<Vec<_>>())
             }
         }
     }
@@ -138,7 +138,7 @@ impl RateLimitRequest<'_> {
                 }
             }
             LimitKey::Header(name) => {
-                let values = self.asked.into_iter().flat_map(|asked| asked.fields.get_all(name));
+                let values = self.policy_view.into_iter().flat_map(|policy_view| policy_view.fields.get_all(name));
                 values.map(Cow::Borrowed).collect()
             }
         }
@@ -146,11 +146,11 @@ impl RateLimitRequest<'_> {
 
     /// Returns the route that matches the request as it was received.
     fn route<'r>(
-        &self, all: &'r ServiceRoutes, http: Option<&HttpRequest<'_>>,
+        &self, routes: &'r ServiceRoutes, http: Option<&HttpRequest<'_>>,
     ) -> RouteSelection<'r> {
-        let query = self.asked.and_then(|asked| asked.target.parts().1);
+        let query = self.policy_view.and_then(|policy_view| policy_view.target.parts().1);
         let caller = self.peer.id();
-        find(all, http.map(|http| RouteRequest { caller, http: *http, query }).as_ref())
+        find(routes, http.map(|http| RouteRequest { caller, http: *http, query }).as_ref())
     }
 
     /// Returns the number of hosts that run the service.

@@ -31,11 +31,11 @@ use crate::worker::Worker;
 /// caller's side, so the caller's agent closes first.
 pub(crate) const INBOUND_IDLE_TIMEOUT: Duration = Duration::from_secs(25 * 3600);
 
-/// Connects to the application at `address`, and sends a PROXY header for the caller `announced`,
+/// Connects to the application at `address`, and sends a PROXY header for the caller `proxy_header_peer`,
 /// if set.
-async fn connect(address: SocketAddr, announced: Option<&Peer>) -> Result<TcpStream, SendError> {
+async fn connect(address: SocketAddr, proxy_header_peer: Option<&Peer>) -> Result<TcpStream, SendError> {
     let mut app = http1::connect(address).await?;
-    if let Some(peer) = announced {
+    if let Some(peer) = proxy_header_peer {
         let failed = |source| SendError::Connect { address, source };
         // A caller on this host has the address of the agent's own connection.
         let source = peer.address.map_or_else(|| app.local_addr(), Ok).map_err(failed)?;
@@ -50,8 +50,8 @@ impl Worker {
     ) {
         let target = incoming.open.target().clone();
         match self.accept_inbound_tcp(peer, service, &target).await {
-            Ok(taken) => match incoming.accept_tcp() {
-                Ok(stream) => self.spawn_inbound_relay(taken, stream),
+            Ok(app_stream) => match incoming.accept_tcp() {
+                Ok(stream) => self.spawn_inbound_relay(app_stream, stream),
                 Err(error) => tracing::debug!(%error, "stream ended before relaying started"),
             },
             Err(refusal) => incoming.responder.reset(refusal.link_code()),
@@ -62,76 +62,76 @@ impl Worker {
     pub(crate) async fn accept_inbound_tcp(
         self: &Arc<Self>, peer: &Peer, service: &ServiceName, target: &Target,
     ) -> Result<AppStream, RequestError> {
-        let began = Instant::now();
+        let started_at = Instant::now();
         let check = AuthzCheck::Tcp { peer: Arc::clone(peer), service: service.clone() };
-        let (registered, in_force) = self.register_and_load(check);
-        let snapshot = &*in_force.snapshot;
-        let taken = async {
+        let (registration, config) = self.register_and_load(check);
+        let snapshot = &*config.snapshot;
+        let app_stream = async {
             let access = snapshot.rules(service);
             let decision = self.authorize(access, peer, service, None)?;
-            let place = resolve_target(snapshot, service, target)?;
-            let standing = self.charge_rate_limits((snapshot, access), peer, None)?;
-            let app = match place {
-                LocalTarget::Here(instance) => {
-                    registered.close.set_port(instance.address.port());
-                    let announced = in_force.options.of(service).proxy_protocol.then_some(peer);
-                    let app = connect(instance.address, announced).await;
+            let destination = resolve_target(snapshot, service, target)?;
+            let rate_limit = self.charge_rate_limits((snapshot, access), peer, None)?;
+            let app = match destination {
+                LocalTarget::Instance(instance) => {
+                    registration.close.set_port(instance.address.port());
+                    let proxy_header_peer = config.options.of(service).proxy_protocol.then_some(peer);
+                    let app = connect(instance.address, proxy_header_peer).await;
                     app.map(AppConnection::Plain)
-                        .map_err(|why| RequestError::from_send_error(APPLICATION, &why))
+                        .map_err(|cause| RequestError::from_send_error(APPLICATION, &cause))
                 }
-                LocalTarget::Outside(outside, at) => {
-                    Box::pin(self.dial_external(service, (outside, at))).await
+                LocalTarget::External(external, address_name) => {
+                    Box::pin(self.dial_external(service, (external, address_name))).await
                 }
             };
-            if app.is_err() && standing.is_some() {
+            if app.is_err() && rate_limit.is_some() {
                 self.refund_rate_limits((snapshot, access), peer, None);
             }
             Ok((app?, decision.reason))
         };
-        match taken.await {
+        match app_stream.await {
             Ok((app, reason)) => {
-                let is_outside = snapshot.outside(service).is_some();
+                let is_external = snapshot.outside(service).is_some();
                 let reason = Some(&reason);
-                let answered = InboundOutcome { status: None, refusal: None, reason, is_outside };
-                let flow = Flow::inbound(peer, service.as_str(), None, &answered, snapshot);
-                let weight = self.recorder.known.count_flow(&flow, began.elapsed());
-                let by = (reason.map(Reason::id).unwrap_or_default(), Some(weight));
-                let mut taken =
-                    self.new_app_stream((Raw::new(app), began), registered, (peer, service), by);
-                taken.passage = Some(flow.verdict_and_wire());
-                Ok(taken)
+                let outcome = InboundOutcome { status: None, error: None, reason, is_external };
+                let flow = Flow::inbound(peer, service.as_str(), None, &outcome, snapshot);
+                let flow_counters = self.recorder.cache.count_flow(&flow, started_at.elapsed());
+                let accounting = (reason.map(Reason::id).unwrap_or_default(), Some(flow_counters));
+                let mut app_stream =
+                    self.new_app_stream((Raw::new(app), started_at), registration, (peer, service), accounting);
+                app_stream.verdict_and_wire = Some(flow.verdict_and_wire());
+                Ok(app_stream)
             }
-            Err(refusal) => {
-                let refused = Some(&refusal);
-                let answered = InboundOutcome {
+            Err(error) => {
+                let refused = Some(&error);
+                let outcome = InboundOutcome {
                     status: None,
-                    refusal: refused,
+                    error: refused,
                     reason: None,
-                    is_outside: false,
+                    is_external: false,
                 };
-                let flow = || Flow::inbound(peer, service.as_str(), None, &answered, snapshot);
-                let flow = (!refusal.is_not_sent()).then(flow);
+                let flow = || Flow::inbound(peer, service.as_str(), None, &outcome, snapshot);
+                let flow = (!error.is_not_sent()).then(flow);
                 self.recorder.observe(&RequestRecord {
-                    refusal: Some(&refusal),
-                    took: began.elapsed(),
+                    error: Some(&error),
+                    duration: started_at.elapsed(),
                     flow,
                     ..RequestRecord::new(Side::Inbound, (&peer.name, service.as_str()), "refused")
                 });
-                Err(refusal)
+                Err(error)
             }
         }
     }
 
-    /// Wraps a connection to `app` that `rule` allowed and that started at `began`. `weight` counts
+    /// Wraps a connection to `app` that `rule` allowed and that started at `started_at`. `flow_counters` counts
     /// its bytes.
     pub(super) fn new_app_stream(
-        &self, (app, began): (Raw<AppConnection>, Instant), registered: Registration,
+        &self, (app, started_at): (Raw<AppConnection>, Instant), registration: Registration,
         (peer, service): (&Peer, &ServiceName),
-        (rule, weight): (String, Option<Arc<FlowCounters>>),
+        (rule, flow_counters): (String, Option<Arc<FlowCounters>>),
     ) -> AppStream {
         let (peer, dst) = (Arc::clone(peer), service.clone());
         let open = self.recorder.count_open_stream(Side::Inbound, &peer.name, service.as_str());
-        AppStream { app, registered, began, rule, peer, dst, weight, passage: None, _open: open }
+        AppStream { app, registration, started_at, rule, peer, dst, flow_counters, verdict_and_wire: None, _open: open }
     }
 
     /// Sends the 101 response to the caller and starts relaying the upgraded connection. `body` is
@@ -139,25 +139,25 @@ impl Worker {
     pub(super) fn relay_upgraded(
         self: &Arc<Self>, mut responder: Responder, body: LinkBody, response: Response<AppStream>,
     ) {
-        let Response { status, fields, body: taken } = response;
+        let Response { status, fields, body: app_stream } = response;
         let head = ResponseHead { status, fields };
         match responder.respond(&head, false) {
-            Ok(sink) => self.spawn_inbound_relay(taken, LinkStream::new(sink, body)),
+            Ok(sink) => self.spawn_inbound_relay(app_stream, LinkStream::new(sink, body)),
             Err(error) => tracing::debug!(%error, "stream ended before relaying started"),
         }
     }
 
     /// Runs `relay_inbound` in its own task, because the task that authorized the stream is large
     /// and the stream may be long-lived.
-    fn spawn_inbound_relay(self: &Arc<Self>, taken: AppStream, mut caller: LinkStream) {
-        let proxy = Arc::clone(self);
+    fn spawn_inbound_relay(self: &Arc<Self>, app_stream: AppStream, mut caller: LinkStream) {
+        let worker = Arc::clone(self);
         self.spawn(async move {
-            let ended = proxy.relay_inbound(taken, &mut caller).await;
+            let ended = worker.relay_inbound(app_stream, &mut caller).await;
             match ended {
                 // No reset, so that the application's last bytes still arrive.
                 tcp::StreamEnd::Done | tcp::StreamEnd::Broken => {}
                 // The remaining data is not being read, or may no longer be delivered.
-                tcp::StreamEnd::Idle | tcp::StreamEnd::Over | tcp::StreamEnd::Closed => {
+                tcp::StreamEnd::Idle | tcp::StreamEnd::MaxDuration | tcp::StreamEnd::Closed => {
                     caller.reset(Code::BROKEN);
                 }
             }
@@ -166,32 +166,32 @@ impl Worker {
 
     /// Relays between the caller and the application until the connection ends.
     pub(crate) fn relay_inbound<S>(
-        self: &Arc<Self>, mut taken: AppStream, caller: &mut S,
+        self: &Arc<Self>, mut app_stream: AppStream, caller: &mut S,
     ) -> impl Future<Output = tcp::StreamEnd>
     where
         S: tcp::RelayEnd,
     {
         // This is not an `async fn`, because that would store its arguments twice.
-        let close = taken.registered.close.clone();
+        let close = app_stream.registration.close.clone();
         async move {
-            // Capture all of `taken` until the end. Without its registration, a policy change could
+            // Capture all of `app_stream` until the end. Without its registration, a policy change could
             // not close the stream.
-            let taken = &mut taken;
-            let weight = taken.weight.take();
+            let app_stream = &mut app_stream;
+            let flow_counters = app_stream.flow_counters.take();
             let (copied, ended) =
-                tcp::copy(caller, &mut taken.app, (INBOUND_IDLE_TIMEOUT.into(), weight), &close)
+                tcp::copy(caller, &mut app_stream.app, (INBOUND_IDLE_TIMEOUT.into(), flow_counters), &close)
                     .await;
             if ended != tcp::StreamEnd::Done {
-                taken.app.abort();
+                app_stream.app.abort();
             }
             self.recorder.observe(&RequestRecord {
-                rule: Some(&taken.rule),
-                passage: taken.passage,
-                took: taken.began.elapsed(),
+                rule: Some(&app_stream.rule),
+                verdict_and_wire: app_stream.verdict_and_wire,
+                duration: app_stream.started_at.elapsed(),
                 bytes: tcp::RelayedBytes::sizes(Some(copied)),
                 ..RequestRecord::new(
                     Side::Inbound,
-                    (&taken.peer.name, taken.dst.as_str()),
+                    (&app_stream.peer.name, app_stream.dst.as_str()),
                     ended.as_str(),
                 )
             });

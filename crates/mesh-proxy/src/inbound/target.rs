@@ -15,18 +15,18 @@ use crate::worker::Worker;
 /// The destination of an authorized inbound request.
 pub(crate) enum LocalTarget<'a> {
     /// An instance on this host.
-    Here(&'a HostedInstance),
+    Instance(&'a HostedInstance),
     /// An external service, at the address with this name.
-    Outside(&'a ExternalService, &'a str),
+    External(&'a ExternalService, &'a str),
 }
 
 pub(crate) fn resolve_target<'a>(
     snapshot: &'a ProxySnapshot, service: &ServiceName, target: &'a Target,
 ) -> Result<LocalTarget<'a>, RequestError> {
     match snapshot.outside(service) {
-        Some(outside) => Ok(LocalTarget::Outside(outside, &target.instance)),
+        Some(external) => Ok(LocalTarget::External(external, &target.instance)),
         None => pick_local_instance(snapshot, service, target)
-            .map(|instance| LocalTarget::Here(instance)),
+            .map(|instance| LocalTarget::Instance(instance)),
     }
 }
 
@@ -41,9 +41,9 @@ fn pick_local_instance<'a>(
         find(Health::Passing).or_else(|| find(Health::Draining))
     } else {
         // Look it up by id instead of scanning, because a host may have a thousand instances.
-        let asked = snapshot.hosted.get(target.instance.as_str());
-        let works = |one: &HostedInstance| matches!(one.health, Health::Passing | Health::Draining);
-        asked.filter(|one| one.service == *service && works(one))
+        let requested = snapshot.hosted.get(target.instance.as_str());
+        let is_usable = |one: &HostedInstance| matches!(one.health, Health::Passing | Health::Draining);
+        requested.filter(|one| one.service == *service && is_usable(one))
     };
     if let Some(instance) = found {
         return Ok(instance);
@@ -56,21 +56,21 @@ fn pick_local_instance<'a>(
 
 impl Worker {
     /// Closes the connections to `target` of `service` that were dedicated to client connection
-    /// `owner` of `caller`.
+    /// `connection_id` of `caller`.
     pub(crate) fn release_bound_connections(
-        &self, caller: &Arc<str>, owner: u128, service: &ServiceName, target: &Target,
+        &self, caller: &Arc<str>, connection_id: u128, service: &ServiceName, target: &Target,
     ) {
         let key = |address: SocketAddr| PoolKey {
             address,
             caller: Some(Arc::clone(caller)),
-            owner: Some(owner),
+            owner: Some(connection_id),
         };
         match resolve_target(&self.load(), service, target) {
-            Ok(LocalTarget::Here(instance)) => {
+            Ok(LocalTarget::Instance(instance)) => {
                 self.shared.bound_apps.close(&key(instance.address));
                 self.h2_apps.close(&key(instance.address));
             }
-            Ok(LocalTarget::Outside(_, instance)) => {
+            Ok(LocalTarget::External(_, instance)) => {
                 if let Some((address, _)) = self.shared.resolver.address(service, instance) {
                     self.external_clients.close(service, &key(address));
                 }

@@ -9,15 +9,15 @@ use crate::state::config_store::ActiveConfig;
 
 /// Sets the `Upgrade` header in `fields` to those of the `offered` protocols that `service` allows.
 pub(super) fn offer(
-    fields: &mut Fields, offered: &str, service: &ServiceName, in_force: &ActiveConfig,
+    fields: &mut Fields, offered: &str, service: &ServiceName, config: &ActiveConfig,
 ) {
     static THROTTLE: Throttle = Throttle::new();
-    let inspector = in_force.inspector(service);
+    let inspector = config.inspector(service);
     let offered =
         offered.split(',').map(str::trim).filter(|protocol| is_upgrade_protocol(protocol));
-    let (allowed, others): (Vec<_>, Vec<_>) =
+    let (allowed, denied): (Vec<_>, Vec<_>) =
         offered.partition(|protocol| inspector.allows_upgrade(protocol));
-    if !others.is_empty() && THROTTLE.allows() {
+    if !denied.is_empty() && THROTTLE.allows() {
         tracing::warn!(
             "did not offer an upgrade to {others:?} to {service}, because its HTTP rules cannot see into \
              a tunnel; to allow one, list it under `upgrades` in [service.{service}]"

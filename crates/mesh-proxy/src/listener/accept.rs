@@ -41,24 +41,24 @@ impl ConnectionSpread {
 /// # Errors
 /// Fails if the listener cannot be shared between the workers.
 pub(crate) fn accept<F>(
-    workers: &[Arc<Worker>], listener: &std::net::TcpListener, share: ConnectionSpread,
+    workers: &[Arc<Worker>], listener: &std::net::TcpListener, spread: ConnectionSpread,
     stop: &CancellationToken,
     serve: impl Fn(Arc<Worker>, TcpStream, SocketAddr) -> F + Clone + Send + Sync + 'static,
 ) -> io::Result<()>
 where
     F: Future<Output = ()> + Send + 'static,
 {
-    accept_at(workers, 0..workers.len(), listener, share, stop, serve)
+    accept_at(workers, 0..workers.len(), listener, spread, stop, serve)
 }
 
-/// Like `accept`, but only the workers in `at` accept, because each of them needs a file descriptor
+/// Like `accept`, but only the workers in `acceptors` accept, because each of them needs a file descriptor
 /// and a task. All workers still serve the connections.
 ///
 /// # Errors
 /// Fails if the listener cannot be shared between the workers.
 pub(crate) fn accept_at<F>(
-    workers: &[Arc<Worker>], at: Range<usize>, listener: &std::net::TcpListener,
-    share: ConnectionSpread, stop: &CancellationToken,
+    workers: &[Arc<Worker>], acceptors: Range<usize>, listener: &std::net::TcpListener,
+    spread: ConnectionSpread, stop: &CancellationToken,
     serve: impl Fn(Arc<Worker>, TcpStream, SocketAddr) -> F + Clone + Send + Sync + 'static,
 ) -> io::Result<()>
 where
@@ -66,20 +66,20 @@ where
 {
     let Some(first) = workers.first() else { return Ok(()) };
     let max = first.shared.limits.connections_max;
-    let (places, said) = (Arc::new(Semaphore::new(max)), Arc::new(Mutex::new(None)));
+    let (permits, last_logged) = (Arc::new(Semaphore::new(max)), Arc::new(Mutex::new(None)));
     let open: Arc<[AtomicUsize]> = workers.iter().map(|_| AtomicUsize::new(0)).collect();
     // Duplicate all descriptors first, so that no loop is left running if a later one fails.
-    let files = at.clone().map(|_| listener.try_clone()).collect::<io::Result<Vec<_>>>()?;
-    let accepting = workers.iter().enumerate().take(at.end).skip(at.start);
-    for ((here, worker), listener) in accepting.zip(files) {
+    let files = acceptors.clone().map(|_| listener.try_clone()).collect::<io::Result<Vec<_>>>()?;
+    let accepting = workers.iter().enumerate().take(acceptors.end).skip(acceptors.start);
+    for ((own_index, worker), listener) in accepting.zip(files) {
         let accepting = AcceptLoop {
             workers: workers.to_vec(),
-            here,
+            own_index,
             open: Arc::clone(&open),
-            share,
-            places: Arc::clone(&places),
+            spread,
+            permits: Arc::clone(&permits),
             max,
-            said: Arc::clone(&said),
+            last_logged: Arc::clone(&last_logged),
         };
         let (stop, serve) = (stop.clone(), serve.clone());
         worker.spawn_accepting(async move {
@@ -97,15 +97,15 @@ where
 struct AcceptLoop {
     workers: Vec<Arc<Worker>>,
     /// The index of this worker.
-    here: usize,
+    own_index: usize,
     /// The number of this listener's connections that are open on each worker.
     open: Arc<[AtomicUsize]>,
-    share: ConnectionSpread,
-    places: Arc<Semaphore>,
+    spread: ConnectionSpread,
+    permits: Arc<Semaphore>,
     /// The connection limit.
     max: usize,
     /// When reaching the limit was last logged.
-    said: Arc<Mutex<Option<Instant>>>,
+    last_logged: Arc<Mutex<Option<Instant>>>,
 }
 
 impl AcceptLoop {
@@ -117,19 +117,19 @@ impl AcceptLoop {
     {
         loop {
             let accepted = async {
-                self.workers[self.here].shared.overload.wait_until_accepting().await;
-                let place = self.acquire_permit(listener).await;
-                (listener.accept().await, place)
+                self.workers[self.own_index].shared.overload.wait_until_accepting().await;
+                let permit = self.acquire_permit(listener).await;
+                (listener.accept().await, permit)
             };
-            let (accepted, place) = tokio::select! {
+            let (accepted, permit) = tokio::select! {
                 accepted = accepted => accepted,
                 () = stop.cancelled() => return,
             };
             match accepted {
-                Ok((stream, from)) => {
-                    let at = self.choose();
-                    let counted = ConnectionGuard::new(&self.open, at, place);
-                    self.dispatch(at, stream, from, counted, serve.clone());
+                Ok((stream, peer_addr)) => {
+                    let worker_index = self.choose();
+                    let guard = ConnectionGuard::new(&self.open, worker_index, permit);
+                    self.dispatch(worker_index, stream, peer_addr, guard, serve.clone());
                 }
                 Err(error) => {
                     tracing::warn!(%error, "cannot accept a connection");
@@ -144,35 +144,35 @@ impl AcceptLoop {
     async fn acquire_permit(
         &self, listener: &TcpListener,
     ) -> Result<OwnedSemaphorePermit, AcquireError> {
-        let taken: usize = self.open.iter().map(|open| open.load(Ordering::Relaxed)).sum();
+        let total_open: usize = self.open.iter().map(|open| open.load(Ordering::Relaxed)).sum();
         // Count open connections rather than permits, because each worker may hold one for its next
         // accept.
-        if taken >= self.max && should_log(&self.said, Instant::now()) {
-            let (at, max) = (listener.local_addr().ok(), self.max);
-            tracing::warn!(?at, max, "limits.connections is reached: new connections wait");
+        if total_open >= self.max && should_log(&self.last_logged, Instant::now()) {
+            let (address, max) = (listener.local_addr().ok(), self.max);
+            tracing::warn!(at = ?address, max, "limits.connections is reached: new connections wait");
         }
-        Arc::clone(&self.places).acquire_owned().await
+        Arc::clone(&self.permits).acquire_owned().await
     }
 
     fn choose(&self) -> usize {
         let open = self.open.iter().map(|open| open.load(Ordering::Relaxed));
-        choose(open, self.here, self.share.slack())
+        choose(open, self.own_index, self.spread.slack())
     }
 
-    /// Serves the connection in a task on worker `at`.
+    /// Serves the connection in a task on worker `worker_index`.
     fn dispatch<F>(
-        &self, at: usize, stream: TcpStream, from: SocketAddr, counted: ConnectionGuard,
+        &self, worker_index: usize, stream: TcpStream, peer_addr: SocketAddr, guard: ConnectionGuard,
         serve: impl Fn(Arc<Worker>, TcpStream, SocketAddr) -> F + Send + 'static,
     ) where
         F: Future<Output = ()> + Send + 'static,
     {
-        let worker = Arc::clone(&self.workers[at]);
-        if at == self.here {
+        let worker = Arc::clone(&self.workers[worker_index]);
+        if worker_index == self.own_index {
             // Boxed, because each enclosing future would otherwise store its state again.
-            let serving = Box::pin(serve(Arc::clone(&worker), stream, from));
+            let serving = Box::pin(serve(Arc::clone(&worker), stream, peer_addr));
             worker.spawn(async move {
                 serving.await;
-                drop(counted);
+                drop(guard);
             });
             return;
         }
@@ -186,10 +186,10 @@ impl AcceptLoop {
         worker.spawn_accepting(async move {
             match TcpStream::from_std(stream) {
                 Ok(stream) => {
-                    let serving = Box::pin(serve(Arc::clone(&target), stream, from));
+                    let serving = Box::pin(serve(Arc::clone(&target), stream, peer_addr));
                     target.spawn(async move {
                         serving.await;
-                        drop(counted);
+                        drop(guard);
                     });
                 }
                 Err(error) => {
@@ -200,46 +200,46 @@ impl AcceptLoop {
     }
 }
 
-/// Returns whether enough time has passed since `said` to log again, and if so updates it.
-fn should_log(said: &Mutex<Option<Instant>>, now: Instant) -> bool {
-    let mut said = said.lock().unwrap_or_else(PoisonError::into_inner);
-    let is_due = said.is_none_or(|last| now.duration_since(last) >= REFUSAL_LOG_INTERVAL);
+/// Returns whether enough time has passed since `last_logged` to log again, and if so updates it.
+fn should_log(last_logged: &Mutex<Option<Instant>>, now: Instant) -> bool {
+    let mut last_logged = last_logged.lock().unwrap_or_else(PoisonError::into_inner);
+    let is_due = last_logged.is_none_or(|last| now.duration_since(last) >= REFUSAL_LOG_INTERVAL);
     if is_due {
-        *said = Some(now);
+        *last_logged = Some(now);
     }
     is_due
 }
 
-/// Chooses the worker for a connection accepted on `here`. It stays there unless that worker has
+/// Chooses the worker for a connection accepted on `own_index`. It stays there unless that worker has
 /// over `slack` more connections than the least loaded one.
-fn choose(mut open: impl Iterator<Item = usize> + Clone, here: usize, slack: usize) -> usize {
+fn choose(mut open: impl Iterator<Item = usize> + Clone, own_index: usize, slack: usize) -> usize {
     let least = open.clone().enumerate().min_by_key(|(_, open)| *open);
-    let mine = open.nth(here).unwrap_or(0);
+    let own_open = open.nth(own_index).unwrap_or(0);
     match least {
-        Some((at, least)) if mine > least.saturating_add(slack) => at,
-        Some(_) | None => here,
+        Some((worker_index, least)) if own_open > least.saturating_add(slack) => worker_index,
+        Some(_) | None => own_index,
     }
 }
 
 /// Counts a connection for its worker and holds its permit until dropped.
 struct ConnectionGuard {
     open: Arc<[AtomicUsize]>,
-    at: usize,
-    _place: Result<OwnedSemaphorePermit, AcquireError>,
+    worker_index: usize,
+    _permit: Result<OwnedSemaphorePermit, AcquireError>,
 }
 
 impl ConnectionGuard {
     fn new(
-        open: &Arc<[AtomicUsize]>, at: usize, place: Result<OwnedSemaphorePermit, AcquireError>,
+        open: &Arc<[AtomicUsize]>, worker_index: usize, permit: Result<OwnedSemaphorePermit, AcquireError>,
     ) -> Self {
-        open[at].fetch_add(1, Ordering::Relaxed);
-        Self { open: Arc::clone(open), at, _place: place }
+        open[worker_index].fetch_add(1, Ordering::Relaxed);
+        Self { open: Arc::clone(open), worker_index, _permit: permit }
     }
 }
 
 impl Drop for ConnectionGuard {
     fn drop(&mut self) {
-        self.open[self.at].fetch_sub(1, Ordering::Relaxed);
+        self.open[self.worker_index].fetch_sub(1, Ordering::Relaxed);
     }
 }
 
@@ -249,10 +249,10 @@ mod tests {
 
     #[test]
     fn connection_limit_warning_is_throttled() {
-        let (said, began) = (Mutex::new(None), Instant::now());
-        assert!(should_log(&said, began));
-        assert!(!should_log(&said, began + REFUSAL_LOG_INTERVAL / 2));
-        assert!(should_log(&said, began + REFUSAL_LOG_INTERVAL));
+        let (last_logged, began) = (Mutex::new(None), Instant::now());
+        assert!(should_log(&last_logged, began));
+        assert!(!should_log(&last_logged, began + REFUSAL_LOG_INTERVAL / 2));
+        assert!(should_log(&last_logged, began + REFUSAL_LOG_INTERVAL));
     }
 
     #[test]
@@ -266,9 +266,9 @@ mod tests {
             ("no longer near", &[1, 6], 1, ConnectionSpread::Near, 0),
             ("the least keeps its own", &[1, 60], 0, ConnectionSpread::Near, 0),
         ];
-        for (name, open, here, share, expected) in cases {
-            let at = choose(open.iter().copied(), *here, share.slack());
-            assert_eq!(at, *expected, "{name}");
+        for (name, open, own_index, spread, expected) in cases {
+            let worker_index = choose(open.iter().copied(), *own_index, spread.slack());
+            assert_eq!(worker_index, *expected, "{name}");
         }
     }
 }

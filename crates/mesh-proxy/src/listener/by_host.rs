@@ -18,9 +18,9 @@ use crate::worker::Worker;
 pub(crate) fn serve_http_listener(
     workers: &[Arc<Worker>], listener: &TcpListener,
 ) -> io::Result<()> {
-    let serve = |proxy: Arc<Worker>, stream: TcpStream, _| {
-        let registered = proxy.connections.register(AuthzCheck::Opening);
-        serve_by_host(proxy, stream, registered)
+    let serve = |worker: Arc<Worker>, stream: TcpStream, _| {
+        let registration = worker.connections.register(AuthzCheck::Opening);
+        serve_by_host(worker, stream, registration)
     };
     accept::accept(workers, listener, ConnectionSpread::Near, &workers[0].shared.closing, serve)
 }

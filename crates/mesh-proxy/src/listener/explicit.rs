@@ -47,8 +47,8 @@ struct RunningListener {
 pub(crate) async fn reconcile_listeners(
     workers: Arc<[Arc<Worker>]>, listeners: Listeners, states: watch::Sender<Vec<ListenerState>>,
 ) {
-    let proxy = &workers[0];
-    let mut changed = proxy.shared.config.changed();
+    let worker = &workers[0];
+    let mut changed = worker.shared.config.changed();
     let mut running: BTreeMap<SocketAddr, RunningListener> = BTreeMap::new();
     loop {
         let failed = reconcile(&workers, &listeners, &mut running, &states);
@@ -62,7 +62,7 @@ pub(crate) async fn reconcile_listeners(
         tokio::select! {
             changed = changed.changed() => if changed.is_err() { return },
             () = retry => {}
-            () = proxy.shared.closing.cancelled() => break,
+            () = worker.shared.closing.cancelled() => break,
         }
     }
     for (_, listener) in running {
@@ -80,13 +80,13 @@ fn reconcile(
     let is_as_wanted = |address: &SocketAddr, running: &RunningListener| {
         wanted.get(address) == Some(&running.upstream)
     };
-    let (kept, other): (BTreeMap<_, _>, BTreeMap<_, _>) = std::mem::take(running)
+    let (kept, stale): (BTreeMap<_, _>, BTreeMap<_, _>) = std::mem::take(running)
         .into_iter()
         .partition(|(address, running)| is_as_wanted(address, running));
     *running = kept;
     // A port that is being reassigned stays open in the meantime.
     let mut free = BTreeMap::new();
-    for (address, RunningListener { stop, socket, .. }) in other {
+    for (address, RunningListener { stop, socket, .. }) in stale {
         stop.cancel();
         free.insert(address, socket);
     }
@@ -94,13 +94,13 @@ fn reconcile(
     for (address, upstream) in wanted {
         let error = match running.entry(address) {
             Entry::Occupied(_) => None,
-            Entry::Vacant(place) => match free
+            Entry::Vacant(entry) => match free
                 .remove(&address)
                 .map_or_else(|| listeners.tcp(address), Ok)
                 .and_then(|socket| start(workers, socket, upstream.clone()))
             {
                 Ok(started) => {
-                    place.insert(started);
+                    entry.insert(started);
                     None
                 }
                 Err(error) => {
@@ -139,9 +139,9 @@ fn start(
 ) -> io::Result<RunningListener> {
     let stop = workers[0].shared.closing.child_token();
     let shared = Arc::new(upstream.clone());
-    let serve = move |proxy: Arc<Worker>, stream: TcpStream, _| {
-        let registered = proxy.connections.register(AuthzCheck::Opening);
-        outbound::serve_explicit(proxy, stream, Arc::clone(&shared), registered)
+    let serve = move |worker: Arc<Worker>, stream: TcpStream, _| {
+        let registration = worker.connections.register(AuthzCheck::Opening);
+        outbound::serve_explicit(worker, stream, Arc::clone(&shared), registration)
     };
     accept::accept(workers, &socket, ConnectionSpread::Near, &stop, serve)?;
     Ok(RunningListener { upstream, stop, socket })

@@ -56,60 +56,60 @@ pub(crate) fn acceptor(identities: &Arc<Identities>) -> Result<TlsAcceptor, TlsE
 pub(crate) fn serve(
     workers: &[Arc<Worker>], listener: &TcpListener, acceptor: TlsAcceptor,
 ) -> io::Result<()> {
-    let door = Arc::new(TlsAcceptorState::new(acceptor));
-    let serve = move |proxy: Arc<Worker>, stream, from| {
-        let registered = proxy.connections.register(AuthzCheck::Opening);
-        serve_connection(proxy, stream, from, Arc::clone(&door), registered)
+    let acceptor_state = Arc::new(TlsAcceptorState::new(acceptor));
+    let serve = move |worker: Arc<Worker>, stream, from| {
+        let registration = worker.connections.register(AuthzCheck::Opening);
+        serve_connection(worker, stream, from, Arc::clone(&acceptor_state), registration)
     };
     accept::accept(workers, listener, ConnectionSpread::Even, &workers[0].shared.closing, serve)
 }
 
 async fn serve_connection(
-    proxy: Arc<Worker>, stream: TcpStream, from: SocketAddr, door: Arc<TlsAcceptorState>,
-    registered: Registration,
+    worker: Arc<Worker>, stream: TcpStream, from: SocketAddr, acceptor_state: Arc<TlsAcceptorState>,
+    registration: Registration,
 ) {
     if let Err(error) = pool::configure_link_socket(&stream) {
         tracing::debug!(%from, %error, "connection ended before its handshake");
         return;
     }
     // Boxed, so that the connection does not hold the handshake's memory for its whole life.
-    let Some(entered) = Box::pin(door.accept(&proxy, stream, from)).await else { return };
-    let AuthenticatedPeer { secured, name, peer } = entered;
-    if let InboundSession::Plain(tls) = &secured
+    let Some(authenticated) = Box::pin(acceptor_state.accept(&worker, stream, from)).await else { return };
+    let AuthenticatedPeer { session, name, peer } = authenticated;
+    if let InboundSession::Plain(tls) = &session
         && let Err(error) = pool::configure_client_socket(tls.get_ref().0.get_ref())
     {
         tracing::debug!(%from, %error, "connection ended after its handshake");
         return;
     }
-    let host = proxy.load().host.clone();
-    let asked = name
+    let host = worker.load().host.clone();
+    let requested = name
         .as_deref()
         .and_then(|name| identity::parse_server_name(&host.trust_domain, name))
         .filter(|(_, datacenter)| *datacenter == host.datacenter);
     // Boxed, so that no branch pays for the memory of the others.
-    match (secured, asked, peer) {
+    match (session, requested, peer) {
         (InboundSession::Plain(tls), _, Some(peer))
             if name.as_deref() == Some(identity::MESH_NAME) =>
         {
             Box::pin(metrics_endpoint::serve(
-                proxy,
+                worker,
                 *tls,
-                VerifiedPeer::new(peer, PeerTransport::Plain),
-                registered,
+                VerifiedPeer::new(peer, PeerTransport::Native),
+                registration,
             ))
             .await;
         }
         (InboundSession::Plain(tls), Some((service, _)), Some(peer)) => {
-            let peer = VerifiedPeer::new(peer, PeerTransport::Plain);
-            Box::pin(native_client::serve(proxy, *tls, peer, service, registered)).await;
+            let peer = VerifiedPeer::new(peer, PeerTransport::Native);
+            Box::pin(native_client::serve(worker, *tls, peer, service, registration)).await;
         }
         (InboundSession::Link(tls), Some((service, _)), Some(peer)) => {
             let peer = VerifiedPeer::with_address(peer, PeerTransport::Link, Some(from));
-            Box::pin(serve_link(proxy, tls, peer, service, registered)).await;
+            Box::pin(serve_link(worker, tls, peer, service, registration)).await;
         }
         (_, None, _) | (_, _, None) => {
-            door.record_rejection(
-                &proxy,
+            acceptor_state.record_rejection(
+                &worker,
                 from,
                 HandshakeFailure::Name,
                 &"not a name of this datacenter",
@@ -121,32 +121,32 @@ async fn serve_connection(
 /// Runs the driver and serves the streams of one link until it closes, its peer is revoked, or
 /// either side's certificate expires.
 async fn serve_link(
-    proxy: Arc<Worker>, tls: Session<TcpStream>, peer: Peer, service: ServiceName,
-    registered: Registration,
+    worker: Arc<Worker>, tls: Session<TcpStream>, peer: Peer, service: ServiceName,
+    registration: Registration,
 ) {
-    registered.set_check(AuthzCheck::Link(Arc::clone(&peer)));
+    registration.set_check(AuthzCheck::Link(Arc::clone(&peer)));
     // Check after registering, so that any later revocation closes the link.
-    if proxy.shared.identities.trust().is_revoked(&peer.identity) {
+    if worker.shared.identities.trust().is_revoked(&peer.identity) {
         return;
     }
-    let life = max_connection_age(&proxy, &peer.identity, &service);
+    let max_age = max_connection_age(&worker, &peer.identity, &service);
     let (server, driver) = mesh_link::server(tls, mesh_link::Config::default());
     let draining = server.clone();
-    let streams = accept_streams(Arc::clone(&proxy), server, peer, service);
-    proxy.spawn(streams);
-    let closing = proxy.shared.closing.clone();
-    let outlived = proxy.links.enforce_link_lifetime(&draining, life);
-    tokio::pin!(driver, outlived);
+    let streams = accept_streams(Arc::clone(&worker), server, peer, service);
+    worker.spawn(streams);
+    let closing = worker.shared.closing.clone();
+    let expired = worker.links.enforce_link_lifetime(&draining, max_age);
+    tokio::pin!(driver, expired);
     let ended = tokio::select! {
         ended = &mut driver => ended,
-        () = registered.close.closed() => return,
-        () = &mut outlived => return,
+        () = registration.close.closed() => return,
+        () = &mut expired => return,
         () = closing.cancelled() => {
             draining.close_gracefully();
             tokio::select! {
                 ended = &mut driver => ended,
-                () = registered.close.closed() => return,
-                () = &mut outlived => return,
+                () = registration.close.closed() => return,
+                () = &mut expired => return,
             }
         }
     };
@@ -155,14 +155,14 @@ async fn serve_link(
     }
 }
 
-async fn accept_streams(proxy: Arc<Worker>, server: LinkServer, peer: Peer, service: ServiceName) {
+async fn accept_streams(worker: Arc<Worker>, server: LinkServer, peer: Peer, service: ServiceName) {
     while let Some(mut incoming) = server.accept().await {
-        if !proxy.shared.overload.accepts_requests() {
+        if !worker.shared.overload.accepts_requests() {
             // The caller may retry on another host.
             incoming.responder.reset(RequestError::Shed.link_code());
             continue;
         }
-        proxy.dispatch_stream(StreamJob {
+        worker.dispatch_stream(StreamJob {
             incoming,
             peer: Arc::clone(&peer),
             service: service.clone(),

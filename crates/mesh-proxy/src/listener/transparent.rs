@@ -50,8 +50,8 @@ const OUTSIDE: &str = "(outside)";
 pub(crate) struct TransparentListener {
     listeners: Vec<Listening<TcpListener>>,
     /// The port of the first listener.
-    first: u16,
-    hall: TransparentShared,
+    first_port: u16,
+    shared: TransparentShared,
 }
 
 /// The state shared by all redirected connections.
@@ -59,13 +59,13 @@ pub(crate) struct TransparentListener {
 struct TransparentShared {
     addresses: AddressIndex,
     /// Whether connections to addresses outside the mesh are passed through.
-    passes: bool,
+    passthrough: bool,
     /// Limits the number of passthrough connections.
-    places: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
     /// The user id of this process.
-    own: u32,
+    own_uid: u32,
     /// The address that this process probes to detect the redirect rule.
-    sign: SocketAddr,
+    probe_address: SocketAddr,
 }
 
 impl TransparentListener {
@@ -75,9 +75,9 @@ impl TransparentListener {
     /// # Errors
     /// Returns `ProxyError::Bind` if a port cannot be bound.
     pub(crate) fn open(
-        redirected: TransparentSettings, sockets: &Listeners,
+        settings: TransparentSettings, sockets: &Listeners,
     ) -> Result<Self, ProxyError> {
-        let TransparentSettings { address, passes } = redirected;
+        let TransparentSettings { address, passes: passthrough } = settings;
         let ports = intercept::ports_from(address.port()).unwrap_or(Ports::USUAL);
         let mut listeners = Vec::with_capacity(2 * usize::from(intercept::PORTS));
         for ip in [address.ip(), Ipv6Addr::LOCALHOST.into()] {
@@ -98,14 +98,14 @@ impl TransparentListener {
                 }
             }
         }
-        let hall = TransparentShared {
+        let shared = TransparentShared {
             addresses: AddressIndex::default(),
-            passes,
-            places: Arc::new(Semaphore::new(PASSED_MAX)),
-            own: rustix::process::geteuid().as_raw(),
-            sign: virtual_ip::rule_probe_address(ports.first()).into(),
+            passthrough,
+            permits: Arc::new(Semaphore::new(PASSED_MAX)),
+            own_uid: rustix::process::geteuid().as_raw(),
+            probe_address: virtual_ip::rule_probe_address(ports.first()).into(),
         };
-        Ok(Self { listeners, first: ports.first(), hall })
+        Ok(Self { listeners, first_port: ports.first(), shared })
     }
 
     /// Serves connections until the proxy shuts down. The caller must keep the returned listeners
@@ -114,23 +114,23 @@ impl TransparentListener {
     /// # Errors
     /// Fails if a listener cannot be shared between the workers.
     pub(crate) fn serve(self, workers: &[Arc<Worker>]) -> io::Result<Vec<Listening<TcpListener>>> {
-        let hall = Arc::new(self.hall);
+        let shared = Arc::new(self.shared);
         for (number, listener) in self.listeners.iter().enumerate() {
-            let hall = Arc::clone(&hall);
-            let serve = move |proxy: Arc<Worker>, stream, _| {
-                let registered = proxy.connections.register(AuthzCheck::Opening);
-                let hall = Arc::clone(&hall);
+            let shared = Arc::clone(&shared);
+            let serve = move |worker: Arc<Worker>, stream, _| {
+                let registration = worker.connections.register(AuthzCheck::Opening);
+                let shared = Arc::clone(&shared);
                 set_up_and_serve(Box::pin(
-                    async move { hall.serve(proxy, stream, registered).await },
+                    async move { shared.serve(worker, stream, registration).await },
                 ))
             };
             // The kernel picks the first free port, which is almost always the very first.
-            let at = match listener.local_addr()?.port() == self.first {
+            let acceptors = match listener.local_addr()?.port() == self.first_port {
                 true => 0..workers.len(),
                 false => number % workers.len()..number % workers.len() + 1,
             };
             let stop = &workers[0].shared.closing;
-            accept::accept_at(workers, at, listener, ConnectionSpread::Near, stop, serve)?;
+            accept::accept_at(workers, acceptors, listener, ConnectionSpread::Near, stop, serve)?;
         }
         Ok(self.listeners)
     }
@@ -142,23 +142,23 @@ enum RejectReason {
     /// The client connected to the listener directly, without being redirected.
     Direct,
     /// The connection is the agent's own and would loop forever.
-    Own,
+    Loop,
     /// The destination is a virtual IP that belongs to no service, at least on this port.
-    Name,
+    UnknownVirtualIp,
     /// No service is at the destination, and passthrough is disabled.
-    Outside,
+    PassthroughDisabled,
     /// The limit on passthrough connections is reached.
-    Crowded,
+    PassthroughFull,
 }
 
 impl RejectReason {
     fn as_str(self) -> &'static str {
         match self {
             Self::Direct => "not_redirected",
-            Self::Own => "agents_own",
-            Self::Name => "unknown_name",
-            Self::Outside => "outside",
-            Self::Crowded => "crowded",
+            Self::Loop => "agents_own",
+            Self::UnknownVirtualIp => "unknown_name",
+            Self::PassthroughDisabled => "outside",
+            Self::PassthroughFull => "crowded",
         }
     }
 
@@ -167,12 +167,12 @@ impl RejectReason {
             Self::Direct => {
                 "only connections that `mesh intercept apply` redirects are served here"
             }
-            Self::Own => "name the agent's user in intercept.toml: agent = \"mesh-agent\"",
-            Self::Name => {
+            Self::Loop => "name the agent's user in intercept.toml: agent = \"mesh-agent\"",
+            Self::UnknownVirtualIp => {
                 "a service's virtual IP only serves port 80 (for HTTP services) and the ports of its instances"
             }
-            Self::Outside => "intercept_others is \"refuse\", and no known service is there",
-            Self::Crowded => {
+            Self::PassthroughDisabled => "intercept_others is \"refuse\", and no known service is there",
+            Self::PassthroughFull => {
                 "too many passthrough connections; narrow `to` and `ports` in intercept.toml"
             }
         }
@@ -181,79 +181,79 @@ impl RejectReason {
 
 impl TransparentShared {
     async fn serve(
-        &self, proxy: Arc<Worker>, stream: TcpStream, registered: Registration,
+        &self, worker: Arc<Worker>, stream: TcpStream, registration: Registration,
     ) -> ServeFuture {
-        let Some(dialled) = original_destination(&stream) else {
-            return refuse(&proxy, &stream, None, RejectReason::Direct);
+        let Some(destination) = original_destination(&stream) else {
+            return refuse(&worker, &stream, None, RejectReason::Direct);
         };
-        if dialled == self.sign {
+        if destination == self.probe_address {
             return ServeFuture(Box::pin(std::future::ready(())));
         }
         // Identify the caller before reading or waiting for anything.
-        let caller = proxy.shared.callers.identify_redirected_inline(&stream, dialled);
-        if matches!(caller, Caller::Other { uid } if uid == self.own) {
-            return refuse(&proxy, &stream, Some(dialled), RejectReason::Own);
+        let caller = worker.shared.callers.identify_redirected_inline(&stream, destination);
+        if matches!(caller, Caller::Other { uid } if uid == self.own_uid) {
+            return refuse(&worker, &stream, Some(destination), RejectReason::Loop);
         }
-        if let Some(target) = self.addresses.find(&proxy.load(), dialled) {
-            let source = proxy.count_if_rejected(proxy.identity_of_caller(caller, None));
-            return serve_target(proxy, stream, source, target, registered).await;
+        if let Some(target) = self.addresses.find(&worker.load(), destination) {
+            let source = worker.count_if_rejected(worker.identity_of_caller(caller, None));
+            return serve_target(worker, stream, source, target, registration).await;
         }
         // Passing it through would only redirect it back here.
-        if Net::NAMES.contains(dialled.ip()) {
-            return refuse(&proxy, &stream, Some(dialled), RejectReason::Name);
+        if Net::NAMES.contains(destination.ip()) {
+            return refuse(&worker, &stream, Some(destination), RejectReason::UnknownVirtualIp);
         }
-        if !self.passes {
-            return refuse(&proxy, &stream, Some(dialled), RejectReason::Outside);
+        if !self.passthrough {
+            return refuse(&worker, &stream, Some(destination), RejectReason::PassthroughDisabled);
         }
-        let Ok(place) = Arc::clone(&self.places).try_acquire_owned() else {
-            return refuse(&proxy, &stream, Some(dialled), RejectReason::Crowded);
+        let Ok(permit) = Arc::clone(&self.permits).try_acquire_owned() else {
+            return refuse(&worker, &stream, Some(destination), RejectReason::PassthroughFull);
         };
         let (src, service) = match caller {
             Caller::Service(service) => (service.to_string(), Some(service)),
             Caller::Other { .. } | Caller::Unknown { .. } => ("unknown".to_owned(), None),
         };
-        registered.set_check(AuthzCheck::Local(service));
-        ServeFuture(Box::pin(pass_through(proxy, stream, dialled, src, (place, registered))))
+        registration.set_check(AuthzCheck::Local(service));
+        ServeFuture(Box::pin(pass_through(worker, stream, destination, src, (permit, registration))))
     }
 }
 
 /// Returns the connection's original destination, or `None` if that is the listener itself.
 fn original_destination(stream: &TcpStream) -> Option<SocketAddr> {
-    let own = stream.local_addr().ok()?;
-    let dialled = original_dst(stream).ok().flatten()?;
-    let dialled = SocketAddr::new(dialled.ip().to_canonical(), dialled.port());
-    (dialled != own).then_some(dialled)
+    let local = stream.local_addr().ok()?;
+    let destination = original_dst(stream).ok().flatten()?;
+    let destination = SocketAddr::new(destination.ip().to_canonical(), destination.port());
+    (destination != local).then_some(destination)
 }
 
 fn refuse(
-    proxy: &Worker, stream: &TcpStream, to: Option<SocketAddr>, why: RejectReason,
+    worker: &Worker, stream: &TcpStream, to: Option<SocketAddr>, reason: RejectReason,
 ) -> ServeFuture {
-    proxy.recorder.metrics.caller_refused(why.as_str());
+    worker.recorder.metrics.caller_refused(reason.as_str());
     let upstream = to.as_ref().map(|to| -> &dyn LogValue { to });
-    proxy.recorder.access_log.record(&AccessRecord {
-        node: proxy.recorder.access_log.node(),
+    worker.recorder.access_log.record(&AccessRecord {
+        node: worker.recorder.access_log.node(),
         side: Side::Outbound.as_str(),
         src: "unknown",
         dst: OUTSIDE,
         code: "refused",
-        flags: Some(why.as_str()),
+        flags: Some(reason.as_str()),
         common: None,
         grpc: None,
-        passage: None,
+        verdict_and_transport: None,
         request: None,
         template: None,
         route: None,
-        why: Some(&why.hint()),
+        reason: Some(&reason.hint()),
         rule: None,
         at: None,
         upstream,
         trace: None,
         marks: None,
-        took: Duration::ZERO,
+        duration: Duration::ZERO,
         sizes: ByteCounts::default(),
     });
     // A client that only checks whether the port is open gets an orderly close instead of a reset.
-    if why != RejectReason::Direct {
+    if reason != RejectReason::Direct {
         stream.abort();
     }
     ServeFuture(Box::pin(std::future::ready(())))
@@ -261,15 +261,15 @@ fn refuse(
 
 /// Relays a connection to its original destination.
 async fn pass_through(
-    proxy: Arc<Worker>, mut caller: TcpStream, dialled: SocketAddr, src: String,
-    (_place, registered): (OwnedSemaphorePermit, Registration),
+    worker: Arc<Worker>, mut caller: TcpStream, destination: SocketAddr, src: String,
+    (_permit, registration): (OwnedSemaphorePermit, Registration),
 ) {
-    let began = Instant::now();
-    let (code, bytes, refusal) = match connect(&caller, dialled).await {
+    let started_at = Instant::now();
+    let (code, bytes, error) = match connect(&caller, destination).await {
         Ok(mut callee) => {
-            let _open = proxy.recorder.count_open_stream(Side::Outbound, &src, OUTSIDE);
+            let _open = worker.recorder.count_open_stream(Side::Outbound, &src, OUTSIDE);
             let (copied, ended) =
-                tcp::copy(&mut caller, &mut callee, (PASSED_IDLE.into(), None), &registered.close)
+                tcp::copy(&mut caller, &mut callee, (PASSED_IDLE.into(), None), &registration.close)
                     .await;
             if ended != tcp::StreamEnd::Done {
                 callee.abort();
@@ -277,15 +277,15 @@ async fn pass_through(
             }
             (ended.as_str(), Some(copied), None)
         }
-        Err(why) => {
+        Err(io_error) => {
             caller.abort();
             ("refused", None, Some(RequestError::Connect(format!("{dialled}: {why}"))))
         }
     };
-    proxy.recorder.observe(&RequestRecord {
-        upstream: Some(&dialled),
-        refusal: refusal.as_ref(),
-        took: began.elapsed(),
+    worker.recorder.observe(&RequestRecord {
+        upstream: Some(&destination),
+        error: error.as_ref(),
+        duration: started_at.elapsed(),
         bytes: tcp::RelayedBytes::sizes(bytes),
         ..RequestRecord::new(Side::Outbound, (&src, OUTSIDE), code)
     });
@@ -293,8 +293,8 @@ async fn pass_through(
 
 /// Connects to the original destination of `caller`. Enables TCP keepalive on both sides, because
 /// the connection may be idle for a long time.
-async fn connect(caller: &TcpStream, dialled: SocketAddr) -> io::Result<TcpStream> {
-    let connecting = timeout(PASSED_CONNECT, TcpStream::connect(dialled));
+async fn connect(caller: &TcpStream, destination: SocketAddr) -> io::Result<TcpStream> {
+    let connecting = timeout(PASSED_CONNECT, TcpStream::connect(destination));
     let callee = connecting.await.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
     for stream in [caller, &callee] {
         stream.set_nodelay(true)?;

@@ -77,27 +77,27 @@ pub struct VirtualIpState {
 /// The listener state of every existing service that is called by name.
 pub type VirtualIpStates = Arc<BTreeMap<ServiceName, VirtualIpState>>;
 
-/// Keeps the listeners in sync with the snapshot and `named` until the proxy stops.
+/// Keeps the listeners in sync with the snapshot and `settings` until the proxy stops.
 pub(crate) async fn reconcile_virtual_ips(
-    workers: Arc<[Arc<Worker>]>, sockets: Listeners, mut named: VirtualIpSettings,
+    workers: Arc<[Arc<Worker>]>, sockets: Listeners, mut settings: VirtualIpSettings,
     states: watch::Sender<VirtualIpStates>,
 ) {
-    let proxy = &workers[0];
-    let mut changed = proxy.shared.config.changed();
-    let (running, taken) = (BTreeMap::new(), BTreeSet::new());
+    let worker = &workers[0];
+    let mut changed = worker.shared.config.changed();
+    let (running, busy_ports) = (BTreeMap::new(), BTreeSet::new());
     let workers = Arc::clone(&workers);
-    let mut listeners = VirtualIpListeners { workers, sockets, running, taken, redirected: false };
-    let mut last_had: BTreeMap<u16, Instant> = BTreeMap::new();
+    let mut listeners = VirtualIpListeners { workers, sockets, running, busy_ports, redirected: false };
+    let mut last_in_use: BTreeMap<u16, Instant> = BTreeMap::new();
     let mut ports = PortCache::default();
-    let mut again = tokio::time::interval(REBIND_PAUSE);
-    again.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut retry = tokio::time::interval(REBIND_PAUSE);
+    retry.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
-        let services = named.services.borrow_and_update().clone();
-        let snapshot = proxy.load();
+        let services = settings.services.borrow_and_update().clone();
+        let snapshot = worker.load();
         let wanted = ports.addresses_of(&snapshot, &services);
         let is_settled = listeners.has_all(&wanted) && !listeners.blocks_local_instance(&snapshot);
         // Always probe for the rule, because it frees ports that other programs may want.
-        listeners.redirected = match named.redirected {
+        listeners.redirected = match settings.redirected {
             Some(first) => rule::is_rule_active(rule_probe_address(first)).await,
             None => false,
         };
@@ -105,33 +105,33 @@ pub(crate) async fn reconcile_virtual_ips(
             true => BTreeSet::new(),
             false => ports_in_use(listeners.bound_addresses()).await,
         };
-        let mut kept = reserved_ports(&snapshot, &named.left, &in_use);
+        let mut reserved = reserved_ports(&snapshot, &settings.left, &in_use);
         // Keep these ports free, so that restarting programs can bind them again.
-        for port in named.others.borrow().iter() {
-            let had = last_had.entry(*port).or_insert_with(Instant::now);
+        for port in settings.others.borrow().iter() {
+            let used_at = last_in_use.entry(*port).or_insert_with(Instant::now);
             if in_use.contains(port) {
-                *had = Instant::now();
-            } else if had.elapsed() < FOREIGN_PORT_GRACE {
-                let whose = "the program that used it last, for five minutes";
-                kept.entry(*port).or_insert_with(|| whose.to_owned());
+                *used_at = Instant::now();
+            } else if used_at.elapsed() < FOREIGN_PORT_GRACE {
+                let reserved_for = "the program that used it last, for five minutes";
+                reserved.entry(*port).or_insert_with(|| reserved_for.to_owned());
             }
         }
-        let next = listeners.reconcile(&wanted, &kept);
-        listeners.update_foreign_ports(&named.others);
+        let next = listeners.reconcile(&wanted, &reserved);
+        listeners.update_foreign_ports(&settings.others);
         publish_states(&states, next);
         // Cancel safe: no branch consumes anything.
-        let is_gone = tokio::select! {
+        let should_stop = tokio::select! {
             changed = changed.changed() => {
                 // Debounce, because in a large mesh something changes all the time.
                 let settled = tokio::time::sleep(NAMED_SETTLE);
-                changed.is_err() || proxy.shared.closing.run_until_cancelled(settled).await.is_none()
+                changed.is_err() || worker.shared.closing.run_until_cancelled(settled).await.is_none()
             }
-            changed = named.services.changed() => changed.is_err(),
+            changed = settings.services.changed() => changed.is_err(),
             // A failed bind may succeed now, and a reserved port may have become available.
-            _ = again.tick(), if named.redirected.is_some() || !listeners.has_all(&wanted) => false,
-            () = proxy.shared.closing.cancelled() => true,
+            _ = retry.tick(), if settings.redirected.is_some() || !listeners.has_all(&wanted) => false,
+            () = worker.shared.closing.cancelled() => true,
         };
-        if is_gone {
+        if should_stop {
             return;
         }
     }
@@ -173,13 +173,13 @@ fn publish_states(
 /// Returns the ports that must not be bound at present, each with a description of who it is
 /// reserved for.
 fn reserved_ports(
-    snapshot: &ProxySnapshot, left: &BTreeSet<u16>, in_use: &BTreeSet<u16>,
+    snapshot: &ProxySnapshot, excluded_ports: &BTreeSet<u16>, in_use: &BTreeSet<u16>,
 ) -> BTreeMap<u16, String> {
     let own = snapshot.hosted.values().map(|own| (own.address.port(), &own.id));
     let own = own.filter(|(port, _)| !in_use.contains(port));
     let own = own.map(|(port, id)| (port, format!("{id}, which does not listen there yet")));
-    let left = left.iter().map(|port| (*port, "other programs (dns_left_ports)".to_owned()));
-    own.chain(left).collect()
+    let excluded_ports = excluded_ports.iter().map(|port| (*port, "other programs (dns_left_ports)".to_owned()));
+    own.chain(excluded_ports).collect()
 }
 
 /// The virtual IP and ports of each service.
@@ -193,7 +193,7 @@ struct PortCache(BTreeMap<ServiceName, CachedPorts>);
 struct CachedPorts {
     endpoints: Arc<ServiceEndpoints>,
     routes: Arc<ServiceRoutes>,
-    found: (Ipv4Addr, Vec<u16>),
+    address_and_ports: (Ipv4Addr, Vec<u16>),
 }
 
 impl PortCache {
@@ -208,17 +208,17 @@ impl PortCache {
             else {
                 continue;
             };
-            let is_same = |seen: &CachedPorts| {
-                Arc::ptr_eq(&seen.endpoints, endpoints) && Arc::ptr_eq(&seen.routes, routes)
+            let is_same = |cached: &CachedPorts| {
+                Arc::ptr_eq(&cached.endpoints, endpoints) && Arc::ptr_eq(&cached.routes, routes)
             };
-            let seen = before.remove(service).filter(is_same).or_else(|| {
-                let found = (endpoints.address?, ports(endpoints, routes));
+            let cached = before.remove(service).filter(is_same).or_else(|| {
+                let address_and_ports = (endpoints.address?, ports(endpoints, routes));
                 let (endpoints, routes) = (Arc::clone(endpoints), Arc::clone(routes));
-                Some(CachedPorts { endpoints, routes, found })
+                Some(CachedPorts { endpoints, routes, address_and_ports })
             });
-            self.0.extend(seen.map(|seen| (service.clone(), seen)));
+            self.0.extend(cached.map(|cached| (service.clone(), cached)));
         }
-        self.0.iter().map(|(service, seen)| (service.clone(), seen.found.clone())).collect()
+        self.0.iter().map(|(service, cached)| (service.clone(), cached.address_and_ports.clone())).collect()
     }
 }
 
@@ -226,8 +226,8 @@ impl PortCache {
 /// hosts in ascending order.
 pub(crate) fn ports(endpoints: &ServiceEndpoints, routes: &ServiceRoutes) -> Vec<u16> {
     let http = routes.protocol.is_some_and(|protocol| protocol.is_http()).then_some(HTTP_PORT);
-    let outside = routes.outside.iter().flat_map(|outside| &outside.hosts);
-    let mut declared: BTreeSet<u16> = outside.map(|host| host.port()).collect();
+    let external = routes.outside.iter().flat_map(|external| &external.hosts);
+    let mut declared: BTreeSet<u16> = external.map(|host| host.port()).collect();
     declared.extend(endpoints.endpoints.iter().map(|endpoint| endpoint.port));
     let others = declared.into_iter().filter(|port| Some(*port) != http);
     http.into_iter().chain(others).take(NAMED_PORTS_MAX).collect()
@@ -244,7 +244,7 @@ struct VirtualIpListeners {
     sockets: Listeners,
     running: BTreeMap<SocketAddrV4, VirtualIpListener>,
     /// Ports that could not be bound because other programs use them.
-    taken: BTreeSet<u16>,
+    busy_ports: BTreeSet<u16>,
     /// Whether nftables redirects the connections, which makes listeners unnecessary.
     redirected: bool,
 }
@@ -257,7 +257,7 @@ struct VirtualIpListener {
 impl VirtualIpListeners {
     /// Returns whether every address in `wanted` has a listener.
     fn has_all(&self, wanted: &ServiceAddresses) -> bool {
-        socket_addresses(wanted).all(|place| self.running.contains_key(&place))
+        socket_addresses(wanted).all(|socket_addr| self.running.contains_key(&socket_addr))
     }
 
     fn bound_addresses(&self) -> BTreeSet<SocketAddrV4> {
@@ -267,21 +267,21 @@ impl VirtualIpListeners {
     /// Returns whether a listener uses the port of a local instance, which may be about to bind it.
     fn blocks_local_instance(&self, snapshot: &ProxySnapshot) -> bool {
         let own: BTreeSet<u16> = snapshot.hosted.values().map(|own| own.address.port()).collect();
-        self.running.keys().any(|place| own.contains(&place.port()))
+        self.running.keys().any(|socket_addr| own.contains(&socket_addr.port()))
     }
 
     /// Starts and stops listeners, and returns the resulting state.
     fn reconcile(
-        &mut self, wanted: &ServiceAddresses, kept: &BTreeMap<u16, String>,
+        &mut self, wanted: &ServiceAddresses, reserved: &BTreeMap<u16, String>,
     ) -> BTreeMap<ServiceName, VirtualIpState> {
         // The rule does not redirect SSH.
         let redirected = self.redirected;
-        let comes_alone = |port: u16| redirected && port != SSH_PORT;
+        let is_redirected = |port: u16| redirected && port != SSH_PORT;
         // A virtual IP always belongs to the same service, so only the ports change.
-        let places: BTreeSet<SocketAddrV4> = socket_addresses(wanted).collect();
-        self.running.retain(|place, running| {
-            let is_needed = !kept.contains_key(&place.port()) && !comes_alone(place.port());
-            let keep = places.contains(place) && is_needed;
+        let wanted_addrs: BTreeSet<SocketAddrV4> = socket_addresses(wanted).collect();
+        self.running.retain(|socket_addr, running| {
+            let is_needed = !reserved.contains_key(&socket_addr.port()) && !is_redirected(socket_addr.port());
+            let keep = wanted_addrs.contains(socket_addr) && is_needed;
             if !keep {
                 running.stop.cancel();
             }
@@ -291,14 +291,14 @@ impl VirtualIpListeners {
         for (service, (address, ports)) in wanted {
             let (mut open, mut problems) = (Vec::new(), Vec::new());
             for port in ports {
-                if comes_alone(*port) {
+                if is_redirected(*port) {
                     open.push(*port);
                     continue;
                 }
-                let place = SocketAddrV4::new(*address, *port);
-                match self.open(place, service, kept.get(port)) {
+                let socket_addr = SocketAddrV4::new(*address, *port);
+                match self.open(socket_addr, service, reserved.get(port)) {
                     Ok(()) => open.push(*port),
-                    Err(why) => problems.push(format!("port {port} {why}")),
+                    Err(error) => problems.push(format!("port {port} {why}")),
                 }
             }
             open.sort_unstable();
@@ -311,39 +311,39 @@ impl VirtualIpListeners {
         states
     }
 
-    /// Listens on `place` for `service`, unless a listener exists already or the port is reserved.
+    /// Listens on `socket_addr` for `service`, unless a listener exists already or the port is reserved.
     fn open(
-        &mut self, place: SocketAddrV4, service: &ServiceName, kept: Option<&String>,
+        &mut self, socket_addr: SocketAddrV4, service: &ServiceName, reserved: Option<&String>,
     ) -> Result<(), String> {
-        if self.running.contains_key(&place) {
+        if self.running.contains_key(&socket_addr) {
             return Ok(());
         }
-        if let Some(whose) = kept {
+        if let Some(reserved_for) = reserved {
             return Err(format!("is left to {whose}"));
         }
-        self.taken.remove(&place.port());
+        self.busy_ports.remove(&socket_addr.port());
         if self.running.len() >= NAMED_LISTENERS_MAX {
-            let many =
+            let message =
                 format!("exceeds the limit of {NAMED_LISTENERS_MAX} listeners on virtual IPs");
             return Err(format!("{many}; `names = true` in intercept.toml needs none"));
         }
-        let socket = self.sockets.tcp(place.into());
-        let started = socket.and_then(|socket| start(&self.workers, place, socket, service));
-        if started.as_ref().is_err_and(|why| why.kind() == io::ErrorKind::AddrInUse) {
-            self.taken.insert(place.port());
+        let socket = self.sockets.tcp(socket_addr.into());
+        let started = socket.and_then(|socket| start(&self.workers, socket_addr, socket, service));
+        if started.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse) {
+            self.busy_ports.insert(socket_addr.port());
         }
-        self.running.insert(place, started.map_err(|why| describe_bind_error(&why))?);
+        self.running.insert(socket_addr, started.map_err(|error| describe_bind_error(&error))?);
         Ok(())
     }
 
-    /// Adds the ports that other programs use to `others`, and removes those that the proxy has
+    /// Adds the ports that other programs use to `foreign_ports`, and removes those that the proxy has
     /// bound.
-    fn update_foreign_ports(&self, others: &watch::Sender<BTreeSet<u16>>) {
+    fn update_foreign_ports(&self, foreign_ports: &watch::Sender<BTreeSet<u16>>) {
         let ours: BTreeSet<u16> = self.running.keys().map(SocketAddrV4::port).collect();
-        others.send_if_modified(|others| {
-            let next = &(&*others - &ours) | &self.taken;
-            let is_new = *others != next;
-            *others = next;
+        foreign_ports.send_if_modified(|foreign_ports| {
+            let next = &(&*foreign_ports - &ours) | &self.busy_ports;
+            let is_new = *foreign_ports != next;
+            *foreign_ports = next;
             is_new
         });
     }
@@ -355,8 +355,8 @@ impl Drop for VirtualIpListeners {
     }
 }
 
-fn describe_bind_error(why: &io::Error) -> String {
-    match why.kind() {
+fn describe_bind_error(error: &io::Error) -> String {
+    match error.kind() {
         io::ErrorKind::AddrInUse => {
             "is taken by a process of this host that listens on all addresses".to_owned()
         }
@@ -365,17 +365,17 @@ fn describe_bind_error(why: &io::Error) -> String {
 }
 
 fn start(
-    workers: &[Arc<Worker>], place: SocketAddrV4, socket: Listening<TcpListener>,
+    workers: &[Arc<Worker>], socket_addr: SocketAddrV4, socket: Listening<TcpListener>,
     service: &ServiceName,
 ) -> io::Result<VirtualIpListener> {
     let (stop, service) = (workers[0].shared.closing.child_token(), service.clone());
-    let serve = move |proxy: Arc<Worker>, stream: TcpStream, _| {
-        let registered = proxy.connections.register(AuthzCheck::Opening);
-        outbound::serve_virtual_ip(proxy, stream, service.clone(), registered)
+    let serve = move |worker: Arc<Worker>, stream: TcpStream, _| {
+        let registration = worker.connections.register(AuthzCheck::Opening);
+        outbound::serve_virtual_ip(worker, stream, service.clone(), registration)
     };
     // There can be many of these listeners, so only one worker accepts on each.
-    let at = place.ip().to_bits() as usize % workers.len();
-    accept::accept_at(workers, at..at + 1, &socket, ConnectionSpread::Near, &stop, serve)?;
+    let worker_index = socket_addr.ip().to_bits() as usize % workers.len();
+    accept::accept_at(workers, worker_index..worker_index + 1, &socket, ConnectionSpread::Near, &stop, serve)?;
     Ok(VirtualIpListener { stop, _socket: socket })
 }
 

@@ -18,67 +18,67 @@ pub(super) struct AttemptLog {
     /// The endpoint of the last attempt.
     pub(super) upstream: Option<AttemptedEndpoint>,
     /// The time spent waiting for a concurrency permit.
-    pub(super) waited: Duration,
+    pub(super) queue_time: Duration,
     /// Flags for retries, hedging and ejections.
-    pub(super) marks: RequestFlags,
+    pub(super) flags: RequestFlags,
     /// The attempts that were retried. Policy limits their number.
-    again: Vec<(Instant, Outcome, AttemptedEndpoint)>,
+    retries: Vec<(Instant, Outcome, AttemptedEndpoint)>,
 }
 
 impl AttemptLog {
     /// Records that the last attempt ended with `outcome` and will be retried.
     pub(super) fn record_retry(&mut self, outcome: Outcome) {
-        self.marks.add(RequestFlags::RETRIED);
+        self.flags.add(RequestFlags::RETRIED);
         if let Some(AttemptedEndpoint(node, instance)) = &self.upstream {
             let upstream = AttemptedEndpoint(node.clone(), instance.clone());
-            self.again.push((Instant::now(), outcome, upstream));
+            self.retries.push((Instant::now(), outcome, upstream));
         }
     }
 
-    /// Returns the attempts that were retried, with times relative to `began`.
-    pub(super) fn retried(&self, began: Instant) -> Vec<RetryEvent> {
-        let told = |(at, outcome, AttemptedEndpoint(node, instance)): &(
+    /// Returns the attempts that were retried, with times relative to `started_at`.
+    pub(super) fn retried(&self, started_at: Instant) -> Vec<RetryEvent> {
+        let to_event = |(at, outcome, AttemptedEndpoint(node, instance)): &(
             Instant,
             Outcome,
             AttemptedEndpoint,
         )| RetryEvent {
-            after: at.saturating_duration_since(began),
+            after: at.saturating_duration_since(started_at),
             reason: outcome.as_str(),
             endpoint: (node.to_string(), instance.to_string()),
         };
-        self.again.iter().map(told).collect()
+        self.retries.iter().map(to_event).collect()
     }
 
-    /// Breaks down `head`, the time until the response headers, by stage. `times` holds the timings
-    /// of the last attempt if an endpoint responded. Otherwise `refusal` determines which stage
+    /// Breaks down `time_to_headers`, the time until the response headers, by stage. `timings` holds the timings
+    /// of the last attempt if an endpoint responded. Otherwise `error` determines which stage
     /// gets the time.
     pub(super) fn stages(
-        &self, head: Duration, times: Option<AttemptTimings>, refusal: Option<&RequestError>,
+        &self, time_to_headers: Duration, timings: Option<AttemptTimings>, error: Option<&RequestError>,
     ) -> Stages {
         let us = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
-        let left = us(head.saturating_sub(self.waited));
-        let mut stages = Stages { place_us: us(self.waited), ..Stages::default() };
-        let is_first = self.again.is_empty();
-        let Some(AttemptTimings { connect, took, app }) = times else {
-            let lost_to = match refusal {
+        let remaining = us(time_to_headers.saturating_sub(self.queue_time));
+        let mut stages = Stages { place_us: us(self.queue_time), ..Stages::default() };
+        let is_first = self.retries.is_empty();
+        let Some(AttemptTimings { connect, response_time: took, app }) = timings else {
+            let stage = match error {
                 _ if !is_first => &mut stages.tries_us,
                 Some(RequestError::Connect(_)) => &mut stages.connect_us,
                 // No response arrived, and nothing else is known to have taken the time.
                 Some(
                     RequestError::Timeout { .. }
-                    | RequestError::Broken(_)
+                    | RequestError::ExchangeFailed(_)
                     | RequestError::CallerGone,
                 ) => &mut stages.app_us,
                 Some(_) | None => &mut stages.agents_us,
             };
-            *lost_to = left;
+            *stage = remaining;
             return stages;
         };
-        stages.connect_us = us(connect).min(left);
-        let try_us = us(took).min(left - stages.connect_us);
+        stages.connect_us = us(connect).min(remaining);
+        let try_us = us(took).min(remaining - stages.connect_us);
         stages.app_us = us(app).min(try_us);
         stages.agents_us = try_us - stages.app_us;
-        let before = left - stages.connect_us - try_us;
+        let before = remaining - stages.connect_us - try_us;
         *(if is_first { &mut stages.agents_us } else { &mut stages.tries_us }) += before;
         stages
     }
@@ -93,7 +93,7 @@ mod tests {
         let upstream =
             || Some(AttemptedEndpoint("n1".parse().unwrap(), "orders-1".parse().unwrap()));
         let waited = Duration::from_micros(10);
-        let mut tries = AttemptLog { upstream: upstream(), waited, ..AttemptLog::default() };
+        let mut tries = AttemptLog { upstream: upstream(), queue_time: waited, ..AttemptLog::default() };
         (0..count).for_each(|_| tries.record_retry(Outcome::Broken));
         tries
     }
@@ -102,11 +102,11 @@ mod tests {
     fn stages_add_up_to_total_time() {
         let us = Duration::from_micros;
         let times = |connect, took, app| {
-            Some(AttemptTimings { connect: us(connect), took: us(took), app: us(app) })
+            Some(AttemptTimings { connect: us(connect), response_time: us(took), app: us(app) })
         };
         let timeout = RequestError::Timeout { what: "orders".to_owned(), ms: 1 };
         let connect = RequestError::Connect("orders".to_owned());
-        for (name, count, times, refusal, want) in [
+        for (name, count, times, error, want) in [
             ("answered", 0, times(20, 60, 50), None, [10, 0, 20, 20, 50, 0]),
             ("answered after retries", 2, times(20, 60, 50), None, [10, 10, 20, 10, 50, 0]),
             (
@@ -122,7 +122,7 @@ mod tests {
             ("not reached after a retry", 1, None, Some(&connect), [10, 90, 0, 0, 0, 0]),
         ] {
             let stages =
-                log_with_retries(count).stages(us(100), times, refusal).all().map(|(_, us)| us);
+                log_with_retries(count).stages(us(100), times, error).all().map(|(_, us)| us);
             assert_eq!(stages, want, "{name}");
             assert_eq!(stages.iter().sum::<u64>(), 100, "{name}");
         }

@@ -30,16 +30,16 @@ use crate::worker::Worker;
 
 /// An established upstream connection.
 pub(super) struct EstablishedStream {
-    pub(super) carried: UpstreamStream,
+    pub(super) stream: UpstreamStream,
     /// The endpoint's name, for the access log.
     pub(super) endpoint: String,
-    pub(super) flight: InFlight,
+    pub(super) in_flight: InFlight,
     /// The concurrency permit, held until the connection ends.
-    pub(super) place: Option<Permit>,
+    pub(super) permit: Option<Permit>,
     /// The policy actions that were applied.
-    pub(super) marks: RequestFlags,
+    pub(super) flags: RequestFlags,
     /// The fallback service that accepted the connection, if any.
-    pub(super) instead: Option<ServiceName>,
+    pub(super) fallback_service: Option<ServiceName>,
 }
 
 /// The routing decision for a TCP connection.
@@ -52,7 +52,7 @@ pub(super) struct TcpRouteDecision {
     /// The backend service.
     pub(super) service: ServiceName,
     subset: Option<SubsetName>,
-    connect: Duration,
+    connect_timeout: Duration,
 }
 
 impl TcpRouteDecision {
@@ -75,82 +75,82 @@ impl TcpRouteDecision {
 /// Routes a connection to `target` using a single snapshot. If the backend service is not known
 /// here yet, waits for it and routes again.
 pub(super) async fn route_tcp(
-    proxy: &Arc<Worker>, target: &ServiceName,
+    worker: &Arc<Worker>, target: &ServiceName,
     (mut snapshot, mut routes): (Arc<ProxySnapshot>, Arc<ServiceRoutes>),
 ) -> Result<TcpRouteDecision, RequestError> {
-    let draw = proxy.route_state.draw(Draw::Split);
+    let draw = worker.route_state.draw(Draw::Split);
     for _ in 0..FIRST_USES {
-        let found = find(&routes, None);
-        let (service, subset) = match found.backend(draw) {
-            Some(to) => (to.service.clone(), to.subset.clone()),
+        let selection = find(&routes, None);
+        let (service, subset) = match selection.backend(draw) {
+            Some(backend) => (backend.service.clone(), backend.subset.clone()),
             None => (target.clone(), None),
         };
-        let route = match found {
+        let route = match selection {
             RouteSelection::Route(route) => usize::try_from(route.index).ok(),
             RouteSelection::Default => None,
         };
         if service == *target || snapshot.endpoints.contains_key(&service) {
-            let connect = Duration::from_millis(routes.connect_timeout_ms);
-            return Ok(TcpRouteDecision { snapshot, routes, route, service, subset, connect });
+            let connect_timeout = Duration::from_millis(routes.connect_timeout_ms);
+            return Ok(TcpRouteDecision { snapshot, routes, route, service, subset, connect_timeout });
         }
-        proxy.wait_for_routes(&service).await?;
-        (snapshot, routes) = proxy.wait_for_routes(target).await?;
+        worker.wait_for_routes(&service).await?;
+        (snapshot, routes) = worker.wait_for_routes(target).await?;
     }
     Err(RequestError::NoRoutes(target.to_string()))
 }
 
-/// Connects to the backend of `way`, or to the fallback service that policy specifies.
+/// Connects to the backend of `decision`, or to the fallback service that policy specifies.
 pub(super) async fn connect(
-    proxy: &Arc<Worker>, source: &CallerIdentity, way: &TcpRouteDecision,
+    worker: &Arc<Worker>, source: &CallerIdentity, decision: &TcpRouteDecision,
 ) -> Result<EstablishedStream, RequestError> {
-    let refusal = match connect_with_permit(proxy, source, way).await {
-        Err(refusal) if fallback::applies_to(&refusal) => refusal,
+    let error = match connect_with_permit(worker, source, decision).await {
+        Err(error) if fallback::applies_to(&error) => error,
         outcome => return outcome,
     };
-    let circuit = way.backend_resilience().and_then(|policy| policy.circuit.as_ref());
+    let circuit = decision.backend_resilience().and_then(|policy| policy.circuit.as_ref());
     let Some(Fallback::Service(other)) = circuit.and_then(|circuit| circuit.fallback.as_ref())
     else {
-        return Err(refusal);
+        return Err(error);
     };
-    proxy.shared.resilience.metrics.fell_back(&way.service, refusal.code());
-    let (snapshot, routes) = Box::pin(proxy.wait_for_routes(other)).await?;
-    let (service, connect) = (other.clone(), way.connect);
-    let other = TcpRouteDecision { snapshot, routes, route: None, service, subset: None, connect };
-    let mut connected = Box::pin(connect_with_permit(proxy, source, &other)).await?;
-    connected.marks.add(RequestFlags::FALLBACK);
-    connected.instead = Some(other.service);
+    worker.shared.resilience.metrics.fell_back(&decision.service, error.code());
+    let (snapshot, routes) = Box::pin(worker.wait_for_routes(other)).await?;
+    let (service, connect_timeout) = (other.clone(), decision.connect_timeout);
+    let other = TcpRouteDecision { snapshot, routes, route: None, service, subset: None, connect_timeout };
+    let mut connected = Box::pin(connect_with_permit(worker, source, &other)).await?;
+    connected.flags.add(RequestFlags::FALLBACK);
+    connected.fallback_service = Some(other.service);
     Ok(connected)
 }
 
 /// Acquires a concurrency permit, if policy requires one, and connects.
 async fn connect_with_permit(
-    proxy: &Arc<Worker>, source: &CallerIdentity, way: &TcpRouteDecision,
+    worker: &Arc<Worker>, source: &CallerIdentity, decision: &TcpRouteDecision,
 ) -> Result<EstablishedStream, RequestError> {
-    let Some(policy) = way.backend_resilience().filter(|policy| policy.circuit.is_some()) else {
-        return connect_with_retries(proxy, source, way).await;
+    let Some(policy) = decision.backend_resilience().filter(|policy| policy.circuit.is_some()) else {
+        return connect_with_retries(worker, source, decision).await;
     };
-    let guard = proxy.shared.resilience.get_or_create(&way.service);
-    let entered =
-        Box::pin(guard.acquire(policy, Protocol::Tcp, Instant::now() + way.connect)).await;
-    let place = entered.map_err(|why| permit_error(why, &way.service))?;
-    let mut connected = connect_with_retries(proxy, source, way).await;
-    if let Some(mut place) = place {
+    let guard = worker.shared.resilience.get_or_create(&decision.service);
+    let acquired =
+        Box::pin(guard.acquire(policy, Protocol::Tcp, Instant::now() + decision.connect_timeout)).await;
+    let permit = acquired.map_err(|error| permit_error(error, &decision.service))?;
+    let mut connected = connect_with_retries(worker, source, decision).await;
+    if let Some(mut permit) = permit {
         if let Some(outcome) = outcome_of(connected.as_ref().err()) {
-            place.record_outcome(outcome);
+            permit.record_outcome(outcome);
         }
         if let Ok(connected) = &mut connected {
-            connected.place = Some(place);
+            connected.permit = Some(permit);
         }
     }
     connected
 }
 
 /// Returns what a connection result says about the backend, or `None` if it says nothing.
-fn outcome_of(refusal: Option<&RequestError>) -> Option<Outcome> {
-    match refusal {
+fn outcome_of(error: Option<&RequestError>) -> Option<Outcome> {
+    match error {
         // No endpoint was contacted.
         Some(RequestError::NoIdentity(_) | RequestError::NoEndpoint(_)) => None,
-        Some(refusal) if !is_policy_rejection(refusal) => Some(Outcome::Unseen),
+        Some(error) if !is_policy_rejection(error) => Some(Outcome::Unseen),
         // Both a successful connection and a policy rejection show that the backend responds.
         Some(_) | None => Some(Outcome::Answered(200, None)),
     }
@@ -158,43 +158,43 @@ fn outcome_of(refusal: Option<&RequestError>) -> Option<Outcome> {
 
 /// Returns whether the callee's policy rejected the connection, in which case every other endpoint
 /// would too.
-fn is_policy_rejection(refusal: &RequestError) -> bool {
+fn is_policy_rejection(error: &RequestError) -> bool {
     matches!(
-        refusal,
-        RequestError::Denied { .. } | RequestError::Over(_) | RequestError::Limited(_)
+        error,
+        RequestError::Denied { .. } | RequestError::RateLimited(_) | RequestError::ConnectionRateLimited(_)
     )
 }
 
 async fn connect_with_retries(
-    proxy: &Arc<Worker>, source: &CallerIdentity, way: &TcpRouteDecision,
+    worker: &Arc<Worker>, source: &CallerIdentity, decision: &TcpRouteDecision,
 ) -> Result<EstablishedStream, RequestError> {
-    let TcpRouteDecision { snapshot, service, subset, connect, .. } = way;
-    let called = way.backend_routes();
-    let outside = match called.and_then(|routes| routes.outside.as_deref()) {
+    let TcpRouteDecision { snapshot, service, subset, connect_timeout, .. } = decision;
+    let callee_routes = decision.backend_routes();
+    let external = match callee_routes.and_then(|routes| routes.outside.as_deref()) {
         // Boxed, so that connections within the mesh do not carry this future's state.
-        Some(at) => Some(Box::pin(proxy.resolve_external(snapshot, service, at)).await?),
+        Some(external_service) => Some(Box::pin(worker.resolve_external(snapshot, service, external_service)).await?),
         None => None,
     };
-    let none = || RequestError::NoEndpoint(service.to_string());
+    let no_endpoint = || RequestError::NoEndpoint(service.to_string());
     let caller = (&source.id, &snapshot.host.node);
-    let session = SessionAffinity::of(balance_of(called), caller, None);
-    let choice = PickParams::for_service(snapshot, (service, called), subset.as_ref(), session.key);
-    let choice = choice.ok_or_else(none)?.with_external(outside.as_ref());
-    let policy = way.resilience().retry.as_deref();
-    let outlier = way.backend_resilience().and_then(|policy| policy.outlier.as_deref());
-    let tries = policy.map_or(NOT_SENT_ATTEMPTS_MAX, |policy| policy.attempts + 1);
+    let session = SessionAffinity::of(balance_of(callee_routes), caller, None);
+    let pick_params = PickParams::for_service(snapshot, (service, callee_routes), subset.as_ref(), session.key);
+    let pick_params = pick_params.ok_or_else(no_endpoint)?.with_external(external.as_ref());
+    let policy = decision.resilience().retry.as_deref();
+    let outlier = decision.backend_resilience().and_then(|policy| policy.outlier.as_deref());
+    let max_attempts = policy.map_or(NOT_SENT_ATTEMPTS_MAX, |policy| policy.attempts + 1);
     if let Some(policy) = policy {
-        proxy.shared.resilience.get_or_create(service).budget.earn(policy.budget_percent);
+        worker.shared.resilience.get_or_create(service).budget.earn(policy.budget_percent);
     }
     let mut tried: Vec<&Endpoint> = Vec::new();
-    let (mut last, mut unseen) = (None, None);
-    for number in 0..tries {
-        if let Some(outcome) = unseen {
-            let budget = &proxy.shared.resilience.get_or_create(service).budget;
+    let (mut last_error, mut previous_outcome) = (None, None);
+    for number in 0..max_attempts {
+        if let Some(outcome) = previous_outcome {
+            let budget = &worker.shared.resilience.get_or_create(service).budget;
             if policy.is_none() && number == 1 {
                 budget.earn(Retry::BUDGET_PERCENT);
             }
-            let (number, all_refuse) = (number - 1, proxy.all_refusing(&choice));
+            let (number, all_refuse) = (number - 1, worker.all_refusing(&pick_params));
             let tried = retry::RetryCandidate {
                 number,
                 outcome,
@@ -202,109 +202,109 @@ async fn connect_with_retries(
                 may_repeat: false,
                 all_refuse,
             };
-            if !retry::retry_cost(policy, tried).is_some_and(|price| budget.pay(price)) {
+            if !retry::retry_cost(policy, tried).is_some_and(|cost| budget.pay(cost)) {
                 break;
             }
         }
-        let mut endpoint = proxy.pick(&choice, &tried);
+        let mut endpoint = worker.pick(&pick_params, &tried);
         if let (None, Some(policy)) = (endpoint, policy) {
             // All endpoints have been tried. Back off, then allow them again.
-            let pause = retry::backoff_ms(policy, number, proxy.endpoints.draw());
+            let pause = retry::backoff_ms(policy, number, worker.balancer.draw());
             sleep(Duration::from_millis(pause)).await;
             tried.clear();
-            endpoint = proxy.pick(&choice, &tried);
+            endpoint = worker.pick(&pick_params, &tried);
         }
         let Some(endpoint) = endpoint else { break };
-        if let Some(outcome) = unseen {
-            proxy.shared.resilience.metrics.retried(service, outcome);
+        if let Some(outcome) = previous_outcome {
+            worker.shared.resilience.metrics.retried(service, outcome);
         }
         let attempt = outlier
-            .map(|policy| proxy.shared.resilience.get_or_create(service).begin(endpoint, *policy));
-        let flight = proxy.endpoints.begin(service, endpoint);
-        let outcome = connect_to(proxy, source, way, endpoint, Instant::now() + *connect).await;
-        let seen = outcome_of(outcome.as_ref().err().map(|(refusal, _)| refusal));
+            .map(|policy| worker.shared.resilience.get_or_create(service).begin(endpoint, *policy));
+        let in_flight = worker.balancer.begin(service, endpoint);
+        let outcome = connect_to(worker, source, decision, endpoint, Instant::now() + *connect_timeout).await;
+        let health_outcome = outcome_of(outcome.as_ref().err().map(|(error, _)| error));
         // How quickly an endpoint's rules reject a connection says nothing about its latency.
         if outcome.is_ok() {
-            flight.done(true);
-        } else if seen == Some(Outcome::Unseen) {
-            flight.record_not_sent();
+            in_flight.done(true);
+        } else if health_outcome == Some(Outcome::Unseen) {
+            in_flight.record_not_sent();
         }
-        if outcome.is_err() && seen == Some(Outcome::Unseen) && outside.is_some() {
+        if outcome.is_err() && health_outcome == Some(Outcome::Unseen) && external.is_some() {
             // External endpoints have no health checks.
-            proxy.endpoints.back_off(&flight, UNREACHABLE_COOLDOWN);
+            worker.balancer.back_off(&in_flight, UNREACHABLE_COOLDOWN);
         }
-        if let (Some(attempt), Some(seen)) = (attempt, seen) {
-            attempt.finish(seen);
+        if let (Some(attempt), Some(health_outcome)) = (attempt, health_outcome) {
+            attempt.finish(health_outcome);
         }
         match outcome {
-            Ok(carried) => {
+            Ok(stream) => {
                 let endpoint = format!("{}/{}", endpoint.node, endpoint.instance);
-                let mut marks = RequestFlags::default();
+                let mut flags = RequestFlags::default();
                 if number > 0 {
-                    marks.add(RequestFlags::RETRIED);
+                    flags.add(RequestFlags::RETRIED);
                 }
                 if outlier.is_some()
-                    && proxy.shared.resilience.get_or_create(service).has_ejections()
+                    && worker.shared.resilience.get_or_create(service).has_ejections()
                 {
-                    marks.add(RequestFlags::EJECTED);
+                    flags.add(RequestFlags::EJECTED);
                 }
-                let (place, instead) = (None, None);
-                return Ok(EstablishedStream { carried, endpoint, flight, place, marks, instead });
+                let (permit, fallback_service) = (None, None);
+                return Ok(EstablishedStream { stream, endpoint, in_flight, permit, flags, fallback_service });
             }
-            Err((refusal, again)) => {
-                last = Some(refusal);
+            Err((error, retry_outcome)) => {
+                last_error = Some(error);
                 tried.push(endpoint);
-                if again.is_none() {
+                if retry_outcome.is_none() {
                     break;
                 }
-                unseen = again;
+                previous_outcome = retry_outcome;
             }
         }
     }
-    Err(last.unwrap_or_else(none))
+    Err(last_error.unwrap_or_else(no_endpoint))
 }
 
 /// Connects to one endpoint. The error includes the attempt's outcome if another endpoint may be
 /// tried.
 async fn connect_to(
-    proxy: &Arc<Worker>, source: &CallerIdentity, way: &TcpRouteDecision, endpoint: &Endpoint,
+    worker: &Arc<Worker>, source: &CallerIdentity, decision: &TcpRouteDecision, endpoint: &Endpoint,
     deadline: Instant,
 ) -> Result<UpstreamStream, (RequestError, Option<Outcome>)> {
-    let TcpRouteDecision { snapshot, service: called, .. } = way;
+    let TcpRouteDecision { snapshot, service: callee, .. } = decision;
     let target = Target { instance: endpoint.instance.to_string(), port: 0 };
     if endpoint.node == snapshot.host.node {
-        let peer = proxy
-            .check_local_certificates(source, called, snapshot)
-            .map_err(|why| (why, Some(Outcome::Unseen)))?;
-        let taken = proxy.accept_inbound_tcp(&peer, called, &target).await;
-        let taken = taken.map_err(|refusal| {
-            let again = (!is_policy_rejection(&refusal)).then_some(Outcome::Unseen);
-            (refusal, again)
+        let peer = worker
+            .check_local_certificates(source, callee, snapshot)
+            .map_err(|cause| (cause, Some(Outcome::Unseen)))?;
+        let app_stream = worker.accept_inbound_tcp(&peer, callee, &target).await;
+        let app_stream = app_stream.map_err(|error| {
+            let retry_outcome = (!is_policy_rejection(&error)).then_some(Outcome::Unseen);
+            (error, retry_outcome)
         })?;
-        return Ok(UpstreamStream::Here(Box::new(taken)));
+        return Ok(UpstreamStream::Local(Box::new(app_stream)));
     }
-    proxy.check_caller_certificate(source).map_err(|refusal| (refusal, None))?;
+    worker.check_caller_certificate(source).map_err(|error| (error, None))?;
     let key = LinkKey {
         source: source.id.clone(),
-        destination: snapshot.host.service_id(called),
+        destination: snapshot.host.service_id(callee),
         address: endpoint.address,
     };
     let open = TcpOpen { target, fields: Fields::new() };
-    let mut stale = false;
+    let mut retried_stale_link = false;
     loop {
-        let left = deadline.saturating_duration_since(Instant::now());
-        let linked = proxy.links.get_link(&key, &source.svid, left).await;
-        let (link, _) = linked.map_err(|why| (why, Some(Outcome::Unseen)))?;
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        let linked = worker.links.get_link(&key, &source.svid, remaining).await;
+        let (link, _) = linked.map_err(|cause| (cause, Some(Outcome::Unseen)))?;
         let opening = open_on(&link, open.clone());
         match timeout_at(deadline, opening).await {
-            Ok(Ok(stream)) => return Ok(UpstreamStream::There(stream)),
+            Ok(Ok(stream)) => return Ok(UpstreamStream::Remote(stream)),
             // The link was retired while the stream was opening. Try the same endpoint once more on
             // another link.
-            Ok(Err(why)) if why.unprocessed() && !link.is_open() && !stale => stale = true,
-            Ok(Err(why)) => return Err(classify_link_error(&why, called, &source.id)),
+            Ok(Err(cause)) if cause.unprocessed() && !link.is_open() && !retried_stale_link => retried_stale_link = true,
+            Ok(Err(cause)) => return Err(classify_link_error(&cause, callee, &source.id)),
             Err(_) => {
-                let refusal = RequestError::Connect(format!("{called} (too slow)"));
-                return Err((refusal, Some(Outcome::Unseen)));
+                let error = RequestError::Connect(format!("{called} (too slow)"));
+                return Err((error, Some(Outcome::Unseen)));
             }
         }
     }
@@ -313,22 +313,22 @@ async fn connect_to(
 /// Converts a link error into the error for `caller`, with the attempt's outcome if another
 /// endpoint may be tried. None of the caller's data has been sent yet, however the link failed.
 fn classify_link_error(
-    why: &LinkError, called: &ServiceName, caller: &impl Display,
+    cause: &LinkError, callee: &ServiceName, caller: &impl Display,
 ) -> (RequestError, Option<Outcome>) {
-    tracing::debug!(service = %called, %why, "connection refused on the link");
-    let service = called.to_string();
-    let refusal = match why {
+    tracing::debug!(service = %callee, why = %cause, "connection refused on the link");
+    let service = callee.to_string();
+    let error = match cause {
         LinkError::Reset(Code::DENIED) => RequestError::Denied {
             rule: "the callee's rules".to_owned(),
             caller: caller.to_string(),
             service,
         },
-        LinkError::Reset(Code::LIMITED) => RequestError::Limited(service),
+        LinkError::Reset(Code::LIMITED) => RequestError::ConnectionRateLimited(service),
         _ => RequestError::Connect(service),
     };
-    let unseen = if why.is_overload() { Outcome::Crowded } else { Outcome::Unseen };
-    let again = (!is_policy_rejection(&refusal)).then_some(unseen);
-    (refusal, again)
+    let outcome = if cause.is_overload() { Outcome::Crowded } else { Outcome::Unseen };
+    let retry_outcome = (!is_policy_rejection(&error)).then_some(outcome);
+    (error, retry_outcome)
 }
 
 async fn open_on(link: &LinkClient, open: TcpOpen) -> Result<LinkStream, LinkError> {
@@ -343,7 +343,7 @@ mod tests {
 
     #[test]
     fn outcome_only_counts_when_an_endpoint_was_contacted() {
-        let of = |refusal: RequestError| outcome_of(Some(&refusal));
+        let of = |error: RequestError| outcome_of(Some(&error));
         assert_eq!(of(RequestError::NoEndpoint("db".to_owned())), None);
         assert_eq!(of(RequestError::Connect("refused".to_owned())), Some(Outcome::Unseen));
         assert_eq!(outcome_of(None), Some(Outcome::Answered(200, None)));
@@ -359,9 +359,9 @@ mod tests {
             (LinkError::Reset(Code::DENIED), None),
             (LinkError::Reset(Code::LIMITED), None),
         ];
-        let called = "db".parse().unwrap();
-        for (why, want) in cases {
-            assert_eq!(classify_link_error(&why, &called, &"web").1, want, "{why}");
+        let callee = "db".parse().unwrap();
+        for (reason, want) in cases {
+            assert_eq!(classify_link_error(&reason, &callee, &"web").1, want, "{why}");
         }
     }
 }

@@ -26,24 +26,24 @@ const SMALL_HEAD_FIELDS: usize = 64;
 pub(super) async fn adapt(
     link: &LinkClient, head: &RequestHead, client: &dyn Interim,
 ) -> Result<Option<RequestHead>, RequestError> {
-    let older = for_older_agent(head);
+    let downgraded = for_older_agent(head);
     let size = head.fields.block().len() + head.path.as_ref().map_or(0, String::len);
     let is_small = size <= SMALL_HEAD_BYTES && head.fields.len() <= SMALL_HEAD_FIELDS;
-    if is_small && head.fields.style().is_none() && older.as_ref() == Ok(head) {
+    if is_small && head.fields.style().is_none() && downgraded.as_ref() == Ok(head) {
         return Ok(None);
     }
     link.wait_for_peer_settings().await;
     if link.is_extended() || !link.is_open() {
         return Ok(None);
     }
-    if older.is_ok() && head.fields.contains(name::EXPECT) {
+    if downgraded.is_ok() && head.fields.contains(name::EXPECT) {
         client.send(StatusCode::CONTINUE, Fields::new());
     }
-    older.map(Some)
+    downgraded.map(Some)
 }
 
 fn for_older_agent(head: &RequestHead) -> Result<RequestHead, RequestError> {
-    let rejected = |why: &dyn std::fmt::Display| {
+    let rejected = |error: &dyn std::fmt::Display| {
         RequestError::BadRequest(format!(
             "{why}; upgrade the agent of the called service to forward this"
         ))
@@ -51,27 +51,27 @@ fn for_older_agent(head: &RequestHead) -> Result<RequestHead, RequestError> {
     if !is_plain_method(head.method.as_str()) {
         return Err(rejected(&"method is not upper-case letters"));
     }
-    let mut older = head.clone();
+    let mut downgraded = head.clone();
     let (target, authority) = (head.path.as_deref().unwrap_or_default(), head.authority.as_deref());
     let original = path_of(target);
-    let path = path::canonical_as(original, Spellings::ALL).map_err(|why| rejected(&why))?;
+    let path = path::canonical_as(original, Spellings::ALL).map_err(|error| rejected(&error))?;
     let query = target.get(original.len()..).unwrap_or_default();
     let escaped = [path, escape_query(query)].concat();
     if !is_path(&escaped) {
         return Err(rejected(&"query has a fragment or bytes that are not ASCII"));
     }
-    older.path = Some(escaped);
+    downgraded.path = Some(escaped);
     if let Some(canonical) = Canonical::new(target, authority.unwrap_or_default())?.authority() {
-        older.authority = Some(canonical.to_owned());
+        downgraded.authority = Some(canonical.to_owned());
     }
-    older.fields.remove(name::EXPECT);
-    older.upgrade.clear();
+    downgraded.fields.remove(name::EXPECT);
+    downgraded.upgrade.clear();
     let websocket = head.upgrade.split(',').find_map(|protocol| Upgrade::named(protocol.trim()));
     if let Some(websocket) = websocket.filter(|_| head.method == Method::GET) {
-        older.upgrade.push_str(websocket.as_str());
-        older.fields.remove(name::CONTENT_LENGTH);
+        downgraded.upgrade.push_str(websocket.as_str());
+        downgraded.fields.remove(name::CONTENT_LENGTH);
     }
-    Ok(older)
+    Ok(downgraded)
 }
 
 /// Adds the escapes to `query` that agents of that version add themselves.

@@ -82,10 +82,10 @@ impl NormalizedRequest {
     /// Returns the headers that routes match on. They include the host, and include forwarding
     /// headers only if the caller `is_trusted`.
     fn headers(&self, is_trusted: impl Fn() -> bool) -> Vec<(&str, &[u8])> {
-        let is_seen =
+        let is_visible =
             |(name, _): &(&str, &[u8])| !is_forwarding_header(name.as_bytes()) || is_trusted();
         let host = (name::HOST, self.authority().as_bytes());
-        [host].into_iter().chain(self.head.fields.pairs().filter(is_seen)).collect()
+        [host].into_iter().chain(self.head.fields.pairs().filter(is_visible)).collect()
     }
 
     /// The request as routes see it.
@@ -157,15 +157,15 @@ pub(super) struct RouteDecision {
     /// The backend service.
     pub(super) service: ServiceName,
     /// Whether `routes` belong to the backend service.
-    pub(super) is_own: bool,
+    pub(super) is_same_service: bool,
     pub(super) subset: Option<SubsetName>,
     pub(super) timeout: Duration,
     /// Whether the caller's deadline or an injected fault shortened the timeout. A timeout then
     /// does not count against the endpoint.
-    pub(super) is_hurried: bool,
-    pub(super) connect: Duration,
+    pub(super) is_timeout_shortened: bool,
+    pub(super) connect_timeout: Duration,
     /// The actions of the matched route.
-    pub(super) steer: Option<Box<MatchedRouteActions>>,
+    pub(super) actions: Option<Box<MatchedRouteActions>>,
     /// The session affinity state, if the requested service uses it.
     pub(super) session: Option<Box<SessionAffinity>>,
 }
@@ -174,18 +174,18 @@ impl RouteDecision {
     /// Returns a decision with the same timeouts for another backend.
     pub(super) fn with_backend(&self, service: ServiceName, subset: Option<SubsetName>) -> Self {
         let (snapshot, routes) = (Arc::clone(&self.snapshot), Arc::clone(&self.routes));
-        let Self { timeout, is_hurried, connect, .. } = *self;
+        let Self { timeout, is_timeout_shortened, connect_timeout, .. } = *self;
         Self {
-            is_own: service == routes.service,
+            is_same_service: service == routes.service,
             snapshot,
             routes,
             route: None,
             service,
             subset,
             timeout,
-            is_hurried,
-            connect,
-            steer: None,
+            is_timeout_shortened,
+            connect_timeout,
+            actions: None,
             session: None,
         }
     }
@@ -198,7 +198,7 @@ impl RouteDecision {
     /// Returns the routes of the backend service.
     pub(super) fn backend_routes(&self) -> Option<&ServiceRoutes> {
         // Fast path, because this is called several times per request.
-        if self.is_own {
+        if self.is_same_service {
             return Some(&self.routes);
         }
         backend_routes(&self.snapshot, &self.routes, &self.service)
@@ -214,210 +214,210 @@ impl RouteDecision {
 pub(super) async fn serve(
     local: &LocalConnection, request: Request<RecvBody>, interim: &dyn Interim,
 ) -> Response<ProxyBody> {
-    let LocalConnection { proxy, source, targets, .. } = local;
-    let began = Instant::now();
-    let trail = RequestInfo::new(TraceContext::extract_or_new(&request.fields, &proxy.ids));
-    let (sent, fate) = (request.body.length(), request.body.fate());
+    let LocalConnection { worker, source, target_mode, .. } = local;
+    let started_at = Instant::now();
+    let info = RequestInfo::new(TraceContext::extract_or_new(&request.fields, &worker.ids));
+    let (request_size, fate) = (request.body.length(), request.body.fate());
     let is_grpc = grpc::is_grpc_request(&request);
-    let mut told =
-        OutboundRecorder { proxy, source, targets, trail, sent, began, is_grpc, is_told: false };
-    let is_shed = !proxy.shared.overload.accepts_requests();
+    let mut recorder =
+        OutboundRecorder { worker, source, target_mode, info, request_size, started_at, is_grpc, is_recorded: false };
+    let is_shed = !worker.shared.overload.accepts_requests();
     let outcome = match source {
         Ok(_) if is_shed => Err(RequestError::Shed),
-        Ok(source) => exchange(local, source, (request, interim), began, &mut told.trail).await,
-        Err(refusal) => {
-            told.trail.method = Some(request.method);
-            Err(refusal.clone())
+        Ok(source) => exchange(local, source, (request, interim), started_at, &mut recorder.info).await,
+        Err(error) => {
+            recorder.info.method = Some(request.method);
+            Err(error.clone())
         }
     };
     // A malformed request body overrides any other outcome.
-    let malformed = fate.malformed().map(|why| Err(RequestError::Rejected(Reject::bad(why))));
+    let malformed = fate.malformed().map(|reason| Err(RequestError::Rejected(Reject::bad(reason))));
     let outcome = malformed.unwrap_or(outcome);
     drop(fate);
-    let (mut followed, ending) = told.record(&outcome);
+    let (mut tracker, grpc_status) = recorder.record(&outcome);
     let ambiguous = matches!(outcome, Err(RequestError::BadRequest(_) | RequestError::Rejected(_)));
     let is_unknown = source.is_err() || matches!(outcome, Err(RequestError::NoIdentity(_)));
-    let mut response = outcome.unwrap_or_else(|refusal| {
-        let mut response = refusal.response_to(is_grpc);
-        if let Some(steer) = &told.trail.steer {
-            steer.apply_to_error(&mut response);
+    let mut response = outcome.unwrap_or_else(|error| {
+        let mut response = error.response_to(is_grpc);
+        if let Some(actions) = &recorder.info.actions {
+            actions.apply_to_error(&mut response);
         }
         response
     });
-    if is_unknown || ambiguous || is_shed || proxy.shared.overload.is_closing() {
+    if is_unknown || ambiguous || is_shed || worker.shared.overload.is_closing() {
         // Close the connection, for one of four reasons. The caller is identified once per
         // connection, so a new one may succeed. After an ambiguous request, nothing else on the
         // connection is unambiguous. Closing connections reduces load. During shutdown, the next
         // process should serve further requests.
         response.fields.set(name::CONNECTION, b"close");
     }
-    if let Some(followed) = &mut followed {
-        followed.observe_headers(&response.fields);
+    if let Some(tracker) = &mut tracker {
+        tracker.observe_headers(&response.fields);
     }
-    response.map(|body| body.with_tracker(followed).with_grpc_status(ending))
+    response.map(|body| body.with_tracker(tracker).with_grpc_status(grpc_status))
 }
 
 /// Records and responds to a request that is malformed or ambiguous.
 pub(super) fn reject_request(
-    proxy: &Arc<Worker>, source: &Result<CallerIdentity, RequestError>, reject: &Reject,
+    worker: &Arc<Worker>, source: &Result<CallerIdentity, RequestError>, reject: &Reject,
 ) -> Response<ProxyBody> {
-    let refusal = RequestError::Rejected(reject.clone());
-    proxy.recorder.observe(&RequestRecord {
-        refusal: Some(&refusal),
+    let error = RequestError::Rejected(reject.clone());
+    worker.recorder.observe(&RequestRecord {
+        error: Some(&error),
         ..RequestRecord::new(
             Side::Outbound,
             (caller_name(source), "unknown"),
-            refusal.status().as_str(),
+            error.status().as_str(),
         )
     });
-    refusal.response()
+    error.response()
 }
 
 async fn exchange(
     local: &LocalConnection, source: &CallerIdentity,
-    (mut request, interim): (Request<RecvBody>, &dyn Interim), began: Instant,
-    trail: &mut RequestInfo,
+    (mut request, interim): (Request<RecvBody>, &dyn Interim), started_at: Instant,
+    info: &mut RequestInfo,
 ) -> Result<Response<ProxyBody>, RequestError> {
-    let LocalConnection { proxy, targets, binding, .. } = local;
-    trail.method = Some(request.method.clone());
+    let LocalConnection { worker, target_mode, binding, .. } = local;
+    info.method = Some(request.method.clone());
     if request.method == Method::CONNECT {
         // Boxed, so that other requests do not carry this future's state.
-        let found = (&mut trail.service, &mut trail.marks);
-        return Box::pin(tunnel::open(proxy, source, targets, &request, found)).await;
+        let recorded = (&mut info.service, &mut info.flags);
+        return Box::pin(tunnel::open(worker, source, target_mode, &request, recorded)).await;
     }
-    let only = match targets {
-        TargetMode::One(service) => Some(service),
+    let fixed_service = match target_mode {
+        TargetMode::Fixed(service) => Some(service),
         TargetMode::ByHost => None,
     };
-    let ValidatedTarget { target, authority, canonical } = validate_request(&mut request, only)?;
+    let ValidatedTarget { target, authority, canonical } = validate_request(&mut request, fixed_service)?;
     let Request { method, version, fields, body, .. } = request;
-    let RequestInfo { trace, span, route: taken, method: _, asked, .. } = trail;
-    let RequestInfo { service: found, tries, instead_of, steer, marks, .. } = trail;
+    let RequestInfo { trace, span, route: matched_route, method: _, normalized, .. } = info;
+    let RequestInfo { service: recorded, attempts, fallback_cause, actions, flags, .. } = info;
     let (path, authority, upgrade) = (Some(target), Some(authority), String::new());
     let head = RequestHead { target: Target::default(), method, path, authority, upgrade, fields };
-    let asked = asked.insert(NormalizedRequest { head, canonical });
-    let service = match only {
+    let normalized = normalized.insert(NormalizedRequest { head, canonical });
+    let service = match fixed_service {
         Some(service) => service.clone(),
-        None => service_for_host(proxy, &host_of(asked.authority()))?,
+        None => service_for_host(worker, &host_of(normalized.authority()))?,
     };
-    let RequestHead { method, upgrade, fields, .. } = &mut asked.head;
+    let RequestHead { method, upgrade, fields, .. } = &mut normalized.head;
     *upgrade = offered_protocols(method, version, fields, body.length())
         .map_err(RequestError::Rejected)?;
     headers::from_caller(fields);
     headers::pass_expectation(fields, version, upgrade, interim);
-    let bound = binding.mark(fields, &proxy.ids);
+    let bound = binding.mark(fields, &worker.ids);
     if !upgrade.is_empty() {
-        proxy.shared.config.read_options(|options| {
+        worker.shared.config.read_options(|options| {
             normalize_upgrade_for_policy(fields, upgrade, options.of(&service))
         });
     }
     let is_grpc = grpc::is_grpc_content_type(fields);
-    let known = proxy.wait_for_routes(&service).await?;
-    check_protocol(&service, known.1.protocol.unwrap_or_default(), is_grpc)?;
+    let snapshot_and_routes = worker.wait_for_routes(&service).await?;
+    check_protocol(&service, snapshot_and_routes.1.protocol.unwrap_or_default(), is_grpc)?;
     // Set this only after the service is known to exist, because a client-supplied name must not
     // become a metric label.
-    *found = Some(service.clone());
-    let mut plan = route_request(proxy, source, &service, known, asked, bound).await?;
+    *recorded = Some(service.clone());
+    let mut decision = route_request(worker, source, &service, snapshot_and_routes, normalized, bound).await?;
     let mut body = ProxyBody::from_caller(body);
-    if !plan.routes.routes.is_empty() || plan.session.is_some() {
-        proxy
+    if !decision.routes.routes.is_empty() || decision.session.is_some() {
+        worker
             .shared
             .config
-            .read_options(|options| asked.prepare(source, &plan.routes, options, &mut body))?;
+            .read_options(|options| normalized.prepare(source, &decision.routes, options, &mut body))?;
     }
-    let head = &mut asked.head;
-    *span = proxy.recorder.tracer.begin(*trace, &proxy.ids, || plan.routes.trace);
+    let head = &mut normalized.head;
+    *span = worker.recorder.tracer.begin(*trace, &worker.ids, || decision.routes.trace);
     match span {
         Some(span) => trace.child_of(*span).inject(&mut head.fields),
         None if trace.is_new() => head.fields.set(headers::TRACE_ID, &trace.trace.digits()),
         None => {}
     }
-    *taken = plan.route.map(|at| RouteRef(service.clone(), at));
+    *matched_route = decision.route.map(|at| RouteRef(service.clone(), at));
     let grpc_timeout = is_grpc.then(|| grpc::deadline(&head.fields)).flatten();
     if let Some(limit) = grpc_timeout {
-        plan.is_hurried = limit < plan.timeout;
-        plan.timeout = plan.timeout.min(limit);
+        decision.is_timeout_shortened = limit < decision.timeout;
+        decision.timeout = decision.timeout.min(limit);
     }
-    *found = Some(plan.service.clone());
+    *recorded = Some(decision.service.clone());
     if !head.upgrade.is_empty() {
         head.fields.remove(name::UPGRADE);
-        let idle = StreamTimeouts::from_policy(plan.resilience(), proxy.shared.limits.idle).idle;
+        let idle = StreamTimeouts::from_policy(decision.resilience(), worker.shared.limits.idle).idle;
         body = Box::pin(read_whole(body, idle)).await?;
     }
-    *steer = plan.steer.take();
-    if let Some(steer) = steer {
+    *actions = decision.actions.take();
+    if let Some(actions) = actions {
         // Boxed, so that most requests do not carry this future's state.
-        let steering = steer.apply_to_request(proxy, source, &mut plan, (asked, marks), body);
-        match Box::pin(steering).await? {
-            ActionOutcome::Goes(on) => body = on,
-            ActionOutcome::Answered(answer) => return Ok(answer),
+        let applying = actions.apply_to_request(worker, source, &mut decision, (normalized, flags), body);
+        match Box::pin(applying).await? {
+            ActionOutcome::Forward(forwarded_body) => body = forwarded_body,
+            ActionOutcome::Respond(direct_response) => return Ok(direct_response),
         }
     }
-    let on_its_way = (&mut asked.head, body);
+    let message = (&mut normalized.head, body);
     let client = ClientContext {
         interim,
         bound,
-        grpc_timeout: grpc_timeout.map(|timeout| (began, timeout)),
+        grpc_timeout: grpc_timeout.map(|timeout| (started_at, timeout)),
     };
     let sent =
-        send_or_fall_back(proxy, source, (&plan, client), on_its_way, (found, tries, instead_of));
+        send_or_fall_back(worker, source, (&decision, client), message, (recorded, attempts, fallback_cause));
     let response = sent.await?;
-    Ok(match steer {
-        Some(steer) => steer.apply_to_response(response),
+    Ok(match actions {
+        Some(actions) => actions.apply_to_response(response),
         None => response,
     })
 }
 
-/// Sends the request according to `plan`, or uses the fallback that policy specifies.
+/// Sends the request according to `decision`, or uses the fallback that policy specifies.
 async fn send_or_fall_back(
-    proxy: &Arc<Worker>, source: &CallerIdentity,
-    (plan, client): (&RouteDecision, ClientContext<'_>),
+    worker: &Arc<Worker>, source: &CallerIdentity,
+    (decision, client): (&RouteDecision, ClientContext<'_>),
     (head, body): (&mut RequestHead, ProxyBody),
-    (found, tries, instead_of): (
+    (recorded_service, attempts, fallback_cause): (
         &mut Option<ServiceName>,
         &mut AttemptLog,
         &mut Option<(ServiceName, RequestError)>,
     ),
 ) -> Result<Response<ProxyBody>, RequestError> {
-    let balance = balance_of(plan.backend_routes());
-    let caller = (&source.id, &plan.snapshot.host.node);
-    let made;
-    let session = match &plan.session {
-        Some(session) if plan.is_own => session,
+    let balance = balance_of(decision.backend_routes());
+    let caller = (&source.id, &decision.snapshot.host.node);
+    let new_session;
+    let session = match &decision.session {
+        Some(session) if decision.is_same_service => session,
         _ => {
-            made = SessionAffinity::of(balance, caller, Some(&head.fields));
-            &made
+            new_session = SessionAffinity::of(balance, caller, Some(&head.fields));
+            &new_session
         }
     };
-    let call = OutboundRequest::new(proxy, source, plan, session.key, client);
-    let mut cargo = RetryableBody::new(body, plan.resilience());
-    match call.send(head, &mut cargo, tries).await {
+    let request = OutboundRequest::new(worker, source, decision, session.key, client);
+    let mut retryable_body = RetryableBody::new(body, decision.resilience());
+    match request.send(head, &mut retryable_body, attempts).await {
         Ok(mut response) => {
             // The session that selected this backend must select it again next time.
-            let chose = plan.session.as_ref().filter(|_| !plan.is_own);
-            chose.iter().for_each(|chose| chose.add_cookie(&mut response.fields));
-            if chose.is_none_or(|chose| !chose.sets_same_cookie(session)) {
+            let split_session = decision.session.as_ref().filter(|_| !decision.is_same_service);
+            split_session.iter().for_each(|split_session| split_session.add_cookie(&mut response.fields));
+            if split_session.is_none_or(|split_session| !split_session.sets_same_cookie(session)) {
                 session.add_cookie(&mut response.fields);
             }
             Ok(response)
         }
-        Err(refusal) if fallback::applies_to(&refusal) => {
+        Err(error) if fallback::applies_to(&error) => {
             // Boxed, so that most requests do not carry this future's state.
-            let other =
-                fallback::fallback_response(&call, &refusal, head, &mut cargo, (found, tries));
-            let Some(response) = Box::pin(other).await else { return Err(refusal) };
-            *instead_of = Some((plan.service.clone(), refusal));
+            let falling_back =
+                fallback::fallback_response(&request, &error, head, &mut retryable_body, (recorded_service, attempts));
+            let Some(response) = Box::pin(falling_back).await else { return Err(error) };
+            *fallback_cause = Some((decision.service.clone(), error));
             response
         }
-        Err(refusal) => Err(refusal),
+        Err(error) => Err(error),
     }
 }
 
 /// Returns the service that `host` names, as `NAME` or `NAME.<zone>`.
-pub(super) fn service_for_host(proxy: &Worker, host: &str) -> Result<ServiceName, RequestError> {
-    let zone = &proxy.shared.dns_zone;
+pub(super) fn service_for_host(worker: &Worker, host: &str) -> Result<ServiceName, RequestError> {
+    let zone = &worker.shared.dns_zone;
     let name = host.strip_suffix(zone).and_then(|rest| rest.strip_suffix('.')).unwrap_or(host);
-    if let Some((known, _)) = proxy.load().routes.get_key_value(name) {
+    if let Some((known, _)) = worker.load().routes.get_key_value(name) {
         return Ok(known.clone());
     }
     name.parse().map_err(|_| RequestError::NoService(host.to_owned(), zone.clone()))
@@ -426,36 +426,36 @@ pub(super) fn service_for_host(proxy: &Worker, host: &str) -> Result<ServiceName
 /// Routes the request using a single snapshot. If the backend service is not known here yet, waits
 /// for it and routes again.
 async fn route_request(
-    proxy: &Arc<Worker>, source: &CallerIdentity, service: &ServiceName,
+    worker: &Arc<Worker>, source: &CallerIdentity, service: &ServiceName,
     (mut snapshot, mut routes): (Arc<ProxySnapshot>, Arc<ServiceRoutes>),
-    asked: &NormalizedRequest, bound: Option<&BoundConnection>,
+    normalized: &NormalizedRequest, bound: Option<&BoundConnection>,
 ) -> Result<RouteDecision, RequestError> {
     // Hashing by caller does not affect traffic splits.
     let key = routes.balance.by.key().filter(|key| **key != HashKey::Caller);
     let session = key.map(|_| {
         let caller = (&source.id, &snapshot.host.node);
-        Box::new(SessionAffinity::of(&routes.balance, caller, Some(&asked.head.fields)))
+        Box::new(SessionAffinity::of(&routes.balance, caller, Some(&normalized.head.fields)))
     });
     // A session sticks to one backend of a split, and so does a connection that has authenticated.
     let key =
         session.as_ref().and_then(|session| session.key).or(bound.map(|bound| bound.id as u64));
     // Derive a different number from the key than the load balancers do.
-    let draw = key.map_or_else(|| proxy.route_state.draw(Draw::Split), |key| split_mix(!key));
+    let draw = key.map_or_else(|| worker.route_state.draw(Draw::Split), |key| split_mix(!key));
     for _ in 0..FIRST_USES {
-        let mut plan = decide_route(proxy, source, service, (snapshot, &routes), asked, draw)?;
-        if plan.service == *service || plan.snapshot.endpoints.contains_key(&plan.service) {
-            plan.session = session;
-            return Ok(plan);
+        let mut decision = decide_route(worker, source, service, (snapshot, &routes), normalized, draw)?;
+        if decision.service == *service || decision.snapshot.endpoints.contains_key(&decision.service) {
+            decision.session = session;
+            return Ok(decision);
         }
-        proxy.wait_for_routes(&plan.service).await?;
-        (snapshot, routes) = proxy.wait_for_routes(service).await?;
+        worker.wait_for_routes(&decision.service).await?;
+        (snapshot, routes) = worker.wait_for_routes(service).await?;
     }
     Err(RequestError::NoRoutes(service.to_string()))
 }
 
 fn decide_route(
-    proxy: &Worker, source: &CallerIdentity, service: &ServiceName,
-    (snapshot, routes): (Arc<ProxySnapshot>, &Arc<ServiceRoutes>), asked: &NormalizedRequest,
+    worker: &Worker, source: &CallerIdentity, service: &ServiceName,
+    (snapshot, routes): (Arc<ProxySnapshot>, &Arc<ServiceRoutes>), normalized: &NormalizedRequest,
     draw: u64,
 ) -> Result<RouteDecision, RequestError> {
     let declared = routes.protocol.unwrap_or_default();
@@ -465,37 +465,37 @@ fn decide_route(
     // Skip collecting the headers if there are no routes to match them.
     let headers: Vec<_> = match routes.routes.is_empty() {
         true => Vec::new(),
-        false => asked.headers(|| {
+        false => normalized.headers(|| {
             let trusts = |options: &Options| {
                 Inspector::new(None, Some(routes), options.of(service)).trusts_proxy(&source.id)
             };
-            proxy.shared.config.read_options(trusts)
+            worker.shared.config.read_options(trusts)
         }),
     };
-    let request = asked.request(source, &headers);
-    let found = find(routes, Some(&request));
-    let (service, subset) = match found.backend(draw) {
+    let request = normalized.request(source, &headers);
+    let selection = find(routes, Some(&request));
+    let (service, subset) = match selection.backend(draw) {
         Some(backend) => (backend.service.clone(), backend.subset.clone()),
         None => (service.clone(), None),
     };
-    let timeout = Duration::from_millis(found.timeout_ms(routes));
-    let connect = Duration::from_millis(routes.connect_timeout_ms);
-    let steer = MatchedRouteActions::for_route(routes, &found, source);
-    let route = match found {
+    let timeout = Duration::from_millis(selection.timeout_ms(routes));
+    let connect_timeout = Duration::from_millis(routes.connect_timeout_ms);
+    let actions = MatchedRouteActions::for_route(routes, &selection, source);
+    let route = match selection {
         RouteSelection::Route(route) => usize::try_from(route.index).ok(),
         RouteSelection::Default => None,
     };
     Ok(RouteDecision {
-        is_own: service == routes.service,
+        is_same_service: service == routes.service,
         snapshot,
         routes: Arc::clone(routes),
         route,
         service,
         subset,
         timeout,
-        is_hurried: false,
-        connect,
-        steer,
+        is_timeout_shortened: false,
+        connect_timeout,
+        actions,
         session: None,
     })
 }

@@ -19,11 +19,11 @@ use crate::error::RequestError;
 use crate::http::grpc;
 use crate::http::normalize::check_protocol;
 
-/// Returns whether a fallback may replace `refusal`. This requires that the request was never sent,
+/// Returns whether a fallback may replace `error`. This requires that the request was never sent,
 /// or that its last attempt never reached the application.
-pub(super) fn applies_to(refusal: &RequestError) -> bool {
+pub(super) fn applies_to(error: &RequestError) -> bool {
     matches!(
-        refusal,
+        error,
         RequestError::CircuitOpen(_)
             | RequestError::CircuitFull(_)
             | RequestError::NoEndpoint(_)
@@ -31,52 +31,52 @@ pub(super) fn applies_to(refusal: &RequestError) -> bool {
     )
 }
 
-/// Returns the fallback response for `refusal`, or `None` if policy has none. A fallback service
+/// Returns the fallback response for `error`, or `None` if policy has none. A fallback service
 /// never falls back itself.
 pub(super) async fn fallback_response(
-    call: &OutboundRequest<'_>, refusal: &RequestError, head: &mut RequestHead,
-    cargo: &mut RetryableBody, (found, tries): (&mut Option<ServiceName>, &mut AttemptLog),
+    request: &OutboundRequest<'_>, error: &RequestError, head: &mut RequestHead,
+    body: &mut RetryableBody, (recorded_service, attempts): (&mut Option<ServiceName>, &mut AttemptLog),
 ) -> Option<Result<Response<ProxyBody>, RequestError>> {
-    let OutboundRequest { proxy, source, plan, client, .. } = call;
+    let OutboundRequest { worker, source, decision, client, .. } = request;
     let is_grpc = grpc::is_grpc_content_type(&head.fields);
-    match plan.backend_resilience()?.circuit.as_ref()?.fallback.as_ref()? {
+    match decision.backend_resilience()?.circuit.as_ref()?.fallback.as_ref()? {
         // gRPC clients only understand gRPC responses, and other clients do not understand those.
         Fallback::Answer(answer) if is_grpc != answer.as_grpc().is_some() => None,
         Fallback::Answer(answer) => {
-            proxy.shared.resilience.metrics.fell_back(&plan.service, refusal.code());
+            worker.shared.resilience.metrics.fell_back(&decision.service, error.code());
             Some(direct_response(answer))
         }
         // The fallback service would receive a truncated request.
-        Fallback::Service(_) if !cargo.is_sendable() => None,
-        Fallback::Service(other) => {
-            proxy.shared.resilience.metrics.fell_back(&plan.service, refusal.code());
-            *found = Some(other.clone());
+        Fallback::Service(_) if !body.is_sendable() => None,
+        Fallback::Service(fallback_service) => {
+            worker.shared.resilience.metrics.fell_back(&decision.service, error.code());
+            *recorded_service = Some(fallback_service.clone());
             let sent = async {
-                let known = proxy.wait_for_routes(other).await?;
-                check_protocol(other, known.1.protocol.unwrap_or_default(), is_grpc)?;
-                let mut plan = fallback_decision(plan, other, known);
+                let snapshot_and_routes = worker.wait_for_routes(fallback_service).await?;
+                check_protocol(fallback_service, snapshot_and_routes.1.protocol.unwrap_or_default(), is_grpc)?;
+                let mut decision = fallback_decision(decision, fallback_service, snapshot_and_routes);
                 // Queueing or earlier attempts have used up part of the fallback service's time.
-                plan.is_hurried |= !matches!(refusal, RequestError::CircuitOpen(_));
-                let mut instead = OutboundRequest::new(proxy, source, &plan, None, *client);
-                instead.deadline = call.deadline;
-                instead.send(head, cargo, tries).await
+                decision.is_timeout_shortened |= !matches!(error, RequestError::CircuitOpen(_));
+                let mut fallback_request = OutboundRequest::new(worker, source, &decision, None, *client);
+                fallback_request.deadline = request.deadline;
+                fallback_request.send(head, body, attempts).await
             };
             Some(sent.await)
         }
     }
 }
 
-/// Adapts `plan` to the fallback service `other` and its settings.
+/// Adapts `decision` to the fallback service `fallback_service` and its settings.
 fn fallback_decision(
-    plan: &RouteDecision, other: &ServiceName,
+    decision: &RouteDecision, fallback_service: &ServiceName,
     (snapshot, routes): (Arc<ProxySnapshot>, Arc<ServiceRoutes>),
 ) -> RouteDecision {
     let connect = Duration::from_millis(routes.connect_timeout_ms);
     RouteDecision {
-        is_own: true,
+        is_same_service: true,
         snapshot,
         routes,
-        connect,
-        ..plan.with_backend(other.clone(), None)
+        connect_timeout: connect,
+        ..decision.with_backend(fallback_service.clone(), None)
     }
 }

@@ -19,35 +19,35 @@ use crate::worker::Worker;
 /// Returns a `Fault` error if the request is aborted, or a `Timeout` error if the delay uses up the
 /// timeout.
 pub(super) async fn inject_fault(
-    proxy: &Worker, source: &CallerIdentity, dst: &str, fault: &Fault, timeout: Duration,
-    marks: &mut RequestFlags,
+    worker: &Worker, source: &CallerIdentity, dst: &str, fault: &Fault, timeout: Duration,
+    flags: &mut RequestFlags,
 ) -> Result<(Duration, Option<Bandwidth>), RequestError> {
-    let mut record = |mark| {
-        marks.add(mark);
-        proxy.recorder.metrics.steering().fault(&source.name, dst, mark);
+    let mut record = |flag| {
+        flags.add(flag);
+        worker.recorder.metrics.steering().fault(&source.name, dst, flag);
     };
-    let draw = || proxy.route_state.draw(Draw::Throttle);
-    let held = fault.bandwidth.filter(|throttle| throttle.percent.takes(draw()));
-    if held.is_some() {
+    let draw = || worker.route_state.draw(Draw::Throttle);
+    let bandwidth = fault.bandwidth.filter(|throttle| throttle.percent.takes(draw()));
+    if bandwidth.is_some() {
         record(RequestFlags::BANDWIDTH);
     }
     let delay =
-        fault.delay.filter(|delay| delay.percent.takes(proxy.route_state.draw(Draw::Delay)));
+        fault.delay.filter(|delay| delay.percent.takes(worker.route_state.draw(Draw::Delay)));
     let abort =
-        fault.abort.filter(|abort| abort.percent.takes(proxy.route_state.draw(Draw::Abort)));
-    let mut left = timeout;
+        fault.abort.filter(|abort| abort.percent.takes(worker.route_state.draw(Draw::Abort)));
+    let mut remaining = timeout;
     if let Some(delay) = delay {
         record(RequestFlags::DELAY);
         let delay = Duration::from_millis(delay.time_ms);
         sleep(delay.min(timeout)).await;
-        left = timeout.saturating_sub(delay);
-        if left.is_zero() {
+        remaining = timeout.saturating_sub(delay);
+        if remaining.is_zero() {
             let ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
             return Err(RequestError::Timeout { what: dst.to_owned(), ms });
         }
     }
     match abort {
-        None => Ok((left, held.map(|throttle| throttle.rate))),
+        None => Ok((remaining, bandwidth.map(|throttle| throttle.rate))),
         Some(abort) => {
             record(RequestFlags::ABORT);
             Err(RequestError::Fault { status: abort.status(), grpc: abort.grpc() })
@@ -57,9 +57,9 @@ pub(super) async fn inject_fault(
 
 /// Like `inject_fault`, for an opaque TCP connection. Returns its bandwidth limit.
 pub(super) async fn inject_connection_fault(
-    proxy: &Worker, source: &CallerIdentity, routes: &ServiceRoutes, marks: &mut RequestFlags,
+    worker: &Worker, source: &CallerIdentity, routes: &ServiceRoutes, flags: &mut RequestFlags,
 ) -> Result<Option<Bandwidth>, RequestError> {
     let Some(fault) = RouteSelection::Default.fault(routes, &source.id) else { return Ok(None) };
     let dst = routes.service.as_str();
-    Ok(inject_fault(proxy, source, dst, fault, Duration::MAX, marks).await?.1)
+    Ok(inject_fault(worker, source, dst, fault, Duration::MAX, flags).await?.1)
 }

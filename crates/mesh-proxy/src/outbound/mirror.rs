@@ -44,89 +44,89 @@ pub(super) type MirrorHold = oneshot::Sender<()>;
 
 /// One mirrored request.
 struct MirrorTask {
-    answered: oneshot::Receiver<()>,
-    proxy: Arc<Worker>,
+    released: oneshot::Receiver<()>,
+    worker: Arc<Worker>,
     source: CallerIdentity,
-    plan: RouteDecision,
+    decision: RouteDecision,
     head: RequestHead,
-    _place: MirrorPermit,
+    _permit: MirrorPermit,
 }
 
 /// Prepares a mirrored copy of the request `head` and `body` for the destination in `mirror`.
 /// Returns the body to use for the original request, and a handle that releases the copy when
 /// dropped.
 pub(super) fn start_mirror(
-    proxy: &Arc<Worker>, source: &CallerIdentity, (called, plan): (&ServiceName, &RouteDecision),
+    worker: &Arc<Worker>, source: &CallerIdentity, (requested_service, decision): (&ServiceName, &RouteDecision),
     mirror: &Mirror, head: &RequestHead, body: ProxyBody,
 ) -> (ProxyBody, Option<MirrorHold>) {
-    let service = mirror.service.as_ref().unwrap_or(called);
-    let Some(place) = proxy.route_state.try_acquire_mirror() else {
-        proxy.recorder.metrics.steering().mirror(&source.name, service.as_str(), "crowded");
+    let service = mirror.service.as_ref().unwrap_or(requested_service);
+    let Some(permit) = worker.route_state.try_acquire_mirror() else {
+        worker.recorder.metrics.steering().mirror(&source.name, service.as_str(), "crowded");
         return (body, None);
     };
     let mut head = head.clone();
     head.fields.set(headers::MIRROR, b"1");
     // The copy must not use the connections that the client has logged in on.
     head.fields.remove(headers::CONNECTION_ID);
-    let (under_way, answered) = oneshot::channel();
-    let sending = MirrorTask {
-        answered,
-        proxy: Arc::clone(proxy),
+    let (hold, released) = oneshot::channel();
+    let task = MirrorTask {
+        released,
+        worker: Arc::clone(worker),
         source: source.clone(),
-        plan: plan.with_backend(service.clone(), mirror.subset.clone()),
+        decision: decision.with_backend(service.clone(), mirror.subset.clone()),
         head,
-        _place: place,
+        _permit: permit,
     };
     if body.is_end() {
-        proxy.spawn(sending.run(None));
-        return (body, Some(under_way));
+        worker.spawn(task.run(None));
+        return (body, Some(hold));
     }
-    let (parts, copied) = mpsc::channel(MIRROR_PARTS_MAX);
-    proxy.spawn(sending.run(Some(copied)));
-    (body.with_mirror(MirrorTee { parts, left: MIRROR_BODY_BYTES_MAX }), Some(under_way))
+    let (parts, chunks) = mpsc::channel(MIRROR_PARTS_MAX);
+    worker.spawn(task.run(Some(chunks)));
+    (body.with_mirror(MirrorTee { parts, remaining: MIRROR_BODY_BYTES_MAX }), Some(hold))
 }
 
 impl MirrorTask {
-    async fn run(mut self, copied: Option<mpsc::Receiver<MirrorChunk>>) {
-        let body = match copied {
+    async fn run(mut self, chunks: Option<mpsc::Receiver<MirrorChunk>>) {
+        let body = match chunks {
             None => Some(ProxyBody::empty()),
             // Give up on a long-running body, which is a stream and cannot be mirrored.
-            Some(copied) => timeout(MIRROR_BODY, collect_body(copied)).await.ok().flatten(),
+            Some(chunks) => timeout(MIRROR_BODY, collect_body(chunks)).await.ok().flatten(),
         };
         // Wait for the original, because the copy would compete with it for this worker's time.
-        drop(timeout(MIRROR_AFTER, &mut self.answered).await);
+        drop(timeout(MIRROR_AFTER, &mut self.released).await);
         let outcome = match body {
             None => "body",
             Some(body) => match self.send(body).await {
                 Ok(()) => "answered",
-                Err(refusal) => {
-                    tracing::debug!(service = %self.plan.service, why = %refusal, "mirrored request failed");
+                Err(error) => {
+                    tracing::debug!(service = %self.decision.service, why = %error, "mirrored request failed");
                     "failed"
                 }
             },
         };
-        let dst = self.plan.service.as_str();
-        self.proxy.recorder.metrics.steering().mirror(&self.source.name, dst, outcome);
+        let dst = self.decision.service.as_str();
+        self.worker.recorder.metrics.steering().mirror(&self.source.name, dst, outcome);
     }
 
     /// Sends the request once to one endpoint, and reads the response to its end, because an
     /// application would treat an early disconnect as an error.
     async fn send(&mut self, body: ProxyBody) -> Result<(), RequestError> {
-        let Self { proxy, source, plan, head, .. } = self;
-        let none = || RequestError::NoEndpoint(plan.service.to_string());
-        let to = (&plan.service, plan.backend_routes());
-        let choice = PickParams::for_service(&plan.snapshot, to, plan.subset.as_ref(), None);
-        let endpoint = proxy.pick(&choice.ok_or_else(none)?, &[]);
-        let endpoint = endpoint.ok_or_else(none)?;
+        let Self { worker, source, decision, head, .. } = self;
+        let no_endpoint = || RequestError::NoEndpoint(decision.service.to_string());
+        let backend = (&decision.service, decision.backend_routes());
+        let pick_params = PickParams::for_service(&decision.snapshot, backend, decision.subset.as_ref(), None);
+        let endpoint = worker.pick(&pick_params.ok_or_else(no_endpoint)?, &[]);
+        let endpoint = endpoint.ok_or_else(no_endpoint)?;
         endpoint.instance.as_str().clone_into(&mut head.target.instance);
-        let allowed = plan.timeout;
-        let limit = AttemptDeadline::new(Instant::now() + allowed, allowed);
-        let call = OutboundRequest::new(proxy, source, plan, None, ClientContext::NONE);
+        let request_timeout = decision.timeout;
+        let deadline = AttemptDeadline::new(Instant::now() + request_timeout, request_timeout);
+        let request = OutboundRequest::new(worker, source, decision, None, ClientContext::NONE);
         // Do not mirror to a service that is at its concurrency limit, but do not hold a permit
         // that real requests need either.
-        drop(call.try_acquire_permit().map_err(|why| permit_error(why, &plan.service))?);
-        let answer = call.send_to(endpoint, head, body, limit).await;
-        let mut body = answer.map_err(|failed| failed.refusal)?.body;
+        drop(request.try_acquire_permit().map_err(|error| permit_error(error, &decision.service))?);
+        let result = request.send_to(endpoint, head, body, deadline).await;
+        let mut body = result.map_err(|failed| failed.error)?.body;
         let reading = async { while let Some(Ok(_)) = poll_fn(|cx| body.poll_part(cx)).await {} };
         // The result no longer matters.
         drop(timeout(MIRROR_ANSWER, reading).await);
@@ -135,10 +135,10 @@ impl MirrorTask {
 }
 
 /// Collects the whole body, or returns `None` if it never ended.
-async fn collect_body(mut copied: mpsc::Receiver<MirrorChunk>) -> Option<ProxyBody> {
+async fn collect_body(mut chunks: mpsc::Receiver<MirrorChunk>) -> Option<ProxyBody> {
     let mut body = Vec::new();
     loop {
-        match copied.recv().await? {
+        match chunks.recv().await? {
             MirrorChunk::Data(data) => body.extend_from_slice(&data),
             MirrorChunk::End => return Some(ProxyBody::from_bytes(body)),
         }

@@ -27,15 +27,15 @@ use crate::worker::Worker;
 /// Records an outbound request when its response starts. If it is dropped earlier, it records that
 /// the caller went away, which is the only trace that a hanging service leaves.
 pub(super) struct OutboundRecorder<'a> {
-    pub(super) proxy: &'a Arc<Worker>,
+    pub(super) worker: &'a Arc<Worker>,
     pub(super) source: &'a Result<CallerIdentity, RequestError>,
-    pub(super) targets: &'a TargetMode,
-    pub(super) trail: RequestInfo,
+    pub(super) target_mode: &'a TargetMode,
+    pub(super) info: RequestInfo,
     /// The request body size, as declared in the headers.
-    pub(super) sent: Option<u64>,
-    pub(super) began: Instant,
+    pub(super) request_size: Option<u64>,
+    pub(super) started_at: Instant,
     pub(super) is_grpc: bool,
-    pub(super) is_told: bool,
+    pub(super) is_recorded: bool,
 }
 
 impl OutboundRecorder<'_> {
@@ -43,62 +43,62 @@ impl OutboundRecorder<'_> {
     pub(super) fn record(
         &mut self, outcome: &Result<Response<ProxyBody>, RequestError>,
     ) -> (Option<Box<ResponseTracker>>, Option<GrpcStatusTracker>) {
-        self.is_told = true;
-        let Self { proxy, source, targets, began, sent, is_grpc, .. } = *self;
-        let trail = &mut self.trail;
-        trail.marks.add(trail.tries.marks);
-        if trail.instead_of.is_some() {
-            trail.marks.add(RequestFlags::FALLBACK);
+        self.is_recorded = true;
+        let Self { worker, source, target_mode, started_at, request_size, is_grpc, .. } = *self;
+        let info = &mut self.info;
+        info.flags.add(info.attempts.flags);
+        if info.fallback_cause.is_some() {
+            info.flags.add(RequestFlags::FALLBACK);
         }
         let code = match outcome {
             Ok(response) => response.status,
-            Err(refusal) => refusal.status(),
+            Err(error) => error.status(),
         };
-        let dst = trail.service.as_ref().map_or("unknown", ServiceName::as_str);
+        let dst = info.service.as_ref().map_or("unknown", ServiceName::as_str);
         let answer = outcome.as_ref().ok();
         let received =
             answer.and_then(|a| a.body.declared_length().or_else(|| declared_length(&a.fields)));
-        let ending = answer.filter(|_| is_grpc).and_then(|answer| {
-            proxy.recorder.metrics.grpc().track(Side::Outbound, (caller_name(source), dst), answer)
+        let grpc_status = answer.filter(|_| is_grpc).and_then(|answer| {
+            worker.recorder.metrics.grpc().track(Side::Outbound, (caller_name(source), dst), answer)
         });
         let now = Instant::now();
         let record = RequestRecord {
             request: Some((
-                trail.method.as_ref().map_or("", Method::as_str),
-                trail.asked.as_ref().map_or("", NormalizedRequest::path),
+                info.method.as_ref().map_or("", Method::as_str),
+                info.normalized.as_ref().map_or("", NormalizedRequest::path),
             )),
-            upstream: trail.tries.upstream.as_ref().map(|upstream| -> &dyn LogValue { upstream }),
-            refusal: outcome.as_ref().err().or(trail.instead_of.as_ref().map(|(_, why)| why)),
-            took: now.saturating_duration_since(began),
-            at: Some(now),
-            bytes: ByteCounts { sent, received },
-            flow: flow_of(caller_name(source), targets, trail, outcome),
-            trace: Some(trail.trace.trace),
-            route: trail.route.as_ref().map(|route| -> &dyn fmt::Display { route }),
+            upstream: info.attempts.upstream.as_ref().map(|upstream| -> &dyn LogValue { upstream }),
+            error: outcome.as_ref().err().or(info.fallback_cause.as_ref().map(|(_, reason)| reason)),
+            duration: now.saturating_duration_since(started_at),
+            ended_at: Some(now),
+            bytes: ByteCounts { sent: request_size, received },
+            flow: flow_of(caller_name(source), target_mode, info, outcome),
+            trace: Some(info.trace.trace),
+            route: info.route.as_ref().map(|route| -> &dyn fmt::Display { route }),
             grpc: outcome.as_ref().err().filter(|_| is_grpc).map(grpc::status),
-            is_held: ending.is_some(),
+            is_deferred: grpc_status.is_some(),
             ..RequestRecord::new(Side::Outbound, (caller_name(source), dst), code.as_str())
         };
-        proxy.recorder.observe_with_flags(&record, trail.marks);
-        let ending = ending.map(|ending| {
-            ending.with_deferred_record(DeferredRecord::new(&proxy.recorder, &record, trail.marks))
+        worker.recorder.observe_with_flags(&record, info.flags);
+        let grpc_status = grpc_status.map(|grpc_status| {
+            grpc_status.with_deferred_record(DeferredRecord::new(&worker.recorder, &record, info.flags))
         });
-        proxy.recorder.record_exemplar(
+        worker.recorder.record_exemplar(
             &record,
-            trail.span.map_or(trail.trace, |span| trail.trace.child_of(span)),
+            info.span.map_or(info.trace, |span| info.trace.child_of(span)),
         );
-        let times = (began, record.took);
-        let followed = source
+        let times = (started_at, record.duration);
+        let tracker = source
             .as_ref()
             .ok()
-            .and_then(|source| trail.track_response(proxy, &source.name, times, outcome));
-        (followed, ending)
+            .and_then(|source| info.track_response(worker, &source.name, times, outcome));
+        (tracker, grpc_status)
     }
 }
 
 impl Drop for OutboundRecorder<'_> {
     fn drop(&mut self) {
-        if !self.is_told {
+        if !self.is_recorded {
             drop(self.record(&Err(RequestError::CallerGone)));
         }
     }
@@ -107,31 +107,31 @@ impl Drop for OutboundRecorder<'_> {
 /// Returns the request's flow if no callee's agent has counted it, because it was rejected here,
 /// got a direct response, or used a fallback.
 fn flow_of<'a>(
-    src: &'a str, targets: &'a TargetMode, trail: &'a RequestInfo,
+    src: &'a str, target_mode: &'a TargetMode, info: &'a RequestInfo,
     outcome: &'a Result<Response<ProxyBody>, RequestError>,
 ) -> Option<Flow<'a>> {
-    let asked_for = match targets {
-        TargetMode::One(service) => Some(service),
+    let fixed_service = match target_mode {
+        TargetMode::Fixed(service) => Some(service),
         TargetMode::ByHost => None,
     };
-    let service = trail.service.as_ref().or(asked_for);
-    let (service, status, refusal) = match (outcome, &trail.instead_of) {
-        (_, Some((service, refusal))) => (Some(service), refusal.status(), Some(refusal)),
+    let service = info.service.as_ref().or(fixed_service);
+    let (service, status, error) = match (outcome, &info.fallback_cause) {
+        (_, Some((service, error))) => (Some(service), error.status(), Some(error)),
         // The callee's agent rejected a CONNECT tunnel, and has counted it.
         (
-            Err(RequestError::Denied { .. } | RequestError::Over(_) | RequestError::Limited(_)),
+            Err(RequestError::Denied { .. } | RequestError::RateLimited(_) | RequestError::ConnectionRateLimited(_)),
             None,
         ) => {
             return None;
         }
-        (Err(refusal), None) => (service, refusal.status(), Some(refusal)),
-        (Ok(answer), None) if trail.marks.has(RequestFlags::ANSWERED) => {
-            (service, answer.status, None)
+        (Err(error), None) => (service, error.status(), Some(error)),
+        (Ok(response), None) if info.flags.has(RequestFlags::ANSWERED) => {
+            (service, response.status, None)
         }
         (Ok(_), None) => return None,
     };
     let dst = service.map_or("unknown", ServiceName::as_str);
-    let method = trail.method.as_ref().map_or("", Method::as_str);
-    let request = (method, trail.asked.as_ref().map_or("", NormalizedRequest::path));
-    Some(Flow::outbound((src, dst), Some(request), Some(status), refusal))
+    let method = info.method.as_ref().map_or("", Method::as_str);
+    let request = (method, info.normalized.as_ref().map_or("", NormalizedRequest::path));
+    Some(Flow::outbound((src, dst), Some(request), Some(status), error))
 }

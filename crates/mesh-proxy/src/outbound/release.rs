@@ -21,15 +21,15 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 /// Tells every endpoint pinned to `bound`, a connection of `source`, to close its dedicated
 /// application connections.
 pub(super) async fn notify_endpoints(
-    proxy: Arc<Worker>, source: CallerIdentity, bound: BoundConnection,
+    worker: Arc<Worker>, source: CallerIdentity, bound: BoundConnection,
 ) {
-    let (owner, host) = (bound.id, proxy.load().host.clone());
+    let (connection_id, host) = (bound.id, worker.load().host.clone());
     for (service, endpoint) in bound.into_pinned() {
         let target = Target { instance: endpoint.instance.to_string(), ..Target::default() };
         if endpoint.node == host.node {
-            proxy.release_bound_connections(
+            worker.release_bound_connections(
                 &source.id.to_string().into(),
-                owner,
+                connection_id,
                 &service,
                 &target,
             );
@@ -42,14 +42,14 @@ pub(super) async fn notify_endpoints(
             RequestHead { target, method: Method::OPTIONS, path, authority: None, upgrade, fields };
         let destination = host.service_id(&service);
         let key = LinkKey { source: source.id.clone(), destination, address: endpoint.address };
-        let telling = async {
-            let (link, _) = proxy.links.get_link(&key, &source.svid, TIMEOUT).await.ok()?;
+        let notify = async {
+            let (link, _) = worker.links.get_link(&key, &source.svid, TIMEOUT).await.ok()?;
             link.wait_for_peer_settings().await;
             // An older agent would treat this as a real request.
-            let (_, answer) = link.is_extended().then(|| link.open_http(&head, true))?.ok()?;
-            answer.await.ok()
+            let (_, response) = link.is_extended().then(|| link.open_http(&head, true))?.ok()?;
+            response.await.ok()
         };
-        if !matches!(timeout(TIMEOUT, telling).await, Ok(Some(_))) {
+        if !matches!(timeout(TIMEOUT, notify).await, Ok(Some(_))) {
             tracing::debug!(%service, "cannot notify an endpoint that a client connection closed");
         }
     }

@@ -31,13 +31,13 @@ pub(super) struct RequestInfo {
     pub(super) route: Option<RouteRef>,
     pub(super) service: Option<ServiceName>,
     pub(super) method: Option<Method>,
-    pub(super) asked: Option<NormalizedRequest>,
-    pub(super) tries: AttemptLog,
+    pub(super) normalized: Option<NormalizedRequest>,
+    pub(super) attempts: AttemptLog,
     /// The service and error that a fallback replaced.
-    pub(super) instead_of: Option<(ServiceName, RequestError)>,
+    pub(super) fallback_cause: Option<(ServiceName, RequestError)>,
     /// The actions of the matched route.
-    pub(super) steer: Option<Box<MatchedRouteActions>>,
-    pub(super) marks: RequestFlags,
+    pub(super) actions: Option<Box<MatchedRouteActions>>,
+    pub(super) flags: RequestFlags,
 }
 
 impl RequestInfo {
@@ -49,53 +49,53 @@ impl RequestInfo {
             route: None,
             service: None,
             method: None,
-            asked: None,
-            tries: AttemptLog::default(),
-            instead_of: None,
-            steer: None,
-            marks: RequestFlags::default(),
+            normalized: None,
+            attempts: AttemptLog::default(),
+            fallback_cause: None,
+            actions: None,
+            flags: RequestFlags::default(),
         }
     }
 
     /// Tracks a request from `src` to the end of its response if it is traced or may be slow. Moves
     /// the collected facts into the tracker.
     pub(super) fn track_response(
-        &mut self, proxy: &Arc<Worker>, src: &str, (began, head): (Instant, Duration),
+        &mut self, worker: &Arc<Worker>, src: &str, (started_at, time_to_headers): (Instant, Duration),
         outcome: &Result<Response<ProxyBody>, RequestError>,
     ) -> Option<Box<ResponseTracker>> {
-        let (answer, refusal) = (outcome.as_ref().ok(), outcome.as_ref().err());
+        let (response, error) = (outcome.as_ref().ok(), outcome.as_ref().err());
         let dst = self.service.as_ref()?;
-        let is_slow = || proxy.recorder.is_slow((src, dst.as_str()), (began, head));
-        if self.span.is_none() && !answer.is_some_and(body_may_take_long) && !is_slow() {
+        let is_slow = || worker.recorder.is_slow((src, dst.as_str()), (started_at, time_to_headers));
+        if self.span.is_none() && !response.is_some_and(body_may_take_long) && !is_slow() {
             return None;
         }
-        let asked = self.asked.as_ref()?;
-        let times = answer.and_then(|answer| answer.body.times());
-        let refusal = refusal.or(self.instead_of.as_ref().map(|(_, why)| why));
+        let normalized = self.normalized.as_ref()?;
+        let timings = response.and_then(|response| response.body.times());
+        let error = error.or(self.fallback_cause.as_ref().map(|(_, reason)| reason));
         let hop = HopInfo {
             side: Side::Outbound,
             src: src.into(),
             dst: self.service.take()?,
-            method: asked.head.method.clone(),
-            path: asked.path().into(),
-            status: outcome.as_ref().map_or_else(RequestError::status, |answer| answer.status),
-            refusal: refusal.cloned(),
+            method: normalized.head.method.clone(),
+            path: normalized.path().into(),
+            status: outcome.as_ref().map_or_else(RequestError::status, |response| response.status),
+            error: error.cloned(),
             rule: None,
-            began,
-            head,
-            stages: self.tries.stages(head, times, refusal),
+            started_at,
+            time_to_headers,
+            stages: self.attempts.stages(time_to_headers, timings, error),
             context: self.trace,
             span: self.span,
-            retries: self.tries.retried(began),
+            retries: self.attempts.retried(started_at),
             endpoint: self
-                .tries
+                .attempts
                 .upstream
                 .take()
                 .map(|AttemptedEndpoint(node, id)| (node, id.as_str().into())),
             route: self.route.take(),
-            marks: self.marks,
-            is_grpc: grpc::is_grpc_content_type(&asked.head.fields),
+            flags: self.flags,
+            is_grpc: grpc::is_grpc_content_type(&normalized.head.fields),
         };
-        Some(ResponseTracker::new(&proxy.recorder, hop, true))
+        Some(ResponseTracker::new(&worker.recorder, hop, true))
     }
 }

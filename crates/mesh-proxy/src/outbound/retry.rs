@@ -57,14 +57,14 @@ impl ClientContext<'_> {
 
 /// One outbound request, across all of its attempts.
 pub(super) struct OutboundRequest<'a> {
-    pub(super) proxy: &'a Arc<Worker>,
+    pub(super) worker: &'a Arc<Worker>,
     pub(super) source: &'a CallerIdentity,
-    pub(super) plan: &'a RouteDecision,
+    pub(super) decision: &'a RouteDecision,
     /// The session affinity key, if any.
-    key: Option<u64>,
+    affinity_key: Option<u64>,
     pub(super) client: ClientContext<'a>,
     /// The service's resilience state, if policy needs it.
-    guard: Option<Arc<ServiceResilience>>,
+    resilience_state: Option<Arc<ServiceResilience>>,
     /// The deadline of the whole request.
     pub(super) deadline: Instant,
 }
@@ -72,13 +72,13 @@ pub(super) struct OutboundRequest<'a> {
 /// A request body, buffered up to the replay limit so that it can be retried.
 pub(super) struct RetryableBody {
     /// The original body, if it has not been sent yet.
-    whole: Option<ProxyBody>,
+    unsent: Option<ProxyBody>,
     is_empty: bool,
     /// Whether sending may take long, because the body is large or of unknown length.
     is_long: bool,
     /// Whether part of the body has yet to arrive from the client.
     is_pending: bool,
-    kept: Option<Replay>,
+    replay: Option<Replay>,
 }
 
 impl RetryableBody {
@@ -88,47 +88,47 @@ impl RetryableBody {
         let is_long = !is_empty && body.length().is_none_or(|length| length > SHORT_REQUEST_BYTES);
         let is_pending = !body.is_fully_received();
         let retry = policy.retry.as_deref().filter(|retry| retry.attempts > 0);
-        let usual = if policy.hedge.is_some() { Retry::REPLAY_KIB } else { 0 };
-        let kib = retry.map_or(usual, |retry| retry.replay_kib);
+        let default_kib = if policy.hedge.is_some() { Retry::REPLAY_KIB } else { 0 };
+        let kib = retry.map_or(default_kib, |retry| retry.replay_kib);
         match if is_empty { 0 } else { kib as usize } {
-            0 => Self { whole: Some(body), is_empty, is_long, is_pending, kept: None },
+            0 => Self { unsent: Some(body), is_empty, is_long, is_pending, replay: None },
             kib => {
-                let kept = Some(Replay::new(body, kib << 10));
-                Self { whole: None, is_empty, is_long, is_pending, kept }
+                let replay = Some(Replay::new(body, kib << 10));
+                Self { unsent: None, is_empty, is_long, is_pending, replay }
             }
         }
     }
 
     /// Returns whether the complete body can still be sent.
     pub(super) fn is_sendable(&self) -> bool {
-        self.whole.is_some()
+        self.unsent.is_some()
             || self.is_empty
-            || self.kept.as_ref().is_some_and(Replay::is_replayable)
+            || self.replay.as_ref().is_some_and(Replay::is_replayable)
     }
 
     /// Buffers up to `max` bytes of a body that has not been sent yet, unless policy has already
     /// set up buffering.
     fn enable_replay(&mut self, max: usize) {
-        if let Some(body) = self.whole.take_if(|_| !self.is_empty && self.kept.is_none()) {
-            self.kept = Some(Replay::new(body, max));
+        if let Some(body) = self.unsent.take_if(|_| !self.is_empty && self.replay.is_none()) {
+            self.replay = Some(Replay::new(body, max));
         }
     }
 
     /// Returns a copy of the whole body for a hedged attempt, or `None` while it is still arriving.
     fn copy(&self) -> Option<ProxyBody> {
-        let kept = || self.kept.as_ref().and_then(Replay::copy);
-        self.is_empty.then(ProxyBody::empty).or_else(kept)
+        let replay = || self.replay.as_ref().and_then(Replay::copy);
+        self.is_empty.then(ProxyBody::empty).or_else(replay)
     }
 
     fn take(&mut self) -> Option<ProxyBody> {
-        let again = || self.kept.as_ref().and_then(Replay::read);
+        let replayed = || self.replay.as_ref().and_then(Replay::read);
         let empty = || self.is_empty.then(ProxyBody::empty);
-        self.whole.take().or_else(empty).or_else(again)
+        self.unsent.take().or_else(empty).or_else(replayed)
     }
 
     fn restore(&mut self, body: ProxyBody) {
-        if self.kept.is_none() {
-            self.whole = Some(body);
+        if self.replay.is_none() {
+            self.unsent = Some(body);
         }
     }
 }
@@ -138,57 +138,57 @@ type AttemptResult<'e> = (&'e Endpoint, Result<Response<ProxyBody>, FailedAttemp
 
 impl<'a> OutboundRequest<'a> {
     pub(super) fn new(
-        proxy: &'a Arc<Worker>, source: &'a CallerIdentity, plan: &'a RouteDecision,
-        key: Option<u64>, client: ClientContext<'a>,
+        worker: &'a Arc<Worker>, source: &'a CallerIdentity, decision: &'a RouteDecision,
+        affinity_key: Option<u64>, client: ClientContext<'a>,
     ) -> Self {
-        let policy = plan.resilience();
-        let guards = policy.retry.is_some() || policy.hedge.is_some();
-        let watches = plan.backend_resilience().is_some_and(|service| {
+        let policy = decision.resilience();
+        let needs_budget = policy.retry.is_some() || policy.hedge.is_some();
+        let tracks_health = decision.backend_resilience().is_some_and(|service| {
             service.circuit.is_some() || service.outlier.is_some() || service.adaptive
         });
-        let guard =
-            (guards || watches).then(|| proxy.shared.resilience.get_or_create(&plan.service));
-        let deadline = Instant::now() + plan.timeout;
-        Self { proxy, source, plan, key, client, guard, deadline }
+        let resilience_state =
+            (needs_budget || tracks_health).then(|| worker.shared.resilience.get_or_create(&decision.service));
+        let deadline = Instant::now() + decision.timeout;
+        Self { worker, source, decision, affinity_key, client, resilience_state, deadline }
     }
 
     /// Acquires a concurrency permit if needed, and sends the request with the retries that policy
     /// allows.
     pub(super) async fn send(
-        &self, head: &mut RequestHead, cargo: &mut RetryableBody, tries: &mut AttemptLog,
+        &self, head: &mut RequestHead, retryable_body: &mut RetryableBody, attempts: &mut AttemptLog,
     ) -> Result<Response<ProxyBody>, RequestError> {
-        match (&self.guard, self.plan.backend_resilience()) {
-            (Some(guard), Some(policy)) => {
-                self.send_with_permit((guard, policy), head, cargo, tries).await
+        match (&self.resilience_state, self.decision.backend_resilience()) {
+            (Some(resilience_state), Some(policy)) => {
+                self.send_with_permit((resilience_state, policy), head, retryable_body, attempts).await
             }
-            _ => self.send_with_retries(head, cargo, tries).await,
+            _ => self.send_with_retries(head, retryable_body, attempts).await,
         }
     }
 
     async fn send_with_permit(
-        &self, (guard, policy): (&Arc<ServiceResilience>, &Resilience), head: &mut RequestHead,
-        cargo: &mut RetryableBody, tries: &mut AttemptLog,
+        &self, (resilience_state, policy): (&Arc<ServiceResilience>, &Resilience), head: &mut RequestHead,
+        retryable_body: &mut RetryableBody, attempts: &mut AttemptLog,
     ) -> Result<Response<ProxyBody>, RequestError> {
-        let protocol = self.plan.routes.protocol.unwrap_or_default();
-        let began = Instant::now();
-        let entered = guard.acquire(policy, protocol, self.deadline).await;
-        tries.waited += began.elapsed();
-        let place = entered.map_err(|why| permit_error(why, &self.plan.service))?;
-        let mut sent = self.send_with_retries(head, cargo, tries).await;
-        if let Some(mut place) = place {
+        let protocol = self.decision.routes.protocol.unwrap_or_default();
+        let started_at = Instant::now();
+        let acquired = resilience_state.acquire(policy, protocol, self.deadline).await;
+        attempts.queue_time += started_at.elapsed();
+        let permit = acquired.map_err(|cause| permit_error(cause, &self.decision.service))?;
+        let mut sent = self.send_with_retries(head, retryable_body, attempts).await;
+        if let Some(mut permit) = permit {
             let outcome = match &sent {
                 Ok(response) if grpc::is_status_pending(response) => {
-                    place.response_started();
+                    permit.response_started();
                     None
                 }
                 Ok(response) => Some(outcome_of(response)),
-                Err(refusal) => outcome_of_error(refusal),
+                Err(error) => outcome_of_error(error),
             };
             if let Some(outcome) = outcome.filter(|outcome| !self.is_caller_deadline(*outcome)) {
-                place.record_outcome(outcome);
+                permit.record_outcome(outcome);
             }
             if let Ok(response) = &mut sent {
-                response.body.hold_permit(place);
+                response.body.hold_permit(permit);
             }
         }
         sent
@@ -197,161 +197,161 @@ impl<'a> OutboundRequest<'a> {
     /// Tries to acquire a permit for a hedged or mirrored request without waiting. Returns `None`
     /// if policy sets no limit.
     pub(super) fn try_acquire_permit(&self) -> Result<Option<Permit>, AcquireError> {
-        let (Some(guard), Some(policy)) = (&self.guard, self.plan.backend_resilience()) else {
+        let (Some(resilience_state), Some(policy)) = (&self.resilience_state, self.decision.backend_resilience()) else {
             return Ok(None);
         };
-        guard.try_acquire(
+        resilience_state.try_acquire(
             policy,
-            self.plan.backend_routes().and_then(|of| of.protocol).unwrap_or_default(),
+            self.decision.backend_routes().and_then(|of| of.protocol).unwrap_or_default(),
         )
     }
 
     /// Returns the idle timeout and maximum duration that apply once the response has started.
     pub(super) fn stream_timeouts(&self) -> StreamTimeouts {
-        StreamTimeouts::from_policy(self.plan.resilience(), self.proxy.shared.limits.idle)
+        StreamTimeouts::from_policy(self.decision.resilience(), self.worker.shared.limits.idle)
     }
 
     /// Returns whether `outcome` is a timeout caused by the caller's own short deadline.
     pub(super) fn is_caller_deadline(&self, outcome: Outcome) -> bool {
-        self.plan.is_hurried && outcome == Outcome::TooSlow
+        self.decision.is_timeout_shortened && outcome == Outcome::TooSlow
     }
 
     /// Starts an attempt on `endpoint` that counts toward outlier detection, if that is enabled.
     pub(super) fn begin_outlier_attempt(&self, endpoint: &Endpoint) -> Option<OutlierAttempt> {
-        let guard = self.guard.as_ref()?;
-        Some(guard.begin(endpoint, **self.plan.backend_resilience()?.outlier.as_ref()?))
+        let resilience_state = self.resilience_state.as_ref()?;
+        Some(resilience_state.begin(endpoint, **self.decision.backend_resilience()?.outlier.as_ref()?))
     }
 
     /// Sends to one endpoint after another, until one responds or no retry is allowed.
     async fn send_with_retries(
-        &self, head: &mut RequestHead, cargo: &mut RetryableBody, tries: &mut AttemptLog,
+        &self, head: &mut RequestHead, retryable_body: &mut RetryableBody, attempts: &mut AttemptLog,
     ) -> Result<Response<ProxyBody>, RequestError> {
-        let RouteDecision { snapshot, service, subset, .. } = self.plan;
-        let policy = self.plan.resilience();
-        let none = || RequestError::NoEndpoint(service.to_string());
-        let called = self.plan.backend_routes();
-        let outside = match called.and_then(|routes| routes.outside.as_deref()) {
+        let RouteDecision { snapshot, service, subset, .. } = self.decision;
+        let policy = self.decision.resilience();
+        let no_endpoint = || RequestError::NoEndpoint(service.to_string());
+        let callee_routes = self.decision.backend_routes();
+        let external = match callee_routes.and_then(|routes| routes.outside.as_deref()) {
             // Boxed, so that requests within the mesh do not carry this future's state.
-            Some(at) => Some(Box::pin(self.resolve_external_endpoints(at, cargo)).await?),
+            Some(external_service) => Some(Box::pin(self.resolve_external_endpoints(external_service, retryable_body)).await?),
             None => None,
         };
-        let choice =
-            PickParams::for_service(snapshot, (service, called), subset.as_ref(), self.key);
-        let choice = &choice.ok_or_else(none)?.with_external(outside.as_ref());
+        let pick_params =
+            PickParams::for_service(snapshot, (service, callee_routes), subset.as_ref(), self.affinity_key);
+        let pick_params = &pick_params.ok_or_else(no_endpoint)?.with_external(external.as_ref());
         // Even without a retry policy, a request that never reached the application is retried.
         // Buffer its body if another endpoint could take it.
-        let has_other = choice.endpoints.endpoints.len() > 1 || self.guard.is_some();
-        if policy.retry.is_none() && !cargo.is_long && has_other {
-            cargo.enable_replay((Retry::REPLAY_KIB as usize) << 10);
+        let has_other = pick_params.endpoints.endpoints.len() > 1 || self.resilience_state.is_some();
+        if policy.retry.is_none() && !retryable_body.is_long && has_other {
+            retryable_body.enable_replay((Retry::REPLAY_KIB as usize) << 10);
         }
-        if let Some(guard) = &self.guard {
+        if let Some(resilience_state) = &self.resilience_state {
             let percent = policy.retry.as_ref().map(|retry| retry.budget_percent);
-            guard.budget.earn(percent.unwrap_or(Retry::BUDGET_PERCENT));
-            if guard.has_ejections() {
-                tries.marks.add(RequestFlags::EJECTED);
+            resilience_state.budget.earn(percent.unwrap_or(Retry::BUDGET_PERCENT));
+            if resilience_state.has_ejections() {
+                attempts.flags.add(RequestFlags::EJECTED);
             }
         }
         // A streaming gRPC client expects responses while it is still sending.
         let is_grpc = grpc::is_grpc_content_type(&head.fields);
-        let from_end = (cargo.is_long || cargo.is_pending) && !is_grpc;
-        let moved = (policy.is_bounded() || from_end).then(ActivityCounter::default);
+        let starts_after_upload = (retryable_body.is_long || retryable_body.is_pending) && !is_grpc;
+        let activity = (policy.is_bounded() || starts_after_upload).then(ActivityCounter::default);
         let mut tried: Vec<&Endpoint> = Vec::new();
-        let (mut last, mut bad) = (None, None);
+        let (mut last_error, mut retryable_response) = (None, None);
         for number in 0.. {
-            let Some(endpoint) = self.pick(choice, &mut tried) else { break };
-            let Some(mut body) = cargo.take() else { break };
+            let Some(endpoint) = self.pick(pick_params, &mut tried) else { break };
+            let Some(mut body) = retryable_body.take() else { break };
             // There is another attempt, so the previous response is no longer needed.
-            drop(bad.take());
-            if let Some(moved) = &moved {
-                body = body.with_activity(moved);
+            drop(retryable_response.take());
+            if let Some(activity) = &activity {
+                body = body.with_activity(activity);
             }
             if is_grpc {
                 self.update_grpc_headers(head, u64::from(number > 0));
             }
-            let limit = AttemptDeadline { from_end, ..self.attempt_deadline() };
+            let deadline = AttemptDeadline { starts_after_upload, ..self.attempt_deadline() };
             let (endpoint, sent) = match policy.hedge {
                 Some(hedge) if self.may_repeat(head) && self.client.bound.is_none() => {
                     tried.push(endpoint);
-                    let first = tried.len();
-                    let sending = self.send_hedge(head.clone(), endpoint, body, limit);
+                    let tried_before = tried.len();
+                    let sending = self.send_hedge(head.clone(), endpoint, body, deadline);
                     let hedged =
-                        self.send_with_hedging(hedge, (head, cargo), sending, choice, &mut tried);
+                        self.send_with_hedging(hedge, (head, retryable_body), sending, pick_params, &mut tried);
                     let sent = Box::pin(hedged).await;
-                    if tried.len() > first {
-                        tries.marks.add(RequestFlags::HEDGED);
+                    if tried.len() > tried_before {
+                        attempts.flags.add(RequestFlags::HEDGED);
                     }
                     sent
                 }
                 Some(_) | None => {
                     head.target.instance = endpoint.instance.as_str().to_owned();
-                    (endpoint, self.send_to(endpoint, head, body, limit).await)
+                    (endpoint, self.send_to(endpoint, head, body, deadline).await)
                 }
             };
-            tries.upstream =
+            attempts.upstream =
                 Some(AttemptedEndpoint(endpoint.node.clone(), endpoint.instance.clone()));
             let pushback = sent.as_ref().ok().and_then(|response| grpc::pushback(&response.fields));
             let (outcome, wait) = match sent {
-                Ok(response) => match self.retryable_outcome(&response, choice, (&tried, endpoint))
+                Ok(response) => match self.retryable_outcome(&response, pick_params, (&tried, endpoint))
                 {
-                    Some(fault) => {
+                    Some(failure) => {
                         let wait = headers::retry_after(&response);
-                        bad = Some(response);
-                        (Some(fault), wait.unwrap_or_default())
+                        retryable_response = Some(response);
+                        (Some(failure), wait.unwrap_or_default())
                     }
-                    None => return Ok(self.apply_body_timeouts(response, moved)),
+                    None => return Ok(self.apply_body_timeouts(response, activity)),
                 },
-                Err(FailedAttempt { refusal, body, outcome, .. }) => {
+                Err(FailedAttempt { error, body, outcome, .. }) => {
                     if let Some(body) = body {
-                        cargo.restore(*body);
+                        retryable_body.restore(*body);
                     }
-                    last = Some(refusal);
+                    last_error = Some(error);
                     (outcome, Duration::ZERO)
                 }
             };
             tried.push(endpoint);
-            let asked_pause = match pushback {
+            let pushback_delay = match pushback {
                 Some(Pushback::Stop) => break,
                 Some(Pushback::Wait(pause)) => Some(pause),
                 None => None,
             };
-            let others = (choice, tried.as_slice(), wait);
-            let again = |why| {
-                Some((why, self.next_backoff(why, number, (head, cargo), others, asked_pause)?))
+            let candidates = (pick_params, tried.as_slice(), wait);
+            let plan_retry = |reason| {
+                Some((reason, self.next_backoff(reason, number, (head, retryable_body), candidates, pushback_delay)?))
             };
-            let Some((outcome, pause)) = outcome.and_then(again) else { break };
-            self.proxy.shared.resilience.metrics.retried(service, outcome);
-            tries.record_retry(outcome);
+            let Some((outcome, pause)) = outcome.and_then(plan_retry) else { break };
+            self.worker.shared.resilience.metrics.retried(service, outcome);
+            attempts.record_retry(outcome);
             if !pause.is_zero() {
                 sleep(pause).await;
             }
         }
-        match bad {
-            Some(response) => Ok(self.apply_body_timeouts(response, moved)),
-            None => Err(last.unwrap_or_else(none)),
+        match retryable_response {
+            Some(response) => Ok(self.apply_body_timeouts(response, activity)),
+            None => Err(last_error.unwrap_or_else(no_endpoint)),
         }
     }
 
-    /// Updates the `head` of a gRPC call with the remaining time and `more` previous attempts.
-    fn update_grpc_headers(&self, head: &mut RequestHead, more: u64) {
-        if more > 0 {
-            grpc::add_attempts(&mut head.fields, more);
+    /// Updates the `head` of a gRPC call with the remaining time and `previous_attempts` previous attempts.
+    fn update_grpc_headers(&self, head: &mut RequestHead, previous_attempts: u64) {
+        if previous_attempts > 0 {
+            grpc::add_attempts(&mut head.fields, previous_attempts);
         }
-        if let Some((sent, timeout)) = self.client.grpc_timeout
-            && (more > 0 || sent.elapsed() >= NOTABLE_DELAY)
+        if let Some((sent_at, timeout)) = self.client.grpc_timeout
+            && (previous_attempts > 0 || sent_at.elapsed() >= NOTABLE_DELAY)
         {
-            grpc::set_deadline(&mut head.fields, sent + timeout);
+            grpc::set_deadline(&mut head.fields, sent_at + timeout);
         }
     }
 
-    /// Resolves the addresses of the external service `outside`. The first may be unreachable, so
-    /// enough of `cargo` is buffered to try another.
+    /// Resolves the addresses of the external service `external`. The first may be unreachable, so
+    /// enough of `retryable_body` is buffered to try another.
     async fn resolve_external_endpoints(
-        &self, outside: &ExternalService, cargo: &mut RetryableBody,
+        &self, external: &ExternalService, retryable_body: &mut RetryableBody,
     ) -> Result<Arc<ServiceEndpoints>, RequestError> {
-        cargo.enable_replay(KEPT_BYTES_MAX);
-        let RouteDecision { snapshot, service, timeout, .. } = self.plan;
-        let finding = self.proxy.resolve_external(snapshot, service, outside);
-        timeout_at(self.deadline, finding).await.unwrap_or_else(|_| {
+        retryable_body.enable_replay(KEPT_BYTES_MAX);
+        let RouteDecision { snapshot, service, timeout, .. } = self.decision;
+        let resolving = self.worker.resolve_external(snapshot, service, external);
+        timeout_at(self.deadline, resolving).await.unwrap_or_else(|_| {
             let ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
             Err(RequestError::Timeout { what: format!("the DNS resolver for {service}"), ms })
         })
@@ -360,24 +360,24 @@ impl<'a> OutboundRequest<'a> {
     /// Returns the outcome of a response from the `last` endpoint if policy wants it retried. A
     /// long `Retry-After` only prevents the retry if every endpoint has been `tried`.
     fn retryable_outcome(
-        &self, response: &Response<ProxyBody>, choice: &PickParams<'_>,
+        &self, response: &Response<ProxyBody>, pick_params: &PickParams<'_>,
         (tried, last): (&[&Endpoint], &Endpoint),
     ) -> Option<Outcome> {
-        let policy = self.plan.resilience().retry.as_ref()?;
+        let policy = self.decision.resilience().retry.as_ref()?;
         let outcome = outcome_of(response);
         let may_come_back = || retry::retry_after_fits(policy, response.fields.get("retry-after"));
-        let has_other = || self.proxy.pick(choice, &[tried, &[last]].concat()).is_some();
+        let has_other = || self.worker.pick(pick_params, &[tried, &[last]].concat()).is_some();
         let is_wanted = retry::is_retryable(policy, outcome) && (may_come_back() || has_other());
         is_wanted.then_some(outcome)
     }
 
     /// Applies the idle timeout and maximum duration to the response body, using the activity
-    /// counter `moved`.
+    /// counter `activity`.
     fn apply_body_timeouts(
-        &self, response: Response<ProxyBody>, moved: Option<ActivityCounter>,
+        &self, response: Response<ProxyBody>, activity: Option<ActivityCounter>,
     ) -> Response<ProxyBody> {
-        match moved.filter(|_| self.plan.resilience().is_bounded()) {
-            Some(moved) => response.map(|body| body.with_timeouts(moved, self.stream_timeouts())),
+        match activity.filter(|_| self.decision.resilience().is_bounded()) {
+            Some(activity) => response.map(|body| body.with_timeouts(activity, self.stream_timeouts())),
             None => response,
         }
     }
@@ -385,16 +385,16 @@ impl<'a> OutboundRequest<'a> {
     /// Picks an endpoint that is not in `tried`. With a retry policy, reuses a tried one if no
     /// other is left.
     fn pick<'e>(
-        &self, choice: &PickParams<'e>, tried: &mut Vec<&'e Endpoint>,
+        &self, pick_params: &PickParams<'e>, tried: &mut Vec<&'e Endpoint>,
     ) -> Option<&'e Endpoint> {
         if let Some(pinned) =
-            self.client.bound.filter(|_| tried.is_empty()).and_then(|bound| bound.endpoint(choice))
+            self.client.bound.filter(|_| tried.is_empty()).and_then(|bound| bound.endpoint(pick_params))
         {
             return Some(pinned);
         }
-        let pick = |tried: &[&Endpoint]| self.proxy.pick(choice, tried);
+        let pick = |tried: &[&Endpoint]| self.worker.pick(pick_params, tried);
         pick(tried).or_else(|| {
-            self.plan.resilience().retry.as_ref()?;
+            self.decision.resilience().retry.as_ref()?;
             // Avoid the most recent endpoint if there is another.
             tried.drain(..tried.len().saturating_sub(1));
             pick(tried).or_else(|| {
@@ -406,49 +406,49 @@ impl<'a> OutboundRequest<'a> {
 
     /// Returns the deadline for an attempt that starts now.
     fn attempt_deadline(&self) -> AttemptDeadline {
-        let (by, allowed) = (self.deadline, self.plan.timeout);
-        let each = self.plan.resilience().per_try_timeout_ms.map(Duration::from_millis);
-        match each.filter(|each| *each < allowed).map(|each| (Instant::now() + each, each)) {
-            Some((by, allowed)) if by <= self.deadline => AttemptDeadline::new(by, allowed),
-            each => AttemptDeadline { is_cut: each.is_some(), ..AttemptDeadline::new(by, allowed) },
+        let (expires_at, timeout) = (self.deadline, self.decision.timeout);
+        let per_try = self.decision.resilience().per_try_timeout_ms.map(Duration::from_millis);
+        match per_try.filter(|per_try| *per_try < timeout).map(|per_try| (Instant::now() + per_try, per_try)) {
+            Some((expires_at, timeout)) if expires_at <= self.deadline => AttemptDeadline::new(expires_at, timeout),
+            per_try => AttemptDeadline { is_shortened: per_try.is_some(), ..AttemptDeadline::new(expires_at, timeout) },
         }
     }
 
     /// Returns whether the request may be repeated even if it has already had an effect.
     fn may_repeat(&self, head: &RequestHead) -> bool {
-        let policy = self.plan.resilience().retry.as_ref();
+        let policy = self.decision.resilience().retry.as_ref();
         head.upgrade.is_empty()
             && (retry::is_idempotent(head.method.as_str())
                 || policy.is_some_and(|p| p.unsafe_methods))
     }
 
     /// Returns the backoff before retrying the zero-based attempt `number`, and charges the retry
-    /// budget. Returns `None` if there is no retry. A gRPC server may have `asked` for a specific
+    /// budget. Returns `None` if there is no retry. A gRPC server may have `pushback_delay` for a specific
     /// delay.
     fn next_backoff(
-        &self, outcome: Outcome, number: u32, (head, cargo): (&RequestHead, &RetryableBody),
-        others: (&PickParams<'_>, &[&Endpoint], Duration), asked: Option<Duration>,
+        &self, outcome: Outcome, number: u32, (head, retryable_body): (&RequestHead, &RetryableBody),
+        candidates: (&PickParams<'_>, &[&Endpoint], Duration), pushback_delay: Option<Duration>,
     ) -> Option<Duration> {
-        let policy = self.plan.resilience().retry.as_deref();
-        let (is_whole, may_repeat) = (cargo.is_sendable(), self.may_repeat(head));
-        let all_refuse = self.proxy.all_refusing(others.0);
+        let policy = self.decision.resilience().retry.as_deref();
+        let (is_whole, may_repeat) = (retryable_body.is_sendable(), self.may_repeat(head));
+        let all_refuse = self.worker.all_refusing(candidates.0);
         let failed = retry::RetryCandidate { number, outcome, is_whole, may_repeat, all_refuse };
-        let price = retry::retry_cost(policy, failed)?;
+        let cost = retry::retry_cost(policy, failed)?;
         let Some(policy) = policy else {
             // Without a policy, no endpoint is tried twice.
-            self.proxy.pick(others.0, others.1)?;
-            let budget = &self.proxy.shared.resilience.get_or_create(&self.plan.service).budget;
+            self.worker.pick(candidates.0, candidates.1)?;
+            let budget = &self.worker.shared.resilience.get_or_create(&self.decision.service).budget;
             // Requests to a service without a resilience policy only earn budget when they need it.
-            if number == 0 && self.guard.is_none() {
+            if number == 0 && self.resilience_state.is_none() {
                 budget.earn(Retry::BUDGET_PERCENT);
             }
-            return budget.pay(price).then_some(Duration::ZERO);
+            return budget.pay(cost).then_some(Duration::ZERO);
         };
-        let left = self.deadline.saturating_duration_since(Instant::now());
-        let pause = asked.unwrap_or_else(|| self.backoff_delay(policy, outcome, number, others));
+        let remaining = self.deadline.saturating_duration_since(Instant::now());
+        let pause = pushback_delay.unwrap_or_else(|| self.backoff_delay(policy, outcome, number, candidates));
         // Do not retry if the backoff would leave no time for the attempt.
-        let is_paid = || self.guard.as_ref().is_some_and(|guard| guard.budget.pay(price));
-        (pause < left && is_paid()).then_some(pause)
+        let is_paid = || self.resilience_state.as_ref().is_some_and(|resilience_state| resilience_state.budget.pay(cost));
+        (pause < remaining && is_paid()).then_some(pause)
     }
 
     /// Returns the delay before the next attempt. It is zero if this attempt never reached the
@@ -456,58 +456,58 @@ impl<'a> OutboundRequest<'a> {
     /// the last response's `Retry-After`.
     fn backoff_delay(
         &self, policy: &Retry, outcome: Outcome, number: u32,
-        (choice, tried, wait): (&PickParams<'_>, &[&Endpoint], Duration),
+        (pick_params, tried, retry_after): (&PickParams<'_>, &[&Endpoint], Duration),
     ) -> Duration {
-        let is_unseen = matches!(outcome, Outcome::Unseen | Outcome::Crowded);
-        let another = (is_unseen || !wait.is_zero()) && self.proxy.pick(choice, tried).is_some();
-        if is_unseen && another {
+        let is_not_sent = matches!(outcome, Outcome::Unseen | Outcome::Crowded);
+        let has_other = (is_not_sent || !retry_after.is_zero()) && self.worker.pick(pick_params, tried).is_some();
+        if is_not_sent && has_other {
             return Duration::ZERO;
         }
-        let draw = self.proxy.endpoints.draw();
+        let draw = self.worker.balancer.draw();
         let pause = Duration::from_millis(retry::backoff_ms(policy, number, draw));
-        if another { pause } else { pause.max(wait) }
+        if has_other { pause } else { pause.max(retry_after) }
     }
 
     /// Awaits `first`, and sends hedged attempts to other endpoints while there is no response,
     /// once the whole body has arrived. The first successful response wins and the other attempts
     /// are cancelled.
     async fn send_with_hedging<'e>(
-        &self, hedge: Hedge, (head, cargo): (&RequestHead, &RetryableBody),
-        first: impl Future<Output = AttemptResult<'e>>, choice: &PickParams<'e>,
+        &self, hedge: Hedge, (head, retryable_body): (&RequestHead, &RetryableBody),
+        first: impl Future<Output = AttemptResult<'e>>, pick_params: &PickParams<'e>,
         tried: &mut Vec<&'e Endpoint>,
     ) -> AttemptResult<'e> {
-        let (mut under_way, mut places) = (FuturesUnordered::new(), Vec::new());
-        under_way.push(Either::Left(first));
-        let mut more = hedge.max;
+        let (mut in_flight, mut permits) = (FuturesUnordered::new(), Vec::new());
+        in_flight.push(Either::Left(first));
+        let mut hedges_left = hedge.max;
         loop {
-            let after = sleep(Duration::from_millis(hedge.after_ms));
+            let hedge_timer = sleep(Duration::from_millis(hedge.after_ms));
             tokio::select! {
-                Some((endpoint, sent)) = under_way.next() => {
-                    let is_good = sent.as_ref().is_ok_and(|answer| outcome_of(answer).is_good());
-                    if is_good || under_way.is_empty() {
+                Some((endpoint, sent)) = in_flight.next() => {
+                    let is_good = sent.as_ref().is_ok_and(|response| outcome_of(response).is_good());
+                    if is_good || in_flight.is_empty() {
                         return (endpoint, sent);
                     }
-                    if sent.is_ok_and(|answer| grpc::pushback(&answer.fields).is_some()) {
-                        more = 0;
+                    if sent.is_ok_and(|response| grpc::pushback(&response.fields).is_some()) {
+                        hedges_left = 0;
                     }
                 }
-                () = after, if more > 0 => {
-                    let Some(body) = cargo.copy() else { continue };
-                    more -= 1;
-                    let other = self.proxy.pick(choice, tried);
-                    let paid = || self.guard.as_ref().is_some_and(|guard| guard.budget.spend());
-                    if let (Some(other), Ok(place)) = (other, self.try_acquire_permit())
+                () = hedge_timer, if hedges_left > 0 => {
+                    let Some(body) = retryable_body.copy() else { continue };
+                    hedges_left -= 1;
+                    let other = self.worker.pick(pick_params, tried);
+                    let paid = || self.resilience_state.as_ref().is_some_and(|resilience_state| resilience_state.budget.spend());
+                    if let (Some(other), Ok(permit)) = (other, self.try_acquire_permit())
                         && paid()
                     {
-                        places.push(place);
-                        self.proxy.shared.resilience.metrics.hedged(&self.plan.service);
+                        permits.push(permit);
+                        self.worker.shared.resilience.metrics.hedged(&self.decision.service);
                         tried.push(other);
                         let mut head = head.clone();
                         if grpc::is_grpc_content_type(&head.fields) {
-                            self.update_grpc_headers(&mut head, places.len() as u64);
+                            self.update_grpc_headers(&mut head, permits.len() as u64);
                         }
                         let sending = self.send_hedge(head, other, body, self.attempt_deadline());
-                        under_way.push(Either::Right(sending));
+                        in_flight.push(Either::Right(sending));
                     }
                 }
             }
@@ -517,35 +517,35 @@ impl<'a> OutboundRequest<'a> {
     /// Sends one of several concurrent attempts of the same request.
     async fn send_hedge<'e>(
         &self, mut head: RequestHead, endpoint: &'e Endpoint, body: ProxyBody,
-        limit: AttemptDeadline,
+        deadline: AttemptDeadline,
     ) -> AttemptResult<'e> {
         endpoint.instance.as_str().clone_into(&mut head.target.instance);
-        (endpoint, self.send_to(endpoint, &head, body, limit).await)
+        (endpoint, self.send_to(endpoint, &head, body, deadline).await)
     }
 }
 
 /// Converts a failure to acquire a permit into the error for the caller.
-pub(super) fn permit_error(why: AcquireError, service: &ServiceName) -> RequestError {
-    match why {
+pub(super) fn permit_error(error: AcquireError, service: &ServiceName) -> RequestError {
+    match error {
         AcquireError::Open => RequestError::CircuitOpen(service.to_string()),
         AcquireError::Full => RequestError::CircuitFull(service.to_string()),
     }
 }
 
 /// Returns what a proxy error says about the service, or `None` if it says nothing.
-pub(super) fn outcome_of_error(refusal: &RequestError) -> Option<Outcome> {
-    match refusal {
+pub(super) fn outcome_of_error(error: &RequestError) -> Option<Outcome> {
+    match error {
         RequestError::Connect(_) => Some(Outcome::Unseen),
-        RequestError::Broken(_) => Some(Outcome::Broken),
+        RequestError::ExchangeFailed(_) => Some(Outcome::Broken),
         RequestError::Timeout { .. } => Some(Outcome::TooSlow),
         RequestError::BadRequest(_)
         | RequestError::Rejected(_)
         | RequestError::CallerUnknown(_)
         | RequestError::CallerNoService(_)
-        | RequestError::PortOfOther(_)
+        | RequestError::PortOfOtherService(_)
         | RequestError::Denied { .. }
-        | RequestError::Over(_)
-        | RequestError::Limited(_)
+        | RequestError::RateLimited(_)
+        | RequestError::ConnectionRateLimited(_)
         | RequestError::Fault { .. }
         | RequestError::Withdrawn(_)
         | RequestError::NoService(..)

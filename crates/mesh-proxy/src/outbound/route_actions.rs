@@ -31,115 +31,115 @@ use crate::worker::Worker;
 pub(super) struct MatchedRouteActions {
     routes: Arc<ServiceRoutes>,
     /// The index of the route, or `None` for the default route.
-    at: Option<usize>,
+    route_index: Option<usize>,
     /// The request's `Origin` header, if the route has a CORS policy.
     origin: Option<Vec<u8>>,
     /// The injected bandwidth limit, for both directions.
-    held: Option<Bandwidth>,
+    bandwidth: Option<Bandwidth>,
     /// Set if a mirrored request is waiting for this one to finish.
-    under_way: Option<MirrorHold>,
+    mirror_hold: Option<MirrorHold>,
 }
 
 /// The result of applying the route actions to a request.
 pub(super) enum ActionOutcome {
     /// Send the request with this body.
-    Goes(ProxyBody),
+    Forward(ProxyBody),
     /// Return this response without sending the request.
-    Answered(Response<ProxyBody>),
+    Respond(Response<ProxyBody>),
 }
 
 impl MatchedRouteActions {
-    /// Returns the actions of `found`, one of `routes`, for requests from `source`, or `None` if
+    /// Returns the actions of `selection`, one of `routes`, for requests from `source`, or `None` if
     /// the route only forwards.
     pub(super) fn for_route(
-        routes: &Arc<ServiceRoutes>, found: &RouteSelection<'_>, source: &CallerIdentity,
+        routes: &Arc<ServiceRoutes>, selection: &RouteSelection<'_>, source: &CallerIdentity,
     ) -> Option<Box<Self>> {
-        let plain = found.steering().is_none_or(RouteActions::is_empty);
-        if plain && found.fault(routes, &source.id).is_none() {
+        let plain = selection.steering().is_none_or(RouteActions::is_empty);
+        if plain && selection.fault(routes, &source.id).is_none() {
             return None;
         }
-        let at = match found {
+        let route_index = match selection {
             RouteSelection::Route(route) => usize::try_from(route.index).ok(),
             RouteSelection::Default => None,
         };
         let routes = Arc::clone(routes);
-        Some(Box::new(Self { routes, at, origin: None, held: None, under_way: None }))
+        Some(Box::new(Self { routes, route_index, origin: None, bandwidth: None, mirror_hold: None }))
     }
 
     fn route(&self) -> Option<&CompiledRoute> {
-        self.at.and_then(|at| self.routes.routes.get(at))
+        self.route_index.and_then(|route_index| self.routes.routes.get(route_index))
     }
 
     fn cors(&self) -> Option<&Cors> {
         self.route().and_then(|route| route.steering.cors.as_ref())
     }
 
-    /// Applies the actions that run before the request is sent according to `plan`.
+    /// Applies the actions that run before the request is sent according to `decision`.
     pub(super) async fn apply_to_request(
-        &mut self, proxy: &Arc<Worker>, source: &CallerIdentity, plan: &mut RouteDecision,
-        (asked, marks): (&mut NormalizedRequest, &mut RequestFlags), body: ProxyBody,
+        &mut self, worker: &Arc<Worker>, source: &CallerIdentity, decision: &mut RouteDecision,
+        (request, flags): (&mut NormalizedRequest, &mut RequestFlags), body: ProxyBody,
     ) -> Result<ActionOutcome, RequestError> {
         if self.cors().is_some() {
-            self.origin = asked.head.fields.get("origin").map(<[u8]>::to_vec);
+            self.origin = request.head.fields.get("origin").map(<[u8]>::to_vec);
         }
-        if let Some(answer) = self.preflight_response(asked) {
-            marks.add(RequestFlags::ANSWERED);
-            return Ok(ActionOutcome::Answered(answer));
+        if let Some(response) = self.preflight_response(request) {
+            flags.add(RequestFlags::ANSWERED);
+            return Ok(ActionOutcome::Respond(response));
         }
-        let called = &self.routes.service;
-        let found = self.route().map_or(RouteSelection::Default, RouteSelection::Route);
+        let requested_service = &self.routes.service;
+        let selection = self.route().map_or(RouteSelection::Default, RouteSelection::Route);
         let mut body = body;
-        if let Some(fault) = found.fault(&self.routes, &source.id) {
-            let dst = called.as_str();
-            let (left, held) = inject_fault(proxy, source, dst, fault, plan.timeout, marks).await?;
-            plan.is_hurried |= left < plan.timeout || held.is_some();
-            (plan.timeout, self.held) = (left, held);
-            if let Some(held) = held {
-                body = body.with_bandwidth_limit(held);
+        if let Some(fault) = selection.fault(&self.routes, &source.id) {
+            let dst = requested_service.as_str();
+            let (remaining, bandwidth) = inject_fault(worker, source, dst, fault, decision.timeout, flags).await?;
+            decision.is_timeout_shortened |= remaining < decision.timeout || bandwidth.is_some();
+            (decision.timeout, self.bandwidth) = (remaining, bandwidth);
+            if let Some(bandwidth) = bandwidth {
+                body = body.with_bandwidth_limit(bandwidth);
             }
         }
-        let Some(route) = self.route() else { return Ok(ActionOutcome::Goes(body)) };
-        let RouteActions { answer, rewrite, headers, mirror, cors: _, fault: _ } = &route.steering;
-        if let Some(answer) = answer {
-            marks.add(RequestFlags::ANSWERED);
-            return Ok(ActionOutcome::Answered(
-                self.apply_to_response(local_response(answer, asked)?),
+        let Some(route) = self.route() else { return Ok(ActionOutcome::Forward(body)) };
+        let RouteActions { answer: response, rewrite, headers, mirror, cors: _, fault: _ } = &route.steering;
+        if let Some(response) = response {
+            flags.add(RequestFlags::ANSWERED);
+            return Ok(ActionOutcome::Respond(
+                self.apply_to_response(local_response(response, request)?),
             ));
         }
         if let Some(rewrite) = rewrite {
-            marks.add(RequestFlags::REWRITTEN);
-            apply_rewrite(rewrite, route, asked)?;
+            flags.add(RequestFlags::REWRITTEN);
+            apply_rewrite(rewrite, route, request)?;
         }
-        apply_header_changes(&mut asked.head.fields, &headers.request)
-            .map_err(|why| route_action_error(&why))?;
-        let mirror = mirror.as_ref().filter(|_| asked.head.upgrade.is_empty());
-        let draw = || proxy.route_state.draw(Draw::Mirror);
+        apply_header_changes(&mut request.head.fields, &headers.request)
+            .map_err(|error| route_action_error(&error))?;
+        let mirror = mirror.as_ref().filter(|_| request.head.upgrade.is_empty());
+        let draw = || worker.route_state.draw(Draw::Mirror);
         if let Some(mirror) = mirror.filter(|mirror| mirror.percent.takes(draw())) {
-            marks.add(RequestFlags::MIRRORED);
+            flags.add(RequestFlags::MIRRORED);
             let copied =
-                mirror::start_mirror(proxy, source, (called, plan), mirror, &asked.head, body);
-            (body, self.under_way) = copied;
+                mirror::start_mirror(worker, source, (requested_service, decision), mirror, &request.head, body);
+            (body, self.mirror_hold) = copied;
         }
-        Ok(ActionOutcome::Goes(body))
+        Ok(ActionOutcome::Forward(body))
     }
 
     /// Returns the response to a CORS preflight request, or `None` for any other request.
-    fn preflight_response(&self, asked: &NormalizedRequest) -> Option<Response<ProxyBody>> {
+    fn preflight_response(&self, request: &NormalizedRequest) -> Option<Response<ProxyBody>> {
         self.cors()?;
-        let headers: Vec<_> = asked.head.fields.pairs().collect();
-        let (method, path) = (asked.head.method.as_str(), asked.path());
+        let headers: Vec<_> = request.head.fields.pairs().collect();
+        let (method, path) = (request.head.method.as_str(), request.path());
         preflight(&HttpRequest { method, path, headers: &headers })?;
-        let mut answer = Response::new(StatusCode::NO_CONTENT, ProxyBody::empty());
-        self.set_cors_headers(&mut answer.fields, true);
-        Some(answer)
+        let mut response = Response::new(StatusCode::NO_CONTENT, ProxyBody::empty());
+        self.set_cors_headers(&mut response.fields, true);
+        Some(response)
     }
 
     /// Applies the actions that affect the response.
     pub(super) fn apply_to_response(
         &self, mut response: Response<ProxyBody>,
     ) -> Response<ProxyBody> {
-        if let Some(held) = self.held {
-            response = response.map(|body| body.with_bandwidth_limit(held));
+        if let Some(bandwidth) = self.bandwidth {
+            response = response.map(|body| body.with_bandwidth_limit(bandwidth));
         }
         if let Some(route) = self.route() {
             if let Err(error) =
@@ -169,26 +169,26 @@ impl MatchedRouteActions {
     }
 }
 
-fn route_action_error(why: &dyn std::fmt::Display) -> RequestError {
+fn route_action_error(reason: &dyn std::fmt::Display) -> RequestError {
     RequestError::BadRequest(format!("the route's changes make the request invalid: {why}"))
 }
 
 fn apply_rewrite(
-    rewrite: &Rewrite, route: &CompiledRoute, asked: &mut NormalizedRequest,
+    rewrite: &Rewrite, route: &CompiledRoute, request: &mut NormalizedRequest,
 ) -> Result<(), RequestError> {
     let path =
-        rewrite.path(&route.matches.path, asked.path()).map_err(|why| route_action_error(&why))?;
-    if let Some(path) = path.filter(|_| asked.target() != "*") {
+        rewrite.path(&route.matches.path, request.path()).map_err(|error| route_action_error(&error))?;
+    if let Some(path) = path.filter(|_| request.target() != "*") {
         // The unchanged part of the path keeps its spelling, if that does not change the result.
-        let spliced = rewrite.splice(&route.matches.path, path_of(asked.target()));
+        let spliced = rewrite.splice(&route.matches.path, path_of(request.target()));
         let target = spliced.filter(|spliced| visible_path(spliced) == path).unwrap_or(path)
-            + asked.query_suffix();
-        asked.canonical.set_target(&target);
-        asked.head.path = Some(target);
+            + request.query_suffix();
+        request.canonical.set_target(&target);
+        request.head.path = Some(target);
     }
     if let Some(host) = &rewrite.host {
-        asked.head.authority = Some(host.clone());
-        asked.canonical.clear_authority();
+        request.head.authority = Some(host.clone());
+        request.canonical.clear_authority();
     }
     Ok(())
 }
@@ -210,39 +210,39 @@ pub fn fuzz_change(fields: &mut Fields, changes: &FieldChanges) -> bool {
 
 /// Builds a route's redirect or direct response.
 fn local_response(
-    answer: &DirectResponse, asked: &NormalizedRequest,
+    action: &DirectResponse, request: &NormalizedRequest,
 ) -> Result<Response<ProxyBody>, RequestError> {
-    match answer {
+    match action {
         DirectResponse::Redirect(redirect) => {
             let mut response = Response::new(status(redirect.status)?, ProxyBody::empty());
             // Use the canonical path, because a browser would treat `//host` or `/\host` as another
             // site.
-            path::canonical_with(path_of(asked.target()), &Escapes::ALL)
-                .map_err(|why| route_action_error(&why))?;
+            path::canonical_with(path_of(request.target()), &Escapes::ALL)
+                .map_err(|error| route_action_error(&error))?;
             let location =
-                redirect.location(asked.authority(), &asked.canonical.target(asked.target()));
+                redirect.location(request.authority(), &request.canonical.target(request.target()));
             response
                 .fields
                 .append(b"location", &Target::encode_latin1(&location))
-                .map_err(|why| route_action_error(&why))?;
+                .map_err(|error| route_action_error(&error))?;
             Ok(response)
         }
-        DirectResponse::Respond(answer) => direct_response(answer),
+        DirectResponse::Respond(action) => direct_response(action),
     }
 }
 
 /// Builds a direct response from policy.
-pub(super) fn direct_response(answer: &Respond) -> Result<Response<ProxyBody>, RequestError> {
-    let Respond { status: code, body, headers } = answer;
+pub(super) fn direct_response(respond: &Respond) -> Result<Response<ProxyBody>, RequestError> {
+    let Respond { status: code, body, headers } = respond;
     let mut response = Response::new(status(*code)?, ProxyBody::from_bytes(body.clone()));
     if !body.is_empty() {
         response.fields.set(name::CONTENT_TYPE, b"text/plain; charset=utf-8");
     }
     let set = FieldChanges { set: headers.clone(), ..FieldChanges::default() };
-    apply_header_changes(&mut response.fields, &set).map_err(|why| route_action_error(&why))?;
+    apply_header_changes(&mut response.fields, &set).map_err(|error| route_action_error(&error))?;
     Ok(response)
 }
 
 fn status(code: u16) -> Result<StatusCode, RequestError> {
-    StatusCode::from_u16(code).map_err(|why| route_action_error(&why))
+    StatusCode::from_u16(code).map_err(|error| route_action_error(&error))
 }

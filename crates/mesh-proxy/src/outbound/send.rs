@@ -40,26 +40,26 @@ const STALE_LINKS_MAX: usize = 4;
 #[derive(Clone, Copy, Debug)]
 pub(super) struct AttemptDeadline {
     /// When the attempt times out.
-    pub(super) by: Instant,
+    pub(super) expires_at: Instant,
     /// The time that the attempt was given.
-    pub(super) allowed: Duration,
+    pub(super) timeout: Duration,
     /// Whether that is less than policy gives each attempt. A timeout then does not count against
     /// the endpoint.
-    pub(super) is_cut: bool,
+    pub(super) is_shortened: bool,
     /// Whether the timeout starts at the end of the request body, as long as the upload makes
     /// progress.
-    pub(super) from_end: bool,
+    pub(super) starts_after_upload: bool,
 }
 
 impl AttemptDeadline {
-    pub(super) fn new(by: Instant, allowed: Duration) -> Self {
-        Self { by, allowed, is_cut: false, from_end: false }
+    pub(super) fn new(expires_at: Instant, timeout: Duration) -> Self {
+        Self { expires_at, timeout, is_shortened: false, starts_after_upload: false }
     }
 }
 
 /// A failed attempt, with its outcome and the body if it is still unread.
 pub(super) struct FailedAttempt {
-    pub(super) refusal: RequestError,
+    pub(super) error: RequestError,
     pub(super) body: Option<Box<ProxyBody>>,
     /// The outcome, or `None` if no other endpoint could do better.
     pub(super) outcome: Option<Outcome>,
@@ -69,8 +69,8 @@ pub(super) struct FailedAttempt {
 }
 
 impl FailedAttempt {
-    fn new(refusal: RequestError, outcome: Option<Outcome>, body: Option<ProxyBody>) -> Self {
-        Self { refusal, outcome, body: body.map(Box::new), stale: false }
+    fn new(error: RequestError, outcome: Option<Outcome>, body: Option<ProxyBody>) -> Self {
+        Self { error, outcome, body: body.map(Box::new), stale: false }
     }
 }
 
@@ -89,25 +89,25 @@ pub(super) fn outcome_of(response: &Response<ProxyBody>) -> Outcome {
 }
 
 impl OutboundRequest<'_> {
-    /// Sends one attempt to `endpoint`, which must respond within `limit`.
+    /// Sends one attempt to `endpoint`, which must respond within `deadline`.
     pub(super) async fn send_to(
-        &self, endpoint: &Endpoint, head: &RequestHead, body: ProxyBody, limit: AttemptDeadline,
+        &self, endpoint: &Endpoint, head: &RequestHead, body: ProxyBody, deadline: AttemptDeadline,
     ) -> Result<Response<ProxyBody>, FailedAttempt> {
-        let mut flight = self.proxy.endpoints.begin(&self.plan.service, endpoint);
+        let mut in_flight = self.worker.balancer.begin(&self.decision.service, endpoint);
         let attempt = self.begin_outlier_attempt(endpoint);
-        let local = endpoint.node == self.plan.snapshot.host.node;
-        let upload = body.activity().filter(|_| limit.from_end).map(|moved| Upload {
-            moved,
+        let local = endpoint.node == self.decision.snapshot.host.node;
+        let upload = body.activity().filter(|_| deadline.starts_after_upload).map(|activity| Upload {
+            activity,
             idle: self.stream_timeouts().idle,
             expects_continue: head.fields.contains(name::EXPECT),
         });
-        let moved = upload
+        let activity = upload
             .as_ref()
             .filter(|upload| upload.expects_continue)
-            .map(|upload| upload.moved.clone());
-        let interim = &ContinueObserver { client: self.client.interim, moved };
+            .map(|upload| upload.activity.clone());
+        let interim = &ContinueObserver { client: self.client.interim, activity };
         if let Some(bound) = self.client.bound {
-            bound.pin(&self.plan.service, endpoint);
+            bound.pin(&self.decision.service, endpoint);
         }
         let sent = {
             let sending = pin!(async {
@@ -115,79 +115,79 @@ impl OutboundRequest<'_> {
                     // Boxed, so that requests to other hosts do not carry this future's state.
                     Box::pin(self.send_in_process(head, body, interim)).await
                 } else {
-                    self.send_over_link(endpoint, (head, interim), body, &flight).await
+                    self.send_over_link(endpoint, (head, interim), body, &in_flight).await
                 }
             });
-            within_deadline(sending, limit, upload).await
+            within_deadline(sending, deadline, upload).await
         };
-        let sent = sent.unwrap_or_else(|late| {
-            if late == TimeoutCause::Client {
+        let sent = sent.unwrap_or_else(|cause| {
+            if cause == TimeoutCause::Client {
                 return Err(FailedAttempt::new(
                     RequestError::Rejected(PAUSED_TOO_LONG),
                     None,
                     None,
                 ));
             }
-            let ms = u64::try_from(limit.allowed.as_millis()).unwrap_or(u64::MAX);
-            let refusal = RequestError::Timeout { what: self.plan.service.to_string(), ms };
-            Err(FailedAttempt::new(refusal, Some(Outcome::TooSlow), None))
+            let ms = u64::try_from(deadline.timeout.as_millis()).unwrap_or(u64::MAX);
+            let error = RequestError::Timeout { what: self.decision.service.to_string(), ms };
+            Err(FailedAttempt::new(error, Some(Outcome::TooSlow), None))
         });
         if let Some(wait) = sent.as_ref().ok().and_then(headers::retry_after) {
-            self.proxy.endpoints.back_off(&flight, wait);
+            self.worker.balancer.back_off(&in_flight, wait);
         }
         if let Err(FailedAttempt { outcome: Some(Outcome::Unseen), .. }) = &sent
-            && self.plan.snapshot.outside(&self.plan.service).is_some()
+            && self.decision.snapshot.outside(&self.decision.service).is_some()
         {
             // External endpoints have no health checks.
-            self.proxy.endpoints.back_off(&flight, UNREACHABLE_COOLDOWN);
+            self.worker.balancer.back_off(&in_flight, UNREACHABLE_COOLDOWN);
         }
         let outcome = match &sent {
             Ok(response) if attempt.is_some() => Some(outcome_of(response)),
             // A missing caller certificate is not the endpoint's fault.
-            Ok(_) | Err(FailedAttempt { refusal: RequestError::NoIdentity(_), .. }) => None,
-            Err(why) => why.outcome,
+            Ok(_) | Err(FailedAttempt { error: RequestError::NoIdentity(_), .. }) => None,
+            Err(reason) => reason.outcome,
         };
-        let is_cut = |outcome| limit.is_cut && outcome == Outcome::TooSlow;
+        let is_shortened = |outcome| deadline.is_shortened && outcome == Outcome::TooSlow;
         // An attempt that had its full per-attempt timeout was slow, however short the caller's
         // deadline is.
-        let is_own = |outcome| limit.by >= self.deadline && self.is_caller_deadline(outcome);
-        let outcome = outcome.filter(|outcome| !is_own(*outcome) && !is_cut(*outcome));
+        let is_caller_timeout = |outcome| deadline.expires_at >= self.deadline && self.is_caller_deadline(outcome);
+        let outcome = outcome.filter(|outcome| !is_caller_timeout(*outcome) && !is_shortened(*outcome));
         match &sent {
             // How quickly the mesh rejects this caller says nothing about the endpoint's latency
             // for others.
             Ok(Response { status, fields, .. })
                 if status.is_client_error() && fields.contains(ERROR_HEADER) =>
             {
-                flight.record_rejected();
+                in_flight.record_rejected();
             }
-            Ok(response) => flight.done(!self.is_failure_response(response)),
-            Err(_) if outcome == Some(Outcome::Unseen) => flight.record_not_sent(),
-            Err(_) if outcome.is_some() => flight.done(false),
+            Ok(response) => in_flight.done(!self.is_failure_response(response)),
+            Err(_) if outcome == Some(Outcome::Unseen) => in_flight.record_not_sent(),
+            Err(_) if outcome.is_some() => in_flight.done(false),
             Err(_) => {}
         }
         if let (Some(attempt), Some(outcome)) = (attempt, outcome) {
-            let is_open = sent.as_ref().is_ok_and(grpc::is_status_pending);
-            flight.observe_body(if is_open { attempt.defer() } else { attempt.finish(outcome) });
+            let is_status_pending = sent.as_ref().is_ok_and(grpc::is_status_pending);
+            in_flight.observe_body(if is_status_pending { attempt.defer() } else { attempt.finish(outcome) });
         }
         sent.map(|mut response| {
-            flight.set_app_time(headers::app_time_us(&response.fields).unwrap_or_default());
+            in_flight.set_app_time(headers::app_time_us(&response.fields).unwrap_or_default());
             if response.status == StatusCode::SWITCHING_PROTOCOLS {
                 headers::switching_to_client(&mut response.fields, Upgrade::WebSocket.as_str());
             } else {
                 headers::prepare_response(&mut response.fields);
             }
-            response.map(|body| body.with_in_flight(flight))
+            response.map(|body| body.with_in_flight(in_flight))
         })
     }
 
     /// Returns whether a response should steer traffic away from the endpoint even if it was fast,
     /// because it failed or the service is overloaded.
     fn is_failure_response(&self, response: &Response<ProxyBody>) -> bool {
-        let protocol = self.plan.routes.protocol.unwrap_or_default();
-        let is_over = matches!(protocol, Protocol::Http2 | Protocol::Grpc);
+        let protocol = self.decision.routes.protocol.unwrap_or_default();
+        let is_http2 = matches!(protocol, Protocol::Http2 | Protocol::Grpc);
         response.status.is_server_error()
             || response.status == StatusCode::TOO_MANY_REQUESTS
-            || (is_over && grpc::is_failed_or_exhausted(&response.fields))
+            || (is_http2 && grpc::is_failed_or_exhausted(&response.fields))
     }
 
     /// Sends to an instance on this host or to an external service, by running the inbound stages
@@ -196,15 +196,15 @@ impl OutboundRequest<'_> {
     async fn send_in_process(
         &self, head: &RequestHead, body: ProxyBody, interim: &dyn Interim,
     ) -> Result<Response<ProxyBody>, FailedAttempt> {
-        let end = body.is_end();
+        let is_end = body.is_end();
         // A request that `handle_inbound` rejects never reached the application. It can be retried
         // if it has no body.
-        let keep = |refusal| {
-            FailedAttempt::new(refusal, Some(Outcome::Unseen), end.then(ProxyBody::empty))
+        let not_sent = |error| {
+            FailedAttempt::new(error, Some(Outcome::Unseen), is_end.then(ProxyBody::empty))
         };
-        let RouteDecision { snapshot, service, .. } = self.plan;
+        let RouteDecision { snapshot, service, .. } = self.decision;
         let peer =
-            self.proxy.check_local_certificates(self.source, service, snapshot).map_err(keep)?;
+            self.worker.check_local_certificates(self.source, service, snapshot).map_err(not_sent)?;
         // Cloned, because another attempt may need the head again.
         let path = message::Target::path(head.path.clone().unwrap_or_default());
         let mut request = Request::new(head.method.clone(), path, body);
@@ -213,52 +213,52 @@ impl OutboundRequest<'_> {
             &mut request,
             head.authority.as_deref().unwrap_or_default(),
         );
-        let canonical = canonical.map_err(|refusal| FailedAttempt::new(refusal, None, None))?;
+        let canonical = canonical.map_err(|error| FailedAttempt::new(error, None, None))?;
         let (target, upgrade, interim) = (&head.target, &*head.upgrade, &headers::FromApp(interim));
-        let arrival = InboundContext { peer: &peer, service, target, upgrade, interim, link: None };
-        let answering = self.proxy.handle_inbound(&arrival, request, canonical);
-        Ok(match answering.await.map_err(keep)? {
+        let context = InboundContext { peer: &peer, service, target, upgrade, interim, link: None };
+        let handling = self.worker.handle_inbound(&context, request, canonical);
+        Ok(match handling.await.map_err(not_sent)? {
             InboundResponse::Http(response) => response,
-            InboundResponse::Switched(response) => {
-                response.map(|taken| self.upgraded_body(UpstreamStream::Here(Box::new(taken))))
+            InboundResponse::Upgraded(response) => {
+                response.map(|app_stream| self.upgraded_body(UpstreamStream::Local(Box::new(app_stream))))
             }
         })
     }
 
     async fn send_over_link(
         &self, endpoint: &Endpoint, head: (&RequestHead, &dyn Interim), body: ProxyBody,
-        flight: &InFlight,
+        in_flight: &InFlight,
     ) -> Result<Response<ProxyBody>, FailedAttempt> {
         let key = LinkKey {
             source: self.source.id.clone(),
-            destination: self.plan.snapshot.host.service_id(&self.plan.service),
+            destination: self.decision.snapshot.host.service_id(&self.decision.service),
             address: endpoint.address,
         };
-        if let Err(refusal) = self.proxy.check_caller_certificate(self.source) {
-            return Err(FailedAttempt::new(refusal, None, None));
+        if let Err(error) = self.worker.check_caller_certificate(self.source) {
+            return Err(FailedAttempt::new(error, None, None));
         }
-        let mut sent = self.send_on_link(&key, head, body, flight).await;
+        let mut sent = self.send_on_link(&key, head, body, in_flight).await;
         for _ in 0..STALE_LINKS_MAX {
             let body = match sent {
                 Err(FailedAttempt { body: Some(body), stale: true, .. }) => body,
                 sent => return sent,
             };
             // Time lost on the previous link says nothing about the endpoint.
-            flight.link_ready();
-            sent = self.send_on_link(&key, head, *body, flight).await;
+            in_flight.link_ready();
+            sent = self.send_on_link(&key, head, *body, in_flight).await;
         }
         sent
     }
 
     async fn send_on_link(
         &self, key: &LinkKey, (head, interim): (&RequestHead, &dyn Interim), mut body: ProxyBody,
-        flight: &InFlight,
+        in_flight: &InFlight,
     ) -> Result<Response<ProxyBody>, FailedAttempt> {
-        let link = match self.proxy.links.get_link(key, &self.source.svid, self.plan.connect).await
+        let link = match self.worker.links.get_link(key, &self.source.svid, self.decision.connect_timeout).await
         {
             Ok((link, waited)) => {
                 if waited {
-                    flight.link_ready();
+                    in_flight.link_ready();
                 }
                 link
             }
@@ -266,16 +266,16 @@ impl OutboundRequest<'_> {
                 return Err(FailedAttempt::new(refusal, Some(Outcome::Unseen), Some(body)));
             }
         };
-        let failed = |why: &LinkError, body: Option<ProxyBody>| {
-            let refusal = self.link_error(why);
-            let outcome = match why {
-                why if why.is_overload() => Outcome::Crowded,
-                why if why.unprocessed() => Outcome::Unseen,
+        let failed = |cause: &LinkError, body: Option<ProxyBody>| {
+            let refusal = self.link_error(cause);
+            let outcome = match cause {
+                cause if cause.is_overload() => Outcome::Crowded,
+                cause if cause.unprocessed() => Outcome::Unseen,
                 _ => Outcome::Broken,
             };
             let outcome = Some(outcome).filter(|_| !matches!(refusal, RequestError::Rejected(_)));
-            let body = body.filter(|_| why.unprocessed()).map(Box::new);
-            FailedAttempt { refusal, outcome, body, stale: !link.is_open() }
+            let body = body.filter(|_| cause.unprocessed()).map(Box::new);
+            FailedAttempt { error: refusal, outcome, body, stale: !link.is_open() }
         };
         let mut adapted = None;
         if !link.is_extended() {
@@ -288,12 +288,12 @@ impl OutboundRequest<'_> {
                 .map(Box::new);
         }
         let head = adapted.as_deref().unwrap_or(head);
-        let (end, offers_upgrade) = (body.is_end(), !head.upgrade.is_empty());
-        let (mut sink, mut answer) = match link.open_http(head, end && !offers_upgrade) {
-            Ok(open) => open,
-            Err(why) => return Err(failed(&why, Some(body))),
+        let (is_end, offers_upgrade) = (body.is_end(), !head.upgrade.is_empty());
+        let (mut sink, mut response) = match link.open_http(head, is_end && !offers_upgrade) {
+            Ok(upgrade_sink) => upgrade_sink,
+            Err(cause) => return Err(failed(&cause, Some(body))),
         };
-        let mut open = None;
+        let mut upgrade_sink = None;
         if offers_upgrade {
             // The body is fully buffered. After it, the stream stays open for the new protocol.
             while let Some(Ok(Part::Data(data))) = poll_fn(|cx| body.poll_part(cx)).await {
@@ -302,8 +302,8 @@ impl OutboundRequest<'_> {
                     break;
                 }
             }
-            open = Some(sink);
-        } else if !end {
+            upgrade_sink = Some(sink);
+        } else if !is_end {
             // This ends with the exchange, because finishing or dropping the response ends the
             // stream.
             let mut sending = Box::pin(async move {
@@ -313,17 +313,17 @@ impl OutboundRequest<'_> {
             });
             // Most bodies have already arrived and need no task of their own.
             if poll_fn(|cx| Poll::Ready(sending.as_mut().poll(cx))).await.is_pending() {
-                self.proxy.spawn(sending);
+                self.worker.spawn(sending);
             }
         }
         let inform = |mut head: ResponseHead| {
             headers::prepare_response(&mut head.fields);
             interim.send(head.status, head.fields);
         };
-        match poll_fn(|cx| answer.poll_final(cx, inform)).await {
-            Ok((answer, body)) => self.wrap_link_response(&head.method, answer, body, open),
+        match poll_fn(|cx| response.poll_final(cx, inform)).await {
+            Ok((response, body)) => self.wrap_link_response(&head.method, response, body, upgrade_sink),
             // A request without a body can be sent again. A body has been consumed.
-            Err(why) => Err(failed(&why, end.then(ProxyBody::empty))),
+            Err(cause) => Err(failed(&cause, is_end.then(ProxyBody::empty))),
         }
     }
 
@@ -336,12 +336,12 @@ impl OutboundRequest<'_> {
             || matches!(head.status, StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED);
         let body = match (head.status, sink) {
             (StatusCode::SWITCHING_PROTOCOLS, Some(sink)) => {
-                self.upgraded_body(UpstreamStream::There(LinkStream::new(sink, body)))
+                self.upgraded_body(UpstreamStream::Remote(LinkStream::new(sink, body)))
             }
             // The request offered no upgrade.
             (StatusCode::SWITCHING_PROTOCOLS, None) => {
-                let why = "101 to a request that offered no upgrade";
-                let refusal = RequestError::rejected_response(self.plan.service.as_str(), why);
+                let reason = "101 to a request that offered no upgrade";
+                let refusal = RequestError::rejected_response(self.decision.service.as_str(), reason);
                 return Err(FailedAttempt::new(refusal, Some(Outcome::Broken), None));
             }
             (_, sink) => {
@@ -354,28 +354,28 @@ impl OutboundRequest<'_> {
         Ok(Response { status: head.status, fields: head.fields, body })
     }
 
-    fn upgraded_body(&self, carried: UpstreamStream) -> ProxyBody {
-        let lasting = self.stream_timeouts();
-        let service = self.plan.service.clone();
+    fn upgraded_body(&self, stream: UpstreamStream) -> ProxyBody {
+        let timeouts = self.stream_timeouts();
+        let service = self.decision.service.clone();
         ProxyBody::switched(UpgradedStream {
-            carried,
+            stream,
             service,
-            lasting,
+            timeouts,
             bandwidth: None,
-            place: None,
+            permit: None,
         })
     }
 
-    fn link_error(&self, why: &LinkError) -> RequestError {
-        tracing::debug!(service = %self.plan.service, %why, "request failed on the link");
-        if let LinkError::HeadTooLarge { .. } | LinkError::TooManyHeaders { .. } = why {
+    fn link_error(&self, error: &LinkError) -> RequestError {
+        tracing::debug!(service = %self.decision.service, why = %error, "request failed on the link");
+        if let LinkError::HeadTooLarge { .. } | LinkError::TooManyHeaders { .. } = error {
             RequestError::Rejected(Reject::too_large(
                 "headers are larger than the agent of the called service accepts",
             ))
-        } else if why.unprocessed() {
-            RequestError::Connect(self.plan.service.to_string())
+        } else if error.unprocessed() {
+            RequestError::Connect(self.decision.service.to_string())
         } else {
-            RequestError::closed_before_response(self.plan.service.as_str())
+            RequestError::closed_before_response(self.decision.service.as_str())
         }
     }
 }

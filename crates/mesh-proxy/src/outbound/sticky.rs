@@ -24,7 +24,7 @@ impl SessionAffinity {
     pub(super) fn of(
         balance: &Balance, (caller, node): (&SpiffeId, &NodeName), fields: Option<&Fields>,
     ) -> Self {
-        let by = |value: &[u8]| Some(hash([value]));
+        let key_of = |value: &[u8]| Some(hash([value]));
         match (balance.by.key(), fields) {
             (None, _) | (Some(HashKey::Header(_) | HashKey::Cookie { .. }), None) => {
                 Self::default()
@@ -35,12 +35,12 @@ impl SessionAffinity {
                 Self { key, cookie: None }
             }
             (Some(HashKey::Header(name)), Some(fields)) => {
-                Self { key: fields.get(name).and_then(by), cookie: None }
+                Self { key: fields.get(name).and_then(key_of), cookie: None }
             }
             (Some(HashKey::Cookie { name, ttl_ms }), Some(fields)) => match cookie(fields, name) {
-                Some(value) => Self { key: by(value), cookie: None },
+                Some(value) => Self { key: key_of(value), cookie: None },
                 None => random_cookie_value().map_or_else(Self::default, |value| Self {
-                    key: by(value.as_bytes()),
+                    key: key_of(value.as_bytes()),
                     cookie: Some(set_cookie(name, &value, *ttl_ms)),
                 }),
             },
@@ -54,9 +54,9 @@ impl SessionAffinity {
     }
 
     /// Adds the affinity cookie to a response, if the client needs one.
-    pub(super) fn add_cookie(&self, answer: &mut Fields) {
+    pub(super) fn add_cookie(&self, fields: &mut Fields) {
         if let Some(cookie) = &self.cookie
-            && let Err(error) = answer.append(SET_COOKIE, cookie.as_bytes())
+            && let Err(error) = fields.append(SET_COOKIE, cookie.as_bytes())
         {
             tracing::debug!(%error, "cannot add the session affinity cookie to the response");
         }

@@ -29,20 +29,20 @@ use crate::worker::Worker;
 
 /// Relays an upgraded connection from `src`. It counts as in flight until it ends.
 pub(super) async fn relay_upgraded(
-    proxy: &Arc<Worker>, caller: impl Transport,
-    (switched, _flight): (Box<UpgradedStream>, Option<InFlight>), src: String, close: &CloseSignal,
+    worker: &Arc<Worker>, caller: impl Transport,
+    (upgraded, _in_flight): (Box<UpgradedStream>, Option<InFlight>), src: String, close: &CloseSignal,
 ) {
-    let began = Instant::now();
-    let UpgradedStream { carried, service, lasting, bandwidth, place: _place } = *switched;
-    let _open = proxy.recorder.count_open_stream(Side::Outbound, &src, service.as_str());
+    let started_at = Instant::now();
+    let UpgradedStream { stream, service, timeouts, bandwidth, permit: _permit } = *upgraded;
+    let _open = worker.recorder.count_open_stream(Side::Outbound, &src, service.as_str());
     let (ended, copied) = match bandwidth {
-        None => relay(proxy, caller, carried, (lasting, close)).await,
+        None => relay(worker, caller, stream, (timeouts, close)).await,
         Some(rate) => {
-            Box::pin(relay(proxy, ThrottledIo::new(caller, rate), carried, (lasting, close))).await
+            Box::pin(relay(worker, ThrottledIo::new(caller, rate), stream, (timeouts, close))).await
         }
     };
-    proxy.recorder.observe(&RequestRecord {
-        took: began.elapsed(),
+    worker.recorder.observe(&RequestRecord {
+        duration: started_at.elapsed(),
         bytes: RelayedBytes::sizes(copied),
         ..RequestRecord::new(Side::Outbound, (&src, service.as_str()), ended)
     });
@@ -50,77 +50,77 @@ pub(super) async fn relay_upgraded(
 
 /// Serves one TCP connection to `service`, or closes it if it is rejected.
 pub(super) async fn serve(
-    proxy: &Arc<Worker>, caller: TcpStream, source: Result<CallerIdentity, RequestError>,
+    worker: &Arc<Worker>, caller: TcpStream, source: Result<CallerIdentity, RequestError>,
     mut service: ServiceName,
     routes: Result<(Arc<ProxySnapshot>, Arc<ServiceRoutes>), RequestError>, close: &CloseSignal,
 ) {
-    let began = Instant::now();
+    let started_at = Instant::now();
     let src = caller_name(&source).to_owned();
-    let mut marks = RequestFlags::default();
-    let carried = async {
+    let mut flags = RequestFlags::default();
+    let stream = async {
         let source = source?;
         let (snapshot, routes) = routes?;
         let bandwidth = match routes.fault {
-            Some(_) => inject_connection_fault(proxy, &source, &routes, &mut marks).await?,
+            Some(_) => inject_connection_fault(worker, &source, &routes, &mut flags).await?,
             None => None,
         };
-        let way = connect::route_tcp(proxy, &service, (snapshot, routes)).await?;
-        service = way.service.clone();
-        let lasting = StreamTimeouts::from_policy(way.resilience(), proxy.shared.limits.idle);
-        Ok((connect::connect(proxy, &source, &way).await?, bandwidth, lasting))
+        let decision = connect::route_tcp(worker, &service, (snapshot, routes)).await?;
+        service = decision.service.clone();
+        let timeouts = StreamTimeouts::from_policy(decision.resilience(), worker.shared.limits.idle);
+        Ok((connect::connect(worker, &source, &decision).await?, bandwidth, timeouts))
     };
     // Boxed, so that this state is freed once relaying starts.
-    let (ended, copied, refusal) = match Box::pin(carried).await {
-        Ok((connected, bandwidth, lasting)) => {
-            let EstablishedStream { carried, endpoint, instead, .. } = connected;
+    let (ended, copied, error) = match Box::pin(stream).await {
+        Ok((connected, bandwidth, timeouts)) => {
+            let EstablishedStream { stream, endpoint, fallback_service, .. } = connected;
             // Held until the connection ends.
-            let _held = (connected.flight, connected.place);
-            marks.add(connected.marks);
-            service = instead.unwrap_or(service);
-            let _open = proxy.recorder.count_open_stream(Side::Outbound, &src, service.as_str());
+            let _guards = (connected.in_flight, connected.permit);
+            flags.add(connected.flags);
+            service = fallback_service.unwrap_or(service);
+            let _open = worker.recorder.count_open_stream(Side::Outbound, &src, service.as_str());
             tracing::debug!(dst = %service, endpoint, "relaying connection");
             let (ended, copied) = match bandwidth {
-                None => relay(proxy, caller, carried, (lasting, close)).await,
+                None => relay(worker, caller, stream, (timeouts, close)).await,
                 Some(rate) => {
-                    let slowed = ThrottledIo::new(caller, rate);
-                    Box::pin(relay(proxy, slowed, carried, (lasting, close))).await
+                    let throttled = ThrottledIo::new(caller, rate);
+                    Box::pin(relay(worker, throttled, stream, (timeouts, close))).await
                 }
             };
             (ended, copied, None)
         }
-        Err(refusal) => ("refused", None, Some(refusal)),
+        Err(error) => ("refused", None, Some(error)),
     };
     // The callee's agent has already counted what its rules rejected.
-    let own = refusal.as_ref().filter(|refusal: &&RequestError| !refusal.is_counted_by_callee());
+    let uncounted_error = error.as_ref().filter(|error: &&RequestError| !error.is_counted_by_callee());
     let flow =
-        own.map(|refusal| Flow::outbound((&src, service.as_str()), None, None, Some(refusal)));
+        uncounted_error.map(|error| Flow::outbound((&src, service.as_str()), None, None, Some(error)));
     let record = RequestRecord {
-        refusal: refusal.as_ref(),
-        took: began.elapsed(),
+        error: error.as_ref(),
+        duration: started_at.elapsed(),
         bytes: RelayedBytes::sizes(copied),
         flow,
         ..RequestRecord::new(Side::Outbound, (&src, service.as_str()), ended)
     };
-    proxy.recorder.observe_with_flags(&record, marks);
+    worker.recorder.observe_with_flags(&record, flags);
 }
 
 fn relay<T: Transport>(
-    proxy: &Arc<Worker>, caller: T, carried: UpstreamStream,
-    (lasting, close): (StreamTimeouts, &CloseSignal),
+    worker: &Arc<Worker>, caller: T, carried: UpstreamStream,
+    (timeouts, close): (StreamTimeouts, &CloseSignal),
 ) -> impl Future<Output = (&'static str, Option<RelayedBytes>)> {
     // This is not an `async fn`, because that would store its arguments twice.
-    let (mut caller, moved) = tcp::counted(caller);
+    let (mut caller, activity) = tcp::counted(caller);
     async move {
         let (copied, ended) = match carried {
             // The inbound side counts the bytes.
-            UpstreamStream::Here(taken) => tokio::select! {
+            UpstreamStream::Local(app_stream) => tokio::select! {
                 // Boxed, so that connections to other hosts do not carry this future's state.
-                ended = Box::pin(proxy.relay_inbound(*taken, &mut caller)) => (None, ended),
+                ended = Box::pin(worker.relay_inbound(*app_stream, &mut caller)) => (None, ended),
                 () = close.closed() => (None, StreamEnd::Closed),
-                ended = moved.timed_out(lasting) => (None, ended),
+                ended = activity.timed_out(timeouts) => (None, ended),
             },
-            UpstreamStream::There(stream) => {
-                let (copied, ended) = tcp::copy(&mut caller, stream, (lasting, None), close).await;
+            UpstreamStream::Remote(stream) => {
+                let (copied, ended) = tcp::copy(&mut caller, stream, (timeouts, None), close).await;
                 (Some(copied), ended)
             }
         };

@@ -24,34 +24,34 @@ use crate::tcp::tunnel::UpgradedStream;
 use crate::telemetry::flags::RequestFlags;
 use crate::worker::Worker;
 
-/// Connects to the service that `request` names, and stores that service in `found` once it is
+/// Connects to the service that `request` names, and stores that service in `recorded_service` once it is
 /// known.
 pub(super) async fn open(
-    proxy: &Arc<Worker>, source: &CallerIdentity, targets: &TargetMode,
-    request: &Request<RecvBody>, (found, marks): (&mut Option<ServiceName>, &mut RequestFlags),
+    worker: &Arc<Worker>, source: &CallerIdentity, target_mode: &TargetMode,
+    request: &Request<RecvBody>, (recorded_service, flags): (&mut Option<ServiceName>, &mut RequestFlags),
 ) -> Result<Response<ProxyBody>, RequestError> {
     let host = normalize::connect_target_host(request)?;
-    let service = match targets {
-        TargetMode::ByHost => service_for_host(proxy, &host)?,
-        TargetMode::One(_) => {
-            let why = "CONNECT is only supported on the listener that routes by Host";
-            return Err(RequestError::BadRequest(why.to_owned()));
+    let service = match target_mode {
+        TargetMode::ByHost => service_for_host(worker, &host)?,
+        TargetMode::Fixed(_) => {
+            let reason = "CONNECT is only supported on the listener that routes by Host";
+            return Err(RequestError::BadRequest(reason.to_owned()));
         }
     };
-    let (snapshot, routes) = proxy.wait_for_routes(&service).await?;
-    *found = Some(service.clone());
+    let (snapshot, routes) = worker.wait_for_routes(&service).await?;
+    *recorded_service = Some(service.clone());
     let declared = routes.protocol.unwrap_or_default();
     if declared.is_http() {
         return Err(protocol_mismatch(&service, declared, "tcp"));
     }
-    let bandwidth = inject_connection_fault(proxy, source, &routes, marks).await?;
-    let way = connect::route_tcp(proxy, &service, (snapshot, routes)).await?;
-    let connected = connect::connect(proxy, source, &way).await?;
-    let EstablishedStream { carried, flight, place, instead, .. } = connected;
-    marks.add(connected.marks);
-    let lasting = StreamTimeouts::from_policy(way.resilience(), proxy.shared.limits.idle);
-    let service = instead.unwrap_or(way.service);
-    *found = Some(service.clone());
-    let body = ProxyBody::switched(UpgradedStream { carried, service, lasting, bandwidth, place });
-    Ok(Response::new(StatusCode::OK, body.with_in_flight(flight)))
+    let bandwidth = inject_connection_fault(worker, source, &routes, flags).await?;
+    let decision = connect::route_tcp(worker, &service, (snapshot, routes)).await?;
+    let connected = connect::connect(worker, source, &decision).await?;
+    let EstablishedStream { stream, in_flight, permit, fallback_service, .. } = connected;
+    flags.add(connected.flags);
+    let timeouts = StreamTimeouts::from_policy(decision.resilience(), worker.shared.limits.idle);
+    let service = fallback_service.unwrap_or(decision.service);
+    *recorded_service = Some(service.clone());
+    let body = ProxyBody::switched(UpgradedStream { stream, service, timeouts, bandwidth, permit });
+    Ok(Response::new(StatusCode::OK, body.with_in_flight(in_flight)))
 }

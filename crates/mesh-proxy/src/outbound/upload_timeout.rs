@@ -29,7 +29,7 @@ pub(super) enum TimeoutCause {
 
 /// The progress of a request body that is being sent.
 pub(super) struct Upload {
-    pub(super) moved: ActivityCounter,
+    pub(super) activity: ActivityCounter,
     /// How long the client may pause.
     pub(super) idle: Duration,
     /// Whether the client may be waiting for `100 Continue` before it starts.
@@ -39,45 +39,45 @@ pub(super) struct Upload {
 /// Forwards interim responses to the `client`. `100 Continue` counts as the start of its upload.
 pub(super) struct ContinueObserver<'a> {
     pub(super) client: &'a dyn Interim,
-    pub(super) moved: Option<ActivityCounter>,
+    pub(super) activity: Option<ActivityCounter>,
 }
 
 impl Interim for ContinueObserver<'_> {
     fn send(&self, status: StatusCode, fields: Fields) {
-        if let Some(moved) = self.moved.as_ref().filter(|_| status == StatusCode::CONTINUE) {
-            moved.add(1);
+        if let Some(activity) = self.activity.as_ref().filter(|_| status == StatusCode::CONTINUE) {
+            activity.add(1);
         }
         self.client.send(status, fields);
     }
 }
 
-/// Awaits `sending` within `limit`. With an `upload`, the timeout starts at the end of the body, or
+/// Awaits `sending` within `deadline`. With an `upload`, the timeout starts at the end of the body, or
 /// when the endpoint last accepted part of it. `sending` is borrowed so that it is not stored
 /// twice.
 pub(super) async fn within_deadline<T>(
-    mut sending: Pin<&mut impl Future<Output = T>>, limit: AttemptDeadline, upload: Option<Upload>,
+    mut sending: Pin<&mut impl Future<Output = T>>, deadline: AttemptDeadline, upload: Option<Upload>,
 ) -> Result<T, TimeoutCause> {
-    let (mut by, mut before, mut moved_at) = (limit.by, 0, None);
+    let (mut expires_at, mut last_count, mut last_progress_at) = (deadline.expires_at, 0, None);
     loop {
-        let look =
-            upload.as_ref().map(|upload| Instant::now() + (upload.idle / 8).min(limit.allowed));
-        if let Ok(sent) = timeout_at(look.map_or(by, |look| look.min(by)), sending.as_mut()).await {
+        let next_check =
+            upload.as_ref().map(|upload| Instant::now() + (upload.idle / 8).min(deadline.timeout));
+        if let Ok(sent) = timeout_at(next_check.map_or(expires_at, |next_check| next_check.min(expires_at)), sending.as_mut()).await {
             return Ok(sent);
         }
-        let Upload { moved, idle, expects_continue } =
+        let Upload { activity, idle, expects_continue } =
             upload.as_ref().ok_or(TimeoutCause::Endpoint)?;
-        let (now, count) = (Instant::now(), moved.get());
-        let has_moved = std::mem::replace(&mut before, count) != count;
+        let (now, count) = (Instant::now(), activity.get());
+        let has_progressed = std::mem::replace(&mut last_count, count) != count;
         let paused_since =
-            if has_moved { *moved_at.insert(now) } else { *moved_at.get_or_insert(now) };
-        let is_paused = moved.awaits_client() && (count > 0 || !expects_continue);
-        by = match moved.sent_at() {
-            Some(sent) => by.max(sent + limit.allowed),
+            if has_progressed { *last_progress_at.insert(now) } else { *last_progress_at.get_or_insert(now) };
+        let is_paused = activity.awaits_client() && (count > 0 || !expects_continue);
+        expires_at = match activity.sent_at() {
+            Some(sent) => expires_at.max(sent + deadline.timeout),
             None if is_paused && now - paused_since >= *idle => return Err(TimeoutCause::Client),
-            None if has_moved || is_paused => now + limit.allowed,
-            None => by,
+            None if has_progressed || is_paused => now + deadline.timeout,
+            None => expires_at,
         };
-        if by <= now {
+        if expires_at <= now {
             return Err(TimeoutCause::Endpoint);
         }
     }
@@ -87,13 +87,13 @@ pub(super) async fn within_deadline<T>(
 pub(super) async fn read_whole(
     mut body: ProxyBody, idle: Duration,
 ) -> Result<ProxyBody, RequestError> {
-    let mut whole = Vec::new();
+    let mut bytes = Vec::new();
     loop {
         let next = timeout(idle, poll_fn(|cx| body.poll_part(cx))).await;
         match next.map_err(|_| RequestError::Rejected(PAUSED_TOO_LONG))? {
-            Some(Ok(Part::Data(data))) => whole.extend_from_slice(&data),
-            Some(Ok(Part::Trailers(_))) | None => return Ok(ProxyBody::from_bytes(whole)),
-            Some(Err(why)) => return Err(RequestError::BadRequest(why.to_string())),
+            Some(Ok(Part::Data(data))) => bytes.extend_from_slice(&data),
+            Some(Ok(Part::Trailers(_))) | None => return Ok(ProxyBody::from_bytes(bytes)),
+            Some(Err(reason)) => return Err(RequestError::BadRequest(reason.to_string())),
         }
     }
 }
@@ -111,20 +111,20 @@ mod tests {
     async fn simulate_request(upload: u64, ends: bool, answer: u64) -> (u64, bool) {
         let (began, allowed) = (Instant::now(), Duration::from_secs(10));
         let limit = AttemptDeadline::new(began + allowed, allowed);
-        let moved = ActivityCounter::default();
+        let activity = ActivityCounter::default();
         let sending = async {
             for _ in 0..upload {
                 sleep(Duration::from_secs(1)).await;
-                moved.add(1);
+                activity.add(1);
             }
             if !ends {
                 std::future::pending::<()>().await;
             }
-            moved.mark_sent();
+            activity.mark_sent();
             sleep(Duration::from_secs(answer)).await;
         };
         let upload = Upload {
-            moved: moved.clone(),
+            activity: activity.clone(),
             idle: Duration::from_secs(3600),
             expects_continue: false,
         };
@@ -140,10 +140,10 @@ mod tests {
             (800, true, TimeoutCause::Endpoint, 10..=10),
         ];
         for (idle, expects_continue, late, seconds) in cases {
-            let (began, allowed, moved) =
+            let (began, allowed, activity) =
                 (Instant::now(), Duration::from_secs(10), ActivityCounter::default());
-            moved.set_awaits_client(true);
-            let upload = Upload { moved, idle: Duration::from_secs(idle), expects_continue };
+            activity.set_awaits_client(true);
+            let upload = Upload { activity, idle: Duration::from_secs(idle), expects_continue };
             let never = std::pin::pin!(std::future::pending::<()>());
             assert_eq!(
                 within_deadline(

@@ -22,14 +22,14 @@ impl ProxyHandle {
     /// drain timeout expires, and closes whatever remains.
     pub async fn stopped(self) {
         let drain = self.workers[0].shared.limits.drain;
-        let parting = self.workers[0].shared.close_idle.clone();
-        let over = async move {
-            let rest = IDLE_CLOSE_GRACE.min(drain);
-            sleep(rest).await;
-            parting.cancel();
-            sleep(drain - rest).await;
+        let close_idle = self.workers[0].shared.close_idle.clone();
+        let deadline = async move {
+            let grace = IDLE_CLOSE_GRACE.min(drain);
+            sleep(grace).await;
+            close_idle.cancel();
+            sleep(drain - grace).await;
         };
-        self.drained(over).await;
+        self.drained(deadline).await;
     }
 
     /// Waits until no TCP stream or upgraded connection (such as a WebSocket) is open. There is no
@@ -45,33 +45,33 @@ impl ProxyHandle {
     /// the next process.
     pub async fn closed(self) {
         let (workers, drain) = (self.workers.clone(), self.workers[0].shared.limits.drain);
-        let over = async move {
-            let rest = IDLE_CLOSE_GRACE.min(drain);
-            sleep(rest).await;
+        let deadline = async move {
+            let grace = IDLE_CLOSE_GRACE.min(drain);
+            sleep(grace).await;
             workers[0].shared.close_idle.cancel();
-            let calls_end = async {
-                sleep(CLOSING - rest).await;
-                let passing =
+            let requests_finished = async {
+                sleep(CLOSING - grace).await;
+                let open_connections =
                     || workers.iter().map(|worker| worker.connections.open_without_links()).sum();
-                while workers[0].recorder.metrics.open_streams() < passing() {
+                while workers[0].recorder.metrics.open_streams() < open_connections() {
                     sleep(DRAIN_POLL_INTERVAL).await;
                 }
             };
             // Give up at the drain timeout.
-            let _late = timeout(drain - rest, calls_end).await;
+            let _result = timeout(drain - grace, requests_finished).await;
         };
-        self.drained(over).await;
+        self.drained(deadline).await;
     }
 
-    /// Like `stopped`, but drains until `over` completes. Idle clients get one more response, which
+    /// Like `stopped`, but drains until `deadline` completes. Idle clients get one more response, which
     /// tells them to reconnect.
-    pub async fn drained(self, over: impl Future<Output = ()>) {
-        let Self { workers, threads, fixed, .. } = self;
+    pub async fn drained(self, deadline: impl Future<Output = ()>) {
+        let Self { workers, threads, fixed_listeners, .. } = self;
         let first = &workers[0];
         first.shared.closing.cancelled().await;
         first.shared.overload.close();
         first.shared.accepting.close();
-        drop(fixed);
+        drop(fixed_listeners);
         let draining = async {
             // The order matters: accepted connections must be registered first, and local callers
             // still need the links.
@@ -83,7 +83,7 @@ impl ProxyHandle {
         };
         let drained = tokio::select! {
             () = draining => true,
-            () = over => false,
+            () = deadline => false,
         };
         if !drained {
             let open: usize = workers.iter().map(|worker| worker.connections.open()).sum();

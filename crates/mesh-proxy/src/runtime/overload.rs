@@ -20,52 +20,52 @@ const OVERLOAD_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Monitors the process's resource usage until the worker stops.
 pub(crate) async fn monitor_overload(workers: Arc<[Arc<Worker>]>) {
-    let gate = &workers[0].shared.overload;
+    let state = &workers[0].shared.overload;
     let limits = memory_limits(Path::new(CGROUPS));
-    let mut shed = LoadShedder::default().step(resource_usage(&limits), 0);
+    let mut shedder = LoadShedder::default().step(resource_usage(&limits), 0);
     // The steps since the last measurement, and the number of connections that were open then.
-    let (mut steps, mut were_open) = (0, 0);
-    let (began, mut rest) = (Instant::now(), IdleTrim::default());
+    let (mut steps, mut last_open) = (0, 0);
+    let (started_at, mut idle_trim) = (Instant::now(), IdleTrim::default());
     loop {
         let open: usize =
             workers.iter().map(|worker| worker.connections.open_without_links()).sum();
         steps += 1;
-        if shed.is_due(steps, open.saturating_sub(were_open)) {
-            shed = shed.step(resource_usage(&limits), open);
-            (steps, were_open) = (0, open);
+        if shedder.is_due(steps, open.saturating_sub(last_open)) {
+            shedder = shedder.step(resource_usage(&limits), open);
+            (steps, last_open) = (0, open);
         }
-        let takes = shed.takes(open);
-        if gate.set_level(takes) {
-            tracing::warn!(?takes, open, "overload protection changed the admission level");
+        let level = shedder.takes(open);
+        if state.set_level(level) {
+            tracing::warn!(takes = ?level, open, "overload protection changed the admission level");
         }
-        rest = rest.step(clocks(began));
-        if rest.is_due() {
+        idle_trim = idle_trim.step(clocks(started_at));
+        if idle_trim.is_due() {
             workers.iter().for_each(|worker| worker.connections.shrink());
             process::trim_heap();
-            rest = rest.trimmed(clocks(began));
+            idle_trim = idle_trim.trimmed(clocks(started_at));
         }
         sleep(OVERLOAD_CHECK_INTERVAL).await;
     }
 }
 
-fn clocks(began: Instant) -> Clocks {
-    Clocks { wall: began.elapsed(), cpu: process::cpu_time() }
+fn clocks(started_at: Instant) -> Clocks {
+    Clocks { wall: started_at.elapsed(), cpu: process::cpu_time() }
 }
 
 /// Returns this process's usage of each limited resource.
 fn resource_usage(memory_limits: &[PathBuf]) -> Vec<ResourceUsage> {
-    let mut uses = Vec::with_capacity(3);
+    let mut usage = Vec::with_capacity(3);
     let limit = |resource| getrlimit(resource).current.unwrap_or(u64::MAX);
-    uses.extend(open_files().map(|now| ResourceUsage { now, max: limit(Resource::Nofile) }));
+    usage.extend(open_files().map(|now| ResourceUsage { now, max: limit(Resource::Nofile) }));
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
-    uses.extend(
+    usage.extend(
         status_bytes(&status, "VmSize:").map(|now| ResourceUsage { now, max: limit(Resource::As) }),
     );
     let number = |path: &PathBuf| fs::read_to_string(path).ok()?.trim().parse::<u64>().ok();
     let max = memory_limits.iter().filter_map(number).min().unwrap_or(u64::MAX);
     // Only anonymous memory counts, because file-backed pages can be reclaimed.
-    uses.extend(status_bytes(&status, "RssAnon:").map(|now| ResourceUsage { now, max }));
-    uses
+    usage.extend(status_bytes(&status, "RssAnon:").map(|now| ResourceUsage { now, max }));
+    usage
 }
 
 /// Parses the value of `key` in `/proc/self/status`, such as `VmSize:   10 kB`, into bytes.

@@ -26,7 +26,7 @@ pub(crate) async fn run_rechecks(workers: Arc<[Arc<Worker>]>, changed: watch::Re
             worker.h2_apps.prune();
             worker.external_clients.prune(&snapshot);
             worker.task_pool.prune();
-            worker.endpoints.prune(GROUP_IDLE, &snapshot);
+            worker.balancer.prune(GROUP_IDLE, &snapshot);
         }
     };
     check_and_prune(changed, || recheck_all_workers(&workers), prune).await;
@@ -35,32 +35,32 @@ pub(crate) async fn run_rechecks(workers: Arc<[Arc<Worker>]>, changed: watch::Re
 /// Calls `check` on every change, and `prune` at a fixed interval no matter how frequent the
 /// changes are.
 async fn check_and_prune(mut changed: watch::Receiver<u64>, check: impl Fn(), prune: impl Fn()) {
-    let mut prunings = interval_at(Instant::now() + APP_PRUNE_EVERY, APP_PRUNE_EVERY);
-    prunings.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut prune_timer = interval_at(Instant::now() + APP_PRUNE_EVERY, APP_PRUNE_EVERY);
+    prune_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tokio::select! {
             changed = changed.changed() => match changed {
                 Ok(()) => check(),
                 Err(_) => return,
             },
-            _ = prunings.tick() => prune(),
+            _ = prune_timer.tick() => prune(),
         }
     }
 }
 
 /// Closes the connections that the active snapshot denies, on all workers.
 fn recheck_all_workers(workers: &[Arc<Worker>]) {
-    let in_force = workers[0].shared.config.load_active();
-    let snapshot = &in_force.snapshot;
+    let config = workers[0].shared.config.load_active();
+    let snapshot = &config.snapshot;
     let all = snapshot.endpoints.values().flat_map(|of| &of.endpoints);
     let addresses = all.map(|endpoint| endpoint.address).collect();
     let trust = workers[0].shared.identities.trust();
     workers[0].shared.limiter.reconcile(snapshot);
     let mut closed = 0;
     for worker in workers {
-        worker.endpoints.reconcile(snapshot);
+        worker.balancer.reconcile(snapshot);
         worker.links.reconcile(&addresses);
-        closed += worker.connections.recheck(&in_force, &trust);
+        closed += worker.connections.recheck(&config, &trust);
     }
     if closed > 0 {
         tracing::info!(closed, revision = %snapshot.revision, "closed connections that are now denied");

@@ -86,14 +86,14 @@ impl ActiveConfig {
 /// Holds the active config. It is cheap to share.
 #[derive(Debug)]
 pub struct ConfigStore {
-    in_force: ArcSwap<ActiveConfig>,
+    active: ArcSwap<ActiveConfig>,
     generation: watch::Sender<u64>,
     /// Undeclared services that a local caller has requested.
     wanted: Mutex<BTreeSet<ServiceName>>,
     wanted_changed: watch::Sender<u64>,
     /// The original state of endpoints that are optimistically treated as usable until a server is
     /// reached.
-    hoped: Mutex<Vec<Arc<ServiceEndpoints>>>,
+    original_endpoints: Mutex<Vec<Arc<ServiceEndpoints>>>,
 }
 
 impl ConfigStore {
@@ -101,29 +101,29 @@ impl ConfigStore {
     /// when the snapshot was saved, all of them are tried, because draining or gone instances may
     /// have returned and no server may be reachable to report it.
     pub fn kept(mut snapshot: ProxySnapshot) -> Arc<Self> {
-        let mut hoped = Vec::new();
-        for of in snapshot.endpoints.values_mut() {
-            if of.endpoints.is_empty() || of.endpoints.iter().any(|one| one.state.usable()) {
+        let mut original_endpoints = Vec::new();
+        for endpoints in snapshot.endpoints.values_mut() {
+            if endpoints.endpoints.is_empty() || endpoints.endpoints.iter().any(|one| one.state.usable()) {
                 continue;
             }
-            let mut tried = ServiceEndpoints::clone(of);
-            tried.endpoints.iter_mut().for_each(|one| one.state = EndpointState::Suspect);
-            hoped.push(std::mem::replace(of, Arc::new(tried)));
+            let mut optimistic = ServiceEndpoints::clone(endpoints);
+            optimistic.endpoints.iter_mut().for_each(|one| one.state = EndpointState::Suspect);
+            original_endpoints.push(std::mem::replace(endpoints, Arc::new(optimistic)));
         }
-        let live = Self::new(snapshot);
-        *live.lock_original_endpoints() = hoped;
-        live
+        let store = Self::new(snapshot);
+        *store.lock_original_endpoints() = original_endpoints;
+        store
     }
 
     /// Restores the reported endpoint states. Call it once a server is reachable.
     pub fn confirm(&self) {
-        let before = std::mem::take(&mut *self.lock_original_endpoints());
-        if before.is_empty() {
+        let originals = std::mem::take(&mut *self.lock_original_endpoints());
+        if originals.is_empty() {
             return;
         }
-        self.update_snapshot(|now| {
-            let mut next = now.clone();
-            let all = before.iter().map(|of| (of.service.clone(), Arc::clone(of)));
+        self.update_snapshot(|current| {
+            let mut next = current.clone();
+            let all = originals.iter().map(|of| (of.service.clone(), Arc::clone(of)));
             next.endpoints.extend(all);
             next
         });
@@ -135,43 +135,43 @@ impl ConfigStore {
     }
 
     fn lock_original_endpoints(&self) -> MutexGuard<'_, Vec<Arc<ServiceEndpoints>>> {
-        self.hoped.lock().unwrap_or_else(PoisonError::into_inner)
+        self.original_endpoints.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Creates a store that holds `first`.
     pub fn new(first: ProxySnapshot) -> Arc<Self> {
         Arc::new(Self {
-            in_force: ArcSwap::from_pointee(ActiveConfig {
+            active: ArcSwap::from_pointee(ActiveConfig {
                 snapshot: first.into(),
                 options: Arc::default(),
             }),
             generation: watch::Sender::new(0),
             wanted: Mutex::new(BTreeSet::new()),
             wanted_changed: watch::Sender::new(0),
-            hoped: Mutex::default(),
+            original_endpoints: Mutex::default(),
         })
     }
 
     /// Returns the active config. Load it once per request, so that the request sees a single
     /// revision.
     pub fn load(&self) -> Arc<ProxySnapshot> {
-        Arc::clone(&self.in_force.load().snapshot)
+        Arc::clone(&self.active.load().snapshot)
     }
 
     /// Returns the active snapshot together with the options of the same revision.
     pub fn load_active(&self) -> Arc<ActiveConfig> {
-        self.in_force.load_full()
+        self.active.load_full()
     }
 
     /// Calls `read` with the current options.
     pub(crate) fn read_options<T>(&self, read: impl FnOnce(&Options) -> T) -> T {
-        read(&self.in_force.load().options)
+        read(&self.active.load().options)
     }
 
     /// Replaces the options, for example with those cached on disk alongside the snapshot.
     pub fn set_options(&self, options: &Arc<Options>) {
-        self.replace(|now| ActiveConfig {
-            snapshot: now.snapshot.clone(),
+        self.replace(|current| ActiveConfig {
+            snapshot: current.snapshot.clone(),
             options: options.clone(),
         });
     }
@@ -184,9 +184,9 @@ impl ConfigStore {
             return false;
         }
         let snapshot = Arc::new(next);
-        self.replace(|now| ActiveConfig {
+        self.replace(|current| ActiveConfig {
             snapshot: snapshot.clone(),
-            options: now.options.clone(),
+            options: current.options.clone(),
         });
         true
     }
@@ -200,11 +200,11 @@ impl ConfigStore {
         &self, batch: &MeshBatch, wanted: &BTreeSet<ResourceKey>,
     ) -> Result<(), BatchRejected> {
         self.accepts(batch, wanted)?;
-        self.replace(|ActiveConfig { snapshot: now, options }| {
-            let next = now.with_batch(batch.revision, batch.full, resolve_deltas(batch, now));
+        self.replace(|ActiveConfig { snapshot: current, options }| {
+            let next = current.with_batch(batch.revision, batch.full, resolve_deltas(batch, current));
             // Only this task advances the revision, so a batch that passed the check is still new
             // enough.
-            let mut next = next.unwrap_or_else(|| ProxySnapshot::clone(now));
+            let mut next = next.unwrap_or_else(|| ProxySnapshot::clone(current));
             next.retain(|key| wanted.contains(key));
             let changed =
                 Some(options.with_batch_applied(batch, &next)).filter(|after| after != &**options);
@@ -230,19 +230,19 @@ impl ConfigStore {
         if self.load().hosted == *hosted {
             return false;
         }
-        self.update_snapshot(|now| ProxySnapshot { hosted: hosted.clone(), ..now.clone() });
+        self.update_snapshot(|current| ProxySnapshot { hosted: hosted.clone(), ..current.clone() });
         true
     }
 
     fn update_snapshot(&self, change: impl Fn(&ProxySnapshot) -> ProxySnapshot) {
-        self.replace(|now| ActiveConfig {
-            snapshot: Arc::new(change(&now.snapshot)),
-            options: Arc::clone(&now.options),
+        self.replace(|current| ActiveConfig {
+            snapshot: Arc::new(change(&current.snapshot)),
+            options: Arc::clone(&current.options),
         });
     }
 
     fn replace(&self, next: impl Fn(&ActiveConfig) -> ActiveConfig) {
-        self.in_force.rcu(|now| next(now));
+        self.active.rcu(|current| next(current));
         self.generation.send_modify(|generation| *generation += 1);
     }
 
@@ -260,10 +260,10 @@ impl ConfigStore {
         }
         if wanted.len() >= WANTED_MAX {
             // Make room by evicting names that resolved to nothing.
-            let held = self.load();
+            let current = self.load();
             let instances =
-                |name: &ServiceName| held.endpoints.get(name).map_or(0, |of| of.endpoints.len());
-            wanted.retain(|name| instances(name) > 0 || held.outside(name).is_some());
+                |name: &ServiceName| current.endpoints.get(name).map_or(0, |of| of.endpoints.len());
+            wanted.retain(|name| instances(name) > 0 || current.outside(name).is_some());
         }
         if wanted.len() >= WANTED_MAX {
             return false;
@@ -286,35 +286,35 @@ impl ConfigStore {
 }
 
 fn check_batch(
-    batch: &MeshBatch, now: &ProxySnapshot, wanted: &BTreeSet<ResourceKey>,
+    batch: &MeshBatch, snapshot: &ProxySnapshot, wanted: &BTreeSet<ResourceKey>,
 ) -> Result<(), BatchRejected> {
-    let (found, held) = (batch.revision, now.revision);
-    if found < held {
-        return Err(BatchRejected::Older { found, held });
+    let (found, current) = (batch.revision, snapshot.revision);
+    if found < current {
+        return Err(BatchRejected::Older { found, held: current });
     }
-    if found.epoch > held.epoch && !batch.full && held != Revision::ZERO {
-        return Err(BatchRejected::EpochNotFull { found, held: held.epoch });
+    if found.epoch > current.epoch && !batch.full && current != Revision::ZERO {
+        return Err(BatchRejected::EpochNotFull { found, held: current.epoch });
     }
     for delta in &batch.deltas {
-        let held = now.endpoints.get(&delta.service).map(|held| held.revision);
+        let current = snapshot.endpoints.get(&delta.service).map(|current| current.revision);
         // The server sent this delta before it learned of the unsubscription, so it has no effect.
-        if held.is_none() && !wanted.contains(&ResourceKey::Endpoints(delta.service.clone())) {
+        if current.is_none() && !wanted.contains(&ResourceKey::Endpoints(delta.service.clone())) {
             continue;
         }
-        let held = held.unwrap_or(Revision::ZERO);
-        if held != delta.base {
+        let current = current.unwrap_or(Revision::ZERO);
+        if current != delta.base {
             let (service, found) = (delta.service.clone(), delta.base);
-            return Err(BatchRejected::OtherBase { service, found, held });
+            return Err(BatchRejected::OtherBase { service, found, held: current });
         }
     }
     Ok(())
 }
 
 /// Returns the complete resources of `batch`, with its deltas applied to the endpoints in `now`.
-fn resolve_deltas(batch: &MeshBatch, now: &ProxySnapshot) -> Vec<Resource> {
+fn resolve_deltas(batch: &MeshBatch, snapshot: &ProxySnapshot) -> Vec<Resource> {
     let changed = batch.deltas.iter().filter_map(|delta| {
-        let held = now.endpoints.get(&delta.service)?;
-        Some(Resource::Endpoints(delta.apply(held)?))
+        let current = snapshot.endpoints.get(&delta.service)?;
+        Some(Resource::Endpoints(delta.apply(current)?))
     });
     batch.resources.iter().cloned().chain(changed).collect()
 }
@@ -370,9 +370,9 @@ mod tests {
         assert!(live.publish_local(&hosted()));
         assert!(!live.publish_local(&hosted()), "nothing new");
         live.publish_mesh(&batch(1, 5, false, &["a", "b"]), &endpoint_keys(&["a"])).unwrap();
-        let now = live.load();
-        assert_eq!(now.hosted, hosted());
-        assert_eq!(now.endpoints.len(), 1, "b is not wanted");
+        let current = live.load();
+        assert_eq!(current.hosted, hosted());
+        assert_eq!(current.endpoints.len(), 1, "b is not wanted");
         assert_eq!(*changed.borrow(), 2);
     }
 
@@ -400,8 +400,8 @@ mod tests {
         snapshot.endpoints.extend([of("a", &[Healthy, Gone]), of("b", &[Draining, Gone])]);
         let live = ConfigStore::kept(snapshot.clone());
         let states = |name: &str| -> Vec<_> {
-            let now = live.load();
-            now.endpoints[name].endpoints.iter().map(|endpoint| endpoint.state).collect()
+            let current = live.load();
+            current.endpoints[name].endpoints.iter().map(|endpoint| endpoint.state).collect()
         };
         assert!(live.hopes());
         assert_eq!((states("a"), states("b")), (vec![Healthy, Gone], vec![Suspect, Suspect]));
@@ -422,8 +422,8 @@ mod tests {
         let partial = live.publish_mesh(&batch(2, 1, false, &["b"]), &wanted);
         assert!(matches!(partial, Err(BatchRejected::EpochNotFull { .. })));
         live.publish_mesh(&batch(2, 1, true, &["b"]), &wanted).unwrap();
-        let held: Vec<_> = live.load().endpoints.keys().cloned().collect();
-        assert_eq!(held, ["b".parse().unwrap()], "a full batch drops the rest");
+        let current: Vec<_> = live.load().endpoints.keys().cloned().collect();
+        assert_eq!(current, ["b".parse().unwrap()], "a full batch drops the rest");
     }
 
     #[test]

@@ -28,14 +28,14 @@ pub struct Identities {
     services: ArcSwap<BTreeMap<ServiceName, Arc<SvidSource>>>,
     /// The cells of services whose identity was removed. Connections may still hold them, and
     /// resume if the service gets an identity again.
-    left: Mutex<BTreeMap<ServiceName, Weak<SvidSource>>>,
+    removed: Mutex<BTreeMap<ServiceName, Weak<SvidSource>>>,
     trust: Arc<TrustStore>,
 }
 
 impl Identities {
     /// Creates the identities of a node that has no services yet.
     pub fn new(node: Arc<SvidSource>, trust: Arc<TrustStore>) -> Self {
-        Self { node, services: ArcSwap::default(), left: Mutex::default(), trust }
+        Self { node, services: ArcSwap::default(), removed: Mutex::default(), trust }
     }
 
     /// Returns the node's identity.
@@ -52,7 +52,7 @@ impl Identities {
     /// its connections are open.
     pub fn is_current(&self, id: &SpiffeId, source: &Arc<SvidSource>) -> bool {
         let Some((_, service)) = id.as_service() else { return true };
-        self.services.load().get(service).is_some_and(|held| Arc::ptr_eq(held, source))
+        self.services.load().get(service).is_some_and(|current| Arc::ptr_eq(current, source))
     }
 
     /// Returns the trust store.
@@ -77,17 +77,17 @@ impl Identities {
         match self.service(service) {
             Some(source) => source.swap(svid),
             None => {
-                let mut left = self.left.lock().unwrap_or_else(PoisonError::into_inner);
-                let source = match left.remove(service).and_then(|source| source.upgrade()) {
+                let mut removed = self.removed.lock().unwrap_or_else(PoisonError::into_inner);
+                let source = match removed.remove(service).and_then(|source| source.upgrade()) {
                     Some(source) => {
                         source.swap(svid);
                         source
                     }
                     None => SvidSource::new(svid),
                 };
-                drop(left);
-                self.services.rcu(|now| {
-                    let mut next = BTreeMap::clone(now);
+                drop(removed);
+                self.services.rcu(|current| {
+                    let mut next = BTreeMap::clone(current);
                     next.insert(service.clone(), source.clone());
                     next
                 });
@@ -104,11 +104,11 @@ impl Identities {
     /// Removes the identity of `service`.
     pub fn remove(&self, service: &ServiceName) {
         if let Some(source) = self.service(service) {
-            let mut left = self.left.lock().unwrap_or_else(PoisonError::into_inner);
-            left.insert(service.clone(), Arc::downgrade(&source));
+            let mut removed = self.removed.lock().unwrap_or_else(PoisonError::into_inner);
+            removed.insert(service.clone(), Arc::downgrade(&source));
         }
-        self.services.rcu(|now| {
-            let mut next = BTreeMap::clone(now);
+        self.services.rcu(|current| {
+            let mut next = BTreeMap::clone(current);
             next.remove(service);
             next
         });

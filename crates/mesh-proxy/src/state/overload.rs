@@ -12,19 +12,19 @@ pub(crate) const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 /// What the proxy currently accepts. Shared by all workers.
 #[derive(Debug, Default)]
 pub(crate) struct OverloadState {
-    takes: AtomicU8,
+    level: AtomicU8,
     closing: AtomicBool,
 }
 
 impl OverloadState {
     /// Returns whether new requests are served.
     pub(crate) fn accepts_requests(&self) -> bool {
-        self.takes.load(Ordering::Relaxed) <= AdmissionLevel::Calls as u8
+        self.level.load(Ordering::Relaxed) <= AdmissionLevel::Calls as u8
     }
 
     /// Waits until new connections are accepted.
     pub(crate) async fn wait_until_accepting(&self) {
-        while self.takes.load(Ordering::Relaxed) > AdmissionLevel::All as u8 {
+        while self.level.load(Ordering::Relaxed) > AdmissionLevel::All as u8 {
             sleep(ACCEPT_PAUSE).await;
         }
     }
@@ -40,7 +40,7 @@ impl OverloadState {
     }
 
     /// Sets the admission level, and returns whether it changed.
-    pub(crate) fn set_level(&self, takes: AdmissionLevel) -> bool {
-        self.takes.swap(takes as u8, Ordering::Relaxed) != takes as u8
+    pub(crate) fn set_level(&self, level: AdmissionLevel) -> bool {
+        self.level.swap(level as u8, Ordering::Relaxed) != level as u8
     }
 }

@@ -25,20 +25,20 @@ const REPORT_WAIT_NS: u64 = 2_000_000_000;
 /// The counters of all rate limits on this host.
 #[derive(Debug)]
 pub struct Limiter {
-    began: Instant,
+    started_at: Instant,
     hasher: RandomState,
-    counted: RwLock<HashMap<LimitId, Arc<Mutex<LimitState>>>>,
-    last: Mutex<LastReport>,
+    states: RwLock<HashMap<LimitId, Arc<Mutex<LimitState>>>>,
+    last_report: Mutex<LastReport>,
 }
 
 #[derive(Debug)]
 struct LimitState {
     buckets: Buckets,
     /// The number of requests since the last report.
-    calls: u32,
-    share: Option<LeasedQuota>,
+    requests: u32,
+    quota: Option<LeasedQuota>,
     /// The time after which the servers count as unreachable, unless one responds.
-    lost_ns: u64,
+    unreachable_at_ns: u64,
 }
 
 /// This host's quota of a global limit, and when its lease expires.
@@ -53,15 +53,15 @@ struct LastReport {
     number: u64,
     sent_ns: u64,
     /// Whether the report is still waiting for a response.
-    open: bool,
+    pending: bool,
 }
 
 /// The fraction of a limit that applies on this host.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum LocalQuota {
-    Of(f64),
+    Fraction(f64),
     Unlimited,
-    Nothing,
+    Denied,
 }
 
 /// The result of counting an allowed request.
@@ -70,9 +70,9 @@ pub struct LimitGrant {
     /// The bucket key, from `Limiter::key`.
     pub(crate) key: u64,
     /// The remaining burst capacity.
-    pub(crate) left: f64,
+    pub(crate) remaining: f64,
     /// The effective rate and burst on this host.
-    pub(crate) pace: BucketConfig,
+    pub(crate) bucket_config: BucketConfig,
 }
 
 impl Limiter {
@@ -83,10 +83,10 @@ impl Limiter {
         // millisecond of its lifetime, and overflow is centuries away.
         let last = LastReport { number: generation << 20, ..LastReport::default() };
         Arc::new(Self {
-            began: Instant::now(),
+            started_at: Instant::now(),
             hasher: RandomState::new(),
-            counted: RwLock::default(),
-            last: Mutex::new(last),
+            states: RwLock::default(),
+            last_report: Mutex::new(last),
         })
     }
 
@@ -104,41 +104,41 @@ impl Limiter {
         &self, limit: &CompiledLimit, key: u64, hosts: impl Fn() -> usize,
     ) -> Result<LimitGrant, BucketEmpty> {
         let now = self.now_ns();
-        let counted = self.state_for(&limit.id);
-        let mut counted = lock(&counted);
-        counted.calls = counted.calls.saturating_add(1);
-        let whole =
+        let state = self.state_for(&limit.id);
+        let mut state = lock(&state);
+        state.requests = state.requests.saturating_add(1);
+        let full =
             BucketConfig { per_second: limit.rate.per_second(), burst: f64::from(limit.burst) };
-        let pace = match local_quota(limit.scope, counted.share, (now, counted.lost_ns), hosts) {
-            LocalQuota::Of(part) => whole.part(part),
-            LocalQuota::Unlimited => return Ok(LimitGrant { key, left: whole.burst, pace: whole }),
-            LocalQuota::Nothing => return Err(BucketEmpty { wait: 1.0 }),
+        let bucket_config = match local_quota(limit.scope, state.quota, (now, state.unreachable_at_ns), hosts) {
+            LocalQuota::Fraction(part) => full.part(part),
+            LocalQuota::Unlimited => return Ok(LimitGrant { key, remaining: full.burst, bucket_config: full }),
+            LocalQuota::Denied => return Err(BucketEmpty { wait: 1.0 }),
         };
-        let left = counted.buckets.take(key, pace, now)?;
-        Ok(LimitGrant { key, left, pace })
+        let remaining = state.buckets.take(key, bucket_config, now)?;
+        Ok(LimitGrant { key, remaining, bucket_config })
     }
 
     /// Refunds a request that was not forwarded, because another limit rejected it or no instance
     /// was available.
     pub(crate) fn refund(&self, limit: &CompiledLimit, key: u64) {
-        let counted = self.state_for(&limit.id);
-        let mut counted = lock(&counted);
-        counted.calls = counted.calls.saturating_sub(1);
-        counted.buckets.give_back(key);
+        let state = self.state_for(&limit.id);
+        let mut state = lock(&state);
+        state.requests = state.requests.saturating_sub(1);
+        state.buckets.give_back(key);
     }
 
     /// Returns the status of `limit` for display.
     pub fn limit_status(&self, limit: &CompiledLimit) -> RateLimitState {
-        let counted = self.state_for(&limit.id);
-        let counted = lock(&counted);
-        let share = counted.share.filter(|_| matches!(limit.scope, LimitScope::Mesh(_)));
+        let state = self.state_for(&limit.id);
+        let state = lock(&state);
+        let share = state.quota.filter(|_| matches!(limit.scope, LimitScope::Mesh(_)));
         let now = self.now_ns();
         RateLimitState {
             id: limit.id.clone(),
             rate: limit.rate,
             share: share.map(|share| share.part),
             leased: limit.scope == LimitScope::Host || share.is_some_and(|s| now < s.until_ns),
-            keys: counted.buckets.len() as u64,
+            keys: state.buckets.len() as u64,
         }
     }
 
@@ -148,9 +148,9 @@ impl Limiter {
             let access = snapshot.rules(&id.service);
             access.is_some_and(|access| access.limits.iter().any(|limit| limit.id == *id))
         };
-        let mut counted = self.counted.write().unwrap_or_else(PoisonError::into_inner);
-        counted.retain(|id, _| has(id));
-        drop(counted);
+        let mut states = self.states.write().unwrap_or_else(PoisonError::into_inner);
+        states.retain(|id, _| has(id));
+        drop(states);
         // Create the state now, so that the servers' silence is measured from here and not from the
         // first request.
         for limit in global_limits(snapshot) {
@@ -160,15 +160,15 @@ impl Limiter {
 
     /// Resets for a new stream, because a report sent on the previous one will get no response.
     pub fn start(&self) {
-        lock(&self.last).open = false;
+        lock(&self.last_report).pending = false;
     }
 
     /// Returns the demand report for global limits, or `None` if there are none or the last report
     /// is still in flight.
     pub fn report(&self, snapshot: &ProxySnapshot) -> Option<Demands1> {
         let now = self.now_ns();
-        let mut last = lock(&self.last);
-        if last.open && now.saturating_sub(last.sent_ns) < REPORT_WAIT_NS {
+        let mut last = lock(&self.last_report);
+        if last.pending && now.saturating_sub(last.sent_ns) < REPORT_WAIT_NS {
             return None;
         }
         let limits: BTreeMap<LimitId, Demand> = global_limits(snapshot)
@@ -178,55 +178,55 @@ impl Limiter {
         if limits.is_empty() {
             return None;
         }
-        *last = LastReport { number: last.number + 1, sent_ns: now, open: true };
+        *last = LastReport { number: last.number + 1, sent_ns: now, pending: true };
         Some(Demands1 { number: last.number, limits })
     }
 
     fn demand(&self, id: &LimitId, now_ns: u64) -> Demand {
-        let counted = self.state_for(id);
-        let mut counted = lock(&counted);
-        let share = counted.share.filter(|share| now_ns < share.until_ns);
+        let state = self.state_for(id);
+        let mut state = lock(&state);
+        let share = state.quota.filter(|share| now_ns < share.until_ns);
         let share = share.map_or(0, |share| share.part);
-        Demand { share, calls: std::mem::take(&mut counted.calls) }
+        Demand { share, calls: std::mem::take(&mut state.requests) }
     }
 
     /// Applies the quotas in the response to the last report. Responses to earlier reports are
     /// ignored, which the servers' quota allocation relies on.
-    pub fn apply_quotas(&self, answer: &Shares1) {
-        let mut last = lock(&self.last);
-        if !last.open || answer.number != last.number {
+    pub fn apply_quotas(&self, response: &Shares1) {
+        let mut last = lock(&self.last_report);
+        if !last.pending || response.number != last.number {
             return;
         }
-        last.open = false;
+        last.pending = false;
         let now = self.now_ns();
-        let until_ns = last.sent_ns.saturating_add(answer.lease_ms.saturating_mul(1_000_000));
-        let counted = self.counted.read().unwrap_or_else(PoisonError::into_inner);
-        for (id, counted) in counted.iter() {
-            let mut counted = lock(counted);
-            counted.lost_ns = counted.lost_ns.max(until_ns);
+        let until_ns = last.sent_ns.saturating_add(response.lease_ms.saturating_mul(1_000_000));
+        let state = self.states.read().unwrap_or_else(PoisonError::into_inner);
+        for (id, state) in state.iter() {
+            let mut state = lock(state);
+            state.unreachable_at_ns = state.unreachable_at_ns.max(until_ns);
             // 0 means no quota yet, because other hosts must release theirs first. Once this host's
             // lease has expired, its old quota may have gone to them.
-            counted.share = match answer.shares.get(id).copied().filter(|part| *part > 0) {
+            state.quota = match response.shares.get(id).copied().filter(|part| *part > 0) {
                 Some(part) => Some(LeasedQuota { part, until_ns }),
-                None => counted.share.filter(|share| now < share.until_ns),
+                None => state.quota.filter(|share| now < share.until_ns),
             };
         }
     }
 
     fn state_for(&self, id: &LimitId) -> Arc<Mutex<LimitState>> {
-        let known = self.counted.read().unwrap_or_else(PoisonError::into_inner);
-        if let Some(counted) = known.get(id) {
-            return Arc::clone(counted);
+        let states = self.states.read().unwrap_or_else(PoisonError::into_inner);
+        if let Some(state) = states.get(id) {
+            return Arc::clone(state);
         }
-        drop(known);
-        let mut known = self.counted.write().unwrap_or_else(PoisonError::into_inner);
-        let lost_ns = self.now_ns().saturating_add(SHARE_LEASE_MS * 1_000_000);
-        let new = LimitState { buckets: Buckets::default(), calls: 0, share: None, lost_ns };
-        Arc::clone(known.entry(id.clone()).or_insert_with(|| Arc::new(Mutex::new(new))))
+        drop(states);
+        let mut states = self.states.write().unwrap_or_else(PoisonError::into_inner);
+        let unreachable_at_ns = self.now_ns().saturating_add(SHARE_LEASE_MS * 1_000_000);
+        let new = LimitState { buckets: Buckets::default(), requests: 0, quota: None, unreachable_at_ns };
+        Arc::clone(states.entry(id.clone()).or_insert_with(|| Arc::new(Mutex::new(new))))
     }
 
     fn now_ns(&self) -> u64 {
-        u64::try_from(self.began.elapsed().as_nanos()).unwrap_or(u64::MAX)
+        u64::try_from(self.started_at.elapsed().as_nanos()).unwrap_or(u64::MAX)
     }
 }
 
@@ -237,22 +237,22 @@ fn global_limits(snapshot: &ProxySnapshot) -> impl Iterator<Item = &CompiledLimi
 }
 
 /// Returns the fraction of a limit that applies here. The servers count as unreachable from
-/// `lost_ns`. Pure.
+/// `unreachable_at_ns`. Pure.
 fn local_quota(
-    scope: LimitScope, share: Option<LeasedQuota>, (now_ns, lost_ns): (u64, u64),
+    scope: LimitScope, quota: Option<LeasedQuota>, (now_ns, unreachable_at_ns): (u64, u64),
     hosts: impl Fn() -> usize,
 ) -> LocalQuota {
-    let LimitScope::Mesh(on_loss) = scope else { return LocalQuota::Of(1.0) };
+    let LimitScope::Mesh(on_loss) = scope else { return LocalQuota::Fraction(1.0) };
     // Merely waiting for a quota does not count as losing the servers.
-    let on_loss = if now_ns < lost_ns { OnLoss::Share } else { on_loss };
-    let of = |share: LeasedQuota| LocalQuota::Of(f64::from(share.part) / f64::from(WHOLE));
-    match (share, on_loss) {
-        (Some(share), _) if now_ns < share.until_ns => of(share),
+    let on_loss = if now_ns < unreachable_at_ns { OnLoss::Share } else { on_loss };
+    let fraction = |quota: LeasedQuota| LocalQuota::Fraction(f64::from(quota.part) / f64::from(WHOLE));
+    match (quota, on_loss) {
+        (Some(quota), _) if now_ns < quota.until_ns => fraction(quota),
         (_, OnLoss::Open) => LocalQuota::Unlimited,
-        (_, OnLoss::Closed) => LocalQuota::Nothing,
-        (Some(share), OnLoss::Share) => of(share),
+        (_, OnLoss::Closed) => LocalQuota::Denied,
+        (Some(quota), OnLoss::Share) => fraction(quota),
         // Without any quota so far, assume that requests are spread evenly over the hosts.
-        (None, OnLoss::Share) => LocalQuota::Of(1.0 / hosts().max(1) as f64),
+        (None, OnLoss::Share) => LocalQuota::Fraction(1.0 / hosts().max(1) as f64),
     }
 }
 
@@ -310,21 +310,21 @@ mod tests {
         let share = Some(LeasedQuota { part: 250_000, until_ns: 100 });
         let ended = Some(LeasedQuota { part: 250_000, until_ns: 50 });
         let cases = [
-            (LimitScope::Host, None, 0, LocalQuota::Of(1.0)),
-            (LimitScope::Mesh(Last), share, 99, LocalQuota::Of(0.25)),
-            (LimitScope::Mesh(Open), share, 99, LocalQuota::Of(0.25)),
-            (LimitScope::Mesh(Closed), share, 99, LocalQuota::Of(0.25)),
-            (LimitScope::Mesh(Last), share, 100, LocalQuota::Of(0.25)),
+            (LimitScope::Host, None, 0, LocalQuota::Fraction(1.0)),
+            (LimitScope::Mesh(Last), share, 99, LocalQuota::Fraction(0.25)),
+            (LimitScope::Mesh(Open), share, 99, LocalQuota::Fraction(0.25)),
+            (LimitScope::Mesh(Closed), share, 99, LocalQuota::Fraction(0.25)),
+            (LimitScope::Mesh(Last), share, 100, LocalQuota::Fraction(0.25)),
             (LimitScope::Mesh(Open), share, 100, LocalQuota::Unlimited),
-            (LimitScope::Mesh(Closed), share, 100, LocalQuota::Nothing),
-            (LimitScope::Mesh(Open), ended, 99, LocalQuota::Of(0.25)),
-            (LimitScope::Mesh(Closed), ended, 99, LocalQuota::Of(0.25)),
-            (LimitScope::Mesh(Last), None, 99, LocalQuota::Of(0.5)),
-            (LimitScope::Mesh(Open), None, 99, LocalQuota::Of(0.5)),
-            (LimitScope::Mesh(Closed), None, 99, LocalQuota::Of(0.5)),
-            (LimitScope::Mesh(Last), None, 100, LocalQuota::Of(0.5)),
+            (LimitScope::Mesh(Closed), share, 100, LocalQuota::Denied),
+            (LimitScope::Mesh(Open), ended, 99, LocalQuota::Fraction(0.25)),
+            (LimitScope::Mesh(Closed), ended, 99, LocalQuota::Fraction(0.25)),
+            (LimitScope::Mesh(Last), None, 99, LocalQuota::Fraction(0.5)),
+            (LimitScope::Mesh(Open), None, 99, LocalQuota::Fraction(0.5)),
+            (LimitScope::Mesh(Closed), None, 99, LocalQuota::Fraction(0.5)),
+            (LimitScope::Mesh(Last), None, 100, LocalQuota::Fraction(0.5)),
             (LimitScope::Mesh(Open), None, 100, LocalQuota::Unlimited),
-            (LimitScope::Mesh(Closed), None, 100, LocalQuota::Nothing),
+            (LimitScope::Mesh(Closed), None, 100, LocalQuota::Denied),
         ];
         for (scope, share, now, want) in cases {
             let got = local_quota(scope, share, (now, 100), || 2);

@@ -90,7 +90,7 @@ impl<T: RelayEnd> RelayEnd for &mut T {
 #[derive(Debug)]
 pub(super) struct RelayHalf {
     /// Data that has been read but not yet written.
-    rest: Slices,
+    pending: Slices,
     /// The number of full frames in the last read. If there were any, the next read goes to the
     /// heap instead of the stack.
     frames: u8,
@@ -101,13 +101,13 @@ pub(super) struct RelayHalf {
 enum RelayStage {
     Copying,
     /// The source has ended, and the destination has not been shut down yet.
-    Ending,
+    ShuttingDown,
     Done,
 }
 
 impl RelayHalf {
     pub(super) fn new() -> Self {
-        Self { rest: Slices::default(), frames: 0, stage: RelayStage::Copying }
+        Self { pending: Slices::default(), frames: 0, stage: RelayStage::Copying }
     }
 
     /// Copies as much as possible. Returns `Ready` once the end of the stream has been forwarded.
@@ -118,20 +118,20 @@ impl RelayHalf {
             ready!(self.poll_write_pending(cx, to, bytes))?;
             match self.stage {
                 RelayStage::Done => return Poll::Ready(Ok(())),
-                RelayStage::Ending => {
+                RelayStage::ShuttingDown => {
                     ready!(Pin::new(&mut *to).poll_shutdown(cx))?;
                     self.stage = RelayStage::Done;
                 }
                 RelayStage::Copying => {
-                    let come = match from.poll_parts(cx, &mut self.rest) {
-                        Some(come) => come?,
+                    let read = match from.poll_parts(cx, &mut self.pending) {
+                        Some(read) => read?,
                         None if self.frames > 0 => {
                             self.poll_read_heap(cx, from, to.preferred_write_size())?
                         }
                         None => self.poll_read_stack(cx, from, to, bytes)?,
                     };
-                    match come {
-                        Poll::Ready(0) => self.stage = RelayStage::Ending,
+                    match read {
+                        Poll::Ready(0) => self.stage = RelayStage::ShuttingDown,
                         Poll::Ready(_) => {}
                         Poll::Pending => {
                             ready!(Pin::new(&mut *to).poll_flush(cx))?;
@@ -155,11 +155,11 @@ impl RelayHalf {
             if !matches!(self.stage, RelayStage::Copying) {
                 return Poll::Ready(());
             }
-            let come = match from.poll_parts(cx, &mut self.rest) {
-                Some(come) => come,
+            let read = match from.poll_parts(cx, &mut self.pending) {
+                Some(read) => read,
                 None => self.poll_read_heap(cx, from, to.preferred_write_size()),
             };
-            if !matches!(come, Poll::Ready(Ok(1..))) {
+            if !matches!(read, Poll::Ready(Ok(1..))) {
                 return Pin::new(&mut *to).poll_flush(cx).map(drop);
             }
         }
@@ -171,11 +171,11 @@ impl RelayHalf {
     ) -> Poll<io::Result<usize>> {
         // Grow gradually, because the whole buffer is held however little arrives.
         let frames = (4 * usize::from(self.frames)).min(wanted / FRAME).clamp(1, READ_FRAMES);
-        let mut space = BytesMut::with_capacity(frames * FRAME);
-        let read = poll_read_buf(Pin::new(from), cx, &mut space);
-        self.frames = u8::try_from(space.len() / FRAME).unwrap_or(u8::MAX);
-        if !space.is_empty() {
-            self.rest.give(space.freeze());
+        let mut buffer = BytesMut::with_capacity(frames * FRAME);
+        let read = poll_read_buf(Pin::new(from), cx, &mut buffer);
+        self.frames = u8::try_from(buffer.len() / FRAME).unwrap_or(u8::MAX);
+        if !buffer.is_empty() {
+            self.pending.give(buffer.freeze());
         }
         read
     }
@@ -184,34 +184,34 @@ impl RelayHalf {
     fn poll_read_stack<R: RelayEnd, W: RelayEnd>(
         &mut self, cx: &mut Context<'_>, from: &mut R, to: &mut W, bytes: &ByteCount,
     ) -> Poll<io::Result<usize>> {
-        let mut space = [const { MaybeUninit::uninit() }; FRAME];
-        let mut read = ReadBuf::uninit(&mut space);
+        let mut buffer = [const { MaybeUninit::uninit() }; FRAME];
+        let mut read = ReadBuf::uninit(&mut buffer);
         ready!(Pin::new(from).poll_read(cx, &mut read))?;
-        let mut found = read.filled();
-        let all = found.len();
-        self.frames = u8::from(all == FRAME);
-        if all > 0
-            && let Poll::Ready(len) = Pin::new(to).poll_write(cx, found)?
+        let mut unwritten = read.filled();
+        let read_len = unwritten.len();
+        self.frames = u8::from(read_len == FRAME);
+        if read_len > 0
+            && let Poll::Ready(len) = Pin::new(to).poll_write(cx, unwritten)?
         {
             bytes.add(check_written(len)?);
-            found.advance(len);
+            unwritten.advance(len);
         }
-        if !found.is_empty() {
-            self.rest.buffer().extend_from_slice(found);
+        if !unwritten.is_empty() {
+            self.pending.buffer().extend_from_slice(unwritten);
         }
-        Poll::Ready(Ok(all))
+        Poll::Ready(Ok(read_len))
     }
 
     fn poll_write_pending<W: RelayEnd>(
         &mut self, cx: &mut Context<'_>, to: &mut W, bytes: &ByteCount,
     ) -> Poll<io::Result<()>> {
-        if self.rest.is_empty() {
+        if self.pending.is_empty() {
             return Poll::Ready(Ok(()));
         }
-        while !self.rest.is_empty() {
-            bytes.add(check_written(ready!(to.poll_write_parts(cx, &mut self.rest))?)?);
+        while !self.pending.is_empty() {
+            bytes.add(check_written(ready!(to.poll_write_parts(cx, &mut self.pending))?)?);
         }
-        self.rest = Slices::default();
+        self.pending = Slices::default();
         Poll::Ready(Ok(()))
     }
 }

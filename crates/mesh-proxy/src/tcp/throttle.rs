@@ -18,27 +18,27 @@ const READ_SIZE_MAX: usize = 16 << 10;
 #[derive(Debug)]
 pub(crate) struct BandwidthThrottle {
     bandwidth: Bandwidth,
-    opens: Pin<Box<Sleep>>,
+    timer: Pin<Box<Sleep>>,
 }
 
 impl BandwidthThrottle {
     pub(crate) fn new(bandwidth: Bandwidth) -> Self {
-        Self { bandwidth, opens: Box::pin(sleep_until(Instant::now())) }
+        Self { bandwidth, timer: Box::pin(sleep_until(Instant::now())) }
     }
 
     /// Returns `Ready` while more bytes may pass.
     pub(crate) fn poll_open(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        self.opens.as_mut().poll(cx)
+        self.timer.as_mut().poll(cx)
     }
 
     /// Accounts for `bytes` by blocking for the time that they take.
     pub(crate) fn consume(&mut self, bytes: usize) {
         let seconds = bytes as f64 / self.bandwidth.bytes_per_second() as f64;
-        let from = self.opens.deadline().max(Instant::now());
+        let from = self.timer.deadline().max(Instant::now());
         // Cap the wait, because a very long one would overflow the clock.
-        let for_long = Duration::from_secs(365 * 24 * 3600);
-        let wait = Duration::try_from_secs_f64(seconds).unwrap_or(for_long).min(for_long);
-        self.opens.as_mut().reset(from + wait);
+        let max_wait = Duration::from_secs(365 * 24 * 3600);
+        let wait = Duration::try_from_secs_f64(seconds).unwrap_or(max_wait).min(max_wait);
+        self.timer.as_mut().reset(from + wait);
     }
 
     /// Returns the chunk size, chosen so that data flows smoothly instead of in bursts.
@@ -78,8 +78,8 @@ impl<T: AsyncRead + Unpin> AsyncRead for ThrottledIo<T> {
     ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         ready!(this.read.poll_open(cx));
-        let mut some = vec![0; this.read.chunk_size().min(buf.remaining()).min(READ_SIZE_MAX)];
-        let mut part = ReadBuf::new(&mut some);
+        let mut chunk = vec![0; this.read.chunk_size().min(buf.remaining()).min(READ_SIZE_MAX)];
+        let mut part = ReadBuf::new(&mut chunk);
         ready!(Pin::new(&mut this.io).poll_read(cx, &mut part))?;
         buf.put_slice(part.filled());
         this.read.consume(part.filled().len());
@@ -93,8 +93,8 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for ThrottledIo<T> {
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
         ready!(this.write.poll_open(cx));
-        let some = buf.get(..this.write.chunk_size()).unwrap_or(buf);
-        let len = ready!(Pin::new(&mut this.io).poll_write(cx, some))?;
+        let chunk = buf.get(..this.write.chunk_size()).unwrap_or(buf);
+        let len = ready!(Pin::new(&mut this.io).poll_write(cx, chunk))?;
         this.write.consume(len);
         Poll::Ready(Ok(len))
     }

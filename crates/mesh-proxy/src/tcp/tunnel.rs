@@ -21,15 +21,15 @@ use crate::upstream::resilience::Permit;
 #[derive(Debug)]
 pub(crate) struct AppStream {
     pub(crate) app: Raw<AppConnection>,
-    pub(crate) registered: Registration,
-    pub(crate) began: Instant,
+    pub(crate) registration: Registration,
+    pub(crate) started_at: Instant,
     pub(crate) rule: String,
     pub(crate) peer: Peer,
     pub(crate) dst: ServiceName,
     /// Counts the stream's bytes.
-    pub(crate) weight: Option<Arc<FlowCounters>>,
+    pub(crate) flow_counters: Option<Arc<FlowCounters>>,
     /// The flow's verdict and transport, unless the upgrade request already reported them.
-    pub(crate) passage: Option<(Verdict, flow::Wire)>,
+    pub(crate) verdict_and_wire: Option<(Verdict, flow::Wire)>,
     pub(crate) _open: OpenGuard,
 }
 
@@ -37,22 +37,22 @@ pub(crate) struct AppStream {
 #[derive(Debug)]
 pub(crate) enum UpstreamStream {
     /// An instance on this host.
-    Here(Box<AppStream>),
+    Local(Box<AppStream>),
     /// An instance on another host, reached through its agent.
-    There(LinkStream),
+    Remote(LinkStream),
 }
 
 /// The upstream side of a connection that has been upgraded from HTTP.
 #[derive(Debug)]
 pub(crate) struct UpgradedStream {
     /// The upstream end.
-    pub(crate) carried: UpstreamStream,
+    pub(crate) stream: UpstreamStream,
     /// The destination service.
     pub(crate) service: ServiceName,
     /// The idle timeout and maximum duration.
-    pub(crate) lasting: StreamTimeouts,
+    pub(crate) timeouts: StreamTimeouts,
     /// The injected bandwidth limit.
     pub(crate) bandwidth: Option<Bandwidth>,
     /// The concurrency permit.
-    pub(crate) place: Option<Permit>,
+    pub(crate) permit: Option<Permit>,
 }

@@ -25,21 +25,21 @@ pub(crate) struct DeferredRecord {
     method: Range<usize>,
     path: Range<usize>,
     route: Option<Range<usize>>,
-    why: Option<Range<usize>>,
+    error: Option<Range<usize>>,
     rule: Option<Range<usize>>,
     upstream: Option<Range<usize>>,
-    flags: Option<&'static str>,
-    passage: Option<(Verdict, Wire)>,
+    error_code: Option<&'static str>,
+    verdict_and_wire: Option<(Verdict, Wire)>,
     trace: Option<TraceId>,
-    marks: Option<RequestFlags>,
-    took: Duration,
+    policy_flags: Option<RequestFlags>,
+    duration: Duration,
     sizes: ByteCounts,
 }
 
 impl DeferredRecord {
     /// Copies `record`, unless neither an access log nor a tap is active.
     pub(crate) fn new(
-        recorder: &Arc<Recorder>, record: &RequestRecord<'_>, marks: RequestFlags,
+        recorder: &Arc<Recorder>, record: &RequestRecord<'_>, policy_flags: RequestFlags,
     ) -> Option<Box<Self>> {
         if !recorder.access_log.is_enabled() && !recorder.taps.is_open() {
             return None;
@@ -51,17 +51,17 @@ impl DeferredRecord {
             method: append_text(&mut texts, |to| to.push_str(method)),
             path: append_text(&mut texts, |to| to.push_str(path)),
             route: record.route.map(|route| append_display(&mut texts, route)),
-            why: record.refusal.map(|why| append_display(&mut texts, why)),
+            error: record.error.map(|reason| append_display(&mut texts, reason)),
             rule: record.rule.map(|rule| append_text(&mut texts, |to| rule.append_to(to))),
             upstream: record
                 .upstream
                 .map(|upstream| append_text(&mut texts, |to| upstream.append_to(to))),
             texts,
-            flags: record.refusal.map(RequestError::code),
-            passage: record.flow.as_ref().map(Flow::verdict_and_wire),
+            error_code: record.error.map(RequestError::code),
+            verdict_and_wire: record.flow.as_ref().map(Flow::verdict_and_wire),
             trace: record.trace,
-            marks: marks.non_empty(),
-            took: record.took,
+            policy_flags: policy_flags.non_empty(),
+            duration: record.duration,
             sizes: record.bytes,
         }))
     }
@@ -69,34 +69,34 @@ impl DeferredRecord {
     /// Writes the record of the call from `src` to `dst`, which ended with the status named `grpc`.
     pub(crate) fn emit(&self, side: &'static str, (src, dst): (&str, &str), grpc: &'static str) {
         let (recorder, path) = (&*self.recorder, self.text(&self.path));
-        let some = [&self.route, &self.why, &self.rule, &self.upstream];
-        let [route, why, rule, upstream] = some.map(|at| at.as_ref().map(|at| self.text(at)));
+        let ranges = [&self.route, &self.error, &self.rule, &self.upstream];
+        let [route, reason, rule, upstream] = ranges.map(|at| at.as_ref().map(|at| self.text(at)));
         let template = LazyTemplate { recorder, dst, path };
-        let ended = AccessRecord {
+        let record = AccessRecord {
             node: recorder.access_log.node(),
             side,
             src,
             dst,
             // A gRPC response always has HTTP status 200.
             code: "200",
-            flags: self.flags,
+            flags: self.error_code,
             common: None,
             grpc: Some(grpc),
-            passage: self.passage,
+            verdict_and_transport: self.verdict_and_wire,
             request: Some((self.text(&self.method), path)),
             template: Some(&template),
             route: route.as_ref().map(|route| -> &dyn Display { route }),
-            why: why.as_ref().map(|why| -> &dyn Display { why }),
+            reason: reason.as_ref().map(|reason| -> &dyn Display { reason }),
             rule: rule.as_ref().map(|rule| -> &dyn LogValue { rule }),
             upstream: upstream.as_ref().map(|upstream| -> &dyn LogValue { upstream }),
             trace: self.trace,
-            marks: self.marks.as_ref().map(|marks| -> &dyn Display { marks }),
-            took: self.took,
+            marks: self.policy_flags.as_ref().map(|policy_flags| -> &dyn Display { policy_flags }),
+            duration: self.duration,
             at: None,
             sizes: self.sizes,
         };
-        recorder.taps.offer(&ended);
-        recorder.access_log.record(&ended);
+        recorder.taps.offer(&record);
+        recorder.access_log.record(&record);
     }
 
     fn text(&self, at: &Range<usize>) -> &str {
@@ -104,7 +104,7 @@ impl DeferredRecord {
     }
 }
 
-fn append_display(texts: &mut String, shown: &dyn Display) -> Range<usize> {
+fn append_display(texts: &mut String, value: &dyn Display) -> Range<usize> {
     append_text(texts, |to| {
         let _infallible = write!(to, "{shown}");
     })

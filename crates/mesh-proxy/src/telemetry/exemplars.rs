@@ -25,10 +25,10 @@ const EXEMPLARS_PAUSE_MS: u64 = 100;
 #[derive(Debug, Default)]
 pub struct Exemplars {
     /// The exemplars, keyed by the text of the series line up to its value.
-    lines: Mutex<ExemplarsBySeries>,
+    by_series: Mutex<ExemplarsBySeries>,
     /// When the last exemplar was stored, for each latency bucket and, in the last slot, for
     /// errors.
-    last: [AtomicU64; BUCKETS.len() + 2],
+    last_stored_ms: [AtomicU64; BUCKETS.len() + 2],
 }
 
 type ExemplarsBySeries = BTreeMap<String, Exemplar>;
@@ -47,38 +47,38 @@ pub(crate) const BUCKETS: [f64; 13] =
     [0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0];
 
 impl Exemplars {
-    /// Records a request of `trace` that lasted `took`. `pair` holds the labels of its latency
-    /// series, and `failed` those of its request counter if it failed.
+    /// Records a request of `trace` that lasted `duration`. `latency_labels` holds the labels of its latency
+    /// series, and `error_labels` those of its request counter if it failed.
     pub(crate) fn record<L: fmt::Display>(
-        &self, trace: &dyn fmt::Display, (took, now): (Duration, UnixMillis), pair: L,
-        failed: Option<L>,
+        &self, trace: &dyn fmt::Display, (duration, now): (Duration, UnixMillis), latency_labels: L,
+        error_labels: Option<L>,
     ) {
-        let seconds = took.as_secs_f64();
+        let seconds = duration.as_secs_f64();
         let bucket = BUCKETS.iter().position(|bound| seconds <= *bound);
         let exemplar = |value| Exemplar { trace: trace.to_string(), value, at: now };
         if self.is_due(bucket.unwrap_or(BUCKETS.len()), now) {
             let bound = bucket.map_or(f64::INFINITY, |at| BUCKETS[at]);
-            self.store(bucket_series(bound, pair), exemplar(seconds));
+            self.store(bucket_series(bound, latency_labels), exemplar(seconds));
         }
-        if let Some(call) = failed.filter(|_| self.is_due(BUCKETS.len() + 1, now)) {
+        if let Some(call) = error_labels.filter(|_| self.is_due(BUCKETS.len() + 1, now)) {
             self.store(counter_series(call), exemplar(1.0));
         }
     }
 
     fn is_due(&self, kind: usize, now: UnixMillis) -> bool {
-        let Some(last) = self.last.get(kind) else { return false };
+        let Some(last) = self.last_stored_ms.get(kind) else { return false };
         let before = last.load(Ordering::Relaxed);
         let due = now.0.abs_diff(before) >= EXEMPLARS_PAUSE_MS;
         // If two threads race, one exemplar is enough.
         due && last.compare_exchange(before, now.0, Ordering::Relaxed, Ordering::Relaxed).is_ok()
     }
 
-    fn store(&self, line: String, exemplar: Exemplar) {
-        let mut lines = self.lines.lock().unwrap_or_else(PoisonError::into_inner);
+    fn store(&self, series: String, exemplar: Exemplar) {
+        let mut lines = self.by_series.lock().unwrap_or_else(PoisonError::into_inner);
         if lines.len() >= EXEMPLARS_MAX {
             lines.clear();
         }
-        lines.insert(line, exemplar);
+        lines.insert(series, exemplar);
     }
 
     /// Returns the OpenMetrics text `page` with the exemplars added.
@@ -100,7 +100,7 @@ impl Exemplars {
     /// the accompanying native histogram.
     pub fn add_to_protobuf(&self, page: &[u8]) -> Vec<u8> {
         let (lines, mut rest) = (self.lines(), page);
-        let mut with = Vec::with_capacity(page.len() + 128 * lines.len());
+        let mut output = Vec::with_capacity(page.len() + 128 * lines.len());
         while !rest.is_empty() {
             let Ok(mut family) = messages::MetricFamily::decode_length_delimited(&mut rest) else {
                 // Metrics without exemplars are better than no metrics.
@@ -109,14 +109,14 @@ impl Exemplars {
             if [REQUESTS, LATENCY].contains(&family.name.as_str()) {
                 family.metric.iter_mut().for_each(|metric| add_to_metric(metric, &lines));
             }
-            with.extend(family.encode_length_delimited_to_vec());
+            output.extend(family.encode_length_delimited_to_vec());
         }
-        with
+        output
     }
 
     /// Returns a copy, so that requests do not wait while a large response is rendered.
     fn lines(&self) -> ExemplarsBySeries {
-        self.lines.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.by_series.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 }
 

@@ -12,20 +12,20 @@ pub(crate) const PAGES_AT_ONCE: usize = 2;
 /// Renders the agent's metrics in a format that the client accepts.
 #[derive(Clone)]
 pub struct MetricsRenderer {
-    pub(crate) make: Arc<RenderFn>,
+    pub(crate) render: Arc<RenderFn>,
     /// Limits concurrent renders. Each is small, but many at once could exhaust the host's memory.
-    pub(crate) turns: Arc<Semaphore>,
+    pub(crate) permits: Arc<Semaphore>,
 }
 
 pub(crate) type RenderFn =
     dyn Fn(&str) -> Result<MetricsResponse, MetricsEncodeError> + Send + Sync;
 
 impl MetricsRenderer {
-    /// Creates a renderer. `make` receives the value of the `Accept` header.
+    /// Creates a renderer. `render` receives the value of the `Accept` header.
     pub fn new(
-        make: impl Fn(&str) -> Result<MetricsResponse, MetricsEncodeError> + Send + Sync + 'static,
+        render: impl Fn(&str) -> Result<MetricsResponse, MetricsEncodeError> + Send + Sync + 'static,
     ) -> Self {
-        Self { make: Arc::new(make), turns: Arc::new(Semaphore::new(PAGES_AT_ONCE)) }
+        Self { render: Arc::new(render), permits: Arc::new(Semaphore::new(PAGES_AT_ONCE)) }
     }
 }
 

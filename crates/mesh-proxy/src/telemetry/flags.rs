@@ -72,7 +72,7 @@ impl RequestFlags {
 /// Formats the flags as a comma-separated list of names.
 impl fmt::Display for RequestFlags {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let names = Self::NAMES.iter().filter(|(mark, _)| self.0 & mark.0 != 0);
+        let names = Self::NAMES.iter().filter(|(flag, _)| self.0 & flag.0 != 0);
         for (at, (_, name)) in names.enumerate() {
             let comma = if at > 0 { "," } else { "" };
             write!(f, "{comma}{name}")?;
@@ -130,7 +130,7 @@ impl RouteActionMetrics {
 
     /// Counts a fault injected into a request from `src` to `dst`. `fault` must be a single flag.
     pub(crate) fn fault(&self, src: &str, dst: &str, fault: RequestFlags) {
-        let name = RequestFlags::NAMES.iter().find(|(mark, _)| *mark == fault);
+        let name = RequestFlags::NAMES.iter().find(|(flag, _)| *flag == fault);
         let fault = name.map_or("", |(_, name)| name);
         self.faults.get(FaultLabels { src: src.to_owned(), dst: dst.to_owned(), fault }).inc();
     }

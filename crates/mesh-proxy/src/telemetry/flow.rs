@@ -24,7 +24,7 @@ use crate::http::grpc;
 
 /// A request or connection that this side counts.
 pub(crate) struct Flow<'a> {
-    call: FlowSample<'a>,
+    sample: FlowSample<'a>,
     /// Provides the routes that paths are templated by.
     snapshot: Option<&'a ProxySnapshot>,
 }
@@ -34,50 +34,50 @@ pub(crate) struct InboundOutcome<'a> {
     /// The response status, or `None` for a TCP connection.
     pub(crate) status: Option<StatusCode>,
     /// The error, if the mesh responded instead of the application.
-    pub(crate) refusal: Option<&'a RequestError>,
+    pub(crate) error: Option<&'a RequestError>,
     /// The reason for the access decision.
     pub(crate) reason: Option<&'a Reason>,
     /// Whether the request went to an external service.
-    pub(crate) is_outside: bool,
+    pub(crate) is_external: bool,
 }
 
 impl<'a> Flow<'a> {
     /// Creates the flow for a request from `peer` to `dst`, at the callee's agent.
     pub(crate) fn inbound(
         peer: &'a VerifiedPeer, dst: &'a str, request: Option<(&'a str, &'a str)>,
-        answered: &InboundOutcome<'a>, snapshot: &'a ProxySnapshot,
+        outcome: &InboundOutcome<'a>, snapshot: &'a ProxySnapshot,
     ) -> Self {
-        let InboundOutcome { status, refusal, reason, is_outside } = *answered;
-        let (verdict, rule) = verdict_and_rule(refusal, reason);
-        let wire = if is_outside { Wire::Outside } else { peer.way.wire() };
+        let InboundOutcome { status, error, reason, is_external } = *outcome;
+        let (verdict, rule) = verdict_and_rule(error, reason);
+        let wire = if is_external { Wire::Outside } else { peer.transport.wire() };
         let class = status.map_or(Class::Connection, |status| Class::of(status.as_u16()));
-        let flags = refusal.map_or("", RequestError::code);
-        let call = FlowSample { src: &peer.name, dst, request, verdict, rule, class, flags, wire };
-        Self { call, snapshot: Some(snapshot) }
+        let flags = error.map_or("", RequestError::code);
+        let sample = FlowSample { src: &peer.name, dst, request, verdict, rule, class, flags, wire };
+        Self { sample, snapshot: Some(snapshot) }
     }
 
     /// Creates the flow for a request from `src` to `dst` that reached no callee, because the
     /// caller's agent rejected it or policy responded directly with `status`.
     pub(crate) fn outbound(
         (src, dst): (&'a str, &'a str), request: Option<(&'a str, &'a str)>,
-        status: Option<StatusCode>, refusal: Option<&'a RequestError>,
+        status: Option<StatusCode>, error: Option<&'a RequestError>,
     ) -> Self {
-        let (verdict, rule) = verdict_and_rule(refusal, None);
+        let (verdict, rule) = verdict_and_rule(error, None);
         let class = status.map_or(Class::Connection, |status| Class::of(status.as_u16()));
-        let (flags, wire) = (refusal.map_or("", RequestError::code), Wire::Nowhere);
-        let call = FlowSample { src, dst, request, verdict, rule, class, flags, wire };
-        Self { call, snapshot: None }
+        let (flags, wire) = (error.map_or("", RequestError::code), Wire::Nowhere);
+        let sample = FlowSample { src, dst, request, verdict, rule, class, flags, wire };
+        Self { sample, snapshot: None }
     }
 
     /// Returns the access verdict and the transport.
     pub(crate) fn verdict_and_wire(&self) -> (Verdict, Wire) {
-        (self.call.verdict, self.call.wire)
+        (self.sample.verdict, self.sample.wire)
     }
 
     /// Counts the flow in `table` and returns its byte counters.
-    pub(crate) fn count(&self, table: &mut FlowTable, took: Duration) -> Arc<FlowCounters> {
-        table.count(&self.call, took, |path, out| {
-            let routes = self.snapshot.and_then(|all| all.routes.get(self.call.dst));
+    pub(crate) fn count(&self, table: &mut FlowTable, duration: Duration) -> Arc<FlowCounters> {
+        table.count(&self.sample, duration, |path, out| {
+            let routes = self.snapshot.and_then(|all| all.routes.get(self.sample.dst));
             template(path, routes.map(|routes| &**routes), out);
         })
     }
@@ -85,18 +85,18 @@ impl<'a> Flow<'a> {
 
 /// Returns the access verdict and the id of the rule or limit that decided it.
 fn verdict_and_rule<'a>(
-    refusal: Option<&'a RequestError>, reason: Option<&'a Reason>,
+    error: Option<&'a RequestError>, reason: Option<&'a Reason>,
 ) -> (Verdict, Option<&'a dyn Display>) {
-    match refusal {
+    match error {
         Some(RequestError::Denied { rule, .. }) => return (Verdict::Denied, Some(rule)),
         Some(
             RequestError::CallerUnknown(_)
             | RequestError::CallerNoService(_)
-            | RequestError::PortOfOther(_)
+            | RequestError::PortOfOtherService(_)
             | RequestError::Withdrawn(_),
         ) => return (Verdict::Denied, None),
-        Some(RequestError::Over(over)) => return (Verdict::Limited, Some(&over.limit)),
-        Some(RequestError::Limited(_)) => return (Verdict::Limited, None),
+        Some(RequestError::RateLimited(exceeded)) => return (Verdict::Limited, Some(&exceeded.limit)),
+        Some(RequestError::ConnectionRateLimited(_)) => return (Verdict::Limited, None),
         Some(_) | None => {}
     }
     let Some(reason) = reason else { return (Verdict::Undecided, None) };
@@ -110,32 +110,32 @@ pub(crate) enum ByteCounter {
     /// Counts a request body. The flow is not known until there is a response.
     Request(Arc<InboundRequest>),
     /// Counts a response body, and adds the request's bytes when it ends.
-    Answer(Arc<FlowCounters>, Arc<InboundRequest>),
+    Response(Arc<FlowCounters>, Arc<InboundRequest>),
 }
 
 impl ByteCounter {
     /// Counts a body part, or records a failure.
     pub(crate) fn observe_part(&self, part: &Result<Part, BodyError>) {
         match (self, part) {
-            (Self::Request(asked), Ok(Part::Data(data))) => {
-                asked.sent.fetch_add(data.len() as u64, Ordering::Relaxed);
+            (Self::Request(request), Ok(Part::Data(data))) => {
+                request.sent_bytes.fetch_add(data.len() as u64, Ordering::Relaxed);
             }
             (Self::Request(_), Ok(Part::Trailers(_)) | Err(_)) => {}
-            (Self::Answer(weight, _), Ok(Part::Data(data))) => weight.add(0, data.len() as u64),
-            (Self::Answer(weight, _), Ok(Part::Trailers(fields))) => {
+            (Self::Response(flow_counters, _), Ok(Part::Data(data))) => flow_counters.add(0, data.len() as u64),
+            (Self::Response(flow_counters, _), Ok(Part::Trailers(fields))) => {
                 if grpc::has_failed(fields) {
-                    weight.fail();
+                    flow_counters.fail();
                 }
             }
-            (Self::Answer(weight, _), Err(_)) => weight.fail(),
+            (Self::Response(flow_counters, _), Err(_)) => flow_counters.fail(),
         }
     }
 }
 
 impl Drop for ByteCounter {
     fn drop(&mut self) {
-        if let Self::Answer(weight, asked) = self {
-            weight.add(asked.sent.load(Ordering::Relaxed), 0);
+        if let Self::Response(flow_counters, request) = self {
+            flow_counters.add(request.sent_bytes.load(Ordering::Relaxed), 0);
         }
     }
 }

@@ -38,7 +38,7 @@ impl CallerLabels for GrpcLabels {
 pub(crate) struct GrpcMetrics {
     calls: BoundedFamily<GrpcLabels, Counter>,
     /// The counters by source and destination, cached to avoid rebuilding the labels.
-    known: Arc<RwLock<HashTable<Arc<GrpcPairCounters>>>>,
+    cache: Arc<RwLock<HashTable<Arc<GrpcPairCounters>>>>,
     hasher: DefaultHashBuilder,
 }
 
@@ -59,12 +59,12 @@ const STATUS_COUNT: usize = 17;
 /// Tracks the status of one gRPC response and counts it when dropped.
 #[derive(Debug)]
 pub(crate) struct GrpcStatusTracker {
-    of: Arc<GrpcPairCounters>,
+    counters: Arc<GrpcPairCounters>,
     status: u16,
     /// The deferred record for access logs and taps, if any are active.
-    held: Option<Box<DeferredRecord>>,
+    deferred_record: Option<Box<DeferredRecord>>,
     /// The callee side's tracker for the same call, if the callee is on this host too.
-    within: Option<Box<Self>>,
+    inner: Option<Box<Self>>,
 }
 
 impl GrpcMetrics {
@@ -76,45 +76,45 @@ impl GrpcMetrics {
         metrics
     }
 
-    /// Returns a tracker that counts `answer` when it ends, or `None` if it is not a gRPC response.
+    /// Returns a tracker that counts `response` when it ends, or `None` if it is not a gRPC response.
     pub(crate) fn track(
-        &self, side: Side, (src, dst): (&str, &str), answer: &Response<impl Body>,
+        &self, side: Side, (src, dst): (&str, &str), response: &Response<impl Body>,
     ) -> Option<GrpcStatusTracker> {
-        if !is_grpc_response(answer) {
+        if !is_grpc_response(response) {
             return None;
         }
         // A client that leaves before the end has cancelled the call.
-        let usual = if answer.body.is_end() { UNKNOWN } else { CANCELLED };
-        let status = status_in(&answer.fields).unwrap_or(usual);
+        let default_status = if response.body.is_end() { UNKNOWN } else { CANCELLED };
+        let status = status_in(&response.fields).unwrap_or(default_status);
         Some(GrpcStatusTracker {
-            of: self.pair(side.as_str(), src, dst),
+            counters: self.pair(side.as_str(), src, dst),
             status,
-            held: None,
-            within: None,
+            deferred_record: None,
+            inner: None,
         })
     }
 
     fn pair(&self, side: &'static str, src: &str, dst: &str) -> Arc<GrpcPairCounters> {
         let hash = self.hasher.hash_one((side, src, dst));
-        let is =
+        let is_match =
             |pair: &Arc<GrpcPairCounters>| pair.side == side && pair.src == src && pair.dst == dst;
-        let known = self.known.read().unwrap_or_else(PoisonError::into_inner);
-        if let Some(pair) = known.find(hash, is) {
+        let cache = self.cache.read().unwrap_or_else(PoisonError::into_inner);
+        if let Some(pair) = cache.find(hash, is_match) {
             return Arc::clone(pair);
         }
-        drop(known);
+        drop(cache);
         let (src, dst, calls) = (src.to_owned(), dst.to_owned(), self.calls.clone());
         let pair = Arc::new(GrpcPairCounters { side, src, dst, calls, counts: Default::default() });
-        let mut known = self.known.write().unwrap_or_else(PoisonError::into_inner);
-        if known.len() >= KNOWN_CALLS_MAX {
-            known.clear();
+        let mut cache = self.cache.write().unwrap_or_else(PoisonError::into_inner);
+        if cache.len() >= KNOWN_CALLS_MAX {
+            cache.clear();
         }
-        let again = |pair: &Arc<GrpcPairCounters>| {
+        let rehash = |pair: &Arc<GrpcPairCounters>| {
             self.hasher.hash_one((pair.side, &*pair.src, &*pair.dst))
         };
         // Another worker may have inserted the same pair. That is harmless, because both use the
         // same counters.
-        known.insert_unique(hash, Arc::clone(&pair), again);
+        cache.insert_unique(hash, Arc::clone(&pair), rehash);
         pair
     }
 }
@@ -134,21 +134,21 @@ impl GrpcPairCounters {
 
 impl GrpcStatusTracker {
     /// Attaches a deferred record, which is written with the final status.
-    pub(crate) fn with_deferred_record(mut self, held: Option<Box<DeferredRecord>>) -> Self {
-        self.held = held;
+    pub(crate) fn with_deferred_record(mut self, deferred_record: Option<Box<DeferredRecord>>) -> Self {
+        self.deferred_record = deferred_record;
         self
     }
 
     /// Attaches `other`, which then ends together with this tracker.
     pub(crate) fn with_inner(mut self, other: Option<Self>) -> Self {
-        self.within = other.map(Box::new);
+        self.inner = other.map(Box::new);
         self
     }
 
     /// Observes a part of the response body.
     pub(crate) fn observe_part(&mut self, part: &Result<Part, BodyError>) {
-        if let Some(within) = &mut self.within {
-            within.observe_part(part);
+        if let Some(inner) = &mut self.inner {
+            inner.observe_part(part);
         }
         self.status = match part {
             Ok(Part::Data(_)) => return,
@@ -160,9 +160,9 @@ impl GrpcStatusTracker {
 
 impl Drop for GrpcStatusTracker {
     fn drop(&mut self) {
-        if let Some(held) = &self.held {
-            held.emit(self.of.side, (&self.of.src, &self.of.dst), status_name(self.status));
+        if let Some(deferred_record) = &self.deferred_record {
+            deferred_record.emit(self.counters.side, (&self.counters.src, &self.counters.dst), status_name(self.status));
         }
-        self.of.count(self.status);
+        self.counters.count(self.status);
     }
 }

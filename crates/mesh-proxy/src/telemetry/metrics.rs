@@ -90,7 +90,7 @@ pub struct ProxyMetrics {
     connections: BoundedFamily<RequestLabels, Counter>,
     open: BoundedFamily<PairLabels, Gauge>,
     /// The total number of open TCP and upgraded connections.
-    lasting: Gauge,
+    open_streams: Gauge,
     latency: BoundedFamily<PairLabels, Histogram>,
     denied: BoundedFamily<RuleLabels, Counter>,
     audited: BoundedFamily<RuleLabels, Counter>,
@@ -98,8 +98,8 @@ pub struct ProxyMetrics {
     callers_refused: Family<ReasonLabels, Counter>,
     handshakes_refused: Family<ReasonLabels, Counter>,
     links: LinkMetrics,
-    steering: RouteActionMetrics,
-    guards: ResilienceMetrics,
+    route_actions: RouteActionMetrics,
+    resilience: ResilienceMetrics,
     grpc: GrpcMetrics,
     exemplars: Arc<Exemplars>,
 }
@@ -115,7 +115,7 @@ impl ProxyMetrics {
             requests: BoundedFamily::default(),
             connections: BoundedFamily::default(),
             open: BoundedFamily::default(),
-            lasting: Gauge::default(),
+            open_streams: Gauge::default(),
             latency: BoundedFamily::new(latency_buckets),
             denied: BoundedFamily::default(),
             audited: BoundedFamily::default(),
@@ -123,8 +123,8 @@ impl ProxyMetrics {
             callers_refused: Family::default(),
             handshakes_refused: Family::default(),
             links: LinkMetrics::register(registry),
-            steering: RouteActionMetrics::register(registry),
-            guards: ResilienceMetrics::register(registry),
+            route_actions: RouteActionMetrics::register(registry),
+            resilience: ResilienceMetrics::register(registry),
             grpc: GrpcMetrics::register(registry),
             exemplars: Arc::default(),
         };
@@ -180,7 +180,7 @@ impl ProxyMetrics {
     }
 
     pub(crate) fn steering(&self) -> &RouteActionMetrics {
-        &self.steering
+        &self.route_actions
     }
 
     pub(crate) fn grpc(&self) -> &GrpcMetrics {
@@ -188,7 +188,7 @@ impl ProxyMetrics {
     }
 
     pub(crate) fn resilience(&self) -> ResilienceMetrics {
-        self.guards.clone()
+        self.resilience.clone()
     }
 
     pub(crate) fn handshake_refused(&self, reason: &'static str) {
@@ -197,7 +197,7 @@ impl ProxyMetrics {
 
     /// Returns the number of open TCP and upgraded connections.
     pub(crate) fn open_streams(&self) -> usize {
-        usize::try_from(self.lasting.get()).unwrap_or_default()
+        usize::try_from(self.open_streams.get()).unwrap_or_default()
     }
 
     /// Counts a request that exceeded the rate limit `rule`.
@@ -247,10 +247,10 @@ pub(crate) struct RequestRecord<'a> {
     pub(crate) upstream: Option<&'a dyn LogValue>,
     /// The rule that decided access, if the decision was made on this side.
     pub(crate) rule: Option<&'a dyn LogValue>,
-    pub(crate) refusal: Option<&'a RequestError>,
-    pub(crate) took: Duration,
+    pub(crate) error: Option<&'a RequestError>,
+    pub(crate) duration: Duration,
     /// When the request ended, if the clock has already been read for it.
-    pub(crate) at: Option<Instant>,
+    pub(crate) ended_at: Option<Instant>,
     pub(crate) bytes: ByteCounts,
     /// The flow, if this side counts it. Each request is counted on one side only.
     pub(crate) flow: Option<Flow<'a>>,
@@ -259,12 +259,12 @@ pub(crate) struct RequestRecord<'a> {
     /// The route that matched, on the caller's side.
     pub(crate) route: Option<&'a dyn fmt::Display>,
     /// The flow's verdict and transport, if the flow was counted when it started.
-    pub(crate) passage: Option<(Verdict, Wire)>,
+    pub(crate) verdict_and_wire: Option<(Verdict, Wire)>,
     /// The gRPC status that the call was rejected with.
     pub(crate) grpc: Option<u16>,
     /// Whether only metrics are recorded now. Logs and taps are then written later by a
     /// `DeferredRecord`.
-    pub(crate) is_held: bool,
+    pub(crate) is_deferred: bool,
 }
 
 impl<'a> RequestRecord<'a> {
@@ -278,16 +278,16 @@ impl<'a> RequestRecord<'a> {
             code,
             upstream: None,
             rule: None,
-            refusal: None,
-            took: Duration::ZERO,
-            at: None,
+            error: None,
+            duration: Duration::ZERO,
+            ended_at: None,
             bytes: ByteCounts::default(),
             flow: None,
             trace: None,
             route: None,
-            passage: None,
+            verdict_and_wire: None,
             grpc: None,
-            is_held: false,
+            is_deferred: false,
         }
     }
 }
@@ -312,7 +312,7 @@ pub(crate) struct LazyTemplate<'a> {
 
 impl fmt::Display for LazyTemplate<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (snapshot, mut out) = (self.recorder.live.load(), String::new());
+        let (snapshot, mut out) = (self.recorder.config.load(), String::new());
         template(self.path, snapshot.routes.get(self.dst).map(|routes| &**routes), &mut out);
         f.write_str(&out)
     }
@@ -321,10 +321,10 @@ impl fmt::Display for LazyTemplate<'_> {
 impl Recorder {
     /// Counts a TCP connection as open until the returned guard is dropped.
     pub(crate) fn count_open_stream(&self, side: Side, src: &str, dst: &str) -> OpenGuard {
-        let gauge = self.known.open_gauge(&self.metrics, side, src, dst);
+        let gauge = self.cache.open_gauge(&self.metrics, side, src, dst);
         gauge.inc();
-        self.metrics.lasting.inc();
-        OpenGuard(gauge, self.metrics.lasting.clone())
+        self.metrics.open_streams.inc();
+        OpenGuard(gauge, self.metrics.open_streams.clone())
     }
 
     /// Counts and logs a finished request or connection.
@@ -335,12 +335,12 @@ impl Recorder {
     /// Like `observe`, with the flags of the policy actions that were applied. Returns the counters
     /// for the remaining bytes, if this side counts the flow.
     pub(crate) fn observe_with_flags(
-        &self, record: &RequestRecord<'_>, marks: RequestFlags,
+        &self, record: &RequestRecord<'_>, policy_flags: RequestFlags,
     ) -> Option<Arc<FlowCounters>> {
-        let (marks, flags) = (marks.non_empty(), record.refusal.map(RequestError::code));
+        let (policy_flags, flags) = (policy_flags.non_empty(), record.error.map(RequestError::code));
         let templated = |(_, path)| LazyTemplate { recorder: self, dst: record.dst, path };
         let templated = record.request.map(templated);
-        let mut ended = AccessRecord {
+        let mut entry = AccessRecord {
             node: self.access_log.node(),
             side: record.side.as_str(),
             src: record.src,
@@ -349,35 +349,35 @@ impl Recorder {
             flags,
             common: None,
             grpc: record.grpc.map(grpc::status_name),
-            passage: record.flow.as_ref().map(Flow::verdict_and_wire).or(record.passage),
+            verdict_and_transport: record.flow.as_ref().map(Flow::verdict_and_wire).or(record.verdict_and_wire),
             request: record.request,
             template: templated.as_ref().map(|templated| -> &dyn fmt::Display { templated }),
             route: record.route,
-            why: record.refusal.map(|refusal| -> &dyn fmt::Display { refusal }),
+            reason: record.error.map(|error| -> &dyn fmt::Display { error }),
             rule: record.rule,
             upstream: record.upstream,
             trace: record.trace,
-            marks: marks.as_ref().map(|marks| -> &dyn fmt::Display { marks }),
-            took: record.took,
-            at: record.at,
+            marks: policy_flags.as_ref().map(|policy_flags| -> &dyn fmt::Display { policy_flags }),
+            duration: record.duration,
+            at: record.ended_at,
             sizes: record.bytes,
         };
-        let AccessRecord { side, src, dst, code, .. } = ended;
-        let call = RequestLabelsRef { side, src, dst, code, flags: flags.unwrap_or_default() };
+        let AccessRecord { side, src, dst, code, .. } = entry;
+        let labels = RequestLabelsRef { side, src, dst, code, flags: flags.unwrap_or_default() };
         let flow = record.flow.as_ref();
-        let (weight, common) = if record.request.is_some() {
-            let line = || self.access_log.common_prefix(&ended);
-            self.known.count_request(&self.metrics, &call, (record.took, flow), line)
+        let (flow_counters, common) = if record.request.is_some() {
+            let line = || self.access_log.common_prefix(&entry);
+            self.cache.count_request(&self.metrics, &labels, (record.duration, flow), line)
         } else {
-            self.known.count_connection(&self.metrics, &call);
-            (flow.map(|flow| self.known.count_flow(flow, record.took)), None)
+            self.cache.count_connection(&self.metrics, &labels);
+            (flow.map(|flow| self.cache.count_flow(flow, record.duration)), None)
         };
-        ended.common = common.as_deref();
-        if !record.is_held {
-            self.taps.offer(&ended);
-            self.access_log.record(&ended);
+        entry.common = common.as_deref();
+        if !record.is_deferred {
+            self.taps.offer(&entry);
+            self.access_log.record(&entry);
         }
-        weight
+        flow_counters
     }
 
     /// Stores the request's trace as an exemplar, if the trace is sampled.
@@ -385,14 +385,14 @@ impl Recorder {
         if !context.is_sampled() {
             return;
         }
-        let RequestRecord { src, dst, code, refusal, took, .. } = *record;
+        let RequestRecord { src, dst, code, error, duration, .. } = *record;
         let code = status_label(code);
         let side = record.side.as_str();
         let pair = format_args!("side=\"{side}\",src=\"{src}\",dst=\"{dst}\"");
-        let flags = refusal.map_or("", RequestError::code);
-        let call = format_args!("{pair},code=\"{code}\",flags=\"{flags}\"");
-        let failed = (refusal.is_some() || code.starts_with('5')).then_some(call);
-        self.metrics.exemplars.record(&context.trace, (took, mesh_net::clock::now()), pair, failed);
+        let flags = error.map_or("", RequestError::code);
+        let labels = format_args!("{pair},code=\"{code}\",flags=\"{flags}\"");
+        let failed = (error.is_some() || code.starts_with('5')).then_some(labels);
+        self.metrics.exemplars.record(&context.trace, (duration, mesh_net::clock::now()), pair, failed);
     }
 }
 

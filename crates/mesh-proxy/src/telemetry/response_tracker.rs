@@ -38,12 +38,12 @@ pub(crate) struct HopInfo {
     /// The canonical path, without the query.
     pub(crate) path: SmolStr,
     pub(crate) status: StatusCode,
-    pub(crate) refusal: Option<RequestError>,
+    pub(crate) error: Option<RequestError>,
     /// The rule that decided access, if the decision was made on this side.
     pub(crate) rule: Option<SmolStr>,
-    pub(crate) began: Instant,
+    pub(crate) started_at: Instant,
     /// The time until the response headers.
-    pub(crate) head: Duration,
+    pub(crate) time_to_headers: Duration,
     /// The breakdown of that time by stage.
     pub(crate) stages: Stages,
     /// The trace context, as received.
@@ -55,7 +55,7 @@ pub(crate) struct HopInfo {
     /// The route that matched.
     pub(crate) route: Option<RouteRef>,
     pub(crate) retries: Vec<RetryEvent>,
-    pub(crate) marks: RequestFlags,
+    pub(crate) flags: RequestFlags,
     pub(crate) is_grpc: bool,
 }
 
@@ -77,32 +77,32 @@ pub(crate) struct ResponseTracker {
     hop: HopInfo,
     /// Whether this side may add the request to the slow-request list. Each request is counted on
     /// one side only.
-    is_told: bool,
+    reports_slow: bool,
     /// The gRPC status.
     grpc: Option<u16>,
-    broke_off: bool,
+    aborted: bool,
     /// The callee side's tracker for the same request, if the callee is on this host too.
-    within: Option<Box<Self>>,
+    inner: Option<Box<Self>>,
 }
 
 impl Recorder {
-    /// Returns whether a request between the source and destination in `of` counts as slow, given
-    /// when it `began` and how long the response headers `took`.
-    pub(crate) fn is_slow(&self, of: (&str, &str), (began, took): (Instant, Duration)) -> bool {
-        self.slow.qualifies(of, took, began + took)
+    /// Returns whether a request between the source and destination in `src_dst` counts as slow, given
+    /// when it `started_at` and how long the response headers `duration`.
+    pub(crate) fn is_slow(&self, src_dst: (&str, &str), (started_at, duration): (Instant, Duration)) -> bool {
+        self.slow_requests.qualifies(src_dst, duration, started_at + duration)
     }
 }
 
 impl ResponseTracker {
     /// Starts tracking `hop` to the end of its response.
-    pub(crate) fn new(recorder: &Arc<Recorder>, hop: HopInfo, is_told: bool) -> Box<Self> {
+    pub(crate) fn new(recorder: &Arc<Recorder>, hop: HopInfo, reports_slow: bool) -> Box<Self> {
         let recorder = Arc::clone(recorder);
-        Box::new(Self { recorder, hop, is_told, grpc: None, broke_off: false, within: None })
+        Box::new(Self { recorder, hop, reports_slow, grpc: None, aborted: false, inner: None })
     }
 
     /// Attaches `other`, which then ends together with this tracker.
     pub(crate) fn with_inner(mut self: Box<Self>, other: Option<Box<Self>>) -> Box<Self> {
-        self.within = other;
+        self.inner = other;
         self
     }
 
@@ -113,28 +113,28 @@ impl ResponseTracker {
 
     /// Observes a part of the response body.
     pub(crate) fn observe_part(&mut self, part: &Result<Part, BodyError>) {
-        if let Some(within) = &mut self.within {
-            within.observe_part(part);
+        if let Some(inner) = &mut self.inner {
+            inner.observe_part(part);
         }
         match part {
             Ok(Part::Data(_)) => {}
             Ok(Part::Trailers(fields)) => {
                 self.grpc = grpc::status_in(fields).filter(|_| self.hop.is_grpc).or(self.grpc);
             }
-            Err(_) => self.broke_off = true,
+            Err(_) => self.aborted = true,
         }
     }
 
     /// Returns the path template that groups similar requests.
     fn path_template(&self) -> String {
-        let (hop, mut kind) = (&self.hop, text::preallocated());
+        let (hop, mut templated) = (&self.hop, text::preallocated());
         // Any snapshot will do, because the template is only a label and decides nothing.
-        let snapshot = self.recorder.live.load();
-        template(&hop.path, snapshot.routes.get(&hop.dst).map(|routes| &**routes), &mut kind);
-        kind
+        let snapshot = self.recorder.config.load();
+        template(&hop.path, snapshot.routes.get(&hop.dst).map(|routes| &**routes), &mut templated);
+        templated
     }
 
-    fn span(&self, id: SpanId, took: Duration, body_us: u64) -> Span {
+    fn span(&self, id: SpanId, duration: Duration, body_us: u64) -> Span {
         let hop = &self.hop;
         let is_server = hop.side == Side::Inbound;
         let mut span = Span::new(&SpanParams {
@@ -142,8 +142,8 @@ impl ResponseTracker {
             id,
             is_server,
             service: if is_server { hop.dst.as_str() } else { &hop.src },
-            began_ns: clock::now_ns().saturating_sub(micros(took).saturating_mul(1000)),
-            took,
+            start_ns: clock::now_ns().saturating_sub(micros(duration).saturating_mul(1000)),
+            duration,
         });
         match hop.is_grpc {
             true => hop.describe_grpc(&mut span),
@@ -157,9 +157,9 @@ impl ResponseTracker {
             span.add_string("rpc.response.status_code", grpc::status_name(status));
         }
         hop.retries.iter().for_each(|retried| span.add_retry(retried));
-        if let Some((what, why)) = self.error() {
-            span.add_string("error.type", &what);
-            span.set_error(why);
+        if let Some((error_type, message)) = self.error() {
+            span.add_string("error.type", &error_type);
+            span.set_error(message);
         }
         span
     }
@@ -168,34 +168,34 @@ impl ResponseTracker {
     /// client errors as failures.
     fn error(&self) -> Option<(String, String)> {
         let hop = &self.hop;
-        if self.broke_off {
+        if self.aborted {
             return Some(("broken".to_owned(), "the response was aborted".to_owned()));
         }
         let is_server = hop.side == Side::Inbound;
-        let why = || {
-            hop.refusal
+        let message = || {
+            hop.error
                 .as_ref()
-                .map(|why| truncate_text(&why.to_string()).to_owned())
+                .map(|message| truncate_text(&message.to_string()).to_owned())
                 .unwrap_or_default()
         };
         if let Some(status) = self.grpc {
             let is_fault = status != 0 && (!is_server || grpc::is_server_error(status));
-            return is_fault.then(|| (grpc::status_name(status).to_owned(), why()));
+            return is_fault.then(|| (grpc::status_name(status).to_owned(), message()));
         }
-        let least = if is_server { 500 } else { 400 };
-        let code = || hop.refusal.as_ref().map(|why| why.code().to_owned());
-        let what = || code().unwrap_or_else(|| hop.status.as_str().to_owned());
-        (hop.status.as_u16() >= least).then(|| (what(), why()))
+        let min_error_status = if is_server { 500 } else { 400 };
+        let code = || hop.error.as_ref().map(|message| message.code().to_owned());
+        let error_type = || code().unwrap_or_else(|| hop.status.as_str().to_owned());
+        (hop.status.as_u16() >= min_error_status).then(|| (error_type(), message()))
     }
 
     /// Stores the request if it is among the slowest.
-    fn record_if_slow(&self, took: Duration, body_us: u64) {
+    fn record_if_slow(&self, duration: Duration, body_us: u64) {
         let hop = &self.hop;
         // A long-running response body is a stream, not a slow request.
         let is_stream = body_us >= micros(LONG_ANSWER);
-        let (took, body_us) = if is_stream { (hop.head, 0) } else { (took, body_us) };
+        let (duration, body_us) = if is_stream { (hop.time_to_headers, 0) } else { (duration, body_us) };
         let now = Instant::now();
-        if !self.recorder.slow.qualifies((&*hop.src, hop.dst.as_str()), took, now) {
+        if !self.recorder.slow_requests.qualifies((&*hop.src, hop.dst.as_str()), duration, now) {
             return;
         }
         let (node, instance) = hop.endpoint.clone().unzip();
@@ -209,23 +209,23 @@ impl ResponseTracker {
             instance: instance.map(String::from),
             node: node.map(|node| node.to_string()),
             trace: hop.context.trace.to_string(),
-            took_us: micros(took),
+            took_us: micros(duration),
             stages: Stages { body_us, ..hop.stages },
         };
-        self.recorder.slow.record(call, now);
+        self.recorder.slow_requests.record(call, now);
     }
 }
 
 impl Drop for ResponseTracker {
     fn drop(&mut self) {
-        let took = self.hop.began.elapsed();
-        let body_us = micros(took.saturating_sub(self.hop.head));
+        let duration = self.hop.started_at.elapsed();
+        let body_us = micros(duration.saturating_sub(self.hop.time_to_headers));
         if let Some(id) = self.hop.span {
-            let span = self.span(id, took, body_us);
+            let span = self.span(id, duration, body_us);
             self.recorder.tracer.record_span(span);
         }
-        if self.is_told {
-            self.record_if_slow(took, body_us);
+        if self.reports_slow {
+            self.record_if_slow(duration, body_us);
         }
     }
 }
@@ -239,16 +239,16 @@ impl HopInfo {
         span.add_string("rpc.method", method);
     }
 
-    /// Names the span of an HTTP request with the path template `kind`, and adds its attributes.
-    fn describe_http(&self, kind: &str, span: &mut Span) {
+    /// Names the span of an HTTP request with the path template `path_template`, and adds its attributes.
+    fn describe_http(&self, path_template: &str, span: &mut Span) {
         let method = method_label(self.method.as_str());
         // A non-standard method is not used in the span name.
-        span.set_name(&[if method == OTHER { "HTTP" } else { method }, " ", kind]);
+        span.set_name(&[if method == OTHER { "HTTP" } else { method }, " ", path_template]);
         span.add_string("http.request.method", method);
         span.add_string("url.path", truncate_text(&self.path));
         span.add_string("url.scheme", "http");
         if self.side == Side::Inbound {
-            span.add_string("http.route", kind);
+            span.add_string("http.route", path_template);
         } else {
             // The URL names the service, as `server.address` does, not the local port that the
             // application dialled. The target of `OPTIONS *` is not part of a URL.
@@ -258,7 +258,7 @@ impl HopInfo {
                 &text::from_display(format_args!("http://{}{path}", self.dst)),
             );
             span.add_int("server.port", 80);
-            span.add_string("url.template", kind);
+            span.add_string("url.template", path_template);
         }
         span.add_int("http.response.status_code", self.status.as_u16().into());
     }
@@ -267,9 +267,9 @@ impl HopInfo {
     fn add_mesh_attributes(&self, span: &mut Span) {
         let endpoint = self.endpoint.as_ref().map(|(node, id)| (node.as_str(), id.as_str()));
         let (node, instance) = endpoint.unzip();
-        let (route, marks) = (
+        let (route, flags) = (
             self.route.as_ref().map(text::from_display),
-            self.marks.non_empty().map(text::from_display),
+            self.flags.non_empty().map(text::from_display),
         );
         let texts = [
             ("mesh.src", Some(&*self.src)),
@@ -279,8 +279,8 @@ impl HopInfo {
             ("mesh.rule", self.rule.as_deref()),
             ("mesh.node", node),
             ("mesh.instance", instance),
-            ("mesh.flags", self.refusal.as_ref().map(RequestError::code)),
-            ("mesh.marks", marks.as_deref()),
+            ("mesh.flags", self.error.as_ref().map(RequestError::code)),
+            ("mesh.marks", flags.as_deref()),
         ];
         let known = texts.into_iter().filter_map(|(key, text)| Some((key, text?)));
         known.for_each(|(key, text)| span.add_string(key, text));

@@ -17,13 +17,13 @@ use super::metrics::Side;
 pub struct Taps {
     /// Whether any tap is open. While none is, this is all that a request checks.
     open: AtomicBool,
-    all: RwLock<Vec<Arc<Tap>>>,
+    subscribers: RwLock<Vec<Arc<Tap>>>,
 }
 
 #[derive(Debug)]
 struct Tap {
     filter: TapFilter,
-    caught: Mutex<TappedCalls>,
+    captured: Mutex<TappedCalls>,
 }
 
 /// One open tap, which closes when dropped.
@@ -36,9 +36,9 @@ pub struct TapSubscription {
 impl Taps {
     /// Starts capturing the requests that match `filter`.
     pub fn open(self: &Arc<Self>, filter: TapFilter) -> TapSubscription {
-        let tap = Arc::new(Tap { filter, caught: Mutex::default() });
-        let mut all = self.all.write().unwrap_or_else(PoisonError::into_inner);
-        all.push(Arc::clone(&tap));
+        let tap = Arc::new(Tap { filter, captured: Mutex::default() });
+        let mut subscribers = self.subscribers.write().unwrap_or_else(PoisonError::into_inner);
+        subscribers.push(Arc::clone(&tap));
         self.open.store(true, Ordering::Relaxed);
         TapSubscription { taps: Arc::clone(self), tap }
     }
@@ -49,28 +49,28 @@ impl Taps {
     }
 
     /// Offers a finished request to all taps.
-    pub(crate) fn offer(&self, ended: &AccessRecord<'_>) {
+    pub(crate) fn offer(&self, record: &AccessRecord<'_>) {
         if self.is_open() {
-            self.capture(ended);
+            self.capture(record);
         }
     }
 
     #[cold]
-    fn capture(&self, ended: &AccessRecord<'_>) {
-        let AccessRecord { side, src, dst, request, code, .. } = *ended;
+    fn capture(&self, record: &AccessRecord<'_>) {
+        let AccessRecord { side, src, dst, request, code, .. } = *record;
         let inbound = side == Side::Inbound.as_str();
         let call = TapCandidate { inbound, src, dst, request, code };
-        let all = self.all.read().unwrap_or_else(PoisonError::into_inner);
-        for tap in all.iter().filter(|tap| tap.filter.matches(&call)) {
+        let subscribers = self.subscribers.read().unwrap_or_else(PoisonError::into_inner);
+        for tap in subscribers.iter().filter(|tap| tap.filter.matches(&call)) {
             // Filter before counting, because only a few of many requests may match.
-            if tap.filter.when.as_ref().is_some_and(|when| !when.matches(ended)) {
+            if tap.filter.when.as_ref().is_some_and(|when| !when.matches(record)) {
                 continue;
             }
-            let mut caught = tap.caught.lock().unwrap_or_else(PoisonError::into_inner);
-            if caught.calls.len() < TAPPED_CALLS_MAX {
-                caught.calls.push(to_tapped_call(ended));
+            let mut captured = tap.captured.lock().unwrap_or_else(PoisonError::into_inner);
+            if captured.calls.len() < TAPPED_CALLS_MAX {
+                captured.calls.push(to_tapped_call(record));
             } else {
-                caught.left_out += 1;
+                captured.left_out += 1;
             }
         }
     }
@@ -80,40 +80,40 @@ impl TapSubscription {
     /// Returns the requests captured since the last call, up to `TAPPED_CALLS_MAX`, and how many
     /// more were dropped.
     pub fn take(&self) -> TappedCalls {
-        std::mem::take(&mut *self.tap.caught.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut *self.tap.captured.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }
 
 impl Drop for TapSubscription {
     fn drop(&mut self) {
-        let mut all = self.taps.all.write().unwrap_or_else(PoisonError::into_inner);
-        all.retain(|tap| !Arc::ptr_eq(tap, &self.tap));
-        self.taps.open.store(!all.is_empty(), Ordering::Relaxed);
+        let mut subscribers = self.taps.subscribers.write().unwrap_or_else(PoisonError::into_inner);
+        subscribers.retain(|tap| !Arc::ptr_eq(tap, &self.tap));
+        self.taps.open.store(!subscribers.is_empty(), Ordering::Relaxed);
     }
 }
 
-fn to_tapped_call(ended: &AccessRecord<'_>) -> TappedCall {
+fn to_tapped_call(record: &AccessRecord<'_>) -> TappedCall {
     let text = |text: &str| truncate_text(text).to_owned();
     TappedCall {
         at: clock::now(),
-        side: ended.side.to_owned(),
-        src: ended.src.to_owned(),
-        dst: ended.dst.to_owned(),
-        method: ended.request.map(|(method, _)| text(method)),
-        path: ended.request.map(|(_, path)| text(path)),
-        template: ended.template.map(display_truncated),
-        route: ended.route.map(display_truncated),
-        code: ended.code.to_owned(),
-        grpc: ended.grpc.map(text),
-        upstream: ended.upstream.map(|upstream| display_truncated(&upstream)),
-        rule: ended.rule.map(|rule| display_truncated(&rule)),
-        flags: ended.flags.map(text),
-        why: ended.why.map(display_truncated),
-        trace: ended.trace.map(|trace| trace.to_string()),
-        marks: ended.marks.map(display_truncated),
-        took_us: u64::try_from(ended.took.as_micros()).unwrap_or(u64::MAX),
-        sent: ended.sizes.sent,
-        received: ended.sizes.received,
+        side: record.side.to_owned(),
+        src: record.src.to_owned(),
+        dst: record.dst.to_owned(),
+        method: record.request.map(|(method, _)| text(method)),
+        path: record.request.map(|(_, path)| text(path)),
+        template: record.template.map(display_truncated),
+        route: record.route.map(display_truncated),
+        code: record.code.to_owned(),
+        grpc: record.grpc.map(text),
+        upstream: record.upstream.map(|upstream| display_truncated(&upstream)),
+        rule: record.rule.map(|rule| display_truncated(&rule)),
+        flags: record.flags.map(text),
+        why: record.reason.map(display_truncated),
+        trace: record.trace.map(|trace| trace.to_string()),
+        marks: record.marks.map(display_truncated),
+        took_us: u64::try_from(record.duration.as_micros()).unwrap_or(u64::MAX),
+        sent: record.sizes.sent,
+        received: record.sizes.received,
     }
 }
 
@@ -154,31 +154,31 @@ mod tests {
         let long = "/é".repeat(TAPPED_PATH_BYTES_MAX);
         taps.offer(&record("orders", &long));
         taps.offer(&record("other", "/"));
-        let caught = looking.take();
-        assert_eq!((caught.calls.len(), caught.left_out), (1, 0));
-        let call = &caught.calls[0];
+        let captured = looking.take();
+        assert_eq!((captured.calls.len(), captured.left_out), (1, 0));
+        let call = &captured.calls[0];
         assert_eq!((call.took_us, call.rule.as_deref()), (1_500, Some("allow.orders/all")));
         let path = call.path.as_deref().unwrap();
         assert!(path.len() <= TAPPED_PATH_BYTES_MAX && long.starts_with(path), "{path}");
         for _ in 0..TAPPED_CALLS_MAX + 7 {
             taps.offer(&record("orders", "/"));
         }
-        let caught = looking.take();
-        assert_eq!((caught.calls.len(), caught.left_out), (TAPPED_CALLS_MAX, 7));
+        let captured = looking.take();
+        assert_eq!((captured.calls.len(), captured.left_out), (TAPPED_CALLS_MAX, 7));
         assert_eq!(looking.take(), TappedCalls::default());
         drop(looking);
         taps.offer(&record("orders", "/"));
         assert_eq!(second.take().left_out, 9, "the other tap is still open");
         drop(second);
         let mut slow = record("orders", "/slow");
-        slow.took = Duration::from_millis(300);
+        slow.duration = Duration::from_millis(300);
         let picky = taps.open(TapFilter { when: Some("took > 250ms".parse().unwrap()), ..filter });
         for _ in 0..10 * TAPPED_CALLS_MAX {
             taps.offer(&record("orders", "/"));
         }
         taps.offer(&slow);
-        let caught = picky.take();
-        assert_eq!((caught.calls.len(), caught.left_out), (1, 0), "one among many");
+        let captured = picky.take();
+        assert_eq!((captured.calls.len(), captured.left_out), (1, 0), "one among many");
         drop(picky);
         assert!(!taps.open.load(Ordering::Relaxed), "requests cost nothing again");
     }

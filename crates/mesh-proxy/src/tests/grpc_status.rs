@@ -82,16 +82,16 @@ async fn limits_routes_and_fallbacks_return_grpc_statuses() {
     };
     add_limit(&peers.world, limit("feed", 1, &[]));
     assert_eq!(call().await.0, None, "its status comes in trailers");
-    let (status, why) = call().await;
+    let (status, reason) = call().await;
     assert_eq!(status.as_deref(), Some("8"), "RESOURCE_EXHAUSTED");
-    assert!(why.is_some_and(|why| why.starts_with("mesh: over limit.feed/api")));
+    assert!(reason.is_some_and(|reason| reason.starts_with("mesh: over limit.feed/api")));
 
     let route = "[service.feed]\nprotocol = \"grpc\"\n[[service.feed.route]]\n";
     apply_routes(
         &peers.world,
         &format!("{route}respond = {{ grpc = 5, message = \"moved to news\" }}"),
     );
-    let words = |code: &str, why: &str| (Some(code.to_owned()), Some(why.to_owned()));
+    let words = |code: &str, reason: &str| (Some(code.to_owned()), Some(reason.to_owned()));
     assert_eq!(call().await, words("5", "moved to news"));
 
     swap(&peers.world.n1, |next| {

@@ -31,7 +31,7 @@ fn links_opened(agent: &Agent, reason: &str) -> u64 {
 
 fn total_links_opened(agent: &Agent) -> u64 {
     ["call", "ahead", "successor", "shared", "full", "bulk"]
-        .map(|why| links_opened(agent, why))
+        .map(|reason| links_opened(agent, reason))
         .iter()
         .sum()
 }
@@ -204,7 +204,7 @@ async fn server_drains_old_link_and_lets_its_streams_finish() {
     let mut greeting = [0; 6];
     timeout(Duration::from_secs(5), stream.read_exact(&mut greeting)).await.unwrap().unwrap();
     timeout(Duration::from_secs(5), link.draining()).await.expect("the server drains the link");
-    assert!(link.open_tcp(open).is_err_and(|why| why.unprocessed()));
+    assert!(link.open_tcp(open).is_err_and(|reason| reason.unprocessed()));
     sleep(Duration::from_millis(500)).await;
     stream.write_all(b"late").await.unwrap();
     stream.shutdown().await.unwrap();

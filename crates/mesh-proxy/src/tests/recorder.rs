@@ -61,7 +61,7 @@ async fn record(mut stream: TcpStream, all: Arc<Mutex<Vec<Result<RecordedRequest
                 continue;
             }
             Ok(None) => {}
-            Err(why) => {
+            Err(error) => {
                 let text = String::from_utf8_lossy(&bytes).into_owned();
                 return all.lock().unwrap().push(Err(format!("{why}: {text:?}")));
             }

@@ -402,7 +402,7 @@ async fn external_addresses_are_retried_and_ejected_like_endpoints() {
     let left_out = || {
         let mut seen = world.n1.handle.viewer().view().endpoints.into_iter();
         // Ignore the address that was unreachable earlier.
-        let fails = |why: &String| !why.ends_with("out of reach");
+        let fails = |reason: &String| !reason.ends_with("out of reach");
         let out = seen.find(|one| one.ejected_for.as_ref().is_some_and(fails));
         out.map(|one| one.endpoint.address)
     };

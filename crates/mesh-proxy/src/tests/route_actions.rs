@@ -236,8 +236,8 @@ async fn proxy_errors_carry_cors_headers() {
     apply_routes(&world, route);
     let request = "GET / HTTP/1.1\r\nHost: orders\r\nOrigin: https://shop.example\r\n\r\n";
     let ask = async || Client::open(world.to_orders).await.ask(request).await.unwrap().0;
-    let refused = |head: &str, status: &str, why: &str| {
-        assert!(head.starts_with(&format!("HTTP/1.1 {status}")) && head.contains(why), "{head}");
+    let refused = |head: &str, status: &str, reason: &str| {
+        assert!(head.starts_with(&format!("HTTP/1.1 {status}")) && head.contains(reason), "{head}");
         let fields = ["allow-origin: https://shop.example", "expose-headers: mesh-error"];
         assert!(fields.iter().all(|field| head.contains(field)), "{head}");
     };

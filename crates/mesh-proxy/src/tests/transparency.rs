@@ -308,8 +308,8 @@ async fn an_upload_may_pause_for_longer_than_the_timeout() {
         Arc::make_mut(next.routes.get_mut("orders").unwrap()).resilience.idle_timeout_ms =
             Some(200);
     });
-    let (head, why) = client.ask(start).await.unwrap();
-    assert!(head.starts_with("HTTP/1.1 408") && why.contains("idle_timeout"), "{head} {why}");
+    let (head, reason) = client.ask(start).await.unwrap();
+    assert!(head.starts_with("HTTP/1.1 408") && reason.contains("idle_timeout"), "{head} {why}");
     world.stop().await;
 }
 
@@ -343,9 +343,9 @@ async fn custom_upgrades_must_be_listed_when_http_rules_exist() {
 async fn a_rejected_response_is_reported_with_its_cause() {
     let world = World::new().await;
     let _app = App::start(&world).await;
-    let (head, why) = get(world.to_orders, "/malformed", "").await;
+    let (head, reason) = get(world.to_orders, "/malformed", "").await;
     assert!(head.starts_with("HTTP/1.1 502"), "{head}");
-    assert!(why.contains("rejected the response") && why.contains("Content-Length"), "{why}");
+    assert!(reason.contains("rejected the response") && reason.contains("Content-Length"), "{why}");
     world.stop().await;
 }
 

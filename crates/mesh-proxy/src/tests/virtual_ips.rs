@@ -118,13 +118,13 @@ async fn local_instance_port_stays_free_for_wildcard_bind() {
     set_virtual_ip(&world, "db", [127, 65, 0, 3], own.port());
     let mut followed = VirtualIpFixture::new(&world, &["db"]);
     let state = followed.until("db", |state| state.problem.is_some()).await;
-    let why = format!("port {} is left to web-1, which does not listen there yet", own.port());
-    assert_eq!((state.ports, state.problem), (vec![], Some(why)));
+    let reason = format!("port {} is left to web-1, which does not listen there yet", own.port());
+    assert_eq!((state.ports, state.problem), (vec![], Some(reason)));
 
     let everywhere = TcpListener::bind(("0.0.0.0", own.port())).await.expect("it can start");
     followed.names.send_modify(|_| {});
     let is_taken = |state: &VirtualIpState| {
-        state.problem.as_ref().is_some_and(|why| why.ends_with("listens on all addresses"))
+        state.problem.as_ref().is_some_and(|reason| reason.ends_with("listens on all addresses"))
     };
     let state = followed.until("db", is_taken).await;
     assert_eq!(state.ports, Vec::<u16>::new());
@@ -147,9 +147,9 @@ async fn foreign_port_stays_free_after_restart() {
     set_virtual_ip(&world, "db", [127, 65, 0, 4], port);
     let mut followed = VirtualIpFixture::with_foreign_ports(&world, &["db"], [port].into());
     let state = followed.until("db", |state| state.problem.is_some()).await;
-    let why = state.problem.unwrap();
+    let reason = state.problem.unwrap();
     assert!(
-        state.ports.is_empty() && why.contains("left to the program that used it last"),
+        state.ports.is_empty() && reason.contains("left to the program that used it last"),
         "{why}"
     );
     let _late = TcpListener::bind(("0.0.0.0", port)).await.expect("it can start");

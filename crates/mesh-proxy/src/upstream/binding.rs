@@ -60,15 +60,15 @@ impl Binding {
 }
 
 impl BoundConnection {
-    /// Returns the endpoint of `choice` that this connection used last, if it is still usable.
-    pub(crate) fn endpoint<'e>(&self, choice: &PickParams<'e>) -> Option<&'e Endpoint> {
+    /// Returns the endpoint of `pick_params` that this connection used last, if it is still usable.
+    pub(crate) fn endpoint<'e>(&self, pick_params: &PickParams<'e>) -> Option<&'e Endpoint> {
         let pinned = self.pinned.lock().unwrap_or_else(PoisonError::into_inner);
         let mut of_service =
-            pinned.iter().rev().filter(|(service, _)| *service == choice.endpoints.service);
+            pinned.iter().rev().filter(|(service, _)| *service == pick_params.endpoints.service);
         of_service.find_map(|(_, used)| {
-            let now = choice.endpoints.endpoints.iter().find(|one| is_same_endpoint(one, used))?;
-            let is_in_subset = choice.subset.is_none_or(|subset| now.subsets.contains(subset));
-            (now.state.usable() && is_in_subset).then_some(now)
+            let current = pick_params.endpoints.endpoints.iter().find(|one| is_same_endpoint(one, used))?;
+            let is_in_subset = pick_params.subset.is_none_or(|subset| current.subsets.contains(subset));
+            (current.state.usable() && is_in_subset).then_some(current)
         })
     }
 

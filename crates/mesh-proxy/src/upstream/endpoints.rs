@@ -67,7 +67,7 @@ pub(crate) struct PickParams<'a> {
     /// The affinity key, for hash-based balancers.
     pub(crate) key: Option<u64>,
     /// Whether the endpoints are addresses of an external service.
-    pub(crate) is_outside: bool,
+    pub(crate) is_external: bool,
 }
 
 impl<'a> PickParams<'a> {
@@ -78,13 +78,13 @@ impl<'a> PickParams<'a> {
         subset: Option<&'a SubsetName>, key: Option<u64>,
     ) -> Option<Self> {
         let endpoints = snapshot.endpoints.get(service)?;
-        Some(Self { endpoints, subset, balance: balance_of(routes), key, is_outside: false })
+        Some(Self { endpoints, subset, balance: balance_of(routes), key, is_external: false })
     }
 
-    /// Switches to the resolved addresses of an external service, if `found` is set.
-    pub(crate) fn with_external(self, found: Option<&'a Arc<ServiceEndpoints>>) -> Self {
-        let endpoints = found.unwrap_or(self.endpoints);
-        Self { endpoints, is_outside: found.is_some(), ..self }
+    /// Switches to the resolved addresses of an external service, if `resolved` is set.
+    pub(crate) fn with_external(self, resolved: Option<&'a Arc<ServiceEndpoints>>) -> Self {
+        let endpoints = resolved.unwrap_or(self.endpoints);
+        Self { endpoints, is_external: resolved.is_some(), ..self }
     }
 
     /// Returns whether panic mode applies: `trusted` is such a small share of `all` that every
@@ -92,7 +92,7 @@ impl<'a> PickParams<'a> {
     fn is_panic_mode(&self, trusted: usize, all: usize) -> bool {
         // Most addresses of an external host may be permanently unreachable, for example all of its
         // IPv6 addresses.
-        let is_enough = self.is_outside && trusted > 0;
+        let is_enough = self.is_external && trusted > 0;
         !is_enough && locality::panics(trusted, all, self.balance.panic_percent)
     }
 }
@@ -109,8 +109,8 @@ pub(crate) struct LoadBalancer {
     started: Instant,
     /// The time of the last pick. It is cached because reading the clock costs as much as the rest
     /// of a pick.
-    picked_ns: AtomicU64,
-    draws: AtomicU64,
+    last_pick_ns: AtomicU64,
+    rng_state: AtomicU64,
     /// This host's zone.
     zone: Option<ZoneName>,
     loads: RwLock<HashMap<EndpointKey, Arc<EndpointLoad>>>,
@@ -118,7 +118,7 @@ pub(crate) struct LoadBalancer {
     /// Shared by all workers.
     tables: Arc<HashTableCache>,
     /// The latest time until which any endpoint has asked callers to back off.
-    later_ns: AtomicU64,
+    backoff_until_ns: AtomicU64,
     metrics: ResilienceMetrics,
 }
 
@@ -132,13 +132,13 @@ impl LoadBalancer {
         let seed = std::ptr::from_ref(&started) as u64 ^ u64::from(std::process::id());
         Self {
             started,
-            picked_ns: AtomicU64::new(0),
-            draws: AtomicU64::new(seed),
+            last_pick_ns: AtomicU64::new(0),
+            rng_state: AtomicU64::new(seed),
             zone,
             loads: RwLock::default(),
             groups: RwLock::default(),
             tables,
-            later_ns: AtomicU64::new(0),
+            backoff_until_ns: AtomicU64::new(0),
             metrics,
         }
     }
@@ -150,51 +150,51 @@ impl LoadBalancer {
 
     /// Returns the next multiple of the golden ratio, in fixed point.
     fn next_golden(&self) -> u64 {
-        self.draws.fetch_add(GOLDEN, Ordering::Relaxed)
+        self.rng_state.fetch_add(GOLDEN, Ordering::Relaxed)
     }
 
     /// Picks an endpoint that is not in `tried`, on another host if possible. Healthy endpoints are
     /// preferred, then suspect ones. Endpoints that are `ejected` or have asked callers to back off
     /// are avoided, unless too few would remain.
     pub(crate) fn pick<'a>(
-        &self, choice: &PickParams<'a>, tried: &[&Endpoint], ejected: Option<IsEjected<'_>>,
+        &self, params: &PickParams<'a>, tried: &[&Endpoint], ejected: Option<IsEjected<'_>>,
     ) -> Option<&'a Endpoint> {
         let now_ns = self.now_ns();
-        self.picked_ns.store(now_ns, Ordering::Relaxed);
-        let group = self.group(choice, now_ns);
-        let all = &choice.endpoints.endpoints;
-        let avoids = ejected.is_some() || now_ns < self.later_ns.load(Ordering::Relaxed);
+        self.last_pick_ns.store(now_ns, Ordering::Relaxed);
+        let group = self.group(params, now_ns);
+        let all = &params.endpoints.endpoints;
+        let may_exclude = ejected.is_some() || now_ns < self.backoff_until_ns.load(Ordering::Relaxed);
         let trusted = |at: &u32| {
             let ejected = ejected.zip(all.get(group.endpoint_index(*at)));
             !ejected.is_some_and(|(ejected, endpoint)| ejected(endpoint))
                 && group.load(*at).is_none_or(|load| !load.is_backing_off(now_ns))
         };
-        for tier in group.tiers(choice.balance.panic_percent) {
+        for tier in group.tiers(params.balance.panic_percent) {
             let mut pool = Cow::Borrowed(tier);
-            let mut panics = false;
-            if avoids {
-                let few: Vec<u32> = pool.iter().copied().filter(trusted).collect();
-                panics = choice.is_panic_mode(few.len(), pool.len());
-                pool = if panics { pool } else { Cow::Owned(few) };
+            let mut in_panic_mode = false;
+            if may_exclude {
+                let eligible: Vec<u32> = pool.iter().copied().filter(trusted).collect();
+                in_panic_mode = params.is_panic_mode(eligible.len(), pool.len());
+                pool = if in_panic_mode { pool } else { Cow::Owned(eligible) };
             }
-            let near = (!tried.is_empty()).then(|| group.count_in_local_zone(&pool));
+            let local_zone_count = (!tried.is_empty()).then(|| group.count_in_local_zone(&pool));
             if !tried.is_empty() {
-                let those = |wanted: &dyn Fn(&Endpoint) -> bool| -> Vec<u32> {
+                let select = |wanted: &dyn Fn(&Endpoint) -> bool| -> Vec<u32> {
                     let is_wanted =
                         |at: &u32| all.get(group.endpoint_index(*at)).is_some_and(wanted);
                     pool.iter().copied().filter(is_wanted).collect()
                 };
                 // Prefer another host, because the failure may be the host's and not the
                 // instance's.
-                let elsewhere = those(&|e| tried.iter().all(|tried| tried.node != e.node));
-                let others = || those(&|e| !tried.contains(&e));
-                pool = if elsewhere.is_empty() { others() } else { elsewhere }.into();
+                let other_hosts = select(&|e| tried.iter().all(|tried| tried.node != e.node));
+                let others = || select(&|e| !tried.contains(&e));
+                pool = if other_hosts.is_empty() { others() } else { other_hosts }.into();
             }
             let turn = self.next_golden();
             let (draw, point) = (split_mix(turn), unit(turn));
-            let PickParams { balance, key, .. } = *choice;
-            let asked = PickContext { balance, key, draw, point, now_ns, panics, near };
-            if let Some(at) = group.choose(&pool, &asked, &self.tables) {
+            let PickParams { balance, key, .. } = *params;
+            let context = PickContext { balance, key, draw, point, now_ns, in_panic_mode, local_zone_count };
+            if let Some(at) = group.choose(&pool, &context, &self.tables) {
                 return all.get(group.endpoint_index(at));
             }
         }
@@ -203,32 +203,32 @@ impl LoadBalancer {
 
     /// Returns whether every endpoint that could be picked has just refused its most recent
     /// request.
-    pub(crate) fn all_refusing(&self, choice: &PickParams<'_>, ejected: IsEjected<'_>) -> bool {
+    pub(crate) fn all_refusing(&self, params: &PickParams<'_>, ejected: IsEjected<'_>) -> bool {
         let now_ns = self.now_ns();
-        let group = self.group(choice, now_ns);
-        let is_out =
-            |at| choice.endpoints.endpoints.get(group.endpoint_index(at)).is_some_and(ejected);
+        let group = self.group(params, now_ns);
+        let is_ejected =
+            |at| params.endpoints.endpoints.get(group.endpoint_index(at)).is_some_and(ejected);
         let refuses = |at| group.load(at).is_some_and(|load| load.is_refusing(now_ns));
-        group.tiers(choice.balance.panic_percent).into_iter().all(|tier| {
-            let panics =
-                choice.is_panic_mode(tier.iter().filter(|at| !is_out(**at)).count(), tier.len());
-            tier.iter().all(|&at| refuses(at) || (!panics && is_out(at)))
+        group.tiers(params.balance.panic_percent).into_iter().all(|tier| {
+            let in_panic_mode =
+                params.is_panic_mode(tier.iter().filter(|at| !is_ejected(**at)).count(), tier.len());
+            tier.iter().all(|&at| refuses(at) || (!in_panic_mode && is_ejected(at)))
         })
     }
 
     /// Counts a request as in flight on the just-picked `endpoint` until the returned guard is
     /// dropped.
     pub(crate) fn begin(&self, service: &ServiceName, endpoint: &Endpoint) -> InFlight {
-        let made_ns = self.picked_ns.load(Ordering::Relaxed);
-        InFlight::new(self.load(service, endpoint), self.started, made_ns)
+        let created_ns = self.last_pick_ns.load(Ordering::Relaxed);
+        InFlight::new(self.load(service, endpoint), self.started, created_ns)
     }
 
-    /// Avoids the endpoint of `flight` for `wait`, as it requested, capped at `LATER_MAX`.
-    pub(crate) fn back_off(&self, flight: &InFlight, wait: Duration) {
+    /// Avoids the endpoint of `in_flight` for `wait`, as it requested, capped at `LATER_MAX`.
+    pub(crate) fn back_off(&self, in_flight: &InFlight, wait: Duration) {
         let wait = u64::try_from(wait.min(RETRY_AFTER_MAX).as_nanos()).unwrap_or(u64::MAX);
         let until = self.now_ns().saturating_add(wait);
-        flight.back_off_until(until);
-        self.later_ns.fetch_max(until, Ordering::Relaxed);
+        in_flight.back_off_until(until);
+        self.backoff_until_ns.fetch_max(until, Ordering::Relaxed);
     }
 
     /// Returns the number of requests in flight on `endpoint` and its current latency estimate in
@@ -236,9 +236,9 @@ impl LoadBalancer {
     pub(crate) fn load_stats(
         &self, service: &ServiceName, endpoint: &Endpoint,
     ) -> Option<(u32, f64)> {
-        let known = EndpointKeyRef(service, &endpoint.node, &endpoint.instance);
+        let key = EndpointKeyRef(service, &endpoint.node, &endpoint.instance);
         let loads = self.loads.read().unwrap_or_else(PoisonError::into_inner);
-        loads.get(&known).map(|load| load.stats(self.now_ns()))
+        loads.get(&key).map(|load| load.stats(self.now_ns()))
     }
 
     /// Returns the fraction of its weight that `endpoint` currently gets, which is less than 1
@@ -247,9 +247,9 @@ impl LoadBalancer {
         &self, service: &ServiceName, endpoint: &Endpoint, balance: &Balance,
     ) -> f64 {
         let now_ns = self.now_ns();
-        let known = EndpointKeyRef(service, &endpoint.node, &endpoint.instance);
+        let key = EndpointKeyRef(service, &endpoint.node, &endpoint.instance);
         let loads = self.loads.read().unwrap_or_else(PoisonError::into_inner);
-        let Some(since_ns) = loads.get(&known).map(|load| load.since_ns()) else { return 1.0 };
+        let Some(since_ns) = loads.get(&key).map(|load| load.since_ns()) else { return 1.0 };
         drop(loads);
         let groups = self.groups.read().unwrap_or_else(PoisonError::into_inner);
         let subsets = endpoint.subsets.iter().map(Some).chain([None]);
@@ -263,9 +263,9 @@ impl LoadBalancer {
     pub(crate) fn backoff_remaining_ms(
         &self, service: &ServiceName, endpoint: &Endpoint,
     ) -> Option<u64> {
-        let known = EndpointKeyRef(service, &endpoint.node, &endpoint.instance);
+        let key = EndpointKeyRef(service, &endpoint.node, &endpoint.instance);
         let loads = self.loads.read().unwrap_or_else(PoisonError::into_inner);
-        loads.get(&known)?.backoff_remaining_ns(self.now_ns()).map(|left| left.div_ceil(1_000_000))
+        loads.get(&key)?.backoff_remaining_ns(self.now_ns()).map(|left| left.div_ceil(1_000_000))
     }
 
     /// Forgets endpoints that are no longer in the snapshot.
@@ -297,25 +297,25 @@ impl LoadBalancer {
         });
     }
 
-    /// Returns the endpoint group for `choice`, rebuilding it if the snapshot's endpoints have
+    /// Returns the endpoint group for `params`, rebuilding it if the snapshot's endpoints have
     /// changed.
-    fn group(&self, choice: &PickParams<'_>, now_ns: u64) -> Arc<EndpointGroup> {
-        let service = &choice.endpoints.service;
+    fn group(&self, params: &PickParams<'_>, now_ns: u64) -> Arc<EndpointGroup> {
+        let service = &params.endpoints.service;
         let groups = self.groups.read().unwrap_or_else(PoisonError::into_inner);
-        let known = groups.get(&GroupRef(service, choice.subset)).cloned();
+        let cached = groups.get(&GroupRef(service, params.subset)).cloned();
         drop(groups);
-        if let Some(group) = known.as_ref().filter(|group| group.is_built_from(choice.endpoints)) {
+        if let Some(group) = cached.as_ref().filter(|group| group.is_built_from(params.endpoints)) {
             group.mark_used(now_ns);
             return Arc::clone(group);
         }
         let load = |endpoint: &Endpoint| self.load(service, endpoint);
-        let group = EndpointGroup::new(choice, self.zone.as_ref(), load, now_ns);
+        let group = EndpointGroup::new(params, self.zone.as_ref(), load, now_ns);
         // Do this before the old group is dropped, because it may hold the same tables.
-        known.iter().for_each(|known| group.inherit_tables(known, &self.tables));
+        cached.iter().for_each(|cached| group.inherit_tables(cached, &self.tables));
         let group = Arc::new(group);
         // A request that started with an older snapshot must not overwrite a newer group.
-        if known.is_none_or(|known| !known.is_newer(choice.endpoints)) {
-            let key = (service.clone(), choice.subset.cloned());
+        if cached.is_none_or(|cached| !cached.is_newer(params.endpoints)) {
+            let key = (service.clone(), params.subset.cloned());
             let mut groups = self.groups.write().unwrap_or_else(PoisonError::into_inner);
             groups.insert(key, Arc::clone(&group));
         }
@@ -323,9 +323,9 @@ impl LoadBalancer {
     }
 
     fn load(&self, service: &ServiceName, endpoint: &Endpoint) -> Arc<EndpointLoad> {
-        let known = EndpointKeyRef(service, &endpoint.node, &endpoint.instance);
+        let key_ref = EndpointKeyRef(service, &endpoint.node, &endpoint.instance);
         let loads = self.loads.read().unwrap_or_else(PoisonError::into_inner);
-        if let Some(load) = loads.get(&known) {
+        if let Some(load) = loads.get(&key_ref) {
             return Arc::clone(load);
         }
         drop(loads);

@@ -44,21 +44,21 @@ pub(crate) struct ExternalPools {
 
 impl ExternalClients {
     pub(crate) fn clients(
-        &self, service: &ServiceName, outside: &ExternalService, runtime: &Handle,
+        &self, service: &ServiceName, external: &ExternalService, runtime: &Handle,
     ) -> Arc<ExternalPools> {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let same =
-            |known: &&Arc<ExternalPools>| known.hosts == outside.hosts && known.tls == outside.tls;
-        if let Some(known) = all.get(service).filter(same) {
-            return Arc::clone(known);
+            |existing: &&Arc<ExternalPools>| existing.hosts == external.hosts && existing.tls == external.tls;
+        if let Some(existing) = all.get(service).filter(same) {
+            return Arc::clone(existing);
         }
         let runtime = runtime.clone();
         let http2 = http2::Client::new(move |work| drop(runtime.spawn(work)));
         let clients = Arc::new(ExternalPools {
-            hosts: outside.hosts.clone(),
-            tls: outside.tls.clone(),
+            hosts: external.hosts.clone(),
+            tls: external.tls.clone(),
             http1: Arc::default(),
-            http2: if outside.tls.is_some() { http2.over_tls() } else { http2 },
+            http2: if external.tls.is_some() { http2.over_tls() } else { http2 },
         });
         all.insert(service.clone(), Arc::clone(&clients));
         clients

@@ -95,8 +95,8 @@ impl Default for LinkLimits {
 /// One worker's handle to the link pool.
 #[derive(Debug)]
 pub(crate) struct WorkerLinks {
-    pub(crate) host: Arc<LinkPool>,
-    pub(crate) here: usize,
+    pub(crate) pool: Arc<LinkPool>,
+    pub(crate) worker: usize,
     pub(crate) identities: Arc<Identities>,
     /// Tracks each link, so that revoking the peer's certificate closes it.
     pub(crate) connections: Arc<ConnectionTracker>,
@@ -111,32 +111,32 @@ pub(crate) struct WorkerLinks {
 impl WorkerLinks {
     /// Tells every link to finish its streams and close, including links that are opened later.
     pub(crate) fn close_gracefully(&self) {
-        self.host.stop();
-        self.host.retire_all(self.here, RetireReason::Stopped, |_, _| true);
+        self.pool.stop();
+        self.pool.retire_all(self.worker, RetireReason::Stopped, |_, _| true);
     }
 
     /// Closes idle links to addresses that are not in `wanted`.
     pub(crate) fn reconcile(&self, wanted: &HashSet<SocketAddr>) {
-        self.host.retire_all(self.here, RetireReason::Unwanted, |key, kept| {
-            !wanted.contains(&key.address) && kept.link.load().streams == 0
+        self.pool.retire_all(self.worker, RetireReason::Unwanted, |key, pooled| {
+            !wanted.contains(&key.address) && pooled.link.load().streams == 0
         });
-        self.host.forget(self.here, wanted);
+        self.pool.forget(self.worker, wanted);
     }
 
-    /// Manages the server side of a link whose certificates expire in `left`. Tells the client in
+    /// Manages the server side of a link whose certificates expire in `expires_in`. Tells the client in
     /// good time to switch to another link, and completes when this one must close.
-    pub(crate) async fn enforce_link_lifetime(&self, link: &LinkServer, left: Duration) {
+    pub(crate) async fn enforce_link_lifetime(&self, link: &LinkServer, expires_in: Duration) {
         let now = mesh_net::clock::now();
-        let end = now.plus(u64::try_from(left.as_millis()).unwrap_or(u64::MAX));
-        let life = LinkLifetime::new(Role::Server, now, end, self.limits.age, random_u64());
+        let end = now.plus(u64::try_from(expires_in.as_millis()).unwrap_or(u64::MAX));
+        let lifetime = LinkLifetime::new(Role::Server, now, end, self.limits.age, random_u64());
         loop {
             let now = mesh_net::clock::now();
-            match life.stage(now) {
-                LinkStage::Over => return,
+            match lifetime.stage(now) {
+                LinkStage::Expired => return,
                 LinkStage::Draining => link.close_gracefully(),
                 LinkStage::Serving | LinkStage::Aging => {}
             }
-            tokio::time::sleep(life.until_next_check(now)).await;
+            tokio::time::sleep(lifetime.until_next_check(now)).await;
         }
     }
 
@@ -145,19 +145,19 @@ impl WorkerLinks {
     pub(crate) async fn get_link(
         self: &Arc<Self>, key: &LinkKey, svid: &Arc<SvidSource>, within: Duration,
     ) -> Result<(LinkClient, bool), RequestError> {
-        let (host, here) = (&self.host, &self.here);
-        let slot = host.slot(*here, key);
-        match slot.find(host.now()) {
+        let (pool, worker) = (&self.pool, &self.worker);
+        let slot = pool.slot(*worker, key);
+        match slot.find(pool.now()) {
             LinkLookup::Link(link) => return Ok((link, false)),
-            LinkLookup::Crowded(link, why) => {
-                self.open_link_in_background(key, svid, &slot, OpenReason::Beside(why), None);
+            LinkLookup::Saturated(link, reason) => {
+                self.open_link_in_background(key, svid, &slot, OpenReason::Saturated(reason), None);
                 return Ok((link, false));
             }
-            LinkLookup::Nothing => {}
+            LinkLookup::Miss => {}
         }
         // Boxed, because most requests find an open link.
-        let made = Box::pin(self.borrow_or_open_link(key, svid, &slot, within)).await;
-        made.map(|link| (link, true))
+        let result = Box::pin(self.borrow_or_open_link(key, svid, &slot, within)).await;
+        result.map(|link| (link, true))
     }
 
     /// Borrows a link from another worker, or waits for a new one.
@@ -165,41 +165,41 @@ impl WorkerLinks {
         self: &Arc<Self>, key: &LinkKey, svid: &Arc<SvidSource>, slot: &Arc<LinkSlot>,
         within: Duration,
     ) -> Result<LinkClient, RequestError> {
-        let (host, here) = (&self.host, &self.here);
-        let found = host.borrow(*here, key);
-        let is_crowded = matches!(found, LinkLookup::Crowded(..));
-        if let LinkLookup::Link(link) | LinkLookup::Crowded(link, _) = found {
-            if slot.record_borrow(host.now()) || is_crowded {
+        let (host, worker) = (&self.pool, &self.worker);
+        let found = host.borrow(*worker, key);
+        let is_saturated = matches!(found, LinkLookup::Saturated(..));
+        if let LinkLookup::Link(link) | LinkLookup::Saturated(link, _) = found {
+            if slot.record_borrow(host.now()) || is_saturated {
                 self.open_link_in_background(key, svid, slot, OpenReason::Shared, None);
             }
             return Ok(link);
         }
         let find = || match slot.find(host.now()) {
-            LinkLookup::Link(link) | LinkLookup::Crowded(link, _) => Some(link),
-            LinkLookup::Nothing => None,
+            LinkLookup::Link(link) | LinkLookup::Saturated(link, _) => Some(link),
+            LinkLookup::Miss => None,
         };
-        let make = || {
+        let connect = || {
             let pool = Arc::clone(self);
             let (key, svid, slot) = (key.clone(), Arc::clone(svid), Arc::clone(slot));
             async move {
-                let making =
-                    ConnectParams { key: &key, svid: &svid, slot: &slot, why: OpenReason::Call };
-                pool.connect_link(making).await.map(|kept| kept.link.clone())
+                let params =
+                    ConnectParams { key: &key, svid: &svid, slot: &slot, reason: OpenReason::Request };
+                pool.connect_link(params).await.map(|pooled| pooled.link.clone())
             }
         };
         let limit = self.handshake_timeout;
-        let linked = get_or_connect(&slot.connecting, &self.runtime, limit, find, make);
+        let linked = get_or_connect(&slot.connecting, &self.runtime, limit, find, connect);
         let timed_out = |_| RequestError::Connect(format!("{} (too slow)", key.address));
         timeout(within, linked).await.map_err(timed_out)?
     }
 
     /// Opens a link in the background, unless an attempt is in progress or has just failed. The
-    /// permit `place` is held meanwhile.
+    /// permit `permit` is held meanwhile.
     fn open_link_in_background(
         self: &Arc<Self>, key: &LinkKey, svid: &Arc<SvidSource>, slot: &Arc<LinkSlot>,
-        why: OpenReason, place: Option<OwnedSemaphorePermit>,
+        reason: OpenReason, permit: Option<OwnedSemaphorePermit>,
     ) {
-        let host = &self.host;
+        let host = &self.pool;
         if !slot.try_start_opening(host.now()) {
             return;
         }
@@ -209,22 +209,22 @@ impl WorkerLinks {
             let making = async {
                 let _turn = slot.connecting.lock().await;
                 // A request may have opened one in the meantime.
-                let enough =
-                    if matches!(why, OpenReason::Beside(_)) { LINKS_PER_KEY_MAX } else { 1 };
-                if slot.fresh_links() >= enough {
+                let wanted_links =
+                    if matches!(reason, OpenReason::Saturated(_)) { LINKS_PER_KEY_MAX } else { 1 };
+                if slot.fresh_links() >= wanted_links {
                     return true;
                 }
-                let making = ConnectParams { key: &key, svid: &svid, slot: &slot, why };
+                let making = ConnectParams { key: &key, svid: &svid, slot: &slot, reason };
                 pool.connect_link(making).await.is_ok()
             };
-            let made = tokio::select! {
-                made = timeout(pool.handshake_timeout, making) => made == Ok(true),
+            let succeeded = tokio::select! {
+                succeeded = timeout(pool.handshake_timeout, making) => succeeded == Ok(true),
                 () = pool.closing.cancelled() => true,
             };
-            let host = &pool.host;
-            slot.finish_opening(host.now(), made);
+            let host = &pool.pool;
+            slot.finish_opening(host.now(), succeeded);
             host.changed.notify_one();
-            drop(place);
+            drop(permit);
         });
     }
 }

@@ -40,12 +40,12 @@ pub(crate) const RESILIENCE_INTERVAL: Duration = Duration::from_millis(100);
 pub(crate) struct ResilienceRegistry {
     services: RwLock<HashMap<ServiceName, Arc<ServiceResilience>>>,
     /// The number of ejected endpoints across all services.
-    out: AtomicUsize,
+    ejected_count: AtomicUsize,
     /// Wakes the evaluator when an event may change its decisions.
-    seen: Arc<Notify>,
-    started: Instant,
+    wake_evaluator: Arc<Notify>,
+    started_at: Instant,
     /// The resolved addresses of external services.
-    names: Arc<ExternalResolver>,
+    resolver: Arc<ExternalResolver>,
     pub(crate) metrics: ResilienceMetrics,
 }
 
@@ -54,13 +54,13 @@ pub(crate) struct ResilienceRegistry {
 pub(crate) struct ServiceResilience {
     /// The retry budget.
     pub(crate) budget: RetryBudget,
-    places: ConcurrencyLimiter,
+    limiter: ConcurrencyLimiter,
     endpoints: RwLock<HashMap<InstanceKey, Arc<EndpointStats>>>,
     /// The number of ejected endpoints.
-    out: AtomicUsize,
-    seen: Arc<Notify>,
+    ejected_count: AtomicUsize,
+    wake_evaluator: Arc<Notify>,
     /// Only updated by the evaluator.
-    learned: Mutex<EvaluatorState>,
+    evaluator_state: Mutex<EvaluatorState>,
 }
 
 #[derive(Debug, Default)]
@@ -70,7 +70,7 @@ struct EvaluatorState {
     /// The observations since the adaptive limit's last step.
     sample: Sample,
     /// When the adaptive limit's next step is due.
-    step_ms: u64,
+    next_step_ms: u64,
 }
 
 impl EvaluatorState {
@@ -78,9 +78,9 @@ impl EvaluatorState {
     /// evaluator runs.
     fn add(&mut self, sample: Sample, now_ms: u64) {
         self.sample = self.sample.and(sample);
-        if now_ms >= self.step_ms {
+        if now_ms >= self.next_step_ms {
             self.limit = self.limit.step(std::mem::take(&mut self.sample));
-            self.step_ms = now_ms + RESILIENCE_INTERVAL.as_millis() as u64;
+            self.next_step_ms = now_ms + RESILIENCE_INTERVAL.as_millis() as u64;
         }
     }
 }
@@ -99,13 +99,13 @@ impl Equivalent<InstanceKey> for InstanceKeyRef<'_> {
 }
 
 impl ResilienceRegistry {
-    pub(crate) fn new(metrics: ResilienceMetrics, names: Arc<ExternalResolver>) -> Arc<Self> {
+    pub(crate) fn new(metrics: ResilienceMetrics, resolver: Arc<ExternalResolver>) -> Arc<Self> {
         Arc::new(Self {
             services: RwLock::default(),
-            out: AtomicUsize::new(0),
-            seen: Arc::default(),
-            started: Instant::now(),
-            names,
+            ejected_count: AtomicUsize::new(0),
+            wake_evaluator: Arc::default(),
+            started_at: Instant::now(),
+            resolver,
             metrics,
         })
     }
@@ -114,10 +114,10 @@ impl ResilienceRegistry {
     /// possible.
     pub(crate) fn is_ejected(&self, service: &ServiceName, endpoint: &Endpoint) -> bool {
         let services = self.services.read().unwrap_or_else(PoisonError::into_inner);
-        let guard = services.get(service);
-        guard
-            .and_then(|guard| guard.endpoint_stats(endpoint))
-            .is_some_and(|watched| watched.is_ejected())
+        let resilience = services.get(service);
+        resilience
+            .and_then(|resilience| resilience.endpoint_stats(endpoint))
+            .is_some_and(|stats| stats.is_ejected())
     }
 
     /// Returns the remaining milliseconds and the reason of an endpoint's ejection.
@@ -125,8 +125,8 @@ impl ResilienceRegistry {
         &self, service: &ServiceName, endpoint: &Endpoint,
     ) -> Option<(u64, Option<EjectionReason>)> {
         let services = self.services.read().unwrap_or_else(PoisonError::into_inner);
-        let (until_ms, fault) = services.get(service)?.endpoint_stats(endpoint)?.ejection()?;
-        Some((until_ms.saturating_sub(self.now_ms()), fault))
+        let (until_ms, reason) = services.get(service)?.endpoint_stats(endpoint)?.ejection()?;
+        Some((until_ms.saturating_sub(self.now_ms()), reason))
     }
 
     /// Returns the circuit breaker status of the service with `routes`, or `None` if policy sets no
@@ -136,11 +136,11 @@ impl ResilienceRegistry {
         let known = services.get(&routes.service).cloned();
         drop(services);
         // A service that has not been called yet has the default state.
-        let guard = known.unwrap_or_else(|| Arc::new(ServiceResilience::new(Arc::default())));
+        let resilience = known.unwrap_or_else(|| Arc::new(ServiceResilience::new(Arc::default())));
         let protocol = routes.protocol.unwrap_or_default();
-        let (under_way, most) = guard.in_flight(&routes.resilience, protocol)?;
-        let learned = guard.learned.lock().unwrap_or_else(PoisonError::into_inner);
-        let (state, open_ms) = match learned.breaker.state() {
+        let (under_way, most) = resilience.in_flight(&routes.resilience, protocol)?;
+        let evaluator_state = resilience.evaluator_state.lock().unwrap_or_else(PoisonError::into_inner);
+        let (state, open_ms) = match evaluator_state.breaker.state() {
             State::Closed => (CircuitState::Closed, None),
             State::HalfOpen { .. } => (CircuitState::HalfOpen, None),
             State::Open { until_ms } => {
@@ -154,58 +154,58 @@ impl ResilienceRegistry {
     /// been called yet.
     pub(crate) fn retries_left(&self, service: &ServiceName) -> Option<u32> {
         let services = self.services.read().unwrap_or_else(PoisonError::into_inner);
-        services.get(service).map(|guard| guard.budget.left())
+        services.get(service).map(|resilience| resilience.budget.left())
     }
 
     /// Returns whether any endpoint of any service is ejected.
     pub(crate) fn has_ejections(&self) -> bool {
-        self.out.load(Ordering::Relaxed) > 0
+        self.ejected_count.load(Ordering::Relaxed) > 0
     }
 
     /// Returns the state of `service`, creating it if necessary.
     pub(crate) fn get_or_create(&self, service: &ServiceName) -> Arc<ServiceResilience> {
         let services = self.services.read().unwrap_or_else(PoisonError::into_inner);
-        if let Some(guard) = services.get(service) {
-            return Arc::clone(guard);
+        if let Some(resilience) = services.get(service) {
+            return Arc::clone(resilience);
         }
         drop(services);
         let mut services = self.services.write().unwrap_or_else(PoisonError::into_inner);
-        let new = || Arc::new(ServiceResilience::new(Arc::clone(&self.seen)));
-        let guard = Arc::clone(services.entry(service.clone()).or_insert_with(new));
-        self.seen.notify_one();
-        guard
+        let new = || Arc::new(ServiceResilience::new(Arc::clone(&self.wake_evaluator)));
+        let resilience = Arc::clone(services.entry(service.clone()).or_insert_with(new));
+        self.wake_evaluator.notify_one();
+        resilience
     }
 
     fn now_ms(&self) -> u64 {
-        u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX)
+        u64::try_from(self.started_at.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 }
 
 impl ServiceResilience {
-    fn new(seen: Arc<Notify>) -> Self {
+    fn new(wake_evaluator: Arc<Notify>) -> Self {
         Self {
             budget: RetryBudget::default(),
-            places: ConcurrencyLimiter::default(),
+            limiter: ConcurrencyLimiter::default(),
             endpoints: RwLock::default(),
-            out: AtomicUsize::new(0),
-            seen,
-            learned: Mutex::default(),
+            ejected_count: AtomicUsize::new(0),
+            wake_evaluator,
+            evaluator_state: Mutex::default(),
         }
     }
 
     /// Returns whether any of the service's endpoints is ejected.
     pub(crate) fn has_ejections(&self) -> bool {
-        self.out.load(Ordering::Relaxed) > 0
+        self.ejected_count.load(Ordering::Relaxed) > 0
     }
 
     /// Starts an attempt on `endpoint`, whose outcome feeds outlier detection.
     pub(crate) fn begin(&self, endpoint: &Endpoint, policy: Outlier) -> OutlierAttempt {
-        let watched = self.endpoint_stats(endpoint).unwrap_or_else(|| {
+        let stats = self.endpoint_stats(endpoint).unwrap_or_else(|| {
             let mut all = self.endpoints.write().unwrap_or_else(PoisonError::into_inner);
             let key = (endpoint.node.clone(), endpoint.instance.clone());
             Arc::clone(all.entry(key).or_default())
         });
-        OutlierAttempt::new(watched, policy, Arc::clone(&self.seen))
+        OutlierAttempt::new(stats, policy, Arc::clone(&self.wake_evaluator))
     }
 
     fn endpoint_stats(&self, endpoint: &Endpoint) -> Option<Arc<EndpointStats>> {

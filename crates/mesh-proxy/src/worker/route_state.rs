@@ -14,8 +14,8 @@ const MIRRORS_MAX: usize = 128;
 pub(crate) struct RouteState {
     /// One counter per kind of draw. An aborted request is not mirrored, so it must not consume a
     /// draw from those that are.
-    turns: [AtomicU64; 5],
-    copies: Arc<AtomicUsize>,
+    counters: [AtomicU64; 5],
+    mirrors_in_flight: Arc<AtomicUsize>,
 }
 
 /// The permit for one mirrored request, released on drop.
@@ -25,19 +25,19 @@ pub(crate) struct MirrorPermit(Arc<AtomicUsize>);
 impl RouteState {
     /// Starts the counters at `seed`, so that workers do not all treat their first requests alike.
     pub(crate) fn new(seed: u64) -> Self {
-        Self { turns: [(); 5].map(|()| AtomicU64::new(seed)), copies: Arc::default() }
+        Self { counters: [(); 5].map(|()| AtomicU64::new(seed)), mirrors_in_flight: Arc::default() }
     }
 
-    /// Returns the next draw of kind `of`, spread over the whole range of `u64`.
-    pub(crate) fn draw(&self, of: Draw) -> u64 {
-        low_discrepancy_draw(self.turns[of as usize].fetch_add(1, Ordering::Relaxed), of)
+    /// Returns the next draw of kind `kind`, spread over the whole range of `u64`.
+    pub(crate) fn draw(&self, kind: Draw) -> u64 {
+        low_discrepancy_draw(self.counters[kind as usize].fetch_add(1, Ordering::Relaxed), kind)
     }
 
     /// Returns a permit for a mirrored request, unless the limit is reached.
     pub(crate) fn try_acquire_mirror(&self) -> Option<MirrorPermit> {
-        let place = MirrorPermit(Arc::clone(&self.copies));
-        let taken = self.copies.fetch_add(1, Ordering::Relaxed);
-        (taken < MIRRORS_MAX).then_some(place)
+        let permit = MirrorPermit(Arc::clone(&self.mirrors_in_flight));
+        let in_flight = self.mirrors_in_flight.fetch_add(1, Ordering::Relaxed);
+        (in_flight < MIRRORS_MAX).then_some(permit)
     }
 }
 
@@ -58,7 +58,7 @@ mod tests {
     fn percentages_are_exact_when_aborts_skip_mirroring() {
         let tally = RouteState::new(7);
         let percent = |text: &str| text.parse::<Percent>().unwrap();
-        let takes = |of, share: &str| percent(share).takes(tally.draw(of));
+        let takes = |kind, share: &str| percent(share).takes(tally.draw(kind));
         let (mut split, mut failed, mut copied) = (0, 0, 0);
         for _ in 0..10_000 {
             split += u32::from(takes(Draw::Split, "30"));

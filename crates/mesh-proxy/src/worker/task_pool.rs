@@ -28,9 +28,9 @@ pub(crate) struct StreamTaskPool(Mutex<IdleTasks>);
 #[derive(Debug, Default)]
 struct IdleTasks {
     /// A stack: the task that became idle last gets the next job.
-    hands: Vec<Arc<IdleTask>>,
+    tasks: Vec<Arc<IdleTask>>,
     /// The smallest number of idle tasks since the last prune.
-    least: usize,
+    min_idle: usize,
 }
 
 /// A handle to one idle task.
@@ -40,7 +40,7 @@ pub(crate) struct IdleTask(Mutex<TaskMailbox>);
 #[derive(Debug, Default)]
 pub(crate) struct TaskMailbox {
     pub(crate) job: Option<StreamJob>,
-    leave: bool,
+    should_exit: bool,
     waker: Option<Waker>,
 }
 
@@ -48,30 +48,30 @@ impl StreamTaskPool {
     /// Stops the tasks that have been idle since the last prune.
     pub(crate) fn prune(&self) {
         let mut idle = self.lock();
-        let spare = idle.least.min(idle.hands.len());
+        let spare = idle.min_idle.min(idle.tasks.len());
         // The tasks at the bottom of the stack have been idle the longest.
-        for hand in idle.hands.drain(..spare) {
-            hand.notify(|orders| orders.leave = true);
+        for task in idle.tasks.drain(..spare) {
+            task.notify(|mailbox| mailbox.should_exit = true);
         }
-        idle.hands.shrink_to_fit();
-        idle.least = idle.hands.len();
+        idle.tasks.shrink_to_fit();
+        idle.min_idle = idle.tasks.len();
     }
 
     pub(crate) fn take(&self) -> Option<Arc<IdleTask>> {
         let mut idle = self.lock();
-        let hand = idle.hands.pop();
-        idle.least = idle.least.min(idle.hands.len());
-        hand
+        let task = idle.tasks.pop();
+        idle.min_idle = idle.min_idle.min(idle.tasks.len());
+        task
     }
 
     /// Adds an idle task. Returns `false` if the pool is full.
-    pub(crate) fn put(&self, hand: &Arc<IdleTask>) -> bool {
+    pub(crate) fn put(&self, task: &Arc<IdleTask>) -> bool {
         let mut idle = self.lock();
-        let room = idle.hands.len() < IDLE_TASKS_MAX;
-        if room {
-            idle.hands.push(Arc::clone(hand));
+        let has_room = idle.tasks.len() < IDLE_TASKS_MAX;
+        if has_room {
+            idle.tasks.push(Arc::clone(task));
         }
-        room
+        has_room
     }
 
     fn lock(&self) -> MutexGuard<'_, IdleTasks> {
@@ -80,10 +80,10 @@ impl StreamTaskPool {
 }
 
 impl IdleTask {
-    pub(crate) fn notify(&self, order: impl FnOnce(&mut TaskMailbox)) {
-        let mut orders = self.lock();
-        order(&mut orders);
-        if let Some(waker) = orders.waker.take() {
+    pub(crate) fn notify(&self, update: impl FnOnce(&mut TaskMailbox)) {
+        let mut mailbox = self.lock();
+        update(&mut mailbox);
+        if let Some(waker) = mailbox.waker.take() {
             waker.wake();
         }
     }
@@ -91,11 +91,11 @@ impl IdleTask {
     /// Waits for the next stream. Returns `None` if the task should exit.
     pub(crate) async fn next_job(&self) -> Option<StreamJob> {
         poll_fn(|cx| {
-            let mut orders = self.lock();
-            if orders.job.is_some() || orders.leave {
-                return Poll::Ready(orders.job.take());
+            let mut mailbox = self.lock();
+            if mailbox.job.is_some() || mailbox.should_exit {
+                return Poll::Ready(mailbox.job.take());
             }
-            orders.waker = Some(cx.waker().clone());
+            mailbox.waker = Some(cx.waker().clone());
             Poll::Pending
         })
         .await

@@ -19,8 +19,8 @@ pub(super) fn split(state: &MeshState) -> Result<(MeshState, Vec<Segment>), Code
     let mut rest = state.clone();
     let versions = std::mem::take(&mut rest.policy.versions);
     let mut segments = segments(VERSIONS, VERSIONS_EACH, &versions)?;
-    for (kind, of) in AUDIT {
-        let Some(log) = rest.log_mut(of) else { continue };
+    for (kind, scope) in AUDIT {
+        let Some(log) = rest.log_mut(scope) else { continue };
         let entries = std::mem::take(&mut Arc::make_mut(log).entries);
         segments.extend(self::segments(kind, AUDIT_EACH, &entries)?);
     }
@@ -36,7 +36,7 @@ pub(super) fn join(state: &mut MeshState, name: &str, bytes: &[u8]) -> Result<()
         return Ok(());
     }
     let kind = AUDIT.into_iter().find(|(kind, _)| name.starts_with(kind));
-    let log = kind.and_then(|(_, of)| state.log_mut(of).as_mut()).ok_or(JoinError::Stray)?;
+    let log = kind.and_then(|(_, scope)| state.log_mut(scope).as_mut()).ok_or(JoinError::Orphaned)?;
     let entries: BTreeMap<u64, AuditEntry> = codec::decode(bytes)?;
     let entries = entries.into_iter().map(|(number, entry)| (number, Arc::new(entry)));
     Arc::make_mut(log).entries.extend(entries);
@@ -48,22 +48,22 @@ pub(super) fn join(state: &mut MeshState, name: &str, bytes: &[u8]) -> Result<()
 pub(super) enum JoinError {
     /// The state has no history that the segment belongs to.
     #[error("it belongs to nothing in the state")]
-    Stray,
+    Orphaned,
     /// The segment cannot be decoded.
     #[error(transparent)]
     Content(#[from] CodecError),
 }
 
-/// Groups the entries of `all` into ranges of `each` numbers, so that a full segment never changes.
+/// Groups the entries of `all` into ranges of `per_segment` numbers, so that a full segment never changes.
 fn segments<T: Serialize>(
-    kind: &str, each: u64, all: &OrdMap<u64, Arc<T>>,
+    kind: &str, per_segment: u64, all: &OrdMap<u64, Arc<T>>,
 ) -> Result<Vec<Segment>, CodecError> {
     let mut groups: BTreeMap<u64, BTreeMap<u64, &T>> = BTreeMap::new();
     for (number, entry) in all {
-        groups.entry(number / each).or_default().insert(*number, entry.as_ref());
+        groups.entry(number / per_segment).or_default().insert(*number, entry.as_ref());
     }
     let encode = |(group, entries): (u64, BTreeMap<u64, &T>)| {
-        Ok((format!("{kind}{}.msgpack", group * each), codec::encode(&entries)?))
+        Ok((format!("{kind}{}.msgpack", group * per_segment), codec::encode(&entries)?))
     };
     groups.into_iter().map(encode).collect()
 }

@@ -43,8 +43,8 @@ impl<T> EntryCache<T> {
     /// therefore decides what is at an index, whatever was truncated or rejected since.
     pub(super) fn get(&self, index: u64, body: &Bytes) -> Option<&T> {
         let at = usize::try_from(index.checked_sub(self.first)?).ok()?;
-        let (known, entry) = self.entries.get(at)?;
-        std::ptr::eq(&known[..], &body[..]).then_some(entry)
+        let (cached_body, entry) = self.entries.get(at)?;
+        std::ptr::eq(&cached_body[..], &body[..]).then_some(entry)
     }
 }
 

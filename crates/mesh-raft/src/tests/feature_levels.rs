@@ -70,7 +70,7 @@ impl TestCluster {
 async fn halted(failed: impl Future<Output = NodeFailed>) -> String {
     let failed = tokio::time::timeout(Duration::from_secs(10), failed).await;
     match failed.expect("the server must halt") {
-        NodeFailed::Halted(why) => why,
+        NodeFailed::Halted(reason) => reason,
         other => panic!("{other:?}"),
     }
 }
@@ -81,7 +81,7 @@ async fn new_command_is_rejected_until_all_servers_support_it() {
     for id in [1, 3] {
         let refused = world.nodes[&id].propose(admin(), of_level_2()).await.unwrap_err();
         let want = Rejected::FeatureLevel { now: 1, found: 2 };
-        assert!(matches!(&refused, ProposeError::Rejected(why) if *why == want), "{refused}");
+        assert!(matches!(&refused, ProposeError::Rejected(reason) if *reason == want), "{refused}");
     }
     let early = CommandKind::SetFeatureLevel1(2);
     let by = Principal::Server(name(1));
@@ -100,27 +100,27 @@ async fn unsupported_level_halts_server_until_upgrade() {
     let failed = world.nodes[&3].failed();
     let leading = world.nodes[&1].clone();
     world.raise(&leading).await;
-    let why = halted(failed).await;
-    assert!(why.contains("the state after entry") && why.contains("feature level 2"), "{why}");
-    assert!(why.contains("install the release that the other servers run"), "{why}");
+    let reason = halted(failed).await;
+    assert!(reason.contains("the state after entry") && reason.contains("feature level 2"), "{why}");
+    assert!(reason.contains("install the release that the other servers run"), "{why}");
     world.nodes[&2].propose(admin(), numbered(1)).await.unwrap();
 
     let again = world.reboot(3, 1).await;
-    let why = match again {
+    let reason = match again {
         Ok(()) => halted(world.nodes[&3].failed()).await,
         Err(error) => describe(&error),
     };
-    assert!(why.contains("install the release"), "{why}");
+    assert!(reason.contains("install the release"), "{why}");
 
     world.reboot(3, 2).await.unwrap();
     until("it caught up", || holds(&world.nodes[&3], 1)).await;
     world.converge().await;
     let back = world.reboot(2, 1).await.map(|()| world.nodes[&2].failed());
-    let why = match back {
+    let reason = match back {
         Ok(failed) => halted(failed).await,
         Err(error) => describe(&error),
     };
-    assert!(why.contains("supports 1: install the release"), "an active level is permanent: {why}");
+    assert!(reason.contains("supports 1: install the release"), "an active level is permanent: {why}");
     world.reboot(2, 2).await.unwrap();
     world.leader().await;
     world.converge().await;
@@ -137,8 +137,8 @@ async fn unsupported_entry_never_enters_the_log() {
     let refused = some.propose(admin(), of_level_2()).await.unwrap_err();
     assert!(matches!(refused, ProposeError::Rejected(_)), "in the log, and rejected: {refused}");
     world.cut(3, false);
-    let why = halted(failed).await;
-    assert!(why.contains("requires feature level 2"), "{why}");
+    let reason = halted(failed).await;
+    assert!(reason.contains("requires feature level 2"), "{why}");
     let _ended = world.nodes.remove(&3).unwrap().shutdown().await;
     let wal = world.machines[&3].dir.path().join("raft/wal");
     let wal = Wal::open(&wal, world.options.wal.clone()).unwrap();

@@ -22,7 +22,7 @@ pub(super) fn caller(
         datacenter: world.ca.datacenter.clone(),
         identity: world.ca.source(id),
         trust: world.ca.trust(),
-        cut: Arc::default(),
+        partitioned: Arc::default(),
         port: None,
     };
     let mut to = 1;

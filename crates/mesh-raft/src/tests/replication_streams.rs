@@ -34,7 +34,7 @@ async fn assert_accepted(lane: &mut ReplicationStream) {
 
 async fn rejection_reason(lane: &mut ReplicationStream) -> String {
     match lane.append(&message(), Instant::now() + LIMIT).await {
-        Err(CallError::Refused { why, .. }) => why,
+        Err(CallError::Refused { why: reason, .. }) => reason,
         other => panic!("not refused: {other:?}"),
     }
 }
@@ -59,13 +59,13 @@ async fn only_members_are_accepted_on_a_stream() {
     let server = |name: &str| world.ca.server_id(name);
     let mut good = ReplicationStream::new(member(&world));
     assert_accepted(&mut good).await;
-    for (peer, why) in [
+    for (peer, reason) in [
         (caller(&world, &server("s0"), |me, _| me.id = 0), "is not a member"),
         (caller(&world, &server("s2"), |me, _| me.id = 1), "is not a member"),
         (caller(&world, &server("s1"), |_, to| *to = 2), "with id 1, not 2"),
     ] {
         let found = rejection_reason(&mut ReplicationStream::new(peer)).await;
-        assert!(found.contains(why), "{found}");
+        assert!(found.contains(reason), "{found}");
     }
     let node = caller(&world, &world.ca.node_id("web-7"), |_, _| {});
     let answer = ReplicationStream::new(node).append(&message(), Instant::now() + LIMIT).await;
@@ -144,7 +144,7 @@ async fn protocol_version_1_is_stable() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn members_with_and_without_streams_interoperate() {
-    let mut world = TestCluster::new(Options { without_lane: true, ..Options::default() }).await;
+    let mut world = TestCluster::new(Options { without_replication_stream: true, ..Options::default() }).await;
     let answer =
         ReplicationStream::new(member(&world)).append(&message(), Instant::now() + LIMIT).await;
     assert!(matches!(answer, Ok(None)), "{answer:?}");

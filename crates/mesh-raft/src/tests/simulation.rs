@@ -98,7 +98,7 @@ impl Lab {
             let mut drawn = || Duration::from_millis(rng.draw(most));
             (drawn(), drawn())
         };
-        let pace = WriterPacing { host: host.clone(), takes: Arc::new(takes) };
+        let pace = WriterPacing { host: host.clone(), delays: Arc::new(takes) };
         let disk = Arc::new(place.disk.mount_at(pace));
         (disk, Port { net: Arc::clone(&self.net), id, host })
     }

@@ -33,7 +33,7 @@ pub(super) struct Disk {
     /// Nothing was written after the last marker.
     sealed: bool,
     /// The metadata that the next segment starts with, as of the last batch written.
-    kept: LogMetadata,
+    metadata: LogMetadata,
     _lock: Box<dyn Send + Sync>,
 }
 
@@ -61,14 +61,14 @@ impl Disk {
         vfs.create_dir(dir).map_err(|e| WalError::io("create", dir, e))?;
         let lock = lock(&*vfs, dir)?;
         let Replay { image, mut segments, tail } = replay(&*vfs, dir)?;
-        let kept = image.kept.clone();
+        let metadata = image.metadata.clone();
         let mut sealed = true;
         let (file, end, next_batch) = match (segments.back(), tail) {
             (Some(last), Some((bytes, scan))) => {
-                let whole = &bytes[..scan.end];
+                let intact = &bytes[..scan.end];
                 sealed = scan.sealed;
-                let file = install(&*vfs, dir, last.number, whole)?;
-                (file, whole.len() as u64, scan.next_batch)
+                let file = install(&*vfs, dir, last.number, intact)?;
+                (file, intact.len() as u64, scan.next_batch)
             }
             (_, _) => {
                 segments.push_back(Segment { number: 1, max_index: None });
@@ -92,7 +92,7 @@ impl Disk {
             start,
             next_batch,
             sealed,
-            kept,
+            metadata,
             _lock: lock,
         };
         disk.drop_purged()?;
@@ -122,8 +122,8 @@ impl Disk {
         let end = self.end + bytes.len() as u64;
         if end > self.len {
             // Preallocate in proportion to the bytes written, so that an idle log wastes no space.
-            let room = self.segment_bytes.saturating_sub(end);
-            let zeros = (self.written / 4).min(self.zeroed_bytes).min(room);
+            let remaining = self.segment_bytes.saturating_sub(end);
+            let zeros = (self.written / 4).min(self.zeroed_bytes).min(remaining);
             bytes.resize(bytes.len() + zeros as usize, 0);
             self.len = end + zeros;
         }
@@ -155,7 +155,7 @@ impl Disk {
     pub(super) fn drop_purged(&mut self) -> Result<(), WalError> {
         // Remove nothing before the first purge, not even segments that contain only votes.
         // Recovery treats a log that was never purged and lacks its first segment as damaged.
-        let Some(purged) = self.kept.purged_index() else {
+        let Some(purged) = self.metadata.purged_index() else {
             return Ok(());
         };
         while self.segments.len() > 1
@@ -176,7 +176,7 @@ impl Disk {
 
     fn track_record(&mut self, record: &Record) {
         self.sealed = false;
-        self.kept.apply(record);
+        self.metadata.apply(record);
         if let (Record::Entry { index, .. }, Some(last)) = (record, self.segments.back_mut()) {
             last.max_index = last.max_index.max(Some(*index));
         }
@@ -186,7 +186,7 @@ impl Disk {
     fn roll(&mut self) -> Result<(), WalError> {
         let number = self.last_segment_number() + 1;
         let mut bytes = segment::header(number, self.next_batch);
-        for record in self.kept.records() {
+        for record in self.metadata.records() {
             record.encode(number, 0, &mut bytes);
         }
         self.file = install(&*self.vfs, &self.dir, number, &bytes)?;
@@ -228,8 +228,8 @@ fn replay(vfs: &dyn Vfs, dir: &Path) -> Result<Replay, WalError> {
         let bytes = vfs.read(&path).map_err(|e| WalError::io("read", &path, e))?;
         let before = replay.tail.take().map(|(_, scan)| scan.next_batch);
         let scan = replay.read_segment(&path, &bytes, number, before)?;
-        if let (Some(what), true) = (scan.torn, at + 1 < numbers.len()) {
-            return Err(WalError::corrupt(&path, scan.end as u64, what));
+        if let (Some(reason), true) = (scan.torn, at + 1 < numbers.len()) {
+            return Err(WalError::corrupt(&path, scan.end as u64, reason));
         }
         replay.tail = Some((bytes, scan));
     }
@@ -278,8 +278,8 @@ impl Replay {
             ControlFlow::Continue(())
         })?;
         if let Some(expected) = next_batch.filter(|expected| *expected != scan.first_batch) {
-            let what = format!("starts batch {}, expected {expected}", scan.first_batch);
-            return Err(WalError::corrupt(path, 0, what));
+            let reason = format!("starts batch {}, expected {expected}", scan.first_batch);
+            return Err(WalError::corrupt(path, 0, reason));
         }
         self.segments.push_back(Segment { number, max_index });
         Ok(scan)
@@ -288,7 +288,7 @@ impl Replay {
     /// Rejects a log whose first entries were lost rather than purged.
     fn check_front(&self, dir: &Path) -> Result<(), WalError> {
         let first = self.image.entries.keys().next().copied();
-        match (self.image.kept.purged_index(), first, self.segments.front()) {
+        match (self.image.metadata.purged_index(), first, self.segments.front()) {
             (Some(purged), Some(found), _) if found != purged.saturating_add(1) => {
                 let expected = purged.saturating_add(1);
                 Err(WalError::Gap { dir: dir.to_owned(), found, expected })

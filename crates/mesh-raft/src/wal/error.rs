@@ -96,8 +96,8 @@ impl WalError {
         Self::Io { op, path: path.to_owned(), source: Arc::new(source) }
     }
 
-    pub(super) fn corrupt(path: &Path, at: u64, what: impl Into<String>) -> Self {
-        Self::Corrupt { path: path.to_owned(), at, what: what.into() }
+    pub(super) fn corrupt(path: &Path, offset: u64, reason: impl Into<String>) -> Self {
+        Self::Corrupt { path: path.to_owned(), at: offset, what: reason.into() }
     }
 
     /// Returns the closest `io::ErrorKind`, so that callers can distinguish a full disk from a

@@ -12,7 +12,7 @@ use super::record::{LogPosition, Record};
 /// Every unpurged entry is held in memory. Periodic checkpoints limit their number.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Image {
-    pub(super) kept: LogMetadata,
+    pub(super) metadata: LogMetadata,
     pub(super) entries: BTreeMap<u64, Bytes>,
     /// Sum of the entries' bodies, in bytes.
     pub(super) live_bytes: usize,
@@ -31,10 +31,10 @@ impl LogMetadata {
     pub(super) fn apply(&mut self, record: &Record) {
         match record {
             Record::Vote(vote) => self.vote = Some(vote.clone()),
-            Record::Committed(mark) => self.committed.clone_from(mark),
-            Record::Purge(mark) => {
-                if self.purged_index() < Some(mark.index) {
-                    self.purged = Some(mark.clone());
+            Record::Committed(position) => self.committed.clone_from(position),
+            Record::Purge(position) => {
+                if self.purged_index() < Some(position.index) {
+                    self.purged = Some(position.clone());
                 }
             }
             Record::Entry { .. } | Record::TruncateAfter(_) | Record::Batch(_) => {}
@@ -42,14 +42,14 @@ impl LogMetadata {
     }
 
     pub(super) fn purged_index(&self) -> Option<u64> {
-        self.purged.as_ref().map(|mark| mark.index)
+        self.purged.as_ref().map(|position| position.index)
     }
 
     /// Returns the records that restore this metadata in an empty log.
     pub(super) fn records(&self) -> impl Iterator<Item = Record> {
         let vote = self.vote.clone().map(Record::Vote);
         let purged = self.purged.clone().map(Record::Purge);
-        let committed = self.committed.clone().map(|mark| Record::Committed(Some(mark)));
+        let committed = self.committed.clone().map(|position| Record::Committed(Some(position)));
         [vote, purged, committed].into_iter().flatten()
     }
 }
@@ -64,7 +64,7 @@ impl Image {
     /// A log that has never had an entry may start at any index. A purged log continues after the
     /// purge position.
     pub(super) fn check_next(&self, index: u64) -> Result<(), WalError> {
-        let before = self.last_index().max(self.kept.purged_index());
+        let before = self.last_index().max(self.metadata.purged_index());
         match before.map(|before| before.saturating_add(1)) {
             Some(expected) if expected != index => Err(WalError::Hole { found: index, expected }),
             Some(_) | None => Ok(()),
@@ -72,7 +72,7 @@ impl Image {
     }
 
     pub(super) fn apply(&mut self, record: &Record) {
-        self.kept.apply(record);
+        self.metadata.apply(record);
         match record {
             Record::Entry { index, body } => {
                 self.live_bytes += body.len();
@@ -81,18 +81,18 @@ impl Image {
                 }
             }
             Record::TruncateAfter(last) => {
-                let gone = match last.map(|last| last.checked_add(1)) {
+                let removed = match last.map(|last| last.checked_add(1)) {
                     Some(Some(first)) => self.entries.split_off(&first),
                     Some(None) => BTreeMap::new(),
                     None => std::mem::take(&mut self.entries),
                 };
-                self.live_bytes -= body_bytes(&gone);
+                self.live_bytes -= body_bytes(&removed);
             }
-            Record::Purge(mark) => {
-                let first = mark.index.checked_add(1);
+            Record::Purge(position) => {
+                let first = position.index.checked_add(1);
                 let live = first.map(|first| self.entries.split_off(&first)).unwrap_or_default();
-                let gone = std::mem::replace(&mut self.entries, live);
-                self.live_bytes -= body_bytes(&gone);
+                let removed = std::mem::replace(&mut self.entries, live);
+                self.live_bytes -= body_bytes(&removed);
             }
             Record::Vote(_) | Record::Committed(_) | Record::Batch(_) => {}
         }
@@ -133,7 +133,7 @@ mod tests {
             (1..=5).for_each(|index| image.apply(&entry(index)));
             image.apply(record);
             assert_eq!(image.entries.keys().copied().collect::<Vec<_>>(), *left, "{name}");
-            assert_eq!(image.kept.purged_index(), *purged, "{name}");
+            assert_eq!(image.metadata.purged_index(), *purged, "{name}");
             assert_eq!(image.live_bytes, left.len() * 10, "{name}");
         }
     }
@@ -144,7 +144,7 @@ mod tests {
         assert!(image.check_next(7).is_ok(), "an empty log starts anywhere");
         image.apply(&purge(4));
         image.apply(&purge(2));
-        assert_eq!(image.kept.purged_index(), Some(4), "the purge position never regresses");
+        assert_eq!(image.metadata.purged_index(), Some(4), "the purge position never regresses");
         assert!(image.check_next(5).is_ok());
         assert!(matches!(image.check_next(6), Err(WalError::Hole { found: 6, expected: 5 })));
         image.apply(&entry(5));

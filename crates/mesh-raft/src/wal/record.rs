@@ -68,7 +68,7 @@ impl Record {
                 Self::Vote(body) => body.len(),
                 Self::Entry { body, .. } => 8 + body.len(),
                 Self::Committed(None) | Self::TruncateAfter(None) => 0,
-                Self::Committed(Some(mark)) | Self::Purge(mark) => 8 + mark.body.len(),
+                Self::Committed(Some(position)) | Self::Purge(position) => 8 + position.body.len(),
                 Self::TruncateAfter(Some(_)) | Self::Batch(_) => 8,
             }
     }
@@ -90,11 +90,11 @@ impl Record {
             Self::Vote(body) => write_payload(out, VOTE, None, body),
             Self::Entry { index, body } => write_payload(out, ENTRY, Some(*index), body),
             Self::Committed(None) => write_payload(out, COMMITTED, None, &[]),
-            Self::Committed(Some(mark)) => {
-                write_payload(out, COMMITTED, Some(mark.index), &mark.body)
+            Self::Committed(Some(position)) => {
+                write_payload(out, COMMITTED, Some(position.index), &position.body)
             }
             Self::TruncateAfter(index) => write_payload(out, TRUNCATE, *index, &[]),
-            Self::Purge(mark) => write_payload(out, PURGE, Some(mark.index), &mark.body),
+            Self::Purge(position) => write_payload(out, PURGE, Some(position.index), &position.body),
             Self::Batch(number) => write_payload(out, BATCH, Some(*number), &[]),
         }
         let sum = checksum(segment, offset, payload, &out[start + 8..]);
@@ -163,11 +163,11 @@ fn write_payload(out: &mut Vec<u8>, kind: u8, index: Option<u64>, body: &[u8]) {
 }
 
 fn checksum(segment: u64, offset: u64, len: u32, payload: &[u8]) -> u32 {
-    let mut place = [0; 20];
-    place[..8].copy_from_slice(&segment.to_le_bytes());
-    place[8..16].copy_from_slice(&offset.to_le_bytes());
-    place[16..].copy_from_slice(&len.to_le_bytes());
-    crc32c::crc32c_append(crc32c::crc32c(&place), payload)
+    let mut prefix = [0; 20];
+    prefix[..8].copy_from_slice(&segment.to_le_bytes());
+    prefix[8..16].copy_from_slice(&offset.to_le_bytes());
+    prefix[16..].copy_from_slice(&len.to_le_bytes());
+    crc32c::crc32c_append(crc32c::crc32c(&prefix), payload)
 }
 
 fn read_u32(bytes: &[u8], at: usize) -> Option<u32> {

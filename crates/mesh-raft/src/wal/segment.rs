@@ -62,17 +62,17 @@ pub(super) fn header(number: u64, first_batch: u64) -> Vec<u8> {
     out
 }
 
-/// Reads segment `number` and passes each record except batch markers to `each`.
+/// Reads segment `number` and passes each record except batch markers to `on_record`.
 ///
 /// A damaged tail is reported as torn only if no batch marker follows it. A marker proves that
 /// everything before it was synced, so damage before a marker is corruption. Within one batch, the
-/// disk may have persisted any parts in any order. `each` rejects an invalid record by breaking
+/// disk may have persisted any parts in any order. `on_record` rejects an invalid record by breaking
 /// with the reason.
 ///
 /// # Errors
 /// `WalError::Corrupt`, or `WalError::Version` if the file has another format version.
 pub(super) fn scan(
-    path: &Path, bytes: &[u8], number: u64, mut each: impl FnMut(Record) -> ControlFlow<String>,
+    path: &Path, bytes: &[u8], number: u64, mut on_record: impl FnMut(Record) -> ControlFlow<String>,
 ) -> Result<SegmentScan, WalError> {
     let first_batch = read_header(path, bytes, number)?;
     let mut scan = SegmentScan {
@@ -84,7 +84,7 @@ pub(super) fn scan(
     };
     while scan.end < bytes.len() {
         let at = scan.end;
-        let corrupt = |what: String| WalError::corrupt(path, at as u64, what);
+        let corrupt = |reason: String| WalError::corrupt(path, at as u64, reason);
         match Record::decode(bytes, at, number) {
             Ok((Record::Batch(found), _)) if found != scan.next_batch => {
                 return Err(corrupt(format!("starts batch {found}, expected {}", scan.next_batch)));
@@ -93,18 +93,18 @@ pub(super) fn scan(
                 scan = SegmentScan { end: next, next_batch: found + 1, sealed: true, ..scan };
             }
             Ok((record, next)) => {
-                if let ControlFlow::Break(what) = each(record) {
-                    return Err(corrupt(what));
+                if let ControlFlow::Break(reason) = on_record(record) {
+                    return Err(corrupt(reason));
                 }
                 scan = SegmentScan { end: next, sealed: false, ..scan };
             }
-            Err(RecordDamage::Body(what)) => return Err(corrupt(what)),
-            Err(RecordDamage::Frame(what)) => {
+            Err(RecordDamage::Body(reason)) => return Err(corrupt(reason)),
+            Err(RecordDamage::Frame(reason)) => {
                 if let Some(later) = find_batch(bytes, at + 1, number) {
                     let text = format!("{what}, but a later batch starts at byte {later}");
                     return Err(corrupt(text));
                 }
-                return Ok(SegmentScan { torn: Some(what), ..scan });
+                return Ok(SegmentScan { torn: Some(reason), ..scan });
             }
         }
     }

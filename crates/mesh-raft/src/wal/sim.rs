@@ -59,11 +59,11 @@ struct DiskState {
     locks: BTreeSet<PathBuf>,
     next_inode: u64,
     /// Incremented by each power loss or process restart, which invalidates older handles.
-    life: u64,
+    generation: u64,
     /// The number of mutating operations so far.
     calls: u64,
     /// The operation count at which the power fails.
-    cut_at: Option<u64>,
+    power_loss_at: Option<u64>,
     fault: Option<(FaultTarget, i32)>,
     syncs: u64,
 }
@@ -90,8 +90,8 @@ struct Inode {
 /// what the next process reads.
 pub(crate) struct Mount {
     sim: SimDisk,
-    life: u64,
-    pace: Option<WriterPacing>,
+    generation: u64,
+    pacing: Option<WriterPacing>,
 }
 
 /// Runs a log's writer as a task instead of a thread, so that it follows the runtime's clock.
@@ -100,17 +100,17 @@ pub(crate) struct Mount {
 pub struct WriterPacing {
     pub(crate) host: Host,
     /// Returns the delay before the next batch is written and the duration of its sync.
-    pub(crate) takes: Arc<dyn Fn() -> (Duration, Duration) + Send + Sync>,
+    pub(crate) delays: Arc<dyn Fn() -> (Duration, Duration) + Send + Sync>,
 }
 
 impl WriterPacing {
     pub(super) fn start(self, shared: Arc<Shared>, mut disk: Log) {
-        let Self { host, takes } = self;
+        let Self { host, delays } = self;
         host.spawn(async move {
             let mut queued = shared.queued.subscribe();
             while queued.wait_for(|queued| *queued > 0).await.is_ok() {
                 let batch = shared.take_now();
-                let (before, after) = takes();
+                let (before, after) = delays();
                 sleep(before).await;
                 let written = disk.commit(batch.iter().map(|op| &op.record));
                 sleep(after).await;
@@ -126,7 +126,7 @@ impl WriterPacing {
 struct SimFile {
     sim: SimDisk,
     inode: u64,
-    life: u64,
+    generation: u64,
 }
 
 struct LockGuard(SimDisk, PathBuf, u64);
@@ -135,12 +135,12 @@ impl SimDisk {
     /// Schedules a power loss at the `calls`-th mutating operation from now.
     pub(super) fn cut_power_after(&self, calls: u64) {
         let mut disk = self.disk();
-        disk.cut_at = Some(disk.calls + calls);
+        disk.power_loss_at = Some(disk.calls + calls);
     }
 
     /// Makes the next operation of this kind fail once with the given OS error.
-    pub(crate) fn fail_next(&self, on: FaultTarget, errno: i32) {
-        self.disk().fault = Some((on, errno));
+    pub(crate) fn fail_next(&self, target: FaultTarget, errno: i32) {
+        self.disk().fault = Some((target, errno));
     }
 
     /// Returns the number of file syncs attempted so far.
@@ -151,7 +151,7 @@ impl SimDisk {
     /// Simulates a power loss and reboot. `rng` decides which unsynced data survives.
     pub(crate) fn power_cycle(&self, rng: &mut Rng) {
         let mut disk = self.disk();
-        let keep = [0, 100, 50, 90, 10][rng.draw(5) as usize];
+        let keep_percent = [0, 100, 50, 90, 10][rng.draw(5) as usize];
         let pending = std::mem::take(&mut disk.pending);
         let ordered = rng.draw(2) == 0;
         for op in pending {
@@ -162,11 +162,11 @@ impl SimDisk {
                 break;
             }
         }
-        disk.files.values_mut().for_each(|inode| inode.power_cycle(keep, rng));
+        disk.files.values_mut().for_each(|inode| inode.power_cycle(keep_percent, rng));
         disk.names = disk.durable_names.clone();
         disk.locks.clear();
-        disk.life += 1;
-        disk.cut_at = None;
+        disk.generation += 1;
+        disk.power_loss_at = None;
         disk.fault = None;
     }
 
@@ -174,7 +174,7 @@ impl SimDisk {
     pub(crate) fn process_restart(&self) {
         let mut disk = self.disk();
         disk.locks.clear();
-        disk.life += 1;
+        disk.generation += 1;
         disk.fault = None;
     }
 
@@ -200,19 +200,19 @@ impl SimDisk {
 
     /// Returns the view of the disk for a newly started process.
     pub(crate) fn mount(&self) -> Mount {
-        Mount { sim: self.clone(), life: self.disk().life, pace: None }
+        Mount { sim: self.clone(), generation: self.disk().generation, pacing: None }
     }
 
     /// Like `mount`, but runs the log's writer with the given pacing.
-    pub(crate) fn mount_at(&self, pace: WriterPacing) -> Mount {
-        Mount { pace: Some(pace), ..self.mount() }
+    pub(crate) fn mount_at(&self, pacing: WriterPacing) -> Mount {
+        Mount { pacing: Some(pacing), ..self.mount() }
     }
 }
 
 impl Mount {
     fn disk(&self) -> io::Result<MutexGuard<'_, DiskState>> {
         let disk = self.sim.disk();
-        if self.life == disk.life { Ok(disk) } else { Err(stale_handle_error()) }
+        if self.generation == disk.generation { Ok(disk) } else { Err(stale_handle_error()) }
     }
 }
 
@@ -222,12 +222,12 @@ fn stale_handle_error() -> io::Error {
 
 impl DiskState {
     /// Counts a mutating operation. Fails if the power is off or an injected fault matches.
-    fn begin_operation(&mut self, on: FaultTarget) -> io::Result<()> {
+    fn begin_operation(&mut self, target: FaultTarget) -> io::Result<()> {
         self.calls += 1;
-        if self.cut_at.is_some_and(|at| self.calls >= at) {
+        if self.power_loss_at.is_some_and(|at| self.calls >= at) {
             return Err(io::Error::other("power is off"));
         }
-        match self.fault.take_if(|(kind, _)| *kind == on) {
+        match self.fault.take_if(|(kind, _)| *kind == target) {
             Some((_, errno)) => Err(io::Error::from_raw_os_error(errno)),
             None => Ok(()),
         }
@@ -275,7 +275,7 @@ impl Inode {
         }
     }
 
-    fn power_cycle(&mut self, keep: u64, rng: &mut Rng) {
+    fn power_cycle(&mut self, keep_percent: u64, rng: &mut Rng) {
         let (old, new) = (self.durable.len(), self.current.len());
         let grown = new.saturating_sub(old) as u64;
         let len = match rng.draw(3) {
@@ -284,10 +284,10 @@ impl Inode {
             _ => old + rng.draw(grown + 1) as usize,
         };
         self.durable.resize(len.max(old.min(new)), 0);
-        let unsure: Vec<usize> = self.dirty.iter().chain(&self.lost).copied().collect();
-        for sector in unsure {
+        let unsynced: Vec<usize> = self.dirty.iter().chain(&self.lost).copied().collect();
+        for sector in unsynced {
             let range = self.range(sector, self.durable.len().min(new));
-            if rng.draw(100) < keep {
+            if rng.draw(100) < keep_percent {
                 self.durable[range.clone()].copy_from_slice(&self.current[range]);
             } else if rng.draw(4) == 0 {
                 // A block that was allocated but never written still contains stale data.
@@ -307,7 +307,7 @@ impl Inode {
 
 impl Vfs for Mount {
     fn pace(&self) -> Option<WriterPacing> {
-        self.pace.clone()
+        self.pacing.clone()
     }
 
     fn create_dir(&self, _: &Path) -> io::Result<()> {
@@ -319,7 +319,7 @@ impl Vfs for Mount {
         if !disk.locks.insert(path.to_owned()) {
             return Err(io::ErrorKind::WouldBlock.into());
         }
-        Ok(Box::new(LockGuard(self.sim.clone(), path.to_owned(), disk.life)))
+        Ok(Box::new(LockGuard(self.sim.clone(), path.to_owned(), disk.generation)))
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
@@ -340,7 +340,7 @@ impl Vfs for Mount {
         let inode = disk.next_inode;
         disk.files.insert(inode, Inode::default());
         disk.rename(NameOp::Link(path.to_owned(), inode));
-        Ok(Box::new(SimFile { sim: self.sim.clone(), inode, life: self.life }))
+        Ok(Box::new(SimFile { sim: self.sim.clone(), inode, generation: self.generation }))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
@@ -371,7 +371,7 @@ impl Vfs for Mount {
 impl VfsFile for SimFile {
     fn write_at(&mut self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         let mut disk = self.sim.disk();
-        if self.life != disk.life {
+        if self.generation != disk.generation {
             return Err(stale_handle_error());
         }
         let outcome = disk.begin_operation(FaultTarget::Write);
@@ -385,7 +385,7 @@ impl VfsFile for SimFile {
     fn sync(&mut self) -> io::Result<()> {
         let mut disk = self.sim.disk();
         disk.syncs += 1;
-        if self.life != disk.life {
+        if self.generation != disk.generation {
             return Err(stale_handle_error());
         }
         let outcome = disk.begin_operation(FaultTarget::Sync);
@@ -405,7 +405,7 @@ impl VfsFile for SimFile {
 impl Drop for LockGuard {
     fn drop(&mut self) {
         let mut disk = self.0.disk();
-        if disk.life == self.2 {
+        if disk.generation == self.2 {
             disk.locks.remove(&self.1);
         }
     }

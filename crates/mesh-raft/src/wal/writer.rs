@@ -34,7 +34,7 @@ impl PendingWrite {
 pub(super) struct Shared {
     pub(super) options: Options,
     state: Mutex<State>,
-    work: Condvar,
+    work_available: Condvar,
     /// Set once, by the first error.
     pub(super) failed: watch::Sender<Option<WalError>>,
     /// Bytes queued or being written.
@@ -47,7 +47,7 @@ pub(super) struct State {
     pending: VecDeque<PendingWrite>,
     /// The deadline for writing the oldest commit index in `pending`, unless an urgent record comes
     /// first.
-    due: Option<Instant>,
+    commit_deadline: Option<Instant>,
     urgent: usize,
     writer: WriterActivity,
     closed: bool,
@@ -59,11 +59,11 @@ pub(super) struct State {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum WriterActivity {
     /// The writer is busy and checks the queue when it finishes.
-    Works,
+    Busy,
     /// The writer checks the queue within `Options::commit_delay`.
-    Lingers,
+    Lingering,
     /// The writer checks the queue only when woken.
-    Sleeps,
+    Sleeping,
 }
 
 impl Shared {
@@ -71,16 +71,16 @@ impl Shared {
         let state = State {
             image,
             pending: VecDeque::new(),
-            due: None,
+            commit_deadline: None,
             urgent: 0,
-            writer: WriterActivity::Works,
+            writer: WriterActivity::Busy,
             closed: false,
             failed: None,
         };
         Self {
             options,
             state: Mutex::new(state),
-            work: Condvar::new(),
+            work_available: Condvar::new(),
             failed: watch::Sender::new(None),
             queued: watch::Sender::new(0),
         }
@@ -106,17 +106,17 @@ impl Shared {
         }
         // Add the bytes before the writer can see the records, or it could subtract them first.
         self.queued.send_modify(|queued| *queued += bytes);
-        let wakes = state.needs_waking();
+        let should_wake = state.needs_waking();
         drop(state);
-        if wakes {
-            self.work.notify_one();
+        if should_wake {
+            self.work_available.notify_one();
         }
     }
 
     /// Makes the writer exit once the queue is empty.
     pub(super) fn close(&self) {
         self.state().closed = true;
-        self.work.notify_one();
+        self.work_available.notify_one();
     }
 
     /// Locks the state, ignoring poisoning: no code under this lock panics in the middle of an
@@ -135,19 +135,19 @@ impl Shared {
         loop {
             let now = Instant::now();
             if state.is_ready(now) {
-                state.writer = WriterActivity::Works;
+                state.writer = WriterActivity::Busy;
                 return Some(state.drain(self.options.batch_bytes));
             }
             if state.closed {
                 return None;
             }
-            let due = state.due.map(|due| due.saturating_duration_since(now));
+            let due = state.commit_deadline.map(|due| due.saturating_duration_since(now));
             state = if let Some(time) = due.or_else(|| linger.take()) {
-                state.writer = WriterActivity::Lingers;
-                self.work.wait_timeout(state, time).unwrap_or_else(PoisonError::into_inner).0
+                state.writer = WriterActivity::Lingering;
+                self.work_available.wait_timeout(state, time).unwrap_or_else(PoisonError::into_inner).0
             } else {
-                state.writer = WriterActivity::Sleeps;
-                self.work.wait(state).unwrap_or_else(PoisonError::into_inner)
+                state.writer = WriterActivity::Sleeping;
+                self.work_available.wait(state).unwrap_or_else(PoisonError::into_inner)
             };
         }
     }
@@ -174,14 +174,14 @@ impl Shared {
     #[cfg(test)]
     pub(super) fn take_now(&self) -> Vec<PendingWrite> {
         let mut state = self.state();
-        state.writer = WriterActivity::Works;
+        state.writer = WriterActivity::Busy;
         if state.pending.is_empty() { Vec::new() } else { state.drain(self.options.batch_bytes) }
     }
 
     /// Marks the writer as idle after a batch from `next_batch_now`.
     #[cfg(test)]
     pub(super) fn rest(&self) {
-        self.state().writer = WriterActivity::Sleeps;
+        self.state().writer = WriterActivity::Sleeping;
     }
 
     /// Fails the log: rejects new writes, then reports the error to `batch` and all queued writes
@@ -205,26 +205,26 @@ impl State {
         if op.is_urgent() {
             self.urgent += 1;
         } else {
-            self.due.get_or_insert_with(|| Instant::now() + options.commit_delay);
+            self.commit_deadline.get_or_insert_with(|| Instant::now() + options.commit_delay);
         }
         self.pending.push_back(op);
     }
 
     /// Returns whether a write is queued or in progress.
     pub(super) fn is_busy(&self) -> bool {
-        self.writer == WriterActivity::Works || self.urgent > 0
+        self.writer == WriterActivity::Busy || self.urgent > 0
     }
 
     fn needs_waking(&self) -> bool {
         match self.writer {
-            WriterActivity::Works => false,
-            WriterActivity::Lingers => self.urgent > 0,
-            WriterActivity::Sleeps => true,
+            WriterActivity::Busy => false,
+            WriterActivity::Lingering => self.urgent > 0,
+            WriterActivity::Sleeping => true,
         }
     }
 
     fn is_ready(&self, now: Instant) -> bool {
-        let due = self.closed || self.due.is_some_and(|due| due <= now);
+        let due = self.closed || self.commit_deadline.is_some_and(|due| due <= now);
         self.urgent > 0 || (due && !self.pending.is_empty())
     }
 
@@ -239,7 +239,7 @@ impl State {
             self.pending.drain(..count.clamp(1, self.pending.len())).collect();
         self.urgent -= batch.iter().filter(|op| op.is_urgent()).count();
         if self.pending.iter().all(PendingWrite::is_urgent) {
-            self.due = None;
+            self.commit_deadline = None;
         }
         batch
     }

@@ -39,9 +39,9 @@ impl SocketQuery {
     }
 }
 
-/// Encodes the request for exactly the socket of `question`.
-pub(super) fn request(question: &SocketQuery, sequence: u32) -> [u8; REQUEST_LEN] {
-    let family = if question.local.0.is_ipv4() { AF_INET } else { AF_INET6 };
+/// Encodes the request for exactly the socket of `query`.
+pub(super) fn request(query: &SocketQuery, sequence: u32) -> [u8; REQUEST_LEN] {
+    let family = if query.local.0.is_ipv4() { AF_INET } else { AF_INET6 };
     let mut bytes = [0; REQUEST_LEN];
     let mut at = 0;
     let mut put = |field: &[u8]| {
@@ -56,11 +56,11 @@ pub(super) fn request(question: &SocketQuery, sequence: u32) -> [u8; REQUEST_LEN
     // No extensions: the cgroup ID is always included and has no bit in this byte.
     put(&[family, IPPROTO_TCP, 0, 0]);
     put(&u32::MAX.to_ne_bytes()); // The states, which an exact lookup ignores.
-    put(&question.local.1.to_be_bytes());
-    put(&question.remote.1.to_be_bytes());
-    put(&address(question.local.0));
-    put(&address(question.remote.0));
-    put(&question.scope.to_ne_bytes());
+    put(&query.local.1.to_be_bytes());
+    put(&query.remote.1.to_be_bytes());
+    put(&address(query.local.0));
+    put(&address(query.remote.0));
+    put(&query.scope.to_ne_bytes());
     put(&u64::MAX.to_ne_bytes()); // Match any cookie.
     bytes
 }
@@ -83,10 +83,10 @@ pub(super) fn parse_list(
 ) -> Result<bool, DiagError> {
     let mut rest = datagram;
     while !rest.is_empty() {
-        let (kind, of, body, behind) = message(rest)?;
-        rest = behind;
+        let (kind, message_sequence, body, tail) = message(rest)?;
+        rest = tail;
         match kind {
-            _ if of != sequence => {}
+            _ if message_sequence != sequence => {}
             SOCK_DIAG_BY_FAMILY if found.len() < SOCKETS_MAX => found.push(read_socket(body)?),
             SOCK_DIAG_BY_FAMILY => {}
             NLMSG_DONE => return Ok(true),
@@ -106,28 +106,28 @@ fn message(bytes: &[u8]) -> Result<Message<'_>, DiagError> {
     let len = u32::from_ne_bytes(field(&header, 0)?) as usize;
     let body = bytes.get(HEADER_LEN..len).ok_or(DiagError::Malformed("wrong length"))?;
     let (kind, sequence) = (field(&header, 4)?, field(&header, 8)?);
-    let behind = bytes.get(aligned(len)..).unwrap_or_default();
-    Ok((u16::from_ne_bytes(kind), u32::from_ne_bytes(sequence), body, behind))
+    let tail = bytes.get(aligned(len)..).unwrap_or_default();
+    Ok((u16::from_ne_bytes(kind), u32::from_ne_bytes(sequence), body, tail))
 }
 
-/// Parses `datagram` as the response to `question`, which was sent with `sequence`.
+/// Parses `datagram` as the response to `query`, which was sent with `sequence`.
 pub(super) fn parse(
-    datagram: &[u8], sequence: u32, question: &SocketQuery,
+    datagram: &[u8], sequence: u32, query: &SocketQuery,
 ) -> Result<Reply, DiagError> {
     let mut rest = datagram;
     while !rest.is_empty() {
-        let (kind, of, body, behind) = message(rest)?;
-        if of == sequence {
-            return parse_body(kind, body, question);
+        let (kind, message_sequence, body, tail) = message(rest)?;
+        if message_sequence == sequence {
+            return parse_body(kind, body, query);
         }
-        rest = behind;
+        rest = tail;
     }
     Ok(Reply::NotOurs)
 }
 
-fn parse_body(kind: u16, body: &[u8], question: &SocketQuery) -> Result<Reply, DiagError> {
+fn parse_body(kind: u16, body: &[u8], query: &SocketQuery) -> Result<Reply, DiagError> {
     match kind {
-        SOCK_DIAG_BY_FAMILY => parse_socket(body, question),
+        SOCK_DIAG_BY_FAMILY => parse_socket(body, query),
         NLMSG_ERROR => match i32::from_ne_bytes(field(body, 0)?) {
             ENOENT => Ok(Reply::Missing),
             code if code < 0 => Err(refused(code)),
@@ -143,11 +143,11 @@ fn refused(code: i32) -> DiagError {
     DiagError::Refused(io::Error::from_raw_os_error(code))
 }
 
-fn parse_socket(body: &[u8], question: &SocketQuery) -> Result<Reply, DiagError> {
+fn parse_socket(body: &[u8], query: &SocketQuery) -> Result<Reply, DiagError> {
     let Socket { local, remote, info } = read_socket(body)?;
     // If no connection matches, the kernel returns a listener on that address instead.
     let ends = ((local.ip(), local.port()), (remote.ip(), remote.port()));
-    Ok(if ends == (question.local, question.remote) { Reply::Found(info) } else { Reply::Missing })
+    Ok(if ends == (query.local, query.remote) { Reply::Found(info) } else { Reply::Missing })
 }
 
 fn read_socket(body: &[u8]) -> Result<Socket, DiagError> {

@@ -30,17 +30,17 @@ pub struct AccessRecord<'a> {
     /// The name of the gRPC status.
     pub grpc: Option<&'static str>,
     /// The authorization verdict and transport, on the side that counts the request as a flow.
-    pub passage: Option<(Verdict, Wire)>,
+    pub verdict_and_transport: Option<(Verdict, Wire)>,
     /// Method and canonical path; `None` for a connection.
     pub request: Option<(&'a str, &'a str)>,
     pub template: Option<&'a dyn fmt::Display>,
     pub route: Option<&'a dyn fmt::Display>,
-    pub why: Option<&'a dyn fmt::Display>,
+    pub reason: Option<&'a dyn fmt::Display>,
     pub rule: Option<&'a dyn LogValue>,
     pub upstream: Option<&'a dyn LogValue>,
     pub trace: Option<TraceId>,
     pub marks: Option<&'a dyn fmt::Display>,
-    pub took: Duration,
+    pub duration: Duration,
     /// The completion time, if the proxy has already read the clock.
     pub at: Option<Instant>,
     pub sizes: ByteCounts,
@@ -103,7 +103,7 @@ pub struct ByteCounts {
 /// A visitor for a record's attributes. It is a trait because closures are not inlined here, which
 /// doubles the cost of a line.
 pub(super) trait AttributeVisitor {
-    fn visit(&mut self, attribute: Attribute, seen: RawValue<'_>);
+    fn visit(&mut self, attribute: Attribute, value: RawValue<'_>);
 }
 
 /// An attribute value before formatting.
@@ -114,60 +114,60 @@ pub(super) enum RawValue<'a> {
     Text(&'a str),
     Number(u64),
     /// A value that still has to be formatted.
-    Shown(&'a dyn fmt::Display),
-    Told(&'a dyn LogValue),
+    Display(&'a dyn fmt::Display),
+    LogValue(&'a dyn LogValue),
 }
 
 impl AccessRecord<'_> {
     /// Visits the attributes that many requests share, in the order of `Attribute::ALL`.
     #[inline(always)]
-    fn visit_common(&self, to: &mut impl AttributeVisitor) {
-        to.visit(Attribute::Node, RawValue::Name(self.node));
-        to.visit(Attribute::Side, RawValue::Name(self.side));
-        to.visit(Attribute::Src, RawValue::Name(self.src));
-        to.visit(Attribute::Dst, RawValue::Name(self.dst));
-        to.visit(Attribute::Code, RawValue::Name(self.code));
+    fn visit_common(&self, visitor: &mut impl AttributeVisitor) {
+        visitor.visit(Attribute::Node, RawValue::Name(self.node));
+        visitor.visit(Attribute::Side, RawValue::Name(self.side));
+        visitor.visit(Attribute::Src, RawValue::Name(self.src));
+        visitor.visit(Attribute::Dst, RawValue::Name(self.dst));
+        visitor.visit(Attribute::Code, RawValue::Name(self.code));
         if let Some(flags) = self.flags {
-            to.visit(Attribute::Flags, RawValue::Name(flags));
+            visitor.visit(Attribute::Flags, RawValue::Name(flags));
         }
     }
 
     /// Visits the remaining attributes in the same order, except derived ones
     /// (`Attribute::is_derived`).
     #[inline(always)]
-    fn visit_specific(&self, to: &mut impl AttributeVisitor) {
+    fn visit_specific(&self, visitor: &mut impl AttributeVisitor) {
         if let Some(grpc) = self.grpc {
-            to.visit(Attribute::Grpc, RawValue::Name(grpc));
+            visitor.visit(Attribute::Grpc, RawValue::Name(grpc));
         }
         if let Some((method, path)) = self.request {
-            to.visit(Attribute::Method, RawValue::Text(method));
-            to.visit(Attribute::Path, RawValue::Text(path));
+            visitor.visit(Attribute::Method, RawValue::Text(method));
+            visitor.visit(Attribute::Path, RawValue::Text(path));
         }
         if let Some(route) = self.route {
-            to.visit(Attribute::Route, RawValue::Shown(route));
+            visitor.visit(Attribute::Route, RawValue::Display(route));
         }
-        if let Some(why) = self.why {
-            to.visit(Attribute::Why, RawValue::Shown(why));
+        if let Some(reason) = self.reason {
+            visitor.visit(Attribute::Why, RawValue::Display(reason));
         }
         if let Some(rule) = self.rule {
-            to.visit(Attribute::Rule, RawValue::Told(rule));
+            visitor.visit(Attribute::Rule, RawValue::LogValue(rule));
         }
         if let Some(upstream) = self.upstream {
-            to.visit(Attribute::Upstream, RawValue::Told(upstream));
+            visitor.visit(Attribute::Upstream, RawValue::LogValue(upstream));
         }
         if let Some(trace) = self.trace {
             let digits = trace.digits();
-            to.visit(Attribute::Trace, RawValue::Name(str::from_utf8(&digits).unwrap_or_default()));
+            visitor.visit(Attribute::Trace, RawValue::Name(str::from_utf8(&digits).unwrap_or_default()));
         }
         if let Some(marks) = self.marks {
-            to.visit(Attribute::Marks, RawValue::Shown(marks));
+            visitor.visit(Attribute::Marks, RawValue::Display(marks));
         }
-        to.visit(Attribute::Took, RawValue::Number(micros(self.took)));
+        visitor.visit(Attribute::Took, RawValue::Number(micros(self.duration)));
         if let Some(sent) = self.sizes.sent {
-            to.visit(Attribute::Sent, RawValue::Number(sent));
+            visitor.visit(Attribute::Sent, RawValue::Number(sent));
         }
         if let Some(received) = self.sizes.received {
-            to.visit(Attribute::Received, RawValue::Number(received));
+            visitor.visit(Attribute::Received, RawValue::Number(received));
         }
     }
 
@@ -186,8 +186,8 @@ impl AccessRecord<'_> {
 
 impl Call for AccessRecord<'_> {
     fn get(&self, attribute: Attribute) -> Option<Value<'_>> {
-        let shown = |shown: Option<&dyn fmt::Display>| Some(Value::Text(shown?.to_string().into()));
-        let told = |told: Option<&dyn LogValue>| Some(Value::Text(told?.to_string().into()));
+        let display = |display: Option<&dyn fmt::Display>| Some(Value::Text(display?.to_string().into()));
+        let log_value = |log_value: Option<&dyn LogValue>| Some(Value::Text(log_value?.to_string().into()));
         match attribute {
             Attribute::Time => None,
             Attribute::Node => Some(Value::Text(self.node.into())),
@@ -200,30 +200,30 @@ impl Call for AccessRecord<'_> {
             Attribute::Flags => self.flags.map(|flags| Value::Text(flags.into())),
             Attribute::Grpc => self.grpc.map(|grpc| Value::Text(grpc.into())),
             Attribute::Class => Some(Value::Text(class(self.code).into())),
-            Attribute::Verdict => Some(Value::Text(self.passage?.0.as_str().into())),
-            Attribute::Wire => Some(Value::Text(self.passage?.1.as_str().into())),
+            Attribute::Verdict => Some(Value::Text(self.verdict_and_transport?.0.as_str().into())),
+            Attribute::Wire => Some(Value::Text(self.verdict_and_transport?.1.as_str().into())),
             Attribute::Instance => {
                 let upstream = self.upstream?.to_string();
                 instance(&upstream).map(|name| Value::Text(name.to_owned().into()))
             }
             Attribute::Method => self.request.map(|(method, _)| Value::Text(method.into())),
             Attribute::Path => self.request.map(|(_, path)| Value::Text(path.into())),
-            Attribute::Template => shown(self.template),
-            Attribute::Route => shown(self.route),
-            Attribute::Why => shown(self.why),
-            Attribute::Rule => told(self.rule),
-            Attribute::Upstream => told(self.upstream),
+            Attribute::Template => display(self.template),
+            Attribute::Route => display(self.route),
+            Attribute::Why => display(self.reason),
+            Attribute::Rule => log_value(self.rule),
+            Attribute::Upstream => log_value(self.upstream),
             Attribute::Trace => self.trace.map(|trace| Value::Text(trace.to_string().into())),
-            Attribute::Marks => shown(self.marks),
-            Attribute::Took => Some(Value::Number(micros(self.took))),
+            Attribute::Marks => display(self.marks),
+            Attribute::Took => Some(Value::Number(micros(self.duration))),
             Attribute::Sent => self.sizes.sent.map(Value::Number),
             Attribute::Received => self.sizes.received.map(Value::Number),
         }
     }
 }
 
-fn micros(took: Duration) -> u64 {
-    u64::try_from(took.as_micros()).unwrap_or(u64::MAX)
+fn micros(duration: Duration) -> u64 {
+    u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
 }
 
 /// A queued record, borrowed from its batch.
@@ -250,8 +250,8 @@ pub(super) enum EntryValue<'a> {
 }
 
 impl<'a> From<EntryValue<'a>> for RawValue<'a> {
-    fn from(known: EntryValue<'a>) -> Self {
-        match known {
+    fn from(value: EntryValue<'a>) -> Self {
+        match value {
             EntryValue::Text(text) => Self::Text(text),
             EntryValue::Number(number) => Self::Number(number),
         }
@@ -261,13 +261,13 @@ impl<'a> From<EntryValue<'a>> for RawValue<'a> {
 impl<'a> QueuedEntry<'a> {
     /// Returns the entry's attributes in order, except derived ones (`Attribute::is_derived`).
     pub(super) fn attributes(self) -> impl Iterator<Item = (Attribute, EntryValue<'a>)> {
-        let told = self.values.iter().filter(|(attribute, _)| !attribute.is_derived());
-        told.map(move |(attribute, held)| (*attribute, self.resolve(*held)))
+        let stored = self.values.iter().filter(|(attribute, _)| !attribute.is_derived());
+        stored.map(move |(attribute, value)| (*attribute, self.resolve(*value)))
     }
 
     pub(super) fn get(self, attribute: Attribute) -> Option<EntryValue<'a>> {
         let found = self.values.iter().find(|(known, _)| *known == attribute);
-        found.map(|(_, held)| self.resolve(*held))
+        found.map(|(_, value)| self.resolve(*value))
     }
 
     pub(super) fn text(self, attribute: Attribute) -> Option<&'a str> {
@@ -284,8 +284,8 @@ impl<'a> QueuedEntry<'a> {
         }
     }
 
-    fn resolve(self, held: StoredValue) -> EntryValue<'a> {
-        match held {
+    fn resolve(self, value: StoredValue) -> EntryValue<'a> {
+        match value {
             StoredValue::Text(from, to) => {
                 EntryValue::Text(self.texts.get(from..to).unwrap_or_default())
             }
@@ -302,9 +302,9 @@ pub(super) struct EntryBatch {
     texts: String,
     /// The most recent lines, which logically follow `texts`. They are formatted in this small
     /// buffer, which stays in the CPU cache, and then moved in bulk.
-    fresh: String,
+    recent: String,
     values: Vec<(Attribute, StoredValue)>,
-    calls: Vec<EntryIndex>,
+    records: Vec<EntryIndex>,
     /// The number of records stored as finished lines. Their individual attributes are not
     /// retained.
     lines: usize,
@@ -341,16 +341,16 @@ struct EntryIndex {
 
 /// Stores the attribute as a value.
 impl AttributeVisitor for EntryBatch {
-    fn visit(&mut self, attribute: Attribute, seen: RawValue<'_>) {
+    fn visit(&mut self, attribute: Attribute, value: RawValue<'_>) {
         let Self { texts, values, .. } = self;
         let from = texts.len();
-        match seen {
+        match value {
             RawValue::Number(number) => {
                 return values.push((attribute, StoredValue::Number(number)));
             }
             RawValue::Name(text) | RawValue::Text(text) => texts.push_str(text),
-            RawValue::Shown(shown) => put(texts, format_args!("{shown}")),
-            RawValue::Told(told) => told.append_to(texts),
+            RawValue::Display(display) => put(texts, format_args!("{shown}")),
+            RawValue::LogValue(told) => told.append_to(texts),
         }
         truncate_value(texts, from);
         if texts.len() > from {
@@ -360,57 +360,57 @@ impl AttributeVisitor for EntryBatch {
 }
 
 impl EntryBatch {
-    pub(super) fn push(&mut self, at: UnixMillis, call: &AccessRecord<'_>, keeps: QueueMode) {
-        match keeps {
+    pub(super) fn push(&mut self, at: UnixMillis, record: &AccessRecord<'_>, mode: QueueMode) {
+        match mode {
             QueueMode::Values | QueueMode::Derived | QueueMode::Template => {
-                self.push_values(call, keeps);
-                self.calls.push(EntryIndex { at, end: self.values.len() });
+                self.push_values(record, mode);
+                self.records.push(EntryIndex { at, end: self.values.len() });
             }
-            QueueMode::Line => self.push_line(at, call),
+            QueueMode::Line => self.push_line(at, record),
         }
     }
 
-    fn push_line(&mut self, at: UnixMillis, call: &AccessRecord<'_>) {
-        let mut json = JsonLine::begin((at, &mut self.clock), &mut self.fresh);
-        match call.common {
-            Some(written) => json.push(written),
-            None => call.visit_common(&mut json),
+    fn push_line(&mut self, at: UnixMillis, record: &AccessRecord<'_>) {
+        let mut json = JsonLine::begin((at, &mut self.clock), &mut self.recent);
+        match record.common {
+            Some(prefix) => json.push(prefix),
+            None => record.visit_common(&mut json),
         }
-        call.visit_specific(&mut json);
+        record.visit_specific(&mut json);
         json.end();
-        self.fresh.push('\n');
+        self.recent.push('\n');
         self.lines += 1;
-        if self.fresh.len() >= RECENT_BYTES_MAX {
+        if self.recent.len() >= RECENT_BYTES_MAX {
             self.flush_recent();
         }
     }
 
     /// Makes the batch readable. Call this after the last push.
     pub(super) fn flush_recent(&mut self) {
-        self.texts.push_str(&self.fresh);
-        self.fresh.clear();
+        self.texts.push_str(&self.recent);
+        self.recent.clear();
     }
 
     fn bytes(&self) -> usize {
-        self.texts.len() + self.fresh.len()
+        self.texts.len() + self.recent.len()
     }
 
     #[inline(never)]
-    fn push_values(&mut self, call: &AccessRecord<'_>, keeps: QueueMode) {
-        call.visit_common(self);
-        call.visit_specific(self);
-        self.visit(Attribute::Caller, RawValue::Name(caller(call.src)));
-        if let Some(template) = call.template.filter(|_| keeps == QueueMode::Template) {
-            self.visit(Attribute::Template, RawValue::Shown(template));
+    fn push_values(&mut self, record: &AccessRecord<'_>, mode: QueueMode) {
+        record.visit_common(self);
+        record.visit_specific(self);
+        self.visit(Attribute::Caller, RawValue::Name(caller(record.src)));
+        if let Some(template) = record.template.filter(|_| mode == QueueMode::Template) {
+            self.visit(Attribute::Template, RawValue::Display(template));
         }
-        if let Some(status) = call.status() {
+        if let Some(status) = record.status() {
             self.visit(Attribute::Status, RawValue::Number(status));
         }
-        if keeps == QueueMode::Values {
+        if mode == QueueMode::Values {
             return;
         }
         for attribute in QueueMode::DERIVED {
-            if let Some(Value::Text(text)) = call.get(attribute) {
+            if let Some(Value::Text(text)) = record.get(attribute) {
                 self.visit(attribute, RawValue::Text(&text));
             }
         }
@@ -419,7 +419,7 @@ impl EntryBatch {
     /// Returns the records that are stored as values.
     pub(super) fn entries(&self) -> impl Iterator<Item = QueuedEntry<'_>> {
         let mut from = 0;
-        self.calls.iter().map(move |&EntryIndex { at, end: to }| {
+        self.records.iter().map(move |&EntryIndex { at, end: to }| {
             let values = self.values.get(from..to).unwrap_or_default();
             from = to;
             QueuedEntry { at, texts: &self.texts, values }
@@ -427,7 +427,7 @@ impl EntryBatch {
     }
 
     pub(super) fn len(&self) -> usize {
-        self.calls.len() + self.lines
+        self.records.len() + self.lines
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -462,9 +462,9 @@ impl EntryBatch {
             return;
         }
         self.texts.clear();
-        self.fresh.clear();
+        self.recent.clear();
         self.values.clear();
-        self.calls.clear();
+        self.records.clear();
         self.lines = 0;
     }
 }

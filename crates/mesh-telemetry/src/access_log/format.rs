@@ -53,7 +53,7 @@ impl LineFormat {
             Self::Json => {
                 let mut json =
                     JsonLine::begin((entry.at, &mut TimestampFormatter::default()), line);
-                entry.attributes().for_each(|(attribute, known)| json.put(attribute, known.into()));
+                entry.attributes().for_each(|(attribute, value)| json.put(attribute, value.into()));
                 json.end();
             }
             Self::Template(parts) => {
@@ -83,8 +83,8 @@ pub(super) fn key(attribute: Attribute) -> &'static str {
     }
 }
 
-fn write_number(of: Attribute, number: u64, line: &mut String) {
-    match of.kind() {
+fn write_number(attribute: Attribute, number: u64, line: &mut String) {
+    match attribute.kind() {
         Kind::Span => put(line, format_args!("{}.{:03}ms", number / 1000, number % 1000)),
         Kind::Text | Kind::Number | Kind::Moment => put_number(line, number),
     }
@@ -115,9 +115,9 @@ pub fn put_short(line: &mut String, text: &str) {
 fn put_overlapping<const N: usize>(line: &mut String, text: &str) -> Option<()> {
     let rest = text.len().checked_sub(N)?;
     let (first, last) = (text.get(..N)?, text.get(rest..)?.get(..N)?);
-    let kept = line.len() + rest;
+    let overlap_at = line.len() + rest;
     line.push_str(first);
-    line.truncate(kept);
+    line.truncate(overlap_at);
     line.push_str(last);
     Some(())
 }
@@ -131,22 +131,22 @@ pub(super) fn put(line: &mut String, text: fmt::Arguments<'_>) {
 /// Returns whether `escape` would leave `text` unchanged, which is almost always the case. The
 /// check has no early exit, so it takes only a few instructions.
 pub(super) fn is_plain(text: &str) -> bool {
-    let (eights, rest) = text.as_bytes().as_chunks();
-    let odd = eights.iter().fold(0, |odd, eight| odd | escape_mask(u64::from_le_bytes(*eight)));
+    let (words, rest) = text.as_bytes().as_chunks();
+    let mask = words.iter().fold(0, |mask, word| mask | escape_mask(u64::from_le_bytes(*word)));
     let last = rest.iter().fold(SPACES, |last, byte| last << 8 | u64::from(*byte));
-    odd | escape_mask(last) == 0
+    mask | escape_mask(last) == 0
 }
 
 const ONE_PER_BYTE: u64 = 0x0101_0101_0101_0101;
 const SPACES: u64 = ONE_PER_BYTE * 0x20;
 
 /// Returns non-zero if any of the eight bytes is a quote, a backslash or not printable ASCII.
-fn escape_mask(eight: u64) -> u64 {
-    let below = |eight: u64, bound: u64| eight.wrapping_sub(ONE_PER_BYTE * bound) & !eight;
-    let is = |byte: u8| below(eight ^ (ONE_PER_BYTE * u64::from(byte)), 1);
+fn escape_mask(word: u64) -> u64 {
+    let below = |word: u64, bound: u64| word.wrapping_sub(ONE_PER_BYTE * bound) & !word;
+    let is = |byte: u8| below(word ^ (ONE_PER_BYTE * u64::from(byte)), 1);
     // Adding one sets the high bit of any byte above the tilde.
-    let above = eight | eight.wrapping_add(ONE_PER_BYTE);
-    (below(eight, 0x20) | above | is(b'"') | is(b'\\')) & (ONE_PER_BYTE * 0x80)
+    let above = word | word.wrapping_add(ONE_PER_BYTE);
+    (below(word, 0x20) | above | is(b'"') | is(b'\\')) & (ONE_PER_BYTE * 0x80)
 }
 
 /// Appends `text` as the contents of a JSON string, escaping quotes, line breaks and invisible
@@ -211,7 +211,7 @@ impl FromStr for LineFormat {
                 ));
             };
             let named = Attribute::named(name);
-            let named = named.map_err(|why| format!("column {}: {why}", column(text, at + 1)))?;
+            let named = named.map_err(|error| format!("column {}: {why}", column(text, at + 1)))?;
             parts.push(TemplatePart::Of(named));
             rest = after;
         }

@@ -28,7 +28,7 @@ const LINE_BYTES: usize = 320;
 #[derive(Debug)]
 pub(super) struct Framer {
     pub(super) format: LineFormat,
-    pub(super) wrap: LineFraming,
+    pub(super) framing: LineFraming,
     pub(super) node: NodeName,
 }
 
@@ -43,7 +43,7 @@ pub(super) struct Frames {
 /// Where each frame ends.
 #[derive(Debug)]
 enum FrameEnds {
-    At(Vec<usize>),
+    Offsets(Vec<usize>),
     /// The number of newline-terminated lines. Their ends are only searched for on demand, which is
     /// rare.
     Lines(usize),
@@ -73,17 +73,17 @@ impl Framer {
         for entry in batch.entries() {
             let from = text.len();
             self.write(entry, &mut text);
-            if self.wrap == LineFraming::SyslogStream {
+            if self.framing == LineFraming::SyslogStream {
                 text.insert_str(from, &format!("{} ", text.len() - from));
             }
             ends.push(text.len());
         }
         batch.clear();
-        Frames { text, ends: FrameEnds::At(ends), written: 0 }
+        Frames { text, ends: FrameEnds::Offsets(ends), written: 0 }
     }
 
     fn write(&self, entry: QueuedEntry<'_>, text: &mut String) {
-        match self.wrap {
+        match self.framing {
             LineFraming::Line => {
                 self.format.write(entry, text);
                 text.push('\n');
@@ -138,7 +138,7 @@ impl Frames {
     /// Returns the end of the frame that contains byte `at`, or the end of the buffer.
     fn end_after(&self, at: usize) -> usize {
         let end = match &self.ends {
-            FrameEnds::At(ends) => ends.get(ends.partition_point(|end| *end <= at)).copied(),
+            FrameEnds::Offsets(ends) => ends.get(ends.partition_point(|end| *end <= at)).copied(),
             FrameEnds::Lines(_) => {
                 let rest = self.text.as_bytes().get(at..).unwrap_or_default();
                 rest.iter().position(is_newline).map(|found| at + found + 1)
@@ -163,7 +163,7 @@ impl Frames {
     /// Returns the number of fully written lines.
     pub(super) fn lines_written(&self) -> usize {
         match &self.ends {
-            FrameEnds::At(ends) => ends.partition_point(|end| *end <= self.written),
+            FrameEnds::Offsets(ends) => ends.partition_point(|end| *end <= self.written),
             FrameEnds::Lines(count) if self.is_done() => *count,
             FrameEnds::Lines(_) => {
                 self.written_bytes().iter().filter(|byte| is_newline(byte)).count()
@@ -180,7 +180,7 @@ impl Frames {
     /// or connection.
     pub(super) fn rewind_partial(&mut self) {
         let end = match &self.ends {
-            FrameEnds::At(ends) => {
+            FrameEnds::Offsets(ends) => {
                 self.lines_written().checked_sub(1).and_then(|last| ends.get(last)).copied()
             }
             FrameEnds::Lines(_) => {
@@ -201,7 +201,7 @@ mod tests {
 
     #[test]
     fn partial_frame_is_rewound() {
-        [FrameEnds::At(vec![4, 8]), FrameEnds::Lines(2)].into_iter().for_each(assert_rewinds);
+        [FrameEnds::Offsets(vec![4, 8]), FrameEnds::Lines(2)].into_iter().for_each(assert_rewinds);
     }
 
     fn assert_rewinds(ends: FrameEnds) {

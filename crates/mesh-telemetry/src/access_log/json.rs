@@ -61,14 +61,14 @@ impl<'l> JsonLine<'l> {
     }
 
     /// Appends already formatted attributes.
-    pub(super) fn push(&mut self, written: &str) {
-        self.0.push_str(written);
+    pub(super) fn push(&mut self, formatted: &str) {
+        self.0.push_str(formatted);
     }
 
     /// Appends `attribute`, unless its value is an empty string.
     #[inline(always)]
-    pub(super) fn put(&mut self, attribute: Attribute, seen: RawValue<'_>) {
-        match seen {
+    pub(super) fn put(&mut self, attribute: Attribute, value: RawValue<'_>) {
+        match value {
             RawValue::Number(number) => {
                 self.0.push_str(key_prefix(attribute));
                 put_number(self.0, number);
@@ -78,12 +78,12 @@ impl<'l> JsonLine<'l> {
             RawValue::Text(text) if is_verbatim(text) => {
                 self.put_verbatim(attribute, |line| put_short(line, text))
             }
-            RawValue::Told(told) if told.is_verbatim() => {
-                self.put_verbatim(attribute, |line| told.append_to(line))
+            RawValue::LogValue(log_value) if log_value.is_verbatim() => {
+                self.put_verbatim(attribute, |line| log_value.append_to(line))
             }
             RawValue::Text(text) => self.put_escaped(attribute, &|line| line.push_str(text)),
-            RawValue::Told(told) => self.put_escaped(attribute, &|line| told.append_to(line)),
-            RawValue::Shown(shown) => {
+            RawValue::LogValue(log_value) => self.put_escaped(attribute, &|line| log_value.append_to(line)),
+            RawValue::Display(display) => {
                 self.put_escaped(attribute, &|line| put(line, format_args!("{shown}")))
             }
         }
@@ -126,8 +126,8 @@ impl<'l> JsonLine<'l> {
 
 impl AttributeVisitor for JsonLine<'_> {
     #[inline(always)]
-    fn visit(&mut self, attribute: Attribute, seen: RawValue<'_>) {
-        self.put(attribute, seen);
+    fn visit(&mut self, attribute: Attribute, value: RawValue<'_>) {
+        self.put(attribute, value);
     }
 }
 

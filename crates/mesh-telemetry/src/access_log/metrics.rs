@@ -37,14 +37,14 @@ impl AccessMetrics {
     }
 
     pub(super) fn for_sink(&self, sink: &str) -> SinkCounters {
-        let of = |outcome| {
+        let counter = |outcome| {
             self.lines.get_or_create(&SinkLabels { sink: sink.to_owned(), outcome }).clone()
         };
         SinkCounters {
-            written: of("written"),
-            over_rate: of("over_rate"),
-            queue_full: of("queue_full"),
-            refused: of("refused"),
+            written: counter("written"),
+            over_rate: counter("over_rate"),
+            queue_full: counter("queue_full"),
+            refused: counter("refused"),
         }
     }
 }

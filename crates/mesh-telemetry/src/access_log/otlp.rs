@@ -38,7 +38,7 @@ fn record(format: &LineFormat, entry: QueuedEntry<'_>) -> LogRecord {
     format.write(entry, &mut line);
     let status =
         entry.get(Attribute::Status).map(|status| key_value("http.response.status_code", status));
-    let told = entry.attributes().filter_map(|(attribute, value)| {
+    let attributes = entry.attributes().filter_map(|(attribute, value)| {
         let name = match attribute {
             // These attributes have dedicated OTLP fields.
             Attribute::Node | Attribute::Trace => return None,
@@ -55,7 +55,7 @@ fn record(format: &LineFormat, entry: QueuedEntry<'_>) -> LogRecord {
         severity_number: SeverityNumber::Info.into(),
         severity_text: "INFO".to_owned(),
         body: Some(AnyValue { value: Some(AnyOf::StringValue(line)) }),
-        attributes: told.chain(status).collect(),
+        attributes: attributes.chain(status).collect(),
         trace_id: entry.text(Attribute::Trace).map(decode_hex).unwrap_or_default(),
         event_name: "mesh.call".to_owned(),
         ..LogRecord::default()
@@ -100,7 +100,7 @@ mod tests {
             code: "503",
             flags: Some("no_endpoint"),
             trace: Some(TraceId::of(7)),
-            took: Duration::from_micros(7),
+            duration: Duration::from_micros(7),
             ..sample_record("/v2\n")
         };
         let mut batch = EntryBatch::default();

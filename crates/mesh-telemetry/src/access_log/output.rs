@@ -109,7 +109,7 @@ async fn dial_udp(host: &str) -> io::Result<UdpSocket> {
         };
         match dialled.await {
             Ok(socket) => return Ok(socket),
-            Err(why) => last = why,
+            Err(error) => last = error,
         }
     }
     Err(last)
@@ -117,10 +117,10 @@ async fn dial_udp(host: &str) -> io::Result<UdpSocket> {
 
 /// Writes on the blocking pool, so that a slow disk never stalls a task.
 async fn write_file(file: &mut LogFile, frames: &mut Frames) -> io::Result<()> {
-    let (mut own, mut all) = (mem::take(file), mem::take(frames));
-    let writing = spawn_blocking(move || (own.write(&mut all), own, all));
-    let (written, own, all) = writing.await.map_err(io::Error::other)?;
-    (*file, *frames) = (own, all);
+    let (mut owned_file, mut owned_frames) = (mem::take(file), mem::take(frames));
+    let writing = spawn_blocking(move || (owned_file.write(&mut owned_frames), owned_file, owned_frames));
+    let (written, owned_file, owned_frames) = writing.await.map_err(io::Error::other)?;
+    (*file, *frames) = (owned_file, owned_frames);
     written
 }
 
@@ -152,22 +152,22 @@ impl LogFile {
         let Some(file) = &mut self.open else { return Ok(()) };
         // Yielding between chunks lets requests on the same core proceed. A large or slow batch is
         // written at once, because lines would otherwise be dropped.
-        let is_little = (CHUNK_BYTES..=CHUNKED_BYTES_MAX).contains(&frames.unwritten().len());
-        let (began, in_pieces) = (Instant::now(), is_little && !self.is_pipe);
+        let is_chunkable = (CHUNK_BYTES..=CHUNKED_BYTES_MAX).contains(&frames.unwritten().len());
+        let (started_at, chunked) = (Instant::now(), is_chunkable && !self.is_pipe);
         while !frames.is_done() {
-            let gives_way = in_pieces && began.elapsed() < CHUNKED_DURATION_MAX;
-            if gives_way {
+            let should_yield = chunked && started_at.elapsed() < CHUNKED_DURATION_MAX;
+            if should_yield {
                 thread::yield_now();
             }
-            match file.write(if gives_way { frames.chunk(CHUNK_BYTES) } else { frames.unwritten() })
+            match file.write(if should_yield { frames.chunk(CHUNK_BYTES) } else { frames.unwritten() })
             {
                 Ok(written) => frames.advance(written),
-                Err(why) if why.kind() == ErrorKind::Interrupted => {}
-                Err(why) => {
-                    if why.kind() == ErrorKind::BrokenPipe {
+                Err(error) if error.kind() == ErrorKind::Interrupted => {}
+                Err(error) => {
+                    if error.kind() == ErrorKind::BrokenPipe {
                         self.open = None;
                     }
-                    return Err(why);
+                    return Err(error);
                 }
             }
         }
@@ -194,9 +194,9 @@ impl LogFile {
     /// Returns whether the path still refers to the open file.
     fn is_current(&self) -> bool {
         let Some(open) = &self.open else { return false };
-        let same = |there: fs::Metadata| {
-            let here = open.metadata()?;
-            Ok((there.dev(), there.ino()) == (here.dev(), here.ino()))
+        let same = |at_path: fs::Metadata| {
+            let opened = open.metadata()?;
+            Ok((at_path.dev(), at_path.ino()) == (opened.dev(), opened.ino()))
         };
         fs::metadata(&self.path).and_then(same).unwrap_or(false)
     }
@@ -212,8 +212,8 @@ impl LogFile {
                 file.set_permissions(Permissions::from_mode(MODE))?;
                 Ok(file)
             }
-            Err(why) if why.kind() == ErrorKind::AlreadyExists => options.open(&self.path),
-            Err(why) => Err(why),
+            Err(error) if error.kind() == ErrorKind::AlreadyExists => options.open(&self.path),
+            Err(error) => Err(error),
         }
     }
 }
@@ -242,16 +242,16 @@ mod tests {
         batch.flush_recent();
         let framer = Framer {
             format: LineFormat::Json,
-            wrap: LineFraming::Line,
+            framing: LineFraming::Line,
             node: "n".parse().unwrap(),
         };
         let mut frames = framer.frames(&mut batch);
-        let (all, line) = (frames.unwritten().to_vec(), frames.current_frame().len());
+        let (owned_frames, line) = (frames.unwritten().to_vec(), frames.current_frame().len());
         let piece = frames.chunk(CHUNK_BYTES);
         assert!((CHUNK_BYTES..CHUNK_BYTES + line).contains(&piece.len()) && piece.ends_with(b"\n"));
-        assert_eq!(frames.chunk(all.len() + 1), all);
+        assert_eq!(frames.chunk(owned_frames.len() + 1), owned_frames);
         LogFile::new(path.clone()).write(&mut frames).unwrap();
-        assert_eq!(fs::read(path).unwrap(), all);
+        assert_eq!(fs::read(path).unwrap(), owned_frames);
     }
 
     #[tokio::test]

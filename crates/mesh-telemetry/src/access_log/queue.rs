@@ -12,40 +12,40 @@ use super::entry::{AccessRecord, EntryBatch, QueueMode};
 /// the writer while it swaps out the whole batch.
 #[derive(Debug, Default)]
 pub(super) struct SinkQueue {
-    keeps: QueueMode,
-    waiting: Mutex<EntryBatch>,
+    mode: QueueMode,
+    pending: Mutex<EntryBatch>,
     /// Notified when the queue becomes non-empty.
-    came: Notify,
+    non_empty: Notify,
     /// Notified when the queue should be flushed.
-    ripened: Notify,
+    flush_ready: Notify,
 }
 
 impl SinkQueue {
     /// Creates a queue that stores records in the given form.
-    pub(super) fn new(keeps: QueueMode) -> Self {
-        Self { keeps, ..Self::default() }
+    pub(super) fn new(mode: QueueMode) -> Self {
+        Self { mode, ..Self::default() }
     }
 
     pub(super) fn mode(&self) -> QueueMode {
-        self.keeps
+        self.mode
     }
 
     /// Enqueues a record. Returns `false` if the queue is full.
-    pub(super) fn put(&self, at: UnixMillis, call: &AccessRecord<'_>) -> bool {
-        let mut waiting = self.lock();
-        if waiting.is_full() {
+    pub(super) fn put(&self, at: UnixMillis, record: &AccessRecord<'_>) -> bool {
+        let mut pending = self.lock();
+        if pending.is_full() {
             return false;
         }
-        let was_ripe = waiting.should_flush();
-        waiting.push(at, call, self.keeps);
-        let (is_first, is_ripe) = (waiting.len() == 1, waiting.should_flush());
-        drop(waiting);
+        let was_flushable = pending.should_flush();
+        pending.push(at, record, self.mode);
+        let (is_first, is_flushable) = (pending.len() == 1, pending.should_flush());
+        drop(pending);
         // Later records accumulate while the writer wakes up.
         if is_first {
-            self.came.notify_one();
+            self.non_empty.notify_one();
         }
-        if is_ripe && !was_ripe {
-            self.ripened.notify_one();
+        if is_flushable && !was_flushable {
+            self.flush_ready.notify_one();
         }
         true
     }
@@ -53,7 +53,7 @@ impl SinkQueue {
     /// Waits until enough records are queued that they should be flushed. Cancel safe.
     pub(super) async fn wait_for_flush_threshold(&self) {
         while !self.lock().should_flush() {
-            self.ripened.notified().await;
+            self.flush_ready.notified().await;
         }
     }
 
@@ -63,24 +63,24 @@ impl SinkQueue {
         while !self.try_take(batch) {
             // Release the buffers while idle.
             *batch = EntryBatch::default();
-            self.came.notified().await;
+            self.non_empty.notified().await;
         }
     }
 
     /// Like `take`, but does not wait. Returns whether there were any records.
     pub(super) fn try_take(&self, batch: &mut EntryBatch) -> bool {
-        let mut waiting = self.lock();
-        if waiting.is_empty() {
-            *waiting = EntryBatch::default();
+        let mut pending = self.lock();
+        if pending.is_empty() {
+            *pending = EntryBatch::default();
             return false;
         }
-        waiting.flush_recent();
-        mem::swap(&mut *waiting, batch);
+        pending.flush_recent();
+        mem::swap(&mut *pending, batch);
         true
     }
 
     fn lock(&self) -> MutexGuard<'_, EntryBatch> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+        self.pending.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -61,8 +61,8 @@ pub const KEYS: [Key; 4] = [
 impl SinkConfig {
     /// Returns the default sink, which writes failed and denied requests to the agent's own log.
     pub fn usual() -> Self {
-        let (name, when) = ("log".to_owned(), Some(Filter::failed()));
-        Self { name, to: SinkTarget::Log, when, format: None, rate: Some(JOURNAL_RATE) }
+        let (name, filter) = ("log".to_owned(), Some(Filter::failed()));
+        Self { name, to: SinkTarget::Log, when: filter, format: None, rate: Some(JOURNAL_RATE) }
     }
 
     /// Returns the sinks for the keyword form of the setting.
@@ -114,15 +114,15 @@ impl SinkTarget {
 pub fn read(reader: &mut Reader<'_>, collector: Option<&Collector>) -> Option<Vec<SinkConfig>> {
     let tables = reader.tables("access_log");
     if tables.is_empty() {
-        let which = "\"off\", \"failed\", \"all\" or tables [access_log.NAME], such as";
+        let expected = "\"off\", \"failed\", \"all\" or tables [access_log.NAME], such as";
         return match reader.text("access_log") {
             None => Some(vec![SinkConfig::usual()]),
-            Some(_) => reader.value("access_log", which, SinkConfig::from_keyword),
+            Some(_) => reader.value("access_log", expected, SinkConfig::from_keyword),
         };
     }
-    if let Some(beyond) = tables.get(SINKS_MAX) {
-        let many = format!("access_log has {} tables, expected {SINKS_MAX} at most", tables.len());
-        return reader.refuse_in(beyond, None, many);
+    if let Some(excess) = tables.get(SINKS_MAX) {
+        let message = format!("access_log has {} tables, expected {SINKS_MAX} at most", tables.len());
+        return reader.refuse_in(excess, None, message);
     }
     // Parse every table, so that all errors are reported together.
     let sinks: Vec<_> = tables.iter().map(|table| read_sink(reader, table, collector)).collect();
@@ -161,9 +161,9 @@ fn read_sink(
         );
         return reader.refuse_in(table, Some("to"), message);
     };
-    let when = match table.text("when").map(str::parse::<Filter>).transpose() {
-        Ok(when) => when,
-        Err(why) => return reader.refuse_in(table, Some("when"), format!("when: {why}")),
+    let filter = match table.text("when").map(str::parse::<Filter>).transpose() {
+        Ok(filter) => filter,
+        Err(error) => return reader.refuse_in(table, Some("when"), format!("when: {why}")),
     };
     let format = match table.text("format").map(str::parse::<LineFormat>).transpose() {
         Ok(Some(_)) if to == SinkTarget::Log => {
@@ -171,7 +171,7 @@ fn read_sink(
             return reader.refuse_in(table, Some("format"), message.to_owned());
         }
         Ok(format) => format,
-        Err(why) => return reader.refuse_in(table, Some("format"), format!("format: {why}")),
+        Err(error) => return reader.refuse_in(table, Some("format"), format!("format: {why}")),
     };
     let rate = match table.text("rate") {
         None => to.is_journal().then_some(JOURNAL_RATE),
@@ -183,5 +183,5 @@ fn read_sink(
             }
         },
     };
-    Some(SinkConfig { name: name.to_owned(), to, when, format, rate })
+    Some(SinkConfig { name: name.to_owned(), to, when: filter, format, rate })
 }

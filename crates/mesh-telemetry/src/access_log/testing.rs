@@ -24,16 +24,16 @@ pub fn sample_record(path: &str) -> AccessRecord<'_> {
         flags: None,
         common: None,
         grpc: None,
-        passage: None,
+        verdict_and_transport: None,
         request: Some(("GET", path)),
         template: None,
         route: None,
-        why: None,
+        reason: None,
         rule: None,
         upstream: None,
         trace: None,
         marks: None,
-        took: Duration::from_micros(1_500),
+        duration: Duration::from_micros(1_500),
         at: None,
         sizes: ByteCounts::default(),
     }
@@ -49,13 +49,13 @@ pub struct CapturedLog {
 }
 
 impl CapturedLog {
-    /// Creates a log that captures the requests matching the filter `when`.
-    pub fn new(when: &str) -> Self {
-        let counts = AccessMetrics::register(&mut Registry::default()).for_sink("kept");
+    /// Creates a log that captures the requests matching the filter `filter`.
+    pub fn new(filter: &str) -> Self {
+        let counters = AccessMetrics::register(&mut Registry::default()).for_sink("kept");
         let queue = Arc::<SinkQueue>::default();
-        let when = Some(when.parse().unwrap());
-        let doors = vec![SinkHandle { when, rate: None, queue: Arc::clone(&queue), counts }];
-        let log = Arc::new(AccessLog { node: "test".parse().unwrap(), doors });
+        let filter = Some(filter.parse().unwrap());
+        let sinks = vec![SinkHandle { filter, rate: None, queue: Arc::clone(&queue), counters }];
+        let log = Arc::new(AccessLog { node: "test".parse().unwrap(), sinks });
         Self { log, queue }
     }
 
@@ -72,8 +72,8 @@ impl CapturedLog {
 }
 
 fn line(entry: QueuedEntry<'_>) -> CapturedLine {
-    let text = |(attribute, known): (Attribute, EntryValue<'_>)| {
-        let text = match known {
+    let text = |(attribute, value): (Attribute, EntryValue<'_>)| {
+        let text = match value {
             EntryValue::Text(text) => text.to_owned(),
             EntryValue::Number(number) => number.to_string(),
         };

@@ -35,7 +35,7 @@ impl RunningLog {
     }
 
     fn counts(&self, sink: usize) -> &SinkCounters {
-        &self.log.doors[sink].counts
+        &self.log.sinks[sink].counters
     }
 
     async fn end(self) {

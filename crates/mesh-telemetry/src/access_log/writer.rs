@@ -33,8 +33,8 @@ use super::settings::{SinkConfig, SinkTarget};
 #[derive(Debug)]
 pub struct SinkWriter {
     queue: Arc<SinkQueue>,
-    way: SinkDelivery,
-    teller: DropReporter,
+    delivery: SinkDelivery,
+    reporter: DropReporter,
 }
 
 /// How lines are delivered to the sink.
@@ -44,23 +44,23 @@ enum SinkDelivery {
     Log,
     Framed(Framer, SinkOutput),
     /// As OTLP log records.
-    Records(NodeName, LineFormat, Box<Exporter>),
+    Otlp(NodeName, LineFormat, Box<Exporter>),
 }
 
 /// Logs rate-limited warnings about a sink's failures and dropped lines.
 #[derive(Debug)]
 struct DropReporter {
     sink: String,
-    counts: SinkCounters,
+    counters: SinkCounters,
     /// The total number of dropped lines at the last warning.
-    told: u64,
-    next: Instant,
-    failed: Option<String>,
+    reported_drops: u64,
+    next_report_at: Instant,
+    last_error: Option<String>,
 }
 
 /// Runs all writers until `stop` is cancelled, then flushes their queues within a timeout.
 pub async fn run(writers: Vec<SinkWriter>, stop: CancellationToken) {
-    let late = async {
+    let flush_deadline = async {
         stop.cancelled().await;
         sleep(FLUSH_TIMEOUT).await;
     };
@@ -68,7 +68,7 @@ pub async fn run(writers: Vec<SinkWriter>, stop: CancellationToken) {
     // Cancel safe: a writer is only cut off here if its sink is not accepting data.
     tokio::select! {
         _ended = all => {}
-        () = late => {}
+        () = flush_deadline => {}
     }
 }
 
@@ -76,65 +76,65 @@ impl SinkDelivery {
     /// Returns the form in which this sink needs its records to be queued.
     fn queue_mode(&self) -> QueueMode {
         match self {
-            Self::Framed(Framer { format: LineFormat::Json, wrap: LineFraming::Line, .. }, _) => {
+            Self::Framed(Framer { format: LineFormat::Json, framing: LineFraming::Line, .. }, _) => {
                 QueueMode::Line
             }
-            Self::Framed(Framer { format, .. }, _) | Self::Records(_, format, _)
+            Self::Framed(Framer { format, .. }, _) | Self::Otlp(_, format, _)
                 if format.references(Attribute::Template) =>
             {
                 QueueMode::Template
             }
-            Self::Framed(Framer { format, .. }, _) | Self::Records(_, format, _)
-                if QueueMode::DERIVED.into_iter().any(|one| format.references(one)) =>
+            Self::Framed(Framer { format, .. }, _) | Self::Otlp(_, format, _)
+                if QueueMode::DERIVED.into_iter().any(|attribute| format.references(attribute)) =>
             {
                 QueueMode::Derived
             }
-            Self::Framed(..) | Self::Log | Self::Records(..) => QueueMode::Values,
+            Self::Framed(..) | Self::Log | Self::Otlp(..) => QueueMode::Values,
         }
     }
 }
 
 impl SinkWriter {
-    pub(super) fn new(sink: &SinkConfig, node: &NodeName, counts: SinkCounters) -> Self {
-        let way = |wrap, usual: fn() -> LineFormat, output| {
-            let format = sink.format.clone().unwrap_or_else(usual);
-            SinkDelivery::Framed(Framer { format, wrap, node: node.clone() }, output)
+    pub(super) fn new(sink: &SinkConfig, node: &NodeName, counters: SinkCounters) -> Self {
+        let delivery = |framing, default_format: fn() -> LineFormat, output| {
+            let format = sink.format.clone().unwrap_or_else(default_format);
+            SinkDelivery::Framed(Framer { format, framing, node: node.clone() }, output)
         };
         let json = || LineFormat::Json;
-        let way = match &sink.to {
+        let delivery = match &sink.to {
             SinkTarget::Log => SinkDelivery::Log,
-            SinkTarget::Journal => way(
+            SinkTarget::Journal => delivery(
                 LineFraming::Journal,
                 LineFormat::default_text,
                 SinkOutput::Local(JOURNAL.into(), None),
             ),
             SinkTarget::File(path) => {
-                way(LineFraming::Line, json, SinkOutput::File(LogFile::new(path.clone())))
+                delivery(LineFraming::Line, json, SinkOutput::File(LogFile::new(path.clone())))
             }
             SinkTarget::Syslog => {
-                way(LineFraming::SyslogLocal, json, SinkOutput::Local(SYSLOG.into(), None))
+                delivery(LineFraming::SyslogLocal, json, SinkOutput::Local(SYSLOG.into(), None))
             }
             SinkTarget::Local(path) => {
-                way(LineFraming::SyslogLocal, json, SinkOutput::Local(path.clone(), None))
+                delivery(LineFraming::SyslogLocal, json, SinkOutput::Local(path.clone(), None))
             }
             SinkTarget::Udp(host) => {
-                way(LineFraming::Syslog, json, SinkOutput::Udp(host.clone(), None))
+                delivery(LineFraming::Syslog, json, SinkOutput::Udp(host.clone(), None))
             }
             SinkTarget::Tcp(host) => {
-                way(LineFraming::SyslogStream, json, SinkOutput::Tcp(host.clone(), None))
+                delivery(LineFraming::SyslogStream, json, SinkOutput::Tcp(host.clone(), None))
             }
             SinkTarget::Otlp(collector) => {
                 let format = sink.format.clone().unwrap_or_else(LineFormat::default_text);
-                SinkDelivery::Records(
+                SinkDelivery::Otlp(
                     node.clone(),
                     format,
                     Box::new(Exporter::new(collector.clone())),
                 )
             }
         };
-        let (sink, next) = (sink.name.clone(), Instant::now());
-        let teller = DropReporter { sink, counts, told: 0, next, failed: None };
-        Self { queue: Arc::new(SinkQueue::new(way.queue_mode())), way, teller }
+        let (sink, next_report_at) = (sink.name.clone(), Instant::now());
+        let reporter = DropReporter { sink, counters, reported_drops: 0, next_report_at, last_error: None };
+        Self { queue: Arc::new(SinkQueue::new(delivery.queue_mode())), delivery, reporter }
     }
 
     /// Returns the queue that this writer drains.
@@ -153,16 +153,16 @@ impl SinkWriter {
                     self.wait_for_batch(stop).await;
                 }
                 () = stop.cancelled() => return,
-                () = self.teller.due() => {}
+                () = self.reporter.due() => {}
             }
-            self.teller.report();
+            self.reporter.report();
         }
     }
 
     /// Waits for more lines to accumulate, so that busy workers do not wake this task for each one.
     async fn wait_for_batch(&self, stop: &CancellationToken) {
         let is_file =
-            matches!(&self.way, SinkDelivery::Framed(_, output) if output.is_regular_file());
+            matches!(&self.delivery, SinkDelivery::Framed(_, output) if output.is_regular_file());
         // All branches are cancel safe.
         tokio::select! {
             () = sleep(if is_file { FILE_BATCH_DELAY } else { BATCH_DELAY }) => {}
@@ -174,25 +174,25 @@ impl SinkWriter {
     /// Writes the whole batch and leaves it empty.
     async fn write(&mut self, batch: &mut EntryBatch) {
         let count = batch.len() as u64;
-        match &mut self.way {
+        match &mut self.delivery {
             SinkDelivery::Log => {
                 // Logging can block if the log's reader is slow.
                 let entries = mem::take(batch);
-                let said = spawn_blocking(move || entries.entries().for_each(log_entry));
-                if said.await.is_ok() {
-                    self.teller.counts.written.inc_by(count);
+                let logged = spawn_blocking(move || entries.entries().for_each(log_entry));
+                if logged.await.is_ok() {
+                    self.reporter.counters.written.inc_by(count);
                 }
             }
             SinkDelivery::Framed(framer, output) => {
                 let mut frames = framer.frames(batch);
-                send(output, &mut frames, &mut self.teller).await;
+                send(output, &mut frames, &mut self.reporter).await;
                 batch.reuse(frames.into_text());
             }
-            SinkDelivery::Records(node, format, exporter) => {
+            SinkDelivery::Otlp(node, format, exporter) => {
                 let entries: Vec<_> = batch.entries().collect();
-                for some in entries.chunks(RECORDS_MAX) {
-                    let body = otlp::request(node, format, some).into();
-                    deliver(exporter, body, some.len() as u64, &mut self.teller).await;
+                for chunk in entries.chunks(RECORDS_MAX) {
+                    let body = otlp::request(node, format, chunk).into();
+                    deliver(exporter, body, chunk.len() as u64, &mut self.reporter).await;
                 }
                 drop(entries);
                 batch.clear();
@@ -203,61 +203,61 @@ impl SinkWriter {
 
 /// Writes all of `frames`, retrying indefinitely. If the queue fills up meanwhile, new records are
 /// dropped.
-async fn send(output: &mut SinkOutput, frames: &mut Frames, teller: &mut DropReporter) {
+async fn send(output: &mut SinkOutput, frames: &mut Frames, reporter: &mut DropReporter) {
     let mut counted = 0;
     while !frames.is_done() {
-        let sent = report_while(output.send(frames), teller).await;
-        let passed = frames.lines_written();
-        teller.counts.written.inc_by((passed - counted) as u64);
-        counted = passed;
-        let Err(why) = sent else { continue };
-        let pause = match why.kind() {
+        let sent = report_while(output.send(frames), reporter).await;
+        let lines_written = frames.lines_written();
+        reporter.counters.written.inc_by((lines_written - counted) as u64);
+        counted = lines_written;
+        let Err(error) = sent else { continue };
+        let pause = match error.kind() {
             // The pipe's reader is only slow, so retry soon.
             ErrorKind::WouldBlock => FULL_PIPE_RETRY_DELAY,
             _ => RETRY_DELAY,
         };
-        if why.raw_os_error() == Some(Errno::MSGSIZE.raw_os_error()) {
+        if error.raw_os_error() == Some(Errno::MSGSIZE.raw_os_error()) {
             // Skip the message, because a retry would be too long as well.
             frames.advance(frames.current_frame().len());
-            teller.counts.refused.inc();
+            reporter.counters.refused.inc();
             counted += 1;
         }
-        teller.failed = Some(why.to_string());
-        teller.report();
+        reporter.last_error = Some(error.to_string());
+        reporter.report();
         sleep(pause).await;
     }
 }
 
 /// Exports `count` records, retrying until the collector accepts them or fails permanently.
-async fn deliver(exporter: &Exporter, body: Bytes, count: u64, teller: &mut DropReporter) {
+async fn deliver(exporter: &Exporter, body: Bytes, count: u64, reporter: &mut DropReporter) {
     loop {
-        let why = match report_while(exporter.export(LOGS, body.clone()), teller).await {
+        let error = match report_while(exporter.export(LOGS, body.clone()), reporter).await {
             Ok(rejected) => {
                 let rejected = count.min(rejected as u64);
-                teller.counts.refused.inc_by(rejected);
-                teller.counts.written.inc_by(count - rejected);
+                reporter.counters.refused.inc_by(rejected);
+                reporter.counters.written.inc_by(count - rejected);
                 return;
             }
-            Err(why) => why,
+            Err(error) => error,
         };
-        teller.failed = Some(Chain(&why).to_string());
-        if !why.may_pass() {
-            teller.counts.refused.inc_by(count);
+        reporter.last_error = Some(Chain(&error).to_string());
+        if !error.may_pass() {
+            reporter.counters.refused.inc_by(count);
             return;
         }
-        teller.report();
+        reporter.report();
         sleep(RETRY_DELAY).await;
     }
 }
 
 /// Awaits `work`, logging any warnings that become due meanwhile.
-async fn report_while<T>(work: impl Future<Output = T>, teller: &mut DropReporter) -> T {
+async fn report_while<T>(work: impl Future<Output = T>, reporter: &mut DropReporter) -> T {
     let mut work = pin!(work);
     loop {
         // Cancel safe: `work` is pinned and resumes.
         tokio::select! {
             done = &mut work => return done,
-            () = teller.due() => teller.report(),
+            () = reporter.due() => reporter.report(),
         }
     }
 }
@@ -267,33 +267,33 @@ impl DropReporter {
     /// report.
     async fn due(&self) {
         match self.has_news() {
-            true => sleep_until(self.next).await,
+            true => sleep_until(self.next_report_at).await,
             false => sleep(DROP_WARNING_INTERVAL).await,
         }
     }
 
     fn has_news(&self) -> bool {
-        self.failed.is_some() || self.counts.dropped() > self.told
+        self.last_error.is_some() || self.counters.dropped() > self.reported_drops
     }
 
     fn report(&mut self) {
-        if !self.has_news() || Instant::now() < self.next {
+        if !self.has_news() || Instant::now() < self.next_report_at {
             return;
         }
-        let SinkCounters { over_rate, queue_full, refused, .. } = &self.counts;
-        let dropped = self.counts.dropped();
-        let why = self.failed.take();
+        let SinkCounters { over_rate, queue_full, refused, .. } = &self.counters;
+        let dropped = self.counters.dropped();
+        let reason = self.last_error.take();
         tracing::warn!(
             sink = self.sink,
-            why,
-            dropped = dropped - self.told,
+            why = reason,
+            dropped = dropped - self.reported_drops,
             over_rate = over_rate.get(),
             queue_full = queue_full.get(),
             refused = refused.get(),
             "access log sink is failing or dropping lines"
         );
-        self.told = dropped;
-        self.next = Instant::now() + DROP_WARNING_INTERVAL;
+        self.reported_drops = dropped;
+        self.next_report_at = Instant::now() + DROP_WARNING_INTERVAL;
     }
 }
 

@@ -144,14 +144,14 @@ impl TraceContext {
 
     /// Parses a `traceparent`. For a later version, only the fields of version 00 are read (§3.2).
     fn parse(value: &[u8]) -> Option<Self> {
-        let (known, more) = value.split_at_checked(TRACEPARENT_LEN)?;
-        let [v0, v1, b'-', rest @ ..] = known else { return None };
+        let (fixed, extra) = value.split_at_checked(TRACEPARENT_LEN)?;
+        let [v0, v1, b'-', rest @ ..] = fixed else { return None };
         let version = parse_hex(&[*v0, *v1])?;
-        let is_whole = more.is_empty() || (version > 0 && more.starts_with(b"-"));
+        let is_well_formed = extra.is_empty() || (version > 0 && extra.starts_with(b"-"));
         let (trace, rest) = rest.split_at_checked(32)?;
         let (span, rest) = rest.strip_prefix(b"-")?.split_at_checked(16)?;
         let flags = parse_hex(rest.strip_prefix(b"-")?)?;
-        if version == 0xff || !is_whole {
+        if version == 0xff || !is_well_formed {
             return None;
         }
         let trace = TraceId(NonZeroU128::new(parse_hex(trace)?)?);
@@ -174,17 +174,17 @@ impl TraceContext {
 fn parse_hex(digits: &[u8]) -> Option<u128> {
     // This runs for every request, and two 64-bit halves take half as long as one 128-bit number.
     let (high, low) = digits.split_at(digits.len().saturating_sub(16));
-    let (mut number, mut wrong) = (0, 0);
+    let (mut number, mut invalid) = (0, 0);
     for half in [high, low] {
         let mut value = 0_u64;
         for digit in half {
             let digit = HEX_VALUES[usize::from(*digit)];
-            wrong |= digit;
+            invalid |= digit;
             value = value << 4 | u64::from(digit & 0xf);
         }
         number = number << 64 | u128::from(value);
     }
-    (wrong < 0x10).then_some(number)
+    (invalid < 0x10).then_some(number)
 }
 
 /// The value of each hexadecimal digit, and a value above 15 for any other byte.

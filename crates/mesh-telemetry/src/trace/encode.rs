@@ -29,9 +29,9 @@ pub(super) fn request(node: &NodeName, spans: &[Span]) -> Vec<u8> {
             string_attribute("host.name", node.as_str()),
         ];
         let resource = Some(Resource { attributes, ..Resource::default() });
-        let mut of_service = ResourceSpans { resource, ..ResourceSpans::default() }.encode_to_vec();
-        append(SCOPE_SPANS, &spans, &mut of_service);
-        append(RESOURCE_SPANS, &of_service, &mut request);
+        let mut resource_spans = ResourceSpans { resource, ..ResourceSpans::default() }.encode_to_vec();
+        append(SCOPE_SPANS, &spans, &mut resource_spans);
+        append(RESOURCE_SPANS, &resource_spans, &mut request);
     }
     request
 }
@@ -42,11 +42,11 @@ const RESOURCE_SPANS: u32 = 1;
 const SCOPE_SPANS: u32 = 2;
 const SPANS: u32 = 2;
 
-/// Appends `message` as field number `field` to the message in `to`.
-fn append(field: u32, message: &[u8], to: &mut Vec<u8>) {
-    encode_key(field, WireType::LengthDelimited, to);
-    encode_varint(message.len() as u64, to);
-    to.extend_from_slice(message);
+/// Appends `message` as field number `field` to the message in `out`.
+fn append(field: u32, message: &[u8], out: &mut Vec<u8>) {
+    encode_key(field, WireType::LengthDelimited, out);
+    encode_varint(message.len() as u64, out);
+    out.extend_from_slice(message);
 }
 
 /// Encodes a `ScopeSpans` message without any spans.

@@ -22,10 +22,10 @@ const SLOW_KEPT_MAX: usize = 4_096;
 /// The state is ephemeral.
 #[derive(Debug)]
 pub struct SlowRequests {
-    began: Instant,
+    started_at: Instant,
     minute: Mutex<CurrentMinute>,
     hasher: DefaultHashBuilder,
-    past: Arc<SlowHistory>,
+    history: Arc<SlowHistory>,
 }
 
 /// The slowest requests of earlier minutes, oldest first.
@@ -52,24 +52,24 @@ impl SlowestOfPair {
 
     /// Returns the duration that a request must exceed to be among the slowest.
     fn threshold_us(&self) -> u64 {
-        let least = self.calls.iter().map(|call| call.took_us).min().unwrap_or_default();
-        if self.calls.len() < SLOWEST_MAX { 0 } else { least }
+        let fastest = self.calls.iter().map(|call| call.took_us).min().unwrap_or_default();
+        if self.calls.len() < SLOWEST_MAX { 0 } else { fastest }
     }
 }
 
 impl SlowRequests {
-    pub fn new(past: &Arc<SlowHistory>) -> Self {
+    pub fn new(history: &Arc<SlowHistory>) -> Self {
         let (minute, hasher) = (Mutex::default(), DefaultHashBuilder::default());
-        Self { began: Instant::now(), minute, hasher, past: Arc::clone(past) }
+        Self { started_at: Instant::now(), minute, hasher, history: Arc::clone(history) }
     }
 
-    /// Returns whether a request from `src` to `dst` that lasted `took` and ended at `now` would be
+    /// Returns whether a request from `src` to `dst` that lasted `duration` and ended at `now` would be
     /// among the slowest.
-    pub fn qualifies(&self, (src, dst): (&str, &str), took: Duration, now: Instant) -> bool {
+    pub fn qualifies(&self, (src, dst): (&str, &str), duration: Duration, now: Instant) -> bool {
         let minute = self.minute(now);
         let hash = self.hasher.hash_one((src, dst));
         match minute.pairs.find(hash, |pair| pair.matches(src, dst)) {
-            Some(pair) => took.as_micros() > u128::from(pair.threshold_us()),
+            Some(pair) => duration.as_micros() > u128::from(pair.threshold_us()),
             None => minute.pairs.len() < PAIRS_MAX,
         }
     }
@@ -82,41 +82,41 @@ impl SlowRequests {
         if let Some(pair) = minute.pairs.find_mut(hash, |pair| pair.matches(src, dst)) {
             if pair.calls.len() < SLOWEST_MAX {
                 pair.calls.push(call);
-            } else if let Some(least) = pair.calls.iter_mut().min_by_key(|call| call.took_us)
-                && least.took_us < call.took_us
+            } else if let Some(fastest) = pair.calls.iter_mut().min_by_key(|call| call.took_us)
+                && fastest.took_us < call.took_us
             {
-                *least = call;
+                *fastest = call;
             }
             return;
         }
         if minute.pairs.len() < PAIRS_MAX {
             let (src, dst) = (src.to_owned(), dst.to_owned());
-            let again =
+            let rehash =
                 |pair: &SlowestOfPair| self.hasher.hash_one((pair.src.as_str(), pair.dst.as_str()));
-            minute.pairs.insert_unique(hash, SlowestOfPair { src, dst, calls: vec![call] }, again);
+            minute.pairs.insert_unique(hash, SlowestOfPair { src, dst, calls: vec![call] }, rehash);
         }
     }
 
-    /// Returns the requests of this worker's latest minute that match `wanted`.
-    pub fn matching(&self, wanted: impl Fn(&SlowCall) -> bool) -> Vec<SlowCall> {
+    /// Returns the requests of this worker's latest minute that match `filter`.
+    pub fn matching(&self, filter: impl Fn(&SlowCall) -> bool) -> Vec<SlowCall> {
         let minute = self.minute.lock().unwrap_or_else(PoisonError::into_inner);
         let calls = minute.pairs.iter().flat_map(|pair| &pair.calls);
-        calls.filter(|call| wanted(call)).cloned().collect()
+        calls.filter(|call| filter(call)).cloned().collect()
     }
 
     /// Returns the history of earlier minutes, shared by all workers.
     pub fn past(&self) -> &SlowHistory {
-        &self.past
+        &self.history
     }
 
     /// Returns the minute that contains `now`, after moving any earlier one to the history.
     fn minute(&self, now: Instant) -> MutexGuard<'_, CurrentMinute> {
-        let number = now.saturating_duration_since(self.began).as_secs() / 60;
+        let number = now.saturating_duration_since(self.started_at).as_secs() / 60;
         let mut minute = self.minute.lock().unwrap_or_else(PoisonError::into_inner);
         if minute.number < number {
             minute.number = number;
             let calls = minute.pairs.drain().flat_map(|pair| pair.calls);
-            self.past.add(calls);
+            self.history.add(calls);
         }
         minute
     }
@@ -124,16 +124,16 @@ impl SlowRequests {
 
 impl SlowHistory {
     fn add(&self, calls: impl Iterator<Item = SlowCall>) {
-        let mut past = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        past.extend(calls);
-        let over = past.len().saturating_sub(SLOW_KEPT_MAX);
-        past.drain(..over);
+        let mut history = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        history.extend(calls);
+        let excess = history.len().saturating_sub(SLOW_KEPT_MAX);
+        history.drain(..excess);
     }
 
-    /// Returns the requests that match `wanted`.
-    pub fn matching(&self, wanted: impl Fn(&SlowCall) -> bool) -> Vec<SlowCall> {
-        let past = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        past.iter().filter(|call| wanted(call)).cloned().collect()
+    /// Returns the requests that match `filter`.
+    pub fn matching(&self, filter: impl Fn(&SlowCall) -> bool) -> Vec<SlowCall> {
+        let history = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        history.iter().filter(|call| filter(call)).cloned().collect()
     }
 }
 
@@ -167,9 +167,9 @@ mod tests {
 
     #[test]
     fn the_slowest_of_each_pair_and_minute_are_kept() {
-        let past = Arc::<SlowHistory>::default();
-        let slow = SlowRequests::new(&past);
-        let now = slow.began;
+        let history = Arc::<SlowHistory>::default();
+        let slow = SlowRequests::new(&history);
+        let now = slow.started_at;
         let wants = |dst, us| slow.qualifies(("web", dst), Duration::from_micros(us), now);
         for us in [5, 9, 2, 7, 1, 8] {
             slow.record(call("orders", us), now);
@@ -180,23 +180,23 @@ mod tests {
         let later = now + Duration::from_secs(60);
         assert!(slow.qualifies(("web", "orders"), Duration::from_micros(1), later), "a new minute");
         assert_eq!(
-            (took(slow.matching(|_| true)), took(past.matching(|_| true))),
+            (took(slow.matching(|_| true)), took(history.matching(|_| true))),
             (vec![], vec![3, 7, 8, 9])
         );
     }
 
     #[test]
     fn pair_and_history_limits_hold() {
-        let past = Arc::<SlowHistory>::default();
-        let slow = SlowRequests::new(&past);
+        let history = Arc::<SlowHistory>::default();
+        let slow = SlowRequests::new(&history);
         for minute in 0..2 * (SLOW_KEPT_MAX / PAIRS_MAX) as u64 {
-            let now = slow.began + Duration::from_secs(60 * minute);
+            let now = slow.started_at + Duration::from_secs(60 * minute);
             for pair in 0..2 * PAIRS_MAX {
                 slow.record(call(&format!("s{pair}"), minute), now);
             }
             assert!(!slow.qualifies(("web", "another"), Duration::MAX, now));
             assert_eq!(slow.matching(|_| true).len(), PAIRS_MAX);
         }
-        assert_eq!(past.matching(|_| true).len(), SLOW_KEPT_MAX);
+        assert_eq!(history.matching(|_| true).len(), SLOW_KEPT_MAX);
     }
 }

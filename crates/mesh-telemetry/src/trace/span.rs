@@ -20,7 +20,7 @@ pub struct Span {
     /// The name of the service that the span belongs to, followed by the encoded message.
     bytes: Vec<u8>,
     service_len: usize,
-    began_ns: u64,
+    start_ns: u64,
 }
 
 /// The fields that every span has.
@@ -35,9 +35,9 @@ pub struct SpanParams<'a> {
     /// The service that the span belongs to.
     pub service: &'a str,
     /// The start time, as Unix time in nanoseconds.
-    pub began_ns: u64,
+    pub start_ns: u64,
     /// The duration until the end of the response.
-    pub took: Duration,
+    pub duration: Duration,
 }
 
 /// An attempt that was retried.
@@ -79,11 +79,11 @@ mod field {
 
 impl Span {
     /// Creates a span without a name or attributes.
-    pub fn new(extent: &SpanParams<'_>) -> Self {
-        let SpanParams { context, id, is_server, service, began_ns, took } = *extent;
+    pub fn new(params: &SpanParams<'_>) -> Self {
+        let SpanParams { context, id, is_server, service, start_ns, duration } = *params;
         let mut bytes = Vec::with_capacity(SPAN_SIZE);
         bytes.extend_from_slice(service.as_bytes());
-        let mut span = Self { bytes, service_len: service.len(), began_ns };
+        let mut span = Self { bytes, service_len: service.len(), start_ns };
         span.put(field::TRACE_ID, &context.trace.bytes());
         span.put(field::SPAN_ID, &id.bytes());
         if let Some(parent) = context.parent() {
@@ -91,7 +91,7 @@ impl Span {
         }
         let kind = if is_server { SpanKind::Server } else { SpanKind::Client };
         span.put_number(field::KIND, kind as u64);
-        for (field, at) in [(field::START, began_ns), (field::END, span.timestamp_after(took))] {
+        for (field, at) in [(field::START, start_ns), (field::END, span.timestamp_after(duration))] {
             encode_key(field, WireType::SixtyFourBit, &mut span.bytes);
             span.bytes.extend(at.to_le_bytes());
         }
@@ -121,13 +121,13 @@ impl Span {
     }
 
     /// Adds an event for an attempt that was retried.
-    pub fn add_retry(&mut self, retried: &RetryEvent) {
-        let (node, instance) = &retried.endpoint;
+    pub fn add_retry(&mut self, retry: &RetryEvent) {
+        let (node, instance) = &retry.endpoint;
         let event = Event {
-            time_unix_nano: self.timestamp_after(retried.after),
+            time_unix_nano: self.timestamp_after(retry.after),
             name: "retry".to_owned(),
             attributes: vec![
-                string_attribute("mesh.reason", retried.reason),
+                string_attribute("mesh.reason", retry.reason),
                 string_attribute("mesh.node", node),
                 string_attribute("mesh.instance", instance),
             ],
@@ -153,7 +153,7 @@ impl Span {
     }
 
     fn timestamp_after(&self, time: Duration) -> u64 {
-        self.began_ns.saturating_add(u64::try_from(time.as_nanos()).unwrap_or(u64::MAX))
+        self.start_ns.saturating_add(u64::try_from(time.as_nanos()).unwrap_or(u64::MAX))
     }
 
     /// Writes an attribute up to its value, which has `value_len` bytes.
@@ -233,10 +233,10 @@ mod tests {
     fn recorded_root_span_is_sampled() {
         let ids = IdGenerator::default();
         let (context, id) = (TraceContext::extract_or_new(&Fields::default(), &ids), ids.span());
-        let took = Duration::ZERO;
-        let extent =
-            SpanParams { context, id, is_server: false, service: "web", began_ns: 7, took };
-        let span = DecodedSpan::of(&Span::new(&extent)).span;
+        let duration = Duration::ZERO;
+        let params =
+            SpanParams { context, id, is_server: false, service: "web", start_ns: 7, duration };
+        let span = DecodedSpan::of(&Span::new(&params)).span;
         assert_eq!((span.parent_span_id.len(), span.flags & 1), (0, 1));
     }
 
@@ -246,9 +246,9 @@ mod tests {
         let fields: Fields = [("traceparent", &*parent)].into_iter().collect();
         let ids = IdGenerator::default();
         let (context, id) = (TraceContext::extract_or_new(&fields, &ids), ids.span());
-        let took = Duration::from_nanos(30);
-        let extent = SpanParams { context, id, is_server: true, service: "web", began_ns: 7, took };
-        let mut span = Span::new(&extent);
+        let duration = Duration::from_nanos(30);
+        let params = SpanParams { context, id, is_server: true, service: "web", start_ns: 7, duration };
+        let mut span = Span::new(&params);
         span.set_name(&["GET", " ", "/a"]);
         // Somewhere in this range, each of the three nested lengths around a string grows by a
         // byte.

@@ -12,7 +12,7 @@ pub fn preallocated() -> String {
 }
 
 /// Like `to_string`, but preallocated.
-pub fn from_display(shown: impl Display) -> String {
+pub fn from_display(value: impl Display) -> String {
     let mut text = preallocated();
     let _infallible = write!(text, "{shown}");
     text

@@ -28,8 +28,8 @@ const WAITING_MAX: usize = 4_096;
 pub struct Tracer {
     /// `None` if there is no collector, in which case nothing is recorded.
     spans: Option<mpsc::Sender<Span>>,
-    asked: PerSecondLimit,
-    began: Instant,
+    sampled_limit: PerSecondLimit,
+    started_at: Instant,
     metrics: SpanMetrics,
 }
 
@@ -58,8 +58,8 @@ impl SpanMetrics {
 impl Tracer {
     /// Creates a tracer that records nothing.
     pub fn off() -> Arc<Self> {
-        let (asked, metrics) = (PerSecondLimit::new(ASKED_PER_SECOND_MAX), SpanMetrics::default());
-        Arc::new(Self { spans: None, asked, began: Instant::now(), metrics })
+        let (sampled_limit, metrics) = (PerSecondLimit::new(ASKED_PER_SECOND_MAX), SpanMetrics::default());
+        Arc::new(Self { spans: None, sampled_limit, started_at: Instant::now(), metrics })
     }
 
     /// Creates a tracer that records for `collector`, if there is one.
@@ -69,46 +69,46 @@ impl Tracer {
         let Some(collector) = collector else { return (Self::off(), None) };
         let metrics = SpanMetrics::default();
         registry.register("mesh_spans", "Spans, by outcome", metrics.0.clone());
-        let (to, spans) = mpsc::channel(WAITING_MAX);
-        let outgoing = SpanExporter { spans, collector, metrics: metrics.clone() };
-        let (spans, asked) = (Some(to), PerSecondLimit::new(ASKED_PER_SECOND_MAX));
-        (Arc::new(Self { spans, asked, began: Instant::now(), metrics }), Some(outgoing))
+        let (sender, spans) = mpsc::channel(WAITING_MAX);
+        let exporter = SpanExporter { spans, collector, metrics: metrics.clone() };
+        let (spans, sampled_limit) = (Some(sender), PerSecondLimit::new(ASKED_PER_SECOND_MAX));
+        (Arc::new(Self { spans, sampled_limit, started_at: Instant::now(), metrics }), Some(exporter))
     }
 
     /// Creates a tracer that records into a channel, for tests.
     #[cfg(any(test, feature = "testing"))]
     pub fn kept() -> (Arc<Self>, mpsc::Receiver<Span>) {
-        let (to, spans) = mpsc::channel(WAITING_MAX);
-        let (asked, metrics) = (PerSecondLimit::new(ASKED_PER_SECOND_MAX), SpanMetrics::default());
-        (Arc::new(Self { spans: Some(to), asked, began: Instant::now(), metrics }), spans)
+        let (sender, spans) = mpsc::channel(WAITING_MAX);
+        let (sampled_limit, metrics) = (PerSecondLimit::new(ASKED_PER_SECOND_MAX), SpanMetrics::default());
+        (Arc::new(Self { spans: Some(sender), sampled_limit, started_at: Instant::now(), metrics }), spans)
     }
 
-    /// Returns a span id if the hop is recorded. For a trace that starts here, `share` gives the
+    /// Returns a span id if the hop is recorded. For a trace that starts here, `sample_rate` gives the
     /// sampling rate. Otherwise the trace's originator has decided, subject to a per-second limit.
     pub fn begin(
-        &self, context: TraceContext, ids: &IdGenerator, share: impl FnOnce() -> Option<Percent>,
+        &self, context: TraceContext, ids: &IdGenerator, sample_rate: impl FnOnce() -> Option<Percent>,
     ) -> Option<SpanId> {
         self.spans.as_ref()?;
         let is_wanted = match context.parent() {
-            None => share().is_some_and(|share| share.takes(context.trace.draw())),
+            None => sample_rate().is_some_and(|sample_rate| sample_rate.takes(context.trace.draw())),
             Some(_) => context.is_sampled() && self.within_rate_limit(),
         };
         is_wanted.then(|| ids.span())
     }
 
     fn within_rate_limit(&self) -> bool {
-        let may = self.asked.try_acquire(self.began.elapsed().as_secs());
-        if !may {
+        let allowed = self.sampled_limit.try_acquire(self.started_at.elapsed().as_secs());
+        if !allowed {
             self.metrics.count("left_out", 1);
         }
-        may
+        allowed
     }
 
     /// Queues the span of a finished hop. Never waits: the span is dropped if the queue is full.
     pub fn record_span(&self, span: Span) {
         let Some(spans) = &self.spans else { return };
-        let is_taken = spans.try_reserve().map(|place| place.send(span)).is_ok();
-        self.metrics.count(if is_taken { "recorded" } else { "lost" }, 1);
+        let is_queued = spans.try_reserve().map(|permit| permit.send(span)).is_ok();
+        self.metrics.count(if is_queued { "recorded" } else { "lost" }, 1);
     }
 }
 
@@ -139,8 +139,8 @@ mod tests {
             ca_bundle: "/nowhere".into(),
             timeout: Duration::from_secs(1),
         };
-        let (tracer, outgoing) = Tracer::new(Some(collector), &mut Registry::default());
-        (tracer, outgoing.unwrap())
+        let (tracer, exporter) = Tracer::new(Some(collector), &mut Registry::default());
+        (tracer, exporter.unwrap())
     }
 
     fn context(flags: Option<&str>, ids: &IdGenerator) -> TraceContext {
@@ -153,23 +153,23 @@ mod tests {
     fn trace_originator_decides_sampling() {
         let (ids, (tracer, _outgoing)) = (IdGenerator::default(), tracer());
         let all = Some(Percent::ALL);
-        for (name, flags, share, is_recorded) in [
+        for (name, flags, sample_rate, is_recorded) in [
             ("a caller that records", Some("01"), None, true),
             ("one that does not", Some("00"), all, false),
             ("no parent, and policy samples all", None, all, true),
             ("no parent, and policy samples none", None, None, false),
         ] {
             let context = context(flags, &ids);
-            assert_eq!(tracer.begin(context, &ids, || share).is_some(), is_recorded, "{name}");
-            assert_eq!(Tracer::off().begin(context, &ids, || share), None, "{name}");
+            assert_eq!(tracer.begin(context, &ids, || sample_rate).is_some(), is_recorded, "{name}");
+            assert_eq!(Tracer::off().begin(context, &ids, || sample_rate), None, "{name}");
         }
     }
 
     #[test]
     fn policy_sets_the_sampling_rate() {
         let (ids, (tracer, _outgoing)) = (IdGenerator::default(), tracer());
-        let share = Some("10".parse().unwrap());
-        let begin = |_: &u32| tracer.begin(context(None, &ids), &ids, || share).is_some();
+        let sample_rate = Some("10".parse().unwrap());
+        let begin = |_: &u32| tracer.begin(context(None, &ids), &ids, || sample_rate).is_some();
         let recorded = (0..20_000).filter(begin).count();
         assert!((1_700..2_300).contains(&recorded), "{recorded}");
     }
@@ -180,7 +180,7 @@ mod tests {
         let context = context(Some("01"), &ids);
         let (id, took) = (ids.span(), Duration::ZERO);
         let extent =
-            SpanParams { context, id, is_server: false, service: "web", began_ns: 0, took };
+            SpanParams { context, id, is_server: false, service: "web", start_ns: 0, duration: took };
         let span = Span::new(&extent);
         for _ in 0..WAITING_MAX + 7 {
             tracer.record_span(span.clone());
@@ -192,10 +192,10 @@ mod tests {
     #[test]
     fn caller_requested_spans_are_rate_limited() {
         let (ids, (tracer, _outgoing)) = (IdGenerator::default(), tracer());
-        let asked = context(Some("01"), &ids);
+        let sampled_limit = context(Some("01"), &ids);
         let most = ASKED_PER_SECOND_MAX as usize;
         let tries = 0..4 * most;
-        let taken = tries.filter(|_| tracer.begin(asked, &ids, || None).is_some()).count();
+        let taken = tries.filter(|_| tracer.begin(sampled_limit, &ids, || None).is_some()).count();
         assert!((most..=2 * most).contains(&taken), "{taken}: a second may end meanwhile");
     }
 }

@@ -33,9 +33,9 @@ impl Cost {
     fn is_cheaper_than(self, other: Self) -> bool {
         // Sequential requests see the same load on both. Without a margin, a candidate that was
         // once slightly faster would get all of them.
-        let alike = self.load.total_cmp(&other.load).is_eq();
-        let least = if alike { SIGNIFICANT_RATIO } else { 1.0 };
-        self.total() * least < other.total()
+        let same_load = self.load.total_cmp(&other.load).is_eq();
+        let margin = if same_load { SIGNIFICANT_RATIO } else { 1.0 };
+        self.total() * margin < other.total()
     }
 }
 
@@ -123,7 +123,7 @@ mod tests {
 
     #[test]
     fn load_decides_between_equally_fast_candidates() {
-        let cost = |(each, load)| Cost { each, load };
+        let cost = |(latency, load)| Cost { each: latency, load };
         for (name, a, b, want) in [
             ("as much at both", (1.9, 0.0), (1.0, 0.0), false),
             ("as much, and one is slow", (2.1, 0.0), (1.0, 0.0), true),

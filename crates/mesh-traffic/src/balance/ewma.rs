@@ -37,12 +37,12 @@ impl Ewma {
     /// slowly.
     #[must_use]
     pub fn observe(self, latency_ns: u64, now_ns: u64) -> Self {
-        let (latency, known) = (latency_ns as f64, self.decayed(now_ns));
-        let average_ns = if latency > known {
+        let (latency, current) = (latency_ns as f64, self.decayed(now_ns));
+        let average_ns = if latency > current {
             latency
         } else {
             let weight = decay(now_ns.saturating_sub(self.at_ns), DECAY_NS);
-            known * weight + latency * (1.0 - weight)
+            current * weight + latency * (1.0 - weight)
         };
         Self { average_ns, at_ns: now_ns.max(self.at_ns) }
     }
@@ -59,8 +59,8 @@ impl Ewma {
     /// Returns the average as of `now_ns`. Without new observations, it fades toward the initial
     /// value.
     pub fn decayed(self, now_ns: u64) -> f64 {
-        let silent = now_ns.saturating_sub(self.at_ns).saturating_sub(FADES_AFTER_NS);
-        let weight = decay(silent, FADE_NS);
+        let idle_ns = now_ns.saturating_sub(self.at_ns).saturating_sub(FADES_AFTER_NS);
+        let weight = decay(idle_ns, FADE_NS);
         // Never fade upward, because being idle does not make an endpoint slower.
         self.average_ns * weight + self.average_ns.min(INITIAL_NS as f64) * (1.0 - weight)
     }

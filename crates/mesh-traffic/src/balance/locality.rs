@@ -2,17 +2,17 @@
 //! threshold.
 
 /// Returns the fraction of requests that stays in the zone, from 0 to 1. All stay while `usable` is
-/// at least `spill_percent` of the zone's `all` endpoints, and proportionally fewer below that. The
+/// at least `spill_percent` of the zone's `total` endpoints, and proportionally fewer below that. The
 /// remaining endpoints thus never get more than 100 / `spill_percent` times their usual load.
-pub fn staying(usable: usize, all: usize, spill_percent: u32) -> f64 {
-    let enough = all as f64 * f64::from(spill_percent) / 100.0;
-    if usable == 0 { 0.0 } else { (usable as f64 / enough).min(1.0) }
+pub fn staying(usable: usize, total: usize, spill_percent: u32) -> f64 {
+    let threshold = total as f64 * f64::from(spill_percent) / 100.0;
+    if usable == 0 { 0.0 } else { (usable as f64 / threshold).min(1.0) }
 }
 
-/// Returns whether panic mode applies: `trusted` is such a small share of `all` that every endpoint
+/// Returns whether panic mode applies: `trusted` is such a small share of `total` that every endpoint
 /// is used, because the trusted ones would be overloaded.
-pub fn panics(trusted: usize, all: usize, panic_percent: u32) -> bool {
-    (trusted as u64) * 100 < (all as u64) * u64::from(panic_percent)
+pub fn panics(trusted: usize, total: usize, panic_percent: u32) -> bool {
+    (trusted as u64) * 100 < (total as u64) * u64::from(panic_percent)
 }
 
 #[cfg(test)]
@@ -31,8 +31,8 @@ mod tests {
             ("a lone one", 1, 1, 100, 1.0),
             ("every missing one counts", 9, 10, 100, 0.9),
         ];
-        for (name, usable, all, spill, want) in cases {
-            let got = staying(usable, all, spill);
+        for (name, usable, total, spill, want) in cases {
+            let got = staying(usable, total, spill);
             assert!((got - want).abs() < 1e-9, "{name}: {got}");
         }
     }
@@ -47,8 +47,8 @@ mod tests {
             ("at the first", 9, 10, 100, true),
             ("nobody is there", 0, 0, 50, false),
         ];
-        for (name, trusted, all, percent, want) in cases {
-            assert_eq!(panics(trusted, all, percent), want, "{name}");
+        for (name, trusted, total, percent, want) in cases {
+            assert_eq!(panics(trusted, total, percent), want, "{name}");
         }
     }
 }

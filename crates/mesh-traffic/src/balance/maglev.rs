@@ -27,9 +27,9 @@ pub fn fill(members: &[TableMember]) -> Table {
     let mut until = FIRST_VISITS / total;
     while reached.contains(&f64::INFINITY) {
         for (walker, number) in walkers.iter_mut().zip(0..) {
-            while let Some((at, time)) = walker.step(until) {
-                if time < reached[at] {
-                    (slots[at], reached[at]) = (number, time);
+            while let Some((slot, time)) = walker.step(until) {
+                if time < reached[slot] {
+                    (slots[slot], reached[slot]) = (number, time);
                 }
             }
         }
@@ -40,10 +40,10 @@ pub fn fill(members: &[TableMember]) -> Table {
 
 /// One member's walk through all slots.
 struct Walker {
-    at: usize,
+    slot: usize,
     skip: usize,
     /// The number of slots that it has not visited yet.
-    left: u32,
+    remaining: u32,
     /// When it reached its most recent slot.
     time: f64,
     weight: f64,
@@ -52,9 +52,9 @@ struct Walker {
 impl Walker {
     fn new(member: &TableMember) -> Self {
         Self {
-            at: (member.hash % SLOTS as u64) as usize,
+            slot: (member.hash % SLOTS as u64) as usize,
             skip: (split_mix(member.hash) % (SLOTS as u64 - 1)) as usize + 1,
-            left: SLOTS as u32,
+            remaining: SLOTS as u32,
             time: 0.0,
             weight: f64::from(member.weight),
         }
@@ -68,14 +68,14 @@ impl Walker {
     /// logarithm would not be.
     fn step(&mut self, until: f64) -> Option<(usize, f64)> {
         // This is infinite once no slot is left.
-        let time = self.time + 1.0 / (f64::from(self.left) * self.weight);
+        let time = self.time + 1.0 / (f64::from(self.remaining) * self.weight);
         if time > until {
             return None;
         }
-        let (at, next) = (self.at, self.at + self.skip);
-        self.at = if next < SLOTS { next } else { next - SLOTS };
-        (self.left, self.time) = (self.left - 1, time);
-        Some((at, time))
+        let (slot, next) = (self.slot, self.slot + self.skip);
+        self.slot = if next < SLOTS { next } else { next - SLOTS };
+        (self.remaining, self.time) = (self.remaining - 1, time);
+        Some((slot, time))
     }
 }
 

@@ -9,21 +9,21 @@ const MS: u64 = 1_000_000;
 
 /// One simulated endpoint: its latency, whether it fails, and the callers' estimate of it.
 struct Endpoint {
-    takes_ns: u64,
+    latency_ns: u64,
     fails: bool,
     ewma: Ewma,
     /// The end and start times of its requests in flight.
-    flights: Vec<(u64, u64)>,
+    in_flight: Vec<(u64, u64)>,
 }
 
 /// Returns, for each second, the fraction of requests that the last of `endpoints` gets, at one
 /// request per millisecond.
 fn shares_of_the_last(endpoints: &[(u64, bool)], seconds: u64) -> Vec<f64> {
-    let new = |(takes_ms, fails): &(u64, bool)| Endpoint {
-        takes_ns: takes_ms * MS,
+    let new = |(latency_ms, fails): &(u64, bool)| Endpoint {
+        latency_ns: latency_ms * MS,
         fails: *fails,
         ewma: Ewma::new(0),
-        flights: Vec::new(),
+        in_flight: Vec::new(),
     };
     let mut endpoints: Vec<Endpoint> = endpoints.iter().map(new).collect();
     let mut shares = vec![0.0; seconds as usize];
@@ -32,14 +32,14 @@ fn shares_of_the_last(endpoints: &[(u64, bool)], seconds: u64) -> Vec<f64> {
         endpoints.iter_mut().for_each(|endpoint| endpoint.complete_due(now));
         let cost = |at: usize| {
             let endpoint: &Endpoint = &endpoints[at];
-            endpoint.ewma.cost(endpoint.flights.len() as f64, now)
+            endpoint.ewma.cost(endpoint.in_flight.len() as f64, now)
         };
         let at = cheaper(endpoints.len(), split_mix(call), cost).unwrap();
         if at == endpoints.len() - 1 {
             shares[(call / 1_000) as usize] += 0.001;
         }
-        let ends = now + endpoints[at].takes_ns;
-        endpoints[at].flights.push((ends, now));
+        let ends = now + endpoints[at].latency_ns;
+        endpoints[at].in_flight.push((ends, now));
     }
     shares
 }
@@ -47,7 +47,7 @@ fn shares_of_the_last(endpoints: &[(u64, bool)], seconds: u64) -> Vec<f64> {
 impl Endpoint {
     fn complete_due(&mut self, now: u64) {
         let (fails, ewma) = (self.fails, &mut self.ewma);
-        self.flights.retain(|(ends, began)| {
+        self.in_flight.retain(|(ends, began)| {
             if *ends <= now {
                 let took = ends - began;
                 *ewma = ewma.observe(if fails { took.max(FAILURE_NS) } else { took }, *ends);
@@ -71,13 +71,13 @@ fn a_slow_endpoint_gets_under_a_tenth_of_its_share_within_five_seconds() {
 }
 
 /// Returns the fraction of `calls` that the first of two identical endpoints gets. Each request
-/// starts `pause_ns` after the previous response, and `takes` maps a random number to its latency.
-fn share_of_the_first(seed: u64, calls: u64, pause_ns: u64, takes: fn(u64) -> u64) -> f64 {
+/// starts `pause_ns` after the previous response, and `latency` maps a random number to its latency.
+fn share_of_the_first(seed: u64, calls: u64, pause_ns: u64, latency: fn(u64) -> u64) -> f64 {
     let (mut ewmas, mut now, mut first) = ([Ewma::new(0); 2], 0, 0);
     for call in 0..calls {
         let draw = split_mix(seed << 32 | call);
         let at = cheaper(2, draw, |at| ewmas[at].cost(0.0, now)).unwrap();
-        let took = takes(split_mix(draw));
+        let took = latency(split_mix(draw));
         now += took;
         ewmas[at] = ewmas[at].observe(took, now);
         now += pause_ns;
@@ -101,10 +101,10 @@ fn equal_endpoints_share_sequential_requests() {
             _ => 10 * MS + (draw >> 32) % (10 * MS),
         }),
     ];
-    for (name, takes) in kinds {
+    for (name, latency) in kinds {
         for pause_ns in [0, 10 * MS, 1_000 * MS] {
             for seed in 0..10 {
-                let share = share_of_the_first(seed, 10_000, pause_ns, takes);
+                let share = share_of_the_first(seed, 10_000, pause_ns, latency);
                 assert!((0.35..0.65).contains(&share), "{name}, {pause_ns}, {seed}: {share}");
             }
         }

@@ -83,7 +83,7 @@ fn ejection_time_grows_and_one_probe_restores() {
 #[test]
 fn abandoned_probe_is_repeated() {
     let record = OutlierRecord {
-        standing: EjectionState::Trial { until_ms: 50 },
+        state: EjectionState::Trial { until_ms: 50 },
         ..OutlierRecord::default()
     };
     assert_eq!(step_once(&policy(), record, 49, NO_TRAFFIC), record);

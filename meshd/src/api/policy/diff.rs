@@ -40,7 +40,7 @@ fn texts_by_id<'a>(files: impl Iterator<Item = &'a PolicyFile>) -> BTreeMap<Stri
 pub(super) fn warnings(state: &MeshState, files: &[PolicyFile]) -> Vec<String> {
     let declared: BTreeSet<&ServiceName> = files
         .iter()
-        .chain(state.policy.files.values().map(|in_force| &in_force.file))
+        .chain(state.policy.files.values().map(|applied| &applied.file))
         .flat_map(|file| &file.objects)
         .filter_map(|object| match object {
             PolicyObject::Service(policy) => Some(&policy.service),
@@ -48,8 +48,8 @@ pub(super) fn warnings(state: &MeshState, files: &[PolicyFile]) -> Vec<String> {
             PolicyObject::Rule(_) | PolicyObject::Limit(_) | PolicyObject::Options(_) => None,
         })
         .collect();
-    let own = state.mesh.as_ref().map(|mesh| &mesh.datacenter);
-    let strange = |name: ReferencedName<'_>| match name {
+    let local_datacenter = state.mesh.as_ref().map(|mesh| &mesh.datacenter);
+    let describe_unknown = |name: ReferencedName<'_>| match name {
         ReferencedName::Service(name) => {
             let is_known = declared.contains(name) || state.instances(name).next().is_some();
             (!is_known).then(|| format!("service {name}, which is not registered"))
@@ -59,22 +59,22 @@ pub(super) fn warnings(state: &MeshState, files: &[PolicyFile]) -> Vec<String> {
             (!is_known).then(|| format!("node {name}, which never joined"))
         }
         ReferencedName::Datacenter(name) => {
-            let other = own.filter(|own| *own != name);
-            other.map(|own| format!("datacenter {name}, but all of this mesh is in {own}"))
+            let other = local_datacenter.filter(|local_datacenter| *local_datacenter != name);
+            other.map(|local_datacenter| format!("datacenter {name}, but all of this mesh is in {own}"))
         }
     };
     let objects = || files.iter().flat_map(|file| &file.objects);
-    let strangers = objects().flat_map(|object| {
-        referenced_names(object).into_iter().filter_map(&strange).map(move |stranger| {
+    let unknown_names = objects().flat_map(|object| {
+        referenced_names(object).into_iter().filter_map(&describe_unknown).map(move |description| {
             let (origin, id) = (object.origin(), object.id());
             format!("{origin}: {id} names {stranger}: is it spelled right?")
         })
     });
     let stays = |name: &&String| files.iter().all(|file| file.name != **name);
-    let in_force = state.policy.files.iter().filter(|(name, _)| stays(name));
-    let context = objects().chain(in_force.flat_map(|(_, one)| &one.file.objects));
-    let in_vain = lint(objects(), context);
-    strangers.chain(in_vain).take(DIFF_WARNINGS_MAX).collect()
+    let applied = state.policy.files.iter().filter(|(name, _)| stays(name));
+    let context = objects().chain(applied.flat_map(|(_, one)| &one.file.objects));
+    let lint_warnings = lint(objects(), context);
+    unknown_names.chain(lint_warnings).take(DIFF_WARNINGS_MAX).collect()
 }
 
 /// A name in policy that can be misspelled without making the policy invalid.
@@ -116,9 +116,9 @@ fn names_in_source(source: &Source) -> impl Iterator<Item = ReferencedName<'_>> 
         Source::Node(node) => (None, None, Some(node)),
         Source::Any | Source::Spiffe(_) => (None, None, None),
     };
-    let place =
+    let location =
         dc.map(ReferencedName::Datacenter).into_iter().chain(node.map(ReferencedName::Node));
-    service.map(ReferencedName::Service).into_iter().chain(place)
+    service.map(ReferencedName::Service).into_iter().chain(location)
 }
 
 #[cfg(test)]

@@ -22,11 +22,11 @@ use crate::api::request::{ApiRequest, Query};
 pub(in crate::api) fn page(state: &MeshState, query: &Query) -> PolicyHistory {
     let policy = &state.policy;
     let below = query.before.unwrap_or(u64::MAX);
-    let most = query.limit.map_or(usize::MAX, |limit| usize::try_from(limit).unwrap_or(usize::MAX));
+    let max = query.limit.map_or(usize::MAX, |limit| usize::try_from(limit).unwrap_or(usize::MAX));
     let mut versions = Vec::new();
     let mut texts = state.texts();
     for (number, entry) in policy.versions.iter().rev() {
-        if versions.len() == most.min(POLICY_VERSIONS_PAGE_MAX) {
+        if versions.len() == max.min(POLICY_VERSIONS_PAGE_MAX) {
             break;
         }
         let after: BTreeSet<&str> = texts.keys().copied().collect();
@@ -35,9 +35,9 @@ pub(in crate::api) fn page(state: &MeshState, query: &Query) -> PolicyHistory {
             continue;
         }
         let files = |wanted: [bool; 2]| {
-            let of =
+            let presence =
                 |name: &String| [texts.contains_key(name.as_str()), after.contains(name.as_str())];
-            entry.replaced.keys().filter(|name| of(name) == wanted).cloned().collect()
+            entry.replaced.keys().filter(|name| presence(name) == wanted).cloned().collect()
         };
         versions.push(VersionInfo {
             version: *number,
@@ -68,20 +68,20 @@ fn texts_at(state: &MeshState, version: u64) -> Result<PolicyTexts<'_>, Failure>
 
 /// Restores the files of an earlier version. Only files that differ are written, so the caller
 /// needs permission only for those.
-pub(in crate::api) async fn rollback(call: &ApiRequest) -> Result<HandlerResponse, Failure> {
-    let request: RollbackRequest = call.json()?;
+pub(in crate::api) async fn rollback(api_request: &ApiRequest) -> Result<HandlerResponse, Failure> {
+    let request: RollbackRequest = api_request.json()?;
     check_text("message", &request.message, MESSAGE_BYTES_MAX)?;
-    let state = latest_state(call).await?;
+    let state = latest_state(api_request).await?;
     let RollbackRequest { version, expected, dry_run, message, confirm_seconds } = request;
     let message = if message.is_empty() { format!("back to v{version}") } else { message };
     // Pin the version, so that a concurrent change is not undone by accident.
     let expected = Some(expected.unwrap_or(state.policy.version));
     let change = move |state: &MeshState| {
-        let (now, then) = (state.texts(), texts_at(state, version)?);
-        let differs = then.iter().filter(|(name, text)| now.get(*name) != Some(*text));
+        let (current, target) = (state.texts(), texts_at(state, version)?);
+        let differs = target.iter().filter(|(name, text)| current.get(*name) != Some(*text));
         let owned = |(name, text): (&&str, &&str)| ((*name).to_owned(), (*text).to_owned());
         let files: Vec<_> = differs.map(owned).collect();
-        let gone = now.keys().filter(|name| !then.contains_key(*name));
+        let gone = current.keys().filter(|name| !target.contains_key(*name));
         let remove = gone.map(|name| (*name).to_owned()).collect();
         Ok::<_, Failure>(PolicyChange {
             expected,
@@ -91,16 +91,16 @@ pub(in crate::api) async fn rollback(call: &ApiRequest) -> Result<HandlerRespons
             warnings: Vec::new(),
         })
     };
-    apply_change(call, state, (dry_run, confirm_seconds), change).await
+    apply_change(api_request, state, (dry_run, confirm_seconds), change).await
 }
 
 /// Confirms the version that is pending confirmation, or rolls it back.
-pub(in crate::api) async fn confirm(call: &ApiRequest) -> Result<HandlerResponse, Failure> {
-    let ConfirmRequest { version, keep } = call.json()?;
-    let state = latest_state(call).await?;
+pub(in crate::api) async fn confirm(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
+    let ConfirmRequest { version, keep } = request.json()?;
+    let state = latest_state(request).await?;
     let version = version.unwrap_or(state.policy.version);
     let kind = CommandKind::EndTrial1(EndTrial1 { version, keep });
-    let now = propose_version(call, kind).await?;
+    let applied = propose_version(request, kind).await?;
     let before = &state.policy.files;
     let mut after = before.clone();
     let trial = state.policy.trial.as_ref().filter(|_| !keep);
@@ -111,5 +111,5 @@ pub(in crate::api) async fn confirm(call: &ApiRequest) -> Result<HandlerResponse
         };
     }
     let diff = diff(before.values().map(|one| &one.file), after.values().map(|one| &one.file));
-    apply_response(now, diff, Vec::new(), None)
+    apply_response(applied, diff, Vec::new(), None)
 }

@@ -16,7 +16,7 @@ use crate::api::error::{Failure, FailureKind};
 /// A resource that was already too large is allowed if it does not grow, so that it can be shrunk
 /// in steps.
 pub(super) fn check(
-    state: &MeshState, change: &PolicyChange, by: &Principal,
+    state: &MeshState, change: &PolicyChange, principal: &Principal,
 ) -> Result<(), Failure> {
     let apply = ApplyPolicy1 {
         expected: None,
@@ -27,7 +27,7 @@ pub(super) fn check(
     };
     let kind = CommandKind::ApplyPolicy1(apply);
     let mut next = state.clone();
-    let command = Command { at: state.clock, by: by.clone(), kind };
+    let command = Command { at: state.clock, by: principal.clone(), kind };
     if let Outcome::Rejected(_) = next.apply(state.revision.index + 1, &command) {
         // The reason is reported when the command is actually proposed.
         return Ok(());

@@ -40,7 +40,7 @@ async fn anonymous_clients_cannot_exhaust_blocking_queries() {
     };
     let anonymous = world.client().build().unwrap();
     assert!(anonymous.bundle(waits).await.is_ok());
-    let strangers = &world.server.attempt_limits.strangers;
+    let strangers = &world.server.attempt_limits.anonymous_watches;
     let all = u32::try_from(strangers.available_permits()).unwrap();
     let taken = strangers.acquire_many(all).await.unwrap();
     let refused = anonymous.bundle(waits).await.unwrap_err();

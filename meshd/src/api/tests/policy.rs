@@ -25,7 +25,7 @@ async fn concurrent_changes_do_not_undo_each_other() {
             loop {
                 match admin.delete_policy(&request).await {
                     // On slow disks, other writes can keep winning until the server stops retrying.
-                    Err(why) if why.has_code("conflict") => {}
+                    Err(error) if error.has_code("conflict") => {}
                     deleted => return deleted.map(|answer| answer.removed.len()),
                 }
             }
@@ -43,7 +43,7 @@ async fn concurrent_changes_do_not_undo_each_other() {
         tokio::join!(world.admin.apply_policy(&prune), world.admin.delete_policy(&gone));
     pruned.unwrap();
     // If the delete comes second, the file is already gone.
-    assert!(deleted.map_or_else(|why| why.has_code("not_found"), |_| true));
+    assert!(deleted.map_or_else(|error| error.has_code("not_found"), |_| true));
     assert_eq!(ids(&world).await, ["allow.web/r7"]);
     world.stop().await;
 }

@@ -30,13 +30,13 @@ pub(super) enum SecretFileKind {
 }
 
 impl Kek {
-    /// Reads the key from the file at `path`, which must be outside `data`, belong to this
+    /// Reads the key from the file at `path`, which must be outside `data_dir`, belong to this
     /// process's user or root, and be readable only by its owner.
     ///
     /// # Errors
     /// `KekError` if the file is missing, unsafe or malformed.
-    pub fn load(path: &Path, data: &Path) -> Result<Self, KekError> {
-        Self::load_by(path, data, None)
+    pub fn load(path: &Path, data_dir: &Path) -> Result<Self, KekError> {
+        Self::load_by(path, data_dir, None)
     }
 
     /// Like `load`, for a key that is sealed with `passphrase` if one is given.
@@ -45,9 +45,9 @@ impl Kek {
     /// The errors of `Kek::load`, and `KekError::NotSealed` if a passphrase is given but the key is
     /// not sealed.
     pub fn load_by(
-        path: &Path, data: &Path, passphrase: Option<&Passphrase>,
+        path: &Path, data_dir: &Path, passphrase: Option<&Passphrase>,
     ) -> Result<Self, KekError> {
-        check_outside(path, data)?;
+        check_outside(path, data_dir)?;
         decode_key(path, &read(path, SecretFileKind::File, SEALED_LEN_MAX)?, passphrase)
     }
 
@@ -63,16 +63,16 @@ impl Kek {
         decode_key(&path, &read(&path, SecretFileKind::Credential, SEALED_LEN_MAX)?, passphrase)
     }
 
-    /// Writes the key to a new file at `path`, which must be outside `data`. The file is readable
+    /// Writes the key to a new file at `path`, which must be outside `data_dir`. The file is readable
     /// only by its owner, is durable when this returns, and is sealed with `passphrase` if one is
     /// given. An existing file is never replaced, because it may be the only key to another CA.
     ///
     /// # Errors
-    /// `KekError` if `path` is inside `data` or the file cannot be created.
+    /// `KekError` if `path` is inside `data_dir` or the file cannot be created.
     pub fn store(
-        &self, path: &Path, data: &Path, passphrase: Option<&Passphrase>,
+        &self, path: &Path, data_dir: &Path, passphrase: Option<&Passphrase>,
     ) -> Result<(), KekError> {
-        check_outside(path, data)?;
+        check_outside(path, data_dir)?;
         let failed = |action| move |source| KekError::Io { action, path: path.to_owned(), source };
         let text = match passphrase {
             Some(passphrase) => Zeroizing::new(self.seal_with(passphrase)?.into_bytes()),
@@ -129,14 +129,14 @@ pub(super) fn credential(directory: Option<&OsStr>, name: &str) -> Result<PathBu
 
 /// Reads the file at `path`, up to one byte more than `max`.
 pub(super) fn read(
-    path: &Path, keeper: SecretFileKind, max: usize,
+    path: &Path, kind: SecretFileKind, max: usize,
 ) -> Result<Zeroizing<Vec<u8>>, KekError> {
     let failed = |source| KekError::Io { action: "read", path: path.to_owned(), source };
     // Open non-blocking, so that a FIFO at this path cannot hang startup.
     let flags = rustix::fs::OFlags::NONBLOCK.bits().cast_signed();
     let file = OpenOptions::new().read(true).custom_flags(flags).open(path).map_err(failed)?;
     let metadata = file.metadata().map_err(failed)?;
-    check_access(path, keeper, &Access::of(&metadata))?;
+    check_access(path, kind, &Access::of(&metadata))?;
     // The extra byte reveals an oversized file. Allocate everything up front, so that no
     // reallocation leaves a copy.
     let mut text = Zeroizing::new(Vec::with_capacity(max + 1));
@@ -188,7 +188,7 @@ impl Access {
     }
 }
 
-fn check_access(path: &Path, keeper: SecretFileKind, access: &Access) -> Result<(), KekError> {
+fn check_access(path: &Path, kind: SecretFileKind, access: &Access) -> Result<(), KekError> {
     let Access { regular, mode, owner, user } = *access;
     let refuse = |found, expected| Err(KekError::Access { path: path.to_owned(), found, expected });
     if !regular {
@@ -197,7 +197,7 @@ fn check_access(path: &Path, keeper: SecretFileKind, access: &Access) -> Result<
     if owner != user && owner != 0 {
         return refuse(format!("owned by uid {owner}"), "this process's user or root to own it");
     }
-    match keeper {
+    match kind {
         SecretFileKind::File if mode & 0o177 != 0 => {
             refuse(format!("mode {mode:04o}"), "0600 or 0400")
         }
@@ -208,19 +208,19 @@ fn check_access(path: &Path, keeper: SecretFileKind, access: &Access) -> Result<
     }
 }
 
-fn check_outside(path: &Path, data: &Path) -> Result<(), KekError> {
+fn check_outside(path: &Path, data_dir: &Path) -> Result<(), KekError> {
     let failed = |source| KekError::Io { action: "read", path: path.to_owned(), source };
     // The data directory may not exist yet, so it cannot always be canonicalized.
-    let data = match fs::canonicalize(data) {
-        Ok(data) => data,
+    let data_dir = match fs::canonicalize(data_dir) {
+        Ok(data_dir) => data_dir,
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            std::path::absolute(data).map_err(failed)?
+            std::path::absolute(data_dir).map_err(failed)?
         }
         Err(error) => return Err(failed(error)),
     };
     let real = real_path(path).map_err(failed)?;
-    match real.starts_with(&data) {
-        true => Err(KekError::InDataDirectory { path: real, data }),
+    match real.starts_with(&data_dir) {
+        true => Err(KekError::InDataDirectory { path: real, data: data_dir }),
         false => Ok(()),
     }
 }
@@ -270,8 +270,8 @@ mod tests {
                 false,
             ),
         ];
-        for (name, keeper, access, want) in cases {
-            let got = check_access(Path::new("kek"), keeper, &access);
+        for (name, kind, access, want) in cases {
+            let got = check_access(Path::new("kek"), kind, &access);
             assert_eq!(got.is_ok(), want, "{name}, {keeper:?}: {got:?}");
         }
     }

@@ -97,11 +97,11 @@ impl Kek {
     pub fn wrap(&self, peer_public_hex: &str) -> Result<String, WrapError> {
         let peer = decode::<PUBLIC_LEN>("wrap key", peer_public_hex)?;
         let random = SystemRandom::new();
-        let ours = EphemeralPrivateKey::generate(&X25519, &random);
-        let ours = ours.map_err(|_| WrapError::Crypto)?;
-        let ephemeral = ours.compute_public_key().map_err(|_| WrapError::Crypto)?;
-        let to = UnparsedPublicKey::new(&X25519, &peer[..]);
-        let key = agreement::agree_ephemeral(ours, to, WrapError::PublicKey, |secret| {
+        let ephemeral_private = EphemeralPrivateKey::generate(&X25519, &random);
+        let ephemeral_private = ephemeral_private.map_err(|_| WrapError::Crypto)?;
+        let ephemeral = ephemeral_private.compute_public_key().map_err(|_| WrapError::Crypto)?;
+        let peer_key = UnparsedPublicKey::new(&X25519, &peer[..]);
+        let key = agreement::agree_ephemeral(ephemeral_private, peer_key, WrapError::PublicKey, |secret| {
             derive(secret, ephemeral.as_ref(), &peer[..])
         })?;
         let mut nonce = [0; NONCE_LEN];
@@ -128,7 +128,7 @@ fn decode<const LEN: usize>(
     what: &'static str, text: &str,
 ) -> Result<Zeroizing<[u8; LEN]>, WrapError> {
     let mut bytes = Zeroizing::new([0; LEN]);
-    let form = |_| WrapError::Form { what, found: text.chars().count(), expected: 2 * LEN };
-    hex::decode_to_slice(text, &mut *bytes).map_err(form)?;
+    let malformed = |_| WrapError::Form { what, found: text.chars().count(), expected: 2 * LEN };
+    hex::decode_to_slice(text, &mut *bytes).map_err(malformed)?;
     Ok(bytes)
 }

@@ -371,7 +371,7 @@ fn staging_requires_the_right_kek() {
     let life = RotatingMesh::new();
     let other = Kek::generate().unwrap();
     let error = Stage::new(&life.state, &other, now()).unwrap().root().unwrap_err();
-    let sealed = matches!(&error, StageError::Ca(why) if matches!(**why, CaError::Seal(_)));
+    let sealed = matches!(&error, StageError::Ca(reason) if matches!(**reason, CaError::Seal(_)));
     assert!(sealed, "{error}");
     let empty = MeshState::default();
     let error = Stage::new(&empty, &other, now()).err();

@@ -36,7 +36,7 @@ pub(crate) enum MemberRole {
     /// A non-voting member that replicates the log.
     Learner,
     /// Enrolled, but not a member.
-    Outside,
+    NonMember,
 }
 
 /// The leader's current observation of one server.
@@ -47,28 +47,28 @@ pub(crate) struct ObservedServer {
     /// The server's name.
     pub(crate) name: ServerName,
     /// The server's role in the membership.
-    pub(crate) part: MemberRole,
+    pub(crate) role: MemberRole,
     /// Whether the state records this name with this ID. A server that was replaced or removed is a
     /// member without a record.
-    pub(crate) on_record: bool,
+    pub(crate) has_record: bool,
     /// Milliseconds since the server last responded, or `None` if it has not responded since this
     /// server became leader.
-    pub(crate) heard_ms: Option<u64>,
+    pub(crate) last_contact_ms: Option<u64>,
     /// The number of log entries that the server lacks.
-    pub(crate) behind: u64,
+    pub(crate) lag: u64,
     /// Whether the server supports the active feature level.
-    pub(crate) speaks: bool,
+    pub(crate) supports_level: bool,
 }
 
 /// A server's health and when it last changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct HealthRecord {
     /// Whether the server responds and keeps up with the log.
-    pub(crate) well: bool,
+    pub(crate) healthy: bool,
     /// When `well` last changed.
     pub(crate) since_ms: u64,
     /// When the server last responded, or when it was first observed.
-    pub(crate) heard_at_ms: u64,
+    pub(crate) last_contact_at_ms: u64,
 }
 
 /// The leader's health records of the servers, by Raft ID.
@@ -94,41 +94,41 @@ impl HealthHistory {
         self.0.get(&id).copied()
     }
 
-    fn update(&mut self, now: u64, seen: &[ObservedServer]) {
+    fn update(&mut self, now: u64, servers: &[ObservedServer]) {
         let before = std::mem::take(&mut self.0);
-        for one in seen {
-            let known = before.get(&one.id);
-            let heard_at = one.heard_ms.map(|ago| now.saturating_sub(ago));
-            let heard_at_ms = heard_at.max(known.map(|known| known.heard_at_ms)).unwrap_or(now);
-            let silent = now.saturating_sub(heard_at_ms) > SILENT_MS_MAX;
+        for server in servers {
+            let previous = before.get(&server.id);
+            let last_contact_at = server.last_contact_ms.map(|ago| now.saturating_sub(ago));
+            let last_contact_at_ms = last_contact_at.max(previous.map(|previous| previous.last_contact_at_ms)).unwrap_or(now);
+            let silent = now.saturating_sub(last_contact_at_ms) > SILENT_MS_MAX;
             // A server that has never responded is not healthy merely because it was only just
             // discovered.
-            let ever = one.heard_ms.is_some();
-            let well = ever && !silent && one.behind <= BEHIND_MAX && one.speaks;
-            let same = known.filter(|known| known.well == well);
-            let since_ms = same.map_or(now, |known| known.since_ms);
-            self.0.insert(one.id, HealthRecord { well, since_ms, heard_at_ms });
+            let has_responded = server.last_contact_ms.is_some();
+            let healthy = has_responded && !silent && server.lag <= BEHIND_MAX && server.supports_level;
+            let same = previous.filter(|previous| previous.healthy == healthy);
+            let since_ms = same.map_or(now, |previous| previous.since_ms);
+            self.0.insert(server.id, HealthRecord { healthy, since_ms, last_contact_at_ms });
         }
     }
 }
 
 /// Records the observations made at `now` and returns the change to make, if any.
 pub(crate) fn next_change(
-    memory: &mut HealthHistory, now: u64, seen: &[ObservedServer], rules: &Rules,
+    history: &mut HealthHistory, now: u64, servers: &[ObservedServer], rules: &Rules,
 ) -> Option<AutopilotChange> {
-    memory.update(now, seen);
-    let step = ChangePlanner { memory, now, seen, rules };
-    if !QuorumCount::of(&step.votes(), None).has_quorum() {
+    history.update(now, servers);
+    let planner = ChangePlanner { history, now, servers, rules };
+    if !QuorumCount::of(&planner.votes(), None).has_quorum() {
         // Without a quorum, no change could be committed.
         return None;
     }
-    step.expel().or_else(|| step.remove()).or_else(|| step.admit()).or_else(|| step.promote())
+    planner.expel().or_else(|| planner.remove()).or_else(|| planner.admit()).or_else(|| planner.promote())
 }
 
 struct ChangePlanner<'a> {
-    memory: &'a HealthHistory,
+    history: &'a HealthHistory,
     now: u64,
-    seen: &'a [ObservedServer],
+    servers: &'a [ObservedServer],
     rules: &'a Rules,
 }
 
@@ -136,40 +136,40 @@ impl ChangePlanner<'_> {
     /// Returns whether the server is healthy and responded very recently. A server that has just
     /// stopped responding must not be counted.
     fn is_responsive(&self, id: u64) -> bool {
-        self.memory.of(id).is_some_and(|health| {
-            health.well && self.now.saturating_sub(health.heard_at_ms) <= FRESH_MS_MAX
+        self.history.of(id).is_some_and(|health| {
+            health.healthy && self.now.saturating_sub(health.last_contact_at_ms) <= FRESH_MS_MAX
         })
     }
 
     fn votes(&self) -> Vec<VoterStatus> {
-        let voters = self.seen.iter().filter(|one| one.part == MemberRole::Voter);
-        voters.map(|one| VoterStatus { id: one.id, answers: self.is_responsive(one.id) }).collect()
+        let voters = self.servers.iter().filter(|server| server.role == MemberRole::Voter);
+        voters.map(|server| VoterStatus { id: server.id, is_responsive: self.is_responsive(server.id) }).collect()
     }
 
     /// A member without a record can never return under its ID.
     fn expel(&self) -> Option<AutopilotChange> {
-        let strangers =
-            self.seen.iter().filter(|one| !one.on_record && one.part != MemberRole::Outside);
-        strangers.map(|one| one.id).find(|id| self.can_do_without(*id)).map(AutopilotChange::Expel)
+        let unrecorded =
+            self.servers.iter().filter(|server| !server.has_record && server.role != MemberRole::NonMember);
+        unrecorded.map(|server| server.id).find(|id| self.can_do_without(*id)).map(AutopilotChange::Expel)
     }
 
     fn remove(&self) -> Option<AutopilotChange> {
         let dead_after = self.rules.dead_after_ms?;
-        let silent = |one: &&ObservedServer| {
-            let health = self.memory.of(one.id);
-            health.is_some_and(|health| self.now.saturating_sub(health.heard_at_ms) >= dead_after)
+        let silent = |server: &&ObservedServer| {
+            let health = self.history.of(server.id);
+            health.is_some_and(|health| self.now.saturating_sub(health.last_contact_at_ms) >= dead_after)
         };
-        let dead = self.seen.iter().filter(|one| one.on_record).filter(silent);
-        let enough = |one: &&ObservedServer| match one.part {
+        let dead = self.servers.iter().filter(|server| server.has_record).filter(silent);
+        let is_removable = |server: &&ObservedServer| match server.role {
             MemberRole::Voter => {
-                let left = QuorumCount::of(&self.votes(), Some(one.id)).voters;
-                left >= self.rules.voters_min && self.can_do_without(one.id)
+                let remaining = QuorumCount::of(&self.votes(), Some(server.id)).voters;
+                remaining >= self.rules.voters_min && self.can_do_without(server.id)
             }
-            MemberRole::Learner | MemberRole::Outside => true,
+            MemberRole::Learner | MemberRole::NonMember => true,
         };
-        dead.filter(enough)
-            .min_by_key(|one| one.id)
-            .map(|one| AutopilotChange::Remove(one.name.clone()))
+        dead.filter(is_removable)
+            .min_by_key(|server| server.id)
+            .map(|server| AutopilotChange::Remove(server.name.clone()))
     }
 
     fn can_do_without(&self, id: u64) -> bool {
@@ -179,27 +179,27 @@ impl ChangePlanner<'_> {
     /// Admits a server only on its second observation. A server that is being removed leaves the
     /// membership first and the state a moment later, and must not be re-admitted in between.
     fn admit(&self) -> Option<AutopilotChange> {
-        let waits = |one: &&ObservedServer| {
-            let health = self.memory.of(one.id);
-            let again = health.is_some_and(|health| health.since_ms < self.now);
-            let namesake = |other: &ObservedServer| {
-                other.name == one.name && other.id != one.id && other.part != MemberRole::Outside
+        let is_admissible = |server: &&ObservedServer| {
+            let health = self.history.of(server.id);
+            let seen_before = health.is_some_and(|health| health.since_ms < self.now);
+            let has_same_name = |other: &ObservedServer| {
+                other.name == server.name && other.id != server.id && other.role != MemberRole::NonMember
             };
-            let free = !self.seen.iter().any(namesake);
-            one.part == MemberRole::Outside && self.is_responsive(one.id) && again && free
+            let is_name_free = !self.servers.iter().any(has_same_name);
+            server.role == MemberRole::NonMember && self.is_responsive(server.id) && seen_before && is_name_free
         };
-        let waiting = self.seen.iter().filter(waits);
-        waiting.min_by_key(|one| one.id).map(|one| AutopilotChange::Admit(one.name.clone()))
+        let waiting = self.servers.iter().filter(is_admissible);
+        waiting.min_by_key(|server| server.id).map(|server| AutopilotChange::Admit(server.name.clone()))
     }
 
     fn promote(&self) -> Option<AutopilotChange> {
-        let ready = |one: &&ObservedServer| {
-            let stable = self.memory.of(one.id).is_some_and(|health| {
+        let ready = |server: &&ObservedServer| {
+            let stable = self.history.of(server.id).is_some_and(|health| {
                 let since = self.now.saturating_sub(health.since_ms);
                 since >= self.rules.stable_after_ms
             });
-            one.part == MemberRole::Learner && one.on_record && stable && self.is_responsive(one.id)
+            server.role == MemberRole::Learner && server.has_record && stable && self.is_responsive(server.id)
         };
-        self.seen.iter().filter(ready).map(|one| one.id).min().map(AutopilotChange::Promote)
+        self.servers.iter().filter(ready).map(|server| server.id).min().map(AutopilotChange::Promote)
     }
 }

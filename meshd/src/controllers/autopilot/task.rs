@@ -88,7 +88,7 @@ struct ProbeResult {
 pub(crate) async fn run(autopilot: Arc<Autopilot>, mut stop: Stop) -> Result<(), Infallible> {
     let mut ticks = tokio::time::interval(EVERY);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let (mut memory, began) = (HealthHistory::default(), Instant::now());
+    let (mut history, started_at) = (HealthHistory::default(), Instant::now());
     loop {
         // Cancel safe. An interrupted change either completes on its own or is made again.
         tokio::select! {
@@ -97,7 +97,7 @@ pub(crate) async fn run(autopilot: Arc<Autopilot>, mut stop: Stop) -> Result<(),
         }
         tokio::select! {
             () = stop.requested() => return Ok(()),
-            () = run_once(&autopilot, &mut memory, began) => {}
+            () = run_once(&autopilot, &mut history, started_at) => {}
         }
         tokio::select! {
             () = stop.requested() => return Ok(()),
@@ -106,20 +106,20 @@ pub(crate) async fn run(autopilot: Arc<Autopilot>, mut stop: Stop) -> Result<(),
     }
 }
 
-async fn run_once(autopilot: &Autopilot, memory: &mut HealthHistory, began: Instant) {
+async fn run_once(autopilot: &Autopilot, history: &mut HealthHistory, started_at: Instant) {
     if !autopilot.node.is_leader() {
         // The next leader builds its own health history.
-        *memory = HealthHistory::default();
+        *history = HealthHistory::default();
         autopilot.view.lock_healths().clear();
-        autopilot.metrics.parted.set(0);
-        let known = view(autopilot).await.remove(&autopilot.node.id());
-        record_clock_skew(autopilot, known.and_then(|health| health.clock_off_ms));
+        autopilot.metrics.diverged_servers.set(0);
+        let own_health = view(autopilot).await.remove(&autopilot.node.id());
+        record_clock_skew(autopilot, own_health.and_then(|health| health.clock_off_ms));
         return;
     }
-    let seen = observe_servers(autopilot).await;
-    let now = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
-    let change = next_change(memory, now, &seen, &autopilot.rules);
-    publish_health(autopilot, memory, now, &seen).await;
+    let servers = observe_servers(autopilot).await;
+    let now = u64::try_from(started_at.elapsed().as_millis()).unwrap_or(u64::MAX);
+    let change = next_change(history, now, &servers, &autopilot.rules);
+    publish_health(autopilot, history, now, &servers).await;
     if autopilot.node.metrics().joint {
         return settle(autopilot).await;
     }
@@ -127,7 +127,7 @@ async fn run_once(autopilot: &Autopilot, memory: &mut HealthHistory, began: Inst
     tracing::info!(?change, "autopilot is changing the membership");
     match timeout(CHANGE_MAX, apply_change(autopilot, &change)).await {
         Ok(Ok(())) => tracing::info!(?change, "the membership change is complete"),
-        Ok(Err(why)) => tracing::warn!(?change, why, "the membership change failed"),
+        Ok(Err(reason)) => tracing::warn!(?change, why = reason, "the membership change failed"),
         Err(_) => tracing::warn!(?change, "the membership change has not completed yet"),
     }
 }
@@ -137,7 +137,7 @@ async fn run_once(autopilot: &Autopilot, memory: &mut HealthHistory, began: Inst
 async fn settle(autopilot: &Autopilot) {
     match timeout(CHANGE_MAX, autopilot.node.settle()).await {
         Ok(Ok(())) => tracing::info!("autopilot completed an interrupted membership change"),
-        Ok(Err(why)) => tracing::warn!(why, "cannot complete an interrupted membership change"),
+        Ok(Err(reason)) => tracing::warn!(why = reason, "cannot complete an interrupted membership change"),
         Err(_) => tracing::warn!("an interrupted membership change has not completed yet"),
     }
 }
@@ -145,38 +145,38 @@ async fn settle(autopilot: &Autopilot) {
 /// Observes the members, and the servers that are enrolled but not members.
 async fn observe_servers(autopilot: &Autopilot) -> Vec<ObservedServer> {
     let (state, members) = (autopilot.node.state(), autopilot.node.members());
-    let last = members.iter().find(|one| one.id == autopilot.node.id()).and_then(|me| me.matched);
-    let mut seen: Vec<ObservedServer> =
-        members.iter().map(|member| observe_member(&state, member, last.unwrap_or(0))).collect();
-    let outside = state.servers.values().filter(|one| members.iter().all(|m| m.id != one.id));
-    let dials = outside.map(async |record| {
-        let answers = is_listening(&record.raft_address, DIAL_MAX).await;
+    let leader_index = members.iter().find(|server| server.id == autopilot.node.id()).and_then(|me| me.matched);
+    let mut servers: Vec<ObservedServer> =
+        members.iter().map(|member| observe_member(&state, member, leader_index.unwrap_or(0))).collect();
+    let non_members = state.servers.values().filter(|server| members.iter().all(|m| m.id != server.id));
+    let dials = non_members.map(async |record| {
+        let is_reachable = is_listening(&record.raft_address, DIAL_MAX).await;
         ObservedServer {
             id: record.id,
             name: record.name.clone(),
-            part: MemberRole::Outside,
-            on_record: true,
-            heard_ms: answers.then_some(0),
-            behind: 0,
-            speaks: record.feature_level >= state.feature_level,
+            role: MemberRole::NonMember,
+            has_record: true,
+            last_contact_ms: is_reachable.then_some(0),
+            lag: 0,
+            supports_level: record.feature_level >= state.feature_level,
         }
     });
     // Dial concurrently, so that a server that is down does not delay the others.
-    seen.extend(futures_util::future::join_all(dials).await);
-    seen
+    servers.extend(futures_util::future::join_all(dials).await);
+    servers
 }
 
-fn observe_member(state: &MeshState, member: &Member, last: u64) -> ObservedServer {
+fn observe_member(state: &MeshState, member: &Member, leader_index: u64) -> ObservedServer {
     let record = state.servers.get(&member.node.name).filter(|record| record.id == member.id);
-    let heard_ms = member.heard.map(|heard| u64::try_from(heard.as_millis()).unwrap_or(u64::MAX));
+    let last_contact_ms = member.heard.map(|heard| u64::try_from(heard.as_millis()).unwrap_or(u64::MAX));
     ObservedServer {
         id: member.id,
         name: member.node.name.clone(),
-        part: if member.voter { MemberRole::Voter } else { MemberRole::Learner },
-        on_record: record.is_some(),
-        heard_ms,
-        behind: last.saturating_sub(member.matched.unwrap_or(0)),
-        speaks: record.is_none_or(|record| record.feature_level >= state.feature_level),
+        role: if member.voter { MemberRole::Voter } else { MemberRole::Learner },
+        has_record: record.is_some(),
+        last_contact_ms,
+        lag: leader_index.saturating_sub(member.matched.unwrap_or(0)),
+        supports_level: record.is_none_or(|record| record.feature_level >= state.feature_level),
     }
 }
 
@@ -201,63 +201,63 @@ async fn apply_change(autopilot: &Autopilot, change: &AutopilotChange) -> Result
 /// Stores the observations for the API and other servers, including whether each server has the
 /// leader's state.
 async fn publish_health(
-    autopilot: &Autopilot, memory: &HealthHistory, now: u64, seen: &[ObservedServer],
+    autopilot: &Autopilot, history: &HealthHistory, now: u64, servers: &[ObservedServer],
 ) {
-    let healths = seen.iter().filter_map(|one| Some((one, memory.of(one.id)?)));
-    let healths = healths.map(async |(one, health)| {
-        let HealthRecord { well, since_ms, heard_at_ms } = health;
-        let asked = well && one.part != MemberRole::Outside;
-        let told = if asked { probe_server(autopilot, one).await } else { ProbeResult::default() };
+    let healths = servers.iter().filter_map(|server| Some((server, history.of(server.id)?)));
+    let healths = healths.map(async |(server, health)| {
+        let HealthRecord { healthy, since_ms, last_contact_at_ms } = health;
+        let should_probe = healthy && server.role != MemberRole::NonMember;
+        let probe = if should_probe { probe_server(autopilot, server).await } else { ProbeResult::default() };
         // Under load, a server may report an index in the middle of one of our batches, which
         // cannot be compared. That must not clear an earlier mismatch.
         let before =
-            autopilot.view.lock_healths().get(&one.id).and_then(|health| health.same_state);
+            autopilot.view.lock_healths().get(&server.id).and_then(|health| health.same_state);
         let health = ServerHealth {
-            well,
+            well: healthy,
             for_ms: now.saturating_sub(since_ms),
-            silent_ms: now.saturating_sub(heard_at_ms),
-            behind: one.behind,
-            same_state: told.same_state.or(before.filter(|same| asked && !same)),
-            clock_off_ms: told.ahead_ms,
+            silent_ms: now.saturating_sub(last_contact_at_ms),
+            behind: server.lag,
+            same_state: probe.same_state.or(before.filter(|same| should_probe && !same)),
+            clock_off_ms: probe.ahead_ms,
         };
-        (one.id, health)
+        (server.id, health)
     });
     let mut healths: BTreeMap<_, _> =
         futures_util::future::join_all(healths).await.into_iter().collect();
-    let ahead = healths.iter().filter_map(|(id, health)| Some((*id, health.clock_off_ms?)));
-    let ahead: BTreeMap<_, _> = ahead.collect();
-    for (id, off) in clock_skew::skews_from_offsets(&ahead) {
-        healths.entry(id).and_modify(|health| health.clock_off_ms = Some(off));
+    let offsets = healths.iter().filter_map(|(id, health)| Some((*id, health.clock_off_ms?)));
+    let offsets: BTreeMap<_, _> = offsets.collect();
+    for (id, skew_ms) in clock_skew::skews_from_offsets(&offsets) {
+        healths.entry(id).and_modify(|health| health.clock_off_ms = Some(skew_ms));
     }
     // A clock that was only compared with itself proves nothing, unless this is the only member.
     let alone =
-        seen.iter().all(|one| one.id == autopilot.node.id() || one.part == MemberRole::Outside);
-    if alone || ahead.len() > 1 {
+        servers.iter().all(|server| server.id == autopilot.node.id() || server.role == MemberRole::NonMember);
+    if alone || offsets.len() > 1 {
         record_clock_skew(
             autopilot,
             healths.get(&autopilot.node.id()).and_then(|health| health.clock_off_ms),
         );
     }
-    let parted = healths.values().filter(|health| health.same_state == Some(false)).count();
-    autopilot.metrics.parted.set(i64::try_from(parted).unwrap_or(i64::MAX));
+    let diverged = healths.values().filter(|health| health.same_state == Some(false)).count();
+    autopilot.metrics.diverged_servers.set(i64::try_from(diverged).unwrap_or(i64::MAX));
     *autopilot.view.lock_healths() = healths;
 }
 
 /// Fetches a server's state hash at some log index, and its time.
-async fn probe_server(autopilot: &Autopilot, one: &ObservedServer) -> ProbeResult {
-    if one.id == autopilot.node.id() {
+async fn probe_server(autopilot: &Autopilot, server: &ObservedServer) -> ProbeResult {
+    if server.id == autopilot.node.id() {
         return ProbeResult { same_state: Some(true), ahead_ms: Some(0) };
     }
-    let asked = autopilot.node.now();
-    let answer = autopilot.node.call(&one.name, MARK, Bytes::new(), CALL_MAX).await;
-    let answered = autopilot.node.now();
-    let mark = answer.ok().and_then(|answer| msgpack::from_slice::<StateDigest>(&answer).ok());
-    let Some(StateDigest { index, hash, at }) = mark else { return ProbeResult::default() };
+    let sent_at = autopilot.node.now();
+    let response = autopilot.node.call(&server.name, MARK, Bytes::new(), CALL_MAX).await;
+    let received_at = autopilot.node.now();
+    let digest = response.ok().and_then(|response| msgpack::from_slice::<StateDigest>(&response).ok());
+    let Some(StateDigest { index, hash, at }) = digest else { return ProbeResult::default() };
     let same_state = autopilot.node.hash_at(index).map(|ours| ours == hash);
     if same_state == Some(false) {
-        tracing::error!(server = %one.name, index, "the server's state differs from the leader's at this log index");
+        tracing::error!(server = %server.name, index, "the server's state differs from the leader's at this log index");
     }
-    ProbeResult { same_state, ahead_ms: Some(clock_skew::certain_offset_ms(at, asked, answered)) }
+    ProbeResult { same_state, ahead_ms: Some(clock_skew::certain_offset_ms(at, sent_at, received_at)) }
 }
 
 /// Records this server's clock skew, if it is known.
@@ -285,9 +285,9 @@ pub(crate) async fn view(autopilot: &Autopilot) -> BTreeMap<u64, ServerHealth> {
         return autopilot.view.lock_healths().clone();
     }
     let Some(leader) = autopilot.node.leader() else { return BTreeMap::new() };
-    let answer = autopilot.node.call(&leader, HEALTH, Bytes::new(), CALL_MAX).await;
+    let response = autopilot.node.call(&leader, HEALTH, Bytes::new(), CALL_MAX).await;
     let healths =
-        answer.ok().and_then(|answer| msgpack::from_slice::<HealthResponse>(&answer).ok());
+        response.ok().and_then(|response| msgpack::from_slice::<HealthResponse>(&response).ok());
     healths.map_or_else(BTreeMap::new, |HealthResponse(all)| all)
 }
 
@@ -311,8 +311,8 @@ impl HealthView {
 /// # Errors
 /// A human-readable message if encoding fails.
 pub(crate) fn mark(node: &Node) -> Result<Bytes, String> {
-    let in_force = node.in_force();
-    let (index, hash, at) = (in_force.index, in_force.hash, node.now());
-    let mark = StateDigest { index, hash, at };
-    msgpack::to_vec(&mark).map(Bytes::from).map_err(|error| error.to_string())
+    let applied = node.in_force();
+    let (index, hash, at) = (applied.index, applied.hash, node.now());
+    let digest = StateDigest { index, hash, at };
+    msgpack::to_vec(&digest).map(Bytes::from).map_err(|error| error.to_string())
 }

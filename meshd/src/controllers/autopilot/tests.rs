@@ -19,7 +19,7 @@ fn name(id: u64) -> ServerName {
 
 fn seen(id: u64, part: MemberRole) -> ObservedServer {
     let (on_record, speaks, heard_ms) = (true, true, Some(0));
-    ObservedServer { id, name: name(id), part, on_record, heard_ms, behind: 0, speaks }
+    ObservedServer { id, name: name(id), role: part, has_record: on_record, last_contact_ms: heard_ms, lag: 0, supports_level: speaks }
 }
 
 fn voter(id: u64) -> ObservedServer {
@@ -27,7 +27,7 @@ fn voter(id: u64) -> ObservedServer {
 }
 
 fn silent(id: u64, part: MemberRole, ms: u64) -> ObservedServer {
-    ObservedServer { heard_ms: Some(ms), ..seen(id, part) }
+    ObservedServer { last_contact_ms: Some(ms), ..seen(id, part) }
 }
 
 /// Runs one observation per second and returns each change with the second at which it was made.
@@ -38,7 +38,7 @@ fn changes_over(all: &[ObservedServer], seconds: u64) -> Vec<(u64, AutopilotChan
         // An unreachable server stays unreachable.
         let mut now: Vec<ObservedServer> = all.to_vec();
         for one in &mut now {
-            one.heard_ms = one.heard_ms.map(|ms| if ms == 0 { 0 } else { ms + second * 1000 });
+            one.last_contact_ms = one.last_contact_ms.map(|ms| if ms == 0 { 0 } else { ms + second * 1000 });
         }
         let change = next_change(&mut memory, 1_000_000 + second * 1000, &now, &RULES);
         made.extend(change.map(|change| (second, change)));
@@ -48,13 +48,13 @@ fn changes_over(all: &[ObservedServer], seconds: u64) -> Vec<(u64, AutopilotChan
 
 #[test]
 fn servers_are_admitted_promoted_expelled_and_removed() {
-    use MemberRole::{Learner, Outside, Voter};
-    let stranger = |id| ObservedServer { on_record: false, ..voter(id) };
-    let lost = |id| ObservedServer { on_record: false, ..silent(id, Voter, 9_000) };
-    let renamed = ObservedServer { name: name(3), ..seen(4, Outside) };
-    let old = |part| ObservedServer { speaks: false, ..seen(4, part) };
-    let behind = ObservedServer { behind: BEHIND_MAX + 1, ..seen(4, Learner) };
-    let never = ObservedServer { heard_ms: None, ..seen(4, Outside) };
+    use MemberRole::{Learner, NonMember, Voter};
+    let stranger = |id| ObservedServer { has_record: false, ..voter(id) };
+    let lost = |id| ObservedServer { has_record: false, ..silent(id, Voter, 9_000) };
+    let renamed = ObservedServer { name: name(3), ..seen(4, NonMember) };
+    let old = |part| ObservedServer { supports_level: false, ..seen(4, part) };
+    let behind = ObservedServer { lag: BEHIND_MAX + 1, ..seen(4, Learner) };
+    let never = ObservedServer { last_contact_ms: None, ..seen(4, NonMember) };
     let dead = |id| silent(id, Voter, 100_000);
     let three = || vec![voter(1), voter(2), voter(3)];
     let with = |more: &[ObservedServer]| [three(), more.to_vec()].concat();
@@ -64,11 +64,11 @@ fn servers_are_admitted_promoted_expelled_and_removed() {
         ("all is well", three(), None),
         (
             "a new server, on the second observation",
-            with(&[seen(4, Outside)]),
+            with(&[seen(4, NonMember)]),
             Some((1, AutopilotChange::Admit(name(4)))),
         ),
         ("one that does not answer", with(&[never]), None),
-        ("a server below the feature level", with(&[old(Outside)]), None),
+        ("a server below the feature level", with(&[old(NonMember)]), None),
         (
             "a follower, once it is stable",
             with(&[seen(4, Learner)]),
@@ -118,7 +118,7 @@ fn servers_are_admitted_promoted_expelled_and_removed() {
 
 #[test]
 fn server_that_never_started_is_removed_eventually() {
-    let never = ObservedServer { heard_ms: None, ..seen(4, MemberRole::Outside) };
+    let never = ObservedServer { last_contact_ms: None, ..seen(4, MemberRole::NonMember) };
     let all = [voter(1), voter(2), voter(3), never];
     let made = changes_over(&all, 61);
     assert_eq!(
@@ -248,15 +248,15 @@ impl Simulation {
         let member =
             |(id, (host, votes, heard)): (&u64, &(u64, bool, Option<u64>))| ObservedServer {
                 name: name(*host),
-                on_record: self.hosts.get(host).is_some_and(|(on_record, _)| on_record == id),
-                heard_ms: heard.map(|heard| now - heard),
+                has_record: self.hosts.get(host).is_some_and(|(on_record, _)| on_record == id),
+                last_contact_ms: heard.map(|heard| now - heard),
                 ..seen(*id, if *votes { MemberRole::Voter } else { MemberRole::Learner })
             };
         let outside = self.hosts.iter().filter(|(_, (id, _))| !self.members.contains_key(id));
         let outside = outside.map(|(host, (id, up))| ObservedServer {
             name: name(*host),
-            heard_ms: up.then_some(0),
-            ..seen(*id, MemberRole::Outside)
+            last_contact_ms: up.then_some(0),
+            ..seen(*id, MemberRole::NonMember)
         });
         self.members.iter().map(member).chain(outside).collect()
     }
@@ -279,12 +279,12 @@ impl Simulation {
     fn assert_valid(&self, change: &AutopilotChange, seen: &[ObservedServer]) {
         match change {
             AutopilotChange::Remove(server) => {
-                let one = seen.iter().find(|one| one.on_record && one.name == *server).unwrap();
+                let one = seen.iter().find(|one| one.has_record && one.name == *server).unwrap();
                 let health = self.memory.of(one.id).unwrap();
-                assert!(self.now - health.heard_at_ms >= 60_000, "{one:?} responded recently");
-                let left = self.voters().len() - usize::from(one.part == MemberRole::Voter);
+                assert!(self.now - health.last_contact_at_ms >= 60_000, "{one:?} responded recently");
+                let left = self.voters().len() - usize::from(one.role == MemberRole::Voter);
                 assert!(
-                    one.part != MemberRole::Voter || left >= RULES.voters_min,
+                    one.role != MemberRole::Voter || left >= RULES.voters_min,
                     "{left} would be left"
                 );
             }
@@ -294,12 +294,12 @@ impl Simulation {
             }
             AutopilotChange::Promote(id) => {
                 let health = self.memory.of(*id).unwrap();
-                assert!(health.well && self.now - health.since_ms >= 10_000, "{health:?}");
-                assert!(self.now - health.heard_at_ms <= SILENT_MS_MAX);
+                assert!(health.healthy && self.now - health.since_ms >= 10_000, "{health:?}");
+                assert!(self.now - health.last_contact_at_ms <= SILENT_MS_MAX);
             }
             AutopilotChange::Admit(server) => {
-                let one = seen.iter().find(|one| one.on_record && one.name == *server).unwrap();
-                assert!(one.part == MemberRole::Outside && self.up(one.id), "{one:?}");
+                let one = seen.iter().find(|one| one.has_record && one.name == *server).unwrap();
+                assert!(one.role == MemberRole::NonMember && self.up(one.id), "{one:?}");
             }
         }
     }

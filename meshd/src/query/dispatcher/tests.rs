@@ -74,7 +74,7 @@ async fn dropped_queries_and_streams_are_removed() {
     assert!(matches!(answer.next().await, ResponsePart::Failed(_)));
     drop(answer);
     let table = desk.lock();
-    assert!(table.lines.is_empty() && table.asked.is_empty());
+    assert!(table.streams.is_empty() && table.pending.is_empty());
 }
 
 #[tokio::test]
@@ -99,7 +99,7 @@ fn queries_are_limited_per_agent_and_per_caller() {
     let line = desk.open(&node("a"), 1);
     let ask = || desk.send_query(&node("a"), &AgentQuery::Proxy, TIME);
     let open: Vec<_> = (0..QUESTIONS_PER_NODE_MAX).map(|_| ask().unwrap()).collect();
-    assert!(matches!(ask(), Err(QueryError::Crowded(_))));
+    assert!(matches!(ask(), Err(QueryError::TooManyPending(_))));
     drop((open, line));
     let by = |name: String| Principal::Node(name.parse().unwrap());
     let turns = |name: &str, count| -> Vec<QueryPermit> {
@@ -112,5 +112,5 @@ fn queries_are_limited_per_agent_and_per_caller() {
         .collect();
     assert!(desk.acquire_permit(&by("n-99".to_owned())).is_err(), "the total limit");
     drop((first, others));
-    assert!(desk.lock().turns.is_empty());
+    assert!(desk.lock().permits.is_empty());
 }

@@ -33,7 +33,7 @@ fuzz_target!(|data: &[u8]| -> Corpus {
 
 fn same(got: &Hello, read: &Found, len: usize) {
     let Found::Whole(Some(wanted)) = read else { panic!("wrongly accepted: {read:?}") };
-    assert!(wanted.taken <= got.taken && got.taken <= len, "{got:?} {wanted:?}");
+    assert!(wanted.taken <= got.consumed && got.consumed <= len, "{got:?} {wanted:?}");
     assert_eq!(got.protocols, wanted.protocols);
     let is_plain = |name: &&Vec<u8>| {
         (1..=63).contains(&name.len()) && name.iter().all(u8::is_ascii_alphabetic)

@@ -55,7 +55,7 @@ impl Phases<'_> {
         for number in 0..self.options.services {
             let name = service(number, self.options);
             let answer = self.admin.service(&name, ReadOptions::consistent()).await;
-            let answer = answer.map_err(|why| format!("no {name}: {}", Chain(&why)))?.value;
+            let answer = answer.map_err(|error| format!("no {name}: {}", Chain(&error)))?.value;
             if found.get(&name).is_none_or(|held| held.endpoints != answer.endpoints) {
                 differ.push(format!("endpoints of {name} are not those of the servers"));
             }
@@ -69,9 +69,9 @@ impl Phases<'_> {
         let end: Instant = self.deadline_within(CHANGE_MAX);
         loop {
             let agents = self.admin.agents(ReadOptions::default()).await;
-            let agents = agents.map_err(|why| Chain(&why).to_string())?.value;
+            let agents = agents.map_err(|error| Chain(&error).to_string())?.value;
             let nodes = self.admin.nodes(ReadOptions::consistent()).await;
-            let nodes = nodes.map_err(|why| Chain(&why).to_string())?.value;
+            let nodes = nodes.map_err(|error| Chain(&error).to_string())?.value;
             let alive = nodes.iter().filter(|node| node.liveness == Liveness::Alive).count();
             let synced = agents.iter().filter(|agent| {
                 agent.connected && agent.error.is_none() && agent.report.applied >= agent.wanted

@@ -79,7 +79,7 @@ impl Phases<'_> {
         slow.set_stalled(None);
         crowd.told.push(slow.clone());
         self.wait_for_crowd_state(&crowd, EndpointState::Draining, CROWD).await?;
-        slow.seen().ends.retain(|why| why != Agent::STALLED);
+        slow.seen().ends.retain(|reason| reason != Agent::STALLED);
         let unread = slow.seen().unread.unwrap_or(0);
         // Much less than a full window means that the stream closed for another reason.
         let expected = WINDOW_BYTES / 2..=WINDOW_BYTES + KEPT_BYTES_MAX;
@@ -107,7 +107,7 @@ impl Phases<'_> {
             times.push(self.set_crowd_health(crowd, health).await?);
             sleep(CHANGE_EVERY).await;
             let agents = self.admin.agents(ReadOptions::default()).await;
-            let agents = agents.map_err(|why| Chain(&why).to_string())?.value;
+            let agents = agents.map_err(|error| Chain(&error).to_string())?.value;
             if agents.iter().any(|agent| agent.node == *node && !agent.connected) {
                 return Ok(times);
             }
@@ -155,6 +155,6 @@ impl Phases<'_> {
 
     async fn log_index(&self) -> Result<u64, String> {
         let answer = self.admin.servers(ReadOptions::consistent()).await;
-        answer.map(|answer| answer.revision.index).map_err(|why| Chain(&why).to_string())
+        answer.map(|answer| answer.revision.index).map_err(|error| Chain(&error).to_string())
     }
 }

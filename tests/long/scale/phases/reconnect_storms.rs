@@ -142,7 +142,7 @@ impl Phases<'_> {
         let applied = loop {
             match self.apply_rules(0..self.options.services).await {
                 Ok(applied) => break applied,
-                Err(why) if Instant::now() >= end => return Err(why),
+                Err(error) if Instant::now() >= end => return Err(error),
                 Err(_) => tokio::time::sleep(TRY_EVERY).await,
             }
         };

@@ -48,9 +48,9 @@ pub(crate) fn http1(port: u16, stop: &AtomicBool) -> ClientLog {
                 }
                 (!head.starts_with("HTTP/1.1 200 ")).then_some(head)
             }
-            Err(why) => {
+            Err(error) => {
                 seen.ended = Some(Instant::now());
-                Some(why.to_string())
+                Some(error.to_string())
             }
         };
         seen.exchanges.push(Exchange { began, failed });
@@ -115,10 +115,10 @@ pub(crate) fn http2(port: u16, stop: &AtomicBool) -> ClientLog {
             number += 2;
             next += Duration::from_millis(50);
         }
-        if let Err(why) = client.read_frames() {
+        if let Err(error) = client.read_frames() {
             client.seen.ended = Some(Instant::now());
             client.open.iter_mut().filter(|one| !one.done).for_each(|one| {
-                one.failed = Some(why.to_string());
+                one.failed = Some(error.to_string());
             });
             break;
         }
@@ -245,7 +245,7 @@ fn run_echo_loop(mut stream: TcpStream, stop: &AtomicBool, say: &[u8], hear: &[u
     while !stop.load(Ordering::Relaxed) {
         let (began, mut heard) = (Instant::now(), vec![0; hear.len()]);
         let there = stream.write_all(say).and_then(|()| stream.read_exact(&mut heard));
-        let failed = there.err().map(|why| why.to_string());
+        let failed = there.err().map(|reason| reason.to_string());
         let failed = failed.or_else(|| (heard != hear).then(|| format!("received {heard:?}")));
         if failed.is_some() {
             seen.ended = Some(Instant::now());

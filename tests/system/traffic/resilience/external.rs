@@ -35,6 +35,6 @@ fn external_address_dies_under_load_without_failures() {
     for address in ["127.0.0.1:8081", "127.0.0.1:8082"] {
         assert!(ran.stdout.contains(address), "{}", ran.stdout);
     }
-    let why = scene.mesh.cli(&["why", "web", "orders", "GET", "/load"]).good();
-    assert!(why.stdout.contains("external, authorized by"), "{}", why.stdout);
+    let reason = scene.mesh.cli(&["why", "web", "orders", "GET", "/load"]).good();
+    assert!(reason.stdout.contains("external, authorized by"), "{}", reason.stdout);
 }

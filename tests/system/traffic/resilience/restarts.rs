@@ -49,8 +49,8 @@ fn three_of_five_instances_die_under_load_without_failures() {
     assert!(seen.ok >= u64::from(RATE), "only {} requests", seen.ok);
     println!("measured: {} requests, the slowest took {:?}", seen.ok, seen.slowest);
 
-    let why = scene.mesh.cli(&["why", "web", "orders", "GET", "/load"]);
-    assert!(why.stdout.contains("applies   retry = { attempts = 3"), "{}", why.stdout);
+    let reason = scene.mesh.cli(&["why", "web", "orders", "GET", "/load"]);
+    assert!(reason.stdout.contains("applies   retry = { attempts = 3"), "{}", reason.stdout);
 
     apps.clear();
     eventually("the fallback response is returned", Duration::from_secs(60), || {

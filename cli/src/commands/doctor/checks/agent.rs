@@ -13,21 +13,21 @@ use crate::util::time::relative;
 /// Checks the local agent. `version` is the CLI's own version.
 pub(crate) fn check_agent(agent: &AgentFacts, version: &str, now: UnixMillis) -> Vec<Finding> {
     let mut findings = Findings::new(Topic::Agent);
-    let runs = !matches!(agent.answer, AgentProbe::Silent);
-    match &agent.answer {
-        AgentProbe::Silent => findings.fail(
+    let is_running = !matches!(agent.probe, AgentProbe::NoResponse);
+    match &agent.probe {
+        AgentProbe::NoResponse => findings.fail(
             "process",
             format!("no agent responds at {}", agent.socket),
             "systemctl enable --now mesh-agent; journalctl -u mesh-agent shows why it exited",
         ),
-        AgentProbe::Hidden(why) => findings.skip("process", why),
+        AgentProbe::Inaccessible(reason) => findings.skip("process", reason),
         AgentProbe::Status(status) => {
             check_process(&mut findings, status, version);
             check_certificates(&mut findings, status, now);
             check_services(&mut findings, status);
         }
     }
-    for problem in &agent.host_files {
+    for problem in &agent.host_file_errors {
         findings.fail("host files", problem.as_str(), HOST_FILE_FIX);
     }
     for (instance, unit) in &agent.idle_units {
@@ -39,10 +39,10 @@ pub(crate) fn check_agent(agent: &AgentFacts, version: &str, now: UnixMillis) ->
             format!("systemctl status '{unit}': is it stopped, or does it have another name?"),
         );
     }
-    check_ports(&mut findings, &agent.ports, runs);
+    check_ports(&mut findings, &agent.ports, is_running);
     check_servers(&mut findings, agent);
     check_other_agents(&mut findings, agent);
-    if runs {
+    if is_running {
         check_open_files(&mut findings, agent);
     }
     check_disk(&mut findings, &agent.disk);
@@ -52,11 +52,11 @@ pub(crate) fn check_agent(agent: &AgentFacts, version: &str, now: UnixMillis) ->
 fn check_process(findings: &mut Findings, status: &Status, version: &str) {
     match status.ready() {
         Ok(()) => findings.ok("process", format!("node {} is serving", status.node)),
-        Err(why) => findings.fail("process", why, "see journalctl -u mesh-agent"),
+        Err(error) => findings.fail("process", error, "see journalctl -u mesh-agent"),
     }
     let revision = status.revision;
     if status.stale_since.is_some() {
-        let why = status.stream_error.as_deref().unwrap_or("it has just started");
+        let error = status.stream_error.as_deref().unwrap_or("it has just started");
         findings.warn(
             "config",
             format!(
@@ -77,25 +77,25 @@ fn check_process(findings: &mut Findings, status: &Status, version: &str) {
 }
 
 fn check_certificates(findings: &mut Findings, status: &Status, now: UnixMillis) {
-    let mut good = 0;
+    let mut valid = 0;
     for (id, Validity { begins, ends }) in &status.leaves {
         let when = relative(*ends, now);
         if *ends <= now {
-            let how =
+            let fix =
                 "the agent renews it once a server responds; its log shows why renewal failed";
-            findings.fail("certificates", format!("the certificate of {id} expired {when}"), how);
+            findings.fail("certificates", format!("the certificate of {id} expired {when}"), fix);
         } else if ends.since(now) < ends.since(*begins) / LEAF_LATE_PART {
-            let how = "renewal is overdue: the agent's log shows why it failed";
-            findings.warn("certificates", format!("the certificate of {id} expires {when}"), how);
+            let fix = "renewal is overdue: the agent's log shows why it failed";
+            findings.warn("certificates", format!("the certificate of {id} expires {when}"), fix);
         } else {
-            good += 1;
+            valid += 1;
         }
     }
-    for (service, why) in &status.identity_errors {
-        let how = "check that the node may host it with `mesh node show`; change that with `mesh node policy`";
-        findings.fail("certificates", format!("no certificate for {service}: {why}"), how);
+    for (service, reason) in &status.identity_errors {
+        let fix = "check that the node may host it with `mesh node show`; change that with `mesh node policy`";
+        findings.fail("certificates", format!("no certificate for {service}: {why}"), fix);
     }
-    if good > 0 {
+    if valid > 0 {
         findings.ok("certificates", format!("{good} valid"));
     }
 }
@@ -105,7 +105,7 @@ fn check_services(findings: &mut Findings, status: &Status) {
         let found = format!("{}: {}", problem.file, problem.message);
         findings.fail("host files", found, HOST_FILE_FIX);
     }
-    for (instance, why) in &status.refused {
+    for (instance, reason) in &status.refused {
         let found = format!("{instance} is not registered: {why}");
         findings.fail(
             "services",
@@ -114,19 +114,19 @@ fn check_services(findings: &mut Findings, status: &Status) {
         );
     }
     for line in &status.listeners {
-        let Some(why) = &line.error else { continue };
-        let (at, instance) = (line.address, &line.instance);
+        let Some(reason) = &line.error else { continue };
+        let (address, instance) = (line.address, &line.instance);
         findings.fail(
             "services",
             format!("{instance} cannot call {} at {at}: {why}", line.service),
             format!(
                 "stop the process that uses the port (find it with ss -ltnp 'sport = :{}')",
-                at.port()
+                address.port()
             ),
         );
     }
     for (instance, line) in &status.instances {
-        for (check, said) in &line.failing {
+        for (check, output) in &line.failing {
             let found = format!("{instance} fails {check}: {said}");
             findings.warn(
                 "services",
@@ -136,7 +136,7 @@ fn check_services(findings: &mut Findings, status: &Status) {
         }
     }
     for port in &status.exposed {
-        let (instance, at) = (&port.instance, port.address);
+        let (instance, address) = (&port.instance, port.address);
         let found =
             format!("{instance} is reachable at {at} without the agent, so no rule protects it");
         findings.fail("exposed ports", found, "make it listen on 127.0.0.1");
@@ -144,31 +144,31 @@ fn check_services(findings: &mut Findings, status: &Status) {
 }
 
 /// Returns the unreachable peers, each formatted with its error.
-fn unreachable_peers(places: &[(String, Observed<()>)]) -> Vec<String> {
-    let lost = places.iter().filter_map(|(name, look)| Some((name, look.as_ref().err()?)));
-    lost.map(|(name, why)| format!("{name}: {why}")).collect()
+fn unreachable_peers(peers: &[(String, Observed<()>)]) -> Vec<String> {
+    let unreachable = peers.iter().filter_map(|(name, result)| Some((name, result.as_ref().err()?)));
+    unreachable.map(|(name, reason)| format!("{name}: {why}")).collect()
 }
 
 fn check_other_agents(findings: &mut Findings, agent: &AgentFacts) {
-    let (all, lost) = (agent.others.len(), unreachable_peers(&agent.others));
-    let how = "check that mesh-agent is running there and that the firewall allows this host to reach its port";
-    match lost.len() {
-        0 if all == 0 => {}
+    let (total, unreachable) = (agent.upstream_agents.len(), unreachable_peers(&agent.upstream_agents));
+    let fix = "check that mesh-agent is running there and that the firewall allows this host to reach its port";
+    match unreachable.len() {
+        0 if total == 0 => {}
         0 => findings.ok("other agents", format!("{all} of {all} are reachable")),
-        _ => findings.fail("other agents", lost.join("; "), how),
+        _ => findings.fail("other agents", unreachable.join("; "), fix),
     }
 }
 
 fn check_servers(findings: &mut Findings, agent: &AgentFacts) {
-    let lost = unreachable_peers(&agent.servers);
-    let (all, how) = (
+    let unreachable = unreachable_peers(&agent.servers);
+    let (total, fix) = (
         agent.servers.len(),
         "check that meshd is running there and that its port is reachable from this host",
     );
-    match lost.len() {
+    match unreachable.len() {
         0 => findings.ok("servers", format!("{all} of {all} are reachable")),
-        many if many == all => findings.fail("servers", lost.join("; "), how),
-        _ => findings.warn("servers", lost.join("; "), how),
+        many if many == total => findings.fail("servers", unreachable.join("; "), fix),
+        _ => findings.warn("servers", unreachable.join("; "), fix),
     }
 }
 
@@ -176,14 +176,14 @@ fn check_open_files(findings: &mut Findings, agent: &AgentFacts) {
     let Some(files) = findings.value_or_skip("open files", &agent.open_files).copied() else {
         return;
     };
-    let room = open_files::connections(agent.connections, files);
+    let capacity = open_files::connections(agent.max_connections, files);
     let found = format!("the limit is {files}, enough for {room} connections per listener");
-    if room >= agent.connections {
+    if capacity >= agent.max_connections {
         return findings.ok("open files", found);
     }
     findings.warn(
         "open files",
-        format!("{found}, expected {} (limits.connections)", agent.connections),
+        format!("{found}, expected {} (limits.connections)", agent.max_connections),
         "systemctl edit mesh-agent, and set LimitNOFILE=262144 under [Service]",
     );
 }

@@ -51,13 +51,13 @@ fn host_checks_cover_clock_and_kernel() {
         ),
     ];
     for (name, clock_kept, tells_units, backlog, want) in cases {
-        let found = check_host(&HostFacts { clock_kept, tells_units, backlog });
+        let found = check_host(&HostFacts { clock_synchronized: clock_kept, identifies_units: tells_units, backlog });
         assert_eq!(verdicts(&found), want, "case: {name}");
     }
 }
 
 fn port(key: &'static str, address: &str, answers: bool) -> PortFacts {
-    PortFacts { key, address: at(address), answers }
+    PortFacts { key, address: at(address), listening: answers }
 }
 
 fn disk_with(free: Observed<u64>, sync_ms: u64) -> DiskFacts {
@@ -99,13 +99,13 @@ fn status() -> Status {
 fn running_agent(status: Status) -> AgentFacts {
     AgentFacts {
         socket: "/run/mesh/agent.sock".to_owned(),
-        answer: AgentProbe::Status(Box::new(status)),
+        probe: AgentProbe::Status(Box::new(status)),
         open_files: Ok(65_536),
-        connections: 8_192,
+        max_connections: 8_192,
         ports: vec![port("inbound", "127.0.0.1:7443", true)],
         servers: vec![("ctl-1:7300".to_owned(), Ok(()))],
-        others: vec![("db-2 at 10.0.0.5:7443".to_owned(), Ok(()))],
-        host_files: Vec::new(),
+        upstream_agents: vec![("db-2 at 10.0.0.5:7443".to_owned(), Ok(()))],
+        host_file_errors: Vec::new(),
         idle_units: Vec::new(),
         disk: disk_with(Ok(9 << 30), 0),
     }
@@ -208,14 +208,14 @@ fn failing_instance() -> InstanceLine {
 #[test]
 fn stopped_agent_is_distinguished_from_inaccessible_agent() {
     let mut down = running_agent(status());
-    (down.answer, down.others) = (AgentProbe::Silent, vec![]);
-    down.host_files = vec!["a.toml:1:1: no".to_owned()];
+    (down.probe, down.upstream_agents) = (AgentProbe::NoResponse, vec![]);
+    down.host_file_errors = vec!["a.toml:1:1: no".to_owned()];
     let found = check_agent(&down, "0.1.0", NOW);
     let want = "fail process, fail host files, fail ports, ok servers, ok disk";
     assert_eq!(verdicts(&found), want);
     assert!(found[2].found.contains("another process is listening on 127.0.0.1:7443"), "{found:?}");
     let mut hidden = running_agent(status());
-    (hidden.answer, hidden.others) = (AgentProbe::Hidden("you may not".to_owned()), vec![]);
+    (hidden.probe, hidden.upstream_agents) = (AgentProbe::Inaccessible("you may not".to_owned()), vec![]);
     hidden.open_files = unavailable();
     hidden.servers.push(("ctl-2:7300".to_owned(), Err("refused".to_owned())));
     let want = "skip process, ok ports, warn servers, skip open files, ok disk";
@@ -232,8 +232,8 @@ fn dns_checks_cover_agent_and_system_resolver() {
     let well = DnsFacts {
         listener: Some(at("127.0.0.1:5354")),
         zone: "mesh".to_owned(),
-        answers: Ok(()),
-        known: Some(("orders.mesh".to_owned(), [127, 64, 0, 9].into())),
+        responds: Ok(()),
+        sample: Some(("orders.mesh".to_owned(), [127, 64, 0, 9].into())),
         resolved: Ok(vec![[127, 64, 0, 9].into()]),
         nameservers: vec!["127.0.0.53".to_owned()],
     };
@@ -246,8 +246,8 @@ fn dns_checks_cover_agent_and_system_resolver() {
     let cases = [
         ("well", well.clone(), "ok agent, ok resolver", ""),
         ("off", DnsFacts { listener: None, ..well.clone() }, "skip agent", ""),
-        ("silent", DnsFacts { answers: unavailable(), ..well.clone() }, "fail agent", "mesh-agent"),
-        ("no names", DnsFacts { known: None, ..well }, "ok agent, skip resolver", ""),
+        ("silent", DnsFacts { responds: unavailable(), ..well.clone() }, "fail agent", "mesh-agent"),
+        ("no names", DnsFacts { sample: None, ..well }, "ok agent, skip resolver", ""),
         ("elsewhere", other, "ok agent, fail resolver", "resolvectl domain mesh0 '~mesh'"),
         ("not asked", plain, "ok agent, fail resolver", "/etc/resolv.conf lists 10.0.0.2"),
     ];
@@ -287,7 +287,7 @@ fn cluster_checks_cover_status_versions_and_clock() {
             problems,
             servers: 3,
             versions: all(versions),
-            ahead_ms,
+            clock_skew_ms: ahead_ms,
         })
     };
     let cases = [
@@ -322,7 +322,7 @@ fn cluster_problems_keep_their_fix() {
         problems: problem("ctl-2: its clock is off", "set it"),
         servers: 3,
         versions: Vec::new(),
-        ahead_ms: None,
+        clock_skew_ms: None,
     };
     let found = check_cluster(&Ok(facts));
     let told: Vec<_> = found.iter().map(|one| (one.found.as_str(), one.fix.as_deref())).collect();

@@ -13,48 +13,48 @@ use crate::util::subprocess::query;
 
 /// Collects facts about the clock and the kernel.
 pub(crate) async fn host() -> HostFacts {
-    let callers = Callers::new(None, Vec::new()).map_err(|why| Chain(&why).to_string());
+    let callers = Callers::new(None, Vec::new()).map_err(|error| Chain(&error).to_string());
     HostFacts {
-        clock_kept: is_clock_synchronized().await,
-        tells_units: callers.map(|callers| callers.tells_units()),
+        clock_synchronized: is_clock_synchronized().await,
+        identifies_units: callers.map(|callers| callers.tells_units()),
         backlog: read_number("/proc/sys/net/core/somaxconn"),
     }
 }
 
 async fn is_clock_synchronized() -> Observed<bool> {
-    let asked = query("timedatectl", &["show", "--property=NTPSynchronized", "--value"]).await;
-    match asked {
-        Ok(said) if said.good => Ok(said.out.trim() == "yes"),
-        Ok(said) => Err(format!("timedatectl failed: {}", first_line(&said.err))),
-        Err(why) => Err(format!("cannot run timedatectl: {why}")),
+    let result = query("timedatectl", &["show", "--property=NTPSynchronized", "--value"]).await;
+    match result {
+        Ok(output) if output.success => Ok(output.stdout.trim() == "yes"),
+        Ok(output) => Err(format!("timedatectl failed: {}", first_line(&output.stderr))),
+        Err(error) => Err(format!("cannot run timedatectl: {why}")),
     }
 }
 
 fn read_number(path: &str) -> Observed<u64> {
-    let text = std::fs::read_to_string(path).map_err(|why| format!("cannot read {path}: {why}"))?;
+    let text = std::fs::read_to_string(path).map_err(|error| format!("cannot read {path}: {why}"))?;
     text.trim().parse().map_err(|_| format!("unexpected value in {path}: {:?}", text.trim()))
 }
 
 /// Collects facts about the rules that redirect connections. Returns `None` if there are none.
 pub(crate) async fn interception() -> Option<Observed<InterceptionFacts>> {
-    let said = match query("nft", &["list", "table", "inet", "mesh"]).await {
-        Ok(said) => said,
+    let output = match query("nft", &["list", "table", "inet", "mesh"]).await {
+        Ok(output) => output,
         // If nft is not installed, the table cannot have been created.
-        Err(why) if why.kind() == io::ErrorKind::NotFound => return None,
-        Err(why) => return Some(Err(format!("cannot run nft: {why}"))),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return None,
+        Err(error) => return Some(Err(format!("cannot run nft: {why}"))),
     };
-    if !said.good {
-        let why = said.err.trim();
-        let absent = why.contains("No such file or directory");
+    if !output.success {
+        let error = output.stderr.trim();
+        let absent = error.contains("No such file or directory");
         let lost = absent && matches!(confirmed(Path::new(CONFIRMED_DIR)), Ok(Some(_)));
         return match (lost, absent) {
             (true, _) => Some(Ok(InterceptionFacts { ports: Vec::new(), lost })),
             (false, true) => None,
-            (false, false) => Some(Err(format!("run as root to see them: {}", first_line(why)))),
+            (false, false) => Some(Err(format!("run as root to see them: {}", first_line(error)))),
         };
     }
     let mut ports = Vec::new();
-    for port in redirect_ports(&said.out) {
+    for port in redirect_ports(&output.stdout) {
         ports.push((port, connect(("127.0.0.1", port)).await.is_ok()));
     }
     Some(Ok(InterceptionFacts { ports, lost: false }))

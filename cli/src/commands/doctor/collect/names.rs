@@ -35,29 +35,29 @@ pub(crate) async fn names(config: &Config) -> DnsFacts {
 async fn probe_resolvers(
     listener: Option<SocketAddr>, zone: String, services: &[String], nameservers: Vec<String>,
 ) -> DnsFacts {
-    let mut names = DnsFacts {
+    let mut facts = DnsFacts {
         listener,
-        answers: Err("it is disabled".to_owned()),
-        known: None,
+        responds: Err("it is disabled".to_owned()),
+        sample: None,
         resolved: Err("not queried".to_owned()),
         nameservers,
         zone,
     };
-    let Some(listener) = listener else { return names };
-    names.answers = query_dns(listener, &names.zone).await.map(drop);
-    if names.answers.is_err() {
-        return names;
+    let Some(listener) = listener else { return facts };
+    facts.responds = query_dns(listener, &facts.zone).await.map(drop);
+    if facts.responds.is_err() {
+        return facts;
     }
     for service in services.iter().take(NAMES_TRIED) {
-        let name = format!("{service}.{}", names.zone);
+        let name = format!("{service}.{}", facts.zone);
         let Ok(reply) = query_dns(listener, &name).await else { continue };
         if let Some(address) = reply.addresses.first() {
-            names.resolved = resolve(&name).await;
-            names.known = Some((name, IpAddr::V4(*address)));
+            facts.resolved = resolve(&name).await;
+            facts.sample = Some((name, IpAddr::V4(*address)));
             break;
         }
     }
-    names
+    facts
 }
 
 /// Returns the services that this host may call, according to its agent.
@@ -69,7 +69,7 @@ async fn services(socket: &Path) -> Vec<String> {
 
 /// Queries the DNS server at `to` for the addresses of `name`.
 async fn query_dns(to: SocketAddr, name: &str) -> Observed<DnsResponse> {
-    let asked = async {
+    let exchange = async {
         let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).await?;
         // Connect the socket, so that a closed port fails immediately.
         socket.connect(to).await?;
@@ -80,13 +80,13 @@ async fn query_dns(to: SocketAddr, name: &str) -> Observed<DnsResponse> {
         bytes.truncate(len);
         Ok::<_, std::io::Error>(parse_response(QUERY_ID, &bytes))
     };
-    match timeout(CONNECT, asked).await {
+    match timeout(CONNECT, exchange).await {
         Ok(Ok(Some(DnsResponse { code: REFUSED, .. }))) => {
             Err(format!("it responded with REFUSED for {name}"))
         }
         Ok(Ok(Some(reply))) => Ok(reply),
         Ok(Ok(None)) => Err("its response is malformed".to_owned()),
-        Ok(Err(why)) => Err(why.to_string()),
+        Ok(Err(reason)) => Err(reason.to_string()),
         Err(_) => Err(format!("no response within {CONNECT:?}")),
     }
 }
@@ -95,7 +95,7 @@ async fn query_dns(to: SocketAddr, name: &str) -> Observed<DnsResponse> {
 async fn resolve(name: &str) -> Observed<Vec<IpAddr>> {
     match timeout(RESOLVE, lookup_host((name, 0))).await {
         Ok(Ok(found)) => Ok(found.map(|address| address.ip()).collect()),
-        Ok(Err(why)) => Err(why.to_string()),
+        Ok(Err(reason)) => Err(reason.to_string()),
         Err(_) => Err(format!("no response within {RESOLVE:?}")),
     }
 }
@@ -147,12 +147,12 @@ mod tests {
         // Every name in the `localhost` zone resolves to this host (RFC 6761 §6.3).
         let looked = probe_resolvers(Some(at), "localhost".to_owned(), &services, Vec::new());
         let names = tokio::select! { names = looked => names, () = answering => unreachable!() };
-        assert_eq!(names.answers, Ok(()));
-        let (name, address) = names.known.unwrap();
+        assert_eq!(names.responds, Ok(()));
+        let (name, address) = names.sample.unwrap();
         assert_eq!((name.as_str(), address), ("db.localhost", [127, 0, 0, 1].into()));
         println!("this host's resolver says {:?}", names.resolved);
         drop(server);
         let names = probe_resolvers(Some(at), "mesh".to_owned(), &services, Vec::new()).await;
-        assert!(names.answers.unwrap_err().contains("refused"));
+        assert!(names.responds.unwrap_err().contains("refused"));
     }
 }

@@ -13,12 +13,12 @@ pub(super) struct AdoptedUnit {
     pub(super) unit: String,
     /// The value of `unit` in the host file: the unit's name or its full cgroup path.
     pub(super) key: String,
-    /// The path of the `mesh` executable.
-    pub(super) mesh: String,
+    /// The path of the `mesh_path` executable.
+    pub(super) mesh_path: String,
     /// The unit's own `ExecStop` commands.
-    pub(super) stops: Vec<String>,
+    pub(super) exec_stop: Vec<String>,
     /// Whether the unit's stop timeout is too short for a drain.
-    pub(super) is_hasty: bool,
+    pub(super) short_stop_timeout: bool,
 }
 
 /// The time that in-flight requests get to finish. `STOP_S` is the timeout for the drain command.
@@ -43,7 +43,7 @@ pub(super) fn host_file(
 /// The unit's own `ExecStop` commands are cleared and added again, so that they run after the
 /// drain.
 pub(super) fn drop_in(adopted: &AdoptedUnit, instances: &[InstanceId]) -> String {
-    let mesh = &adopted.mesh;
+    let mesh = &adopted.mesh_path;
     let mut lines = vec![
         "[Unit]".to_owned(),
         "Wants=mesh-ready.target".to_owned(),
@@ -58,10 +58,10 @@ pub(super) fn drop_in(adopted: &AdoptedUnit, instances: &[InstanceId]) -> String
     lines.extend(instances.iter().map(|id| {
         format!("ExecStop=-+{mesh} service drain {id} --reason \"its unit stops\" --wait --for {DRAIN_S}s")
     }));
-    if adopted.is_hasty {
+    if adopted.short_stop_timeout {
         lines.push(format!("TimeoutStopSec={STOP_S}s"));
     }
-    lines.extend(adopted.stops.iter().map(|stop| format!("ExecStop={stop}")));
+    lines.extend(adopted.exec_stop.iter().map(|stop| format!("ExecStop={stop}")));
     with_header_and_checksum(&adopted.unit, &(lines.join("\n") + "\n"))
 }
 
@@ -79,23 +79,23 @@ pub(super) fn without_file(files: &str, path: &Path) -> String {
 
 /// Extracts a unit's `ExecStop` commands from the output of `systemctl cat` (systemd.service(5)).
 pub(super) fn stop_commands(files: &str) -> Vec<String> {
-    let mut stops = Vec::new();
+    let mut exec_stop = Vec::new();
     for (key, value) in service_settings(files) {
         match (key.as_str(), value.as_str()) {
-            ("ExecStop", "") => stops.clear(),
-            ("ExecStop", _) => stops.push(value),
+            ("ExecStop", "") => exec_stop.clear(),
+            ("ExecStop", _) => exec_stop.push(value),
             _ => {}
         }
     }
-    stops
+    exec_stop
 }
 
-/// Returns whether the unit's stop timeout is shorter than a drain takes. `usual` is systemd's
+/// Returns whether the unit's stop timeout is shorter than a drain takes. `default_timeout` is systemd's
 /// default timeout.
-pub(super) fn has_short_stop_timeout(files: &str, usual: &str) -> bool {
-    let of_stops = |(key, _): &(String, String)| key == "TimeoutStopSec" || key == "TimeoutSec";
-    let last = service_settings(files).into_iter().rfind(of_stops).map(|(_, value)| value);
-    parse_seconds(last.as_deref().unwrap_or(usual)).is_some_and(|seconds| seconds < STOP_S as f64)
+pub(super) fn has_short_stop_timeout(files: &str, default_timeout: &str) -> bool {
+    let is_stop_timeout = |(key, _): &(String, String)| key == "TimeoutStopSec" || key == "TimeoutSec";
+    let last = service_settings(files).into_iter().rfind(is_stop_timeout).map(|(_, value)| value);
+    parse_seconds(last.as_deref().unwrap_or(default_timeout)).is_some_and(|seconds| seconds < STOP_S as f64)
 }
 
 /// Parses a systemd.time(7) span such as `5` or `1min 30s`. Returns `None` if it is unlimited or
@@ -119,21 +119,21 @@ fn parse_seconds(text: &str) -> Option<f64> {
 
 /// Returns the settings in a unit's `[Service]` sections, in order.
 fn service_settings(files: &str) -> Vec<(String, String)> {
-    let mut found = Vec::new();
+    let mut settings = Vec::new();
     let mut is_service = false;
     for line in join_continuations(files).lines().map(str::trim) {
         if line.starts_with('[') {
             is_service = line == "[Service]";
         } else if is_service && let Some((key, value)) = line.split_once('=') {
-            found.push((key.trim_end().to_owned(), value.trim_start().to_owned()));
+            settings.push((key.trim_end().to_owned(), value.trim_start().to_owned()));
         }
     }
-    found
+    settings
 }
 
 /// Joins lines that end with a backslash to the next line, skipping comments.
 fn join_continuations(text: &str) -> String {
-    let (mut out, mut open) = (String::with_capacity(text.len()), false);
+    let (mut out, mut continued) = (String::with_capacity(text.len()), false);
     for line in text.lines() {
         if line.trim_start().starts_with(['#', ';']) {
             continue;
@@ -142,16 +142,16 @@ fn join_continuations(text: &str) -> String {
             Some(part) => {
                 out.push_str(part);
                 out.push(' ');
-                open = true;
+                continued = true;
             }
             None => {
                 out.push_str(line);
                 out.push('\n');
-                open = false;
+                continued = false;
             }
         }
     }
-    if open {
+    if continued {
         out.push('\n');
     }
     out
@@ -176,21 +176,21 @@ fn checksum_line(body: &str) -> String {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum FileOrigin {
     /// Generated for the unit and unmodified.
-    Ours,
+    Generated,
     /// Generated for the unit and edited since.
-    Changed,
+    Modified,
     /// Not generated for the unit.
-    Others,
+    Foreign,
 }
 
 /// Determines a file's origin from its contents.
 pub(super) fn file_origin(text: &str, unit: &str) -> FileOrigin {
     let mut parts = text.splitn(3, '\n');
     if parts.next() != Some(header(unit).as_str()) {
-        return FileOrigin::Others;
+        return FileOrigin::Foreign;
     }
     let (found, body) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
-    if found == checksum_line(body) { FileOrigin::Ours } else { FileOrigin::Changed }
+    if found == checksum_line(body) { FileOrigin::Generated } else { FileOrigin::Modified }
 }
 
 /// Derives a service or instance name from a unit name: `postgresql@15-main.service` becomes
@@ -228,18 +228,18 @@ mod tests {
         }
         assert!(has_short_stop_timeout(&of(""), "10s\n"), "the host's default timeout is short");
         assert!(!has_short_stop_timeout(&of("TimeoutStopSec=90"), "10s\n"));
-        let hasty = AdoptedUnit { is_hasty: true, ..nginx(&[]) };
+        let hasty = AdoptedUnit { short_stop_timeout: true, ..nginx(&[]) };
         let text = drop_in(&hasty, &["nginx".parse().unwrap()]);
         assert!(text.ends_with("--wait --for 30s\nTimeoutStopSec=35s\n"), "{text}");
     }
 
-    fn nginx(stops: &[&str]) -> AdoptedUnit {
+    fn nginx(exec_stop: &[&str]) -> AdoptedUnit {
         AdoptedUnit {
             unit: "nginx.service".to_owned(),
             key: "nginx.service".to_owned(),
-            mesh: "/usr/bin/mesh".to_owned(),
-            stops: stops.iter().map(|stop| (*stop).to_owned()).collect(),
-            is_hasty: false,
+            mesh_path: "/usr/bin/mesh".to_owned(),
+            exec_stop: exec_stop.iter().map(|stop| (*stop).to_owned()).collect(),
+            short_stop_timeout: false,
         }
     }
 
@@ -273,11 +273,11 @@ ExecStop=-/sbin/start-stop-daemon --quiet --stop --retry QUIT/5 --pidfile /run/n
     #[test]
     fn generated_files_are_recognized() {
         let text = drop_in(&nginx(&[]), &["nginx".parse().unwrap()]);
-        assert_eq!(file_origin(&text, "nginx.service"), FileOrigin::Ours);
-        assert_eq!(file_origin(&text, "web.service"), FileOrigin::Others);
-        assert_eq!(file_origin(&text.replace("30s", "5m"), "nginx.service"), FileOrigin::Changed);
-        assert_eq!(file_origin("", "nginx.service"), FileOrigin::Others);
-        assert_eq!(file_origin(&header("nginx.service"), "nginx.service"), FileOrigin::Changed);
+        assert_eq!(file_origin(&text, "nginx.service"), FileOrigin::Generated);
+        assert_eq!(file_origin(&text, "web.service"), FileOrigin::Foreign);
+        assert_eq!(file_origin(&text.replace("30s", "5m"), "nginx.service"), FileOrigin::Modified);
+        assert_eq!(file_origin("", "nginx.service"), FileOrigin::Foreign);
+        assert_eq!(file_origin(&header("nginx.service"), "nginx.service"), FileOrigin::Modified);
     }
 
     #[test]

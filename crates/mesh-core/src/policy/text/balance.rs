@@ -7,9 +7,9 @@ use toml::de::DeValue;
 use crate::policy::{Balance, Balancer, HashKey, Locality};
 use crate::tomltext::{Keys, Table, TomlReader, Value, format_duration, inline, string};
 
-const BALANCE: Keys = Keys { known: &["by", "key", "slow_start", "panic", "locality"], later: &[] };
-const KEY: Keys = Keys { known: &["header", "cookie", "ttl"], later: &["query"] };
-const LOCALITY: Keys = Keys { known: &["prefer", "spill"], later: &[] };
+const BALANCE: Keys = Keys { known: &["by", "key", "slow_start", "panic", "locality"], reserved: &[] };
+const KEY: Keys = Keys { known: &["header", "cookie", "ttl"], reserved: &["query"] };
+const LOCALITY: Keys = Keys { known: &["prefer", "spill"], reserved: &[] };
 
 const BALANCE_TEXT: &str = "a balancer such as \"ewma\", or { by = \"maglev\", key = \"caller\" }";
 const KEY_TEXT: &str = "\"caller\", { header = \"x-user\" } or { cookie = \"sid\", ttl = \"1h\" }";
@@ -46,38 +46,38 @@ const COOKIE_MS_MAX: u64 = 365 * 24 * 3_600_000;
 const NAME_BYTES_MAX: usize = 128;
 
 /// Parses the value of `balance`.
-pub(super) fn balance(walk: &mut TomlReader<'_>, value: &Value<'_>) -> Balance {
+pub(super) fn balance(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Balance {
     if let DeValue::String(_) = value.get_ref() {
-        let by = walk.choice("balance", value, &NAMES).unwrap_or(Algorithm::Ewma);
+        let by = reader.choice("balance", value, &NAMES).unwrap_or(Algorithm::Ewma);
         return Balance { by: balancer(by, None), ..Balance::USUAL };
     }
-    let Some(table) = walk.table("balance", value, BALANCE_TEXT) else { return Balance::USUAL };
-    walk.keys(&table, &BALANCE);
-    let by = table.get("by").and_then(|v| walk.choice("by", v, &NAMES)).unwrap_or(Algorithm::Ewma);
-    let key = table.get("key").and_then(|v| key(walk, v));
+    let Some(table) = reader.table("balance", value, BALANCE_TEXT) else { return Balance::USUAL };
+    reader.keys(&table, &BALANCE);
+    let by = table.get("by").and_then(|v| reader.choice("by", v, &NAMES)).unwrap_or(Algorithm::Ewma);
+    let key = table.get("key").and_then(|v| key(reader, v));
     let by = balancer(by, key);
     if let Some(value) = table.get("key")
         && by.key().is_none()
     {
         let message = "key is given, but only by = \"ring_hash\" and \"maglev\" use it";
-        walk.error(value.span(), message.to_owned());
+        reader.error(value.span(), message.to_owned());
     }
     let slow_start = SLOW_START_MS_MIN..=SLOW_START_MS_MAX;
     Balance {
         by,
         slow_start_ms: table
             .get("slow_start")
-            .and_then(|v| walk.duration("slow_start", v, slow_start)),
+            .and_then(|v| reader.duration("slow_start", v, slow_start)),
         panic_percent: table
             .get("panic")
-            .and_then(|v| percent(walk, "panic", v, 0))
+            .and_then(|v| percent(reader, "panic", v, 0))
             .unwrap_or(Balance::USUAL.panic_percent),
-        locality: table.get("locality").and_then(|v| locality(walk, v)),
+        locality: table.get("locality").and_then(|v| locality(reader, v)),
     }
 }
 
-fn balancer(by: Algorithm, key: Option<HashKey>) -> Balancer {
-    match by {
+fn balancer(algorithm: Algorithm, key: Option<HashKey>) -> Balancer {
+    match algorithm {
         Algorithm::Ewma => Balancer::Ewma,
         Algorithm::RoundRobin => Balancer::RoundRobin,
         Algorithm::LeastRequest => Balancer::LeastRequest,
@@ -87,66 +87,66 @@ fn balancer(by: Algorithm, key: Option<HashKey>) -> Balancer {
     }
 }
 
-fn key(walk: &mut TomlReader<'_>, value: &Value<'_>) -> Option<HashKey> {
+fn key(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Option<HashKey> {
     if value.get_ref().as_str() == Some("caller") {
         return Some(HashKey::Caller);
     }
-    let table = walk.table("key", value, KEY_TEXT)?;
-    walk.keys(&table, &KEY);
+    let table = reader.table("key", value, KEY_TEXT)?;
+    reader.keys(&table, &KEY);
     match (table.get("header"), table.get("cookie")) {
         (Some(header), None) => {
             if let Some(ttl) = table.get("ttl") {
-                walk.error(ttl.span(), "ttl is given, but only cookies have one".to_owned());
+                reader.error(ttl.span(), "ttl is given, but only cookies have one".to_owned());
             }
             let lower = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-';
             let expected = "a header's name in lower case such as \"x-user\"";
-            name(walk, "header", header, expected, lower).map(HashKey::Header)
+            name(reader, "header", header, expected, lower).map(HashKey::Header)
         }
         (None, Some(cookie)) => {
             let expected = "a cookie's name such as \"sid\"";
             let token = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_' | b'.');
-            let name = name(walk, "cookie", cookie, expected, token)?;
-            Some(HashKey::Cookie { name, ttl_ms: ttl(walk, &table) })
+            let name = name(reader, "cookie", cookie, expected, token)?;
+            Some(HashKey::Cookie { name, ttl_ms: ttl(reader, &table) })
         }
-        (None, None) | (Some(_), Some(_)) => walk.mismatch("key", value, KEY_TEXT),
+        (None, None) | (Some(_), Some(_)) => reader.mismatch("key", value, KEY_TEXT),
     }
 }
 
-fn ttl(walk: &mut TomlReader<'_>, table: &Table<'_, '_>) -> Option<u64> {
-    walk.duration("ttl", table.get("ttl")?, COOKIE_MS_MIN..=COOKIE_MS_MAX)
+fn ttl(reader: &mut TomlReader<'_>, table: &Table<'_, '_>) -> Option<u64> {
+    reader.duration("ttl", table.get("ttl")?, COOKIE_MS_MIN..=COOKIE_MS_MAX)
 }
 
 fn name(
-    walk: &mut TomlReader<'_>, what: &str, value: &Value<'_>, expected: &str,
-    good: impl Fn(u8) -> bool,
+    reader: &mut TomlReader<'_>, key: &str, value: &Value<'_>, expected: &str,
+    is_valid_byte: impl Fn(u8) -> bool,
 ) -> Option<String> {
-    let text = walk.string(what, value, expected)?;
-    let fits = (1..=NAME_BYTES_MAX).contains(&text.len()) && text.bytes().all(good);
-    if fits { Some(text.to_owned()) } else { walk.mismatch(what, value, expected) }
+    let text = reader.string(key, value, expected)?;
+    let is_valid = (1..=NAME_BYTES_MAX).contains(&text.len()) && text.bytes().all(is_valid_byte);
+    if is_valid { Some(text.to_owned()) } else { reader.mismatch(key, value, expected) }
 }
 
-fn locality(walk: &mut TomlReader<'_>, value: &Value<'_>) -> Option<Locality> {
-    let table = walk.table("locality", value, LOCALITY_TEXT)?;
-    walk.keys(&table, &LOCALITY);
+fn locality(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Option<Locality> {
+    let table = reader.table("locality", value, LOCALITY_TEXT)?;
+    reader.keys(&table, &LOCALITY);
     match table.get("prefer") {
-        Some(prefer) => walk.choice("prefer", prefer, &[("zone", ())])?,
+        Some(prefer) => reader.choice("prefer", prefer, &[("zone", ())])?,
         None => {
             let message = "locality has no prefer, expected such as prefer = \"zone\"";
-            walk.missing(table.span.clone(), message.to_owned());
+            reader.missing(table.span.clone(), message.to_owned());
         }
     }
-    let spill = table.get("spill").and_then(|v| percent(walk, "spill", v, 1));
+    let spill = table.get("spill").and_then(|v| percent(reader, "spill", v, 1));
     Some(Locality { spill_percent: spill.unwrap_or(SPILL_PERCENT) })
 }
 
 /// Parses a percentage string from `least` to 100, such as `70%`.
-fn percent(walk: &mut TomlReader<'_>, what: &str, value: &Value<'_>, least: u32) -> Option<u32> {
+fn percent(reader: &mut TomlReader<'_>, key: &str, value: &Value<'_>, min: u32) -> Option<u32> {
     let expected = format!("a percentage from \"{least}%\" to \"100%\"");
-    let text = walk.string(what, value, &expected)?;
+    let text = reader.string(key, value, &expected)?;
     let digits = text.strip_suffix('%').filter(|text| text.bytes().all(|b| b.is_ascii_digit()));
     match digits.and_then(|digits| digits.parse().ok()) {
-        Some(percent) if (least..=100).contains(&percent) => Some(percent),
-        Some(_) | None => walk.mismatch(what, value, &expected),
+        Some(percent) if (min..=100).contains(&percent) => Some(percent),
+        Some(_) | None => reader.mismatch(key, value, &expected),
     }
 }
 

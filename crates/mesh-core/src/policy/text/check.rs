@@ -33,36 +33,36 @@ pub fn check_proposed(files: &[PolicyFile]) -> Vec<Diagnostic> {
 
 fn run_checks(files: &[PolicyFile], is_proposed: bool) -> Vec<Diagnostic> {
     let mut checker =
-        Checker { found: Vec::new(), services: BTreeMap::new(), externals: BTreeMap::new() };
+        Checker { findings: Vec::new(), services: BTreeMap::new(), externals: BTreeMap::new() };
     checker.files(files);
     checker.ids(files);
-    for (at, file) in files.iter().enumerate() {
+    for (file_index, file) in files.iter().enumerate() {
         for object in &file.objects {
             match object {
                 PolicyObject::Service(policy) => {
-                    checker.balance(at, policy);
-                    checker.routes(at, policy);
-                    checker.resilience(at, policy);
-                    checker.fault(at, policy);
+                    checker.balance(file_index, policy);
+                    checker.routes(file_index, policy);
+                    checker.resilience(file_index, policy);
+                    checker.fault(file_index, policy);
                     if is_proposed {
-                        checker.host(at, policy);
+                        checker.host(file_index, policy);
                     }
                 }
-                PolicyObject::Rule(rule) => checker.rule(at, rule),
-                PolicyObject::Limit(limit) => checker.limit(at, limit),
-                PolicyObject::Options(options) => checker.options(at, options),
+                PolicyObject::Rule(rule) => checker.rule(file_index, rule),
+                PolicyObject::Limit(limit) => checker.limit(file_index, limit),
+                PolicyObject::Options(options) => checker.options(file_index, options),
                 PolicyObject::External(_) => {}
             }
         }
     }
     checker.patterns(files);
-    checker.found.sort();
-    checker.found.truncate(DIAGNOSTICS_MAX);
-    let diagnostic = |found: Finding| {
-        let file = files.get(found.file)?;
-        Some(Diagnostic::about_line(&file.name, &file.text, found.line, found.message))
+    checker.findings.sort();
+    checker.findings.truncate(DIAGNOSTICS_MAX);
+    let diagnostic = |finding: Finding| {
+        let file = files.get(finding.file)?;
+        Some(Diagnostic::about_line(&file.name, &file.text, finding.line, finding.message))
     };
-    checker.found.into_iter().filter_map(diagnostic).collect()
+    checker.findings.into_iter().filter_map(diagnostic).collect()
 }
 
 /// An error at one line of the file with index `file`.
@@ -74,36 +74,36 @@ struct Finding {
 }
 
 struct Checker<'a> {
-    found: Vec<Finding>,
+    findings: Vec<Finding>,
     services: BTreeMap<&'a ServiceName, &'a ServicePolicy>,
     externals: BTreeMap<&'a ServiceName, &'a Origin>,
 }
 
 impl<'a> Checker<'a> {
     fn error(&mut self, file: usize, line: u32, message: String) {
-        self.found.push(Finding { file, line, message });
+        self.findings.push(Finding { file, line, message });
     }
 
     /// Checks the names, number and total size of the files.
     fn files(&mut self, files: &[PolicyFile]) {
         if files.len() > POLICY_FILES_MAX {
-            let found = files.len();
+            let count = files.len();
             let message = format!("policy has {found} files, expected at most {POLICY_FILES_MAX}");
             self.error(0, 1, message);
         }
         let mut seen = BTreeMap::new();
         let mut bytes = 0_usize;
-        let mut over = None;
-        for (at, file) in files.iter().enumerate() {
-            if seen.insert(&file.name, at).is_some() {
-                self.error(at, 1, format!("file {:?} is given twice", file.name));
+        let mut first_over_limit = None;
+        for (file_index, file) in files.iter().enumerate() {
+            if seen.insert(&file.name, file_index).is_some() {
+                self.error(file_index, 1, format!("file {:?} is given twice", file.name));
             }
             bytes = bytes.saturating_add(file.text.len());
-            over = over.or((bytes > POLICY_APPLY_BYTES_MAX).then_some(at));
+            first_over_limit = first_over_limit.or((bytes > POLICY_APPLY_BYTES_MAX).then_some(file_index));
         }
-        if let Some(at) = over {
+        if let Some(file_index) = first_over_limit {
             let max = POLICY_APPLY_BYTES_MAX;
-            self.error(at, 1, format!("policy has {bytes} bytes in all, expected at most {max}"));
+            self.error(file_index, 1, format!("policy has {bytes} bytes in all, expected at most {max}"));
         }
     }
 
@@ -113,7 +113,7 @@ impl<'a> Checker<'a> {
         let mut rules: BTreeMap<(RuleKind, &ServiceName), usize> = BTreeMap::new();
         let mut limits: BTreeMap<&ServiceName, usize> = BTreeMap::new();
         let objects = files.iter().enumerate();
-        for (at, object) in objects.flat_map(|(at, file)| file.objects.iter().map(move |o| (at, o)))
+        for (file_index, object) in objects.flat_map(|(file_index, file)| file.objects.iter().map(move |o| (file_index, o)))
         {
             let origin = object.origin();
             match first.entry(object.id()) {
@@ -124,7 +124,7 @@ impl<'a> Checker<'a> {
                 Entry::Occupied(_) if matches!(object, PolicyObject::Options(_)) => {}
                 Entry::Occupied(entry) => {
                     let message = duplicate_message(object, entry.key(), entry.get());
-                    self.error(at, origin.line, message);
+                    self.error(file_index, origin.line, message);
                 }
             }
             match object {
@@ -140,7 +140,7 @@ impl<'a> Checker<'a> {
                             id.kind.as_str(),
                             id.service
                         );
-                        self.error(at, origin.line, message);
+                        self.error(file_index, origin.line, message);
                     }
                 }
                 PolicyObject::Options(_) => {}
@@ -153,7 +153,7 @@ impl<'a> Checker<'a> {
                     if *count == LIMITS_PER_SERVICE_MAX + 1 {
                         let (service, max) = (&id.service, LIMITS_PER_SERVICE_MAX);
                         let message = format!("limit.{service} has more than {max} limits");
-                        self.error(at, origin.line, message);
+                        self.error(file_index, origin.line, message);
                     }
                 }
             }
@@ -165,7 +165,7 @@ impl<'a> Checker<'a> {
         if rule.http.is_empty() {
             return;
         }
-        if let Some(why) = self.non_http_reason(&rule.id.service) {
+        if let Some(reason) = self.non_http_reason(&rule.id.service) {
             let message = format!("{} has HTTP matches, but {why}", rule.id);
             self.error(file, rule.origin.line, message);
         }
@@ -173,7 +173,7 @@ impl<'a> Checker<'a> {
 
     /// Checks that a limit that inspects requests is for an HTTP service.
     fn limit(&mut self, file: usize, limit: &Limit) {
-        if let Some(why) =
+        if let Some(reason) =
             limit.needs_http().then(|| self.non_http_reason(&limit.id.service)).flatten()
         {
             let message = format!("{} inspects requests, but {why}", limit.id);
@@ -182,9 +182,9 @@ impl<'a> Checker<'a> {
     }
 
     /// `proxy_protocol` is for TCP services of the mesh, and all other options are for HTTP.
-    fn options(&mut self, file: usize, one: &ServiceOptions) {
-        let (name, not_http) = (&one.service, self.non_http_reason(&one.service));
-        for key in super::option_keys(&one.options) {
+    fn options(&mut self, file: usize, service_options: &ServiceOptions) {
+        let (name, not_http) = (&service_options.service, self.non_http_reason(&service_options.service));
+        for key in super::option_keys(&service_options.options) {
             let problem = match (key, &not_http) {
                 ("proxy_protocol" | "trusted_proxies", _) if self.externals.contains_key(name) => {
                     format!(
@@ -196,9 +196,9 @@ impl<'a> Checker<'a> {
                         .to_owned()
                 }
                 ("proxy_protocol", Some(_)) | (_, None) => continue,
-                (_, Some(why)) => why.clone(),
+                (_, Some(reason)) => reason.clone(),
             };
-            self.error(file, one.origin.line, format!("service.{name} has {key}, but {problem}"));
+            self.error(file, service_options.origin.line, format!("service.{name} has {key}, but {problem}"));
         }
     }
 
@@ -206,7 +206,7 @@ impl<'a> Checker<'a> {
     fn balance(&mut self, file: usize, policy: &ServicePolicy) {
         let key = policy.balance.by.key().filter(|key| key.needs_http());
         if key.is_some()
-            && let Some(why) = self.non_http_reason(&policy.service)
+            && let Some(reason) = self.non_http_reason(&policy.service)
         {
             let message = format!("service.{} balances by a header, but {why}", policy.service);
             self.error(file, policy.origin.line, message);
@@ -218,7 +218,7 @@ impl<'a> Checker<'a> {
     fn routes(&mut self, file: usize, policy: &'a ServicePolicy) {
         for route in &policy.routes {
             let RouteActions { answer, rewrite, headers, cors, mirror, fault } = &route.steering;
-            let for_http = [
+            let http_only_keys = [
                 ("a match", route.matches != RouteMatch::default()),
                 ("respond or redirect", answer.is_some()),
                 ("rewrite", rewrite.is_some()),
@@ -227,21 +227,21 @@ impl<'a> Checker<'a> {
                 ("mirror", mirror.is_some()),
                 ("fault (for TCP, set it on the service instead)", fault.is_some()),
             ];
-            let given = for_http.into_iter().filter(|(_, given)| *given);
-            if let Some(why) = self.non_http_reason(&policy.service) {
-                for (key, _) in given {
+            let is_set = http_only_keys.into_iter().filter(|(_, is_set)| *is_set);
+            if let Some(reason) = self.non_http_reason(&policy.service) {
+                for (key, _) in is_set {
                     let message =
                         format!("service.{} has a route with {key}, but {why}", policy.service);
                     self.error(file, route.origin.line, message);
                 }
             }
             self.targets(file, policy, route);
-            let is_readable = match &route.steering.answer {
+            let is_grpc_compatible = match &route.steering.answer {
                 Some(DirectResponse::Respond(answer)) => answer.as_grpc().is_some(),
                 Some(DirectResponse::Redirect(_)) => false,
                 None => route.steering.cors.is_none(),
             };
-            if !is_readable && policy.protocol == Some(Protocol::Grpc) {
+            if !is_grpc_compatible && policy.protocol == Some(Protocol::Grpc) {
                 let message = "gRPC clients cannot use redirect, cors or a respond without grpc, expected such as respond = { grpc = 5 }";
                 self.error(file, route.origin.line, message.to_owned());
             }
@@ -252,10 +252,10 @@ impl<'a> Checker<'a> {
     /// host's name.
     fn host(&mut self, file: usize, policy: &ServicePolicy) {
         let name = &policy.service;
-        let Some(at) = self.externals.get(name).copied() else { return };
+        let Some(origin) = self.externals.get(name).copied() else { return };
         for route in &policy.routes {
-            let stays = route.to.iter().any(|to| to.service.as_ref().is_none_or(|to| to == name));
-            if stays && route.steering.rewrite.as_ref().is_some_and(|to| to.host.is_some()) {
+            let targets_self = route.to.iter().any(|to| to.service.as_ref().is_none_or(|to| to == name));
+            if targets_self && route.steering.rewrite.as_ref().is_some_and(|to| to.host.is_some()) {
                 let message = format!(
                     "route has rewrite.host, but external.{name} ({at}) always uses the name of the host that it connects to: remove rewrite.host"
                 );
@@ -269,7 +269,7 @@ impl<'a> Checker<'a> {
     fn fault(&mut self, file: usize, policy: &ServicePolicy) {
         let abort = policy.fault.as_ref().and_then(|fault| fault.abort);
         let status = abort.is_some_and(|abort| abort.status.or(abort.grpc).is_some());
-        if status && let Some(why) = self.non_http_reason(&policy.service) {
+        if status && let Some(reason) = self.non_http_reason(&policy.service) {
             let message = format!("fault of service.{} has a status, but {why}", policy.service);
             self.error(file, policy.origin.line, message);
         }
@@ -279,7 +279,7 @@ impl<'a> Checker<'a> {
     /// service.
     fn patterns(&mut self, files: &[PolicyFile]) {
         let mut counts: BTreeMap<&ServiceName, usize> = BTreeMap::new();
-        for (at, file) in files.iter().enumerate() {
+        for (file_index, file) in files.iter().enumerate() {
             for object in &file.objects {
                 let count = counts.entry(object.service()).or_default();
                 let before = *count;
@@ -289,21 +289,21 @@ impl<'a> Checker<'a> {
                         "routes and rules of {} have more than {PATTERNS_PER_SERVICE_MAX} patterns",
                         object.service()
                     );
-                    self.error(at, object.origin().line, message);
+                    self.error(file_index, object.origin().line, message);
                 }
             }
         }
     }
 
     fn targets(&mut self, file: usize, policy: &'a ServicePolicy, route: &Route) {
-        let copies = route.steering.mirror.as_ref();
-        let copies = copies.map(|mirror| (&mirror.service, &mirror.subset, true));
+        let mirror_target = route.steering.mirror.as_ref();
+        let mirror_target = mirror_target.map(|mirror| (&mirror.service, &mirror.subset, true));
         let to = route.to.iter().map(|Target { service, subset, .. }| (service, subset, false));
-        for (service, subset, is_copy) in to.chain(copies) {
+        for (service, subset, is_mirror) in to.chain(mirror_target) {
             let line = route.origin.line;
             let to = service.as_ref().unwrap_or(&policy.service);
-            let stays = *to == policy.service && subset.is_none() && !is_copy;
-            if let Some(at) = self.externals.get(to).filter(|_| !stays) {
+            let targets_self = *to == policy.service && subset.is_none() && !is_mirror;
+            if let Some(origin) = self.externals.get(to).filter(|_| !targets_self) {
                 let message = format!(
                     "route sends requests to {to}, but external.{to} ({at}) is outside of the mesh, \
                      expected a service of the mesh"
@@ -316,7 +316,7 @@ impl<'a> Checker<'a> {
                 self.error(file, line, message);
             }
             if let Some(subset) = subset
-                && let Some(why) = self.missing_subset_reason(to, subset)
+                && let Some(reason) = self.missing_subset_reason(to, subset)
             {
                 self.error(
                     file,
@@ -331,7 +331,7 @@ impl<'a> Checker<'a> {
     /// both TCP.
     fn protocol_mismatch(&self, service: &ServiceName, to: &ServiceName) -> Option<String> {
         match (self.non_http_reason(service), self.non_http_reason(to)) {
-            (None, Some(why)) => Some(format!("route sends requests to {to}, but {why}")),
+            (None, Some(reason)) => Some(format!("route sends requests to {to}, but {why}")),
             (Some(_), None) => Some(format!(
                 "route sends TCP connections to {to}, which accepts only HTTP requests"
             )),
@@ -345,7 +345,7 @@ impl<'a> Checker<'a> {
         let Resilience { circuit, adaptive, .. } = &policy.resilience;
         let name = &policy.service;
         let fallback = circuit.as_ref().and_then(|circuit| circuit.fallback.as_ref());
-        let for_http = [
+        let http_only_keys = [
             ("concurrency = \"adaptive\"", *adaptive),
             ("trace", policy.trace.is_some()),
             (
@@ -354,16 +354,16 @@ impl<'a> Checker<'a> {
             ),
         ];
         let line = policy.origin.line;
-        let opaque = self.non_http_reason(name);
-        let for_http = for_http.into_iter().chain(policy.resilience.http_only_keys());
-        for (key, _) in for_http.filter(|(_, given)| *given) {
-            if let Some(why) = &opaque {
+        let non_http_reason = self.non_http_reason(name);
+        let http_only_keys = http_only_keys.into_iter().chain(policy.resilience.http_only_keys());
+        for (key, _) in http_only_keys.filter(|(_, is_set)| *is_set) {
+            if let Some(reason) = &non_http_reason {
                 self.error(file, line, format!("service.{name} has {key}, but {why}"));
             }
         }
-        let is_opaque = |answer: &Respond| answer.as_grpc().is_none();
+        let is_plain_http = |answer: &Respond| answer.as_grpc().is_none();
         if policy.protocol == Some(Protocol::Grpc)
-            && matches!(fallback, Some(Fallback::Answer(answer)) if is_opaque(answer))
+            && matches!(fallback, Some(Fallback::Answer(answer)) if is_plain_http(answer))
         {
             let message = format!(
                 "service.{name} falls back to an HTTP response, which gRPC clients cannot read, expected fallback = {{ grpc = 14 }} or {{ service = \"...\" }}"
@@ -371,13 +371,13 @@ impl<'a> Checker<'a> {
             self.error(file, line, message);
         }
         let Some(Fallback::Service(other)) = fallback else { return };
-        let problem = match (&opaque, self.non_http_reason(other)) {
+        let problem = match (&non_http_reason, self.non_http_reason(other)) {
             _ if other == name => Some("that is the service itself".to_owned()),
-            (None, Some(why)) => Some(why),
-            (Some(why), None) => Some(format!("that speaks HTTP, and {why}")),
+            (None, Some(reason)) => Some(reason),
+            (Some(reason), None) => Some(format!("that speaks HTTP, and {why}")),
             (None, None) | (Some(_), Some(_)) => None,
         };
-        if let Some(why) = problem {
+        if let Some(reason) = problem {
             self.error(file, line, format!("service.{name} falls back to {other}, but {why}"));
         }
     }

@@ -13,53 +13,53 @@ const PATH_ALLOWS_MAX: usize = 300;
 
 /// Parses the options of a service. The `%2F` and `;` entries of `path_allows` are returned
 /// separately, because `ServicePolicy` stores them.
-pub(super) fn read(walk: &mut TomlReader<'_>, table: &Table<'_, '_>) -> (Spellings, ProxyOptions) {
+pub(super) fn read(reader: &mut TomlReader<'_>, table: &Table<'_, '_>) -> (Spellings, ProxyOptions) {
     let (mut spellings, mut options) = (Spellings::NONE, ProxyOptions::default());
     if let Some(value) = table.get("path_allows") {
-        path_allows(walk, value, &mut spellings, &mut options);
+        path_allows(reader, value, &mut spellings, &mut options);
     }
     if let Some(value) = table.get("trusted_proxies") {
-        options.trusted_proxies = sources_of(walk, "trusted_proxies", value);
+        options.trusted_proxies = sources_of(reader, "trusted_proxies", value);
     }
     if let Some(value) = table.get("upgrades") {
-        options.upgrades = upgrades(walk, value);
+        options.upgrades = upgrades(reader, value);
     }
-    options.preserve_header_case = flag(walk, table, "preserve_header_case");
-    options.proxy_protocol = flag(walk, table, "proxy_protocol");
-    options.max_header_kib = table.get("max_header_size").and_then(|size| header_kib(walk, size));
+    options.preserve_header_case = flag(reader, table, "preserve_header_case");
+    options.proxy_protocol = flag(reader, table, "proxy_protocol");
+    options.max_header_kib = table.get("max_header_size").and_then(|size| header_kib(reader, size));
     options.max_concurrent_streams = table.get("max_concurrent_streams").and_then(|value| {
         let range = ProxyOptions::STREAMS_MIN..=ProxyOptions::STREAMS_MAX;
-        walk.integer("max_concurrent_streams", value, range)
+        reader.integer("max_concurrent_streams", value, range)
     });
     (spellings, options)
 }
 
-fn flag(walk: &mut TomlReader<'_>, table: &Table<'_, '_>, key: &str) -> bool {
+fn flag(reader: &mut TomlReader<'_>, table: &Table<'_, '_>, key: &str) -> bool {
     let Some(value) = table.get(key) else { return false };
-    value.get_ref().as_bool().or_else(|| walk.mismatch(key, value, "true or false")) == Some(true)
+    value.get_ref().as_bool().or_else(|| reader.mismatch(key, value, "true or false")) == Some(true)
 }
 
-fn header_kib(walk: &mut TomlReader<'_>, value: &Value<'_>) -> Option<u32> {
+fn header_kib(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Option<u32> {
     let (min, max) = (ProxyOptions::HEADER_KIB_MIN, ProxyOptions::HEADER_KIB_MAX);
     let number = value.get_ref().as_str().and_then(|text| text.strip_suffix("KiB")?.parse().ok());
     number.filter(|kib| (min..=max).contains(kib)).or_else(|| {
-        walk.mismatch("max_header_size", value, &format!("\"{min}KiB\" to \"{max}KiB\""))
+        reader.mismatch("max_header_size", value, &format!("\"{min}KiB\" to \"{max}KiB\""))
     })
 }
 
-fn upgrades(walk: &mut TomlReader<'_>, value: &Value<'_>) -> Vec<String> {
+fn upgrades(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Vec<String> {
     let expected = "a list of protocols such as [\"tcp\", \"SPDY/3.1\"]";
-    let items = walk.array("upgrades", value, expected, UPGRADES_MAX).unwrap_or_default();
-    let protocol = |item: &Value<'_>| match walk.string("upgrades", item, expected)? {
+    let items = reader.array("upgrades", value, expected, UPGRADES_MAX).unwrap_or_default();
+    let protocol = |item: &Value<'_>| match reader.string("upgrades", item, expected)? {
         text if !is_upgrade_protocol(text) || text.len() > UPGRADE_BYTES_MAX => {
-            walk.mismatch("upgrades", item, expected)
+            reader.mismatch("upgrades", item, expected)
         }
         text if is_http_upgrade(text) => {
             let message = format!(
                 "upgrades has {text:?}, whose requests would bypass the rules of the service: \
                  remove it, and set protocol = \"http2\" or \"tcp\" if the application needs it"
             );
-            walk.error(item.span(), message);
+            reader.error(item.span(), message);
             None
         }
         text => Some(text.to_owned()),
@@ -68,11 +68,11 @@ fn upgrades(walk: &mut TomlReader<'_>, value: &Value<'_>) -> Vec<String> {
 }
 
 fn path_allows(
-    walk: &mut TomlReader<'_>, value: &Value<'_>, spellings: &mut Spellings,
+    reader: &mut TomlReader<'_>, value: &Value<'_>, spellings: &mut Spellings,
     options: &mut ProxyOptions,
 ) {
     let expected = "a list of \";\" and of escapes such as \"%2F\"";
-    for item in walk.array("path_allows", value, expected, PATH_ALLOWS_MAX).unwrap_or_default() {
+    for item in reader.array("path_allows", value, expected, PATH_ALLOWS_MAX).unwrap_or_default() {
         let text = item.get_ref().as_str().unwrap_or_default();
         let digits = text.strip_prefix('%').filter(|digits| {
             digits.len() == 2 && digits.bytes().all(|digit| digit.is_ascii_hexdigit())
@@ -84,11 +84,11 @@ fn path_allows(
                     "path_allows has {text:?}, a control character, which is never allowed where \
                      policy matches paths: remove it"
                 );
-                walk.error(item.span(), message);
+                reader.error(item.span(), message);
             }
             Some(byte) => drop(options.path_escapes.insert(byte)),
             None if text == ";" => spellings.semicolon = true,
-            None => drop(walk.mismatch::<()>("path_allows", item, expected)),
+            None => drop(reader.mismatch::<()>("path_allows", item, expected)),
         }
     }
 }

@@ -23,10 +23,10 @@ pub fn print(objects: &[PolicyObject]) -> String {
         match object {
             PolicyObject::Service(policy) => {
                 // Its options are keys of the same table.
-                let is_own = |next: &&PolicyObject| matches!(next, PolicyObject::Options(one) if one.service == policy.service);
-                match objects.next_if(is_own) {
-                    Some(PolicyObject::Options(own)) => {
-                        print_service(&mut out, policy, &own.options)
+                let is_own_options = |next: &&PolicyObject| matches!(next, PolicyObject::Options(one) if one.service == policy.service);
+                match objects.next_if(is_own_options) {
+                    Some(PolicyObject::Options(service_options)) => {
+                        print_service(&mut out, policy, &service_options.options)
                     }
                     Some(_) | None => print_service(&mut out, policy, &ProxyOptions::DEFAULT),
                 }
@@ -60,7 +60,7 @@ fn print_service(out: &mut String, policy: &ServicePolicy, options: &ProxyOption
     let balance = Some(&policy.balance).filter(|balance| **balance != Balance::USUAL);
     pair(out, "balance", balance.map(ToString::to_string));
     pair(out, "fault", policy.fault.as_ref().map(print_fault));
-    pair(out, "trace", policy.trace.map(|share| string(&format!("{share}%"))));
+    pair(out, "trace", policy.trace.map(|percent| string(&format!("{share}%"))));
     print_options(out, policy.path_allows, options);
     resilience::lines(&policy.resilience).iter().for_each(|text| line(out, text));
     for (subset, body) in &policy.subsets {
@@ -118,8 +118,8 @@ pub(super) fn print_limit(out: &mut String, limit: &Limit) {
         LimitScope::Host => {}
         LimitScope::Mesh(on_loss) => {
             pair(out, "scope", Some(string("mesh")));
-            let other = on_loss != OnLoss::default();
-            pair(out, "on_loss", other.then(|| string(on_loss.as_str())));
+            let is_custom = on_loss != OnLoss::default();
+            pair(out, "on_loss", is_custom.then(|| string(on_loss.as_str())));
         }
     }
     let key = limit.key.iter().map(|key| string(&key.to_string()));
@@ -147,7 +147,7 @@ pub fn print_route_match(matches: &RouteMatch) -> String {
     let RouteMatch { path, methods, headers, query, from } = matches;
     let mut pairs = match_pairs(methods, path, headers);
     if !query.is_empty() {
-        let query = query.iter().map(|wanted| (&wanted.name, print_value(&wanted.value)));
+        let query = query.iter().map(|matcher| (&matcher.name, print_value(&matcher.value)));
         pairs.push(("query", inline(query)));
     }
     if !from.is_empty() {

@@ -11,9 +11,9 @@ use crate::tomltext::{Keys, Table, TomlReader, Value, format_duration, inline, l
 
 const RETRY: Keys = Keys {
     known: &["attempts", "on", "backoff", "max_backoff", "budget", "unsafe_methods", "replay"],
-    later: &["methods"],
+    reserved: &["methods"],
 };
-const HEDGE: Keys = Keys { known: &["after", "max"], later: &[] };
+const HEDGE: Keys = Keys { known: &["after", "max"], reserved: &[] };
 const OUTLIER: Keys = Keys {
     known: &[
         "consecutive_5xx",
@@ -26,7 +26,7 @@ const OUTLIER: Keys = Keys {
         "max_eject",
         "max_ejected",
     ],
-    later: &[],
+    reserved: &[],
 };
 const CIRCUIT: Keys = Keys {
     known: &[
@@ -39,34 +39,34 @@ const CIRCUIT: Keys = Keys {
         "probes",
         "fallback",
     ],
-    later: &[],
+    reserved: &[],
 };
 const FALLBACK: Keys =
-    Keys { known: &["status", "body", "grpc", "message", "headers", "service"], later: &[] };
+    Keys { known: &["status", "body", "grpc", "message", "headers", "service"], reserved: &[] };
 
 /// The upper limit for request counts, which is more than one agent can handle.
 const CALLS_MAX: u32 = 1_000_000;
 
 /// Parses the resilience keys of a service.
-pub(super) fn read_for_service(walk: &mut TomlReader<'_>, table: &Table<'_, '_>) -> Resilience {
+pub(super) fn read_for_service(reader: &mut TomlReader<'_>, table: &Table<'_, '_>) -> Resilience {
     let adaptive = [("adaptive", true), ("fixed", false)];
-    let adaptive = table.get("concurrency").and_then(|v| walk.choice("concurrency", v, &adaptive));
+    let adaptive = table.get("concurrency").and_then(|v| reader.choice("concurrency", v, &adaptive));
     Resilience {
-        outlier: table.get("outlier").and_then(|value| outlier(walk, value)).map(Box::new),
-        circuit: table.get("circuit").and_then(|value| circuit(walk, value)).map(Box::new),
+        outlier: table.get("outlier").and_then(|value| outlier(reader, value)).map(Box::new),
+        circuit: table.get("circuit").and_then(|value| circuit(reader, value)).map(Box::new),
         adaptive: adaptive.unwrap_or_default(),
-        ..read_for_route(walk, table)
+        ..read_for_route(reader, table)
     }
 }
 
 /// Parses the resilience keys that a route may also have.
-pub(super) fn read_for_route(walk: &mut TomlReader<'_>, table: &Table<'_, '_>) -> Resilience {
+pub(super) fn read_for_route(reader: &mut TomlReader<'_>, table: &Table<'_, '_>) -> Resilience {
     Resilience {
-        per_try_timeout_ms: timeout(walk, table, "per_try_timeout", TIMEOUT_MS_MAX),
-        idle_timeout_ms: timeout(walk, table, "idle_timeout", STREAM_TIMEOUT_MS_MAX),
-        stream_timeout_ms: timeout(walk, table, "stream_timeout", STREAM_TIMEOUT_MS_MAX),
-        retry: table.get("retry").and_then(|value| retry(walk, value)).map(Box::new),
-        hedge: table.get("hedge").and_then(|value| hedge(walk, value)),
+        per_try_timeout_ms: timeout(reader, table, "per_try_timeout", TIMEOUT_MS_MAX),
+        idle_timeout_ms: timeout(reader, table, "idle_timeout", STREAM_TIMEOUT_MS_MAX),
+        stream_timeout_ms: timeout(reader, table, "stream_timeout", STREAM_TIMEOUT_MS_MAX),
+        retry: table.get("retry").and_then(|value| retry(reader, value)).map(Box::new),
+        hedge: table.get("hedge").and_then(|value| hedge(reader, value)),
         ..Resilience::default()
     }
 }
@@ -91,50 +91,50 @@ pub fn lines(resilience: &Resilience) -> Vec<String> {
     line("idle_timeout", idle_timeout_ms.map(duration));
     line("stream_timeout", stream_timeout_ms.map(duration));
     line("retry", retry.as_deref().map(print_retry));
-    let after =
+    let hedge_pairs =
         |hedge: &Hedge| [("after", duration(hedge.after_ms)), ("max", hedge.max.to_string())];
-    line("hedge", hedge.as_ref().map(|hedge| inline(after(hedge))));
+    line("hedge", hedge.as_ref().map(|hedge| inline(hedge_pairs(hedge))));
     line("outlier", outlier.as_deref().map(print_outlier));
     line("circuit", circuit.as_deref().map(print_circuit));
     line("concurrency", adaptive.then(|| string("adaptive")));
     lines
 }
 
-fn retry(walk: &mut TomlReader<'_>, value: &Value<'_>) -> Option<Retry> {
-    let table = walk.table("retry", value, "a table such as { attempts = 2, on = [\"503\"] }")?;
-    walk.keys(&table, &RETRY);
-    let usual = Retry::default();
-    let mut on = table.get("on").map(|value| conditions(walk, value)).unwrap_or_default();
+fn retry(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Option<Retry> {
+    let table = reader.table("retry", value, "a table such as { attempts = 2, on = [\"503\"] }")?;
+    reader.keys(&table, &RETRY);
+    let defaults = Retry::default();
+    let mut on = table.get("on").map(|value| conditions(reader, value)).unwrap_or_default();
     // A request that never reached the application is always safe to retry.
     on.insert(RetryOn::Connect);
-    let mut read = DefaultingReader { walk, table: &table };
-    let backoff_ms = read.time("backoff", usual.backoff_ms);
+    let mut read = DefaultingReader { reader, table: &table };
+    let backoff_ms = read.time("backoff", defaults.backoff_ms);
     let retry = Retry {
-        attempts: read.number("attempts", 0..=RETRIES_MAX, usual.attempts),
+        attempts: read.number("attempts", 0..=RETRIES_MAX, defaults.attempts),
         on,
         backoff_ms,
         // The default maximum never lowers an explicit backoff.
-        max_backoff_ms: read.time("max_backoff", usual.max_backoff_ms.max(backoff_ms)),
-        budget_percent: read.percent("budget", usual.budget_percent),
+        max_backoff_ms: read.time("max_backoff", defaults.max_backoff_ms.max(backoff_ms)),
+        budget_percent: read.percent("budget", defaults.budget_percent),
         unsafe_methods: read.flag("unsafe_methods"),
-        replay_kib: read.kib("replay", 0..=REPLAY_KIB_MAX, usual.replay_kib),
+        replay_kib: read.kib("replay", 0..=REPLAY_KIB_MAX, defaults.replay_kib),
     };
     let grpc = |on: &RetryOn| matches!(on, RetryOn::Grpc(_));
     if !retry.unsafe_methods && retry.on.iter().any(grpc) {
         let message = "retry.on has a gRPC status, but gRPC calls are always POST: also set unsafe_methods = true";
-        walk.error(value.span(), message.to_owned());
+        reader.error(value.span(), message.to_owned());
     }
     Some(retry)
 }
 
-fn conditions(walk: &mut TomlReader<'_>, value: &Value<'_>) -> BTreeSet<RetryOn> {
+fn conditions(reader: &mut TomlReader<'_>, value: &Value<'_>) -> BTreeSet<RetryOn> {
     let expected = "a list such as [\"reset\", \"503\"]";
-    let items = walk.array("on", value, expected, MATCH_PARTS_MAX).unwrap_or_default();
-    items.iter().filter_map(|item| condition(walk, item)).collect()
+    let items = reader.array("on", value, expected, MATCH_PARTS_MAX).unwrap_or_default();
+    items.iter().filter_map(|item| condition(reader, item)).collect()
 }
 
-fn condition(walk: &mut TomlReader<'_>, value: &Value<'_>) -> Option<RetryOn> {
-    let text = walk.string("on", value, "a string such as \"reset\" or \"503\"")?;
+fn condition(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Option<RetryOn> {
+    let text = reader.string("on", value, "a string such as \"reset\" or \"503\"")?;
     if let Ok(status @ 400..=599) = text.parse() {
         return Some(RetryOn::Status(status));
     }
@@ -145,114 +145,114 @@ fn condition(walk: &mut TomlReader<'_>, value: &Value<'_>) -> Option<RetryOn> {
     }
     let names: Vec<&str> = RetryOn::NAMED.iter().map(|(name, _)| *name).collect();
     let expected = format!("a status from 400 to 599, or one of {}", names.join(", "));
-    walk.mismatch("on", value, &expected)
+    reader.mismatch("on", value, &expected)
 }
 
-fn hedge(walk: &mut TomlReader<'_>, value: &Value<'_>) -> Option<Hedge> {
-    let table = walk.table("hedge", value, "a table such as { after = \"50ms\" }")?;
-    walk.keys(&table, &HEDGE);
+fn hedge(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Option<Hedge> {
+    let table = reader.table("hedge", value, "a table such as { after = \"50ms\" }")?;
+    reader.keys(&table, &HEDGE);
     if table.get("after").is_none() {
-        walk.missing(value.span(), "hedge has no after, expected such as \"50ms\"".to_owned());
+        reader.missing(value.span(), "hedge has no after, expected such as \"50ms\"".to_owned());
     }
-    let after_ms = timeout(walk, &table, "after", TIMEOUT_MS_MAX)?;
-    let max = DefaultingReader { walk, table: &table }.number("max", 1..=HEDGES_MAX, 1);
+    let after_ms = timeout(reader, &table, "after", TIMEOUT_MS_MAX)?;
+    let max = DefaultingReader { reader, table: &table }.number("max", 1..=HEDGES_MAX, 1);
     Some(Hedge { after_ms, max })
 }
 
-fn outlier(walk: &mut TomlReader<'_>, value: &Value<'_>) -> Option<Outlier> {
-    let table = walk.table("outlier", value, "a table such as { consecutive_5xx = 5 }")?;
-    walk.keys(&table, &OUTLIER);
-    let usual = Outlier::default();
-    let mut read = DefaultingReader { walk, table: &table };
-    let eject_ms = read.time("eject", usual.eject_ms);
+fn outlier(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Option<Outlier> {
+    let table = reader.table("outlier", value, "a table such as { consecutive_5xx = 5 }")?;
+    reader.keys(&table, &OUTLIER);
+    let defaults = Outlier::default();
+    let mut read = DefaultingReader { reader, table: &table };
+    let eject_ms = read.time("eject", defaults.eject_ms);
     Some(Outlier {
-        consecutive_5xx: read.number("consecutive_5xx", 0..=CALLS_MAX, usual.consecutive_5xx),
+        consecutive_5xx: read.number("consecutive_5xx", 0..=CALLS_MAX, defaults.consecutive_5xx),
         consecutive_gateway: read.number(
             "consecutive_gateway",
             0..=CALLS_MAX,
-            usual.consecutive_gateway,
+            defaults.consecutive_gateway,
         ),
-        consecutive_local: read.number("consecutive_local", 0..=CALLS_MAX, usual.consecutive_local),
-        success_percent: read.percent("success_rate", usual.success_percent),
-        success_calls: read.number("success_calls", 1..=CALLS_MAX, usual.success_calls),
-        interval_ms: read.time("interval", usual.interval_ms),
+        consecutive_local: read.number("consecutive_local", 0..=CALLS_MAX, defaults.consecutive_local),
+        success_percent: read.percent("success_rate", defaults.success_percent),
+        success_calls: read.number("success_calls", 1..=CALLS_MAX, defaults.success_calls),
+        interval_ms: read.time("interval", defaults.interval_ms),
         eject_ms,
-        max_eject_ms: read.time("max_eject", usual.max_eject_ms.max(eject_ms)),
-        max_ejected_percent: read.percent("max_ejected", usual.max_ejected_percent),
+        max_eject_ms: read.time("max_eject", defaults.max_eject_ms.max(eject_ms)),
+        max_ejected_percent: read.percent("max_ejected", defaults.max_ejected_percent),
     })
 }
 
-fn circuit(walk: &mut TomlReader<'_>, value: &Value<'_>) -> Option<Circuit> {
-    let table = walk.table("circuit", value, "a table such as { max_requests = 512 }")?;
-    walk.keys(&table, &CIRCUIT);
-    let usual = Circuit::default();
-    let fallback = table.get("fallback").and_then(|value| fallback(walk, value));
-    let mut read = DefaultingReader { walk, table: &table };
+fn circuit(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Option<Circuit> {
+    let table = reader.table("circuit", value, "a table such as { max_requests = 512 }")?;
+    reader.keys(&table, &CIRCUIT);
+    let defaults = Circuit::default();
+    let fallback = table.get("fallback").and_then(|value| fallback(reader, value));
+    let mut read = DefaultingReader { reader, table: &table };
     Some(Circuit {
-        max_requests: read.number("max_requests", 1..=CALLS_MAX, usual.max_requests),
-        max_pending: read.number("max_pending", 0..=CALLS_MAX, usual.max_pending),
-        max_connections: read.number("max_connections", 1..=CALLS_MAX, usual.max_connections),
-        open_percent: read.percent("open_at", usual.open_percent),
-        open_calls: read.number("open_calls", 1..=CALLS_MAX, usual.open_calls),
-        open_ms: read.time("open_for", usual.open_ms),
-        probes: read.number("probes", 1..=CALLS_MAX, usual.probes),
+        max_requests: read.number("max_requests", 1..=CALLS_MAX, defaults.max_requests),
+        max_pending: read.number("max_pending", 0..=CALLS_MAX, defaults.max_pending),
+        max_connections: read.number("max_connections", 1..=CALLS_MAX, defaults.max_connections),
+        open_percent: read.percent("open_at", defaults.open_percent),
+        open_calls: read.number("open_calls", 1..=CALLS_MAX, defaults.open_calls),
+        open_ms: read.time("open_for", defaults.open_ms),
+        probes: read.number("probes", 1..=CALLS_MAX, defaults.probes),
         fallback,
     })
 }
 
-fn fallback(walk: &mut TomlReader<'_>, value: &Value<'_>) -> Option<Fallback> {
+fn fallback(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Option<Fallback> {
     let expected = "a table such as { status = 503, body = \"busy\" } or { service = \"archive\" }";
-    let table = walk.table("fallback", value, expected)?;
-    walk.keys(&table, &FALLBACK);
+    let table = reader.table("fallback", value, expected)?;
+    reader.keys(&table, &FALLBACK);
     if let Some(service) = table.get("service") {
         if table.entries.len() > 1 {
             let message = "fallback has both a service and a fixed response, expected one of them";
-            walk.error(value.span(), message.to_owned());
+            reader.error(value.span(), message.to_owned());
         }
-        return walk.parsed("service", service, "a service's name").map(Fallback::Service);
+        return reader.parsed("service", service, "a service's name").map(Fallback::Service);
     }
-    Some(Fallback::Answer(direct_response::read(walk, &table)))
+    Some(Fallback::Answer(direct_response::read(reader, &table)))
 }
 
 /// Parses optional keys of one table, falling back to defaults.
 struct DefaultingReader<'w, 'x, 'a, 't> {
-    walk: &'w mut TomlReader<'x>,
+    reader: &'w mut TomlReader<'x>,
     table: &'a Table<'a, 't>,
 }
 
 impl DefaultingReader<'_, '_, '_, '_> {
-    fn number(&mut self, key: &str, range: RangeInclusive<u32>, usual: u32) -> u32 {
-        let value = self.table.get(key).and_then(|value| self.walk.integer(key, value, range));
-        value.unwrap_or(usual)
+    fn number(&mut self, key: &str, range: RangeInclusive<u32>, default: u32) -> u32 {
+        let value = self.table.get(key).and_then(|value| self.reader.integer(key, value, range));
+        value.unwrap_or(default)
     }
 
-    fn time(&mut self, key: &str, usual: u64) -> u64 {
-        timeout(self.walk, self.table, key, TIMEOUT_MS_MAX).unwrap_or(usual)
+    fn time(&mut self, key: &str, default: u64) -> u64 {
+        timeout(self.reader, self.table, key, TIMEOUT_MS_MAX).unwrap_or(default)
     }
 
-    fn percent(&mut self, key: &str, usual: u32) -> u32 {
-        self.with_unit(key, "%", 0..=100, usual)
+    fn percent(&mut self, key: &str, default: u32) -> u32 {
+        self.with_unit(key, "%", 0..=100, default)
     }
 
-    fn kib(&mut self, key: &str, range: RangeInclusive<u32>, usual: u32) -> u32 {
-        self.with_unit(key, "KiB", range, usual)
+    fn kib(&mut self, key: &str, range: RangeInclusive<u32>, default: u32) -> u32 {
+        self.with_unit(key, "KiB", range, default)
     }
 
     fn flag(&mut self, key: &str) -> bool {
         let Some(value) = self.table.get(key) else { return false };
         let flag = value.get_ref().as_bool();
-        flag.or_else(|| self.walk.mismatch(key, value, "true or false")).unwrap_or_default()
+        flag.or_else(|| self.reader.mismatch(key, value, "true or false")).unwrap_or_default()
     }
 
     /// Parses a number with a unit, such as `20%`.
-    fn with_unit(&mut self, key: &str, unit: &str, range: RangeInclusive<u32>, usual: u32) -> u32 {
-        let Some(value) = self.table.get(key) else { return usual };
+    fn with_unit(&mut self, key: &str, unit: &str, range: RangeInclusive<u32>, default: u32) -> u32 {
+        let Some(value) = self.table.get(key) else { return default };
         let expected = format!("\"{}{unit}\" to \"{}{unit}\"", range.start(), range.end());
-        let Some(text) = self.walk.string(key, value, &expected) else { return usual };
+        let Some(text) = self.reader.string(key, value, &expected) else { return default };
         let digits = text.strip_suffix(unit).filter(|d| d.bytes().all(|b| b.is_ascii_digit()));
         match digits.and_then(|digits| digits.parse().ok()) {
             Some(number) if range.contains(&number) => number,
-            Some(_) | None => self.walk.mismatch(key, value, &expected).unwrap_or(usual),
+            Some(_) | None => self.reader.mismatch(key, value, &expected).unwrap_or(default),
         }
     }
 }

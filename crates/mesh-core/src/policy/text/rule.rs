@@ -11,69 +11,69 @@ use crate::tomltext::{Keys, Table, TomlReader, Value};
 
 const RULE: Keys = Keys {
     known: &["name", "from", "http", "mode"],
-    later: &["claims", "expires", "grpc", "unless", "when"],
+    reserved: &["claims", "expires", "grpc", "unless", "when"],
 };
 const MODES: [(&str, Mode); 2] = [("enforce", Mode::Enforce), ("audit", Mode::Audit)];
 const FROM: &str = "at least one caller such as \"web\", \"web@dc2\", \"node:web-7\" or \"*\"";
 
 /// Parses the tables under `allow` or `deny`.
 pub(super) fn rules(
-    walk: &mut TomlReader<'_>, key: &str, value: &Value<'_>, found: &mut Vec<PositionedObject>,
+    reader: &mut TomlReader<'_>, key: &str, value: &Value<'_>, objects: &mut Vec<PositionedObject>,
 ) {
     let kind = if key == RuleKind::Deny.as_str() { RuleKind::Deny } else { RuleKind::Allow };
     let expected = format!("rules for each service, each written [[{key}.NAME]]");
-    let Some(services) = walk.table(key, value, &expected) else { return };
+    let Some(services) = reader.table(key, value, &expected) else { return };
     for (name, span, value) in services.iter() {
-        let what = format!("{key}.{name}");
+        let table_name = format!("{key}.{name}");
         let expected = format!("rules, each written [[{what}]]");
-        let items = walk.array(&what, value, &expected, RULES_PER_SERVICE_MAX);
-        let service: Option<ServiceName> = walk.accept(span, name.parse());
+        let items = reader.array(&table_name, value, &expected, RULES_PER_SERVICE_MAX);
+        let service: Option<ServiceName> = reader.accept(span, name.parse());
         for item in items.unwrap_or_default() {
-            let Some(table) = walk.table(&what, item, &expected) else { continue };
-            let rule = rule(walk, &what, &table, kind, service.clone());
-            found.extend(rule.map(|rule| (table.span.start, PolicyObject::Rule(rule))));
+            let Some(table) = reader.table(&table_name, item, &expected) else { continue };
+            let rule = rule(reader, &table_name, &table, kind, service.clone());
+            objects.extend(rule.map(|rule| (table.span.start, PolicyObject::Rule(rule))));
         }
     }
 }
 
 fn rule(
-    walk: &mut TomlReader<'_>, what: &str, table: &Table<'_, '_>, kind: RuleKind,
+    reader: &mut TomlReader<'_>, table_name: &str, table: &Table<'_, '_>, kind: RuleKind,
     service: Option<ServiceName>,
 ) -> Option<Rule> {
-    walk.keys(table, &RULE);
-    let given = table.get("name");
-    let name = given.and_then(|v| walk.parsed::<RuleName>("name", v, "a name such as \"readers\""));
+    reader.keys(table, &RULE);
+    let name_value = table.get("name");
+    let name = name_value.and_then(|v| reader.parsed::<RuleName>("name", v, "a name such as \"readers\""));
     let from = match table.get("from") {
-        Some(value) => sources(walk, value),
+        Some(value) => sources(reader, value),
         None => {
-            walk.missing(table.span.clone(), format!("{what} has no from, expected {FROM}"));
+            reader.missing(table.span.clone(), format!("{what} has no from, expected {FROM}"));
             Vec::new()
         }
     };
-    let http = table.get("http").map(|value| http(walk, value)).unwrap_or_default();
-    let mode = table.get("mode").and_then(|v| walk.choice("mode", v, &MODES)).unwrap_or_default();
-    let named = given.is_some();
+    let http = table.get("http").map(|value| http(reader, value)).unwrap_or_default();
+    let mode = table.get("mode").and_then(|v| reader.choice("mode", v, &MODES)).unwrap_or_default();
+    let named = name_value.is_some();
     let id = RuleId { kind, service: service?, name: name.unwrap_or_else(placeholder_name) };
-    let mut rule = Rule { id, named, from, http, mode, origin: walk.origin(&table.span) };
+    let mut rule = Rule { id, named, from, http, mode, origin: reader.origin(&table.span) };
     if !named {
         rule.id.name = content_name(&rule);
     }
     Some(rule)
 }
 
-pub(super) fn sources(walk: &mut TomlReader<'_>, value: &Value<'_>) -> Vec<Source> {
-    sources_of(walk, "from", value)
+pub(super) fn sources(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Vec<Source> {
+    sources_of(reader, "from", value)
 }
 
 /// Parses the list of callers under `key`.
-pub(super) fn sources_of(walk: &mut TomlReader<'_>, key: &str, value: &Value<'_>) -> Vec<Source> {
-    let Some(items) = walk.array(key, value, FROM, SOURCES_PER_RULE_MAX) else {
+pub(super) fn sources_of(reader: &mut TomlReader<'_>, key: &str, value: &Value<'_>) -> Vec<Source> {
+    let Some(items) = reader.array(key, value, FROM, SOURCES_PER_RULE_MAX) else {
         return Vec::new();
     };
     let mut sources = Vec::with_capacity(items.len());
     for item in items {
-        if let Some(text) = walk.string("caller", item, FROM) {
-            sources.extend(walk.accept(item.span(), source(text)));
+        if let Some(text) = reader.string("caller", item, FROM) {
+            sources.extend(reader.accept(item.span(), source(text)));
         }
     }
     sources
@@ -106,17 +106,17 @@ fn source(text: &str) -> Result<Source, String> {
     Ok(Source::Service { service: service.parse().map_err(to_text)?, dc })
 }
 
-fn to_text(why: impl std::fmt::Display) -> String {
-    why.to_string()
+fn to_text(error: impl std::fmt::Display) -> String {
+    error.to_string()
 }
 
 /// Parses the `http` list of matches.
-pub(super) fn http(walk: &mut TomlReader<'_>, value: &Value<'_>) -> Vec<HttpMatch> {
+pub(super) fn http(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Vec<HttpMatch> {
     let expected = "a list such as [{ methods = [\"GET\"] }]; leave the key out for any request";
-    let Some(items) = walk.array("http", value, expected, HTTP_MATCHES_PER_RULE_MAX) else {
+    let Some(items) = reader.array("http", value, expected, HTTP_MATCHES_PER_RULE_MAX) else {
         return Vec::new();
     };
-    items.iter().filter_map(|item| read_match(walk, "http match", item)).collect()
+    items.iter().filter_map(|item| read_match(reader, "http match", item)).collect()
 }
 
 /// Returns the generated name of an unnamed rule: `h-` and eight hex digits of a hash of its
@@ -127,9 +127,9 @@ pub(super) fn http(walk: &mut TomlReader<'_>, value: &Value<'_>) -> Vec<HttpMatc
 pub fn content_name(rule: &Rule) -> RuleName {
     let mut rule = Rule { named: false, ..rule.clone() };
     sort(&mut rule.from);
-    for part in &mut rule.http {
-        sort(&mut part.methods);
-        sort(&mut part.headers);
+    for matcher in &mut rule.http {
+        sort(&mut matcher.methods);
+        sort(&mut matcher.headers);
     }
     sort(&mut rule.http);
     let mut text = String::new();

@@ -43,9 +43,9 @@ const SERVICE: Keys = Keys {
         "max_header_size",
         "max_concurrent_streams",
     ],
-    later: &["limit", "limits", "mirror", "shed"],
+    reserved: &["limit", "limits", "mirror", "shed"],
 };
-const SUBSET: Keys = Keys { known: &["meta"], later: &["balance", "circuit", "timeout"] };
+const SUBSET: Keys = Keys { known: &["meta"], reserved: &["balance", "circuit", "timeout"] };
 const ROUTE: Keys = Keys {
     known: &[
         "match",
@@ -64,9 +64,9 @@ const ROUTE: Keys = Keys {
         "mirror",
         "fault",
     ],
-    later: &["circuit"],
+    reserved: &["circuit"],
 };
-const TARGET: Keys = Keys { known: &["subset", "service", "weight"], later: &["headers"] };
+const TARGET: Keys = Keys { known: &["subset", "service", "weight"], reserved: &["headers"] };
 
 const PROTOCOLS: [(&str, Protocol); 4] = [
     ("tcp", Protocol::Tcp),
@@ -85,39 +85,39 @@ const WEIGHT_MAX: u32 = 1_000_000;
 
 /// Parses the tables under `service`.
 pub(super) fn services(
-    walk: &mut TomlReader<'_>, value: &Value<'_>, found: &mut Vec<PositionedObject>,
+    reader: &mut TomlReader<'_>, value: &Value<'_>, objects: &mut Vec<PositionedObject>,
 ) {
     let expected = "a table for each service, written [service.NAME]";
-    let Some(services) = walk.table("service", value, expected) else { return };
+    let Some(services) = reader.table("service", value, expected) else { return };
     for (name, span, value) in services.iter() {
-        let what = format!("service.{name}");
+        let table_name = format!("service.{name}");
         let expected = format!("a table, written [{what}]");
-        let table = walk.table(&what, value, &expected);
-        let name: Option<ServiceName> = walk.accept(span, name.parse());
+        let table = reader.table(&table_name, value, &expected);
+        let name: Option<ServiceName> = reader.accept(span, name.parse());
         let Some(table) = table else { continue };
-        let (path_allows, options) = options::read(walk, &table);
-        let Some(policy) = service(walk, &table, name, path_allows) else { continue };
+        let (path_allows, options) = options::read(reader, &table);
+        let Some(policy) = service(reader, &table, name, path_allows) else { continue };
         let options = (options != ProxyOptions::DEFAULT)
             .then(|| ServiceOptions::new(policy.service.clone(), options, policy.origin.clone()));
-        found.push((table.span.start, PolicyObject::Service(policy)));
-        found.extend(options.map(|options| (table.span.start, PolicyObject::Options(options))));
+        objects.push((table.span.start, PolicyObject::Service(policy)));
+        objects.extend(options.map(|options| (table.span.start, PolicyObject::Options(options))));
     }
 }
 
 fn service(
-    walk: &mut TomlReader<'_>, table: &Table<'_, '_>, name: Option<ServiceName>,
+    reader: &mut TomlReader<'_>, table: &Table<'_, '_>, name: Option<ServiceName>,
     path_allows: Spellings,
 ) -> Option<ServicePolicy> {
-    walk.keys(table, &SERVICE);
-    let protocol = table.get("protocol").and_then(|v| walk.choice("protocol", v, &PROTOCOLS));
-    let timeout_ms = timeout(walk, table, "timeout", TIMEOUT_MS_MAX);
-    let connect_timeout_ms = timeout(walk, table, "connect_timeout", CONNECT_TIMEOUT_MS_MAX);
-    let access = table.get("access").and_then(|v| walk.choice("access", v, &ACCESS));
-    let resilience = resilience::read_for_service(walk, table);
-    let balance = table.get("balance").map(|value| balance(walk, value)).unwrap_or_default();
-    let subsets = table.get("subset").map(|value| subsets(walk, value)).unwrap_or_default();
-    let routes = table.get("route").map(|value| routes(walk, value)).unwrap_or_default();
-    let origin = walk.origin(&table.span);
+    reader.keys(table, &SERVICE);
+    let protocol = table.get("protocol").and_then(|v| reader.choice("protocol", v, &PROTOCOLS));
+    let timeout_ms = timeout(reader, table, "timeout", TIMEOUT_MS_MAX);
+    let connect_timeout_ms = timeout(reader, table, "connect_timeout", CONNECT_TIMEOUT_MS_MAX);
+    let access = table.get("access").and_then(|v| reader.choice("access", v, &ACCESS));
+    let resilience = resilience::read_for_service(reader, table);
+    let balance = table.get("balance").map(|value| balance(reader, value)).unwrap_or_default();
+    let subsets = table.get("subset").map(|value| subsets(reader, value)).unwrap_or_default();
+    let routes = table.get("route").map(|value| routes(reader, value)).unwrap_or_default();
+    let origin = reader.origin(&table.span);
     Some(ServicePolicy {
         service: name?,
         protocol,
@@ -126,8 +126,8 @@ fn service(
         access,
         balance,
         resilience,
-        fault: table.get("fault").and_then(|value| fault(walk, value)),
-        trace: table.get("trace").and_then(|value| trace_percent(walk, value)),
+        fault: table.get("fault").and_then(|value| fault(reader, value)),
+        trace: table.get("trace").and_then(|value| trace_percent(reader, value)),
         path_allows,
         subsets,
         routes,
@@ -136,120 +136,120 @@ fn service(
 }
 
 /// Parses `trace`, a string from `0%` to `100%`.
-fn trace_percent(walk: &mut TomlReader<'_>, value: &Value<'_>) -> Option<Percent> {
+fn trace_percent(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Option<Percent> {
     let text = value.get_ref().as_str().and_then(|text| text.strip_suffix('%'));
     let expected = "a string from \"0%\" to \"100%\" such as \"5%\"";
-    let share = text.and_then(|text| text.parse().ok());
-    share.or_else(|| walk.mismatch("trace", value, expected))
+    let percent = text.and_then(|text| text.parse().ok());
+    percent.or_else(|| reader.mismatch("trace", value, expected))
 }
 
 /// Parses `key` as a duration of 1 to `max` milliseconds.
 pub(super) fn timeout(
-    walk: &mut TomlReader<'_>, table: &Table<'_, '_>, key: &str, max: u64,
+    reader: &mut TomlReader<'_>, table: &Table<'_, '_>, key: &str, max: u64,
 ) -> Option<u64> {
-    walk.duration(key, table.get(key)?, 1..=max)
+    reader.duration(key, table.get(key)?, 1..=max)
 }
 
-fn subsets(walk: &mut TomlReader<'_>, value: &Value<'_>) -> BTreeMap<SubsetName, Subset> {
+fn subsets(reader: &mut TomlReader<'_>, value: &Value<'_>) -> BTreeMap<SubsetName, Subset> {
     let mut subsets = BTreeMap::new();
     let expected = "a table for each subset, written [service.NAME.subset.SUBSET]";
-    let Some(table) = walk.table("subset", value, expected) else { return subsets };
+    let Some(table) = reader.table("subset", value, expected) else { return subsets };
     if table.entries.len() > SUBSETS_PER_SERVICE_MAX {
-        let found = table.entries.len();
+        let count = table.entries.len();
         let message =
             format!("service has {found} subsets, expected at most {SUBSETS_PER_SERVICE_MAX}");
-        walk.error(table.span.clone(), message);
+        reader.error(table.span.clone(), message);
     }
     for (name, span, value) in table.iter() {
-        let what = format!("subset.{name}");
-        let body = walk.table(&what, value, "a table such as { meta = { version = \"2\" } }");
-        let name = walk.accept(span, name.parse());
+        let table_name = format!("subset.{name}");
+        let body = reader.table(&table_name, value, "a table such as { meta = { version = \"2\" } }");
+        let name = reader.accept(span, name.parse());
         let Some(body) = body else { continue };
-        let subset = subset(walk, &what, &body);
+        let subset = subset(reader, &table_name, &body);
         subsets.extend(name.map(|name| (name, subset)));
     }
     subsets
 }
 
-fn subset(walk: &mut TomlReader<'_>, what: &str, table: &Table<'_, '_>) -> Subset {
-    walk.keys(table, &SUBSET);
+fn subset(reader: &mut TomlReader<'_>, table_name: &str, table: &Table<'_, '_>) -> Subset {
+    reader.keys(table, &SUBSET);
     let Some(value) = table.get("meta") else {
         let message = format!("{what} has no meta, expected such as meta = {{ version = \"2\" }}");
-        walk.missing(table.span.clone(), message);
+        reader.missing(table.span.clone(), message);
         return Subset { meta: BTreeMap::new() };
     };
-    let meta = walk.meta(value);
+    let meta = reader.meta(value);
     if value.get_ref().as_table().is_some_and(|pairs| pairs.is_empty()) {
         let message = format!("meta of {what} is empty, expected at least one pair");
-        walk.error(value.span(), message);
+        reader.error(value.span(), message);
     }
     Subset { meta }
 }
 
-fn routes(walk: &mut TomlReader<'_>, value: &Value<'_>) -> Vec<Route> {
+fn routes(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Vec<Route> {
     let expected = "routes, each written [[service.NAME.route]]";
-    let Some(items) = walk.array("route", value, expected, ROUTES_PER_SERVICE_MAX) else {
+    let Some(items) = reader.array("route", value, expected, ROUTES_PER_SERVICE_MAX) else {
         return Vec::new();
     };
     let mut routes = Vec::with_capacity(items.len());
     for item in items {
-        if let Some(table) = walk.table("route", item, expected) {
-            routes.push(route(walk, &table));
+        if let Some(table) = reader.table("route", item, expected) {
+            routes.push(route(reader, &table));
         }
     }
     routes
 }
 
-fn route(walk: &mut TomlReader<'_>, table: &Table<'_, '_>) -> Route {
-    walk.keys(table, &ROUTE);
-    let matches = table.get("match").and_then(|value| read_route_match(walk, value));
+fn route(reader: &mut TomlReader<'_>, table: &Table<'_, '_>) -> Route {
+    reader.keys(table, &ROUTE);
+    let matches = table.get("match").and_then(|value| read_route_match(reader, value));
     let matches = matches.unwrap_or_default();
-    let steering = route_action::read(walk, table, &matches.path);
+    let steering = route_action::read(reader, table, &matches.path);
     let to = match table.get("to") {
-        Some(value) => targets(walk, value),
+        Some(value) => targets(reader, value),
         None if has_direct_response(table) => Vec::new(),
         None => {
             let message = "route has no destination, expected such as to = [{ subset = \"v2\" }]";
-            walk.missing(table.span.clone(), message.to_owned());
+            reader.missing(table.span.clone(), message.to_owned());
             Vec::new()
         }
     };
     Route {
         matches,
         to,
-        timeout_ms: timeout(walk, table, "timeout", TIMEOUT_MS_MAX),
-        resilience: resilience::read_for_route(walk, table),
+        timeout_ms: timeout(reader, table, "timeout", TIMEOUT_MS_MAX),
+        resilience: resilience::read_for_route(reader, table),
         steering,
-        origin: walk.origin(&table.span),
+        origin: reader.origin(&table.span),
     }
 }
 
-fn targets(walk: &mut TomlReader<'_>, value: &Value<'_>) -> Vec<Target> {
+fn targets(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Vec<Target> {
     let expected = "at least one destination such as { subset = \"v2\", weight = 10 }";
-    let Some(items) = walk.array("to", value, expected, TARGETS_PER_ROUTE_MAX) else {
+    let Some(items) = reader.array("to", value, expected, TARGETS_PER_ROUTE_MAX) else {
         return Vec::new();
     };
     let mut to = Vec::with_capacity(items.len());
     for item in items {
-        if let Some(table) = walk.table("destination", item, expected) {
-            to.push(target(walk, &table));
+        if let Some(table) = reader.table("destination", item, expected) {
+            to.push(target(reader, &table));
         }
     }
-    check_weights(walk, value.span(), &to);
+    check_weights(reader, value.span(), &to);
     to
 }
 
-fn target(walk: &mut TomlReader<'_>, table: &Table<'_, '_>) -> Target {
-    walk.keys(table, &TARGET);
-    let service = table.get("service").and_then(|v| walk.parsed("service", v, "a service's name"));
-    let subset = table.get("subset").and_then(|v| walk.parsed("subset", v, "a subset's name"));
-    let weight = table.get("weight").map(|v| walk.integer("weight", v, 0..=WEIGHT_MAX));
+fn target(reader: &mut TomlReader<'_>, table: &Table<'_, '_>) -> Target {
+    reader.keys(table, &TARGET);
+    let service = table.get("service").and_then(|v| reader.parsed("service", v, "a service's name"));
+    let subset = table.get("subset").and_then(|v| reader.parsed("subset", v, "a subset's name"));
+    let weight = table.get("weight").map(|v| reader.integer("weight", v, 0..=WEIGHT_MAX));
     // The default weight is 1, so unweighted destinations get equal shares.
     Target { service, subset, weight: weight.unwrap_or(Some(1)).unwrap_or(1) }
 }
 
-fn check_weights(walk: &mut TomlReader<'_>, span: Range<usize>, to: &[Target]) {
+fn check_weights(reader: &mut TomlReader<'_>, span: Range<usize>, to: &[Target]) {
     if !to.is_empty() && to.iter().all(|target| target.weight == 0) {
-        walk.error(span, "weights sum to 0, expected at least 1".to_owned());
+        reader.error(span, "weights sum to 0, expected at least 1".to_owned());
     }
 }

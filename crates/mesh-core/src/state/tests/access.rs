@@ -16,8 +16,8 @@ fn mode_change_needs_admin_and_level_3_and_is_audited() {
     assert_eq!(early, Rejected::FeatureLevel { now: 2, found: 3 });
     world.level(3);
     for by in [operator(&["*"]), agent("n-1"), server(), Principal::Anonymous] {
-        let why = rejected(world.apply(&by, enforce()));
-        assert_eq!(why, Rejected::Forbidden { by: by.to_string() });
+        let reason = rejected(world.apply(&by, enforce()));
+        assert_eq!(reason, Rejected::Forbidden { by: by.to_string() });
     }
     assert_eq!(world.state.level(), 2);
     world.apply_ok(&admin(), with_request_id(enforce()));

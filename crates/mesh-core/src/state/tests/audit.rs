@@ -79,12 +79,12 @@ fn request_wrapper_cannot_nest_or_grant_rights() {
         } else {
             operator(&["*"])
         };
-        let why = rejected(world.apply(&by, kind));
-        assert!(matches!(why, Rejected::Forbidden { .. }), "{why}");
+        let reason = rejected(world.apply(&by, kind));
+        assert!(matches!(reason, Rejected::Forbidden { .. }), "{why}");
     }
     let mut old = World::new();
-    let why = rejected(old.apply(&admin(), with_request_id(delete())));
-    assert!(matches!(why, Rejected::FeatureLevel { found: 2, .. }), "{why}");
+    let reason = rejected(old.apply(&admin(), with_request_id(delete())));
+    assert!(matches!(reason, Rejected::FeatureLevel { found: 2, .. }), "{why}");
 }
 
 #[test]

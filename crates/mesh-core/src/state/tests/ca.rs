@@ -210,14 +210,14 @@ fn invalid_staged_ca_is_rejected() {
             let old = world.state.mesh.as_ref().unwrap().ca.intermediates.clone();
             let mut stage = whole(scope);
             stage.next.intermediates = old;
-            let why = rejection_message(&mut world, CommandKind::StageCa1(Box::new(stage)));
-            assert!(why.contains(want), "{name}: {why}");
+            let reason = rejection_message(&mut world, CommandKind::StageCa1(Box::new(stage)));
+            assert!(reason.contains(want), "{name}: {why}");
             continue;
         }
         let mut stage = whole(scope);
         change(&mut stage);
-        let why = rejection_message(&mut world, CommandKind::StageCa1(Box::new(stage)));
-        assert!(why.contains(want), "{name}: {why}");
+        let reason = rejection_message(&mut world, CommandKind::StageCa1(Box::new(stage)));
+        assert!(reason.contains(want), "{name}: {why}");
     }
 }
 

@@ -36,8 +36,8 @@ fn login_is_limited_to_its_tokens_role_and_lifetime() {
         ("nobody", Principal::Anonymous, own.clone()),
     ];
     for (case, by, login) in cases {
-        let why = rejected(world.apply(&by, CommandKind::LogIn1(login)));
-        assert!(matches!(why, Rejected::Forbidden { .. }), "{case}: {why}");
+        let reason = rejected(world.apply(&by, CommandKind::LogIn1(login)));
+        assert!(matches!(reason, Rejected::Forbidden { .. }), "{case}: {why}");
     }
     // A server authenticated the token with an outdated role.
     let role = Role::Operator { services: vec![name("web")] };
@@ -69,8 +69,8 @@ fn a_name_belongs_to_one_token_at_a_time() {
     log_in(&mut world, "a", "alice", 1);
     log_in(&mut world, "a", "alice", 2);
     assert_eq!(world.state.logins.len(), 2, "one operator can log in from two machines");
-    let why = rejected(log_in(&mut world, "b", "alice", 3));
-    assert_eq!(why, exists("a login by another token as operator", "alice"));
+    let reason = rejected(log_in(&mut world, "b", "alice", 3));
+    assert_eq!(reason, exists("a login by another token as operator", "alice"));
     assert_eq!(rejected(log_in(&mut world, "a", "alice", 2)), exists("certificate", "02"));
     world.apply_ok(&admin(), CommandKind::DeleteToken1(name("a")));
     assert!(world.state.logins.is_empty(), "deleting a token ends its logins");
@@ -86,8 +86,8 @@ fn read_only_roles_cannot_log_in() {
         world.apply_ok(&admin(), CommandKind::CreateToken1(token(id, grant)));
         let by = Principal::Token { id: name(id), role: role.clone() };
         let login = Login { role, ..login(id, "alice", 1) };
-        let why = rejected(world.apply(&by, CommandKind::LogIn1(login)));
-        assert!(matches!(why, Rejected::Forbidden { .. }), "{id}: {why}");
+        let reason = rejected(world.apply(&by, CommandKind::LogIn1(login)));
+        assert!(matches!(reason, Rejected::Forbidden { .. }), "{id}: {why}");
     }
 }
 
@@ -126,8 +126,8 @@ fn revoked_operator_cannot_log_in() {
     );
     world.apply_ok(&admin(), revoke(Revoked::Key(key(4))));
     for (operator, with) in [("alice", 1), ("bob", 4)] {
-        let why = rejected(log_in(&mut world, "a", operator, with));
-        assert!(matches!(why, Rejected::Forbidden { .. }), "{operator}: {why}");
+        let reason = rejected(log_in(&mut world, "a", operator, with));
+        assert!(matches!(reason, Rejected::Forbidden { .. }), "{operator}: {why}");
     }
     log_in(&mut world, "a", "bob", 1);
     assert_eq!(world.state.logins.len(), 1);
@@ -144,8 +144,8 @@ fn logins_are_limited_and_expired_ones_are_evicted() {
     let new = Login { expires_at: START.plus(2 * HOUR), ..login("root", "root", 200) };
     world.apply_ok(&admin(), CommandKind::LogIn1(new));
     assert_eq!(world.state.logins.len(), 1);
-    let why = rejected(log_in(&mut world, "a", "alice", 1));
-    assert!(matches!(why, Rejected::TokenExpired(_)), "{why}");
+    let reason = rejected(log_in(&mut world, "a", "alice", 1));
+    assert!(matches!(reason, Rejected::TokenExpired(_)), "{why}");
 }
 
 #[test]

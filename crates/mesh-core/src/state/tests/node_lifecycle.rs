@@ -41,10 +41,10 @@ fn drained_node_gets_no_traffic_until_undrained() {
     assert_eq!(states(&world), [Draining, Healthy]);
     world.apply_ok(&admin(), drain("n-1", None));
     assert_eq!(states(&world), [Healthy, Healthy]);
-    let why = rejected(world.apply(&admin(), drain("n-9", None)));
-    assert_eq!(why, not_found("node", "n-9"));
-    let why = rejected(world.apply(&agent("n-1"), drain("n-1", None)));
-    assert_eq!(why, Rejected::Forbidden { by: "node:n-1".to_owned() });
+    let reason = rejected(world.apply(&admin(), drain("n-9", None)));
+    assert_eq!(reason, not_found("node", "n-9"));
+    let reason = rejected(world.apply(&agent("n-1"), drain("n-1", None)));
+    assert_eq!(reason, Rejected::Forbidden { by: "node:n-1".to_owned() });
 }
 
 #[test]

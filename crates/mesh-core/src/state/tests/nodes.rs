@@ -23,10 +23,10 @@ fn node_hosts_only_what_its_policy_allows() {
     for (service, ok) in [("web", true), ("batch-7", true), ("orders", false), ("web-2", false)] {
         let outcome = world.apply(&agent("n-1"), sync("n-1", vec![spec("i", service, &[])], &[]));
         assert_eq!(matches!(outcome, Outcome::Done(_)), ok, "{service}: {outcome:?}");
-        if let Outcome::Rejected(why) = outcome {
+        if let Outcome::Rejected(reason) = outcome {
             let allowed = "web, batch-*".to_owned();
             let node = name("n-1");
-            assert_eq!(why, Rejected::NodePolicy { node, service: service.to_owned(), allowed });
+            assert_eq!(reason, Rejected::NodePolicy { node, service: service.to_owned(), allowed });
         }
     }
     // One invalid instance rejects the whole command.
@@ -52,8 +52,8 @@ fn node_can_act_only_for_itself() {
         CommandKind::SetNodePolicy1 { node: name("n-1"), policy: node_policy(&["*"]) },
     ];
     for kind in kinds {
-        let why = rejected(world.apply(&agent("n-1"), kind));
-        assert_eq!(why, Rejected::Forbidden { by: "node:n-1".to_owned() });
+        let reason = rejected(world.apply(&agent("n-1"), kind));
+        assert_eq!(reason, Rejected::Forbidden { by: "node:n-1".to_owned() });
     }
 }
 
@@ -98,22 +98,22 @@ fn sync_applies_only_differences() {
 fn instance_limits_are_enforced() {
     let mut world = world();
     let no_port = InstanceSpec { port: 0, ..spec("i", "web", &[]) };
-    let why = rejected(world.apply(&agent("n-1"), sync("n-1", vec![no_port], &[])));
-    assert_eq!(why, Rejected::Instance(InvalidInstance::Port(name("i"))));
+    let reason = rejected(world.apply(&agent("n-1"), sync("n-1", vec![no_port], &[])));
+    assert_eq!(reason, Rejected::Instance(InvalidInstance::Port(name("i"))));
     let twice = vec![spec("i", "web", &[]), spec("i", "batch-1", &[])];
-    let why = rejected(world.apply(&agent("n-1"), sync("n-1", twice, &[])));
-    assert_eq!(why, exists("instance", "i"));
+    let reason = rejected(world.apply(&agent("n-1"), sync("n-1", twice, &[])));
+    assert_eq!(reason, exists("instance", "i"));
     let long = "x".repeat(513);
-    let why = rejected(
+    let reason = rejected(
         world.apply(&agent("n-1"), sync("n-1", vec![spec("i", "web", &[("k", &long)])], &[])),
     );
     assert!(
-        matches!(why, Rejected::Instance(InvalidInstance::TooLarge { found: 513, .. })),
+        matches!(reason, Rejected::Instance(InvalidInstance::TooLarge { found: 513, .. })),
         "{why}"
     );
     let many = |n: usize| (0..n).map(|i| spec(&format!("i{i}"), "web", &[])).collect();
-    let why = rejected(world.apply(&agent("n-1"), sync("n-1", many(1025), &[])));
-    assert!(matches!(why, Rejected::TooMany { found: 1025, max: 1024, .. }), "{why}");
+    let reason = rejected(world.apply(&agent("n-1"), sync("n-1", many(1025), &[])));
+    assert!(matches!(reason, Rejected::TooMany { found: 1025, max: 1024, .. }), "{why}");
     world.apply_ok(&agent("n-1"), sync("n-1", many(1024), &[]));
 }
 
@@ -136,8 +136,8 @@ fn health_changes_known_instances() {
         changed,
         "a repeated update changes nothing"
     );
-    let why = rejected(world.apply(&agent("n-9"), set_health("n-9", &[])));
-    assert_eq!(why, not_found("node", "n-9"));
+    let reason = rejected(world.apply(&agent("n-9"), set_health("n-9", &[])));
+    assert_eq!(reason, not_found("node", "n-9"));
     let mut change = health(Health::Passing);
     change.checks.insert(
         "long".to_owned(),
@@ -145,8 +145,8 @@ fn health_changes_known_instances() {
     );
     let changes = [(name("a"), change)].into();
     let set = crate::command::SetHealth1 { node: name("n-1"), changes };
-    let why = rejected(world.apply(&agent("n-1"), CommandKind::SetHealth1(set)));
-    assert!(matches!(why, Rejected::Instance(_)), "{why}");
+    let reason = rejected(world.apply(&agent("n-1"), CommandKind::SetHealth1(set)));
+    assert!(matches!(reason, Rejected::Instance(_)), "{why}");
 }
 
 #[test]
@@ -204,8 +204,8 @@ fn removing_node_removes_instances_and_revokes_key() {
     assert_eq!(world.state.services.get("web").unwrap().modified, world.state.revision);
     assert!(world.state.revoked.iter().any(|denied| denied.what == Revoked::Key(key(1))));
     assert_eq!(world.state.trust_modified, world.state.revision);
-    let why = rejected(world.apply(&admin(), CommandKind::RemoveNode1(name("n-1"))));
-    assert_eq!(why, not_found("node", "n-1"));
+    let reason = rejected(world.apply(&admin(), CommandKind::RemoveNode1(name("n-1"))));
+    assert_eq!(reason, not_found("node", "n-1"));
 }
 
 #[test]

@@ -68,8 +68,8 @@ fn confirmed_version_stays() {
 #[test]
 fn pending_version_blocks_other_applies() {
     let mut world = world_with_pending_version();
-    let why = rejected(world.apply(&admin(), files(vec![file("d.toml", "")], &[])));
-    assert_eq!(why, Rejected::OnTrial { version: 2, until: START.plus(60_000) });
+    let reason = rejected(world.apply(&admin(), files(vec![file("d.toml", "")], &[])));
+    assert_eq!(reason, Rejected::OnTrial { version: 2, until: START.plus(60_000) });
     world.apply_ok(&admin(), end(2, false));
     assert_eq!(world.state.policy.version, 3, "rolled back before the deadline");
     world.apply_ok(&admin(), files(vec![file("d.toml", "")], &[]));
@@ -79,8 +79,8 @@ fn pending_version_blocks_other_applies() {
 fn only_writers_of_changed_services_can_confirm() {
     let mut world = world_with_pending_version();
     for (globs, keep) in [(&["orders"], true), (&["orders"], false)] {
-        let why = rejected(world.apply(&operator(globs), end(2, keep)));
-        assert!(matches!(why, Rejected::Forbidden { .. }), "{why}");
+        let reason = rejected(world.apply(&operator(globs), end(2, keep)));
+        assert!(matches!(reason, Rejected::Forbidden { .. }), "{why}");
     }
     world.apply_ok(&operator(&["web"]), end(2, true));
 }

@@ -55,8 +55,8 @@ fn stale_expected_version_conflicts() {
         CommandKind::ApplyPolicy1(ApplyPolicy1 { expected, ..apply })
     };
     assert_eq!(version(world.apply(&admin(), apply(Some(0), WEB))), 1);
-    let why = rejected(world.apply(&admin(), apply(Some(0), READERS)));
-    assert_eq!(why, Rejected::Conflict { now: 1, expected: 0 });
+    let reason = rejected(world.apply(&admin(), apply(Some(0), READERS)));
+    assert_eq!(reason, Rejected::Conflict { now: 1, expected: 0 });
     assert_eq!(version(world.apply(&admin(), apply(Some(1), READERS))), 2);
 }
 
@@ -72,8 +72,8 @@ fn operators_can_change_only_their_services() {
         ("removes another's", files(vec![], &["a.toml"])),
     ];
     for (case, kind) in cases {
-        let why = rejected(world.apply(&by, kind));
-        assert!(matches!(why, Rejected::Forbidden { .. }), "{case}: {why}");
+        let reason = rejected(world.apply(&by, kind));
+        assert!(matches!(reason, Rejected::Forbidden { .. }), "{case}: {why}");
     }
     let own = files(vec![file("b.toml", READERS)], &[]);
     assert_eq!(version(world.apply(&by, own)), 2);
@@ -98,16 +98,16 @@ fn files_must_be_consistent_as_a_set() {
         ),
     ];
     for (case, set) in cases {
-        let why = rejected(world.apply(&admin(), files(set, &[])));
-        assert!(matches!(why, Rejected::Policy(_)), "{case}: {why}");
+        let reason = rejected(world.apply(&admin(), files(set, &[])));
+        assert!(matches!(reason, Rejected::Policy(_)), "{case}: {why}");
     }
     // Each apply is valid by itself, but the last conflicts with the earlier ones.
     let orders = "[service.orders]\nprotocol = \"http\"\n";
     put(&mut world, "a.toml", orders);
     put(&mut world, "b.toml", http_rule);
-    let why = rejected(world.apply(&admin(), files(vec![], &["a.toml"])));
-    let text = why.to_string();
+    let reason = rejected(world.apply(&admin(), files(vec![], &["a.toml"])));
+    let text = reason.to_string();
     assert!(text.starts_with("b.toml:1:1: allow.orders/h-"), "{text}");
-    let why = rejected(world.apply(&admin(), files(vec![], &["z.toml"])));
-    assert_eq!(why, not_found("policy file", "z.toml"));
+    let reason = rejected(world.apply(&admin(), files(vec![], &["z.toml"])));
+    assert_eq!(reason, not_found("policy file", "z.toml"));
 }

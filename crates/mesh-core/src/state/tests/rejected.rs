@@ -156,8 +156,8 @@ fn services_without_policy_are_evicted_for_new_ones() {
         let before = crate::compile::modified(&world.state, &key);
         let more = files(vec![file("b.toml", "[[allow.b]]\nfrom = [\"*\"]\n")], &[]);
         if level < 3 {
-            let why = rejected(world.apply(&admin(), more));
-            assert!(matches!(why, Rejected::TooMany { found: 65_537, .. }), "{why}");
+            let reason = rejected(world.apply(&admin(), more));
+            assert!(matches!(reason, Rejected::TooMany { found: 65_537, .. }), "{why}");
             continue;
         }
         world.apply_ok(&admin(), more);
@@ -182,15 +182,15 @@ fn token_revocation_and_file_counts_are_limited() {
         world.state.tokens.insert(id, Arc::new(token("any", join_node(None, &[]))));
     }
     let one_more = CommandKind::CreateToken1(token("more", join_node(None, &[])));
-    let why = rejected(world.apply(&admin(), one_more));
-    assert!(matches!(why, Rejected::TooMany { max: 10_000, .. }), "{why}");
+    let cause = rejected(world.apply(&admin(), one_more));
+    assert!(matches!(cause, Rejected::TooMany { max: 10_000, .. }), "{why}");
     for n in 0..limits::REVOCATIONS_MAX {
         let (at, reason) = (START, String::new());
         world.state.revoked.insert(Revocation { what: Revoked::Serial(n.to_string()), at, reason });
     }
-    let why = rejected(world.apply(&admin(), revoke(Revoked::Key(key(1)))));
-    assert!(matches!(why, Rejected::TooMany { found: 10_001, .. }), "{why}");
+    let cause = rejected(world.apply(&admin(), revoke(Revoked::Key(key(1)))));
+    assert!(matches!(cause, Rejected::TooMany { found: 10_001, .. }), "{why}");
     let many = (0..4097).map(|n| file(&format!("f{n}.toml"), "")).collect();
-    let why = rejected(world.apply(&admin(), files(many, &[])));
-    assert!(matches!(why, Rejected::TooMany { found: 4097, .. }), "{why}");
+    let cause = rejected(world.apply(&admin(), files(many, &[])));
+    assert!(matches!(cause, Rejected::TooMany { found: 4097, .. }), "{why}");
 }

@@ -20,7 +20,7 @@ use crate::{Transport, Uploading};
 /// The source of a response body.
 pub(super) struct ResponseSource<B, IO> {
     /// Whether the response arrived before the request was fully sent.
-    uploads: bool,
+    was_uploading: bool,
     /// `None` once the exchange has ended.
     download: Mutex<Option<Download<B, IO>>>,
 }
@@ -28,10 +28,10 @@ pub(super) struct ResponseSource<B, IO> {
 /// A connection whose response is not fully read yet.
 pub(super) struct Download<B, IO> {
     state: Box<ConnState<IO>>,
-    call: InFlightRequest<B, IO>,
-    keep: bool,
+    request: InFlightRequest<B, IO>,
+    keep_alive: bool,
     /// What the application announced in `Keep-Alive`.
-    keep_for: Option<Duration>,
+    keep_alive_timeout: Option<Duration>,
     /// Whether the application wants the rest of the request even after the end of its response. One
     /// that rejects it and closes does not (RFC 9112 §9.5).
     wants_rest: bool,
@@ -57,16 +57,16 @@ where
     IO: Transport,
 {
     pub(super) fn new(
-        state: Box<ConnState<IO>>, call: InFlightRequest<B, IO>, reply: &ParsedResponse,
+        state: Box<ConnState<IO>>, request: InFlightRequest<B, IO>, response: &ParsedResponse,
     ) -> Self {
-        let is_early = call.key.owner.is_some() && !call.upload.writer.ended && reply.keep_alive;
+        let is_early = request.key.owner.is_some() && !request.upload.writer.ended && response.keep_alive;
         Self {
-            _reserved: is_early.then(|| call.client.0.reserve(&call.key)),
+            _reserved: is_early.then(|| request.client.0.reserve(&request.key)),
             state,
-            keep: reply.keep_alive && !call.single_use,
-            keep_for: keep_alive_timeout(&reply.fields),
-            wants_rest: reply.keep_alive || reply.status.is_success(),
-            call,
+            keep_alive: response.keep_alive && !request.single_use,
+            keep_alive_timeout: keep_alive_timeout(&response.fields),
+            wants_rest: response.keep_alive || response.status.is_success(),
+            request,
             uploader: None,
         }
     }
@@ -82,15 +82,15 @@ where
     /// Returns the connection to the pool, if the request was fully sent and the connection is
     /// reusable.
     pub(super) fn finish_now(self) {
-        if self.keep && self.call.upload.writer.ended && !self.call.upload.broken {
-            self.call.client.0.put(self.call.key, self.state, self.keep_for);
+        if self.keep_alive && self.request.upload.writer.ended && !self.request.upload.write_failed {
+            self.request.client.0.put(self.request.key, self.state, self.keep_alive_timeout);
         }
     }
 
     /// Whether some of the request can still be sent.
     fn is_uploading(&self) -> bool {
-        let is_sent = self.call.upload.writer.ended && self.state.output.is_empty();
-        !is_sent && !self.call.upload.broken
+        let is_sent = self.request.upload.writer.ended && self.state.output.is_empty();
+        !is_sent && !self.request.upload.write_failed
     }
 
     /// Whether the connection has nothing more to do.
@@ -100,13 +100,13 @@ where
 
     /// Sends as much of the request as possible. Ready once no more will be sent.
     fn poll_upload(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        let Self { state, call, .. } = self;
-        let sent = call.upload.poll(state, cx);
-        if let Poll::Ready(Err(why)) = &sent {
-            tracing::debug!(%why, "request body was not sent completely");
-            call.upload.broken = true;
+        let Self { state, request, .. } = self;
+        let sent = request.upload.poll(state, cx);
+        if let Poll::Ready(Err(reason)) = &sent {
+            tracing::debug!(why = %reason, "request body was not sent completely");
+            request.upload.write_failed = true;
         }
-        if call.upload.broken { Poll::Ready(()) } else { sent.map(drop) }
+        if request.upload.write_failed { Poll::Ready(()) } else { sent.map(drop) }
     }
 }
 
@@ -116,7 +116,7 @@ where
     IO: Transport,
 {
     pub(super) fn new(download: Download<B, IO>) -> Self {
-        Self { uploads: download.is_uploading(), download: Mutex::new(Some(download)) }
+        Self { was_uploading: download.is_uploading(), download: Mutex::new(Some(download)) }
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<Download<B, IO>>> {
@@ -147,7 +147,7 @@ where
     B: Body + Send + 'static,
     IO: Transport,
 {
-    fn poll_part(&self, _turn: u64, cx: &mut Context<'_>) -> Poll<Option<Result<Part, BodyError>>> {
+    fn poll_part(&self, _exchange_id: u64, cx: &mut Context<'_>) -> Poll<Option<Result<Part, BodyError>>> {
         let mut slot = self.lock();
         let Some(download) = slot.as_mut() else { return Poll::Ready(None) };
         if download.uploader.is_none() {
@@ -161,26 +161,26 @@ where
         Poll::Ready(part)
     }
 
-    fn abandon(&self, _turn: u64) {
+    fn abandon(&self, _exchange_id: u64) {
         let mut slot = self.lock();
         slot.take_if(|download| !download.state.is_read());
         finish_if_done(&mut slot);
     }
 
     fn uploading(self: Arc<Self>) -> Option<Uploading> {
-        if !self.uploads {
+        if !self.was_uploading {
             return None;
         }
         self.lock().as_mut()?.uploader = Some(Uploader(Waker::noop().clone()));
         Some(Box::pin(async move {
             // While the response lasts, the timeouts of the exchange apply.
-            let mut before = None;
+            let mut previous_parts = None;
             while timeout(LATE_UPLOAD_PAUSE, poll_fn(|cx| self.poll_upload_task(cx))).await.is_err()
             {
                 let mut slot = self.lock();
                 let now = slot.as_ref().filter(|download| download.state.is_read());
-                let now = now.map(|download| download.call.upload.parts);
-                if now.is_some() && std::mem::replace(&mut before, now) == now {
+                let now = now.map(|download| download.request.upload.parts_read);
+                if now.is_some() && std::mem::replace(&mut previous_parts, now) == now {
                     *slot = None;
                 }
             }

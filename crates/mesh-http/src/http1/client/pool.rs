@@ -28,9 +28,9 @@ pub(super) struct IdlePool<IO> {
 struct IdleConnection<IO> {
     /// Boxed, because it is moved often.
     state: Box<ConnState<IO>>,
-    since: Instant,
+    idle_since: Instant,
     /// How long it may be idle.
-    limit: Duration,
+    idle_timeout: Duration,
 }
 
 impl<IO> Default for IdlePool<IO> {
@@ -73,7 +73,7 @@ impl<IO> IdlePool<IO> {
     pub(super) fn prune(&self) {
         self.uploading().retain(|_, waiting| waiting.has_changed().is_ok());
         self.lock().retain(|_, idle| {
-            idle.retain(|one| one.since.elapsed() < one.limit);
+            idle.retain(|conn| conn.idle_since.elapsed() < conn.idle_timeout);
             !idle.is_empty()
         });
     }
@@ -86,7 +86,7 @@ impl<IO: Transport> IdlePool<IO> {
         let mut pool = self.lock();
         let idle = pool.get_mut(key)?;
         loop {
-            let age = idle.last()?.since.elapsed();
+            let age = idle.last()?.idle_since.elapsed();
             // An owned connection is used regardless, because a new one would lose the
             // authentication.
             if age >= APP_IDLE_NO_RETRY && !can_retry && key.owner.is_none() {
@@ -95,27 +95,27 @@ impl<IO: Transport> IdlePool<IO> {
                 idle.clear();
                 return None;
             }
-            let IdleConnection { mut state, limit, .. } = idle.pop()?;
+            let IdleConnection { mut state, idle_timeout, .. } = idle.pop()?;
             // Unsolicited bytes, or the end of the input, rule it out.
-            if age < limit && state.poll_read(&mut Context::from_waker(Waker::noop())).is_pending()
+            if age < idle_timeout && state.poll_read(&mut Context::from_waker(Waker::noop())).is_pending()
             {
                 return Some(state);
             }
         }
     }
 
-    /// Adds a connection to the pool. `announced` is the application's keep-alive timeout, if it
+    /// Adds a connection to the pool. `keep_alive_timeout` is the application's keep-alive timeout, if it
     /// sent one.
     pub(super) fn put(
-        &self, key: PoolKey, mut state: Box<ConnState<IO>>, announced: Option<Duration>,
+        &self, key: PoolKey, mut state: Box<ConnState<IO>>, keep_alive_timeout: Option<Duration>,
     ) {
         if !state.is_idle() {
             return;
         }
         state.release_buffers();
-        let most = if key.owner.is_some() { APP_IDLE_BOUND } else { APP_IDLE };
-        let safe = announced.map(|time| time - KEEP_ALIVE_MARGIN.min(time / 2));
-        let limit = safe.map_or(most, |safe| safe.min(most));
+        let max_idle = if key.owner.is_some() { APP_IDLE_BOUND } else { APP_IDLE };
+        let safe = keep_alive_timeout.map(|time| time - KEEP_ALIVE_MARGIN.min(time / 2));
+        let idle_timeout = safe.map_or(max_idle, |safe| safe.min(max_idle));
         let mut pool = self.lock();
         if key.owner.is_some() && pool.len() >= APP_BOUND_MAX && !pool.contains_key(&key) {
             return tracing::warn!(
@@ -125,7 +125,7 @@ impl<IO: Transport> IdlePool<IO> {
         }
         let idle = pool.entry(key).or_default();
         if idle.len() < APP_IDLE_MAX {
-            idle.push(IdleConnection { state, since: Instant::now(), limit });
+            idle.push(IdleConnection { state, idle_since: Instant::now(), idle_timeout });
         }
     }
 }
@@ -156,12 +156,12 @@ mod tests {
             ((Some(1), 600, false), false),
         ];
         let key = PoolKey { address: ([127, 0, 0, 1], 80).into(), caller: None, owner: None };
-        for (case @ (announced, idle, can_retry), is_reused) in cases {
+        for (case @ (keep_alive_timeout, idle, can_retry), is_reused) in cases {
             let (pool, (ours, _theirs)) = (IdlePool::default(), duplex(64));
             pool.put(
                 key.clone(),
                 Box::new(ConnState::new(ours)),
-                announced.map(Duration::from_secs),
+                keep_alive_timeout.map(Duration::from_secs),
             );
             advance(Duration::from_millis(idle)).await;
             assert_eq!(pool.take(&key, can_retry).is_some(), is_reused, "{case:?}");

@@ -25,18 +25,18 @@ pub(super) struct ClientRequest<B> {
     /// The request ends with its headers.
     ended: bool,
     /// The request is safe to process twice.
-    repeatable: bool,
+    idempotent: bool,
     upload: StreamUpload<B>,
 }
 
 /// The result of one attempt on one stream.
 pub(super) enum StreamAttempt<B> {
-    Answered(Response<RecvBody>),
+    Response(Response<RecvBody>),
     /// The request can be retried: the application did not process it or it is idempotent, and its
     /// body is untouched.
-    Unseen(Box<ClientRequest<B>>),
+    Retryable(Box<ClientRequest<B>>),
     /// The application did not process the request, but part of its body is consumed.
-    Lost,
+    NotRetryable,
     Failed(SendError),
 }
 
@@ -64,7 +64,7 @@ where
             head: head_of(&method, &target, &fields, is_secure),
             bodiless: method == Method::HEAD,
             ended,
-            repeatable: ended && method.is_idempotent(),
+            idempotent: ended && method.is_idempotent(),
             upload: StreamUpload::new(body, length, ended, true),
         }
     }
@@ -78,30 +78,30 @@ where
     pub(super) async fn await_response(
         mut self, (conn, id): (Arc<H2Conn>, u32), interim: &dyn Interim,
     ) -> StreamAttempt<B> {
-        let opened = StreamGuard { conn, id };
-        let answered = poll_fn(|cx| {
-            if let Poll::Ready(Err(UploadError::Body(why))) = self.upload.poll(&opened.conn, id, cx)
+        let stream = StreamGuard { conn, id };
+        let response_head = poll_fn(|cx| {
+            if let Poll::Ready(Err(UploadError::Body(reason))) = self.upload.poll(&stream.conn, id, cx)
             {
-                return Poll::Ready(Err(UploadError::Body(why)));
+                return Poll::Ready(Err(UploadError::Body(reason)));
             }
             let mut heads = Vec::new();
-            let head = opened.conn.lock().poll_head(id, &mut heads, cx);
+            let head = stream.conn.lock().poll_head(id, &mut heads, cx);
             heads.into_iter().for_each(|head| interim.send(head.status, head.fields));
             head.map_err(UploadError::Gone)
         });
-        match answered.await {
-            Ok((head, ended)) => StreamAttempt::Answered(self.into_response(opened, *head, ended)),
-            Err(UploadError::Body(why)) => StreamAttempt::Failed(SendError::Request(why)),
-            Err(UploadError::Gone(StreamGone::Unseen)) if !self.upload.begun => {
-                StreamAttempt::Unseen(Box::new(self))
+        match response_head.await {
+            Ok((head, ended)) => StreamAttempt::Response(self.into_response(stream, *head, ended)),
+            Err(UploadError::Body(reason)) => StreamAttempt::Failed(SendError::Request(reason)),
+            Err(UploadError::Gone(StreamGone::Unprocessed)) if !self.upload.started => {
+                StreamAttempt::Retryable(Box::new(self))
             }
-            Err(UploadError::Gone(StreamGone::Unseen)) => StreamAttempt::Lost,
+            Err(UploadError::Gone(StreamGone::Unprocessed)) => StreamAttempt::NotRetryable,
             // A pooled connection may turn out to be closed.
-            Err(UploadError::Gone(StreamGone::Closed)) if self.repeatable => {
-                StreamAttempt::Unseen(Box::new(self))
+            Err(UploadError::Gone(StreamGone::Closed)) if self.idempotent => {
+                StreamAttempt::Retryable(Box::new(self))
             }
-            Err(UploadError::Gone(StreamGone::Malformed(why))) => {
-                StreamAttempt::Failed(SendError::Answer(why))
+            Err(UploadError::Gone(StreamGone::Malformed(reason))) => {
+                StreamAttempt::Failed(SendError::Answer(reason))
             }
             Err(UploadError::Gone(StreamGone::Reset(_) | StreamGone::Closed)) => {
                 StreamAttempt::Failed(SendError::Closed)
@@ -110,17 +110,17 @@ where
     }
 
     fn into_response(
-        self, opened: StreamGuard, head: Response<()>, ended: bool,
+        self, stream: StreamGuard, head: Response<()>, ended: bool,
     ) -> Response<RecvBody> {
         head.map(|()| {
             if ended {
                 // Any unsent part of the request is no longer needed.
                 return RecvBody::empty();
             }
-            let id = opened.id.into();
+            let id = stream.id.into();
             let upload = Some(self.upload).filter(|upload| !upload.is_done());
-            let (uploads, upload) = (upload.is_some(), Mutex::new(upload));
-            RecvBody::new(Arc::new(StreamResponseSource { opened, uploads, upload }), id, None)
+            let (was_uploading, upload) = (upload.is_some(), Mutex::new(upload));
+            RecvBody::new(Arc::new(StreamResponseSource { stream, was_uploading, upload }), id, None)
         })
     }
 }
@@ -131,9 +131,9 @@ fn frame(method: &Method, fields: &mut Fields, body: &impl Body) -> Option<u64> 
     if length.is_some() {
         return length;
     }
-    let says = [Method::POST, Method::PUT, Method::PATCH].contains(method);
+    let expects_body = [Method::POST, Method::PUT, Method::PATCH].contains(method);
     // RFC 9110 §8.6: methods that define a meaning for a body declare when it is empty.
-    if says && body.is_end() {
+    if expects_body && body.is_end() {
         fields.set(name::CONTENT_LENGTH, b"0");
     }
     None
@@ -141,9 +141,9 @@ fn frame(method: &Method, fields: &mut Fields, body: &impl Body) -> Option<u64> 
 
 /// A response body, with whatever remains of the request to send. Dropping it ends the stream.
 struct StreamResponseSource<B> {
-    opened: StreamGuard,
+    stream: StreamGuard,
     /// Whether the response arrived before the request was fully sent.
-    uploads: bool,
+    was_uploading: bool,
     /// `None` once the request is sent, or another task is sending it.
     upload: Mutex<Option<StreamUpload<B>>>,
 }
@@ -158,8 +158,8 @@ impl<B> RecvSource for StreamResponseSource<B>
 where
     B: Body + Send + 'static,
 {
-    fn poll_part(&self, _turn: u64, cx: &mut Context<'_>) -> Poll<Option<Result<Part, BodyError>>> {
-        let StreamGuard { conn, id } = &self.opened;
+    fn poll_part(&self, _exchange_id: u64, cx: &mut Context<'_>) -> Poll<Option<Result<Part, BodyError>>> {
+        let StreamGuard { conn, id } = &self.stream;
         let mut slot = self.upload();
         if let Some(upload) = slot.as_mut()
             && poll_rest(upload, conn, *id, cx).is_ready()
@@ -170,13 +170,13 @@ where
     }
 
     fn uploading(self: Arc<Self>) -> Option<Uploading> {
-        if !self.uploads {
+        if !self.was_uploading {
             return None;
         }
         let mut upload = self.upload().take()?;
         // Do not capture the response itself: dropping it must end the stream, and with it this
         // future.
-        let (conn, id) = (Arc::clone(&self.opened.conn), self.opened.id);
+        let (conn, id) = (Arc::clone(&self.stream.conn), self.stream.id);
         Some(Box::pin(poll_fn(move |cx| poll_rest(&mut upload, &conn, id, cx))))
     }
 }
@@ -186,8 +186,8 @@ where
 fn poll_rest<B: Body>(
     upload: &mut StreamUpload<B>, conn: &H2Conn, id: u32, cx: &mut Context<'_>,
 ) -> Poll<()> {
-    if let Err(UploadError::Body(why)) = ready!(upload.poll(conn, id, cx)) {
-        tracing::debug!(%why, "request body was not sent completely");
+    if let Err(UploadError::Body(reason)) = ready!(upload.poll(conn, id, cx)) {
+        tracing::debug!(why = %reason, "request body was not sent completely");
         conn.with(|state| state.cancel(id));
     }
     Poll::Ready(())

@@ -23,14 +23,14 @@ type ResponseStart = (Box<Response<()>>, bool);
 impl H2State {
     /// Opens a stream with the request headers in `block`, and returns its id.
     pub(crate) fn open(&mut self, block: &[u8], end: bool, bodiless: bool) -> u32 {
-        let id = if self.last == 0 { 1 } else { self.last + 2 };
-        self.last = id;
-        let window = i64::from(self.peer_window);
+        let id = if self.last_stream_id == 0 { 1 } else { self.last_stream_id + 2 };
+        self.last_stream_id = id;
+        let window = i64::from(self.peer_initial_window);
         let expects = ExpectedBlock::Head { bodiless };
         let mut stream = H2Stream::new(window, None, false, expects);
-        stream.sent = end;
+        stream.send_ended = end;
         self.streams.insert(id, stream);
-        self.live += 1;
+        self.active_streams += 1;
         self.out.put(|out| {
             let at = frame::begin_headers(out);
             out.extend_from_slice(block);
@@ -49,9 +49,9 @@ impl H2State {
         let fields = |out: &mut BytesMut| head::put_response(out, head.status, &head.fields);
         self.put_fields(id, end, fields)?;
         if let Some(stream) = self.streams.get_mut(&id) {
-            stream.answered = true;
+            stream.response_started = true;
         }
-        self.budget.credit_response();
+        self.flood_guard.credit_response();
         Ok(())
     }
 
@@ -59,7 +59,7 @@ impl H2State {
     /// reading.
     pub(crate) fn send_interim(&mut self, id: u32, status: StatusCode, fields: &Fields) {
         let is_behind = self.out.len() > CONTROL_PENDING_MAX;
-        if is_behind || self.streams.get(&id).is_none_or(|stream| stream.answered) {
+        if is_behind || self.streams.get(&id).is_none_or(|stream| stream.response_started) {
             return;
         }
         let fields = |out: &mut BytesMut| head::put_response(out, status, fields);
@@ -79,8 +79,8 @@ impl H2State {
         &mut self, id: u32, end: bool, fields: impl FnOnce(&mut BytesMut),
     ) -> Result<(), StreamGone> {
         let stream = self.alive(id)?;
-        stream.sent = end;
-        self.budget.credit_message();
+        stream.send_ended = end;
+        self.flood_guard.credit_message();
         self.out.put(|out| {
             let at = frame::begin_headers(out);
             fields(out);
@@ -90,7 +90,7 @@ impl H2State {
     }
 
     fn alive(&mut self, id: u32) -> Result<&mut H2Stream, StreamGone> {
-        alive(&mut self.streams, self.over, id)
+        alive(&mut self.streams, self.close_reason, id)
     }
 
     /// Frames `data` as capacity allows. Ready once all of it is queued, including END_STREAM if
@@ -99,50 +99,50 @@ impl H2State {
         &mut self, id: u32, data: &mut Bytes, end: bool, cx: &Context<'_>,
     ) -> Poll<Result<(), StreamGone>> {
         loop {
-            let (full, connection) = (self.out.is_full(), self.send_window);
-            let mut others = !self.queue.is_empty();
+            let (full, connection_window) = (self.out.is_full(), self.send_window);
+            let mut others_waiting = !self.send_queue.is_empty();
             let granted = &mut self.granted;
-            let stream = match alive(&mut self.streams, self.over, id) {
+            let stream = match alive(&mut self.streams, self.close_reason, id) {
                 Ok(stream) => stream,
                 Err(gone) => return Poll::Ready(Err(gone)),
             };
             if std::mem::take(&mut stream.granted) {
                 *granted -= 1;
             }
-            others |= *granted > 0;
-            if stream.share == 0 && !others {
+            others_waiting |= *granted > 0;
+            if stream.share == 0 && !others_waiting {
                 stream.share = STREAM_SHARE_BYTES;
             }
-            if data.is_empty() && (!end || stream.sent) {
+            if data.is_empty() && (!end || stream.send_ended) {
                 return Poll::Ready(Ok(()));
             }
-            if stream.sent {
+            if stream.send_ended {
                 // The application has responded completely and wants no more of the request.
                 return Poll::Ready(Err(StreamGone::Closed));
             }
-            let window = usize::try_from(stream.window.min(connection)).unwrap_or(0);
-            let room = window.min(FRAME_MAX).min(stream.share);
-            if !data.is_empty() && (full || room == 0) {
-                store_waker(&mut stream.sender, cx);
+            let window = usize::try_from(stream.window.min(connection_window)).unwrap_or(0);
+            let capacity = window.min(FRAME_MAX).min(stream.share);
+            if !data.is_empty() && (full || capacity == 0) {
+                store_waker(&mut stream.send_waker, cx);
                 if window == 0 {
-                    stream.stalled.get_or_insert_with(Instant::now);
+                    stream.stalled_since.get_or_insert_with(Instant::now);
                 }
-                let queues = stream.window > 0 && !stream.queued;
-                if queues {
+                let should_queue = stream.window > 0 && !stream.queued;
+                if should_queue {
                     stream.queued = true;
-                    self.queue.push_back(id);
+                    self.send_queue.push_back(id);
                 }
                 return Poll::Pending;
             }
-            let part = data.split_to(room.min(data.len()));
-            stream.stalled = None;
+            let part = data.split_to(capacity.min(data.len()));
+            stream.stalled_since = None;
             stream.window -= part.len() as i64;
-            stream.given = stream.given.saturating_add(part.len());
+            stream.bytes_sent = stream.bytes_sent.saturating_add(part.len());
             stream.share -= part.len();
-            stream.sent = end && data.is_empty();
-            let last = stream.sent;
+            stream.send_ended = end && data.is_empty();
+            let last = stream.send_ended;
             self.send_window -= part.len() as i64;
-            self.budget.credit_message();
+            self.flood_guard.credit_message();
             self.out.data(id, part, last);
         }
     }
@@ -150,16 +150,16 @@ impl H2State {
     /// Wakes the streams that are waiting for send capacity, in order, as many as can get a share.
     pub(crate) fn grant(&mut self) -> bool {
         let mut granted = false;
-        let room = COALESCED_FRAME_BYTES_MAX.saturating_sub(self.out.len());
-        for _ in 0..room.div_ceil(STREAM_SHARE_BYTES) {
+        let capacity = COALESCED_FRAME_BYTES_MAX.saturating_sub(self.out.len());
+        for _ in 0..capacity.div_ceil(STREAM_SHARE_BYTES) {
             if !self.has_ready_waiters() {
                 break;
             }
-            let next = self.queue.pop_front().and_then(|id| self.streams.get_mut(&id));
+            let next = self.send_queue.pop_front().and_then(|id| self.streams.get_mut(&id));
             let Some(stream) = next else { continue };
             stream.queued = false;
             stream.share = STREAM_SHARE_BYTES;
-            wake(&mut stream.sender);
+            wake(&mut stream.send_waker);
             granted = true;
             if !std::mem::replace(&mut stream.granted, true) {
                 self.granted += 1;
@@ -170,7 +170,7 @@ impl H2State {
 
     /// Returns whether a stream is waiting for capacity that is available.
     pub(super) fn has_ready_waiters(&self) -> bool {
-        !self.queue.is_empty() && self.send_window > 0
+        !self.send_queue.is_empty() && self.send_window > 0
     }
 
     pub(super) fn window_update(&mut self, id: u32, increment: u32) -> Result<(), H2Error> {
@@ -209,7 +209,7 @@ impl H2State {
                 "flow-control window exceeds 2^31-1",
             ));
         }
-        wake(&mut stream.sender);
+        wake(&mut stream.send_waker);
         Ok(())
     }
 
@@ -219,7 +219,7 @@ impl H2State {
         let Some(stream) = self.streams.get_mut(&id) else { return self.remember(id, true) };
         if stream.gone.is_none() {
             stream.end(gone);
-            self.live -= 1;
+            self.active_streams -= 1;
         }
     }
 
@@ -236,20 +236,20 @@ impl H2State {
         let incoming = &stream.incoming;
         // If all declared data has arrived, END_STREAM is in transit, so avoid a reset. Some
         // clients treat one as a failure even after a complete response.
-        let came = incoming.ended || (code == H2ErrorCode::No && incoming.declared == Some(0));
-        let reset = stream.gone.is_none() && !(stream.sent && came);
+        let fully_received = incoming.ended || (code == H2ErrorCode::NoError && incoming.remaining_length == Some(0));
+        let reset = stream.gone.is_none() && !(stream.send_ended && fully_received);
         // More frames may be in transit.
-        let cut = if stream.gone.is_some() { !stream.by_peer } else { !incoming.ended };
-        let by_us = reset || cut;
-        if reset && self.over.is_none() {
+        let expects_more_frames = if stream.gone.is_some() { !stream.reset_by_peer } else { !incoming.ended };
+        let locally_closed = reset || expects_more_frames;
+        if reset && self.close_reason.is_none() {
             self.out.put(|out| frame::put_reset(out, id, code));
         }
-        self.forget(id, by_us);
+        self.forget(id, locally_closed);
     }
 
     /// Registers the task to be woken if the stream is reset.
     pub(crate) fn watch(&mut self, id: u32, cx: &Context<'_>) -> Result<(), StreamGone> {
-        self.alive(id).map(|stream| store_waker(&mut stream.sender, cx))
+        self.alive(id).map(|stream| store_waker(&mut stream.send_waker, cx))
     }
 
     /// Takes a stream's response head, and whether it ends the stream. Preceding interim responses
@@ -257,13 +257,13 @@ impl H2State {
     pub(crate) fn poll_head(
         &mut self, id: u32, interim: &mut Vec<Response<()>>, cx: &Context<'_>,
     ) -> Poll<Result<ResponseStart, StreamGone>> {
-        let taken = self.streams.get_mut(&id).and_then(|stream| {
+        let response = self.streams.get_mut(&id).and_then(|stream| {
             std::mem::swap(interim, &mut stream.interim);
             let head = stream.head.take()?;
             Some((head, stream.incoming.is_over()))
         });
-        match taken {
-            Some(taken) => Poll::Ready(Ok(taken)),
+        match response {
+            Some(response) => Poll::Ready(Ok(response)),
             None => match self.watch(id, cx) {
                 Ok(()) => Poll::Pending,
                 Err(gone) => Poll::Ready(Err(gone)),
@@ -273,15 +273,15 @@ impl H2State {
 
     /// Resets streams that have waited too long for flow-control window.
     pub(crate) fn end_stalled(&mut self, now: Instant) {
-        let late = |stream: &H2Stream| {
+        let has_timed_out = |stream: &H2Stream| {
             // If only the connection window is exhausted, another stream may be the cause.
-            let is_slow = stream.given >= WINDOW_PROGRESS_MIN || stream.window > 0;
-            let most = if is_slow { PAUSED_MAX } else { WINDOW_STALL };
-            let stalled = stream.stalled.filter(|_| stream.gone.is_none());
-            stalled.is_some_and(|since| now.duration_since(since) >= most)
+            let is_slow = stream.bytes_sent >= WINDOW_PROGRESS_MIN || stream.window > 0;
+            let max_stall = if is_slow { PAUSED_MAX } else { WINDOW_STALL };
+            let stalled = stream.stalled_since.filter(|_| stream.gone.is_none());
+            stalled.is_some_and(|since| now.duration_since(since) >= max_stall)
         };
         let ids: Vec<u32> =
-            self.streams.iter().filter(|(_, stream)| late(stream)).map(|(id, _)| *id).collect();
+            self.streams.iter().filter(|(_, stream)| has_timed_out(stream)).map(|(id, _)| *id).collect();
         for id in ids {
             self.reset(id, H2ErrorCode::Cancel, StreamGone::Reset(H2ErrorCode::Cancel));
         }
@@ -290,12 +290,12 @@ impl H2State {
 
 /// Returns a stream that can still be sent on.
 fn alive(
-    streams: &mut Streams, over: Option<ConnEnd>, id: u32,
+    streams: &mut Streams, close_reason: Option<ConnEnd>, id: u32,
 ) -> Result<&mut H2Stream, StreamGone> {
     match streams.get_mut(&id) {
         None => Err(StreamGone::Closed),
         Some(H2Stream { gone: Some(gone), .. }) => Err(*gone),
-        Some(_) if over.is_some() => Err(StreamGone::Closed),
+        Some(_) if close_reason.is_some() => Err(StreamGone::Closed),
         Some(stream) => Ok(stream),
     }
 }

@@ -9,82 +9,82 @@ use crate::http2::stream::{H2Stream, StreamGone};
 
 impl H2State {
     /// Closes the connection because of the peer's error.
-    pub(crate) fn fail(&mut self, code: H2ErrorCode, why: &'static str) {
-        tracing::debug!(why, "closing HTTP/2 connection after a peer error");
-        let last = if self.role == Role::Server { self.last } else { 0 };
-        self.out.put(|out| frame::put_goaway(out, last, code, why));
+    pub(crate) fn fail(&mut self, code: H2ErrorCode, reason: &'static str) {
+        tracing::debug!(why = reason, "closing HTTP/2 connection after a peer error");
+        let last_stream_id = if self.role == Role::Server { self.last_stream_id } else { 0 };
+        self.out.put(|out| frame::put_goaway(out, last_stream_id, code, reason));
         self.end(
-            ConnEnd::Refused,
-            if self.role == Role::Client { StreamGone::Malformed(why) } else { StreamGone::Closed },
+            ConnEnd::ProtocolError,
+            if self.role == Role::Client { StreamGone::Malformed(reason) } else { StreamGone::Closed },
         );
     }
 
     /// Ends the connection because the peer disconnected or stopped reading.
     pub(crate) fn peer_disconnected(&mut self) {
         self.end(
-            if self.has_no_streams() { ConnEnd::Left } else { ConnEnd::Gone },
+            if self.has_no_streams() { ConnEnd::DisconnectedIdle } else { ConnEnd::Disconnected },
             StreamGone::Closed,
         );
         self.out = FrameOutput::default();
     }
 
     /// Stops processing input and ends every stream.
-    fn end(&mut self, over: ConnEnd, gone: StreamGone) {
-        self.over.get_or_insert(over);
+    fn end(&mut self, close_reason: ConnEnd, gone: StreamGone) {
+        self.close_reason.get_or_insert(close_reason);
         self.block = None;
-        self.accepted.clear();
-        self.queue.clear();
+        self.pending_requests.clear();
+        self.send_queue.clear();
         let is_client = self.role == Role::Client;
         // A fully received response can still be read.
-        let cut = |stream: &&mut H2Stream| !(is_client && stream.incoming.ended);
-        for stream in self.streams.values_mut().filter(cut) {
+        let is_interrupted = |stream: &&mut H2Stream| !(is_client && stream.incoming.ended);
+        for stream in self.streams.values_mut().filter(is_interrupted) {
             stream.end(gone);
         }
-        self.live = self.streams.values().filter(|stream| stream.gone.is_none()).count();
+        self.active_streams = self.streams.values().filter(|stream| stream.gone.is_none()).count();
         self.notify_freed();
     }
 
     /// Sends the first GOAWAY, which asks the client to open no more streams. Those already in
     /// transit are still accepted.
     pub(crate) fn announce(&mut self) {
-        if self.going == GoAwayState::No && self.greeting == PrefaceState::Done {
-            self.going = GoAwayState::Announced;
+        if self.goaway == GoAwayState::Open && self.preface == PrefaceState::Done {
+            self.goaway = GoAwayState::Announced;
             self.out.put(|out| {
-                frame::put_goaway(out, WINDOW_LIMIT, H2ErrorCode::No, "");
+                frame::put_goaway(out, WINDOW_LIMIT, H2ErrorCode::NoError, "");
                 frame::put_ping(out, DRAIN_PING, false);
             });
-        } else if self.greeting != PrefaceState::Done {
+        } else if self.preface != PrefaceState::Done {
             self.go_away();
         }
     }
 
     /// Sends the final GOAWAY, after which no new streams are accepted.
     pub(crate) fn go_away(&mut self) {
-        if !matches!(self.going, GoAwayState::After(_)) {
-            let last = if self.role == Role::Server { self.last } else { 0 };
-            self.going = GoAwayState::After(last);
-            if self.greeting != PrefaceState::Preface {
-                self.out.put(|out| frame::put_goaway(out, last, H2ErrorCode::No, ""));
+        if !matches!(self.goaway, GoAwayState::After(_)) {
+            let last_stream_id = if self.role == Role::Server { self.last_stream_id } else { 0 };
+            self.goaway = GoAwayState::After(last_stream_id);
+            if self.preface != PrefaceState::Preface {
+                self.out.put(|out| frame::put_goaway(out, last_stream_id, H2ErrorCode::NoError, ""));
             }
         }
     }
 
     /// Returns whether the connection closes once its streams have finished.
     pub(crate) fn is_going_away(&self) -> bool {
-        matches!(self.going, GoAwayState::After(_) | GoAwayState::Told)
+        matches!(self.goaway, GoAwayState::After(_) | GoAwayState::Received)
     }
 
-    pub(super) fn on_goaway(&mut self, last: u32, code: H2ErrorCode) -> Result<(), H2Error> {
-        self.budget.charge_frame()?;
+    pub(super) fn on_goaway(&mut self, last_stream_id: u32, code: H2ErrorCode) -> Result<(), H2Error> {
+        self.flood_guard.charge_frame()?;
         if self.role == Role::Server {
             return Ok(());
         }
         tracing::debug!(?code, "application sent GOAWAY");
-        self.going = GoAwayState::Told;
+        self.goaway = GoAwayState::Received;
         for (id, stream) in &mut self.streams {
-            if *id > last && stream.gone.is_none() {
-                self.live -= 1;
-                stream.end(StreamGone::Unseen);
+            if *id > last_stream_id && stream.gone.is_none() {
+                self.active_streams -= 1;
+                stream.end(StreamGone::Unprocessed);
             }
         }
         self.notify_freed();

@@ -31,9 +31,9 @@ fn verdict(bytes: &[u8]) -> Result<String, (H2ErrorCode, bool)> {
 fn every_frame_type_is_parsed() {
     let prioritized = [0, 0, 0, 7, 9, b'x'];
     let cases: &[(Vec<u8>, Frame<'_>)] = &[
-        (raw(0, 1, 1, b"hi"), Frame::Data { stream: 1, data: b"hi", flow: 2, end: true }),
-        (raw(0, 8, 1, b"\x01hi!"), Frame::Data { stream: 1, data: b"hi", flow: 4, end: false }),
-        (raw(0, 8, 1, b"\x00"), Frame::Data { stream: 1, data: b"", flow: 1, end: false }),
+        (raw(0, 1, 1, b"hi"), Frame::Data { stream: 1, data: b"hi", flow_len: 2, end: true }),
+        (raw(0, 8, 1, b"\x01hi!"), Frame::Data { stream: 1, data: b"hi", flow_len: 4, end: false }),
+        (raw(0, 8, 1, b"\x00"), Frame::Data { stream: 1, data: b"", flow_len: 1, end: false }),
         (
             raw(1, 0x24, 3, &prioritized),
             Frame::Headers {
@@ -61,12 +61,12 @@ fn every_frame_type_is_parsed() {
             Frame::Reset { stream: 5, code: H2ErrorCode::Other(0x0900_0008) },
         ),
         (raw(4, 0, 0, &[0, 4, 0, 0, 1, 0, 0, 99, 0, 0, 0, 1, 0, 4, 0, 0, 2, 0]), {
-            Frame::Settings(Settings { window: Some(512), ..Settings::default() })
+            Frame::Settings(Settings { initial_window_size: Some(512), ..Settings::default() })
         }),
         (raw(4, 1, 0, &[]), Frame::SettingsAck),
         (raw(6, 1, 0, b"12345678"), Frame::Ping { ack: true, payload: *b"12345678" }),
         (raw(7, 0, 0, &[0, 0, 0, 3, 0, 0, 0, 11, b'!']), {
-            Frame::GoAway { last: 3, code: H2ErrorCode::Calm }
+            Frame::GoAway { last_stream_id: 3, code: H2ErrorCode::EnhanceYourCalm }
         }),
         (raw(8, 0, 0, &[128, 0, 0, 1]), Frame::WindowUpdate { stream: 0, increment: 1 }),
         (raw(9, 4, 1, b"x"), Frame::Continuation { stream: 1, block: b"x", end_headers: true }),

@@ -66,7 +66,7 @@ async fn own_app() -> (SocketAddr, Arc<App>, CancellationToken) {
     tokio::spawn(async move {
         loop {
             let (stream, _) = listener.accept().await.unwrap();
-            let config = Config { rest: Duration::from_secs(60), ..CONFIG };
+            let config = Config { idle_timeout: Duration::from_secs(60), ..CONFIG };
             serving(stream, &service, config, &stop);
         }
     });
@@ -193,8 +193,8 @@ async fn abandoned_streams_are_reset() {
     assert_eq!(collect(response).await, (LARGE, None));
     assert_eq!(collect(slow).await, (LARGE, None));
     let request = post("/never", TestBody::stream([data("abc")]).broken("body aborted"));
-    let why = send(&client, address, request).await.unwrap_err();
-    assert!(matches!(why, SendError::Request(why) if why == "body aborted"));
+    let reason = send(&client, address, request).await.unwrap_err();
+    assert!(matches!(reason, SendError::Request(reason) if reason == "body aborted"));
     eventually("the call ends", || app.running() == 0).await;
 }
 
@@ -254,7 +254,7 @@ async fn long_draining_connections_do_not_block_new_ones() {
     let mut answers = Vec::new();
     for n in 0..=APP_CONNECTIONS_MAX {
         let answer = send(&client, app, post("/a", TestBody::empty())).await;
-        answers.push(answer.unwrap_or_else(|why| panic!("call {n}: {why}")));
+        answers.push(answer.unwrap_or_else(|error| panic!("call {n}: {why}")));
     }
 }
 
@@ -299,9 +299,9 @@ async fn hung_application_is_not_redialled() {
     for _ in 0..3 {
         assert!(timeout(Duration::from_secs(1), send()).await.is_err(), "the request times out");
     }
-    let why = send().await.unwrap_err();
+    let reason = send().await.unwrap_err();
     assert!(
-        matches!(why, SendError::Connect { .. }),
+        matches!(reason, SendError::Connect { .. }),
         "the request that waits out the handshake gets the error: {why:?}"
     );
     assert_eq!(connections.load(Ordering::SeqCst), 1);
@@ -321,7 +321,7 @@ fn responses_to_cancelled_requests_do_not_close_connection() {
     state.receive(&[head, data_of(1, b"late", true)].concat(), None);
     assert_eq!(state.over(), None);
     state.receive(&data_of(2 * CLOSED_STREAMS_MAX as u32 + 3, b"x", true), None);
-    assert_eq!(state.over(), Some(ConnEnd::Refused), "that one was not opened");
+    assert_eq!(state.over(), Some(ConnEnd::ProtocolError), "that one was not opened");
 }
 
 #[tokio::test]
@@ -351,9 +351,9 @@ async fn unprocessed_requests_are_reported_as_connect_errors() {
         ("deaf", deaf, true),
     ] {
         let request = post("/a", VariedBody::new(3, None));
-        let why = send(&client, app, request).await.unwrap_err();
-        assert_eq!(matches!(why, SendError::Connect { .. }), unseen, "{what}: {why:?}");
-        assert_eq!(matches!(why, SendError::Closed), !unseen, "{what}: {why:?}");
+        let reason = send(&client, app, request).await.unwrap_err();
+        assert_eq!(matches!(reason, SendError::Connect { .. }), unseen, "{what}: {why:?}");
+        assert_eq!(matches!(reason, SendError::Closed), !unseen, "{what}: {why:?}");
     }
 }
 
@@ -377,8 +377,8 @@ async fn smuggling_ambiguous_responses_are_errors() {
     ];
     for (what, sent) in cases {
         let app = raw_app(sent, false).await;
-        let why = send(&client, app, post("/a", VariedBody::new(3, None))).await.unwrap_err();
-        assert!(matches!(why, SendError::Answer(_)), "{what}: {why:?}");
+        let reason = send(&client, app, post("/a", VariedBody::new(3, None))).await.unwrap_err();
+        assert!(matches!(reason, SendError::Answer(_)), "{what}: {why:?}");
     }
     let bodies = [
         ("short", ok(&[("content-length", "5")]), data_of(1, b"abc", true)),
@@ -417,8 +417,8 @@ async fn h2_protocol_violation_by_application_closes_connection() {
         ("no HTTP/2", b"HTTP/1.1 400 Bad Request\r\n\r\n".to_vec()),
     ] {
         let app = raw_app(sent, false).await;
-        let why = send(&client, app, post("/a", VariedBody::new(3, None))).await.unwrap_err();
-        assert!(matches!(why, SendError::Answer(_)), "{what}: {why:?}");
+        let reason = send(&client, app, post("/a", VariedBody::new(3, None))).await.unwrap_err();
+        assert!(matches!(reason, SendError::Answer(_)), "{what}: {why:?}");
     }
 }
 

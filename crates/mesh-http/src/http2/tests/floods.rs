@@ -26,7 +26,7 @@ async fn assert_flood_is_stopped(what: &str, begin: &[u8], again: impl Fn(u32) -
     client.send(&flood).await;
     let (seen, served) = client.rest().await;
     let last = seen.last();
-    assert!(matches!(last, Some(ReceivedFrame::GoAway(_, H2ErrorCode::Calm))), "{what}: {last:?}");
+    assert!(matches!(last, Some(ReceivedFrame::GoAway(_, H2ErrorCode::EnhanceYourCalm))), "{what}: {last:?}");
     assert_eq!((served, app.running()), (Served::Refused, 0), "{what}");
     let answers = seen.iter().filter(|seen| !matches!(seen, ReceivedFrame::GoAway(..))).count();
     // The burst allowance plus one second of refill.
@@ -57,7 +57,7 @@ async fn cve_2023_44487_rapid_reset_of_running_requests() {
     start_and_cancel(&mut client, Duration::from_millis(1), 50).await;
     let app = Arc::clone(&client.app);
     let (seen, served) = client.rest().await;
-    assert!(matches!(seen.last(), Some(ReceivedFrame::GoAway(_, H2ErrorCode::Calm))), "{seen:?}");
+    assert!(matches!(seen.last(), Some(ReceivedFrame::GoAway(_, H2ErrorCode::EnhanceYourCalm))), "{seen:?}");
     assert_eq!((served, app.running()), (Served::Refused, 0));
     let (calls, most) = (app.begun.load(Ordering::SeqCst), usize::try_from(RESETS_MAX).unwrap());
     // Add the refill of under 100 ms, and the streams that were open.
@@ -84,7 +84,7 @@ async fn h2_excess_streams_are_refused_and_many_are_a_flood() {
     for round in 0..=most {
         client.send(&head_of(round * 2 + 1, "GET", "/never", true)).await;
     }
-    assert_eq!(client.next().await, ReceivedFrame::Reset(most * 2 + 1, H2ErrorCode::Refused));
+    assert_eq!(client.next().await, ReceivedFrame::Reset(most * 2 + 1, H2ErrorCode::RefusedStream));
     assert_eq!(client.app.begun.load(Ordering::SeqCst), STREAMS_MAX);
     client.send(&reset_of(1)).await;
     client.assert_works(most * 2 + 3).await;
@@ -247,9 +247,9 @@ async fn requests_are_cancelled_on_client_disconnect() {
 #[tokio::test]
 async fn slow_headers_and_idle_connections_time_out() {
     let config = Config {
-        rest: Duration::from_secs(5),
-        head: Duration::from_millis(200),
-        places: &FUTURE_CACHE,
+        idle_timeout: Duration::from_secs(5),
+        head_timeout: Duration::from_millis(200),
+        future_cache: &FUTURE_CACHE,
     };
     let half = frame_of(1, 1, 1, &request("GET", "/a", &[]));
     for (what, sent) in [("block", &half[..]), ("frame", &half[..20]), ("header", &half[..4])] {
@@ -257,19 +257,19 @@ async fn slow_headers_and_idle_connections_time_out() {
         client.send(sent).await;
         let (seen, served) = client.rest().await;
         assert_eq!((seen.len(), served), (1, Served::Refused), "{what}");
-        assert!(matches!(seen[0], ReceivedFrame::GoAway(_, H2ErrorCode::Calm)), "{what}: {seen:?}");
+        assert!(matches!(seen[0], ReceivedFrame::GoAway(_, H2ErrorCode::EnhanceYourCalm)), "{what}: {seen:?}");
     }
     for sent in [&b"PRI * HT"[..], b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"] {
         let mut client = Client::silent(config);
         client.send(sent).await;
         let (seen, served) = client.rest().await;
-        assert_eq!(seen.last(), Some(&ReceivedFrame::GoAway(0, H2ErrorCode::Calm)));
+        assert_eq!(seen.last(), Some(&ReceivedFrame::GoAway(0, H2ErrorCode::EnhanceYourCalm)));
         assert_eq!(served, Served::Refused);
     }
     let config = Config {
-        rest: Duration::from_millis(200),
-        head: Duration::from_secs(5),
-        places: &FUTURE_CACHE,
+        idle_timeout: Duration::from_millis(200),
+        head_timeout: Duration::from_secs(5),
+        future_cache: &FUTURE_CACHE,
     };
     assert_eq!(Client::silent(config).rest().await, (Vec::new(), Served::Done));
     let mut client = Client::with(config, &[]).await;
@@ -280,7 +280,7 @@ async fn slow_headers_and_idle_connections_time_out() {
     client.send(&reset_of(3)).await;
     assert_eq!(
         client.rest().await,
-        (vec![ReceivedFrame::GoAway(3, H2ErrorCode::No)], Served::Done)
+        (vec![ReceivedFrame::GoAway(3, H2ErrorCode::NoError)], Served::Done)
     );
 }
 
@@ -289,9 +289,9 @@ async fn slow_headers_and_idle_connections_time_out() {
 async fn h2_response_without_window_is_reset() {
     let mut client = Client::with(
         Config {
-            rest: Duration::from_secs(500),
-            head: Duration::from_secs(5),
-            places: &FUTURE_CACHE,
+            idle_timeout: Duration::from_secs(500),
+            head_timeout: Duration::from_secs(5),
+            future_cache: &FUTURE_CACHE,
         },
         &[(4, 0)],
     )
@@ -313,9 +313,9 @@ async fn h2_response_without_window_is_reset() {
 #[tokio::test(start_paused = true)]
 async fn consumed_response_may_pause_for_long() {
     let config = Config {
-        rest: Duration::from_secs(9_000),
-        head: Duration::from_secs(5),
-        places: &FUTURE_CACHE,
+        idle_timeout: Duration::from_secs(9_000),
+        head_timeout: Duration::from_secs(5),
+        future_cache: &FUTURE_CACHE,
     };
     let mut client = Client::with(config, &[]).await;
     client.send(&head_of(1, "GET", "/large", true)).await;
@@ -369,12 +369,12 @@ async fn drain_accepts_only_requests_in_transit() {
     client.send(&head_of(1, "POST", "/a", false)).await;
     eventually("the call begins", || client.app.running() == 1).await;
     client.closing.cancel();
-    assert_eq!(client.next().await, ReceivedFrame::GoAway(0x7fff_ffff, H2ErrorCode::No));
+    assert_eq!(client.next().await, ReceivedFrame::GoAway(0x7fff_ffff, H2ErrorCode::NoError));
     let ReceivedFrame::Ping(asked) = client.next().await else { panic!("no ping") };
     let on_its_way = head_of(3, "GET", "/on-its-way", true);
     let too_late = [head_of(5, "POST", "/too-late", false), data_of(5, b"x", true)].concat();
     client.send(&[on_its_way, frame_of(6, 1, 0, &asked), too_late].concat()).await;
-    assert_eq!(client.next().await, ReceivedFrame::GoAway(3, H2ErrorCode::No));
+    assert_eq!(client.next().await, ReceivedFrame::GoAway(3, H2ErrorCode::NoError));
     assert_eq!(client.next().await, ReceivedFrame::Head(3, 200, false));
     assert_eq!(client.next().await, ReceivedFrame::Data(3, b"GET /on-its-way 0".to_vec(), true));
     client.send(&data_of(1, b"hi", true)).await;

@@ -114,7 +114,7 @@ impl Client {
                 ReceivedFrame::Data(stream, data.to_vec(), end)
             }
             Frame::Reset { stream, code } => ReceivedFrame::Reset(stream, code),
-            Frame::GoAway { last, code } => ReceivedFrame::GoAway(last, code),
+            Frame::GoAway { last_stream_id: last, code } => ReceivedFrame::GoAway(last, code),
             Frame::WindowUpdate { stream, increment } => ReceivedFrame::Window(stream, increment),
             Frame::Ping { ack: true, payload } => ReceivedFrame::Pong(payload),
             Frame::Ping { ack: false, payload } => ReceivedFrame::Ping(payload),

@@ -85,7 +85,7 @@ async fn early_response_resets_rest_of_request() {
     client.send(&head_of(1, "POST", "/early", false)).await;
     assert_eq!(client.next().await, ReceivedFrame::Head(1, 200, false));
     assert_eq!(client.next().await, ReceivedFrame::Data(1, b"no".to_vec(), true));
-    assert_eq!(client.next().await, ReceivedFrame::Reset(1, H2ErrorCode::No));
+    assert_eq!(client.next().await, ReceivedFrame::Reset(1, H2ErrorCode::NoError));
     // Data already in transit is ignored and does not exhaust the connection window.
     for _ in 0..200 {
         client.send(&data_of(1, &[0; 16 << 10], false)).await;
@@ -112,9 +112,9 @@ async fn unsupported_request_gets_error_response() {
     let connect = block(&[(":method", "CONNECT"), (":authority", "db:1")]);
     client.send(&frame_of(1, 4, 1, &connect)).await;
     assert_eq!(client.next().await, ReceivedFrame::Head(1, 501, false));
-    let why = b"CONNECT is not supported over HTTP/2".to_vec();
-    assert_eq!(client.next().await, ReceivedFrame::Data(1, why, true));
-    assert_eq!(client.next().await, ReceivedFrame::Reset(1, H2ErrorCode::No));
+    let reason = b"CONNECT is not supported over HTTP/2".to_vec();
+    assert_eq!(client.next().await, ReceivedFrame::Data(1, reason, true));
+    assert_eq!(client.next().await, ReceivedFrame::Reset(1, H2ErrorCode::NoError));
     client.assert_works(3).await;
 }
 
@@ -379,7 +379,7 @@ async fn continue_is_sent_when_body_is_read() {
     client.send(&head(3, "/early")).await;
     assert_eq!(client.message().await, ReceivedFrame::Head(3, 200, false));
     assert_eq!(client.message().await, ReceivedFrame::Data(3, b"no".to_vec(), true));
-    assert_eq!(client.message().await, ReceivedFrame::Reset(3, H2ErrorCode::No));
+    assert_eq!(client.message().await, ReceivedFrame::Reset(3, H2ErrorCode::NoError));
     client.send(&[head(5, "/a"), data_of(5, b"hi", true)].concat()).await;
     assert_eq!(client.message().await, ReceivedFrame::Head(5, 200, false));
 }

@@ -19,7 +19,7 @@ fn window_exceeds_two_batches_only_for_waiting_reader() {
                 assert!(matches!(taken, Poll::Ready(Some(Ok(_)))), "there is always more");
             }
         }
-        assert_eq!(pair.client.streams[&id].recv.target, want, "waits: {waits}");
+        assert_eq!(pair.client.streams[&id].recv.target_window, want, "waits: {waits}");
     }
 }
 
@@ -78,33 +78,33 @@ fn streams_share_link_memory_limits() {
         assert_eq!(pair.server.poll_room(id, &cx()), Poll::Ready(Ok(room)), "{active} are open");
     }
     pair.server.active = 1;
-    let held = std::mem::replace(&mut pair.server.heads, HEADS_MAX);
+    let held = std::mem::replace(&mut pair.server.head_bytes, HEADS_MAX);
     let refused = pair.client.open(&http(), true).unwrap();
     pair.settle();
     let Poll::Ready(Err(error)) = pair.client.poll_head(refused, &cx()) else {
         panic!("still waits");
     };
     assert!(error.unprocessed(), "{error}");
-    pair.server.heads = held;
+    pair.server.head_bytes = held;
     pair.stream();
 }
 
 #[test]
 fn full_head_budget_refuses_streams_but_keeps_link() {
     let mut pair = Pair::new(Limits { quiet_max: 2, ..Limits::default() });
-    let held = std::mem::replace(&mut pair.server.heads, HEADS_MAX);
+    let held = std::mem::replace(&mut pair.server.head_bytes, HEADS_MAX);
     for _ in 0..10 {
         pair.client.open(&http(), true).unwrap();
         pair.settle();
     }
     assert_eq!((pair.client.active(), pair.client.load().streams), (0, 0));
-    pair.server.heads = held;
+    pair.server.head_bytes = held;
     let mut open = http();
     let Open::Http(head) = &mut open else { panic!("not HTTP") };
     head.fields.append(b"x", &[b'v'; 10_000]).unwrap();
     let ids: Vec<u32> = (0..8).map(|_| pair.client.open(&open, true).unwrap()).collect();
     pair.settle();
-    assert!(pair.client.heads >= pair.server.heads, "the client sees it full first");
+    assert!(pair.client.head_bytes >= pair.server.head_bytes, "the client sees it full first");
     // 80 kB out of 64 MiB, scaled to 16,384 streams.
     assert_eq!((pair.client.active(), pair.client.load().streams), (8, 19));
     for id in ids {

@@ -265,7 +265,7 @@ impl Simulation {
             assert!(connection.unread <= connection.limits.unread_max);
             let active = connection.streams.values().filter(|s| s.active).count();
             assert_eq!(connection.active as usize, active);
-            let bulk = connection.streams.values().filter(|s| s.active && s.burst.bulk).count();
+            let bulk = connection.streams.values().filter(|s| s.active && s.bulk_detector.is_bulk).count();
             assert_eq!(connection.bulk as usize, bulk);
         }
     }
@@ -336,7 +336,7 @@ impl Simulation {
             connection.rest();
             assert!(broken || connection.held() == 0, "side {side}: {connection:?}");
             assert_eq!((connection.active, connection.unread, connection.bulk), (0, 0, 0));
-            assert_eq!(connection.heads, 0);
+            assert_eq!(connection.head_bytes, 0);
             // A broken link sends nothing more, and never receives the rest of a partial frame.
             assert!(broken || !connection.has_output());
         }

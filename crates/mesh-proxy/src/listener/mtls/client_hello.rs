@@ -19,33 +19,33 @@ pub(crate) const HELLO_READ_SIZE: usize = 2 << 10;
 /// Reads a ClientHello incrementally.
 pub(crate) struct HelloReader {
     acceptor: Acceptor,
-    taken: usize,
+    consumed: usize,
 }
 
 /// The reason a ClientHello was rejected, and the alert to send (RFC 8446 §6).
 #[derive(Debug)]
 pub(crate) struct BadHello {
-    pub(crate) why: HandshakeFailure,
+    pub(crate) reason: HandshakeFailure,
     pub(crate) error: rustls::Error,
     pub(crate) alert: Vec<u8>,
 }
 
 impl HelloReader {
     pub(crate) fn new() -> Self {
-        Self { acceptor: Acceptor::default(), taken: 0 }
+        Self { acceptor: Acceptor::default(), consumed: 0 }
     }
 
     /// Feeds at most `HELLO_READ_SIZE` more bytes. Returns the ClientHello once it is complete; the
     /// result retains any bytes that followed it.
     pub(crate) fn feed(&mut self, mut bytes: &[u8]) -> Result<Option<Accepted>, BadHello> {
-        self.taken += bytes.len();
+        self.consumed += bytes.len();
         let read = self.acceptor.read_tls(&mut bytes);
         match self.acceptor.accept() {
             // The rustls buffer is larger than the limit, so it normally consumes all input at
             // once.
             Ok(_) if read.is_err() || !bytes.is_empty() => Err(BadHello::too_large()),
             Ok(Some(accepted)) => Ok(Some(accepted)),
-            Ok(None) if self.taken >= HELLO_BYTES_MAX => Err(BadHello::too_large()),
+            Ok(None) if self.consumed >= HELLO_BYTES_MAX => Err(BadHello::too_large()),
             Ok(None) => Ok(None),
             Err((error, mut alert)) => {
                 let mut bytes = Vec::new();
@@ -54,7 +54,7 @@ impl HelloReader {
                 if alert.write_all(&mut bytes).is_err() || bytes.is_empty() {
                     bytes = self::alert(DECODE_ERROR);
                 }
-                Err(BadHello { why: HandshakeFailure::from_tls_error(&error), error, alert: bytes })
+                Err(BadHello { reason: HandshakeFailure::from_tls_error(&error), error, alert: bytes })
             }
         }
     }
@@ -63,7 +63,7 @@ impl HelloReader {
 impl BadHello {
     fn too_large() -> Self {
         let error = rustls::Error::General("ClientHello exceeds the size limit".to_owned());
-        Self { why: HandshakeFailure::TooLarge, error, alert: alert(DECODE_ERROR) }
+        Self { reason: HandshakeFailure::TooLarge, error, alert: alert(DECODE_ERROR) }
     }
 }
 
@@ -93,7 +93,7 @@ pub fn fuzz_client_hello(
             return Ok(Some(crate::fuzzing::Hello {
                 name: hello.server_name().map(str::to_owned),
                 protocols: hello.alpn().map(|all| all.map(<[u8]>::to_vec).collect()),
-                taken: reader.taken,
+                consumed: reader.consumed,
             }));
         }
     }

@@ -49,7 +49,7 @@ pub(crate) enum HandshakeFailure {
     /// The handshake timed out.
     Timeout,
     /// The peer closed the connection.
-    Gone,
+    PeerClosed,
     /// Any other protocol violation.
     Other,
 }
@@ -64,7 +64,7 @@ impl HandshakeFailure {
             Self::Name => "name",
             Self::Certificate => "certificate",
             Self::Timeout => "timeout",
-            Self::Gone => "gone",
+            Self::PeerClosed => "gone",
             Self::Other => "other",
         }
     }
@@ -88,13 +88,13 @@ impl HandshakeFailure {
 
     fn from_io_error(error: &io::Error) -> Self {
         let tls = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
-        tls.map_or(Self::Gone, Self::from_tls_error)
+        tls.map_or(Self::PeerClosed, Self::from_tls_error)
     }
 }
 
 /// A peer that has completed the handshake.
 pub(crate) struct AuthenticatedPeer {
-    pub(crate) secured: InboundSession,
+    pub(crate) session: InboundSession,
     /// The server name (SNI) that the peer requested.
     pub(crate) name: Option<String>,
     pub(crate) peer: Option<PeerIdentity>,
@@ -111,61 +111,61 @@ pub(crate) enum InboundSession {
 /// The handshake state of one listener.
 pub(crate) struct TlsAcceptorState {
     acceptor: TlsAcceptor,
-    said: Mutex<RejectionLog>,
+    rejections: Mutex<RejectionLog>,
 }
 
 /// Counts the handshakes rejected since the last log message.
 #[derive(Debug, Default)]
 struct RejectionLog {
     last: Option<Instant>,
-    since: u64,
+    unreported: u64,
 }
 
 impl RejectionLog {
     /// Counts a rejection. If a log message is due, returns the number of rejections to report.
     fn count(&mut self, now: Instant) -> Option<u64> {
-        self.since += 1;
+        self.unreported += 1;
         let due = self.last.is_none_or(|last| now.duration_since(last) >= REFUSAL_LOG_INTERVAL);
         due.then(|| {
             self.last = Some(now);
-            std::mem::take(&mut self.since)
+            std::mem::take(&mut self.unreported)
         })
     }
 }
 
 impl TlsAcceptorState {
     pub(crate) fn new(acceptor: TlsAcceptor) -> Self {
-        Self { acceptor, said: Mutex::default() }
+        Self { acceptor, rejections: Mutex::default() }
     }
 
     /// Performs the handshake. On failure, alerts the peer, counts and possibly logs the failure,
     /// and returns `None`.
     pub(crate) async fn accept(
-        &self, proxy: &Worker, mut stream: TcpStream, from: SocketAddr,
+        &self, worker: &Worker, mut stream: TcpStream, from: SocketAddr,
     ) -> Option<AuthenticatedPeer> {
-        let deadline = Instant::now() + proxy.shared.limits.handshake;
-        let (accepted, read) = match timeout_at(deadline, read_client_hello(&mut stream)).await {
+        let deadline = Instant::now() + worker.shared.limits.handshake;
+        let (accepted, hello_bytes) = match timeout_at(deadline, read_client_hello(&mut stream)).await {
             Ok(Ok(hello)) => hello,
-            Ok(Err(ReadHelloError::Gone(error))) => {
-                self.record_rejection(proxy, from, HandshakeFailure::Gone, &error);
+            Ok(Err(ReadHelloError::Io(error))) => {
+                self.record_rejection(worker, from, HandshakeFailure::PeerClosed, &error);
                 return None;
             }
-            Ok(Err(ReadHelloError::Bad(BadHello { why, error, alert }))) => {
-                self.record_rejection(proxy, from, why, &tls::describe(&error));
+            Ok(Err(ReadHelloError::Bad(BadHello { reason, error, alert }))) => {
+                self.record_rejection(worker, from, reason, &tls::describe(&error));
                 close_with_alert(stream, &alert).await;
                 return None;
             }
-            Err(late) => {
-                self.record_rejection(proxy, from, HandshakeFailure::Timeout, &late);
+            Err(elapsed) => {
+                self.record_rejection(worker, from, HandshakeFailure::Timeout, &elapsed);
                 close_with_alert(stream, &alert(USER_CANCELED)).await;
                 return None;
             }
         };
-        match timeout_at(deadline, Box::pin(self.finish_handshake(stream, accepted, read))).await {
-            Ok(Ok(entered)) => Some(entered),
+        match timeout_at(deadline, Box::pin(self.finish_handshake(stream, accepted, hello_bytes))).await {
+            Ok(Ok(authenticated)) => Some(authenticated),
             Ok(Err((error, io))) => {
                 self.record_rejection(
-                    proxy,
+                    worker,
                     from,
                     HandshakeFailure::from_io_error(&error),
                     &tls::describe(&error),
@@ -174,17 +174,17 @@ impl TlsAcceptorState {
                 close_with_alert(io, &[]).await;
                 None
             }
-            Err(late) => {
-                self.record_rejection(proxy, from, HandshakeFailure::Timeout, &late);
+            Err(elapsed) => {
+                self.record_rejection(worker, from, HandshakeFailure::Timeout, &elapsed);
                 None
             }
         }
     }
 
     /// Completes the handshake that began with the ClientHello `accepted`, whose bytes are in
-    /// `read`.
+    /// `hello_bytes`.
     async fn finish_handshake(
-        &self, mut stream: TcpStream, accepted: Accepted, read: Vec<u8>,
+        &self, mut stream: TcpStream, accepted: Accepted, hello_bytes: Vec<u8>,
     ) -> Result<AuthenticatedPeer, (io::Error, ReadAhead<TcpStream>)> {
         let (hello, config) = (accepted.client_hello(), self.acceptor.config().clone());
         let name = hello.server_name().map(str::to_owned);
@@ -192,16 +192,16 @@ impl TlsAcceptorState {
         let is_link = hello.alpn().is_some_and(|mut all| all.any(|one| one == mesh_link::ALPN));
         let (peer, secured) = if is_link {
             drop(accepted);
-            let shaken = match mesh_link::tls::accept(&mut stream, config, read).await {
-                Ok(shaken) => shaken,
+            let handshake = match mesh_link::tls::accept(&mut stream, config, hello_bytes).await {
+                Ok(handshake) => handshake,
                 Err(error) => return Err((error, ReadAhead::new(stream))),
             };
             (
-                tls::peer_identity(shaken.chain.as_deref()),
-                InboundSession::Link(Session::new(stream, shaken)),
+                tls::peer_identity(handshake.chain.as_deref()),
+                InboundSession::Link(Session::new(stream, handshake)),
             )
         } else {
-            drop(read);
+            drop(hello_bytes);
             let start = StartHandshake::from_parts(accepted, ReadAhead::new(stream));
             let session = Box::new(start.into_stream(config).into_fallible().await?);
             (
@@ -209,18 +209,18 @@ impl TlsAcceptorState {
                 InboundSession::Plain(session),
             )
         };
-        Ok(AuthenticatedPeer { secured, name, peer: peer.ok().flatten() })
+        Ok(AuthenticatedPeer { session: secured, name, peer: peer.ok().flatten() })
     }
 
     /// Counts a rejected handshake and logs it occasionally.
     pub(crate) fn record_rejection(
-        &self, proxy: &Worker, from: SocketAddr, why: HandshakeFailure, error: &dyn fmt::Display,
+        &self, worker: &Worker, from: SocketAddr, reason: HandshakeFailure, error: &dyn fmt::Display,
     ) {
-        proxy.recorder.metrics.handshake_refused(why.as_str());
-        tracing::debug!(%from, why = why.as_str(), %error, "handshake refused");
-        let mut said = self.said.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(refused) = said.count(Instant::now()) {
-            tracing::info!(refused, last = %from, why = why.as_str(), %error, "inbound TLS handshakes refused; see the metric mesh_handshakes_refused");
+        worker.recorder.metrics.handshake_refused(reason.as_str());
+        tracing::debug!(%from, why = reason.as_str(), %error, "handshake refused");
+        let mut rejections = self.rejections.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(refused) = rejections.count(Instant::now()) {
+            tracing::info!(refused, last = %from, why = reason.as_str(), %error, "inbound TLS handshakes refused; see the metric mesh_handshakes_refused");
         }
     }
 }
@@ -228,21 +228,21 @@ impl TlsAcceptorState {
 /// The reason no ClientHello was received.
 enum ReadHelloError {
     Bad(BadHello),
-    Gone(io::Error),
+    Io(io::Error),
 }
 
 /// Reads the ClientHello, and returns it with all bytes read so far.
 async fn read_client_hello(stream: &mut TcpStream) -> Result<(Accepted, Vec<u8>), ReadHelloError> {
-    let mut read = Vec::new();
-    let (mut reader, mut space) = (HelloReader::new(), [0; HELLO_READ_SIZE]);
+    let mut hello_bytes = Vec::new();
+    let (mut reader, mut buffer) = (HelloReader::new(), [0; HELLO_READ_SIZE]);
     loop {
-        let len = stream.read(&mut space).await.map_err(ReadHelloError::Gone)?;
+        let len = stream.read(&mut buffer).await.map_err(ReadHelloError::Io)?;
         if len == 0 {
-            return Err(ReadHelloError::Gone(io::ErrorKind::UnexpectedEof.into()));
+            return Err(ReadHelloError::Io(io::ErrorKind::UnexpectedEof.into()));
         }
-        read.extend_from_slice(&space[..len]);
-        if let Some(accepted) = reader.feed(&space[..len]).map_err(ReadHelloError::Bad)? {
-            return Ok((accepted, read));
+        hello_bytes.extend_from_slice(&buffer[..len]);
+        if let Some(accepted) = reader.feed(&buffer[..len]).map_err(ReadHelloError::Bad)? {
+            return Ok((accepted, hello_bytes));
         }
     }
 }
@@ -253,17 +253,17 @@ async fn close_with_alert(mut io: impl AsyncReadExt + AsyncWriteExt + Unpin, ale
     let ending = async {
         io.write_all(alert).await?;
         io.shutdown().await?;
-        let (mut space, mut rest) = ([0; HELLO_READ_SIZE], REFUSAL_LINGER_BYTES_MAX);
-        while let len @ 1.. = io.read(&mut space).await? {
-            rest = rest.saturating_sub(len);
-            if rest == 0 {
+        let (mut buffer, mut remaining) = ([0; HELLO_READ_SIZE], REFUSAL_LINGER_BYTES_MAX);
+        while let len @ 1.. = io.read(&mut buffer).await? {
+            remaining = remaining.saturating_sub(len);
+            if remaining == 0 {
                 break;
             }
         }
         Ok::<(), io::Error>(())
     };
     // The connection is closed even if the alert does not get through.
-    let _told = timeout(REFUSAL_LINGER, ending).await;
+    let _result = timeout(REFUSAL_LINGER, ending).await;
 }
 
 #[cfg(test)]
@@ -274,12 +274,12 @@ mod tests {
 
     #[test]
     fn first_rejection_is_logged_and_later_ones_are_throttled() {
-        let (mut said, began) = (RejectionLog::default(), Instant::now());
-        assert_eq!(said.count(began), Some(1));
+        let (mut rejections, began) = (RejectionLog::default(), Instant::now());
+        assert_eq!(rejections.count(began), Some(1));
         for millis in 1..10_000 {
-            assert_eq!(said.count(began + Duration::from_millis(millis)), None);
+            assert_eq!(rejections.count(began + Duration::from_millis(millis)), None);
         }
-        assert_eq!(said.count(began + REFUSAL_LOG_INTERVAL), Some(10_000));
-        assert_eq!(said.count(began + REFUSAL_LOG_INTERVAL), None);
+        assert_eq!(rejections.count(began + REFUSAL_LOG_INTERVAL), Some(10_000));
+        assert_eq!(rejections.count(began + REFUSAL_LOG_INTERVAL), None);
     }
 }

@@ -19,7 +19,7 @@ pub(super) struct AddressIndex(ArcSwapOption<CachedAddresses>);
 #[derive(Debug)]
 struct CachedAddresses {
     /// Held so that no other snapshot can be allocated at the same address.
-    of: Weak<ProxySnapshot>,
+    snapshot: Weak<ProxySnapshot>,
     services: HashMap<SocketAddr, ServiceName>,
 }
 
@@ -28,14 +28,14 @@ impl AddressIndex {
     pub(super) fn find(
         &self, snapshot: &Arc<ProxySnapshot>, address: SocketAddr,
     ) -> Option<ServiceName> {
-        if let Some(known) = &*self.0.load()
-            && known.of.as_ptr() == Arc::as_ptr(snapshot)
+        if let Some(cached) = &*self.0.load()
+            && cached.snapshot.as_ptr() == Arc::as_ptr(snapshot)
         {
-            return known.services.get(&address).cloned();
+            return cached.services.get(&address).cloned();
         }
         let services = build_index(snapshot);
         let found = services.get(&address).cloned();
-        self.0.store(Some(Arc::new(CachedAddresses { of: Arc::downgrade(snapshot), services })));
+        self.0.store(Some(Arc::new(CachedAddresses { snapshot: Arc::downgrade(snapshot), services })));
         found
     }
 }
@@ -50,16 +50,16 @@ fn build_index(snapshot: &ProxySnapshot) -> HashMap<SocketAddr, ServiceName> {
         let address = SocketAddr::new(ip.to_canonical(), port);
         found.entry(address).or_insert_with(|| service.clone());
     };
-    for dialled in snapshot.hosted.values().flat_map(|instance| &instance.dials) {
-        add(dialled.at.ip(), dialled.at.port(), &dialled.service);
+    for dial in snapshot.hosted.values().flat_map(|instance| &instance.dials) {
+        add(dial.at.ip(), dial.at.port(), &dial.service);
     }
-    for (service, of) in &snapshot.endpoints {
-        let Some((ip, routes)) = of.address.zip(snapshot.routes.get(service)) else { continue };
-        virtual_ip::ports(of, routes).into_iter().for_each(|port| add(ip.into(), port, service));
+    for (service, endpoints) in &snapshot.endpoints {
+        let Some((ip, routes)) = endpoints.address.zip(snapshot.routes.get(service)) else { continue };
+        virtual_ip::ports(endpoints, routes).into_iter().for_each(|port| add(ip.into(), port, service));
     }
     for usable in [true, false] {
-        for (service, of) in &snapshot.endpoints {
-            let these = of.endpoints.iter().filter(|one| one.state.usable() == usable);
+        for (service, endpoints) in &snapshot.endpoints {
+            let these = endpoints.endpoints.iter().filter(|one| one.state.usable() == usable);
             these.for_each(|one| add(one.address.ip(), one.port, service));
         }
     }

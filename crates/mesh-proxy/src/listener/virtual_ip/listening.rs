@@ -15,8 +15,8 @@ pub(super) fn ports(own: &BTreeSet<SocketAddrV4>) -> io::Result<BTreeSet<u16>> {
     for list in ["/proc/self/net/tcp", "/proc/self/net/tcp6"] {
         let lines = match File::open(list) {
             Ok(file) => BufReader::new(file).lines(),
-            Err(why) if why.kind() == io::ErrorKind::NotFound => continue, // The host has no IPv6.
-            Err(why) => return Err(why),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => continue, // The host has no IPv6.
+            Err(error) => return Err(error),
         };
         for line in lines.skip(1) {
             // Listeners are listed first, and may be followed by a hundred thousand connections.

@@ -16,12 +16,12 @@ const PROBE_IP: Ipv4Addr = Ipv4Addr::new(127, 127, 255, 254);
 
 /// Returns an address that is only reachable through the rule. It uses the transparent listener's
 /// first port, because no other program can listen there on all addresses.
-pub(crate) fn rule_probe_address(first: u16) -> SocketAddrV4 {
-    SocketAddrV4::new(PROBE_IP, first)
+pub(crate) fn rule_probe_address(first_port: u16) -> SocketAddrV4 {
+    SocketAddrV4::new(PROBE_IP, first_port)
 }
 
 /// Returns whether the rule is active.
-pub(super) async fn is_rule_active(sign: SocketAddrV4) -> bool {
-    let looked = timeout(REDIRECT_PROBE_TIMEOUT, TcpStream::connect(SocketAddr::V4(sign))).await;
-    looked.is_ok_and(|connected| connected.is_ok())
+pub(super) async fn is_rule_active(probe_address: SocketAddrV4) -> bool {
+    let result = timeout(REDIRECT_PROBE_TIMEOUT, TcpStream::connect(SocketAddr::V4(probe_address))).await;
+    result.is_ok_and(|connected| connected.is_ok())
 }

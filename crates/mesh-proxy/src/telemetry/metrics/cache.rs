@@ -21,16 +21,16 @@ pub(crate) const KNOWN_CALLS_MAX: usize = 4_096;
 #[derive(Debug, Default)]
 pub(crate) struct MetricCache {
     /// Uncontended, except briefly every few seconds when the flows are collected.
-    seen: Mutex<MetricTables>,
+    tables: Mutex<MetricTables>,
     hasher: DefaultHashBuilder,
 }
 
 #[derive(Debug, Default)]
 struct MetricTables {
     /// Request counters, looked up without building labels.
-    calls: HashTable<RequestHandles>,
+    requests: HashTable<RequestHandles>,
     /// Counters of closed connections.
-    ended: HashTable<(RequestLabels, Counter)>,
+    closed: HashTable<(RequestLabels, Counter)>,
     /// Gauges of open connections.
     open: HashTable<(RequestLabels, Gauge)>,
     flows: FlowTable,
@@ -39,50 +39,50 @@ struct MetricTables {
 /// The metrics for requests with one set of labels.
 #[derive(Debug)]
 struct RequestHandles {
-    call: RequestLabels,
+    labels: RequestLabels,
     count: Counter,
     latency: Histogram,
     /// The part of the access log line that these requests share, from `AccessLog::common`.
-    line: Option<Arc<str>>,
+    log_prefix: Option<Arc<str>>,
 }
 
 impl MetricCache {
     /// Counts an HTTP request. Returns its byte counters, if this side counts the flow, and the
-    /// cached result of `line` for these labels.
+    /// cached result of `log_prefix` for these labels.
     pub(super) fn count_request(
-        &self, metrics: &ProxyMetrics, call: &RequestLabelsRef<'_>,
-        (took, flow): (Duration, Option<&Flow<'_>>), line: impl FnOnce() -> Option<Arc<str>>,
+        &self, metrics: &ProxyMetrics, key: &RequestLabelsRef<'_>,
+        (duration, flow): (Duration, Option<&Flow<'_>>), log_prefix: impl FnOnce() -> Option<Arc<str>>,
     ) -> (Option<Arc<FlowCounters>>, Option<Arc<str>>) {
-        let hash = self.hasher.hash_one(call);
-        let mut seen = self.lock();
-        let MetricTables { calls, flows, .. } = &mut *seen;
-        let weight = flow.map(|flow| flow.count(flows, took));
-        if let Some(known) = calls.find(hash, |known| call.matches(&known.call)) {
-            known.count.inc();
-            known.latency.observe(took.as_secs_f64());
-            return (weight, known.line.clone());
+        let hash = self.hasher.hash_one(key);
+        let mut tables = self.lock();
+        let MetricTables { requests, flows, .. } = &mut *tables;
+        let flow_counters = flow.map(|flow| flow.count(flows, duration));
+        if let Some(cached) = requests.find(hash, |cached| key.matches(&cached.labels)) {
+            cached.count.inc();
+            cached.latency.observe(duration.as_secs_f64());
+            return (flow_counters, cached.log_prefix.clone());
         }
-        let (call, line) = (call.to_labels(), line());
-        let pair = PairLabels { side: call.side, src: call.src.clone(), dst: call.dst.clone() };
-        let labels = RequestLabels { code: status_label(&call.code).to_owned(), ..call.clone() };
+        let (key, log_prefix) = (key.to_labels(), log_prefix());
+        let pair = PairLabels { side: key.side, src: key.src.clone(), dst: key.dst.clone() };
+        let labels = RequestLabels { code: status_label(&key.code).to_owned(), ..key.clone() };
         let count = metrics.requests.get(labels);
         let latency = metrics.latency.get(pair);
         count.inc();
-        latency.observe(took.as_secs_f64());
-        if calls.len() >= KNOWN_CALLS_MAX {
-            calls.clear();
+        latency.observe(duration.as_secs_f64());
+        if requests.len() >= KNOWN_CALLS_MAX {
+            requests.clear();
         }
-        let counted = RequestHandles { call, count, latency, line: line.clone() };
-        let again =
-            |known: &RequestHandles| self.hasher.hash_one(RequestLabelsRef::of(&known.call));
-        calls.insert_unique(hash, counted, again);
-        (weight, line)
+        let handles = RequestHandles { labels: key, count, latency, log_prefix: log_prefix.clone() };
+        let rehash =
+            |cached: &RequestHandles| self.hasher.hash_one(RequestLabelsRef::of(&cached.labels));
+        requests.insert_unique(hash, handles, rehash);
+        (flow_counters, log_prefix)
     }
 
     /// Counts a closed connection.
-    pub(super) fn count_connection(&self, metrics: &ProxyMetrics, call: &RequestLabelsRef<'_>) {
-        let make = || metrics.connections.get(call.to_labels());
-        self.get_or_insert(&mut self.lock().ended, call, make).inc();
+    pub(super) fn count_connection(&self, metrics: &ProxyMetrics, labels: &RequestLabelsRef<'_>) {
+        let make = || metrics.connections.get(labels.to_labels());
+        self.get_or_insert(&mut self.lock().closed, labels, make).inc();
     }
 
     /// Returns the gauge of open connections from `src` to `dst`.
@@ -90,30 +90,30 @@ impl MetricCache {
         &self, metrics: &ProxyMetrics, side: Side, src: &str, dst: &str,
     ) -> Gauge {
         let side = side.as_str();
-        let call = RequestLabelsRef { side, src, dst, code: "", flags: "" };
+        let labels = RequestLabelsRef { side, src, dst, code: "", flags: "" };
         let make =
             || metrics.open.get(PairLabels { side, src: src.to_owned(), dst: dst.to_owned() });
-        self.get_or_insert(&mut self.lock().open, &call, make).clone()
+        self.get_or_insert(&mut self.lock().open, &labels, make).clone()
     }
 
-    /// Returns the entry of `table` for `call`, creating it with `make` if necessary.
+    /// Returns the entry of `table` for `labels`, creating it with `make` if necessary.
     fn get_or_insert<'t, M>(
-        &self, table: &'t mut HashTable<(RequestLabels, M)>, call: &RequestLabelsRef<'_>,
+        &self, table: &'t mut HashTable<(RequestLabels, M)>, labels: &RequestLabelsRef<'_>,
         make: impl FnOnce() -> M,
     ) -> &'t M {
         if table.len() >= KNOWN_CALLS_MAX {
             table.clear();
         }
-        let again =
-            |(known, _): &(RequestLabels, M)| self.hasher.hash_one(RequestLabelsRef::of(known));
+        let rehash =
+            |(cached, _): &(RequestLabels, M)| self.hasher.hash_one(RequestLabelsRef::of(cached));
         let entry =
-            table.entry(self.hasher.hash_one(call), |(known, _)| call.matches(known), again);
-        &entry.or_insert_with(|| (call.to_labels(), make())).into_mut().1
+            table.entry(self.hasher.hash_one(labels), |(cached, _)| labels.matches(cached), rehash);
+        &entry.or_insert_with(|| (labels.to_labels(), make())).into_mut().1
     }
 
     /// Counts a flow without updating any metric.
-    pub(crate) fn count_flow(&self, flow: &Flow<'_>, took: Duration) -> Arc<FlowCounters> {
-        flow.count(&mut self.lock().flows, took)
+    pub(crate) fn count_flow(&self, flow: &Flow<'_>, duration: Duration) -> Arc<FlowCounters> {
+        flow.count(&mut self.lock().flows, duration)
     }
 
     /// Returns the flows counted since the last call.
@@ -122,7 +122,7 @@ impl MetricCache {
     }
 
     fn lock(&self) -> MutexGuard<'_, MetricTables> {
-        self.seen.lock().unwrap_or_else(PoisonError::into_inner)
+        self.tables.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -137,25 +137,25 @@ pub(super) struct RequestLabelsRef<'a> {
 }
 
 impl<'a> RequestLabelsRef<'a> {
-    fn of(call: &'a RequestLabels) -> Self {
+    fn of(labels: &'a RequestLabels) -> Self {
         Self {
-            side: call.side,
-            src: &call.src,
-            dst: &call.dst,
-            code: &call.code,
-            flags: call.flags,
+            side: labels.side,
+            src: &labels.src,
+            dst: &labels.dst,
+            code: &labels.code,
+            flags: labels.flags,
         }
     }
 
-    fn matches(&self, call: &RequestLabels) -> bool {
+    fn matches(&self, labels: &RequestLabels) -> bool {
         let Self { side, src, dst, code, flags } = *self;
-        side == call.side
-            && src == call.src
-            && dst == call.dst
-            && code == call.code
+        side == labels.side
+            && src == labels.src
+            && dst == labels.dst
+            && code == labels.code
             // Both are usually empty, and `memcmp` is slow for empty strings because it reads from
             // a dangling pointer.
-            && flags.bytes().eq(call.flags.bytes())
+            && flags.bytes().eq(labels.flags.bytes())
     }
 
     fn to_labels(self) -> RequestLabels {

@@ -28,13 +28,13 @@ pub(crate) trait CallerLabels: Clone + Eq + Hash {
 pub(crate) struct BoundedFamily<S, M> {
     family: Family<S, M>,
     /// The number of series, excluding the overflow series.
-    made: Arc<Mutex<usize>>,
+    count: Arc<Mutex<usize>>,
 }
 
 impl<S: CallerLabels, M: Clone> BoundedFamily<S, M> {
     /// Creates an empty family that builds each metric with `make`.
     pub(super) fn new(make: fn() -> M) -> Self {
-        Self { family: Family::new_with_constructor(make), made: Arc::default() }
+        Self { family: Family::new_with_constructor(make), count: Arc::default() }
     }
 
     /// Returns the metric for `labels`, or the overflow metric if the labels are new and the limit
@@ -43,14 +43,14 @@ impl<S: CallerLabels, M: Clone> BoundedFamily<S, M> {
         if let Some(known) = self.family.get(&labels) {
             return known.clone();
         }
-        let mut made = self.made.lock().unwrap_or_else(PoisonError::into_inner);
-        if *made >= SERIES_MAX {
-            drop(made);
+        let mut count = self.count.lock().unwrap_or_else(PoisonError::into_inner);
+        if *count >= SERIES_MAX {
+            drop(count);
             return self.family.get_or_create_owned(&labels.into_overflow());
         }
         // Another worker may have created it in the meantime.
         let is_new = self.family.get(&labels).is_none();
-        *made += usize::from(is_new);
+        *count += usize::from(is_new);
         self.family.get_or_create_owned(&labels)
     }
 }

@@ -18,7 +18,7 @@ use super::load::EndpointLoad;
 /// its members by index.
 #[derive(Debug)]
 pub(super) struct EndpointGroup {
-    of: Arc<ServiceEndpoints>,
+    source: Arc<ServiceEndpoints>,
     /// Every endpoint in the subset, whatever its state, because hash keys are assigned by
     /// membership and not by health.
     members: Vec<GroupMember>,
@@ -28,15 +28,15 @@ pub(super) struct EndpointGroup {
     /// Both tiers together. Empty if there are no suspect members.
     usable: Vec<u32>,
     /// The number of members in the local zone that are expected to be usable.
-    near: usize,
+    local_zone_count: usize,
     /// Whether all members have the same weight.
-    even: bool,
+    equal_weights: bool,
     /// Whether the members are addresses of an external service.
-    is_outside: bool,
+    is_external: bool,
     /// When the newest member became usable, unless all did so at the same time.
     youngest_ns: Option<u64>,
-    used_ns: AtomicU64,
-    turns: AtomicU64,
+    last_used_ns: AtomicU64,
+    round_robin_counter: AtomicU64,
     ring: OnceLock<Arc<Table>>,
     maglev: OnceLock<Arc<Table>>,
 }
@@ -44,10 +44,10 @@ pub(super) struct EndpointGroup {
 #[derive(Debug)]
 struct GroupMember {
     /// The member's index in the `ServiceEndpoints` resource.
-    place: usize,
+    endpoint_index: usize,
     weight: u32,
-    near: bool,
-    since_ns: u64,
+    in_local_zone: bool,
+    usable_since_ns: u64,
     load: Arc<EndpointLoad>,
 }
 
@@ -62,31 +62,31 @@ pub(super) struct PickContext<'a> {
     pub(super) point: f64,
     pub(super) now_ns: u64,
     /// Whether panic mode applies, in which case zones are ignored.
-    pub(super) panics: bool,
+    pub(super) in_panic_mode: bool,
     /// The number of eligible members in the local zone before excluding those that this request
     /// has tried. `None` on the first attempt.
-    pub(super) near: Option<usize>,
+    pub(super) local_zone_count: Option<usize>,
 }
 
 impl EndpointGroup {
     pub(super) fn new(
-        choice: &PickParams<'_>, zone: Option<&ZoneName>,
+        params: &PickParams<'_>, zone: Option<&ZoneName>,
         load: impl Fn(&Endpoint) -> Arc<EndpointLoad>, now_ns: u64,
     ) -> Self {
         let in_subset =
-            |e: &Endpoint| choice.subset.is_none_or(|subset| e.subsets.contains(subset));
-        let all = choice.endpoints.endpoints.iter().enumerate();
-        let (mut members, mut tiers, mut near) = (Vec::new(), [Vec::new(), Vec::new()], 0);
-        for (place, endpoint) in all.filter(|(_, endpoint)| in_subset(endpoint)) {
+            |e: &Endpoint| params.subset.is_none_or(|subset| e.subsets.contains(subset));
+        let all = params.endpoints.endpoints.iter().enumerate();
+        let (mut members, mut tiers, mut local_zone_count) = (Vec::new(), [Vec::new(), Vec::new()], 0);
+        for (endpoint_index, endpoint) in all.filter(|(_, endpoint)| in_subset(endpoint)) {
             let number = u32::try_from(members.len()).unwrap_or(u32::MAX);
             let load = load(endpoint);
-            let since_ns = load.set_usable(endpoint.state.usable(), now_ns);
-            let is_near = zone.is_some() && endpoint.zone.as_ref() == zone;
+            let usable_since_ns = load.set_usable(endpoint.state.usable(), now_ns);
+            let is_local_zone = zone.is_some() && endpoint.zone.as_ref() == zone;
             members.push(GroupMember {
-                place,
+                endpoint_index,
                 weight: endpoint.weight,
-                near: is_near,
-                since_ns,
+                in_local_zone: is_local_zone,
+                usable_since_ns,
                 load,
             });
             match endpoint.state {
@@ -94,24 +94,24 @@ impl EndpointGroup {
                 EndpointState::Suspect => tiers[1].push(number),
                 EndpointState::Critical | EndpointState::Draining | EndpointState::Gone => {}
             }
-            near += usize::from(is_near && endpoint.state != EndpointState::Draining);
+            local_zone_count += usize::from(is_local_zone && endpoint.state != EndpointState::Draining);
         }
-        let is_far = |at: &u32| members.get(*at as usize).is_some_and(|member| !member.near);
+        let is_other_zone = |at: &u32| members.get(*at as usize).is_some_and(|member| !member.in_local_zone);
         let mut usable = if tiers[1].is_empty() { Vec::new() } else { tiers.concat() };
-        tiers.iter_mut().chain([&mut usable]).for_each(|tier| tier.sort_by_key(is_far));
+        tiers.iter_mut().chain([&mut usable]).for_each(|tier| tier.sort_by_key(is_other_zone));
         let ages =
-            || tiers.iter().flatten().filter_map(|at| Some(members.get(*at as usize)?.since_ns));
+            || tiers.iter().flatten().filter_map(|at| Some(members.get(*at as usize)?.usable_since_ns));
         let youngest_ns = ages().max().filter(|youngest| ages().min() != Some(*youngest));
         Self {
-            of: Arc::clone(choice.endpoints),
-            is_outside: choice.is_outside,
-            near,
-            even: members.windows(2).all(|two| two[0].weight == two[1].weight),
+            source: Arc::clone(params.endpoints),
+            is_external: params.is_external,
+            local_zone_count,
+            equal_weights: members.windows(2).all(|two| two[0].weight == two[1].weight),
             youngest_ns,
-            used_ns: AtomicU64::new(now_ns),
+            last_used_ns: AtomicU64::new(now_ns),
             // Otherwise every worker on every host would send its first request to the first
             // endpoint.
-            turns: AtomicU64::new(split_mix(now_ns)),
+            round_robin_counter: AtomicU64::new(split_mix(now_ns)),
             members,
             tiers,
             usable,
@@ -122,29 +122,29 @@ impl EndpointGroup {
 
     /// Returns whether the group was built from `endpoints`.
     pub(super) fn is_built_from(&self, endpoints: &Arc<ServiceEndpoints>) -> bool {
-        Arc::ptr_eq(&self.of, endpoints)
+        Arc::ptr_eq(&self.source, endpoints)
     }
 
     /// Returns whether the group was built from a newer revision than `endpoints`.
     pub(super) fn is_newer(&self, endpoints: &ServiceEndpoints) -> bool {
-        self.of.revision > endpoints.revision
+        self.source.revision > endpoints.revision
     }
 
     pub(super) fn mark_used(&self, now_ns: u64) {
-        self.used_ns.store(now_ns, Ordering::Relaxed);
+        self.last_used_ns.store(now_ns, Ordering::Relaxed);
     }
 
     pub(super) fn used_ns(&self) -> u64 {
-        self.used_ns.load(Ordering::Relaxed)
+        self.last_used_ns.load(Ordering::Relaxed)
     }
 
-    /// Acquires the kinds of hash table that `last` had. They are reused if the membership is
+    /// Acquires the kinds of hash table that `previous` had. They are reused if the membership is
     /// unchanged.
-    pub(super) fn inherit_tables(&self, last: &Self, tables: &HashTableCache) {
-        if last.ring.get().is_some() {
+    pub(super) fn inherit_tables(&self, previous: &Self, tables: &HashTableCache) {
+        if previous.ring.get().is_some() {
             self.ring(tables);
         }
-        if last.maglev.get().is_some() {
+        if previous.maglev.get().is_some() {
             self.maglev(tables);
         }
     }
@@ -161,7 +161,7 @@ impl EndpointGroup {
 
     /// Returns the index in the `ServiceEndpoints` resource of member `at`.
     pub(super) fn endpoint_index(&self, at: u32) -> usize {
-        self.members.get(at as usize).map_or(usize::MAX, |member| member.place)
+        self.members.get(at as usize).map_or(usize::MAX, |member| member.endpoint_index)
     }
 
     pub(super) fn load(&self, at: u32) -> Option<&EndpointLoad> {
@@ -170,44 +170,44 @@ impl EndpointGroup {
 
     /// Chooses a member of `pool`, in which members of the local zone must come first.
     pub(super) fn choose(
-        &self, pool: &[u32], asked: &PickContext<'_>, tables: &HashTableCache,
+        &self, pool: &[u32], context: &PickContext<'_>, tables: &HashTableCache,
     ) -> Option<u32> {
-        let pool = self.select_zone(pool, asked);
-        let window_ns = self.window_ns(asked.balance, asked.now_ns);
-        let ramps = window_ns > 0;
+        let pool = self.select_zone(pool, context);
+        let window_ns = self.window_ns(context.balance, context.now_ns);
+        let in_slow_start = window_ns > 0;
         let ramp =
-            |member: &GroupMember| ramp(asked.now_ns.saturating_sub(member.since_ns), window_ns);
+            |member: &GroupMember| ramp(context.now_ns.saturating_sub(member.usable_since_ns), window_ns);
         let member = |index: usize| self.members.get(*pool.get(index)? as usize);
-        if let Some(table) = self.table(&asked.balance.by, tables) {
-            let most =
-                if ramps { max_of(pool.len(), |i| member(i).map_or(0.0, ramp)) } else { 1.0 };
-            return self.choose_by_key(&table, pool, asked, |member| ramp(member) / most);
+        if let Some(table) = self.table(&context.balance.by, tables) {
+            let max =
+                if in_slow_start { max_of(pool.len(), |i| member(i).map_or(0.0, ramp)) } else { 1.0 };
+            return self.choose_by_key(&table, pool, context, |member| ramp(member) / max);
         }
-        let due = |index: usize| member(index).map_or(0.0, |m| f64::from(m.weight) * ramp(m));
-        let is_even = self.even && !ramps;
-        let most = if is_even { 1.0 } else { max_of(pool.len(), due) };
-        let share = |index: usize| if is_even { 1.0 } else { due(index) / most };
+        let effective_weight = |index: usize| member(index).map_or(0.0, |m| f64::from(m.weight) * ramp(m));
+        let is_even = self.equal_weights && !in_slow_start;
+        let max = if is_even { 1.0 } else { max_of(pool.len(), effective_weight) };
+        let share = |index: usize| if is_even { 1.0 } else { effective_weight(index) / max };
         let cheaper = |cost: &dyn Fn(usize) -> Cost| match is_even {
-            true => choice::cheaper(pool.len(), asked.draw, cost),
-            false => choice::cheaper_by_share(pool.len(), (asked.point, asked.draw), share, cost),
+            true => choice::cheaper(pool.len(), context.draw, cost),
+            false => choice::cheaper_by_share(pool.len(), (context.point, context.draw), share, cost),
         };
-        let index = match asked.balance.by {
+        let index = match context.balance.by {
             Balancer::Ewma => cheaper(&|index| {
-                member(index).map_or(Cost::MOST, |m| m.load.cost(share(index), asked.now_ns))
+                member(index).map_or(Cost::MOST, |m| m.load.cost(share(index), context.now_ns))
             }),
             Balancer::LeastRequest => cheaper(&|index| {
                 let load = |m: &GroupMember| m.load.outstanding() / share(index);
                 member(index).map_or(Cost::MOST, |m| Cost { each: 1.0, load: load(m) })
             }),
             Balancer::RoundRobin => {
-                let turn = self.turns.fetch_add(1, Ordering::Relaxed);
+                let turn = self.round_robin_counter.fetch_add(1, Ordering::Relaxed);
                 match is_even {
                     true => turn.checked_rem(pool.len() as u64).map(|index| index as usize),
                     false => choice::at(pool.len(), choice::turn(turn), share),
                 }
             }
             Balancer::Random | Balancer::RingHash(_) | Balancer::Maglev(_) => {
-                choice::at(pool.len(), asked.point, share)
+                choice::at(pool.len(), context.point, share)
             }
         };
         index.and_then(|index| pool.get(index)).copied()
@@ -222,26 +222,26 @@ impl EndpointGroup {
     /// appeared together or the newest has reached its full weight.
     fn window_ns(&self, balance: &Balance, now_ns: u64) -> u64 {
         let window_ns = balance.slow_start_ms.map_or(0, |ms| ms.saturating_mul(1_000_000));
-        let ramps = self.youngest_ns.is_some_and(|it| now_ns < it.saturating_add(window_ns));
-        if ramps { window_ns } else { 0 }
+        let in_slow_start = self.youngest_ns.is_some_and(|it| now_ns < it.saturating_add(window_ns));
+        if in_slow_start { window_ns } else { 0 }
     }
 
     /// Returns either the members of `pool` in the local zone or those in other zones.
-    fn select_zone<'p>(&self, pool: &'p [u32], asked: &PickContext<'_>) -> &'p [u32] {
-        let Some(locality) = asked.balance.locality.filter(|_| !asked.panics) else { return pool };
-        let is_near = |at: &u32| self.members.get(*at as usize).is_some_and(|member| member.near);
-        let (near, far) = pool.split_at(pool.partition_point(is_near));
-        let fit = asked.near.unwrap_or(near.len());
-        let staying = locality::staying(fit, self.near, locality.spill_percent);
+    fn select_zone<'p>(&self, pool: &'p [u32], context: &PickContext<'_>) -> &'p [u32] {
+        let Some(locality) = context.balance.locality.filter(|_| !context.in_panic_mode) else { return pool };
+        let is_local_zone = |at: &u32| self.members.get(*at as usize).is_some_and(|member| member.in_local_zone);
+        let (near, far) = pool.split_at(pool.partition_point(is_local_zone));
+        let eligible = context.local_zone_count.unwrap_or(near.len());
+        let staying = locality::staying(eligible, self.local_zone_count, locality.spill_percent);
         // Requests with the same key either all stay in the zone or all leave it.
-        let stays = unit(split_mix(asked.key.unwrap_or(asked.draw))) < staying;
+        let stays = unit(split_mix(context.key.unwrap_or(context.draw))) < staying;
         if far.is_empty() || (stays && !near.is_empty()) { near } else { far }
     }
 
     /// Returns the number of members of `pool` in the local zone.
     pub(super) fn count_in_local_zone(&self, pool: &[u32]) -> usize {
-        let is_near = |at: &&u32| self.members.get(**at as usize).is_some_and(|member| member.near);
-        pool.iter().filter(is_near).count()
+        let is_local_zone = |at: &&u32| self.members.get(**at as usize).is_some_and(|member| member.in_local_zone);
+        pool.iter().filter(is_local_zone).count()
     }
 
     fn table(&self, by: &Balancer, tables: &HashTableCache) -> Option<Arc<Table>> {
@@ -257,10 +257,10 @@ impl EndpointGroup {
     /// Returns the member of `pool` that the hash key prefers. During slow start, a new member only
     /// receives a growing fraction of its keys.
     fn choose_by_key(
-        &self, table: &Table, pool: &[u32], asked: &PickContext<'_>,
+        &self, table: &Table, pool: &[u32], context: &PickContext<'_>,
         share: impl Fn(&GroupMember) -> f64,
     ) -> Option<u32> {
-        let key = asked.key.unwrap_or(asked.draw);
+        let key = context.key.unwrap_or(context.draw);
         let ready = |at: usize| {
             let drawn = |member: &GroupMember| unit(split_mix(key ^ at as u64)) < share(member);
             pool.contains(&(at as u32)) && self.members.get(at).is_some_and(drawn)
@@ -282,12 +282,12 @@ impl EndpointGroup {
         let name = |e: &Endpoint| {
             // An external address must hash the same on all hosts, but each host lists itself as
             // its node.
-            let node = if self.is_outside { "" } else { e.node.as_str() };
+            let node = if self.is_external { "" } else { e.node.as_str() };
             hash([node.as_bytes(), e.instance.as_str().as_bytes()])
         };
         let all = self.members.iter();
         all.filter_map(|member| {
-            let endpoint = self.of.endpoints.get(member.place)?;
+            let endpoint = self.source.endpoints.get(member.endpoint_index)?;
             Some(TableMember { hash: name(endpoint), weight: member.weight })
         })
         .collect()
@@ -311,20 +311,20 @@ impl HashTableCache {
         let step =
             |id, one: &TableMember| split_mix(split_mix(id ^ one.hash) ^ u64::from(one.weight));
         let id = members.iter().fold(kind, step);
-        let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(table) = known.get(&id).and_then(Weak::upgrade) {
+        let mut tables = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(table) = tables.get(&id).and_then(Weak::upgrade) {
             return table;
         }
-        known.retain(|_, table| table.strong_count() > 0);
+        tables.retain(|_, table| table.strong_count() > 0);
         // Build under the lock, so that other workers wait instead of building the same table.
         let table = Arc::new(make(members));
-        known.insert(id, Arc::downgrade(&table));
+        tables.insert(id, Arc::downgrade(&table));
         table
     }
 
     #[cfg(test)]
     pub(super) fn held(&self) -> usize {
-        let known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        known.values().filter(|table| table.strong_count() > 0).count()
+        let tables = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        tables.values().filter(|table| table.strong_count() > 0).count()
     }
 }

@@ -31,28 +31,28 @@ pub(super) struct EndpointLoad {
     outstanding: AtomicU32,
     ewma: Mutex<Ewma>,
     /// The end of the backoff that the endpoint requested.
-    later_ns: AtomicU64,
+    backoff_until_ns: AtomicU64,
     /// The time until which the endpoint counts as refusing requests.
-    refusing_ns: AtomicU64,
+    refusing_until_ns: AtomicU64,
     /// When the endpoint became usable.
-    since_ns: AtomicU64,
+    usable_since_ns: AtomicU64,
     /// `STATE_NEW`, `STATE_UNUSABLE` or `STATE_USABLE`.
     state: AtomicU8,
     /// Counts responses that were aborted after they started, across all endpoints of the service.
-    broken: Counter,
+    aborted_responses: Counter,
 }
 
 impl EndpointLoad {
     /// Creates the state for an endpoint that has not been seen yet.
-    pub(super) fn new(now_ns: u64, broken: Counter) -> Self {
+    pub(super) fn new(now_ns: u64, aborted_responses: Counter) -> Self {
         Self {
             outstanding: AtomicU32::new(0),
             ewma: Mutex::new(Ewma::new(now_ns)),
-            later_ns: AtomicU64::new(0),
-            refusing_ns: AtomicU64::new(0),
-            since_ns: AtomicU64::new(now_ns),
+            backoff_until_ns: AtomicU64::new(0),
+            refusing_until_ns: AtomicU64::new(0),
+            usable_since_ns: AtomicU64::new(now_ns),
             state: AtomicU8::new(STATE_NEW),
-            broken,
+            aborted_responses,
         }
     }
 
@@ -61,7 +61,7 @@ impl EndpointLoad {
         let before =
             self.state.swap(if usable { STATE_USABLE } else { STATE_UNUSABLE }, Ordering::Relaxed);
         if usable && before != STATE_USABLE {
-            self.since_ns.store(now_ns, Ordering::Relaxed);
+            self.usable_since_ns.store(now_ns, Ordering::Relaxed);
         }
         if usable && before == STATE_UNUSABLE {
             // The endpoint passes its health checks again, so its earlier latency is no longer
@@ -73,7 +73,7 @@ impl EndpointLoad {
 
     /// Returns when the endpoint became usable.
     pub(super) fn since_ns(&self) -> u64 {
-        self.since_ns.load(Ordering::Relaxed)
+        self.usable_since_ns.load(Ordering::Relaxed)
     }
 
     /// Returns the number of requests in flight.
@@ -95,7 +95,7 @@ impl EndpointLoad {
 
     /// Returns whether the most recent request failed to reach the endpoint a moment ago.
     pub(super) fn is_refusing(&self, now_ns: u64) -> bool {
-        now_ns < self.refusing_ns.load(Ordering::Relaxed)
+        now_ns < self.refusing_until_ns.load(Ordering::Relaxed)
     }
 
     /// Returns whether the endpoint has asked callers to back off.
@@ -105,7 +105,7 @@ impl EndpointLoad {
 
     /// Returns the remaining nanoseconds of the backoff that the endpoint requested.
     pub(super) fn backoff_remaining_ns(&self, now_ns: u64) -> Option<u64> {
-        let left = self.later_ns.load(Ordering::Relaxed).saturating_sub(now_ns);
+        let left = self.backoff_until_ns.load(Ordering::Relaxed).saturating_sub(now_ns);
         (left > 0).then_some(left)
     }
 }
@@ -116,7 +116,7 @@ pub(crate) struct AttemptTimings {
     /// Time spent opening or waiting for a link.
     pub(crate) connect: Duration,
     /// Time from the link being ready to the start of the response.
-    pub(crate) took: Duration,
+    pub(crate) response_time: Duration,
     /// The part of `took` that was spent in the application.
     pub(crate) app: Duration,
 }
@@ -127,95 +127,95 @@ pub(crate) struct InFlight {
     load: Arc<EndpointLoad>,
     origin: Instant,
     /// When the attempt was created, relative to `origin`.
-    made_ns: u64,
+    created_ns: u64,
     /// When the request could be sent and when the response started (or `UNANSWERED`), relative to
     /// `origin`.
-    began_ns: AtomicU64,
-    answered_ns: AtomicU64,
+    started_ns: AtomicU64,
+    responded_ns: AtomicU64,
     /// The application's processing time in microseconds, as reported by the endpoint's agent.
     app_us: u64,
     /// The request's concurrency permit.
-    place: Option<Permit>,
+    permit: Option<Permit>,
     /// Observes the rest of the response, if policy tracks endpoint health.
-    rest: Option<ResponseObserver>,
+    observer: Option<ResponseObserver>,
 }
 
 impl InFlight {
-    pub(super) fn new(load: Arc<EndpointLoad>, origin: Instant, made_ns: u64) -> Self {
+    pub(super) fn new(load: Arc<EndpointLoad>, origin: Instant, created_ns: u64) -> Self {
         load.outstanding.fetch_add(1, Ordering::Relaxed);
         Self {
             load,
             origin,
-            made_ns,
-            began_ns: AtomicU64::new(made_ns),
-            answered_ns: AtomicU64::new(UNANSWERED),
+            created_ns,
+            started_ns: AtomicU64::new(created_ns),
+            responded_ns: AtomicU64::new(UNANSWERED),
             app_us: 0,
-            place: None,
-            rest: None,
+            permit: None,
+            observer: None,
         }
     }
 
-    /// Holds the permit `place` until the request ends.
-    pub(crate) fn hold_permit(&mut self, place: Permit) {
-        self.place = Some(place);
+    /// Holds the permit `permit` until the request ends.
+    pub(crate) fn hold_permit(&mut self, permit: Permit) {
+        self.permit = Some(permit);
     }
 
     /// Sets the observer for the rest of the response.
-    pub(crate) fn observe_body(&mut self, rest: Option<ResponseObserver>) {
-        self.rest = rest;
+    pub(crate) fn observe_body(&mut self, observer: Option<ResponseObserver>) {
+        self.observer = observer;
     }
 
     /// Observes a part of the response. A gRPC call whose status was still pending is classified by
     /// the first part, and the status in its trailers may count against the endpoint.
     pub(crate) fn observe_part(&mut self, part: &Part) {
-        let ended = match part {
+        let outcome = match part {
             Part::Data(_) => None,
             Part::Trailers(fields) => grpc::outcome_in(fields),
         };
-        if let Some(place) = &mut self.place {
-            place.record_outcome(ended.unwrap_or(Outcome::Answered(200, None)));
+        if let Some(permit) = &mut self.permit {
+            permit.record_outcome(outcome.unwrap_or(Outcome::Answered(200, None)));
         }
-        let failed = ended.filter(|ended| !ended.is_good());
+        let failed = outcome.filter(|outcome| !outcome.is_good());
         if failed.is_some() {
             self.observe(FAILURE_NS);
         }
-        if let Some(rest) = &mut self.rest {
-            rest.observe(failed);
+        if let Some(observer) = &mut self.observer {
+            observer.observe(failed);
         }
     }
 
     /// Records that policy ended the response, which counts neither for nor against the endpoint.
     pub(crate) fn record_timeout(&mut self) {
-        if let Some(rest) = self.rest.take() {
-            rest.discard();
+        if let Some(observer) = self.observer.take() {
+            observer.discard();
         }
     }
 
     /// Records that the response was aborted after it started, which is as bad as no response.
     pub(crate) fn record_aborted(&mut self) {
-        self.load.broken.inc();
+        self.load.aborted_responses.inc();
         self.observe(FAILURE_NS);
-        if let Some(place) = &mut self.place {
-            place.record_outcome(Outcome::Broken);
+        if let Some(permit) = &mut self.permit {
+            permit.record_outcome(Outcome::Broken);
         }
-        if let Some(rest) = &mut self.rest {
-            rest.observe(Some(Outcome::Broken));
+        if let Some(observer) = &mut self.observer {
+            observer.observe(Some(Outcome::Broken));
         }
     }
 
     /// Starts the latency measurement. The time to open a link is not the endpoint's fault, and
     /// counting it would steer requests away from an endpoint merely because it was cold.
     pub(crate) fn link_ready(&self) {
-        self.began_ns.store(elapsed_ns(self.origin), Ordering::Relaxed);
+        self.started_ns.store(elapsed_ns(self.origin), Ordering::Relaxed);
     }
 
     /// Records that the response has started, and whether it is a success.
     pub(crate) fn done(&self, ok: bool) {
         let now = elapsed_ns(self.origin);
-        self.answered_ns.store(now, Ordering::Relaxed);
-        let took = now.saturating_sub(self.began_ns.load(Ordering::Relaxed));
+        self.responded_ns.store(now, Ordering::Relaxed);
+        let took = now.saturating_sub(self.started_ns.load(Ordering::Relaxed));
         self.observe_at(if ok { took } else { took.max(FAILURE_NS) }, now);
-        self.load.refusing_ns.store(0, Ordering::Relaxed);
+        self.load.refusing_until_ns.store(0, Ordering::Relaxed);
     }
 
     /// Records that the request never reached the application, because the endpoint refused it or
@@ -223,12 +223,12 @@ impl InFlight {
     pub(crate) fn record_not_sent(&self) {
         self.done(false);
         let until = (self.origin.elapsed() + REFUSED_COOLDOWN).as_nanos();
-        self.load.refusing_ns.store(u64::try_from(until).unwrap_or(u64::MAX), Ordering::Relaxed);
+        self.load.refusing_until_ns.store(u64::try_from(until).unwrap_or(u64::MAX), Ordering::Relaxed);
     }
 
     /// Records that the mesh itself rejected the caller, which says nothing about the endpoint.
     pub(crate) fn record_rejected(&self) {
-        self.answered_ns.store(elapsed_ns(self.origin), Ordering::Relaxed);
+        self.responded_ns.store(elapsed_ns(self.origin), Ordering::Relaxed);
     }
 
     /// Records the application's processing time, as reported by the endpoint's agent.
@@ -238,12 +238,12 @@ impl InFlight {
 
     /// Returns the timings up to the start of the response.
     pub(crate) fn times(&self) -> AttemptTimings {
-        let began = self.began_ns.load(Ordering::Relaxed);
-        let answered = self.answered_ns.load(Ordering::Relaxed);
+        let began = self.started_ns.load(Ordering::Relaxed);
+        let answered = self.responded_ns.load(Ordering::Relaxed);
         let answered = if answered == UNANSWERED { began } else { answered };
         AttemptTimings {
-            connect: Duration::from_nanos(began.saturating_sub(self.made_ns)),
-            took: Duration::from_nanos(answered.saturating_sub(began)),
+            connect: Duration::from_nanos(began.saturating_sub(self.created_ns)),
+            response_time: Duration::from_nanos(answered.saturating_sub(began)),
             app: Duration::from_micros(self.app_us),
         }
     }
@@ -258,18 +258,18 @@ impl InFlight {
     }
 
     pub(super) fn back_off_until(&self, until_ns: u64) {
-        self.load.later_ns.store(until_ns, Ordering::Relaxed);
+        self.load.backoff_until_ns.store(until_ns, Ordering::Relaxed);
     }
 }
 
 impl Drop for InFlight {
     fn drop(&mut self) {
         self.load.outstanding.fetch_sub(1, Ordering::Relaxed);
-        if *self.answered_ns.get_mut() == UNANSWERED {
+        if *self.responded_ns.get_mut() == UNANSWERED {
             // Count the abandoned wait as a lower bound on latency. Otherwise an endpoint that
             // hangs would look fast forever.
             let now = elapsed_ns(self.origin);
-            let waited = now.saturating_sub(*self.began_ns.get_mut()).min(FAILURE_NS);
+            let waited = now.saturating_sub(*self.started_ns.get_mut()).min(FAILURE_NS);
             let mut ewma = self.load.ewma.lock().unwrap_or_else(PoisonError::into_inner);
             *ewma = ewma.observe_least(waited, now);
         }

@@ -40,7 +40,7 @@ fn balance_by(by: Balancer) -> Balance {
 }
 
 fn pick_params<'a>(endpoints: &'a Arc<ServiceEndpoints>, balance: &'a Balance) -> PickParams<'a> {
-    PickParams { endpoints, subset: None, balance, key: None, is_outside: false }
+    PickParams { endpoints, subset: None, balance, key: None, is_external: false }
 }
 
 /// Counts how many of 10,000 picks each instance gets.
@@ -172,7 +172,7 @@ fn ejected_endpoints_are_avoided_until_panic_threshold() {
 fn ejected_external_address_is_avoided_while_another_remains() {
     let all = service_endpoints(healthy(&["a", "b", "c", "d"]));
     let balance = balance_by(Balancer::RoundRobin);
-    let choice = PickParams { is_outside: true, ..pick_params(&all, &balance) };
+    let choice = PickParams { is_external: true, ..pick_params(&all, &balance) };
     for (out, want) in [("a", "bcd"), ("abc", "d"), ("abcd", "abcd")] {
         let ejected = |e: &Endpoint| out.contains(e.instance.as_str());
         let picks = picks(&endpoints(), &choice, Some(&ejected));
@@ -190,7 +190,7 @@ fn key_maps_to_same_external_address_on_all_hosts() {
             let (endpoints, all) = (endpoints(), service_endpoints(some));
             let pick = |key| {
                 let choice =
-                    PickParams { is_outside, key: Some(key), ..pick_params(&all, &balance) };
+                    PickParams { is_external: is_outside, key: Some(key), ..pick_params(&all, &balance) };
                 endpoints.pick(&choice, &[], None).unwrap().instance.clone()
             };
             (0..200).map(split_mix).map(pick).collect::<Vec<_>>()
@@ -213,7 +213,7 @@ fn endpoint_requested_backoff_is_honored_and_capped() {
     endpoints.back_off(&flight, Duration::from_secs(3600));
     let choice = pick_params(&all, &balance);
     assert_eq!(picks(&endpoints, &choice, None).into_keys().collect::<String>(), "b");
-    let until = endpoints.later_ns.load(Ordering::Relaxed);
+    let until = endpoints.backoff_until_ns.load(Ordering::Relaxed);
     assert!(until <= endpoints.now_ns() + RETRY_AFTER_MAX.as_nanos() as u64, "not for an hour");
     endpoints.back_off(&flight, Duration::ZERO);
     assert_eq!(picks(&endpoints, &choice, None).into_keys().collect::<String>(), "ab");
@@ -305,7 +305,7 @@ fn slow_start_ramps_up_hash_keys() {
                 let (balance, key, panics) = (&balance, Some(split_mix(*key)), false);
                 let now_ns = came + after * SECOND;
                 let asked =
-                    PickContext { balance, key, draw: 0, point: 0.0, now_ns, panics, near: None };
+                    PickContext { balance, key, draw: 0, point: 0.0, now_ns, in_panic_mode: panics, local_zone_count: None };
                 group.choose(group.tiers(50)[0], &asked, &tables) == Some(2)
             });
             picked.count() as f64
@@ -338,7 +338,7 @@ fn slow_start_ramps_up_traffic_share() {
             let picked = (0..10_000_u64).filter(|turn| {
                 let (draw, point) = (split_mix(*turn), unit(turn.wrapping_mul(GOLDEN)));
                 let (balance, key, panics) = (&balance, None, false);
-                let asked = PickContext { balance, key, draw, point, now_ns, panics, near: None };
+                let asked = PickContext { balance, key, draw, point, now_ns, in_panic_mode: panics, local_zone_count: None };
                 group.choose(tier, &asked, &tables) == Some(2)
             });
             picked.count() as f64 / 10_000.0

@@ -38,8 +38,8 @@ const LOOK_UPS_MAX: usize = 32;
 /// shared by all workers.
 #[derive(Debug, Default)]
 pub(crate) struct ExternalResolver {
-    found: Mutex<HashMap<ServiceName, Resolution>>,
-    looking: Mutex<HashMap<ServiceName, LookupState>>,
+    cache: Mutex<HashMap<ServiceName, Resolution>>,
+    lookups: Mutex<HashMap<ServiceName, LookupState>>,
 }
 
 /// The lookup state of one service. Only one lookup runs at a time, so that a hanging resolver
@@ -49,7 +49,7 @@ struct LookupState {
     /// Held until the resolver returns, even if no request is waiting for it any more.
     gate: Arc<Gate<()>>,
     /// The last lookup, if it failed: its time, hosts and error.
-    failed: Option<(Instant, Vec<ExternalHost>, io::ErrorKind, String)>,
+    last_failure: Option<(Instant, Vec<ExternalHost>, io::ErrorKind, String)>,
 }
 
 /// The resolved addresses of one service.
@@ -58,21 +58,21 @@ struct Resolution {
     /// The hosts that were resolved.
     hosts: Vec<ExternalHost>,
     /// When the result expires.
-    until: Instant,
+    expires_at: Instant,
     endpoints: Arc<ServiceEndpoints>,
     /// The host that each endpoint's address belongs to.
-    of: Vec<ExternalHost>,
+    endpoint_hosts: Vec<ExternalHost>,
 }
 
 /// The result of a cache lookup.
 #[derive(Debug)]
 pub(crate) enum CacheLookup {
     /// The cached addresses are fresh.
-    Now(Arc<ServiceEndpoints>),
+    Fresh(Arc<ServiceEndpoints>),
     /// The cached addresses have just expired. The caller may use them and must start a refresh.
     Stale(Arc<ServiceEndpoints>),
     /// Nothing is cached, or it expired long ago.
-    Not,
+    Miss,
 }
 
 impl ExternalResolver {
@@ -81,13 +81,13 @@ impl ExternalResolver {
         let now = Instant::now();
         let mut all = self.lock();
         match all.get_mut(service).filter(|found| found.hosts == hosts) {
-            Some(found) if now < found.until => CacheLookup::Now(Arc::clone(&found.endpoints)),
-            Some(found) if now < found.until + RESOLVE_INTERVAL => {
+            Some(found) if now < found.expires_at => CacheLookup::Fresh(Arc::clone(&found.endpoints)),
+            Some(found) if now < found.expires_at + RESOLVE_INTERVAL => {
                 // Extend the entry, so that one caller refreshes it while the others keep using it.
-                found.until = now + RESOLVE_TIMEOUT;
+                found.expires_at = now + RESOLVE_TIMEOUT;
                 CacheLookup::Stale(Arc::clone(&found.endpoints))
             }
-            Some(_) | None => CacheLookup::Not,
+            Some(_) | None => CacheLookup::Miss,
         }
     }
 
@@ -98,81 +98,81 @@ impl ExternalResolver {
     pub(crate) async fn look_up(
         &self, service: &ServiceName, hosts: &[ExternalHost], node: &NodeName,
     ) -> io::Result<Arc<ServiceEndpoints>> {
-        let gate = Arc::clone(&lock(&self.looking).entry(service.clone()).or_default().gate);
-        let held = match Arc::clone(&gate).try_lock_owned() {
-            Ok(held) => held,
+        let gate = Arc::clone(&lock(&self.lookups).entry(service.clone()).or_default().gate);
+        let guard = match Arc::clone(&gate).try_lock_owned() {
+            Ok(guard) => guard,
             Err(_) => {
                 // The previous result will do for now, because nothing indicates that it is wrong.
                 let last = self.last_result(service, hosts);
-                let patience = if last.is_some() { RESOLVE_STALE_WAIT } else { RESOLVE_TIMEOUT };
-                let Ok(held) = timeout(patience, gate.lock_owned()).await else {
+                let max_wait = if last.is_some() { RESOLVE_STALE_WAIT } else { RESOLVE_TIMEOUT };
+                let Ok(guard) = timeout(max_wait, gate.lock_owned()).await else {
                     return last.ok_or_else(|| io::ErrorKind::TimedOut.into());
                 };
                 // Another task has completed the lookup in the meantime.
-                if let CacheLookup::Now(found) = self.cached(service, hosts) {
+                if let CacheLookup::Fresh(found) = self.cached(service, hosts) {
                     return Ok(found);
                 }
-                held
+                guard
             }
         };
-        if let Some(why) = self.recent_failure(service, hosts) {
-            return Err(why);
+        if let Some(reason) = self.recent_failure(service, hosts) {
+            return Err(reason);
         }
-        let held = Arc::new(held);
+        let guard = Arc::new(guard);
         let look_up = hosts.iter().map(|host| {
             let (name, port) = (host.name().to_owned(), host.port());
-            let held = Arc::clone(&held);
+            let guard = Arc::clone(&guard);
             async move {
-                let looked = timeout(RESOLVE_TIMEOUT, resolve_host(name, port, held)).await;
-                looked.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
+                let results = timeout(RESOLVE_TIMEOUT, resolve_host(name, port, guard)).await;
+                results.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
             }
         });
-        let looked = join_all(look_up).await;
-        let settled = self.store_results(service, hosts, node, looked);
-        let failed = settled.as_ref().err();
+        let results = join_all(look_up).await;
+        let result = self.store_results(service, hosts, node, results);
+        let failed = result.as_ref().err();
         let failed =
-            failed.map(|why| (Instant::now(), hosts.to_vec(), why.kind(), why.to_string()));
-        lock(&self.looking).entry(service.clone()).or_default().failed = failed;
-        settled
+            failed.map(|reason| (Instant::now(), hosts.to_vec(), reason.kind(), reason.to_string()));
+        lock(&self.lookups).entry(service.clone()).or_default().last_failure = failed;
+        result
     }
 
     /// Returns the error of a very recent failed lookup of `hosts`.
     fn recent_failure(&self, service: &ServiceName, hosts: &[ExternalHost]) -> Option<io::Error> {
-        let looking = lock(&self.looking);
-        let (at, of, kind, why) = looking.get(service)?.failed.as_ref()?;
-        let counts = of == hosts && at.elapsed() < RESOLVE_RETRY_DELAY;
-        counts.then(|| io::Error::new(*kind, why.clone()))
+        let lookups = lock(&self.lookups);
+        let (at, failed_hosts, kind, reason) = lookups.get(service)?.last_failure.as_ref()?;
+        let is_recent = failed_hosts == hosts && at.elapsed() < RESOLVE_RETRY_DELAY;
+        is_recent.then(|| io::Error::new(*kind, reason.clone()))
     }
 
     /// Stores the lookup result of each of `hosts`.
     fn store_results(
         &self, service: &ServiceName, hosts: &[ExternalHost], node: &NodeName,
-        looked: Vec<io::Result<Vec<SocketAddr>>>,
+        results: Vec<io::Result<Vec<SocketAddr>>>,
     ) -> io::Result<Arc<ServiceEndpoints>> {
         let mut names = self.lock();
-        let before = names.get(service).filter(|found| found.hosts == hosts);
+        let previous = names.get(service).filter(|found| found.hosts == hosts);
         let (mut all, mut error) = (Vec::new(), None);
-        for (host, looked) in hosts.iter().zip(looked) {
-            let addresses = looked.unwrap_or_else(|why| {
+        for (host, results) in hosts.iter().zip(results) {
+            let addresses = results.unwrap_or_else(|cause| {
                 // Keep the previous addresses, because nothing indicates that they are wrong.
-                let last = before.map(|found| found.addresses_of(host)).unwrap_or_default();
-                tracing::warn!(%service, %host, %why, known = last.len(), "cannot resolve an external host");
-                error = Some(io::Error::new(why.kind(), format!("{host}: {why}")));
+                let last = previous.map(|found| found.addresses_of(host)).unwrap_or_default();
+                tracing::warn!(%service, %host, why = %cause, known = last.len(), "cannot resolve an external host");
+                error = Some(io::Error::new(cause.kind(), format!("{host}: {why}")));
                 last
             });
             all.extend(addresses.into_iter().map(|address| (address, host)));
         }
-        let again = if error.is_some() { RESOLVE_RETRY_DELAY } else { RESOLVE_INTERVAL };
+        let ttl = if error.is_some() { RESOLVE_RETRY_DELAY } else { RESOLVE_INTERVAL };
         if all.is_empty() {
             let none = || io::Error::new(io::ErrorKind::NotFound, "no host has an address");
             return Err(error.unwrap_or_else(none));
         }
-        let (endpoints, of) = build_endpoints(service, node, all);
+        let (endpoints, endpoint_hosts) = build_endpoints(service, node, all);
         // Keep the same `Arc` if nothing changed, so that load balancers keep their state.
-        let same = before.map(|found| &found.endpoints).filter(|last| ***last == endpoints);
+        let same = previous.map(|found| &found.endpoints).filter(|last| ***last == endpoints);
         let endpoints = same.map_or_else(|| Arc::new(endpoints), Arc::clone);
-        let (hosts, until) = (hosts.to_vec(), Instant::now() + again);
-        let found = Resolution { hosts, until, endpoints: Arc::clone(&endpoints), of };
+        let (hosts, expires_at) = (hosts.to_vec(), Instant::now() + ttl);
+        let found = Resolution { hosts, expires_at, endpoints: Arc::clone(&endpoints), endpoint_hosts };
         names.insert(service.clone(), found);
         Ok(endpoints)
     }
@@ -183,7 +183,7 @@ impl ExternalResolver {
     ) -> Option<(SocketAddr, ExternalHost)> {
         let all = self.lock();
         let found = all.get(service)?;
-        let mut endpoints = found.endpoints.endpoints.iter().zip(&found.of);
+        let mut endpoints = found.endpoints.endpoints.iter().zip(&found.endpoint_hosts);
         let (endpoint, host) = endpoints.find(|(one, _)| one.instance.as_str() == instance)?;
         Some((endpoint.address, host.clone()))
     }
@@ -210,11 +210,11 @@ impl ExternalResolver {
     /// Forgets services that are no longer external.
     pub(crate) fn reconcile(&self, snapshot: &ProxySnapshot) {
         self.lock().retain(|service, _| snapshot.outside(service).is_some());
-        lock(&self.looking).retain(|service, _| snapshot.outside(service).is_some());
+        lock(&self.lookups).retain(|service, _| snapshot.outside(service).is_some());
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<ServiceName, Resolution>> {
-        lock(&self.found)
+        lock(&self.cache)
     }
 }
 
@@ -224,8 +224,8 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 impl Resolution {
     fn addresses_of(&self, host: &ExternalHost) -> Vec<SocketAddr> {
-        let endpoints = self.endpoints.endpoints.iter().zip(&self.of);
-        endpoints.filter(|(_, of)| *of == host).map(|(one, _)| one.address).collect()
+        let endpoints = self.endpoints.endpoints.iter().zip(&self.endpoint_hosts);
+        endpoints.filter(|(_, endpoint_host)| *endpoint_host == host).map(|(endpoint, _)| endpoint.address).collect()
     }
 }
 
@@ -234,21 +234,21 @@ type LookupGuard = OwnedMutexGuard<()>;
 /// Resolves `name`. The system resolver cannot be interrupted and blocks a thread while it waits,
 /// so a lookup keeps its permit even after it has been abandoned.
 async fn resolve_host(
-    name: String, port: u16, held: Arc<LookupGuard>,
+    name: String, port: u16, guard: Arc<LookupGuard>,
 ) -> io::Result<Vec<SocketAddr>> {
     static LOOKUP_PERMITS: Semaphore = Semaphore::const_new(LOOK_UPS_MAX);
-    let place = LOOKUP_PERMITS.acquire().await;
-    let looking = tokio::task::spawn_blocking(move || {
+    let permit = LOOKUP_PERMITS.acquire().await;
+    let task = tokio::task::spawn_blocking(move || {
         let found = (name.as_str(), port).to_socket_addrs();
         let found = found.map(|all| {
             let mut found = prefer_reachable(all.collect(), has_route);
             found.truncate(ADDRESSES_MAX);
             found
         });
-        drop((place, held));
+        drop((permit, guard));
         found
     });
-    looking.await.unwrap_or_else(|why| Err(io::Error::other(why)))
+    task.await.unwrap_or_else(|error| Err(io::Error::other(error)))
 }
 
 /// Returns the addresses in `all` that this host `reaches`. If it reaches none, returns all of
@@ -256,8 +256,8 @@ async fn resolve_host(
 fn prefer_reachable(
     all: Vec<SocketAddr>, reaches: impl Fn(&SocketAddr) -> bool,
 ) -> Vec<SocketAddr> {
-    let some: Vec<SocketAddr> = all.iter().copied().filter(reaches).collect();
-    if some.is_empty() { all } else { some }
+    let reachable: Vec<SocketAddr> = all.iter().copied().filter(reaches).collect();
+    if reachable.is_empty() { all } else { reachable }
 }
 
 /// Returns whether this host has a route to `address`. Many hosts have none for IPv6.
@@ -291,9 +291,9 @@ fn build_endpoints(
         };
         Some((endpoint, host.clone()))
     };
-    let (endpoints, of) = all.into_iter().filter_map(endpoint).unzip();
+    let (endpoints, endpoint_hosts) = all.into_iter().filter_map(endpoint).unzip();
     let (service, revision) = (service.clone(), Revision::ZERO);
-    (ServiceEndpoints { service, revision, endpoints, address: None }, of)
+    (ServiceEndpoints { service, revision, endpoints, address: None }, endpoint_hosts)
 }
 
 /// Returns the instance id for `address`, such as `192-0-2-7-443`. This always succeeds.
@@ -318,7 +318,7 @@ mod tests {
     }
 
     fn addresses(endpoints: &ServiceEndpoints) -> Vec<String> {
-        endpoints.endpoints.iter().map(|one| format!("{} {}", one.instance, one.address)).collect()
+        endpoints.endpoints.iter().map(|endpoint| format!("{} {}", endpoint.instance, endpoint.address)).collect()
     }
 
     #[test]
@@ -326,16 +326,16 @@ mod tests {
         let (service, node) = ("mail".parse().unwrap(), "n1".parse().unwrap());
         let hosts = hosts(&["a.example:443", "b.example:443"]);
         let all = ["[2001:db8::1]:443", "192.0.2.9:443", "192.0.2.7:443"];
-        let mut all: Vec<_> = all.iter().map(|one| (one.parse().unwrap(), &hosts[0])).collect();
+        let mut all: Vec<_> = all.iter().map(|endpoint| (endpoint.parse().unwrap(), &hosts[0])).collect();
         all.push(("192.0.2.7:443".parse().unwrap(), &hosts[1]));
-        let (found, of) = build_endpoints(&service, &node, all.clone());
+        let (found, endpoint_hosts) = build_endpoints(&service, &node, all.clone());
         let want = [
             "192-0-2-7-443 192.0.2.7:443",
             "192-0-2-9-443 192.0.2.9:443",
             "2001-db8-0-0-0-0-0-1-443 [2001:db8::1]:443",
         ];
         assert_eq!(addresses(&found), want);
-        assert_eq!(of.len(), 3);
+        assert_eq!(endpoint_hosts.len(), 3);
         all.swap(0, 2);
         assert_eq!(build_endpoints(&service, &node, all).0, found);
         let long = SocketAddr::new([0xffff_u16; 8].into(), 65_535);
@@ -345,7 +345,7 @@ mod tests {
     #[test]
     fn unroutable_addresses_are_omitted_if_others_remain() {
         let all = ["[2001:db8::1]:443", "192.0.2.9:443", "[2001:db8::2]:443"];
-        let all = all.map(|one| one.parse::<SocketAddr>().unwrap()).to_vec();
+        let all = all.map(|endpoint| endpoint.parse::<SocketAddr>().unwrap()).to_vec();
         assert_eq!(prefer_reachable(all.clone(), SocketAddr::is_ipv4), all[1..2]);
         assert_eq!(prefer_reachable(all.clone(), |_| false), all);
         assert_eq!(prefer_reachable(all.clone(), |_| true), all);
@@ -357,22 +357,22 @@ mod tests {
         let names = ExternalResolver::default();
         let (service, node) = ("mail".parse().unwrap(), "n1".parse().unwrap());
         let here = hosts(&["127.0.0.1:25"]);
-        assert!(matches!(names.cached(&service, &here), CacheLookup::Not));
+        assert!(matches!(names.cached(&service, &here), CacheLookup::Miss));
         let found = names.look_up(&service, &here, &node).await.unwrap();
         assert_eq!(addresses(&found), ["127-0-0-1-25 127.0.0.1:25"]);
-        assert!(matches!(names.cached(&service, &here), CacheLookup::Now(_)));
-        assert!(matches!(names.cached(&service, &hosts(&["127.0.0.1:26"])), CacheLookup::Not));
+        assert!(matches!(names.cached(&service, &here), CacheLookup::Fresh(_)));
+        assert!(matches!(names.cached(&service, &hosts(&["127.0.0.1:26"])), CacheLookup::Miss));
         let age = |by: Duration| {
-            names.lock().values_mut().for_each(|found| found.until = Instant::now() - by);
+            names.lock().values_mut().for_each(|found| found.expires_at = Instant::now() - by);
         };
         age(Duration::from_secs(1));
         assert!(matches!(names.cached(&service, &here), CacheLookup::Stale(_)));
         assert!(
-            matches!(names.cached(&service, &here), CacheLookup::Now(_)),
+            matches!(names.cached(&service, &here), CacheLookup::Fresh(_)),
             "another caller is refreshing it"
         );
         age(RESOLVE_INTERVAL * 2);
-        assert!(matches!(names.cached(&service, &here), CacheLookup::Not));
+        assert!(matches!(names.cached(&service, &here), CacheLookup::Miss));
         let again = names.look_up(&service, &here, &node).await.unwrap();
         assert!(Arc::ptr_eq(&found, &again), "nothing changed");
         let (address, host) = names.address(&service, "127-0-0-1-25").unwrap();
@@ -385,14 +385,14 @@ mod tests {
         let (service, node): (ServiceName, _) = ("mail".parse().unwrap(), "n1".parse().unwrap());
         let here = hosts(&["127.0.0.1:25"]);
         // Simulate a hanging resolver.
-        let gate = Arc::clone(&lock(&names.looking).entry(service.clone()).or_default().gate);
-        let held = gate.lock_owned().await;
-        let why = names.look_up(&service, &here, &node).await.unwrap_err();
-        assert_eq!(why.kind(), io::ErrorKind::TimedOut);
+        let gate = Arc::clone(&lock(&names.lookups).entry(service.clone()).or_default().gate);
+        let guard = gate.lock_owned().await;
+        let reason = names.look_up(&service, &here, &node).await.unwrap_err();
+        assert_eq!(reason.kind(), io::ErrorKind::TimedOut);
         let both = join_all([(); 2].map(|()| names.look_up(&service, &here, &node)));
         let release = async {
             tokio::task::yield_now().await;
-            drop(held);
+            drop(guard);
         };
         let (found, ()) = tokio::join!(both, release);
         let [first, second] = [0, 1].map(|at| found[at].as_ref().unwrap());
@@ -404,9 +404,9 @@ mod tests {
         let names = ExternalResolver::default();
         let (service, node): (ServiceName, _) = ("mail".parse().unwrap(), "n1".parse().unwrap());
         let nowhere = hosts(&["nowhere.invalid:25"]);
-        let why = names.look_up(&service, &nowhere, &node).await.unwrap_err().to_string();
+        let reason = names.look_up(&service, &nowhere, &node).await.unwrap_err().to_string();
         let known = names.recent_failure(&service, &nowhere).unwrap().to_string();
-        assert_eq!(known, why);
+        assert_eq!(known, reason);
         assert!(names.recent_failure(&service, &hosts(&["a.invalid:25"])).is_none());
         let moved = names.look_up(&service, &hosts(&["127.0.0.1:25"]), &node).await;
         assert!(moved.is_ok() && names.recent_failure(&service, &nowhere).is_none());
@@ -425,7 +425,7 @@ mod tests {
         assert_eq!(addresses(&found), ["192-0-2-7-25 192.0.2.7:25"]);
         let moved = Ok(vec!["192.0.2.8:25".parse().unwrap()]);
         names.store_results(&service, &gone, &node, vec![moved]).unwrap();
-        let CacheLookup::Now(now) = names.cached(&service, &gone) else {
+        let CacheLookup::Fresh(now) = names.cached(&service, &gone) else {
             panic!("it was just looked up")
         };
         assert_eq!(

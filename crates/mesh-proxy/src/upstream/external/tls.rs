@@ -27,7 +27,7 @@ const CA_BUNDLE_RELOAD_INTERVAL: Duration = Duration::from_secs(300);
 pub(crate) struct ExternalTrust {
     /// The system CA bundle, used unless policy names another file.
     bundle: PathBuf,
-    read: Mutex<HashMap<TlsConfigKey, (Instant, Arc<ClientConfig>)>>,
+    cache: Mutex<HashMap<TlsConfigKey, (Instant, Arc<ClientConfig>)>>,
 }
 
 /// A CA file and an ALPN protocol.
@@ -35,7 +35,7 @@ type TlsConfigKey = (PathBuf, Option<&'static [u8]>);
 
 impl ExternalTrust {
     pub(crate) fn new(bundle: PathBuf) -> Arc<Self> {
-        Arc::new(Self { bundle, read: Mutex::default() })
+        Arc::new(Self { bundle, cache: Mutex::default() })
     }
 
     /// Performs a TLS handshake with `host` on `stream`, for `protocol`.
@@ -63,33 +63,33 @@ impl ExternalTrust {
         &self, ca: &Path, alpn: Option<&'static [u8]>,
     ) -> io::Result<Arc<ClientConfig>> {
         let key = (ca.to_owned(), alpn);
-        let known = {
-            let read = self.read.lock().unwrap_or_else(PoisonError::into_inner);
-            read.get(&key).cloned()
+        let cached = {
+            let cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
+            cache.get(&key).cloned()
         };
-        if let Some((_, config)) = known.filter(|(at, _)| at.elapsed() < CA_BUNDLE_RELOAD_INTERVAL)
+        if let Some((_, config)) = cached.filter(|(at, _)| at.elapsed() < CA_BUNDLE_RELOAD_INTERVAL)
         {
             return Ok(config);
         }
-        let wrong = |why: &dyn std::fmt::Display| {
+        let ca_error = |error: &dyn std::fmt::Display| {
             io::Error::other(format!("CA certificates in {}: {why}", ca.display()))
         };
         let mut pem = Vec::new();
-        let file = tokio::fs::File::open(ca).await.map_err(|why| wrong(&why))?;
-        file.take(CA_BUNDLE_BYTES_MAX).read_to_end(&mut pem).await.map_err(|why| wrong(&why))?;
+        let file = tokio::fs::File::open(ca).await.map_err(|error| ca_error(&error))?;
+        file.take(CA_BUNDLE_BYTES_MAX).read_to_end(&mut pem).await.map_err(|error| ca_error(&error))?;
         let mut roots = RootCertStore::empty();
         // A system bundle may contain a few certificates that cannot be parsed.
         roots.add_parsable_certificates(CertificateDer::pem_slice_iter(&pem).flatten());
         if roots.is_empty() {
-            return Err(wrong(&"no usable certificate found"));
+            return Err(ca_error(&"no usable certificate found"));
         }
         let builder = ClientConfig::builder_with_provider(mesh_net::tls::provider());
-        let builder = builder.with_safe_default_protocol_versions().map_err(|why| wrong(&why))?;
+        let builder = builder.with_safe_default_protocol_versions().map_err(|error| ca_error(&error))?;
         let mut config = builder.with_root_certificates(roots).with_no_client_auth();
         config.alpn_protocols = alpn.map(<[u8]>::to_vec).into_iter().collect();
         let config = Arc::new(config);
-        let mut read = self.read.lock().unwrap_or_else(PoisonError::into_inner);
-        read.insert(key, (Instant::now(), Arc::clone(&config)));
+        let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
+        cache.insert(key, (Instant::now(), Arc::clone(&config)));
         Ok(config)
     }
 }

@@ -14,7 +14,7 @@ pub(super) enum LinkChoice {
     /// Use this link, and open another in the background.
     Add(usize, SaturationReason),
     /// Open a link and wait for it.
-    Make,
+    Open,
 }
 
 /// The reason one link is not enough.
@@ -30,17 +30,17 @@ pub(super) enum SaturationReason {
 /// first is saturated, so that it becomes idle again afterwards.
 pub(super) fn choose(loads: &[Load]) -> LinkChoice {
     let open = || loads.iter().enumerate().filter(|(_, load)| load.open);
-    if let Some((at, _)) = open().find(|(_, load)| saturation(load).is_none()) {
-        return LinkChoice::Use(at);
+    if let Some((index, _)) = open().find(|(_, load)| saturation(load).is_none()) {
+        return LinkChoice::Use(index);
     }
     let best = open().min_by_key(|(_, load)| (is_nearly_full(load), load.bulk, load.streams));
-    let Some((at, load)) = best else { return LinkChoice::Make };
+    let Some((index, load)) = best else { return LinkChoice::Open };
     match saturation(load) {
-        Some(why) if open().count() < LINKS_PER_KEY_MAX => {
-            let refuses = load.streams >= load.streams_max;
-            if refuses { LinkChoice::Make } else { LinkChoice::Add(at, why) }
+        Some(reason) if open().count() < LINKS_PER_KEY_MAX => {
+            let is_full = load.streams >= load.streams_max;
+            if is_full { LinkChoice::Open } else { LinkChoice::Add(index, reason) }
         }
-        _ => LinkChoice::Use(at),
+        _ => LinkChoice::Use(index),
     }
 }
 
@@ -65,14 +65,14 @@ mod tests {
     fn second_link_is_only_opened_and_used_under_saturation() {
         let load = |streams, bulk| Load { open: true, streams, streams_max: 100, bulk };
         let shut = Load { open: false, ..load(0, 0) };
-        use LinkChoice::{Add, Make, Use};
+        use LinkChoice::{Add, Open, Use};
         let cases: &[(&str, &[Load], LinkChoice)] = &[
-            ("none", &[], Make),
-            ("retired", &[shut], Make),
+            ("none", &[], Open),
+            ("retired", &[shut], Open),
             ("idle", &[load(0, 0)], Use(0)),
             ("busy", &[load(74, 0)], Use(0)),
             ("nearly full", &[load(75, 0)], Add(0, SaturationReason::Full)),
-            ("full", &[load(100, 0)], Make),
+            ("full", &[load(100, 0)], Open),
             ("bulk", &[load(3, 1)], Add(0, SaturationReason::Bulk)),
             ("bulk, and another retired", &[shut, load(3, 1)], Add(1, SaturationReason::Bulk)),
             ("the first is preferred", &[load(70, 0), load(0, 0)], Use(0)),

@@ -21,8 +21,8 @@ const LINK_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// so that requests in flight can finish. Only new requests move to another link before that.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct LinkLifetime {
-    replace: UnixMillis,
-    drain: UnixMillis,
+    replace_at: UnixMillis,
+    drain_at: UnixMillis,
     end: UnixMillis,
 }
 
@@ -36,46 +36,46 @@ pub(super) enum LinkStage {
     /// The link accepts no new streams.
     Draining,
     /// The link closes, even with streams in flight.
-    Over,
+    Expired,
 }
 
 impl LinkLifetime {
     /// Computes the lifetime of a link opened at `now`, whose first certificate expires at `end`
-    /// and which accepts streams for at most `age_max`. `draw` adds jitter, so that links opened
+    /// and which accepts streams for at most `age_max`. `random` adds jitter, so that links opened
     /// together do not close together.
     ///
     /// The client side drains first, because only it can open a replacement in advance. The server
     /// side drains later, for clients that did not.
     pub(super) fn new(
-        role: Role, now: UnixMillis, end: UnixMillis, age_max: Duration, draw: u64,
+        role: Role, now: UnixMillis, end: UnixMillis, age_max: Duration, random: u64,
     ) -> Self {
         let left = end.since(now);
         // Limit the margin to a fifth of a short lifetime, because a nearly expired certificate may
         // be the only one available.
         let margin = (left / 5).min(millis(LINK_MARGIN_MAX));
         let age = millis(age_max);
-        let part = |of: u64| of / 1000 * (draw % 1000) + of % 1000 * (draw % 1000) / 1000;
-        let serves = match role {
+        let jitter = |range: u64| range / 1000 * (random % 1000) + range % 1000 * (random % 1000) / 1000;
+        let serving_ms = match role {
             Role::Client => {
                 let latest = (left - margin).min(age / 8 * 7);
-                latest - part(latest / 8)
+                latest - jitter(latest / 8)
             }
             Role::Server => {
-                let certificate = left - margin / 2 - part(margin / 4);
-                certificate.min(age - part(age / 8))
+                let certificate = left - margin / 2 - jitter(margin / 4);
+                certificate.min(age - jitter(age / 8))
             }
         };
-        let lead = (serves / 8).min(millis(LINK_LEAD_MAX));
-        Self { replace: now.plus(serves - lead), drain: now.plus(serves), end }
+        let lead = (serving_ms / 8).min(millis(LINK_LEAD_MAX));
+        Self { replace_at: now.plus(serving_ms - lead), drain_at: now.plus(serving_ms), end }
     }
 
     /// Returns the stage at `now`.
     pub(super) fn stage(&self, now: UnixMillis) -> LinkStage {
         if now >= self.end {
-            LinkStage::Over
-        } else if now >= self.drain {
+            LinkStage::Expired
+        } else if now >= self.drain_at {
             LinkStage::Draining
-        } else if now >= self.replace {
+        } else if now >= self.replace_at {
             LinkStage::Aging
         } else {
             LinkStage::Serving
@@ -87,9 +87,9 @@ impl LinkLifetime {
     /// suspended.
     pub(super) fn until_next_check(&self, now: UnixMillis) -> Duration {
         let next = match self.stage(now) {
-            LinkStage::Serving => self.replace,
-            LinkStage::Aging => self.drain,
-            LinkStage::Draining | LinkStage::Over => self.end,
+            LinkStage::Serving => self.replace_at,
+            LinkStage::Aging => self.drain_at,
+            LinkStage::Draining | LinkStage::Expired => self.end,
         };
         Duration::from_millis(next.since(now)).min(LINK_CHECK_INTERVAL)
     }
@@ -106,9 +106,9 @@ mod tests {
     const HOUR: u64 = 3_600_000;
     const NOW: UnixMillis = UnixMillis(1_700_000_000_000);
 
-    fn lifetime_offsets(role: Role, left: u64, age: u64, draw: u64) -> (u64, u64, u64) {
-        let life = LinkLifetime::new(role, NOW, NOW.plus(left), Duration::from_millis(age), draw);
-        (life.replace.since(NOW), life.drain.since(NOW), life.end.since(NOW))
+    fn lifetime_offsets(role: Role, left: u64, age: u64, random: u64) -> (u64, u64, u64) {
+        let life = LinkLifetime::new(role, NOW, NOW.plus(left), Duration::from_millis(age), random);
+        (life.replace_at.since(NOW), life.drain_at.since(NOW), life.end.since(NOW))
     }
 
     #[test]
@@ -135,8 +135,8 @@ mod tests {
             ("nearly over", Client, 1, HOUR, 999, (1, 1, 1)),
             ("over", Client, 0, HOUR, 500, (0, 0, 0)),
         ];
-        for (name, role, left, age, draw, want) in cases {
-            assert_eq!(lifetime_offsets(role, left, age, draw), want, "{name}");
+        for (name, role, left, age, random, want) in cases {
+            assert_eq!(lifetime_offsets(role, left, age, random), want, "{name}");
         }
     }
 
@@ -179,8 +179,8 @@ mod tests {
             (7_000, LinkStage::Aging, 1_000),
             (8_000, LinkStage::Draining, 2_000),
             (9_999, LinkStage::Draining, 1),
-            (10_000, LinkStage::Over, 0),
-            (99_999, LinkStage::Over, 0),
+            (10_000, LinkStage::Expired, 0),
+            (99_999, LinkStage::Expired, 0),
         ];
         for (after, stage, next) in cases {
             let now = NOW.plus(after);

@@ -12,15 +12,15 @@ use super::choose::SaturationReason;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum OpenReason {
     /// A request needed it.
-    Call,
+    Request,
     /// It was opened in advance of expected requests.
-    Ahead,
+    Prewarm,
     /// It replaces a link that is about to expire.
-    Successor,
+    Replacement,
     /// This worker's requests keep borrowing another worker's link.
     Shared,
     /// The existing link is saturated.
-    Beside(SaturationReason),
+    Saturated(SaturationReason),
 }
 
 /// The reason a link stopped accepting streams.
@@ -49,7 +49,7 @@ struct LinkReasonLabels {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LinkMetrics {
     open: Gauge,
-    made: Family<LinkReasonLabels, Counter>,
+    opened: Family<LinkReasonLabels, Counter>,
     retired: Family<LinkReasonLabels, Counter>,
 }
 
@@ -59,7 +59,7 @@ impl LinkMetrics {
         let metrics = Self::default();
         let m = metrics.clone();
         registry.register("mesh_links_open", "Open links that this agent initiated", m.open);
-        registry.register("mesh_links_made", "Links opened, by reason", m.made);
+        registry.register("mesh_links_made", "Links opened, by reason", m.opened);
         registry.register(
             "mesh_links_retired",
             "Links that stopped accepting new requests, by reason",
@@ -69,22 +69,22 @@ impl LinkMetrics {
     }
 
     /// Counts a new link, which counts as open until the returned guard is dropped.
-    pub(super) fn opened(&self, why: OpenReason) -> OpenLink {
-        let reason = match why {
-            OpenReason::Call => "call",
-            OpenReason::Ahead => "ahead",
-            OpenReason::Successor => "successor",
+    pub(super) fn opened(&self, cause: OpenReason) -> OpenLink {
+        let reason = match cause {
+            OpenReason::Request => "call",
+            OpenReason::Prewarm => "ahead",
+            OpenReason::Replacement => "successor",
             OpenReason::Shared => "shared",
-            OpenReason::Beside(SaturationReason::Full) => "full",
-            OpenReason::Beside(SaturationReason::Bulk) => "bulk",
+            OpenReason::Saturated(SaturationReason::Full) => "full",
+            OpenReason::Saturated(SaturationReason::Bulk) => "bulk",
         };
-        self.made.get_or_create(&LinkReasonLabels { reason }).inc();
+        self.opened.get_or_create(&LinkReasonLabels { reason }).inc();
         self.open.inc();
         OpenLink(self.open.clone())
     }
 
-    pub(super) fn retired(&self, why: RetireReason) {
-        let reason = match why {
+    pub(super) fn retired(&self, cause: RetireReason) {
+        let reason = match cause {
             RetireReason::Idle => "idle",
             RetireReason::Evicted => "evicted",
             RetireReason::Aged => "aged",

@@ -46,7 +46,7 @@ struct WarmTarget {
     /// even without traffic.
     declared: bool,
     /// The time since the service was last called.
-    used: Option<Duration>,
+    since_last_use: Option<Duration>,
     agents: Vec<SocketAddr>,
 }
 
@@ -63,97 +63,97 @@ struct PlannedLink {
 /// left, so that a link that was closed for being idle stays closed.
 ///
 /// Replacements come first and do not count against the limit. After that, every service gets one
-/// agent before any gets a second, most recently used first, until there are `most` links in total.
+/// agent before any gets a second, most recently used first, until there are `max_links` links in total.
 fn plan(
-    wanted: &[WarmTarget], present: &[SlotStatus], known: &HashSet<LinkKey>, recent_window: Duration,
-    most: usize,
+    targets: &[WarmTarget], slots: &[SlotStatus], known: &HashSet<LinkKey>, recent_window: Duration,
+    max_links: usize,
 ) -> Vec<PlannedLink> {
-    let is_recent = |used: Option<Duration>| used.is_some_and(|ago| ago < recent_window);
+    let is_recent = |since_last_use: Option<Duration>| since_last_use.is_some_and(|ago| ago < recent_window);
     let mut by_key: BTreeMap<&LinkKey, Vec<&SlotStatus>> = BTreeMap::new();
-    for entry in present {
+    for entry in slots {
         by_key.entry(&entry.key).or_default().push(entry);
     }
-    let leads_somewhere = |key: &LinkKey| {
-        let of =
-            |want: &&WarmTarget| want.source == key.source && want.destination == key.destination;
-        wanted.iter().filter(of).any(|want| want.agents.contains(&key.address))
+    let is_target = |key: &LinkKey| {
+        let same_pair =
+            |target: &&WarmTarget| target.source == key.source && target.destination == key.destination;
+        targets.iter().filter(same_pair).any(|target| target.agents.contains(&key.address))
     };
-    let ages = |entry: &&SlotStatus| entry.open > 0 && entry.open == entry.aging && !entry.waits;
-    let mut makes: Vec<PlannedLink> = present
+    let needs_replacement = |entry: &&SlotStatus| entry.open > 0 && entry.open == entry.aging && !entry.blocked;
+    let mut planned: Vec<PlannedLink> = slots
         .iter()
-        .filter(ages)
-        .filter(|entry| is_recent(entry.used) && leads_somewhere(&entry.key))
+        .filter(needs_replacement)
+        .filter(|entry| is_recent(entry.since_last_use) && is_target(&entry.key))
         .map(|entry| PlannedLink { key: entry.key.clone(), replaces: Some(entry.worker) })
         .collect();
 
-    let mut room = most.saturating_sub(present.iter().map(|entry| entry.open).sum());
-    let mut order: Vec<&WarmTarget> = wanted.iter().collect();
-    order.sort_by_key(|want| want.used.unwrap_or(Duration::MAX));
-    let open = present.iter().filter(|entry| entry.open > 0).map(|entry| &entry.key);
+    let mut remaining = max_links.saturating_sub(slots.iter().map(|entry| entry.open).sum());
+    let mut order: Vec<&WarmTarget> = targets.iter().collect();
+    order.sort_by_key(|target| target.since_last_use.unwrap_or(Duration::MAX));
+    let open = slots.iter().filter(|entry| entry.open > 0).map(|entry| &entry.key);
     let linked: HashSet<_> = open.map(|key| (&key.source, &key.destination)).collect();
-    let rounds = order.iter().map(|want| want.agents.len()).max().unwrap_or(0);
+    let rounds = order.iter().map(|target| target.agents.len()).max().unwrap_or(0);
     for round in 0..rounds {
-        for want in &order {
-            let Some(address) = want.agents.get(round) else { continue };
-            let has_none = !linked.contains(&(&want.source, &want.destination));
-            let is_owed = round == 0 && want.declared && has_none;
-            let (source, destination) = (want.source.clone(), want.destination.clone());
+        for target in &order {
+            let Some(address) = target.agents.get(round) else { continue };
+            let has_none = !linked.contains(&(&target.source, &target.destination));
+            let is_required = round == 0 && target.declared && has_none;
+            let (source, destination) = (target.source.clone(), target.destination.clone());
             let key = LinkKey { source, destination, address: *address };
             let entries = by_key.get(&key).map(Vec::as_slice).unwrap_or_default();
-            let is_there = entries.iter().any(|entry| entry.open > 0 || entry.waits);
-            let used = entries.iter().filter_map(|entry| entry.used).min();
-            if is_there || (known.contains(&key) && !is_recent(used) && !is_owed) {
+            let exists = entries.iter().any(|entry| entry.open > 0 || entry.blocked);
+            let since_last_use = entries.iter().filter_map(|entry| entry.since_last_use).min();
+            if exists || (known.contains(&key) && !is_recent(since_last_use) && !is_required) {
                 continue;
             }
-            if room == 0 {
-                return makes;
+            if remaining == 0 {
+                return planned;
             }
-            room -= 1;
-            makes.push(PlannedLink { key, replaces: None });
+            remaining -= 1;
+            planned.push(PlannedLink { key, replaces: None });
         }
     }
-    makes
+    planned
 }
 
 /// Prewarms links until the proxy shuts down.
-pub(crate) async fn run_prewarmer(pools: Vec<Arc<WorkerLinks>>, live: Arc<ConfigStore>) {
+pub(crate) async fn run_prewarmer(pools: Vec<Arc<WorkerLinks>>, config: Arc<ConfigStore>) {
     let first = &pools[0];
     let closing = first.closing.clone();
     tokio::select! {
-        () = keep_warm(&pools, &live) => {}
+        () = keep_warm(&pools, &config) => {}
         () = closing.cancelled() => {}
     }
 }
 
-async fn keep_warm(pools: &[Arc<WorkerLinks>], live: &ConfigStore) {
-    let (first, host) = (&pools[0], &pools[0].host);
+async fn keep_warm(pools: &[Arc<WorkerLinks>], config: &ConfigStore) {
+    let (first, pool) = (&pools[0], &pools[0].pool);
     let recent_window = first.limits.idle;
-    let places = Arc::new(Semaphore::new(WARM_AT_ONCE));
-    let mut changed = live.changed();
+    let permits = Arc::new(Semaphore::new(WARM_AT_ONCE));
+    let mut changed = config.changed();
     let (mut known, mut spread, mut retry) = (HashSet::new(), true, WARM_RETRY);
     loop {
-        let present = host.slot_statuses();
-        let wanted = warm_targets(&live.load(), &present, recent_window);
-        let most = WARM_MAX.min(first.limits.max / 2);
-        update_known_keys(&mut known, &wanted, &present);
-        let declared = wanted.iter().filter(|want| want.declared).take(most);
-        host.set_declared(declared.map(|w| (w.source.clone(), w.destination.clone())).collect());
-        let mut unmet = present.iter().any(needs_retry);
-        for make in plan(&wanted, &present, &known, recent_window, most) {
-            let Some(svid) = first.certificate_of(&make.key.source) else {
-                unmet = true; // Its certificate has not been issued yet.
+        let slots = pool.slot_statuses();
+        let targets = warm_targets(&config.load(), &slots, recent_window);
+        let max_links = WARM_MAX.min(first.limits.max / 2);
+        update_known_keys(&mut known, &targets, &slots);
+        let declared = targets.iter().filter(|target| target.declared).take(max_links);
+        pool.set_declared(declared.map(|w| (w.source.clone(), w.destination.clone())).collect());
+        let mut retry_needed = slots.iter().any(needs_retry);
+        for planned in plan(&targets, &slots, &known, recent_window, max_links) {
+            let Some(svid) = first.certificate_of(&planned.key.source) else {
+                retry_needed = true; // Its certificate has not been issued yet.
                 continue;
             };
-            if spread && make.replaces.is_none() {
+            if spread && planned.replaces.is_none() {
                 tokio::time::sleep(jitter(WARM_SPREAD, random_u64())).await;
                 spread = false;
             }
-            let Ok(place) = Arc::clone(&places).acquire_owned().await else { return };
-            let why =
-                if make.replaces.is_some() { OpenReason::Successor } else { OpenReason::Ahead };
-            let at = make.replaces.unwrap_or_else(|| home_worker(&make.key, pools.len()));
-            let slot = host.slot(at, &make.key);
-            pools[at].open_link_in_background(&make.key, &svid, &slot, why, Some(place));
+            let Ok(permit) = Arc::clone(&permits).acquire_owned().await else { return };
+            let reason =
+                if planned.replaces.is_some() { OpenReason::Replacement } else { OpenReason::Prewarm };
+            let worker = planned.replaces.unwrap_or_else(|| home_worker(&planned.key, pools.len()));
+            let slot = pool.slot(worker, &planned.key);
+            pools[worker].open_link_in_background(&planned.key, &svid, &slot, reason, Some(permit));
             tokio::time::sleep(WARM_PAUSE + jitter(WARM_PAUSE, random_u64())).await;
         }
         tokio::select! {
@@ -163,31 +163,31 @@ async fn keep_warm(pools: &[Arc<WorkerLinks>], live: &ConfigStore) {
                 }
                 (spread, retry) = (true, WARM_RETRY);
             }
-            () = host.changed.notified() => {}
-            () = tokio::time::sleep(retry), if unmet => retry = (retry * 2).min(WARM_RETRY_MAX),
+            () = pool.changed.notified() => {}
+            () = tokio::time::sleep(retry), if retry_needed => retry = (retry * 2).min(WARM_RETRY_MAX),
         }
     }
 }
 
 /// Returns whether a link or a replacement may be needed but cannot be opened right now.
 fn needs_retry(entry: &SlotStatus) -> bool {
-    entry.waits && entry.open == entry.aging
+    entry.blocked && entry.open == entry.aging
 }
 
 /// Adds the keys that have a link to `known`, and removes those that are no longer wanted.
-fn update_known_keys(known: &mut HashSet<LinkKey>, wanted: &[WarmTarget], present: &[SlotStatus]) {
-    let leads: HashSet<_> = wanted
+fn update_known_keys(known: &mut HashSet<LinkKey>, targets: &[WarmTarget], slots: &[SlotStatus]) {
+    let target_keys: HashSet<_> = targets
         .iter()
-        .flat_map(|want| want.agents.iter().map(move |a| (&want.source, &want.destination, a)))
+        .flat_map(|target| target.agents.iter().map(move |a| (&target.source, &target.destination, a)))
         .collect();
-    known.extend(present.iter().filter(|entry| entry.open > 0).map(|entry| entry.key.clone()));
-    known.retain(|key| leads.contains(&(&key.source, &key.destination, &key.address)));
+    known.extend(slots.iter().filter(|entry| entry.open > 0).map(|entry| entry.key.clone()));
+    known.retain(|key| target_keys.contains(&(&key.source, &key.destination, &key.address)));
 }
 
 /// Returns the declared upstreams of local services, the backends of their routes, and the services
 /// called within `recent_window`.
 fn warm_targets(
-    snapshot: &ProxySnapshot, present: &[SlotStatus], recent_window: Duration,
+    snapshot: &ProxySnapshot, slots: &[SlotStatus], recent_window: Duration,
 ) -> Vec<WarmTarget> {
     // The values are whether the pair is declared, and the time since it was last called.
     let mut pairs: BTreeMap<(SpiffeId, ServiceName), (bool, Option<Duration>)> = BTreeMap::new();
@@ -203,20 +203,20 @@ fn warm_targets(
             }
         }
     }
-    for entry in present {
-        let (Some(used), Some((_, service))) = (entry.used, entry.key.destination.as_service())
+    for entry in slots {
+        let (Some(since_last_use), Some((_, service))) = (entry.since_last_use, entry.key.destination.as_service())
         else {
             continue;
         };
-        if used < recent_window {
+        if since_last_use < recent_window {
             let pair = (entry.key.source.clone(), service.clone());
             let (_, last) = pairs.entry(pair).or_default();
-            *last = Some(last.map_or(used, |last| last.min(used)));
+            *last = Some(last.map_or(since_last_use, |last| last.min(since_last_use)));
         }
     }
-    let agents = |((source, service), (declared, used))| {
-        let of = snapshot.endpoints.get(&service)?;
-        let usable = of.endpoints.iter().filter(|endpoint| {
+    let agents = |((source, service), (declared, since_last_use))| {
+        let endpoints = snapshot.endpoints.get(&service)?;
+        let usable = endpoints.endpoints.iter().filter(|endpoint| {
             endpoint.state == EndpointState::Healthy && endpoint.node != snapshot.host.node
         });
         let agents: BTreeSet<SocketAddr> = usable.map(|endpoint| endpoint.address).collect();
@@ -225,7 +225,7 @@ fn warm_targets(
             source,
             destination,
             declared,
-            used,
+            since_last_use,
             agents: agents.into_iter().collect(),
         })
     };
@@ -239,9 +239,9 @@ fn home_worker(key: &LinkKey, workers: usize) -> usize {
     usize::try_from(hasher.finish() % workers.max(1) as u64).unwrap_or(0)
 }
 
-/// Returns the fraction of `whole` that `draw` selects.
-fn jitter(whole: Duration, draw: u64) -> Duration {
-    whole / 1000 * u32::try_from(draw % 1000).unwrap_or(0)
+/// Returns the fraction of `whole` that `random` selects.
+fn jitter(whole: Duration, random: u64) -> Duration {
+    whole / 1000 * u32::try_from(random % 1000).unwrap_or(0)
 }
 
 impl WorkerLinks {

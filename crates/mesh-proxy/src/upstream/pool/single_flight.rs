@@ -9,14 +9,14 @@ use tokio::runtime::Handle;
 use tokio::sync::Mutex;
 use tokio::time::timeout;
 
-/// Waits for this request's turn and returns the result of `find`, or else runs `make` on `runtime`
+/// Waits for this request's turn and returns the result of `find`, or else runs `connect` on `runtime`
 /// with the full timeout `limit`.
 ///
 /// The caller must apply its own timeout. Cancel safe: the attempt continues, and the next request
 /// finds its result.
 pub(super) async fn get_or_connect<T, E, M>(
-    turns: &Arc<Mutex<()>>, runtime: &Handle, limit: Duration, find: impl Fn() -> Option<T>,
-    make: impl Fn() -> M,
+    lock: &Arc<Mutex<()>>, runtime: &Handle, limit: Duration, find: impl Fn() -> Option<T>,
+    connect: impl Fn() -> M,
 ) -> Result<T, E>
 where
     T: Send + 'static,
@@ -24,18 +24,18 @@ where
     M: Future<Output = Result<T, E>> + Send + 'static,
 {
     loop {
-        let turn = Arc::clone(turns).lock_owned().await;
+        let guard = Arc::clone(lock).lock_owned().await;
         if let Some(found) = find() {
             return Ok(found);
         }
-        let making = make();
+        let attempt = connect();
         let task = runtime.spawn(async move {
-            let _turn = turn;
-            timeout(limit, making).await
+            let _turn = guard;
+            timeout(limit, attempt).await
         });
         // A timeout is not a refusal, so a request that can wait longer starts another attempt.
-        if let Ok(Ok(made)) = task.await {
-            return made;
+        if let Ok(Ok(result)) = task.await {
+            return result;
         }
     }
 }
@@ -52,7 +52,7 @@ mod tests {
     /// A network that is down until `back`, and on which a handshake takes 100 ms.
     struct Network {
         back: Instant,
-        turns: Arc<Mutex<()>>,
+        lock: Arc<Mutex<()>>,
         is_linked: AtomicBool,
         begun: AtomicU32,
     }
@@ -61,7 +61,7 @@ mod tests {
         fn back_in(away: Duration) -> Arc<Self> {
             Arc::new(Self {
                 back: Instant::now() + away,
-                turns: Arc::default(),
+                lock: Arc::default(),
                 is_linked: AtomicBool::new(false),
                 begun: AtomicU32::new(0),
             })
@@ -71,7 +71,7 @@ mod tests {
         async fn call(self: Arc<Self>, patience: Duration) -> bool {
             let runtime = Handle::current();
             let find = || self.is_linked.load(Ordering::Relaxed).then_some(());
-            let make = || {
+            let connect = || {
                 let network = Arc::clone(&self);
                 async move {
                     network.begun.fetch_add(1, Ordering::Relaxed);
@@ -82,7 +82,7 @@ mod tests {
                 }
             };
             let limit = Duration::from_secs(5);
-            let linked = get_or_connect(&self.turns, &runtime, limit, find, make);
+            let linked = get_or_connect(&self.lock, &runtime, limit, find, connect);
             timeout(patience, linked).await.is_ok()
         }
     }

@@ -43,11 +43,11 @@ pub(crate) const WARM_RETRY_MAX: Duration = Duration::from_secs(60);
 pub(crate) struct LinkPool {
     tables: Box<[SlotTable]>,
     /// One permit for each link that may be open.
-    places: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
     max: usize,
     /// The number of requests waiting for a permit.
     waiting: AtomicUsize,
-    evicted: Mutex<EvictionState>,
+    eviction: Mutex<EvictionState>,
     /// The declared (caller, service) pairs. The last link of such a pair is never closed for being
     /// idle.
     declared: Mutex<BTreeSet<(SpiffeId, SpiffeId)>>,
@@ -68,9 +68,9 @@ pub(super) type LinkPermit = Arc<OwnedSemaphorePermit>;
 #[derive(Debug, Default)]
 struct EvictionState {
     /// The permits that are about to be released.
-    leaving: Vec<Weak<OwnedSemaphorePermit>>,
+    pending_permits: Vec<Weak<OwnedSemaphorePermit>>,
     /// The earliest time for the next scan, set when too few links were idle.
-    again: u64,
+    next_scan_at: u64,
 }
 
 /// The links for one key on one worker, and the state that is kept for the key even without links.
@@ -84,16 +84,16 @@ pub(super) struct LinkSlot {
 #[derive(Debug, Default)]
 struct SlotState {
     /// The links that accept new streams, in order of preference.
-    kept: Vec<Arc<PooledLink>>,
+    links: Vec<Arc<PooledLink>>,
     /// When a request last asked for this key, in milliseconds of the pool's clock.
-    used: Option<u64>,
+    last_used: Option<u64>,
     /// The start of the current window, and the number of requests in it that borrowed another
     /// worker's link.
     borrowed: (u64, u32),
     /// Whether a link is being opened in the background.
     opening: bool,
     /// After a failure, the earliest time for the next background attempt.
-    retry: u64,
+    retry_at: u64,
     failures: u32,
 }
 
@@ -101,10 +101,10 @@ struct SlotState {
 #[derive(Debug)]
 pub(super) struct PooledLink {
     pub(super) link: LinkClient,
-    used: AtomicU64,
+    last_used: AtomicU64,
     /// Whether a replacement is due.
     pub(super) aging: AtomicBool,
-    place: Weak<OwnedSemaphorePermit>,
+    permit: Weak<OwnedSemaphorePermit>,
 }
 
 /// The state of one key on one worker, as input for prewarming.
@@ -116,17 +116,17 @@ pub(super) struct SlotStatus {
     pub(super) open: usize,
     pub(super) aging: usize,
     /// The time since a request last asked for this key.
-    pub(super) used: Option<Duration>,
+    pub(super) since_last_use: Option<Duration>,
     /// Whether no link should be opened now, because an attempt is in progress or has just failed.
-    pub(super) waits: bool,
+    pub(super) blocked: bool,
 }
 
 /// The result of looking for a link without waiting.
 pub(super) enum LinkLookup {
     Link(LinkClient),
     /// The link is usable but saturated, so another should be opened.
-    Crowded(LinkClient, SaturationReason),
-    Nothing,
+    Saturated(LinkClient, SaturationReason),
+    Miss,
 }
 
 impl LinkPool {
@@ -135,10 +135,10 @@ impl LinkPool {
         let max = max.max(1);
         Arc::new(Self {
             tables: (0..workers.max(1)).map(|_| SlotTable::default()).collect(),
-            places: Arc::new(Semaphore::new(max)),
+            permits: Arc::new(Semaphore::new(max)),
             max,
             waiting: AtomicUsize::new(0),
-            evicted: Mutex::default(),
+            eviction: Mutex::default(),
             declared: Mutex::default(),
             origin: Instant::now(),
             changed: Notify::new(),
@@ -155,7 +155,7 @@ impl LinkPool {
         }
         if table.len() >= self.max {
             // Keep slots that a waiting request still holds.
-            table.retain(|_, slot| Arc::strong_count(slot) > 1 || !slot.state().kept.is_empty());
+            table.retain(|_, slot| Arc::strong_count(slot) > 1 || !slot.state().links.is_empty());
         }
         Arc::clone(table.entry(key.clone()).or_default())
     }
@@ -163,13 +163,13 @@ impl LinkPool {
     /// Finds another worker's link for a key that this worker has none for. A saturated link is
     /// only returned if there is no other.
     pub(super) fn borrow(&self, worker: usize, key: &LinkKey) -> LinkLookup {
-        let mut best = LinkLookup::Nothing;
-        for (_, table) in self.tables.iter().enumerate().filter(|(at, _)| *at != worker) {
+        let mut best = LinkLookup::Miss;
+        for (_, table) in self.tables.iter().enumerate().filter(|(index, _)| *index != worker) {
             let Some(slot) = lock(table).get(key).cloned() else { continue };
             match slot.find(self.now()) {
                 LinkLookup::Link(link) => return LinkLookup::Link(link),
-                crowded @ LinkLookup::Crowded(..) => best = crowded,
-                LinkLookup::Nothing => {}
+                saturated @ LinkLookup::Saturated(..) => best = saturated,
+                LinkLookup::Miss => {}
             }
         }
         best
@@ -178,17 +178,17 @@ impl LinkPool {
     /// Acquires a permit for one more link, evicting idle links if necessary. Waits if all links
     /// are busy, so the caller must apply a timeout. Cancel safe.
     pub(super) async fn acquire_permit(&self) -> Option<LinkPermit> {
-        if let Ok(place) = Arc::clone(&self.places).try_acquire_owned() {
-            return Some(Arc::new(place));
+        if let Ok(permit) = Arc::clone(&self.permits).try_acquire_owned() {
+            return Some(Arc::new(permit));
         }
         let _waiting = WaiterGuard::new(&self.waiting);
         // Reuse one future, so that it keeps its position in the queue.
-        let mut acquiring = pin!(Arc::clone(&self.places).acquire_owned());
+        let mut acquiring = pin!(Arc::clone(&self.permits).acquire_owned());
         loop {
             self.evict();
             // Check again periodically, because links that are busy now may become idle.
-            if let Ok(place) = timeout(POOL_SLOT_POLL_INTERVAL, acquiring.as_mut()).await {
-                return place.ok().map(Arc::new);
+            if let Ok(permit) = timeout(POOL_SLOT_POLL_INTERVAL, acquiring.as_mut()).await {
+                return permit.ok().map(Arc::new);
             }
         }
     }
@@ -197,23 +197,23 @@ impl LinkPool {
     /// retires as many as are missing, but at least a fixed fraction of the pool, so that not every
     /// new link has to scan all of them.
     fn evict(&self) {
-        let mut evicted = self.evicted.lock().unwrap_or_else(PoisonError::into_inner);
-        evicted.leaving.retain(|place| place.strong_count() > 0);
+        let mut eviction = self.eviction.lock().unwrap_or_else(PoisonError::into_inner);
+        eviction.pending_permits.retain(|permit| permit.strong_count() > 0);
         let (now, waiting) = (self.now(), self.waiting.load(Ordering::Relaxed));
-        let missing = waiting.saturating_sub(evicted.leaving.len());
-        if missing == 0 || now < evicted.again {
+        let missing = waiting.saturating_sub(eviction.pending_permits.len());
+        if missing == 0 || now < eviction.next_scan_at {
             return;
         }
-        for (slot, kept) in self.idle_links().take(missing.max(self.max / LINKS_EVICTED)) {
-            self.retire(&slot, &kept, RetireReason::Evicted);
+        for (slot, pooled) in self.idle_links().take(missing.max(self.max / LINKS_EVICTED)) {
+            self.retire(&slot, &pooled, RetireReason::Evicted);
             // A stream may have started on it in the meantime.
-            if kept.link.in_flight() == 0 {
-                evicted.leaving.push(Weak::clone(&kept.place));
+            if pooled.link.in_flight() == 0 {
+                eviction.pending_permits.push(Weak::clone(&pooled.permit));
             }
         }
-        if evicted.leaving.len() < waiting {
+        if eviction.pending_permits.len() < waiting {
             let pause = u64::try_from(POOL_SLOT_POLL_INTERVAL.as_millis()).unwrap_or(u64::MAX);
-            evicted.again = now.saturating_add(pause);
+            eviction.next_scan_at = now.saturating_add(pause);
         }
     }
 
@@ -222,53 +222,53 @@ impl LinkPool {
         let mut idle: Vec<(u64, Arc<LinkSlot>, Arc<PooledLink>)> = Vec::new();
         for table in &self.tables {
             for slot in lock(table).values() {
-                let kept = slot.state().kept.clone();
-                let resting = kept.into_iter().filter(|kept| kept.link.load().streams == 0);
-                idle.extend(resting.map(|kept| (kept.last_used(), Arc::clone(slot), kept)));
+                let pooled = slot.state().links.clone();
+                let unused = pooled.into_iter().filter(|pooled| pooled.link.load().streams == 0);
+                idle.extend(unused.map(|pooled| (pooled.last_used(), Arc::clone(slot), pooled)));
             }
         }
         idle.sort_unstable_by_key(|(used, ..)| *used);
-        idle.into_iter().map(|(_, slot, kept)| (slot, kept))
+        idle.into_iter().map(|(_, slot, pooled)| (slot, pooled))
     }
 
     /// Adds a new link as the least preferred one, and retires the links that it replaces.
     pub(super) fn insert(
-        &self, slot: &LinkSlot, link: LinkClient, place: &LinkPermit,
+        &self, slot: &LinkSlot, link: LinkClient, permit: &LinkPermit,
     ) -> Arc<PooledLink> {
         let (used, aging) = (AtomicU64::new(self.now()), AtomicBool::new(false));
-        let kept = Arc::new(PooledLink { link, used, aging, place: Arc::downgrade(place) });
+        let pooled = Arc::new(PooledLink { link, last_used: used, aging, permit: Arc::downgrade(permit) });
         let mut state = slot.state();
-        (state.failures, state.retry, state.borrowed) = (0, 0, (0, 0));
-        let leaves =
-            |kept: &Arc<PooledLink>| kept.aging.load(Ordering::Relaxed) || !kept.link.load().open;
-        let (old, fresh): (Vec<_>, Vec<_>) = state.kept.drain(..).partition(leaves);
-        state.kept = fresh;
+        (state.failures, state.retry_at, state.borrowed) = (0, 0, (0, 0));
+        let is_replaced =
+            |pooled: &Arc<PooledLink>| pooled.aging.load(Ordering::Relaxed) || !pooled.link.load().open;
+        let (old, fresh): (Vec<_>, Vec<_>) = state.links.drain(..).partition(is_replaced);
+        state.links = fresh;
         // If there is another link, the new one is the second choice.
-        state.kept.push(Arc::clone(&kept));
-        debug_assert!(state.kept.len() <= LINKS_PER_KEY_MAX, "a key never has more than two links");
+        state.links.push(Arc::clone(&pooled));
+        debug_assert!(state.links.len() <= LINKS_PER_KEY_MAX, "a key never has more than two links");
         drop(state);
-        for kept in old {
-            kept.link.close_gracefully();
+        for pooled in old {
+            pooled.link.close_gracefully();
             self.metrics.retired(RetireReason::Aged);
         }
         if self.stopped.load(Ordering::SeqCst) {
-            self.retire(slot, &kept, RetireReason::Stopped);
+            self.retire(slot, &pooled, RetireReason::Stopped);
         }
-        kept
+        pooled
     }
 
     /// Stops using the link for new streams, and lets open ones finish. Each link is counted only
     /// once.
-    pub(super) fn retire(&self, slot: &LinkSlot, kept: &Arc<PooledLink>, why: RetireReason) {
+    pub(super) fn retire(&self, slot: &LinkSlot, pooled: &Arc<PooledLink>, reason: RetireReason) {
         let mut state = slot.state();
-        let before = state.kept.len();
-        state.kept.retain(|other| !Arc::ptr_eq(other, kept));
-        let was_kept = state.kept.len() < before;
+        let before = state.links.len();
+        state.links.retain(|other| !Arc::ptr_eq(other, pooled));
+        let was_pooled = state.links.len() < before;
         drop(state);
-        if was_kept {
-            self.metrics.retired(why);
+        if was_pooled {
+            self.metrics.retired(reason);
         }
-        kept.link.close_gracefully();
+        pooled.link.close_gracefully();
     }
 
     /// Sets which callers declare which services as upstreams.
@@ -278,39 +278,39 @@ impl LinkPool {
 
     /// Retires an idle link, unless it is a caller's last link to a declared upstream, which the
     /// next request should find ready.
-    pub(super) fn retire_idle(&self, key: &LinkKey, slot: &LinkSlot, kept: &Arc<PooledLink>) {
+    pub(super) fn retire_idle(&self, key: &LinkKey, slot: &LinkSlot, pooled: &Arc<PooledLink>) {
         // Hold the lock, so that one link remains if several become idle at once.
         let declared = self.declared.lock().unwrap_or_else(PoisonError::into_inner);
         let pair = (key.source.clone(), key.destination.clone());
         if !declared.contains(&pair) || self.count_links(&pair) > 1 {
-            self.retire(slot, kept, RetireReason::Idle);
+            self.retire(slot, pooled, RetireReason::Idle);
         }
     }
 
     /// Returns the number of links from a caller to a service, across all of its agents.
     fn count_links(&self, (source, destination): &(SpiffeId, SpiffeId)) -> usize {
-        let of = |table: &SlotTable| -> usize {
+        let count_in = |table: &SlotTable| -> usize {
             let table = lock(table);
             let own = table
                 .iter()
                 .filter(|(key, _)| key.source == *source && key.destination == *destination);
-            own.map(|(_, slot)| slot.state().kept.len()).sum()
+            own.map(|(_, slot)| slot.state().links.len()).sum()
         };
-        self.tables.iter().map(of).sum()
+        self.tables.iter().map(count_in).sum()
     }
 
     /// Retires every link of `worker` for which `unwanted` returns `true`.
     pub(super) fn retire_all(
-        &self, worker: usize, why: RetireReason, unwanted: impl Fn(&LinkKey, &PooledLink) -> bool,
+        &self, worker: usize, reason: RetireReason, unwanted: impl Fn(&LinkKey, &PooledLink) -> bool,
     ) {
         let slots: Vec<_> = lock(&self.tables[worker])
             .iter()
             .map(|(key, slot)| (key.clone(), Arc::clone(slot)))
             .collect();
         for (key, slot) in slots {
-            let kept = slot.state().kept.clone();
-            for kept in kept.iter().filter(|kept| unwanted(&key, kept)) {
-                self.retire(&slot, kept, why);
+            let pooled = slot.state().links.clone();
+            for pooled in pooled.iter().filter(|pooled| unwanted(&key, pooled)) {
+                self.retire(&slot, pooled, reason);
             }
         }
     }
@@ -320,7 +320,7 @@ impl LinkPool {
         lock(&self.tables[worker]).retain(|key, slot| {
             wanted.contains(&key.address)
                 || Arc::strong_count(slot) > 1
-                || !slot.state().kept.is_empty()
+                || !slot.state().links.is_empty()
         });
     }
 
@@ -345,9 +345,9 @@ impl LinkPool {
         u64::try_from(self.origin.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
-    /// Returns the time since `kept` was last used.
-    pub(super) fn idle_time(&self, kept: &PooledLink) -> Duration {
-        Duration::from_millis(self.now().saturating_sub(kept.last_used()))
+    /// Returns the time since `pooled` was last used.
+    pub(super) fn idle_time(&self, pooled: &PooledLink) -> Duration {
+        Duration::from_millis(self.now().saturating_sub(pooled.last_used()))
     }
 }
 
@@ -359,21 +359,21 @@ impl LinkSlot {
     /// Finds a link for a request at `now`.
     pub(super) fn find(&self, now: u64) -> LinkLookup {
         let mut state = self.state();
-        state.used = Some(now);
+        state.last_used = Some(now);
         let mut loads = [NO_LINK; LINKS_PER_KEY_MAX];
-        for (load, kept) in loads.iter_mut().zip(&state.kept) {
-            *load = kept.link.load();
+        for (load, pooled) in loads.iter_mut().zip(&state.links) {
+            *load = pooled.link.load();
         }
-        let (at, crowded) = match choose(&loads) {
-            LinkChoice::Use(at) => (at, None),
-            LinkChoice::Add(at, why) => (at, Some(why)),
-            LinkChoice::Make => return LinkLookup::Nothing,
+        let (index, saturated) = match choose(&loads) {
+            LinkChoice::Use(index) => (index, None),
+            LinkChoice::Add(index, reason) => (index, Some(reason)),
+            LinkChoice::Open => return LinkLookup::Miss,
         };
-        let Some(kept) = state.kept.get(at) else { return LinkLookup::Nothing };
-        kept.used.store(now, Ordering::Relaxed);
-        match crowded {
-            None => LinkLookup::Link(kept.link.clone()),
-            Some(why) => LinkLookup::Crowded(kept.link.clone(), why),
+        let Some(pooled) = state.links.get(index) else { return LinkLookup::Miss };
+        pooled.last_used.store(now, Ordering::Relaxed);
+        match saturated {
+            None => LinkLookup::Link(pooled.link.clone()),
+            Some(reason) => LinkLookup::Saturated(pooled.link.clone(), reason),
         }
     }
 
@@ -392,18 +392,18 @@ impl LinkSlot {
     /// has just failed. If so, it counts as in progress until `finish_opening`.
     pub(super) fn try_start_opening(&self, now: u64) -> bool {
         let mut state = self.state();
-        let may = !state.opening && now >= state.retry;
-        state.opening |= may;
-        may
+        let allowed = !state.opening && now >= state.retry_at;
+        state.opening |= allowed;
+        allowed
     }
 
     /// Ends the attempt that `try_start_opening` started, and backs off if it failed.
-    pub(super) fn finish_opening(&self, now: u64, made: bool) {
+    pub(super) fn finish_opening(&self, now: u64, succeeded: bool) {
         let mut state = self.state();
         state.opening = false;
-        if !made {
+        if !succeeded {
             let pause = WARM_RETRY.saturating_mul(1 << state.failures.min(16)).min(WARM_RETRY_MAX);
-            state.retry = now.saturating_add(u64::try_from(pause.as_millis()).unwrap_or(u64::MAX));
+            state.retry_at = now.saturating_add(u64::try_from(pause.as_millis()).unwrap_or(u64::MAX));
             state.failures = state.failures.saturating_add(1);
         }
     }
@@ -411,33 +411,33 @@ impl LinkSlot {
     /// Returns the number of links that accept streams and are not due for replacement.
     pub(super) fn fresh_links(&self) -> usize {
         let state = self.state();
-        let lasts =
-            |kept: &&Arc<PooledLink>| !kept.aging.load(Ordering::Relaxed) && kept.link.load().open;
-        state.kept.iter().filter(lasts).count()
+        let is_fresh =
+            |pooled: &&Arc<PooledLink>| !pooled.aging.load(Ordering::Relaxed) && pooled.link.load().open;
+        state.links.iter().filter(is_fresh).count()
     }
 
     fn status(&self, key: &LinkKey, worker: usize, now: u64) -> SlotStatus {
         let state = self.state();
-        let aging = state.kept.iter().filter(|kept| kept.aging.load(Ordering::Relaxed)).count();
+        let aging = state.links.iter().filter(|pooled| pooled.aging.load(Ordering::Relaxed)).count();
         SlotStatus {
             key: key.clone(),
             worker,
-            open: state.kept.len(),
+            open: state.links.len(),
             aging,
-            used: state.used.map(|used| Duration::from_millis(now.saturating_sub(used))),
-            waits: state.opening || now < state.retry,
+            since_last_use: state.last_used.map(|used| Duration::from_millis(now.saturating_sub(used))),
+            blocked: state.opening || now < state.retry_at,
         }
     }
 
     /// Returns whether `kept` is a secondary link, as opposed to the preferred or only one.
-    pub(super) fn is_extra(&self, kept: &Arc<PooledLink>) -> bool {
-        self.state().kept.iter().skip(1).any(|other| Arc::ptr_eq(other, kept))
+    pub(super) fn is_extra(&self, pooled: &Arc<PooledLink>) -> bool {
+        self.state().links.iter().skip(1).any(|other| Arc::ptr_eq(other, pooled))
     }
 }
 
 impl PooledLink {
     fn last_used(&self) -> u64 {
-        self.used.load(Ordering::Relaxed)
+        self.last_used.load(Ordering::Relaxed)
     }
 }
 

@@ -21,9 +21,9 @@ const RESILIENCE_DEBOUNCE: Duration = Duration::from_millis(2);
 
 /// Evaluates all services periodically and whenever a worker signals an event, until the worker
 /// stops.
-pub(crate) async fn run_evaluator(guards: Arc<ResilienceRegistry>, live: Arc<ConfigStore>) {
+pub(crate) async fn run_evaluator(registry: Arc<ResilienceRegistry>, config: Arc<ConfigStore>) {
     loop {
-        let is_idle = guards.services.read().unwrap_or_else(PoisonError::into_inner).is_empty();
+        let is_idle = registry.services.read().unwrap_or_else(PoisonError::into_inner).is_empty();
         let due = async {
             if is_idle {
                 std::future::pending::<()>().await;
@@ -33,9 +33,9 @@ pub(crate) async fn run_evaluator(guards: Arc<ResilienceRegistry>, live: Arc<Con
         tokio::select! {
             () = due => {}
             // Pause briefly, because a service that fails fast signals very often.
-            () = guards.seen.notified() => sleep(RESILIENCE_DEBOUNCE).await,
+            () = registry.wake_evaluator.notified() => sleep(RESILIENCE_DEBOUNCE).await,
         }
-        guards.evaluate(&live.load());
+        registry.evaluate(&config.load());
     }
 }
 
@@ -45,43 +45,43 @@ impl ResilienceRegistry {
         let now_ms = self.now_ms();
         let mut services = self.services.write().unwrap_or_else(PoisonError::into_inner);
         services.retain(|service, _| {
-            let stays = snapshot.endpoints.contains_key(service);
-            if !stays {
+            let keep = snapshot.endpoints.contains_key(service);
+            if !keep {
                 self.metrics.forget(service);
             }
-            stays
+            keep
         });
         let all: Vec<_> =
-            services.iter().map(|(service, guard)| (service.clone(), Arc::clone(guard))).collect();
+            services.iter().map(|(service, resilience)| (service.clone(), Arc::clone(resilience))).collect();
         drop(services);
-        let (usual, mut out) = (Circuit::default(), 0);
-        for (service, guard) in all {
+        let (default_circuit, mut ejected_count) = (Circuit::default(), 0);
+        for (service, resilience) in all {
             let Some(routes) = snapshot.routes.get(&service) else { continue };
             let policy = &routes.resilience;
-            let circuit = policy.circuit.as_deref().unwrap_or(&usual);
-            self.evaluate_circuit(&service, &guard, circuit, now_ms);
-            let outside = routes.outside.as_ref().and_then(|_| self.names.endpoints(&service));
-            let endpoints = outside.as_ref().or(snapshot.endpoints.get(&service));
+            let circuit = policy.circuit.as_deref().unwrap_or(&default_circuit);
+            self.evaluate_circuit(&service, &resilience, circuit, now_ms);
+            let external = routes.outside.as_ref().and_then(|_| self.resolver.endpoints(&service));
+            let endpoints = external.as_ref().or(snapshot.endpoints.get(&service));
             let usable: Vec<&Endpoint> = endpoints
                 .iter()
                 .flat_map(|all| &all.endpoints)
                 .filter(|endpoint| policy.outlier.is_some() && endpoint.state.usable())
                 .collect();
             let outlier = policy.outlier.as_deref().copied().unwrap_or_default();
-            let left_out = self.evaluate_outliers(&service, &guard, outlier, &usable, now_ms);
-            guard.out.store(left_out, Ordering::Relaxed);
-            out += left_out;
+            let service_ejected = self.evaluate_outliers(&service, &resilience, outlier, &usable, now_ms);
+            resilience.ejected_count.store(service_ejected, Ordering::Relaxed);
+            ejected_count += service_ejected;
         }
-        self.out.store(out, Ordering::Relaxed);
+        self.ejected_count.store(ejected_count, Ordering::Relaxed);
     }
 
     fn evaluate_circuit(
-        &self, service: &ServiceName, guard: &ServiceResilience, circuit: &Circuit, now_ms: u64,
+        &self, service: &ServiceName, resilience: &ServiceResilience, circuit: &Circuit, now_ms: u64,
     ) {
-        let (calls, probes, sample) = guard.take_counts();
-        let mut learned = guard.learned.lock().unwrap_or_else(PoisonError::into_inner);
-        learned.add(sample, now_ms);
-        let EvaluatorState { breaker, limit, .. } = &mut *learned;
+        let (calls, probes, sample) = resilience.take_counts();
+        let mut evaluator_state = resilience.evaluator_state.lock().unwrap_or_else(PoisonError::into_inner);
+        evaluator_state.add(sample, now_ms);
+        let EvaluatorState { breaker, limit, .. } = &mut *evaluator_state;
         let before = breaker.state();
         *breaker = breaker.step(circuit, now_ms, calls, probes);
         let state = breaker.state();
@@ -91,46 +91,46 @@ impl ResilienceRegistry {
         }
         // While half open, the gate holds the number of remaining probes and must not be reset.
         if state != before || !matches!(state, State::HalfOpen { .. }) {
-            guard.publish(state, circuit.probes, limit.get());
+            resilience.publish(state, circuit.probes, limit.get());
         }
     }
 
     /// Evaluates outlier detection for `service` and returns the number of ejected or probing
     /// endpoints. Endpoints that are not `usable` are forgotten, and start afresh when they return.
     fn evaluate_outliers(
-        &self, service: &ServiceName, guard: &ServiceResilience, policy: Outlier,
+        &self, service: &ServiceName, resilience: &ServiceResilience, policy: Outlier,
         usable: &[&Endpoint], now_ms: u64,
     ) -> usize {
-        let all = guard.endpoints.read().unwrap_or_else(PoisonError::into_inner);
+        let all = resilience.endpoints.read().unwrap_or_else(PoisonError::into_inner);
         if all.is_empty() {
             return 0;
         }
         let known = all.len();
-        let watched: Vec<_> = usable
+        let stats: Vec<_> = usable
             .iter()
             .filter_map(|endpoint| {
                 all.get_key_value(&InstanceKeyRef(&endpoint.node, &endpoint.instance))
             })
-            .map(|(key, watched)| (key.clone(), Arc::clone(watched)))
+            .map(|(key, stats)| (key.clone(), Arc::clone(stats)))
             .collect();
         drop(all);
-        let mut seen: Vec<_> = watched.iter().map(|(_, watched)| watched.take_interval()).collect();
-        step(&policy, now_ms, usable.len(), &mut seen);
-        let mut out = 0;
-        for (((node, instance), watched), (record, _)) in watched.iter().zip(seen) {
-            if watched.apply(record) {
+        let mut intervals: Vec<_> = stats.iter().map(|(_, stats)| stats.take_interval()).collect();
+        step(&policy, now_ms, usable.len(), &mut intervals);
+        let mut ejected_count = 0;
+        for (((node, instance), stats), (record, _)) in stats.iter().zip(intervals) {
+            if stats.apply(record) {
                 tracing::warn!(%service, %node, %instance, "failing endpoint ejected");
                 self.metrics.ejected(service);
             }
-            out += usize::from(record.standing() != EjectionState::In);
+            ejected_count += usize::from(record.standing() != EjectionState::In);
         }
-        if watched.len() < known {
-            let mut all = guard.endpoints.write().unwrap_or_else(PoisonError::into_inner);
+        if stats.len() < known {
+            let mut all = resilience.endpoints.write().unwrap_or_else(PoisonError::into_inner);
             all.retain(|(node, instance), _| {
                 usable.iter().any(|one| one.node == *node && one.instance == *instance)
             });
         }
-        self.metrics.set_ejected(service, out);
-        out
+        self.metrics.set_ejected(service, ejected_count);
+        ejected_count
     }
 }

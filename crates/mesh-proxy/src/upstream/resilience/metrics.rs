@@ -28,7 +28,7 @@ pub(crate) struct ResilienceMetrics {
     ejections: Family<DstLabels, Counter>,
     ejected: Family<DstLabels, Gauge>,
     circuits: Family<DstLabels, Gauge>,
-    broken: Family<DstLabels, Counter>,
+    aborted_responses: Family<DstLabels, Counter>,
 }
 
 impl ResilienceMetrics {
@@ -55,17 +55,17 @@ impl ResilienceMetrics {
             m.circuits,
         );
         let help = "HTTP responses that were aborted after they started";
-        registry.register("mesh_answers_broken", help, m.broken);
+        registry.register("mesh_answers_broken", help, m.aborted_responses);
         metrics
     }
 
     /// Returns the counter of aborted responses from `service`.
     pub(crate) fn aborted_responses(&self, service: &ServiceName) -> Counter {
-        self.broken.get_or_create_owned(&DstLabels::new(service))
+        self.aborted_responses.get_or_create_owned(&DstLabels::new(service))
     }
 
-    pub(crate) fn retried(&self, service: &ServiceName, after: Outcome) {
-        let reason = after.as_str();
+    pub(crate) fn retried(&self, service: &ServiceName, outcome: Outcome) {
+        let reason = outcome.as_str();
         self.retries.get_or_create(&DstReasonLabels { dst: service.to_string(), reason }).inc();
     }
 
@@ -89,9 +89,9 @@ impl ResilienceMetrics {
 
     /// Removes the gauges of a service that is no longer used. Its counters remain.
     pub(super) fn forget(&self, service: &ServiceName) {
-        let to = DstLabels::new(service);
-        self.ejected.remove(&to);
-        self.circuits.remove(&to);
+        let labels = DstLabels::new(service);
+        self.ejected.remove(&labels);
+        self.circuits.remove(&labels);
     }
 
     pub(super) fn set_circuit_open(&self, service: &ServiceName, is_open: bool) {

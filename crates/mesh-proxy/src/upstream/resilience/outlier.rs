@@ -12,21 +12,21 @@ use tokio::sync::Notify;
 #[derive(Debug, Default)]
 pub(super) struct EndpointStats {
     /// `ACTIVE`, `EJECTED` or `PROBING`.
-    standing: AtomicU8,
+    state: AtomicU8,
     /// The result of the probe: `PROBE_PENDING`, `PROBE_PASSED` or `PROBE_FAILED`.
-    trial: AtomicU8,
+    probe_result: AtomicU8,
     // Consecutive failures.
     server_errors: AtomicU32,
     gateway_errors: AtomicU32,
-    unanswered: AtomicU32,
+    local_errors: AtomicU32,
     /// Responses that started successfully and were then aborted.
-    cut: AtomicU32,
+    aborted: AtomicU32,
     /// Responses that started successfully and then ended with a gRPC error status.
-    failed: AtomicU32,
+    grpc_errors: AtomicU32,
     // Counts since the last evaluation.
     calls: AtomicU32,
     good: AtomicU32,
-    spoiled: AtomicU32,
+    failed_late: AtomicU32,
     /// Only updated by the evaluator.
     record: Mutex<OutlierRecord>,
 }
@@ -45,7 +45,7 @@ const PROBE_FAILED: u8 = 2;
 
 impl EndpointStats {
     pub(super) fn is_ejected(&self) -> bool {
-        self.standing.load(Ordering::Relaxed) == EJECTED
+        self.state.load(Ordering::Relaxed) == EJECTED
     }
 
     /// Returns when the ejection ends, on the registry's clock, and its reason.
@@ -60,27 +60,27 @@ impl EndpointStats {
     /// Returns the current record and the statistics since the last call, and resets the interval
     /// counters.
     pub(super) fn take_interval(&self) -> (OutlierRecord, IntervalStats) {
-        let seen = IntervalStats {
+        let interval = IntervalStats {
             server_errors: self
                 .server_errors
                 .load(Ordering::Relaxed)
-                .max(self.failed.load(Ordering::Relaxed)),
+                .max(self.grpc_errors.load(Ordering::Relaxed)),
             gateway_errors: self.gateway_errors.load(Ordering::Relaxed),
             // An aborted response counts as no response.
             unanswered: self
-                .unanswered
+                .local_errors
                 .load(Ordering::Relaxed)
-                .max(self.cut.load(Ordering::Relaxed)),
+                .max(self.aborted.load(Ordering::Relaxed)),
             calls: self.calls.swap(0, Ordering::Relaxed),
             good: self.good.swap(0, Ordering::Relaxed),
-            spoiled: self.spoiled.swap(0, Ordering::Relaxed),
-            trial: match self.trial.swap(PROBE_PENDING, Ordering::Relaxed) {
+            spoiled: self.failed_late.swap(0, Ordering::Relaxed),
+            trial: match self.probe_result.swap(PROBE_PENDING, Ordering::Relaxed) {
                 PROBE_PASSED => Some(true),
                 PROBE_FAILED => Some(false),
                 _ => None,
             },
         };
-        (*self.record.lock().unwrap_or_else(PoisonError::into_inner), seen)
+        (*self.record.lock().unwrap_or_else(PoisonError::into_inner), interval)
     }
 
     /// Applies `next`, and returns whether the endpoint has just been ejected.
@@ -93,23 +93,23 @@ impl EndpointStats {
         // The failures that caused this transition no longer count.
         self.reset_failures();
         self.reset_late_failures();
-        let (standing, ejected) = match next.standing() {
+        let (state, ejected) = match next.standing() {
             EjectionState::In => (ACTIVE, false),
             EjectionState::Out { .. } => (EJECTED, true),
             EjectionState::Trial { .. } => (PROBING, false),
         };
-        self.standing.store(standing, Ordering::Relaxed);
+        self.state.store(state, Ordering::Relaxed);
         ejected
     }
 
     /// Resets the consecutive failure counts after a response started successfully.
     fn reset_failures(&self) {
-        clear(&[&self.server_errors, &self.gateway_errors, &self.unanswered]);
+        clear(&[&self.server_errors, &self.gateway_errors, &self.local_errors]);
     }
 
     /// Resets the late failure counts after a response ended successfully.
     fn reset_late_failures(&self) {
-        clear(&[&self.cut, &self.failed]);
+        clear(&[&self.aborted, &self.grpc_errors]);
     }
 }
 
@@ -123,71 +123,71 @@ fn clear(counts: &[&AtomicU32]) {
 /// One attempt on an endpoint that is subject to outlier detection.
 #[derive(Debug)]
 pub(crate) struct OutlierAttempt {
-    watched: Arc<EndpointStats>,
+    stats: Arc<EndpointStats>,
     policy: Outlier,
     /// Whether this is the probe that decides if the endpoint returns to service.
-    is_trial: bool,
-    seen: Arc<Notify>,
+    is_probe: bool,
+    wake_evaluator: Arc<Notify>,
 }
 
 impl OutlierAttempt {
-    pub(super) fn new(watched: Arc<EndpointStats>, policy: Outlier, seen: Arc<Notify>) -> Self {
+    pub(super) fn new(stats: Arc<EndpointStats>, policy: Outlier, wake_evaluator: Arc<Notify>) -> Self {
         let relaxed = Ordering::Relaxed;
-        let is_trial =
-            watched.standing.compare_exchange(PROBING, EJECTED, relaxed, relaxed).is_ok();
-        Self { watched, policy, is_trial, seen }
+        let is_probe =
+            stats.state.compare_exchange(PROBING, EJECTED, relaxed, relaxed).is_ok();
+        Self { stats, policy, is_probe, wake_evaluator }
     }
 
     /// Records the outcome when the response starts, or when it is clear that none will. After a
     /// successful start, returns an observer for the rest of the response.
     pub(crate) fn finish(self, outcome: Outcome) -> Option<ResponseObserver> {
-        let rest = outcome
+        let observer = outcome
             .is_good()
-            .then(|| ResponseObserver(Some(ObserverState::Judged(Arc::clone(&self.watched)))));
+            .then(|| ResponseObserver(Some(ObserverState::Counted(Arc::clone(&self.stats)))));
         self.count(outcome);
-        rest
+        observer
     }
 
     /// Records that the response has started but its outcome is not known yet. A probe passes at
     /// this point, because the first message of a stream may take a long time.
     pub(crate) fn defer(self) -> Option<ResponseObserver> {
-        match self.is_trial {
+        match self.is_probe {
             true => self.finish(GOOD),
-            false => Some(ResponseObserver(Some(ObserverState::Open(Box::new(self))))),
+            false => Some(ResponseObserver(Some(ObserverState::Pending(Box::new(self))))),
         }
     }
 
     fn count(self, outcome: Outcome) {
-        let Self { watched, policy, is_trial, seen } = self;
+        let Self { stats, policy, is_probe, wake_evaluator } = self;
         let good = outcome.is_good();
-        if is_trial {
-            watched.trial.store(if good { PROBE_PASSED } else { PROBE_FAILED }, Ordering::Relaxed);
-            return seen.notify_one();
+        if is_probe {
+            stats.probe_result.store(if good { PROBE_PASSED } else { PROBE_FAILED }, Ordering::Relaxed);
+            return wake_evaluator.notify_one();
         }
-        watched.calls.fetch_add(1, Ordering::Relaxed);
+        stats.calls.fetch_add(1, Ordering::Relaxed);
         if good {
-            watched.good.fetch_add(1, Ordering::Relaxed);
-            return watched.reset_failures();
+            stats.good.fetch_add(1, Ordering::Relaxed);
+            return stats.reset_failures();
         }
         let reached = |count: &AtomicU32, limit: u32| {
             let now = count.fetch_add(1, Ordering::Relaxed).saturating_add(1);
             limit > 0 && now >= limit
         };
-        let due = match outcome {
+        let limit_reached = match outcome {
             Outcome::Unseen | Outcome::Crowded | Outcome::Broken | Outcome::TooSlow => {
-                reached(&watched.unanswered, policy.consecutive_local)
+                reached(&stats.local_errors, policy.consecutive_local)
             }
             Outcome::Answered(502..=504, _) | Outcome::Answered(_, Some(UNAVAILABLE)) => {
-                let gateway = reached(&watched.gateway_errors, policy.consecutive_gateway);
-                reached(&watched.server_errors, policy.consecutive_5xx) || gateway
+                let gateway = reached(&stats.gateway_errors, policy.consecutive_gateway);
+                reached(&stats.server_errors, policy.consecutive_5xx) || gateway
             }
             Outcome::Answered(..) => {
-                watched.gateway_errors.store(0, Ordering::Relaxed);
-                reached(&watched.server_errors, policy.consecutive_5xx)
+                stats.gateway_errors.store(0, Ordering::Relaxed);
+                reached(&stats.server_errors, policy.consecutive_5xx)
             }
         };
-        if due {
-            seen.notify_one();
+        if limit_reached {
+            wake_evaluator.notify_one();
         }
     }
 }
@@ -201,9 +201,9 @@ pub(crate) struct ResponseObserver(Option<ObserverState>);
 enum ObserverState {
     /// The first part decides the outcome. It is either a gRPC message or a status without any
     /// message.
-    Open(Box<OutlierAttempt>),
+    Pending(Box<OutlierAttempt>),
     /// The response has already been counted as a success.
-    Judged(Arc<EndpointStats>),
+    Counted(Arc<EndpointStats>),
 }
 
 impl ResponseObserver {
@@ -213,27 +213,27 @@ impl ResponseObserver {
         self.0 = None;
     }
 
-    /// Observes a body part, or the end of the response with the outcome `failed`.
-    pub(crate) fn observe(&mut self, failed: Option<Outcome>) {
-        match (&self.0, failed) {
-            (Some(ObserverState::Open(_)), _) | (Some(ObserverState::Judged(_)), Some(_)) => {}
-            (Some(ObserverState::Judged(_)), None) | (None, _) => return,
+    /// Observes a body part, or the end of the response with the outcome `failure`.
+    pub(crate) fn observe(&mut self, failure: Option<Outcome>) {
+        match (&self.0, failure) {
+            (Some(ObserverState::Pending(_)), _) | (Some(ObserverState::Counted(_)), Some(_)) => {}
+            (Some(ObserverState::Counted(_)), None) | (None, _) => return,
         }
         match self.0.take() {
-            Some(ObserverState::Open(attempt)) => {
-                *self = attempt.finish(failed.unwrap_or(GOOD)).unwrap_or(Self(None));
+            Some(ObserverState::Pending(attempt)) => {
+                *self = attempt.finish(failure.unwrap_or(GOOD)).unwrap_or(Self(None));
             }
-            Some(ObserverState::Judged(watched)) => {
-                let kind = match failed {
-                    Some(Outcome::Answered(..)) => &watched.failed,
+            Some(ObserverState::Counted(stats)) => {
+                let counter = match failure {
+                    Some(Outcome::Answered(..)) => &stats.grpc_errors,
                     Some(
                         Outcome::Unseen | Outcome::Crowded | Outcome::Broken | Outcome::TooSlow,
                     )
-                    | None => &watched.cut,
+                    | None => &stats.aborted,
                 };
-                kind.fetch_add(1, Ordering::Relaxed);
+                counter.fetch_add(1, Ordering::Relaxed);
                 // The response was counted as a success when it started.
-                watched.spoiled.fetch_add(1, Ordering::Relaxed);
+                stats.failed_late.fetch_add(1, Ordering::Relaxed);
             }
             None => {}
         }
@@ -243,8 +243,8 @@ impl ResponseObserver {
 impl Drop for ResponseObserver {
     fn drop(&mut self) {
         match self.0.take() {
-            Some(ObserverState::Open(attempt)) => attempt.count(GOOD),
-            Some(ObserverState::Judged(watched)) => watched.reset_late_failures(),
+            Some(ObserverState::Pending(attempt)) => attempt.count(GOOD),
+            Some(ObserverState::Counted(stats)) => stats.reset_late_failures(),
             None => {}
         }
     }

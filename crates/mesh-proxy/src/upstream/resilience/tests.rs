@@ -240,7 +240,7 @@ async fn failing_endpoint_is_ejected_until_probe_succeeds() {
     trial.finish(GOOD);
     guards.evaluate(&snapshot);
     assert!(!guards.is_ejected(&orders(), &a));
-    assert_eq!(guards.out.load(Ordering::Relaxed), 0);
+    assert_eq!(guards.ejected_count.load(Ordering::Relaxed), 0);
 }
 
 #[tokio::test]

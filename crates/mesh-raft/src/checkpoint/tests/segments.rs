@@ -84,6 +84,6 @@ fn segment_without_matching_history_is_rejected() {
     let mut state = World::new().state;
     for name in ["audit-0.msgpack", "nodes-audit-0.msgpack", "other.msgpack"] {
         let error = crate::checkpoint::segments::join(&mut state, name, &[0x80]).unwrap_err();
-        assert!(matches!(error, JoinError::Stray), "{name}");
+        assert!(matches!(error, JoinError::Orphaned), "{name}");
     }
 }

@@ -94,7 +94,7 @@ impl Ledger {
             (last, index) = (now.state.revision, now.index);
             tokio::select! {
                 _ = changed.changed() => {}
-                why = &mut failed => {
+                reason = &mut failed => {
                     if !may_fail.load(Ordering::Relaxed) {
                         self.record_violation(format!("{} failed: {why}", node.name()));
                     }

@@ -97,8 +97,8 @@ impl PowerLossSim {
     }
 
     fn record(&mut self, image: &Image) -> Record {
-        let last = image.last_index().max(image.kept.purged_index());
-        let first = image.kept.purged_index().map_or(1, |index| index + 1);
+        let last = image.last_index().max(image.metadata.purged_index());
+        let first = image.metadata.purged_index().map_or(1, |index| index + 1);
         let span = last.unwrap_or(0).saturating_sub(first) + 1;
         match self.rng.draw(12) {
             0 | 1 => {
@@ -203,6 +203,6 @@ fn marker_from_failed_write_is_made_durable_by_recovery() {
         drop(disk);
         world.sim.power_cycle(&mut Rng(seed));
         let (_, image) = world.open().unwrap_or_else(|e| panic!("seed {seed}: {e}"));
-        assert_eq!(image.kept.vote, Some(large), "seed {seed}");
+        assert_eq!(image.metadata.vote, Some(large), "seed {seed}");
     }
 }

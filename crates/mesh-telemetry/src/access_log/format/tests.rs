@@ -9,15 +9,15 @@ use crate::access_log::entry::{AccessRecord, ByteCounts, EntryBatch, QueueMode};
 use crate::access_log::frames::{Framer, LineFraming};
 use crate::access_log::testing::sample_record;
 
-fn entry(path: &str, why: &str) -> EntryBatch {
-    batch_with_mode(path, why, QueueMode::Values)
+fn entry(path: &str, reason: &str) -> EntryBatch {
+    batch_with_mode(path, reason, QueueMode::Values)
 }
 
-fn batch_with_mode(path: &str, why: &str, keeps: QueueMode) -> EntryBatch {
+fn batch_with_mode(path: &str, reason: &str, keeps: QueueMode) -> EntryBatch {
     let seen = AccessRecord {
         code: "403",
         flags: Some("denied"),
-        why: Some(&why),
+        reason: Some(&reason),
         rule: Some(&"deny.orders/secret"),
         sizes: ByteCounts { sent: Some(0), ..ByteCounts::default() },
         ..sample_record(path)
@@ -58,7 +58,7 @@ fn lines_match_documentation() {
 fn derived_attributes_appear_only_in_templates() {
     let call = AccessRecord {
         grpc: Some("INTERNAL"),
-        passage: Some((Verdict::Audited, Wire::Host)),
+        verdict_and_transport: Some((Verdict::Audited, Wire::Host)),
         upstream: Some(&"db-1/orders-1"),
         ..sample_record("/")
     };
@@ -149,7 +149,7 @@ fn client_input_cannot_end_line_or_field() {
             LineFraming::SyslogStream,
             LineFraming::Journal,
         ] {
-            let framer = Framer { format: format.clone(), wrap, node: "web-7".parse().unwrap() };
+            let framer = Framer { format: format.clone(), framing: wrap, node: "web-7".parse().unwrap() };
             let is_line = format == LineFormat::Json && wrap == LineFraming::Line;
             let keeps = if is_line { QueueMode::Line } else { QueueMode::Values };
             let frames = framer.frames(&mut batch_with_mode(HOSTILE, HOSTILE, keeps));
@@ -185,8 +185,8 @@ fn line_length_is_limited() {
 }
 
 /// Returns the line produced by the direct JSON path, with its newline.
-fn direct_json_line(path: &str, why: &str) -> String {
-    batch_with_mode(path, why, QueueMode::Line).take_lines().unwrap().0
+fn direct_json_line(path: &str, reason: &str) -> String {
+    batch_with_mode(path, reason, QueueMode::Line).take_lines().unwrap().0
 }
 
 proptest! {

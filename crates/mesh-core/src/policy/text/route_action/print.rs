@@ -11,8 +11,8 @@ use crate::tomltext::{format_duration, inline, list, string};
 type Pairs = Vec<(&'static str, String)>;
 
 /// Returns the TOML keys and values of a route's actions.
-pub(crate) fn print_steering(steering: &RouteActions) -> Pairs {
-    let RouteActions { answer, rewrite, headers, cors, mirror, fault } = steering;
+pub(crate) fn print_steering(actions: &RouteActions) -> Pairs {
+    let RouteActions { answer, rewrite, headers, cors, mirror, fault } = actions;
     let mut pairs = Pairs::new();
     match answer {
         None => {}

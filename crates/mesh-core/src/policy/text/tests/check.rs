@@ -56,7 +56,7 @@ fn http_needs_a_protocol() {
         [format!("x:1:1: service.a balances by a header, but {opaque}")]
     );
     let tcp = "[service.a]\nprotocol = \"tcp\"";
-    let why = format!("service.a (y:1) has protocol = \"tcp\", {tail}");
+    let reason = format!("service.a (y:1) has protocol = \"tcp\", {tail}");
     assert_eq!(
         check_messages(&[("x", rule), ("y", tcp)]),
         [format!("x:1:1: deny.a/r has HTTP matches, but {why}")]
@@ -75,7 +75,7 @@ fn request_limits_need_http_protocol() {
         assert_eq!(check_messages(&[("x", &limit(plain))]), [""; 0], "{plain}");
     }
     for looks in ["http = [{}]", "key = [\"route\"]", "key = [\"identity\", \"header:x\"]"] {
-        let why = format!("service.a declares no protocol and is opaque tcp, {tail}");
+        let reason = format!("service.a declares no protocol and is opaque tcp, {tail}");
         let want = format!("x:1:1: limit.a/r inspects requests, but {why}");
         assert_eq!(check_messages(&[("x", &limit(looks))]), [want], "{looks}");
         let http = "[service.a]\nprotocol = \"http\"";

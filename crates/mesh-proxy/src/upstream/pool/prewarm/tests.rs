@@ -25,7 +25,7 @@ fn want(destination: &str, used: Option<u64>, agents: &[u8]) -> WarmTarget {
         declared: used.is_none(),
         source: id("web"),
         destination: id(destination),
-        used: used.map(Duration::from_secs),
+        since_last_use: used.map(Duration::from_secs),
         agents: agents.iter().map(|at| agent(*at)).collect(),
     }
 }
@@ -35,11 +35,11 @@ fn want(destination: &str, used: Option<u64>, agents: &[u8]) -> WarmTarget {
 fn slot_status(
     key: LinkKey, worker: usize, (open, aging): (usize, usize), used: Option<u64>,
 ) -> SlotStatus {
-    SlotStatus { key, worker, open, aging, used: used.map(Duration::from_secs), waits: false }
+    SlotStatus { key, worker, open, aging, since_last_use: used.map(Duration::from_secs), blocked: false }
 }
 
 fn waiting(key: LinkKey) -> SlotStatus {
-    SlotStatus { waits: true, ..slot_status(key, 0, (0, 0), None) }
+    SlotStatus { blocked: true, ..slot_status(key, 0, (0, 0), None) }
 }
 
 fn prewarm(destination: &str, at: u8) -> PlannedLink {
@@ -141,7 +141,7 @@ fn failed_attempt_is_retried_while_aging_link_still_serves() {
         ("it serves, a second one failed", (1, 0), true, false),
     ];
     for (name, links, waits, want) in cases {
-        let entry = SlotStatus { waits, ..slot_status(key("orders", 1), 0, links, Some(5)) };
+        let entry = SlotStatus { blocked: waits, ..slot_status(key("orders", 1), 0, links, Some(5)) };
         assert_eq!(needs_retry(&entry), want, "{name}");
     }
 }

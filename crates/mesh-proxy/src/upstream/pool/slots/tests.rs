@@ -122,7 +122,7 @@ async fn worker_borrows_links_until_threshold() {
     let mut world = PoolFixture::new(2, 4);
     let (_, kept) = world.add_link(0, 0).await;
     let slot = world.host.slot(1, &key(0));
-    assert!(matches!(slot.find(world.host.now()), LinkLookup::Nothing));
+    assert!(matches!(slot.find(world.host.now()), LinkLookup::Miss));
     for at in 1..=BORROWED_MAX {
         let LinkLookup::Link(link) = world.host.borrow(1, &key(0)) else {
             panic!("none to borrow")
@@ -133,7 +133,7 @@ async fn worker_borrows_links_until_threshold() {
     let later = world.host.now() + u64::try_from(BORROWED_WITHIN.as_millis()).unwrap();
     assert!(!slot.record_borrow(later), "occasional requests do not add up");
     world.host.retire(&world.host.slot(0, &key(0)), &kept, RetireReason::Idle);
-    assert!(matches!(world.host.borrow(1, &key(0)), LinkLookup::Nothing));
+    assert!(matches!(world.host.borrow(1, &key(0)), LinkLookup::Miss));
 }
 
 #[tokio::test]
@@ -146,7 +146,7 @@ async fn saturated_link_is_borrowed_if_there_is_no_other() {
     let (sent, got) = tokio::join!(near.write_all(&much), far.read_exact(&mut taken));
     assert!(sent.is_ok() && got.is_ok());
     let found = world.host.borrow(1, &key(0));
-    assert!(matches!(found, LinkLookup::Crowded(_, SaturationReason::Bulk)));
+    assert!(matches!(found, LinkLookup::Saturated(_, SaturationReason::Bulk)));
 }
 
 #[tokio::test]
