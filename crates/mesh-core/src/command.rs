@@ -249,7 +249,7 @@ pub struct EnrolServer1 {
     pub token: TokenId,
     /// SHA-256 of the secret presented.
     pub secret: KeyHash,
-    /// The requested node name.
+    /// The requested server name.
     pub name: ServerName,
     /// See [`ServerRecord::api_address`].
     pub api_address: String,
@@ -290,7 +290,7 @@ pub struct EnrolNode1 {
     pub token: TokenId,
     /// SHA-256 of the secret presented.
     pub secret: KeyHash,
-    /// The requested server name.
+    /// The requested node name.
     pub node: NodeName,
     /// SHA-256 of the node's public key.
     pub key: KeyHash,
