@@ -65,7 +65,7 @@ impl CaVersion {
 /// The reason why this server cannot sign certificates.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum IssuerError {
-    /// There is no mesh yet.
+    /// The mesh is not initialized yet.
     #[error("the mesh is not initialised")]
     NotInitialised,
     /// The CA cannot be loaded, most likely because the key-encryption key is wrong.
@@ -77,7 +77,7 @@ impl Credentials {
     /// Returns the issuer for the CA of `state`.
     ///
     /// # Errors
-    /// `IssuerError`.
+    /// Fails if the mesh is not initialized or the CA cannot be loaded.
     pub(crate) fn issuer(&self, state: &MeshState) -> Result<Arc<Issuer>, IssuerError> {
         let mesh = state.mesh.as_ref().ok_or(IssuerError::NotInitialised)?;
         let mut cell = self.issuer.0.lock().unwrap_or_else(PoisonError::into_inner);
@@ -90,7 +90,7 @@ impl Credentials {
     }
 }
 
-/// The bundle's roots as PEM; empty before there is a mesh.
+/// Returns the trust bundle's roots as PEM, or an empty string if the mesh is not initialized.
 pub(crate) fn roots_pem(state: &MeshState) -> String {
     let bundle = state.bundle();
     bundle.map_or_else(String::new, |bundle| pem::certificates(&bundle.roots))

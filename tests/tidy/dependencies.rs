@@ -1,10 +1,10 @@
-//! What Cargo.lock may hold: `deny.toml` says it, for a tool that not everybody has.
+//! Checks Cargo.lock against the bans in `deny.toml`, without requiring `cargo deny`.
 
 use std::fs;
 
 use super::root;
 
-/// Every package of Cargo.lock and its version.
+/// Returns the name and version of every package in Cargo.lock.
 fn locked() -> Vec<(String, [u64; 3])> {
     let lock: toml::Table = fs::read_to_string(root().join("Cargo.lock")).unwrap().parse().unwrap();
     let of = |package: &toml::Value| {
@@ -14,14 +14,14 @@ fn locked() -> Vec<(String, [u64; 3])> {
     lock["package"].as_array().unwrap().iter().map(of).collect()
 }
 
-/// Major, minor, patch; a pre-release counts as what it leads to.
+/// Parses major, minor and patch, ignoring any pre-release or build suffix.
 fn version(text: &str) -> [u64; 3] {
     let plain = text.split(['-', '+']).next().unwrap();
     let parts: Vec<u64> = plain.split('.').map(|part| part.parse().unwrap()).collect();
     parts.try_into().unwrap_or_else(|_| panic!("{text:?} is no version of three numbers"))
 }
 
-/// Whether `spec`, such as `h2` or `rand:>=0.9.0,<0.9.3`, means this version of `name`.
+/// Returns whether `spec`, such as `h2` or `rand:>=0.9.0,<0.9.3`, matches this version of `name`.
 fn means(spec: &str, name: &str, found: [u64; 3]) -> bool {
     let (of, bounds) = spec.split_once(':').unwrap_or((spec, ""));
     let within = |bound: &str| match (bound.strip_prefix(">="), bound.strip_prefix('<')) {

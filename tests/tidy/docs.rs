@@ -100,7 +100,8 @@ fn what_architecture_names_exists() {
     assert!(absent.is_empty(), "{invariants} names functions that do not exist: {absent:?}");
 }
 
-/// The function a span names: `Outcome::revision`, `a_test_of_many_words` or `s_area_*`.
+/// Returns the function that a code span names, such as `Outcome::revision`, `a_test_of_many_words`
+/// or `s_area_*`.
 fn function(span: &str) -> Option<&str> {
     let name = span.rsplit("::").next().unwrap_or(span);
     let plain = name.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'_');

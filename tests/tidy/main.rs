@@ -1,4 +1,4 @@
-//! Rules about the tree itself: what Cargo cannot enforce.
+//! Checks of the source tree for rules that Cargo cannot enforce.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "tests fail by panicking")]
 
@@ -10,14 +10,14 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Most lines of code in `mesh-sys`, the one crate that may use `unsafe`.
+/// The maximum number of lines of code in `mesh-sys`, the only crate that may use `unsafe`.
 const LINES_MAX: usize = 500;
 
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).unwrap().to_owned()
 }
 
-/// Every file below `dir` with this extension, but for build output and vendored trees.
+/// Returns every file under `dir` with this extension, except build output and vendored code.
 fn files(dir: &Path, extension: &str) -> Vec<PathBuf> {
     let mut found = Vec::new();
     let mut folders = vec![dir.to_owned()];
@@ -43,7 +43,7 @@ fn relative(path: &Path) -> String {
     path.strip_prefix(root()).unwrap().to_string_lossy().into_owned()
 }
 
-/// The folders of the workspace's crates.
+/// Returns the directories of the workspace's crates.
 fn members() -> Vec<String> {
     let workspace = &manifest_of(".")["workspace"];
     let members = workspace["members"].as_array().unwrap();
@@ -67,7 +67,7 @@ fn manifest_of(member: &str) -> toml::Table {
     fs::read_to_string(root().join(member).join("Cargo.toml")).unwrap().parse().unwrap()
 }
 
-/// The source files of a room, with their text, tests left out.
+/// Returns the source files in the directory `room` with their contents, excluding tests.
 fn sources(room: &str) -> Vec<(String, String)> {
     let dir = root().join(room);
     assert!(dir.is_dir(), "a rule names {room}, which is not a directory");
@@ -123,7 +123,8 @@ fn only_in_product(word: &str, allowed: &[&str]) {
     }
 }
 
-/// Asserts that `word` stands in code below `room` only in files that `allowed` names.
+/// Asserts that, in the code under the directory `room`, `word` appears only in the `allowed`
+/// files.
 fn only_in(room: &str, word: &str, allowed: &[&str]) {
     let offenders: Vec<_> = sources(room)
         .into_iter()
@@ -161,7 +162,7 @@ fn the_core_is_pure() {
 
 #[test]
 fn libraries_stay_in_their_rooms() {
-    // as a crate: its name also stands in the default filter of the log
+    // Match `openraft::`, because the bare name also appears in the default log filter.
     only_in_product("openraft::", &["crates/mesh-raft/src/"]);
     only_in_product("rcgen", &["meshd/src/ca/", "crates/mesh-net/src/testing.rs"]);
     only_in_product("reqwest", &["crates/mesh-net/src/"]);
@@ -214,8 +215,8 @@ fn traffic_decisions_are_pure() {
 #[test]
 fn a_server_dials_servers_only() {
     let peers = ["crates/mesh-raft/src/peers.rs"];
-    // a server that joins asks one that is there, root asks the one on this host, and a server that
-    // no leader hears asks others whether they know one
+    // These use the API client. A joining server calls an existing one, `mesh token rescue` calls
+    // the local one, and a server that cannot reach a leader asks the others whether they know one.
     let askers = [
         "meshd/src/bootstrap/join.rs",
         "meshd/src/bootstrap/rescue.rs",
@@ -231,10 +232,11 @@ fn a_server_dials_servers_only() {
     }
 }
 
-/// One that is made elsewhere ends with its process, and refuses who comes then.
+/// A listening socket that is created elsewhere closes with its process, so connections are refused
+/// during a restart.
 #[test]
 fn sockets_are_made_in_one_place() {
-    // servers are found out at once when they are gone, and go by others
+    // The API port is exempt: clients detect a stopped server at once and fail over to another.
     let others = ["meshd/src/api/listen.rs", "agent/src/admin/socket.rs"];
     for word in ["TcpListener::bind(", "UnixListener::bind(", "StdListener::bind("] {
         for directory in ["agent/src", "crates/mesh-proxy/src", "meshd/src"] {
@@ -254,7 +256,7 @@ fn unsafe_code_is_forbidden() {
         concat!("expect(unsafe", "_code"),
     ];
     let rooms = ["crates", "meshd", "agent", "cli", "tests/harness", "tests/system", "tests/tidy"];
-    // taking over a descriptor by its number, which no safe call does, and two calls of the C library
+    // Taking ownership of a file descriptor by number, which has no safe API, and two libc calls.
     let allowed = ["crates/mesh-sys/src/inherited.rs", "crates/mesh-sys/src/process.rs"];
     let found: Vec<_> = rooms
         .iter()
@@ -283,7 +285,7 @@ fn the_kernel_room_stays_small() {
 
 #[test]
 fn spawned_tasks_have_owners() {
-    // a peer's tasks are held by handles that abort them when dropped
+    // A peer's tasks are owned by handles that abort them on drop.
     let peers = ["crates/mesh-raft/src/peers.rs"];
     for call in ["tokio::spawn(", "task::spawn(", "current().spawn("] {
         only_in_product(call, &peers);

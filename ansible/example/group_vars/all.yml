@@ -1,4 +1,4 @@
-# How Ansible reaches the hosts: as root, or as a user who may become root.
+# The user that Ansible connects as: root, or a user who can become root.
 ansible_user: root
 
 # The local package directory, from `packaging/build`. Leave it empty to use the hosts' repositories.

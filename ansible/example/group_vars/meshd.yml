@@ -1,4 +1,5 @@
-# How agents and the other servers reach a server: an address or a name that all hosts know.
+# The address that agents and other servers connect to: an IP address, or a name that every host can
+# resolve.
 mesh_server_host: "{{ ansible_host }}"
 
 # For traffic that no rule allows: enforce denies it, and audit allows and logs it.

@@ -61,7 +61,7 @@ pub enum CommandKind {
     SetNodePolicy1 {
         /// The node.
         node: NodeName,
-        /// Its new policy.
+        /// The node's new policy.
         policy: NodePolicy,
     },
     /// Removes a node and its instances, and revokes its key.
@@ -261,7 +261,7 @@ pub struct EnrolServer1 {
     pub feature_level: u32,
 }
 
-/// See [`CommandKind::ReplaceServer1`]. Of feature level 2.
+/// The payload of `CommandKind::ReplaceServer1`. Requires feature level 2.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ReplaceServer1 {
@@ -420,7 +420,7 @@ pub struct EndTrial1 {
 pub struct StageCa1 {
     /// The rotation number, one higher than that of the previous rotation.
     pub number: u64,
-    /// What is replaced.
+    /// Whether the root or only the intermediates are replaced.
     pub scope: Scope,
     /// The new CA.
     pub next: CertAuthority,

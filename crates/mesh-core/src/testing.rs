@@ -1,4 +1,4 @@
-//! Helpers of tests: a small mesh, and commands drawn from a small alphabet of names.
+//! Test helpers: a small mesh, and commands generated from a small set of names.
 #![allow(missing_docs, reason = "test fixtures are named after what they build")]
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 

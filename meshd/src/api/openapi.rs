@@ -1,4 +1,4 @@
-//! This API as an OpenAPI 3.1 document, from the table of routes.
+//! Generates the OpenAPI 3.1 document of the API from the route table.
 
 use std::sync::OnceLock;
 
@@ -9,7 +9,7 @@ use serde_json::{Map, Value, json};
 use super::request::allowed_parameters;
 use super::schema;
 
-/// The document as text, made once.
+/// Returns the serialized document, which is generated once.
 pub(super) fn text() -> String {
     static TEXT: OnceLock<String> = OnceLock::new();
     TEXT.get_or_init(|| document().to_string()).clone()

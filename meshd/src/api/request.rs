@@ -125,7 +125,7 @@ impl ApiRequest {
         Ok((call, stream))
     }
 
-    /// Writes `kind` on behalf of the caller.
+    /// Proposes `kind` on behalf of the caller.
     ///
     /// # Errors
     /// As [`Node::propose`](mesh_raft::Node::propose).
@@ -133,7 +133,8 @@ impl ApiRequest {
         self.propose_by(self.by.clone(), kind).await
     }
 
-    /// Writes `kind` on behalf of `by`, with this request's id where every server reads that.
+    /// Proposes `kind` on behalf of `by`. The request ID is included if the feature level supports
+    /// it.
     ///
     /// # Errors
     /// As [`Node::propose`](mesh_raft::Node::propose).

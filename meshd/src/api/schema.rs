@@ -134,7 +134,8 @@ fn strip_doc_links(schema: &mut Schema) {
     }
 }
 
-/// Whether `value` is as `schema` says, of those that this file makes; or where it is not.
+/// Validates `value` against a schema that this module generates. The error names the location of
+/// the mismatch.
 #[cfg(test)]
 pub(super) fn check(value: &Value, schema: &Value, at: &str) -> Result<(), String> {
     static ALL: std::sync::LazyLock<Map<String, Value>> = std::sync::LazyLock::new(schemas);

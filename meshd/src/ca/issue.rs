@@ -47,7 +47,7 @@ pub struct Chains {
     pub servers: Vec<CertDer>,
 }
 
-/// One opened intermediate.
+/// An intermediate CA with its decrypted key.
 struct RoleIssuer {
     cert: CertDer,
     issuer: rcgen::Issuer<'static, CaKey>,

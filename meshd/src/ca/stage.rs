@@ -28,7 +28,7 @@ const TEST_LEAF_LIFETIME: Duration = Duration::from_secs(60);
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StageError {
-    /// There is no mesh yet.
+    /// The mesh is not initialized yet.
     #[error("the mesh is not initialised")]
     NotInitialised,
     /// A key or certificate could not be created or opened.

@@ -48,7 +48,7 @@ impl AgentStream<'_> {
     /// immediately marks its instances as draining.
     pub(super) async fn report_health(&self) -> Result<(), String> {
         while !self.leaving.is_cancelled() {
-            // Cancel safe, both.
+            // Both branches are cancel safe.
             tokio::select! {
                 () = self.unwell.notified() => {}
                 () = self.leaving.cancelled() => break,

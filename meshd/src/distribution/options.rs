@@ -1,4 +1,4 @@
-//! Proxy options on the stream, for agents that know them and for agents that do not.
+//! Sends proxy options to agents, including older agents that do not support them.
 //!
 //! An older agent ignores most options safely, because they only let more through. There are two
 //! exceptions. Without `proxy_protocol` a caller could write the header that the application trusts, and

@@ -1,19 +1,29 @@
-//! meshbench: load generator, backend and "floor" relay for the mesh-path benchmark.
-//! Rust std only (a handful of libc symbols are declared by hand); build: rustc -O meshbench.rs
+//! `meshbench`: the load generator, backend and baseline relay of the data plane benchmark. It uses
+//! only std and a few libc declarations. Build it with `rustc -O meshbench.rs`.
 //!
-//!   meshbench backend --http A:P --h2 A:P --tcp A:P [--body N]
-//!   meshbench relay   --map LISTEN=TARGET [--map ...]          plaintext epoll relay (the floor)
-//!   meshbench http    --target A:P --conns N --duration S [--rate R] [--close] [--host H] [--path P]
-//!   meshbench h2      --target A:P --conns N --streams M --duration S [--rate R] [--grpc] [--host H]
-//!   meshbench tcp     --target A:P --mode pingpong|upload|download|connect --conns N --duration S [--size B] [--rate R]
-//!   meshbench idle    --target A:P --conns N --proto http|tcp   opens N, one exchange each, holds until stdin EOF
-//!   any client: [--socks5 DST:P] to reach DST through a SOCKS5 listener at --target, [--warmup S],
-//!               [--pids A,B] processes under test, [--other C] harness processes: their CPU seconds (schedstat) and
-//!               voluntary context switches inside the measured window are added to the JSON
-//!   meshbench spin    --secs S                                 SCHED_IDLE spinner: keeps an idle (virtual) core from halting
-//!   meshbench syscall                                           cost of syscalls / pipe round trip / loopback ping-pong
-//! Clients print one JSON object. Latencies are in microseconds; with --rate they are measured from the
-//! *intended* send time (open loop, no coordinated omission).
+//! ```text
+//! meshbench backend --http A:P --h2 A:P --tcp A:P [--body N]
+//! meshbench relay   --map LISTEN=TARGET [--map ...]
+//!     A plaintext epoll relay, the baseline for any proxy.
+//! meshbench http    --target A:P --conns N --duration S [--rate R] [--close] [--host H] [--path P]
+//! meshbench h2      --target A:P --conns N --streams M --duration S [--rate R] [--grpc] [--host H]
+//! meshbench tcp     --target A:P --mode pingpong|upload|download|connect --conns N --duration S
+//!                   [--size B] [--rate R]
+//! meshbench idle    --target A:P --conns N --proto http|tcp
+//!     Opens N connections, uses each once, and holds them until EOF on stdin.
+//! meshbench spin    --secs S
+//!     Spins under SCHED_IDLE, which keeps an idle virtual core from halting.
+//! meshbench syscall
+//!     Measures the cost of system calls, a pipe round trip and a loopback round trip.
+//! ```
+//!
+//! Every client also accepts `--warmup S`, and `--socks5 DST:P` to reach DST through a SOCKS5
+//! listener at `--target`. `--pids A,B` names the processes under test and `--other C` those of the
+//! harness. Their CPU seconds (schedstat) and voluntary context switches during the measurement are
+//! added to the output.
+//!
+//! Clients print one JSON object. Latencies are in microseconds. With `--rate` they are measured
+//! from the *intended* send time (open loop, no coordinated omission).
 mod backend;
 mod client;
 mod limits;
@@ -116,7 +126,7 @@ impl Ep {
     }
 }
 
-// ---------------------------------------------------------------- histogram (log-linear, 64 sub-buckets => <1.6 % error)
+// Histogram: log-linear with 64 sub-buckets, so the error is below 1.6%.
 struct Hist { c: Vec<u64>, n: u64, sum: f64, max: u64 }
 impl Hist {
     fn new() -> Hist { Hist { c: vec![0; 64 * 64], n: 0, sum: 0.0, max: 0 } }

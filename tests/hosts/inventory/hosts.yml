@@ -1,4 +1,5 @@
-# The hosts of the scenes; their addresses come from the lab. group_vars are those of ansible/example.
+# The hosts of the test scenarios. The lab assigns their addresses, and the group_vars come from
+# ansible/example.
 all:
   children:
     meshd:

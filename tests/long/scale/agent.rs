@@ -274,7 +274,8 @@ impl Agent {
         tokio::pin!(registering);
         let mut registered = false;
         loop {
-            // Cancel safe: `next` keeps what it has, the others take nothing or are pinned.
+            // Cancel safe: `next` keeps partial input, and the other branches consume nothing or
+            // are pinned.
             tokio::select! {
                 event = self.next(&mut session, &mut receiver) => match event? {
                     SessionEvent::Batch(batch) => self.apply(&sender, &batch).await?,

@@ -35,7 +35,7 @@ pub(super) struct Fleet {
     tasks: JoinSet<()>,
 }
 
-/// The name of a service by its number.
+/// Returns the name of the service with this number.
 pub(super) fn service(number: usize, options: &Options) -> ServiceName {
     let name = format!("s-{}", number % options.services);
     name.parse().expect("a service's name")

@@ -47,7 +47,7 @@ impl Etcd {
         found.trim_start_matches("http://").to_owned()
     }
 
-    /// Its version, in one line.
+    /// Returns the etcd version as one line.
     pub(super) fn version(&self) -> String {
         let mut command = std::process::Command::new("etcd");
         command.arg("--version");

@@ -1,4 +1,5 @@
-//! Three faults, found and mended by who has nothing but `mesh`, by the steps of docs/how-to/troubleshooting.md.
+//! Diagnoses and fixes three faults with only the `mesh` CLI, following
+//! docs/how-to/troubleshooting.md.
 
 use std::fs;
 use std::thread::sleep;

@@ -210,7 +210,7 @@ fn check_port_accepts_only_its_unit(world: &World, units: &Units) {
 /// Three cgroups laid out as systemd would create them, removed on drop.
 pub(crate) struct Units {
     root: PathBuf,
-    /// The unit's path as a host file names it.
+    /// The unit's cgroup path, as written in a service file.
     pub(crate) unit: String,
     pub(crate) inside: PathBuf,
     other: PathBuf,

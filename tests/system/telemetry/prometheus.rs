@@ -1,5 +1,6 @@
-//! The real Prometheus, set up as docs/how-to/prometheus.md says, before a real mesh: it finds all of it, what it
-//! scrapes is documented, dashboards have something to show, and alerts tell of what was broken.
+//! Runs a real Prometheus against a real mesh, set up as in docs/how-to/prometheus.md. It must
+//! discover every target, every scraped metric must be documented, the dashboards must have data,
+//! and alerts must fire for the injected faults.
 
 mod documented;
 mod failure_panels;

@@ -3,7 +3,7 @@
 common_package: mesh
 # The package directory on the Ansible controller. Empty means the hosts' own repositories.
 common_packages: "{{ mesh_packages | default(playbook_dir ~ '/../target/packages') }}"
-# Which version, such as 0.1.0-1, if there are several.
+# The version to install if several are available, such as 0.1.0-1.
 common_version: "{{ mesh_version | default('') }}"
 # Whether to replace a different installed version.
 common_upgrade: "{{ mesh_upgrade | default(false) }}"

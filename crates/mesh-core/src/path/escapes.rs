@@ -103,8 +103,9 @@ pub(crate) fn has_dot_or_empty_segment(path: &str) -> bool {
         && segments(without_trailing_slash).any(|(_, name)| matches!(name, b"" | b"." | b".."))
 }
 
-/// The other canonical paths that an application could take canonical `path` for: by decoding its
-/// delimiters or its double encoding and by dropping parameters, in any order. Empty for most paths.
+/// Returns the other canonical paths that an application could interpret the canonical `path` as,
+/// by decoding its delimiters or double encoding and dropping parameters, in any order. Empty for
+/// most paths.
 pub(crate) fn interpretations(path: &str) -> Vec<String> {
     const STEPS: [fn(&str) -> String; 4] = [
         |path| path.replace("%2F", "/"),

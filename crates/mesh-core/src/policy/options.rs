@@ -35,13 +35,14 @@ pub struct ProxyOptions {
 impl ProxyOptions {
     /// The feature level that introduced these options.
     pub const LEVEL: u32 = 4;
-    /// `max_header_size` by default, in KiB.
+    /// The default `max_header_size`, in KiB.
     pub const HEADER_KIB: u32 = 64;
-    /// The lowest `max_header_size`: the fixed limit of earlier agents, which so never exceed it.
+    /// The lowest `max_header_size`. It is the fixed limit of older agents, so they never exceed
+    /// the configured value.
     pub const HEADER_KIB_MIN: u32 = 16;
     /// The highest `max_header_size`.
     pub const HEADER_KIB_MAX: u32 = 256;
-    /// `max_concurrent_streams` by default.
+    /// The default `max_concurrent_streams`.
     pub const STREAMS: u32 = 1_000;
     /// The lowest `max_concurrent_streams`: the fixed limit of earlier agents.
     pub const STREAMS_MIN: u32 = 100;

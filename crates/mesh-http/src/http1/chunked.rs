@@ -93,7 +93,8 @@ impl ChunkedDecoder {
         let line = line.ok_or("a chunk's size line does not end in CRLF")?;
         let digits = line.iter().position(|b| !b.is_ascii_hexdigit()).unwrap_or(line.len());
         let (digits, extension) = line.split_at(digits);
-        // RFC 9112 §7.1.1: blanks may precede the semicolon, and a quoted value may have any text.
+        // RFC 9112 §7.1.1: whitespace may precede the semicolon, and a quoted value may contain any
+        // text.
         let blanks = extension.iter().take_while(|byte| matches!(byte, b' ' | b'\t')).count();
         let extension_ok =
             extension.is_empty() || (extension.get(blanks) == Some(&b';') && is_value(extension));

@@ -19,7 +19,8 @@ pub(super) struct StreamBodyReceiver {
     stream: u32,
     /// Whether the whole body was delivered. The stream may no longer exist.
     ended: AtomicBool,
-    /// Set if the client expects `100 Continue`: whether it is owed before the body is waited for.
+    /// Set if the client expects `100 Continue`. True if it must be sent before waiting for the
+    /// body.
     continues: Option<Arc<AtomicBool>>,
 }
 

@@ -114,7 +114,7 @@ impl HeaderBlock {
             return Err("a field's value has a control character");
         }
         self.crumbs += usize::from(name == name::COOKIE.as_bytes());
-        // RFC 9113 §8.2.1 forbids outer blanks, but gRPC libraries send them.
+        // RFC 9113 §8.2.1 forbids leading and trailing whitespace, but gRPC libraries send it.
         let value = if has_blanks { value.trim_ascii() } else { value };
         if let Err(why) = self.fields.append(name, value) {
             self.too_long = Some(why);

@@ -39,7 +39,7 @@ async fn add_stalling_endpoint(world: &World, name: &'static str) -> TcpListener
     swap(&world.n1, |next| {
         let of = Arc::make_mut(next.endpoints.get_mut(&service(name)).unwrap());
         let first = Endpoint { node: "n3".parse().unwrap(), address, ..of.endpoints[0].clone() };
-        // Suspect ones come after healthy ones.
+        // Suspect endpoints come after healthy ones.
         of.endpoints[0].state = EndpointState::Suspect;
         of.endpoints.push(first);
     });

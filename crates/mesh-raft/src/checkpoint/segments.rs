@@ -43,7 +43,7 @@ pub(super) fn join(state: &mut MeshState, name: &str, bytes: &[u8]) -> Result<()
     Ok(())
 }
 
-/// Why a segment does not fit its state.
+/// The reason why a segment cannot be joined to its state.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum JoinError {
     /// The state has no history that the segment belongs to.

@@ -1,12 +1,13 @@
-//! Whole clusters on a simulated network, on simulated disks, by a clock that jumps from one event to
-//! the next.
+//! Simulates whole clusters, with a simulated network, simulated disks and a virtual clock that
+//! jumps from one event to the next.
 //!
-//! Servers are as they ship, from [`Node`] down to the log's segments, but for TLS and sockets: their
-//! calls are carried by [`net`]. Faults, delays, losses and openraft's own chance come of the seed, and
-//! `SIM_SEED=7` replays one (docs/internals/testing.md). That is nearly the same run, and not the same to the
-//! bit: tokio draws too, and checkpoints are written by threads, for which the clock waits.
+//! The servers run production code from [`Node`] down to the log segments, except for TLS and
+//! sockets: [`net`] carries their RPCs. The seed determines faults, delays, losses and openraft's
+//! randomness, and `SIM_SEED=7` replays a run (docs/internals/testing.md). A replay is not exact,
+//! because tokio has its own randomness and checkpoints are written by real threads, for which the
+//! clock waits.
 //!
-//! Oracles: [`invariants`] and [`agent`] at each step, [`clients`] in the end.
+//! [`invariants`] and [`agent`] are checked at each step, and [`clients`] at the end.
 
 mod clients;
 

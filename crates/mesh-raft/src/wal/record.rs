@@ -16,7 +16,7 @@ pub(super) const RECORD_MAX: usize = 16 << 20;
 pub struct LogPosition {
     /// The log index.
     pub index: u64,
-    /// The whole id, encoded by the caller.
+    /// The full log ID, encoded by the caller.
     pub body: Bytes,
 }
 

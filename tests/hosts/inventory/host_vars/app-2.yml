@@ -1,4 +1,4 @@
-# nginx and PostgreSQL are adopted there by hand.
+# The scenarios add nginx and PostgreSQL on this host to the mesh without Ansible.
 mesh_node_services: [pages, db, chat, feed]
 mesh_host_files:
   talk.toml: |

@@ -81,7 +81,7 @@ impl Agent {
     pub(super) async fn stall(&self, sender: &StreamSender, receiver: &mut StreamReceiver) {
         let mut stalled = self.stalled.subscribe();
         let Some(key) = stalled.borrow_and_update().clone() else { return };
-        // Cancel safe, both.
+        // Both branches are cancel safe.
         tokio::select! {
             _ = stalled.changed() => {}
             _ = self.resubscribe_forever(sender, &key) => {}

@@ -1,4 +1,4 @@
-//! One agent misbehaves: its health flaps (F-FLAP), or it stops reading (F-SLOWWATCH).
+//! Phases in which one agent misbehaves: its health flaps, or it stops reading its stream.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -96,7 +96,7 @@ impl<IO: Transport> IdlePool<IO> {
                 return None;
             }
             let IdleConnection { mut state, limit, .. } = idle.pop()?;
-            // Unsolicited bytes, or the end of the input, rule it out.
+            // A connection with unsolicited bytes or at EOF cannot be reused.
             if age < limit && state.poll_read(&mut Context::from_waker(Waker::noop())).is_pending()
             {
                 return Some(state);
