@@ -1,4 +1,5 @@
-//! The per-host agent. It registers the host's services, holds their certificates and runs the proxy.
+//! The per-host agent. It registers the host's services, holds their certificates and runs the
+//! proxy.
 //!
 //! [`run()`] assembles the daemon from [`config`] and [`args`]. [`registry`] loads the local service
 //! files, [`health`] checks the instances, and [`identity`] obtains their certificates. [`control`]

@@ -1,9 +1,9 @@
 //! The mesh's CA: one root, one intermediate per role, and their encrypted keys.
 //!
 //! [`kek`] is the key-encryption key, the only secret that never enters the replicated state, and
-//! [`seal`] encrypts the CA's keys with it. [`authority`] creates and opens a CA, [`csr`] extracts the
-//! public key from a signing request, and [`issue`] signs leaf certificates. [`stage`] prepares the
-//! next CA for a rotation, and [`status`] reports on the current one.
+//! [`seal`] encrypts the CA's keys with it. [`authority`] creates and opens a CA, [`csr`] extracts
+//! the public key from a signing request, and [`issue`] signs leaf certificates. [`stage`] prepares
+//! the next CA for a rotation, and [`status`] reports on the current one.
 
 pub mod authority;
 pub mod csr;

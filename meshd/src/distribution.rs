@@ -2,8 +2,8 @@
 //!
 //! [`admission`] rate-limits new streams. [`notifier`] wakes the [`subscribers`] that a change
 //! affects, and [`mesh_core::batch_plan`] decides what to send. [`cache`] encodes each resource once
-//! for all streams, and [`history`] retains the base states for deltas. [`stream`] is the task of one
-//! agent, [`health`] commits its health reports, and [`wire`] frames its messages.
+//! for all streams, and [`history`] retains the base states for deltas. [`stream`] is the task of
+//! one agent, [`health`] commits its health reports, and [`wire`] frames its messages.
 
 pub(crate) mod acks;
 mod admission;

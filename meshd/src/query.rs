@@ -1,8 +1,9 @@
 //! Diagnostic queries to agents. Queries and responses use the agent's stream, so a server never
 //! connects to an agent.
 //!
-//! [`dispatcher`] tracks this server's streams and the pending queries. [`forward`] relays a query to
-//! the server that holds the stream. [`tap`] and [`slow`](mod@slow) merge the responses of many hosts.
+//! [`dispatcher`] tracks this server's streams and the pending queries. [`forward`] relays a query
+//! to the server that holds the stream. [`tap`] and [`slow`](mod@slow) merge the responses of many
+//! hosts.
 
 mod dispatcher;
 mod forward;

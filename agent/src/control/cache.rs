@@ -58,7 +58,8 @@ struct CacheRecord {
 struct CacheRecordRef<'a> {
     sequence: u64,
     snapshot: &'a ProxySnapshot,
-    /// An agent that predates options rejects a file with this field, so it never serves without them.
+    /// An agent that predates options rejects a file with this field, so it never serves without
+    /// them.
     #[serde(skip_serializing_if = "Options::is_empty")]
     options: &'a Options,
 }

@@ -16,7 +16,8 @@ use super::message::{Query, Record, RecordData, Reply, ResponseCode, kind};
 /// The kind of name in a query for the Consul zone.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum ConsulName {
-    /// `web.service.consul`, `v2.web.service.consul`, `_web._v2.service.consul` or `_web._v2.consul`.
+    /// `web.service.consul`, `v2.web.service.consul`, `_web._v2.service.consul` or
+    /// `_web._v2.consul`.
     Service(ServiceName, Option<SubsetName>),
     /// `web-7.node.consul`.
     Node(NodeName),

@@ -47,7 +47,8 @@ pub(super) struct QueryHandler {
 }
 
 impl QueryHandler {
-    /// Like [`Self::answer`], but forwards queries for other zones if the agent resolves for `client`.
+    /// Like [`Self::answer`], but forwards queries for other zones if the agent resolves for
+    /// `client`.
     pub(super) async fn resolve(
         &self, zone: &Zone, bytes: &[u8], transport: Transport, client: IpAddr,
     ) -> Option<Vec<u8>> {

@@ -1,7 +1,7 @@
 //! Filter expressions over request attributes, such as `status >= 500 or took > 250ms`.
 //!
-//! A filter is parsed once and then evaluated for each request. docs/reference/attributes.md describes the
-//! syntax.
+//! A filter is parsed once and then evaluated for each request. docs/reference/attributes.md
+//! describes the syntax.
 
 mod parse;
 

@@ -38,8 +38,8 @@ pub struct Request<B> {
     pub body: B,
 }
 
-/// The target of a request, as the client sent it. A byte above ASCII is held as the character of the
-/// same number (ISO 8859-1), so that a target in any encoding is forwarded unchanged.
+/// The target of a request, as the client sent it. A byte above ASCII is held as the character of
+/// the same number (ISO 8859-1), so that a target in any encoding is forwarded unchanged.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Target {
     /// The host and optional port, if the target includes them.

@@ -1,4 +1,5 @@
-//! `mesh/1`: the framed, multiplexed link between two agents. docs/internals/link-protocol.md specifies it.
+//! `mesh/1`: the framed, multiplexed link between two agents. docs/internals/link-protocol.md
+//! specifies it.
 //!
 //! A link runs over one TLS connection, which represents one source identity and one destination
 //! service, so frames carry no identity. `Connection` implements the protocol without I/O. `client`

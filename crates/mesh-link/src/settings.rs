@@ -29,7 +29,8 @@ impl Settings {
     /// The minor version that this implementation speaks.
     pub const MINOR: u32 = 1;
 
-    /// Returns whether this side supports the additions of minor version 1 (docs/internals/link-protocol.md §11).
+    /// Returns whether this side supports the additions of minor version 1
+    /// (docs/internals/link-protocol.md §11).
     pub fn is_extended(&self) -> bool {
         self.minor >= 1
     }

@@ -2,9 +2,9 @@
 //! follower.
 //!
 //! State kind: *ephemeral*. A follower has one message in flight at a time, so HTTP/2 streams and
-//! headers would only add overhead (docs/internals/decisions/0020-durable-writes.md). The protocol runs
-//! inside mutual TLS and is selected by `ALPN`. Each frame is a big-endian u32 length followed by
-//! that much MessagePack. The first frame is the leader's `Caller`. Every further one is a
+//! headers would only add overhead (docs/internals/decisions/0020-durable-writes.md). The protocol
+//! runs inside mutual TLS and is selected by `ALPN`. Each frame is a big-endian u32 length followed
+//! by that much MessagePack. The first frame is the leader's `Caller`. Every further one is a
 //! `wire::Append`, which gets one `Reply`.
 
 use std::io;

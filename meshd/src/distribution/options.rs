@@ -1,8 +1,8 @@
 //! Sends proxy options to agents, including older agents that do not support them.
 //!
 //! An older agent ignores most options safely, because they only let more through. There are two
-//! exceptions. Without `proxy_protocol` a caller could write the header that the application trusts, and
-//! without `trusted_proxies` a deny on a forwarding header would match nothing.
+//! exceptions. Without `proxy_protocol` a caller could write the header that the application
+//! trusts, and without `trusted_proxies` a deny on a forwarding header would match nothing.
 
 use mesh_core::batch_plan::HeldRevisions;
 use mesh_core::compile;

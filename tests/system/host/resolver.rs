@@ -1,4 +1,5 @@
-//! The agent as its host's resolver, for Node.js (c-ares), musl, glibc and dig, with dnsmasq upstream.
+//! The agent as its host's resolver, for Node.js (c-ares), musl, glibc and dig, with dnsmasq
+//! upstream.
 //!
 //! Each process runs in a network namespace of the test and reads only the test's resolv.conf files.
 

@@ -166,8 +166,8 @@ impl MonitoredMesh {
         answer["data"].clone()
     }
 
-    /// Checks exemplars and native histograms as documented in docs/reference/metrics.md. The latter use a
-    /// second Prometheus.
+    /// Checks exemplars and native histograms as documented in docs/reference/metrics.md. The
+    /// latter use a second Prometheus.
     fn check_exemplars_and_native_histograms(&self) {
         let end = mesh_net::clock::now().0 / 1000 + 3600;
         let leads_to_a_trace = |port, metric: &str| {

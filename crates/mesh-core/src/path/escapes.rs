@@ -56,7 +56,8 @@ fn segments(text: &[u8]) -> impl Iterator<Item = (&[u8], &[u8])> {
 }
 
 /// Rejects what only some applications would find in `path`, whose escapes are normalized: a dot
-/// segment, an empty name, a control character, an overlong UTF-8 form, or a third level of encoding.
+/// segment, an empty name, a control character, an overlong UTF-8 form, or a third level of
+/// encoding.
 pub(super) fn reject_hidden(path: &str, is_encoded_twice: bool) -> Result<(), PathError> {
     let mut is_ambiguous = false;
     for segment in path.split('/') {
@@ -93,8 +94,8 @@ fn is_overlong(pair: &[u8]) -> bool {
     matches!(pair, [0xc0 | 0xc1, _] | [0xe0, 0x80..=0x9f] | [0xf0 | 0xf8 | 0xfc, 0x80..=0x8f])
 }
 
-/// Whether `path` has a dot segment or an empty segment, raw or decoded. A trailing slash is no empty
-/// segment.
+/// Whether `path` has a dot segment or an empty segment, raw or decoded. A trailing slash is no
+/// empty segment.
 pub(crate) fn has_dot_or_empty_segment(path: &str) -> bool {
     let decoded = decode_once(&decode_once(path.as_bytes()));
     let inner = decoded.get(1..).unwrap_or_default();

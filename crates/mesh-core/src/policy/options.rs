@@ -18,7 +18,8 @@ use crate::name::ServiceName;
 pub struct ProxyOptions {
     /// Callers whose `Forwarded`, `X-Forwarded-*` and `X-Real-IP` headers reach the application.
     pub trusted_proxies: Vec<Source>,
-    /// Protocols besides WebSocket that a request may upgrade to although the service has HTTP rules.
+    /// Protocols besides WebSocket that a request may upgrade to although the service has HTTP
+    /// rules.
     pub upgrades: Vec<String>,
     /// Whether header names keep their case between HTTP/1.1 ends.
     pub preserve_header_case: bool,

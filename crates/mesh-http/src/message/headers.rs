@@ -1,8 +1,8 @@
 //! The headers or trailers of a message, stored in a single buffer.
 //!
-//! The buffer uses the link's wire format (docs/internals/link-protocol.md), so forwarded headers are parsed once,
-//! kept in one allocation and copied without being re-encoded. Messages have few headers, so a
-//! linear scan is cheaper than a hash table.
+//! The buffer uses the link's wire format (docs/internals/link-protocol.md), so forwarded headers
+//! are parsed once, kept in one allocation and copied without being re-encoded. Messages have few
+//! headers, so a linear scan is cheaper than a hash table.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -305,8 +305,9 @@ pub fn hyphenated(name: &[u8]) -> Cow<'_, [u8]> {
     Cow::Owned(name.iter().map(|byte| if *byte == b'_' { b'-' } else { *byte }).collect())
 }
 
-/// The name that an application could take `name` for, if that is another one. CGI and its descendants
-/// map `-` and `_` to the same variable, PHP also `.`, and some servers any punctuation.
+/// The name that an application could take `name` for, if that is another one. CGI and its
+/// descendants map `-` and `_` to the same variable, PHP also `.`, and some servers any
+/// punctuation.
 pub fn alias_of(name: &[u8]) -> Option<Vec<u8>> {
     const UNAMBIGUOUS_CHARS: [bool; 256] = char_table(b"-", false);
     let is_plain = |byte: &u8| UNAMBIGUOUS_CHARS[usize::from(*byte)];

@@ -296,7 +296,8 @@ fn five_servers_keep_invariants_under_faults() {
     sweep(5, 1..=3);
 }
 
-/// Reintroduces the bug of docs/internals/decisions/0007-no-leader-restore.md, in which a killed leader resumes its term.
+/// Reintroduces the bug of docs/internals/decisions/0007-no-leader-restore.md, in which a killed
+/// leader resumes its term.
 #[test]
 fn simulation_detects_leader_that_resumes_its_term() {
     let options = Options { leader_restore: true, ..options() };

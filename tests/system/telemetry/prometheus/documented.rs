@@ -1,4 +1,5 @@
-//! Checks that the metrics of agents and servers match docs/reference/metrics.md in name, type and labels.
+//! Checks that the metrics of agents and servers match docs/reference/metrics.md in name, type and
+//! labels.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
