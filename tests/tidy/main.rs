@@ -236,7 +236,8 @@ fn a_server_dials_servers_only() {
 /// during a restart.
 #[test]
 fn sockets_are_made_in_one_place() {
-    // The API port is exempt: clients detect a stopped server at once and fail over to another.
+    // Exempt: the admin socket, which is bound on behalf of `Listeners`, and the API port, whose
+    // clients can fail over to another server.
     let others = ["meshd/src/api/listen.rs", "agent/src/admin/socket.rs"];
     for word in ["TcpListener::bind(", "UnixListener::bind(", "StdListener::bind("] {
         for directory in ["agent/src", "crates/mesh-proxy/src", "meshd/src"] {

@@ -94,8 +94,8 @@ fn is_overlong(pair: &[u8]) -> bool {
     matches!(pair, [0xc0 | 0xc1, _] | [0xe0, 0x80..=0x9f] | [0xf0 | 0xf8 | 0xfc, 0x80..=0x8f])
 }
 
-/// Whether `path` has a dot segment or an empty segment, raw or decoded. A trailing slash is no
-/// empty segment.
+/// Whether `path` has a dot segment or an empty segment, raw or decoded. A trailing slash is not
+/// an empty segment.
 pub(crate) fn has_dot_or_empty_segment(path: &str) -> bool {
     let decoded = decode_once(&decode_once(path.as_bytes()));
     let inner = decoded.get(1..).unwrap_or_default();
