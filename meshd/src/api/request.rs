@@ -125,7 +125,7 @@ impl ApiRequest {
         Ok((request, stream))
     }
 
-    /// Writes `kind` on behalf of the caller.
+    /// Proposes `kind` on behalf of the caller.
     ///
     /// # Errors
     /// As [`Node::propose`](mesh_raft::Node::propose).
@@ -133,7 +133,8 @@ impl ApiRequest {
         self.propose_by(self.principal.clone(), kind).await
     }
 
-    /// Writes `kind` on behalf of `principal`, with this request's id where every server reads that.
+    /// Proposes `kind` on behalf of `principal`. The request ID is included if the feature level supports
+    /// it.
     ///
     /// # Errors
     /// As [`Node::propose`](mesh_raft::Node::propose).
