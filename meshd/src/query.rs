@@ -72,7 +72,7 @@ fn format_unreachable(servers: &[ServerName]) -> String {
 /// cancels the query.
 ///
 /// # Errors
-/// `QueryError::Away` and `QueryError::Crowded`. Errors from the agent itself arrive as response
+/// `QueryError::Unreachable` and `QueryError::Crowded`. Errors from the agent itself arrive as response
 /// parts.
 pub(crate) async fn query_agent(
     router: &Arc<QueryRouter>, node: &NodeName, query: AgentQuery, time_limit: Duration,

@@ -67,10 +67,10 @@ fn manifest_of(member: &str) -> toml::Table {
     fs::read_to_string(root().join(member).join("Cargo.toml")).unwrap().parse().unwrap()
 }
 
-/// Returns the source files in the directory `room` with their contents, excluding tests.
-fn sources(room: &str) -> Vec<(String, String)> {
-    let dir = root().join(room);
-    assert!(dir.is_dir(), "a rule names {room}, which is not a directory");
+/// Returns the source files in the directory `directory` with their contents, excluding tests.
+fn sources(directory: &str) -> Vec<(String, String)> {
+    let dir = root().join(directory);
+    assert!(dir.is_dir(), "a rule names {directory}, which is not a directory");
     files(&dir, "rs")
         .into_iter()
         .map(|path| (relative(&path), fs::read_to_string(path).unwrap()))
@@ -123,16 +123,16 @@ fn only_in_product(word: &str, allowed: &[&str]) {
     }
 }
 
-/// Asserts that, in the code under the directory `room`, `word` appears only in the `allowed`
+/// Asserts that, in the code under the directory `directory`, `word` appears only in the `allowed`
 /// files.
-fn only_in(room: &str, word: &str, allowed: &[&str]) {
-    let offenders: Vec<_> = sources(room)
+fn only_in(directory: &str, word: &str, allowed: &[&str]) {
+    let offenders: Vec<_> = sources(directory)
         .into_iter()
         .filter(|(name, _)| !allowed.iter().any(|prefix| name.starts_with(prefix)))
         .filter(|(_, text)| code_lines(text).any(|line| line.contains(word)))
         .map(|(name, _)| name)
         .collect();
-    assert!(offenders.is_empty(), "{word:?} may stand only in {allowed:?}, found in {offenders:?}");
+    assert!(offenders.is_empty(), "{word:?} is allowed only in {allowed:?}, found in {offenders:?}");
 }
 
 #[test]
@@ -161,7 +161,7 @@ fn the_core_is_pure() {
 }
 
 #[test]
-fn libraries_stay_in_their_rooms() {
+fn libraries_are_confined_to_their_modules() {
     // Match `openraft::`, because the bare name also appears in the default log filter.
     only_in_product("openraft::", &["crates/mesh-raft/src/"]);
     only_in_product("rcgen", &["meshd/src/ca/", "crates/mesh-net/src/testing.rs"]);
@@ -213,11 +213,11 @@ fn traffic_decisions_are_pure() {
 }
 
 #[test]
-fn a_server_dials_servers_only() {
+fn a_server_connects_only_to_servers() {
     let peers = ["crates/mesh-raft/src/peers.rs"];
     // These use the API client. A joining server calls an existing one, `mesh token rescue` calls
     // the local one, and a server that cannot reach a leader asks the others whether they know one.
-    let askers = [
+    let api_clients = [
         "meshd/src/bootstrap/join.rs",
         "meshd/src/bootstrap/rescue.rs",
         "meshd/src/liveness/leader_reachability.rs",
@@ -225,7 +225,7 @@ fn a_server_dials_servers_only() {
     for directory in ["meshd/src", "crates/mesh-raft/src"] {
         only_in(directory, "TcpStream::connect", &peers);
         only_in(directory, "hyper::client", &peers);
-        only_in(directory, "mesh_net::client", &askers);
+        only_in(directory, "mesh_net::client", &api_clients);
         for word in ["TcpSocket", "hyper_util::client", "std::net::TcpStream"] {
             only_in(directory, word, &[]);
         }
@@ -236,9 +236,8 @@ fn a_server_dials_servers_only() {
 /// during a restart.
 #[test]
 fn sockets_are_made_in_one_place() {
-    // Exempt: the admin socket, which is bound on behalf of `Listeners`, and the API port, whose
-    // clients can fail over to another server.
-    let others = ["meshd/src/api/listen.rs", "agent/src/admin/socket.rs"];
+    // Exempt: the admin socket, which is bound on behalf of `Listeners`.
+    let others = ["agent/src/admin/socket.rs"];
     for word in ["TcpListener::bind(", "UnixListener::bind(", "StdListener::bind("] {
         for directory in ["agent/src", "crates/mesh-proxy/src", "meshd/src"] {
             only_in(directory, word, &others);
@@ -256,12 +255,12 @@ fn unsafe_code_is_forbidden() {
         concat!("allow(unsafe", "_code"),
         concat!("expect(unsafe", "_code"),
     ];
-    let rooms = ["crates", "meshd", "agent", "cli", "tests/harness", "tests/system", "tests/tidy"];
+    let directories = ["crates", "meshd", "agent", "cli", "tests/harness", "tests/system", "tests/tidy"];
     // Taking ownership of a file descriptor by number, which has no safe API, and two libc calls.
     let allowed = ["crates/mesh-sys/src/inherited.rs", "crates/mesh-sys/src/process.rs"];
-    let found: Vec<_> = rooms
+    let found: Vec<_> = directories
         .iter()
-        .flat_map(|room| files(&root().join(room), "rs"))
+        .flat_map(|directory| files(&root().join(directory), "rs"))
         .map(|path| (relative(&path), fs::read_to_string(&path).unwrap()))
         .filter(|(name, _)| !allowed.contains(&name.as_str()))
         .filter(|(_, text)| marks.iter().any(|mark| text.contains(mark)))
@@ -278,9 +277,9 @@ fn unsafe_code_is_forbidden() {
 }
 
 #[test]
-fn the_kernel_room_stays_small() {
-    let rooms = sources("crates/mesh-sys/src");
-    let lines: usize = rooms.iter().map(|(_, text)| code_lines(text).count()).sum();
+fn mesh_sys_stays_small() {
+    let directories = sources("crates/mesh-sys/src");
+    let lines: usize = directories.iter().map(|(_, text)| code_lines(text).count()).sum();
     assert!((1..=LINES_MAX).contains(&lines), "mesh-sys has {lines} lines, at most {LINES_MAX}");
 }
 

@@ -381,7 +381,7 @@ fn check_field(
     }
     let blank = |byte: Option<&u8>| matches!(byte, Some(b' ' | b'\t'));
     if blank(value.first()) || blank(value.last()) {
-        return Err("field value has outer blanks");
+        return Err("field value has leading or trailing whitespace");
     }
     Ok(())
 }

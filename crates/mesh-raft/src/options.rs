@@ -114,7 +114,7 @@ impl Options {
             // checkpoint is late.
             max_in_snapshot_log_to_keep: u64::MAX,
             max_payload_entries: 300,
-            // This covers a small snapshot. `wire::bulk` adds time for larger ones.
+            // This covers a small snapshot. `transfer_allowance` adds time for larger ones.
             install_snapshot_timeout: 10_000 * factor,
             api_channel_size: Some(4096),
             allow_log_reversion: None,

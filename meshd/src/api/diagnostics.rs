@@ -60,7 +60,7 @@ pub(super) async fn report(request: &ApiRequest) -> Result<HandlerResponse, Fail
 pub(super) async fn tap(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
     let TapRequest { filter, nodes, seconds } = request.json()?;
     if !may_write(&request.principal, &filter.service) {
-        let text = format!("{} may not look at calls of service {}", request.principal, filter.service);
+        let text = format!("{} may not inspect requests to service {}", request.principal, filter.service);
         request.server.events.record_denial(&request.principal, &text);
         audit_tap_denial(&request.server, request.principal.clone(), &request.id, text.clone()).await;
         return Err(Failure::new(FailureKind::Forbidden, "forbidden", text));

@@ -29,7 +29,7 @@ use crate::metrics::Metrics;
 
 const FRESH_MAX: Duration = Duration::from_secs(10);
 /// The longest sleep. The wall clock may be adjusted, which can make a backup due sooner.
-const ROLLBACK_CHECK_EVERY: Duration = Duration::from_secs(60);
+const SLEEP_MAX: Duration = Duration::from_secs(60);
 /// The delay before a failed backup is retried.
 const RETRY_AFTER: Duration = Duration::from_secs(30);
 
@@ -119,10 +119,10 @@ pub(crate) async fn run(
         // effect soon.
         tokio::select! {
             () = stop.requested() => return Ok(()),
-            () = tokio::time::sleep(wait.min(ROLLBACK_CHECK_EVERY)) => {}
+            () = tokio::time::sleep(wait.min(SLEEP_MAX)) => {}
         }
-        if wait > ROLLBACK_CHECK_EVERY {
-            retry = retry.saturating_sub(ROLLBACK_CHECK_EVERY);
+        if wait > SLEEP_MAX {
+            retry = retry.saturating_sub(SLEEP_MAX);
             continue;
         }
         let result = tokio::select! {

@@ -125,7 +125,7 @@ impl Subscribers {
     }
 
     /// Returns whether every agent connected here has applied all relevant changes up to
-    /// `revision`. The result is computed at most once per `KNOW_LOOK`.
+    /// `revision`. The result is computed at most once per `ACK_POLL_EVERY`.
     pub(crate) fn all_have_applied(&self, revision: Revision) -> bool {
         let mut table = self.lock();
         if let Some((_, applied)) = table.applied_cache.filter(|(at, _)| at.elapsed() < ACK_POLL_EVERY) {

@@ -144,7 +144,7 @@ async fn fetch_more(router: &QueryRouter, id: u64) -> Vec<ResponsePart> {
 /// stream.
 ///
 /// # Errors
-/// `QueryError::Away` if none does, or `QueryError::Crowded`.
+/// `QueryError::Unreachable` if none does, or `QueryError::Crowded`.
 pub(super) async fn forward_query(
     router: &Arc<QueryRouter>, node: &NodeName, question: AgentQuery, time_limit: Duration,
 ) -> Result<AgentResponse, QueryError> {

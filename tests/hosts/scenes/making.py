@@ -171,7 +171,7 @@ def applications(fleet: Fleet) -> None:
     """, 200)
     unit(fleet, "app-2", "talk", "/usr/local/bin/talk 7001 7002")
     fleet.sh("app-2", "systemctl start talk")
-    # It calls from its start on, so it waits for the mesh as docs/hosts.md says.
+    # It calls from its start on, so it waits for the mesh as docs/how-to/register-services.md says.
     waits = ["Wants=mesh-ready.target", "After=mesh-ready.target"]
     unit(fleet, "app-1", "shop", "/usr/local/bin/shop /run/shop/tally.json", waits)
     fleet.wants()

@@ -280,11 +280,11 @@ backend   orders (weight 90 of 100): allowed by allow.orders/readers at orders.t
     fn direct_response_is_explained_by_its_steps() {
         let (query, mut response) = samples::why("/v2/x");
         response.backends.clear();
-        response.steps = vec!["it is answered with 410".to_owned()];
+        response.steps = vec!["the agent responds with 410".to_owned()];
         let text = why(&query, &response);
         let want = "ALLOWED  web -> orders GET /v2/x  no rule is evaluated: the caller's agent responds directly\n";
         assert!(
-            text.starts_with(want) && text.contains("\nstep      it is answered with 410"),
+            text.starts_with(want) && text.contains("\nstep      the agent responds with 410"),
             "{text}"
         );
     }

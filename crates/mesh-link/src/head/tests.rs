@@ -49,7 +49,7 @@ fn hop_by_hop_fields_are_not_sent() {
         ("length list", &[("content-length", "1, 1")], bad(length)),
         ("length signed", &[("content-length", "+1")], bad(length)),
         ("length empty", &[("content-length", "")], bad(length)),
-        ("outer blank", &[("a", " b")], bad("field value has outer blanks")),
+        ("outer blank", &[("a", " b")], bad("field value has leading or trailing whitespace")),
     ];
     for (name, fields, want) in cases {
         assert_eq!(encode(request(fields)).map(drop), *want, "case: {name}");
@@ -124,7 +124,7 @@ fn malformed_blocks_are_refused() {
         ("name with a colon", b"\x01a", b"\x01:", "token"),
         ("empty name", b"\x01a", b"\x00", "token"),
         ("newline in value", b"\x01b", b"\x01\n", "control"),
-        ("blank value", b"\x01b", b"\x01 ", "outer blanks"),
+        ("blank value", b"\x01b", b"\x01 ", "leading or trailing whitespace"),
         ("method of blanks", b"GET", b"G T", "method"),
         ("fragment", b"\x01/", b"\x03/#a", "fragment"),
         ("relative path", b"\x01/", b"\x01a", "path"),

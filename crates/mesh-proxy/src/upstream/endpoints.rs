@@ -223,7 +223,7 @@ impl LoadBalancer {
         InFlight::new(self.load(service, endpoint), self.started, created_ns)
     }
 
-    /// Avoids the endpoint of `in_flight` for `wait`, as it requested, capped at `LATER_MAX`.
+    /// Avoids the endpoint of `in_flight` for `wait`, as it requested, capped at `RETRY_AFTER_MAX`.
     pub(crate) fn back_off(&self, in_flight: &InFlight, wait: Duration) {
         let wait = u64::try_from(wait.min(RETRY_AFTER_MAX).as_nanos()).unwrap_or(u64::MAX);
         let until = self.now_ns().saturating_add(wait);

@@ -178,7 +178,7 @@ impl Shared {
         if state.pending.is_empty() { Vec::new() } else { state.drain(self.options.batch_bytes) }
     }
 
-    /// Marks the writer as idle after a batch from `next_batch_now`.
+    /// Marks the writer as idle after a batch from `take_now`.
     #[cfg(test)]
     pub(super) fn rest(&self) {
         self.state().writer = WriterActivity::Sleeping;
